@@ -31,7 +31,7 @@ from setuptools.command.build_ext import build_ext
 from setuptools.command.build_py import build_py
 
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
-from workers.system.version import NEXT, git_clone_version
+from workers.system.version import NEXT_VERSION, git_clone_version
 
 PACKAGES = ("proxy", "sipherd", "workers")
 # -O1 plus inlining and hot/cold splitting compiles in 60 % of the time of -O2, and calls use no
@@ -329,7 +329,7 @@ class BuildModules(build_ext):
     """
 
     def run(self):
-        self.folder = Path() if self.inplace else Path(self.build_lib)
+        self.directory = Path() if self.inplace else Path(self.build_lib)
         super().run()
 
     def copy_extensions_to_source(self):
@@ -348,7 +348,7 @@ class BuildModules(build_ext):
         inputs = [linker_script(), *map(self.source_hashes.get, self.members)]
         self.library_hash = hashlib.sha256(repr(inputs).encode()).hexdigest()
         self.must_link = self.members and (
-            self.force or not has_build_id(self.folder / LIBRARY, self.library_hash)
+            self.force or not has_build_id(self.directory / LIBRARY, self.library_hash)
         )
         if self.force:
             for ext in self.extensions:
@@ -417,7 +417,7 @@ class BuildModules(build_ext):
         """Link and install the library."""
         soname = f"-Wl,-soname,{LIBRARY.name}"
         built = self.link_code(LIBRARY.name, self.members, self.library_hash, soname)
-        copy_atomically(built, self.folder / LIBRARY)
+        copy_atomically(built, self.directory / LIBRARY)
 
     def is_built(self, name):
         """Return True if an up-to-date module is installed or in the cache."""
@@ -431,7 +431,7 @@ class BuildModules(build_ext):
 
     def installed_path(self, name):
         """Return the path at which a compiled module is installed."""
-        return self.folder / self.get_ext_filename(name)
+        return self.directory / self.get_ext_filename(name)
 
     def cached_path(self, name):
         """Return the path of a compiled module in the cache."""
@@ -441,14 +441,14 @@ class BuildModules(build_ext):
         """Return the path of a module's object file in the cache."""
         return self.cached_path(name).with_suffix(".o")
 
-    def precompiled_header(self, folder, optimise):
-        """Copy `COMMON_HEADER` to `folder`, precompile it there, and return the copy's path.
+    def precompiled_header(self, directory, optimise):
+        """Copy `COMMON_HEADER` to `directory`, precompile it there, and return the copy's path.
 
         A precompiled header fixes the flags too: with one built for other flags, -O2 would have no
         effect.
         """
-        os.mkdir(folder)
-        header = shutil.copy(COMMON_HEADER, folder)
+        os.mkdir(directory)
+        header = shutil.copy(COMMON_HEADER, directory)
         includes = [f"-I{path}" for path in (".", *self.compiler.include_dirs)]
         made = ["-x", "c-header", header, "-o", f"{header}.gch"]
         self.spawn([*self.compiler.compiler_so, *includes, *optimise, *COMPILE_FLAGS, *made])
@@ -513,7 +513,7 @@ def version():
     """Return the version from git or, in a source distribution, from PKG-INFO."""
     about = Path("PKG-INFO")
     packed = re.findall(r"(?m)^Version: (.*)", about.read_text()) if about.exists() else []
-    return git_clone_version(Path()) or next(iter(packed), f"{NEXT}.dev0")
+    return git_clone_version(Path()) or next(iter(packed), f"{NEXT_VERSION}.dev0")
 
 
 class BuildPy(build_py):

@@ -59,9 +59,9 @@ def _collect() -> Iterator[Metric]:
     child = MagicMock()
     child.config.listen.udp = ["listener"]
     child.config.dialog.profiles = ["profile"]
-    child.tables.slots.occupied_rows.return_value = [MagicMock()]
-    child.tables.slots.counter_total.return_value = 1
-    child.tables.places.active_slots.return_value = [0]
+    child.tables.process_table.occupied_rows.return_value = [MagicMock()]
+    child.tables.process_table.counter_total.return_value = 1
+    child.tables.worker_table.active_slots.return_value = [0]
     child.tables.gateways.find_row.return_value = 0
     child.tables.gateways.failures_by_code.return_value = {503: 1}
     row: dict[str, object] = defaultdict(int)

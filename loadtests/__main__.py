@@ -14,12 +14,12 @@ def module_summary(path: Path) -> str:
 
 
 if __name__ == "__main__":
-    for folder in ("speed", "reliability"):
-        first, *commands = sorted((LOADTESTS_DIR / folder).glob("*.py"))
+    for directory in ("speed", "reliability"):
+        first, *commands = sorted((LOADTESTS_DIR / directory).glob("*.py"))
         print(f"\n{module_summary(first)}\n")
         modules = {path.stem: path for path in commands}
         modules |= {
-            path.parent.name: path for path in (LOADTESTS_DIR / folder).glob("*/__main__.py")
+            path.parent.name: path for path in (LOADTESTS_DIR / directory).glob("*/__main__.py")
         }
         for name, path in sorted(modules.items()):
-            print(f"python -m loadtests.{f'{folder}.{name}':29} {module_summary(path)}")
+            print(f"python -m loadtests.{f'{directory}.{name}':29} {module_summary(path)}")

@@ -129,7 +129,7 @@ class FailoverPair(SipUser):
                 self.server, self.other = self.other, self.server
                 await self.change_port()
             if answer is None or answer.status != 200:
-                tally.failures.append(f"REGISTER: {answer and answer.first}")
+                tally.failures.append(f"REGISTER: {answer and answer.start_line}")
 
 
 @events.init_command_line_parser.add_listener

@@ -54,7 +54,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 @pytest.fixture(scope="module", autouse=True)
-def _without_litter() -> Iterator[None]:
+def _collect_garbage_per_module() -> Iterator[None]:
     """Collect cyclic garbage, especially descriptors, per module, and freeze what survives."""
     gc.collect()
     gc.freeze()

@@ -178,12 +178,12 @@ def cython_imports(text: str) -> Iterator[str]:
     """Yield the imports and cimports in Cython source text."""
     for name, in_parentheses, on_the_line in FROM.findall(text):
         yield name
-        for each in (in_parentheses or on_the_line).split(","):
-            if word := each.split(" as ")[0].strip():
+        for part in (in_parentheses or on_the_line).split(","):
+            if word := part.split(" as ")[0].strip():
                 yield f"{name}.{word}"
     for names in PLAIN.findall(text):
-        for each in names.split(","):
-            yield each.split(" as ")[0].strip()
+        for part in names.split(","):
+            yield part.split(" as ")[0].strip()
 
 
 def statements(node: ast.AST) -> Iterator[ast.AST]:
@@ -353,7 +353,11 @@ def test_features_import_each_other_in_one_order():
 def test_released_import_paths_only_re_export():
     for path in ROOT.glob("proxy/routing/**/*.py"):
         statements = ast.parse(path.read_text(encoding="utf-8")).body
-        assert {type(each) for each in statements} <= {ast.Expr, ast.ImportFrom, ast.Assign}, path
+        assert {type(statement) for statement in statements} <= {
+            ast.Expr,
+            ast.ImportFrom,
+            ast.Assign,
+        }, path
 
 
 def test_no_process_imports_another():
@@ -362,21 +366,21 @@ def test_no_process_imports_another():
     for importer, imported in graph.items():
         home = importer.split(".")[:2]
         for process in PROCESSES:
-            folder = f"workers.{process}"
-            of_it = {each for each in imported if each.startswith(f"{folder}.")}
+            directory = f"workers.{process}"
+            of_it = {each for each in imported if each.startswith(f"{directory}.")}
             seen += len(of_it)
             if process == "storage" and importer.startswith(DATABASE_CLIENTS):
                 continue
-            if of_it and ".".join(home) != folder:
+            if of_it and ".".join(home) != directory:
                 assert importer in STARTERS, f"{importer} must not import {sorted(of_it)}"
     assert seen > 100
 
 
 def imports_of_module(module: str) -> list[str]:
     """Return the imports of one product module, from all of its source files."""
-    found = [path for path in sources() if module_name(path) == module]
-    assert found, f"{module} has gone: update this test"
-    return [imported for path in found for imported in imports(path)]
+    paths = [path for path in sources() if module_name(path) == module]
+    assert paths, f"{module} has gone: update this test"
+    return [imported for path in paths for imported in imports(path)]
 
 
 def test_extern_c_declarations_are_only_in_listed_files():

@@ -17,7 +17,7 @@ import pytest
 from proxy.features.policy_tools.ratelimit import RateLimitPipeConfig
 from proxy.limits import counters
 from proxy.sip.message import Message
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from tests.support.calls.world import World, address, policy_from
 from tests.support.markdown import anchors
 from tests.support.streams.pki import certificate
@@ -112,7 +112,7 @@ def test_every_policy_snippet_runs(page, text, tmp_path):
     )
     gateways = {"carriers": {"members": {"north": {"uri": "sip:192.0.2.50"}}}}
     kit = PolicyKit(script, profiles=["caller"], gateways=gateways, routes={"": ["north"]})
-    kit.world.declared["carrier"] = RateLimitPipeConfig(300, 0)
+    kit.world.declared_profiles["carrier"] = RateLimitPipeConfig(300, 0)
     kit.register("sip:0301234@example.com", "sip:0301234@192.0.2.2:5060")
     *_, invite = kit.request("INVITE", "sip:0301234@example.com")
     assert invite.line.startswith("INVITE")
@@ -141,7 +141,9 @@ def test_statistics_mentioned_in_docs_exist():
         for name in re.findall(
             r"`((?:core|sl|tm|usrloc|registrar|sipherd):\w[\w-]*)`", path.read_text()
         ):
-            assert name in counters.NAMES or name in DERIVED_STATISTICS, f"{path.name}: {name}"
+            assert name in counters.COUNTER_NAMES or name in DERIVED_STATISTICS, (
+                f"{path.name}: {name}"
+            )
 
 
 def test_log_events_in_troubleshooting_guide_exist():
@@ -194,15 +196,15 @@ SMALLEST, VOICEMAIL, HUNT_GROUP, HEADERS, WEB = range(5)
 KIT_EXAMPLE = re.findall(r"^```py\n(.*?)^```", POLICY, re.MULTILINE | re.DOTALL)[-1]
 
 
-class Office:
+class Harness:
     """Two phones and a proxy that runs an example from policy.md."""
 
-    def __init__(self, folder: Path, example: int) -> None:
-        script = folder / "routing.py"
+    def __init__(self, directory: Path, example: int) -> None:
+        script = directory / "routing.py"
         script.write_text(EXAMPLES[example])
-        self.world = World(folder, policy=policy_from(script))
-        self.alice = Telephone("alice", address("192.0.2.1:5060"))
-        self.bob = Telephone("bob", address("192.0.2.2:5060"))
+        self.world = World(directory, policy=policy_from(script))
+        self.alice = ScriptedPhone("alice", address("192.0.2.1:5060"))
+        self.bob = ScriptedPhone("bob", address("192.0.2.2:5060"))
 
     def register(self) -> None:
         """Register both phones."""
@@ -215,7 +217,7 @@ class Office:
             self.alice, self.alice.request("INVITE", f"sip:{user}@example.com", **options)
         )
 
-    def send(self, phone: Telephone, data: bytes) -> list[str]:
+    def send(self, phone: ScriptedPhone, data: bytes) -> list[str]:
         """Deliver a phone's datagram and return "address start-line" for each message sent."""
         sent = self.world.deliver(data, phone.at)
         if phone is not self.bob:
@@ -238,44 +240,44 @@ def test_examples_load(example, tmp_path):
 
 
 def test_voicemail_example_forwards_busy_and_unknown_users(tmp_path):
-    office = Office(tmp_path, VOICEMAIL)
-    office.register()
-    assert office.call("bob") == [
+    harness = Harness(tmp_path, VOICEMAIL)
+    harness.register()
+    assert harness.call("bob") == [
         "192.0.2.1:5060 100",
         "192.0.2.2:5060 INVITE sip:bob@192.0.2.2:5060",
     ]
-    assert "192.0.2.20:5060 INVITE sip:voicemail@192.0.2.20:5060" in office.send(
-        office.bob, office.bob.reply(486, "INVITE")
+    assert "192.0.2.20:5060 INVITE sip:voicemail@192.0.2.20:5060" in harness.send(
+        harness.bob, harness.bob.reply(486, "INVITE")
     )
-    assert office.call("nobody")[1:] == ["192.0.2.20:5060 INVITE sip:voicemail@192.0.2.20:5060"]
+    assert harness.call("nobody")[1:] == ["192.0.2.20:5060 INVITE sip:voicemail@192.0.2.20:5060"]
 
 
 def test_cancelled_call_does_not_go_to_voicemail(tmp_path):
-    office = Office(tmp_path, VOICEMAIL)
-    office.register()
-    office.call("bob")
-    office.send(office.bob, office.bob.reply(180, "INVITE"))
-    office.send(office.alice, office.alice.cancel())
-    ended = office.send(office.bob, office.bob.reply(487, "INVITE"))
+    harness = Harness(tmp_path, VOICEMAIL)
+    harness.register()
+    harness.call("bob")
+    harness.send(harness.bob, harness.bob.reply(180, "INVITE"))
+    harness.send(harness.alice, harness.alice.cancel())
+    ended = harness.send(harness.bob, harness.bob.reply(487, "INVITE"))
     assert "192.0.2.1:5060 487" in ended
     assert not [line for line in ended if "voicemail" in line]
 
 
 def test_minimal_example_routes_calls(tmp_path):
-    office = Office(tmp_path, SMALLEST)
-    office.register()
-    assert office.call("bob")[1:] == ["192.0.2.2:5060 INVITE sip:bob@192.0.2.2:5060"]
-    assert office.call("nobody")[-1:] == ["192.0.2.1:5060 480"]
+    harness = Harness(tmp_path, SMALLEST)
+    harness.register()
+    assert harness.call("bob")[1:] == ["192.0.2.2:5060 INVITE sip:bob@192.0.2.2:5060"]
+    assert harness.call("nobody")[-1:] == ["192.0.2.1:5060 480"]
 
 
-def kit_of(folder: Path, example: int) -> PolicyKit:
-    script = folder / "routing.py"
+def kit_of(directory: Path, example: int) -> PolicyKit:
+    script = directory / "routing.py"
     script.write_text(EXAMPLES[example])
     return PolicyKit(script, users={"alice": "secret"})
 
 
 def texts(sent: list[Sent]) -> list[str]:
-    return [str(one) for one in sent]
+    return [str(datagram) for datagram in sent]
 
 
 def test_header_example_rewrites_headers(tmp_path):

@@ -38,22 +38,26 @@ getconf() {{ echo 0; }}
 """
 
 
-def run_script_on_flaky_test(folder: Path, directory: str) -> subprocess.CompletedProcess[str]:
+def run_script_on_flaky_test(
+    directory: Path, test_directory: str
+) -> subprocess.CompletedProcess[str]:
     """Run ./test, reduced to the group of one directory, on a test that fails only once."""
     script = (ROOT / "test").read_text().replace("\\\n", "")
     script = re.sub(
-        rf"(?m)^    (?:server_)?group (?=\w)(?!\w+ \d+ \S+ {directory}$).*\n", "", script
+        rf"(?m)^    (?:server_)?group (?=\w)(?!\w+ \d+ \S+ {test_directory}$).*\n", "", script
     )
-    (folder / "test").write_text(script)
-    (folder / ".ci").mkdir()
-    (folder / ".ci/prepare").write_text(PREPARE.format(venv=sys.prefix))
-    (folder / directory).mkdir(parents=True)
-    (folder / directory / "test_one.py").write_text(FLAKY)
-    (folder / "conftest.py").write_text(CONFTEST)
-    (folder / "pytest.ini").touch()
-    (folder / "tests/__init__.py").touch()
-    shutil.copy(ROOT / "tests/outcome_log.py", folder / "tests")
-    return subprocess.run(["bash", "test"], cwd=folder, capture_output=True, text=True, check=False)
+    (directory / "test").write_text(script)
+    (directory / ".ci").mkdir()
+    (directory / ".ci/prepare").write_text(PREPARE.format(venv=sys.prefix))
+    (directory / test_directory).mkdir(parents=True)
+    (directory / test_directory / "test_one.py").write_text(FLAKY)
+    (directory / "conftest.py").write_text(CONFTEST)
+    (directory / "pytest.ini").touch()
+    (directory / "tests/__init__.py").touch()
+    shutil.copy(ROOT / "tests/outcome_log.py", directory / "tests")
+    return subprocess.run(
+        ["bash", "test"], cwd=directory, capture_output=True, text=True, check=False
+    )
 
 
 def test_server_test_is_repeated_and_listed(tmp_path):

@@ -51,9 +51,9 @@ ALLOWED_SLEEPS = {
 }
 
 
-def files(folder: Path = ROOT) -> Iterator[Path]:
+def files(directory: Path = ROOT) -> Iterator[Path]:
     """Yield every text file of the project."""
-    for path in sorted(folder.iterdir()):
+    for path in sorted(directory.iterdir()):
         is_hidden = path.name.startswith(".") and path.name != ".ci"
         if is_hidden or path.name in NOT_OURS or path.suffix == ".egg-info":
             continue
@@ -120,8 +120,10 @@ def test_functions_are_short():
 
 def test_every_test_directory_is_a_package():
     """pytest needs packages to tell same-named test files apart, or it collects nothing."""
-    folders = {path.parent for path in PYTHON if path.name.startswith("test_")}
-    assert [named(folder) for folder in folders if not (folder / "__init__.py").exists()] == []
+    directories = {path.parent for path in PYTHON if path.name.startswith("test_")}
+    assert [
+        named(directory) for directory in directories if not (directory / "__init__.py").exists()
+    ] == []
 
 
 def test_enum_members_have_unique_values():

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from loadtests.comparison.deployment import Deployment, Services, SipherdDeployment
 from loadtests.comparison.rounds import WARMUP_S, count_failures, require_success
-from loadtests.comparison.rows import E164_PREFIX, ROWS
+from loadtests.comparison.rows import ALL_CASES, E164_PREFIX
 from loadtests.nodes.servers import DOMAIN
 from loadtests.nodes.setups.settings import SUBSCRIBER_PREFIX
 from proxy.shm.history import EventKind, History, HistoryEvent
@@ -25,9 +25,9 @@ TRIAL_ROUNDS: Final = 4  # a trial lasts as long as this many rounds, to include
 MAX_TRIALS: Final = 7
 RATE_STEP_FACTOR: Final = 1.25  # between trials, until one rate has been sustained and one has not
 RATE_RESOLUTION_FACTOR: Final = 1.07  # the search ends when those two rates are this close
-MAX_RETRANSMITTED_SHARE: Final = 0.001  # share of calls
+MAX_RETRANSMITTED_FRACTION: Final = 0.001  # share of calls
 CALL_DURATION_S: Final = 0.1  # from ACK to BYE
-FULL_TABLES_GOAL: Final = 1.1  # the cost must not grow; rounds differ by about this much
+FULL_TABLES_MAX_CPU_RATIO: Final = 1.1  # the cost must not grow; rounds differ by about this much
 
 
 def find_sustained_rate(start_server: Callable[[], Deployment], seconds: float) -> int:
@@ -48,7 +48,7 @@ def find_sustained_rate(start_server: Callable[[], Deployment], seconds: float) 
             deployment.run_load(WARMUP_S)
         run = deployment.run_load(TRIAL_ROUNDS * seconds, "-r", rate, "-H", CALL_DURATION_S)
         is_sustained = (
-            not count_failures(run) and run["resent"] <= MAX_RETRANSMITTED_SHARE * run["done"]
+            not count_failures(run) and run["resent"] <= MAX_RETRANSMITTED_FRACTION * run["done"]
         )
         print(
             f"{deployment.title} at {rate} CPS: {count_failures(run)} failed, "
@@ -78,7 +78,7 @@ def measure_latency(
     runs = [deployment.run_load(seconds, "-r", rate, "-H", CALL_DURATION_S) for _ in range(rounds)]
     for run in runs:
         require_success(deployment, run)
-    prefix = "setup_" if deployment.row.mode == "call" else ""
+    prefix = "setup_" if deployment.case.load_mode == "call" else ""
     return {
         "server": deployment.title,
         "rate": rate,
@@ -89,15 +89,15 @@ def measure_latency(
     }
 
 
-def start_with_full_tables(phones: int, folder: Path, cleanup: ExitStack) -> Deployment:
+def start_with_full_tables(phones: int, directory: Path, cleanup: ExitStack) -> Deployment:
     """Start sipherd in the provider set-up with least-cost routing, and fill its tables.
 
     It gets one routing prefix per phone, one established call per two phones, and a full history.
     """
-    row = replace(ROWS["provider-carrier"], feature="lcr", phones=phones)
-    deployment = SipherdDeployment(row, Services(row, folder, cleanup), folder / str(phones))
+    row = replace(ALL_CASES["provider-carrier"], feature="lcr", phone_count=phones)
+    deployment = SipherdDeployment(row, Services(row, directory, cleanup), directory / str(phones))
     deployment.title = f"{phones:,} phones"
-    _write_full_history(deployment.folder / "var" / HISTORY_FILE, phones)
+    _write_full_history(deployment.directory / "var" / HISTORY_FILE, phones)
     deployment.start(cleanup)
     require_success(deployment, deployment.run_load(0, "-L", "-u", phones // 2))
     return deployment

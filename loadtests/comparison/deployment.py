@@ -1,6 +1,6 @@
 """Starts sipherd, Kamailio or OpenSIPS for one benchmark case, with the services that it needs.
 
-A benchmark case is a `Row` of the comparison table.
+A benchmark case is a `BenchmarkCase` of the comparison table.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from hashlib import md5
 from pathlib import Path
 from typing import Any, Final
 
-from loadtests.comparison.rows import E164_PREFIX, NATIONAL_PREFIX, Row
+from loadtests.comparison.rows import E164_PREFIX, NATIONAL_PREFIX, BenchmarkCase
 from loadtests.databases.mariadb import MariaDb
 from loadtests.databases.subscribers import PASSWORD, run_subscriber_database
 from loadtests.machine import processes
@@ -26,7 +26,7 @@ from loadtests.nodes.rtpengine import Rtpengine
 from loadtests.nodes.servers import (
     DOMAIN,
     NO_LOAD_SHEDDING,
-    ROOT,
+    PROJECT_ROOT,
     Kamailio,
     Server,
     ServerFailed,
@@ -54,26 +54,26 @@ MINIMAL_SETTINGS: Final = {
 class Services:
     """The media relay, database or web service, and the gateway, that compared servers share."""
 
-    def __init__(self, row: Row, folder: Path, cleanup: ExitStack) -> None:
+    def __init__(self, row: BenchmarkCase, directory: Path, cleanup: ExitStack) -> None:
         self.generator_port = free_port(2)
         self.gateway = f"127.0.0.2:{self.generator_port + 1}"
         self.relay = self.database = self.web_service = self.auth_settings = ""
         if row.feature in ("media", "nat"):
-            self.relay = cleanup.enter_context(Rtpengine(folder)).address
+            self.relay = cleanup.enter_context(Rtpengine(directory)).address
         elif row.feature == "sql":
-            self._start_database(row.phones, folder, cleanup)
+            self._start_database(row.phone_count, directory, cleanup)
         elif row.feature == "http":
             self._start_web_service(cleanup)
         elif row.feature == "auth":
-            users = cleanup.enter_context(run_subscriber_database(row.phones))
+            users = cleanup.enter_context(run_subscriber_database(row.phone_count))
             self.auth_settings = users.auth_settings_toml()
 
-    def _start_database(self, numbers: int, folder: Path, cleanup: ExitStack) -> None:
-        server = MariaDb(folder)
+    def _start_database(self, number_count: int, directory: Path, cleanup: ExitStack) -> None:
+        server = MariaDb(directory)
         cleanup.callback(server.stop)
         server.start()
         server.prepare_empty_database("routing")
-        rows = ",".join(f"('{NATIONAL_PREFIX}{n}', '{self.gateway}')" for n in range(numbers))
+        rows = ",".join(f"('{NATIONAL_PREFIX}{n}', '{self.gateway}')" for n in range(number_count))
         server.sql(
             "CREATE TABLE numbers (number VARCHAR(32) PRIMARY KEY, gateway VARCHAR(64));"
             f"INSERT INTO numbers VALUES {rows};"
@@ -102,12 +102,12 @@ class Deployment:
 
     title = ""
     # Seconds after the last request until all timers have fired and all state is freed.
-    deferred_s = 0.0
+    deferred_work_s = 0.0
 
-    def __init__(self, row: Row, services: Services, folder: Path) -> None:
-        self.row, self.services, self.folder = row, services, folder
+    def __init__(self, case: BenchmarkCase, services: Services, directory: Path) -> None:
+        self.case, self.services, self.directory = case, services, directory
         self.nodes: list[Server] = []
-        folder.mkdir()
+        directory.mkdir()
 
     def create_nodes(self) -> list[Server]:
         """Write the configuration and return the nodes, which are not started yet."""
@@ -123,28 +123,28 @@ class Deployment:
         self.nodes = self.create_nodes()
         for node in self.nodes:
             node.generator_port = self.services.generator_port
-            cleanup.callback(node.kill_everything)
+            cleanup.callback(node.kill_all_processes)
             node.start()
         self.wait_until_ready()
-        if self.row.needs_registrations and not self.row.uses_streams:
-            options = ("-u", self.row.phones, *self.row.options, "-d", 0)
-            run_load_generator(self.nodes[0], self.row.mode, *options)
+        if self.case.needs_registrations and not self.case.uses_streams:
+            options = ("-u", self.case.phone_count, *self.case.generator_options, "-d", 0)
+            run_load_generator(self.nodes[0], self.case.load_mode, *options)
 
     def wait_until_ready(self) -> None:
         """Wait for start-up work that may continue after the server first responds to OPTIONS."""
 
     def run_load(self, seconds: float, *options: object) -> dict[str, Any]:
         """Run the load generator and return its result, whether or not calls failed."""
-        node, row = self.nodes[0], self.row
+        node, row = self.nodes[0], self.case
         if not row.uses_streams:
-            words = ("-K", "-u", row.phones, *row.options, "-d", seconds, *options)
-            return run_load_generator(node, row.mode, *words, strict=False)
+            words = ("-K", "-u", row.phone_count, *row.generator_options, "-d", seconds, *options)
+            return run_load_generator(node, row.load_mode, *words, strict=False)
         try:
-            return run_stream_benchmark(node, row.mode, seconds)
+            return run_stream_benchmark(node, row.load_mode, seconds)
         except TimeoutError:
             if isinstance(node, Sipherd):
                 raise
-            return run_stream_benchmark(node, row.mode, seconds)  # Kamailio may lose a message
+            return run_stream_benchmark(node, row.load_mode, seconds)  # Kamailio may lose a message
 
     def cpu_seconds(self) -> float:
         """Return the CPU time that all processes of all nodes have used so far."""
@@ -154,58 +154,60 @@ class Deployment:
     def stop(self) -> None:
         """Kill all nodes."""
         for node in self.nodes:
-            node.kill_everything()
+            node.kill_all_processes()
 
     def _allocate_streams_port(self) -> int:
         """Allocate a TCP port, with the TLS port after it; return 0 if the benchmark uses UDP."""
-        if not self.row.uses_streams:
+        if not self.case.uses_streams:
             return 0
-        generate_certificate(self.folder)
+        generate_certificate(self.directory)
         return free_port(2)
 
     def _write_debian_script(self) -> Path:
         """Write Debian's kamailio.cfg with the changes that every installation needs."""
         text = replace_once(DEBIAN_SCRIPT.read_text(), "^children=8$", "children=2")
         text = text.replace("udp:127.0.0.1:2223", f"udp:{self.services.relay}")
-        defines = "#!define WITH_NAT\n#!define WITH_RTPENGINE\n" if self.row.feature else ""
+        defines = "#!define WITH_NAT\n#!define WITH_RTPENGINE\n" if self.case.feature else ""
         local = (
             f'#LISTEN#\nalias="{DOMAIN}"\nauto_aliases=no\ndisable_tcp=yes\nshm_force_alloc=yes\n'
         )
-        path = self.folder / "debian.cfg"
+        path = self.directory / "debian.cfg"
         path.write_text(f"#!KAMAILIO\n{defines}{local}{text}")
         return path
 
 
 class SipherdDeployment(Deployment):
-    """A sipherd installation configured for one benchmark case (`Row`)."""
+    """A sipherd installation configured for one benchmark case (`BenchmarkCase`)."""
 
     title = "sipherd"
-    deferred_s = 33.0  # transactions are kept for 64*T1
-    root = ROOT  # the source tree to run
+    deferred_work_s = 33.0  # transactions are kept for 64*T1
+    source_root = PROJECT_ROOT  # the source tree to run
 
     def create_nodes(self) -> list[Server]:
         nodes: list[Server]
-        capacity = 2 * self.row.phones
-        if self.row.feature == "cluster":
-            folders = [self.folder / f"node-{number}" for number in (1, 2)]
-            sections = [self._settings(each) for each in folders]
-            nodes = [*make_cluster_pair(self.folder, capacity, sections, ("dialogs", "profiles"))]
-        elif self.row.setup == "debian":
+        capacity = 2 * self.case.phone_count
+        if self.case.feature == "cluster":
+            directories = [self.directory / f"node-{number}" for number in (1, 2)]
+            sections = [self._settings(item) for item in directories]
+            nodes = [
+                *make_cluster_pair(self.directory, capacity, sections, ("dialogs", "profiles"))
+            ]
+        elif self.case.setup == "debian":
             nodes = [self._convert_debian_script()]
         else:
             port = self._allocate_streams_port()
             listen = {"tcp": [f"127.0.0.1:{port}"], "tls": [f"127.0.0.1:{port + 1}"]}
             node = Sipherd(
-                self.folder,
+                self.directory,
                 capacity=capacity,
-                settings=self._settings(self.folder),
+                settings=self._settings(self.directory),
                 streams=listen if port else None,
             )
             node.streams_port = port
             nodes = [node]
-        for each in nodes:
-            each.root = self.root
-            self._write_policy_and_database(each.directory)
+        for item in nodes:
+            item.root = self.source_root
+            self._write_policy_and_database(item.directory)
         return nodes
 
     def wait_until_ready(self) -> None:
@@ -213,9 +215,9 @@ class SipherdDeployment(Deployment):
             assert isinstance(node, Sipherd)
             wait_for(lambda node=node: "has everything" in str(node.ctl("cluster_status")))  # type: ignore[misc]
 
-    def _settings(self, folder: Path) -> str:
+    def _settings(self, directory: Path) -> str:
         """Return the TOML sections that this benchmark case adds to the default test settings."""
-        row, services = self.row, self.services
+        row, services = self.case, self.services
         if row.setup in ("plain", "minimal"):
             return TRANSACTION_LIMIT_TOML + MINIMAL_SETTINGS.get(
                 row.feature, services.auth_settings
@@ -227,57 +229,59 @@ class SipherdDeployment(Deployment):
             return sections + {
                 "sql": f'[storage]\nurls = ["{services.database}"]\n',
                 "http": "[lookups]\nenabled = true\n",
-                "table": f"[tables.calls]\ncapacity = {2 * row.phones}\n",
+                "table": f"[tables.calls]\ncapacity = {2 * row.phone_count}\n",
             }[row.feature]  # fmt: skip
-        sections += f'[storage]\nurls = ["sqlite:///{folder}/sipherd.db"]\n'
+        sections += f'[storage]\nurls = ["sqlite:///{directory}/sipherd.db"]\n'
         if row.setup == "trunk":
             return sections + settings.trunk_settings(services.gateway, DIALOG_CAPACITY)
         if row.feature == "media":
             sections += f'[media]\nrtpengine = ["{services.relay}"]\n'
         if row.feature == "lcr":
             sections += '[gateways.lcr]\ntable = "dr_gateways"\nprobe = 0\n'
-            sections += f"[control]\nhistory_bytes = {HISTORY_BYTES_PER_PHONE * row.phones}\n"
-        auth = f"nonces = 2_000_000\ncache = {2 * row.phones}\n"
+            sections += f"[control]\nhistory_bytes = {HISTORY_BYTES_PER_PHONE * row.phone_count}\n"
+        auth = f"nonces = 2_000_000\ncache = {2 * row.phone_count}\n"
         return sections + settings.provider_settings(
-            services.gateway, DIALOG_CAPACITY + row.phones, auth
+            services.gateway, DIALOG_CAPACITY + row.phone_count, auth
         )
 
-    def _write_policy_and_database(self, folder: Path) -> None:
-        row, services = self.row, self.services
+    def _write_policy_and_database(self, directory: Path) -> None:
+        row, services = self.case, self.services
         if row.setup == "lookup":
             policy = settings.lookup_policy(row.feature, services.web_service, services.gateway)
         elif row.setup == "trunk":
             policy = settings.trunk_policy()
             accounts = [(1, ip, 32, f"pbx{n}") for n, ip in enumerate(PBX_ADDRESSES)]
-            _insert_rows(folder, "address (grp, ip, mask, context_info)", accounts)
+            _insert_rows(directory, "address (grp, ip, mask, context_info)", accounts)
         elif row.setup == "provider":
             statements = {"hiding": "request.hide_topology()", "media": "request.anchor_media()"}
             policy = settings.provider_policy(statements.get(row.feature, ""), row.feature == "lcr")
-            self._insert_provider_rows(folder)
+            self._insert_provider_rows(directory)
         else:
             return
-        (folder / "routing.py").write_text(policy)
+        (directory / "routing.py").write_text(policy)
 
-    def _insert_provider_rows(self, folder: Path) -> None:
-        numbers = range(self.row.phones)
+    def _insert_provider_rows(self, directory: Path) -> None:
+        numbers = range(self.case.phone_count)
         names = (f"{SUBSCRIBER_PREFIX}{number}" for number in numbers)
         users = [(n, DOMAIN, md5(f"{n}:{DOMAIN}:{PASSWORD}".encode()).hexdigest()) for n in names]
-        _insert_rows(folder, "subscriber (username, domain, ha1)", users)
-        if self.row.feature == "lcr":
+        _insert_rows(directory, "subscriber (username, domain, ha1)", users)
+        if self.case.feature == "lcr":
             gateways = [(f"gw{n}", f"sip:{self.services.gateway};trunk={n}") for n in (1, 2)]
-            _insert_rows(folder, "dr_gateways (gwid, address)", gateways)
+            _insert_rows(directory, "dr_gateways (gwid, address)", gateways)
             rules = [("0", f"{E164_PREFIX}{number}", "gw1,gw2") for number in numbers]
-            _insert_rows(folder, "dr_rules (groupid, prefix, gwlist)", rules)
+            _insert_rows(directory, "dr_rules (groupid, prefix, gwlist)", rules)
 
     def _convert_debian_script(self) -> Sipherd:
-        node = Sipherd(self.folder)
+        node = Sipherd(self.directory)
         script = self._write_debian_script()
         listen = f"listen=udp:{node.host}:{node.port}"
         script.write_text(script.read_text().replace("#LISTEN#", listen))
-        converted = node.run_command("convert", str(script), "-o", str(self.folder / "converted"))
+        converted = node.run_command(
+            "convert", str(script), "-o", str(self.directory / "converted")
+        )
         if converted.returncode:
             raise ServerFailed(f"sipherd convert: {converted.stdout}{converted.stderr}")
-        node.config_path = self.folder / "converted" / "sipherd.toml"
+        node.config_path = self.directory / "converted" / "sipherd.toml"
         text = node.config_path.read_text()
         text = replace_once(text, r"^\[node\]$", f'[node]\nruntime_dir = "{node.runtime_dir}"')
         text = text.replace("\n[dialog]\n", f"\n[dialog]\ncapacity = {DIALOG_CAPACITY}\n")
@@ -286,20 +290,20 @@ class SipherdDeployment(Deployment):
 
 
 class KamailioDeployment(Deployment):
-    """A Kamailio installation configured for one benchmark case (`Row`)."""
+    """A Kamailio installation configured for one benchmark case (`BenchmarkCase`)."""
 
     title = "Kamailio"
-    deferred_s = 7.0  # `wt_timer` keeps a completed transaction for five seconds
+    deferred_work_s = 7.0  # `wt_timer` keeps a completed transaction for five seconds
 
     def create_nodes(self) -> list[Server]:
-        row = self.row
-        nodes = [Kamailio(self.folder)]
+        row = self.case
+        nodes = [Kamailio(self.directory)]
         if row.feature == "cluster":
-            nodes.append(Kamailio(self.folder / "second"))
+            nodes.append(Kamailio(self.directory / "second"))
             nodes[1].directory.mkdir()
         for node, peer in zip(nodes, reversed(nodes), strict=True):
             node.streams_port = self._allocate_streams_port()
-            if not row.uses_streams and (row.mode != "call" or "-r" in row.options):
+            if not row.uses_streams and (row.load_mode != "call" or "-r" in row.generator_options):
                 node.memory_mb = 512  # it takes a second per gigabyte to allocate
             elif row.setup != "minimal":
                 node.memory_mb = 2_560
@@ -317,40 +321,42 @@ class KamailioDeployment(Deployment):
             if row.setup == "debian":
                 node.template, node.defines = self._write_debian_script(), ()
             elif row.setup != "minimal":
-                node.template = settings.HERE / "kamailio.cfg"
+                node.template = settings.SETUPS_DIR / "kamailio.cfg"
                 node.defines += (row.setup.upper(),)
-                self._write_lists(node.directory)
+                self._write_lookup_tables(node.directory)
         return [*nodes]
 
-    def _write_lists(self, folder: Path) -> None:
+    def _write_lookup_tables(self, directory: Path) -> None:
         north = f"sip:{self.services.gateway}"
         south = f"{north};trunk=2"
         sets = f"1 {north}\n1 {south}\n2 {south}\n3 sip:127.0.9.250\n"
-        (folder / "gateways.list").write_text(sets)
+        (directory / "gateways.list").write_text(sets)
         accounts = (f"1 {ip} 32 0 pbx{number}\n" for number, ip in enumerate(PBX_ADDRESSES))
-        (folder / "pbx.list").write_text("".join(accounts))
+        (directory / "pbx.list").write_text("".join(accounts))
 
 
 class OpenSipsDeployment(Deployment):
     """OpenSIPS in the minimal set-up."""
 
     title = "OpenSIPS"
-    deferred_s = 10.0
+    deferred_work_s = 10.0
     program = "opensips"
 
     def create_nodes(self) -> list[Server]:
-        return [OpenSips(self.folder, self.program)]
+        return [OpenSips(self.directory, self.program)]
 
     def wait_until_ready(self) -> None:
         """Warm the server up, because it pays for each new page of shared memory."""
         run_load_generator(self.nodes[0], "call", "-w", 64, "-u", 1_000, "-d", 15, strict=False)
 
 
-def _insert_rows(folder: Path, table_and_columns: str, rows: Iterable[tuple[object, ...]]) -> None:
+def _insert_rows(
+    directory: Path, table_and_columns: str, rows: Iterable[tuple[object, ...]]
+) -> None:
     """Insert rows into a node's SQLite database, which is created if it is missing."""
-    file = folder / "sipherd.db"
+    file = directory / "sipherd.db"
     if not file.exists():
         create_tables(f"sqlite:///{file}")
-    marks = ", ".join("?" * (table_and_columns.count(",") + 1))
+    placeholders = ", ".join("?" * (table_and_columns.count(",") + 1))
     with closing(sqlite3.connect(file)) as database, database:
-        database.executemany(f"INSERT INTO {table_and_columns} VALUES ({marks})", rows)
+        database.executemany(f"INSERT INTO {table_and_columns} VALUES ({placeholders})", rows)

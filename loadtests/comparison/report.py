@@ -9,10 +9,10 @@ from datetime import date
 from pathlib import Path
 from typing import Any
 
-Result = dict[str, Any]
+ComparisonResult = dict[str, Any]
 
 
-def format_costs(results: Sequence[Result]) -> str:
+def format_costs(results: Sequence[ComparisonResult]) -> str:
     """Return a table of CPU times: medians, with the lowest and highest round in brackets."""
     names = [f"{server['server']}, µs" for server in results[0]["servers"]]
     lines = [["Set-up", *names, "Ratio", "Goal", "Failed operations"]]
@@ -21,31 +21,31 @@ def format_costs(results: Sequence[Result]) -> str:
         lines.append(
             [
                 result["title"],
-                *(_with_range(each["us"], each["us_range"], "{:,.0f}") for each in servers),
-                _with_range(result["ratio"], result["ratio_range"], "{:.2f}"),
+                *(_format_with_range(item["us"], item["us_range"], "{:,.0f}") for item in servers),
+                _format_with_range(result["ratio"], result["ratio_range"], "{:.2f}"),
                 f"{result['goal']}" + ("" if result["met"] else ", **missed**"),
-                "; ".join(str(each["failed"]) for each in servers),
+                "; ".join(str(item["failed"]) for item in servers),
             ]
         )
     return _format_table(lines)
 
 
-def format_latencies(results: Sequence[Result]) -> str:
+def format_latencies(results: Sequence[ComparisonResult]) -> str:
     """Return a table of each server's highest rate, and its latency at a common lower rate."""
     lines = [["Set-up", "Server", "Highest rate, per s", "At", "Median, ms", "p99, ms", "Failed"]]
     lines += [
         [
-            *(result["title"], each["server"], f"{each['highest_rate']:,}", f"{each['rate']:,}"),
-            *(f"{each['p50_ms']:.2f}", f"{each['p99_ms']:.2f}", str(each["failed"])),
+            *(result["title"], item["server"], f"{item['highest_rate']:,}", f"{item['rate']:,}"),
+            *(f"{item['p50_ms']:.2f}", f"{item['p99_ms']:.2f}", str(item["failed"])),
         ]
         for result in results
-        for each in result["servers"]
+        for item in result["servers"]
     ]
     return _format_table(lines)
 
 
-def _with_range(value: float, extremes: Sequence[float], form: str) -> str:
-    return f"{form} ({form}-{form})".format(value, *extremes)
+def _format_with_range(value: float, extremes: Sequence[float], format_spec: str) -> str:
+    return f"{format_spec} ({format_spec}-{format_spec})".format(value, *extremes)
 
 
 def _format_table(lines: Sequence[Sequence[str]]) -> str:
@@ -53,7 +53,7 @@ def _format_table(lines: Sequence[Sequence[str]]) -> str:
     return "\n".join([head, "|---" * len(lines[0]) + "|", *body])
 
 
-def draw_chart(results: Sequence[Result], path: Path) -> None:
+def draw_chart(results: Sequence[ComparisonResult], path: Path) -> None:
     """Draw a PNG bar chart of both servers' CPU time per operation."""
     from matplotlib.figure import Figure  # from the `load` extra; needed only here
 
@@ -62,7 +62,7 @@ def draw_chart(results: Sequence[Result], path: Path) -> None:
     for index, shift in enumerate((-0.2, 0.2)):
         servers = [result["servers"][index] for result in results]
         positions = [number + shift for number in range(len(results))]
-        costs = [each["us"] for each in servers]
+        costs = [server["us"] for server in servers]
         bars = axes.barh(positions, costs, height=0.4, label=servers[0]["server"])
         axes.bar_label(bars, fmt="%.0f", fontsize=8)
     axes.set_yticks(range(len(results)), [result["title"] for result in results])

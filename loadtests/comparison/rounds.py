@@ -19,7 +19,7 @@ from loadtests.comparison.deployment import Deployment
 
 WARMUP_S: Final = 0.5
 IDLE_SAMPLES: Final = 3  # the lowest counts, so that late work is not taken for the idle load
-MAX_TIMEOUT_SHARE: Final = 0.001  # share of operations
+MAX_TIMEOUT_FRACTION: Final = 0.001  # share of operations
 
 
 class LoadFailed(Exception):
@@ -32,14 +32,14 @@ class CpuCostMeter:
 
     deployment: Deployment
     runs: list[dict[str, Any]] = field(default_factory=list)  # the first is the warm-up
-    deferred_us: float = 0.0  # per operation
-    idle_share: float = 0.0  # of one core
+    deferred_cpu_us: float = 0.0  # per operation
+    idle_cpu_fraction: float = 0.0  # of one core
 
     def __post_init__(self) -> None:
-        self._began_at = self._last_run_at = time.monotonic()
+        self._started_at = self._last_run_at = time.monotonic()
         self._cpu_at_start = self.deployment.cpu_seconds()
         self._cdrs_at_start = self.deployment.count_cdrs()
-        self._loaded_s = self._loaded_cpu_s = 0.0
+        self._seconds_under_load = self._cpu_seconds_under_load = 0.0
 
     def run_round(self, seconds: float) -> None:
         """Run the load once; raise `LoadFailed` if the server rejects or loses operations."""
@@ -48,9 +48,9 @@ class CpuCostMeter:
         run = deployment.run_load(seconds)
         cpu_s = deployment.cpu_seconds() - before
         self._last_run_at = time.monotonic()
-        self._loaded_s += self._last_run_at - began
-        self._loaded_cpu_s += cpu_s
-        if not deployment.row.uses_streams:  # that benchmark leaves out its own set-up
+        self._seconds_under_load += self._last_run_at - began
+        self._cpu_seconds_under_load += cpu_s
+        if not deployment.case.uses_streams:  # that benchmark leaves out its own set-up
             require_success(deployment, run)
             run["server_cpu_us"] = 1e6 * cpu_s / run["done"]
         self.runs.append(run)
@@ -58,35 +58,39 @@ class CpuCostMeter:
     def add_deferred_work(self) -> None:
         """Wait until the server is idle and count what it did outside its rounds; then stop it."""
         deployment = self.deployment
-        if not deployment.row.uses_streams:
-            time.sleep(max(0.0, self._last_run_at + deployment.deferred_s - time.monotonic()))
-            self.idle_share = min(self._sample_cpu_share() for _ in range(IDLE_SAMPLES))
+        if not deployment.case.uses_streams:
+            time.sleep(max(0.0, self._last_run_at + deployment.deferred_work_s - time.monotonic()))
+            self.idle_cpu_fraction = min(self._sample_cpu_fraction() for _ in range(IDLE_SAMPLES))
             ended_at, cpu_s = time.monotonic(), deployment.cpu_seconds()
-            idle_cpu_s = self.idle_share * (ended_at - self._began_at - self._loaded_s)
-            deferred_s = cpu_s - self._cpu_at_start - self._loaded_cpu_s - idle_cpu_s
+            idle_cpu_s = self.idle_cpu_fraction * (
+                ended_at - self._started_at - self._seconds_under_load
+            )
+            deferred_s = cpu_s - self._cpu_at_start - self._cpu_seconds_under_load - idle_cpu_s
             done = sum(run["done"] for run in self.runs)
-            self.deferred_us = 1e6 * max(0.0, deferred_s) / done
+            self.deferred_cpu_us = 1e6 * max(0.0, deferred_s) / done
             self._require_cdrs(done)
         deployment.stop()
 
-    def _sample_cpu_share(self) -> float:
+    def _sample_cpu_fraction(self) -> float:
         """Return the share of a core that the server uses during the next second."""
         began, before = time.monotonic(), self.deployment.cpu_seconds()
         time.sleep(1.0)
         return (self.deployment.cpu_seconds() - before) / (time.monotonic() - began)
 
-    def _require_cdrs(self, calls: int) -> None:
+    def _require_cdrs(self, call_count: int) -> None:
         """Raise `LoadFailed` if the server saved work by leaving calls without a CDR."""
-        row = self.deployment.row
-        if row.mode == "call" and row.setup in ("provider", "trunk"):
+        row = self.deployment.case
+        if row.load_mode == "call" and row.setup in ("provider", "trunk"):
             written = self.deployment.count_cdrs() - self._cdrs_at_start
-            if written < calls * (1 - MAX_TIMEOUT_SHARE):
-                raise LoadFailed(f"{self.deployment.title} wrote {written} CDRs for {calls} calls")
+            if written < call_count * (1 - MAX_TIMEOUT_FRACTION):
+                raise LoadFailed(
+                    f"{self.deployment.title} wrote {written} CDRs for {call_count} calls"
+                )
 
     @property
     def costs_us(self) -> list[float]:
         """The CPU time per operation of each round, including the deferred work."""
-        return [run["server_cpu_us"] + self.deferred_us for run in self.runs[1:]]
+        return [run["server_cpu_us"] + self.deferred_cpu_us for run in self.runs[1:]]
 
     def summarize(self) -> dict[str, Any]:
         """Return the medians, the number of failed operations and the raw results."""
@@ -94,8 +98,8 @@ class CpuCostMeter:
             "server": self.deployment.title,
             "us": median(self.costs_us),
             "us_range": [min(self.costs_us), max(self.costs_us)],
-            "deferred_us": self.deferred_us,
-            "idle_share": self.idle_share,
+            "deferred_us": self.deferred_cpu_us,
+            "idle_share": self.idle_cpu_fraction,
             "per_second": median(run.get("per_second", 0) for run in self.runs[1:]),
             "failed": sum(map(count_failures, self.runs)),
             "runs": self.runs,
@@ -109,7 +113,11 @@ def count_failures(run: dict[str, Any]) -> int:
 
 def require_success(deployment: Deployment, run: dict[str, Any]) -> None:
     """Raise `LoadFailed` if any operation was rejected, or more than a few timed out."""
-    if run["refused"] or not run["done"] or count_failures(run) > MAX_TIMEOUT_SHARE * run["done"]:
+    if (
+        run["refused"]
+        or not run["done"]
+        or count_failures(run) > MAX_TIMEOUT_FRACTION * run["done"]
+    ):
         raise LoadFailed(
             f"{deployment.title} completed {run['done']} operations, rejected {run['refused']} "
             f"{run['statuses']} and left {run['gave_up']} without a response. Its log ends with:\n"
@@ -121,31 +129,31 @@ def run_alternating_rounds(
     deployments: Sequence[Deployment], rounds: int, seconds: float
 ) -> list[CpuCostMeter]:
     """Warm the started servers up, then load them in turn, changing the order in each round."""
-    meters = [CpuCostMeter(each) for each in deployments]
+    meters = [CpuCostMeter(deployment) for deployment in deployments]
     for meter in meters:
         meter.run_round(WARMUP_S)
-    if deployments[0].row.mode == "tls memory":
+    if deployments[0].case.load_mode == "tls memory":
         rounds, seconds = 1, 1.0  # later rounds would reuse the memory that the first has freed
     for number in range(rounds):
         for meter in meters if number % 2 == 0 else reversed(meters):
             meter.run_round(seconds)
     for meter in meters:
         costs = " ".join(f"{cost:.0f}" for cost in meter.costs_us)
-        title = f"{meter.deployment.row.title}, {meter.deployment.title}"
+        title = f"{meter.deployment.case.title}, {meter.deployment.title}"
         print(f"{title}: {costs} µs, before deferred work", file=sys.stderr, flush=True)
     return meters
 
 
 def compare_costs(
-    ours: CpuCostMeter, theirs: CpuCostMeter, title: str, goal: float
+    sipherd_meter: CpuCostMeter, other_meter: CpuCostMeter, title: str, max_ratio: float
 ) -> dict[str, Any]:
     """Return one line of the result: both servers' figures, and the ratio of adjacent rounds."""
-    ratios = [a / b for a, b in zip(ours.costs_us, theirs.costs_us, strict=True)]
+    ratios = [a / b for a, b in zip(sipherd_meter.costs_us, other_meter.costs_us, strict=True)]
     return {
         "title": title,
         "ratio": median(ratios),
         "ratio_range": [min(ratios), max(ratios)],
-        "goal": goal,
-        "met": median(ratios) <= goal,
-        "servers": [ours.summarize(), theirs.summarize()],
+        "goal": max_ratio,
+        "met": median(ratios) <= max_ratio,
+        "servers": [sipherd_meter.summarize(), other_meter.summarize()],
     }

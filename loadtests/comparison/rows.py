@@ -16,16 +16,16 @@ E164_PREFIX: Final = "+4989123"
 
 
 @dataclass(frozen=True)
-class Row:
+class BenchmarkCase:
     """One benchmark case, which is a row of the comparison table: a server set-up and its load."""
 
     title: str
     setup: str  # see `Deployment`
     feature: str  # a variant of the set-up, or ""
-    mode: str  # of the load generator, or of `run_stream_benchmark`
-    options: GeneratorOptions
+    load_mode: str  # of the load generator, or of `run_stream_benchmark`
+    generator_options: GeneratorOptions
     goal: float  # the highest acceptable ratio to Kamailio
-    phones: int = PHONE_COUNT
+    phone_count: int = PHONE_COUNT
 
     @property
     def uses_streams(self) -> bool:
@@ -35,7 +35,9 @@ class Row:
     @property
     def needs_registrations(self) -> bool:
         """True if the phones must register before the first round."""
-        return self.mode != "options" and ("-n" not in self.options or "-a" in self.options)
+        return self.load_mode != "options" and (
+            "-n" not in self.generator_options or "-a" in self.generator_options
+        )
 
 
 _CLOSED_LOOP_CALL_OPTIONS: Final = ("-w", 64)  # calls in flight
@@ -43,11 +45,11 @@ _REGISTER_OPTIONS: Final = ("-w", 128)
 _FIXED_RATE_OPTIONS: Final = ("-r", 500, "-H", 0.1)
 _MEDIA_RELAY_OPTIONS: Final = ("-r", 300)  # rtpengine cannot take the full rate
 _SUBSCRIBER_OPTIONS: Final = ("-U", SUBSCRIBER_PREFIX, "-a", PASSWORD, "-N")
-_TO_CARRIER: Final = (*_SUBSCRIBER_OPTIONS, "-n", E164_PREFIX)
-_FROM_PBX: Final = ("-n", NATIONAL_PREFIX)
+_CARRIER_CALL_OPTIONS: Final = (*_SUBSCRIBER_OPTIONS, "-n", E164_PREFIX)
+_PBX_CALL_OPTIONS: Final = ("-n", NATIONAL_PREFIX)
 
-PROVIDER_ROWS: Final = {
-    "provider-register": Row(
+PROVIDER_CASES: Final = {
+    "provider-register": BenchmarkCase(
         "Provider: REGISTER",
         "provider",
         "",
@@ -55,7 +57,7 @@ PROVIDER_ROWS: Final = {
         (*_REGISTER_OPTIONS, *_SUBSCRIBER_OPTIONS, "-C"),
         0.5,
     ),
-    "provider-phone": Row(
+    "provider-phone": BenchmarkCase(
         "Provider: call to a phone",
         "provider",
         "",
@@ -63,73 +65,75 @@ PROVIDER_ROWS: Final = {
         (*_CLOSED_LOOP_CALL_OPTIONS, *_SUBSCRIBER_OPTIONS),
         0.7,
     ),
-    "provider-carrier": Row(
+    "provider-carrier": BenchmarkCase(
         "Provider: call to a carrier",
         "provider",
         "",
         "call",
-        (*_CLOSED_LOOP_CALL_OPTIONS, *_TO_CARRIER),
+        (*_CLOSED_LOOP_CALL_OPTIONS, *_CARRIER_CALL_OPTIONS),
         0.7,
     ),
-    "hidden": Row(
+    "hidden": BenchmarkCase(
         "Provider: topology hiding",
         "provider",
         "hiding",
         "call",
-        (*_CLOSED_LOOP_CALL_OPTIONS, *_TO_CARRIER),
+        (*_CLOSED_LOOP_CALL_OPTIONS, *_CARRIER_CALL_OPTIONS),
         0.7,
     ),
-    "media": Row(
+    "media": BenchmarkCase(
         "Provider: rtpengine, 300 CPS",
         "provider",
         "media",
         "call",
-        (*_MEDIA_RELAY_OPTIONS, *_TO_CARRIER),
+        (*_MEDIA_RELAY_OPTIONS, *_CARRIER_CALL_OPTIONS),
         0.9,
     ),
-    "trunk": Row("Trunk", "trunk", "", "call", (*_CLOSED_LOOP_CALL_OPTIONS, *_FROM_PBX), 0.7),
-    "trunk-500": Row(
-        "Trunk, 500 CPS", "trunk", "", "call", (*_FIXED_RATE_OPTIONS, *_FROM_PBX), 0.9
+    "trunk": BenchmarkCase(
+        "Trunk", "trunk", "", "call", (*_CLOSED_LOOP_CALL_OPTIONS, *_PBX_CALL_OPTIONS), 0.7
     ),
-    "cluster": Row(
+    "trunk-500": BenchmarkCase(
+        "Trunk, 500 CPS", "trunk", "", "call", (*_FIXED_RATE_OPTIONS, *_PBX_CALL_OPTIONS), 0.9
+    ),
+    "cluster": BenchmarkCase(
         "Trunk on two nodes",
         "trunk",
         "cluster",
         "call",
-        (*_CLOSED_LOOP_CALL_OPTIONS, *_FROM_PBX),
+        (*_CLOSED_LOOP_CALL_OPTIONS, *_PBX_CALL_OPTIONS),
         0.7,
     ),
-    "sql": Row(
+    "sql": BenchmarkCase(
         "Call with an SQL query",
         "lookup",
         "sql",
         "call",
-        (*_CLOSED_LOOP_CALL_OPTIONS, *_FROM_PBX),
+        (*_CLOSED_LOOP_CALL_OPTIONS, *_PBX_CALL_OPTIONS),
         0.9,
     ),
-    "http": Row(
+    "http": BenchmarkCase(
         "Call with an HTTP request",
         "lookup",
         "http",
         "call",
-        (*_CLOSED_LOOP_CALL_OPTIONS, *_FROM_PBX),
+        (*_CLOSED_LOOP_CALL_OPTIONS, *_PBX_CALL_OPTIONS),
         0.9,
     ),
-    "table": Row(
+    "table": BenchmarkCase(
         "Call with a counter",
         "lookup",
         "table",
         "call",
-        (*_CLOSED_LOOP_CALL_OPTIONS, *_FROM_PBX),
+        (*_CLOSED_LOOP_CALL_OPTIONS, *_PBX_CALL_OPTIONS),
         0.7,
     ),
-    "debian-register": Row(
+    "debian-register": BenchmarkCase(
         "Debian's script: REGISTER", "debian", "nat", "refresh", (*_REGISTER_OPTIONS, "-N"), 0.5
     ),
-    "debian-call": Row(
+    "debian-call": BenchmarkCase(
         "Debian's script: call", "debian", "", "call", _CLOSED_LOOP_CALL_OPTIONS, 0.7
     ),
-    "debian-nat-call": Row(
+    "debian-nat-call": BenchmarkCase(
         "Debian's script: rtpengine, 300 CPS",
         "debian",
         "nat",
@@ -137,20 +141,24 @@ PROVIDER_ROWS: Final = {
         (*_MEDIA_RELAY_OPTIONS, "-N"),
         0.9,
     ),
-    "plain": Row("Default policy: call", "plain", "", "call", _CLOSED_LOOP_CALL_OPTIONS, 0.5),
-    "plain-500": Row(
+    "plain": BenchmarkCase(
+        "Default policy: call", "plain", "", "call", _CLOSED_LOOP_CALL_OPTIONS, 0.5
+    ),
+    "plain-500": BenchmarkCase(
         "Default policy: call, 500 CPS", "plain", "", "call", _FIXED_RATE_OPTIONS, 0.9
     ),
 }
-MINIMAL_ROWS: Final = {
-    "options": Row("OPTIONS", "minimal", "", "options", _REGISTER_OPTIONS, 0.4),
-    "refresh": Row("REGISTER refresh", "minimal", "", "refresh", _REGISTER_OPTIONS, 0.4),
-    "call": Row(
+MINIMAL_CASES: Final = {
+    "options": BenchmarkCase("OPTIONS", "minimal", "", "options", _REGISTER_OPTIONS, 0.4),
+    "refresh": BenchmarkCase("REGISTER refresh", "minimal", "", "refresh", _REGISTER_OPTIONS, 0.4),
+    "call": BenchmarkCase(
         "Call, 64 in flight", "minimal", "", "call", _CLOSED_LOOP_CALL_OPTIONS, 0.52, 1_000
     ),
-    "call-16": Row("Call, 16 in flight", "minimal", "", "call", ("-w", 16), 1.0, 1_000),
-    "call-256": Row("Call, 256 in flight", "minimal", "", "call", ("-w", 256), 0.52, 1_000),
-    "tracked": Row(
+    "call-16": BenchmarkCase("Call, 16 in flight", "minimal", "", "call", ("-w", 16), 1.0, 1_000),
+    "call-256": BenchmarkCase(
+        "Call, 256 in flight", "minimal", "", "call", ("-w", 256), 0.52, 1_000
+    ),
+    "tracked": BenchmarkCase(
         "Call with dialog tracking",
         "minimal",
         "dialogs",
@@ -159,7 +167,7 @@ MINIMAL_ROWS: Final = {
         0.52,
         1_000,
     ),
-    "digest": Row(
+    "digest": BenchmarkCase(
         "REGISTER refresh, SHA-256",
         "minimal",
         "auth",
@@ -168,9 +176,9 @@ MINIMAL_ROWS: Final = {
         0.45,
     ),
 }
-STREAM_ROWS: Final = {
-    mode.replace(" ", "-"): Row(title, "minimal", "streams", mode, (), goal)
-    for mode, title, goal in (
+STREAM_CASES: Final = {
+    mode.replace(" ", "-"): BenchmarkCase(title, "minimal", "streams", mode, (), max_cpu_ratio)
+    for mode, title, max_cpu_ratio in (
         ("tls memory", "Idle TLS connection, in kB", 0.5),
         ("tcp refresh", "REGISTER refresh over TCP", 0.75),
         ("tls refresh", "REGISTER refresh over TLS", 0.75),
@@ -180,4 +188,4 @@ STREAM_ROWS: Final = {
         ("tls return", "TLS 1.2 session resumption", 1.0),
     )
 }
-ROWS: Final = {**PROVIDER_ROWS, **MINIMAL_ROWS, **STREAM_ROWS}
+ALL_CASES: Final = {**PROVIDER_CASES, **MINIMAL_CASES, **STREAM_CASES}

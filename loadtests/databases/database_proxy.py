@@ -47,7 +47,7 @@ class DatabaseProxy:
     # text substitutions in statements
     substitutions: dict[bytes, bytes] = field(default_factory=dict)
     port: int = field(default_factory=free_port)
-    is_cut: bool = False
+    is_link_down: bool = False
     # the latest statements
     recent_statements: deque[str] = field(default_factory=lambda: deque(maxlen=100))
     open_connections: dict[asyncio.Task[None], asyncio.StreamWriter] = field(default_factory=dict)
@@ -161,7 +161,7 @@ class DatabaseProxy:
 
     async def wait_while_link_down(self) -> None:
         """Wait while the link is cut. Data is delayed, not lost, as with TCP retransmission."""
-        while self.is_cut:
+        while self.is_link_down:
             await asyncio.sleep(LINK_DOWN_POLL_INTERVAL_S)
 
     async def wait_for_idle_timeout(self, last_used_at: list[float]) -> None:

@@ -16,11 +16,11 @@ SERVERS: Final = {"mariadb": MariaDb, "postgresql": PostgreSql}
 
 
 @contextmanager
-def empty_databases(kind: str, folder: Path) -> Iterator[Callable[[str], str]]:
+def empty_databases(kind: str, directory: Path) -> Iterator[Callable[[str], str]]:
     """Yield a function that creates a database with empty tables and returns its URL."""
 
     def create_file(name: str) -> str:
-        create_tables(url := f"sqlite:///{folder}/{name}.db")
+        create_tables(url := f"sqlite:///{directory}/{name}.db")
         return url
 
     if kind == "sqlite":

@@ -18,10 +18,10 @@ class MariaDb(SqlServer):
 
     scheme = "mysql+mysqldb"
 
-    def __init__(self, folder: Path, *options: str) -> None:
-        super().__init__(folder, *options)
-        self.socket = folder / "s"
-        self.idle_s = 0.0  # idle timeout of a proxy in front of the server; 0 for no proxy
+    def __init__(self, directory: Path, *options: str) -> None:
+        super().__init__(directory, *options)
+        self.socket = directory / "s"
+        self.idle_timeout_s = 0.0  # idle timeout of a proxy in front of the server; 0 for no proxy
         self.proxy = ExitStack()
         as_root = ["--user=root"] if os.geteuid() == 0 else []
         self.user = as_root
@@ -31,8 +31,8 @@ class MariaDb(SqlServer):
                 "--no-defaults",
                 "--auth-root-authentication-method=normal",
                 "--skip-test-db",
-                f"--datadir={folder / 'data'}",
-                f"--tmpdir={folder}",  # concurrent servers would collide in /tmp
+                f"--datadir={directory / 'data'}",
+                f"--tmpdir={directory}",  # concurrent servers would collide in /tmp
                 *as_root,
             ],
             check=False,
@@ -44,8 +44,8 @@ class MariaDb(SqlServer):
     def start(self) -> None:
         """Start the server and wait until it accepts queries."""
         super().start()
-        if self.idle_s and self.client_port == self.port:
-            proxy = DatabaseProxy(self.port, self.idle_s)
+        if self.idle_timeout_s and self.client_port == self.port:
+            proxy = DatabaseProxy(self.port, self.idle_timeout_s)
             self.client_port = self.proxy.enter_context(run_proxy_in_thread(proxy)).port
 
     def create_user(self) -> None:
@@ -61,12 +61,12 @@ class MariaDb(SqlServer):
             [
                 "mariadbd",
                 "--no-defaults",
-                f"--datadir={self.folder / 'data'}",
-                f"--tmpdir={self.folder}",
+                f"--datadir={self.directory / 'data'}",
+                f"--tmpdir={self.directory}",
                 f"--socket={self.socket}",
                 f"--port={self.port}",
                 "--bind-address=127.0.0.1",
-                f"--pid-file={self.folder / 'pid'}",
+                f"--pid-file={self.directory / 'pid'}",
                 "--innodb-flush-log-at-trx-commit=1",
                 "--innodb-buffer-pool-size=64M",
                 "--innodb-log-file-size=32M",

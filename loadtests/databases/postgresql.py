@@ -28,18 +28,18 @@ class PostgreSql(SqlServer):
 
     scheme = "postgresql+psycopg"
 
-    def __init__(self, folder: Path, *options: str, primary: PostgreSql | None = None) -> None:
+    def __init__(self, directory: Path, *options: str, primary: PostgreSql | None = None) -> None:
         """Initialize an empty server or, with `primary`, a streaming standby of that server."""
-        super().__init__(folder, *options)
-        self.data_dir = folder / "data"
-        self.account: dict[str, Any] = {}
+        super().__init__(directory, *options)
+        self.data_dir = directory / "data"
+        self.os_account: dict[str, Any] = {}
         if os.geteuid() == 0:
-            self.account = {"user": OS_ACCOUNT, "group": OS_ACCOUNT, "extra_groups": []}
-            shutil.chown(folder, OS_ACCOUNT, OS_ACCOUNT)
+            self.os_account = {"user": OS_ACCOUNT, "group": OS_ACCOUNT, "extra_groups": []}
+            shutil.chown(directory, OS_ACCOUNT, OS_ACCOUNT)
         init = ["initdb", "-D", str(self.data_dir), "-U", "postgres", "-A", "trust", "-E", "UTF8"]
         init.append("--locale=C.UTF-8")
         if primary is not None:
-            source = ("-h", str(primary.folder), "-p", str(primary.port), "-U", "postgres")
+            source = ("-h", str(primary.directory), "-p", str(primary.port), "-U", "postgres")
             init = ["pg_basebackup", "-D", str(self.data_dir), *source, "-R", "-c", "fast"]
         result = subprocess.run(
             [postgresql_binary_path(init[0]), *init[1:], "--no-sync"],
@@ -47,7 +47,7 @@ class PostgreSql(SqlServer):
             capture_output=True,
             text=True,
             cwd="/",
-            **self.account,
+            **self.os_account,
         )
         if result.returncode:
             raise RuntimeError(result.stdout[-2_000:] + result.stderr[-2_000:])
@@ -58,7 +58,7 @@ class PostgreSql(SqlServer):
         settings = {
             "port": self.port,
             "listen_addresses": "127.0.0.1",
-            "unix_socket_directories": self.folder,
+            "unix_socket_directories": self.directory,
             "shared_buffers": "32MB",
             "max_connections": 60,
         }
@@ -68,7 +68,7 @@ class PostgreSql(SqlServer):
             stdout=subprocess.DEVNULL,
             stderr=log,
             cwd="/",
-            **self.account,
+            **self.os_account,
         )
 
     def _seems_ready(self) -> bool:
@@ -87,18 +87,18 @@ class PostgreSql(SqlServer):
         if not self.sql(f"SELECT 1 FROM pg_roles WHERE rolname = '{USER}'"):
             self.sql(f"CREATE ROLE {USER} LOGIN CREATEDB PASSWORD '{PASSWORD}'")
 
-    def signal(self, number: signal.Signals) -> None:
+    def signal(self, signal_number: signal.Signals) -> None:
         """Send a signal to the postmaster and then to its backend processes."""
         assert self.process is not None
         pid = self.process.pid
-        if number == signal.SIGSTOP:
+        if signal_number == signal.SIGSTOP:
             # otherwise it could fork a backend that is missing from the list
-            super().signal(number)
+            super().signal(signal_number)
         others = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
         for item in (pid, *map(int, others)):
             with suppress(ProcessLookupError):
-                os.kill(item, number)
-        if number == signal.SIGKILL:
+                os.kill(item, signal_number)
+        if signal_number == signal.SIGKILL:
             self.process.wait()
 
     def resume_or_restart(self) -> None:
@@ -128,7 +128,7 @@ class PostgreSql(SqlServer):
                     "-v",
                     "ON_ERROR_STOP=1",
                 ),
-                *("-h", str(self.folder), "-p", str(self.port), "-U", "postgres"),
+                *("-h", str(self.directory), "-p", str(self.port), "-U", "postgres"),
                 *("-d", database or "postgres"),
             ],
             input=statements,
@@ -151,7 +151,7 @@ class PostgreSql(SqlServer):
         self.process.wait()
         standby.sql("SELECT pg_promote()")
         (self.data_dir / "standby.signal").touch()
-        source = f"primary_conninfo=host={standby.folder} port={standby.port} user=postgres"
+        source = f"primary_conninfo=host={standby.directory} port={standby.port} user=postgres"
         self.options = (*self.options, "-c", source)
         self.start()
 

@@ -27,19 +27,19 @@ class RedisServer(DatabaseServerProcess):
 
     short_timeout_query = "?socket_timeout=1"  # URL suffix that sets a short timeout
 
-    def __init__(self, folder: Path, *options: str) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, *options: str) -> None:
+        self.directory = directory
         self.port = free_port()
         self.options = options
-        self.members = [self]
-        folder.mkdir(exist_ok=True)
+        self.cluster_members = [self]
+        directory.mkdir(exist_ok=True)
 
     def start(self) -> None:
         """Start the server and wait until it responds to PING."""
         settings = {
             "port": self.port,
             "bind": "127.0.0.1",
-            "dir": self.folder,
+            "dir": self.directory,
             "requirepass": PASSWORD,
             "masterauth": PASSWORD,
             "appendonly": "yes",
@@ -47,14 +47,14 @@ class RedisServer(DatabaseServerProcess):
             "repl-diskless-sync-delay": 0,
         }
         words = [word for name, value in settings.items() for word in (f"--{name}", str(value))]
-        with (self.folder / "log").open("ab") as log:
+        with (self.directory / "log").open("ab") as log:
             self.process = subprocess.Popen(
                 ["redis-server", *words, *self.options], stdout=log, stderr=log
             )
         deadline = time.monotonic() + START_TIMEOUT_S
         while not self.is_responding():
             if self.process.poll() is not None or time.monotonic() > deadline:
-                raise RuntimeError((self.folder / "log").read_text()[-2_000:])
+                raise RuntimeError((self.directory / "log").read_text()[-2_000:])
             time.sleep(0.02)
 
     def is_responding(self) -> bool:

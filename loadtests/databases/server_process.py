@@ -16,13 +16,13 @@ class DatabaseServerProcess:
         """Start the server and wait until it accepts queries."""
         raise NotImplementedError
 
-    def signal(self, number: signal.Signals) -> None:
+    def signal(self, signal_number: signal.Signals) -> None:
         """Send a signal to the server; for SIGSTOP and SIGKILL, wait until it takes effect."""
         assert self.process is not None
-        self.process.send_signal(number)
-        if number == signal.SIGKILL:
+        self.process.send_signal(signal_number)
+        if signal_number == signal.SIGKILL:
             self.process.wait()
-        elif number == signal.SIGSTOP and self.is_up:
+        elif signal_number == signal.SIGSTOP and self.is_up:
             # The other threads keep serving until the thread that gets the signal is scheduled.
             os.waitid(os.P_PID, self.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
 

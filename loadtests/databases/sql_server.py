@@ -23,21 +23,21 @@ class SqlServer(DatabaseServerProcess):
     start_timeout_s = 60.0
     short_timeout_query = "?read_timeout=1"  # URL suffix that sets a short timeout
 
-    def __init__(self, folder: Path, *options: str) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, *options: str) -> None:
+        self.directory = directory
         self.port = free_port()
         self.client_port = self.port  # the port that sipherd connects to, possibly a proxy's
         self.options = options
-        self.members = [self]
+        self.cluster_members = [self]
 
     def start(self) -> None:
         """Start the server and wait until it accepts queries."""
-        with (self.folder / "log").open("ab") as log:
+        with (self.directory / "log").open("ab") as log:
             self.process = self._launch(log)
         deadline = time.monotonic() + self.start_timeout_s
         while not (self._seems_ready() and self._accepts_queries()):
             if self.process.poll() is not None or time.monotonic() > deadline:
-                raise RuntimeError((self.folder / "log").read_text()[-2_000:])
+                raise RuntimeError((self.directory / "log").read_text()[-2_000:])
             time.sleep(0.05)
         self.create_user()
 

@@ -45,11 +45,11 @@ def run_subscriber_database(
     from workers.storage.setup import create_tables
 
     with ExitStack() as stack:
-        folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="subscribers-"))
+        directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="subscribers-"))
         if disk_mib and may_mount():
-            stack.enter_context(small_disk(Path(folder), disk_mib))
-        database = MariaDb(Path(folder))
-        database.idle_s = idle_s
+            stack.enter_context(small_disk(Path(directory), disk_mib))
+        database = MariaDb(Path(directory))
+        database.idle_timeout_s = idle_s
         try:
             database.start()
             url = database.url("sipherd")

@@ -58,7 +58,7 @@ class LossyNodeLinks(NamespaceNetwork):
         self.quality: dict[LinkDirection, LinkQuality] = dict.fromkeys(
             self.directions, PERFECT_LINK
         )
-        self.passed = self.lost = 0
+        self.forwarded_packets = self.dropped_packets = 0
         self._random = random.Random(seed)
         self._tun_fd_by_node: dict[int, int] = {}
         self._delayed_packets: list[tuple[float, int, int, bytes]] = []
@@ -137,7 +137,7 @@ class LossyNodeLinks(NamespaceNetwork):
     def _on_packet(self, direction: LinkDirection, packet: bytes) -> None:
         quality = self.quality.get(direction, CUT_LINK)
         if self._random.random() < quality.loss_fraction:
-            self.lost += 1
+            self.dropped_packets += 1
         elif quality.delay_ms:
             due = time.monotonic() + self._random.uniform(0.5, 1.5) * quality.delay_ms / 1_000
             heapq.heappush(
@@ -149,4 +149,4 @@ class LossyNodeLinks(NamespaceNetwork):
     def _deliver(self, target: int, packet: bytes) -> None:
         with suppress(OSError):  # a full device drops packets too
             os.write(self._tun_fd_by_node[target], packet)
-            self.passed += 1
+            self.forwarded_packets += 1

@@ -53,9 +53,9 @@ _CALL_COUNTS_STRUCT: Final = struct.Struct(f"{len(ERRNO_BY_SYSCALL) + 2}q")
 PidRange = tuple[int, int]  # lowest and highest targeted PID
 
 
-def build_fault_injection_library(folder: Path) -> Path:
+def build_fault_injection_library(directory: Path) -> Path:
     """Compile the fault injection library and return its path."""
-    library = folder / "failing_calls.so"
+    library = directory / "failing_calls.so"
     order = "-DCALLS=" + ",".join(call.upper() for call in ERRNO_BY_SYSCALL)
     flags = ["-O2", "-Wall", "-Wextra", "-Werror", "-shared", "-fPIC", order]
     subprocess.run(["cc", *flags, "-o", str(library), str(LIBRARY_SOURCE), "-ldl"], check=True)

@@ -5,12 +5,12 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
-COMMAND = (
+OPENSSL_COMMAND = (
     "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 30"
     " -subj /CN=sip.test -keyout server.key -out server.crt"
 )
 
 
-def generate_certificate(folder: Path) -> None:
+def generate_certificate(directory: Path) -> None:
     """Generate `server.crt` and `server.key` in a directory."""
-    subprocess.run(COMMAND.split(), cwd=folder, check=True, capture_output=True)
+    subprocess.run(OPENSSL_COMMAND.split(), cwd=directory, check=True, capture_output=True)

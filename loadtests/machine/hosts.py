@@ -13,7 +13,7 @@ from typing import Final
 
 from loadtests.machine.namespaces import PHONES_NAMESPACE, NamespaceNetwork, node_static_address
 from loadtests.machine.processes import child_pids
-from loadtests.nodes.servers import ROOT, ServerFailed
+from loadtests.nodes.servers import PROJECT_ROOT, ServerFailed
 
 # Directories that these programs write to or read their settings from.
 PRIVATE_DIRECTORIES: Final = (
@@ -52,12 +52,12 @@ class SimulatedHost:
     """A simulated host. Its PID 1 runs the `services` script; killing it ends all processes."""
 
     def __init__(
-        self, network: NamespaceNetwork, node_number: int, folder: Path, services: str
+        self, network: NamespaceNetwork, node_number: int, directory: Path, services: str
     ) -> None:
         self.network, self.node_number, self.disk = (
             network,
             node_number,
-            folder / f"node{node_number}",
+            directory / f"node{node_number}",
         )
         self.process: subprocess.Popen[bytes] | None = None
         self.disk.mkdir()
@@ -72,7 +72,7 @@ class SimulatedHost:
         up = self.disk / "up"
         up.unlink(missing_ok=True)
         spaces = ["--pid", "--mount", "--uts", "--ipc", "--propagation", "private"]
-        agents = ROOT / "conf" / "failover" / "ocf"
+        agents = PROJECT_ROOT / "conf" / "failover" / "ocf"
         script = ["bash", self.disk / "boot", self.disk, f"node{self.node_number}", agents]
         command = ["unshare", "--fork", "--kill-child", *spaces, *map(str, script)]
         with (self.disk / "console").open("ab") as console:

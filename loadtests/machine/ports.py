@@ -10,7 +10,7 @@ import os
 import random
 import socket
 
-FIRST, LAST = map(int, os.environ.get("SIPHERD_PORTS", "21000-29999").split("-"))
+FIRST_PORT, LAST_PORT = map(int, os.environ.get("SIPHERD_PORTS", "21000-29999").split("-"))
 _allocated_ports: dict[int, None] = {}  # in allocation order
 
 
@@ -32,13 +32,13 @@ def free_port(count: int = 1) -> int:
     """Return the first of `count` consecutive free ports that were not allocated recently."""
     while True:
         for _ in itertools.repeat(None, 5_000):
-            port = random.randrange(FIRST, LAST - count + 2)
+            port = random.randrange(FIRST_PORT, LAST_PORT - count + 2)
             expected = range(port, port + count)
             if _allocated_ports.keys().isdisjoint(expected) and all(_is_free(p) for p in expected):
                 _allocated_ports.update(dict.fromkeys(expected))
                 return port
         if not _allocated_ports:
-            raise RuntimeError(f"no free port between {FIRST} and {LAST}")
+            raise RuntimeError(f"no free port between {FIRST_PORT} and {LAST_PORT}")
         # the oldest allocations are probably no longer in use
         for port in list(_allocated_ports)[: len(_allocated_ports) // 2 + 1]:
             del _allocated_ports[port]
@@ -46,7 +46,7 @@ def free_port(count: int = 1) -> int:
 
 def unique_loopback_address(index: int) -> str:
     """Return a loopback address unique to this run, provided its port range is unique."""
-    return f"127.{index}.{FIRST >> 8}.{FIRST & 0xFF}"
+    return f"127.{index}.{FIRST_PORT >> 8}.{FIRST_PORT & 0xFF}"
 
 
 def release_port(port: int) -> None:

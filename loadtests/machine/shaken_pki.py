@@ -24,7 +24,7 @@ ORIGID = "123e4567-e89b-42d3-a456-426614174000"
 
 
 @dataclass(frozen=True)
-class Party:
+class CertificateWithKey:
     """A certificate with its key, and the intermediates that are published with it."""
 
     key: ec.EllipticCurvePrivateKey
@@ -41,7 +41,9 @@ class Party:
         form = PrivateFormat.TraditionalOpenSSL
         return self.key.private_bytes(Encoding.PEM, form, NoEncryption())
 
-    def identity(self, url: str, claims: dict[str, Any], ppt: str = "shaken", **header: Any) -> str:
+    def sign_identity_header(
+        self, url: str, claims: dict[str, Any], ppt: str = "shaken", **header: Any
+    ) -> str:
         """Return an Identity header value; `header` overrides fields of the JOSE header."""
         header = {"ppt": ppt, "typ": "passport", "x5u": url} | header
         token = jwt.encode(dict(sorted(claims.items())), self.key, "ES256", header)
@@ -54,7 +56,7 @@ def shaken_claims(orig: str, dest: str, iat: float, attest: str = "A") -> dict[s
     return {"attest": attest, "iat": int(iat), "origid": ORIGID, **numbers}
 
 
-def provider_code(code: str) -> x509.UnrecognizedExtension:
+def encode_provider_code(code: str) -> x509.UnrecognizedExtension:
     """Return a TNAuthList with one service provider code."""
     size = len(code)
     der = bytes([0x30, size + 4, 0xA0, size + 2, 0x16, size]) + code.encode()
@@ -67,13 +69,13 @@ def key_usage(signs_certificates: bool) -> x509.KeyUsage:
     return x509.KeyUsage(not signs_certificates, *unused, *(signs_certificates,) * 2, False, False)
 
 
-def issue(
+def issue_certificate(
     name: str,
-    issuer: Party | None,
+    issuer: CertificateWithKey | None,
     *extensions: x509.ExtensionType,
     days: tuple[float, float] = (-1, 30),
     curve: ec.EllipticCurve | None = None,
-) -> Party:
+) -> CertificateWithKey:
     """Issue a certificate that is valid between `days` from now; self-signed without `issuer`."""
     key = ec.generate_private_key(curve or ec.SECP256R1())
     subject = x509.Name.from_rfc4514_string(f"CN={name},O=Example,C=US")
@@ -86,24 +88,35 @@ def issue(
         builder = builder.add_extension(extension, is_critical)
     certificate = builder.sign(issuer.key if issuer else key, hashes.SHA256())
     if issuer is None or issuer.certificate.issuer == issuer.certificate.subject:
-        return Party(key, certificate)
-    return Party(key, certificate, (issuer.certificate, *issuer.intermediates))
+        return CertificateWithKey(key, certificate)
+    return CertificateWithKey(key, certificate, (issuer.certificate, *issuer.intermediates))
 
 
-def authority(name: str, issuer: Party | None = None, **options: Any) -> Party:
+def issue_ca_certificate(
+    name: str, issuer: CertificateWithKey | None = None, **options: Any
+) -> CertificateWithKey:
     """Issue a root or an intermediate certificate."""
-    return issue(name, issuer, x509.BasicConstraints(True, None), key_usage(True), **options)
+    return issue_certificate(
+        name, issuer, x509.BasicConstraints(True, None), key_usage(True), **options
+    )
 
 
-def signer(code: str, issuer: Party, **options: Any) -> Party:
+def issue_signer_certificate(
+    code: str, issuer: CertificateWithKey, **options: Any
+) -> CertificateWithKey:
     """Issue a service provider's certificate."""
     policies = x509.CertificatePolicies([x509.PolicyInformation(SHAKEN_POLICY, None)])
     extensions = (x509.BasicConstraints(False, None), key_usage(False), policies)
-    return issue(f"SHAKEN {code}", issuer, *extensions, provider_code(code), **options)
+    return issue_certificate(
+        f"SHAKEN {code}", issuer, *extensions, encode_provider_code(code), **options
+    )
 
 
 def revocation_list(
-    issuer: Party, *revoked: Party, days: float = 1, encoding: Encoding = Encoding.PEM
+    issuer: CertificateWithKey,
+    *revoked: CertificateWithKey,
+    days: float = 1,
+    encoding: Encoding = Encoding.PEM,
 ) -> bytes:
     """Return a CRL; an entry names its certificate's issuer only if that changes (RFC 5280)."""
     now, current = datetime.now(UTC), issuer.certificate.subject

@@ -20,20 +20,20 @@ def may_mount() -> bool:
 
 
 @contextmanager
-def small_disk(folder: Path, mebibytes: int) -> Iterator[None]:
-    """Mount a tmpfs of the given size on `folder` for the duration of the context."""
+def small_disk(directory: Path, mebibytes: int) -> Iterator[None]:
+    """Mount a tmpfs of the given size on `directory` for the duration of the context."""
     options = ["-t", "tmpfs", "-o", f"size={mebibytes}m", "tmpfs"]
-    subprocess.run(["mount", *options, str(folder)], check=True)
+    subprocess.run(["mount", *options, str(directory)], check=True)
     try:
         yield
     finally:
-        subprocess.run(["umount", "-l", str(folder)], check=True)
+        subprocess.run(["umount", "-l", str(directory)], check=True)
 
 
-def fill_disk(folder: Path) -> int:
+def fill_disk(directory: Path) -> int:
     """Fill the file system completely and return the number of bytes allocated."""
     taken = 0
-    descriptor = os.open(folder / FILLER_FILE_NAME, os.O_CREAT | os.O_WRONLY)
+    descriptor = os.open(directory / FILLER_FILE_NAME, os.O_CREAT | os.O_WRONLY)
     try:
         for size in FILL_CHUNK_BYTES:
             try:
@@ -48,6 +48,6 @@ def fill_disk(folder: Path) -> int:
     return taken
 
 
-def free_disk_space(folder: Path) -> None:
+def free_disk_space(directory: Path) -> None:
     """Free the space allocated by `fill_disk`."""
-    (folder / FILLER_FILE_NAME).unlink()
+    (directory / FILLER_FILE_NAME).unlink()

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 TOKEN: Final = "token-for-tests"
 
 
-class Reply(NamedTuple):
+class ApiResponse(NamedTuple):
     status: int
     body: Any  # parsed JSON, or None
     headers: dict[str, str]
@@ -29,7 +29,7 @@ class ApiClient:
 
     def request(
         self, method: str, path: str, body: Any = None, headers: dict[str, str] | None = None
-    ) -> Reply:
+    ) -> ApiResponse:
         """Send a request for a path below /api/v1. A body that is not `bytes` is sent as JSON."""
         if body is not None and not isinstance(body, bytes):
             body = json.dumps(body).encode()
@@ -38,7 +38,9 @@ class ApiClient:
             connection.request(method, f"/api/v1/{path}", body, all_headers)
             response = connection.getresponse()
             data = response.read()
-        return Reply(response.status, json.loads(data) if data else None, dict(response.headers))
+        return ApiResponse(
+            response.status, json.loads(data) if data else None, dict(response.headers)
+        )
 
     def expect(self, status: int, method: str, path: str, body: Any = None) -> Any:
         """Send a request, assert its status, and return the response body."""

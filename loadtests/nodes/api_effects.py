@@ -43,9 +43,9 @@ DID: Final = "+12125550100"
 Address = tuple[str, int]
 
 
-def routing_settings(folder: Path) -> str:
+def routing_settings(directory: Path) -> str:
     """Write the test policy into a directory and return the settings that it needs."""
-    script = folder / "api_policy.py"
+    script = directory / "api_policy.py"
     script.write_text(POLICY)
     return (
         f'[routing]\nscript = "{script}"\n[auth]\nenabled = true\n'
@@ -197,7 +197,7 @@ class ApiEffectsScenario:
                 continue
             if data.startswith(b"INVITE sip:"):
                 outcome = f"{phone.user} got {data[11:].partition(b'@')[0].decode()}"
-                phone.respond(message, 486, "Busy Here", to=sender)
+                phone.respond(message, 486, "Busy Here", destination=sender)
             elif message.status >= 300:
                 caller.ack_failure(invite, message)
                 return outcome or str(message.status)

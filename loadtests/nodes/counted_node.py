@@ -53,14 +53,14 @@ class CallKind(NamedTuple):
 
     dialled_prefix: str
     setup: str = "provider"  # or "trunk", or a source of lookup.py: "sql" or "http"
-    statement: str = ""  # added to the tutorial's policy
+    policy_statement: str = ""  # added to the tutorial's policy
 
 
 CALL_KINDS_BY_OPERATION: Final = {
     "provider-phone": CallKind(SUBSCRIBER_PREFIX),
     "provider-carrier": CallKind("+4989123"),
-    "provider-hidden": CallKind("+4989123", statement="request.hide_topology()"),
-    "media": CallKind("+4989123", statement="request.anchor_media()"),
+    "provider-hidden": CallKind("+4989123", policy_statement="request.hide_topology()"),
+    "media": CallKind("+4989123", policy_statement="request.anchor_media()"),
     "trunk": CallKind("089123", "trunk"),
     "sql": CallKind("089123", "sql"),
     "http": CallKind("089123", "http"),
@@ -72,15 +72,15 @@ class NodeBenchmark(WorkerBenchmark):
 
     hosts = ("127.0.0.1", "127.0.0.1", "127.0.0.2")  # a gateway is recognized by its IP address
 
-    def create_loop(self, folder: Path, operation: str) -> event_loop.WorkerEventLoop:
+    def create_loop(self, directory: Path, operation: str) -> event_loop.WorkerEventLoop:
         """Create the worker and the timekeeper from a configuration file."""
         self.kind, self.relay = (
             CALL_KINDS_BY_OPERATION[operation],
             counted_worker.open_socket("127.0.0.1"),
         )
         self.lookups = Mailbox.open(1 << 16)
-        self.cdr_file = folder / "cdr.jsonl"
-        config = load_config(self._write_config(folder, has_media=operation == "media"))
+        self.cdr_file = directory / "cdr.jsonl"
+        config = load_config(self._write_config(directory, has_media=operation == "media"))
         prepare_runtime_dir(config.node.runtime_dir)
         levels = SharedLogLevels("warning")
         log = Log(LogStyle("counted", 0, False), levels, lambda line: bool(os.write(2, line)))
@@ -97,49 +97,55 @@ class NodeBenchmark(WorkerBenchmark):
             "log": log,
             "log_levels": levels,
             "index": 0,
-            "first": True,
-            "predecessors": {},
+            "is_first_of_role": True,
+            "draining_listener_maps": {},
             "previous_heartbeat_at": 1.0,
             "inbox_eventfds": [bell] * len(tables.inboxes),
             "reader_eventfds": [bell] * MAX_READERS,
             "sockets": [[self.server.fileno()]],
-            "neighbours": [[]],
+            "neighbour_sockets": [[]],
             "listeners": [Address.parse(b"127.0.0.1", self.server.getsockname()[1])],
             "secret": bytes(32),
             "revision_board": ConfigRevisionBoard(),
             "policy_bytecode": compile_script(config.routing.script),
         }
-        self.child = ChildProcessContext(lambda: None, slot=WORKER_ROW, **shared)
+        self.child = ChildProcessContext(lambda: None, process_row=WORKER_ROW, **shared)
         self.udp = process.UdpWorker(self.child)
-        timekeeper = ChildProcessContext(lambda: None, slot=TIMEKEEPER_ROW, **shared)
+        timekeeper = ChildProcessContext(lambda: None, process_row=TIMEKEEPER_ROW, **shared)
         self.history = EventHistoryWriter(timekeeper)
         self.dialogs = DialogMaintenance(timekeeper, self.history)
         self.udp.loop.sockets_being_read = self.udp.loop.sockets
         return self.udp.loop
 
-    def _write_config(self, folder: Path, has_media: bool) -> Path:
+    def _write_config(self, directory: Path, has_media: bool) -> Path:
         if self.kind.setup == "provider":
-            policy = settings.provider_policy(self.kind.statement)
+            policy = settings.provider_policy(self.kind.policy_statement)
             carrier = (
-                UNUSED_CARRIER if self.kind.dialled_prefix == SUBSCRIBER_PREFIX else self.other
+                UNUSED_CARRIER
+                if self.kind.dialled_prefix == SUBSCRIBER_PREFIX
+                else self.callee_hostport
             )
             sections = settings.provider_settings(carrier, DIALOG_CAPACITY, AUTH_SETTINGS)
         elif self.kind.setup == "trunk":
             policy, sections = (
                 settings.trunk_policy(),
-                settings.trunk_settings(self.other, DIALOG_CAPACITY),
+                settings.trunk_settings(self.callee_hostport, DIALOG_CAPACITY),
             )
         else:
-            policy, sections = settings.lookup_policy(self.kind.setup, "127.0.0.1", self.other), ""
+            policy, sections = (
+                settings.lookup_policy(self.kind.setup, "127.0.0.1", self.callee_hostport),
+                "",
+            )
         if has_media:
             sections += '[media]\nrtpengine = ["{}:{}"]\n'.format(*self.relay.getsockname())
-        (folder / "routing.py").write_text(policy)
-        path = folder / "sipherd.toml"
+        (directory / "routing.py").write_text(policy)
+        path = directory / "sipherd.toml"
         path.write_text(
             '[node]\ndomains = ["example.com", "example.net"]\nruntime_dir = "var"\n'
-            f'[listen]\nudp = ["{self.to}"]\n[workers]\nudp = 1\n[routing]\nscript = "routing.py"\n'
+            f'[listen]\nudp = ["{self.server_hostport}"]\n[workers]\n'
+            'udp = 1\n[routing]\nscript = "routing.py"\n'
             f"[registrar]\nmax_expires = {counted_worker.EXPIRES_S}\n[location]\ncapacity = 1_000\n"
-            f'[storage]\nurls = ["sqlite:///{folder}/unused.db"]\n{sections}'
+            f'[storage]\nurls = ["sqlite:///{directory}/unused.db"]\n{sections}'
         )
         return path
 
@@ -153,7 +159,7 @@ class NodeBenchmark(WorkerBenchmark):
         self.loop.timeout_checks.clear()
         if self.kind.dialled_prefix != SUBSCRIBER_PREFIX:
             return
-        users = [f"{SUBSCRIBER_PREFIX}{i}" for i in range(self.wave)]
+        users = [f"{SUBSCRIBER_PREFIX}{i}" for i in range(self.batch_size)]
         challenges = self.exchange_datagrams([self._register(u, 1) for u in users], self.callee)[1]
         proved = []
         for challenge in challenges:
@@ -165,45 +171,48 @@ class NodeBenchmark(WorkerBenchmark):
         self.exchange_datagrams(proved, self.callee)
 
     def _register(self, user: str, cseq: int, authorization: str = "") -> str:
-        contact = f"Contact: <sip:{user}@{self.other}>;expires={counted_worker.EXPIRES_S}\r\n"
+        contact = (
+            f"Contact: <sip:{user}@{self.callee_hostport}>;expires={counted_worker.EXPIRES_S}\r\n"
+        )
         return self.build_request(
             *("REGISTER", "sip:example.com", user, f"<sip:{user}@example.com>"),
             cseq=cseq,
             user=user,
             headers=contact + authorization,
-        ).replace(self.me, self.other)
+        ).replace(self.caller_hostport, self.callee_hostport)
 
-    def send_invites(self, turn: int) -> list[str]:
+    def send_invites(self, batch_number: int) -> list[str]:
         """Send a batch of INVITEs, respond to digest challenges, and return what the callee
         receives.
         """
-        invites = [self._invite(f"{turn}.{i}", 1) for i in range(self.wave)]
+        invites = [self._invite(f"{batch_number}.{i}", 1) for i in range(self.batch_size)]
         challenges, arrived = self.exchange_datagrams(invites, self.phone)
         if self.kind.setup != "provider":
             return arrived
         again = []
         for challenge in challenges:
             call = re.findall("c17f3-([^@]+)", challenge)[0]
-            uri, user = self._parties(call)
+            uri, user = self._request_uri_and_caller(call)
             to = counted_worker.header_value(challenge, "To")
             ack = self.build_request("ACK", uri, call, to, user=user)
             line = credentials(parse(challenge.encode()), "INVITE", uri, user, PASSWORD)
             again += [ack.replace("z9hG4bKA", "z9hG4bKI"), self._invite(call, 2, line + "\r\n")]
         return self.exchange_datagrams(again, self.phone)[1]
 
-    def _parties(self, call: str) -> tuple[str, str]:
+    def _request_uri_and_caller(self, call: str) -> tuple[str, str]:
         """Return the Request-URI and the caller's user name for a call.
 
         `call` has the form "TURN.INDEX": the number of the batch, and of the call within it.
         """
         index = int(call.partition(".")[2])
-        caller = f"{SUBSCRIBER_PREFIX}{self.wave + index}"
+        caller = f"{SUBSCRIBER_PREFIX}{self.batch_size + index}"
         return f"sip:{self.kind.dialled_prefix}{index}@example.com", caller
 
     def _invite(self, call: str, cseq: int, authorization: str = "") -> str:
-        uri, user = self._parties(call)
+        uri, user = self._request_uri_and_caller(call)
         headers = (
-            f"Contact: <sip:{user}@{self.me}>\r\n{authorization}Content-Type: application/sdp\r\n"
+            f"Contact: <sip:{user}@{self.caller_hostport}>\r\n"
+            f"{authorization}Content-Type: application/sdp\r\n"
             "Allow: INVITE, ACK, BYE, CANCEL, OPTIONS, PRACK, REFER, NOTIFY, UPDATE\r\n"
             "Supported: replaces\r\n"
         )
@@ -214,34 +223,36 @@ class NodeBenchmark(WorkerBenchmark):
     def run_counted_iteration(self) -> None:
         """Run the worker until the database and the media relay have nothing left to answer."""
         super().run_counted_iteration()
-        while self._answer_queries() or self._answer_http_requests():
+        while self._respond_to_queries() or self._respond_to_http_lookups():
             super().run_counted_iteration()
-        while self._answer_relay_commands():
+        while self._respond_to_rtpengine():
             self.counter.send_client_request(ValgrindCounter.TOGGLE)
             for fd in self.udp.media_relay_sockets.by_descriptor:
                 self.udp.on_socket_event(fd, select.EPOLLIN)
             self.loop.run_iteration()
             self.counter.send_client_request(ValgrindCounter.TOGGLE)
 
-    def _answer_queries(self) -> bool:
+    def _respond_to_queries(self) -> bool:
         """Answer the worker's database queries; return True if there were any."""
         messages = self.child.tables.storage_queries.pop_batch(1_000)
         for message in messages:
             query = queries.decode_storage_query(message[3])
-            result = queries.QueryResultPart(query.query_id, 0, False, _rows_for(query, self.other))
+            result = queries.QueryResultPart(
+                query.query_id, 0, False, _result_rows_for_query(query, self.callee_hostport)
+            )
             encoded = queries.encode_result_part(result)
             send_internal_message(self.child, 0, InternalMessage.STORAGE_RESULT, encoded)
         return bool(messages)
 
-    def _answer_http_requests(self) -> bool:
+    def _respond_to_http_lookups(self) -> bool:
         """Answer the worker's HTTP lookups with the gateway; return True if there were any."""
         messages = self.lookups.pop_messages(1_000)
         for request in map(HttpLookupRequest.decode, messages):
-            result = encode_http_result(request.lookup_id, 200, 0, self.other.encode())
+            result = encode_http_result(request.lookup_id, 200, 0, self.callee_hostport.encode())
             send_internal_message(self.child, 0, InternalMessage.HTTP_RESULT, result)
         return bool(messages)
 
-    def _answer_relay_commands(self) -> bool:
+    def _respond_to_rtpengine(self) -> bool:
         """Accept the worker's rtpengine commands; return True if there were any."""
         answered = False
         while select.select([self.relay], [], [], 0)[0]:
@@ -269,8 +280,8 @@ class NodeBenchmark(WorkerBenchmark):
             self.run_counted_iteration()
             self.advance_clocks(counted_worker.STATE_EXPIRY_S)
             self._run_timekeeper()
-        if (written := self._count_cdrs() - before) != self.wave:
-            raise SystemExit(f"{written} CDRs were written for {self.wave} calls")
+        if (written := self._count_cdrs() - before) != self.batch_size:
+            raise SystemExit(f"{written} CDRs were written for {self.batch_size} calls")
 
     def _run_timekeeper(self) -> None:
         wall_ms = event_loop.time.time_ns() // 1_000_000  # type: ignore[attr-defined]
@@ -288,7 +299,7 @@ class NodeBenchmark(WorkerBenchmark):
         return self.cdr_file.read_bytes().count(b"\n") if self.cdr_file.exists() else 0
 
 
-def _rows_for(query: queries.StorageQuery, gateway: str) -> list[queries.Fields]:
+def _result_rows_for_query(query: queries.StorageQuery, gateway: str) -> list[queries.Fields]:
     """Return the rows with which the storage process would answer a query."""
     if query.kind == queries.QueryKind.SUBSCRIBER:
         user = query.fields[0] or b""

@@ -23,7 +23,7 @@ from loadtests.nodes.counted_node import CALL_KINDS_BY_OPERATION, NodeBenchmark
 from loadtests.nodes.counted_worker import STATE_EXPIRY_S, ValgrindCounter, WorkerBenchmark
 from loadtests.phones.streaming import (
     OPERATION_BY_MODE,
-    StreamTelephone,
+    StreamPhone,
     insecure_tls_context,
     register_all_phones,
 )
@@ -43,7 +43,7 @@ from workers.testing.fake_worker import address
 from workers.udp import event_loop as worker_loop
 from workers.udp.stream_sender import StreamSender
 
-WARMUP_WAVES: Final = 2  # waves that warm the caches before counting starts
+WARMUP_BATCHES: Final = 2  # waves that warm the caches before counting starts
 LARGE_LIMIT: Final = 1 << 20
 
 
@@ -69,8 +69,8 @@ class LoopDrivingSocket:
 class StreamBenchmark(WorkerBenchmark):
     """Benchmark setup with a worker, a streams process and phones on TCP or TLS."""
 
-    def __init__(self, folder: Path, transport: int, wave: int) -> None:
-        super().__init__(folder, "register", wave)
+    def __init__(self, directory: Path, transport: int, batch_size: int) -> None:
+        super().__init__(directory, "register", batch_size)
         self.transport = transport
         self.context = insecure_tls_context() if transport == TLS else None
         sock = open_listening_socket(transport, Endpoint("127.0.0.1", 0))
@@ -81,28 +81,30 @@ class StreamBenchmark(WorkerBenchmark):
         flows.reset()
         worker = self.loop.worker
         worker.identity = ServerIdentity(
-            [address(self.to)], (b"example.com",), (self.listener.address,)
+            [address(self.server_hostport)], (b"example.com",), (self.listener.address,)
         )
         worker.flows = FlowTables([flows])
         streams: Any = SimpleNamespace(flow_tables=worker.flows, mailboxes=[self.mailbox])
         self.loop.streams = StreamSender(streams)
-        self.streams = self._streams(folder, flows)
+        self.streams = self._create_streams_loop(directory, flows)
         self.streams.set_accepting(True)
         self.streams.poller.register(self.mailbox.eventfd, select.EPOLLIN)
 
-    def _streams(self, folder: Path, flows: FlowTable) -> event_loop.StreamLoop:
+    def _create_streams_loop(self, directory: Path, flows: FlowTable) -> event_loop.StreamLoop:
         counters, certificates = self.loop.worker.counters, None
         if self.transport == TLS:
-            generate_certificate(folder)
-            pair = TlsSettings(certificate=folder / "server.crt", key=folder / "server.key")
+            generate_certificate(directory)
+            pair = TlsSettings(certificate=directory / "server.crt", key=directory / "server.key")
             certificates = TlsContexts(pair)
         tables = SimpleNamespace(
-            places=None,
+            worker_table=None,
             inboxes=[self.loop.inbox],
-            shards=self.loop.dispatch.shards,
-            slots=SimpleNamespace(counters=lambda slot: counters),
+            shards=self.loop.dispatcher.shards,
+            process_table=SimpleNamespace(counters=lambda slot: counters),
         )
-        child: Any = SimpleNamespace(tables=tables, slot=0, inbox_eventfds=[self.loop.wake_fd])
+        child: Any = SimpleNamespace(
+            tables=tables, process_row=0, inbox_eventfds=[self.loop.wake_fd]
+        )
         silent: Any = SimpleNamespace(debug=lambda *_, **__: None)
         bounds = StreamLimits(
             LARGE_LIMIT,
@@ -138,11 +140,11 @@ class StreamBenchmark(WorkerBenchmark):
         self.loop.run_iteration()
         self.counter.send_client_request(ValgrindCounter.TOGGLE)
 
-    def connect_new_phone(self) -> StreamTelephone:
+    def connect_new_phone(self) -> StreamPhone:
         """Return a new connected phone."""
-        world = self
+        benchmark = self
 
-        class Telephone(StreamTelephone):
+        class Telephone(StreamPhone):
             def connect(self) -> None:
                 plain = socket.create_connection(("127.0.0.1", self.port))
                 plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -155,10 +157,10 @@ class StreamBenchmark(WorkerBenchmark):
                             sock.do_handshake()
                             break
                         except ssl.SSLWantReadError:
-                            world.tick()
+                            benchmark.tick()
                     sock.setblocking(True)
-                world.tick()
-                self.sock: Any = LoopDrivingSocket(sock, world.tick)
+                benchmark.tick()
+                self.sock: Any = LoopDrivingSocket(sock, benchmark.tick)
                 self.address = "{}:{}".format(*sock.getsockname())
                 kind = self.transport.lower()
                 self.contact = f"<sip:{self.user}@{self.address};transport={kind}>"
@@ -173,46 +175,51 @@ class StreamBenchmark(WorkerBenchmark):
         super().close()
 
 
-def run_waves(world: StreamBenchmark, mode: str, waves: int) -> None:
+def run_batches(benchmark: StreamBenchmark, mode: str, batch_count: int) -> None:
     """Send the warm-up batches of operations, then the batches whose instructions are counted."""
-    phones = [world.connect_new_phone() for _ in range(world.wave * (2 if mode == "call" else 1))]
+    phones = [
+        benchmark.connect_new_phone()
+        for _ in range(benchmark.batch_size * (2 if mode == "call" else 1))
+    ]
     register_all_phones(phones)
-    for turn in range(waves + WARMUP_WAVES):
-        if turn == WARMUP_WAVES:
-            world.counter.send_client_request(ValgrindCounter.START)
+    for index in range(batch_count + WARMUP_BATCHES):
+        if index == WARMUP_BATCHES:
+            benchmark.counter.send_client_request(ValgrindCounter.START)
         OPERATION_BY_MODE[mode](phones)
         for _ in range(3):  # same as in `WorkerBenchmark.run_call_batch`
-            world.advance_clocks(STATE_EXPIRY_S if mode == "call" else 0.6)
-            world.tick()
-    world.counter.send_client_request(ValgrindCounter.DUMP)
-    world.counter.send_client_request(ValgrindCounter.STOP)
+            benchmark.advance_clocks(STATE_EXPIRY_S if mode == "call" else 0.6)
+            benchmark.tick()
+    benchmark.counter.send_client_request(ValgrindCounter.DUMP)
+    benchmark.counter.send_client_request(ValgrindCounter.STOP)
     for phone in phones:
         phone.sock.close()
 
 
-def count_instructions(operation: str, wave: int, waves: int) -> None:
+def count_instructions(operation: str, batch_size: int, batch_count: int) -> None:
     """Set up one operation and count its instructions."""
     gc.disable()  # as in every worker
     transport, _, mode = operation.partition("-")
     with tempfile.TemporaryDirectory() as name:
         if transport not in ("tcp", "tls"):
             operation, _, fewer = operation.partition("@")
-            parts = wave // int(fewer or wave)
+            parts = batch_size // int(fewer or batch_size)
             kind = NodeBenchmark if operation in CALL_KINDS_BY_OPERATION else WorkerBenchmark
-            world = kind(Path(name), operation, wave // parts)
-            counted_worker.run_waves(world, operation, waves * parts, WARMUP_WAVES * parts)
+            benchmark = kind(Path(name), operation, batch_size // parts)
+            counted_worker.run_batches(
+                benchmark, operation, batch_count * parts, WARMUP_BATCHES * parts
+            )
             return
-        world = StreamBenchmark(Path(name), {"tcp": TCP, "tls": TLS}[transport], wave)
-        run_waves(world, mode, waves)
-        world.close()
+        benchmark = StreamBenchmark(Path(name), {"tcp": TCP, "tls": TLS}[transport], batch_size)
+        run_batches(benchmark, mode, batch_count)
+        benchmark.close()
 
 
-def main(wave: str, waves: str, *operations: str) -> int:
+def main(batch_size: str, batch_count: str, *operations: str) -> int:
     """Count each operation in a forked process and print that process's PID."""
     for operation in operations:
         pid = os.fork()
         if not pid:
-            count_instructions(operation, int(wave), int(waves))
+            count_instructions(operation, int(batch_size), int(batch_count))
             os._exit(0)
         print(pid, flush=True)
         if os.waitpid(pid, 0)[1]:

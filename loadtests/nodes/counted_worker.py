@@ -69,9 +69,9 @@ class ValgrindCounter:
         self._dump_name = ctypes.create_string_buffer(b"")  # dump name
         requests = (self.TOGGLE, self.DUMP, self.START, self.STOP)
         # Built in advance, because everything after the call that starts counting is counted.
-        self._request_arguments = {each: self._build_request_arguments(each) for each in requests}
+        self._request_arguments = {item: self._build_request_arguments(item) for item in requests}
         self._argument_addresses = {
-            each: ctypes.addressof(words) for each, words in self._request_arguments.items()
+            item: ctypes.addressof(words) for item, words in self._request_arguments.items()
         }
 
     def _build_request_arguments(self, request: int) -> ctypes.Array[ctypes.c_long]:
@@ -94,15 +94,17 @@ class WorkerBenchmark:
 
     hosts = ("127.0.0.1", "127.0.0.1", "127.0.0.1")  # of the server, the phone and the callee
 
-    def __init__(self, folder: Path, operation: str, wave: int) -> None:
-        self.counter, self.wave, self.now = ValgrindCounter(), wave, 1_000.0
+    def __init__(self, directory: Path, operation: str, batch_size: int) -> None:
+        self.counter, self.batch_size, self.now = ValgrindCounter(), batch_size, 1_000.0
         self.server, self.phone, self.callee = map(open_socket, self.hosts)
-        names = [one.getsockname() for one in (self.server, self.phone, self.callee)]
-        self.to, self.me, self.other = (f"{host}:{port}" for host, port in names)
-        self.loop = self.create_loop(folder, operation)
+        names = [sock.getsockname() for sock in (self.server, self.phone, self.callee)]
+        self.server_hostport, self.caller_hostport, self.callee_hostport = (
+            f"{host}:{port}" for host, port in names
+        )
+        self.loop = self.create_loop(directory, operation)
         self.advance_clocks(0.001)
 
-    def create_loop(self, folder: Path, operation: str) -> event_loop.WorkerEventLoop:
+    def create_loop(self, directory: Path, operation: str) -> event_loop.WorkerEventLoop:
         """Create a worker with the default policy and the features that `operation` needs."""
         is_tracked = operation in ("tracked", *TOPOLOGY_HIDING_ACTIONS)
         dialogs = DialogSettings(enabled=True, capacity=2_000) if is_tracked else None
@@ -114,14 +116,14 @@ class WorkerBenchmark:
                 )
             )
         worker = FakeWorker(
-            *(folder, policy, (self.to,)),
+            *(directory, policy, (self.server_hostport,)),
             capacity=100_000,
             dialogs=dialogs,
             max_expires=EXPIRES_S,
         )
         if operation == "digest" or operation in VENDOR_REGISTERS:
-            users = policy_kit.FakeUsers({f"u{i}": "secret" for i in range(self.wave)})
-            policy_kit.enable_authentication(worker, users, Config(), folder)
+            users = policy_kit.FakeUsers({f"u{i}": "secret" for i in range(self.batch_size)})
+            policy_kit.enable_authentication(worker, users, Config(), directory)
         ring, inbox = ChangeRing.create(), Inbox.create()
         wake = os.eventfd(0, os.EFD_NONBLOCK)
         worker.location.enable_change_log(ring, LOCATION)
@@ -151,10 +153,12 @@ class WorkerBenchmark:
             self.counter.send_client_request(ValgrindCounter.TOGGLE)
             self.loop.last_iteration_at = self.now
 
-    def exchange_datagrams(self, sent: list[str], by: socket.socket) -> tuple[list[str], list[str]]:
+    def exchange_datagrams(
+        self, datagrams: list[str], sender: socket.socket
+    ) -> tuple[list[str], list[str]]:
         """Send datagrams, run one loop iteration, and return what caller and callee received."""
-        for text in sent:
-            by.sendto(text.encode(), self.server.getsockname())
+        for text in datagrams:
+            sender.sendto(text.encode(), self.server.getsockname())
         self.run_counted_iteration()
         return _read_pending_datagrams(self.phone), _read_pending_datagrams(self.callee)
 
@@ -166,15 +170,15 @@ class WorkerBenchmark:
 
     def close(self) -> None:
         """Close all sockets."""
-        for one in (self.server, self.phone, self.callee):
-            one.close()
+        for sock in (self.server, self.phone, self.callee):
+            sock.close()
 
     def build_request(
         self,
         method: str,
         uri: str,
         call: str,
-        to: str,
+        to_header: str,
         *,
         cseq: int = 1,
         user: str = "caller",
@@ -184,9 +188,10 @@ class WorkerBenchmark:
         """Build a request formatted as most phones do."""
         return (
             f"{method} {uri} SIP/2.0\r\n"
-            f"Via: SIP/2.0/UDP {self.me};branch=z9hG4bK{method[0]}.{call}.{cseq};rport\r\n"
-            f'From: "Caller" <sip:{user}@example.com>;tag=c{call}\r\nTo: {to}\r\n'
-            f"Call-ID: c17f3-{call}@{self.me}\r\nCSeq: {cseq} {method}\r\n{headers}"
+            "Via: SIP/2.0/UDP "
+            f"{self.caller_hostport};branch=z9hG4bK{method[0]}.{call}.{cseq};rport\r\n"
+            f'From: "Caller" <sip:{user}@example.com>;tag=c{call}\r\nTo: {to_header}\r\n'
+            f"Call-ID: c17f3-{call}@{self.caller_hostport}\r\nCSeq: {cseq} {method}\r\n{headers}"
             f"Max-Forwards: 70\r\nUser-Agent: phone/1.0\r\n"
             f"Content-Length: {len(body)}\r\n\r\n{body}"
         )
@@ -195,9 +200,10 @@ class WorkerBenchmark:
 
     def send_options_batch(self, batch_number: int) -> list[str]:
         """Send a batch of OPTIONS keepalives and return the responses."""
-        uri, to = f"sip:{self.to}", "<sip:ping@example.com>"
+        uri, to = f"sip:{self.server_hostport}", "<sip:ping@example.com>"
         sent = [
-            self.build_request("OPTIONS", uri, f"{batch_number}.{i}", to) for i in range(self.wave)
+            self.build_request("OPTIONS", uri, f"{batch_number}.{i}", to)
+            for i in range(self.batch_size)
         ]
         return self.exchange_datagrams(sent, self.phone)[0]
 
@@ -205,7 +211,7 @@ class WorkerBenchmark:
         self,
         cseq: int,
         at: str = "",
-        proof: Callable[[int], str] = lambda i: "",
+        authorization: Callable[[int], str] = lambda i: "",
         call: str = "r",
     ) -> list[str]:
         """Send a batch of REGISTERs that refresh the previous batch; return the responses."""
@@ -219,19 +225,20 @@ class WorkerBenchmark:
                 ),
                 cseq=cseq,
                 user=f"u{i}",
-                headers=f"Contact: <sip:u{i}@{at or self.me};transport=udp>;expires={EXPIRES_S}\r\n"
-                f"Allow: INVITE, ACK, BYE, CANCEL, OPTIONS, NOTIFY\r\n{proof(i)}",
+                headers="Contact: "
+                f"<sip:u{i}@{at or self.caller_hostport};transport=udp>;expires={EXPIRES_S}\r\n"
+                f"Allow: INVITE, ACK, BYE, CANCEL, OPTIONS, NOTIFY\r\n{authorization(i)}",
             )
-            for i in range(self.wave)
+            for i in range(self.batch_size)
         ]
         return self.exchange_datagrams(sent, self.phone)[0]
 
     def register_as_vendor(
-        self, vendor: str, cseq: int, proof: Callable[[int], str] = lambda i: ""
+        self, vendor: str, cseq: int, authorization: Callable[[int], str] = lambda i: ""
     ) -> list[str]:
         """Send a wave of REGISTERs from behind NAT in one vendor's format; return the responses."""
         sent = []
-        for i in range(self.wave):
+        for i in range(self.batch_size):
             known = {
                 "USER": f"u{i}",
                 "DOMAIN": "example.com",
@@ -241,7 +248,7 @@ class WorkerBenchmark:
                 "CALL": f"c17f3{i}",
                 "BRANCH": f"z9hG4bK{i}.{cseq}",
             }
-            text = VENDOR_REGISTERS[vendor].replace("@AUTH@\r\n", proof(i))
+            text = VENDOR_REGISTERS[vendor].replace("@AUTH@\r\n", authorization(i))
             for name, value in known.items():
                 text = text.replace(f"@{name}@", value)
             sent.append(text)
@@ -249,34 +256,45 @@ class WorkerBenchmark:
 
     def prepare_calls(self) -> None:
         """Register the phones that are called."""
-        self.send_register_batch(1, self.other)
+        self.send_register_batch(1, self.callee_hostport)
 
-    def send_invites(self, turn: int) -> list[str]:
+    def send_invites(self, batch_number: int) -> list[str]:
         """Send a batch of INVITEs and return what the callee receives."""
-        headers = f"Contact: <sip:caller@{self.me}>\r\nContent-Type: application/sdp\r\n"
+        headers = (
+            f"Contact: <sip:caller@{self.caller_hostport}>\r\nContent-Type: application/sdp\r\n"
+        )
         invites = [
             self.build_request(
-                *("INVITE", f"sip:u{i}@example.com", f"{turn}.{i}", f"<sip:u{i}@example.com>"),
+                *(
+                    "INVITE",
+                    f"sip:u{i}@example.com",
+                    f"{batch_number}.{i}",
+                    f"<sip:u{i}@example.com>",
+                ),
                 headers=headers,
                 body=SDP,
             )
-            for i in range(self.wave)
+            for i in range(self.batch_size)
         ]
         return self.exchange_datagrams(invites, self.phone)[1]
 
     def run_call_batch(self, batch_number: int) -> list[str]:
         """Run a batch of complete calls, then advance time until all their state has expired."""
-        contact = f";tag=uas\r\nContact: <sip:uas@{self.other}>"
+        contact = f";tag=uas\r\nContact: <sip:uas@{self.callee_hostport}>"
         rung = [
-            _response(one, status, contact, body)
-            for one in self.send_invites(batch_number)
+            _build_response(invite, status, contact, body)
+            for invite in self.send_invites(batch_number)
             for status, body in (("180 Ringing", ""), ("200 OK", SDP))
         ]
-        taken = [one for one in self.exchange_datagrams(rung, self.callee)[0] if " 200 OK" in one]
+        taken = [
+            invite
+            for invite in self.exchange_datagrams(rung, self.callee)[0]
+            if " 200 OK" in invite
+        ]
         for method in ("ACK", "BYE"):
-            later = [self._in_dialog_request(one, method) for one in taken]
+            later = [self._in_dialog_request(invite, method) for invite in taken]
             arrived = self.exchange_datagrams(later, self.phone)[1]
-        confirmed = [_response(one, "200 OK") for one in arrived]
+        confirmed = [_build_response(invite, "200 OK") for invite in arrived]
         ended = self.exchange_datagrams(confirmed, self.callee)[0]
         self.expire_calls()
         return ended
@@ -309,10 +327,10 @@ def wrap_policy_with_topology_hiding(hide: Callable[[Any], None], policy: Policy
 
 def open_socket(host: str) -> socket.socket:
     """Open a UDP socket on a free port of `host`."""
-    made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-    made.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 << 20)
-    made.bind((host, 0))
-    return made
+    sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 << 20)
+    sock.bind((host, 0))
+    return sock
 
 
 def _read_pending_datagrams(sock: socket.socket) -> list[str]:
@@ -329,47 +347,57 @@ def header_value(message: str, name: str) -> str:
     return re.findall(rf"^{name}: (.*)\r$", message, re.MULTILINE)[0]
 
 
-def _response(request: str, status: str, to: str = "", body: str = "") -> str:
-    """Build the callee's response; `to` is appended to the To header."""
+def _build_response(request: str, status: str, to_tag_param: str = "", body: str = "") -> str:
+    """Build the callee's response; `to_tag_param` is appended to the To header."""
     lines = [line for line in request.split("\r\n") if COPIED_HEADERS.match(line)]
-    kept = [line + (to if line.startswith("To:") else "") for line in lines]
-    kept += ["Content-Type: application/sdp"] if body else []
-    return "\r\n".join([f"SIP/2.0 {status}", *kept, f"Content-Length: {len(body)}", "", body])
+    copied_lines = [line + (to_tag_param if line.startswith("To:") else "") for line in lines]
+    copied_lines += ["Content-Type: application/sdp"] if body else []
+    return "\r\n".join(
+        [f"SIP/2.0 {status}", *copied_lines, f"Content-Length: {len(body)}", "", body]
+    )
 
 
-def run_waves(world: WorkerBenchmark, operation: str, waves: int, begun: int = 2) -> None:
+def run_batches(
+    benchmark: WorkerBenchmark, operation: str, batch_count: int, begun: int = 2
+) -> None:
     """Send the warm-up batches of operations, then the batches whose instructions are counted."""
     calls = operation not in NON_CALL_OPERATIONS
-    uri, register = "sip:example.com", world.send_register_batch
+    uri, register = "sip:example.com", benchmark.send_register_batch
     if operation in VENDOR_REGISTERS:
         uri = VENDOR_REGISTERS[operation].split()[1].replace("@DOMAIN@", "example.com")
-        register = partial(world.register_as_vendor, operation)
+        register = partial(benchmark.register_as_vendor, operation)
     if calls:
-        world.prepare_calls()
-    asked = [] if calls else register(1)
-    challenges = {int(re.findall(r"sip:u(\d+)@", one)[0]): parse(one.encode()) for one in asked}
+        benchmark.prepare_calls()
+    responses = [] if calls else register(1)
+    challenges = {
+        int(re.findall(r"sip:u(\d+)@", text)[0]): parse(text.encode()) for text in responses
+    }
 
-    def proof(turn: int) -> Callable[[int], str]:
+    def authorization(batch_number: int) -> Callable[[int], str]:
         return lambda i: (
-            policy_kit.credentials(challenges[i], "REGISTER", uri, f"u{i}", "secret", turn + 1)
+            policy_kit.credentials(
+                challenges[i], "REGISTER", uri, f"u{i}", "secret", batch_number + 1
+            )
             + "\r\n"
         )
 
-    for turn in range(waves + begun):
-        if turn == begun:
-            world.counter.send_client_request(ValgrindCounter.START)
+    for batch_number in range(batch_count + begun):
+        if batch_number == begun:
+            benchmark.counter.send_client_request(ValgrindCounter.START)
         if calls:
-            answers = world.run_call_batch(turn)
+            completed = benchmark.run_call_batch(batch_number)
         elif operation == "options":
-            answers = world.send_options_batch(turn)
+            completed = benchmark.send_options_batch(batch_number)
         elif operation == "digest" or operation in VENDOR_REGISTERS:
-            answers = register(turn + 2, proof=proof(turn))
+            completed = register(batch_number + 2, proof=authorization(batch_number))
         else:  # a phone uses a new Call-ID after a power cycle
-            answers = world.send_register_batch(
-                turn + 2, call=f"{turn}" if operation == "restarted" else "r"
+            completed = benchmark.send_register_batch(
+                batch_number + 2, call=f"{batch_number}" if operation == "restarted" else "r"
             )
-        done = sum(one.startswith("SIP/2.0 200") for one in answers)
-        if done != world.wave:
-            raise SystemExit(f"{operation}: {done} of {world.wave} came to their right end")
-    world.counter.send_client_request(ValgrindCounter.DUMP)
-    world.counter.send_client_request(ValgrindCounter.STOP)
+        done = sum(text.startswith("SIP/2.0 200") for text in completed)
+        if done != benchmark.batch_size:
+            raise SystemExit(
+                f"{operation}: {done} of {benchmark.batch_size} came to their right end"
+            )
+    benchmark.counter.send_client_request(ValgrindCounter.DUMP)
+    benchmark.counter.send_client_request(ValgrindCounter.STOP)

@@ -46,9 +46,9 @@ seed_fallback_interval = 1
 """
 
 
-def build_clock_shift_library(folder: Path) -> Path:
+def build_clock_shift_library(directory: Path) -> Path:
     """Compile the library that shifts the wall clock and return its path."""
-    library = folder / "shifted_clock.so"
+    library = directory / "shifted_clock.so"
     flags = ["-O2", "-Wall", "-Wextra", "-Werror", "-shared", "-fPIC"]
     subprocess.run(["cc", *flags, "-o", str(library), str(CLOCK_SHIFT_SOURCE), "-ldl"], check=True)
     return library
@@ -58,13 +58,17 @@ class FaultInjectionNode(Sipherd):
     """A sipherd cluster node in its own network namespace."""
 
     def __init__(
-        self, links: LossyNodeLinks, folder: Path, number: int, clock_shift_library: Path
+        self, links: LossyNodeLinks, directory: Path, node_number: int, clock_shift_library: Path
     ) -> None:
-        folder.mkdir()
-        super().__init__(folder, port=5060)
-        self.links, self.number, self.clock_shift_library = links, number, clock_shift_library
-        self.host = node_static_address(number)
-        self.clock = folder / "clock"
+        directory.mkdir()
+        super().__init__(directory, port=5060)
+        self.links, self.node_number, self.clock_shift_library = (
+            links,
+            node_number,
+            clock_shift_library,
+        )
+        self.host = node_static_address(node_number)
+        self.clock = directory / "clock"
         self.shift_clock(0)
 
     def configure(
@@ -72,26 +76,28 @@ class FaultInjectionNode(Sipherd):
     ) -> None:
         """Write the configuration; `keys` maps each node to its public and secret key."""
         secret = self.directory / "cluster.key"
-        secret.write_text(keys[self.number][1])
+        secret.write_text(keys[self.node_number][1])
         secret.chmod(0o600)
-        others = [number for number in keys if number != self.number]
+        others = [number for number in keys if number != self.node_number]
         settings = SETTINGS.format(
-            id=self.number,
+            id=self.node_number,
             domain=DOMAIN,
             address=self.host,
             capacity=capacity,
-            link=link_address(self.number),
+            link=link_address(self.node_number),
             port=CLUSTER_PORT,
             peers=", ".join(f'{n} = "tcp://{link_address(n)}:{CLUSTER_PORT}"' for n in others),
             keys=", ".join(f'{n} = "{keys[n][0]}"' for n in others),
-            seed=str(self.number == 1).lower(),
+            seed=str(self.node_number == 1).lower(),
             more=extra_settings,
         )
         self.config_path.write_text(settings)
 
     def command(self) -> list[str]:
         clock = [f"LD_PRELOAD={self.clock_shift_library}", f"CLOCK_SHIFT_FILE={self.clock}"]
-        return self.links.command_in_namespace(self.number, ["env", *clock, *super().command()])
+        return self.links.command_in_namespace(
+            self.node_number, ["env", *clock, *super().command()]
+        )
 
     def wait_ready(self, deadline: float) -> None:
         """Wait until the control socket responds."""
@@ -101,7 +107,7 @@ class FaultInjectionNode(Sipherd):
             if self.cluster_status():
                 return
             time.sleep(0.05)
-        raise ServerFailed(f"node {self.number} does not start:\n{self.log[-4000:]}")
+        raise ServerFailed(f"node {self.node_number} does not start:\n{self.log[-4000:]}")
 
     def try_control_command(self, method: str, **params: object) -> Any:
         """Run a control command without starting `sipherd ctl`; return None on no response."""
@@ -152,19 +158,20 @@ class FaultInjectionNode(Sipherd):
 
 
 def make_nodes(
-    links: LossyNodeLinks, folder: Path, capacity: int = 10_000, more: str = ""
+    links: LossyNodeLinks, directory: Path, capacity: int = 10_000, extra_settings: str = ""
 ) -> list[FaultInjectionNode]:
     """Create and configure all nodes without starting them."""
-    clock_shift_library = build_clock_shift_library(folder)
+    clock_shift_library = build_clock_shift_library(directory)
     keys = {}
     for number in links.nodes:
         public, secret = zmq.curve_keypair()
         keys[number] = (public.decode(), secret.decode())
     nodes = [
-        FaultInjectionNode(links, folder / f"node-{n}", n, clock_shift_library) for n in links.nodes
+        FaultInjectionNode(links, directory / f"node-{n}", n, clock_shift_library)
+        for n in links.nodes
     ]
     for node in nodes:
-        node.configure(keys, capacity, more)
+        node.configure(keys, capacity, extra_settings)
     return nodes
 
 

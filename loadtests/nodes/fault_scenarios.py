@@ -58,7 +58,7 @@ def partition_first_node(
 ) -> None:
     """Partition node 1 from all other nodes."""
     for node in nodes[1:]:
-        links.set_quality_between_nodes(1, node.number, CUT_LINK)
+        links.set_quality_between_nodes(1, node.node_number, CUT_LINK)
     time.sleep(seconds)
     links.set_quality_of_all_links(PERFECT_LINK)
 
@@ -119,7 +119,7 @@ def make_repeated_kill_fault(kind: str) -> Fault:
         while time.monotonic() < until:
             for node in nodes:
                 pids = node.pids_by_role().get(kind, [])
-                assert pids or node.process is None, f"node {node.number} has no {kind}"
+                assert pids or node.process is None, f"node {node.node_number} has no {kind}"
                 with suppress(ProcessLookupError):
                     os.kill(chance.choice(pids), signal.SIGKILL)
                 time.sleep(BETWEEN_KILLS_S)
@@ -134,7 +134,7 @@ def kill_and_restart_supervisor(
     """Kill a supervisor and its children with SIGKILL, then restart the node."""
     links.set_quality_of_all_links(LinkQuality(0.05))
     os.kill(nodes[0].pid, signal.SIGKILL)
-    nodes[0].kill_everything()
+    nodes[0].kill_all_processes()
     time.sleep(seconds / 2)
     nodes[0].start(30.0)
     links.set_quality_of_all_links(PERFECT_LINK)
@@ -145,7 +145,7 @@ def kill_nodes_in_turn(
 ) -> None:
     """Kill each node in turn with SIGKILL and restart it with its tables intact."""
     for node in nodes:
-        node.kill_everything()
+        node.kill_all_processes()
         time.sleep(seconds / 4)
         node.start(30.0)
         time.sleep(1.0)
@@ -156,7 +156,7 @@ def restart_node_without_tables(
 ) -> None:
     """Kill the last node with SIGKILL and restart it without its tables."""
     time.sleep(1.0)  # let it replicate what only this node has
-    nodes[-1].kill_everything()
+    nodes[-1].kill_all_processes()
     time.sleep(seconds / 2)
     nodes[-1].delete_tables()
     nodes[-1].start(30.0)
@@ -193,7 +193,7 @@ def inject_mixed_faults(
         links.set_quality_of_all_links(
             LinkQuality(chance.choice((0.0, 0.1, 0.3)), chance.choice((0.0, 20.0)))
         )
-        first, other = chance.sample([node.number for node in nodes], 2)
+        first, other = chance.sample([node.node_number for node in nodes], 2)
         links.set_one_way_quality(first, other, CUT_LINK)
         node = chance.choice(nodes)
         kind = chance.choice(("clusterer", "udp worker", "frozen"))

@@ -18,7 +18,7 @@ from loadtests.machine import processes
 from loadtests.machine.call_faults import SyscallFaultInjector
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import DOMAIN
-from loadtests.nodes.warm_start import ForkServerClient, WarmSipherd
+from loadtests.nodes.warm_start import ForkServerClient, PreloadedSipherd
 from loadtests.phones.phone import SDP, Phone
 from loadtests.phones.wire import Dialog, Packet, build_request
 from proxy.errors import SipherdError
@@ -151,9 +151,9 @@ _INTERPRETER_TRACEBACKS: Final = (
 class FaultOutcome:
     """The result of one injected fault."""
 
-    failed: bool = False  # the system call was reached and made to fail
-    refused: bool = False  # the requested operation was not performed
-    deaths: int = 0
+    syscall_failed: bool = False  # the system call was reached and made to fail
+    operation_rejected: bool = False  # the requested operation was not performed
+    crashes: int = 0
     problems: list[str] = field(default_factory=list)
     log: list[str] = field(default_factory=list)
 
@@ -162,11 +162,11 @@ class FaultBench:
     """A test bench that runs fault scenarios and reuses the server while it stays healthy."""
 
     def __init__(
-        self, faults: SyscallFaultInjector, fork_server: ForkServerClient, folder: Path
+        self, faults: SyscallFaultInjector, fork_server: ForkServerClient, directory: Path
     ) -> None:
-        self.faults, self._fork_server, self._folder = faults, fork_server, folder
+        self.faults, self._fork_server, self._directory = faults, fork_server, directory
         self.port = free_port()
-        self.server: WarmSipherd | None = None
+        self.server: PreloadedSipherd | None = None
         self.phone_pair = PhonePair(("127.0.0.1", self.port))
         self.uses_database = False
         self._crash_count = 0
@@ -178,16 +178,16 @@ class FaultBench:
 
     def new_server(
         self, uses_database: bool = False, old_runtime_dir: Path | None = None
-    ) -> WarmSipherd:
+    ) -> PreloadedSipherd:
         """Create an unstarted server in a new directory, optionally with existing tables."""
         self.discard_server()
         self._server_count += 1
-        folder = self._folder / str(self._server_count)
-        folder.mkdir()
-        settings = (SETTINGS + (SQLITE_SETTINGS if uses_database else "")).format(folder=folder)
+        directory = self._directory / str(self._server_count)
+        directory.mkdir()
+        settings = (SETTINGS + (SQLITE_SETTINGS if uses_database else "")).format(folder=directory)
         if uses_database:
-            create_tables(f"sqlite:///{folder}/sipherd.db")
-        self.server = WarmSipherd(self._fork_server, folder, settings, self.port)
+            create_tables(f"sqlite:///{directory}/sipherd.db")
+        self.server = PreloadedSipherd(self._fork_server, directory, settings, self.port)
         if old_runtime_dir is not None:
             shutil.copytree(old_runtime_dir, self.server.runtime_dir, dirs_exist_ok=True)
         self.uses_database, self._crash_count, self._log_offset = uses_database, 0, 0
@@ -196,7 +196,7 @@ class FaultBench:
         )
         return self.server
 
-    def ensure_running(self, uses_database: bool) -> WarmSipherd:
+    def ensure_running(self, uses_database: bool) -> PreloadedSipherd:
         """Return a running server with some registered users, starting one if needed."""
         if (
             self.server is not None
@@ -216,7 +216,7 @@ class FaultBench:
         if self._killed_runtime_dir is None:
             server = self.ensure_running(uses_database=False)
             server.kill_supervisor()
-            self._killed_runtime_dir = self._folder / "kept"
+            self._killed_runtime_dir = self._directory / "kept"
             shutil.copytree(
                 server.runtime_dir,
                 self._killed_runtime_dir,
@@ -237,7 +237,7 @@ class FaultBench:
     # -- observations ------------------------------------------------------------------------------
 
     @property
-    def current_server(self) -> WarmSipherd:
+    def current_server(self) -> PreloadedSipherd:
         """The current server."""
         assert self.server is not None
         return self.server
@@ -301,9 +301,9 @@ class FaultBench:
             outcome.problems += self._service_problems()
             crashes = len(_CRASH_LINE.findall(self.log_since_mark()))
         # Log messages are rate-limited per cause, so an earlier line also counts.
-        if outcome.refused and not _PROBLEM_LINE.search(self.current_server.log):
+        if outcome.operation_rejected and not _PROBLEM_LINE.search(self.current_server.log):
             outcome.problems.append("something was not done, and no line says why")
-        outcome.deaths = crashes
+        outcome.crashes = crashes
         self._crash_count += crashes
         outcome.log = self.log_since_mark().splitlines()
 

@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import Final
 
 from loadtests.machine.namespaces import VIRTUAL_IP
-from loadtests.nodes.servers import ROOT
+from loadtests.nodes.servers import PROJECT_ROOT
 
-SHIPPED_CONFIG_PATH: Final = ROOT / "conf" / "failover" / "keepalived.conf"
+SHIPPED_CONFIG_PATH: Final = PROJECT_ROOT / "conf" / "failover" / "keepalived.conf"
 # Mimics a pip installation that systemd restarts.
 BOOT_SCRIPT_TEMPLATE: Final = """
 mount -t tmpfs opt /opt

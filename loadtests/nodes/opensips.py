@@ -29,9 +29,9 @@ class OpenSips(Server):
     def module_directory(self) -> Path:
         """The directory of the OpenSIPS modules."""
         for candidate in MODULE_DIRECTORIES:
-            for folder in sorted(self.program.parent.glob(candidate)):
-                if next(folder.rglob(MARKER_MODULE), None):
-                    return folder.resolve()
+            for directory in sorted(self.program.parent.glob(candidate)):
+                if next(directory.rglob(MARKER_MODULE), None):
+                    return directory.resolve()
         raise ServerFailed(f"no modules were found for {self.program}")
 
     def command(self) -> list[str]:
@@ -40,6 +40,6 @@ class OpenSips(Server):
         text = template.replace("#LISTEN#", listen).replace("#MODULES#", str(self.module_directory))
         config = self.directory / "opensips.cfg"
         config.write_text(text)
-        folder = str(self.directory)
-        words = ("-F", "-f", config, "-m", 512, "-M", 32, "-w", folder, "-P", f"{folder}/pid")
+        directory = str(self.directory)
+        words = ("-F", "-f", config, "-m", 512, "-M", 32, "-w", directory, "-P", f"{directory}/pid")
         return [str(self.program), *map(str, words)]

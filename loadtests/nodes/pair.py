@@ -19,11 +19,13 @@ Status = dict[str, Any]
 class ClusterNode(Sipherd):
     """A sipherd node that replicates its registrations."""
 
-    def __init__(self, directory: Path, number: int, capacity: int, settings: str = "") -> None:
-        self.number = number
+    def __init__(
+        self, directory: Path, node_number: int, capacity: int, settings: str = ""
+    ) -> None:
+        self.node_number = node_number
         directory.mkdir()
         super().__init__(directory, capacity=capacity, settings=settings)
-        self.host = f"127.0.0.{number}"
+        self.host = f"127.0.0.{node_number}"
 
     def configure_cluster(
         self,
@@ -35,15 +37,15 @@ class ClusterNode(Sipherd):
     ) -> None:
         """Write the cluster configuration: all nodes use `port` and know each other's keys."""
         secret = self.directory / "cluster.key"
-        secret.write_text(keys[self.number][1])
+        secret.write_text(keys[self.node_number][1])
         secret.chmod(0o600)
-        others = [number for number in keys if number != self.number]
+        others = [number for number in keys if number != self.node_number]
         peers = ", ".join(f'{n} = "tcp://127.0.0.{n}:{port}"' for n in others)
         known = ", ".join(f'{n} = "{keys[n][0]}"' for n in others)
-        text = self._config(capacity).replace("id = 1\n", f"id = {self.number}\n", 1)
+        text = self._config(capacity).replace("id = 1\n", f"id = {self.node_number}\n", 1)
         self.config_path.write_text(
-            f"{text}[cluster]\nid = 1\nseed = {json.dumps(self.number == 1)}\n"
-            f'bind = "tcp://127.0.0.{self.number}:{port}"\npeers = {{ {peers} }}\n'
+            f"{text}[cluster]\nid = 1\nseed = {json.dumps(self.node_number == 1)}\n"
+            f'bind = "tcp://127.0.0.{self.node_number}:{port}"\npeers = {{ {peers} }}\n'
             f"peer_keys = {{ {known} }}\nkey_file = {json.dumps(str(secret))}\n"
             f"contents = {json.dumps(contents)}\n{settings}"
         )
@@ -63,7 +65,7 @@ class ClusterNode(Sipherd):
 
 
 def make_cluster_pair(
-    folder: Path,
+    directory: Path,
     capacity: int,
     settings: Sequence[str] = ("", ""),
     contents: Sequence[str] = ("location",),
@@ -74,7 +76,7 @@ def make_cluster_pair(
         public, secret = zmq.curve_keypair()
         keys[number] = (public.decode(), secret.decode())
     port = free_port(2)
-    first, second = (ClusterNode(folder / f"node-{n}", n, capacity) for n in (1, 2))
+    first, second = (ClusterNode(directory / f"node-{n}", n, capacity) for n in (1, 2))
     for node, extra_settings in zip((first, second), settings, strict=True):
         node.configure_cluster(capacity, port, keys, extra_settings, contents)
     return first, second

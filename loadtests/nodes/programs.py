@@ -6,25 +6,28 @@ import os
 import shutil
 from pathlib import Path
 
-from loadtests.nodes.servers import ROOT
+from loadtests.nodes.servers import PROJECT_ROOT
 
-Edits = dict[str, tuple[str, str]]  # module (such as "control/process") -> (old text, new text)
+# module (such as "control/process") -> (old text, new text)
+SourceEdits = dict[str, tuple[str, str]]
 
 
 class InstalledVersions:
     """A directory of sipherd versions. A start or upgrade runs the one `current` points to."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.current = folder / "current"
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.current = directory / "current"
 
-    def install(self, version: str, edits: Edits | None = None) -> Path:
+    def install(self, version: str, edits: SourceEdits | None = None) -> Path:
         """Install and select a copy of the source; `edits` replaces text in modules of workers/."""
-        root = self.folder / version
+        root = self.directory / version
         root.mkdir()
         for name in ("proxy", "conf"):
-            (root / name).symlink_to(ROOT / name)
-        shutil.copytree(ROOT / "workers", root / "workers", ignore=_ignore_generated_c_files)
+            (root / name).symlink_to(PROJECT_ROOT / name)
+        shutil.copytree(
+            PROJECT_ROOT / "workers", root / "workers", ignore=_ignore_generated_c_files
+        )
         for module, (old, new) in (edits or {}).items():
             path = root / "workers" / f"{module}.py"
             text = path.read_text()
@@ -38,14 +41,14 @@ class InstalledVersions:
         self.select_version(version)
         return root
 
-    def install_from(self, version: str, folder: Path) -> None:
-        """Install and select a version that is already compiled in `folder`."""
-        (self.folder / version).symlink_to(folder.resolve())
+    def install_from(self, version: str, directory: Path) -> None:
+        """Install and select a version that is already compiled in `directory`."""
+        (self.directory / version).symlink_to(directory.resolve())
         self.select_version(version)
 
     def select_version(self, version: str) -> None:
         """Atomically point `current` to a version."""
-        link = self.folder / "link"
+        link = self.directory / "link"
         link.symlink_to(version)
         os.replace(link, self.current)
 

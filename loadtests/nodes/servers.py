@@ -21,7 +21,7 @@ from loadtests.machine.ports import free_port, release_port
 from proxy.errors import SipherdError
 from workers.control.client import send_command
 
-ROOT = Path(__file__).resolve().parents[2]
+PROJECT_ROOT = Path(__file__).resolve().parents[2]
 DOMAIN = "example.com"
 NO_LOAD_SHEDDING = "[overload]\ntarget_ms = 1_000\nstale_ms = 32_000\n"
 DRAIN_S = 1  # do not wait for transactions left over from a run
@@ -74,7 +74,7 @@ class Server:
 
     def __init__(self, directory: Path, port: int | None = None, ipv6: bool = False) -> None:
         self.directory = directory
-        self.root = ROOT  # sipherd's source directory
+        self.root = PROJECT_ROOT  # sipherd's source directory
         self.host = "127.0.0.1"
         self.port = port or free_port()
         self.ipv6 = ipv6
@@ -149,7 +149,7 @@ class Server:
         finally:
             self.process = None
 
-    def kill_everything(self) -> None:
+    def kill_all_processes(self) -> None:
         """Send SIGKILL to all of the server's processes."""
         if self.process is not None:
             processes.kill_tree(self.pid)
@@ -172,7 +172,7 @@ class Server:
         try:
             self.stop()
         finally:
-            self.kill_everything()
+            self.kill_all_processes()
 
 
 class Sipherd(Server):
@@ -228,10 +228,10 @@ class Sipherd(Server):
         self, *words: str, timeout: float = 120, text: str = ""
     ) -> subprocess.CompletedProcess[str]:
         """Run a `sipherd` command with `text` as its standard input."""
-        environment = dict(os.environ, PYTHONPATH=str(ROOT))
+        environment = dict(os.environ, PYTHONPATH=str(PROJECT_ROOT))
         return subprocess.run(
             [sys.executable, "-m", "workers", *words],
-            cwd=ROOT,
+            cwd=PROJECT_ROOT,
             env=environment,
             capture_output=True,
             input=text,

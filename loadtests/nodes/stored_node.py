@@ -5,19 +5,19 @@ from __future__ import annotations
 from pathlib import Path
 
 from loadtests.nodes.servers import NO_LOAD_SHEDDING
-from loadtests.nodes.warm_start import WarmServer
+from loadtests.nodes.warm_start import PreloadedServer
 from workers.control.client import send_command
 
 
-class Node(WarmServer):
+class StorageNode(PreloadedServer):
     """A sipherd server with `[storage]` settings."""
 
-    def __init__(self, folder: Path, storage: str, extra_settings: str = "") -> None:
-        super().__init__(folder, "")
+    def __init__(self, directory: Path, storage: str, extra_settings: str = "") -> None:
+        super().__init__(directory, "")
         self.configure(storage, extra_settings)
 
     def configure(self, storage: str, extra_settings: str = "") -> None:
-        self.file.write_text(
+        self.config_path.write_text(
             f'[node]\nruntime_dir = "var"\ndomains = ["example.com"]\n'
             f'[listen]\nudp = ["127.0.0.1:{self.port}"]\nreceive_buffer = 1048576\n'
             "[workers]\nudp = 2\ndrain_seconds = 1\ninbox_bytes = 262144\n"

@@ -32,7 +32,7 @@ from setproctitle import setproctitle
 
 from loadtests.machine import call_faults, processes
 from loadtests.machine.ports import free_port
-from loadtests.nodes.servers import ROOT, ServerFailed, Sipherd, wait_for
+from loadtests.nodes.servers import PROJECT_ROOT, ServerFailed, Sipherd, wait_for
 from workers.control.client import send_command
 from workers.system.pure_python import select_compiled_or_source
 
@@ -48,12 +48,12 @@ def main() -> None:
     from workers.settings.script_lint import reject_missing_awaits
     from workers.settings.value_types import Section
 
-    for path in ROOT.glob("workers/*/process.py"):
+    for path in PROJECT_ROOT.glob("workers/*/process.py"):
         import_module(f"workers.{path.parent.name}.process")
     for section in Section.__subclasses__():  # otherwise validators are built on first use
         section.model_rebuild()
     # checking a policy once loads the API information that checks need
-    policy = ROOT / "conf/routing.py"
+    policy = PROJECT_ROOT / "conf/routing.py"
     code = compile_script(policy)
     reject_missing_awaits(code, run_script(code, policy), policy)
     faulthandler.register(signal.SIGVTALRM)
@@ -165,8 +165,8 @@ class ForkServerClient:
     def __init__(self, environment: Mapping[str, str]) -> None:
         self._process = subprocess.Popen(
             [sys.executable, "-m", "loadtests.nodes.warm_start"],
-            cwd=ROOT,
-            env={**os.environ, "PYTHONPATH": str(ROOT), **environment},
+            cwd=PROJECT_ROOT,
+            env={**os.environ, "PYTHONPATH": str(PROJECT_ROOT), **environment},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
         )
@@ -215,19 +215,19 @@ def shared_fork_server() -> ForkServerClient:
     return client
 
 
-class WarmServer:
+class PreloadedServer:
     """A server started by the fork server from a settings file. It can be restarted."""
 
-    def __init__(self, folder: Path, settings: str) -> None:
-        self.folder, self.port = folder, free_port()
-        self.file, self.log_path = folder / "s.toml", folder / "stderr"
-        self.file.write_text(settings.replace("PORT", str(self.port)))
+    def __init__(self, directory: Path, settings: str) -> None:
+        self.directory, self.port = directory, free_port()
+        self.config_path, self.log_path = directory / "s.toml", directory / "stderr"
+        self.config_path.write_text(settings.replace("PORT", str(self.port)))
         self.process: subprocess.Popen[bytes] | ForkServerProcess | None = None
 
     @property
     def runtime_dir(self) -> Path:
         """The server's `runtime_dir`."""
-        return self.folder / "var"
+        return self.directory / "var"
 
     @property
     def log(self) -> str:
@@ -242,7 +242,7 @@ class WarmServer:
 
     def launch(self) -> Self:
         """Start the server without waiting for it."""
-        words = ["-m", "workers", "run", "-c", str(self.file)]
+        words = ["-m", "workers", "run", "-c", str(self.config_path)]
         self.process = shared_fork_server().start(words, self.log_path)
         return self
 
@@ -295,7 +295,7 @@ class WarmServer:
         return answer["result"]
 
 
-class WarmSipherd(Sipherd):
+class PreloadedSipherd(Sipherd):
     """A `Sipherd` started by the fork server."""
 
     def __init__(

@@ -44,9 +44,9 @@ class TrafficCounters:
     cancelled: int = 0
     retries_after_503: int = 0
     unanswered: int = 0
-    repeated: int = 0
-    calls_with_repetition: int = 0
-    merged: int = 0
+    retransmissions: int = 0
+    calls_with_retransmission: int = 0
+    merged_requests: int = 0
     failures: list[str] = field(default_factory=list)
 
 
@@ -69,31 +69,34 @@ class Registrant:
         phone_socket: SharedPhoneSocket,
         counters: TrafficCounters,
         retries_on_timeout: bool = False,
-        login: Credentials | None = None,
+        credentials: Credentials | None = None,
         domain: str = DOMAIN,
     ) -> None:
-        self.retries_on_timeout, self.login = retries_on_timeout, login or Credentials(user, "")
+        self.retries_on_timeout, self.credentials = (
+            retries_on_timeout,
+            credentials or Credentials(user, ""),
+        )
         self.user, self.phone_socket, self.counters, self.domain = (
             user,
             phone_socket,
             counters,
             domain,
         )
-        self.bound: bool | None = False  # None: unknown, the last REGISTER failed
+        self.is_bound: bool | None = False  # None: unknown, the last REGISTER failed
         self.restart()
 
     def restart(self) -> None:
         """Simulate a reboot: use a new Call-ID and reset the CSeq and the challenge."""
         self.call_id = f"reg-{self.user}-{next(_unique_ids)}@{self.phone_socket.address}"
         self.cseq = 0
-        self.login.challenge = {}
+        self.credentials.challenge = {}
 
     @property
     def contact(self) -> str:
         return f"sip:{self.user}@{self.phone_socket.address}"
 
     async def register(self, expires: int) -> None:
-        """Register, retrying as needed, and set `bound` to the state that the 200 confirms.
+        """Register, retrying as needed, and set `is_bound` to the state that the 200 confirms.
 
         A server that cannot store the binding at the moment sends 503 with Retry-After (§20.33).
         """
@@ -108,14 +111,14 @@ class Registrant:
                 break
             answer = await self.send_register(expires)
         if answer is None or answer.status != 200:
-            self.bound = None
-            description = answer.first if answer else "no answer"
+            self.is_bound = None
+            description = answer.start_line if answer else "no answer"
             self.counters.failures.append(f"REGISTER {self.call_id} {self.cseq}: {description}")
             return
         listed = any(self.contact in value for value in answer.all("contact"))
         if listed != (expires > 0):
             self.counters.failures.append(f"REGISTER {self.call_id} {self.cseq}: wrong 200")
-        self.bound = expires > 0
+        self.is_bound = expires > 0
         if expires:
             self.counters.registered += 1
         else:
@@ -132,7 +135,7 @@ class Registrant:
         for is_last in (False, True):
             self.cseq += 1
             extra = f"Contact: <{self.contact}>\r\nExpires: {expires}\r\n"
-            extra += self.login.authorization_header("REGISTER", uri, f"{self.cseq}")
+            extra += self.credentials.authorization_header("REGISTER", uri, f"{self.cseq}")
             call = (self.call_id, self.cseq, f"{address};tag={self.user}", address)
             inquiry = UacTransaction(
                 self.phone_socket,
@@ -140,8 +143,8 @@ class Registrant:
                 destination,
             )
             answer = await inquiry.send_and_await_final(timeout_s)
-            self.counters.repeated += inquiry.repeated
-            if is_last or answer is None or not self.login.store_challenge(answer):
+            self.counters.retransmissions += inquiry.retransmissions
+            if is_last or answer is None or not self.credentials.store_challenge(answer):
                 break
         return answer
 
@@ -153,7 +156,7 @@ class IncomingCall:
         self.invite, self.id = invite, invite.get("call-id")
         self.kind = self.id.partition("-")[0]
         self.last_response = ""  # response to resend for a retransmitted INVITE
-        self.acked, self.over = asyncio.Event(), asyncio.Event()
+        self.acked, self.ended = asyncio.Event(), asyncio.Event()
 
     @property
     def is_ringing(self) -> bool:
@@ -180,14 +183,14 @@ class Callee:
         if packet.method == "INVITE" and not (packet.status or packet.tag("to")):
             self.on_invite(packet, call)
             return
-        is_over = call is not None and call.over.is_set()
+        is_over = call is not None and call.ended.is_set()
         respond_in_dialog(self.phone_socket, packet, not (packet.method == "OPTIONS" and is_over))
         if call is None or packet.status:
             return
         if packet.method == "ACK":
             call.acked.set()
         elif packet.method == "BYE":
-            call.over.set()
+            call.ended.set()
         elif packet.method == "CANCEL" and call.is_ringing:
             self.spawn_task(self.send_final_response(call, "487 Request Terminated"))
 
@@ -199,7 +202,7 @@ class Callee:
             if call.kind != "cancel":
                 self.spawn_task(self.answer_or_reject(call))
         else:
-            self.counters.merged += packet.branch != call.invite.branch
+            self.counters.merged_requests += packet.branch != call.invite.branch
             if call.last_response:
                 self.phone_socket.send(call.last_response)
 
@@ -230,7 +233,7 @@ class Callee:
                 return
             except TimeoutError:
                 if timers.advance_if_retransmit_due(time.monotonic()):
-                    self.counters.repeated += 1
+                    self.counters.retransmissions += 1
                     self.phone_socket.send(final)
         self.counters.failures.append(f"callee {call.id}: no ACK for {status}")
 
@@ -243,10 +246,10 @@ class Callee:
         """Send the callee's BYE along the route set. It may cross the caller's BYE."""
         text = Dialog.for_callee(call.invite, call.id).request(self.phone_socket, "BYE")
         answer = await UacTransaction(self.phone_socket, text).send_and_await_final()
-        if not call.over.is_set() and (
+        if not call.ended.is_set() and (
             answer is None or answer.status not in self.accepted_bye_statuses
         ):
-            self.counters.failures.append(f"callee {call.id}: BYE: {answer and answer.first}")
+            self.counters.failures.append(f"callee {call.id}: BYE: {answer and answer.start_line}")
 
 
 class OutgoingCall:
@@ -305,25 +308,27 @@ class OutgoingCall:
         elif packet.method == "INVITE" and packet.status >= 200 and self.ack:
             self.phone_socket.send(self.ack)
 
-    def record_failure(self, what: str) -> None:
-        self.counters.failures.append(f"call {self.call_id}: {what}")
+    def record_failure(self, description: str) -> None:
+        self.counters.failures.append(f"call {self.call_id}: {description}")
 
     async def run(self) -> None:
         """Run the whole call and record failures in the tally."""
         self.in_setup = True
         try:
-            await self.place()
+            await self.place_call()
         finally:
             self.in_setup = False
-            self.counters.repeated += self.transaction.repeated + self.earlier_retransmissions
-            self.counters.calls_with_repetition += self.has_retransmitted
+            self.counters.retransmissions += (
+                self.transaction.retransmissions + self.earlier_retransmissions
+            )
+            self.counters.calls_with_retransmission += self.has_retransmitted
 
     @property
     def has_retransmitted(self) -> bool:
         """Whether any request of the call had to be retransmitted."""
-        return self.transaction.repeated + self.earlier_retransmissions > 0
+        return self.transaction.retransmissions + self.earlier_retransmissions > 0
 
-    async def place(self) -> None:
+    async def place_call(self) -> None:
         """Send the INVITE and continue according to the call's kind."""
         self.transaction.send()
         if self.kind == "cancel" and not await self.cancel():
@@ -341,7 +346,7 @@ class OutgoingCall:
             and self.credentials.store_challenge(answer)
         ):
             self.ack_failure(answer)
-            self.earlier_retransmissions += self.transaction.repeated
+            self.earlier_retransmissions += self.transaction.retransmissions
             self.dialog.cseq += 1
             self.transaction = self.create_invite_transaction()
             self.transaction.send()
@@ -363,13 +368,13 @@ class OutgoingCall:
             self.ack_failure(answer)
         return answer.status
 
-    async def await_final_response(self, patience: float = 2 * TRANSACTION_TIMEOUT_S) -> None:
+    async def await_final_response(self, timeout_s: float = 2 * TRANSACTION_TIMEOUT_S) -> None:
         """Wait for the final response and continue the call accordingly."""
-        final = await self.next_response(200, patience)
+        final = await self.next_response(200, timeout_s)
         if final is None:
             self.record_failure("no final answer")
         elif final.status != self.expected_status_by_kind.get(self.kind, 200):
-            self.record_failure(final.first)
+            self.record_failure(final.start_line)
         elif final.status == 200:
             await self.ack_talk_and_hang_up(final)
         else:
@@ -380,7 +385,7 @@ class OutgoingCall:
     def ack_failure(self, final: Packet) -> None:
         """Send the hop-by-hop ACK for a failure response."""
         self.ack = build_cancel_or_failure_ack(
-            self.phone_socket, "ACK", self.transaction.text, final.get("to")
+            self.phone_socket, "ACK", self.transaction.request_text, final.get("to")
         )
         self.phone_socket.send(self.ack)
 
@@ -403,16 +408,18 @@ class OutgoingCall:
         elif method == "CANCEL":
             inquiry = UacTransaction(
                 self.phone_socket,
-                build_cancel_or_failure_ack(self.phone_socket, method, self.transaction.text),
+                build_cancel_or_failure_ack(
+                    self.phone_socket, method, self.transaction.request_text
+                ),
             )
         else:
             inquiry = UacTransaction(
                 self.phone_socket, self.dialog.request(self.phone_socket, method)
             )
         answer = await inquiry.send_and_await_final()
-        self.earlier_retransmissions += inquiry.repeated
+        self.earlier_retransmissions += inquiry.retransmissions
         if answer is None or answer.status not in (200, *others):
-            self.record_failure(f"{method}: {answer.first if answer else 'no answer'}")
+            self.record_failure(f"{method}: {answer.start_line if answer else 'no answer'}")
         elif method == "INVITE" and answer.status == 200:
             self.acknowledge(answer)
         return answer.status if answer else 0

@@ -134,13 +134,13 @@ class FailoverCall(OutgoingCall):
         ):
             super().handle(packet)
 
-    async def place(self) -> None:
+    async def place_call(self) -> None:
         self.transaction.send()
         if self.kind in KINDS_RINGING_AT_FAILOVER:
             status = 100 if self.kind == "unheard" else 180
             ringing = await self.transaction.next_response(status)
             if ringing is None or ringing.status != status:
-                self.record_failure(ringing.first if ringing else "does not ring")
+                self.record_failure(ringing.start_line if ringing else "does not ring")
                 return
             self.ready_for_failover.set()
             await self.failover_events.virtual_ip_moved.wait()
@@ -184,7 +184,7 @@ class FailoverCall(OutgoingCall):
             return
         if self.kind != "callee":
             for _ in range(100):
-                if self.phone.calls[self.call_id].over.is_set():
+                if self.phone.calls[self.call_id].ended.is_set():
                     break
                 await asyncio.sleep(0.05)
             else:

@@ -21,9 +21,9 @@ def compile_load_generator(name: str = "generator") -> Path:
     source = PHONES_DIR / f"{name}.c"
     sources = b"".join(path.read_bytes() for path in (source, *C_HEADER_FILES))
     mark = hashlib.sha256(sources).hexdigest()[:16]
-    folder = Path(tempfile.gettempdir()) / "sipherd-loadtests"
-    folder.mkdir(exist_ok=True)
-    binary = folder / f"{name}-{mark}"
+    directory = Path(tempfile.gettempdir()) / "sipherd-loadtests"
+    directory.mkdir(exist_ok=True)
+    binary = directory / f"{name}-{mark}"
     if not binary.exists():
         unfinished = binary.with_suffix(f".{os.getpid()}")  # other processes may be building it too
         subprocess.run(

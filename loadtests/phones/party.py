@@ -163,11 +163,11 @@ class Party:
     """A user agent that responds to every request with `response_status`.
 
     The default is 200; "" means no response. Without a user it acts as a carrier and accepts every
-    number. With `login` credentials it challenges every request except OPTIONS. The callbacks
+    number. With `credentials` credentials it challenges every request except OPTIONS. The callbacks
     `before_response` and `after_response` are called for each new request.
     """
 
-    patience_s = WAIT_TIMEOUT_S
+    timeout_s = WAIT_TIMEOUT_S
 
     def __init__(
         self,
@@ -175,13 +175,13 @@ class Party:
         shared_transport: SharedUdpTransport,
         domain: str = DOMAIN,
         response_status: str = "200 OK",
-        login: Credentials | None = None,
+        credentials: Credentials | None = None,
     ) -> None:
-        self.user, self.shared_transport, self.response_status, self.login = (
+        self.user, self.shared_transport, self.response_status, self.credentials = (
             user,
             shared_transport,
             response_status,
-            login,
+            credentials,
         )
         self.domain, self.address = domain, shared_transport.address
         self.from_address, self.contact = (
@@ -250,9 +250,9 @@ class Party:
             return name in self.challenged_transactions
         if (
             request.status
-            or not self.login
+            or not self.credentials
             or request.method == "OPTIONS"
-            or has_valid_credentials(self.login, request)
+            or has_valid_credentials(self.credentials, request)
         ):
             return False
         self.challenged_transactions.add(name)
@@ -281,7 +281,7 @@ class Party:
     ) -> list[Packet]:
         """Wait until `find_messages` returns some messages, and return them."""
         with self.message_arrived:
-            assert self.message_arrived.wait_for(find_messages, self.patience_s), (
+            assert self.message_arrived.wait_for(find_messages, self.timeout_s), (
                 self.user,
                 *args,
                 self.received_messages,
@@ -402,7 +402,7 @@ class Party:
             self.send_in_dialog(call)
             return len(remote_party.received_requests("INFO")) > info_count
 
-        assert wait_until(is_heard, self.patience_s, 0.1), (
+        assert wait_until(is_heard, self.timeout_s, 0.1), (
             self.user,
             remote_party.user,
             remote_party.received_messages,

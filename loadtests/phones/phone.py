@@ -37,7 +37,7 @@ class Phone:
         self.aor = f"sip:{user}@{DOMAIN}"
         self.contact = f"<sip:{user}@{self.address}>"
         self.cseq = 0
-        self.seen: set[bytes] = set()
+        self.seen_datagrams: set[bytes] = set()
 
     def __enter__(self) -> Self:
         return self
@@ -47,10 +47,10 @@ class Phone:
 
     # --- raw traffic ---
 
-    def send(self, data: str | bytes, to: tuple[str, int] | None = None) -> None:
-        """Send data unchanged to the server, or to `to`."""
+    def send(self, data: str | bytes, destination: tuple[str, int] | None = None) -> None:
+        """Send data unchanged to the server, or to `destination`."""
         raw = data.encode("utf-8", "surrogateescape") if isinstance(data, str) else data
-        self.sock.sendto(raw, to or self.server)
+        self.sock.sendto(raw, destination or self.server)
 
     def receive_raw(self, timeout: float = 2.0) -> bytes | None:
         """Return the next datagram, or None on timeout."""
@@ -78,9 +78,9 @@ class Phone:
             if got.status and got.status in skip and got.status != status:
                 continue
             expected = (not method or got.method == method) and got.status == status
-            if not expected and data in self.seen:
+            if not expected and data in self.seen_datagrams:
                 continue
-            self.seen.add(data)
+            self.seen_datagrams.add(data)
             assert expected, f"{self.user} expected {status or ''} {method}, got:\n{data!r}"
             return got
         raise AssertionError(f"{self.user} expected {status or ''} {method}, got nothing")
@@ -108,7 +108,7 @@ class Phone:
         contact = f"Contact: {self.contact}\r\n"
         while True:
             headers = contact + credentials.authorization_header(method, uri, "once")
-            text = self.request(method, uri, to=to, headers=headers, call_id=call_id)
+            text = self.request(method, uri, to_uri=to, headers=headers, call_id=call_id)
             self.send(text)
             answer = self.receive_final_response(method)
             if method == "INVITE" and answer.status >= 300:
@@ -139,7 +139,7 @@ class Phone:
         method: str,
         uri: str = "",
         *,
-        to: str = "",
+        to_uri: str = "",
         headers: str = "",
         body: str = "",
         call_id: str = "",
@@ -149,7 +149,7 @@ class Phone:
         self.cseq = cseq or self.cseq + 1
         serial = next(_unique_ids)
         call_id = call_id or f"e2e-{serial}-{self.user}@{self.address}"
-        names = (f"<{self.aor}>;tag=f{serial}", to or f"<{self.aor}>")
+        names = (f"<{self.aor}>;tag=f{serial}", to_uri or f"<{self.aor}>")
         rows = (headers, body, self.via())
         return wire.build_request(
             self, method, uri or f"sip:{DOMAIN}", call_id, self.cseq, *names, *rows
@@ -178,7 +178,7 @@ class Phone:
         """Build an INVITE with an SDP offer, without sending it."""
         aor = callee if callee.startswith("sip:") else f"sip:{callee}@{DOMAIN}"
         headers = f"Contact: {self.contact}\r\n{headers}"
-        return self.request("INVITE", aor, to=f"<{aor}>", headers=headers, body=body)
+        return self.request("INVITE", aor, to_uri=f"<{aor}>", headers=headers, body=body)
 
     def respond(
         self,
@@ -188,11 +188,13 @@ class Phone:
         tag: str = "",
         body: str = "",
         headers: str = "",
-        to: tuple[str, int] | None = None,
+        destination: tuple[str, int] | None = None,
     ) -> None:
         """Send a response to a request."""
         tag, first = tag or f"t{self.user}", f"{status} {reason}"
-        self.send(wire.build_response(self, request, first, tag, body, self.contact, headers), to)
+        self.send(
+            wire.build_response(self, request, first, tag, body, self.contact, headers), destination
+        )
 
     def acknowledge(self, invite: str) -> Packet:
         """Expect the 200 to an INVITE, send the ACK, and return the 200."""

@@ -79,7 +79,7 @@ class LocustCallee(Callee):
 
     async def answer_or_reject(self, call: IncomingCall) -> None:
         is_busy = any(
-            incoming_call is not call and not incoming_call.over.is_set()
+            incoming_call is not call and not incoming_call.ended.is_set()
             for incoming_call in self.calls.values()
         )
         await asyncio.sleep(0 if is_busy else self.rng.uniform(0.1, 1.5))
@@ -94,10 +94,10 @@ class LocustCallee(Callee):
                 if self.rng.random() < CALLEE_HANGUP_RATIO
                 else MAX_CALL_DURATION_S
             )
-            if not await wait_for_event(call.over, talk_s):
+            if not await wait_for_event(call.ended, talk_s):
                 with self.user.measure_operation("BYE", "call", self.counters):
                     await self.hang_up(call)
-        call.over.set()
+        call.ended.set()
         await asyncio.sleep(TRANSACTION_TIMEOUT_S)  # keep the call for late retransmissions
         del self.calls[call.id]
 

@@ -28,7 +28,7 @@ def insecure_tls_context() -> ssl.SSLContext:
     return context
 
 
-class StreamTelephone:
+class StreamPhone:
     """A phone with one TCP or TLS connection. It assumes that messages have no body."""
 
     session: ssl.SSLSession | None = None  # TLS session to resume
@@ -87,7 +87,7 @@ class StreamTelephone:
         )
 
 
-def register_all_phones(phones: list[StreamTelephone]) -> int:
+def register_all_phones(phones: list[StreamPhone]) -> int:
     """Register all phones and return their number."""
     for phone in phones:
         from_header = f"<sip:{phone.user}@{DOMAIN}>"
@@ -99,7 +99,7 @@ def register_all_phones(phones: list[StreamTelephone]) -> int:
     return len(phones)
 
 
-def call_in_pairs(phones: list[StreamTelephone]) -> int:
+def call_in_pairs(phones: list[StreamPhone]) -> int:
     """Make one complete call from each phone in the first half to one in the second."""
     half = len(phones) // 2
     pairs = list(zip(phones[:half], phones[half:], strict=True))
@@ -131,7 +131,7 @@ def call_in_pairs(phones: list[StreamTelephone]) -> int:
     return half
 
 
-def reconnect_all_phones(phones: list[StreamTelephone]) -> int:
+def reconnect_all_phones(phones: list[StreamPhone]) -> int:
     """Close and reopen the connection of every phone."""
     for phone in phones:
         phone.sock.close()
@@ -139,7 +139,7 @@ def reconnect_all_phones(phones: list[StreamTelephone]) -> int:
     return len(phones)
 
 
-def resume_tls_sessions(phones: list[StreamTelephone]) -> int:
+def resume_tls_sessions(phones: list[StreamPhone]) -> int:
     """Reconnect every phone as desk phones do: TLS 1.2 with a session ticket."""
     for phone in phones:
         if phone.session is None:
@@ -166,14 +166,14 @@ def measure_idle_tls_memory(server: Server, port: int) -> dict[str, Any]:
     The value is returned as `server_cpu_us`, so that it fits into the table of CPU costs.
     """
     context = insecure_tls_context()
-    stream_phones = [StreamTelephone(port, context) for _ in range(PHONE_COUNT)]
+    stream_phones = [StreamPhone(port, context) for _ in range(PHONE_COUNT)]
     register_all_phones(stream_phones)
     before = processes.pss_bytes(server.pid)
     rounds = []
     for _ in range(
         IDLE_PHONE_COUNT
     ):  # one at a time, because a server closes a connection that stays silent
-        rounds.append(StreamTelephone(port, context))
+        rounds.append(StreamPhone(port, context))
         register_all_phones(rounds[-1:])
     used = processes.pss_bytes(server.pid) - before
     for phone in (*stream_phones, *rounds):
@@ -189,7 +189,7 @@ def run_stream_benchmark(server: Server, mode: str, seconds: float) -> dict[str,
     if operation_name == "memory":
         return measure_idle_tls_memory(server, port) if seconds >= 1 else {}
     context = insecure_tls_context() if transport == "tls" else None
-    phones = [StreamTelephone(port, context) for _ in range(PHONE_COUNT)]
+    phones = [StreamPhone(port, context) for _ in range(PHONE_COUNT)]
     register_all_phones(phones)
     if operation_name == "return":  # obtain the session tickets first
         resume_tls_sessions(phones)

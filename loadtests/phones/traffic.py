@@ -29,9 +29,9 @@ class TrafficProfile:
 
     phones: int = 300
     calls_per_second: float = 20.0
-    background: float = 3_000.0  # operations per second by generator.c; 0: none
-    background_users: int = 9_000
-    slice_s: float = 4.0  # alternate between refreshes and calls at this interval
+    generator_rate: float = 3_000.0  # operations per second by generator.c; 0: none
+    generator_user_count: int = 9_000
+    generator_run_s: float = 4.0  # alternate between refreshes and calls at this interval
     may_wait: bool = False  # a REGISTER may get 503 or time out
 
 
@@ -41,12 +41,12 @@ class BackgroundTraffic:
     def __init__(self, server: Sipherd, load: TrafficProfile, rng: random.Random) -> None:
         self.server, self.load, self.rng = server, load, rng
         self.counters = TrafficCounters()
-        self.lines: list[SharedPhoneSocket] = []
+        self.phone_sockets: list[SharedPhoneSocket] = []
         self.callee_sockets: list[SharedPhoneSocket] = []
         self.phones: list[Registrant] = []
         self.callees: list[Callee] = []
         self.calls: set[OutgoingCall] = set()
-        self.ended: list[str] = []  # Call-IDs of finished calls
+        self.ended_call_ids: list[str] = []  # Call-IDs of finished calls
         self.generator_results: list[dict[str, Any]] = []
         self.failed_generator_starts = 0  # runs of generator.c that failed to start
         self.stopping = False
@@ -55,7 +55,7 @@ class BackgroundTraffic:
     async def prepare(self) -> None:
         """Open the sockets and register the callees."""
         address = (self.server.host, self.server.port)
-        self.lines = [await SharedPhoneSocket.open(address) for _ in range(SOCKET_COUNT)]
+        self.phone_sockets = [await SharedPhoneSocket.open(address) for _ in range(SOCKET_COUNT)]
         self.callee_sockets = [await SharedPhoneSocket.open(address) for _ in range(SOCKET_COUNT)]
         self.callees = [Callee(line, self.counters, self.rng) for line in self.callee_sockets]
         called = [
@@ -66,7 +66,9 @@ class BackgroundTraffic:
         if self.counters.failures:
             raise RuntimeError(f"nothing works even in peace: {self.counters.failures[:3]}")
         self.phones = called + [
-            Registrant(f"phone{i}", self.lines[i % SOCKET_COUNT], self.counters, self.load.may_wait)
+            Registrant(
+                f"phone{i}", self.phone_sockets[i % SOCKET_COUNT], self.counters, self.load.may_wait
+            )
             for i in range(self.load.phones)
         ]
 
@@ -75,8 +77,8 @@ class BackgroundTraffic:
         for phone in self.phones[SOCKET_COUNT:]:
             self.spawn(self._keep_registering(phone))
         self.spawn(self._keep_calling())
-        if rate := self.load.background:
-            refreshes = ("refresh", "-u", self.load.background_users, "-r", rate)
+        if rate := self.load.generator_rate:
+            refreshes = ("refresh", "-u", self.load.generator_user_count, "-r", rate)
             self.spawn(
                 self.run_generator_until_stopped([refreshes, ("call", "-u", 100, "-r", rate / 20)])
             )
@@ -89,7 +91,7 @@ class BackgroundTraffic:
             await asyncio.wait(pending, timeout=1)
         for task in self._pending():
             task.cancel()
-        for line in self.lines + self.callee_sockets:
+        for line in self.phone_sockets + self.callee_sockets:
             line.close()
 
     @property
@@ -108,9 +110,9 @@ class BackgroundTraffic:
 
     async def _keep_registering(self, phone: Registrant) -> None:
         """Register and refresh in a loop, occasionally unregistering."""
-        while not self.stopping and phone.bound is not None:
+        while not self.stopping and phone.is_bound is not None:
             await asyncio.sleep(self.rng.uniform(0.2, 2.8))
-            await phone.register(0 if phone.bound and self.rng.random() < 0.2 else 3600)
+            await phone.register(0 if phone.is_bound and self.rng.random() < 0.2 else 3600)
 
     async def _keep_calling(self) -> None:
         pause = 1.0 / self.load.calls_per_second
@@ -118,7 +120,9 @@ class BackgroundTraffic:
             await asyncio.sleep(self.rng.expovariate(1.0) * pause)
             kind = self.rng.choices(("answer", "busy", "cancel"), (8, 1, 1))[0]
             user = f"callee{self.rng.randrange(SOCKET_COUNT)}"
-            call = OutgoingCall(self.rng.choice(self.lines), user, kind, self.counters, self.rng)
+            call = OutgoingCall(
+                self.rng.choice(self.phone_sockets), user, kind, self.counters, self.rng
+            )
             self.spawn(self._finish(call))
 
     async def _finish(self, call: OutgoingCall) -> None:
@@ -127,7 +131,7 @@ class BackgroundTraffic:
             await call.run()
         finally:
             self.calls.discard(call)
-            self.ended.append(call.call_id)
+            self.ended_call_ids.append(call.call_id)
             asyncio.get_running_loop().call_later(
                 CALL_STATE_RETENTION_S, self._drop_call_state, call
             )
@@ -143,7 +147,7 @@ class BackgroundTraffic:
         for number, (mode, *options) in enumerate(itertools.cycle(loads)):
             if self.stopping:
                 return
-            words = (str(mode), *options, "-d", self.load.slice_s)
+            words = (str(mode), *options, "-d", self.load.generator_run_s)
             try:
                 found = await asyncio.to_thread(
                     run_load_generator, self.server, *words, strict=False
@@ -175,15 +179,15 @@ def traffic_report(traffic: BackgroundTraffic) -> dict[str, Any]:
         "calls_answered": tally.answered,
         "calls_busy": tally.busy,
         "calls_cancelled": tally.cancelled,
-        "calls_with_repetition": tally.calls_with_repetition,
-        "repetitions": tally.repeated,
+        "calls_with_repetition": tally.calls_with_retransmission,
+        "repetitions": tally.retransmissions,
         "background_done": traffic.sum_generator_counter("done"),
         "background_resent": traffic.sum_generator_counter("resent"),
         "background_gave_up": traffic.sum_generator_counter("gave_up"),
         "background_refused": traffic.sum_generator_counter("refused"),
         "background_skipped": traffic.sum_generator_counter("skipped"),
         "background_waited": traffic.failed_generator_starts,
-        "merged_invites": tally.merged,
+        "merged_invites": tally.merged_requests,
         "failures": tally.failures[:50],
         "failure_count": len(tally.failures),
     }
@@ -195,15 +199,15 @@ def compare_bindings(
     """Compare the bindings confirmed to the phones with the contacts per user in
     `contacts_by_user`.
     """
-    expected = {phone.user: phone for phone in traffic.phones if phone.bound is not None}
+    expected = {phone.user: phone for phone in traffic.phones if phone.is_bound is not None}
     return {
-        "confirmed": sum(phone.bound is True for phone in traffic.phones),
+        "confirmed": sum(phone.is_bound is True for phone in traffic.phones),
         "missing": [
             u
             for u, p in expected.items()
-            if p.bound and p.contact not in contacts_by_user.get(u, ())
+            if p.is_bound and p.contact not in contacts_by_user.get(u, ())
         ],
-        "surplus": [u for u, p in expected.items() if not p.bound and contacts_by_user.get(u)],
+        "surplus": [u for u, p in expected.items() if not p.is_bound and contacts_by_user.get(u)],
         "doubled": [u for u, contacts in contacts_by_user.items() if len(contacts) > 1],
     }
 

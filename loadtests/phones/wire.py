@@ -32,15 +32,17 @@ class Packet:
     def __init__(self, data: bytes) -> None:
         self.data = data
         head, _, self.body = data.decode("utf-8", "surrogateescape").partition("\r\n\r\n")
-        self.first, *lines = head.split("\r\n")
+        self.start_line, *lines = head.split("\r\n")
         split = (line.partition(":") for line in lines)
         self.headers = [(name.strip().lower(), value.strip()) for name, _, value in split]
-        self.status = int(self.first.split()[1]) if self.first.startswith("SIP/2.0 ") else 0
+        self.status = (
+            int(self.start_line.split()[1]) if self.start_line.startswith("SIP/2.0 ") else 0
+        )
         cseq = self.get("cseq").split()
-        self.method = cseq[1] if self.status and len(cseq) > 1 else self.first.split(" ")[0]
+        self.method = cseq[1] if self.status and len(cseq) > 1 else self.start_line.split(" ")[0]
 
     def __repr__(self) -> str:
-        return f"<{self.first}>"
+        return f"<{self.start_line}>"
 
     def all(self, name: str) -> list[str]:
         """Return all values of a header, given by its full name, in order."""
@@ -57,7 +59,7 @@ class Packet:
     @property
     def uri(self) -> str:
         """The Request-URI."""
-        return self.first.split(" ")[1]
+        return self.start_line.split(" ")[1]
 
     @property
     def branch(self) -> str:
@@ -125,10 +127,10 @@ class SharedPhoneSocket(asyncio.DatagramProtocol):
             packet
         )
 
-    def send(self, text: str, to: tuple[str, int] | None = None) -> None:
+    def send(self, text: str, destination: tuple[str, int] | None = None) -> None:
         self.sent_count += 1
         if self.transport and not self.transport.is_closing():
-            self.transport.sendto(text.encode(), to or self.server)
+            self.transport.sendto(text.encode(), destination or self.server)
 
     def send_options_ping(self, call_id: str) -> None:
         """Send an OPTIONS ping to the server."""
@@ -200,18 +202,25 @@ class UacTransaction:
     """A client transaction that retransmits on timer A or E and queues the responses."""
 
     def __init__(
-        self, phone_socket: SharedPhoneSocket, text: str, destination: tuple[str, int] | None = None
+        self,
+        phone_socket: SharedPhoneSocket,
+        request_text: str,
+        destination: tuple[str, int] | None = None,
     ) -> None:
-        self.phone_socket, self.text, self.destination = phone_socket, text, destination
-        sent = Packet(text.encode())
+        self.phone_socket, self.request_text, self.destination = (
+            phone_socket,
+            request_text,
+            destination,
+        )
+        sent = Packet(request_text.encode())
         self.name = sent.branch, sent.method
         self.responses: asyncio.Queue[Packet] = asyncio.Queue()
-        self.repeated = 0
+        self.retransmissions = 0
 
     def send(self) -> None:
         """Send the request, or force a retransmission."""
         self.phone_socket.transactions[self.name] = self.responses.put_nowait
-        self.phone_socket.send(self.text, self.destination)
+        self.phone_socket.send(self.request_text, self.destination)
 
     async def next_response(
         self, min_status: int = 200, timeout_s: float = TRANSACTION_TIMEOUT_S
@@ -225,8 +234,8 @@ class UacTransaction:
                     packet = await self.responses.get()
             except TimeoutError:
                 if timers.advance_if_retransmit_due(time.monotonic()):
-                    self.repeated += 1
-                    self.phone_socket.send(self.text, self.destination)
+                    self.retransmissions += 1
+                    self.phone_socket.send(self.request_text, self.destination)
                 continue
             if packet.status >= 200:
                 self.phone_socket.transactions.pop(self.name, None)

@@ -110,8 +110,8 @@ class AnycastNetwork(NamespaceNetwork):
 class AnycastNode(failover.FailoverNode):
     """An anycast node. The nodes differ only in their number."""
 
-    def __init__(self, network: NamespaceNetwork, folder: Path, number: int, calls: int) -> None:
-        super().__init__(network, folder, number, calls, 0)
+    def __init__(self, network: NamespaceNetwork, directory: Path, number: int, calls: int) -> None:
+        super().__init__(network, directory, number, calls, 0)
         others = [item for item in network.nodes if item != number]
         settings = SETTINGS.format(
             id=number,
@@ -131,7 +131,8 @@ class RandomNodeRouter:
 
     def __init__(self, nodes: list[AnycastNode], rng: random.Random) -> None:
         self.rng = rng
-        self.reachable_nodes = [node.number for node in nodes]  # the nodes that it has a route to
+        # the nodes that it has a route to
+        self.reachable_nodes = [node.node_number for node in nodes]
         self.nodes_by_call: dict[str, set[int]] = defaultdict(set)  # nodes used, by Call-ID
 
     def pick_node(self, text: str) -> int:
@@ -154,11 +155,11 @@ class RoutedPhoneSocket(SharedPhoneSocket):
         line.router = router
         return line
 
-    def send(self, text: str, to: tuple[str, int] | None = None) -> None:
+    def send(self, text: str, destination: tuple[str, int] | None = None) -> None:
         if self.transport is not None:
             own = self.transport.get_extra_info("socket")
             own.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, self.router.pick_node(text))
-        super().send(text, to)
+        super().send(text, destination)
 
 
 @asynccontextmanager
@@ -226,8 +227,8 @@ class AnycastRun:
         await asyncio.sleep(REPLICATION_WAIT_S)
         if self.args.lose:
             lost = self.nodes.pop()
-            await asyncio.to_thread(lost.kill_everything)
-            self.router.reachable_nodes.remove(lost.number)  # the router withdraws the route
+            await asyncio.to_thread(lost.kill_all_processes)
+            self.router.reachable_nodes.remove(lost.node_number)  # the router withdraws the route
         self.failover_events.virtual_ip_moved.set()
         self.failover_events.release.set()
         answering = {task for phone in phones for task in phone.tasks}
@@ -241,7 +242,7 @@ class AnycastRun:
         """Return the calls that needed retransmissions, split by whether they used the last
         node.
         """
-        slow = self.nodes[-1].number
+        slow = self.nodes[-1].node_number
         found: dict[str, list[str]] = {"for it": [], "for others": []}
         for call in self.calls:
             if call.has_retransmitted:
@@ -277,27 +278,27 @@ def start_all_nodes(nodes: Sequence[AnycastNode]) -> None:
         node.start(30.0)
     for node in nodes:
         if not wait_until(node.is_synced, 30.0, 0.1):
-            raise ServerFailed(f"node {node.number} is not synced:\n{node.log[-4000:]}")
+            raise ServerFailed(f"node {node.node_number} is not synced:\n{node.log[-4000:]}")
 
 
-def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
+def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
     with AnycastNetwork(args.nodes) as network:
         nodes = []
         for number in network.nodes:
-            (folder / str(number)).mkdir()
-            nodes.append(AnycastNode(network, folder / str(number), number, args.calls))
+            (directory / str(number)).mkdir()
+            nodes.append(AnycastNode(network, directory / str(number), number, args.calls))
         try:
             start_all_nodes(nodes)
             run = AnycastRun(list(nodes), args)
             with network.in_namespace(PHONES_NAMESPACE):
                 asyncio.run(run.run_calls_with_slow_node() if args.slow else run.run_calls())
             wrong = run.calls_with_wrong_cdrs()
-            left = {node.number: node.dialog_counts() for node in run.nodes}
+            left = {node.node_number: node.dialog_counts() for node in run.nodes}
             errors = sum(node.log.count("internal error") for node in nodes)
         finally:
             for node in nodes:
-                node.kill_everything()
+                node.kill_all_processes()
     failures = run.counters.failures
     ended = run.counters.answered + run.counters.cancelled
     report = {

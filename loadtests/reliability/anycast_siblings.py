@@ -108,9 +108,9 @@ class AnycastPhone(Phone):
         self.cancelled_call_id = ""  # Call-ID of an INVITE that must never arrive
         self.cancelled_invite = ""  # this phone's cancelled INVITE, whose 487 it has ACKed
 
-    def send(self, data: str | bytes, to: tuple[str, int] | None = None) -> None:
+    def send(self, data: str | bytes, destination: tuple[str, int] | None = None) -> None:
         self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, self.router.pick_next_node())
-        super().send(data, to)
+        super().send(data, destination)
 
     def receive_raw(self, timeout: float = 2.0) -> bytes | None:
         """Return the next datagram, ignoring any CANCEL for the call in `cancelled_call_id`.
@@ -147,7 +147,7 @@ class AnycastPhone(Phone):
         text = self.build_register(credentials)
         for _ in range(times):
             self.send(text)
-            self.seen.clear()
+            self.seen_datagrams.clear()
             assert self.address in ",".join(self.expect(200, "REGISTER").all("contact"))
         return credentials
 
@@ -330,7 +330,7 @@ class ScenarioRound:
             assert time.monotonic() - began < WAIT_TIMEOUT_S, "the CANCEL is not answered"
             alice.cancel(text)  # retransmit until a response arrives
         assert (end.status, end.method) == (200, "CANCEL"), end.data
-        alice.seen.add(end.data)
+        alice.seen_datagrams.add(end.data)
         alice.router.skipped_node = 0
         alice.ack_failure(text, alice.expect(487, "INVITE"))
         alice.cancelled_invite = text
@@ -417,24 +417,24 @@ def find_wrong_cdrs(
 class AnycastServers:
     """The servers of a run: the nodes, a push service and, if installed, a media relay."""
 
-    def __init__(self, network: anycast.AnycastNetwork, folder: Path, stack: ExitStack) -> None:
+    def __init__(self, network: anycast.AnycastNetwork, directory: Path, stack: ExitStack) -> None:
         self.network = network
         with network.in_namespace(PHONES_NAMESPACE):
             service = stack.enter_context(FakePushService(PHONES_IP))
             self.rtpengine = None
             if shutil.which("rtpengine"):
-                self.rtpengine = stack.enter_context(Rtpengine(folder, PHONES_IP))
+                self.rtpengine = stack.enter_context(Rtpengine(directory, PHONES_IP))
         self.pushes = service.pushes
         engines = [self.rtpengine.address] if self.rtpengine else []
         self.settings = SETTINGS.format(push=service.url, engines=json.dumps(engines))
         self.policy = POLICY.replace("MEDIA", "request.anchor_media()" if engines else "pass")
-        self.nodes = [self.create_node(folder / str(number), number) for number in network.nodes]
+        self.nodes = [self.create_node(directory / str(number), number) for number in network.nodes]
 
-    def create_node(self, folder: Path, node_number: int) -> anycast.AnycastNode:
+    def create_node(self, directory: Path, node_number: int) -> anycast.AnycastNode:
         """Create a node with its own empty database."""
-        folder.mkdir()
-        node = anycast.AnycastNode(self.network, folder, node_number, DIALOG_CAPACITY)
-        (folder / "policy.py").write_text(self.policy)
+        directory.mkdir()
+        node = anycast.AnycastNode(self.network, directory, node_number, DIALOG_CAPACITY)
+        (directory / "policy.py").write_text(self.policy)
         node.config_path.write_text(node.config_path.read_text() + self.settings)
         node.run_command("db", "create", "-c", str(node.config_path))
         return node
@@ -445,10 +445,10 @@ class AnycastServers:
             return self.rtpengine is None or not self.rtpengine.active_call_ids()
 
 
-def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
+def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
     with anycast.AnycastNetwork(args.nodes) as network, ExitStack() as stack:
-        around = AnycastServers(network, folder, stack)
+        around = AnycastServers(network, directory, stack)
         nodes = around.nodes
         try:
             anycast.start_all_nodes(nodes)
@@ -458,7 +458,7 @@ def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any
             errors = sum(node.count_tracebacks() for node in nodes)
         finally:
             for node in nodes:
-                node.kill_everything()
+                node.kill_all_processes()
     report = {"seed": args.seed, "failures": failures, "wrong": wrong, "internal_errors": errors}
     return report, not (failures or wrong or errors)
 

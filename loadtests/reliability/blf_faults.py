@@ -29,7 +29,7 @@ from pathlib import Path
 from typing import Final
 
 from loadtests.machine.namespaces import PHONES_IP, PHONES_NAMESPACE, VIRTUAL_IP, NamespaceNetwork
-from loadtests.nodes.servers import ROOT, ServerFailed, wait_until
+from loadtests.nodes.servers import PROJECT_ROOT, ServerFailed, wait_until
 from loadtests.phones.wire import Packet, SharedPhoneSocket
 from loadtests.reliability.failover import FailoverNode
 from loadtests.results.command import Report, build_option_parser, run_and_report
@@ -46,14 +46,14 @@ class CumulativeBlfTracker(blf.BlfTracker):
     """
 
     def set_expected_state(self, phone: int, state: str) -> None:
-        _, since = self.stale.get(phone, ("", time.monotonic()))
-        self.stale[phone] = (state, since)
+        _, since = self.stale_phones.get(phone, ("", time.monotonic()))
+        self.stale_phones[phone] = (state, since)
         self.check_phone(phone)
 
     def longest_stale_time_s(self, first: int) -> float:
         """Return the longest stale time from sample `first` on, including ongoing ones."""
         now = time.monotonic()
-        lasting = [now - since for _, since in self.stale.values()]
+        lasting = [now - since for _, since in self.stale_phones.values()]
         return max([ms / 1_000 for ms in self.latencies_ms[first:]] + lasting, default=0.0)
 
 
@@ -93,12 +93,12 @@ class BlfFaultRun(blf.BlfRun):
         self.is_finished = True
         await asyncio.wait_for(calls, SETTLE_TIMEOUT_S)
 
-    def on_notify(self, line: SharedPhoneSocket, packet: Packet) -> None:
+    def on_notify(self, phone_socket: SharedPhoneSocket, packet: Packet) -> None:
         """Handle a NOTIFY, ignoring one with an older CSeq as real phones do."""
         call, number = packet.get("call-id"), int(packet.get("cseq").split()[0])
         if packet.status or number >= self.last_cseqs.get(call, 0):
             self.last_cseqs[call] = number
-            super().on_notify(line, packet)
+            super().on_notify(phone_socket, packet)
 
     async def inject_fault(self, fault_name: str, inject: Callable[[], None]) -> None:
         """Inject a fault, wait, and record the longest time that BLF state was stale."""
@@ -106,7 +106,7 @@ class BlfFaultRun(blf.BlfRun):
         if fault_name == "node":
             # block the event loop, so that no phone sends until the node is gone
             time.sleep(REPLICATION_WAIT_S)
-            self.nodes[0].kill_everything()
+            self.nodes[0].kill_all_processes()
         await asyncio.to_thread(inject)
         await asyncio.sleep(self.args.pause)
         self.longest_stale_s[fault_name] = round(self.blf.longest_stale_time_s(first), 2)
@@ -114,26 +114,30 @@ class BlfFaultRun(blf.BlfRun):
     def kill_and_restart_first_node(self) -> None:
         """Kill the first node's supervisor and its children, then restart the node."""
         first = self.nodes[0]
-        first.kill_everything()
+        first.kill_all_processes()
         first.start()
 
 
-def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
+def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
     """Run the test on two new nodes and return the report and whether it passed."""
     with NamespaceNetwork() as network:
         nodes = []
         for number in (1, 2):
-            (folder / str(number)).mkdir()
+            (directory / str(number)).mkdir()
             node = FailoverNode(
-                network, folder / str(number), number, args.phones * args.watchers, 60
+                network, directory / str(number), number, args.phones * args.watchers, 60
             )
-            (node.directory / "policy.py").write_text((ROOT / "conf/routing.py").read_text())
+            (node.directory / "policy.py").write_text(
+                (PROJECT_ROOT / "conf/routing.py").read_text()
+            )
             nodes.append(node)
         network.move_virtual_ip(1)
         with nodes[0], nodes[1]:
             for node in nodes:
                 if not wait_until(node.is_synced, 20.0, 0.1):
-                    raise ServerFailed(f"node {node.number} is not synced:\n{node.log[-4000:]}")
+                    raise ServerFailed(
+                        f"node {node.node_number} is not synced:\n{node.log[-4000:]}"
+                    )
             with network.in_namespace(PHONES_NAMESPACE):
                 run = BlfFaultRun(network, nodes, args)
                 asyncio.run(run.run_phases())
@@ -145,12 +149,12 @@ def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]
         "notified": run.blf.notified,
         "longest_s": run.longest_stale_s,
         "lit": lit,
-        "wrong": len(run.blf.stale),
+        "wrong": len(run.blf.stale_phones),
         "internal_errors": internal,
         "failures": failures[:10],
     }
     late = max(run.longest_stale_s.values()) > args.bar
-    return report, not (late or lit or run.blf.stale or internal or failures)
+    return report, not (late or lit or run.blf.stale_phones or internal or failures)
 
 
 if __name__ == "__main__":

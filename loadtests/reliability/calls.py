@@ -148,8 +148,8 @@ class Caller(OutgoingCall):
         super().__init__(phone_socket, user, kind, callee.counters, callee.rng)
         self.hang_up_event, self.spread = callee.hang_up_event, callee.spread
 
-    async def await_final_response(self, patience: float = 100.0) -> None:
-        await super().await_final_response(patience)
+    async def await_final_response(self, timeout_s: float = 100.0) -> None:
+        await super().await_final_response(timeout_s)
 
     async def ack_talk_and_hang_up(self, final: Packet) -> None:
         if self.kind == "caller":
@@ -238,20 +238,22 @@ class CallEndingsRun:
                 self.killed_workers += 1
 
 
-def read_cdrs(folder: Path) -> list[dict[str, Any]]:
+def read_cdrs(directory: Path) -> list[dict[str, Any]]:
     """Return the parsed lines of the CDR file."""
-    path = folder / "cdr.jsonl"
+    path = directory / "cdr.jsonl"
     return [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
 
 
-def final_accounting(run: CallEndingsRun, folder: Path, timeout_s: float = 60.0) -> dict[str, Any]:
+def final_accounting(
+    run: CallEndingsRun, directory: Path, timeout_s: float = 60.0
+) -> dict[str, Any]:
     """Return the leftover dialogs and counts, and the calls without exactly one correct CDR."""
     deadline = time.monotonic() + timeout_s
     server = run.server
-    while time.monotonic() < deadline and len(read_cdrs(folder)) < len(run.calls):
+    while time.monotonic() < deadline and len(read_cdrs(directory)) < len(run.calls):
         time.sleep(0.5)
     time.sleep(1.0)  # give duplicates time to appear
-    lines = read_cdrs(folder)
+    lines = read_cdrs(directory)
     by_call = Counter(line["call_id"] for line in lines)
     reasons = {line["call_id"]: (line["reason"], line["code"]) for line in lines}
     wrong = []
@@ -275,19 +277,19 @@ def final_accounting(run: CallEndingsRun, folder: Path, timeout_s: float = 60.0)
     }
 
 
-def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
+def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
-    (folder / "policy.py").write_text(POLICY.replace("LIFETIME", str(args.lifetime)))
+    (directory / "policy.py").write_text(POLICY.replace("LIFETIME", str(args.lifetime)))
     settings, streams = SETTINGS, []
     began = time.monotonic()
     with ExitStack() as stack:
         if args.media:
-            engine = stack.enter_context(Rtpengine(folder))
+            engine = stack.enter_context(Rtpengine(directory))
             settings += f'[media]\nrtpengine = ["{engine.address}"]\n'
-        server = stack.enter_context(Sipherd(folder, settings=settings))
+        server = stack.enter_context(Sipherd(directory, settings=settings))
         run = CallEndingsRun(server, args)
         asyncio.run(run.run_calls())
-        found = final_accounting(run, folder)
+        found = final_accounting(run, directory)
         if args.media:
             streams = engine.active_call_ids()
         counted = server.statistics("dialog:", "sipherd:dialog_byes", "sipherd:dialog_pings")

@@ -328,11 +328,11 @@ TEST_BY_NAME = {
 }
 
 
-def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
+def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
     """Start a server, run the selected test, and return the report and whether it passed."""
     hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
-    generate_certificate(folder)
+    generate_certificate(directory)
     port = free_port()
     listen = {"tls": [f"127.0.0.1:{port}"]}
     bounds = "connections = 100_000\n"
@@ -341,12 +341,14 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
         bounds = (
             f"connections = {max_connections}\nprocesses = {1 + args.phones // max_connections}\n"
         )
-    server = Sipherd(folder, streams=listen, settings=SETTINGS + bounds, capacity=3 * args.phones)
+    server = Sipherd(
+        directory, streams=listen, settings=SETTINGS + bounds, capacity=3 * args.phones
+    )
     server.start()
     try:
         found = asyncio.run(TEST_BY_NAME[args.run](server, port, args))
     finally:
-        server.kill_everything()
+        server.kill_all_processes()
     return found, found.pop("ok")
 
 

@@ -20,7 +20,7 @@ from pathlib import Path
 
 from loadtests.databases.mariadb import MariaDb
 from loadtests.nodes.servers import wait_for
-from loadtests.nodes.stored_node import Node
+from loadtests.nodes.stored_node import StorageNode
 from loadtests.phones.phone import WAIT_TIMEOUT_S, Phone
 from loadtests.phones.wire import build_register
 from loadtests.results.command import build_option_parser
@@ -46,7 +46,7 @@ def run_kill_round(
     round_number: int,
     rng: random.Random,
     server: MariaDb,
-    node: Node,
+    node: StorageNode,
     phone: Phone,
     confirmed_cseqs: ConfirmedCseqs,
 ) -> str:
@@ -78,17 +78,17 @@ def main() -> int:
     parser = build_option_parser(__doc__, deaths=100, seed=1, idle=0.0)
     arguments = parser.parse_args()
     chance = random.Random(arguments.seed)
-    folder = Path(tempfile.mkdtemp(prefix="sipherd-durability-"))
-    server = MariaDb(folder)
-    server.idle_s = arguments.idle
+    directory = Path(tempfile.mkdtemp(prefix="sipherd-durability-"))
+    server = MariaDb(directory)
+    server.idle_timeout_s = arguments.idle
     promised: ConfirmedCseqs = {}
     node = None
     try:
         server.start()
         url = server.url("durability")
         create_tables(url)
-        node = Node(folder, f'urls = ["{url}"]\n{STORAGE_MODE_TOML}')
-        node.file.write_text(node.file.read_text().replace("= 2000", "= 20000"))
+        node = StorageNode(directory, f'urls = ["{url}"]\n{STORAGE_MODE_TOML}')
+        node.config_path.write_text(node.config_path.read_text().replace("= 2000", "= 20000"))
         node.start()
         destination = ("127.0.0.1", node.port)
         phone = Phone("durable", destination)
@@ -112,7 +112,7 @@ def main() -> int:
         if node is not None:
             node.cleanup()
         server.stop()
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
     return 0
 
 

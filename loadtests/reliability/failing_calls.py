@@ -120,9 +120,9 @@ class SyscallFaultScenario:
         bench.mark_log_position()
         bench.faults.inject(syscall, occurrence)
         bench.faults.target_pids(self.target_pids(bench))
-        outcome.refused = not self.perform_action(bench)
+        outcome.operation_rejected = not self.perform_action(bench)
         bench.faults.stop()
-        outcome.failed = bool(bench.faults.failed_call_count)
+        outcome.syscall_failed = bool(bench.faults.failed_call_count)
 
 
 def reload_server(bench: FaultBench) -> bool:
@@ -232,7 +232,10 @@ class StartScenario(SyscallFaultScenario):
         server.start_without_waiting(self.fault_target)
         up = server.wait_until_running(START_TIMEOUT_S)
         bench.faults.stop()
-        outcome.failed, outcome.refused = bool(bench.faults.failed_call_count), not up
+        outcome.syscall_failed, outcome.operation_rejected = (
+            bool(bench.faults.failed_call_count),
+            not up,
+        )
         if not up:
             self._check_failed_start(bench, outcome)
             bench.mark_log_position()
@@ -242,7 +245,7 @@ class StartScenario(SyscallFaultScenario):
         seen = len(outcome.problems)
         bench.check_recovery(fault_outcome := FaultOutcome())
         outcome.problems += fault_outcome.problems
-        outcome.deaths = fault_outcome.deaths
+        outcome.crashes = fault_outcome.crashes
         outcome.log = server.log.splitlines() if seen else fault_outcome.log
         bench.discard_server()
         return outcome
@@ -279,12 +282,12 @@ class StopScenario(SyscallFaultScenario):
         server = bench.ensure_running(self.uses_database)
         self._perform_action_with_fault(bench, syscall, occurrence, outcome := FaultOutcome())
         problems = outcome.problems
-        if outcome.refused:
+        if outcome.operation_rejected:
             problems.append(f"it ended with status {server.exit_status}")
         text = bench.log_since_mark()
         if has_traceback(text):
             problems.append("the log has a traceback")
-        outcome.refused, outcome.log = False, text.splitlines()
+        outcome.operation_rejected, outcome.log = False, text.splitlines()
         bench.mark_log_position()
         server.start_without_waiting()
         if not server.wait_until_running(START_TIMEOUT_S):
@@ -368,15 +371,15 @@ class FaultInjectionRun:
         """Inject one fault and return True if the call was reached."""
         outcome = scenario.run_with_fault(self.bench, syscall, occurrence)
         self.injected_count[scenario.name] += 1
-        self.reached_count[scenario.name] += outcome.failed
-        self.rejected_count[scenario.name] += outcome.refused
-        self.crashes[scenario.name] += outcome.deaths
+        self.reached_count[scenario.name] += outcome.syscall_failed
+        self.rejected_count[scenario.name] += outcome.operation_rejected
+        self.crashes[scenario.name] += outcome.crashes
         if outcome.problems:
             fault = {"scenario": scenario.name, "call": syscall, "number": occurrence}
             self.failures.append({**fault, "problems": outcome.problems, "log": outcome.log[-8:]})
             print(json.dumps(self.failures[-1], indent=1), file=sys.stderr, flush=True)
             self.bench.discard_server()
-        return outcome.failed
+        return outcome.syscall_failed
 
     def fail_each_occurrence(
         self,
@@ -440,15 +443,15 @@ class FaultInjectionRun:
             )
 
 
-def run(args: argparse.Namespace, folder: Path) -> dict[str, Any]:
+def run(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
     """Run the test and return the report."""
     began = time.monotonic()
-    faults = SyscallFaultInjector(folder / "orders")
-    environment = faults.injection_environment(build_fault_injection_library(folder))
+    faults = SyscallFaultInjector(directory / "orders")
+    environment = faults.injection_environment(build_fault_injection_library(directory))
     if args.trace:
         environment["FAILING_CALLS_TRACE"] = "1"
     starter = ForkServerClient({**environment, "PYTHONMALLOC": "malloc"})
-    bench = FaultBench(faults, starter, folder)
+    bench = FaultBench(faults, starter, directory)
     run = FaultInjectionRun(bench, random.Random(args.seed))
     try:
         found = run.count_syscalls_per_scenario(args.words)
@@ -480,10 +483,10 @@ def main() -> int:
     parser.add_argument("words", nargs="*", metavar="WORD", help="a part of `scenario call`")
     parser.add_argument("--trace", action="store_true", help="Python's frames at each fault")
     args = parser.parse_args()
-    folder = Path(tempfile.mkdtemp(prefix="failing-calls-"))
-    report = run(args, folder)
+    directory = Path(tempfile.mkdtemp(prefix="failing-calls-"))
+    report = run(args, directory)
     if report["failure_count"] == 0:
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
     print(json.dumps(report))
     return 1 if report["failure_count"] else 0
 

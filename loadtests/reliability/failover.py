@@ -109,15 +109,15 @@ class FailoverNode(Sipherd):
     """A node of the failover pair, in its own network namespace."""
 
     def __init__(
-        self, network: NamespaceNetwork, folder: Path, number: int, calls: int, life: int
+        self, network: NamespaceNetwork, directory: Path, node_number: int, calls: int, life: int
     ) -> None:
-        super().__init__(folder, port=5060)
-        self.network, self.number = network, number
-        other = 3 - number
+        super().__init__(directory, port=5060)
+        self.network, self.node_number = network, node_number
+        other = 3 - node_number
         settings = SETTINGS.format(
-            id=number,
+            id=node_number,
             other_id=other,
-            own=node_static_address(number),
+            own=node_static_address(node_number),
             other=node_static_address(other),
             virtual=VIRTUAL_IP,
             domain=DOMAIN,
@@ -125,10 +125,10 @@ class FailoverNode(Sipherd):
         )
         self.config_path.write_text(settings)
         policy = POLICY.replace("LIFETIME", str(life)).replace("CAP", str(calls))
-        (folder / "policy.py").write_text(policy)
+        (directory / "policy.py").write_text(policy)
 
     def command(self) -> list[str]:
-        return self.network.command_in_namespace(self.number, super().command())
+        return self.network.command_in_namespace(self.node_number, super().command())
 
     def wait_ready(self, deadline: float) -> None:
         """Wait until the control socket responds."""
@@ -141,7 +141,7 @@ class FailoverNode(Sipherd):
                 time.sleep(0.05)
             else:
                 return
-        raise ServerFailed(f"node {self.number} does not start:\n{self.log[-4000:]}")
+        raise ServerFailed(f"node {self.node_number} does not start:\n{self.log[-4000:]}")
 
     def is_synced(self) -> bool:
         """Return True if the node reports that it is synced and all its peer links are up."""
@@ -262,7 +262,7 @@ class FailoverRun:
 
     def counts_by_node(self, nodes: list[FailoverNode]) -> dict[int, dict[str, Any]]:
         """Return the dialog counts of each node."""
-        return {node.number: node.dialog_counts() for node in nodes}
+        return {node.node_number: node.dialog_counts() for node in nodes}
 
     def end_calls_by_command(self) -> None:
         """End the "operator" calls with a control command on the standby node."""
@@ -274,7 +274,7 @@ class FailoverRun:
         """Kill the first node unless --how is move, and move the virtual IP to the second."""
         first, second = self.nodes
         if self.args.how != "move":
-            first.kill_everything()
+            first.kill_all_processes()
         began = time.monotonic()
         self.network.move_virtual_ip(2)
         if not wait_until(second.is_active, 10.0):
@@ -318,22 +318,24 @@ def check_call_endings(run: FailoverRun) -> dict[str, Any]:
     }
 
 
-def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
+def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
     began = time.monotonic()
     with NamespaceNetwork() as network:
-        folders = [folder / name for name in ("first", "second")]
-        for item in folders:
+        directories = [directory / name for name in ("first", "second")]
+        for item in directories:
             item.mkdir()
         first, second = (
             FailoverNode(network, item, number, args.calls, args.lifetime)
-            for number, item in enumerate(folders, 1)
+            for number, item in enumerate(directories, 1)
         )
         network.move_virtual_ip(1)
         with first, second:
             for node in (first, second):
                 if not wait_until(node.is_synced, 20.0, 0.1):
-                    raise ServerFailed(f"node {node.number} is not synced:\n{node.log[-4000:]}")
+                    raise ServerFailed(
+                        f"node {node.node_number} is not synced:\n{node.log[-4000:]}"
+                    )
             run = FailoverRun(network, [first, second], args)
             with network.in_namespace(PHONES_NAMESPACE):
                 asyncio.run(run.run_calls())
@@ -350,7 +352,7 @@ def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any
         **found,
         "answered": run.counters.answered,
         "cancelled": run.counters.cancelled,
-        "merged": run.counters.merged,
+        "merged": run.counters.merged_requests,
         "internal_errors": logs.count("internal error"),
         "table_clean": check.returncode == 0,
         "failures": run.counters.failures[:20],
@@ -371,7 +373,7 @@ def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any
         and not found["bad"]
         and not run.counters.failures
         and run.counters.answered + run.counters.cancelled == args.calls
-        and not run.counters.merged
+        and not run.counters.merged_requests
         and not report["internal_errors"]
         and check.returncode == 0
     )

@@ -201,7 +201,7 @@ class ScenarioRun:
         seed: int,
     ) -> None:
         self.scenario, self.links, self.nodes = scenario, links, nodes
-        addresses = {node.number: (node.host, SIP_PORT) for node in nodes}
+        addresses = {node.node_number: (node.host, SIP_PORT) for node in nodes}
         self.load = RegistrationLoad(addresses, seed, scenario.phones_use_any_node)
 
     async def run_scenario(self, seconds: float) -> ScenarioResult:
@@ -253,12 +253,12 @@ def wait_until_nodes_agree(nodes: list[FaultInjectionNode], since: float) -> flo
 
 
 def run_fault_scenario(
-    scenario: ClusterFaultScenario, args: argparse.Namespace, folder: Path
+    scenario: ClusterFaultScenario, args: argparse.Namespace, directory: Path
 ) -> ScenarioResult:
     """Run one scenario on fresh nodes and return the results."""
     began = time.monotonic()
     with LossyNodeLinks(scenario.node_count, args.seed) as links:
-        nodes = make_nodes(links, folder, more=scenario.settings)
+        nodes = make_nodes(links, directory, extra_settings=scenario.settings)
         try:
             for node in nodes:
                 node.start(30.0)
@@ -269,11 +269,11 @@ def run_fault_scenario(
             found["table_clean"] = all(node.run_table_check().returncode == 0 for node in nodes)
         finally:
             for node in nodes:
-                node.kill_everything()
+                node.kill_all_processes()
         if args.keep:
             for node in nodes:
-                Path(f"{args.keep}-{scenario.name}-{node.number}.log").write_text(node.log)
-        found["packets"] = [links.passed, links.lost]
+                Path(f"{args.keep}-{scenario.name}-{node.node_number}.log").write_text(node.log)
+        found["packets"] = [links.forwarded_packets, links.dropped_packets]
     found["seconds"] = round(time.monotonic() - began, 1)
     return found
 
@@ -314,9 +314,9 @@ def main() -> int:
         return 0
     results: dict[str, ScenarioResult] = {}
     for name in args.scenarios or SCENARIOS:
-        with tempfile.TemporaryDirectory(prefix="faults-") as folder:
+        with tempfile.TemporaryDirectory(prefix="faults-") as directory:
             try:
-                results[name] = found = run_fault_scenario(SCENARIOS[name], args, Path(folder))
+                results[name] = found = run_fault_scenario(SCENARIOS[name], args, Path(directory))
             except NamespacesNotPermitted as error:
                 print(error, file=sys.stderr)
                 return EXIT_NOT_PERMITTED

@@ -31,7 +31,7 @@ from pathlib import Path
 from loadtests.databases.mariadb import MariaDb
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import wait_for
-from loadtests.nodes.stored_node import Node
+from loadtests.nodes.stored_node import StorageNode
 from loadtests.phones.phone import Phone
 from loadtests.phones.wire import Packet, build_register
 from loadtests.results.command import build_option_parser
@@ -74,10 +74,10 @@ class GaleraNode(MariaDb):
 
     start_timeout_s = 240.0  # includes a full state transfer
 
-    def __init__(self, folder: Path, address: str) -> None:
-        super().__init__(folder)
+    def __init__(self, directory: Path, address: str) -> None:
+        super().__init__(directory)
         if os.geteuid() == 0:  # as root, rsync would write as the unprivileged default user
-            for path in (folder, *folder.rglob("*")):
+            for path in (directory, *directory.rglob("*")):
                 shutil.chown(path, "mysql")
             self.user = ["--user=mysql"]
         self.replication_address = f"{address}:{free_port()}"
@@ -120,15 +120,15 @@ class GaleraNode(MariaDb):
 class GaleraCluster:
     """A Galera cluster with HAProxy balancing connections on `port`."""
 
-    def __init__(self, folder: Path, size: int, idle_s: float = 3_600.0) -> None:
+    def __init__(self, directory: Path, size: int, idle_s: float = 3_600.0) -> None:
         self.idle_timeout_s = round(idle_s * 1_000)
-        folder.chmod(0o755)
-        self.folder = folder
+        directory.chmod(0o755)
+        self.directory = directory
         self.port = free_port()
         self.nodes: list[GaleraNode] = []
         self.haproxy: subprocess.Popen[bytes] | None = None
         for node_number in range(1, size + 1):
-            path = folder / f"node{node_number}"
+            path = directory / f"node{node_number}"
             path.mkdir()
             self.nodes.append(GaleraNode(path, f"127.0.0.{10 + node_number}"))
 
@@ -141,13 +141,13 @@ class GaleraCluster:
             f"    server node{node_number} 127.0.0.1:{node.port} check"
             for node_number, node in enumerate(self.nodes, 1)
         )
-        file = self.folder / "haproxy.cfg"
+        file = self.directory / "haproxy.cfg"
         file.write_text(
             HAPROXY_CONFIG.format(
-                folder=self.folder, port=self.port, servers=servers, idle=self.idle_timeout_s
+                folder=self.directory, port=self.port, servers=servers, idle=self.idle_timeout_s
             )
         )
-        with (self.folder / "haproxy.log").open("ab") as log:
+        with (self.directory / "haproxy.log").open("ab") as log:
             words = ["haproxy", "-db", "-f", str(file)]
             self.haproxy = subprocess.Popen(words, stdout=log, stderr=log)
         deadline = time.monotonic() + HAPROXY_START_TIMEOUT_S
@@ -216,7 +216,7 @@ WAIT_TIMEOUT_S = 3.0  # response timeout of a round; longer than wait_seconds
 RECOVERY_S = 60.0
 
 
-def create_phone_for_node(node: Node) -> Phone:
+def create_phone_for_node(node: StorageNode) -> Phone:
     """Return a phone that registers users and makes calls at a node."""
     return Phone("caller", ("127.0.0.1", node.port))
 
@@ -224,7 +224,7 @@ def create_phone_for_node(node: Node) -> Phone:
 class ConflictingRegistrants:
     """Registers the same users with the same contact at every server."""
 
-    def __init__(self, nodes: list[Node], users: int) -> None:
+    def __init__(self, nodes: list[StorageNode], users: int) -> None:
         self.phones = [create_phone_for_node(node) for node in nodes]
         self.users = [f"u{node_number}" for node_number in range(users)]
         self.cseq = 0
@@ -287,14 +287,16 @@ class ConflictingRegistrants:
 
 
 @contextmanager
-def run_two_servers(folder: Path, url: str, mode: str) -> Iterator[list[Node]]:
+def run_two_servers(directory: Path, url: str, mode: str) -> Iterator[list[StorageNode]]:
     """Run two sipherd servers on one database."""
     nodes = []
     try:
         for name in ("one", "two"):
-            path = folder / f"{mode}-{name}"
+            path = directory / f"{mode}-{name}"
             path.mkdir()
-            nodes.append(Node(path, f'urls = ["{url}"]\nmode = "{mode}"\nwait_seconds = 2.0'))
+            nodes.append(
+                StorageNode(path, f'urls = ["{url}"]\nmode = "{mode}"\nwait_seconds = 2.0')
+            )
             nodes[-1].start()
         yield nodes
     finally:
@@ -302,12 +304,12 @@ def run_two_servers(folder: Path, url: str, mode: str) -> Iterator[list[Node]]:
             node.cleanup()
 
 
-def retried_transactions(nodes: list[Node]) -> int:
+def retried_transactions(nodes: list[StorageNode]) -> int:
     """Return the number of database transactions that the servers have retried."""
     return sum(int(node.ctl("db_status")["databases"][0]["repeated"]) for node in nodes)
 
 
-def count_missed_lookups(nodes: list[Node], tries: int) -> int:
+def count_missed_lookups(nodes: list[StorageNode], tries: int) -> int:
     """Register at one server, call via the other, and return the number of failed lookups."""
     phones = [create_phone_for_node(node) for node in nodes]
     missed = 0
@@ -329,12 +331,12 @@ def count_missed_lookups(nodes: list[Node], tries: int) -> int:
 
 
 def check_storage_mode(
-    folder: Path, cluster: GaleraCluster, mode: str, args: argparse.Namespace
+    directory: Path, cluster: GaleraCluster, mode: str, args: argparse.Namespace
 ) -> list[str]:
     """Test conflicts, crashes and quorum loss in one storage mode; return the failures."""
     failures: list[str] = []
     cluster.nodes[0].sql("DELETE FROM location", "sipherd")
-    with run_two_servers(folder, cluster.url("sipherd"), mode) as nodes:
+    with run_two_servers(directory, cluster.url("sipherd"), mode) as nodes:
         writers = ConflictingRegistrants(nodes, args.users)
 
         def part(name: str, seconds: float, alive: int = -1) -> None:
@@ -383,19 +385,19 @@ def main() -> int:
     args = parser.parse_args()
     if not is_installed():
         parser.error("the packages galera-4, haproxy and rsync are needed")
-    folder = Path(tempfile.mkdtemp(prefix="sipherd-galera-"))
-    cluster = GaleraCluster(folder, 3, args.idle)
+    directory = Path(tempfile.mkdtemp(prefix="sipherd-galera-"))
+    cluster = GaleraCluster(directory, 3, args.idle)
     try:
         cluster.start()
         create_tables(cluster.url("sipherd"))
         failures = [
             wrong
             for mode in STORAGE_MODES
-            for wrong in check_storage_mode(folder, cluster, mode, args)
+            for wrong in check_storage_mode(directory, cluster, mode, args)
         ]
     finally:
         cluster.stop()
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
     for failure in failures:
         print(f"FAILED {failure}")
     return 1 if failures else 0

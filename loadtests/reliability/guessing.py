@@ -37,33 +37,33 @@ class PasswordGuesser(Phone):
 
     def __init__(self, server: tuple[str, int], user: str) -> None:
         super().__init__(quote(user), server)
-        self.login = Credentials(user, "")
-        self.answer = Packet(b"")
-        self.last_line = ""
+        self.credentials = Credentials(user, "")
+        self.last_response = Packet(b"")
+        self.last_authorization = ""
 
     def send_credentials(self, authorization: str = "") -> int:
         """Send a REGISTER with the given Authorization header, if any; return the status."""
-        self.last_line = authorization
+        self.last_authorization = authorization
         headers = f"Contact: {self.contact}\r\n{authorization}"
         self.send(self.request("REGISTER", headers=headers, call_id=f"g-{self.address}"))
-        self.answer = self.receive_final_response("REGISTER")
-        return self.answer.status
+        self.last_response = self.receive_final_response("REGISTER")
+        return self.last_response.status
 
     def guess(self, password: str, attempt: int) -> int:
         """Try to register with a password; `attempt` selects the digest algorithm."""
-        if not self.login.challenge:
+        if not self.credentials.challenge:
             self.send_credentials()
-        self.login.store_challenge(self.answer, attempt)
-        self.login.password = password
+        self.credentials.store_challenge(self.last_response, attempt)
+        self.credentials.password = password
         return self.send_credentials(
-            self.login.authorization_header("REGISTER", f"sip:{DOMAIN}", "c")
+            self.credentials.authorization_header("REGISTER", f"sip:{DOMAIN}", "c")
         )
 
 
 def run(tries: int, users: int, lines: int) -> dict[str, object]:
     """Run the guesses against a new server and return the report."""
-    with tempfile.TemporaryDirectory() as folder:
-        server = Sipherd(Path(folder), settings=SETTINGS)
+    with tempfile.TemporaryDirectory() as directory:
+        server = Sipherd(Path(directory), settings=SETTINGS)
         config = ("-c", str(server.config_path))
         server.run_command("db", "create", *config)
         for number in range(users // 2):

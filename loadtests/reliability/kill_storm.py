@@ -204,9 +204,9 @@ class KillStormRun:
         load = TrafficProfile(
             phones=args.phones,
             calls_per_second=args.calls_per_second,
-            background=args.background,
-            background_users=max(3_000, int(3 * args.background)),
-            slice_s=4 if args.kills > 50 else 1.5,
+            generator_rate=args.background,
+            generator_user_count=max(3_000, int(3 * args.background)),
+            generator_run_s=4 if args.kills > 50 else 1.5,
             may_wait="storage" in args.roles,
         )
         self.traffic = BackgroundTraffic(server, load, chance)
@@ -228,7 +228,7 @@ class KillStormRun:
         last = 0.0
         response_times: asyncio.Queue[float] = asyncio.Queue()
         for number in range(OPTIONS_PROBE_COUNT):
-            line = self.traffic.lines[number % len(self.traffic.lines)]
+            line = self.traffic.phone_sockets[number % len(self.traffic.phone_sockets)]
             name = f"probe-{killed_at:.6f}-{number}"
             line.handlers_by_call_id[name] = lambda _: response_times.put_nowait(time.monotonic())
             line.send_options_ping(name)
@@ -244,7 +244,7 @@ class KillStormRun:
             self.lost_probes += OPTIONS_PROBE_COUNT - got
         if got:
             self.recovery_times_ms.append(1e3 * (last - killed_at))
-        for line in self.traffic.lines:
+        for line in self.traffic.phone_sockets:
             for number in range(OPTIONS_PROBE_COUNT):
                 line.handlers_by_call_id.pop(f"probe-{killed_at:.6f}-{number}", None)
 
@@ -267,16 +267,18 @@ def latency_summary_ms(values: list[float]) -> dict[str, float]:
     }
 
 
-def make_servers(args: argparse.Namespace, folder: Path) -> tuple[Sipherd, ClusterNode | None]:
+def make_servers(args: argparse.Namespace, directory: Path) -> tuple[Sipherd, ClusterNode | None]:
     """Create the server under test and its cluster peer, if the roles need one."""
     if args.roles == [WORKER_ROLE]:
-        return Sipherd(folder, capacity=CAPACITY), None
+        return Sipherd(directory, capacity=CAPACITY), None
     lookups = json.dumps("lookups" in args.roles)
     settings = (
-        ALL_ROLES_SETTINGS.format(database=folder / DATABASE, lookups=lookups) + DIALOG_SETTINGS
+        ALL_ROLES_SETTINGS.format(database=directory / DATABASE, lookups=lookups) + DIALOG_SETTINGS
     )
-    create_tables(f"sqlite:///{folder / DATABASE}")
-    return make_cluster_pair(folder, CAPACITY, (settings, DIALOG_SETTINGS), ("location", "dialogs"))
+    create_tables(f"sqlite:///{directory / DATABASE}")
+    return make_cluster_pair(
+        directory, CAPACITY, (settings, DIALOG_SETTINGS), ("location", "dialogs")
+    )
 
 
 def read_database_contacts(file: Path) -> dict[str, set[str]]:
@@ -289,21 +291,23 @@ def read_database_contacts(file: Path) -> dict[str, set[str]]:
 
 
 def final_accounting(
-    storm: KillStormRun, folder: Path, peer_node: ClusterNode | None
+    storm: KillStormRun, directory: Path, peer_node: ClusterNode | None
 ) -> dict[str, Any]:
     """Check the bindings in every store, the CDRs and the leftover dialogs."""
     traffic, server = storm.traffic, storm.server
     found: dict[str, Any] = {"bindings": compare_bindings(traffic, read_contacts_by_user(server))}
     if peer_node is None:
         return found
-    found["in_database"] = compare_bindings(traffic, read_database_contacts(folder / DATABASE))
+    found["in_database"] = compare_bindings(traffic, read_database_contacts(directory / DATABASE))
     assert isinstance(server, ClusterNode)
     found["nodes_equal"] = wait_until(lambda: are_in_sync(server, peer_node), 30)
     found["on_other_node"] = compare_bindings(traffic, read_contacts_by_user(peer_node))
-    wait_until(lambda: len(read_cdr_call_ids(server, traffic)) >= len(traffic.ended), 30, 0.5)
+    wait_until(
+        lambda: len(read_cdr_call_ids(server, traffic)) >= len(traffic.ended_call_ids), 30, 0.5
+    )
     written = Counter(read_cdr_call_ids(server, traffic))
-    found["calls_ended"] = len(traffic.ended)
-    found["wrong_records"] = [call for call in traffic.ended if written[call] != 1][:20]
+    found["calls_ended"] = len(traffic.ended_call_ids)
+    found["wrong_records"] = [call for call in traffic.ended_call_ids if written[call] != 1][:20]
     wait_until(lambda: not server.ctl("dlg_list")["count"], 30, 0.5)
     found["calls_left"] = server.ctl("dlg_list")["count"]
     return found
@@ -311,7 +315,7 @@ def final_accounting(
 
 def read_cdr_call_ids(server: Sipherd, traffic: BackgroundTraffic) -> list[str]:
     """Return the Call-ID of each CDR for the test's calls, including duplicates."""
-    ours = set(traffic.ended)
+    ours = set(traffic.ended_call_ids)
     return [row["call_id"] for row in read_cdrs(server.directory) if row["call_id"] in ours]
 
 
@@ -327,9 +331,9 @@ def is_accounting_correct(accounting: dict[str, Any]) -> bool:
     return accounting.get("nodes_equal", True) and not (wrong or left)
 
 
-def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
+def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
-    server, other = make_servers(args, folder)
+    server, other = make_servers(args, directory)
     began = time.monotonic()
     with ExitStack() as stack:
         for node in filter(None, (server, other)):
@@ -338,7 +342,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
         before = (processes.private_memory_bytes(server.pid), processes.count_open_fds(server.pid))
         asyncio.run(storm.run())
         after = (processes.private_memory_bytes(server.pid), processes.count_open_fds(server.pid))
-        found = final_accounting(storm, folder, other)
+        found = final_accounting(storm, directory, other)
         check = server.run_table_check()
         alive = (
             processes.is_process_alive(server.pid) and len(server.worker_pids()) == server.workers
@@ -376,7 +380,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
         alive
         and check.returncode == 0
         and not storm.traffic.counters.failures
-        and not storm.traffic.counters.merged
+        and not storm.traffic.counters.merged_requests
         and not storm.killer.not_replaced
         and is_accounting_correct(found)
         and (not is_timed or replaced[WORKER_ROLE]["p99_ms"] <= REPLACED_P99_MS)

@@ -58,7 +58,9 @@ class FuzzMessageSender:
         self.callee, self.callee_address = self.open()
         self.templates = build_template_corpus(self.local, f"{server.host}:{server.port}")
         self.options = build_request_template("OPTIONS", "x", self.local)
-        self.message_number = self.sent = self.skipped_count = self.unanswered = self.received = 0
+        self.message_number = self.sent_count = self.skipped_count = self.unanswered = (
+            self.received
+        ) = 0
         self.slowest_response_s = 0.0
 
     def open(self) -> tuple[socket.socket, str]:
@@ -92,7 +94,7 @@ class FuzzMessageSender:
                 continue
             with suppress(BlockingIOError, ConnectionRefusedError):
                 self.sock.send(mutant)
-                self.sent += 1
+                self.sent_count += 1
             done += 1
 
     def drain_responses(self) -> list[bytes]:
@@ -145,13 +147,13 @@ class FuzzMessageSender:
 
         Stop early if the server no longer responds.
         """
-        goal, started_at = self.sent + count, time.monotonic()
-        while self.sent < goal and not self.unanswered:
+        goal, started_at = self.sent_count + count, time.monotonic()
+        while self.sent_count < goal and not self.unanswered:
             self.send_batch()
             self.wait_until_batch_read()
             if time.monotonic() > started_at + 20:
                 started_at = time.monotonic()
-                print(f"{self.sent} sent", file=sys.stderr, flush=True)
+                print(f"{self.sent_count} sent", file=sys.stderr, flush=True)
             if self.message_number % 500 < BATCH_SIZE:
                 self.register_callee()
 
@@ -163,10 +165,12 @@ def anonymous_memory(server: Sipherd) -> int:
     )
 
 
-def run(args: argparse.Namespace, folder: Path, is_isolated: bool) -> tuple[dict[str, Any], bool]:
+def run(
+    args: argparse.Namespace, directory: Path, is_isolated: bool
+) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
     began = time.monotonic()
-    with Sipherd(folder) as server:
+    with Sipherd(directory) as server:
         pids = processes.process_tree_pids(server.pid)
         sender = FuzzMessageSender(server, args.seed, is_isolated)
         sender.register_callee()
@@ -187,7 +191,7 @@ def run(args: argparse.Namespace, folder: Path, is_isolated: bool) -> tuple[dict
     slope = (after - before) / (args.count - warm) * 1e6
     report = {
         "seed": args.seed,
-        "sent": sender.sent,
+        "sent": sender.sent_count,
         "heard": sender.received,
         "seconds": round(time.monotonic() - began, 1),
         "private_network": is_isolated,
@@ -218,8 +222,8 @@ def main() -> int:
     private = enter_private_network()
     if not private:
         print("no network namespace allowed: foreign hosts are left out", file=sys.stderr)
-    with tempfile.TemporaryDirectory(prefix="mutate-") as folder:
-        report, good = run(args, Path(folder), private)
+    with tempfile.TemporaryDirectory(prefix="mutate-") as directory:
+        report, good = run(args, Path(directory), private)
     print(json.dumps(report))
     return 0 if good else 1
 

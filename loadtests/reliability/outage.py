@@ -87,11 +87,11 @@ class OutageRun:
     """A server with its databases, and the results of the outages."""
 
     def __init__(
-        self, folder: Path, database: MariaDb, urls: list[str], users: int, name: str = "sipherd"
+        self, directory: Path, database: MariaDb, urls: list[str], users: int, name: str = "sipherd"
     ) -> None:
         self.database, self.users, self.name = database, users, name
-        self.server = Sipherd(folder, settings=SETTINGS.format(urls=json.dumps(urls)))
-        (folder / "policy.py").write_text(POLICY)
+        self.server = Sipherd(directory, settings=SETTINGS.format(urls=json.dumps(urls)))
+        (directory / "policy.py").write_text(POLICY)
         self.results: dict[str, Any] = {}
         self.failures: list[str] = []
         self.unknown_users = 0
@@ -201,7 +201,7 @@ def run_server_and_check(run: OutageRun) -> Iterator[None]:
 
 def fill_database_disk(database: MariaDb) -> None:
     """Fill the database's disk and then the free space in its tables."""
-    fill_disk(database.folder)
+    fill_disk(database.directory)
     for row in FILLER_ROWS_SQL:
         with suppress(subprocess.CalledProcessError):  # the client fails once the table is full
             while True:
@@ -210,7 +210,7 @@ def fill_database_disk(database: MariaDb) -> None:
 
 def free_database_disk(database: MariaDb) -> None:
     """Free the disk space and delete the filler rows."""
-    free_disk_space(database.folder)
+    free_disk_space(database.directory)
     database.sql("DELETE FROM dialog WHERE state = 9", "sipherd")
     database.sql("DELETE FROM location WHERE contact = 'x'", "sipherd")
 
@@ -242,14 +242,14 @@ def measure_all_outages(args: argparse.Namespace) -> tuple[dict[str, Any], list[
 
     with (
         run_subscriber_database(args.users, disk_mib=DISK_MIB, idle_s=args.idle) as users,
-        tempfile.TemporaryDirectory() as folder,
+        tempfile.TemporaryDirectory() as directory,
     ):
-        run = OutageRun(Path(folder), users.database, [users.url], args.users)
+        run = OutageRun(Path(directory), users.database, [users.url], args.users)
         with run_server_and_check(run):
             run_outages(run, args)
-        spare = f"sqlite:///{folder}/spare.db"
+        spare = f"sqlite:///{directory}/spare.db"
         create_tables(spare)
-        second = OutageRun(Path(folder), users.database, [users.url, spare], args.users)
+        second = OutageRun(Path(directory), users.database, [users.url, spare], args.users)
         with run_server_and_check(second):
             check_database_failover(second, users, args.other)
         return run.results | second.results, run.failures + second.failures

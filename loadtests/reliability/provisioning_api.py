@@ -30,7 +30,7 @@ from loadtests.databases.empty_databases import empty_databases
 from loadtests.machine.isolation import enter_private_network
 from loadtests.machine.namespaces import NamespacesNotPermitted
 from loadtests.machine.ports import free_port
-from loadtests.nodes.api_client import TOKEN, ApiClient, Reply, control_settings
+from loadtests.nodes.api_client import TOKEN, ApiClient, ApiResponse, control_settings
 from loadtests.nodes.api_effects import ApiEffectsScenario, routing_settings
 from loadtests.nodes.pair import ClusterNode, make_cluster_pair
 from loadtests.nodes.servers import wait_for
@@ -52,7 +52,7 @@ class GeneratedClient(ApiClient):
 
     def request(
         self, method: str, path: str, body: Any = None, headers: dict[str, str] | None = None
-    ) -> Reply:
+    ) -> ApiResponse:
         name, *segments = path.split("/")
         resource = RESOURCES[name]
         operation, model = f"{method.lower()}_{resource.singular}", resource.body
@@ -71,37 +71,37 @@ class GeneratedClient(ApiClient):
         ) as client:
             response = module.sync_detailed(*segments, client=client, **body_arguments)
         parsed = response.parsed and response.parsed.to_dict()
-        return Reply(response.status_code, parsed, dict(response.headers))
+        return ApiResponse(response.status_code, parsed, dict(response.headers))
 
 
-def run_tool(folder: Path, tool: str, *words: str) -> subprocess.CompletedProcess[str]:
+def run_tool(directory: Path, tool: str, *words: str) -> subprocess.CompletedProcess[str]:
     """Run a program of this Python environment."""
     command = [str(Path(sys.executable).with_name(tool)), *words]
     environment = os.environ | {"no_proxy": "*", "NO_PROXY": "*"}
     return subprocess.run(
-        command, cwd=folder, env=environment, capture_output=True, text=True, check=False
+        command, cwd=directory, env=environment, capture_output=True, text=True, check=False
     )
 
 
-def generate_client(api: ApiClient, folder: Path) -> None:
+def generate_client(api: ApiClient, directory: Path) -> None:
     """Validate the node's OpenAPI document, and generate an importable client from it."""
     document = api.expect(200, "GET", "openapi.json")
     OpenAPIV31SpecValidator(document).validate()
-    (folder / "openapi.json").write_text(json.dumps(document))
-    (folder / "generator.json").write_text('{"post_hooks": []}')
+    (directory / "openapi.json").write_text(json.dumps(document))
+    (directory / "generator.json").write_text('{"post_hooks": []}')
     done = run_tool(
-        *(folder, "openapi-python-client", "generate", "--path=openapi.json", "--meta=none"),
+        *(directory, "openapi-python-client", "generate", "--path=openapi.json", "--meta=none"),
         *(f"--output-path={CLIENT_PACKAGE}", "--config=generator.json", "--fail-on-warning"),
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    sys.path.append(str(folder))
+    sys.path.append(str(directory))
 
 
-def fuzz(api: ApiClient, folder: Path, args: argparse.Namespace) -> tuple[int, bool]:
+def fuzz(api: ApiClient, directory: Path, args: argparse.Namespace) -> tuple[int, bool]:
     """Run schemathesis with all its checks; return the number of requests and whether it passed."""
-    (folder / "schemathesis.toml").write_text(SCHEMATHESIS_SETTINGS)
+    (directory / "schemathesis.toml").write_text(SCHEMATHESIS_SETTINGS)
     done = run_tool(
-        *(folder, "schemathesis", "run", f"http://127.0.0.1:{api.port}/api/v1/openapi.json"),
+        *(directory, "schemathesis", "run", f"http://127.0.0.1:{api.port}/api/v1/openapi.json"),
         *("--checks=all", f"--header=Authorization: Bearer {TOKEN}", "--no-color"),
         *(f"--max-examples={args.examples}", f"--phases={args.phases}", f"--seed={args.seed}"),
         *(f"--include-path-regex={args.paths}", "--request-timeout=60"),
@@ -113,38 +113,40 @@ def fuzz(api: ApiClient, folder: Path, args: argparse.Namespace) -> tuple[int, b
 
 
 @contextmanager
-def cluster(folder: Path, urls: list[str]) -> Iterator[tuple[ApiClient, list[ClusterNode]]]:
+def cluster(directory: Path, urls: list[str]) -> Iterator[tuple[ApiClient, list[ClusterNode]]]:
     """Run two nodes, which replicate their rows unless they share a database."""
-    folder.mkdir()
+    directory.mkdir()
     api = ApiClient(free_port())
     replication = f"provisioned = {json.dumps(urls[0] != urls[1])}\n"
     settings = [
-        f'{replication}[storage]\nurls = ["{url}"]\n{routing_settings(folder)}' for url in urls
+        f'{replication}[storage]\nurls = ["{url}"]\n{routing_settings(directory)}' for url in urls
     ]
     first, second = make_cluster_pair(
-        folder, 1_000, [settings[0] + control_settings(api.port), settings[1]]
+        directory, 1_000, [settings[0] + control_settings(api.port), settings[1]]
     )
     with first, second:
         wait_for(api.is_up)
         yield api, [first, second]
 
 
-def check_database_kind(kind: str, folder: Path, args: argparse.Namespace) -> tuple[Report, bool]:
+def check_database_kind(
+    kind: str, directory: Path, args: argparse.Namespace
+) -> tuple[Report, bool]:
     """Run all checks on one kind of database."""
     report: Report = {}
-    with empty_databases(kind, folder) as create:
+    with empty_databases(kind, directory) as create:
         layouts = {"shared": [create("shared")] * 2, "replicated": [create("one"), create("two")]}
         for layout, urls in layouts.items():
-            with cluster(folder / f"{kind}-{layout}", urls) as (api, nodes):
-                if not (folder / CLIENT_PACKAGE).exists():
-                    generate_client(api, folder)
+            with cluster(directory / f"{kind}-{layout}", urls) as (api, nodes):
+                if not (directory / CLIENT_PACKAGE).exists():
+                    generate_client(api, directory)
                 client = GeneratedClient(api.port)
                 effects = ApiEffectsScenario(client, [(node.host, node.port) for node in nodes])
                 effects.run()
                 assert client.expect(200, "GET", "users") == api.expect(200, "GET", "users")
                 report[f"{layout}_peer_delay_max_s"] = round(max(effects.peer_delays), 2)
                 if layout == "shared":
-                    report["requests"], is_conforming = fuzz(api, folder, args)
+                    report["requests"], is_conforming = fuzz(api, directory, args)
                     checked = nodes[0].run_command("db", "check", "-c", str(nodes[0].config_path))
                     report["unusable_rows"] = re.findall(
                         r".*\b(?:dr_\w+|address) \d+ [^:]+:.*", checked.stdout
@@ -153,11 +155,13 @@ def check_database_kind(kind: str, folder: Path, args: argparse.Namespace) -> tu
     return report, is_conforming and not (report["unusable_rows"] or report["failures_logged"])
 
 
-def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
+def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
     """Check each kind of database in turn."""
     if not enter_private_network():
         raise NamespacesNotPermitted("creating a network namespace is not permitted")
-    results = {kind: check_database_kind(kind, folder, args) for kind in args.databases.split(",")}
+    results = {
+        kind: check_database_kind(kind, directory, args) for kind in args.databases.split(",")
+    }
     report = {kind: result for kind, (result, _) in results.items()}
     return report, all(passed for _, passed in results.values())
 

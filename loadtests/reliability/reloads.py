@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any
 
 from loadtests.machine import processes
-from loadtests.nodes.servers import ROOT, Sipherd
+from loadtests.nodes.servers import PROJECT_ROOT, Sipherd
 from loadtests.phones.generating import run_load_generator
 from loadtests.phones.traffic import (
     BackgroundTraffic,
@@ -74,7 +74,7 @@ class ReloadTestRun:
     def __init__(self, server: Sipherd, args: argparse.Namespace, rate: float) -> None:
         self.server, self.args = server, args
         self.settings = server.config_path.read_text()
-        self.policy = (ROOT / "conf" / "routing.py").read_text()
+        self.policy = (PROJECT_ROOT / "conf" / "routing.py").read_text()
         slice_s = 4.0 if args.times > 50 else 1.5
         load = TrafficProfile(args.phones, args.calls_per_second, rate, 5_000, slice_s)
         self.traffic = BackgroundTraffic(server, load, random.Random(args.seed))
@@ -156,10 +156,10 @@ def count_retransmissions(report: dict[str, Any]) -> int:
     return int(report["repetitions"] + report["background_resent"])
 
 
-def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
+def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
-    (folder / "policy.py").write_text((ROOT / "conf" / "routing.py").read_text())
-    server = Sipherd(folder, capacity=CAPACITY, settings=ROUTING_SETTINGS)
+    (directory / "policy.py").write_text((PROJECT_ROOT / "conf" / "routing.py").read_text())
+    server = Sipherd(directory, capacity=CAPACITY, settings=ROUTING_SETTINGS)
     began = time.monotonic()
     with server:
         rate = args.rate or half_of_capacity(server)

@@ -30,7 +30,7 @@ from loadtests.databases.database_proxy import run_proxy_in_thread
 from loadtests.databases.mariadb import MariaDb
 from loadtests.databases.redis_server import RedisServer
 from loadtests.nodes.servers import wait_for
-from loadtests.nodes.stored_node import Node
+from loadtests.nodes.stored_node import StorageNode
 from loadtests.phones.phone import Phone
 from loadtests.phones.wire import Packet, build_register
 from loadtests.results.command import build_option_parser
@@ -42,8 +42,8 @@ from proxy.errors import SipherdError
 class RedisPair:
     """A Redis primary and replica that act as one server. Promotion loses unreplicated writes."""
 
-    def __init__(self, folder: Path) -> None:
-        self.members = [RedisServer(folder / f"redis{number}") for number in (1, 2)]
+    def __init__(self, directory: Path) -> None:
+        self.members = [RedisServer(directory / f"redis{number}") for number in (1, 2)]
         self.primary, self.replica = self.members
 
     @property
@@ -100,23 +100,25 @@ SETTLE_TIMEOUT_S: Final = 10.0  # time for each server to learn of the other's r
 class SharedDatabaseSite:
     """A database and two servers, with a proxy between each server and each database host."""
 
-    def __init__(self, folder: Path, database: Database, mode: str) -> None:
+    def __init__(self, directory: Path, database: Database, mode: str) -> None:
         self.database, self.name = database, mode.replace("-", "_")
-        members = database.members
+        members = database.cluster_members
         urls = {member.port: member.prepare_empty_database(self.name) for member in members}
         self.running = ExitStack()
         self.proxies = [[member.make_proxy() for member in members] for _ in range(2)]
-        self.nodes: list[Node] = []
+        self.nodes: list[StorageNode] = []
         self.events: Counter[str] = Counter()
         for number, cables in enumerate(self.proxies, 1):
-            path = folder / f"{mode}{number}"
+            path = directory / f"{mode}{number}"
             path.mkdir()
             by_cable = [
                 urls[cable.server_port].replace(f":{cable.server_port}/", f":{cable.port}/")
                 for cable in map(self.running.enter_context, map(run_proxy_in_thread, cables))
             ]
-            node = Node(path, SETTINGS.format(urls=json.dumps(by_cable), mode=mode))
-            node.file.write_text(node.file.read_text().replace("[node]", f"[node]\nid = {number}"))
+            node = StorageNode(path, SETTINGS.format(urls=json.dumps(by_cable), mode=mode))
+            node.config_path.write_text(
+                node.config_path.read_text().replace("[node]", f"[node]\nid = {number}")
+            )
             self.nodes.append(node.start())
 
     def server_pid(self, index: int) -> int:
@@ -145,7 +147,7 @@ class SharedDatabaseSite:
     def set_database_link_cut(self, index: int, is_cut: bool) -> None:
         """Cut or restore a server's links to the database."""
         for cable in self.proxies[index]:
-            cable.is_cut = is_cut
+            cable.is_link_down = is_cut
 
     def restore_all(self) -> None:
         """Restore everything and wait until both servers have flushed their writes."""
@@ -170,28 +172,28 @@ class SharedDatabaseSite:
         self.running.close()
 
 
-def storage_pid_of(node: Node) -> int:
+def storage_pid_of(node: StorageNode) -> int:
     """Return the PID of a server's storage process, or 0 if there is none at the moment."""
     with suppress(AssertionError, SipherdError):
         return node.storage_pid()
     return 0
 
 
-def try_ul_flush(node: Node) -> bool:
+def try_ul_flush(node: StorageNode) -> bool:
     """Run `ul_flush` and return True if the server has written everything to its database."""
     with suppress(AssertionError, SipherdError):
         return bool(node.ctl("ul_flush") == "OK")
     return False
 
 
-def try_ul_sync(node: Node) -> bool:
+def try_ul_sync(node: StorageNode) -> bool:
     """Run `ul_sync` and return True if it succeeds; it can time out."""
     with suppress(AssertionError, SipherdError):
         return bool(node.ctl("ul_sync") == "OK")
     return False
 
 
-def registered_users(node: Node) -> set[str]:
+def registered_users(node: StorageNode) -> set[str]:
     """Return the users registered in a server's memory."""
     domains = node.ctl("ul_dump")["Domains"]
     return {item["AOR"].partition("@")[0] for domain in domains for item in domain["AORs"]}
@@ -296,11 +298,11 @@ def run_one_round(phones: Phones) -> list[str]:
 
 
 def run(
-    folder: Path, database: Database, mode: str, rounds: int, users: int, seed: int
+    directory: Path, database: Database, mode: str, rounds: int, users: int, seed: int
 ) -> list[str]:
     """Run rounds until one fails, and return its inconsistencies."""
     chance = random.Random(seed)
-    site = SharedDatabaseSite(folder, database, mode)
+    site = SharedDatabaseSite(directory, database, mode)
     phones = Phones(site, users, chance)
     try:
         site.restore_all()
@@ -321,19 +323,19 @@ def main() -> int:
     parser.add_argument("--store", choices=STORES, default="mariadb")
     parser.add_argument("--keep", action="store_true", help="keep logs and tables")
     args = parser.parse_args()
-    folder = Path(tempfile.mkdtemp(prefix="sipherd-shared-"))
-    database = STORES[args.store](folder)
+    directory = Path(tempfile.mkdtemp(prefix="sipherd-shared-"))
+    database = STORES[args.store](directory)
     wrong: list[str] = []
     try:
         database.start()
         for mode in args.mode or MODES:
-            wrong += run(folder, database, mode, args.rounds, args.users, args.seed)
+            wrong += run(directory, database, mode, args.rounds, args.users, args.seed)
     finally:
         database.stop()
         if args.keep:
-            print(f"kept: {folder}")
+            print(f"kept: {directory}")
         else:
-            shutil.rmtree(folder, ignore_errors=True)
+            shutil.rmtree(directory, ignore_errors=True)
     for item in wrong[:20]:
         print(f"FAILED {item}")
     return 1 if wrong else 0

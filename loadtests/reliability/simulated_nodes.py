@@ -23,7 +23,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
-from loadtests.nodes.servers import ROOT
+from loadtests.nodes.servers import PROJECT_ROOT
 from loadtests.results.command import Report, build_option_parser, run_and_report
 
 SEEDS_PER_PROCESS: Final = 100
@@ -32,7 +32,7 @@ SEEDS_PER_PROCESS: Final = 100
 def run_seeds(seeds: range) -> dict[str, int]:
     """Run seeds in a process of their own, print their violations, and return their totals."""
     command = [sys.executable, "-m", "tests.simulation.nodes", f"{seeds[0]}-{seeds[-1]}"]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    done = subprocess.run(command, cwd=PROJECT_ROOT, capture_output=True, text=True, check=False)
     if done.stderr:
         raise SystemExit(f"{' '.join(command)} has crashed:\n{done.stderr}")
     *violations, totals = done.stdout.splitlines()
@@ -41,7 +41,7 @@ def run_seeds(seeds: range) -> dict[str, int]:
     return dict(json.loads(totals))
 
 
-def measure(args: argparse.Namespace, _folder: Path) -> tuple[Report, bool]:
+def measure(args: argparse.Namespace, _directory: Path) -> tuple[Report, bool]:
     seeds = range(args.first, args.first + args.seeds)
     parts = [seeds[at : at + SEEDS_PER_PROCESS] for at in range(0, len(seeds), SEEDS_PER_PROCESS)]
     totals: Counter[str] = Counter()

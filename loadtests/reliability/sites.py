@@ -41,7 +41,7 @@ from loadtests.phones.wire import SharedPhoneSocket
 from loadtests.reliability.takeover import (
     HOME_IP,
     HOME_NAMESPACE,
-    behind_a_nat,
+    create_nat_network,
     sipherd_binary_path,
 )
 from loadtests.results.command import build_option_parser, run_and_report
@@ -66,7 +66,7 @@ class CustomerPhone(Callee):
         super().__init__(phone_socket, TrafficCounters(), random.Random())
         self.user, self.sites = user, cycle(sites)
         self.registrant = Registrant(
-            user, phone_socket, self.counters, login=Credentials(user, PASSWORD)
+            user, phone_socket, self.counters, credentials=Credentials(user, PASSWORD)
         )
         self.invite_credentials = Credentials(user, PASSWORD)  # for INVITEs
         self.challenged_calls = 0  # outgoing calls that were challenged
@@ -176,9 +176,9 @@ class Sites:
     """The four simulated hosts of the two sites."""
 
     def __init__(
-        self, network: NamespaceNetwork, folder: Path, limit: int, users: list[str]
+        self, network: NamespaceNetwork, directory: Path, limit: int, users: list[str]
     ) -> None:
-        path = folder / "users.db"
+        path = directory / "users.db"
         create_tables(f"sqlite:///{path}")
         with closing(sqlite3.connect(path)) as database, database:
             database.executemany(
@@ -191,7 +191,7 @@ class Sites:
                 machine = SimulatedHost(
                     network,
                     node_number,
-                    folder,
+                    directory,
                     keepalived.build_boot_script(sipherd_binary_path()),
                 )
                 self.hosts[node_number] = machine
@@ -344,7 +344,7 @@ async def call_across_sites(sites: Sites, phones: list[CustomerPhone]) -> dict[s
     await asyncio.to_thread(wait_until, lambda: recorded() == expected, 20.0, 0.2)
     await asyncio.sleep(2.0)  # give duplicates time to appear
     rang = [
-        call_id in callee.calls and not callee.counters.merged
+        call_id in callee.calls and not callee.counters.merged_requests
         for (_, callee), call_id in zip(pairs, ids, strict=True)
     ]
     return {
@@ -431,12 +431,12 @@ async def run_phases(sites: Sites, users: list[str], args: argparse.Namespace) -
             phone.phone_socket.close()
 
 
-def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
+def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
     users = [f"u{node_number}" for node_number in range(args.phones)]
-    folder.chmod(0o755)
-    with NamespaceNetwork(nodes=4) as network, behind_a_nat(network):
-        sites = Sites(network, folder, args.phones, users)
+    directory.chmod(0o755)
+    with NamespaceNetwork(nodes=4) as network, create_nat_network(network):
+        sites = Sites(network, directory, args.phones, users)
         try:
             sites.start()
             with network.in_namespace(HOME_NAMESPACE):

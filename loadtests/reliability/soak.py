@@ -115,7 +115,7 @@ class SoakTestRun:
         while not traffic.stopping:
             await asyncio.sleep(1 / ABANDONED_PER_SECOND)
             self.abandoned_bindings += 1
-            line = traffic.lines[self.abandoned_bindings % SOCKET_COUNT]
+            line = traffic.phone_sockets[self.abandoned_bindings % SOCKET_COUNT]
             phone = Registrant(f"ghost{self.abandoned_bindings}", line, traffic.counters)
             traffic.spawn(phone.register(ABANDONED_EXPIRES_S))
 
@@ -156,10 +156,10 @@ def check_growth(samples: list[ResourceSample]) -> tuple[dict[str, Any], bool]:
     return found, all(flat.values())
 
 
-def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
+def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
     private = enter_private_network()
-    server = Sipherd(folder, capacity=20_000, settings=SETTINGS)
+    server = Sipherd(directory, capacity=20_000, settings=SETTINGS)
     with server:
         soak = SoakTestRun(server, args, private)
         asyncio.run(soak.run())
@@ -178,7 +178,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
         **found,
         **traffic_report(soak.traffic),
         "forgotten": soak.abandoned_bindings,
-        "spoilt": soak.sender.sent,
+        "spoilt": soak.sender.sent_count,
         "good_unanswered": soak.sender.unanswered,
         **counted,
         "bindings": bindings,

@@ -48,7 +48,7 @@ from loadtests.machine.namespaces import (
     run_ip_command,
 )
 from loadtests.nodes import keepalived
-from loadtests.nodes.servers import DOMAIN, ROOT, ServerFailed
+from loadtests.nodes.servers import DOMAIN, PROJECT_ROOT, ServerFailed
 from loadtests.phones.agents import MAX_RETRIES, Registrant, TrafficCounters, respond_in_dialog
 from loadtests.phones.failover_calls import FailoverCall, FailoverCallee, FailoverEvents
 from loadtests.phones.wire import Packet, SharedPhoneSocket, UacTransaction, build_request
@@ -165,7 +165,7 @@ class PhoneGroup:
         probe, grow = self.tasks[-2:]
         await asyncio.wait([*self.tasks[:-2], grow], timeout=70)
         probe.cancel()
-        registered = [user for user in self.new_users if user.bound]
+        registered = [user for user in self.new_users if user.is_bound]
         line = await SharedPhoneSocket.open(self.server, self.host)
         reached = await asyncio.gather(*(self.is_reachable(line, user.user) for user in registered))
         return {
@@ -282,14 +282,14 @@ corosync -f &
 until corosync-cfgtool -s >/dev/null; do sleep 0.1; done
 pacemakerd >/dev/null &
 """
-SHIPPED_CONFIG_DIR: Final = ROOT / "conf" / "failover"
+SHIPPED_CONFIG_DIR: Final = PROJECT_ROOT / "conf" / "failover"
 
 
 class HighAvailabilityPair:
     """A two-node high availability cluster with one of the layouts."""
 
     def __init__(
-        self, layout: str, network: NamespaceNetwork, folder: Path, args: Any, database: str
+        self, layout: str, network: NamespaceNetwork, directory: Path, args: Any, database: str
     ):
         self.layout, self.network, self.args = layout, network, args
         # `moves_service`: Pacemaker moves sipherd itself
@@ -301,7 +301,7 @@ class HighAvailabilityPair:
             else PACEMAKER_BOOT_SCRIPT
         )
         self.hosts = {
-            node_number: SimulatedHost(network, node_number, folder, services)
+            node_number: SimulatedHost(network, node_number, directory, services)
             for node_number in network.nodes
         }
         for node_number, machine in self.hosts.items():
@@ -507,7 +507,7 @@ async def observe_event(pair: HighAvailabilityPair, event: str, call_count: int)
 
 
 @contextmanager
-def behind_a_nat(network: NamespaceNetwork) -> Iterator[None]:
+def create_nat_network(network: NamespaceNetwork) -> Iterator[None]:
     """Create a home network namespace behind a NAT router in the phones' namespace."""
     home = network.namespace_name(HOME_NAMESPACE)
     run_ip_command("netns", "add", home)
@@ -553,12 +553,14 @@ def run_in_namespace(network: NamespaceNetwork, namespace: str, *words: str) -> 
 
 
 @contextmanager
-def run_database_if_needed(network: NamespaceNetwork, folder: Path, layout: str) -> Iterator[str]:
+def run_database_if_needed(
+    network: NamespaceNetwork, directory: Path, layout: str
+) -> Iterator[str]:
     """Run MariaDB in the phones' namespace if the layout needs it; yield its URL or ""."""
     if layout in LAYOUTS_WITHOUT_DATABASE:
         yield ""
         return
-    path = folder / "db"
+    path = directory / "db"
     path.mkdir()
     with network.in_namespace(PHONES_NAMESPACE):
         server = MariaDb(path, "--bind-address=0.0.0.0")
@@ -576,10 +578,10 @@ def run_database_if_needed(network: NamespaceNetwork, folder: Path, layout: str)
 def run_failover_event(layout: str, event: str, args: argparse.Namespace) -> dict[str, Any]:
     """Build a new cluster, trigger one event, and return what the phones observed."""
     with tempfile.TemporaryDirectory(prefix="takeover-") as name, NamespaceNetwork() as network:
-        folder = Path(name)
-        folder.chmod(0o755)
-        with behind_a_nat(network), run_database_if_needed(network, folder, layout) as url:
-            pair = HighAvailabilityPair(layout, network, folder, args, url)
+        directory = Path(name)
+        directory.chmod(0o755)
+        with create_nat_network(network), run_database_if_needed(network, directory, layout) as url:
+            pair = HighAvailabilityPair(layout, network, directory, args, url)
             try:
                 pair.start()
                 with network.in_namespace(HOME_NAMESPACE):
@@ -587,7 +589,7 @@ def run_failover_event(layout: str, event: str, args: argparse.Namespace) -> dic
             finally:
                 if args.keep:
                     with suppress(KeyboardInterrupt):
-                        input(f"{folder} is there until you press Enter. ")
+                        input(f"{directory} is there until you press Enter. ")
                 pair.stop()
 
 
@@ -602,7 +604,7 @@ def main() -> int:
     parser.add_argument("--keep", action="store_true", help="wait before all is removed")
     args = parser.parse_args()
     for package in ("proxy", "workers"):  # as pip does; otherwise each start would compile them
-        compileall.compile_dir(ROOT / package, quiet=1)
+        compileall.compile_dir(PROJECT_ROOT / package, quiet=1)
     lost = 0
     for layout in args.layouts or LAYOUTS:
         for event in FAILOVER_EVENTS:

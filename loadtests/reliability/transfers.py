@@ -119,7 +119,7 @@ class TransferTestRun:
     ) -> Party:
         """Create a user agent with this username on the named shared transport."""
         party = Party(user, self.transports[transport_name], response_status=response_status)
-        party.patience_s = WAIT_TIMEOUT_S
+        party.timeout_s = WAIT_TIMEOUT_S
         return party
 
     def pause(self) -> None:
@@ -259,15 +259,15 @@ def final_accounting(
     return found, dict.fromkeys(found, 0) | {"records": expected, "dids": expected, "odd": []}
 
 
-def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
+def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
     carrier = free_port()
     policy = POLICY.replace("WAY", POLICY_LINE_BY_CALL_MODE[args.way])
     media = f"{MEDIA_SERVER_IP}:{carrier}" if args.music else ""
-    (folder / "policy.py").write_text(policy.replace("MEDIA", media))
+    (directory / "policy.py").write_text(policy.replace("MEDIA", media))
     settings = SETTINGS.format(address=f"{CARRIER_IP}:{carrier}")
     began = time.monotonic()
-    with Sipherd(folder, settings=settings) as server:
+    with Sipherd(directory, settings=settings) as server:
         test_run = TransferTestRun(args, server, carrier)
         kills = asyncio.run(test_run.run_scenarios())
         found, right = final_accounting(server, test_run.completed)

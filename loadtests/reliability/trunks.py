@@ -35,7 +35,7 @@ from loadtests.results.command import build_option_parser, run_and_report
 class CarrierSocket(SharedPhoneSocket):
     """The carrier's socket, which sends each response to the address in the top Via."""
 
-    def send(self, text: str, to: tuple[str, int] | None = None) -> None:
+    def send(self, text: str, destination: tuple[str, int] | None = None) -> None:
         host, _, port = re.findall(r"^Via: \S+ ([^;]+)", text, re.MULTILINE)[0].partition(":")
         super().send(text, (host, int(port)))
 
@@ -59,7 +59,7 @@ class Carrier(Callee):
 
     def handle(self, packet: Packet) -> None:
         super().handle(packet)
-        self.active_calls = {call for call in self.active_calls if not call.over.is_set()}
+        self.active_calls = {call for call in self.active_calls if not call.ended.is_set()}
 
     async def answer_or_reject(self, call: IncomingCall) -> None:
         self.active_calls.add(call)
@@ -81,7 +81,7 @@ class CallAttempt(OutgoingCall):
         super().__init__(phone_socket, "49301234567", "answer", counters, rng)
         self.is_rejected = False
 
-    async def place(self) -> None:
+    async def place_call(self) -> None:
         self.transaction.send()
         final = await self.transaction.next_response(200, 2 * TRANSACTION_TIMEOUT_S)
         if final is None:
@@ -92,7 +92,7 @@ class CallAttempt(OutgoingCall):
             self.is_rejected = final.status == 503
             self.ack_failure(final)
             if not self.is_rejected:
-                self.record_failure(final.first)
+                self.record_failure(final.start_line)
 
 
 class CallBurst:
@@ -145,8 +145,8 @@ class BurstAttempt(CallAttempt):
         super().ack_failure(final)
         self.burst.count_response()
 
-    def record_failure(self, what: str) -> None:
-        super().record_failure(what)
+    def record_failure(self, description: str) -> None:
+        super().record_failure(description)
         self.burst.answered.set()
 
 
@@ -195,8 +195,8 @@ Report = dict[str, Any]
 class TrunkLimitRun:
     """The nodes, the carrier and the callers of one run."""
 
-    def __init__(self, folder: Path, args: argparse.Namespace) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, args: argparse.Namespace) -> None:
+        self.directory = directory
         self.args = args
         self.rng = random.Random(args.seed)
         self.counters = TrafficCounters()
@@ -209,7 +209,7 @@ class TrunkLimitRun:
         self.carrier = Carrier(line, TrafficCounters(), self.rng, self.args.limit)
         settings = SETTINGS.format(address=line.address, limit=self.args.limit)
         self.nodes = make_cluster_pair(
-            self.folder, 10_000, (settings, settings), REPLICATED_CONTENTS
+            self.directory, 10_000, (settings, settings), REPLICATED_CONTENTS
         )
         for node in self.nodes:
             (node.directory / "policy.py").write_text(POLICY)
@@ -218,7 +218,7 @@ class TrunkLimitRun:
             await self.run_rounds()
         finally:
             for node in self.nodes:
-                await asyncio.to_thread(node.kill_everything)
+                await asyncio.to_thread(node.kill_all_processes)
             line.close()
 
     def start(self) -> None:
@@ -238,7 +238,7 @@ class TrunkLimitRun:
         if self.args.brief:
             return
         await self.run_round("node killed", self.nodes, self.kill_node)
-        await asyncio.to_thread(second.kill_everything)
+        await asyncio.to_thread(second.kill_all_processes)
         await self.run_round("node 1 alone", (first,))
         await asyncio.to_thread(second.start)
         await self.run_round("node 2 back", self.nodes)
@@ -260,7 +260,7 @@ class TrunkLimitRun:
                     break
                 self.rejected_while_idle += 1
             else:
-                self.counters.failures.append(f"node {node.number} gets no place")
+                self.counters.failures.append(f"node {node.node_number} gets no place")
             line.close()
 
     async def kill_worker(self) -> None:
@@ -269,7 +269,7 @@ class TrunkLimitRun:
     async def kill_node(self) -> None:
         """Kill node 2 and restart it, so that its calls can finish."""
         second = self.nodes[1]
-        await asyncio.to_thread(second.kill_everything)
+        await asyncio.to_thread(second.kill_all_processes)
         await asyncio.sleep(3)
         await asyncio.to_thread(second.start)
 
@@ -340,9 +340,9 @@ def gateway_quota(node: ClusterNode) -> int:
     return node.ctl("gateway_list")["Gateways"][0]["share"] or 0
 
 
-def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
+def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
     """Run the test and return the report and whether it passed."""
-    run = TrunkLimitRun(folder, args)
+    run = TrunkLimitRun(directory, args)
     asyncio.run(run.run_test())
     report = {
         "seed": args.seed,

@@ -111,7 +111,7 @@ CALL_TYPES = {
 def _upgrade(server: UpgradableServer) -> bool:
     """Upgrade to this version and kill the old workers, so that only the tables carry the calls."""
     old_pids = set(server.versions_by_pid())
-    server.programs.install("2")
+    server.installed_versions.install("2")
     os.kill(server.pid, signal.SIGUSR2)
     if not wait_until(lambda: " upgraded version=2 " in server.log, WAIT_TIMEOUT_S, 0.1):
         return False
@@ -121,14 +121,14 @@ def _upgrade(server: UpgradableServer) -> bool:
     return wait_until(lambda: set(server.versions_by_pid().values()) == {"2"}, WAIT_TIMEOUT_S, 0.1)
 
 
-def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
+def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
     """Run the test and return the report and whether it passed."""
-    (folder / "policy.py").write_text(POLICY)
-    server = UpgradableServer(folder, SETTINGS)
+    (directory / "policy.py").write_text(POLICY)
+    server = UpgradableServer(directory, SETTINGS)
     if args.first:
-        server.programs.install_from("1", args.first)
+        server.installed_versions.install_from("1", args.first)
     else:
-        server.programs.install("1")
+        server.installed_versions.install("1")
     lost = {}
     with server, ExitStack() as sockets:
 

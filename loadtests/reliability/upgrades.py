@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import Any
 
 from loadtests.machine import processes
-from loadtests.nodes.programs import Edits, InstalledVersions
+from loadtests.nodes.programs import InstalledVersions, SourceEdits
 from loadtests.nodes.servers import Sipherd
 from loadtests.phones.traffic import (
     BackgroundTraffic,
@@ -57,18 +57,18 @@ PING_INTERVAL_S = 0.004
 PING_TIMEOUT_S = 3.0
 POLL_S = 0.02
 MAX_GROWTH_BYTES = 1 << 20
-FAILING_VERSION_EDITS: Edits = {"control/process": ("asyncio.run(_serve(child))", "1 / 0")}
+FAILING_VERSION_EDITS: SourceEdits = {"control/process": ("asyncio.run(_serve(child))", "1 / 0")}
 MAX_OPEN_FILE_GROWTH = 20  # allowance for workers still draining at the end of a short run
 
 
 class UpgradableServer(Sipherd):
     """A server that runs the version that the `current` symlink points to."""
 
-    def __init__(self, folder: Path, settings: str = "") -> None:
-        super().__init__(folder, capacity=CAPACITY, settings=settings)
-        path = folder / "programs"
+    def __init__(self, directory: Path, settings: str = "") -> None:
+        super().__init__(directory, capacity=CAPACITY, settings=settings)
+        path = directory / "programs"
         path.mkdir()
-        self.programs = InstalledVersions(path)
+        self.installed_versions = InstalledVersions(path)
 
     def spawn(self) -> None:
         """Start the server through the symlink, outside any version's directory."""
@@ -76,7 +76,7 @@ class UpgradableServer(Sipherd):
             self.process = subprocess.Popen(
                 self.command(),
                 cwd=self.directory,
-                env=dict(os.environ, PYTHONPATH=str(self.programs.current)),
+                env=dict(os.environ, PYTHONPATH=str(self.installed_versions.current)),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -147,9 +147,9 @@ class UpgradeTestRun:
         self.longest_response_times_s: list[float] = []
         self.samples: list[ResourceSample] = []
 
-    async def install_and_upgrade(self, version: str, edits: Edits, outcome: str) -> float:
+    async def install_and_upgrade(self, version: str, edits: SourceEdits, outcome: str) -> float:
         """Install a version, send SIGUSR2, and return the seconds until `outcome` is logged."""
-        await asyncio.to_thread(self.server.programs.install, version, edits)
+        await asyncio.to_thread(self.server.installed_versions.install, version, edits)
         before = self.server.log.count(outcome)
         began = time.monotonic()
         os.kill(self.server.pid, signal.SIGUSR2)
@@ -214,13 +214,13 @@ class UpgradeTestRun:
         await self.traffic.finish()
 
 
-def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
+def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
-    server = UpgradableServer(folder)
+    server = UpgradableServer(directory)
     if args.first:
-        server.programs.install_from("1", args.first)
+        server.installed_versions.install_from("1", args.first)
     else:
-        server.programs.install("1")
+        server.installed_versions.install("1")
     began = time.monotonic()
     with server:
         upgrades = UpgradeTestRun(server, args)

@@ -43,7 +43,7 @@ def read_contact_by_user(server: Sipherd) -> dict[str, str]:
 def time_kill_and_restart(server: Sipherd, kill_mode: str) -> float:
     """Kill and restart the server, and return the measured seconds."""
     if kill_mode == "everything":
-        server.kill_everything()
+        server.kill_all_processes()
         return server.start()
     killed = time.monotonic()
     os.kill(server.pid, signal.SIGKILL)
@@ -67,9 +67,9 @@ def keep_refreshing(server: Sipherd, args: argparse.Namespace) -> Future[dict[st
     )
 
 
-def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
+def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
-    server = Sipherd(folder, capacity=int(args.phones * 1.2))
+    server = Sipherd(directory, capacity=int(args.phones * 1.2))
     try:
         cold = server.start()
         filled = run_load_generator(server, "fill", "-u", args.phones, "-w", 256)
@@ -89,7 +89,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
         check = server.run_table_check()
         status = server.stop()
     finally:
-        server.kill_everything()
+        server.kill_all_processes()
     report = {
         "phones": args.phones,
         "registered_per_second": filled["per_second"],

@@ -36,9 +36,9 @@ def run_and_report(
 ) -> int:
     """Run a test in a temporary directory, print its JSON report, and return the exit status."""
     name = Path(inspect.getfile(run)).stem
-    with tempfile.TemporaryDirectory(prefix=f"{name}-") as folder:
+    with tempfile.TemporaryDirectory(prefix=f"{name}-") as directory:
         try:
-            report, good = run(args, Path(folder))
+            report, good = run(args, Path(directory))
         except NamespacesNotPermitted as error:
             print(error, file=sys.stderr)
             return EXIT_NOT_PERMITTED

@@ -41,12 +41,14 @@ nonces = {room}
 """
 
 
-def create_server_with_users(args: argparse.Namespace, folder: Path) -> Sipherd:
+def create_server_with_users(args: argparse.Namespace, directory: Path) -> Sipherd:
     """Create a server whose database contains all users."""
-    url = create_sqlite_subscribers(folder / "users.db", args.phones)
-    room = int(args.phones * 1.25) + 1_000
-    settings = SETTINGS.format(url=url, mode=args.mode, room=room)
-    return Sipherd(folder, capacity=room, settings=settings, workers=args.workers, sheds_load=True)
+    url = create_sqlite_subscribers(directory / "users.db", args.phones)
+    capacity = int(args.phones * 1.25) + 1_000
+    settings = SETTINGS.format(url=url, mode=args.mode, room=capacity)
+    return Sipherd(
+        directory, capacity=capacity, settings=settings, workers=args.workers, sheds_load=True
+    )
 
 
 def run_avalanche(server: Sipherd, args: argparse.Namespace, progress_file: Path) -> dict[str, Any]:
@@ -70,7 +72,7 @@ def run_avalanche(server: Sipherd, args: argparse.Namespace, progress_file: Path
         while running.poll() is None:
             time.sleep(1.0 if args.within > 10 else 0.1)
             if seconds := read_progress(progress_file):
-                done = sum(each["registered"] for each in seconds)
+                done = sum(second["registered"] for second in seconds)
                 last = seconds[-1]
                 line = f"{last['at'] + 1:4} s: {done} registered, p99 {last['p99_ms']:.1f} ms"
                 print(line, file=sys.stderr, flush=True)
@@ -90,24 +92,24 @@ def to_timeline(seconds: list[dict[str, Any]]) -> Timeline:
     return Timeline(
         [
             SecondStats(
-                each["at"],
-                each["registered"],
-                each["refused"],
-                (each["p50_ms"], each["p95_ms"], each["p99_ms"]),
-                {name.replace("_", " "): each[name] for name in CHARTED_EVENT_NAMES},
+                second["at"],
+                second["registered"],
+                second["refused"],
+                (second["p50_ms"], second["p95_ms"], second["p99_ms"]),
+                {name.replace("_", " "): second[name] for name in CHARTED_EVENT_NAMES},
             )
-            for each in seconds
+            for second in seconds
         ]
     )
 
 
-def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
+def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
-    server = create_server_with_users(args, folder)
-    course = folder / "course.json"
+    server = create_server_with_users(args, directory)
+    path = directory / "course.json"
     with server:
         before = server.cpu_seconds_by_role()
-        found = run_avalanche(server, args, course)
+        found = run_avalanche(server, args, path)
         spent = {role: cpu - before[role] for role, cpu in server.cpu_seconds_by_role().items()}
         names = ("usrloc:registered_users", "sipherd:restarts", "sipherd:receive_drops")
         counted = server.statistics(*names)
@@ -135,7 +137,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
     )
     if args.picture:
         title = f"{args.phones} telephones with digest within {args.seconds:.0f} s"
-        draw_timeline(to_timeline(read_progress(course)), args.picture, title)
+        draw_timeline(to_timeline(read_progress(path)), args.picture, title)
     return report, good
 
 

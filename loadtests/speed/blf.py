@@ -52,32 +52,35 @@ async def wait_for_condition(condition: Callable[[], object], seconds: float) ->
 class BlfTracker:
     """Tracks the BLF state that each watcher shows, and which phones' state is stale."""
 
-    def __init__(self, phones: int, watchers: int) -> None:
-        self.watchers = watchers  # per phone
-        self.state_by_watcher = [""] * (phones * watchers)
-        self.stale: dict[int, tuple[str, float]] = {}
+    def __init__(self, phones: int, watchers_per_phone: int) -> None:
+        self.watchers_per_phone = watchers_per_phone  # per phone
+        self.state_by_watcher = [""] * (phones * watchers_per_phone)
+        self.stale_phones: dict[int, tuple[str, float]] = {}
         self.latencies_ms: list[float] = []
         self.superseded_count = 0  # still stale when the call changed again
         self.notified = 0
 
     def set_expected_state(self, phone: int, state: str) -> None:
         """Record the state that a phone's watchers must show from now on."""
-        if self.watchers:
-            self.superseded_count += phone in self.stale
-            self.stale[phone] = (state, time.monotonic())
+        if self.watchers_per_phone:
+            self.superseded_count += phone in self.stale_phones
+            self.stale_phones[phone] = (state, time.monotonic())
 
     def record_notified_state(self, watcher: int, state: str) -> None:
         """Record the state that a watcher received in a NOTIFY."""
         self.notified += 1
         self.state_by_watcher[watcher] = state
-        self.check_phone(watcher // self.watchers)
+        self.check_phone(watcher // self.watchers_per_phone)
 
     def check_phone(self, phone: int) -> None:
         """Record the latency if all of a phone's watchers now show the expected state."""
-        wanted, since = self.stale.get(phone, ("", 0.0))
-        first = phone * self.watchers
-        if all(each == wanted for each in self.state_by_watcher[first : first + self.watchers]):
-            del self.stale[phone]
+        expected, since = self.stale_phones.get(phone, ("", 0.0))
+        first = phone * self.watchers_per_phone
+        if all(
+            item == expected
+            for item in self.state_by_watcher[first : first + self.watchers_per_phone]
+        ):
+            del self.stale_phones[phone]
             self.latencies_ms.append(1_000 * (time.monotonic() - since))
 
 
@@ -89,17 +92,21 @@ class BlfRun:
     tracker_class = BlfTracker
 
     def __init__(
-        self, server: Sipherd, args: argparse.Namespace, host: str = "", here: str = "127.0.0.1"
+        self,
+        server: Sipherd,
+        args: argparse.Namespace,
+        host: str = "",
+        local_host: str = "127.0.0.1",
     ) -> None:
-        self.server, self.args, self.here = server, args, here
+        self.server, self.args, self.local_host = server, args, local_host
         self.address = (host or server.host, server.port)
         self.blf = BlfTracker(args.phones, 0)
         self.counters = TrafficCounters()
         self.rng = random.Random(1)
         self.pairs = args.phones // 2
-        self.idle = deque(range(self.pairs))
+        self.idle_pairs = deque(range(self.pairs))
         self.cost_ms: dict[str, dict[str, float]] = {}
-        self.subscribed_s = 0.0
+        self.subscribe_duration_s = 0.0
 
     async def run_phases(self) -> None:
         """Run the calls without watchers and then with watchers."""
@@ -107,54 +114,56 @@ class BlfRun:
         self.cost_ms["unwatched"] = await self.measure_call_cpu_time()
         began = time.monotonic()
         await self.subscribe()
-        self.subscribed_s = time.monotonic() - began
+        self.subscribe_duration_s = time.monotonic() - began
         await asyncio.sleep(MIN_NOTIFY_INTERVAL_S)
         self.cost_ms["watched"] = await self.measure_call_cpu_time()
 
     async def register(self) -> None:
         """Register all phones, with one socket for the callers and one for the callees."""
-        self.phone_socket = await SharedPhoneSocket.open(self.address, self.here)
-        self.callee = RingingCallee(self, await SharedPhoneSocket.open(self.address, self.here))
+        self.phone_socket = await SharedPhoneSocket.open(self.address, self.local_host)
+        self.callee = RingingCallee(
+            self, await SharedPhoneSocket.open(self.address, self.local_host)
+        )
         lines = (self.phone_socket, self.callee.phone_socket)
         phones = [
             Registrant(f"u{number}", lines[number >= self.pairs], self.counters)
             for number in range(2 * self.pairs)
         ]
         for first in range(0, len(phones), REGISTER_BATCH_SIZE):
-            some = phones[first : first + REGISTER_BATCH_SIZE]
-            await asyncio.gather(*(phone.register(3600) for phone in some))
+            registrants = phones[first : first + REGISTER_BATCH_SIZE]
+            await asyncio.gather(*(phone.register(3600) for phone in registrants))
 
     async def subscribe(self) -> None:
         """Subscribe all watchers, retransmitting until each has received a NOTIFY."""
         self.blf = self.tracker_class(2 * self.pairs, self.args.watchers)
         shown = self.blf.state_by_watcher
         lines = [
-            await SharedPhoneSocket.open(self.address, self.here)
+            await SharedPhoneSocket.open(self.address, self.local_host)
             for _ in range(WATCHER_SOCKET_COUNT)
         ]
         for line in lines:
             line.default_handler = partial(self.on_notify, line)
         for first in range(0, len(shown), SUBSCRIBE_BATCH_SIZE):
-            some = range(first, min(first + SUBSCRIBE_BATCH_SIZE, len(shown)))
-            while missing := [watcher for watcher in some if not shown[watcher]]:
+            batch = range(first, min(first + SUBSCRIBE_BATCH_SIZE, len(shown)))
+            while missing := [watcher for watcher in batch if not shown[watcher]]:
                 for watcher in missing:
                     line = lines[watcher % WATCHER_SOCKET_COUNT]
                     line.send(build_subscribe(watcher, watcher // self.args.watchers, line))
                 await wait_for_condition(
-                    lambda some=some: all(shown[some.start : some.stop]), SUBSCRIBE_RETRY_S
+                    lambda batch=batch: all(shown[batch.start : batch.stop]), SUBSCRIBE_RETRY_S
                 )
 
-    def on_notify(self, line: SharedPhoneSocket, packet: Packet) -> None:
+    def on_notify(self, phone_socket: SharedPhoneSocket, packet: Packet) -> None:
         """Respond to a NOTIFY and record its state for the watcher."""
         if packet.method == "NOTIFY" and not packet.status:
-            line.send(build_response(line, packet, "200 OK", ""))
+            phone_socket.send(build_response(phone_socket, packet, "200 OK", ""))
             watcher = int(packet.get("call-id").removeprefix("lamp-"))
             self.blf.record_notified_state(watcher, DIALOG_STATE_PATTERN.findall(packet.body)[0])
 
     async def measure_call_cpu_time(self) -> dict[str, float]:
         """Make the calls and return the CPU time per call in milliseconds, by process role."""
         before, calls = self.server.cpu_seconds_by_role(), round(self.args.rate * self.args.seconds)
-        await self.make_calls(lambda made: made < calls)
+        await self.make_calls(lambda call_count: call_count < calls)
         after = self.server.cpu_seconds_by_role()
         return {
             role: round(1_000 * (after[role] - before[role]) / calls, 2)
@@ -169,15 +178,15 @@ class BlfRun:
         began = time.monotonic()
         while should_continue(len(tasks)):
             await asyncio.sleep(began + len(tasks) / self.args.rate - time.monotonic())
-            await wait_for_condition(lambda: self.idle, SETTLE_S)
-            tasks.append(asyncio.create_task(self.make_one_call(self.idle.popleft())))
+            await wait_for_condition(lambda: self.idle_pairs, SETTLE_S)
+            tasks.append(asyncio.create_task(self.make_one_call(self.idle_pairs.popleft())))
         await asyncio.gather(*tasks)
-        await wait_for_condition(lambda: not self.blf.stale, SETTLE_S)
+        await wait_for_condition(lambda: not self.blf.stale_phones, SETTLE_S)
 
     async def make_one_call(self, pair: int) -> None:
         """Make one call between a pair of idle phones."""
         await WatchedCall(self, pair).run()
-        self.idle.append(pair)
+        self.idle_pairs.append(pair)
 
 
 def build_subscribe(watcher: int, phone: int, phone_socket: SharedPhoneSocket) -> str:
@@ -195,13 +204,13 @@ class RingingCallee(Callee):
 
     def __init__(self, run: BlfRun, phone_socket: SharedPhoneSocket) -> None:
         super().__init__(phone_socket, run.counters, run.rng)
-        self.all = run  # for its BLF tracker
+        self.blf_run = run  # for its BLF tracker
 
     async def answer_or_reject(self, call: IncomingCall) -> None:
         phone = int(call.invite.uri.removeprefix("sip:u").partition("@")[0])
-        self.all.blf.set_expected_state(phone, "early")
-        await asyncio.sleep(self.all.ring_s)
-        self.all.blf.set_expected_state(phone, "confirmed")
+        self.blf_run.blf.set_expected_state(phone, "early")
+        await asyncio.sleep(self.blf_run.ring_s)
+        self.blf_run.blf.set_expected_state(phone, "confirmed")
         await self.send_final_response(call)
 
 
@@ -211,12 +220,12 @@ class WatchedCall(OutgoingCall):
     def __init__(self, run: BlfRun, phone: int) -> None:
         self.blf, self.phones = run.blf, (phone, phone + run.pairs)
         self.talk_s = run.talk_s
-        user, login = f"u{phone + run.pairs}", Credentials(f"u{phone}", "")
-        super().__init__(run.phone_socket, user, "answer", run.counters, run.rng, login)
+        user, credentials = f"u{phone + run.pairs}", Credentials(f"u{phone}", "")
+        super().__init__(run.phone_socket, user, "answer", run.counters, run.rng, credentials)
 
-    async def place(self) -> None:
+    async def place_call(self) -> None:
         self.blf.set_expected_state(self.phones[0], "confirmed")
-        await super().place()
+        await super().place_call()
 
     async def wait_call_duration(self) -> None:
         await asyncio.sleep(self.talk_s)
@@ -224,37 +233,37 @@ class WatchedCall(OutgoingCall):
             self.blf.set_expected_state(phone, IDLE_STATE)
 
 
-def run_benchmark(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
+def run_benchmark(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
     """Run the benchmark on a new server and return the report and whether it passed."""
     watchers = args.phones * args.watchers
     settings = f"[dialog]\nenabled = true\ncapacity = {watchers + 10_000}\n"
-    with Sipherd(folder, capacity=2 * args.phones, settings=settings) as server:
+    with Sipherd(directory, capacity=2 * args.phones, settings=settings) as server:
         run = BlfRun(server, args)
         try:
             asyncio.run(asyncio.wait_for(run.run_phases(), RUN_TIMEOUT_S))
         except TimeoutError:
             run.counters.failures.append(f"not ready after {RUN_TIMEOUT_S:.0f} s")
-    lamps = run.blf
-    took = sorted(lamps.latencies_ms) or [0.0]
-    lit = sum(state != IDLE_STATE for state in lamps.state_by_watcher)
+    blf_tracker = run.blf
+    took = sorted(blf_tracker.latencies_ms) or [0.0]
+    lit = sum(state != IDLE_STATE for state in blf_tracker.state_by_watcher)
     failures = run.counters.failures
     report = {
         "phones": args.phones,
         "watchers": watchers,
-        "subscribed_s": round(run.subscribed_s, 1),
+        "subscribed_s": round(run.subscribe_duration_s, 1),
         "calls": round(args.rate * args.seconds),
-        "changes": len(lamps.latencies_ms),
-        "notified": lamps.notified,
+        "changes": len(blf_tracker.latencies_ms),
+        "notified": blf_tracker.notified,
         "right_p50_ms": round(percentile(took, 0.5), 1),
         "right_p99_ms": round(percentile(took, 0.99), 1),
         "right_most_ms": round(took[-1], 1),
         "call_ms": run.cost_ms,
-        "overtaken": lamps.superseded_count,
+        "overtaken": blf_tracker.superseded_count,
         "lit": lit,
         "failures": failures[:10],
     }
     good = took[-1] <= MAX_LATENCY_MS and not (
-        lit or lamps.superseded_count or lamps.stale or failures
+        lit or blf_tracker.superseded_count or blf_tracker.stale_phones or failures
     )
     return report, good
 

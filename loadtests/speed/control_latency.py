@@ -49,8 +49,8 @@ def create_full_history_file(path: Path, phones: int) -> None:
     history = History.create(str(path), HISTORY_BYTES)
     now = time.time_ns() // 1_000_000 - HISTORY_EVENT_COUNT
     for number in range(HISTORY_EVENT_COUNT):
-        who, other = (b"u%d@example.com" % (each % phones) for each in (number, number * 7))
-        names = (who, other, b"203.0.113.8:5060", b"c%d@192.0.2.1" % number)
+        caller, other = (b"u%d@example.com" % (item % phones) for item in (number, number * 7))
+        names = (caller, other, b"203.0.113.8:5060", b"c%d@192.0.2.1" % number)
         event = HistoryEvent(
             EventKind.CALL, now + number, *names, code=200, duration_ms=60_000, node=1
         )
@@ -58,14 +58,14 @@ def create_full_history_file(path: Path, phones: int) -> None:
     history.close()
 
 
-def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
+def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
     """Register the phones, run the queries, and return the report and whether it passed."""
     metrics, control = free_port(), free_port()
     settings = (
         f'[metrics]\nlisten = "127.0.0.1:{metrics}"\n[control]\nhttp = "127.0.0.1:{control}"\n'
     )
     settings += f"history_bytes = {HISTORY_BYTES}\n"
-    server = Sipherd(folder, capacity=args.phones, settings=settings)
+    server = Sipherd(directory, capacity=args.phones, settings=settings)
     create_full_history_file(server.runtime_dir / HISTORY_FILE, args.phones)
     with server:
         run_load_generator(server, "fill", "-u", args.phones, "-w", 256)
@@ -86,8 +86,8 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
                 for number in range(args.pages)
             ]
             health = threads.submit(repeat, metrics, 0.01, "GET", "/health")
-        times = [each for each, _ in health.result()]
-        opened = [each for page in pages for each, _ in page.result()]
+        times = [item for item, _ in health.result()]
+        opened = [item for page in pages for item, _ in page.result()]
         past = []
         for number in range(HISTORY_QUERIES):
             began = time.perf_counter()
@@ -101,7 +101,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
             "dump_bytes": max(size for _, size in dumps.result()),
             "page_ms": round(statistics.median(opened), 1),
             "history_ms": round(max(past), 1),
-            "scrape_ms": round(statistics.median(each for each, _ in scrapes.result()), 1),
+            "scrape_ms": round(statistics.median(item for item, _ in scrapes.result()), 1),
         }
     return report, max(times) <= MAX_HEALTH_MS and max(past) <= MAX_HISTORY_MS
 

@@ -16,11 +16,11 @@ import tempfile
 from collections.abc import Collection
 from pathlib import Path
 
-from loadtests.nodes.servers import ROOT
+from loadtests.nodes.servers import PROJECT_ROOT
 from loadtests.results.command import build_option_parser
 from loadtests.speed.instructions import mangle_module_name, module_of_symbol, run_profiler
 
-LIST = ROOT / "proxy/hot_functions.txt"
+LIST = PROJECT_ROOT / "proxy/hot_functions.txt"
 HEADING = (
     "# Module and linker pattern of each hot function. Written by loadtests.speed.hot_functions.\n"
 )
@@ -49,7 +49,7 @@ def read_callers(profile: Path) -> Callers:
 
 def count_definitions() -> collections.Counter[str]:
     """Return how many compiled modules define each function."""
-    files = [*ROOT.glob("proxy/**/*.so"), *ROOT.glob("workers/**/*.so")]
+    files = [*PROJECT_ROOT.glob("proxy/**/*.so"), *PROJECT_ROOT.glob("workers/**/*.so")]
     symbols = subprocess.check_output(["nm", "--defined-only", *files], text=True)
     return collections.Counter(re.findall(r"(?m) [tT] (\S+)$", symbols))
 
@@ -82,8 +82,8 @@ def main() -> None:
     build_option_parser(__doc__).parse_args()
     definitions = count_definitions()
     lines = dict.fromkeys(f"{module} __pyx_f_*\n" for module in WHOLE_MODULES)
-    with tempfile.TemporaryDirectory() as folder:
-        for profile in run_profiler(OPERATIONS, 1, Path(folder)).values():
+    with tempfile.TemporaryDirectory() as directory:
+        for profile in run_profiler(OPERATIONS, 1, Path(directory)).values():
             callers = read_callers(profile)
             found = [
                 f"{module} {linker_pattern(module, symbol)}\n"

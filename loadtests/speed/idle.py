@@ -34,14 +34,14 @@ def cpu_seconds_by_process(server: Server) -> Counter[str]:
     )
 
 
-def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
+def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
     """Start the nodes, let them idle, and return the CPU usage and whether it passed."""
     nodes: tuple[Server, ...]
     if args.alone:
-        nodes = (Sipherd(folder, settings=DIALOG_SETTINGS),)
+        nodes = (Sipherd(directory, settings=DIALOG_SETTINGS),)
     else:
         nodes = make_cluster_pair(
-            folder, 10_000, (DIALOG_SETTINGS, DIALOG_SETTINGS), ("location", "dialogs")
+            directory, 10_000, (DIALOG_SETTINGS, DIALOG_SETTINGS), ("location", "dialogs")
         )
     with ExitStack() as stack:
         for node in nodes:
@@ -54,7 +54,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
     total = sum(shares.values())
     by_process = {
         name.removeprefix("sipherd: "): round(share, 3)
-        for name, share in sorted(shares.items(), key=lambda each: -each[1])
+        for name, share in sorted(shares.items(), key=lambda item: -item[1])
     }
     return {
         "per_cent": round(total, 2),

@@ -33,9 +33,9 @@ from loadtests.nodes.counted_worker import (
     VENDOR_REGISTERS,
     ValgrindCounter,
     WorkerBenchmark,
-    run_waves,
+    run_batches,
 )
-from loadtests.nodes.servers import ROOT
+from loadtests.nodes.servers import PROJECT_ROOT
 from loadtests.results.command import build_option_parser
 
 OPERATIONS = ("options", "register", "restarted", "digest", "call", "tracked", *VENDOR_REGISTERS)
@@ -50,20 +50,20 @@ VALGRIND_COMMAND = (
 )
 SIPHERD_PACKAGES = ("proxy", "workers")
 CYTHON_PREFIX = re.compile(r"^__pyx_(?:f|pf|gb)_\d+(?:proxy|workers)_")
-Function = tuple[str, str]  # module, name
-Costs = collections.Counter[Function]
+ProfiledFunction = tuple[str, str]  # module, name
+Costs = collections.Counter[ProfiledFunction]
 
 
 def run_profiler(
-    operations: Sequence[str], waves: int, folder: Path, padding: int = 0
+    operations: Sequence[str], batch_count: int, directory: Path, padding: int = 0
 ) -> dict[str, Path]:
     """Run Valgrind once and return the profile file of each operation."""
-    command = [*VALGRIND_COMMAND, f"--callgrind-out-file={folder}/%p", sys.executable]
+    command = [*VALGRIND_COMMAND, f"--callgrind-out-file={directory}/%p", sys.executable]
     words = [
         "-m",
         "loadtests.nodes.counted_streams",
         str(OPERATIONS_PER_BATCH),
-        str(waves),
+        str(batch_count),
         *operations,
     ]
     ended = subprocess.run(
@@ -76,22 +76,24 @@ def run_profiler(
     if ended.returncode:
         raise SystemExit(ended.stderr[-2_000:])
     processes = ended.stdout.split()
-    return {each: folder / f"{pid}.1" for each, pid in zip(operations, processes, strict=True)}
+    return {item: directory / f"{pid}.1" for item, pid in zip(operations, processes, strict=True)}
 
 
-def best_profiles(operations: Sequence[str], runs: int, folder: Path) -> dict[str, Path]:
+def best_profiles(operations: Sequence[str], runs: int, directory: Path) -> dict[str, Path]:
     """Return the profile with the lowest count for each operation over several runs."""
-    found = [run_profiler(operations, COUNTED_BATCHES, folder, 1_000 * run) for run in range(runs)]
+    found = [
+        run_profiler(operations, COUNTED_BATCHES, directory, 1_000 * run) for run in range(runs)
+    ]
     return {
-        each: min((run[each] for run in found), key=instructions_per_operation)
-        for each in operations
+        operation: min((run[operation] for run in found), key=instructions_per_operation)
+        for operation in operations
     }
 
 
-def instructions_per_operation(profile: Path, waves: int = COUNTED_BATCHES) -> int:
+def instructions_per_operation(profile: Path, batch_count: int = COUNTED_BATCHES) -> int:
     """Return the number of instructions per operation in a profile."""
     total = re.findall(r"^summary: (\d+)", profile.read_text(), re.MULTILINE)[0]
-    return int(total) // OPERATIONS_PER_BATCH // waves
+    return int(total) // OPERATIONS_PER_BATCH // batch_count
 
 
 def mangle_module_name(module: str) -> str:
@@ -102,8 +104,12 @@ def mangle_module_name(module: str) -> str:
 @functools.cache
 def compiled_modules() -> dict[str, str]:
     """Return the names of the compiled modules by their mangled names."""
-    files = [path for package in SIPHERD_PACKAGES for path in (ROOT / package).rglob("*.so")]
-    names = [str(path.relative_to(ROOT)).partition(".")[0].replace("/", ".") for path in files]
+    files = [
+        path for package in SIPHERD_PACKAGES for path in (PROJECT_ROOT / package).rglob("*.so")
+    ]
+    names = [
+        str(path.relative_to(PROJECT_ROOT)).partition(".")[0].replace("/", ".") for path in files
+    ]
     return {mangle_module_name(name): name for name in names}
 
 
@@ -112,21 +118,23 @@ def module_of_symbol(symbol: str) -> str:
     return next((name for mangled, name in compiled_modules().items() if mangled in symbol), "")
 
 
-def iter_profile_line_costs(profile: Path, inclusive: bool) -> Iterator[tuple[Function, int]]:
+def iter_profile_line_costs(
+    profile: Path, inclusive: bool
+) -> Iterator[tuple[ProfiledFunction, int]]:
     """Yield each line's cost with its function; the cost of its calls only if `inclusive`."""
-    here: Function = ("", "")
+    function: ProfiledFunction = ("", "")
     library, is_call = "", False
     for text in profile.open():
-        key, _, said = text.rstrip().partition("=")
+        key, _, value = text.rstrip().partition("=")
         if key == "ob":
-            library = said.rsplit("/", 1)[-1]
+            library = value.rsplit("/", 1)[-1]
         elif key == "fn":
-            here = (module_of_symbol(said) or library, CYTHON_PREFIX.sub("", said))
+            function = (module_of_symbol(value) or library, CYTHON_PREFIX.sub("", value))
         elif key == "calls":
             is_call = True
         elif text[:1].isdigit():
             if not is_call or inclusive:
-                yield here, int(text.split()[1])
+                yield function, int(text.split()[1])
             is_call = False
 
 
@@ -137,7 +145,7 @@ def cost_by_function(profile: Path, inclusive: bool = False) -> Costs:
         if not inclusive or function[0].startswith(SIPHERD_PACKAGES):
             costs[function] += cost
     return collections.Counter(
-        {each: cost // OPERATIONS_PER_BATCH // COUNTED_BATCHES for each, cost in costs.items()}
+        {item: cost // OPERATIONS_PER_BATCH // COUNTED_BATCHES for item, cost in costs.items()}
     )
 
 
@@ -145,7 +153,7 @@ class PythonCallCounter(ValgrindCounter):
     """Counts the calls of our interpreted functions in the sections that Valgrind would count."""
 
     def __init__(self) -> None:
-        self.calls: collections.Counter[str] = collections.Counter()
+        self.call_counts: collections.Counter[str] = collections.Counter()
         self._is_started = self._is_collecting = False
 
     def send_client_request(self, request: int) -> None:
@@ -157,26 +165,28 @@ class PythonCallCounter(ValgrindCounter):
 
     def _on_event(self, frame: FrameType, event: str, _argument: object) -> None:
         path = Path(frame.f_code.co_filename)
-        if event == "call" and path.is_relative_to(ROOT):
-            name = path.relative_to(ROOT)
+        if event == "call" and path.is_relative_to(PROJECT_ROOT):
+            name = path.relative_to(PROJECT_ROOT)
             if name.parts[0] in SIPHERD_PACKAGES:
-                self.calls[f"{name}: {frame.f_code.co_qualname}"] += 1
+                self.call_counts[f"{name}: {frame.f_code.co_qualname}"] += 1
 
 
-def count_interpreted_calls(operation: str, folder: Path, wave: int) -> dict[str, float]:
+def count_interpreted_calls(operation: str, directory: Path, batch_size: int) -> dict[str, float]:
     """Return how often each of our functions is interpreted per operation, most frequent first."""
     kind = NodeBenchmark if operation in CALL_KINDS_BY_OPERATION else WorkerBenchmark
-    world = kind(folder, operation, wave)
-    counter = world.counter = PythonCallCounter()
+    benchmark = kind(directory, operation, batch_size)
+    counter = benchmark.counter = PythonCallCounter()
     try:
-        run_waves(world, operation, 2)
+        run_batches(benchmark, operation, 2)
     finally:
         sys.setprofile(None)
-        world.close()
-    return {name: count / 2 / wave for name, count in counter.calls.most_common()}
+        benchmark.close()
+    return {name: count / 2 / batch_size for name, count in counter.call_counts.most_common()}
 
 
-def sum_costs_by_label(costs: Costs, label: Callable[[Function], str]) -> collections.Counter[str]:
+def sum_costs_by_label(
+    costs: Costs, label: Callable[[ProfiledFunction], str]
+) -> collections.Counter[str]:
     """Sum the costs by label."""
     found: collections.Counter[str] = collections.Counter()
     for function, cost in costs.items():
@@ -187,8 +197,8 @@ def sum_costs_by_label(costs: Costs, label: Callable[[Function], str]) -> collec
 def print_interpreted_calls(operations: Sequence[str], rows: int) -> None:
     """Print the most frequently interpreted functions of each operation."""
     for operation in operations:
-        with tempfile.TemporaryDirectory() as folder:
-            calls = count_interpreted_calls(operation, Path(folder), OPERATIONS_PER_BATCH)
+        with tempfile.TemporaryDirectory() as directory:
+            calls = count_interpreted_calls(operation, Path(directory), OPERATIONS_PER_BATCH)
         print(f"{operation}: {sum(calls.values()):.1f} interpreted calls")
         for name, count in list(calls.items())[:rows]:
             print(f"  {count:6.2f}  {name}")
@@ -213,22 +223,22 @@ def main() -> None:
     )
     views = ("module", "function", "inclusive", "interpreted")
     parser.add_argument("--by", choices=views, help="also show a profile")
-    given = parser.parse_args()
-    if given.by == "interpreted":
-        print_interpreted_calls(given.only.split(","), given.top)
+    args = parser.parse_args()
+    if args.by == "interpreted":
+        print_interpreted_calls(args.only.split(","), args.top)
         return
     if not shutil.which("valgrind"):
         raise SystemExit("valgrind is missing: apt-get install valgrind")
     result = {}
-    with tempfile.TemporaryDirectory() as folder:
-        profiles = best_profiles(given.only.split(","), given.runs, Path(folder))
+    with tempfile.TemporaryDirectory() as directory:
+        profiles = best_profiles(args.only.split(","), args.runs, Path(directory))
         for operation, profile in profiles.items():
             result[operation] = instructions_per_operation(profile)
             print(f"{operation}: {result[operation]:,} instructions")
-            if given.by:
-                label = (lambda one: one[0]) if given.by == "module" else ": ".join
-                costs = cost_by_function(profile, inclusive=given.by == "inclusive")
-                for name, cost in sum_costs_by_label(costs, label).most_common(given.top):
+            if args.by:
+                label = (lambda function: function[0]) if args.by == "module" else ": ".join
+                costs = cost_by_function(profile, inclusive=args.by == "inclusive")
+                for name, cost in sum_costs_by_label(costs, label).most_common(args.top):
                     print(f"  {cost:9,}  {name}")
     print(json.dumps(result))
 

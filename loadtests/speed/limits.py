@@ -39,12 +39,12 @@ def now_ms() -> int:
 
 
 def offer_load_to_pipe(
-    pipes: RateLimitTable, algorithm: int, limit: int, rate: float, until: int, log: Path
+    pipes: RateLimitTable, algorithm: int, limit: int, rate: float, until_ms: int, log: Path
 ) -> None:
     """Make `rate` checks per millisecond and write the times of the admitted ones to `log`."""
     admitted = bytearray()
     begin, sent = now_ms(), 0
-    while (now := now_ms()) < until:
+    while (now := now_ms()) < until_ms:
         while sent < (now - begin) * rate:
             sent += 1
             moment = now_ms()
@@ -54,74 +54,76 @@ def offer_load_to_pipe(
     log.write_bytes(bytes(admitted))
 
 
-def simulate_timekeeper(pipes: RateLimitTable, times: int, until: int) -> None:
+def simulate_timekeeper(pipes: RateLimitTable, load_factor: int, until_ms: int) -> None:
     """Feed the rate limiter load samples five times per second, as the timekeeper does."""
-    course = PidControllerState()
-    while (now := now_ms()) < until:
+    state = PidControllerState()
+    while (now := now_ms()) < until_ms:
         admitted = sum(pipe.admitted_count for pipe in pipe_view.list_pipes(pipes, now))
         load = min(admitted / 2_000, 1.0)
-        pipe_view.store_load_sample(pipes, load, 1_000 * times, now)
-        rate, course = run_pid_step(PidGains(), 0.1, load, course)
+        pipe_view.store_load_sample(pipes, load, 1_000 * load_factor, now)
+        rate, state = run_pid_step(PidGains(), 0.1, load, state)
         pipe_view.set_drop_rate(pipes, b"load", rate)
         time.sleep(0.2)
 
 
-def run(algorithm: int, times: int, arguments: argparse.Namespace, folder: Path) -> bool:
+def run(algorithm: int, load_factor: int, arguments: argparse.Namespace, directory: Path) -> bool:
     """Print one row of the table and return True if the limit held in every interval."""
     pipes = RateLimitTable.create(None, 16, TIMING, seed=7)
     limit = {algorithms.NETWORK: 5_000, algorithms.FEEDBACK: 10}.get(algorithm, arguments.limit)
-    until = now_ms() + arguments.seconds * 1_000
-    rate = arguments.limit * times / INTERVAL_MS / arguments.workers
-    logs = [folder / f"{algorithm}-{times}-{number}" for number in range(arguments.workers)]
+    until_ms = now_ms() + arguments.seconds * 1_000
+    rate = arguments.limit * load_factor / INTERVAL_MS / arguments.workers
+    logs = [
+        directory / f"{algorithm}-{load_factor}-{number}" for number in range(arguments.workers)
+    ]
     children = []
     for log in logs:
         if not (pid := os.fork()):
-            offer_load_to_pipe(pipes, algorithm, limit, rate, until, log)
+            offer_load_to_pipe(pipes, algorithm, limit, rate, until_ms, log)
             os._exit(0)
         children.append(pid)
-    simulate_timekeeper(pipes, times, until)
+    simulate_timekeeper(pipes, load_factor, until_ms)
     for pid in children:
         os.waitpid(pid, 0)
     moments = sorted(m for log in logs for (m,) in struct.iter_unpack("=Q", log.read_bytes()))
-    offered = arguments.limit * times * arguments.seconds
-    most = max(Counter(moment // INTERVAL_MS for moment in moments).values(), default=0)
+    offered = arguments.limit * load_factor * arguments.seconds
+    peak = max(Counter(moment // INTERVAL_MS for moment in moments).values(), default=0)
     print(
-        f"{algorithms.ALGORITHM_NAMES[algorithm]:9} {times:3}x offered {offered:7} admitted "
+        f"{algorithms.ALGORITHM_NAMES[algorithm]:9} {load_factor:3}x offered {offered:7} admitted "
         f"{len(moments):6} "
-        f"({len(moments) / offered:4.0%}) most in one interval {most:5}",
+        f"({len(moments) / offered:4.0%}) most in one interval {peak:5}",
         flush=True,
     )
-    return most <= limit or algorithm in {algorithms.NETWORK, algorithms.FEEDBACK}
+    return peak <= limit or algorithm in {algorithms.NETWORK, algorithms.FEEDBACK}
 
 
 def describe_check_cost(algorithm: int) -> str:
     """Describe the cost in nanoseconds of an admitting and of a rejecting check."""
     pipes = RateLimitTable.create(None, 16, TIMING, seed=7)
-    figures = []
+    descriptions = []
     for limit in (2**31 - 1, 0):
         begin = time.perf_counter_ns()
         for _ in range(TIMED_CHECK_COUNT):
             pipes.check_request(b"load", limit, algorithm, 1_000_000)
-        figures.append((time.perf_counter_ns() - begin) / TIMED_CHECK_COUNT)
+        descriptions.append((time.perf_counter_ns() - begin) / TIMED_CHECK_COUNT)
     return (
-        f"{algorithms.ALGORITHM_NAMES[algorithm]:9} {figures[0]:4.0f} ns admits, "
-        f"{figures[1]:4.0f} ns refuses"
+        f"{algorithms.ALGORITHM_NAMES[algorithm]:9} {descriptions[0]:4.0f} ns admits, "
+        f"{descriptions[1]:4.0f} ns refuses"
     )
 
 
 def describe_flood_guard_cost() -> str:
     """Describe the flood guard's cost per datagram for one, many and banned sources."""
     sources = FloodSourceTable.create(None, 65_536, unit=2_000, density=2**31, seed=7)
-    first, figures = parse_source_key("10.0.0.1"), []
+    first, descriptions = parse_source_key("10.0.0.1"), []
     for spread, banned in ((1, False), (10_000, False), (1, True)):
         if banned:
             sources.ban(first, 2_000_000)
         begin = time.perf_counter_ns()
         for number in range(TIMED_CHECK_COUNT):
             sources.count_datagram(first + number % spread, 1_000_000)
-        figures.append((time.perf_counter_ns() - begin) / TIMED_CHECK_COUNT)
+        descriptions.append((time.perf_counter_ns() - begin) / TIMED_CHECK_COUNT)
     return "flood guard {:.0f} ns one source, {:.0f} ns of 10,000 sources, {:.0f} ns banned".format(
-        *figures
+        *descriptions
     )
 
 
@@ -129,11 +131,11 @@ def main() -> int:
     """Print the tables and return 1 if a limit was exceeded."""
     parser = build_option_parser(__doc__, workers=4, seconds=4, limit=(200, "per second"))
     arguments = parser.parse_args()
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as directory:
         held = [
-            run(algorithm, times, arguments, Path(folder))
+            run(algorithm, load_factor, arguments, Path(directory))
             for algorithm in range(len(algorithms.ALGORITHM_NAMES))
-            for times in LOAD_FACTORS
+            for load_factor in LOAD_FACTORS
         ]
     for algorithm in range(len(algorithms.ALGORITHM_NAMES)):
         print(describe_check_cost(algorithm))

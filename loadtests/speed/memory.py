@@ -28,15 +28,15 @@ MAX_BYTES_PER_PHONE = 600.0
 
 
 def measure_registration_memory(
-    args: argparse.Namespace, folder: Path, *extra: str
+    args: argparse.Namespace, directory: Path, *extra: str
 ) -> dict[str, Any]:
     """Register the phones on a new server and return its memory before and after."""
-    folder.mkdir()
+    directory.mkdir()
     server: Server
     if args.server == "kamailio":
-        server = Kamailio(folder)
+        server = Kamailio(directory)
     else:
-        server = Sipherd(folder, capacity=args.phones)
+        server = Sipherd(directory, capacity=args.phones)
     with server:
         # warm up, to exclude the fixed cost of serving
         run_load_generator(server, "options", "-d", 1.0, "-w", 128)
@@ -44,7 +44,7 @@ def measure_registration_memory(
         run_load_generator(server, "fill", "-u", args.phones, "-w", 256, *extra)
         time.sleep(6)  # Kamailio keeps a finished transaction for 5 s
         after = processes.pss_bytes(server.pid)
-        files = sum(file.stat().st_size for file in folder.rglob("location*") if file.is_file())
+        files = sum(file.stat().st_size for file in directory.rglob("location*") if file.is_file())
     return {
         "before": before,
         "after": after,
@@ -57,9 +57,9 @@ def main() -> int:
     parser = build_option_parser(__doc__, phones=100_000)
     parser.add_argument("--server", choices=("sipherd", "kamailio"), default="sipherd")
     args = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="memory-") as folder:
-        plain = measure_registration_memory(args, Path(folder) / "plain")
-        instance = measure_registration_memory(args, Path(folder) / "instance", "-i")
+    with tempfile.TemporaryDirectory(prefix="memory-") as directory:
+        plain = measure_registration_memory(args, Path(directory) / "plain")
+        instance = measure_registration_memory(args, Path(directory) / "instance", "-i")
     print(
         json.dumps(
             {

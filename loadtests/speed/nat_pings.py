@@ -97,10 +97,10 @@ def measure_cpu_percent(server: Sipherd, phones: PhonesBehindNat, seconds: float
     """Return the server's usage in percent of a core, the lowest of three intervals."""
     found = []
     for _ in range(3):
-        before, begun = processes.tree_cpu_seconds(server.pid), time.monotonic()
+        before, started_at = processes.tree_cpu_seconds(server.pid), time.monotonic()
         phones.respond_to_pings_until(lambda: False, seconds / 3)
         used = processes.tree_cpu_seconds(server.pid) - before
-        found.append(100 * used / (time.monotonic() - begun))
+        found.append(100 * used / (time.monotonic() - started_at))
     return min(found)
 
 
@@ -109,17 +109,17 @@ def pings_per_second(phones: PhonesBehindNat, begin: int, end: int) -> list[int]
     return [phones.pings[second] for second in range(begin, end)]
 
 
-def run(phones_wanted: int, interval: int, folder: Path) -> dict[str, object]:
+def run(phone_count: int, interval: int, directory: Path) -> dict[str, object]:
     """Run the benchmark on a new server and return the report."""
     settings = f"[nat]\nping = {interval}\n"
-    with Sipherd(folder, capacity=phones_wanted * 5 // 4, settings=settings) as server:
+    with Sipherd(directory, capacity=phone_count * 5 // 4, settings=settings) as server:
         phones = PhonesBehindNat(server)
-        phones.register(phones_wanted)
+        phones.register(phone_count)
         # a phone that has just sent something is not pinged
         phones.respond_to_pings_until(lambda: False, interval + 1)
         begin = int(time.monotonic()) + 1
         busy = measure_cpu_percent(server, phones, interval + 2)
-        usual = pings_per_second(phones, begin, begin + interval)
+        baseline = pings_per_second(phones, begin, begin + interval)
         os.kill(server.worker_pids()[0], signal.SIGKILL)
         killed = int(time.monotonic())
         phones.respond_to_pings_until(lambda: False, interval)
@@ -131,8 +131,8 @@ def run(phones_wanted: int, interval: int, folder: Path) -> dict[str, object]:
         idle = measure_cpu_percent(server, phones, interval)
     return {
         "phones": phones.registered,
-        "pings_per_round": sum(usual),
-        "most_in_a_second": max(usual),
+        "pings_per_round": sum(baseline),
+        "most_in_a_second": max(baseline),
         "most_after_a_death": max(after),
         "cost_percent": round(busy - idle, 2),
         "idle_percent": round(idle, 2),
@@ -143,16 +143,16 @@ def main() -> None:
     parser = build_option_parser(
         __doc__, phones=100_000, interval=(30, "seconds, as in [nat] ping")
     )
-    given = parser.parse_args()
-    with tempfile.TemporaryDirectory() as folder:
-        found = run(given.phones, given.interval, Path(folder))
+    args = parser.parse_args()
+    with tempfile.TemporaryDirectory() as directory:
+        found = run(args.phones, args.interval, Path(directory))
     print(json.dumps(found))
-    fair = given.phones / given.interval
+    fair = args.phones / args.interval
     costs, burst = found["cost_percent"], found["most_after_a_death"]
     assert isinstance(costs, float)
     assert isinstance(burst, int)
     raise SystemExit(
-        costs > MAX_CPU_PERCENT * given.phones / 100_000 or burst > MAX_BURST_RATIO * fair
+        costs > MAX_CPU_PERCENT * args.phones / 100_000 or burst > MAX_BURST_RATIO * fair
     )
 
 

@@ -83,10 +83,10 @@ def split_cpus() -> tuple[set[int], set[int]]:
 
 
 @contextmanager
-def pin_to_cpus(processors: set[int]) -> Iterator[None]:
+def pin_to_cpus(cpus: set[int]) -> Iterator[None]:
     """Pin the processes started in this context to the given CPUs."""
     before = os.sched_getaffinity(0)
-    os.sched_setaffinity(0, processors)
+    os.sched_setaffinity(0, cpus)
     try:
         yield
     finally:
@@ -99,11 +99,11 @@ class MemorySampler:
 
     server: Sipherd
     samples: list[int] = field(default_factory=list)
-    _over: threading.Event = field(default_factory=threading.Event)
+    _stop_event: threading.Event = field(default_factory=threading.Event)
 
     def keep_sampling(self) -> None:
         """Take samples until the context exits."""
-        while not self._over.wait(SAMPLE_S):
+        while not self._stop_event.wait(SAMPLE_S):
             pids = self.server.worker_pids()
             self.samples.append(sum(map(processes.private_memory_bytes, pids)))
 
@@ -113,7 +113,7 @@ class MemorySampler:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._over.set()
+        self._stop_event.set()
         self._thread.join()
 
     @property
@@ -123,14 +123,14 @@ class MemorySampler:
         return max(self.samples[-quarter:]) - self.samples[quarter - 1] if self.samples else 0
 
 
-def create_server(folder: Path, policy_us: int) -> Sipherd:
+def create_server(directory: Path, policy_us: int) -> Sipherd:
     """Create a server whose policy burns `policy_us` of CPU time per request, if set."""
     settings = ""
     if policy_us:
-        script = folder / "burn.py"
+        script = directory / "burn.py"
         script.write_text(CPU_BURN_POLICY.format(seconds=policy_us / 1e6))
         settings = f"[routing]\nscript = {json.dumps(str(script))}\n"
-    return Sipherd(folder, capacity=20_000, settings=settings, sheds_load=True)
+    return Sipherd(directory, capacity=20_000, settings=settings, sheds_load=True)
 
 
 def measure_capacity(server: Server, window: int, seconds: float) -> dict[str, float]:
@@ -183,7 +183,7 @@ def evaluate_pass_criteria(results: dict[str, Any], untimed: bool) -> dict[str, 
 
 
 def offer_fixed_rate_load(
-    server: Server, window: int, rate: float, seconds: float, *more: object
+    server: Server, window: int, rate: float, seconds: float, *options: object
 ) -> dict[str, Any]:
     """Offer the mix at a fixed rate in an open loop and return the generator's result."""
     mix: tuple[object, ...] = (
@@ -196,7 +196,7 @@ def offer_fixed_rate_load(
         "-H",
         CALL_DURATION_S,
     )
-    load = (*mix, "-r", round(rate), "-d", seconds, *more)
+    load = (*mix, "-r", round(rate), "-d", seconds, *options)
     return run_load_generator(server, "mix", *load, timeout=seconds + 180, strict=False)
 
 
@@ -229,12 +229,12 @@ def measure_overload_phases(
     return found | {"capacity": capacity, "goodput": work / capacity["work"]}
 
 
-def run(args: argparse.Namespace, folder: Path) -> dict[str, Any]:
+def run(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
     """Start a server, overload it, and return the results."""
     theirs, ours = split_cpus()
     window = SLOW_POLICY_WINDOW if args.policy_us else OPERATIONS_IN_FLIGHT
     with pin_to_cpus(theirs):
-        server = create_server(folder, args.policy_us)
+        server = create_server(directory, args.policy_us)
         server.start()
     try:
         with pin_to_cpus(ours), MemorySampler(server) as memory:
@@ -265,11 +265,11 @@ def main() -> int:
     args = parser.parse_args()
     if args.untimed and not args.rate:
         parser.error("--untimed needs a --rate, for nothing is measured")
-    with tempfile.TemporaryDirectory(prefix="overload-") as folder:
-        found = run(args, Path(folder))
+    with tempfile.TemporaryDirectory(prefix="overload-") as directory:
+        found = run(args, Path(directory))
     verdict = evaluate_pass_criteria(found, args.untimed)
-    for what, met in verdict.items():
-        print(f"{'met' if met else 'NOT MET':8}{what}", file=sys.stderr)
+    for criterion, met in verdict.items():
+        print(f"{'met' if met else 'NOT MET':8}{criterion}", file=sys.stderr)
     print(json.dumps({**found, "bars": verdict}))
     return 0 if all(verdict.values()) else 1
 

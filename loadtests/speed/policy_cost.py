@@ -35,12 +35,12 @@ class PolicyBenchmark:
 
     KINDS = ("OPTIONS", "REGISTER", "INVITE")
 
-    def __init__(self, folder: Path, kind: str, with_policy: bool) -> None:
+    def __init__(self, directory: Path, kind: str, with_policy: bool) -> None:
         self.kind = kind
         script = (
             load_policy(SCRIPT) if with_policy else RoutingScript(self.perform_final_action_only)
         )  # type: ignore[arg-type]
-        self.worker = FakeWorker(folder, script, capacity=10 * MESSAGES_PER_ROUND)
+        self.worker = FakeWorker(directory, script, capacity=10 * MESSAGES_PER_ROUND)
         self.phone = Telephone("alice", address("192.0.2.1:5060"))
         self.bob = Telephone("bob", address("192.0.2.2:5060"))
 
@@ -71,8 +71,8 @@ class PolicyBenchmark:
         data = [self.build_request() for _ in range(MESSAGES_PER_ROUND)]
         receive, source = self.worker.core.receive, self.phone.at
         began = time.process_time()
-        for each in data:
-            receive(each, source, 0)
+        for item in data:
+            receive(item, source, 0)
         took = time.process_time() - began
         self.worker.layer.outbox.clear()
         self.worker.wait(400)
@@ -81,12 +81,12 @@ class PolicyBenchmark:
 
 def measure_policy_cost(kind: str) -> tuple[float, float]:
     """Return the best microseconds per message without and with the policy."""
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as directory:
         pair = []
         for with_policy in (False, True):
-            place = Path(folder) / str(with_policy)
-            place.mkdir()
-            pair.append(PolicyBenchmark(place, kind, with_policy))
+            path = Path(directory) / str(with_policy)
+            path.mkdir()
+            pair.append(PolicyBenchmark(path, kind, with_policy))
         gc.disable()
         best = [float("inf"), float("inf")]
         for _ in range(ROUNDS):

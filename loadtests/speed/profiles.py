@@ -34,10 +34,10 @@ def attempt_profile_joins(
     for round_ in range(rounds):
         key = b"trunk\0%d" % round_
         for number in range(joins_per_round):
-            who = make_dialog_id(process_index << 48 | round_ << 16 | number)
+            dialog_id = make_dialog_id(process_index << 48 | round_ << 16 | number)
             while True:
                 try:
-                    table.join(key, who, 1, cap, FIXED_TIMESTAMP)
+                    table.join(key, dialog_id, 1, cap, FIXED_TIMESTAMP)
                     break
                 except LockTimeout:
                     late += 1
@@ -47,12 +47,12 @@ def attempt_profile_joins(
 def race_for_profile_limit(workers: int, rounds: int, cap: int) -> bool:
     """Race the processes and return True if every round admitted exactly `cap`."""
     table = ProfileTable.create(None, 2 * rounds, 4 * rounds * cap)
-    each = 10 * cap // workers
+    item = 10 * cap // workers
     children = []
-    for which in range(workers):
+    for index in range(workers):
         pid = os.fork()
         if pid == 0:
-            attempt_profile_joins(table, which, rounds, each, cap)
+            attempt_profile_joins(table, index, rounds, item, cap)
             os._exit(0)
         children.append(pid)
     for pid in children:
@@ -61,7 +61,7 @@ def race_for_profile_limit(workers: int, rounds: int, cap: int) -> bool:
         table.member_count(b"trunk\0%d" % round_, FIXED_TIMESTAMP) == cap
         for round_ in range(rounds)
     )
-    print(f"{exact} of {rounds} rounds admitted exactly {cap} of {workers * each}")
+    print(f"{exact} of {rounds} rounds admitted exactly {cap} of {workers * item}")
     return exact == rounds
 
 
@@ -72,19 +72,19 @@ def describe_profile_costs(size: int) -> str:
         table.join(b"all\0", make_dialog_id(number), 1, 0, FIXED_TIMESTAMP)
     steps = [make_dialog_id(size + number) for number in range(min(TIMED_OPERATION_COUNT, size))]
     started = time.perf_counter_ns()
-    for who in steps:
-        table.join(b"all\0", who, 1, 10 * size, FIXED_TIMESTAMP)
+    for step in steps:
+        table.join(b"all\0", step, 1, 10 * size, FIXED_TIMESTAMP)
     joined = time.perf_counter_ns()
     for _ in steps:
         table.member_count(b"all\0", FIXED_TIMESTAMP)
-    asked = time.perf_counter_ns()
-    for who in steps:
-        table.remove_member(b"all\0", who, FIXED_TIMESTAMP)
+    started_at = time.perf_counter_ns()
+    for step in steps:
+        table.remove_member(b"all\0", step, FIXED_TIMESTAMP)
     left = time.perf_counter_ns()
     count = len(steps)
     return (
         f"{size:>7} members: join {(joined - started) // count} ns, "
-        f"size {(asked - joined) // count} ns, leave {(left - asked) // count} ns"
+        f"size {(started_at - joined) // count} ns, leave {(left - started_at) // count} ns"
     )
 
 

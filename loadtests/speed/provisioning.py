@@ -45,13 +45,13 @@ def storage_pid_of(node: ClusterNode) -> int:
     return processes.child_pids_by_role(node.pid)["storage"][0]
 
 
-def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
+def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
     """Write to the first node's database and time the changes at the second."""
-    one, other = (folder / f"{n}.db" for n in (1, 2))
-    for file in (one, other):
+    path, other = (directory / f"{n}.db" for n in (1, 2))
+    for file in (path, other):
         create_tables(f"sqlite:///{file}")
     first, second = make_cluster_pair(
-        folder, 1_000, [SETTINGS.format(file) for file in (one, other)]
+        directory, 1_000, [SETTINGS.format(file) for file in (path, other)]
     )
     with first, second:
         pids = storage_pid_of(first), storage_pid_of(second)
@@ -59,7 +59,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
         users = [(f"user{number}", DOMAIN, f"{number:064}") for number in range(args.users)]
         began = time.monotonic()
         run_sqlite_statement(
-            one, "INSERT INTO subscriber (username, domain, ha1) VALUES (?, ?, ?)", *users
+            path, "INSERT INTO subscriber (username, domain, ha1) VALUES (?, ?, ?)", *users
         )
 
         def has_all() -> bool:
@@ -71,7 +71,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
         for number in range(args.changes):
             began = time.monotonic()
             run_sqlite_statement(
-                one, f"UPDATE subscriber SET ha1 = 'new' WHERE username = 'user{number}'"
+                path, f"UPDATE subscriber SET ha1 = 'new' WHERE username = 'user{number}'"
             )
             query = f"SELECT ha1 FROM subscriber WHERE username = 'user{number}'"
             wait_until(
@@ -84,13 +84,13 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
         report = {
             "users": args.users,
             "copied_s": round(copied, 1),
-            "cpu_s": [round(each, 1) for each in cost],
+            "cpu_s": [round(item, 1) for item in cost],
             "change_p50_s": round(statistics.median(times), 2),
             "change_most_s": round(max(times), 2),
             "idle_cpu": round((processes.tree_cpu_seconds(pids[0]) - busy) / IDLE_PERIOD_S, 4),
             "memory_mb": round((processes.private_memory_bytes(pids[1]) - before) / 1e6, 1),
         }
-        return report, run_sqlite_statement(one, SELECT_USERS_SQL) == run_sqlite_statement(
+        return report, run_sqlite_statement(path, SELECT_USERS_SQL) == run_sqlite_statement(
             other, SELECT_USERS_SQL
         )
 

@@ -28,7 +28,7 @@ from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd, wait_for
 from loadtests.phones.agents import Callee, OutgoingCall, TrafficCounters
 from loadtests.phones.generating import compile_load_generator, run_load_generator
-from loadtests.phones.streaming import StreamTelephone
+from loadtests.phones.streaming import StreamPhone
 from loadtests.phones.wire import (
     HasLocalAddress,
     SharedPhoneSocket,
@@ -49,26 +49,28 @@ MAX_SETUP_P99_MS: Final = 100.0
 MAX_KB_PER_CALL: Final = 32
 ORDINARY_CALL_OPTIONS: Final = ("call", "-u", 100, "-r", 100)
 CONNECTED_APP_COUNT: Final = 100
-SOCKETS_PER_SIDE: Final = 8  # sockets per side; asyncio reads one datagram per socket and iteration
+SOCKETS_PER_ROLE: Final = 8  # sockets per side; asyncio reads one datagram per socket and iteration
 REGISTERS_IN_FLIGHT: Final = 100  # REGISTERs in flight
 PUSH_PROCESS_ROLES: Final = ("udp worker", "lookups")
 PUSH_COUNTER_NAMES: Final = ("pushes_sent", "pushes_refused", "phones_woken", "phones_too_late")
 
 
-def build_push_register(at: HasLocalAddress, user: str, transport: str) -> str:
+def build_push_register(local_address: HasLocalAddress, user: str, transport: str) -> str:
     """Build the REGISTER of an app, with push notification parameters."""
     return build_register_for_transport(
-        at, user, transport, 1, f";pn-provider=fcm;pn-param=example;pn-prid={user}"
+        local_address, user, transport, 1, f";pn-provider=fcm;pn-param=example;pn-prid={user}"
     )
 
 
 def register_and_disconnect(server: Sipherd, port: int, users: list[str]) -> None:
     """Register all apps over one TCP connection and then close it."""
-    site = StreamTelephone(port, None)
+    site = StreamPhone(port, None)
     for first in range(0, len(users), REGISTERS_IN_FLIGHT):
-        some = users[first : first + REGISTERS_IN_FLIGHT]
-        site.sock.sendall("".join(build_push_register(site, user, "TCP") for user in some).encode())
-        for _ in some:
+        batch = users[first : first + REGISTERS_IN_FLIGHT]
+        site.sock.sendall(
+            "".join(build_push_register(site, user, "TCP") for user in batch).encode()
+        )
+        for _ in batch:
             site.expect_message(b"SIP/2.0 200")
     site.sock.close()
     name = "sipherd:streams_open"
@@ -88,8 +90,8 @@ class PushCallRun:
     async def run_phases(self, port: int, suspended_apps: list[str]) -> dict[str, Report]:
         """Call connected and then suspended apps, and return the results of both phases."""
         address = (self.server.host, self.server.port)
-        self.callers = [await SharedPhoneSocket.open(address) for _ in range(SOCKETS_PER_SIDE)]
-        self.lines = [await SharedPhoneSocket.open(address) for _ in range(SOCKETS_PER_SIDE)]
+        self.callers = [await SharedPhoneSocket.open(address) for _ in range(SOCKETS_PER_ROLE)]
+        self.lines = [await SharedPhoneSocket.open(address) for _ in range(SOCKETS_PER_ROLE)]
         for line in self.lines:
             Callee(line, self.counters, self.rng)
         service = web.Application()
@@ -135,7 +137,7 @@ class PushCallRun:
     async def call_users(self, users: list[str], seconds: float) -> Report:
         """Call each user at `rate` per second, with ordinary calls in parallel for `seconds`."""
         cpu, memory = self.server.cpu_seconds_by_role(), memory_kb(self.server)
-        beside = asyncio.create_task(
+        ordinary_calls = asyncio.create_task(
             asyncio.to_thread(
                 run_load_generator, self.server, *ORDINARY_CALL_OPTIONS, "-d", seconds, strict=False
             )
@@ -144,11 +146,11 @@ class PushCallRun:
         for number, user in enumerate(users):
             await asyncio.sleep(began + number / self.args.rate - time.monotonic())
             kind = "away" if is_app_switched_off(user) else "answer"
-            line = self.callers[number % SOCKETS_PER_SIDE]
+            line = self.callers[number % SOCKETS_PER_ROLE]
             call = OutgoingCall(line, user, kind, self.counters, self.rng)
             calls.append(asyncio.create_task(call.run()))
         under_way, then = sum(not call.done() for call in calls), memory_kb(self.server)
-        ordinary = await beside
+        ordinary = await ordinary_calls
         await asyncio.gather(*calls)
         spent = self.server.cpu_seconds_by_role()
         return {
@@ -180,18 +182,18 @@ def memory_kb(server: Sipherd) -> dict[str, int]:
     }
 
 
-def run_benchmark(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
+def run_benchmark(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
     compile_load_generator()
     service, port = free_port(), free_port()
     streams = {"tcp": [f"127.0.0.1:{port}"]}
     settings = SETTINGS.format(service)
-    sleepers = [f"asleep{number}" for number in range(args.phones)]
-    with Sipherd(folder, capacity=2 * args.phones, settings=settings, streams=streams) as server:
-        register_and_disconnect(server, port, sleepers)
+    suspended_apps = [f"asleep{number}" for number in range(args.phones)]
+    with Sipherd(directory, capacity=2 * args.phones, settings=settings, streams=streams) as server:
+        register_and_disconnect(server, port, suspended_apps)
         apps = PushCallRun(server, args)
         raise_open_file_limit()  # for the push service; the server keeps the shell's limit
-        report = asyncio.run(apps.run_phases(service, sleepers))
+        report = asyncio.run(apps.run_phases(service, suspended_apps))
         counted = server.statistics("sipherd:")
     asleep, ordinary = report["asleep"], report["asleep"]["ordinary"]
     before, then, _ = asleep["memory_kb"]

@@ -105,9 +105,11 @@ THRESHOLDS = {
 
 def are_in_sync(first: ClusterNode, second: ClusterNode) -> bool:
     """Return True if both nodes report that they are synced and have the same digest."""
-    one, other = first.cluster_status(), second.cluster_status()
+    first_status, other = first.cluster_status(), second.cluster_status()
     return bool(
-        one.get("synced") and other.get("synced") and one.get("digest") == other.get("digest")
+        first_status.get("synced")
+        and other.get("synced")
+        and first_status.get("digest") == other.get("digest")
     )
 
 
@@ -145,11 +147,11 @@ def measure_pair_cost(first: ClusterNode, second: ClusterNode, args: argparse.Na
 
 
 def compare_standalone_and_pair(
-    alone: Sipherd, first: ClusterNode, second: ClusterNode, args: argparse.Namespace
+    standalone: Sipherd, first: ClusterNode, second: ClusterNode, args: argparse.Namespace
 ) -> Results:
     """Measure the standalone node and the pair in turns, so that noise affects both alike."""
     rows = [
-        (measure_refresh_cost(alone, args), measure_pair_cost(first, second, args))
+        (measure_refresh_cost(standalone, args), measure_pair_cost(first, second, args))
         for _ in range(args.rounds)
     ]
     alone_us = statistics.median(row[0]["server_cpu_us"] for row in rows)
@@ -213,13 +215,13 @@ def measure_full_sync(first: ClusterNode, second: ClusterNode, args: argparse.Na
     second.ctl("clusterer_set_status", cluster_id=1, status=0)
     run_load_generator(first, "fill", "-u", args.phones, "-w", 256)
     quiet = measure_first_node_p99(first, 5, args)
-    with start_background_load(first, 5, args) as beside:
+    with start_background_load(first, 5, args) as process:
         time.sleep(1)
         began = time.monotonic()
         second.ctl("clusterer_set_status", cluster_id=1, status=1)
         wait_until_all_replicated(first, second, args.phones)
         busy_s = time.monotonic() - began
-        out, _ = beside.communicate(timeout=60)
+        out, _ = process.communicate(timeout=60)
     loaded = json.loads(out.splitlines()[-1])["p99_ms"]
     wait_for_sync(first, second)
     second.stop()
@@ -275,13 +277,13 @@ def main() -> int:
     args = parser.parse_args()
     parts = (args.only,) if args.only else ("cost", "lag", "sync")
     found: Results = {}
-    with tempfile.TemporaryDirectory(prefix="replication-") as folder:
-        first, second = make_cluster_pair(Path(folder), args.phones + 2 * args.users)
-        alone = Sipherd(Path(folder), capacity=2 * args.users)
-        with alone, first, second:
+    with tempfile.TemporaryDirectory(prefix="replication-") as directory:
+        first, second = make_cluster_pair(Path(directory), args.phones + 2 * args.users)
+        sipherd = Sipherd(Path(directory), capacity=2 * args.users)
+        with sipherd, first, second:
             wait_for_sync(first, second)
             if "cost" in parts:
-                found |= compare_standalone_and_pair(alone, first, second, args)
+                found |= compare_standalone_and_pair(sipherd, first, second, args)
             if "lag" in parts:
                 rate = found.get("pair_per_second", 10_000) / 2
                 idle = measure_lag((first.host, first.port), (second.host, second.port))

@@ -20,7 +20,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from loadtests.nodes.pair import make_cluster_pair
-from loadtests.nodes.servers import ROOT, Sipherd
+from loadtests.nodes.servers import PROJECT_ROOT, Sipherd
 from loadtests.results.command import build_option_parser
 from loadtests.speed.replication import wait_for_sync
 
@@ -34,13 +34,13 @@ LOCUST_CLASS_BY_SCENARIO = {
 
 
 @contextmanager
-def run_scenario_servers(scenario: str, folder: Path) -> Iterator[list[Sipherd]]:
+def run_scenario_servers(scenario: str, directory: Path) -> Iterator[list[Sipherd]]:
     """Run the scenario's servers: a single one, or a replicating pair."""
     if scenario != "failover":
-        with Sipherd(folder, capacity=CAPACITY) as server:
+        with Sipherd(directory, capacity=CAPACITY) as server:
             yield [server]
         return
-    pair = make_cluster_pair(folder, CAPACITY)
+    pair = make_cluster_pair(directory, CAPACITY)
     with pair[0], pair[1]:
         wait_for_sync(*pair)
         yield list(pair)
@@ -49,7 +49,7 @@ def run_scenario_servers(scenario: str, folder: Path) -> Iterator[list[Sipherd]]
 def start_locust(args: argparse.Namespace, nodes: list[Sipherd]) -> subprocess.Popen[bytes]:
     """Start Locust with the simulated phones in a separate process."""
     words = [
-        *("-f", ROOT / "loadtests" / "locustfile.py", "--headless"),
+        *("-f", PROJECT_ROOT / "loadtests" / "locustfile.py", "--headless"),
         *("-u", args.users, "-r", max(1, args.users // 5), "-t", f"{args.seconds}s"),
         *("--host", f"sip://{nodes[0].host}:{nodes[0].port}", "--sip-domain", nodes[0].domain),
         *(("--picture", args.picture) if args.picture else ()),
@@ -58,8 +58,8 @@ def start_locust(args: argparse.Namespace, nodes: list[Sipherd]) -> subprocess.P
         words += ["--sip-second", f"sip://{nodes[1].host}:{nodes[1].port}"]
     return subprocess.Popen(
         [sys.executable, "-m", "locust", *map(str, words), LOCUST_CLASS_BY_SCENARIO[args.scenario]],
-        cwd=ROOT,
-        env={**os.environ, "PYTHONPATH": str(ROOT)},
+        cwd=PROJECT_ROOT,
+        env={**os.environ, "PYTHONPATH": str(PROJECT_ROOT)},
     )
 
 
@@ -69,14 +69,14 @@ def main() -> int:
     parser.add_argument("--picture", type=Path, help="draw rate, latency and failures here (PNG)")
     args = parser.parse_args()
     with (
-        tempfile.TemporaryDirectory(prefix="scenario-") as folder,
-        run_scenario_servers(args.scenario, Path(folder)) as nodes,
+        tempfile.TemporaryDirectory(prefix="scenario-") as directory,
+        run_scenario_servers(args.scenario, Path(directory)) as nodes,
         start_locust(args, nodes) as running,
     ):
         if len(nodes) > 1:
             time.sleep(args.seconds / 3)
             print(f"{nodes[0].host} is killed", file=sys.stderr, flush=True)
-            nodes[0].kill_everything()
+            nodes[0].kill_all_processes()
             time.sleep(args.seconds / 3)
             nodes[0].start()
             print(f"{nodes[0].host} is back", file=sys.stderr, flush=True)

@@ -48,17 +48,17 @@ from loadtests.comparison.deployment import (
     Services,
     SipherdDeployment,
 )
-from loadtests.comparison.report import Result
+from loadtests.comparison.report import ComparisonResult
 from loadtests.comparison.rounds import LoadFailed, compare_costs, run_alternating_rounds
-from loadtests.comparison.rows import MINIMAL_ROWS, PROVIDER_ROWS, ROWS, STREAM_ROWS
+from loadtests.comparison.rows import ALL_CASES, MINIMAL_CASES, PROVIDER_CASES, STREAM_CASES
 from loadtests.machine.isolation import enter_private_network
 from loadtests.machine.namespaces import EXIT_NOT_PERMITTED
 from loadtests.results.command import build_option_parser
 
-ROW_GROUPS: Final = {"provider": PROVIDER_ROWS, "minimal": MINIMAL_ROWS, "streams": STREAM_ROWS}
-RATE_ROWS: Final = {f"{name}-rate": ROWS[name] for name in ("trunk", "call", "refresh")}
-FULL_TABLES_ROW: Final = "full-tables"
-DEFAULT_ROWS: Final = f"trunk-rate,provider,{FULL_TABLES_ROW}"
+CASE_GROUPS: Final = {"provider": PROVIDER_CASES, "minimal": MINIMAL_CASES, "streams": STREAM_CASES}
+RATE_CASES: Final = {f"{name}-rate": ALL_CASES[name] for name in ("trunk", "call", "refresh")}
+FULL_TABLES_CASE: Final = "full-tables"
+DEFAULT_CASES: Final = f"trunk-rate,provider,{FULL_TABLES_CASE}"
 SETTLE_S: Final = 1.5  # for the history entries of the phones' first registrations
 
 
@@ -69,66 +69,71 @@ class Comparison:
     writing CDRs and freeing transactions.
     """
 
-    def __init__(self, args: argparse.Namespace, folder: Path, waiting: ThreadPoolExecutor) -> None:
-        self.args, self.folder, self.waiting = args, folder, waiting
+    def __init__(
+        self, args: argparse.Namespace, directory: Path, executor: ThreadPoolExecutor
+    ) -> None:
+        self.args, self.directory, self.executor = args, directory, executor
         peer = OpenSipsDeployment if args.opensips else KamailioDeployment
         self.kinds: tuple[type[Deployment], ...] = (SipherdDeployment, peer)
-        self.pending: dict[str, Future[Result]] = {}
+        self.pending: dict[str, Future[ComparisonResult]] = {}
 
     def measure(self, name: str) -> None:
         """Run the load of one row. Its result, or its failure, appears in `pending`."""
-        folder = self.folder / name
-        folder.mkdir()
-        outcome: Future[Result] = Future()
+        directory = self.directory / name
+        directory.mkdir()
+        outcome: Future[ComparisonResult] = Future()
         try:
             with ExitStack() as cleanup:
-                if name in RATE_ROWS:
-                    outcome.set_result(self._measure_rate(name, folder, cleanup))
-                elif name == FULL_TABLES_ROW:
-                    outcome = self._measure_full_tables(folder, cleanup)
+                if name in RATE_CASES:
+                    outcome.set_result(self._measure_rate(name, directory, cleanup))
+                elif name == FULL_TABLES_CASE:
+                    outcome = self._measure_full_tables(directory, cleanup)
                 else:
-                    outcome = self._measure_cost(name, folder, cleanup)
+                    outcome = self._measure_cost(name, directory, cleanup)
         except Exception as error:  # noqa: BLE001 - the other rows are still worth measuring
-            print(f"{name} FAILED: {_describe(error)}", file=sys.stderr, flush=True)
+            print(f"{name} FAILED: {_describe_error(error)}", file=sys.stderr, flush=True)
             outcome.set_exception(error)
         self.pending[name] = outcome
 
-    def _measure_cost(self, name: str, folder: Path, cleanup: ExitStack) -> Future[Result]:
-        row = ROWS[name]
-        services = Services(row, folder, cleanup)
-        deployments = [kind(row, services, folder / kind.title) for kind in self.kinds]
+    def _measure_cost(
+        self, name: str, directory: Path, cleanup: ExitStack
+    ) -> Future[ComparisonResult]:
+        row = ALL_CASES[name]
+        services = Services(row, directory, cleanup)
+        deployments = [kind(row, services, directory / kind.title) for kind in self.kinds]
         for deployment in deployments:
             deployment.start(cleanup)
         time.sleep(SETTLE_S if row.needs_registrations else 0)
-        goal = 1.0 if self.args.opensips else row.goal
-        return self._run_rounds(deployments, row.title, goal, cleanup)
+        max_ratio = 1.0 if self.args.opensips else row.goal
+        return self._run_rounds(deployments, row.title, max_ratio, cleanup)
 
-    def _measure_full_tables(self, folder: Path, cleanup: ExitStack) -> Future[Result]:
+    def _measure_full_tables(self, directory: Path, cleanup: ExitStack) -> Future[ComparisonResult]:
         sizes = (self.args.phones, self.args.phones // 10)
-        deployments = [capacity.start_with_full_tables(size, folder, cleanup) for size in sizes]
-        time.sleep(SipherdDeployment.deferred_s)  # for the transactions of the established calls
+        deployments = [capacity.start_with_full_tables(size, directory, cleanup) for size in sizes]
+        # for the transactions of the established calls
+        time.sleep(SipherdDeployment.deferred_work_s)
         title = "Provider: call by least-cost routing, full tables"
-        return self._run_rounds(deployments, title, capacity.FULL_TABLES_GOAL, cleanup)
+        return self._run_rounds(deployments, title, capacity.FULL_TABLES_MAX_CPU_RATIO, cleanup)
 
     def _run_rounds(
-        self, deployments: Sequence[Deployment], title: str, goal: float, cleanup: ExitStack
-    ) -> Future[Result]:
+        self, deployments: Sequence[Deployment], title: str, max_ratio: float, cleanup: ExitStack
+    ) -> Future[ComparisonResult]:
         """Load the servers in alternating rounds; other threads then wait until they are idle."""
         ours, theirs = run_alternating_rounds(deployments, self.args.rounds, self.args.seconds)
-        waits = [self.waiting.submit(meter.add_deferred_work) for meter in (ours, theirs)]
-        result = partial(compare_costs, ours, theirs, title, goal)
-        return self.waiting.submit(_finish_row, waits, result, cleanup.pop_all())
+        waits = [self.executor.submit(meter.add_deferred_work) for meter in (ours, theirs)]
+        result = partial(compare_costs, ours, theirs, title, max_ratio)
+        return self.executor.submit(_finish_case, waits, result, cleanup.pop_all())
 
-    def _measure_rate(self, name: str, folder: Path, cleanup: ExitStack) -> Result:
+    def _measure_rate(self, name: str, directory: Path, cleanup: ExitStack) -> ComparisonResult:
         """Measure one server at a time, because another's deferred work would slow it down."""
         for earlier in self.pending.values():
             earlier.exception()
-        row, args = RATE_ROWS[name], self.args
-        services = Services(row, folder, cleanup)
+        row, args = RATE_CASES[name], self.args
+        services = Services(row, directory, cleanup)
         starts = count(1)
 
         def start_server(kind: type[Deployment]) -> Deployment:
-            deployment = kind(row, services, folder / f"{kind.title}-{next(starts)}")
+            deployment = kind(row, services, directory / f"{kind.title}-{next(starts)}")
             deployment.start(cleanup)
             return deployment
 
@@ -150,9 +155,9 @@ class Comparison:
         return {"title": row.title, "met": is_met, "servers": servers}
 
 
-def _finish_row(
-    waits: Sequence[Future[None]], result: Callable[[], Result], cleanup: ExitStack
-) -> Result:
+def _finish_case(
+    waits: Sequence[Future[None]], result: Callable[[], ComparisonResult], cleanup: ExitStack
+) -> ComparisonResult:
     """Wait for both servers' deferred work, stop the row's services and return its result."""
     with cleanup:
         for failure in [wait.exception() for wait in waits]:
@@ -161,20 +166,20 @@ def _finish_row(
     return result()
 
 
-def _describe(error: BaseException) -> str:
+def _describe_error(error: BaseException) -> str:
     return f"{type(error).__name__}: {error}"
 
 
-def print_results(results: dict[str, Result], chart: Path | None) -> None:
+def print_results(results: dict[str, ComparisonResult], chart: Path | None) -> None:
     """Print the tables, and draw the chart if there is a path for it."""
-    costs = [result for name, result in results.items() if name in ROWS]
-    rates = [result for name, result in results.items() if name in RATE_ROWS]
+    costs = [result for name, result in results.items() if name in ALL_CASES]
+    rates = [result for name, result in results.items() if name in RATE_CASES]
     if costs:
         print(report.format_costs(costs), end="\n\n")
     if rates:
         print(report.format_latencies(rates), end="\n\n")
-    if FULL_TABLES_ROW in results:
-        print(report.format_costs([results[FULL_TABLES_ROW]]), end="\n\n")
+    if FULL_TABLES_CASE in results:
+        print(report.format_costs([results[FULL_TABLES_CASE]]), end="\n\n")
     if chart and costs:
         report.draw_chart(costs, chart)
 
@@ -183,7 +188,7 @@ def parse_arguments() -> argparse.Namespace:
     """Parse the command line; `rows` becomes a list of row names."""
     parser = build_option_parser(
         __doc__,
-        rows=(DEFAULT_ROWS, f"groups or rows, separated by commas: {' '.join(ROWS)}"),
+        rows=(DEFAULT_CASES, f"groups or rows, separated by commas: {' '.join(ALL_CASES)}"),
         rounds=5,
         seconds=(2.0, "duration of a round"),
         phones=(100_000, "size of the full tables"),
@@ -192,12 +197,12 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--chart", type=Path, help="draw the CPU times in this PNG file")
     parser.add_argument("--opensips", default="", metavar="PROGRAM", help="instead of Kamailio")
     args = parser.parse_args()
-    names = [name for word in args.rows.split(",") for name in ROW_GROUPS.get(word, [word])]
-    if unknown := set(names) - {*ROWS, *RATE_ROWS, FULL_TABLES_ROW}:
+    names = [name for word in args.rows.split(",") for name in CASE_GROUPS.get(word, [word])]
+    if unknown := set(names) - {*ALL_CASES, *RATE_CASES, FULL_TABLES_CASE}:
         parser.error(f"unknown rows: {', '.join(sorted(unknown))}")
     if args.opensips:
         OpenSipsDeployment.program = args.opensips
-        plain = {name for name, row in MINIMAL_ROWS.items() if not row.feature}
+        plain = {name for name, row in MINIMAL_CASES.items() if not row.feature}
         names = [name for name in names if name.removesuffix("-rate") in plain]
         if not names:
             parser.error("--opensips needs --rows minimal")
@@ -212,15 +217,17 @@ def main() -> int:
         return EXIT_NOT_PERMITTED
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(2))  # so that the servers are stopped
     with (
-        tempfile.TemporaryDirectory(prefix="side-by-side-") as folder,
-        ThreadPoolExecutor(3 * len(args.rows)) as waiting,
+        tempfile.TemporaryDirectory(prefix="side-by-side-") as directory,
+        ThreadPoolExecutor(3 * len(args.rows)) as executor,
     ):
-        comparison = Comparison(args, Path(folder), waiting)
+        comparison = Comparison(args, Path(directory), executor)
         for name in args.rows:
             comparison.measure(name)
     outcomes = comparison.pending.items()
-    failures = {name: _describe(error) for name, each in outcomes if (error := each.exception())}
-    results = {name: each.result() for name, each in outcomes if name not in failures}
+    failures = {
+        name: _describe_error(error) for name, item in outcomes if (error := item.exception())
+    }
+    results = {name: item.result() for name, item in outcomes if name not in failures}
     if args.json:
         machine = {"cpus": os.cpu_count(), "system": platform.platform()}
         run = {"machine": machine, "rounds": args.rounds, "seconds": args.seconds}

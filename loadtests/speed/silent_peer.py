@@ -44,21 +44,21 @@ def clusterer_memory(node: FaultInjectionNode) -> int:
     return processes.private_memory_bytes(node.pids_by_role()["clusterer"][0])
 
 
-def take_peer_down(links: LossyNodeLinks, peer: FaultInjectionNode, how: str) -> None:
+def take_peer_down(links: LossyNodeLinks, peer: FaultInjectionNode, outage_kind: str) -> None:
     """Kill, freeze or partition the peer."""
-    if how == "dead":
-        peer.kill_everything()
-    elif how == "frozen":
+    if outage_kind == "dead":
+        peer.kill_all_processes()
+    elif outage_kind == "frozen":
         peer.freeze()
     else:
         links.set_quality_of_all_links(CUT_LINK)
 
 
-def restore_peer(links: LossyNodeLinks, peer: FaultInjectionNode, how: str) -> None:
+def restore_peer(links: LossyNodeLinks, peer: FaultInjectionNode, outage_kind: str) -> None:
     """Restart, resume or reconnect the peer."""
-    if how == "dead":
+    if outage_kind == "dead":
         peer.start(30.0)
-    elif how == "frozen":
+    elif outage_kind == "frozen":
         peer.thaw()
     else:
         links.set_quality_of_all_links(PERFECT_LINK)
@@ -77,9 +77,9 @@ def measure_peer_outage(
     memory = [clusterer_memory(living)]
     take_peer_down(links, peer, args.how)
     until = time.monotonic() + args.seconds
-    meanwhile = []
+    samples = []
     while time.monotonic() < until:
-        meanwhile.append(measure_register_burst(living, 2.0))
+        samples.append(measure_register_burst(living, 2.0))
         run_load_generator(living, "refresh", "-u", USER_COUNT, "-d", 5, "-r", args.rate)
         memory.append(clusterer_memory(living))
     restore_peer(links, peer, args.how)
@@ -87,27 +87,27 @@ def measure_peer_outage(
     memory.append(clusterer_memory(living))
     after = [measure_register_burst(living, 2.0) for _ in range(3)]
 
-    def ratio(some: list[tuple[float, float]], which: int) -> float:
-        base = statistics.median(each[which] for each in before)
-        return round(statistics.median(each[which] for each in some) / base, 3)
+    def ratio(pairs: list[tuple[float, float]], which: int) -> float:
+        base = statistics.median(item[which] for item in before)
+        return round(statistics.median(item[which] for item in pairs) / base, 3)
 
     return {
         "how": args.how,
-        "throughput": ratio(meanwhile, 0),
-        "cost": ratio(meanwhile, 1),
+        "throughput": ratio(samples, 0),
+        "cost": ratio(samples, 1),
         "throughput_after": ratio(after, 0),
         "cost_after": ratio(after, 1),
-        "per_second": round(statistics.median(each[0] for each in before)),
+        "per_second": round(statistics.median(item[0] for item in before)),
         "memory_mb": round((max(memory) - memory[0]) / 1e6, 2),
-        "memory_course_mb": [round(each / 1e6, 1) for each in memory],
+        "memory_course_mb": [round(item / 1e6, 1) for item in memory],
         "equal_s": equal_s,
     }
 
 
-def run_benchmark(args: argparse.Namespace, folder: Path) -> dict[str, Any]:
+def run_benchmark(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
     """Start two nodes, run the measurement and return the results."""
     with LossyNodeLinks(2, 1) as links:
-        nodes = make_nodes(links, folder, capacity=2 * USER_COUNT)
+        nodes = make_nodes(links, directory, capacity=2 * USER_COUNT)
         try:
             for node in nodes:
                 node.start(30.0)
@@ -117,7 +117,7 @@ def run_benchmark(args: argparse.Namespace, folder: Path) -> dict[str, Any]:
                 return measure_peer_outage(links, nodes, args)
         finally:
             for node in nodes:
-                node.kill_everything()
+                node.kill_all_processes()
 
 
 def main() -> int:
@@ -128,9 +128,9 @@ def main() -> int:
     )
     parser.add_argument("--how", choices=("dead", "frozen", "cut"), default="frozen")
     args = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="silent-peer-") as folder:
+    with tempfile.TemporaryDirectory(prefix="silent-peer-") as directory:
         try:
-            found = run_benchmark(args, Path(folder))
+            found = run_benchmark(args, Path(directory))
         except NamespacesNotPermitted as error:
             print(error, file=sys.stderr)
             return EXIT_NOT_PERMITTED

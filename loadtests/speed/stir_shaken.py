@@ -21,7 +21,12 @@ import time
 from pathlib import Path
 
 from loadtests.machine import processes
-from loadtests.machine.shaken_pki import Repository, authority, shaken_claims, signer
+from loadtests.machine.shaken_pki import (
+    Repository,
+    issue_ca_certificate,
+    issue_signer_certificate,
+    shaken_claims,
+)
 from loadtests.nodes.servers import Server, Sipherd
 from loadtests.results.command import Report, build_option_parser, run_and_report
 
@@ -117,13 +122,13 @@ class CallDriver:
         self.address = f"127.0.0.1:{sock.getsockname()[1]}"
         self.started = 0
 
-    def invite(self, number: int, header: str) -> bytes:
+    def invite(self, call_number: int, header: str) -> bytes:
         """Return the INVITE of a call."""
         return (
             f"INVITE sip:{CALLEE}@{self.address} SIP/2.0\r\n"
-            f"Via: SIP/2.0/UDP {self.address};branch=z9hG4bK{number}\r\nMax-Forwards: 70\r\n"
+            f"Via: SIP/2.0/UDP {self.address};branch=z9hG4bK{call_number}\r\nMax-Forwards: 70\r\n"
             f"From: <sip:{CALLER}@example.com>;tag=a\r\nTo: <sip:{CALLEE}@example.com>\r\n"
-            f"Call-ID: {number}\r\nCSeq: 1 INVITE\r\nContact: <sip:{self.address}>\r\n"
+            f"Call-ID: {call_number}\r\nCSeq: 1 INVITE\r\nContact: <sip:{self.address}>\r\n"
             f"{header}Content-Length: 0\r\n\r\n"
         ).encode()
 
@@ -166,30 +171,33 @@ def microseconds_per_call(server: Server, operation: str, headers: list[str]) ->
         return (cpu_seconds(server) - before) / (len(headers) - WARM_UP_CALLS) * 1e6
 
 
-def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
+def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
     """Measure every operation; the goal is met if sipherd needs at most Kamailio's CPU time."""
-    root = authority("Root")
-    provider = signer("1234", authority("Intermediate", root))
-    (folder / "ca.pem").write_bytes(root.chain_pem)
-    (folder / "shaken.key").write_bytes(provider.key_pem)
+    root = issue_ca_certificate("Root")
+    provider = issue_signer_certificate("1234", issue_ca_certificate("Intermediate", root))
+    (directory / "ca.pem").write_bytes(root.chain_pem)
+    (directory / "shaken.key").write_bytes(provider.key_pem)
     servers = [("sipherd", create_sipherd), ("kamailio", SecsipidKamailio)]
     samples: dict[str, list[float]] = {}
     with Repository() as repository:
         url = repository.publish("/1234.pem", provider.chain_pem)
-        for number, operation in ((n, each) for n in range(args.rounds) for each in OPERATIONS):
+        for number, operation in ((n, item) for n in range(args.rounds) for item in OPERATIONS):
             for name, create in servers[:: -1 if number % 2 else 1]:
                 if name == "sipherd" and operation not in POLICY_CHECKS:
                     continue
                 headers = [""] * (WARM_UP_CALLS + args.calls)
                 if operation.startswith("verify"):
                     claims = shaken_claims(CALLER, CALLEE, time.time())
-                    headers = [f"Identity: {provider.identity(url, claims)}\r\n" for _ in headers]
-                directory = folder / f"{name}-{operation}-{number}"
-                directory.mkdir()
-                server = create(directory, folder, url, operation)
+                    headers = [
+                        f"Identity: {provider.sign_identity_header(url, claims)}\r\n"
+                        for _ in headers
+                    ]
+                server_directory = directory / f"{name}-{operation}-{number}"
+                server_directory.mkdir()
+                server = create(server_directory, directory, url, operation)
                 cost = microseconds_per_call(server, operation, headers)
                 samples.setdefault(f"{name}_{operation}", []).append(round(cost, 1))
-    medians = {name: statistics.median(each) for name, each in samples.items()}
+    medians = {name: statistics.median(item) for name, item in samples.items()}
     ratios = {
         operation: round(medians[f"sipherd_{operation}"] / medians[f"kamailio_{operation}"], 2)
         for operation in POLICY_CHECKS

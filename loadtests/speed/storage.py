@@ -30,7 +30,7 @@ from loadtests.databases.mariadb import MariaDb
 from loadtests.machine.ports import free_port
 from loadtests.machine.processes import tree_cpu_seconds
 from loadtests.nodes.servers import wait_for
-from loadtests.nodes.stored_node import Node
+from loadtests.nodes.stored_node import StorageNode
 from loadtests.phones.generating import compile_load_generator
 from loadtests.results.command import build_option_parser
 from workers.storage.database import make_engine
@@ -59,7 +59,9 @@ def measure_single_commit_rate(url: str, seconds: float) -> float:
     return done / seconds
 
 
-def run_register_load(node: Node, phones: int, window: int, seconds: float) -> dict[str, Any]:
+def run_register_load(
+    node: StorageNode, phones: int, window: int, seconds: float
+) -> dict[str, Any]:
     """Refresh `phones` phones with `window` in flight and return the generator's result."""
     assert node.process is not None
     words = [
@@ -75,37 +77,37 @@ def run_register_load(node: Node, phones: int, window: int, seconds: float) -> d
     return dict(json.loads(done.stdout))
 
 
-def measure_commits(folder: Path, server: MariaDb, args: argparse.Namespace) -> bool:
+def measure_commits(directory: Path, server: MariaDb, args: argparse.Namespace) -> bool:
     """Compare REGISTERs per second with single commits; return True if the target is met."""
     url = server.url("load")
     create_tables(url)
     single = measure_single_commit_rate(url, 3.0)
-    node = create_write_through_node(folder, url, args.phones)
+    node = create_write_through_node(directory, url, args.phones)
     try:
         node.start()
         assert server.process is not None
         pids = {"storage process": node.storage_pid(), "MariaDB": server.process.pid}
         before = {name: tree_cpu_seconds(pid) for name, pid in pids.items()}
-        said = run_register_load(node, args.phones, args.window, args.seconds)
+        result = run_register_load(node, args.phones, args.window, args.seconds)
         spent = {name: tree_cpu_seconds(pid) - before[name] for name, pid in pids.items()}
-        rate = float(said["per_second"])
+        rate = float(result["per_second"])
         again = measure_single_commit_rate(url, 3.0)
         rows = node.count("storage:rows_written") / max(1, node.count("storage:transactions"))
     finally:
         node.cleanup()
-    most, bar = max(single, again), args.bar or MIN_COMMIT_RATIO
+    best_rate, bar = max(single, again), args.bar or MIN_COMMIT_RATIO
     print(f"single-row commits/s   {single:8.0f} before, {again:.0f} after")
     print(f"REGISTERs/s            {rate:8.0f}")
-    print(f"processor time, sipherd {float(said['server_cpu_us']):7.1f} us per REGISTER")
+    print(f"processor time, sipherd {float(result['server_cpu_us']):7.1f} us per REGISTER")
     for name, seconds in spent.items():  # includes the initial registration of all phones
-        each = seconds * 1e6 / (said["done"] + args.phones)
-        print(f"processor time, {name:15} {each:5.1f} us per REGISTER")
+        item = seconds * 1e6 / (result["done"] + args.phones)
+        print(f"processor time, {name:15} {item:5.1f} us per REGISTER")
     print(f"rows per transaction   {rows:8.1f}")
-    print(f"ratio                  {rate / most:8.2f}   (bar {bar})")
-    return rate >= bar * most
+    print(f"ratio                  {rate / best_rate:8.2f}   (bar {bar})")
+    return rate >= bar * best_rate
 
 
-def measure_startup_load_time(folder: Path, server: MariaDb, args: argparse.Namespace) -> bool:
+def measure_startup_load_time(directory: Path, server: MariaDb, args: argparse.Namespace) -> bool:
     """Time the loading of all rows at startup; return True if the target is met."""
     url = server.url("load")
     create_tables(url)
@@ -116,9 +118,9 @@ def measure_startup_load_time(folder: Path, server: MariaDb, args: argparse.Name
         f"'call-{number}@192.0.2.1', NOW(), '{{\"_v\":\"{number:016x}\"}}')"
         for number in range(1, phones + 1)
     )
-    while some := ",".join(islice(rows, 5_000)):
-        server.sql(f"INSERT INTO location ({columns}) VALUES {some}", "load")
-    node = create_write_through_node(folder, url, phones)
+    while batch := ",".join(islice(rows, 5_000)):
+        server.sql(f"INSERT INTO location ({columns}) VALUES {batch}", "load")
+    node = create_write_through_node(directory, url, phones)
     try:
         node.start()
         began = time.monotonic()
@@ -136,11 +138,11 @@ def measure_startup_load_time(folder: Path, server: MariaDb, args: argparse.Name
     return wall <= bar and not missing
 
 
-def create_write_through_node(folder: Path, url: str, phones: int) -> Node:
+def create_write_through_node(directory: Path, url: str, phones: int) -> StorageNode:
     """Create a write-through node with capacity for this many phones."""
-    node = Node(folder, f'urls = ["{url}"]\nmode = "single-instance-sql-write-through"')
-    node.file.write_text(
-        node.file.read_text()
+    node = StorageNode(directory, f'urls = ["{url}"]\nmode = "single-instance-sql-write-through"')
+    node.config_path.write_text(
+        node.config_path.read_text()
         .replace("capacity = 2000", f"capacity = {2 * phones}")
         .replace("receive_buffer = 1048576", "receive_buffer = 4194304")
         .replace("inbox_bytes = 262144", "inbox_bytes = 4194304")
@@ -154,17 +156,17 @@ def main() -> int:
     parser.add_argument("--load", action="store_true")
     args = parser.parse_args()
     args.phones = args.phones or (100_000 if args.load else 10_000)
-    folder = Path(tempfile.mkdtemp(prefix="sipherd-storage-"))
+    directory = Path(tempfile.mkdtemp(prefix="sipherd-storage-"))
     try:
-        server = MariaDb(folder)
+        server = MariaDb(directory)
         try:
             server.start()
             measure = measure_startup_load_time if args.load else measure_commits
-            return 0 if measure(folder, server, args) else 1
+            return 0 if measure(directory, server, args) else 1
         finally:
             server.stop()
     finally:
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
 
 
 if __name__ == "__main__":

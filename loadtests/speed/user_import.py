@@ -29,13 +29,13 @@ def timed(config: Path, *words: str) -> tuple[Report, str]:
     return {"elapsed_s": round(elapsed, 1), "cpu_s": round(cpu, 1)}, output
 
 
-def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
+def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
     """Time the commands on each kind of database."""
     report: Report = {"users": args.users}
-    config, file, is_unchanged = folder / "sipherd.toml", folder / "users.csv", True
+    config, file, is_unchanged = directory / "sipherd.toml", directory / "users.csv", True
     for kind in args.databases.split(","):
         times = report[kind] = {}
-        with empty_databases(kind, folder) as create:
+        with empty_databases(kind, directory) as create:
             url = create("users")
             config.write_text(f'[node]\ndomains = ["example.com"]\n[storage]\nurls = ["{url}"]\n')
             for step in ("add", "change"):

@@ -22,21 +22,21 @@ from typing import Any
 
 from loadtests.comparison.deployment import Services, SipherdDeployment
 from loadtests.comparison.rounds import CpuCostMeter
-from loadtests.comparison.rows import ROWS, Row
+from loadtests.comparison.rows import ALL_CASES, BenchmarkCase
 from loadtests.machine.isolation import enter_private_network
 from loadtests.machine.namespaces import NamespacesNotPermitted
 from loadtests.results.command import build_option_parser, run_and_report
 
 
 def measure_cost_pairs(
-    row: Row, other: Path, folder: Path, pairs: int, seconds: float
+    row: BenchmarkCase, other_root: Path, directory: Path, pairs: int, seconds: float
 ) -> list[tuple[float, float]]:
     """Start both versions, and return the costs (this version, other version) of adjacent runs."""
-    folder.mkdir()
+    directory.mkdir()
     with ExitStack() as cleanup:
-        services = Services(row, folder, cleanup)
-        ours, theirs = (SipherdDeployment(row, services, folder / each) for each in ("a", "b"))
-        theirs.root = other
+        services = Services(row, directory, cleanup)
+        ours, theirs = (SipherdDeployment(row, services, directory / item) for item in ("a", "b"))
+        theirs.source_root = other_root
         meters = []
         for deployment in (ours, theirs):
             deployment.start(cleanup)
@@ -61,16 +61,16 @@ def summarize_cost_pairs(costs: list[tuple[float, float]]) -> dict[str, Any]:
     }
 
 
-def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
+def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
     """Compare the versions over several restarts; return the report and whether it passed."""
     if not enter_private_network():
         raise NamespacesNotPermitted("this test needs permission to create a network namespace")
     costs: dict[str, list[tuple[float, float]]] = {name: [] for name in args.rows.split(",")}
-    other, count = args.folder.resolve(), args.pairs // args.starts
+    other, count = args.directory.resolve(), args.pairs // args.starts
     for start in range(1, args.starts + 1):
         for name, all_pairs in costs.items():
-            place = folder / f"{name}-{start}"
-            pairs = measure_cost_pairs(ROWS[name], other, place, count, args.seconds)
+            path = directory / f"{name}-{start}"
+            pairs = measure_cost_pairs(ALL_CASES[name], other, path, count, args.seconds)
             all_pairs.extend(pairs)
             print(f"start {start}, {name}: {summarize_cost_pairs(pairs)}", file=sys.stderr)
     report = {mode: summarize_cost_pairs(pairs) for mode, pairs in costs.items()}
@@ -81,6 +81,6 @@ if __name__ == "__main__":
     parser = build_option_parser(
         __doc__, pairs=80, starts=(4, "of both servers"), seconds=(0.25, "of each run")
     )
-    parser.add_argument("folder", type=Path, help="the other version's tree")
+    parser.add_argument("directory", type=Path, help="the other version's tree")
     parser.add_argument("--rows", default="options,refresh,call", help="separated by commas")
     sys.exit(run_and_report(run, parser.parse_args()))

@@ -20,11 +20,11 @@ class BranchHook(Feature):
 
     def before_relay(self, request: Any, targets: list[Target] | None) -> None:
         """Pass each new target to the handler; an exception fails the policy's `relay`."""
-        if not targets or request.in_dialog or request.is_from_peer_node or request.answered:
+        if not targets or request.in_dialog or request.is_from_peer_node or request.final_status:
             return
         # A request that is repeated with trunk credentials has the same target, already changed.
-        sent = [] if request.context is None else [each.target for each in request.context.branches]
-        gateways = dict(request.relaying.gateways_tried or ())
+        sent = [] if request.fork is None else [branch.target for branch in request.fork.branches]
+        gateways = dict(request.relay_state.gateways_tried or ())
         for target in targets:
             if target not in sent:
                 name = gateways.get(target)

@@ -55,7 +55,7 @@ class PolicyPasswords:
             or not isinstance(pending, PendingUserQuery)
         ):
             self._query_storage(kind, fields, pending)
-        elif self._worker.pendings.start_operation(
+        elif self._worker.pending_operations.start_operation(
             pending, USER_FETCH_TIMEOUT_SECONDS, self._worker.now
         ):
             PasswordLookup(self._worker, find, pending).begin()

@@ -33,9 +33,9 @@ class PeriodicJobs:
         self._is_active_for_tag = is_active_for_tag
         self._jobs: Iterable[PolicyJob] = ()
 
-    def set_jobs(self, works: Iterable[PolicyJob]) -> None:
+    def set_jobs(self, functions: Iterable[PolicyJob]) -> None:
         """Replace the set of periodic jobs; running ones continue."""
-        self._jobs = works
+        self._jobs = functions
 
     def run_due_jobs(self) -> None:
         """Start the periodic jobs that are due."""

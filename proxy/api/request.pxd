@@ -27,7 +27,7 @@ from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri, parse_uri, uri_with
 
 cdef list UNAWAITED_CALLS
-cdef bytes PIPE, REQUEST
+cdef bytes RATE_LIMIT, REQUEST
 cdef int AUTHORIZATION, PROXY_AUTHORIZATION
 cdef int FROM, P_ASSERTED_IDENTITY, P_PREFERRED_IDENTITY, REMOTE_PARTY_ID, TO
 cdef int REGISTRAR_ACCEPTED_REGS, REGISTRAR_REJECTED_REGS
@@ -54,11 +54,11 @@ cdef class AuthorizeAwaitable:
     cdef Request request
     cdef bytes realm
     cdef object www
-    cdef bint own
+    cdef bint check_user
 
-@cython.locals(made=AuthorizeAwaitable)
+@cython.locals(awaitable=AuthorizeAwaitable)
 cdef AuthorizeAwaitable _make_authorize_awaitable(
-    Request request, bytes realm, object www, bint own
+    Request request, bytes realm, object www, bint check_user
 )
 @cython.locals(is_register=bint, as_registrar=bint, user=User)
 cpdef object authenticate_at_once(Request request, bytes realm, object www, bint own)

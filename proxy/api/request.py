@@ -27,7 +27,7 @@ from proxy.core.runner import Text
 from proxy.core.user import User
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import MEDIA
-from proxy.dialog.rejection_sources import PIPE, REQUEST
+from proxy.dialog.rejection_sources import RATE_LIMIT, REQUEST
 from proxy.dialog.topology_hiding import (
     FLAG_B2BUA,
     FLAG_KEEP_USER,
@@ -47,14 +47,14 @@ from proxy.features.blf.subscribe import handle_blf_subscribe
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.profiles import add_to_profile, remove_from_profile, track_call
 from proxy.features.gateways.failover import (
-    TRY_NEXT,
+    DEFAULT_FAILOVER_STATUSES,
     GatewayResult,
     find_routes,
     relay_to,
 )
 from proxy.features.gateways.gateway_sets import sending_gateway
 from proxy.features.media.anchor_options import RelayInterfaceNames, anchor_request_media
-from proxy.features.media.quality_reports import take_report
+from proxy.features.media.quality_reports import accept_quality_report
 from proxy.features.path.edge_proxy import add_path
 from proxy.features.pickup.call_pickup import pick_up
 from proxy.features.policy_tools.auto_answer import remove_auto_answer
@@ -155,9 +155,9 @@ class Request(ProxyRequest, Server):
     @property
     def description(self) -> SessionDescription:
         """The request's parsed SDP."""
-        if self._description is None:
-            self._description = parse_message_sdp(self.message)
-        return self._description
+        if self._parsed_sdp is None:
+            self._parsed_sdp = parse_message_sdp(self.message)
+        return self._parsed_sdp
 
     @property
     def must_authenticate(self) -> bool:
@@ -176,7 +176,7 @@ class Request(ProxyRequest, Server):
 
     def check_source_address(self, group: int, pattern: str | bytes = "") -> AddressRow | None:
         """Return the `address` row in `group` (0: any) that matches the source, or None."""
-        if self.forwarder is not None:
+        if self.forwarded_by is not None:
             return None
         groups: AddressGroups = self.worker.features[AddressGroups]
         return groups.find_source_entry(group, self.source, as_text(pattern))
@@ -202,7 +202,9 @@ class Request(ProxyRequest, Server):
         """Check an in-dialog request's CSeq, Request-URI and Route against its dialog."""
         calls = self.worker.features.get(CallTracker)
         return (
-            Validity.NO_DIALOG if calls is None else calls.validate_in_dialog_request(self.relaying)
+            Validity.NO_DIALOG
+            if calls is None
+            else calls.validate_in_dialog_request(self.relay_state)
         )
 
     def pipe(self, name: Text, limit: int | None = None, algorithm: str | None = None) -> bool:
@@ -213,7 +215,7 @@ class Request(ProxyRequest, Server):
         passes = Server.pipe(self, name, limit, algorithm)
         if passes or self.is_emergency:
             return True
-        self.refuser = PIPE + as_bytes(name)
+        self.rejected_by = RATE_LIMIT + as_bytes(name)
         return False
 
     # -- actions ------------------------------------------------------------------------------
@@ -235,7 +237,7 @@ class Request(ProxyRequest, Server):
             flags = (FLAG_KEEP_USER if user else b"") + (
                 FLAG_PARAMS_IN_USER if did_in_user else b""
             )
-            self.relaying.hiding = TopologyHidingState(flags, prefix)
+            self.relay_state.topology_hiding = TopologyHidingState(flags, prefix)
 
     def stand_between(self, user: bool = False) -> None:
         """Handle the call in B2BUA mode, for peers that do not accept a proxy; see `hide`.
@@ -244,9 +246,9 @@ class Request(ProxyRequest, Server):
         """
         check_session_interval(self.message)
         self.hide(PREFIX, user)
-        hiding = self.relaying.hiding
+        hiding = self.relay_state.topology_hiding
         if hiding is not None and not hiding.is_b2bua:
-            self.relaying.hiding = TopologyHidingState(
+            self.relay_state.topology_hiding = TopologyHidingState(
                 hiding.flags + FLAG_B2BUA, hiding.call_id_prefix
             )
 
@@ -273,7 +275,7 @@ class Request(ProxyRequest, Server):
         If `codecs` are given, the callee is offered only those and the relay transcodes.
         """
         # decided before the redirect
-        if self.forwarder is not None and self.visited_aors is not None:
+        if self.forwarded_by is not None and self.visited_aors is not None:
             dialog = self._dialog()
             return dialog is not None and dialog.record().flags & MEDIA > 0
         return anchor_request_media(self, caller, callee, networks, record, engines, codecs)
@@ -334,12 +336,12 @@ class Request(ProxyRequest, Server):
         """
         if self.method != "REGISTER":
             raise ValueError("Path can be added only to a REGISTER")
-        add_path(self.relaying)
+        add_path(self.relay_state)
 
     @property
     def other_side(self) -> OtherSide:
         """The other party of this in-dialog request."""
-        return OtherSide(self.worker, self._dialog(), self.relaying)
+        return OtherSide(self.worker, self._dialog(), self.relay_state)
 
     @property
     def transferred_by(self) -> User | None:
@@ -347,7 +349,7 @@ class Request(ProxyRequest, Server):
 
         That is the transferor, or the user whose phone sent the 3xx. None for any other call.
         """
-        return self.forwarder
+        return self.forwarded_by
 
     def transfer(
         self,
@@ -379,23 +381,23 @@ class Request(ProxyRequest, Server):
         accepted = await accept_refer(self, on_leave, notify, music, renegotiate)
         if accepted is None:
             return None
-        at = self.source, self.listener
-        call = make_billed_request(self.worker, accepted.invite, *at, accepted.user)
+        transferee_address = self.source, self.listener
+        call = make_billed_request(self.worker, accepted.invite, *transferee_address, accepted.user)
         if accepted.user is not None:
-            call.relaying.referred_uri = accepted.invite.request_uri
+            call.relay_state.referred_uri = accepted.invite.request_uri
         await accepted.continue_policy(self, call)
         assert isinstance(call, Request)
         return call
 
     def take_report(self) -> bool:
         """Handle a voice quality report (PUBLISH, vq-rtcpxr); return False for other requests."""
-        return take_report(self)
+        return accept_quality_report(self)
 
     def fix_route(self) -> bool:
         """Restore the Request-URI and Route from the stored dialog; False if there is none."""
         calls = self.worker.features.get(CallTracker)
         self._uri = None
-        return calls is not None and calls.restore_route_from_dialog(self.relaying)
+        return calls is not None and calls.restore_route_from_dialog(self.relay_state)
 
     def attest(self, level: Text, origid: Text | None = None) -> bool:
         """Sign an initial INVITE with STIR/SHAKEN attestation "A", "B" or "C"; call before `relay`.
@@ -417,25 +419,25 @@ class Request(ProxyRequest, Server):
 
         They should be accepted only from trusted sources. Return the number of lines removed.
         """
-        return sum(self.relaying.header_changes().remove(name) for name in IDENTITY_HEADERS)
+        return sum(self.relay_state.header_changes().remove(name) for name in IDENTITY_HEADERS)
 
     def remove_auto_answer(self) -> int:
         """Remove auto-answer (intercom) hints; return the number of header lines affected."""
-        return remove_auto_answer(self.relaying.header_changes())
+        return remove_auto_answer(self.relay_state.header_changes())
 
     def remove_header(self, name: Text) -> int:
         """Remove all lines of a header from the forwarded request; return how many there were."""
-        return self.relaying.header_changes().remove(as_bytes(name))
+        return self.relay_state.header_changes().remove(as_bytes(name))
 
     def replace_header(self, name: Text, value: Text) -> None:
         """Replace all lines of a header in the forwarded request with a single one."""
-        self.relaying.header_changes().replace(as_bytes(name), as_bytes(value))
+        self.relay_state.header_changes().replace(as_bytes(name), as_bytes(value))
 
     def replace_body(self, body: Text, content_type: Text | None = None) -> None:
         """Replace the body of the forwarded request; an empty `body` removes it."""
-        relay = self.relaying
-        given = as_bytes(body), as_bytes(content_type or b"")
-        relay.message = change_body(self.message, relay.header_changes(), *given)
+        relay = self.relay_state
+        body_and_type = as_bytes(body), as_bytes(content_type or b"")
+        relay.message = change_body(self.message, relay.header_changes(), *body_and_type)
 
     def change_uri(
         self, user: Text | None = None, host: Text | None = None, port: int | None = None
@@ -485,8 +487,8 @@ class Request(ProxyRequest, Server):
         if auth is None:
             raise RuntimeError("challenge() needs [auth] enabled = true")
         as_registrar = self.method == "REGISTER" if www is None else www
-        asked = as_bytes(realm) if realm else auth.realm_for_request(self, as_registrar)
-        auth.challenge(self, as_registrar, asked, False)
+        realm_bytes = as_bytes(realm) if realm else auth.realm_for_request(self, as_registrar)
+        auth.challenge(self, as_registrar, realm_bytes, False)
 
     def alias_lookup(self) -> Awaitable[bool]:
         """Replace an alias (`dbaliases`) in the Request-URI with its user; False if not an
@@ -499,7 +501,7 @@ class Request(ProxyRequest, Server):
         found = None if user_lookup is None else await resolve_alias(user_lookup, self.uri)
         if found is None:
             return False
-        self.relaying.request_uri = found
+        self.relay_state.request_uri = found
         self._uri = None
         return True
 
@@ -507,7 +509,7 @@ class Request(ProxyRequest, Server):
         """Store a REGISTER's bindings and send the response (RFC 3261 §10.3)."""
         if self.auth_unawaited or UNAWAITED_CALLS:
             raise self.missing_await_error()
-        if self.answered >= 300:  # the policy has challenged or rejected it, but did not return
+        if self.final_status >= 300:  # the policy has challenged or rejected it, but did not return
             return
         worker = self.worker
         for feature in worker.features.save_registration:
@@ -520,7 +522,7 @@ class Request(ProxyRequest, Server):
             return
         accepted = result.status < 300
         if not accepted:
-            self.refuser = REQUEST
+            self.rejected_by = REQUEST
         if self.source.flow and accepted and worker.flows is not None:
             worker.flows.mark_registered(self.source.flow)
         worker.counters.add(REGISTRAR_ACCEPTED_REGS if accepted else REGISTRAR_REJECTED_REGS, 1)
@@ -546,7 +548,7 @@ class Request(ProxyRequest, Server):
         The result is false if no rule matches. `group` is the rule group; the default is the
         caller's group in dr_groups.
         """
-        called = self.worker.emergency.dialled_number(parse_uri(self.relaying.request_uri))
+        called = self.worker.emergency.dialled_number(parse_uri(self.relay_state.request_uri))
         dialled = as_text(number) or called.decode("utf-8", "replace")
         caller = parse_uri(self.message.from_addr.uri)
         return find_routes(self.worker, dialled, caller, group)
@@ -557,7 +559,7 @@ class Request(ProxyRequest, Server):
         *,
         key: str | bytes | None = None,
         at_most: int = 0,
-        try_next: Collection[int] = TRY_NEXT,
+        try_next: Collection[int] = DEFAULT_FAILOVER_STATUSES,
         timeout: float | None = None,
         silence: float | None = None,
         resource: Text = "",
@@ -593,7 +595,7 @@ class Request(ProxyRequest, Server):
             except BadMessage as error:
                 raise ValueError(f"{uri!r} is not a valid URI: {error.reason}") from None
         # by an earlier call of this method
-        changed = self.relaying.header_changes().changed_value(header)
+        changed = self.relay_state.header_changes().changed_value(header)
         address = parse_name_addr(
             changed or self.message.value(self.message.first_header_index(header))
         )
@@ -601,7 +603,7 @@ class Request(ProxyRequest, Server):
             user = None if user is None else as_bytes(user)
             host = None if host is None else as_bytes(host)
             uri = uri_with(parse_uri(address.uri if uri is None else uri), user, host, None)
-        self.relaying.rewrite_dialog_header(header, rewrite_name_addr(address, display, uri))
+        self.relay_state.rewrite_dialog_header(header, rewrite_name_addr(address, display, uri))
 
 
 @cython.no_gc
@@ -613,22 +615,22 @@ class AuthorizeAwaitable:
     request: Request
     realm: bytes | None
     www: bool | None
-    own: bool
+    check_user: bool
 
     def __await__(self) -> Generator[Any, Any, User | None]:
         request = self.request
-        user = authenticate_at_once(request, self.realm, self.www, self.own)
+        user = authenticate_at_once(request, self.realm, self.www, self.check_user)
         if user is not NotImplemented:
             return known(user)
-        return authenticate(request, self.realm, self.www, self.own).__await__()
+        return authenticate(request, self.realm, self.www, self.check_user).__await__()
 
 
 def follow_if_redirected(
-    request: Request, outcome: Outcome | GatewayResult, at_most: int
+    request: Request, outcome: Outcome | GatewayResult, max_redirects: int
 ) -> Pending | Coroutine[Any, Any, Outcome | GatewayResult]:
     """Return an awaitable that follows a 3xx; after a 2xx it is complete, to spare a coroutine."""
     if not 200 <= getattr(outcome, "status", 0) < 300:  # a wrong argument fails when awaited
-        return follow_redirect(request, outcome, at_most)
+        return follow_redirect(request, outcome, max_redirects)
     answered = Pending()
     answered.finish(outcome)
     return answered
@@ -651,7 +653,7 @@ def authenticate_at_once(request: Request, realm: bytes | None, www: bool | None
     """
     request.auth_unawaited = False
     auth = request.worker.features.get(Authentication)
-    if auth is None or request.forwarder is not None:
+    if auth is None or request.forwarded_by is not None:
         return NotImplemented
     is_register = request.method == "REGISTER"
     as_registrar = is_register if www is None else bool(www)
@@ -669,12 +671,12 @@ def authenticate_at_once(request: Request, realm: bytes | None, www: bool | None
 
 
 def _make_authorize_awaitable(
-    request: Request, realm: bytes | None, www: bool | None, own: bool
+    request: Request, realm: bytes | None, www: bool | None, check_user: bool
 ) -> AuthorizeAwaitable:
     """Create an `AuthorizeAwaitable` without the overhead of calling the class."""
-    made = AuthorizeAwaitable.__new__(AuthorizeAwaitable)
-    made.request = request
-    made.realm = realm
-    made.www = www
-    made.own = own
-    return made
+    awaitable = AuthorizeAwaitable.__new__(AuthorizeAwaitable)
+    awaitable.request = request
+    awaitable.realm = realm
+    awaitable.www = www
+    awaitable.check_user = check_user
+    return awaitable

@@ -202,12 +202,12 @@ class Server(_Runner):
         A request for a local user goes to all registered contacts. `headers` are complete lines,
         including CRLF.
         """
-        sender = b"sip:" + self.worker.identity.host if caller is None else as_bytes(caller)
-        wanted = PolicyRequestSpec(method, as_bytes(uri), sender, as_bytes(headers), as_bytes(body))
-        validate_request_spec(wanted)
+        sender = b"sip:" + self.worker.identity.default_host if caller is None else as_bytes(caller)
+        spec = PolicyRequestSpec(method, as_bytes(uri), sender, as_bytes(headers), as_bytes(body))
+        validate_request_spec(spec)
         self.ensure_worker_owns_request()
         sending = PolicyRequestSender(
-            self.worker, wanted, b"%d %b" % (self.operation_count, self.policy_invocation_id())
+            self.worker, spec, b"%d %b" % (self.operation_count, self.policy_invocation_id())
         )
         self.start_pending_timeout(sending, timeout)
         sending.send()
@@ -223,11 +223,11 @@ class Server(_Runner):
             raise ValueError(
                 "a counter can only increase; use a profile for values that go up and down"
             )
-        figures = self.worker.features[PolicyServices].custom_counters
-        if figures is None:
+        custom_counters = self.worker.features[PolicyServices].custom_counters
+        if custom_counters is None:
             raise RuntimeError("this node has no custom counters")
         try:
-            figures.count(as_text(name), by)
+            custom_counters.count(as_text(name), by)
         except KeyError:
             raise ValueError(f"[metrics] counters has no {as_text(name)}") from None
 

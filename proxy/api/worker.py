@@ -48,13 +48,13 @@ def apply_policy_traits(
     worker: WorkerContext,
     on_reply: ReplyHandler | None,
     on_branch: BranchHandler | None,
-    hides: bool,
-    transfers: bool,
+    hides_topology: bool,
+    performs_transfers: bool,
 ) -> None:
     """Tell the core and the features which handlers and operations a loaded policy uses."""
     worker.on_reply = on_reply
     worker.features[BranchHook] = None if on_branch is None else BranchHook(on_branch)
-    worker.features[TopologyHiding].used_by_policy = hides
+    worker.features[TopologyHiding].used_by_policy = hides_topology
     calls = worker.features.get(CallTracker)
     if calls is not None:
-        calls.stores_sdp = transfers
+        calls.stores_sdp = performs_transfers

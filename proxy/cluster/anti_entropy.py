@@ -51,20 +51,20 @@ class AntiEntropy:
         self,
         settings: ClusterProtocolSettings,
         replication: Replication,
-        wire: ClusterOutbox,
+        outbox: ClusterOutbox,
         membership: Membership,
         links: dict[int, PeerLink],
         synced: bool,
     ) -> None:
         self.settings = settings
         self.replication = replication
-        self.wire = wire
+        self.outbox = outbox
         self.membership = membership
         self.links = links
         self.has_baseline = synced  # True once this node has had a complete copy
-        self.reason = "" if synced else "just started"
-        self.incoming: IncomingSnapshot | None = None
-        self.outgoing: OutgoingSnapshot | None = None
+        self.unsynced_reason = "" if synced else "just started"
+        self.incoming_snapshot: IncomingSnapshot | None = None
+        self.outgoing_snapshot: OutgoingSnapshot | None = None
         # peer that got SYNC_LATER -> time until which it counts as load
         self.deferred_peers: dict[int, int] = {}
         # the peer to serve next, and its request
@@ -103,7 +103,7 @@ class AntiEntropy:
     @property
     def is_transferring_snapshot(self) -> bool:
         """True while a snapshot is being sent or received, so that a peer waits for this node."""
-        return self.incoming is not None or self.outgoing is not None
+        return self.incoming_snapshot is not None or self.outgoing_snapshot is not None
 
     @property
     def is_idle(self) -> bool:
@@ -117,19 +117,19 @@ class AntiEntropy:
 
     def describe_sync_state(self) -> str:
         """Return a sentence for operators that explains why this node is or is not synced."""
-        if self.incoming is not None and not self.has_baseline:
+        if self.incoming_snapshot is not None and not self.has_baseline:
             return (
-                f"a snapshot of node {self.incoming.source_node} is coming: "
-                f"{self.incoming.record_count} records"
+                f"a snapshot of node {self.incoming_snapshot.source_node} is coming: "
+                f"{self.incoming_snapshot.record_count} records"
             )
         lacking = self._unsynced_peers()
         troubles = "".join(f"; {t}" for t in (self.links[p].stall_reason for p in lacking) if t)
         if not self.has_baseline:
-            return f"not synced: {self.reason}{troubles}"
+            return f"not synced: {self.unsynced_reason}{troubles}"
         if lacking:
             nodes = ", ".join(str(peer) for peer in lacking)
             return f"comparing with node {nodes}{troubles}"
-        return f"synced: {self.reason}" if self.reason else "synced"
+        return f"synced: {self.unsynced_reason}" if self.unsynced_reason else "synced"
 
     def declare_baseline(self, reason: str) -> None:
         """Declare this node's data a complete copy of the cluster's data, and log `reason`.
@@ -138,11 +138,11 @@ class AntiEntropy:
         operator's command.
         """
         self.has_baseline = True
-        self.reason = reason
-        self.wire.log_event("synced", reason)
+        self.unsynced_reason = reason
+        self.outbox.log_event("synced", reason)
 
     def _declare_baseline_if_seed(self, now: int) -> None:
-        if self.has_baseline or self.incoming is not None:
+        if self.has_baseline or self.incoming_snapshot is not None:
             return
         if not self.links:
             self.declare_baseline("the only node")
@@ -150,19 +150,23 @@ class AntiEntropy:
             if (
                 not self._retry_time_by_source
             ):  # otherwise keep the reason why the last attempt failed
-                self.reason = "waiting for a donor"
+                self.unsynced_reason = "waiting for a donor"
         elif not self.settings.seed:
-            self.reason = "no node is synced, and this one is not a seed"
+            self.unsynced_reason = "no node is synced, and this one is not a seed"
         elif now - self.started_at >= self.settings.timers.seed_wait_ms:
             self.declare_baseline("a seed, and no node was synced")
         else:
-            self.reason = "a seed, waiting for a donor"
+            self.unsynced_reason = "a seed, waiting for a donor"
 
     def _synced_peers(self) -> set[int]:
         found = set()
         for peer, link in self.links.items():
-            beat = self.membership.peers[peer].last_heartbeat
-            if beat is not None and beat.has_baseline and link.receiver.accepts_changes:
+            last_heartbeat = self.membership.peers[peer].last_heartbeat
+            if (
+                last_heartbeat is not None
+                and last_heartbeat.has_baseline
+                and link.receiver.accepts_changes
+            ):
                 found.add(peer)
         return found
 
@@ -177,12 +181,12 @@ class AntiEntropy:
             self.started_at = now
         self._check_incoming_timeouts(now)
         self._declare_baseline_if_seed(now)
-        if self.incoming is None and self.replication.are_digests_complete:
+        if self.incoming_snapshot is None and self.replication.are_digests_complete:
             self._request_snapshot(now)
         return self._serve_snapshot(now)
 
     def _check_incoming_timeouts(self, now: int) -> None:
-        pull = self.incoming
+        pull = self.incoming_snapshot
         if pull is None:
             return
         if now - pull.last_progress_at >= self.settings.timers.snapshot_timeout_ms:
@@ -194,12 +198,12 @@ class AntiEntropy:
             self._send_snapshot_request(pull, now)
 
     def _abort_incoming_snapshot(self, now: int, reason: str) -> None:
-        assert self.incoming is not None
-        donor = self.incoming.source_node
+        assert self.incoming_snapshot is not None
+        donor = self.incoming_snapshot.source_node
         self._set_unsynced_reason(f"the snapshot of node {donor} was aborted: {reason}")
-        self.wire.counters["snapshots_failed"] += 1
+        self.outbox.counters["snapshots_failed"] += 1
         self._retry_time_by_source[donor] = now + self.settings.timers.hello_retry_ms
-        self.incoming = None
+        self.incoming_snapshot = None
 
     def _set_unsynced_reason(self, reason: str) -> None:
         """Record for operators why this node has no complete copy of the cluster's data.
@@ -207,7 +211,7 @@ class AntiEntropy:
         Do nothing if the node already has such a copy.
         """
         if not self.has_baseline:
-            self.reason = reason
+            self.unsynced_reason = reason
 
     def _request_snapshot(self, now: int) -> None:
         needy = [
@@ -221,25 +225,25 @@ class AntiEntropy:
         needy = [peer for peer in needy if now >= self._retry_time_by_source.get(peer, 0)]
         load = {}
         for peer in self.links:
-            beat = self.membership.peers[peer].last_heartbeat
-            load[peer] = beat.snapshots_to_serve if beat is not None else 0
+            last_heartbeat = self.membership.peers[peer].last_heartbeat
+            load[peer] = last_heartbeat.snapshots_to_serve if last_heartbeat is not None else 0
         donor = choose_snapshot_source(self.settings.node, needy, synced, load, self.has_baseline)
         if not donor:
             return
-        beat = self.membership.peers[donor].last_heartbeat
-        donor_synced = beat is not None and beat.has_baseline
+        last_heartbeat = self.membership.peers[donor].last_heartbeat
+        donor_synced = last_heartbeat is not None and last_heartbeat.has_baseline
         self._request_count += 1
         request_id = now << 16 | self._request_count & 0xFFFF
         self.links[donor].receiver.has_missed_changes = False
-        self.incoming = IncomingSnapshot(donor, request_id, donor_synced, now, now)
-        self._send_snapshot_request(self.incoming, now)
+        self.incoming_snapshot = IncomingSnapshot(donor, request_id, donor_synced, now, now)
+        self._send_snapshot_request(self.incoming_snapshot, now)
 
     def _send_snapshot_request(self, snapshot: IncomingSnapshot, now: int) -> None:
         snapshot.requested_at = now
         ask = SyncRequest(snapshot.request_id, self.replication.digests.bucket_checksums)
         link = self.links[snapshot.source_node]
         link.unanswered_requests += 1
-        self.wire.send_frame(link, FrameKind.SYNC_ASK, 0, ask.encode())
+        self.outbox.send_frame(link, FrameKind.SYNC_ASK, 0, ask.encode())
 
     def on_snapshot_deferred(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
         """Handle a peer's reply that it is too busy to send a snapshot (a SYNC_LATER frame).
@@ -248,13 +252,13 @@ class AntiEntropy:
         """
         if self._find_incoming_snapshot(link, decode_request_id(frame.body)) is None:
             return
-        pace = self.settings.timers
+        timers = self.settings.timers
         # Add a per-node delay so that deferred nodes do not all retry at the same time.
         self._retry_time_by_source[link.peer] = (
-            now + pace.hello_retry_ms + 97 * self.settings.node % pace.hello_retry_ms
+            now + timers.hello_retry_ms + 97 * self.settings.node % timers.hello_retry_ms
         )
         self._set_unsynced_reason(f"node {link.peer} is busy with another snapshot")
-        self.incoming = None
+        self.incoming_snapshot = None
 
     def on_snapshot(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
         """Store the records of a snapshot frame from the peer that this node is syncing from.
@@ -281,7 +285,7 @@ class AntiEntropy:
         pull.has_missing_frames |= frame.sequence > pull.next_frame_number
 
     def _find_incoming_snapshot(self, link: PeerLink, request_id: int) -> IncomingSnapshot | None:
-        pull = self.incoming
+        pull = self.incoming_snapshot
         is_meant = pull is not None and (pull.source_node, pull.request_id) == (
             link.peer,
             request_id,
@@ -293,7 +297,7 @@ class AntiEntropy:
 
         One SYNC_ACK frame to the sending peer covers all of them and reports any gap.
         """
-        pull = self.incoming
+        pull = self.incoming_snapshot
         if pull is not None and pull.is_ack_pending:
             gap, pull.is_ack_pending, pull.has_missing_frames = (
                 pull.has_missing_frames,
@@ -308,7 +312,7 @@ class AntiEntropy:
         self, link: PeerLink, request_id: int, next_frame_number: int, has_gap: bool = False
     ) -> None:
         ack = SyncAck(request_id, has_gap)
-        self.wire.send_frame(link, FrameKind.SYNC_ACK, next_frame_number, ack.encode())
+        self.outbox.send_frame(link, FrameKind.SYNC_ACK, next_frame_number, ack.encode())
 
     def on_snapshot_end(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
         """Handle a peer's SNAPSHOT_END frame, which ends the snapshot that this node is receiving.
@@ -336,7 +340,7 @@ class AntiEntropy:
     def _finish_incoming_snapshot(
         self, link: PeerLink, snapshot: IncomingSnapshot, now: int
     ) -> None:
-        self.incoming = None
+        self.incoming_snapshot = None
         self._last_completed_request = (snapshot.source_node, snapshot.request_id)
         # a change missed during the snapshot may not have been included in it
         if not link.receiver.has_missed_changes:
@@ -351,8 +355,8 @@ class AntiEntropy:
             "new": snapshot.changed_records,
             "at": now,
         }
-        self.wire.counters["snapshots"] += 1
-        self.wire.counters["repaired"] += snapshot.changed_records
+        self.outbox.counters["snapshots"] += 1
+        self.outbox.counters["repaired"] += snapshot.changed_records
         if snapshot.is_source_synced and not self.has_baseline:
             self.declare_baseline(
                 f"by a snapshot of node {snapshot.source_node}, {snapshot.record_count} records"
@@ -365,7 +369,10 @@ class AntiEntropy:
         it equals the local checksum, nothing is missing, so the next snapshot request to that peer
         is postponed.
         """
-        if self.replication.are_digests_complete and root_digest == self.replication.digests.root:
+        if (
+            self.replication.are_digests_complete
+            and root_digest == self.replication.digests.root_digest
+        ):
             link.digests_matched_at = now
             if link.receiver.quarantined_version:
                 link.receiver.quarantined_version = 0
@@ -382,18 +389,18 @@ class AntiEntropy:
         replies with SYNC_LATER instead.
         """
         ask = SyncRequest.decode(frame.body)
-        serving = self.outgoing
+        serving = self.outgoing_snapshot
         if serving is not None and serving.peer == link.peer:
             if serving.request_id == ask.request_id:
                 self._retransmit(link, serving)
                 return
             if ask.request_id > serving.request_id:
-                self.outgoing = None  # the peer abandoned its previous request
+                self.outgoing_snapshot = None  # the peer abandoned its previous request
         busy = self._queued_request is not None and self._queued_request[0] != link.peer
-        if self.outgoing is not None or busy or not self.replication.are_digests_complete:
+        if self.outgoing_snapshot is not None or busy or not self.replication.are_digests_complete:
             self.deferred_peers[link.peer] = now + 2 * self.settings.timers.hello_retry_ms
             body = SNAPSHOT_HEADER_STRUCT.pack(ask.request_id)
-            self.wire.send_frame(link, FrameKind.SYNC_LATER, 0, body)
+            self.outbox.send_frame(link, FrameKind.SYNC_LATER, 0, body)
             return
         self.deferred_peers.pop(link.peer, None)
         self._queued_request = (link.peer, ask)
@@ -408,9 +415,9 @@ class AntiEntropy:
             return
         peer, ask = self._queued_request
         self._queued_request = None
-        wanted = self.replication.digests.differing_buckets(ask.bucket_checksums)
-        self.outgoing = OutgoingSnapshot(
-            peer, ask.request_id, wanted, self.replication.disabled, now
+        bucket_mask = self.replication.digests.differing_buckets(ask.bucket_checksums)
+        self.outgoing_snapshot = OutgoingSnapshot(
+            peer, ask.request_id, bucket_mask, self.replication.disabled_tables, now
         )
 
     def on_sync_ack(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
@@ -420,7 +427,7 @@ class AntiEntropy:
         retransmitted.
         """
         ack = SyncAck.decode(frame.body)
-        serving = self.outgoing
+        serving = self.outgoing_snapshot
         if serving is None or serving.peer != link.peer or serving.request_id != ack.request_id:
             return
         serving.on_ack(frame.sequence, now)
@@ -439,7 +446,7 @@ class AntiEntropy:
 
     def _serve_snapshot(self, now: int) -> bool:
         self._start_outgoing_snapshot(now)
-        serving = self.outgoing
+        serving = self.outgoing_snapshot
         if serving is None:
             return False
         link = self.links[serving.peer]
@@ -447,7 +454,7 @@ class AntiEntropy:
             not link.next_hop
             or now - serving.last_progress_at >= self.settings.timers.snapshot_timeout_ms
         ):
-            self.outgoing = None
+            self.outgoing_snapshot = None
             return False
         frames = serving.next_frames(self.replication.store, self.settings.snapshot_window)
         is_searching = serving.end_message is None and not serving.frames_in_flight
@@ -458,14 +465,14 @@ class AntiEntropy:
             # so that a long scan does not time out on either side
             frames.append(serving.build_frame())
         for number, body in frames:
-            self.wire.send_frame(link, FrameKind.SNAPSHOT, number, body)
+            self.outbox.send_frame(link, FrameKind.SNAPSHOT, number, body)
             serving.last_sent_at = now
         if serving.are_records_acked and not serving.is_end_message_sent:
             self._send_snapshot_end(link, serving)
             serving.is_end_message_sent = True
             serving.last_sent_at = now
         if serving.is_end_message_acked:
-            self.outgoing = None
+            self.outgoing_snapshot = None
         elif now - serving.last_sent_at >= self.settings.timers.retransmit_ms:
             serving.last_sent_at = now
             self._retransmit(link, serving)
@@ -476,13 +483,13 @@ class AntiEntropy:
 
     def _retransmit(self, link: PeerLink, snapshot: OutgoingSnapshot) -> None:
         for number, body in snapshot.frames_in_flight:
-            self.wire.send_frame(link, FrameKind.SNAPSHOT, number, body)
+            self.outbox.send_frame(link, FrameKind.SNAPSHOT, number, body)
         if snapshot.are_records_acked:
             self._send_snapshot_end(link, snapshot)
 
     def _send_snapshot_end(self, link: PeerLink, snapshot: OutgoingSnapshot) -> None:
         assert snapshot.end_message is not None
-        self.wire.send_frame(
+        self.outbox.send_frame(
             link, FrameKind.SNAPSHOT_END, snapshot.next_frame_number, snapshot.end_message.encode()
         )
 
@@ -492,14 +499,14 @@ class AntiEntropy:
         A node that joins the cluster requests its snapshot from the peer with the lowest number.
         """
         waiting = sum(until > now for until in self.deferred_peers.values())
-        return waiting + (self.outgoing is not None)
+        return waiting + (self.outgoing_snapshot is not None)
 
     def abort_snapshots_with_peer(self, peer: int) -> None:
         """Abort any snapshot exchange with a peer that has restarted or is gone."""
-        if self.outgoing is not None and self.outgoing.peer == peer:
-            self.outgoing = None
+        if self.outgoing_snapshot is not None and self.outgoing_snapshot.peer == peer:
+            self.outgoing_snapshot = None
         if self._queued_request is not None and self._queued_request[0] == peer:
             self._queued_request = None
-        if self.incoming is not None and self.incoming.source_node == peer:
-            self.incoming = None
+        if self.incoming_snapshot is not None and self.incoming_snapshot.source_node == peer:
+            self.incoming_snapshot = None
             self._set_unsynced_reason(f"node {peer} went down while sending its snapshot")

@@ -98,11 +98,11 @@ def encode_backlog_entry(table: int, key: bytes) -> bytes:
 
 def append_backlog_entry(buffer: BytesBuilder, table: int, key: bytes) -> int:
     """Append an encoded backlog entry to the buffer `buffer`."""
-    at = buffer.used
+    offset = buffer.length
     buffer.add(_EMPTY_ENTRY_HEADER)
     p = buffer.buffer
-    p[at] = table
-    put_u16(p, at + 1, len(key))
+    p[offset] = table
+    put_u16(p, offset + 1, len(key))
     buffer.add(key)
     return 0
 
@@ -116,14 +116,14 @@ def decode_backlog_entries(
     """
     p = encoded_entries
     size = len(encoded_entries)
-    at = 0
+    offset = 0
     found: list[BacklogEntry] = []
-    while at < size and len(found) < limit:
-        key_at = at + ENTRY_HEADER_BYTES
-        end = key_at + get_u16(p, at + 1)
+    while offset < size and len(found) < limit:
+        key_at = offset + ENTRY_HEADER_BYTES
+        end = key_at + get_u16(p, offset + 1)
         if skip_count:
             skip_count -= 1
         else:
-            found.append((p[at], encoded_entries[key_at:end]))
-        at = end
+            found.append((p[offset], encoded_entries[key_at:end]))
+        offset = end
     return found

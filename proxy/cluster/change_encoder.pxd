@@ -15,10 +15,10 @@ cdef bytes _EMPTY_BATCH_HEADER
 @cython.final
 cdef class ChangeEncoder:
     cdef readonly dict batches
-    cdef readonly long long count, start
+    cdef readonly long long change_count, start_position
     cdef readonly AntiEntropyDigests digests
     cdef dict codecs
-    cdef set disabled
+    cdef set disabled_tables
     cdef BytesBuilder _backlog_entries, _batch
     cdef long long _batch_start_position
     cdef unsigned int _batch_record_count, _delta_count, _table

@@ -39,14 +39,17 @@ class ChangeEncoder:
     """
 
     def __init__(
-        self, digests: AntiEntropyDigests, codecs: Mapping[int, RecordCodec], disabled: set[int]
+        self,
+        digests: AntiEntropyDigests,
+        codecs: Mapping[int, RecordCodec],
+        disabled_tables: set[int],
     ) -> None:
         self.digests = digests
         self.codecs = codecs
-        self.disabled = disabled  # tables that are not replicated
+        self.disabled_tables = disabled_tables  # tables that are not replicated
         self.batches: dict[int, Batch] = {}
-        self.count = 0  # number of changes
-        self.start = 0  # backlog position of the first change
+        self.change_count = 0  # number of changes
+        self.start_position = 0  # backlog position of the first change
         self._backlog_entries = BytesBuilder()
         self._batch = BytesBuilder()
         self._batch_start_position = self._batch_record_count = self._delta_count = (
@@ -65,8 +68,8 @@ class ChangeEncoder:
         """
         self.batches.clear()
         self._backlog_entries.reset()
-        self.count = 0
-        self.start = backlog_position
+        self.change_count = 0
+        self.start_position = backlog_position
         self._open_batch()
 
     def select_record(self, table: int, key: bytes) -> int:
@@ -98,11 +101,11 @@ class ChangeEncoder:
         codec.compute_fingerprints(body)
         static_hash = codec.hash_static_part(body)
         change_kind = self.digests.update_by_hash(
-            self._key_hash, codec.live_fingerprint, codec.dead_fingerprint, static_hash
+            self._key_hash, codec.live_fingerprint, codec.tombstone_fingerprint, static_hash
         )
         if change_kind == _SAME_STATIC_PART:
             # count it before the batch can be closed
-            self._delta_count += self._table not in self.disabled
+            self._delta_count += self._table not in self.disabled_tables
             self._append_change(codec.encode_delta(body, static_hash))
         elif change_kind:
             self._append_change(body)
@@ -110,13 +113,14 @@ class ChangeEncoder:
 
     def _append_change(self, body: bytes) -> int:
         append_backlog_entry(self._backlog_entries, self._table, self._key)
-        self.count += 1
-        if self._table not in self.disabled:
+        self.change_count += 1
+        if self._table not in self.disabled_tables:
             append_frame_record(self._batch, self._table, self._key, body)
             self._batch_record_count += 1
         if (
-            self.start + self.count - self._batch_start_position == _MAX_BATCH_RECORDS
-            or self._batch.used >= _BATCH_BYTES
+            self.start_position + self.change_count - self._batch_start_position
+            == _MAX_BATCH_RECORDS
+            or self._batch.length >= _BATCH_BYTES
         ):
             self._close_batch()
         return 0
@@ -126,12 +130,12 @@ class ChangeEncoder:
 
         Return the encoded keys of all changed records, to be appended to the replication backlog.
         """
-        if self.start + self.count > self._batch_start_position:
+        if self.start_position + self.change_count > self._batch_start_position:
             self._close_batch()
         return self._backlog_entries.to_bytes()
 
     def _open_batch(self) -> int:
-        self._batch_start_position = self.start + self.count
+        self._batch_start_position = self.start_position + self.change_count
         self._batch_record_count = self._delta_count = 0
         self._batch.reset()
         self._batch.add(_EMPTY_BATCH_HEADER)
@@ -139,7 +143,7 @@ class ChangeEncoder:
 
     def _close_batch(self) -> int:
         """Finish the current batch of changed records, queue it and start a new one."""
-        upto = self.start + self.count
+        upto = self.start_position + self.change_count
         p = self._batch.buffer
         put_u64(p, 0, self._batch_start_position)
         put_u32(p, _RECORD_COUNT_OFFSET, self._batch_record_count)

@@ -57,22 +57,22 @@ class Cluster:
         synced: bool = False,
         places: ChannelCounters | None = None,
     ) -> None:
-        pace = settings.timers
+        timers = settings.timers
         self.settings = settings
-        self.wire = ClusterOutbox(settings, epoch)
+        self.outbox = ClusterOutbox(settings, epoch)
         self.membership = Membership(
-            settings.node, settings.peers, pace.failure_timeout_ms, settings.rerouting
+            settings.node, settings.peers, timers.failure_timeout_ms, settings.rerouting
         )
-        self.links = {p: PeerLink(p, pace, settings.window) for p in sorted(settings.peers)}
-        self.tags = SharingTags(settings.node, settings.tags, settings.max_lead_ms)
-        self.counts = ClusterWideCounts(pace.counts_expiry_ms)
+        self.links = {p: PeerLink(p, timers, settings.send_window) for p in sorted(settings.peers)}
+        self.tags = SharingTags(settings.node, settings.tags, settings.max_clock_lead_ms)
+        self.counts = ClusterWideCounts(timers.counts_expiry_ms)
         self.replication = Replication(
-            settings, store, clock, self.wire, self.membership, self.links
+            settings, store, clock, self.outbox, self.membership, self.links
         )
         self.anti_entropy = AntiEntropy(
-            settings, self.replication, self.wire, self.membership, self.links, synced
+            settings, self.replication, self.outbox, self.membership, self.links, synced
         )
-        self.quotas = QuotaCoordinator(settings, self.wire, self.links, places)
+        self.quotas = QuotaCoordinator(settings, self.outbox, self.links, places)
         self.replication.supports_quotas = places is not None
         self.enabled = True
         self.steady_clock_base_ms = 0  # see proxy/dialog/clock_steps.py; 0 without dialogs
@@ -82,7 +82,7 @@ class Cluster:
         self._link_check_at = self._next_heartbeat_at = -1
         # Heartbeat interval while idle. At least four heartbeats fit into the failure timeout.
         self._idle_heartbeat_ms = max(
-            pace.heartbeat_ms, min(3 * pace.heartbeat_ms // 2, pace.failure_timeout_ms // 4)
+            timers.heartbeat_ms, min(3 * timers.heartbeat_ms // 2, timers.failure_timeout_ms // 4)
         )
         self._heartbeat_delay_ms = 0  # extra delay of the next heartbeat, to coincide with a peer's
         self._next_counts_report_at = self._next_counts_refresh_at = self._next_sweep_at = -1
@@ -115,8 +115,8 @@ class Cluster:
             frame = decode(data)
             self._dispatch_frame(frame, now, wall)
         except BadFrame as bad:
-            self.wire.counters["bad_frames"] += 1
-            self.wire.log_event("bad frame", str(bad))
+            self.outbox.counters["bad_frames"] += 1
+            self.outbox.log_event("bad frame", str(bad))
 
     def _dispatch_frame(self, frame: Frame, now: int, wall: int) -> None:
         link = self.links.get(frame.sender)
@@ -127,9 +127,9 @@ class Cluster:
             return
         handler = self._handlers.get(frame.kind)
         if handler is None:
-            self.wire.counters["unknown_frames"] += 1
+            self.outbox.counters["unknown_frames"] += 1
         elif not self._check_epoch(link, frame):
-            self.wire.counters["stale_frames"] += 1
+            self.outbox.counters["stale_frames"] += 1
         elif self.enabled or frame.kind == FrameKind.BEAT:
             link.unanswered_requests = 0
             if frame.kind not in ROUTINE_FRAME_KINDS:
@@ -145,7 +145,7 @@ class Cluster:
         if not known or frame.relay_hop_count or not self.settings.rerouting:
             raise BadFrame(f"a frame for node {frame.destination}")
         if self.enabled and self.membership.has_two_way_link(frame.destination, now):
-            self.wire.queue_relayed_frame(frame)
+            self.outbox.queue_relayed_frame(frame)
 
     def _check_epoch(self, link: PeerLink, frame: Frame) -> bool:
         """Return False if the frame is from an earlier epoch (process run) of the peer.
@@ -159,12 +159,12 @@ class Cluster:
         return True
 
     def _on_peer_restart(self, link: PeerLink, epoch: int) -> None:
-        following = link.receiver
-        following.epoch = epoch
-        following.position = 0
-        following.hello_retry_at = 0
-        following.quarantined_version = 0
-        following.handle_event(LinkEvent.PEER_RESTARTED)
+        receiver = link.receiver
+        receiver.epoch = epoch
+        receiver.position = 0
+        receiver.hello_retry_at = 0
+        receiver.quarantined_version = 0
+        receiver.handle_event(LinkEvent.PEER_RESTARTED)
         link.sender.stop_sending()
         link.is_ack_pending = link.has_gap = False
         self.anti_entropy.abort_snapshots_with_peer(link.peer)
@@ -178,35 +178,35 @@ class Cluster:
         for link in self.links.values():
             self.replication.send_pending_ack(link)
         self.anti_entropy.send_pending_sync_ack()
-        outbox, self.wire.outbox = self.wire.outbox, []
+        outbox, self.outbox.frames = self.outbox.frames, []
         return outbox
 
     def drain_log_events(self) -> list[tuple[str, str]]:
         """Return and clear the pending log events."""
-        events, self.wire.events = self.wire.events, []
+        events, self.outbox.events = self.outbox.events, []
         return events
 
     # -- timers ------------------------------------------------------------------------------------
 
     def tick(self, now: int, wall: int) -> int:
         """Run the timers that are due and return the latest time to call this method again."""
-        looks = now >= self._link_check_at
-        if looks:
+        is_link_check_due = now >= self._link_check_at
+        if is_link_check_due:
             for link in self.links.values():
                 self._check_link(link, now, wall)
             self.replication.negotiate_optional_tables(now)
-        more = self.replication.process_local_changes(now, wall)
-        if looks:
-            gives = self.enabled and self.anti_entropy.tick(now)
-            self._link_check_at = now if gives else self._next_link_check(now)
-            more |= gives
+        has_more = self.replication.process_local_changes(now, wall)
+        if is_link_check_due:
+            has_snapshot_work = self.enabled and self.anti_entropy.tick(now)
+            self._link_check_at = now if has_snapshot_work else self._next_link_check(now)
+            has_more |= has_snapshot_work
         if now >= self._next_heartbeat_at:
             self._send_heartbeat(now, wall)
         if now >= self._next_counts_report_at:
             self._send_counts(now)
         if now >= self.quotas.next_tick_at:
             self.quotas.tick(now)
-        return now if more else self.next_deadline()
+        return now if has_more else self.next_deadline()
 
     def _next_link_check(self, now: int) -> int:
         """Return the time at which the peer links and snapshot transfers must be checked next.
@@ -220,9 +220,9 @@ class Cluster:
             p.last_seen_at + self.membership.failure_timeout_ms
             for p in self.membership.peers.values()
         ]
-        wanted = [at for at in silences if at > now]
-        wanted += [link.receiver.resync_at for link in self.links.values() if link.next_hop]
-        return max(now + LINK_CHECK_INTERVAL_MS, min(wanted, default=now + SWEEP_INTERVAL_MS))
+        deadlines = [deadline for deadline in silences if deadline > now]
+        deadlines += [link.receiver.resync_at for link in self.links.values() if link.next_hop]
+        return max(now + LINK_CHECK_INTERVAL_MS, min(deadlines, default=now + SWEEP_INTERVAL_MS))
 
     def _has_nothing_to_do(self) -> bool:
         """Return True if replication is idle, so that only heartbeats must be sent for now."""
@@ -251,22 +251,24 @@ class Cluster:
         takes_part = self.enabled and self.membership.is_peer_enabled(link.peer)
         hop = self.membership.next_hop(link.peer, now) if takes_part else 0
         if hop != link.next_hop:
-            self.wire.log_event("next hop", f"node {link.peer} is reached via {hop or 'no route'}")
+            self.outbox.log_event(
+                "next hop", f"node {link.peer} is reached via {hop or 'no route'}"
+            )
             link.hello_wait_since = now
         link.next_hop = hop
-        following = link.receiver
-        if hop and following.state == LinkState.DOWN:
-            following.handle_event(LinkEvent.UP)
-            following.hello_retry_at = link.unanswered_requests = 0
+        receiver = link.receiver
+        if hop and receiver.state == LinkState.DOWN:
+            receiver.handle_event(LinkEvent.UP)
+            receiver.hello_retry_at = link.unanswered_requests = 0
             self._next_counts_report_at = (
                 self._next_counts_refresh_at
             ) = -1  # the peer has not received our counts
-            self.wire.log_event("node up", f"node {link.peer}")
-        elif not hop and following.state != LinkState.DOWN:
-            following.handle_event(LinkEvent.LOST)
+            self.outbox.log_event("node up", f"node {link.peer}")
+        elif not hop and receiver.state != LinkState.DOWN:
+            receiver.handle_event(LinkEvent.LOST)
             link.sender.stop_sending()
             self.anti_entropy.abort_snapshots_with_peer(link.peer)
-            self.wire.log_event("node down", f"node {link.peer}")
+            self.outbox.log_event("node down", f"node {link.peer}")
         if hop:
             self.replication.send_hello(link, now, wall)
             self.replication.repeat_welcome(link, now)
@@ -278,10 +280,10 @@ class Cluster:
         self._next_heartbeat_at = now + beat_ms + self._heartbeat_delay_ms
         self._heartbeat_delay_ms = 0
         self._heartbeat_sequence += 1
-        beat = ClusterHeartbeat(
+        heartbeat = ClusterHeartbeat(
             wall,
             self.replication.replicated_until_ms,
-            self.replication.digests.root,
+            self.replication.digests.root_digest,
             self.replication.backlog.head,
             self.anti_entropy.has_baseline,
             self.settings.seed,
@@ -291,12 +293,12 @@ class Cluster:
             tuple(self.tags.heartbeat_entries()),
             self.steady_clock_base_ms and self.steady_clock_base_ms + now,
         )
-        self.wire.send_heartbeat(tuple(self.links), self._heartbeat_sequence, beat.encode())
+        self.outbox.send_heartbeat(tuple(self.links), self._heartbeat_sequence, heartbeat.encode())
 
     def _on_heartbeat(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
-        beat = ClusterHeartbeat.decode(frame.body)
+        heartbeat = ClusterHeartbeat.decode(frame.body)
         before = self.membership.peers[link.peer].last_heartbeat
-        if before is None or beat[HEARTBEAT_STATE_FIELDS] != before[HEARTBEAT_STATE_FIELDS]:
+        if before is None or heartbeat[HEARTBEAT_STATE_FIELDS] != before[HEARTBEAT_STATE_FIELDS]:
             self._link_check_at = -1
         if not self.membership.is_peer_alive(link.peer, now):
             # the peer may not have noticed the outage, so its state can be unchanged
@@ -310,16 +312,16 @@ class Cluster:
             # align our heartbeats with the peer's to save a wake-up
             self._next_heartbeat_at = self._next_counts_report_at = now
             self._heartbeat_delay_ms = self.settings.timers.heartbeat_ms // 8
-        self.membership.on_heartbeat(link.peer, frame.epoch, beat, now, wall)
+        self.membership.on_heartbeat(link.peer, frame.epoch, heartbeat, now, wall)
         if self.enabled:
-            self.anti_entropy.on_peer_root_digest(link, beat.root_digest, now)
+            self.anti_entropy.on_peer_root_digest(link, heartbeat.root_digest, now)
         if self.is_idle and self._link_check_at > now:
             self._link_check_at = self._next_link_check(now)  # restart the failure timeout
-        lead_ms = self.membership.allowed_clock_lead_ms(link.peer, self.settings.max_lead_ms)
-        for name, epoch, holder in beat.sharing_tags:
+        lead_ms = self.membership.allowed_clock_lead_ms(link.peer, self.settings.max_clock_lead_ms)
+        for name, epoch, holder in heartbeat.sharing_tags:
             if self.tags.on_peer_tag(name, epoch, holder, wall, lead_ms):
                 text = f"{name} is held by {holder or 'no node'} since {epoch}"
-                self.wire.log_event("sharing tag changed", text)
+                self.outbox.log_event("sharing tag changed", text)
 
     def _on_bye(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
         self.membership.mark_down(link.peer)
@@ -333,7 +335,7 @@ class Cluster:
         The peers then need not wait for the heartbeat timeout. `idle` is True if no worker is left
         that could route a call to a gateway.
         """
-        self.wire.send_bye(tuple(self.links), bytes((idle,)))
+        self.outbox.send_bye(tuple(self.links), bytes((idle,)))
 
     # -- tags, counts, administration --------------------------------------------------------------
 
@@ -353,12 +355,12 @@ class Cluster:
         return epoch
 
     def _announce_tags(self, now: int, text: str) -> None:
-        self.wire.log_event("sharing tag changed", text)
+        self.outbox.log_event("sharing tag changed", text)
         self._next_heartbeat_at = now  # announce it at the next tick
 
     def _send_counts(self, now: int) -> None:
-        pace = self.settings.timers
-        self._next_counts_report_at = now + pace.counts_interval_ms
+        timers = self.settings.timers
+        self._next_counts_report_at = now + timers.counts_interval_ms
         if self.is_idle and not self.counts.local_counts:
             self._next_counts_report_at = max(
                 self._next_counts_report_at, self._next_heartbeat_at
@@ -367,35 +369,35 @@ class Cluster:
             self._next_sweep_at = now + SWEEP_INTERVAL_MS
             self.counts.expire_peer_counts(now)
         if now >= self._next_counts_refresh_at:
-            self._next_counts_refresh_at = now + pace.counts_refresh_ms
-            told = self.counts.drain_all_local_counts()
+            self._next_counts_refresh_at = now + timers.counts_refresh_ms
+            all_counts = self.counts.drain_all_local_counts()
         else:
-            told = self.counts.drain_changed_counts()
+            all_counts = self.counts.drain_changed_counts()
         self._counts_sequence += 1
-        for start in range(0, len(told), bounds.COUNTS_PER_FRAME):
-            body = CountsReport(tuple(told[start : start + bounds.COUNTS_PER_FRAME])).encode()
+        for start in range(0, len(all_counts), bounds.COUNTS_PER_FRAME):
+            body = CountsReport(tuple(all_counts[start : start + bounds.COUNTS_PER_FRAME])).encode()
             for link in self.links.values():
-                self.wire.send_frame(link, FrameKind.COUNTS, self._counts_sequence, body)
+                self.outbox.send_frame(link, FrameKind.COUNTS, self._counts_sequence, body)
 
     def _on_counts(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
-        told = CountsReport.decode(frame.body)
+        counts_report = CountsReport.decode(frame.body)
         refused = self.counts.on_peer_counts(
-            link.peer, frame.epoch, frame.sequence, list(told.counts), now
+            link.peer, frame.epoch, frame.sequence, list(counts_report.counts), now
         )
         if refused:
-            self.wire.counters["counts_refused"] += refused
+            self.outbox.counters["counts_refused"] += refused
 
     def set_peers(self, peers: tuple[int, ...], priorities: dict[int, int]) -> None:
         """Replace the list of cluster peers (clusterer_reload, clusterer_remove_node)."""
-        for peer in [each for each in self.links if each not in peers]:
+        for peer in [link for link in self.links if link not in peers]:
             self.anti_entropy.abort_snapshots_with_peer(peer)
             self.counts.drop_node_counts(peer)
             del self.links[peer]
-            self.wire.log_event("node removed", f"node {peer}")
+            self.outbox.log_event("node removed", f"node {peer}")
         self.membership.set_peers(peers, priorities)
         for peer in peers:
             if peer not in self.links:
-                self.links[peer] = PeerLink(peer, self.settings.timers, self.settings.window)
+                self.links[peer] = PeerLink(peer, self.settings.timers, self.settings.send_window)
         self._link_check_at = self._next_heartbeat_at = -1
 
     def resync_now(self, now: int) -> bool:
@@ -424,7 +426,7 @@ class Cluster:
 
     def set_table_replication(self, table: int, enabled: bool, now: int) -> None:
         """Enable or disable replication of a table, both ways (clusterer_set_cap_status)."""
-        disabled = self.replication.disabled
+        disabled = self.replication.disabled_tables
         if enabled and table in disabled:
             disabled.discard(table)
             # changes were omitted, so the peers must resynchronize too

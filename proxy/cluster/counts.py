@@ -13,8 +13,8 @@ from itertools import islice
 from proxy.limits import bounds
 
 CountKey = tuple[int, bytes]  # kind, name
-PROFILE = 1
-PIPE = 2
+PROFILE_COUNT = 1
+RATE_LIMIT_COUNT = 2
 
 
 PeerCountKey = tuple[int, int, bytes]  # node, kind, name
@@ -37,7 +37,7 @@ class ClusterWideCounts:
     def __init__(self, expire_ms: int) -> None:
         self.expire_ms = expire_ms
         self.local_counts: dict[CountKey, int] = {}
-        self.disabled: set[int] = set()  # kinds disabled by an operator
+        self.disabled_kinds: set[int] = set()  # kinds disabled by an operator
         self._changed_local_counts: dict[CountKey, int] = {}
         # counts that fell to zero; sent once more in case a frame is lost
         self._zeroed_local_counts: set[CountKey] = set()
@@ -51,7 +51,7 @@ class ClusterWideCounts:
         """Set this node's value of a dialog profile count or rate-limit count."""
         if count < 0:
             raise ValueError("a count must not be negative")
-        if kind in self.disabled:
+        if kind in self.disabled_kinds:
             count = 0
         if self.local_counts.get((kind, name), 0) == count:
             return
@@ -98,7 +98,7 @@ class ClusterWideCounts:
             peer_counts.epoch = epoch
             self.drop_node_counts(node)
         for kind, name, count in counts:
-            if kind in self.disabled:
+            if kind in self.disabled_kinds:
                 continue
             old = peer_counts.counts.get((kind, name))
             if old is not None and old[1] >= sequence:
@@ -119,9 +119,9 @@ class ClusterWideCounts:
         `kind` selects which of the two. This implements `clusterer_set_cap_status`.
         """
         if enabled:
-            self.disabled.discard(kind)
+            self.disabled_kinds.discard(kind)
             return
-        self.disabled.add(kind)
+        self.disabled_kinds.add(kind)
         for known, name in list(self.local_counts):
             self.set_local_count(known, name, self.local_counts[known, name])
         for node, peer_counts in self._counts_by_peer.items():

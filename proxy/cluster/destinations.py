@@ -69,14 +69,14 @@ class GatewayStateStore:
         """Replace a state record with a tombstone; return False if there was no record."""
         return self._write(state_record_key(kind, subject), None, now_ms)
 
-    def get(self, kind: bytes, about: bytes) -> GatewayStateRecord | None:
+    def get(self, kind: bytes, subject: bytes) -> GatewayStateRecord | None:
         """Return a piece of replicated gateway state, or None if it is not stored.
 
-        `kind` is the type of state, such as health, and `about` names the gateway or node that it
+        `kind` is the type of state, such as health, and `subject` names the gateway or node that it
         describes.
         """
-        key = state_record_key(kind, about)
-        body = self.table.read_with_stamp(key)[0]
+        key = state_record_key(kind, subject)
+        body = self.table.read_with_commit_stamp(key)[0]
         return None if body is None else decode_state_record(key, body)
 
     def records_of_kind(self, kind: bytes) -> Iterator[GatewayStateRecord]:
@@ -89,7 +89,7 @@ class GatewayStateStore:
 
     def _write(self, key: bytes, payload: bytes | None, now_ms: int) -> bool:
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            body, stamp = self.table.read_with_stamp(key)
+            body, commit_stamp = self.table.read_with_commit_stamp(key)
             known = (
                 merge.extract_record_payload(body)
                 if body is not None and CODEC.is_valid_body(body)
@@ -102,10 +102,10 @@ class GatewayStateStore:
             )
             version = self.clock.next_version(now_ms, floor)
             if payload is None:
-                made = merge.encode_tombstone(version, self.node)
+                tombstone = merge.encode_tombstone(version, self.node)
             else:
-                made = merge.encode_live_record(version, self.node, payload)
-            if commit_state_record(self.table, key, stamp, made):
+                tombstone = merge.encode_live_record(version, self.node, payload)
+            if commit_state_record(self.table, key, commit_stamp, tombstone):
                 return True
         raise LockTimeout(f"too many concurrent changes to the state of {key!r}")
 
@@ -140,12 +140,15 @@ def commit_state_record(
     return table.commit(key, change_stamp, body, due, 0)
 
 
-def sweep_tombstones(table: DestinationTable, now_s: int, before: int) -> int:
-    """Delete the tombstones with versions below `before` and return their number."""
+def sweep_tombstones(table: DestinationTable, now_s: int, cutoff_version: int) -> int:
+    """Delete the tombstones with versions below `cutoff_version` and return their number."""
     dropped = 0
     for keys in iter_batches(partial(table.scan_expired, now_s), SCAN_BATCH_SIZE):
         for key in keys:
-            body, stamp = table.read_with_stamp(key)
-            if body is not None and CODEC.remove_expired_parts(body, 0, now_s, 0, before) is None:
-                dropped += commit_state_record(table, key, stamp, None)
+            body, commit_stamp = table.read_with_commit_stamp(key)
+            if (
+                body is not None
+                and CODEC.remove_expired_parts(body, 0, now_s, 0, cutoff_version) is None
+            ):
+                dropped += commit_state_record(table, key, commit_stamp, None)
     return dropped

@@ -22,7 +22,7 @@ cpdef unsigned long long _record_checksum(
 @cython.final
 cdef class AntiEntropyDigests:
     cdef bytearray _bucket_checksums
-    cdef readonly unsigned long long root
+    cdef readonly unsigned long long root_digest
     cdef FingerprintTable _live_fingerprints
     cdef dict _tombstone_fingerprints
 
@@ -36,7 +36,7 @@ cdef class AntiEntropyDigests:
     cpdef int prefetch_records(self, list records) except -1
     @cython.locals(old_live="unsigned long long", stamps=FingerprintTable,
                    old_dead="unsigned long long",
-                   change="unsigned long long", at=Py_ssize_t, p="unsigned char *", found=int)
+                   change="unsigned long long", offset=Py_ssize_t, p="unsigned char *", found=int)
     cpdef int update_by_hash(self, unsigned long long key_hash, unsigned long long live_hash,
         unsigned long long tombstone_hash,
                   unsigned long long static_hash) except -1

@@ -43,13 +43,13 @@ from proxy.versions.record_codec import RecordCodec
 if not cython.compiled:
     from proxy.shm.words import get_u64, put_u64
 
-BUCKETS = 4096
-CHECKSUMS_BYTES = 8 * BUCKETS
+BUCKET_COUNT = 4096
+CHECKSUMS_BYTES = 8 * BUCKET_COUNT
 CHANGED = 1  # result of `AntiEntropyDigests.update_record`: the record has changed
 SAME_STATIC_PART = 2  # it has changed, but its static part is the same as when it was last sent
 _CHANGED = CHANGED
 _SAME_STATIC_PART = SAME_STATIC_PART
-_BUCKET_MASK = BUCKETS - 1
+_BUCKET_MASK = BUCKET_COUNT - 1
 _U64_MASK = 0xFFFFFFFFFFFFFFFF  # a literal this large would be compiled to a Python int
 
 
@@ -89,7 +89,7 @@ class AntiEntropyDigests:
 
     def __init__(self) -> None:
         self._bucket_checksums = bytearray(CHECKSUMS_BYTES)  # little-endian
-        self.root = 0
+        self.root_digest = 0
         self._live_fingerprints = FingerprintTable()
         self._tombstone_fingerprints: dict[int, int] = {}  # only of records with tombstones
 
@@ -128,8 +128,8 @@ class AntiEntropyDigests:
         those of `AntiEntropyDigests.update_record`.
         """
         stamps = self._live_fingerprints
-        at = stamps.find_entry_offset(key_hash)
-        old_live = stamps.fingerprint_at_offset(at)
+        offset = stamps.find_entry_offset(key_hash)
+        old_live = stamps.fingerprint_at_offset(offset)
         old_dead = (
             self._tombstone_fingerprints.get(key_hash, 0) if self._tombstone_fingerprints else 0
         )
@@ -137,10 +137,10 @@ class AntiEntropyDigests:
             return 0
         found = (
             _SAME_STATIC_PART
-            if static_hash and stamps.static_hash_at_offset(at) == static_hash
+            if static_hash and stamps.static_hash_at_offset(offset) == static_hash
             else _CHANGED
         )
-        stamps.write_entry(at, key_hash, live_hash, static_hash)
+        stamps.write_entry(offset, key_hash, live_hash, static_hash)
         if tombstone_hash:
             self._tombstone_fingerprints[key_hash] = tombstone_hash
         elif old_dead:
@@ -149,10 +149,10 @@ class AntiEntropyDigests:
             _record_checksum(key_hash, live_hash, tombstone_hash)
             - _record_checksum(key_hash, old_live, old_dead)
         ) & _U64_MASK
-        at = 8 * (key_hash & _BUCKET_MASK)
+        offset = 8 * (key_hash & _BUCKET_MASK)
         p = self._bucket_checksums
-        put_u64(p, at, (get_u64(p, at) + change) & _U64_MASK)
-        self.root = (self.root + change) & _U64_MASK
+        put_u64(p, offset, (get_u64(p, offset) + change) & _U64_MASK)
+        self.root_digest = (self.root_digest + change) & _U64_MASK
         return found
 
     def is_record_unchanged(
@@ -179,7 +179,7 @@ class AntiEntropyDigests:
             table, key, body = record
             form = codecs[table]
             form.compute_fingerprints(body)
-            self.update_record(table, key, form.live_fingerprint, form.dead_fingerprint)
+            self.update_record(table, key, form.live_fingerprint, form.tombstone_fingerprint)
 
     @property
     def bucket_checksums(self) -> bytes:
@@ -206,15 +206,15 @@ class AntiEntropyDigests:
             raise ValueError(f"invalid checksum list of {len(peer_checksums)} bytes")
         p = self._bucket_checksums
         q = peer_checksums
-        found = bytearray(BUCKETS)
+        found = bytearray(BUCKET_COUNT)
         to = found
-        for bucket in range(BUCKETS):
+        for bucket in range(BUCKET_COUNT):
             to[bucket] = get_u64(p, 8 * bucket) != get_u64(q, 8 * bucket)
         return bytes(found)
 
     def clear(self) -> None:
         """Discard all record hashes and bucket checksums before a full table rescan."""
         self._bucket_checksums = bytearray(CHECKSUMS_BYTES)
-        self.root = 0
+        self.root_digest = 0
         self._live_fingerprints = FingerprintTable()
         self._tombstone_fingerprints.clear()

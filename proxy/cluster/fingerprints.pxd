@@ -15,20 +15,20 @@ cdef class FingerprintTable:
     cpdef set_fingerprint(self, unsigned long long key_hash, unsigned long long fingerprint,
               unsigned long long static_hash=*)
     @cython.locals(p="const unsigned char *")
-    cpdef unsigned long long fingerprint_at_offset(self, Py_ssize_t at) except? 0
+    cpdef unsigned long long fingerprint_at_offset(self, Py_ssize_t offset) except? 0
     @cython.locals(p="const unsigned char *")
-    cpdef unsigned long long static_hash_at_offset(self, Py_ssize_t at) except? 0
+    cpdef unsigned long long static_hash_at_offset(self, Py_ssize_t offset) except? 0
     @cython.locals(p="unsigned char *")
-    cdef write_entry(self, Py_ssize_t at, unsigned long long key_hash,
+    cdef write_entry(self, Py_ssize_t offset, unsigned long long key_hash,
         unsigned long long fingerprint,
                 unsigned long long static_hash)
-    @cython.locals(p="const unsigned char *", index="unsigned long long", at=Py_ssize_t)
+    @cython.locals(p="const unsigned char *", index="unsigned long long", offset=Py_ssize_t)
     cpdef Py_ssize_t find_entry_offset(self, unsigned long long key_hash) except -1
-    @cython.locals(at=Py_ssize_t)
+    @cython.locals(offset=Py_ssize_t)
     cdef int prefetch(self, unsigned long long name) except -1
     @cython.locals(p="unsigned char *", hole="unsigned long long", index="unsigned long long",
                    name="unsigned long long")
-    cdef _delete_entry(self, Py_ssize_t at)
+    cdef _delete_entry(self, Py_ssize_t offset)
     @cython.locals(p="const unsigned char *", q="unsigned char *", old=bytearray,
                    number=Py_ssize_t, size=Py_ssize_t, name="unsigned long long")
     cdef _grow(self)

@@ -39,36 +39,36 @@ class FingerprintTable:
         """
         self.write_entry(self.find_entry_offset(key_hash), key_hash, fingerprint, static_hash)
 
-    def fingerprint_at_offset(self, at: int) -> int:
-        """Return the record fingerprint (content hash) in the table entry at offset `at`."""
+    def fingerprint_at_offset(self, offset: int) -> int:
+        """Return the record fingerprint (content hash) in the table entry at `offset`."""
         p = self._entries
-        return get_u64(p, at + 8)
+        return get_u64(p, offset + 8)
 
-    def static_hash_at_offset(self, at: int) -> int:
+    def static_hash_at_offset(self, offset: int) -> int:
         """Return the stored hash of a record's static part (the fields that rarely change).
 
-        `at` is the offset of the record's table entry, as returned by `find_entry_offset`.
+        `offset` is the offset of the record's table entry, as returned by `find_entry_offset`.
         """
         p = self._entries
-        return get_u64(p, at + 16)
+        return get_u64(p, offset + 16)
 
-    def write_entry(self, at: int, key_hash: int, fingerprint: int, static_hash: int) -> None:
-        """Store a record's fingerprint (content hash) in the table entry at offset `at`.
+    def write_entry(self, offset: int, key_hash: int, fingerprint: int, static_hash: int) -> None:
+        """Store a record's fingerprint (content hash) in the table entry at `offset`.
 
-        `at` comes from `find_entry_offset`. `static_hash` is the hash of the record's fields that
-        rarely change. A fingerprint of 0 deletes the entry.
+        `offset` comes from `find_entry_offset`. `static_hash` is the hash of the record's fields
+        that rarely change. A fingerprint of 0 deletes the entry.
         """
         p = self._entries
         if fingerprint == 0:
-            if get_u64(p, at):
+            if get_u64(p, offset):
                 self.count -= 1
-                self._delete_entry(at)
+                self._delete_entry(offset)
             return
-        if get_u64(p, at) == 0:
+        if get_u64(p, offset) == 0:
             self.count += 1
-            put_u64(p, at, key_hash if key_hash else 1)
-        put_u64(p, at + 8, fingerprint)
-        put_u64(p, at + 16, static_hash)
+            put_u64(p, offset, key_hash if key_hash else 1)
+        put_u64(p, offset + 8, fingerprint)
+        put_u64(p, offset + 16, static_hash)
         if 8 * self.count > 5 * self._index_mask:
             self._grow()
 
@@ -77,23 +77,23 @@ class FingerprintTable:
         p = self._entries
         key_hash = key_hash if key_hash else 1  # 0 marks a free cell; this affects one hash in 2^64
         index = key_hash & self._index_mask
-        at = ENTRY_BYTES * index
-        while get_u64(p, at) != 0 and get_u64(p, at) != key_hash:
+        offset = ENTRY_BYTES * index
+        while get_u64(p, offset) != 0 and get_u64(p, offset) != key_hash:
             index = (index + 1) & self._index_mask
-            at = ENTRY_BYTES * index
-        return at
+            offset = ENTRY_BYTES * index
+        return offset
 
     def prefetch(self, name: int) -> int:
         """Prefetch the table entry for a record's key hash into the CPU cache."""
-        at = ENTRY_BYTES * (name & self._index_mask)
-        prefetch(self._entries, at)
-        prefetch(self._entries, at + ENTRY_BYTES - 1)  # some cells span two cache lines
+        offset = ENTRY_BYTES * (name & self._index_mask)
+        prefetch(self._entries, offset)
+        prefetch(self._entries, offset + ENTRY_BYTES - 1)  # some cells span two cache lines
         return 0
 
-    def _delete_entry(self, at: int) -> None:
-        """Delete the entry at offset `at`, shifting later ones back so lookups find them."""
+    def _delete_entry(self, offset: int) -> None:
+        """Delete the entry at `offset`, shifting later ones back so lookups find them."""
         p = self._entries
-        hole = at // ENTRY_BYTES
+        hole = offset // ENTRY_BYTES
         index = hole
         while True:
             index = (index + 1) & self._index_mask

@@ -9,10 +9,10 @@ cdef unsigned int MAX_FRAME_RECORDS, MAX_KEY_BYTES, MAX_BODY_BYTES
 
 @cython.locals(draft=BytesBuilder, key=bytes, body=bytes, table="unsigned int")
 cpdef bytes encode_records(bytes head, list records)
-@cython.locals(at=Py_ssize_t, p="unsigned char *")
+@cython.locals(offset=Py_ssize_t, p="unsigned char *")
 cpdef int append_frame_record(BytesBuilder buffer, unsigned int table, bytes key,
     bytes body) except -1
 @cython.locals(p="const unsigned char *", size=Py_ssize_t, count="unsigned int", found=list,
                length=Py_ssize_t, key_size="unsigned int", body_size="unsigned int",
                key_at=Py_ssize_t, body_at=Py_ssize_t)
-cpdef list decode_records(bytes data, Py_ssize_t at)
+cpdef list decode_records(bytes data, Py_ssize_t offset)

@@ -106,8 +106,8 @@ class Frame:
         self.relay_hop_count = relay_hop_count
 
     def __repr__(self) -> str:
-        way = f"{self.sender}>{self.destination}"
-        return f"<Frame {self.kind} {way} {self.epoch}.{self.sequence} {len(self.body)} bytes>"
+        route = f"{self.sender}>{self.destination}"
+        return f"<Frame {self.kind} {route} {self.epoch}.{self.sequence} {len(self.body)} bytes>"
 
 
 def encode(frame: Frame, body_crc: int = -1) -> bytes:
@@ -166,41 +166,41 @@ def encode_records(head: bytes, records: list[Record]) -> bytes:
 
 def append_frame_record(buffer: BytesBuilder, table: int, key: bytes, body: bytes) -> int:
     """Append one encoded record to the buffer `buffer`."""
-    at = buffer.used
+    offset = buffer.length
     buffer.add(_EMPTY_RECORD_HEADER)
     p = buffer.buffer
-    put_u32(p, at, RECORD_HEADER_BYTES + len(key) + len(body))
-    p[at + 4] = table
-    put_u16(p, at + 6, len(key))
-    put_u32(p, at + 8, len(body))
+    put_u32(p, offset, RECORD_HEADER_BYTES + len(key) + len(body))
+    p[offset + 4] = table
+    put_u16(p, offset + 6, len(key))
+    put_u32(p, offset + 8, len(body))
     buffer.add(key)
     buffer.add(body)
     return 0
 
 
-def decode_records(data: bytes, at: int) -> list[Record]:
-    """Parse the records of a frame body from offset `at`; raise `BadFrame` on a bad length."""
+def decode_records(data: bytes, offset: int) -> list[Record]:
+    """Parse the records of a frame body from `offset`; raise `BadFrame` on a bad length."""
     p = data
     size = len(data)
-    if at + 4 > size:
+    if offset + 4 > size:
         raise BadFrame("a records frame is truncated before its record count")
-    count = get_u32(p, at)
-    at += 4
+    count = get_u32(p, offset)
+    offset += 4
     if count > MAX_FRAME_RECORDS:
         raise BadFrame(f"a frame of {count} records")
     found: list[Record] = []
     for _ in range(count):
-        if at + RECORD_HEADER_BYTES > size:
+        if offset + RECORD_HEADER_BYTES > size:
             raise BadFrame("a record starts beyond the end of its frame")
-        length = get_u32(p, at)
-        key_size = p[at + 6] | p[at + 7] << 8
-        body_size = get_u32(p, at + 8)
+        length = get_u32(p, offset)
+        key_size = p[offset + 6] | p[offset + 7] << 8
+        body_size = get_u32(p, offset + 8)
         if key_size > MAX_KEY_BYTES or body_size > MAX_BODY_BYTES:
             raise BadFrame(f"a record with a key of {key_size} and a body of {body_size} bytes")
-        if RECORD_HEADER_BYTES + key_size + body_size > length or length > size - at:
+        if RECORD_HEADER_BYTES + key_size + body_size > length or length > size - offset:
             raise BadFrame(f"a record of {length} bytes that does not fit")
-        key_at = at + RECORD_HEADER_BYTES
+        key_at = offset + RECORD_HEADER_BYTES
         body_at = key_at + key_size
-        found.append((p[at + 4], data[key_at:body_at], data[body_at : body_at + body_size]))
-        at += length
+        found.append((p[offset + 4], data[key_at:body_at], data[body_at : body_at + body_size]))
+        offset += length
     return found

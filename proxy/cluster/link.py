@@ -101,9 +101,9 @@ class LinkSender:
     def __init__(self, timers: ClusterTimers, window: int) -> None:
         self.timers = timers
         self.window = window
-        self.started = False
-        self.sent = 0
-        self.acked = 0
+        self.is_started = False
+        self.sent_position = 0
+        self.acked_position = 0
         self.is_peer_synced = False  # the peer has confirmed that it lacks no older changes
         self.last_progress_at = 0
         self.ack_wait_started_at = NOT_WAITING_FOR_ACK  # not reset by retransmissions
@@ -113,8 +113,8 @@ class LinkSender:
 
     def start_sending(self, position: int, now: int) -> None:
         """Start sending this node's record changes to the peer from a backlog position."""
-        self.started = True
-        self.sent = self.acked = position
+        self.is_started = True
+        self.sent_position = self.acked_position = position
         self.is_peer_synced = False
         self.ack_wait_started_at = NOT_WAITING_FOR_ACK
         self.last_progress_at = now
@@ -123,7 +123,7 @@ class LinkSender:
 
     def stop_sending(self) -> None:
         """Stop sending changes, for example because the peer is unreachable."""
-        self.started = False
+        self.is_started = False
         self.is_peer_synced = False
         self.ack_wait_started_at = NOT_WAITING_FOR_ACK
         self._in_flight_end_positions.clear()
@@ -131,8 +131,8 @@ class LinkSender:
     def may_send(self, backlog_head: int) -> bool:
         """Return True if there are unsent changes and the send window has room."""
         return (
-            self.started
-            and self.sent < backlog_head
+            self.is_started
+            and self.sent_position < backlog_head
             and len(self._in_flight_end_positions) < self.window
         )
 
@@ -148,7 +148,7 @@ class LinkSender:
         if self.ack_wait_started_at == NOT_WAITING_FOR_ACK:
             self.ack_wait_started_at = now
         self._in_flight_end_positions.append(end_position)
-        self.sent = end_position
+        self.sent_position = end_position
 
     def on_ack(self, position: int, credit: int, is_peer_synced: bool, now: int) -> None:
         """Handle a peer's acknowledgement of all replicated changes up to `position`.
@@ -157,12 +157,13 @@ class LinkSender:
         confirms that it lacks no older changes.
         """
         self.window = credit
-        if position >= self.acked:  # otherwise the peer does not yet know that changes were skipped
+        # otherwise the peer does not yet know that changes were skipped
+        if position >= self.acked_position:
             self.is_peer_synced = is_peer_synced
-        if position <= self.acked:
+        if position <= self.acked_position:
             return
-        self.acked = position
-        self.sent = max(self.sent, position)
+        self.acked_position = position
+        self.sent_position = max(self.sent_position, position)
         self.last_progress_at = now
         self.retransmit_timeout_ms = self.timers.retransmit_ms
         while self._in_flight_end_positions and self._in_flight_end_positions[0] <= position:
@@ -184,13 +185,13 @@ class LinkSender:
         """
         if (
             self._in_flight_end_positions
-            and position == self.acked
+            and position == self.acked_position
             and now - self.last_retransmit_at < self.timers.retransmit_ms // 4
         ):
             return False
-        if position >= self.sent:
+        if position >= self.sent_position:
             self.ack_wait_started_at = NOT_WAITING_FOR_ACK
-        self.sent = self.acked = position
+        self.sent_position = self.acked_position = position
         self.last_retransmit_at = self.last_progress_at = now
         self._in_flight_end_positions.clear()
         return True

@@ -31,11 +31,11 @@ class Membership:
     """The peers of one cluster, as this node sees them."""
 
     def __init__(
-        self, node: int, peers: tuple[int, ...], failure_timeout_ms: int, rerouting: bool
+        self, node: int, peers: tuple[int, ...], failure_timeout_ms: int, is_rerouting_enabled: bool
     ) -> None:
         self.node = node
         self.failure_timeout_ms = failure_timeout_ms
-        self.rerouting = rerouting
+        self.is_rerouting_enabled = is_rerouting_enabled
         self.peers: dict[int, Peer] = {}
         self.set_peers(peers, {})
 
@@ -66,8 +66,8 @@ class Membership:
 
     def has_two_way_link(self, node: int, now: int) -> bool:
         """Return True if this node and the peer receive each other's heartbeats."""
-        beat = self.peers[node].last_heartbeat if self.is_peer_alive(node, now) else None
-        return beat is not None and any(heard == self.node for heard, _ in beat.live_peers)
+        heartbeat = self.peers[node].last_heartbeat if self.is_peer_alive(node, now) else None
+        return heartbeat is not None and any(peer == self.node for peer, _ in heartbeat.live_peers)
 
     def list_live_peers(self, now: int) -> tuple[tuple[int, bool], ...]:
         """Return the peers whose heartbeats this node receives, for inclusion in its own heartbeat.
@@ -85,7 +85,7 @@ class Membership:
             return UNREACHABLE
         if self.has_two_way_link(node, now):
             return node
-        if not self.rerouting:
+        if not self.is_rerouting_enabled:
             return UNREACHABLE
         for other, peer in self.peers.items():
             if (
@@ -98,8 +98,8 @@ class Membership:
 
     def is_peer_enabled(self, node: int) -> bool:
         """Return False if a peer's last heartbeat says that it is disabled."""
-        beat = self.peers[node].last_heartbeat
-        return beat is None or beat.is_node_enabled
+        last_heartbeat = self.peers[node].last_heartbeat
+        return last_heartbeat is None or last_heartbeat.is_node_enabled
 
     def allowed_clock_lead_ms(self, node: int, max_lead_ms: int) -> int:
         """Return how many milliseconds the timestamp of a peer's record may be in the future.
@@ -120,7 +120,7 @@ class Membership:
         peer = self.peers.get(node)
         if peer is not None:
             return abs(peer.clock_offset_ms)
-        return max((abs(each.clock_offset_ms) for each in self.peers.values()), default=0)
+        return max((abs(item.clock_offset_ms) for item in self.peers.values()), default=0)
 
 
 def _can_relay_to(heartbeat: ClusterHeartbeat | None, node: int) -> bool:

@@ -58,36 +58,37 @@ class WholeRecordCodec(RecordCodec):
     def compute_fingerprints(self, body: bytes) -> int:
         """Compute the fingerprint of a record body, which nodes use to compare their data.
 
-        The result is stored in `RecordCodec.live_fingerprint`, or in `RecordCodec.dead_fingerprint`
-        if the body is a tombstone.
+        The result is stored in `RecordCodec.live_fingerprint`, or in
+        `RecordCodec.tombstone_fingerprint` if the body is a tombstone.
         """
         version, origin, flags, _, _ = RECORD_HEADER_STRUCT.unpack_from(body)
-        stamp = part_fingerprint(crc32(body), version, origin)
-        self.live_fingerprint, self.dead_fingerprint = (
-            (0, stamp) if flags & TOMBSTONE else (stamp, 0)
+        commit_stamp = part_fingerprint(crc32(body), version, origin)
+        self.live_fingerprint, self.tombstone_fingerprint = (
+            (0, commit_stamp) if flags & TOMBSTONE else (commit_stamp, 0)
         )
         return 0
 
-    def merge(self, ours: bytes, theirs: bytes) -> bytes:
-        """Return the newer of a local record body (`ours`) and a peer's (`theirs`).
+    def merge(self, local: bytes, remote: bytes) -> bytes:
+        """Return the newer of a local record body (`local`) and a peer's (`remote`).
 
         The higher version wins. Ties go to the higher origin node, then to a tombstone, then to the
-        higher bytes. If the bodies are equal, the `ours` object is returned.
+        higher bytes. If the bodies are equal, the `local` object is returned.
         """
-        return theirs if _merge_precedence(theirs) > _merge_precedence(ours) else ours
+        return remote if _merge_precedence(remote) > _merge_precedence(local) else local
 
     def remove_expired_parts(
-        self, body: bytes, me: int, now_s: int, grace_s: int, before: int
+        self, body: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int
     ) -> bytes | None:
         """Return the record `body` unchanged, or None if the record can be deleted.
 
-        It can be deleted if it has expired, or if it is a tombstone with a version below `before`.
-        A record written by another node is kept for `grace_s` extra seconds.
+        It can be deleted if it has expired, or if it is a tombstone with a version below
+        `tombstone_cutoff`. A record written by another node is kept for `replica_expiry_grace_s`
+        extra seconds.
         """
         version, origin, flags, _, expires = RECORD_HEADER_STRUCT.unpack_from(body)
         if flags & TOMBSTONE:
-            return None if version < before else body
-        if expires and expires + (0 if origin == me else grace_s) <= now_s:
+            return None if version < tombstone_cutoff else body
+        if expires and expires + (0 if origin == local_node_id else grace_s) <= now_s:
             return None
         return body
 

@@ -122,7 +122,7 @@ from enum import IntEnum
 from struct import Struct, error
 from typing import NamedTuple
 
-from proxy.cluster.digests import BUCKETS, CHECKSUMS_BYTES
+from proxy.cluster.digests import BUCKET_COUNT, CHECKSUMS_BYTES
 from proxy.cluster.settings import SECRET_FINGERPRINT_BYTES
 from proxy.errors import BadFrame
 from proxy.limits import bounds
@@ -214,9 +214,9 @@ class Hello(NamedTuple):
         """Parse a HELLO frame body."""
         greeting, epoch, position, wall_ms, count = unpack(_HELLO_STRUCT, body, 0)
         tables = read_bytes(body, _HELLO_STRUCT.size, count)
-        at = _HELLO_STRUCT.size + count
-        mark = read_bytes(body, at, SECRET_FINGERPRINT_BYTES) if len(body) > at else b""
-        flags = body[at + SECRET_FINGERPRINT_BYTES :].ljust(3, b"\0")
+        offset = _HELLO_STRUCT.size + count
+        mark = read_bytes(body, offset, SECRET_FINGERPRINT_BYTES) if len(body) > offset else b""
+        flags = body[offset + SECRET_FINGERPRINT_BYTES :].ljust(3, b"\0")
         known = flags[0] > 0, flags[1] > 0, tuple(flags[3 : 3 + flags[2]])
         return cls(greeting, epoch, position, wall_ms, tuple(tables), mark, *known)
 
@@ -287,14 +287,14 @@ class SyncRequest(NamedTuple):
 
     def encode(self) -> bytes:
         """Serialize the message to a frame body."""
-        return _SYNC_REQUEST_STRUCT.pack(self.request_id, BUCKETS) + self.bucket_checksums
+        return _SYNC_REQUEST_STRUCT.pack(self.request_id, BUCKET_COUNT) + self.bucket_checksums
 
     @classmethod
     def decode(cls, body: bytes) -> SyncRequest:
         """Parse a SYNC_ASK frame body."""
         request_id, buckets = unpack(_SYNC_REQUEST_STRUCT, body, 0)
-        if buckets != BUCKETS:
-            raise BadFrame(f"checksums for {buckets} buckets instead of {BUCKETS}")
+        if buckets != BUCKET_COUNT:
+            raise BadFrame(f"checksums for {buckets} buckets instead of {BUCKET_COUNT}")
         return cls(request_id, read_bytes(body, _SYNC_REQUEST_STRUCT.size, CHECKSUMS_BYTES))
 
 
@@ -384,14 +384,16 @@ class ClusterHeartbeat(NamedTuple):
         )
         if count > bounds.MAX_CLUSTER_NODES:
             raise BadFrame(f"a node with {count} neighbours")
-        at = _HEARTBEAT_STRUCT.size
+        offset = _HEARTBEAT_STRUCT.size
         neighbours = []
         for _ in range(count):
-            node, mutual = unpack(_HEARTBEAT_PEER_STRUCT, body, at)
+            node, mutual = unpack(_HEARTBEAT_PEER_STRUCT, body, offset)
             neighbours.append((node, bool(mutual)))
-            at += _HEARTBEAT_PEER_STRUCT.size
-        tags, at = cls._decode_tags(body, at)
-        steady = int.from_bytes(body[at : at + 8], "little") if len(body) >= at + 8 else 0
+            offset += _HEARTBEAT_PEER_STRUCT.size
+        tags, offset = cls._decode_tags(body, offset)
+        steady = (
+            int.from_bytes(body[offset : offset + 8], "little") if len(body) >= offset + 8 else 0
+        )
         return cls(
             wall,
             stable,
@@ -407,19 +409,19 @@ class ClusterHeartbeat(NamedTuple):
         )
 
     @classmethod
-    def _decode_tags(cls, body: bytes, at: int) -> tuple[tuple[tuple[str, int, int], ...], int]:
-        """Return the sharing tags at offset `at`, and the offset after them."""
-        count = int.from_bytes(read_bytes(body, at, 2), "little")
+    def _decode_tags(cls, body: bytes, offset: int) -> tuple[tuple[tuple[str, int, int], ...], int]:
+        """Return the sharing tags at `offset`, and the offset after them."""
+        count = int.from_bytes(read_bytes(body, offset, 2), "little")
         if count > bounds.MAX_SHARING_TAGS:
             raise BadFrame(f"a node with {count} sharing tags")
-        at += 2
+        offset += 2
         found = []
         for _ in range(count):
-            epoch, holder, length = unpack(_HEARTBEAT_TAG_STRUCT, body, at)
-            at += _HEARTBEAT_TAG_STRUCT.size
-            found.append((_decode_tag_name(read_bytes(body, at, length)), epoch, holder))
-            at += length
-        return tuple(found), at
+            epoch, holder, length = unpack(_HEARTBEAT_TAG_STRUCT, body, offset)
+            offset += _HEARTBEAT_TAG_STRUCT.size
+            found.append((_decode_tag_name(read_bytes(body, offset, length)), epoch, holder))
+            offset += length
+        return tuple(found), offset
 
 
 class CountsReport(NamedTuple):
@@ -444,13 +446,13 @@ class CountsReport(NamedTuple):
         number = int.from_bytes(read_bytes(body, 0, 2), "little")
         if number > bounds.COUNTS_PER_FRAME:
             raise BadFrame(f"a frame of {number} counts")
-        at = 2
+        offset = 2
         found = []
         for _ in range(number):
-            count, kind, length = unpack(_COUNTS_ENTRY_STRUCT, body, at)
-            at += _COUNTS_ENTRY_STRUCT.size
-            found.append((kind, read_bytes(body, at, length), count))
-            at += length
+            count, kind, length = unpack(_COUNTS_ENTRY_STRUCT, body, offset)
+            offset += _COUNTS_ENTRY_STRUCT.size
+            found.append((kind, read_bytes(body, offset, length), count))
+            offset += length
         return cls(tuple(found))
 
 
@@ -460,19 +462,19 @@ def decode_request_id(body: bytes) -> int:
     return request_id
 
 
-def unpack(struct_format: Struct, body: bytes, at: int) -> tuple[int, ...]:
-    """Unpack integers at offset `at`; raise `BadFrame` if the body is too short."""
+def unpack(struct_format: Struct, body: bytes, offset: int) -> tuple[int, ...]:
+    """Unpack integers at `offset`; raise `BadFrame` if the body is too short."""
     try:
-        return struct_format.unpack_from(body, at)
+        return struct_format.unpack_from(body, offset)
     except error:
         raise BadFrame(f"a truncated body of {len(body)} bytes") from None
 
 
-def read_bytes(body: bytes, at: int, length: int) -> bytes:
-    """Return `length` bytes at offset `at`; raise `BadFrame` if the body is too short."""
-    if at + length > len(body):
+def read_bytes(body: bytes, offset: int, length: int) -> bytes:
+    """Return `length` bytes at `offset`; raise `BadFrame` if the body is too short."""
+    if offset + length > len(body):
         raise BadFrame(f"a truncated body of {len(body)} bytes")
-    return body[at : at + length]
+    return body[offset : offset + length]
 
 
 def _decode_tag_name(name: bytes) -> str:

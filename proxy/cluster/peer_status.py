@@ -18,10 +18,10 @@ MAX_ITEMIZED_CHANGES: Final = 1_000  # up to this many missing changes are broke
 RECORD_NOUNS: Final = {
     table_ids.LOCATION: "contact",
     table_ids.DIALOGS: "call",
-    table_ids.DESTINATIONS: "gateway",
+    table_ids.GATEWAY_STATES: "gateway",
     table_ids.SUBSCRIPTIONS: "subscription",
-    table_ids.WAKING: "waiting call",
-    table_ids.SCRIPTS: "table value",
+    table_ids.STORED_REQUESTS: "waiting call",
+    table_ids.SCRIPT_TABLES: "table value",
 }
 
 
@@ -39,14 +39,14 @@ def describe_peer_status(cluster: Cluster, link: PeerLink, now: int) -> str:
         return link.stall_reason
     quiet_ms = sending.ack_wait_ms(now)
     if quiet_ms >= LAGGING_AFTER_MS or sending.frames_in_flight >= sending.window:
-        lacks = describe_missing_changes(cluster.replication.backlog, sending.acked)
+        lacks = describe_missing_changes(cluster.replication.backlog, sending.acked_position)
         if quiet_ms < STALLED_AFTER_MS:
             return f"{lacks} behind, catching up"
         return f"{lacks} behind, stalled for {quiet_ms // 1_000} s"
     is_synced = peer.last_heartbeat is None or peer.last_heartbeat.has_baseline
     return (
         UP_TO_DATE_TEXT
-        if sending.started and sending.is_peer_synced and is_synced
+        if sending.is_started and sending.is_peer_synced and is_synced
         else "compares, catching up"
     )
 

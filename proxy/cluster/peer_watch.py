@@ -15,7 +15,7 @@ from proxy.cluster.cluster import Cluster
 from proxy.cluster.link import LinkState, PeerLink
 from proxy.cluster.membership import NEVER
 from proxy.cluster.messages import MAX_STEADY_CLOCK_MS
-from proxy.shm.cluster_page import PEERS_AWAITED, PEERS_CUT_OFF, PEERS_IN_SYNC
+from proxy.shm.cluster_page import PEERS_AWAITED, PEERS_IN_SYNC, PEERS_UNREACHABLE_ISOLATED
 
 # A peer confirms that its changes have reached every node. With another node down it cannot, and
 # its backlog is assumed to have arrived after this time.
@@ -68,9 +68,9 @@ class PeerWatch:
         """Return whether a peer may have dialog updates that this node lacks; call every second.
 
         `PEERS_IN_SYNC` means no, or that the wait for them has timed out. `PEERS_AWAITED` means
-        that a peer is unreachable or still catching up. `PEERS_CUT_OFF` means that this node may be
-        isolated: it reaches no peer, and `sip_messages`, its total of received SIP messages, has
-        not increased since.
+        that a peer is unreachable or still catching up. `PEERS_UNREACHABLE_ISOLATED` means that
+        this node may be isolated: it reaches no peer, and `sip_messages`, its total of received SIP
+        messages, has not increased since.
         """
         links = self.cluster.links.values()
         for link in links:
@@ -90,7 +90,7 @@ class PeerWatch:
             return PEERS_IN_SYNC
         if self._sip_count_at_peer_loss == sip_messages:
             self._wait_ends_at = now + self.wait_ms
-            return PEERS_CUT_OFF
+            return PEERS_UNREACHABLE_ISOLATED
         self._sip_count_at_peer_loss = None
         return PEERS_AWAITED if now < self._wait_ends_at else PEERS_IN_SYNC
 
@@ -114,12 +114,16 @@ class PeerWatch:
         if link.receiver.state != LinkState.FOLLOWING:
             self._reconnect_times_by_peer.pop(link.peer, None)
             return
-        beat = self.cluster.membership.peers[link.peer].last_heartbeat
+        last_heartbeat = self.cluster.membership.peers[link.peer].last_heartbeat
         since, peer_since = self._reconnect_times_by_peer.setdefault(
-            link.peer, (now, beat.wall_ms if beat else 0)
+            link.peer, (now, last_heartbeat.wall_ms if last_heartbeat else 0)
         )
-        is_direct = beat is not None and link.next_hop == link.peer
-        is_confirmed = is_direct and beat is not None and beat.replicated_until_ms >= peer_since
+        is_direct = last_heartbeat is not None and link.next_hop == link.peer
+        is_confirmed = (
+            is_direct
+            and last_heartbeat is not None
+            and last_heartbeat.replicated_until_ms >= peer_since
+        )
         if is_confirmed or now - since >= MAX_CATCH_UP_MS:
             self._caught_up_epoch_by_peer[link.peer] = link.receiver.epoch
             del self._reconnect_times_by_peer[link.peer]

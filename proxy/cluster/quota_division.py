@@ -34,10 +34,10 @@ def compute_target_quotas(channels: int, demands: Sequence[ChannelDemand]) -> li
     is unassigned.
     """
     shares = _split_evenly(channels, demands)
-    if sum(need.reserved_channels for need in demands) == channels and not any(
+    if sum(demand.reserved_channels for demand in demands) == channels and not any(
         map(_needs_more_quota, demands, shares)
     ):
-        return [need.quota for need in demands]
+        return [demand.quota for demand in demands]
     return shares
 
 
@@ -47,12 +47,14 @@ def compute_grantable_quotas(channels: int, demands: Sequence[ChannelDemand]) ->
     A node may get less than its target quota until other nodes have released channels. The total
     never grows beyond the gateway's limit.
     """
-    free = max(0, channels - sum(need.reserved_channels for need in demands))
-    given = []
-    for need, share in zip(demands, compute_target_quotas(channels, demands), strict=True):
-        given.append(min(share, need.reserved_channels + free))
-        free -= max(0, given[-1] - need.reserved_channels)
-    return given
+    free = max(0, channels - sum(channel_demand.reserved_channels for channel_demand in demands))
+    shares = []
+    for channel_demand, share in zip(
+        demands, compute_target_quotas(channels, demands), strict=True
+    ):
+        shares.append(min(share, channel_demand.reserved_channels + free))
+        free -= max(0, shares[-1] - channel_demand.reserved_channels)
+    return shares
 
 
 def _needs_more_quota(demand: ChannelDemand, quota: int) -> bool:
@@ -69,15 +71,15 @@ def _split_evenly(channels: int, demands: Sequence[ChannelDemand]) -> list[int]:
     Nodes that had to reject calls are served first. Leftover channels go to the nodes that already
     have free ones.
     """
-    calls = sum(need.active_calls for need in demands)
+    calls = sum(demand.active_calls for demand in demands)
     if calls > channels:  # over the limit: scale down, so that not every ended call is replaced
-        return [need.active_calls * channels // calls for need in demands]
-    shares = [need.active_calls for need in demands]
-    for most in ([need.rejected_calls for need in demands], [channels] * len(demands)):
-        room = channels - sum(shares)
-        among = [each for each, wanted in enumerate(most) if wanted]
-        among.sort(key=lambda each: shares[each] - demands[each].quota)
-        for rank, each in enumerate(among):
-            part = room // len(among) + (rank < room % len(among))
-            shares[each] += min(part, most[each])
+        return [demand.active_calls * channels // calls for demand in demands]
+    shares = [demand.active_calls for demand in demands]
+    for limits in ([demand.rejected_calls for demand in demands], [channels] * len(demands)):
+        spare = channels - sum(shares)
+        among = [item for item, limit in enumerate(limits) if limit]
+        among.sort(key=lambda item: shares[item] - demands[item].quota)
+        for rank, item in enumerate(among):
+            part = spare // len(among) + (rank < spare % len(among))
+            shares[item] += min(part, limits[item])
     return shares

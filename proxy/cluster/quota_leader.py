@@ -80,12 +80,12 @@ class PeerQuotaState:
         """Store a quota report from the peer, ignoring entries with an older serial number."""
         self.leader, self.leader_epoch = message.leader, message.leader_epoch
         self.gateway_count = max(self.gateway_count, message.gateway_count)
-        for each in message.gateways:
-            known = self.reports.get(each.gateway_name)
+        for gateway in message.gateways:
+            known = self.reports.get(gateway.gateway_name)
             if known is None and len(self.reports) >= bounds.MAX_GATEWAYS:
                 continue
-            if known is None or known.assignment_serial <= each.assignment_serial:
-                self.reports[each.gateway_name] = each
+            if known is None or known.assignment_serial <= gateway.assignment_serial:
+                self.reports[gateway.gateway_name] = gateway
 
     def follows_leader(self, leader: int, epoch: int) -> bool:
         """Return True if the peer takes its quotas from the node `leader` and has fully reported.
@@ -131,9 +131,9 @@ class PeersByReachability(NamedTuple):
 class QuotaAllocator:
     """The leader's allocator, which divides gateway channels among the nodes."""
 
-    def __init__(self, node: int, wire: ClusterOutbox, links: dict[int, PeerLink]) -> None:
+    def __init__(self, node: int, outbox: ClusterOutbox, links: dict[int, PeerLink]) -> None:
         self.node = node
-        self.wire = wire
+        self.outbox = outbox
         self.links = links
         self.peers: dict[int, PeerQuotaState] = {}
 
@@ -187,15 +187,15 @@ class QuotaAllocator:
         )
         if not reports:
             return {}
-        limit = min(each.max_calls for each in reports.values())
-        channels = limit - max(each.orphaned_calls for each in reports.values())
+        limit = min(report.max_calls for report in reports.values())
+        channels = limit - max(report.orphaned_calls for report in reports.values())
         channels -= sum(
             self.peers[peer].reserved_channels(gateway_name)
             for peer in peer_groups.unreachable_peers
         )
         channels -= sum(self._even_quota(limit, peer) for peer in peer_groups.never_seen_peers)
         quotas = compute_grantable_quotas(
-            max(0, channels), [each.demand for each in reports.values()]
+            max(0, channels), [report.demand for report in reports.values()]
         )
         shares = dict(zip(reports, quotas, strict=True))
         changed = {
@@ -231,4 +231,4 @@ class QuotaAllocator:
             body = QuotaAssignmentMessage(
                 session, tuple(assignments[start : start + bounds.COUNTS_PER_FRAME])
             )
-            self.wire.send_frame(self.links[peer], FrameKind.ALLOT, 0, body.encode())
+            self.outbox.send_frame(self.links[peer], FrameKind.ALLOT, 0, body.encode())

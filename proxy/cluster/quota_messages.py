@@ -60,8 +60,11 @@ class QuotaReportMessage(NamedTuple):
     def encode(self) -> bytes:
         """Serialize the message to a frame body."""
         pieces = [_QUOTA_REPORT_HEADER.pack(*self[:4], len(self.gateways))]
-        for name, serial, limit, need, left in self.gateways:
-            pieces += [_QUOTA_REPORT_ENTRY.pack(serial, limit, *need, left, len(name)), name]
+        for name, serial, limit, channel_demand, left in self.gateways:
+            pieces += [
+                _QUOTA_REPORT_ENTRY.pack(serial, limit, *channel_demand, left, len(name)),
+                name,
+            ]
         return b"".join(pieces)
 
     @classmethod
@@ -70,14 +73,20 @@ class QuotaReportMessage(NamedTuple):
         leader, leader_epoch, session, total, number = unpack(_QUOTA_REPORT_HEADER, body, 0)
         if number > bounds.COUNTS_PER_FRAME:
             raise BadFrame(f"a quota frame for {number} gateways")
-        at = _QUOTA_REPORT_HEADER.size
+        offset = _QUOTA_REPORT_HEADER.size
         found = []
         for _ in range(number):
-            serial, limit, share, calls, wanted, left, size = unpack(_QUOTA_REPORT_ENTRY, body, at)
-            at += _QUOTA_REPORT_ENTRY.size
-            need = ChannelDemand(share, calls, wanted)
-            found.append(GatewayQuotaReport(read_bytes(body, at, size), serial, limit, need, left))
-            at += size
+            serial, limit, share, calls, rejected, left, size = unpack(
+                _QUOTA_REPORT_ENTRY, body, offset
+            )
+            offset += _QUOTA_REPORT_ENTRY.size
+            channel_demand = ChannelDemand(share, calls, rejected)
+            found.append(
+                GatewayQuotaReport(
+                    read_bytes(body, offset, size), serial, limit, channel_demand, left
+                )
+            )
+            offset += size
         return cls(leader, leader_epoch, session, total, tuple(found))
 
 
@@ -112,11 +121,11 @@ class QuotaAssignmentMessage(NamedTuple):
         session, number = unpack(_QUOTA_ASSIGNMENT_HEADER, body, 0)
         if number > bounds.COUNTS_PER_FRAME:
             raise BadFrame(f"a frame of {number} quota assignments")
-        at = _QUOTA_ASSIGNMENT_HEADER.size
+        offset = _QUOTA_ASSIGNMENT_HEADER.size
         found = []
         for _ in range(number):
-            serial, share, size = unpack(_QUOTA_ASSIGNMENT_ENTRY, body, at)
-            at += _QUOTA_ASSIGNMENT_ENTRY.size
-            found.append(QuotaAssignment(read_bytes(body, at, size), serial, share))
-            at += size
+            serial, share, size = unpack(_QUOTA_ASSIGNMENT_ENTRY, body, offset)
+            offset += _QUOTA_ASSIGNMENT_ENTRY.size
+            found.append(QuotaAssignment(read_bytes(body, offset, size), serial, share))
+            offset += size
         return cls(session, tuple(found))

@@ -50,13 +50,13 @@ FAST_POLL_MS = 50
 class ChannelCounters(Protocol):
     """Interface to this node's gateway channel counters, which the workers update."""
 
-    def gateway_usage(self, gone: frozenset[int]) -> Mapping[bytes, GatewayUsage] | None:
+    def gateway_usage(self, departed_nodes: frozenset[int]) -> Mapping[bytes, GatewayUsage] | None:
         """Return the usage of each gateway with a call limit, or None while it is unknown.
 
-        `gone` are the nodes that route no more calls but may have left active ones.
+        `departed_nodes` are the nodes that route no more calls but may have left active ones.
         """
 
-    def set_quota(self, name: bytes, share: int) -> int:
+    def set_quota(self, name: bytes, quota: int) -> int:
         """Set this node's quota for a gateway and return the number of channels in use."""
 
 
@@ -70,18 +70,18 @@ class QuotaCoordinator:
     def __init__(
         self,
         settings: ClusterProtocolSettings,
-        wire: ClusterOutbox,
+        outbox: ClusterOutbox,
         links: dict[int, PeerLink],
         counters: ChannelCounters | None,
     ) -> None:
         self.settings = settings
-        self.wire = wire
+        self.outbox = outbox
         self.links = links
         self.counters = counters
         self.leader = NO_LEADER
         self.local_quotas: dict[bytes, LocalQuota] = {}
         self.next_tick_at = -1
-        self.allocator = QuotaAllocator(settings.node, wire, links)
+        self.allocator = QuotaAllocator(settings.node, outbox, links)
         self._peers = self.allocator.peers
         self._leader_epoch = 0  # the leader's epoch
         self._quota_session_id = 0
@@ -111,17 +111,17 @@ class QuotaCoordinator:
         self._elect_leader(now)
         if not self._poll_usage(self.counters, now):
             return
-        everything = now >= self._full_report_at
-        if everything:
+        is_full_report = now >= self._full_report_at
+        if is_full_report:
             self._full_report_at = now + self.settings.timers.quota_refresh_ms
         if self.leader == self.settings.node:
             self._assign_quotas(
                 {*self.local_quotas, *(name for p in self._peers.values() for name in p.reports)},
                 now,
             )
-            if everything:
+            if is_full_report:
                 self.allocator.resend_unconfirmed_quotas()
-        self._send_reports(everything)
+        self._send_reports(is_full_report)
 
     def _poll_usage(self, counters: ChannelCounters, now: int) -> bool:
         """Read how many channels of each gateway this node uses; return False if not known yet."""
@@ -157,8 +157,10 @@ class QuotaCoordinator:
 
     def _elect_leader(self, now: int) -> None:
         me = self.settings.node
-        there = {peer: link for peer, link in self.links.items() if peer not in self._stopped_peers}
-        near = [peer for peer, link in there.items() if link.next_hop and link.supports_quotas]
+        reachable = {
+            peer: link for peer, link in self.links.items() if peer not in self._stopped_peers
+        }
+        near = [peer for peer, link in reachable.items() if link.next_hop and link.supports_quotas]
         leaders = [p for p in near if p in self._peers and self._peers[p].leader == p]
         leading = min(leaders, default=NO_LEADER)
         if self.leader not in (NO_LEADER, me) and self._has_lost_leader(now):
@@ -178,8 +180,8 @@ class QuotaCoordinator:
             return True
         if link.receiver.epoch != self._leader_epoch:  # the leader has restarted and lost our state
             return True
-        told = self._peers.get(self.leader)  # None if it was disabled and enabled again
-        return link.next_hop > 0 and told is not None and told.leader != self.leader
+        leader_state = self._peers.get(self.leader)  # None if it was disabled and enabled again
+        return link.next_hop > 0 and leader_state is not None and leader_state.leader != self.leader
 
     def _is_discovery_done(self, now: int) -> bool:
         """Return True if this node has waited long enough at startup to know which peers exist.
@@ -193,12 +195,12 @@ class QuotaCoordinator:
     def _set_leader(self, leader: int) -> None:
         is_me = leader == self.settings.node
         self.leader = leader
-        self._leader_epoch = self.wire.epoch if is_me else self.links[leader].receiver.epoch
+        self._leader_epoch = self.outbox.epoch if is_me else self.links[leader].receiver.epoch
         self._quota_session_id += 1
         self._full_report_at = -1
-        for own in self.local_quotas.values():
-            own.assignment_serial = 0
-        self.wire.log_event("gateway quota leader changed", f"node {leader} assigns the quotas")
+        for local_quota in self.local_quotas.values():
+            local_quota.assignment_serial = 0
+        self.outbox.log_event("gateway quota leader changed", f"node {leader} assigns the quotas")
 
     def _can_reclaim_peer_quota(self, peer: int, now: int) -> bool:
         """Return True if a peer's share of the gateway channels can be given to other nodes.
@@ -208,8 +210,10 @@ class QuotaCoordinator:
         """
         if peer in self._stopped_peers:
             return True
-        away = now - self._last_reachable_by_peer.get(peer, self._started_at)
-        return not self.links[peer].next_hop and away >= self.settings.timers.quota_lease_ms
+        unreachable_ms = now - self._last_reachable_by_peer.get(peer, self._started_at)
+        return (
+            not self.links[peer].next_hop and unreachable_ms >= self.settings.timers.quota_lease_ms
+        )
 
     def _assign_quotas(self, gateway_names: Iterable[bytes], now: int) -> None:
         """Assign quotas for the named gateways, provided that every node's quota is known."""
@@ -258,7 +262,7 @@ class QuotaCoordinator:
         message = QuotaReportMessage(
             self.leader, self._leader_epoch, self._quota_session_id, total, entries
         )
-        self.wire.send_frame(link, FrameKind.PLACES, 0, message.encode())
+        self.outbox.send_frame(link, FrameKind.PLACES, 0, message.encode())
 
     def on_quota_report(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
         """Store a peer's report of its gateway channel quotas and usage (a PLACES frame).
@@ -273,7 +277,7 @@ class QuotaCoordinator:
             known = self._peers[link.peer] = PeerQuotaState(message.quota_session_id)
         known.on_report(message)
         if self.leader == message.leader == self.settings.node:
-            self._assign_quotas([each.gateway_name for each in message.gateways], now)
+            self._assign_quotas([gateway.gateway_name for gateway in message.gateways], now)
 
     def on_quota_assignment(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
         """Apply the gateway channel quotas that the leader node has assigned (an ALLOT frame)."""

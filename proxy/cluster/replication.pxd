@@ -12,12 +12,12 @@ cdef Py_ssize_t FULL_RECORD_NEEDED
 
 @cython.final
 cdef class Replication:
-    cdef readonly object settings, store, wire, membership, backlog
+    cdef readonly object settings, store, outbox, membership, backlog
     cdef readonly HybridClock clock
     cdef readonly dict links
     cdef readonly AntiEntropyDigests digests
     cdef readonly ChangeEncoder encoder
-    cdef readonly set disabled, unsupported_tables
+    cdef readonly set disabled_tables, unsupported_tables
     cdef readonly long long scan_cursor, replicated_until_ms
     cdef readonly bint are_digests_current
     cdef public bint is_low_on_space, supports_quotas
@@ -25,18 +25,18 @@ cdef class Replication:
     cdef dict _batch_cache
     cdef long long _hello_count
 
-    @cython.locals(more=bint)
+    @cython.locals(has_more=bint)
     cpdef bint process_local_changes(self, long long now, long long wall) except *
     @cython.locals(telling=ChangeEncoder, taken=Py_ssize_t)
     cdef bint _read_changes(self, long long now) except *
     cdef tuple _get_batch(self, long long start_position, bint allow_deltas)
-    @cython.locals(limit="long long", records=dict, told=list, note=tuple, size=Py_ssize_t,
+    @cython.locals(limit="long long", records=dict, full_records=list, note=tuple, size=Py_ssize_t,
                    upto="long long", key=bytes, body=bytes, data=bytes, table=int)
     cdef tuple _build_full_batch(self, long long start_position, bint up_to_now)
     @cython.locals(forms=dict, key=bytes, body=bytes, table=int, form=RecordCodec)
     cpdef validate_records(self, list records)
     @cython.locals(forms=dict, form=RecordCodec, newest="unsigned long long", table=int, key=bytes,
-                   body=bytes, stored=bytes, outcome=Py_ssize_t, news=Py_ssize_t)
+                   body=bytes, stored=bytes, outcome=Py_ssize_t, applied_count=Py_ssize_t)
     cpdef Py_ssize_t apply_records(self, object link, list records, long long wall) except -2
     cdef object _update_digests_after_merge(
         self, RecordCodec codec, int table, bytes key, bytes old, bytes new

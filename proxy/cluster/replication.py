@@ -54,19 +54,19 @@ class Replication:
         settings: ClusterProtocolSettings,
         store: ReplicatedTables,
         clock: HybridClock,
-        wire: ClusterOutbox,
+        outbox: ClusterOutbox,
         membership: Membership,
         links: dict[int, PeerLink],
     ) -> None:
         self.settings = settings
         self.store = store
         self.clock = clock
-        self.wire = wire
+        self.outbox = outbox
         self.membership = membership
         self.links = links
         self.digests = AntiEntropyDigests()
         self.backlog = ReplicationBacklog(settings.backlog)
-        self.disabled: set[int] = set()  # tables disabled by an operator
+        self.disabled_tables: set[int] = set()  # tables disabled by an operator
         # optional tables that a reachable node does not support
         self.unsupported_tables: set[int] = set()
         # if True, tombstones are dropped as soon as every node has them
@@ -76,7 +76,7 @@ class Replication:
         self.replicated_until_ms = 0
         # (backlog position, wall clock time)
         self._checkpoints: deque[tuple[int, int]] = deque(maxlen=MAX_CHECKPOINTS)
-        self.encoder = ChangeEncoder(self.digests, store.codecs, self.disabled)
+        self.encoder = ChangeEncoder(self.digests, store.codecs, self.disabled_tables)
         self._batch_cache: dict[tuple[int, bool], Batch] = {}
         self.supports_quotas = False  # takes part in gateway channel quotas
         self._hello_count = 0
@@ -96,12 +96,12 @@ class Replication:
         if self.scan_cursor >= 0:
             self._scan_records_into_digests()
         self._batch_cache.clear()
-        more = self._read_changes(now)
-        self.are_digests_current = not more and self.are_digests_complete
+        has_more = self._read_changes(now)
+        self.are_digests_current = not has_more and self.are_digests_complete
         self._update_replicated_until(wall)
         for link in self.links.values():
-            more |= self._send_batches(link, now)
-        return more or self.scan_cursor >= 0
+            has_more |= self._send_batches(link, now)
+        return has_more or self.scan_cursor >= 0
 
     def _scan_records_into_digests(self) -> None:
         """Add the next batch of local records to the checksums that nodes compare with each other.
@@ -143,30 +143,34 @@ class Replication:
         telling.begin_iteration(self.backlog.head)
         taken = self.store.read_changes(CHANGE_BATCH_SIZE, now, telling)
         if taken == CHANGES_LOST:
-            self.wire.log_event("changes lost", "the change ring was overrun: comparing everything")
-            self.wire.counters["overruns"] += 1
+            self.outbox.log_event(
+                "changes lost", "the change ring was overrun: comparing everything"
+            )
+            self.outbox.counters["overruns"] += 1
             self._restart_scan()
             telling.begin_iteration(self.backlog.head)
             return True
-        if telling.count:
-            self.backlog.extend(telling.finish_iteration(), telling.count)
+        if telling.change_count:
+            self.backlog.extend(telling.finish_iteration(), telling.change_count)
         return taken >= CHANGE_BATCH_SIZE
 
     def _send_batches(self, link: PeerLink, now: int) -> bool:
         """Send the batches that a peer's window allows; return True if more are ready to send."""
         sending = link.sender
         if sending.check_retransmit_timeout(now) and link.next_hop:
-            sending.rewind_for_retransmit(sending.acked, now)
-            self.wire.counters["resends"] += 1
+            sending.rewind_for_retransmit(sending.acked_position, now)
+            self.outbox.counters["resends"] += 1
         frames = 0
         while link.next_hop and sending.may_send(self.backlog.head):
-            if sending.sent < self.backlog.tail:
+            if sending.sent_position < self.backlog.tail:
                 self._skip_to_newest_change(link, now)
                 return True
             if frames == 8:
                 return True  # yield to the bus and the other peers
-            upto, body, body_sum, _, _ = self._get_batch(sending.sent, sending.is_peer_synced)
-            self.wire.send_frame(link, FrameKind.DATA, upto, body, body_sum)
+            upto, body, body_sum, _, _ = self._get_batch(
+                sending.sent_position, sending.is_peer_synced
+            )
+            self.outbox.send_frame(link, FrameKind.DATA, upto, body, body_sum)
             sending.on_frame_sent(upto, now)
             frames += 1
         return False
@@ -183,10 +187,10 @@ class Replication:
         must fetch the skipped changes with a snapshot.
         """
         link.sender.start_sending(self.backlog.head, now)
-        self.wire.send_frame(
+        self.outbox.send_frame(
             link, FrameKind.WELCOME, 0, Welcome(0, self.backlog.head, False).encode()
         )
-        self.wire.counters["skips"] += 1
+        self.outbox.counters["skips"] += 1
 
     def _get_batch(self, start_position: int, allow_deltas: bool) -> Batch:
         """Return a batch of the local changes that follow the backlog position `start_position`.
@@ -201,8 +205,8 @@ class Replication:
             if batch is None:
                 batch = self._build_full_batch(start_position, allow_deltas)
             self._batch_cache[start_position, allow_deltas] = batch
-            self.wire.counters["records"] += batch[3]
-            self.wire.counters["briefs"] += batch[4]
+            self.outbox.counters["records"] += batch[3]
+            self.outbox.counters["briefs"] += batch[4]
         return batch
 
     def _build_full_batch(self, start_position: int, up_to_now: bool) -> Batch:
@@ -211,9 +215,9 @@ class Replication:
         A record that changed several times appears once, in its current state.
         """
         limit = MAX_BATCH_RECORDS
-        if up_to_now and start_position < self.encoder.start:
+        if up_to_now and start_position < self.encoder.start_position:
             limit = min(
-                limit, self.encoder.start - start_position
+                limit, self.encoder.start_position - start_position
             )  # this iteration's batches start there
         records: dict[BacklogEntry, bytes] = {}
         upto = start_position
@@ -222,29 +226,31 @@ class Replication:
             upto += 1
             table, key = note
             body = (
-                None if note in records or table in self.disabled else self.store.read_record(*note)
+                None
+                if note in records or table in self.disabled_tables
+                else self.store.read_record(*note)
             )
             if body is not None:
                 records[note] = body
                 size += len(key) + len(body)
                 if size >= BATCH_BYTES:
                     break
-        told = [(table, key, body) for (table, key), body in records.items()]
-        data = encode_records(DATA_HEADER_STRUCT.pack(start_position), told)
-        return upto, data, crc32(data), len(told), 0
+        full_records = [(table, key, body) for (table, key), body in records.items()]
+        data = encode_records(DATA_HEADER_STRUCT.pack(start_position), full_records)
+        return upto, data, crc32(data), len(full_records), 0
 
     def _update_replicated_until(self, wall: int) -> None:
         """Update the wall-clock time up to which all local changes have reached every peer."""
         # ACKs do not cover the changes of a disabled table
-        if not self.are_digests_current or self.disabled:
+        if not self.are_digests_current or self.disabled_tables:
             return
         head = self.backlog.head
         if not self._checkpoints or self._checkpoints[-1][0] < head:
             self._checkpoints.append((head, wall))
         links = self.links.values()
-        if not all(link.sender.started and link.sender.is_peer_synced for link in links):
+        if not all(link.sender.is_started and link.sender.is_peer_synced for link in links):
             return
-        least = min((link.sender.acked for link in links), default=head)
+        least = min((link.sender.acked_position for link in links), default=head)
         if least >= head:
             self.replicated_until_ms = max(self.replicated_until_ms, wall)
             return
@@ -257,23 +263,27 @@ class Replication:
 
     def send_hello(self, link: PeerLink, now: int, wall: int) -> None:
         """Send or retransmit HELLO to subscribe to a peer's changes."""
-        following = link.receiver
-        if following.state != LinkState.GREETING or now < following.hello_retry_at:
+        receiver = link.receiver
+        if receiver.state != LinkState.GREETING or now < receiver.hello_retry_at:
             return
         # otherwise keep the ID, because the response may be in flight
-        if not following.hello_retry_at:
+        if not receiver.hello_retry_at:
             self._hello_count += 1
-            following.hello_id = self._hello_count
+            receiver.hello_id = self._hello_count
         link.unanswered_requests += 1
-        following.hello_retry_at = now + self.settings.timers.hello_retry_ms
-        epoch = following.epoch if following.can_resume else 0
+        receiver.hello_retry_at = now + self.settings.timers.hello_retry_ms
+        epoch = receiver.epoch if receiver.can_resume else 0
         tables, mark = tuple(sorted(self.settings.tables)), self.settings.secret_fingerprint
-        where = (following.hello_id, epoch, following.position, wall)
-        later = self.settings.optional_tables
+        where = (receiver.hello_id, epoch, receiver.position, wall)
+        optional_tables = self.settings.optional_tables
         hello = Hello(
-            *where, tables, mark, supports_quotas=self.supports_quotas, optional_tables=later
+            *where,
+            tables,
+            mark,
+            supports_quotas=self.supports_quotas,
+            optional_tables=optional_tables,
         )
-        self.wire.send_frame(link, FrameKind.HELLO, 0, hello.encode())
+        self.outbox.send_frame(link, FrameKind.HELLO, 0, hello.encode())
 
     def repeat_welcome(self, link: PeerLink, now: int) -> None:
         """Periodically tell a peer where this node's change stream starts, until the peer confirms.
@@ -283,13 +293,15 @@ class Replication:
         else would reveal that the WELCOME or its ACK was lost.
         """
         sending = link.sender
-        if sending.started and (sending.is_peer_synced or sending.acked < self.backlog.head):
+        if sending.is_started and (
+            sending.is_peer_synced or sending.acked_position < self.backlog.head
+        ):
             return
-        since = sending.last_progress_at if sending.started else link.hello_wait_since
+        since = sending.last_progress_at if sending.is_started else link.hello_wait_since
         if now - since >= 2 * self.settings.timers.hello_retry_ms:
             link.hello_wait_since = now
             self._skip_to_newest_change(link, now)
-            self.wire.counters["reminders"] += 1
+            self.outbox.counters["reminders"] += 1
 
     def on_hello(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
         """Handle a peer's HELLO frame, which subscribes to this node's record changes.
@@ -311,12 +323,13 @@ class Replication:
             return
         backlog = self.backlog
         resumed = (
-            hello.epoch == self.wire.epoch and backlog.tail <= hello.stream_position <= backlog.head
+            hello.epoch == self.outbox.epoch
+            and backlog.tail <= hello.stream_position <= backlog.head
         )
         start = hello.stream_position if resumed else backlog.head
         link.sender.start_sending(start, now)
         welcome = Welcome(hello.hello_id, start, resumed)
-        self.wire.send_frame(link, FrameKind.WELCOME, 0, welcome.encode())
+        self.outbox.send_frame(link, FrameKind.WELCOME, 0, welcome.encode())
 
     def _incompatibility_reason(self, hello: Hello) -> str:
         """Return why a HELLO's sender cannot replicate with this node, or "" if it can."""
@@ -336,11 +349,11 @@ class Replication:
         The peer's HELLO frame gets no response. The peer detects the same mismatch, so both nodes
         stay unsynced.
         """
-        self.wire.counters["hellos_refused"] += 1
+        self.outbox.counters["hellos_refused"] += 1
         link.sender.stop_sending()
         if now - link.reject_logged_at >= REJECT_LOG_INTERVAL_MS:
             link.reject_logged_at = now
-            self.wire.log_event("node rejected", f"node {link.peer}: {link.stall_reason}")
+            self.outbox.log_event("node rejected", f"node {link.peer}: {link.stall_reason}")
 
     def on_welcome(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
         """Handle a peer's WELCOME frame, which says from which position it will send its changes.
@@ -348,25 +361,25 @@ class Replication:
         If this node lacks earlier changes, it must fetch them with a snapshot.
         """
         welcome = Welcome.decode(frame.body)
-        following = link.receiver
+        receiver = link.receiver
         if welcome.hello_id == 0:
-            if following.accepts_changes and welcome.stream_position > following.position:
-                following.position = welcome.stream_position
-                following.resync_at = now
-                following.handle_event(LinkEvent.CHANGES_MISSED)
-                self.wire.counters["skipped"] += 1
-            elif following.accepts_changes and welcome.stream_position == following.position:
+            if receiver.accepts_changes and welcome.stream_position > receiver.position:
+                receiver.position = welcome.stream_position
+                receiver.resync_at = now
+                receiver.handle_event(LinkEvent.CHANGES_MISSED)
+                self.outbox.counters["skipped"] += 1
+            elif receiver.accepts_changes and welcome.stream_position == receiver.position:
                 link.is_ack_pending = True  # nothing is missing
             return
-        if following.state != LinkState.GREETING or welcome.hello_id != following.hello_id:
+        if receiver.state != LinkState.GREETING or welcome.hello_id != receiver.hello_id:
             return
-        if welcome.is_stream_resumed and following.can_resume:
-            following.resync_at = now + self.settings.timers.first_resync_ms
-            following.handle_event(LinkEvent.RESUMED)
+        if welcome.is_stream_resumed and receiver.can_resume:
+            receiver.resync_at = now + self.settings.timers.first_resync_ms
+            receiver.handle_event(LinkEvent.RESUMED)
         else:
-            following.position = welcome.stream_position
-            following.resync_at = now
-            following.handle_event(LinkEvent.RESUME_FAILED)
+            receiver.position = welcome.stream_position
+            receiver.resync_at = now
+            receiver.handle_event(LinkEvent.RESUME_FAILED)
         link.is_ack_pending = True
 
     # -- changes from peers ------------------------------------------------------------------------
@@ -379,21 +392,21 @@ class Replication:
         (after,) = unpack(DATA_HEADER_STRUCT, frame.body, 0)
         records = decode_records(frame.body, DATA_HEADER_STRUCT.size)
         self.validate_records(records)
-        following = link.receiver
-        if not following.accepts_changes:
+        receiver = link.receiver
+        if not receiver.accepts_changes:
             return
-        verdict = following.classify_batch(after, frame.sequence)
+        verdict = receiver.classify_batch(after, frame.sequence)
         done = self.apply_records(link, records, wall) if verdict > 0 else 0
         if verdict < 0 or done == FULL_RECORD_NEEDED:
             link.has_gap = True
-            self.wire.counters["gaps" if verdict < 0 else "incomplete"] += 1
+            self.outbox.counters["gaps" if verdict < 0 else "incomplete"] += 1
         elif verdict > 0:
             if not done:
-                if following.quarantined_version:
+                if receiver.quarantined_version:
                     return  # no ACK, so the peer retransmits it
-                following.handle_event(LinkEvent.CHANGES_MISSED)
-                following.resync_at = now + self.settings.timers.first_resync_ms
-            following.position = frame.sequence
+                receiver.handle_event(LinkEvent.CHANGES_MISSED)
+                receiver.resync_at = now + self.settings.timers.first_resync_ms
+            receiver.position = frame.sequence
         link.is_ack_pending = True
 
     def validate_records(self, records: list[Record]) -> None:
@@ -425,18 +438,18 @@ class Replication:
             link.stall_reason = ""
         if self.unsupported_tables:
             records = [record for record in records if record[0] not in self.unsupported_tables]
-        horizon = self.compute_expiry_cutoffs(wall)
+        cutoffs = self.compute_expiry_cutoffs(wall)
         self.store.prefetch(records)
         self.digests.prefetch_records(records)
         outcome = 1
-        news = 0
+        applied_count = 0
         for table, key, body in records:
-            if table in self.disabled:
+            if table in self.disabled_tables:
                 continue
             try:
-                stored = self.store.merge_peer_record(table, key, body, horizon)
+                stored = self.store.merge_peer_record(table, key, body, cutoffs)
             except (TableFull, LockTimeout) as reason:
-                self.wire.counters["refused"] += 1
+                self.outbox.counters["refused"] += 1
                 link.stall_reason = str(reason)
                 outcome = 0
                 break
@@ -444,14 +457,14 @@ class Replication:
                 outcome = FULL_RECORD_NEEDED
                 break
             if stored is not None:
-                news += 1
+                applied_count += 1
                 self._update_digests_after_merge(
                     forms[table], table, key, self.store.body_before_merge, stored
                 )
         if outcome != 1:
             return outcome
-        self.wire.counters["applied"] += len(records)
-        return 1 + news
+        self.outbox.counters["applied"] += len(records)
+        return 1 + applied_count
 
     def _update_digests_after_merge(
         self, codec: RecordCodec, table: int, key: bytes, old: bytes | None, new: bytes
@@ -464,11 +477,11 @@ class Replication:
         if codec.was_combined and old is not None:
             codec.compute_fingerprints(old)
             if not self.digests.is_record_unchanged(
-                table, key, codec.live_fingerprint, codec.dead_fingerprint
+                table, key, codec.live_fingerprint, codec.tombstone_fingerprint
             ):
                 self.backlog.add(table, key)
         codec.compute_fingerprints(new)
-        self.digests.update_record(table, key, codec.live_fingerprint, codec.dead_fingerprint)
+        self.digests.update_record(table, key, codec.live_fingerprint, codec.tombstone_fingerprint)
 
     def _is_clock_lead_allowed(self, link: PeerLink, version: int, wall: int) -> bool:
         """Return True if a peer's record is acceptable although its timestamp is in the future.
@@ -476,19 +489,19 @@ class Replication:
         A larger lead is tolerated if the peer's clock is correct now, because the record was then
         written before the clock was corrected.
         """
-        most = self.settings.max_lead_ms
+        max_lead_ms = self.settings.max_clock_lead_ms
         if link.next_hop == link.peer:  # otherwise its heartbeats do not reach this node
-            most = self.membership.allowed_clock_lead_ms(link.peer, most)
-        return (version >> 16) <= wall + most
+            max_lead_ms = self.membership.allowed_clock_lead_ms(link.peer, max_lead_ms)
+        return (version >> 16) <= wall + max_lead_ms
 
     def _quarantine_future_version(self, link: PeerLink, version: int, wall: int) -> None:
         lead = (version >> 16) - wall
         if not link.receiver.quarantined_version:
             text = f"node {link.peer} sends versions {lead} ms ahead of our clock"
-            self.wire.log_event("clock leads", text)
+            self.outbox.log_event("clock leads", text)
         link.receiver.quarantined_version = version
         link.stall_reason = f"its versions lead our clock by {lead} ms"
-        self.wire.counters["clock_leads"] += 1
+        self.outbox.counters["clock_leads"] += 1
 
     def on_ack(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
         """Handle a peer's acknowledgement of replicated changes (a cluster ACK frame).
@@ -499,9 +512,9 @@ class Replication:
         ack = ReplicationAck.decode(frame.body)
         sending = link.sender
         position = frame.sequence
-        if ack.epoch != self.wire.epoch or not sending.started or position > self.backlog.head:
+        if ack.epoch != self.outbox.epoch or not sending.is_started or position > self.backlog.head:
             return
-        credit = min(ack.max_frames_in_flight, self.settings.window)
+        credit = min(ack.max_frames_in_flight, self.settings.send_window)
         if not ack.has_missing_changes:
             sending.on_ack(position, credit, ack.is_synced, now)
         elif position >= self.backlog.tail:
@@ -517,10 +530,12 @@ class Replication:
         """
         if not link.is_ack_pending:
             return
-        following = link.receiver
-        whole = following.state == LinkState.FOLLOWING and not link.has_gap and not self.disabled
-        ack = ReplicationAck(following.epoch, self.settings.window, link.has_gap, whole)
-        self.wire.send_frame(link, FrameKind.ACK, following.position, ack.encode())
+        receiver = link.receiver
+        whole = (
+            receiver.state == LinkState.FOLLOWING and not link.has_gap and not self.disabled_tables
+        )
+        ack = ReplicationAck(receiver.epoch, self.settings.send_window, link.has_gap, whole)
+        self.outbox.send_frame(link, FrameKind.ACK, receiver.position, ack.encode())
         link.is_ack_pending = link.has_gap = False
 
     # -- expiry of records and tombstones ----------------------------------------------------------
@@ -538,7 +553,7 @@ class Replication:
         The extra time allows for the offset between that node's clock and the local clock.
         """
         offset = self.membership.worst_clock_offset_ms(origin)
-        return self.settings.timers.grace_s + (2 * offset + 999) // 1000
+        return self.settings.timers.replica_expiry_grace_s + (2 * offset + 999) // 1000
 
     def tombstone_cutoff_version(self, wall: int) -> int:
         """Return the record version below which tombstones (deletion markers) can be dropped.
@@ -547,13 +562,17 @@ class Replication:
         also no longer needed once every node has confirmed that all nodes have it, and any frame
         then in flight has long since arrived.
         """
-        pace = self.settings.timers
-        lead = self.settings.max_lead_ms
+        timers = self.settings.timers
+        lead = self.settings.max_clock_lead_ms
         moments = [0]
-        if pace.max_record_lifetime_s:
-            moments.append(wall - 1000 * (pace.max_record_lifetime_s + pace.grace_s) - 2 * lead)
+        if timers.max_record_lifetime_s:
+            moments.append(
+                wall
+                - 1000 * (timers.max_record_lifetime_s + timers.replica_expiry_grace_s)
+                - 2 * lead
+            )
         settled = self.fully_replicated_version() >> 16
-        least_s = 0 if self.is_low_on_space else pace.min_tombstone_age_s
+        least_s = 0 if self.is_low_on_space else timers.min_tombstone_age_s
         moments.append(min(settled, wall - 1000 * least_s))
         return max(moments) << 16
 
@@ -569,4 +588,4 @@ class Replication:
                 stable,
                 peer.last_heartbeat.replicated_until_ms if peer.last_heartbeat is not None else 0,
             )
-        return max(stable - self.settings.max_lead_ms, 0) << 16
+        return max(stable - self.settings.max_clock_lead_ms, 0) << 16

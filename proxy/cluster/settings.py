@@ -33,7 +33,8 @@ class ClusterTimers:
     # How long an unreachable node keeps its quotas. Exceeds the lifetime of a call whose 200 gets
     # no ACK.
     quota_lease_ms: int = 40_000
-    grace_s: int = 5  # a replica is kept this long after expiry, plus twice the clock offset
+    # a replica is kept this long after expiry, plus twice the clock offset
+    replica_expiry_grace_s: int = 5
     min_tombstone_age_s: int = 600  # minimum lifetime of a tombstone
     # maximum lifetime of a record without an update; 0 = unlimited
     max_record_lifetime_s: int = 7_200
@@ -53,8 +54,8 @@ class ClusterProtocolSettings:
     timers: ClusterTimers = field(default_factory=ClusterTimers)
     # relay through a third node if the direct link is down (enable_rerouting)
     rerouting: bool = True
-    max_lead_ms: int = 60_000  # how far a peer's clock may be ahead
-    window: int = 32  # maximum DATA frames in flight per peer
+    max_clock_lead_ms: int = 60_000  # how far a peer's clock may be ahead
+    send_window: int = 32  # maximum DATA frames in flight per peer
     snapshot_window: int = 16  # maximum snapshot frames in flight; live changes have priority
     backlog: int = bounds.MAX_BACKLOG_CHANGES
     # result of `make_secret_fingerprint`; if empty, the peers' secrets are not checked
@@ -89,5 +90,5 @@ class ClusterProtocolSettings:
 
 def make_secret_fingerprint(secret: bytes, cluster: int) -> bytes:
     """Return a fingerprint that lets nodes compare their secrets without revealing them."""
-    told = _FINGERPRINT_LABEL + cluster.to_bytes(2, "little")
-    return hmac.digest(secret, told, "sha256")[:SECRET_FINGERPRINT_BYTES]
+    label = _FINGERPRINT_LABEL + cluster.to_bytes(2, "little")
+    return hmac.digest(secret, label, "sha256")[:SECRET_FINGERPRINT_BYTES]

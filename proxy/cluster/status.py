@@ -68,7 +68,7 @@ def clusterer_list_cap(cluster: Cluster) -> StatusDict:
             {
                 "name": cluster.settings.table_names.get(table, str(table)),
                 "state": "Ok" if synced else "not synced",
-                "enabled": "no" if table in cluster.replication.disabled else "yes",
+                "enabled": "no" if table in cluster.replication.disabled_tables else "yes",
             }
             for table in cluster.settings.all_tables
             if table not in cluster.replication.unsupported_tables
@@ -105,28 +105,30 @@ def cluster_status(cluster: Cluster, now: int) -> StatusDict:
         },
         "records": replication.digests.live_record_count,
         "tombstones": replication.digests.tombstone_record_count,
-        "digest": f"{replication.digests.root:016x}",
+        "digest": f"{replication.digests.root_digest:016x}",
         "last_repair": last,
-        "frames": dict(sorted(cluster.wire.counters.items())),
+        "frames": dict(sorted(cluster.outbox.counters.items())),
         "peers": [_peer_status(cluster, link, now) for link in links.values()],
     }
 
 
 def _peer_status(cluster: Cluster, link: PeerLink, now: int) -> StatusDict:
     known = cluster.membership.peers[link.peer]
-    following = link.receiver
+    receiver = link.receiver
     sending = link.sender
-    told = known.last_heartbeat.stream_position if known.last_heartbeat else 0
+    peer_position = known.last_heartbeat.stream_position if known.last_heartbeat else 0
     return {
         "node_id": link.peer,
-        "state": following.state.name.lower(),
+        "state": receiver.state.name.lower(),
         "next_hop": link.next_hop,
         "heard_ms_ago": now - known.last_seen_at if known.last_heartbeat else None,
         "clock_offset_ms": known.clock_offset_ms,
         # The peer's changes not yet applied here, and local changes that it has not acknowledged.
-        "behind": max(0, told - following.position) if following.state > LinkState.DOWN else None,
-        "it_is_behind": cluster.replication.backlog.head - sending.acked
-        if sending.started
+        "behind": max(0, peer_position - receiver.position)
+        if receiver.state > LinkState.DOWN
+        else None,
+        "it_is_behind": cluster.replication.backlog.head - sending.acked_position
+        if sending.is_started
         else None,
         "lag_ms": sending.ack_wait_ms(now),
         "equal_ms_ago": now - link.digests_matched_at if link.digests_matched_at >= 0 else None,

@@ -49,11 +49,11 @@ class ReplicatedTables(Protocol):
         """Load the memory of these records into the CPU cache before they are merged, for speed."""
 
     def merge_peer_record(
-        self, table: int, key: bytes, body: bytes, horizon: ExpiryCutoffs
+        self, table: int, key: bytes, body: bytes, cutoffs: ExpiryCutoffs
     ) -> bytes | None:
         """Merge a peer's copy of a record (`body`) into the local one and return the stored result.
 
-        Return None if nothing changed. `horizon` holds the cutoffs for expired records and
+        Return None if nothing changed. `cutoffs` holds the cutoffs for expired records and
         tombstones. `TableFull`, `LockTimeout` and `DeltaBaseMissing` leave the record unchanged.
         """
 

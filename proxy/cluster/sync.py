@@ -196,9 +196,11 @@ class OutgoingSnapshot:
         self.frames_in_flight.append(frame)
         return frame
 
-    def on_ack(self, number: int, now: int) -> None:
-        """Discard the sent snapshot frames below `number`, which the peer has acknowledged."""
-        while self.frames_in_flight and self.frames_in_flight[0][0] < number:
+    def on_ack(self, next_frame_number: int, now: int) -> None:
+        """Discard the sent snapshot frames below `next_frame_number`, which the peer has
+        acknowledged.
+        """
+        while self.frames_in_flight and self.frames_in_flight[0][0] < next_frame_number:
             self.frames_in_flight.popleft()
             self.last_progress_at = now
 

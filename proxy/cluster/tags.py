@@ -35,9 +35,9 @@ class SharingTagState:
 class SharingTags:
     """This node's view of the sharing tags of one cluster."""
 
-    def __init__(self, node: int, names: tuple[str, ...], max_lead_ms: int) -> None:
+    def __init__(self, node: int, names: tuple[str, ...], max_clock_lead_ms: int) -> None:
         self.node = node
-        self.max_lead_ms = max_lead_ms
+        self.max_clock_lead_ms = max_clock_lead_ms
         self._tags = {name: SharingTagState() for name in names}
 
     @property
@@ -85,8 +85,8 @@ class SharingTags:
         )
 
     def _set_active_node(self, name: str, wall: int, active_node: int) -> int:
-        stamp = max(wall, (self._tags[name].epoch >> NODE_BITS) + 1)
-        self._tags[name] = SharingTagState(stamp << NODE_BITS | self.node, active_node)
+        commit_stamp = max(wall, (self._tags[name].epoch >> NODE_BITS) + 1)
+        self._tags[name] = SharingTagState(commit_stamp << NODE_BITS | self.node, active_node)
         return self._tags[name].epoch
 
     def on_peer_tag(
@@ -100,7 +100,7 @@ class SharingTags:
         tag = self._tags.get(name)
         if tag is None or not self.is_newer_epoch(epoch, tag.epoch):
             return False
-        latest = wall + max(self.max_lead_ms, lead_ms)
+        latest = wall + max(self.max_clock_lead_ms, lead_ms)
         if epoch >> NODE_BITS > latest or active_node not in (0, epoch & NODE_MASK):
             return False
         self._tags[name] = SharingTagState(epoch, active_node)

@@ -22,7 +22,7 @@ class ClusterOutbox:
     def __init__(self, settings: ClusterProtocolSettings, epoch: int) -> None:
         self.settings = settings
         self.epoch = epoch
-        self.outbox: list[tuple[int, int, bytes]] = []  # next hop, channel, frame
+        self.frames: list[tuple[int, int, bytes]] = []  # next hop, channel, frame
         self.events: list[tuple[str, str]] = []
         self.counters: Counter[str] = Counter()
 
@@ -51,7 +51,7 @@ class ClusterOutbox:
     def queue_relayed_frame(self, frame: Frame) -> None:
         """Queue a frame for relaying between two nodes that have no direct link."""
         frame.relay_hop_count += 1
-        self.outbox.append((frame.destination, DATA_CHANNEL, encode(frame)))
+        self.frames.append((frame.destination, DATA_CHANNEL, encode(frame)))
         self.counters["relayed"] += 1
 
     def _queue_frame(
@@ -66,7 +66,7 @@ class ClusterOutbox:
     ) -> None:
         settings = self.settings
         frame = Frame(kind, settings.cluster, settings.node, peer, self.epoch, sequence, body)
-        self.outbox.append((hop, channel, encode(frame, body_crc)))
+        self.frames.append((hop, channel, encode(frame, body_crc)))
 
     def log_event(self, event: str, detail: str) -> None:
         """Queue an event for the log, unless the event queue is full."""

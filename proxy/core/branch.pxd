@@ -28,7 +28,7 @@ cdef class BranchOwner:
     cdef public ReplyRewriter response_rewriter
     cpdef on_branch_response(self, Branch branch, Message message, double now)
     cpdef on_unusable_response(self, Branch branch, Message message, object error, double now)
-    cpdef on_branch_resolved(self, Branch branch, object located)
+    cpdef on_branch_resolved(self, Branch branch, object dns_result)
     cpdef on_slow_response(self, double now)
     cpdef on_branch_failed(self, Branch branch, int status, double now)
     cpdef on_response_timeout(self, Branch branch, double now)
@@ -46,10 +46,10 @@ cdef class Branch(TransactionUser):
     cdef public tuple edits
     cdef public bint has_provisional
     cdef public double ringing_since
-    cdef public BranchOwner context
-    cdef readonly int breadth
+    cdef public BranchOwner fork
+    cdef readonly int max_breadth
     cdef public int state
-    cdef public Transaction client
+    cdef public Transaction client_transaction
     cdef public bint cancel_pending
     cdef public bint is_abandoned
     cdef public bint is_expired
@@ -63,7 +63,7 @@ cdef class Branch(TransactionUser):
     cdef public bytes via_branch, failure_response
     cdef public Address destination
     cdef public object resume
-    cdef init_branch(self, BranchOwner context, Target target, int breadth)
+    cdef init_branch(self, BranchOwner fork, Target target, int breadth)
     @cython.locals(context=BranchOwner)
     cdef int record_provisional(self, int status, double now) except -1
     @cython.locals(left=double, layer=TransactionLayer)

@@ -70,7 +70,7 @@ class BranchOwner:
     ) -> None:
         """Handle a response that cannot be forwarded."""
 
-    def on_branch_resolved(self, branch: Branch, located: NextHopResult) -> None:
+    def on_branch_resolved(self, branch: Branch, dns_result: NextHopResult) -> None:
         """Handle the result of a branch's DNS lookup."""
 
     def on_slow_response(self, now: float) -> None:
@@ -94,7 +94,7 @@ class BranchOwner:
 class Branch(TransactionUser):
     """One branch of a fork: a target, its resolved addresses and the client transaction."""
 
-    def init_branch(self, context: BranchOwner, target: Target, breadth: int) -> None:
+    def init_branch(self, fork: BranchOwner, target: Target, breadth: int) -> None:
         """Initialise the branch; this is cheaper than passing arguments to `__init__`."""
         self.target = target
         self.status = 0
@@ -105,10 +105,10 @@ class Branch(TransactionUser):
         self.edits: tuple[tuple[int, bytes | None], ...] = ()  # header edits that pass it on
         self.has_provisional = False  # a provisional response was received
         self.ringing_since = 0.0  # time of the first 18x that counts as ringing
-        self.context: BranchOwner | None = context
-        self.breadth = breadth
+        self.fork: BranchOwner | None = fork
+        self.max_breadth = breadth
         self.state = LOCATING
-        self.client: Transaction | None = None
+        self.client_transaction: Transaction | None = None
         self.cancel_pending = False
         self.is_abandoned = False  # no further address or flow is tried
         self.is_expired = False  # timed out: no longer counted as open
@@ -118,8 +118,8 @@ class Branch(TransactionUser):
         self.addresses: tuple[Address, ...] = ()
         self.attempt = 0
         # What another worker needs to continue the branch after a takeover:
-        self.relay_number = context.relay_number
-        self.deadline_ms = context.deadline_ms
+        self.relay_number = fork.relay_number
+        self.deadline_ms = fork.deadline_ms
         self.via_branch = b""  # set once the request is sent, like the next three
         self.destination: Address | None = None
         self.listener = 0
@@ -135,56 +135,56 @@ class Branch(TransactionUser):
         Return `status` unchanged.
         """
         self.has_provisional = True
-        context = self.context
+        context = self.fork
         if self.ringing_since == 0 and 180 <= status < 190 and context is not None:
             self.ringing_since = 0.0 if status == context.ignored_ring_status else now
         return status
 
     def on_response_received(self, client: Transaction, response: Message, now: float) -> None:
         """Pass a response to the fork, unless the branch has failed over to another address."""
-        context = self.context
-        if client is not self.client or context is None:
+        context = self.fork
+        if client is not self.client_transaction or context is None:
             return
         try:
             context.on_branch_response(self, response, now)
         except BadMessage as error:
             context.on_unusable_response(self, response, error, now)
 
-    def on_resolved(self, located: NextHopResult) -> None:
+    def on_resolved(self, dns_result: NextHopResult) -> None:
         """Pass the DNS result to the fork."""
-        context = self.context  # local reference: the call below may release it
+        context = self.fork  # local reference: the call below may release it
         if context is not None and self.state == LOCATING:
-            context.on_branch_resolved(self, located)
+            context.on_branch_resolved(self, dns_result)
 
     def on_slow_response(self, client: Transaction, now: float) -> None:
         """Notify the fork that the client transaction still has no response."""
-        context = self.context
-        if client is self.client and context is not None:
+        context = self.fork
+        if client is self.client_transaction and context is not None:
             context.on_slow_response(now)
 
     def on_transaction_released(self, transaction: Transaction) -> None:
         """Drop the reference to the fork when the client transaction ends."""
-        if transaction is self.client:
-            self.context = None
+        if transaction is self.client_transaction:
+            self.fork = None
 
     def on_transaction_timeout(self, transaction: Transaction, now: float) -> None:
         """Tell the fork that the branch's client transaction has timed out.
 
         The fork tries the next address (RFC 3263 §4.3), or else treats the branch as a 408 (§16.8).
         """
-        context = self.context
-        if transaction is self.client and context is not None:
+        context = self.fork
+        if transaction is self.client_transaction and context is not None:
             context.on_branch_failed(self, 408, now)
 
     def on_transport_error(self, transaction: Transaction, now: float) -> None:
         """Treat a transport error as 503 (§16.9), or as 430 for a closed flow (RFC 5626 §5.3)."""
-        context = self.context
-        if transaction is self.client and context is not None:
+        context = self.fork
+        if transaction is self.client_transaction and context is not None:
             context.on_branch_failed(self, FLOW_FAILED if transaction.address.flow else 503, now)
 
     def on_timer(self, timer: int, now: float) -> None:
         """Handle the response timeout, the CANCEL timeout or timer C."""
-        context = self.context
+        context = self.fork
         if self.state == FINAL or context is None:
             return
         if timer == RESPONSE_TIMEOUT:
@@ -206,7 +206,7 @@ class Branch(TransactionUser):
         of timer C. Whole seconds keep the number of timer queues small.
         """
         left = float(int(self.timer_c_at - now + 0.999))
-        layer = worker.layer
+        layer = worker.transaction_layer
         if left > layer.transaction_timeout:
             left = layer.transaction_timeout
         layer.timers.start(now, left, self, TIMER_C)
@@ -257,7 +257,7 @@ def best_response_index(statuses: Sequence[int]) -> int:
     return min(range(len(statuses)), key=lambda index: _response_rank(statuses[index]))
 
 
-def merge_challenge_headers(chosen: Message, others: Sequence[Message]) -> bytes:
+def merge_challenge_headers(chosen: Message, other_responses: Sequence[Message]) -> bytes:
     """Return the extra challenge header lines to add to the 401 or 407 that goes upstream.
 
     They are collected from the 401 and 407 responses of the other branches (§16.7 step 7).
@@ -265,7 +265,7 @@ def merge_challenge_headers(chosen: Message, others: Sequence[Message]) -> bytes
     if chosen.status not in CHALLENGE_STATUSES:
         return b""
     lines: list[bytes] = []
-    for response in others:
+    for response in other_responses:
         if response is chosen or response.status not in CHALLENGE_STATUSES:
             continue
         for value in response.headers(WWW_AUTHENTICATE):
@@ -312,8 +312,8 @@ def address_after_rebinding(response: Message, target: Target, destination: Addr
 
 def _uri_matches_address(uri: bytes, address: Address) -> bool:
     """Return True if a URI's host and port equal `address`."""
-    named = parse_uri(uri)
-    return (named.host, named.port or SIP_PORT) == (address.host, address.port)
+    parsed_uri = parse_uri(uri)
+    return (parsed_uri.host, parsed_uri.port or SIP_PORT) == (address.host, address.port)
 
 
 def suppress_challenge(branch: Branch) -> None:

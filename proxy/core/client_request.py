@@ -36,9 +36,9 @@ def ignore_status(status: int) -> None:
 class ClientRequest(TransactionUser):
     """A request that this server originates as a UAC, with its client transaction.
 
-    The callback `report` is called once with the final status code, or with 0 if that is unknown.
-    `name` identifies the request and determines its Via branch. The callback `build` builds the
-    request and its ACK.
+    The callback `on_final_status` is called once with the final status code, or with 0 if that is
+    unknown. `name` identifies the request and determines its Via branch. The callback
+    `build_request` builds the request and its ACK.
     """
 
     def __init__(
@@ -46,22 +46,22 @@ class ClientRequest(TransactionUser):
         worker: WorkerContext,
         method: str,
         name: bytes,
-        build: BuildRequest,
-        report: Callable[[int], None],
+        build_request: BuildRequest,
+        on_final_status: Callable[[int], None],
     ) -> None:
         self.worker = worker
         self.method = method
         self.name = name
-        self.build = build
-        self.report = report
+        self.build_request = build_request
+        self.on_final_status = on_final_status
         self.preferred_listener = -1
         self.our_name = b""
         # next-hop addresses; if preset, no DNS lookup is made
         self.addresses: tuple[Address, ...] = ()
         self.address_index = 0  # index of the address to use
-        self.client: Transaction | None = None
+        self.client_transaction: Transaction | None = None
         self.ack_datagram = b""
-        self.finished = False
+        self.is_finished = False
         # asked before it is sent
         self.is_destination_allowed: Callable[[Address], bool] | None = None
 
@@ -73,7 +73,10 @@ class ClientRequest(TransactionUser):
     @property
     def is_in_flight(self) -> bool:
         """True if a client transaction with this branch and method already exists."""
-        return self.worker.layer.find_client_transaction(self.branch, self.method) is not None
+        return (
+            self.worker.transaction_layer.find_client_transaction(self.branch, self.method)
+            is not None
+        )
 
     def send_to(self, uri: bytes, socket: bytes, our_name: bytes = b"") -> None:
         """Send the request to the next hop `uri`, preferably from the listener `socket`.
@@ -92,10 +95,10 @@ class ClientRequest(TransactionUser):
             self._send(address)
             return
         try:
-            named = with_default_transport(
+            next_hop_uri = with_default_transport(
                 parse_uri(uri), identity.outbound_transport(self.preferred_listener)
             )
-            hop = next_hop(named, identity.transports)
+            hop = next_hop(next_hop_uri, identity.transports)
         except (BadMessage, LocateError):
             self.report_final_status(STATUS_UNREACHABLE)
             return
@@ -110,7 +113,7 @@ class ClientRequest(TransactionUser):
 
     def _send(self, address: Address) -> None:
         worker = self.worker
-        layer = worker.layer
+        layer = worker.transaction_layer
         if self.is_destination_allowed is not None and not self.is_destination_allowed(address):
             self.report_final_status(FORBIDDEN)
             return
@@ -120,14 +123,16 @@ class ClientRequest(TransactionUser):
         if listener < 0 or layer.is_full():
             self.report_final_status(STATUS_UNREACHABLE)
             return
-        here = worker.identity.contact_address(listener, self.our_name)
-        datagram = self.build(self.method, self._via(listener, b""), here)
-        self.client = layer.send_request(
+        local_hostport = worker.identity.contact_address(listener, self.our_name)
+        datagram = self.build_request(self.method, self._via(listener, b""), local_hostport)
+        self.client_transaction = layer.send_request(
             self.branch, self.method, datagram, address, listener, self, worker.now
         )
         worker.counters.add(TM_UAC_TRANSACTIONS, 1)
         if self.method == "INVITE":
-            self.ack_datagram = self.build("ACK", self._via(listener, b"ACK"), here)
+            self.ack_datagram = self.build_request(
+                "ACK", self._via(listener, b"ACK"), local_hostport
+            )
             layer.timers.start(worker.now, layer.transaction_timeout, self, 0)
 
     def _via(self, listener: int, suffix: bytes) -> bytes:
@@ -141,7 +146,9 @@ class ClientRequest(TransactionUser):
         """Report a final response, and ACK every 2xx to an INVITE (§13.2.2.4)."""
         status = response.status
         if self.ack_datagram and 200 <= status < 300:
-            self.worker.layer.send_stateless(self.ack_datagram, client.address, client.listener)
+            self.worker.transaction_layer.send_stateless(
+                self.ack_datagram, client.address, client.listener
+            )
         if status >= 200:
             self.report_final_status(status)
 
@@ -155,18 +162,18 @@ class ClientRequest(TransactionUser):
 
     def on_transaction_released(self, transaction: Transaction) -> None:
         """Drop the reference to the terminated transaction."""
-        self.client = None
+        self.client_transaction = None
 
     def on_timer(self, timer: int, now: float) -> None:
         """Cancel an INVITE that has been ringing too long; abandon it if the CANCEL fails."""
-        client, layer = self.client, self.worker.layer
+        client, layer = self.client_transaction, self.worker.transaction_layer
         if (
             client is not None
             and timer == CANCEL_TIMEOUT
             and client.state == TransactionState.PROCEEDING
         ):
             layer.abandon_transaction(client)  # no transaction timer would ever end it (§9.1)
-        if self.finished or client is None:
+        if self.is_finished or client is None:
             return
         self.report_final_status(0)
         cancel = build_cancel(parse(client.datagram))
@@ -183,8 +190,9 @@ class ClientRequest(TransactionUser):
         layer.timers.start(now, layer.transaction_timeout, self, CANCEL_TIMEOUT)
 
     def report_final_status(self, status: int) -> None:
-        """Call `report` with the final status, at most once."""
-        if not self.finished:
-            self.finished = True
-            report, self.report = self.report, ignore_status  # break a possible reference cycle
+        """Call `on_final_status` with the final status, at most once."""
+        if not self.is_finished:
+            self.is_finished = True
+            # break a possible reference cycle
+            report, self.on_final_status = self.on_final_status, ignore_status
             report(status)

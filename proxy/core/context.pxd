@@ -14,7 +14,7 @@ from proxy.transaction.layer cimport TransactionLayer
 
 @cython.final
 cdef class WorkerContext:
-    cdef readonly TransactionLayer layer
+    cdef readonly TransactionLayer transaction_layer
     cdef readonly Signer signer
     cdef public ServerIdentity identity
     cdef readonly Registrar registrar
@@ -25,12 +25,12 @@ cdef class WorkerContext:
     cdef readonly Features features
     cdef public double timer_c
     cdef public double dns_failover_s
-    cdef public double trying_after
+    cdef public double trying_delay_s
     cdef public double invite_timeout_s
     cdef public EmergencyMatcher emergency
-    cdef readonly PendingOperations pendings
+    cdef readonly PendingOperations pending_operations
     cdef readonly object policy_errors
-    cdef readonly LoadShedder shedder
+    cdef readonly LoadShedder load_shedder
     cdef public object on_reply
     cdef readonly dict internal_messages
     cdef public object hand_over, send_to_anycast_peers

@@ -70,7 +70,7 @@ class WorkerContext:
 
     def __init__(
         self,
-        layer: TransactionLayer,
+        transaction_layer: TransactionLayer,
         signer: Signer,
         identity: ServerIdentity,
         location: LocationTable,
@@ -82,7 +82,7 @@ class WorkerContext:
         request_class: Any,
     ) -> None:
         # needed by all requests
-        self.layer = layer
+        self.transaction_layer = transaction_layer
         self.signer = signer
         self.identity = identity
         self.counters = counters
@@ -100,15 +100,15 @@ class WorkerContext:
         # the time of this loop iteration, and timeouts
         self.now, self.wall, self.wall_ms, self.timer_c = 0.0, 0, 0, timer_c
         self.invite_timeout_s = 0.0  # default INVITE timeout in seconds; 0: none
-        self.trying_after = 0.2  # seconds until 100 Trying (§17.2.1)
+        self.trying_delay_s = 0.2  # seconds until 100 Trying (§17.2.1)
         self.dns_failover_s = 4.0  # seconds without a response until DNS failover
         # admission control
         self.emergency = EmergencyMatcher(DEFAULT_EMERGENCY_NAMES)
-        self.shedder = LoadShedder(OverloadRules())
+        self.load_shedder = LoadShedder(OverloadRules())
         # the policy, and what it waits for
         self.on_reply: ReplyHandler | None = None  # the policy's function, if defined
         self.policy_errors = PolicyErrors()
-        self.pendings = PendingOperations(layer.timers, counters)
+        self.pending_operations = PendingOperations(transaction_layer.timers, counters)
         # registrar and reachability of phones
         self.clock = HybridClock()
         self.registrar = Registrar(

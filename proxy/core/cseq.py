@@ -23,7 +23,7 @@ def increase_cseq(relay: Relay, increment: int) -> None:
     relay.original_cseq = message.cseq
     value = b"%d %b" % (message.cseq + increment, message.method.encode())
     relay.header_changes().set_line_value(message.first_header_index(CSEQ), value)
-    if relay.invite and relay.dialog is not None and not message.to_tag:
+    if relay.is_invite and relay.dialog is not None and not message.to_tag:
         relay.party_tokens = b"%b%d" % (CSEQ_SHIFT_PARAM, increment) if increment > 0 else b""
 
 

@@ -26,7 +26,7 @@ def default_target(relay: Relay, own_route: bool) -> Target:
 
 def _strip_identity_if_untrusted(relay: Relay, target: Target) -> None:
     """Remove a withheld identity from an in-dialog request to an untrusted next hop."""
-    if not withholds_identity(relay.message, relay.changes):
+    if not withholds_identity(relay.message, relay.pending_header_changes):
         return
     worker = relay.worker
     try:

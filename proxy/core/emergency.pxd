@@ -10,7 +10,7 @@ cdef class EmergencyMatcher:
     cdef object _uri_pattern, _namespace_pattern, _datagram_pattern
     cpdef bint matches_request(self, Message request) except -1
     cpdef bint has_emergency_request_uri(self, Message request) except -1
-    @cython.locals(at=int)
+    @cython.locals(offset=int)
     cdef bint _matches_uri(self, bytes data, int start, int end) except -1
     cpdef bytes dialled_number(self, Uri uri)
     @cython.locals(end=int)

@@ -45,7 +45,7 @@ class EmergencyMatcher:
         """Return True if a request belongs to an emergency call."""
         if self.has_emergency_request_uri(request):
             return True
-        if self._matches_uri(request.data, request.to_at[2], request.to_at[3]):
+        if self._matches_uri(request.data, request.to_offsets[2], request.to_offsets[3]):
             return True
         for value in request.named(b"Resource-Priority"):
             if self._namespace_pattern.search(value):
@@ -59,10 +59,10 @@ class EmergencyMatcher:
     def _matches_uri(self, data: bytes, start: int, end: int) -> bool:
         """Return True if the URI in `data[start:end]` is an emergency number or service URN."""
         if start < end and data[start] | 32 != ord("u"):  # the pattern is slow, so test the length
-            at = max(find_byte(data, start, end, ord(":")) + 1, start)
-            if at < end and data[at] == ord("+"):
-                at += 1
-            if not 0 < skip_digits(data, at, end) - at <= self._longest_number:
+            offset = max(find_byte(data, start, end, ord(":")) + 1, start)
+            if offset < end and data[offset] == ord("+"):
+                offset += 1
+            if not 0 < skip_digits(data, offset, end) - offset <= self._longest_number:
                 return False
         return self._uri_pattern.match(data, start, end) is not None
 

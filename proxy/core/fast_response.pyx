@@ -105,10 +105,10 @@ cdef inline int branch_at(WorkerContext worker, Bytes p, int end, int listener) 
     cdef int size
     if end < 32 or end > DATAGRAM_BYTES or word_at(p, 0) != VERSION:
         return 0
-    if not 0 <= listener < len(worker.identity.vias):
+    if not 0 <= listener < len(worker.identity.via_prefixes):
         return 0
     line = find_byte(p, 12, end, c"\n") + 1
-    via = <bytes>worker.identity.vias[listener]
+    via = <bytes>worker.identity.via_prefixes[listener]
     size = <int>PyBytes_GET_SIZE(via)
     if line == 0 or line + size + BRANCH_BYTES + 3 > end:
         return 0
@@ -144,7 +144,7 @@ cdef bint may_use_response_fast_path(WorkerContext worker, bytes data, int liste
     cdef TransactionTable clients
     if at == 0:
         return False
-    clients = worker.layer.clients
+    clients = worker.layer.client_transactions
     prefetch_bucket(clients.buckets, hash_random_bytes(p + at, COOKIE_BYTES) & clients.mask)
     return True
 
@@ -185,13 +185,13 @@ cpdef bint forward_response_fast(WorkerContext worker, bytes data, int listener)
     if not 100 <= status < 300 or p[9] > c"9" or p[10] > c"9" or p[9] < c"0" or p[10] < c"0":
         return False
     layer = worker.layer
-    client = client_of(layer.clients, p + at)
-    if client is None or type(client.user) is not Branch:
+    client = client_of(layer.client_transactions, p + at)
+    if client is None or type(client.transaction_user) is not Branch:
         return False
-    branch = <Branch>client.user
-    if branch.client is not client or type(branch.context) is not Fork:
+    branch = <Branch>client.transaction_user
+    if branch.client_transaction is not client or type(branch.fork) is not Fork:
         return False
-    context = <Fork>branch.context
+    context = <Fork>branch.fork
     if context.relay is None or context.original_cseq or context.response_rewriter is not None:
         return False
     line = span_printable(p, 11, end, PRINTABLE)
@@ -201,7 +201,7 @@ cpdef bint forward_response_fast(WorkerContext worker, bytes data, int listener)
     if p[11] != c" " or p[line] != c"\r" or p[line + 1] != c"\n" or line > HEADER_LINE_BYTES:
         return False
     line += 2
-    if context.calls is not None and context.invite and status > 100:
+    if context.dialog_observer is not None and context.is_invite and status > 100:
         message = Message.__new__(Message)
         message._init_fields(data)
         record_header_line(message, 0, VIA, line, line + 5, after - 2)
@@ -245,11 +245,11 @@ cdef inline void record_header_line(
     made.value_start[index] = value
     made.value_end[index] = end
     if number:
-        if made._first[number]:
-            made._next[made._last[number] - 1] = index + 1
+        if made._first_line_by_id[number]:
+            made._next_line_by_line[made._last_line_by_id[number] - 1] = index + 1
         else:
-            made._first[number] = index + 1
-        made._last[number] = index + 1
+            made._first_line_by_id[number] = index + 1
+        made._last_line_by_id[number] = index + 1
 
 
 cdef inline void copy_shifted_offsets(int *to, int *at, int by) noexcept:
@@ -266,26 +266,26 @@ cdef int complete_message(Message made, int status, Message sent, bytes branch) 
     They are copied from the request `sent`, whose headers the response repeats.
     """
     cdef Bytes p = made.data
-    cdef int at = made._first[FROM] - 1
-    cdef int to = made._first[TO] - 1
+    cdef int at = made._first_line_by_id[FROM] - 1
+    cdef int to = made._first_line_by_id[TO] - 1
     made.status = status
     made.method = made.cseq_method = sent.cseq_method
     made.cseq = sent.cseq
     made.call_id = sent.call_id
     made.branch = branch
     made.via_count = sent.via_count + 1
-    scan_via(p, made.value_start[0], made.value_end[0], made.via_at)
+    scan_via(p, made.value_start[0], made.value_end[0], made.via_offsets)
     copy_shifted_offsets(
-        made.from_at, sent.from_at, made.value_start[at] - sent.value_start[sent._first[FROM] - 1]
+        made.from_offsets, sent.from_offsets, made.value_start[at] - sent.value_start[sent._first_line_by_id[FROM] - 1]
     )
-    copy_shifted_offsets(made.to_at, sent.to_at,
-        made.value_start[to] - sent.value_start[sent._first[TO] - 1])
+    copy_shifted_offsets(made.to_offsets, sent.to_offsets,
+        made.value_start[to] - sent.value_start[sent._first_line_by_id[TO] - 1])
     made.from_tag = sent.from_tag
     made.to_tag = sent.to_tag
-    if sent.to_at[6] < 0 and made.value_end[to] > made.to_at[5]:
-        made.to_at[6] = made.to_at[5] + 5  # ;tag=
-        made.to_at[5] = made.to_at[7] = made.value_end[to]
-        made.to_tag = slice_bytes(made.data, made.to_at[6], made.to_at[7])
+    if sent.to_offsets[6] < 0 and made.value_end[to] > made.to_offsets[5]:
+        made.to_offsets[6] = made.to_offsets[5] + 5  # ;tag=
+        made.to_offsets[5] = made.to_offsets[7] = made.value_end[to]
+        made.to_tag = slice_bytes(made.data, made.to_offsets[6], made.to_offsets[7])
     return 0
 
 
@@ -335,10 +335,10 @@ cdef bint headers_match_request(
     cdef unsigned long long seen = 0
     cdef unsigned long long one = 1
     cdef int count = 1
-    cdef int via = sent._first[VIA] - 1  # the next expected Via
+    cdef int via = sent._first_line_by_id[VIA] - 1  # the next expected Via
     cdef int start, value, number, index, size, length_at, length_end
     cdef long long length
-    if sent.via_at[13] != sent.value_end[via]:
+    if sent.via_offsets[13] != sent.value_end[via]:
         return False  # several values in one line
     length_at = length_end = found.contact = found.contact_end = 0
     found.body_start = found.body_end = 0
@@ -363,20 +363,20 @@ cdef bint headers_match_request(
         if number == VIA:
             if via < 0:
                 return False
-            if via == sent._first[VIA] - 1:
+            if via == sent._first_line_by_id[VIA] - 1:
                 i = skip_if_equal(p, i, end, relay.top_via, 0, <int>PyBytes_GET_SIZE(relay.top_via))
             else:
                 i = skip_if_equal(p, i, end, q, sent.value_start[via], sent.value_end[via])
             if i < 0:
                 return False
-            via = sent._next[via] - 1
+            via = sent._next_line_by_line[via] - 1
         elif number and number <= CSEQ:  # From, To, Call-ID, CSeq
-            index = sent._first[number] - 1
+            index = sent._first_line_by_id[number] - 1
             i = skip_if_equal(p, i, end, q, sent.value_start[index], sent.value_end[index])
             if i < 0:
                 return False
             if (
-                number == TO and sent.to_at[6] < 0
+                number == TO and sent.to_offsets[6] < 0
                 and i + 8 <= end and word_at(p, i) & FIVE == TAG_IS
             ):
                 size = i + 5
@@ -443,7 +443,7 @@ cdef bint is_contact_reachable(
     cdef Address seen = client.address
     cdef bytes text
     cdef int at, size
-    if context.is_in_dialog and context.calls is not None:
+    if context.is_in_dialog and context.dialog_observer is not None:
         return context.relay.message.method == "BYE"  # nothing is sent to that Contact any more
     if target.path:
         return False

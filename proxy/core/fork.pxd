@@ -25,19 +25,19 @@ cdef int TM_UAC_TRANSACTIONS, TRANSACTIONS_REFUSED
 cdef bytes EMPTY_BYTES
 
 cdef class ForkOwner(TransactionUser):
-    cpdef on_all_branches_failed(self, Fork context, double now)
-    cpdef on_fork_succeeded(self, Fork context, double now)
+    cpdef on_all_branches_failed(self, Fork fork, double now)
+    cpdef on_fork_succeeded(self, Fork fork, double now)
     cpdef on_peer_takeover(self)
 
 cdef class Fork(ResponseContext):
     cdef public bytes cancel_reason
-    cdef public ForkOwner user
+    cdef public ForkOwner owner
     cdef public list untried_groups
     cdef public int breadth_divisor
     cdef public int open_branches
     cdef public double response_timeout
     cdef public bint continues_after_6xx
-    cdef init_fork(self, ForkOwner user, WorkerContext worker, Relay relay, Transaction server)
+    cdef init_fork(self, ForkOwner owner, WorkerContext worker, Relay relay, Transaction server)
     @cython.locals(groups=list)
     cpdef start(self, list targets, double now)
     @cython.locals(breadth=int)
@@ -50,7 +50,7 @@ cdef class Fork(ResponseContext):
     cpdef Branch add_branch(self, Target target, int breadth)
     @cython.locals(branch=Branch, address=Address, feature=Feature)
     cpdef start_branch(self, Target target, int breadth, double now)
-    cpdef on_branch_resolved(self, Branch branch, object located)
+    cpdef on_branch_resolved(self, Branch branch, object dns_result)
     @cython.locals(worker=WorkerContext, relay=Relay, address=Address, listener=int, name=bytes,
                    datagram=bytes, attempt=int, denied=int, call="unsigned int")
     cpdef send_branch(self, Branch branch, double now)
@@ -72,9 +72,9 @@ cdef class Fork(ResponseContext):
     cpdef forward_best_response(self, double now)
     cpdef cancel(self, bytes reason, double now)
     cpdef end_with_status(self, int status, double now)
-    @cython.locals(calls=DialogObserver, responding=list, one=Branch)
+    @cython.locals(calls=DialogObserver, responding=list, branch=Branch)
     cdef bint _end_if_handled_elsewhere(self, double now) except *
-    @cython.locals(one=Branch)
+    @cython.locals(branch=Branch)
     cdef list _unresponsive_branches(self)
     @cython.locals(branch=Branch, user=ForkOwner)
     cpdef end_without_response(self, int status, double now)

@@ -66,10 +66,10 @@ RELEASED_RELAY = cast("Relay", None)
 class ForkOwner(TransactionUser):
     """Interface of the owner of a fork, which is notified of the fork's outcome."""
 
-    def on_all_branches_failed(self, context: Fork, now: float) -> None:
+    def on_all_branches_failed(self, fork: Fork, now: float) -> None:
         """Handle the failure of all branches; no final response has been forwarded yet."""
 
-    def on_fork_succeeded(self, context: Fork, now: float) -> None:
+    def on_fork_succeeded(self, fork: Fork, now: float) -> None:
         """Handle the success of the fork, after its first 2xx was forwarded."""
 
     def on_peer_takeover(self) -> None:
@@ -80,23 +80,23 @@ class Fork(ResponseContext):
     """All branches of one forwarded request, and the server transaction for their responses."""
 
     def init_fork(
-        self, user: ForkOwner, worker: WorkerContext, relay: Relay, server: Transaction
+        self, owner: ForkOwner, worker: WorkerContext, relay: Relay, server: Transaction
     ) -> None:
         """Initialise the fork; this is cheaper than passing arguments to `__init__`."""
         self.worker = worker
         self.relay = relay
-        self.server = server
+        self.server_transaction = server
         self.branches = []
         self.final_status = 0
         self.cancelled = False
         self.cancel_reason = b""  # Reason header lines for our CANCELs (RFC 3326)
         self.original_cseq = relay.original_cseq
-        self.invite = relay.invite
+        self.is_invite = relay.is_invite
         self.is_in_dialog = len(relay.message.to_tag) > 0  # True for an in-dialog request
         self.dialog_key = self.dialog_id = EMPTY_BYTES
-        self.calls = None  # set if the dialog is tracked
+        self.dialog_observer = None  # set if the dialog is tracked
         self.response_rewriter = None
-        self.user: ForkOwner | None = user
+        self.owner: ForkOwner | None = owner
         # untried groups of equal q, the best last
         self.untried_groups: list[list[Target]] | None = None
         self.breadth_divisor = 1  # number of serial groups that share Max-Breadth
@@ -104,7 +104,7 @@ class Fork(ResponseContext):
         self.ignored_ring_status = 0
         self.discarded_branch_count = 0  # the failures of this many first branches do not count
         self.continues_after_6xx = False  # if True, a 6xx does not cancel the other branches
-        self.hides_topology = relay.hiding is not None  # topology hiding is on
+        self.hides_topology = relay.topology_hiding is not None  # topology hiding is on
         self.response_timeout = 0.0  # per-address response timeout in seconds, set by the policy
         self.relay_number = 0
         self.deadline_ms = 0
@@ -191,7 +191,7 @@ class Fork(ResponseContext):
     def start_branch(self, target: Target, breadth: int, now: float) -> None:
         """Add a branch and resolve its target; send at once if no DNS lookup is needed."""
         branch = self.add_branch(target, breadth)
-        if target.sleeper is not None:
+        if target.push_client is not None:
             for feature in self.worker.features.delay_branch:
                 if feature.delay_branch(branch, now):
                     return
@@ -213,18 +213,18 @@ class Fork(ResponseContext):
         if seconds > 0:
             seconds = round_timeout(seconds)
             branch.response_deadline = now + seconds
-            self.worker.layer.timers.start(now, seconds, branch, RESPONSE_TIMEOUT)
+            self.worker.transaction_layer.timers.start(now, seconds, branch, RESPONSE_TIMEOUT)
 
-    def on_branch_resolved(self, branch: Branch, located: NextHopResult) -> None:
+    def on_branch_resolved(self, branch: Branch, dns_result: NextHopResult) -> None:
         """Send a branch once its DNS lookup completes, or fail it with 503."""
         now = self.worker.now
         if self.final_status or branch.is_abandoned:  # an INVITE branch would already be closed
             self.close_branch(branch, 487, None, now)
-        elif located.targets:
-            branch.addresses = located.targets
+        elif dns_result.targets:
+            branch.addresses = dns_result.targets
             self.send_branch(branch, now)
         else:
-            self.worker.log.debug("host name not resolved", failure=located.failure_reason)
+            self.worker.log.debug("host name not resolved", failure=dns_result.failure_reason)
             self.close_branch(branch, 503, None, now)
 
     def send_branch(self, branch: Branch, now: float) -> None:
@@ -245,7 +245,7 @@ class Fork(ResponseContext):
         if listener < 0:
             self.on_branch_failed(branch, 503, now)
             return
-        if worker.layer.is_full():
+        if worker.transaction_layer.is_full():
             worker.counters.add(TRANSACTIONS_REFUSED, 1)
             self.close_branch(branch, 503, None, now)
             return
@@ -256,8 +256,8 @@ class Fork(ResponseContext):
         if len(self.branches) > 1:
             attempt += MAX_RESOLVED_TARGETS * self.count_earlier_attempts(branch)
         name = relay.make_via_branch(branch.target, attempt)
-        worker.layer.clients.prefetch(name)
-        datagram = relay.build_branch_request(branch.target, name, listener, branch.breadth)
+        worker.transaction_layer.client_transactions.prefetch(name)
+        datagram = relay.build_branch_request(branch.target, name, listener, branch.max_breadth)
         large = worker.large_requests
         if large is not None and len(datagram) > large.limit:
             if branch.attempt == 1 and branch.addresses[0].transport != address.transport:
@@ -267,14 +267,14 @@ class Fork(ResponseContext):
         branch.state = CALLING
         method = relay.message.method
         # topology hiding may change the Call-ID
-        call = self.server.call_id_hash if relay.hiding is None else 0
-        branch.client = worker.layer.send_request(
+        call = self.server_transaction.call_id_hash if relay.topology_hiding is None else 0
+        branch.client_transaction = worker.transaction_layer.send_request(
             name, method, datagram, address, listener, branch, now, call
         )
         branch.via_branch, branch.destination = name, address
         branch.listener, branch.sent_ms = listener, worker.wall_ms
-        if self.calls is not None:  # the request is only queued so far
-            self.calls.on_branches_changed(self)
+        if self.dialog_observer is not None:  # the request is only queued so far
+            self.dialog_observer.on_branches_changed(self)
         worker.counters.add(FWD_REQUESTS, 1)
         worker.counters.add(TM_UAC_TRANSACTIONS, 1)
         self.start_branch_timers(branch, now)
@@ -282,13 +282,13 @@ class Fork(ResponseContext):
     def start_branch_timers(self, branch: Branch, now: float) -> None:
         """Start timer C and the response timeout of a branch that has been sent."""
         worker = self.worker
-        if self.invite:
+        if self.is_invite:
             branch.timer_c_at = now + worker.timer_c
             branch.schedule_timer_c(worker, now)
         if self.response_timeout > 0:
             self.start_response_timer(branch, self.response_timeout, now)
-        elif self.invite and branch.target.silence > 0:
-            self.start_response_timer(branch, branch.target.silence, now)
+        elif self.is_invite and branch.target.response_timeout > 0:
+            self.start_response_timer(branch, branch.target.response_timeout, now)
         elif branch.attempt + 1 < len(branch.addresses) or branch.target.other_flow is not None:
             self.start_response_timer(branch, worker.dns_failover_s, now)
 
@@ -321,12 +321,14 @@ class Fork(ResponseContext):
         if self.original_cseq:
             message = response_with_cseq(message, self.original_cseq)
         if status > 100:
-            client = branch.client
+            client = branch.client_transaction
             branch.edits = ()  # earlier edits refer to the previous response's lines
             if status < 300 and client is not None and message.has(CONTACT):
                 self.record_callee_address(message, branch, client)
             if has_privacy_header(message):
-                hidden = identity_removal_edits(self.worker, message, self.server.address)
+                hidden = identity_removal_edits(
+                    self.worker, message, self.server_transaction.address
+                )
                 branch.edits = (*branch.edits, *hidden)
             branch.datagram = build_forwarded_response(message, branch.edits)
         if status < 200:
@@ -336,7 +338,7 @@ class Fork(ResponseContext):
         elif branch.state != FINAL:
             if status == 503 and self._try_next_address(branch, now):
                 return
-            calls = self.calls
+            calls = self.dialog_observer
             if status == 487 and calls is not None and calls.on_request_terminated(self, branch):
                 self._report_branch_ended(branch, message)
                 self.close_branch(branch, 408, None, now)
@@ -362,20 +364,20 @@ class Fork(ResponseContext):
         branch.record_provisional(status, now)
         if status > 100:
             branch.timer_c_at = now + self.worker.timer_c
-            if self.invite and not self.final_status and not branch.is_expired:  # RFC 4320 §4.1
+            if self.is_invite and not self.final_status and not branch.is_expired:  # RFC 4320 §4.1
                 self._forward_response(status, message, branch, now)
-                if self.calls is not None:
-                    self.calls.on_response(self, status, message, branch)
+                if self.dialog_observer is not None:
+                    self.dialog_observer.on_response(self, status, message, branch)
         if branch.cancel_pending:
             self._cancel_branch(branch, now)
 
     def on_2xx(self, branch: Branch, status: int, message: Message | None, now: float) -> None:
         """Forward a 2xx upstream (every one for an INVITE) and cancel the other branches."""
         first = self.final_status == 0
-        if first or self.invite:
+        if first or self.is_invite:
             self._forward_response(status, message, branch, now)
-        if self.calls is not None:
-            self.calls.on_response(self, status, message, branch)
+        if self.dialog_observer is not None:
+            self.dialog_observer.on_response(self, status, message, branch)
         if branch.state != FINAL:
             branch.state = FINAL
             branch.status = status
@@ -386,18 +388,18 @@ class Fork(ResponseContext):
             if self.open_branches:
                 self.cancel_reason = REASON_COMPLETED_ELSEWHERE
                 self._cancel_open_branches(now)
-            user = self.user
-            self.user = None
+            user = self.owner
+            self.owner = None
             if user is not None:
                 user.on_fork_succeeded(self, now)
-            if self.calls is not None:
-                self.calls.on_fork_succeeded(self)
+            if self.dialog_observer is not None:
+                self.dialog_observer.on_fork_succeeded(self)
             self.relay = RELEASED_RELAY
 
     def on_branch_failed(self, branch: Branch, status: int, now: float) -> None:
         """Handle a timeout or transport error: try the next address, or close the branch."""
         if branch.state == FINAL or (
-            branch.client is not None and self._end_if_handled_elsewhere(now)
+            branch.client_transaction is not None and self._end_if_handled_elsewhere(now)
         ):
             return
         if not self._try_next_address(branch, now):
@@ -419,15 +421,15 @@ class Fork(ResponseContext):
             other.headers = branch.target.headers
             other.removed_headers = branch.target.removed_headers
             self.open_branches += 1
-            self.start_branch(other, branch.breadth, now)
+            self.start_branch(other, branch.max_breadth, now)
 
     def close_branch(
         self, branch: Branch, status: int, message: Message | None, now: float
     ) -> None:
         """Close a branch that failed with `status`; `message` is None for a local failure."""
         branch.state = FINAL
-        if branch.client is None:
-            branch.context = branch.resume = None
+        if branch.client_transaction is None:
+            branch.fork = branch.resume = None
         if branch.is_expired:
             self._report_branch_ended(branch, message)
             return
@@ -438,7 +440,7 @@ class Fork(ResponseContext):
         if (message is None or status == FLOW_FAILED) and not branch.is_abandoned:
             if branch.target.other_flow is not None:
                 self._try_other_flow(branch, now)
-            elif branch.target.sleeper is not None:
+            elif branch.target.push_client is not None:
                 for feature in self.worker.features.on_branch_unreachable:
                     feature.on_branch_unreachable(branch, status, now)
         self.open_branches -= 1
@@ -448,7 +450,9 @@ class Fork(ResponseContext):
                 self.cancel_reason = REASON_REJECTED % (status, reason_phrase(status))
                 self._cancel_open_branches(now)
         if self.open_branches == 0 and not self.final_status:
-            if self.calls is not None and self.calls.is_finished_elsewhere(self):
+            if self.dialog_observer is not None and self.dialog_observer.is_finished_elsewhere(
+                self
+            ):
                 self.drop_silently()
                 return
             if self._unresponsive_branches():
@@ -461,8 +465,8 @@ class Fork(ResponseContext):
 
     def _report_branch_ended(self, branch: Branch, message: Message | None) -> None:
         """Report an ended INVITE branch to dialog tracking (for BLF) while the fork continues."""
-        if self.calls is not None and self.invite and not self.final_status:
-            self.calls.on_branch_ended(self, branch, message)
+        if self.dialog_observer is not None and self.is_invite and not self.final_status:
+            self.dialog_observer.on_branch_ended(self, branch, message)
 
     def on_no_open_branches(self, now: float) -> None:
         """Continue after the last open branch has failed.
@@ -473,7 +477,7 @@ class Fork(ResponseContext):
         if self.untried_groups and not self.cancelled:
             self._start_next_group(now)
             return
-        user = self.user
+        user = self.owner
         if user is not None:
             user.on_all_branches_failed(self, now)
 
@@ -486,25 +490,25 @@ class Fork(ResponseContext):
         already had its 100; before it is retransmitted, check whether another anycast node receives
         the responses.
         """
-        if self.invite:
+        if self.is_invite:
             self._end_if_handled_elsewhere(now)
-        elif not self.final_status and not self.server.datagram:
+        elif not self.final_status and not self.server_transaction.datagram:
             relay = self.relay
             trying = build_response(
                 relay.message, 100, b"Trying", b"", b"", b"", relay.top_via, False
             )
-            if relay.hiding is not None:
+            if relay.topology_hiding is not None:
                 trying = get_topology_filter(self.worker).rewrite_local_response(relay, trying)
-            self.server.send_response(100, trying, now)
+            self.server_transaction.send_response(100, trying, now)
 
     def forward_best_response(self, now: float) -> None:
         """Forward the best failure response upstream after all branches have failed."""
-        self.user = None
+        self.owner = None
         if not self.final_status:
             chosen = self.best_failed_branch()
             self._send_failure(chosen, now)
-            if self.calls is not None:
-                self.calls.on_fork_failed(self, chosen)
+            if self.dialog_observer is not None:
+                self.dialog_observer.on_fork_failed(self, chosen)
             self.free_failure_responses()
         self.response_rewriter = None
 
@@ -520,8 +524,8 @@ class Fork(ResponseContext):
         self.cancelled = True
         self.cancel_reason = reason
         self.untried_groups = None
-        if self.calls is not None:
-            self.calls.on_branches_changed(self)
+        if self.dialog_observer is not None:
+            self.dialog_observer.on_branches_changed(self)
         self._cancel_open_branches(now)
 
     def end_with_status(self, status: int, now: float) -> None:
@@ -529,13 +533,13 @@ class Fork(ResponseContext):
 
         `status` is the code of that response, which the policy may have sent, for example.
         """
-        self.user = self.response_rewriter = None
+        self.owner = self.response_rewriter = None
         if not self.final_status:
             self.final_status = status
             if status < 300:
                 self.cancel_reason = REASON_COMPLETED_ELSEWHERE
-            if self.calls is not None:
-                self.calls.on_fork_failed(
+            if self.dialog_observer is not None:
+                self.dialog_observer.on_fork_failed(
                     self, self.best_failed_branch() if self.branches else None
                 )
             self.free_failure_responses()
@@ -544,7 +548,11 @@ class Fork(ResponseContext):
 
     def drop_if_taken_over(self) -> bool:
         """Drop the fork and return True if another worker or node has taken over its call."""
-        if self.calls is None or self.final_status or not self.calls.is_taken_over(self):
+        if (
+            self.dialog_observer is None
+            or self.final_status
+            or not self.dialog_observer.is_taken_over(self)
+        ):
             return False
         self.drop_silently()
         return True
@@ -556,18 +564,18 @@ class Fork(ResponseContext):
         """
         if self.final_status:
             return
-        user, layer = self.user, self.worker.layer
-        self.user = self.calls = self.response_rewriter = self.untried_groups = None
+        user, layer = self.owner, self.worker.transaction_layer
+        self.owner = self.dialog_observer = self.response_rewriter = self.untried_groups = None
         self.final_status = TAKEN_OVER_STATUS
         self.free_failure_responses()
         for branch in self.branches:
             branch.state = FINAL
-            branch.context = branch.resume = None
+            branch.fork = branch.resume = None
             for method in ("INVITE", "CANCEL") if branch.via_branch else ():
                 client = layer.find_client_transaction(branch.via_branch, method)
                 if client is not None:
                     layer.abandon_transaction(client)
-        layer.abandon_transaction(self.server)
+        layer.abandon_transaction(self.server_transaction)
         if user is not None:
             user.on_peer_takeover()
 
@@ -582,14 +590,14 @@ class Fork(ResponseContext):
         """
         if self.drop_if_taken_over():
             return True
-        calls = self.calls
+        calls = self.dialog_observer
         if calls is None or self.final_status or self.cancelled:
             return False
         responding = [
-            one
-            for one in self.branches
-            if (one.has_provisional and one.state != FINAL)
-            or (one.status >= 600 and not self.continues_after_6xx)
+            branch
+            for branch in self.branches
+            if (branch.has_provisional and branch.state != FINAL)
+            or (branch.status >= 600 and not self.continues_after_6xx)
         ]
         if not calls.is_handled_elsewhere(
             self.relay, len(responding) > 0, self._unresponsive_branches()
@@ -605,12 +613,14 @@ class Fork(ResponseContext):
         empty.
         """
         tracker = self.worker.dialogs
-        if self.calls is None or tracker is None or not tracker.store.rules.anycast:
+        if self.dialog_observer is None or tracker is None or not tracker.store.rules.anycast:
             return []
         return [
-            one
-            for one in self.branches
-            if one.client is not None and not one.has_provisional and one.response is None
+            branch
+            for branch in self.branches
+            if branch.client_transaction is not None
+            and not branch.has_provisional
+            and branch.response is None
         ]
 
     def end_without_response(self, status: int, now: float) -> None:
@@ -618,20 +628,22 @@ class Fork(ResponseContext):
 
         That node also keeps the dialog record.
         """
-        user = self.user
-        self.calls = None
+        user = self.owner
+        self.dialog_observer = None
         for branch in self.branches:
-            if branch.state == CALLING and branch.client is not None:
+            if branch.state == CALLING and branch.client_transaction is not None:
                 branch.state = FINAL
-                self.worker.layer.abandon_transaction(branch.client)
+                self.worker.transaction_layer.abandon_transaction(branch.client_transaction)
         self.end_with_status(status, now)
-        self.worker.layer.abandon_transaction(self.server)
+        self.worker.transaction_layer.abandon_transaction(self.server_transaction)
         if user is not None:
             user.on_peer_takeover()
 
     def time_out_open_branches(self, now: float) -> None:
         """Handle the expiry of the policy's timeout."""
-        if self.final_status or (self.calls is not None and self.calls.delay_ring_timeout(self)):
+        if self.final_status or (
+            self.dialog_observer is not None and self.dialog_observer.delay_ring_timeout(self)
+        ):
             return
         if not self._end_if_handled_elsewhere(now):
             self.expire_open_branches(now, False)
@@ -662,13 +674,13 @@ class Fork(ResponseContext):
         has_next_address = branch.state == CALLING and branch.attempt + 1 < len(branch.addresses)
         self._expire_branch(branch, now)
         if is_wanted and has_next_address:
-            client = branch.client
-            if client is not None and not self.invite:
+            client = branch.client_transaction
+            if client is not None and not self.is_invite:
                 branch.state = FINAL
                 # otherwise both addresses would get the request once this one is up again
-                self.worker.layer.abandon_transaction(client)
+                self.worker.transaction_layer.abandon_transaction(client)
             self.open_branches += 1
-            successor = self.add_branch(branch.target, branch.breadth)
+            successor = self.add_branch(branch.target, branch.max_breadth)
             successor.addresses = branch.addresses
             successor.attempt = branch.attempt + 1
             self.send_branch(successor, now)
@@ -682,17 +694,17 @@ class Fork(ResponseContext):
         branch.is_expired = branch.is_abandoned = True
         branch.status = branch.failure_status = 408
         self.open_branches -= 1
-        if self.invite or branch.state == LOCATING:
+        if self.is_invite or branch.state == LOCATING:
             self._cancel_branch(branch, now)
 
     def abandon_branch(self, branch: Branch, now: float) -> None:
         """Abandon a branch that CANCEL did not end (§9.1); a late 2xx is forwarded statelessly."""
         if self.drop_if_taken_over():
             return
-        client = branch.client
+        client = branch.client_transaction
         self.close_branch(branch, 487 if self.cancelled else 408, None, now)
         if client is not None:
-            self.worker.layer.abandon_transaction(client)
+            self.worker.transaction_layer.abandon_transaction(client)
 
     def _cancel_open_branches(self, now: float) -> None:
         """Cancel every branch without a final response (§16.7 step 10).
@@ -700,7 +712,7 @@ class Fork(ResponseContext):
         Only an INVITE can be cancelled. For other methods, no further address or flow is tried
         (step 5).
         """
-        if self.invite:
+        if self.is_invite:
             is_any_pending = False
             for branch in list(self.branches):
                 if branch.state != FINAL:
@@ -730,7 +742,7 @@ class Fork(ResponseContext):
             self.close_branch(branch, 487, None, now)
             return
         branch.cancel_pending = branch.state == CALLING
-        client = branch.client
+        client = branch.client_transaction
         if client is None or (branch.state != PROCEEDING and not client.address.flow):
             return
         try:
@@ -750,7 +762,7 @@ class Fork(ResponseContext):
 
         A timer notifies `owner` after 64*T1, in case the INVITE gets no final response.
         """
-        layer = self.worker.layer
+        layer = self.worker.transaction_layer
         key = client.key
         if layer.find_client_transaction(key, "CANCEL") is None:
             datagram = build_cancel(request, MAX_FORWARDS, self.cancel_reason)

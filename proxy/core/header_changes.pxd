@@ -17,13 +17,13 @@ cdef class HeaderChanges:
     cpdef bytes added_lines(self)
     @cython.locals(line=bytes, other=bytes, size=Py_ssize_t)
     cpdef add(self, bytes name, bytes value)
-    @cython.locals(kept=list, removed=int)
+    @cython.locals(remaining=list, removed=int)
     cpdef int remove(self, bytes name) except -1
     @cython.locals(found=list)
     cpdef replace(self, bytes name, bytes value)
     @cython.locals(others=list)
     cpdef set_line_value(self, int index, bytes value)
-    @cython.locals(made=HeaderChanges)
+    @cython.locals(header_changes=HeaderChanges)
     cpdef HeaderChanges copy_without(self, tuple names)
 
     @cython.locals(found=list, line=bytes)
@@ -41,5 +41,5 @@ cdef int _line_header_id(bytes line) except -1
 cdef bint _has_name(bytes line, bytes name) except -1
 @cython.locals(p=Bytes, end=Py_ssize_t)
 cdef _check_name(bytes name)
-@cython.locals(p=Bytes, at=Py_ssize_t)
+@cython.locals(p=Bytes, offset=Py_ssize_t)
 cpdef validate_header_value(bytes value)

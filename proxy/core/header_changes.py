@@ -91,9 +91,9 @@ class HeaderChanges:
         _check_name(name)
         removed = 0
         if self.lines:
-            kept = [line for line in self.lines if not _has_name(line, name)]
-            removed = len(self.lines) - len(kept)
-            self.lines = kept
+            remaining = [line for line in self.lines if not _has_name(line, name)]
+            removed = len(self.lines) - len(remaining)
+            self.lines = remaining
         for index in self.message.header_indexes_by_name(name):
             if (index, None) not in self.edits:
                 self.set_line_value(index, None)
@@ -121,12 +121,12 @@ class HeaderChanges:
 
     def copy_without(self, names: tuple[bytes, ...]) -> HeaderChanges:
         """Return a copy of these changes that also removes the headers in `names`."""
-        made = HeaderChanges(self.message)
-        made.lines = list(self.lines)
-        made.edits = self.edits
+        header_changes = HeaderChanges(self.message)
+        header_changes.lines = list(self.lines)
+        header_changes.edits = self.edits
         for name in names:
-            made.remove(name)
-        return made
+            header_changes.remove(name)
+        return header_changes
 
     def final_values(self, name: bytes) -> list[bytes]:
         """Return the values of a header's lines after all changes are applied."""
@@ -238,8 +238,8 @@ def _check_name(name: bytes) -> None:
 def validate_header_value(value: bytes) -> None:
     """Raise ValueError if a header value contains line breaks or control characters."""
     p = value
-    for at in range(len(value)):
-        if (p[at] < ord(" ") and p[at] != ord("\t")) or p[at] == 0x7F:
+    for offset in range(len(value)):
+        if (p[offset] < ord(" ") and p[offset] != ord("\t")) or p[offset] == 0x7F:
             raise ValueError(
                 f"a header value must not contain line breaks or control characters: {value!r}"
             )

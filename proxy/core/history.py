@@ -26,13 +26,16 @@ def add_rejection_event(request: ServerRequest, cdr_fields: CdrFields, status: i
         return
     message = request.message
     is_call = request.method == "INVITE"
-    account, who = request.relaying.account, message.from_uri if is_call else message.to_uri
-    is_hidden = is_call and account and is_anonymous_uri(parse_uri(who))
+    account, party_uri = (
+        request.relay_state.account,
+        message.from_uri if is_call else message.to_uri,
+    )
+    is_hidden = is_call and account and is_anonymous_uri(parse_uri(party_uri))
     log.add_to_history(
         HistoryEvent(
             EventKind.CALL if is_call else EventKind.REFUSED,
             request.worker.wall_ms,
-            account if is_hidden else user_at_host(who),
+            account if is_hidden else user_at_host(party_uri),
             user_at_host(message.to_uri) if is_call else b"",
             request.source.hostport,
             message.call_id if is_call else b"",
@@ -52,14 +55,14 @@ def add_failed_call_event(request: ServerRequest) -> None:
     This is called when the best failure response is forwarded upstream. An ordinary authentication
     challenge is not recorded.
     """
-    context = request.context
+    context = request.fork
     if context is None or not context.branches:
         return
-    if is_ordinary_challenge(request.relaying, context.best_failed_branch()):
+    if is_ordinary_challenge(request.relay_state, context.best_failed_branch()):
         return
     told = (
         {}
         if request.cancelled
-        else record_branch_failure(request.relaying, context.best_failed_branch())
+        else record_branch_failure(request.relay_state, context.best_failed_branch())
     )
     add_rejection_event(request, told, context.best_failure_status())

@@ -19,14 +19,14 @@ cdef class Feature:
     cpdef bint is_trusted(self, Address address) except -1
     cpdef bytes local_name_for(self, Address source, bytes socket)
     cpdef list select_contacts(self, object request, bytes called, list contacts)
-    cpdef bint can_wake(self, str method) except -1
+    cpdef bint triggers_push(self, str method) except -1
     cpdef Target find_target(self, Relay relay)
     cpdef on_default_target(self, Relay relay, Target target, bint own_route)
     cpdef int check_destination(
         self, Relay relay, Target target, Address address, bint by_dns) except -1
     cpdef before_relay(self, object request, list targets)
     cpdef object create_fork(self, Relay relay)
-    cpdef bytes on_long_wait(self, Relay relay, long long until)
+    cpdef bytes on_long_wait(self, Relay relay, long long deadline)
     cpdef on_wait_ended(self, bytes key)
     cpdef bint on_fork_failed(self, object request, object fork, double now) except -1
     cpdef on_fork_succeeded(self, Relay relay)
@@ -45,8 +45,8 @@ cdef class DialogObserver:
     cdef on_response(self, BranchOwner fork, int status, Message message, Branch branch)
     cdef on_branch_ended(self, BranchOwner fork, Branch branch, Message message)
     cdef on_fork_succeeded(self, BranchOwner fork)
-    cdef on_fork_failed(self, BranchOwner fork, Branch chosen)
-    cdef bint is_handled_elsewhere(self, Relay relay, bint heard, list unheard) except *
+    cdef on_fork_failed(self, BranchOwner fork, Branch best_branch)
+    cdef bint is_handled_elsewhere(self, Relay relay, bint has_response, list unresponsive_branches) except *
     cdef bint before_stateless_request(self, Relay relay) except -1
     cpdef on_ack_sent(self, Relay relay)
     cdef Message restore_response(self, Message response)

@@ -28,7 +28,7 @@ from proxy.sip.message import Message
 Handler = Callable[[Any], Coroutine[Any, Any, None]]
 
 
-class Replay(Protocol):
+class StoredInviteReplay(Protocol):
     """The stored branches of a ringing INVITE, for resuming it after a worker crash or failover.
 
     The policy runs again for the INVITE (R22). While `request.replay` is set, its operations
@@ -134,7 +134,7 @@ class Feature:
         """
         return contacts
 
-    def can_wake(self, method: str) -> bool:
+    def triggers_push(self, method: str) -> bool:
         """Return True if a request with this method triggers a push notification.
 
         This decides whether a contact without an open connection counts as reachable.
@@ -172,9 +172,9 @@ class Feature:
         """Return an instance of a `Fork` subclass for this request; None for the plain class."""
         return None
 
-    def on_long_wait(self, relay: Relay, until: int) -> bytes:
+    def on_long_wait(self, relay: Relay, deadline: int) -> bytes:
         """Hook for an INVITE that has been ringing for a second and whose timeout expires at
-        `until`.
+        `deadline`.
 
         A feature can use it to store the request for crash recovery. To be notified when the
         ringing is over, return a key; `on_wait_ended` is then called with that key. Otherwise
@@ -297,10 +297,14 @@ class DialogObserver:
     def on_fork_succeeded(self, fork: BranchOwner) -> None:
         """Handle the first 2xx response, just before the fork releases its request."""
 
-    def on_fork_failed(self, fork: BranchOwner, chosen: Branch | None) -> None:
-        """Handle a fork that has ended without a 2xx response; `chosen` is its best failure."""
+    def on_fork_failed(self, fork: BranchOwner, best_branch: Branch | None) -> None:
+        """Handle a fork that has ended without a 2xx response; `best_branch` is its best
+        failure.
+        """
 
-    def is_handled_elsewhere(self, relay: Relay, heard: bool, unheard: list[Branch]) -> bool:
+    def is_handled_elsewhere(
+        self, relay: Relay, has_response: bool, unresponsive_branches: list[Branch]
+    ) -> bool:
         """Return True if another anycast node receives the responses to this INVITE."""
         return False
 

@@ -15,10 +15,10 @@ cdef class ServerIdentity:
     cdef readonly dict listener_by_endpoint
     cdef readonly set ports
     cdef readonly dict names
-    cdef readonly bytes host
+    cdef readonly bytes default_host
     cdef readonly dict sockets
-    cdef readonly tuple vias
-    cdef readonly tuple routes
+    cdef readonly tuple via_prefixes
+    cdef readonly tuple record_route_prefixes
     cdef readonly tuple streams
     cdef readonly tuple transports
     cdef dict _uri_cache
@@ -34,16 +34,16 @@ cdef class ServerIdentity:
     cpdef int listener_of_route(self, Uri uri, int fallback) except -2
     cpdef add_host_names(self, names)
     cdef _add_name(self, bytes name, Uri uri)
-    @cython.locals(shown=Address)
+    @cython.locals(address=Address)
     cpdef bytes contact_address(self, int listener, bytes name)
     @cython.locals(route=bytes)
     cpdef bytes record_route_prefix(self, int listener, bytes name)
     @cython.locals(via=bytes)
     cpdef bytes via_prefix(self, int listener, bytes name)
-    @cython.locals(one=Address)
+    @cython.locals(address=Address)
     cpdef bytes outbound_transport(self, int listener)
     cpdef int select_listener(self, Address address, int preferred, int inbound_listener) except -2
-    @cython.locals(found=int, able=int, number=int, wanted=Address, listener=Address)
+    @cython.locals(found=int, able=int, number=int, listener_address=Address, listener=Address)
     cpdef int find_listener_with_route(self, Address address, int preferred) except -2
     @cython.locals(listener=Address, other=Address, index=int)
     cpdef int find_compatible_listener(self, Address address, int preferred) except -2

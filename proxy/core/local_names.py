@@ -52,32 +52,38 @@ class ServerIdentity:
         self.streams = streams
         self.domains = Domains(domains, hosts=hosts)
         self.routable_listeners = routable_listeners
-        self.hosts = {(one.host, one.port) for _, one in known}
-        self.host = domains[0] if domains else self.listeners[0].host  # for users without a domain
+        self.hosts = {(address.host, address.port) for _, address in known}
+        # for users without a domain
+        self.default_host = domains[0] if domains else self.listeners[0].host
         self.listener_by_endpoint = {
-            (one.host, one.port, TRANSPORT_NAMES[one.transport]): i for i, one in known
+            (address.host, address.port, TRANSPORT_NAMES[address.transport]): i
+            for i, address in known
         }
         self.names: dict[tuple[bytes, int], bytes] = {}
-        self.ports = {one.port for _, one in known}
-        self.sockets = {one.uri_target: i for i, one in known}
-        self.vias = tuple(
+        self.ports = {address.port for _, address in known}
+        self.sockets = {address.uri_target: i for i, address in known}
+        self.via_prefixes = tuple(
             b"Via: SIP/2.0/%b %b%b;branch="
             % (
-                TRANSPORT_NAMES[one.transport].upper(),
-                one.hostport,
-                b";node=%d" % node if node and one.transport == UDP else b"",
+                TRANSPORT_NAMES[address.transport].upper(),
+                address.hostport,
+                b";node=%d" % node if node and address.transport == UDP else b"",
             )
-            for one in shown
+            for address in shown
         )
-        self.routes = tuple(b"<sip:" + one.uri_target + b";lr" for one in shown)
+        self.record_route_prefixes = tuple(
+            b"<sip:" + address.uri_target + b";lr" for address in shown
+        )
         self._uri_cache: dict[bytes, Uri] = {}
         self._cached_for_domains = self.domains.served
         self.transports = (
             TRANSPORT_NAMES[UDP],
-            *{TRANSPORT_NAMES[one.transport] for one in streams},
+            *{TRANSPORT_NAMES[address.transport] for address in streams},
         )
-        self.ipv4_listener = next((i for i, one in enumerate(listeners) if not one.is_v6), -1)
-        self.ipv6_listener = next((i for i, one in enumerate(listeners) if one.is_v6), -1)
+        self.ipv4_listener = next(
+            (i for i, address in enumerate(listeners) if not address.is_v6), -1
+        )
+        self.ipv6_listener = next((i for i, address in enumerate(listeners) if address.is_v6), -1)
 
     def add_host_names(self, names: Iterable[bytes]) -> None:
         """Add host names by which gateways address this server.
@@ -96,11 +102,11 @@ class ServerIdentity:
         """
         self.names[uri.host, uri.port] = name
         self.ports.add(uri.port)
-        place = (uri.host, uri.port or SIP_PORT)
-        self.hosts.add(place)
-        self.listener_by_endpoint[(*place, TRANSPORT_NAMES[UDP])] = -1
-        for index, one in reversed([*enumerate(self.streams, FIRST_STREAM_LISTENER)]):
-            self.listener_by_endpoint[(*place, TRANSPORT_NAMES[one.transport])] = index
+        endpoint = (uri.host, uri.port or SIP_PORT)
+        self.hosts.add(endpoint)
+        self.listener_by_endpoint[(*endpoint, TRANSPORT_NAMES[UDP])] = -1
+        for index, address in reversed([*enumerate(self.streams, FIRST_STREAM_LISTENER)]):
+            self.listener_by_endpoint[(*endpoint, TRANSPORT_NAMES[address.transport])] = index
 
     def is_listening_address(self, host: bytes, port: int) -> bool:
         """Return True if host and port (0: the default port) belong to a local listener."""
@@ -149,17 +155,17 @@ class ServerIdentity:
 
         If the host name `name` is given, it replaces the listener's advertised host and port.
         """
-        shown: Address = self.advertised_addresses[listener]
-        return name + shown.uri_target[len(shown.hostport) :] if name else shown.uri_target
+        address: Address = self.advertised_addresses[listener]
+        return name + address.uri_target[len(address.hostport) :] if name else address.uri_target
 
     def record_route_prefix(self, listener: int, name: bytes) -> bytes:
         """Return the start of a listener's Record-Route entry, using the host `name` if given."""
-        route: bytes = self.routes[listener]
+        route: bytes = self.record_route_prefixes[listener]
         return b"<sip:" + self.contact_address(listener, name) + b";lr" if name else route
 
     def via_prefix(self, listener: int, name: bytes) -> bytes:
         """Return the start of a listener's Via line; `name` is used only for stream transports."""
-        via: bytes = self.vias[listener]
+        via: bytes = self.via_prefixes[listener]
         if not name or listener < FIRST_STREAM_LISTENER:
             return via
         return via[: via.rindex(b" ") + 1] + name + b";branch="
@@ -171,9 +177,11 @@ class ServerIdentity:
         """
         if listener < FIRST_STREAM_LISTENER:
             return b""
-        one: Address = self.listeners[listener]
+        address: Address = self.listeners[listener]
         return (
-            b"" if TRANSPORT_SPECS[one.transport].is_websocket else TRANSPORT_NAMES[one.transport]
+            b""
+            if TRANSPORT_SPECS[address.transport].is_websocket
+            else TRANSPORT_NAMES[address.transport]
         )
 
     def select_listener(self, address: Address, preferred: int, inbound_listener: int) -> int:
@@ -196,12 +204,12 @@ class ServerIdentity:
         if not leading or leading >> found & 1:
             return found
         able = -1
-        wanted: Address = self.listeners[found]
+        listener_address: Address = self.listeners[found]
         for number, listener in enumerate(self.listeners):
-            if not leading >> number & 1 or listener.transport != wanted.transport:
+            if not leading >> number & 1 or listener.transport != listener_address.transport:
                 continue
-            if listener.is_v6 == wanted.is_v6:
-                if listener.port == wanted.port:
+            if listener.is_v6 == listener_address.is_v6:
+                if listener.port == listener_address.port:
                     return number
                 able = number if able < 0 else able
         return found if able < 0 else able

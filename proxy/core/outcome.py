@@ -58,9 +58,9 @@ class Outcome(Pending):
         self.context = context
         self.timeout = round_timeout(timeout)
         context.deadline_ms = context.worker.wall_ms + cython.cast(cython.int, self.timeout * 1_000)
-        timers = context.worker.layer.timers
+        timers = context.worker.transaction_layer.timers
         timers.start(now, self.timeout, self, TIMEOUT_TIMER)
-        if context.invite and not context.is_in_dialog:
+        if context.is_invite and not context.is_in_dialog:
             timers.start(now, STORE_AFTER_S, self, STORE_TIMER)
 
     def on_timer(self, timer: int, now: float) -> None:

@@ -8,7 +8,7 @@ from proxy.core.proxy_request cimport make_request
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport parse_uri
 
-cdef int ADMIT, REFUSE, ESTABLISHED, REGISTER, REFRESH, OTHER, JITTER_MASK
+cdef int ADMIT, REJECT, ESTABLISHED, REGISTER, REFRESH, OTHER, JITTER_MASK
 cdef int SHED_ANSWERED, SHED_LATE
 cdef dict CLASS_BY_METHOD, SHED_COUNTERS
 

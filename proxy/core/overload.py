@@ -25,7 +25,7 @@ from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
 
 ADMIT = overload.ADMIT
-REFUSE = overload.REFUSE
+REJECT = overload.REJECT
 ESTABLISHED = overload.ESTABLISHED
 REGISTER = overload.REGISTER
 REFRESH = overload.REFRESH
@@ -59,14 +59,14 @@ def reject_if_overloaded(
 
     The rejection is counted. The sender gets a stateless 503 if the worker has time for it.
     """
-    shedder = worker.shedder
+    shedder = worker.load_shedder
     kind = classify_for_load_shedding(worker, message, source)
     drawn = shedding_hash(message.data, shedder.salt)
     verdict = shedder.decide_admission(kind, drawn)
     if verdict == ADMIT or worker.emergency.matches_request(message):
         return False
     worker.counters.add(SHED_LATE if shedder.is_too_old_to_reject else SHED_COUNTERS[kind], 1)
-    if verdict == REFUSE:
+    if verdict == REJECT:
         worker.counters.add(SHED_ANSWERED, 1)
         make_request(worker, message, source, listener).reject(
             503, retry_after_header(shedder, drawn)

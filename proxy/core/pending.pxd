@@ -4,7 +4,7 @@ from proxy.transaction.timers cimport TimerOwner, Timers
 
 cdef class Pending(TimerOwner):
     cdef public bint in_progress
-    cdef public bint done
+    cdef public bint is_done
     cdef public object result
     cdef public object waiter
     cdef public PendingOperations queue

@@ -47,13 +47,13 @@ class Pending(TimerOwner):
     def init_state(self) -> None:
         """Initialise the state; subclasses call this directly because `super()` is slow."""
         self.in_progress = False
-        self.done = False
+        self.is_done = False
         self.result: Any = None
         self.waiter: PendingResultWaiter | None = None
         self.queue: PendingOperations | None = None
 
     def __await__(self) -> Generator[Pending, None, Any]:
-        if not self.done:
+        if not self.is_done:
             yield self
         return self.outcome()
 
@@ -63,9 +63,9 @@ class Pending(TimerOwner):
 
     def finish(self, result: Any) -> None:
         """Set the result and resume the waiter; later calls are ignored."""
-        if self.done:
+        if self.is_done:
             return
-        self.done = True
+        self.is_done = True
         self.in_progress = False
         self.result = result
         queue = self.queue
@@ -79,7 +79,7 @@ class Pending(TimerOwner):
 
     def on_timer(self, timer: int, now: float) -> None:
         """Complete the operation with the result `TIMED_OUT`, because its deadline has passed."""
-        if not self.done:
+        if not self.is_done:
             queue = self.queue
             if queue is not None:
                 queue.on_timed_out()

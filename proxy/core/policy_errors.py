@@ -49,14 +49,14 @@ def _error_signature(error: BaseException) -> tuple[object, ...]:
 
 def policy_error_location(error: BaseException) -> str:
     """Return the policy file and line from which an exception came, skipping library frames."""
-    place = "end of the policy"  # a missing await is detected when the policy ends
+    location = "end of the policy"  # a missing await is detected when the policy ends
     trace: TracebackType | None = error.__traceback__
     while trace is not None:
         frame = trace.tb_frame
         if _is_policy_frame(frame):
-            place = f"{frame.f_code.co_filename}:{trace.tb_lineno}"
+            location = f"{frame.f_code.co_filename}:{trace.tb_lineno}"
         trace = trace.tb_next
-    return place
+    return location
 
 
 def _is_policy_frame(frame: FrameType) -> bool:
@@ -70,8 +70,8 @@ def _is_policy_frame(frame: FrameType) -> bool:
     return "/site-packages/" not in file and "/dist-packages/" not in file
 
 
-def should_log_occurrence(times: int) -> bool:
-    """Return True if occurrence number `times` is logged: the 1st, 10th, 100th and so on."""
-    while times >= 10 and times % 10 == 0:
-        times //= 10
-    return times == 1
+def should_log_occurrence(occurrence: int) -> bool:
+    """Return True if occurrence number `occurrence` is logged: the 1st, 10th, 100th and so on."""
+    while occurrence >= 10 and occurrence % 10 == 0:
+        occurrence //= 10
+    return occurrence == 1

@@ -15,7 +15,7 @@ cpdef bint has_privacy_header(Message message) except *
 cpdef bint withholds_identity(Message message, HeaderChanges changes) except *
 @cython.locals(user=bytes, is_number=bint)
 cpdef bint is_anonymous_uri(Uri uri) except *
-@cython.locals(uri=Uri, value=bytes, said=bytes)
+@cython.locals(uri=Uri, value=bytes, claimed_uri=bytes)
 cpdef Uri claimed_caller_uri(Message message)
-@cython.locals(given=Credentials)
+@cython.locals(credentials=Credentials)
 cpdef bytes credentials_realm(Message message)

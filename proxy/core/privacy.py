@@ -52,15 +52,19 @@ def withholds_identity(message: Message, changes: HeaderChanges | None) -> bool:
         lines, parties = message.headers(PRIVACY), message.headers(REMOTE_PARTY_ID)
     else:
         lines, parties = changes.final_values(b"Privacy"), changes.final_values(b"Remote-Party-ID")
-    wishes = {wish.strip().lower() for line in lines for wish in re.split(b"[;,]", line)}
-    return not wishes.isdisjoint(PRIVACY_VALUES) or any(map(RPID_PRIVACY_PATTERN.search, parties))
+    privacy_values = {part.strip().lower() for line in lines for part in re.split(b"[;,]", line)}
+    return not privacy_values.isdisjoint(PRIVACY_VALUES) or any(
+        map(RPID_PRIVACY_PATTERN.search, parties)
+    )
 
 
 def strip_identity_headers(lines: bytes) -> bytes:
     """Return a target's added header lines without any identity headers."""
     hidden = [header_name_key(name) for name in IDENTITY_HEADERS]
-    kept = lines.splitlines(keepends=True)
-    return b"".join(one for one in kept if header_name_key(one.partition(b":")[0]) not in hidden)
+    header_lines = lines.splitlines(keepends=True)
+    return b"".join(
+        line for line in header_lines if header_name_key(line.partition(b":")[0]) not in hidden
+    )
 
 
 def is_anonymous_uri(uri: Uri) -> bool:
@@ -77,18 +81,18 @@ def claimed_caller_uri(message: Message) -> Uri | None:
         return uri
     for header in (P_PREFERRED_IDENTITY, P_ASSERTED_IDENTITY, REMOTE_PARTY_ID):
         value = message.header(header)
-        said = contact_uri(value) if value else b""
-        if said:
-            return parse_uri(said)
+        claimed_uri = contact_uri(value) if value else b""
+        if claimed_uri:
+            return parse_uri(claimed_uri)
     return None
 
 
 def credentials_realm(message: Message) -> bytes:
     """Return the realm of a request's Proxy-Authorization, or b"" if there is none."""
     for value in message.headers(PROXY_AUTHORIZATION):
-        given = parse_credentials(value)
-        if given is not None:
-            return given.realm
+        credentials = parse_credentials(value)
+        if credentials is not None:
+            return credentials.realm
     return b""
 
 

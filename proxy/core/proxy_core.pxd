@@ -32,7 +32,7 @@ cdef class ProxyCore:
     cdef public object policy
     cdef public bint rewrites_caller
     @cython.locals(listener=int, data=bytes, start=Py_ssize_t, part=list, found=list,
-                   index=Py_ssize_t, answers="unsigned int", message=Message,
+                   index=Py_ssize_t, response_mask="unsigned int", message=Message,
                    layer=TransactionLayer)
     cpdef receive_batch(self, list batch)
     @cython.locals(listener=int, sockaddr=bytes, data=bytes, shedder=LoadShedder, index=Py_ssize_t)

@@ -92,7 +92,7 @@ class ProxyCore:
         because the code for parsing, responses and requests does not fit into the L1 cache
         together. UDP guarantees no order between different senders.
         """
-        layer = self.worker.layer
+        layer = self.worker.transaction_layer
         start = 0
         while start < len(batch):
             part = batch[start : start + PARSE_GROUP_SIZE]
@@ -102,19 +102,19 @@ class ProxyCore:
                 else _parse_datagram(listener, data)
                 for listener, _, _, data in part
             ]
-            answers = 0  # bitmask of the datagrams that are responses
+            response_mask = 0  # bitmask of the datagrams that are responses
             for index in range(len(found)):
-                one = found[index]
-                if one is UNPARSED:
-                    answers |= 1 << index
-                elif isinstance(one, Message):
-                    message = one
+                parsed = found[index]
+                if parsed is UNPARSED:
+                    response_mask |= 1 << index
+                elif isinstance(parsed, Message):
+                    message = parsed
                     if not message.is_request:
-                        answers |= 1 << index
+                        response_mask |= 1 << index
                     layer.prefetch(message)
-            if answers:
-                self._handle_masked_datagrams(part, found, answers)
-            self._handle_masked_datagrams(part, found, ~answers)
+            if response_mask:
+                self._handle_masked_datagrams(part, found, response_mask)
+            self._handle_masked_datagrams(part, found, ~response_mask)
             start += PARSE_GROUP_SIZE
 
     def _handle_masked_datagrams(
@@ -124,7 +124,7 @@ class ProxyCore:
 
         This lets the responses of a group be handled before its requests.
         """
-        shedder = self.worker.shedder
+        shedder = self.worker.load_shedder
         for index in range(len(datagrams)):
             if not mask >> index & 1:
                 continue
@@ -154,8 +154,8 @@ class ProxyCore:
         """Log an exception raised while handling a datagram, and reply 500 statelessly."""
         self.log_internal_error(error, data[:80].partition(b"\r\n")[0])
         if listener != INTERNAL_LISTENER:
-            apology = BadMessage("Internal Error", 500)
-            self._reply_stateless(data, apology, address_from_sockaddr(sockaddr), listener)
+            bad_message = BadMessage("Internal Error", 500)
+            self._reply_stateless(data, bad_message, address_from_sockaddr(sockaddr), listener)
 
     def log_internal_error(self, error: Exception, message: bytes = b"") -> None:
         """Count and log an internal error raised by a datagram or timer."""
@@ -203,7 +203,7 @@ class ProxyCore:
             self.worker.counters.add(STUN, 1)
             answer = stun_binding_response(data, source)
             if answer:
-                self.worker.layer.send_stateless(answer, source, listener)
+                self.worker.transaction_layer.send_stateless(answer, source, listener)
         else:
             self.worker.counters.add(KEEPALIVES, 1)
 
@@ -234,14 +234,16 @@ class ProxyCore:
         counters.add(SL_SENT_REPLIES, 1)
         counters.add(SL_SENT_ERR_REPLIES, 1)
         counters.add(SL_CLASS_REPLIES + error.status // 100, 1)
-        self.worker.layer.send_stateless(answer, parse_error_destination(answer, source), listener)
+        self.worker.transaction_layer.send_stateless(
+            answer, parse_error_destination(answer, source), listener
+        )
         return True
 
     def _receive_request(self, message: Message, source: Address, listener: int) -> None:
         """Handle a request: absorb a retransmission, process ACK or CANCEL, or run the policy."""
         worker = self.worker
         worker.counters.add(RCV_REQUESTS, 1)
-        found = worker.layer.match_received_message(message, worker.now)
+        found = worker.transaction_layer.match_received_message(message, worker.now)
         if found == ABSORBED:
             if message.method != "ACK":  # the ACK for a non-2xx is not a retransmission
                 worker.counters.add(RETRANSMISSIONS_ABSORBED, 1)
@@ -253,7 +255,8 @@ class ProxyCore:
         elif message.data[message.start] == ord("C") and message.method == "CANCEL":
             self._receive_cancel(make_request(worker, message, source, listener))
         elif found == NEW_REQUEST and not (
-            worker.shedder.active and reject_if_overloaded(worker, message, source, listener)
+            worker.load_shedder.is_shedding
+            and reject_if_overloaded(worker, message, source, listener)
         ):
             make_request(worker, message, source, listener).run(self.policy)
 
@@ -261,7 +264,7 @@ class ProxyCore:
         """Pass a response to its client transaction, or forward it if our Via branch is valid."""
         worker = self.worker
         worker.counters.add(RCV_REPLIES, 1)
-        found = worker.layer.match_received_message(message, worker.now)
+        found = worker.transaction_layer.match_received_message(message, worker.now)
         if found == STRAY_RESPONSE:
             handle_unmatched_response(worker, message, source, listener)
             return
@@ -272,17 +275,17 @@ class ProxyCore:
     def _receive_cancel(self, request: ProxyRequest) -> None:
         """Reply to a CANCEL and cancel its INVITE, or forward it statelessly (§9.2, §16.10)."""
         worker = self.worker
-        server = worker.layer.find_cancelled_invite(request.message)
+        server = worker.transaction_layer.find_cancelled_invite(request.message)
         if server is None:
             if not forward_stateless_request(request, self.rewrites_caller):
                 request.reply(481)
             return
-        invite = server.user
-        came = request.message
+        invite = server.transaction_user
+        message = request.message
         if (
             isinstance(invite, ProxyRequest)
-            and not _cancel_matches_invite(came, invite.message)
-            and not _cancel_matches_invite(_unhide_cancel(worker, came), invite.message)
+            and not _cancel_matches_invite(message, invite.message)
+            and not _cancel_matches_invite(_unhide_cancel(worker, message), invite.message)
         ):
             worker.counters.add(DROP_REQUESTS, 1)  # forged CANCEL with a guessed branch
             return

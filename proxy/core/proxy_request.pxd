@@ -27,7 +27,7 @@ cdef class ProxyRequest(ServerRequest):
     cdef bint _is_for_us(self) except -1
     @cython.locals(worker=WorkerContext, domains=Domains, host=bytes, home=bytes, caller=Uri,
                    end=Py_ssize_t)
-    cdef bint _is_from_colleague(self) except *
+    cdef bint _is_same_tenant_caller(self) except *
     cpdef record_route(self)
     @cython.locals(lines=HeaderChanges)
     cpdef add_header(self, object name, object value, Target target=*)
@@ -40,5 +40,5 @@ cdef class ProxyRequest(ServerRequest):
 
 @cython.locals(target=Target)
 cdef _check_targets(WorkerContext worker, list targets)
-@cython.locals(made=ProxyRequest, kind=type)
+@cython.locals(proxy_request=ProxyRequest, kind=type)
 cpdef ProxyRequest make_request(WorkerContext worker, Message message, Address source, int listener)

@@ -40,7 +40,7 @@ class ProxyRequest(ServerRequest):
     def _parsed_uri(self) -> Uri:
         """Return the parsed Request-URI; faster in compiled code than the `uri` property."""
         if self._uri is None:
-            self._uri = parse_uri(self.relaying.request_uri)
+            self._uri = parse_uri(self.relay_state.request_uri)
         return self._uri
 
     @property
@@ -51,7 +51,7 @@ class ProxyRequest(ServerRequest):
     def _is_for_us(self) -> bool:
         """Return `is_for_us`; faster in compiled code than the property."""
         identity = self.worker.identity
-        text = self.relaying.request_uri
+        text = self.relay_state.request_uri
         plain = not contains_text(text, b"@")  # typical of keepalives, which reuse a few URIs
         if plain and self._uri is None:
             self._uri = identity.get_cached_local_uri(text)
@@ -85,7 +85,7 @@ class ProxyRequest(ServerRequest):
         The claim is taken from From or, for an anonymous caller, from P-Preferred-Identity or the
         realm of its credentials. It is not authenticated.
         """
-        if self.forwarder is not None:
+        if self.forwarded_by is not None:
             return True
         identity = self.worker.identity
         uri = parse_uri(self.message.from_uri)
@@ -107,9 +107,9 @@ class ProxyRequest(ServerRequest):
     @property
     def is_from_colleague(self) -> bool:
         """True if the caller claims to be a user of the called domain (the same tenant)."""
-        return self._is_from_colleague()
+        return self._is_same_tenant_caller()
 
-    def _is_from_colleague(self) -> bool:
+    def _is_same_tenant_caller(self) -> bool:
         """Return True if the caller claims to be a user of the called domain (the same tenant).
 
         This implements the property `is_from_colleague`, with a fast path for a From and a
@@ -117,11 +117,15 @@ class ProxyRequest(ServerRequest):
         """
         domains, host = self.worker.registrar.rules.domains, self._parsed_uri().host
         home = domains.local_domain_for_host(host)
-        if self.forwarder is not None:
-            return home is not None and home == self.forwarder.domain
+        if self.forwarded_by is not None:
+            return home is not None and home == self.forwarded_by.domain
         if home is None:
             return False
-        data, start, end = self.message.data, self.message.from_at[2], self.message.from_at[3]
+        data, start, end = (
+            self.message.data,
+            self.message.from_offsets[2],
+            self.message.from_offsets[3],
+        )
         is_alike = slice_bytes(data, end - len(host) - 1, end) == b"@" + host
         # With another scheme the host is not a local domain, and would not be authenticated.
         if (
@@ -136,7 +140,7 @@ class ProxyRequest(ServerRequest):
     @property
     def has_route(self) -> bool:
         """True if Route entries remain after this server's own were removed."""
-        return len(self.relaying.get_remaining_routes()) > 0
+        return len(self.relay_state.get_remaining_routes()) > 0
 
     @property
     def came_by_our_route(self) -> bool:
@@ -154,11 +158,11 @@ class ProxyRequest(ServerRequest):
         called = self._parsed_uri() if uri is None else parse_uri(uri)
         found = worker.registrar.lookup_targets(called, self.method, worker.wall)
         if not found and uri is None and self.is_emergency:
-            for number in worker.emergency.emergency_number_uris(worker.identity.host):
+            for number in worker.emergency.emergency_number_uris(worker.identity.default_host):
                 found += self.lookup(number)
         if not found:
-            self.refuser = NO_PHONE
-        return reachable_targets(worker, self, uri or self.relaying.request_uri, found)
+            self.rejected_by = NO_PHONE
+        return reachable_targets(worker, self, uri or self.relay_state.request_uri, found)
 
     @property
     def dialog(self) -> Dialog | None:
@@ -168,16 +172,16 @@ class ProxyRequest(ServerRequest):
     def _dialog(self) -> Dialog | None:
         """Return the request's dialog; faster in compiled code than the `dialog` property."""
         calls = self.worker.features.dialogs
-        return None if calls is None else calls.find_dialog(self.relaying)
+        return None if calls is None else calls.find_dialog(self.relay_state)
 
     def record_route(self) -> None:
         """Add Record-Route, so that in-dialog requests pass this server (§16.6 step 4)."""
-        self.relaying.record_route = True
+        self.relay_state.record_route = True
 
     def add_header(self, name: Text, value: Text, target: Target | None = None) -> None:
         """Add a header line to the forwarded request, or only to the branch for `target`."""
         if target is None:
-            self.relaying.header_changes().add(as_bytes(name), as_bytes(value))
+            self.relay_state.header_changes().add(as_bytes(name), as_bytes(value))
             return
         lines = HeaderChanges(self.message)
         lines.add(as_bytes(name), as_bytes(value))
@@ -198,7 +202,7 @@ class ProxyRequest(ServerRequest):
         phrase = reason.encode() if reason else reason_phrase(status)
         if status >= 200 and (self.auth_unawaited or UNAWAITED_CALLS):
             raise self.missing_await_error()
-        forwarded = self.forwarder is not None and self.visited_aors is not None
+        forwarded = self.forwarded_by is not None and self.visited_aors is not None
         if status >= 300 and forwarded:  # a redirect's failure is not sent to the caller
             self.fallback_status = status
             return
@@ -263,15 +267,15 @@ def make_request(
     The constructor is bypassed, because calling the class costs as much as running most policies.
     """
     kind: type[ProxyRequest] = worker.request_class
-    made = kind.__new__(kind)
-    made.init_request(worker, message, source, listener)
-    return made
+    proxy_request = kind.__new__(kind)
+    proxy_request.init_request(worker, message, source, listener)
+    return proxy_request
 
 
 def make_billed_request(
     worker: WorkerContext, invite: Message, source: Address, listener: int, user: User | None
 ) -> ProxyRequest:
     """Create a `Request` for a server-generated INVITE that is billed to `user`."""
-    made = make_request(worker, invite, source, listener)
-    made.forwarder = user
-    return made
+    proxy_request = make_request(worker, invite, source, listener)
+    proxy_request.forwarded_by = user
+    return proxy_request

@@ -14,7 +14,7 @@ cdef class Features:
     cdef public tuple is_trusted
     cdef public tuple local_name_for
     cdef public tuple select_contacts
-    cdef public tuple can_wake
+    cdef public tuple triggers_push
     cdef public tuple find_target
     cdef public tuple on_default_target
     cdef public tuple check_destination

@@ -29,7 +29,7 @@ class Features:
     is_trusted: tuple[Feature, ...]
     local_name_for: tuple[Feature, ...]
     select_contacts: tuple[Feature, ...]
-    can_wake: tuple[Feature, ...]
+    triggers_push: tuple[Feature, ...]
     find_target: tuple[Feature, ...]
     on_default_target: tuple[Feature, ...]
     check_destination: tuple[Feature, ...]
@@ -88,7 +88,7 @@ HOOKS = (
     "is_trusted",
     "local_name_for",
     "select_contacts",
-    "can_wake",
+    "triggers_push",
     "find_target",
     "on_default_target",
     "check_destination",

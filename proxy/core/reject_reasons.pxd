@@ -7,7 +7,7 @@ from proxy.sip.uri cimport parse_uri
 
 cdef int PROVENANCE_DENIED, REASON, WARNING
 
-@cython.locals(told=dict)
+@cython.locals(fields=dict)
 cpdef dict record_rejection(Relay relay, Branch branch, bytes rejected_by, int status, bytes phrase)
 cpdef dict record_branch_failure(Relay relay, Branch branch)
 cpdef bint is_ordinary_challenge(Relay relay, Branch branch) except -1
@@ -15,6 +15,6 @@ cpdef bint is_ordinary_challenge(Relay relay, Branch branch) except -1
 cdef bytes _failure_details(Branch branch)
 @cython.locals(target=Target)
 cdef bytes _failure_source(Relay relay, Branch branch)
-@cython.locals(told=dict, names=list, number=bytes)
+@cython.locals(fields=dict, names=list, number=bytes)
 cpdef dict route_cdr_fields(Relay relay, Target target)
 cdef bytes _truncate_cdr_field(bytes text)

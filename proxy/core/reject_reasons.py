@@ -21,7 +21,7 @@ from proxy.dialog.rejection_sources import (
     SERVER,
 )
 from proxy.errors import BadMessage
-from proxy.limits.counters import BY_NAME
+from proxy.limits.counters import COLUMN_BY_NAME
 from proxy.registrar.layout import PROVENANCE_DENIED
 from proxy.registrar.lookup import Target
 from proxy.sip.header_ids import REASON, WARNING
@@ -32,7 +32,7 @@ NO_CONTACT_STATUSES = frozenset({404, 410, 480, 604})
 CHALLENGE_STATUSES = frozenset({401, 407})
 MAX_FIELD_BYTES = 200  # maximum bytes kept of values from the network
 REJECTION_COUNTERS = {
-    kind.strip(): BY_NAME["sipherd:refusals_" + kind.decode().strip().replace(" ", "_")]
+    kind.strip(): COLUMN_BY_NAME["sipherd:refusals_" + kind.decode().strip().replace(" ", "_")]
     for kind in REJECTION_SOURCES
 }
 
@@ -49,18 +49,18 @@ def record_rejection(
     """
     if rejected_by == NO_PHONE and status not in NO_CONTACT_STATUSES:
         rejected_by = POLICY
-    told = {} if branch is None else route_cdr_fields(relay, branch.target)
+    fields = {} if branch is None else route_cdr_fields(relay, branch.target)
     if not rejected_by:
         rejected_by = POLICY if branch is None else _failure_source(relay, branch)
     kind = rejected_by if rejected_by in REJECTION_COUNTERS else rejected_by.partition(b" ")[0]
     relay.worker.counters.add(REJECTION_COUNTERS[kind])
     if branch is not None and branch.status == status and (details := _failure_details(branch)):
-        told[FAILURE_DETAILS] = details
-    told[b"refuser"], told[b"phrase"] = (
+        fields[FAILURE_DETAILS] = details
+    fields[b"refuser"], fields[b"phrase"] = (
         _truncate_cdr_field(rejected_by),
         _truncate_cdr_field(phrase),
     )
-    return told
+    return fields
 
 
 def record_branch_failure(relay: Relay, branch: Branch) -> CdrFields:
@@ -97,7 +97,7 @@ def _failure_details(branch: Branch) -> bytes:
 
 def _failure_source(relay: Relay, branch: Branch) -> bytes:
     """Return the cause of a branch's failure: a gateway, phone, server, media or no response."""
-    target, client = branch.target, branch.client
+    target, client = branch.target, branch.client_transaction
     if target.provenance & PROVENANCE_DENIED:
         return FORBIDDEN_TARGET
     if branch.response is None or client is None:
@@ -114,18 +114,18 @@ def route_cdr_fields(relay: Relay, target: Target) -> CdrFields:
     They list the gateways that were tried, ending with that of `target`, and give the number that
     was sent to the gateway.
     """
-    told = {}
+    fields = {}
     if relay.gateways_tried is not None:
         names = [name for other, name in relay.gateways_tried if other is not target]
         names += [name for other, name in relay.gateways_tried if other is target]
-        told[b"gateways"] = b" ".join(names)
+        fields[b"gateways"] = b" ".join(names)
     try:
         number = b"" if target.methods else parse_uri(target.uri).user
     except BadMessage:
         number = b""
     if number:
-        told[b"number"] = _truncate_cdr_field(number)
-    return told
+        fields[b"number"] = _truncate_cdr_field(number)
+    return fields
 
 
 def _truncate_cdr_field(text: bytes) -> bytes:

@@ -32,7 +32,7 @@ cdef int FIRST_STREAM_LISTENER
 cdef bytes FULL_BREADTH
 cdef dict NO_ORIGINAL_HEADERS
 cdef list NO_ROUTES
-cdef BytesBuilder _draft
+cdef BytesBuilder _request_buffer
 cdef int CONTACT, FROM, MAX_BREADTH, ROUTE, TO
 cdef tuple IDENTITY_HEADERS, TARGET_REFRESH_METHODS
 cdef bytes CALLEE_PARAM, CALLER_PARAM, CALLER_CONTACT_PARAM, NAMES_PARAM
@@ -42,7 +42,7 @@ cdef class Relay:
     cdef readonly WorkerContext worker
     cdef public Message message
     cdef readonly int listener
-    cdef readonly bint invite
+    cdef readonly bint is_invite
     cdef public bytes request_uri
     cdef public bytes top_via
     cdef public bytes origin
@@ -50,24 +50,24 @@ cdef class Relay:
     cdef public int drop_routes
     cdef public bint drop_last_route
     cdef public bint record_route
-    cdef public HeaderChanges changes
-    cdef readonly dict originals
+    cdef public HeaderChanges pending_header_changes
+    cdef readonly dict original_headers
     cdef public int outgoing_listener
     cdef public long long loop_hash
     cdef public list remaining_routes
     cdef public bytes did
     cdef public Dialog dialog
     cdef public unsigned int original_cseq
-    cdef public bytes tokens
+    cdef public bytes flow_tokens
     cdef public bint from_caller
     cdef bytes caller_token
     cdef public list gateways_tried
     cdef public bint has_media
     cdef public bytes account
     cdef public bytes party_tokens, referred_uri
-    cdef public bytes path
+    cdef public bytes path_flow_tokens
     cdef public bint hides_path
-    cdef public object hiding
+    cdef public object topology_hiding
     cpdef init_relay(self, WorkerContext worker, Message message, Address source, int listener)
     @cython.locals(source=Address)
     cpdef bytes top_via_with_received(self)
@@ -93,13 +93,13 @@ cdef class Relay:
     cpdef Uri next_hop(self, Target target)
     @cython.locals(identity=ServerIdentity, chosen=int)
     cpdef int select_listener(self, Target target, Address address) except -2
-    @cython.locals(signer=Signer, aim="unsigned long long")
+    @cython.locals(signer=Signer, target_hash="unsigned long long")
     cpdef bytes make_via_branch(self, Target target, int attempt)
     @cython.locals(identity=ServerIdentity, changes=HeaderChanges, insert=BytesBuilder,
                    request_uri=bytes,
                    drop=int, edits=tuple, message=Message, hops=int, routes=list, strict=bint,
-                   own_lines=bytes, via=bytes, top_via=bytes, lines=bytes, usual=bytes,
-                   place=bytes, contact=bytes)
+                   own_lines=bytes, via=bytes, top_via=bytes, lines=bytes, datagram=bytes,
+                   local_hostport=bytes, contact=bytes)
     cpdef bytes build_branch_request(self, Target target, bytes branch, int listener, int breadth)
     @cython.locals(index=int)
     cdef tuple _limit_breadth(self, tuple edits, BytesBuilder insert, int breadth)

@@ -54,7 +54,7 @@ ANONYMOUS_FROM = b'"Anonymous" <sip:anonymous@anonymous.invalid>'  # RFC 3323 §
 # target refresh methods: RFC 3261 §12.2, RFC 6665
 TARGET_REFRESH_METHODS = ("INVITE", "UPDATE", "NOTIFY", "REFER", "SUBSCRIBE")
 FULL_BREADTH = b"Max-Breadth: %d\r\n" % DEFAULT_BREADTH
-_draft = BytesBuilder()
+_request_buffer = BytesBuilder()
 
 
 @cython.freelist(64)
@@ -63,8 +63,8 @@ class Relay:
     """The data that all branches of one forwarded request share and are built from.
 
     The first `drop_routes` Route values are this server's and are removed. With `drop_last_route`
-    so is the last one, where a strict router put the Request-URI. `changes` has the policy's header
-    changes, and `originals` the received values of a rewritten From or To.
+    so is the last one, where a strict router put the Request-URI. `pending_header_changes` has the
+    policy's header changes, and `original_headers` the received values of a rewritten From or To.
     """
 
     def init_relay(
@@ -75,22 +75,22 @@ class Relay:
         self.message = message
         self.source = source
         self.listener = listener
-        self.invite = message.data[message.start] == ord("I") and message.method == "INVITE"
+        self.is_invite = message.data[message.start] == ord("I") and message.method == "INVITE"
         self.request_uri = message.request_uri
         self.top_via = b""
         self.origin = b""  # source host and connection, set when the first branch is built
         self.drop_routes = 0
         self.drop_last_route = False
         self.record_route = False
-        self.changes: HeaderChanges | None = None
-        self.originals: dict[int, bytes] = NO_ORIGINAL_HEADERS
+        self.pending_header_changes: HeaderChanges | None = None
+        self.original_headers: dict[int, bytes] = NO_ORIGINAL_HEADERS
         self.outgoing_listener = -1  # the outgoing listener, if the Route names one (RFC 5658)
         self.loop_hash = -1
         self.remaining_routes: list[bytes] | None = None
         self.did = b""  # ID of the dialog that the request belongs to or creates
         self.dialog: Dialog | None = None  # that dialog, if the call is tracked
         self.original_cseq = 0  # the received CSeq if it is forwarded with another, else 0
-        self.tokens = b""  # flow tokens from our Route, with both parties' real addresses
+        self.flow_tokens = b""  # flow tokens from our Route, with both parties' real addresses
         self.from_caller = True  # whether the caller sent the request
         self.caller_token: bytes | None = None
         # gateway targets tried, with their names
@@ -99,9 +99,9 @@ class Relay:
         self.account = b""  # the authenticated caller as user@domain
         self.party_tokens = b""  # for the Record-Route of the next branch (toll_fraud/guard.py)
         self.referred_uri = b""  # the 3xx Contact or Refer-To that the policy is routing
-        self.path = b""  # flow tokens for a Path header to another registrar
+        self.path_flow_tokens = b""  # flow tokens for a Path header to another registrar
         self.hides_path = False  # remove Path from the response
-        self.hiding: TopologyHidingState | None = None  # topology hiding state
+        self.topology_hiding: TopologyHidingState | None = None  # topology hiding state
 
     def top_via_with_received(self) -> bytes:
         """Return the request's top Via with received and rport filled in (§18.2.1, RFC 3581)."""
@@ -111,16 +111,16 @@ class Relay:
 
     def header_changes(self) -> HeaderChanges:
         """Return the request's `HeaderChanges`, creating it on first use."""
-        if self.changes is None:
-            self.changes = HeaderChanges(self.message)
-        return self.changes
+        if self.pending_header_changes is None:
+            self.pending_header_changes = HeaderChanges(self.message)
+        return self.pending_header_changes
 
     def rewrite_dialog_header(self, header: int, value: bytes) -> None:
         """Rewrite From, To or Call-ID; `ReplyRewriter` restores the original in responses."""
         index = self.message.first_header_index(header)
-        if not self.originals:
-            self.originals = {}
-        self.originals[header] = self.message.value(index)
+        if not self.original_headers:
+            self.original_headers = {}
+        self.original_headers[header] = self.message.value(index)
         self.caller_token = None  # the token includes From and To
         self.header_changes().set_line_value(index, value)
 
@@ -138,7 +138,7 @@ class Relay:
         self.outgoing_listener = self.listener
         self.remaining_routes = NO_ROUTES
         self.did = did
-        self.tokens = tokens
+        self.flow_tokens = tokens
 
     def other_party_address(self, contact: bytes) -> bytes:
         """Return the real (NAT) address of the party to which an in-dialog request is going.
@@ -148,7 +148,7 @@ class Relay:
         """
         side = CALLEE_PARAM if self.from_caller else CALLER_PARAM
         return flow_token_address(
-            self.worker.signer, self.tokens, side, self.message.call_id, contact
+            self.worker.signer, self.flow_tokens, side, self.message.call_id, contact
         )
 
     def fix_contact_after_nat_change(self) -> None:
@@ -158,12 +158,15 @@ class Relay:
         if index < 0 or message.method not in TARGET_REFRESH_METHODS:
             return
         reach = caller_real_address(message, self.source)
-        if not reach or (self.changes is not None and self.changes.changed_value(CONTACT)):
+        if not reach or (
+            self.pending_header_changes is not None
+            and self.pending_header_changes.changed_value(CONTACT)
+        ):
             return
         contact = contact_uri(message.value(index))
         side = CALLER_PARAM if self.from_caller else CALLEE_PARAM
         if (
-            flow_token_address(self.worker.signer, self.tokens, side, message.call_id, contact)
+            flow_token_address(self.worker.signer, self.flow_tokens, side, message.call_id, contact)
             != reach
         ):
             self.header_changes().set_line_value(index, contact_with_address(contact, reach))
@@ -194,8 +197,8 @@ class Relay:
         in.
         """
         lines = self.header_changes().final_values(b"Proxy-Require")
-        wanted = [option for line in lines for option in split_commas(line)]
-        return b", ".join(option for option in wanted if option.lower() != b"privacy")
+        options = [option for line in lines for option in split_commas(line)]
+        return b", ".join(option for option in options if option.lower() != b"privacy")
 
     def resolve_target(self, target: Target, receiver: Any) -> Address | None:
         """Return a target's address, or None if a DNS lookup was started for it.
@@ -251,9 +254,9 @@ class Relay:
         """
         key = target.uri
         if len(key) <= MAX_CACHED_TEXT_BYTES and key.startswith(b"sip:"):
-            for at in range(len(b"sip:"), len(key)):
-                if not ord("0") <= key[at] <= ord("9") and key[at] != ord("+"):
-                    key = b"sip:" + key[at:] if key[at] == ord("@") else key
+            for offset in range(len(b"sip:"), len(key)):
+                if not ord("0") <= key[offset] <= ord("9") and key[offset] != ord("+"):
+                    key = b"sip:" + key[offset:] if key[offset] == ord("@") else key
                     break
         if self.outgoing_listener < FIRST_STREAM_LISTENER:
             return key
@@ -301,26 +304,26 @@ class Relay:
         signer, source = self.worker.signer, self.source
         if not self.origin:
             self.origin = source.host + format_connection_id(source) if source.flow else source.host
-        aim = signer.target_hash(target.uri, target.received, target.path, attempt)
-        return signer.make_via_branch(self.message, self.origin, self.get_loop_hash(), aim)
+        target_hash = signer.target_hash(target.uri, target.received, target.path, attempt)
+        return signer.make_via_branch(self.message, self.origin, self.get_loop_hash(), target_hash)
 
     def build_branch_request(
         self, target: Target, branch: bytes, listener: int, breadth: int
     ) -> bytes:
         """Build the request to send to `target` from `listener`; `breadth` 0 omits Max-Breadth."""
-        if self.hiding is not None:
+        if self.topology_hiding is not None:
             topology = self.worker.features.topology
             assert topology is not None
             return topology.build_request(self, target, branch, listener, breadth)
         message, identity = self.message, self.worker.identity
-        changes, own_lines = self.changes, target.headers
+        changes, own_lines = self.pending_header_changes, target.headers
         if target.methods and withholds_identity(message, changes):  # phones are not trusted
             changes = self.header_changes().copy_without(IDENTITY_HEADERS)
             own_lines = strip_identity_headers(own_lines)
         if target.removed_headers is not None:
             changes = self.header_changes() if changes is None else changes
             changes = changes.copy_without(target.removed_headers)
-        insert = _draft
+        insert = _request_buffer
         insert.reset()
         if changes is not None:
             insert.add(changes.added_lines())
@@ -328,7 +331,7 @@ class Relay:
             insert.add(own_lines)
         if self.record_route:
             self._add_record_routes(insert, listener, target)
-        if self.path:
+        if self.path_flow_tokens:
             self.add_path(insert, listener, target)
         request_uri = target.uri
         drop = self.drop_routes
@@ -341,24 +344,24 @@ class Relay:
             if strict or self.drop_last_route:
                 request_uri = _add_route_header(insert, routes, request_uri, strict)
                 drop = len(message.values(ROUTE))
-        if breadth and (breadth < DEFAULT_BREADTH or self.invite or message.has(MAX_BREADTH)):
+        if breadth and (breadth < DEFAULT_BREADTH or self.is_invite or message.has(MAX_BREADTH)):
             edits = self._limit_breadth(edits, insert, breadth)
         hops = message.max_forwards - 1 if message.max_forwards >= 0 else DEFAULT_MAX_FORWARDS
         if self.source.flow:
             branch += b";i=" + format_connection_id(self.source)
-        via, top_via, lines = identity.vias[listener], self.top_via, insert.to_bytes()
+        via, top_via, lines = identity.via_prefixes[listener], self.top_via, insert.to_bytes()
         if target.our_name:
             via = identity.via_prefix(listener, target.our_name)
             if self._replaces_contact(target):
-                place = identity.contact_address(listener, target.our_name)
-                contact = contact_with_host(message.header(CONTACT) or b"", place)
+                local_hostport = identity.contact_address(listener, target.our_name)
+                contact = contact_with_host(message.header(CONTACT) or b"", local_hostport)
                 edits = (*edits, (message.first_header_index(CONTACT), contact))
         if not edits:
-            usual = fast_forwarded_request(
+            datagram = fast_forwarded_request(
                 message, request_uri, via, top_via, hops, drop, lines, branch
             )
-            if usual is not None:
-                return usual
+            if datagram is not None:
+                return datagram
         return build_forwarded_request(
             message, request_uri, via, top_via, hops, drop, lines, edits, branch
         )
@@ -406,9 +409,9 @@ class Relay:
     def add_path(self, insert: BytesBuilder, listener: int, target: Target) -> None:
         """Add our Path; two entries if phone and registrar use different listeners."""
         insert.add(b"Path: " + self.worker.identity.record_route_prefix(listener, target.our_name))
-        insert.add(self.path)
+        insert.add(self.path_flow_tokens)
         if listener != self.listener:
-            insert.add(b">, " + self.worker.identity.routes[self.listener])
+            insert.add(b">, " + self.worker.identity.record_route_prefixes[self.listener])
         insert.add(b">\r\n")
 
     def _local_name_for_sender(self) -> bytes:
@@ -429,12 +432,15 @@ class Relay:
         """
         message = self.message
         contact = message.header(CONTACT)
-        if contact is None or (self.changes is not None and self.changes.changed_value(CONTACT)):
+        if contact is None or (
+            self.pending_header_changes is not None
+            and self.pending_header_changes.changed_value(CONTACT)
+        ):
             return False
         if not message.to_tag:
             return self.record_route
         known = decode_from_to_token(
-            self.worker.signer, message.call_id, self.tokens, CALLER_CONTACT_PARAM
+            self.worker.signer, message.call_id, self.flow_tokens, CALLER_CONTACT_PARAM
         )
         return self.from_caller and known == [contact_uri(contact)]
 
@@ -446,7 +452,9 @@ class Relay:
         uri = parse_uri(self.request_uri)
         if (uri.host, uri.port) in self.worker.identity.names:
             signer, call_id = self.worker.signer, self.message.call_id
-            for contact in decode_from_to_token(signer, call_id, self.tokens, CALLER_CONTACT_PARAM):
+            for contact in decode_from_to_token(
+                signer, call_id, self.flow_tokens, CALLER_CONTACT_PARAM
+            ):
                 self.request_uri = contact
 
     def _flow_tokens(self, target: Target) -> bytes:
@@ -459,7 +467,7 @@ class Relay:
         call_id = self.message.call_id
         if self.caller_token is None:
             self.caller_token = b""
-            if self.originals:
+            if self.original_headers:
                 self.caller_token = encode_from_to_token(signer, call_id, self._from_to_pairs())
             reach = caller_real_address(self.message, self.source)
             if reach:
@@ -478,27 +486,29 @@ class Relay:
     def _from_to_pairs(self) -> list[bytes]:
         """Return [original From, new From, original To, new To]; unchanged ones are empty."""
         found = [b"", b"", b"", b""]
-        for at, header in ((0, FROM), (2, TO)):
-            if header in self.originals and self.changes is not None:
-                found[at] = b"<" + parse_name_addr(self.originals[header]).uri + b">"
-                given = parse_name_addr(self.changes.changed_value(header))
-                found[at + 1] = given.raw[: len(given.raw) - len(given.params) - bool(given.params)]
+        for offset, header in ((0, FROM), (2, TO)):
+            if header in self.original_headers and self.pending_header_changes is not None:
+                found[offset] = b"<" + parse_name_addr(self.original_headers[header]).uri + b">"
+                name_addr = parse_name_addr(self.pending_header_changes.changed_value(header))
+                found[offset + 1] = name_addr.raw[
+                    : len(name_addr.raw) - len(name_addr.params) - bool(name_addr.params)
+                ]
         return found
 
     def translate_from_to(self) -> None:
         """Rewrite an in-dialog request's From and To to the values that its receiver knows."""
-        if not contains_text(self.tokens, NAMES_PARAM):
+        if not contains_text(self.flow_tokens, NAMES_PARAM):
             return
         message = self.message
-        names = decode_from_to_token(self.worker.signer, message.call_id, self.tokens)
+        names = decode_from_to_token(self.worker.signer, message.call_id, self.flow_tokens)
         if len(names) != 4:
             return
         caller, shown_caller, callee, shown_callee = names
         if self.from_caller:
-            wanted = ((FROM, message.from_addr, shown_caller), (TO, message.to_addr, shown_callee))
+            headers = ((FROM, message.from_addr, shown_caller), (TO, message.to_addr, shown_callee))
         else:
-            wanted = ((FROM, message.from_addr, callee), (TO, message.to_addr, caller))
-        for header, address, name in wanted:
+            headers = ((FROM, message.from_addr, callee), (TO, message.to_addr, caller))
+        for header, address, name in headers:
             if name:
                 self.rewrite_dialog_header(
                     header, name + (b";" + address.params if address.params else b"")

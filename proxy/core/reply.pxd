@@ -10,7 +10,7 @@ cdef int FROM, REQUIRE, TO
 
 @cython.final
 cdef class Reply:
-    cdef readonly Message message, sent
+    cdef readonly Message message, outgoing_message
     cdef readonly Target target
     cdef readonly HeaderChanges changes
     cdef readonly bint dropped

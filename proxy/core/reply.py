@@ -24,7 +24,7 @@ class Reply:
 
     def __init__(self, message: Message, target: Target) -> None:
         self.message = message
-        self.sent = message  # the message with the body to forward
+        self.outgoing_message = message  # the message with the body to forward
         self.target = target
         self.changes = HeaderChanges(message)
         self.dropped = False
@@ -58,8 +58,8 @@ class Reply:
 
     def replace_body(self, body: str | bytes, content_type: str | bytes = b"") -> None:
         """Replace the body of the forwarded response; an empty `body` removes it."""
-        given = as_bytes(body), as_bytes(content_type or b"")
-        self.sent = change_body(self.message, self.changes, *given)
+        body_and_type = as_bytes(body), as_bytes(content_type or b"")
+        self.outgoing_message = change_body(self.message, self.changes, *body_and_type)
 
     def drop(self) -> None:
         """Do not forward this provisional response; raise ValueError for a final one.
@@ -108,7 +108,9 @@ class ReplyRewriter:
         if reply.dropped:
             return b""
         self._restore_headers(reply)
-        return build_forwarded_response(reply.sent, changes.edits, changes.added_lines() + lines)
+        return build_forwarded_response(
+            reply.outgoing_message, changes.edits, changes.added_lines() + lines
+        )
 
     def _restore_headers(self, reply: Reply) -> None:
         """Undo in a response the changes that this server made to the request's headers.
@@ -119,7 +121,7 @@ class ReplyRewriter:
         message = reply.message
         if self.relay.hides_path:
             reply.changes.remove(b"Path")
-        originals = self.relay.originals
+        originals = self.relay.original_headers
         if CALL_ID in originals:  # a bridged call
             reply.changes.set_line_value(message.first_header_index(CALL_ID), originals[CALL_ID])
         if FROM in originals:

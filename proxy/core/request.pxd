@@ -25,7 +25,7 @@ cdef int MAX_TRYING_DELAYS
 cdef int LOOPS_DETECTED, PROXY_REQUIRE, REPLACES, MAX_RELAYED_HEADER_LINES, ROUTE, SIP_PORT
 cdef int SL_1XX_REPLIES, SL_SENT_REPLIES, TM_UAS_TRANSACTIONS, TOO_MANY_HOPS
 cdef int TRANSACTIONS_REFUSED, TRYING_TIMER
-cdef bytes CAPABILITY_HEADERS, FAULT, EMPTY_BYTES, OVERLOAD, REQUEST
+cdef bytes CAPABILITY_HEADERS, INTERNAL_ERROR, EMPTY_BYTES, OVERLOAD, REQUEST
 
 @cython.locals(feature=Feature, fork=Fork)
 cdef Fork _new_fork(Relay relay)
@@ -35,28 +35,28 @@ cdef class ServerRequest(PolicyRunner):
     cdef readonly bytes datagram
     cdef readonly Address source
     cdef readonly int listener
-    cdef readonly Relay relaying
+    cdef readonly Relay relay_state
     cdef readonly str method
     cdef readonly object policy
-    cdef public Transaction server
-    cdef public Fork context
-    cdef public int answered
+    cdef public Transaction server_transaction
+    cdef public Fork fork
+    cdef public int final_status
     cdef public bint dropped
     cdef readonly bint is_handed_over
     cdef public bint cancelled
-    cdef public bint waiting
+    cdef public bint is_response_deferred
     cdef public bint own_route, is_from_peer_node, is_resumed
     cdef public object replay
     cdef readonly object last_hop, in_dialog  # objects, for slots.pyx
     cdef public Outcome outcome
     cdef public int earlier_branch_count
     cdef public int fallback_status
-    cdef public bytes refuser
-    cdef public object forwarder
+    cdef public bytes rejected_by
+    cdef public object forwarded_by
     cdef public list visited_aors
     cdef Uri _uri
     cdef dict _values
-    cdef object _description
+    cdef object _parsed_sdp
     cdef init_request(self, WorkerContext worker, Message message, Address source, int listener)
     cpdef set_request_uri(self, bytes uri)
     @cython.locals(feature=Feature)
@@ -67,22 +67,22 @@ cdef class ServerRequest(PolicyRunner):
     cpdef bint _may_be_relayed(self) except *
     @cython.locals(worker=WorkerContext, layer=TransactionLayer)
     cpdef bint ensure_transaction(self) except *
-    @cython.locals(worker=WorkerContext, relay=Relay, calls=DialogObserver, context=Fork)
+    @cython.locals(worker=WorkerContext, relay=Relay, calls=DialogObserver, fork=Fork)
     cpdef bint create_fork(self) except *
     @cython.locals(port=int)
     cpdef bint _hand_over_to_owner(self) except *
-    @cython.locals(context=Fork, branch=Branch)
+    @cython.locals(fork=Fork, branch=Branch)
     cdef bint _is_unrecoverable(self) except *
     cpdef Address reply_address(self)
     @cython.locals(worker=WorkerContext, tag=bytes, via=bytes, source=Address, datagram=bytes)
     cpdef send_response(self, int status, bytes reason, bytes headers, bytes body)
     cdef _record_rejection_reason(self, int status, bytes reason)
-    cdef _forward_best_failure(self, Fork context)
+    cdef _forward_best_failure(self, Fork fork)
     cpdef reject(self, int status, bytes headers=*)
     cdef _reject_no_capacity(self, int status)
     @cython.locals(status=int)
     cdef bint _is_admitted(self, DialogObserver dialog_observer) except *
-    @cython.locals(context=Fork, dialog=Dialog)
+    @cython.locals(fork=Fork, dialog=Dialog)
     cpdef cancel(self, bytes reason, double now)
     @cython.locals(message=Message, feature=Feature, calls=DialogObserver)
     cpdef run(self, object policy)
@@ -93,17 +93,17 @@ cdef class ServerRequest(PolicyRunner):
     cpdef _fail(self, int status, str reason, bytes headers=*)
     cpdef on_policy_error(self, object error)
     cpdef dict log_context(self)
-    @cython.locals(outcome=Outcome, context=Fork, now=double, feature=Feature)
-    cdef Outcome forward(self, list targets, object timeout, object silence, bint ring_on=*)
+    @cython.locals(outcome=Outcome, fork=Fork, now=double, feature=Feature)
+    cdef Outcome forward(self, list targets, object timeout, object response_timeout, bint continue_on_6xx=*)
     @cython.locals(outcome=Outcome)
     cpdef Outcome start_outcome(self)
-    @cython.locals(context=Fork, relay=Relay, calls=DialogObserver, branch=Branch)
+    @cython.locals(fork=Fork, relay=Relay, calls=DialogObserver, branch=Branch)
     cdef bint _reuse_fork(self) except *
     @cython.locals(worker=WorkerContext, relay=Relay)
     cpdef ReplyRewriter _reply_rewriter(self)
-    @cython.locals(context=Fork, calls=DialogObserver)
+    @cython.locals(fork=Fork, calls=DialogObserver)
     cpdef on_policy_returned(self)
     @cython.locals(feature=Feature)
-    cpdef on_all_branches_failed(self, Fork context, double now)
+    cpdef on_all_branches_failed(self, Fork fork, double now)
     @cython.locals(feature=Feature)
-    cpdef on_fork_succeeded(self, Fork context, double now)
+    cpdef on_fork_succeeded(self, Fork fork, double now)

@@ -16,7 +16,7 @@ from proxy.core.branch import CHALLENGE_STATUSES, suppress_challenge
 from proxy.core.context import WorkerContext
 from proxy.core.default_target import default_target
 from proxy.core.fork import Fork
-from proxy.core.hooks import DialogObserver, Replay, get_topology_filter
+from proxy.core.hooks import DialogObserver, StoredInviteReplay, get_topology_filter
 from proxy.core.loop_detection import has_looped
 from proxy.core.next_hop.route_names import resolve_routes_then_run
 from proxy.core.outcome import Outcome
@@ -26,7 +26,7 @@ from proxy.core.relay import Relay
 from proxy.core.reply import Reply, ReplyRewriter
 from proxy.core.route import is_masked_contact, remove_own_routes
 from proxy.core.runner import PolicyRunner
-from proxy.dialog.rejection_sources import FAULT, OVERLOAD, REQUEST
+from proxy.dialog.rejection_sources import INTERNAL_ERROR, OVERLOAD, REQUEST
 from proxy.errors import BadMessage, BadUri, PolicyAborted, RequestRejected
 from proxy.limits import bounds
 from proxy.limits import counters as ids
@@ -88,34 +88,36 @@ class ServerRequest(PolicyRunner):
         self.datagram = message.data  # as received, whereas `message` may be replaced
         self.source = source
         self.listener = listener
-        self.relaying = Relay.__new__(Relay)
-        self.relaying.init_relay(worker, message, source, listener)
+        self.relay_state = Relay.__new__(Relay)
+        self.relay_state.init_relay(worker, message, source, listener)
         self.method = message.method
         self.policy: Callable[[Any], Coroutine[Any, Any, None]] | None = None
-        self.server: Transaction | None = None
-        self.context: Fork | None = None
-        self.answered = 0  # the final status sent upstream, 0 if none yet
+        self.server_transaction: Transaction | None = None
+        self.fork: Fork | None = None
+        self.final_status = 0  # the final status sent upstream, 0 if none yet
         self.dropped = False
         self.is_handed_over = False  # handed over to another worker or node
         self.cancelled = False
-        self.waiting = False  # the response is sent after a database write, without the policy
+        # the response is sent after a database write, without the policy
+        self.is_response_deferred = False
         self.own_route = False
         self.is_from_peer_node = False  # another node of the cluster has already run the policy
         self.is_resumed = False  # accepted earlier by a worker or node that has since lost it
-        self.replay: Replay | None = None  # set while the policy repeats that earlier run
+        # set while the policy repeats that earlier run
+        self.replay: StoredInviteReplay | None = None
         # read by nearly every policy; slots.pyx makes these fast
         self.last_hop = message.max_forwards == 0
         self.in_dialog = len(message.to_tag) > 0
         self.outcome: Outcome | None = None
         self.earlier_branch_count = 0  # number of branches before the latest `relay()`
         self.fallback_status = 0  # status to send if the policy does nothing else, e.g. no gateway
-        self.refuser = EMPTY_BYTES  # the last check that denied the request, for the CDR
-        self.forwarder: User | None = None  # the user who redirected or transferred the call
+        self.rejected_by = EMPTY_BYTES  # the last check that denied the request, for the CDR
+        self.forwarded_by: User | None = None  # the user who redirected or transferred the call
         self.visited_aors: list[bytes] | None = None  # AoRs already tried while following redirects
         # created on first use
         self._uri: Uri | None = None
         self._values: dict[Any, Any] | None = None
-        self._description: SessionDescription | None = None
+        self._parsed_sdp: SessionDescription | None = None
 
     # -- running the policy ---------------------------------------------------------------------
 
@@ -123,7 +125,7 @@ class ServerRequest(PolicyRunner):
         """Preprocess the Route and run the policy for the request."""
         self.policy = policy
         message = self.message
-        if self.relaying.invite and not self.in_dialog:
+        if self.relay_state.is_invite and not self.in_dialog:
             calls = self.worker.features.dialogs
             if calls is not None:
                 calls.on_initial_invite(self)
@@ -136,8 +138,8 @@ class ServerRequest(PolicyRunner):
             self.preprocess_route()
             if self.in_dialog:
                 for feature in self.worker.features.on_in_dialog_request:
-                    policy = feature.on_in_dialog_request(self.relaying, policy)
-            if not self.own_route and len(self.relaying.get_remaining_routes()) > 0:
+                    policy = feature.on_in_dialog_request(self.relay_state, policy)
+            if not self.own_route and len(self.relay_state.get_remaining_routes()) > 0:
                 policy = partial(resolve_routes_then_run, policy)
         for feature in self.worker.features.on_request:
             handler = feature.on_request(self, policy)
@@ -162,8 +164,8 @@ class ServerRequest(PolicyRunner):
         if the request was rejected instead, or handed to another worker.
         """
         return (
-            self.server is not None
-            or self.answered > 0
+            self.server_transaction is not None
+            or self.final_status > 0
             or self.dropped
             or self.ensure_transaction()
         )
@@ -180,13 +182,13 @@ class ServerRequest(PolicyRunner):
         if self.replay is not None:
             self.replay.continue_without_policy()
             return
-        self.refuser = FAULT if not reason else OVERLOAD if status == 503 else REQUEST
+        self.rejected_by = INTERNAL_ERROR if not reason else OVERLOAD if status == 503 else REQUEST
         self.send_response(status, reason.encode() or reason_phrase(status), headers, b"")
         calls = self.worker.features.dialogs
-        if self.context is not None:
-            self._end_fork(self.context, status)
+        if self.fork is not None:
+            self._end_fork(self.fork, status)
         elif calls is not None:
-            calls.on_rejected(self.relaying, status)
+            calls.on_rejected(self.relay_state, status)
 
     def on_policy_error(self, error: BaseException) -> None:
         """Log an exception in the policy and reply 500."""
@@ -217,17 +219,17 @@ class ServerRequest(PolicyRunner):
 
     def set_request_uri(self, uri: bytes) -> None:
         """Change the Request-URI, for both forwarding and the policy."""
-        self.relaying.set_request_uri(uri)
+        self.relay_state.set_request_uri(uri)
         self._uri = None
 
     def preprocess_route(self) -> None:
         """Remove our own Route entries (§16.4) and undo topology hiding."""
-        relay = self.relaying
+        relay = self.relay_state
         self.own_route = remove_own_routes(relay)
         if not self.own_route and self.undo_topology_hiding():
             self.own_route = remove_own_routes(relay)
         if self.own_route:
-            if relay.tokens:
+            if relay.flow_tokens:
                 relay.translate_from_to()
             # This NOTIFY may create the subscription's dialog (RFC 6665 §4.3).
             if self.method == "NOTIFY" and not relay.did:
@@ -245,19 +247,19 @@ class ServerRequest(PolicyRunner):
         if found is None:
             return False
         self.message, hidden = found
-        relay = self.relaying
+        relay = self.relay_state
         # A transfer's INVITE already has its Via and dialog record.
-        kept = relay.top_via, relay.origin, relay.record_route, relay.did, relay.dialog
+        previous_state = relay.top_via, relay.origin, relay.record_route, relay.did, relay.dialog
         if hidden is None:
-            hidden = relay.hiding
+            hidden = relay.topology_hiding
         relay.init_relay(self.worker, self.message, self.source, self.listener)
-        relay.top_via, relay.origin, relay.record_route, relay.did, relay.dialog = kept
-        relay.hiding = hidden
+        relay.top_via, relay.origin, relay.record_route, relay.did, relay.dialog = previous_state
+        relay.topology_hiding = hidden
         return True
 
     def passes_loop_checks(self) -> bool:
         """Return True if Max-Forwards and loop detection allow forwarding; sends no response."""
-        return self.message.max_forwards != 0 and not has_looped(self.relaying, self.source)
+        return self.message.max_forwards != 0 and not has_looped(self.relay_state, self.source)
 
     def _may_be_relayed(self) -> bool:
         """Return True if the request passes the checks for forwarding (RFC 3261 §16.3).
@@ -266,18 +268,18 @@ class ServerRequest(PolicyRunner):
         rejected with an error response.
         """
         message = self.message
-        self.refuser = REQUEST
+        self.rejected_by = REQUEST
         if message.max_forwards == 0:
             self.reject(483)
-        elif has_looped(self.relaying, self.source):
+        elif has_looped(self.relay_state, self.source):
             self.worker.counters.add(LOOPS_DETECTED, 1)
             self.reject(482)
-        elif message.has(PROXY_REQUIRE) and (unknown := self.relaying.unsupported_options()):
+        elif message.has(PROXY_REQUIRE) and (unknown := self.relay_state.unsupported_options()):
             self.reject(420, b"Unsupported: " + unknown + b"\r\n")
         elif message.header_count > MAX_RELAYED_HEADER_LINES:
             self.reject(513)
         else:
-            self.refuser = EMPTY_BYTES
+            self.rejected_by = EMPTY_BYTES
             return True
         return False
 
@@ -288,24 +290,26 @@ class ServerRequest(PolicyRunner):
         on the worker that owns the Call-ID (R3). If that is another worker, the request is dropped
         here and passed to that worker, which runs the policy again.
         """
-        if self.server is not None:
+        if self.server_transaction is not None:
             return True
         if is_stateless_request(self.message.data) and self._hand_over_to_owner():
             return False
         worker = self.worker
-        layer = worker.layer
+        layer = worker.transaction_layer
         if layer.is_nearly_full():
             worker.counters.add(TRANSACTIONS_REFUSED, 1)
             self._reject_no_capacity(503)
             return False
-        self.relaying.top_via_with_received()
-        self.server = layer.create_server_transaction(
+        self.relay_state.top_via_with_received()
+        self.server_transaction = layer.create_server_transaction(
             self.message, self.reply_address(), self.listener, self
         )
         worker.counters.add(TM_UAS_TRANSACTIONS, 1)
-        if self.relaying.invite:
-            if worker.trying_after > 0:
-                self.server.start_user_timer(worker.now, worker.trying_after, TRYING_TIMER)
+        if self.relay_state.is_invite:
+            if worker.trying_delay_s > 0:
+                self.server_transaction.start_user_timer(
+                    worker.now, worker.trying_delay_s, TRYING_TIMER
+                )
             else:
                 self.send_response(100, b"Trying", b"", b"")
         return True
@@ -325,12 +329,12 @@ class ServerRequest(PolicyRunner):
         self,
         targets: list[Target] | None,
         timeout: float | None,
-        silence: float | None,
-        ring_on: bool = False,
+        response_timeout: float | None,
+        continue_on_6xx: bool = False,
     ) -> Outcome:
         """Forward the request to `targets` or, with None, along its Route or Request-URI.
 
-        With `ring_on`, a 6xx does not cancel the other branches.
+        With `continue_on_6xx`, a 6xx does not cancel the other branches.
         """
         self.count_policy_operation()
         outcome = self.start_outcome()
@@ -339,40 +343,40 @@ class ServerRequest(PolicyRunner):
         for feature in self.worker.features.before_relay:
             feature.before_relay(self, targets)
         if (
-            self.answered
+            self.final_status
             or self.dropped
             or not self._may_be_relayed()
             or not self.ensure_transaction()
         ):
             if self.is_handed_over:
                 raise PolicyAborted
-            outcome.end(self.answered or 500)
+            outcome.end(self.final_status or 500)
             return outcome
-        if not (self.create_fork() if self.context is None else self._reuse_fork()):
-            outcome.end(self.answered)
+        if not (self.create_fork() if self.fork is None else self._reuse_fork()):
+            outcome.end(self.final_status)
             return outcome
-        context, now = self.context, self.worker.now
-        assert context is not None
-        if context.response_rewriter is None:
-            context.response_rewriter = self._reply_rewriter()
-        context.response_timeout = 0.0 if silence is None else silence
-        context.continues_after_6xx = ring_on
+        fork, now = self.fork, self.worker.now
+        assert fork is not None
+        if fork.response_rewriter is None:
+            fork.response_rewriter = self._reply_rewriter()
+        fork.response_timeout = 0.0 if response_timeout is None else response_timeout
+        fork.continues_after_6xx = continue_on_6xx
         if self.replay is not None:
             self.replay.restore_relay(targets)
             return outcome
-        context.relay_number += 1
-        context.deadline_ms = 0
-        if timeout is None and self.worker.invite_timeout_s > 0 and self.relaying.invite:
+        fork.relay_number += 1
+        fork.deadline_ms = 0
+        if timeout is None and self.worker.invite_timeout_s > 0 and self.relay_state.is_invite:
             timeout = self.worker.invite_timeout_s
         if timeout is not None:
-            outcome.set_timeout(context, timeout, now)
+            outcome.set_timeout(fork, timeout, now)
         if targets is None:
-            context.start_single_target(default_target(self.relaying, self.own_route), now)
+            fork.start_single_target(default_target(self.relay_state, self.own_route), now)
         elif len(targets) == 1:
-            context.start_single_target(targets[0], now)
+            fork.start_single_target(targets[0], now)
         elif targets:
-            context.start(targets, now)
-        elif not context.open_branches:
+            fork.start(targets, now)
+        elif not fork.open_branches:
             self.reject(480)
             outcome.end(480)
         return outcome
@@ -387,18 +391,18 @@ class ServerRequest(PolicyRunner):
 
     def create_fork(self) -> bool:
         """Create the request's `Fork`; return False if dialog tracking rejects the request."""
-        worker, relay = self.worker, self.relaying
+        worker, relay = self.worker, self.relay_state
         calls = worker.features.dialogs
         if calls is not None and not self.is_from_peer_node and not self._is_admitted(calls):
             return False
         if self.own_route and relay.dialog is None:
             relay.fix_contact_after_nat_change()
-        assert self.server is not None
-        context = self.context = _new_fork(relay)
-        context.init_fork(self, worker, relay, self.server)
+        assert self.server_transaction is not None
+        fork = self.fork = _new_fork(relay)
+        fork.init_fork(self, worker, relay, self.server_transaction)
         # only the responses to INVITE, UPDATE and BYE change a dialog
-        if relay.dialog is not None and (relay.invite or self.method in ("BYE", "UPDATE")):
-            context.calls = calls
+        if relay.dialog is not None and (relay.is_invite or self.method in ("BYE", "UPDATE")):
+            fork.dialog_observer = calls
         return True
 
     def _reuse_fork(self) -> bool:
@@ -407,20 +411,20 @@ class ServerRequest(PolicyRunner):
         The policy's new changes are applied to the dialog, and earlier 3xx responses are no longer
         forwarded.
         """
-        context, relay, calls = self.context, self.relaying, self.worker.features.dialogs
-        assert context is not None
-        if not context.open_branches:  # otherwise this relay joins the running one
-            self.earlier_branch_count = len(context.branches)
-            context.cancel_reason = b""  # the Reason for cancelling the earlier branches
-            for branch in context.branches:
+        fork, relay, calls = self.fork, self.relay_state, self.worker.features.dialogs
+        assert fork is not None
+        if not fork.open_branches:  # otherwise this relay joins the running one
+            self.earlier_branch_count = len(fork.branches)
+            fork.cancel_reason = b""  # the Reason for cancelling the earlier branches
+            for branch in fork.branches:
                 if 300 <= branch.status < 400:
                     suppress_challenge(branch)
-        if calls is None or not relay.invite or self.is_from_peer_node or self.in_dialog:
+        if calls is None or not relay.is_invite or self.is_from_peer_node or self.in_dialog:
             return True
         if not self._is_admitted(calls):
             return False
         if relay.dialog is not None:
-            context.calls = calls
+            fork.dialog_observer = calls
         return True
 
     def _is_admitted(self, dialog_observer: DialogObserver) -> bool:
@@ -428,16 +432,16 @@ class ServerRequest(PolicyRunner):
 
         If not, send the error response and return False.
         """
-        status = dialog_observer.before_forward(self.relaying)
+        status = dialog_observer.before_forward(self.relay_state)
         if status:
             self._reject_no_capacity(status)
         return status == 0
 
     def _reply_rewriter(self) -> ReplyRewriter | None:
         """Return the rewriter for this request's responses, or None if none is needed."""
-        worker, relay = self.worker, self.relaying
+        worker, relay = self.worker, self.relay_state
         if worker.on_reply is None:
-            changes = relay.originals or relay.hides_path
+            changes = relay.original_headers or relay.hides_path
             return ReplyRewriter(relay, worker.identity, None) if changes else None
         return ReplyRewriter(relay, worker.identity, self._call_on_reply)
 
@@ -459,103 +463,105 @@ class ServerRequest(PolicyRunner):
             self.replay.cancel_later(reason)
             return
         self.cancelled = True
-        dialog = self.relaying.dialog
+        dialog = self.relay_state.dialog
         if dialog is not None:
             dialog.cancelled = True
-        context = self.context
-        if context is not None:
-            context.cancel(reason, now)
-            if context.open_branches == 0 and not context.final_status and not self.answered:
+        fork = self.fork
+        if fork is not None:
+            fork.cancel(reason, now)
+            if fork.open_branches == 0 and not fork.final_status and not self.final_status:
                 self.reject(487)  # no branch is open, and the policy awaits something else
-                self._end_fork(context, 487)
-        elif not self.answered:
+                self._end_fork(fork, 487)
+        elif not self.final_status:
             self.reject(487)
 
     def on_policy_returned(self) -> None:
         """Make sure that the request gets a final response after the policy has returned."""
         if self.replay is not None:
             self.replay.continue_without_policy()
-        context = self.context
+        fork = self.fork
         self.outcome = None
-        if context is None:
-            if self.dropped and self.server is not None:
-                self.worker.layer.abandon_transaction(self.server)
-            elif self.fallback_status and not self.answered and not self.dropped:
+        if fork is None:
+            if self.dropped and self.server_transaction is not None:
+                self.worker.transaction_layer.abandon_transaction(self.server_transaction)
+            elif self.fallback_status and not self.final_status and not self.dropped:
                 self._reject_no_capacity(self.fallback_status)
-            elif not self.answered and not self.dropped and not self.waiting:
+            elif not self.final_status and not self.dropped and not self.is_response_deferred:
                 self.worker.log.warning("policy gave no answer", method=self.method)
                 self.reject(500)
             calls = self.worker.features.dialogs
             if calls is not None:
-                calls.on_rejected(self.relaying, self.answered)
-        elif self.answered:
-            self._end_fork(context, self.answered)
+                calls.on_rejected(self.relay_state, self.final_status)
+        elif self.final_status:
+            self._end_fork(fork, self.final_status)
         elif self.dropped:
-            self._end_fork(context, 500)
-            if self.server is not None:
-                self.worker.layer.abandon_transaction(self.server)
-        elif context.open_branches == 0 and not context.final_status:
-            self._forward_best_failure(context)
+            self._end_fork(fork, 500)
+            if self.server_transaction is not None:
+                self.worker.transaction_layer.abandon_transaction(self.server_transaction)
+        elif fork.open_branches == 0 and not fork.final_status:
+            self._forward_best_failure(fork)
 
-    def _end_fork(self, context: Fork, status: int) -> None:
+    def _end_fork(self, fork: Fork, status: int) -> None:
         """Cancel the fork's branches because the request was replied to locally or dropped."""
-        if self.relaying.dialog is not None and not self.in_dialog:
+        if self.relay_state.dialog is not None and not self.in_dialog:
             # the dialog may have been created after the fork
-            context.calls = self.worker.features.dialogs
-        context.end_with_status(status, self.worker.now)
+            fork.dialog_observer = self.worker.features.dialogs
+        fork.end_with_status(status, self.worker.now)
 
     def on_handed_to_other_worker(self) -> None:
         """Drop the server transaction, because the request was handed to another worker."""
-        if self.server is not None and self.context is None:
+        if self.server_transaction is not None and self.fork is None:
             self.dropped = True
-            self.worker.layer.abandon_transaction(self.server)
+            self.worker.transaction_layer.abandon_transaction(self.server_transaction)
 
-    def on_all_branches_failed(self, context: Fork, now: float) -> None:
+    def on_all_branches_failed(self, fork: Fork, now: float) -> None:
         """Handle a failed fork: resume a waiting policy, else forward the best failure."""
-        if self.is_resumed and _was_cancelled_elsewhere(context):
-            self.cancelled = context.cancelled = True
-            if self.relaying.dialog is not None:
-                self.relaying.dialog.cancelled = True
+        if self.is_resumed and _was_cancelled_elsewhere(fork):
+            self.cancelled = fork.cancelled = True
+            if self.relay_state.dialog is not None:
+                self.relay_state.dialog.cancelled = True
         for feature in self.worker.features.on_fork_failed:
-            if feature.on_fork_failed(self, context, now):
+            if feature.on_fork_failed(self, fork, now):
                 return
         outcome = self.outcome
         waited_for = outcome is not None and self.awaited is outcome
         if outcome is not None:
             tried = self.earlier_branch_count
-            outcome.response = (
-                context.best_failed_branch(tried).response if context.branches else None
-            )
-            outcome.end(context.best_failure_status(tried) if context.branches else 500)
+            outcome.response = fork.best_failed_branch(tried).response if fork.branches else None
+            outcome.end(fork.best_failure_status(tried) if fork.branches else 500)
         if not waited_for and self.coroutine is None:
-            self._forward_best_failure(context)
+            self._forward_best_failure(fork)
 
-    def _forward_best_failure(self, context: Fork) -> None:
+    def _forward_best_failure(self, fork: Fork) -> None:
         """Forward the fork's best failure upstream, and record it in the CDR or history."""
-        if not self.in_dialog and self.relaying.dialog is None:
+        if not self.in_dialog and self.relay_state.dialog is None:
             history.add_failed_call_event(self)
         elif not self.in_dialog:
             # the dialog may have been created after the fork
-            context.calls = self.worker.features.dialogs
-        context.forward_best_response(self.worker.now)
+            fork.dialog_observer = self.worker.features.dialogs
+        fork.forward_best_response(self.worker.now)
 
-    def on_fork_succeeded(self, context: Fork, now: float) -> None:
+    def on_fork_succeeded(self, fork: Fork, now: float) -> None:
         """Resume the policy with the result of `relay()`, after the first 2xx was forwarded."""
-        self.answered = context.final_status
-        self.context = None  # the fork stays alive for 2xx retransmissions
-        if context.calls is None and self.relaying.dialog is not None and not self.in_dialog:
+        self.final_status = fork.final_status
+        self.fork = None  # the fork stays alive for 2xx retransmissions
+        if (
+            fork.dialog_observer is None
+            and self.relay_state.dialog is not None
+            and not self.in_dialog
+        ):
             # A dialog created while the call was ringing would never see the call end.
-            self.relaying.dialog.on_failure(self.answered)
+            self.relay_state.dialog.on_failure(self.final_status)
         for feature in self.worker.features.on_fork_succeeded:
-            feature.on_fork_succeeded(self.relaying)
+            feature.on_fork_succeeded(self.relay_state)
         outcome = self.outcome
         if outcome is not None:
-            outcome.end(context.final_status)
+            outcome.end(fork.final_status)
 
     def on_peer_takeover(self) -> None:
         """Stop the policy and the relay, because another node has taken over the call."""
         self.dropped = self.is_handed_over = True
-        self.coroutine = self.awaited = self.context = self.replay = None
+        self.coroutine = self.awaited = self.fork = self.replay = None
         outcome = self.outcome
         if outcome is not None:
             outcome.context = outcome.waiter = None
@@ -568,14 +574,14 @@ class ServerRequest(PolicyRunner):
         Until then the caller keeps retransmitting, so another worker gets the INVITE if this one
         crashes (R20).
         """
-        server = self.server
-        if server is None or server.datagram or self.answered or self.dropped:
+        server = self.server_transaction
+        if server is None or server.datagram or self.final_status or self.dropped:
             return
         if timer < MAX_TRYING_DELAYS and self._is_unrecoverable():
             worker = self.worker
             if timer == TRYING_TIMER and worker.send_to_anycast_peers is not None:
                 worker.send_to_anycast_peers(self.message.data)
-            server.start_user_timer(now, worker.trying_after, timer + 1)
+            server.start_user_timer(now, worker.trying_delay_s, timer + 1)
         else:
             self.send_response(100, b"Trying", b"", b"")
 
@@ -584,11 +590,11 @@ class ServerRequest(PolicyRunner):
 
         That is so until a branch has been sent or the request has been stored for recovery.
         """
-        context = self.context
-        if context is not None:
-            for branch in context.branches:
+        fork = self.fork
+        if fork is not None:
+            for branch in fork.branches:
                 # a branch that waits for a push has stored the request
-                if branch.client is not None or branch.target.sleeper is not None:
+                if branch.client_transaction is not None or branch.target.push_client is not None:
                     return False
         return True
 
@@ -607,7 +613,7 @@ class ServerRequest(PolicyRunner):
 
     def send_response(self, status: int, reason: bytes, headers: bytes, body: bytes) -> None:
         """Send a response to the request; a second final response is ignored."""
-        if self.answered or self.dropped:
+        if self.final_status or self.dropped:
             return
         if self.replay is not None:  # the caller has had this response, or must not get it
             if status >= 200:
@@ -617,25 +623,27 @@ class ServerRequest(PolicyRunner):
         if status == 200 and self.method == "OPTIONS":
             headers += _missing_capability_headers(headers)
         tag = worker.signer.local_to_tag(self.message) if status > 100 else b""
-        via = self.relaying.top_via or None
+        via = self.relay_state.top_via or None
         source = self.source if via is None else None
         datagram = build_response(
             self.message, status, reason, tag, headers, body, via, False, source
         )
-        if self.relaying.hiding is not None:
-            datagram = get_topology_filter(worker).rewrite_local_response(self.relaying, datagram)
+        if self.relay_state.topology_hiding is not None:
+            datagram = get_topology_filter(worker).rewrite_local_response(
+                self.relay_state, datagram
+            )
         if status >= 200:
-            self.answered = status
+            self.final_status = status
             if status == 483:
                 worker.counters.add(TOO_MANY_HOPS, 1)
             elif status == 403 and not self.in_dialog:
                 self._log_forbidden(reason)
             if status >= 300 and not self.in_dialog:
                 self._record_rejection_reason(status, reason)
-        if self.server is not None:
-            self.server.send_response(status, datagram, worker.now)
+        if self.server_transaction is not None:
+            self.server_transaction.send_response(status, datagram, worker.now)
             return
-        worker.layer.send_stateless(datagram, self.reply_address(), self.listener)
+        worker.transaction_layer.send_stateless(datagram, self.reply_address(), self.listener)
         worker.counters.add(SL_SENT_REPLIES, 1)
         worker.counters.add(SL_1XX_REPLIES + status // 100 - 1, 1)
 
@@ -644,19 +652,19 @@ class ServerRequest(PolicyRunner):
 
         A digest challenge does not count as a rejection.
         """
-        context, dialog = self.context, self.relaying.dialog
-        if self.cancelled or (not self.refuser and status in CHALLENGE_STATUSES):
+        fork, dialog = self.fork, self.relay_state.dialog
+        if self.cancelled or (not self.rejected_by and status in CHALLENGE_STATUSES):
             return
         branch = (
             None
-            if context is None or not context.branches
-            else context.best_failed_branch(self.earlier_branch_count)
+            if fork is None or not fork.branches
+            else fork.best_failed_branch(self.earlier_branch_count)
         )
-        told = record_rejection(self.relaying, branch, self.refuser, status, reason)
+        cdr_fields = record_rejection(self.relay_state, branch, self.rejected_by, status, reason)
         if dialog is None:
-            history.add_rejection_event(self, told, status)
+            history.add_rejection_event(self, cdr_fields, status)
         else:
-            dialog.pending_extensions = told
+            dialog.pending_extensions = cdr_fields
 
     def _log_forbidden(self, reason: bytes) -> None:
         """Log a warning for a request that was rejected with 403."""
@@ -674,7 +682,7 @@ class ServerRequest(PolicyRunner):
 
     def _reject_no_capacity(self, status: int) -> None:
         """Reject the request for lack of capacity; a 503 gets Retry-After."""
-        self.refuser = self.refuser or OVERLOAD
+        self.rejected_by = self.rejected_by or OVERLOAD
         self.reject(status, b"Retry-After: 5\r\n" if status == 503 else b"")
 
 
@@ -685,7 +693,7 @@ def _was_cancelled_elsewhere(fork: Fork) -> bool:
     """
     return any(
         branch.status == 487
-        and branch.client is not None
+        and branch.client_transaction is not None
         and not branch.is_abandoned
         and not 0 < branch.deadline_ms <= fork.worker.wall_ms + EARLY_TIMEOUT_MS
         for branch in fork.branches
@@ -696,6 +704,6 @@ def _missing_capability_headers(headers: bytes) -> bytes:
     """Return the capability headers for a 200 to OPTIONS (RFC 3261 §11.2) not in `headers`."""
     if not headers:
         return CAPABILITY_HEADERS
-    given = {line.partition(b":")[0].strip().lower() for line in headers.split(b"\r\n")}
+    present = {line.partition(b":")[0].strip().lower() for line in headers.split(b"\r\n")}
     lines = CAPABILITY_HEADERS.splitlines(keepends=True)
-    return b"".join(line for line in lines if line.partition(b":")[0].lower() not in given)
+    return b"".join(line for line in lines if line.partition(b":")[0].lower() not in present)

@@ -14,11 +14,11 @@ cdef bytes EMPTY_BYTES
 
 cdef class ResponseContext(BranchOwner):
     cdef public int discarded_branch_count
-    cdef readonly Transaction server
+    cdef readonly Transaction server_transaction
     cdef public list branches
-    cdef readonly bint invite
+    cdef readonly bint is_invite
     cdef readonly bint is_in_dialog
-    cdef public DialogObserver calls
+    cdef public DialogObserver dialog_observer
     cdef public bint hides_topology
     @cython.locals(target=Target, real_address=bytes, contact=bytes, route=bytes)
     cpdef record_callee_address(self, Message message, Branch branch, Transaction client)

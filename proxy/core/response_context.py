@@ -34,11 +34,11 @@ EMPTY_BYTES = b""
 class ResponseContext(BranchOwner):
     """The branches of a forwarded request, and the server transaction for their responses."""
 
-    server: Transaction
+    server_transaction: Transaction
     branches: list[Branch]
-    invite: bool
+    is_invite: bool
     is_in_dialog: bool
-    calls: DialogObserver | None
+    dialog_observer: DialogObserver | None
     hides_topology: bool
     discarded_branch_count: int
 
@@ -49,7 +49,7 @@ class ResponseContext(BranchOwner):
         """
         target = branch.target
         real_address = responder_nat_address(message, target, client.address)
-        if not real_address and self.is_in_dialog and self.calls is None:
+        if not real_address and self.is_in_dialog and self.dialog_observer is None:
             real_address = address_after_rebinding(message, target, client.address)
         branch.responder_address = real_address
         if not real_address or (target.received and has_contact_uri(message, target.uri)):
@@ -60,7 +60,7 @@ class ResponseContext(BranchOwner):
             branch.edits = callee_token_edits(
                 self.worker.signer, route, message, contact, real_address
             )
-        elif self.calls is None and contact:
+        elif self.dialog_observer is None and contact:
             branch.edits = (
                 (message.first_header_index(CONTACT), contact_with_address(contact, real_address)),
             )
@@ -82,10 +82,12 @@ class ResponseContext(BranchOwner):
             datagram = get_topology_filter(self.worker).rewrite_response(message, datagram, dialog)
         if status >= 200:
             self.final_status = status
-        sent = self.server.send_response(status, datagram, now)
+        sent = self.server_transaction.send_response(status, datagram, now)
         if not sent and 200 <= status < 300:
             # §16.7 step 5: a 2xx to an INVITE is forwarded even after another final response
-            self.worker.layer.send_stateless(datagram, self.server.address, self.server.listener)
+            self.worker.transaction_layer.send_stateless(
+                datagram, self.server_transaction.address, self.server_transaction.listener
+            )
         self.worker.counters.add(FWD_REPLIES, 1)
         self.worker.counters.add(TM_RELAYED_REPLIES, 1)
 
@@ -96,7 +98,11 @@ class ResponseContext(BranchOwner):
         forwarded, such as 503.
         """
         message = best_branch.response
-        if message is None or message.status == 503 or (message.status == 408 and not self.invite):
+        if (
+            message is None
+            or message.status == 503
+            or (message.status == 408 and not self.is_invite)
+        ):
             # a downstream 503 must not be forwarded (§16.7 step 6)
             self._send_local_failure(self._local_status(best_branch.status), now)
             return
@@ -115,7 +121,7 @@ class ResponseContext(BranchOwner):
             datagram = build_forwarded_response(message, best_branch.edits, challenges)
         if self.hides_topology:
             datagram = get_topology_filter(self.worker).rewrite_response(message, datagram, None)
-        self.server.send_response(message.status, datagram, now)
+        self.server_transaction.send_response(message.status, datagram, now)
         self.worker.counters.add(FWD_REPLIES, 1)
         self.worker.counters.add(TM_RELAYED_REPLIES, 1)
 
@@ -158,22 +164,22 @@ class ResponseContext(BranchOwner):
         if self.cancelled:
             return 487
         if status == FLOW_FAILED:  # a registrar that routes via our Path must get the 430
-            return FLOW_FAILED if b";phone=" in self.relay.tokens else 480
+            return FLOW_FAILED if b";phone=" in self.relay.flow_tokens else 480
         return 500 if status == 503 else status
 
     def _send_local_failure(self, status: int, now: float) -> None:
         """Send a locally generated failure response upstream."""
         self.final_status = status
-        if status == 408 and not self.invite:
+        if status == 408 and not self.is_invite:
             # RFC 4320 §4.2: it would arrive too late and cause a storm of 408s
-            self.worker.layer.abandon_transaction(self.server)
+            self.worker.transaction_layer.abandon_transaction(self.server_transaction)
             return
         relay = self.relay
         tag = self.worker.signer.local_to_tag(relay.message)
         datagram = build_response(
             relay.message, status, reason_phrase(status), tag, b"", b"", relay.top_via, False
         )
-        if relay.hiding is not None:
+        if relay.topology_hiding is not None:
             datagram = get_topology_filter(self.worker).rewrite_local_response(relay, datagram)
-        self.server.send_response(status, datagram, now)
+        self.server_transaction.send_response(status, datagram, now)
         self.worker.counters.add(TM_LOCAL_REPLIES, 1)

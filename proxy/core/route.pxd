@@ -14,7 +14,7 @@ cdef bytes CALLER_CONTACT_PARAM
                cookie_seen=bint)
 cpdef bint remove_own_routes(Relay relay) except *
 @cython.locals(message=Message, index=int, data=bytes, route=bytes, start=Py_ssize_t,
-               own_end=Py_ssize_t, end=Py_ssize_t, at=Py_ssize_t, did=bytes,
+               own_end=Py_ssize_t, end=Py_ssize_t, offset=Py_ssize_t, did=bytes,
                did_end=Py_ssize_t, tokens=bytes)
 cdef bint consume_route_fast(Relay relay) except -1
 @cython.locals(p=Bytes, end=Py_ssize_t)
@@ -23,4 +23,4 @@ cdef bint _is_own_record_route(ServerIdentity identity, Uri uri) except *
 @cython.locals(cookie=bytes, did=bytes)
 cdef bint _has_cookie(Relay relay, Uri uri) except *
 @cython.locals(message=Message, signer=Signer, call_id=bytes)
-cdef bint _verify_route_cookie(Relay relay, bytes data, Py_ssize_t at, bytes did) except -1
+cdef bint _verify_route_cookie(Relay relay, bytes data, Py_ssize_t offset, bytes did) except -1

@@ -52,11 +52,11 @@ def remove_own_routes(relay: Relay) -> bool:
             or contains_text(uri.params, b"names=")
             or contains_text(uri.params, b"phone=")
         ):
-            relay.tokens += b";" + uri.params
+            relay.flow_tokens += b";" + uri.params
         # the second of two Path entries names the phone's listener
-        if contains_text(relay.tokens, b";phone="):
+        if contains_text(relay.flow_tokens, b";phone="):
             relay.outgoing_listener = identity.listener_of_route(uri, relay.listener)
-    if cookie_seen and contains_text(relay.tokens, CALLER_CONTACT_PARAM):
+    if cookie_seen and contains_text(relay.flow_tokens, CALLER_CONTACT_PARAM):
         relay.restore_caller_contact()
     return cookie_seen or (relay.drop_routes > 0 and _matches_tracked_dialog(relay, did or b""))
 
@@ -72,25 +72,25 @@ def consume_route_fast(relay: Relay) -> bool:
     if message.next_header_index(index) >= 0 or contains_text(relay.request_uri, b";k="):
         return False
     data = message.data
-    route = relay.worker.identity.routes[relay.listener]
+    route = relay.worker.identity.record_route_prefixes[relay.listener]
     start = message.value_start[index]
     own_end = start + len(route)
     end = message.value_end[index]
-    at = end - 20  # ;k=, sixteen digits, >
-    if at < own_end or not slice_equals(data, start, own_end, route):
+    offset = end - 20  # ;k=, sixteen digits, >
+    if offset < own_end or not slice_equals(data, start, own_end, route):
         return False
-    if not slice_equals(data, at, at + 3, b";k=") or data[end - 1] != ord(">"):
+    if not slice_equals(data, offset, offset + 3, b";k=") or data[end - 1] != ord(">"):
         return False
     did = tokens = b""
     did_end = own_end
-    if at > own_end + 5 and slice_equals(data, own_end, own_end + 5, b";did="):
-        did_end = find_byte(data, own_end + 5, at + 1, ord(";"))
+    if offset > own_end + 5 and slice_equals(data, own_end, own_end + 5, b";did="):
+        did_end = find_byte(data, own_end + 5, offset + 1, ord(";"))
         did = slice_bytes(data, own_end + 5, did_end)
-    if at > did_end:
-        tokens = slice_bytes(data, did_end, at)
+    if offset > did_end:
+        tokens = slice_bytes(data, did_end, offset)
         if not tokens.startswith((b";calle", b";names")) or contains_text(tokens, b">"):
             return False
-    if not _verify_route_cookie(relay, data, at + 3, did):
+    if not _verify_route_cookie(relay, data, offset + 3, did):
         return False
     relay.consume_single_own_route(did, tokens)
     return True
@@ -135,18 +135,20 @@ def _matches_tracked_dialog(relay: Relay, did: bytes) -> bool:
     tracker = relay.worker.dialogs
     if tracker is None:
         return False
-    found = tracker.match_dialog(relay.message, did)
-    if found is None or (not did and found.record().epoch):
+    dialog = tracker.match_dialog(relay.message, did)
+    if dialog is None or (not did and dialog.record().epoch):
         return False
-    relay.did = found.did
-    relay.from_caller = found.from_caller
+    relay.did = dialog.did
+    relay.from_caller = dialog.from_caller
     return True
 
 
-def _verify_route_cookie(relay: Relay, data: bytes, at: int, did: bytes) -> bool:
-    """Return True if the cookie at offset `at` is valid for this dialog, in either direction."""
+def _verify_route_cookie(relay: Relay, data: bytes, offset: int, did: bytes) -> bool:
+    """Return True if the cookie at `offset` is valid for this dialog, in either direction."""
     message = relay.message
     signer = relay.worker.signer
     call_id = message.call_id
-    relay.from_caller = signer.verify_route_cookie(data, at, call_id, message.from_tag, did)
-    return relay.from_caller or signer.verify_route_cookie(data, at, call_id, message.to_tag, did)
+    relay.from_caller = signer.verify_route_cookie(data, offset, call_id, message.from_tag, did)
+    return relay.from_caller or signer.verify_route_cookie(
+        data, offset, call_id, message.to_tag, did
+    )

@@ -64,7 +64,7 @@ class PolicyRunner(ForkOwner):
         """
         worker = self.worker
         version = worker.clock.next_version(worker.wall_ms)
-        return b"%d %d %d" % (worker.registrar.rules.node, worker.counters.at, version)
+        return b"%d %d %d" % (worker.registrar.rules.node, worker.counters.offset, version)
 
     def ensure_worker_owns_request(self) -> None:
         """Make sure that the request stays on this worker before the policy causes side effects.
@@ -158,7 +158,7 @@ class PolicyRunner(ForkOwner):
         Raise `RequestRejected` (503) if too many operations are pending already.
         """
         self.count_policy_operation()
-        if not self.worker.pendings.start_operation(pending, seconds, self.worker.now):
+        if not self.worker.pending_operations.start_operation(pending, seconds, self.worker.now):
             raise RequestRejected("Too Many Pending Requests", 503, b"Retry-After: 5\r\n")
         return pending
 

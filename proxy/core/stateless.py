@@ -149,7 +149,7 @@ def _forward_stateless_response(
     )
     datagram = build_forwarded_response(message, edits, b"")
     datagram = get_topology_filter(worker).rewrite_response(message, datagram, None)
-    worker.layer.send_stateless(datagram, address, out_listener)
+    worker.transaction_layer.send_stateless(datagram, address, out_listener)
     worker.counters.add(STATELESS_RESPONSES, 1)
     worker.counters.add(FWD_REPLIES, 1)
 
@@ -162,12 +162,14 @@ def _with_callee_contact_token(
     Toll fraud protection then admits the caller's re-INVITEs to that Contact.
     """
     data, contact = answer.data, remote_target(answer)
-    ours = data.find(worker.identity.routes[listener], 0, answer.body_start)
-    at = -1 if ours < 0 else data.find(b";k=", ours, data.find(b">", ours))
-    if at < 0 or not contact or answer.cseq_method != "INVITE":
+    ours = data.find(worker.identity.record_route_prefixes[listener], 0, answer.body_start)
+    offset = -1 if ours < 0 else data.find(b";k=", ours, data.find(b">", ours))
+    if offset < 0 or not contact or answer.cseq_method != "INVITE":
         return answer
     return parse(
-        data[:at] + callee_contact_token(worker.signer, answer, contact, source.host) + data[at:]
+        data[:offset]
+        + callee_contact_token(worker.signer, answer, contact, source.host)
+        + data[offset:]
     )
 
 
@@ -186,7 +188,9 @@ def _is_abandoned_branch(worker: WorkerContext, response: Message) -> bool:
     if response.status < 300:
         return False
     upstream = parse(build_forwarded_response(response, (), b""))
-    return worker.layer.find_server_transaction(upstream, response.cseq_method) is not None
+    return (
+        worker.transaction_layer.find_server_transaction(upstream, response.cseq_method) is not None
+    )
 
 
 def _responder_nat_edits(
@@ -203,7 +207,7 @@ def _responder_nat_edits(
         if worker.features.dialogs is not None:
             return ()
         return ((response.first_header_index(CONTACT), contact_with_address(contact, reached)),)
-    route = worker.identity.routes[listener]
+    route = worker.identity.record_route_prefixes[listener]
     return callee_token_edits(worker.signer, route, response, contact, reached)
 
 
@@ -232,10 +236,10 @@ def forward_ack_fast(worker: WorkerContext, ack: Message, source: Address, liste
         ack, hidden = found
     relay = Relay.__new__(Relay)
     relay.init_relay(worker, ack, source, listener)
-    relay.hiding = hidden
+    relay.topology_hiding = hidden
     if not consume_route_fast(relay):
         return False
-    if relay.tokens:
+    if relay.flow_tokens:
         relay.translate_from_to()
     calls = worker.features.dialogs
     if calls is not None and not calls.before_stateless_request(relay):
@@ -249,7 +253,7 @@ def forward_ack_fast(worker: WorkerContext, ack: Message, source: Address, liste
         return True
     relay.top_via_with_received()
     branch = relay.make_via_branch(target, 0)
-    worker.layer.send_stateless(
+    worker.transaction_layer.send_stateless(
         relay.build_branch_request(target, branch, out_listener, relay.max_breadth()),
         address,
         out_listener,
@@ -281,7 +285,7 @@ def handle_unmatched_ack(request: ProxyRequest, rewrites_caller: bool) -> None:
 def _forward_rewritten_ack(request: ProxyRequest, rewrites_caller: bool, ack: Message) -> None:
     """Forward an ACK whose SDP the media relay has rewritten."""
     seen = make_request(request.worker, ack, request.source, request.listener)
-    seen.relaying.hiding = request.relaying.hiding
+    seen.relay_state.topology_hiding = request.relay_state.topology_hiding
     _forward_ack(seen, rewrites_caller)
 
 
@@ -289,7 +293,7 @@ def _forward_ack(request: ProxyRequest, rewrites_caller: bool) -> None:
     """Forward an ACK statelessly and record it in its dialog."""
     calls = request.worker.features.dialogs
     if forward_stateless_request(request, rewrites_caller) and calls is not None:
-        calls.on_ack_sent(request.relaying)
+        calls.on_ack_sent(request.relay_state)
 
 
 def forward_stateless_request(request: ProxyRequest, rewrites_caller: bool) -> bool:
@@ -303,23 +307,23 @@ def forward_stateless_request(request: ProxyRequest, rewrites_caller: bool) -> b
         return True
     if request.message.has(ROUTE) or request.in_dialog:
         request.preprocess_route()
-        if not request.own_route and len(request.relaying.get_remaining_routes()) > 0:
+        if not request.own_route and len(request.relay_state.get_remaining_routes()) > 0:
             pop_cached_local_routes(request)
     if not request.own_route:
-        request.relaying.hiding = get_topology_filter(request.worker).state_of_invite(
+        request.relay_state.topology_hiding = get_topology_filter(request.worker).state_of_invite(
             request.message
         )
     if (
         calls is not None
         and len(request.message.to_tag) > 0
-        and not calls.before_stateless_request(request.relaying)
+        and not calls.before_stateless_request(request.relay_state)
     ):
         return False
     targets = _stateless_targets(request)
     if rewrites_caller and not request.own_route:  # the From that the callee saw is no longer known
-        request.relaying.anonymize_from()
+        request.relay_state.anonymize_from()
     # RFC 5393 §5.3: bindings that point at each other must not multiply an ACK
-    breadth = request.relaying.max_breadth() // len(targets) if targets else 0
+    breadth = request.relay_state.max_breadth() // len(targets) if targets else 0
     is_forwarded = breadth > 0 and request.passes_loop_checks()
     if is_forwarded:
         for target in targets:
@@ -340,7 +344,7 @@ def _cancel_guessed_branches(cancel: ProxyRequest, calls: DialogObserver) -> Non
     if cancel.in_dialog or not cancel.is_for_us or not cancel.passes_loop_checks():
         return
     if is_trusted(cancel.worker, cancel.source) or _is_from_registered_host(cancel):
-        for target, challenges in calls.guess_cancelled_branches(cancel.relaying):
+        for target, challenges in calls.guess_cancelled_branches(cancel.relay_state):
             _send_to_target(cancel, target, 1, challenges)
 
 
@@ -351,14 +355,14 @@ def _stateless_targets(request: ProxyRequest) -> list[Target]:
     bindings, or leave the domain if a registered phone sent it.
     """
     if request.own_route:
-        return [target_for_request_uri(request.relaying)]
+        return [target_for_request_uri(request.relay_state)]
     if request.has_route:
         return []
     if request.is_for_us:
         phones = request.worker.registrar.lookup_targets(request.uri, "INVITE", request.worker.wall)
-        return reachable_targets(request.worker, request, request.relaying.request_uri, phones)
+        return reachable_targets(request.worker, request, request.relay_state.request_uri, phones)
     if request.is_from_us and _is_from_registered_host(request):
-        return [target_for(request.relaying.request_uri)]
+        return [target_for(request.relay_state.request_uri)]
     return []
 
 
@@ -380,7 +384,7 @@ def _send_to_target(request: ProxyRequest, target: Target, breadth: int, challen
     `challenges` is how often the INVITE was sent again with credentials and a higher CSeq.
     """
     try:
-        address = request.relaying.resolve_target(
+        address = request.relay_state.resolve_target(
             target, PendingStatelessSend(request, target, breadth, challenges)
         )
     except LocateError:
@@ -398,7 +402,7 @@ def _send_to_address(
     It gets the same Via branch as its INVITE, so that the next hop can match the two.
     """
     worker = request.worker
-    relay = request.relaying
+    relay = request.relay_state
     listener = relay.select_listener(target, address)
     if listener < 0 or check_destination_allowed(relay, target, address, False):
         worker.counters.add(DROP_REQUESTS, 1)
@@ -407,7 +411,7 @@ def _send_to_address(
     branch = relay.make_via_branch(target, MAX_RESOLVED_TARGETS * challenges)
     if challenges:
         increase_cseq(relay, challenges)
-    worker.layer.send_stateless(
+    worker.transaction_layer.send_stateless(
         relay.build_branch_request(target, branch, listener, breadth), address, listener
     )
     if challenges:
@@ -427,9 +431,9 @@ class PendingStatelessSend:
         self.breadth = breadth
         self.challenges = challenges
 
-    def on_resolved(self, located: NextHopResult) -> None:
+    def on_resolved(self, dns_result: NextHopResult) -> None:
         """Send the request to the first resolved address, if any."""
-        if located.targets:
+        if dns_result.targets:
             _send_to_address(
-                self.request, self.target, located.targets[0], self.breadth, self.challenges
+                self.request, self.target, dns_result.targets[0], self.breadth, self.challenges
             )

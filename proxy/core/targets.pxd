@@ -28,7 +28,7 @@ cpdef retarget_if_flow_closed(Relay relay, Target target)
 cpdef Target _out_of_dialog_target(WorkerContext worker, Message request, bytes request_uri)
 @cython.locals(dialog=Dialog, leg=Py_ssize_t, contact=bytes, reached=bytes, target=Target)
 cdef Target _target_from_replaces(WorkerContext worker, bytes replaces, bytes request_uri)
-@cython.locals(phone=Target, each=Target, feature=Feature)
+@cython.locals(phone=Target, target=Target, feature=Feature)
 cpdef list reachable_targets(WorkerContext worker, object request, bytes called, list phones)
 @cython.locals(feature=Feature, status=int)
 cpdef int check_destination_allowed(

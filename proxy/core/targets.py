@@ -50,7 +50,7 @@ def target_for_request_uri(relay: Relay) -> Target:
     through another registrar has one dialog, but one Route per pass.
     """
     if not relay.message.to_tag:
-        if relay.tokens:
+        if relay.flow_tokens:
             for feature in relay.worker.features.find_target:
                 found = feature.find_target(relay)
                 if found is not None:
@@ -76,7 +76,7 @@ def target_for_request_uri(relay: Relay) -> Target:
             )
         else:
             target.received = read_dialog_string(dialog.encoded_record, REAL_ADDRESS)
-    if not target.received and relay.tokens:
+    if not target.received and relay.flow_tokens:
         target.received = relay.other_party_address(target.uri)
     retarget_if_flow_closed(relay, target)
     return target
@@ -189,9 +189,11 @@ def reachable_targets(
         phones = [phone for phone in phones if is_secure_target(phone)]
     for feature in worker.features.select_contacts:
         phones = feature.select_contacts(request, called, phones)
-    for feature in worker.features.can_wake:
-        if feature.can_wake(request.method):
-            return [each for each in phones if each.sleeper or is_reachable(worker, each)]
+    for feature in worker.features.triggers_push:
+        if feature.triggers_push(request.method):
+            return [
+                target for target in phones if target.push_client or is_reachable(worker, target)
+            ]
     return filter_reachable_targets(worker, phones)
 
 

@@ -14,7 +14,7 @@ from typing import Any, ClassVar, Final, NamedTuple, Self
 
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.fields import read_extension
-from proxy.dialog.layout import AT_FLAGS, HAS_BRIDGE_STATE
+from proxy.dialog.layout import FLAGS_OFFSET, HAS_BRIDGE_STATE
 from proxy.dialog.states import DialogState
 from proxy.shm.named_values import decode_pairs, encode_pairs
 from proxy.shm.words import get_u32
@@ -51,17 +51,17 @@ class StoredFields:
     def encode(self) -> bytes:
         """Serialize the fields as name/value pairs, omitting empty ones."""
         found = []
-        for each in fields(self):
-            value = getattr(self, each.name)
+        for field in fields(self):
+            value = getattr(self, field.name)
             text = value if isinstance(value, bytes) else b"%d" % value
             if value:
-                found.append((self.STORED_NAMES.get(each.name, each.name).encode(), text))
+                found.append((self.STORED_NAMES.get(field.name, field.name).encode(), text))
         return encode_pairs(found)
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
         """Parse serialized name/value pairs, ignoring fields added by later versions."""
-        known = {cls.STORED_NAMES.get(each.name, each.name): each for each in fields(cls)}
+        known = {cls.STORED_NAMES.get(item.name, item.name): item for item in fields(cls)}
         found: dict[str, Any] = {}
         for key, value in decode_pairs(data):
             if field := known.get(key.decode("ascii", "replace")):
@@ -280,7 +280,7 @@ STEP_FAILED: Final = b"failed"
 
 def has_bridge_state(payload: bytes) -> bool:
     """Return True if an encoded record has bridge, transfer or parking state."""
-    return get_u32(payload, AT_FLAGS) & HAS_BRIDGE_STATE != 0
+    return get_u32(payload, FLAGS_OFFSET) & HAS_BRIDGE_STATE != 0
 
 
 def read_extension_field(payload: bytes, name: bytes) -> bytes:

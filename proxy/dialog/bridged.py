@@ -10,8 +10,8 @@ from proxy.dialog.tracker import DialogTracker
 
 def bridged_dialog(tracker: DialogTracker, dialog: Dialog) -> Dialog | None:
     """Return the dialog that `dialog` is bridged to, or None if there is none."""
-    joint = read_bridge(dialog.encoded_record)
-    end = None if joint is None else joint.partner
+    bridge = read_bridge(dialog.encoded_record)
+    end = None if bridge is None else bridge.partner
     if end is None:
         return None
     found = tracker.get_dialog(end.key)

@@ -8,8 +8,8 @@ from proxy.shm.packed cimport get_u16, get_u32, get_u64
 from proxy.sip.draft cimport BytesBuilder
 from proxy.sip.grammar cimport find_byte
 
-cdef int AT_ANSWERED, AT_CREATED, AT_DID, AT_END_CODE, AT_END_REASON, AT_ENDED, AT_EPOCH, AT_FLAGS
-cdef int AT_LEGS, AT_NODE, FROM_URI, HEADER_BYTES, PROFILES, SOURCE, TO_URI, VARIABLES
+cdef int ANSWERED_MS_OFFSET, CREATED_MS_OFFSET, DID_OFFSET, END_CODE_OFFSET, END_REASON_OFFSET, ENDED_MS_OFFSET, EPOCH_OFFSET, FLAGS_OFFSET
+cdef int LEG_COUNT_OFFSET, NODE_OFFSET, FROM_URI, HEADER_BYTES, PROFILES, SOURCE, TO_URI, VARIABLES
 cdef int LEG_ANSWERED, LEG_BYTES, LEG_DESTINATION, LEG_ENDED, LEG_TAG
 cdef int BRACKET, COLON, SEMICOLON
 cdef unsigned int ANSWER_INFERRED, END_INFERRED, FAILED, SUCCESS
@@ -27,7 +27,7 @@ cdef int _add_parties(bytes key, bytes payload, Py_ssize_t leg) except -1
 @cython.locals(p="const unsigned char *", answered="unsigned long long", start="long long",
                answer="long long", end="long long")
 cdef int _add_times(bytes payload) except -1
-@cython.locals(p="const unsigned char *", is_answered=bint, reason="unsigned int", refuser=bytes,
+@cython.locals(p="const unsigned char *", is_answered=bint, reason="unsigned int", rejected_by=bytes,
                is_local=bint)
 cdef int _add_outcome(bytes payload) except -1
 @cython.locals(line=BytesBuilder, separator=bytes, name=bytes, value=bytes, found=bytes,

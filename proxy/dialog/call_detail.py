@@ -18,24 +18,24 @@ from proxy.dialog.ended_call import read_caller_account, steady_time
 from proxy.dialog.fields import read_extension
 from proxy.dialog.layout import (
     ANSWER_INFERRED,
-    AT_ANSWERED,
-    AT_CREATED,
-    AT_DID,
-    AT_END_CODE,
-    AT_END_REASON,
-    AT_ENDED,
-    AT_EPOCH,
-    AT_FLAGS,
-    AT_LEGS,
-    AT_NODE,
+    ANSWERED_MS_OFFSET,
+    CREATED_MS_OFFSET,
+    DID_OFFSET,
+    END_CODE_OFFSET,
     END_INFERRED,
+    END_REASON_OFFSET,
+    ENDED_MS_OFFSET,
+    EPOCH_OFFSET,
+    FLAGS_OFFSET,
     FROM_URI,
     HEADER_BYTES,
     LEG_ANSWERED,
     LEG_BYTES,
+    LEG_COUNT_OFFSET,
     LEG_DESTINATION,
     LEG_ENDED,
     LEG_TAG,
+    NODE_OFFSET,
     PROFILES,
     SOURCE,
     TO_URI,
@@ -95,13 +95,13 @@ def _add_parties(key: bytes, payload: bytes, leg: int) -> int:
     """Append the CDR fields that identify the call, its caller and callee, and the billed user."""
     p, k, line = payload, key, _cdr_buffer
     line.add(b'{"did":"')
-    _add_hex(get_u16(p, AT_NODE))
+    _add_hex(get_u16(p, NODE_OFFSET))
     line.add(b".")
-    _add_hex(get_u32(p, AT_EPOCH))
+    _add_hex(get_u32(p, EPOCH_OFFSET))
     line.add(b".")
-    _add_hex(get_u64(p, AT_DID))
+    _add_hex(get_u64(p, DID_OFFSET))
     line.add(b'","node":')
-    line.add_number(get_u16(p, AT_NODE))
+    line.add_number(get_u16(p, NODE_OFFSET))
     tag_at = find_byte(k, 0, len(key), 0) + 1
     tag_end = find_byte(k, tag_at, len(key), 0)
     _add_json_string(b',"call_id":', k[: tag_at - 1] if tag_at else key)
@@ -135,15 +135,15 @@ def _add_times(payload: bytes) -> int:
     (clock_steps.py).
     """
     p = payload
-    answered = get_u64(p, AT_ANSWERED)
-    _add_seconds(b',"start":', get_u64(p, AT_CREATED))
+    answered = get_u64(p, ANSWERED_MS_OFFSET)
+    _add_seconds(b',"start":', get_u64(p, CREATED_MS_OFFSET))
     _add_time_or_null(b',"answer":', answered)
-    _add_seconds(b',"end":', get_u64(p, AT_ENDED))
+    _add_seconds(b',"end":', get_u64(p, ENDED_MS_OFFSET))
     start, end = (
-        steady_time(payload, AT_CREATED, START_STEP_FIELD),
-        steady_time(payload, AT_ENDED, END_STEP_FIELD),
+        steady_time(payload, CREATED_MS_OFFSET, START_STEP_FIELD),
+        steady_time(payload, ENDED_MS_OFFSET, END_STEP_FIELD),
     )
-    answer = steady_time(payload, AT_ANSWERED, ANSWER_STEP_FIELD) if answered else end
+    answer = steady_time(payload, ANSWERED_MS_OFFSET, ANSWER_STEP_FIELD) if answered else end
     _add_seconds(b',"setup_time":', answer - start if answer > start else 0)
     return _add_seconds(b',"duration":', end - answer if end > answer else 0)
 
@@ -151,14 +151,16 @@ def _add_times(payload: bytes) -> int:
 def _add_outcome(payload: bytes) -> int:
     """Add the fields that say how the call ended and where it was routed."""
     p = payload
-    is_answered, reason = get_u64(p, AT_ANSWERED) > 0, get_u16(p, AT_END_REASON)
-    refuser = read_extension(payload, b"refuser")
-    is_local = reason == FAILED and len(refuser) > 0 and not refuser.startswith(REMOTE_SOURCES)
+    is_answered, reason = get_u64(p, ANSWERED_MS_OFFSET) > 0, get_u16(p, END_REASON_OFFSET)
+    rejected_by = read_extension(payload, b"refuser")
+    is_local = (
+        reason == FAILED and len(rejected_by) > 0 and not rejected_by.startswith(REMOTE_SOURCES)
+    )
     _cdr_buffer.add(b',"code":')
-    _cdr_buffer.add_number(SUCCESS if is_answered else get_u16(p, AT_END_CODE))
+    _cdr_buffer.add_number(SUCCESS if is_answered else get_u16(p, END_CODE_OFFSET))
     _add_json_string(b',"reason":', REASON_TEXTS[reason])
     _add_json_string(b',"hung_up":', b"proxy" if is_local else ENDING_PARTIES[reason])
-    _add_json_string(b',"refused_by":', EMPTY_BYTES if is_answered else refuser)
+    _add_json_string(b',"refused_by":', EMPTY_BYTES if is_answered else rejected_by)
     _add_json_string(
         b',"phrase":', EMPTY_BYTES if is_answered else read_extension(payload, b"phrase")
     )
@@ -200,7 +202,7 @@ def _add_optional_fields(payload: bytes, leg: int) -> int:
         _add_json_string(b',"attest":', attest)
         _add_json_string(b',"origid":', read_extension(payload, b"origid"))
         _add_json_string(b',"verstat":', verstat)
-    flags = get_u32(p, AT_FLAGS)
+    flags = get_u32(p, FLAGS_OFFSET)
     if flags & ANSWER_INFERRED:
         line.add(
             b',"inferred":["answer","end"]' if flags & END_INFERRED else b',"inferred":["answer"]'
@@ -229,7 +231,7 @@ def _add_forks(payload: bytes, first: int) -> int:
     p, line = payload, _cdr_buffer
     has_forks = False
     leg = HEADER_BYTES
-    while leg < HEADER_BYTES + p[AT_LEGS] * LEG_BYTES:
+    while leg < HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES:
         if leg != first and get_u64(p, leg + LEG_ANSWERED):
             line.add(b"," if has_forks else b',"forks":[')
             has_forks = True
@@ -247,7 +249,7 @@ def _answering_leg(payload: bytes) -> int:
     p = payload
     found = last = 0
     leg = HEADER_BYTES
-    while leg < HEADER_BYTES + p[AT_LEGS] * LEG_BYTES:
+    while leg < HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES:
         answered = get_u64(p, leg + LEG_ANSWERED)
         if answered and (not found or answered < get_u64(p, found + LEG_ANSWERED)):
             found = leg

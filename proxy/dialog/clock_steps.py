@@ -23,8 +23,8 @@ ANSWER_STEP_FIELD: Final = b"answer_step"
 END_STEP_FIELD: Final = b"end_step"
 
 # Header words of the dialog table: the base, or 0 if it is not set; the last clock step.
-STEADY_BASE_AT: Final = layout.CUSTOM_HEADER_OFFSET + 128
-_LAST_STEP_AT: Final = layout.CUSTOM_HEADER_OFFSET + 136
+STEADY_BASE_OFFSET: Final = layout.CUSTOM_HEADER_OFFSET + 128
+_LAST_STEP_OFFSET: Final = layout.CUSTOM_HEADER_OFFSET + 136
 MIN_STEP_MS: Final = 100  # a smaller difference may come from reading the clocks one by one
 _U64_MODULUS: Final = 1 << 64
 
@@ -52,16 +52,16 @@ class SteadyClock:
     """
 
     def __init__(self, table: DialogTable) -> None:
-        self._arena = table.arena
+        self._header_memory = table.arena
 
     @property
     def base_ms(self) -> int:
         """The steady clock minus the monotonic clock, or 0 if the steady clock has not started."""
-        return self._read(STEADY_BASE_AT)
+        return self._read(STEADY_BASE_OFFSET)
 
     def start(self, wall: int, monotonic: int) -> None:
         """Continue the steady clock at a server start, possibly after a reboot."""
-        self._write(STEADY_BASE_AT, max(1, wall - monotonic - self._read(_LAST_STEP_AT)))
+        self._write(STEADY_BASE_OFFSET, max(1, wall - monotonic - self._read(_LAST_STEP_OFFSET)))
 
     def tick(self, wall: int, monotonic: int) -> None:
         """Store the current difference between wall clock and steady clock, for the next server
@@ -69,26 +69,26 @@ class SteadyClock:
 
         After an in-place upgrade the steady clock may not be running yet; it is then started.
         """
-        if self._read(STEADY_BASE_AT):
-            self._write(_LAST_STEP_AT, self.step(wall, monotonic))
+        if self._read(STEADY_BASE_OFFSET):
+            self._write(_LAST_STEP_OFFSET, self.step(wall, monotonic))
         else:
             self.start(wall, monotonic)
 
     def step(self, wall: int, monotonic: int) -> int:
         """Return by how much the wall clock is ahead of the steady clock."""
-        base = self._read(STEADY_BASE_AT)
+        base = self._read(STEADY_BASE_OFFSET)
         step = wall - monotonic - base
         return step if base and abs(step) >= MIN_STEP_MS else 0
 
     def advance(self, difference: int) -> None:
         """Move the steady clock, to align it with that of a peer."""
-        if base := self._read(STEADY_BASE_AT):
-            self._write(STEADY_BASE_AT, max(1, base + difference))
+        if base := self._read(STEADY_BASE_OFFSET):
+            self._write(STEADY_BASE_OFFSET, max(1, base + difference))
 
-    def _read(self, at: int) -> int:
-        word: int = self._arena.u64(at)
+    def _read(self, offset: int) -> int:
+        word: int = self._header_memory.u64(offset)
         return word - _U64_MODULUS if word >= _U64_MODULUS // 2 else word
 
-    def _write(self, at: int, value: int) -> None:
-        if value != self._read(at):  # an idle server does not dirty the page
-            self._arena.put_u64(at, value % _U64_MODULUS)
+    def _write(self, offset: int, value: int) -> None:
+        if value != self._read(offset):  # an idle server does not dirty the page
+            self._header_memory.put_u64(offset, value % _U64_MODULUS)

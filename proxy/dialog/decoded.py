@@ -78,7 +78,8 @@ class Leg:
     # its real address, if it differs from its Contact (NAT)
     real_address: bytes = _string_field(at.LEG_REAL_ADDRESS)
     sdp: bytes = _string_field(at.LEG_SDP)  # its latest SDP, stored only if it may be needed
-    unknown: NameValuePairs = field(default_factory=list)  # extension fields of later versions
+    # extension fields of later versions
+    unknown_extensions: NameValuePairs = field(default_factory=list)
 
     @property
     def is_confirmed(self) -> bool:
@@ -91,24 +92,25 @@ class DialogRecord:
     """Decoded state of all dialogs created by one INVITE, with one leg per forked callee."""
 
     key: bytes
-    node: int = _int_field(at.AT_NODE, 2)
-    epoch: int = _int_field(at.AT_EPOCH, 4)
-    dialog_id_number: int = _int_field(at.AT_DID, 8)
-    state: int = _int_field(at.AT_STATE, 1, DialogState.UNCONFIRMED)
-    version: int = _int_field(at.AT_VERSION, 8)
-    owner_node: int = _int_field(at.AT_OWNER_NODE, 2)
-    created_ms: int = _int_field(at.AT_CREATED, 8)
-    answered_ms: int = _int_field(at.AT_ANSWERED, 8)
-    ended_ms: int = _int_field(at.AT_ENDED, 8)
-    timeout_at: int = _int_field(at.AT_TIMEOUT, 4)
-    lifetime_s: int = _int_field(at.AT_LIFETIME, 4)
-    next_check_at: int = _int_field(at.AT_NEXT_CHECK, 4)
-    flags: int = _int_field(at.AT_FLAGS, 4)
-    user_flags: int = _int_field(at.AT_USER_FLAGS, 4)
-    invite_branch_hash: int = _int_field(at.AT_BRANCH_HASH, 4)  # hash of the INVITE's Via branch
-    invite_cseq: int = _int_field(at.AT_INVITE_CSEQ, 4)
-    end_reason: int = _int_field(at.AT_END_REASON, 2, EndReason.NONE)
-    end_code: int = _int_field(at.AT_END_CODE, 2)
+    node: int = _int_field(at.NODE_OFFSET, 2)
+    epoch: int = _int_field(at.EPOCH_OFFSET, 4)
+    dialog_id_number: int = _int_field(at.DID_OFFSET, 8)
+    state: int = _int_field(at.STATE_OFFSET, 1, DialogState.UNCONFIRMED)
+    version: int = _int_field(at.VERSION_OFFSET, 8)
+    owner_node: int = _int_field(at.OWNER_NODE_OFFSET, 2)
+    created_ms: int = _int_field(at.CREATED_MS_OFFSET, 8)
+    answered_ms: int = _int_field(at.ANSWERED_MS_OFFSET, 8)
+    ended_ms: int = _int_field(at.ENDED_MS_OFFSET, 8)
+    timeout_at: int = _int_field(at.TIMEOUT_OFFSET, 4)
+    lifetime_s: int = _int_field(at.LIFETIME_OFFSET, 4)
+    next_check_at: int = _int_field(at.NEXT_CHECK_OFFSET, 4)
+    flags: int = _int_field(at.FLAGS_OFFSET, 4)
+    user_flags: int = _int_field(at.USER_FLAGS_OFFSET, 4)
+    # hash of the INVITE's Via branch
+    invite_branch_hash: int = _int_field(at.BRANCH_HASH_OFFSET, 4)
+    invite_cseq: int = _int_field(at.INVITE_CSEQ_OFFSET, 4)
+    end_reason: int = _int_field(at.END_REASON_OFFSET, 2, EndReason.NONE)
+    end_code: int = _int_field(at.END_CODE_OFFSET, 2)
     from_uri: bytes = _string_field(at.FROM_URI)
     to_uri: bytes = _string_field(at.TO_URI)
     sharing_tag: bytes = _string_field(at.SHARING_TAG)
@@ -156,7 +158,8 @@ class DialogRecord:
     sdp_origins: bytes = extension_field(b"origins")
     caller: Leg = field(default_factory=Leg)
     callees: list[Leg] = field(default_factory=list)
-    unknown: NameValuePairs = field(default_factory=list)  # extension fields of later versions
+    # extension fields of later versions
+    unknown_extensions: NameValuePairs = field(default_factory=list)
 
     @property
     def call_id(self) -> bytes:
@@ -210,40 +213,45 @@ class RecordLayout:
     Integers are stored in a fixed header, which is followed by the strings.
     """
 
-    def __init__(self, kind: type[Any], strings: int) -> None:
-        declarations = [(each.name, each.metadata) for each in fields(kind)]
-        self.numbers: dict[str, slice] = {
+    def __init__(self, kind: type[Any], string_count: int) -> None:
+        declarations = [(field.name, field.metadata) for field in fields(kind)]
+        self.integer_fields: dict[str, slice] = {
             n: metadata["number"] for n, metadata in declarations if "number" in metadata
         }
-        self.texts: dict[str, int] = {
+        self.string_fields: dict[str, int] = {
             n: metadata["text"] for n, metadata in declarations if "text" in metadata
         }
         self.extensions: dict[bytes, str] = {
             metadata["later"]: n for n, metadata in declarations if "later" in metadata
         }
-        self.strings = strings  # the last string holds the extension fields
+        self.string_count = string_count  # the last string holds the extension fields
 
     def decode_fields(self, header: bytes, text_at: Callable[[int], bytes]) -> dict[str, Any]:
         """Decode the fields into a dict by name; `text_at` returns the string at an index."""
         found: dict[str, Any] = {
-            name: int.from_bytes(header[where], "little") for name, where in self.numbers.items()
+            name: int.from_bytes(header[where], "little")
+            for name, where in self.integer_fields.items()
         }
-        for name, index in self.texts.items():
+        for name, index in self.string_fields.items():
             found[name] = text_at(index)
-        if rest := decode_pairs(text_at(self.strings - 1)):
-            found["unknown"] = [(key, value) for key, value in rest if key not in self.extensions]
+        if rest := decode_pairs(text_at(self.string_count - 1)):
+            found["unknown_extensions"] = [
+                (key, value) for key, value in rest if key not in self.extensions
+            ]
             found |= {self.extensions[key]: value for key, value in rest if key in self.extensions}
         return found
 
     def encode_fields(self, header: bytearray, record: Any) -> list[bytes]:
         """Write the record's integers into `header` and return its strings in layout order."""
-        for name, where in self.numbers.items():
+        for name, where in self.integer_fields.items():
             header[where] = getattr(record, name).to_bytes(where.stop - where.start, "little")
-        strings = [b""] * self.strings
-        for name, index in self.texts.items():
+        strings = [b""] * self.string_count
+        for name, index in self.string_fields.items():
             strings[index] = getattr(record, name)
         known = [(key, getattr(record, name)) for key, name in self.extensions.items()]
-        strings[-1] = encode_pairs([(key, value) for key, value in known if value] + record.unknown)
+        strings[-1] = encode_pairs(
+            [(key, value) for key, value in known if value] + record.unknown_extensions
+        )
         return strings
 
 
@@ -263,7 +271,7 @@ def decode(key: bytes, payload: bytes) -> DialogRecord:
     if not is_record_well_formed(payload):
         raise CorruptRecord(f"corrupt dialog record of {len(payload)} bytes")
     p = payload
-    caller = Leg([*key.split(b"\0", 2), b""][1], state=p[at.AT_STATE])
+    caller = Leg([*key.split(b"\0", 2), b""][1], state=p[at.STATE_OFFSET])
     for name, index in CALLER_STRING_INDEXES.items():
         setattr(caller, name, read_dialog_string(p, index))
     return DialogRecord(
@@ -272,7 +280,8 @@ def decode(key: bytes, payload: bytes) -> DialogRecord:
         profiles=decode_pairs(read_dialog_string(p, at.PROFILES)),
         caller=caller,
         callees=[
-            _decode_leg(p, at.HEADER_BYTES + index * at.LEG_BYTES) for index in range(p[at.AT_LEGS])
+            _decode_leg(p, at.HEADER_BYTES + index * at.LEG_BYTES)
+            for index in range(p[at.LEG_COUNT_OFFSET])
         ],
         **DIALOG_LAYOUT.decode_fields(p, lambda index: read_dialog_string(p, index)),
     )
@@ -297,9 +306,9 @@ def encode(record: DialogRecord) -> bytes:
     strings[at.VARIABLES] = encode_pairs(list(record.variables.items()))
     strings[at.PROFILES] = encode_pairs(record.profiles)
     head[0] = at.FORMAT
-    head[at.AT_LEGS] = len(record.callees)
-    head[at.AT_PROFILES] = len(record.profiles)
-    _put_lengths(head, at.AT_LENGTHS, strings)
+    head[at.LEG_COUNT_OFFSET] = len(record.callees)
+    head[at.PROFILE_COUNT_OFFSET] = len(record.profiles)
+    _put_lengths(head, at.STRING_LENGTHS_OFFSET, strings)
     legs = []
     for callee in record.callees:
         leg = bytearray(at.LEG_BYTES)
@@ -308,12 +317,16 @@ def encode(record: DialogRecord) -> bytes:
         _put_lengths(leg, at.LEG_LENGTHS, texts)
         legs.append(leg)
         strings += texts
-    put_u32(head, at.AT_LENGTH, at.HEADER_BYTES + at.LEG_BYTES * len(legs) + sum(map(len, strings)))
+    put_u32(
+        head,
+        at.RECORD_LENGTH_OFFSET,
+        at.HEADER_BYTES + at.LEG_BYTES * len(legs) + sum(map(len, strings)),
+    )
     return b"".join([head, *legs, *strings])
 
 
 def _put_lengths(head: bytearray, offset: int, strings: list[bytes]) -> None:
-    for index, one in enumerate(strings):
-        if len(one) > 0xFFFF:
+    for index, text in enumerate(strings):
+        if len(text) > 0xFFFF:
             raise CorruptRecord("a string of a dialog is longer than 65535 bytes")
-        put_u16(head, offset + 2 * index, len(one))
+        put_u16(head, offset + 2 * index, len(text))

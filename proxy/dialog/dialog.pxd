@@ -21,7 +21,7 @@ from proxy.shm.named_values cimport encode_pairs, decode_pairs, find_pair_value
 cdef bytes TRANSITION_TABLE
 cdef int EVENT_COUNT, EARLY, DELETED, ACK, BYE, FAILURE, TIMEOUT, REASON_FAILED, REASON_CANCELLED
 cdef int MAX_COMMIT_ATTEMPTS
-cdef int AT_NEXT_CHECK, AT_END_CODE, AT_FLAGS, AT_PROFILES, AT_STATE
+cdef int NEXT_CHECK_OFFSET, END_CODE_OFFSET, FLAGS_OFFSET, PROFILE_COUNT_OFFSET, STATE_OFFSET
 cdef int LEG_ANSWERED, LEG_CALLER_CSEQ, LEG_CSEQ, LEG_STATE, LEG_TAG, PROFILES, VARIABLES
 cdef bytes EMPTY_BYTES
 cdef unsigned long long UNREPLICATED, WRITE_FAILED
@@ -33,7 +33,7 @@ cdef int EXPIRED_DIALOGS, FAILED_DIALOGS, PROFILE_REFUSALS, PROFILES_FULL
 cdef class Dialog:
     cdef public DialogStore store
     cdef public bytes key, encoded_record, did
-    cdef public unsigned long long stamp
+    cdef public unsigned long long commit_stamp
     cdef public Py_ssize_t callee_leg_offset
     cdef public bint from_caller, cancelled, commit_failed
     cdef public unsigned long long request_received_ms
@@ -58,11 +58,11 @@ cdef class Dialog:
     cpdef on_ack(self, bint to_success=*)
     @cython.locals(draft=bytearray, _=int, was_live=bint, ended=bint)
     cpdef bint on_bye_response(self, unsigned int cseq, int status) except *
-    @cython.locals(draft=bytearray, _=int, leg=Py_ssize_t, at=Py_ssize_t)
+    @cython.locals(draft=bytearray, _=int, leg=Py_ssize_t, offset=Py_ssize_t)
     cpdef on_in_dialog_request(self, Message request)
     @cython.locals(payload=bytes, _=int, leg=Py_ssize_t)
     cpdef on_target_refresh(
-        self, bytes contact, bytes reached, bytes other_contact, bytes other_reached
+        self, bytes contact, bytes real_address, bytes other_contact, bytes other_real_address
     )
     @cython.locals(payload=bytes, _=int)
     cpdef store_rewritten_uris(self, bytes contact, bytes from_uri, bytes to_uri)
@@ -73,16 +73,16 @@ cdef class Dialog:
     @cython.locals(draft=bytearray, _=int, state=int, p="const unsigned char *",
                    inferred="unsigned int")
     cpdef bint end(self, int event, int reason, int code, unsigned int flags=*) except *
-    @cython.locals(store=DialogStore, payload=bytes, stamp="unsigned long long", name=bytes,
+    @cython.locals(store=DialogStore, payload=bytes, commit_stamp="unsigned long long", name=bytes,
                    value=bytes, changed=bytearray)
     cdef bint _commit(self, bytearray draft) except *
-    @cython.locals(stamp="unsigned long long", found=bytes, leg=Py_ssize_t, tag=bytes)
+    @cython.locals(commit_stamp="unsigned long long", found=bytes, leg=Py_ssize_t, tag=bytes)
     cdef bint _reload(self) except -1
     @cython.locals(leg=Py_ssize_t)
     cdef bint _may_have_missed_2xx(self) except -1
     @cython.locals(source=bytes, rang_ms="long long")
     cdef unsigned int _inferred_end_flags(self, int reason) except? 1
-    @cython.locals(payload=bytes, before=bytes, at=int)
+    @cython.locals(payload=bytes, before=bytes, offset=int)
     cdef bytearray _with_clock_step(self, bytearray draft)
     cdef _count_end(self, int event, int state)
     @cython.locals(store=DialogStore, did=bytes, hash32="unsigned int")
@@ -92,5 +92,5 @@ cdef class Dialog:
     cdef _rejoin_profiles(self)
 
 
-@cython.locals(made=Dialog)
-cpdef Dialog make_dialog(DialogStore store, bytes key, bytes payload, unsigned long long stamp)
+@cython.locals(dialog=Dialog)
+cpdef Dialog make_dialog(DialogStore store, bytes key, bytes payload, unsigned long long commit_stamp)

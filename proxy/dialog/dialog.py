@@ -23,22 +23,22 @@ from proxy.dialog.fields import (
     read_extension,
 )
 from proxy.dialog.layout import (
-    AT_ANSWERED,
-    AT_CREATED,
-    AT_END_CODE,
-    AT_ENDED,
-    AT_FLAGS,
-    AT_NEXT_CHECK,
-    AT_PROFILES,
-    AT_STATE,
+    ANSWERED_MS_OFFSET,
+    CREATED_MS_OFFSET,
+    END_CODE_OFFSET,
     END_INFERENCE_FLAGS,
     END_INFERRED,
+    ENDED_MS_OFFSET,
+    FLAGS_OFFSET,
     LEG_ANSWERED,
     LEG_CALLER_CSEQ,
     LEG_CSEQ,
     LEG_STATE,
     LEG_TAG,
+    NEXT_CHECK_OFFSET,
+    PROFILE_COUNT_OFFSET,
     PROFILES,
+    STATE_OFFSET,
     VARIABLES,
     WRITE_FAILED,
 )
@@ -85,7 +85,7 @@ from proxy.limits.counters import (
     PROFILE_REFUSALS,
     PROFILES_FULL,
 )
-from proxy.shm.cluster_page import PEERS_CUT_OFF
+from proxy.shm.cluster_page import PEERS_UNREACHABLE_ISOLATED
 from proxy.shm.named_values import decode_pairs, encode_pairs, find_pair_value
 from proxy.sip.message import Message
 
@@ -104,8 +104,8 @@ REASON_CANCELLED = int(EndReason.CANCELLED)
 EMPTY_BYTES = b""
 MAX_COMMIT_ATTEMPTS = 8  # maximum consecutive commits lost to other processes
 # special stamp: the record has not yet been replicated from another node
-UNREPLICATED_STAMP = 0xFFFFFFFFFFFFFFFF
-UNREPLICATED = UNREPLICATED_STAMP  # C constant for compiled code
+UNREPLICATED_COMMIT_STAMP = 0xFFFFFFFFFFFFFFFF
+UNREPLICATED = UNREPLICATED_COMMIT_STAMP  # C constant for compiled code
 TIMEOUT_REASONS = frozenset(
     {
         EndReason.LIFETIME_TIMEOUT,
@@ -129,7 +129,7 @@ class Dialog:
     store: DialogStore
     key: bytes
     encoded_record: bytes
-    stamp: int
+    commit_stamp: int
     did: bytes  # dialog ID, as carried in Record-Route
     callee_leg_offset: int  # offset of the callee leg's header in the record, or -1 if unknown
     from_caller: bool
@@ -144,7 +144,7 @@ class Dialog:
     def state(self) -> int:
         """The `DialogState` value, from 1 to 5."""
         p = self.encoded_record
-        return p[AT_STATE]
+        return p[STATE_OFFSET]
 
     @property
     def is_live(self) -> bool:
@@ -207,7 +207,7 @@ class Dialog:
         """Record a 2xx to the INVITE that is forwarded upstream."""
         callee = CalleeResponse(response, socket, destination, contact, real_address, flags)
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            revived = self.encoded_record[AT_STATE] == DELETED
+            revived = self.encoded_record[STATE_OFFSET] == DELETED
             draft = record_after_2xx(
                 self.encoded_record, self.store, self.did, callee, self.cancelled
             )
@@ -217,7 +217,7 @@ class Dialog:
                 if self.commit_failed:
                     answer = (response, socket, destination, contact, real_address, flags)
                     self.store.queue_retry(partial(self.on_answer, *answer))
-                elif self.encoded_record[AT_STATE] == DELETED:
+                elif self.encoded_record[STATE_OFFSET] == DELETED:
                     self._leave_all_profiles()
                 elif revived:
                     self._rejoin_profiles()
@@ -247,7 +247,7 @@ class Dialog:
             if draft is None:
                 return
             if self._commit(draft):
-                if self.encoded_record[AT_STATE] == DELETED:
+                if self.encoded_record[STATE_OFFSET] == DELETED:
                     self._leave_all_profiles()
                 if self.commit_failed:
                     self.store.queue_retry(partial(self.on_ack, to_success))
@@ -263,7 +263,7 @@ class Dialog:
                 ended = bool(self.store.on_unmatched_ack_or_bye(self, BYE, cseq, status))
                 self._reload()
                 return ended
-            was_live = self.encoded_record[AT_STATE] != DELETED
+            was_live = self.encoded_record[STATE_OFFSET] != DELETED
             draft = record_after_bye_response(
                 self.encoded_record,
                 self.store,
@@ -279,7 +279,7 @@ class Dialog:
             if self._commit(draft):
                 if self.commit_failed:
                     self.store.queue_retry(partial(self.on_bye_response, cseq, status))
-                ended = was_live and self.encoded_record[AT_STATE] == DELETED
+                ended = was_live and self.encoded_record[STATE_OFFSET] == DELETED
                 if ended:
                     self._leave_all_profiles()
                 return ended
@@ -291,20 +291,20 @@ class Dialog:
             leg = self.callee_leg_offset
             if leg < 0:
                 return
-            at = leg + (LEG_CALLER_CSEQ if self.from_caller else LEG_CSEQ)
-            if request.cseq <= get_u32(self.encoded_record, at):
+            offset = leg + (LEG_CALLER_CSEQ if self.from_caller else LEG_CSEQ)
+            if request.cseq <= get_u32(self.encoded_record, offset):
                 return
             draft = mutable_copy(self.encoded_record)
-            put_u32(draft, at, request.cseq)
+            put_u32(draft, offset, request.cseq)
             if self._commit(draft):
                 return
 
     def on_target_refresh(
-        self, contact: bytes, reached: bytes, other_contact: bytes, other_reached: bytes
+        self, contact: bytes, real_address: bytes, other_contact: bytes, other_real_address: bytes
     ) -> None:
         """Store both parties' new Contacts after a 2xx to a re-INVITE or UPDATE (RFC 3261 §12.2).
 
-        `contact` and `reached` are the Contact URI and real (NAT) address of the party whose
+        `contact` and `real_address` are the Contact URI and real (NAT) address of the party whose
         message this handle was looked up for; the `other_` arguments are those of its peer. An
         empty Contact, one that this node has not seen, leaves that party's remote target unchanged.
         """
@@ -313,10 +313,10 @@ class Dialog:
             if leg < 0:
                 return
             payload = copy_with_remote_target(
-                self.encoded_record, leg, self.from_caller, contact, reached
+                self.encoded_record, leg, self.from_caller, contact, real_address
             )
             payload = copy_with_remote_target(
-                payload, leg, not self.from_caller, other_contact, other_reached
+                payload, leg, not self.from_caller, other_contact, other_real_address
             )
             if payload is self.encoded_record or self._commit(bytearray(payload)):
                 return
@@ -341,10 +341,10 @@ class Dialog:
         """
         for _ in range(MAX_COMMIT_ATTEMPTS):
             p = self.encoded_record
-            if p[AT_STATE] > EARLY or is_setup_deadline_fresh(self.encoded_record, self.store):
+            if p[STATE_OFFSET] > EARLY or is_setup_deadline_fresh(self.encoded_record, self.store):
                 return
             draft = mutable_copy(self.encoded_record)
-            put_u32(draft, AT_NEXT_CHECK, self.store.wall + self.store.rules.setup_seconds)
+            put_u32(draft, NEXT_CHECK_OFFSET, self.store.wall + self.store.rules.setup_seconds)
             if self._commit(draft):
                 return
 
@@ -358,19 +358,19 @@ class Dialog:
         """
         for _ in range(MAX_COMMIT_ATTEMPTS):
             p = self.encoded_record
-            state = p[AT_STATE]
+            state = p[STATE_OFFSET]
             if TRANSITION_TABLE[state * EVENT_COUNT + event] != DELETED:
                 return False
             draft = mutable_copy(self.encoded_record)
             if code:
-                put_u16(draft, AT_END_CODE, code)
+                put_u16(draft, END_CODE_OFFSET, code)
             inferred = self._inferred_end_flags(reason) if self.store.rules.replicated else 0
-            put_u32(draft, AT_FLAGS, get_u32(p, AT_FLAGS) | flags | inferred)
+            put_u32(draft, FLAGS_OFFSET, get_u32(p, FLAGS_OFFSET) | flags | inferred)
             mark_dialog_ended(draft, self.store, reason, self.store.wall_ms, self.cancelled)
             if self._commit(draft):
                 if self.commit_failed:
                     self.store.queue_retry(partial(self.end, event, reason, code, flags))
-                if self.encoded_record[AT_STATE] != DELETED:
+                if self.encoded_record[STATE_OFFSET] != DELETED:
                     return False
                 self._count_end(event, state)
                 self._leave_all_profiles()
@@ -425,11 +425,11 @@ class Dialog:
             edited = edit(self.encoded_record)
             if edited is None or edited is self.encoded_record:
                 return False
-            was_live = self.encoded_record[AT_STATE] != DELETED
+            was_live = self.encoded_record[STATE_OFFSET] != DELETED
             if self._commit(bytearray(edited)):
-                if was_live and self.encoded_record[AT_STATE] == DELETED:
+                if was_live and self.encoded_record[STATE_OFFSET] == DELETED:
                     self._leave_all_profiles()
-                elif not was_live and self.encoded_record[AT_STATE] != DELETED:
+                elif not was_live and self.encoded_record[STATE_OFFSET] != DELETED:
                     self._rejoin_profiles()
                 return True
         return False
@@ -469,12 +469,15 @@ class Dialog:
         key = store.profiles.make_table_key(name, value)
         if has_profile(self.encoded_record, name, value):
             return True
-        is_full = self.encoded_record[AT_PROFILES] >= MAX_DIALOG_PROFILES
+        is_full = self.encoded_record[PROFILE_COUNT_OFFSET] >= MAX_DIALOG_PROFILES
         if is_full or not self._add_profile_member(key, limit):
             return False
         for _ in range(MAX_COMMIT_ATTEMPTS):
             payload = self.encoded_record
-            if payload[AT_STATE] == DELETED or payload[AT_PROFILES] >= MAX_DIALOG_PROFILES:
+            if (
+                payload[STATE_OFFSET] == DELETED
+                or payload[PROFILE_COUNT_OFFSET] >= MAX_DIALOG_PROFILES
+            ):
                 break
             is_final = self._commit(mutable_copy_with_profile(payload, name, value))
             is_member = has_profile(self.encoded_record, name, value)
@@ -496,7 +499,7 @@ class Dialog:
             draft = bytearray(
                 copy_with_dialog_string(self.encoded_record, PROFILES, encode_pairs(mine))
             )
-            draft[AT_PROFILES] = len(mine)
+            draft[PROFILE_COUNT_OFFSET] = len(mine)
             if self._commit(draft):
                 self._remove_profile_member(key)
                 return True
@@ -513,9 +516,11 @@ class Dialog:
         """
         store = self.store
         self.commit_failed = False
-        if self.stamp == UNREPLICATED:
+        if self.commit_stamp == UNREPLICATED:
             return True
-        if self.encoded_record[AT_STATE] == DELETED and is_dialog_tombstone(self.encoded_record):
+        if self.encoded_record[STATE_OFFSET] == DELETED and is_dialog_tombstone(
+            self.encoded_record
+        ):
             return True  # peers reject a tombstone with any field
         if self.pending_extensions is not None:
             for name, value in self.pending_extensions.items():
@@ -524,25 +529,25 @@ class Dialog:
         if store.clock_step_ms():
             draft = self._with_clock_step(draft)
         payload = store.with_new_version(draft, dialog_record_version(self.encoded_record))
-        stamp = store.commit_record(self.key, self.stamp, payload)
-        if stamp > WRITE_FAILED:
+        commit_stamp = store.commit_record(self.key, self.commit_stamp, payload)
+        if commit_stamp > WRITE_FAILED:
             if (
                 store.on_state_change is not None
-                and payload[AT_STATE] != self.encoded_record[AT_STATE]
+                and payload[STATE_OFFSET] != self.encoded_record[STATE_OFFSET]
             ):
-                store.on_state_change(self.key, self.encoded_record[AT_STATE], payload)
+                store.on_state_change(self.key, self.encoded_record[STATE_OFFSET], payload)
             self.encoded_record = payload
-            self.stamp = stamp
+            self.commit_stamp = commit_stamp
             self.pending_extensions = None
             return True
-        if stamp:
+        if commit_stamp:
             self.commit_failed = True
             return True
         return not self._reload()
 
     def _reload(self) -> bool:
         """Read the record again; return False, keeping the old copy, if the call or leg is gone."""
-        found, stamp = self.store.read_record(self.key)
+        found, commit_stamp = self.store.read_record(self.key)
         if found is None or format_dialog_id(found) != self.did:
             return False
         # the leg may have moved, or be gone if the record is a tombstone
@@ -553,7 +558,7 @@ class Dialog:
                 return False
             self.callee_leg_offset = leg
         self.encoded_record = found
-        self.stamp = stamp
+        self.commit_stamp = commit_stamp
         return True
 
     def _may_have_missed_2xx(self) -> bool:
@@ -561,7 +566,7 @@ class Dialog:
         leg = self.callee_leg_offset
         if leg < 0 or get_u64(self.encoded_record, leg + LEG_ANSWERED):
             return False
-        return self.store.rules.replicated or self.stamp == UNREPLICATED
+        return self.store.rules.replicated or self.commit_stamp == UNREPLICATED
 
     def _inferred_end_flags(self, reason: int) -> int:
         """Return the record flags that mark a call's end as inferred from a timeout.
@@ -571,12 +576,16 @@ class Dialog:
         """
         if reason == REASON_FAILED:
             source = (self.pending_extensions or {}).get(b"refuser", EMPTY_BYTES)
-            rang_ms = self.store.wall_ms - get_u64(self.encoded_record, AT_CREATED)
+            rang_ms = self.store.wall_ms - get_u64(self.encoded_record, CREATED_MS_OFFSET)
             if not source or source.startswith(REMOTE_SOURCES) or rang_ms < MIN_TIMEOUT_MS:
                 return 0
         elif reason not in TIMEOUT_REASONS:
             return 0
-        return END_INFERENCE_FLAGS if self.store.peer_state() == PEERS_CUT_OFF else END_INFERRED
+        return (
+            END_INFERENCE_FLAGS
+            if self.store.peer_state() == PEERS_UNREACHABLE_ISOLATED
+            else END_INFERRED
+        )
 
     def _with_clock_step(self, draft: bytearray) -> bytearray:
         """Return the record `draft` with the current system clock adjustment (clock_steps.py)
@@ -586,11 +595,11 @@ class Dialog:
         new one for that time.
         """
         before = self.encoded_record
-        for at in (AT_ANSWERED, AT_ENDED):
-            if get_u64(draft, at) != get_u64(before, at):
+        for offset in (ANSWERED_MS_OFFSET, ENDED_MS_OFFSET):
+            if get_u64(draft, offset) != get_u64(before, offset):
                 payload, name = (
                     frozen_copy(draft),
-                    END_STEP_FIELD if at == AT_ENDED else ANSWER_STEP_FIELD,
+                    END_STEP_FIELD if offset == ENDED_MS_OFFSET else ANSWER_STEP_FIELD,
                 )
                 if read_extension(payload, name) == read_extension(before, name):
                     step = encode_clock_step(self.store.clock_step_ms())
@@ -626,7 +635,7 @@ class Dialog:
             self.store.count_commit_error(error)  # the sweep removes the member later
 
     def _leave_all_profiles(self) -> None:
-        if self.encoded_record[AT_PROFILES]:
+        if self.encoded_record[PROFILE_COUNT_OFFSET]:
             for key in list_profile_keys(self.encoded_record):
                 self._remove_profile_member(key)
 
@@ -639,21 +648,21 @@ class Dialog:
             self._add_profile_member(key, 0)
 
 
-def make_dialog(store: DialogStore, key: bytes, payload: bytes, stamp: int) -> Dialog:
+def make_dialog(store: DialogStore, key: bytes, payload: bytes, commit_stamp: int) -> Dialog:
     """Return a `Dialog` handle for an encoded record."""
-    made = Dialog.__new__(Dialog)
-    made.store = store
-    made.key = key
-    made.encoded_record = payload
-    made.stamp = stamp
-    made.did = format_dialog_id(payload)
-    made.callee_leg_offset = -1
-    made.from_caller = True
-    made.cancelled = False
-    made.request_received_ms = 0
-    made.commit_failed = False
-    made.pending_extensions = None
-    return made
+    dialog = Dialog.__new__(Dialog)
+    dialog.store = store
+    dialog.key = key
+    dialog.encoded_record = payload
+    dialog.commit_stamp = commit_stamp
+    dialog.did = format_dialog_id(payload)
+    dialog.callee_leg_offset = -1
+    dialog.from_caller = True
+    dialog.cancelled = False
+    dialog.request_received_ms = 0
+    dialog.commit_failed = False
+    dialog.pending_extensions = None
+    return dialog
 
 
 MAX_VARIABLES_BYTES = DIALOG_VARIABLES_BYTES

@@ -9,12 +9,12 @@ from proxy.dialog.decoded import DialogRecord, encode
 from proxy.dialog.fields import read_extension
 from proxy.dialog.layout import (
     ANONYMOUS_FROM,
-    AT_ANSWERED,
-    AT_CREATED,
-    AT_END_CODE,
-    AT_ENDED,
-    AT_FLAGS,
+    ANSWERED_MS_OFFSET,
     AUTHENTICATED_FROM,
+    CREATED_MS_OFFSET,
+    END_CODE_OFFSET,
+    ENDED_MS_OFFSET,
+    FLAGS_OFFSET,
     FROM_URI,
     SOURCE,
     TO_URI,
@@ -41,7 +41,10 @@ MAX_STEP_MS = 0xFFFF_FFFF_FFFF  # a peer may send any value
 def encode_call_event(key: bytes, payload: bytes, node: int) -> bytes:
     """Return the encoded history event of a call. An anonymous caller is listed by account."""
     p, k = payload, key
-    is_answered, is_anonymous = get_u64(p, AT_ANSWERED) > 0, get_u32(p, AT_FLAGS) & ANONYMOUS_FROM
+    is_answered, is_anonymous = (
+        get_u64(p, ANSWERED_MS_OFFSET) > 0,
+        get_u32(p, FLAGS_OFFSET) & ANONYMOUS_FROM,
+    )
     account = read_extension(payload, b"account")
     texts = (
         account if is_anonymous else user_at_host(read_dialog_string(payload, FROM_URI)),
@@ -56,13 +59,13 @@ def encode_call_event(key: bytes, payload: bytes, node: int) -> bytes:
         read_extension(payload, b"transferred_by"),
         EMPTY_BYTES if is_answered else read_extension(payload, FAILURE_DETAILS),
     )
-    talked = steady_time(payload, AT_ENDED, END_STEP_FIELD) - steady_time(
-        payload, AT_ANSWERED, ANSWER_STEP_FIELD
+    talk_ms = steady_time(payload, ENDED_MS_OFFSET, END_STEP_FIELD) - steady_time(
+        payload, ANSWERED_MS_OFFSET, ANSWER_STEP_FIELD
     )
-    duration_ms = talked if is_answered and talked > 0 else 0
-    code = SUCCESS if is_answered else get_u16(p, AT_END_CODE)
+    duration_ms = talk_ms if is_answered and talk_ms > 0 else 0
+    code = SUCCESS if is_answered else get_u16(p, END_CODE_OFFSET)
     return encode_event(
-        CALL_EVENT_KIND, get_u64(p, AT_CREATED), texts, code, duration_ms, 1, 0, node
+        CALL_EVENT_KIND, get_u64(p, CREATED_MS_OFFSET), texts, code, duration_ms, 1, 0, node
     )
 
 
@@ -71,12 +74,12 @@ def call_history_event(record: DialogRecord) -> HistoryEvent:
     return HistoryEvent.decode(encode_call_event(record.key, encode(record), 0))
 
 
-def steady_time(payload: bytes, at: int, step_name: bytes) -> int:
-    """Return the timestamp at offset `at` of a dialog record, minus any system clock adjustment.
+def steady_time(payload: bytes, offset: int, step_name: bytes) -> int:
+    """Return the timestamp at `offset` of a dialog record, minus any system clock adjustment.
 
     `step_name` is the extension field that stores the adjustment (clock_steps.py).
     """
-    step, wall_ms = read_extension(payload, step_name), get_u64(payload, at)
+    step, wall_ms = read_extension(payload, step_name), get_u64(payload, offset)
     if len(step) < 8:
         return wall_ms
     step_ms = get_u64(step, 0) if cython.compiled else decode_clock_step(step)  # signed in C
@@ -86,7 +89,7 @@ def steady_time(payload: bytes, at: int, step_name: bytes) -> int:
 def read_caller_account(payload: bytes) -> bytes:
     """Return the caller's user@domain as verified by `authorize()`, or empty bytes."""
     account = read_extension(payload, b"account")
-    if account or not get_u32(payload, AT_FLAGS) & AUTHENTICATED_FROM:
+    if account or not get_u32(payload, FLAGS_OFFSET) & AUTHENTICATED_FROM:
         return account
     return user_at_host(read_dialog_string(payload, FROM_URI))
 
@@ -101,29 +104,29 @@ def caller_account(record: DialogRecord) -> bytes:
 def user_at_host(uri: bytes) -> bytes:
     """Return the user@host part of a URI."""
     p = uri
-    at = _user_host_start(p, len(uri))
-    return p[at : min(_user_host_end(p, at, len(uri)), at + MAX_EVENT_TEXT_BYTES)]
+    offset = _user_host_start(p, len(uri))
+    return p[offset : min(_user_host_end(p, offset, len(uri)), offset + MAX_EVENT_TEXT_BYTES)]
 
 
-def _index_of(p: bytes, at: int, end: int, byte: int) -> int:
+def _index_of(p: bytes, offset: int, end: int, byte: int) -> int:
     """Return the index of `byte` in `p[at:end]`, or `end` if it is absent."""
-    while at < end and p[at] != byte:
-        at += 1
-    return at
+    while offset < end and p[offset] != byte:
+        offset += 1
+    return offset
 
 
 def _user_host_start(p: bytes, end: int) -> int:
     """Return the offset at which user@host starts in a URI."""
-    at = _index_of(p, 0, end, COLON)
-    return at + 1 if at < end else 0
+    offset = _index_of(p, 0, end, COLON)
+    return offset + 1 if offset < end else 0
 
 
-def _user_host_end(p: bytes, at: int, end: int) -> int:
+def _user_host_end(p: bytes, offset: int, end: int) -> int:
     """Return the offset at which user@host ends, before any port, parameters or headers."""
-    stop = at
+    stop = offset
     while stop < end and p[stop] != SEMICOLON and p[stop] != QUESTION_MARK:
         stop += 1
     port = stop
-    while port > at and 48 <= p[port - 1] <= 57:
+    while port > offset and 48 <= p[port - 1] <= 57:
         port -= 1
-    return port - 1 if port > at and p[port - 1] == COLON else stop
+    return port - 1 if port > offset and p[port - 1] == COLON else stop

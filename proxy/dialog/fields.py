@@ -9,15 +9,15 @@ from __future__ import annotations
 import cython
 
 from proxy.dialog.layout import (
-    AT_LEGS,
-    AT_LENGTH,
-    AT_LENGTHS,
-    AT_PROFILES,
     EXTENSIONS,
     HEADER_BYTES,
     LEG_BYTES,
+    LEG_COUNT_OFFSET,
     LEG_STRINGS_OFFSET,
+    PROFILE_COUNT_OFFSET,
     PROFILES,
+    RECORD_LENGTH_OFFSET,
+    STRING_LENGTHS_OFFSET,
 )
 from proxy.errors import CorruptRecord
 
@@ -37,11 +37,11 @@ def read_extension(payload: bytes, name: bytes) -> bytes:
     p = payload
     start = string_offset(p, EXTENSIONS)
     end = _list_end(p, len(payload), start)
-    at = find_pair(p, start, end, name)
-    if at == end:
+    offset = find_pair(p, start, end, name)
+    if offset == end:
         return EMPTY_BYTES
-    at += p[at] + PAIR_OVERHEAD
-    return p[at : at + get_u16(p, at - 2)]
+    offset += p[offset] + PAIR_OVERHEAD
+    return p[offset : offset + get_u16(p, offset - 2)]
 
 
 def copy_with_extension(payload: bytes, name: bytes, value: bytes) -> bytes:
@@ -61,25 +61,25 @@ def mutable_copy_with_extension(p: bytes, size: int, name: bytes, value: bytes) 
     """
     start = string_offset(p, EXTENSIONS)
     end = _list_end(p, size, start)
-    at = find_pair(p, start, end, name)
-    old_end = at if at == end else _pair_end(p, at, end)
-    old_value_at = at if at == end else at + p[at] + PAIR_OVERHEAD
+    offset = find_pair(p, start, end, name)
+    old_end = offset if offset == end else _pair_end(p, offset, end)
+    old_value_at = offset if offset == end else offset + p[offset] + PAIR_OVERHEAD
     if slice_equals(p, old_value_at, old_end, value):
         return None
-    return _splice_pair(p, size, EXTENSIONS, at, old_end, name, value if value else None)
+    return _splice_pair(p, size, EXTENSIONS, offset, old_end, name, value if value else None)
 
 
 def has_profile(payload: bytes, name: bytes, value: bytes) -> bool:
     """Return True if a record lists the dialog profile `name` with this value."""
     p = payload
-    at = string_offset(p, PROFILES)
-    end = at + get_u16(p, AT_LENGTHS + 2 * PROFILES)
-    at = find_pair(p, at, end, name)
-    while at < end:
-        following = _pair_end(p, at, end)
-        if slice_equals(p, at + p[at] + PAIR_OVERHEAD, following, value):
+    offset = string_offset(p, PROFILES)
+    end = offset + get_u16(p, STRING_LENGTHS_OFFSET + 2 * PROFILES)
+    offset = find_pair(p, offset, end, name)
+    while offset < end:
+        following = _pair_end(p, offset, end)
+        if slice_equals(p, offset + p[offset] + PAIR_OVERHEAD, following, value):
             return True
-        at = find_pair(p, following, end, name)
+        offset = find_pair(p, following, end, name)
     return False
 
 
@@ -87,53 +87,53 @@ def mutable_copy_with_profile(payload: bytes, name: bytes, value: bytes) -> byte
     """Return a mutable copy of a record with one more dialog profile."""
     end = string_offset(payload, PROFILES + 1)
     draft = _splice_pair(payload, len(payload), PROFILES, end, end, name, value)
-    draft[AT_PROFILES] += 1
+    draft[PROFILE_COUNT_OFFSET] += 1
     return draft
 
 
 def list_profile_keys(payload: bytes) -> list[bytes]:
     """Return the profile table key (name, a zero byte, value) of each profile of a record."""
     p = payload
-    at = string_offset(p, PROFILES)
-    end = at + get_u16(p, AT_LENGTHS + 2 * PROFILES)
+    offset = string_offset(p, PROFILES)
+    end = offset + get_u16(p, STRING_LENGTHS_OFFSET + 2 * PROFILES)
     keys = []
-    while at < end:
-        following = _pair_end(p, at, end)
-        value_at = at + p[at] + PAIR_OVERHEAD
-        key = zeroed_buffer(p[at] + 1 + following - value_at)
-        put_bytes(key, 0, payload, at + 1, p[at])
-        put_bytes(key, p[at] + 1, payload, value_at, following - value_at)
+    while offset < end:
+        following = _pair_end(p, offset, end)
+        value_at = offset + p[offset] + PAIR_OVERHEAD
+        key = zeroed_buffer(p[offset] + 1 + following - value_at)
+        put_bytes(key, 0, payload, offset + 1, p[offset])
+        put_bytes(key, p[offset] + 1, payload, value_at, following - value_at)
         keys.append(frozen_copy(key))
-        at = following
+        offset = following
     return keys
 
 
 def _splice_pair(
-    p: bytes, size: int, field: int, at: int, old_end: int, name: bytes, value: bytes | None
+    p: bytes, size: int, field: int, offset: int, old_end: int, name: bytes, value: bytes | None
 ) -> bytearray:
     """Return a copy of a dialog record with one name-value pair replaced, inserted or removed.
 
     The record `p` has `size` bytes. `p[at:old_end]`, within the list `field`, is replaced by
     `name` and `value`, or removed if `value` is None.
     """
-    new_end = at if value is None else at + PAIR_OVERHEAD + len(name) + len(value)
+    new_end = offset if value is None else offset + PAIR_OVERHEAD + len(name) + len(value)
     growth = new_end - old_end
-    length = get_u16(p, AT_LENGTHS + 2 * field) if size > HEADER_BYTES else 0
+    length = get_u16(p, STRING_LENGTHS_OFFSET + 2 * field) if size > HEADER_BYTES else 0
     if len(name) > MAX_NAME_BYTES or length + growth > MAX_LIST_BYTES:
         raise CorruptRecord("a list in a dialog record is longer than 65535 bytes")
     draft = zeroed_buffer(size + growth)
     q = draft
-    put_bytes(q, 0, p, 0, at)
+    put_bytes(q, 0, p, 0, offset)
     if value is not None:
-        q[at] = len(name)
-        put_bytes(q, at + 1, name, 0, len(name))
-        put_u16(q, at + 1 + len(name), len(value))
+        q[offset] = len(name)
+        put_bytes(q, offset + 1, name, 0, len(name))
+        put_u16(q, offset + 1 + len(name), len(value))
         put_bytes(q, new_end - len(value), value, 0, len(value))
     put_bytes(q, new_end, p, old_end, size - old_end)
-    put_u16(q, AT_LENGTHS + 2 * field, length + growth)
-    put_u32(q, AT_LENGTH, size + growth)
+    put_u16(q, STRING_LENGTHS_OFFSET + 2 * field, length + growth)
+    put_u32(q, RECORD_LENGTH_OFFSET, size + growth)
     leg = HEADER_BYTES
-    while leg < HEADER_BYTES + p[AT_LEGS] * LEG_BYTES:
+    while leg < HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES:
         put_u32(q, leg + LEG_STRINGS_OFFSET, get_u32(p, leg + LEG_STRINGS_OFFSET) + growth)
         leg += LEG_BYTES
     return draft
@@ -141,25 +141,25 @@ def _splice_pair(
 
 def string_offset(p: bytes, field: int) -> int:
     """Return the offset of the dialog-level string with index `field`."""
-    start = HEADER_BYTES + p[AT_LEGS] * LEG_BYTES
+    start = HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES
     for before in range(field):
-        start += get_u16(p, AT_LENGTHS + 2 * before)
+        start += get_u16(p, STRING_LENGTHS_OFFSET + 2 * before)
     return start
 
 
-def find_pair(p: bytes, at: int, end: int, name: bytes) -> int:
+def find_pair(p: bytes, offset: int, end: int, name: bytes) -> int:
     """Return the offset of the pair `name` in the name-value list `p[at:end]`, or else `end`."""
-    while at < end:
-        following = _pair_end(p, at, end)
-        if slice_equals(p, at + 1, at + 1 + p[at], name):
-            return at
-        at = following
+    while offset < end:
+        following = _pair_end(p, offset, end)
+        if slice_equals(p, offset + 1, offset + 1 + p[offset], name):
+            return offset
+        offset = following
     return end
 
 
-def _pair_end(p: bytes, at: int, end: int) -> int:
-    """Return the offset after the pair at `at`; raise `CorruptRecord` if it is beyond `end`."""
-    value_at = at + p[at] + PAIR_OVERHEAD
+def _pair_end(p: bytes, offset: int, end: int) -> int:
+    """Return the offset after the pair at `offset`; raise `CorruptRecord` if it is beyond `end`."""
+    value_at = offset + p[offset] + PAIR_OVERHEAD
     following = value_at + get_u16(p, value_at - 2) if value_at <= end else value_at
     if following > end:
         raise CorruptRecord("a list in a record is cut off")
@@ -168,5 +168,5 @@ def _pair_end(p: bytes, at: int, end: int) -> int:
 
 def _list_end(p: bytes, size: int, start: int) -> int:
     """Return the offset after the extension fields that begin at `start`, in `size` bytes."""
-    end = start + get_u16(p, AT_LENGTHS + 2 * EXTENSIONS)
+    end = start + get_u16(p, STRING_LENGTHS_OFFSET + 2 * EXTENSIONS)
     return end if end <= size else start  # a tombstone of 0.1.0 has the length but no data

@@ -83,7 +83,7 @@ def sender_real_address(contact: bytes, request: Message, source: Address) -> by
     if request.via_count > 1:
         return b""
     port = request.sent_by_port() or SIP_PORT
-    host = request.data[request.via_at[2] : request.via_at[3]]
+    host = request.data[request.via_offsets[2] : request.via_offsets[3]]
     if b":" in host:  # an IPv6 reference, whose spelling the parser normalises
         via = request.via
         host = via.host

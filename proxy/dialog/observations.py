@@ -60,7 +60,7 @@ from proxy.shm.cluster_page import PEERS_IN_SYNC
 from proxy.shm.words import get_u32, get_u64, put_u16, put_u32, put_u64
 
 OBSERVATION_RETRY_MS: Final = 30_000
-MAX_TABLE_SHARE: Final = 0.9  # of the dialog table; the rest is left for calls
+MAX_TABLE_FRACTION: Final = 0.9  # of the dialog table; the rest is left for calls
 REQUEST_TERMINATED: Final = 487
 _OBSERVATION_KEY_SEPARATOR: Final = b"\0!"
 
@@ -104,7 +104,7 @@ class Observation(NamedTuple):
 
 def is_observation(payload: bytes) -> bool:
     """Return True if a dialog table entry holds a stored SIP event (`Observation`), not a call."""
-    return get_u32(payload, at.AT_FLAGS) & at.OBSERVATION != 0
+    return get_u32(payload, at.FLAGS_OFFSET) & at.OBSERVATION != 0
 
 
 def read_observation(key: bytes, payload: bytes) -> Observation | None:
@@ -114,7 +114,7 @@ def read_observation(key: bytes, payload: bytes) -> Observation | None:
         call_id, caller_tag = call.split(b"\0")
         event, from_caller, did, callee_tag, *address = name.split(b" ", 7)
         parties = call_id, caller_tag, callee_tag, from_caller == b"1", did
-        time = record.created_ms, decode_clock_step(payload[at.AT_TIMEOUT :])
+        time = record.created_ms, decode_clock_step(payload[at.TIMEOUT_OFFSET :])
         details = record.invite_cseq, record.end_code, record.invite_branch_hash
         callee = CalleeAddress(*address) if address else None
         return Observation(DialogEvent(int(event)), *parties, *time, *details, callee)
@@ -171,7 +171,10 @@ def apply_observation(store: DialogStore, observation: Observation) -> tuple[boo
 def _store_observation(store: DialogStore, observation: Observation) -> bool:
     """Write an observation to the dialog table; return False if it cannot be stored now."""
     table = store.table
-    if not is_valid_dialog_key(observation.key) or table.count >= MAX_TABLE_SHARE * table.capacity:
+    if (
+        not is_valid_dialog_key(observation.key)
+        or table.count >= MAX_TABLE_FRACTION * table.capacity
+    ):
         return False
     record = DialogRecord(
         observation.key,
@@ -185,7 +188,7 @@ def _store_observation(store: DialogStore, observation: Observation) -> bool:
         end_code=observation.status,
     )
     draft = bytearray(encode(record))
-    draft[at.AT_TIMEOUT : at.AT_NEXT_CHECK] = encode_clock_step(observation.clock_step_ms)
+    draft[at.TIMEOUT_OFFSET : at.NEXT_CHECK_OFFSET] = encode_clock_step(observation.clock_step_ms)
     with suppress(ShmError):
         # It is due at once. If the key exists, the first of several retransmissions is kept.
         table.commit(observation.key, 0, store.with_new_version(draft, 0), 0, 0)
@@ -211,10 +214,10 @@ def _find_call(store: DialogStore, observation: Observation) -> tuple[Dialog, Ob
             from_caller=not observation.from_caller,
         )
         candidates.append((dialog_key(observation.call_id, observation.callee_tag), swapped))
-    for key, each in candidates:
-        payload, stamp = store.read_record(key)
-        if payload is not None and _is_about_call(each, payload):
-            return make_dialog(store, key, payload, stamp), each
+    for key, item in candidates:
+        payload, commit_stamp = store.read_record(key)
+        if payload is not None and _is_about_call(item, payload):
+            return make_dialog(store, key, payload, commit_stamp), item
     return None
 
 
@@ -224,7 +227,7 @@ def _is_about_call(observation: Observation, payload: bytes) -> bool:
     The Call-ID and tag are already known to match.
     """
     if observation.event == DialogEvent.FAILURE:
-        invite = get_u32(payload, at.AT_INVITE_CSEQ), get_u32(payload, at.AT_BRANCH_HASH)
+        invite = get_u32(payload, at.INVITE_CSEQ_OFFSET), get_u32(payload, at.BRANCH_HASH_OFFSET)
         return invite == (observation.cseq, observation.branch_hash)
     if not observation.did or observation.did == format_dialog_id(payload):
         return True
@@ -239,10 +242,10 @@ def _is_finally_applied(payload: bytes, observation: Observation) -> bool:
     That requires that no peer's copy of the record can still replace it.
     """
     if observation.event == DialogEvent.FAILURE:
-        return payload[at.AT_STATE] > DialogState.EARLY
-    flags, leg = get_u32(payload, at.AT_FLAGS), find_leg_offset(payload, observation.callee_tag)
+        return payload[at.STATE_OFFSET] > DialogState.EARLY
+    flags, leg = get_u32(payload, at.FLAGS_OFFSET), find_leg_offset(payload, observation.callee_tag)
     if flags & at.CDR_STARTED:
-        return get_u64(payload, at.AT_ANSWERED) > 0 and not is_outcome_inferred(payload)
+        return get_u64(payload, at.ANSWERED_MS_OFFSET) > 0 and not is_outcome_inferred(payload)
     is_answered = leg >= 0 and get_u64(payload, leg + at.LEG_ANSWERED) > 0
     return is_answered and not flags & at.ANSWER_INFERRED
 
@@ -251,7 +254,7 @@ def _record_after_observation(
     store: DialogStore, observation: Observation, payload: bytes
 ) -> bytes | None:
     """Return a record with an observation applied, or None if nothing changes."""
-    if get_u32(payload, at.AT_FLAGS) & at.CDR_STARTED:
+    if get_u32(payload, at.FLAGS_OFFSET) & at.CDR_STARTED:
         return None
     if observation.callee is not None:
         draft = _record_after_answer(observation, observation.callee, payload)
@@ -262,7 +265,10 @@ def _record_after_observation(
     if draft is None:
         return None
     changed = bytes(draft)
-    for name, where in ((ANSWER_STEP_FIELD, at.AT_ANSWERED), (END_STEP_FIELD, at.AT_ENDED)):
+    for name, where in (
+        (ANSWER_STEP_FIELD, at.ANSWERED_MS_OFFSET),
+        (END_STEP_FIELD, at.ENDED_MS_OFFSET),
+    ):
         is_stepped = (
             observation.clock_step_ms or store.clock_step_ms() or read_clock_step(payload, name)
         )
@@ -313,16 +319,16 @@ def _record_after_failure(
     store: DialogStore, observation: Observation, payload: bytes
 ) -> bytearray | None:
     """Return an unanswered call's record, ended by the response that a peer has forwarded."""
-    flags = get_u32(payload, at.AT_FLAGS)
-    is_open = payload[at.AT_STATE] != DialogState.DELETED or flags & at.END_INFERRED
-    if get_u64(payload, at.AT_ANSWERED) or not is_open:
+    flags = get_u32(payload, at.FLAGS_OFFSET)
+    is_open = payload[at.STATE_OFFSET] != DialogState.DELETED or flags & at.END_INFERRED
+    if get_u64(payload, at.ANSWERED_MS_OFFSET) or not is_open:
         return None
     for name in (b"refuser", b"phrase"):
         payload = copy_with_extension(payload, name, b"")
     draft = bytearray(payload)
     cancelled = observation.status == REQUEST_TERMINATED
-    put_u16(draft, at.AT_END_CODE, observation.status)
-    put_u32(draft, at.AT_FLAGS, flags & ~at.END_INFERENCE_FLAGS)
+    put_u16(draft, at.END_CODE_OFFSET, observation.status)
+    put_u32(draft, at.FLAGS_OFFSET, flags & ~at.END_INFERENCE_FLAGS)
     reason = EndReason.CANCELLED if cancelled else EndReason.FAILED
     mark_dialog_ended(draft, store, reason, observation.time_ms, cancelled)
     return draft
@@ -334,7 +340,7 @@ def _record_after_request(
     """Return a record updated for an ACK or a BYE."""
     is_ack, is_over = (
         observation.event == DialogEvent.ACK,
-        payload[at.AT_STATE] == DialogState.DELETED,
+        payload[at.STATE_OFFSET] == DialogState.DELETED,
     )
     leg = find_leg_offset(payload, observation.callee_tag)
     is_answered = leg >= 0 and get_u64(payload, leg + at.LEG_ANSWERED) > 0
@@ -350,10 +356,10 @@ def _record_after_request(
     if is_over and not _proves_missed_answer(payload, observation):
         return None
     if leg < 0:
-        if payload[at.AT_LEGS] >= MAX_DIALOG_LEGS:
+        if payload[at.LEG_COUNT_OFFSET] >= MAX_DIALOG_LEGS:
             return None
-        leg = at.HEADER_BYTES + payload[at.AT_LEGS] * at.LEG_BYTES
-        cseq, strings = get_u32(payload, at.AT_INVITE_CSEQ), (b"",) * 5
+        leg = at.HEADER_BYTES + payload[at.LEG_COUNT_OFFSET] * at.LEG_BYTES
+        cseq, strings = get_u32(payload, at.INVITE_CSEQ_OFFSET), (b"",) * 5
         payload = copy_with_added_leg(
             payload, DialogState.EARLY, cseq, 0, observation.callee_tag, *strings
         )
@@ -377,9 +383,9 @@ def _proves_missed_answer(payload: bytes, observation: Observation) -> bool:
     """Return True if an ACK or BYE proves that an ended call had an unrecorded 2xx."""
     if observation.event == DialogEvent.BYE and observation.from_caller:
         return False  # it may have ended an early dialog
-    if get_u64(payload, at.AT_ANSWERED):  # by voicemail, for example
+    if get_u64(payload, at.ANSWERED_MS_OFFSET):  # by voicemail, for example
         return observation.event == DialogEvent.ACK and _is_observed_before(
-            observation, payload, at.AT_ANSWERED, ANSWER_STEP_FIELD
+            observation, payload, at.ANSWERED_MS_OFFSET, ANSWER_STEP_FIELD
         )
     return is_outcome_inferred(payload)
 
@@ -391,12 +397,12 @@ def _with_missed_answer(
 
     This applies even if this node has already ended that leg.
     """
-    draft, answered_ms = bytearray(payload), get_u64(payload, at.AT_ANSWERED)
+    draft, answered_ms = bytearray(payload), get_u64(payload, at.ANSWERED_MS_OFFSET)
     if payload[leg + at.LEG_STATE] == DialogState.DELETED:  # its BYE is applied again
         draft[leg + at.LEG_FLAGS] &= ~at.LEG_HAS_BYE
     is_ack = observation.event == DialogEvent.ACK
     if is_ack and observation.time_ms < answered_ms:
-        put_u64(draft, at.AT_ANSWERED, observation.time_ms)
+        put_u64(draft, at.ANSWERED_MS_OFFSET, observation.time_ms)
     return copy_with_implied_answer(bytes(draft), store, leg, observation.time_ms, not is_ack)
 
 
@@ -415,10 +421,10 @@ def _with_answer_time(payload: bytes, leg: int, time_ms: int) -> bytes:
     The old value was taken from a BYE or a retransmitted 2xx.
     """
     draft = bytearray(payload)
-    if get_u64(payload, at.AT_ANSWERED) == get_u64(payload, leg + at.LEG_ANSWERED):
-        put_u64(draft, at.AT_ANSWERED, time_ms)
+    if get_u64(payload, at.ANSWERED_MS_OFFSET) == get_u64(payload, leg + at.LEG_ANSWERED):
+        put_u64(draft, at.ANSWERED_MS_OFFSET, time_ms)
     put_u64(draft, leg + at.LEG_ANSWERED, time_ms)
-    put_u32(draft, at.AT_FLAGS, get_u32(payload, at.AT_FLAGS) & ~at.ANSWER_INFERRED)
+    put_u32(draft, at.FLAGS_OFFSET, get_u32(payload, at.FLAGS_OFFSET) & ~at.ANSWER_INFERRED)
     return bytes(draft)
 
 
@@ -427,17 +433,17 @@ def _with_observed_end(payload: bytes, leg: int, observation: Observation) -> by
 
     The result is None unless the observation is such a BYE, on the call's last leg.
     """
-    flags = get_u32(payload, at.AT_FLAGS)
-    is_last = get_u64(payload, leg + at.LEG_ENDED) == get_u64(payload, at.AT_ENDED)
+    flags = get_u32(payload, at.FLAGS_OFFSET)
+    is_last = get_u64(payload, leg + at.LEG_ENDED) == get_u64(payload, at.ENDED_MS_OFFSET)
     if observation.event != DialogEvent.BYE or not (
-        is_last and _is_observed_before(observation, payload, at.AT_ENDED, END_STEP_FIELD)
+        is_last and _is_observed_before(observation, payload, at.ENDED_MS_OFFSET, END_STEP_FIELD)
     ):
         return None
     reason = EndReason.DOWNSTREAM_BYE if observation.from_caller else EndReason.UPSTREAM_BYE
     draft = bytearray(payload)
-    put_u64(draft, at.AT_ENDED, observation.time_ms)
-    put_u16(draft, at.AT_END_REASON, reason)
+    put_u64(draft, at.ENDED_MS_OFFSET, observation.time_ms)
+    put_u16(draft, at.END_REASON_OFFSET, reason)
     put_u64(draft, leg + at.LEG_ENDED, observation.time_ms)
     put_u16(draft, leg + at.LEG_END_REASON, reason)
-    put_u32(draft, at.AT_FLAGS, flags & ~at.END_INFERENCE_FLAGS)
+    put_u32(draft, at.FLAGS_OFFSET, flags & ~at.END_INFERENCE_FLAGS)
     return draft

@@ -69,11 +69,11 @@ def parse_opensips_list(blob: bytes) -> Iterator[tuple[bytes, bytes]]:
 def parse_opensips_typed_list(blob: bytes) -> Iterator[tuple[bytes, bytes, bytes]]:
     """Parse an OpenSIPS list into (name, type, value) tuples."""
     fields: list[bytes] = []
-    at = 0
-    while found := _LIST_FIELD_PATTERN.match(blob, at):
-        at = found.end()
-        fields.append(found[1])
-        if found[2] == b"|":
+    offset = 0
+    while match := _LIST_FIELD_PATTERN.match(blob, offset):
+        offset = match.end()
+        fields.append(match[1])
+        if match[2] == b"|":
             name, value = _unescape(fields[0]), _unescape(fields[-1])
             if name and len(fields) == 2:
                 yield name, TYPE_STRING, value

@@ -12,14 +12,14 @@ import cython
 
 from proxy.dialog.layout import (
     ANSWER_INFERRED,
-    AT_ANSWERED,
-    AT_END_CODE,
-    AT_END_REASON,
-    AT_FLAGS,
-    AT_STATE,
+    ANSWERED_MS_OFFSET,
+    END_CODE_OFFSET,
     END_INFERRED,
+    END_REASON_OFFSET,
     ENDED_WHILE_ISOLATED,
+    FLAGS_OFFSET,
     RESTARTED,
+    STATE_OFFSET,
 )
 from proxy.dialog.states import DialogState, EndReason
 
@@ -42,9 +42,9 @@ def answer_rank(payload: bytes) -> int:
     only deduced from a BYE, and `RANK_UNKNOWN` if no answer is recorded.
     """
     p = payload
-    if not get_u64(p, AT_ANSWERED):
+    if not get_u64(p, ANSWERED_MS_OFFSET):
         return RANK_UNKNOWN
-    return RANK_INFERRED if get_u32(p, AT_FLAGS) & ANSWER_INFERRED else RANK_OBSERVED
+    return RANK_INFERRED if get_u32(p, FLAGS_OFFSET) & ANSWER_INFERRED else RANK_OBSERVED
 
 
 def end_rank(payload: bytes) -> int:
@@ -54,13 +54,15 @@ def end_rank(payload: bytes) -> int:
     ended ranks as `RANK_INFERRED`.
     """
     p = payload
-    if p[AT_STATE] != DELETED:
+    if p[STATE_OFFSET] != DELETED:
         return RANK_INFERRED
-    flags = get_u32(p, AT_FLAGS)
+    flags = get_u32(p, FLAGS_OFFSET)
     if flags & END_INFERRED:
         return RANK_UNKNOWN if flags & ENDED_WHILE_ISOLATED else RANK_INFERRED
     # Earlier versions set no flag for their timeouts.
-    is_timeout = get_u16(p, AT_END_CODE) == REQUEST_TIMEOUT and not get_u64(p, AT_ANSWERED)
+    is_timeout = get_u16(p, END_CODE_OFFSET) == REQUEST_TIMEOUT and not get_u64(
+        p, ANSWERED_MS_OFFSET
+    )
     return RANK_INFERRED if is_timeout else RANK_OBSERVED
 
 
@@ -84,12 +86,16 @@ def compare_outcomes(first: bytes, second: bytes) -> int:
         return answer - answer_rank(second)
     ours, theirs = end_rank(first), end_rank(second)
     if answer == RANK_UNKNOWN:
-        restarted = get_u32(first, AT_FLAGS) & RESTARTED
-        if restarted != get_u32(second, AT_FLAGS) & RESTARTED:
+        restarted = get_u32(first, FLAGS_OFFSET) & RESTARTED
+        if restarted != get_u32(second, FLAGS_OFFSET) & RESTARTED:
             return 1 if restarted else -1
-    elif first[AT_STATE] != second[AT_STATE] and ours != RANK_UNKNOWN and theirs != RANK_UNKNOWN:
+    elif (
+        first[STATE_OFFSET] != second[STATE_OFFSET]
+        and ours != RANK_UNKNOWN
+        and theirs != RANK_UNKNOWN
+    ):
         return 0
-    elif ours == theirs and first[AT_STATE] == DELETED:
+    elif ours == theirs and first[STATE_OFFSET] == DELETED:
         return _is_ended_by_party(first) - _is_ended_by_party(second)
     return ours - theirs
 
@@ -99,4 +105,4 @@ def _is_ended_by_party(payload: bytes) -> bool:
 
     A node that has missed that BYE generates its own later.
     """
-    return get_u16(payload, AT_END_REASON) in BYE_REASONS
+    return get_u16(payload, END_REASON_OFFSET) in BYE_REASONS

@@ -18,10 +18,10 @@ from proxy.shm.dialog_table import DialogTable
 from proxy.shm.words import get_u16, get_u32, get_u64, put_u32
 
 # Header words of the dialog table.
-_SYNCED_AT: Final = layout.CUSTOM_HEADER_OFFSET + 144
-_COMPLETE_BEFORE_AT: Final = layout.CUSTOM_HEADER_OFFSET + 152
-_PEER_SET_HASH_AT: Final = layout.CUSTOM_HEADER_OFFSET + 160
-_FOREIGN_SETUP_AT: Final = layout.CUSTOM_HEADER_OFFSET + 168
+_SYNCED_AT_OFFSET: Final = layout.CUSTOM_HEADER_OFFSET + 144
+_COMPLETE_BEFORE_OFFSET: Final = layout.CUSTOM_HEADER_OFFSET + 152
+_PEER_SET_HASH_OFFSET: Final = layout.CUSTOM_HEADER_OFFSET + 160
+_FOREIGN_SETUP_OFFSET: Final = layout.CUSTOM_HEADER_OFFSET + 168
 SPLIT_EVIDENCE_MS: Final = 30_000  # a dead peer leaves a few such calls, but no new ones
 OUTAGE_DETECTION_MS: Final = 5_000  # replication may have gone on this long after the last check
 
@@ -31,32 +31,34 @@ class PeerSyncTimes:
 
     def __init__(self, table: DialogTable) -> None:
         self._table = table
-        self._arena = table.arena
+        self._header_memory = table.arena
 
     def on_synced(self, wall: int, complete_before: int, peer_set_hash: int) -> None:
         """Record that the table has received every call that was created before a time.
 
         `peer_set_hash` is a hash of the set of peers for which that is true.
         """
-        self._arena.put_u64(_COMPLETE_BEFORE_AT, complete_before)
-        self._arena.put_u64(_PEER_SET_HASH_AT, peer_set_hash)
-        self._arena.put_u64(_SYNCED_AT, wall)
+        self._header_memory.put_u64(_COMPLETE_BEFORE_OFFSET, complete_before)
+        self._header_memory.put_u64(_PEER_SET_HASH_OFFSET, peer_set_hash)
+        self._header_memory.put_u64(_SYNCED_AT_OFFSET, wall)
 
     def complete_before_ms(self, peer_set_hash: int) -> int:
         """Return the time in ms up to which this node has received all calls of its peers, or 0.
 
         A call that was created earlier and has no record here is known to have ended.
         """
-        has_lost_records = self._arena.u64(_SYNCED_AT) <= complete_since_ms(self._table)
-        if has_lost_records or peer_set_hash != self._arena.u64(_PEER_SET_HASH_AT):
+        has_lost_records = self._header_memory.u64(_SYNCED_AT_OFFSET) <= complete_since_ms(
+            self._table
+        )
+        if has_lost_records or peer_set_hash != self._header_memory.u64(_PEER_SET_HASH_OFFSET):
             return 0
-        before: int = self._arena.u64(_COMPLETE_BEFORE_AT)
+        before: int = self._header_memory.u64(_COMPLETE_BEFORE_OFFSET)
         return before
 
     def is_known_to_peers(self, payload: bytes) -> bool:
         """Return True if a call began before the nodes lost contact, so that peers have a copy."""
-        synced_at: int = self._arena.u64(_SYNCED_AT)
-        return get_u64(payload, at.AT_CREATED) < synced_at + OUTAGE_DETECTION_MS
+        synced_at: int = self._header_memory.u64(_SYNCED_AT_OFFSET)
+        return get_u64(payload, at.CREATED_MS_OFFSET) < synced_at + OUTAGE_DETECTION_MS
 
     def may_fail_again_on_peer(self, payload: bytes, node: int) -> bool:
         """Return True if a failed call that `node` has set up may still be ringing for a peer.
@@ -64,38 +66,38 @@ class PeerSyncTimes:
         A peer that takes it over gets the callee's failure response again, and writes a CDR with a
         later end. That CDR is not delayed, because it is the only one if `node` has died.
         """
-        if get_u64(payload, at.AT_ANSWERED) or get_u16(payload, at.AT_NODE) != node:
+        if get_u64(payload, at.ANSWERED_MS_OFFSET) or get_u16(payload, at.NODE_OFFSET) != node:
             return False
-        synced_at: int = self._arena.u64(_SYNCED_AT)
-        ended_at = get_u64(payload, at.AT_ENDED)
-        return get_u64(payload, at.AT_CREATED) < synced_at < ended_at + OUTAGE_DETECTION_MS
+        synced_at: int = self._header_memory.u64(_SYNCED_AT_OFFSET)
+        ended_at = get_u64(payload, at.ENDED_MS_OFFSET)
+        return get_u64(payload, at.CREATED_MS_OFFSET) < synced_at < ended_at + OUTAGE_DETECTION_MS
 
     def is_long_outage(self, wall: int) -> bool:
         """Return True if the last synchronisation is older than at an ordinary failover."""
-        synced_at: int = self._arena.u64(_SYNCED_AT)
+        synced_at: int = self._header_memory.u64(_SYNCED_AT_OFFSET)
         return synced_at + OUTAGE_DETECTION_MS < wall
 
     def on_foreign_setup(self, wall: int) -> None:
         """Record that an unreachable peer has set up a call, or has forwarded its answer."""
-        self._arena.put_u64(_FOREIGN_SETUP_AT, wall)
+        self._header_memory.put_u64(_FOREIGN_SETUP_OFFSET, wall)
 
     def is_split(self, wall: int) -> bool:
         """Return True if an unreachable peer seems to be setting up calls too (split brain)."""
-        at_ms: int = self._arena.u64(_FOREIGN_SETUP_AT)
-        return at_ms > max(self._arena.u64(_SYNCED_AT), wall - SPLIT_EVIDENCE_MS)
+        at_ms: int = self._header_memory.u64(_FOREIGN_SETUP_OFFSET)
+        return at_ms > max(self._header_memory.u64(_SYNCED_AT_OFFSET), wall - SPLIT_EVIDENCE_MS)
 
 
 def is_stale_peer_call(key: bytes, payload: bytes, complete_before_ms: int) -> bool:
     """Return True if a peer's dialog record is stale: the call has ended and was deleted here."""
-    if get_u64(payload, at.AT_CREATED) >= complete_before_ms or is_dialog_tombstone(payload):
+    if get_u64(payload, at.CREATED_MS_OFFSET) >= complete_before_ms or is_dialog_tombstone(payload):
         return False
     # An ended call moves to a new key when its INVITE is sent again.
-    return payload[at.AT_STATE] != DialogState.DELETED or key.count(b"\0") == 1
+    return payload[at.STATE_OFFSET] != DialogState.DELETED or key.count(b"\0") == 1
 
 
 def make_stale_call_tombstone(payload: bytes) -> bytearray:
     """Return a tombstone, still without its version, that wins over a peer's stale record."""
     draft = make_dialog_tombstone(payload)
-    draft[at.AT_STATE] = DialogState.DELETED
-    put_u32(draft, at.AT_FLAGS, get_u32(draft, at.AT_FLAGS) & ~at.END_INFERENCE_FLAGS)
+    draft[at.STATE_OFFSET] = DialogState.DELETED
+    put_u32(draft, at.FLAGS_OFFSET, get_u32(draft, at.FLAGS_OFFSET) & ~at.END_INFERENCE_FLAGS)
     return draft

@@ -51,8 +51,8 @@ class DialogProfiles:
         if takes_value is None:
             raise ProfileUnknown(f"[dialog] declares no profile {name.decode('ascii', 'replace')}")
         if takes_value != (len(value) > 0):
-            wants = "needs a value" if takes_value else "takes no value"
-            raise ProfileUnknown(f"the profile {name.decode('ascii', 'replace')} {wants}")
+            problem = "needs a value" if takes_value else "takes no value"
+            raise ProfileUnknown(f"the profile {name.decode('ascii', 'replace')} {problem}")
         if len(value) > PROFILE_VALUE_BYTES:
             raise ProfileUnknown(f"a profile value must not exceed {PROFILE_VALUE_BYTES} bytes")
         return name + b"\0" + value

@@ -18,13 +18,13 @@ cdef inline bytes _join_with_nul(bytes one, bytes other):
     memcpy(p + size + 1, PyBytes_AS_STRING(other), len(other))
     return made
 
-cdef int AT_BRANCH_HASH
-cdef int AT_CREATED, AT_DID, AT_NEXT_CHECK, AT_EPOCH, AT_FLAGS, AT_INVITE_CSEQ, AT_LEGS, AT_LENGTH
-cdef int AT_LENGTHS, AT_LIFETIME, AT_NODE, AT_OWNER_NODE, AT_STATE, AT_VERSION, DID_END, FORMAT
+cdef int BRANCH_HASH_OFFSET
+cdef int CREATED_MS_OFFSET, DID_OFFSET, NEXT_CHECK_OFFSET, EPOCH_OFFSET, FLAGS_OFFSET, INVITE_CSEQ_OFFSET, LEG_COUNT_OFFSET, RECORD_LENGTH_OFFSET
+cdef int STRING_LENGTHS_OFFSET, LIFETIME_OFFSET, NODE_OFFSET, OWNER_NODE_OFFSET, STATE_OFFSET, VERSION_OFFSET, DID_END, FORMAT
 cdef int HEADER_BYTES, LEG_BYTES, LEG_ANSWERED, LEG_STRINGS_OFFSET, LEG_CALLER_CSEQ, LEG_LENGTHS
 cdef int LEG_STATE, LEG_STRING_COUNT, LEG_TAG, EXTENSIONS
 cdef int GAUGE_WEIGHT_ACTIVE, GAUGE_WEIGHT_EARLY
-cdef int AT_END_REASON, AT_ENDED, LEG_END_REASON, LEG_ENDED, LEG_FLAGS, LEG_HAS_BYE
+cdef int END_REASON_OFFSET, ENDED_MS_OFFSET, LEG_END_REASON, LEG_ENDED, LEG_FLAGS, LEG_HAS_BYE
 cdef int EARLY, CONFIRMED_NA, CONFIRMED, DELETED, LAST_STATE
 cdef Py_ssize_t MAX_STRING_BYTES
 cdef bytes HEX_DIGITS, NO_SDP
@@ -33,11 +33,11 @@ cdef Py_ssize_t MAX_DID_TEXT_BYTES
 cpdef bytes dialog_key(bytes call_id, bytes caller_tag)
 cpdef unsigned int dialog_gauge_weight(int state) noexcept
 @cython.locals(p="const unsigned char *", size=Py_ssize_t, strings=Py_ssize_t, end=Py_ssize_t,
-               at=Py_ssize_t, field=int)
+               offset=Py_ssize_t, field=int)
 cpdef bint is_record_well_formed(bytes payload) except -1
 @cython.locals(p="const unsigned char *")
 cpdef bytes read_dialog_id(bytes payload)
-@cython.locals(p="const unsigned char *", out="unsigned char[32]", at=Py_ssize_t, text=bytes)
+@cython.locals(p="const unsigned char *", out="unsigned char[32]", offset=Py_ssize_t, text=bytes)
 cpdef bytes format_dialog_id(bytes payload)
 @cython.locals(digits="const unsigned char *")
 cdef Py_ssize_t _put_hex(unsigned char *p, Py_ssize_t end, unsigned long long value) noexcept
@@ -46,15 +46,15 @@ cpdef bytes read_dialog_string(bytes payload, int field)
 @cython.locals(p="const unsigned char *", start=Py_ssize_t, before=int)
 cpdef bytes read_leg_string(bytes payload, Py_ssize_t leg, int field)
 @cython.locals(p="const unsigned char *", t="const unsigned char *", length=Py_ssize_t,
-               strings=Py_ssize_t, at=Py_ssize_t, start=Py_ssize_t, index=Py_ssize_t)
+               strings=Py_ssize_t, offset=Py_ssize_t, start=Py_ssize_t, index=Py_ssize_t)
 cpdef Py_ssize_t find_leg_offset(bytes payload, bytes tag) except -2
-@cython.locals(record=bytearray, p="unsigned char *", size=Py_ssize_t, at=Py_ssize_t, text=bytes,
+@cython.locals(record=bytearray, p="unsigned char *", size=Py_ssize_t, offset=Py_ssize_t, text=bytes,
                end=Py_ssize_t, length=Py_ssize_t)
 cpdef bytes new_dialog_record(bytes did, unsigned long long version, unsigned int owner,
                   unsigned long long now_ms, unsigned int next_check_at, unsigned int lifetime,
                   unsigned int flags, unsigned int cseq, unsigned int branch, tuple strings)
 @cython.locals(p="const unsigned char *", q="unsigned char *", grown=bytearray, legs=int,
-               leg=Py_ssize_t, size=Py_ssize_t, end=Py_ssize_t, at=Py_ssize_t, length=Py_ssize_t,
+               leg=Py_ssize_t, size=Py_ssize_t, end=Py_ssize_t, offset=Py_ssize_t, length=Py_ssize_t,
                strings=tuple, text=bytes)
 cpdef bytearray mutable_copy_with_added_leg(bytes payload, int state, unsigned int cseq,
                              unsigned long long answered_ms, bytes tag, bytes contact,
@@ -69,11 +69,11 @@ cpdef bytes copy_with_dialog_string(bytes payload, int field, bytes value)
 @cython.locals(p="const unsigned char *", start=Py_ssize_t, before=int)
 cpdef bytes copy_with_leg_string(bytes payload, Py_ssize_t leg, int field, bytes value)
 @cython.locals(p="const unsigned char *", q="unsigned char *", grown=bytearray, old=Py_ssize_t,
-               strings=Py_ssize_t, at=Py_ssize_t, offset="unsigned int", size=Py_ssize_t,
+               strings=Py_ssize_t, position=Py_ssize_t, offset="unsigned int", size=Py_ssize_t,
                length=Py_ssize_t)
 cdef bytes _replace_string(bytes payload, Py_ssize_t length_at, Py_ssize_t start, bytes value)
 @cython.locals(size=Py_ssize_t, text=bytes)
 cdef Py_ssize_t _checked_lengths(tuple strings) except -1
 cdef Py_ssize_t _checked_length(bytes text) except -1
-@cython.locals(p="unsigned char *", at=Py_ssize_t)
+@cython.locals(p="unsigned char *", offset=Py_ssize_t)
 cpdef end_all_legs(bytearray draft, int reason, unsigned long long ended_ms)

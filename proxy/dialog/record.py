@@ -8,32 +8,24 @@ from __future__ import annotations
 import cython
 
 from proxy.dialog.layout import (
-    AT_BRANCH_HASH,
-    AT_CREATED,
-    AT_DID,
-    AT_END_REASON,
-    AT_ENDED,
-    AT_EPOCH,
-    AT_FLAGS,
-    AT_INVITE_CSEQ,
-    AT_LEGS,
-    AT_LENGTH,
-    AT_LENGTHS,
-    AT_LIFETIME,
-    AT_NEXT_CHECK,
-    AT_NODE,
-    AT_OWNER_NODE,
-    AT_STATE,
-    AT_VERSION,
+    BRANCH_HASH_OFFSET,
+    CREATED_MS_OFFSET,
     DID_END,
+    DID_OFFSET,
+    END_REASON_OFFSET,
+    ENDED_MS_OFFSET,
+    EPOCH_OFFSET,
     EXTENSIONS,
+    FLAGS_OFFSET,
     FORMAT,
     GAUGE_WEIGHT_ACTIVE,
     GAUGE_WEIGHT_EARLY,
     HEADER_BYTES,
+    INVITE_CSEQ_OFFSET,
     LEG_ANSWERED,
     LEG_BYTES,
     LEG_CALLER_CSEQ,
+    LEG_COUNT_OFFSET,
     LEG_END_REASON,
     LEG_ENDED,
     LEG_FLAGS,
@@ -43,6 +35,14 @@ from proxy.dialog.layout import (
     LEG_STRING_COUNT,
     LEG_STRINGS_OFFSET,
     LEG_TAG,
+    LIFETIME_OFFSET,
+    NEXT_CHECK_OFFSET,
+    NODE_OFFSET,
+    OWNER_NODE_OFFSET,
+    RECORD_LENGTH_OFFSET,
+    STATE_OFFSET,
+    STRING_LENGTHS_OFFSET,
+    VERSION_OFFSET,
 )
 from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord
@@ -95,32 +95,32 @@ def is_record_well_formed(payload: bytes) -> bool:
     """Return True if all lengths and offsets in an encoded dialog record are within it."""
     p = payload
     size = len(payload)
-    if size < HEADER_BYTES or p[0] != FORMAT or get_u32(p, AT_LENGTH) != size:
+    if size < HEADER_BYTES or p[0] != FORMAT or get_u32(p, RECORD_LENGTH_OFFSET) != size:
         return False
-    strings = HEADER_BYTES + p[AT_LEGS] * LEG_BYTES
-    if strings > size or not 0 < p[AT_STATE] <= LAST_STATE:
+    strings = HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES
+    if strings > size or not 0 < p[STATE_OFFSET] <= LAST_STATE:
         return False
     end = strings
     for field in range(EXTENSIONS):
-        end += get_u16(p, AT_LENGTHS + 2 * field)
+        end += get_u16(p, STRING_LENGTHS_OFFSET + 2 * field)
     # a tombstone from 0.1.0 keeps this length without the data
-    if end > size or end + get_u16(p, AT_LENGTHS + 2 * EXTENSIONS) > size > HEADER_BYTES:
+    if end > size or end + get_u16(p, STRING_LENGTHS_OFFSET + 2 * EXTENSIONS) > size > HEADER_BYTES:
         return False
-    at = HEADER_BYTES
-    while at < strings:
-        end = strings + get_u32(p, at + LEG_STRINGS_OFFSET)
+    offset = HEADER_BYTES
+    while offset < strings:
+        end = strings + get_u32(p, offset + LEG_STRINGS_OFFSET)
         for field in range(LEG_STRING_COUNT):
-            end += get_u16(p, at + LEG_LENGTHS + 2 * field)
-        if end > size or not 0 < p[at + LEG_STATE] <= LAST_STATE:
+            end += get_u16(p, offset + LEG_LENGTHS + 2 * field)
+        if end > size or not 0 < p[offset + LEG_STATE] <= LAST_STATE:
             return False
-        at += LEG_BYTES
+        offset += LEG_BYTES
     return True
 
 
 def read_dialog_id(payload: bytes) -> bytes:
     """Return the 16-byte, globally unique dialog ID of an encoded record."""
     p = payload
-    return p[AT_DID:DID_END]
+    return p[DID_OFFSET:DID_END]
 
 
 def format_dialog_id(payload: bytes) -> bytes:
@@ -133,30 +133,30 @@ def format_dialog_id(payload: bytes) -> bytes:
     p = payload
     if not cython.compiled:
         out = bytearray(MAX_DID_TEXT_BYTES)
-    if p[AT_DID + 7] & 0x80:
-        half = get_u32(p, AT_DID + 4) & 0x7FFFFFFF
-        at = 0
+    if p[DID_OFFSET + 7] & 0x80:
+        half = get_u32(p, DID_OFFSET + 4) & 0x7FFFFFFF
+        offset = 0
         while half > 15:
-            out[at] = HEX_DIGITS[half & 15]
+            out[offset] = HEX_DIGITS[half & 15]
             half >>= 4
-            at += 1
-        out[at] = HEX_DIGITS[half]
-        out[at + 1] = ord(".")
-        at += 2
-        half = get_u32(p, AT_DID)
+            offset += 1
+        out[offset] = HEX_DIGITS[half]
+        out[offset + 1] = ord(".")
+        offset += 2
+        half = get_u32(p, DID_OFFSET)
         while half > 15:
-            out[at] = HEX_DIGITS[half & 15]
+            out[offset] = HEX_DIGITS[half & 15]
             half >>= 4
-            at += 1
-        out[at] = HEX_DIGITS[half]
-        text = out[: at + 1]
+            offset += 1
+        out[offset] = HEX_DIGITS[half]
+        text = out[: offset + 1]
         return text if cython.compiled else bytes(text)  # type: ignore[return-value]
-    at = _put_hex(out, MAX_DID_TEXT_BYTES, get_u64(p, AT_DID)) - 1
-    out[at] = ord(".")
-    at = _put_hex(out, at, get_u32(p, AT_EPOCH)) - 1
-    out[at] = ord(".")
-    at = _put_hex(out, at, get_u16(p, AT_NODE))
-    text = out[at:MAX_DID_TEXT_BYTES]
+    offset = _put_hex(out, MAX_DID_TEXT_BYTES, get_u64(p, DID_OFFSET)) - 1
+    out[offset] = ord(".")
+    offset = _put_hex(out, offset, get_u32(p, EPOCH_OFFSET)) - 1
+    out[offset] = ord(".")
+    offset = _put_hex(out, offset, get_u16(p, NODE_OFFSET))
+    text = out[offset:MAX_DID_TEXT_BYTES]
     return text if cython.compiled else bytes(text)  # type: ignore[return-value]
 
 
@@ -174,17 +174,17 @@ def _put_hex(p: bytearray, end: int, value: int) -> int:
 def read_dialog_string(payload: bytes, field: int) -> bytes:
     """Return the dialog-level string with index `field` from an encoded record."""
     p = payload
-    start = HEADER_BYTES + p[AT_LEGS] * LEG_BYTES
+    start = HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES
     for before in range(field):
-        start += get_u16(p, AT_LENGTHS + 2 * before)
-    end = start + get_u16(p, AT_LENGTHS + 2 * field)
+        start += get_u16(p, STRING_LENGTHS_OFFSET + 2 * before)
+    end = start + get_u16(p, STRING_LENGTHS_OFFSET + 2 * field)
     return p[start:end] if end <= len(payload) else b""
 
 
 def read_leg_string(payload: bytes, leg: int, field: int) -> bytes:
     """Return the string with index `field` of the leg whose header is at offset `leg`."""
     p = payload
-    start = HEADER_BYTES + p[AT_LEGS] * LEG_BYTES + get_u32(p, leg + LEG_STRINGS_OFFSET)
+    start = HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES + get_u32(p, leg + LEG_STRINGS_OFFSET)
     for before in range(field):
         start += get_u16(p, leg + LEG_LENGTHS + 2 * before)
     return p[start : start + get_u16(p, leg + LEG_LENGTHS + 2 * field)]
@@ -195,17 +195,17 @@ def find_leg_offset(payload: bytes, tag: bytes) -> int:
     p = payload
     t = tag
     length = len(tag)
-    strings = HEADER_BYTES + p[AT_LEGS] * LEG_BYTES
-    at = HEADER_BYTES
-    while at < strings:
-        if get_u16(p, at + LEG_LENGTHS + 2 * LEG_TAG) == length:
-            start = strings + get_u32(p, at + LEG_STRINGS_OFFSET)
+    strings = HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES
+    offset = HEADER_BYTES
+    while offset < strings:
+        if get_u16(p, offset + LEG_LENGTHS + 2 * LEG_TAG) == length:
+            start = strings + get_u32(p, offset + LEG_STRINGS_OFFSET)
             index = 0
             while index < length and p[start + index] == t[index]:
                 index += 1
             if index == length:
-                return at
-        at += LEG_BYTES
+                return offset
+        offset += LEG_BYTES
     return -1
 
 
@@ -226,24 +226,24 @@ def new_dialog_record(
     record = zeroed_buffer(size)
     p = record
     p[0] = FORMAT
-    p[AT_STATE] = 1
-    put_bytes(p, AT_DID, did, 0, DID_END - AT_DID)
-    put_u64(p, AT_VERSION, version)
-    put_u64(p, AT_CREATED, now_ms)
-    put_u32(p, AT_LIFETIME, lifetime)
-    put_u32(p, AT_NEXT_CHECK, next_check_at)
-    put_u32(p, AT_FLAGS, flags)
-    put_u32(p, AT_INVITE_CSEQ, cseq)
-    put_u32(p, AT_BRANCH_HASH, branch)
-    put_u16(p, AT_OWNER_NODE, owner)
-    put_u32(p, AT_LENGTH, size)
-    at = AT_LENGTHS
+    p[STATE_OFFSET] = 1
+    put_bytes(p, DID_OFFSET, did, 0, DID_END - DID_OFFSET)
+    put_u64(p, VERSION_OFFSET, version)
+    put_u64(p, CREATED_MS_OFFSET, now_ms)
+    put_u32(p, LIFETIME_OFFSET, lifetime)
+    put_u32(p, NEXT_CHECK_OFFSET, next_check_at)
+    put_u32(p, FLAGS_OFFSET, flags)
+    put_u32(p, INVITE_CSEQ_OFFSET, cseq)
+    put_u32(p, BRANCH_HASH_OFFSET, branch)
+    put_u16(p, OWNER_NODE_OFFSET, owner)
+    put_u32(p, RECORD_LENGTH_OFFSET, size)
+    offset = STRING_LENGTHS_OFFSET
     end = HEADER_BYTES
     for text in strings:
         length = len(text)
-        put_u16(p, at, length)
+        put_u16(p, offset, length)
         put_bytes(p, end, text, 0, length)
-        at += 2
+        offset += 2
         end += length
     return frozen_copy(record)
 
@@ -281,7 +281,7 @@ def mutable_copy_with_added_leg(
 ) -> bytearray:
     """Return a mutable copy of an encoded record with one more callee leg."""
     p = payload
-    legs = p[AT_LEGS]
+    legs = p[LEG_COUNT_OFFSET]
     leg = HEADER_BYTES + legs * LEG_BYTES
     size = len(payload)
     strings = (tag, contact, routes, socket, destination, NO_SDP, real_address)
@@ -290,19 +290,19 @@ def mutable_copy_with_added_leg(
     q = grown
     put_bytes(q, 0, payload, 0, leg)
     put_bytes(q, leg + LEG_BYTES, payload, leg, size - leg)
-    q[AT_LEGS] = legs + 1
-    put_u32(q, AT_LENGTH, end)
+    q[LEG_COUNT_OFFSET] = legs + 1
+    put_u32(q, RECORD_LENGTH_OFFSET, end)
     q[leg + LEG_STATE] = state
     put_u32(q, leg + LEG_CALLER_CSEQ, cseq)
     put_u64(q, leg + LEG_ANSWERED, answered_ms)
     put_u32(q, leg + LEG_STRINGS_OFFSET, size - leg)
-    at = leg + LEG_LENGTHS
+    offset = leg + LEG_LENGTHS
     end = size + LEG_BYTES
     for text in strings:
         length = len(text)
-        put_u16(q, at, length)
+        put_u16(q, offset, length)
         put_bytes(q, end, text, 0, length)
-        at += 2
+        offset += 2
         end += length
     return grown
 
@@ -310,16 +310,16 @@ def mutable_copy_with_added_leg(
 def copy_with_dialog_string(payload: bytes, field: int, value: bytes) -> bytes:
     """Return a copy of an encoded record with one dialog-level string replaced."""
     p = payload
-    start = HEADER_BYTES + p[AT_LEGS] * LEG_BYTES
+    start = HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES
     for before in range(field):
-        start += get_u16(p, AT_LENGTHS + 2 * before)
-    return _replace_string(payload, AT_LENGTHS + 2 * field, start, value)
+        start += get_u16(p, STRING_LENGTHS_OFFSET + 2 * before)
+    return _replace_string(payload, STRING_LENGTHS_OFFSET + 2 * field, start, value)
 
 
 def copy_with_leg_string(payload: bytes, leg: int, field: int, value: bytes) -> bytes:
     """Return a copy of an encoded record with one string of a leg replaced."""
     p = payload
-    start = HEADER_BYTES + p[AT_LEGS] * LEG_BYTES + get_u32(p, leg + LEG_STRINGS_OFFSET)
+    start = HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES + get_u32(p, leg + LEG_STRINGS_OFFSET)
     for before in range(field):
         start += get_u16(p, leg + LEG_LENGTHS + 2 * before)
     return _replace_string(payload, leg + LEG_LENGTHS + 2 * field, start, value)
@@ -337,14 +337,14 @@ def _replace_string(payload: bytes, length_at: int, start: int, value: bytes) ->
     put_bytes(q, start, value, 0, length)
     put_bytes(q, start + length, payload, start + old, size - start - old)
     put_u16(q, length_at, length)
-    put_u32(q, AT_LENGTH, size + length - old)
-    strings = HEADER_BYTES + p[AT_LEGS] * LEG_BYTES
-    at = HEADER_BYTES
-    while at < strings:
-        if length_at < at:  # strings are stored in the same order as their length fields
-            offset = get_u32(p, at + LEG_STRINGS_OFFSET)
-            put_u32(q, at + LEG_STRINGS_OFFSET, offset + length - old)
-        at += LEG_BYTES
+    put_u32(q, RECORD_LENGTH_OFFSET, size + length - old)
+    strings = HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES
+    position = HEADER_BYTES
+    while position < strings:
+        if length_at < position:  # strings are stored in the same order as their length fields
+            offset = get_u32(p, position + LEG_STRINGS_OFFSET)
+            put_u32(q, position + LEG_STRINGS_OFFSET, offset + length - old)
+        position += LEG_BYTES
     return frozen_copy(grown)
 
 
@@ -370,14 +370,14 @@ def _checked_length(text: bytes) -> int:
 def end_all_legs(draft: bytearray, reason: int, ended_ms: int) -> None:
     """Mark a call as ended, together with all its remaining legs, including ringing ones."""
     p = draft
-    at = HEADER_BYTES
-    while at < HEADER_BYTES + p[AT_LEGS] * LEG_BYTES:
-        if p[at + LEG_STATE] != DELETED:
-            draft[at + LEG_STATE] = DELETED
-            if not p[at + LEG_FLAGS] & LEG_HAS_BYE:  # a peer with the 2xx needs the BYE's time
-                put_u64(p, at + LEG_ENDED, ended_ms)
-                put_u16(p, at + LEG_END_REASON, reason)
-        at += LEG_BYTES
-    draft[AT_STATE] = DELETED
-    put_u64(p, AT_ENDED, ended_ms)
-    put_u16(p, AT_END_REASON, reason)
+    offset = HEADER_BYTES
+    while offset < HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES:
+        if p[offset + LEG_STATE] != DELETED:
+            draft[offset + LEG_STATE] = DELETED
+            if not p[offset + LEG_FLAGS] & LEG_HAS_BYE:  # a peer with the 2xx needs the BYE's time
+                put_u64(p, offset + LEG_ENDED, ended_ms)
+                put_u16(p, offset + LEG_END_REASON, reason)
+        offset += LEG_BYTES
+    draft[STATE_OFFSET] = DELETED
+    put_u64(p, ENDED_MS_OFFSET, ended_ms)
+    put_u16(p, END_REASON_OFFSET, reason)

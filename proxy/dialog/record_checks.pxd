@@ -5,8 +5,8 @@ from proxy.shm.packed cimport get_u16, get_u32, get_u64
 from proxy.shm.named_values cimport count_valid_pairs
 from proxy.sip.grammar cimport find_byte
 
-cdef int AT_CREATED, AT_END_REASON, AT_INVITE_CSEQ, AT_LEGS, AT_LENGTHS
-cdef int AT_PROFILES, HEADER_BYTES, LEG_BYTES, LEG_ANSWERED, LEG_STRINGS_OFFSET, LEG_END_REASON
+cdef int CREATED_MS_OFFSET, END_REASON_OFFSET, INVITE_CSEQ_OFFSET, LEG_COUNT_OFFSET, STRING_LENGTHS_OFFSET
+cdef int PROFILE_COUNT_OFFSET, HEADER_BYTES, LEG_BYTES, LEG_ANSWERED, LEG_STRINGS_OFFSET, LEG_END_REASON
 cdef int EXTENSIONS, LEG_EXTENSIONS, LEG_LENGTHS, LEG_SDP, PROFILES, SDP, VARIABLES
 cdef int CALL_ID_BYTES, MAX_EXTENSION_BYTES, TAG_BYTES
 cdef int MAX_DIALOG_LEGS, MAX_DIALOG_PROFILES, PROFILE_NAME_BYTES, PROFILE_VALUE_BYTES
@@ -17,13 +17,13 @@ cdef unsigned int HIGHEST_CSEQ
 cdef tuple MAX_STRING_LENGTHS, MAX_LEG_STRING_LENGTHS, LEG_CSEQ_OFFSETS
 
 cpdef bint is_valid_dialog_entry(bytes key, bytes payload) except -1
-@cython.locals(p="const unsigned char *", start=Py_ssize_t, end=Py_ssize_t, part=int, most=int)
+@cython.locals(p="const unsigned char *", start=Py_ssize_t, end=Py_ssize_t, part=int, max_bytes=int)
 cpdef bint is_valid_dialog_key(bytes key) except -1
 @cython.locals(p="const unsigned char *", legs=int, start=Py_ssize_t, end=Py_ssize_t, field=int,
                leg=Py_ssize_t)
 cpdef bint is_valid_dialog_record(bytes payload) except -1
-@cython.locals(p="const unsigned char *", start=Py_ssize_t, end=Py_ssize_t, field=int, at=int)
+@cython.locals(p="const unsigned char *", start=Py_ssize_t, end=Py_ssize_t, field=int, offset=int)
 cdef bint _is_plausible_leg(bytes payload, Py_ssize_t leg) except -1
-cdef bint _are_valid_timestamps(bytes payload, Py_ssize_t at, int count) except -1
+cdef bint _are_valid_timestamps(bytes payload, Py_ssize_t offset, int count) except -1
 @cython.locals(p="const unsigned char *", index=Py_ssize_t)
 cpdef bint _is_header_safe(bytes payload, Py_ssize_t start, Py_ssize_t end) except -1

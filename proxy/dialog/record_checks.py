@@ -10,19 +10,17 @@ from __future__ import annotations
 import cython
 
 from proxy.dialog.layout import (
-    AT_CREATED,
-    AT_END_REASON,
-    AT_INVITE_CSEQ,
-    AT_LEGS,
-    AT_LENGTHS,
-    AT_PROFILES,
+    CREATED_MS_OFFSET,
+    END_REASON_OFFSET,
     EXTENSIONS,
     HEADER_BYTES,
+    INVITE_CSEQ_OFFSET,
     LEG_ANSWERED,
     LEG_BYTES,
     LEG_CALLER_CSEQ,
     LEG_CALLER_GENERATED_CSEQ,
     LEG_CALLER_SHIFT_BASE,
+    LEG_COUNT_OFFSET,
     LEG_CSEQ,
     LEG_CSEQ_SHIFT_BASE,
     LEG_END_REASON,
@@ -31,8 +29,10 @@ from proxy.dialog.layout import (
     LEG_LENGTHS,
     LEG_SDP,
     LEG_STRINGS_OFFSET,
+    PROFILE_COUNT_OFFSET,
     PROFILES,
     SDP,
+    STRING_LENGTHS_OFFSET,
     VARIABLES,
 )
 from proxy.dialog.record import is_record_well_formed
@@ -120,8 +120,8 @@ def is_valid_dialog_key(key: bytes) -> bool:
     while start <= len(key):
         end = find_byte(p, start, len(key), 0)
         end = len(key) if end < 0 else end
-        most = TAG_BYTES if part == 1 else CALL_ID_BYTES
-        if not 0 < end - start <= most or not _is_header_safe(key, start, end):
+        max_bytes = TAG_BYTES if part == 1 else CALL_ID_BYTES
+        if not 0 < end - start <= max_bytes or not _is_header_safe(key, start, end):
             return False
         start, part = end + 1, part + 1
     return 2 <= part <= 3
@@ -136,31 +136,31 @@ def is_valid_dialog_record(payload: bytes) -> bool:
     if not is_record_well_formed(payload):
         return False
     p = payload
-    legs = p[AT_LEGS]
-    if legs > MAX_DIALOG_LEGS or get_u16(p, AT_END_REASON) > MAX_END_REASON:
+    legs = p[LEG_COUNT_OFFSET]
+    if legs > MAX_DIALOG_LEGS or get_u16(p, END_REASON_OFFSET) > MAX_END_REASON:
         return False
     if (
-        not _are_valid_timestamps(payload, AT_CREATED, 3)
-        or get_u32(p, AT_INVITE_CSEQ) > HIGHEST_CSEQ
+        not _are_valid_timestamps(payload, CREATED_MS_OFFSET, 3)
+        or get_u32(p, INVITE_CSEQ_OFFSET) > HIGHEST_CSEQ
     ):
         return False
     start = HEADER_BYTES + legs * LEG_BYTES
     for field in range(EXTENSIONS):
-        end = start + get_u16(p, AT_LENGTHS + 2 * field)
+        end = start + get_u16(p, STRING_LENGTHS_OFFSET + 2 * field)
         if end - start > MAX_STRING_LENGTHS[field]:
             return False
         if field == VARIABLES:
             if count_valid_pairs(payload, start, end, MAX_NAME_BYTES, MAX_VARIABLES_BYTES) < 0:
                 return False
         elif field == PROFILES:
-            if p[AT_PROFILES] > MAX_DIALOG_PROFILES or p[AT_PROFILES] != count_valid_pairs(
-                payload, start, end, PROFILE_NAME_BYTES, PROFILE_VALUE_BYTES
-            ):
+            if p[PROFILE_COUNT_OFFSET] > MAX_DIALOG_PROFILES or p[
+                PROFILE_COUNT_OFFSET
+            ] != count_valid_pairs(payload, start, end, PROFILE_NAME_BYTES, PROFILE_VALUE_BYTES):
                 return False
         elif field != SDP and not _is_header_safe(payload, start, end):
             return False
         start = end
-    end = start + get_u16(p, AT_LENGTHS + 2 * EXTENSIONS)
+    end = start + get_u16(p, STRING_LENGTHS_OFFSET + 2 * EXTENSIONS)
     if (
         end <= len(payload)
         and count_valid_pairs(payload, start, end, MAX_NAME_BYTES, MAX_EXTENSION_BYTES) < 0
@@ -184,10 +184,10 @@ def _is_plausible_leg(payload: bytes, leg: int) -> bool:
         payload, leg + LEG_ANSWERED, 2
     ):
         return False
-    for at in LEG_CSEQ_OFFSETS:
-        if get_u32(p, leg + at) > HIGHEST_CSEQ:
+    for offset in LEG_CSEQ_OFFSETS:
+        if get_u32(p, leg + offset) > HIGHEST_CSEQ:
             return False
-    start = HEADER_BYTES + p[AT_LEGS] * LEG_BYTES + get_u32(p, leg + LEG_STRINGS_OFFSET)
+    start = HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES + get_u32(p, leg + LEG_STRINGS_OFFSET)
     for field in range(LEG_EXTENSIONS):
         end = start + get_u16(p, leg + LEG_LENGTHS + 2 * field)
         if end - start > MAX_LEG_STRING_LENGTHS[field]:
@@ -199,11 +199,11 @@ def _is_plausible_leg(payload: bytes, leg: int) -> bool:
     return count_valid_pairs(payload, start, end, MAX_NAME_BYTES, MAX_EXTENSION_BYTES) >= 0
 
 
-def _are_valid_timestamps(payload: bytes, at: int, count: int) -> bool:
-    """Return True if `count` millisecond timestamps at offset `at` fit into 32-bit seconds."""
-    while count > 0 and get_u64(payload, at) <= MAX_TIMESTAMP_MS:
+def _are_valid_timestamps(payload: bytes, offset: int, count: int) -> bool:
+    """Return True if `count` millisecond timestamps at `offset` fit into 32-bit seconds."""
+    while count > 0 and get_u64(payload, offset) <= MAX_TIMESTAMP_MS:
         count -= 1
-        at += 8
+        offset += 8
     return count == 0
 
 

@@ -12,20 +12,31 @@ NO_ANSWER: Final = b"no answer"
 NO_PHONE: Final = b"no phone"
 NO_GATEWAY: Final = b"no gateway"
 LIMIT: Final = b"limit "
-PIPE: Final = b"pipe "
+RATE_LIMIT: Final = b"pipe "
 PASSWORD: Final = b"password"
 OTHER_USER: Final = b"other user"
 DATABASE: Final = b"database"
 OVERLOAD: Final = b"overload"
 MEDIA: Final = b"media"
 REQUEST: Final = b"request"
-FAULT: Final = b"fault"
+INTERNAL_ERROR: Final = b"fault"
 POLICY: Final = b"policy"
 FORBIDDEN_TARGET: Final = b"forbidden target"
 FORBIDDEN_REFER: Final = b"forbidden REFER"  # only in the history: it ends no call
 
 REJECTION_SOURCES: Final = (
-    *(PHONE, GATEWAY, SERVER, NO_ANSWER, NO_PHONE, NO_GATEWAY, LIMIT, PIPE, PASSWORD, OTHER_USER),
-    *(DATABASE, OVERLOAD, MEDIA, REQUEST, FAULT, POLICY, FORBIDDEN_TARGET),
+    *(
+        PHONE,
+        GATEWAY,
+        SERVER,
+        NO_ANSWER,
+        NO_PHONE,
+        NO_GATEWAY,
+        LIMIT,
+        RATE_LIMIT,
+        PASSWORD,
+        OTHER_USER,
+    ),
+    *(DATABASE, OVERLOAD, MEDIA, REQUEST, INTERNAL_ERROR, POLICY, FORBIDDEN_TARGET),
 )
 REMOTE_SOURCES: Final = (PHONE, GATEWAY, SERVER)  # all other rejections come from this server

@@ -7,13 +7,13 @@ import cython
 from proxy.dialog.deadlines import BRIDGE_NOTIFY_TIMEOUT_S, BYE_TIMEOUT_S, MEDIA_RELEASE_TIMEOUT_S
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import (
-    AT_ENDED,
-    AT_FLAGS,
-    AT_STATE,
     BYES_PENDING,
     CDR_STARTED,
+    ENDED_MS_OFFSET,
+    FLAGS_OFFSET,
     HAS_BRIDGE_STATE,
     MEDIA,
+    STATE_OFFSET,
     WRITE_FAILED,
 )
 from proxy.dialog.states import DialogState
@@ -28,9 +28,9 @@ DELETED = int(DialogState.DELETED)
 def is_dialog_removable(payload: bytes, now: int, delete_delay: int) -> bool:
     """Return True if an ended dialog has been kept long enough to be deleted."""
     p = payload
-    if p[AT_STATE] != DELETED:
+    if p[STATE_OFFSET] != DELETED:
         return False
-    ended, flags = get_u64(p, AT_ENDED) // 1000, get_u32(p, AT_FLAGS)
+    ended, flags = get_u64(p, ENDED_MS_OFFSET) // 1000, get_u32(p, FLAGS_OFFSET)
     if flags & BYES_PENDING and now < ended + BYE_TIMEOUT_S:
         return False
     if flags & MEDIA and now < ended + MEDIA_RELEASE_TIMEOUT_S:
@@ -53,14 +53,14 @@ def finalize_ended_dialogs(dialogs: list[Dialog]) -> list[Dialog]:
 
 
 def _finalize_dialog(dialog: Dialog) -> bool:
-    flags = get_u32(dialog.encoded_record, AT_FLAGS)
+    flags = get_u32(dialog.encoded_record, FLAGS_OFFSET)
     if flags & CDR_STARTED:
         return True
     draft = mutable_copy(dialog.encoded_record)
-    put_u32(draft, AT_FLAGS, flags | CDR_STARTED)
+    put_u32(draft, FLAGS_OFFSET, flags | CDR_STARTED)
     payload = dialog.store.with_new_version(draft, dialog_record_version(dialog.encoded_record))
-    stamp = dialog.store.commit_record(dialog.key, dialog.stamp, payload)
-    if stamp <= WRITE_FAILED:
+    commit_stamp = dialog.store.commit_record(dialog.key, dialog.commit_stamp, payload)
+    if commit_stamp <= WRITE_FAILED:
         return False
-    dialog.encoded_record, dialog.stamp = payload, stamp
+    dialog.encoded_record, dialog.commit_stamp = payload, commit_stamp
     return True

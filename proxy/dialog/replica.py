@@ -36,26 +36,17 @@ from proxy.dialog.clock_steps import ANSWER_STEP_FIELD, END_STEP_FIELD
 from proxy.dialog.ended_call import steady_time
 from proxy.dialog.fields import copy_with_extension, read_extension
 from proxy.dialog.layout import (
-    AT_ANSWERED,
-    AT_BRANCH_HASH,
-    AT_CREATED,
-    AT_DID,
-    AT_FLAGS,
-    AT_INVITE_CSEQ,
-    AT_LEGS,
-    AT_LENGTH,
-    AT_LENGTHS,
-    AT_NEXT_CHECK,
-    AT_NODE,
-    AT_OWNER_NODE,
-    AT_PROFILES,
-    AT_STATE,
-    AT_VERSION,
+    ANSWERED_MS_OFFSET,
+    BRANCH_HASH_OFFSET,
     CDR_STARTED,
     CDR_WRITTEN,
+    CREATED_MS_OFFSET,
+    DID_OFFSET,
     END_INFERRED,
     ENDED_WHILE_ISOLATED,
+    FLAGS_OFFSET,
     HEADER_BYTES,
+    INVITE_CSEQ_OFFSET,
     LEG_ANSWERED,
     LEG_BYTES,
     LEG_CALLER_CSEQ,
@@ -63,6 +54,7 @@ from proxy.dialog.layout import (
     LEG_CALLER_PREV_SHIFT,
     LEG_CALLER_SHIFT_BASE,
     LEG_CONTACT,
+    LEG_COUNT_OFFSET,
     LEG_CSEQ,
     LEG_CSEQ_SHIFT_BASE,
     LEG_DESTINATION,
@@ -82,7 +74,15 @@ from proxy.dialog.layout import (
     LEG_TAG,
     LEG_WITHOUT_2XX,
     NEVER,
+    NEXT_CHECK_OFFSET,
+    NODE_OFFSET,
+    OWNER_NODE_OFFSET,
+    PROFILE_COUNT_OFFSET,
+    RECORD_LENGTH_OFFSET,
+    STATE_OFFSET,
     STRING_COUNT,
+    STRING_LENGTHS_OFFSET,
+    VERSION_OFFSET,
 )
 from proxy.dialog.outcome import compare_outcomes
 from proxy.dialog.record import (
@@ -132,56 +132,56 @@ def make_dialog_tombstone(payload: bytes) -> bytearray:
     """Return a mutable tombstone for an ended dialog: only its header, marked as finished."""
     draft = bytearray(payload[:HEADER_BYTES])
     p = draft
-    p[AT_LEGS] = 0
-    p[AT_PROFILES] = 0
-    put_u32(p, AT_LENGTH, HEADER_BYTES)
-    put_u32(p, AT_NEXT_CHECK, NO_NEXT_CHECK)
-    put_u32(p, AT_FLAGS, get_u32(p, AT_FLAGS) | TOMBSTONE_FLAGS)
+    p[LEG_COUNT_OFFSET] = 0
+    p[PROFILE_COUNT_OFFSET] = 0
+    put_u32(p, RECORD_LENGTH_OFFSET, HEADER_BYTES)
+    put_u32(p, NEXT_CHECK_OFFSET, NO_NEXT_CHECK)
+    put_u32(p, FLAGS_OFFSET, get_u32(p, FLAGS_OFFSET) | TOMBSTONE_FLAGS)
     for field in range(STRING_COUNT):
-        put_u16(p, AT_LENGTHS + 2 * field, 0)
+        put_u16(p, STRING_LENGTHS_OFFSET + 2 * field, 0)
     return draft
 
 
 def is_dialog_tombstone(payload: bytes) -> bool:
     """Return True if a record is a tombstone: the dialog has ended and its CDR is written."""
     p = payload
-    return p[AT_STATE] == DELETED and get_u32(p, AT_FLAGS) & CDR_WRITTEN != 0
+    return p[STATE_OFFSET] == DELETED and get_u32(p, FLAGS_OFFSET) & CDR_WRITTEN != 0
 
 
-def is_peer_record_newer(theirs: bytes, ours: bytes) -> bool:
-    """Return True if the peer's record `theirs` wins over the local record `ours`."""
-    did = read_dialog_id(theirs)
-    our_did = read_dialog_id(ours)
-    if did == our_did or not _is_same_call(theirs, ours):
-        left = get_u64(theirs, AT_CREATED)
-        right = get_u64(ours, AT_CREATED)
+def is_peer_record_newer(remote: bytes, local: bytes) -> bool:
+    """Return True if the peer's record `remote` wins over the local record `local`."""
+    did = read_dialog_id(remote)
+    our_did = read_dialog_id(local)
+    if did == our_did or not _is_same_call(remote, local):
+        left = get_u64(remote, CREATED_MS_OFFSET)
+        right = get_u64(local, CREATED_MS_OFFSET)
         if left != right:
-            if _is_answer_of_same_invite(theirs, ours) or _is_answer_of_same_invite(ours, theirs):
-                return get_u64(theirs, AT_ANSWERED) > 0
+            if _is_answer_of_same_invite(remote, local) or _is_answer_of_same_invite(local, remote):
+                return get_u64(remote, ANSWERED_MS_OFFSET) > 0
             return left > right
         if did != our_did:
             return did > our_did
-    elif theirs[AT_STATE] + ours[AT_STATE] == UNCONFIRMED + EARLY:
-        return theirs[AT_STATE] == EARLY
-    better = compare_outcomes(theirs, ours)
-    if better:
-        return better > 0
-    left = cdr_progress_rank(theirs)
-    right = cdr_progress_rank(ours)
+    elif remote[STATE_OFFSET] + local[STATE_OFFSET] == UNCONFIRMED + EARLY:
+        return remote[STATE_OFFSET] == EARLY
+    outcome_order = compare_outcomes(remote, local)
+    if outcome_order:
+        return outcome_order > 0
+    left = cdr_progress_rank(remote)
+    right = cdr_progress_rank(local)
     if left != right:
         return left > right
-    is_other_owner = get_u16(theirs, AT_OWNER_NODE) != get_u16(ours, AT_OWNER_NODE)
-    if is_other_owner and _is_bridged(theirs) != _is_bridged(ours):
-        return _is_bridged(theirs)
-    left = get_u64(theirs, AT_VERSION)
-    right = get_u64(ours, AT_VERSION)
+    is_other_owner = get_u16(remote, OWNER_NODE_OFFSET) != get_u16(local, OWNER_NODE_OFFSET)
+    if is_other_owner and _is_bridged(remote) != _is_bridged(local):
+        return _is_bridged(remote)
+    left = get_u64(remote, VERSION_OFFSET)
+    right = get_u64(local, VERSION_OFFSET)
     if left != right:
         return left > right
-    left = get_u16(theirs, AT_OWNER_NODE)
-    right = get_u16(ours, AT_OWNER_NODE)
+    left = get_u16(remote, OWNER_NODE_OFFSET)
+    right = get_u16(local, OWNER_NODE_OFFSET)
     if left != right:
         return left > right
-    return theirs > ours
+    return remote > local
 
 
 def _is_bridged(payload: bytes) -> bool:
@@ -189,30 +189,34 @@ def _is_bridged(payload: bytes) -> bool:
     return len(read_extension(payload, b"joined")) > 0
 
 
-def _is_same_call(theirs: bytes, ours: bytes) -> bool:
+def _is_same_call(remote: bytes, local: bytes) -> bool:
     """Return True if two records belong to the same INVITE, even if two nodes handled it."""
-    number = get_u64(theirs, AT_DID)
-    if number != get_u64(ours, AT_DID):
+    number = get_u64(remote, DID_OFFSET)
+    if number != get_u64(local, DID_OFFSET):
         return False
-    return theirs[AT_DID + 7] & 0x80 != 0 or read_dialog_id(theirs) == read_dialog_id(ours)
+    return remote[DID_OFFSET + 7] & 0x80 != 0 or read_dialog_id(remote) == read_dialog_id(local)
 
 
 def _is_answer_of_same_invite(answered: bytes, other: bytes) -> bool:
     """Return True if two nodes have each routed a copy of one INVITE, and one saw it answered."""
     p, q = answered, other
-    if not get_u64(p, AT_ANSWERED) or get_u64(q, AT_ANSWERED) or not get_u32(p, AT_BRANCH_HASH):
+    if (
+        not get_u64(p, ANSWERED_MS_OFFSET)
+        or get_u64(q, ANSWERED_MS_OFFSET)
+        or not get_u32(p, BRANCH_HASH_OFFSET)
+    ):
         return False
     return (
-        get_u16(p, AT_NODE) != get_u16(q, AT_NODE)
-        and get_u32(p, AT_BRANCH_HASH) == get_u32(q, AT_BRANCH_HASH)
-        and get_u32(p, AT_INVITE_CSEQ) == get_u32(q, AT_INVITE_CSEQ)
-        and get_u64(q, AT_CREATED) < get_u64(p, AT_CREATED) + RETRANSMISSION_WINDOW_MS
+        get_u16(p, NODE_OFFSET) != get_u16(q, NODE_OFFSET)
+        and get_u32(p, BRANCH_HASH_OFFSET) == get_u32(q, BRANCH_HASH_OFFSET)
+        and get_u32(p, INVITE_CSEQ_OFFSET) == get_u32(q, INVITE_CSEQ_OFFSET)
+        and get_u64(q, CREATED_MS_OFFSET) < get_u64(p, CREATED_MS_OFFSET) + RETRANSMISSION_WINDOW_MS
     )
 
 
 def cdr_progress_rank(payload: bytes) -> int:
     """Return 2 if a call's CDR is written, 1 if it is being written, and otherwise 0."""
-    flags = get_u32(payload, AT_FLAGS)
+    flags = get_u32(payload, FLAGS_OFFSET)
     return 2 if flags & CDR_WRITTEN else 1 if flags & CDR_STARTED else 0
 
 
@@ -223,22 +227,27 @@ def _add_answer_details(winner: bytes, loser: bytes) -> bytes:
     have an answer time, the earlier one is used, because the later is that of a retransmission.
     """
     w, p = winner, loser
-    if not (get_u64(w, AT_ANSWERED) and get_u64(p, AT_ANSWERED) and w[AT_LEGS] and p[AT_LEGS]):
+    if not (
+        get_u64(w, ANSWERED_MS_OFFSET)
+        and get_u64(p, ANSWERED_MS_OFFSET)
+        and w[LEG_COUNT_OFFSET]
+        and p[LEG_COUNT_OFFSET]
+    ):
         return winner
-    if get_u32(w, AT_FLAGS) & CDR_STARTED or not _is_same_call(winner, loser):
+    if get_u32(w, FLAGS_OFFSET) & CDR_STARTED or not _is_same_call(winner, loser):
         return winner
-    at = HEADER_BYTES
-    while at < HEADER_BYTES + p[AT_LEGS] * LEG_BYTES:
-        if get_u64(p, at + LEG_ANSWERED):
-            leg = find_leg_offset(winner, read_leg_string(loser, at, LEG_TAG))
-            if leg >= 0 and winner[leg + LEG_FLAGS] & ~p[at + LEG_FLAGS] & LEG_WITHOUT_2XX:
-                winner = _copy_answer_details(winner, leg, loser, at)
+    offset = HEADER_BYTES
+    while offset < HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES:
+        if get_u64(p, offset + LEG_ANSWERED):
+            leg = find_leg_offset(winner, read_leg_string(loser, offset, LEG_TAG))
+            if leg >= 0 and winner[leg + LEG_FLAGS] & ~p[offset + LEG_FLAGS] & LEG_WITHOUT_2XX:
+                winner = _copy_answer_details(winner, leg, loser, offset)
             if leg >= 0 and get_u64(winner, leg + LEG_ANSWERED) not in (
                 0,
-                get_u64(p, at + LEG_ANSWERED),
+                get_u64(p, offset + LEG_ANSWERED),
             ):
-                winner = _with_earlier_answer(winner, leg, loser, at)
-        at += LEG_BYTES
+                winner = _with_earlier_answer(winner, leg, loser, offset)
+        offset += LEG_BYTES
     return winner
 
 
@@ -247,8 +256,8 @@ def _with_earlier_answer(winner: bytes, leg: int, loser: bytes, loser_leg: int) 
 
     `leg` and `loser_leg` are the leg's offsets in `winner` and in the discarded replica `loser`.
     """
-    theirs = steady_time(loser, loser_leg + LEG_ANSWERED, ANSWER_STEP_FIELD)
-    if theirs >= steady_time(winner, leg + LEG_ANSWERED, ANSWER_STEP_FIELD):
+    remote = steady_time(loser, loser_leg + LEG_ANSWERED, ANSWER_STEP_FIELD)
+    if remote >= steady_time(winner, leg + LEG_ANSWERED, ANSWER_STEP_FIELD):
         return winner
     is_given_up = (
         loser[loser_leg + LEG_STATE] == DELETED and not loser[loser_leg + LEG_FLAGS] & LEG_HAS_BYE
@@ -257,9 +266,9 @@ def _with_earlier_answer(winner: bytes, leg: int, loser: bytes, loser_leg: int) 
         return winner  # a new answer has revived the call
     draft = mutable_copy(winner)
     put_u64(draft, leg + LEG_ANSWERED, get_u64(loser, loser_leg + LEG_ANSWERED))
-    if get_u64(winner, AT_ANSWERED) != get_u64(winner, leg + LEG_ANSWERED):
+    if get_u64(winner, ANSWERED_MS_OFFSET) != get_u64(winner, leg + LEG_ANSWERED):
         return frozen_copy(draft)
-    put_u64(draft, AT_ANSWERED, get_u64(loser, loser_leg + LEG_ANSWERED))
+    put_u64(draft, ANSWERED_MS_OFFSET, get_u64(loser, loser_leg + LEG_ANSWERED))
     return copy_with_extension(
         frozen_copy(draft), ANSWER_STEP_FIELD, read_extension(loser, ANSWER_STEP_FIELD)
     )
@@ -291,34 +300,40 @@ def _merge_leg_progress(winner: bytes, loser: bytes) -> bytes:
     have the lower version, because of its clock or because the other node made a later change.
     """
     p = loser
-    if winner[AT_STATE] == DELETED or p[AT_LEGS] == 0 or not _is_same_call(winner, loser):
+    if (
+        winner[STATE_OFFSET] == DELETED
+        or p[LEG_COUNT_OFFSET] == 0
+        or not _is_same_call(winner, loser)
+    ):
         return winner
-    if get_u32(p, AT_FLAGS) & ENDED_WHILE_ISOLATED:
+    if get_u32(p, FLAGS_OFFSET) & ENDED_WHILE_ISOLATED:
         return winner
     winner = _add_hung_up_legs(winner, loser)
     w = winner
     draft = None
-    at = HEADER_BYTES
-    while at < HEADER_BYTES + p[AT_LEGS] * LEG_BYTES:
-        leg = find_leg_offset(winner, read_leg_string(loser, at, LEG_TAG))
+    offset = HEADER_BYTES
+    while offset < HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES:
+        leg = find_leg_offset(winner, read_leg_string(loser, offset, LEG_TAG))
         if leg >= 0:
             is_further = (
-                p[at + LEG_STATE] >= CONFIRMED or p[at + LEG_FLAGS] & LEG_HAS_BYE != 0
-            ) and _has_later_leg_state(w, leg, p, at)
-            if is_further or _has_higher_cseq(w, leg, p, at):
+                p[offset + LEG_STATE] >= CONFIRMED or p[offset + LEG_FLAGS] & LEG_HAS_BYE != 0
+            ) and _has_later_leg_state(w, leg, p, offset)
+            if is_further or _has_higher_cseq(w, leg, p, offset):
                 if draft is None:
                     draft = mutable_copy(winner)
-                _copy_higher_cseqs(draft, leg, p, at)
+                _copy_higher_cseqs(draft, leg, p, offset)
                 if is_further:
-                    _copy_leg_progress(draft, leg, p, at)
-        at += LEG_BYTES
+                    _copy_leg_progress(draft, leg, p, offset)
+        offset += LEG_BYTES
     if draft is None or frozen_copy(draft) == winner:
         return winner
     _derive_state_from_legs(draft)
-    if draft[AT_STATE] != DELETED:
+    if draft[STATE_OFFSET] != DELETED:
         return frozen_copy(draft)
-    if get_u64(p, AT_ANSWERED):
-        put_u32(draft, AT_FLAGS, get_u32(w, AT_FLAGS) | get_u32(p, AT_FLAGS) & END_INFERRED)
+    if get_u64(p, ANSWERED_MS_OFFSET):
+        put_u32(
+            draft, FLAGS_OFFSET, get_u32(w, FLAGS_OFFSET) | get_u32(p, FLAGS_OFFSET) & END_INFERRED
+        )
     return copy_with_extension(
         frozen_copy(draft), END_STEP_FIELD, read_extension(loser, END_STEP_FIELD)
     )
@@ -347,9 +362,9 @@ def _copy_higher_cseqs(draft: bytearray, leg: int, loser: bytes, loser_leg: int)
         put_u32(
             draft, leg + last, max(get_u32(draft, leg + last), get_u32(loser, loser_leg + last))
         )
-        ours, theirs = get_u32(draft, leg + generated), get_u32(loser, loser_leg + generated)
-        shifts = ours - get_u32(draft, leg + base), theirs - get_u32(loser, loser_leg + base)
-        if (shifts[1], theirs) > (shifts[0], ours):
+        local, remote = get_u32(draft, leg + generated), get_u32(loser, loser_leg + generated)
+        shifts = local - get_u32(draft, leg + base), remote - get_u32(loser, loser_leg + base)
+        if (shifts[1], remote) > (shifts[0], local):
             for field in (generated, base, previous):
                 put_u32(draft, leg + field, get_u32(loser, loser_leg + field))
     return 0
@@ -362,27 +377,27 @@ def _add_hung_up_legs(winner: bytes, loser: bytes) -> bytes:
     such a leg may still be on its way to the winner's node.
     """
     p = loser
-    at = HEADER_BYTES
-    while at < HEADER_BYTES + p[AT_LEGS] * LEG_BYTES:
-        tag = read_leg_string(loser, at, LEG_TAG)
+    offset = HEADER_BYTES
+    while offset < HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES:
+        tag = read_leg_string(loser, offset, LEG_TAG)
         if (
-            p[at + LEG_FLAGS] & LEG_HAS_BYE
-            and winner[AT_LEGS] < MAX_DIALOG_LEGS
+            p[offset + LEG_FLAGS] & LEG_HAS_BYE
+            and winner[LEG_COUNT_OFFSET] < MAX_DIALOG_LEGS
             and find_leg_offset(winner, tag) < 0
         ):
             winner = copy_with_added_leg(
                 winner,
                 EARLY,
-                get_u32(p, at + LEG_CALLER_CSEQ),
+                get_u32(p, offset + LEG_CALLER_CSEQ),
                 0,
                 tag,
-                read_leg_string(loser, at, LEG_CONTACT),
-                read_leg_string(loser, at, LEG_ROUTES),
-                read_leg_string(loser, at, LEG_SOCKET),
-                read_leg_string(loser, at, LEG_DESTINATION),
-                read_leg_string(loser, at, LEG_REAL_ADDRESS),
+                read_leg_string(loser, offset, LEG_CONTACT),
+                read_leg_string(loser, offset, LEG_ROUTES),
+                read_leg_string(loser, offset, LEG_SOCKET),
+                read_leg_string(loser, offset, LEG_DESTINATION),
+                read_leg_string(loser, offset, LEG_REAL_ADDRESS),
             )
-        at += LEG_BYTES
+        offset += LEG_BYTES
     return winner
 
 
@@ -426,24 +441,24 @@ def _derive_state_from_legs(draft: bytearray) -> int:
     The call ends when its last answered leg has ended.
     """
     p = draft
-    if not get_u64(p, AT_ANSWERED):
+    if not get_u64(p, ANSWERED_MS_OFFSET):
         return 0
     most, last = 0, HEADER_BYTES
-    at = HEADER_BYTES
-    while at < HEADER_BYTES + p[AT_LEGS] * LEG_BYTES:
-        state = p[at + LEG_STATE]
+    offset = HEADER_BYTES
+    while offset < HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES:
+        state = p[offset + LEG_STATE]
         if state in (CONFIRMED_NA, CONFIRMED):
             most = max(most, state)
-        is_later = get_u64(p, at + LEG_ENDED) > get_u64(p, last + LEG_ENDED)
-        if get_u64(p, at + LEG_ANSWERED) and (is_later or not get_u64(p, last + LEG_ANSWERED)):
-            last = at
-        at += LEG_BYTES
+        is_later = get_u64(p, offset + LEG_ENDED) > get_u64(p, last + LEG_ENDED)
+        if get_u64(p, offset + LEG_ANSWERED) and (is_later or not get_u64(p, last + LEG_ANSWERED)):
+            last = offset
+        offset += LEG_BYTES
     if most:
-        draft[AT_STATE] = most
+        draft[STATE_OFFSET] = most
         return 0
     ended_ms, reason = get_u64(p, last + LEG_ENDED), get_u16(p, last + LEG_END_REASON)
     end_all_legs(draft, reason, ended_ms)
-    put_u32(draft, AT_NEXT_CHECK, ended_ms // 1000 + MERGED_END_LINGER_S)
+    put_u32(draft, NEXT_CHECK_OFFSET, ended_ms // 1000 + MERGED_END_LINGER_S)
     return 0
 
 
@@ -456,52 +471,58 @@ class DialogCodec(RecordCodec):
 
     def is_valid_body(self, body: bytes) -> bool:
         """Return True if `body` is a valid dialog record or a header-only tombstone."""
-        if not is_valid_dialog_record(body) or get_u64(body, AT_VERSION) == 0:
+        if not is_valid_dialog_record(body) or get_u64(body, VERSION_OFFSET) == 0:
             return False
-        if get_u16(body, AT_OWNER_NODE) == 0 or get_u16(body, AT_NODE) == 0:
+        if get_u16(body, OWNER_NODE_OFFSET) == 0 or get_u16(body, NODE_OFFSET) == 0:
             return False
-        flags = get_u32(body, AT_FLAGS)
+        flags = get_u32(body, FLAGS_OFFSET)
         if flags & CDR_WRITTEN:
             return (
                 flags & CDR_STARTED != 0 and is_dialog_tombstone(body) and len(body) == HEADER_BYTES
             )
-        return flags & CDR_STARTED == 0 or body[AT_STATE] == DELETED
+        return flags & CDR_STARTED == 0 or body[STATE_OFFSET] == DELETED
 
     def highest_version(self, body: bytes) -> int:
         """Return the record's version."""
-        return get_u64(body, AT_VERSION)
+        return get_u64(body, VERSION_OFFSET)
 
     def compute_fingerprints(self, body: bytes) -> int:
         """Compute the fingerprint of a dialog record, which nodes use to compare their data.
 
-        The result is stored in `RecordCodec.live_fingerprint`, or in `RecordCodec.dead_fingerprint`
-        if the dialog has ended.
+        The result is stored in `RecordCodec.live_fingerprint`, or in
+        `RecordCodec.tombstone_fingerprint` if the dialog has ended.
         """
-        told = crc32(body)
-        version = get_u64(body, AT_VERSION)
-        stamp = mix64(mix64(version ^ told) ^ get_u16(body, AT_OWNER_NODE) ^ told)
-        ended = body[AT_STATE] == DELETED
-        self.live_fingerprint = 0 if ended else stamp
-        self.dead_fingerprint = stamp if ended else 0
+        checksum = crc32(body)
+        version = get_u64(body, VERSION_OFFSET)
+        commit_stamp = mix64(
+            mix64(version ^ checksum) ^ get_u16(body, OWNER_NODE_OFFSET) ^ checksum
+        )
+        ended = body[STATE_OFFSET] == DELETED
+        self.live_fingerprint = 0 if ended else commit_stamp
+        self.tombstone_fingerprint = commit_stamp if ended else 0
         return 0
 
-    def merge(self, ours: bytes, theirs: bytes) -> bytes:
-        """Merge the local dialog record `ours` with a peer's record `theirs` of the same key.
+    def merge(self, local: bytes, remote: bytes) -> bytes:
+        """Merge the local dialog record `local` with a peer's record `remote` of the same key.
 
         The record of the later INVITE wins. For the same INVITE, the better known outcome
         wins, then the progress of the CDR, and then the higher version. If only the losing record
         has seen an ACK or BYE, that leg state is copied into the result.
         """
-        if is_peer_record_newer(theirs, ours):
-            return _merge_leg_progress(_add_answer_details(theirs, ours), ours)
-        return _merge_leg_progress(_add_answer_details(ours, theirs), theirs)
+        if is_peer_record_newer(remote, local):
+            return _merge_leg_progress(_add_answer_details(remote, local), local)
+        return _merge_leg_progress(_add_answer_details(local, remote), remote)
 
     def remove_expired_parts(
-        self, body: bytes, me: int, now_s: int, grace_s: int, before: int
+        self, body: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int
     ) -> bytes | None:
         """Return the dialog record `body` unchanged, or None if it may be deleted.
 
         Only the tombstone of an ended call is deleted, once every node has it. A call whose
         lifetime has expired is not dropped here; the active node ends it.
         """
-        return None if is_dialog_tombstone(body) and get_u64(body, AT_VERSION) < before else body
+        return (
+            None
+            if is_dialog_tombstone(body) and get_u64(body, VERSION_OFFSET) < tombstone_cutoff
+            else body
+        )

@@ -13,9 +13,9 @@ cpdef bytes remote_target(Message message)
 @cython.locals(index=int, data="const unsigned char *", start=Py_ssize_t, end=Py_ssize_t)
 cpdef bint has_contact_uri(Message message, bytes uri) except -1
 cpdef bytes routes_to_caller(Message request)
-@cython.locals(first=int, ours=bytes, above=list, each=bytes)
+@cython.locals(first=int, ours=bytes, above=list, value=bytes)
 cpdef bytes routes_to_callee(Message response, bytes did)
-@cython.locals(data=bytes, start=Py_ssize_t, at=Py_ssize_t, end=Py_ssize_t)
+@cython.locals(data=bytes, start=Py_ssize_t, offset=Py_ssize_t, end=Py_ssize_t)
 cdef bint _is_own_record_route(Message response, int first, bytes did) except -1
 @cython.locals(line=bytes)
 cdef bytes _join_route_values(list values)

@@ -67,11 +67,11 @@ def routes_to_callee(response: Message, did: bytes) -> bytes:
         return b""
     ours = b";did=" + did
     above: list[bytes] = []
-    for each in response.values(RECORD_ROUTE):
-        if each.find(ours) >= 0:
+    for value in response.values(RECORD_ROUTE):
+        if value.find(ours) >= 0:
             above.reverse()
             return _join_route_values(above)
-        above.append(each)
+        above.append(value)
     return b""
 
 
@@ -83,8 +83,8 @@ def _is_own_record_route(response: Message, first: int, did: bytes) -> bool:
     data = response.data
     start = response.value_start[first]
     end = find_byte(data, start, response.value_end[first], ord(">")) - COOKIE_PARAM_BYTES
-    at = start + 1  # flow tokens may stand between the dialog ID and the cookie
-    return at < end and data[start] == ord("<") and DID_PARAMETER + did in data[at:end]
+    offset = start + 1  # flow tokens may stand between the dialog ID and the cookie
+    return offset < end and data[start] == ord("<") and DID_PARAMETER + did in data[offset:end]
 
 
 def _join_route_values(values: list[bytes]) -> bytes:

@@ -183,12 +183,12 @@ def dialog_record_from_row(
     wrote = record is not None
     if record is None:
         record = _record_from_opensips_row(row, texts) if local_record is None else local_record
-    said: Mapping[str, Any] = dialog_row(record) if wrote or local_record else {}
+    expected_row: Mapping[str, Any] = dialog_row(record) if wrote or local_record else {}
     before = encode(record) if wrote else b""
     is_emptied = record is local_record and not listed
     leg = _main_leg(record)
     for column, take in _COLUMN_READERS.items():
-        value, expected = row[column], said.get(column, "\0")
+        value, expected = row[column], expected_row.get(column, "\0")
         if is_emptied and column == "profiles":
             continue
         if _comparable_text(value) not in (_comparable_text(expected), _to_ascii(expected)):
@@ -197,10 +197,10 @@ def dialog_record_from_row(
         variables = {
             name: value for name, value in texts.items() if name not in NOT_IMPORTED_VARIABLES
         }
-        if kept := extract_opensips_data(
+        if opensips_data := extract_opensips_data(
             row, KNOWN_OPENSIPS_FLAGS, listed, _column_bytes(row["profiles"])
         ):
-            variables[OPENSIPS_DATA_VARIABLE] = kept
+            variables[OPENSIPS_DATA_VARIABLE] = opensips_data
         variables = _limit_variables(variables.items())
         if variables != record.variables:
             record.variables = variables
@@ -295,12 +295,12 @@ def _read_callee_contact(_record: DialogRecord, leg: Leg, value: Any) -> None:
 
 def _read_profiles(record: DialogRecord, _leg: Leg, value: Any) -> None:
     pairs = [
-        (name.partition(b"/")[0], each) for name, each in parse_opensips_list(_column_bytes(value))
+        (name.partition(b"/")[0], item) for name, item in parse_opensips_list(_column_bytes(value))
     ]
     record.profiles = [
-        (name, each)
-        for name, each in dict.fromkeys(pairs)
-        if len(name) <= bounds.PROFILE_NAME_BYTES and len(each) <= bounds.PROFILE_VALUE_BYTES
+        (name, item)
+        for name, item in dict.fromkeys(pairs)
+        if len(name) <= bounds.PROFILE_NAME_BYTES and len(item) <= bounds.PROFILE_VALUE_BYTES
     ][: bounds.MAX_DIALOG_PROFILES]
 
 
@@ -332,7 +332,7 @@ _COLUMN_READERS: Final[dict[str, Callable[[DialogRecord, Leg, Any], None]]] = {
 def _encode_vars(record: DialogRecord) -> bytes:
     """Return the `vars` column: version, encoded record and variables, trimmed to fit."""
     mark = b"%b%016x|" % (VARS_PREFIX, record.version)
-    kept = record.variables.get(OPENSIPS_DATA_VARIABLE, b"")
+    opensips_data = record.variables.get(OPENSIPS_DATA_VARIABLE, b"")
     pairs = [
         (name, value) for name, value in record.variables.items() if name not in RESERVED_VARIABLES
     ]
@@ -340,7 +340,8 @@ def _encode_vars(record: DialogRecord) -> bytes:
         sdps = zip(SDP_VARIABLES, (record.caller.sdp, _main_leg(record).sdp), strict=True)
         pairs += [(name, sdp) for name, sdp in sdps if sdp]
     variables = encode_opensips_list(
-        contact_variables(kept) + pairs, integer_variable_names(kept) if kept else ()
+        contact_variables(opensips_data) + pairs,
+        integer_variable_names(opensips_data) if opensips_data else (),
     )
     # Only a peer can continue a call in setup, and its branch state holds the whole INVITE.
     payload = copy_with_extension(encode(record), b"branches", b"")
@@ -357,11 +358,13 @@ def _encode_vars(record: DialogRecord) -> bytes:
 
 def _trimmed_copy(record: DialogRecord, payload: bytes) -> DialogRecord:
     """Return a copy of a record without SDP and without unconfirmed callee legs."""
-    lean = decode(record.key, payload)
-    lean.callees = [leg for leg in lean.callees if leg.is_confirmed] or lean.callees[:1]
-    for side in (lean.caller, *lean.callees):
+    dialog_record = decode(record.key, payload)
+    dialog_record.callees = [
+        leg for leg in dialog_record.callees if leg.is_confirmed
+    ] or dialog_record.callees[:1]
+    for side in (dialog_record.caller, *dialog_record.callees):
         side.sdp = b""
-    return lean
+    return dialog_record
 
 
 # -- validation of untrusted database values ------------------------------------------------------
@@ -381,14 +384,14 @@ def _encode_validated(record: DialogRecord) -> bytes:
 
 def _limit_variables(pairs: Iterable[tuple[bytes, bytes]]) -> dict[bytes, bytes]:
     """Return the variables that fit within a record's size limits."""
-    kept: dict[bytes, bytes] = {}
+    limited: dict[bytes, bytes] = {}
     size = 0
     for name, value in pairs:
         grown = size + len(name) + len(value)
-        fits = grown + PAIR_OVERHEAD * (len(kept) + 1) <= bounds.DIALOG_VARS_ENCODED_BYTES
+        fits = grown + PAIR_OVERHEAD * (len(limited) + 1) <= bounds.DIALOG_VARS_ENCODED_BYTES
         if fits and grown <= bounds.DIALOG_VARIABLES_BYTES and len(name) <= 0xFF:
-            kept[name], size = value, grown
-    return kept
+            limited[name], size = value, grown
+    return limited
 
 
 def _truncate_to_column(column: str, value: bytes) -> str:

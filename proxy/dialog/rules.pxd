@@ -5,7 +5,7 @@ cdef dict FLAGS_BY_LETTER
 @cython.final
 cdef class DialogTrackingSettings:
     cdef readonly unsigned int node, default_timeout, delete_delay, setup_seconds
-    cdef readonly bint automatic, refuse_when_full, refuse_late, replicated, anycast
+    cdef readonly bint tracks_all_calls, refuse_when_full, refuse_late, replicated, anycast
     cdef readonly object intervals
     cdef readonly bytes tag
 

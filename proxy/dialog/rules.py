@@ -17,7 +17,7 @@ class DialogTrackingSettings:
         self,
         *,
         node: int = 1,
-        automatic: bool = True,
+        tracks_all_calls: bool = True,
         refuse_when_full: bool = False,
         default_timeout: int = 43_200,
         intervals: DialogTimerSettings | None = None,
@@ -28,7 +28,7 @@ class DialogTrackingSettings:
         anycast: bool = False,
     ) -> None:
         self.node = node
-        self.automatic = automatic
+        self.tracks_all_calls = tracks_all_calls
         self.refuse_when_full = refuse_when_full
         self.default_timeout = default_timeout
         self.intervals = intervals or DialogTimerSettings()

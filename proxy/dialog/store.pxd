@@ -11,11 +11,11 @@ from proxy.shm.packed cimport (
     zeroed_buffer, frozen_copy, get_u16, get_u32, get_u64, put_u16, put_u32, put_u64,
 )
 
-cdef int AT_NEXT_CHECK, AT_FLAGS, AT_NODE, AT_OWNER_NODE, AT_STATE, AT_TIMEOUT, AT_VERSION
+cdef int NEXT_CHECK_OFFSET, FLAGS_OFFSET, NODE_OFFSET, OWNER_NODE_OFFSET, STATE_OFFSET, TIMEOUT_OFFSET, VERSION_OFFSET
 cdef int SHARING_TAG
 cdef int CLEANUP_PENDING, END_REQUESTED, CDR_STARTED
 cdef int CONFIRMED_NA, CONFIRMED, DELETED
-cdef size_t STEADY_BASE_AT
+cdef size_t STEADY_BASE_OFFSET
 cdef long long ABANDONED_AFTER_S, ANYCAST_TAKEOVER_S, MIN_STEP_MS
 cdef int CORRUPT_RECORDS, DIALOG_COMMITS_REFUSED, LOCK_TIMEOUTS
 cdef unsigned long long DIALOG_ID_BLOCK_SIZE, WRITE_FAILED
@@ -39,7 +39,7 @@ cdef class DialogStore:
     cpdef set_time(self, long long wall_ms, double monotonic=*)
     @cython.locals(base="long long", monotonic_ms="long long", step="long long")
     cpdef Py_ssize_t clock_step_ms(self) except? -1
-    @cython.locals(made=bytearray, p="unsigned char *")
+    @cython.locals(dialog_id=bytearray, p="unsigned char *")
     cpdef bytes new_dialog_id(self)
     @cython.locals(payload=bytes)
     cpdef tuple read_record(self, bytes key)
@@ -49,13 +49,13 @@ cdef class DialogStore:
     @cython.locals(p="unsigned char *")
     cpdef bytes with_new_version(self, bytearray draft, unsigned long long previous_version)
     @cython.locals(p="const unsigned char *")
-    cpdef unsigned long long commit_record(self, bytes key, unsigned long long stamp,
+    cpdef unsigned long long commit_record(self, bytes key, unsigned long long commit_stamp,
                                    bytes payload) except? 2
     cpdef bint release_ended_dialog(
-        self, bytes key, unsigned long long stamp, bytes payload
+        self, bytes key, unsigned long long commit_stamp, bytes payload
     ) except *
-    cpdef bint remove_record(self, bytes key, unsigned long long stamp) except *
-    @cython.locals(payload=bytes, stamp="unsigned long long")
+    cpdef bint remove_record(self, bytes key, unsigned long long commit_stamp) except *
+    @cython.locals(payload=bytes, commit_stamp="unsigned long long")
     cpdef bint release_if_finished(self, bytes key) except *
     cpdef queue_retry(self, object change)
     cpdef retry_until_replicated(self, object change)

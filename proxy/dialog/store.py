@@ -8,20 +8,20 @@ from typing import Any
 
 import cython
 
-from proxy.dialog.clock_steps import MIN_STEP_MS, STEADY_BASE_AT
+from proxy.dialog.clock_steps import MIN_STEP_MS, STEADY_BASE_OFFSET
 from proxy.dialog.deadlines import ABANDONED_DIALOG_S, ANYCAST_TAKEOVER_S
 from proxy.dialog.layout import (
-    AT_FLAGS,
-    AT_NEXT_CHECK,
-    AT_NODE,
-    AT_OWNER_NODE,
-    AT_STATE,
-    AT_TIMEOUT,
-    AT_VERSION,
     CDR_STARTED,
     CLEANUP_PENDING,
     END_REQUESTED,
+    FLAGS_OFFSET,
+    NEXT_CHECK_OFFSET,
+    NODE_OFFSET,
+    OWNER_NODE_OFFSET,
     SHARING_TAG,
+    STATE_OFFSET,
+    TIMEOUT_OFFSET,
+    VERSION_OFFSET,
     WRITE_FAILED,
 )
 from proxy.dialog.peer_sync import PeerSyncTimes
@@ -109,7 +109,7 @@ class DialogStore:
 
         It is the wall clock minus the steady clock (clock_steps.py).
         """
-        base = self.table.arena.u64(STEADY_BASE_AT)
+        base = self.table.arena.u64(STEADY_BASE_OFFSET)
         if base == 0 or self.monotonic == 0.0:
             return 0
         monotonic_ms = int(self.monotonic * 1000)
@@ -121,13 +121,13 @@ class DialogStore:
         if self.next_id == self.id_block_end:
             self.next_id = self.table.reserve_id_block()
             self.id_block_end = self.next_id + DIALOG_ID_BLOCK_SIZE
-        made = zeroed_buffer(16)
-        p = made
+        dialog_id = zeroed_buffer(16)
+        p = dialog_id
         put_u64(p, 0, self.next_id)
         put_u32(p, 8, self.table.id_epoch())
         put_u16(p, 12, self.rules.node)
         self.next_id += 1
-        return frozen_copy(made)
+        return frozen_copy(dialog_id)
 
     def read_record(self, key: bytes) -> tuple[bytes | None, int]:
         """Return a key's encoded record and commit stamp, or (None, 0) if absent or corrupt."""
@@ -135,7 +135,7 @@ class DialogStore:
         if payload is not None and not is_record_well_formed(payload):
             self.counters.add(CORRUPT_RECORDS, 1)
             return None, 0
-        return payload, self.table.last_read_stamp
+        return payload, self.table.last_read_commit_stamp
 
     def is_responsible_for(self, payload: bytes) -> bool:
         """Return True if this node is responsible for a dialog's pings, timeout, CDR and removal.
@@ -151,10 +151,10 @@ class DialogStore:
             return True
         tag = read_dialog_string(payload, SHARING_TAG)
         p = payload
-        owner = get_u16(p, AT_OWNER_NODE)
-        is_open = self.rules.anycast and not get_u32(p, AT_FLAGS) & CDR_STARTED
-        if is_open and get_u32(p, AT_NEXT_CHECK) > self.wall - ANYCAST_TAKEOVER_S:
-            owner = get_u16(p, AT_NODE)
+        owner = get_u16(p, OWNER_NODE_OFFSET)
+        is_open = self.rules.anycast and not get_u32(p, FLAGS_OFFSET) & CDR_STARTED
+        if is_open and get_u32(p, NEXT_CHECK_OFFSET) > self.wall - ANYCAST_TAKEOVER_S:
+            owner = get_u16(p, NODE_OFFSET)
         if self.cluster.is_responsible_for(tag, owner):
             return True
         return is_dialog_long_overdue(payload, self.wall) and not self.cluster.has_tag(tag)
@@ -186,12 +186,13 @@ class DialogStore:
         older copies.
         """
         p = draft
-        put_u16(p, AT_OWNER_NODE, self.rules.node)
-        put_u64(p, AT_VERSION, self.clock.next_version(self.wall_ms, previous_version))
+        put_u16(p, OWNER_NODE_OFFSET, self.rules.node)
+        put_u64(p, VERSION_OFFSET, self.clock.next_version(self.wall_ms, previous_version))
         return frozen_copy(draft)
 
-    def commit_record(self, key: bytes, stamp: int, payload: bytes) -> int:
-        """Write a dialog record, provided that it has not changed since it was read with `stamp`.
+    def commit_record(self, key: bytes, commit_stamp: int, payload: bytes) -> int:
+        """Write a dialog record, provided that it has not changed since it was read with
+        `commit_stamp`.
 
         Return the record's new stamp, 0 if another process changed the record first, or
         `WRITE_FAILED` on a shared memory error.
@@ -199,7 +200,11 @@ class DialogStore:
         p = payload
         try:
             if not self.table.commit(
-                key, stamp, payload, get_u32(p, AT_NEXT_CHECK), dialog_gauge_weight(p[AT_STATE])
+                key,
+                commit_stamp,
+                payload,
+                get_u32(p, NEXT_CHECK_OFFSET),
+                dialog_gauge_weight(p[STATE_OFFSET]),
             ):
                 return 0
         except ShmError as error:
@@ -207,18 +212,18 @@ class DialogStore:
             return WRITE_FAILED
         return self.table.last_commit_stamp
 
-    def release_ended_dialog(self, key: bytes, stamp: int, payload: bytes) -> bool:
+    def release_ended_dialog(self, key: bytes, commit_stamp: int, payload: bytes) -> bool:
         """Remove an ended dialog's record from the table.
 
         If dialogs are replicated, a tombstone takes its place to tell the other nodes. Return False
         if the record has changed in the meantime.
         """
         if not self.rules.replicated:
-            return self.remove_record(key, stamp)
+            return self.remove_record(key, commit_stamp)
         return (
             self.commit_record(
                 key,
-                stamp,
+                commit_stamp,
                 self.with_new_version(
                     make_dialog_tombstone(payload), dialog_record_version(payload)
                 ),
@@ -232,12 +237,12 @@ class DialogStore:
         Return False if the dialog still needs processing. True does not guarantee removal, because
         another process may have changed the record in the meantime.
         """
-        payload, stamp = self.read_record(key)
-        if payload is None or payload[AT_STATE] != DELETED:
+        payload, commit_stamp = self.read_record(key)
+        if payload is None or payload[STATE_OFFSET] != DELETED:
             return False
-        if get_u32(payload, AT_FLAGS) & CLEANUP_PENDING or not self.is_responsible_for(payload):
+        if get_u32(payload, FLAGS_OFFSET) & CLEANUP_PENDING or not self.is_responsible_for(payload):
             return False
-        self.release_ended_dialog(key, stamp, payload)
+        self.release_ended_dialog(key, commit_stamp, payload)
         return True
 
     def queue_retry(self, change: Callable[[], object]) -> None:
@@ -265,10 +270,10 @@ class DialogStore:
             if len(self.retry_queue) == before:
                 return
 
-    def remove_record(self, key: bytes, stamp: int) -> bool:
+    def remove_record(self, key: bytes, commit_stamp: int) -> bool:
         """Delete a record; return False if it has changed meanwhile or the commit failed."""
         try:
-            return self.table.commit(key, stamp, None, 0, 0)
+            return self.table.commit(key, commit_stamp, None, 0, 0)
         except ShmError as error:
             self.count_commit_error(error)
             return False
@@ -281,7 +286,7 @@ class DialogStore:
 
 def dialog_record_version(payload: bytes) -> int:
     """Return the version of an encoded dialog record."""
-    return get_u64(payload, AT_VERSION)
+    return get_u64(payload, VERSION_OFFSET)
 
 
 def is_dialog_long_overdue(payload: bytes, wall: int) -> bool:
@@ -290,8 +295,8 @@ def is_dialog_long_overdue(payload: bytes, wall: int) -> bool:
     Its node is then assumed to have abandoned it. Overdue keepalive pings do not count.
     """
     p = payload
-    due = get_u32(p, AT_NEXT_CHECK)
-    answered = p[AT_STATE] == CONFIRMED or p[AT_STATE] == CONFIRMED_NA
-    if answered and not get_u32(p, AT_FLAGS) & END_REQUESTED:
-        due = get_u32(p, AT_TIMEOUT)
+    due = get_u32(p, NEXT_CHECK_OFFSET)
+    answered = p[STATE_OFFSET] == CONFIRMED or p[STATE_OFFSET] == CONFIRMED_NA
+    if answered and not get_u32(p, FLAGS_OFFSET) & END_REQUESTED:
+        due = get_u32(p, TIMEOUT_OFFSET)
     return 0 < due <= wall - ABANDONED_AFTER_S

@@ -8,7 +8,7 @@ from proxy.dialog.store cimport DialogStore, dialog_record_version
 from proxy.dialog.tracker cimport DialogTracker
 from proxy.shm.packed cimport get_u32
 
-cdef int AT_FLAGS, AT_STATE, DELETED, EARLY, SETTLING_SWEEPS
+cdef int FLAGS_OFFSET, STATE_OFFSET, DELETED, EARLY, SETTLING_SWEEPS
 cdef unsigned int CDR_STARTED, CLEANUP_PENDING, OBSERVATION
 
 
@@ -26,5 +26,5 @@ cdef class DialogSweep:
     @cython.locals(store=DialogStore, key=bytes, seen=bytes, version="unsigned long long",
                    early="unsigned long long", has_room=bint)
     cpdef Py_ssize_t sweep_tombstones(
-        self, unsigned long long before, unsigned long long replicated_version=*
+        self, unsigned long long cutoff_version, unsigned long long replicated_version=*
     ) except -1

@@ -10,16 +10,16 @@ import cython
 from proxy.dialog.bridge import read_transfer_state
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import (
-    AT_FLAGS,
-    AT_STATE,
     CDR_STARTED,
     CLEANUP_PENDING,
     END_REQUESTED,
+    FLAGS_OFFSET,
     HAS_BRIDGE_STATE,
     OBSERVATION,
+    STATE_OFFSET,
 )
 from proxy.dialog.observations import (
-    MAX_TABLE_SHARE,
+    MAX_TABLE_FRACTION,
     apply_observation,
     is_observation,
     read_observation,
@@ -84,7 +84,9 @@ class DialogSweep:
         """Handle an ended call whose record has been kept long enough; by default, remove the
         record.
         """
-        self.tracker.store.release_ended_dialog(dialog.key, dialog.stamp, dialog.encoded_record)
+        self.tracker.store.release_ended_dialog(
+            dialog.key, dialog.commit_stamp, dialog.encoded_record
+        )
 
     def on_cleanup_due(self, dialog: Dialog) -> None:
         """Handle an ended call that may need BYEs or a media release; does nothing by default."""
@@ -124,8 +126,8 @@ class DialogSweep:
             self.tracker.delete_record_if_corrupt(key)
             return
         payload = dialog.encoded_record
-        state = payload[AT_STATE]
-        if get_u32(payload, AT_FLAGS) & OBSERVATION:
+        state = payload[STATE_OFFSET]
+        if get_u32(payload, FLAGS_OFFSET) & OBSERVATION:
             self._apply_observation(dialog)
         elif not self.tracker.store.is_responsible_for(payload):
             return  # the responsible node advances its deadline
@@ -136,7 +138,7 @@ class DialogSweep:
             self.on_live_dialog_due(dialog)
         elif not self._must_wait_for_peer(payload):
             self.on_ended_dialog_due(dialog)
-        elif get_u32(payload, AT_FLAGS) & CLEANUP_PENDING:
+        elif get_u32(payload, FLAGS_OFFSET) & CLEANUP_PENDING:
             self.on_cleanup_due(dialog)
 
     def _apply_observation(self, stored: Dialog) -> None:
@@ -155,7 +157,7 @@ class DialogSweep:
             self._unapplied_observations.add(key)
             return
         self._unapplied_observations.discard(key)
-        store.commit_record(key, stored.stamp, stored.encoded_record)
+        store.commit_record(key, stored.commit_stamp, stored.encoded_record)
 
     @property
     def is_waiting_for_peers(self) -> bool:
@@ -180,7 +182,7 @@ class DialogSweep:
         # An anycast node takes over no ringing call.
         if not is_doubtful and self._sweeps_in_sync < SETTLING_SWEEPS and not rules.anycast:
             is_doubtful = self._peer_sync.may_fail_again_on_peer(payload, rules.node)
-        is_sealed = get_u32(payload, AT_FLAGS) & CDR_STARTED
+        is_sealed = get_u32(payload, FLAGS_OFFSET) & CDR_STARTED
         return is_doubtful and not is_sealed and self.is_waiting_for_peers
 
     @property
@@ -189,8 +191,9 @@ class DialogSweep:
         table = self.tracker.store.table
         return MIN_FREE_DIVISOR * table.count > (MIN_FREE_DIVISOR - 1) * table.capacity
 
-    def sweep_tombstones(self, before: int, replicated_version: int = 0) -> int:
-        """Delete a batch of dialog tombstones with versions below `before`; return the count.
+    def sweep_tombstones(self, cutoff_version: int, replicated_version: int = 0) -> int:
+        """Delete a batch of dialog tombstones with versions below `cutoff_version`; return the
+        count.
 
         If the table is nearly full, newer tombstones are deleted too. A tombstone that has not
         reached a peer which knows the call is kept, unless the table is almost out of space. All
@@ -198,10 +201,10 @@ class DialogSweep:
         """
         store = self.tracker.store
         table = store.table
-        early = before
+        early = cutoff_version
         if self.is_table_nearly_full:
-            early = max(before, (store.wall - MIN_TOMBSTONE_AGE_S) * VERSIONS_PER_SECOND)
-        has_room = table.count < MAX_TABLE_SHARE * table.capacity
+            early = max(cutoff_version, (store.wall - MIN_TOMBSTONE_AGE_S) * VERSIONS_PER_SECOND)
+        has_room = table.count < MAX_TABLE_FRACTION * table.capacity
         rows, self.tombstone_cursor = table.scan(self.tombstone_cursor, TOMBSTONE_BATCH_SIZE)
         removed = 0
         for key, seen in rows:
@@ -213,11 +216,15 @@ class DialogSweep:
             is_needed = version >= replicated_version and (
                 is_observation(seen) or self._peer_sync.is_known_to_peers(seen)
             )
-            payload, stamp = store.read_record(key)
-            if not (is_needed and has_room) and payload == seen and store.remove_record(key, stamp):
+            payload, commit_stamp = store.read_record(key)
+            if (
+                not (is_needed and has_room)
+                and payload == seen
+                and store.remove_record(key, commit_stamp)
+            ):
                 removed += 1
                 self._unapplied_observations.discard(key)
-                if version >= before:
+                if version >= cutoff_version:
                     store.counters.add(DIALOGS_FORGOTTEN, 1)
         return removed
 
@@ -251,7 +258,7 @@ def _needs_worker(dialog: Dialog) -> bool:
 
     That is so if its termination was requested or a transfer is in progress.
     """
-    flags = get_u32(dialog.encoded_record, AT_FLAGS)
+    flags = get_u32(dialog.encoded_record, FLAGS_OFFSET)
     return bool(flags & END_REQUESTED) or (
         flags & HAS_BRIDGE_STATE > 0 and read_transfer_state(dialog.encoded_record) is not None
     )

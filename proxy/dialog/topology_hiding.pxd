@@ -35,9 +35,9 @@ cpdef bint stores_own_routes(bytes payload, bytes tag, TopologyHidingState hidin
 cpdef dict hiding_state_extension_fields(
     bytes tag, TopologyHidingState hiding, bytes call_id, bytes payload
 )
-@cython.locals(route=bytes, place=bytes, user=bytes, named=bytes, end=int)
+@cython.locals(route=bytes, hostport=bytes, user=bytes, user_suffix=bytes, end=int)
 cpdef bytes build_hiding_contact(
-    TopologyHidingState hiding, bytes side, bytes contact, bytes info=*
+    TopologyHidingState hiding, bytes direction, bytes contact, bytes info=*
 )
 @cython.locals(start=int)
 cpdef bytes find_parameter_value(bytes text, bytes name)

@@ -117,9 +117,9 @@ def read_hiding_state(payload: bytes, leg: int) -> TopologyHidingState | None:
     hiding_field = _read_hiding_field(payload)
     if not hiding_field:
         return None
-    ways = read_dialog_string(payload, ROUTES), read_leg_string(payload, leg, LEG_ROUTES)
+    route_sets = read_dialog_string(payload, ROUTES), read_leg_string(payload, leg, LEG_ROUTES)
     return _parse_hiding_state(
-        hiding_field, read_leg_string(payload, leg, LEG_TAG), ways[0], ways[1]
+        hiding_field, read_leg_string(payload, leg, LEG_TAG), route_sets[0], route_sets[1]
     )
 
 
@@ -206,31 +206,31 @@ def cseq_offset_extension_fields(payload: bytes, leg: int, number: int) -> dict[
 
 
 def build_hiding_contact(
-    hiding: TopologyHidingState, side: bytes, contact: bytes, info: bytes = b""
+    hiding: TopologyHidingState, direction: bytes, contact: bytes, info: bytes = b""
 ) -> bytes:
     """Build the Contact value that hides a party's real Contact behind this server's address.
 
-    `side` says whether the party is the caller or the callee, and `contact` is its real URI. `info`
-    is the URI parameter that identifies the call if there is no dialog record.
+    `direction` says whether the party is the caller or the callee, and `contact` is its real URI.
+    `info` is the URI parameter that identifies the call if there is no dialog record.
     """
     route = hiding.own_routes
     if contains_text(route, b","):  # use the address that the recipient knows us by
-        route = split_commas(route)[0 if side == TO_CALLER else -1]
+        route = split_commas(route)[0 if direction == TO_CALLER else -1]
     end = find_text(route, b";lr")
     if end < 0:
         raise ValueError("a Route of this server without lr")
     if end > 5 and slice_equals(route, end - 5, end, b":5060"):
         end -= 5
-    place = route[len(b"<sip:") : end]
+    hostport = route[len(b"<sip:") : end]
     user = (
         parse_uri(contact).user if contact and contains_text(hiding.flags, FLAG_KEEP_USER) else b""
     )
     if info or not hiding.is_b2bua:
-        info = (info or b";did=" + hiding.dialog_id()) + b";th=" + side
+        info = (info or b";did=" + hiding.dialog_id()) + b";th=" + direction
     if contains_text(hiding.flags, FLAG_PARAMS_IN_USER):
-        named = info.replace(b";", b".").replace(b"=", b".")
-        user, info = (user + named).removeprefix(b"."), b""
-    return b"<sip:" + (user + b"@" if user else b"") + place + info + b">"
+        user_suffix = info.replace(b";", b".").replace(b"=", b".")
+        user, info = (user + user_suffix).removeprefix(b"."), b""
+    return b"<sip:" + (user + b"@" if user else b"") + hostport + info + b">"
 
 
 def find_parameter_value(text: bytes, name: bytes) -> bytes:
@@ -250,10 +250,10 @@ def restore_hiding_parameters(uri: bytes) -> bytes:
     """
     if not contains_text(uri, b".th."):
         return uri
-    named, _, place = uri.partition(b"@")
-    named, _, side = named.rpartition(b".th.")
-    start = max(named.rfind(b"did."), named.rfind(b"thinfo."))
+    user_part, _, host_part = uri.partition(b"@")
+    user_part, _, side = user_part.rpartition(b".th.")
+    start = max(user_part.rfind(b"did."), user_part.rfind(b"thinfo."))
     if start < 0:
         return uri
-    name, _, text = named[start:].partition(b".")
-    return b"sip:%b;%b=%b;th=%b" % (place, name, text, side)
+    name, _, text = user_part[start:].partition(b".")
+    return b"sip:%b;%b=%b;th=%b" % (host_part, name, text, side)

@@ -19,7 +19,7 @@ from proxy.shm.packed cimport get_u32, get_u64
 from proxy.sip.grammar cimport slice_bytes
 from proxy.sip.message cimport Message
 
-cdef int AT_ANSWERED, AT_BRANCH_HASH, AT_CREATED, AT_FLAGS, AT_INVITE_CSEQ, AT_STATE, CONFIRMED
+cdef int ANSWERED_MS_OFFSET, BRANCH_HASH_OFFSET, CREATED_MS_OFFSET, FLAGS_OFFSET, INVITE_CSEQ_OFFSET, STATE_OFFSET, CONFIRMED
 cdef int DELETED
 cdef int MAX_URI_BYTES, MAX_COMMIT_ATTEMPTS
 cdef unsigned int STORE_CALLER_SDP, CDR_STARTED, CDR_WRITTEN, U32_MASK
@@ -33,20 +33,20 @@ cdef class DialogTracker:
     cdef readonly DialogStore store
     cdef public object subscriptions
 
-    @cython.locals(store=DialogStore, key=bytes, payload=bytes, made=bytes,
-                   stamp="unsigned long long", _=int, branch="unsigned int", did=bytes,
-                   beside=bint, place=bytes)
+    @cython.locals(store=DialogStore, key=bytes, payload=bytes, record=bytes,
+                   commit_stamp="unsigned long long", _=int, branch="unsigned int", did=bytes,
+                   is_moved_aside=bint, record_key=bytes)
     cpdef Dialog create(self, Message invite, bytes socket, unsigned int flags=*,
                         unsigned int lifetime=*, bytes source=*, bytes real_address=*,
                         bytes tag=*, bytes extensions=*)
     @cython.locals(found=Dialog)
     cpdef Dialog match_dialog(self, Message message, bytes did=*)
-    @cython.locals(key=bytes, payload=bytes, stamp="unsigned long long")
+    @cython.locals(key=bytes, payload=bytes, commit_stamp="unsigned long long")
     cpdef Dialog match_invite(self, Message message, bytes branch, bytes did=*)
     cpdef unsigned int _branch_hash(self, bytes branch, bytes request_uri) except? 0
-    @cython.locals(payload=bytes, stamp="unsigned long long")
+    @cython.locals(payload=bytes, commit_stamp="unsigned long long")
     cpdef Dialog get_dialog(self, bytes key)
-    @cython.locals(payload=bytes, stamp="unsigned long long")
+    @cython.locals(payload=bytes, commit_stamp="unsigned long long")
     cpdef bint delete_record_if_corrupt(self, bytes key) except *
     @cython.locals(payload=bytes)
     cpdef bint is_dialog_live(self, bytes did, unsigned int hash32) except *
@@ -59,8 +59,8 @@ cdef class DialogTracker:
     cdef Dialog _match_leg(self, Message message, bytes caller_tag, bytes callee_tag,
         bint from_caller,
                         bytes did)
-    @cython.locals(store=DialogStore, aside="unsigned long long")
-    cdef bint _move_ended_dialog(self, bytes key, bytes payload, unsigned long long stamp) except *
+    @cython.locals(store=DialogStore, is_stored="unsigned long long")
+    cdef bint _move_ended_dialog(self, bytes key, bytes payload, unsigned long long commit_stamp) except *
 
 @cython.locals(p="const unsigned char *")
 cdef bint _is_retransmitted_invite(bytes payload, unsigned int cseq, unsigned int branch) except -1

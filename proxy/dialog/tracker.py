@@ -18,18 +18,18 @@ import cython
 from proxy.dialog.clock_steps import START_STEP_FIELD, encode_clock_step
 from proxy.dialog.dialog import Dialog, make_dialog
 from proxy.dialog.layout import (
-    AT_ANSWERED,
-    AT_BRANCH_HASH,
-    AT_CREATED,
-    AT_ENDED,
-    AT_FLAGS,
-    AT_INVITE_CSEQ,
-    AT_STATE,
+    ANSWERED_MS_OFFSET,
+    BRANCH_HASH_OFFSET,
     CANCELLED,
     CDR_STARTED,
     CDR_WRITTEN,
+    CREATED_MS_OFFSET,
+    ENDED_MS_OFFSET,
+    FLAGS_OFFSET,
     HAS_BRIDGE_STATE,
+    INVITE_CSEQ_OFFSET,
     RESTARTED,
+    STATE_OFFSET,
     STORE_CALLER_SDP,
     WRITE_FAILED,
 )
@@ -111,35 +111,35 @@ class DialogTracker:
             if store.rules.anycast:
                 seed = mix64(fnv1a(invite.call_id, branch ^ invite.cseq))
                 did = shared_dialog_id(did, seed & U32_MASK)
-            beside = False
-            payload, stamp = store.read_record(key)
+            is_moved_aside = False
+            payload, commit_stamp = store.read_record(key)
             if payload is not None:
                 if not flags & HAS_BRIDGE_STATE and _is_late_retransmission(
                     payload, invite.cseq, branch, store.wall_ms
                 ):
                     raise PolicyAborted
                 if _is_retransmitted_invite(payload, invite.cseq, branch):
-                    if payload[AT_STATE] != DELETED:
-                        return make_dialog(store, key, payload, stamp)
+                    if payload[STATE_OFFSET] != DELETED:
+                        return make_dialog(store, key, payload, commit_stamp)
                     did, flags = read_dialog_id(payload), flags | RESTARTED
-                elif payload[AT_STATE] != DELETED:
-                    beside, stamp = True, 0  # a live call must never be overwritten
-                elif get_u32(payload, AT_FLAGS) & CDR_WRITTEN:
+                elif payload[STATE_OFFSET] != DELETED:
+                    is_moved_aside, commit_stamp = True, 0  # a live call must never be overwritten
+                elif get_u32(payload, FLAGS_OFFSET) & CDR_WRITTEN:
                     pass  # a tombstone can be overwritten
-                elif self._move_ended_dialog(key, payload, stamp):
-                    stamp = 0
+                elif self._move_ended_dialog(key, payload, commit_stamp):
+                    commit_stamp = 0
                 else:
                     break
-            made = self._build_record(
+            record = self._build_record(
                 invite, did, payload, branch, socket, flags, lifetime, source, real_address, tag,
                 extensions,
             )  # fmt: skip
-            place = key + b"\0" + format_dialog_id(made) if beside else key
-            stamp = store.commit_record(place, stamp, made)
-            if stamp > WRITE_FAILED:
+            record_key = key + b"\0" + format_dialog_id(record) if is_moved_aside else key
+            commit_stamp = store.commit_record(record_key, commit_stamp, record)
+            if commit_stamp > WRITE_FAILED:
                 store.counters.add(PROCESSED_DIALOGS, 1)
-                return make_dialog(store, place, made, stamp)
-            if stamp:
+                return make_dialog(store, record_key, record, commit_stamp)
+            if commit_stamp:
                 break
         store.counters.add(DIALOGS_UNTRACKED, 1)
         return None
@@ -167,15 +167,17 @@ class DialogTracker:
         `message` is a response to that INVITE, or the INVITE itself in a spiral.
         """
         key = dialog_key(message.call_id, message.from_tag)
-        payload, stamp = self.store.read_record(key)
+        payload, commit_stamp = self.store.read_record(key)
         if did and (payload is None or format_dialog_id(payload) != did):
             key = key + b"\0" + did
-            payload, stamp = self.store.read_record(key)
-        if payload is None or get_u32(payload, AT_INVITE_CSEQ) != message.cseq:
+            payload, commit_stamp = self.store.read_record(key)
+        if payload is None or get_u32(payload, INVITE_CSEQ_OFFSET) != message.cseq:
             return None
-        if not did and get_u32(payload, AT_BRANCH_HASH) != self._branch_hash(branch, EMPTY_BYTES):
+        if not did and get_u32(payload, BRANCH_HASH_OFFSET) != self._branch_hash(
+            branch, EMPTY_BYTES
+        ):
             return None
-        return make_dialog(self.store, key, payload, stamp)
+        return make_dialog(self.store, key, payload, commit_stamp)
 
     def on_unknown_failure(self, response: Message, branch: bytes) -> None:
         """Record a failure response to an INVITE that only an unreachable peer may know.
@@ -203,20 +205,20 @@ class DialogTracker:
 
     def get_dialog(self, key: bytes) -> Dialog | None:
         """Return the dialog stored under a key, or None."""
-        payload, stamp = self.store.read_record(key)
-        return None if payload is None else make_dialog(self.store, key, payload, stamp)
+        payload, commit_stamp = self.store.read_record(key)
+        return None if payload is None else make_dialog(self.store, key, payload, commit_stamp)
 
     def delete_record_if_corrupt(self, key: bytes) -> bool:
         """Delete the record under a key if it is corrupt; return True if it was deleted."""
-        payload, stamp = self.store.table.read_with_stamp(key)
+        payload, commit_stamp = self.store.table.read_with_commit_stamp(key)
         if payload is None or is_record_well_formed(payload):
             return False
-        return self.store.remove_record(key, stamp)
+        return self.store.remove_record(key, commit_stamp)
 
     def is_dialog_live(self, did: bytes, hash32: int) -> bool:
         """Return True if the dialog with this 16-byte ID and key hash exists and has not ended."""
         for _, payload, _ in self.store.table.bucket_records(hash32):
-            if read_dialog_id(payload) == did and payload[AT_STATE] != DELETED:
+            if read_dialog_id(payload) == did and payload[STATE_OFFSET] != DELETED:
                 return True
         return False
 
@@ -247,9 +249,9 @@ class DialogTracker:
         if old_record is not None:
             floor = dialog_record_version(old_record)
             if read_dialog_id(old_record) == did:
-                created = get_u64(old_record, AT_CREATED)
-            elif get_u64(old_record, AT_CREATED) >= created:
-                created = get_u64(old_record, AT_CREATED) + 1
+                created = get_u64(old_record, CREATED_MS_OFFSET)
+            elif get_u64(old_record, CREATED_MS_OFFSET) >= created:
+                created = get_u64(old_record, CREATED_MS_OFFSET) + 1
         if store.clock_step_ms():
             step = encode_clock_step(store.clock_step_ms())
             extensions += encode_pairs([(START_STEP_FIELD, step)])
@@ -264,8 +266,10 @@ class DialogTracker:
             invite.cseq,
             branch,
             (
-                _truncate_uri(slice_bytes(invite.data, invite.from_at[2], invite.from_at[3])),
-                _truncate_uri(slice_bytes(invite.data, invite.to_at[2], invite.to_at[3])),
+                _truncate_uri(
+                    slice_bytes(invite.data, invite.from_offsets[2], invite.from_offsets[3])
+                ),
+                _truncate_uri(slice_bytes(invite.data, invite.to_offsets[2], invite.to_offsets[3])),
                 remote_target(invite),
                 routes_to_caller(invite),
                 socket,
@@ -302,7 +306,7 @@ class DialogTracker:
         found.from_caller = from_caller
         return found
 
-    def _move_ended_dialog(self, key: bytes, payload: bytes, stamp: int) -> bool:
+    def _move_ended_dialog(self, key: bytes, payload: bytes, commit_stamp: int) -> bool:
         """Move an ended dialog to a key of its own, so that a retried INVITE can use its key.
 
         A caller retries with the same Call-ID and tag after a 407, for example (RFC 3261 §8.1.3.5).
@@ -310,8 +314,8 @@ class DialogTracker:
         is no room for both, because a record whose CDR is pending must not be lost.
         """
         store = self.store
-        aside = store.commit_record(key + b"\0" + format_dialog_id(payload), 0, payload)
-        return aside != WRITE_FAILED and store.remove_record(key, stamp)
+        is_stored = store.commit_record(key + b"\0" + format_dialog_id(payload), 0, payload)
+        return is_stored != WRITE_FAILED and store.remove_record(key, commit_stamp)
 
 
 def _is_retransmitted_invite(payload: bytes, cseq: int, branch: int) -> bool:
@@ -321,13 +325,13 @@ def _is_retransmitted_invite(payload: bytes, cseq: int, branch: int) -> bool:
     CDR is being written, is a finished call and does not match.
     """
     p = payload
-    if get_u32(p, AT_BRANCH_HASH) != branch or get_u32(p, AT_INVITE_CSEQ) != cseq:
+    if get_u32(p, BRANCH_HASH_OFFSET) != branch or get_u32(p, INVITE_CSEQ_OFFSET) != cseq:
         return False
-    if p[AT_STATE] == CONFIRMED:
+    if p[STATE_OFFSET] == CONFIRMED:
         return False
-    if p[AT_STATE] != DELETED:
+    if p[STATE_OFFSET] != DELETED:
         return True
-    return get_u64(p, AT_ANSWERED) == 0 and not get_u32(p, AT_FLAGS) & CDR_STARTED
+    return get_u64(p, ANSWERED_MS_OFFSET) == 0 and not get_u32(p, FLAGS_OFFSET) & CDR_STARTED
 
 
 def _is_late_retransmission(payload: bytes, cseq: int, branch: int, now_ms: int) -> bool:
@@ -336,12 +340,12 @@ def _is_late_retransmission(payload: bytes, cseq: int, branch: int, now_ms: int)
     The worker or node that saw the response would absorb it (RFC 6026 §7.1), but may have died.
     """
     p = payload
-    if get_u32(p, AT_BRANCH_HASH) != branch or get_u32(p, AT_INVITE_CSEQ) != cseq:
+    if get_u32(p, BRANCH_HASH_OFFSET) != branch or get_u32(p, INVITE_CSEQ_OFFSET) != cseq:
         return False
-    since = get_u64(p, AT_ANSWERED)
-    if p[AT_STATE] == DELETED and get_u32(p, AT_FLAGS) & CANCELLED:
-        since = get_u64(p, AT_ENDED)
-    is_over = p[AT_STATE] == CONFIRMED or p[AT_STATE] == DELETED
+    since = get_u64(p, ANSWERED_MS_OFFSET)
+    if p[STATE_OFFSET] == DELETED and get_u32(p, FLAGS_OFFSET) & CANCELLED:
+        since = get_u64(p, ENDED_MS_OFFSET)
+    is_over = p[STATE_OFFSET] == CONFIRMED or p[STATE_OFFSET] == DELETED
     return is_over and since + RETRANSMISSION_WINDOW_MS > now_ms
 
 

@@ -15,8 +15,8 @@ from proxy.sip.message cimport Message
 cdef bytes TRANSITION_TABLE
 cdef int EVENT_COUNT, EARLY, CONFIRMED_NA, CONFIRMED, DELETED
 cdef int PROVISIONAL, SUCCESS, SUCCESS_AFTER_BYE, ACK, BYE, UPSTREAM_BYE, DOWNSTREAM_BYE
-cdef int AT_ANSWERED, AT_NEXT_CHECK, AT_END_CODE, AT_END_REASON, AT_ENDED, AT_FLAGS, AT_INVITE_CSEQ
-cdef int AT_LEGS, AT_LIFETIME, AT_OWNER_NODE, AT_STATE, AT_TIMEOUT, CONTACT, HEADER_BYTES, LEG_BYTES
+cdef int ANSWERED_MS_OFFSET, NEXT_CHECK_OFFSET, END_CODE_OFFSET, END_REASON_OFFSET, ENDED_MS_OFFSET, FLAGS_OFFSET, INVITE_CSEQ_OFFSET
+cdef int LEG_COUNT_OFFSET, LIFETIME_OFFSET, OWNER_NODE_OFFSET, STATE_OFFSET, TIMEOUT_OFFSET, CONTACT, HEADER_BYTES, LEG_BYTES
 cdef int LEG_ANSWERED, LEG_CALLER_CSEQ, LEG_CONTACT, LEG_CSEQ, LEG_END_REASON, LEG_ENDED
 cdef int LEG_FLAGS, LEG_HAS_BYE, LEG_ROUTES, LEG_STATE
 cdef int LEG_REAL_ADDRESS, REAL_ADDRESS, LEG_DESTINATION, LEG_SOCKET, LEG_TAG
@@ -50,11 +50,11 @@ cpdef bytearray record_after_1xx(
 cpdef bytearray record_after_2xx(bytes payload, DialogStore store, bytes did, CalleeResponse callee,
                               bint cancelled)
 cdef bytes _leg_contact(bytes payload, Py_ssize_t leg)
-@cython.locals(p="const unsigned char *", at=Py_ssize_t)
+@cython.locals(p="const unsigned char *", offset=Py_ssize_t)
 cdef Py_ssize_t _find_reusable_leg(bytes payload) except -2
 @cython.locals(p="unsigned char *", until="long long", flags="unsigned int")
 cdef _mark_answered(bytearray draft, DialogStore store, int status, bint cancelled)
-@cython.locals(p="const unsigned char *", q="unsigned char *", at=Py_ssize_t, ends=bint,
+@cython.locals(p="const unsigned char *", q="unsigned char *", offset=Py_ssize_t, ends=bint,
                draft=bytearray, reason=int, rises=bint, over=bint, ended_ms="unsigned long long")
 cpdef bytearray record_after_bye_response(bytes payload, DialogStore store, Py_ssize_t leg,
     bint from_caller,
@@ -83,5 +83,5 @@ cpdef bytes copy_with_remote_target(
 )
 @cython.locals(field=int, value=bytes)
 cpdef bytes copy_with_rewritten_uris(bytes payload, bytes contact, bytes from_uri, bytes to_uri)
-@cython.locals(p="const unsigned char *", at=Py_ssize_t, count=int)
+@cython.locals(p="const unsigned char *", offset=Py_ssize_t, count=int)
 cdef int _count_confirmed_legs(bytearray payload) except -1

@@ -18,31 +18,26 @@ from proxy.dialog.deadlines import (
 from proxy.dialog.decoded import decode
 from proxy.dialog.layout import (
     ANSWER_INFERRED,
-    AT_ANSWERED,
-    AT_END_CODE,
-    AT_END_REASON,
-    AT_ENDED,
-    AT_FLAGS,
-    AT_INVITE_CSEQ,
-    AT_LEGS,
-    AT_LIFETIME,
-    AT_NEXT_CHECK,
-    AT_OWNER_NODE,
-    AT_STATE,
-    AT_TIMEOUT,
+    ANSWERED_MS_OFFSET,
     CANCEL_RACE,
     CANCELLED,
     CDR_STARTED,
     CLEANUP_PENDING,
     CONTACT,
+    END_CODE_OFFSET,
     END_INFERENCE_FLAGS,
     END_INFERRED,
+    END_REASON_OFFSET,
     END_REQUESTED,
+    ENDED_MS_OFFSET,
+    FLAGS_OFFSET,
     HEADER_BYTES,
+    INVITE_CSEQ_OFFSET,
     LEG_ANSWERED,
     LEG_BYTES,
     LEG_CALLER_CSEQ,
     LEG_CONTACT,
+    LEG_COUNT_OFFSET,
     LEG_CSEQ,
     LEG_DESTINATION,
     LEG_END_REASON,
@@ -57,9 +52,14 @@ from proxy.dialog.layout import (
     LEG_STORE_SDP,
     LEG_TAG,
     LEG_WITHOUT_2XX,
+    LIFETIME_OFFSET,
     MANGLED_FROM,
     MANGLED_TO,
+    NEXT_CHECK_OFFSET,
+    OWNER_NODE_OFFSET,
     REAL_ADDRESS,
+    STATE_OFFSET,
+    TIMEOUT_OFFSET,
 )
 from proxy.dialog.record import (
     copy_with_added_leg,
@@ -162,7 +162,7 @@ def is_setup_deadline_fresh(payload: bytes, store: DialogStore) -> bool:
     The record then needs no write just to show that the call is still being handled.
     """
     rest = store.rules.setup_seconds - SETUP_REFRESH_INTERVAL_S
-    return get_u32(payload, AT_NEXT_CHECK) > store.wall + rest
+    return get_u32(payload, NEXT_CHECK_OFFSET) > store.wall + rest
 
 
 def record_after_1xx(
@@ -171,17 +171,17 @@ def record_after_1xx(
     """Return the record updated for a forwarded 1xx, or None if nothing changes."""
     p = payload
     response = callee.response
-    state = p[AT_STATE]
+    state = p[STATE_OFFSET]
     to = TRANSITION_TABLE[state * EVENT_COUNT + PROVISIONAL]
     tag = response.to_tag
     if not to:
         return None
     leg = find_leg_offset(payload, tag) if tag else -1
-    if leg < 0 and tag and p[AT_LEGS] < MAX_DIALOG_LEGS:
+    if leg < 0 and tag and p[LEG_COUNT_OFFSET] < MAX_DIALOG_LEGS:
         draft = mutable_copy_with_added_leg(
             payload,
             EARLY,
-            get_u32(p, AT_INVITE_CSEQ),
+            get_u32(p, INVITE_CSEQ_OFFSET),
             0,
             tag,
             callee.contact or remote_target(response),
@@ -190,7 +190,7 @@ def record_after_1xx(
             callee.destination,
             callee.real_address,
         )
-        draft[HEADER_BYTES + p[AT_LEGS] * LEG_BYTES + LEG_FLAGS] = callee.flags
+        draft[HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES + LEG_FLAGS] = callee.flags
     # the callee had rejected the call and is called again
     elif leg >= 0 and p[leg + LEG_STATE] == DELETED:
         draft = mutable_copy(payload)
@@ -199,8 +199,8 @@ def record_after_1xx(
         return None
     else:
         draft = mutable_copy(payload)
-    draft[AT_STATE] = to
-    put_u32(draft, AT_NEXT_CHECK, store.wall + store.rules.setup_seconds)
+    draft[STATE_OFFSET] = to
+    put_u32(draft, NEXT_CHECK_OFFSET, store.wall + store.rules.setup_seconds)
     return draft
 
 
@@ -216,7 +216,7 @@ def record_after_2xx(
         contact = remote_target(response)
     routes = routes_to_callee(response, did)
     event = SUCCESS
-    if get_u32(p, AT_FLAGS) & CDR_STARTED:  # the dialog can no longer be revived
+    if get_u32(p, FLAGS_OFFSET) & CDR_STARTED:  # the dialog can no longer be revived
         return None
     if leg >= 0:
         if p[leg + LEG_FLAGS] & LEG_HAS_BYE:
@@ -231,9 +231,9 @@ def record_after_2xx(
             payload = copy_with_leg_string(payload, leg, LEG_ROUTES, routes)
         if reached and read_leg_string(payload, leg, LEG_REAL_ADDRESS) != reached:
             payload = copy_with_leg_string(payload, leg, LEG_REAL_ADDRESS, reached)
-    elif p[AT_LEGS] < MAX_DIALOG_LEGS:
-        leg = HEADER_BYTES + p[AT_LEGS] * LEG_BYTES
-        cseq, tag = get_u32(p, AT_INVITE_CSEQ), response.to_tag
+    elif p[LEG_COUNT_OFFSET] < MAX_DIALOG_LEGS:
+        leg = HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES
+        cseq, tag = get_u32(p, INVITE_CSEQ_OFFSET), response.to_tag
         payload = copy_with_added_leg(
             payload, CONFIRMED_NA, cseq, 0, tag, contact, routes, socket, destination, reached
         )
@@ -256,7 +256,7 @@ def record_after_2xx(
     draft[leg + LEG_STATE] = CONFIRMED_NA
     draft[leg + LEG_FLAGS] |= callee.flags
     put_u64(draft, leg + LEG_ANSWERED, store.wall_ms)
-    if TRANSITION_TABLE[p[AT_STATE] * EVENT_COUNT + event]:
+    if TRANSITION_TABLE[p[STATE_OFFSET] * EVENT_COUNT + event]:
         _mark_answered(draft, store, response.status, cancelled)
     if event == SUCCESS_AFTER_BYE and store.rules.replicated:
         # Another node may have seen the first 2xx and its ACK. If not, the caller sends BYE again.
@@ -278,26 +278,26 @@ def _find_reusable_leg(payload: bytes) -> int:
     create many early dialogs and then answer without being tracked or billed.
     """
     p = payload
-    at = HEADER_BYTES + p[AT_LEGS] * LEG_BYTES - LEG_BYTES
-    while at >= HEADER_BYTES and get_u64(p, at + LEG_ANSWERED):
-        at -= LEG_BYTES
-    return at if at >= HEADER_BYTES else -1
+    offset = HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES - LEG_BYTES
+    while offset >= HEADER_BYTES and get_u64(p, offset + LEG_ANSWERED):
+        offset -= LEG_BYTES
+    return offset if offset >= HEADER_BYTES else -1
 
 
 def _mark_answered(draft: bytearray, store: DialogStore, status: int, cancelled: bool) -> None:
     """Mark a call as answered by its first 2xx and start its lifetime."""
     p = draft
-    draft[AT_STATE] = CONFIRMED_NA
-    until = store.wall + get_u32(p, AT_LIFETIME)
-    put_u64(p, AT_ANSWERED, store.wall_ms)
-    put_u64(p, AT_ENDED, 0)
-    put_u32(p, AT_TIMEOUT, until)
-    put_u32(p, AT_NEXT_CHECK, min(until, store.wall + ACK_TIMEOUT_S))
-    if not get_u32(p, AT_FLAGS) & END_REQUESTED:
-        put_u16(p, AT_END_REASON, 0)
-    put_u16(p, AT_END_CODE, status)
-    flags = get_u32(p, AT_FLAGS) & ~(END_INFERENCE_FLAGS | ANSWER_INFERRED)
-    put_u32(p, AT_FLAGS, flags | CANCEL_RACE | CANCELLED if cancelled else flags)
+    draft[STATE_OFFSET] = CONFIRMED_NA
+    until = store.wall + get_u32(p, LIFETIME_OFFSET)
+    put_u64(p, ANSWERED_MS_OFFSET, store.wall_ms)
+    put_u64(p, ENDED_MS_OFFSET, 0)
+    put_u32(p, TIMEOUT_OFFSET, until)
+    put_u32(p, NEXT_CHECK_OFFSET, min(until, store.wall + ACK_TIMEOUT_S))
+    if not get_u32(p, FLAGS_OFFSET) & END_REQUESTED:
+        put_u16(p, END_REASON_OFFSET, 0)
+    put_u16(p, END_CODE_OFFSET, status)
+    flags = get_u32(p, FLAGS_OFFSET) & ~(END_INFERENCE_FLAGS | ANSWER_INFERRED)
+    put_u32(p, FLAGS_OFFSET, flags | CANCEL_RACE | CANCELLED if cancelled else flags)
     schedule_early_check(draft, store)
 
 
@@ -308,18 +308,21 @@ def schedule_early_check(draft: bytearray, store: DialogStore) -> None:
     or has another timer before its lifetime expires.
     """
     p = draft
-    flags = get_u32(p, AT_FLAGS) & NEEDS_CHECK_FLAGS
+    flags = get_u32(p, FLAGS_OFFSET) & NEEDS_CHECK_FLAGS
     if not flags:
         return
     intervals = store.rules.intervals
     if flags & ~OPTIONS_PING:
         due = next_check_time(decode(b"", bytes(draft)), store.wall, intervals)
     else:
-        answered, interval = get_u64(p, AT_ANSWERED) // 1000, intervals.options_ping_interval_s
+        answered, interval = (
+            get_u64(p, ANSWERED_MS_OFFSET) // 1000,
+            intervals.options_ping_interval_s,
+        )
         due = answered + ((store.wall - answered) // interval + 1) * interval
-        if 0 < get_u32(p, AT_NEXT_CHECK) < due:
+        if 0 < get_u32(p, NEXT_CHECK_OFFSET) < due:
             return
-    put_u32(p, AT_NEXT_CHECK, due)
+    put_u32(p, NEXT_CHECK_OFFSET, due)
 
 
 def record_after_ack(
@@ -337,9 +340,9 @@ def record_after_ack(
         return record_after_bye_response(payload, store, leg, True, 0, OK, bye_ms, cancelled)
     draft = mutable_copy(payload)
     draft[leg + LEG_STATE] = CONFIRMED
-    if TRANSITION_TABLE[p[AT_STATE] * EVENT_COUNT + ACK]:
-        draft[AT_STATE] = CONFIRMED
-        put_u32(draft, AT_NEXT_CHECK, get_u32(p, AT_TIMEOUT))
+    if TRANSITION_TABLE[p[STATE_OFFSET] * EVENT_COUNT + ACK]:
+        draft[STATE_OFFSET] = CONFIRMED
+        put_u32(draft, NEXT_CHECK_OFFSET, get_u32(p, TIMEOUT_OFFSET))
         schedule_early_check(draft, store)
     return draft
 
@@ -372,15 +375,15 @@ def record_after_bye_response(
     if over and _has_missed_answer(payload, store, leg, from_caller):
         payload = copy_with_implied_answer(payload, store, leg, bye_received_ms, True)
     p = payload
-    at = leg + (LEG_CALLER_CSEQ if from_caller else LEG_CSEQ)
-    rises = cseq > get_u32(p, at)
+    offset = leg + (LEG_CALLER_CSEQ if from_caller else LEG_CSEQ)
+    rises = cseq > get_u32(p, offset)
     ends = over and TRANSITION_TABLE[p[leg + LEG_STATE] * EVENT_COUNT + BYE] != 0
     if not ends and not rises and (not over or p[leg + LEG_FLAGS] & LEG_HAS_BYE):
         return None
     draft = mutable_copy(payload)
     q = draft
     if rises:
-        put_u32(q, at, cseq)
+        put_u32(q, offset, cseq)
     if over:
         draft[leg + LEG_FLAGS] |= LEG_HAS_BYE
         # needed when merging with a node that saw the 2xx (replica.py)
@@ -400,11 +403,11 @@ def record_after_bye_response(
         if not _count_confirmed_legs(draft):
             mark_dialog_ended(draft, store, reason, ended_ms, cancelled)
             if status == REQUEST_TIMEOUT and store.rules.replicated:  # a peer may have the response
-                put_u32(q, AT_FLAGS, get_u32(q, AT_FLAGS) | END_INFERRED)
+                put_u32(q, FLAGS_OFFSET, get_u32(q, FLAGS_OFFSET) | END_INFERRED)
         elif (
-            get_u32(q, AT_NEXT_CHECK) > store.wall + ACK_TIMEOUT_S
+            get_u32(q, NEXT_CHECK_OFFSET) > store.wall + ACK_TIMEOUT_S
         ):  # the remaining leg may lack its ACK
-            put_u32(q, AT_NEXT_CHECK, store.wall + ACK_TIMEOUT_S)
+            put_u32(q, NEXT_CHECK_OFFSET, store.wall + ACK_TIMEOUT_S)
     return draft
 
 
@@ -418,7 +421,7 @@ def _has_missed_answer(payload: bytes, store: DialogStore, leg: int, from_caller
     p = payload
     if p[leg + LEG_STATE] != EARLY:
         return False
-    return not from_caller or get_u16(p, AT_OWNER_NODE) != store.rules.node
+    return not from_caller or get_u16(p, OWNER_NODE_OFFSET) != store.rules.node
 
 
 def copy_with_implied_answer(
@@ -435,11 +438,11 @@ def copy_with_implied_answer(
     if store.rules.replicated:
         draft[leg + LEG_FLAGS] |= LEG_WITHOUT_2XX
     put_u64(draft, leg + LEG_ANSWERED, wall_ms)
-    if TRANSITION_TABLE[p[AT_STATE] * EVENT_COUNT + SUCCESS]:
+    if TRANSITION_TABLE[p[STATE_OFFSET] * EVENT_COUNT + SUCCESS]:
         _mark_answered(draft, store, OK, False)
-        put_u64(draft, AT_ANSWERED, wall_ms)
+        put_u64(draft, ANSWERED_MS_OFFSET, wall_ms)
         if is_inferred:
-            put_u32(draft, AT_FLAGS, get_u32(draft, AT_FLAGS) | ANSWER_INFERRED)
+            put_u32(draft, FLAGS_OFFSET, get_u32(draft, FLAGS_OFFSET) | ANSWER_INFERRED)
     return frozen_copy(draft)
 
 
@@ -449,12 +452,14 @@ def mark_dialog_ended(
     """End a call and all its legs, keeping the record for a while for late messages."""
     p = draft
     end_all_legs(draft, reason, ended_ms)
-    unanswered = get_u32(p, AT_FLAGS) & CLEANUP_PENDING
+    unanswered = get_u32(p, FLAGS_OFFSET) & CLEANUP_PENDING
     put_u32(
-        p, AT_NEXT_CHECK, store.wall + (BYE_RECHECK_S if unanswered else store.rules.delete_delay)
+        p,
+        NEXT_CHECK_OFFSET,
+        store.wall + (BYE_RECHECK_S if unanswered else store.rules.delete_delay),
     )
     if cancelled:
-        put_u32(p, AT_FLAGS, get_u32(p, AT_FLAGS) | CANCELLED)
+        put_u32(p, FLAGS_OFFSET, get_u32(p, FLAGS_OFFSET) | CANCELLED)
 
 
 def copy_with_remote_target(
@@ -490,9 +495,9 @@ def _count_confirmed_legs(payload: bytearray) -> int:
     """Return the number of callee legs that are answered and have not ended."""
     p = payload
     count = 0
-    at = HEADER_BYTES
-    while at < HEADER_BYTES + p[AT_LEGS] * LEG_BYTES:
-        if p[at + LEG_STATE] == CONFIRMED or p[at + LEG_STATE] == CONFIRMED_NA:
+    offset = HEADER_BYTES
+    while offset < HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES:
+        if p[offset + LEG_STATE] == CONFIRMED or p[offset + LEG_STATE] == CONFIRMED_NA:
             count += 1
-        at += LEG_BYTES
+        offset += LEG_BYTES
     return count

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from proxy.dialog.decoded import DialogRecord, Leg, encode
-from proxy.dialog.dialog import UNREPLICATED_STAMP, Dialog, make_dialog
+from proxy.dialog.dialog import UNREPLICATED_COMMIT_STAMP, Dialog, make_dialog
 from proxy.dialog.layout import HEADER_BYTES
 from proxy.dialog.record import dialog_key
 from proxy.dialog.states import DialogState
@@ -28,7 +28,7 @@ def placeholder_dialog(
     key = dialog_key(call_id, caller)
     ringing = Leg(callee, state=DialogState.EARLY, generated_cseq=cseq_shift)
     payload = encode(DialogRecord(key, state=DialogState.EARLY, callees=[ringing]))
-    call = make_dialog(store, key, payload, UNREPLICATED_STAMP)
+    call = make_dialog(store, key, payload, UNREPLICATED_COMMIT_STAMP)
     call.did, call.callee_leg_offset, call.from_caller = did, HEADER_BYTES, from_caller
     call.request_received_ms = store.wall_ms
     return call

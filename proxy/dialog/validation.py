@@ -57,9 +57,9 @@ def validate_in_dialog_request(
     """Check an in-dialog request's CSeq, Request-URI and remaining Route headers."""
     if dialog.callee_leg_offset < 0:
         return Validity.NO_DIALOG
-    at = LEG_CALLER_CSEQ if dialog.from_caller else LEG_CSEQ
+    offset = LEG_CALLER_CSEQ if dialog.from_caller else LEG_CSEQ
     # An equal CSeq is the same request, which may spiral back through another proxy.
-    last = get_u32(dialog.encoded_record, dialog.callee_leg_offset + at)
+    last = get_u32(dialog.encoded_record, dialog.callee_leg_offset + offset)
     if request.method != "ACK" and (request.cseq < last or request.cseq == 0):
         return Validity.BAD_CSEQ
     target, expected = recipient_target_and_routes(dialog)
@@ -67,8 +67,10 @@ def validate_in_dialog_request(
         return Validity.BAD_TARGET
     if len(expected) != len(routes):
         return Validity.BAD_ROUTES
-    for one, other in zip(expected, routes, strict=True):
-        if one != other and not is_same_user_and_host(_route_uri(one), _route_uri(other)):
+    for expected_route, other in zip(expected, routes, strict=True):
+        if expected_route != other and not is_same_user_and_host(
+            _route_uri(expected_route), _route_uri(other)
+        ):
             return Validity.BAD_ROUTES
     return Validity.VALID
 

@@ -16,19 +16,19 @@ cdef class GatewaySelector:
     cdef readonly int order
     cdef readonly bint first_ignores_priority
     cdef readonly GatewayTable table
-    cdef readonly object uniform, load
-    cdef readonly uint64_t hash
+    cdef readonly object random_float, get_load
+    cdef readonly uint64_t key_hash
     cdef readonly list tried
     cdef readonly bint ignores_health
 
     @cython.locals(gateway=Gateway)
     cpdef bint _has_available_gateway(self, uint64_t wall_ms) except *
     @cython.locals(best=list, priority=int, level=int, gateway=Gateway, chosen=Gateway,
-                   usual=Gateway)
+                   first_choice=Gateway)
     cpdef Gateway next_gateway(self, uint64_t wall_ms)
     @cython.locals(first=list, last=int, mark=double, low=int, high=int, middle=int)
     cpdef Gateway _pick_first_choice(self)
-    @cython.locals(size=Py_ssize_t, one=Py_ssize_t, other=Py_ssize_t)
+    @cython.locals(size=Py_ssize_t, index=Py_ssize_t, other=Py_ssize_t)
     cpdef list pick_two_random_gateways(self, list candidates)
     @cython.locals(total=double, mark=double, gateway=Gateway)
     cpdef Gateway _pick_by_weight(self, list candidates)

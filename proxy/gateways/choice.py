@@ -33,7 +33,7 @@ _HASH_TO_UNIT_INTERVAL = 1.0 / (1 << 53)
 _NO_PRIORITY = 1 << 30  # a value above every real priority
 _MAX_FULL_COMPARISON = 4  # up to this many gateways, all are compared by free capacity
 
-Uniform = Callable[[], float]
+UniformRandom = Callable[[], float]
 GatewayLoadFunction = Callable[[Gateway], int]
 
 
@@ -50,8 +50,8 @@ class GatewaySelector:
         self,
         members: GatewaySet,
         table: GatewayTable,
-        uniform: Uniform,
-        load: GatewayLoadFunction | None,
+        random_float: UniformRandom,
+        get_load: GatewayLoadFunction | None,
         wall_ms: int,
         key: bytes | None = None,
     ) -> None:
@@ -62,9 +62,9 @@ class GatewaySelector:
         self.order = group.order if key is None else _ORDER_BY_KEY
         self.first_ignores_priority = group.first_ignores_priority
         self.table = table
-        self.uniform = uniform
-        self.load = load
-        self.hash = 0 if key is None else mix64(fnv1a(key, 0))
+        self.random_float = random_float
+        self.get_load = get_load
+        self.key_hash = 0 if key is None else mix64(fnv1a(key, 0))
         self.tried: list[Gateway] = []
         # if all seem down, try them anyway: the health checks are more likely wrong
         self.ignores_health = not self._has_available_gateway(wall_ms)
@@ -81,12 +81,12 @@ class GatewaySelector:
     def next_gateway(self, wall_ms: int) -> Gateway | None:
         """Return the next gateway to try, or None when all have been tried or are unavailable."""
         if not self.tried and self.first_choices:
-            usual = self._pick_first_choice()
-            if not self.table.is_disabled(usual.row) and (
-                self.ignores_health or self.table.is_gateway_available(usual.row, wall_ms)
+            first_choice = self._pick_first_choice()
+            if not self.table.is_disabled(first_choice.row) and (
+                self.ignores_health or self.table.is_gateway_available(first_choice.row, wall_ms)
             ):
-                self.tried.append(usual)
-                return usual
+                self.tried.append(first_choice)
+                return first_choice
         best: list[Gateway] = []
         priority = _NO_PRIORITY
         for gateway in self.members:
@@ -123,7 +123,7 @@ class GatewaySelector:
             return first[0]
         if self.order != _ORDER_BY_WEIGHT:
             return self._pick_best_score(first)
-        mark = self.uniform() * self.cumulative_weights[last]
+        mark = self.random_float() * self.cumulative_weights[last]
         low, high = 0, last
         while low < high:
             middle = (low + high) // 2
@@ -138,7 +138,7 @@ class GatewaySelector:
         total = 0
         for gateway in candidates:
             total += gateway.weight
-        mark = self.uniform() * total
+        mark = self.random_float() * total
         for gateway in candidates:
             mark -= gateway.weight
             if mark < 0:
@@ -167,16 +167,16 @@ class GatewaySelector:
                 equals = 1
             elif score == highest:
                 equals += 1
-                if self.uniform() * equals < 1:
+                if self.random_float() * equals < 1:
                     chosen = gateway
         return chosen
 
     def _pick_by_key(self, candidates: list[Gateway]) -> Gateway:
         """Return the gateway with the highest rendezvous hash score for the request's key."""
         chosen = candidates[0]
-        highest = mix64(self.hash ^ chosen.hash)
+        highest = mix64(self.key_hash ^ chosen.hash)
         for gateway in candidates:
-            drawn = mix64(self.hash ^ gateway.hash)
+            drawn = mix64(self.key_hash ^ gateway.hash)
             if gateway.weight == chosen.weight:
                 if drawn <= highest:
                     continue
@@ -190,9 +190,9 @@ class GatewaySelector:
     def pick_two_random_gateways(self, candidates: list[Gateway]) -> list[Gateway]:
         """Return two different gateways chosen at random."""
         size = len(candidates)
-        one = int(self.uniform() * size)
-        other = int(self.uniform() * (size - 1))
-        return [candidates[one], candidates[other + (other >= one)]]
+        index = int(self.random_float() * size)
+        other = int(self.random_float() * (size - 1))
+        return [candidates[index], candidates[other + (other >= index)]]
 
     def _free_capacity_score(self, gateway: Gateway) -> float:
         """Return a gateway's fraction of free capacity.
@@ -200,7 +200,7 @@ class GatewaySelector:
         Without a call limit, return minus its calls per unit of weight, so that fewer calls score
         higher.
         """
-        calls = 0 if self.load is None else self.load(gateway)
+        calls = 0 if self.get_load is None else self.get_load(gateway)
         if gateway.calls > 0:
             return 1.0 - float(calls) / gateway.calls
         return -float(calls) / max(gateway.weight, 1)

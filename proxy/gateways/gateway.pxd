@@ -21,7 +21,7 @@ cdef class Gateway:
     cdef readonly bytes address
 
     @cython.locals(target=Target)
-    cpdef Target target(self, bytes request_uri, bytes user, bint as_dialled=*)
+    cpdef Target target(self, bytes request_uri, bytes user, bint keeps_number=*)
 
 
 cdef class GatewaySet:

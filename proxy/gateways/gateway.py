@@ -59,8 +59,8 @@ class GatewayEntry(NamedTuple):
     @property
     def call_limits_by_resource(self) -> dict[str, int]:
         """The concurrent call limit for each load_balancer resource."""
-        parts = [each.partition("=") for each in self.resource.split(";") if each.strip()]
-        return {name.strip(): int(most or self.calls) for name, _, most in parts}
+        parts = [part.partition("=") for part in self.resource.split(";") if part.strip()]
+        return {name.strip(): int(limit or self.calls) for name, _, limit in parts}
 
     @property
     def resource_limits(self) -> dict[bytes, int]:
@@ -72,14 +72,16 @@ class GatewayEntry(NamedTuple):
         if "=" not in self.resource:
             return {}
         return {
-            gateway_profile_value(self.name, each).encode(): n
-            for each, n in self.call_limits_by_resource.items()
+            gateway_profile_value(self.name, item).encode(): n
+            for item, n in self.call_limits_by_resource.items()
         }
 
     @property
     def registration_values(self) -> tuple[Any, ...]:
         """The registration fields; a change in any of them requires a new REGISTER."""
-        return tuple(getattr(self, each) for each in REGISTRATION_FIELDS)
+        return tuple(
+            getattr(self, registration_field) for registration_field in REGISTRATION_FIELDS
+        )
 
     @property
     def legacy_fields(self) -> tuple[Any, ...]:
@@ -135,10 +137,10 @@ class Gateway:
         target.our_name = self.our_name
         return target
 
-    def target(self, request_uri: bytes, user: bytes, as_dialled: bool = False) -> Target:
+    def target(self, request_uri: bytes, user: bytes, keeps_number: bool = False) -> Target:
         """Return the target for sending a request for the number `user` to this gateway.
 
-        The gateway's `strip` and `prefix` settings are applied to the number, unless `as_dialled`
+        The gateway's `strip` and `prefix` settings are applied to the number, unless `keeps_number`
         is set.
         """
         if self.user:
@@ -147,7 +149,7 @@ class Gateway:
             target = target_for(request_uri)
             target.received = self.address
         else:
-            if not as_dialled:
+            if not keeps_number:
                 user = self.prefix + user[self.strip :]
             target = target_for(b"sip:" + (user + b"@" if user else b"") + self.address)
         target.socket = self.socket
@@ -169,11 +171,11 @@ def _address_of_uri(uri: bytes) -> bytes:
     See RFC 3261 §26.2.2.
     """
     scheme, _, rest = uri.partition(b":")
-    place = rest.rpartition(b"@")[2]
+    address = rest.rpartition(b"@")[2]
     if scheme.lower() != b"sips":
-        return place
-    hostport, *params = place.split(b";")
-    others = [each for each in params if not each.lower().startswith(b"transport=")]
+        return address
+    hostport, *params = address.split(b";")
+    others = [param for param in params if not param.lower().startswith(b"transport=")]
     return b";".join([hostport, *others, b"transport=tls"])
 
 
@@ -196,9 +198,9 @@ class GatewaySet:
 
     def compute_first_choices(self) -> list[Gateway]:
         """Compute and return the members that are tried first when all are up."""
-        lowest = min((each.priority for each in self.members), default=0)
+        lowest = min((item.priority for item in self.members), default=0)
         self.first_choices = [
-            each for each in self.members if self.first_ignores_priority or each.priority == lowest
+            item for item in self.members if self.first_ignores_priority or item.priority == lowest
         ]
-        self.cumulative_weights = list(accumulate(each.weight for each in self.first_choices))
+        self.cumulative_weights = list(accumulate(item.weight for item in self.first_choices))
         return self.first_choices

@@ -36,9 +36,9 @@ def record_gateway_success(
         table.write_u32(row, CONSECUTIVE_TIMEOUTS, 0)
     if not table.read_u32(row, DOWN):
         return False
-    answers = table.read_u32(row, CONSECUTIVE_RESPONSES) + 1
-    table.write_u32(row, CONSECUTIVE_RESPONSES, answers)
-    if answers < SUCCESSES_FOR_UP:
+    responses = table.read_u32(row, CONSECUTIVE_RESPONSES) + 1
+    table.write_u32(row, CONSECUTIVE_RESPONSES, responses)
+    if responses < SUCCESSES_FOR_UP:
         table.write_u64(row, RETRY_AT, wall_ms)
         return False
     return set_gateway_health(table, row, False, b"", wall_ms)
@@ -67,7 +67,7 @@ def record_gateway_failure(
 
 
 def set_gateway_health(
-    table: GatewayTable, row: int, down: bool, reason: bytes, wall_ms: int
+    table: GatewayTable, row: int, is_down: bool, reason: bytes, wall_ms: int
 ) -> bool:
     """Mark a gateway as down or up, and return True if that changed its state.
 
@@ -75,7 +75,7 @@ def set_gateway_health(
     """
     table.write_u32(row, CONSECUTIVE_RESPONSES, 0)
     table.write_u64(row, RETRY_AT, wall_ms + TRIAL_CALL_INTERVAL_MS)
-    if not table.compare_swap_u32(row, DOWN, not down, down):
+    if not table.compare_swap_u32(row, DOWN, not is_down, is_down):
         return False
     table.set_down_reason(row, reason)
     table.write_u64(row, CHANGED_AT, wall_ms // 1_000)

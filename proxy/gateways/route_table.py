@@ -20,7 +20,7 @@ LAYOUT = (
     "records: u32 key, u32 value, both padded to 8; text"
 )
 _HASH_SEED = 1
-_RECURRENCE_FLAGS_AT = layout.HEADER_BYTES
+_RECURRENCE_FLAGS_OFFSET = layout.HEADER_BYTES
 _RECORD_HEADER_BYTES = 8
 MAX_PREFIX_DIGITS = 63  # maximum digits in a prefix
 
@@ -31,9 +31,9 @@ class RouteTable:
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
         words = layout.read_header(arena, KIND, LAYOUT).geometry
-        _, self._bucket_count, self._buckets_at, self._records_at = words[:4]
-        self._text_at, self._text_bytes, self._prefix_length_mask = words[4:7]
-        if self._text_at + self._text_bytes > arena.size:
+        _, self._bucket_count, self._buckets_offset, self._records_offset = words[:4]
+        self._text_offset, self._text_bytes, self._prefix_length_mask = words[4:7]
+        if self._text_offset + self._text_bytes > arena.size:
             raise ShmError(f"{arena.path} has an inconsistent header")
 
     @staticmethod
@@ -52,7 +52,7 @@ class RouteTable:
         count = 8
         while count < 2 * len(rules):
             count *= 2
-        slots_at = _RECURRENCE_FLAGS_AT + (4 * recurrence_count + 7) // 8 * 8
+        slots_at = _RECURRENCE_FLAGS_OFFSET + (4 * recurrence_count + 7) // 8 * 8
         records_at = slots_at + 8 * count
         text_at = records_at + sum(
             _record_size(len(_prefix_key(*key)) + len(value)) for key, value in rules.items()
@@ -60,9 +60,9 @@ class RouteTable:
         size = text_at + len(text) + 8
         arena = Arena.anonymous(size) if path is None else Arena.create(path, size)
         for number in range(recurrence_count):
-            arena.put_u32(_RECURRENCE_FLAGS_AT + 4 * number, 1)
+            arena.put_u32(_RECURRENCE_FLAGS_OFFSET + 4 * number, 1)
         slots = array("Q", bytes(8 * count))
-        at = records_at
+        offset = records_at
         lengths = 0
         for (group, prefix), value in rules.items():
             key = _prefix_key(group, prefix)
@@ -70,10 +70,10 @@ class RouteTable:
             index = hashed % count
             while slots[index]:
                 index = (index + 1) % count
-            slots[index] = hashed >> 32 << 32 | (at - records_at) // 8 + 1
+            slots[index] = hashed >> 32 << 32 | (offset - records_at) // 8 + 1
             head = len(key).to_bytes(4, "little") + len(value).to_bytes(4, "little")
-            arena.put(at, head + key + value)
-            at += _record_size(len(key) + len(value))
+            arena.put(offset, head + key + value)
+            offset += _record_size(len(key) + len(value))
             lengths |= 1 << len(prefix)
         arena.put(slots_at, slots.tobytes())
         arena.put(text_at, text)
@@ -84,7 +84,7 @@ class RouteTable:
     @property
     def accompanying_text(self) -> bytes:
         """The additional data that was stored with the routing rules when the file was created."""
-        return self.arena.copy(self._text_at, self._text_bytes)
+        return self.arena.copy(self._text_offset, self._text_bytes)
 
     def matching_prefixes(self, group: int, number: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield (prefix, value) for each prefix of `number` in a group, longest first."""
@@ -99,13 +99,13 @@ class RouteTable:
         key = _prefix_key(group, prefix)
         hashed = hash64(key, _HASH_SEED)
         index = hashed % self._bucket_count
-        while word := self.arena.u64(self._buckets_at + 8 * index):
+        while word := self.arena.u64(self._buckets_offset + 8 * index):
             if word >> 32 == hashed >> 32:
-                at = self._records_at + 8 * ((word & 0xFFFFFFFF) - 1)
-                length = self.arena.u32(at)
-                if length == len(key) and self.arena.equals(at + _RECORD_HEADER_BYTES, key):
+                offset = self._records_offset + 8 * ((word & 0xFFFFFFFF) - 1)
+                length = self.arena.u32(offset)
+                if length == len(key) and self.arena.equals(offset + _RECORD_HEADER_BYTES, key):
                     return self.arena.copy(
-                        at + _RECORD_HEADER_BYTES + length, self.arena.u32(at + 4)
+                        offset + _RECORD_HEADER_BYTES + length, self.arena.u32(offset + 4)
                     )
             index = (index + 1) % self._bucket_count
         return None
@@ -114,7 +114,7 @@ class RouteTable:
         """Return True if the time window of a routing rule applies now; `index` is the window's
         index.
         """
-        return self.arena.u32(_RECURRENCE_FLAGS_AT + 4 * index) != 0
+        return self.arena.u32(_RECURRENCE_FLAGS_OFFSET + 4 * index) != 0
 
     def set_recurrence_active(self, index: int, is_active: bool) -> None:
         """Record whether the time window of a routing rule applies now; `index` is the window's
@@ -122,7 +122,7 @@ class RouteTable:
 
         Only the `timekeeper` process calls this.
         """
-        self.arena.put_u32(_RECURRENCE_FLAGS_AT + 4 * index, is_active)
+        self.arena.put_u32(_RECURRENCE_FLAGS_OFFSET + 4 * index, is_active)
 
 
 def _prefix_key(group: int, prefix: bytes) -> bytes:

@@ -16,7 +16,7 @@ from proxy.gateways.route_table import RouteTable
 BY_WEIGHT = "W"
 ALWAYS_ACTIVE = -1
 
-Uniform = Callable[[], float]
+UniformRandom = Callable[[], float]
 WeightedNames = list[tuple[str, int]]  # (name, weight) pairs; a carrier's name starts with #
 
 
@@ -25,9 +25,9 @@ class DynamicRoutingRule(NamedTuple):
 
     id: int
     priority: int
-    time: int  # index of its time recurrence, or `ALWAYS_ACTIVE`
+    recurrence_index: int  # index of its time recurrence, or `ALWAYS_ACTIVE`
     order: str  # "W" = by weight; otherwise in listed order
-    listed: WeightedNames
+    destinations: WeightedNames
     attrs: str = ""
 
 
@@ -92,24 +92,26 @@ class DynamicRouter:
             if not prefix and digits.startswith(b"+"):
                 break  # no rule matched with the +, so retry without it
             for rule in self._decode(value):  # in order of decreasing priority
-                if rule.time == ALWAYS_ACTIVE or self.route_table.is_recurrence_active(rule.time):
+                if rule.recurrence_index == ALWAYS_ACTIVE or self.route_table.is_recurrence_active(
+                    rule.recurrence_index
+                ):
                     return prefix.decode(), rule
         return self.find_rule(number.lstrip("+"), group) if digits.startswith(b"+") else None
 
-    def select_gateways(self, number: str, group: int, uniform: Uniform) -> Routes:
+    def select_gateways(self, number: str, group: int, random_float: UniformRandom) -> Routes:
         """Return the gateways for a number, skipping names that are not defined."""
         found = self.find_rule(number, group)
         if found is None:
             return Routes([])
         prefix, rule = found
         members: list[Gateway] = []
-        for name in order_destinations(rule.listed, rule.order, uniform):
-            for each in self._expand_destination(name, uniform):
-                if each not in members:
-                    members.append(each)
+        for name in order_destinations(rule.destinations, rule.order, random_float):
+            for gateway in self._expand_destination(name, random_float):
+                if gateway not in members:
+                    members.append(gateway)
         return Routes(members, prefix, rule)
 
-    def _expand_destination(self, name: str, uniform: Uniform) -> Iterator[Gateway]:
+    def _expand_destination(self, name: str, random_float: UniformRandom) -> Iterator[Gateway]:
         if not name.startswith("#"):
             if name in self.gateways:
                 yield self.gateways[name]
@@ -117,24 +119,26 @@ class DynamicRouter:
         carrier = self.carriers.get(name[1:])
         if carrier is None or not self._is_enabled(name[1:]):
             return
-        names = order_destinations(carrier.gateway_names, carrier.order, uniform)
-        for each in names[:1] if carrier.use_only_first_gateway else names:
-            if each in self.gateways:
-                yield self.gateways[each]
+        names = order_destinations(carrier.gateway_names, carrier.order, random_float)
+        for item in names[:1] if carrier.use_only_first_gateway else names:
+            if item in self.gateways:
+                yield self.gateways[item]
 
 
-def order_destinations(destinations: WeightedNames, order: str, uniform: Uniform) -> list[str]:
+def order_destinations(
+    destinations: WeightedNames, order: str, random_float: UniformRandom
+) -> list[str]:
     """Return the names in listed order, or in weighted random order if `order` is "W"."""
     if order != BY_WEIGHT:
         return [name for name, _ in destinations]
     left = list(destinations)
     drawn: list[str] = []
     while left:
-        mark = uniform() * sum(weight for _, weight in left)
-        for place, (name, weight) in enumerate(left):
+        mark = random_float() * sum(weight for _, weight in left)
+        for index, (name, weight) in enumerate(left):
             mark -= weight
-            if mark < 0 or place == len(left) - 1:
+            if mark < 0 or index == len(left) - 1:
                 drawn.append(name)
-                del left[place]
+                del left[index]
                 break
     return drawn

@@ -24,9 +24,9 @@ class SourceNetworks:
 
     def __init__(self, gateways: Iterable[Gateway], hosts: Container[bytes]) -> None:
         self.entries: list[tuple[Network, Gateway]] = [
-            (ipaddress.ip_network(text), each) for each in gateways for text in each.entry.sources
+            (ipaddress.ip_network(text), item) for item in gateways for text in item.entry.sources
         ]
-        self.entries.sort(key=lambda each: -each[0].prefixlen)
+        self.entries.sort(key=lambda item: -item[0].prefixlen)
         self._hosts = hosts
         self._cache: dict[bytes, tuple[Gateway, ...]] = {}
 
@@ -52,7 +52,7 @@ class SourceNetworks:
     def find_gateway(self, host: bytes, socket: bytes) -> Gateway | None:
         """Return the gateway whose networks contain a host; one with this listener is preferred."""
         matches = self.gateways_at(host)
-        on_socket = [each for each in matches if each.socket == socket != b""]
+        on_socket = [match for match in matches if match.socket == socket != b""]
         return (on_socket or matches)[0] if matches else None
 
 
@@ -80,16 +80,16 @@ class GatewaySources:
         if found == before:
             return
         for address in before:
-            places = self._by_host.get(address.host, {})
-            for place in _source_keys(gateway, address):
-                places.get(place, {}).pop(gateway, None)
-            if not places.get(WILDCARD_KEY):
+            gateways_by_key = self._by_host.get(address.host, {})
+            for key in _source_keys(gateway, address):
+                gateways_by_key.get(key, {}).pop(gateway, None)
+            if not gateways_by_key.get(WILDCARD_KEY):
                 self._by_host.pop(address.host, None)
         self._addresses[gateway] = found
         for address in found:
-            places = self._by_host.setdefault(address.host, {})
-            for place in _source_keys(gateway, address):
-                places.setdefault(place, {})[gateway] = None
+            gateways_by_key = self._by_host.setdefault(address.host, {})
+            for key in _source_keys(gateway, address):
+                gateways_by_key.setdefault(key, {})[gateway] = None
 
     def addresses_by_name(self) -> dict[str, tuple[Address, ...]]:
         """Return the addresses of each gateway, by gateway name."""
@@ -112,14 +112,14 @@ class GatewaySources:
         If several gateways share the host, a matching listener is preferred, then a matching port.
         The `sources` networks count only for a host that is no gateway's own address.
         """
-        places = self._by_host.get(source.host)
-        if places is None:
+        gateways_by_key = self._by_host.get(source.host)
+        if gateways_by_key is None:
             return self._networks.find_gateway(source.host, socket) if self._has_networks else None
-        found = places.get(WILDCARD_KEY, {})
+        found = gateways_by_key.get(WILDCARD_KEY, {})
         if len(found) > 1:
-            for place in ((socket, source.port), (socket, WILDCARD), (WILDCARD, source.port)):
-                if places.get(place):
-                    found = places[place]
+            for key in ((socket, source.port), (socket, WILDCARD), (WILDCARD, source.port)):
+                if gateways_by_key.get(key):
+                    found = gateways_by_key[key]
                     break
         for gateway in found:
             return gateway

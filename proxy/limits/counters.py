@@ -12,14 +12,15 @@ The string below a counter is its help text in `sipherd ctl help statistics` and
 
 from typing import Final
 
-MEASURES_AT: Final = 256  # first column reserved for the message counts and latency histograms
+# first column reserved for the message counts and latency histograms
+FIRST_MEASURE_COLUMN: Final = 256
 MEASURE_COLUMN_COUNT: Final = 1_320  # number of reserved columns
 _counter_names: list[str] = []
 
 
 def column_of(index: int) -> int:
-    """Return the shared memory column of the counter at this index of `NAMES`."""
-    return index if index < MEASURES_AT else index + MEASURE_COLUMN_COUNT
+    """Return the shared memory column of the counter at this index of `COUNTER_NAMES`."""
+    return index if index < FIRST_MEASURE_COLUMN else index + MEASURE_COLUMN_COUNT
 
 
 def counter(name: str) -> int:
@@ -569,9 +570,9 @@ STIR_CERTIFICATE_FETCHES: Final = counter("sipherd:stir_certificate_fetches")
 STIR_CERTIFICATE_FAILURES: Final = counter("sipherd:stir_certificate_failures")
 """STIR/SHAKEN certificates that could not be fetched or were rejected."""
 
-NAMES: Final = tuple(_counter_names)
-COUNT: Final = len(NAMES)
-BY_NAME: Final = {name: column_of(place) for place, name in enumerate(NAMES)}
+COUNTER_NAMES: Final = tuple(_counter_names)
+COUNTER_COUNT: Final = len(COUNTER_NAMES)
+COLUMN_BY_NAME: Final = {name: column_of(place) for place, name in enumerate(COUNTER_NAMES)}
 # Gauges are reset to 0 in the row of a process that has exited.
 GAUGES: Final = frozenset(
     {

@@ -31,7 +31,7 @@ REQUEST_KIND_COUNT: Final = 6
 AGED_DELAY_FACTOR: Final = 5  # requests older than this multiple of the target are shed first
 
 ADMIT: Final = 0
-REFUSE: Final = 1  # with a 503
+REJECT: Final = 1  # with a 503
 DROP: Final = 2  # the request is stale, or there is no capacity to respond
 
 UPDATE_INTERVAL_S: Final = 0.05  # seconds between controller updates
@@ -50,7 +50,7 @@ _SHED_ORDER = (OPTIONS, REGISTER, INVITE, OTHER, REFRESH)
 _PRIORITY_GROUPS = ((OPTIONS,), (REGISTER, INVITE, OTHER), (REFRESH,))
 _COST_BY_REQUEST_KIND = {OPTIONS: 1, REGISTER: 1, INVITE: 7, OTHER: 3, REFRESH: 1}
 _ADMIT = ADMIT
-_REFUSE = REFUSE
+_REJECT = REJECT
 _DROP = DROP
 _REQUEST_KIND_COUNT = REQUEST_KIND_COUNT
 _HASH_RANGE = HASH_RANGE
@@ -67,12 +67,12 @@ def shedding_hash(data: bytes, salt: int) -> int:
     p = data
     size = min(len(data), _HASHED_BYTES) & ~3
     value = salt
-    at = 0
-    while at < size:
-        word = p[at] << 24 | p[at + 1] << 16 | p[at + 2] << 8 | p[at + 3]
+    offset = 0
+    while offset < size:
+        word = p[offset] << 24 | p[offset + 1] << 16 | p[offset + 2] << 8 | p[offset + 3]
         value = ((value ^ word) * _HASH_MULTIPLIER) & _MASK32
         value ^= value >> 15
-        at += 4
+        offset += 4
     return value
 
 
@@ -101,10 +101,10 @@ class LoadShedder:
         self.salt = salt & MASK32
         self.pressure = 0.0
         self.silent_drop_fraction = 0.0  # fraction of shed requests that get no response
-        self.active = False  # True if requests may be shed now
+        self.is_shedding = False  # True if requests may be shed now
         self.is_too_old_to_serve = self.is_too_old_to_reject = False  # for the current message
         self.serve_cutoff_ns = self.reject_cutoff_ns = 0
-        self.delay = 0.0  # standing queue delay in seconds
+        self.standing_delay_s = 0.0  # standing queue delay in seconds
         self.shed_count = 0  # since the last controller update
         self._min_delay = INFINITE_DELAY_S
         self._previous_min_delay = 0.0
@@ -137,7 +137,7 @@ class LoadShedder:
             self._min_delay = standing_delay_s
         if now >= self._updated_at + UPDATE_INTERVAL_S:
             self._update_pressure(now)
-        self.active = (
+        self.is_shedding = (
             self.pressure > 0
             or standing_delay_s > self.target_delay
             or oldest_age_s > self.stale_after
@@ -176,11 +176,11 @@ class LoadShedder:
         delay = min(self._min_delay, self._previous_min_delay)
         if self.pressure > 0 or delay > self.target_delay:
             change = INTEGRAL_GAIN * elapsed * (delay - self.target_delay)
-            change += PROPORTIONAL_GAIN * (delay - self.delay)
-            if delay <= 0 and self.delay <= 0:
+            change += PROPORTIONAL_GAIN * (delay - self.standing_delay_s)
+            if delay <= 0 and self.standing_delay_s <= 0:
                 self.pressure *= SHED_FRACTION_DECAY
             self.pressure = min(max(self.pressure + change, 0.0), 1.0)
-        self.delay = delay
+        self.standing_delay_s = delay
         self._previous_min_delay = self._min_delay
         self._min_delay = INFINITE_DELAY_S
         self._updated_at = now
@@ -190,8 +190,10 @@ class LoadShedder:
     def _update_drop_fraction(self, elapsed: float) -> None:
         """Compute the fraction of shed requests to drop silently to stay within the 503 rate."""
         granted = self.max_reject_rate * elapsed
-        unsaid = 1.0 - granted / self.shed_count if self.shed_count > granted else 0.0
-        self.silent_drop_fraction = (self.silent_drop_fraction + unsaid) / 2 if unsaid else 0.0
+        drop_fraction = 1.0 - granted / self.shed_count if self.shed_count > granted else 0.0
+        self.silent_drop_fraction = (
+            (self.silent_drop_fraction + drop_fraction) / 2 if drop_fraction else 0.0
+        )
         self.shed_count = 0
 
     def _update_thresholds(self) -> None:
@@ -224,19 +226,19 @@ class LoadShedder:
         """Decide whether a new request is processed, rejected with 503 or silently dropped.
 
         `kind` is the request's class for load shedding, such as `INVITE`, and `request_hash` is its
-        `shedding_hash`. Return `ADMIT`, `REFUSE` or `DROP`.
+        `shedding_hash`. Return `ADMIT`, `REJECT` or `DROP`.
         """
         if kind <= 0 or kind >= _REQUEST_KIND_COUNT:
             return _ADMIT
         self.request_counts_by_kind[kind] += 1
         if self.is_too_old_to_reject:
             return _DROP
-        place = request_hash >> 16
+        high_bits = request_hash >> 16
         threshold = _HASH_RANGE if self.is_too_old_to_serve else self.thresholds[kind]
-        if place >= threshold:
+        if high_bits >= threshold:
             return _ADMIT
         self.shed_count += 1
-        return _DROP if place < threshold * self.silent_drop_fraction else _REFUSE
+        return _DROP if high_bits < threshold * self.silent_drop_fraction else _REJECT
 
     def shedding_threshold(self, kind: int) -> int:
         """Return the threshold that decides how many requests of one class are shed under overload.

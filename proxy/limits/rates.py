@@ -19,11 +19,11 @@ def sliding_window_count(previous: int, current: int, elapsed: int, period: int)
     return current + (previous * (period - elapsed) - 1) // period
 
 
-def is_sampled(number: int, numerator: int, denominator: int) -> bool:
-    """Return True if the event with the sequence number `number` falls into a sample.
+def is_sampled(sequence_number: int, numerator: int, denominator: int) -> bool:
+    """Return True if the event with the sequence number `sequence_number` falls into a sample.
 
     Of any long run of consecutive numbers, the fraction `numerator`/`denominator` is selected,
     evenly spread. Multiples of the golden ratio achieve this for any fraction, even while the
     fraction changes.
     """
-    return ((number * _GOLDEN_RATIO_32) & _MASK32) * denominator < numerator << 32
+    return ((sequence_number * _GOLDEN_RATIO_32) & _MASK32) * denominator < numerator << 32

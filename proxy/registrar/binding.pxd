@@ -9,8 +9,8 @@ from proxy.registrar.record cimport (
 from proxy.shm.packed cimport get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
 from proxy.shm.named_values cimport encode_pairs, decode_pairs, count_valid_pairs
 
-cdef int AT_CSEQ, AT_EXPIRES, AT_FLAGS, AT_LENGTHS, AT_METHODS, AT_MODIFIED, AT_ORIGIN, AT_Q
-cdef int AT_REG_ID, AT_UNRESPONSIVE, AT_STRINGS, AT_VERSION, BINDING_BYTES, FORMAT, HEADER_BYTES
+cdef int CSEQ_OFFSET, EXPIRES_OFFSET, FLAGS_OFFSET, STRING_LENGTHS_OFFSET, METHODS_OFFSET, MODIFIED_OFFSET, ORIGIN_NODE_OFFSET, Q_VALUE_OFFSET
+cdef int REG_ID_OFFSET, UNRESPONSIVE_OFFSET, STRINGS_START_OFFSET, VERSION_OFFSET, BINDING_BYTES, FORMAT, HEADER_BYTES
 cdef int CALL_ID, CONTACT, INSTANCE, PATH, RECEIVED, SOCKET, STRING_COUNT, TAG, USER_AGENT
 cdef unsigned int NO_Q
 cdef unsigned long long LAST_VERSION
@@ -22,7 +22,7 @@ cdef int MAX_BINDINGS, MAX_STRING_BYTES
 cdef class LocationErrorCounts:
     cdef public unsigned long long corrupt
     cdef public unsigned long long conflicts
-    cdef public unsigned long long full
+    cdef public unsigned long long table_full
     cdef public unsigned long long lock_timeouts
 
 
@@ -43,11 +43,11 @@ cdef class Binding:
 cpdef list decode(bytes payload)
 @cython.locals(p="const unsigned char *", binding=Binding, q="unsigned int", start=Py_ssize_t,
                end=Py_ssize_t)
-cdef Binding _decode_binding(bytes payload, Py_ssize_t at)
-@cython.locals(head=bytearray, pieces=list, size=Py_ssize_t, at=Py_ssize_t, count=Py_ssize_t,
+cdef Binding _decode_binding(bytes payload, Py_ssize_t offset)
+@cython.locals(head=bytearray, pieces=list, size=Py_ssize_t, offset=Py_ssize_t, count=Py_ssize_t,
                binding=Binding)
 cpdef bytes encode(list bindings)
 @cython.locals(p="unsigned char *", field=Py_ssize_t, length=Py_ssize_t, text=bytes,
                later=bytes)
-cdef Py_ssize_t _encode_binding(bytearray head, list pieces, Py_ssize_t at, Py_ssize_t size,
+cdef Py_ssize_t _encode_binding(bytearray head, list pieces, Py_ssize_t offset, Py_ssize_t size,
                             Binding binding) except -1

@@ -6,32 +6,32 @@ import cython
 
 from proxy.errors import CorruptRecord
 from proxy.registrar.layout import (
-    AT_CSEQ,
-    AT_EXPIRES,
-    AT_FLAGS,
-    AT_LENGTHS,
-    AT_METHODS,
-    AT_MODIFIED,
-    AT_ORIGIN,
-    AT_Q,
-    AT_REG_ID,
-    AT_STRINGS,
-    AT_UNRESPONSIVE,
-    AT_VERSION,
     BINDING_BYTES,
     CALL_ID,
     CONTACT,
+    CSEQ_OFFSET,
+    EXPIRES_OFFSET,
+    FLAGS_OFFSET,
     FORMAT,
     HEADER_BYTES,
     INSTANCE,
     LAST_VERSION,
+    METHODS_OFFSET,
+    MODIFIED_OFFSET,
     NO_Q,
+    ORIGIN_NODE_OFFSET,
     PATH,
+    Q_VALUE_OFFSET,
     RECEIVED,
+    REG_ID_OFFSET,
     SOCKET,
     STRING_COUNT,
+    STRING_LENGTHS_OFFSET,
+    STRINGS_START_OFFSET,
     TAG,
+    UNRESPONSIVE_OFFSET,
     USER_AGENT,
+    VERSION_OFFSET,
 )
 from proxy.registrar.record import (
     binding_count,
@@ -55,7 +55,7 @@ class LocationErrorCounts:
     def __init__(self) -> None:
         self.corrupt = 0  # corrupt records, treated as absent
         self.conflicts = 0  # commits lost to another process
-        self.full = 0
+        self.table_full = 0
         self.lock_timeouts = 0
 
 
@@ -110,30 +110,30 @@ def decode(payload: bytes) -> list[Binding]:
     ]
 
 
-def _decode_binding(payload: bytes, at: int) -> Binding:
+def _decode_binding(payload: bytes, offset: int) -> Binding:
     p = payload
     binding = Binding(b"")
-    binding.version = get_u64(p, at + AT_VERSION)
-    binding.expires = get_u32(p, at + AT_EXPIRES)
-    binding.cseq = get_u32(p, at + AT_CSEQ)
-    binding.methods = get_u32(p, at + AT_METHODS)
-    binding.modified = get_u32(p, at + AT_MODIFIED)
-    binding.reg_id = get_u32(p, at + AT_REG_ID)
-    q = get_u16(p, at + AT_Q)
+    binding.version = get_u64(p, offset + VERSION_OFFSET)
+    binding.expires = get_u32(p, offset + EXPIRES_OFFSET)
+    binding.cseq = get_u32(p, offset + CSEQ_OFFSET)
+    binding.methods = get_u32(p, offset + METHODS_OFFSET)
+    binding.modified = get_u32(p, offset + MODIFIED_OFFSET)
+    binding.reg_id = get_u32(p, offset + REG_ID_OFFSET)
+    q = get_u16(p, offset + Q_VALUE_OFFSET)
     binding.q = -1 if q == NO_Q else q
-    binding.flags = get_u16(p, at + AT_FLAGS)
-    binding.origin = get_u16(p, at + AT_ORIGIN)
-    binding.is_unresponsive = get_u16(p, at + AT_UNRESPONSIVE) != 0
-    binding.contact = read_binding_string(payload, at, CONTACT)
-    binding.received = read_binding_string(payload, at, RECEIVED)
-    binding.path = read_binding_string(payload, at, PATH)
-    binding.socket = read_binding_string(payload, at, SOCKET)
-    binding.call_id = read_binding_string(payload, at, CALL_ID)
-    binding.instance = read_binding_string(payload, at, INSTANCE)
-    binding.user_agent = read_binding_string(payload, at, USER_AGENT)
-    binding.tag = read_binding_string(payload, at, TAG)
-    start = binding_string_offset(p, at, STRING_COUNT)
-    end = binding_strings_end_offset(payload, at)
+    binding.flags = get_u16(p, offset + FLAGS_OFFSET)
+    binding.origin = get_u16(p, offset + ORIGIN_NODE_OFFSET)
+    binding.is_unresponsive = get_u16(p, offset + UNRESPONSIVE_OFFSET) != 0
+    binding.contact = read_binding_string(payload, offset, CONTACT)
+    binding.received = read_binding_string(payload, offset, RECEIVED)
+    binding.path = read_binding_string(payload, offset, PATH)
+    binding.socket = read_binding_string(payload, offset, SOCKET)
+    binding.call_id = read_binding_string(payload, offset, CALL_ID)
+    binding.instance = read_binding_string(payload, offset, INSTANCE)
+    binding.user_agent = read_binding_string(payload, offset, USER_AGENT)
+    binding.tag = read_binding_string(payload, offset, TAG)
+    start = binding_string_offset(p, offset, STRING_COUNT)
+    end = binding_strings_end_offset(payload, offset)
     if end > start and count_valid_pairs(payload, start, end, 0xFF, 0xFFFF) >= 0:
         binding.extensions = dict(decode_pairs(payload[start:end]))
     return binding
@@ -147,10 +147,10 @@ def encode(bindings: list[Binding]) -> bytes:
     head = bytearray(HEADER_BYTES + count * BINDING_BYTES)
     pieces = [b""]
     size = len(head)
-    at = HEADER_BYTES
+    offset = HEADER_BYTES
     for binding in bindings:
-        size = _encode_binding(head, pieces, at, size, binding)
-        at += BINDING_BYTES
+        size = _encode_binding(head, pieces, offset, size, binding)
+        offset += BINDING_BYTES
     head[0] = FORMAT
     head[1] = count
     put_u32(head, 4, size)
@@ -159,23 +159,23 @@ def encode(bindings: list[Binding]) -> bytes:
 
 
 def _encode_binding(
-    head: bytearray, pieces: list[bytes], at: int, size: int, binding: Binding
+    head: bytearray, pieces: list[bytes], offset: int, size: int, binding: Binding
 ) -> int:
     if binding.version >= LAST_VERSION:
         raise CorruptRecord("a binding has the reserved maximum version")
     p = head
-    put_u64(p, at + AT_VERSION, binding.version)
-    put_u32(p, at + AT_EXPIRES, binding.expires)
-    put_u32(p, at + AT_CSEQ, binding.cseq)
-    put_u32(p, at + AT_METHODS, binding.methods)
-    put_u32(p, at + AT_MODIFIED, binding.modified)
-    put_u32(p, at + AT_REG_ID, binding.reg_id)
-    put_u32(p, at + AT_STRINGS, size)
-    put_u16(p, at + AT_Q, NO_Q if binding.q < 0 else binding.q)
-    put_u16(p, at + AT_FLAGS, binding.flags)
-    put_u16(p, at + AT_ORIGIN, binding.origin)
-    put_u16(p, at + AT_UNRESPONSIVE, binding.is_unresponsive)
-    field = at + AT_LENGTHS
+    put_u64(p, offset + VERSION_OFFSET, binding.version)
+    put_u32(p, offset + EXPIRES_OFFSET, binding.expires)
+    put_u32(p, offset + CSEQ_OFFSET, binding.cseq)
+    put_u32(p, offset + METHODS_OFFSET, binding.methods)
+    put_u32(p, offset + MODIFIED_OFFSET, binding.modified)
+    put_u32(p, offset + REG_ID_OFFSET, binding.reg_id)
+    put_u32(p, offset + STRINGS_START_OFFSET, size)
+    put_u16(p, offset + Q_VALUE_OFFSET, NO_Q if binding.q < 0 else binding.q)
+    put_u16(p, offset + FLAGS_OFFSET, binding.flags)
+    put_u16(p, offset + ORIGIN_NODE_OFFSET, binding.origin)
+    put_u16(p, offset + UNRESPONSIVE_OFFSET, binding.is_unresponsive)
+    field = offset + STRING_LENGTHS_OFFSET
     for text in (
         binding.contact,
         binding.received,

@@ -39,6 +39,6 @@ cdef bint _is_same_contact_uri(bytes stored, Uri uri) except -1
 @cython.locals(rules=RegistrarRules)
 cdef int _update_binding(Binding binding, ContactValue contact, Registration registration) except -1
 @cython.locals(
-    rules=RegistrarRules, surplus=Py_ssize_t, own=list, others=list, old=list, binding=Binding
+    rules=RegistrarRules, surplus=Py_ssize_t, bindings=list, others=list, old=list, binding=Binding
 )
 cdef int _evict_bindings(BindingUpdate update, Registration registration) except -1

@@ -271,14 +271,14 @@ def _evict_bindings(update: BindingUpdate, registration: Registration) -> None:
     """
     rules = registration.rules
     surplus = len(update.bindings) - rules.max_contacts
-    own: list[Binding] = []
+    bindings: list[Binding] = []
     others: list[Binding] = []
     for binding in update.bindings:
         if not update.is_binding_updated(binding):
-            (own if binding.call_id == registration.call_id else others).append(binding)
-    own.sort(key=_age_sort_key)
+            (bindings if binding.call_id == registration.call_id else others).append(binding)
+    bindings.sort(key=_age_sort_key)
     others.sort(key=_age_sort_key)
-    old = own + others if rules.replace_when_full else own
+    old = bindings + others if rules.replace_when_full else bindings
     if surplus > len(old):
         raise RequestRejected("Too Many Contacts", 503, rules.retry_after)
     for binding in old[:surplus]:

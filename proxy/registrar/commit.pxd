@@ -6,7 +6,7 @@ from proxy.shm.table cimport SharedHashTable
 
 @cython.locals(count=Py_ssize_t)
 cpdef bint commit_location_record(
-    SharedHashTable table, bytes aor, unsigned long long stamp, bytes record
+    SharedHashTable table, bytes aor, unsigned long long commit_stamp, bytes record
 ) except -1
-cpdef bint commit_bindings(SharedHashTable table, bytes aor, unsigned long long stamp,
+cpdef bint commit_bindings(SharedHashTable table, bytes aor, unsigned long long commit_stamp,
                            list bindings) except -1

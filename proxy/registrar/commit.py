@@ -8,23 +8,23 @@ from proxy.shm.table import SharedHashTable
 
 
 def commit_location_record(
-    table: SharedHashTable, aor: bytes, stamp: int, record: bytes | None
+    table: SharedHashTable, aor: bytes, commit_stamp: int, record: bytes | None
 ) -> bool:
     """Replace an AoR's location record, or delete it if `record` is None.
 
-    `stamp` is the change stamp obtained when the record was read. Return False without writing if
-    another process has changed the record since (see `SharedHashTable.commit`).
+    `commit_stamp` is the change stamp obtained when the record was read. Return False without
+    writing if another process has changed the record since (see `SharedHashTable.commit`).
     """
     if record is None:
-        return table.commit(aor, stamp, None, 0, 0)
+        return table.commit(aor, commit_stamp, None, 0, 0)
     count = binding_count(record)
     return table.commit(
-        aor, stamp, record, next_expiry(record, count), location_gauge_weight(record, count)
+        aor, commit_stamp, record, next_expiry(record, count), location_gauge_weight(record, count)
     )
 
 
 def commit_bindings(
-    table: SharedHashTable, aor: bytes, stamp: int, bindings: list[Binding]
+    table: SharedHashTable, aor: bytes, commit_stamp: int, bindings: list[Binding]
 ) -> bool:
     """Encode and commit an AoR's bindings; return False if the record changed meanwhile."""
-    return commit_location_record(table, aor, stamp, encode(bindings) if bindings else None)
+    return commit_location_record(table, aor, commit_stamp, encode(bindings) if bindings else None)

@@ -5,7 +5,7 @@ from proxy.sip.uri cimport Uri, aor_key, canonical_ipv6, legacy_aor_key
 
 @cython.final
 cdef class Domains:
-    cdef readonly list configured, hosts, fallback_domains
+    cdef readonly list configured_domains, hosts, fallback_domains
     cdef readonly dict domain_by_host
     cdef readonly frozenset wildcard_domains, served
     cdef readonly bytes default_domain

@@ -16,21 +16,21 @@ from proxy.sip.uri import Uri, aor_key, canonical_ipv6, legacy_aor_key
 class Domains:
     """The domains that this server is responsible for, checked on every request.
 
-    `load_rows` loads the rows of the `domain` table at runtime. `configured` may include our IP
-    addresses. If `has_separate_users` is set, alice in one domain and alice in another are
+    `load_rows` loads the rows of the `domain` table at runtime. `configured_domains` may include
+    our IP addresses. If `has_separate_users` is set, alice in one domain and alice in another are
     different users. `hosts` are names of this machine, treated like its addresses.
     """
 
     def __init__(
         self,
-        configured: Iterable[bytes],
+        configured_domains: Iterable[bytes],
         has_separate_users: bool = True,
         hosts: Iterable[bytes] = (),
     ) -> None:
-        self.configured = [normalize_domain(domain) for domain in configured]
+        self.configured_domains = [normalize_domain(domain) for domain in configured_domains]
         self.hosts: list[bytes] = []
         self.default_domain = next(
-            (name for name in self.configured if not is_ip_address(name)), b""
+            (name for name in self.configured_domains if not is_ip_address(name)), b""
         )
         self.has_separate_users = has_separate_users
         self.rows: Sequence[Sequence[bytes | None]] = ()
@@ -38,7 +38,7 @@ class Domains:
 
     def add_hosts(self, hosts: Iterable[bytes]) -> None:
         """Add host names of this machine."""
-        known = (*self.configured, *self.hosts)
+        known = (*self.configured_domains, *self.hosts)
         self.hosts += [host for host in dict.fromkeys(hosts) if host not in known]
         self.load_rows(self.rows)
 
@@ -54,8 +54,10 @@ class Domains:
                 if (row[2] or b"0") != b"0":
                     parents.add(name)
         self.wildcard_domains = frozenset(parents)  # domains whose subdomains are local too
-        homes = dict.fromkeys(self.hosts, self.default_domain or b"".join(self.configured[:1]))
-        for name in (*self.configured, *listed):
+        homes = dict.fromkeys(
+            self.hosts, self.default_domain or b"".join(self.configured_domains[:1])
+        )
+        for name in (*self.configured_domains, *listed):
             homes[name] = (
                 self.default_domain if self.default_domain and is_ip_address(name) else name
             )
@@ -114,9 +116,9 @@ class Domains:
         return found
 
 
-def normalize_domain(written: bytes) -> bytes:
+def normalize_domain(domain: bytes) -> bytes:
     """Normalize a domain name: strip whitespace and a trailing dot, and lower-case it."""
-    return written.strip().lower().removesuffix(b".")
+    return domain.strip().lower().removesuffix(b".")
 
 
 def is_ip_address(host: bytes) -> bool:

@@ -31,13 +31,13 @@ class LocationEditor:
     def add_binding(self, aor: bytes, binding: Binding, now: int, now_ms: int) -> None:
         """Add a binding to an AoR, replacing any binding with the same contact."""
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            stored, stamp = self._read_bindings(aor)
+            stored, commit_stamp = self._read_bindings(aor)
             live = [old for old in stored if old.is_live(now)]
-            kept = [old for old in live if old.contact != binding.contact]
+            bindings = [old for old in live if old.contact != binding.contact]
             binding.version = self._next_version(stored, now_ms)
             binding.modified = now
             gone = [old for old in live if old.contact == binding.contact]
-            if self._commit(aor, stamp, stored, [*kept, binding], gone, binding.version):
+            if self._commit(aor, commit_stamp, stored, [*bindings, binding], gone, binding.version):
                 return
         raise LockTimeout(f"the record of {aor!r} is changing too fast to add a binding")
 
@@ -49,13 +49,17 @@ class LocationEditor:
         If `received` is given, remove only the binding with that source address.
         """
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            stored, stamp = self._read_bindings(aor)
+            stored, commit_stamp = self._read_bindings(aor)
             live = [binding for binding in stored if binding.is_live(now)]
-            gone = [binding for binding in live if _matches_contact(binding, contact, received)]
-            if not gone:
+            bindings = [binding for binding in live if _matches_contact(binding, contact, received)]
+            if not bindings:
                 return False
-            kept = [binding for binding in live if not _matches_contact(binding, contact, received)]
-            if self._commit(aor, stamp, stored, kept, gone, self._next_version(stored, now_ms)):
+            remaining = [
+                binding for binding in live if not _matches_contact(binding, contact, received)
+            ]
+            if self._commit(
+                aor, commit_stamp, stored, remaining, bindings, self._next_version(stored, now_ms)
+            ):
                 return True
         raise LockTimeout(f"the record of {aor!r} is changing too fast to remove a binding")
 
@@ -69,7 +73,7 @@ class LocationEditor:
     ) -> bool:
         """Set whether a contact is unresponsive to NAT pings; return False if it is not bound."""
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            stored, stamp = self._read_bindings(aor)
+            stored, commit_stamp = self._read_bindings(aor)
             version = self._next_version(stored, now_ms)
             found = False
             for binding in stored:
@@ -77,7 +81,7 @@ class LocationEditor:
                     binding.is_unresponsive, binding.version, found = unresponsive, version, True
             if not found:
                 return False
-            if commit_bindings(self.table, aor, stamp, stored):
+            if commit_bindings(self.table, aor, commit_stamp, stored):
                 return True
         raise LockTimeout(f"the record of {aor!r} is changing too fast to mark a binding")
 
@@ -85,25 +89,25 @@ class LocationEditor:
         """Remove a push token from an AoR's bindings and cap their expiry at the normal maximum."""
         latest = now_ms // 1_000 + self.rules.max_expires
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            stored, stamp = self._read_bindings(aor)
-            found = [each for each in stored if each.extensions.get(PUSH_TOKEN) == token]
+            stored, commit_stamp = self._read_bindings(aor)
+            bindings = [item for item in stored if item.extensions.get(PUSH_TOKEN) == token]
             version = self._next_version(stored, now_ms)
-            for each in found:
-                set_push_token(each, b"")
-                each.expires, each.version = min(each.expires, latest), version
-            if not found or commit_bindings(self.table, aor, stamp, stored):
+            for item in bindings:
+                set_push_token(item, b"")
+                item.expires, item.version = min(item.expires, latest), version
+            if not bindings or commit_bindings(self.table, aor, commit_stamp, stored):
                 return
         raise LockTimeout(f"the record of {aor!r} is changing too fast to forget a token")
 
     def remove_aor(self, aor: bytes, now_ms: int) -> bool:
         """Remove all bindings of an AoR; return False if it has none on this node."""
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            stored, stamp = self._read_bindings(aor)
-            gone = [binding for binding in stored if not binding.flags & REMOVED]
-            if stamp == 0 or (stored and not gone):
+            stored, commit_stamp = self._read_bindings(aor)
+            bindings = [binding for binding in stored if not binding.flags & REMOVED]
+            if commit_stamp == 0 or (stored and not bindings):
                 return False
             version = self._next_version(stored, now_ms)
-            if self._commit(aor, stamp, stored, [], wildcard_bindings(), version):
+            if self._commit(aor, commit_stamp, stored, [], wildcard_bindings(), version):
                 return True
         raise LockTimeout(f"the record of {aor!r} is changing too fast to be removed")
 
@@ -120,16 +124,16 @@ class LocationEditor:
         """
         now = now_ms // 1_000
         for source in sources:
-            limit = max(limit, sum(each.is_live(now) for each in decode(source)))
+            limit = max(limit, sum(item.is_live(now) for item in decode(source)))
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            stored, stamp = self._read_bindings(aor)
+            stored, commit_stamp = self._read_bindings(aor)
             live = [binding for binding in stored if binding.is_live(now)]
-            gone = sorted(live, key=_retention_rank, reverse=True)[limit:]
-            kept = [binding for binding in live if binding not in gone]
-            if not gone or self._commit(
-                aor, stamp, stored, kept, gone, self._next_version(stored, now_ms)
+            bindings = sorted(live, key=_retention_rank, reverse=True)[limit:]
+            remaining = [binding for binding in live if binding not in bindings]
+            if not bindings or self._commit(
+                aor, commit_stamp, stored, remaining, bindings, self._next_version(stored, now_ms)
             ):
-                return len(gone)
+                return len(bindings)
         raise LockTimeout(f"the record of {aor!r} is changing too fast to remove a binding")
 
     def move_bindings(self, old_aor: bytes, aor: bytes, now: int, now_ms: int) -> None:
@@ -141,11 +145,11 @@ class LocationEditor:
         self.remove_aor(old_aor, now_ms)
 
     def _read_bindings(self, aor: bytes) -> tuple[list[Binding], int]:
-        payload, stamp = self.table.read_with_stamp(aor)
+        payload, commit_stamp = self.table.read_with_commit_stamp(aor)
         try:
-            return ([] if payload is None else decode(payload)), stamp
+            return ([] if payload is None else decode(payload)), commit_stamp
         except CorruptRecord:
-            return [], stamp  # a corrupt record is overwritten
+            return [], commit_stamp  # a corrupt record is overwritten
 
     def _next_version(self, stored: list[Binding], now_ms: int) -> int:
         return self.clock.next_version(now_ms, max([old.version for old in stored], default=0))
@@ -153,7 +157,7 @@ class LocationEditor:
     def _commit(
         self,
         aor: bytes,
-        stamp: int,
+        commit_stamp: int,
         stored: list[Binding],
         remaining: list[Binding],
         removed: list[Binding],
@@ -164,7 +168,7 @@ class LocationEditor:
             remaining = bindings_with_tombstones(
                 remaining, stored, make_binding_tombstones(removed, now, self.rules.node), version
             )
-        return commit_bindings(self.table, aor, stamp, remaining)
+        return commit_bindings(self.table, aor, commit_stamp, remaining)
 
 
 def _retention_rank(binding: Binding) -> tuple[bool, int, int, int, bytes]:

@@ -46,21 +46,21 @@ def expire_bindings(
 ) -> int:
     """Remove the expired bindings of one AoR and return their number."""
     for _ in range(MAX_COMMIT_ATTEMPTS):
-        payload, stamp = table.read_with_stamp(key)
+        payload, commit_stamp = table.read_with_commit_stamp(key)
         if payload is None:
             return 0
         if binding_count(payload) < 0:
             if error_counts is not None:
                 error_counts.corrupt += 1
             # Delete a corrupt record, which would otherwise stay due forever.
-            if table.commit(key, stamp, None, 0, 0):
+            if table.commit(key, commit_stamp, None, 0, 0):
                 return 0
             continue
-        kept = CODEC.remove_expired_parts(payload, *cutoffs)
-        if kept is payload:
+        remaining = CODEC.remove_expired_parts(payload, *cutoffs)
+        if remaining is payload:
             return 0
-        if commit_location_record(table, key, stamp, kept):
-            return _count_bindings(payload) - _count_bindings(kept)
+        if commit_location_record(table, key, commit_stamp, remaining):
+            return _count_bindings(payload) - _count_bindings(remaining)
         if error_counts is not None:
             error_counts.conflicts += 1
     return 0

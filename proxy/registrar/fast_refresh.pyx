@@ -36,12 +36,12 @@ cdef int USER_AGENT = header_ids.USER_AGENT
 cdef int VIA = header_ids.VIA
 cdef int HEADER_BYTES = layout.HEADER_BYTES
 cdef int BINDING_BYTES = layout.BINDING_BYTES
-cdef int AT_EXPIRES = layout.AT_EXPIRES
-cdef int AT_CSEQ = layout.AT_CSEQ
-cdef int AT_REG_ID = layout.AT_REG_ID
-cdef int AT_STRINGS = layout.AT_STRINGS
-cdef int AT_FLAGS = layout.AT_FLAGS
-cdef int AT_LENGTHS = layout.AT_LENGTHS
+cdef int AT_EXPIRES = layout.EXPIRES_OFFSET
+cdef int AT_CSEQ = layout.CSEQ_OFFSET
+cdef int AT_REG_ID = layout.REG_ID_OFFSET
+cdef int AT_STRINGS = layout.STRINGS_START_OFFSET
+cdef int AT_FLAGS = layout.FLAGS_OFFSET
+cdef int AT_LENGTHS = layout.STRING_LENGTHS_OFFSET
 cdef int CALL_ID = layout.CALL_ID
 cdef int FORMAT = layout.FORMAT
 cdef int REMOVED = layout.REMOVED
@@ -99,9 +99,9 @@ cdef inline void put_call_id(bytes record, bytes call_id) noexcept:
 
 cdef inline bint via_matches_source(Message message, Address source) noexcept:
     """Return True if the topmost Via names the request's source host."""
-    cdef int at = message.via_at[2]
+    cdef int at = message.via_offsets[2]
     cdef Py_ssize_t size = PyBytes_GET_SIZE(source.host)
-    return message.via_at[3] - at == size and (
+    return message.via_offsets[3] - at == size and (
         memcmp((<Bytes>message.data) + at, PyBytes_AS_STRING(source.host), size) == 0
     )
 
@@ -129,7 +129,7 @@ cdef class FastRefresh:
         cdef Bytes p = message.data
         cdef Bytes stored
         cdef int out[24]
-        cdef int index = message._first[CONTACT] - 1
+        cdef int index = message._first_line_by_id[CONTACT] - 1
         cdef long long wish = rules.default_expires
         cdef long long until
         cdef unsigned long long stamp
@@ -151,8 +151,8 @@ cdef class FastRefresh:
             return None
         if out[12] >= 0:
             wish = scan_number(p, out[12], out[13], MAX_NUMBER)
-        elif message._first[EXPIRES]:
-            index = message._first[EXPIRES] - 1
+        elif message._first_line_by_id[EXPIRES]:
+            index = message._first_line_by_id[EXPIRES] - 1
             wish = scan_number(p, message.value_start[index], message.value_end[index], MAX_NUMBER)
         if out[10] >= 0:
             if out[11] - out[10] != 3 or memcmp(p + out[10], b"1.0", 3) != 0:
@@ -171,7 +171,7 @@ cdef class FastRefresh:
         payload = table.read(key)
         if payload is None:
             return None
-        stamp = table.last_read_stamp
+        stamp = table.last_read_commit_stamp
         stored = payload
         if (
             PyBytes_GET_SIZE(payload) < HEADER_BYTES + BINDING_BYTES
@@ -206,19 +206,19 @@ cdef class FastRefresh:
         Its Via must clearly match or clearly differ from the source. A different IPv6 spelling or a
         different port alone is left to the general code.
         """
-        cdef int contact = message._first[CONTACT]
+        cdef int contact = message._first_line_by_id[CONTACT]
         return (
             contact != 0
-            and message._next[contact - 1] == 0
+            and message._next_line_by_line[contact - 1] == 0
             and message.via_count == 1
-            and message._first[PATH] == 0
-            and message._first[REQUIRE] == 0
+            and message._first_line_by_id[PATH] == 0
+            and message._first_line_by_id[REQUIRE] == 0
             and (
                 source.transport != 0
                 or (
-                    (message.via_at[4] if message.via_at[4] else 5060) == source.port
+                    (message.via_offsets[4] if message.via_offsets[4] else 5060) == source.port
                     if via_matches_source(message, source)
-                    else (<Bytes>message.data)[message.via_at[2]] != c"["
+                    else (<Bytes>message.data)[message.via_offsets[2]] != c"["
                 )
             )
         )
@@ -226,8 +226,8 @@ cdef class FastRefresh:
     cdef bytes simple_aor(self, Message message, Domains domains):
         """Return the AoR for a simple To URI such as sip:alice@example.com, otherwise None."""
         cdef Bytes p = message.data
-        cdef int at = message.to_at[2]
-        cdef int end = message.to_at[3]
+        cdef int at = message.to_offsets[2]
+        cdef int end = message.to_offsets[3]
         cdef int host = at + 4
         cdef int size = <int>PyBytes_GET_SIZE(self.home)
         cdef bytes uri = message.request_uri
@@ -265,7 +265,7 @@ cdef class FastRefresh:
     cdef unsigned int allowed_methods(self, Message message, RegistrarRules rules) except? 0:
         """Return the bit mask for the Allow header, reusing the last result if it is the same."""
         cdef Bytes p = message.data
-        cdef int index = message._first[ALLOW] - 1
+        cdef int index = message._first_line_by_id[ALLOW] - 1
         cdef int start, size
         if index < 0:
             return ALL_METHODS
@@ -289,14 +289,14 @@ cdef class FastRefresh:
         cdef Py_ssize_t at = get_u32(stored, HEADER_BYTES + AT_STRINGS)
         cdef Py_ssize_t end = at
         cdef bytes received = source.uri_target if uses_source_address(message, source) else b""
-        cdef int index = message._first[USER_AGENT] - 1
+        cdef int index = message._first_line_by_id[USER_AGENT] - 1
         cdef int agent = 0
         cdef int agent_size = 0
         cdef int instance = 0
         cdef int instance_size = 0
         cdef long long reg_id = 0
         cdef int field
-        if message._first[ALLOW] and message._next[message._first[ALLOW] - 1]:
+        if message._first_line_by_id[ALLOW] and message._next_line_by_line[message._first_line_by_id[ALLOW] - 1]:
             return False
         if index >= 0:
             agent = message.value_start[index]

@@ -33,8 +33,8 @@ class RegistrationEventLogger:
 
 def expiry_event(aor: bytes, binding: Binding) -> HistoryEvent:
     """Return the history event for an expired binding."""
-    named = binding.contact.partition(b":")[2].rpartition(b"@")[2].partition(b";")[0]
-    source = binding.received or named
+    contact_hostport = binding.contact.partition(b":")[2].rpartition(b"@")[2].partition(b";")[0]
+    source = binding.received or contact_hostport
     agent = binding.user_agent
     return HistoryEvent(
         EventKind.EXPIRED, binding.expires * 1_000, aor, source=source, phrase=agent

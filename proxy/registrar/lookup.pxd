@@ -12,9 +12,9 @@ from proxy.registrar.record cimport (
     binding_string_offset,
 )
 
-cdef int AT_FLAGS, AT_METHODS, AT_ORIGIN, AT_Q, AT_REG_ID, AT_UNRESPONSIVE, AT_VERSION
+cdef int FLAGS_OFFSET, METHODS_OFFSET, ORIGIN_NODE_OFFSET, Q_VALUE_OFFSET, REG_ID_OFFSET, UNRESPONSIVE_OFFSET, VERSION_OFFSET
 cdef int BINDING_BYTES, CONTACT, HEADER_BYTES, INSTANCE, PATH, RECEIVED, SOCKET, STRING_COUNT
-cdef int PROVENANCE_BINDING, SHORTEST_REGISTERED_FROM
+cdef int PROVENANCE_BINDING, MIN_REGISTERED_FROM_BYTES
 cdef unsigned int NO_Q
 
 cdef bytes PUSH_MARKER
@@ -31,28 +31,28 @@ cdef class Target:
     cdef readonly int q
     cdef readonly unsigned int methods
     cdef readonly unsigned short flags
-    cdef readonly bytes phone
+    cdef readonly bytes instance_id
     cdef readonly unsigned long long version
     cdef readonly unsigned short origin
-    cdef readonly double silence
+    cdef readonly double response_timeout
     cdef readonly Target other_flow
-    cdef public object sleeper
+    cdef public object push_client
     cdef readonly bytes aor, registered_from
     cdef public int provenance
 
 
-@cython.locals(payload=bytes, targets=list, count=Py_ssize_t, _=Py_ssize_t, at=Py_ssize_t,
-               flows=int, wanted="unsigned int", methods="unsigned int", target=Target,
+@cython.locals(payload=bytes, targets=list, count=Py_ssize_t, _=Py_ssize_t, offset=Py_ssize_t,
+               flows=int, method_bit="unsigned int", methods="unsigned int", target=Target,
                q="unsigned int")
 cpdef list lookup(
-    SharedHashTable table, bytes aor_key, str method, unsigned int now, LocationErrorCounts faults=*
+    SharedHashTable table, bytes aor_key, str method, unsigned int now, LocationErrorCounts error_counts=*
 )
 @cython.locals(last=dict, others=list, target=Target, newer=Target)
 cdef list _one_flow_per_phone(list targets)
 @cython.locals(target=Target, q="unsigned int")
-cdef Target _target_at(bytes payload, Py_ssize_t at, unsigned int methods)
+cdef Target _target_at(bytes payload, Py_ssize_t offset, unsigned int methods)
 @cython.locals(start=Py_ssize_t, end=Py_ssize_t)
-cpdef bytes registered_from(bytes payload, Py_ssize_t at)
+cpdef bytes registered_from(bytes payload, Py_ssize_t offset)
 @cython.locals(p="const unsigned char *")
 cpdef bint is_sips(bytes uri) except -1
 cpdef bint has_tls_transport(bytes address) except -1

@@ -6,24 +6,24 @@ import cython
 
 from proxy.registrar.binding import LocationErrorCounts
 from proxy.registrar.layout import (
-    AT_FLAGS,
-    AT_METHODS,
-    AT_ORIGIN,
-    AT_Q,
-    AT_REG_ID,
-    AT_UNRESPONSIVE,
-    AT_VERSION,
     BINDING_BYTES,
     CONTACT,
+    FLAGS_OFFSET,
     HEADER_BYTES,
     INSTANCE,
+    METHODS_OFFSET,
     NO_Q,
+    ORIGIN_NODE_OFFSET,
     PATH,
     PROVENANCE_BINDING,
+    Q_VALUE_OFFSET,
     RECEIVED,
+    REG_ID_OFFSET,
     REGISTERED_FROM,
     SOCKET,
     STRING_COUNT,
+    UNRESPONSIVE_OFFSET,
+    VERSION_OFFSET,
 )
 from proxy.registrar.methods import METHOD_BITS, OTHER_METHOD
 from proxy.registrar.push import PUSH_MARKER, PushClient, read_push_client
@@ -42,7 +42,7 @@ if not cython.compiled:
     from proxy.shm.words import get_u16, get_u32, get_u64
 
 DEFAULT_Q = 1000  # RFC 3261 §20.10 gives no default, but §16.6 needs an order
-SHORTEST_REGISTERED_FROM = len(REGISTERED_FROM) + 4  # as a later field, with its lengths
+MIN_REGISTERED_FROM_BYTES = len(REGISTERED_FROM) + 4  # as a later field, with its lengths
 UNRESPONSIVE_Q = -1  # a contact that fails its NAT pings is tried last
 
 
@@ -71,14 +71,14 @@ class Target:
     our_name: bytes  # the name that we advertise to it, if not our address
     methods: int
     flags: int
-    phone: bytes  # the phone's +sip.instance, if this is an outbound flow
+    instance_id: bytes  # the phone's +sip.instance, if this is an outbound flow
     version: int
     origin: int
-    silence: float
+    response_timeout: float
     other_flow: Target | None
     headers: bytes
     removed_headers: tuple[bytes, ...] | None
-    sleeper: PushClient | None
+    push_client: PushClient | None
     aor: bytes  # of the binding; empty for any other target
     registered_from: bytes  # the hosts that its REGISTER passed, unless it leads back to its source
     provenance: int  # who supplied the URI (layout.py)
@@ -92,7 +92,7 @@ def lookup(
     aor_key: bytes,
     method: str,
     now: int,
-    faults: LocationErrorCounts | None = None,
+    error_counts: LocationErrorCounts | None = None,
 ) -> list[Target]:
     """Return targets for an AoR's live contacts that allow `method`, highest q first.
 
@@ -104,31 +104,31 @@ def lookup(
         return targets
     count = binding_count(payload)
     if count < 0:
-        if faults is not None:
-            faults.corrupt += 1
+        if error_counts is not None:
+            error_counts.corrupt += 1
         return targets
     # Many phones accept an MWI NOTIFY without listing NOTIFY in Allow.
-    wanted = METHOD_BITS.get(method, OTHER_METHOD) if method and method != "NOTIFY" else 0
+    method_bit = METHOD_BITS.get(method, OTHER_METHOD) if method and method != "NOTIFY" else 0
     flows = 0
-    at = HEADER_BYTES
+    offset = HEADER_BYTES
     for _ in range(count):
-        if is_binding_live(payload, at, now):
-            methods = get_u32(payload, at + AT_METHODS)
-            if wanted == 0 or methods & wanted:
-                target = _target_at(payload, at, methods)
+        if is_binding_live(payload, offset, now):
+            methods = get_u32(payload, offset + METHODS_OFFSET)
+            if method_bit == 0 or methods & method_bit:
+                target = _target_at(payload, offset, methods)
                 target.aor = aor_key
-                if get_u32(payload, at + AT_REG_ID):
-                    target.phone = read_binding_string(payload, at, INSTANCE).lower()
-                    target.version = get_u64(payload, at + AT_VERSION)
+                if get_u32(payload, offset + REG_ID_OFFSET):
+                    target.instance_id = read_binding_string(payload, offset, INSTANCE).lower()
+                    target.version = get_u64(payload, offset + VERSION_OFFSET)
                     flows += 1
                 if target.uri.endswith(PUSH_MARKER):
-                    target.sleeper = read_push_client(payload, at, aor_key)
+                    target.push_client = read_push_client(payload, offset, aor_key)
                     # a push client may ignore pings, so it keeps its q
                     if target.q == UNRESPONSIVE_Q:
-                        q = get_u16(payload, at + AT_Q)
+                        q = get_u16(payload, offset + Q_VALUE_OFFSET)
                         target.q = DEFAULT_Q if q == NO_Q else q
                 targets.append(target)
-        at += BINDING_BYTES
+        offset += BINDING_BYTES
     if flows > 1:
         targets = _one_flow_per_phone(targets)
     if len(targets) > 1:
@@ -144,54 +144,54 @@ def _one_flow_per_phone(targets: list[Target]) -> list[Target]:
     last: dict[bytes, Target] = {}
     others: list[Target] = []
     for target in sorted(targets, key=_flow_sort_key, reverse=True):
-        if target.phone:
-            newer = last.get(target.phone)
+        if target.instance_id:
+            newer = last.get(target.instance_id)
             if newer is not None:
                 newer.other_flow = target
                 others.append(target)
-            last[target.phone] = target
+            last[target.instance_id] = target
     return [target for target in targets if target not in others]
 
 
-def _target_at(payload: bytes, at: int, methods: int) -> Target:
-    """Return the target for the binding at offset `at` of a valid location record."""
+def _target_at(payload: bytes, offset: int, methods: int) -> Target:
+    """Return the target for the binding at `offset` of a valid location record."""
     target = Target.__new__(Target)
-    target.uri = read_binding_string(payload, at, CONTACT)
-    target.received = read_binding_string(payload, at, RECEIVED)
+    target.uri = read_binding_string(payload, offset, CONTACT)
+    target.received = read_binding_string(payload, offset, RECEIVED)
     if is_sips(target.uri) and b";flow=" not in target.received:
         target.received = b""  # use TLS to the contact, unless the phone has opened a connection
-    target.path = read_binding_string(payload, at, PATH)
-    target.socket = read_binding_string(payload, at, SOCKET)
-    q = get_u16(payload, at + AT_Q)
+    target.path = read_binding_string(payload, offset, PATH)
+    target.socket = read_binding_string(payload, offset, SOCKET)
+    q = get_u16(payload, offset + Q_VALUE_OFFSET)
     target.q = DEFAULT_Q if q == NO_Q else q
-    if get_u16(payload, at + AT_UNRESPONSIVE):
+    if get_u16(payload, offset + UNRESPONSIVE_OFFSET):
         target.q = UNRESPONSIVE_Q
     target.methods = methods
-    target.flags = get_u16(payload, at + AT_FLAGS)
-    target.origin = get_u16(payload, at + AT_ORIGIN)
-    target.silence = 0.0
-    target.phone = b""
+    target.flags = get_u16(payload, offset + FLAGS_OFFSET)
+    target.origin = get_u16(payload, offset + ORIGIN_NODE_OFFSET)
+    target.response_timeout = 0.0
+    target.instance_id = b""
     target.version = 0
     target.other_flow = None
-    target.sleeper = target.removed_headers = None
+    target.push_client = target.removed_headers = None
     target.headers = target.next_hop = target.our_name = target.aor = b""
-    target.registered_from = registered_from(payload, at)
+    target.registered_from = registered_from(payload, offset)
     target.provenance = PROVENANCE_BINDING if target.registered_from else 0
     return target
 
 
-def registered_from(payload: bytes, at: int) -> bytes:
+def registered_from(payload: bytes, offset: int) -> bytes:
     """Return the hosts that the REGISTER of a stored binding passed through.
 
-    `at` is the binding's offset in the location record. The hosts are not stored, and the result is
-    empty, if requests for the binding go to the host that sent the REGISTER.
+    `offset` is the binding's offset in the location record. The hosts are not stored, and the
+    result is empty, if requests for the binding go to the host that sent the REGISTER.
     """
     start, end = (
-        binding_string_offset(payload, at, STRING_COUNT),
-        binding_strings_end_offset(payload, at),
+        binding_string_offset(payload, offset, STRING_COUNT),
+        binding_strings_end_offset(payload, offset),
     )
     if (
-        end - start < SHORTEST_REGISTERED_FROM
+        end - start < MIN_REGISTERED_FROM_BYTES
         or count_valid_pairs(payload, start, end, 0xFF, 0xFFFF) < 0
     ):
         return b""
@@ -240,8 +240,8 @@ def target_for(uri: bytes, next_hop: bytes = b"", socket: bytes = b"") -> Target
     target.q = DEFAULT_Q
     target.methods = 0
     target.flags = target.version = target.origin = 0
-    target.silence = 0.0
-    target.phone = b""
+    target.response_timeout = 0.0
+    target.instance_id = b""
     target.other_flow = None
-    target.sleeper = target.removed_headers = None
+    target.push_client = target.removed_headers = None
     return target

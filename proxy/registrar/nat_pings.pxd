@@ -9,15 +9,15 @@ from proxy.sip.draft cimport BytesBuilder
 from proxy.sip.grammar cimport find_byte, slice_equals
 from proxy.sip.scanner cimport hash_call_id
 
-cdef int AT_EXPIRES, AT_FLAGS, AT_MODIFIED, AT_ORIGIN, AT_UNRESPONSIVE, BEHIND_NAT, BINDING_BYTES
+cdef int EXPIRES_OFFSET, FLAGS_OFFSET, MODIFIED_OFFSET, ORIGIN_NODE_OFFSET, UNRESPONSIVE_OFFSET, BEHIND_NAT, BINDING_BYTES
 cdef int CONTACT
 cdef int HEADER_BYTES, RECEIVED, SOCKET, TAG
 cdef int BRANCH_BYTES, MIN_RESPONSE_BYTES, MAX_MISSED_PINGS, MAX_CATCH_UP_MS
 cdef double OVERDUE_FRACTION
-cdef BytesBuilder _draft
+cdef BytesBuilder _ping_buffer
 cdef bytes BRANCH_PARAMETER
 
-@cython.locals(line=int, at=int, digits=int, end=int, status="long long", number="long long")
+@cython.locals(line=int, offset=int, digits=int, end=int, status="long long", number="long long")
 cpdef long long parse_ping_response(bytes data) except -2
 
 
@@ -33,21 +33,21 @@ cdef class NatPingScheduler:
 
     @cython.locals(buckets="long long", first="long long", last="long long", round_ms="long long",
                    now_at="long long", pings=list)
-    cpdef list due_pings(self, long long wall_ms, long long interval, int share_index,
-        int share_count,
+    cpdef list due_pings(self, long long wall_ms, long long interval, int worker_index,
+        int worker_count,
                    bytes call_id)
-    cdef int _begin_round(self, long long number) except -1
-    @cython.locals(aor=bytes, payload=bytes, at=Py_ssize_t, _=Py_ssize_t)
+    cdef int _begin_round(self, long long round_number) except -1
+    @cython.locals(aor=bytes, payload=bytes, offset=Py_ssize_t, _=Py_ssize_t)
     cdef int _ping_until(self, long long end, long long now, long long interval, bytes call_id,
                          list pings) except -1
-    cdef bint _needs_ping(self, bytes payload, Py_ssize_t at, long long now,
+    cdef bint _needs_ping(self, bytes payload, Py_ssize_t offset, long long now,
                           long long interval) except *
     @cython.locals(socket=bytes, contact=bytes, received=bytes, host=bytes, port=bytes,
                    address=Address, number="unsigned int", missed=int, listener=int)
-    cdef _ping(self, bytes aor, bytes payload, Py_ssize_t at, long long now, bytes call_id,
+    cdef _ping(self, bytes aor, bytes payload, Py_ssize_t offset, long long now, bytes call_id,
                    list pings)
     @cython.locals(modified="long long", expires="long long")
-    cdef bint _on_unresponsive(self, bytes aor, bytes contact, bytes payload, Py_ssize_t at,
+    cdef bint _on_unresponsive(self, bytes aor, bytes contact, bytes payload, Py_ssize_t offset,
         int missed,
                           long long now) except *
     @cython.locals(name=bytes, draft=BytesBuilder)

@@ -15,18 +15,18 @@ import cython
 from proxy.errors import ShmError
 from proxy.registrar.edit import LocationEditor
 from proxy.registrar.layout import (
-    AT_EXPIRES,
-    AT_FLAGS,
-    AT_MODIFIED,
-    AT_ORIGIN,
-    AT_UNRESPONSIVE,
     BEHIND_NAT,
     BINDING_BYTES,
     CONTACT,
+    EXPIRES_OFFSET,
+    FLAGS_OFFSET,
     HEADER_BYTES,
+    MODIFIED_OFFSET,
+    ORIGIN_NODE_OFFSET,
     RECEIVED,
     SOCKET,
     TAG,
+    UNRESPONSIVE_OFFSET,
 )
 from proxy.registrar.push import PUSH_MARKER as WAKES
 from proxy.registrar.record import binding_count, is_binding_live, read_binding_string
@@ -48,7 +48,7 @@ MAX_MISSED_PINGS = 3  # consecutive missed pings after which a contact is tried 
 # fraction of the granted expiry; some phones refresh only 30 s before it ends
 OVERDUE_FRACTION = 0.99
 MAX_CATCH_UP_MS = 1_000  # after a longer pause, skipped pings wait for the next round
-_draft = BytesBuilder()
+_ping_buffer = BytesBuilder()
 
 NatPing = tuple[bytes, Address, int]  # datagram, destination, listener index
 
@@ -62,29 +62,29 @@ def parse_ping_response(data: bytes) -> int:
     if len(data) < MIN_RESPONSE_BYTES or not slice_equals(data, 0, 8, b"SIP/2.0 "):
         return -1
     line = find_byte(data, 12, MIN_RESPONSE_BYTES, ord("\n"))
-    at = (
+    offset = (
         -1
         if line < 0
         else find_byte(data, line, min(len(data), line + MIN_RESPONSE_BYTES), ord(";"))
     )
-    digits = at + len(BRANCH_PARAMETER)
+    digits = offset + len(BRANCH_PARAMETER)
     end = digits + 8
-    if at < 0 or len(data) <= end or not slice_equals(data, at, digits, BRANCH_PARAMETER):
+    if offset < 0 or len(data) <= end or not slice_equals(data, offset, digits, BRANCH_PARAMETER):
         return -1
     if data[end] != ord(";") and data[end] != ord("\r"):
         return -1
     status = number = 0
-    for at in range(8, 11):
-        if not 48 <= data[at] <= 57:
+    for offset in range(8, 11):
+        if not 48 <= data[offset] <= 57:
             return -1
-        status = status * 10 + data[at] - 48
+        status = status * 10 + data[offset] - 48
     if not 100 <= status < 700:
         return -1
-    for at in range(digits, end):
-        if 48 <= data[at] <= 57:
-            number = number * 16 + data[at] - 48
-        elif 97 <= data[at] <= 102:
-            number = number * 16 + data[at] - 87
+    for offset in range(digits, end):
+        if 48 <= data[offset] <= 57:
+            number = number * 16 + data[offset] - 48
+        elif 97 <= data[offset] <= 102:
+            number = number * 16 + data[offset] - 87
         else:
             return -1
     return status << 32 | number
@@ -120,16 +120,16 @@ class NatPingScheduler:
         self.previous_unresponsive: dict[int, tuple[bytes, bytes, bytes]] = {}
 
     def due_pings(
-        self, wall_ms: int, interval: int, share_index: int, share_count: int, call_id: bytes
+        self, wall_ms: int, interval: int, worker_index: int, worker_count: int, call_id: bytes
     ) -> list[NatPing]:
         """Return the NAT keepalive pings that this worker must send now.
 
-        The location table is split into `share_count` equal parts, of which this worker handles
-        number `share_index`.
+        The location table is split into `worker_count` equal parts, of which this worker handles
+        number `worker_index`.
         """
         buckets = self.table.bucket_mask + 1
-        first = buckets * share_index // share_count
-        last = buckets * (share_index + 1) // share_count
+        first = buckets * worker_index // worker_count
+        last = buckets * (worker_index + 1) // worker_count
         round_ms = interval * 1_000
         now_at = first + (last - first) * (wall_ms % round_ms) // round_ms
         pings: list[NatPing] = []
@@ -144,8 +144,8 @@ class NatPingScheduler:
         self._ping_until(now_at, wall_ms // 1_000, interval, call_id, pings)
         return pings
 
-    def _begin_round(self, number: int) -> None:
-        self.round = number
+    def _begin_round(self, round_number: int) -> None:
+        self.round = round_number
         self.previous_unanswered, self.unanswered = self.unanswered, {}
         self.previous_unresponsive, self.unresponsive = self.unresponsive, {}
 
@@ -155,15 +155,15 @@ class NatPingScheduler:
         self.bucket = self.table.next_used_bucket(self.bucket, end)
         while self.bucket < end:
             for aor, payload in self.table.scan_bucket(self.bucket):
-                at = HEADER_BYTES
+                offset = HEADER_BYTES
                 for _ in range(binding_count(payload)):
-                    if self._needs_ping(payload, at, now, interval):
-                        self._ping(aor, payload, at, now, call_id, pings)
-                    at += BINDING_BYTES
+                    if self._needs_ping(payload, offset, now, interval):
+                        self._ping(aor, payload, offset, now, call_id, pings)
+                    offset += BINDING_BYTES
             self.bucket = self.table.next_used_bucket(self.bucket + 1, end)
 
-    def _needs_ping(self, payload: bytes, at: int, now: int, interval: int) -> bool:
-        """Return True if this node must send NAT keepalive pings to the binding at offset `at`.
+    def _needs_ping(self, payload: bytes, offset: int, now: int, interval: int) -> bool:
+        """Return True if this node must send NAT keepalive pings to the binding at `offset`.
 
         The binding must be live and behind NAT. One whose expiry is no longer than the ping
         `interval` needs none, because its refreshes keep the NAT open. A recent REGISTER is no
@@ -171,30 +171,36 @@ class NatPingScheduler:
         REGISTER.
         """
         return (
-            get_u16(payload, at + AT_FLAGS) & BEHIND_NAT != 0
-            and is_binding_live(payload, at, now)
+            get_u16(payload, offset + FLAGS_OFFSET) & BEHIND_NAT != 0
+            and is_binding_live(payload, offset, now)
             and not 0
-            < get_u32(payload, at + AT_EXPIRES)
-            <= get_u32(payload, at + AT_MODIFIED) + interval
+            < get_u32(payload, offset + EXPIRES_OFFSET)
+            <= get_u32(payload, offset + MODIFIED_OFFSET) + interval
             and (
                 self.cluster is None
                 or self.cluster.is_responsible_for(
                     # a binding has no tag if it was saved before one was configured
-                    read_binding_string(payload, at, TAG) or self.editor.rules.tag,
-                    get_u16(payload, at + AT_ORIGIN),
+                    read_binding_string(payload, offset, TAG) or self.editor.rules.tag,
+                    get_u16(payload, offset + ORIGIN_NODE_OFFSET),
                 )
             )
         )
 
     def _ping(
-        self, aor: bytes, payload: bytes, at: int, now: int, call_id: bytes, pings: list[NatPing]
+        self,
+        aor: bytes,
+        payload: bytes,
+        offset: int,
+        now: int,
+        call_id: bytes,
+        pings: list[NatPing],
     ) -> None:
         """Queue a ping from the socket that the contact registered on, as its NAT requires."""
-        socket = read_binding_string(payload, at, SOCKET)
+        socket = read_binding_string(payload, offset, SOCKET)
         listener = self.listeners.get(socket, -1)
         contact, received = (
-            read_binding_string(payload, at, CONTACT),
-            read_binding_string(payload, at, RECEIVED),
+            read_binding_string(payload, offset, CONTACT),
+            read_binding_string(payload, offset, RECEIVED),
         )
         host, _, port = received.rpartition(b":")
         if listener < 0 or not port.isdigit():  # connections have their own keepalive
@@ -206,35 +212,38 @@ class NatPingScheduler:
         number = hash_call_id(aor + received + contact)
         missed = self.previous_unanswered.pop(number, 0)
         self.unanswered[number] = missed + 1
-        if missed >= MAX_MISSED_PINGS or get_u16(payload, at + AT_UNRESPONSIVE):
+        if missed >= MAX_MISSED_PINGS or get_u16(payload, offset + UNRESPONSIVE_OFFSET):
             self.unresponsive[number] = (aor, contact, received)
-            if self._on_unresponsive(aor, contact, payload, at, missed, now):
+            if self._on_unresponsive(aor, contact, payload, offset, missed, now):
                 return
         pings.append((self._build_options(contact, socket, number, call_id), address, listener))
 
     def _on_unresponsive(
-        self, aor: bytes, contact: bytes, payload: bytes, at: int, missed: int, now: int
+        self, aor: bytes, contact: bytes, payload: bytes, offset: int, missed: int, now: int
     ) -> bool:
         """Mark a contact as unresponsive, or remove it if its re-registration is overdue too.
 
         Return True if it was removed.
         """
-        modified, expires = get_u32(payload, at + AT_MODIFIED), get_u32(payload, at + AT_EXPIRES)
-        received = read_binding_string(payload, at, RECEIVED)
+        modified, expires = (
+            get_u32(payload, offset + MODIFIED_OFFSET),
+            get_u32(payload, offset + EXPIRES_OFFSET),
+        )
+        received = read_binding_string(payload, offset, RECEIVED)
         is_overdue = expires != 0 and now > modified + (expires - modified) * OVERDUE_FRACTION
         with suppress(ShmError):  # the record is locked; the next ping retries
             # a push client may be asleep
             if missed >= MAX_MISSED_PINGS and is_overdue and not contact.endswith(WAKES):
                 self.editor.remove_contact(aor, contact, now, now * 1_000, received)
                 return True
-            if not get_u16(payload, at + AT_UNRESPONSIVE):
+            if not get_u16(payload, offset + UNRESPONSIVE_OFFSET):
                 self.editor.set_unresponsive(aor, contact, True, now * 1_000, received)
         return False
 
     def _build_options(self, contact: bytes, socket: bytes, ping_id: int, call_id: bytes) -> bytes:
         """Build an OPTIONS ping whose branch carries the ping ID `ping_id`."""
         name = b"%08x" % ping_id
-        draft = _draft
+        draft = _ping_buffer
         draft.reset()
         draft.add(b"OPTIONS ")
         draft.add(contact)
@@ -276,8 +285,8 @@ class NatPingScheduler:
         Bits above the low 32 of each number are ignored.
         """
         others: list[int] = []
-        for one in ping_ids:
-            number = one & 0xFFFFFFFF
+        for ping_id in ping_ids:
+            number = ping_id & 0xFFFFFFFF
             if self.unanswered.pop(number, 0) + self.previous_unanswered.pop(number, 0) == 0:
                 others.append(number)
                 continue

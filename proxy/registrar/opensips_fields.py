@@ -55,8 +55,8 @@ def _restore_opensips_data(row: Row, opensips_data: OpensipsContactData) -> None
             keys[OWN_FLAGS_KEY] = "0"
     if keys:
         # escapes non-ASCII characters, which the column may reject
-        more = json.dumps(keys, separators=(",", ":"))
-        row["kv_store"] = f"{row['kv_store'][:-1]},{more[1:]}"
+        encoded_keys = json.dumps(keys, separators=(",", ":"))
+        row["kv_store"] = f"{row['kv_store'][:-1]},{encoded_keys[1:]}"
 
 
 class OpensipsDataCache:
@@ -70,9 +70,9 @@ class OpensipsDataCache:
 
     def store_row(self, aor: bytes, row: Mapping[str, Any]) -> None:
         """Store the OpenSIPS-only data of a row."""
-        kept = extract_opensips_data(row)
-        if kept != NO_OPENSIPS_DATA:
-            self._data_by_aor.setdefault(aor, {})[str(row["contact"])] = kept
+        opensips_data = extract_opensips_data(row)
+        if opensips_data != NO_OPENSIPS_DATA:
+            self._data_by_aor.setdefault(aor, {})[str(row["contact"])] = opensips_data
         elif aor in self._data_by_aor:  # drop what was stored earlier
             self._data_by_aor[aor].pop(str(row["contact"]), None)
 

@@ -42,7 +42,7 @@ def _lists_outbound(request: Message, header: int) -> bool:
 def _has_outbound_edge(request: Message) -> bool:
     """Return True if an entry of a REGISTER's Path has the `ob` parameter."""
     try:
-        hops = [parse_uri(each.uri) for each in parse_routes(request.values(PATH))]
+        hops = [parse_uri(route.uri) for route in parse_routes(request.values(PATH))]
     except BadMessage:
         return False
     return any(hop.param(b"ob") is not None for hop in hops)

@@ -15,13 +15,13 @@ from urllib.parse import unquote, unquote_to_bytes
 from proxy.errors import BadMessage, RequestRejected
 from proxy.limits.bounds import PUSH_PARAMS_BYTES
 from proxy.registrar.layout import (
-    AT_CSEQ,
-    AT_MODIFIED,
-    AT_UNRESPONSIVE,
     CALL_ID,
+    CSEQ_OFFSET,
+    MODIFIED_OFFSET,
     PUSH_TOKEN,
     RECEIVED,
     STRING_COUNT,
+    UNRESPONSIVE_OFFSET,
 )
 from proxy.registrar.record import (
     binding_string_offset,
@@ -120,11 +120,11 @@ def _apple_destination(provider: str, param: str, prid: str, event: str) -> tupl
     kinds = last.split("&")
     if not set(kinds) <= _APPLE_TOKEN_TYPES:
         app, kinds = param, ["remote"]
-    parts = [each.partition(":") for each in prid.split("&")]
+    parts = [item.partition(":") for item in prid.split("&")]
     tokens = {kind: token for token, _, kind in parts if kind}
     if len(parts) == 1 and "voip" in kinds:  # a single token without a type is for calls
         kinds = ["voip"]
-    unused = [each for each in dict.fromkeys((*kinds, "remote", "voip")) if each not in tokens]
+    unused = [item for item in dict.fromkeys((*kinds, "remote", "voip")) if item not in tokens]
     tokens.update(zip(unused, (token for token, _, kind in parts if not kind), strict=False))
     kind = "remote" if event == "message" else "voip"
     if kind not in tokens:
@@ -140,27 +140,27 @@ def parse_push_contact(
     Raise 555 for an unsupported provider and 400 for an invalid token. If `rejects_too_brief` is
     set, raise 423 for an expiry too short for push.
     """
-    at = contact.uri.find(b"@") + 1
-    head, *params = contact.uri[at:].split(b";")
+    offset = contact.uri.find(b"@") + 1
+    head, *params = contact.uri[offset:].split(b";")
     found = [b"", b"", b""]
-    kept = [contact.uri[:at] + head]
+    uri_parts = [contact.uri[:offset] + head]
     for param in params:
         name, _, value = param.partition(b"=")
         if name.lower() in TOKEN_PARAMETERS:
             found[TOKEN_PARAMETERS[name.lower()]] = value
         elif name.lower() not in DROPPED_PARAMETERS:
-            kept.append(param)
-    plain = b";".join(kept)
-    named = found[0].lower()
-    named = found[0] = LEGACY_PROVIDERS.get(named, named)
+            uri_parts.append(param)
+    plain = b";".join(uri_parts)
+    param_name = found[0].lower()
+    param_name = found[0] = LEGACY_PROVIDERS.get(param_name, param_name)
     if not seconds:
         return PushContact(plain, b" ".join(found) if found[2] else b"", b"")
-    if named and named not in rules.providers:
+    if param_name and param_name not in rules.providers:
         raise RequestRejected("Push Notification Service Not Supported", 555)
     features = _feature_caps_lines(
-        (named,) if named else rules.providers, contact.param(b"+sip.pnsreg") is not None
+        (param_name,) if param_name else rules.providers, contact.param(b"+sip.pnsreg") is not None
     )
-    if not named or not found[2]:  # only a query for push support
+    if not param_name or not found[2]:  # only a query for push support
         return PushContact(plain, b"", features)
     token = b" ".join(found)
     if len(token) > PUSH_PARAMS_BYTES:
@@ -177,7 +177,9 @@ def parse_push_contact(
 def _feature_caps_lines(providers: tuple[bytes, ...], with_pnsreg: bool) -> bytes:
     """Return Feature-Caps lines (RFC 6809) for providers, with `sip.pnsreg` if `with_pnsreg`."""
     when = b';+sip.pnsreg="%d"' % REFRESH_LEAD_S if with_pnsreg else b""
-    return b"".join(b'Feature-Caps: *;+sip.pns="%b"%b\r\n' % (each, when) for each in providers)
+    return b"".join(
+        b'Feature-Caps: *;+sip.pns="%b"%b\r\n' % (provider, when) for provider in providers
+    )
 
 
 def find_push_binding(
@@ -198,13 +200,13 @@ def find_push_binding(
     return None
 
 
-def read_push_client(payload: bytes, at: int, aor: bytes) -> PushClient | None:
-    """Return the push data of the binding at offset `at`, or None if it has no token."""
+def read_push_client(payload: bytes, offset: int, aor: bytes) -> PushClient | None:
+    """Return the push data of the binding at `offset`, or None if it has no token."""
     later = dict(
         decode_pairs(
             payload[
-                binding_string_offset(payload, at, STRING_COUNT) : binding_strings_end_offset(
-                    payload, at
+                binding_string_offset(payload, offset, STRING_COUNT) : binding_strings_end_offset(
+                    payload, offset
                 )
             ]
         )
@@ -212,14 +214,14 @@ def read_push_client(payload: bytes, at: int, aor: bytes) -> PushClient | None:
     token = later.get(PUSH_TOKEN)
     if token is None:
         return None
-    cseq, modified = payload[at + AT_CSEQ :][:4], payload[at + AT_MODIFIED :][:4]
+    cseq, modified = payload[offset + CSEQ_OFFSET :][:4], payload[offset + MODIFIED_OFFSET :][:4]
     last = (
         cseq
         + modified
-        + read_binding_string(payload, at, RECEIVED)
-        + read_binding_string(payload, at, CALL_ID)
+        + read_binding_string(payload, offset, RECEIVED)
+        + read_binding_string(payload, offset, CALL_ID)
     )
-    return PushClient(aor, token, last, payload[at + AT_UNRESPONSIVE] != 0)
+    return PushClient(aor, token, last, payload[offset + UNRESPONSIVE_OFFSET] != 0)
 
 
 def set_push_token(binding: Binding, token: bytes) -> None:

@@ -4,53 +4,53 @@ from proxy.shm.packed cimport get_u16, get_u32, get_u64, put_u16, put_u32, put_u
 from proxy.sip.draft cimport BytesBuilder
 from proxy.sip.grammar cimport slice_equals
 
-cdef int AT_CSEQ, AT_EXPIRES, AT_FLAGS, AT_LENGTHS, AT_METHODS, AT_MODIFIED, AT_ORIGIN, AT_Q
-cdef int AT_REG_ID, AT_UNRESPONSIVE, AT_STRINGS, AT_VERSION, BINDING_BYTES, CONTACT, FORMAT
+cdef int CSEQ_OFFSET, EXPIRES_OFFSET, FLAGS_OFFSET, STRING_LENGTHS_OFFSET, METHODS_OFFSET, MODIFIED_OFFSET, ORIGIN_NODE_OFFSET, Q_VALUE_OFFSET
+cdef int REG_ID_OFFSET, UNRESPONSIVE_OFFSET, STRINGS_START_OFFSET, VERSION_OFFSET, BINDING_BYTES, CONTACT, FORMAT
 cdef int HEADER_BYTES, INSTANCE, STRING_COUNT
 cdef unsigned int NEVER, NO_Q, TOMBSTONE_UNITS, REMOVED, MIN_TOMBSTONE_AGE_S
 cdef unsigned long long LAST_VERSION
-cdef BytesBuilder _draft
+cdef BytesBuilder _record_buffer
 
 @cython.locals(p="const unsigned char *", size=Py_ssize_t, count=Py_ssize_t, strings=Py_ssize_t,
-               at=Py_ssize_t, start=Py_ssize_t, end=Py_ssize_t, field=int)
+               offset=Py_ssize_t, start=Py_ssize_t, end=Py_ssize_t, field=int)
 cpdef Py_ssize_t binding_count(bytes payload) except -2
 @cython.locals(p="const unsigned char *")
-cpdef Py_ssize_t binding_strings_end_offset(bytes payload, Py_ssize_t at) except -1
+cpdef Py_ssize_t binding_strings_end_offset(bytes payload, Py_ssize_t offset) except -1
 @cython.locals(start=Py_ssize_t, before=int)
-cpdef Py_ssize_t binding_string_offset(const unsigned char *p, Py_ssize_t at, int field) noexcept
+cpdef Py_ssize_t binding_string_offset(const unsigned char *p, Py_ssize_t offset, int field) noexcept
 @cython.locals(p="const unsigned char *", start=Py_ssize_t)
 cdef int _append_binding_string(
-    BytesBuilder draft, bytes payload, Py_ssize_t at, int field
+    BytesBuilder draft, bytes payload, Py_ssize_t offset, int field
 ) except -1
 @cython.locals(p="const unsigned char *", start=Py_ssize_t)
-cpdef bytes read_binding_string(bytes payload, Py_ssize_t at, int field)
+cpdef bytes read_binding_string(bytes payload, Py_ssize_t offset, int field)
 @cython.locals(p="const unsigned char *", length=Py_ssize_t, start=Py_ssize_t)
-cpdef bint binding_string_equals(bytes payload, Py_ssize_t at, int field, bytes value) except -1
+cpdef bint binding_string_equals(bytes payload, Py_ssize_t offset, int field, bytes value) except -1
 @cython.locals(expires="unsigned int")
-cpdef bint is_binding_live(const unsigned char *payload, Py_ssize_t at, unsigned int now) noexcept
-@cython.locals(at=Py_ssize_t, _=Py_ssize_t)
+cpdef bint is_binding_live(const unsigned char *payload, Py_ssize_t offset, unsigned int now) noexcept
+@cython.locals(offset=Py_ssize_t, _=Py_ssize_t)
 cpdef Py_ssize_t find_contact_offset(bytes payload, Py_ssize_t count, bytes contact) except -2
-@cython.locals(p="const unsigned char *", at=Py_ssize_t, earliest="unsigned int",
+@cython.locals(p="const unsigned char *", offset=Py_ssize_t, earliest="unsigned int",
                expires="unsigned int", removed="unsigned long long", _=Py_ssize_t)
 cpdef unsigned int next_expiry(bytes payload, Py_ssize_t count) except? 0
-cpdef bint _is_tombstone(const unsigned char *payload, Py_ssize_t at) noexcept
-@cython.locals(p="const unsigned char *", units="unsigned int", at=Py_ssize_t, _=Py_ssize_t)
+cpdef bint _is_tombstone(const unsigned char *payload, Py_ssize_t offset) noexcept
+@cython.locals(p="const unsigned char *", units="unsigned int", offset=Py_ssize_t, _=Py_ssize_t)
 cpdef unsigned int location_gauge_weight(bytes payload, Py_ssize_t count) except? 0
 @cython.locals(p="unsigned char *", draft=BytesBuilder)
-cpdef bytes copy_with_refreshed_binding(bytes payload, Py_ssize_t at, unsigned long long version,
+cpdef bytes copy_with_refreshed_binding(bytes payload, Py_ssize_t offset, unsigned long long version,
     unsigned int expires,
                     unsigned int cseq, unsigned int modified, unsigned int methods, int q,
                     unsigned int origin)
-@cython.locals(p="const unsigned char *", at=Py_ssize_t, highest="unsigned long long",
+@cython.locals(p="const unsigned char *", offset=Py_ssize_t, highest="unsigned long long",
                version="unsigned long long", _=Py_ssize_t)
 cpdef unsigned long long highest_version(bytes payload, Py_ssize_t count) except? 0
 @cython.locals(live=Py_ssize_t, index=Py_ssize_t)
 cpdef Py_ssize_t count_live_bindings(bytes payload, Py_ssize_t count, unsigned int now) except -1
-@cython.locals(draft=BytesBuilder, at=Py_ssize_t, _=Py_ssize_t)
+@cython.locals(draft=BytesBuilder, offset=Py_ssize_t, _=Py_ssize_t)
 cpdef bytes contact_lines(bytes payload, Py_ssize_t count, unsigned int now)
 @cython.locals(p="const unsigned char *", expires="unsigned int", q="unsigned int",
                reg_id="unsigned int", left="long long")
 cdef int _add_contact_line(
-    BytesBuilder draft, bytes payload, Py_ssize_t at, unsigned int now
+    BytesBuilder draft, bytes payload, Py_ssize_t offset, unsigned int now
 ) except -1
 cpdef bytes format_q(int q)

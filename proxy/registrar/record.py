@@ -8,29 +8,29 @@ from __future__ import annotations
 import cython
 
 from proxy.registrar.layout import (
-    AT_CSEQ,
-    AT_EXPIRES,
-    AT_FLAGS,
-    AT_LENGTHS,
-    AT_METHODS,
-    AT_MODIFIED,
-    AT_ORIGIN,
-    AT_Q,
-    AT_REG_ID,
-    AT_STRINGS,
-    AT_UNRESPONSIVE,
-    AT_VERSION,
     BINDING_BYTES,
     CONTACT,
+    CSEQ_OFFSET,
+    EXPIRES_OFFSET,
+    FLAGS_OFFSET,
     FORMAT,
     HEADER_BYTES,
     INSTANCE,
     LAST_VERSION,
+    METHODS_OFFSET,
     MIN_TOMBSTONE_AGE_S,
+    MODIFIED_OFFSET,
     NEVER,
     NO_Q,
+    ORIGIN_NODE_OFFSET,
+    Q_VALUE_OFFSET,
+    REG_ID_OFFSET,
     REMOVED,
     STRING_COUNT,
+    STRING_LENGTHS_OFFSET,
+    STRINGS_START_OFFSET,
+    UNRESPONSIVE_OFFSET,
+    VERSION_OFFSET,
 )
 from proxy.shm.layout import TOMBSTONE_UNITS
 from proxy.sip.draft import BytesBuilder
@@ -39,7 +39,7 @@ if not cython.compiled:
     from proxy.shm.words import get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
     from proxy.sip.grammar import slice_equals
 
-_draft = BytesBuilder()
+_record_buffer = BytesBuilder()
 
 
 def binding_count(payload: bytes) -> int:
@@ -52,75 +52,79 @@ def binding_count(payload: bytes) -> int:
     strings = HEADER_BYTES + count * BINDING_BYTES
     if count == 0 or strings > size:
         return -1
-    at = HEADER_BYTES
+    offset = HEADER_BYTES
     end = strings
-    while at < strings:
-        start = get_u32(p, at + AT_STRINGS)
+    while offset < strings:
+        start = get_u32(p, offset + STRINGS_START_OFFSET)
         if start < end:
             return -1
         end = start
         for field in range(STRING_COUNT):
-            end += get_u16(p, at + AT_LENGTHS + 2 * field)
-        if end > size or get_u64(p, at) == LAST_VERSION:
+            end += get_u16(p, offset + STRING_LENGTHS_OFFSET + 2 * field)
+        if end > size or get_u64(p, offset) == LAST_VERSION:
             return -1
-        at += BINDING_BYTES
+        offset += BINDING_BYTES
     return count
 
 
-def binding_strings_end_offset(payload: bytes, at: int) -> int:
-    """Return the end offset of the strings and extension fields of the binding at `at`."""
+def binding_strings_end_offset(payload: bytes, offset: int) -> int:
+    """Return the end offset of the strings and extension fields of the binding at `offset`."""
     p = payload
-    at += BINDING_BYTES
-    return get_u32(p, at + AT_STRINGS) if at < HEADER_BYTES + p[1] * BINDING_BYTES else len(payload)
+    offset += BINDING_BYTES
+    return (
+        get_u32(p, offset + STRINGS_START_OFFSET)
+        if offset < HEADER_BYTES + p[1] * BINDING_BYTES
+        else len(payload)
+    )
 
 
-def binding_string_offset(p: bytes, at: int, field: int) -> int:
-    """Return the start offset of string `field` of the binding at offset `at`."""
-    start = get_u32(p, at + AT_STRINGS)
+def binding_string_offset(p: bytes, offset: int, field: int) -> int:
+    """Return the start offset of string `field` of the binding at `offset`."""
+    start = get_u32(p, offset + STRINGS_START_OFFSET)
     for before in range(field):
-        start += get_u16(p, at + AT_LENGTHS + 2 * before)
+        start += get_u16(p, offset + STRING_LENGTHS_OFFSET + 2 * before)
     return start
 
 
-def read_binding_string(payload: bytes, at: int, field: int) -> bytes:
-    """Return string `field` of the binding at offset `at` in a valid record."""
+def read_binding_string(payload: bytes, offset: int, field: int) -> bytes:
+    """Return string `field` of the binding at `offset` in a valid record."""
     p = payload
-    start = binding_string_offset(p, at, field)
-    return p[start : start + get_u16(p, at + AT_LENGTHS + 2 * field)]
+    start = binding_string_offset(p, offset, field)
+    return p[start : start + get_u16(p, offset + STRING_LENGTHS_OFFSET + 2 * field)]
 
 
-def _append_binding_string(draft: BytesBuilder, payload: bytes, at: int, field: int) -> None:
-    """Append string `field` of the binding at offset `at` to `draft`."""
+def _append_binding_string(draft: BytesBuilder, payload: bytes, offset: int, field: int) -> None:
+    """Append string `field` of the binding at `offset` to `draft`."""
     p = payload
-    start = binding_string_offset(p, at, field)
-    draft.add_slice(payload, start, start + get_u16(p, at + AT_LENGTHS + 2 * field))
+    start = binding_string_offset(p, offset, field)
+    draft.add_slice(payload, start, start + get_u16(p, offset + STRING_LENGTHS_OFFSET + 2 * field))
 
 
-def binding_string_equals(payload: bytes, at: int, field: int, value: bytes) -> bool:
-    """Return True if string `field` of the binding at offset `at` equals `value`."""
+def binding_string_equals(payload: bytes, offset: int, field: int, value: bytes) -> bool:
+    """Return True if string `field` of the binding at `offset` equals `value`."""
     p = payload
-    length = get_u16(p, at + AT_LENGTHS + 2 * field)
+    length = get_u16(p, offset + STRING_LENGTHS_OFFSET + 2 * field)
     if length != len(value):
         return False
     if length == 0:
         return True
-    start = binding_string_offset(p, at, field)
+    start = binding_string_offset(p, offset, field)
     return slice_equals(p, start, start + length, value)
 
 
-def is_binding_live(payload: bytes, at: int, now: int) -> bool:
-    """Return True if the binding at offset `at` is permanent or has not expired at `now`."""
-    expires = get_u32(payload, at + AT_EXPIRES)
+def is_binding_live(payload: bytes, offset: int, now: int) -> bool:
+    """Return True if the binding at `offset` is permanent or has not expired at `now`."""
+    expires = get_u32(payload, offset + EXPIRES_OFFSET)
     return expires == 0 or expires > now
 
 
 def find_contact_offset(payload: bytes, count: int, contact: bytes) -> int:
     """Return the offset of the binding with exactly this contact, or -1."""
-    at = HEADER_BYTES
+    offset = HEADER_BYTES
     for _ in range(count):
-        if binding_string_equals(payload, at, CONTACT, contact):
-            return at
-        at += BINDING_BYTES
+        if binding_string_equals(payload, offset, CONTACT, contact):
+            return offset
+        offset += BINDING_BYTES
     return -1
 
 
@@ -132,21 +136,21 @@ def next_expiry(payload: bytes, count: int) -> int:
     """
     p = payload
     earliest = NEVER
-    at = HEADER_BYTES
+    offset = HEADER_BYTES
     for _ in range(count):
-        expires = get_u32(p, at + AT_EXPIRES)
-        if get_u16(p, at + AT_FLAGS) & REMOVED:
-            removed = (get_u64(p, at + AT_VERSION) >> 16) // 1000 + MIN_TOMBSTONE_AGE_S
+        expires = get_u32(p, offset + EXPIRES_OFFSET)
+        if get_u16(p, offset + FLAGS_OFFSET) & REMOVED:
+            removed = (get_u64(p, offset + VERSION_OFFSET) >> 16) // 1000 + MIN_TOMBSTONE_AGE_S
             expires = removed if removed < NEVER else NEVER
         if expires != 0 and expires < earliest:
             earliest = expires
-        at += BINDING_BYTES
+        offset += BINDING_BYTES
     return earliest
 
 
-def _is_tombstone(payload: bytes, at: int) -> bool:
-    """Return True if the binding at offset `at` is a tombstone."""
-    return get_u16(payload, at + AT_FLAGS) & REMOVED != 0
+def _is_tombstone(payload: bytes, offset: int) -> bool:
+    """Return True if the binding at `offset` is a tombstone."""
+    return get_u16(payload, offset + FLAGS_OFFSET) & REMOVED != 0
 
 
 def location_gauge_weight(payload: bytes, count: int) -> int:
@@ -156,16 +160,16 @@ def location_gauge_weight(payload: bytes, count: int) -> int:
     `TOMBSTONE_UNITS` instead, so that one gauge counts both.
     """
     units = 0
-    at = HEADER_BYTES
+    offset = HEADER_BYTES
     for _ in range(count):
-        units += not _is_tombstone(payload, at)
-        at += BINDING_BYTES
+        units += not _is_tombstone(payload, offset)
+        offset += BINDING_BYTES
     return units if units else TOMBSTONE_UNITS
 
 
 def copy_with_refreshed_binding(
     payload: bytes,
-    at: int,
+    offset: int,
     version: int,
     expires: int,
     cseq: int,
@@ -175,18 +179,18 @@ def copy_with_refreshed_binding(
     origin: int,
 ) -> bytes:
     """Return a copy of a record with one binding's fixed-size fields updated for a refresh."""
-    draft = _draft
+    draft = _record_buffer
     draft.reset()
     draft.add(payload)
     p = draft.buffer
-    put_u64(p, at + AT_VERSION, version)
-    put_u32(p, at + AT_EXPIRES, expires)
-    put_u32(p, at + AT_CSEQ, cseq)
-    put_u32(p, at + AT_METHODS, methods)
-    put_u32(p, at + AT_MODIFIED, modified)
-    put_u16(p, at + AT_Q, NO_Q if q < 0 else q)
-    put_u16(p, at + AT_ORIGIN, origin)
-    put_u16(p, at + AT_UNRESPONSIVE, 0)
+    put_u64(p, offset + VERSION_OFFSET, version)
+    put_u32(p, offset + EXPIRES_OFFSET, expires)
+    put_u32(p, offset + CSEQ_OFFSET, cseq)
+    put_u32(p, offset + METHODS_OFFSET, methods)
+    put_u32(p, offset + MODIFIED_OFFSET, modified)
+    put_u16(p, offset + Q_VALUE_OFFSET, NO_Q if q < 0 else q)
+    put_u16(p, offset + ORIGIN_NODE_OFFSET, origin)
+    put_u16(p, offset + UNRESPONSIVE_OFFSET, 0)
     return draft.to_bytes()
 
 
@@ -194,12 +198,12 @@ def highest_version(payload: bytes, count: int) -> int:
     """Return the highest version among a record's bindings."""
     p = payload
     highest = 0
-    at = HEADER_BYTES + AT_VERSION
+    offset = HEADER_BYTES + VERSION_OFFSET
     for _ in range(count):
-        version = get_u64(p, at)
+        version = get_u64(p, offset)
         if version > highest:
             highest = version
-        at += BINDING_BYTES
+        offset += BINDING_BYTES
     return highest
 
 
@@ -213,23 +217,23 @@ def count_live_bindings(payload: bytes, count: int, now: int) -> int:
 
 def contact_lines(payload: bytes, count: int, now: int) -> bytes:
     """Return the Contact lines for a 200 to REGISTER: live bindings with remaining expiry."""
-    draft = _draft
+    draft = _record_buffer
     draft.reset()
-    at = HEADER_BYTES
+    offset = HEADER_BYTES
     for _ in range(count):
-        if is_binding_live(payload, at, now):
-            _add_contact_line(draft, payload, at, now)
-        at += BINDING_BYTES
+        if is_binding_live(payload, offset, now):
+            _add_contact_line(draft, payload, offset, now)
+        offset += BINDING_BYTES
     return draft.to_bytes()
 
 
-def _add_contact_line(draft: BytesBuilder, payload: bytes, at: int, now: int) -> None:
-    """Append the Contact header line of the binding at offset `at` to `draft`."""
+def _add_contact_line(draft: BytesBuilder, payload: bytes, offset: int, now: int) -> None:
+    """Append the Contact header line of the binding at `offset` to `draft`."""
     p = payload
-    expires = get_u32(p, at + AT_EXPIRES)
+    expires = get_u32(p, offset + EXPIRES_OFFSET)
     draft.add(b"Contact: <")
-    _append_binding_string(draft, payload, at, CONTACT)
-    q = get_u16(p, at + AT_Q)
+    _append_binding_string(draft, payload, offset, CONTACT)
+    q = get_u16(p, offset + Q_VALUE_OFFSET)
     if q == NO_Q:
         draft.add(b">;expires=")
     else:
@@ -239,11 +243,11 @@ def _add_contact_line(draft: BytesBuilder, payload: bytes, at: int, now: int) ->
     # A permanent binding has no expiry, but RFC 3261 §10.3, step 8, requires one.
     left = 3600 if expires == 0 else expires - now
     draft.add_number(left)
-    if get_u16(p, at + AT_LENGTHS + 2 * INSTANCE):
+    if get_u16(p, offset + STRING_LENGTHS_OFFSET + 2 * INSTANCE):
         draft.add(b';+sip.instance="')
-        _append_binding_string(draft, payload, at, INSTANCE)
+        _append_binding_string(draft, payload, offset, INSTANCE)
         draft.add(b'"')
-        reg_id = get_u32(p, at + AT_REG_ID)
+        reg_id = get_u32(p, offset + REG_ID_OFFSET)
         if reg_id:
             draft.add(b";reg-id=")
             draft.add_number(reg_id)

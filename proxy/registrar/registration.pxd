@@ -40,11 +40,11 @@ cdef class Registration:
     cpdef long long expiry_time(self, ContactValue contact) except? 0
 
 
-@cython.locals(wanted=Registration, to=Uri, to_uri=bytes)
+@cython.locals(registration=Registration, to=Uri, to_uri=bytes)
 cpdef Registration parse_register_request(Message request, Address source, bytes listener,
                                      long long now, long long now_ms, RegistrarRules rules)
 @cython.locals(home=bytes, former=bytes)
-cdef int _read_aor(Registration registration, Uri to) except -1
+cdef int _read_aor(Registration registration, Uri to_uri) except -1
 cdef int _check_registrar(Uri request_uri, bytes domain, RegistrarRules rules) except -1
 @cython.locals(contact=ContactValue, uri=Uri)
 cpdef bint is_behind_nat(Message request, Address source, list contacts) except *

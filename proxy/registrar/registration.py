@@ -31,7 +31,7 @@ if not cython.compiled:
 MAX_EXPIRY_TIME = 0xFFFF_FFFF  # the latest expiry time that a record can store
 NO_PUSH_TOKENS: dict[bytes, bytes] = {}
 
-TO_URI = 2  # index into `Message.to_at`, as defined in proxy/sip/values.py
+TO_URI = 2  # index into `Message.to_offsets`, as defined in proxy/sip/values.py
 
 
 @cython.freelist(16)
@@ -96,52 +96,52 @@ def parse_register_request(
 ) -> Registration:
     """Parse and validate a REGISTER; raise `BadMessage` or `RequestRejected` to reject it."""
     # Bypass the constructor: a call with six arguments has a measurable cost per REGISTER.
-    wanted = Registration.__new__(Registration)
-    wanted.now = now
-    wanted.now_ms = now_ms
-    wanted.rules = rules
-    wanted.source = source
-    wanted.request = request
-    wanted.received = b""
-    wanted.socket = listener
-    wanted.call_id = request.call_id
-    wanted.cseq = request.cseq
-    wanted.contacts = []
-    wanted.has_wildcard_contact = False
-    wanted.default_expires = 0
-    wanted.legacy_aor = wanted.path = b""
-    wanted.supports_path = False
-    wanted.methods = ALL_METHODS
-    wanted.user_agent = wanted.feature_caps = b""
-    wanted.push_tokens = NO_PUSH_TOKENS
+    registration = Registration.__new__(Registration)
+    registration.now = now
+    registration.now_ms = now_ms
+    registration.rules = rules
+    registration.source = source
+    registration.request = request
+    registration.received = b""
+    registration.socket = listener
+    registration.call_id = request.call_id
+    registration.cseq = request.cseq
+    registration.contacts = []
+    registration.has_wildcard_contact = False
+    registration.default_expires = 0
+    registration.legacy_aor = registration.path = b""
+    registration.supports_path = False
+    registration.methods = ALL_METHODS
+    registration.user_agent = registration.feature_caps = b""
+    registration.push_tokens = NO_PUSH_TOKENS
     if request.has(REQUIRE):
         _check_required(request.values(REQUIRE), rules)
     if request.has(PATH) and rules.accepts_path:
-        _read_path(wanted, request)
-    to_uri = slice_bytes(request.data, request.to_at[TO_URI], request.to_at[TO_URI + 1])
+        _read_path(registration, request)
+    to_uri = slice_bytes(request.data, request.to_offsets[TO_URI], request.to_offsets[TO_URI + 1])
     to = parse_uri(to_uri)
-    _read_aor(wanted, to)
+    _read_aor(registration, to)
     if not uri_has_host(request.request_uri, to.host):
         _check_registrar(request.uri, to.host, rules)
     if request.has(CONTACT):
-        _read_contacts(wanted, request)
-        if not wanted.path and (
-            source.transport or is_behind_nat(request, source, wanted.contacts)
+        _read_contacts(registration, request)
+        if not registration.path and (
+            source.transport or is_behind_nat(request, source, registration.contacts)
         ):
-            wanted.received = source.uri_target
-    return wanted
+            registration.received = source.uri_target
+    return registration
 
 
-def _read_aor(registration: Registration, to: Uri) -> None:
+def _read_aor(registration: Registration, to_uri: Uri) -> None:
     """Set the AoR from the To URI; raise 404 if it is not local (RFC 3261 §10.3, step 5)."""
-    if not to.is_sip or not to.user:
+    if not to_uri.is_sip or not to_uri.user:
         raise BadMessage("Not Found", 404)
-    home = registration.rules.domains.local_domain_for_host(to.host)
+    home = registration.rules.domains.local_domain_for_host(to_uri.host)
     if home is None:
         raise BadMessage("Domain Not Served Here", 404)
-    registration.aor = aor_key(to, home)
-    if to.port or home != to.host or contains_text(to.user, b"%"):
-        former = legacy_aor_key(to)
+    registration.aor = aor_key(to_uri, home)
+    if to_uri.port or home != to_uri.host or contains_text(to_uri.user, b"%"):
+        former = legacy_aor_key(to_uri)
         registration.legacy_aor = b"" if former == registration.aor else former
 
 

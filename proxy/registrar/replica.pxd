@@ -12,40 +12,40 @@ from proxy.shm.mixing cimport fnv1a, fnv1a_slice, hash_words, mix64
 from proxy.shm.packed cimport get_u16, get_u32, get_u64, put_u32, put_u64
 from proxy.sip.draft cimport BytesBuilder
 
-cdef int AT_CSEQ, AT_EXPIRES, AT_FLAGS, AT_LENGTHS, AT_ORIGIN, AT_REG_ID, AT_STRINGS, BINDING_BYTES
+cdef int CSEQ_OFFSET, EXPIRES_OFFSET, FLAGS_OFFSET, STRING_LENGTHS_OFFSET, ORIGIN_NODE_OFFSET, REG_ID_OFFSET, STRINGS_START_OFFSET, BINDING_BYTES
 cdef int CONTACT, FORMAT, HEADER_BYTES, INSTANCE, REMOVED, STRING_COUNT
 cdef int DELTA_FORMAT, HASH_BYTES, MAX_BINDINGS, MAX_RECORD_BYTES
 cdef unsigned long long U64_MASK
-cdef BytesBuilder _draft
+cdef BytesBuilder _record_buffer
 
 @cython.locals(reg_id="unsigned int")
-cpdef bytes binding_identity(bytes payload, Py_ssize_t at)
+cpdef bytes binding_identity(bytes payload, Py_ssize_t offset)
 @cython.locals(value="unsigned long long", version="unsigned long long",
-               told="unsigned long long", start=Py_ssize_t)
-cpdef unsigned long long _binding_fingerprint(bytes payload, Py_ssize_t at) except? 0
+               expires="unsigned long long", start=Py_ssize_t)
+cpdef unsigned long long _binding_fingerprint(bytes payload, Py_ssize_t offset) except? 0
 @cython.locals(left="unsigned long long", right="unsigned long long", origin="unsigned int",
                our_origin="unsigned int")
 cpdef bint is_peer_binding_newer(
-    bytes theirs, Py_ssize_t at, bytes ours, Py_ssize_t our_at
+    bytes remote, Py_ssize_t offset, bytes local, Py_ssize_t local_offset
 ) except *
-cdef tuple _tie_breaker(bytes payload, Py_ssize_t at)
-cdef bytes _binding_strings(bytes payload, Py_ssize_t at)
+cdef tuple _tie_breaker(bytes payload, Py_ssize_t offset)
+cdef bytes _binding_strings(bytes payload, Py_ssize_t offset)
 @cython.locals(count=Py_ssize_t, index=Py_ssize_t, news=Py_ssize_t, chosen=dict)
-cpdef bytes merge(bytes ours, bytes theirs)
+cpdef bytes merge(bytes local, bytes remote)
 @cython.locals(name=bytes, held=tuple)
-cdef bint _keep_newer(dict newest_bindings, bytes payload, Py_ssize_t at) except *
-@cython.locals(everything=bytes, everything_at=Py_ssize_t, payload=bytes, at=Py_ssize_t,
+cdef bint _keep_newer(dict newest_bindings, bytes payload, Py_ssize_t offset) except *
+@cython.locals(wildcard_record=bytes, everything_at=Py_ssize_t, payload=bytes, offset=Py_ssize_t,
                from_ours=Py_ssize_t)
-cdef bytes _apply_wildcard_removal(dict newest_bindings, bytes ours, bytes theirs)
+cdef bytes _apply_wildcard_removal(dict newest_bindings, bytes local, bytes remote)
 @cython.locals(left="unsigned long long", right="unsigned long long")
 cpdef bint is_binding_older(
-    bytes payload, Py_ssize_t at, bytes other, Py_ssize_t other_at
+    bytes payload, Py_ssize_t offset, bytes other, Py_ssize_t other_offset
 ) except -1
 @cython.locals(count=Py_ssize_t, head=bytearray, pieces=list, size=Py_ssize_t, to=Py_ssize_t,
-               payload=bytes, at=Py_ssize_t, text=bytes)
+               payload=bytes, offset=Py_ssize_t, text=bytes)
 cpdef bytes _build_location_record(list bindings)
 @cython.locals(expires="unsigned int")
-cdef bint _is_expired(bytes payload, Py_ssize_t at, unsigned int local_node,
+cdef bint _is_expired(bytes payload, Py_ssize_t offset, unsigned int local_node,
     unsigned long long now_s,
                    unsigned long long grace_s, unsigned long long tombstone_cutoff) except *
 
@@ -55,22 +55,22 @@ cdef bint _is_valid_delta(bytes body) except *
 
 
 cdef class BindingsCodec(RecordCodec):
-    @cython.locals(count=Py_ssize_t, index=Py_ssize_t, at=Py_ssize_t, later=Py_ssize_t)
+    @cython.locals(count=Py_ssize_t, index=Py_ssize_t, offset=Py_ssize_t, later=Py_ssize_t)
     cpdef bint is_valid_body(self, bytes body) except -1
     @cython.locals(p="const unsigned char *", index=Py_ssize_t, highest="unsigned long long",
                    version="unsigned long long")
     cpdef unsigned long long highest_version(self, bytes body) except? 0
-    @cython.locals(index=Py_ssize_t, at=Py_ssize_t, live="unsigned long long",
+    @cython.locals(index=Py_ssize_t, offset=Py_ssize_t, live="unsigned long long",
                    dead="unsigned long long")
     cpdef int compute_fingerprints(self, bytes body) except -1
     @cython.locals(p="const unsigned char *")
     cpdef unsigned long long hash_static_part(self, bytes body) except? 0
     @cython.locals(p="const unsigned char *", end=Py_ssize_t, draft=BytesBuilder,
                    q="unsigned char *")
-    cpdef bytes encode_delta(self, bytes body, unsigned long long rest)
+    cpdef bytes encode_delta(self, bytes body, unsigned long long static_hash)
     @cython.locals(end=Py_ssize_t, draft=BytesBuilder, q="unsigned char *", whole=bytes)
-    cpdef bytes expand_delta(self, bytes body, bytes ours)
-    cpdef bytes merge(self, bytes ours, bytes theirs)
-    @cython.locals(count=Py_ssize_t, index=Py_ssize_t, over=Py_ssize_t, at=Py_ssize_t, kept=list)
-    cpdef bytes remove_expired_parts(self, bytes body, unsigned int me, unsigned long long now_s,
-                      unsigned long long grace_s, unsigned long long before)
+    cpdef bytes expand_delta(self, bytes body, bytes local)
+    cpdef bytes merge(self, bytes local, bytes remote)
+    @cython.locals(count=Py_ssize_t, index=Py_ssize_t, over=Py_ssize_t, offset=Py_ssize_t, selected=list)
+    cpdef bytes remove_expired_parts(self, bytes body, unsigned int local_node_id, unsigned long long now_s,
+                      unsigned long long grace_s, unsigned long long tombstone_cutoff)

@@ -29,21 +29,21 @@ import cython
 
 from proxy.registrar.layout import (
     ALL_CONTACTS,
-    AT_CSEQ,
-    AT_EXPIRES,
-    AT_FLAGS,
-    AT_LENGTHS,
-    AT_ORIGIN,
-    AT_REG_ID,
-    AT_STRINGS,
     BINDING_BYTES,
     CONTACT,
+    CSEQ_OFFSET,
     DELTA_FORMAT,
+    EXPIRES_OFFSET,
+    FLAGS_OFFSET,
     FORMAT,
     HEADER_BYTES,
     INSTANCE,
+    ORIGIN_NODE_OFFSET,
+    REG_ID_OFFSET,
     REMOVED,
     STRING_COUNT,
+    STRING_LENGTHS_OFFSET,
+    STRINGS_START_OFFSET,
 )
 from proxy.registrar.record import (
     binding_count,
@@ -64,126 +64,143 @@ if not cython.compiled:
 HASH_BYTES = 8
 MAX_BINDINGS = 255
 MAX_RECORD_BYTES = 60_000  # slightly less than a table slot can hold
-_draft = BytesBuilder()
+_record_buffer = BytesBuilder()
 U64_MASK = 0xFFFF_FFFF_FFFF_FFFF  # a literal this large would be compiled to a Python int
 
 
-def binding_identity(payload: bytes, at: int) -> bytes:
+def binding_identity(payload: bytes, offset: int) -> bytes:
     """Return the identity of a binding: its flow (RFC 5626 §6), else its contact URI."""
-    reg_id = get_u32(payload, at + AT_REG_ID)
+    reg_id = get_u32(payload, offset + REG_ID_OFFSET)
     if reg_id == 0:
-        return read_binding_string(payload, at, CONTACT)
-    return read_binding_string(payload, at, INSTANCE).lower() + b"\0%d" % reg_id
+        return read_binding_string(payload, offset, CONTACT)
+    return read_binding_string(payload, offset, INSTANCE).lower() + b"\0%d" % reg_id
 
 
-def _binding_fingerprint(payload: bytes, at: int) -> int:
+def _binding_fingerprint(payload: bytes, offset: int) -> int:
     """Return a binding's fingerprint, which changes with its version and is equal on all nodes.
 
     It also covers the expiry and CSeq, because a node that lost its tables and whose clock went
     back may reuse a version.
     """
-    if get_u32(payload, at + AT_REG_ID):
-        value = fnv1a(binding_identity(payload, at), 0)
+    if get_u32(payload, offset + REG_ID_OFFSET):
+        value = fnv1a(binding_identity(payload, offset), 0)
     else:
-        start = get_u32(payload, at + AT_STRINGS)
-        value = fnv1a_slice(payload, start, start + get_u16(payload, at + AT_LENGTHS), 0)
-    told = get_u32(payload, at + AT_EXPIRES)
-    told = told << 32 | get_u32(payload, at + AT_CSEQ)
-    version = get_u64(payload, at)
-    return mix64(mix64(version ^ value ^ mix64(told)) ^ get_u16(payload, at + AT_ORIGIN) ^ value)
+        start = get_u32(payload, offset + STRINGS_START_OFFSET)
+        value = fnv1a_slice(
+            payload, start, start + get_u16(payload, offset + STRING_LENGTHS_OFFSET), 0
+        )
+    expires = get_u32(payload, offset + EXPIRES_OFFSET)
+    expires = expires << 32 | get_u32(payload, offset + CSEQ_OFFSET)
+    version = get_u64(payload, offset)
+    return mix64(
+        mix64(version ^ value ^ mix64(expires))
+        ^ get_u16(payload, offset + ORIGIN_NODE_OFFSET)
+        ^ value
+    )
 
 
-def is_peer_binding_newer(theirs: bytes, at: int, ours: bytes, our_at: int) -> bool:
+def is_peer_binding_newer(remote: bytes, offset: int, local: bytes, local_offset: int) -> bool:
     """Return True if the peer's state of a binding wins over the local one.
 
     The higher version wins, then the higher origin node, then a tombstone, then the higher bytes.
     """
-    left = get_u64(theirs, at)
-    right = get_u64(ours, our_at)
+    left = get_u64(remote, offset)
+    right = get_u64(local, local_offset)
     if left != right:
         return left > right
-    origin = get_u16(theirs, at + AT_ORIGIN)
-    our_origin = get_u16(ours, our_at + AT_ORIGIN)
+    origin = get_u16(remote, offset + ORIGIN_NODE_OFFSET)
+    our_origin = get_u16(local, local_offset + ORIGIN_NODE_OFFSET)
     if origin != our_origin:
         return origin > our_origin
-    return _tie_breaker(theirs, at) > _tie_breaker(ours, our_at)
+    return _tie_breaker(remote, offset) > _tie_breaker(local, local_offset)
 
 
-def _tie_breaker(payload: bytes, at: int) -> tuple[bool, bytes, bytes]:
+def _tie_breaker(payload: bytes, offset: int) -> tuple[bool, bytes, bytes]:
     """Return the sort key that decides between two copies of a binding with the same version.
 
     Such copies differ only as the result of an error.
     """
-    removed = get_u16(payload, at + AT_FLAGS) & REMOVED != 0
-    head = payload[at : at + AT_STRINGS] + payload[at + AT_STRINGS + 4 : at + BINDING_BYTES]
-    return removed, head, _binding_strings(payload, at)
+    removed = get_u16(payload, offset + FLAGS_OFFSET) & REMOVED != 0
+    head = (
+        payload[offset : offset + STRINGS_START_OFFSET]
+        + payload[offset + STRINGS_START_OFFSET + 4 : offset + BINDING_BYTES]
+    )
+    return removed, head, _binding_strings(payload, offset)
 
 
-def _binding_strings(payload: bytes, at: int) -> bytes:
-    return payload[get_u32(payload, at + AT_STRINGS) : binding_strings_end_offset(payload, at)]
+def _binding_strings(payload: bytes, offset: int) -> bytes:
+    return payload[
+        get_u32(payload, offset + STRINGS_START_OFFSET) : binding_strings_end_offset(
+            payload, offset
+        )
+    ]
 
 
-def merge(ours: bytes, theirs: bytes) -> bytes:
-    """Merge two location records; return `ours` itself if `theirs` has nothing newer."""
-    if binding_count(ours) < 0:
-        return theirs
-    count = binding_count(theirs)
+def merge(local: bytes, remote: bytes) -> bytes:
+    """Merge two location records; return `local` itself if `remote` has nothing newer."""
+    if binding_count(local) < 0:
+        return remote
+    count = binding_count(remote)
     if count < 0:
-        return ours
+        return local
     chosen: dict[bytes, tuple[bytes, int]] = {}
-    for index in range(binding_count(ours)):
-        _keep_newer(chosen, ours, HEADER_BYTES + index * BINDING_BYTES)
+    for index in range(binding_count(local)):
+        _keep_newer(chosen, local, HEADER_BYTES + index * BINDING_BYTES)
     news = 0
     for index in range(count):
-        news += _keep_newer(chosen, theirs, HEADER_BYTES + index * BINDING_BYTES)
+        news += _keep_newer(chosen, remote, HEADER_BYTES + index * BINDING_BYTES)
     if news == 0:
-        return ours
+        return local
     if ALL_CONTACTS in chosen:
-        return _apply_wildcard_removal(chosen, ours, theirs)
+        return _apply_wildcard_removal(chosen, local, remote)
     if news == count == len(chosen):
-        return theirs
+        return remote
     return _build_merged_record(chosen)
 
 
 def _apply_wildcard_removal(
-    newest_bindings: dict[bytes, tuple[bytes, int]], ours: bytes, theirs: bytes
+    newest_bindings: dict[bytes, tuple[bytes, int]], local: bytes, remote: bytes
 ) -> bytes:
     """Build the merged location record, without the bindings that a `Contact: *` has removed.
 
-    `newest_bindings` holds the newer copy of each binding from the local record `ours` and the
-    peer's `theirs`.
+    `newest_bindings` holds the newer copy of each binding from the local record `local` and the
+    peer's `remote`.
     """
-    everything, everything_at = newest_bindings[ALL_CONTACTS]
-    if get_u16(everything, everything_at + AT_FLAGS) & REMOVED:
+    wildcard_record, everything_at = newest_bindings[ALL_CONTACTS]
+    if get_u16(wildcard_record, everything_at + FLAGS_OFFSET) & REMOVED:
         for name in list(newest_bindings):
-            payload, at = newest_bindings[name]
-            if is_binding_older(payload, at, everything, everything_at):
+            payload, offset = newest_bindings[name]
+            if is_binding_older(payload, offset, wildcard_record, everything_at):
                 del newest_bindings[name]
     from_ours = 0
     for payload, _ in newest_bindings.values():
-        from_ours += payload is ours
-    if from_ours == len(newest_bindings) == binding_count(ours):
-        return ours
-    if from_ours == 0 and len(newest_bindings) == binding_count(theirs):
-        return theirs
+        from_ours += payload is local
+    if from_ours == len(newest_bindings) == binding_count(local):
+        return local
+    if from_ours == 0 and len(newest_bindings) == binding_count(remote):
+        return remote
     return _build_merged_record(newest_bindings)
 
 
-def is_binding_older(payload: bytes, at: int, other: bytes, other_at: int) -> bool:
+def is_binding_older(payload: bytes, offset: int, other: bytes, other_offset: int) -> bool:
     """Return True if one binding has a lower (version, origin) than another."""
-    left = get_u64(payload, at)
-    right = get_u64(other, other_at)
+    left = get_u64(payload, offset)
+    right = get_u64(other, other_offset)
     if left != right:
         return left < right
-    return get_u16(payload, at + AT_ORIGIN) < get_u16(other, other_at + AT_ORIGIN)
+    return get_u16(payload, offset + ORIGIN_NODE_OFFSET) < get_u16(
+        other, other_offset + ORIGIN_NODE_OFFSET
+    )
 
 
-def _keep_newer(newest_bindings: dict[bytes, tuple[bytes, int]], payload: bytes, at: int) -> bool:
-    name = binding_identity(payload, at)
+def _keep_newer(
+    newest_bindings: dict[bytes, tuple[bytes, int]], payload: bytes, offset: int
+) -> bool:
+    name = binding_identity(payload, offset)
     held = newest_bindings.get(name)
-    if held is not None and not is_peer_binding_newer(payload, at, held[0], held[1]):
+    if held is not None and not is_peer_binding_newer(payload, offset, held[0], held[1]):
         return False
-    newest_bindings[name] = (payload, at)
+    newest_bindings[name] = (payload, offset)
     return True
 
 
@@ -203,19 +220,19 @@ def _count_fitting(newest_bindings: dict[bytes, tuple[bytes, int]], names: list[
     """Return the number of leading bindings that fit into one record, at least 1."""
     size = HEADER_BYTES
     for number, name in enumerate(names):
-        payload, at = newest_bindings[name]
-        size += BINDING_BYTES + len(_binding_strings(payload, at))
+        payload, offset = newest_bindings[name]
+        size += BINDING_BYTES + len(_binding_strings(payload, offset))
         if number == MAX_BINDINGS or (number and size > MAX_RECORD_BYTES):
             return number
     return len(names)
 
 
-def _retention_rank(payload: bytes, at: int) -> tuple[bool, int, int]:
+def _retention_rank(payload: bytes, offset: int) -> tuple[bool, int, int]:
     live = (
-        get_u16(payload, at + AT_FLAGS) & REMOVED == 0
-        or binding_identity(payload, at) == ALL_CONTACTS
+        get_u16(payload, offset + FLAGS_OFFSET) & REMOVED == 0
+        or binding_identity(payload, offset) == ALL_CONTACTS
     )
-    return live, get_u64(payload, at), get_u16(payload, at + AT_ORIGIN)
+    return live, get_u64(payload, offset), get_u16(payload, offset + ORIGIN_NODE_OFFSET)
 
 
 def _build_location_record(bindings: list[tuple[bytes, int]]) -> bytes:
@@ -225,10 +242,10 @@ def _build_location_record(bindings: list[tuple[bytes, int]]) -> bytes:
     pieces = [b""]
     size = len(head)
     to = HEADER_BYTES
-    for payload, at in bindings:
-        head[to : to + BINDING_BYTES] = payload[at : at + BINDING_BYTES]
-        text = _binding_strings(payload, at)
-        put_u32(head, to + AT_STRINGS, size)
+    for payload, offset in bindings:
+        head[to : to + BINDING_BYTES] = payload[offset : offset + BINDING_BYTES]
+        text = _binding_strings(payload, offset)
+        put_u32(head, to + STRINGS_START_OFFSET, size)
         pieces.append(text)
         size += len(text)
         to += BINDING_BYTES
@@ -265,14 +282,19 @@ class BindingsCodec(RecordCodec):
             return _is_valid_delta(body)
         count = binding_count(body)
         for index in range(count):
-            at = HEADER_BYTES + index * BINDING_BYTES
-            if get_u64(body, at) == 0 or get_u16(body, at + AT_ORIGIN) == 0:
+            offset = HEADER_BYTES + index * BINDING_BYTES
+            if get_u64(body, offset) == 0 or get_u16(body, offset + ORIGIN_NODE_OFFSET) == 0:
                 return False
-            if get_u32(body, at + AT_REG_ID) == 0 and get_u16(body, at + AT_LENGTHS) == 0:
-                return False
-            later = binding_string_offset(body, at, STRING_COUNT)
             if (
-                count_valid_pairs(body, later, binding_strings_end_offset(body, at), 0xFF, 0xFFFF)
+                get_u32(body, offset + REG_ID_OFFSET) == 0
+                and get_u16(body, offset + STRING_LENGTHS_OFFSET) == 0
+            ):
+                return False
+            later = binding_string_offset(body, offset, STRING_COUNT)
+            if (
+                count_valid_pairs(
+                    body, later, binding_strings_end_offset(body, offset), 0xFF, 0xFFFF
+                )
                 < 0
             ):
                 return False
@@ -292,18 +314,18 @@ class BindingsCodec(RecordCodec):
         """Compute the checksums by which cluster nodes compare their copies of a location record.
 
         The sum for the live bindings is stored in `live_fingerprint`, and that for the tombstones
-        of removed bindings in `dead_fingerprint`.
+        of removed bindings in `tombstone_fingerprint`.
         """
         live = 0
         dead = 0
         for index in range(binding_count(body)):
-            at = HEADER_BYTES + index * BINDING_BYTES
-            if get_u16(body, at + AT_FLAGS) & REMOVED:
-                dead = (dead + _binding_fingerprint(body, at)) & U64_MASK
+            offset = HEADER_BYTES + index * BINDING_BYTES
+            if get_u16(body, offset + FLAGS_OFFSET) & REMOVED:
+                dead = (dead + _binding_fingerprint(body, offset)) & U64_MASK
             else:
-                live = (live + _binding_fingerprint(body, at)) & U64_MASK
+                live = (live + _binding_fingerprint(body, offset)) & U64_MASK
         self.live_fingerprint = live
-        self.dead_fingerprint = dead
+        self.tombstone_fingerprint = dead
         return 0
 
     def hash_static_part(self, body: bytes) -> int:
@@ -311,84 +333,92 @@ class BindingsCodec(RecordCodec):
         p = body
         return hash_words(body, HEADER_BYTES + p[1] * BINDING_BYTES)
 
-    def encode_delta(self, body: bytes, rest: int) -> bytes:
+    def encode_delta(self, body: bytes, static_hash: int) -> bytes:
         """Return a short form of a location record for replicating a registration refresh.
 
-        The record's strings, which the peer already has, are replaced by their hash `rest`.
+        The record's strings, which the peer already has, are replaced by their hash `static_hash`.
         """
         p = body
         end = HEADER_BYTES + p[1] * BINDING_BYTES
-        draft = _draft
+        draft = _record_buffer
         draft.reset()
         draft.add_slice(body, 0, end)
         draft.add_slice(body, 0, HASH_BYTES)  # placeholder for the hash
         q = draft.buffer
         q[0] = DELTA_FORMAT
         put_u32(q, 4, end + HASH_BYTES)
-        put_u64(q, end, rest)
+        put_u64(q, end, static_hash)
         return draft.to_bytes()
 
-    def expand_delta(self, body: bytes, ours: bytes | None) -> bytes | None:
+    def expand_delta(self, body: bytes, local: bytes | None) -> bytes | None:
         """Rebuild a full location record from the short form that a peer sent for a refresh.
 
-        The omitted strings are taken from the local record `ours`. The result is None if they do
+        The omitted strings are taken from the local record `local`. The result is None if they do
         not match the hash that was sent. A full record is returned unchanged.
         """
         if body[0] != DELTA_FORMAT:
             return body
         end = len(body) - HASH_BYTES
-        if ours is None or binding_count(ours) != body[1]:
+        if local is None or binding_count(local) != body[1]:
             return None
-        if get_u64(body, end) != hash_words(ours, end):
+        if get_u64(body, end) != hash_words(local, end):
             return None
-        draft = _draft
+        draft = _record_buffer
         draft.reset()
         draft.add_slice(body, 0, end)
-        draft.add_slice(ours, end, len(ours))
+        draft.add_slice(local, end, len(local))
         q = draft.buffer
         q[0] = FORMAT
-        put_u32(q, 4, len(ours))
+        put_u32(q, 4, len(local))
         whole = draft.to_bytes()
         return whole if self.is_valid_body(whole) else None
 
-    def merge(self, ours: bytes, theirs: bytes) -> bytes:
-        """Merge a peer's location record `theirs` into the local record `ours`.
+    def merge(self, local: bytes, remote: bytes) -> bytes:
+        """Merge a peer's location record `remote` into the local record `local`.
 
         The result has the bindings of both, each in its newer state. If the peer has nothing newer,
-        the `ours` object itself is returned.
+        the `local` object itself is returned.
         """
-        return merge(ours, theirs)
+        return merge(local, remote)
 
     def remove_expired_parts(
-        self, body: bytes, me: int, now_s: int, grace_s: int, before: int
+        self, body: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int
     ) -> bytes | None:
         """Return a location record without its expired bindings; None if nothing is left.
 
-        Tombstones with a version below `before` are dropped too. A binding registered on another
-        node than `me` expires `grace_s` seconds later than by the local clock.
+        Tombstones with a version below `tombstone_cutoff` are dropped too. A binding registered on
+        another node than `local_node_id` expires `grace_s` seconds later than by the local clock.
         """
         count = binding_count(body)
         over = 0
         for index in range(count):
             over += _is_expired(
-                body, HEADER_BYTES + index * BINDING_BYTES, me, now_s, grace_s, before
+                body,
+                HEADER_BYTES + index * BINDING_BYTES,
+                local_node_id,
+                now_s,
+                grace_s,
+                tombstone_cutoff,
             )
         if over == 0 and count > 0:
             return body
-        kept: list[tuple[bytes, int]] = []
+        selected: list[tuple[bytes, int]] = []
         for index in range(count):
-            at = HEADER_BYTES + index * BINDING_BYTES
-            if not _is_expired(body, at, me, now_s, grace_s, before):
-                kept.append((body, at))
-        return _build_location_record(kept) if kept else None
+            offset = HEADER_BYTES + index * BINDING_BYTES
+            if not _is_expired(body, offset, local_node_id, now_s, grace_s, tombstone_cutoff):
+                selected.append((body, offset))
+        return _build_location_record(selected) if selected else None
 
 
 def _is_expired(
-    payload: bytes, at: int, local_node: int, now_s: int, grace_s: int, tombstone_cutoff: int
+    payload: bytes, offset: int, local_node: int, now_s: int, grace_s: int, tombstone_cutoff: int
 ) -> bool:
-    if get_u16(payload, at + AT_FLAGS) & REMOVED:
-        return get_u64(payload, at) < tombstone_cutoff
-    expires = get_u32(payload, at + AT_EXPIRES)
+    if get_u16(payload, offset + FLAGS_OFFSET) & REMOVED:
+        return get_u64(payload, offset) < tombstone_cutoff
+    expires = get_u32(payload, offset + EXPIRES_OFFSET)
     if expires == 0:
         return False
-    return expires + (0 if get_u16(payload, at + AT_ORIGIN) == local_node else grace_s) <= now_s
+    return (
+        expires + (0 if get_u16(payload, offset + ORIGIN_NODE_OFFSET) == local_node else grace_s)
+        <= now_s
+    )

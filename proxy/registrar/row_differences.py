@@ -66,7 +66,7 @@ def make_known_rows(
 ) -> KnownDatabaseRows:
     """Return a `KnownDatabaseRows` for (row ID, version) pairs."""
     return KnownDatabaseRows(
-        tuple(each for pair in versions for each in pair), static_digest, removal_version
+        tuple(item for pair in versions for item in pair), static_digest, removal_version
     )
 
 
@@ -86,11 +86,11 @@ def compute_row_changes(
     higher version comes from a wrong clock; it is deleted first, or it would never be replaced.
     """
     before = known_rows or NO_ROWS
-    had = before.versions_by_row_id
+    versions = before.versions_by_row_id
     live = [binding for binding in bindings if not binding.flags & REMOVED]
     tombstones = [binding for binding in bindings if binding.flags & REMOVED]
     removed = [tombstone for tombstone in tombstones if tombstone.version > before.removal_version]
-    is_equal = sorted(had.values()) == sorted(binding.version for binding in live)
+    is_equal = sorted(versions.values()) == sorted(binding.version for binding in live)
     if is_equal and not removed and before.static_digest != DIGEST_COMMIT_UNKNOWN:
         return None  # even if OpenSIPS has changed a row's ID
     user, domain = split_aor(key)
@@ -99,24 +99,25 @@ def compute_row_changes(
     rows = [
         location_row(key, binding, identity, to_db_time)
         for identity, binding in now.items()
-        if binding.version != had.get(identity) or before.static_digest == DIGEST_COMMIT_UNKNOWN
+        if binding.version != versions.get(identity)
+        or before.static_digest == DIGEST_COMMIT_UNKNOWN
     ]
     if default_domain and domain == default_domain:
         for row in rows:
             row["domain"] = None
     deleted = {
         identity: version
-        for identity, version in had.items()
+        for identity, version in versions.items()
         if identity not in now or version > now[identity].version
     }
-    for each in removed:
-        guesses = [contact_id(name, each.contact), legacy_contact_id(key, each.contact)]
-        gone = list(deleted) if is_wildcard_tombstone(each) else guesses
+    for item in removed:
+        guesses = [contact_id(name, item.contact), legacy_contact_id(key, item.contact)]
+        gone = list(deleted) if is_wildcard_tombstone(item) else guesses
         for identity in gone:
-            if identity not in now and each.contact:
-                deleted[identity] = max(each.version, deleted.get(identity, 0))
-    held = [(identity, each.version) for identity, each in now.items()]
-    removal_version = max([each.version for each in tombstones], default=0)
+            if identity not in now and item.contact:
+                deleted[identity] = max(item.version, deleted.get(identity, 0))
+    held = [(identity, item.version) for identity, item in now.items()]
+    removal_version = max([item.version for item in tombstones], default=0)
     return RowChanges(
         rows,
         deleted,
@@ -164,12 +165,12 @@ def merge_loaded_bindings(
     for row in loaded:
         if row.version <= removed:
             continue
-        at = next((i for i, binding in enumerate(merged) if is_same_binding(binding, row)), -1)
-        if at < 0:
+        offset = next((i for i, binding in enumerate(merged) if is_same_binding(binding, row)), -1)
+        if offset < 0:
             if row.is_live(now):
                 merged.append(row)
                 changed = True
-        elif row.version > merged[at].version:
-            merged[at] = row
+        elif row.version > merged[offset].version:
+            merged[offset] = row
             changed = True
     return merged if changed else None

@@ -13,12 +13,12 @@ from typing import NamedTuple
 import cython
 
 from proxy.registrar.layout import (
-    AT_CSEQ,
-    AT_EXPIRES,
-    AT_MODIFIED,
-    AT_ORIGIN,
-    AT_VERSION,
+    CSEQ_OFFSET,
+    EXPIRES_OFFSET,
     HEADER_BYTES,
+    MODIFIED_OFFSET,
+    ORIGIN_NODE_OFFSET,
+    VERSION_OFFSET,
 )
 from proxy.registrar.record import binding_count
 from proxy.registrar.row_differences import KnownDatabaseRows
@@ -58,10 +58,10 @@ def static_fields_digest(payload: bytes) -> int:
         return 0
     copy = bytearray(payload)
     p = copy
-    put_u64(p, HEADER_BYTES + AT_VERSION, 0)
-    put_u32(p, HEADER_BYTES + AT_EXPIRES, 0)
-    put_u32(p, HEADER_BYTES + AT_CSEQ, 0)
-    put_u32(p, HEADER_BYTES + AT_MODIFIED, 0)
+    put_u64(p, HEADER_BYTES + VERSION_OFFSET, 0)
+    put_u32(p, HEADER_BYTES + EXPIRES_OFFSET, 0)
+    put_u32(p, HEADER_BYTES + CSEQ_OFFSET, 0)
+    put_u32(p, HEADER_BYTES + MODIFIED_OFFSET, 0)
     return hash(bytes(copy))
 
 
@@ -82,38 +82,38 @@ def classify_changes(
     last_time = -1
     when = ""
     for key in keys:
-        payload = table.read_with_stamp(key)[0]
-        had = known_rows.get(key)
-        if payload is None or had is None:
+        payload = table.read_with_commit_stamp(key)[0]
+        previous_rows = known_rows.get(key)
+        if payload is None or previous_rows is None:
             others.append((key, payload))
             continue
-        rest = had.static_digest
+        rest = previous_rows.static_digest
         if not rest or rest != static_fields_digest(payload):
             others.append((key, payload))
             continue
-        rows = had.row_ids_and_versions
+        rows = previous_rows.row_ids_and_versions
         version = rows[1]
         p = payload
-        new_version = get_u64(p, HEADER_BYTES + AT_VERSION)
+        new_version = get_u64(p, HEADER_BYTES + VERSION_OFFSET)
         if new_version == version:
             continue  # already written
-        if get_u16(p, HEADER_BYTES + AT_ORIGIN) != node:
+        if get_u16(p, HEADER_BYTES + ORIGIN_NODE_OFFSET) != node:
             others.append((key, payload))  # another node may have written it first
             continue
-        modified = get_u32(p, HEADER_BYTES + AT_MODIFIED)
+        modified = get_u32(p, HEADER_BYTES + MODIFIED_OFFSET)
         if modified != last_time:
             last_time = modified
             when = to_db_time(modified)
-        cseq = get_u32(p, HEADER_BYTES + AT_CSEQ)
+        cseq = get_u32(p, HEADER_BYTES + CSEQ_OFFSET)
         refreshed.append(
             (
                 rows[0],
                 f"{VERSION_PREFIX}{version:016x}",
-                get_u32(p, HEADER_BYTES + AT_EXPIRES),
+                get_u32(p, HEADER_BYTES + EXPIRES_OFFSET),
                 cseq if cseq < MAX_DB_CSEQ else MAX_DB_CSEQ,
                 when,
                 f"{VERSION_PREFIX}{new_version:016x}",
             )
         )
-        after[key] = KnownDatabaseRows((rows[0], new_version), rest, had.removal_version)
+        after[key] = KnownDatabaseRows((rows[0], new_version), rest, previous_rows.removal_version)
     return ClassifiedChanges(refreshed, after, others)

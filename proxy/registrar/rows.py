@@ -102,8 +102,8 @@ def location_row(key: bytes, binding: Binding, row_id: int, to_db_time: Datetime
         "attr": None,
     }
     if binding.extensions:
-        said = sorted(binding.extensions.items())
-        texts = {name.decode("latin-1"): value.decode("latin-1") for name, value in said}
+        extensions = sorted(binding.extensions.items())
+        texts = {name.decode("latin-1"): value.decode("latin-1") for name, value in extensions}
         kv_items["_la"] = json.dumps(texts, separators=(",", ":"))
     if binding.tag:
         kv_items["_st"] = binding.tag.decode("latin-1")
@@ -201,48 +201,48 @@ class LocationRowReader:
     def read_binding(self, row: Mapping[str, Any]) -> tuple[bytes, Binding]:
         """Return the AoR key and the binding of a row."""
         kv_items = parse_kv_store(row["kv_store"])
-        made = Binding(_column_bytes("contact", row, kv_items))
-        made.call_id = _column_bytes("callid", row, kv_items) or DEFAULT_CALL_ID.encode()
-        made.cseq = _column_int(row["cseq"], 0x7FFF_FFFF)
-        made.expires = _parse_expires(row["expires"])
-        made.path = _column_bytes("path", row, kv_items)
-        made.user_agent = _column_bytes("user_agent", row, kv_items)
-        made.instance = _column_bytes("sip_instance", row, kv_items).strip(b'"')
-        made.socket = from_opensips_socket(_column_bytes("socket", row, kv_items))
-        made.methods = ALL_METHODS if row["methods"] is None else _column_int(row["methods"])
-        made.version = read_kv_store_version(row["kv_store"])
+        binding = Binding(_column_bytes("contact", row, kv_items))
+        binding.call_id = _column_bytes("callid", row, kv_items) or DEFAULT_CALL_ID.encode()
+        binding.cseq = _column_int(row["cseq"], 0x7FFF_FFFF)
+        binding.expires = _parse_expires(row["expires"])
+        binding.path = _column_bytes("path", row, kv_items)
+        binding.user_agent = _column_bytes("user_agent", row, kv_items)
+        binding.instance = _column_bytes("sip_instance", row, kv_items).strip(b'"')
+        binding.socket = from_opensips_socket(_column_bytes("socket", row, kv_items))
+        binding.methods = ALL_METHODS if row["methods"] is None else _column_int(row["methods"])
+        binding.version = read_kv_store_version(row["kv_store"])
         # Prefer the version's timestamp: a DATETIME has no time zone and is affected by DST.
-        changed = made.version // VERSIONS_PER_SECOND or self.as_seconds(row["last_modified"])
-        made.modified = min(max(changed, 0), MAX_TIMESTAMP)
-        made.tag = kv_items.get("_st", "").encode("latin-1", "ignore")
-        made.extensions = _parse_extensions(kv_items.get("_la", ""))
-        made.reg_id = _column_int(kv_items.get("_ri"), MAX_TIMESTAMP)
-        made.origin = _column_int(kv_items.get("_on"), 0xFFFF)
-        made.q = _parse_q(row["q"], kv_items)
-        made.flags = _column_int(kv_items.get(OWN_FLAGS_KEY), 0xFFFF)
+        changed = binding.version // VERSIONS_PER_SECOND or self.as_seconds(row["last_modified"])
+        binding.modified = min(max(changed, 0), MAX_TIMESTAMP)
+        binding.tag = kv_items.get("_st", "").encode("latin-1", "ignore")
+        binding.extensions = _parse_extensions(kv_items.get("_la", ""))
+        binding.reg_id = _column_int(kv_items.get("_ri"), MAX_TIMESTAMP)
+        binding.origin = _column_int(kv_items.get("_on"), 0xFFFF)
+        binding.q = _parse_q(row["q"], kv_items)
+        binding.flags = _column_int(kv_items.get(OWN_FLAGS_KEY), 0xFFFF)
         if (
             "_v" in kv_items and OWN_FLAGS_KEY not in kv_items
         ):  # 0.1.0 stored them in OpenSIPS' column
-            made.flags = _column_int(row["flags"], 0x7FFF) << OPERATOR_FLAG_SHIFT
-        made.flags &= ~REMOVED  # a contact row is never a tombstone
+            binding.flags = _column_int(row["flags"], 0x7FFF) << OPERATOR_FLAG_SHIFT
+        binding.flags &= ~REMOVED  # a contact row is never a tombstone
         received = _column_bytes("received", row, kv_items)
         if received or NAT_FLAG_NAME in str(row["cflags"] or "").split():
-            made.flags |= BEHIND_NAT
-        made.received = _received_address(received)
+            binding.flags |= BEHIND_NAT
+        binding.received = _received_address(received)
         # no other program has rewritten the row
         if not received and str(row["kv_store"]).startswith(KV_STORE_PREFIX):
-            made.received = kv_items.get("_rc", "").encode("latin-1", "ignore")
-        return self._aor(row, kv_items), made
+            binding.received = kv_items.get("_rc", "").encode("latin-1", "ignore")
+        return self._aor(row, kv_items), binding
 
 
 def _column_bytes(column: str, row: Mapping[str, Any], kv_items: dict[str, str]) -> bytes:
     value = row[column]
     whole = kv_items.get(FULL_VALUE_KEYS[column])
     if whole is not None:
-        meant = whole.encode("latin-1", "ignore")
-        text = fit_to_column(column, meant, {}).rstrip(" ")
+        encoded = whole.encode("latin-1", "ignore")
+        text = fit_to_column(column, encoded, {}).rstrip(" ")
         if str(value or "").rstrip(" ") in (text, text.encode("ascii", "replace").decode()):
-            return meant
+            return encoded
     if not value:
         return b""
     return value if isinstance(value, bytes) else str(value).encode("utf-8", "replace")
@@ -252,8 +252,8 @@ def _parse_extensions(text: str) -> dict[bytes, bytes]:
     try:
         if not text.startswith("{"):  # earlier versions used the binary list format
             return dict(decode_pairs(text.encode("latin-1")))
-        said = orjson.loads(text)
-        return {name.encode("latin-1"): value.encode("latin-1") for name, value in said.items()}
+        document = orjson.loads(text)
+        return {name.encode("latin-1"): value.encode("latin-1") for name, value in document.items()}
     except (AttributeError, ValueError, CorruptRecord):
         return {}
 
@@ -292,5 +292,5 @@ def _received_address(uri: bytes) -> bytes:
 def binding_contact_ids(key: bytes, bindings: list[Binding], by_call_id: bool) -> list[int]:
     """Return the contact_id of each binding; `by_call_id` includes the Call-ID in it."""
     return contact_ids(
-        key, [(each.contact, each.call_id if by_call_id else b"") for each in bindings]
+        key, [(binding.contact, binding.call_id if by_call_id else b"") for binding in bindings]
     )

@@ -10,7 +10,7 @@ cdef class RegistrarRules:
     cdef readonly Domains domains
     cdef readonly long long default_expires, min_expires, max_expires, nat_expires
     cdef readonly double expires_jitter
-    cdef readonly object uniform
+    cdef readonly object random_float
     cdef readonly long long max_contacts, cseq_delay, node
     cdef readonly bint replace_when_full, rejects_too_brief, match_call_id, replicated
     cdef readonly bint accepts_path, echoes_path, requires_path_support

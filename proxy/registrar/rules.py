@@ -36,7 +36,7 @@ class RegistrarRules:
         max_expires: int = 7200,
         nat_expires: int = 0,
         expires_jitter: float = 0.0,
-        uniform: Callable[[], float] = _no_jitter,
+        random_float: Callable[[], float] = _no_jitter,
         max_contacts: int = 10,
         when_full: str = "replace",
         retry_after: int = 30,
@@ -59,7 +59,7 @@ class RegistrarRules:
         self.max_expires = max_expires or MAX_EXPIRES_SECONDS
         self.nat_expires = nat_expires  # maximum expiry behind a NAT; 0 = no separate limit
         self.expires_jitter = expires_jitter
-        self.uniform = uniform
+        self.random_float = random_float
         self.max_contacts = max_contacts or CONTACTS_PER_REGISTER
         self.replace_when_full = when_full == "replace"
         self.retry_after = b"Retry-After: %d\r\n" % retry_after
@@ -78,7 +78,7 @@ class RegistrarRules:
 
     def _check(self, when_full: str, short_expires: str, path_mode: str, retry_after: int) -> None:
         longest = self.max_expires
-        for holds, sentence in (
+        for is_invalid, sentence in (
             (0 <= self.min_expires <= longest, "min_expires must be between 0 and max_expires"),
             (longest <= MAX_EXPIRES_SECONDS, f"max_expires must be at most {MAX_EXPIRES_SECONDS}"),
             (
@@ -99,7 +99,7 @@ class RegistrarRules:
             (0 < self.node <= 0xFFFF, "the node's id must be between 1 and 65535"),
             (len(self.tag) <= TAG_NAME_BYTES, f"a tag must have at most {TAG_NAME_BYTES} bytes"),
         ):
-            if not holds:
+            if not is_invalid:
                 raise ValueError(sentence)
 
     def allowed_methods(self, allow: bytes) -> int:
@@ -131,7 +131,7 @@ class RegistrarRules:
             return self.min_expires
         if seconds > self.max_expires:
             seconds = self.max_expires
-        share: float = self.uniform()
+        share: float = self.random_float()
         cut = seconds * self.expires_jitter * share
         shortened = seconds - int(cut)
         return shortened if shortened > self.min_expires else self.min_expires

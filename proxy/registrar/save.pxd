@@ -23,7 +23,7 @@ from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri
 
 cdef int MAX_COMMIT_ATTEMPTS, REQUIRE, SUPPORTED
-cdef int AT_CSEQ, AT_REG_ID, CALL_ID, INSTANCE, PATH, RECEIVED, SOCKET, TAG, USER_AGENT
+cdef int CSEQ_OFFSET, REG_ID_OFFSET, CALL_ID, INSTANCE, PATH, RECEIVED, SOCKET, TAG, USER_AGENT
 
 
 @cython.final
@@ -36,7 +36,7 @@ cdef class RegisterResult:
 cdef bint _may_use_outbound(Message request, bytes contact_headers) except -1
 @cython.locals(result=RegisterResult)
 cpdef RegisterResult _make_result(int status, bytes reason, bytes headers, bytes aor)
-@cython.locals(contact=ContactValue, at=Py_ssize_t)
+@cython.locals(contact=ContactValue, offset=Py_ssize_t)
 cdef Py_ssize_t _find_refreshed_binding(
     bytes payload, Py_ssize_t count, Registration registration
 ) except -1
@@ -48,28 +48,28 @@ cdef RegisterResult _ok_result(Registration registration, bytes record, Py_ssize
 cdef class Registrar:
     cdef readonly SharedHashTable table
     cdef public RegistrarRules rules
-    cdef readonly HybridClock clock
+    cdef readonly HybridClock version_clock
     cdef readonly LocationErrorCounts error_counts
     cdef FastRefresh fast_refresh
     cdef public object on_binding_event
     @cython.locals(table=SharedHashTable, rules=RegistrarRules, faults=LocationErrorCounts,
-                   usual=FastRefresh,
-                   wanted=Registration, refreshed=RegisterResult, result=RegisterResult,
+                   fast_refresh=FastRefresh,
+                   registration=Registration, refreshed=RegisterResult, result=RegisterResult,
                    aor=bytes, headers=bytes, now="long long", _=int)
     cpdef RegisterResult save(self, Message request, Address source, bytes listener,
                               long long now_ms)
     @cython.locals(domains=Domains, targets=list, key=bytes)
     cpdef list lookup_targets(self, Uri uri, str method, unsigned int now)
-    @cython.locals(payload=bytes, count=Py_ssize_t, at=Py_ssize_t, single=bint)
+    @cython.locals(payload=bytes, count=Py_ssize_t, offset=Py_ssize_t, single=bint)
     cdef RegisterResult try_register(self, Registration registration)
     @cython.locals(contact=ContactValue, record=bytes, due="unsigned int",
                    units="unsigned int", result=RegisterResult)
     cdef RegisterResult _refresh_binding(self, Registration registration, bytes payload,
         Py_ssize_t count,
-                                unsigned long long stamp, Py_ssize_t at)
+                                unsigned long long commit_stamp, Py_ssize_t offset)
     @cython.locals(stored=list, live=list, rules=RegistrarRules, each_leaves_one=bint, gone=list,
                    plan=BindingUpdate, record=bytes, version="unsigned long long", binding=Binding,
-                   kept=list, result=RegisterResult, has_room=bint)
+                   bindings=list, result=RegisterResult, has_room=bint)
     cdef RegisterResult _update_bindings(self, Registration registration, bytes payload,
         Py_ssize_t count,
-                                unsigned long long stamp)
+                                unsigned long long commit_stamp)

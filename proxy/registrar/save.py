@@ -12,12 +12,12 @@ from proxy.registrar.binding_update import compute_binding_update
 from proxy.registrar.commit import commit_location_record
 from proxy.registrar.edit import LocationEditor
 from proxy.registrar.layout import (
-    AT_CSEQ,
-    AT_REG_ID,
     CALL_ID,
+    CSEQ_OFFSET,
     INSTANCE,
     PATH,
     RECEIVED,
+    REG_ID_OFFSET,
     SOCKET,
     TAG,
     USER_AGENT,
@@ -88,13 +88,13 @@ class Registrar:
         self,
         table: SharedHashTable,
         rules: RegistrarRules,
-        clock: HybridClock,
+        version_clock: HybridClock,
         error_counts: LocationErrorCounts,
         on_binding_event: Callable[[int, Registration], None] | None = None,
     ) -> None:
         self.table = table
         self.rules = rules
-        self.clock = clock
+        self.version_clock = version_clock
         self.error_counts = error_counts
         self.fast_refresh = FastRefresh()
         # Called before the commit when a contact is added (1), moved (2) or removed (3).
@@ -108,30 +108,35 @@ class Registrar:
         An invalid request yields an error response, not an exception. Status 0 means that the
         record is locked and no response should be sent; the phone retransmits after half a second.
         """
-        table, rules, faults, usual = self.table, self.rules, self.error_counts, self.fast_refresh
+        table, rules, faults, fast_refresh = (
+            self.table,
+            self.rules,
+            self.error_counts,
+            self.fast_refresh,
+        )
         now = now_ms // 1_000
         aor = b""
         try:
-            headers = usual.try_refresh(
-                table, request, source, listener, now, now_ms, rules, self.clock
+            headers = fast_refresh.try_refresh(
+                table, request, source, listener, now, now_ms, rules, self.version_clock
             )
             if headers is not None:
                 if _may_use_outbound(request, headers):
                     headers += require_outbound_line(request, rules.accepts_path)
-                refreshed = _make_result(200, b"OK", headers, usual.aor)
+                refreshed = _make_result(200, b"OK", headers, fast_refresh.aor)
                 refreshed.is_record_changed = True
                 return refreshed
-            if usual.conflicts:
-                faults.conflicts += usual.conflicts
-                usual.conflicts = 0
-            wanted = parse_register_request(request, source, listener, now, now_ms, rules)
-            aor = wanted.aor
-            if wanted.legacy_aor and table.read(wanted.legacy_aor) is not None:
-                LocationEditor(table, rules, self.clock).move_bindings(
-                    wanted.legacy_aor, aor, now, now_ms
+            if fast_refresh.conflicts:
+                faults.conflicts += fast_refresh.conflicts
+                fast_refresh.conflicts = 0
+            registration = parse_register_request(request, source, listener, now, now_ms, rules)
+            aor = registration.aor
+            if registration.legacy_aor and table.read(registration.legacy_aor) is not None:
+                LocationEditor(table, rules, self.version_clock).move_bindings(
+                    registration.legacy_aor, aor, now, now_ms
                 )
             for _ in range(MAX_COMMIT_ATTEMPTS):
-                result = self.try_register(wanted)
+                result = self.try_register(registration)
                 if result is not None:
                     return result
                 faults.conflicts += 1
@@ -143,7 +148,7 @@ class Registrar:
             faults.lock_timeouts += 1
             return _make_result(0, b"", b"", aor)
         except ShmError:
-            faults.full += 1
+            faults.table_full += 1
         return _make_result(503, b"Service Unavailable", rules.retry_after, aor)
 
     def lookup_targets(self, uri: Uri, method: str, now: int) -> list[Target]:
@@ -167,7 +172,7 @@ class Registrar:
         Return None if another process changed the AoR's record meanwhile, so that the attempt must
         be repeated.
         """
-        payload, stamp = self.table.read_with_stamp(registration.aor)
+        payload, commit_stamp = self.table.read_with_commit_stamp(registration.aor)
         count = 0
         if payload is not None:
             count = binding_count(payload)
@@ -180,22 +185,22 @@ class Registrar:
             and not registration.push_tokens
         )
         if payload is not None and count and single:
-            at = _find_refreshed_binding(payload, count, registration)
-            if at:
-                return self._refresh_binding(registration, payload, count, stamp, at)
+            offset = _find_refreshed_binding(payload, count, registration)
+            if offset:
+                return self._refresh_binding(registration, payload, count, commit_stamp, offset)
         if not registration.contacts:
             return _ok_result(registration, payload, count)
-        return self._update_bindings(registration, payload, count, stamp)
+        return self._update_bindings(registration, payload, count, commit_stamp)
 
     def _refresh_binding(
-        self, registration: Registration, payload: bytes, count: int, stamp: int, at: int
+        self, registration: Registration, payload: bytes, count: int, commit_stamp: int, offset: int
     ) -> RegisterResult | None:
-        """Refresh the binding at offset `at`; return None on a commit conflict."""
+        """Refresh the binding at `offset`; return None on a commit conflict."""
         contact = registration.contacts[0]
         record = copy_with_refreshed_binding(
             payload,
-            at,
-            self.clock.next_version(registration.now_ms, highest_version(payload, count)),
+            offset,
+            self.version_clock.next_version(registration.now_ms, highest_version(payload, count)),
             registration.expiry_time(contact),
             registration.cseq,
             registration.now,
@@ -204,14 +209,14 @@ class Registrar:
             registration.rules.node,
         )
         due, units = next_expiry(record, count), location_gauge_weight(record, count)
-        if not self.table.commit(registration.aor, stamp, record, due, units):
+        if not self.table.commit(registration.aor, commit_stamp, record, due, units):
             return None
         result = _ok_result(registration, record, count)
         result.is_record_changed = True
         return result
 
     def _update_bindings(
-        self, registration: Registration, payload: bytes | None, count: int, stamp: int
+        self, registration: Registration, payload: bytes | None, count: int, commit_stamp: int
     ) -> RegisterResult | None:
         """Decode the record, apply the whole REGISTER and commit; return None on a conflict."""
         stored = decode(payload) if count and payload is not None else []
@@ -230,25 +235,25 @@ class Registrar:
             return _ok_result(
                 registration, None, 0
             )  # no room for a tombstone of a binding that only other nodes may have
-        version = self.clock.next_version(registration.now_ms, _highest_version(stored))
+        version = self.version_clock.next_version(registration.now_ms, _highest_version(stored))
         for binding in plan.changed:
             binding.version = version
-        kept = plan.bindings
+        bindings = plan.bindings
         if rules.replicated:
             gone += make_binding_tombstones(plan.unknown_removals, registration.now, rules.node)
-            kept = bindings_with_tombstones(kept, stored, gone, version)
-        record = encode(kept) if kept else None
+            bindings = bindings_with_tombstones(bindings, stored, gone, version)
+        record = encode(bindings) if bindings else None
         witness = self.on_binding_event if plan.history_event_kind else None
         has_room = payload is not None or self.table.count < self.table.capacity
         if witness is not None and has_room:
             # before the commit, so that a crash here causes a retransmission
             witness(plan.history_event_kind, registration)
-        if not commit_location_record(self.table, registration.aor, stamp, record):
+        if not commit_location_record(self.table, registration.aor, commit_stamp, record):
             return None
         if witness is not None and not has_room:
             # a full table can accept one more record after a writer died
             witness(plan.history_event_kind, registration)
-        result = _ok_result(registration, record, len(kept))
+        result = _ok_result(registration, record, len(bindings))
         result.is_record_changed = True
         return result
 
@@ -256,23 +261,23 @@ class Registrar:
 def _find_refreshed_binding(payload: bytes, count: int, registration: Registration) -> int:
     """Return the offset of the binding that a REGISTER only refreshes, or 0 otherwise."""
     contact = registration.contacts[0]
-    at = find_contact_offset(payload, count, contact.uri)
+    offset = find_contact_offset(payload, count, contact.uri)
     if (
-        at > 0
+        offset > 0
         and registration.requested_expires(contact) > 0
-        and is_binding_live(payload, at, registration.now)
-        and registration.cseq > get_u32(payload, at + AT_CSEQ)
-        and binding_string_equals(payload, at, CALL_ID, registration.call_id)
-        and binding_string_equals(payload, at, RECEIVED, registration.received)
-        and binding_string_equals(payload, at, SOCKET, registration.socket)
-        and binding_string_equals(payload, at, PATH, registration.path)
-        and binding_string_equals(payload, at, INSTANCE, contact.instance)
-        and get_u32(payload, at + AT_REG_ID) == contact_reg_id(contact)
-        and binding_string_equals(payload, at, USER_AGENT, registration.user_agent)
-        and binding_string_equals(payload, at, TAG, registration.rules.tag)
-        and registered_from(payload, at) == registration.source_hosts_to_store(contact)
+        and is_binding_live(payload, offset, registration.now)
+        and registration.cseq > get_u32(payload, offset + CSEQ_OFFSET)
+        and binding_string_equals(payload, offset, CALL_ID, registration.call_id)
+        and binding_string_equals(payload, offset, RECEIVED, registration.received)
+        and binding_string_equals(payload, offset, SOCKET, registration.socket)
+        and binding_string_equals(payload, offset, PATH, registration.path)
+        and binding_string_equals(payload, offset, INSTANCE, contact.instance)
+        and get_u32(payload, offset + REG_ID_OFFSET) == contact_reg_id(contact)
+        and binding_string_equals(payload, offset, USER_AGENT, registration.user_agent)
+        and binding_string_equals(payload, offset, TAG, registration.rules.tag)
+        and registered_from(payload, offset) == registration.source_hosts_to_store(contact)
     ):
-        return at
+        return offset
     return 0
 
 

@@ -24,10 +24,10 @@ def has_excess_tombstones(table: SharedHashTable) -> bool:
 
 def _excess_tombstones(table: SharedHashTable) -> int:
     """Return how many tombstone-only records must be deleted; 0 or less means none."""
-    graves = table.gauge_total // TOMBSTONE_UNITS
-    most = table.capacity // MAX_TOMBSTONE_DIVISOR
-    room = table.capacity - table.capacity // RESERVE_DIVISOR - table.count
-    return max(graves - most, -room)
+    tombstone_count = table.gauge_total // TOMBSTONE_UNITS
+    max_tombstones = table.capacity // MAX_TOMBSTONE_DIVISOR
+    free_records = table.capacity - table.capacity // RESERVE_DIVISOR - table.count
+    return max(tombstone_count - max_tombstones, -free_records)
 
 
 class TombstoneCollector:
@@ -76,10 +76,10 @@ class TombstoneCollector:
             self._delete_below_version = self._cutoff_version(_excess_tombstones(table))
         return removed
 
-    def _remove(self, key: bytes, seen: bytes) -> bool:
-        payload, stamp = self.table.read_with_stamp(key)
+    def _remove(self, key: bytes, scanned_payload: bytes) -> bool:
+        payload, commit_stamp = self.table.read_with_commit_stamp(key)
         try:
-            return payload == seen and self.table.commit(key, stamp, None, 0, 0)
+            return payload == scanned_payload and self.table.commit(key, commit_stamp, None, 0, 0)
         except LockTimeout:  # the next scan retries
             return False
 

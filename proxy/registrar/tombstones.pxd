@@ -6,13 +6,13 @@ cdef int REMOVED, TOMBSTONE_EXPIRES
 cdef Py_ssize_t MAX_TOMBSTONES
 
 cpdef bytes binding_key(Binding binding)
-@cython.locals(made=Binding)
+@cython.locals(tombstone=Binding)
 cpdef Binding make_binding_tombstone(Binding binding, unsigned int now, unsigned int node)
 cpdef list wildcard_bindings()
 cpdef bint is_wildcard_tombstone(Binding binding) except -1
 @cython.locals(binding=Binding)
 cpdef list make_binding_tombstones(list bindings, unsigned int now, unsigned int node)
-@cython.locals(binding=Binding, old=Binding, each=Binding, names=set, dead=dict, name=bytes,
-               tombstones=list, everything=Binding, least="unsigned long long")
+@cython.locals(binding=Binding, old=Binding, item=Binding, names=set, dead=dict, name=bytes,
+               tombstones=list, wildcard=Binding, least="unsigned long long")
 cpdef list bindings_with_tombstones(list remaining, list stored, list new_tombstones,
     unsigned long long version)

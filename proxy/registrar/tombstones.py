@@ -51,15 +51,15 @@ def make_binding_tombstone(binding: Binding, now: int, node: int) -> Binding:
 
     It holds only the fields that identify the binding. The calling code assigns its version.
     """
-    made = Binding(b"" if binding.reg_id else binding.contact)
+    tombstone = Binding(b"" if binding.reg_id else binding.contact)
     if binding.reg_id:
-        made.instance = binding.instance
-        made.reg_id = binding.reg_id
-    made.flags = REMOVED
-    made.expires = TOMBSTONE_EXPIRES
-    made.modified = now
-    made.origin = node
-    return made
+        tombstone.instance = binding.instance
+        tombstone.reg_id = binding.reg_id
+    tombstone.flags = REMOVED
+    tombstone.expires = TOMBSTONE_EXPIRES
+    tombstone.modified = now
+    tombstone.origin = node
+    return tombstone
 
 
 def wildcard_bindings() -> list[Binding]:
@@ -91,13 +91,13 @@ def bindings_with_tombstones(
     for old in stored:
         if old.flags & REMOVED:
             dead[binding_key(old)] = old
-    for each in new_tombstones:
-        each.version = version
-        dead[binding_key(each)] = each
-    everything = dead.get(ALL_CONTACTS)
-    least = 0 if everything is None else everything.version
+    for item in new_tombstones:
+        item.version = version
+        dead[binding_key(item)] = item
+    wildcard = dead.get(ALL_CONTACTS)
+    least = 0 if wildcard is None else wildcard.version
     tombstones = [
-        each for name, each in dead.items() if name not in names and each.version >= least
+        item for name, item in dead.items() if name not in names and item.version >= least
     ]
     if len(tombstones) > MAX_TOMBSTONES:
         tombstones.sort(key=_newest_first)

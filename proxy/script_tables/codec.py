@@ -26,24 +26,24 @@ class ScriptRecordCodec(RecordCodec):
     def compute_fingerprints(self, body: bytes) -> int:
         """Compute the fingerprint of a script table record, which nodes use to compare data.
 
-        The result is stored in `live_fingerprint`, or in `dead_fingerprint` if the record is a
+        The result is stored in `live_fingerprint`, or in `tombstone_fingerprint` if the record is a
         tombstone. The return value is always 0.
         """
-        stamp = hash_words(body, 0) or 1
-        self.live_fingerprint, self.dead_fingerprint = (
-            (stamp, 0) if decode(body).parts else (0, stamp)
+        commit_stamp = hash_words(body, 0) or 1
+        self.live_fingerprint, self.tombstone_fingerprint = (
+            (commit_stamp, 0) if decode(body).parts else (0, commit_stamp)
         )
         return 0
 
-    def merge(self, ours: bytes, theirs: bytes) -> bytes:
-        """Merge two encoded records; return `ours` itself if `theirs` has nothing newer."""
-        if ours == theirs:
-            return ours
-        merged = encode(decode(ours).merged_with(decode(theirs)))
-        return ours if merged == ours else theirs if merged == theirs else merged
+    def merge(self, local: bytes, remote: bytes) -> bytes:
+        """Merge two encoded records; return `local` itself if `remote` has nothing newer."""
+        if local == remote:
+            return local
+        merged = encode(decode(local).merged_with(decode(remote)))
+        return local if merged == local else remote if merged == remote else merged
 
     def remove_expired_parts(
-        self, body: bytes, me: int, now_s: int, grace_s: int, before: int
+        self, body: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int
     ) -> bytes | None:
         """Return `body`, or None if the record has expired and its grace period is over.
 
@@ -52,6 +52,6 @@ class ScriptRecordCodec(RecordCodec):
         """
         record = decode(body)
         ends_ms = record.expires_at_ms
-        if ends_ms == NEVER_EXPIRES and record.newest_version < before:
+        if ends_ms == NEVER_EXPIRES and record.newest_version < tombstone_cutoff:
             ends_ms = record.latest_expiry_ms(0)
         return None if ends_ms + 1_000 * grace_s <= 1_000 * now_s else body

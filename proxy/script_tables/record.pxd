@@ -33,7 +33,7 @@ cdef class ScriptRecord:
     cpdef ScriptRecord as_tombstone(self, tuple node_version, unsigned long long now_ms)
     @cython.locals(live=list, part=RecordPart, own=RecordPart, shared_ends_ms="unsigned long long")
     cpdef ScriptRecord incremented(
-        self, object by, unsigned long long expires_at_ms, tuple node_version,
+        self, object amount, unsigned long long expires_at_ms, tuple node_version,
         unsigned long long now_ms,
         bint reset_expiry=*)
     @cython.locals(part=RecordPart, parts=dict)
@@ -42,9 +42,9 @@ cdef class ScriptRecord:
 cdef object _check_range(object value)
 cdef object _int_or_zero(object value)
 @cython.locals(size=Py_ssize_t, part=RecordPart, body=bytearray, p="unsigned char *",
-               at=Py_ssize_t, text=bytes)
+               offset=Py_ssize_t, text=bytes)
 cpdef bytes encode(ScriptRecord record)
 @cython.locals(p="const unsigned char *", cut=tuple, before=tuple, created=tuple, parts=list,
-               at=Py_ssize_t, start=Py_ssize_t, end=Py_ssize_t, size=Py_ssize_t)
+               offset=Py_ssize_t, start=Py_ssize_t, end=Py_ssize_t, size=Py_ssize_t)
 cpdef ScriptRecord decode(bytes body)
-cdef object _to_signed_64(unsigned long long word)
+cdef object _to_signed_64(unsigned long long unsigned)

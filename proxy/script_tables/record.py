@@ -183,13 +183,13 @@ class ScriptRecord:
 
     def incremented(
         self,
-        by: int,
+        amount: int,
         expires_at_ms: int,
         node_version: NodeVersion,
         now_ms: int,
         reset_expiry: bool = False,
     ) -> ScriptRecord:
-        """Return a copy of the counter record with `by` added.
+        """Return a copy of the counter record with `amount` added.
 
         An existing counter keeps its expiry time. With `reset_expiry`, this node's share of the
         count gets the new expiry time `expires_at_ms`.
@@ -202,7 +202,7 @@ class ScriptRecord:
                 raise ValueError("the stored value is a string, not a number")
             expires_at_ms = expires_at_ms if reset_expiry else part.expires_at_ms
             return self.with_value(
-                _check_range(int(part.value) + by), expires_at_ms, node_version, now_ms
+                _check_range(int(part.value) + amount), expires_at_ms, node_version, now_ms
             )
         own, shared_ends_ms = None, 0
         for part in live:
@@ -214,9 +214,9 @@ class ScriptRecord:
             expires_at_ms = shared_ends_ms if own is None else own.expires_at_ms
         if own is None:
             return self._with_part(
-                RecordPart(node_version, 1, expires_at_ms, _check_range(by)), live
+                RecordPart(node_version, 1, expires_at_ms, _check_range(amount)), live
             )
-        total = _check_range(_int_or_zero(own.value) + by)
+        total = _check_range(_int_or_zero(own.value) + amount)
         return self._with_part(
             RecordPart(own.created_version, own.change_count + 1, expires_at_ms, total), live
         )
@@ -235,8 +235,8 @@ class ScriptRecord:
                 cut = max(cut, part.created_version)
             elif part.created_version != new.created_version:
                 parts[part.created_version] = part
-        kept = _sorted_parts(parts) if len(parts) > 1 else (new,)
-        return ScriptRecord(cut, self.invalidation_expires_at_ms, kept)
+        new_parts = _sorted_parts(parts) if len(parts) > 1 else (new,)
+        return ScriptRecord(cut, self.invalidation_expires_at_ms, new_parts)
 
     def merged_with(self, other: ScriptRecord) -> ScriptRecord:
         """Return the merge of this record with another node's copy."""
@@ -269,7 +269,7 @@ def _int_or_zero(value: Value) -> int:
 
 
 def _sorted_parts(parts: dict[NodeVersion, RecordPart]) -> tuple[RecordPart, ...]:
-    return tuple(parts[begun] for begun in sorted(parts)[-MAX_SCRIPT_RECORD_PARTS:])
+    return tuple(parts[part] for part in sorted(parts)[-MAX_SCRIPT_RECORD_PARTS:])
 
 
 def encode(record: ScriptRecord) -> bytes:
@@ -285,21 +285,21 @@ def encode(record: ScriptRecord) -> bytes:
     put_u16(p, 8, record.invalid_up_to_version[1])
     put_u16(p, 10, len(record.parts))
     put_u64(p, 12, record.invalidation_expires_at_ms)
-    at = _RECORD_HEADER_BYTES
+    offset = _RECORD_HEADER_BYTES
     for part in record.parts:
-        put_u64(p, at, part.created_version[0])
-        put_u16(p, at + 8, part.created_version[1])
-        put_u32(p, at + 12, part.change_count & _U32_MASK)
-        put_u64(p, at + 16, part.expires_at_ms)
+        put_u64(p, offset, part.created_version[0])
+        put_u16(p, offset + 8, part.created_version[1])
+        put_u32(p, offset + 12, part.change_count & _U32_MASK)
+        put_u64(p, offset + 16, part.expires_at_ms)
         if isinstance(part.value, bytes):
             text = part.value
-            put_u16(p, at + 10, len(text))
-            put_bytes(p, at + _PART_HEADER_BYTES, text, 0, len(text))
-            at += _PART_HEADER_BYTES + len(text)
+            put_u16(p, offset + 10, len(text))
+            put_bytes(p, offset + _PART_HEADER_BYTES, text, 0, len(text))
+            offset += _PART_HEADER_BYTES + len(text)
         else:
-            put_u16(p, at + 10, _NUMBER_LENGTH_MARKER)
-            put_u64(p, at + _PART_HEADER_BYTES, part.value & _U64_MASK)
-            at += _PART_HEADER_BYTES + _NUMBER_BYTES
+            put_u16(p, offset + 10, _NUMBER_LENGTH_MARKER)
+            put_u64(p, offset + _PART_HEADER_BYTES, part.value & _U64_MASK)
+            offset += _PART_HEADER_BYTES + _NUMBER_BYTES
     return frozen_copy(body)
 
 
@@ -310,12 +310,12 @@ def decode(body: bytes) -> ScriptRecord:
     p = body
     cut = before = (get_u64(p, 0), get_u16(p, 8))
     parts: list[RecordPart] = []
-    at = _RECORD_HEADER_BYTES
+    offset = _RECORD_HEADER_BYTES
     for _ in range(get_u16(p, 10)):
-        start = at + _PART_HEADER_BYTES
+        start = offset + _PART_HEADER_BYTES
         if start > len(body):
             raise CorruptRecord("a table record is truncated")
-        created, size = (get_u64(p, at), get_u16(p, at + 8)), get_u16(p, at + 10)
+        created, size = (get_u64(p, offset), get_u16(p, offset + 8)), get_u16(p, offset + 10)
         end = start + (_NUMBER_BYTES if size == _NUMBER_LENGTH_MARKER else size)
         if end > len(body) or created <= before or not created[1]:
             raise CorruptRecord("a table record has an invalid part")
@@ -326,11 +326,11 @@ def decode(body: bytes) -> ScriptRecord:
             if size == _NUMBER_LENGTH_MARKER
             else slice_bytes(body, start, end)
         )
-        parts.append(RecordPart(created, get_u32(p, at + 12), get_u64(p, at + 16), value))
-        at, before = end, created
+        parts.append(RecordPart(created, get_u32(p, offset + 12), get_u64(p, offset + 16), value))
+        offset, before = end, created
     return ScriptRecord(cut, get_u64(p, 12), tuple(parts))
 
 
-def _to_signed_64(word: int) -> Value:
+def _to_signed_64(unsigned: int) -> Value:
     """Return the value of a 64-bit word in two's complement."""
-    return word if word < _SIGN_BIT else word - _U64_MASK - 1
+    return unsigned if unsigned < _SIGN_BIT else unsigned - _U64_MASK - 1

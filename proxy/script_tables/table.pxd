@@ -13,7 +13,7 @@ cdef class ScriptTable:
     cdef object _before_write
     cdef readonly object _default_ttl_s, _context
     @cython.locals(view=ScriptTable)
-    cpdef ScriptTable with_write_hook(self, object before)
+    cpdef ScriptTable with_write_hook(self, object before_write)
     cdef object _expiry_ms(self, object seconds, object now_ms)
     @cython.locals(name=bytes)
     cdef bytes _storage_key(self, object key)
@@ -23,9 +23,9 @@ cdef class ScriptTable:
 cpdef ScriptRecord decode_or_empty(bytes body)
 cdef object _validate_number(object value)
 cdef bint _commit(
-    SharedHashTable records, bytes name, unsigned long long stamp, ScriptRecord record, bytes body,
+    SharedHashTable records, bytes name, unsigned long long commit_stamp, ScriptRecord record, bytes body,
     object counters,
 ) except -1
 cpdef bint commit_with_eviction(
-    SharedHashTable records, bytes name, unsigned long long stamp, bytes body, object counters
+    SharedHashTable records, bytes name, unsigned long long commit_stamp, bytes body, object counters
 ) except -1

@@ -64,11 +64,13 @@ class ScriptTable:
         self._default_ttl_s = default_ttl_s
         self._context = writer
 
-    def with_write_hook(self, before: Callable[[], object]) -> ScriptTable:
-        """Return a view of this table that calls the function `before` ahead of each write."""
+    def with_write_hook(self, before_write: Callable[[], object]) -> ScriptTable:
+        """Return a view of this table that calls the function `before_write` ahead of each
+        write.
+        """
         view = ScriptTable.__new__(ScriptTable)
         view.records, view._prefix, view._context = self.records, self._prefix, self._context
-        view._default_ttl_s, view._before_write = self._default_ttl_s, before
+        view._default_ttl_s, view._before_write = self._default_ttl_s, before_write
         return view
 
     def get(self, key: Text, default: Value | None = None) -> Value | None:
@@ -90,22 +92,22 @@ class ScriptTable:
     def set(self, key: Text, value: Text | int, seconds: float | None = None) -> None:
         """Store a text or an integer; `seconds` overrides the table's default lifetime."""
         now_ms = self._context.now_ms()
-        kept, ends_ms = validate_value(value), self._expiry_ms(seconds, now_ms)
+        storage_key, ends_ms = validate_value(value), self._expiry_ms(seconds, now_ms)
         self._update_record(
-            key, lambda record, mark: record.with_value(kept, ends_ms, mark, now_ms)
+            key, lambda record, mark: record.with_value(storage_key, ends_ms, mark, now_ms)
         )
 
     def setdefault(self, key: Text, value: Text | int, seconds: float | None = None) -> Value:
         """Return the value of `key`, first storing `value` if absent; atomic across workers."""
         now_ms = self._context.now_ms()
-        kept, ends_ms = validate_value(value), self._expiry_ms(seconds, now_ms)
+        storage_key, ends_ms = validate_value(value), self._expiry_ms(seconds, now_ms)
 
         def keep(record: ScriptRecord, mark: NodeVersion) -> ScriptRecord:
             is_there = record.value(now_ms) is not None
-            return record if is_there else record.with_value(kept, ends_ms, mark, now_ms)
+            return record if is_there else record.with_value(storage_key, ends_ms, mark, now_ms)
 
         found = self._update_record(key, keep).value(now_ms)
-        return kept if found is None else found
+        return storage_key if found is None else found
 
     def increment(self, key: Text, by: int = 1, seconds: float | None = None) -> int:
         """Add `by` to a counter and return the result.
@@ -124,21 +126,21 @@ class ScriptTable:
     def remove(self, key: Text) -> bool:
         """Remove a key; return True if it had a value."""
         now_ms = self._context.now_ms()
-        found: list[RecordPart] = []
+        record_parts: list[RecordPart] = []
 
         def without(record: ScriptRecord, mark: NodeVersion) -> ScriptRecord:
-            found[:] = record.live_parts(now_ms)
-            return record.as_tombstone(mark, now_ms) if found else record
+            record_parts[:] = record.live_parts(now_ms)
+            return record.as_tombstone(mark, now_ms) if record_parts else record
 
         self._update_record(key, without)
-        return len(found) > 0
+        return len(record_parts) > 0
 
     def _expiry_ms(self, seconds: float | None, now_ms: int) -> int:
         """Return the expiry time, in wall-clock ms, of a value written now."""
-        life = self._default_ttl_s if seconds is None else seconds
-        if not 0 <= life <= MAX_TTL_S:
+        lifetime_s = self._default_ttl_s if seconds is None else seconds
+        if not 0 <= lifetime_s <= MAX_TTL_S:
             raise ValueError(f"invalid lifetime of {seconds} seconds")
-        return now_ms + max(int(1_000 * life), 1) if life else NEVER_EXPIRES
+        return now_ms + max(int(1_000 * lifetime_s), 1) if lifetime_s else NEVER_EXPIRES
 
     def _storage_key(self, key: Text) -> bytes:
         """Return the storage key: the table prefix plus `key`, shortened by a hash if too long."""
@@ -160,14 +162,14 @@ class ScriptTable:
             self._before_write()
         for _ in range(MAX_COMMIT_ATTEMPTS):
             body = self.records.read(name)
-            stamp = self.records.last_read_stamp
+            commit_stamp = self.records.last_read_commit_stamp
             before = decode_or_empty(body)
             version = writer.clock.next_version(writer.now_ms(), before.newest_version)
             after = change(before, (version, writer.node))
             if after is before:
                 return before
             try:
-                if _commit(self.records, name, stamp, after, encode(after), writer.counters):
+                if _commit(self.records, name, commit_stamp, after, encode(after), writer.counters):
                     return after
             except LockTimeout:
                 break
@@ -205,23 +207,27 @@ def _validate_number(value: int) -> int:
 
 
 def commit_with_eviction(
-    records: ScriptRecordStore, name: bytes, stamp: int, body: bytes | None, counters: Counters
+    records: ScriptRecordStore,
+    name: bytes,
+    commit_stamp: int,
+    body: bytes | None,
+    counters: Counters,
 ) -> bool:
     """Write a script table record, or delete it if `body` is None, evicting others if necessary.
 
     Return False if another process has changed the record since it was read with the change stamp
-    `stamp` (see `SharedHashTable.commit`). If the table is full, the nearby record that expires
-    soonest is evicted and the eviction is counted.
+    `commit_stamp` (see `SharedHashTable.commit`). If the table is full, the nearby record that
+    expires soonest is evicted and the eviction is counted.
     """
     if body is None:
-        return records.commit(name, stamp, None, 0, 0)
-    return _commit(records, name, stamp, decode(body), body, counters)
+        return records.commit(name, commit_stamp, None, 0, 0)
+    return _commit(records, name, commit_stamp, decode(body), body, counters)
 
 
 def _commit(
     records: ScriptRecordStore,
     name: bytes,
-    stamp: int,
+    commit_stamp: int,
     record: ScriptRecord,
     body: bytes,
     counters: Counters,
@@ -233,7 +239,7 @@ def _commit(
         due_ms = record.latest_expiry_ms(asked_ms)
     for _ in range(MAX_EVICTIONS):
         try:
-            return records.commit(name, stamp, body, due_ms, int(len(record.parts) > 0))
+            return records.commit(name, commit_stamp, body, due_ms, int(len(record.parts) > 0))
         except TableFull:
             counters.add(TABLES_FULL, 1)
             records.evict_soonest_expiring(name)
@@ -256,11 +262,11 @@ def delete_expired_records(
         partial(records.scan_expired, now_ms - 1_000 * grace_s), SWEEP_BATCH_SIZE
     ):
         for name in names:
-            body, stamp = records.read_with_stamp(name)
+            body, commit_stamp = records.read_with_commit_stamp(name)
             if body is None:
                 continue
             if not CODEC.is_valid_body(body) or not CODEC.remove_expired_parts(
                 body, me, now_ms // 1_000, grace_s, before
             ):
-                records.commit(name, stamp, None, 0, 0)
+                records.commit(name, commit_stamp, None, 0, 0)
         pause()

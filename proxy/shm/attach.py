@@ -119,12 +119,12 @@ def _init_locks(table: SharedHashTable) -> int:
 
 def _recover_table(table: SharedHashTable) -> layout.RecoveryResult:
     """Verify every record, repair the chains, and rebuild the free lists and counts."""
-    kept = bytearray((table.arena.size >> 5) + 1)
+    linked_slots = bytearray((table.arena.size >> 5) + 1)
     damaged = bytearray(table.bucket_mask + 1)
     _init_locks(table)
     _clear_pages(table)
-    dropped = _repair_and_mark_chains(table, kept, damaged)
-    freed, adopted = _sweep_unlinked_slots(table, kept, damaged)
+    dropped = _repair_and_mark_chains(table, linked_slots, damaged)
+    freed, adopted = _sweep_unlinked_slots(table, linked_slots, damaged)
     for page in range(table.slabs.page_count):
         if table.slabs.page_size_class(page) >= 0:
             table.slabs.release_page_if_empty(page)  # the free lists are rebuilt below
@@ -144,9 +144,9 @@ def _clear_pages(table: SharedHashTable) -> int:
     """Fill a table's unused memory pages with zeros, so that all their slots count as free."""
     slabs = table.slabs
     for page in _dirty_unassigned_pages(table):
-        at = slabs.pages_offset + page * _PAGE_BYTES
-        if not table.arena.is_zero(at, _PAGE_BYTES):
-            table.arena.zero(at, _PAGE_BYTES)
+        offset = slabs.pages_offset + page * _PAGE_BYTES
+        if not table.arena.is_zero(offset, _PAGE_BYTES):
+            table.arena.zero(offset, _PAGE_BYTES)
     for page in range(slabs.page_count):
         if slabs.page_size_class(page) < 0:
             table.arena.put_u32(slabs.page_table_offset + 4 * page, 0)
@@ -163,10 +163,10 @@ def _dirty_unassigned_pages(table: SharedHashTable) -> list[int]:
     found = []
     written_at = 0
     for page in range(slabs.page_count):
-        at = slabs.pages_offset + page * _PAGE_BYTES
-        if written_at < at:
-            written_at = table.arena.next_data_offset(at)
-        if written_at < at + _PAGE_BYTES and slabs.page_size_class(page) < 0:
+        offset = slabs.pages_offset + page * _PAGE_BYTES
+        if written_at < offset:
+            written_at = table.arena.next_data_offset(offset)
+        if written_at < offset + _PAGE_BYTES and slabs.page_size_class(page) < 0:
             found.append(page)
     return found
 
@@ -185,10 +185,10 @@ def _repair_and_mark_chains(
         if table.arena.u32(link_at) == 0:
             continue
         bad = table.repair_chain(bucket)
-        at = table.slabs.follow_link(link_at)
-        while at != 0:
-            linked_slots[at >> 5] = 1
-            at = table.slabs.follow_link(at + _SLOT_NEXT_OFFSET)
+        offset = table.slabs.follow_link(link_at)
+        while offset != 0:
+            linked_slots[offset >> 5] = 1
+            offset = table.slabs.follow_link(offset + _SLOT_NEXT_OFFSET)
         if bad:
             dropped += bad
             damaged_buckets[bucket] = 1 + min(bad, 254)
@@ -211,19 +211,22 @@ def _sweep_unlinked_slots(
         if size_class < 0:
             continue
         size = slabs.class_slot_size(size_class)
-        at = slabs.pages_offset + page * _PAGE_BYTES
-        end = at + _PAGE_BYTES
-        while at + size <= end:
-            if table.arena.u32(at + _SLOT_STATE_OFFSET) != _SLOT_FREE and not linked_slots[at >> 5]:
-                bucket = table.arena.u32(at + _SLOT_HASH_OFFSET) & table.bucket_mask
-                if damaged_buckets[bucket] and _relink_record(table, at, bucket):
+        offset = slabs.pages_offset + page * _PAGE_BYTES
+        end = offset + _PAGE_BYTES
+        while offset + size <= end:
+            if (
+                table.arena.u32(offset + _SLOT_STATE_OFFSET) != _SLOT_FREE
+                and not linked_slots[offset >> 5]
+            ):
+                bucket = table.arena.u32(offset + _SLOT_HASH_OFFSET) & table.bucket_mask
+                if damaged_buckets[bucket] and _relink_record(table, offset, bucket):
                     if damaged_buckets[bucket] > 1:  # offsets only a loss in the same bucket
                         damaged_buckets[bucket] -= 1
                         adopted += 1
                 else:
-                    table.arena.put_u32(at + _SLOT_STATE_OFFSET, _SLOT_FREE)
+                    table.arena.put_u32(offset + _SLOT_STATE_OFFSET, _SLOT_FREE)
                     freed += 1
-            at += size
+            offset += size
     return freed, adopted
 
 
@@ -236,11 +239,11 @@ def _relink_record(table: SharedHashTable, slot_at: int, bucket: int) -> bool:
     if not table.is_valid_record(slot_at, bucket):
         return False
     key = table.read_slot_key(slot_at)
-    at = table.slabs.follow_link(table.bucket_head_offset(bucket))
-    while at != 0:
-        if table.read_slot_key(at) == key:
+    offset = table.slabs.follow_link(table.bucket_head_offset(bucket))
+    while offset != 0:
+        if table.read_slot_key(offset) == key:
             return False
-        at = table.slabs.follow_link(at + _SLOT_NEXT_OFFSET)
+        offset = table.slabs.follow_link(offset + _SLOT_NEXT_OFFSET)
     table.arena.put_u32(
         slot_at + _SLOT_NEXT_OFFSET, table.arena.u32(table.bucket_head_offset(bucket))
     )

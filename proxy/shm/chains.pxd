@@ -17,7 +17,7 @@ cdef size_t _RECORD_COUNT_OFFSET, _REPAIR_COUNT_OFFSET
 cdef class HashChains:
     cdef readonly Arena arena
     cdef readonly SlabAllocator slabs
-    cdef readonly size_t stripes_offset, buckets_at
+    cdef readonly size_t stripes_offset, buckets_offset
     cdef readonly uint32_t stripe_mask, bucket_mask, capacity
     cdef readonly uint64_t seed
     cdef readonly ChangeRing changes
@@ -32,21 +32,21 @@ cdef class HashChains:
     cpdef uint32_t next_used_bucket(self, uint32_t start, uint32_t end) except? 0
     cpdef int lock_stripe(self, uint32_t stripe) except -1
     cpdef int recover_stripe(self, uint32_t stripe) except -1
-    @cython.locals(at="size_t", link_at="size_t", steps="uint32_t", key_length="size_t")
+    @cython.locals(offset="size_t", link_at="size_t", steps="uint32_t", key_length="size_t")
     cdef size_t _find_slot(self, bytes key, uint32_t hash32) except? 2
-    @cython.locals(at="size_t")
+    @cython.locals(offset="size_t")
     cdef size_t _find_slot_locked(self, bytes key, uint32_t hash32) except? 2
-    @cython.locals(stamp="uint64_t")
-    cdef uint64_t _record_change_stamp(self, size_t at) except? 0
-    cpdef bytes read_slot_key(self, size_t at)
-    cpdef uint32_t record_checksum(self, size_t at, size_t length) except? 0
+    @cython.locals(commit_stamp="uint64_t")
+    cdef uint64_t _record_commit_stamp(self, size_t offset) except? 0
+    cpdef bytes read_slot_key(self, size_t offset)
+    cpdef uint32_t record_checksum(self, size_t offset, size_t length) except? 0
     @cython.locals(key_length="size_t", length="size_t", size="size_t")
-    cpdef bint is_valid_record(self, size_t at, uint32_t bucket) except -1
-    @cython.locals(bucket="uint32_t", at="size_t", records="uint32_t", units="uint64_t",
+    cpdef bint is_valid_record(self, size_t offset, uint32_t bucket) except -1
+    @cython.locals(bucket="uint32_t", offset="size_t", records="uint32_t", units="uint64_t",
                    stripe_at="size_t")
     cpdef int repair_stripe(self, uint32_t stripe) except -1
-    @cython.locals(link_at="size_t", at="size_t", steps="uint32_t", dropped="int",
-                   follows="uint32_t")
+    @cython.locals(link_at="size_t", offset="size_t", steps="uint32_t", dropped="int",
+                   next_link="uint32_t")
     cpdef int repair_chain(self, uint32_t bucket) except -1
     cpdef int recount_records(self) except -1
     @cython.locals(stripe="Py_ssize_t", total="uint64_t")

@@ -49,7 +49,7 @@ class HashChains:
         self.bucket_mask = buckets - 1
         self.stripe_mask = stripes - 1
         self.stripes_offset = stripes_at
-        self.buckets_at = buckets_at
+        self.buckets_offset = buckets_at
         self.seed = seed
         self.slabs = SlabAllocator(arena, lists_at, table_at, geometry[8], pages)
         self.changes: ChangeRing | None = None
@@ -76,7 +76,7 @@ class HashChains:
 
     def bucket_head_offset(self, hash32: int) -> int:
         """Return the offset of the link to the first record in the bucket of a key hash."""
-        return self.buckets_at + (hash32 & self.bucket_mask) * 4
+        return self.buckets_offset + (hash32 & self.bucket_mask) * 4
 
     def next_used_bucket(self, start: int, end: int) -> int:
         """Return the first bucket in `range(start, end)` that has a record; else `end`."""
@@ -89,8 +89,8 @@ class HashChains:
 
         If the previous holder of the lock has crashed, the stripe is repaired first.
         """
-        at = self.stripes_offset + stripe * _CACHE_LINE_BYTES
-        if self.arena.lock(at):
+        offset = self.stripes_offset + stripe * _CACHE_LINE_BYTES
+        if self.arena.lock(offset):
             self.recover_stripe(stripe)
         return 0
 
@@ -111,62 +111,66 @@ class HashChains:
         link_at = self.bucket_head_offset(hash32)
         key_length = len(key)
         steps = 0
-        at = self.slabs.follow_link(link_at)
-        while at != 0:
-            if steps == _MAX_CHAIN_LENGTH or self.slabs.slot_size(at) == 0:
+        offset = self.slabs.follow_link(link_at)
+        while offset != 0:
+            if steps == _MAX_CHAIN_LENGTH or self.slabs.slot_size(offset) == 0:
                 return _CORRUPT_CHAIN
             if (
-                self.arena.u32(at + _SLOT_HASH_OFFSET) == hash32
-                and self.arena.u32(at + _KEY_LENGTH_OFFSET) == key_length
-                and self.arena.equals(at + _SLOT_HEADER_BYTES, key)
+                self.arena.u32(offset + _SLOT_HASH_OFFSET) == hash32
+                and self.arena.u32(offset + _KEY_LENGTH_OFFSET) == key_length
+                and self.arena.equals(offset + _SLOT_HEADER_BYTES, key)
             ):
                 break
             steps += 1
-            link_at = at + _SLOT_NEXT_OFFSET
-            at = self.slabs.follow_link(link_at)
+            link_at = offset + _SLOT_NEXT_OFFSET
+            offset = self.slabs.follow_link(link_at)
         self._found_link_offset = link_at
         self._chain_steps_walked = steps
-        return at
+        return offset
 
     def _find_slot_locked(self, key: bytes, hash32: int) -> int:
-        at = self._find_slot(key, hash32)
-        if at == _CORRUPT_CHAIN:
+        offset = self._find_slot(key, hash32)
+        if offset == _CORRUPT_CHAIN:
             self.repair_stripe(hash32 & self.stripe_mask)
-            at = self._find_slot(key, hash32)
-            if at == _CORRUPT_CHAIN:
+            offset = self._find_slot(key, hash32)
+            if offset == _CORRUPT_CHAIN:
                 raise ShmError(f"{self.arena.path}: a bucket is damaged beyond repair")
-        return at
+        return offset
 
-    def _record_change_stamp(self, at: int) -> int:
-        stamp = self.arena.u32(at + _SLOT_GENERATION_OFFSET)
-        return stamp << 32 | at >> 5
+    def _record_commit_stamp(self, offset: int) -> int:
+        commit_stamp = self.arena.u32(offset + _SLOT_GENERATION_OFFSET)
+        return commit_stamp << 32 | offset >> 5
 
-    def read_slot_key(self, at: int) -> bytes:
-        """Return the key of the record in the slot at offset `at`."""
-        return self.arena.copy(at + _SLOT_HEADER_BYTES, self.arena.u32(at + _KEY_LENGTH_OFFSET))
+    def read_slot_key(self, offset: int) -> bytes:
+        """Return the key of the record in the slot at `offset`."""
+        return self.arena.copy(
+            offset + _SLOT_HEADER_BYTES, self.arena.u32(offset + _KEY_LENGTH_OFFSET)
+        )
 
-    def record_checksum(self, at: int, length: int) -> int:
-        """Compute the checksum of the record at `at`; `length` covers key and payload."""
+    def record_checksum(self, offset: int, length: int) -> int:
+        """Compute the checksum of the record at `offset`; `length` covers key and payload."""
         return (
             self.arena.hash_range(
-                at + _SLOT_HASH_OFFSET, _SLOT_HEADER_BYTES - _SLOT_HASH_OFFSET + length, self.seed
+                offset + _SLOT_HASH_OFFSET,
+                _SLOT_HEADER_BYTES - _SLOT_HASH_OFFSET + length,
+                self.seed,
             )
             & _MASK32
         )
 
-    def is_valid_record(self, at: int, bucket: int) -> bool:
-        """Return True if the slot at `at` holds an intact, live record of `bucket`."""
-        size = self.slabs.slot_size(at)
-        if size == 0 or self.arena.u32(at + _SLOT_STATE_OFFSET) != _SLOT_LIVE:
+    def is_valid_record(self, offset: int, bucket: int) -> bool:
+        """Return True if the slot at `offset` holds an intact, live record of `bucket`."""
+        size = self.slabs.slot_size(offset)
+        if size == 0 or self.arena.u32(offset + _SLOT_STATE_OFFSET) != _SLOT_LIVE:
             return False
-        key_length = self.arena.u32(at + _KEY_LENGTH_OFFSET)
-        length = self.arena.u32(at + _PAYLOAD_LENGTH_OFFSET)
+        key_length = self.arena.u32(offset + _KEY_LENGTH_OFFSET)
+        length = self.arena.u32(offset + _PAYLOAD_LENGTH_OFFSET)
         if _SLOT_HEADER_BYTES + key_length + length > size:
             return False
-        if self.arena.u32(at + _SLOT_HASH_OFFSET) & self.bucket_mask != bucket:
+        if self.arena.u32(offset + _SLOT_HASH_OFFSET) & self.bucket_mask != bucket:
             return False
-        return self.arena.u32(at + _SLOT_CHECKSUM_OFFSET) == self.record_checksum(
-            at, key_length + length
+        return self.arena.u32(offset + _SLOT_CHECKSUM_OFFSET) == self.record_checksum(
+            offset, key_length + length
         )
 
     def repair_stripe(self, stripe: int) -> int:
@@ -185,11 +189,11 @@ class HashChains:
             if self.arena.u32(self.bucket_head_offset(bucket)) == 0:
                 continue  # most buckets of a sparse table are empty
             self.repair_chain(bucket)
-            at = self.slabs.follow_link(self.bucket_head_offset(bucket))
-            while at != 0:
+            offset = self.slabs.follow_link(self.bucket_head_offset(bucket))
+            while offset != 0:
                 records += 1
-                units += self.arena.u32(at + _SLOT_GAUGE_OFFSET)
-                at = self.slabs.follow_link(at + _SLOT_NEXT_OFFSET)
+                units += self.arena.u32(offset + _SLOT_GAUGE_OFFSET)
+                offset = self.slabs.follow_link(offset + _SLOT_NEXT_OFFSET)
         self.arena.put_u32(stripe_at + _STRIPE_RECORD_COUNT_OFFSET, records)
         self.arena.put_u64(stripe_at + _STRIPE_GAUGE_SUM_OFFSET, units)
         if self.changes is not None:  # records were dropped, or a crashed writer logged nothing
@@ -204,19 +208,23 @@ class HashChains:
         link_at = self.bucket_head_offset(bucket)
         steps = 0
         dropped = 0
-        at = self.slabs.follow_link(link_at)
-        while at != 0:
-            if self.is_valid_record(at, bucket):
-                link_at = at + _SLOT_NEXT_OFFSET
+        offset = self.slabs.follow_link(link_at)
+        while offset != 0:
+            if self.is_valid_record(offset, bucket):
+                link_at = offset + _SLOT_NEXT_OFFSET
             else:
-                follows = self.arena.u32(at + _SLOT_NEXT_OFFSET) if self.slabs.slot_size(at) else 0
-                self.arena.put_u32(link_at, follows)
+                next_link = (
+                    self.arena.u32(offset + _SLOT_NEXT_OFFSET)
+                    if self.slabs.slot_size(offset)
+                    else 0
+                )
+                self.arena.put_u32(link_at, next_link)
                 dropped += 1
             steps += 1
             if steps > 2 * _MAX_CHAIN_LENGTH:
                 self.arena.put_u32(self.bucket_head_offset(bucket), 0)
                 return dropped + 1
-            at = self.slabs.follow_link(link_at)
+            offset = self.slabs.follow_link(link_at)
         return dropped
 
     def recount_records(self) -> int:

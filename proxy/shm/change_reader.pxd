@@ -29,7 +29,7 @@ cdef class ChangeReader:
     cdef long long _waiting_since_ms
 
     cpdef skip_to_ring_head(self)
-    @cython.locals(found=list, ring=ChangeRing, state=int)
+    @cython.locals(table_changes=list, ring=ChangeRing, state=int)
     cpdef list read_changes(self, Py_ssize_t limit, long long now_ms)
     @cython.locals(ring=ChangeRing, state=int)
     cpdef int read_next_entry(self, long long now_ms) except -1

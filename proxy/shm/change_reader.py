@@ -91,18 +91,20 @@ class ChangeReader:
         Fewer are returned if the log has no more entries, or if writers have overwritten unread
         ones.
         """
-        found: list[TableChange] = []
+        table_changes: list[TableChange] = []
         ring = self.ring
-        while len(found) < limit:
+        while len(table_changes) < limit:
             state = self.read_next_entry(now_ms)
             if state in (_NO_ENTRY_YET, _ENTRY_OVERWRITTEN):
                 break
             if state == _ENTRY_STRIPE_CHANGED:
                 stripe = int.from_bytes(ring.key, "little")
-                found.append(make_table_change(ring.table, b"", stripe, ring.next_position))
+                table_changes.append(make_table_change(ring.table, b"", stripe, ring.next_position))
             else:
-                found.append(make_table_change(ring.table, ring.key, -1, ring.next_position))
-        return found
+                table_changes.append(
+                    make_table_change(ring.table, ring.key, -1, ring.next_position)
+                )
+        return table_changes
 
     def read_next_entry(self, now_ms: int) -> int:
         """Read the next entry of the shared log of table writes and return a code for its type.

@@ -138,19 +138,19 @@ class ChangeRing:
         units = ring_units_for_key(key)
         for _attempt in range(_MAX_APPEND_ATTEMPTS):
             position = self.arena.fetch_add_u64(_RING_HEAD_OFFSET, units)
-            at = self._unit_offset(position)
-            held = self.arena.u64(at)
+            offset = self._unit_offset(position)
+            held = self.arena.u64(offset)
             self.arena.put_u32(
-                at + _ENTRY_CHECKSUM_OFFSET, self._checksum(position, table, length, key)
+                offset + _ENTRY_CHECKSUM_OFFSET, self._checksum(position, table, length, key)
             )
-            self.arena.put_u16(at + _ENTRY_TABLE_ID_OFFSET, table)
-            self.arena.put_u16(at + _ENTRY_KEY_LENGTH_OFFSET, length)
+            self.arena.put_u16(offset + _ENTRY_TABLE_ID_OFFSET, table)
+            self.arena.put_u16(offset + _ENTRY_KEY_LENGTH_OFFSET, length)
             if units == 1:
-                self.arena.put(at + _ENTRY_KEY_OFFSET, key)
+                self.arena.put(offset + _ENTRY_KEY_OFFSET, key)
             else:
                 self._write_long_key(position, key)
             if held >> _STATE_BITS < position and self.arena.compare_swap_u64(
-                at, held, position << _STATE_BITS | _UNIT_STATE_PUBLISHED
+                offset, held, position << _STATE_BITS | _UNIT_STATE_PUBLISHED
             ):  # commit point
                 self.last_appended_position = position + units
                 return position + units
@@ -163,9 +163,9 @@ class ChangeRing:
         done = _FIRST_UNIT_KEY_BYTES
         while done < len(key):
             position += 1
-            at = self._unit_offset(position)
-            self.arena.put(at + 8, key[done : done + _NEXT_UNIT_KEY_BYTES])
-            self.arena.put_u64(at, position << _STATE_BITS | _UNIT_STATE_CONTINUATION)
+            offset = self._unit_offset(position)
+            self.arena.put(offset + 8, key[done : done + _NEXT_UNIT_KEY_BYTES])
+            self.arena.put_u64(offset, position << _STATE_BITS | _UNIT_STATE_CONTINUATION)
             done += _NEXT_UNIT_KEY_BYTES
         return 0
 
@@ -199,20 +199,20 @@ class ChangeRing:
             self._cached_head = self.arena.u64(_RING_HEAD_OFFSET)
             if position >= self._cached_head:
                 return _NO_ENTRY_YET
-        at = self._unit_offset(position)
-        word = self.arena.u64(at)
+        offset = self._unit_offset(position)
+        word = self.arena.u64(offset)
         if word >> _STATE_BITS != position:
             return _ENTRY_OVERWRITTEN if word >> _STATE_BITS > position else _NO_ENTRY_YET
         self.next_position = position + 1
         if word & 3 != _UNIT_STATE_PUBLISHED:
             return _ENTRY_SKIPPED
-        table = self.arena.u16(at + _ENTRY_TABLE_ID_OFFSET)
-        length = self.arena.u16(at + _ENTRY_KEY_LENGTH_OFFSET)
+        table = self.arena.u16(offset + _ENTRY_TABLE_ID_OFFSET)
+        length = self.arena.u16(offset + _ENTRY_KEY_LENGTH_OFFSET)
         size = 4 if length == _STRIPE_KEY_LENGTH_MARKER else length
         if size > _MAX_KEY_BYTES:
             return _ENTRY_OVERWRITTEN
         key = self._read_key(position, size)
-        if self.arena.u32(at + _ENTRY_CHECKSUM_OFFSET) != self._checksum(
+        if self.arena.u32(offset + _ENTRY_CHECKSUM_OFFSET) != self._checksum(
             position, table, length, key
         ):
             return _ENTRY_OVERWRITTEN
@@ -229,11 +229,13 @@ class ChangeRing:
         Return True if the entry was marked as skipped. If its writer is still alive, it appends the
         entry again.
         """
-        at = self._unit_offset(position)
-        held = self.arena.u64(at)
+        offset = self._unit_offset(position)
+        held = self.arena.u64(offset)
         if held >> _STATE_BITS >= position:
             return False
-        return self.arena.compare_swap_u64(at, held, position << _STATE_BITS | _UNIT_STATE_SKIPPED)
+        return self.arena.compare_swap_u64(
+            offset, held, position << _STATE_BITS | _UNIT_STATE_SKIPPED
+        )
 
     def _read_key(self, position: int, size: int) -> bytes:
         key = self.arena.copy(
@@ -262,12 +264,12 @@ class ChangeRing:
         `cursor` is the reader's position. Return False, and withdraw the request, if there are
         already unread entries.
         """
-        at = self._reader_state_offset(reader)
-        self.arena.put_u32(at, 1)
+        offset = self._reader_state_offset(reader)
+        self.arena.put_u32(offset, 1)
         self.arena.fence()
         if self.arena.u64(_RING_HEAD_OFFSET) == cursor:
             return True
-        self.arena.put_u32(at, 0)
+        self.arena.put_u32(offset, 0)
         return False
 
     def cancel_reader_wakeup(self, reader: int) -> int:

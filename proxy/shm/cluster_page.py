@@ -51,8 +51,8 @@ _TAG_EPOCH_MASK = _TAG_ACTIVE_BIT - 1
 
 PEERS_IN_SYNC = 0  # this node knows what its peers know about calls, or has given up waiting
 PEERS_AWAITED = 1  # a peer is unreachable or has just returned, and may know more
-PEERS_CUT_OFF = 2  # a peer is unreachable, and no SIP message has arrived since
-PEERS_LATE = 3  # a peer has missed heartbeats, but does not count as unreachable yet
+PEERS_UNREACHABLE_ISOLATED = 2  # a peer is unreachable, and no SIP message has arrived since
+PEERS_HEARTBEAT_LATE = 3  # a peer has missed heartbeats, but does not count as unreachable yet
 
 
 class SharedClusterState:
@@ -70,10 +70,11 @@ class SharedClusterState:
         self.node = node
         self.tags = tuple(tags)
         self.tag_offsets = {
-            tag.encode(): _SHARING_TAGS_OFFSET + 8 * place for place, tag in enumerate(tags)
+            tag.encode(): _SHARING_TAGS_OFFSET + 8 * index for index, tag in enumerate(tags)
         }
         self.cluster_offsets = {
-            number: _CLUSTER_STATES_OFFSET + 8 * at for at, number in enumerate(cluster_offsets)
+            number: _CLUSTER_STATES_OFFSET + 8 * offset
+            for offset, number in enumerate(cluster_offsets)
         }
 
     @staticmethod
@@ -111,10 +112,10 @@ class SharedClusterState:
 
     def is_active_for_tag(self, tag: bytes) -> bool:
         """Return True if a sharing tag is configured on this node and active here."""
-        at = self.tag_offsets.get(tag)
-        if at is None:
+        offset = self.tag_offsets.get(tag)
+        if offset is None:
             return False
-        return self.arena.u64(at) & _TAG_ACTIVE_BIT != 0
+        return self.arena.u64(offset) & _TAG_ACTIVE_BIT != 0
 
     def is_responsible_for(self, tag: bytes, owner: int) -> bool:
         """Return True if this node is responsible for a replicated record.
@@ -122,10 +123,10 @@ class SharedClusterState:
         If the record's sharing tag is configured here, the node that is active for that tag is
         responsible. Otherwise the node `owner` is.
         """
-        at = self.tag_offsets.get(tag)
-        if at is None:
+        offset = self.tag_offsets.get(tag)
+        if offset is None:
             return owner == self.node
-        return self.arena.u64(at) & _TAG_ACTIVE_BIT != 0
+        return self.arena.u64(offset) & _TAG_ACTIVE_BIT != 0
 
     def has_tag(self, tag: bytes) -> bool:
         """Return True if the sharing tag is configured on this node."""
@@ -136,18 +137,18 @@ class SharedClusterState:
 
         Return 0 if the tag has never changed or is not configured.
         """
-        at = self.tag_offsets.get(tag)
-        return 0 if at is None else self.arena.u64(at) & _TAG_EPOCH_MASK
+        offset = self.tag_offsets.get(tag)
+        return 0 if offset is None else self.arena.u64(offset) & _TAG_EPOCH_MASK
 
     def set_sharing_tag_state(self, tag: bytes, epoch: int, active: bool) -> None:
         """Set a sharing tag to active or backup. Only the clusterer may call this."""
-        at = self.tag_offsets.get(tag)
-        if at is None or epoch > _TAG_EPOCH_MASK:
+        offset = self.tag_offsets.get(tag)
+        if offset is None or epoch > _TAG_EPOCH_MASK:
             raise ShmError(f"there is no sharing tag {tag!r} with an epoch of {epoch}")
         word = epoch
         if active:
             word |= _TAG_ACTIVE_BIT
-        self.arena.put_u64(at, word)
+        self.arena.put_u64(offset, word)
         self.arena.add_u64(_TAG_CHANGE_COUNT_OFFSET, 1)
 
     def tag_change_count(self) -> int:
@@ -168,9 +169,9 @@ class SharedClusterState:
         """
         me = self.node
         grace_s = self.arena.u64(_EXPIRY_GRACE_OFFSET)
-        at = self.tag_offsets.get(tag)
-        if at is not None:
-            if self.arena.u64(at) & _TAG_ACTIVE_BIT != 0:
+        offset = self.tag_offsets.get(tag)
+        if offset is not None:
+            if self.arena.u64(offset) & _TAG_ACTIVE_BIT != 0:
                 grace_s = 0
             else:
                 me = 0
@@ -200,25 +201,25 @@ class SharedClusterState:
 
     def is_synced(self, cluster: int) -> bool:
         """Return True if this node has all the data of the reachable nodes in a cluster."""
-        at = self.cluster_offsets.get(cluster)
-        return at is not None and self.arena.u64(at) & _CLUSTER_SYNCED_BIT != 0
+        offset = self.cluster_offsets.get(cluster)
+        return offset is not None and self.arena.u64(offset) & _CLUSTER_SYNCED_BIT != 0
 
     def set_synced(self, cluster: int, synced: bool) -> None:
         """Publish whether this node is in sync with a cluster. Only the clusterer may call this."""
-        at = self.cluster_offsets.get(cluster)
-        if at is None:
+        offset = self.cluster_offsets.get(cluster)
+        if offset is None:
             raise ShmError(f"there is no cluster {cluster}")
         word = cluster
         if synced:
             word |= _CLUSTER_SYNCED_BIT
-        self.arena.put_u64(at, word)
+        self.arena.put_u64(offset, word)
 
     def peer_state(self) -> int:
         """Return whether a peer node may have dialog updates that this node has not received.
 
         `PEERS_IN_SYNC` means no, or that the wait for them has timed out. `PEERS_AWAITED` means
-        that a peer is unreachable or has just reconnected. `PEERS_CUT_OFF` means that no peer is
-        reachable and no SIP message has arrived since, so this node may be isolated.
+        that a peer is unreachable or has just reconnected. `PEERS_UNREACHABLE_ISOLATED` means that
+        no peer is reachable and no SIP message has arrived since, so this node may be isolated.
         """
         state: int = self.arena.u64(_PEER_STATE_OFFSET)
         return state

@@ -11,14 +11,14 @@ cdef int _HASH_TO_SLOT_SHIFT
 @cython.final
 cdef class DrainingCalls:
     cdef readonly Arena arena
-    cdef readonly Py_ssize_t used
+    cdef readonly Py_ssize_t used_slots
 
     cpdef bint contains_call(self, uint32_t call_id_hash) except *
-    @cython.locals(at="size_t")
-    cpdef bint add(self, uint32_t call) except *
-    @cython.locals(at="size_t")
-    cpdef remove(self, uint32_t call)
-    @cython.locals(place="uint32_t", found="uint32_t", _=int)
+    @cython.locals(offset="size_t")
+    cpdef bint add(self, uint32_t call_id_hash) except *
+    @cython.locals(offset="size_t")
+    cpdef remove(self, uint32_t call_id_hash)
+    @cython.locals(index="uint32_t", found="uint32_t", _=int)
     cdef size_t _find_slot(self, uint32_t call_id_hash) except 0
 
 

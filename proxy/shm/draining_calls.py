@@ -30,13 +30,13 @@ _SLOT_REMOVED = 1
 class DrainingCalls:
     """The Call-IDs that a worker still handles while it is draining before it exits.
 
-    Other workers consult this shared set of hashes to pass it the messages of those calls. `used`
-    counts the slots that have been filled, including removed entries.
+    Other workers consult this shared set of hashes to pass it the messages of those calls.
+    `used_slots` counts the slots that have been filled, including removed entries.
     """
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
-        self.used = 0
+        self.used_slots = 0
 
     @staticmethod
     def create(path: str | None = None) -> DrainingCalls:
@@ -65,47 +65,47 @@ class DrainingCalls:
     def clear(self) -> None:
         """Remove all entries. No process may be reading the set."""
         self.arena.zero(_HASH_SLOTS_OFFSET, _HASH_SLOTS_BYTES)
-        self.used = 0
+        self.used_slots = 0
 
     def contains_call(self, call_id_hash: int) -> bool:
         """Return True if the draining worker still handles the call with this hash."""
         call_id_hash = _stored_hash(call_id_hash)
         return self.arena.u32(self._find_slot(call_id_hash)) == call_id_hash
 
-    def add(self, call: int) -> bool:
+    def add(self, call_id_hash: int) -> bool:
         """Add a Call-ID hash to the set; return False if the set is full.
 
         Only the draining worker that owns the set may call this.
         """
-        call = _stored_hash(call)
-        at = self._find_slot(call)
-        if self.arena.u32(at) == call:
+        call_id_hash = _stored_hash(call_id_hash)
+        offset = self._find_slot(call_id_hash)
+        if self.arena.u32(offset) == call_id_hash:
             return True
-        if self.used >= MAX_ENTRIES:
+        if self.used_slots >= MAX_ENTRIES:
             return False
-        self.used += 1
-        self.arena.put_u32(at, call)
+        self.used_slots += 1
+        self.arena.put_u32(offset, call_id_hash)
         return True
 
-    def remove(self, call: int) -> None:
+    def remove(self, call_id_hash: int) -> None:
         """Remove a Call-ID hash if it is present."""
-        call = _stored_hash(call)
-        at = self._find_slot(call)
-        if self.arena.u32(at) == call:
-            self.arena.put_u32(at, _SLOT_REMOVED)
+        call_id_hash = _stored_hash(call_id_hash)
+        offset = self._find_slot(call_id_hash)
+        if self.arena.u32(offset) == call_id_hash:
+            self.arena.put_u32(offset, _SLOT_REMOVED)
 
     def _find_slot(self, call_id_hash: int) -> int:
         """Return the offset of a hash's slot, or of the free slot that ends the search.
 
         `MAX_ENTRIES` guarantees that a free slot exists.
         """
-        place = _first_slot(call_id_hash)
+        index = _first_slot(call_id_hash)
         for _ in range(HASH_SLOT_COUNT):
-            found = self.arena.u32(_HASH_SLOTS_OFFSET + 4 * place)
+            found = self.arena.u32(_HASH_SLOTS_OFFSET + 4 * index)
             if found in (call_id_hash, _SLOT_FREE):
                 break
-            place = place + 1 & _SLOT_INDEX_MASK
-        return _HASH_SLOTS_OFFSET + 4 * place
+            index = index + 1 & _SLOT_INDEX_MASK
+        return _HASH_SLOTS_OFFSET + 4 * index
 
 
 def _stored_hash(call_id_hash: int) -> int:

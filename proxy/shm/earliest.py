@@ -29,8 +29,8 @@ def earliest_expiry(table: SharedHashTable, cursor: int, limit: int) -> tuple[in
     first = _NEVER
     while bucket < end:
         heads = table.prefetch_buckets(bucket, end, _EXPIRY_BYTES)
-        for at in range(0, len(heads), 4):
-            if get_u32(heads, at):
+        for offset in range(0, len(heads), 4):
+            if get_u32(heads, offset):
                 first = min(first, _earliest_in_bucket(table, bucket))
             bucket += 1
     return first, 0 if bucket > table.bucket_mask else bucket
@@ -39,12 +39,12 @@ def earliest_expiry(table: SharedHashTable, cursor: int, limit: int) -> tuple[in
 def _earliest_in_bucket(table: SharedHashTable, bucket: int) -> int:
     """Return a bucket's earliest expiry time; 0 if it is corrupt, so that a sweep repairs it."""
     first = _NEVER
-    at = table.slabs.follow_link(table.bucket_head_offset(bucket))
+    offset = table.slabs.follow_link(table.bucket_head_offset(bucket))
     steps = 0
-    while at != 0 and steps < _MAX_CHAIN_LENGTH:
-        if table.slabs.slot_size(at) == 0:
+    while offset != 0 and steps < _MAX_CHAIN_LENGTH:
+        if table.slabs.slot_size(offset) == 0:
             return 0
-        first = min(first, table.arena.u64(at + _SLOT_EXPIRY_OFFSET))
+        first = min(first, table.arena.u64(offset + _SLOT_EXPIRY_OFFSET))
         steps += 1
-        at = table.slabs.follow_link(at + _SLOT_NEXT_OFFSET)
+        offset = table.slabs.follow_link(offset + _SLOT_NEXT_OFFSET)
     return first

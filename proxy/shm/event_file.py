@@ -12,13 +12,13 @@ from proxy.shm.event_ring import EVENT_HEADER_BYTES, EventRing
 MIN_FILE_BYTES: Final = 1 << 20
 
 
-def split_text_fields(body: bytes, at: int, sizes: Iterable[int]) -> list[bytes]:
+def split_text_fields(body: bytes, offset: int, sizes: Iterable[int]) -> list[bytes]:
     """Split consecutive fields of the given sizes out of an event; ShmError if truncated."""
     texts = []
     for size in sizes:
-        texts.append(body[at : at + size])
-        at += size
-    if at > len(body):
+        texts.append(body[offset : offset + size])
+        offset += size
+    if offset > len(body):
         raise ShmError("truncated event")
     return texts
 
@@ -79,7 +79,7 @@ class EventFile:
                 ring.file_offset(position) + EVENT_HEADER_BYTES, size - EVENT_HEADER_BYTES
             )
 
-    def copy_from(self, before: Self) -> None:
+    def copy_from(self, old_file: Self) -> None:
         """Copy the events from the file that this one replaces."""
         raise NotImplementedError
 

@@ -18,9 +18,9 @@ cdef class EventRing:
     @cython.locals(last=uint64_t)
     cpdef relink_last_event(self)
     @cython.locals(arena=Arena, head=uint64_t, size=size_t, left=uint64_t, position=uint64_t,
-                   made=bytearray, p="unsigned char *")
-    cpdef append(self, bytes body, unsigned int who, unsigned int other, unsigned int source,
-                 unsigned int call)
+                   header=bytearray, p="unsigned char *")
+    cpdef append(self, bytes body, unsigned int user_bucket, unsigned int peer_bucket, unsigned int source_bucket,
+                 unsigned int call_id_bucket)
     @cython.locals(floor=uint64_t)
     cpdef discard_before(self, uint64_t min_position)
     @cython.locals(before=uint64_t)
@@ -31,7 +31,7 @@ cdef class EventRing:
     cdef _add_to_index(self, uint64_t position)
     cpdef bint has_event(self, uint64_t position) except -1
     cpdef uint64_t newest_in_bucket(self, unsigned int bucket) except? 1
-    @cython.locals(at=size_t, field=int, step=uint64_t)
+    @cython.locals(offset=size_t, field=int, step=uint64_t)
     cpdef uint64_t previous_in_bucket(self, uint64_t position, unsigned int bucket) except? 1
     @cython.locals(size=uint64_t, body=bytes)
     cpdef bytes read_body(self, uint64_t position)
@@ -46,7 +46,7 @@ cdef class EventRing:
 cpdef unsigned int bucket_for_name(bytes name) except? 4294967295
 @cython.locals(value=uint64_t, byte=int)
 cpdef unsigned int bucket_for_name_slice(
-    const unsigned char *p, Py_ssize_t at, Py_ssize_t end
+    const unsigned char *p, Py_ssize_t offset, Py_ssize_t end
 ) noexcept
 cpdef bytes normalize_search_name(bytes name)
 cpdef bytes strip_port(bytes source)

@@ -79,12 +79,19 @@ class EventRing:
 
     # -- writing ----------------------------------------------------------------------------------
 
-    def append(self, body: bytes, who: int, other: int, source: int, call: int) -> None:
+    def append(
+        self,
+        body: bytes,
+        user_bucket: int,
+        peer_bucket: int,
+        source_bucket: int,
+        call_id_bucket: int,
+    ) -> None:
         """Append an event to the ring, overwriting the oldest events if space is needed.
 
-        The event is added to four hash index buckets, so that it can be found later: `who` is the
-        bucket of its user, `other` of the other party, `source` of the source address and `call` of
-        the Call-ID.
+        The event is added to four hash index buckets, so that it can be found later: `user_bucket`
+        is the bucket of its user, `peer_bucket` of the other party, `source_bucket` of the source
+        address and `call_id_bucket` of the Call-ID.
         """
         arena = self.arena
         head = arena.u64(_RING_HEAD_OFFSET)
@@ -94,18 +101,18 @@ class EventRing:
         self.discard_before(position + size - self.size)
         if position > head:
             arena.put_u32(self.file_offset(head), 0)
-        made = zeroed_buffer(_EVENT_HEADER_BYTES)
-        p = made
+        header = zeroed_buffer(_EVENT_HEADER_BYTES)
+        p = header
         put_u32(p, 0, size)
-        put_u16(p, 8, who)
-        put_u16(p, 10, other)
-        put_u16(p, 12, source)
-        put_u16(p, 14, call)
-        put_u32(p, 16, self._distance_to_previous(who, position))
-        put_u32(p, 20, self._distance_to_previous(other, position))
-        put_u32(p, 24, self._distance_to_previous(source, position))
-        put_u32(p, 28, self._distance_to_previous(call, position))
-        arena.put(self.file_offset(position), frozen_copy(made) + body)
+        put_u16(p, 8, user_bucket)
+        put_u16(p, 10, peer_bucket)
+        put_u16(p, 12, source_bucket)
+        put_u16(p, 14, call_id_bucket)
+        put_u32(p, 16, self._distance_to_previous(user_bucket, position))
+        put_u32(p, 20, self._distance_to_previous(peer_bucket, position))
+        put_u32(p, 24, self._distance_to_previous(source_bucket, position))
+        put_u32(p, 28, self._distance_to_previous(call_id_bucket, position))
+        arena.put(self.file_offset(position), frozen_copy(header) + body)
         arena.put_u64(_NEWEST_POSITION_OFFSET, position)
         arena.put_u64(_RING_HEAD_OFFSET, position + size)  # commit point
         self._add_to_index(position)
@@ -143,10 +150,10 @@ class EventRing:
 
         That event may already have been overwritten.
         """
-        at = self.file_offset(position)
+        offset = self.file_offset(position)
         for field in range(4):
-            if self.arena.u16(at + 8 + 2 * field) == bucket:
-                step = self.arena.u32(at + 16 + 4 * field)
+            if self.arena.u16(offset + 8 + 2 * field) == bucket:
+                step = self.arena.u32(offset + 16 + 4 * field)
                 return position - 8 * step if step else 0
         return 0
 
@@ -191,18 +198,18 @@ def bucket_for_name(name: bytes) -> int:
     return bucket_for_name_slice(name, 0, len(name))
 
 
-def bucket_for_name_slice(p: bytes, at: int, end: int) -> int:
+def bucket_for_name_slice(p: bytes, offset: int, end: int) -> int:
     """Return the index bucket for the user, number, host or Call-ID in `p[at:end]`.
 
     Letter case, the domain and a leading "+" are ignored, as in `normalize_search_name`.
     """
     value = _FNV_OFFSET_BASIS
-    if at < end and p[at] == _PLUS:
-        at += 1
-    while at < end and p[at] != _AT_SIGN:
-        byte = p[at] | 32 if 65 <= p[at] <= 90 else p[at]
+    if offset < end and p[offset] == _PLUS:
+        offset += 1
+    while offset < end and p[offset] != _AT_SIGN:
+        byte = p[offset] | 32 if 65 <= p[offset] <= 90 else p[offset]
         value = (value ^ byte) * _FNV_PRIME & _MASK64
-        at += 1
+        offset += 1
     return mix64(value) & _BUCKET_INDEX_MASK
 
 

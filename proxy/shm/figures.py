@@ -21,7 +21,7 @@ class PolicyCounters:
 
     def values(self) -> dict[str, int]:
         """Return the current value of every counter, by name."""
-        return {name: self._arena.u64(at) for name, at in self._offsets.items()}
+        return {name: self._arena.u64(offset) for name, offset in self._offsets.items()}
 
     def reset(self, name: str) -> None:
         """Reset a counter to zero."""

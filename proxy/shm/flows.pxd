@@ -18,8 +18,8 @@ cdef class FlowTable:
     cdef readonly uint64_t process_index
 
     @cython.locals(slot=uint64_t)
-    cpdef bint is_open(self, uint64_t number) except *
-    cpdef mark_registered(self, uint64_t number)
+    cpdef bint is_open(self, uint64_t flow_id) except *
+    cpdef mark_registered(self, uint64_t flow_id)
     cpdef bint has_registration(self, uint64_t flow_id) except *
 
 
@@ -27,9 +27,9 @@ cdef class FlowTable:
 cdef class FlowTables:
     cdef readonly list tables
 
-    @cython.locals(place=Py_ssize_t, table=FlowTable)
-    cpdef bint is_open(self, uint64_t number) except *
-    cpdef mark_registered(self, uint64_t number)
+    @cython.locals(process_index=Py_ssize_t, table=FlowTable)
+    cpdef bint is_open(self, uint64_t flow_id) except *
+    cpdef mark_registered(self, uint64_t flow_id)
 
 
 cdef size_t _slot_offset(uint64_t slot) noexcept

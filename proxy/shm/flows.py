@@ -61,27 +61,27 @@ class FlowTable:
         self.process_index = process_index
 
     @staticmethod
-    def create(place: int, serial: int) -> FlowTable:
+    def create(process_index: int, serial: int) -> FlowTable:
         """Create an empty connection table in anonymous shared memory.
 
-        `place` is the index of the streams process that owns it. `serial` is the arbitrary start
-        value of the serial numbers in its flow IDs.
+        `process_index` is the index of the streams process that owns it. `serial` is the arbitrary
+        start value of the serial numbers in its flow IDs.
         """
         arena = Arena.anonymous(_FLOW_SLOTS_OFFSET + MAX_FLOWS_PER_PROCESS * _FLOW_SLOT_BYTES)
-        layout.write_header(arena, KIND, LAYOUT, (MAX_FLOWS_PER_PROCESS, place))
+        layout.write_header(arena, KIND, LAYOUT, (MAX_FLOWS_PER_PROCESS, process_index))
         arena.put_u32(_LAST_SERIAL_OFFSET, serial & _MASK32)
-        return FlowTable(arena, place)
+        return FlowTable(arena, process_index)
 
     @staticmethod
     def from_arena(arena: Arena) -> FlowTable:
         """Return the flow table in an existing mapping, without modifying it."""
-        slots, place = layout.read_header(arena, KIND, LAYOUT).geometry[:2]
+        slots, process_index = layout.read_header(arena, KIND, LAYOUT).geometry[:2]
         layout.raise_if_header_mismatch(
             arena,
             slots != MAX_FLOWS_PER_PROCESS
             or arena.size != _FLOW_SLOTS_OFFSET + MAX_FLOWS_PER_PROCESS * _FLOW_SLOT_BYTES,
         )
-        return FlowTable(arena, place)
+        return FlowTable(arena, process_index)
 
     # -- used by the owning process ------------------------------------------------------------
 
@@ -103,19 +103,19 @@ class FlowTable:
         self.arena.put_u32(_PROCESS_STATE_OFFSET, state)
 
     def add_connection(
-        self, slot: int, listener: int, transport: int, is_ours: bool, now: int, sockaddr: bytes
+        self, slot: int, listener: int, transport: int, is_outbound: bool, now: int, sockaddr: bytes
     ) -> int:
         """Store a new connection in `slot` and return its flow ID."""
-        arena, at = self.arena, _slot_offset(slot)
+        arena, offset = self.arena, _slot_offset(slot)
         serial = (arena.u32(_LAST_SERIAL_OFFSET) + 1) & _MASK32 or 1
         arena.put_u32(_LAST_SERIAL_OFFSET, serial)
-        arena.put_u32(at + _OPEN_TIME_OFFSET, now)
-        arena.put_u16(at + _LISTENER_OFFSET, listener)
-        arena.put_u16(at + _TRANSPORT_OFFSET, transport | is_ours << 8)
+        arena.put_u32(offset + _OPEN_TIME_OFFSET, now)
+        arena.put_u16(offset + _LISTENER_OFFSET, listener)
+        arena.put_u16(offset + _TRANSPORT_OFFSET, transport | is_outbound << 8)
         self.set_peer_address(slot, sockaddr)
         if slot >= arena.u32(_SLOT_HIGH_WATER_OFFSET):
             arena.put_u32(_SLOT_HIGH_WATER_OFFSET, slot + 1)
-        arena.put_u32(at, serial)
+        arena.put_u32(offset, serial)
         return self.process_index << 56 | slot << 32 | serial
 
     def set_peer_address(self, slot: int, sockaddr: bytes) -> None:
@@ -142,32 +142,32 @@ class FlowTable:
         """The state of the streams process that owns this table: `OPEN` or `PROCESS_STOPPED`."""
         return self.arena.u32(_PROCESS_STATE_OFFSET)
 
-    def is_open(self, number: int) -> bool:
+    def is_open(self, flow_id: int) -> bool:
         """Return True if the connection with this flow ID is open."""
-        slot = number >> 32 & _SLOT_INDEX_MASK
+        slot = flow_id >> 32 & _SLOT_INDEX_MASK
         if (
             slot >= MAX_FLOWS_PER_PROCESS
             or self.arena.u32(_PROCESS_STATE_OFFSET) == _PROCESS_STOPPED
         ):
             return False
-        return 0 < self.arena.u32(_slot_offset(slot)) == number & _MASK32
+        return 0 < self.arena.u32(_slot_offset(slot)) == flow_id & _MASK32
 
-    def accepts_responses(self, number: int) -> bool:
+    def accepts_responses(self, flow_id: int) -> bool:
         """Return True if responses can still be sent on this flow (open or half-closed)."""
-        if self.is_open(number):
+        if self.is_open(flow_id):
             return True
-        slot = number >> 32 & _SLOT_INDEX_MASK
+        slot = flow_id >> 32 & _SLOT_INDEX_MASK
         if slot >= MAX_FLOWS_PER_PROCESS or self.state == PROCESS_STOPPED:
             return False
         return (
-            0 < self.arena.u32(_slot_offset(slot) + _HALF_CLOSED_SERIAL_OFFSET) == number & _MASK32
+            0 < self.arena.u32(_slot_offset(slot) + _HALF_CLOSED_SERIAL_OFFSET) == flow_id & _MASK32
         )
 
-    def mark_registered(self, number: int) -> None:
+    def mark_registered(self, flow_id: int) -> None:
         """Record that a contact has registered over this open flow."""
         self.arena.put_u32(
-            _slot_offset(number >> 32 & _SLOT_INDEX_MASK) + _REGISTERED_SERIAL_OFFSET,
-            number & _MASK32,
+            _slot_offset(flow_id >> 32 & _SLOT_INDEX_MASK) + _REGISTERED_SERIAL_OFFSET,
+            flow_id & _MASK32,
         )
 
     def has_registration(self, flow_id: int) -> bool:
@@ -182,24 +182,26 @@ class FlowTable:
     def list_open_flows(self) -> list[Flow]:
         """Return all open connections. One that changes during the call may be inconsistent."""
         top = self.arena.u32(_SLOT_HIGH_WATER_OFFSET) if self.state != PROCESS_STOPPED else 0
-        return [found for slot in range(top) if (found := self._read_flow(slot)) is not None]
+        return [flow for slot in range(top) if (flow := self._read_flow(slot)) is not None]
 
     def _read_flow(self, slot: int) -> Flow | None:
-        arena, at = self.arena, _slot_offset(slot)
-        serial = arena.u32(at)
+        arena, offset = self.arena, _slot_offset(slot)
+        serial = arena.u32(offset)
         if not serial:
             return None
-        kind = arena.u16(at + _TRANSPORT_OFFSET)
+        kind = arena.u16(offset + _TRANSPORT_OFFSET)
         return Flow(
             self.process_index << 56 | slot << 32 | serial,
-            arena.u32(at + _OPEN_TIME_OFFSET),
-            arena.u32(at + _REGISTERED_SERIAL_OFFSET) == serial,
-            arena.u16(at + _LISTENER_OFFSET),
+            arena.u32(offset + _OPEN_TIME_OFFSET),
+            arena.u32(offset + _REGISTERED_SERIAL_OFFSET) == serial,
+            arena.u16(offset + _LISTENER_OFFSET),
             kind & 255,
             bool(kind >> 8),
             arena.copy(
-                at + _SOCKADDR_OFFSET,
-                min(arena.u16(at + _SOCKADDR_LENGTH_OFFSET), _FLOW_SLOT_BYTES - _SOCKADDR_OFFSET),
+                offset + _SOCKADDR_OFFSET,
+                min(
+                    arena.u16(offset + _SOCKADDR_LENGTH_OFFSET), _FLOW_SLOT_BYTES - _SOCKADDR_OFFSET
+                ),
             ),
         )
 
@@ -210,24 +212,26 @@ class FlowTables:
     def __init__(self, tables: list[FlowTable]) -> None:
         self.tables = tables
 
-    def is_open(self, number: int) -> bool:
+    def is_open(self, flow_id: int) -> bool:
         """Return True if the connection with this flow ID is open."""
-        place = number >> 56
-        if place >= len(self.tables):
+        process_index = flow_id >> 56
+        if process_index >= len(self.tables):
             return False
-        table: FlowTable = self.tables[place]
-        return table.is_open(number)
+        table: FlowTable = self.tables[process_index]
+        return table.is_open(flow_id)
 
-    def accepts_responses(self, number: int) -> bool:
+    def accepts_responses(self, flow_id: int) -> bool:
         """Return True if responses can still be sent on this flow (open or half-closed)."""
-        place = number >> 56
-        return place < len(self.tables) and self.tables[place].accepts_responses(number)
+        process_index = flow_id >> 56
+        return process_index < len(self.tables) and self.tables[process_index].accepts_responses(
+            flow_id
+        )
 
-    def mark_registered(self, number: int) -> None:
+    def mark_registered(self, flow_id: int) -> None:
         """Record that a contact has registered over this flow, if it is open."""
-        if self.is_open(number):
-            table: FlowTable = self.tables[number >> 56]
-            table.mark_registered(number)
+        if self.is_open(flow_id):
+            table: FlowTable = self.tables[flow_id >> 56]
+            table.mark_registered(flow_id)
 
 
 def _slot_offset(slot: int) -> int:

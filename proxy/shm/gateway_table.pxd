@@ -21,32 +21,32 @@ cdef class GatewayTable:
     cdef readonly Arena arena
     cdef readonly uint32_t rows
 
-    @cython.locals(hash32=uint32_t, length=uint32_t, step=uint32_t, row=uint32_t, at=size_t)
+    @cython.locals(hash32=uint32_t, length=uint32_t, step=uint32_t, row=uint32_t, offset=size_t)
     cpdef int64_t find_row(self, bytes name) except -2
     @cython.locals(row=int64_t)
     cpdef int64_t claim_row(self, bytes name, uint64_t now_s) except -1
     @cython.locals(left=int)
     cdef int _lock_with_retries(self) except -1
-    @cython.locals(hash32=uint32_t, step=uint32_t, row=uint32_t, at=size_t, oldest=int64_t,
+    @cython.locals(hash32=uint32_t, step=uint32_t, row=uint32_t, offset=size_t, oldest=int64_t,
                    since=uint64_t, used_at=uint32_t)
     cdef int64_t _allocate_row(self, bytes name, uint64_t now_s) except -1
     cpdef bytes gateway_name(self, uint32_t row)
     cpdef uint32_t read_u32(self, uint32_t row, size_t field) except? 4294967295
     cpdef int write_u32(self, uint32_t row, size_t field, uint32_t value) except -1
     cpdef bint compare_swap_u32(
-        self, uint32_t row, size_t field, uint32_t before, uint32_t after
+        self, uint32_t row, size_t field, uint32_t expected, uint32_t new_value
     ) except -1
     cpdef uint64_t read_u64(self, uint32_t row, size_t field) except? 18446744073709551615
     cpdef int write_u64(self, uint32_t row, size_t field, uint64_t value) except -1
     cpdef bint is_disabled(self, uint32_t row) except -1
-    @cython.locals(at=size_t)
+    @cython.locals(offset=size_t)
     cpdef bint is_gateway_available(self, uint32_t row, uint64_t wall_ms) except -1
     cpdef bytes down_reason(self, uint32_t row)
     cpdef int set_down_reason(self, uint32_t row, bytes reason) except -1
     cpdef int increment_counter(self, uint32_t row, size_t counter_index, int64_t n=*) except -1
     cpdef uint64_t read_counter(self, uint32_t row,
         size_t counter_index) except? 18446744073709551615
-    @cython.locals(start=size_t, at=size_t, word=uint64_t)
+    @cython.locals(start=size_t, offset=size_t, word=uint64_t)
     cpdef int count_failure(self, uint32_t row, uint64_t code) except -1
     cdef size_t _row_offset(self, uint32_t row) except 0
 

@@ -144,13 +144,13 @@ class GatewayTable:
         length = len(name)
         for step in range(self.rows):
             row = (hash32 + step) % self.rows
-            at = _ROWS_OFFSET + row * _ROW_BYTES
-            if self.arena.u32(at + _NAME_HASH_OFFSET) == 0:
+            offset = _ROWS_OFFSET + row * _ROW_BYTES
+            if self.arena.u32(offset + _NAME_HASH_OFFSET) == 0:
                 return -1
             if (
-                self.arena.u32(at + _NAME_HASH_OFFSET) == hash32
-                and self.arena.u32(at + _NAME_LENGTH_OFFSET) == length
-                and self.arena.equals(at + _NAME_OFFSET, name)
+                self.arena.u32(offset + _NAME_HASH_OFFSET) == hash32
+                and self.arena.u32(offset + _NAME_LENGTH_OFFSET) == length
+                and self.arena.equals(offset + _NAME_OFFSET, name)
             ):
                 return row
         return -1
@@ -197,33 +197,33 @@ class GatewayTable:
         since = now_s
         for step in range(self.rows):
             row = (hash32 + step) % self.rows
-            at = _ROWS_OFFSET + row * _ROW_BYTES
+            offset = _ROWS_OFFSET + row * _ROW_BYTES
             if (
-                self.arena.u32(at + _NAME_HASH_OFFSET) == 0
-                or self.arena.u32(at + _NAME_LENGTH_OFFSET) == 0
+                self.arena.u32(offset + _NAME_HASH_OFFSET) == 0
+                or self.arena.u32(offset + _NAME_LENGTH_OFFSET) == 0
             ):
                 oldest = row
                 break
-            used_at = self.arena.u32(at + _LAST_USE_TIME_OFFSET)
+            used_at = self.arena.u32(offset + _LAST_USE_TIME_OFFSET)
             if used_at < since:
                 since = used_at
                 oldest = row
         if oldest < 0:
             raise TableFull(f"{self.arena.path} has room for {self.rows} gateways")
-        at = _ROWS_OFFSET + oldest * _ROW_BYTES
-        self.arena.put_u32(at + _NAME_LENGTH_OFFSET, 0)
-        self.arena.put_u32(at + _NAME_HASH_OFFSET, hash32)
-        self.arena.zero(at + _LAST_USE_TIME_OFFSET, _ROW_BYTES - _LAST_USE_TIME_OFFSET)
+        offset = _ROWS_OFFSET + oldest * _ROW_BYTES
+        self.arena.put_u32(offset + _NAME_LENGTH_OFFSET, 0)
+        self.arena.put_u32(offset + _NAME_HASH_OFFSET, hash32)
+        self.arena.zero(offset + _LAST_USE_TIME_OFFSET, _ROW_BYTES - _LAST_USE_TIME_OFFSET)
         # or the row would be the next to be reused
-        self.arena.put_u32(at + _LAST_USE_TIME_OFFSET, now_s & _MASK32)
-        self.arena.put(at + _NAME_OFFSET, name)
-        self.arena.put_u32(at + _NAME_LENGTH_OFFSET, len(name))  # commit point
+        self.arena.put_u32(offset + _LAST_USE_TIME_OFFSET, now_s & _MASK32)
+        self.arena.put(offset + _NAME_OFFSET, name)
+        self.arena.put_u32(offset + _NAME_LENGTH_OFFSET, len(name))  # commit point
         return oldest
 
     def gateway_name(self, row: int) -> bytes:
         """Return the name of the gateway in `row`, or b"" if the row is unused."""
-        at = self._row_offset(row)
-        return self.arena.copy(at + _NAME_OFFSET, self.arena.u32(at + _NAME_LENGTH_OFFSET))
+        offset = self._row_offset(row)
+        return self.arena.copy(offset + _NAME_OFFSET, self.arena.u32(offset + _NAME_LENGTH_OFFSET))
 
     # -- fields -------------------------------------------------------------------------------
 
@@ -236,9 +236,9 @@ class GatewayTable:
         self.arena.put_u32(self._row_offset(row) + field, value)
         return 0
 
-    def compare_swap_u32(self, row: int, field: int, before: int, after: int) -> bool:
+    def compare_swap_u32(self, row: int, field: int, expected: int, new_value: int) -> bool:
         """Compare and swap a 32-bit field; return True if this call changed it."""
-        return self.arena.compare_swap_u32(self._row_offset(row) + field, before, after)
+        return self.arena.compare_swap_u32(self._row_offset(row) + field, expected, new_value)
 
     def read_u64(self, row: int, field: int) -> int:
         """Read a 64-bit field of a row."""
@@ -259,10 +259,10 @@ class GatewayTable:
         A gateway that is up is available unless a Retry-After has paused it. A gateway that is down
         is available only once its retry time has come, so that a call can test it.
         """
-        at = self._row_offset(row)
-        if self.arena.u32(at + _IS_DOWN_OFFSET):
-            return self.arena.u64(at + _RETRY_TIME_OFFSET) <= wall_ms
-        return self.arena.u64(at + _PAUSED_UNTIL_OFFSET) <= wall_ms
+        offset = self._row_offset(row)
+        if self.arena.u32(offset + _IS_DOWN_OFFSET):
+            return self.arena.u64(offset + _RETRY_TIME_OFFSET) <= wall_ms
+        return self.arena.u64(offset + _PAUSED_UNTIL_OFFSET) <= wall_ms
 
     def down_reason(self, row: int) -> bytes:
         """Return a short text that says why the gateway is down."""
@@ -290,12 +290,14 @@ class GatewayTable:
     def count_failure(self, row: int, code: int) -> int:
         """Count a failed call by its status code."""
         start = self._row_offset(row) + _STATUS_COUNTERS_OFFSET
-        for at in range(start, start + 8 * _MAX_STATUS_COUNTERS, 8):
-            word = self.arena.u64(at)
-            if word == 0 and self.arena.compare_swap_u64(at, 0, (code << _STATUS_CODE_SHIFT) + 1):
+        for offset in range(start, start + 8 * _MAX_STATUS_COUNTERS, 8):
+            word = self.arena.u64(offset)
+            if word == 0 and self.arena.compare_swap_u64(
+                offset, 0, (code << _STATUS_CODE_SHIFT) + 1
+            ):
                 return 0
-            if self.arena.u64(at) >> _STATUS_CODE_SHIFT == code:
-                self.arena.add_u64(at, 1)
+            if self.arena.u64(offset) >> _STATUS_CODE_SHIFT == code:
+                self.arena.add_u64(offset, 1)
                 return 0
         self.increment_counter(row, _OTHER_STATUS_FAILURES)
         return 0
@@ -303,7 +305,9 @@ class GatewayTable:
     def failures_by_code(self, row: int) -> dict[int, int]:
         """Return the gateway's failure counts by status code."""
         start = self._row_offset(row) + _STATUS_COUNTERS_OFFSET
-        words = [self.arena.u64(at) for at in range(start, start + 8 * _MAX_STATUS_COUNTERS, 8)]
+        words = [
+            self.arena.u64(offset) for offset in range(start, start + 8 * _MAX_STATUS_COUNTERS, 8)
+        ]
         return {
             word >> _STATUS_CODE_SHIFT: word % (1 << _STATUS_CODE_SHIFT) for word in words if word
         }

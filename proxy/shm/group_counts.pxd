@@ -16,5 +16,5 @@ cdef class ProfileCountTracker:
 
     @cython.locals(table=ProfileTable, p="unsigned char *", found=dict, gone=list, used=uint32_t,
                    group=uint32_t, generation=uint32_t, count=uint32_t, before=uint32_t,
-                   at=size_t, key=bytes)
+                   offset=size_t, key=bytes)
     cpdef dict changed_counts(self)

@@ -76,9 +76,9 @@ class ProfileCountTracker:
             generation = count = 0
             if table.arena.u32(_GROUP_INDEX_OFFSET + 4 * group):
                 used += 1
-                at = table.groups_offset + group * _GROUP_BYTES
-                generation = table.arena.u32(at + _GROUP_GENERATION_OFFSET)
-                count = table.arena.u32(at + _DIALOG_COUNT_OFFSET)
+                offset = table.groups_offset + group * _GROUP_BYTES
+                generation = table.arena.u32(offset + _GROUP_GENERATION_OFFSET)
+                count = table.arena.u32(offset + _DIALOG_COUNT_OFFSET)
             before = get_u32(p, 8 * group + 4)
             if count == before and (count == 0 or generation == get_u32(p, 8 * group)):
                 continue
@@ -86,7 +86,7 @@ class ProfileCountTracker:
                 gone.append(self.keys.pop(group))
             if count:
                 key = table.read_group_key(group)
-                if not key or table.arena.u32(at + _GROUP_GENERATION_OFFSET) != generation:
+                if not key or table.arena.u32(offset + _GROUP_GENERATION_OFFSET) != generation:
                     count = 0  # the group is being reassigned; check it next time
                 else:
                     self.keys[group] = key

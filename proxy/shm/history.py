@@ -90,26 +90,26 @@ class HistoryEvent(NamedTuple):
 
     kind: int
     at_ms: int
-    who: bytes  # user@domain of the phone or the caller
-    other: bytes = b""  # the callee
+    user: bytes  # user@domain of the phone or the caller
+    callee_aor: bytes = b""  # the callee
     source: bytes = b""  # address and port
     call_id: bytes = b""
-    refuser: bytes = b""  # source of the rejection, see proxy/dialog/rejection_sources.py
+    rejected_by: bytes = b""  # source of the rejection, see proxy/dialog/rejection_sources.py
     phrase: bytes = b""  # reason phrase, or the phone's User-Agent
     gateways: bytes = b""
     number: bytes = b""  # the number as it was sent
     code: int = 0
     duration_ms: int = 0  # of an answered call or a ban
-    times: int = 1  # 0 if a later repeat has replaced this event
-    until_s: int = 0  # seconds from the first occurrence to the last
+    occurrences: int = 1  # 0 if a later repeat has replaced this event
+    repeat_span_s: int = 0  # seconds from the first occurrence to the last
     node: int = 0
-    account: bytes = b""  # the caller's account, if it differs from `who`
+    account: bytes = b""  # the caller's account, if it differs from `user`
     transferred_by: bytes = b""  # the transferor, if a transfer created the call
     details: bytes = b""  # the Reason and Warning headers of a failure response
 
     def encode(self) -> bytes:
         """Serialize the event for storage and replication."""
-        numbers = self.code, self.duration_ms, self.times, self.until_s, self.node
+        numbers = self.code, self.duration_ms, self.occurrences, self.repeat_span_s, self.node
         return encode_event(self.kind, self.at_ms, self[2:10] + self[15:], *numbers)
 
     @classmethod
@@ -130,14 +130,14 @@ class HistoryEvent(NamedTuple):
     @property
     def last_ms(self) -> int:
         """The time of the last occurrence, in wall-clock ms."""
-        return self.at_ms + self.until_s * 1_000
+        return self.at_ms + self.repeat_span_s * 1_000
 
     @property
     def category(self) -> EventCategory:
         """The category under which this event is listed."""
         if self.kind in FAILURE_KINDS or self.code not in NON_FAILURE_CODES:
             return EventCategory.FAILURES
-        if self.refuser.startswith(LIMIT_REJECTION_PREFIXES):
+        if self.rejected_by.startswith(LIMIT_REJECTION_PREFIXES):
             return EventCategory.FAILURES
         if self.gateways:
             return EventCategory.GATEWAY_CALLS
@@ -150,26 +150,26 @@ class HistoryEvent(NamedTuple):
     @property
     def caller(self) -> bytes:
         """The caller as a SIP URI."""
-        return b"sip:" + self.who
+        return b"sip:" + self.user
 
     @property
     def callee(self) -> bytes:
         """The callee as a SIP URI."""
-        return b"sip:" + self.other
+        return b"sip:" + self.callee_aor
 
     @property
     def search_keys(self) -> tuple[bytes, bytes, bytes, bytes]:
         """The search keys of the event: user, other party, source host and Call-ID."""
         return (
-            normalize_search_name(self.who),
-            normalize_search_name(self.other),
+            normalize_search_name(self.user),
+            normalize_search_name(self.callee_aor),
             strip_port(self.source),
             normalize_search_name(self.call_id),
         )
 
     def matches_search(self, text: bytes) -> bool:
         """Return True if the event matches a search for this user, number, address or Call-ID."""
-        users = (self.who, self.other, self.account, self.transferred_by)
+        users = (self.user, self.callee_aor, self.account, self.transferred_by)
         if text in (*users, self.source, self.call_id):
             return True
         return b"@" not in text and normalize_search_name(text) in (
@@ -191,10 +191,11 @@ class HistoryEvent(NamedTuple):
         An answered call is never a repeat.
         """
         return (
-            (self.kind, self.who, self.other) == (earlier.kind, earlier.who, earlier.other)
+            (self.kind, self.user, self.callee_aor)
+            == (earlier.kind, earlier.user, earlier.callee_aor)
             and strip_port(self.source) == strip_port(earlier.source)
             and self.code == earlier.code != 200
-            and (self.refuser, self.phrase) == (earlier.refuser, earlier.phrase)
+            and (self.rejected_by, self.phrase) == (earlier.rejected_by, earlier.phrase)
             and self.details == earlier.details
             and 0 <= self.at_ms - earlier.at_ms < MERGE_WINDOW_MS
         )
@@ -207,7 +208,7 @@ class HistoryEvent(NamedTuple):
         """
         gap_ms = self.at_ms - earlier.last_ms
         return self.call_id not in (b"", earlier.call_id) and gap_ms >= (
-            0 if earlier.times < MAX_QUICK_REPEATS else FLOOD_GAP_MS
+            0 if earlier.occurrences < MAX_QUICK_REPEATS else FLOOD_GAP_MS
         )
 
 
@@ -238,17 +239,17 @@ class History(EventFile):
         position, before = earlier
         if event.is_duplicate_of(before):
             return False
-        at, arena = self.ring.file_offset(position), self.ring.arena
+        offset, arena = self.ring.file_offset(position), self.ring.arena
         until_s = (max(event.last_ms, before.last_ms) - before.at_ms) // 1_000
-        times = before.times + event.times
+        times = before.occurrences + event.occurrences
         if event.replaces(before):
-            event = event._replace(at_ms=before.at_ms, until_s=until_s, times=times)
+            event = event._replace(at_ms=before.at_ms, repeat_span_s=until_s, occurrences=times)
             append_event(self.ring, event.encode(), event.category)
             if self.ring.has_event(position):  # unless the new event has overwritten it
-                arena.put_u32(at + REPEAT_COUNT_OFFSET, 0)
+                arena.put_u32(offset + REPEAT_COUNT_OFFSET, 0)
             return True
-        arena.put_u32(at + REPEAT_SPAN_OFFSET, until_s)
-        arena.put_u32(at + REPEAT_COUNT_OFFSET, times)
+        arena.put_u32(offset + REPEAT_SPAN_OFFSET, until_s)
+        arena.put_u32(offset + REPEAT_COUNT_OFFSET, times)
         return False
 
     def newest_events_in_category(self, category: EventCategory) -> Iterator[HistoryEvent]:
@@ -260,7 +261,7 @@ class History(EventFile):
             body = self.ring.read_body(position)
             if not body:
                 return
-            if (event := HistoryEvent.decode(body)).times:
+            if (event := HistoryEvent.decode(body)).occurrences:
                 yield event
             if not step:
                 return
@@ -275,18 +276,18 @@ class History(EventFile):
             self.ring, event.encode(), DUPLICATE_SEARCH_DEPTH + 1
         ):
             before = HistoryEvent.decode(body)
-            if event.is_duplicate_of(before) or (before.times and event.is_repeat_of(before)):
+            if event.is_duplicate_of(before) or (before.occurrences and event.is_repeat_of(before)):
                 return position, before
         return None
 
-    def copy_from(self, before: Self) -> None:
+    def copy_from(self, old_file: Self) -> None:
         """Copy all events from the history file that this one replaces."""
-        for event in before.events():
+        for event in old_file.events():
             self.add(event)
 
-    def delete_older_than(self, before_ms: int, most: int) -> None:
-        """Delete up to `most` events that last occurred before `before_ms`."""
-        self.drop_oldest(lambda body: _last_occurrence_ms(body) < before_ms, most)
+    def delete_older_than(self, before_ms: int, max_events: int) -> None:
+        """Delete up to `max_events` events that last occurred before `before_ms`."""
+        self.drop_oldest(lambda body: _last_occurrence_ms(body) < before_ms, max_events)
 
     def search(self, text: bytes, max_events: int) -> list[HistoryEvent]:
         """Return the latest events for a user, number, address or Call-ID, newest first."""
@@ -308,16 +309,16 @@ class History(EventFile):
             if has_domain and text not in body:
                 continue
             event = HistoryEvent.decode(body)
-            if event.times and event.matches_search(text):
+            if event.occurrences and event.matches_search(text):
                 yield event
             elif event.call_id == text:  # a replaced event is found only by its own Call-ID
-                yield event._replace(times=1)
+                yield event._replace(occurrences=1)
 
     def events(self) -> Iterator[HistoryEvent]:
         """Yield all events, oldest first."""
         position = self.ring.oldest_position()
         while position and (body := self.ring.read_body(position)):
-            if (event := HistoryEvent.decode(body)).times:
+            if (event := HistoryEvent.decode(body)).occurrences:
                 yield event
             position = self.ring.next_position(position)
 
@@ -328,22 +329,25 @@ class History(EventFile):
         For speed, the raw file is searched. The bytes before a number may also be digits, so each
         candidate is verified by a lookup.
         """
-        ring, wanted = self.ring, suffix + b"@"
+        ring, needle = self.ring, suffix + b"@"
         runs = set()
         for offset in range(0, ring.size, SCAN_CHUNK_BYTES):
             data = ring.arena.copy(
                 ring.file_offset(offset), min(SCAN_CHUNK_BYTES + MAX_TEXT_BYTES, ring.size - offset)
             )
-            at = data.find(wanted)
-            while at >= 0:
-                runs.add(data[max(0, at - MAX_NUMBER_DIGITS) : at + len(suffix)])
-                at = data.find(wanted, at + 1)
+            position = data.find(needle)
+            while position >= 0:
+                runs.add(data[max(0, position - MAX_NUMBER_DIGITS) : position + len(suffix)])
+                position = data.find(needle, position + 1)
         digits = {run[len(run.rstrip(DIGITS)) :] for run in runs}
-        for number in {run[at:] for run in digits for at in range(len(run) - len(suffix) + 1)}:
+        for number in {
+            run[position:] for run in digits for position in range(len(run) - len(suffix) + 1)
+        }:
             for event in self.search(number, 1):
-                users = (event.who, event.other, event.transferred_by)
+                users = (event.user, event.callee_aor, event.transferred_by)
                 yield next(
-                    (user for user in users if normalize_search_name(user) == number), event.other
+                    (user for user in users if normalize_search_name(user) == number),
+                    event.callee_aor,
                 )
 
     def oldest_event_ms(self) -> int:

@@ -19,16 +19,16 @@ cdef uint64_t _MAX_U32
 cdef bytes _LENGTH_OFFSETS
 
 @cython.locals(offsets="const unsigned char *", size=Py_ssize_t, field=int, body=bytearray,
-               p="unsigned char *", at=Py_ssize_t, text=bytes)
+               p="unsigned char *", offset=Py_ssize_t, text=bytes)
 cpdef bytes encode_event(int kind, uint64_t at_ms, tuple texts, unsigned int code,
-                         uint64_t duration_ms, unsigned int times, unsigned int until_s,
+                         uint64_t duration_ms, unsigned int occurrences, unsigned int repeat_span_s,
                          unsigned int node)
-@cython.locals(size=Py_ssize_t, body=bytes, batch=bytearray, at=Py_ssize_t)
+@cython.locals(size=Py_ssize_t, body=bytes, batch=bytearray, offset=Py_ssize_t)
 cpdef bytes join_events(list bodies)
-@cython.locals(p="const unsigned char *", bodies=list, at=Py_ssize_t)
+@cython.locals(p="const unsigned char *", bodies=list, offset=Py_ssize_t)
 cpdef list split_events(bytes batch)
 cdef Py_ssize_t _stored_length(bytes text, int field) except -1
-@cython.locals(offsets="const unsigned char *", at=Py_ssize_t, before=int)
+@cython.locals(offsets="const unsigned char *", offset=Py_ssize_t, before=int)
 cdef Py_ssize_t _text_offset(const unsigned char *p, int field) except -1
 @cython.locals(p="const unsigned char *")
 cpdef bint is_answered_call(bytes body) except -1
@@ -40,12 +40,12 @@ cpdef bint add_answered_call(EventRing ring, bytes body) except -1
 cpdef list list_similar_events(EventRing ring, bytes body, int depth)
 cdef bint _have_same_parties(bytes body, bytes other_body) except -1
 @cython.locals(p="const unsigned char *", q="const unsigned char *",
-               offsets="const unsigned char *", size=int, at=Py_ssize_t)
+               offsets="const unsigned char *", size=int, offset=Py_ssize_t)
 cdef bint _have_same_text(bytes body, bytes other_body, int field) except -1
-@cython.locals(p="const unsigned char *", by_user=bint, source="unsigned int", who="unsigned int",
+@cython.locals(p="const unsigned char *", by_user=bint, source="unsigned int", user_bucket="unsigned int",
                position=uint64_t, head=size_t, before=uint64_t, link_at=size_t)
 cpdef append_event(EventRing ring, bytes body, int category)
-@cython.locals(at=Py_ssize_t, end=Py_ssize_t)
+@cython.locals(offset=Py_ssize_t, end=Py_ssize_t)
 cdef unsigned int _bucket_of_name(const unsigned char *p, int field) except? 4294967295
-@cython.locals(at=Py_ssize_t, end=Py_ssize_t, colon=Py_ssize_t)
+@cython.locals(offset=Py_ssize_t, end=Py_ssize_t, colon=Py_ssize_t)
 cdef unsigned int _bucket_of_source(const unsigned char *p) except? 4294967295

@@ -69,8 +69,8 @@ def encode_event(
     texts: tuple[bytes, ...],
     code: int,
     duration_ms: int,
-    times: int,
-    until_s: int,
+    occurrences: int,
+    repeat_span_s: int,
     node: int,
 ) -> bytes:
     """Serialize a call or registration event for the history.
@@ -89,15 +89,15 @@ def encode_event(
     put_u16(p, _NODE_ID_OFFSET, node)
     put_u64(p, _TIMESTAMP_OFFSET, at_ms)
     put_u32(p, 16, min(duration_ms, _MAX_U32))
-    put_u32(p, 20, times)
-    put_u32(p, 24, until_s)
-    at = _TEXT_FIELDS_OFFSET
+    put_u32(p, 20, occurrences)
+    put_u32(p, 24, repeat_span_s)
+    offset = _TEXT_FIELDS_OFFSET
     for field in range(_TEXT_FIELD_COUNT):
         text = texts[field]
         size = _stored_length(text, field)
         p[offsets[field]] = size
-        put_bytes(p, at, text, 0, size)
-        at += size
+        put_bytes(p, offset, text, 0, size)
+        offset += size
     return frozen_copy(body)
 
 
@@ -107,11 +107,11 @@ def join_events(bodies: list[bytes]) -> bytes:
     for body in bodies:
         size += 2 + len(body)
     batch = zeroed_buffer(size)
-    at = 0
+    offset = 0
     for body in bodies:
-        put_u16(batch, at, len(body))
-        put_bytes(batch, at + 2, body, 0, len(body))
-        at += 2 + len(body)
+        put_u16(batch, offset, len(body))
+        put_bytes(batch, offset + 2, body, 0, len(body))
+        offset += 2 + len(body)
     return frozen_copy(batch)
 
 
@@ -119,10 +119,10 @@ def split_events(batch: bytes) -> list[bytes]:
     """Return the complete events in a message from `join_events`."""
     p = batch
     bodies = []
-    at = 2
-    while at <= len(batch) and at + get_u16(p, at - 2) <= len(batch):
-        bodies.append(p[at : at + get_u16(p, at - 2)])
-        at += get_u16(p, at - 2) + 2
+    offset = 2
+    while offset <= len(batch) and offset + get_u16(p, offset - 2) <= len(batch):
+        bodies.append(p[offset : offset + get_u16(p, offset - 2)])
+        offset += get_u16(p, offset - 2) + 2
     return bodies
 
 
@@ -136,10 +136,10 @@ def _text_offset(p: bytes, field: int) -> int:
     For `_TEXT_FIELD_COUNT`, the index after the last field, the result is the event's size.
     """
     offsets = _LENGTH_OFFSETS
-    at = _TEXT_FIELDS_OFFSET
+    offset = _TEXT_FIELDS_OFFSET
     for before in range(field):
-        at += p[offsets[before]]
-    return at
+        offset += p[offsets[before]]
+    return offset
 
 
 def is_answered_call(body: bytes) -> bool:
@@ -206,10 +206,10 @@ def _have_same_parties(body: bytes, other_body: bytes) -> bool:
 
 def _have_same_text(body: bytes, other_body: bytes, field: int) -> bool:
     p, q, offsets = body, other_body, _LENGTH_OFFSETS
-    size, at = p[offsets[field]], _text_offset(q, field)
-    if size != q[offsets[field]] or at + size > len(other_body):
+    size, offset = p[offsets[field]], _text_offset(q, field)
+    if size != q[offsets[field]] or offset + size > len(other_body):
         return False
-    return ranges_equal(p, _text_offset(p, field), q, at, size)
+    return ranges_equal(p, _text_offset(p, field), q, offset, size)
 
 
 def append_event(ring: EventRing, body: bytes, category: int) -> None:
@@ -225,16 +225,16 @@ def append_event(ring: EventRing, body: bytes, category: int) -> None:
         >= 0
     )
     source = _bucket_of_name(p, _TRANSFEROR_FIELD) if by_user else _bucket_of_source(p)
-    who = _bucket_of_name(p, _USER_FIELD)
+    user_bucket = _bucket_of_name(p, _USER_FIELD)
     ring.append(
         body,
-        who,
+        user_bucket,
         _bucket_of_name(p, _OTHER_PARTY_FIELD),
         source,
         _bucket_of_name(p, _CALL_ID_FIELD),
     )
     if category:
-        position, head = ring.newest_in_bucket(who), CATEGORY_HEADS_OFFSET + 8 * category
+        position, head = ring.newest_in_bucket(user_bucket), CATEGORY_HEADS_OFFSET + 8 * category
         before = ring.arena.u64(head)
         if ring.has_event(before):
             link_at = ring.file_offset(position) + CATEGORY_LINK_OFFSET
@@ -247,19 +247,21 @@ def _bucket_of_name(p: bytes, field: int) -> int:
 
     The text is normalized as in `normalize_search_name`.
     """
-    at, end = _text_offset(p, field), _text_offset(p, field + 1)
-    return bucket_for_name_slice(p, at + 1 if at < end and p[at] == _PLUS else at, end)
+    offset, end = _text_offset(p, field), _text_offset(p, field + 1)
+    return bucket_for_name_slice(
+        p, offset + 1 if offset < end and p[offset] == _PLUS else offset, end
+    )
 
 
 def _bucket_of_source(p: bytes) -> int:
     """Return the index bucket of the source address without its port (`strip_port`)."""
-    at, end = _text_offset(p, _SOURCE_FIELD), _text_offset(p, _SOURCE_FIELD + 1)
+    offset, end = _text_offset(p, _SOURCE_FIELD), _text_offset(p, _SOURCE_FIELD + 1)
     colon = end - 1
-    while colon > at and p[colon] != _COLON:
+    while colon > offset and p[colon] != _COLON:
         colon -= 1
-    end = colon if colon > at else end
-    if at < end and p[at] == _OPENING_BRACKET:
-        at += 1
+    end = colon if colon > offset else end
+    if offset < end and p[offset] == _OPENING_BRACKET:
+        offset += 1
     return bucket_for_name_slice(
-        p, at, end - 1 if at < end and p[end - 1] == _CLOSING_BRACKET else end
+        p, offset, end - 1 if offset < end and p[end - 1] == _CLOSING_BRACKET else end
     )

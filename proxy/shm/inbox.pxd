@@ -22,7 +22,7 @@ cdef class Inbox:
     @cython.locals(need="size_t", queued="bint")
     cpdef int push(self, uint16_t listener, bytes sockaddr, uint64_t received_ns,
                    bytes data) except -1
-    @cython.locals(head="uint64_t", tail="uint64_t", at="size_t", left="size_t", skip="size_t",
+    @cython.locals(head="uint64_t", tail="uint64_t", offset="size_t", left="size_t", skip="size_t",
                    first="uint64_t", length="size_t")
     cdef bint _append(self, size_t total_bytes, uint16_t listener, bytes sockaddr,
         uint64_t received_ns,
@@ -31,10 +31,10 @@ cdef class Inbox:
     cpdef list pop_batch(self, Py_ssize_t limit)
     @cython.locals(data="bytes")
     cpdef bytes pop_next(self)
-    @cython.locals(head="uint64_t", tail="uint64_t", at="size_t", left="size_t", need="size_t",
+    @cython.locals(head="uint64_t", tail="uint64_t", offset="size_t", left="size_t", need="size_t",
                    first="uint64_t", address_length="size_t", length="size_t", data="bytes")
     cpdef bytes peek(self)
-    @cython.locals(got=int, at=size_t)
+    @cython.locals(got=int, offset=size_t)
     cdef uint64_t _rewind(self, uint64_t tail) except? 0
     cpdef int consume_peeked(self) except -1
     @cython.locals(number=uint32_t)

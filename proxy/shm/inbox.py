@@ -154,17 +154,17 @@ class Inbox:
         skip = left if left < total_bytes else 0
         if total_bytes > self.size or head + skip + total_bytes - tail > self.size:
             return False
-        at = _RING_DATA_OFFSET + (head & (self.size - 1))
+        offset = _RING_DATA_OFFSET + (head & (self.size - 1))
         if skip:
-            self.arena.put_u32(at, _WRAP_MARKER)
-            at = _RING_DATA_OFFSET
+            self.arena.put_u32(offset, _WRAP_MARKER)
+            offset = _RING_DATA_OFFSET
         first = listener  # widen first: a C shift has the width of its operand
         length = len(sockaddr)
-        self.arena.put_u64(at, first << 32 | total_bytes | length << 48)
-        self.arena.put_u64(at + 8, len(data))
-        self.arena.put_u64(at + 16, received_ns)
-        self.arena.put(at + _MESSAGE_HEADER_BYTES, sockaddr)
-        self.arena.put(at + _MESSAGE_HEADER_BYTES + length, data)
+        self.arena.put_u64(offset, first << 32 | total_bytes | length << 48)
+        self.arena.put_u64(offset + 8, len(data))
+        self.arena.put_u64(offset + 16, received_ns)
+        self.arena.put(offset + _MESSAGE_HEADER_BYTES, sockaddr)
+        self.arena.put(offset + _MESSAGE_HEADER_BYTES + length, data)
         self.arena.put_u64(_RING_HEAD_OFFSET, head + skip + total_bytes)  # commit point
         return True
 
@@ -200,23 +200,23 @@ class Inbox:
         tail = self.arena.u64(_RING_TAIL_OFFSET)
         while tail != head:
             left = self.size - (tail & (self.size - 1))
-            at = _RING_DATA_OFFSET + (tail & (self.size - 1))
-            first = self.arena.u64(at)
+            offset = _RING_DATA_OFFSET + (tail & (self.size - 1))
+            first = self.arena.u64(offset)
             need = first & _WRAP_MARKER
             if need == _WRAP_MARKER:
                 tail += left
                 continue
             address_length = first >> 48
-            length = self.arena.u32(at + 8)
+            length = self.arena.u32(offset + 8)
             if need > left or _MESSAGE_HEADER_BYTES + address_length + length > need or need & 7:
                 self.corruption_count += 1  # memory corruption: discard the ring's contents
                 tail = head
                 break
             self.listener = first >> 32 & 0xFFFF
-            self.sockaddr = self.arena.copy(at + _MESSAGE_HEADER_BYTES, address_length)
-            self.received_ns = self.arena.u64(at + 16)
+            self.sockaddr = self.arena.copy(offset + _MESSAGE_HEADER_BYTES, address_length)
+            self.received_ns = self.arena.u64(offset + 16)
             self.next_position = tail + need
-            data: bytes = self.arena.copy(at + _MESSAGE_HEADER_BYTES + address_length, length)
+            data: bytes = self.arena.copy(offset + _MESSAGE_HEADER_BYTES + address_length, length)
             return data
         if tail & (self.size - 1) >= _REWIND_THRESHOLD_BYTES:
             tail = self._rewind(tail)
@@ -234,11 +234,11 @@ class Inbox:
         if got == _LOCK_OWNER_DIED:
             self.arena.mark_consistent(_LOCK_OFFSET)
         if self.arena.u64(_RING_HEAD_OFFSET) == tail:
-            at = tail & (self.size - 1)
+            offset = tail & (self.size - 1)
             self.arena.put_u32(
-                _RING_DATA_OFFSET + at, _WRAP_MARKER
+                _RING_DATA_OFFSET + offset, _WRAP_MARKER
             )  # for a successor that finds the tail here
-            tail += self.size - at
+            tail += self.size - offset
             self.arena.put_u64(_RING_HEAD_OFFSET, tail)
             self.arena.put_u64(_RING_TAIL_OFFSET, tail)
         self.arena.unlock(_LOCK_OFFSET)

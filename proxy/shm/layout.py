@@ -44,7 +44,7 @@ _FILE_SIZE_OFFSET: Final = 40
 _CREATION_TIME_OFFSET: Final = 48
 _HASH_SEED_OFFSET: Final = 56
 _GEOMETRY_OFFSET: Final = 64
-_GEOMETRY_WORDS: Final = 16
+_GEOMETRY_FIELD_COUNT: Final = 16
 _HEADER_CHECKSUM_OFFSET: Final = 256
 # Header, changing part.
 _CLEAN_SHUTDOWN_OFFSET: Final = 512
@@ -226,7 +226,7 @@ def read_header(arena: Arena, kind: bytes, layout: str) -> FileHeader:
         raise ShmError(f"{path} was written by a program with another record layout")
     if arena.u64(_FILE_SIZE_OFFSET) != arena.size:
         raise ShmError(f"{path} has {arena.size} bytes instead of {arena.u64(_FILE_SIZE_OFFSET)}")
-    words = range(_GEOMETRY_OFFSET, _GEOMETRY_OFFSET + 8 * _GEOMETRY_WORDS, 8)
+    words = range(_GEOMETRY_OFFSET, _GEOMETRY_OFFSET + 8 * _GEOMETRY_FIELD_COUNT, 8)
     return FileHeader(
         geometry=tuple(arena.u64(word) for word in words),
         hash_seed=arena.u64(_HASH_SEED_OFFSET),

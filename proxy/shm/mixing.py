@@ -29,26 +29,26 @@ def fnv1a(data: bytes, start: int) -> int:
     return fnv1a_slice(data, 0, len(data), start)
 
 
-def fnv1a_slice(p: bytes, at: int, end: int, start: int) -> int:
+def fnv1a_slice(p: bytes, offset: int, end: int, start: int) -> int:
     """Return the 64-bit FNV-1a hash of `p[at:end]`, with `start` XORed into the offset basis."""
     value = _FNV_OFFSET_BASIS ^ start
-    while at < end:
-        value = (value ^ p[at]) * _FNV_PRIME & _MASK64
-        at += 1
+    while offset < end:
+        value = (value ^ p[offset]) * _FNV_PRIME & _MASK64
+        offset += 1
     return value
 
 
-def hash_words(data: bytes, at: int) -> int:
+def hash_words(data: bytes, offset: int) -> int:
     """Hash `data[at:]` eight bytes at a time, which is faster than FNV for long input."""
     p = data
     end = len(data)
-    value = _FNV_OFFSET_BASIS ^ (end - at)
-    while at + 8 <= end:
-        value = (value ^ get_u64(p, at)) * _MURMUR_C1 & _MASK64
+    value = _FNV_OFFSET_BASIS ^ (end - offset)
+    while offset + 8 <= end:
+        value = (value ^ get_u64(p, offset)) * _MURMUR_C1 & _MASK64
         value ^= value >> 32
-        at += 8
+        offset += 8
     word = 0
-    while at < end:
+    while offset < end:
         end -= 1
         word = word << 8 | p[end]
     return mix64(value ^ word)

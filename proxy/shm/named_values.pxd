@@ -10,11 +10,11 @@ cdef BytesBuilder _encode_buffer
 @cython.locals(p="const unsigned char *", i=Py_ssize_t, name_end=Py_ssize_t, value_at=Py_ssize_t,
                end=Py_ssize_t)
 cpdef list decode_pairs(bytes blob)
-@cython.locals(p="const unsigned char *", at=Py_ssize_t, end=Py_ssize_t, value_at=Py_ssize_t,
+@cython.locals(p="const unsigned char *", offset=Py_ssize_t, end=Py_ssize_t, value_at=Py_ssize_t,
                stop=Py_ssize_t)
 cpdef bytes find_pair_value(bytes blob, bytes name)
 @cython.locals(draft=BytesBuilder, name=bytes, value=bytes, low=Py_ssize_t, high=Py_ssize_t)
 cpdef bytes encode_pairs(list items)
 @cython.locals(p="const unsigned char *", name_end=Py_ssize_t, size=Py_ssize_t, count=int)
-cpdef int count_valid_pairs(bytes payload, Py_ssize_t at, Py_ssize_t end, int name_bytes,
+cpdef int count_valid_pairs(bytes payload, Py_ssize_t offset, Py_ssize_t end, int name_bytes,
                    int value_bytes) except -2

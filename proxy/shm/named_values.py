@@ -41,15 +41,15 @@ def decode_pairs(blob: bytes) -> NameValuePairs:
 def find_pair_value(blob: bytes, name: bytes) -> bytes | None:
     """Return the value of `name` in an encoded name-value list, or None if it is absent."""
     p = blob
-    at, end = 0, len(blob)
-    while at < end:
-        value_at = at + p[at] + 3
+    offset, end = 0, len(blob)
+    while offset < end:
+        value_at = offset + p[offset] + 3
         stop = value_at + get_u16(p, value_at - 2) if value_at <= end else value_at
         if stop > end:
             raise CorruptRecord("a list in a record is cut off")
-        if slice_equals(p, at + 1, value_at - 2, name):
+        if slice_equals(p, offset + 1, value_at - 2, name):
             return p[value_at:stop]
-        at = stop
+        offset = stop
     return None
 
 
@@ -69,17 +69,19 @@ def encode_pairs(items: NameValuePairs) -> bytes:
     return draft.to_bytes()
 
 
-def count_valid_pairs(payload: bytes, at: int, end: int, name_bytes: int, value_bytes: int) -> int:
+def count_valid_pairs(
+    payload: bytes, offset: int, end: int, name_bytes: int, value_bytes: int
+) -> int:
     """Count the pairs in an encoded list; return -1 if it is malformed or a field is too long."""
     p = payload
     count = 0
-    while at < end:
-        name_end = at + 1 + p[at]
-        if p[at] > name_bytes or name_end + 2 > end:
+    while offset < end:
+        name_end = offset + 1 + p[offset]
+        if p[offset] > name_bytes or name_end + 2 > end:
             return -1
         size = get_u16(p, name_end)
-        at = name_end + 2 + size
-        if size > value_bytes or at > end:
+        offset = name_end + 2 + size
+        if size > value_bytes or offset > end:
             return -1
         count += 1
     return count

@@ -36,18 +36,20 @@ class NamedSharedIntegers:
     @staticmethod
     def from_arena(arena: Arena) -> NamedSharedIntegers:
         """Return the table in an existing mapping, without modifying it."""
-        places = layout.read_header(arena, KIND, LAYOUT).geometry[0]
-        layout.raise_if_header_mismatch(arena, arena.size < _SLOTS_OFFSET + places * _SLOT_BYTES)
-        return NamedSharedIntegers(arena, places)
+        capacity = layout.read_header(arena, KIND, LAYOUT).geometry[0]
+        layout.raise_if_header_mismatch(arena, arena.size < _SLOTS_OFFSET + capacity * _SLOT_BYTES)
+        return NamedSharedIntegers(arena, capacity)
 
     def integer_offsets(self) -> list[int]:
         """Return the memory offsets of all integers in the table, even unnamed ones."""
-        return [at + 8 for at in self._slot_offsets]
+        return [offset + 8 for offset in self._slot_offsets]
 
     def find_offset(self, name: bytes) -> int:
         """Return the memory offset of the shared integer called `name`, or 0 if there is none."""
-        wanted = _hash_name(name)
-        return next((at + 8 for at in self._slot_offsets if self.arena.u64(at) == wanted), 0)
+        name_hash = _hash_name(name)
+        return next(
+            (offset + 8 for offset in self._slot_offsets if self.arena.u64(offset) == name_hash), 0
+        )
 
     def find_or_allocate(self, name: bytes, in_use: Collection[bytes] = ()) -> int:
         """Return the memory offset of the shared integer called `name`, creating it if needed.
@@ -57,12 +59,14 @@ class NamedSharedIntegers:
         """
         arena = self.arena
         while not (found := self.find_offset(name)):
-            wanted, kept = _hash_name(name), {*map(_hash_name, in_use)}
-            places = [(arena.u64(at + 8), arena.u64(at), at) for at in self._slot_offsets]
-            if all(held != wanted for _, held, _ in places):
-                word, held, at = min(place for place in places if place[1] not in kept)
-                arena.compare_swap_u64(at + 8, word, 0)
-                arena.compare_swap_u64(at, held, wanted)
+            name_hash, hashes_in_use = _hash_name(name), {*map(_hash_name, in_use)}
+            slots = [
+                (arena.u64(offset + 8), arena.u64(offset), offset) for offset in self._slot_offsets
+            ]
+            if all(held != name_hash for _, held, _ in slots):
+                word, held, offset = min(slot for slot in slots if slot[1] not in hashes_in_use)
+                arena.compare_swap_u64(offset + 8, word, 0)
+                arena.compare_swap_u64(offset, held, name_hash)
         return found
 
 

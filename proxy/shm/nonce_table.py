@@ -151,14 +151,16 @@ class NonceTable:
         set_at = self._nonce_set_offset(serial)
         self._lock_nonce_set(set_at)
         try:
-            at = self._find_nonce_slot(set_at, serial)
-            if at == 0:
+            offset = self._find_nonce_slot(set_at, serial)
+            if offset == 0:
                 return None
             issued_ms, window = (
-                self.arena.u64(at + _ISSUE_TIME_OFFSET),
-                self.arena.u64(at + _USED_NC_BITMAP_OFFSET),
+                self.arena.u64(offset + _ISSUE_TIME_OFFSET),
+                self.arena.u64(offset + _USED_NC_BITMAP_OFFSET),
             )
-            return NonceUsage(serial, issued_ms, self.arena.u32(at + _HIGHEST_NC_OFFSET), window)
+            return NonceUsage(
+                serial, issued_ms, self.arena.u32(offset + _HIGHEST_NC_OFFSET), window
+            )
         finally:
             self.arena.unlock(set_at)
 
@@ -173,8 +175,8 @@ class NonceTable:
         taken = 0
         for index in range(self.set_mask + 1):
             first = _NONCE_SETS_OFFSET + index * _NONCE_SET_BYTES + _SET_SLOTS_OFFSET
-            places = range(first, first + SLOTS_PER_SET * _SLOT_BYTES, _SLOT_BYTES)
-            taken += sum(self.arena.u64(at) != 0 for at in places)
+            slot_offsets = range(first, first + SLOTS_PER_SET * _SLOT_BYTES, _SLOT_BYTES)
+            taken += sum(self.arena.u64(offset) != 0 for offset in slot_offsets)
         return taken
 
     @property
@@ -185,7 +187,7 @@ class NonceTable:
             _NONCE_SETS_OFFSET + (self.set_mask + 1) * _NONCE_SET_BYTES,
             _NONCE_SET_BYTES,
         )
-        return sum(self.arena.u64(at + _EVICTION_COUNT_OFFSET) for at in ends)
+        return sum(self.arena.u64(offset + _EVICTION_COUNT_OFFSET) for offset in ends)
 
     def close(self) -> None:
         """Unmap the table."""
@@ -213,52 +215,54 @@ class NonceTable:
         return 0
 
     def _find_nonce_slot(self, set_at: int, serial: int) -> int:
-        at = set_at + _SET_SLOTS_OFFSET
+        offset = set_at + _SET_SLOTS_OFFSET
         for _ in range(_SLOTS_PER_SET):
-            if self.arena.u64(at) == serial:
-                return at
-            at += _SLOT_BYTES
+            if self.arena.u64(offset) == serial:
+                return offset
+            offset += _SLOT_BYTES
         return 0
 
     def _record_use_locked(
         self, set_at: int, serial: int, issued_ms: int, nc: int, request_hash: int, now_s: int
     ) -> int:
-        at = self._find_nonce_slot(set_at, serial)
-        if at == 0:
+        offset = self._find_nonce_slot(set_at, serial)
+        if offset == 0:
             return self._record_first_use(set_at, serial, issued_ms, nc, request_hash, now_s)
-        last = self.arena.u32(at + _HIGHEST_NC_OFFSET)
+        last = self.arena.u32(offset + _HIGHEST_NC_OFFSET)
         if nc > last:
-            self._advance_nc(at, last, nc)
+            self._advance_nc(offset, last, nc)
         elif nc == last:
-            same = self.arena.u64(at + _REQUEST_HASH_OFFSET) == request_hash
-            in_time = now_s <= self.arena.u32(at + _LAST_USE_TIME_OFFSET) + _RETRANSMISSION_SECONDS
+            same = self.arena.u64(offset + _REQUEST_HASH_OFFSET) == request_hash
+            in_time = (
+                now_s <= self.arena.u32(offset + _LAST_USE_TIME_OFFSET) + _RETRANSMISSION_SECONDS
+            )
             return _ACCEPTED if same and in_time else _REPLAYED
         else:
             behind = last - nc - 1
-            window = self.arena.u64(at + _USED_NC_BITMAP_OFFSET)
+            window = self.arena.u64(offset + _USED_NC_BITMAP_OFFSET)
             if behind > 63 or (window >> behind) & 1:
                 return _REPLAYED
-            self.arena.put_u64(at + _USED_NC_BITMAP_OFFSET, window | _U64_ONE << behind)
+            self.arena.put_u64(offset + _USED_NC_BITMAP_OFFSET, window | _U64_ONE << behind)
             return _ACCEPTED
-        self.arena.put_u32(at + _LAST_USE_TIME_OFFSET, now_s & _MASK32)
-        self.arena.put_u64(at + _REQUEST_HASH_OFFSET, request_hash)
+        self.arena.put_u32(offset + _LAST_USE_TIME_OFFSET, now_s & _MASK32)
+        self.arena.put_u64(offset + _REQUEST_HASH_OFFSET, request_hash)
         return _ACCEPTED
 
-    def _advance_nc(self, at: int, previous_nc: int, nc: int) -> int:
+    def _advance_nc(self, offset: int, previous_nc: int, nc: int) -> int:
         """Record `nc` as the highest nonce count that has been used with a digest nonce.
 
         If the process crashes midway, all lower counts are left marked as used, so that no replay
         becomes possible.
         """
         ahead = nc - previous_nc
-        window = self.arena.u64(at + _USED_NC_BITMAP_OFFSET)
+        window = self.arena.u64(offset + _USED_NC_BITMAP_OFFSET)
         shifted = (window << ahead) & _MASK64 if ahead < 64 else 0
         if ahead <= 64:
             shifted |= _U64_ONE << (ahead - 1)
-        self.arena.put_u64(at + _REQUEST_HASH_OFFSET, 0)
-        self.arena.put_u64(at + _USED_NC_BITMAP_OFFSET, _MASK64)
-        self.arena.put_u32(at + _HIGHEST_NC_OFFSET, nc)
-        self.arena.put_u64(at + _USED_NC_BITMAP_OFFSET, shifted)
+        self.arena.put_u64(offset + _REQUEST_HASH_OFFSET, 0)
+        self.arena.put_u64(offset + _USED_NC_BITMAP_OFFSET, _MASK64)
+        self.arena.put_u32(offset + _HIGHEST_NC_OFFSET, nc)
+        self.arena.put_u64(offset + _USED_NC_BITMAP_OFFSET, shifted)
         return 0
 
     def _record_first_use(
@@ -266,46 +270,48 @@ class NonceTable:
     ) -> int:
         if issued_ms <= self.arena.u64(set_at + _EVICTED_ISSUE_TIME_OFFSET):
             return _NONCE_TOO_OLD
-        at = self._free_or_oldest_slot(set_at)
-        evicting = self.arena.u64(at) != 0
+        offset = self._free_or_oldest_slot(set_at)
+        evicting = self.arena.u64(offset) != 0
         if evicting:
-            issued = self.arena.u64(at + _ISSUE_TIME_OFFSET)
+            issued = self.arena.u64(offset + _ISSUE_TIME_OFFSET)
             if issued >= issued_ms:  # the new nonce would be the one evicted
                 return _NONCE_TOO_OLD
             self.arena.put_u64(
                 set_at + _EVICTED_ISSUE_TIME_OFFSET, issued
             )  # always later than the previous value
-            self.arena.put_u64(at, 0)  # evicts the old nonce
+            self.arena.put_u64(offset, 0)  # evicts the old nonce
             evicting = issued + self.lifetime_ms > now_s * 1000  # an expired nonce does not count
             if evicting:
                 self.arena.put_u64(
                     set_at + _EVICTION_COUNT_OFFSET,
                     self.arena.u64(set_at + _EVICTION_COUNT_OFFSET) + 1,
                 )
-        self.arena.put_u64(at + _ISSUE_TIME_OFFSET, issued_ms)
-        self.arena.put_u32(at + _HIGHEST_NC_OFFSET, nc)
-        self.arena.put_u32(at + _LAST_USE_TIME_OFFSET, now_s & _MASK32)
-        self.arena.put_u64(at + _USED_NC_BITMAP_OFFSET, 0)
-        self.arena.put_u64(at + _REQUEST_HASH_OFFSET, request_hash)
-        self.arena.put_u64(at, serial)  # commit point
+        self.arena.put_u64(offset + _ISSUE_TIME_OFFSET, issued_ms)
+        self.arena.put_u32(offset + _HIGHEST_NC_OFFSET, nc)
+        self.arena.put_u32(offset + _LAST_USE_TIME_OFFSET, now_s & _MASK32)
+        self.arena.put_u64(offset + _USED_NC_BITMAP_OFFSET, 0)
+        self.arena.put_u64(offset + _REQUEST_HASH_OFFSET, request_hash)
+        self.arena.put_u64(offset, serial)  # commit point
         return _ACCEPTED_WITH_EVICTION if evicting else _ACCEPTED
 
     def _drop_future_entries(self, set_at: int, now_s: int) -> None:
         latest_ms = (now_s + _MAX_CLOCK_SKEW_S) * 1000
         if self.arena.u64(set_at + _EVICTED_ISSUE_TIME_OFFSET) > latest_ms:
             self.arena.put_u64(set_at + _EVICTED_ISSUE_TIME_OFFSET, 0)
-        for place in range(_SLOTS_PER_SET):
-            at = set_at + _SET_SLOTS_OFFSET + place * _SLOT_BYTES
-            if self.arena.u64(at + _ISSUE_TIME_OFFSET) > latest_ms:
-                self.arena.put_u64(at, 0)
+        for index in range(_SLOTS_PER_SET):
+            offset = set_at + _SET_SLOTS_OFFSET + index * _SLOT_BYTES
+            if self.arena.u64(offset + _ISSUE_TIME_OFFSET) > latest_ms:
+                self.arena.put_u64(offset, 0)
 
     def _free_or_oldest_slot(self, set_at: int) -> int:
         """Return the offset of a free slot in the set, or else of its oldest nonce."""
-        found = at = set_at + _SET_SLOTS_OFFSET
+        found = offset = set_at + _SET_SLOTS_OFFSET
         for _ in range(_SLOTS_PER_SET):
-            if self.arena.u64(at) == 0:
-                return at
-            if self.arena.u64(at + _ISSUE_TIME_OFFSET) < self.arena.u64(found + _ISSUE_TIME_OFFSET):
-                found = at
-            at += _SLOT_BYTES
+            if self.arena.u64(offset) == 0:
+                return offset
+            if self.arena.u64(offset + _ISSUE_TIME_OFFSET) < self.arena.u64(
+                found + _ISSUE_TIME_OFFSET
+            ):
+                found = offset
+            offset += _SLOT_BYTES
         return found

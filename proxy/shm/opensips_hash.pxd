@@ -6,10 +6,10 @@ from proxy.shm.packed cimport frozen_copy, get_u64, put_u32
 cdef unsigned int MASK32, MASK31, TOP_BIT
 cdef unsigned long long HASH_MULTIPLIER
 
-@cython.locals(p="const unsigned char *", size=Py_ssize_t, at=Py_ssize_t, end=Py_ssize_t,
+@cython.locals(p="const unsigned char *", size=Py_ssize_t, offset=Py_ssize_t, end=Py_ssize_t,
                value="unsigned int", word="unsigned int")
 cpdef unsigned int opensips_hash(bytes data) except? 0
-@cython.locals(low="unsigned long long", made=bytearray)
+@cython.locals(low="unsigned long long", dialog_id=bytearray)
 cpdef bytes opensips_dialog_id(bytes did, bytes call_id, unsigned int size)
-@cython.locals(made=bytearray)
+@cython.locals(dialog_id=bytearray)
 cpdef bytes shared_dialog_id(bytes did, unsigned int common_id)

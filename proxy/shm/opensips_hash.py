@@ -19,13 +19,14 @@ def opensips_hash(data: bytes) -> int:
     """Return OpenSIPS' 32-bit `core_hash` of `data`."""
     p = data
     size = len(data)
-    value = at = 0
-    while at < size:
+    value = offset = 0
+    while offset < size:
         word = 0
-        end = at + 4 if at + 4 < size else size
-        while at < end:
-            word = (word << 8) + p[at] - (p[at] >> 7 << 8) & MASK32  # char is signed in OpenSIPS
-            at += 1
+        end = offset + 4 if offset + 4 < size else size
+        while offset < end:
+            # char is signed in OpenSIPS
+            word = (word << 8) + p[offset] - (p[offset] >> 7 << 8) & MASK32
+            offset += 1
         value = value + (word ^ word >> 3) & MASK32
     return value + (value >> 11) + (value >> 13) + (value >> 23) & MASK32
 
@@ -38,10 +39,10 @@ def opensips_dialog_id(did: bytes, call_id: bytes, size: int) -> bytes:
     format from that of 0.1.0.
     """
     low = fnv1a_slice(did, 8, 14, 0) + get_u64(did, 0) * HASH_MULTIPLIER & MASK31
-    made = bytearray(did)
-    put_u32(made, 0, low)
-    put_u32(made, 4, opensips_hash(call_id) & size - 1 | TOP_BIT)
-    return frozen_copy(made)
+    dialog_id = bytearray(did)
+    put_u32(dialog_id, 0, low)
+    put_u32(dialog_id, 4, opensips_hash(call_id) & size - 1 | TOP_BIT)
+    return frozen_copy(dialog_id)
 
 
 def shared_dialog_id(did: bytes, common_id: int) -> bytes:
@@ -53,6 +54,6 @@ def shared_dialog_id(did: bytes, common_id: int) -> bytes:
     """
     if not did[7] & 0x80:
         return did
-    made = bytearray(did)
-    put_u32(made, 0, common_id & MASK31)
-    return frozen_copy(made)
+    dialog_id = bytearray(did)
+    put_u32(dialog_id, 0, common_id & MASK31)
+    return frozen_copy(dialog_id)

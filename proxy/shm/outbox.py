@@ -62,8 +62,8 @@ class EventOutbox(EventFile):
         return self.ring.arena.u64(_ACCEPTED_SEQUENCE_OFFSET)
 
     @last_accepted_sequence.setter
-    def last_accepted_sequence(self, number: int) -> None:
-        self.ring.arena.put_u64(_ACCEPTED_SEQUENCE_OFFSET, number)
+    def last_accepted_sequence(self, sequence_number: int) -> None:
+        self.ring.arena.put_u64(_ACCEPTED_SEQUENCE_OFFSET, sequence_number)
 
     @property
     def pending_event_count(self) -> int:
@@ -96,11 +96,11 @@ class EventOutbox(EventFile):
         self._append(PendingEvent(self.newest_sequence_number + 1, event_id, text))
         return True
 
-    def copy_from(self, before: Self) -> None:
+    def copy_from(self, old_file: Self) -> None:
         """Copy the pending events and the delivery state from the outbox that this one replaces."""
-        self.newest_sequence_number = self.last_accepted_sequence = before.last_accepted_sequence
-        self.processed_until_ms = before.processed_until_ms
-        for event in before.pending_events(before.newest_sequence_number):
+        self.newest_sequence_number = self.last_accepted_sequence = old_file.last_accepted_sequence
+        self.processed_until_ms = old_file.processed_until_ms
+        for event in old_file.pending_events(old_file.newest_sequence_number):
             self._append(event)
 
     def _append(self, event: PendingEvent) -> None:
@@ -115,13 +115,13 @@ class EventOutbox(EventFile):
     def pending_events(self, max_events: int) -> list[PendingEvent]:
         """Return up to `max_events` of the events not yet accepted, oldest first."""
         accepted = self.last_accepted_sequence
-        at = (
+        offset = (
             self._last_read_position
             if self.ring.has_event(self._last_read_position)
             else self.ring.oldest_position()
         )
         found: list[PendingEvent] = []
-        for position, event in self._iter_events_from(at):
+        for position, event in self._iter_events_from(offset):
             if event.sequence_number <= accepted:
                 self._last_read_position = position
             elif len(found) == max_events:

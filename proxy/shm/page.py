@@ -55,20 +55,20 @@ class SharedByteString:
         if len(text) > self.buffer_bytes - 16:
             raise ShmError(f"a page holds at most {self.buffer_bytes - 16} bytes, not {len(text)}")
         serial = (self.arena.u32(_CHANGE_SERIAL_OFFSET) + 1) & 0xFFFFFFFF
-        at = _BUFFERS_OFFSET + (serial & 1) * self.buffer_bytes
-        self.arena.put_u32(at, len(text))
-        self.arena.put_u64(at + 8, hash64(text, serial))
-        self.arena.put(at + 16, text)
+        offset = _BUFFERS_OFFSET + (serial & 1) * self.buffer_bytes
+        self.arena.put_u32(offset, len(text))
+        self.arena.put_u64(offset + 8, hash64(text, serial))
+        self.arena.put(offset + 16, text)
         self.arena.put_u32(_CHANGE_SERIAL_OFFSET, serial)  # commit point
 
     def read(self) -> bytes:
         """Return the current text, or b"" before the first write."""
         for _ in range(_MAX_READ_ATTEMPTS):
             serial = self.arena.u32(_CHANGE_SERIAL_OFFSET)
-            at = _BUFFERS_OFFSET + (serial & 1) * self.buffer_bytes
-            length = self.arena.u32(at)
+            offset = _BUFFERS_OFFSET + (serial & 1) * self.buffer_bytes
+            length = self.arena.u32(offset)
             if serial and length <= self.buffer_bytes - 16:
-                text = self.arena.copy(at + 16, length)
-                if self.arena.u64(at + 8) == hash64(text, serial):
+                text = self.arena.copy(offset + 16, length)
+                if self.arena.u64(offset + 8) == hash64(text, serial):
                     return text
         return b""

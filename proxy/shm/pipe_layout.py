@@ -59,16 +59,18 @@ LAST_USE_TIME_OFFSET: Final = 24  # ms
 IS_PRECONFIGURED_OFFSET: Final = 32
 PEER_SLOTS_USED_OFFSET: Final = 36  # number of peer slots ever used
 NAME_OFFSET: Final = 40
-OFFERED: Final = NAME_OFFSET + bounds.PIPE_NAME_BYTES  # two slots of (u32 interval, u32 count)
-ADMITTED: Final = OFFERED + 16
-PEER_COUNTS_OFFSET: Final = ADMITTED + 16
+# two slots of (u32 interval, u32 count)
+OFFERED_COUNTS_OFFSET: Final = NAME_OFFSET + bounds.PIPE_NAME_BYTES
+ADMITTED_COUNTS_OFFSET: Final = OFFERED_COUNTS_OFFSET + 16
+PEER_COUNTS_OFFSET: Final = ADMITTED_COUNTS_OFFSET + 16
 PEER_COUNT_BYTES: Final = 24  # u32 node, u64 incarnation, u32 received at in 0.1 s, u32 count
 TIME_SLOT_COUNTS_OFFSET: Final = PEER_COUNTS_OFFSET + bounds.MAX_PIPE_NODES * PEER_COUNT_BYTES
 
 SPARE_TIME_SLOTS: Final = 14
 LAYOUT: Final = (
     f"entry: in_use name_length algorithm drop_rate limit used_at declared remotes name "
-    f"offered {OFFERED} admitted {ADMITTED} remote {bounds.MAX_PIPE_NODES} x {PEER_COUNT_BYTES} "
+    f"offered {OFFERED_COUNTS_OFFSET} admitted {ADMITTED_COUNTS_OFFSET} remote "
+    f"{bounds.MAX_PIPE_NODES} x {PEER_COUNT_BYTES} "
     f"slots {TIME_SLOT_COUNTS_OFFSET}; tags u64; lock {LOCK_OFFSET}"
 )
 

@@ -32,18 +32,18 @@ class PipeHashIndex:
         """
         passed = 0  # tags, from `index` backwards, that are on a probe path
         for step in range(1, self._index_mask + 1):
-            at = (index + step) & self._index_mask
-            if self._arena.u64(_HASH_INDEX_OFFSET + 8 * at) == 0:
+            offset = (index + step) & self._index_mask
+            if self._arena.u64(_HASH_INDEX_OFFSET + 8 * offset) == 0:
                 break
-            passed = max(passed, self._probe_length(at) - step)
+            passed = max(passed, self._probe_length(offset) - step)
         for step in range(self._index_mask + 1):
-            at = (index - step) & self._index_mask
-            if self._arena.u64(_HASH_INDEX_OFFSET + 8 * at) == 0:
+            offset = (index - step) & self._index_mask
+            if self._arena.u64(_HASH_INDEX_OFFSET + 8 * offset) == 0:
                 break
-            way = self._probe_length(at)
-            if way == 0 and step >= passed:
-                self._arena.put_u64(_HASH_INDEX_OFFSET + 8 * at, 0)
-            passed = max(passed, step + way)
+            probe_length = self._probe_length(offset)
+            if probe_length == 0 and step >= passed:
+                self._arena.put_u64(_HASH_INDEX_OFFSET + 8 * offset, 0)
+            passed = max(passed, step + probe_length)
         return 0
 
     def _probe_length(self, index: int) -> int:
@@ -54,10 +54,10 @@ class PipeHashIndex:
         number = self._arena.u64(_HASH_INDEX_OFFSET + 8 * index) & _MASK32
         if not 0 < number <= self._capacity:
             return 0
-        at = self._entries_offset + (number - 1) * self._entry_bytes
-        length = self._arena.u32(at + _NAME_LENGTH_OFFSET)
+        offset = self._entries_offset + (number - 1) * self._entry_bytes
+        length = self._arena.u32(offset + _NAME_LENGTH_OFFSET)
         first = (
-            self._arena.hash_range(at + _NAME_OFFSET, min(length, _NAME_BYTES), self._hash_seed)
+            self._arena.hash_range(offset + _NAME_OFFSET, min(length, _NAME_BYTES), self._hash_seed)
             >> 32
         )
         return ((index - first) & self._index_mask) + 1

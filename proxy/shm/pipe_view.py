@@ -115,7 +115,7 @@ def reset_pipe(pipes: RateLimitTable, name: bytes) -> bool:
     entry = pipes.find_pipe_offset(name)
     if not entry:
         return False
-    for word in range(at.OFFERED, at.PEER_COUNTS_OFFSET, 8):
+    for word in range(at.OFFERED_COUNTS_OFFSET, at.PEER_COUNTS_OFFSET, 8):
         pipes.arena.put_u64(entry + word, 0)
     for slot in range(pipes.timing.ring_slots):
         pipes.arena.put_u64(entry + at.TIME_SLOT_COUNTS_OFFSET + 8 * slot, 0)
@@ -138,14 +138,14 @@ def store_load_sample(pipes: RateLimitTable, load: float, queued_bytes: int, now
 
 def get_pid_gains(pipes: RateLimitTable) -> PidGains:
     """Return the gains of the FEEDBACK controller."""
-    words = (pipes.arena.u64(at.PID_GAINS_OFFSET + 8 * place) for place in range(3))
+    words = (pipes.arena.u64(at.PID_GAINS_OFFSET + 8 * index) for index in range(3))
     return PidGains(*((word - (word >> 63 << 64)) / _MILLION for word in words))
 
 
 def set_pid_gains(pipes: RateLimitTable, gains: PidGains) -> None:
     """Set the gains of the FEEDBACK controller for all processes."""
-    for place, gain in enumerate(gains):
-        pipes.arena.put_u64(at.PID_GAINS_OFFSET + 8 * place, round(gain * _MILLION) & _MASK64)
+    for index, gain in enumerate(gains):
+        pipes.arena.put_u64(at.PID_GAINS_OFFSET + 8 * index, round(gain * _MILLION) & _MASK64)
 
 
 def set_drop_rate(pipes: RateLimitTable, name: bytes, drop_rate: int) -> None:
@@ -191,10 +191,10 @@ def store_peer_count(
     entry = pipes.find_pipe_offset(name)
     if not entry:
         return False
-    place = _find_peer_slot(pipes, entry, node, now_ms)
-    if place < 0:
+    slot = _find_peer_slot(pipes, entry, node, now_ms)
+    if slot < 0:
         return False
-    where = entry + at.PEER_COUNTS_OFFSET + place * at.PEER_COUNT_BYTES
+    where = entry + at.PEER_COUNTS_OFFSET + slot * at.PEER_COUNT_BYTES
     arena = pipes.arena
     if arena.u32(where) != node or arena.u64(where + 8) != incarnation:
         if arena.u32(where) == node and arena.u64(where + 8) > incarnation:
@@ -202,8 +202,8 @@ def store_peer_count(
         arena.put_u64(where + 16, 0)  # an incomplete slot counts as zero
         arena.put_u32(where, node)
         arena.put_u64(where + 8, incarnation)
-    if arena.u32(entry + at.PEER_SLOTS_USED_OFFSET) <= place:
-        arena.put_u32(entry + at.PEER_SLOTS_USED_OFFSET, place + 1)
+    if arena.u32(entry + at.PEER_SLOTS_USED_OFFSET) <= slot:
+        arena.put_u32(entry + at.PEER_SLOTS_USED_OFFSET, slot + 1)
     told_at = now_ms // MS_PER_TENTH_SECOND & _MASK32
     arena.put_u64(where + 16, told_at << 32 | min(count, _MASK32))
     if count:
@@ -217,13 +217,13 @@ def _find_peer_slot(pipes: RateLimitTable, entry: int, node: int, now_ms: int) -
     If the peer has no slot yet, return an unused or expired one, or -1 if there is none.
     """
     free = -1
-    for place in range(bounds.MAX_PIPE_NODES):
-        where = entry + at.PEER_COUNTS_OFFSET + place * at.PEER_COUNT_BYTES
+    for index in range(bounds.MAX_PIPE_NODES):
+        where = entry + at.PEER_COUNTS_OFFSET + index * at.PEER_COUNT_BYTES
         holder = pipes.arena.u32(where)
         if holder == node:
-            return place
+            return index
         if holder == 0 or not _is_peer_count_fresh(pipes.arena.u64(where + 16), now_ms):
-            free = place
+            free = index
     return free
 
 
@@ -240,8 +240,8 @@ def _is_peer_count_fresh(packed_count: int, now_ms: int) -> bool:
 def _counts_by_peer(pipes: RateLimitTable, entry: int, now_ms: int) -> dict[int, int]:
     """Return the unexpired counts of peer nodes for a pipe, by node ID."""
     counts = {}
-    for place in range(bounds.MAX_PIPE_NODES):
-        where = entry + at.PEER_COUNTS_OFFSET + place * at.PEER_COUNT_BYTES
+    for index in range(bounds.MAX_PIPE_NODES):
+        where = entry + at.PEER_COUNTS_OFFSET + index * at.PEER_COUNT_BYTES
         word = pipes.arena.u64(where + 16)
         if _is_peer_count_fresh(word, now_ms):
             counts[pipes.arena.u32(where)] = word & _MASK32

@@ -25,9 +25,9 @@ cdef class RateLimitTable:
     cdef readonly Arena arena
     cdef readonly object timing
     cdef readonly uint32_t capacity
-    cdef readonly size_t tags
+    cdef readonly size_t hash_index
     cdef readonly size_t entries_offset
-    cdef readonly size_t stride
+    cdef readonly size_t entry_bytes
     cdef readonly uint64_t seed
     cdef uint64_t _timer_interval_ms
     cdef uint64_t _slot_period_ms
@@ -36,62 +36,62 @@ cdef class RateLimitTable:
     cdef uint64_t _count_lifetime_ms
     cdef bint _is_limit_per_interval
 
-    @cython.locals(at="size_t")
+    @cython.locals(offset="size_t")
     cpdef int check_request(self, bytes name, uint64_t limit, uint32_t algorithm,
                     uint64_t now_ms) except -1
-    @cython.locals(most="uint64_t")
+    @cython.locals(allowed="uint64_t")
     cpdef uint64_t limit_for_interval(self, uint64_t limit) noexcept
     @cython.locals(epoch="uint64_t", counter_offset="size_t")
-    cdef int _check_sliding_window(self, size_t at, uint64_t limit, uint32_t algorithm,
+    cdef int _check_sliding_window(self, size_t offset, uint64_t limit, uint32_t algorithm,
                           uint64_t now_ms) except -1
     @cython.locals(period="uint64_t", slots="uint64_t", epoch="uint64_t", oldest="uint64_t",
                    before="uint64_t", span="uint64_t")
-    cdef uint64_t _count_last_second(self, size_t at, uint64_t now_ms) except? 0
+    cdef uint64_t _count_last_second(self, size_t offset, uint64_t now_ms) except? 0
     @cython.locals(epoch="uint64_t")
-    cdef int _check_taildrop(self, size_t at, uint64_t limit, uint64_t now_ms) except -1
+    cdef int _check_taildrop(self, size_t offset, uint64_t limit, uint64_t now_ms) except -1
     @cython.locals(number="uint64_t", offered="uint64_t")
-    cdef int _check_red(self, size_t at, uint64_t limit, uint64_t now_ms) except -1
+    cdef int _check_red(self, size_t offset, uint64_t limit, uint64_t now_ms) except -1
     @cython.locals(number="uint64_t")
-    cdef bint _should_drop_for_feedback(self, size_t at, uint64_t now_ms) except *
+    cdef bint _should_drop_for_feedback(self, size_t offset, uint64_t now_ms) except *
     @cython.locals(sampled_at="uint64_t")
     cdef bint _has_fresh_load_sample(self, uint64_t now_ms) except *
     @cython.locals(oldest="uint64_t", span="uint64_t")
     cpdef uint64_t recently_admitted_count(
-        self, size_t at, uint32_t algorithm, uint64_t now_ms
+        self, size_t offset, uint32_t algorithm, uint64_t now_ms
     ) except? 0
     @cython.locals(remotes="uint32_t", taken="uint64_t")
-    cdef uint64_t _remaining_quota(self, size_t at, uint64_t limit, uint64_t now_ms) except? 0
-    @cython.locals(oldest="uint64_t", total="uint64_t", word="uint64_t", place="size_t")
-    cpdef uint64_t _peer_count(self, size_t at, uint64_t now_ms) except? 0
+    cdef uint64_t _remaining_quota(self, size_t offset, uint64_t limit, uint64_t now_ms) except? 0
+    @cython.locals(oldest="uint64_t", total="uint64_t", word="uint64_t", index="size_t")
+    cpdef uint64_t _peer_count(self, size_t offset, uint64_t now_ms) except? 0
     cdef uint64_t _increment_interval(self, size_t counters_offset, uint64_t epoch) except? 0
     @cython.locals(epoch="uint64_t", current="uint64_t", previous="uint64_t")
     cdef uint64_t _sliding_count(self, size_t counters_offset, uint64_t now_ms) except? 0
     @cython.locals(word="uint64_t")
-    cdef uint64_t _read_counter(self, size_t at, uint64_t epoch) except? 0
+    cdef uint64_t _read_counter(self, size_t offset, uint64_t epoch) except? 0
     @cython.locals(word="uint64_t", changed="uint64_t", current="bint", _=int)
-    cdef uint64_t _increment_counter(self, size_t at, uint64_t epoch) except? 0
+    cdef uint64_t _increment_counter(self, size_t offset, uint64_t epoch) except? 0
     @cython.locals(word="uint64_t", _=int)
-    cdef int _undo_increment(self, size_t at, uint64_t epoch) except -1
-    cdef int _update_pipe_on_use(self, size_t at, uint64_t limit, uint32_t algorithm,
+    cdef int _undo_increment(self, size_t offset, uint64_t epoch) except -1
+    cdef int _update_pipe_on_use(self, size_t offset, uint64_t limit, uint32_t algorithm,
         uint64_t now_ms) except -1
     @cython.locals(tag="int64_t")
     cpdef size_t find_pipe_offset(self, bytes name) except? 0
     @cython.locals(hashed="uint64_t", mask="size_t", index="size_t", _="size_t", word="uint64_t",
-                   at="size_t")
+                   offset="size_t")
     cdef int64_t _find_in_hash_index(self, bytes name) except? -1
     cdef size_t _entry_offset(self, size_t entry_index) noexcept
     cdef bytes _shorten_pipe_name(self, bytes name)
-    @cython.locals(at="size_t", number="int64_t")
+    @cython.locals(offset="size_t", number="int64_t")
     cpdef size_t find_or_create_pipe(self, bytes name, uint64_t limit, uint32_t algorithm,
                       uint64_t now_ms) except? 0
-    @cython.locals(at="size_t", hashed="uint64_t", index="size_t", word="uint64_t", tag="uint64_t")
+    @cython.locals(offset="size_t", hashed="uint64_t", index="size_t", word="uint64_t", tag="uint64_t")
     cdef size_t _init_entry(self, size_t entry_index, bytes name, uint64_t limit,
         uint32_t algorithm,
                       uint64_t now_ms) except? 0
-    @cython.locals(rover="uint32_t", number="int64_t", step="uint32_t", tried="uint32_t")
+    @cython.locals(hint="uint32_t", number="int64_t", step="uint32_t", tried="uint32_t")
     cdef int64_t _find_free_entry(self, uint64_t now_ms) except? -1
-    cdef bint _is_idle(self, size_t at, uint64_t now_ms, uint64_t min_idle_ms) except *
-    @cython.locals(at="size_t", length="uint32_t", index="int64_t", mask="int64_t")
+    cdef bint _is_idle(self, size_t offset, uint64_t now_ms, uint64_t min_idle_ms) except *
+    @cython.locals(offset="size_t", length="uint32_t", index="int64_t", mask="int64_t")
     cdef int _remove_pipe(self, size_t entry_index) except -1
     @cython.locals(removed="int", longer="uint64_t", number="size_t")
     cpdef int remove_idle_pipes(self, uint64_t now_ms) except -1
@@ -100,5 +100,5 @@ cdef class RateLimitTable:
     cpdef int _repair(self) except -1
     @cython.locals(number="uint64_t", index="size_t", found="list")
     cpdef list all_pipe_offsets(self)
-    @cython.locals(found=list, number="uint32_t", at="size_t", used_at="uint64_t")
+    @cython.locals(found=list, number="uint32_t", offset="size_t", used_at="uint64_t")
     cpdef list active_pipe_offsets(self, uint64_t now_ms)

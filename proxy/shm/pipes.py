@@ -55,8 +55,8 @@ _LAST_USE_TIME_OFFSET = pipe_layout.LAST_USE_TIME_OFFSET
 _IS_PRECONFIGURED_OFFSET = pipe_layout.IS_PRECONFIGURED_OFFSET
 _PEER_SLOTS_USED_OFFSET = pipe_layout.PEER_SLOTS_USED_OFFSET
 _NAME_OFFSET = pipe_layout.NAME_OFFSET
-_OFFERED_COUNTS_OFFSET = pipe_layout.OFFERED
-_ADMITTED_COUNTS_OFFSET = pipe_layout.ADMITTED
+_OFFERED_COUNTS_OFFSET = pipe_layout.OFFERED_COUNTS_OFFSET
+_ADMITTED_COUNTS_OFFSET = pipe_layout.ADMITTED_COUNTS_OFFSET
 _PEER_COUNTS_OFFSET = pipe_layout.PEER_COUNTS_OFFSET
 _PEER_COUNT_BYTES = pipe_layout.PEER_COUNT_BYTES
 _TIME_SLOT_COUNTS_OFFSET = pipe_layout.TIME_SLOT_COUNTS_OFFSET
@@ -70,9 +70,9 @@ class RateLimitTable:
         self.arena = arena
         self.timing = timing
         self.capacity = capacity
-        self.tags = plan.index_slot_count
+        self.hash_index = plan.index_slot_count
         self.entries_offset = plan.entries_offset
-        self.stride = plan.entry_bytes
+        self.entry_bytes = plan.entry_bytes
         self.seed = seed
         self._timer_interval_ms = timing.timer_interval
         self._slot_period_ms = timing.slot_period
@@ -115,31 +115,37 @@ class RateLimitTable:
         Return `ADMITTED` if the request is within the limit and `REJECTED` if not.
         `PIPE_TABLE_FULL` means that the pipe could not be created.
         """
-        at = self.find_pipe_offset(name)
-        if at == 0:
-            at = self.find_or_create_pipe(name, limit, algorithm, now_ms)
-            if at == 0:
+        offset = self.find_pipe_offset(name)
+        if offset == 0:
+            offset = self.find_or_create_pipe(name, limit, algorithm, now_ms)
+            if offset == 0:
                 return PIPE_TABLE_FULL
-        self._update_pipe_on_use(at, limit, algorithm, now_ms)
+        self._update_pipe_on_use(offset, limit, algorithm, now_ms)
         if algorithm in (_SBT, _SECOND_ALGORITHM):
             return self._check_sliding_window(
-                at, self._remaining_quota(at, limit, now_ms), algorithm, now_ms
+                offset, self._remaining_quota(offset, limit, now_ms), algorithm, now_ms
             )
         if algorithm == _TAILDROP:
             return self._check_taildrop(
-                at, self._remaining_quota(at, self.limit_for_interval(limit), now_ms), now_ms
+                offset,
+                self._remaining_quota(offset, self.limit_for_interval(limit), now_ms),
+                now_ms,
             )
         if algorithm == _RED:
             return self._check_red(
-                at, self._remaining_quota(at, self.limit_for_interval(limit), now_ms), now_ms
+                offset,
+                self._remaining_quota(offset, self.limit_for_interval(limit), now_ms),
+                now_ms,
             )
         if self._has_fresh_load_sample(now_ms):
             if algorithm == _NETWORK_ALGORITHM:
                 if self.arena.u64(_QUEUED_BYTES_OFFSET) > limit:
                     return REJECTED
-            elif self._should_drop_for_feedback(at, now_ms):
+            elif self._should_drop_for_feedback(offset, now_ms):
                 return REJECTED
-        self._increment_interval(at + _ADMITTED_COUNTS_OFFSET, now_ms // self._timer_interval_ms)
+        self._increment_interval(
+            offset + _ADMITTED_COUNTS_OFFSET, now_ms // self._timer_interval_ms
+        )
         return ADMITTED
 
     def limit_for_interval(self, limit: int) -> int:
@@ -148,24 +154,24 @@ class RateLimitTable:
         `limit` is per second, unless the setting `limit_per_interval` makes it per interval
         already.
         """
-        most = limit if self._is_limit_per_interval else limit * self._timer_interval_ms // 1_000
-        return most if most < _MAX_LIMIT else _MAX_LIMIT
+        allowed = limit if self._is_limit_per_interval else limit * self._timer_interval_ms // 1_000
+        return allowed if allowed < _MAX_LIMIT else _MAX_LIMIT
 
-    def _check_sliding_window(self, at: int, limit: int, algorithm: int, now_ms: int) -> int:
-        if self.recently_admitted_count(at, algorithm, now_ms) >= limit:
+    def _check_sliding_window(self, offset: int, limit: int, algorithm: int, now_ms: int) -> int:
+        if self.recently_admitted_count(offset, algorithm, now_ms) >= limit:
             return REJECTED
         if algorithm == _SECOND_ALGORITHM:
             epoch = (now_ms // min(self._slot_period_ms, _SECOND_ALGORITHM_SLOT_MS)) & _MASK32
         else:
             epoch = (now_ms // self._slot_period_ms) & _MASK32
-        counter_offset = at + _TIME_SLOT_COUNTS_OFFSET + 8 * (epoch % self._stored_slot_count)
+        counter_offset = offset + _TIME_SLOT_COUNTS_OFFSET + 8 * (epoch % self._stored_slot_count)
         self._increment_counter(counter_offset, epoch)
-        if self.recently_admitted_count(at, algorithm, now_ms) > limit:
+        if self.recently_admitted_count(offset, algorithm, now_ms) > limit:
             self._undo_increment(counter_offset, epoch)
             return REJECTED
         return ADMITTED
 
-    def _count_last_second(self, at: int, now_ms: int) -> int:
+    def _count_last_second(self, offset: int, now_ms: int) -> int:
         """Return the number of requests that a rate limit pipe admitted in the last second.
 
         The oldest time slot lies only partly within that second, so it is counted in proportion.
@@ -175,76 +181,80 @@ class RateLimitTable:
         epoch = now_ms // period
         oldest = (epoch - slots) & _MASK32
         before = self._read_counter(
-            at + _TIME_SLOT_COUNTS_OFFSET + 8 * (oldest % self._stored_slot_count), oldest
+            offset + _TIME_SLOT_COUNTS_OFFSET + 8 * (oldest % self._stored_slot_count), oldest
         )
         if before != 0:
             before = (before * (period - now_ms % period) + period - 1) // period
         span = slots - 1 + _MAX_EPOCH_SKEW
         return before + self.arena.sum_recent_counts(
-            at + _TIME_SLOT_COUNTS_OFFSET, self._stored_slot_count, (oldest + 1) & _MASK32, span
+            offset + _TIME_SLOT_COUNTS_OFFSET, self._stored_slot_count, (oldest + 1) & _MASK32, span
         )
 
-    def _check_taildrop(self, at: int, limit: int, now_ms: int) -> int:
+    def _check_taildrop(self, offset: int, limit: int, now_ms: int) -> int:
         epoch = now_ms // self._timer_interval_ms
-        if self._sliding_count(at + _ADMITTED_COUNTS_OFFSET, now_ms) >= limit:
+        if self._sliding_count(offset + _ADMITTED_COUNTS_OFFSET, now_ms) >= limit:
             return REJECTED
-        self._increment_interval(at + _ADMITTED_COUNTS_OFFSET, epoch)
-        if self._sliding_count(at + _ADMITTED_COUNTS_OFFSET, now_ms) > limit:
-            self._undo_increment(at + _ADMITTED_COUNTS_OFFSET + 8 * (epoch & 1), epoch & _MASK32)
+        self._increment_interval(offset + _ADMITTED_COUNTS_OFFSET, epoch)
+        if self._sliding_count(offset + _ADMITTED_COUNTS_OFFSET, now_ms) > limit:
+            self._undo_increment(
+                offset + _ADMITTED_COUNTS_OFFSET + 8 * (epoch & 1), epoch & _MASK32
+            )
             return REJECTED
         return ADMITTED
 
-    def _check_red(self, at: int, limit: int, now_ms: int) -> int:
+    def _check_red(self, offset: int, limit: int, now_ms: int) -> int:
         number = self._increment_interval(
-            at + _OFFERED_COUNTS_OFFSET, now_ms // self._timer_interval_ms
+            offset + _OFFERED_COUNTS_OFFSET, now_ms // self._timer_interval_ms
         )
-        offered = self._sliding_count(at + _OFFERED_COUNTS_OFFSET, now_ms)
+        offered = self._sliding_count(offset + _OFFERED_COUNTS_OFFSET, now_ms)
         if offered > limit and not is_sampled(number, limit, offered):
             return REJECTED
-        return self._check_taildrop(at, limit, now_ms)
+        return self._check_taildrop(offset, limit, now_ms)
 
-    def _should_drop_for_feedback(self, at: int, now_ms: int) -> bool:
+    def _should_drop_for_feedback(self, offset: int, now_ms: int) -> bool:
         number = self._increment_interval(
-            at + _OFFERED_COUNTS_OFFSET, now_ms // self._timer_interval_ms
+            offset + _OFFERED_COUNTS_OFFSET, now_ms // self._timer_interval_ms
         )
-        return is_sampled(number, self.arena.u32(at + _DROP_RATE_OFFSET), 10_000)
+        return is_sampled(number, self.arena.u32(offset + _DROP_RATE_OFFSET), 10_000)
 
     def _has_fresh_load_sample(self, now_ms: int) -> bool:
         sampled_at = self.arena.u64(_SAMPLE_TIME_OFFSET)
         return sampled_at != 0 and now_ms < sampled_at + _MAX_SAMPLE_AGE_MS
 
-    def recently_admitted_count(self, at: int, algorithm: int, now_ms: int) -> int:
-        """Return the number of requests this node recently admitted through the pipe at `at`."""
+    def recently_admitted_count(self, offset: int, algorithm: int, now_ms: int) -> int:
+        """Return the number of requests this node recently admitted through the pipe at
+        `offset`.
+        """
         if algorithm == _SBT:
             oldest = (now_ms // self._slot_period_ms - self._window_slot_count + 1) & _MASK32
             span = self._window_slot_count - 1 + _MAX_EPOCH_SKEW
             return self.arena.sum_recent_counts(
-                at + _TIME_SLOT_COUNTS_OFFSET, self._stored_slot_count, oldest, span
+                offset + _TIME_SLOT_COUNTS_OFFSET, self._stored_slot_count, oldest, span
             )
         if algorithm == _SECOND_ALGORITHM:
-            return self._count_last_second(at, now_ms)
-        return self._sliding_count(at + _ADMITTED_COUNTS_OFFSET, now_ms)
+            return self._count_last_second(offset, now_ms)
+        return self._sliding_count(offset + _ADMITTED_COUNTS_OFFSET, now_ms)
 
-    def _remaining_quota(self, at: int, limit: int, now_ms: int) -> int:
+    def _remaining_quota(self, offset: int, limit: int, now_ms: int) -> int:
         """Return how much of a cluster-wide rate limit is left for this node.
 
         This is `limit` minus the requests that peer nodes have admitted, but at least 0.
         """
-        remotes = self.arena.u32(at + _PEER_SLOTS_USED_OFFSET)
+        remotes = self.arena.u32(offset + _PEER_SLOTS_USED_OFFSET)
         if remotes == 0:
             return limit
-        taken = self._peer_count(at, now_ms)
+        taken = self._peer_count(offset, now_ms)
         return limit - taken if taken < limit else 0
 
-    def _peer_count(self, at: int, now_ms: int) -> int:
+    def _peer_count(self, offset: int, now_ms: int) -> int:
         """Return how many requests the peer nodes have recently admitted through a rate limit pipe.
 
-        `at` is the offset of the pipe's entry. Expired reports are ignored.
+        `offset` is the offset of the pipe's entry. Expired reports are ignored.
         """
         oldest = (now_ms // 100 - _PEER_COUNT_TTL_TENTHS) & _MASK32
         total = 0
-        for place in range(_MAX_PEERS_PER_PIPE):
-            word = self.arena.u64(at + _PEER_COUNTS_OFFSET + place * _PEER_COUNT_BYTES + 16)
+        for index in range(_MAX_PEERS_PER_PIPE):
+            word = self.arena.u64(offset + _PEER_COUNTS_OFFSET + index * _PEER_COUNT_BYTES + 16)
             if (
                 word != 0
                 and ((word >> 32) - oldest) & _MASK32 <= _PEER_COUNT_TTL_TENTHS + _MAX_EPOCH_SKEW
@@ -273,36 +283,36 @@ class RateLimitTable:
             previous, current, now_ms % self._timer_interval_ms, self._timer_interval_ms
         )
 
-    def _read_counter(self, at: int, epoch: int) -> int:
-        word = self.arena.u64(at)
+    def _read_counter(self, offset: int, epoch: int) -> int:
+        word = self.arena.u64(offset)
         return word & _MASK32 if ((word >> 32) - epoch) & _MASK32 <= _MAX_EPOCH_SKEW else 0
 
-    def _increment_counter(self, at: int, epoch: int) -> int:
+    def _increment_counter(self, offset: int, epoch: int) -> int:
         for _ in range(_MAX_CAS_ATTEMPTS):
-            word = self.arena.u64(at)
+            word = self.arena.u64(offset)
             current = ((word >> 32) - epoch) & _MASK32 <= _MAX_EPOCH_SKEW
             changed = word + 1 if current else (epoch << 32) | 1
-            if self.arena.compare_swap_u64(at, word, changed):
+            if self.arena.compare_swap_u64(offset, word, changed):
                 return changed & _MASK32
         raise LockTimeout(f"{self.arena.path}: too many concurrent changes to a counter")
 
-    def _undo_increment(self, at: int, epoch: int) -> int:
+    def _undo_increment(self, offset: int, epoch: int) -> int:
         for _ in range(_MAX_CAS_ATTEMPTS):
-            word = self.arena.u64(at)
+            word = self.arena.u64(offset)
             if word & _MASK32 == 0 or ((word >> 32) - epoch) & _MASK32 > _MAX_EPOCH_SKEW:
                 return 0
-            if self.arena.compare_swap_u64(at, word, word - 1):
+            if self.arena.compare_swap_u64(offset, word, word - 1):
                 return 0
         return 0  # the extra count expires with its slot
 
-    def _update_pipe_on_use(self, at: int, limit: int, algorithm: int, now_ms: int) -> int:
+    def _update_pipe_on_use(self, offset: int, limit: int, algorithm: int, now_ms: int) -> int:
         """Update a pipe's limit, algorithm and last-use time, writing only what has changed."""
-        if self.arena.u64(at + _LAST_USE_TIME_OFFSET) + _LAST_USE_RESOLUTION_MS <= now_ms:
-            self.arena.put_u64(at + _LAST_USE_TIME_OFFSET, now_ms)
-        if self.arena.u64(at + _LIMIT_OFFSET) != limit:
-            self.arena.put_u64(at + _LIMIT_OFFSET, limit)
-        if self.arena.u32(at + _ALGORITHM_OFFSET) != algorithm:
-            self.arena.put_u32(at + _ALGORITHM_OFFSET, algorithm)
+        if self.arena.u64(offset + _LAST_USE_TIME_OFFSET) + _LAST_USE_RESOLUTION_MS <= now_ms:
+            self.arena.put_u64(offset + _LAST_USE_TIME_OFFSET, now_ms)
+        if self.arena.u64(offset + _LIMIT_OFFSET) != limit:
+            self.arena.put_u64(offset + _LIMIT_OFFSET, limit)
+        if self.arena.u32(offset + _ALGORITHM_OFFSET) != algorithm:
+            self.arena.put_u32(offset + _ALGORITHM_OFFSET, algorithm)
         return 0
 
     # -- lookup, creation and removal ---------------------------------------------------------
@@ -320,24 +330,24 @@ class RateLimitTable:
 
     def _find_in_hash_index(self, name: bytes) -> int:
         hashed = hash64(name, self.seed)
-        mask = self.tags - 1
+        mask = self.hash_index - 1
         index = (hashed >> 32) & mask
         hashed &= _MASK32
-        for _ in range(self.tags):
+        for _ in range(self.hash_index):
             word = self.arena.u64(_HASH_INDEX_OFFSET + 8 * index)
             if word == 0:
                 return -1
             if word >> 32 == hashed and 0 < word & _MASK32 <= self.capacity:
-                at = self._entry_offset((word & _MASK32) - 1)
-                if self.arena.u32(at + _NAME_LENGTH_OFFSET) == len(name) and self.arena.equals(
-                    at + _NAME_OFFSET, name
+                offset = self._entry_offset((word & _MASK32) - 1)
+                if self.arena.u32(offset + _NAME_LENGTH_OFFSET) == len(name) and self.arena.equals(
+                    offset + _NAME_OFFSET, name
                 ):
                     return index
             index = (index + 1) & mask
         return -1
 
     def _entry_offset(self, entry_index: int) -> int:
-        return self.entries_offset + entry_index * self.stride
+        return self.entries_offset + entry_index * self.entry_bytes
 
     def _shorten_pipe_name(self, name: bytes) -> bytes:
         # Do not use the table's seed, because peer nodes identify the pipe by this name.
@@ -350,60 +360,60 @@ class RateLimitTable:
         if not self._lock():
             return 0
         try:
-            at = self.find_pipe_offset(name)
-            if at == 0:
+            offset = self.find_pipe_offset(name)
+            if offset == 0:
                 number = self._find_free_entry(now_ms)
                 if number >= 0:
-                    at = self._init_entry(number, name, limit, algorithm, now_ms)
-            return at
+                    offset = self._init_entry(number, name, limit, algorithm, now_ms)
+            return offset
         finally:
             self.arena.unlock(_LOCK_OFFSET)
 
     def _init_entry(
         self, entry_index: int, name: bytes, limit: int, algorithm: int, now_ms: int
     ) -> int:
-        at = self._entry_offset(entry_index)
-        self.arena.zero(at, self.stride)
-        self.arena.put_u32(at + _NAME_LENGTH_OFFSET, len(name))
-        self.arena.put(at + _NAME_OFFSET, name)
-        self.arena.put_u64(at + _LIMIT_OFFSET, limit)
-        self.arena.put_u32(at + _ALGORITHM_OFFSET, algorithm)
-        self.arena.put_u64(at + _LAST_USE_TIME_OFFSET, now_ms)
-        self.arena.put_u32(at, 1)
+        offset = self._entry_offset(entry_index)
+        self.arena.zero(offset, self.entry_bytes)
+        self.arena.put_u32(offset + _NAME_LENGTH_OFFSET, len(name))
+        self.arena.put(offset + _NAME_OFFSET, name)
+        self.arena.put_u64(offset + _LIMIT_OFFSET, limit)
+        self.arena.put_u32(offset + _ALGORITHM_OFFSET, algorithm)
+        self.arena.put_u64(offset + _LAST_USE_TIME_OFFSET, now_ms)
+        self.arena.put_u32(offset, 1)
         hashed = hash64(name, self.seed)
-        index = (hashed >> 32) & (self.tags - 1)
+        index = (hashed >> 32) & (self.hash_index - 1)
         while True:
             word = self.arena.u64(_HASH_INDEX_OFFSET + 8 * index)
             if word == 0 or word & _MASK32 == _DELETED_INDEX_MARKER:
                 break
-            index = (index + 1) & (self.tags - 1)
+            index = (index + 1) & (self.hash_index - 1)
         tag = (hashed & _MASK32) << 32 | (entry_index + 1)
         self.arena.put_u64(_HASH_INDEX_OFFSET + 8 * index, tag)  # commit point
         self.arena.put_u32(_PIPE_COUNT_OFFSET, self.arena.u32(_PIPE_COUNT_OFFSET) + 1)
-        return at
+        return offset
 
     def _find_free_entry(self, now_ms: int) -> int:
         """Return the index of an unused entry for a new rate limit pipe, or -1 if there is none.
 
         If the table is full, an idle pipe is evicted.
         """
-        rover = self.arena.u32(_NEXT_FREE_HINT_OFFSET)
+        hint = self.arena.u32(_NEXT_FREE_HINT_OFFSET)
         number = -1
         if self.arena.u32(_PIPE_COUNT_OFFSET) >= self.capacity:
             for step in range(min(_EVICTION_SCAN_ENTRIES, self.capacity)):
-                tried = (rover + step) % self.capacity
+                tried = (hint + step) % self.capacity
                 if self._is_idle(self._entry_offset(tried), now_ms, self._count_lifetime_ms):
                     self._remove_pipe(tried)
                     number = tried
                     break
             else:
                 self.arena.put_u32(
-                    _NEXT_FREE_HINT_OFFSET, (rover + _EVICTION_SCAN_ENTRIES) % self.capacity
+                    _NEXT_FREE_HINT_OFFSET, (hint + _EVICTION_SCAN_ENTRIES) % self.capacity
                 )
                 return -1
         else:
             for step in range(self.capacity):
-                tried = (rover + step) % self.capacity
+                tried = (hint + step) % self.capacity
                 if self.arena.u32(self._entry_offset(tried)) == 0:
                     number = tried
                     break
@@ -411,28 +421,28 @@ class RateLimitTable:
             self.arena.put_u32(_NEXT_FREE_HINT_OFFSET, (number + 1) % self.capacity)
         return number
 
-    def _is_idle(self, at: int, now_ms: int, min_idle_ms: int) -> bool:
-        if self.arena.u32(at) == 0 or self.arena.u32(at + _IS_PRECONFIGURED_OFFSET) != 0:
+    def _is_idle(self, offset: int, now_ms: int, min_idle_ms: int) -> bool:
+        if self.arena.u32(offset) == 0 or self.arena.u32(offset + _IS_PRECONFIGURED_OFFSET) != 0:
             return False
         return (
-            self.arena.u64(at + _LAST_USE_TIME_OFFSET) + _LAST_USE_RESOLUTION_MS + min_idle_ms
+            self.arena.u64(offset + _LAST_USE_TIME_OFFSET) + _LAST_USE_RESOLUTION_MS + min_idle_ms
             <= now_ms
         )
 
     def _remove_pipe(self, entry_index: int) -> int:
         """Remove the pipe in entry `entry_index`. The lock must be held."""
-        at = self._entry_offset(entry_index)
-        length = self.arena.u32(at + _NAME_LENGTH_OFFSET)
-        name = self.arena.copy(at + _NAME_OFFSET, min(length, _NAME_BYTES))
+        offset = self._entry_offset(entry_index)
+        length = self.arena.u32(offset + _NAME_LENGTH_OFFSET)
+        name = self.arena.copy(offset + _NAME_OFFSET, min(length, _NAME_BYTES))
         index = self._find_in_hash_index(name)
         if index >= 0:
             self.arena.put_u64(_HASH_INDEX_OFFSET + 8 * index, _DELETED_INDEX_MARKER)
             PipeHashIndex(
-                self.arena, self.tags, self.entries_offset, self.stride, self.seed
+                self.arena, self.hash_index, self.entries_offset, self.entry_bytes, self.seed
             ).clear_deletion_markers(index)
             # a corrupt count may be 0
             self.arena.put_u32(_PIPE_COUNT_OFFSET, max(self.arena.u32(_PIPE_COUNT_OFFSET), 1) - 1)
-        self.arena.put_u32(at, 0)
+        self.arena.put_u32(offset, 0)
         return 0
 
     def remove_idle_pipes(self, now_ms: int) -> int:
@@ -469,7 +479,7 @@ class RateLimitTable:
         live = 0
         for number in range(self.capacity):
             self.arena.put_u32(self._entry_offset(number), 0)
-        for index in range(self.tags):
+        for index in range(self.hash_index):
             number = self.arena.u64(_HASH_INDEX_OFFSET + 8 * index) & _MASK32
             if 0 < number <= self.capacity:
                 self.arena.put_u32(self._entry_offset(number - 1), 1)
@@ -480,7 +490,7 @@ class RateLimitTable:
     def all_pipe_offsets(self) -> list[int]:
         """Return the entry offsets of all pipes."""
         found = []
-        for index in range(self.tags):
+        for index in range(self.hash_index):
             number = self.arena.u64(_HASH_INDEX_OFFSET + 8 * index) & _MASK32
             if 0 < number <= self.capacity:
                 found.append(self._entry_offset(number - 1))
@@ -490,13 +500,13 @@ class RateLimitTable:
         """Return the entry offsets of the pipes that may have admitted requests recently."""
         found = []
         for number in range(self.capacity):
-            at = self._entry_offset(number)
-            used_at = self.arena.u64(at + _LAST_USE_TIME_OFFSET)
+            offset = self._entry_offset(number)
+            used_at = self.arena.u64(offset + _LAST_USE_TIME_OFFSET)
             if (
-                self.arena.u32(at)
+                self.arena.u32(offset)
                 and used_at + _LAST_USE_RESOLUTION_MS + self._count_lifetime_ms > now_ms
             ):
-                found.append(at)
+                found.append(offset)
         return found
 
     @property

@@ -6,17 +6,17 @@ from proxy.shm.arena cimport Arena
 
 cdef unsigned long long _MASK64
 
-cdef inline int _add_to_counter(Arena arena, size_t at, int64_t n) except -1:
+cdef inline int _add_to_counter(Arena arena, size_t offset, int64_t n) except -1:
     """Add `n` to one of this process's counters. The offset must be within the file."""
     if arena.base == NULL:
-        return arena.add_unshared_u64(at, n)  # raises, because the file is closed
-    (<uint64_t *>(arena.base + at))[0] += n
+        return arena.add_unshared_u64(offset, n)  # raises, because the file is closed
+    (<uint64_t *>(arena.base + offset))[0] += n
     return 0
 
 @cython.final
 cdef class Counters:
     cdef Arena _arena
-    cdef readonly size_t at
+    cdef readonly size_t offset
     cdef readonly uint32_t count
     cdef Counters _extension
 
@@ -33,13 +33,13 @@ cdef class ProcessTable:
     cdef readonly uint32_t rows
     cdef readonly uint32_t counter_count
     cdef readonly size_t counter_arrays_offset
-    cdef readonly size_t stride
+    cdef readonly size_t counter_row_bytes
     cdef public ProcessTable extension
 
-    @cython.locals(at="size_t")
+    @cython.locals(offset="size_t")
     cpdef int record_heartbeat(self, uint32_t row, uint64_t now) except -1
     cpdef Counters counters(self, uint32_t row)
-    @cython.locals(at="size_t", row="Py_ssize_t", summed="uint64_t", word="uint64_t")
+    @cython.locals(offset="size_t", row="Py_ssize_t", summed="uint64_t", word="uint64_t")
     cpdef int64_t counter_total(self, uint32_t counter) except? -1
     cdef ProcessTable _extension_for(self, uint32_t counter)
     cdef size_t _row_offset(self, uint32_t row) except 0

@@ -21,9 +21,9 @@ from proxy.shm.arena import Arena
 
 if not cython.compiled:
 
-    def _add_to_counter(arena: Arena, at: int, n: int) -> None:
-        """Add `n` to the counter at offset `at`, which only this process writes."""
-        arena.add_unshared_u64(at, n)
+    def _add_to_counter(arena: Arena, offset: int, n: int) -> None:
+        """Add `n` to the counter at `offset`, which only this process writes."""
+        arena.add_unshared_u64(offset, n)
 
 
 _MASK64 = 0xFFFFFFFFFFFFFFFF  # Cython would compile a literal this large to a Python int
@@ -68,10 +68,10 @@ class Counters:
     """
 
     def __init__(
-        self, arena: Arena, at: int, count: int, extension: Counters | None = None
+        self, arena: Arena, offset: int, count: int, extension: Counters | None = None
     ) -> None:
         self._arena = arena
-        self.at = at
+        self.offset = offset
         self.count = count
         self._extension = extension
 
@@ -79,21 +79,21 @@ class Counters:
         """Add `n`, which may be negative, to a counter."""
         if counter >= self.count:
             return self._extension_for(counter).add(counter - self.count, n)
-        _add_to_counter(self._arena, self.at + 8 * counter, n)
+        _add_to_counter(self._arena, self.offset + 8 * counter, n)
         return 0
 
     def get(self, counter: int) -> int:
         """Return this process's value of a counter."""
         if counter >= self.count:
             return self._extension_for(counter).get(counter - self.count)
-        word = self._arena.u64(self.at + 8 * counter)
+        word = self._arena.u64(self.offset + 8 * counter)
         return word if word < 0x8000000000000000 else word - 0x10000000000000000
 
     def set(self, counter: int, value: int) -> int:
         """Set the value of a gauge."""
         if counter >= self.count:
             return self._extension_for(counter).set(counter - self.count, value)
-        self._arena.put_u64(self.at + 8 * counter, value & _MASK64)
+        self._arena.put_u64(self.offset + 8 * counter, value & _MASK64)
         return 0
 
     def _extension_for(self, counter: int) -> Counters:
@@ -109,7 +109,7 @@ class ProcessTable:
         self.arena = arena
         self.rows = rows
         self.counter_count = counters
-        self.stride = (
+        self.counter_row_bytes = (
             (8 * counters + layout.CACHE_LINE_BYTES - 1)
             // layout.CACHE_LINE_BYTES
             * layout.CACHE_LINE_BYTES
@@ -144,7 +144,8 @@ class ProcessTable:
         header = layout.read_header(arena, KIND, LAYOUT)
         slots = ProcessTable(arena, header.geometry[0], header.geometry[1])
         layout.raise_if_header_mismatch(
-            arena, slots.counter_arrays_offset + (slots.rows + 1) * slots.stride != arena.size
+            arena,
+            slots.counter_arrays_offset + (slots.rows + 1) * slots.counter_row_bytes != arena.size,
         )
         return slots
 
@@ -161,20 +162,24 @@ class ProcessTable:
 
         The row's statistics counters continue from the values of the previous process.
         """
-        at = self._row_offset(row)
+        offset = self._row_offset(row)
         self.set_version(row, version, program_directory)
         name = role.encode()[:_ROLE_BYTES].ljust(_ROLE_BYTES, b"\0")
-        self.arena.put(at + _ROLE_OFFSET, name)
-        self.arena.put_u64(at + _START_TIME_OFFSET, started_at)
-        self.arena.put_u64(at + _HEARTBEAT_OFFSET, started_at)
-        self.arena.put_u32(at + _START_COUNT_OFFSET, self.arena.u32(at + _START_COUNT_OFFSET) + 1)
-        self.arena.put_u32(at + _PID_OFFSET, pid)
+        self.arena.put(offset + _ROLE_OFFSET, name)
+        self.arena.put_u64(offset + _START_TIME_OFFSET, started_at)
+        self.arena.put_u64(offset + _HEARTBEAT_OFFSET, started_at)
+        self.arena.put_u32(
+            offset + _START_COUNT_OFFSET, self.arena.u32(offset + _START_COUNT_OFFSET) + 1
+        )
+        self.arena.put_u32(offset + _PID_OFFSET, pid)
 
     def set_version(self, row: int, version: str, program_directory: str = "") -> None:
         """Store the program version and directory of a row's process."""
         text = version.encode()[:_VERSION_BYTES].ljust(_VERSION_BYTES, b"\0")
-        place = program_directory.encode()[-_PROGRAM_DIR_BYTES:].ljust(_PROGRAM_DIR_BYTES, b"\0")
-        self.arena.put(self._row_offset(row) + _VERSION_OFFSET, text + place)
+        directory_bytes = program_directory.encode()[-_PROGRAM_DIR_BYTES:].ljust(
+            _PROGRAM_DIR_BYTES, b"\0"
+        )
+        self.arena.put(self._row_offset(row) + _VERSION_OFFSET, text + directory_bytes)
 
     def release_row(self, row: int) -> None:
         """Mark a row as free after its process has exited."""
@@ -182,26 +187,26 @@ class ProcessTable:
 
     def record_heartbeat(self, row: int, now: int) -> int:
         """Record that the row's process was alive at `now`."""
-        at = self._row_offset(row)
-        self.arena.put_u64(at + _HEARTBEAT_OFFSET, now)
+        offset = self._row_offset(row)
+        self.arena.put_u64(offset + _HEARTBEAT_OFFSET, now)
         return 0
 
     def read_row(self, row: int) -> ProcessRow:
         """Return a snapshot of one row."""
-        at = self._row_offset(row)
+        offset = self._row_offset(row)
         return ProcessRow(
             row=row,
-            pid=self.arena.u32(at + _PID_OFFSET),
-            role=self._read_string(at + _ROLE_OFFSET, _ROLE_BYTES),
-            started_at=self.arena.u64(at + _START_TIME_OFFSET),
-            last_heartbeat_at=self.arena.u64(at + _HEARTBEAT_OFFSET),
-            start_count=self.arena.u32(at + _START_COUNT_OFFSET),
-            version=self._read_string(at + _VERSION_OFFSET, _VERSION_BYTES),
-            program_directory=self._read_string(at + _PROGRAM_DIR_OFFSET, _PROGRAM_DIR_BYTES),
+            pid=self.arena.u32(offset + _PID_OFFSET),
+            role=self._read_string(offset + _ROLE_OFFSET, _ROLE_BYTES),
+            started_at=self.arena.u64(offset + _START_TIME_OFFSET),
+            last_heartbeat_at=self.arena.u64(offset + _HEARTBEAT_OFFSET),
+            start_count=self.arena.u32(offset + _START_COUNT_OFFSET),
+            version=self._read_string(offset + _VERSION_OFFSET, _VERSION_BYTES),
+            program_directory=self._read_string(offset + _PROGRAM_DIR_OFFSET, _PROGRAM_DIR_BYTES),
         )
 
-    def _read_string(self, at: int, length: int) -> str:
-        return self.arena.copy(at, length).rstrip(b"\0").decode("utf-8", "replace")
+    def _read_string(self, offset: int, length: int) -> str:
+        return self.arena.copy(offset, length).rstrip(b"\0").decode("utf-8", "replace")
 
     def occupied_rows(self) -> list[ProcessRow]:
         """Return the rows that are held by a process."""
@@ -221,8 +226,8 @@ class ProcessTable:
         """
         self._row_offset(row)
         further = None if self.extension is None else self.extension.counters(row)
-        at = self.counter_arrays_offset + (row + 1) * self.stride
-        return Counters(self.arena, at, self.counter_count, further)
+        offset = self.counter_arrays_offset + (row + 1) * self.counter_row_bytes
+        return Counters(self.arena, offset, self.counter_count, further)
 
     @property
     def column_count(self) -> int:
@@ -233,12 +238,12 @@ class ProcessTable:
         """Return the sum of a counter over all rows since its last reset."""
         if counter >= self.counter_count:
             return self._extension_for(counter).counter_total(counter - self.counter_count)
-        at = self.counter_arrays_offset + 8 * counter
+        offset = self.counter_arrays_offset + 8 * counter
         summed = 0
         for row in range(self.rows):
-            word = self.arena.u64(at + (row + 1) * self.stride)
+            word = self.arena.u64(offset + (row + 1) * self.counter_row_bytes)
             summed += word
-        summed = (summed - self.arena.u64(at)) & _MASK64
+        summed = (summed - self.arena.u64(offset)) & _MASK64
         return summed if summed < 0x8000000000000000 else summed - 0x10000000000000000
 
     def counter_totals(self, count: int | None = None) -> list[int]:
@@ -254,8 +259,8 @@ class ProcessTable:
         if counter >= self.counter_count:
             self._extension_for(counter).reset_counter(counter - self.counter_count)
             return
-        at = self.counter_arrays_offset + 8 * counter
-        self.arena.add_u64(at, self.counter_total(counter))
+        offset = self.counter_arrays_offset + 8 * counter
+        self.arena.add_u64(offset, self.counter_total(counter))
 
     def _extension_for(self, counter: int) -> ProcessTable:
         if self.extension is None:

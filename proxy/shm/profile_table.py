@@ -170,17 +170,17 @@ class ProfileTable:
                 if count == 0:
                     return True
                 group = self._create_group(key, hash32)
-            at = self._find_peer_slot(self.groups_offset + group * _GROUP_BYTES, node, now)
-            if at == 0:
+            offset = self._find_peer_slot(self.groups_offset + group * _GROUP_BYTES, node, now)
+            if offset == 0:
                 return False
-            if self.arena.u32(at) == node and self.arena.u32(at + 4) > incarnation:
+            if self.arena.u32(offset) == node and self.arena.u32(offset + 4) > incarnation:
                 return False  # sent before that node's last restart
-            if self.arena.u32(at) != node or self.arena.u32(at + 4) != incarnation:
-                self.arena.put_u32(at + 12, 0)
-                self.arena.put_u32(at, node)
-                self.arena.put_u32(at + 4, incarnation)
-            self.arena.put_u32(at + 8, count)
-            self.arena.put_u32(at + 12, expires_at if count else 0)  # commit point
+            if self.arena.u32(offset) != node or self.arena.u32(offset + 4) != incarnation:
+                self.arena.put_u32(offset + 12, 0)
+                self.arena.put_u32(offset, node)
+                self.arena.put_u32(offset + 4, incarnation)
+            self.arena.put_u32(offset + 8, count)
+            self.arena.put_u32(offset + 12, expires_at if count else 0)  # commit point
             if count == 0:
                 self._release_if_empty(group, now)
             return True
@@ -236,11 +236,15 @@ class ProfileTable:
 
     def list_members(self, key: bytes) -> list[bytes]:
         """Return the IDs of this node's dialogs in a dialog profile with one value (`key`)."""
-        return [self.arena.copy(at + _DIALOG_ID_OFFSET, 16) for at in self._member_offsets(key)]
+        return [
+            self.arena.copy(offset + _DIALOG_ID_OFFSET, 16) for offset in self._member_offsets(key)
+        ]
 
     def list_dialog_hashes(self, key: bytes) -> list[int]:
         """Return the dialog table hashes of the local dialogs in one profile value (`key`)."""
-        return [self.arena.u32(at + _DIALOG_HASH_OFFSET) for at in self._member_offsets(key)]
+        return [
+            self.arena.u32(offset + _DIALOG_HASH_OFFSET) for offset in self._member_offsets(key)
+        ]
 
     def scan_members(
         self, cursor: int, limit: int
@@ -255,16 +259,16 @@ class ProfileTable:
         member = cursor
         end = min(cursor + limit * _SCAN_SLOTS_PER_MEMBER, self.members)
         while member < end and len(found) < limit:
-            at = self.members_offset + member * _MEMBER_SLOT_BYTES
-            owner = self.arena.u32(at + _MEMBER_GROUP_OFFSET)
+            offset = self.members_offset + member * _MEMBER_SLOT_BYTES
+            owner = self.arena.u32(offset + _MEMBER_GROUP_OFFSET)
             if owner & _SLOT_RESERVED_BIT:
                 found.append((member, b"", b"", 0, 0))
             elif 0 < owner <= self.groups:
                 key = self._read_profile_key(self.groups_offset + (owner - 1) * _GROUP_BYTES)
-                did = self.arena.copy(at + _DIALOG_ID_OFFSET, 16)
-                dialog_hash = self.arena.u32(at + _DIALOG_HASH_OFFSET)
+                did = self.arena.copy(offset + _DIALOG_ID_OFFSET, 16)
+                dialog_hash = self.arena.u32(offset + _DIALOG_HASH_OFFSET)
                 found.append(
-                    (member, key, did, dialog_hash, self.arena.u32(at + _JOIN_TIME_OFFSET))
+                    (member, key, did, dialog_hash, self.arena.u32(offset + _JOIN_TIME_OFFSET))
                 )
             member += 1
         return found, member if member < self.members else 0
@@ -283,10 +287,10 @@ class ProfileTable:
         end = min(cursor + limit, self.groups)
         while group < end:
             if self.arena.u32(_GROUP_INDEX_OFFSET + 4 * group):
-                at = self.groups_offset + group * _GROUP_BYTES
-                if self.arena.u32(at + _KEY_LENGTH_OFFSET) == 0 or (
-                    self.arena.u32(at + _DIALOG_COUNT_OFFSET) == 0
-                    and self._peer_count(at, now) == 0
+                offset = self.groups_offset + group * _GROUP_BYTES
+                if self.arena.u32(offset + _KEY_LENGTH_OFFSET) == 0 or (
+                    self.arena.u32(offset + _DIALOG_COUNT_OFFSET) == 0
+                    and self._peer_count(offset, now) == 0
                 ):
                     self._free_group_if_empty(group, now)
             group += 1
@@ -310,8 +314,8 @@ class ProfileTable:
 
         Return True if the slot was freed.
         """
-        at = self.members_offset + member * _MEMBER_SLOT_BYTES
-        owner = self.arena.u32(at + _MEMBER_GROUP_OFFSET)
+        offset = self.members_offset + member * _MEMBER_SLOT_BYTES
+        owner = self.arena.u32(offset + _MEMBER_GROUP_OFFSET)
         if owner & _SLOT_RESERVED_BIT == 0:
             return False
         group = (owner & ~_SLOT_RESERVED_BIT) - 1
@@ -321,8 +325,8 @@ class ProfileTable:
         try:
             # A live claimer would hold this lock. If the group was reassigned, the claimer is dead
             # too.
-            if self.arena.u32(at + _MEMBER_GROUP_OFFSET) == owner:
-                self.arena.put_u32(at + _MEMBER_GROUP_OFFSET, 0)
+            if self.arena.u32(offset + _MEMBER_GROUP_OFFSET) == owner:
+                self.arena.put_u32(offset + _MEMBER_GROUP_OFFSET, 0)
                 return True
             return False
         finally:
@@ -355,11 +359,11 @@ class ProfileTable:
 
         If the previous holder crashed, its unfinished update is repaired first.
         """
-        at = _LOCK_STRIPES_OFFSET + (hash32 & (_LOCK_STRIPE_COUNT - 1)) * _CACHE_LINE_BYTES
-        if self.arena.lock(at):
-            self._repair_stripe(at)
-            self.arena.mark_consistent(at)
-        return at
+        offset = _LOCK_STRIPES_OFFSET + (hash32 & (_LOCK_STRIPE_COUNT - 1)) * _CACHE_LINE_BYTES
+        if self.arena.lock(offset):
+            self._repair_stripe(offset)
+            self.arena.mark_consistent(offset)
+        return offset
 
     def _repair_stripe(self, stripe_at: int) -> int:
         op = self.arena.u32(stripe_at + _INTENT_OP_OFFSET)
@@ -367,15 +371,15 @@ class ProfileTable:
             return 0
         group = self.arena.u32(stripe_at + _INTENT_GROUP_OFFSET)
         before = self.arena.u32(stripe_at + _INTENT_OLD_COUNT_OFFSET)
-        at = (
+        offset = (
             self.members_offset
             + self.arena.u32(stripe_at + _INTENT_MEMBER_OFFSET) * _MEMBER_SLOT_BYTES
         )
-        owner = self.arena.u32(at + _MEMBER_GROUP_OFFSET)
+        owner = self.arena.u32(offset + _MEMBER_GROUP_OFFSET)
         is_member = owner == group + 1
         if op == _OP_ADD_DIALOG:
             if owner == _SLOT_RESERVED_BIT | (group + 1):
-                self.arena.put_u32(at + _MEMBER_GROUP_OFFSET, 0)
+                self.arena.put_u32(offset + _MEMBER_GROUP_OFFSET, 0)
             count = before + is_member
         else:
             count = before - (not is_member)
@@ -418,9 +422,9 @@ class ProfileTable:
         if group < 0:
             return found
         for member in range(self.members):
-            at = self.members_offset + member * _MEMBER_SLOT_BYTES
-            if self.arena.u32(at + _MEMBER_GROUP_OFFSET) == group + 1:
-                found.append(at)
+            offset = self.members_offset + member * _MEMBER_SLOT_BYTES
+            if self.arena.u32(offset + _MEMBER_GROUP_OFFSET) == group + 1:
+                found.append(offset)
         return found
 
     def _find_group(self, key: bytes, hash32: int) -> int:
@@ -442,11 +446,11 @@ class ProfileTable:
 
     def _is_group(self, group: int, key: bytes, hash32: int) -> bool:
         """Return True if the entry at the index `group` is that of `key`."""
-        at = self.groups_offset + group * _GROUP_BYTES
+        offset = self.groups_offset + group * _GROUP_BYTES
         return (
             self.arena.u32(_GROUP_INDEX_OFFSET + 4 * group) == hash32
-            and self.arena.u32(at + _KEY_LENGTH_OFFSET) == len(key)
-            and self.arena.equals(at + _PROFILE_KEY_OFFSET, key)
+            and self.arena.u32(offset + _KEY_LENGTH_OFFSET) == len(key)
+            and self.arena.equals(offset + _PROFILE_KEY_OFFSET, key)
         )
 
     def _create_group(self, key: bytes, hash32: int) -> int:
@@ -460,14 +464,14 @@ class ProfileTable:
         for step in range(_MAX_GROUP_PROBES):
             group = (hash32 + step) & mask
             if self.arena.compare_swap_u32(_GROUP_INDEX_OFFSET + 4 * group, 0, hash32):
-                at = self.groups_offset + group * _GROUP_BYTES
+                offset = self.groups_offset + group * _GROUP_BYTES
                 self.arena.put_u32(
-                    at + _GROUP_GENERATION_OFFSET,
-                    (self.arena.u32(at + _GROUP_GENERATION_OFFSET) + 1) & _MASK32,
+                    offset + _GROUP_GENERATION_OFFSET,
+                    (self.arena.u32(offset + _GROUP_GENERATION_OFFSET) + 1) & _MASK32,
                 )
-                self.arena.zero(at + _DIALOG_COUNT_OFFSET, _GROUP_BYTES - _DIALOG_COUNT_OFFSET)
-                self.arena.put(at + _PROFILE_KEY_OFFSET, key)
-                self.arena.put_u32(at + _KEY_LENGTH_OFFSET, len(key))  # commit point
+                self.arena.zero(offset + _DIALOG_COUNT_OFFSET, _GROUP_BYTES - _DIALOG_COUNT_OFFSET)
+                self.arena.put(offset + _PROFILE_KEY_OFFSET, key)
+                self.arena.put_u32(offset + _KEY_LENGTH_OFFSET, len(key))  # commit point
                 return group
         raise TableFull(f"{self.arena.path} has no room for one more value of a profile")
 
@@ -476,12 +480,12 @@ class ProfileTable:
 
         Return True if it was freed. The lock for the entry must be held.
         """
-        at = self.groups_offset + group * _GROUP_BYTES
-        if self.arena.u32(at + _KEY_LENGTH_OFFSET) and (
-            self.arena.u32(at + _DIALOG_COUNT_OFFSET) or self._peer_count(at, now)
+        offset = self.groups_offset + group * _GROUP_BYTES
+        if self.arena.u32(offset + _KEY_LENGTH_OFFSET) and (
+            self.arena.u32(offset + _DIALOG_COUNT_OFFSET) or self._peer_count(offset, now)
         ):
             return False
-        self.arena.put_u32(at + _KEY_LENGTH_OFFSET, 0)
+        self.arena.put_u32(offset + _KEY_LENGTH_OFFSET, 0)
         self.arena.put_u32(_GROUP_INDEX_OFFSET + 4 * group, 0)
         return True
 
@@ -496,10 +500,10 @@ class ProfileTable:
         first = hash64(did, self.seed ^ group)
         for step in range(_MAX_MEMBER_PROBES):
             member = (first + step) & mask
-            at = self.members_offset + member * _MEMBER_SLOT_BYTES + _MEMBER_GROUP_OFFSET
+            offset = self.members_offset + member * _MEMBER_SLOT_BYTES + _MEMBER_GROUP_OFFSET
             # Read first: a read fault maps the neighbouring pages too, and a write fault does not.
-            if self.arena.u32(at) == 0 and self.arena.compare_swap_u32(
-                at, 0, _SLOT_RESERVED_BIT | (group + 1)
+            if self.arena.u32(offset) == 0 and self.arena.compare_swap_u32(
+                offset, 0, _SLOT_RESERVED_BIT | (group + 1)
             ):
                 return member
         raise TableFull(f"{self.arena.path} has no room for one more member")
@@ -510,9 +514,9 @@ class ProfileTable:
         first = hash64(did, self.seed ^ group)
         for step in range(_MAX_MEMBER_PROBES):
             member = (first + step) & mask
-            at = self.members_offset + member * _MEMBER_SLOT_BYTES
-            if self.arena.u32(at + _MEMBER_GROUP_OFFSET) == group + 1 and self.arena.equals(
-                at + _DIALOG_ID_OFFSET, did
+            offset = self.members_offset + member * _MEMBER_SLOT_BYTES
+            if self.arena.u32(offset + _MEMBER_GROUP_OFFSET) == group + 1 and self.arena.equals(
+                offset + _DIALOG_ID_OFFSET, did
             ):
                 return member
         return -1
@@ -523,11 +527,12 @@ class ProfileTable:
         Expired reports are ignored.
         """
         total = 0
-        at = group_at + _PEER_COUNTS_OFFSET
-        while at < group_at + _GROUP_BYTES:  # a range with a variable step would not be compiled
-            if self.arena.u32(at + 12) > now:
-                total += self.arena.u32(at + 8)
-            at += _PEER_COUNT_BYTES
+        offset = group_at + _PEER_COUNTS_OFFSET
+        # a range with a variable step would not be compiled
+        while offset < group_at + _GROUP_BYTES:
+            if self.arena.u32(offset + 12) > now:
+                total += self.arena.u32(offset + 8)
+            offset += _PEER_COUNT_BYTES
         return total
 
     def _find_peer_slot(self, group_at: int, node: int, now: int) -> int:
@@ -536,11 +541,13 @@ class ProfileTable:
         Return 0 if all seven slots hold unexpired counts of other nodes.
         """
         free = 0
-        for at in range(group_at + _PEER_COUNTS_OFFSET, group_at + _GROUP_BYTES, _PEER_COUNT_BYTES):
-            if self.arena.u32(at) == node:
-                return at
-            if self.arena.u32(at + 12) <= now:
-                free = at
+        for offset in range(
+            group_at + _PEER_COUNTS_OFFSET, group_at + _GROUP_BYTES, _PEER_COUNT_BYTES
+        ):
+            if self.arena.u32(offset) == node:
+                return offset
+            if self.arena.u32(offset + 12) <= now:
+                free = offset
         return free
 
     def _read_profile_key(self, group_at: int) -> bytes:

@@ -50,13 +50,15 @@ def reclaim_leaked_slots(table: SharedHashTable, budget: int = 1000) -> int:
         size_class = slabs.page_size_class(page)
         if size_class >= 0:
             size = slabs.class_slot_size(size_class)
-            at = slabs.pages_offset + page * _PAGE_BYTES
-            end = at + _PAGE_BYTES
-            while at + size <= end:
-                if arena.u32(at + _SLOT_STATE_OFFSET) != _SLOT_FREE and _free_if_leaked(table, at):
+            offset = slabs.pages_offset + page * _PAGE_BYTES
+            end = offset + _PAGE_BYTES
+            while offset + size <= end:
+                if arena.u32(offset + _SLOT_STATE_OFFSET) != _SLOT_FREE and _free_if_leaked(
+                    table, offset
+                ):
                     found += 1
                 seen += 1
-                at += size
+                offset += size
         page += 1
         if page == slabs.page_count:
             page = 0
@@ -75,8 +77,8 @@ def recover_abandoned_locks(table: SharedHashTable) -> int:
             if table.slabs.recover_abandoned_free_list(size_class, free_list):
                 recovered += 1
     for stripe in range(table.stripe_mask + 1):
-        at = table.stripes_offset + stripe * _CACHE_LINE_BYTES
-        got = table.arena.try_lock(at)
+        offset = table.stripes_offset + stripe * _CACHE_LINE_BYTES
+        got = table.arena.try_lock(offset)
         if got == _LOCK_BUSY:
             continue
         try:
@@ -84,18 +86,18 @@ def recover_abandoned_locks(table: SharedHashTable) -> int:
                 table.recover_stripe(stripe)
                 recovered += 1
         finally:
-            table.arena.unlock(at)
+            table.arena.unlock(offset)
     return recovered
 
 
-def _free_if_leaked(table: SharedHashTable, at: int) -> bool:
+def _free_if_leaked(table: SharedHashTable, offset: int) -> bool:
     """Free a table slot if a crashed writer has leaked it, and return True if it was freed.
 
     A slot is leaked if it is neither free nor in a hash chain. This is verified while holding the
     lock of the slot's bucket.
     """
-    hash32 = table.arena.u32(at + _SLOT_HASH_OFFSET)
-    if _is_in_hash_chain(table, at, hash32):
+    hash32 = table.arena.u32(offset + _SLOT_HASH_OFFSET)
+    if _is_in_hash_chain(table, offset, hash32):
         return False
     stripe = hash32 & table.stripe_mask
     try:
@@ -104,33 +106,38 @@ def _free_if_leaked(table: SharedHashTable, at: int) -> bool:
         return False
     try:
         if (
-            table.arena.u32(at + _SLOT_STATE_OFFSET) == _SLOT_FREE
-            or table.arena.u32(at + _SLOT_HASH_OFFSET) != hash32
-            or _is_in_hash_chain(table, at, hash32)
+            table.arena.u32(offset + _SLOT_STATE_OFFSET) == _SLOT_FREE
+            or table.arena.u32(offset + _SLOT_HASH_OFFSET) != hash32
+            or _is_in_hash_chain(table, offset, hash32)
         ):
             return False
-        return table.free_unlinked_slot(at, hash32)
+        return table.free_unlinked_slot(offset, hash32)
     finally:
         table.arena.unlock(table.stripe_lock_offset(hash32))
 
 
-def _is_in_hash_chain(table: SharedHashTable, at: int, hash32: int) -> bool:
-    here = table.slabs.follow_link(table.bucket_head_offset(hash32))
+def _is_in_hash_chain(table: SharedHashTable, offset: int, hash32: int) -> bool:
+    slot_offset = table.slabs.follow_link(table.bucket_head_offset(hash32))
     steps = 0
-    while here != 0 and here != at and steps < _MAX_CHAIN_LENGTH and table.slabs.slot_size(here):
-        here = table.slabs.follow_link(here + _SLOT_NEXT_OFFSET)
+    while (
+        slot_offset != 0
+        and slot_offset != offset
+        and steps < _MAX_CHAIN_LENGTH
+        and table.slabs.slot_size(slot_offset)
+    ):
+        slot_offset = table.slabs.follow_link(slot_offset + _SLOT_NEXT_OFFSET)
         steps += 1
-    return here == at
+    return slot_offset == offset
 
 
-def _is_slot_accounted_for(table: SharedHashTable, at: int) -> bool:
-    hash32 = table.arena.u32(at + _SLOT_HASH_OFFSET)
+def _is_slot_accounted_for(table: SharedHashTable, offset: int) -> bool:
+    hash32 = table.arena.u32(offset + _SLOT_HASH_OFFSET)
     table.lock_stripe(hash32 & table.stripe_mask)
     try:
         return (
-            table.arena.u32(at + _SLOT_STATE_OFFSET) == _SLOT_FREE
-            or table.arena.u32(at + _SLOT_HASH_OFFSET) != hash32
-            or _is_in_hash_chain(table, at, hash32)
+            table.arena.u32(offset + _SLOT_STATE_OFFSET) == _SLOT_FREE
+            or table.arena.u32(offset + _SLOT_HASH_OFFSET) != hash32
+            or _is_in_hash_chain(table, offset, hash32)
         )
     finally:
         table.arena.unlock(table.stripe_lock_offset(hash32))
@@ -221,10 +228,10 @@ def _check_hash_chain(
     units = 0
     steps = 0
     keys = set()
-    at = table.slabs.follow_link(table.bucket_head_offset(bucket))
-    while at != 0:
-        if not table.is_valid_record(at, bucket):
-            errors.append(f"bucket {bucket}: the record at {at} is damaged")
+    offset = table.slabs.follow_link(table.bucket_head_offset(bucket))
+    while offset != 0:
+        if not table.is_valid_record(offset, bucket):
+            errors.append(f"bucket {bucket}: the record at {offset} is damaged")
             break
         if (
             steps > _MAX_CHAIN_LENGTH
@@ -232,14 +239,14 @@ def _check_hash_chain(
             errors.append(f"bucket {bucket}: its chain has a loop")
             break
         steps += 1
-        slot_marks[at >> 5] = 1
-        key = table.read_slot_key(at)
+        slot_marks[offset >> 5] = 1
+        key = table.read_slot_key(offset)
         if key in keys:
             errors.append(f"bucket {bucket}: two records have the key {key!r}")
         keys.add(key)
         records += 1
-        units += table.arena.u32(at + _SLOT_GAUGE_OFFSET)
-        at = table.slabs.follow_link(at + _SLOT_NEXT_OFFSET)
+        units += table.arena.u32(offset + _SLOT_GAUGE_OFFSET)
+        offset = table.slabs.follow_link(offset + _SLOT_NEXT_OFFSET)
     return records, units
 
 
@@ -256,20 +263,20 @@ def _check_free_lists(
             if take_locks:
                 slabs.lock_free_list(size_class, free_list)
             try:
-                at = slabs.follow_link(lock_at + _LOCK_BYTES)
-                while at != 0:
+                offset = slabs.follow_link(lock_at + _LOCK_BYTES)
+                while offset != 0:
                     if (
-                        slabs.slot_size(at) != size
-                        or arena.u32(at + _SLOT_STATE_OFFSET) != _SLOT_FREE
+                        slabs.slot_size(offset) != size
+                        or arena.u32(offset + _SLOT_STATE_OFFSET) != _SLOT_FREE
                     ):
-                        errors.append(f"a free list of {size} leads to {at}, which is not free")
+                        errors.append(f"a free list of {size} leads to {offset}, which is not free")
                         break
-                    if slot_marks[at >> 5] == 2:
-                        errors.append(f"the slot at {at} is free twice")
+                    if slot_marks[offset >> 5] == 2:
+                        errors.append(f"the slot at {offset} is free twice")
                         break
-                    slot_marks[at >> 5] = 2
+                    slot_marks[offset >> 5] = 2
                     free += 1
-                    at = slabs.follow_link(at + _SLOT_NEXT_OFFSET)
+                    offset = slabs.follow_link(offset + _SLOT_NEXT_OFFSET)
             finally:
                 if take_locks:
                     arena.unlock(lock_at)
@@ -292,11 +299,13 @@ def _count_leaked_slots(
         if size_class < 0:
             continue
         size = slabs.class_slot_size(size_class)
-        at = slabs.pages_offset + page * _PAGE_BYTES
-        end = at + _PAGE_BYTES
-        while at + size <= end:
+        offset = slabs.pages_offset + page * _PAGE_BYTES
+        end = offset + _PAGE_BYTES
+        while offset + size <= end:
             slots += 1
-            if not slot_marks[at >> 5] and not (take_locks and _is_slot_accounted_for(table, at)):
+            if not slot_marks[offset >> 5] and not (
+                take_locks and _is_slot_accounted_for(table, offset)
+            ):
                 leaked += 1
-            at += size
+            offset += size
     return slots, leaked

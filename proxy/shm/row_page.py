@@ -65,12 +65,12 @@ class SharedRowLists:
         layout.raise_if_header_mismatch(arena, page._list_offset(page.list_count) != arena.size)
         return page
 
-    def generation(self, number: int) -> int:
-        """Return the version of the row list with the index `number`.
+    def generation(self, list_index: int) -> int:
+        """Return the version of the row list with the index `list_index`.
 
         The version changes whenever the rows are replaced. It is 0 if they were never stored.
         """
-        return self.arena.u32(self._list_offset(number) + _LIST_GENERATION_OFFSET)
+        return self.arena.u32(self._list_offset(list_index) + _LIST_GENERATION_OFFSET)
 
     def publish_rows(self, list_index: int, rows: Rows) -> None:
         """Replace the shared copy of a database table (the list at index `list_index`).
@@ -86,18 +86,18 @@ class SharedRowLists:
                 f"{self.arena.path}: a list of {len(data)} bytes exceeds the limit of "
                 f"{self.max_list_bytes}"
             )
-        at = self._list_offset(list_index)
-        if self.arena.lock(at):
-            self.arena.mark_consistent(at)  # no repair needed: the generation is stored last
+        offset = self._list_offset(list_index)
+        if self.arena.lock(offset):
+            self.arena.mark_consistent(offset)  # no repair needed: the generation is stored last
         try:
-            generation = self.arena.u32(at + _LIST_GENERATION_OFFSET) % 0xFFFF_FFFE + 1
-            half = self._buffer_offset(at, generation)
+            generation = self.arena.u32(offset + _LIST_GENERATION_OFFSET) % 0xFFFF_FFFE + 1
+            half = self._buffer_offset(offset, generation)
             self.arena.put_u32(half, len(data))
             self.arena.put(half + _BUFFER_HEADER_BYTES, data)
             self.arena.put_u64(half + 8, hash64(data, generation))
-            self.arena.put_u32(at + _LIST_GENERATION_OFFSET, generation)  # commit point
+            self.arena.put_u32(offset + _LIST_GENERATION_OFFSET, generation)  # commit point
         finally:
-            self.arena.unlock(at)
+            self.arena.unlock(offset)
 
     def read_rows(self, list_index: int) -> tuple[int, list[list[bytes | None]]] | None:
         """Return the version and rows of the shared database table copy at index `list_index`.
@@ -113,17 +113,17 @@ class SharedRowLists:
 
         Return None if the copy is being replaced or is corrupt.
         """
-        at = self._list_offset(list_index)
-        generation = self.arena.u32(at + _LIST_GENERATION_OFFSET)
+        offset = self._list_offset(list_index)
+        generation = self.arena.u32(offset + _LIST_GENERATION_OFFSET)
         if generation == 0:
             return 0, pack_rows([])
-        half = self._buffer_offset(at, generation)
+        half = self._buffer_offset(offset, generation)
         length = self.arena.u32(half)
         if length > self.max_list_bytes:
             return None
         data = self.arena.copy(half + _BUFFER_HEADER_BYTES, length)
         whole = hash64(data, generation) == self.arena.u64(half + 8)
-        if not whole or self.arena.u32(at + _LIST_GENERATION_OFFSET) != generation:
+        if not whole or self.arena.u32(offset + _LIST_GENERATION_OFFSET) != generation:
             return None
         return generation, data
 
@@ -142,9 +142,9 @@ class SharedRowLists:
             layout.CACHE_LINE_BYTES + 2 * (_BUFFER_HEADER_BYTES + self.max_list_bytes)
         )
 
-    def _buffer_offset(self, at: int, generation: int) -> int:
+    def _buffer_offset(self, offset: int, generation: int) -> int:
         return (
-            at
+            offset
             + layout.CACHE_LINE_BYTES
             + generation % 2 * (_BUFFER_HEADER_BYTES + self.max_list_bytes)
         )
@@ -169,17 +169,17 @@ def pack_row_chunk(rows: Iterable[Row]) -> bytes:
 def unpack_rows(data: bytes) -> Iterator[list[bytes | None]]:
     """Yield the rows from data that `pack_rows` encoded."""
     words = memoryview(data)
-    at = 4
+    offset = 4
     for _ in range(int.from_bytes(words[:4], "little")):
-        fields = int.from_bytes(words[at : at + 4], "little")
-        at += 4
+        fields = int.from_bytes(words[offset : offset + 4], "little")
+        offset += 4
         row: list[bytes | None] = []
         for _ in range(fields):
-            length = int.from_bytes(words[at : at + 4], "little")
-            at += 4
+            length = int.from_bytes(words[offset : offset + 4], "little")
+            offset += 4
             if length == NULL_LENGTH:
                 row.append(None)
             else:
-                row.append(data[at : at + length])
-                at += length
+                row.append(data[offset : offset + length])
+                offset += length
         yield row

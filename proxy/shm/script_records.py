@@ -34,5 +34,5 @@ class ScriptRecordStore(FileTable):
         if not keys:
             return False
         soonest = min(keys, key=self.expires_at)
-        stamp = self.read_with_stamp(soonest)[1]
-        return stamp != 0 and self.commit(soonest, stamp, None, 0, 0)
+        commit_stamp = self.read_with_commit_stamp(soonest)[1]
+        return commit_stamp != 0 and self.commit(soonest, commit_stamp, None, 0, 0)

@@ -30,37 +30,37 @@ cdef class SlabAllocator:
     @cython.locals(entry="uint32_t", size_class="int", free_list="int")
     cpdef int page_size_class(self, size_t page) except -2
     @cython.locals(page="size_t", size="size_t", offset="size_t", size_class="int")
-    cpdef size_t slot_size(self, size_t at) except? 0
-    @cython.locals(at="size_t")
+    cpdef size_t slot_size(self, size_t position) except? 0
+    @cython.locals(offset="size_t")
     cpdef size_t follow_link(self, size_t link_at) except? 1
-    @cython.locals(units="size_t", size_class="int", how="int", at="size_t")
+    @cython.locals(units="size_t", size_class="int", how="int", offset="size_t")
     cpdef size_t allocate_slot(self, size_t size, uint32_t hash32,
         size_t replaced_slot_size) except 0
-    @cython.locals(own="int", index="int", busy="bint", grow="int", at="size_t")
+    @cython.locals(own="int", index="int", busy="bint", grow="int", offset="size_t")
     cdef size_t _allocate_from_class(self, int size_class, uint32_t hash32,
         int alloc_flags) except? 0
-    @cython.locals(lock_at="size_t", got="int", at="size_t")
+    @cython.locals(lock_at="size_t", got="int", offset="size_t")
     cdef size_t _allocate_from_list(
         self, int size_class, int free_list, uint32_t hash32, int alloc_flags
     ) except? 1
-    @cython.locals(head_at="size_t", at="size_t")
+    @cython.locals(head_at="size_t", offset="size_t")
     cdef size_t _pop_free_slot(self, int size_class, int free_list, uint32_t hash32,
         int alloc_flags) except? 1
     @cython.locals(page="size_t", size="size_t", slots="size_t", first="size_t", index="size_t",
-                   at="size_t", head_at="size_t", follows="uint32_t", generation="uint32_t")
+                   offset="size_t", head_at="size_t", next_link="uint32_t", generation="uint32_t")
     cdef bint _add_page_to_free_list(self, int size_class, int free_list) except -1
     @cython.locals(size_class="int", free_list="int", page="size_t")
     cpdef int release_empty_pages(self) except -1
     @cython.locals(entry="uint32_t", lock_at="size_t", released="int", got="int", page="size_t")
     cdef int _release_empty_list_pages(self, int size_class, int free_list) except -1
-    @cython.locals(size="size_t", first="size_t", at="size_t", generation="uint32_t",
+    @cython.locals(size="size_t", first="size_t", offset="size_t", generation="uint32_t",
                    used="uint32_t")
     cpdef bint release_page_if_empty(self, size_t page) except -1
     @cython.locals(page="size_t", lock_at="size_t", entry="uint32_t", size_class="int",
                    free_list="int", got="int", tries="int")
-    cpdef bint free_slot(self, size_t at) except -1
+    cpdef bint free_slot(self, size_t offset) except -1
     cdef int _recover_free_list(self, int size_class, int free_list) except -1
-    @cython.locals(entry="uint32_t", page="size_t", at="size_t", end="size_t", size="size_t",
+    @cython.locals(entry="uint32_t", page="size_t", offset="size_t", end="size_t", size="size_t",
                    head="size_t")
     cpdef int rebuild_free_list(self, int size_class, int free_list) except -1
     cpdef size_t free_list_lock_offset(self, int size_class, int free_list)

@@ -116,18 +116,18 @@ class SlabAllocator:
         size = 5 + ((size_class - 1) & 3)
         return size << (5 + ((size_class - 1) >> 2))
 
-    def slot_size(self, at: int) -> int:
-        """Return the size of the slot at offset `at`, or 0 if no slot starts there."""
-        if at < self.pages_offset:
+    def slot_size(self, position: int) -> int:
+        """Return the size of the slot at offset `position`, or 0 if no slot starts there."""
+        if position < self.pages_offset:
             return 0
-        page = (at - self.pages_offset) // _PAGE_BYTES
+        page = (position - self.pages_offset) // _PAGE_BYTES
         if page >= self.page_count:
             return 0
         size_class = self.page_size_class(page)
         if size_class < 0:
             return 0
         size = self.class_slot_size(size_class)
-        offset = (at - self.pages_offset) % _PAGE_BYTES
+        offset = (position - self.pages_offset) % _PAGE_BYTES
         if offset % size != 0 or offset + size > _PAGE_BYTES:
             return 0
         return size
@@ -136,8 +136,8 @@ class SlabAllocator:
         """Read the link to a slot that is stored at `link_at`; return the slot's offset, or 0 if
         none.
         """
-        at = self.arena.u32(link_at)
-        return at << 5
+        offset = self.arena.u32(link_at)
+        return offset << 5
 
     def allocate_slot(self, size: int, hash32: int, replaced_slot_size: int) -> int:
         """Allocate a slot of at least `size` bytes and return its offset, or raise TableFull.
@@ -155,9 +155,9 @@ class SlabAllocator:
                 if replaced_slot_size == self.class_slot_size(size_class)
                 else 0
             )
-            at = self._allocate_from_class(size_class, hash32, how)
-            if at != 0:
-                return at
+            offset = self._allocate_from_class(size_class, hash32, how)
+            if offset != 0:
+                return offset
             size_class += 1
         raise TableFull(f"{self.arena.path} has no room for a record of {size} bytes")
 
@@ -172,25 +172,25 @@ class SlabAllocator:
             else 0
         )
         for index in range(_FREE_LISTS_PER_CLASS):
-            at = self._allocate_from_list(
+            offset = self._allocate_from_list(
                 size_class, (own + index) & (_FREE_LISTS_PER_CLASS - 1), hash32, alloc_flags | grow
             )
-            if at == _FREE_LIST_BUSY:
+            if offset == _FREE_LIST_BUSY:
                 busy = True
-            elif at != 0:
-                return at
+            elif offset != 0:
+                return offset
             grow = 0
-        at = self._allocate_from_list(
+        offset = self._allocate_from_list(
             size_class, own, hash32, alloc_flags | _ALLOC_WAIT_FOR_LOCK | _ALLOC_MAY_ADD_PAGE
         )
-        if at == 0 and busy:
+        if offset == 0 and busy:
             for index in range(_FREE_LISTS_PER_CLASS):
-                at = self._allocate_from_list(
+                offset = self._allocate_from_list(
                     size_class, index, hash32, alloc_flags | _ALLOC_WAIT_FOR_LOCK
                 )
-                if at != 0:
+                if offset != 0:
                     break
-        return at
+        return offset
 
     def _allocate_from_list(
         self, size_class: int, free_list: int, hash32: int, alloc_flags: int
@@ -209,43 +209,43 @@ class SlabAllocator:
         try:
             if got == _LOCK_OWNER_DIED:
                 self._recover_free_list(size_class, free_list)
-            at = self._pop_free_slot(size_class, free_list, hash32, alloc_flags)
+            offset = self._pop_free_slot(size_class, free_list, hash32, alloc_flags)
             while (
-                at == 0
+                offset == 0
                 and alloc_flags & _ALLOC_MAY_ADD_PAGE
                 and self._add_page_to_free_list(size_class, free_list)
             ):
-                at = self._pop_free_slot(size_class, free_list, hash32, alloc_flags)
+                offset = self._pop_free_slot(size_class, free_list, hash32, alloc_flags)
         finally:
             self.arena.unlock(lock_at)
-        return at
+        return offset
 
     def _pop_free_slot(self, size_class: int, free_list: int, hash32: int, alloc_flags: int) -> int:
         head_at = self.free_list_lock_offset(size_class, free_list) + _LOCK_BYTES
-        at = self.follow_link(head_at)
-        if at == 0:
+        offset = self.follow_link(head_at)
+        if offset == 0:
             return 0
         if (
-            self.slot_size(at) != self.class_slot_size(size_class)
-            or self.arena.u32(at + _SLOT_STATE_OFFSET) != _SLOT_FREE
+            self.slot_size(offset) != self.class_slot_size(size_class)
+            or self.arena.u32(offset + _SLOT_STATE_OFFSET) != _SLOT_FREE
         ):
             self.rebuild_free_list(size_class, free_list)
-            at = self.follow_link(head_at)
-            if at == 0:
+            offset = self.follow_link(head_at)
+            if offset == 0:
                 return 0
         if (
-            self.arena.u32(at + _SLOT_NEXT_OFFSET) == 0
+            self.arena.u32(offset + _SLOT_NEXT_OFFSET) == 0
             and alloc_flags & _ALLOC_MAY_TAKE_LAST_SLOT == 0
         ):
             return 0
-        self.arena.put_u32(at + _SLOT_HASH_OFFSET, hash32)
+        self.arena.put_u32(offset + _SLOT_HASH_OFFSET, hash32)
         self.arena.put_u32(
-            at + _SLOT_GENERATION_OFFSET,
-            (self.arena.u32(at + _SLOT_GENERATION_OFFSET) + 1) & _MASK32,
+            offset + _SLOT_GENERATION_OFFSET,
+            (self.arena.u32(offset + _SLOT_GENERATION_OFFSET) + 1) & _MASK32,
         )
-        self.arena.put_u32(at + _SLOT_STATE_OFFSET, _SLOT_CLAIMED)
-        self.arena.put_u32(head_at, self.arena.u32(at + _SLOT_NEXT_OFFSET))
-        return at
+        self.arena.put_u32(offset + _SLOT_STATE_OFFSET, _SLOT_CLAIMED)
+        self.arena.put_u32(head_at, self.arena.u32(offset + _SLOT_NEXT_OFFSET))
+        return offset
 
     def _add_page_to_free_list(self, size_class: int, free_list: int) -> bool:
         """Assign an unused memory page to a free list, whose lock must be held.
@@ -267,11 +267,11 @@ class SlabAllocator:
         head_at = self.free_list_lock_offset(size_class, free_list) + _LOCK_BYTES
         generation = self.arena.u32(self.initial_generation_offset)
         for index in range(slots):
-            at = first + index * size
-            follows = (at + size) >> 5 if index < slots - 1 else self.arena.u32(head_at)
-            self.arena.put_u32(at + _SLOT_NEXT_OFFSET, follows)
+            offset = first + index * size
+            next_link = (offset + size) >> 5 if index < slots - 1 else self.arena.u32(head_at)
+            self.arena.put_u32(offset + _SLOT_NEXT_OFFSET, next_link)
             if generation != 0:
-                self.arena.put_u32(at + _SLOT_GENERATION_OFFSET, generation)
+                self.arena.put_u32(offset + _SLOT_GENERATION_OFFSET, generation)
         self.arena.put_u32(head_at, first >> 5)
         return True
 
@@ -325,14 +325,14 @@ class SlabAllocator:
         size = self.class_slot_size(self.page_size_class(page))
         first = self.pages_offset + page * _PAGE_BYTES
         generation = self.arena.u32(self.initial_generation_offset)
-        at = first
-        while at + size <= first + _PAGE_BYTES:
-            if self.arena.u32(at + _SLOT_STATE_OFFSET) != _SLOT_FREE:
+        offset = first
+        while offset + size <= first + _PAGE_BYTES:
+            if self.arena.u32(offset + _SLOT_STATE_OFFSET) != _SLOT_FREE:
                 return False
-            used = self.arena.u32(at + _SLOT_GENERATION_OFFSET)
+            used = self.arena.u32(offset + _SLOT_GENERATION_OFFSET)
             if used > generation:  # stamps must not repeat after the page is reused
                 generation = used
-            at += size
+            offset += size
         self.arena.put_u32(self.initial_generation_offset, generation)
         self.arena.zero(first, _PAGE_BYTES)
         self.arena.put_u32(self.page_table_offset + 4 * page, 0)
@@ -340,13 +340,13 @@ class SlabAllocator:
             self.arena.put_u32(self.free_page_hint_offset, page)
         return True
 
-    def free_slot(self, at: int) -> bool:
-        """Return the slot at offset `at` to its free list.
+    def free_slot(self, offset: int) -> bool:
+        """Return the slot at `offset` to its free list.
 
         Return False if the list's lock could not be taken. The periodic scan for leaked slots then
         frees it later.
         """
-        page = (at - self.pages_offset) // _PAGE_BYTES
+        page = (offset - self.pages_offset) // _PAGE_BYTES
         entry = self.arena.u32(self.page_table_offset + 4 * page)
         size_class = (entry & 0xFF) - 1
         free_list = entry >> 8 & 0xFF
@@ -361,10 +361,12 @@ class SlabAllocator:
         try:
             if got == _LOCK_OWNER_DIED:
                 self._recover_free_list(size_class, free_list)
-            if self.arena.u32(at + _SLOT_STATE_OFFSET) != _SLOT_FREE:
-                self.arena.put_u32(at + _SLOT_NEXT_OFFSET, self.arena.u32(lock_at + _LOCK_BYTES))
-                self.arena.put_u32(at + _SLOT_STATE_OFFSET, _SLOT_FREE)
-                self.arena.put_u32(lock_at + _LOCK_BYTES, at >> 5)
+            if self.arena.u32(offset + _SLOT_STATE_OFFSET) != _SLOT_FREE:
+                self.arena.put_u32(
+                    offset + _SLOT_NEXT_OFFSET, self.arena.u32(lock_at + _LOCK_BYTES)
+                )
+                self.arena.put_u32(offset + _SLOT_STATE_OFFSET, _SLOT_FREE)
+                self.arena.put_u32(lock_at + _LOCK_BYTES, offset >> 5)
         finally:
             self.arena.unlock(lock_at)
         return True
@@ -380,13 +382,13 @@ class SlabAllocator:
         for page in range(self.page_count):
             if self.arena.u32(self.page_table_offset + 4 * page) != entry:
                 continue
-            at = self.pages_offset + page * _PAGE_BYTES
-            end = at + _PAGE_BYTES
-            while at + size <= end:
-                if self.arena.u32(at + _SLOT_STATE_OFFSET) == _SLOT_FREE:
-                    self.arena.put_u32(at + _SLOT_NEXT_OFFSET, head >> 5)
-                    head = at
-                at += size
+            offset = self.pages_offset + page * _PAGE_BYTES
+            end = offset + _PAGE_BYTES
+            while offset + size <= end:
+                if self.arena.u32(offset + _SLOT_STATE_OFFSET) == _SLOT_FREE:
+                    self.arena.put_u32(offset + _SLOT_NEXT_OFFSET, head >> 5)
+                    head = offset
+                offset += size
         self.arena.put_u32(
             self.free_list_lock_offset(size_class, free_list) + _LOCK_BYTES, head >> 5
         )

@@ -13,30 +13,30 @@ cdef class FloodSourceTable:
     cdef readonly Arena arena
     cdef readonly size_t sets
     cdef readonly uint64_t seed
-    cdef readonly uint64_t unit
-    cdef readonly uint64_t density
+    cdef readonly uint64_t sampling_interval_s
+    cdef readonly uint64_t max_datagrams_per_interval
 
-    @cython.locals(first="size_t", at="size_t", _=int)
+    @cython.locals(first="size_t", offset="size_t", _=int)
     cpdef int count_datagram(self, uint64_t source, uint64_t now_ms) except -1
-    @cython.locals(unit="uint64_t", least="uint64_t", at="size_t", chosen="size_t",
+    @cython.locals(unit="uint64_t", least="uint64_t", offset="size_t", chosen="size_t",
                    cost="uint64_t", ban="uint64_t", old="uint64_t", _=int)
     cdef int _insert_source(self, size_t set_offset, uint64_t source, uint64_t now_ms) except -1
     @cython.locals(source="uint64_t", word="uint64_t")
-    cdef uint64_t _eviction_cost(self, size_t at, uint64_t interval_number,
+    cdef uint64_t _eviction_cost(self, size_t offset, uint64_t interval_number,
         uint64_t now_ms) except? 0
     @cython.locals(word="uint64_t", changed="uint64_t", _=int)
-    cdef uint64_t _increment_datagram_count(self, size_t at, uint64_t interval_number) except? 0
+    cdef uint64_t _increment_datagram_count(self, size_t offset, uint64_t interval_number) except? 0
     @cython.locals(ban="uint64_t")
-    cdef bint _is_banned(self, size_t at, uint64_t source, uint64_t now_ms) except *
+    cdef bint _is_banned(self, size_t offset, uint64_t source, uint64_t now_ms) except *
     @cython.locals(mixed="uint64_t")
     cdef size_t _set_offset_for_source(self, uint64_t source) noexcept
     cdef uint64_t _source_hash16(self, uint64_t source) noexcept
-    @cython.locals(at="size_t", _=int)
+    @cython.locals(offset="size_t", _=int)
     cdef size_t _find_slot(self, uint64_t source) except? 0
-    @cython.locals(at="size_t")
+    @cython.locals(offset="size_t")
     cpdef bint ban(self, uint64_t source, uint64_t until_ms) except *
     cpdef bint insert_and_ban(self, uint64_t source, uint64_t until_ms, uint64_t now_ms) except *
-    @cython.locals(at="size_t")
+    @cython.locals(offset="size_t")
     cpdef bint lift_ban(self, uint64_t source, uint64_t now_ms) except *
-    @cython.locals(at="size_t", source="uint64_t")
+    @cython.locals(offset="size_t", source="uint64_t")
     cpdef list list_bans(self, uint64_t now_ms)

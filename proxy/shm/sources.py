@@ -46,15 +46,23 @@ _BAN_EVICTION_COST = 1 << 32
 class FloodSourceTable:
     """The shared table of datagram counts and bans per source address.
 
-    Times are monotonic ms. A source may send `density` datagrams per `unit` ms.
+    Times are monotonic ms. A source may send `max_datagrams_per_interval` datagrams per
+    `sampling_interval_s` ms.
     """
 
-    def __init__(self, arena: Arena, sets: int, seed: int, unit: int, density: int) -> None:
+    def __init__(
+        self,
+        arena: Arena,
+        sets: int,
+        seed: int,
+        sampling_interval_s: int,
+        max_datagrams_per_interval: int,
+    ) -> None:
         self.arena = arena
         self.sets = sets
         self.seed = seed
-        self.unit = unit
-        self.density = density
+        self.sampling_interval_s = sampling_interval_s
+        self.max_datagrams_per_interval = max_datagrams_per_interval
 
     @staticmethod
     def create(
@@ -89,29 +97,30 @@ class FloodSourceTable:
         flag `EVICTED_OTHER` is added if another source had to be evicted from the table.
         """
         first = self._set_offset_for_source(source)
-        at = first
+        offset = first
         for _ in range(_SLOTS_PER_SET):
-            if self.arena.u64(at) == source:
-                if self._is_banned(at, source, now_ms):
+            if self.arena.u64(offset) == source:
+                if self._is_banned(offset, source, now_ms):
                     return _BANNED
                 return (
                     _OVER_LIMIT
-                    if self._increment_datagram_count(at, now_ms // self.unit) == self.density + 1
+                    if self._increment_datagram_count(offset, now_ms // self.sampling_interval_s)
+                    == self.max_datagrams_per_interval + 1
                     else _ALLOWED
                 )
-            at += _SLOT_BYTES
+            offset += _SLOT_BYTES
         return self._insert_source(first, source, now_ms)
 
     def _insert_source(self, set_offset: int, source: int, now_ms: int) -> int:
-        unit = (now_ms // self.unit) & _MASK32
+        unit = (now_ms // self.sampling_interval_s) & _MASK32
         least = _MASK64
-        at = chosen = set_offset
+        offset = chosen = set_offset
         for _ in range(_SLOTS_PER_SET):
-            cost = self._eviction_cost(at, unit, now_ms)
+            cost = self._eviction_cost(offset, unit, now_ms)
             if cost < least:
                 least = cost
-                chosen = at
-            at += _SLOT_BYTES
+                chosen = offset
+            offset += _SLOT_BYTES
         ban = self.arena.u64(chosen + _BAN_OFFSET)
         old = self.arena.u64(chosen)
         if old != source:  # otherwise another process just added it and may have banned it
@@ -121,21 +130,21 @@ class FloodSourceTable:
             self._increment_datagram_count(chosen, unit)
         return _ALLOWED if least == 0 else _EVICTED_OTHER
 
-    def _eviction_cost(self, at: int, interval_number: int, now_ms: int) -> int:
+    def _eviction_cost(self, offset: int, interval_number: int, now_ms: int) -> int:
         """Return a score for keeping a source address in the flood table; the lowest is evicted.
 
         The score is 0 for an unused or outdated slot, and otherwise the source's current datagram
         count. A banned source scores higher than any count.
         """
-        source = self.arena.u64(at)
+        source = self.arena.u64(offset)
         if source == 0:
             return 0
-        if self._is_banned(at, source, now_ms):
-            return _BAN_EVICTION_COST + (self.arena.u64(at + _BAN_OFFSET) >> 16)
-        word = self.arena.u64(at + _DATAGRAM_COUNT_OFFSET)
+        if self._is_banned(offset, source, now_ms):
+            return _BAN_EVICTION_COST + (self.arena.u64(offset + _BAN_OFFSET) >> 16)
+        word = self.arena.u64(offset + _DATAGRAM_COUNT_OFFSET)
         return word & _MASK32 if word >> 32 == interval_number else 0
 
-    def _increment_datagram_count(self, at: int, interval_number: int) -> int:
+    def _increment_datagram_count(self, offset: int, interval_number: int) -> int:
         """Count one datagram for the source address in a slot, in the sampling interval
         `interval_number`.
 
@@ -143,14 +152,14 @@ class FloodSourceTable:
         """
         interval_number &= _MASK32
         for _ in range(_MAX_CAS_ATTEMPTS):
-            word = self.arena.u64(at + _DATAGRAM_COUNT_OFFSET)
+            word = self.arena.u64(offset + _DATAGRAM_COUNT_OFFSET)
             changed = word + 1 if word >> 32 == interval_number else interval_number << 32 | 1
-            if self.arena.compare_swap_u64(at + _DATAGRAM_COUNT_OFFSET, word, changed):
+            if self.arena.compare_swap_u64(offset + _DATAGRAM_COUNT_OFFSET, word, changed):
                 return changed & _MASK32
         return 0
 
-    def _is_banned(self, at: int, source: int, now_ms: int) -> bool:
-        ban = self.arena.u64(at + _BAN_OFFSET)
+    def _is_banned(self, offset: int, source: int, now_ms: int) -> bool:
+        ban = self.arena.u64(offset + _BAN_OFFSET)
         return (
             ban != 0
             and ban & _SOURCE_HASH_MASK == self._source_hash16(source)
@@ -170,22 +179,22 @@ class FloodSourceTable:
         return ((((source ^ self.seed) * _HASH_MULTIPLIER) & _MASK64) >> 8) & _SOURCE_HASH_MASK
 
     def _find_slot(self, source: int) -> int:
-        at = self._set_offset_for_source(source)
+        offset = self._set_offset_for_source(source)
         for _ in range(_SLOTS_PER_SET):
-            if self.arena.u64(at) == source:
-                return at
-            at += _SLOT_BYTES
+            if self.arena.u64(offset) == source:
+                return offset
+            offset += _SLOT_BYTES
         return 0
 
     def ban(self, source: int, until_ms: int) -> bool:
         """Ban a source address until `until_ms`; return False if it is not in the flood table."""
-        at = self._find_slot(source)
-        if at:
-            self.arena.put_u64(at + _BAN_OFFSET, until_ms << 16 | self._source_hash16(source))
+        offset = self._find_slot(source)
+        if offset:
+            self.arena.put_u64(offset + _BAN_OFFSET, until_ms << 16 | self._source_hash16(source))
             self.arena.put_u64(
-                at + _DATAGRAM_COUNT_OFFSET, 0
+                offset + _DATAGRAM_COUNT_OFFSET, 0
             )  # so the limit can trigger again in this time unit
-        return at != 0
+        return offset != 0
 
     def insert_and_ban(self, source: int, until_ms: int, now_ms: int) -> bool:
         """Ban a source address until `until_ms`, first adding it to the flood table if necessary.
@@ -198,18 +207,18 @@ class FloodSourceTable:
 
     def lift_ban(self, source: int, now_ms: int) -> bool:
         """Lift a source's ban and reset its count; return False if it is not banned."""
-        at = self._find_slot(source)
-        if at == 0 or not self._is_banned(at, source, now_ms):
+        offset = self._find_slot(source)
+        if offset == 0 or not self._is_banned(offset, source, now_ms):
             return False
-        self.arena.put_u64(at + _DATAGRAM_COUNT_OFFSET, 0)
-        self.arena.put_u64(at + _BAN_OFFSET, 0)
+        self.arena.put_u64(offset + _DATAGRAM_COUNT_OFFSET, 0)
+        self.arena.put_u64(offset + _BAN_OFFSET, 0)
         return True
 
     def list_bans(self, now_ms: int) -> list[tuple[int, int]]:
         """Return (source, remaining ms) for every banned source."""
         found = []
-        for at in range(_SETS_OFFSET, _SETS_OFFSET + self.sets * _SET_BYTES, _SLOT_BYTES):
-            source = self.arena.u64(at)
-            if source != 0 and self._is_banned(at, source, now_ms):
-                found.append((source, (self.arena.u64(at + _BAN_OFFSET) >> 16) - now_ms))
+        for offset in range(_SETS_OFFSET, _SETS_OFFSET + self.sets * _SET_BYTES, _SLOT_BYTES):
+            source = self.arena.u64(offset)
+            if source != 0 and self._is_banned(offset, source, now_ms):
+                found.append((source, (self.arena.u64(offset + _BAN_OFFSET) >> 16) - now_ms))
         return found

@@ -97,44 +97,44 @@ class SharedHashTable(HashChains):
         self.recovery_result: layout.RecoveryResult | None = None
         self.scavenge_cursor = 0
         self.last_commit_stamp = 0  # stamp of the record written by the last commit
-        self.last_read_stamp = 0  # stamp of the record returned by the last `read`
+        self.last_read_commit_stamp = 0  # stamp of the record returned by the last `read`
 
     # -- records ---------------------------------------------------------------------------------
 
-    def read_with_stamp(self, key: bytes) -> tuple[bytes | None, int]:
+    def read_with_commit_stamp(self, key: bytes) -> tuple[bytes | None, int]:
         """Return the payload stored under a key and its stamp, or (None, 0) if it is absent.
 
         The stamp identifies this state of the record. `commit` uses it to detect a concurrent
         change.
         """
-        return self.read(key), self.last_read_stamp
+        return self.read(key), self.last_read_commit_stamp
 
     def read(self, key: bytes) -> bytes | None:
         """Return the payload stored under a key, or None if it is absent.
 
         The record's stamp, which `commit` needs to detect a concurrent change, is left in
-        `last_read_stamp`.
+        `last_read_commit_stamp`.
         """
         hash32 = self.hash_key(key)
         epoch_at = self.stripe_lock_offset(hash32) + _STRIPE_EPOCH_OFFSET
         for _attempt in range(_MAX_LOCK_FREE_READS):
             epoch = self.arena.u32(epoch_at)
-            at = self._find_slot(key, hash32)
-            if at == 0:
+            offset = self._find_slot(key, hash32)
+            if offset == 0:
                 if self.arena.is_unchanged(epoch_at, epoch):
-                    self.last_read_stamp = 0
+                    self.last_read_commit_stamp = 0
                     return None
                 continue
-            if at == _CORRUPT_CHAIN:
+            if offset == _CORRUPT_CHAIN:
                 continue
             key_length = len(key)
-            length = self.arena.u32(at + _PAYLOAD_LENGTH_OFFSET)
+            length = self.arena.u32(offset + _PAYLOAD_LENGTH_OFFSET)
             if (
-                at - self.slabs.pages_offset
+                offset - self.slabs.pages_offset
             ) % _PAGE_BYTES + _SLOT_HEADER_BYTES + key_length + length > _PAGE_BYTES:
                 continue
-            payload = self.arena.copy(at + _SLOT_HEADER_BYTES + key_length, length)
-            self.last_read_stamp = self._record_change_stamp(at)
+            payload = self.arena.copy(offset + _SLOT_HEADER_BYTES + key_length, length)
+            self.last_read_commit_stamp = self._record_commit_stamp(offset)
             if self.arena.is_unchanged(epoch_at, epoch):
                 return payload
         return self._read_locked(key, hash32)
@@ -167,26 +167,26 @@ class SharedHashTable(HashChains):
 
     def _prefetch_record(self, reference: int, size: int) -> int:
         """Prefetch the header of the slot that a link refers to, if any, and `size` more bytes."""
-        at = reference << 5
-        if at != 0 and at + _SLOT_EXPIRY_OFFSET + size <= self.arena.size:
-            self.arena.prefetch(at, 1)
-            self.arena.prefetch(at + _SLOT_EXPIRY_OFFSET, size)
+        offset = reference << 5
+        if offset != 0 and offset + _SLOT_EXPIRY_OFFSET + size <= self.arena.size:
+            self.arena.prefetch(offset, 1)
+            self.arena.prefetch(offset + _SLOT_EXPIRY_OFFSET, size)
         return 0
 
     def commit(
-        self, key: bytes, stamp: int, payload: bytes | None, expires_at: int, units: int
+        self, key: bytes, commit_stamp: int, payload: bytes | None, expires_at: int, units: int
     ) -> bool:
         """Write a record, provided that no other process has changed it since it was read.
 
-        `stamp` is the change marker that the read returned, or 0 to insert a new record. Return
-        False without writing if the record has changed. A payload of None deletes the record.
-        TableFull and LockTimeout leave the table unchanged.
+        `commit_stamp` is the change marker that the read returned, or 0 to insert a new record.
+        Return False without writing if the record has changed. A payload of None deletes the
+        record. TableFull and LockTimeout leave the table unchanged.
         """
         hash32 = self.hash_key(key)
         stripe_at = self.stripe_lock_offset(hash32)
         self.lock_stripe(hash32 & self.stripe_mask)
         try:
-            return self._commit_locked(key, hash32, stamp, payload, expires_at, units)
+            return self._commit_locked(key, hash32, commit_stamp, payload, expires_at, units)
         finally:
             self.arena.unlock(stripe_at)
 
@@ -208,8 +208,8 @@ class SharedHashTable(HashChains):
         end = min(bucket + 16 * limit + 64, self.bucket_mask + 1)
         while bucket < end and len(found) < limit:
             heads = self.prefetch_buckets(bucket, end, _PREFETCH_BYTES)
-            for at in range(0, len(heads), 4):
-                if get_u32(heads, at):
+            for offset in range(0, len(heads), 4):
+                if get_u32(heads, offset):
                     if len(found) >= limit:
                         break
                     for row in self._read_bucket(bucket, False, 0):
@@ -242,8 +242,8 @@ class SharedHashTable(HashChains):
         end = min(bucket + 64 * limit + 1024, self.bucket_mask + 1)
         while bucket < end and len(found) < limit:
             heads = self.prefetch_buckets(bucket, end, _CACHE_LINE_BYTES)
-            for at in range(0, len(heads), 4):
-                if get_u32(heads, at) and self._may_have_expired(bucket, now):
+            for offset in range(0, len(heads), 4):
+                if get_u32(heads, offset) and self._may_have_expired(bucket, now):
                     if len(found) >= limit:
                         break
                     for row in self._read_bucket(bucket, True, now):
@@ -318,15 +318,16 @@ class SharedHashTable(HashChains):
         stripe_at = self.stripe_lock_offset(hash32)
         self.lock_stripe(hash32 & self.stripe_mask)
         try:
-            at = self._find_slot_locked(key, hash32)
-            if at != 0 and not self.is_valid_record(at, hash32 & self.bucket_mask):
+            offset = self._find_slot_locked(key, hash32)
+            if offset != 0 and not self.is_valid_record(offset, hash32 & self.bucket_mask):
                 self.repair_stripe(hash32 & self.stripe_mask)
-                at = self._find_slot_locked(key, hash32)
-            self.last_read_stamp = self._record_change_stamp(at) if at else 0
-            if at == 0:
+                offset = self._find_slot_locked(key, hash32)
+            self.last_read_commit_stamp = self._record_commit_stamp(offset) if offset else 0
+            if offset == 0:
                 return None
             return self.arena.copy(
-                at + _SLOT_HEADER_BYTES + len(key), self.arena.u32(at + _PAYLOAD_LENGTH_OFFSET)
+                offset + _SLOT_HEADER_BYTES + len(key),
+                self.arena.u32(offset + _PAYLOAD_LENGTH_OFFSET),
             )
         finally:
             self.arena.unlock(stripe_at)
@@ -335,15 +336,15 @@ class SharedHashTable(HashChains):
         self,
         key: bytes,
         hash32: int,
-        stamp: int,
+        commit_stamp: int,
         payload: bytes | None,
         expires_at: int,
         units: int,
     ) -> bool:
-        at = self._find_slot_locked(key, hash32)
+        offset = self._find_slot_locked(key, hash32)
         link_at = self._found_link_offset
-        if at == 0:
-            if stamp != 0:
+        if offset == 0:
+            if commit_stamp != 0:
                 return False
             if payload is None:
                 return True
@@ -353,32 +354,32 @@ class SharedHashTable(HashChains):
             self.arena.put_u32(fresh + _SLOT_NEXT_OFFSET, self.arena.u32(link_at))
             self.arena.put_u32(fresh + _SLOT_STATE_OFFSET, _SLOT_LIVE)
             self.arena.put_u32(link_at, fresh >> 5)  # commit point of an insert
-            self.last_commit_stamp = self._record_change_stamp(fresh)
+            self.last_commit_stamp = self._record_commit_stamp(fresh)
             if self.changes is not None:
                 self.last_change_position = self.changes.append_change(self.table_id, key)
             self._update_counts(hash32, 1, units)
             return True
-        if self._record_change_stamp(at) != stamp:
+        if self._record_commit_stamp(offset) != commit_stamp:
             return False
-        old_units = self.arena.u32(at + _SLOT_GAUGE_OFFSET)
-        follows = self.arena.u32(at + _SLOT_NEXT_OFFSET)
+        old_units = self.arena.u32(offset + _SLOT_GAUGE_OFFSET)
+        next_link = self.arena.u32(offset + _SLOT_NEXT_OFFSET)
         if payload is None:
-            self.arena.put_u32(link_at, follows)  # commit point of a delete
+            self.arena.put_u32(link_at, next_link)  # commit point of a delete
             if self.changes is not None:
                 self.last_change_position = self.changes.append_change(self.table_id, key)
             self._update_counts(hash32, -1, -old_units)
         else:
-            old_size = self.slabs.slot_size(at)
+            old_size = self.slabs.slot_size(offset)
             fresh = self._write_slot(key, hash32, payload, expires_at, units, old_size)
-            self.arena.put_u32(fresh + _SLOT_NEXT_OFFSET, follows)
+            self.arena.put_u32(fresh + _SLOT_NEXT_OFFSET, next_link)
             self.arena.put_u32(fresh + _SLOT_STATE_OFFSET, _SLOT_LIVE)
             self.arena.put_u32(link_at, fresh >> 5)  # commit point of a replacement
-            self.last_commit_stamp = self._record_change_stamp(fresh)
+            self.last_commit_stamp = self._record_commit_stamp(fresh)
             if self.changes is not None:
                 self.last_change_position = self.changes.append_change(self.table_id, key)
             if units != old_units:
                 self._update_counts(hash32, 0, units - old_units)
-        self.free_unlinked_slot(at, hash32)
+        self.free_unlinked_slot(offset, hash32)
         return True
 
     def _check_capacity(self) -> int:
@@ -410,19 +411,19 @@ class SharedHashTable(HashChains):
         """
         key_length = len(key)
         length = len(payload)
-        at = self.slabs.allocate_slot(
+        offset = self.slabs.allocate_slot(
             _SLOT_HEADER_BYTES + key_length + length, hash32, replaced_slot_size
         )
-        self.arena.put_u32(at + _PAYLOAD_LENGTH_OFFSET, length)
-        self.arena.put_u32(at + _SLOT_GAUGE_OFFSET, units)
-        self.arena.put_u32(at + _KEY_LENGTH_OFFSET, key_length)
-        self.arena.put_u64(at + _SLOT_EXPIRY_OFFSET, expires_at)
-        self.arena.put(at + _SLOT_HEADER_BYTES, key)
-        self.arena.put(at + _SLOT_HEADER_BYTES + key_length, payload)
+        self.arena.put_u32(offset + _PAYLOAD_LENGTH_OFFSET, length)
+        self.arena.put_u32(offset + _SLOT_GAUGE_OFFSET, units)
+        self.arena.put_u32(offset + _KEY_LENGTH_OFFSET, key_length)
+        self.arena.put_u64(offset + _SLOT_EXPIRY_OFFSET, expires_at)
+        self.arena.put(offset + _SLOT_HEADER_BYTES, key)
+        self.arena.put(offset + _SLOT_HEADER_BYTES + key_length, payload)
         self.arena.put_u32(
-            at + _SLOT_CHECKSUM_OFFSET, self.record_checksum(at, key_length + length)
+            offset + _SLOT_CHECKSUM_OFFSET, self.record_checksum(offset, key_length + length)
         )
-        return at
+        return offset
 
     def _update_counts(self, hash32: int, records: int, units: int) -> int:
         stripe_at = self.stripe_lock_offset(hash32)
@@ -434,7 +435,7 @@ class SharedHashTable(HashChains):
         self.arena.add_unshared_u64(stripe_at + _STRIPE_GAUGE_SUM_OFFSET, units)
         return 0
 
-    def free_unlinked_slot(self, at: int, hash32: int) -> bool:
+    def free_unlinked_slot(self, offset: int, hash32: int) -> bool:
         """Free the slot of a record that has been replaced or deleted.
 
         The stripe's change counter (epoch) is incremented first, so that a lock-free reader that
@@ -442,7 +443,7 @@ class SharedHashTable(HashChains):
         """
         epoch_at = self.stripe_lock_offset(hash32) + _STRIPE_EPOCH_OFFSET
         self.arena.put_u32(epoch_at, (self.arena.u32(epoch_at) + 1) & _MASK32)
-        return self.slabs.free_slot(at)
+        return self.slabs.free_slot(offset)
 
     def _read_bucket(
         self, bucket: int, only_expired: bool, now: int
@@ -468,39 +469,39 @@ class SharedHashTable(HashChains):
 
         A concurrent change may be missed, but the next check finds it.
         """
-        at = self.slabs.follow_link(self.bucket_head_offset(bucket))
+        offset = self.slabs.follow_link(self.bucket_head_offset(bucket))
         steps = 0
-        while at != 0:
+        while offset != 0:
             if (
                 steps == _MAX_CHAIN_LENGTH
-                or self.slabs.slot_size(at) == 0
-                or self.arena.u64(at + _SLOT_EXPIRY_OFFSET) <= now
+                or self.slabs.slot_size(offset) == 0
+                or self.arena.u64(offset + _SLOT_EXPIRY_OFFSET) <= now
             ):
                 return True
             steps += 1
-            at = self.slabs.follow_link(at + _SLOT_NEXT_OFFSET)
+            offset = self.slabs.follow_link(offset + _SLOT_NEXT_OFFSET)
         return False
 
     def _walk_chain(
         self, bucket: int, only_expired: bool, now: int
     ) -> list[tuple[bytes, bytes, int]] | None:
         rows: list[tuple[bytes, bytes, int]] = []
-        at = self.slabs.follow_link(self.bucket_head_offset(bucket))
+        offset = self.slabs.follow_link(self.bucket_head_offset(bucket))
         steps = 0
-        while at != 0:
-            size = self.slabs.slot_size(at)
-            key_length = self.arena.u32(at + _KEY_LENGTH_OFFSET) if size else 0
-            length = self.arena.u32(at + _PAYLOAD_LENGTH_OFFSET) if size else 0
+        while offset != 0:
+            size = self.slabs.slot_size(offset)
+            key_length = self.arena.u32(offset + _KEY_LENGTH_OFFSET) if size else 0
+            length = self.arena.u32(offset + _PAYLOAD_LENGTH_OFFSET) if size else 0
             if steps == _MAX_CHAIN_LENGTH or _SLOT_HEADER_BYTES + key_length + length > size:
                 return None
-            if not only_expired or self.arena.u64(at + _SLOT_EXPIRY_OFFSET) <= now:
-                key = self.arena.copy(at + _SLOT_HEADER_BYTES, key_length)
+            if not only_expired or self.arena.u64(offset + _SLOT_EXPIRY_OFFSET) <= now:
+                key = self.arena.copy(offset + _SLOT_HEADER_BYTES, key_length)
                 payload = (
                     b""
                     if only_expired
-                    else self.arena.copy(at + _SLOT_HEADER_BYTES + key_length, length)
+                    else self.arena.copy(offset + _SLOT_HEADER_BYTES + key_length, length)
                 )
-                rows.append((key, payload, self.arena.u64(at + _SLOT_EXPIRY_OFFSET)))
+                rows.append((key, payload, self.arena.u64(offset + _SLOT_EXPIRY_OFFSET)))
             steps += 1
-            at = self.slabs.follow_link(at + _SLOT_NEXT_OFFSET)
+            offset = self.slabs.follow_link(offset + _SLOT_NEXT_OFFSET)
         return rows

@@ -4,10 +4,10 @@ from typing import Final
 
 LOCATION: Final = 1
 DIALOGS: Final = 2
-DESTINATIONS: Final = 3
+GATEWAY_STATES: Final = 3
 SUBSCRIPTIONS: Final = 4
-WAKING: Final = 5
-SCRIPTS: Final = 6
+STORED_REQUESTS: Final = 5
+SCRIPT_TABLES: Final = 6
 
 READER_STORAGE: Final = 0
 READER_CLUSTER: Final = 1

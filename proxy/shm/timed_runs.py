@@ -25,31 +25,31 @@ class PeriodicTaskRuns:
         self._task_states = words
         self._arena = words.arena
         self._process_row = row
-        for at in words.integer_offsets():  # end the runs of this row's previous process
-            self._end_own_run(at)
+        for offset in words.integer_offsets():  # end the runs of this row's previous process
+            self._end_own_run(offset)
 
     def try_begin_run(
-        self, name: bytes, every_ms: int, now_ms: int, is_row_alive: Callable[[int], bool]
+        self, name: bytes, interval_ms: int, now_ms: int, is_row_alive: Callable[[int], bool]
     ) -> bool:
         """Try to start a run of a periodic policy task in this process.
 
-        Return True if this process should run it now. That requires that `every_ms` has passed
+        Return True if this process should run it now. That requires that `interval_ms` has passed
         since the last run started and that no live process is still running it.
         """
-        at = self._task_states.find_or_allocate(name)
-        word = self._arena.u64(at)
+        offset = self._task_states.find_or_allocate(name)
+        word = self._arena.u64(offset)
         runner = word & _RUNNING_PROCESS_MASK
-        if word and (now_ms < (word >> 16) + every_ms or (runner and is_row_alive(runner - 1))):
+        if word and (now_ms < (word >> 16) + interval_ms or (runner and is_row_alive(runner - 1))):
             return False
-        return self._arena.compare_swap_u64(at, word, now_ms << 16 | self._process_row + 1)
+        return self._arena.compare_swap_u64(offset, word, now_ms << 16 | self._process_row + 1)
 
     def end_run(self, name: bytes) -> None:
         """Mark this process's run of the named task as finished."""
-        at = self._task_states.find_offset(name)
-        if at:
-            self._end_own_run(at)
+        offset = self._task_states.find_offset(name)
+        if offset:
+            self._end_own_run(offset)
 
-    def _end_own_run(self, at: int) -> None:
-        word = self._arena.u64(at)
+    def _end_own_run(self, offset: int) -> None:
+        word = self._arena.u64(offset)
         if word & _RUNNING_PROCESS_MASK == self._process_row + 1:
-            self._arena.compare_swap_u64(at, word, word & ~_RUNNING_PROCESS_MASK)
+            self._arena.compare_swap_u64(offset, word, word & ~_RUNNING_PROCESS_MASK)

@@ -20,44 +20,44 @@ def frozen_copy(buffer: bytearray) -> bytes:
     return bytes(buffer)
 
 
-def get_u16(p: bytes | bytearray, at: int) -> int:
-    """Read an unsigned little-endian 16-bit integer at offset `at`."""
-    return p[at] | p[at + 1] << 8
+def get_u16(p: bytes | bytearray, offset: int) -> int:
+    """Read an unsigned little-endian 16-bit integer at `offset`."""
+    return p[offset] | p[offset + 1] << 8
 
 
-def get_u32(p: bytes | bytearray, at: int) -> int:
-    """Read an unsigned little-endian 32-bit integer at offset `at`."""
-    value = p[at + 3]
-    value = value << 8 | p[at + 2]
-    value = value << 8 | p[at + 1]
-    return value << 8 | p[at]
+def get_u32(p: bytes | bytearray, offset: int) -> int:
+    """Read an unsigned little-endian 32-bit integer at `offset`."""
+    value = p[offset + 3]
+    value = value << 8 | p[offset + 2]
+    value = value << 8 | p[offset + 1]
+    return value << 8 | p[offset]
 
 
-def get_u64(p: bytes | bytearray, at: int) -> int:
-    """Read an unsigned little-endian 64-bit integer at offset `at`."""
-    high = get_u32(p, at + 4)
-    return high << 32 | get_u32(p, at)
+def get_u64(p: bytes | bytearray, offset: int) -> int:
+    """Read an unsigned little-endian 64-bit integer at `offset`."""
+    high = get_u32(p, offset + 4)
+    return high << 32 | get_u32(p, offset)
 
 
-def put_u16(p: bytearray, at: int, value: int) -> None:
-    """Write an unsigned little-endian 16-bit integer at offset `at`."""
-    p[at] = value & 0xFF
-    p[at + 1] = value >> 8 & 0xFF
+def put_u16(p: bytearray, offset: int, value: int) -> None:
+    """Write an unsigned little-endian 16-bit integer at `offset`."""
+    p[offset] = value & 0xFF
+    p[offset + 1] = value >> 8 & 0xFF
 
 
-def put_u32(p: bytearray, at: int, value: int) -> None:
-    """Write an unsigned little-endian 32-bit integer at offset `at`."""
-    p[at] = value & 0xFF
-    p[at + 1] = value >> 8 & 0xFF
-    p[at + 2] = value >> 16 & 0xFF
-    p[at + 3] = value >> 24 & 0xFF
+def put_u32(p: bytearray, offset: int, value: int) -> None:
+    """Write an unsigned little-endian 32-bit integer at `offset`."""
+    p[offset] = value & 0xFF
+    p[offset + 1] = value >> 8 & 0xFF
+    p[offset + 2] = value >> 16 & 0xFF
+    p[offset + 3] = value >> 24 & 0xFF
 
 
-def put_u64(p: bytearray, at: int, value: int) -> None:
-    """Write an unsigned little-endian 64-bit integer at offset `at`."""
-    put_u32(p, at, value & MASK32)
-    put_u32(p, at + 4, value >> 32)
+def put_u64(p: bytearray, offset: int, value: int) -> None:
+    """Write an unsigned little-endian 64-bit integer at `offset`."""
+    put_u32(p, offset, value & MASK32)
+    put_u32(p, offset + 4, value >> 32)
 
 
-def prefetch(p: bytes | bytearray, at: int) -> None:
+def prefetch(p: bytes | bytearray, offset: int) -> None:
     """Prefetch `p[at]` into the CPU cache. Does nothing in pure Python."""

@@ -46,13 +46,13 @@ _MASK64: Final = (1 << 64) - 1
 class WorkerCommand(enum.IntEnum):
     """The supervisor's command to the worker in a slot."""
 
-    GONE = 0  # the slot has no worker
+    NO_WORKER = 0  # the slot has no worker
     PREPARE = 1  # initialise, but do not read the sockets yet
     SERVE = 2
     DRAIN = 3  # other workers read the sockets; finish the active calls
     CLOSE = 4  # like DRAIN, but no more messages are passed to it
-    REFUSE = 5  # keep reading but reject new work, because the server is stopping
-    LEAVE = 6  # process the inbox and exit
+    REJECT_NEW = 5  # keep reading but reject new work, because the server is stopping
+    EXIT = 6  # process the inbox and exit
 
 
 class WorkerPhase(enum.IntEnum):
@@ -66,7 +66,7 @@ class WorkerPhase(enum.IntEnum):
 
 
 ACTIVE_COMMANDS: Final = frozenset(
-    {WorkerCommand.SERVE, WorkerCommand.DRAIN, WorkerCommand.CLOSE, WorkerCommand.REFUSE}
+    {WorkerCommand.SERVE, WorkerCommand.DRAIN, WorkerCommand.CLOSE, WorkerCommand.REJECT_NEW}
 )
 
 
@@ -119,11 +119,11 @@ class WorkerTable:
 
         `generation` identifies the set of workers that it belongs to.
         """
-        at = _slot_offset(worker_slot)
-        self.arena.put_u32(at + _GENERATION_OFFSET, generation)
-        self.arena.put_u32(at + _ACTIVE_CALLS_OFFSET, 0)
-        self.arena.put_u64(at + _LISTENER_MASK_OFFSET, 0)
-        self.arena.put_u64(at + _DROP_BASELINE_OFFSET, _DROP_BASELINE_UNSET)
+        offset = _slot_offset(worker_slot)
+        self.arena.put_u32(offset + _GENERATION_OFFSET, generation)
+        self.arena.put_u32(offset + _ACTIVE_CALLS_OFFSET, 0)
+        self.arena.put_u64(offset + _LISTENER_MASK_OFFSET, 0)
+        self.arena.put_u64(offset + _DROP_BASELINE_OFFSET, _DROP_BASELINE_UNSET)
         self.reset_phase(worker_slot)
         self.set_command(worker_slot, command)
 
@@ -133,9 +133,9 @@ class WorkerTable:
         Its lifecycle phase becomes `BEGINNING`, and all changes to the table so far count as
         acknowledged.
         """
-        at = _slot_offset(worker_slot)
-        self.arena.put_u32(at + _PHASE_OFFSET, WorkerPhase.BEGINNING)
-        self.arena.put_u32(at + _ACKED_VERSION_OFFSET, self.version)
+        offset = _slot_offset(worker_slot)
+        self.arena.put_u32(offset + _PHASE_OFFSET, WorkerPhase.BEGINNING)
+        self.arena.put_u32(offset + _ACKED_VERSION_OFFSET, self.version)
 
     def set_command(self, worker_slot: int, command: WorkerCommand) -> None:
         """Set the command for the worker in a slot."""
@@ -207,13 +207,13 @@ class WorkerTable:
         """Return the bit mask of listeners that a draining worker still reads."""
         return self.arena.u64(_slot_offset(worker_slot) + _LISTENER_MASK_OFFSET)
 
-    def generation(self, place: int) -> int:
-        """Return the generation of the worker in the slot `place`.
+    def generation(self, worker_slot: int) -> int:
+        """Return the generation of the worker in the slot `worker_slot`.
 
         Workers that were started together have the same generation number. The value is meaningless
         for an empty slot.
         """
-        return self.arena.u32(_slot_offset(place) + _GENERATION_OFFSET)
+        return self.arena.u32(_slot_offset(worker_slot) + _GENERATION_OFFSET)
 
     def active_slots(self) -> list[int]:
         """Return the slots whose workers handle calls, including those that are draining."""
@@ -226,9 +226,13 @@ class WorkerTable:
     def _cached_slots(self) -> tuple[int, list[int], list[int]]:
         version = self.version
         if self._slot_cache[0] != version:
-            orders = [self.get_command(place) for place in range(MAX_WORKER_SLOTS)]
-            at_work = [place for place, order in enumerate(orders) if order in ACTIVE_COMMANDS]
-            draining = [place for place in at_work if orders[place] is WorkerCommand.DRAIN]
+            orders = [self.get_command(worker_slot) for worker_slot in range(MAX_WORKER_SLOTS)]
+            at_work = [
+                worker_slot for worker_slot, order in enumerate(orders) if order in ACTIVE_COMMANDS
+            ]
+            draining = [
+                worker_slot for worker_slot in at_work if orders[worker_slot] is WorkerCommand.DRAIN
+            ]
             self._slot_cache = version, at_work, draining
         return self._slot_cache
 

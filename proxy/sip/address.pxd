@@ -32,6 +32,6 @@ cpdef Address address_with_transport(
 )
 cpdef Address address_from_uri_target(bytes uri_target)
 cdef bytes _ipv6_sockaddr(str text, int port)
-@cython.locals(made=Address, family=int, bracketed=bytes, tail=bytes)
+@cython.locals(address=Address, family=int, bracketed=bytes, tail=bytes)
 cdef Address _build_address(bytes raw)
 cdef _parse_transport_suffix(Address address, bytes suffix)

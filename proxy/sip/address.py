@@ -204,38 +204,38 @@ def _format_ipv6(packed: bytes) -> bytes:
 
 def _build_address(raw: bytes) -> Address:
     family = raw[0] | raw[1] << 8 if len(raw) >= 2 else 0  # in host order, little-endian
-    made = Address.__new__(Address)
+    address = Address.__new__(Address)
     if family == _FAMILY_V4 and len(raw) >= 16:
-        made.is_v6 = False
+        address.is_v6 = False
         texts = _OCTET_TEXTS
-        made.host = b".".join((texts[raw[4]], texts[raw[5]], texts[raw[6]], texts[raw[7]]))
-        made.sockaddr = raw[:8] + b"\0\0\0\0\0\0\0\0"
+        address.host = b".".join((texts[raw[4]], texts[raw[5]], texts[raw[6]], texts[raw[7]]))
+        address.sockaddr = raw[:8] + b"\0\0\0\0\0\0\0\0"
         tail = raw[16:]
-        made.is_unicast = 0 < raw[4] < 224 or (raw[4] >= 240 and raw[4:8] != b"\xff\xff\xff\xff")
-        bracketed = made.host
+        address.is_unicast = 0 < raw[4] < 224 or (raw[4] >= 240 and raw[4:8] != b"\xff\xff\xff\xff")
+        bracketed = address.host
     elif family == _FAMILY_V6 and len(raw) >= 28:
-        made.is_v6 = True
-        made.host = _format_ipv6(raw[8:24])
+        address.is_v6 = True
+        address.host = _format_ipv6(raw[8:24])
         # The flow label is not part of the address's identity, but a link-local scope is.
-        made.sockaddr = raw[:4] + bytes(4) + raw[8:28]
+        address.sockaddr = raw[:4] + bytes(4) + raw[8:28]
         tail = raw[28:]
-        made.is_unicast = raw[8] != 0xFF and any(raw[8:24])
-        bracketed = b"[" + made.host + b"]"
+        address.is_unicast = raw[8] != 0xFF and any(raw[8:24])
+        bracketed = b"[" + address.host + b"]"
     else:
         raise ValueError("not a sockaddr_in or sockaddr_in6")
-    made.port = raw[2] << 8 | raw[3]
-    port = b"%d" % made.port
-    made.hostport = bracketed + b":" + port
+    address.port = raw[2] << 8 | raw[3]
+    port = b"%d" % address.port
+    address.hostport = bracketed + b":" + port
     # The text that completes `;rport` in a Via (RFC 3581 §4; no brackets, RFC 5118 §4.5).
-    made.via_rport_received_params = b"=" + port + b";received=" + made.host
-    made.uri_target = made.hostport
-    made.transport = UDP
-    made.flow = 0
-    made.name = b""
-    made.via_flow_text = b""
+    address.via_rport_received_params = b"=" + port + b";received=" + address.host
+    address.uri_target = address.hostport
+    address.transport = UDP
+    address.flow = 0
+    address.name = b""
+    address.via_flow_text = b""
     if len(tail) >= _TRANSPORT_SUFFIX_STRUCT.size:
-        _parse_transport_suffix(made, tail)
-    return made
+        _parse_transport_suffix(address, tail)
+    return address
 
 
 def _parse_transport_suffix(address: Address, suffix: bytes) -> None:

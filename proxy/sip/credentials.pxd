@@ -43,7 +43,7 @@ cpdef Credentials parse_credentials(bytes value)
 cdef int _param_index(Bytes p, int start, int end) except -2
 @cython.locals(text=bytes)
 cdef bytes _unquote_value(bytes value, Bytes p, int start, int end)
-@cython.locals(made=Credentials, algorithm=bytes)
+@cython.locals(credentials=Credentials, algorithm=bytes)
 cdef Credentials _build_credentials(list param_values)
 @cython.locals(text=bytes)
 cdef bytes _required_param(list param_values, int index, str name, int limit)

@@ -149,23 +149,25 @@ def _unquote_value(value: bytes, p: bytes, start: int, end: int) -> bytes:
 
 def _build_credentials(param_values: list[bytes | None]) -> Credentials:
     """Validate the collected parameters and build `Credentials` from them."""
-    made = Credentials.__new__(Credentials)
+    credentials = Credentials.__new__(Credentials)
     if param_values[_USERNAME_STAR_INDEX] is not None:  # RFC 7616 §3.4; not in SIP (RFC 8760 §2.7)
         raise BadMessage("Credentials with a username*")
-    made.username = _required_param(param_values, _USERNAME_INDEX, "username", _MAX_USERNAME_BYTES)
-    made.realm = _required_param(param_values, _REALM_INDEX, "realm", _MAX_REALM_BYTES)
-    made.nonce = _required_param(param_values, _NONCE_INDEX, "nonce", _MAX_NONCE_BYTES)
-    made.uri = _required_param(param_values, _URI_INDEX, "uri", _MAX_URI_BYTES)
-    made.response = _required_param(param_values, _RESPONSE_INDEX, "response", 64).lower()
-    if not made.username:
+    credentials.username = _required_param(
+        param_values, _USERNAME_INDEX, "username", _MAX_USERNAME_BYTES
+    )
+    credentials.realm = _required_param(param_values, _REALM_INDEX, "realm", _MAX_REALM_BYTES)
+    credentials.nonce = _required_param(param_values, _NONCE_INDEX, "nonce", _MAX_NONCE_BYTES)
+    credentials.uri = _required_param(param_values, _URI_INDEX, "uri", _MAX_URI_BYTES)
+    credentials.response = _required_param(param_values, _RESPONSE_INDEX, "response", 64).lower()
+    if not credentials.username:
         raise BadMessage("Credentials with an empty username")
-    _check_username(made.username)
+    _check_username(credentials.username)
     algorithm = param_values[_ALGORITHM_INDEX]
-    made.algorithm = 1 if algorithm is None else _ALGORITHM_IDS.get(algorithm.lower(), 0)
-    if made.response and made.algorithm:
-        _check_hex(made.response, _RESPONSE_HEX_LENGTHS[made.algorithm], "response")
-    _read_qop(made, param_values)
-    return made
+    credentials.algorithm = 1 if algorithm is None else _ALGORITHM_IDS.get(algorithm.lower(), 0)
+    if credentials.response and credentials.algorithm:
+        _check_hex(credentials.response, _RESPONSE_HEX_LENGTHS[credentials.algorithm], "response")
+    _read_qop(credentials, param_values)
+    return credentials
 
 
 def _required_param(param_values: list[bytes | None], index: int, name: str, limit: int) -> bytes:

@@ -9,7 +9,7 @@ cdef int _MAX_CACHED_TEXT_BYTES, _AUTH_INT, _HA2_CACHE_SIZE
 cdef tuple _HASH_BY_ALGORITHM
 cdef tuple _HASH_FUNCTIONS
 cdef object _SESS_ALGORITHMS
-cdef BytesBuilder _draft
+cdef BytesBuilder _hash_input_buffer
 
 cpdef bytes compute_ha1(int hash_index, bytes username, bytes realm, bytes password)
 cpdef tuple compute_all_ha1s(bytes username, bytes realm, bytes password)

@@ -28,7 +28,7 @@ _HASH_FUNCTIONS = (
     hashlib.sha256,
     partial(hashlib.new, HASH_NAMES[2]),
 )
-_draft = BytesBuilder()
+_hash_input_buffer = BytesBuilder()
 DUMMY_HA1S = (b"0" * 32, b"0" * 64, b"0" * 64)  # placeholder HA1s for an unknown user
 
 
@@ -53,7 +53,7 @@ def build_challenge(realm: bytes, nonce: bytes, algorithm: int, qop: bytes, stal
     `opaque` is omitted: the nonce carries all necessary state, and a challenge must not be much
     larger than the request. Without `qop`, the result has the RFC 2069 form.
     """
-    draft = _draft
+    draft = _hash_input_buffer
     draft.reset()
     draft.add(b'Digest realm="')
     draft.add(realm)

@@ -65,16 +65,16 @@ class DigestClient:
         Return False if the challenge is unsupported, the credentials were rejected, or there were
         too many challenges.
         """
-        header, asked = AUTH_HEADERS_BY_STATUS[response.status]
-        challenge = self._strongest_challenge(response.named(asked))
+        header, challenge_header = AUTH_HEADERS_BY_STATUS[response.status]
+        challenge = self._strongest_challenge(response.named(challenge_header))
         if challenge is None or self.challenge_count >= MAX_CHALLENGES:
             return False
-        place = (header, challenge.params.get(b"realm", b""))
+        key = (header, challenge.params.get(b"realm", b""))
         is_stale = challenge.params.get(b"stale", b"").lower() == b"true"
-        if place in self._challenges and not is_stale:
+        if key in self._challenges and not is_stale:
             return False
         self.challenge_count += 1
-        self._challenges[place] = challenge
+        self._challenges[key] = challenge
         return True
 
     def authorization_headers(
@@ -141,10 +141,10 @@ def parse_challenge(value: bytes) -> dict[bytes, bytes]:
     if value[:7].lower() not in (b"digest ", b"digest\t"):
         return {}
     return {
-        found[1].lower(): _QUOTED_PAIR_PATTERN.sub(rb"\1", found[2])
-        if found[3] is None
-        else found[3]
-        for found in _AUTH_PARAM_PATTERN.finditer(value[7:])
+        match[1].lower(): _QUOTED_PAIR_PATTERN.sub(rb"\1", match[2])
+        if match[3] is None
+        else match[3]
+        for match in _AUTH_PARAM_PATTERN.finditer(value[7:])
     }
 
 
@@ -152,8 +152,8 @@ def _choose_qop(params: dict[bytes, bytes]) -> bytes | None:
     """Choose a qop from the challenge: b"" if none is offered, None if none is supported."""
     if b"qop" not in params:
         return b""
-    offered = [each.strip().lower() for each in params[b"qop"].split(b",")]
-    return next((each for each in (b"auth", b"auth-int") if each in offered), None)
+    offered = [item.strip().lower() for item in params[b"qop"].split(b",")]
+    return next((item for item in (b"auth", b"auth-int") if item in offered), None)
 
 
 def _hex_digest(hash_index: int, text: bytes) -> bytes:

@@ -10,9 +10,9 @@ import cython
 
 if not cython.compiled:
 
-    def put_bytes(room: bytearray, at: int, p: bytes, start: int, size: int) -> None:
+    def put_bytes(room: bytearray, offset: int, p: bytes, start: int, size: int) -> None:
         """Copy p[start:start + size] to room[at:]."""
-        room[at : at + size] = p[start : start + size]
+        room[offset : offset + size] = p[start : start + size]
 
 
 _INITIAL_CAPACITY = 4096  # large enough for almost every message
@@ -22,24 +22,24 @@ class BytesBuilder:
     """A reusable, append-only buffer for building a byte string."""
 
     def __init__(self) -> None:
-        self.store = bytearray(_INITIAL_CAPACITY)
-        self.buffer = self.store  # a C pointer to the buffer when compiled
+        self.storage = bytearray(_INITIAL_CAPACITY)
+        self.buffer = self.storage  # a C pointer to the buffer when compiled
         self.capacity = _INITIAL_CAPACITY
-        self.used = 0
+        self.length = 0
 
     def reset(self) -> int:
         """Discard the buffer's contents."""
-        self.used = 0
+        self.length = 0
         return 0
 
     def add(self, text: bytes) -> int:
         """Append bytes to the buffer."""
         p = text
         length = len(text)
-        if length > self.capacity - self.used:
+        if length > self.capacity - self.length:
             self._grow(length)
-        put_bytes(self.buffer, self.used, p, 0, length)
-        self.used += length
+        put_bytes(self.buffer, self.length, p, 0, length)
+        self.length += length
         return 0
 
     def add_slice(self, data: bytes, start: int, end: int) -> int:
@@ -47,39 +47,39 @@ class BytesBuilder:
         length = end - start
         if length > 0:
             p = data
-            if length > self.capacity - self.used:
+            if length > self.capacity - self.length:
                 self._grow(length)
-            put_bytes(self.buffer, self.used, p, start, length)
-            self.used += length
+            put_bytes(self.buffer, self.length, p, start, length)
+            self.length += length
         return 0
 
     def add_number(self, number: int) -> int:
         """Append a non-negative integer in decimal."""
-        if self.capacity - self.used < 20:
+        if self.capacity - self.length < 20:
             self._grow(20)
-        at = self.used
+        offset = self.length
         rest = number
         while rest > 9:
             rest //= 10
-            at += 1
-        self.used = at + 1
+            offset += 1
+        self.length = offset + 1
         while True:
-            self.buffer[at] = 48 + number % 10
+            self.buffer[offset] = 48 + number % 10
             number //= 10
             if number == 0:
                 break
-            at -= 1
+            offset -= 1
         return 0
 
     def _grow(self, length: int) -> int:
         """Enlarge the buffer so that `length` more bytes fit."""
-        self.store.extend(bytes(self.capacity + length))
-        self.buffer = self.store
-        self.capacity = len(self.store)
+        self.storage.extend(bytes(self.capacity + length))
+        self.buffer = self.storage
+        self.capacity = len(self.storage)
         return 0
 
     def to_bytes(self) -> bytes:
         """Return a copy of the bytes written so far."""
-        room = self.buffer
-        text = room[: self.used]
+        buffer = self.buffer
+        text = buffer[: self.length]
         return text if cython.compiled else bytes(text)  # type: ignore[return-value]

@@ -54,14 +54,14 @@ cdef bytes fast_forwarded_request(
     cdef char digits[3]
     cdef char *room
     cdef int count = 0
-    cdef int index = request._first[MAX_FORWARDS] - 1
+    cdef int index = request._first_line_by_id[MAX_FORWARDS] - 1
     cdef int at = 0
     cdef int verb = <int>len(request.method) + 1
     cdef Py_ssize_t size
     cdef bytes made
     if index < 0 or not 0 <= max_forwards <= 255:
         return None
-    change(changes, &count, request.via_at[14], request.via_at[13],
+    change(changes, &count, request.via_offsets[14], request.via_offsets[13],
            PyBytes_AS_STRING(top_via), PyBytes_GET_SIZE(top_via))
     if max_forwards >= 100:
         digits[at] = <char>(48 + max_forwards // 100)
@@ -72,11 +72,11 @@ cdef bytes fast_forwarded_request(
     digits[at] = <char>(48 + max_forwards % 10)
     change(changes, &count, request.value_start[index], request.value_end[index], digits, at + 1)
     if drop_routes:
-        index = request._first[ROUTE] - 1
+        index = request._first_line_by_id[ROUTE] - 1
         if (
             drop_routes != 1
             or index < 0
-            or request._next[index]
+            or request._next_line_by_line[index]
             or memchr(p + request.value_start[index], c",",
                       request.value_end[index] - request.value_start[index]) != NULL
         ):

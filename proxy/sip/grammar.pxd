@@ -59,9 +59,9 @@ cdef inline bint slice_equals(Bytes p, Py_ssize_t start, Py_ssize_t end, bytes t
     """Return True if p[start:end] equals `text`."""
     return end - start == len(text) and memcmp(p + start, <Bytes>text, end - start) == 0
 
-cdef inline bint ranges_equal(Bytes p, int i, Bytes other, int at, int length) noexcept:
-    """Return True if p[i:i + length] equals other[at:at + length]."""
-    return memcmp(p + i, other + at, length) == 0
+cdef inline bint ranges_equal(Bytes p, int i, Bytes other, int offset, int length) noexcept:
+    """Return True if p[i:i + length] equals other[offset:offset + length]."""
+    return memcmp(p + i, other + offset, length) == 0
 
 cdef inline int find_text(bytes text, bytes part) noexcept:
     """Return the index of the first occurrence of the non-empty `part` in `text`, or -1."""
@@ -132,7 +132,7 @@ cdef int skip_digits(Bytes p, int i, int end) noexcept
 cdef long long scan_number(Bytes p, int start, int end, long long limit) noexcept
 cdef int skip_quoted(Bytes p, int i, int end) except -1
 @cython.locals(start=int, quoted=bint)
-cdef int scan_param(Bytes p, int i, int end, int *out) except -1
+cdef int scan_param(Bytes p, int i, int end, int *offsets) except -1
 @cython.locals(index=int, other=Bytes)
 cdef bint equals_ignore_case(Bytes p, int start, int end, bytes name) noexcept
 @cython.locals(i=int, octet=int, first=int, value=int)

@@ -75,9 +75,9 @@ def _build_header_name_tables() -> tuple[bytes, bytes, bytes, bytes, bytes]:
         lower = name.lower()
         slots[(len(lower) * 2 + lower[0] * 43 + lower[-1] * 62) & 255] = number
         lengths[number] = len(lower)
-        at = number * _HEADER_NAME_STRIDE
-        texts[at : at + len(lower)] = lower
-        cases[at : at + len(lower)] = bytes(32 if letter > 64 else 0 for letter in lower)
+        offset = number * _HEADER_NAME_STRIDE
+        texts[offset : offset + len(lower)] = lower
+        cases[offset : offset + len(lower)] = bytes(32 if letter > 64 else 0 for letter in lower)
     for letter, number in COMPACT.items():
         compact[letter[0]] = compact[letter.upper()[0]] = number
     return bytes(slots), bytes(lengths), bytes(texts), bytes(cases), bytes(compact)
@@ -107,9 +107,9 @@ if not cython.compiled:
         """Return True if p[start:end] equals `text`."""
         return p[start:end] == text
 
-    def ranges_equal(p: bytes, i: int, other: bytes, at: int, length: int) -> bool:
+    def ranges_equal(p: bytes, i: int, other: bytes, offset: int, length: int) -> bool:
         """Return True if p[i:i + length] equals other[at:at + length]."""
-        return p[i : i + length] == other[at : at + length]
+        return p[i : i + length] == other[offset : offset + length]
 
     def find_text(text: bytes, part: bytes) -> int:
         """Return the index of the first occurrence of the non-empty `part` in `text`, or -1."""
@@ -191,12 +191,12 @@ def skip_quoted(p: bytes, i: int, end: int) -> int:
     raise BadMessage("Unterminated quoted string")
 
 
-def scan_param(p: bytes, i: int, end: int, out: list[int]) -> int:
+def scan_param(p: bytes, i: int, end: int, offsets: list[int]) -> int:
     """Scan the header parameter that follows a ';' and return the index after it.
 
-    Trailing white space is skipped too. `out[20:24]` receives the offsets of the name start, name
-    end, value start (-1 if there is no value) and value end. The name is empty if nothing follows
-    the ';', because some devices send an extra one.
+    Trailing white space is skipped too. `offsets[20:24]` receives the offsets of the name start,
+    name end, value start (-1 if there is no value) and value end. The name is empty if nothing
+    follows the ';', because some devices send an extra one.
     """
     start = i = skip_lws(p, i, end)
     while TOKEN[p[i]]:  # stops at the terminating NUL at the latest
@@ -204,16 +204,16 @@ def scan_param(p: bytes, i: int, end: int, out: list[int]) -> int:
     i = min(i, end)
     if i == start and i < end and p[i] != ord(";") and p[i] != ord(","):
         raise BadMessage("A parameter without a name")
-    out[20] = start
-    out[21] = i
-    out[22] = out[23] = -1
+    offsets[20] = start
+    offsets[21] = i
+    offsets[22] = offsets[23] = -1
     i = skip_lws(p, i, end)
     if i < end and p[i] == ord("="):
         i = skip_lws(p, i + 1, end)
-        out[22] = i
+        offsets[22] = i
         quoted = i < end and p[i] == ord('"')
         i = skip_quoted(p, i, end) if quoted else span_param(p, i, end, PARAM)
-        out[23] = i
+        offsets[23] = i
         i = skip_lws(p, i, end)
     return i
 

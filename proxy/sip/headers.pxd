@@ -56,31 +56,31 @@ cdef class ContactValue(NameAddr):
     cdef readonly int reg_id
 
 
-@cython.locals(p=Bytes, out="int[24]", end=int, wanted=bytes, i=int)
+@cython.locals(p=Bytes, offsets="int[24]", end=int, lower_name=bytes, i=int)
 cpdef find_param(bytes params, bytes name)
 cpdef bytes unquote(bytes text)
 cpdef bytes quote_string(bytes text)
 cpdef bytes rewrite_name_addr(NameAddr addr, bytes display, bytes uri)
-@cython.locals(p=Bytes, out="int[24]")
+@cython.locals(p=Bytes, offsets="int[24]")
 cpdef Via parse_via(bytes value)
-@cython.locals(made=Via, transport=bytes, host=bytes)
-cdef Via _via_from_offsets(bytes data, int *out)
+@cython.locals(via=Via, transport=bytes, host=bytes)
+cdef Via _via_from_offsets(bytes data, int *offsets)
 @cython.locals(p=Bytes, number="long long")
 cdef int _parse_number_param(bytes data, int start, int end, int limit, str error_text) except -2
 cdef bytes _normalize_address(bytes text)
-cdef int _fill_name_addr(NameAddr name_addr, bytes data, int *out) except -1
-@cython.locals(p=Bytes, out="int[24]", made=NameAddr)
+cdef int _fill_name_addr(NameAddr name_addr, bytes data, int *offsets) except -1
+@cython.locals(p=Bytes, offsets="int[24]", name_addr=NameAddr)
 cpdef NameAddr parse_name_addr(bytes value)
-@cython.locals(p=Bytes, out="int[24]", made=NameAddr, value=bytes, found=list, i=int, end=int)
+@cython.locals(p=Bytes, offsets="int[24]", name_addr=NameAddr, value=bytes, name_addrs=list, i=int, end=int)
 cpdef list parse_routes(list values)
-@cython.locals(p=Bytes, out="int[24]", value=bytes, found=list, star=bint, i=int, end=int)
+@cython.locals(p=Bytes, offsets="int[24]", value=bytes, contact_values=list, star=bint, i=int, end=int)
 cpdef list parse_contacts(list values)
-@cython.locals(p=Bytes, out="int[24]")
+@cython.locals(p=Bytes, offsets="int[24]")
 cpdef bytes contact_uri(bytes value)
-@cython.locals(made=ContactValue)
+@cython.locals(contact_value=ContactValue)
 cdef ContactValue _wildcard_contact()
-@cython.locals(made=ContactValue)
-cdef ContactValue _contact_from_offsets(bytes data, Bytes p, int *out)
+@cython.locals(contact_value=ContactValue)
+cdef ContactValue _contact_from_offsets(bytes data, Bytes p, int *offsets)
 cdef long long _parse_quoted_number(Bytes p, int start, int end, long long limit) noexcept
 @cython.locals(whole=bytes, part=bytes, q=int)
 cdef int _q_value(bytes text) except -2

@@ -30,14 +30,14 @@ def find_param(params: bytes, name: bytes) -> bytes | None:
     p = params
     if not cython.compiled:
         p = params + b"\0"
-        out = [0] * 24
+        offsets = [0] * 24
     end = len(params)
-    wanted = name.lower()
+    lower_name = name.lower()
     i = 0
     while i < end:
-        i = scan_param(p, i, end, out)
-        if equals_ignore_case(p, out[20], out[21], wanted):
-            return b"" if out[22] < 0 else unquote(params[out[22] : out[23]])
+        i = scan_param(p, i, end, offsets)
+        if equals_ignore_case(p, offsets[20], offsets[21], lower_name):
+            return b"" if offsets[22] < 0 else unquote(params[offsets[22] : offsets[23]])
         i += 1
     return None
 
@@ -117,34 +117,38 @@ def parse_via(value: bytes) -> Via:
     p = value
     if not cython.compiled:
         p = value + b"\0"
-        out = [0] * 24
-    if scan_via(p, 0, len(value), out) != len(value):
+        offsets = [0] * 24
+    if scan_via(p, 0, len(value), offsets) != len(value):
         raise BadMessage("Via: more than one value")
-    return _via_from_offsets(value, out)
+    return _via_from_offsets(value, offsets)
 
 
-def _via_from_offsets(data: bytes, out: list[int]) -> Via:
+def _via_from_offsets(data: bytes, offsets: list[int]) -> Via:
     """Build a `Via` from the offsets that `scan_via` found in `data`."""
-    made = Via.__new__(Via)
-    made.raw = slice_bytes(data, out[14], out[13])
-    made.protocol = b"SIP/2.0"
-    transport = slice_bytes(data, out[0], out[1])
-    made.transport = b"UDP" if transport == b"UDP" else transport.upper()
-    made.host_is_v6 = data[out[2]] == ord("[")
+    via = Via.__new__(Via)
+    via.raw = slice_bytes(data, offsets[14], offsets[13])
+    via.protocol = b"SIP/2.0"
+    transport = slice_bytes(data, offsets[0], offsets[1])
+    via.transport = b"UDP" if transport == b"UDP" else transport.upper()
+    via.host_is_v6 = data[offsets[2]] == ord("[")
     host = (
-        slice_bytes(data, out[2] + 1, out[3] - 1)
-        if made.host_is_v6
-        else slice_bytes(data, out[2], out[3])
+        slice_bytes(data, offsets[2] + 1, offsets[3] - 1)
+        if via.host_is_v6
+        else slice_bytes(data, offsets[2], offsets[3])
     )
-    made.host = host.lower().replace(b":::", b"::") if made.host_is_v6 else host.lower()
-    made.port = out[4]
-    made.branch = slice_bytes(data, out[5], out[6]) if out[5] >= 0 else b""
-    made.received = _normalize_address(slice_bytes(data, out[7], out[8])) if out[7] >= 0 else b""
-    made.maddr = _normalize_address(slice_bytes(data, out[15], out[16])) if out[15] >= 0 else b""
-    made.params = slice_bytes(data, out[12] + 1, out[13])
-    made.rport = _parse_number_param(data, out[9], out[10], 65535, "Via: bad rport")
-    made.ttl = _parse_number_param(data, out[17], out[18], 255, "Via: bad ttl")
-    return made
+    via.host = host.lower().replace(b":::", b"::") if via.host_is_v6 else host.lower()
+    via.port = offsets[4]
+    via.branch = slice_bytes(data, offsets[5], offsets[6]) if offsets[5] >= 0 else b""
+    via.received = (
+        _normalize_address(slice_bytes(data, offsets[7], offsets[8])) if offsets[7] >= 0 else b""
+    )
+    via.maddr = (
+        _normalize_address(slice_bytes(data, offsets[15], offsets[16])) if offsets[15] >= 0 else b""
+    )
+    via.params = slice_bytes(data, offsets[12] + 1, offsets[13])
+    via.rport = _parse_number_param(data, offsets[9], offsets[10], 65535, "Via: bad rport")
+    via.ttl = _parse_number_param(data, offsets[17], offsets[18], 255, "Via: bad ttl")
+    return via
 
 
 def _parse_number_param(data: bytes, start: int, end: int, limit: int, error_text: str) -> int:
@@ -256,17 +260,17 @@ class ContactValue(NameAddr):
     reg_id: int
 
 
-def _fill_name_addr(name_addr: NameAddr, data: bytes, out: list[int]) -> int:
+def _fill_name_addr(name_addr: NameAddr, data: bytes, offsets: list[int]) -> int:
     name_addr._text = data
-    name_addr._start = out[9]
-    name_addr._end = out[5]
-    name_addr._display_start = out[0]
-    name_addr._display_end = out[1]
-    name_addr._params_start = out[4] + 1
-    name_addr._tag_start = out[6]
-    name_addr._tag_end = out[7]
-    name_addr.uri = slice_bytes(data, out[2], out[3])
-    name_addr.bracketed = out[8] != 0
+    name_addr._start = offsets[9]
+    name_addr._end = offsets[5]
+    name_addr._display_start = offsets[0]
+    name_addr._display_end = offsets[1]
+    name_addr._params_start = offsets[4] + 1
+    name_addr._tag_start = offsets[6]
+    name_addr._tag_end = offsets[7]
+    name_addr.uri = slice_bytes(data, offsets[2], offsets[3])
+    name_addr.bracketed = offsets[8] != 0
     return 0
 
 
@@ -275,60 +279,60 @@ def parse_name_addr(value: bytes) -> NameAddr:
     p = value
     if not cython.compiled:
         p = value + b"\0"
-        out = [0] * 24
-    scan_single_address(p, 0, len(value), out)
-    made = NameAddr.__new__(NameAddr)
-    _fill_name_addr(made, value, out)
-    return made
+        offsets = [0] * 24
+    scan_single_address(p, 0, len(value), offsets)
+    name_addr = NameAddr.__new__(NameAddr)
+    _fill_name_addr(name_addr, value, offsets)
+    return name_addr
 
 
 def parse_routes(values: list[bytes]) -> list[NameAddr]:
     """Parse all values of Route, Record-Route or Path lines, in order (RFC 3261 §20.34)."""
-    found: list[NameAddr] = []
+    name_addrs: list[NameAddr] = []
     for value in values:
         p = value
         if not cython.compiled:
             p = value + b"\0"
-            out = [0] * 24
+            offsets = [0] * 24
         end = len(value)
         i = 0
         while i <= end:
-            i = scan_name_addr(p, i, end, out) + 1
-            made = NameAddr.__new__(NameAddr)
-            _fill_name_addr(made, value, out)
+            i = scan_name_addr(p, i, end, offsets) + 1
+            name_addr = NameAddr.__new__(NameAddr)
+            _fill_name_addr(name_addr, value, offsets)
             # Without <>, it is ambiguous whether ;lr belongs to the URI or to the header.
-            if not made.bracketed:
+            if not name_addr.bracketed:
                 raise BadMessage("A route that is not in <>")
-            if len(found) == _MAX_ROUTES:
+            if len(name_addrs) == _MAX_ROUTES:
                 raise BadMessage("Too many routes")
-            found.append(made)
-    return found
+            name_addrs.append(name_addr)
+    return name_addrs
 
 
 def parse_contacts(values: list[bytes]) -> list[ContactValue]:
     """Parse all values of Contact lines, in order; `*` must be alone (RFC 3261 §10.2.2)."""
-    found: list[ContactValue] = []
+    contact_values: list[ContactValue] = []
     star = False
     for value in values:
         p = value
         if not cython.compiled:
             p = value + b"\0"
-            out = [0] * 24
+            offsets = [0] * 24
         end = len(value)
         i = 0
         while i <= end:
             i = skip_lws(p, i, end)
             if i < end and p[i] == ord("*") and skip_lws(p, i + 1, end) == end:
                 star = True
-                found.append(_wildcard_contact())
+                contact_values.append(_wildcard_contact())
                 break
-            i = scan_name_addr(p, i, end, out) + 1
-            if len(found) == _MAX_CONTACTS:
+            i = scan_name_addr(p, i, end, offsets) + 1
+            if len(contact_values) == _MAX_CONTACTS:
                 raise BadMessage("Contact: too many")
-            found.append(_contact_from_offsets(value, p, out))
-    if star and len(found) > 1:
+            contact_values.append(_contact_from_offsets(value, p, offsets))
+    if star and len(contact_values) > 1:
         raise BadMessage("Contact: * is not alone")
-    return found
+    return contact_values
 
 
 def contact_uri(value: bytes) -> bytes:
@@ -336,40 +340,48 @@ def contact_uri(value: bytes) -> bytes:
     p = value
     if not cython.compiled:
         p = value + b"\0"
-        out = [0] * 24
+        offsets = [0] * 24
     try:
-        scan_name_addr(p, 0, len(value), out)
+        scan_name_addr(p, 0, len(value), offsets)
     except BadMessage:
         return b""
-    return slice_bytes(value, out[2], out[3])
+    return slice_bytes(value, offsets[2], offsets[3])
 
 
 def _wildcard_contact() -> ContactValue:
-    made = ContactValue.__new__(ContactValue)
-    made._text = b"*"
-    made._start = made._display_start = made._display_end = made._tag_start = made._tag_end = 0
-    made._end = made._params_start = 1
-    made.uri = made.instance = b""
-    made.star = True
-    made.bracketed = False
-    made.q = made.expires = made.reg_id = -1
-    return made
+    contact_value = ContactValue.__new__(ContactValue)
+    contact_value._text = b"*"
+    contact_value._start = contact_value._display_start = contact_value._display_end = (
+        contact_value._tag_start
+    ) = contact_value._tag_end = 0
+    contact_value._end = contact_value._params_start = 1
+    contact_value.uri = contact_value.instance = b""
+    contact_value.star = True
+    contact_value.bracketed = False
+    contact_value.q = contact_value.expires = contact_value.reg_id = -1
+    return contact_value
 
 
-def _contact_from_offsets(data: bytes, p: bytes, out: list[int]) -> ContactValue:
-    made = ContactValue.__new__(ContactValue)
-    _fill_name_addr(made, data, out)
-    made.star = False
-    made.q = _q_value(slice_bytes(data, out[10], out[11])) if out[10] >= 0 else -1
-    made.expires = -1
-    if out[12] >= 0:
-        made.expires = _parse_quoted_number(p, out[12], out[13], _MAX_EXPIRES)
-        if made.expires < 0:
-            made.expires = EXPIRES_IF_MALFORMED
-    made.instance = unquote(slice_bytes(data, out[14], out[15])) if out[14] >= 0 else b""
+def _contact_from_offsets(data: bytes, p: bytes, offsets: list[int]) -> ContactValue:
+    contact_value = ContactValue.__new__(ContactValue)
+    _fill_name_addr(contact_value, data, offsets)
+    contact_value.star = False
+    contact_value.q = (
+        _q_value(slice_bytes(data, offsets[10], offsets[11])) if offsets[10] >= 0 else -1
+    )
+    contact_value.expires = -1
+    if offsets[12] >= 0:
+        contact_value.expires = _parse_quoted_number(p, offsets[12], offsets[13], _MAX_EXPIRES)
+        if contact_value.expires < 0:
+            contact_value.expires = EXPIRES_IF_MALFORMED
+    contact_value.instance = (
+        unquote(slice_bytes(data, offsets[14], offsets[15])) if offsets[14] >= 0 else b""
+    )
     # RFC 5626 §9: 1 to 2^31-1; any other value does not identify a flow.
-    made.reg_id = _parse_quoted_number(p, out[16], out[17], 2147483647) if out[16] >= 0 else -1
-    return made
+    contact_value.reg_id = (
+        _parse_quoted_number(p, offsets[16], offsets[17], 2147483647) if offsets[16] >= 0 else -1
+    )
+    return contact_value
 
 
 def _parse_quoted_number(p: bytes, start: int, end: int, limit: int) -> int:

@@ -30,24 +30,24 @@ cdef int _MAX_URI_BYTES
 cdef int _MAX_HEADER_NAME_BYTES
 cdef int _MAX_REQUEST_LINE_BYTES
 
-@cython.locals(kept=list, told=dict, line=bytes, name=bytes, colon=bytes, value=bytes)
+@cython.locals(normalized=list, first_values=dict, line=bytes, name=bytes, colon=bytes, value=bytes)
 cdef bytes normalize_message(bytes data, int start)
 cdef int skip_version(Bytes p, int i, int end) except -1
 @cython.locals(i=int)
 cdef int skip_request_uri(Bytes p, int start, int end) except -1
 @cython.locals(i=int, status=int)
 cdef int skip_status_line(Bytes p, int start, int end) except -2
-@cython.locals(i=int, at=int, after=int)
+@cython.locals(i=int, offset=int, after=int)
 cdef int request_uri_end(Bytes p, int start, int end) except -1
-@cython.locals(length=int, number=int, at=int)
+@cython.locals(length=int, number=int, offset=int)
 cdef str method_name(Bytes p, int start, int end, bytes data)
 @cython.locals(i=int)
 cdef int skip_header_name(Bytes p, int start, int end) except -2
-@cython.locals(at=int)
+@cython.locals(offset=int)
 cdef int _check_irregular_name(Bytes p, int start, int i, int end) except -2
 @cython.locals(byte="unsigned char", after="unsigned char")
 cdef int skip_special_byte(Bytes p, int start, int i, int end) except -2
-@cython.locals(at=int)
+@cython.locals(offset=int)
 cdef int _skip_fold(Bytes p, int i) except -1
 @cython.locals(quoted=bint, i=int, byte="unsigned char", escaped="unsigned char")
 cdef int _skip_quoted_pairs(Bytes p, int start, int end) except -2

@@ -82,21 +82,21 @@ def normalize_message(data: bytes, start: int) -> bytes:
     if end[0] != b"\r\n\r\n" and data.find(b"\r\n\r\n", start) >= 0:
         raise BadMessage("Ambiguous blank line")
     first, *lines = _LINE_END.split(data[start : end.start()])
-    kept = [first.rstrip(b" \t")]
-    told: dict[int, bytes] = {}
+    normalized = [first.rstrip(b" \t")]
+    first_values: dict[int, bytes] = {}
     for line in lines:
         name, colon, value = line.partition(b":")
         number = header_id(name.rstrip(b" \t"))
         if number in SINGLETONS:
             value = value.strip()
-            if number in told:
-                if told[number] != value:
+            if number in first_values:
+                if first_values[number] != value:
                     raise BadMessage(f"Conflicting {NAMES[number].decode('ascii')} headers")
                 continue
-            told[number] = value
+            first_values[number] = value
             value = b" " + value
-        kept.append(name.rstrip(b" \t") + colon + _BARE_LF.sub(b"\r\n", value))
-    plain = b"\r\n".join([*kept, b"", data[end.end() :]])
+        normalized.append(name.rstrip(b" \t") + colon + _BARE_LF.sub(b"\r\n", value))
+    plain = b"\r\n".join([*normalized, b"", data[end.end() :]])
     if plain == data:
         raise BadMessage("Malformed header line")
     return plain
@@ -132,12 +132,12 @@ def request_uri_end(p: bytes, start: int, end: int) -> int:
     i = skip_scheme(p, start, end)
     if p[start] | 32 != ord("s") or p[start + 1] | 32 != ord("i") or p[start + 2] | 32 != ord("p"):
         return end
-    at = find_byte(p, i, end, ord("?"))
-    while at >= 0:
-        after = find_byte(p, at, end, ord("@"))
+    offset = find_byte(p, i, end, ord("?"))
+    while offset >= 0:
+        after = find_byte(p, offset, end, ord("@"))
         if after < 0:
-            return at
-        at = find_byte(p, after, end, ord("?"))  # the previous "?" was in the user part
+            return offset
+        offset = find_byte(p, after, end, ord("?"))  # the previous "?" was in the user part
     return end
 
 
@@ -168,12 +168,12 @@ def method_name(p: bytes, start: int, end: int, data: bytes) -> str:
     """Return the method in p[start:end], as a shared string object if it is a known one."""
     length = end - start
     number = METHOD_BY_HASH[(length * 10 + p[start]) & 127]
-    at = number * 16
+    offset = number * 16
     if (
         number
         and length < 16
-        and METHOD_TEXT[at + length] == 0
-        and ranges_equal(p, start, METHOD_TEXT, at, length)
+        and METHOD_TEXT[offset + length] == 0
+        and ranges_equal(p, start, METHOD_TEXT, offset, length)
     ):
         return _METHODS[number]
     return data[start:end].decode("ascii")
@@ -202,10 +202,10 @@ def _check_irregular_name(p: bytes, start: int, i: int, end: int) -> int:
     """
     if i >= end:
         raise BadMessage("The header fields do not end in a blank line")
-    at = i
-    while p[at] == 32 or p[at] == 9:
-        at += 1
-    if p[start] == ord("\n") or (i > start and p[at] == ord(":")):
+    offset = i
+    while p[offset] == 32 or p[offset] == 9:
+        offset += 1
+    if p[start] == ord("\n") or (i > start and p[offset] == ord(":")):
         return -1
     raise BadMessage("A header line without a name and a colon")
 
@@ -241,13 +241,13 @@ def _skip_fold(p: bytes, i: int) -> int:
     """Return the index of the text after a line fold (RFC 3261 §7.3.1)."""
     if p[i + 1] != ord("\n"):
         raise BadMessage("A CR without LF")
-    at = i + 2
-    while p[at] == 32 or p[at] == 9:
-        at += 1
+    offset = i + 2
+    while p[offset] == 32 or p[offset] == 9:
+        offset += 1
     # Some parsers treat a continuation line of only white space as the end of the headers.
-    if p[at] == ord("\r") or p[at] == ord("\n"):
+    if p[offset] == ord("\r") or p[offset] == ord("\n"):
         raise BadMessage("A folded line without text")
-    return at
+    return offset
 
 
 def _skip_quoted_pairs(p: bytes, start: int, end: int) -> int:

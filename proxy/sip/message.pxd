@@ -79,13 +79,13 @@ cdef class Message:
     cdef unsigned short name_start[129]
     cdef unsigned short value_start[128]
     cdef unsigned short value_end[128]
-    cdef unsigned char _next[128]
-    cdef unsigned char _first[64]
-    cdef unsigned char _last[64]
+    cdef unsigned char _next_line_by_line[128]
+    cdef unsigned char _first_line_by_id[64]
+    cdef unsigned char _last_line_by_id[64]
     # Offsets from `scan_via` and `scan_name_addr`, whose docstrings list the indexes.
-    cdef int via_at[24]
-    cdef int from_at[24]
-    cdef int to_at[24]
+    cdef int via_offsets[24]
+    cdef int from_offsets[24]
+    cdef int to_offsets[24]
 
     cdef int _init_fields(self, bytes data) except -1
     cpdef int first_header_index(self, int header_id) except -2
@@ -94,7 +94,7 @@ cdef class Message:
     @cython.locals(text=bytes)
     cpdef bytes value(self, int index)
     cpdef bytes sent_by(self)
-    @cython.locals(at=int, sent_by_end=int)
+    @cython.locals(offset=int, sent_by_end=int)
     cpdef bytes sent_by_and_branch(self)
     cpdef int sent_by_port(self) except -1
     cpdef bint wants_rport(self) except *
@@ -105,22 +105,22 @@ cdef class Message:
     cpdef list headers(self, int header_id)
     cpdef list values(self, int header_id)
     cpdef list named(self, bytes name)
-    @cython.locals(index=int, start=int, end=int, own=bytes, wanted=int, found=list, matches=bint)
+    @cython.locals(index=int, start=int, end=int, own=bytes, known_id=int, found=list, matches=bint)
     cpdef list header_indexes_by_name(self, bytes name)
 
 
-@cython.locals(made=Message, p=Bytes, i=int, end=int)
+@cython.locals(message=Message, p=Bytes, i=int, end=int)
 cpdef Message parse(bytes data)
 @cython.locals(plain=bytes)
 @cython.locals(i=int, uri_start=int)
 cdef int _read_request_line(Message message, Bytes p, int start, int end) except -2
 @cython.locals(
-    count=int, start=int, at=int, number=int, value=int, length=int,
-    seen="unsigned long long", one="unsigned long long",
+    count=int, start=int, offset=int, number=int, value=int, length=int,
+    seen="unsigned long long", bit="unsigned long long",
 )
 cdef int _read_headers(Message message, Bytes p, int i, int end) except -2
 @cython.locals(
-    start="unsigned short *", end="unsigned short *", index=int, at=int, to=int
+    start="unsigned short *", end="unsigned short *", index=int, offset=int, to=int
 )
 cdef int _read_required_headers(Message message, Bytes p) except -1
 @cython.locals(index=int, out="int[24]", end=int, i=int, count=int)

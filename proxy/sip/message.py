@@ -92,12 +92,12 @@ class Message:
     name_start: list[int]
     value_start: list[int]
     value_end: list[int]
-    via_at: list[int]
-    from_at: list[int]
-    to_at: list[int]
-    _next: list[int]
-    _first: list[int]
-    _last: list[int]
+    via_offsets: list[int]
+    from_offsets: list[int]
+    to_offsets: list[int]
+    _next_line_by_line: list[int]
+    _first_line_by_id: list[int]
+    _last_line_by_id: list[int]
     _header_bits: int
     _uri: Uri | None
     _via: Via | None
@@ -111,22 +111,22 @@ class Message:
             self._uri = self._via = None
             self.status = self.cseq = self.header_count = self._header_bits = 0
             self.header_id, self.name_start, self.value_start = [0] * 128, [0] * 129, [0] * 128
-            self.value_end, self._next = [0] * 128, [0] * 128
-            self._first, self._last = [0] * 64, [0] * 64
-            self.via_at, self.from_at, self.to_at = [0] * 24, [0] * 24, [0] * 24
+            self.value_end, self._next_line_by_line = [0] * 128, [0] * 128
+            self._first_line_by_id, self._last_line_by_id = [0] * 64, [0] * 64
+            self.via_offsets, self.from_offsets, self.to_offsets = [0] * 24, [0] * 24, [0] * 24
         return 0
 
     def first_header_index(self, header_id: int) -> int:
         """Return the index of the first line with this header ID, or -1."""
-        return self._first[header_id] - 1 if 0 <= header_id < 64 else -1
+        return self._first_line_by_id[header_id] - 1 if 0 <= header_id < 64 else -1
 
     def next_header_index(self, index: int) -> int:
         """Return the index of the next line of the same header, or -1."""
-        return self._next[index] - 1 if 0 <= index < self.header_count else -1
+        return self._next_line_by_line[index] - 1 if 0 <= index < self.header_count else -1
 
     def has(self, header_id: int) -> bool:
         """Return True if the message has a header with this ID."""
-        return 0 <= header_id < 64 and self._first[header_id] != 0
+        return 0 <= header_id < 64 and self._first_line_by_id[header_id] != 0
 
     def value(self, index: int) -> bytes:
         """Return the trimmed and unfolded value of header line `index` (RFC 3261 §7.3.1)."""
@@ -158,7 +158,7 @@ class Message:
         index = self.first_header_index(header_id)
         while index >= 0:
             found.append(self.value(index))
-            index = self._next[index] - 1
+            index = self._next_line_by_line[index] - 1
         return found
 
     def values(self, header_id: int) -> list[bytes]:
@@ -171,13 +171,13 @@ class Message:
 
     def header_indexes_by_name(self, name: bytes) -> list[int]:
         """Return the index of each header line with this name, ignoring case."""
-        wanted = header_id_at(name, 0, len(name), len(name)) if name else 0
+        known_id = header_id_at(name, 0, len(name), len(name)) if name else 0
         found = []
-        index = self._first[wanted] - 1 if wanted else -1
+        index = self._first_line_by_id[known_id] - 1 if known_id else -1
         while index >= 0:
             found.append(index)
-            index = self._next[index] - 1
-        for index in range(0 if wanted else self.header_count):  # unknown headers share ID 0
+            index = self._next_line_by_line[index] - 1
+        for index in range(0 if known_id else self.header_count):  # unknown headers share ID 0
             start = self.name_start[index]
             end = start + len(name)
             if self.header_id[index] or end >= self.value_start[index] or TOKEN[self.data[end]]:
@@ -206,33 +206,35 @@ class Message:
     def via(self) -> Via:
         """The topmost Via value."""
         if self._via is None:
-            self._via = parse_via(slice_bytes(self.data, self.via_at[14], self.via_at[13]))
+            self._via = parse_via(
+                slice_bytes(self.data, self.via_offsets[14], self.via_offsets[13])
+            )
         return self._via
 
     def sent_by(self) -> bytes:
         """Return the sent-by (host and port) of the topmost Via as received."""
-        return slice_bytes(self.data, self.via_at[2], self.via_at[12])
+        return slice_bytes(self.data, self.via_offsets[2], self.via_offsets[12])
 
     def sent_by_and_branch(self) -> bytes:
         """Return "sent-by;branch=..." of the topmost Via, for transaction matching (§17.2.3)."""
-        at = self.via_at[5]
-        sent_by_end = self.via_at[12]
-        if at == sent_by_end + 8 and word_at(self.data, sent_by_end) == _BRANCH_PREFIX:
-            return slice_bytes(self.data, self.via_at[2], self.via_at[6])
+        offset = self.via_offsets[5]
+        sent_by_end = self.via_offsets[12]
+        if offset == sent_by_end + 8 and word_at(self.data, sent_by_end) == _BRANCH_PREFIX:
+            return slice_bytes(self.data, self.via_offsets[2], self.via_offsets[6])
         return self.sent_by() + b";branch=" + self.branch
 
     def sent_by_port(self) -> int:
         """Return the port of the topmost Via, or 0 if it has none."""
-        return self.via_at[4]
+        return self.via_offsets[4]
 
     def wants_rport(self) -> bool:
         """Return True if the topmost Via has the rport parameter (RFC 3581 §3)."""
-        return self.via_at[9] >= 0
+        return self.via_offsets[9] >= 0
 
     @property
     def via_span(self) -> tuple[int, int]:
         """The start and end offsets of the topmost Via value in `data`."""
-        return self.via_at[14], self.via_at[13]
+        return self.via_offsets[14], self.via_offsets[13]
 
     @property
     def uri(self) -> Uri:
@@ -244,22 +246,22 @@ class Message:
     @property
     def from_uri(self) -> bytes:
         """The URI of the From header."""
-        return slice_bytes(self.data, self.from_at[2], self.from_at[3])
+        return slice_bytes(self.data, self.from_offsets[2], self.from_offsets[3])
 
     @property
     def to_uri(self) -> bytes:
         """The URI of the To header."""
-        return slice_bytes(self.data, self.to_at[2], self.to_at[3])
+        return slice_bytes(self.data, self.to_offsets[2], self.to_offsets[3])
 
     @property
     def from_addr(self) -> NameAddr:
         """The From header."""
-        return parse_name_addr(self.value(self._first[FROM] - 1))
+        return parse_name_addr(self.value(self._first_line_by_id[FROM] - 1))
 
     @property
     def to_addr(self) -> NameAddr:
         """The To header."""
-        return parse_name_addr(self.value(self._first[TO] - 1))
+        return parse_name_addr(self.value(self._first_line_by_id[TO] - 1))
 
     def __repr__(self) -> str:
         line = slice_bytes(self.data, self.start, self.first_line_end - 2)
@@ -268,8 +270,8 @@ class Message:
 
 def parse(data: bytes) -> Message:
     """Parse a SIP message; raise BadMessage if it violates RFC 3261 or a size limit."""
-    made = Message.__new__(Message)
-    made._init_fields(data)
+    message = Message.__new__(Message)
+    message._init_fields(data)
     p = data
     if not cython.compiled:
         p = data + b"\0"
@@ -279,28 +281,28 @@ def parse(data: bytes) -> Message:
     i = 0
     while p[i] == ord("\r") and p[i + 1] == ord("\n"):  # RFC 3261 §7.5
         i += 2
-    made.start = i
+    message.start = i
     if p[i] | 32 == ord("s") and equals_ignore_case(p, i, min(i + 4, end), b"sip/"):
-        made.is_request = False
+        message.is_request = False
         i = skip_status_line(p, i, end)
-        made.status = scan_number(p, made.start + 8, made.start + 11, 699)
+        message.status = scan_number(p, message.start + 8, message.start + 11, 699)
     else:
-        i = _read_request_line(made, p, i, end)
-    made.first_line_end = i
+        i = _read_request_line(message, p, i, end)
+    message.first_line_end = i
     if i >= 0:
-        i = _read_headers(made, p, i, end)
+        i = _read_headers(message, p, i, end)
     if i < 0:
-        return parse(normalize_message(data, made.start))
-    made.headers_end = i
-    made.body_start = i + 2
-    made.body_end = end
-    _read_required_headers(made, p)
-    _read_numeric_headers(made, p)
-    if made.content_length < 0 and b"Content-Length:" in data:
+        return parse(normalize_message(data, message.start))
+    message.headers_end = i
+    message.body_start = i + 2
+    message.body_end = end
+    _read_required_headers(message, p)
+    _read_numeric_headers(message, p)
+    if message.content_length < 0 and b"Content-Length:" in data:
         # "Content-Length:" occurs only in the body or in another header name. Add a real one, so
         # that `ensure_content_length` is not misled on a stream.
         return parse(b"%bContent-Length: %d\r\n%b" % (data[:i], end - i - 2, data[i:]))
-    return made
+    return message
 
 
 def _read_request_line(message: Message, p: bytes, start: int, end: int) -> int:
@@ -333,7 +335,7 @@ def _read_headers(message: Message, p: bytes, i: int, end: int) -> int:
     Return -1 if the message must first be rewritten by `normalize_message`.
     """
     count = seen = 0
-    one = 1  # a 64-bit 1 when compiled
+    bit = 1  # a 64-bit 1 when compiled
     while p[i] != ord("\r"):
         start = i
         length = name_length(p, i, end)
@@ -354,32 +356,33 @@ def _read_headers(message: Message, p: bytes, i: int, end: int) -> int:
             i = span_printable(p, i, end, PRINTABLE)
             if p[i] == ord("\r") and p[i + 1] == ord("\n") and p[i + 2] != 32 and p[i + 2] != 9:
                 break
-            at = i
-            i = skip_special_byte(p, value, at, end)
+            offset = i
+            i = skip_special_byte(p, value, offset, end)
             if i < 0:
                 return -1
-            if at == value and p[at] == ord("\r"):
+            if offset == value and p[offset] == ord("\r"):
                 value = i
-        at = i
-        while p[at - 1] == 32 or p[at - 1] == 9:
-            at -= 1
+        offset = i
+        while p[offset - 1] == 32 or p[offset - 1] == 9:
+            offset -= 1
         i += 2
         message.header_id[count] = number
         message.name_start[count] = start
         message.value_start[count] = value
-        message.value_end[count] = max(at, value)
+        message.value_end[count] = max(offset, value)
         if i - start > _MAX_HEADER_LINE_BYTES:
             raise BadMessage("A header line is too long")
         count += 1
         if number:
-            if message._first[number]:
+            if message._first_line_by_id[number]:
                 if (SINGLETON_BITS >> number) & 1:
                     return -1  # normalisation drops identical duplicates
-                message._next[message._last[number] - 1] = count  # link from its previous line
+                # link from its previous line
+                message._next_line_by_line[message._last_line_by_id[number] - 1] = count
             else:
-                message._first[number] = count
-                seen |= one << number
-            message._last[number] = count
+                message._first_line_by_id[number] = count
+                seen |= bit << number
+            message._last_line_by_id[number] = count
     message.header_count = count
     message.name_start[count] = i  # a line ends where the next one starts
     message._header_bits = seen
@@ -392,39 +395,41 @@ def _read_required_headers(message: Message, p: bytes) -> int:
     """Validate and parse Via, From, To, Call-ID and CSeq (RFC 3261 §8.1.1)."""
     if message._header_bits & REQUIRED_BITS != REQUIRED_BITS:
         for number in REQUIRED:
-            if message._first[number] == 0:
+            if message._first_line_by_id[number] == 0:
                 raise BadMessage(f"{NAMES[number].decode('ascii')} is missing")
     start, end = message.value_start, message.value_end
-    index = message._first[CALL_ID] - 1
+    index = message._first_line_by_id[CALL_ID] - 1
     message.call_id = slice_bytes(message.data, start[index], end[index])
     check_call_id(p, start[index], end[index])
     _read_vias(message, p)
-    at = message._first[FROM] - 1
-    to = message._first[TO] - 1
-    scan_from_and_to(p, start[at], end[at], message.from_at, start[to], end[to], message.to_at)
-    message.from_tag = slice_bytes(message.data, message.from_at[6], message.from_at[7])
-    message.to_tag = slice_bytes(message.data, message.to_at[6], message.to_at[7])
+    offset = message._first_line_by_id[FROM] - 1
+    to = message._first_line_by_id[TO] - 1
+    scan_from_and_to(
+        p, start[offset], end[offset], message.from_offsets, start[to], end[to], message.to_offsets
+    )
+    message.from_tag = slice_bytes(message.data, message.from_offsets[6], message.from_offsets[7])
+    message.to_tag = slice_bytes(message.data, message.to_offsets[6], message.to_offsets[7])
     return _read_cseq(message, p)
 
 
 def _read_vias(message: Message, p: bytes) -> int:
     """Parse the topmost Via of a message, and validate and count its other Via values.
 
-    The offsets of the topmost Via's parts are stored in `Message.via_at`.
+    The offsets of the topmost Via's parts are stored in `Message.via_offsets`.
     """
     if not cython.compiled:
         out = [0] * 24
-    index = message._first[VIA] - 1
+    index = message._first_line_by_id[VIA] - 1
     end = message.value_end[index]
-    i = scan_via(p, message.value_start[index], end, message.via_at)
-    if message.via_at[5] >= 0:
-        message.branch = slice_bytes(message.data, message.via_at[5], message.via_at[6])
+    i = scan_via(p, message.value_start[index], end, message.via_offsets)
+    if message.via_offsets[5] >= 0:
+        message.branch = slice_bytes(message.data, message.via_offsets[5], message.via_offsets[6])
     count = 1
     while True:
         while i < end:
             i = scan_via(p, i + 1, end, out)
             count += 1
-        index = message._next[index] - 1
+        index = message._next_line_by_line[index] - 1
         if index < 0:
             break
         end = message.value_end[index]
@@ -437,7 +442,7 @@ def _read_vias(message: Message, p: bytes) -> int:
 
 
 def _read_cseq(message: Message, p: bytes) -> int:
-    index = message._first[CSEQ] - 1
+    index = message._first_line_by_id[CSEQ] - 1
     if not cython.compiled:
         out = [0] * 24
     scan_cseq(p, message.value_start[index], message.value_end[index], out)
@@ -453,13 +458,13 @@ def _read_cseq(message: Message, p: bytes) -> int:
 
 
 def _read_numeric_headers(message: Message, p: bytes) -> int:
-    index = message._first[MAX_FORWARDS] - 1
+    index = message._first_line_by_id[MAX_FORWARDS] - 1
     if index >= 0:
         number = scan_number(p, message.value_start[index], message.value_end[index], _MAX_FORWARDS)
         if number < 0:
             raise BadMessage("Max-Forwards: not 0 to 255")
         message.max_forwards = number
-    index = message._first[CONTENT_LENGTH] - 1
+    index = message._first_line_by_id[CONTENT_LENGTH] - 1
     if index >= 0:
         number = scan_number(
             p, message.value_start[index], message.value_end[index], _MAX_DATAGRAM_BYTES

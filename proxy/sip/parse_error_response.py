@@ -62,12 +62,12 @@ def _top_via(value: bytes, source: Address | None) -> bytes:
         raise
     if source is not None:
         parts = [part.strip() for part in via.params.split(b";") if part.strip()]
-        kept = [
+        kept_params = [
             part
             for part in parts
             if _PARAM_NAME_END_PATTERN.split(part.lower())[0] not in _SERVER_VIA_PARAMS
         ]
-        params = b"".join(b";" + part for part in kept)
+        params = b"".join(b";" + part for part in kept_params)
         symmetric = via.rport >= 0 or via.host != source.host  # as in `top_via_with_received`
         rport = b";rport" + source.via_rport_received_params if symmetric else b""
         received = b"" if rport else b";received=" + source.host

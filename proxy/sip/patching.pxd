@@ -25,7 +25,7 @@ cdef int ROUTE
 cdef int MAX_FORWARDS
 cdef list _DECIMAL_TEXTS
 cdef bytes _NO_BODY
-cdef BytesBuilder _draft
+cdef BytesBuilder _message_buffer
 cdef MessageEdits _shared_edits
 cdef int _MAX_EDITS
 cdef unsigned long long _COPIED_HEADER_BITS
@@ -33,20 +33,20 @@ cdef unsigned long long _RECORD_ROUTE_BIT
 cdef unsigned long long _TIMESTAMP_BIT
 
 @cython.locals(
-    data=bytes, draft=BytesBuilder, wanted="unsigned long long", start=int, index=int, number=int,
-    first_via=bint, fills=bint, at="int *",
+    data=bytes, draft=BytesBuilder, copied_bits="unsigned long long", start=int, index=int, number=int,
+    first_via=bint, fills=bint, via_offsets="int *",
 )
 cpdef bytes build_response(
     Message request, int status, bytes reason, bytes to_tag=*, bytes headers=*, bytes body=*,
     bytes via_params=*, bint record_route=*, Address source=*,
 )
-@cython.locals(data=bytes, at="int *", value=bytes, draft=BytesBuilder)
+@cython.locals(data=bytes, via_offsets="int *", value=bytes, draft=BytesBuilder)
 cpdef bytes top_via_with_received(Message request, Address source)
 cpdef bint via_matches_source(Message request, Address source) except *
-cdef bint _via_matches_source(bytes data, int *at, Address source) except -1
+cdef bint _via_matches_source(bytes data, int *via_offsets, Address source) except -1
 @cython.locals(p=Bytes, out="int[24]", pieces=list, i=int, end=int)
-cdef bytes _rewrite_top_via(bytes data, int *at, Address source)
-@cython.locals(port=int, found=Address)
+cdef bytes _rewrite_top_via(bytes data, int *via_offsets, Address source)
+@cython.locals(port=int, address=Address)
 cpdef Address response_address(Via via)
 
 @cython.final
@@ -56,13 +56,13 @@ cdef class MessageEdits:
     cdef list texts
     cdef int count
     cdef int clear(self) except -1
-    @cython.locals(at=int)
+    @cython.locals(via_offsets=int)
     cdef int add(self, int start, int end, bytes text) except -1
     @cython.locals(p=Bytes, out="int[24]", index=int, end=int, i=int)
     cdef int remove_routes(self, Message request, int count) except -1
     @cython.locals(index=int, value=bytes)
     cdef int add_header_edits(self, Message message, tuple edits) except -1
-    @cython.locals(data=bytes, at=int, index=int, text=bytes)
+    @cython.locals(data=bytes, via_offsets=int, index=int, text=bytes)
     cdef bytes apply(self, BytesBuilder draft, Message message)
 
 @cython.locals(index=int, number=bytes, draft=BytesBuilder, cuts=MessageEdits)

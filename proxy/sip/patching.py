@@ -36,7 +36,7 @@ if not cython.compiled:
 _DECIMAL_TEXTS = [b"%d" % number for number in range(256)]
 _MAX_EDITS = 160  # more than the maximum number of header lines
 _NO_BODY = b"Content-Length: 0\r\n\r\n"
-_draft = BytesBuilder()
+_message_buffer = BytesBuilder()
 _COPIED_HEADER_BITS = 1 << VIA | 1 << FROM | 1 << TO | 1 << CALL_ID | 1 << CSEQ
 _RECORD_ROUTE_BIT = 1 << RECORD_ROUTE
 _TIMESTAMP_BIT = 1 << TIMESTAMP
@@ -59,11 +59,16 @@ def build_response(
     received and rport are filled in for it instead. `to_tag` is added if the request's To has no
     tag. `headers` are complete header lines.
     """
-    data, at = request.data, request.via_at
-    fills = source is not None and at[7] < 0 and at[9] >= 0 and at[9] == at[10] == at[11]
+    data, via_offsets = request.data, request.via_offsets
+    fills = (
+        source is not None
+        and via_offsets[7] < 0
+        and via_offsets[9] >= 0
+        and via_offsets[9] == via_offsets[10] == via_offsets[11]
+    )
     if source is not None and not fills:
         via_params = top_via_with_received(request, source)
-    draft = _draft
+    draft = _message_buffer
     draft.reset()
     draft.add(b"SIP/2.0 ")
     draft.add_number(status)
@@ -71,13 +76,13 @@ def build_response(
     draft.add(reason)
     draft.add(b"\r\n")
     # §12.1.1 for Record-Route, §8.2.6.1 for Timestamp.
-    wanted = _COPIED_HEADER_BITS | (_RECORD_ROUTE_BIT if record_route else 0)
-    wanted |= _TIMESTAMP_BIT if status == 100 else 0
+    copied_bits = _COPIED_HEADER_BITS | (_RECORD_ROUTE_BIT if record_route else 0)
+    copied_bits |= _TIMESTAMP_BIT if status == 100 else 0
     start = -1  # start of the pending range to copy
     first_via = True
     for index in range(request.header_count):
         number = request.header_id[index]
-        if not (wanted >> number) & 1:
+        if not (copied_bits >> number) & 1:
             if start >= 0:
                 draft.add_slice(data, start, request.name_start[index])
                 start = -1
@@ -87,18 +92,18 @@ def build_response(
         if number == VIA and first_via:
             first_via = False
             if via_params is not None:
-                draft.add_slice(data, start, at[14])
+                draft.add_slice(data, start, via_offsets[14])
                 draft.add(via_params)
-                start = at[13]
+                start = via_offsets[13]
             elif fills and source is not None:
-                draft.add_slice(data, start, at[11])
+                draft.add_slice(data, start, via_offsets[11])
                 draft.add(source.via_rport_received_params)
-                start = at[11]
-        elif number == TO and to_tag and request.to_at[6] < 0:
-            draft.add_slice(data, start, request.to_at[5])
+                start = via_offsets[11]
+        elif number == TO and to_tag and request.to_offsets[6] < 0:
+            draft.add_slice(data, start, request.to_offsets[5])
             draft.add(b";tag=")
             draft.add(to_tag)
-            start = request.to_at[5]
+            start = request.to_offsets[5]
     if start >= 0:
         draft.add_slice(data, start, request.headers_end)
     return _finish_response(headers, body)  # type: ignore[no-any-return]
@@ -107,15 +112,15 @@ def build_response(
 @cython.cfunc  # type: ignore[untyped-decorator]
 def _finish_response(headers: bytes, body: bytes) -> bytes:
     """Append extra headers, Content-Length and the body to the response being built; return it."""
-    _draft.add(headers)
+    _message_buffer.add(headers)
     if body:
-        _draft.add(b"Content-Length: ")
-        _draft.add_number(len(body))
-        _draft.add(b"\r\n\r\n")
-        _draft.add(body)
+        _message_buffer.add(b"Content-Length: ")
+        _message_buffer.add_number(len(body))
+        _message_buffer.add(b"\r\n\r\n")
+        _message_buffer.add(body)
     else:
-        _draft.add(_NO_BODY)
-    return _draft.to_bytes()
+        _message_buffer.add(_NO_BODY)
+    return _message_buffer.to_bytes()
 
 
 def top_via_with_received(request: Message, source: Address) -> bytes:
@@ -126,36 +131,41 @@ def top_via_with_received(request: Message, source: Address) -> bytes:
     it.
     """
     data = request.data
-    at = request.via_at
-    if at[7] >= 0 or (at[9] >= 0 and not at[9] == at[10] == at[11]):
-        return _rewrite_top_via(data, at, source)
-    if at[9] >= 0:
-        draft = _draft
+    via_offsets = request.via_offsets
+    if via_offsets[7] >= 0 or (
+        via_offsets[9] >= 0 and not via_offsets[9] == via_offsets[10] == via_offsets[11]
+    ):
+        return _rewrite_top_via(data, via_offsets, source)
+    if via_offsets[9] >= 0:
+        draft = _message_buffer
         draft.reset()
-        draft.add_slice(data, at[14], at[11])
+        draft.add_slice(data, via_offsets[14], via_offsets[11])
         draft.add(source.via_rport_received_params)
-        draft.add_slice(data, at[11], at[13])
+        draft.add_slice(data, via_offsets[11], via_offsets[13])
         return draft.to_bytes()
-    value = slice_bytes(data, at[14], at[13])
-    if _via_matches_source(data, at, source):
+    value = slice_bytes(data, via_offsets[14], via_offsets[13])
+    if _via_matches_source(data, via_offsets, source):
         return value
     return value + b";rport" + source.via_rport_received_params
 
 
 def via_matches_source(request: Message, source: Address) -> bool:
     """Return True if the host in the topmost Via is the request's source address."""
-    return _via_matches_source(request.data, request.via_at, source)
+    return _via_matches_source(request.data, request.via_offsets, source)
 
 
-def _via_matches_source(data: bytes, at: list[int], source: Address) -> bool:
-    if slice_equals(data, at[2], at[3], source.host):
+def _via_matches_source(data: bytes, via_offsets: list[int], source: Address) -> bool:
+    if slice_equals(data, via_offsets[2], via_offsets[3], source.host):
         return True
-    if data[at[2]] != ord("["):
+    if data[via_offsets[2]] != ord("["):
         return False
-    return parse_address(slice_bytes(data, at[2], at[3]), source.port).host == source.host
+    return (
+        parse_address(slice_bytes(data, via_offsets[2], via_offsets[3]), source.port).host
+        == source.host
+    )
 
 
-def _rewrite_top_via(data: bytes, at: list[int], source: Address) -> bytes:
+def _rewrite_top_via(data: bytes, via_offsets: list[int], source: Address) -> bytes:
     """Rebuild the top Via with received and rport set from the actual source address.
 
     Values that the sender put into these parameters are removed. This is the slow path of
@@ -165,9 +175,9 @@ def _rewrite_top_via(data: bytes, at: list[int], source: Address) -> bytes:
     if not cython.compiled:
         p = data + b"\0"
         out = [0] * 24
-    pieces = [slice_bytes(data, at[14], at[12])]
-    i = at[12]
-    end = at[13]
+    pieces = [slice_bytes(data, via_offsets[14], via_offsets[12])]
+    i = via_offsets[12]
+    end = via_offsets[13]
     while i < end:
         i = scan_param(p, i + 1, end, out)
         if out[20] == out[21] or equals_ignore_case(p, out[20], out[21], b"received"):
@@ -175,7 +185,7 @@ def _rewrite_top_via(data: bytes, at: list[int], source: Address) -> bytes:
         if equals_ignore_case(p, out[20], out[21], b"rport"):
             continue
         pieces.append(b";" + data[out[20] : out[21] if out[22] < 0 else out[23]])
-    if at[9] >= 0 or not _via_matches_source(data, at, source):
+    if via_offsets[9] >= 0 or not _via_matches_source(data, via_offsets, source):
         pieces.append(b";rport" + source.via_rport_received_params)
     return b"".join(pieces)
 
@@ -188,10 +198,10 @@ def response_address(via: Via) -> Address | None:
     """
     port = via.rport if via.rport > 0 else via.port if via.port else 5060
     try:
-        found = parse_address(via.received if via.received else via.host, port)
+        address = parse_address(via.received if via.received else via.host, port)
     except ValueError:
         return None
-    return found if found.is_unicast else None
+    return address if address.is_unicast else None
 
 
 def reconnect_address(response: bytes, closed_flow: Address) -> Address | None:
@@ -204,12 +214,12 @@ def reconnect_address(response: bytes, closed_flow: Address) -> Address | None:
         via = parse(response).via
     except BadMessage:  # a response to a malformed request
         return None
-    way = TRANSPORT_SPECS[closed_flow.transport]
-    if closed_flow.transport == UDP or way.is_websocket:
+    transport = TRANSPORT_SPECS[closed_flow.transport]
+    if closed_flow.transport == UDP or transport.is_websocket:
         return None
-    address = parse_address(closed_flow.host, via.port or way.default_port)
+    address = parse_address(closed_flow.host, via.port or transport.default_port)
     return address_with_transport(
-        address, closed_flow.transport, 0, via.host if way.is_secure else b""
+        address, closed_flow.transport, 0, via.host if transport.is_secure else b""
     )
 
 
@@ -229,17 +239,17 @@ class MessageEdits:
 
     def add(self, start: int, end: int, text: bytes) -> int:
         """Add an edit that replaces the bytes from `start` to `end` with `text`."""
-        at = self.count
-        if at == _MAX_EDITS:
+        via_offsets = self.count
+        if via_offsets == _MAX_EDITS:
             raise BadMessage("more edits than a message has lines")
-        while at > 0 and self.starts[at - 1] > start:
-            self.starts[at] = self.starts[at - 1]
-            self.ends[at] = self.ends[at - 1]
-            self.texts[at] = self.texts[at - 1]
-            at -= 1
-        self.starts[at] = start
-        self.ends[at] = end
-        self.texts[at] = text
+        while via_offsets > 0 and self.starts[via_offsets - 1] > start:
+            self.starts[via_offsets] = self.starts[via_offsets - 1]
+            self.ends[via_offsets] = self.ends[via_offsets - 1]
+            self.texts[via_offsets] = self.texts[via_offsets - 1]
+            via_offsets -= 1
+        self.starts[via_offsets] = start
+        self.ends[via_offsets] = end
+        self.texts[via_offsets] = text
         self.count += 1
         return 0
 
@@ -279,14 +289,14 @@ class MessageEdits:
     def apply(self, draft: BytesBuilder, message: Message) -> bytes:
         """Append the message's edited headers and body to `draft`, and return the result."""
         data = message.data
-        at = message.first_line_end
+        via_offsets = message.first_line_end
         for index in range(self.count):
-            if self.starts[index] < at:
+            if self.starts[index] < via_offsets:
                 raise ValueError("two edits of the same header line")
-            draft.add_slice(data, at, self.starts[index])
+            draft.add_slice(data, via_offsets, self.starts[index])
             draft.add(self.texts[index])
-            at = self.ends[index]
-        draft.add_slice(data, at, message.body_end)
+            via_offsets = self.ends[index]
+        draft.add_slice(data, via_offsets, message.body_end)
         return draft.to_bytes()
 
 
@@ -308,7 +318,7 @@ def build_forwarded_request(
     value. `edits` are pairs of header index and new value, where None removes the line. A negative
     `max_forwards` leaves that header unchanged.
     """
-    draft = _draft
+    draft = _message_buffer
     draft.reset()
     draft.add_slice(request.data, request.start, request.start + len(request.method) + 1)
     draft.add(request_uri)
@@ -320,7 +330,7 @@ def build_forwarded_request(
     draft.add(insert)
     cuts = _shared_edits
     cuts.clear()
-    cuts.add(request.via_at[14], request.via_at[13], top_via)
+    cuts.add(request.via_offsets[14], request.via_offsets[13], top_via)
     if max_forwards >= 0:
         index = request.first_header_index(MAX_FORWARDS)
         number = _DECIMAL_TEXTS[max_forwards]
@@ -349,20 +359,20 @@ def build_forwarded_response(
         p = data + b"\0"
     index = response.first_header_index(VIA)
     end = response.value_end[index]
-    after = skip_lws(p, response.via_at[13], end)
+    after = skip_lws(p, response.via_offsets[13], end)
     while after < end and p[after] == ord(";"):  # skip an extra ";", which is not part of the value
         after = skip_lws(p, after + 1, end)
     cuts = _shared_edits
     cuts.clear()
     if after < end:  # another value follows a comma
-        cuts.add(response.via_at[14], skip_lws(p, after + 1, end), b"")
+        cuts.add(response.via_offsets[14], skip_lws(p, after + 1, end), b"")
     elif response.next_header_index(index) < 0:
         raise BadMessage("Via: the response is for us")
     else:
         cuts.add(response.name_start[index], response.name_start[index + 1], b"")
     if edits:
         cuts.add_header_edits(response, edits)
-    draft = _draft
+    draft = _message_buffer
     draft.reset()
     draft.add_slice(data, response.start, response.first_line_end)
     draft.add(insert)
@@ -398,7 +408,9 @@ def _build_hop_by_hop_request(
     return b"".join(
         (
             method + b" " + request_sent.request_uri + b" SIP/2.0\r\nVia: ",
-            slice_bytes(request_sent.data, request_sent.via_at[14], request_sent.via_at[13]),
+            slice_bytes(
+                request_sent.data, request_sent.via_offsets[14], request_sent.via_offsets[13]
+            ),
             b"\r\nMax-Forwards: %d\r\n" % max_forwards,
             _raw_header_lines(request_sent, ROUTE),
             _raw_header_lines(request_sent, FROM),

@@ -50,10 +50,10 @@ def build_placeholder_sdp(
 def _answer_media_section(section: bytes) -> bytes:
     """Answer one SDP media section: accept audio and reject anything else (RFC 3264 §6)."""
     first, *lines = section.splitlines()
-    kind, _, more = first.partition(b" ")
-    port, *rest = more.split(b" ")
+    kind, _, media_fields = first.partition(b" ")
+    port, *rest = media_fields.split(b" ")
     if kind != b"m=audio" or port == b"0" or len(rest) < 2:
         return b" ".join([kind, b"0", *rest]) + b"\r\n"
     keys = [line for line in lines if line.startswith(b"a=crypto:")]
-    kept = [line for line in lines if line.startswith(COPIED_ATTRIBUTES)] + keys[:1]
-    return b"\r\n".join([b" ".join([kind, b"%d" % DISCARD_PORT, *rest]), *kept, b""])
+    attributes = [line for line in lines if line.startswith(COPIED_ATTRIBUTES)] + keys[:1]
+    return b"\r\n".join([b" ".join([kind, b"%d" % DISCARD_PORT, *rest]), *attributes, b""])

@@ -40,18 +40,18 @@ def shift_cseq_references(request: Message, shift: Callable[[int], int]) -> dict
     values = {}
     for index in request.header_indexes_by_name(name):
         value = request.value(index)
-        found = pattern.match(value)
+        match = pattern.match(value)
         if (
-            found
-            and int(found[1]) <= MAX_CSEQ
-            and 0 <= (number := shift(int(found[1]))) <= MAX_CSEQ
+            match
+            and int(match[1]) <= MAX_CSEQ
+            and 0 <= (number := shift(int(match[1]))) <= MAX_CSEQ
         ):
-            values[index] = b"%b%d%b" % (value[: found.start(1)], number, value[found.end(1) :])
+            values[index] = b"%b%d%b" % (value[: match.start(1)], number, value[match.end(1) :])
     return values
 
 
 def split_replaces_value(dialog_ref: bytes) -> tuple[bytes, bytes, bytes]:
     """Split a Replaces value into its Call-ID, to-tag and from-tag (RFC 3891 §6.1)."""
-    call_id, _, named = dialog_ref.partition(b";")
-    tags = {found[1].lower(): found[3] for found in DIALOG_TAG_PARAM.finditer(named)}
+    call_id, _, params = dialog_ref.partition(b";")
+    tags = {match[1].lower(): match[3] for match in DIALOG_TAG_PARAM.finditer(params)}
     return call_id, tags.get(b"to", b""), tags.get(b"from", b"")

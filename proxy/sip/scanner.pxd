@@ -21,9 +21,9 @@ cdef unsigned long long _CALL_ID_CASE_BITS, _CALL_ID_PREFIX
 cpdef int classify_datagram(bytes data) except -1
 @cython.locals(p=Bytes, end=int, i=int)
 cpdef bint is_stateless_request(bytes data) except -1
-@cython.locals(p=Bytes, end=int, i=int, at=int)
+@cython.locals(p=Bytes, end=int, i=int, offset=int)
 cpdef long long find_call_id_offsets(bytes data) except -2
-@cython.locals(at=int)
+@cython.locals(offset=int)
 cdef long long _value_span(Bytes p, long long start, int end) noexcept
 @cython.locals(found="long long")
 cpdef unsigned int datagram_call_id_hash(bytes data) except? 0

@@ -102,27 +102,27 @@ def find_call_id_offsets(data: bytes) -> int:
                 return _value_span(p, i + 8, end)
             if not equals_ignore_case(p, i, min(i + 7, end), b"call-id"):
                 continue
-            at = i + 7
+            offset = i + 7
         elif p[i] | 32 == ord("i"):
-            at = i + 1
+            offset = i + 1
         else:
             continue
-        while p[at] == 32 or p[at] == 9:
-            at += 1
-        if p[at] == ord(":"):
-            return _value_span(p, at + 1, end)
+        while p[offset] == 32 or p[offset] == 9:
+            offset += 1
+        if p[offset] == ord(":"):
+            return _value_span(p, offset + 1, end)
 
 
 def _value_span(p: bytes, start: int, end: int) -> int:
     """Return start << 16 | end for the word after any white space and folds, or -1."""
     while start < end and LWS[p[start]]:
         start += 1
-    at = span_call_id(p, start, end, CALL_ID_CHARS)
-    while p[at] > 32:  # stops at the terminating NUL at the latest
-        at += 1
-    if start == at or at > 0xFFFF:
+    offset = span_call_id(p, start, end, CALL_ID_CHARS)
+    while p[offset] > 32:  # stops at the terminating NUL at the latest
+        offset += 1
+    if start == offset or offset > 0xFFFF:
         return -1
-    return start << 16 | at
+    return start << 16 | offset
 
 
 def datagram_call_id_hash(data: bytes) -> int:

@@ -65,10 +65,12 @@ class SessionDescription:
     @property
     def is_hold(self) -> bool:
         """True if the SDP puts all audio streams on hold (RFC 3264 §8.4)."""
-        sound = [stream for stream in self.streams if stream.kind == "audio" and stream.port]
-        return bool(sound) and all(
+        media_streams = [
+            stream for stream in self.streams if stream.kind == "audio" and stream.port
+        ]
+        return bool(media_streams) and all(
             stream.direction in ("sendonly", "inactive") or stream.address in NULL_ADDRESSES
-            for stream in sound
+            for stream in media_streams
         )
 
 
@@ -91,9 +93,9 @@ def parse_sdp(text: bytes) -> SessionDescription:
             number = int(port) if port.isdecimal() and len(port) < 6 else 0
             _name_codecs(stream, names)
             names = {}
-            made = MediaStream(words[0], number, words[2], words[3:], "", "")
-            made.address, made.direction = address, direction
-            found.streams.append(made)
+            media_stream = MediaStream(words[0], number, words[2], words[3:], "", "")
+            media_stream.address, media_stream.direction = address, direction
+            found.streams.append(media_stream)
         elif kind == "c" and len(words) == 3:
             where = words[2].partition("/")[0]
             if stream is None:
@@ -115,7 +117,7 @@ def _name_codecs(stream: MediaStream | None, names: dict[str, str]) -> None:
     """Replace a stream's payload type numbers with codec names, after its last line is read."""
     if stream is not None:
         known = STATIC_PAYLOAD_TYPES | names
-        stream.codecs = [known.get(each, each) for each in stream.codecs]
+        stream.codecs = [known.get(codec, codec) for codec in stream.codecs]
 
 
 def extract_sdp(message: Message) -> bytes:
@@ -158,14 +160,14 @@ def _sdp_span(message: Message) -> tuple[int, int]:
 
 def _find_sdp_part(data: bytes, start: int, end: int, boundary: bytes) -> tuple[int, int]:
     """Return the offsets of the SDP part in a multipart body (RFC 2046 §5.1)."""
-    at = data.find(boundary, start, end)
-    while at >= 0:
-        head = at + len(boundary)
+    offset = data.find(boundary, start, end)
+    while offset >= 0:
+        head = offset + len(boundary)
         after = data.find(b"\r\n" + boundary, head, end)
         if after < 0:
             break
         body = data.find(b"\r\n\r\n", head, after)
         if body >= 0 and _SDP_PART_TYPE_PATTERN.search(data, head, body + 2):
             return body + 4, after
-        at = after + 2
+        offset = after + 2
     return start, start

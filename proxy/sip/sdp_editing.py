@@ -40,17 +40,17 @@ def _filter_section(
 ) -> str | None:
     names = STATIC_PAYLOAD_TYPES | {key: name.upper() for key, name in _RTPMAP.findall(section)}
     formats = line[4].split()
-    removed = {each for each in formats if not is_wanted(names.get(each, each))}
+    removed = {item for item in formats if not is_wanted(names.get(item, item))}
     removed |= {rtx for rtx, original in _RTX_FMTP_PATTERN.findall(section) if original in removed}
     if not removed:
         return section
-    kept = [each for each in formats if each not in removed]
-    if all(names.get(each) in AUXILIARY_FORMATS for each in kept):
+    remaining = [item for item in formats if item not in removed]
+    if all(names.get(item) in AUXILIARY_FORMATS for item in remaining):
         return None
     attributes = _FORMAT_ATTRIBUTE.sub(
         lambda attribute: "" if attribute[1] in removed else attribute[0], section[line.end() :]
     )
-    return " ".join([section[: line.end(3)], *kept]) + attributes
+    return " ".join([section[: line.end(3)], *remaining]) + attributes
 
 
 def disable_streams(sdp: str, media: str) -> str:

@@ -9,8 +9,8 @@ TRANSPORT_PARAM: Final = b";transport="
 
 def to_opensips_socket(address: bytes) -> bytes:
     """Convert "host:port[;transport=x]" to OpenSIPS' "transport:host:port"."""
-    hostport, _, more = address.partition(TRANSPORT_PARAM)
-    return (more.partition(b";")[0] or b"udp") + b":" + hostport
+    hostport, _, transport = address.partition(TRANSPORT_PARAM)
+    return (transport.partition(b";")[0] or b"udp") + b":" + hostport
 
 
 def from_opensips_socket(name: bytes) -> bytes:

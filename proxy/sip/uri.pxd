@@ -26,7 +26,7 @@ cdef int _MAX_AOR_BYTES
 cdef dict _DEFAULT_PORTS
 cdef frozenset _ESCAPED_IN_USER
 cdef frozenset _RESERVED_CHARACTERS
-cdef BytesBuilder _draft
+cdef BytesBuilder _uri_buffer
 
 
 @cython.final
@@ -45,25 +45,25 @@ cdef class Uri:
     cdef readonly bytes maddr
     cdef readonly bint lr
 
-    @cython.locals(text=bytes, p=Bytes, wanted=bytes, start=int, end=int, stop=int, name_end=int)
+    @cython.locals(text=bytes, p=Bytes, lower_name=bytes, start=int, end=int, stop=int, name_end=int)
     cpdef param(self, bytes name)
 
 
-@cython.locals(p=Bytes, end=int, at=int, start=int, made=Uri)
+@cython.locals(p=Bytes, end=int, at_sign=int, start=int, uri=Uri)
 cpdef Uri parse_uri(bytes raw)
 @cython.locals(p=Bytes)
 cpdef bint uri_has_host(bytes value, bytes host) except -1
-@cython.locals(size=int, at=int, stop=int)
+@cython.locals(size=int, offset=int, stop=int)
 cdef bint uri_slice_has_host(Bytes p, int start, int end, bytes host) noexcept
-@cython.locals(at=int, i=int)
+@cython.locals(at_sign=int, i=int)
 cdef int _check_characters(Bytes p, int end) except -2
 @cython.locals(i=int)
-cdef int _read_userinfo(Uri uri, Bytes p, int start, int at) except -1
+cdef int _read_userinfo(Uri uri, Bytes p, int start, int at_sign) except -1
 @cython.locals(i=int, first=int)
 cdef int _read_host_and_params(Uri uri, Bytes p, int start, int end) except -1
 @cython.locals(i=int)
 cdef bytes _lower(bytes raw, Bytes p, int start, int end)
-@cython.locals(count=int, at=int, name_end=int, value=int)
+@cython.locals(count=int, offset=int, name_end=int, value=int)
 cdef int _read_params(Uri uri, Bytes p, int i, int end) except -1
 cdef bytes _check_single_value(bytes earlier_value, bytes value, str name)
 cpdef bytes unescape_user(bytes user)
@@ -72,7 +72,7 @@ cdef bytes _unescaped(bytes text, frozenset keep_escaped)
 cpdef bytes canonical_ipv6(bytes host)
 cpdef bytes uri_with(Uri uri, bytes user, bytes host, object port)
 cdef bytes _canonical_host(Uri uri)
-@cython.locals(size=Py_ssize_t, at=Py_ssize_t)
+@cython.locals(size=Py_ssize_t, offset=Py_ssize_t)
 cdef bint _is_canonical_aor(Uri uri) noexcept
 @cython.locals(key=bytes, draft=BytesBuilder)
 cpdef bytes aor_key(Uri uri, bytes domain=*)

@@ -39,7 +39,7 @@ _RESERVED_CHARACTERS = frozenset(b";/?&=+$,") | _ESCAPED_IN_USER
 _UNESCAPED_USER_CHARS = frozenset(
     b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-_.!~*'()&=+$,;?/"
 )
-_draft = BytesBuilder()
+_uri_buffer = BytesBuilder()
 _MUST_MATCH_PARAMS = (b"user", b"ttl", b"method", b"maddr", b"transport")
 
 
@@ -82,7 +82,7 @@ class Uri:
     def param(self, name: bytes) -> bytes | None:
         """Return a URI parameter's value; None if absent, b"" if it has no value."""
         text = p = self.params
-        wanted = name.lower()
+        lower_name = name.lower()
         start, end = 0, len(text)
         while start < end:
             stop = find_byte(p, start, end, ord(";"))
@@ -91,7 +91,7 @@ class Uri:
             name_end = find_byte(p, start, stop, ord("="))
             if name_end < 0:
                 name_end = stop
-            if equals_ignore_case(p, start, name_end, wanted):
+            if equals_ignore_case(p, start, name_end, lower_name):
                 return slice_bytes(text, name_end + 1, stop)
             start = stop + 1
         return None
@@ -114,29 +114,29 @@ def parse_uri(raw: bytes) -> Uri:
     end = len(raw)
     if end > _MAX_URI_BYTES:
         raise BadUri("A URI is too long", 414)
-    at = _check_characters(p, end)
+    at_sign = _check_characters(p, end)
     start = skip_scheme(p, 0, end)
-    made = Uri.__new__(Uri)
-    made.raw = raw
-    made.user = made.password = made.host = made.params = made.headers = b""
-    made.transport = made.maddr = b""
-    made.host_is_v6 = made.lr = False
-    made.port = 0
-    made.is_sip = True
+    uri = Uri.__new__(Uri)
+    uri.raw = raw
+    uri.user = uri.password = uri.host = uri.params = uri.headers = b""
+    uri.transport = uri.maddr = b""
+    uri.host_is_v6 = uri.lr = False
+    uri.port = 0
+    uri.is_sip = True
     if start == 4 and equals_ignore_case(p, 0, 3, b"sip"):
-        made.scheme = b"sip"
+        uri.scheme = b"sip"
     elif start == 5 and equals_ignore_case(p, 0, 4, b"sips"):
-        made.scheme = b"sips"
+        uri.scheme = b"sips"
     else:
-        made.scheme = raw[: start - 1].lower()
-        made.is_sip = False
-        made.user = slice_bytes(raw, start, end)
-        return made
-    if at >= 0:
-        _read_userinfo(made, p, start, at)
-        start = at + 1
-    _read_host_and_params(made, p, start, end)
-    return made
+        uri.scheme = raw[: start - 1].lower()
+        uri.is_sip = False
+        uri.user = slice_bytes(raw, start, end)
+        return uri
+    if at_sign >= 0:
+        _read_userinfo(uri, p, start, at_sign)
+        start = at_sign + 1
+    _read_host_and_params(uri, p, start, end)
+    return uri
 
 
 def uri_has_host(value: bytes, host: bytes) -> bool:
@@ -148,19 +148,19 @@ def uri_has_host(value: bytes, host: bytes) -> bool:
 def uri_slice_has_host(p: bytes, start: int, end: int, host: bytes) -> bool:
     """Return True if the URI p[start:end] has this host or a subdomain of it."""
     size = len(host)
-    at = find_byte(p, start, end, ord("@")) + 1
-    if at == 0:
-        at = start + 4  # skip "sip:"
-    if at < end and p[at] == ord("["):
-        at += 1
-    stop = at + size
-    if stop <= end and slice_equals(p, at, stop, host) and (stop == end or p[stop] in b":;>]"):
+    offset = find_byte(p, start, end, ord("@")) + 1
+    if offset == 0:
+        offset = start + 4  # skip "sip:"
+    if offset < end and p[offset] == ord("["):
+        offset += 1
+    stop = offset + size
+    if stop <= end and slice_equals(p, offset, stop, host) and (stop == end or p[stop] in b":;>]"):
         return True
-    stop = at
+    stop = offset
     while stop < end and p[stop] not in b":;>]":
         stop += 1
     return (
-        stop - at > size
+        stop - offset > size
         and p[stop - size - 1] == ord(".")
         and slice_equals(p, stop - size, stop, host)
     )
@@ -175,22 +175,22 @@ def _check_characters(p: bytes, end: int) -> int:
         if i + 2 >= end or not HEX[p[i + 1]] or not HEX[p[i + 2]]:
             raise BadUri("A URI with a bad escape")
         i = find_byte(p, i + 1, end, ord("%"))
-    at = find_byte(p, 0, end, ord("@"))
+    at_sign = find_byte(p, 0, end, ord("@"))
     # Any other "@" must be escaped (§25.1); with two, parsers could disagree on the host.
-    if at >= 0 and find_byte(p, at + 1, end, ord("@")) >= 0:
+    if at_sign >= 0 and find_byte(p, at_sign + 1, end, ord("@")) >= 0:
         raise BadUri("A URI with two @")
-    return at
+    return at_sign
 
 
-def _read_userinfo(uri: Uri, p: bytes, start: int, at: int) -> int:
+def _read_userinfo(uri: Uri, p: bytes, start: int, at_sign: int) -> int:
     i = start
-    while i < at and p[i] != ord(":"):
+    while i < at_sign and p[i] != ord(":"):
         i += 1
-    if i == start and i < at:
+    if i == start and i < at_sign:
         raise BadUri("A URI with a password and no user")
     uri.user = slice_bytes(uri.raw, start, i)
-    if i < at:
-        uri.password = slice_bytes(uri.raw, i + 1, at)
+    if i < at_sign:
+        uri.password = slice_bytes(uri.raw, i + 1, at_sign)
         if contains_text(uri.password, b":"):
             raise BadUri("A URI with a colon in its password")
     return 0
@@ -232,7 +232,7 @@ def _read_params(uri: Uri, p: bytes, i: int, end: int) -> int:
         count += 1
         if count > _MAX_PARAMS:
             raise BadUri("A URI with too many parameters")
-        at = i
+        offset = i
         while i < end and p[i] != ord("=") and p[i] != ord(";") and p[i] != ord("?"):
             i += 1
         name_end = i
@@ -241,17 +241,17 @@ def _read_params(uri: Uri, p: bytes, i: int, end: int) -> int:
         value = i
         while i < end and p[i] != ord(";") and p[i] != ord("?"):
             i += 1
-        if at == name_end:
-            if i > at:
+        if offset == name_end:
+            if i > offset:
                 raise BadUri("A URI with a parameter that has no name")
             # tolerate ";;", which some phones send
-        elif equals_ignore_case(p, at, name_end, b"lr"):
+        elif equals_ignore_case(p, offset, name_end, b"lr"):
             uri.lr = True
-        elif equals_ignore_case(p, at, name_end, b"transport"):
+        elif equals_ignore_case(p, offset, name_end, b"transport"):
             uri.transport = _check_single_value(
                 uri.transport, _lower(uri.raw, p, value, i), "transport"
             )
-        elif equals_ignore_case(p, at, name_end, b"maddr"):
+        elif equals_ignore_case(p, offset, name_end, b"maddr"):
             uri.maddr = _check_single_value(uri.maddr, _lower(uri.raw, p, value, i), "maddr")
         if i == end or p[i] == ord("?"):
             return i
@@ -303,7 +303,7 @@ def uri_with(uri: Uri, user: bytes | None, host: bytes | None, port: int | None)
     raw = uri.raw
     user_at = len(uri.scheme) + 1
     host_at = find_byte(raw, 0, len(raw), ord("@")) + 1 or user_at
-    draft = _draft
+    draft = _uri_buffer
     draft.reset()
     draft.add_slice(raw, 0, host_at if user is None else user_at)
     if user:
@@ -316,15 +316,15 @@ def uri_with(uri: Uri, user: bytes | None, host: bytes | None, port: int | None)
         while host_at < len(raw) and raw[host_at] != ord(";") and raw[host_at] != ord("?"):
             host_at += 1
     draft.add_slice(raw, host_at, len(raw))
-    made = draft.to_bytes()
+    result = draft.to_bytes()
     try:
-        parsed = parse_uri(made)
+        parsed = parse_uri(result)
     except BadMessage as error:
-        raise ValueError(f"{made!r} is not a valid URI: {error.reason}") from None
+        raise ValueError(f"{result!r} is not a valid URI: {error.reason}") from None
     bare = None if host is None else host.lower().strip(b"[]")
     if (user is not None and parsed.user != user) or (bare is not None and parsed.host != bare):
-        raise ValueError(f"{user or host!r} is not a valid user or host for {made!r}")
-    return made
+        raise ValueError(f"{user or host!r} is not a valid user or host for {result!r}")
+    return result
 
 
 def canonical_ipv6(host: bytes) -> bytes:
@@ -339,11 +339,11 @@ def _canonical_host(uri: Uri) -> bytes:
 def _is_canonical_aor(uri: Uri) -> bool:
     """Return True if the URI is just scheme:user@host, already in canonical AoR form."""
     size = len(uri.raw)
-    at = size - len(uri.host)
+    offset = size - len(uri.host)
     return (
-        len(uri.scheme) + len(uri.user) + 2 == at
+        len(uri.scheme) + len(uri.user) + 2 == offset
         and size <= _MAX_AOR_BYTES
-        and slice_equals(uri.raw, at, size, uri.host)
+        and slice_equals(uri.raw, offset, size, uri.host)
         and not contains_text(uri.user, b"%")
     )
 
@@ -359,7 +359,7 @@ def aor_key(uri: Uri, domain: bytes = b"") -> bytes:
     elif uri.user:
         if _is_canonical_aor(uri) and (not domain or domain == uri.host):
             return slice_bytes(uri.raw, len(uri.scheme) + 1, len(uri.raw))
-        draft = _draft
+        draft = _uri_buffer
         draft.reset()
         draft.add(unescape_user(uri.user))
         draft.add(b"@")

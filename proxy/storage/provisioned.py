@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b
 from typing import Any, Final, NamedTuple
 
-BUCKETS: Final = 4_096
+BUCKET_COUNT: Final = 4_096
 MAX_BIGINT: Final = 2**63 - 1  # the largest integer that every supported database can store
 _BUCKET_SHIFT: Final = 51  # right shift from a record id to its bucket number
 _HASH_MULTIPLIER: Final = 0x9E3779B97F4A7C15
@@ -56,8 +56,8 @@ class ProvisionedRecordState(NamedTuple):
     """
 
     version: int  # when the writing node detected the change, and that node's id
-    told: int  # checksum of the rows on the writing node; 0 if the record was deleted
-    here: int  # checksum in the local database, which may lack a column or truncate text
+    origin_checksum: int  # checksum of the rows on the writing node; 0 if the record was deleted
+    local_checksum: int  # checksum in the local database, which may lack a column or truncate text
 
 
 def record_id_for_key(table: str, key: Sequence[object]) -> int:
@@ -112,14 +112,14 @@ class ProvisionedRecordIndex:
 
     def __init__(self, tables: Sequence[str]) -> None:
         self.tables: dict[str, dict[int, ProvisionedRecordState]] = {table: {} for table in tables}
-        self.bucket_checksums = array("Q", bytes(8 * BUCKETS))
+        self.bucket_checksums = array("Q", bytes(8 * BUCKET_COUNT))
 
     def set_record_state(self, table: str, record_id: int, state: ProvisionedRecordState) -> None:
         """Store the new state of a record and update its bucket's checksum."""
         former = self.tables[table].get(record_id)
         if former is not None:
-            self._toggle_in_bucket(record_id, former.told)
-        self._toggle_in_bucket(record_id, state.told)
+            self._toggle_in_bucket(record_id, former.origin_checksum)
+        self._toggle_in_bucket(record_id, state.origin_checksum)
         self.tables[table][record_id] = state
 
     def _toggle_in_bucket(self, record_id: int, checksum: int) -> None:
@@ -145,7 +145,7 @@ class ProvisionedRecordIndex:
         different contents.
         """
         state = self.tables[table].get(record_id)
-        return state is None or (checksum != state.told and version > state.version)
+        return state is None or (checksum != state.origin_checksum and version > state.version)
 
     def differing_buckets(self, peer_checksums: Sequence[int], first_bucket: int) -> Iterator[int]:
         """Yield the indexes of the record buckets whose checksums differ from a peer's.
@@ -153,7 +153,9 @@ class ProvisionedRecordIndex:
         The comparison starts at the bucket `first_bucket`.
         """
         return (
-            n for n in range(first_bucket, BUCKETS) if self.bucket_checksums[n] != peer_checksums[n]
+            n
+            for n in range(first_bucket, BUCKET_COUNT)
+            if self.bucket_checksums[n] != peer_checksums[n]
         )
 
     def changed_record_ids(
@@ -168,7 +170,8 @@ class ProvisionedRecordIndex:
         return [
             number
             for number in record_ids
-            if checksums.get(number, 0) != (states[number].here if number in states else 0)
+            if checksums.get(number, 0)
+            != (states[number].local_checksum if number in states else 0)
         ]
 
 

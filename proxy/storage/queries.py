@@ -106,15 +106,15 @@ def encode_result_part(part: QueryResultPart) -> bytes:
 def decode_result_part(data: bytes) -> QueryResultPart:
     """Parse one part of a query result. Raise ValueError if the message is truncated."""
     try:
-        number, status, more = _RESULT_HEADER.unpack_from(data)
+        number, status, has_more = _RESULT_HEADER.unpack_from(data)
         rows: list[Fields] = []
-        at = _RESULT_HEADER.size
-        while at < len(data):
-            fields, at = _decode_fields(data, at)
+        offset = _RESULT_HEADER.size
+        while offset < len(data):
+            fields, offset = _decode_fields(data, offset)
             rows.append(fields)
     except struct.error:
         raise ValueError("truncated query result") from None
-    return QueryResultPart(number, status, bool(more), rows)
+    return QueryResultPart(number, status, bool(has_more), rows)
 
 
 def _encode_rows(header: bytes, rows: list[Fields]) -> bytes:
@@ -123,19 +123,19 @@ def _encode_rows(header: bytes, rows: list[Fields]) -> bytes:
     for fields in rows:
         size += 2 + encoded_fields_size(fields)
     buffer = zeroed_buffer(size)
-    p, at = buffer, len(header)
-    put_bytes(p, 0, header, 0, at)
+    p, offset = buffer, len(header)
+    put_bytes(p, 0, header, 0, offset)
     for fields in rows:
         if len(fields) > _MAX_FIELDS:
             raise ValueError("too many fields")
-        put_u16(p, at, len(fields))
-        at += 2
+        put_u16(p, offset, len(fields))
+        offset += 2
         for field in fields:
-            put_u32(p, at, _NULL_FIELD_LENGTH if field is None else len(field))
-            at += 4
+            put_u32(p, offset, _NULL_FIELD_LENGTH if field is None else len(field))
+            offset += 4
             if field is not None:
-                put_bytes(p, at, field, 0, len(field))
-                at += len(field)
+                put_bytes(p, offset, field, 0, len(field))
+                offset += len(field)
     return frozen_copy(buffer)
 
 
@@ -147,27 +147,27 @@ def encoded_fields_size(fields: Fields) -> int:
     return size
 
 
-def _decode_fields(data: bytes, at: int) -> tuple[Fields, int]:
-    """Return the fields that begin at offset `at`, and the offset after them."""
+def _decode_fields(data: bytes, offset: int) -> tuple[Fields, int]:
+    """Return the fields that begin at `offset`, and the offset after them."""
     p, end = data, len(data)
-    if at + 2 > end:
+    if offset + 2 > end:
         raise ValueError("truncated fields")
-    count = get_u16(p, at)
-    at += 2
+    count = get_u16(p, offset)
+    offset += 2
     fields: Fields = []
     for _ in range(count):
-        if at + 4 > end:
+        if offset + 4 > end:
             raise ValueError("truncated field")
-        length = get_u32(p, at)
-        at += 4
+        length = get_u32(p, offset)
+        offset += 4
         if length == _NULL_FIELD_LENGTH:
             fields.append(None)
             continue
-        if at + length > end:
+        if offset + length > end:
             raise ValueError("truncated field")
-        fields.append(p[at : at + length])
-        at += length
-    return fields, at
+        fields.append(p[offset : offset + length])
+        offset += length
+    return fields, offset
 
 
 def column_to_field(value: object) -> bytes | None:

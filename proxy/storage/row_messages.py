@@ -26,7 +26,7 @@ from typing import Any, Final, NamedTuple
 
 import orjson
 
-from proxy.storage.provisioned import BUCKETS, MAX_BIGINT
+from proxy.storage.provisioned import BUCKET_COUNT, MAX_BIGINT
 
 ROOT_ANNOUNCEMENT: Final = 1
 SYNC_REQUEST: Final = 2
@@ -124,8 +124,8 @@ def decode(data: bytes) -> tuple[int, int, int | tuple[int, array[int]] | RowSyn
         if kind == SYNC_REQUEST:
             (first,) = _BUCKET_INDEX_STRUCT.unpack_from(data, _MESSAGE_HEADER_STRUCT.size)
             offset = _MESSAGE_HEADER_STRUCT.size + _BUCKET_INDEX_STRUCT.size
-            sums = array("Q", data[offset : offset + 8 * BUCKETS])
-            if len(sums) != BUCKETS:
+            sums = array("Q", data[offset : offset + 8 * BUCKET_COUNT])
+            if len(sums) != BUCKET_COUNT:
                 raise ValueError("truncated query")
             return kind, mark, (first, _swap_if_big_endian(sums))
         if kind == SYNC_RESPONSE:

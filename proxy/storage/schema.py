@@ -366,7 +366,7 @@ def _accounting_table(name: str, *extra_columns: Column[Any]) -> Table:
 
 
 # Not in OpenSIPS: tombstones of removed contacts, for nodes on this database that were down.
-removed = _table(
+removed_contacts = _table(
     "sipherd_removed",
     Column("id", UNSIGNED_BIG, primary_key=True, autoincrement=False),
     Column("aor", LargeBinary, nullable=False),

@@ -233,7 +233,7 @@ def delete_expired_contact() -> Delete:
 
 def upsert_tombstone(dialect: str) -> Insert:
     """Build an upsert for a contact's tombstone that replaces only an older tombstone."""
-    table = schema.removed
+    table = schema.removed_contacts
     names = ("record", "noted_at", "version")  # the version decides, so it must be assigned last
     if dialect in ON_CONFLICT_INSERTS:
         insert = ON_CONFLICT_INSERTS[dialect](table)
@@ -252,14 +252,16 @@ def upsert_tombstone(dialect: str) -> Insert:
 
 def select_tombstones() -> Select[Any]:
     """Build a SELECT for the tombstones written at or after `since` (database time)."""
-    notes = schema.removed.c
+    notes = schema.removed_contacts.c
     columns = (notes.id, notes.aor, notes.record, notes.version)
     return select(*columns).where(notes.noted_at >= bindparam("since"))
 
 
 def delete_old_tombstones() -> Delete:
     """Build a DELETE for the tombstones written earlier than the parameter `before`."""
-    return delete(schema.removed).where(schema.removed.c.noted_at < bindparam("before"))
+    return delete(schema.removed_contacts).where(
+        schema.removed_contacts.c.noted_at < bindparam("before")
+    )
 
 
 def upsert_provisioned_state(dialect: str) -> Insert | TextClause:

@@ -16,11 +16,11 @@ cdef class SipStreamFramer:
     cdef int crlf_count
     cdef readonly object error
     @cython.locals(p=Bytes, end=int, size=int, message=bytes)
-    cpdef bytes extract_complete_message(self, bytes data, int at)
+    cpdef bytes extract_complete_message(self, bytes data, int offset)
     @cython.locals(rest=bytearray)
     cpdef list feed(self, bytes data)
-    @cython.locals(at=Py_ssize_t)
-    cdef bint _may_be_complete(self, bytearray rest) except *
+    @cython.locals(offset=Py_ssize_t)
+    cdef bint _may_be_complete(self, bytearray buffered) except *
     @cython.locals(p=Bytes, end=int, found=list, i=int, size=int)
     cdef list _split_messages(self, bytes data)
     @cython.locals(p=Bytes, size=int)

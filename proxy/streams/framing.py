@@ -46,21 +46,21 @@ class SipStreamFramer:
         self.crlf_count = 0  # consecutive CRLFs between messages
         self.error: BadMessage | None = None
 
-    def extract_complete_message(self, data: bytes, at: int) -> bytes | None:
-        """Fast path: return the message at offset `at` if it is complete.
+    def extract_complete_message(self, data: bytes, offset: int) -> bytes | None:
+        """Fast path: return the message at `offset` if it is complete.
 
-        If the result is None, pass the data from `at` on to `feed`.
+        If the result is None, pass the data from `offset` on to `feed`.
         """
         p = data
         end = len(data)
-        if self.partial is not None or self.error is not None or p[at] <= 32:
+        if self.partial is not None or self.error is not None or p[offset] <= 32:
             return None
-        size = message_size(data, at, end)
-        if size <= 0 or size > end - at or size > MAX_MESSAGE_BYTES:
+        size = message_size(data, offset, end)
+        if size <= 0 or size > end - offset or size > MAX_MESSAGE_BYTES:
             return None
         self.crlf_count = 0
-        message = data if size == end else slice_bytes(data, at, at + size)
-        cache_last_scan(message, at)
+        message = data if size == end else slice_bytes(data, offset, offset + size)
+        cache_last_scan(message, offset)
         return message
 
     def feed(self, data: bytes) -> list[bytes]:
@@ -74,13 +74,13 @@ class SipStreamFramer:
             self.partial = None
         return self._split_messages(data)
 
-    def _may_be_complete(self, rest: bytearray) -> bool:
+    def _may_be_complete(self, buffered: bytearray) -> bool:
         """Return True if the buffered bytes may now hold a complete message or an error."""
         if self.expected_size > 0:
-            return len(rest) >= self.expected_size
-        at = rest.find(HEADERS_END, self.search_offset)
-        self.search_offset = max(len(rest) - 3, 0)
-        return at >= 0 or len(rest) > MAX_MESSAGE_BYTES or rest[0] < 32
+            return len(buffered) >= self.expected_size
+        offset = buffered.find(HEADERS_END, self.search_offset)
+        self.search_offset = max(len(buffered) - 3, 0)
+        return offset >= 0 or len(buffered) > MAX_MESSAGE_BYTES or buffered[0] < 32
 
     def _split_messages(self, data: bytes) -> list[bytes]:
         """Return the complete messages at the start of `data` and buffer the remainder."""

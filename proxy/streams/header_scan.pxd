@@ -28,14 +28,14 @@ cdef class HeaderScan:
     cdef readonly int branch_end
     cdef readonly int method_kind
     cdef readonly unsigned int call_id_hash
-    @cython.locals(p=Bytes, length=int, i=int, at=int, number=int, first=int, value=int,
+    @cython.locals(p=Bytes, length=int, i=int, offset=int, number=int, first=int, value=int,
                    knows_call=bint)
     cdef int scan_message(self, bytes data, int start, int end) except? -1
     @cython.locals(p=Bytes, end=int, i=int)
     cdef scan_transaction_id(self, bytes data, bint with_method)
     cdef int reset(self, Bytes p, int start, int end) noexcept
     cdef bint _read_cseq_method(self, Bytes p, int i, int end) noexcept
-    @cython.locals(at=int, stop=int)
+    @cython.locals(offset=int, stop=int)
     cdef int _find_branch(self, Bytes p, int i, int end) noexcept
 
 
@@ -45,14 +45,14 @@ cpdef int message_size(bytes data, int start, int end) except? -1
 cpdef cache_last_scan(bytes message, int start)
 cpdef HeaderScan scan_headers(bytes message)
 cpdef HeaderScan scan_branch_and_method(bytes message, bint with_method)
-@cython.locals(p=Bytes, end=int, at=int, i=int, first=int)
+@cython.locals(p=Bytes, end=int, offset=int, i=int, first=int)
 cpdef bytes ensure_content_length(bytes message)
 @cython.locals(p=Bytes)
 cpdef bint is_response(bytes data) except *
-@cython.locals(at=int)
+@cython.locals(offset=int)
 cdef int _skip_header_name(Bytes p, int i, int end, bytes name) noexcept
 cdef int _next_header_offset(Bytes p, int i, int end) noexcept
-@cython.locals(at=int, number="long long")
+@cython.locals(offset=int, number="long long")
 cdef int _parse_content_length(Bytes p, int i, int end) noexcept
 @cython.locals(comma=int, start=int)
 cdef int _find_branch_value(Bytes p, int i, int end) noexcept

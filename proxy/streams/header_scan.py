@@ -66,22 +66,22 @@ class HeaderScan:
         """
         p = data
         length = _CONTENT_LENGTH_MISSING
-        at = -1  # offset after the colon of a Content-Length
+        offset = -1  # offset after the colon of a Content-Length
         knows_call = False
         self.data = b""
         self.reset(p, start, end)
         i = find_byte(p, start, end, 10) + 1
         while i > 0 and i + 1 < end:
             # otherwise this line continues the previous one
-            if at >= 0 and p[i] != 32 and p[i] != 9:
-                number = _parse_content_length(p, at, i)
+            if offset >= 0 and p[i] != 32 and p[i] != 9:
+                number = _parse_content_length(p, offset, i)
                 if number == _CONTENT_LENGTH_INVALID or (
                     length != _CONTENT_LENGTH_MISSING and length != number
                 ):
                     length = _CONTENT_LENGTH_INVALID
                 else:
                     length = number
-                at = -1
+                offset = -1
             first = p[i] | 32
             if p[i] == ord("\r"):
                 if p[i + 1] == 10 and i - 2 > start and p[i - 2] == ord("\r"):
@@ -89,9 +89,9 @@ class HeaderScan:
             elif first == ord("c"):
                 if i + 16 <= end and word_at(p, i) == _CONTENT_PREFIX:
                     if word_at(p, i + 7) == _LENGTH_SUFFIX:
-                        at = i + 15
+                        offset = i + 15
                     elif p[i + 8] | 32 == ord("l"):
-                        at = _skip_header_name(p, i, end, b"content-length")
+                        offset = _skip_header_name(p, i, end, b"content-length")
                 elif i + 8 <= end and word_at(p, i) == _CALL_ID_PREFIX:
                     if not knows_call:
                         self.call_id_hash = hash_call_id_in_header(p, i + 8, end)
@@ -99,7 +99,7 @@ class HeaderScan:
                 elif self.method_kind == 0 and self._read_cseq_method(p, i, end):
                     pass
                 elif p[i + 1] | 32 == ord("o"):
-                    at = _skip_header_name(p, i, end, b"content-length")
+                    offset = _skip_header_name(p, i, end, b"content-length")
                 elif not knows_call and p[i + 1] | 32 == ord("a"):
                     value = _skip_header_name(p, i, end, b"call-id")
                     if value >= 0:
@@ -109,7 +109,7 @@ class HeaderScan:
                 if self.branch_start == 0:
                     self._find_branch(p, i, end)
             elif first == ord("l"):
-                at = _skip_header_name(p, i, end, b"l")
+                offset = _skip_header_name(p, i, end, b"l")
             elif first == ord("i") and not knows_call:
                 value = _skip_header_name(p, i, end, b"i")
                 if value >= 0:
@@ -160,18 +160,18 @@ class HeaderScan:
     def _find_branch(self, p: bytes, i: int, end: int) -> int:
         """If the line at `i` is a Via, store the offsets of its first value's branch."""
         if i + 8 <= end and word_at(p, i) & _FIVE_BYTE_MASK == _VIA_PREFIX:
-            at = i + 5
+            offset = i + 5
         else:
-            at = _skip_header_name(p, i, end, b"via")
-            if at < 0:
-                at = _skip_header_name(p, i, end, b"v")
-            if at < 0:
+            offset = _skip_header_name(p, i, end, b"via")
+            if offset < 0:
+                offset = _skip_header_name(p, i, end, b"v")
+            if offset < 0:
                 return 0
-        stop = _next_header_offset(p, at, end)
-        at = _find_branch_value(p, at, stop)
-        if at > 0:
-            self.branch_start = at
-            self.branch_end = span_param(p, at, stop, PARAM)
+        stop = _next_header_offset(p, offset, end)
+        offset = _find_branch_value(p, offset, stop)
+        if offset > 0:
+            self.branch_start = offset
+            self.branch_end = span_param(p, offset, stop, PARAM)
         return 0
 
 
@@ -224,8 +224,12 @@ def ensure_content_length(message: bytes) -> bytes:
     """
     p = message
     end = len(message)
-    at = end - len(_ZERO_CONTENT_LENGTH_LINE)
-    if at > 0 and word_at(p, at) == _CONTENT_PREFIX and word_at(p, at + 7) == _LENGTH_SUFFIX:
+    offset = end - len(_ZERO_CONTENT_LENGTH_LINE)
+    if (
+        offset > 0
+        and word_at(p, offset) == _CONTENT_PREFIX
+        and word_at(p, offset + 7) == _LENGTH_SUFFIX
+    ):
         return message
     i = find_byte(p, 0, end, 10) + 1
     while i > 0 and i + 1 < end:
@@ -249,12 +253,16 @@ def is_response(data: bytes) -> bool:
 
 def _skip_header_name(p: bytes, i: int, end: int, name: bytes) -> int:
     """Return the index after the colon if the line at `i` has this header name, else -1."""
-    at = i + len(name)
-    if at >= end or (p[at] != ord(":") and p[at] > 32) or not equals_ignore_case(p, i, at, name):
+    offset = i + len(name)
+    if (
+        offset >= end
+        or (p[offset] != ord(":") and p[offset] > 32)
+        or not equals_ignore_case(p, i, offset, name)
+    ):
         return -1
-    while at < end and (p[at] == 32 or p[at] == 9):
-        at += 1
-    return at + 1 if at < end and p[at] == ord(":") else -1
+    while offset < end and (p[offset] == 32 or p[offset] == 9):
+        offset += 1
+    return offset + 1 if offset < end and p[offset] == ord(":") else -1
 
 
 def _next_header_offset(p: bytes, i: int, end: int) -> int:
@@ -269,14 +277,14 @@ def _next_header_offset(p: bytes, i: int, end: int) -> int:
 
 def _parse_content_length(p: bytes, i: int, end: int) -> int:
     i = skip_lws(p, i, end)
-    at = i
-    while at < end and 48 <= p[at] <= 57:
-        at += 1
-    if at == i or skip_lws(p, at, end) != end:
+    offset = i
+    while offset < end and 48 <= p[offset] <= 57:
+        offset += 1
+    if offset == i or skip_lws(p, offset, end) != end:
         return _CONTENT_LENGTH_INVALID
-    while i < at - 1 and p[i] == 48:
+    while i < offset - 1 and p[i] == 48:
         i += 1
-    number = scan_number(p, i, at, _MAX_MESSAGE_BYTES)
+    number = scan_number(p, i, offset, _MAX_MESSAGE_BYTES)
     return number if number >= 0 else _CONTENT_LENGTH_TOO_LARGE
 
 

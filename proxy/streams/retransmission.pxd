@@ -29,7 +29,7 @@ cdef class PendingStreamRequest(TimerOwner):
 @cython.final
 cdef class StreamRetransmitter:
     cdef readonly Timers timers
-    cdef readonly double first_s
+    cdef readonly double first_interval_s
     cdef TimerQueue first_timer_queue
     cdef readonly Py_ssize_t max_bytes
     cdef readonly object resend
@@ -47,7 +47,7 @@ cdef class StreamRetransmitter:
     cdef PendingStreamRequest _find_request(
         self, HeaderScan header_scan, bytes data, unsigned long long branch_hash
     )
-    @cython.locals(at=Py_ssize_t, other=PendingStreamRequest)
+    @cython.locals(offset=Py_ssize_t, other=PendingStreamRequest)
     cdef stop_tracking_request(self, PendingStreamRequest request)
     cdef retransmit(self, PendingStreamRequest request, double now)
     @cython.locals(request=PendingStreamRequest)

@@ -59,7 +59,7 @@ class PendingStreamRequest(TimerOwner):
         self.branch_size = header_scan.branch_end - header_scan.branch_start
         self.method_kind = header_scan.method_kind
         self.branch_hash = branch_hash
-        self.interval = retransmitter.first_s
+        self.interval = retransmitter.first_interval_s
         self.waited_s = 0.0
 
     def on_timer(self, timer: int, now: float) -> None:
@@ -72,8 +72,8 @@ class StreamRetransmitter:
 
     Phones do not retransmit over these transports, so a request would otherwise be lost if its
     worker crashed. Stored requests occupy at most `max_bytes` bytes. `resend` retransmits a request
-    and returns whether its connection is still open. Retransmission starts after `first_s` and
-    stops at `GIVE_UP_AFTER_S`.
+    and returns whether its connection is still open. Retransmission starts after `first_interval_s`
+    and stops at `GIVE_UP_AFTER_S`.
     """
 
     def __init__(
@@ -81,11 +81,11 @@ class StreamRetransmitter:
         timers: Timers,
         max_bytes: int,
         resend: Callable[[Any, bytes], bool],
-        first_s: float = FIRST_INTERVAL_S,
+        first_interval_s: float = FIRST_INTERVAL_S,
     ) -> None:
         self.timers = timers
-        self.first_s = first_s
-        self.first_timer_queue = timers.get_queue_for_duration(first_s)
+        self.first_interval_s = first_interval_s
+        self.first_timer_queue = timers.get_queue_for_duration(first_interval_s)
         self.max_bytes = max_bytes
         self.resend = resend
         # hash chains, keyed by branch
@@ -120,7 +120,7 @@ class StreamRetransmitter:
         self.count += 1
         self.cancel_count += header_scan.method_kind == CANCEL_METHOD_KIND
         self.pending_bytes += len(data)
-        self.first_timer_queue.start(now + self.first_s, request, 0)
+        self.first_timer_queue.start(now + self.first_interval_s, request, 0)
 
     def on_response(self, connection: Any, header_scan: HeaderScan, data: bytes) -> None:
         """Stop retransmitting the request that this response matches."""
@@ -154,10 +154,10 @@ class StreamRetransmitter:
 
     def stop_tracking_request(self, request: PendingStreamRequest) -> None:
         """Remove a request that has had a response or has been abandoned."""
-        at = request.branch_hash & _BUCKET_INDEX_MASK
-        other = self.buckets[at]
+        offset = request.branch_hash & _BUCKET_INDEX_MASK
+        other = self.buckets[offset]
         if other is request:
-            self.buckets[at] = request.next_in_bucket
+            self.buckets[offset] = request.next_in_bucket
         else:
             while other is not None and other.next_in_bucket is not request:
                 other = other.next_in_bucket

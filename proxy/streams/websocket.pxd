@@ -6,7 +6,7 @@ cdef int _FIN_BIT, _MASKED_BIT, _CONTROL_OPCODE_BIT, MAX_MESSAGE_BYTES
 
 
 cpdef bytes build_frame(int opcode, bytes payload)
-@cython.locals(made=bytearray, room="unsigned char *", key=Bytes, i=Py_ssize_t)
+@cython.locals(unmasked=bytearray, buffer="unsigned char *", key=Bytes, i=Py_ssize_t)
 cpdef bytes _unmask_payload(bytes payload, bytes mask)
 
 

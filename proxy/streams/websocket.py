@@ -47,12 +47,12 @@ def choose_frame_opcode(message: bytes) -> int:
 
 def _unmask_payload(payload: bytes, mask: bytes) -> bytes:
     """Unmask the payload of a client frame (RFC 6455 §5.3)."""
-    made = bytearray(payload)
-    room = made  # a C pointer to the buffer when compiled
+    unmasked = bytearray(payload)
+    buffer = unmasked  # a C pointer to the buffer when compiled
     key = mask
     for i in range(len(payload)):
-        room[i] ^= key[i & 3]
-    return bytes(made)
+        buffer[i] ^= key[i & 3]
+    return bytes(unmasked)
 
 
 class WebSocketFrameReader:

@@ -87,7 +87,7 @@ class Notifier:
     def __init__(
         self,
         subscriptions: Subscriptions,
-        calls: UserCalls,
+        user_calls: UserCalls,
         is_responsible: Callable[[Binding], bool],
         send: Callable[[Notification], bool],
         probe_call: Callable[[bytes], bool],
@@ -95,7 +95,7 @@ class Notifier:
         shows_callers: bool = False,
         is_connected: Callable[[Target], bool] = lambda phone: True,
     ) -> None:
-        self.calls = calls
+        self.user_calls = user_calls
         self._subscriptions = subscriptions
         self._is_responsible = is_responsible
         self._send = send
@@ -138,7 +138,7 @@ class Notifier:
         watched = self._watched_users.get(aor)
         if watched is None:
             return
-        phones = self.calls.registered_phones(aor, wall)
+        phones = self.user_calls.registered_phones(aor, wall)
         if watched.phones != phones.keys():
             self._schedule_check(aor, now)
         elif aor in self._connected_phones_by_aor:  # the same phone may have a new connection
@@ -188,7 +188,7 @@ class Notifier:
         """
         watched = (
             key
-            for key, parties in self.calls.live_calls()
+            for key, parties in self.user_calls.live_calls()
             if any(
                 self._aor_by_phone_id.get(party, party) in self._watched_users for party in parties
             )
@@ -227,7 +227,7 @@ class Notifier:
         """Send a NOTIFY to each of a user's watchers whose state is out of date."""
         wall = wall_ms // 1_000
         watchers = self._subscriptions.list_subscriptions(aor)
-        phones_by_id = self.calls.registered_phones(aor, wall) if watchers else {}
+        phones_by_id = self.user_calls.registered_phones(aor, wall) if watchers else {}
         before = self._update_indexes(aor, watchers, frozenset(phones_by_id), wall)
         self._connected_phones_by_aor.pop(aor, None)
         if not watchers:
@@ -293,7 +293,7 @@ class Notifier:
         self, aor: bytes, phones_by_id: dict[bytes, Target], with_presence: bool
     ) -> dict[bytes, str]:
         """Return a user's current state for each event package."""
-        calls = self.calls.find_calls_of_user(aor, phones_by_id)
+        calls = self.user_calls.find_calls_of_user(aor, phones_by_id)
         first = calls[0] if calls else None
         phones = [
             phone for phone in phones_by_id.values() if with_presence and self._is_connected(phone)

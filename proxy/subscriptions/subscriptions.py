@@ -170,7 +170,7 @@ class Subscriptions:
         found, watching = None, 0
         size = RECORD_BYTES - len(encode([watcher]))
         for key in subscription_keys(aor):
-            payload, commit_stamp = self.table.read_with_stamp(key)
+            payload, commit_stamp = self.table.read_with_commit_stamp(key)
             if _has_subscription(payload, watcher.instance):
                 return key, payload, commit_stamp
             count = 0 if payload is None else max(binding_count(payload), 0)

@@ -115,7 +115,9 @@ class UserCalls:
         """Update the index from a call's current record and return the affected parties."""
         is_known = payload is not None and is_record_well_formed(payload)
         now = frozenset(self._parties_of(payload)) if is_known and payload else NO_PARTIES
-        is_live = is_known and payload is not None and payload[at.AT_STATE] != DialogState.DELETED
+        is_live = (
+            is_known and payload is not None and payload[at.STATE_OFFSET] != DialogState.DELETED
+        )
         before = self._parties_by_call.pop(key, NO_PARTIES)
         for party in before - now if is_live else before:
             self._calls_by_party[party].discard(key)
@@ -162,7 +164,7 @@ class UserCalls:
         yield from possible_phone_ids(
             *(read_dialog_string(payload, field) for field in CALLER_FIELDS)
         )
-        for leg in range(payload[at.AT_LEGS]):
+        for leg in range(payload[at.LEG_COUNT_OFFSET]):
             leg_offset = at.HEADER_BYTES + leg * at.LEG_BYTES
             yield from possible_phone_ids(
                 *(read_leg_string(payload, leg_offset, field) for field in CALLEE_FIELDS)

@@ -16,7 +16,7 @@ cdef class TraceParty:
     cdef readonly bytes host
     @cython.locals(found=Uri)
     cpdef bint matches_uri(self, bytes uri) except -1
-    @cython.locals(named=bytes, given=Credentials)
+    @cython.locals(preferred_identity=bytes, credentials=Credentials)
     cpdef bint matches_caller(self, Message message) except -1
 
 @cython.final
@@ -33,8 +33,8 @@ cdef class TraceSelector:
     cdef readonly int unfiltered_mask
     cdef readonly list filters
     cdef readonly dict mask_by_call
-    @cython.locals(found=int, known=int, message=Message, each=TraceFilter)
+    @cython.locals(found=int, known=int, message=Message, trace_filter=TraceFilter)
     cpdef int matching_trace_mask(self, bytes data, bytes sockaddr) except -1
     cpdef _follow_call(self, unsigned int call_id_hash, int trace_mask)
-    @cython.locals(each=TraceFilter, bits=int, wanted=int)
+    @cython.locals(trace_filter=TraceFilter, bits=int, trace_mask=int)
     cpdef inherit_followed_calls(self, TraceSelector old_selector)

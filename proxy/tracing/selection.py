@@ -53,15 +53,17 @@ class TraceParty:
         """
         if self.matches_uri(message.from_uri):
             return True
-        named = message.header(P_PREFERRED_IDENTITY)
-        if named and self.matches_uri(contact_uri(named)):
+        preferred_identity = message.header(P_PREFERRED_IDENTITY)
+        if preferred_identity and self.matches_uri(contact_uri(preferred_identity)):
             return True
         for value in message.headers(PROXY_AUTHORIZATION):
             try:
-                given = parse_credentials(value)
+                credentials = parse_credentials(value)
             except BadMessage:
                 continue
-            if given is not None and self.matches_uri(b"sip:%b@%b" % (given.username, given.realm)):
+            if credentials is not None and self.matches_uri(
+                b"sip:%b@%b" % (credentials.username, credentials.realm)
+            ):
                 return True
         return False
 
@@ -104,11 +106,11 @@ class TraceSelector:
         self.unfiltered_mask = 0  # mask of the traces without a filter
         self.filters: list[TraceFilter] = []
         self.mask_by_call: dict[int, int] = {}  # trace mask by Call-ID hash
-        for each in traces:
-            if each.caller or each.callee or each.ip:
-                self.filters.append(TraceFilter(each))
+        for trace in traces:
+            if trace.caller or trace.callee or trace.ip:
+                self.filters.append(TraceFilter(trace))
             else:
-                self.unfiltered_mask |= 1 << each.number
+                self.unfiltered_mask |= 1 << trace.number
 
     def matching_trace_mask(self, data: bytes, sockaddr: bytes) -> int:
         """Return the mask of the traces that match a message from or to `sockaddr`."""
@@ -117,16 +119,18 @@ class TraceSelector:
         known = self.mask_by_call.get(datagram_call_id_hash(data), 0) if self.mask_by_call else 0
         found = known
         message: Message | None = None
-        for each in self.filters:
-            if known & each.bit or not each.may_match(data, address_from_sockaddr(sockaddr).host):
+        for trace_filter in self.filters:
+            if known & trace_filter.bit or not trace_filter.may_match(
+                data, address_from_sockaddr(sockaddr).host
+            ):
                 continue
             if message is None:
                 try:
                     message = parse(data)
                 except BadMessage:
                     break
-            if each.matches(message):
-                found |= each.bit
+            if trace_filter.matches(message):
+                found |= trace_filter.bit
         if message is not None and found != known and message.cseq_method != "OPTIONS":
             self._follow_call(datagram_call_id_hash(data), found)
         return self.unfiltered_mask | found
@@ -148,8 +152,8 @@ class TraceSelector:
         carried over.
         """
         bits = 0
-        for each in self.filters:
-            bits |= each.bit
-        for call, wanted in old_selector.mask_by_call.items():
-            if wanted & bits:
-                self.mask_by_call[call] = wanted & bits
+        for trace_filter in self.filters:
+            bits |= trace_filter.bit
+        for call, trace_mask in old_selector.mask_by_call.items():
+            if trace_mask & bits:
+                self.mask_by_call[call] = trace_mask & bits

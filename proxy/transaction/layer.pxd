@@ -40,7 +40,7 @@ cdef class Transaction(TransactionEntry):
     cdef readonly TransactionLayer layer
     cdef readonly int machine
     cdef readonly unsigned int call_id_hash
-    cdef public TransactionUser user
+    cdef public TransactionUser transaction_user
     cdef readonly Address address
     cdef readonly int listener
     cdef public int state
@@ -62,8 +62,8 @@ cdef class TransactionLayer:
     cdef readonly Py_ssize_t slots_used
     cdef readonly Timers timers
     cdef TimerQueue t1_timers, t4_timers, timeout_timers
-    cdef readonly TransactionTable servers
-    cdef readonly TransactionTable clients
+    cdef readonly TransactionTable server_transactions
+    cdef readonly TransactionTable client_transactions
     cdef public list outbox
     cdef public object on_local_response
     # indexed by `TransactionStat`, including the offsets added to it
@@ -72,7 +72,7 @@ cdef class TransactionLayer:
     cpdef list get_stats(self)
     cpdef bint is_full(self) except *
     cpdef bint is_nearly_full(self) except *
-    @cython.locals(places=Py_ssize_t)
+    @cython.locals(slots=Py_ssize_t)
     cdef reserve_capacity(self, Transaction transaction, Py_ssize_t size)
     cpdef prefetch(self, Message message)
     @cython.locals(method=str, server=Transaction)
@@ -91,7 +91,7 @@ cdef class TransactionLayer:
     @cython.locals(machine=int, client=Transaction, action=int)
     cpdef Transaction send_request(
         self, bytes branch, str method, bytes datagram, Address address, int listener,
-        TransactionUser user, double now, unsigned int call=*)
+        TransactionUser user, double now, unsigned int call_id_hash=*)
     cpdef send_stateless(self, bytes datagram, Address address, int listener)
     cdef _deliver_locally(self, bytes datagram)
     @cython.locals(row=int, state=int, column=int)

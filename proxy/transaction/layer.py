@@ -146,7 +146,7 @@ class Transaction(TransactionEntry):
         self.layer = layer
         self.machine = machine
         self.call_id_hash = call_id_hash
-        self.user: TransactionUser | None = user
+        self.transaction_user: TransactionUser | None = user
         self.address = address
         self.listener = listener
         self.state: int = INITIAL_STATES[machine]
@@ -157,8 +157,8 @@ class Transaction(TransactionEntry):
     def on_timer(self, timer: int, now: float) -> None:
         """Handle an expired timer: a `Stimulus` for the state machine, or a timer of the user."""
         if timer >= STIMULUS_COUNT:
-            if self.user is not None:
-                self.user.on_timer(timer - STIMULUS_COUNT, now)
+            if self.transaction_user is not None:
+                self.transaction_user.on_timer(timer - STIMULUS_COUNT, now)
         elif self.state != TERMINATED:
             driven = self.layer.run_transition(self, timer, None, now)
             if driven and timer == RETRANSMIT and self.machine >= SERVER_INVITE:
@@ -209,8 +209,8 @@ class TransactionLayer:
         self.t1_timers = self.timers.get_queue_for_duration(self.t1)
         self.t4_timers = self.timers.get_queue_for_duration(self.t4)
         self.timeout_timers = self.timers.get_queue_for_duration(self.transaction_timeout)
-        self.servers = TransactionTable(capacity)
-        self.clients = TransactionTable(capacity, has_own_branches=True)
+        self.server_transactions = TransactionTable(capacity)
+        self.client_transactions = TransactionTable(capacity, has_own_branches=True)
         self.outbox: list[Outgoing] = []
         # receives responses to locally generated requests
         self.on_local_response: Callable[[bytes], None] | None = None
@@ -234,17 +234,17 @@ class TransactionLayer:
 
         A large message makes its transaction occupy several slots.
         """
-        places = 1 + size // TRANSACTION_SLOT_BYTES
-        if places > transaction.slots_used:
-            self.slots_used += places - transaction.slots_used
-            transaction.slots_used = places
+        slots = 1 + size // TRANSACTION_SLOT_BYTES
+        if slots > transaction.slots_used:
+            self.slots_used += slots - transaction.slots_used
+            transaction.slots_used = slots
 
     def prefetch(self, message: Message) -> None:
         """Prefetch the hash bucket in which this message will be looked up."""
         if not message.is_request:
-            self.clients.prefetch(message.branch)
-        elif self.servers.count and has_magic_cookie(message.branch):
-            self.servers.prefetch(server_transaction_key(message))
+            self.client_transactions.prefetch(message.branch)
+        elif self.server_transactions.count and has_magic_cookie(message.branch):
+            self.server_transactions.prefetch(server_transaction_key(message))
 
     def match_received_message(self, message: Message, now: float) -> int:
         """Match a received message to a transaction and return a `MatchResult` value."""
@@ -288,10 +288,12 @@ class TransactionLayer:
 
     def find_server_transaction(self, request: Message, method: str) -> Transaction | None:
         """Return the server transaction with this method and the request's key, or None."""
-        if not self.servers.count:
+        if not self.server_transactions.count:
             return None  # avoids computing the key
-        found: Transaction | None = self.servers.find(method, server_transaction_key(request))
-        return found
+        transaction: Transaction | None = self.server_transactions.find(
+            method, server_transaction_key(request)
+        )
+        return transaction
 
     def get_server_transaction(self, request: Message) -> Transaction | None:
         """Return the server transaction that would absorb this request, or None."""
@@ -304,23 +306,23 @@ class TransactionLayer:
 
     def find_client_transaction(self, branch: bytes, method: str) -> Transaction | None:
         """Return the client transaction with this branch and method, or None."""
-        found: Transaction | None = self.clients.find(method, branch)
-        return found
+        transaction: Transaction | None = self.client_transactions.find(method, branch)
+        return transaction
 
     def all_transactions(self) -> list[Transaction]:
         """Return a list of all server and client transactions."""
-        return self.servers.all_entries() + self.clients.all_entries()
+        return self.server_transactions.all_entries() + self.client_transactions.all_entries()
 
     def call_id_hashes(self) -> set[int]:
         """Return the Call-ID hashes of all transactions."""
         return {
-            one.call_id_hash or datagram_call_id_hash(one.datagram)
-            for one in self.all_transactions()
+            transaction.call_id_hash or datagram_call_id_hash(transaction.datagram)
+            for transaction in self.all_transactions()
         }
 
     def count_pending_transactions(self) -> int:
         """Return the number of transactions without a final response."""
-        return sum(one.state < COMPLETED for one in self.all_transactions())
+        return sum(transaction.state < COMPLETED for transaction in self.all_transactions())
 
     def create_server_transaction(
         self, request: Message, address: Address, listener: int, user: TransactionUser
@@ -331,7 +333,7 @@ class TransactionLayer:
         call = hash_call_id(request.call_id)
         server = Transaction.__new__(Transaction)
         server.initialize(self, machine, user, address, listener, call)
-        self.servers.add(method, server_transaction_key(request), server)
+        self.server_transactions.add(method, server_transaction_key(request), server)
         self.reserve_capacity(server, len(request.data))
         return server
 
@@ -344,14 +346,14 @@ class TransactionLayer:
         listener: int,
         user: TransactionUser,
         now: float,
-        call: int = 0,
+        call_id_hash: int = 0,
     ) -> Transaction:
         """Create a client transaction for this branch and method, and send its request."""
         machine = CLIENT_INVITE if method == "INVITE" else CLIENT_NON_INVITE
         client = Transaction.__new__(Transaction)
-        client.initialize(self, machine, user, address, listener, call)
+        client.initialize(self, machine, user, address, listener, call_id_hash)
         client.datagram = datagram
-        self.clients.add(method, branch, client)
+        self.client_transactions.add(method, branch, client)
         self.reserve_capacity(client, len(datagram))
         for action in INITIAL_ACTIONS[machine]:
             self._perform_action(client, action, None, now)
@@ -373,7 +375,7 @@ class TransactionLayer:
         client.initialize(self, CLIENT_INVITE, user, address, listener, call_id_hash)
         client.state = TransactionState.PROCEEDING
         client.datagram = invite.data
-        self.clients.add("INVITE", invite.branch, client)
+        self.client_transactions.add("INVITE", invite.branch, client)
         self.reserve_capacity(client, len(invite.data))
         return client
 
@@ -489,7 +491,7 @@ class TransactionLayer:
 
     def _report_slow_response(self, client: Transaction, now: float) -> None:
         """Tell the transaction user that a response is slow in coming (RFC 4320 §4.1)."""
-        user = client.user
+        user = client.transaction_user
         if user is not None:
             user.on_slow_response(client, now)
 
@@ -498,13 +500,13 @@ class TransactionLayer:
 
         An ACK is not passed on here; `match_received_message` reports it through its result.
         """
-        user = transaction.user
+        user = transaction.transaction_user
         if user is not None and message is not None and not message.is_request:
             user.on_response_received(transaction, message, now)
 
     def _report_failure(self, transaction: Transaction, action: int, now: float) -> None:
         """Report a timeout or transport error to the transaction user."""
-        user = transaction.user
+        user = transaction.transaction_user
         if action == REPORT_TIMEOUT and transaction.machine < SERVER_INVITE:
             self.stats[UNANSWERED] += 1
         if user is None:
@@ -523,7 +525,9 @@ class TransactionLayer:
         """Free what a completed transaction no longer needs, and remove a terminated one."""
         machine = transaction.machine
         if transaction.state == TERMINATED:
-            matching = self.clients if machine < SERVER_INVITE else self.servers
+            matching = (
+                self.client_transactions if machine < SERVER_INVITE else self.server_transactions
+            )
             matching.remove(transaction)
             self.slots_used -= transaction.slots_used
             transaction.slots_used = 0
@@ -540,9 +544,9 @@ class TransactionLayer:
 
     def _detach_user(self, transaction: Transaction) -> None:
         """Detach a transaction from its transaction user, and notify the user."""
-        user = transaction.user
+        user = transaction.transaction_user
         if user is not None:
-            transaction.user = None
+            transaction.transaction_user = None
             user.on_transaction_released(transaction)
 
 

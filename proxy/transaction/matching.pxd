@@ -15,19 +15,19 @@ cdef extern from "Python.h":
 cdef extern from *:
     void __builtin_prefetch(const void *) noexcept
 
-cdef inline void prefetch_bucket(list places, Py_ssize_t at) noexcept:
+cdef inline void prefetch_bucket(list places, Py_ssize_t offset) noexcept:
     """Prefetch a hash bucket into the CPU cache."""
-    __builtin_prefetch(&(<PyListObject *>places).ob_item[at])
+    __builtin_prefetch(&(<PyListObject *>places).ob_item[offset])
 
 cdef int BRANCH_BYTES, MAGIC_COOKIE_BYTES
 cdef unsigned long long HASH_MULTIPLIER
 
-cdef inline Py_hash_t hash_random_bytes(const unsigned char *key, int at) noexcept:
+cdef inline Py_hash_t hash_random_bytes(const unsigned char *key, int offset) noexcept:
     """Return a hash of a Via branch that this server generated, from its random characters.
 
-    The eight characters at offset `at` are used.
+    The eight characters at `offset` are used.
     """
-    return <Py_hash_t>((word_at(key, at) * HASH_MULTIPLIER) >> 32)
+    return <Py_hash_t>((word_at(key, offset) * HASH_MULTIPLIER) >> 32)
 
 cdef class TransactionEntry(TimerOwner):
     cdef readonly str method
@@ -43,15 +43,15 @@ cdef class TransactionTable:
     cdef bint has_own_branches
     cpdef Py_hash_t hash_key(self, bytes key) except? -1
     cpdef prefetch(self, bytes key)
-    @cython.locals(mark=Py_hash_t, one=TransactionEntry)
+    @cython.locals(mark=Py_hash_t, entry=TransactionEntry)
     cpdef TransactionEntry find(self, str method, bytes key)
     @cython.locals(mark=Py_hash_t)
-    cpdef add(self, str method, bytes key, TransactionEntry one)
-    @cython.locals(at=Py_hash_t, other=TransactionEntry)
-    cpdef remove(self, TransactionEntry one)
-    @cython.locals(one=TransactionEntry, found=list)
+    cpdef add(self, str method, bytes key, TransactionEntry entry)
+    @cython.locals(offset=Py_hash_t, other=TransactionEntry)
+    cpdef remove(self, TransactionEntry entry)
+    @cython.locals(entry=TransactionEntry, found=list)
     cpdef list all_entries(self)
-    @cython.locals(one=TransactionEntry)
+    @cython.locals(entry=TransactionEntry)
     cpdef list list_by_method(self, str method)
 
 cpdef bytes server_transaction_key(Message request)

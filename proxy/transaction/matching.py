@@ -13,15 +13,17 @@ from proxy.transaction.timers import TimerOwner
 if not cython.compiled:
     from proxy.sip.grammar import slice_equals
 
-    def prefetch_bucket(places: list[TransactionEntry | None], at: int) -> None:
+    def prefetch_bucket(places: list[TransactionEntry | None], offset: int) -> None:
         """Prefetch a hash bucket into the CPU cache. Does nothing in pure Python."""
 
-    def hash_random_bytes(key: bytes, at: int) -> int:
+    def hash_random_bytes(key: bytes, offset: int) -> int:
         """Return a hash of a Via branch that this server generated, from its random characters.
 
-        The eight characters at offset `at` are used.
+        The eight characters at `offset` are used.
         """
-        return int.from_bytes(key[at : at + 8], "little") * HASH_MULTIPLIER >> 32 & 0xFFFFFFFF
+        return (
+            int.from_bytes(key[offset : offset + 8], "little") * HASH_MULTIPLIER >> 32 & 0xFFFFFFFF
+        )
 
 
 MAGIC_COOKIE_BYTES = len(BRANCH_COOKIE)
@@ -69,49 +71,49 @@ class TransactionTable:
     def find(self, method: str, key: bytes) -> Any:
         """Return the most recently added transaction with this method and key, or None."""
         mark = self.hash_key(key)
-        one = self.buckets[mark & self.mask]
-        while one is not None:
-            if one.key_hash == mark and one.method == method and one.key == key:
-                return one
-            one = one.next_in_bucket
+        entry = self.buckets[mark & self.mask]
+        while entry is not None:
+            if entry.key_hash == mark and entry.method == method and entry.key == key:
+                return entry
+            entry = entry.next_in_bucket
         return None
 
-    def add(self, method: str, key: bytes, one: TransactionEntry) -> None:
+    def add(self, method: str, key: bytes, entry: TransactionEntry) -> None:
         """Add a transaction under this method and key."""
-        one.method = method
-        one.key = key
-        one.key_hash = mark = self.hash_key(key)
-        one.next_in_bucket = self.buckets[mark & self.mask]
-        self.buckets[mark & self.mask] = one
+        entry.method = method
+        entry.key = key
+        entry.key_hash = mark = self.hash_key(key)
+        entry.next_in_bucket = self.buckets[mark & self.mask]
+        self.buckets[mark & self.mask] = entry
         self.count += 1
 
-    def remove(self, one: TransactionEntry) -> None:
+    def remove(self, entry: TransactionEntry) -> None:
         """Remove a transaction if it is in the table."""
-        at = one.key_hash & self.mask
-        other = self.buckets[at]
-        if other is one:
-            self.buckets[at] = one.next_in_bucket
+        offset = entry.key_hash & self.mask
+        other = self.buckets[offset]
+        if other is entry:
+            self.buckets[offset] = entry.next_in_bucket
         else:
-            while other is not None and other.next_in_bucket is not one:
+            while other is not None and other.next_in_bucket is not entry:
                 other = other.next_in_bucket
             if other is None:
                 return
-            other.next_in_bucket = one.next_in_bucket
-        one.next_in_bucket = None
+            other.next_in_bucket = entry.next_in_bucket
+        entry.next_in_bucket = None
         self.count -= 1
 
     def all_entries(self) -> list[Any]:
         """Return a list of all transactions in the table."""
         found = []
-        for one in self.buckets:
-            while one is not None:
-                found.append(one)
-                one = one.next_in_bucket
+        for entry in self.buckets:
+            while entry is not None:
+                found.append(entry)
+                entry = entry.next_in_bucket
         return found
 
     def list_by_method(self, method: str) -> list[Any]:
         """Return a list of all transactions with this method."""
-        return [one for one in self.all_entries() if one.method == method]
+        return [entry for entry in self.all_entries() if entry.method == method]
 
     def __len__(self) -> int:
         return self.count

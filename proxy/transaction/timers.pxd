@@ -20,7 +20,7 @@ cdef class TimerQueue:
     cdef object later_blocks
     @cython.locals(block=TimerBlock)
     cdef int start(self, double deadline, TimerOwner owner, int timer) except -1
-    @cython.locals(fired=int, block=TimerBlock, at=int, owner=TimerOwner, timer=int)
+    @cython.locals(fired=int, block=TimerBlock, offset=int, owner=TimerOwner, timer=int)
     cdef int fire_due(self, double now) except -1
     @cython.locals(block=TimerBlock)
     cdef _remove_first(self)

@@ -79,8 +79,8 @@ class TimerQueue:
         fired = 0
         while self.first_deadline <= now:
             block = self.oldest
-            at = block.start
-            owner, timer = block.owners[at], block.timer_ids[at]
+            offset = block.start
+            owner, timer = block.owners[offset], block.timer_ids[offset]
             self._remove_first()
             assert owner is not None
             owner.on_timer(timer, now)

@@ -8,7 +8,7 @@ cdef unsigned long long LAST_VERSION
 
 @cython.final
 cdef class HybridClock:
-    cdef readonly unsigned long long max_lead_ms
+    cdef readonly unsigned long long max_clock_lead_ms
     cdef readonly unsigned long long last_version
 
     @cython.locals(wall="unsigned long long", last="unsigned long long")

@@ -18,14 +18,14 @@ LAST_VERSION = 0xFFFF_FFFF_FFFF_FFFF
 class HybridClock:
     """A hybrid logical clock that gives each change to a replicated record an increasing version.
 
-    Each process has its own. `max_lead_ms` limits how far ahead of the local time a peer's version
-    may be.
+    Each process has its own. `max_clock_lead_ms` limits how far ahead of the local time a peer's
+    version may be.
     """
 
-    def __init__(self, max_lead_ms: int = 60_000) -> None:
-        if max_lead_ms < 0:
+    def __init__(self, max_clock_lead_ms: int = 60_000) -> None:
+        if max_clock_lead_ms < 0:
             raise ValueError("a peer's clock lead cannot be negative")
-        self.max_lead_ms = max_lead_ms
+        self.max_clock_lead_ms = max_clock_lead_ms
         self.last_version = 0
 
     def next_version(self, now_ms: int, floor: int = 0) -> int:
@@ -43,7 +43,7 @@ class HybridClock:
 
     def observe_peer_version(self, version: int, now_ms: int) -> bool:
         """Advance the clock to a peer's version; return False if it is too far in the future."""
-        if (version >> COUNTER_BITS) > (now_ms & MILLISECONDS_MASK) + self.max_lead_ms:
+        if (version >> COUNTER_BITS) > (now_ms & MILLISECONDS_MASK) + self.max_clock_lead_ms:
             return False
         if version > self.last_version:
             self.last_version = version

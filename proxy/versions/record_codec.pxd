@@ -2,7 +2,7 @@ cimport cython
 
 
 cdef class RecordCodec:
-    cdef public unsigned long long live_fingerprint, dead_fingerprint
+    cdef public unsigned long long live_fingerprint, tombstone_fingerprint
     cdef public bint was_combined
 
     cpdef bint is_valid_key(self, bytes key) except -1
@@ -11,13 +11,13 @@ cdef class RecordCodec:
     cpdef int compute_fingerprints(self, bytes body) except -1
     cpdef tuple fingerprints(self, bytes body)
     cpdef unsigned long long hash_static_part(self, bytes body) except? 0
-    cpdef bytes encode_delta(self, bytes body, unsigned long long rest)
-    cpdef bytes expand_delta(self, bytes body, bytes ours)
-    cpdef bytes merge(self, bytes ours, bytes theirs)
-    cpdef bytes remove_expired_parts(self, bytes body, unsigned int me, unsigned long long now_s,
-                      unsigned long long grace_s, unsigned long long before)
+    cpdef bytes encode_delta(self, bytes body, unsigned long long static_hash)
+    cpdef bytes expand_delta(self, bytes body, bytes local)
+    cpdef bytes merge(self, bytes local, bytes remote)
+    cpdef bytes remove_expired_parts(self, bytes body, unsigned int local_node_id, unsigned long long now_s,
+                      unsigned long long grace_s, unsigned long long tombstone_cutoff)
 
 
-@cython.locals(whole=bytes, merged=bytes, me="unsigned int", now_s="unsigned long long",
-               grace_s="unsigned long long", before="unsigned long long")
-cpdef bytes merge_peer_record(RecordCodec codec, bytes ours, bytes theirs, object horizon)
+@cython.locals(whole=bytes, merged=bytes, local_node_id="unsigned int", now_s="unsigned long long",
+               grace_s="unsigned long long", tombstone_cutoff="unsigned long long")
+cpdef bytes merge_peer_record(RecordCodec codec, bytes local, bytes remote, object cutoffs)

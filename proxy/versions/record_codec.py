@@ -10,7 +10,7 @@ class RecordCodec:
 
     def __init__(self) -> None:
         self.live_fingerprint = 0  # results of `RecordCodec.compute_fingerprints`
-        self.dead_fingerprint = 0
+        self.tombstone_fingerprint = 0
         # the last result of `merge_peer_record` has parts of both records
         self.was_combined = False
 
@@ -30,7 +30,7 @@ class RecordCodec:
         """Compute the two 64-bit hashes by which nodes compare their copies of a record.
 
         The hash of the record's live data is stored in `RecordCodec.live_fingerprint`, and that of
-        its tombstones (deletion markers) in `RecordCodec.dead_fingerprint`.
+        its tombstones (deletion markers) in `RecordCodec.tombstone_fingerprint`.
         """
         raise NotImplementedError
 
@@ -41,7 +41,7 @@ class RecordCodec:
         Each is 0 if the record has no such part.
         """
         self.compute_fingerprints(body)
-        return self.live_fingerprint, self.dead_fingerprint
+        return self.live_fingerprint, self.tombstone_fingerprint
 
     def hash_static_part(self, body: bytes) -> int:
         """Return the hash of a record's static part, or 0 if the record is always sent in full.
@@ -50,56 +50,57 @@ class RecordCodec:
         """
         return 0
 
-    def encode_delta(self, body: bytes, rest: int) -> bytes:
+    def encode_delta(self, body: bytes, static_hash: int) -> bytes:
         """Return a shortened form of a changed record, to reduce replication traffic.
 
         It omits the record's static part, the data that most changes leave untouched, and carries
-        that part's hash `rest` instead. Only peers that already have the static part can use it.
+        that part's hash `static_hash` instead. Only peers that already have the static part can use
+        it.
         """
         return body
 
-    def expand_delta(self, body: bytes, ours: bytes | None) -> bytes | None:
-        """Rebuild a full record from a peer's delta record and the local record `ours`.
+    def expand_delta(self, body: bytes, local: bytes | None) -> bytes | None:
+        """Rebuild a full record from a peer's delta record and the local record `local`.
 
         A delta record omits the static part, the data that most changes leave untouched. Return
         None if the local static part differs from the peer's. A full record is returned unchanged.
         """
         return body
 
-    def merge(self, ours: bytes, theirs: bytes) -> bytes:
-        """Merge a peer's record `theirs` into the local record `ours` and return the result.
+    def merge(self, local: bytes, remote: bytes) -> bytes:
+        """Merge a peer's record `remote` into the local record `local` and return the result.
 
-        If the peer has nothing newer, the `ours` object itself is returned.
+        If the peer has nothing newer, the `local` object itself is returned.
         """
         raise NotImplementedError
 
     def remove_expired_parts(
-        self, body: bytes, me: int, now_s: int, grace_s: int, before: int
+        self, body: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int
     ) -> bytes | None:
         """Return a record without its expired parts, or None if nothing is left.
 
-        Tombstones with versions below `before` are removed too.
+        Tombstones with versions below `tombstone_cutoff` are removed too.
         """
         raise NotImplementedError
 
 
 def merge_peer_record(
-    codec: RecordCodec, ours: bytes | None, theirs: bytes, horizon: tuple[int, int, int, int]
+    codec: RecordCodec, local: bytes | None, remote: bytes, cutoffs: tuple[int, int, int, int]
 ) -> bytes | None:
     """Merge a peer's record into the local one; return the result, or None if unchanged.
 
     An expired record is not added, but it still replaces an older one. Raise `DeltaBaseMissing` for
     a delta record whose static part is not available.
     """
-    whole = codec.expand_delta(theirs, ours)
+    whole = codec.expand_delta(remote, local)
     if whole is None:
         raise DeltaBaseMissing("a peer sent a partial update of a record that is missing here")
     codec.was_combined = False
-    if ours is None:
-        me, now_s, grace_s, before = horizon
-        return codec.remove_expired_parts(whole, me, now_s, grace_s, before)
-    merged = codec.merge(ours, whole)
-    if merged is ours:
+    if local is None:
+        local_node_id, now_s, grace_s, tombstone_cutoff = cutoffs
+        return codec.remove_expired_parts(whole, local_node_id, now_s, grace_s, tombstone_cutoff)
+    merged = codec.merge(local, whole)
+    if merged is local:
         return None
     codec.was_combined = merged is not whole
     return merged

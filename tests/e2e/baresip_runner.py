@@ -224,9 +224,9 @@ class Baresip:
 
     def recording(self) -> Path:
         """Return the newest recording of the audio that this phone received."""
-        found = sorted(self.directory.glob("dump-*-dec.wav"), key=lambda p: p.stat().st_mtime)
-        assert found, f"{self.user} recorded nothing:\n{self.output}"
-        return found[-1]
+        paths = sorted(self.directory.glob("dump-*-dec.wav"), key=lambda p: p.stat().st_mtime)
+        assert paths, f"{self.user} recorded nothing:\n{self.output}"
+        return paths[-1]
 
     def has_received_tone(self, hertz: float, since: tuple[Path, int] | None = None) -> bool:
         """Return True if the newest recording contains at least half a second of this tone.

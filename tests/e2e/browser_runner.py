@@ -30,7 +30,7 @@ CHROMIUM = (
     "--allow-loopback-in-peer-connection",
 )
 PAGE = b'<!doctype html><title>phone</title><script type="module" src="/phone.js"></script>'
-PATIENCE_S = 40.0
+WAIT_TIMEOUT_S = 40.0
 
 
 def is_browser_available() -> bool:
@@ -41,22 +41,22 @@ def is_browser_available() -> bool:
 @functools.cache
 def bundle() -> bytes:
     """Return the phone script bundled with JsSIP for the browser."""
-    with tempfile.TemporaryDirectory(prefix="jssip-") as folder:
-        shutil.copy(SCRIPT, folder)
-        Path(folder, "package.json").write_text("{}")
+    with tempfile.TemporaryDirectory(prefix="jssip-") as directory:
+        shutil.copy(SCRIPT, directory)
+        Path(directory, "package.json").write_text("{}")
         install = ["npm", "install", "--no-audit", "--no-fund", "--loglevel=error", *PACKAGES]
         try:
-            subprocess.run(install, cwd=folder, check=True, timeout=120)
+            subprocess.run(install, cwd=directory, check=True, timeout=120)
         except subprocess.SubprocessError as error:
             pytest.skip(f"npm cannot install JsSIP here: {error}")
         build = ["node_modules/.bin/esbuild", "phone.js", "--bundle", "--format=esm"]
-        return subprocess.check_output([*build, "--log-level=error"], cwd=folder, timeout=60)
+        return subprocess.check_output([*build, "--log-level=error"], cwd=directory, timeout=60)
 
 
 class Browser:
     """A browser page with one JsSIP phone."""
 
-    def __init__(self, folder: Path, user: str, socket: str) -> None:
+    def __init__(self, directory: Path, user: str, socket: str) -> None:
         self.commands: queue.Queue[str] = queue.Queue()
         self.events: queue.Queue[str] = queue.Queue()
         self.script = bundle()
@@ -64,12 +64,12 @@ class Browser:
         threading.Thread(target=self.pages.serve_forever, daemon=True).start()
         asked = urlencode({"socket": socket, "user": user, "domain": DOMAIN})
         url = f"http://127.0.0.1:{self.pages.server_port}/?{asked}"
-        with (folder / "chromium.log").open("wb") as log:
+        with (directory / "chromium.log").open("wb") as log:
             self.process = subprocess.Popen(
-                [*CHROMIUM, f"--user-data-dir={folder / 'profile'}", url],
+                [*CHROMIUM, f"--user-data-dir={directory / 'profile'}", url],
                 stdout=log,
                 stderr=log,
-                env={**os.environ, "HOME": str(folder)},
+                env={**os.environ, "HOME": str(directory)},
             )
 
     def handler(self) -> type[BaseHTTPRequestHandler]:
@@ -105,7 +105,7 @@ class Browser:
 
     def expect(self, what: str) -> None:
         """Assert that the page's next event is `what`."""
-        said = self.events.get(timeout=PATIENCE_S)
+        said = self.events.get(timeout=WAIT_TIMEOUT_S)
         assert said == what, said
 
     def stop(self) -> None:

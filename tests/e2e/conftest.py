@@ -78,7 +78,7 @@ def run_server(directory: Path, **options: object) -> Iterator[Server]:
         found = [word for word in COMPLAINTS if word in server.log]
         assert not found, f"{found} in the log:\n{server.log[-6000:]}"
     finally:
-        server.kill_everything()
+        server.kill_all_processes()
 
 
 @pytest.fixture(scope="module")

@@ -16,24 +16,24 @@ from typing import Any, Self
 from loadtests.nodes.servers import wait_for
 
 CHROMIUM = "chromium --headless=new --no-sandbox --disable-gpu --hide-scrollbars --no-first-run"
-PATIENCE_S = 30.0
+WAIT_TIMEOUT_S = 30.0
 
 
 class Viewer:
     """A headless Chromium with one tab."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         to_browser, self._write = os.pipe()
         self._read, from_browser = os.pipe()
-        profile = f"--user-data-dir={folder / 'profile'} --remote-debugging-pipe"
+        profile = f"--user-data-dir={directory / 'profile'} --remote-debugging-pipe"
         command = f"exec {CHROMIUM} {profile} 3<&{to_browser} 4>&{from_browser}"
-        with (folder / "chromium.log").open("wb") as log:
+        with (directory / "chromium.log").open("wb") as log:
             self.process = subprocess.Popen(
                 ["bash", "-c", command],
                 pass_fds=(to_browser, from_browser),
                 stdout=log,
                 stderr=log,
-                env={**os.environ, "HOME": str(folder)},
+                env={**os.environ, "HOME": str(directory)},
             )
         os.close(to_browser)
         os.close(from_browser)
@@ -78,7 +78,7 @@ class Viewer:
     def wait_for_text(self, text: str) -> None:
         """Wait until the page shows `text`."""
         shown = f"(document.body?.innerText ?? '').includes({json.dumps(text)})"
-        wait_for(lambda: self.evaluate(shown), PATIENCE_S)
+        wait_for(lambda: self.evaluate(shown), WAIT_TIMEOUT_S)
 
     def open(self, url: str) -> None:
         """Navigate to a URL and wait until it has loaded."""

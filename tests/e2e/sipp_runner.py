@@ -12,9 +12,9 @@ from pathlib import Path
 
 from loadtests.machine import processes
 from loadtests.machine.ports import free_port
-from loadtests.nodes.servers import ROOT
+from loadtests.nodes.servers import PROJECT_ROOT
 
-SCENARIOS = ROOT / "loadtests" / "sipp"
+SCENARIOS = PROJECT_ROOT / "loadtests" / "sipp"
 
 
 @dataclass
@@ -115,11 +115,11 @@ class Sipp:
     def wait_listening(self) -> None:
         """Wait until the socket is bound, so that a call cannot come too early."""
         deadline = time.monotonic() + 20
-        wanted = f":{self.port:04X}"
+        expected = f":{self.port:04X}"
         while time.monotonic() < deadline:
             for table in ("udp", "udp6"):
                 rows = Path(f"/proc/net/{table}").read_text().splitlines()[1:]
-                if any(row.split()[1].endswith(wanted) for row in rows):
+                if any(row.split()[1].endswith(expected) for row in rows):
                     return
             time.sleep(0.01)
         raise AssertionError(f"SIPp did not bind port {self.port}: {self.text('out')}")
@@ -136,19 +136,19 @@ class Sipp:
         except subprocess.TimeoutExpired:
             self.stop()
             status = -1
-        found = Statistics(status, errors=self.text("err") or self.text("out"))
+        statistics = Statistics(status, errors=self.text("err") or self.text("out"))
         path = Path(f"{self.stem}.csv")
         if path.exists():
             with path.open(newline="") as file:
                 rows = list(csv.DictReader(file, delimiter=";"))
             row = rows[-1] if rows else {}
-            found.row = {key: value for key, value in row.items() if key}
-            found.created = int(row.get("TotalCallCreated", 0))
-            found.successful = int(row.get("SuccessfulCall(C)", 0))
-            found.failed = int(row.get("FailedCall(C)", 0))
-            found.retransmissions = int(row.get("Retransmissions(C)", 0))
-            found.dead = int(row.get("DeadCallMsgs(C)", 0))
-        return found
+            statistics.row = {key: value for key, value in row.items() if key}
+            statistics.created = int(row.get("TotalCallCreated", 0))
+            statistics.successful = int(row.get("SuccessfulCall(C)", 0))
+            statistics.failed = int(row.get("FailedCall(C)", 0))
+            statistics.retransmissions = int(row.get("Retransmissions(C)", 0))
+            statistics.dead = int(row.get("DeadCallMsgs(C)", 0))
+        return statistics
 
     def stop(self) -> None:
         """Kill SIPp if it is still running."""

@@ -102,7 +102,7 @@ def test_replayed_credentials_are_rejected_by_every_worker(sipherd: Sipherd, gue
     """The credentials are replayed with other Call-IDs, which other workers own."""
     alice = guesser("alice")
     assert alice.guess(PASSWORD, 0) == 200
-    replays = [guesser("alice").send_credentials(alice.last_line) for _ in range(12)]
+    replays = [guesser("alice").send_credentials(alice.last_authorization) for _ in range(12)]
     assert replays == [401] * 12
     assert sipherd.statistics("sipherd:")["sipherd:auth_replays"] >= 12
 

@@ -126,7 +126,7 @@ def test_invalid_bridge_parameters_are_rejected(sipherd, talking):
 
 
 def connect(server: Sipherd, first: Party, second: Party) -> None:
-    entities = [f"{each.user},sip:{each.user}@example.com" for each in (first, second)]
+    entities = [f"{party.user},sip:{party.user}@example.com" for party in (first, second)]
     params = {"scenario_id": "desk", "entity1": entities[0], "entity2": entities[1] + ",Ann"}
     assert server.ctl("b2b_trigger_scenario", **params, context=["ticket=17"]) == "OK"
 

@@ -48,11 +48,11 @@ def test_browser_and_udp_phone_call_each_other(tmp_path):
 
 def browser_calls(browser: Browser, desk: Phone) -> None:
     browser.commands.put("desk")
-    asked = desk.expect(method="INVITE")
-    mid = re.search(r"a=mid:(\S+)", asked.body)
+    packet = desk.expect(method="INVITE")
+    mid = re.search(r"a=mid:(\S+)", packet.body)
     assert mid is not None
-    desk.respond(asked, 180, "Ringing")
-    desk.respond(asked, 200, "OK", body=sdp("active", mid[1]))
+    desk.respond(packet, 180, "Ringing")
+    desk.respond(packet, 200, "OK", body=sdp("active", mid[1]))
     desk.expect(method="ACK")
     browser.expect("talking")
     browser.commands.put("hang up")

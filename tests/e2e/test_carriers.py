@@ -42,14 +42,14 @@ probe = 0
 class Carriers:
     """The ports of the primary carriers, one per kind of fault, and of the backup carrier."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         self.north = {name: free_port() for name in FAULTS}
         self.south = free_port()
 
     def settings(self) -> str:
         """Return the gateway settings, with a DNS server that never responds."""
-        script = self.folder / "carriers.py"
+        script = self.directory / "carriers.py"
         script.write_text(POLICY)
         places = {name: f"127.0.0.1:{port}" for name, port in self.north.items()}
         places["unknown"] = "carrier.invalid"

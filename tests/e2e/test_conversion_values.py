@@ -147,10 +147,10 @@ def message(at: int, port: int) -> bytes:
 
 @pytest.fixture(scope="module")
 def kamailio(tmp_path_factory) -> Iterator[tuple[Path, int, socket.socket]]:
-    folder, port = tmp_path_factory.mktemp("kamailio"), free_port()
-    file = folder / "kamailio.cfg"
+    directory, port = tmp_path_factory.mktemp("kamailio"), free_port()
+    file = directory / "kamailio.cfg"
     file.write_text(script(port))
-    words = f"-f {file} -DD -E -m 32 -M 4 -Y {folder} -P {folder}/pid -w {folder}".split()
+    words = f"-f {file} -DD -E -m 32 -M 4 -Y {directory} -P {directory}/pid -w {directory}".split()
     with (
         socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as phone,
         subprocess.Popen(["kamailio", *words], stderr=subprocess.DEVNULL) as server,
@@ -185,8 +185,8 @@ def test_converted_expressions_match_kamailio(kamailio):
         while f"Call-ID: case-{at}\r\n".encode() not in theirs:
             theirs = phone.recv(65_535)
         (answer,) = kit.receive(message(at, own), source=f"127.0.0.1:{own}")
-        said = re.match(rb"SIP/2.0 (.*)\r\n", theirs)
-        assert said is not None
-        if said[1].decode() != answer.line:
-            differing[case] = (said[1].decode(), answer.line)
+        match = re.match(rb"SIP/2.0 (.*)\r\n", theirs)
+        assert match is not None
+        if match[1].decode() != answer.line:
+            differing[case] = (match[1].decode(), answer.line)
     assert differing == {}

@@ -18,7 +18,7 @@ import pytest
 
 from loadtests.machine.ports import free_port
 from loadtests.nodes.pair import make_cluster_pair
-from loadtests.nodes.servers import ROOT, wait_for
+from loadtests.nodes.servers import PROJECT_ROOT, wait_for
 from loadtests.phones.phone import SDP, Phone, hang_up
 from workers.storage.setup import create_tables
 
@@ -66,12 +66,12 @@ VARIABLES = {"$instance": ".*", "$__rate_interval": "1m"}
 class Prometheus:
     """A Prometheus server that scrapes the given targets."""
 
-    def __init__(self, folder: Path, targets: list[str]) -> None:
+    def __init__(self, directory: Path, targets: list[str]) -> None:
         self.address = f"127.0.0.1:{free_port()}"
-        file = folder / "prometheus.yml"
+        file = directory / "prometheus.yml"
         file.write_text(SCRAPES.replace("TARGETS", json.dumps(targets)[1:-1]))
-        words = (f"--config.file={file}", f"--storage.tsdb.path={folder / 'series'}")
-        with (folder / "prometheus.log").open("wb") as log:
+        words = (f"--config.file={file}", f"--storage.tsdb.path={directory / 'series'}")
+        with (directory / "prometheus.log").open("wb") as log:
             self.process = subprocess.Popen(
                 ["prometheus", *words, f"--web.listen-address={self.address}"], stderr=log
             )
@@ -95,21 +95,23 @@ class Prometheus:
 class MonitoredCluster:
     """Two nodes, a carrier, a caller and a Prometheus server."""
 
-    def __init__(self, folder: Path, stack: ExitStack) -> None:
-        script = folder / "policy.py"
+    def __init__(self, directory: Path, stack: ExitStack) -> None:
+        script = directory / "policy.py"
         script.write_text(POLICY)
         self.carrier = stack.enter_context(Phone("carrier", ("127.0.0.1", 9)))
         targets = [f"127.0.0.1:{free_port()}" for _ in range(2)]
         settings = []
         for target in targets:
-            database = f"sqlite:///{folder}/{len(settings)}.db"
+            database = f"sqlite:///{directory}/{len(settings)}.db"
             create_tables(database)
             text = SETTINGS.replace("SCRIPT", str(script)).replace("NORTH", self.carrier.address)
             settings.append(text.replace("METRICS", target).replace("DATABASE", database))
-        self.nodes = make_cluster_pair(folder, 1_000, settings, ("location", "dialogs", "profiles"))
+        self.nodes = make_cluster_pair(
+            directory, 1_000, settings, ("location", "dialogs", "profiles")
+        )
         for node in self.nodes:
             stack.enter_context(node)
-        self.prometheus = Prometheus(folder, targets)
+        self.prometheus = Prometheus(directory, targets)
         stack.callback(self.prometheus.stop)
         self.caller = stack.enter_context(Phone("caller", (self.nodes[0].host, self.nodes[0].port)))
         self.carrier.server = self.caller.server
@@ -119,19 +121,19 @@ class MonitoredCluster:
         caller, carrier = self.caller, self.carrier
         invite = caller.invite("4930111")
         caller.send(invite)
-        asked = carrier.expect(method="INVITE")
+        packet = carrier.expect(method="INVITE")
         if refusal:
-            carrier.respond(asked, refusal, "No")
+            carrier.respond(packet, refusal, "No")
             caller.ack_failure(invite, caller.expect(refusal, "INVITE"))
             carrier.expect(method="ACK")
             return
-        carrier.respond(asked, 200, "OK", body=SDP)
+        carrier.respond(packet, 200, "OK", body=SDP)
         answer = caller.acknowledge(invite)
         carrier.expect(method="ACK")
         another = caller.invite("4930112")
         caller.send(another)
         caller.ack_failure(another, caller.expect(486, "INVITE"))
-        hang_up(carrier, caller, carrier, (invite, asked, answer))
+        hang_up(carrier, caller, carrier, (invite, packet, answer))
 
 
 @pytest.fixture(scope="module")
@@ -143,7 +145,7 @@ def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MonitoredCluster
 def panels() -> dict[str, list[str]]:
     """Return each panel's queries, with Grafana's variables substituted."""
     found = {}
-    for panel in json.loads((ROOT / "conf" / "grafana.json").read_text())["panels"]:
+    for panel in json.loads((PROJECT_ROOT / "conf" / "grafana.json").read_text())["panels"]:
         asked = [target["expr"] for target in panel["targets"]]
         for name, value in VARIABLES.items():
             asked = [each.replace(name, value) for each in asked]

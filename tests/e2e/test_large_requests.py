@@ -22,8 +22,8 @@ LONG = "Identity: " + "y" * LIMIT + "\r\n"
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sipherd]:
     streams = {"tcp": [f"127.0.0.1:{free_port()}"]}
     settings = f"[streams]\nudp_bytes = {LIMIT}\n"
-    folder = tmp_path_factory.mktemp("large")
-    yield from run_server(folder, streams=streams, settings=settings)
+    directory = tmp_path_factory.mktemp("large")
+    yield from run_server(directory, streams=streams, settings=settings)
 
 
 def first_bytes(listener: socket.socket) -> Packet:
@@ -68,9 +68,9 @@ def test_large_request_falls_back_to_udp_without_tcp(server):
         port = carrier.sock.getsockname()[1]
         for headers, params in ((LONG, ""), (LONG, ";transport=udp"), ("", "")):
             caller.send(caller.invite(f"sip:1@127.0.0.1:{port}{params}", headers))
-            asked = carrier.expect(method="INVITE")
-            assert asked.get("Via").startswith("SIP/2.0/UDP")
-            carrier.respond(asked, 486, "Busy Here")
+            packet = carrier.expect(method="INVITE")
+            assert packet.get("Via").startswith("SIP/2.0/UDP")
+            carrier.respond(packet, 486, "Busy Here")
             assert caller.expect(486, "INVITE")
             carrier.discard_received()
             caller.discard_received()

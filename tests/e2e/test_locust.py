@@ -8,7 +8,7 @@ from importlib.util import find_spec
 
 import pytest
 
-from loadtests.nodes.servers import ROOT
+from loadtests.nodes.servers import PROJECT_ROOT
 
 # Not imported here, because Locust monkey-patches the sockets of its process.
 pytestmark = pytest.mark.skipif(
@@ -19,12 +19,18 @@ pytestmark = pytest.mark.skipif(
 def test_every_scenario_ends_without_a_failure(server, tmp_path):
     run = subprocess.run(
         [
-            *(sys.executable, "-m", "locust", "-f", str(ROOT / "loadtests" / "locustfile.py")),
+            *(
+                sys.executable,
+                "-m",
+                "locust",
+                "-f",
+                str(PROJECT_ROOT / "loadtests" / "locustfile.py"),
+            ),
             *("--host", f"sip://127.0.0.1:{server.port}", "--sip-domain", server.domain),
             *("--headless", "-u", "24", "-r", "24", "-t", "10s", "--csv", str(tmp_path / "run")),
         ],
         cwd=tmp_path,
-        env={**os.environ, "PYTHONPATH": str(ROOT)},
+        env={**os.environ, "PYTHONPATH": str(PROJECT_ROOT)},
         capture_output=True,
         text=True,
         timeout=600,

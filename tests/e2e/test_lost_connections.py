@@ -21,8 +21,8 @@ def server(
 ) -> Iterator[tuple[Sipherd, int]]:
     port = free_port()
     settings = "[dialog]\nenabled = true\n" if request.param else ""
-    folder = tmp_path_factory.mktemp("lost")
-    for server in run_server(folder, streams={"tcp": [f"127.0.0.1:{port}"]}, settings=settings):
+    directory = tmp_path_factory.mktemp("lost")
+    for server in run_server(directory, streams={"tcp": [f"127.0.0.1:{port}"]}, settings=settings):
         yield server, port
 
 
@@ -36,7 +36,7 @@ def reconnect(phone: StreamPhone) -> None:
 def break_connection(lost: str, node: Sipherd, caller: StreamPhone, callee: StreamPhone) -> None:
     """Reconnect the caller or the callee, or restart the server and reconnect both."""
     if lost == "server":  # to the phones this looks like a virtual IP failover
-        node.kill_everything()
+        node.kill_all_processes()
         node.start()
     for name, phone in (("caller", caller), ("callee", callee)):
         if lost in (name, "server"):
@@ -71,8 +71,8 @@ def test_server_generated_bye_reaches_reconnected_phone(
     ):
         caller.register()
         callee.register()
-        _, asked, _ = establish_call(caller, callee)
+        _, packet, _ = establish_call(caller, callee)
         break_connection(lost, node, caller, callee)
-        node.ctl("dlg_end_dlg", dialog_id=asked.get("Call-ID"))
+        node.ctl("dlg_end_dlg", dialog_id=packet.get("Call-ID"))
         for phone in (caller, callee):
             phone.respond(phone.expect(method="BYE"), 200, "OK")

@@ -26,7 +26,7 @@ from loadtests.machine.namespaces import (
 )
 from loadtests.machine.ports import free_port
 from loadtests.nodes.rtpengine import HOST, OTHER_HOST, Rtpengine
-from loadtests.nodes.servers import ROOT, Sipherd, wait_until
+from loadtests.nodes.servers import PROJECT_ROOT, Sipherd, wait_until
 from loadtests.phones.phone import SDP, Phone, establish_call, hang_up
 from loadtests.phones.wire import Dialog
 from loadtests.reliability.failover import FailoverNode
@@ -91,8 +91,8 @@ class Homes(NamespaceNetwork):
         command = self.command_in_namespace(
             node, ["sh", "-c", f"cat {count}; sleep 0.5; cat {count}"]
         )
-        shown = subprocess.run(command, check=True, capture_output=True, text=True).stdout
-        before, after = map(int, shown.split())
+        stdout = subprocess.run(command, check=True, capture_output=True, text=True).stdout
+        before, after = map(int, stdout.split())
         return after - before > 10
 
     def _remove(self) -> None:
@@ -123,7 +123,7 @@ def server(homes: Homes, engine: Rtpengine, tmp_path: Path) -> Iterator[Sipherd]
     """A server with the shipped residential example plus an rtpengine setting."""
     server = Sipherd(tmp_path)
     server.host = PUBLIC
-    examples = ROOT / "conf" / "examples"
+    examples = PROJECT_ROOT / "conf" / "examples"
     text = (examples / "residential.toml").read_text()
     text = text.replace("127.0.0.1:5060", f"{PUBLIC}:{server.port}")
     text += f'\n[media]\nrtpengine = ["{engine.address}"]\n'
@@ -219,9 +219,9 @@ def near(tmp_path: Path) -> Iterator[tuple[Sipherd, list[Rtpengine]]]:
 
 @pytest.fixture
 def ears() -> Iterator[list[RtpEndpoint]]:
-    made = [RtpEndpoint(mark) for mark in (b"a", b"n", b"b")]
-    yield made
-    for ear in made:
+    rtp_endpoints = [RtpEndpoint(mark) for mark in (b"a", b"n", b"b")]
+    yield rtp_endpoints
+    for ear in rtp_endpoints:
         ear.sock.close()
 
 
@@ -260,12 +260,12 @@ def test_reinvite_moves_media_to_a_working_relay(near, ears):
     at = (server.host, server.port)
     with Phone("alice", at) as alice, Phone("bob", at) as bob:
         bob.register()
-        invite, asked, answer = establish_media_call(alice, bob, one, other)
+        invite, packet, answer = establish_media_call(alice, bob, one, other)
         dead, alive = engines if engines[0].active_call_ids() else engines[::-1]
         dead.freeze()
         assert dead.process is not None
         try:
-            dialog = Dialog.for_callee(asked, answer.tag("To"))
+            dialog = Dialog.for_callee(packet, answer.tag("To"))
             bob.send(dialog.request(bob, "INVITE", body=other.sdp, via=bob.via()))
             again = alice.expect(method="INVITE")
             one.set_remote_from_sdp(again)
@@ -278,7 +278,7 @@ def test_reinvite_moves_media_to_a_working_relay(near, ears):
         finally:
             dead.process.send_signal(signal.SIGCONT)
         assert wait_until(lambda: not dead.active_call_ids(), 20, 0.1)
-        hang_up(alice, alice, bob, (invite, asked, answer))
+        hang_up(alice, alice, bob, (invite, packet, answer))
     assert wait_until(lambda: are_relays_idle(engines), 20, 0.1)
 
 
@@ -292,9 +292,9 @@ def test_rejected_fax_reinvite_keeps_srtp_keys(near, ears):
         bob.register()
         invite = alice.invite("bob", body=safe.sdp.replace("RTP/AVP", "RTP/SAVP") + crypto)
         alice.send(invite)
-        asked = bob.expect(method="INVITE")
-        plain.set_remote_from_sdp(asked)
-        bob.respond(asked, 200, "OK", body=plain.sdp)
+        packet = bob.expect(method="INVITE")
+        plain.set_remote_from_sdp(packet)
+        bob.respond(packet, 200, "OK", body=plain.sdp)
         answer = alice.acknowledge(invite)
         bob.expect(method="ACK")
 
@@ -305,7 +305,7 @@ def test_rejected_fax_reinvite_keeps_srtp_keys(near, ears):
             return safe.sock.recv(2000)
 
         before = first_packet()
-        dialog = Dialog.for_callee(asked, answer.tag("To"))
+        dialog = Dialog.for_callee(packet, answer.tag("To"))
         fax = re.sub(r"m=audio (\d+) .*", r"m=image \1 udptl t38", plain.sdp)
         bob.send(dialog.request(bob, "INVITE", body=fax, via=bob.via()))
         again = alice.expect(method="INVITE")
@@ -314,10 +314,10 @@ def test_rejected_fax_reinvite_keeps_srtp_keys(near, ears):
         bob.expect(488, "INVITE")
         alice.expect(method="ACK")
         assert wait_until(
-            lambda: sum(len(each.active_call_ids()) for each in engines) == 1, 20, 0.1
+            lambda: sum(len(engine.active_call_ids()) for engine in engines) == 1, 20, 0.1
         )
         assert first_packet() == before != b""
-        hang_up(alice, alice, bob, (invite, asked, answer))
+        hang_up(alice, alice, bob, (invite, packet, answer))
     assert wait_until(lambda: are_relays_idle(engines), 20, 0.1)
 
 
@@ -329,10 +329,10 @@ def test_early_media_from_other_branch_leaks_no_ports(near, ears):
         bob.register()
         invite = alice.invite("bob", body=one.sdp)
         alice.send(invite)
-        asked = bob.expect(method="INVITE")
-        bob.respond(asked, 183, "Session Progress", tag="another", body=early.sdp)
+        packet = bob.expect(method="INVITE")
+        bob.respond(packet, 183, "Session Progress", tag="another", body=early.sdp)
         alice.expect(183, "INVITE")
-        bob.respond(asked, 200, "OK", body=other.sdp)
+        bob.respond(packet, 200, "OK", body=other.sdp)
         answer = alice.acknowledge(invite)
         bob.expect(method="ACK")
         alice.cseq += 1
@@ -342,7 +342,7 @@ def test_early_media_from_other_branch_leaks_no_ports(near, ears):
         alice.expect(200, "INVITE")
         alice.send(dialog.request(alice, "ACK", alice.cseq, via=alice.via()))
         bob.expect(method="ACK")
-        hang_up(alice, alice, bob, (invite, asked, answer))
+        hang_up(alice, alice, bob, (invite, packet, answer))
     assert wait_until(lambda: are_relays_idle(engines), 20, 0.1)
 
 
@@ -358,10 +358,10 @@ def test_relay_transcodes_pcmu_to_pcma(ears, tmp_path):
         bob.register()
         invite = alice.invite("bob", body=one.sdp.replace("AVP 0 8", "AVP 0"))
         alice.send(invite)
-        asked = bob.expect(method="INVITE")
-        assert re.search(r"m=audio \d+ RTP/AVP 8\r", asked.body)
-        other.set_remote_from_sdp(asked)
-        bob.respond(asked, 200, "OK", body=other.sdp.replace("AVP 0 8", "AVP 8"))
+        packet = bob.expect(method="INVITE")
+        assert re.search(r"m=audio \d+ RTP/AVP 8\r", packet.body)
+        other.set_remote_from_sdp(packet)
+        bob.respond(packet, 200, "OK", body=other.sdp.replace("AVP 0 8", "AVP 8"))
         answer = alice.expect(200, "INVITE")
         assert re.search(r"m=audio \d+ RTP/AVP 0\r", answer.body)
         one.set_remote_from_sdp(answer)
@@ -369,12 +369,12 @@ def test_relay_transcodes_pcmu_to_pcma(ears, tmp_path):
         bob.expect(method="ACK")
 
         assert wait_until(lambda: one.send_rtp() or other.next_type() == 8, 20, 0)
-        hang_up(alice, alice, bob, (invite, asked, answer))
+        hang_up(alice, alice, bob, (invite, packet, answer))
 
 
 def test_relay_bridges_ipv4_and_ipv6_media(ears, tmp_path):
     (tmp_path / "policy.py").write_text(POLICY)
-    office, mobile = ears[0], RtpEndpoint(b"6", "::1")
+    harness, mobile = ears[0], RtpEndpoint(b"6", "::1")
     with ExitStack() as stack:
         stack.callback(mobile.sock.close)
         engine = stack.enter_context(Rtpengine(tmp_path, networks={"v4": HOST, "v6": "::1"}))
@@ -382,8 +382,8 @@ def test_relay_bridges_ipv4_and_ipv6_media(ears, tmp_path):
         alice = stack.enter_context(Phone("alice", (server.host, server.port)))
         bob = stack.enter_context(Phone("bob", ("::1", server.port), "::1"))
         for caller, callee, one, other in (
-            (alice, bob, office, mobile),
-            (bob, alice, mobile, office),
+            (alice, bob, harness, mobile),
+            (bob, alice, mobile, harness),
         ):
             callee.register()
             hang_up(caller, caller, callee, establish_media_call(caller, callee, one, other))
@@ -426,11 +426,11 @@ def test_invite_waiting_for_relay_survives_worker_crash(near):
         for engine in engines:
             engine.process.send_signal(signal.SIGCONT)
         alice.send(invite)
-        asked = bob.expect(method="INVITE")
-        bob.respond(asked, 200, "OK", body=SDP)
+        packet = bob.expect(method="INVITE")
+        bob.respond(packet, 200, "OK", body=SDP)
         answer = alice.acknowledge(invite)
         bob.expect(method="ACK")
-        hang_up(alice, alice, bob, (invite, asked, answer))
+        hang_up(alice, alice, bob, (invite, packet, answer))
     assert wait_until(lambda: are_relays_idle(engines), 20, 0.1)
 
 
@@ -546,10 +546,10 @@ def pair(tmp_path: Path) -> Iterator[tuple[list[FailoverNode], Rtpengine]]:
         ):
             engine = stack.enter_context(Rtpengine(tmp_path, PHONES_IP))
             for number in network.nodes:
-                folder = tmp_path / f"node-{number}"
-                folder.mkdir()
-                node = FailoverNode(network, folder, number, calls=10, life=60)
-                (folder / "policy.py").write_text(POLICY)
+                directory = tmp_path / f"node-{number}"
+                directory.mkdir()
+                node = FailoverNode(network, directory, number, calls=10, life=60)
+                (directory / "policy.py").write_text(POLICY)
                 with node.config_path.open("a") as settings:
                     settings.write(f'[media]\nrtpengine = ["{engine.address}"]\n')
                 nodes.append(node)
@@ -571,16 +571,16 @@ def test_media_survives_node_failover(pair, ears):
         up = establish_media_call(alice, bob, old, ear)
         ringing = alice.invite("bob")
         alice.send(ringing)
-        asked = bob.expect(method="INVITE")
-        bob.respond(asked, 180, "Ringing")
+        packet = bob.expect(method="INVITE")
+        bob.respond(packet, 180, "Ringing")
         alice.expect(180, "INVITE")
         assert wait_until(lambda: second.dialog_counts()["dialogs"] == 2, 20)
 
-        first.kill_everything()
+        first.kill_all_processes()
         assert has_two_way_audio(old, ear)
         first.network.move_virtual_ip(2)
         assert wait_until(second.is_active, 20)
-        bob.respond(asked, 200, "OK", body=SDP)
+        bob.respond(packet, 200, "OK", body=SDP)
         final = alice.acknowledge(ringing)
         bob.expect(method="ACK")
         assert has_two_way_audio(old, ear)
@@ -598,7 +598,7 @@ def test_media_survives_node_failover(pair, ears):
 
         assert len(engine.active_call_ids()) == 2
         hang_up(alice, alice, bob, up)
-        hang_up(bob, alice, bob, (ringing, asked, final))
+        hang_up(bob, alice, bob, (ringing, packet, final))
         assert wait_until(lambda: not engine.active_call_ids(), 20, 0.1)
 
 
@@ -638,13 +638,13 @@ def test_browser_and_desk_phone_have_two_way_audio(ears, tmp_path):
         browser.expect("registered")
 
         browser.commands.put("desk")
-        asked = desk.expect(method="INVITE")
-        assert "fingerprint" not in asked.body
-        ear.set_remote_from_sdp(asked)
-        keys = re.search(r"a=rtpmap:(\d+) telephone-event/8000", asked.body)
+        packet = desk.expect(method="INVITE")
+        assert "fingerprint" not in packet.body
+        ear.set_remote_from_sdp(packet)
+        keys = re.search(r"a=rtpmap:(\d+) telephone-event/8000", packet.body)
         assert keys is not None
         answer = ear.sdp.replace("RTP/AVP 0 8", f"RTP/AVP 0 {keys[1]}")
-        desk.respond(asked, 200, "OK", body=f"{answer}{keys[0]}\r\n")
+        desk.respond(packet, 200, "OK", body=f"{answer}{keys[0]}\r\n")
         desk.expect(method="ACK")
         browser.expect("talking")
         converse(browser, ear)

@@ -51,10 +51,10 @@ async def on_request(request):
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sipherd]:
-    folder = tmp_path_factory.mktemp("server")
-    (folder / "policy.py").write_text(POLICY)
+    directory = tmp_path_factory.mktemp("server")
+    (directory / "policy.py").write_text(POLICY)
     settings = '[routing]\nscript = "policy.py"\n[dialog]\nenabled = true\nrenegotiate = true\n'
-    yield from run_server(folder, settings=settings)
+    yield from run_server(directory, settings=settings)
 
 
 def length(phone: Baresip) -> tuple[Path, int]:
@@ -112,8 +112,8 @@ def test_relay_switches_transferee_to_music_and_back(tmp_path):
         caller, bob, carol, media = phones
         for phone in phones[1:]:
             phone.register()
-        _, asked, answer = establish_media_call(caller, bob, one, two)
-        his = Dialog.for_callee(asked, answer.tag("To"))
+        _, packet, answer = establish_media_call(caller, bob, one, two)
+        his = Dialog.for_callee(packet, answer.tag("To"))
         refer(bob, his, "carol@example.com")
         media.respond(media.expect(method="INVITE"), 200, "OK", body=three.sdp)
         answer_reinvite(caller, one)
@@ -126,9 +126,9 @@ def test_relay_switches_transferee_to_music_and_back(tmp_path):
         bob.expect(method="ACK")
         carol.respond(carol.expect(method="INVITE"), 486, "Busy Here")
         bob.respond(bob.expect(method="NOTIFY"), 200, "OK")
-        asked = bob.expect(method="INVITE")
-        assert not asked.body
-        bob.respond(asked, 200, "OK", body=two.sdp)
+        packet = bob.expect(method="INVITE")
+        assert not packet.body
+        bob.respond(packet, 200, "OK", body=two.sdp)
         answer_reinvite(caller, one)
         learn(two, bob.expect(method="ACK"))
         media.respond(media.expect(method="BYE"), 200, "OK")

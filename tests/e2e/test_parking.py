@@ -48,25 +48,25 @@ def engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Rtpengine | Non
     if not shutil.which("rtpengine"):
         yield None
         return
-    with Rtpengine(tmp_path_factory.mktemp("engine")) as made:
-        yield made
+    with Rtpengine(tmp_path_factory.mktemp("engine")) as rtpengine:
+        yield rtpengine
 
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory, engine: Rtpengine | None) -> Iterator[Sipherd]:
-    folder = tmp_path_factory.mktemp("server")
-    (folder / "policy.py").write_text(POLICY)
-    write_tone(folder / "music.wav", MUSIC_HERTZ, 2)
+    directory = tmp_path_factory.mktemp("server")
+    (directory / "policy.py").write_text(POLICY)
+    write_tone(directory / "music.wav", MUSIC_HERTZ, 2)
     settings = f"""
 [routing]
 script = "policy.py"
 [dialog]
 enabled = true
-cdr_file = "{folder}/calls.json"
+cdr_file = "{directory}/calls.json"
 """
     if engine is not None:
-        settings += f'[media]\nrtpengine = ["{engine.address}"]\nmusic = "{folder}/music.wav"\n'
-    yield from run_server(folder, settings=settings)
+        settings += f'[media]\nrtpengine = ["{engine.address}"]\nmusic = "{directory}/music.wav"\n'
+    yield from run_server(directory, settings=settings)
 
 
 def is_free(server: Sipherd, place: str) -> bool:
@@ -171,25 +171,25 @@ def test_slot_is_freed_when_parked_caller_hangs_up(sipherd, party):
 
     def park(caller: Party) -> tuple[Dialog, Packet]:
         """Transfer a new caller to the slot; return the dialog and Bob's final NOTIFY."""
-        heard, told = (
+        heard, packet = (
             len(bob.received_requests("ACK")),
             len(bob.received_requests("NOTIFY", "terminated")),
         )
         call = caller.call(f"sip:{bob.user}@example.com")
         bob.expect("ACK", after=heard)
         bob.refer(bob.incoming_dialog(), "70b@example.com")
-        return call, bob.expect("NOTIFY", "terminated", after=told)
+        return call, bob.expect("NOTIFY", "terminated", after=packet)
 
-    call, told = park(first)
-    assert "200 OK" in told.body
+    call, packet = park(first)
+    assert "200 OK" in packet.body
     bob.expect("BYE")
-    theirs, told = park(second)
-    assert "486 Busy Here" in told.body
+    theirs, packet = park(second)
+    assert "486 Busy Here" in packet.body
     second.wait_until_bridged(theirs, bob)  # the original call continues
     assert first.await_response(first.send_request("BYE", call)).status == 200
     assert wait_until(lambda: is_free(sipherd, "70b"), 10.0)
-    _, told = park(second)
-    assert "200 OK" in told.body
+    _, packet = park(second)
+    assert "200 OK" in packet.body
 
 
 def test_parker_is_recalled_after_park_timeout(sipherd, party):

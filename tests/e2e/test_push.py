@@ -35,8 +35,8 @@ def port() -> int:
 def server(
     tmp_path_factory: pytest.TempPathFactory, service: FakePushService, port: int
 ) -> Iterator[Sipherd]:
-    folder = tmp_path_factory.mktemp("waking")
-    path, key = certificate(folder, "sip.test")
+    directory = tmp_path_factory.mktemp("waking")
+    path, key = certificate(directory, "sip.test")
     settings = f"""
 [tls]
 certificate = "{path}"
@@ -44,7 +44,7 @@ key = "{key}"
 [push]
 url = "{service.url}"
 """
-    yield from run_server(folder, streams={"tls": [f"127.0.0.1:{port}"]}, settings=settings)
+    yield from run_server(directory, streams={"tls": [f"127.0.0.1:{port}"]}, settings=settings)
 
 
 def sleep(app: App, server: Sipherd) -> None:
@@ -91,10 +91,10 @@ def test_app_and_desk_phone_ring_and_one_answers(server, port, service, who):
         assert "00fc13ad" not in at_app.data.decode()
         app.respond(at_app, 180, "Ringing")
         caller.expect(180)
-        answers, stops = (app, desk) if who == "app" else (desk, app)
-        answers.respond(at_app if who == "app" else at_desk, 200, "OK")
+        phone, stops = (app, desk) if who == "app" else (desk, app)
+        phone.respond(at_app if who == "app" else at_desk, 200, "OK")
         caller.acknowledge(invite)
-        answers.expect(method="ACK")
+        phone.expect(method="ACK")
         stops.respond(stops.expect(method="CANCEL"), 200, "OK")
         stops.respond(at_desk if who == "app" else at_app, 487, "Request Terminated")
         stops.expect(method="ACK")
@@ -121,8 +121,8 @@ def test_app_rings_once_despite_crash_or_reload_after_push(server, port, service
         expect_push(app, service)
         disturb(server)
         wake(app)
-        asked = app.expect_invite()
-        app.respond(asked, 200, "OK")
+        packet = app.expect_invite()
+        app.respond(packet, 200, "OK")
         caller.acknowledge(invite)
         app.expect(method="ACK")
         app.expect_nothing()

@@ -56,18 +56,18 @@ def test_voicemail_timeout_survives_worker_crash(tmp_path):
             with Phone("caller", place) as caller:
                 invite = caller.invite("bob")
                 caller.send(invite)
-                asked = bob.expect(method="INVITE")
-                bob.respond(asked, 180, "Ringing")
+                packet = bob.expect(method="INVITE")
+                bob.respond(packet, 180, "Ringing")
                 caller.expect(180)
                 bob.discard_received()  # discard timer A retransmissions on a slow machine
                 wait_until_stored(server)
                 bob.expect_nothing()
                 replace_workers(server)
                 # looks like a retransmission to the phone
-                assert bob.receive_raw(WAIT_TIMEOUT_S) == asked.data
-                bob.respond(asked, 180, "Ringing")
+                assert bob.receive_raw(WAIT_TIMEOUT_S) == packet.data
+                bob.respond(packet, 180, "Ringing")
                 bob.expect(method="CANCEL")
-                bob.respond(asked, 487, "Request Terminated")
+                bob.respond(packet, 487, "Request Terminated")
                 taken = voicemail.expect(method="INVITE")
                 voicemail.respond(taken, 200, "OK")
                 caller.acknowledge(invite)

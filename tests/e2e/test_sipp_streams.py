@@ -25,7 +25,7 @@ OVER_TCP = ("-t", "t1")
 
 
 @pytest.fixture(scope="module")
-def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tmp_path_factory.mktemp("sipp-streams")
 
 
@@ -35,11 +35,11 @@ def ports() -> dict[str, int]:
 
 
 @pytest.fixture(scope="module")
-def server(folder: Path, ports: dict[str, int]) -> Iterator[Sipherd]:
-    path, key = certificate(folder, "sip.test")
+def server(directory: Path, ports: dict[str, int]) -> Iterator[Sipherd]:
+    path, key = certificate(directory, "sip.test")
     streams = {name: [f"127.0.0.1:{port}"] for name, port in ports.items()}
     settings = f'[tls]\ncertificate = "{path}"\nkey = "{key}"\n'
-    yield from run_server(folder, streams=streams, settings=settings)
+    yield from run_server(directory, streams=streams, settings=settings)
 
 
 @contextmanager
@@ -67,26 +67,26 @@ def tunnel(port: int) -> Iterator[int]:
         yield listener.getsockname()[1]
 
 
-def call(folder: Path, server: Sipherd, port: int, streams: str) -> None:
+def call(directory: Path, server: Sipherd, port: int, streams: str) -> None:
     """Make calls between two SIPp instances; `streams` names the one that uses TCP."""
     udp = f"127.0.0.1:{server.port}"
     to = f"127.0.0.1:{port}" if streams == "caller" else udp
     options = {"caller": (), "callee": (), streams: OVER_TCP}
-    answering = Sipp(folder, "uas", udp, calls=CALLS, options=options["callee"])
+    answering = Sipp(directory, "uas", udp, calls=CALLS, options=options["callee"])
     target = answering.address + (";transport=tcp" if streams == "callee" else "")
     user = f"sipp-{port}-{streams}"
-    register = Sipp(folder, "register_only", udp, user=user, options=("-key", "target", target))
+    register = Sipp(directory, "register_only", udp, user=user, options=("-key", "target", target))
     register.wait().check(1)
-    calling = Sipp(folder, "uac", to, calls=CALLS, rate=20, user=user, options=options["caller"])
+    calling = Sipp(directory, "uac", to, calls=CALLS, rate=20, user=user, options=options["caller"])
     calling.wait().check(CALLS)
     answering.wait().check(CALLS)
 
 
 @pytest.mark.parametrize("streams", ["caller", "callee"])
-def test_calls_between_tcp_and_udp(server, folder, ports, streams):
-    call(folder, server, ports["tcp"], streams)
+def test_calls_between_tcp_and_udp(server, directory, ports, streams):
+    call(directory, server, ports["tcp"], streams)
 
 
-def test_calls_between_tls_and_udp(server, folder, ports):
+def test_calls_between_tls_and_udp(server, directory, ports):
     with tunnel(ports["tls"]) as port:
-        call(folder, server, port, "caller")
+        call(directory, server, port, "caller")

@@ -36,10 +36,10 @@ KINDS = {
 }
 
 
-def hiding_server(hides: str, settings: str, folder: Path) -> Sipherd:
+def hiding_server(hides: str, settings: str, directory: Path) -> Sipherd:
     """Create a server whose policy calls the given topology hiding method."""
-    (folder / "policy.py").write_text(POLICY.replace("HIDE", hides))
-    return Sipherd(folder, settings=settings)
+    (directory / "policy.py").write_text(POLICY.replace("HIDE", hides))
+    return Sipherd(directory, settings=settings)
 
 
 @pytest.fixture(params=KINDS)
@@ -89,15 +89,15 @@ def test_b2bua_call_setup_survives_worker_crash(tmp_path: Path, moment: str, met
         ann, bob = (
             Party(name, SharedUdpTransport((server.host, server.port))) for name in ("ann", "bob")
         )
-        for each in (ann, bob):
-            stack.callback(each.shared_transport.close)
-            each.register()
+        for party in (ann, bob):
+            stack.callback(party.shared_transport.close)
+            party.register()
         death = WorkerCrash(server, bob, moment, method)
         hers, his = ann.establish_call_with_party(bob)
         death.wait()
-        asked = bob.expect("INVITE")
-        assert asked.get("CSeq") == "1 INVITE"
-        assert asked.get("Call-ID").startswith("B2B.")
+        packet = bob.expect("INVITE")
+        assert packet.get("CSeq") == "1 INVITE"
+        assert packet.get("Call-ID").startswith("B2B.")
         ann.wait_until_bridged(hers, bob)
         (shown,) = server.ctl("b2b_list")["Tuples"]
         assert shown["SERVERS"][0]["key"].startswith(hers.call_id)

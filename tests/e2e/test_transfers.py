@@ -40,9 +40,9 @@ pytestmark = pytest.mark.ours
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sipherd]:
-    folder = tmp_path_factory.mktemp("server")
-    settings = f'[dialog]\nenabled = true\ncdr_file = "{folder / "calls.json"}"\n'
-    yield from run_server(folder, settings=settings)
+    directory = tmp_path_factory.mktemp("server")
+    settings = f'[dialog]\nenabled = true\ncdr_file = "{directory / "calls.json"}"\n'
+    yield from run_server(directory, settings=settings)
 
 
 def test_softphone_transfers_external_caller_with_audio(baresip, sipherd):
@@ -139,10 +139,10 @@ def test_transferor_must_authenticate_refer(tmp_path):
         stack.enter_context(server)
         phones = []
         for user in ("alice", "bob"):
-            made = Baresip(tmp_path / user, user, server.port, password=PASSWORD, answer="auto")
-            stack.callback(made.stop)
-            made.wait_registered()
-            phones.append(made)
+            baresip = Baresip(tmp_path / user, user, server.port, password=PASSWORD, answer="auto")
+            stack.callback(baresip.stop)
+            baresip.wait_registered()
+            phones.append(baresip)
         switch = SharedUdpTransport((server.host, server.port))
         stack.callback(switch.close)
         caller = Party("49301234567", switch, "carrier.example")
@@ -186,9 +186,9 @@ def has_audio_after_stray_rtp(gone: RtpEndpoint, one: RtpEndpoint, other: RtpEnd
 
 @pytest.fixture
 def ears() -> Iterator[list[RtpEndpoint]]:
-    made = [RtpEndpoint(mark) for mark in (b"a", b"b", b"c", b"d")]
-    yield made
-    for ear in made:
+    rtp_endpoints = [RtpEndpoint(mark) for mark in (b"a", b"b", b"c", b"d")]
+    yield rtp_endpoints
+    for ear in rtp_endpoints:
         ear.sock.close()
 
 
@@ -214,13 +214,13 @@ def test_media_passes_through_relays_of_both_calls(anchored, ears) -> None:
     with Phone("49301234567", at) as caller, Phone("bob", at) as bob, Phone("carol", at) as carol:
         bob.register()
         carol.register()
-        invite, asked, answer = establish_media_call(caller, bob, one, two)
-        ours, his = Dialog.for_caller(invite, answer), Dialog.for_callee(asked, answer.tag("To"))
+        invite, packet, answer = establish_media_call(caller, bob, one, two)
+        ours, his = Dialog.for_caller(invite, answer), Dialog.for_callee(packet, answer.tag("To"))
 
         refer(bob, his, "carol@example.com")
-        asked = carol.expect(method="INVITE")
-        learn(three, asked)
-        carol.respond(asked, 200, "OK", body=three.sdp)
+        packet = carol.expect(method="INVITE")
+        learn(three, packet)
+        carol.respond(packet, 200, "OK", body=three.sdp)
         answer_reinvite(caller, one)
         carol.expect(method="ACK")
         bob.respond(bob.expect(method="NOTIFY"), 200, "OK")
@@ -237,7 +237,7 @@ def test_media_passes_through_relays_of_both_calls(anchored, ears) -> None:
         carol.expect(method="ACK")
         assert wait_until(lambda: has_two_way_audio(moved, three), 20)
 
-        hers = Dialog.for_callee(asked, "tcarol")
+        hers = Dialog.for_callee(packet, "tcarol")
         carol.send(hers.request(carol, "BYE", via=carol.via()))
         caller.respond(caller.expect(method="BYE"), 200, "OK")
         carol.expect(200, "BYE")
@@ -253,14 +253,14 @@ def test_attended_transfer_has_two_way_audio(anchored, ears) -> None:
     with Phone("49301234567", at) as caller, Phone("bob", at) as bob, Phone("carol", at) as carol:
         bob.register()
         carol.register()
-        _, asked, answer = establish_media_call(caller, bob, one, two)
+        _, packet, answer = establish_media_call(caller, bob, one, two)
         invite, _, consulted = establish_media_call(bob, carol, four, three)
         tags = f"to-tag%3D{consulted.tag('To')}%3Bfrom-tag%3D{Packet(invite.encode()).tag('From')}"
         named = f"carol@example.com?Replaces={consulted.get('call-id')}%3B{tags}"
-        his = Dialog.for_callee(asked, answer.tag("To"))
+        his = Dialog.for_callee(packet, answer.tag("To"))
         refer(bob, his, named)
-        asked = carol.expect(method="INVITE")
-        carol.respond(asked, 200, "OK", body=three.sdp)
+        packet = carol.expect(method="INVITE")
+        carol.respond(packet, 200, "OK", body=three.sdp)
         answer_reinvite(caller, one)
         learn(three, carol.expect(method="ACK"))
         told: set[bytes] = set()
@@ -281,15 +281,15 @@ def test_transferee_hears_music_after_transferor_hangs_up(anchored, ears) -> Non
     with Phone("49301234567", at) as caller, Phone("bob", at) as bob, Phone("carol", at) as carol:
         bob.register()
         carol.register()
-        _, asked, answer = establish_media_call(caller, bob, one, two)
-        his = Dialog.for_callee(asked, answer.tag("To"))
+        _, packet, answer = establish_media_call(caller, bob, one, two)
+        his = Dialog.for_callee(packet, answer.tag("To"))
         refer(bob, his, "carol@example.com")
         bob.send(his.request(bob, "BYE", 100, via=bob.via()))
         bob.expect(200, "BYE")
         assert wait_until(lambda: sum(one.next_type() >= 0 for _ in range(100)) > 50, 20)
-        asked = carol.expect(method="INVITE")
-        learn(three, asked)
-        carol.respond(asked, 200, "OK", body=three.sdp)
+        packet = carol.expect(method="INVITE")
+        learn(three, packet)
+        carol.respond(packet, 200, "OK", body=three.sdp)
         answer_reinvite(caller, one)
         carol.expect(method="ACK")
         assert wait_until(lambda: has_two_way_audio(one, three), 20)
@@ -307,13 +307,13 @@ def test_parties_connected_by_command_have_two_way_audio(anchored, ears) -> None
         server.ctl("b2b_trigger_scenario", scenario_id="desk", **both)
         ann.respond(ann.expect(method="INVITE"), 200, "OK", body=one.sdp)
         assert "a=inactive" in ann.expect(method="ACK").body
-        asked = carol.expect(method="INVITE")
-        learn(two, asked)
-        carol.respond(asked, 200, "OK", body=two.sdp)
+        packet = carol.expect(method="INVITE")
+        learn(two, packet)
+        carol.respond(packet, 200, "OK", body=two.sdp)
         answer_reinvite(ann, one)
         carol.expect(method="ACK")
         assert wait_until(lambda: has_two_way_audio(one, two), 20)
-        hers = Dialog.for_callee(asked, "tcarol")
+        hers = Dialog.for_callee(packet, "tcarol")
         carol.send(hers.request(carol, "BYE", via=carol.via()))
         ann.respond(ann.expect(method="BYE"), 200, "OK")
         carol.expect(200, "BYE")

@@ -22,7 +22,7 @@ from tests.support.streams.pki import certificate
 
 pytestmark = pytest.mark.ours
 TRANSPORTS = ("TCP", "TLS", "WS", "WSS")
-DEATHS = 10
+KILL_COUNT = 10
 
 
 @pytest.fixture(scope="module")
@@ -32,11 +32,11 @@ def ports() -> dict[str, int]:
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory, ports: dict[str, int]) -> Iterator[Sipherd]:
-    folder = tmp_path_factory.mktemp("transports")
-    path, key = certificate(folder, "sip.test")
+    directory = tmp_path_factory.mktemp("transports")
+    path, key = certificate(directory, "sip.test")
     streams = {name.lower(): [f"127.0.0.1:{port}"] for name, port in ports.items()}
     settings = f'[tls]\ncertificate = "{path}"\nkey = "{key}"\n'
-    yield from run_server(folder, streams=streams, settings=settings)
+    yield from run_server(directory, streams=streams, settings=settings)
 
 
 @pytest.mark.parametrize("scheme", ["sip", "sips"])
@@ -58,7 +58,7 @@ def test_malformed_request_gets_400_on_same_connection(server, ports, transport)
     with StreamPhone("odd", ("127.0.0.1", ports[transport]), transport) as phone:
         asked = phone.request("OPTIONS")
         phone.send(asked.replace("CSeq: ", "CSeq: x"))
-        assert phone.expect(400).first.startswith("SIP/2.0 400 CSeq")
+        assert phone.expect(400).start_line.startswith("SIP/2.0 400 CSeq")
         phone.send(asked.replace(".invalid;", ".invalid;;=;", 1))
         assert f"/{transport} odd.invalid;;=;" in phone.expect(400).get("Via")
         phone.register()  # on the same connection
@@ -89,15 +89,15 @@ def test_tcp_requests_get_responses_despite_killed_workers(server, ports):
     ):
         callee.register()
         for number in range(10_000):
-            if number >= 30 and killer.killed >= DEATHS:
+            if number >= 30 and killer.killed >= KILL_COUNT:
                 break
             caller.register(call_id=f"killed-{number}")
             caller.send(caller.invite("callee"))
-            asked = callee.expect(method="INVITE")
-            assert is_refused(caller, callee, asked)
+            packet = callee.expect(method="INVITE")
+            assert is_refused(caller, callee, packet)
             callee.discard_received()
             caller.discard_received()
-    assert killer.killed >= DEATHS
+    assert killer.killed >= KILL_COUNT
 
 
 def is_refused(caller: Phone, callee: Phone, invite: Packet) -> bool:
@@ -105,10 +105,10 @@ def is_refused(caller: Phone, callee: Phone, invite: Packet) -> bool:
 
     A killed worker may lose a copy.
     """
-    for patience in (0.5, 1.0, 2.0, 4.0, 4.0, 4.0):
+    for timeout_s in (0.5, 1.0, 2.0, 4.0, 4.0, 4.0):
         callee.respond(invite, 486, "Busy Here")
         with suppress(AssertionError):
-            caller.expect(486, "INVITE", patience)
+            caller.expect(486, "INVITE", timeout_s)
             return True
     return False
 

@@ -56,7 +56,7 @@ def trunks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Party
         "NAMED": SharedStreamTransport("127.0.0.5", context),
     }
     yield {
-        name: Party("", switch, switch.host, login=Credentials("us", "secret"))
+        name: Party("", switch, switch.host, credentials=Credentials("us", "secret"))
         for name, switch in switches.items()
     }
     for switch in switches.values():
@@ -72,10 +72,10 @@ def uri(name: str, trunk: Party) -> str:
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory, trunks: dict[str, Party]) -> Iterator[Sipherd]:
-    folder = tmp_path_factory.mktemp("server")
-    script: Path = folder / "trunks.py"
+    directory = tmp_path_factory.mktemp("server")
+    script: Path = directory / "trunks.py"
     script.write_text(POLICY)
-    path, key = certificate(folder, "sip.test")
+    path, key = certificate(directory, "sip.test")
     named = {"NAMED": f', our_name = "{NAME}"'}
     sets = [
         SET.format(name=name.lower(), uri=uri(name, trunk), more=named.get(name, ""))
@@ -86,7 +86,7 @@ def server(tmp_path_factory: pytest.TempPathFactory, trunks: dict[str, Party]) -
         f'[tls]\ncertificate = "{path}"\nkey = "{key}"\nverify_servers = false\n'
     )
     streams = {name: [f"127.0.0.1:{free_port()}"] for name in ("tcp", "tls")}
-    yield from run_server(folder, streams=streams, settings=settings + "".join(sets))
+    yield from run_server(directory, streams=streams, settings=settings + "".join(sets))
 
 
 def is_up(server: Sipherd, name: str) -> bool:
@@ -117,9 +117,9 @@ def test_server_registers_and_pings_trunk(
 ) -> None:
     trunk, name = trunks[transport], transport.lower()
     for method in ("REGISTER", "OPTIONS"):
-        asked = trunk.expect(method)
-        assert asked.get("Via").startswith(f"SIP/2.0/{transport} 127.0.0.1:")
-        assert ("transport=" + name in asked.get("Contact")) == (transport != "UDP")
+        packet = trunk.expect(method)
+        assert packet.get("Via").startswith(f"SIP/2.0/{transport} 127.0.0.1:")
+        assert ("transport=" + name in packet.get("Contact")) == (transport != "UDP")
     assert wait_until(lambda: is_registered(server, uri(transport, trunk)), WAIT_TIMEOUT_S)
     assert is_up(server, name)
     assert "INVITE" in trunk.expect("OPTIONS").get("Allow")
@@ -131,7 +131,7 @@ def test_incoming_request_is_identified_as_trunk(
 ) -> None:
     trunks[transport].expect("OPTIONS")
     asked = trunks[transport].send_request("MESSAGE", uri="sip:bob@example.com")
-    assert trunks[transport].await_response(asked).first == f"SIP/2.0 200 {transport.lower()}"
+    assert trunks[transport].await_response(asked).start_line == f"SIP/2.0 200 {transport.lower()}"
 
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
@@ -140,7 +140,7 @@ def test_either_party_can_hang_up(
 ) -> None:
     trunk = trunks[transport]
     with Phone("caller", (server.host, server.port)) as phone:
-        invite, asked, answer = call(phone, trunk)
+        invite, packet, answer = call(phone, trunk)
         invites, byes = len(trunk.received_requests("INVITE")), len(trunk.received_requests("BYE"))
         phone.send(phone.build_in_dialog_request("INVITE", invite, answer, cseq=phone.cseq + 1))
         assert phone.expect(200, "INVITE")
@@ -149,7 +149,7 @@ def test_either_party_can_hang_up(
         trunk.expect("ACK", f"CSeq: {again} ACK")
         phone.send(phone.build_in_dialog_request("BYE", invite, answer, cseq=phone.cseq + 2))
         assert phone.expect(200, "BYE")
-        assert trunk.expect("BYE", after=byes).get("Call-ID") == asked.get("Call-ID")
+        assert trunk.expect("BYE", after=byes).get("Call-ID") == packet.get("Call-ID")
 
         call(phone, trunk)
         bye = trunk.send_request("BYE", trunk.incoming_dialog())
@@ -163,9 +163,9 @@ def test_dlg_end_dlg_sends_bye_to_trunk(
 ) -> None:
     trunk = trunks[transport]
     with Phone("caller", (server.host, server.port)) as phone:
-        _, asked, _ = call(phone, trunk)
+        _, packet, _ = call(phone, trunk)
         byes = len(trunk.received_requests("BYE"))
-        server.ctl("dlg_end_dlg", dialog_id=asked.get("Call-ID"))
+        server.ctl("dlg_end_dlg", dialog_id=packet.get("Call-ID"))
         phone.respond(phone.expect(method="BYE"), 200, "OK")
         assert trunk.expect("BYE", after=byes).get("Via").startswith(f"SIP/2.0/{transport} ")
 
@@ -189,9 +189,9 @@ def test_our_name_is_used_in_via_contact_and_record_route(
     server: Sipherd, trunks: dict[str, Party]
 ) -> None:
     trunk, us = trunks["NAMED"], f"@{NAME};transport=tls>"
-    asked = trunk.expect("OPTIONS")
-    assert asked.get("Contact") == f"<sip:{NAME};transport=tls>"
-    assert asked.get("Via").startswith(f"SIP/2.0/TLS {NAME};")
+    packet = trunk.expect("OPTIONS")
+    assert packet.get("Contact") == f"<sip:{NAME};transport=tls>"
+    assert packet.get("Via").startswith(f"SIP/2.0/TLS {NAME};")
     assert trunk.expect("REGISTER").get("Contact").startswith(f"<sip:us{us}")
     with Phone("named-phone", (server.host, server.port)) as phone:
         phone.register()

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from loadtests.nodes.servers import DOMAIN, ROOT, Server
+from loadtests.nodes.servers import DOMAIN, PROJECT_ROOT, Server
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.phone import Phone
 from loadtests.phones.wire import Dialog
@@ -38,28 +38,30 @@ LINES = (
 
 @pytest.fixture(scope="module")
 def voicemail() -> Iterator[Phone]:
-    with Phone("voicemail", ("127.0.0.1", 0), "127.0.0.2") as made:
-        yield made
+    with Phone("voicemail", ("127.0.0.1", 0), "127.0.0.2") as phone:
+        yield phone
 
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory, voicemail: Phone) -> Iterator[Server]:
-    folder = tmp_path_factory.mktemp("server")
-    script = (ROOT / "conf" / "examples" / "residential.py").read_text()
-    (folder / "residential.py").write_text(script.replace("192.0.2.20:5060", voicemail.address))
-    users = f"sqlite:///{folder}/users.db"
+    directory = tmp_path_factory.mktemp("server")
+    script = (PROJECT_ROOT / "conf" / "examples" / "residential.py").read_text()
+    (directory / "residential.py").write_text(script.replace("192.0.2.20:5060", voicemail.address))
+    users = f"sqlite:///{directory}/users.db"
     create_tables(users)
     add_user(users, "alice", DOMAIN, DOMAIN, PASSWORD)
-    yield from run_server(folder, settings=SETTINGS)
+    yield from run_server(directory, settings=SETTINGS)
 
 
 @pytest.fixture(scope="module")
 def alice(server: Server, voicemail: Phone) -> Iterator[Phone]:
     at = ("127.0.0.1", server.port)
     voicemail.server = at
-    with Phone("alice", at) as made:
-        assert made.send_authenticated("REGISTER", "", Credentials("alice", PASSWORD)).status == 200
-        yield made
+    with Phone("alice", at) as phone:
+        assert (
+            phone.send_authenticated("REGISTER", "", Credentials("alice", PASSWORD)).status == 200
+        )
+        yield phone
 
 
 def expect_mwi_notify(phone: Phone) -> str:
@@ -70,27 +72,27 @@ def expect_mwi_notify(phone: Phone) -> str:
 
 
 def test_mwi_subscribe_reaches_voicemail_server(alice: Phone, voicemail: Phone) -> None:
-    wanted = f"Contact: {alice.contact}\r\nEvent: message-summary\r\nExpires: 600\r\n"
+    expected = f"Contact: {alice.contact}\r\nEvent: message-summary\r\nExpires: 600\r\n"
     uri = "sip:alice@example.com"
-    alice.send(alice.request("SUBSCRIBE", uri, headers=wanted, call_id="mwi"))
-    login = Credentials("alice", PASSWORD)
-    assert login.store_challenge(alice.receive_final_response("SUBSCRIBE"))
-    line = login.authorization_header("SUBSCRIBE", uri, "once")
-    subscribe = alice.request("SUBSCRIBE", uri, headers=wanted + line, call_id="mwi")
+    alice.send(alice.request("SUBSCRIBE", uri, headers=expected, call_id="mwi"))
+    credentials = Credentials("alice", PASSWORD)
+    assert credentials.store_challenge(alice.receive_final_response("SUBSCRIBE"))
+    line = credentials.authorization_header("SUBSCRIBE", uri, "once")
+    subscribe = alice.request("SUBSCRIBE", uri, headers=expected + line, call_id="mwi")
     alice.send(subscribe)
-    asked = voicemail.expect(method="SUBSCRIBE")
-    assert asked.uri == f"sip:alice@{voicemail.address}"
-    assert "Authorization" not in asked.data.decode()
-    voicemail.respond(asked, 200, "OK", tag="as1", headers="Expires: 600\r\n")
+    packet = voicemail.expect(method="SUBSCRIBE")
+    assert packet.uri == f"sip:alice@{voicemail.address}"
+    assert "Authorization" not in packet.data.decode()
+    voicemail.respond(packet, 200, "OK", tag="as1", headers="Expires: 600\r\n")
     answer = alice.expect(200, "SUBSCRIBE")
-    dialog = Dialog.for_callee(asked, "as1")
+    dialog = Dialog.for_callee(packet, "as1")
     for number, messages in enumerate(("0/0 (0/0)", "1/0 (0/0)"), 1):
         body = SUMMARY.format("no" if messages[0] == "0" else "yes", messages)
         notify = dialog.request(voicemail, "NOTIFY", number, LINES, body)
         voicemail.send(notify.replace("Content-Type: application/sdp\r\n", ""))
         assert expect_mwi_notify(alice) == messages
         voicemail.expect(200, "NOTIFY")
-    refresh = Dialog.for_caller(subscribe, answer).request(alice, "SUBSCRIBE", 9, wanted)
+    refresh = Dialog.for_caller(subscribe, answer).request(alice, "SUBSCRIBE", 9, expected)
     alice.send(refresh)
     voicemail.respond(voicemail.expect(method="SUBSCRIBE"), 200, "OK", headers="Expires: 600\r\n")
     alice.expect(200, "SUBSCRIBE")

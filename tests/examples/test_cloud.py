@@ -22,11 +22,11 @@ TEAMS_HOST = "sip.pstnhub.microsoft.com"
 NAMES = {TEAMS_HOST: ["52.114.0.1:5061"], "sip.api.openai.com": ["203.0.113.70:5061"]}
 
 
-def example(name: str, folder: Path) -> PolicyKit:
+def example(name: str, directory: Path) -> PolicyKit:
     for path in (EXAMPLES / "cloud").glob(f"{name}.*"):
-        shutil.copy(path, folder)
-    certificate(folder, "sbc1.example.com", stem="tls")
-    return PolicyKit(settings=folder / f"{name}.toml", names=NAMES)
+        shutil.copy(path, directory)
+    certificate(directory, "sbc1.example.com", stem="tls")
+    return PolicyKit(settings=directory / f"{name}.toml", names=NAMES)
 
 
 def over_tls(kit: PolicyKit, source: str, text: str) -> list[Sent]:

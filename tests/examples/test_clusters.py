@@ -20,7 +20,7 @@ NAMES = [*(f"{kind}-{number}.toml" for kind in PAIRS for number in (1, 2)), "sit
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
+def directory(tmp_path: Path) -> Path:
     """A copy of the examples, with a generated cluster key."""
     copy = tmp_path / "a" / "b" / "cluster"
     shutil.copytree(EXAMPLES, copy)
@@ -33,13 +33,13 @@ def test_every_cluster_layout_has_an_example():
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_cluster_examples_pass_check(folder, name):
-    check(folder / name)
+def test_cluster_examples_pass_check(directory, name):
+    check(directory / name)
 
 
 @pytest.mark.parametrize("kind", PAIRS)
-def test_settings_of_paired_nodes_match(folder, kind):
-    one, two = (load_config(folder / f"{kind}-{number}.toml") for number in (1, 2))
+def test_settings_of_paired_nodes_match(directory, kind):
+    one, two = (load_config(directory / f"{kind}-{number}.toml") for number in (1, 2))
     assert (one.node.id, two.node.id) == (1, 2)
     assert one.node.secret == two.node.secret
     assert one.cluster.peers == {2: two.cluster.bind}
@@ -50,15 +50,15 @@ def test_settings_of_paired_nodes_match(folder, kind):
     assert one.replicated_contents(one.cluster) == {*everything.split()}
 
 
-def test_sites_share_registrations_but_not_dialogs(folder):
-    config = load_config(folder / "site-a1.toml")
+def test_sites_share_registrations_but_not_dialogs(directory):
+    config = load_config(directory / "site-a1.toml")
     (further,) = config.cluster.further
     assert config.replicated_contents(further) == {"location", "profiles", "limits", "destinations"}
     assert sorted(further.peers) == [2, 3, 4]
     assert sorted(config.cluster.peers) == [2]
 
 
-def test_missing_key_file_raises_config_error(folder):
-    (folder / "cluster.key").unlink()
+def test_missing_key_file_raises_config_error(directory):
+    (directory / "cluster.key").unlink()
     with pytest.raises(ConfigError, match=r"\[cluster\] key_file"):
-        check(folder / "database-1.toml")
+        check(directory / "database-1.toml")

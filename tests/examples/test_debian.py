@@ -22,22 +22,22 @@ PROGRAMS = {
 class Machine:
     """A fake root directory in which the maintainer scripts run."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.log = folder / "log"
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.log = directory / "log"
         for name in ("bin", "opt", "etc", "run/systemd/system", "usr/share/sipherd", "var/lib"):
-            (folder / name).mkdir(parents=True)
+            (directory / name).mkdir(parents=True)
         for name in ("sipherd.toml", "routing.py"):
-            (folder / "usr/share/sipherd" / name).write_text((CONF / name).read_text())
+            (directory / "usr/share/sipherd" / name).write_text((CONF / name).read_text())
         for name, text in PROGRAMS.items():
-            (folder / "bin" / name).write_text(f"#!/bin/sh\n{text}\n")
-            (folder / "bin" / name).chmod(0o755)
+            (directory / "bin" / name).write_text(f"#!/bin/sh\n{text}\n")
+            (directory / "bin" / name).chmod(0o755)
 
     def run(self, script: str, word: str, version: str = "") -> subprocess.CompletedProcess[str]:
         text = (CONF / "debian" / script).read_text().replace("@VERSION@", version)
         text = text.replace("/usr/bin/python3", "python3")
-        text = re.sub(r"(?<![\w.}])/(opt|etc|run|usr|var)/", rf"{self.folder}/\1/", text)
-        path = f"{self.folder}/bin:{os.environ['PATH']}"
+        text = re.sub(r"(?<![\w.}])/(opt|etc|run|usr|var)/", rf"{self.directory}/\1/", text)
+        path = f"{self.directory}/bin:{os.environ['PATH']}"
         return subprocess.run(
             ["sh", "-c", text, script, word],
             env={**os.environ, "PATH": path, "LOG": str(self.log)},
@@ -53,7 +53,7 @@ class Machine:
 
     @property
     def versions(self) -> list[str]:
-        return sorted(path.name for path in (self.folder / "opt").iterdir())
+        return sorted(path.name for path in (self.directory / "opt").iterdir())
 
 
 @pytest.fixture
@@ -63,9 +63,9 @@ def machine(tmp_path: Path) -> Machine:
 
 def test_upgrade_keeps_previous_version(machine):
     machine.install("1")
-    settings = machine.folder / "etc/sipherd/sipherd.toml"
+    settings = machine.directory / "etc/sipherd/sipherd.toml"
     assert '\nruntime_dir = "/var/lib/sipherd"\n' in settings.read_text().replace(
-        str(machine.folder), ""
+        str(machine.directory), ""
     )
     settings.write_text("# ours\n")
     machine.log.write_text("")
@@ -73,13 +73,13 @@ def test_upgrade_keeps_previous_version(machine):
     machine.install("3")
     machine.install("3")  # reinstall
     assert machine.versions == ["sipherd", "sipherd-2", "sipherd-3"]
-    assert os.readlink(machine.folder / "opt/sipherd") == "sipherd-3"
+    assert os.readlink(machine.directory / "opt/sipherd") == "sipherd-3"
     assert settings.read_text() == "# ours\n"
     assert machine.log.read_text().count("--signal=USR2 sipherd") == 3
 
 
 def test_install_fails_if_link_path_is_a_directory(machine):
-    (machine.folder / "opt/sipherd/bin").mkdir(parents=True)
+    (machine.directory / "opt/sipherd/bin").mkdir(parents=True)
     refused = machine.run("preinst", "install")
     assert refused.returncode == 1
     assert "is a directory but must be a symbolic link" in refused.stderr
@@ -91,6 +91,6 @@ def test_remove_keeps_configuration_and_purge_deletes_it(machine):
     for script in ("prerm", "postrm"):
         assert machine.run(script, "remove").returncode == 0
     assert machine.versions == []
-    assert (machine.folder / "etc/sipherd/sipherd.toml").exists()
+    assert (machine.directory / "etc/sipherd/sipherd.toml").exists()
     assert machine.run("postrm", "purge").returncode == 0
-    assert not (machine.folder / "etc/sipherd").exists()
+    assert not (machine.directory / "etc/sipherd").exists()

@@ -187,7 +187,7 @@ def test_binding_keeps_flow_identity_and_is_not_limited_by_max_contacts(kit):
     for number in range(1, 13):
         contact = f'<{CONTACT}>;+sip.instance="<urn:uuid:{number}>";reg-id=2;q=0.5'
         kit.answer(register(kit, Contact=contact), 200)
-    found = {(each.instance, each.reg_id, each.q) for each in bindings(kit)}
+    found = {(binding.instance, binding.reg_id, binding.q) for binding in bindings(kit)}
     assert found == {(b"<urn:uuid:%d>" % number, 2, 500) for number in range(1, 13)}
 
 
@@ -227,7 +227,9 @@ def test_authenticated_retry_goes_to_the_gateway_that_challenged(order):
     kit = PolicyKit(settings=SETTINGS, gateways={"pbx": {"order": order, "members": members}})
     dialog = {"Call-ID": "retried", "From": "<sip:alice@example.com>;tag=1"}
     first = kit.request("INVITE", "sip:100@example.com", headers=dialog)[-1]
-    second = next(each for each in kit.answer(first, 500) if each.line.startswith("INVITE"))
+    second = next(
+        datagram for datagram in kit.answer(first, 500) if datagram.line.startswith("INVITE")
+    )
     assert kit.answer(second, 401, headers=CHALLENGE)[-1].line.startswith("401")
     retry = kit.request("INVITE", "sip:100@example.com", headers=dialog | {"CSeq": "9 INVITE"})[-1]
     assert pbx_of(retry) == pbx_of(second) != pbx_of(first)

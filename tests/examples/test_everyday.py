@@ -43,7 +43,7 @@ def call(kit: PolicyKit, status: int = 0, **headers: str) -> list[Sent]:
     """Call Bob, whose phone responds with `status`, or rings until timeout if it is 0."""
     kit.register(BOB, PHONE)
     sent = send_as_alice(kit, "INVITE", BOB)
-    ringing = [each for each in sent if str(each).startswith("192.0.2.2:5060 INVITE")]
+    ringing = [datagram for datagram in sent if str(datagram).startswith("192.0.2.2:5060 INVITE")]
     if not ringing:  # this example does not route to Bob's phone
         return sent
     if not status:
@@ -90,7 +90,7 @@ def test_common_situation_causes_no_500(tmp_path, policy, situation):
     """)
     sent = SITUATIONS[situation](kit)
     assert sent
-    assert not [str(each) for each in sent if each.message.status == 500]
+    assert not [str(datagram) for datagram in sent if datagram.message.status == 500]
     assert kit.count("sipherd:policy_errors") == 0
 
 
@@ -118,4 +118,4 @@ def test_provider_guide_example_routes_calls(tmp_path, situation, told):
     certificate(tmp_path, "sip.example.com", stem="tls")
     kit = PolicyKit(settings=tmp_path / "sipherd.toml", users={"+4930555100": "secret"})
     down = partial(refused_by_a_carrier, status=503)
-    assert told in [str(each) for each in SITUATIONS.get(situation, down)(kit)]
+    assert told in [str(datagram) for datagram in SITUATIONS.get(situation, down)(kit)]

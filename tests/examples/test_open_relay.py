@@ -85,8 +85,8 @@ def forwarded_abuse(script: Path) -> list[str]:
     return found
 
 
-def write_policy(folder: Path, source: str) -> Path:
-    (script := folder / "routing.py").write_text(source)
+def write_policy(directory: Path, source: str) -> Path:
+    (script := directory / "routing.py").write_text(source)
     return script
 
 

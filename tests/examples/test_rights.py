@@ -41,16 +41,16 @@ def cells() -> Iterator[tuple[str, str, str]]:
         yield from ((what, who, answer) for who, answer in zip(rows[0][1:], answers, strict=True))
 
 
-class Office:
+class Harness:
     """A server with the shipped policy that gets requests from one kind of sender."""
 
-    def __init__(self, folder: Path, who: str) -> None:
+    def __init__(self, directory: Path, who: str) -> None:
         text = (EXAMPLES.parent / "routing.py").read_text()
         before = "    # Do not act as an open relay"
         assert before in text
-        (folder / "routing.py").write_text(text.replace(before, PICK_UP + before))
+        (directory / "routing.py").write_text(text.replace(before, PICK_UP + before))
         self.kit = PolicyKit(
-            folder / "routing.py",
+            directory / "routing.py",
             domains=["example.com", "other.example"],
             users={"alice": "wonderland", "dave": "secret", "carol": "pw"},
             profiles=[],
@@ -69,7 +69,9 @@ class Office:
     def reaches_bob(self, method: str, **headers: str) -> list[Sent]:
         sent = self.ask(method, BOB, **headers)
         return [
-            one for one in sent if one.line.startswith(method) and str(one).startswith(BOBS_PHONE)
+            datagram
+            for datagram in sent
+            if datagram.line.startswith(method) and str(datagram).startswith(BOBS_PHONE)
         ]
 
     def call_of_others(self) -> Sent:
@@ -79,23 +81,25 @@ class Office:
         return self.kit.request("INVITE", BOB, **call)[-1]
 
 
-def call(office: Office) -> bool:
-    return bool(office.reaches_bob("INVITE")) and bool(office.reaches_bob("MESSAGE"))
+def call(harness: Harness) -> bool:
+    return bool(harness.reaches_bob("INVITE")) and bool(harness.reaches_bob("MESSAGE"))
 
 
-def call_elsewhere(office: Office) -> bool:
-    return any(one.line.startswith("INVITE") for one in office.ask("INVITE", "sip:x@192.0.2.99"))
+def call_elsewhere(harness: Harness) -> bool:
+    return any(
+        datagram.line.startswith("INVITE") for datagram in harness.ask("INVITE", "sip:x@192.0.2.99")
+    )
 
 
-def register(office: Office) -> bool:
-    caller, source, _ = SENDERS[office.who]
+def register(harness: Harness) -> bool:
+    caller, source, _ = SENDERS[harness.who]
     domain = caller.partition("@")[2]
-    sent = office.ask("REGISTER", f"sip:{domain}", to=caller, Contact=f"<sip:me@{source}>")
+    sent = harness.ask("REGISTER", f"sip:{domain}", to=caller, Contact=f"<sip:me@{source}>")
     return sent[-1].message.status == 200
 
 
-def force_auto_answer(office: Office) -> bool:
-    (invite,) = office.reaches_bob(
+def force_auto_answer(harness: Harness) -> bool:
+    (invite,) = harness.reaches_bob(
         "INVITE",
         Call_Info="<sip:x>;answer-after=0, <http://example.com/a.png>;purpose=icon",
         Alert_Info="<http://example.com>;info=alert-autoanswer",
@@ -108,29 +112,29 @@ def force_auto_answer(office: Office) -> bool:
     return said[0]
 
 
-def restart(office: Office) -> bool:
-    return bool(office.reaches_bob("NOTIFY", Event="check-sync;reboot=true"))
+def restart(harness: Harness) -> bool:
+    return bool(harness.reaches_bob("NOTIFY", Event="check-sync;reboot=true"))
 
 
-def send_refer(office: Office) -> bool:
-    return bool(office.reaches_bob("REFER", Refer_To="<sip:0900123@example.com>"))
+def send_refer(harness: Harness) -> bool:
+    return bool(harness.reaches_bob("REFER", Refer_To="<sip:0900123@example.com>"))
 
 
-def watch(office: Office) -> bool:
-    return office.ask("SUBSCRIBE", BOB, Event="dialog")[-1].message.status == 200
+def watch(harness: Harness) -> bool:
+    return harness.ask("SUBSCRIBE", BOB, Event="dialog")[-1].message.status == 200
 
 
-def pick_up_call(office: Office) -> bool:
-    office.kit.answer(office.call_of_others(), 180)
-    sent = office.ask("INVITE", "sip:*8bob@example.com")
-    return any(one.message.named(b"Replaces") for one in sent)
+def pick_up_call(harness: Harness) -> bool:
+    harness.kit.answer(harness.call_of_others(), 180)
+    sent = harness.ask("INVITE", "sip:*8bob@example.com")
+    return any(datagram.message.named(b"Replaces") for datagram in sent)
 
 
-def end(office: Office) -> bool:
+def end(harness: Harness) -> bool:
     """Try to end a call knowing its Call-ID and tags, but not the server's signed Route."""
-    kit, invite = office.kit, office.call_of_others()
+    kit, invite = harness.kit, harness.call_of_others()
     answer = kit.answer(invite, 200)[-1].message
-    if office.who == "Operators":  # dlg_end_dlg makes the call's worker do this
+    if harness.who == "Operators":  # dlg_end_dlg makes the call's worker do this
         tracker = kit.world.worker.dialogs
         ((key, _),) = tracker.store.table.scan(0, 100)[0]
         own_requests = InDialogSender(kit.world.worker, tracker)
@@ -138,7 +142,7 @@ def end(office: Office) -> bool:
         return len(kit.world.collect()) == 2
     text = f"""
         BYE sip:bob@{BOBS_PHONE} SIP/2.0
-        Via: SIP/2.0/UDP {SENDERS[office.who][1]};branch=z9hG4bKx
+        Via: SIP/2.0/UDP {SENDERS[harness.who][1]};branch=z9hG4bKx
         Route: <sip:192.0.2.100:5060;lr>
         From: <{CAROL}>;tag={answer.from_tag.decode()}
         To: <{BOB}>;tag={answer.to_tag.decode()}
@@ -146,11 +150,11 @@ def end(office: Office) -> bool:
         CSeq: 9 BYE
         Max-Forwards: 70
         """
-    sent = kit.receive(text, source=SENDERS[office.who][1])
-    return any(one.line.startswith("BYE") for one in sent)
+    sent = kit.receive(text, source=SENDERS[harness.who][1])
+    return any(datagram.line.startswith("BYE") for datagram in sent)
 
 
-ACTIONS: dict[str, Callable[[Office], bool]] = {
+ACTIONS: dict[str, Callable[[Harness], bool]] = {
     "Register their own phone": register,
     "Call a user or send a MESSAGE": call,
     "Call external destinations": call_elsewhere,
@@ -166,7 +170,7 @@ ACTIONS: dict[str, Callable[[Office], bool]] = {
 @pytest.mark.parametrize(("what", "who", "answer"), [cell for cell in cells() if cell[2] != "–"])
 def test_policy_matches_permission_table_cell(tmp_path, what, who, answer):
     assert answer in ("yes", "no")
-    assert ACTIONS[what](Office(tmp_path, who)) == (answer == "yes")
+    assert ACTIONS[what](Harness(tmp_path, who)) == (answer == "yes")
 
 
 def test_every_action_is_in_the_table():

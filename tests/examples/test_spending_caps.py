@@ -35,7 +35,7 @@ def kit(monkeypatch):
 
 
 def carrier_invites(sent: list[Sent]) -> list[Sent]:
-    return [each for each in sent if str(each).startswith(f"{CARRIER} INVITE sip:+")]
+    return [datagram for datagram in sent if str(datagram).startswith(f"{CARRIER} INVITE sip:+")]
 
 
 def dial(kit: PolicyKit, number: str, user: str = "alice") -> list[Sent]:
@@ -160,7 +160,9 @@ def test_both_legs_of_a_transferred_call_keep_counting_after_the_transferor_left
     ],
 )
 def test_no_spelling_reaches_a_blocked_number(kit, spelling):
-    (response,) = [each for each in dial(kit, spelling) if not each.line.startswith("100")]
+    (response,) = [
+        datagram for datagram in dial(kit, spelling) if not datagram.line.startswith("100")
+    ]
     assert response.line[:3] in ("403", "404"), response
 
 

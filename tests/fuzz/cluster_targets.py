@@ -109,8 +109,8 @@ def peer(data: bytes) -> None:
         for _, _, answer in cluster.drain_outbox():
             frames.decode(answer)
     check(cluster)
-    for each in HANDSHAKE_FRAMES:
-        cluster.on_frame(each, 30, WALL + 30)
+    for handshake_frame in HANDSHAKE_FRAMES:
+        cluster.on_frame(handshake_frame, 30, WALL + 30)
     cluster.tick(40, WALL + 40)
 
 

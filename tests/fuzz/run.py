@@ -51,8 +51,8 @@ def main(name: str, arguments: list[str]) -> None:
     from tests.fuzz import frames
     from tests.fuzz.corpus import PIECES, SEEDS
 
-    with tempfile.TemporaryDirectory() as folder:
-        seeds, words = Path(folder, "seeds"), Path(folder, "words")
+    with tempfile.TemporaryDirectory() as directory:
+        seeds, words = Path(directory, "seeds"), Path(directory, "words")
         seeds.mkdir()
         for number, data in enumerate([*SEEDS, *frames.SEEDS, frames.location(), frames.dialog()]):
             Path(seeds, f"{number:03}").write_bytes(data)

@@ -17,7 +17,7 @@ BOMBER = address("192.0.2.66:5060")
 USERS = 12
 # The maximum breadth times the number of hops that a request may spiral.
 PARALLEL = bounds.MAX_BREADTH * (bounds.MAX_SPIRALS + 2)
-TELEPHONES = 10
+PHONE_COUNT = 10
 REFLECTOR = "192.0.2.77"  # a host that sends every message back to the proxy
 
 
@@ -42,7 +42,7 @@ def datagram(method: str, user: str, *lines: str) -> bytes:
 def register_mesh(world: World, qs: bool) -> None:
     """Register each user with ten other users as its contacts."""
     for number in range(USERS):
-        others = [other for other in range(USERS) if other != number][:TELEPHONES]
+        others = [other for other in range(USERS) if other != number][:PHONE_COUNT]
         contacts = [
             f"Contact: <sip:u{other}@example.com;maddr={REFLECTOR}>" + (f";q=0.{place}" * qs)
             for place, other in enumerate(others)
@@ -77,7 +77,9 @@ def test_serial_forking_amplification_is_limited(tmp_path, method):
     world = World(tmp_path, capacity=100_000)
     register_mesh(world, qs=True)
     assert (
-        TELEPHONES < count_amplification(world, datagram(method, "u0")) < 4 * PARALLEL * TELEPHONES
+        PHONE_COUNT
+        < count_amplification(world, datagram(method, "u0"))
+        < 4 * PARALLEL * PHONE_COUNT
     )
 
 

@@ -35,8 +35,8 @@ CONTACT = "Contact: <sip:callee@127.0.0.1:22001>\r\nExpires: 7200\r\n"
 class Flood:
     """A proxy that gets mutated messages from one address and no responses."""
 
-    def __init__(self, folder: Path) -> None:
-        self.world = World(folder, listeners=("127.0.0.1:5060",))
+    def __init__(self, directory: Path) -> None:
+        self.world = World(directory, listeners=("127.0.0.1:5060",))
         self.mutator = SipMessageFuzzer(1)
         self.templates = build_template_corpus(CALLER.hostport.decode(), "127.0.0.1:5060")
         self.number = 0
@@ -102,9 +102,9 @@ def host(number: int) -> None:
 
 
 def login(number: int) -> None:
-    given = parse_credentials((LOGIN % (1, number)).encode())
-    assert given is not None
-    VERIFIER.expected_response(given, b"REGISTER", b"", b"")
+    credentials = parse_credentials((LOGIN % (1, number)).encode())
+    assert credentials is not None
+    VERIFIER.expected_response(credentials, b"REGISTER", b"", b"")
 
 
 def phone(number: int) -> None:

@@ -13,17 +13,17 @@ from tests.support.servers.process_harness import SETTINGS, Server
 
 @pytest.fixture
 def make_server(tmp_path: Path) -> Iterator[Callable[..., Server]]:
-    made: list[Server] = []
+    servers: list[Server] = []
 
     def make(settings: str = SETTINGS, worker: str = "echo", policy: str = "") -> Server:
-        folder = tmp_path / str(len(made))
-        folder.mkdir()
-        made.append(Server(folder, settings, worker, policy))
-        return made[-1]
+        directory = tmp_path / str(len(servers))
+        directory.mkdir()
+        servers.append(Server(directory, settings, worker, policy))
+        return servers[-1]
 
     yield make
-    for each in made:
-        each.cleanup()
+    for server in servers:
+        server.cleanup()
 
 
 @pytest.fixture

@@ -30,7 +30,9 @@ class Watcher(Phone):
         self.shown = ""
         lines = f"Contact: {self.contact}\r\nEvent: dialog\r\nExpires: 600\r\n"
         uris = [f"sip:{user}@example.com" for user in users]
-        self.asked = [self.request("SUBSCRIBE", uri, to=f"<{uri}>", headers=lines) for uri in uris]
+        self.asked = [
+            self.request("SUBSCRIBE", uri, to_uri=f"<{uri}>", headers=lines) for uri in uris
+        ]
         self.send_authenticated()
 
     def send_authenticated(self) -> None:
@@ -38,10 +40,10 @@ class Watcher(Phone):
         for request in self.asked:
             self.send(request)
 
-    def wait_for_states(self, **lamps: str) -> None:
+    def wait_for_states(self, **blf_states: str) -> None:
         """Wait until the watched users have these dialog states."""
-        wanted = {name.removeprefix("u"): state for name, state in lamps.items()}
-        self.receive_until(lambda: self.states == wanted)
+        expected = {name.removeprefix("u"): state for name, state in blf_states.items()}
+        self.receive_until(lambda: self.states == expected)
 
     def receive_until(self, enough: Callable[[], bool]) -> None:
         """Process incoming messages until `enough()` is true."""
@@ -64,8 +66,8 @@ class Watcher(Phone):
 @pytest.fixture
 def phones() -> Iterator[tuple[Phone, Phone, Watcher]]:
     nowhere = ("127.0.0.1", 0)
-    with Phone("101", nowhere) as one, Phone("102", nowhere) as two, Watcher("103", nowhere) as w:
-        yield one, two, w
+    with Phone("101", nowhere) as phone, Phone("102", nowhere) as two, Watcher("103", nowhere) as w:
+        yield phone, two, w
 
 
 def kill(server: Server, role: str) -> None:
@@ -82,7 +84,7 @@ def kill(server: Server, role: str) -> None:
     wait_for(replaced)
 
 
-def office(make_server: Make, phones: tuple[Phone, ...], capacity: int) -> Server:
+def harness(make_server: Make, phones: tuple[Phone, ...], capacity: int) -> Server:
     settings = SETTINGS.replace("[node]", '[node]\ndomains = ["example.com"]')
     settings += f"\n[dialog]\nenabled = true\ncapacity = {capacity}\n"
     server = make_server(settings, "sip").start()
@@ -94,13 +96,13 @@ def office(make_server: Make, phones: tuple[Phone, ...], capacity: int) -> Serve
 
 def test_blf_limits_and_caller_display_setting(make_server, phones):
     caller, callee, watcher = phones
-    server = office(make_server, phones, 2_000)
+    server = harness(make_server, phones, 2_000)
     watcher.watch("102")
     watcher.wait_for_states(u102="terminated")
     call = establish_call(caller, callee)
     watcher.wait_for_states(u102="confirmed")
     assert "sip:101@" not in watcher.shown
-    server.file.write_text(server.file.read_text() + "lamps_show_callers = true\n")
+    server.config_path.write_text(server.config_path.read_text() + "lamps_show_callers = true\n")
     server.signal(signal.SIGHUP)
     watcher.receive_until(lambda: "sip:101@" in watcher.shown)
     hang_up(callee, caller, callee, call)
@@ -114,7 +116,7 @@ def test_blf_limits_and_caller_display_setting(make_server, phones):
 
 def test_blf_subscriptions_survive_every_process_crash(make_server, phones):
     caller, callee, watcher = phones
-    server = office(make_server, phones, 1_000)
+    server = harness(make_server, phones, 1_000)
     watcher.watch("101", "102")
     watcher.wait_for_states(u101="terminated", u102="terminated")
     for role in ("notifier", "udp worker", "timekeeper", ""):

@@ -100,7 +100,7 @@ def test_clusterer_control_commands(two):
     one, other = two
     nodes = [{"node_id": 1, "Neighbours": [2]}, {"node_id": 2, "Neighbours": [1]}]
     wait_for(lambda: one.ctl("clusterer_list_topology")["Clusters"][0]["Nodes"] == nodes)
-    assert [each["name"] for each in capabilities(one)] == [
+    assert [capability["name"] for capability in capabilities(one)] == [
         "usrloc-contact-repl",
         "destination-status-repl",
         "ratelimit-pipe-repl",
@@ -136,9 +136,9 @@ def test_disabled_states_survive_clusterer_crash(
     assert other.ctl("clusterer_remove_node", 1, 1) == "OK"
     replace_clusterer(one)
     assert not status(one)["enabled"]
-    assert [each["name"] for each in capabilities(one) if each["enabled"] == "no"] == [
-        "ratelimit-pipe-repl"
-    ]
+    assert [
+        capability["name"] for capability in capabilities(one) if capability["enabled"] == "no"
+    ] == ["ratelimit-pipe-repl"]
     replace_clusterer(other)
     assert other.ctl("clusterer_list")["Clusters"][0]["Nodes"] == []
     other.signal(signal.SIGHUP)
@@ -146,7 +146,7 @@ def test_disabled_states_survive_clusterer_crash(
     one.stop()
     one.start()  # a restarted server goes by its configuration
     assert wait_for(lambda: status(one)["synced"])
-    assert all(each["enabled"] == "yes" for each in capabilities(one))
+    assert all(capability["enabled"] == "yes" for capability in capabilities(one))
 
 
 def replace_clusterer(server: Server) -> None:
@@ -194,7 +194,7 @@ def test_removed_node_is_ignored_until_reload(two):
 
 
 def pair_url(server: Server, number: int) -> str:
-    (found,) = re.findall(rf'{number} = "tcp:[^"]*"', server.file.read_text())
+    (found,) = re.findall(rf'{number} = "tcp:[^"]*"', server.config_path.read_text())
     return str(found)
 
 
@@ -221,8 +221,8 @@ def test_invalid_cluster_commands_return_errors(lonely, method, values, words):
 @pytest.fixture(scope="module")
 def lonely(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     """A node whose only peer is not running."""
-    folder = tmp_path_factory.mktemp("lonely")
-    pair = Pair(lambda settings, worker: Server(folder, settings, worker))
+    directory = tmp_path_factory.mktemp("lonely")
+    pair = Pair(lambda settings, worker: Server(directory, settings, worker))
     server = pair.node(1, pair.url(2)).start()
     yield server
     server.cleanup()
@@ -430,11 +430,11 @@ enabled = true
 
 
 def url(server: Server) -> str:
-    return f"sqlite:///{server.folder}/rows.db"
+    return f"sqlite:///{server.directory}/rows.db"
 
 
 def sql(server: Server, statement: str) -> list[tuple[object, ...]]:
-    with closing(sqlite3.connect(server.folder / "rows.db", timeout=20)) as database, database:
+    with closing(sqlite3.connect(server.directory / "rows.db", timeout=20)) as database, database:
         return database.execute(statement).fetchall()
 
 

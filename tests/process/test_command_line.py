@@ -15,12 +15,12 @@ COMMAND = (sys.executable, "-m", "workers", "ctl")
 ENVIRONMENT = {**os.environ, "PYTHONPATH": str(SOURCES)}
 
 
-def at_terminal(*words: str, folder: Path) -> str:
+def at_terminal(*words: str, directory: Path) -> str:
     """Run `sipherd ctl` on a pseudo-terminal and return its output."""
     ours, theirs = pty.openpty()
     with open(ours, "rb", buffering=0) as screen:
         subprocess.run(
-            [*COMMAND, *words], stdout=theirs, stderr=theirs, cwd=folder, env=ENVIRONMENT
+            [*COMMAND, *words], stdout=theirs, stderr=theirs, cwd=directory, env=ENVIRONMENT
         )
         os.close(theirs)
         said = b""
@@ -36,7 +36,7 @@ def test_output_is_table_on_terminal_and_json_in_pipe(server):
     words = ["-c", str(server.file), "ps"]
     piped = subprocess.run([*COMMAND, *words], capture_output=True, check=True, env=ENVIRONMENT)
     rows = json.loads(piped.stdout)["Processes"]
-    first, *others = at_terminal(*words, folder=server.folder).splitlines()
+    first, *others = at_terminal(*words, directory=server.directory).splitlines()
     assert first.split()[:3] == ["ID", "PID", "Type"]
     assert [line.split()[1] for line in others] == [str(row["PID"]) for row in rows]
     server.ctl("ul_add", "location", "alice@x.example", f"sip:{'a' * 99}@192.0.2.1", 0)
@@ -44,10 +44,10 @@ def test_output_is_table_on_terminal_and_json_in_pipe(server):
         ("ul_dump", "alice@x.example  192.0.2.1  permanent  sipherd ctl"),
         ("phone_list", "    alice@x.example  there  "),
     ):
-        *_, alice = at_terminal(*words[:2], method, folder=server.folder).splitlines()
+        *_, alice = at_terminal(*words[:2], method, directory=server.directory).splitlines()
         assert (alice[: len(row)], len(alice) <= 80) == (row, True)
     refused = at_terminal(
-        "-c", str(server.file), "ul_show_contact", "location", "x@y", folder=server.folder
+        "-c", str(server.file), "ul_show_contact", "location", "x@y", directory=server.directory
     )
     assert refused.startswith("sipherd: AOR not found.")
 
@@ -56,13 +56,13 @@ def test_broken_pipe_prints_no_error(server):
     reader, writer = os.pipe()
     os.close(reader)
     words = [*COMMAND, "-c", str(server.file), "ps"]
-    found = subprocess.run(words, stdout=writer, stderr=subprocess.PIPE, env=ENVIRONMENT)
+    result = subprocess.run(words, stdout=writer, stderr=subprocess.PIPE, env=ENVIRONMENT)
     os.close(writer)
-    assert found.stderr == b""
+    assert result.stderr == b""
 
 
 def test_local_configuration_takes_precedence_over_installed(server):
-    (server.folder / "conf").mkdir()
+    (server.directory / "conf").mkdir()
     text = server.file.read_text().replace('"var"', f'"{server.runtime_dir}"')
-    (server.folder / "conf/sipherd.toml").write_text(text)
-    assert at_terminal("uptime", folder=server.folder).startswith("Now")
+    (server.directory / "conf/sipherd.toml").write_text(text)
+    assert at_terminal("uptime", directory=server.directory).startswith("Now")

@@ -49,11 +49,11 @@ asyncio.run(serve())
 class Echo:
     """An echo server in its own process, with system call fault injection."""
 
-    def __init__(self, folder: Path) -> None:
-        self.faults = SyscallFaultInjector(folder / "orders")
-        environment = self.faults.injection_environment(build_fault_injection_library(folder))
+    def __init__(self, directory: Path) -> None:
+        self.faults = SyscallFaultInjector(directory / "orders")
+        environment = self.faults.injection_environment(build_fault_injection_library(directory))
         self.starter = ForkServerClient({**environment, "PYTHONMALLOC": "malloc"})
-        self.path, self.script, self.log = (folder / name for name in ("sock", "echo.py", "log"))
+        self.path, self.script, self.log = (directory / name for name in ("sock", "echo.py", "log"))
         self.log.touch()  # the process may open it after the first read here
         self.script.write_text(SERVER)
         self.process: ForkServerProcess | None = None
@@ -131,9 +131,9 @@ class Echo:
 
 @pytest.fixture(scope="module")
 def shared_echo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Echo]:
-    made = Echo(tmp_path_factory.mktemp("echo"))
-    yield made
-    made.starter.close()
+    echo = Echo(tmp_path_factory.mktemp("echo"))
+    yield echo
+    echo.starter.close()
 
 
 @pytest.fixture

@@ -62,12 +62,12 @@ def test_active_connection_outlives_idle_ones(server):
 def test_missing_runtime_dir_is_logged_and_not_fatal(server):
     control = server.children()["control"]
     workers = server.workers()
-    shutil.move(server.runtime_dir, server.folder / "moved")
+    shutil.move(server.runtime_dir, server.directory / "moved")
     os.kill(control, signal.SIGKILL)
     wait_for(lambda: "cannot start" in server.log)
     assert "Traceback" not in server.log
     assert "unexpected error" not in server.log
-    shutil.move(server.folder / "moved", server.runtime_dir)
+    shutil.move(server.directory / "moved", server.runtime_dir)
     wait_for(lambda: answers(server))
     assert server.poll_exit_status() is None
     assert server.workers() == workers

@@ -58,8 +58,8 @@ class Gateway(Phone):
         seen: set[str] = set()
         while len(seen) < count:
             packet = Packet(self.receive_raw(WAIT_TIMEOUT_S) or b"nothing")
-            assert packet.first != "nothing", f"{len(seen)} of {count} {method}"
-            if packet.first.startswith(method):
+            assert packet.start_line != "nothing", f"{len(seen)} of {count} {method}"
+            if packet.start_line.startswith(method):
                 seen.add(packet.get("call-id"))
                 if method == "INVITE":
                     self.invites[packet.get("call-id")] = packet

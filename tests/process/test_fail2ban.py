@@ -76,8 +76,10 @@ def provoke_failures(server: Server, http_port: int) -> list[str]:
 
     with socket.create_connection(("127.0.0.1", http_port), 30, ("127.0.0.7", 0)) as client:
         name = f'\n"}}\n","source"="{VICTIM}"\r\n login refused source={VICTIM} user=y:wrong'
-        login = base64.b64encode(name.encode())
-        client.sendall(b"GET / HTTP/1.1\r\nHost: x\r\nAuthorization: Basic %b\r\n\r\n" % login)
+        credentials = base64.b64encode(name.encode())
+        client.sendall(
+            b"GET / HTTP/1.1\r\nHost: x\r\nAuthorization: Basic %b\r\n\r\n" % credentials
+        )
         assert client.recv(100).startswith(b"HTTP/1.1 401")
     return [*(source for source, _ in logins), "127.0.0.5", "127.0.0.7"]
 
@@ -94,9 +96,9 @@ def test_filter_matches_exactly_the_offending_addresses(make_server, log_format,
         f'[control]\nhttp = "127.0.0.1:{http_port}"\nusername = "op"\npassword = "{"p" * 20}"\n'
     )
     server = make_server(settings, "sip")
-    create_tables(url := f"sqlite:///{server.folder}/users.db")
+    create_tables(url := f"sqlite:///{server.directory}/users.db")
     add_user(url, "alice", "example.com", "example.com", "secret")
-    server.log_path = log = server.folder / destination
+    server.log_path = log = server.directory / destination
     server.launch()
     wait_for(lambda: re.search(r'[ "]running[ "]', server.log))
     started = time.time()
@@ -108,7 +110,7 @@ def test_filter_matches_exactly_the_offending_addresses(make_server, log_format,
     now = {"iso": time.strftime("%Y-%m-%dT%H:%M:%S.000000%z"), "syslog": time.strftime("%b %e %T")}
     lines = log.read_bytes().splitlines(keepends=True)
     for name, prefix in PREFIXES.items():
-        copy = server.folder / "as-read.log"
+        copy = server.directory / "as-read.log"
         copy.write_bytes(b"".join(prefix.format(**now).encode() + line for line in lines))
         matches = [each.split() for each in fail2ban_regex(copy, "<ip> <time>")]
         assert sorted(address for address, _ in matches) == sorted(offenders), name

@@ -45,7 +45,7 @@ def agent(server: Server, tmp_path: Path) -> Iterator[Agent]:
     binary = tmp_path / "sipherd"
     binary.write_text(f'#!/bin/sh\nexec {sys.executable} -m workers "$@"\n')
     binary.chmod(0o755)
-    known = {"binary": binary, "config": server.file, "user": "root", "log": server.log_path}
+    known = {"binary": binary, "config": server.config_path, "user": "root", "log": server.log_path}
     environment = {
         **os.environ,
         **{f"OCF_RESKEY_{name}": str(value) for name, value in known.items()},
@@ -65,8 +65,8 @@ def agent(server: Server, tmp_path: Path) -> Iterator[Agent]:
 
 
 def test_meta_data_lists_actions_and_parameters():
-    told = subprocess.run([AGENT, "meta-data"], capture_output=True, check=True).stdout
-    root = ElementTree.fromstring(told)
+    stdout = subprocess.run([AGENT, "meta-data"], capture_output=True, check=True).stdout
+    root = ElementTree.fromstring(stdout)
     assert {each.get("name") for each in root.iter("action")} >= {"start", "stop", "monitor"}
     assert {each.get("name") for each in root.iter("parameter")} == {
         "binary",

@@ -23,39 +23,39 @@ from workers.storage.setup import create_tables
 from workers.system.pure_python import LAST_COMPILED_MODULE, PURE_PYTHON_ENV_VAR
 
 FIRST = ("arena.", "shared_code.", "socket_calls.")  # modules with no pure Python version
-PATIENCE_S = 120.0  # allows loading the program twice on a busy machine
+WAIT_TIMEOUT_S = 120.0  # allows loading the program twice on a busy machine
 
 pytestmark = pytest.mark.compiled
 
 
 def compiled() -> list[Path]:
     """Return all compiled modules, with `LAST_COMPILED_MODULE` at the end."""
-    found = [*SOURCES.glob("proxy/**/*.so"), *SOURCES.glob("workers/**/*.so")]
+    paths = [*SOURCES.glob("proxy/**/*.so"), *SOURCES.glob("workers/**/*.so")]
     last = f"{LAST_COMPILED_MODULE.replace('.', '/')}."
-    return sorted(found, key=lambda path: str(path.relative_to(SOURCES)).startswith(last))
+    return sorted(paths, key=lambda path: str(path.relative_to(SOURCES)).startswith(last))
 
 
 @pytest.fixture
 def clone(tmp_path: Path) -> Path:
     """A copy of the sources with only the modules compiled before the first start."""
-    folder = tmp_path / "clone"
+    directory = tmp_path / "clone"
     for package in ("proxy", "workers", "conf"):
         unwanted = shutil.ignore_patterns("*.so", "*.c")
-        shutil.copytree(SOURCES / package, folder / package, ignore=unwanted)
-    put(folder, [path for path in compiled() if path.name.startswith(FIRST)])
-    return folder
+        shutil.copytree(SOURCES / package, directory / package, ignore=unwanted)
+    put(directory, [path for path in compiled() if path.name.startswith(FIRST)])
+    return directory
 
 
-def put(folder: Path, modules: list[Path]) -> None:
+def put(directory: Path, modules: list[Path]) -> None:
     for path in modules:
-        place = folder / path.relative_to(SOURCES)
+        place = directory / path.relative_to(SOURCES)
         if not place.exists():
             place.symlink_to(path)
 
 
 def start(server: Server, clone: Path, **environment: str) -> None:
     """Start the server as ./run does."""
-    command = [sys.executable, "-m", "workers", "run", "-c", str(server.file)]
+    command = [sys.executable, "-m", "workers", "run", "-c", str(server.config_path)]
     variables = {**os.environ, "PYTHONPATH": str(clone), **environment}
     with server.log_path.open("wb") as log:
         server.process = subprocess.Popen(command, cwd=clone, stderr=log, env=variables)
@@ -70,7 +70,7 @@ def test_call_survives_switch_from_pure_to_compiled(make_server, clone):
     server = make_server(SETTINGS.replace("[node]", f'[node]\ndomains = ["{DOMAIN}"]'))
     *others, last = compiled()
     start(server, clone, **{PURE_PYTHON_ENV_VAR: "1"})
-    wait_for(lambda: " running " in server.log, PATIENCE_S)
+    wait_for(lambda: " running " in server.log, WAIT_TIMEOUT_S)
     with ExitStack() as stack:
         assert str(last) not in maps(server)
         exchange = Exchange(server, stack)
@@ -81,14 +81,14 @@ def test_call_survives_switch_from_pure_to_compiled(make_server, clone):
         exchange.ring(1)
         put(clone, [last])
         server.signal(signal.SIGUSR2)
-        wait_for(lambda: " upgraded " in server.log, PATIENCE_S)
+        wait_for(lambda: " upgraded " in server.log, WAIT_TIMEOUT_S)
         exchange.finish()
         exchange.ring(1)
         exchange.finish()
     assert str(last) in maps(server)
     next(clone.glob(f"{LAST_COMPILED_MODULE.replace('.', '/')}.*.so")).unlink()
     server.signal(signal.SIGUSR2)
-    wait_for(lambda: " upgrade refused " in server.log, PATIENCE_S)
+    wait_for(lambda: " upgrade refused " in server.log, WAIT_TIMEOUT_S)
     assert "the compiled modules are missing" in server.log, "only the first start may be slow"
     assert server.stop() == 0
 
@@ -99,17 +99,17 @@ def test_uncompiled_server_refuses_to_start_by_default(make_server, clone):
     put(clone, compiled()[:-1])
     (clone / "loadtests").symlink_to(SOURCES / "loadtests")
     starter = ForkServerClient({"PYTHONPATH": str(clone), "PYTHONSAFEPATH": "1"})
-    words = ["-m", "workers", "run", "-c", str(server.file)]
+    words = ["-m", "workers", "run", "-c", str(server.config_path)]
     server.process = starter.start(words, server.log_path)
-    assert server.wait(PATIENCE_S) == 1
+    assert server.wait(WAIT_TIMEOUT_S) == 1
     assert "the compiled modules are missing" in server.log
     starter.close()
 
 
 @pytest.mark.parametrize("call", ["need_modules", "compile_modules || true"])
 def test_failed_compilation_removes_built_marker(tmp_path, call):
-    for folder in ("proxy", "workers", ".ci", ".venv/bin"):
-        (tmp_path / folder).mkdir(parents=True)
+    for directory in ("proxy", "workers", ".ci", ".venv/bin"):
+        (tmp_path / directory).mkdir(parents=True)
     shutil.copy(SOURCES / ".ci/prepare", tmp_path / ".ci")
     (tmp_path / "setup.py").touch()
     built = tmp_path / ".venv/.built"
@@ -153,8 +153,8 @@ def first_answer(server: Server) -> bytes:
 @pytest.mark.parametrize("mode", MODES)
 def test_first_request_uses_domain_and_address_tables(make_server, mode):
     server = make_server(SETTINGS + DATABASE.replace("MODE", mode), "sip", POLICY)
-    create_tables(f"sqlite:///{server.folder}/users.db")
-    with closing(sqlite3.connect(server.folder / "users.db")) as database, database:
+    create_tables(f"sqlite:///{server.directory}/users.db")
+    with closing(sqlite3.connect(server.directory / "users.db")) as database, database:
         database.execute("INSERT INTO domain (domain) VALUES ('example.net')")
         database.execute("INSERT INTO address (grp, ip, mask) VALUES (7, '127.0.0.0', 8)")
     server.launch()

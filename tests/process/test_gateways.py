@@ -64,8 +64,8 @@ def test_call_fails_over_and_gateway_state_is_kept(make_server, carriers):
         for name, each in (("silent", silent), ("busy", busy), ("good", good))
     )
     server = make_server(SETTINGS + GATEWAYS + members, "sip", POLICY).start()
-    found = call(server)
-    assert (found.first, found.target) == ("SIP/2.0 200 OK", f"sip:{good.address}")
+    packet = call(server)
+    assert (packet.start_line, packet.target) == ("SIP/2.0 200 OK", f"sip:{good.address}")
 
     def known() -> dict[str, dict[str, object]]:
         return {each["name"]: each for each in server.ctl("gateway_list")["Gateways"]}
@@ -103,7 +103,7 @@ probe = 0
 
 
 def change(server: Server, *statements: str) -> None:
-    with closing(sqlite3.connect(server.folder / "routes.db")) as database, database:
+    with closing(sqlite3.connect(server.directory / "routes.db")) as database, database:
         for statement in statements:
             database.execute(statement)
 
@@ -111,7 +111,7 @@ def change(server: Server, *statements: str) -> None:
 def test_opensips_tables_route_calls(make_server, carriers):
     cheap, dear = carriers(), carriers()
     server = make_server(SETTINGS + TABLES, "sip", ROUTED)
-    create_tables(f"sqlite:///{server.folder}/routes.db")
+    create_tables(f"sqlite:///{server.directory}/routes.db")
     gateway = "INSERT INTO dr_gateways (gwid, address) VALUES ('{}', '{}')"
     change(
         server,
@@ -149,7 +149,7 @@ def test_each_load_balancer_resource_has_own_capacity(make_server, carriers):
     server = make_server(
         SETTINGS + settings.replace("dr_gateways", "load_balancer"), "sip", CONFERENCES
     )
-    create_tables(f"sqlite:///{server.folder}/routes.db")
+    create_tables(f"sqlite:///{server.directory}/routes.db")
     row = "INSERT INTO load_balancer (group_id, dst_uri, resources) VALUES (1, 'sip:{}', '{}')"
     change(
         server,
@@ -181,7 +181,7 @@ def test_resource_capacity_holds_across_nodes(make_server, carriers):
     more = f"insecure = true\n{tables.replace('dr_gateways', 'load_balancer')}"
     nodes = [pair.node(1, pair.url(2), more), pair.node(2, pair.url(1), more)]
     for node in nodes:
-        create_tables(f"sqlite:///{node.folder}/routes.db")
+        create_tables(f"sqlite:///{node.directory}/routes.db")
         change(
             node,
             "INSERT INTO load_balancer (group_id, dst_uri, resources)"
@@ -208,7 +208,7 @@ table = "dispatcher"
 def test_gateways_added_before_start_get_the_first_call(make_server, carriers):
     trunk = carriers()
     server = make_server(SETTINGS + TABLES, "sip", ROUTED)
-    create_tables(f"sqlite:///{server.folder}/routes.db")
+    create_tables(f"sqlite:///{server.directory}/routes.db")
     rules = "INSERT INTO dr_rules (groupid, prefix, gwlist) VALUES ('0', '{}', 'a')"
     change(
         server,
@@ -219,8 +219,8 @@ def test_gateways_added_before_start_get_the_first_call(make_server, carriers):
     server.start()
     wait_for(lambda: " gateways loaded " in server.log)
     server.stop()
-    server.file.write_text(server.file.read_text() + MORE)
-    (server.folder / "policy.py").write_text(ROUTED.replace("request.routes()", '"trunks:1"'))
+    server.config_path.write_text(server.config_path.read_text() + MORE)
+    (server.directory / "policy.py").write_text(ROUTED.replace("request.routes()", '"trunks:1"'))
     server.start()
     assert call(server).target == f"sip:{trunk.address}"
 
@@ -228,7 +228,7 @@ def test_gateways_added_before_start_get_the_first_call(make_server, carriers):
 def test_gateways_added_by_reload_get_the_first_call(make_server, carriers):
     trunk = carriers()
     server = make_server(SETTINGS + TABLES, "sip", ROUTED)
-    create_tables(f"sqlite:///{server.folder}/routes.db")
+    create_tables(f"sqlite:///{server.directory}/routes.db")
     change(
         server,
         "INSERT INTO dr_gateways (gwid, address) VALUES ('a', '127.0.0.1')",
@@ -239,8 +239,8 @@ def test_gateways_added_by_reload_get_the_first_call(make_server, carriers):
     assert server.ctl("ul_flush") == "OK", "of a database that only has gateways"
     rules = "INSERT INTO dr_rules (groupid, prefix, gwlist) VALUES ('0', '{}', 'a')"
     change(server, *map(rules.format, range(5_000)))  # so that loading takes a while
-    server.file.write_text(server.file.read_text() + MORE)
-    (server.folder / "policy.py").write_text(ROUTED.replace("request.routes()", '"trunks:1"'))
+    server.config_path.write_text(server.config_path.read_text() + MORE)
+    (server.directory / "policy.py").write_text(ROUTED.replace("request.routes()", '"trunks:1"'))
     server.signal(signal.SIGHUP)
     wait_for(lambda: {row["Edition"] for row in server.ctl("ps")["Processes"]} == {2})
     assert call(server).target == f"sip:{trunk.address}"

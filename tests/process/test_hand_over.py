@@ -31,7 +31,7 @@ def exchange(make_server: Make) -> Iterator[Exchange]:
 
 
 def edit(server: Server, old: str, new: str) -> None:
-    server.file.write_text(server.file.read_text().replace(old, new))
+    server.config_path.write_text(server.config_path.read_text().replace(old, new))
 
 
 def more(server: Server) -> None:
@@ -74,7 +74,7 @@ def test_requests_during_handover_need_no_retransmission(
             rounds = 0
             while f"workers serving generation={number + 2} " not in server.log:
                 rounds += 1
-                sent = {f"g{number}-{rounds}-{each}" for each in range(50)}
+                sent = {f"g{number}-{rounds}-{index}" for index in range(50)}
                 for call_id in sent:
                     phone.send_options("any", call_id)
                 assert phone.are_answered(sent, WAIT_TIMEOUT_S), server.ctl("get_statistics", "all")
@@ -139,7 +139,7 @@ def test_sigterm_finishes_call_setup_and_rejects_new_calls(exchange):
     exchange.ring(1)
     new = alice.invite("bob")
     server.signal(signal.SIGTERM)
-    wait_for_worker_command(server, WorkerCommand.REFUSE)
+    wait_for_worker_command(server, WorkerCommand.REJECT_NEW)
     alice.send(new)
     alice.expect(503, "INVITE")
     exchange.finish()

@@ -45,13 +45,13 @@ def ports() -> dict[int, int]:
 def place(nodes: dict[int, Server], ports: dict[int, int]) -> None:
     """Fill in the nodes' ports in all configurations, once the nodes have been created."""
     for number, server in nodes.items():
-        text = server.file.read_text().replace("example.com", DOMAIN)
+        text = server.config_path.read_text().replace("example.com", DOMAIN)
         for other, each in nodes.items():
             text = text.replace(f"AT{other}", str(each.port))
         if number in ports:
             listen = f'tcp = ["127.0.0.1:{ports[number]}"]\nreceive_buffer'
             text = text.replace("receive_buffer", listen)
-        server.file.write_text(text)
+        server.config_path.write_text(text)
 
 
 @pytest.fixture
@@ -151,26 +151,26 @@ def test_app_rings_at_whichever_node_it_reconnects_to(make_server, ports, servic
         assert service.pushes.get(timeout=WAIT_TIMEOUT_S)["event"] == "call"
         with App("app", ("127.0.0.1", ports[wakes_at])) as app:
             app.wake_up()
-            asked = app.expect_invite()
-            app.respond(asked, 180, "Ringing")
+            packet = app.expect_invite()
+            app.respond(packet, 180, "Ringing")
             caller.expect(180)
-            app.respond(asked, 200, "OK")
+            app.respond(packet, 200, "OK")
             caller.acknowledge(invite)
             app.expect(method="ACK")
             app.expect_nothing()
         assert service.pushes.empty()
 
 
-def has_met_all(server: Server) -> bool:
+def is_synced_with_all_nodes(server: Server) -> bool:
     """Return True if the node is fully synced with all nodes of both sites."""
     clusters = server.ctl("cluster_status")["Clusters"]
-    said = [[*each["nodes"].values()] for each in clusters if each["cluster_id"] == 3]
+    said = [[*cluster["nodes"].values()] for cluster in clusters if cluster["cluster_id"] == 3]
     return said == [[UP_TO_DATE_TEXT] * 3]
 
 
 def views(nodes: dict[int, Server]) -> str:
     """Return each node's cluster status as text."""
-    return "".join(f"node {n}: {each.ctl('cluster_status')}\n" for n, each in nodes.items())
+    return "".join(f"node {n}: {server.ctl('cluster_status')}\n" for n, server in nodes.items())
 
 
 def test_calls_between_two_sites_with_a_pair_each(make_server):
@@ -181,16 +181,18 @@ def test_calls_between_two_sites_with_a_pair_each(make_server):
         others = ", ".join(pair.url(each) for each in partner if each != number)
         more = SITES.replace("PEERS", others) + DIALOGS
         nodes[number] = pair.node(number, pair.url(partner[number]), more)
-        text = nodes[number].file.read_text()
+        text = nodes[number].config_path.read_text()
         cluster = f"[cluster]\nid = {1 if number < 3 else 2}\n"
-        nodes[number].file.write_text(text.replace("[cluster]\n", cluster, 1))
+        nodes[number].config_path.write_text(text.replace("[cluster]\n", cluster, 1))
     place(nodes, {})
     for each in nodes.values():
         each.launch()
     for each in nodes.values():
         wait_for(lambda each=each: " running " in each.log)
     for each in nodes.values():
-        assert wait_until(partial(has_met_all, each), REPAIRED_S, 0.1), views(nodes) + each.log
+        assert wait_until(partial(is_synced_with_all_nodes, each), REPAIRED_S, 0.1), (
+            views(nodes) + each.log
+        )
     with (
         Phone("caller", ("127.0.0.1", nodes[1].port)) as caller,
         Phone("natted", ("127.0.0.1", nodes[3].port)) as natted,

@@ -450,10 +450,10 @@ class MetricsClient:
 
 @pytest.fixture
 def scraped(make_server: Make) -> MetricsClient:
-    found = MetricsClient(lambda text: make_server(SETTINGS + text))
-    found.server.start()
-    wait_for(lambda: "metrics endpoint listening" in found.server.log)
-    return found
+    metrics_client = MetricsClient(lambda text: make_server(SETTINGS + text))
+    metrics_client.server.start()
+    wait_for(lambda: "metrics endpoint listening" in metrics_client.server.log)
+    return metrics_client
 
 
 def test_metrics_match_control_statistics(scraped):

@@ -28,11 +28,11 @@ async def register(request):
 
 
 def database_url(server: Server) -> str:
-    return f"sqlite:///{server.folder}/users.db"
+    return f"sqlite:///{server.directory}/users.db"
 
 
 def run_sql(server: Server, statement: str) -> list[tuple[object, ...]]:
-    with closing(sqlite3.connect(server.folder / "users.db", timeout=20)) as database, database:
+    with closing(sqlite3.connect(server.directory / "users.db", timeout=20)) as database, database:
         return database.execute(statement).fetchall()
 
 
@@ -60,7 +60,7 @@ def test_only_the_node_that_is_worse_off_gives_way(pair):
 def test_unwritable_cdr_file_is_reported_before_the_first_call(make_server):
     dialogs = '[dialog]\nenabled = true\ncdr_file = "spool/cdr.jsonl"\n'
     server = make_server(SETTINGS + USERS + dialogs, "sip", OWN_PASSWORDS)
-    spool = server.folder / "spool"
+    spool = server.directory / "spool"
     spool.mkdir()
     server.start()
     spool.rmdir()

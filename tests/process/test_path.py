@@ -36,14 +36,14 @@ def test_calls_reach_phones_via_their_path(make_server, dialogs):
     registrar, edge = make_server(SETTINGS, "sip"), make_server(SETTINGS, "sip", EDGE)
     tcp = free_port()
     for server in (registrar, edge):
-        text = server.file.read_text()
-        server.file.write_text(text.replace("[node]", f'[node]\ndomains = ["{DOMAIN}"]'))
-    text = registrar.file.read_text()
+        text = server.config_path.read_text()
+        server.config_path.write_text(text.replace("[node]", f'[node]\ndomains = ["{DOMAIN}"]'))
+    text = registrar.config_path.read_text()
     # the edge identifies it by its address
-    registrar.file.write_text(text.replace("127.0.0.1", REGISTRAR))
+    registrar.config_path.write_text(text.replace("127.0.0.1", REGISTRAR))
     listen = f'tcp = ["127.0.0.1:{tcp}"]\nreceive_buffer'
-    text = edge.file.read_text().replace("receive_buffer", listen)
-    edge.file.write_text(
+    text = edge.config_path.read_text().replace("receive_buffer", listen)
+    edge.config_path.write_text(
         f"{text}\n{dialogs}[gateways.registrar]\nkeep_uri = true\n"
         f'[gateways.registrar.members]\npbx = {{ uri = "sip:{REGISTRAR}:{registrar.port}" }}\n'
     )

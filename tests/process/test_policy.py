@@ -64,7 +64,7 @@ def test_looping_policy_hangs_only_one_worker(make_server: Make) -> None:
 
 def test_policy_with_unawaited_authorize_does_not_start(make_server: Make) -> None:
     server = make_server(SETTINGS.replace("[log]", '[routing]\nscript = "policy.py"\n[log]'), "sip")
-    script = server.folder / "policy.py"
+    script = server.directory / "policy.py"
     script.write_text(
         "async def on_request(request):\n    if request.authorize():\n        request.save()\n"
     )

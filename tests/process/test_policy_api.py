@@ -67,7 +67,7 @@ def test_calls_events_start_handlers_and_reload(make_server, tmp_path):
         call = establish_call(alice, bob)
         wait_for(lambda: value(server, "seen", f"call_started {alice.aor}"))
 
-        (server.file.parent / "policy.py").write_text(POLICY.replace("VERSION", "new"))
+        (server.config_path.parent / "policy.py").write_text(POLICY.replace("VERSION", "new"))
         os.kill(server.process.pid, signal.SIGHUP)
         wait_for(lambda: value(server, "seen", "start new") == workers)
         alice.send(alice.request("MESSAGE", bob.aor))
@@ -77,5 +77,5 @@ def test_calls_events_start_handlers_and_reload(make_server, tmp_path):
         hang_up(alice, alice, bob, call)
         wait_for(lambda: value(server, "seen", f"call_ended {alice.aor}"))
     events = ("registered bob@example.com", f"call_started {alice.aor}", f"call_ended {alice.aor}")
-    assert [value(server, "seen", each) for each in events] == [1, 1, 1]
+    assert [value(server, "seen", event) for event in events] == [1, 1, 1]
     assert server.stop() == 0

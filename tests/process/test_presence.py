@@ -25,16 +25,16 @@ def next_state(watcher: Phone) -> str:
 
 def test_presence_closes_with_the_connection_and_reopens_with_the_next(make_server):
     server, tcp = make_server(SETTINGS, "sip"), free_port()
-    text = server.file.read_text().replace("[node]", f'[node]\ndomains = ["{DOMAIN}"]')
+    text = server.config_path.read_text().replace("[node]", f'[node]\ndomains = ["{DOMAIN}"]')
     text = text.replace("receive_buffer", f'tcp = ["127.0.0.1:{tcp}"]\nreceive_buffer')
-    server.file.write_text(f"{text}\n[dialog]\nenabled = true\n")
+    server.config_path.write_text(f"{text}\n[dialog]\nenabled = true\n")
     server.start()
     contact, uri = "<sip:mobile@10.0.0.7;transport=tcp>", f"sip:mobile@{DOMAIN}"
     with Phone("desk", ("127.0.0.1", server.port)) as desk:
         with StreamPhone("mobile", ("127.0.0.1", tcp)) as mobile:
             mobile.register(contact=contact)
             headers = f"Event: presence\r\nContact: {desk.contact}\r\n"
-            desk.send(desk.request("SUBSCRIBE", uri, to=f"<{uri}>", headers=headers))
+            desk.send(desk.request("SUBSCRIBE", uri, to_uri=f"<{uri}>", headers=headers))
             assert next_state(desk) == "open"
         assert next_state(desk) == "closed"
         with StreamPhone("mobile", ("127.0.0.1", tcp)) as mobile:

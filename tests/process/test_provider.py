@@ -38,10 +38,10 @@ def peer() -> Iterator[Callable[..., Party]]:
     """A factory of carriers and callees that respond automatically."""
     with ExitStack() as stack:
 
-        def make(address: str, port: int = 0, login: Credentials | None = None) -> Party:
+        def make(address: str, port: int = 0, credentials: Credentials | None = None) -> Party:
             switch = SharedUdpTransport(host=address, port=port)
             stack.callback(switch.close)
-            return Party("", switch, login=login)
+            return Party("", switch, credentials=credentials)
 
         yield make
 
@@ -49,7 +49,8 @@ def peer() -> Iterator[Callable[..., Party]]:
 def numbers(peer: Party) -> list[str]:
     """Return the numbers that a party has received INVITEs for."""
     return [
-        asked.uri.partition(":")[2].partition("@")[0] for asked in peer.received_requests("INVITE")
+        request.uri.partition(":")[2].partition("@")[0]
+        for request in peer.received_requests("INVITE")
     ]
 
 
@@ -65,9 +66,9 @@ def machines(tmp_path: Path) -> Iterator[list[Machine]]:
     port = free_port(4)
     made = [Machine(tmp_path / host, host, port) for host in ("127.0.1.10", "127.0.1.11")]
     yield made
-    for each in made:
-        if (each.folder / "log").exists():
-            each.run("sipherd stop")
+    for machine in made:
+        if (machine.directory / "log").exists():
+            machine.run("sipherd stop")
 
 
 def test_following_provider_guide_yields_working_calls(
@@ -102,7 +103,7 @@ def test_following_provider_guide_yields_working_calls(
     assert call(first, user) == 200
     assert numbers(voicemail) == [user]
     assert call(first, "+4940123456") == 404, "not from carrier to carrier"
-    context = ssl.create_default_context(cafile=first.folder / "etc/sipherd/tls.crt")
+    context = ssl.create_default_context(cafile=first.directory / "etc/sipherd/tls.crt")
     with socket.create_connection((first.address, port + 1)) as plain:
         context.wrap_socket(plain, server_hostname="sip.example.com").close()
 
@@ -111,7 +112,7 @@ def test_following_provider_guide_yields_working_calls(
     keys = [first.run(make_key), second.run(make_key.replace("--node 1", "--node 2"))]
     (block,) = re.findall(r"^```toml\n(\[cluster\].*?)^```", PAGE, re.MULTILINE | re.DOTALL)
     places = {"2 =": "1 =", "2.10:": "2.11:", "2.11:": "2.10:"}
-    swapped = re.sub(r"2 =|2\.1[01]:", lambda found: places[found[0]], block)
+    swapped = re.sub(r"2 =|2\.1[01]:", lambda match: places[match[0]], block)
     for machine, text, said in (
         (first, block, keys[1]),
         (second, swapped, keys[0]),

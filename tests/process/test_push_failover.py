@@ -21,10 +21,10 @@ def test_call_waiting_for_push_survives_failover(make_server: Make) -> None:
         more = f'insecure = true\n[push]\nurl = "{service.url}"\n'
         nodes = {number: pair.node(number, pair.url(3 - number), more) for number in ports}
         for number, node in nodes.items():
-            text = node.file.read_text().replace("example.com", DOMAIN)
+            text = node.config_path.read_text().replace("example.com", DOMAIN)
             text = text.replace("[location]", '[location]\nsharing_tag = "vip"')
             listen = f'[listen]\ntcp = ["127.0.0.1:{ports[number]}"]'
-            node.file.write_text(text.replace("[listen]", listen))
+            node.config_path.write_text(text.replace("[listen]", listen))
         one, two = start_both(nodes[1], nodes[2])
         one.ctl("clusterer_shtag_set_active", "vip/1")
         with (
@@ -43,10 +43,10 @@ def test_call_waiting_for_push_survives_failover(make_server: Make) -> None:
             two.ctl("clusterer_shtag_set_active", "vip/1")
             app.server = ("127.0.0.1", ports[2])
             app.wake_up()
-            asked = app.expect_invite()
-            app.respond(asked, 180, "Ringing")
+            packet = app.expect_invite()
+            app.respond(packet, 180, "Ringing")
             caller.expect(180)
-            app.respond(asked, 200, "OK")
+            app.respond(packet, 200, "OK")
             answer = caller.expect(200, "INVITE")
             caller.send(
                 caller.build_in_dialog_request("ACK", invite, answer, cseq=caller.cseq),

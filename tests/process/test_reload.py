@@ -57,7 +57,7 @@ def steady(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
 
 
 def write(server: Server, status: int, text: str = TESTED) -> None:
-    (server.folder / "policy.py").write_text(text.replace("STATUS", str(status)))
+    (server.directory / "policy.py").write_text(text.replace("STATUS", str(status)))
 
 
 def revisions(server: Server) -> set[int]:
@@ -95,7 +95,9 @@ def test_new_policy_and_settings_apply_to_all_processes(make_server):
     with OptionsPhone(server) as phone:
         assert status_of(phone, "a") == 210
         write(server, 220)
-        server.file.write_text(server.file.read_text() + "[registrar]\nmax_expires = 3600\n")
+        server.config_path.write_text(
+            server.config_path.read_text() + "[registrar]\nmax_expires = 3600\n"
+        )
         reload(server)
         wait_for(lambda: revisions(server) == {2})
         assert {status_of(phone, f"b{number}") for number in range(20)} == {220}
@@ -103,18 +105,18 @@ def test_new_policy_and_settings_apply_to_all_processes(make_server):
 
 
 def command(server: Server) -> tuple[int, str, str]:
-    words = [sys.executable, "-m", "workers", "reload", "-c", str(server.file)]
+    words = [sys.executable, "-m", "workers", "reload", "-c", str(server.config_path)]
     ran = subprocess.run(words, cwd=SOURCES, capture_output=True, text=True, timeout=WAIT_TIMEOUT_S)
     return ran.returncode, ran.stdout, ran.stderr
 
 
 def test_reload_command_reports_the_outcome(make_server):
     server = policy_server(make_server)
-    good = server.file.read_text()
-    server.file.write_text(good + "[registrar]\nmax_expires = 3600\n")
+    good = server.config_path.read_text()
+    server.config_path.write_text(good + "[registrar]\nmax_expires = 3600\n")
     assert command(server) == (0, "reloaded: edition 2, changed: registrar.max_expires\n", "")
     assert command(server) == (0, "reloaded: edition 3, changed: nothing\n", "")
-    server.file.write_text(good + "[registrar]\nmax_expires = 0\nmin = 1\n")
+    server.config_path.write_text(good + "[registrar]\nmax_expires = 0\nmin = 1\n")
     status, said, reasons = command(server)
     assert (status, said) == (1, "")
     first, second, last = reasons.splitlines()
@@ -135,15 +137,15 @@ def test_reload_command_reports_the_outcome(make_server):
     ],
 )
 def test_invalid_settings_are_rejected_with_reason(steady, what, said):
-    (before,), good = revisions(steady), steady.file.read_text()
-    steady.file.write_text(good.replace('[node]\nruntime_dir = "var"\n', what) + "")
+    (before,), good = revisions(steady), steady.config_path.read_text()
+    steady.config_path.write_text(good.replace('[node]\nruntime_dir = "var"\n', what) + "")
     if "[node]" in what:
-        steady.file.write_text(good.replace("[node]\n", what))
+        steady.config_path.write_text(good.replace("[node]\n", what))
     elif "[registrar]" in what:
-        steady.file.write_text(good + what)
+        steady.config_path.write_text(good + what)
     assert said in reload(steady)
     assert revisions(steady) == {before}
-    steady.file.write_text(good)
+    steady.config_path.write_text(good)
     reload(steady)
     wait_for(lambda: revisions(steady) == {before + 1})
 
@@ -199,7 +201,7 @@ def test_reloads_under_load_lose_nothing(make_server):
             rounds = 0
             while outcomes(server) == before:
                 rounds += 1
-                sent = {f"l{number}-{rounds}-{each}" for each in range(50)}
+                sent = {f"l{number}-{rounds}-{index}" for index in range(50)}
                 for call_id in sent:
                     phone.send_options("any", call_id)
                 assert phone.are_answered(sent, WAIT_TIMEOUT_S), "a message was lost"
@@ -224,9 +226,9 @@ def test_signals_during_reload_are_coalesced(make_server):
 
 def test_sigusr1_reopens_the_log(make_server):
     server = make_server(SETTINGS + 'file = "log"\n', "sip")
-    log = server.folder / "log"
+    log = server.directory / "log"
     server.launch()
     wait_for(lambda: log.exists() and " running " in log.read_text())
-    log.rename(server.folder / "log.1")
+    log.rename(server.directory / "log.1")
     server.signal(signal.SIGUSR1)
     wait_for(lambda: log.exists() and "log reopened" in log.read_text())

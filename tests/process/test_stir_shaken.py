@@ -60,15 +60,17 @@ class Node:
         self.our_url = repository.publish("/ours.pem", OURS.chain_pem)
         self.their_url = repository.publish("/theirs.pem", THEIRS.chain_pem)
         self.server = make_server(SETTINGS + STIR.format(url=self.our_url), "sip", POLICY)
-        self.folder: Path = self.server.folder
-        (self.folder / "shaken.key").write_bytes(OURS.key_pem)
-        (self.folder / "sti-ca.pem").write_bytes(ROOT.chain_pem)
-        (self.folder / "sti-pa.crl").write_bytes(revocation_list(ROOT))
+        self.directory: Path = self.server.directory
+        (self.directory / "shaken.key").write_bytes(OURS.key_pem)
+        (self.directory / "sti-ca.pem").write_bytes(ROOT.chain_pem)
+        (self.directory / "sti-pa.crl").write_bytes(revocation_list(ROOT))
         self.server.start()
         self.phone = Phone(f"+{CALLER}", ("127.0.0.1", self.server.port))
 
     def their_identity(self, url: str = "") -> str:
-        return THEIRS.identity(url or self.their_url, shaken_claims(CALLER, CALLEE, time.time()))
+        return THEIRS.sign_identity_header(
+            url or self.their_url, shaken_claims(CALLER, CALLEE, time.time())
+        )
 
     def send_call(self, identity: str = "") -> str:
         header = f"Identity: {identity}\r\n" if identity else ""
@@ -119,7 +121,7 @@ def test_workers_share_one_download_and_the_cdr_has_the_results(node):
     assert node.verify(node.their_identity()) == "200 567J"
     assert [path for _, path in node.repository.requests] == ["/theirs.pem"]
 
-    cdr_file = node.folder / "cdr.jsonl"
+    cdr_file = node.directory / "cdr.jsonl"
     wait_for(lambda: cdr_file.exists() and cdr_file.read_text().count("\n") == 14)
     cdrs = map(json.loads, cdr_file.read_text().splitlines())
     assert {(cdr["attest"], cdr["origid"], cdr["verstat"]) for cdr in cdrs} == {
@@ -137,13 +139,13 @@ def test_workers_share_one_download_and_the_cdr_has_the_results(node):
 
 def test_reload_applies_a_new_key_and_revocation_list(node):
     assert {node.verify(node.their_identity()) for _ in range(9)} == {"200 567J"}
-    (node.folder / "shaken.key").write_text("damaged")
+    (node.directory / "shaken.key").write_text("damaged")
     node.server.signal(signal.SIGHUP)
     wait_for(lambda: "contains no valid private key" in node.server.log)
     assert claims_of(node.sign(), OURS)["attest"] == "A"
 
-    (node.folder / "shaken.key").write_bytes(THEIRS.key_pem)
-    (node.folder / "sti-pa.crl").write_bytes(revocation_list(INTERMEDIATE, THEIRS))
+    (node.directory / "shaken.key").write_bytes(THEIRS.key_pem)
+    (node.directory / "sti-pa.crl").write_bytes(revocation_list(INTERMEDIATE, THEIRS))
     node.server.signal(signal.SIGHUP)
     wait_for(lambda: "changed=stir.key,stir.revoked" in node.server.log)
     wait_for(lambda: {row["Edition"] for row in node.server.ctl("ps")["Processes"]} == {2})
@@ -156,16 +158,18 @@ def test_reload_applies_a_new_key_and_revocation_list(node):
 def test_secsipidx_and_sipherd_accept_each_other(node):
     def secsipidx(*arguments: object) -> subprocess.CompletedProcess[str]:
         command = ["secsipidx", *map(str, arguments)]
-        return subprocess.run(command, cwd=node.folder, capture_output=True, text=True, timeout=60)
+        return subprocess.run(
+            command, cwd=node.directory, capture_output=True, text=True, timeout=60
+        )
 
     check = ("-check", "-expire", 60, "-cert-verify", 5, "-ca-file", "sti-ca.pem", "-p", "ours.pem")
     ours = node.sign()
     for party, result in ((OURS, "ok"), (THEIRS, "not-ok")):
-        (node.folder / "ours.pem").write_bytes(party.chain_pem)
+        (node.directory / "ours.pem").write_bytes(party.chain_pem)
         checked = secsipidx(*check, "-identity", ours)
         assert checked.stdout.split()[-1] == result, checked
 
-    (node.folder / "theirs.key").write_bytes(THEIRS.key_pem)
+    (node.directory / "theirs.key").write_bytes(THEIRS.key_pem)
     sign = ("-sign-full", "-k", "theirs.key", "-x5u", node.their_url, "-a", "B", "-d", CALLEE, "-o")
     assert node.verify(secsipidx(*sign, CALLER).stdout.strip()) == "200 567J"
     assert node.verify(secsipidx(*sign, CALLEE).stdout.strip()).startswith("438 orig")

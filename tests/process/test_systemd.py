@@ -23,8 +23,8 @@ UNIT = SOURCES / "conf" / "sipherd.service"
 class Manager:
     """The receiving end of sd_notify."""
 
-    def __init__(self, folder: Path) -> None:
-        self.path = str(folder / "notify")
+    def __init__(self, directory: Path) -> None:
+        self.path = str(directory / "notify")
         self.socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self.socket.bind(self.path)
         self.socket.setblocking(False)
@@ -126,7 +126,14 @@ def restart(server: Server, manager: Manager) -> None:
     )
     with server.log_path.open("ab") as log:
         server.process = subprocess.Popen(
-            [sys.executable, "-c", code, str(HERE / "echo_server.py"), str(server.file), "echo"],
+            [
+                sys.executable,
+                "-c",
+                code,
+                str(HERE / "echo_server.py"),
+                str(server.config_path),
+                "echo",
+            ],
             stderr=log,
             pass_fds=fds,
             env={**os.environ, "PYTHONPATH": str(SOURCES)},

@@ -68,7 +68,7 @@ class CallParties:
                     data, source = phone.sock.recvfrom(65_536)
                     if not (packet := Packet(data)).status:
                         self.received.append((packet.method, source[1]))
-                        phone.respond(packet, 200, "OK", to=source)
+                        phone.respond(packet, 200, "OK", destination=source)
 
     def respond_until(self, check: Callable[[], bool]) -> None:
         """Respond to all incoming requests until `check()` is true."""
@@ -83,9 +83,9 @@ class CallParties:
 
 @pytest.fixture
 def ends() -> Iterator[CallParties]:
-    made = CallParties()
-    with made.caller, made.callee:
-        yield made
+    call_parties = CallParties()
+    with call_parties.caller, call_parties.callee:
+        yield call_parties
 
 
 @pytest.fixture
@@ -107,11 +107,11 @@ def activate(server: Server, other: Server) -> None:
     wait_for(lambda: is_tag_active(server) and not is_tag_active(other))
 
 
-def records(folder: Path) -> dict[int, list[str]]:
+def records(directory: Path) -> dict[int, list[str]]:
     """Return the dialog IDs in each node's CDR file."""
     found = {}
     for node in (1, 2):
-        file = folder / f"{node}.cdr"
+        file = directory / f"{node}.cdr"
         written = file.read_text().splitlines() if file.exists() else []
         found[node] = [json.loads(line)["did"] for line in written]
     return found
@@ -212,7 +212,7 @@ def test_ring_timeout_is_enforced_by_node_that_takes_over(make_server, ends, tmp
     other.ctl("clusterer_shtag_set_active", tag="vip/1")
     here = ("127.0.0.1", other.port)
     assert ends.callee.receive_raw(WAIT_TIMEOUT_S)
-    ends.callee.respond(asked, 180, "Ringing", to=here)
+    ends.callee.respond(asked, 180, "Ringing", destination=here)
     ends.callee.expect(method="CANCEL")
-    ends.callee.respond(asked, 487, "Request Terminated", to=here)
+    ends.callee.respond(asked, 487, "Request Terminated", destination=here)
     ends.caller.expect(480, skip=(100, 180))

@@ -60,7 +60,7 @@ class Provider:
 
     def billed(self) -> dict[str, str]:
         """Return who pays for the ended calls that the carrier has answered, by number."""
-        file = self.machine.folder / "calls.jsonl"
+        file = self.machine.directory / "calls.jsonl"
         cdrs = map(json.loads, file.read_text().splitlines() if file.exists() else [])
         return {cdr["number"]: cdr["billed_to"] for cdr in cdrs if SOUTH in cdr["destination"]}
 
@@ -70,7 +70,7 @@ def provider(tmp_path: Any) -> Iterator[Provider]:
     machine = Machine(tmp_path / "server", "127.0.1.10", free_port(4))
     made = Provider(machine)
     machine.follow("Install", "Configure")
-    cdrs = f'[dialog]\ncdr_file = "{machine.folder}/calls.jsonl"\ndelete_delay = 0\n'
+    cdrs = f'[dialog]\ncdr_file = "{machine.directory}/calls.jsonl"\ndelete_delay = 0\n'
     for name, old, new in (
         ("sipherd.toml", "[dialog]\n", cdrs),
         ("sipherd.toml", "calls = 30", "enabled = false"),  # nobody plays the carrier "north"
@@ -96,7 +96,7 @@ def test_contact_at_the_carrier_is_not_called(provider: Provider) -> None:
     assert provider.carrier.dial(DAVE).status == 200
     assert (provider.voicemail.numbers(), provider.carrier.numbers()) == ([DAVE], [])
     wait_for(lambda: "registered contact" in provider.ctl(f"history {DAVE}"))
-    assert "forbidden target" in (provider.machine.folder / "log").read_text()
+    assert "forbidden target" in (provider.machine.directory / "log").read_text()
 
 
 def test_refer_from_an_outside_party_does_not_reach_the_phone(provider: Provider) -> None:
@@ -113,7 +113,7 @@ def test_identity_comes_from_the_dialog(provider: Provider) -> None:
     alice, bob, carrier = provider.alice, provider.bob, provider.carrier
     calls = [alice.dial(MOBILE), alice.dial(MOBILE, to=bob.aor)]
     assert calls[1].refer(TO_PREMIUM) == 202
-    provider.until(lambda: any(b" 486 " in each.body for each in alice.seen))
+    provider.until(lambda: any(b" 486 " in message.body for message in alice.seen))
     assert (carrier.requests("REFER"), carrier.numbers()) == ([], [MOBILE] * 2)
     assert [call.send("BYE") for call in calls] == [200, 200]
 

@@ -24,8 +24,8 @@ SERVED = SETTINGS.replace("[node]", f'[node]\ndomains = ["{DOMAIN}"]')
 class Traced:
     """A server on UDP and TLS with phones, and a name for each port in ladder diagrams."""
 
-    def __init__(self, make: Make, folder: Path, more: str = "") -> None:
-        path, key = certificate(folder, DOMAIN)
+    def __init__(self, make: Make, directory: Path, more: str = "") -> None:
+        path, key = certificate(directory, DOMAIN)
         self.tls = free_port()
         self.server = make(
             f'{SERVED}{more}[tls]\ncertificate = "{path}"\nkey = "{key}"\n'.replace(
@@ -87,8 +87,8 @@ def test_homer_gets_all_messages_without_credentials(make_server: Make, tmp_path
         "server -> carol: OPTIONS",
         "carol -> server: 200 OK",
     ]
-    assert not any(b"secret" in each.message for each in copies)
-    assert {each.protocol for each in copies if each.way.startswith(f"127.0.0.1:{traced.tls}")} == {
+    assert not any(b"secret" in copy.message for copy in copies)
+    assert {copy.protocol for copy in copies if copy.way.startswith(f"127.0.0.1:{traced.tls}")} == {
         6
     }
 
@@ -117,7 +117,7 @@ def test_filtered_trace_ends_when_collector_disconnects(make_server: Make, tmp_p
 def test_unreachable_collector_does_not_block_server(make_server: Make, tmp_path: Path) -> None:
     traced = Traced(make_server, tmp_path)
     ctl = traced.server.ctl
-    with traced.server.file.open("a") as file:
+    with traced.server.config_path.open("a") as file:
         file.write(f'[trace]\nhep = "udp:127.0.0.1:{free_port()}"\n')
     traced.server.signal(signal.SIGHUP)
     wait_for(lambda: " reloaded " in traced.server.log)
@@ -139,8 +139,8 @@ def test_opensips_cli_prints_a_call(make_server: Make, tmp_path: Path) -> None:
     port = free_port()
     traced = Traced(make_server, tmp_path, f'[control]\nhttp = "127.0.0.1:{port}"\n')
     asked = ["-o", "communication_type=http", "-o", f"url=http://127.0.0.1:{port}/mi"]
-    said = tmp_path / "said"
-    with said.open("wb") as output:
+    path = tmp_path / "said"
+    with path.open("wb") as output:
         tool = subprocess.Popen(
             ["opensips-cli", *asked, "-x", "trace", "callee=bob"],
             stdout=output,
@@ -151,11 +151,11 @@ def test_opensips_cli_prints_a_call(make_server: Make, tmp_path: Path) -> None:
         wait_for(lambda: traced.server.ctl("trace")["trace destinations"])
         with traced.phone("alice", "TLS") as alice, traced.phone("bob") as bob:
             make_two_calls(alice, bob)
-            wait_for(lambda: said.read_text().count("SIP/2.0 200 OK") == 9)
+            wait_for(lambda: path.read_text().count("SIP/2.0 200 OK") == 9)
     finally:
         tool.kill()
         tool.wait()
-    lines = [line.partition(" sip:")[0] for line in said.read_text().splitlines()]
+    lines = [line.partition(" sip:")[0] for line in path.read_text().splitlines()]
     assert [line for line in lines if line in {"INVITE", "ACK", "BYE"}].count("BYE") == 4
     wait_for(lambda: traced.server.ctl("trace")["trace destinations"] == [])
 
@@ -164,8 +164,8 @@ def test_opensips_cli_prints_a_call(make_server: Make, tmp_path: Path) -> None:
 def test_sngrep_counts_calls(make_server: Make, tmp_path: Path) -> None:
     port = free_port()
     hep = f'[trace]\nhep = "udp:127.0.0.1:{port}"\n'
-    said = tmp_path / "said"
-    with said.open("wb") as output:
+    path = tmp_path / "said"
+    with path.open("wb") as output:
         tool = subprocess.Popen(
             ["sngrep", "-F", "-N", "-c", "-L", f"udp:127.0.0.1:{port}"],
             stdin=subprocess.DEVNULL,
@@ -173,12 +173,12 @@ def test_sngrep_counts_calls(make_server: Make, tmp_path: Path) -> None:
             stderr=output,
         )
     try:
-        wait_for(lambda: b"Dialog count: 0" in said.read_bytes())
+        wait_for(lambda: b"Dialog count: 0" in path.read_bytes())
         traced = Traced(make_server, tmp_path, hep)
         wait_for(lambda: traced.server.ctl("trace")["global"] == "on")
         with traced.phone("alice") as alice, traced.phone("bob", "TLS") as bob:
             make_two_calls(alice, bob)
-        wait_for(lambda: b"Dialog count: 2" in said.read_bytes())
+        wait_for(lambda: b"Dialog count: 2" in path.read_bytes())
     finally:
         tool.kill()
         tool.wait()

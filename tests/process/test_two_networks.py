@@ -67,13 +67,15 @@ def network(tmp_path: Path) -> Iterator[TwoNetworks]:
     (tmp_path / "s.toml").write_text(SETTINGS + NO_LOAD_SHEDDING)
     command = [sys.executable, "-m", "workers", "run", "-c", str(tmp_path / "s.toml")]
     try:
-        with TwoNetworks() as made, (tmp_path / "log").open("wb") as log:
+        with TwoNetworks() as two_networks, (tmp_path / "log").open("wb") as log:
             server = subprocess.Popen(
-                made.command_in_namespace(PHONES_NAMESPACE, command), cwd=SOURCES, stderr=log
+                two_networks.command_in_namespace(PHONES_NAMESPACE, command),
+                cwd=SOURCES,
+                stderr=log,
             )
             try:
                 wait_for(lambda: " running " in (tmp_path / "log").read_text())
-                yield made
+                yield two_networks
             finally:
                 server.terminate()
                 server.wait(20)
@@ -83,9 +85,9 @@ def network(tmp_path: Path) -> Iterator[TwoNetworks]:
 
 def test_gateway_is_pinged_from_address_in_its_network(network):
     with phone(network, 2, "north", 5060) as north:
-        asked = north.expect(method="OPTIONS")
-    assert asked.get("Via").startswith("SIP/2.0/UDP 10.78.2.1:5060;")
-    assert asked.get("Contact") == "<sip:10.78.2.1:5060>"
+        packet = north.expect(method="OPTIONS")
+    assert packet.get("Via").startswith("SIP/2.0/UDP 10.78.2.1:5060;")
+    assert packet.get("Contact") == "<sip:10.78.2.1:5060>"
 
 
 def test_call_between_networks_uses_matching_via(network):
@@ -93,7 +95,7 @@ def test_call_between_networks_uses_matching_via(network):
         bob.register()
         make_two_calls(alice, bob)
     for node, each in enumerate((alice, bob), 1):
-        asked = [packet for packet in map(Packet, each.seen) if not packet.status]
-        assert {packet.get("Via").partition(";")[0] for packet in asked} == {
+        packets = [packet for packet in map(Packet, each.seen_datagrams) if not packet.status]
+        assert {packet.get("Via").partition(";")[0] for packet in packets} == {
             f"SIP/2.0/UDP 10.78.{node}.1:5060"
         }

@@ -29,7 +29,7 @@ from workers.storage.setup import create_tables
 from workers.storage.subscribers import add_user
 
 Make = Callable[..., Server]
-PATIENCE_S = 120.0  # allows loading the program four times on a busy machine
+WAIT_TIMEOUT_S = 120.0  # allows loading the program four times on a busy machine
 
 # The real worker requires the compiled modules.
 pytestmark = pytest.mark.compiled
@@ -37,9 +37,9 @@ pytestmark = pytest.mark.compiled
 
 @pytest.fixture
 def programs(tmp_path: Path) -> InstalledVersions:
-    folder = tmp_path / "programs"
-    folder.mkdir()
-    return InstalledVersions(folder)
+    directory = tmp_path / "programs"
+    directory.mkdir()
+    return InstalledVersions(directory)
 
 
 @pytest.fixture
@@ -66,7 +66,7 @@ def upgrade(server: Server, outcome: str) -> None:
     """Send SIGUSR2 and wait for a new log line containing `outcome`."""
     before = server.log.count(outcome)
     server.signal(signal.SIGUSR2)
-    wait_for(lambda: server.log.count(outcome) > before, PATIENCE_S)
+    wait_for(lambda: server.log.count(outcome) > before, WAIT_TIMEOUT_S)
 
 
 def answers(server: Server, name: str) -> bool:
@@ -74,7 +74,7 @@ def answers(server: Server, name: str) -> bool:
         sent = {f"{name}-{number}" for number in range(20)}
         for call_id in sent:
             phone.send_options("any", call_id)
-        return phone.are_answered(sent, PATIENCE_S)
+        return phone.are_answered(sent, WAIT_TIMEOUT_S)
 
 
 def test_upgrade_succeeds_while_commands_keep_working(running, programs):
@@ -93,7 +93,7 @@ def test_upgrade_succeeds_while_commands_keep_working(running, programs):
             return asked
 
         assert min(operators.map(ask_on, range(4))) > 1
-    wait_for(lambda: versions(running) == {"2"}, PATIENCE_S)
+    wait_for(lambda: versions(running) == {"2"}, WAIT_TIMEOUT_S)
     after = running.children()
     assert len(after) == len(before)
     assert not set(after.values()) & set(before.values())
@@ -102,10 +102,10 @@ def test_upgrade_succeeds_while_commands_keep_working(running, programs):
     programs.install("3")
     running.signal(signal.SIGUSR2)
     done = " upgraded version=3 before=2"
-    wait_for(lambda: validation_pid(running) or done in running.log, PATIENCE_S)
+    wait_for(lambda: validation_pid(running) or done in running.log, WAIT_TIMEOUT_S)
     running.signal(signal.SIGHUP)  # the new version performs the reload requested from the old one
-    wait_for(lambda: done in running.log and " reloaded " in running.log, PATIENCE_S)
-    wait_for(lambda: versions(running) == {"3"}, PATIENCE_S)
+    wait_for(lambda: done in running.log and " reloaded " in running.log, WAIT_TIMEOUT_S)
+    wait_for(lambda: versions(running) == {"3"}, WAIT_TIMEOUT_S)
     assert running.ctl("get_statistics", "upgrades") == {"sipherd:upgrades": 2}
 
 
@@ -117,9 +117,9 @@ def test_reload_does_not_wait_for_old_streams_process(make_server, programs):
     server.start()
     programs.install("2")
     upgrade(server, " upgraded version=2 before=1")
-    server.file.write_text(server.file.read_text().replace('"debug"', '"info"'))
+    server.config_path.write_text(server.config_path.read_text().replace('"debug"', '"info"'))
     server.signal(signal.SIGHUP)
-    wait_for(lambda: " older process keeps its settings what=streams" in server.log, PATIENCE_S)
+    wait_for(lambda: " older process keeps its settings what=streams" in server.log, WAIT_TIMEOUT_S)
     assert " reloaded edition=3 changed=log.level" in server.log
     editions = {each["Type"]: each["Edition"] for each in server.ctl("ps")["Processes"]}
     assert (editions["supervisor"], editions["streams"]) == (3, 1)
@@ -178,16 +178,16 @@ def test_upgrade_to_version_with_more_roles_and_counters(running, programs):
     programs.install("2", with_more("lambda child: 1 / 0"))
     upgrade(running, "upgrade failed")
     assert "version 2: further could not start" in running.log
-    wait_for(lambda: running.children().keys() == before.keys(), PATIENCE_S)
+    wait_for(lambda: running.children().keys() == before.keys(), WAIT_TIMEOUT_S)
     assert versions(running) == {"1"}
     # The new role starts, but another process fails, so the new role is removed again.
     control = {"control/process": ("asyncio.run(_serve(child))", "1 / 0")}
     programs.install("2-more", {**with_more('"workers.timekeeper.process"'), **control})
     upgrade(running, "version 2-more: control could not start")
-    wait_for(lambda: versions(running) == {"1"}, PATIENCE_S)
+    wait_for(lambda: versions(running) == {"1"}, WAIT_TIMEOUT_S)
     programs.install("3", with_more('"workers.timekeeper.process"'))
     upgrade(running, " upgraded version=3 before=1")
-    wait_for(lambda: versions(running) == {"3"}, PATIENCE_S)
+    wait_for(lambda: versions(running) == {"3"}, WAIT_TIMEOUT_S)
     assert len(running.children()) == len(before) + 1
     assert (running.runtime_dir / "processes-2.table").exists()
     assert answers(running, "new")
@@ -210,14 +210,14 @@ def test_failure_after_validation_is_rolled_back(running, programs):
     programs.install("3", {"udp/process": (point, point + "    raise ValueError('too bad')\n")})
     upgrade(running, "upgrade failed")
     assert re.search("version 3: new workers: udp worker [456] could not start", running.log)
-    wait_for(lambda: running.children() == before, PATIENCE_S)
+    wait_for(lambda: running.children() == before, WAIT_TIMEOUT_S)
     assert versions(running) == {"1"}
     # A version that fails after its workers are serving, so they are replaced again.
     programs.install("4", {"control/process": ("asyncio.run(_serve(child))", "1 / 0")})
     upgrade(running, "upgrade failed")
     assert "version 4: control could not start" in running.log
-    wait_for(lambda: versions(running) == {"1"}, PATIENCE_S)
-    wait_for(lambda: len(running.children()) == len(before), PATIENCE_S)
+    wait_for(lambda: versions(running) == {"1"}, WAIT_TIMEOUT_S)
+    wait_for(lambda: len(running.children()) == len(before), WAIT_TIMEOUT_S)
     assert answers(running, "still")
     assert running.ctl("get_statistics", "upgrades_failed") == {"sipherd:upgrades_failed": 3}
 
@@ -231,11 +231,11 @@ def test_killed_validation_and_concurrent_signals_are_harmless(running, programs
     os.kill(running.workers()[0], signal.SIGKILL)
     programs.install("3")
     os.kill(trial, signal.SIGKILL)
-    wait_for(lambda: "upgrade refused" in running.log, PATIENCE_S)
+    wait_for(lambda: "upgrade refused" in running.log, WAIT_TIMEOUT_S)
     # The second SIGUSR2 and the reload are still pending, and the file still says three workers.
-    wait_for(lambda: " upgraded version=3" in running.log, PATIENCE_S)
-    wait_for(lambda: " reloaded " in running.log, PATIENCE_S)
-    wait_for(lambda: len(running.children()) == 6 and versions(running) == {"3"}, PATIENCE_S)
+    wait_for(lambda: " upgraded version=3" in running.log, WAIT_TIMEOUT_S)
+    wait_for(lambda: " reloaded " in running.log, WAIT_TIMEOUT_S)
+    wait_for(lambda: len(running.children()) == 6 and versions(running) == {"3"}, WAIT_TIMEOUT_S)
     assert answers(running, "all")
 
 
@@ -256,14 +256,14 @@ def stored(pair: Pair, programs: InstalledVersions, tmp_path: Path) -> tuple[Ser
     create_tables(url := f"sqlite:///{tmp_path}/node.db")
     add_user(url, "alice", "example.com", "example.com", "secret")
     settings = STORED.replace("DATABASE", f"{tmp_path}/node.db")
-    node.file.write_text(node.file.read_text() + settings)
+    node.config_path.write_text(node.config_path.read_text() + settings)
     programs.install("1")
     node.program = programs.current
     return start_both(node, other)
 
 
-def rows(folder: Path) -> int:
-    with contextlib.closing(sqlite3.connect(folder / "node.db")) as database:
+def rows(directory: Path) -> int:
+    with contextlib.closing(sqlite3.connect(directory / "node.db")) as database:
         (found,) = database.execute("SELECT count(*) FROM location").fetchone()
     return int(found)
 
@@ -281,9 +281,9 @@ def test_auth_storage_and_replication_survive_upgrade(stored, programs, tmp_path
         assert phone.guess("wrong", 0) == 401
         assert phone.guess("secret", 0) == 200
     assert rows(tmp_path) == 1
-    wait_for(lambda: are_equal(node, other) and has_binding(other, "alice"), PATIENCE_S)
+    wait_for(lambda: are_equal(node, other) and has_binding(other, "alice"), WAIT_TIMEOUT_S)
     register(other, "bob")
-    wait_for(lambda: has_binding(node, "bob"), PATIENCE_S)
+    wait_for(lambda: has_binding(node, "bob"), WAIT_TIMEOUT_S)
 
 
 def test_sigterm_stops_server_in_each_upgrade_phase(stored, programs):
@@ -297,7 +297,7 @@ def test_sigterm_stops_server_in_each_upgrade_phase(stored, programs):
     node.start()
     programs.install("4")
     node.signal(signal.SIGUSR2)
-    wait_for(lambda: " took over version=4 " in node.log, PATIENCE_S)
+    wait_for(lambda: " took over version=4 " in node.log, WAIT_TIMEOUT_S)
     assert node.stop() == 0
     assert node.log.count("stopped clean=True") == 2
     assert " upgraded version=4 " not in node.log
@@ -315,27 +315,27 @@ def validation_pid(server: Server) -> int:
 class Installation:
     """Versions in side-by-side virtual environments with a symlink, as in docs/upgrade.md."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.current = folder / "sipherd"
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.current = directory / "sipherd"
 
     def install(self, version: str) -> Path:
         """Install a version from source with pip, using this environment's dependencies."""
-        sources = self.folder / f"sources-{version}"
+        sources = self.directory / f"sources-{version}"
         ignored = shutil.ignore_patterns(".*", "build", "var", "*.so", "*.egg-info", "__pycache__")
         shutil.copytree(SOURCES, sources, ignore=ignored)
         (sources / "PKG-INFO").write_text(f"Version: {version}\n")
-        place = self.folder / f"sipherd-{version}"
-        subprocess.run([sys.executable, "-m", "venv", "--without-pip", place], check=True)
-        (packages,) = place.glob("lib/python*/site-packages")
+        path = self.directory / f"sipherd-{version}"
+        subprocess.run([sys.executable, "-m", "venv", "--without-pip", path], check=True)
+        (packages,) = path.glob("lib/python*/site-packages")
         (packages / "dependencies.pth").write_text(f"{sysconfig.get_path('platlib')}\n")
-        pip = [sys.executable, "-m", "pip", "--python", place, "install", "-q", "--no-index"]
+        pip = [sys.executable, "-m", "pip", "--python", path, "install", "-q", "--no-index"]
         subprocess.run([*pip, "--no-deps", "--no-build-isolation", sources], check=True, env=PLAIN)
-        return place
+        return path
 
     def copy(self, before: str, version: str) -> Path:
         """Copy an installed version under a new number, as if pip had installed it."""
-        old, new = (self.folder / f"sipherd-{name}" for name in (before, version))
+        old, new = (self.directory / f"sipherd-{name}" for name in (before, version))
         shutil.copytree(old, new, symlinks=True)
         (about,) = new.glob("lib/python*/site-packages/sipherd-*.dist-info")
         for file in (new / "bin" / "sipherd", about / "METADATA"):
@@ -345,7 +345,7 @@ class Installation:
 
     def choose(self, version: str) -> None:
         """Point the symlink to a version, like `ln -sfn`."""
-        link = self.folder / "link"
+        link = self.directory / "link"
         link.symlink_to(f"sipherd-{version}")
         os.replace(link, self.current)
 
@@ -359,7 +359,7 @@ class InstalledServer(Server):
     command: Path
 
     def launch(self) -> Server:
-        words = [self.command, "run", "-c", self.file]
+        words = [self.command, "run", "-c", self.config_path]
         with self.log_path.open("ab") as log:
             self.process = subprocess.Popen(words, stderr=log, env=PLAIN)
         return self
@@ -376,14 +376,14 @@ def test_upgrade_uses_version_that_symlink_points_to(tmp_path):
         assert versions(server) == {"0.8.1"}
         installation.choose("0.8.2")
         upgrade(server, " upgraded version=0.8.2 before=0.8.1")
-        wait_for(lambda: versions(server) == {"0.8.2"}, PATIENCE_S)
+        wait_for(lambda: versions(server) == {"0.8.2"}, WAIT_TIMEOUT_S)
         installation.choose("0.8.1")
         upgrade(server, " upgraded version=0.8.1 before=0.8.2")
-        wait_for(lambda: versions(server) == {"0.8.1"}, PATIENCE_S)
+        wait_for(lambda: versions(server) == {"0.8.1"}, WAIT_TIMEOUT_S)
         assert server.stop() == 0
     finally:
         server.cleanup()
     # Version 0.1.0 servers run the new command with their own Python.
     words = [first / "bin" / "python", second / "bin" / "sipherd", "--version"]
-    said = subprocess.run(words, check=True, capture_output=True, text=True, env=PLAIN).stdout
-    assert said == f"sipherd 0.8.2 in {second}\n"
+    stdout = subprocess.run(words, check=True, capture_output=True, text=True, env=PLAIN).stdout
+    assert stdout == f"sipherd 0.8.2 in {second}\n"

@@ -56,7 +56,7 @@ def attempts(server: Server, password: str = "secret") -> tuple[int, int]:
 
 
 def run_db_command(server: Server, command: str, password: str = "") -> None:
-    words = ["-m", "workers", "db", command, "alice@example.com", "-c", str(server.file)]
+    words = ["-m", "workers", "db", command, "alice@example.com", "-c", str(server.config_path)]
     subprocess.run([sys.executable, *words], cwd=SOURCES, input=password, text=True, check=True)
 
 

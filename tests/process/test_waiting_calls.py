@@ -48,14 +48,14 @@ class Peers:
     def __init__(self) -> None:
         self.web = socket.create_server(("127.0.0.1", 0))
         self.names, self.phone = (socket.socket(socket.AF_INET, socket.SOCK_DGRAM) for _ in "np")
-        for each in (self.names, self.phone):
-            each.bind(("127.0.0.1", 0))
-            each.settimeout(10)
+        for sock in (self.names, self.phone):
+            sock.bind(("127.0.0.1", 0))
+            sock.settimeout(10)
 
     def fill(self, text: str) -> str:
         """Substitute the peers' ports into settings or a policy."""
-        for name, each in (("WEB", self.web), ("DNS", self.names), ("PHONE", self.phone)):
-            text = text.replace(name, str(each.getsockname()[1]))
+        for name, sock in (("WEB", self.web), ("DNS", self.names), ("PHONE", self.phone)):
+            text = text.replace(name, str(sock.getsockname()[1]))
         return text
 
     def answer_web(self) -> None:
@@ -74,9 +74,9 @@ class Peers:
             asked = dns.message.from_wire(data)
             said = dns.message.make_response(asked)
             said.flags |= dns.flags.RA
-            (question,) = asked.question
-            if question.rdtype == dns.rdatatype.A:
-                said.answer.append(dns.rrset.from_text(question.name, 60, "IN", "A", "127.0.0.1"))
+            (query,) = asked.question
+            if query.rdtype == dns.rdatatype.A:
+                said.answer.append(dns.rrset.from_text(query.name, 60, "IN", "A", "127.0.0.1"))
             self.names.sendto(said.to_wire(), source)
             try:
                 assert self.phone.recv(65_536).startswith(b"INVITE ")
@@ -89,8 +89,8 @@ class Peers:
 def peers() -> Iterator[Peers]:
     made = Peers()
     yield made
-    for each in (made.web, made.names, made.phone):
-        each.close()
+    for sock in (made.web, made.names, made.phone):
+        sock.close()
 
 
 @contextmanager

@@ -12,7 +12,7 @@ import pytest
 from proxy.api.request import Request
 from proxy.registrar.lookup import target_for
 from proxy.sip.message import parse
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from tests.support.calls.world import World, address
 from workers.settings.storage import DialogSettings
 
@@ -56,17 +56,17 @@ class ApplicationServer:
 class Stage:
     """The proxy, the application server and two phones."""
 
-    def __init__(self, folder: Path, stays: bool, tracked: bool) -> None:
+    def __init__(self, directory: Path, stays: bool, tracked: bool) -> None:
         dialogs = DialogSettings(enabled=True, capacity=100) if tracked else None
-        self.world = World(folder, by_way_of_the_server, dialogs=dialogs)
+        self.world = World(directory, by_way_of_the_server, dialogs=dialogs)
         self.server = ApplicationServer(stays)
-        self.alice = Telephone("alice", address("192.0.2.1:5060"))
-        self.bob = Telephone("bob", address("192.0.2.2:5060"))
+        self.alice = ScriptedPhone("alice", address("192.0.2.1:5060"))
+        self.bob = ScriptedPhone("bob", address("192.0.2.2:5060"))
         self.world.core.policy = registering
         self.send(self.bob, self.bob.register())
         self.world.core.policy = by_way_of_the_server
 
-    def send(self, phone: Telephone, data: bytes) -> list[str]:
+    def send(self, phone: ScriptedPhone, data: bytes) -> list[str]:
         """Deliver a datagram and return a summary of each message that reaches a phone."""
         seen, waiting = [], [(data, phone.at)]
         while waiting:

@@ -34,14 +34,16 @@ def test_refer_event_id_is_translated_in_both_directions(
     flow = Flow(tmp_path)
     flow.run([f"world policy={policy} dialogs=100", *SET_UP, *first])
     differences = []
-    for asker, asked in (("carrier", other), (other, "carrier")):
-        expect(flow, (f'dialog {asker} REFER headers="Refer-To: <sip:x@example.com>"', "<- REFER"))
-        expect(flow, (f"reply {asked} 202 REFER", f"{asker} <- 202"))
-        own, shown = flow.phones[asker].received[-1].cseq, flow.phones[asked].last("REFER").cseq
+    for requester, asked in (("carrier", other), (other, "carrier")):
+        expect(
+            flow, (f'dialog {requester} REFER headers="Refer-To: <sip:x@example.com>"', "<- REFER")
+        )
+        expect(flow, (f"reply {asked} 202 REFER", f"{requester} <- 202"))
+        own, shown = flow.phones[requester].received[-1].cseq, flow.phones[asked].last("REFER").cseq
         differences.append(own - shown)
         for method, sender, said, reader, read in (
-            ("NOTIFY", asked, shown, asker, own),
-            ("SUBSCRIBE", asker, own, asked, shown),
+            ("NOTIFY", asked, shown, requester, own),
+            ("SUBSCRIBE", requester, own, asked, shown),
         ):
             flow.run([before, f'dialog {sender} {method} headers="Event: refer;id={said}"'])
             assert flow.phones[reader].last(method).named(b"Event") == [b"refer;id=%d" % read]

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.limits.counters import BY_NAME
+from proxy.limits.counters import COLUMN_BY_NAME
 from tests.support.calls.flow import Flow, play
 from tests.support.calls.reference_cycles import leaked_cycle_types
 from tests.support.calls.world import World
@@ -42,7 +42,7 @@ def statistics(world: World) -> str:
     )
     found = (
         (name, tallies[taken[counter]] if counter in taken else world.count(name))
-        for name, counter in BY_NAME.items()
+        for name, counter in COLUMN_BY_NAME.items()
     )
     return ", ".join(f"{name} {count}" for name, count in found if count)
 
@@ -61,7 +61,10 @@ def test_scenario_matches_recorded_output(path, tmp_path, request):
     if not path.stem.startswith(("policy_raises", "policy_waits")):
         assert not [event for event in flow.world.log.events if event[0] == "error"]
     if flow.world.worker.features.get(CallTracker) is not None:
-        assert not flow.world.joints.offer_requests | flow.world.joints.local_callee.retransmissions
+        assert (
+            not flow.world.bridge_manager.offer_requests
+            | flow.world.bridge_manager.local_callee.retransmissions
+        )
     flow.world.layer.outbox.clear()
     assert leaked_cycle_types() == []
 

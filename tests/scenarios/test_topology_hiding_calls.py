@@ -30,7 +30,7 @@ from proxy.sip.headers import contact_uri
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
 from tests.support.calls.flow import Flow
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 
 HERE = b"192.0.2.100"
 
@@ -38,8 +38,8 @@ HERE = b"192.0.2.100"
 class Call:
     """Phones that follow their peer's Contact and check every message that they receive."""
 
-    def __init__(self, folder, options: str, *before: str) -> None:  # type: ignore[no-untyped-def]
-        self.flow = Flow(folder)
+    def __init__(self, directory, options: str, *before: str) -> None:  # type: ignore[no-untyped-def]
+        self.flow = Flow(directory)
         self.before = before  # commands to run before each message
         self.seen: dict[str, int] = {}
         self.run(f"world {options}")
@@ -57,7 +57,7 @@ class Call:
                 self.check_new_messages(phone)
         return [line for line in lines if " <- " in line and " 100 Trying" not in line]
 
-    def check_new_messages(self, phone: Telephone) -> None:
+    def check_new_messages(self, phone: ScriptedPhone) -> None:
         """Check a phone's new messages and update its remote target."""
         for message in phone.received[self.seen.get(phone.name, 0) :]:
             check(phone, message)
@@ -92,13 +92,13 @@ def tag_in(party: str) -> bytes:
     return party.partition(";tag=")[2].encode()
 
 
-def replaces_value(phone: Telephone, own: str, other: str) -> str:
+def replaces_value(phone: ScriptedPhone, own: str, other: str) -> str:
     """Build a Replaces value for a phone's call, with the tag of `own` as the to-tag."""
     tags = tag_in(own), tag_in(other)
     return f"{phone.call_id};to-tag={tags[0].decode()};from-tag={tags[1].decode()}"
 
 
-def check(phone: Telephone, message: Message) -> None:
+def check(phone: ScriptedPhone, message: Message) -> None:
     """Assert that a message reveals no address except the server's and the phone's own."""
     if message.method == "REGISTER":
         return
@@ -269,7 +269,7 @@ def test_replaces_with_wrong_tag_reaches_no_party(tmp_path: Path) -> None:
     call.set_up()
     replaces = 'headers="Replaces: alice-2;to-tag=alice2;from-tag=nobody"'
     call.run(f'request carol INVITE "{call.peer("bob")}" {replaces}')
-    assert not any(each.is_request for each in call.flow.phones["alice"].received)
+    assert not any(message.is_request for message in call.flow.phones["alice"].received)
 
 
 def test_replacing_invite_does_not_advance_old_leg_cseq(tmp_path: Path) -> None:
@@ -340,7 +340,7 @@ def test_overlapping_reinvite_is_rejected_locally(tmp_path: Path) -> None:
     """The server rejects an INVITE with 500 or 491 while another one is pending."""
     call = Call(tmp_path, "policy=stands_between dialogs=99")
     call.set_up()
-    call.flow.world.worker.trying_after = 3.0
+    call.flow.world.worker.trying_delay_s = 3.0
     call.run("dialog bob INVITE")
     assert call.flow.run(["wait 0"]) == ["  0.000 bob <- 100 Trying (INVITE)"]
     call.expect(("dialog bob INVITE", "bob <- 500"), ("dialog alice INVITE", "alice <- 491"))
@@ -381,9 +381,9 @@ def test_each_leg_has_its_own_session_timer(tmp_path: Path) -> None:
     assert call.flow.phones["bob"].last("INVITE").headers(SESSION_EXPIRES) == [b"600;refresher=uac"]
     call.run("reply bob 488", "ack alice")
     call.expect(("sweep", ""), ("wait 301", ""), ("sweep", "bob <- INVITE"))
-    asked = call.flow.phones["bob"].last("INVITE")
-    assert asked.headers(SESSION_EXPIRES) == [b"600;refresher=uac"]
-    assert asked.body == b"v=0"
+    message = call.flow.phones["bob"].last("INVITE")
+    assert message.headers(SESSION_EXPIRES) == [b"600;refresher=uac"]
+    assert message.body == b"v=0"
     call.run("reply bob 491", "wait 6")  # glare with Bob's own re-INVITE
     call.expect(("sweep", "bob <- INVITE"))
     call.expect(("reply bob 200", "bob <- ACK"), ("wait 290", ""), ("sweep", ""))
@@ -440,10 +440,10 @@ def test_spiralled_call_is_hidden_twice(policy: str, tmp_path: Path) -> None:
     """Bob's proxy forwards the call to Carol with the already replaced Call-ID and From."""
     call = Call(tmp_path, f"policy={policy} dialogs=99")
     call.run("invite alice bob")
-    came = call.flow.phones["bob"].last("INVITE")
+    message = call.flow.phones["bob"].last("INVITE")
     names = (
-        f"call_id={came.call_id.decode()} "
-        f'from="{came.value(came.first_header_index(FROM)).decode()}"'
+        f"call_id={message.call_id.decode()} "
+        f'from="{message.value(message.first_header_index(FROM)).decode()}"'
     )
     call.expect(
         (f"invite bob carol {names}", "carol <- INVITE"),
@@ -456,9 +456,9 @@ def test_spiralled_call_is_hidden_twice(policy: str, tmp_path: Path) -> None:
         ("bye carol", "bob <- BYE"),
         ("reply bob 200 BYE", "carol <- 200"),
     )
-    assert {one.call_id for one in call.flow.phones["bob"].received[1:]} >= {came.call_id}
+    assert {one.call_id for one in call.flow.phones["bob"].received[1:]} >= {message.call_id}
     again = call.flow.phones["bob"].received[-1]
-    assert (again.call_id, again.to_tag) == (came.call_id, came.from_tag)
+    assert (again.call_id, again.to_tag) == (message.call_id, message.from_tag)
 
 
 @pytest.mark.parametrize("before", [(), ("forget",), ("shared", "elsewhere")])
@@ -482,8 +482,8 @@ def test_session_timer_headers_are_not_forwarded(tmp_path: Path) -> None:
     call.run('reply bob 200 headers="Require: timer, 100rel|Session-Expires: 600;refresher=uas"')
     phones = call.flow.phones
     answer = phones["alice"].final_response()
-    asked = phones["bob"].last("INVITE")
-    assert (asked.values(SUPPORTED)[:2], answer.headers(REQUIRE)) == (
+    message = phones["bob"].last("INVITE")
+    assert (message.values(SUPPORTED)[:2], answer.headers(REQUIRE)) == (
         [b"100rel", b"path"],
         [b"100rel"],
     )

@@ -63,7 +63,7 @@ def test_blind_transfer_keeps_call_ids_separate(tmp_path: Path, policy: str) -> 
     assert "x" not in call_ids_seen(flow, "carol")
     if "carol" in POLICIES[policy]:
         asked = (flow.phones["carol"].last(method) for method in ("INVITE", "INFO"))
-        assert len({each.header(CONTACT) for each in asked}) == 1, "that of her own call"
+        assert len({message.header(CONTACT) for message in asked}) == 1, "that of her own call"
 
 
 def test_ack_to_new_contact_has_cseq_of_that_leg(tmp_path: Path) -> None:
@@ -81,10 +81,10 @@ def test_attended_transfer_keeps_call_ids_separate(tmp_path: Path, policy: str) 
     """The callee of both calls identifies the first call by the IDs of its own leg."""
     flow = Flow(tmp_path)
     flow.run([f"world policy={policy} dialogs=100", *SET_UP])
-    named = flow.phones["bob"].call_id
+    call_id = flow.phones["bob"].call_id
     other = flow.phones["bob"].remote.partition(";tag=")[2]
     flow.run(["invite carol bob call_id=y", "reply bob 200", "ack carol"])
-    replaces = f"{named}%3Bto-tag%3D{other}%3Bfrom-tag%3Dbob"
+    replaces = f"{call_id}%3Bto-tag%3D{other}%3Bfrom-tag%3Dbob"
     refer_to = f"<sip:49301234567@example.com?Replaces={replaces}>"
     refer = f'dialog bob REFER cseq=70000 headers="Refer-To: {refer_to}"'
     offer, answer = (f'headers="Content-Type: application/sdp" body={what}' for what in "oa")
@@ -105,10 +105,10 @@ def test_target_stays_on_hold_if_attended_transfer_fails(tmp_path: Path) -> None
     """The transfer target stays on hold until the transferor resumes that call."""
     flow = Flow(tmp_path)
     flow.run(["world policy=hides_and_transfers dialogs=100", *SET_UP])
-    named = flow.phones["bob"].call_id
+    call_id = flow.phones["bob"].call_id
     other = flow.phones["bob"].remote.partition(";tag=")[2]
     flow.run(["invite carol bob call_id=y", "reply bob 200", "ack carol"])
-    replaces = f"{named}%3Bto-tag%3D{other}%3Bfrom-tag%3Dbob"
+    replaces = f"{call_id}%3Bto-tag%3D{other}%3Bfrom-tag%3Dbob"
     refer_to = f"<sip:49301234567@example.com?Replaces={replaces}>"
     offer = 'headers="Content-Type: application/sdp" body="m=audio 4000 RTP/AVP 0"'
     expect(
@@ -156,9 +156,9 @@ def test_media_server_does_not_see_transferee_address(tmp_path: Path, kind: str)
 
 
 @pytest.mark.parametrize("death", [[], ["forget"]])
-@pytest.mark.parametrize(("asker", "other"), [("carrier", "carol"), ("carol", "carrier")])
+@pytest.mark.parametrize(("requester", "other"), [("carrier", "carol"), ("carol", "carrier")])
 def test_reinvite_refreshes_sessions_of_both_bridged_legs(
-    tmp_path: Path, asker: str, other: str, death: list[str]
+    tmp_path: Path, requester: str, other: str, death: list[str]
 ) -> None:
     """A party that answers a re-INVITE restarts its session timer (RFC 4028 §7.4)."""
     flow = Flow(tmp_path)
@@ -171,10 +171,10 @@ def test_reinvite_refreshes_sessions_of_both_bridged_legs(
     flow.run(['dialog bob REFER headers="Refer-To: <sip:carol@example.com>"', "wait 0"])
     flow.run([f"reply carol 200 {said}", "wait 0", f"reply carrier 200 {said}", "wait 0"])
     flow.run(["reply bob 200 NOTIFY", "reply bob 200 BYE", "wait 290"])
-    flow.run([f'dialog {asker} INVITE headers="{asks}"', *death])
-    flow.run([f"reply {other} 200 {said.replace('600', '900')}", f"ack {asker}"])
+    flow.run([f'dialog {requester} INVITE headers="{asks}"', *death])
+    flow.run([f"reply {other} 200 {said.replace('600', '900')}", f"ack {requester}"])
     assert flow.run(["wait 290", "sweep"])[1:] == []
-    flow.run([f'dialog {asker} UPDATE headers="{asks.replace("600", "2000")}"'])
+    flow.run([f'dialog {requester} UPDATE headers="{asks.replace("600", "2000")}"'])
     assert flow.run(["wait 577", "sweep"])[1:] == []
     assert f"{other} <- BYE" in " ".join(flow.run(["wait 1", "sweep"]))
 
@@ -184,23 +184,25 @@ def test_reinvite_refreshes_sessions_of_both_bridged_legs(
     ("called", "asker", "other"), [("carol", "carrier", "carol"), ("bob", "carol", "carrier")]
 )
 def test_reinvite_from_leg_without_timer_refreshes_other_leg(
-    tmp_path: Path, called: str, asker: str, other: str, death: list[str]
+    tmp_path: Path, called: str, requester: str, other: str, death: list[str]
 ) -> None:
     """The sender sees no session timer headers, because its own leg has no refresher."""
     flow = Flow(tmp_path)
     asks = "Supported: timer|Session-Expires: 600;refresher=uac"
     plain = 'body=o headers="Content-Type: application/sdp"'
     timed = plain[:-1] + '|Require: timer|Session-Expires: 600;refresher=uas"'
-    said = {asker: plain, other: timed}
+    said = {requester: plain, other: timed}
     flow.run([f"world policy=stands_before_{called} dialogs=100", *SET_UP[:3]])
     flow.run([f'invite carrier bob call_id=x headers="{asks}"', *SET_UP[4:]])
     flow.run(['dialog bob REFER headers="Refer-To: <sip:carol@example.com>"', "wait 0"])
     flow.run([f"reply carol 200 {said['carol']}", "wait 0"])
     flow.run([f"reply carrier 200 {said['carrier']}", "wait 0", "reply bob 200 NOTIFY"])
-    flow.run(["reply bob 200 BYE", "wait 290", f'dialog {asker} INVITE headers="{asks}"', *death])
+    flow.run(
+        ["reply bob 200 BYE", "wait 290", f'dialog {requester} INVITE headers="{asks}"', *death]
+    )
     answer = flow.run(["show Session-Expires Require", f"reply {other} 200 {timed}"])
-    assert answer == [f"{asker} <- 200 Answer (INVITE)"]
-    assert flow.run([f"ack {asker}", "wait 567", "sweep"])[2:] == []
+    assert answer == [f"{requester} <- 200 Answer (INVITE)"]
+    assert flow.run([f"ack {requester}", "wait 567", "sweep"])[2:] == []
     assert f"{other} <- BYE" in " ".join(flow.run(["wait 1", "sweep"]))
 
 
@@ -315,9 +317,9 @@ def test_response_to_refresh_updates_interval_and_target(tmp_path: Path, death: 
     expect(flow, ("sweep", "carrier <- UPDATE sip:new@"))
 
 
-def ringing(folder: Path, method: str, policy: str = "stands_and_transfers") -> Flow:
+def ringing(directory: Path, method: str, policy: str = "stands_and_transfers") -> Flow:
     """Return a scenario in which Bob's transfer is ringing and his refresh is due in 10 s."""
-    flow = Flow(folder)
+    flow = Flow(directory)
     lines = f"Content-Type: application/sdp|Allow: {method}|Session-Expires: 120;refresher=uac"
     flow.run([f"world policy={policy} dialogs=100", "phone moh 192.0.2.9:5060", *SET_UP[:3]])
     flow.run([f'{SET_UP[3]} headers="Content-Type: application/sdp" body=carrier'])

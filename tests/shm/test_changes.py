@@ -53,8 +53,8 @@ def test_each_commit_is_logged_with_its_ring_position(make_table, ring):
     inserted_at = table.last_change_position
     assert not table.commit(b"alice", 0, b"y", 0, 1), "which changes nothing"
     assert table.commit(b"nobody", 0, None, 0, 0), "nor does this"
-    table.commit(b"alice", table.read_with_stamp(b"alice")[1], b"newer", 0, 1)
-    table.commit(b"alice", table.read_with_stamp(b"alice")[1], None, 0, 0)
+    table.commit(b"alice", table.read_with_commit_stamp(b"alice")[1], b"newer", 0, 1)
+    table.commit(b"alice", table.read_with_commit_stamp(b"alice")[1], None, 0, 0)
     assert everything(reader) == [make_table_change(TABLE, b"alice")] * 3
     assert (
         ring.units
@@ -160,24 +160,27 @@ def test_crash_at_any_store_of_a_commit_is_visible_to_readers(make_table):
         table, ring = make_table(), ChangeRing.create(units=1024)
         table.enable_change_log(ring, TABLE)
         for kill in crash_points(10):
-            table.commit(key, table.read_with_stamp(key)[1], before, 0, 1)
-            reader, known = ChangeReader(ring), table.read_with_stamp(key)[0]
-            kill(table.commit, key, table.read_with_stamp(key)[1], after, 1000, 1)
-            told = everything(reader)
-            if told:  # a notified reader must find the change in the table
-                assert table.read_with_stamp(key)[0] == after
+            table.commit(key, table.read_with_commit_stamp(key)[1], before, 0, 1)
+            reader, known = ChangeReader(ring), table.read_with_commit_stamp(key)[0]
+            kill(table.commit, key, table.read_with_commit_stamp(key)[1], after, 1000, 1)
+            table_changes = everything(reader)
+            if table_changes:  # a notified reader must find the change in the table
+                assert table.read_with_commit_stamp(key)[0] == after
             reclaim_leaked_slots(table, 1)
-            told += [*everything(reader), *everything(reader, PUBLISH_TIMEOUT_MS)]
-            told += [
+            table_changes += [*everything(reader), *everything(reader, PUBLISH_TIMEOUT_MS)]
+            table_changes += [
                 change
                 for now in range(2, 12)
                 for change in reader.read_changes(9, now * PUBLISH_TIMEOUT_MS)
             ]
             assert not reader.overrun
             stripe = table.hash_key(key) & table.stripe_mask
-            if table.read_with_stamp(key)[0] != known:
-                assert any(each.key == key or each.stripe == stripe for each in told)
-            assert {change.key for change in told} <= {key, b""}
+            if table.read_with_commit_stamp(key)[0] != known:
+                assert any(
+                    table_change.key == key or table_change.stripe == stripe
+                    for table_change in table_changes
+                )
+            assert {change.key for change in table_changes} <= {key, b""}
             assert reader.position == ring.head_position
 
 

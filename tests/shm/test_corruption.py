@@ -49,13 +49,13 @@ def damage(data: bytearray, source: random.Random, used: int) -> None:
 
 def use(table: LocationTable) -> None:
     """Assert that all loaded records are correct and that the table is usable."""
-    rows = [row for found in iter_batches(table.scan, 100) for row in found]
+    rows = [row for batch in iter_batches(table.scan, 100) for row in batch]
     assert len(rows) == len(dict(rows)) == table.count
     assert dict(rows).items() <= EXPECTED.items()
     for key, payload in rows:
-        assert table.read_with_stamp(key)[0] == payload
+        assert table.read_with_commit_stamp(key)[0] == payload
     for key in EXPECTED:
-        assert table.commit(key, table.read_with_stamp(key)[1], b"renewed" * 40, 1, 1)
+        assert table.commit(key, table.read_with_commit_stamp(key)[1], b"renewed" * 40, 1, 1)
     report = check_table(table)
     assert (report.errors, report.leaked_slots, report.records) == ([], 0, len(EXPECTED))
     assert report.free_slots + report.records == report.total_slots
@@ -131,8 +131,8 @@ def test_corruption_at_run_time_causes_no_crash(healthy, tmp_path):
                 table.arena.put_u32(at, source.randrange(1 << 32))
             for key in EXPECTED:
                 try:
-                    table.read_with_stamp(key)
-                    table.commit(key, table.read_with_stamp(key)[1], b"renewed" * 40, 1, 1)
+                    table.read_with_commit_stamp(key)
+                    table.commit(key, table.read_with_commit_stamp(key)[1], b"renewed" * 40, 1, 1)
                 except ShmError:
                     pass
             table.scan(0, 1000)
@@ -157,7 +157,7 @@ def test_reader_unlinks_a_record_whose_length_exceeds_its_page(table, length):
         assert table.commit(key, 0, b"payload", 1, 1)
     second = table.slabs.follow_link(table.bucket_head_offset(table.hash_key(keys[1])))
     table.arena.put_u32(second + layout.PAYLOAD_LENGTH_OFFSET, length)
-    assert table.read_with_stamp(keys[1]) == (None, 0)
+    assert table.read_with_commit_stamp(keys[1]) == (None, 0)
     assert table.commit(keys[1], 0, b"anew", 1, 1)
     assert [*map(table.read, keys)] == [b"payload", b"anew"]
     assert check_table(table).ok

@@ -41,11 +41,11 @@ NEIGHBOURS = {"alone": (0, 0), "before others": (0, 2), "after others": (2, 0), 
 
 def put(table: LocationTable, key: bytes, value: tuple[bytes, int] | None) -> None:
     payload, units = value or (None, 0)
-    assert table.commit(key, table.read_with_stamp(key)[1], payload, 1000, units)
+    assert table.commit(key, table.read_with_commit_stamp(key)[1], payload, 1000, units)
 
 
 def contents(table: LocationTable) -> dict[bytes, bytes]:
-    rows = [row for found in iter_batches(table.scan, 100) for row in found]
+    rows = [row for batch in iter_batches(table.scan, 100) for row in batch]
     assert len(rows) == len(dict(rows))
     return dict(rows)
 
@@ -58,7 +58,7 @@ def verify_after(
     table: LocationTable, key: bytes, records: Records, before: object, after: object, copy: Path
 ) -> bool:
     """Check all invariants after a crash; return True if the new state took effect."""
-    payload = table.read_with_stamp(key)[0]
+    payload = table.read_with_commit_stamp(key)[0]
     states = [None if state is None else state[0] for state in (before, after)]
     assert payload in states
     now = after if payload == states[1] and before != after else before
@@ -111,7 +111,7 @@ def test_crash_at_any_store_leaves_the_old_or_the_new_record(
             put(table, key, before)
         for name in others[behind : behind + ahead]:
             put(table, name, records[name])
-        stamp = table.read_with_stamp(key)[1]
+        stamp = table.read_with_commit_stamp(key)[1]
         payload, units = after or (None, 0)
         kill(table.commit, key, stamp, payload, 1000, units)
         copy = tmp_path / "copy"
@@ -131,7 +131,7 @@ def test_crash_during_crash_repair_is_repaired_too(make_table):
             for name in colliding_keys(table, 4):
                 put(table, name, big)
             key = colliding_keys(table, 1)[0]
-            stamp = table.read_with_stamp(key)[1]
+            stamp = table.read_with_commit_stamp(key)[1]
             if not killed_at(first, table.commit, key, stamp, new, 1000, 2):
                 assert first > 15
                 return
@@ -176,7 +176,7 @@ def test_crash_while_attaching_leaves_an_attachable_file(make_table, tmp_path):
     table = make_table()
     for number in range(20):
         put(table, b"k%d" % number, (b"%d" % number * 40, 1))
-    stamp = table.read_with_stamp(b"k3")[1]
+    stamp = table.read_with_commit_stamp(b"k3")[1]
     assert killed_at(12, lambda: table.commit(b"k3", stamp, b"new" * 50, 1000, 2))
     whole = contents(table)
     table.close()

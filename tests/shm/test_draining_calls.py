@@ -19,74 +19,79 @@ CALLS = st.sampled_from(
 
 @given(st.lists(st.tuples(st.booleans(), CALLS), max_size=60))
 def test_behaves_like_a_set(steps):
-    kept = DrainingCalls.create()
+    draining_calls = DrainingCalls.create()
     expected: set[int] = set()
     for add, call in steps:
         if add:
-            assert kept.add(call)
+            assert draining_calls.add(call)
             expected.add(call)
         else:
-            kept.remove(call)
+            draining_calls.remove(call)
             expected.discard(call)
-        assert kept.contains_call(call) == add
-    assert {call for call in range(5_000, 5_010) if kept.contains_call(call)} == expected & set(
-        range(5_000, 5_010)
-    )
+        assert draining_calls.contains_call(call) == add
+    assert {
+        call for call in range(5_000, 5_010) if draining_calls.contains_call(call)
+    } == expected & set(range(5_000, 5_010))
 
 
 def test_many_calls_can_be_added_and_removed():
-    kept = DrainingCalls.create()
+    draining_calls = DrainingCalls.create()
     numbers = random.Random(7)
     calls = [numbers.getrandbits(32) for _ in range(100_000)]
-    assert all(kept.add(call) for call in calls)
-    assert all(kept.contains_call(call) for call in calls)
+    assert all(draining_calls.add(call) for call in calls)
+    assert all(draining_calls.contains_call(call) for call in calls)
     others = [numbers.getrandbits(32) for _ in range(10_000)]
-    assert sum(kept.contains_call(call) for call in others) <= 5
+    assert sum(draining_calls.contains_call(call) for call in others) <= 5
     for call in calls[::2]:
-        kept.remove(call)
-    assert all(kept.contains_call(call) for call in {*calls[1::2]} - {*calls[::2]})
+        draining_calls.remove(call)
+    assert all(draining_calls.contains_call(call) for call in {*calls[1::2]} - {*calls[::2]})
     for call in calls:
-        kept.remove(call)
-    assert not any(kept.contains_call(call) for call in calls)
-    kept.clear()
-    assert (kept.used, kept.contains_call(calls[0])) == (0, False)
+        draining_calls.remove(call)
+    assert not any(draining_calls.contains_call(call) for call in calls)
+    draining_calls.clear()
+    assert (draining_calls.used_slots, draining_calls.contains_call(calls[0])) == (0, False)
 
 
 def test_full_set_rejects_new_calls_and_lookups_terminate():
-    kept = DrainingCalls.create()
-    assert [kept.add(1), kept.contains_call(1), kept.remove(1), kept.contains_call(1)] == [
+    draining_calls = DrainingCalls.create()
+    assert [
+        draining_calls.add(1),
+        draining_calls.contains_call(1),
+        draining_calls.remove(1),
+        draining_calls.contains_call(1),
+    ] == [
         True,
         True,
         None,
         False,
     ]
-    kept.clear()
-    added = sum(kept.add(call) for call in range(10, 10 + HASH_SLOT_COUNT))
+    draining_calls.clear()
+    added = sum(draining_calls.add(call) for call in range(10, 10 + HASH_SLOT_COUNT))
     assert added == MAX_ENTRIES
-    assert kept.contains_call(10)
-    assert not kept.contains_call(10 + HASH_SLOT_COUNT)
-    assert kept.add(10), "what is there already needs no room"
+    assert draining_calls.contains_call(10)
+    assert not draining_calls.contains_call(10 + HASH_SLOT_COUNT)
+    assert draining_calls.add(10), "what is there already needs no room"
 
 
 def test_set_is_joined_by_path_and_a_foreign_file_is_rejected(tmp_path):
     path = str(tmp_path / "kept")
-    made = DrainingCalls.create(path)
-    made.add(77)
+    draining_calls = DrainingCalls.create(path)
+    draining_calls.add(77)
     joined = DrainingCalls.open_shared(path)
     assert joined.contains_call(77)
-    made.add(78)
+    draining_calls.add(78)
     assert joined.contains_call(78)
-    made.arena.put_u64(0, 5)
+    draining_calls.arena.put_u64(0, 5)
     with pytest.raises(ShmError):
         DrainingCalls.open_shared(path)
 
 
 def test_crash_at_any_store_does_not_affect_other_calls():
-    kept = DrainingCalls.create()
+    draining_calls = DrainingCalls.create()
     for call in range(100, 110):
-        kept.add(call)
+        draining_calls.add(call)
     for kill in crash_points(1):
-        kill(lambda: (kept.add(200), kept.remove(105), kept.add(105)))
-        assert all(kept.contains_call(call) for call in range(100, 110) if call != 105)
-    assert kept.contains_call(200)
-    assert kept.contains_call(105)
+        kill(lambda: (draining_calls.add(200), draining_calls.remove(105), draining_calls.add(105)))
+        assert all(draining_calls.contains_call(call) for call in range(100, 110) if call != 105)
+    assert draining_calls.contains_call(200)
+    assert draining_calls.contains_call(105)

@@ -31,12 +31,12 @@ def call(number: int, who: bytes = ALICE, other: bytes = BOB, **more: object) ->
 def test_event_round_trips_through_encoding():
     texts = {"phrase": b"x" * 300, "account": b"a" * 300, "transferred_by": b"t" * 300}
     event = call(1, times=3, until_s=7, node=2, duration_ms=1 << 40, **texts)
-    came = HistoryEvent.decode(event.encode() + b"of a later version")
+    history_event = HistoryEvent.decode(event.encode() + b"of a later version")
     cut = {name: text[:120] for name, text in texts.items()}
-    assert came == event._replace(duration_ms=0xFFFF_FFFF, **cut)
+    assert history_event == event._replace(duration_ms=0xFFFF_FFFF, **cut)
     bare = HistoryEvent(EventKind.NODE_LOST, NOON, b"", duration_ms=1_999)
     assert (HistoryEvent.decode(bare.encode()), bare.seconds) == (bare, 1)
-    assert (came.caller, came.callee) == (b"sip:" + ALICE, b"sip:" + BOB)
+    assert (history_event.caller, history_event.callee) == (b"sip:" + ALICE, b"sip:" + BOB)
     for size in range(len(event.encode())):
         with pytest.raises(ShmError):
             HistoryEvent.decode(event.encode()[:size])
@@ -84,14 +84,18 @@ def test_newest_event_evicts_the_oldest():
     for event in added:
         assert history.add(event)
     since = history.oldest_event_ms()
-    kept = [event for event in added if event.at_ms >= since]
-    assert 2_000 < len(kept) < 8_000
-    assert list(history.events()) == kept
+    history_events = [event for event in added if event.at_ms >= since]
+    assert 2_000 < len(history_events) < 8_000
+    assert list(history.events()) == history_events
     for user in range(50):
         name = b"%d@x" % user
-        wanted = [each for each in kept if name in (each.who, each.other)]
-        assert history.search(name, 9_000) == wanted[::-1]
-    assert history.search(b"call-4499", 9) == kept[:-3:-1]
+        expected = [
+            history_event
+            for history_event in history_events
+            if name in (history_event.user, history_event.callee_aor)
+        ]
+        assert history.search(name, 9_000) == expected[::-1]
+    assert history.search(b"call-4499", 9) == history_events[:-3:-1]
 
 
 @pytest.mark.parametrize(("size", "kept"), [(0, 4), (1, 3)])
@@ -130,11 +134,11 @@ def test_repeated_event_is_counted_in_the_first_entry():
         again = wrong._replace(at_ms=NOON + 30_000 * number, source=b"203.0.113.8:%d" % number)
         assert history.add(again) == (number in (0, 480))
         history.add(call(number, ALICE, b"%d@x" % number) if number % 99 == 0 else again)
-    found = history.search(ALICE, 99)
-    assert [each.last_ms for each in found] == sorted((e.last_ms for e in found), reverse=True)
-    first = min(found, key=lambda event: event.at_ms)
-    assert (first.at_ms, first.until_s) == (NOON, 30 * 479)
-    assert first.times >= 480
+    match = history.search(ALICE, 99)
+    assert [each.last_ms for each in match] == sorted((e.last_ms for e in match), reverse=True)
+    first = min(match, key=lambda event: event.at_ms)
+    assert (first.at_ms, first.repeat_span_s) == (NOON, 30 * 479)
+    assert first.occurrences >= 480
 
 
 def test_a_number_is_found_by_its_last_digits():
@@ -172,15 +176,15 @@ def test_event_chains_find_events_by_category():
             history.add(event._replace(**fields))
     since = history.oldest_event_ms()
     for thread, fields in kinds.items():
-        found = list(history.newest_events_in_category(thread))
+        history_events = list(history.newest_events_in_category(thread))
         if thread == EventCategory.NONE:
-            assert found == []
+            assert history_events == []
             continue
-        moments = [each.at_ms for each in found]
+        moments = [each.at_ms for each in history_events]
         assert moments == list(range(NOON + 19_999_000, moments[-1] - 1, -1_000))
         assert since <= moments[-1] <= since + 1_000
-        assert {each.category for each in found} == {thread}
-        assert found[0]._replace(**fields) == found[0]
+        assert {each.category for each in history_events} == {thread}
+        assert history_events[0]._replace(**fields) == history_events[0]
 
 
 def test_classification_of_events_as_failures():
@@ -200,11 +204,13 @@ def test_classification_of_events_as_failures():
 
 def test_events_are_merged_only_if_all_relevant_fields_match():
     history = History.create(None, MIN_FILE_BYTES)
-    wrong = HistoryEvent(EventKind.REFUSED, NOON, ALICE, code=403, refuser=b"policy", phrase=b"no")
+    wrong = HistoryEvent(
+        EventKind.REFUSED, NOON, ALICE, code=403, rejected_by=b"policy", phrase=b"no"
+    )
     assert history.add(wrong)
     # as reported by another node
-    assert not history.add(wrong._replace(at_ms=NOON + 2_000, times=5))
-    assert history.search(ALICE, 9) == [wrong._replace(times=6, until_s=2)]
+    assert not history.add(wrong._replace(at_ms=NOON + 2_000, occurrences=5))
+    assert history.search(ALICE, 9) == [wrong._replace(occurrences=6, repeat_span_s=2)]
     for other in ({"phrase": b"not now"}, {"refuser": b"limit x"}, {"code": 404}, {"other": BOB}):
         assert history.add(wrong._replace(at_ms=NOON + 3_000, **other))
     assert history.add(wrong._replace(at_ms=NOON + 3_000, source=b"192.0.2.1:5060"))
@@ -225,8 +231,8 @@ def test_same_username_in_two_domains_is_two_phones():
         phone = HistoryEvent(EventKind.REGISTERED, NOON, b"100@" + domain, source=b"192.0.2.1:5060")
         busy = call(len(history.search(ALICE, 9)), other=b"200@" + domain, code=486)
         assert [history.add(phone), history.add(busy)] == [True, True]
-        assert history.search(phone.who, 9) + history.search(busy.other, 9) == [phone, busy]
-        assert [*history.events_for_user(phone.who)] == [phone]
+        assert history.search(phone.user, 9) + history.search(busy.callee_aor, 9) == [phone, busy]
+        assert [*history.events_for_user(phone.user)] == [phone]
 
 
 def test_late_reported_repeat_does_not_move_the_last_time_back():
@@ -235,9 +241,9 @@ def test_late_reported_repeat_does_not_move_the_last_time_back():
     newest = call(0, code=487, call_id=b"call-50@x")
     for number in (0, 50, 20):
         history.add(call(number, code=487))
-    assert history.search(ALICE, 9) == [newest._replace(times=3, until_s=50)]
+    assert history.search(ALICE, 9) == [newest._replace(occurrences=3, repeat_span_s=50)]
     history.add(call(30, code=487, times=2, until_s=40))
-    assert history.search(ALICE, 9) == [newest._replace(times=5, until_s=70)]
+    assert history.search(ALICE, 9) == [newest._replace(occurrences=5, repeat_span_s=70)]
 
 
 def test_truncated_fields_are_still_found_and_deduplicated():
@@ -245,8 +251,8 @@ def test_truncated_fields_are_still_found_and_deduplicated():
     long = call(1, call_id=b"c" * 130 + b"@x", code=403, phrase=b"p" * 130)
     again = long._replace(at_ms=NOON + 3_000, call_id=b"another@x")
     assert [history.add(each) for each in (long, long, again)] == [True, False, True]
-    assert [event.times for event in history.search(ALICE, 9)] == [2]
-    assert [event.times for event in history.search(long.call_id, 9)] == [1]
+    assert [event.occurrences for event in history.search(ALICE, 9)] == [2]
+    assert [event.occurrences for event in history.search(long.call_id, 9)] == [1]
     assert long.matches_search(long.call_id), "a call that is still up"
 
 
@@ -254,9 +260,9 @@ def test_event_is_found_by_account_and_by_transferor():
     history = History.create(None, MIN_FILE_BYTES)
     event = call(1, who=b"4930333@example.com", account=ALICE, transferred_by=b"carol@example.com")
     history.add(event)
-    asked = call(2, transferred_by=b"call_transfer")  # transferred by a control command
-    history.add(asked)
-    assert history.search(b"203.0.113.8", 9) == [asked]
+    history_event = call(2, transferred_by=b"call_transfer")  # transferred by a control command
+    history.add(history_event)
+    assert history.search(b"203.0.113.8", 9) == [history_event]
     assert history.search(b"carol", 9) == [event]
     assert event.matches_search(ALICE)
     assert event.matches_search(b"4930111")
@@ -264,10 +270,10 @@ def test_event_is_found_by_account_and_by_transferor():
 
 
 def test_rejections_by_local_limits_are_failures():
-    for refuser in (rejection_sources.LIMIT, rejection_sources.PIPE):
-        event = call(1, ALICE, BOB)._replace(code=486, refuser=refuser + b"x")
+    for refuser in (rejection_sources.LIMIT, rejection_sources.RATE_LIMIT):
+        event = call(1, ALICE, BOB)._replace(code=486, rejected_by=refuser + b"x")
         assert event.category == EventCategory.FAILURES
-        assert event._replace(refuser=rejection_sources.PHONE).category == EventCategory.NONE
+        assert event._replace(rejected_by=rejection_sources.PHONE).category == EventCategory.NONE
 
 
 def test_duplicate_event_is_not_added():
@@ -327,13 +333,13 @@ def test_history_survives_a_writer_crash_at_any_store(tmp_path):
     for number, kill in enumerate(crash_points(5)):
         kill(lambda number=number: History.open_exclusive(path).add(call(number)))
         history = History.open_exclusive(path)
-        found = history.search(ALICE, 999)[::-1]
-        assert found[: len(known)] == known
-        assert len(found) - len(known) < 2
-        known = found
-        assert [*history.events()] == found
+        history_events = history.search(ALICE, 999)[::-1]
+        assert history_events[: len(known)] == known
+        assert len(history_events) - len(known) < 2
+        known = history_events
+        assert [*history.events()] == history_events
         for name in (BOB, b"203.0.113.8"):
-            assert history.search(name, 999)[::-1] == found
+            assert history.search(name, 999)[::-1] == history_events
         history.close()
     assert call(number) in known
 
@@ -353,13 +359,15 @@ def test_repeated_failure_has_the_newest_call_id_and_earlier_calls_stay_findable
     for number in (1, 2, 3):
         history.add(call(number, code=403, details=b"Reason: Q.850;cause=21"))
     merged = call(1, code=403, details=b"Reason: Q.850;cause=21")
-    merged = merged._replace(call_id=b"call-3@x", times=3, until_s=2)
+    merged = merged._replace(call_id=b"call-3@x", occurrences=3, repeat_span_s=2)
     assert history.search(ALICE, 9) == [*history.events()] == [merged]
     assert [*history.newest_events_in_category(EventCategory.FAILURES)] == [merged]
-    assert [each.call_id for each in history.search(b"call-1@x", 9)] == [b"call-1@x"]
+    assert [history_event.call_id for history_event in history.search(b"call-1@x", 9)] == [
+        b"call-1@x"
+    ]
 
 
 def test_flood_of_failed_calls_stores_few_events():
     history = History.create(None, MIN_FILE_BYTES)
     stored = sum(history.add(call(n, code=403)._replace(at_ms=NOON + n)) for n in range(500))
-    assert (stored, [each.times for each in history.events()]) == (10, [500])
+    assert (stored, [event.occurrences for event in history.events()]) == (10, [500])

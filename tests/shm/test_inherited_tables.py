@@ -98,7 +98,7 @@ def test_inherited_table_keeps_its_records_and_held_locks(tmp_path):
     assert table.commit(b"alice", 0, b"payload", 9, 1)
     arena = Arena.inherit(table.arena.descriptor, "t")
     other = LocationTable.from_arena(arena)
-    assert other.read_with_stamp(b"alice")[0] == b"payload"
+    assert other.read_with_commit_stamp(b"alice")[0] == b"payload"
     assert other.count == 1
     stripe_at = table.stripe_lock_offset(table.hash_key(b"alice"))
     held = os.eventfd(0)
@@ -121,8 +121,8 @@ def test_inherited_table_keeps_its_records_and_held_locks(tmp_path):
 def test_anonymous_memory_can_be_inherited_by_descriptor():
     ring = Inbox.create(None, 4_096)
     ring.push(0, b"", 0, b"hello")
-    found = Inbox.from_arena(Arena.inherit(ring.arena.descriptor, "ring"))
-    assert [data for _, _, _, data in found.pop_batch(9)] == [b"hello"]
+    inbox = Inbox.from_arena(Arena.inherit(ring.arena.descriptor, "ring"))
+    assert [data for _, _, _, data in inbox.pop_batch(9)] == [b"hello"]
 
 
 def test_descriptor_that_is_not_shared_memory_is_rejected():

@@ -57,13 +57,13 @@ def test_unlocking_a_lock_that_is_not_held_raises(arena):
 def test_stopped_writer_blocks_only_writers_of_its_stripe(table):
     table.arena.lock_wait_ns = 2_000_000
     assert table.commit(b"alice", 0, b"one", 1, 1)
-    stamp = table.read_with_stamp(b"alice")[1]
+    stamp = table.read_with_commit_stamp(b"alice")[1]
     stripe = table.hash_key(b"alice") & table.stripe_mask
     pid = spawn_stopped(lambda: table.lock_stripe(stripe))
     try:
         with pytest.raises(LockTimeout, match="held for too long"):
             table.commit(b"alice", stamp, b"two", 1, 1)
-        assert table.read_with_stamp(b"alice")[0] == b"one"
+        assert table.read_with_commit_stamp(b"alice")[0] == b"one"
         assert table.scan(0, 1000)[0] == [(b"alice", b"one")]
         for number in range(20):
             key = b"k%d" % number
@@ -133,7 +133,7 @@ def test_first_and_last_lock_are_repaired_while_others_are_held(table):
 )
 def test_locks_held_at_power_failure_are_free_after_attach(tmp_path, create, use):
     table = create(str(tmp_path / "table"))
-    locks = range(AT, getattr(table, "buckets_at", AT + 1), layout.CACHE_LINE_BYTES)
+    locks = range(AT, getattr(table, "buckets_offset", AT + 1), layout.CACHE_LINE_BYTES)
     for at in locks:
         table.arena.lock(at)
     left = shutil.copy(tmp_path / "table", tmp_path / "left")
@@ -150,10 +150,10 @@ def test_writer_stopped_in_the_allocator_blocks_no_other_writer(table):
     try:
         for number in range(40):
             key = b"k%d" % number
-            assert table.commit(key, table.read_with_stamp(key)[1], b"w", 1, 1)
+            assert table.commit(key, table.read_with_commit_stamp(key)[1], b"w", 1, 1)
             assert table.commit(b"n%d" % number, 0, b"v", 1, 1)
             assert table.commit(
-                b"n%d" % number, table.read_with_stamp(b"n%d" % number)[1], None, 1, 1
+                b"n%d" % number, table.read_with_commit_stamp(b"n%d" % number)[1], None, 1, 1
             )
         assert reclaim_leaked_slots(table, 1_000_000) == 0
     finally:
@@ -194,22 +194,22 @@ def test_sum_fresh_adds_only_counts_of_the_given_epochs(arena):
 
 def test_arena_file_is_private_and_preallocated(tmp_path):
     path = tmp_path / "file"
-    made = Arena.create(str(path), 1 << 20)
+    arena = Arena.create(str(path), 1 << 20)
     found = path.stat()
     assert (found.st_mode & 0o777, found.st_size) == (0o600, 1 << 20)
     assert found.st_blocks * 512 >= 1 << 20, "else a full disk ends whoever writes"
-    for taken, why in (
+    for taken, reason in (
         (Arena.open_exclusive, "in use by another"),
         (Arena.open_private, "in use by another"),
     ):
-        with pytest.raises(ShmUnavailable, match=why):
+        with pytest.raises(ShmUnavailable, match=reason):
             taken(str(path))
     with pytest.raises(ShmError, match="exists already"):
         Arena.create(str(path), 1 << 20)
     joined = Arena.open_shared(str(path))
     joined.put_u32(AT, 7)
-    assert made.u32(AT) == 7
-    made.close()
+    assert arena.u32(AT) == 7
+    arena.close()
     before = path.read_bytes()
     looked = Arena.open_private(str(path))
     looked.put_u32(AT, 8)

@@ -129,7 +129,7 @@ def test_clock_set_back_blocks_a_full_set_for_at_most_twelve_seconds(used, back_
         table.record_use(number + 100, NOW_MS - used + number, 1, 1, NOW)
     for twin, found in ((1, verdict), (2, verdict or REPLAYED)):
         assert {
-            table.record_use(each + 1, now * 1000, 1, twin, now) for each in range(SLOTS_PER_SET)
+            table.record_use(index + 1, now * 1000, 1, twin, now) for index in range(SLOTS_PER_SET)
         } == {found}
     assert (other.record_use(77, NOW_MS - 999, 1, 1, NOW) == NONCE_TOO_OLD) == (
         verdict == NONCE_TOO_OLD

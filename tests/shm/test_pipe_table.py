@@ -23,7 +23,8 @@ def make(capacity: int = 8, timing: PipeTiming = TIMING) -> RateLimitTable:
 def unused_tags(pipes: RateLimitTable) -> int:
     """Count the unused tags; a lookup of an unknown name ends at the first one."""
     return sum(
-        pipes.arena.u64(pipe_layout.HASH_INDEX_OFFSET + 8 * tag) == 0 for tag in range(pipes.tags)
+        pipes.arena.u64(pipe_layout.HASH_INDEX_OFFSET + 8 * tag) == 0
+        for tag in range(pipes.hash_index)
     )
 
 
@@ -34,16 +35,16 @@ def test_lookups_stay_short_under_name_churn():
         now = START + 100 * number  # a pipe can be evicted once 30 more have been created
         assert pipes.check_request(b"%d" % number, 1, SBT, now) == ADMITTED
         assert all(
-            pipes.find_pipe_offset(b"%d" % each) for each in range(max(number - 31, 0), number)
+            pipes.find_pipe_offset(b"%d" % index) for index in range(max(number - 31, 0), number)
         )
-    assert unused_tags(pipes) > pipes.tags // 8
+    assert unused_tags(pipes) > pipes.hash_index // 8
     assert pipes.remove_idle_pipes(now + 4_000_000) == 32
-    assert unused_tags(pipes) == pipes.tags
+    assert unused_tags(pipes) == pipes.hash_index
 
 
 def test_table_with_all_tags_used_by_an_earlier_version_recovers():
     pipes = make()
-    for tag in range(pipes.tags):
+    for tag in range(pipes.hash_index):
         pipes.arena.put_u64(
             pipe_layout.HASH_INDEX_OFFSET + 8 * tag, pipe_layout.DELETED_INDEX_MARKER
         )
@@ -81,7 +82,7 @@ def test_limit_applies_after_slot_numbers_wrap_around(algorithm):
 def test_a_pipe_counts_beyond_sixteen_bits():
     pipes = make()
     entry = pipes.find_or_create_pipe(b"p", 1, TAILDROP, START)
-    pipes.arena.put_u64(entry + pipe_layout.ADMITTED, START // 1_000 << 32 | 69_999)
+    pipes.arena.put_u64(entry + pipe_layout.ADMITTED_COUNTS_OFFSET, START // 1_000 << 32 | 69_999)
     assert [pipes.check_request(b"p", 70_000, TAILDROP, START) for _ in range(2)] == [
         ADMITTED,
         REJECTED,
@@ -119,7 +120,7 @@ def test_pipe_is_created_with_its_parameters_in_any_free_slot():
 
 def test_stopped_lock_holder_blocks_only_new_pipes_and_crash_is_repaired():
     pipes, names = make(4), (b"%d" % number for number in range(999))
-    last_tag = pipe_layout.HASH_INDEX_OFFSET + 8 * (pipes.tags - 1)
+    last_tag = pipe_layout.HASH_INDEX_OFFSET + 8 * (pipes.hash_index - 1)
     while not pipes.arena.u64(last_tag):  # until the last tag is in use too
         pipes, used = make(4), [next(names) for _ in range(4)]
         for name in used:

@@ -51,7 +51,7 @@ def test_sbt_matches_a_sliding_window_of_slots(steps, limit):
     slots: Counter[int] = Counter()
     for now in times(steps):
         slot = now // 100
-        allowed = sum(slots[each] for each in range(slot - 9, slot + 1)) < limit
+        allowed = sum(slots[index] for index in range(slot - 9, slot + 1)) < limit
         assert pipes.check_request(b"p", limit, SBT, now) == (ADMITTED if allowed else REJECTED)
         slots[slot] += allowed
 
@@ -261,7 +261,7 @@ def test_counts_with_an_impossible_timestamp_are_ignored(algorithm):
     pipes = make()
     pipes.check_request(b"p", 1, algorithm, START)
     entry = pipes.find_pipe_offset(b"p")
-    for at in range(entry + pipe_layout.OFFERED, entry + pipes.stride, 8):
+    for at in range(entry + pipe_layout.OFFERED_COUNTS_OFFSET, entry + pipes.entry_bytes, 8):
         pipes.arena.put_u64(at, 0x7FFFFFFF_FFFFFFFF)
     assert pipes.check_request(b"p", 1, algorithm, START) == ADMITTED
     assert pipes.check_request(b"p", 1, algorithm, START) == REJECTED

@@ -83,10 +83,15 @@ def test_serving_and_draining_workers_are_listed():
     for place, order in enumerate(WorkerCommand):
         workers.init_slot(place, 1, order)
     workers.announce_change()
-    serving = [WorkerCommand.SERVE, WorkerCommand.DRAIN, WorkerCommand.CLOSE, WorkerCommand.REFUSE]
+    serving = [
+        WorkerCommand.SERVE,
+        WorkerCommand.DRAIN,
+        WorkerCommand.CLOSE,
+        WorkerCommand.REJECT_NEW,
+    ]
     assert workers.active_slots() == serving
     assert workers.draining_slots() == [WorkerCommand.DRAIN]
-    workers.set_command(WorkerCommand.DRAIN, WorkerCommand.GONE)
+    workers.set_command(WorkerCommand.DRAIN, WorkerCommand.NO_WORKER)
     workers.announce_change()
     assert (len(workers.active_slots()), workers.draining_slots()) == (3, [])
     workers.arena.put_u32(layout.HEADER_BYTES, 0xFFFF_FFFF)  # the version
@@ -248,7 +253,7 @@ def test_moved_shard_survives_reopening_the_file(tmp_path):
 HIGHEST = 2**63 - 1
 
 
-def said(page: SharedClusterState, tag: bytes) -> tuple[object, ...]:
+def tag_state(page: SharedClusterState, tag: bytes) -> tuple[object, ...]:
     """Return the full state of a sharing tag, including whose contacts node 3 acts for."""
     acts = (
         page.is_active_for_tag(tag),
@@ -269,10 +274,10 @@ def test_sharing_tag_is_active_or_backup_per_epoch():
         if epoch:
             page.set_sharing_tag_state(b"vip", epoch, active)
         changes.add(page.tag_change_count())
-        found.append(said(page, b"vip"))
-        assert said(page, b"trunks") == found[0]
+        found.append(tag_state(page, b"vip"))
+        assert tag_state(page, b"trunks") == found[0]
         for none in (b"", b"gone"):
-            assert said(page, none) == (False, 0, (False, True, False), (3, 125, 0))
+            assert tag_state(page, none) == (False, 0, (False, True, False), (3, 125, 0))
     assert found == [
         (True, 0, (False, False, False), (0, 125, 0)),
         (True, HIGHEST, (True, True, True), (3, 0, 0)),

@@ -41,7 +41,7 @@ def patiently(action: Callable[..., bool], *arguments: object) -> bool:
             return action(*arguments)
 
 
-def mend(table: ProfileTable) -> list[bytes]:
+def run_sweep(table: ProfileTable) -> list[bytes]:
     """Run the sweep without checking that dialogs exist; return the keys of all members."""
     keys = []
     cursor = -1
@@ -190,7 +190,7 @@ def test_every_group_slot_is_usable_and_swept():
     for key in keys:
         assert table.join(key, did(1), 0, 0, NOW)
         assert table.store_peer_count(key, 2, 1, 2, NOW + 1, NOW)
-    assert mend(table).count(keys[-1]) == 1
+    assert run_sweep(table).count(keys[-1]) == 1
     for key in keys[0], keys[-1]:
         assert (table.has_group(key), table.member_count(key, NOW), table.list_members(key)) == (
             1,
@@ -256,14 +256,14 @@ def test_crash_at_any_store_leaves_members_and_counts_consistent(operation, swep
         kill(act, table)
         # The sweep completes an interrupted change even if no other process touches the group.
         if swept:
-            mend(table)
+            run_sweep(table)
             sizes_by_key = {key: count for key, count, _ in groups(table)}
             assert sizes_by_key.get(KEY, 0) == len(table.list_members(KEY))
         # Any later user of the group finds it consistent.
         table.join(KEY, did(50), 1, 0, NOW)
         own = {key: count for key, count, _ in groups(table)}
         assert own.get(KEY, 0) == len(table.list_members(KEY))
-        assert mend(table) == [KEY] * len(table.list_members(KEY))
+        assert run_sweep(table) == [KEY] * len(table.list_members(KEY))
         rows, _ = table.scan_members(0, 1_000)
         assert all(row[1] for row in rows), "a slot that nobody has stayed claimed"
         table.remove_member(KEY, did(50), NOW)
@@ -286,7 +286,7 @@ def test_crash_during_crash_repair_is_repaired_too():
             killed_at(first, table.join, KEY, did(1), 1, 0, NOW)
             kill(table.join, KEY, did(2), 1, 0, NOW)
             table.join(KEY, did(3), 1, 0, NOW)
-            mend(table)
+            run_sweep(table)
             assert table.member_count(KEY, NOW) == len(table.list_members(KEY))
 
 

@@ -25,19 +25,19 @@ class TableModel(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.folder = Path(tempfile.mkdtemp(prefix="sipherd-shm-"))
-        self.path = str(self.folder / "location")
+        self.directory = Path(tempfile.mkdtemp(prefix="sipherd-shm-"))
+        self.path = str(self.directory / "location")
         self.table = LocationTable.create(self.path, CAPACITY, seed=1)
         self.model: dict[bytes, tuple[bytes, int, int]] = {}
         self.current: dict[bytes, int] = {}
 
     def teardown(self) -> None:
         self.table.close()
-        shutil.rmtree(self.folder)
+        shutil.rmtree(self.directory)
 
     @rule(target=stamps, key=KEYS)
     def look(self, key: bytes) -> tuple[bytes, int]:
-        payload, stamp = self.table.read_with_stamp(key)
+        payload, stamp = self.table.read_with_commit_stamp(key)
         assert payload == (self.model[key][0] if key in self.model else None)
         self.current[key] = stamp
         return key, stamp
@@ -45,7 +45,7 @@ class TableModel(RuleBasedStateMachine):
     @rule(seen=stamps, payload=PAYLOADS, expires_at=st.integers(0, 100), units=st.integers(0, 9))
     def write(self, seen: tuple[bytes, int], payload: bytes, expires_at: int, units: int) -> None:
         key, stamp = seen
-        fresh = self.table.read_with_stamp(key)[1] == stamp
+        fresh = self.table.read_with_commit_stamp(key)[1] == stamp
         full = stamp == 0 and fresh and len(self.model) == CAPACITY
         try:
             done = self.table.commit(key, stamp, payload, expires_at, units)
@@ -59,21 +59,21 @@ class TableModel(RuleBasedStateMachine):
     @rule(seen=stamps)
     def delete(self, seen: tuple[bytes, int]) -> None:
         key, stamp = seen
-        fresh = self.table.read_with_stamp(key)[1] == stamp
+        fresh = self.table.read_with_commit_stamp(key)[1] == stamp
         assert self.table.commit(key, stamp, None, 0, 0) == fresh
         if fresh:
             self.model.pop(key, None)
 
     @rule(key=KEYS, payload=PAYLOADS, store=st.integers(1, 40))
     def die_writing(self, key: bytes, payload: bytes, store: int) -> None:
-        stamp = self.table.read_with_stamp(key)[1]
+        stamp = self.table.read_with_commit_stamp(key)[1]
         if stamp == 0 and len(self.model) == CAPACITY:
             return
         killed_at(store, lambda: self.table.commit(key, stamp, payload, 7, 1))
-        now = self.table.read_with_stamp(key)[0]
+        now = self.table.read_with_commit_stamp(key)[0]
         before = self.model[key][0] if key in self.model else None
         assert now in (before, payload)
-        if self.table.read_with_stamp(key)[1] != stamp:
+        if self.table.read_with_commit_stamp(key)[1] != stamp:
             self.model[key] = (payload, 7, 1)
 
     @rule(budget=st.integers(1, 5000))

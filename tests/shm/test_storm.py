@@ -44,7 +44,7 @@ def write(table: LocationTable, writer: int, start: int, pipe: int) -> None:
     while True:
         number += 1
         for key in (own, source.choice(KEYS)):
-            payload, stamp = table.read_with_stamp(key)
+            payload, stamp = table.read_with_commit_stamp(key)
             if payload is not None:
                 parse(payload)
             if key is own:
@@ -62,7 +62,7 @@ def write(table: LocationTable, writer: int, start: int, pipe: int) -> None:
 def read(table: LocationTable) -> None:
     source = random.Random(1)
     while True:
-        payload = table.read_with_stamp(source.choice(KEYS))[0]
+        payload = table.read_with_commit_stamp(source.choice(KEYS))[0]
         if payload is not None:
             parse(payload)
         for _, payload in table.scan(0, 1000)[0]:
@@ -95,7 +95,7 @@ def test_no_committed_record_is_lost_or_torn_under_kills(make_table):
             assert wait(writers[victim]) == -signal.SIGKILL
             kills += 1
             last[victim] = drain(pipes[victim][0], last[victim])
-            payload = table.read_with_stamp(b"own key of %d" % victim)[0]
+            payload = table.read_with_commit_stamp(b"own key of %d" % victim)[0]
             number = 0 if payload is None else parse(payload)[1]
             writers[victim] = spawn(partial(write, table, victim, number, pipes[victim][1]))
             assert number >= last[victim], "a committed record was lost"
@@ -120,13 +120,13 @@ def test_optimistic_commits_lose_no_update(make_table):
     def count() -> None:
         done = 0
         while done < 1500:
-            payload, stamp = table.read_with_stamp(b"counter")
+            payload, stamp = table.read_with_commit_stamp(b"counter")
             assert payload is not None
             os.sched_yield()  # let the other processes interleave
             done += table.commit(b"counter", stamp, b"%d" % (int(payload) + 1), 0, 0)
 
     assert [wait(pid) for pid in [spawn(count) for _ in range(4)]] == [0] * 4
-    assert table.read_with_stamp(b"counter")[0] == b"6000"
+    assert table.read_with_commit_stamp(b"counter")[0] == b"6000"
     assert check_table(table).leaked_slots == reclaim_leaked_slots(table, 1_000_000)
 
 

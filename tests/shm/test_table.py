@@ -32,7 +32,7 @@ def test_record_insert_update_and_delete(table):
     stamp, stamps = 0, set()
     for payload, expires_at, units in [(b"one", 50, 2), (b"two" * 300, 60, 3), (None, 0, 0)] * 300:
         assert table.commit(b"alice", stamp, payload, expires_at, units)
-        found, stamp = table.read_with_stamp(b"alice")
+        found, stamp = table.read_with_commit_stamp(b"alice")
         assert (found, table.expires_at(b"alice")) == (payload, expires_at)
         assert (table.count, table.gauge_total) == (payload is not None, units)
         assert stamp == (table.last_commit_stamp if payload else 0)
@@ -55,7 +55,7 @@ def test_keys_with_the_same_hash_are_distinct(table):
 def test_payloads_of_every_size_round_trip(table, size):
     payload = os.urandom(size)
     put(table, b"alice", payload)
-    assert table.read_with_stamp(b"alice")[0] == payload
+    assert table.read_with_commit_stamp(b"alice")[0] == payload
     assert table.scan(0, 99) == ([(b"alice", payload)], 0)
     assert check_table(table).errors == []
     assert table.used_bytes == table.slabs.pages_offset + layout.PAGE_BYTES * (1 + (size > 32_768))
@@ -74,11 +74,18 @@ def test_full_table_keeps_its_records_and_accepts_updates(make_table):
     with pytest.raises(TableFull, match="holds its 10 records"):
         table.commit(b"eleventh", 0, b"x", 1, 1)
     put(table, b"3", b"changed")
-    assert [table.read_with_stamp(b"%d" % number)[0] for number in (2, 3)] == [b"x", b"changed"]
+    assert [table.read_with_commit_stamp(b"%d" % number)[0] for number in (2, 3)] == [
+        b"x",
+        b"changed",
+    ]
     for kill in crash_points(1):  # a count left by a crashed process is not trusted
         kill(put, table, b"3", None)
         reclaim_leaked_slots(table, 1)
-        with nullcontext() if table.read_with_stamp(b"3")[0] is None else pytest.raises(TableFull):
+        with (
+            nullcontext()
+            if table.read_with_commit_stamp(b"3")[0] is None
+            else pytest.raises(TableFull)
+        ):
             assert table.commit(b"eleventh", 0, b"x", 1, 1)
             put(table, b"eleventh", None)
         put(table, b"3", b"x")
@@ -112,7 +119,7 @@ def test_empty_pages_are_reused_for_other_slot_sizes(make_table, restarts):
         reclaim_leaked_slots(table)
     for number in range(900):
         put(table, b"n%d" % number, bytes(100))
-    assert table.read_with_stamp(b"meanwhile")[0] == b"a larger slot rather than none"
+    assert table.read_with_commit_stamp(b"meanwhile")[0] == b"a larger slot rather than none"
     report = check_table(table)
     assert (report.ok, report.leaked_slots, table.count) == (True, 0, 901)
 
@@ -123,9 +130,11 @@ def test_slots_of_a_reassigned_page_do_not_reuse_stamps(make_table):
     for _ in range(5):
         stored = fill(table, bytes(9_000))
         for _ in range(20):  # two slots are used more often than the others
-            stamps.add(table.read_with_stamp(b"0")[1])
+            stamps.add(table.read_with_commit_stamp(b"0")[1])
             put(table, b"0", bytes(9_000))
-        stamps |= (fresh := {table.read_with_stamp(b"%d" % number)[1] for number in range(stored)})
+        stamps |= (
+            fresh := {table.read_with_commit_stamp(b"%d" % number)[1] for number in range(stored)}
+        )
         assert len(fresh) == stored
         for number in range(stored):
             put(table, b"%d" % number, None)
@@ -140,7 +149,7 @@ def test_running_out_of_pages_keeps_existing_records(make_table):
     assert stored >= 64 - layout.FREE_LISTS_PER_CLASS
     assert table.used_bytes == table.file_bytes, "every page has served"
     for number in range(stored):
-        assert table.read_with_stamp(b"%d" % number)[0] == bytes(30_000)
+        assert table.read_with_commit_stamp(b"%d" % number)[0] == bytes(30_000)
     for name, size in ((b"0", 29_000), (b"1", 28_000), (b"2", 10)):  # a larger slot will do
         put(table, name, None)
         put(table, b"for " + name, bytes(size))
@@ -159,7 +168,7 @@ def test_a_small_table_has_room_for_records_of_every_size(make_table):
         for number in range(8):
             assert table.commit(b"%d" % number, 0, bytes(size - 60), 0, 1)
             assert table.commit(
-                b"%d" % number, table.read_with_stamp(b"%d" % number)[1], None, 0, 0
+                b"%d" % number, table.read_with_commit_stamp(b"%d" % number)[1], None, 0, 0
             )
     assert check_table(table).ok
 
@@ -238,7 +247,7 @@ def test_table_survives_close_and_attach(tmp_path):
             500, 0, 0, was_clean=clean, same_boot=same
         )
         assert (again.count, again.gauge_total) == (500, 1000)
-        assert again.read_with_stamp(b"k77")[0] == b"v77"
+        assert again.read_with_commit_stamp(b"k77")[0] == b"v77"
         assert again.expires_at(b"k77") == 177
         header = layout.read_header(again.arena, again.KIND, layout.TABLE_LAYOUT)
         assert header[1:5] == (3, 5, boot, False)
@@ -446,7 +455,7 @@ def test_corruption_loses_only_the_corrupt_record(tmp_path, broken, loaded):
     assert "damaged" in check_table_file(str(path)).errors[0]
     again = LocationTable.open_and_recover(str(path))
     assert again.recovery_result == layout.RecoveryResult(*loaded, was_clean=False, same_boot=True)
-    assert {key: again.read_with_stamp(key)[0] for key in values} == values
+    assert {key: again.read_with_commit_stamp(key)[0] for key in values} == values
     assert check_table(again).ok
     again.close()
 
@@ -535,7 +544,7 @@ def test_link_corrupted_at_run_time_is_cut(make_table, reads, leads, left):
     assert reader.read_changes(9, 0) == [
         make_table_change(5, b"", table.hash_key(keys[0]) & table.stripe_mask)
     ]
-    assert [table.read_with_stamp(key)[0] for key in keys] == [None, None, left]
+    assert [table.read_with_commit_stamp(key)[0] for key in keys] == [None, None, left]
     assert check_table(table).ok
 
 

@@ -221,7 +221,7 @@ class Invariants:
         if backlog.head - backlog.tail > cluster.settings.backlog:
             raise Violation("I11 the backlog is longer than it may be")
         for link in cluster.links.values():
-            if link.sender.frames_in_flight > cluster.settings.window:
+            if link.sender.frames_in_flight > cluster.settings.send_window:
                 raise Violation("I11 more frames are under way than the window allows")
 
     def _tag_changed(
@@ -241,7 +241,7 @@ class Invariants:
             self.exempt_carriers.add(name)
         if name in self.exempt_carriers:
             return
-        calls = {number: node.places.calls[name] for number, node in self.nodes.items()}
+        calls = {number: node.quotas.calls[name] for number, node in self.nodes.items()}
         if sum(calls.values()) > LIMITS[name]:
             raise Violation(f"I14 {name!r} takes {LIMITS[name]} calls and has {calls}")
 

@@ -70,7 +70,7 @@ def _any_number(self: IncomingSnapshot, number: int, end: object) -> bool:
     return True
 
 
-def _no_news(self: Replication, table: int, key: bytes, body: bytes | None) -> bool:
+def _ignore_change(self: Replication, table: int, key: bytes, body: bytes | None) -> bool:
     return False
 
 

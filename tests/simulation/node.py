@@ -42,7 +42,7 @@ class Node:
         self.wakes_at = -1
         self.store = MemoryStore(RING)
         self.edge = HybridClock()  # the workers' clock, which learns of peers only through records
-        self.places = SimulatedQuotas()
+        self.quotas = SimulatedQuotas()
         self.invites = 0
         self.cluster: Cluster
 
@@ -55,8 +55,8 @@ class Node:
         synced = keep and self.incarnation > 0 and self.cluster.anti_entropy.has_baseline
         if not keep:
             self.store = MemoryStore(RING)
-            self.places = SimulatedQuotas()
-        self.places.shares.clear()
+            self.quotas = SimulatedQuotas()
+        self.quotas.shares.clear()
         self.store.notes.clear()
         self.store.overrun = False
         self.edge = HybridClock()
@@ -64,16 +64,16 @@ class Node:
         self.alive = True
         self.inbox.clear()
         self.paused_until = 0
-        clock = HybridClock(self.settings.max_lead_ms)
+        clock = HybridClock(self.settings.max_clock_lead_ms)
         self.cluster = Cluster(
-            self.settings, self.store, clock, self.incarnation, synced, self.places
+            self.settings, self.store, clock, self.incarnation, synced, self.quotas
         )
 
     # -- local writes, as made by workers ----------------------------------------------------------
 
-    def register(self, aor: bytes, contact: bytes, cseq: int, life_s: int, now: int) -> int:
+    def register(self, aor: bytes, contact: bytes, cseq: int, lifetime_s: int, now: int) -> int:
         """Register one contact and return the binding's version."""
-        expires = self.wall(now) // 1000 + life_s if life_s else 0
+        expires = self.wall(now) // 1000 + lifetime_s if lifetime_s else 0
         return self._bind(aor, contact, cseq, expires, 0, now)
 
     def unregister(self, aor: bytes, contact: bytes, cseq: int, now: int) -> int:

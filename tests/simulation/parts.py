@@ -6,7 +6,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from proxy.cluster.merge import RECORD_HEADER_STRUCT, TOMBSTONE
-from proxy.dialog.layout import AT_CREATED, AT_OWNER_NODE, AT_VERSION
+from proxy.dialog.layout import CREATED_MS_OFFSET, OWNER_NODE_OFFSET, VERSION_OFFSET
 from proxy.dialog.outcome import answer_rank, end_rank
 from proxy.dialog.record import read_dialog_id
 from proxy.dialog.replica import cdr_progress_rank, is_dialog_tombstone
@@ -41,7 +41,7 @@ def parts_of(table: int, key: bytes, body: bytes | None) -> dict[Part, State]:
 
 def _bindings(key: bytes, bindings: list[Binding]) -> dict[Part, State]:
     """Return a location record's parts. A wildcard tombstone covers every absent contact."""
-    found = {(LOCATION, key, one.contact): _binding(one) for one in bindings}
+    found = {(LOCATION, key, binding.contact): _binding(binding) for binding in bindings}
     everything = found.get((LOCATION, key, ALL_CONTACTS))
     if everything is not None:
         for contact in CONTACTS:
@@ -56,9 +56,9 @@ def _binding(one: Binding) -> State:
 
 
 def _dialog(body: bytes) -> State:
-    version, owner = get_u64(body, AT_VERSION), get_u16(body, AT_OWNER_NODE)
+    version, owner = get_u64(body, VERSION_OFFSET), get_u16(body, OWNER_NODE_OFFSET)
     rank = (
-        get_u64(body, AT_CREATED),
+        get_u64(body, CREATED_MS_OFFSET),
         read_dialog_id(body),
         answer_rank(body),
         0 if answer_rank(body) else end_rank(body),  # an answered call ends leg by leg

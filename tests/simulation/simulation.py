@@ -78,8 +78,8 @@ class Simulation:
                 seed=number == 1,
                 tags=("vip", "vip2"),
                 timers=pace,
-                max_lead_ms=self.shape.ms(3_000),
-                window=chance.choice((2, 8, 32)),
+                max_clock_lead_ms=self.shape.ms(3_000),
+                send_window=chance.choice((2, 8, 32)),
                 backlog=chance.choice((24, 256)),
                 secret_fingerprint=b"of one secret...",
             )
@@ -132,7 +132,7 @@ class Simulation:
     def _tally(self, node: Node) -> None:
         """Add the counters of a node's current incarnation to the totals."""
         if node.incarnation:
-            for name, count in node.cluster.wire.counters.items():
+            for name, count in node.cluster.outbox.counters.items():
                 self.node_counters[name] += count
 
     def _observe(self, node: Node) -> None:
@@ -179,10 +179,10 @@ class Simulation:
                 )
 
         def call_end(link: PeerLink, frame: Frame, now: int, wall: int) -> None:
-            pull = comparison.incoming
-            taken = node.cluster.wire.counters["snapshots"]
+            pull = comparison.incoming_snapshot
+            taken = node.cluster.outbox.counters["snapshots"]
             call(link, frame, now, wall)
-            if node.cluster.wire.counters["snapshots"] > taken and pull is not None:
+            if node.cluster.outbox.counters["snapshots"] > taken and pull is not None:
                 checks.on_snapshot_completed(node, pull.source_node, pull.request_id)
 
         return {FrameKind.DATA: call_data, FrameKind.SNAPSHOT_END: call_end}.get(
@@ -208,10 +208,10 @@ class Simulation:
         for data in inbox:
             node.cluster.on_frame(data, self.now, wall)
         comparison = node.cluster.anti_entropy
-        serving = comparison.outgoing
+        serving = comparison.outgoing_snapshot
         again = node.cluster.tick(self.now, wall)
-        if comparison.outgoing is not serving and comparison.outgoing is not None:
-            began = comparison.outgoing
+        if comparison.outgoing_snapshot is not serving and comparison.outgoing_snapshot is not None:
+            began = comparison.outgoing_snapshot
             self.invariants.on_snapshot_started(node, began.peer, began.request_id)
         for hop, _channel, data in node.cluster.drain_outbox():
             self.network.send(self.now, node.number, hop, data)
@@ -348,11 +348,11 @@ class Simulation:
         deadline = faulty + ms(HEALED_MS)
         while True:
             self.run_until(self.now + ms(CHECK_INTERVAL_MS))
-            why = self.convergence_problem()
-            if not why:
+            reason = self.convergence_problem()
+            if not reason:
                 return
             if self.now >= deadline:
-                raise Violation(f"liveness: {why}")
+                raise Violation(f"liveness: {reason}")
 
     def convergence_problem(self) -> str:
         """Describe why the cluster has not converged, or return "" if it has."""
@@ -376,7 +376,7 @@ class Simulation:
     def _check_quotas(self) -> str:
         """Check that each gateway's quotas add up to its limit; return a message or ""."""
         for name, limit in LIMITS.items():
-            shares = {number: node.places.shares[name] for number, node in self.nodes.items()}
+            shares = {number: node.quotas.shares[name] for number, node in self.nodes.items()}
             if sum(shares.values()) != limit:
                 return f"I14 of {limit} places on {name!r} the nodes have {shares}"
         return ""

@@ -14,7 +14,7 @@ import pytest
 
 from proxy.api.request import Policy, Request
 from proxy.dialog.decoded import decode
-from proxy.dialog.layout import AT_NEXT_CHECK, AT_STATE
+from proxy.dialog.layout import NEXT_CHECK_OFFSET, STATE_OFFSET
 from proxy.dialog.record import dialog_gauge_weight
 from proxy.dialog.replica import DialogCodec
 from proxy.dialog.rules import DialogTrackingSettings
@@ -25,13 +25,13 @@ from proxy.shm.words import get_u32
 from proxy.sip.message import Message, parse
 from proxy.versions.record_codec import merge_peer_record
 from tests.support.calls.flow import dialog_settings
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from tests.support.calls.world import DEFAULT_POLICY, Sent, World, address, policy_from
 
 ALICE, BOB = address("192.0.2.1:5060"), address("192.0.2.2:5060")
 DESK = address("192.0.2.3:5060")
 VOICEMAIL = address("192.0.2.9:5060")
-USUAL = policy_from(DEFAULT_POLICY)
+DEFAULT_HANDLER = policy_from(DEFAULT_POLICY)
 CALLS = 60
 HOP_S = 0.0005  # maximum delay between a phone and a node
 SETTLED_S = 60.0
@@ -40,11 +40,11 @@ SETTLED_S = 60.0
 class Node:
     """One of two anycast nodes, which tracks what it has already replicated."""
 
-    def __init__(self, folder: Path, number: int, policy: Policy | None = None) -> None:
-        folder.mkdir()
-        self.world = World(folder, policy, dialogs=dialog_settings({"dialogs": "500"}))
+    def __init__(self, directory: Path, number: int, policy: Policy | None = None) -> None:
+        directory.mkdir()
+        self.world = World(directory, policy, dialogs=dialog_settings({"dialogs": "500"}))
         self.world.node = number
-        self.world.trying_after = 3.0
+        self.world.trying_delay_s = 3.0
         self.world.start_worker()
         assert self.world.worker.dialogs is not None
         self.store = self.world.worker.dialogs.store
@@ -55,7 +55,9 @@ class Node:
         self.replicated: dict[bytes, bytes] = {}
         self.form = DialogCodec()
         for user, at in (("alice", ALICE), ("bob", BOB)):
-            assert self.world.deliver(Telephone(user, at).register(), at)[0].message.status == 200
+            assert (
+                self.world.deliver(ScriptedPhone(user, at).register(), at)[0].message.status == 200
+            )
 
     def changed_records(self) -> list[tuple[bytes, bytes]]:
         """Return the dialog records that have changed since the last call."""
@@ -66,10 +68,13 @@ class Node:
     def merge_records(self, news: list[tuple[bytes, bytes]]) -> None:
         """Merge dialog records replicated from the other node."""
         for key, theirs in news:
-            ours, stamp = self.table.read_with_stamp(key)
+            ours, stamp = self.table.read_with_commit_stamp(key)
             body = merge_peer_record(self.form, ours, theirs, (self.world.node, 0, 0, 0))
             if body is not None:
-                due, units = get_u32(body, AT_NEXT_CHECK), dialog_gauge_weight(body[AT_STATE])
+                due, units = (
+                    get_u32(body, NEXT_CHECK_OFFSET),
+                    dialog_gauge_weight(body[STATE_OFFSET]),
+                )
                 assert self.table.commit(key, stamp, body, due, units)
 
 
@@ -77,18 +82,18 @@ class AnycastCalls:
     """Simulates short calls in which each datagram goes to a random node."""
 
     def __init__(
-        self, folder: Path, seed: int, lag_s: float, repeats: int = 0, rings_s: float = 0.0
+        self, directory: Path, seed: int, lag_s: float, repeats: int = 0, rings_s: float = 0.0
     ) -> None:
         self.repeats = repeats  # retransmissions of each INVITE
         # if set, all responses follow Via to the node whose INVITE came first
         self.rings_s = rings_s
         self.chance = random.Random(seed)
         self.lag_s = lag_s
-        self.nodes = [Node(folder / str(number), number) for number in (1, 2)]
+        self.nodes = [Node(directory / str(number), number) for number in (1, 2)]
         self.now = self.nodes[0].world.now
         self.plan: list[tuple[float, int, Callable[[], None]]] = []
         self.order = count()
-        self.phones: dict[tuple[str, Any], Telephone] = {}
+        self.phones: dict[tuple[str, Any], ScriptedPhone] = {}
         self.talking: set[str] = set()
         self.answers: dict[str, tuple[bytes, bytes]] = {}
         self.first: dict[str, Node] = {}  # the node whose INVITE each phone got first
@@ -97,28 +102,28 @@ class AnycastCalls:
         heappush(self.plan, (self.now + seconds, next(self.order), step))
 
     def call(self, name: str) -> None:
-        caller = self.phones[name, ALICE] = Telephone(name, ALICE, "alice")
-        self.phones[name, BOB] = Telephone(f"{name}.callee", BOB, "bob")
+        caller = self.phones[name, ALICE] = ScriptedPhone(name, ALICE, "alice")
+        self.phones[name, BOB] = ScriptedPhone(f"{name}.callee", BOB, "bob")
         invite = caller.request("INVITE", "sip:bob@example.com")
         self.send(caller, invite, *[invite] * self.repeats)
 
-    def send(self, phone: Telephone, *datagrams: bytes) -> None:
+    def send(self, phone: ScriptedPhone, *datagrams: bytes) -> None:
         for data in datagrams:
             self.send_to(self.chance.choice(self.nodes), phone, data)
 
-    def send_to(self, node: Node, phone: Telephone, data: bytes) -> None:
+    def send_to(self, node: Node, phone: ScriptedPhone, data: bytes) -> None:
         self.later(self.chance.uniform(0, HOP_S), partial(self.arrive, node, phone, data))
 
-    def arrive(self, node: Node, phone: Telephone, data: bytes) -> None:
+    def arrive(self, node: Node, phone: ScriptedPhone, data: bytes) -> None:
         self.deliver(node, node.world.deliver(data, phone.at))
 
     def deliver(self, node: Node, sent: list[Sent]) -> None:
-        for one in sent:
-            phone = self.phones[one.message.call_id.decode().partition("-")[0], one.to]
-            heard = partial(self.on_phone_message, phone, parse(one.data), node)
+        for datagram in sent:
+            phone = self.phones[datagram.message.call_id.decode().partition("-")[0], datagram.to]
+            heard = partial(self.on_phone_message, phone, parse(datagram.data), node)
             self.later(self.chance.uniform(0, HOP_S), heard)
 
-    def on_phone_message(self, phone: Telephone, message: Message, node: Node) -> None:
+    def on_phone_message(self, phone: ScriptedPhone, message: Message, node: Node) -> None:
         """Handle a message at a phone: the callee answers at once, then the caller hangs up."""
         phone.received.append(message)
         if message.is_request and message.method == "INVITE":
@@ -179,17 +184,20 @@ def test_invite_retransmitted_to_both_nodes_makes_one_dialog(tmp_path):
     calls = AnycastCalls(tmp_path, 47, 0.3, repeats=2)
     calls.run()
     for node in calls.nodes:
-        found = [decode(*row) for row in node.table.scan(0, 500)[0]]
-        assert [(each.state, each.end_reason_text) for each in found] == [
-            (DialogState.DELETED, "Downstream BYE")
-        ] * CALLS
+        dialog_records = [decode(*row) for row in node.table.scan(0, 500)[0]]
+        assert [
+            (dialog_record.state, dialog_record.end_reason_text) for dialog_record in dialog_records
+        ] == [(DialogState.DELETED, "Downstream BYE")] * CALLS
 
 
 def test_call_keeps_ringing_if_only_one_node_gets_the_180(tmp_path):
     calls = AnycastCalls(tmp_path, 47, 0.3, repeats=2, rings_s=40.0)
     calls.run()
     callers = [phone for (_, at), phone in calls.phones.items() if at == ALICE]
-    heard = [{each.status for each in caller.received if not each.is_request} for caller in callers]
+    heard = [
+        {message.status for message in caller.received if not message.is_request}
+        for caller in callers
+    ]
     assert heard == [{180, 200}] * CALLS
     for node in calls.nodes:
         found = [decode(*row).end_reason_text for row in node.table.scan(0, 500)[0]]
@@ -198,7 +206,7 @@ def test_call_keeps_ringing_if_only_one_node_gets_the_180(tmp_path):
 
 async def with_voicemail(request: Request) -> None:
     if request.method != "INVITE":
-        await USUAL(request)
+        await DEFAULT_HANDLER(request)
         return
     request.record_route()
     outcome = await request.relay(request.lookup(request.message.request_uri), timeout=10)
@@ -212,7 +220,7 @@ async def with_voicemail(request: Request) -> None:
 def test_node_without_responses_does_not_route_to_voicemail(tmp_path, after_s, answers):
     """Both nodes have forwarded the INVITE, and the phone responds only to the first."""
     one, two = (Node(tmp_path / str(number), number, with_voicemail) for number in (1, 2))
-    alice, bob = Telephone("call", ALICE, "alice"), Telephone("callee", BOB, "bob")
+    alice, bob = ScriptedPhone("call", ALICE, "alice"), ScriptedPhone("callee", BOB, "bob")
     invite = alice.request("INVITE", "sip:bob@example.com")
     for node in (one, two):
         (called,) = node.world.deliver(invite, ALICE)
@@ -232,30 +240,35 @@ def test_node_without_responses_does_not_route_to_voicemail(tmp_path, after_s, a
 class TwoPhones:
     """An INVITE forked by both nodes; `desk` responds to node 1 and `bob` to node 2."""
 
-    def __init__(self, folder: Path) -> None:
-        self.one, self.two = (Node(folder / str(number), number) for number in (1, 2))
-        self.bob, self.desk = Telephone("callee", BOB, "bob"), Telephone("desk", DESK, "bob")
-        invite = Telephone("call", ALICE, "alice").request("INVITE", "sip:bob@example.com")
+    def __init__(self, directory: Path) -> None:
+        self.one, self.two = (Node(directory / str(number), number) for number in (1, 2))
+        self.bob, self.desk = (
+            ScriptedPhone("callee", BOB, "bob"),
+            ScriptedPhone("desk", DESK, "bob"),
+        )
+        invite = ScriptedPhone("call", ALICE, "alice").request("INVITE", "sip:bob@example.com")
         for node in (self.one, self.two):
             node.world.deliver(self.desk.register(), DESK)
-            called = {each.to: each.message for each in node.world.deliver(invite, ALICE)}
+            called = {
+                datagram.to: datagram.message for datagram in node.world.deliver(invite, ALICE)
+            }
         self.bob.received.append(called[BOB])
         self.desk.received.append(called[DESK])
 
-    def answer(self, node: Node, phone: Telephone, *statuses: int) -> set[int]:
+    def answer(self, node: Node, phone: ScriptedPhone, *statuses: int) -> set[int]:
         """Send responses to a node, replicate, and return the caller's final statuses."""
-        sent = [each for status in statuses for each in self.reply(node, phone, status)]
+        sent = [datagram for status in statuses for datagram in self.reply(node, phone, status)]
         other = self.two if node is self.one else self.one
         other.merge_records(node.changed_records())
         return final_statuses(sent)
 
-    def reply(self, node: Node, phone: Telephone, status: int) -> list[Sent]:
+    def reply(self, node: Node, phone: ScriptedPhone, status: int) -> list[Sent]:
         return node.world.deliver(phone.reply(status, "INVITE"), phone.at)
 
 
 def final_statuses(sent: list[Sent]) -> set[int]:
     """Return the final statuses sent to the caller."""
-    return {each.message.status for each in sent if each.to == ALICE} - {100, 180}
+    return {datagram.message.status for datagram in sent if datagram.to == ALICE} - {100, 180}
 
 
 @pytest.mark.parametrize(
@@ -301,29 +314,29 @@ def test_node_that_gets_603_forwards_it_to_caller(tmp_path):
 @pytest.mark.parametrize("hangs_up", [False, True])
 def test_late_invite_at_other_node_is_not_forwarded(tmp_path, hangs_up):
     """Otherwise that node would count the call until it ended it for lack of an ACK."""
-    one, two = (Node(tmp_path / str(number), number) for number in (1, 2))
-    alice, bob = Telephone("call", ALICE, "alice"), Telephone("callee", BOB, "bob")
+    node, two = (Node(tmp_path / str(number), number) for number in (1, 2))
+    alice, bob = ScriptedPhone("call", ALICE, "alice"), ScriptedPhone("callee", BOB, "bob")
     invite = alice.request("INVITE", "sip:bob@example.com")
-    bob.received.append(one.world.deliver(invite, ALICE)[0].message)
-    (up,) = one.world.deliver(bob.reply(200, "INVITE"), BOB)
-    one.world.deliver(alice.ack(up.message), ALICE)
+    bob.received.append(node.world.deliver(invite, ALICE)[0].message)
+    (up,) = node.world.deliver(bob.reply(200, "INVITE"), BOB)
+    node.world.deliver(alice.ack(up.message), ALICE)
     if hangs_up:
-        bob.received.append(one.world.deliver(alice.in_dialog("BYE"), ALICE)[0].message)
-        one.world.deliver(bob.reply(200, "BYE"), BOB)
-    two.merge_records(one.changed_records())
+        bob.received.append(node.world.deliver(alice.in_dialog("BYE"), ALICE)[0].message)
+        node.world.deliver(bob.reply(200, "BYE"), BOB)
+    two.merge_records(node.changed_records())
     assert two.world.deliver(invite, ALICE) == []
     assert two.world.wait(40) == []
     assert two.world.remaining_state() == (0, 0, 0)
-    assert two.changed_records() == one.table.scan(0, 500)[0]
+    assert two.changed_records() == node.table.scan(0, 500)[0]
 
 
 def test_node_that_takes_over_continues_after_ring_timeout(tmp_path):
-    one, two = (Node(tmp_path / str(number), number, with_voicemail) for number in (1, 2))
-    alice, bob = Telephone("call", ALICE, "alice"), Telephone("callee", BOB, "bob")
+    node, two = (Node(tmp_path / str(number), number, with_voicemail) for number in (1, 2))
+    alice, bob = ScriptedPhone("call", ALICE, "alice"), ScriptedPhone("callee", BOB, "bob")
     invite = alice.request("INVITE", "sip:bob@example.com")
-    bob.received.append(one.world.deliver(invite, ALICE)[0].message)
-    one.world.deliver(bob.reply(180, "INVITE"), BOB)
-    two.merge_records(one.changed_records())
+    bob.received.append(node.world.deliver(invite, ALICE)[0].message)
+    node.world.deliver(bob.reply(180, "INVITE"), BOB)
+    two.merge_records(node.changed_records())
     two.world.worker.features[CallTracker].adopt_invite(parse(invite))
     two.world.deliver(invite, ALICE)
-    assert VOICEMAIL in {each.to for each in two.world.wait(10.5)}
+    assert VOICEMAIL in {datagram.to for datagram in two.world.wait(10.5)}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from random import Random
 from typing import TYPE_CHECKING
 
-from proxy.cluster.counts import PIPE, PROFILE
+from proxy.cluster.counts import PROFILE_COUNT, RATE_LIMIT_COUNT
 from tests.simulation.node import Node
 from tests.support.cluster.simulated_store import CONTACTS, LOCATION
 from tests.support.cluster.simulated_trunk import LIMITS, SimulatedQuotas
@@ -27,7 +27,7 @@ class Workload:
         self.chance = chance
         self.cseqs: dict[tuple[bytes, bytes], int] = {}
         self.pause_ms = chance.choice((8, 25, 80))
-        self.lives_s = (LONG_S, LONG_S, LONG_S, max(2, simulation.shape.ms(12_000) // 1000))
+        self.lifetimes_s = (LONG_S, LONG_S, LONG_S, max(2, simulation.shape.ms(12_000) // 1000))
         self.end = 0
         self.dialling = Random(chance.random())
         self.favour = self.dialling.choice((1, 1, 3))  # in some clusters one node gets more calls
@@ -48,14 +48,14 @@ class Workload:
         )
         node = simulation.nodes[1 + int(len(simulation.nodes) * chance.random() ** self.favour)]
         name = chance.choice(list(LIMITS))
-        if node.alive and simulation.now >= node.paused_until and node.places.call(name):
+        if node.alive and simulation.now >= node.paused_until and node.quotas.call(name):
             simulation.invariants.on_call_routed(node, name)
             length = simulation.shape.ms(1_500 * chance.random())
-            simulation.at(simulation.now + length, self._hang_up, node, node.places, name)
+            simulation.at(simulation.now + length, self._hang_up, node, node.quotas, name)
 
     def _hang_up(self, node: Node, places: SimulatedQuotas, name: bytes) -> None:
         """End a call, or retry later if its node is down."""
-        if node.alive or places is not node.places:
+        if node.alive or places is not node.quotas:
             places.calls[name] -= 1
         else:
             self.simulation.at(self.simulation.now + 50, self._hang_up, node, places, name)
@@ -100,7 +100,7 @@ class Workload:
 
     def _register(self, node: Node) -> None:
         aor, contact = self._hot(AORS), self._hot(CONTACTS)
-        life = self.chance.choice(self.lives_s) if contact != CONTACTS[-1] else 0
+        life = self.chance.choice(self.lifetimes_s) if contact != CONTACTS[-1] else 0
         cseq = self.cseqs[aor, contact] = self.cseqs.get((aor, contact), 0) + 1
         version = node.register(aor, contact, cseq, life, self.simulation.now)
         self.simulation.log_event(
@@ -129,7 +129,7 @@ class Workload:
                 self._register(node)
 
     def _count(self, node: Node) -> None:
-        kind = self.chance.choice((PROFILE, PIPE))
+        kind = self.chance.choice((PROFILE_COUNT, RATE_LIMIT_COUNT))
         count = self.chance.randint(0, 5)
         node.cluster.counts.set_local_count(kind, self.chance.choice((b"trunk", b"alice")), count)
 

@@ -17,7 +17,7 @@ from loadtests.databases.mariadb import MariaDb
 from loadtests.databases.postgresql import PostgreSql
 from loadtests.databases.redis_server import RedisServer
 from loadtests.databases.sql_server import SqlServer
-from loadtests.nodes.stored_node import Node
+from loadtests.nodes.stored_node import StorageNode
 from loadtests.nodes.warm_start import shared_fork_server
 from loadtests.phones.phone import Phone
 from tests.storage.templates import Templates
@@ -27,25 +27,25 @@ from workers.storage.database import make_engine
 __all__ = ["redis_server"]  # fixtures, which pytest finds by name
 
 NUMBERS = itertools.count()
-MakeNode = Callable[..., Node]
+MakeNode = Callable[..., StorageNode]
 MakePhone = Callable[..., Phone]
 MakeUrl = Callable[[bool], str]
-Sides = Callable[[Node], tuple[Phone, Phone]]
+Sides = Callable[[StorageNode], tuple[Phone, Phone]]
 Rows = Callable[[str], list[dict[str, object]]]
 
 
 def session_server(kind: type[SqlServer]) -> Iterator[SqlServer]:
     """Yield one database server for the whole session, because starting it takes seconds."""
-    folder = Path(tempfile.mkdtemp(prefix="sipherd-sql-"))
+    directory = Path(tempfile.mkdtemp(prefix="sipherd-sql-"))
     try:
-        server = kind(folder)
+        server = kind(directory)
         try:
             server.start()
             yield server
         finally:
             server.stop()
     finally:
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
 
 
 @pytest.fixture(scope="session")
@@ -159,17 +159,17 @@ def rows(engine: Engine) -> Iterator[Rows]:
 
 
 @pytest.fixture
-def make_node(tmp_path: Path) -> Iterator[Callable[..., Node]]:
-    made: list[Node] = []
+def make_node(tmp_path: Path) -> Iterator[Callable[..., StorageNode]]:
+    nodes: list[StorageNode] = []
 
-    def make(storage: str, more: str = "") -> Node:
-        folder = tmp_path / f"node{len(made)}"
-        folder.mkdir()
-        made.append(Node(folder, storage, more))
-        return made[-1]
+    def make(storage: str, more: str = "") -> StorageNode:
+        directory = tmp_path / f"node{len(nodes)}"
+        directory.mkdir()
+        nodes.append(StorageNode(directory, storage, more))
+        return nodes[-1]
 
     yield make
-    for node in made:
+    for node in nodes:
         node.cleanup()
 
 
@@ -184,7 +184,7 @@ def sides() -> Iterator[Sides]:
     """A factory of a caller (alice) and a callee (bob) for a node."""
     with ExitStack() as stack:
 
-        def make(node: Node) -> tuple[Phone, Phone]:
+        def make(node: StorageNode) -> tuple[Phone, Phone]:
             made = [Phone(user, ("127.0.0.1", node.port)) for user in ("alice", "bob")]
             alice, bob = map(stack.enter_context, made)
             return alice, bob

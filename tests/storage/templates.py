@@ -15,8 +15,8 @@ TEMPLATE = "template"
 class Templates:
     """One template per kind of database, created on first use."""
 
-    def __init__(self, folder: Path) -> None:
-        self.file = folder / f"{TEMPLATE}.db"
+    def __init__(self, directory: Path) -> None:
+        self.file = directory / f"{TEMPLATE}.db"
         self.statements: dict[SqlServer, str] = {}  # SQL that creates a copy named `{0}`
 
     def in_file(self, file: Path) -> str:

@@ -15,7 +15,7 @@ from sqlalchemy import Engine, text
 
 from loadtests.databases.mariadb import MariaDb
 from loadtests.nodes.servers import wait_for
-from loadtests.nodes.stored_node import Node
+from loadtests.nodes.stored_node import StorageNode
 from loadtests.phones.phone import Phone
 from loadtests.reliability.guessing import PasswordGuesser
 from proxy.sip.digest import compute_all_ha1s
@@ -24,8 +24,8 @@ from workers.control.client import send_command
 from workers.storage.setup import create_tables
 from workers.storage.subscribers import add_user
 
-MakeNode = Callable[..., Node]
-Line = Callable[[Node, str], PasswordGuesser]
+MakeNode = Callable[..., StorageNode]
+Line = Callable[[StorageNode, str], PasswordGuesser]
 DOMAIN = "example.com"
 PASSWORD = "correct-horse"
 TRUNK = """
@@ -55,7 +55,7 @@ def authenticating(url: str, more: str = "") -> tuple[str, str]:
 def line() -> Iterator[Line]:
     with ExitStack() as stack:
 
-        def make(node: Node, user: str) -> PasswordGuesser:
+        def make(node: StorageNode, user: str) -> PasswordGuesser:
             return stack.enter_context(PasswordGuesser(("127.0.0.1", node.port), user))
 
         yield make
@@ -96,10 +96,10 @@ def refused(guesser: PasswordGuesser, username: str) -> int:
     """Send Alice's digest response under another username and return the status."""
     guesser.send_credentials()
     guesser.guess(PASSWORD, 0)
-    honest = guesser.last_line
+    honest = guesser.last_authorization
     guesser.send_credentials()
-    guesser.login.store_challenge(guesser.answer)
-    nonce = guesser.login.challenge["nonce"]
+    guesser.credentials.store_challenge(guesser.last_response)
+    nonce = guesser.credentials.challenge["nonce"]
     forged = re.sub(r'nonce="[^"]+"', f'nonce="{nonce}"', honest)
     return guesser.send_credentials(forged.replace('username="alice"', f'username="{username}"'))
 
@@ -191,14 +191,14 @@ def test_replay_is_rejected_after_restart_and_crash(
     node = make_node(*authenticating(url)).start()
     alice = line(node, "alice")
     assert alice.guess(PASSWORD, 0) == 200
-    captured = alice.last_line
+    captured = alice.last_authorization
     for end in (node.stop, node.kill):
         end()
         node.start()
         thieves = [line(node, "alice") for _ in range(6)]  # Call-IDs of both workers
         assert [thief.send_credentials(captured) for thief in thieves] == [401] * 6
-        assert "stale=true" in thieves[0].answer.get("www-authenticate")
-    (node.folder / "var" / "nonces.table").unlink()
+        assert "stale=true" in thieves[0].last_response.get("www-authenticate")
+    (node.directory / "var" / "nonces.table").unlink()
     node.kill()
     node.start()
     assert line(node, "alice").send_credentials(captured) == 401
@@ -212,22 +212,22 @@ def test_nonce_is_valid_on_server_with_same_secret(
     add_user(url, "alice", DOMAIN, DOMAIN, PASSWORD)
     nodes = [make_node(*authenticating(url)) for _ in range(3)]
     for node, secret in zip(nodes, ("s" * 40, "s" * 40, "t" * 40), strict=True):
-        written = node.file.read_text()
-        node.file.write_text(written.replace("[node]", f'[node]\nsecret = "{secret}"', 1))
+        written = node.config_path.read_text()
+        node.config_path.write_text(written.replace("[node]", f'[node]\nsecret = "{secret}"', 1))
         node.start()
     one, sibling, stranger = (line(node, "alice") for node in nodes)
     assert one.guess(PASSWORD, 0) == 200
-    first = one.last_line
-    sibling.login = copy(one.login)
+    first = one.last_authorization
+    sibling.credentials = copy(one.credentials)
     assert sibling.guess(PASSWORD, 0) == 200, "not asked again"
     assert one.send_credentials(first) == 401
-    assert "stale=true" in one.answer.get("www-authenticate"), "a replay where it was used"
-    assert one.send_credentials(sibling.last_line) == 200, "nc 2 was not used there"
-    assert sibling.send_credentials(sibling.last_line) == 401
+    assert "stale=true" in one.last_response.get("www-authenticate"), "a replay where it was used"
+    assert one.send_credentials(sibling.last_authorization) == 200, "nc 2 was not used there"
+    assert sibling.send_credentials(sibling.last_authorization) == 401
     assert sibling.send_credentials(first) == 200, "the other way about: docs/cluster.md says so"
     assert sibling.send_credentials(first) == 401
     assert stranger.send_credentials(first) == 401, "another secret makes other nonces"
-    assert "stale" not in stranger.answer.get("www-authenticate")
+    assert "stale" not in stranger.last_response.get("www-authenticate")
     assert stranger.guess(PASSWORD, 0) == 200
     assert stranger.guess("wrong", 0) == 401
 
@@ -236,7 +236,7 @@ def test_nonce_is_valid_on_server_with_same_secret(
 
 
 @pytest.fixture
-def trunking(url: str, make_node: MakeNode, tmp_path: Path) -> Node:
+def trunking(url: str, make_node: MakeNode, tmp_path: Path) -> StorageNode:
     (tmp_path / "trunk.py").write_text(TRUNK)
     return make_node(f'urls = ["{url}"]', TRUNKING.format(tmp_path)).start()
 
@@ -244,11 +244,11 @@ def trunking(url: str, make_node: MakeNode, tmp_path: Path) -> Node:
 def options_status_line(phone: Phone) -> str:
     """Send OPTIONS and return the response's status line."""
     phone.send(phone.request("OPTIONS", "sip:sales@example.net"))
-    return phone.receive_final_response().first
+    return phone.receive_final_response().start_line
 
 
 def test_policy_sees_new_rows_after_reload(
-    trunking: Node, engine: Engine, make_phone: Callable[..., Phone]
+    trunking: StorageNode, engine: Engine, make_phone: Callable[..., Phone]
 ) -> None:
     phone = make_phone(trunking)
     assert trunking.ctl("address_reload") == "OK"
@@ -260,18 +260,18 @@ def test_policy_sees_new_rows_after_reload(
     assert trunking.ctl("address_reload") == trunking.ctl("domain_reload") == "OK"
     assert [each["mask"] for each in trunking.ctl("subnet_dump")["Partitions"][0]["Destinations"]]
 
-    def all_say(wanted: str) -> bool:
+    def all_workers_respond(expected: str) -> bool:
         """Return True if enough Call-IDs to reach both workers all get this response."""
-        return all(options_status_line(phone) == wanted for _ in range(40))
+        return all(options_status_line(phone) == expected for _ in range(40))
 
     # The missing alias is cached for a while.
-    wait_for(lambda: all_say("SIP/2.0 200 True sales 30"))
+    wait_for(lambda: all_workers_respond("SIP/2.0 200 True sales 30"))
     assert trunking.ctl("auth_drop") == "OK"
-    assert all_say("SIP/2.0 200 True alice 30")
+    assert all_workers_respond("SIP/2.0 200 True alice 30")
     with engine.begin() as connection:
         connection.execute(text("DELETE FROM address"))
     assert trunking.ctl("address_reload") == "OK"
-    wait_for(lambda: all_say("SIP/2.0 403 True alice"))
+    wait_for(lambda: all_workers_respond("SIP/2.0 403 True alice"))
 
 
 def test_failed_reload_reports_error_and_keeps_old_rows(
@@ -283,7 +283,7 @@ def test_failed_reload_reports_error_and_keeps_old_rows(
     node = make_node(f'urls = ["{url}"]\nwait_seconds = 1.0').start()
     wait_for(lambda: node.ctl("domain_dump")["Domains"])
     mariadb.signal(signal.SIGKILL)
-    answer = send_command(node.folder / "var", "domain_reload", {})
+    answer = send_command(node.directory / "var", "domain_reload", {})
     assert "The table was not reloaded" in answer["error"]["message"]
     assert [each["name"] for each in node.ctl("domain_dump")["Domains"]] == ["example.net"]
     node.stop()
@@ -331,7 +331,7 @@ def test_policy_find_password_is_used_for_authentication(
     insert(engine, "sipusers", name="alice", secret=PASSWORD)
     storage, auth = authenticating(url)
     node = make_node(storage, f'{auth}[tables.passwords]\n[routing]\nscript = "policy.py"\n')
-    (node.folder / "policy.py").write_text(FINDING)
+    (node.directory / "policy.py").write_text(FINDING)
     node.start()
     assert line(node, "alice").guess(PASSWORD, 0) == 200
     assert line(node, "alice").guess("guess", 0) == 401

@@ -24,10 +24,10 @@ from workers.storage.setup import create_tables
 TABLES = 'cdr_file = "{folder}/calls.jsonl"\ncdr_tables = true\n'
 
 
-def start(make_node: MakeNode, folder: Path, url: str):
-    settings = SETTINGS.format(mode="none", more=TABLES.format(folder=folder))
+def start(make_node: MakeNode, directory: Path, url: str):
+    settings = SETTINGS.format(mode="none", more=TABLES.format(folder=directory))
     node = make_node(f'urls = ["{url}"]', settings)
-    (node.folder / "policy.py").write_text(POLICY)
+    (node.directory / "policy.py").write_text(POLICY)
     return node.start()
 
 

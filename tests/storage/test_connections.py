@@ -36,8 +36,8 @@ SLOW = f"SELECT count(*) FROM {COLUMNS} a, {COLUMNS} b, {COLUMNS} c"
 
 @pytest.fixture
 def proxy(mariadb: MariaDb) -> Iterator[DatabaseProxy]:
-    with run_proxy_in_thread(DatabaseProxy(mariadb.port)) as made:
-        yield made
+    with run_proxy_in_thread(DatabaseProxy(mariadb.port)) as database_proxy:
+        yield database_proxy
 
 
 @pytest.fixture
@@ -56,15 +56,15 @@ def log() -> RecordingLog:
 
 @pytest.fixture
 def make_database(address: str, log: RecordingLog) -> Iterator[Callable[..., Database]]:
-    made: list[Database] = []
+    databases: list[Database] = []
 
     def make(reading: bool = False) -> Database:
-        made.append(Database(address, cast(Log, log), reading))
-        return made[-1]
+        databases.append(Database(address, cast(Log, log), reading))
+        return databases[-1]
 
     yield make
-    for each in made:
-        each.close()
+    for database in databases:
+        database.close()
 
 
 @pytest.mark.parametrize("reading", [True, False])
@@ -138,7 +138,7 @@ def test_slow_policy_query_is_not_retried_or_treated_as_outage(make_database, pr
 
     with pytest.raises(StatementTimeout):
         database.run_in_transaction(slow, read_only=True)
-    assert sum(each == SLOW for each in proxy.recent_statements) == 1
+    assert sum(recent_statement == SLOW for recent_statement in proxy.recent_statements) == 1
     assert database.fetch_rows(ONE) == [(1,)]
     assert log.events == []
 
@@ -219,8 +219,8 @@ def pgbouncer(postgresql: PostgreSql, tmp_path: Path) -> Iterator[str]:
     """The URL of a database with empty tables, through a pool of two sessions."""
     url = make_url(postgresql.prepare_empty_database("bounced"))
     port = free_port()
-    for folder in (tmp_path, tmp_path.parent, tmp_path.parent.parent):
-        folder.chmod(0o755)  # PgBouncer runs as another user
+    for directory in (tmp_path, tmp_path.parent, tmp_path.parent.parent):
+        directory.chmod(0o755)  # PgBouncer runs as another user
     (tmp_path / "users").write_text(f'"{url.username}" "{url.password}"\n')
     (tmp_path / "pgbouncer.ini").write_text(
         f"[databases]\n* = host=127.0.0.1 port={postgresql.port}\n[pgbouncer]\n"
@@ -229,7 +229,7 @@ def pgbouncer(postgresql: PostgreSql, tmp_path: Path) -> Iterator[str]:
         "pool_mode = transaction\ndefault_pool_size = 2\n"
     )
     process = subprocess.Popen(
-        ["pgbouncer", "-q", str(tmp_path / "pgbouncer.ini")], cwd="/", **postgresql.account
+        ["pgbouncer", "-q", str(tmp_path / "pgbouncer.ini")], cwd="/", **postgresql.os_account
     )
     yield url.set(port=port).render_as_string(hide_password=False)
     process.kill()

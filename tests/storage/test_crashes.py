@@ -18,7 +18,7 @@ from workers.storage.setup import create_tables
 
 THROUGH = 'mode = "single-instance-sql-write-through"'
 BACK = 'mode = "single-instance-sql-write-back"'
-DEATHS = 5  # loadtests/reliability/durability.py does 100
+KILL_COUNT = 5  # loadtests/reliability/durability.py does 100
 
 
 def usernames(url: str) -> set[str]:
@@ -35,7 +35,7 @@ def test_no_confirmed_binding_is_lost_when_database_or_server_is_killed(
     node = make_node(f'urls = ["{url}"]\n{THROUGH}\nwait_seconds = 1.0').start()
     chance = random.Random(7)
     promised: set[str] = set()
-    for death in range(DEATHS):
+    for death in range(KILL_COUNT):
         phone = make_phone(node)
         for number in range(60):
             phone.send(build_register(f"d{death}n{number}", phone.port))
@@ -54,7 +54,7 @@ def test_no_confirmed_binding_is_lost_when_database_or_server_is_killed(
         assert promised <= usernames(url)
         again = make_phone(node)
         wait_for(lambda death=death, again=again: again.try_register(f"after{death}") == 200, 20)
-    assert len(promised) > DEATHS * 3
+    assert len(promised) > KILL_COUNT * 3
 
 
 def test_hung_database_causes_only_503(sql_server, make_node, make_phone):

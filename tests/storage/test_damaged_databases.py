@@ -46,7 +46,7 @@ def test_incompatible_location_table_is_an_outage(url, sql, rows, damage, make_n
     assert phone.try_register("bob") == 503, "not 200: he is not in the table"
     assert node.is_registered("bob")
     wait_for(lambda: node.ctl("db_status")["databases"][0]["state"] == "down")
-    answer = send_command(node.folder / "var", "ul_sync", {})
+    answer = send_command(node.directory / "var", "ul_sync", {})
     assert "No database is available" in answer["error"]["message"]
     if "RENAME" in damage:
         sql("ALTER TABLE elsewhere RENAME TO location")
@@ -59,7 +59,7 @@ def test_incompatible_location_table_is_an_outage(url, sql, rows, damage, make_n
 
 def test_bindings_are_written_without_dialog_table(url, sql, rows, make_node, make_phone, sides):
     node = make_node(f'urls = ["{url}"]\n{PATIENT}', SETTINGS.format(mode="realtime", more=""))
-    (node.folder / "policy.py").write_text(POLICY)
+    (node.directory / "policy.py").write_text(POLICY)
     node.start()
     one, other = sides(node)
     call = Call(one, other, 1)
@@ -146,7 +146,7 @@ def test_values_of_any_type_do_not_crash_loading(tmp_path, make_node, make_phone
     database.commit()
     calls_too = SETTINGS.format(mode="realtime", more="")
     node = make_node(f'urls = ["sqlite:///{path}"]\n{PATIENT}', calls_too)
-    (node.folder / "policy.py").write_text(POLICY)
+    (node.directory / "policy.py").write_text(POLICY)
     node.start()
     wait_for(lambda: node.ctl("db_status")["loaded"])
     assert make_phone(node).try_register("alice") == 200
@@ -160,7 +160,7 @@ def test_values_of_any_type_do_not_crash_loading(tmp_path, make_node, make_phone
 
 def test_storage_process_can_be_killed_at_any_moment(url, rows, make_node, make_phone, sides):
     node = make_node(f'urls = ["{url}"]\n{THROUGH}', SETTINGS.format(mode="realtime", more=""))
-    (node.folder / "policy.py").write_text(POLICY)
+    (node.directory / "policy.py").write_text(POLICY)
     node.start()
     one, other = sides(node)
     phone = make_phone(node)

@@ -123,13 +123,13 @@ def execute(url: str, script: str) -> None:
 @pytest.fixture
 def kamailio_url(kind: str, empty_url: str) -> str:
     """The URL of a database with Kamailio's tables and some rows."""
-    folders = [root / "usr/share/kamailio" / DRIVERS[kind][0] for root in ROOTS]
-    folder = next(filter(Path.is_dir, folders), None)
-    if folder is None or not shutil.which("kamailio"):
+    directories = [root / "usr/share/kamailio" / DRIVERS[kind][0] for root in ROOTS]
+    directory = next(filter(Path.is_dir, directories), None)
+    if directory is None or not shutil.which("kamailio"):
         pytest.skip(f"needs kamailio and kamailio-{DRIVERS[kind][1]}-modules")
     if kind == "sqlite":
         Path(empty_url.removeprefix("sqlite:///")).touch()
-    files = [(folder / f"{name}-create.sql").read_text() for name in SCHEMAS]
+    files = [(directory / f"{name}-create.sql").read_text() for name in SCHEMAS]
     execute(empty_url, "\n".join([*files, ROWS]))
     return empty_url
 
@@ -146,7 +146,7 @@ def run_kamailio(kind: str, kamailio_url: str, tmp_path: Path, request) -> Calla
             else "GRANT ALL ON *.* TO kamailio@'127.0.0.1' IDENTIFIED BY 'plain'"
         )
         location = f"{driver}://kamailio:plain@127.0.0.1:{url.port}/{url.database}"
-    modules = [str(each) for root in ROOTS for each in root.glob("usr/lib/*/kamailio/modules")]
+    modules = [str(path) for root in ROOTS for path in root.glob("usr/lib/*/kamailio/modules")]
     names = (
         f"db_{driver} tm sl pv usrloc registrar auth auth_db permissions dialplan domain drouting"
     )
@@ -184,7 +184,9 @@ def routing_results(port: int, requests=REQUESTS) -> dict[tuple[str, str], str]:
     for source, uri in requests:
         with Phone("caller", ("127.0.0.1", port), source) as phone:
             phone.send(phone.request("OPTIONS", f"sip:{uri}"))
-            results[source, uri] = phone.receive_final_response().first.removeprefix("SIP/2.0 200 ")
+            results[source, uri] = phone.receive_final_response().start_line.removeprefix(
+                "SIP/2.0 200 "
+            )
     return results
 
 
@@ -220,7 +222,7 @@ def test_same_rows_give_same_routing_after_db_commands(
             phone.register(expires=600)
     assert {"7", "8", "+4930123", "four", "shell", "9003", "local"} <= set(expected.values())
     node = make_node(f'urls = ["{kamailio_url}"]', SETTINGS)
-    (node.folder / "policy.py").write_text(POLICY)
+    (node.directory / "policy.py").write_text(POLICY)
     node.start()
     wait_for(lambda: "gateways loaded" in node.log and node.is_registered("bob@example.com"))
     wait_for(lambda: node.ctl("address_dump") and "Output" in node.ctl("dp_translate", 1, "01"))
@@ -262,10 +264,10 @@ def test_sha_256_hash_in_ha1_is_offered_and_accepted(kamailio_url, make_node):
     ha1 = hashlib.sha256(b"alice:example.com:secret").hexdigest()
     execute(kamailio_url, f"UPDATE subscriber SET ha1 = '{ha1}'")
     node = make_node(f'urls = ["{kamailio_url}"]', SETTINGS)
-    (node.folder / "policy.py").write_text(POLICY)
+    (node.directory / "policy.py").write_text(POLICY)
     with Phone("alice", ("127.0.0.1", node.start().port)) as phone:
-        login = Credentials("alice", "secret")
-        assert phone.send_authenticated("REGISTER", "", login).status == 200
+        credentials = Credentials("alice", "secret")
+        assert phone.send_authenticated("REGISTER", "", credentials).status == 200
 
 
 @only_on("sqlite")
@@ -414,7 +416,7 @@ def test_lcr_and_trusted_rows_give_same_routing(kamailio_url, run_kamailio, make
         expected = routing_results(port, requests)
     assert {"open", "from", "to 9003 9002 9001", "to 9003 9002"} <= set(expected.values())
     node = make_node(f'urls = ["{kamailio_url}"]', SETTINGS)
-    (node.folder / "policy.py").write_text(LCR_POLICY)
+    (node.directory / "policy.py").write_text(LCR_POLICY)
     node.start()
     wait_for(lambda: "gateways loaded" in node.log)
     wait_until(lambda: routing_results(node.port, requests) == expected, 3, 0.3)

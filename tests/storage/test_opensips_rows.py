@@ -63,7 +63,7 @@ def database(mariadb: MariaDb, request: pytest.FixtureRequest) -> Database:
 
 def test_opensips_dialog_continues_after_migration(database, make_node, sides):
     node = make_node(f'urls = ["{database.url}"]', SETTINGS.format(mode="realtime", more=""))
-    (node.folder / "policy.py").write_text(POLICY)
+    (node.directory / "policy.py").write_text(POLICY)
     caller, callee = sides(node)
     for name, side in (("caller", caller), ("callee", callee)):
         database.server.sql(

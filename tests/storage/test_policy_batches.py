@@ -28,9 +28,11 @@ FAILED = QueryStatus.FAILED
 
 def make_pool(readers: list[PolicySqlSession]) -> PolicySqlPool:
     slots = ProcessTable.create(None, 1, TOTAL_COLUMNS)
-    child: Any = SimpleNamespace(log=RecordingLog(), slot=0, tables=SimpleNamespace(slots=slots))
+    child: Any = SimpleNamespace(
+        log=RecordingLog(), process_row=0, tables=SimpleNamespace(process_table=slots)
+    )
     handler: Any = None
-    return PolicySqlPool(child, [each.database for each in readers], handler)
+    return PolicySqlPool(child, [reader.database for reader in readers], handler)
 
 
 @pytest.fixture
@@ -47,8 +49,8 @@ def run_batch() -> Iterator[Any]:
         return [rows[1][0] if len(rows) > 1 else status for status, rows in results]
 
     yield run
-    for each in sessions.values():
-        each.database.close()
+    for session in sessions.values():
+        session.database.close()
 
 
 @pytest.fixture
@@ -60,7 +62,7 @@ def test_values_cannot_end_a_statement_of_the_batch(url, run_batch):
     texts = ["a", "'; SELECT 'b", "\\'; SELECT 1; -- ", "%s %(v)s :v", "zoë"]
     for each_url in (url, "sqlite://"):
         assert run_batch([each_url], "SELECT :v AS v WHERE 7 % 4 = 3", texts) == [
-            each.encode() for each in texts
+            text.encode() for text in texts
         ]
 
 
@@ -86,7 +88,7 @@ def test_a_value_that_the_driver_rejects_fails_only_its_execution(mariadb, run_b
 def test_a_long_batch_is_sent_in_several_parts(mariadb, run_batch, monkeypatch):
     monkeypatch.setattr(driver_statements, "MAX_PIPELINED_BYTES", 20)
     assert run_batch([mariadb.url("batches")], "SELECT :v", [1, 2, 3, 4, 5]) == [
-        b"%d" % each for each in range(1, 6)
+        b"%d" % index for index in range(1, 6)
     ]
 
 

@@ -8,7 +8,7 @@ import pytest
 from sqlalchemy import Engine, text
 
 from loadtests.nodes.servers import wait_for
-from loadtests.nodes.stored_node import Node
+from loadtests.nodes.stored_node import StorageNode
 from loadtests.phones.phone import Phone
 from loadtests.phones.wire import build_register
 from workers.runtime.logs import Log
@@ -61,11 +61,11 @@ def fill(engine: Engine) -> None:
         connection.execute(text(insert), rows)
 
 
-def policy(node: Node, url: str) -> None:
+def policy(node: StorageNode, url: str) -> None:
     kind = url.partition("+")[0].partition(":")[0]
     too_large = "hex(zeroblob(40000))" if kind == "sqlite" else "RPAD(prefix, 70000, prefix)"
     script = POLICY.replace("KIND", kind).replace("REPEAT", too_large)
-    (node.folder / "policy.py").write_text(script)
+    (node.directory / "policy.py").write_text(script)
 
 
 def reason(phone: Phone, user: str) -> str:
@@ -76,7 +76,7 @@ def reason(phone: Phone, user: str) -> str:
 
 def next_reason(phone: Phone) -> str:
     """Return the reason phrase of the next final response."""
-    return phone.receive_final_response().first.removeprefix("SIP/2.0 200 ")
+    return phone.receive_final_response().start_line.removeprefix("SIP/2.0 200 ")
 
 
 def test_sql_query_returns_rows_and_failures(url, engine, make_node, make_phone):
@@ -103,7 +103,7 @@ def test_sql_query_returns_rows_and_failures(url, engine, make_node, make_phone)
 
 def test_read_only_connection_rejects_writes(url, engine, rows):
     fill(engine)
-    database = Database(url, cast(Log, RecordingLog()), reading=True)
+    database = Database(url, cast(Log, RecordingLog()), is_read_only=True)
     with pytest.raises(SqlStatementRejected):  # affects only this policy, not the database's state
         database.run_in_transaction(lambda each: each.execute(text("DELETE FROM routes")))
     assert len(rows("SELECT * FROM routes")) == 200
@@ -162,7 +162,7 @@ async def on_request(request):
 def test_sql_execute_changes_rows(url, engine, rows, make_node, make_phone):
     fill(engine)
     node = make_node(f'urls = ["{url}"]', '[routing]\nscript = "policy.py"')
-    (node.folder / "policy.py").write_text(CHANGING)
+    (node.directory / "policy.py").write_text(CHANGING)
     phone = make_phone(node.start())
     assert reason(phone, "insert.a") == "1 True"
     assert rows("SELECT * FROM routes WHERE prefix = 'a'") == [
@@ -184,7 +184,7 @@ async def on_request(request):
 
 def test_translate_uses_dialplan_table(url, engine, make_node, make_phone):
     node = make_node(f'urls = ["{url}"]', '[routing]\nscript = "policy.py"')
-    (node.folder / "policy.py").write_text(TRANSLATING)
+    (node.directory / "policy.py").write_text(TRANSLATING)
     phone = make_phone(node.start())
     assert reason(phone, "0301") == "none"
     columns = "dpid, match_op, match_exp, subst_exp, repl_exp, attrs"

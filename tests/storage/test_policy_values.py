@@ -33,8 +33,8 @@ def open_session() -> Iterator[object]:
         return session
 
     yield open_one
-    for each in databases:
-        each.close()
+    for database in databases:
+        database.close()
 
 
 def run_query(

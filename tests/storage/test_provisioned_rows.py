@@ -95,10 +95,10 @@ def urls(
 
 @pytest.fixture
 def pair(urls: tuple[str, str]) -> Iterator[tuple[Node, Node]]:
-    one, two = (Node(number, url) for number, url in enumerate(urls, 1))
-    sync_all(one, two)
-    yield one, two
-    one.rows.close()
+    node, two = (Node(number, url) for number, url in enumerate(urls, 1))
+    sync_all(node, two)
+    yield node, two
+    node.rows.close()
     two.rows.close()
 
 
@@ -235,12 +235,12 @@ def test_custom_table_with_text_key_is_replicated(urls):
 @only_on("sqlite", "postgresql")
 def test_dropped_table_does_not_block_others(url, templates, tmp_path):
     second = templates.in_file(tmp_path / "second.db")
-    one, two = (Node(at, each, ("domain", "address")) for at, each in enumerate((url, second), 1))
-    one.sql("INSERT INTO address (ip) VALUES ('192.0.2.7')"), one.scan_tables()
-    one.sql("DROP TABLE address")
-    one.sql("INSERT INTO domain (domain) VALUES ('example.com')")
-    one.scan_tables(), two.scan_tables(), two.pull_from(one)
+    node, two = (Node(at, each, ("domain", "address")) for at, each in enumerate((url, second), 1))
+    node.sql("INSERT INTO address (ip) VALUES ('192.0.2.7')"), node.scan_tables()
+    node.sql("DROP TABLE address")
+    node.sql("INSERT INTO domain (domain) VALUES ('example.com')")
+    node.scan_tables(), two.scan_tables(), two.pull_from(node)
     assert two.sql("SELECT domain FROM domain") == [("example.com",)]
-    one.sql("DROP TABLE domain")
-    assert one.scan_tables() == {}
-    one.rows.close(), two.rows.close()
+    node.sql("DROP TABLE domain")
+    assert node.scan_tables() == {}
+    node.rows.close(), two.rows.close()

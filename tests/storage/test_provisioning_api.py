@@ -16,10 +16,10 @@ from urllib.parse import quote
 import pytest
 
 from loadtests.machine.ports import free_port
-from loadtests.nodes.api_client import TOKEN, ApiClient, Reply, control_settings
+from loadtests.nodes.api_client import TOKEN, ApiClient, ApiResponse, control_settings
 from loadtests.nodes.api_effects import ApiEffectsScenario, routing_settings
 from loadtests.nodes.servers import wait_for
-from loadtests.nodes.stored_node import Node
+from loadtests.nodes.stored_node import StorageNode
 from loadtests.nodes.warm_start import shared_fork_server
 from tests.storage.conftest import only_on
 from workers.storage.setup import create_tables
@@ -27,10 +27,10 @@ from workers.storage.setup import create_tables
 SECRET = "very secret"
 ALICE = "users/alice@example.com"
 GATEWAY = {"address": "sip:127.0.0.1:9"}
-StartNode = Callable[..., tuple[ApiClient, Node]]
+StartNode = Callable[..., tuple[ApiClient, StorageNode]]
 
 
-def start_api_node(node: Node, urls: list[str], more: str = "") -> ApiClient:
+def start_api_node(node: StorageNode, urls: list[str], more: str = "") -> ApiClient:
     shared_fork_server().preload_module("workers.control.api.endpoint")
     api = ApiClient(free_port())
     node.configure(f"urls = {urls!r}\nlist_bytes = 4096", control_settings(api.port) + more)
@@ -43,7 +43,7 @@ def start_api_node(node: Node, urls: list[str], more: str = "") -> ApiClient:
 def start(make_node, url) -> StartNode:
     """A function that starts a node with the API on the test's database and further ones."""
 
-    def start_node(more: str = "", *urls: str) -> tuple[ApiClient, Node]:
+    def start_node(more: str = "", *urls: str) -> tuple[ApiClient, StorageNode]:
         node = make_node("")
         return start_api_node(node, [url, *urls], more), node
 
@@ -51,16 +51,16 @@ def start(make_node, url) -> StartNode:
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory) -> Iterator[tuple[ApiClient, Node, Path]]:
+def shared(tmp_path_factory) -> Iterator[tuple[ApiClient, StorageNode, Path]]:
     """One node, with alice and the gateway north, for tests that change nothing."""
-    folder = tmp_path_factory.mktemp("api")
-    create_tables(url := f"sqlite:///{folder}/users.db")
-    node = Node(folder, "")
+    directory = tmp_path_factory.mktemp("api")
+    create_tables(url := f"sqlite:///{directory}/users.db")
+    node = StorageNode(directory, "")
     try:
         api = start_api_node(node, [url])
         api.expect(201, "PUT", ALICE, {"password": SECRET})
         api.expect(201, "PUT", "gateways/north", GATEWAY)
-        yield api, node, folder / "users.db"
+        yield api, node, directory / "users.db"
     finally:
         node.cleanup()
 
@@ -70,7 +70,7 @@ def dump(file: Path) -> list[str]:
         return list(database.iterdump())
 
 
-def assert_problem(reply: Reply, status: int, field: str = "") -> None:
+def assert_problem(reply: ApiResponse, status: int, field: str = "") -> None:
     assert reply.status == reply.body["status"] == status, reply
     assert reply.headers["Content-Type"] == "application/problem+json"
     assert [each["field"] for each in reply.body["errors"]] == ([field] if field else [])

@@ -41,8 +41,10 @@ def pair() -> Iterator[tuple[PostgreSql, PostgreSql]]:
     with ExitStack() as stack:
 
         def start(primary: PostgreSql | None) -> PostgreSql:
-            folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="sipherd-sql-")))
-            server = PostgreSql(folder, "-c", "fsync=off", primary=primary)
+            directory = Path(
+                stack.enter_context(tempfile.TemporaryDirectory(prefix="sipherd-sql-"))
+            )
+            server = PostgreSql(directory, "-c", "fsync=off", primary=primary)
             stack.callback(server.stop)
             server.start()
             return server
@@ -56,13 +58,13 @@ def pair() -> Iterator[tuple[PostgreSql, PostgreSql]]:
 def start_node(make_node, *urls: str):
     storage = f"urls = {list(urls)}\n{WRITE_THROUGH}\nwait_seconds = 2"
     node = make_node(storage, '[routing]\nscript = "policy.py"')
-    (node.folder / "policy.py").write_text(POLICY)
+    (node.directory / "policy.py").write_text(POLICY)
     return node.start()
 
 
 def write_note(phone: Phone, note: str) -> str:
     phone.send(phone.request("OPTIONS", f"sip:{note}@example.com"))
-    return phone.receive_final_response("OPTIONS").first.removeprefix("SIP/2.0 200 ")
+    return phone.receive_final_response("OPTIONS").start_line.removeprefix("SIP/2.0 200 ")
 
 
 def test_writes_follow_a_postgresql_switchover(pair, make_node, make_phone, tmp_path):

@@ -13,7 +13,7 @@ import pytest
 from loadtests.databases.redis_server import PASSWORD, RedisServer
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import wait_for
-from loadtests.nodes.stored_node import Node
+from loadtests.nodes.stored_node import StorageNode
 from proxy.errors import SipherdError
 from tests.storage.conftest import MakeNode
 from tests.support.storage.sharing import LOG
@@ -22,8 +22,8 @@ from workers.storage.redis_store import Store
 from workers.storage.setup import check_database, create_tables
 from workers.storage.subscribers import add_user
 
-MakeNodes = Callable[..., list[Node]]
-PATIENCE_S = 60.0
+MakeNodes = Callable[..., list[StorageNode]]
+WAIT_TIMEOUT_S = 60.0
 SENTINEL = """port {port}
 bind 127.0.0.1
 sentinel monitor phones 127.0.0.1 {master} 1
@@ -54,7 +54,9 @@ def sentinel(redis_server: RedisServer, tmp_path: Path) -> Iterator[None]:
     process = subprocess.Popen(["redis-server", str(file), "--sentinel"], stdout=subprocess.DEVNULL)
     ask = ["redis-cli", "-p", str(port), "SENTINEL", "REPLICAS", "phones"]
     try:
-        wait_for(lambda: b"slave" in subprocess.run(ask, capture_output=True).stdout, PATIENCE_S)
+        wait_for(
+            lambda: b"slave" in subprocess.run(ask, capture_output=True).stdout, WAIT_TIMEOUT_S
+        )
         yield
     finally:
         process.kill()
@@ -65,22 +67,24 @@ def sentinel(redis_server: RedisServer, tmp_path: Path) -> Iterator[None]:
 def make_nodes(make_node: MakeNode) -> MakeNodes:
     """A factory of two nodes that use the given databases."""
 
-    def make(*urls: str, more: str = "") -> list[Node]:
+    def make(*urls: str, more: str = "") -> list[StorageNode]:
         nodes = []
         for number in (1, 2):
             node = make_node(f"urls = {json.dumps(urls)}", more)
-            node.file.write_text(node.file.read_text().replace("[node]", f"[node]\nid = {number}"))
+            node.config_path.write_text(
+                node.config_path.read_text().replace("[node]", f"[node]\nid = {number}")
+            )
             nodes.append(node.start())
         return nodes
 
     return make
 
 
-def database(node: Node, index: int = 0) -> dict[str, object]:
+def database(node: StorageNode, index: int = 0) -> dict[str, object]:
     return dict(node.ctl("db_status")["databases"][index])
 
 
-def know(nodes: list[Node], users: set[str]) -> bool:
+def know(nodes: list[StorageNode], users: set[str]) -> bool:
     return all(node.is_registered(user) for node in nodes for user in users)
 
 
@@ -100,7 +104,7 @@ def test_promoted_replica_takes_over(
         wait_for(lambda: "read-only replica" in str(database(nodes[0], 1)["error"]))
         assert phones[0].try_register("before0", cseq=2) == 503
         replica.run_admin_command("REPLICAOF", "NO", "ONE")
-    wait_for(lambda: all(database(node, 1)["in_use"] for node in nodes), PATIENCE_S)
+    wait_for(lambda: all(database(node, 1)["in_use"] for node in nodes), WAIT_TIMEOUT_S)
     assert phones[1].try_register("after") == 200
     wait_for(lambda: know(nodes, {"before0", "before1", "after"}))
     assert set(replica.registered_cseq_by_user()) == {"before0", "before1", "after"}
@@ -140,9 +144,9 @@ def test_redis_and_sql_can_be_used_together(redis_server, make_nodes, make_phone
     assert [database(nodes[0], at)["in_use"] for at in (0, 1)] == [True, True]
     redis_server.signal(signal.SIGKILL)
     nodes[0].kill()
-    (nodes[0].folder / "var" / "location.table").unlink()
+    (nodes[0].directory / "var" / "location.table").unlink()
     nodes[0].start()
-    wait_for(lambda: check_health(nodes[0].folder / "var").status is HealthStatus.NOT_SYNCED)
+    wait_for(lambda: check_health(nodes[0].directory / "var").status is HealthStatus.NOT_SYNCED)
     assert make_phone(nodes[0]).try_register("alice") == 401
 
 

@@ -22,7 +22,9 @@ def test_reconnected_server_loads_bindings_written_by_other(shared_store, make_n
         nodes = []
         for number, address in enumerate((by_cable, url), 1):
             node = make_node(f'urls = ["{address}"]\nmode = "single-instance-sql-write-through"')
-            node.file.write_text(node.file.read_text().replace("[node]", f"[node]\nid = {number}"))
+            node.config_path.write_text(
+                node.config_path.read_text().replace("[node]", f"[node]\nid = {number}")
+            )
             nodes.append(node.start())
         cut_off, other = nodes
 
@@ -31,9 +33,9 @@ def test_reconnected_server_loads_bindings_written_by_other(shared_store, make_n
 
         phone = make_phone(other)
         wait_for(lambda: phone.try_register("before") == 200)
-        cable.is_cut = True
+        cable.is_link_down = True
         wait_for(lambda: state() == "down")
         assert phone.try_register("meanwhile") == 200
-        cable.is_cut = False
+        cable.is_link_down = False
         wait_for(lambda: cut_off.is_registered("meanwhile"))
         assert cut_off.is_registered("before")

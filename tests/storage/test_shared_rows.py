@@ -30,7 +30,7 @@ def test_writes_continue_without_privilege_on_removals_table(mariadb, tmp_path):
     assert node.write()
     for comes in (True, False, True):
         network.register(node, "alice", comes, "<sip:a@192.0.2.7>")
-        assert network.told["alice"] == {comes}
+        assert network.acceptable_states["alice"] == {comes}
     assert not node.mirror.tombstones.is_usable
     assert mariadb.sql("SELECT username FROM location", "few_rights") == "alice\n"
 
@@ -53,7 +53,7 @@ def test_servers_in_different_time_zones_agree(mariadb, tmp_path, monkeypatch):
         for node in network.nodes:
             node.start()
             assert node.write()
-            assert node.users() == set(network.told)
+            assert node.users() == set(network.acceptable_states)
     finally:
         mariadb.sql("SET GLOBAL time_zone = 'SYSTEM'")
 
@@ -69,7 +69,7 @@ def test_writer_cut_off_in_transaction_releases_its_locks(mariadb, monkeypatch):
 
     def pull_out(connection: Connection) -> None:
         connection.execute(change)
-        cable.is_cut = True
+        cable.is_link_down = True
         connection.execute(change)
 
     with run_proxy_in_thread(cable):

@@ -8,20 +8,20 @@ from sqlalchemy import Engine, text
 
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import wait_for
-from loadtests.nodes.stored_node import Node
+from loadtests.nodes.stored_node import StorageNode
 from proxy.dialog.rows import OPENSIPS_REQUIRED_FLAGS, VARS_PREFIX
 from tests.storage.calling import POLICY, SETTINGS, Call
 from tests.storage.conftest import MakeNode, only_on
 from tests.support.storage.opensips_dialogs import opensips_row
 
 
-def node_with(make_node: MakeNode, url: str, mode: str, more: str = "") -> Node:
+def node_with(make_node: MakeNode, url: str, mode: str, more: str = "") -> StorageNode:
     node = make_node(f'urls = ["{url}"]', SETTINGS.format(mode=mode, more=more))
-    (node.folder / "policy.py").write_text(POLICY)
+    (node.directory / "policy.py").write_text(POLICY)
     return node.start()
 
 
-def sizes(node: Node) -> list[int]:
+def sizes(node: StorageNode) -> list[int]:
     shown = [
         node.ctl("profile_get_size", profile="caller", value="alice"),
         node.ctl("profile_get_size", profile="all"),
@@ -29,10 +29,10 @@ def sizes(node: Node) -> list[int]:
     return [each["Profile"]["count"] for each in shown]
 
 
-def lose_everything(node: Node) -> None:
+def lose_everything(node: StorageNode) -> None:
     """Kill all processes with SIGKILL and delete the table files."""
     node.kill()
-    for file in (node.folder / "var").iterdir():
+    for file in (node.directory / "var").iterdir():
         if file.name != "secret":
             file.unlink()
 
@@ -111,7 +111,7 @@ def insert(engine: Engine, row: dict[str, object]) -> None:
 
 def test_dialogs_are_loaded_from_opensips_database(url, engine, rows, make_node, sides):
     node = make_node(f'urls = ["{url}"]', SETTINGS.format(mode="realtime", more=""))
-    (node.folder / "policy.py").write_text(POLICY)
+    (node.directory / "policy.py").write_text(POLICY)
     caller, callee = sides(node)
     contacts = {
         "caller_contact": f"sip:alice@{caller.address}",
@@ -162,11 +162,11 @@ def test_only_clustered_nodes_load_each_others_dialogs(url, rows, make_node, sid
     caller, callee = sides(node)
     call = Call(caller, callee, 1)
     wait_for(lambda: len(rows("SELECT dlg_id FROM dialog WHERE state = 4")) == 1)
-    alone = node.file.read_text().replace("[node]\n", "[node]\nid = 2\n")
+    alone = node.config_path.read_text().replace("[node]\n", "[node]\nid = 2\n")
     together = alone.replace("[node]\n", '[node]\nsecret = "0123456789abcdef0123"\n')
     for settings, found in ((alone, 0), (together + cluster.format(free_port(2), 1), 1)):
         lose_everything(node)
-        node.file.write_text(settings)
+        node.config_path.write_text(settings)
         node.start()
         wait_for(lambda: node.ctl("db_status")["loaded"])
         assert node.ctl("dlg_list")["count"] == found

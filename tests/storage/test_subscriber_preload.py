@@ -18,7 +18,7 @@ def test_subscribers_are_paged_in_row_order(url, engine):
         len(database.fetch_rows(_SELECT_OVERFLOW_ROW, room=ROWS_PER_PAGE + more)) for more in (0, 1)
     ] == [1, 0]
     first = database.fetch_rows(_SELECT_PAGE, after=0)
-    assert [each.username for each in database.fetch_rows(_SELECT_PAGE, after=first[-1].id)] == [
+    assert [row.username for row in database.fetch_rows(_SELECT_PAGE, after=first[-1].id)] == [
         f"u{ROWS_PER_PAGE}"
     ]
     assert len(first) == ROWS_PER_PAGE

@@ -33,8 +33,8 @@ def md5(user: str, password: str) -> str:
 class Commands:
     """Runs the two commands in this process."""
 
-    def __init__(self, folder: Path, url: str, capsys: pytest.CaptureFixture[str]) -> None:
-        self.config, self.file, self.capsys = folder / "s.toml", folder / "users.csv", capsys
+    def __init__(self, directory: Path, url: str, capsys: pytest.CaptureFixture[str]) -> None:
+        self.config, self.file, self.capsys = directory / "s.toml", directory / "users.csv", capsys
         self.config.write_text(f'[node]\ndomains = ["example.com"]\n[storage]\nurls = ["{url}"]\n')
 
     def load(self, content: str | bytes, *options: str) -> tuple[str, str]:
@@ -211,7 +211,7 @@ def test_progress_is_shown_at_a_terminal(db, monkeypatch):
 @pytest.mark.parametrize("others", [0, 50])
 def test_running_server_rejects_the_old_password_at_once(db, url, make_node, others):
     node = make_node(f'urls = ["{url}"]', "[auth]\nenabled = true")
-    db.config = node.file
+    db.config = node.config_path
     db.load(f"{HEADER}alice,example.com,old\n")
     node.start()
     with Phone("alice", ("127.0.0.1", node.port)) as phone:

@@ -10,7 +10,7 @@ import pytest
 from sqlalchemy import Engine, text
 
 from loadtests.nodes.servers import wait_for
-from loadtests.nodes.stored_node import Node
+from loadtests.nodes.stored_node import StorageNode
 from loadtests.phones.phone import WAIT_TIMEOUT_S, Phone
 from loadtests.phones.wire import Packet, build_register
 from tests.storage.conftest import Rows, only_on
@@ -50,7 +50,7 @@ def test_rows_are_loaded_into_an_empty_table(url, end, make_node, make_phone):
         assert phone.try_register(f"u{number}") == 200
     before = [node.ctl("ul_show_contact", table_name="location", aor=f"u{n}") for n in range(20)]
     node.stop() if end == "stop" else node.kill()
-    for file in (node.folder / "var").iterdir():
+    for file in (node.directory / "var").iterdir():
         file.unlink()
     node.start()
     wait_for(lambda: node.is_registered("u19"))
@@ -119,7 +119,7 @@ def test_sql_only_shares_one_database(url, engine, rows, make_node, make_phone):
         assert one.try_register(f"u{number}") == 200
         other.send(other.invite(f"u{number}"))
         called = f"INVITE sip:u{number}@{one.address} "
-        assert one.receive_matching(lambda got, called=called: got.first.startswith(called)), (
+        assert one.receive_matching(lambda got, called=called: got.start_line.startswith(called)), (
             "at once"
         )
         other.discard_received()
@@ -142,7 +142,7 @@ def test_sql_only_shares_one_database(url, engine, rows, make_node, make_phone):
     wait_for(lambda: told() == {"registered", "registration"})
 
 
-def past(node: Node, user: str) -> list[str]:
+def past(node: StorageNode, user: str) -> list[str]:
     return [each["event"] for each in node.ctl("history", user)["events"]]
 
 
@@ -163,7 +163,9 @@ MARK = '{"_v":"'
 
 
 @pytest.fixture
-def phone(url: str, make_node: Callable[..., Node], make_phone: Callable[..., Phone]) -> Phone:
+def phone(
+    url: str, make_node: Callable[..., StorageNode], make_phone: Callable[..., Phone]
+) -> Phone:
     """A phone with three users, each registered and refreshed once."""
     node = make_node(f'urls = ["{url}"]\nmode = "{THROUGH}"').start()
     made: Phone = make_phone(node)

@@ -42,9 +42,9 @@ async def call(request: sipherd.Request) -> None:
 """
 
 
-def write_policy(folder: Path, source: str) -> Path:
+def write_policy(directory: Path, source: str) -> Path:
     """Write a policy; `import sipherd` is added as its first line."""
-    path = folder / "routing.py"
+    path = directory / "routing.py"
     path.write_text("import sipherd\n" + textwrap.dedent(source).lstrip("\n"))
     return path
 
@@ -55,15 +55,15 @@ def invite_handler(body: str) -> str:
     return f'@sipherd.on_request("INVITE")\nasync def call(request):\n{indented}\n'
 
 
-def kit_for(folder: Path, *sources: str, **options: Any) -> PolicyKit:
+def kit_for(directory: Path, *sources: str, **options: Any) -> PolicyKit:
     """Return a kit for the concatenated sources, with Bob's phone registered."""
-    kit = PolicyKit(write_policy(folder, "".join(map(textwrap.dedent, sources))), **options)
+    kit = PolicyKit(write_policy(directory, "".join(map(textwrap.dedent, sources))), **options)
     kit.register(BOB, f"sip:bob@{BOBS_PHONE}")
     return kit
 
 
 def lines(sent: list[Sent]) -> list[str]:
-    return [each.line for each in sent]
+    return [datagram.line for datagram in sent]
 
 
 def logged(kit: PolicyKit, event: str = "seen") -> list[dict[str, object]]:

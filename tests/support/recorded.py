@@ -9,7 +9,7 @@ import pytest
 
 def sections(path: Path) -> list[tuple[str, str]]:
     """Return the title and text of each section of a golden file."""
-    parts = (each.partition("\n") for each in path.read_text().split("\n=== ")[1:])
+    parts = (part.partition("\n") for part in path.read_text().split("\n=== ")[1:])
     return [(title, text.strip("\n")) for title, _, text in parts]
 
 

@@ -70,13 +70,13 @@ def reloads(child: ChildProcessContext) -> None:  # noqa: F811
     supervisor = Supervisor()
     supervisor.tried(ConfigRevision(NEW, NEW_CODE))
     for _ in range(2):
-        for each in supervisor.children:
-            each.look()
+        for process in supervisor.children:
+            process.look()
         supervisor.tick()
     assert supervisor.config == NEW
-    folder = child.config.node.runtime_dir / "worker"
-    folder.mkdir()
-    here = AuthWorld(folder)
+    directory = child.config.node.runtime_dir / "worker"
+    directory.mkdir()
+    here = AuthWorld(directory)
     child.listeners = here.listeners
     WorkerConfigRevision(child, here.script).apply(here.worker, IDLE)
 

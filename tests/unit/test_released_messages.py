@@ -38,11 +38,10 @@ NUMBERS = {
     "ALIASES=12 DOMAINS=13 ADDRESSES=14 NODES=15 QUERY=16 HASHES=17 GATEWAYS=18 REGISTER=20 "
     "LOOKUP=21 ROWS=30",
     QueryStatus: "ANSWERED=0 UNAVAILABLE=1 FAILED=2 TOO_LARGE=3 TOO_MANY=4 TOO_LATE=5",
-    InternalMessage: "DURABLE=1 STORAGE_RESULT=2 CREDENTIALS=3 RELOAD_LIST=4 DIALOG=5 "
-    "CLUSTER_COMMAND=6 "
-    "HTTP_RESULT=8 UNSENT=9 PROBE=10 PONGS=12 REGISTER=13 NOTIFY=14 PING_DIALOG=15 ROWS=20 "
-    "EVENT=21 "
-    "TRACES=25",
+    InternalMessage: "WRITES_COMMITTED=1 STORAGE_RESULT=2 CREDENTIALS_RESULT=3 RELOAD_LIST=4 "
+    "DIALOG_DUE=5 CLUSTER_COMMAND=6 HTTP_RESULT=8 REQUEST_UNSENT=9 PROBE_GATEWAY=10 "
+    "NAT_PING_RESPONSES=12 REGISTER_TRUNK=13 NOTIFY=14 PING_DIALOG=15 PROVISIONED_ROWS=20 "
+    "HISTORY_EVENT=21 TRACES_CHANGED=25",
     DialogState: "UNCONFIRMED=1 EARLY=2 CONFIRMED_NA=3 CONFIRMED=4 DELETED=5",
     EndReason: "NONE=0 UPSTREAM_BYE=1 DOWNSTREAM_BYE=2 LIFETIME_TIMEOUT=3 MI_TERMINATION=4 "
     "PING_TIMEOUT=5 REINVITE_PING_TIMEOUT=6 SIP_RACE_CONDITION=7 CANCELLED=8 FAILED=9 "
@@ -62,7 +61,7 @@ KINDS = (
     "shards sources places"
 )
 STATISTICS = Path(__file__).parents[1] / "released" / "statistics.txt"
-SAID = {
+RELEASED_MESSAGES = {
     "Hello": "0100000000000000 0200000000000000 0300000000000000 0400000000000000 0200 01 02"
     "6d61726b206f66206120736563726574",
     "Welcome": "0900000000000000 0a00000000000000 01",
@@ -92,7 +91,7 @@ def test_enum_members_keep_their_numbers(names: type[enum.IntEnum]) -> None:
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
 def test_cluster_messages_keep_their_encoding(message: Any) -> None:
-    said = bytes.fromhex(SAID[type(message).__name__])
+    said = bytes.fromhex(RELEASED_MESSAGES[type(message).__name__])
     assert message.encode()[: len(said)] == said
 
 
@@ -109,7 +108,7 @@ def test_frames_and_storage_queries_keep_their_encoding() -> None:
 
 
 def test_shared_files_keep_their_layouts() -> None:
-    released = dict(each.split("=") for each in LAYOUTS.split())
+    released = dict(part.split("=") for part in LAYOUTS.split())
     modules = {name: import_module(f"proxy.shm.{name}") for name in released}
     found = {name: str(crc32(module.LAYOUT.encode())) for name, module in modules.items()}
     assert found == released
@@ -118,7 +117,7 @@ def test_shared_files_keep_their_layouts() -> None:
 
 def test_statistics_keep_their_names_and_columns() -> None:
     released = STATISTICS.read_text().split()
-    assert list(counters.NAMES[: len(released)]) == released
+    assert list(counters.COUNTER_NAMES[: len(released)]) == released
     columns = [
         measures.SENT_BY_METHOD_COLUMN,
         measures.RECEIVED_BY_STATUS_COLUMN,

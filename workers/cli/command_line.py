@@ -85,9 +85,9 @@ class PrintVersionAction(Action):
 
     def __call__(self, parser: ArgumentParser, *_: Any) -> None:
         """Print the version and installation directory, then exit."""
-        from workers.system.version import FOLDER, VERSION
+        from workers.system.version import PROGRAM_DIRECTORY, VERSION
 
-        print(f"sipherd {VERSION} in {FOLDER}")
+        print(f"sipherd {VERSION} in {PROGRAM_DIRECTORY}")
         parser.exit()
 
 
@@ -254,7 +254,7 @@ def keygen(file: Path, node: str) -> None:
     declare_argument("script", type=Path, help="opensips.cfg or kamailio.cfg"),
     declare_argument(
         *("-o", "--output"),
-        dest="folder",
+        dest="directory",
         type=Path,
         metavar="FOLDER",
         default="converted",
@@ -275,11 +275,11 @@ def keygen(file: Path, node: str) -> None:
         "and compare the results",
     ),
 )
-def convert(script: Path, folder: Path, names: list[str], compare: str | None) -> int:
+def convert(script: Path, directory: Path, names: list[str], compare: str | None) -> int:
     """Convert an OpenSIPS or Kamailio script to a policy and a configuration."""
     from workers.convert.command import run as convert_script
 
-    return convert_script(script, folder, names, compare)
+    return convert_script(script, directory, names, compare)
 
 
 @command("ctl", CONFIG_ARGUMENT, free_args_usage="METHOD [VALUE ...]")
@@ -536,7 +536,7 @@ def db_diff(file: Path | None, config: Path) -> None:
     from workers.storage import setup
 
     if file is None and sys.stdin.isatty():
-        raise SipherdError(setup.HOW_TO_COMPARE)
+        raise SipherdError(setup.DB_DIFF_USAGE_HINT)
     remote_listing = setup.parse_record_listing(
         (read_text(file) if file else sys.stdin.read()).split("\n")
     )

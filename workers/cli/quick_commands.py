@@ -73,15 +73,15 @@ def health(config: Path, watch: bool = False) -> int:
     from workers.control.health import HealthStatus, check_health, watch_health
 
     try:
-        folder = runtime_dir(config)
+        directory = runtime_dir(config)
     except ConfigError as error:
         print(*error.errors, sep="\n", file=sys.stderr)
         return HealthStatus.UNKNOWN
-    for found in watch_health(folder) if watch else ():
+    for found in watch_health(directory) if watch else ():
         # flush immediately: a script may be waiting
         sys.stdout.write(f"{found.status} {found.reason}\n")
         sys.stdout.flush()
-    found = check_health(folder)
+    found = check_health(directory)
     print(found.reason)
     return found.status
 
@@ -90,10 +90,10 @@ def pid(config: Path) -> int:
     """Print the supervisor's PID, the target for signals."""
     from workers.tables.runtime_dir import supervisor_pid
 
-    folder = runtime_dir(config)
-    owner = supervisor_pid(folder)
+    directory = runtime_dir(config)
+    owner = supervisor_pid(directory)
     if not owner:
-        print(f"sipherd: no server is running in {folder}.", file=sys.stderr)
+        print(f"sipherd: no server is running in {directory}.", file=sys.stderr)
         return ExitStatus.NOT_RUNNING
     print(owner)
     return 0
@@ -106,11 +106,11 @@ def ctl(config: Path, method: str, params: list[str]) -> int:
     from workers.control.client import send_command
 
     try:
-        folder = runtime_dir(config)
+        directory = runtime_dir(config)
     except ConfigError as error:
         error.exit_status = ExitStatus.BAD_CONFIGURATION
         raise
-    answer = send_command(folder, method, parse_params(params))
+    answer = send_command(directory, method, parse_params(params))
     if "error" in answer:
         _print_error(answer["error"])
         return ExitStatus.FAILED

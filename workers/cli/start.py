@@ -35,7 +35,7 @@ from workers.supervisor.upgrade_restore import (
 from workers.supervisor.upgrade_state import UpgradeState
 from workers.system import priority
 from workers.system.pure_python import PURE_PYTHON_ENV_VAR, is_compiled
-from workers.system.version import FOLDER, VERSION
+from workers.system.version import PROGRAM_DIRECTORY, VERSION
 
 
 def run(file: Path) -> int:
@@ -76,7 +76,7 @@ def serve(config: Config, specs: list[ChildSpec]) -> int:
         reason = str(error) if isinstance(error, SipherdError) else repr(error)
         roll_back_upgrade(reason, manager.environment)
     upgrade_state.accept_upgrade_state(state, os.environ)
-    resources.tables.slots.set_version(0, VERSION, FOLDER)
+    resources.tables.process_table.set_version(0, VERSION, PROGRAM_DIRECTORY)
     resources.log.notice("took over", version=VERSION, children=len(family.slots))
     if state.is_reload_pending:
         os.kill(os.getpid(), signal.SIGHUP)  # blocked until the supervisor polls for signals
@@ -116,13 +116,14 @@ def _dry_run_upgrade(config: Config, specs: list[ChildSpec], state: UpgradeState
     """
     from workers.settings.script_lint import reject_missing_awaits  # only needed for a dry run
 
-    folder = config.node.runtime_dir / ".trial"  # for files that the running version does not have
-    shutil.rmtree(folder, ignore_errors=True)  # left over from a dry run that was killed
-    folder.mkdir(mode=0o700)
+    # for files that the running version does not have
+    directory = config.node.runtime_dir / ".trial"
+    shutil.rmtree(directory, ignore_errors=True)  # left over from a dry run that was killed
+    directory.mkdir(mode=0o700)
     try:
-        resources = adopt_inherited_resources(config, state, SystemdNotifier(), folder)
+        resources = adopt_inherited_resources(config, state, SystemdNotifier(), directory)
     finally:
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
     adopt_inherited_children(state, specs)
     script = run_script(resources.policy_bytecode, config.routing.script)
     reject_missing_awaits(resources.policy_bytecode, script, config.routing.script)

@@ -12,5 +12,5 @@ cdef class ReplicationAdapter:
     cpdef SharedHashTable table_for_key(self, bytes key)
     cpdef tuple scan(self, long long cursor, Py_ssize_t limit)
     cpdef bytes body_to_replicate(self, bytes key, bytes payload)
-    cpdef bint commit(self, bytes key, unsigned long long stamp, bytes payload,
+    cpdef bint commit(self, bytes key, unsigned long long commit_stamp, bytes payload,
                       bytes body) except -1

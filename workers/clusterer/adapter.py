@@ -29,16 +29,16 @@ class ReplicationAdapter:
         """Return the replicated form of a stored record, or None if it is not replicated."""
         return payload
 
-    def commit(self, key: bytes, stamp: int, payload: bytes | None, body: bytes) -> bool:
+    def commit(self, key: bytes, commit_stamp: int, payload: bytes | None, body: bytes) -> bool:
         """Write a record received from a peer to the table; return False on a write conflict.
 
-        `body` is the new record and `payload` the stored one that it replaces. `stamp` identifies
-        the version that was read (see `SharedHashTable.commit`). `TableFull` and `LockTimeout`
-        leave the record unchanged.
+        `body` is the new record and `payload` the stored one that it replaces. `commit_stamp`
+        identifies the version that was read (see `SharedHashTable.commit`). `TableFull` and
+        `LockTimeout` leave the record unchanged.
         """
         raise NotImplementedError
 
-    def on_combined(self, key: bytes, ours: bytes, theirs: bytes) -> None:
+    def on_combined(self, key: bytes, local: bytes, remote: bytes) -> None:
         """Hook called after a peer's record was merged with the local one and stored.
 
         It is only called if the result contains parts of both records.

@@ -27,7 +27,7 @@ class AnycastRelay:
     def __init__(self, child: ChildProcessContext, clusters: dict[int, Cluster]) -> None:
         self._child = child
         self._clusters = clusters
-        self._counters = child.tables.slots.counters(child.slot)
+        self._counters = child.tables.process_table.counters(child.process_row)
 
     def register_frame_handlers(self, cluster: Cluster) -> None:
         """Register the handlers for the SIP messages that a cluster's peers relay."""
@@ -41,17 +41,17 @@ class AnycastRelay:
         message = bytes((ANYCAST_COPY,)) + link.peer.to_bytes(2, "little") + frame.body
         # any worker may receive its CANCEL or a retransmission
         if frame.body.startswith(b"INVITE "):
-            worker_indexes = self._child.tables.places.active_slots()
+            worker_indexes = self._child.tables.worker_table.active_slots()
         else:
             worker_indexes = [self._call_owner_index(frame.body)]
-        for place in worker_indexes:
-            self._push_to_worker(place, INTERNAL_LISTENER, b"", message)
+        for worker_index in worker_indexes:
+            self._push_to_worker(worker_index, INTERNAL_LISTENER, b"", message)
 
     def send(self, message: bytes) -> None:
         """Relay a worker's message to a peer, or deliver it locally if that peer is unreachable."""
         if message[0] == ANYCAST_COPY:
             for cluster, link in reachable_links(self._clusters.values()):
-                cluster.wire.send_frame(link, FrameKind.COPY, 0, message[1:])
+                cluster.outbox.send_frame(link, FrameKind.COPY, 0, message[1:])
         elif message[0] == ANYCAST_DATAGRAM:
             self._send_to_node(int.from_bytes(message[1:3], "little"), message[3:])
 
@@ -59,7 +59,7 @@ class AnycastRelay:
         for cluster in self._clusters.values():
             link = cluster.links.get(node)
             if link is not None and link.next_hop:
-                cluster.wire.send_frame(link, FrameKind.STRAY, 0, body)
+                cluster.outbox.send_frame(link, FrameKind.STRAY, 0, body)
                 return
         self._deliver_to_local_worker(AnycastDatagram.decode(body))
 

@@ -223,20 +223,20 @@ class ClusterBus:
 
     def set_peers(self, urls: Mapping[int, Endpoint], keys: Mapping[int, str]) -> None:
         """Connect to the listed peers and disconnect from all others."""
-        wanted = {
+        peers = {
             node: PeerAddress(node, url, keys.get(node))
             for node, url in urls.items()
             if self._secret_key is None or node in keys
         }
         self._authenticator.set_peers(urls, keys)
-        for node in [n for n, peer in self._peers.items() if wanted.get(n) != peer]:
+        for node in [n for n, peer in self._peers.items() if peers.get(n) != peer]:
             for channel in CHANNELS:
                 self._close_dealer((node, channel), 0)
-        for node, peer in wanted.items():
+        for node, peer in peers.items():
             if self._peers.get(node) != peer:
                 for channel in CHANNELS:
                     self._dealers[node, channel] = self._open_dealer(peer, channel)
-        self._peers = wanted
+        self._peers = peers
 
     @property
     def has_failed_send(self) -> bool:

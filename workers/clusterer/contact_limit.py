@@ -39,7 +39,7 @@ class MergedContactLimit:
                 aor, limit, (local_record, peer_record), wall_ms()
             )
         except ShmError:  # the peer applies the same limit
-            self._child.tables.slots.counters(self._child.slot).add(LOCK_TIMEOUTS)
+            self._child.tables.process_table.counters(self._child.process_row).add(LOCK_TIMEOUTS)
             return
         if removed:
             self._child.log.info("surplus contacts removed", aor=aor, contacts=removed)

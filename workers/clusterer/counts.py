@@ -11,8 +11,8 @@ from collections.abc import Mapping
 from typing import Final
 
 from proxy.cluster.cluster import Cluster
-from proxy.cluster.counts import PIPE, PROFILE
-from proxy.dialog.layout import AT_OWNER_NODE, SHARING_TAG
+from proxy.cluster.counts import PROFILE_COUNT, RATE_LIMIT_COUNT
+from proxy.dialog.layout import OWNER_NODE_OFFSET, SHARING_TAG
 from proxy.dialog.profiles import BUILTIN_PROFILES, QUOTA_KEY_PREFIX
 from proxy.dialog.record import is_record_well_formed, read_dialog_id, read_dialog_string
 from proxy.errors import ShmError
@@ -43,12 +43,12 @@ class ClusterCountExchange:
 
     def __init__(self, child: ChildProcessContext, clusters: Mapping[int, Cluster]) -> None:
         tables, config = child.tables, child.config
-        contents = {each.id: config.replicated_contents(each) for each in config.cluster.clusters}
+        contents = {item.id: config.replicated_contents(item) for item in config.cluster.clusters}
         self._clusters = clusters
         self._pipes = tables.pipes
-        self._counters = tables.slots.counters(child.slot)
-        self._pipe_clusters = [number for number, each in contents.items() if LIMITS in each]
-        self._dialog_clusters = [number for number, each in contents.items() if DIALOGS in each]
+        self._counters = tables.process_table.counters(child.process_row)
+        self._pipe_clusters = [number for number, item in contents.items() if LIMITS in item]
+        self._dialog_clusters = [number for number, item in contents.items() if DIALOGS in item]
         self._profile_clusters = clusters_sharing_profile_counts(config)
         self._nonzero_pipes: set[bytes] = set()  # pipes that had a nonzero count
         self._published_to: dict[int, tuple[Cluster, bool]] = {}
@@ -75,13 +75,13 @@ class ClusterCountExchange:
 
         Return True if more received counts are waiting to be stored.
         """
-        more = False
+        has_more = False
         for cluster in self._clusters.values():
             updates = cluster.counts.drain_peer_updates(UPDATE_BATCH_SIZE, now)
-            more |= len(updates) == UPDATE_BATCH_SIZE
+            has_more |= len(updates) == UPDATE_BATCH_SIZE
             if updates:
                 self._apply_updates(cluster, updates, now, wall)
-        return more
+        return has_more
 
     def _apply_updates(
         self, cluster: Cluster, updates: list[tuple[int, int, bytes, int]], now: int, wall: int
@@ -89,10 +89,10 @@ class ClusterCountExchange:
         dialog_peers = self._dialog_peers()
         expires_at = (wall + cluster.counts.expire_ms) // 1000
         for node, kind, name, count in updates:
-            if kind == PIPE:
+            if kind == RATE_LIMIT_COUNT:
                 pipe_view.store_peer_count(self._pipes, name, node, FIXED_PEER_EPOCH, count, now)
             elif (
-                kind == PROFILE
+                kind == PROFILE_COUNT
                 and self._local_profile_counts is not None
                 and node not in dialog_peers
             ):
@@ -107,11 +107,11 @@ class ClusterCountExchange:
             if cluster is None:
                 continue
             for name, count in counts.items():
-                cluster.counts.set_local_count(PIPE, name, count)
+                cluster.counts.set_local_count(RATE_LIMIT_COUNT, name, count)
                 if name not in self._nonzero_pipes:
                     self._load_peer_pipe_counts(cluster, name, now)
             for name in self._nonzero_pipes - counts.keys():
-                cluster.counts.set_local_count(PIPE, name, 0)
+                cluster.counts.set_local_count(RATE_LIMIT_COUNT, name, 0)
         self._nonzero_pipes = set(counts)
 
     def _load_peer_pipe_counts(self, cluster: Cluster, name: bytes, now: int) -> None:
@@ -120,7 +120,7 @@ class ClusterCountExchange:
         The pipe may have been created on this node after those counts arrived.
         """
         for node in cluster.links:
-            if count := cluster.counts.peer_count(node, PIPE, name, now):
+            if count := cluster.counts.peer_count(node, RATE_LIMIT_COUNT, name, now):
                 pipe_view.store_peer_count(self._pipes, name, node, FIXED_PEER_EPOCH, count, now)
 
     def _publish_profiles(self, members: LocalProfileCounts) -> None:
@@ -129,11 +129,11 @@ class ClusterCountExchange:
             cluster = self._clusters.get(number)
             if cluster is None:
                 continue
-            listener = (cluster, PROFILE in cluster.counts.disabled)
-            knows = self._published_to.get(number) == listener
+            listener = (cluster, PROFILE_COUNT in cluster.counts.disabled_kinds)
+            is_published = self._published_to.get(number) == listener
             self._published_to[number] = listener
-            for key, count in (changed if knows else members.published_counts).items():
-                cluster.counts.set_local_count(PROFILE, key, count)
+            for key, count in (changed if is_published else members.published_counts).items():
+                cluster.counts.set_local_count(PROFILE_COUNT, key, count)
 
     def _dialog_peers(self) -> set[int]:
         """Return the IDs of the peers that replicate their dialogs to this node.
@@ -279,7 +279,9 @@ class ActiveCallCounter:
         for _, payload, _ in self._dialogs.bucket_records(dialog_hash):
             if is_record_well_formed(payload) and read_dialog_id(payload) == did:
                 tag = read_dialog_string(payload, SHARING_TAG)
-                return self._cluster_state.is_responsible_for(tag, get_u16(payload, AT_OWNER_NODE))
+                return self._cluster_state.is_responsible_for(
+                    tag, get_u16(payload, OWNER_NODE_OFFSET)
+                )
         return False
 
 

@@ -83,12 +83,12 @@ class CredentialCacheInvalidator:
     def _transmit(self, kind: FrameKind, body: bytes, peers: set[int]) -> int:
         """Send a frame to those of `peers` that are reachable, and return their number."""
         routes = [
-            each
-            for each in reachable_links(self._topology.clusters.values())
-            if each[1].peer in peers
+            item
+            for item in reachable_links(self._topology.clusters.values())
+            if item[1].peer in peers
         ]
         for cluster, link in routes:
-            cluster.wire.send_frame(link, kind, 0, body)
+            cluster.outbox.send_frame(link, kind, 0, body)
         return len(routes)
 
     def _on_auth_drop_frame(self, link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:

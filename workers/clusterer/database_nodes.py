@@ -60,13 +60,13 @@ class NodeListLoader:
             query = StorageQuery(QueryKind.NODES, CLUSTERER, self._query_id, [])
             storage_mailbox(self._topology.child).put(encode_storage_query(query))
 
-    def reload(self, order: int) -> None:
+    def reload(self, command_id: int) -> None:
         """Handle `clusterer_reload`; the command completes when the query result arrives."""
         if not self._nodes_from_database:
             words = "The nodes are defined in the configuration file: use `sipherd reload`"
-            self._commands.publish_command_result(order, words)
+            self._commands.publish_command_result(command_id, words)
             return
-        self._waiting_command_ids.append(order)
+        self._waiting_command_ids.append(command_id)
         self._needs_query = True
         # ignore the result of any earlier query
         self._query_id = self._query_id + 1 & QUERY_ID_MASK
@@ -98,7 +98,7 @@ class NodeListLoader:
     def _apply_rows(self) -> None:
         topology = self._topology
         rows = [
-            [None if each is None else each.decode("utf-8", "replace") for each in row]
+            [None if item is None else item.decode("utf-8", "replace") for item in row]
             for row in self._rows
         ]
         self._needs_query = False

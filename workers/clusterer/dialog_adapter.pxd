@@ -9,7 +9,7 @@ from proxy.shm.packed cimport get_u32, get_u64, put_u16, put_u64
 from proxy.sip.grammar cimport find_byte
 from workers.clusterer.adapter cimport ReplicationAdapter
 
-cdef int AT_CREATED, AT_NEXT_CHECK, AT_FLAGS, AT_OWNER_NODE, AT_PROFILES, AT_STATE, AT_VERSION
+cdef int CREATED_MS_OFFSET, NEXT_CHECK_OFFSET, FLAGS_OFFSET, OWNER_NODE_OFFSET, PROFILE_COUNT_OFFSET, STATE_OFFSET, VERSION_OFFSET
 cdef int DELETED, PROFILES
 cdef unsigned int MIN_STALE_CALL_AGE_MS, OBSERVATION
 cdef bytes EMPTY_RECORD
@@ -23,17 +23,17 @@ cdef class DialogAdapter(ReplicationAdapter):
 
     cpdef bytes body_to_replicate(self, bytes key, bytes payload)
     @cython.locals(due="unsigned int", units="unsigned int", before=list, after=list, is_done=bint)
-    cpdef bint commit(self, bytes key, unsigned long long stamp, bytes payload,
+    cpdef bint commit(self, bytes key, unsigned long long commit_stamp, bytes payload,
                       bytes body) except -1
     cdef bint _is_stale(self, bytes key, bytes body) except -1
     @cython.locals(tombstone=bytearray)
     cdef _end_stale_call(self, bytes key, bytes body)
     @cython.locals(found=list, profile=bytes, p="const unsigned char *", name_end=Py_ssize_t)
     cdef list _memberships(self, bytes payload)
-    @cython.locals(each=tuple)
+    @cython.locals(new_membership=tuple)
     cdef _join_profiles(self, list new_memberships, list old_memberships, unsigned int hash32,
         unsigned long long now)
-    @cython.locals(each=tuple)
+    @cython.locals(old_membership=tuple)
     cdef _leave_profiles(self, list old_memberships, list new_memberships, unsigned long long now)
 
 

@@ -8,16 +8,16 @@ import cython
 
 from proxy.dialog.fields import list_profile_keys
 from proxy.dialog.layout import (
-    AT_CREATED,
-    AT_FLAGS,
-    AT_NEXT_CHECK,
-    AT_OWNER_NODE,
-    AT_PROFILES,
-    AT_STATE,
-    AT_VERSION,
+    CREATED_MS_OFFSET,
+    FLAGS_OFFSET,
     NEVER,
+    NEXT_CHECK_OFFSET,
     OBSERVATION,
+    OWNER_NODE_OFFSET,
+    PROFILE_COUNT_OFFSET,
     PROFILES,
+    STATE_OFFSET,
+    VERSION_OFFSET,
 )
 from proxy.dialog.peer_sync import is_stale_peer_call, make_stale_call_tombstone
 from proxy.dialog.profiles import DialogProfiles
@@ -75,15 +75,15 @@ class DialogAdapter(ReplicationAdapter):
         self._counters.add(CORRUPT_RECORDS, 1)
         return None
 
-    def commit(self, key: bytes, stamp: int, payload: bytes | None, body: bytes) -> bool:
+    def commit(self, key: bytes, commit_stamp: int, payload: bytes | None, body: bytes) -> bool:
         """Store a replicated dialog record and update the dialog's profile memberships.
 
         New profiles are joined before the record is committed, and old ones are left afterwards. A
         crash in between thus leaves an extra member, which the sweep removes, and never a missing
         one.
         """
-        due, units = get_u32(body, AT_NEXT_CHECK), dialog_gauge_weight(body[AT_STATE])
-        if payload is None and get_u32(body, AT_FLAGS) & OBSERVATION:
+        due, units = get_u32(body, NEXT_CHECK_OFFSET), dialog_gauge_weight(body[STATE_OFFSET])
+        if payload is None and get_u32(body, FLAGS_OFFSET) & OBSERVATION:
             due = 0  # the timekeeper applies it
         elif payload is None and self._is_stale(key, body):
             self._end_stale_call(key, body)
@@ -91,24 +91,24 @@ class DialogAdapter(ReplicationAdapter):
         if payload is None or not is_record_well_formed(payload):
             payload = EMPTY_RECORD
         if _membership_state(payload) == _membership_state(body):
-            return self.table.commit(key, stamp, body, due, units)
+            return self.table.commit(key, commit_stamp, body, due, units)
         before, after = self._memberships(payload), self._memberships(body)
         now = wall_ms() // 1_000
         self._join_profiles(after, before, self.table.hash_key(key), now)
-        is_done = self.table.commit(key, stamp, body, due, units)
+        is_done = self.table.commit(key, commit_stamp, body, due, units)
         self._leave_profiles(before if is_done else after, after if is_done else before, now)
         return is_done
 
     def _is_stale(self, key: bytes, body: bytes) -> bool:
         """Return True if a dialog that a peer sent, and this node lacks, has already ended."""
-        is_new = get_u64(body, AT_CREATED) + MIN_STALE_CALL_AGE_MS > wall_ms()
+        is_new = get_u64(body, CREATED_MS_OFFSET) + MIN_STALE_CALL_AGE_MS > wall_ms()
         return not is_new and is_stale_peer_call(key, body, self.complete_before_ms())
 
     def _end_stale_call(self, key: bytes, body: bytes) -> None:
         tombstone = make_stale_call_tombstone(body)
-        put_u16(tombstone, AT_OWNER_NODE, self._node)
-        version = HybridClock().next_version(wall_ms(), get_u64(body, AT_VERSION))
-        put_u64(tombstone, AT_VERSION, version)
+        put_u16(tombstone, OWNER_NODE_OFFSET, self._node)
+        version = HybridClock().next_version(wall_ms(), get_u64(body, VERSION_OFFSET))
+        put_u64(tombstone, VERSION_OFFSET, version)
         self.table.commit(key, 0, bytes(tombstone), NEVER, 0)
 
     def _memberships(self, payload: bytes) -> list[tuple[bytes, bytes]]:
@@ -117,7 +117,7 @@ class DialogAdapter(ReplicationAdapter):
         Profiles that are not configured on this node are omitted.
         """
         found: list[tuple[bytes, bytes]] = []
-        if payload and payload[AT_STATE] != DELETED:
+        if payload and payload[STATE_OFFSET] != DELETED:
             for profile in list_profile_keys(payload):
                 p = profile
                 name_end = find_byte(p, 0, len(profile), 0)
@@ -132,10 +132,12 @@ class DialogAdapter(ReplicationAdapter):
         hash32: int,
         now: int,
     ) -> None:
-        for each in new_memberships:
+        for new_membership in new_memberships:
             try:
-                if each not in old_memberships:
-                    self._profiles.table.join(each[0], each[1], hash32, 0, now, True)
+                if new_membership not in old_memberships:
+                    self._profiles.table.join(
+                        new_membership[0], new_membership[1], hash32, 0, now, True
+                    )
             except TableFull:
                 self._counters.add(PROFILES_FULL, 1)
             except LockTimeout:
@@ -147,16 +149,16 @@ class DialogAdapter(ReplicationAdapter):
         new_memberships: list[tuple[bytes, bytes]],
         now: int,
     ) -> None:
-        for each in old_memberships:
+        for old_membership in old_memberships:
             try:
-                if each not in new_memberships:
-                    self._profiles.remove_member(each[0], each[1], now)
+                if old_membership not in new_memberships:
+                    self._profiles.remove_member(old_membership[0], old_membership[1], now)
             except ShmError:  # the profile sweep removes it later
                 self._counters.add(LOCK_TIMEOUTS, 1)
 
 
 def _membership_state(payload: bytes) -> bytes:
     """Return bytes that are equal for two records if they have the same profile memberships."""
-    if not payload or payload[AT_STATE] == DELETED or not payload[AT_PROFILES]:
+    if not payload or payload[STATE_OFFSET] == DELETED or not payload[PROFILE_COUNT_OFFSET]:
         return EMPTY_RECORD
     return read_dialog_id(payload) + read_dialog_string(payload, PROFILES)

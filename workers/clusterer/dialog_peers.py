@@ -12,7 +12,7 @@ from proxy.cluster.peer_watch import PeerWatch
 from proxy.dialog.clock_steps import SteadyClock
 from proxy.dialog.peer_sync import PeerSyncTimes
 from proxy.limits.counters import RCV_REPLIES, RCV_REQUESTS
-from proxy.shm.cluster_page import PEERS_IN_SYNC, PEERS_LATE
+from proxy.shm.cluster_page import PEERS_HEARTBEAT_LATE, PEERS_IN_SYNC
 from proxy.shm.table_ids import DIALOGS
 from proxy.versions.hlc import version_milliseconds
 from workers.clusterer.dialog_adapter import DialogAdapter
@@ -57,12 +57,14 @@ class DialogPeerPublisher:
             return
         assert tables.dialogs is not None
         self._update_at = now + UPDATE_INTERVAL_MS
-        messages = sum(map(tables.slots.counter_total, (RCV_REQUESTS, RCV_REPLIES)))
+        messages = sum(map(tables.process_table.counter_total, (RCV_REQUESTS, RCV_REPLIES)))
         state = max(watch.update(now, messages) for watch in self._watches)
-        if (state == PEERS_IN_SYNC) != (before in (PEERS_IN_SYNC, PEERS_LATE)):
+        if (state == PEERS_IN_SYNC) != (before in (PEERS_IN_SYNC, PEERS_HEARTBEAT_LATE)):
             is_over = state == PEERS_IN_SYNC
             self._child.log.info("wait for peers over" if is_over else "waiting for peers")
-        tables.cluster.set_peer_state(PEERS_LATE if is_late and state == PEERS_IN_SYNC else state)
+        tables.cluster.set_peer_state(
+            PEERS_HEARTBEAT_LATE if is_late and state == PEERS_IN_SYNC else state
+        )
         if all(watch.has_all_peer_changes for watch in self._watches):
             before = min(self._replicated_until_ms(watch.cluster, wall) for watch in self._watches)
             PeerSyncTimes(tables.dialogs).on_synced(wall, before, self._peers_hash)
@@ -84,7 +86,7 @@ class DialogPeerPublisher:
         The result is at most the current time minus the permitted clock skew between nodes.
         """
         settled = version_milliseconds(cluster.replication.fully_replicated_version())
-        return max(0, min(settled, wall - cluster.settings.max_lead_ms))
+        return max(0, min(settled, wall - cluster.settings.max_clock_lead_ms))
 
     def _complete_before_ms(self) -> int:
         """Return the cutoff time for rejecting dialogs from a peer as already ended, or 0 for none.

@@ -46,19 +46,19 @@ class SharedChannelCounters:
         self._pending_quotas: dict[bytes, int] = {}  # quotas that could not be stored yet
         self._call_scan = GatewayCallScan(profile_table, child.config.node.id)
 
-    def gateway_usage(self, gone: frozenset[int]) -> dict[bytes, GatewayUsage] | None:
+    def gateway_usage(self, departed_nodes: frozenset[int]) -> dict[bytes, GatewayUsage] | None:
         """Return the usage of each gateway with a call limit, or None while it is unknown."""
         if self._definitions.reload_if_changed(self._child.config.gateways):
-            found = list(unique_gateway_entries(self._definitions.groups))
-            self._configured_limits = {each.name.encode(): each.calls for each in found}
-            for each in found:
-                self._configured_limits |= each.resource_limits
+            gateway_entries = list(unique_gateway_entries(self._definitions.groups))
+            self._configured_limits = {item.name.encode(): item.calls for item in gateway_entries}
+            for item in gateway_entries:
+                self._configured_limits |= item.resource_limits
         limits = {
             name: self._cluster_call_limit(name)
             for name in self._configured_limits.keys() | self._quotas.keys()
         }
         limits = {n: limit for n, limit in limits.items() if limit < UNLIMITED or n in self._quotas}
-        if not self._call_scan.tick(frozenset(limits), gone, time.monotonic()):
+        if not self._call_scan.tick(frozenset(limits), departed_nodes, time.monotonic()):
             return None
         for name, share in list(self._pending_quotas.items()):
             self.set_quota(name, share)
@@ -72,20 +72,20 @@ class SharedChannelCounters:
             for name, limit in limits.items()
         }
 
-    def set_quota(self, name: bytes, share: int) -> int:
+    def set_quota(self, name: bytes, quota: int) -> int:
         """Set this node's quota for a gateway and return the number of channels in use."""
-        others = QUOTA_BASE - min(share, UNLIMITED)
+        others = QUOTA_BASE - min(quota, UNLIMITED)
         now = int(time.time())
         try:
             self._profile_table.store_peer_count(
                 gateway_quota_key(name), OTHER_NODES_ID, 1, others, NEVER_EXPIRES, now
             )
         except ShmError:
-            self._child.tables.slots.counters(self._child.slot).add(LOCK_TIMEOUTS)
-            self._pending_quotas[name] = share
+            self._child.tables.process_table.counters(self._child.process_row).add(LOCK_TIMEOUTS)
+            self._pending_quotas[name] = quota
         else:
             self._pending_quotas.pop(name, None)
-            self._quotas[name] = min(share, UNLIMITED)
+            self._quotas[name] = min(quota, UNLIMITED)
         return self._channels_in_use(name)
 
     def _channels_in_use(self, name: bytes) -> int:

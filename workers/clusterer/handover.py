@@ -28,12 +28,14 @@ HANDOVER_RETRY_MS: Final = 600_000  # delay after a handover that no peer accept
 def local_severity(child: ChildProcessContext) -> Severity:
     """Return how badly this node is impaired, for comparison with its peers."""
     tables, config = child.tables, child.config
-    storage = orjson.loads(tables.storage.read() or b"{}") if config.needs_storage_process else {}
-    if tables.places.is_stopping:
+    storage = (
+        orjson.loads(tables.storage_status.read() or b"{}") if config.needs_storage_process else {}
+    )
+    if tables.worker_table.is_stopping:
         return Severity.STOPPING
     if storage.get("away") and config.auth.enabled:  # only cached credentials still work
         return Severity.TOTAL
-    return worst_severity(list_impairments(storage, tables.runs))
+    return worst_severity(list_impairments(storage, tables.periodic_task_runs))
 
 
 class HandoverDecision:
@@ -59,7 +61,7 @@ class HandoverDecision:
             now: Monotonic time in milliseconds.
         """
         severity, best = min(
-            ((each, node) for node, each in peers.items()), default=(local_severity_level, 0)
+            ((item, node) for node, item in peers.items()), default=(local_severity_level, 0)
         )
         if severity >= local_severity_level or local_severity_level == Severity.STOPPING:
             self._handover_start_at = None
@@ -108,7 +110,7 @@ class HealthExchange:
         local_severity_level, peers = local_severity(self._child), {}
         for node, link in cluster.links.items():
             if local_severity_level:
-                cluster.wire.send_frame(link, FrameKind.HEALTH, 0, bytes((local_severity_level,)))
+                cluster.outbox.send_frame(link, FrameKind.HEALTH, 0, bytes((local_severity_level,)))
             heartbeat = cluster.membership.peers[node].last_heartbeat
             if link.next_hop and heartbeat is not None and heartbeat.has_baseline:
                 severity, expires_at = self._peer_severities.get(node, (0, 0))

@@ -17,10 +17,10 @@ from workers.clusterer.topology import ClusterTopology
 from workers.runtime.internal_messages import CLUSTERER, InternalMessage
 from workers.runtime.storage_client import storage_mailbox
 
-PROVISIONED_ROWS_PREFIX: Final = bytes((InternalMessage.ROWS,))
+PROVISIONED_ROWS_PREFIX: Final = bytes((InternalMessage.PROVISIONED_ROWS,))
 ALL_NODES: Final = 0
-EVENT_PREFIX: Final = bytes((InternalMessage.EVENT,))
-EVENTS_PREFIX: Final = bytes((InternalMessage.EVENTS,))
+EVENT_PREFIX: Final = bytes((InternalMessage.HISTORY_EVENT,))
+EVENTS_PREFIX: Final = bytes((InternalMessage.HISTORY_EVENTS,))
 MAX_QUEUED_EVENTS: Final = 10_000
 EVENT_BATCH_SIZE: Final = 100  # events sent per call, because a socket drops what exceeds its queue
 
@@ -55,7 +55,7 @@ class ProvisioningSyncRelay:
         node, body = int.from_bytes(message[1:3], "little"), message[3:]
         for cluster, link in reachable_links(self._topology.clusters.values()):
             if node in (ALL_NODES, link.peer):
-                cluster.wire.send_frame(link, FrameKind.ROWS, 0, body)
+                cluster.outbox.send_frame(link, FrameKind.ROWS, 0, body)
         return True
 
 
@@ -70,7 +70,7 @@ class HistoryEventRelay:
         self._topology = topology
         self._queued_events: deque[bytes] = deque(maxlen=MAX_QUEUED_EVENTS)
         self.has_backlog = False  # more events are ready than were sent
-        self._counters = topology.child.tables.slots.counters(topology.child.slot)
+        self._counters = topology.child.tables.process_table.counters(topology.child.process_row)
         topology.on_cluster_created.append(self._register_handler)
 
     def _register_handler(self, cluster: Cluster) -> None:
@@ -106,10 +106,12 @@ class HistoryEventRelay:
         """
         links = reachable_links(self._topology.clusters.values())
         heartbeats = [cluster.membership.peers[link.peer].last_heartbeat for cluster, link in links]
-        if not heartbeats or not all(beat is not None and beat.steady_ms for beat in heartbeats):
+        if not heartbeats or not all(
+            heartbeat is not None and heartbeat.steady_ms for heartbeat in heartbeats
+        ):
             return False
         for cluster, link in links:
-            cluster.wire.send_frame(link, FrameKind.EVENTS, 0, batch)
+            cluster.outbox.send_frame(link, FrameKind.EVENTS, 0, batch)
         return True
 
     def _queue_for_peers(self, bodies: list[bytes]) -> None:
@@ -125,4 +127,4 @@ class HistoryEventRelay:
         for _ in range(min(limit, len(self._queued_events)) if links else 0):
             body = self._queued_events.popleft()
             for cluster, link in links:
-                cluster.wire.send_frame(link, FrameKind.EVENT, 0, body)
+                cluster.outbox.send_frame(link, FrameKind.EVENT, 0, body)

@@ -74,8 +74,8 @@ def reachable_links(clusters: Iterable[Cluster]) -> Collection[tuple[Cluster, Pe
 def _node_from_row(row: list[str | None]) -> ClusterNode:
     if len(row) != CLUSTERER_COLUMN_COUNT:
         raise ValueError("does not have the columns of the clusterer table")
-    db_id, cluster, node = (_int_or_zero(each) for each in row[:3])
-    state, retries, priority = (_int_or_zero(each) for each in row[4:7])
+    db_id, cluster, node = (_int_or_zero(item) for item in row[:3])
+    state, retries, priority = (_int_or_zero(item) for item in row[4:7])
     if not (0 < cluster <= 65_535 and 0 < node <= bounds.MAX_NODE_ID):
         raise ValueError(f"has invalid cluster_id {cluster} or node_id {node}")
     if not 0 < retries <= 1_000:

@@ -75,9 +75,9 @@ class ClusterCommandExecutor:
             return
         saved_state = self._topology.saved_state
         others = [
-            each
-            for each in saved_state.persistent_commands
-            if _command_identity(*each) != _command_identity(name, arguments)
+            persistent_command
+            for persistent_command in saved_state.persistent_commands
+            if _command_identity(*persistent_command) != _command_identity(name, arguments)
         ]
         saved_state.persistent_commands = [*others, (name, arguments)]
         saved_state.write()
@@ -95,14 +95,18 @@ class ClusterCommandExecutor:
     def clear_node_removals(self) -> None:
         """Discard the saved remove_node commands, because the node list has been reloaded."""
         saved_state = self._topology.saved_state
-        left = [each for each in saved_state.persistent_commands if each[0] != REMOVE_NODE]
+        left = [
+            persistent_command
+            for persistent_command in saved_state.persistent_commands
+            if persistent_command[0] != REMOVE_NODE
+        ]
         if left != saved_state.persistent_commands:
             saved_state.persistent_commands = left
             saved_state.write()
 
-    def publish_command_result(self, number: int, failure: str = NO_FAILURE) -> None:
+    def publish_command_result(self, command_id: int, failure: str = NO_FAILURE) -> None:
         """Publish a command's result: success, or the reason for its failure."""
-        self.results[str(number)] = failure
+        self.results[str(command_id)] = failure
         while len(self.results) > MAX_RESULTS:
             del self.results[next(iter(self.results))]
         self._report_soon()
@@ -144,28 +148,30 @@ class ClusterCommandExecutor:
         if topology.find_node(cluster, node) is None:
             raise ClusterCommandError("Node not found")
         left = [
-            each for each in topology.nodes if (each.cluster_id, each.node_id) != (cluster, node)
+            cluster_node
+            for cluster_node in topology.nodes
+            if (cluster_node.cluster_id, cluster_node.node_id) != (cluster, node)
         ]
         topology.set_nodes(left)
 
     def _activate_sharing_tag(self, tag: str) -> None:
         name, _, cluster = tag.partition("/")
-        found = [
-            each
-            for number, each in self._topology.clusters.items()
-            if name in each.tags.names and cluster in {"", str(number)}
+        clusters = [
+            item
+            for number, item in self._topology.clusters.items()
+            if name in item.tags.names and cluster in {"", str(number)}
         ]
-        if not found:
+        if not clusters:
             raise ClusterCommandError("Sharing tag not found")
-        self._activate_tag(found[0], name)
+        self._activate_tag(clusters[0], name)
 
     def _resync_table(self, table: int) -> None:
-        found = [b for b in self._topology.clusters.values() if table in b.settings.all_tables]
-        if not found:
+        clusters = [b for b in self._topology.clusters.values() if table in b.settings.all_tables]
+        if not clusters:
             raise ClusterCommandError(
                 "No cluster of this node replicates this data: see [cluster] contents"
             )
-        reached = [each.resync_now(self._topology.ticked_at) for each in found]
+        reached = [cluster.resync_now(self._topology.ticked_at) for cluster in clusters]
         if not any(reached):
             raise ClusterCommandError("No other node can be reached")
 

@@ -41,10 +41,10 @@ class ZmqEpollPoller:
 
     def poll(self, timeout_ms: int) -> set[Socket | int]:
         """Wait up to `timeout_ms` and return the sockets and descriptors that are ready."""
-        ready: set[Socket | int] = {each for each in self._maybe_readable if has_message(each)}
+        ready: set[Socket | int] = {item for item in self._maybe_readable if has_message(item)}
         for fd, _ in self._epoll.poll(0 if ready else timeout_ms / 1_000, MAX_EVENTS):
             ready.add(self._sockets.get(fd, fd))
-        self._maybe_readable = {each for each in ready if isinstance(each, zmq.Socket)}
+        self._maybe_readable = {item for item in ready if isinstance(item, zmq.Socket)}
         return ready
 
 

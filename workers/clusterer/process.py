@@ -26,7 +26,7 @@ from workers.clusterer.poller import ZmqEpollPoller
 from workers.clusterer.report import ClusterStatusReporter
 from workers.clusterer.tag_watch import SharingTagManager
 from workers.clusterer.topology import ClusterTopology
-from workers.runtime.child import ChildProcessContext, Commit
+from workers.runtime.child import ChildProcessContext, CommitReload
 from workers.settings.cluster import DEFAULT_TIMING, read_cluster_secret_key
 from workers.system.clocks import monotonic_ms, wall_ms
 from workers.system.priority import yield_cpu
@@ -77,7 +77,7 @@ class TickPacer:
             min(max(self.next_tick_at, now - TICK_BURST_MS), now) + MIN_TICK_INTERVAL_MS
         )
 
-    def batch_sleep_ms(self, sent: int, applied: int, cpu_time_ns: int) -> int:
+    def batch_sleep_ms(self, sent_records: int, applied_records: int, cpu_time_ns: int) -> int:
         """Return how many ms the clusterer should sleep so that changes accumulate into a batch.
 
         The result is 0 unless the last loop iteration was busy. The arguments are running totals of
@@ -85,11 +85,11 @@ class TickPacer:
         """
         turn_ns, self._cpu_time_ns = cpu_time_ns - self._cpu_time_ns, cpu_time_ns
         self.last_iteration_was_long = turn_ns >= YIELD_AFTER_NS
-        news, self._sent_records = sent - self._sent_records, sent
-        others, self._applied_records = applied - self._applied_records, applied
-        if news >= BUSY_THRESHOLD_RECORDS:
-            wanted = SLEEP_TO_CPU_RATIO * turn_ns // 1_000_000
-            return min(max(wanted, MIN_BATCH_SLEEP_MS), MAX_BATCH_SLEEP_MS)
+        new_records, self._sent_records = sent_records - self._sent_records, sent_records
+        others, self._applied_records = applied_records - self._applied_records, applied_records
+        if new_records >= BUSY_THRESHOLD_RECORDS:
+            sleep_ms = SLEEP_TO_CPU_RATIO * turn_ns // 1_000_000
+            return min(max(sleep_ms, MIN_BATCH_SLEEP_MS), MAX_BATCH_SLEEP_MS)
         return MIN_BATCH_SLEEP_MS if others >= BUSY_THRESHOLD_RECORDS else 0
 
 
@@ -146,9 +146,9 @@ class ClustererProcess:
         if not config.cluster.from_database:
             self.topology.set_nodes(configured_nodes(config))
             self.commands.replay_saved_commands()
-        child.prepare = self.prepare
+        child.prepare_reload = self.prepare
 
-    def prepare(self, child: ChildProcessContext) -> Commit:
+    def prepare(self, child: ChildProcessContext) -> CommitReload:
         """Prepare a configuration reload of the node list and keys; return the function that
         applies it.
         """
@@ -194,8 +194,8 @@ class ClustererProcess:
         Return 0 if the load is low, or while a snapshot is being transferred and a peer is waiting.
         """
         clusters = self.clusters.values()
-        sent = sum(cluster.wire.counters["records"] for cluster in clusters)
-        applied = sum(cluster.wire.counters["applied"] for cluster in clusters)
+        sent = sum(cluster.outbox.counters["records"] for cluster in clusters)
+        applied = sum(cluster.outbox.counters["applied"] for cluster in clusters)
         self.record_count = sent + applied
         sleep_ms = self.pacing.batch_sleep_ms(sent, applied, time.thread_time_ns())
         waited_for = any(cluster.anti_entropy.is_transferring_snapshot for cluster in clusters)
@@ -240,8 +240,8 @@ class ClustererProcess:
             self._on_message(message)
         self.bus.authenticate_peers(ready)
         if self.receive_frames(now, ready):
-            wanted = min(cluster.next_deadline() for cluster in self.clusters.values())
-            self.next_tick_at = min(self.next_tick_at, max(wanted, self.pacing.next_tick_at))
+            deadline = min(cluster.next_deadline() for cluster in self.clusters.values())
+            self.next_tick_at = min(self.next_tick_at, max(deadline, self.pacing.next_tick_at))
             self.tags.publish_tag_states()
             self.are_tags_settled = self.tags.are_tags_settled
             if not self.are_tags_settled:
@@ -250,7 +250,7 @@ class ClustererProcess:
         if now >= self.next_tick_at:
             self.tick(now)
         self.send_frames()
-        self.child.readers.wake()  # wake the readers of changes received from peers
+        self.child.change_ring_readers.wake()  # wake the readers of changes received from peers
         is_calm = self.is_idle
         self.timer_slack_ms = IDLE_MS if is_calm and self.are_tags_settled else 0
         if not is_calm:
@@ -275,12 +275,14 @@ class ClustererProcess:
             and not self.child.config.cluster.from_database
             and not self.bus.has_failed_send
             and not self.events.has_backlog
-            and all(each.is_idle and not each.wire.events for each in self.clusters.values())
+            and all(
+                cluster.is_idle and not cluster.outbox.events for cluster in self.clusters.values()
+            )
         )
 
     def receive_frames(self, now: int, ready: Container[object]) -> bool:
         """Pass the received frames to their clusters; return True if there were any."""
-        came = False
+        has_frames = False
         until = now + RECEIVE_SLICE_MS
         while True:
             frames = self.bus.receive(FRAME_BATCH_SIZE, ready)
@@ -293,10 +295,10 @@ class ClustererProcess:
                     cluster.on_frame(frame, now, wall)
                     if self.should_yield or len(frames) > 1:
                         yield_cpu()
-            came |= bool(frames)
+            has_frames |= bool(frames)
             now = monotonic_ms()
             if len(frames) < FRAME_BATCH_SIZE or now >= until:
-                return came
+                return has_frames
 
     def tick(self, now: int) -> None:
         """Exchange counts with the clusters and run their timers and replication."""
@@ -306,10 +308,10 @@ class ClustererProcess:
         if now >= self.next_count_exchange_at:  # before the clusters' tick, which sends them
             self.next_count_exchange_at = now + DEFAULT_TIMING.counts_interval_ms
             self.counts.publish_local_counts(now)
-        more = self.counts.apply_peer_counts(now, wall)
+        has_more = self.counts.apply_peer_counts(now, wall)
         due = min((b.tick(now, wall) for b in self.clusters.values()), default=now + IDLE_MS)
         if due > now:  # otherwise work is pending now
-            due = now + MIN_TICK_INTERVAL_MS if more else max(due, now + MIN_TICK_INTERVAL_MS)
+            due = now + MIN_TICK_INTERVAL_MS if has_more else max(due, now + MIN_TICK_INTERVAL_MS)
         self.next_tick_at = due
 
     def send_frames(self) -> None:
@@ -379,7 +381,7 @@ class ClustererProcess:
         return 0
 
     def _has_workers(self) -> bool:
-        live = self.child.tables.slots.occupied_rows()
+        live = self.child.tables.process_table.occupied_rows()
         return any(row.role.startswith("udp worker") for row in live)
 
     def _shutdown_iteration(self) -> None:
@@ -391,7 +393,10 @@ def _has_unacked_changes(cluster: Cluster) -> bool:
     """Return True if a reachable peer has not yet acknowledged all local changes."""
     head = cluster.replication.backlog.head
     links = cluster.links.values()
-    return any(link.next_hop and link.sender.started and link.sender.acked < head for link in links)
+    return any(
+        link.next_hop and link.sender.is_started and link.sender.acked_position < head
+        for link in links
+    )
 
 
 def serve(child: ChildProcessContext) -> int:

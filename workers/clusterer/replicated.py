@@ -19,7 +19,7 @@ from proxy.shm import table_ids
 from proxy.shm.destination_table import DestinationTable
 from proxy.shm.location_table import LocationTable
 from proxy.shm.script_records import ScriptRecordStore
-from proxy.shm.table_ids import DESTINATIONS, LOCATION
+from proxy.shm.table_ids import GATEWAY_STATES, LOCATION
 from workers.clusterer.adapter import ReplicationAdapter
 from workers.clusterer.contact_limit import MergedContactLimit
 from workers.clusterer.dialog_adapter import DialogAdapter
@@ -45,9 +45,9 @@ class LocationAdapter(ReplicationAdapter):
         """
         return payload if self.codec.is_valid_body(payload) else None
 
-    def commit(self, key: bytes, stamp: int, payload: bytes | None, body: bytes) -> bool:
+    def commit(self, key: bytes, commit_stamp: int, payload: bytes | None, body: bytes) -> bool:
         """Write a location record merged from a peer into the table; return False on a conflict."""
-        return commit_location_record(self.table, key, stamp, body)
+        return commit_location_record(self.table, key, commit_stamp, body)
 
 
 class RegistrationAdapter(LocationAdapter):
@@ -57,36 +57,36 @@ class RegistrationAdapter(LocationAdapter):
         super().__init__(child.tables.location)
         self._limit = MergedContactLimit(child)
 
-    def on_combined(self, key: bytes, ours: bytes, theirs: bytes) -> None:
+    def on_combined(self, key: bytes, local: bytes, remote: bytes) -> None:
         """Remove the bindings by which the merge has exceeded `max_contacts`."""
-        self._limit.enforce(key, ours, theirs)
+        self._limit.enforce(key, local, remote)
 
 
 class GatewayStateAdapter(ReplicationAdapter):
     """Replication adapter for the gateway state table."""
 
     def __init__(self, table: DestinationTable) -> None:
-        super().__init__(DESTINATIONS, table, WholeRecordCodec())
+        super().__init__(GATEWAY_STATES, table, WholeRecordCodec())
         self._destinations = table
 
-    def commit(self, key: bytes, stamp: int, payload: bytes | None, body: bytes) -> bool:
+    def commit(self, key: bytes, commit_stamp: int, payload: bytes | None, body: bytes) -> bool:
         """Write a gateway state record from a peer into the table; return False on a conflict.
 
         A tombstone (deletion marker) is stored with the time at which it may be dropped.
         """
-        return commit_state_record(self._destinations, key, stamp, body)
+        return commit_state_record(self._destinations, key, commit_stamp, body)
 
 
 class ScriptTableAdapter(ReplicationAdapter):
     """Replication adapter for the policy's script tables and for flood bans."""
 
     def __init__(self, child: ChildProcessContext) -> None:
-        tables = child.tables.scripts
-        super().__init__(table_ids.SCRIPTS, next(iter(tables.values())), ScriptRecordCodec())
+        tables = child.tables.script_tables
+        super().__init__(table_ids.SCRIPT_TABLES, next(iter(tables.values())), ScriptRecordCodec())
         self._child = child
         self._tables = list(tables.values())
         self._by_name = {name.encode(): table for name, table in tables.items()}
-        self._counters = child.tables.slots.counters(child.slot)
+        self._counters = child.tables.process_table.counters(child.process_row)
 
     def table_for_key(self, key: bytes) -> ScriptRecordStore | None:
         """Return the script table that stores a key, or None if only other nodes have it."""
@@ -107,11 +107,11 @@ class ScriptTableAdapter(ReplicationAdapter):
         """
         return payload if self.codec.is_valid_body(payload) else None
 
-    def commit(self, key: bytes, stamp: int, payload: bytes | None, body: bytes) -> bool:
+    def commit(self, key: bytes, commit_stamp: int, payload: bytes | None, body: bytes) -> bool:
         """Commit a script table record, and apply it at once if it is a flood ban."""
         table = self.table_for_key(key)
-        done = table is not None and commit_script(table, key, stamp, body, self._counters)
-        sources = self._child.tables.sources
+        done = table is not None and commit_script(table, key, commit_stamp, body, self._counters)
+        sources = self._child.tables.flood_sources
         if done and sources is not None and key.startswith(b"\0"):
             trusted = TrustedNetworks(self._child.config.flood.trusted)
             times = time.time_ns() // 1_000_000, time.monotonic_ns() // 1_000_000
@@ -121,7 +121,7 @@ class ScriptTableAdapter(ReplicationAdapter):
 
 def create_script_table_adapter(child: ChildProcessContext) -> ScriptTableAdapter | None:
     """Return the adapter for the script tables, or None if there are none."""
-    return ScriptTableAdapter(child) if child.tables.scripts else None
+    return ScriptTableAdapter(child) if child.tables.script_tables else None
 
 
 def _subscription_adapter(child: ChildProcessContext) -> LocationAdapter | None:
@@ -139,7 +139,10 @@ def create_dialog_adapter(child: ChildProcessContext) -> DialogAdapter | None:
     divided = gateway_quota_cluster_id(child.config) > 0
     profiles = DialogProfiles(members, settings.profiles, settings.profiles_no_value, divided)
     return DialogAdapter(
-        table, profiles, child.tables.slots.counters(child.slot), child.config.node.id
+        table,
+        profiles,
+        child.tables.process_table.counters(child.process_row),
+        child.config.node.id,
     )
 
 
@@ -147,9 +150,11 @@ ADAPTERS: Final[dict[int, Callable[[ChildProcessContext], ReplicationAdapter | N
     table_ids.LOCATION: RegistrationAdapter,
     table_ids.DIALOGS: create_dialog_adapter,
     table_ids.SUBSCRIPTIONS: _subscription_adapter,
-    table_ids.WAKING: lambda child: LocationAdapter(child.tables.waking, table_ids.WAKING),
-    table_ids.SCRIPTS: create_script_table_adapter,
-    table_ids.DESTINATIONS: lambda child: GatewayStateAdapter(child.tables.destinations),
+    table_ids.STORED_REQUESTS: lambda child: LocationAdapter(
+        child.tables.waking, table_ids.STORED_REQUESTS
+    ),
+    table_ids.SCRIPT_TABLES: create_script_table_adapter,
+    table_ids.GATEWAY_STATES: lambda child: GatewayStateAdapter(child.tables.destinations),
 }
 
 
@@ -158,9 +163,9 @@ def open_replicated_table_store(
 ) -> ReplicatedTableStore:
     """Return a `ReplicatedTableStore` for the tables named in `contents`."""
     wanted = [
-        each.table_id for each in REPLICATED_DATA_KINDS if each.table_id and each.name in contents
+        item.table_id for item in REPLICATED_DATA_KINDS if item.table_id and item.name in contents
     ]
     adapters = [ADAPTERS[table](child) for table in wanted]
     return ReplicatedTableStore(
-        child.tables.changes, [each for each in adapters if each is not None]
+        child.tables.changes, [item for item in adapters if item is not None]
     )

@@ -62,7 +62,7 @@ class ClusterStatusReporter:
     def __init__(self, topology: ClusterTopology, command_results: dict[str, str]) -> None:
         self._topology = topology
         self._command_results = command_results  # results of control commands
-        self._counters = topology.child.tables.slots.counters(topology.child.slot)
+        self._counters = topology.child.tables.process_table.counters(topology.child.process_row)
         self._reported_counts: dict[int, Counter[str]] = {}
         self._health_exchange = HealthExchange(topology)
         self._next_save_retry_at = 0
@@ -75,7 +75,7 @@ class ClusterStatusReporter:
         topology = self._topology
         self._update_counters(0, topology.bus.counters, BUS_COUNTERS)
         for number, cluster in topology.clusters.items():
-            self._update_counters(number, cluster.wire.counters, CLUSTER_COUNTERS)
+            self._update_counters(number, cluster.outbox.counters, CLUSTER_COUNTERS)
             self._log_cluster_events(number, cluster)
         for address in topology.bus.drain_rejected_addresses():
             self._warn(now, "cluster connection rejected", source=address)
@@ -85,14 +85,14 @@ class ClusterStatusReporter:
         self._log_peer_changes(now, wall)
         self._write_status_page(now, wall)
 
-    def _warn(self, now: int, event: str, **who: object) -> None:
+    def _warn(self, now: int, event: str, **fields: object) -> None:
         """Log a warning at most once a minute, because a rejected peer retries every 2 seconds."""
         self._last_warned_at = {
-            each: at for each, at in self._last_warned_at.items() if now - at < WARNING_INTERVAL_MS
+            item: at for item, at in self._last_warned_at.items() if now - at < WARNING_INTERVAL_MS
         }
-        if (event, *who.values()) not in self._last_warned_at:
-            self._last_warned_at[event, *who.values()] = now
-            self._topology.child.log.warning(event, **who)
+        if (event, *fields.values()) not in self._last_warned_at:
+            self._last_warned_at[event, *fields.values()] = now
+            self._topology.child.log.warning(event, **fields)
 
     def _update_counters(self, source: int, counts: Counter[str], columns: dict[str, int]) -> None:
         reported = self._reported_counts.setdefault(source, Counter())
@@ -128,7 +128,9 @@ class ClusterStatusReporter:
     def _log_peer_changes(self, now: int, wall: int) -> None:
         """Add a history event when a peer is lost or returns, even across a restart."""
         saved_state = self._topology.saved_state
-        links = [link for each in self._topology.clusters.values() for link in each.links.values()]
+        links = [
+            link for cluster in self._topology.clusters.values() for link in cluster.links.values()
+        ]
         reached = {link.peer for link in links if link.next_hop}
         if self._startup_grace_ends_at < 0:
             self._startup_grace_ends_at = now + STARTUP_GRACE_MS
@@ -186,7 +188,7 @@ class ClusterStatusReporter:
         shown: dict[str, Any] = status.clusterer_list(cluster, now)
         rows = {row["node_id"]: row for row in shown["Nodes"]}
         nodes = []
-        for node in sorted(topology.nodes, key=lambda each: each.node_id):
+        for node in sorted(topology.nodes, key=lambda cluster_node: cluster_node.node_id):
             if node.cluster_id != number or node.node_id == cluster.settings.node:
                 continue
             off = {"link_state": "Down", "state": "disabled", "next_hop": "none"}
@@ -206,7 +208,7 @@ class ClusterStatusReporter:
     def _capabilities(self, cluster: Cluster) -> dict[str, Any]:
         shown: dict[str, Any] = status.clusterer_list_cap(cluster)
         for kind in self._topology.shared_count_kinds(cluster.settings.cluster):
-            off = kind in cluster.counts.disabled
+            off = kind in cluster.counts.disabled_kinds
             # Counts are refreshed continuously, so they never need a sync.
             shown["Capabilities"].append(
                 {

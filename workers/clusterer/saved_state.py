@@ -61,7 +61,7 @@ class ClustererSavedState:
             self.write_error = ""
 
     def _write_atomically(self) -> None:
-        beside = self.file.with_suffix(".new")
+        path = self.file.with_suffix(".new")
         data = {
             "epoch": self.epoch,
             "tables": self.table_hash_seeds,
@@ -70,12 +70,12 @@ class ClustererSavedState:
             "nodes": self.node_rows,
             "standing": self.persistent_commands,
         }
-        fd = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o640)
+        fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o640)
         with os.fdopen(fd, "wb") as out:
             out.write(orjson.dumps(data))
             out.flush()
             os.fsync(fd)
-        beside.rename(self.file)
+        path.rename(self.file)
 
 
 def load_saved_state(child: ChildProcessContext, wall: int) -> ClustererSavedState:
@@ -94,12 +94,12 @@ def load_saved_state(child: ChildProcessContext, wall: int) -> ClustererSavedSta
         memory.persistent_commands = _parse_commands(before.get("standing"))
     reached = before.get("reached")
     if isinstance(reached, list):
-        memory.reachable_peers = [each for each in reached if isinstance(each, int)]
+        memory.reachable_peers = [item for item in reached if isinstance(item, int)]
     memory.table_hash_seeds = read_table_hash_seeds(child)
     # Tables that were recreated since are empty, whatever was synced before.
     if before.get("tables") == memory.table_hash_seeds:
         synced = before.get("synced")
-        memory.synced_clusters = [each for each in _as_list(synced) if isinstance(each, int)]
+        memory.synced_clusters = [item for item in _as_list(synced) if isinstance(item, int)]
     nodes = before.get("nodes")
     if isinstance(nodes, list) and all(map(_is_node_row, nodes)):
         memory.node_rows = nodes
@@ -110,13 +110,13 @@ def load_saved_state(child: ChildProcessContext, wall: int) -> ClustererSavedSta
 def read_table_hash_seeds(child: ChildProcessContext) -> list[int]:
     """Return the hash seed of each replicated table, which changes when it is recreated."""
     shared = [
-        each.name
-        for each in REPLICATED_DATA_KINDS
-        if each.table_id and child.config.is_content_replicated(each.name)
+        kind.name
+        for kind in REPLICATED_DATA_KINDS
+        if kind.table_id and child.config.is_content_replicated(kind.name)
     ]
-    scripts = child.tables.scripts.values() if TABLES in shared else ()
-    kept = [*(getattr(child.tables, name) for name in shared if name != TABLES), *scripts]
-    return [0 if table is None else table.seed for table in kept]
+    scripts = child.tables.script_tables.values() if TABLES in shared else ()
+    tables = [*(getattr(child.tables, name) for name in shared if name != TABLES), *scripts]
+    return [0 if table is None else table.seed for table in tables]
 
 
 def _as_list(value: object) -> list[Any]:
@@ -124,14 +124,14 @@ def _as_list(value: object) -> list[Any]:
 
 
 def _is_node_row(row: object) -> bool:
-    return isinstance(row, list) and all(each is None or isinstance(each, str) for each in row)
+    return isinstance(row, list) and all(item is None or isinstance(item, str) for item in row)
 
 
 def _parse_commands(stored: object) -> list[SavedCommand]:
     commands: list[SavedCommand] = []
-    for each in _as_list(stored):
+    for item in _as_list(stored):
         with suppress(ValueError, TypeError):
-            name, arguments = each
+            name, arguments = item
             if isinstance(name, str) and isinstance(arguments, dict):
                 commands.append((name, arguments))
     return commands

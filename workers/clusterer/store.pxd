@@ -37,10 +37,10 @@ cdef class ReplicatedTableStore:
     @cython.locals(keys=list, adapter=ReplicationAdapter, table=int, key=bytes)
     cpdef int prefetch(self, list records) except -1
     @cython.locals(adapter=ReplicationAdapter, records=SharedHashTable, payload=bytes,
-                   stamp=uint64_t,
-                   ours=bytes,
+                   commit_stamp=uint64_t,
+                   local=bytes,
                    merged=bytes, _=int)
-    cpdef bytes merge_peer_record(self, int table, bytes key, bytes body, horizon)
+    cpdef bytes merge_peer_record(self, int table, bytes key, bytes body, cutoffs)
     @cython.locals(adapter=ReplicationAdapter, number="long long", following="long long", key=bytes,
                    payload=bytes, body=bytes, found=list)
     cpdef tuple scan_records(self, long long cursor, Py_ssize_t limit)

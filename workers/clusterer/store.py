@@ -34,7 +34,9 @@ class ReplicatedTableStore:
     def __init__(self, changes: ChangeRing, adapters: list[ReplicationAdapter]) -> None:
         self._all_adapters = adapters
         self.exclude_tables(set())
-        self.codecs: dict[int, RecordCodec] = {each.table_id: each.codec for each in adapters}
+        self.codecs: dict[int, RecordCodec] = {
+            adapter.table_id: adapter.codec for adapter in adapters
+        }
         # the record body before the last `ReplicatedTableStore.merge_peer_record`
         self.body_before_merge: bytes | None = None
         self._change_reader = ChangeReader(changes)
@@ -134,7 +136,7 @@ class ReplicatedTableStore:
         return 0
 
     def merge_peer_record(
-        self, table: int, key: bytes, body: bytes, horizon: ExpiryCutoffs
+        self, table: int, key: bytes, body: bytes, cutoffs: ExpiryCutoffs
     ) -> bytes | None:
         """Merge a peer's `body` into the local record; return the result, or None if unchanged."""
         adapter = self.adapters[table]
@@ -143,17 +145,17 @@ class ReplicatedTableStore:
             return None
         for _ in range(MAX_COMMIT_ATTEMPTS):
             payload = records.read(key)
-            stamp = records.last_read_stamp
-            ours = None if payload is None else adapter.body_to_replicate(key, payload)
-            self.body_before_merge = ours
-            merged = merge_peer_record(adapter.codec, ours, body, horizon)
+            commit_stamp = records.last_read_commit_stamp
+            local = None if payload is None else adapter.body_to_replicate(key, payload)
+            self.body_before_merge = local
+            merged = merge_peer_record(adapter.codec, local, body, cutoffs)
             if merged is None:
                 return None
-            if adapter.commit(key, stamp, payload, merged):
+            if adapter.commit(key, commit_stamp, payload, merged):
                 if not self._change_reader.skip_own_change(key, records.last_change_position):
                     self._own_change_positions.add(records.last_change_position)
-                if ours is not None and adapter.codec.was_combined:
-                    adapter.on_combined(key, ours, body)
+                if local is not None and adapter.codec.was_combined:
+                    adapter.on_combined(key, local, body)
                 return merged
         raise LockTimeout(
             f"too many concurrent changes to the record of {key!r} to merge a peer's update"

@@ -94,11 +94,11 @@ class SharingTagManager:
         if self._clusters.keys() - self._restored_clusters:
             return False
         for cluster in self._clusters.values():
-            heard = cluster.membership.peers  # a node that sends BYE is marked down there at once
+            peers = cluster.membership.peers  # a node that sends BYE is marked down there at once
             there = {
                 node
                 for node, link in cluster.links.items()
-                if link.next_hop and heard[node].last_seen_at != NEVER
+                if link.next_hop and peers[node].last_seen_at != NEVER
             }
             for name in cluster.tags.names:
                 active_node = cluster.tags.get(name).active_node
@@ -120,7 +120,7 @@ class SharingTagManager:
                 cluster.tags.restore_saved_state(
                     name, epoch, _previously_active_node(self._cluster_state, tag)
                 )
-        self._cluster_state.set_clusterer_start_epoch(cluster.wire.epoch)
+        self._cluster_state.set_clusterer_start_epoch(cluster.outbox.epoch)
 
     def _follow_virtual_ips(self, watch: NetlinkAddressWatcher, now: int, wall: int) -> None:
         for name, address in self._virtual_ip_by_tag.items():
@@ -134,14 +134,14 @@ class SharingTagManager:
                 continue
             self._is_address_local[name] = is_ip_local
             tag = cluster.tags.get(name)
-            acts = decide_tag_state(tag, cluster.settings.node, is_ip_local, was_ip_local)
+            decision = decide_tag_state(tag, cluster.settings.node, is_ip_local, was_ip_local)
             self._warn_on_split_brain(
-                name, address, tag.active_node if is_ip_local and acts is None else 0, cluster
+                name, address, tag.active_node if is_ip_local and decision is None else 0, cluster
             )
-            if acts:
+            if decision:
                 self._log.notice("virtual IP acquired", address=address, tag=name)
                 cluster.activate_tag(name, now, wall)
-            elif acts is not None:
+            elif decision is not None:
                 self._log.warning("virtual IP lost", address=address, tag=name)
                 cluster.deactivate_tag(name, now, wall)
 
@@ -190,12 +190,12 @@ class SharingTagManager:
         for number, cluster in self._clusters.items():
             for name in cluster.tags.names:
                 tag, known = name.encode(), cluster.tags.get(name)
-                acts = cluster.tags.is_active(name)
+                is_active = cluster.tags.is_active(name)
                 if (cluster_state.tag_epoch(tag), cluster_state.is_active_for_tag(tag)) != (
                     known.epoch,
-                    acts,
+                    is_active,
                 ):
-                    cluster_state.set_sharing_tag_state(tag, known.epoch, acts)
+                    cluster_state.set_sharing_tag_state(tag, known.epoch, is_active)
                     changed = True
             synced = cluster.anti_entropy.is_synced()
             if cluster_state.is_synced(number) != synced:
@@ -221,9 +221,9 @@ class SharingTagManager:
                 cluster.replication.is_low_on_space = crowded
             horizons = [cluster.replication.compute_expiry_cutoffs(wall) for cluster in of_tables]
             self._cluster_state.set_expiry_cutoffs(
-                min(each.tombstone_cutoff for each in horizons),
+                min(horizon.tombstone_cutoff for horizon in horizons),
                 min(cluster.replication.fully_replicated_version() for cluster in of_tables),
-                max(each.replica_expiry_grace_s for each in horizons),
+                max(horizon.replica_expiry_grace_s for horizon in horizons),
             )
 
 
@@ -236,10 +236,10 @@ def decide_tag_state(
     activated when its address appears, is present at startup, or is present while no node holds the
     tag. A node that took the tag meanwhile, by its own address or by command, keeps it.
     """
-    acts = tag.active_node == node
+    is_active = tag.active_node == node
     if not is_ip_local:
-        return False if acts else None
-    if not acts and (not was_ip_local or tag.active_node == 0):
+        return False if is_active else None
+    if not is_active and (not was_ip_local or tag.active_node == 0):
         return True
     return None
 
@@ -260,7 +260,7 @@ def is_successor_node(cluster: Cluster, departed_node: int, now: int) -> bool:
         return False
     others = [node for node, mutual in cluster.membership.list_live_peers(now) if mutual]
     return all(
-        cluster.settings.node < each for each in others if cluster.membership.is_peer_enabled(each)
+        cluster.settings.node < item for item in others if cluster.membership.is_peer_enabled(item)
     )
 
 

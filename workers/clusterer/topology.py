@@ -59,20 +59,20 @@ class ClusterTopology:
         me = self.child.config.node.id
         urls: dict[int, Endpoint] = {}
         for member in self.child.config.cluster.clusters:
-            own = self.find_node(member.id, me)
+            cluster_node = self.find_node(member.id, me)
             peers = self.enabled_peers(member.id)
-            urls |= {each.node_id: each.url for each in peers}
-            cluster = self._get_or_create_cluster(member, tuple(each.node_id for each in peers))
-            cluster.set_seed(own is not None and own.is_seed_node)
+            urls |= {peer.node_id: peer.url for peer in peers}
+            cluster = self._get_or_create_cluster(member, tuple(peer.node_id for peer in peers))
+            cluster.set_seed(cluster_node is not None and cluster_node.is_seed_node)
             cluster.membership.failure_timeout_ms = (
-                node_failure_timeout_ms(self.child.config, own) if own else 0
+                node_failure_timeout_ms(self.child.config, cluster_node) if cluster_node else 0
             )
             cluster.set_peers(
-                tuple(each.node_id for each in peers),
-                {each.node_id: each.priority for each in peers},
+                tuple(peer.node_id for peer in peers),
+                {peer.node_id: peer.priority for peer in peers},
             )
             off = (member.id, me) in self.disabled_nodes
-            takes_part = own is not None and own.enabled and not off
+            takes_part = cluster_node is not None and cluster_node.enabled and not off
             if takes_part != cluster.enabled:
                 cluster.set_enabled(takes_part)
         self.bus.set_peers(urls, self.keys)
@@ -84,17 +84,21 @@ class ClusterTopology:
     def enabled_peers(self, cluster: int) -> list[ClusterNode]:
         """Return the enabled peers of a cluster."""
         return [
-            each
-            for each in self.nodes
-            if each.cluster_id == cluster
-            and each.node_id != self.child.config.node.id
-            and each.enabled
-            and (cluster, each.node_id) not in self.disabled_nodes
+            node
+            for node in self.nodes
+            if node.cluster_id == cluster
+            and node.node_id != self.child.config.node.id
+            and node.enabled
+            and (cluster, node.node_id) not in self.disabled_nodes
         ]
 
     def find_node(self, cluster: int, node: int) -> ClusterNode | None:
         """Return a node's definition in a cluster, or None if it is not a member."""
-        same = (each for each in self.nodes if (each.cluster_id, each.node_id) == (cluster, node))
+        same = (
+            cluster_node
+            for cluster_node in self.nodes
+            if (cluster_node.cluster_id, cluster_node.node_id) == (cluster, node)
+        )
         return next(same, None)
 
     def shared_count_kinds(self, cluster: int) -> list[int]:
@@ -102,12 +106,12 @@ class ClusterTopology:
         share.
         """
         config = self.child.config
-        member = next(each for each in config.cluster.clusters if each.id == cluster)
+        member = next(item for item in config.cluster.clusters if item.id == cluster)
         contents = config.replicated_contents(member)
         return [
-            each.counter_type
-            for each in REPLICATED_DATA_KINDS
-            if each.counter_type and each.name in contents
+            item.counter_type
+            for item in REPLICATED_DATA_KINDS
+            if item.counter_type and item.name in contents
         ]
 
     def _get_or_create_cluster(

@@ -42,23 +42,23 @@ class ServerNotResponding(SipherdError):
 
 
 def send_command(
-    folder: Path,
+    directory: Path,
     method: str,
     params: list[Any] | dict[str, Any],
     timeout_s: float = TIMEOUT_S,
 ) -> dict[str, Any]:
     """Send a JSON-RPC request to the server in a runtime directory and return the response."""
     request = {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
-    path = folder / CONTROL_SOCKET
+    path = directory / CONTROL_SOCKET
     deadline = time.monotonic() + timeout_s
     try:
-        with _connect_and_send(folder, json.dumps(request).encode() + b"\n", deadline) as server:
-            line = _read_line(server, folder, deadline)
+        with _connect_and_send(directory, json.dumps(request).encode() + b"\n", deadline) as server:
+            line = _read_line(server, directory, deadline)
     except (BrokenPipeError, ConnectionResetError):
         line = b""
     # BlockingIOError: the server has stopped accepting connections
     except (TimeoutError, BlockingIOError):
-        raise ServerNotResponding(_timeout_message(folder, timeout_s)) from None
+        raise ServerNotResponding(_timeout_message(directory, timeout_s)) from None
     except PermissionError:
         raise ControlAccessDenied(
             f"{path} belongs to another user: run this command as root or as that user."
@@ -75,12 +75,12 @@ def send_command(
     return answer
 
 
-def _connect_and_send(folder: Path, request: bytes, deadline: float) -> socket.socket:
+def _connect_and_send(directory: Path, request: bytes, deadline: float) -> socket.socket:
     """Connect and send `request`, retrying if the control process exits before taking it."""
     while True:
-        server = _connect(folder, min(deadline, time.monotonic() + STARTUP_GRACE_S))
+        server = _connect(directory, min(deadline, time.monotonic() + STARTUP_GRACE_S))
         try:
-            _send_request(server, request, folder, deadline)
+            _send_request(server, request, directory, deadline)
             return server
         except BrokenPipeError:
             server.close()
@@ -91,25 +91,25 @@ def _connect_and_send(folder: Path, request: bytes, deadline: float) -> socket.s
             raise
 
 
-def _send_request(server: socket.socket, request: bytes, folder: Path, deadline: float) -> None:
+def _send_request(server: socket.socket, request: bytes, directory: Path, deadline: float) -> None:
     """Send the whole request. Raise TimeoutError at the deadline or if the server is frozen."""
     unsent = memoryview(request)
     while unsent:
         try:
             unsent = unsent[server.send(unsent) :]
         except TimeoutError:
-            if time.monotonic() >= deadline or _is_frozen(folder):
+            if time.monotonic() >= deadline or _is_frozen(directory):
                 raise
 
 
-def _read_line(server: socket.socket, folder: Path, deadline: float) -> bytes:
+def _read_line(server: socket.socket, directory: Path, deadline: float) -> bytes:
     """Read one line. Raise TimeoutError at the deadline or if the server is frozen."""
     found = bytearray()
     while not found.endswith(b"\n"):
         try:
             piece = server.recv(READ_BYTES)
         except TimeoutError:
-            if time.monotonic() >= deadline or _is_frozen(folder):
+            if time.monotonic() >= deadline or _is_frozen(directory):
                 raise
             continue
         if not piece:
@@ -118,34 +118,34 @@ def _read_line(server: socket.socket, folder: Path, deadline: float) -> bytes:
     return bytes(found)
 
 
-def _is_frozen(folder: Path) -> bool:
+def _is_frozen(directory: Path) -> bool:
     from workers.control.health import is_server_frozen  # imported lazily to keep startup fast
 
-    return is_server_frozen(folder)
+    return is_server_frozen(directory)
 
 
-def _timeout_message(folder: Path, timeout_s: float) -> str:
-    if _is_frozen(folder):
+def _timeout_message(directory: Path, timeout_s: float) -> str:
+    if _is_frozen(directory):
         return "the server is frozen: no process is sending heartbeats."
     return f"no response within {timeout_s:.0f} s."
 
 
-def _connect(folder: Path, deadline: float) -> socket.socket:
+def _connect(directory: Path, deadline: float) -> socket.socket:
     """Connect to the control socket, retrying while the server is starting.
 
     A starting server handles SIP before it accepts commands.
     """
     while True:
         try:
-            return _connect_once(folder)
+            return _connect_once(directory)
         except (FileNotFoundError, ConnectionRefusedError):
-            if time.monotonic() >= deadline or not is_runtime_dir_in_use(folder):
+            if time.monotonic() >= deadline or not is_runtime_dir_in_use(directory):
                 raise
         time.sleep(CONNECT_RETRY_S)
 
 
-def _connect_once(folder: Path) -> socket.socket:
-    directory_fd = os.open(folder, os.O_PATH | os.O_DIRECTORY)
+def _connect_once(directory: Path) -> socket.socket:
+    directory_fd = os.open(directory, os.O_PATH | os.O_DIRECTORY)
     server = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         server.settimeout(LIVENESS_CHECK_S)

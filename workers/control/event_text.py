@@ -11,10 +11,10 @@ from typing import Final
 from proxy.dialog.profiles import PARKED_PROFILE
 from proxy.dialog.rejection_sources import (
     DATABASE,
-    FAULT,
     FORBIDDEN_REFER,
     FORBIDDEN_TARGET,
     GATEWAY,
+    INTERNAL_ERROR,
     LIMIT,
     MEDIA,
     NO_ANSWER,
@@ -24,8 +24,8 @@ from proxy.dialog.rejection_sources import (
     OVERLOAD,
     PASSWORD,
     PHONE,
-    PIPE,
     POLICY,
+    RATE_LIMIT,
     REQUEST,
     SERVER,
 )
@@ -47,7 +47,7 @@ REJECTION_TEXTS: Final = {
     OVERLOAD: "rejected locally: the server was overloaded",
     MEDIA: "rejected locally: no media relay accepted the call",
     REQUEST: "rejected locally as an invalid request: {said}",
-    FAULT: "rejected locally: error in the policy, see the log",
+    INTERNAL_ERROR: "rejected locally: error in the policy, see the log",
     FORBIDDEN_TARGET: "rejected locally: forbidden target, {said}",
     FORBIDDEN_REFER: "REFER rejected locally: {said}",
     POLICY: "rejected locally: {said}",
@@ -57,7 +57,7 @@ NAMED_REJECTION_TEXTS: Final = {
     GATEWAY: "rejected by gateway {name}: {said}",
     SERVER: "rejected by {name}: {said}",
     LIMIT: 'rejected locally: the limit "{name}" was reached',
-    PIPE: 'rejected locally: the rate limit of pipe "{name}" was exceeded',
+    RATE_LIMIT: 'rejected locally: the rate limit of pipe "{name}" was exceeded',
 }
 EVENT_TEXTS: Final = {
     EventKind.REGISTERED: "registered from {source}{agent}",
@@ -114,27 +114,29 @@ def format_event_sentence(
         )
     else:  # an event type from a newer version
         sentence = f"event {event.kind}"
-    if event.times > 1:
-        sentence += f", {event.times} times since {format_clock_time(event.at_ms // 1_000)}"
+    if event.occurrences > 1:
+        sentence += f", {event.occurrences} times since {format_clock_time(event.at_ms // 1_000)}"
     if event.kind != EventKind.CALL and normalize_search_name(search_term) != normalize_search_name(
-        event.who
+        event.user
     ):
-        return f"{formatter.format_name(event.who)}: {sentence}"
+        return f"{formatter.format_name(event.user)}: {sentence}"
     return sentence
 
 
 def _describe_call(
     event: HistoryEvent, search_term: bytes, formatter: HistoryEventFormatter
 ) -> str:
-    subject, other = formatter.format_name(event.who), formatter.format_name(event.other)
+    subject, other = formatter.format_name(event.user), formatter.format_name(event.callee_aor)
     is_by = b"@" in event.transferred_by and normalize_search_name(
         search_term
     ) == normalize_search_name(event.transferred_by)
     if is_by:
         action = f"transferred {subject} to {other}"
-    elif search_term and normalize_search_name(search_term) == normalize_search_name(event.other):
+    elif search_term and normalize_search_name(search_term) == normalize_search_name(
+        event.callee_aor
+    ):
         action = f"{subject} called"
-    elif search_term and normalize_search_name(search_term) == normalize_search_name(event.who):
+    elif search_term and normalize_search_name(search_term) == normalize_search_name(event.user):
         action = f"called {other}"
     else:
         action = f"{subject} called {other}"
@@ -161,20 +163,20 @@ def format_rejection_sentence(
     )
     if event.details:
         said += f" ({formatter.format_text(event.details)})"
-    if not event.refuser:
+    if not event.rejected_by:
         return (
             "the caller cancelled"
             if event.code == REQUEST_TERMINATED_STATUS
             else f"ended with {said}"
         )
-    if event.refuser in REJECTION_TEXTS:
-        return REJECTION_TEXTS[event.refuser].format(said=said)
+    if event.rejected_by in REJECTION_TEXTS:
+        return REJECTION_TEXTS[event.rejected_by].format(said=said)
     for kind, template in NAMED_REJECTION_TEXTS.items():
-        if event.refuser.startswith(kind):
-            name = event.refuser[len(kind) :]
+        if event.rejected_by.startswith(kind):
+            name = event.rejected_by[len(kind) :]
             shown = formatter.format_name(name) if kind == GATEWAY else formatter.format_text(name)
             return template.format(name=shown, said=said)
-    return f"rejected ({formatter.format_text(event.refuser)}): {said}"
+    return f"rejected ({formatter.format_text(event.rejected_by)}): {said}"
 
 
 def format_duration(seconds: int) -> str:

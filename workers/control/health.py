@@ -93,7 +93,11 @@ def get_health_sources(tables: SharedTables) -> HealthSources:
     This is for checks that run inside a server process.
     """
     return HealthSources(
-        tables.slots, tables.places, tables.storage, tables.cluster_status, tables.runs
+        tables.process_table,
+        tables.worker_table,
+        tables.storage_status,
+        tables.cluster_status,
+        tables.periodic_task_runs,
     )
 
 
@@ -124,55 +128,55 @@ def current_health(sources: HealthSources) -> HealthCheckResult:
     return evaluate_health(sources, monotonic_ms(), wall_ms())
 
 
-def check_health(folder: Path) -> HealthCheckResult:
+def check_health(directory: Path) -> HealthCheckResult:
     """Check the health of the server in a runtime directory, retrying briefly on failure."""
     until = time.monotonic() + CHECK_TIMEOUT_S
     try:
-        if not is_runtime_dir_in_use(folder):
+        if not is_runtime_dir_in_use(directory):
             return HealthCheckResult(
-                HealthStatus.NOT_SERVING, f"not serving: no server is running in {folder}"
+                HealthStatus.NOT_SERVING, f"not serving: no server is running in {directory}"
             )
         for _ in range(MAX_CHECK_ATTEMPTS):
-            found = _check_once(folder)
+            found = _check_once(directory)
             if found.status is not HealthStatus.NOT_SERVING or time.monotonic() >= until:
                 break
             time.sleep(CHECK_RETRY_S)
         return found
     except PermissionError:
         reason = (
-            f"{folder} belongs to another user: run this command as root or as the server's user"
+            f"{directory} belongs to another user: run this command as root or as the server's user"
         )
         return HealthCheckResult(HealthStatus.UNKNOWN, reason)
 
 
-def watch_health(folder: Path) -> Iterator[HealthCheckResult]:
+def watch_health(directory: Path) -> Iterator[HealthCheckResult]:
     """Yield the server's current health, and then again each time its status changes."""
     known = None
     while True:
-        found = check_health(folder)
+        found = check_health(directory)
         if found.status is not known:
             known = found.status
             yield found
         time.sleep(CHECK_RETRY_S if found.status is HealthStatus.NOT_SERVING else WATCH_INTERVAL_S)
 
 
-def _check_once(folder: Path) -> HealthCheckResult:
+def _check_once(directory: Path) -> HealthCheckResult:
     try:
-        return current_health(_open_health_sources(folder))
+        return current_health(_open_health_sources(directory))
     except PermissionError:
         raise
     except (ShmError, OSError):  # the shared files do not exist yet
         return HealthCheckResult(HealthStatus.NOT_SERVING, f"not serving: {STARTING_REASON}")
 
 
-def is_server_frozen(folder: Path) -> bool:
+def is_server_frozen(directory: Path) -> bool:
     """Return True if the server is frozen, including the supervisor that would recover it.
 
     Missing heartbeats alone prove nothing: workers may have just crashed or be running a slow
     policy, and on a busy machine all processes may be waiting for a CPU.
     """
     try:
-        pages = _open_health_sources(folder)
+        pages = _open_health_sources(directory)
     except (ShmError, OSError):
         return False
     now_ms, supervisor = monotonic_ms(), pages.process_table.read_row(0)
@@ -193,20 +197,20 @@ def _process_state(pid: int) -> bytes:
         return b""
 
 
-def is_server_stopping(folder: Path) -> bool:
+def is_server_stopping(directory: Path) -> bool:
     """Return True if the server in a runtime directory has been told to stop."""
     try:
-        return _open_health_sources(folder).worker_table.is_stopping
+        return _open_health_sources(directory).worker_table.is_stopping
     except (ShmError, OSError):
         return False
 
 
-def _open_health_sources(folder: Path) -> HealthSources:
+def _open_health_sources(directory: Path) -> HealthSources:
     def of(name: str) -> Arena:
-        return Arena.open_shared(str(folder / name))
+        return Arena.open_shared(str(directory / name))
 
-    has_cluster = (folder / "cluster.status").exists()
-    has_conditions = (folder / "runs.state").exists()
+    has_cluster = (directory / "cluster.status").exists()
+    has_conditions = (directory / "runs.state").exists()
     return HealthSources(
         ProcessTable.from_arena(of("processes.table")),
         WorkerTable.from_arena(of("workers.table")),

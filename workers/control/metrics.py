@@ -362,8 +362,8 @@ class NodePrometheusCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         """Read and yield all metric families."""
         yield from self._statistic_metrics()
-        yield from _message_counters(self._child.tables.slots)
-        yield from _latency_histograms(self._child.tables.slots)
+        yield from _message_counters(self._child.tables.process_table)
+        yield from _latency_histograms(self._child.tables.process_table)
         yield collect_kernel_drops(self._child.config.listen.udp)
         yield from self._health_metrics()
         yield from self._process_metrics()
@@ -412,7 +412,9 @@ class NodePrometheusCollector(Collector):
 
     def _process_metrics(self) -> Iterator[Metric]:
         board = self._child.revision_board
-        rows = [({"process": row.role}, row) for row in self._child.tables.slots.occupied_rows()]
+        rows = [
+            ({"process": row.role}, row) for row in self._child.tables.process_table.occupied_rows()
+        ]
         yield _gauge(
             "process_starts",
             "Number of starts of the process; above 1, it has been restarted.",
@@ -448,7 +450,7 @@ class NodePrometheusCollector(Collector):
         Both are labelled by worker generation, which distinguishes old workers from their
         replacements.
         """
-        worker_table = self._child.tables.places
+        worker_table = self._child.tables.worker_table
         generations = Counter(worker_table.generation(slot) for slot in worker_table.active_slots())
         calls = Counter(dict.fromkeys(generations, 0))
         for slot in worker_table.active_slots():
@@ -480,7 +482,7 @@ class NodePrometheusCollector(Collector):
         yield _gauge("profile_dialogs", "Dialogs in the profile, across all values.", samples)
 
     def _database_metrics(self) -> Iterator[Metric]:
-        text = self._child.tables.storage.read()
+        text = self._child.tables.storage_status.read()
         if not self._child.config.needs_storage_process or not text:
             return
         rows = [({"database": row["url"]}, row) for row in orjson.loads(text)["databases"]]

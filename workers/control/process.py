@@ -115,13 +115,13 @@ def _serve_http(
     return [(item, loop.create_task(item.serve())) for item in http_endpoints]
 
 
-def _listen(folder: Path) -> socket.socket:
+def _listen(directory: Path) -> socket.socket:
     """Create the control socket, binding through /proc to avoid the path length limit."""
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
     directory_fd = -1
     try:
-        directory_fd = os.open(folder, os.O_PATH | os.O_DIRECTORY)
-        folder.joinpath(CONTROL_SOCKET).unlink(missing_ok=True)
+        directory_fd = os.open(directory, os.O_PATH | os.O_DIRECTORY)
+        directory.joinpath(CONTROL_SOCKET).unlink(missing_ok=True)
         before = os.umask(0o117)
         try:
             listener.bind(f"/proc/self/fd/{directory_fd}/{CONTROL_SOCKET}")
@@ -129,7 +129,7 @@ def _listen(folder: Path) -> socket.socket:
             os.umask(before)
         listener.listen(BACKLOG)
     except OSError as error:
-        raise SipherdError(f"{folder / CONTROL_SOCKET}: {error.strerror}.") from None
+        raise SipherdError(f"{directory / CONTROL_SOCKET}: {error.strerror}.") from None
     finally:
         if directory_fd >= 0:
             os.close(directory_fd)
@@ -142,14 +142,14 @@ class JsonRpcServer:
     def __init__(self, child: ChildProcessContext) -> None:
         self._child = child
         self._log = child.log
-        self._counters = child.tables.slots.counters(child.slot)
+        self._counters = child.tables.process_table.counters(child.process_row)
         self.commands = CommandRegistry(child)
         self.connections = LimitedConnectionServer(
             CONTROL_SOCKET, MAX_CONNECTIONS, self._handle_connection, child.log
         )
         self.forks = ForkRunner(child)
         self.forks.inherited_servers.append(self.connections)
-        child.prepare = lambda _: self.commands.rebuild_groups
+        child.prepare_reload = lambda _: self.commands.rebuild_groups
 
     def on_callback_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """Log an exception raised by an event loop callback, and close all client connections.
@@ -253,7 +253,7 @@ class JsonRpcServer:
             answer = _encode_line(
                 _error_response(number, INTERNAL_ERROR, f"Internal error: {error!r}")
             )
-        self._child.readers.wake()
+        self._child.change_ring_readers.wake()
         return answer if "id" in request else b""
 
 

@@ -19,21 +19,21 @@ RELOAD_TIMEOUT_S: Final = 60.0  # the trial run may take 30 s, and starting new 
 POLL_INTERVAL_S: Final = 0.02
 
 
-def reload_server(folder: Path, timeout_s: float = RELOAD_TIMEOUT_S) -> ReloadOutcome:
+def reload_server(directory: Path, timeout_s: float = RELOAD_TIMEOUT_S) -> ReloadOutcome:
     """Make the server reload its configuration by sending SIGHUP, and return the outcome.
 
     Raise an error if the server is not running or reports no outcome within the timeout.
     """
     try:
-        pid = supervisor_pid(folder)
+        pid = supervisor_pid(directory)
         if not pid:
-            raise ServerNotRunning(f"no server is running in {folder}")
-        page = SharedByteString.from_arena(Arena.open_shared(str(folder / RELOAD_STATE_FILE)))
+            raise ServerNotRunning(f"no server is running in {directory}")
+        page = SharedByteString.from_arena(Arena.open_shared(str(directory / RELOAD_STATE_FILE)))
         before = ReloadOutcome.read(page)
         os.kill(pid, signal.SIGHUP)
     except PermissionError:
         raise ControlAccessDenied(
-            f"{folder} belongs to another user: run this command as root or as that user"
+            f"{directory} belongs to another user: run this command as root or as that user"
         ) from None
     except ShmError:  # the server is an older version without this page
         raise SipherdError(
@@ -42,7 +42,7 @@ def reload_server(folder: Path, timeout_s: float = RELOAD_TIMEOUT_S) -> ReloadOu
         ) from None
     until = time.monotonic() + timeout_s
     while (outcome := ReloadOutcome.read(page)).ended <= before.begun:
-        if not is_runtime_dir_in_use(folder):
+        if not is_runtime_dir_in_use(directory):
             raise ServerNotRunning("the server has exited")
         if time.monotonic() >= until:
             raise ServerNotResponding(

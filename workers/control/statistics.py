@@ -85,7 +85,7 @@ class NodeStatistics:
 
     def __init__(self, child: ChildProcessContext) -> None:
         self._child = child
-        self._process_table = child.tables.slots
+        self._process_table = child.tables.process_table
 
     def select_values(self, selectors: list[str]) -> dict[str, int]:
         """Return the statistics that match `selectors`: "all", "group:", "group:name" or "name"."""
@@ -103,7 +103,7 @@ class NodeStatistics:
         """Reset the matching counters to zero. Return False if no statistic matches."""
         found = [
             column
-            for name, column in counters.BY_NAME.items()
+            for name, column in counters.COLUMN_BY_NAME.items()
             if _matches_selector(name, selectors)
         ]
         for column in found:
@@ -118,7 +118,8 @@ class NodeStatistics:
     def read_node_wide_values(self) -> dict[str, int]:
         """Return all node-wide statistics, which excludes per-process memory."""
         counted = {
-            name: self._process_table.counter_total(at) for name, at in counters.BY_NAME.items()
+            name: self._process_table.counter_total(at)
+            for name, at in counters.COLUMN_BY_NAME.items()
         }
         own = {
             f"{POLICY_PREFIX}{name}": value
@@ -130,7 +131,9 @@ class NodeStatistics:
 
     def _policy_counters(self) -> PolicyCounters:
         """Return the counters that the policy defines."""
-        return PolicyCounters(self._child.tables.figures, self._child.config.metrics.counters)
+        return PolicyCounters(
+            self._child.tables.policy_counters, self._child.config.metrics.counters
+        )
 
     def _derived_values(self) -> dict[str, int]:
         location, registrar = self._child.tables.location, self._child.config.registrar
@@ -188,7 +191,7 @@ class NodeStatistics:
     def _inbox_bytes(self) -> int:
         """Return the total bytes queued in the inboxes of all workers."""
         child = self._child
-        at_work = child.tables.places.active_slots()
+        at_work = child.tables.worker_table.active_slots()
         return sum(get_worker_inbox(child, worker_index).used_bytes for worker_index in at_work)
 
     def _dialog_gauges(self) -> dict[str, int]:
@@ -230,7 +233,7 @@ def _matches_selector(name: str, selectors: list[str]) -> bool:
 
 def is_monotonic_counter(name: str) -> bool:
     """Return True if a statistic is a monotonic counter rather than a gauge."""
-    column = counters.BY_NAME.get(name)
+    column = counters.COLUMN_BY_NAME.get(name)
     if column is None:
         return name in DERIVED_COUNTERS or name.startswith(POLICY_PREFIX)
     return column not in counters.GAUGES

@@ -115,7 +115,7 @@ class StatusPage:
         return {}
 
     def _render_navigation(self) -> str:
-        since = self._child.tables.slots.read_row(0).started_at
+        since = self._child.tables.process_table.read_row(0).started_at
         return (
             "<nav><a href=/>Overview</a> <a href='/?phones='>Phones</a> "
             f"<span>node {self._child.config.node.id}</span> "
@@ -166,8 +166,8 @@ class StatusPage:
         found = [item for item in found if item.last_ms > (self._now - DAY_S) * 1_000]
         causes: dict[object, list[HistoryEvent]] = {}
         for event in sorted(found, key=lambda item: item.last_ms, reverse=True):
-            who = b"" if event.kind == EventKind.CALL and event.refuser else event.who
-            cause = (event.kind, event.code, event.refuser, event.phrase, who)
+            who = b"" if event.kind == EventKind.CALL and event.rejected_by else event.user
+            cause = (event.kind, event.code, event.rejected_by, event.phrase, who)
             causes.setdefault(cause, []).append(event)
         for first, *history_events in islice(causes.values(), MAX_FAILURES_SHOWN):
             similar = (
@@ -422,7 +422,7 @@ def _find_rejecting_gateways(history: History, now_ms: int) -> dict[str, str]:
     ):
         for name in _gateways_that_rejected(event):
             if event.last_ms > max(since, worked.get(name, 0)):
-                refused[name] += event.times
+                refused[name] += event.occurrences
                 if event.category == EventCategory.FAILURES:
                     last.setdefault(name, event)
     return {
@@ -438,7 +438,7 @@ def _gateways_that_rejected(event: HistoryEvent) -> list[bytes]:
         return []
     if event.category == EventCategory.GATEWAY_CALLS:
         return event.gateways.split()[:-1]
-    return event.gateways.split() if event.refuser.startswith(GATEWAY) else []
+    return event.gateways.split() if event.rejected_by.startswith(GATEWAY) else []
 
 
 def format_status_suffix(event: HistoryEvent | None) -> str:

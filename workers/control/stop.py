@@ -16,13 +16,13 @@ STOP_TIMEOUT_S: Final = 15.0  # slightly less than Pacemaker's timeout
 POLL_INTERVAL_S: Final = 0.01
 
 
-def stop_server(folder: Path, timeout_s: float = STOP_TIMEOUT_S) -> None:
+def stop_server(directory: Path, timeout_s: float = STOP_TIMEOUT_S) -> None:
     """Stop the server with SIGTERM, or with SIGKILL if it is frozen or exceeds the timeout."""
     until = time.monotonic() + timeout_s
-    stopping_pid = supervisor_pid(folder) if is_server_stopping(folder) else 0
-    while is_runtime_dir_in_use(folder):
-        is_deaf = is_server_frozen(folder) or time.monotonic() >= until
-        pid = supervisor_pid(folder)
+    stopping_pid = supervisor_pid(directory) if is_server_stopping(directory) else 0
+    while is_runtime_dir_in_use(directory):
+        is_deaf = is_server_frozen(directory) or time.monotonic() >= until
+        pid = supervisor_pid(directory)
         # a second SIGTERM would abort the graceful shutdown
         if pid and (is_deaf or pid != stopping_pid):
             # the supervisor has exited and its children will follow

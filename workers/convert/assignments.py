@@ -43,9 +43,9 @@ def translate_assignment(scope: TranslationScope, statement: AssignStatement) ->
     """Translate the assignment `$x = value`."""
     target, value = format_expression(statement.target), statement.value
     target = scope.defined.get(target, target).strip()
-    named = parse_variable(target)
-    if statement.operator == ":=" and named.base == "avp":
-        target = f"$(avp({named.argument})[*])"
+    variable = parse_variable(target)
+    if statement.operator == ":=" and variable.base == "avp":
+        target = f"$(avp({variable.argument})[*])"
     elif statement.operator not in ("=", ":="):
         value = BinaryOperation(statement.operator[0], statement.target, value)
     if isinstance(value, Call) and value.name not in VALUE_OPERATORS:
@@ -54,9 +54,11 @@ def translate_assignment(scope: TranslationScope, statement: AssignStatement) ->
         code = scope.translate_as_value(value)
     if scope.is_kamailio and isinstance(value, Variable) and value.text.endswith("{uri.port})"):
         code = as_int(code)  # a missing port prints as nothing, but is assigned as 0
-    setting = modparam_using_variable(scope, named) if named.base in SCRIPT_VARIABLE_CLASSES else ""
+    setting = (
+        modparam_using_variable(scope, variable) if variable.base in SCRIPT_VARIABLE_CLASSES else ""
+    )
     if setting in scope.assigners:
-        scope.assigners[setting](scope, named, code)
+        scope.assigners[setting](scope, variable, code)
     elif setting:
         scope.add_report_note(f"{target}: its effect through {setting} is not converted")
     if (is_valid := _valid_operand_test(scope, value)) == TRUE:
@@ -83,15 +85,17 @@ def _valid_operand_test(scope: TranslationScope, value: Expression) -> PythonExp
 
 def emit_variable_assignment(scope: TranslationScope, target: str, code: PythonExpression) -> None:
     """Emit an assignment of `code` to the script variable named by `target`."""
-    named = parse_variable(target)
+    variable = parse_variable(target)
     assigner = (
-        None if named.subscript else scope.assigners.get(named.base) or _ASSIGNERS.get(named.base)
+        None
+        if variable.subscript
+        else scope.assigners.get(variable.base) or _ASSIGNERS.get(variable.base)
     )
-    is_variable = target.startswith("$") and not named.transformations
-    if is_variable and named.base in SCRIPT_VARIABLE_CLASSES:
-        write_script_variable(scope, target, named, code)
+    is_variable = target.startswith("$") and not variable.transformations
+    if is_variable and variable.base in SCRIPT_VARIABLE_CLASSES:
+        write_script_variable(scope, target, variable, code)
     elif is_variable and assigner:
-        assigner(scope, named, code)
+        assigner(scope, variable, code)
     else:
         scope.emit_side_effects(
             scope.report_unsupported(target, "it cannot be assigned in sipherd")
@@ -121,9 +125,9 @@ def emit_conditional_assignments(
         for target, code in outputs.items():
             emit_variable_assignment(scope, target, code)
     finally:
-        made, scope.nodes, scope.function.assigned_variables = scope.nodes, outer, assigned
-    if made:
-        scope.nodes.append(IfNode(test, made, []))
+        code_nodes, scope.nodes, scope.function.assigned_variables = scope.nodes, outer, assigned
+    if code_nodes:
+        scope.nodes.append(IfNode(test, code_nodes, []))
 
 
 def _assign_dialog_variable(

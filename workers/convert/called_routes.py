@@ -36,12 +36,12 @@ def translate_route_call(
         if not result_type:
             scope.emit_side_effects(code)
         return code
-    for at, each in enumerate(call.arguments[1:], 1):
+    for at, item in enumerate(call.arguments[1:], 1):
         scope.write_variable(
-            f"{scope.names['route', name]}_param_{at}", translate_argument(scope, each)
+            f"{scope.names['route', name]}_param_{at}", translate_argument(scope, item)
         )
     key = scope.mark_route_reachable(kind, name)
-    scope.record_route_entry(key, scope.path)
+    scope.record_route_entry(key, scope.flow_state)
     summary = scope.previous_routes.get(key) or RouteSummary()
     text = f"{scope.names[kind, name]}(request{', reply' * (scope.context == REPLY_CONTEXT)})"
     scope.rc, scope.inexact_rc_function, code = None, "", TRUE
@@ -100,15 +100,17 @@ def _update_facts_after_call(scope: TranslationScope, summary: RouteSummary) -> 
     if entered is None or left is None:
         return
     scope.function.added_facts |= summary.added_facts
-    groups = [*scope.path.restricted_to(~entered.request_kinds_mask).request_kinds_by_facts.items()]
+    groups = [
+        *scope.flow_state.restricted_to(~entered.request_kinds_mask).request_kinds_by_facts.items()
+    ]
     for (before, ours), (given, theirs), (after, returning) in product(
-        scope.path.request_kinds_by_facts.items(),
+        scope.flow_state.request_kinds_by_facts.items(),
         entered.request_kinds_by_facts.items(),
         left.request_kinds_by_facts.items(),
     ):
         if kinds := ours & theirs & returning:  # facts from the route's other callers do not count
             groups.append((after & (before | summary.added_facts) | (before - given), kinds))
-    scope.path = FlowState(groups)
+    scope.flow_state = FlowState(groups)
 
 
 def _convert_route_exists(scope: TranslationScope, call: Call) -> PythonExpression:

@@ -49,7 +49,7 @@ def translate_call(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate a call into a Python expression, emitting any statements that must precede it."""
     row = FUNCTION_MAP.get(call.name)
     if call.name == "msg_apply_changes":
-        added_headers = scope.path.facts_with_prefix(messages.ADDED_HEADER_FACT_PREFIX)
+        added_headers = scope.flow_state.facts_with_prefix(messages.ADDED_HEADER_FACT_PREFIX)
         scope.add_facts(Fact.CHANGES_APPLIED, removed=added_headers)
     outer, scope.rc_in_arguments, scope.rc = scope.rc_in_arguments, scope.rc, None
     try:

@@ -140,7 +140,7 @@ def logical_or(left: PythonExpression, right: PythonExpression) -> PythonExpress
 
 def _split_operands(text: str, operator: str) -> list[str]:
     """Split an expression into the operands of its top-level `and` or `or`."""
-    return [each.removeprefix(operator) for each in split_outside_brackets(text, (operator,))]
+    return [bracket.removeprefix(operator) for bracket in split_outside_brackets(text, (operator,))]
 
 
 def split_outside_brackets(text: str, operators: tuple[str, ...]) -> list[str]:
@@ -173,15 +173,15 @@ def _merge_into_membership(
 
     Return None unless both compare the same side-effect-free expression with constants.
     """
-    one = _EQUALITY_TEST_PATTERN.fullmatch(left.text)
+    match = _EQUALITY_TEST_PATTERN.fullmatch(left.text)
     other = _EQUALITY_TEST_PATTERN.fullmatch(right.text)
-    if not one or not other or one[1] != other[1] or not is_side_effect_free(left):
+    if not match or not other or match[1] != other[1] or not is_side_effect_free(left):
         return None
     if not left.level == right.level == COMPARISON_PRECEDENCE:
         return None
-    values = f"{one[2].strip('()')}, {other[2].strip('()')}".split(", ")
+    values = f"{match[2].strip('()')}, {other[2].strip('()')}".split(", ")
     return PythonExpression(
-        f"{one[1]} in ({', '.join(dict.fromkeys(values))})", BOOL, COMPARISON_PRECEDENCE
+        f"{match[1]} in ({', '.join(dict.fromkeys(values))})", BOOL, COMPARISON_PRECEDENCE
     )
 
 
@@ -197,8 +197,8 @@ def negate_expression(value: PythonExpression) -> PythonExpression:
         if is_last or (
             len(operators) == 1 and value.text.partition(operators[0])[0].count('"') % 2 == 0
         ):
-            turned = _NEGATED_OPERATORS[operators[0]].join(value.text.rsplit(operators[0], 1))
-            return PythonExpression(turned, BOOL, COMPARISON_PRECEDENCE)
+            negated = _NEGATED_OPERATORS[operators[0]].join(value.text.rsplit(operators[0], 1))
+            return PythonExpression(negated, BOOL, COMPARISON_PRECEDENCE)
     return PythonExpression(f"not {value.as_operand(COMPARISON_PRECEDENCE)}", BOOL, NOT_PRECEDENCE)
 
 
@@ -209,10 +209,10 @@ def simplify_return_code(
 
     For example, `(1 if found else -1)` becomes `1` if `found` is known to be true.
     """
-    ways = RETURN_CODE_PATTERN.fullmatch(return_code.text)
-    if not ways or ways[2] not in (condition.text, negate_expression(condition).text):
+    match = RETURN_CODE_PATTERN.fullmatch(return_code.text)
+    if not match or match[2] not in (condition.text, negate_expression(condition).text):
         return return_code
-    return PythonExpression(ways[1] if ways[2] == condition.text else ways[3], INT)
+    return PythonExpression(match[1] if match[2] == condition.text else match[3], INT)
 
 
 def is_side_effect_free(value: PythonExpression) -> bool:
@@ -354,5 +354,7 @@ def concatenate(parts: list[PythonExpression]) -> PythonExpression:
     if len(joined) < 2:
         return joined[0] if joined else str_literal("")
     return PythonExpression(
-        " + ".join(each.as_operand(SUM_PRECEDENCE) for each in joined), STR, SUM_PRECEDENCE
+        " + ".join(expression.as_operand(SUM_PRECEDENCE) for expression in joined),
+        STR,
+        SUM_PRECEDENCE,
     )

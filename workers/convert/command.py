@@ -17,11 +17,11 @@ from workers.convert.report import VERDICT_NEEDS_DECISION
 _KEMI_PATTERN: Final = re.compile(r"\s*(?:cfgengine|loadmodule\s+\"app_(?:lua|python|ruby|jsdt))")
 
 
-def run(script: Path, folder: Path, names: list[str], program: str | None = None) -> int:
+def run(script: Path, directory: Path, names: list[str], program: str | None = None) -> int:
     """Convert a script, print a summary and the next steps, and return the exit status."""
     if not script.is_file():
         raise SipherdError(f"{script} is not a file: give the path of opensips.cfg or kamailio.cfg")
-    defined = dict(_parse_define_option(each) for each in names)
+    defined = dict(_parse_define_option(item) for item in names)
     if program:
         from workers.convert.comparison import compare_servers
 
@@ -29,14 +29,14 @@ def run(script: Path, folder: Path, names: list[str], program: str | None = None
     result = convert_script(script, defined, read_interface_addresses())
     if not result.has_routes:
         raise SipherdError(_explain_missing_routes(script))
-    _write_converted_files(result, folder)
+    _write_converted_files(result, directory)
     print("\n".join([f"{result.summary}.", *result.general_notes]))
     decisions = [
-        each for each in result.line_reports if each.entry.verdict == VERDICT_NEEDS_DECISION
+        item for item in result.line_reports if item.entry.verdict == VERDICT_NEEDS_DECISION
     ]
     if decisions:
-        print(f"{folder / 'convert.txt'} lists the lines that need your decision first.")
-    print(f"Then: sipherd check -c {folder / 'sipherd.toml'}")
+        print(f"{directory / 'convert.txt'} lists the lines that need your decision first.")
+    print(f"Then: sipherd check -c {directory / 'sipherd.toml'}")
     return 0
 
 
@@ -57,8 +57,10 @@ def _explain_missing_routes(script: Path) -> str:
     """Return the error message that explains why a script has no routes to convert."""
     for number, line in enumerate(read_script_text(script).split("\n"), 1):
         if _KEMI_PATTERN.match(line):
-            said = f"{script}:{number}: the routing logic is in an external script: {line.strip()}."
-            return f"{said} Only Kamailio's native language can be converted"
+            location = (
+                f"{script}:{number}: the routing logic is in an external script: {line.strip()}."
+            )
+            return f"{location} Only Kamailio's native language can be converted"
     return f"{script} has no main route: convert the file that includes it"
 
 
@@ -67,13 +69,13 @@ def _parse_define_option(text: str) -> tuple[str, str]:
     return name, value
 
 
-def _write_converted_files(result: ConversionResult, folder: Path) -> None:
+def _write_converted_files(result: ConversionResult, directory: Path) -> None:
     """Write the generated policy, settings, report and tests to the output directory.
 
     Raise SipherdError, writing none of them, if any of these files already exists.
     """
-    folder.mkdir(parents=True, exist_ok=True)
-    files = {name: folder / name for name in (*result.files, "test_routing.py")}
+    directory.mkdir(parents=True, exist_ok=True)
+    files = {name: directory / name for name in (*result.files, "test_routing.py")}
     for path in files.values():
         if path.exists():
             raise SipherdError(f"{path} already exists: choose another directory with -o")
@@ -81,9 +83,9 @@ def _write_converted_files(result: ConversionResult, folder: Path) -> None:
         files[name].touch(result.file_mode)
         files[name].write_text(text, "utf-8", "backslashreplace")
     try:
-        tests = generate_policy_tests(folder, result.domain, result.files["routing.py"])
+        tests = generate_policy_tests(directory, result.domain, result.files["routing.py"])
     except (ConfigError, MemoryError, RecursionError) as error:  # Python's parser has limits too
         raise SipherdError(
-            f"the result in {folder} needs editing before it loads: {error}"
+            f"the result in {directory} needs editing before it loads: {error}"
         ) from None
     files["test_routing.py"].write_text(tests, encoding="utf-8")

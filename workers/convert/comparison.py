@@ -92,11 +92,11 @@ def compare_servers(script: Path, defined: dict[str, str], program: str) -> bool
         tempfile.TemporaryDirectory(prefix="sipherd-compare-") as name,
         ThreadPoolExecutor() as pool,
     ):
-        folder = Path(name)
-        lines = prepare_original_script(folder, preprocessor, conversion, plan, program)
+        directory = Path(name)
+        lines = prepare_original_script(directory, preprocessor, conversion, plan, program)
         jobs = (_run_on_original_server, lines, program), (_run_on_sipherd, conversion.files)
         old, new = pool.map(
-            lambda job: run_isolated(*job, folder, plan, timeout_s=COMPARISON_TIMEOUT_S), jobs
+            lambda job: run_isolated(*job, directory, plan, timeout_s=COMPARISON_TIMEOUT_S), jobs
         )
     differing = 0
     for scenario, theirs, ours in zip(plan.scenarios, old, new, strict=True):
@@ -104,7 +104,7 @@ def compare_servers(script: Path, defined: dict[str, str], program: str) -> bool
             differing += 1
             print(f"DIFFERS  {scenario.name}", *diff, sep="\n    ")
         else:
-            sent = [describe_message(each)[0].partition("> ")[2] for _, got in ours for each in got]
+            sent = [describe_message(item)[0].partition("> ")[2] for _, got in ours for item in got]
             print(f"same     {scenario.name}: {'; '.join(sent[:3]) or 'nothing is sent'}")
     print(f"{len(old)} scenarios, {differing} differ (-{program}, +sipherd).")
     return not differing
@@ -114,8 +114,8 @@ def find_peer_addresses(text: str) -> list[tuple[str, int]]:
     """Return the IPv4 addresses in a text, with the ports written after them and port 5060."""
     found = {
         (host, int(port or PORT)): None
-        for host, given in _IPV4_ADDRESS_PATTERN.findall(f"192.0.2.50 192.0.2.51 {text}")
-        for port in ("", given)
+        for host, written_port in _IPV4_ADDRESS_PATTERN.findall(f"192.0.2.50 192.0.2.51 {text}")
+        for port in ("", written_port)
         if _is_unicast_address(host) and int(port or PORT) < 65_536
     }
     return list(found)[:MAX_PEER_ADDRESSES]
@@ -130,7 +130,9 @@ def build_comparison_plan(conversion: ConversionResult, lines: list[SourceLine])
         _example_number(n) if sign == "=~" else n
         for sign, n in _DIALED_NUMBER_TEST_PATTERN.findall(text)
     ]
-    numbers = [each for each in dict.fromkeys(numbers) if re.fullmatch(r"[\w+*-]+", each)][:20]
+    numbers = [fromkey for fromkey in dict.fromkeys(numbers) if re.fullmatch(r"[\w+*-]+", fromkey)][
+        :20
+    ]
     methods = sorted(set(re.findall(r"\b(PUBLISH|SUBSCRIBE|INFO|REFER|NOTIFY)\b", text)))
     peers = find_peer_addresses(
         " ".join([*map(read_script_text, conversion.side_files.values()), text])
@@ -155,7 +157,7 @@ def _example_number(pattern: str) -> str:
     text = pattern.strip("^$").replace("\\+", "+")
     text = re.sub(r"\(([^()|]*)\|[^()]*\)", r"\1", text)
     text = re.sub(r"\[\^?(.)[^\]]*\]", r"\1", text).replace("\\d", "1").replace(".", "1")
-    text = re.sub(r"(.)\{(\d+)[^}]*\}", lambda found: found[1] * int(found[2]), text)
+    text = re.sub(r"(.)\{(\d+)[^}]*\}", lambda match: match[1] * int(match[2]), text)
     text = re.sub(r"[*?()]", "", text).replace("1+", "1")
     try:
         return text if re.fullmatch(r"[\w+#-]+", text) and re.search(pattern, text) else ""
@@ -164,14 +166,14 @@ def _example_number(pattern: str) -> str:
 
 
 def prepare_original_script(
-    folder: Path,
+    directory: Path,
     preprocessor: Preprocessor,
     conversion: ConversionResult,
     plan: ComparisonPlan,
     program: str,
 ) -> list[SourceLine]:
     """Return the original script with the test's listeners, db_text tables and side files."""
-    tables = folder / "tables"
+    tables = directory / "tables"
     if Path(DBTEXT_TABLES.format(program)).is_dir():
         shutil.copytree(DBTEXT_TABLES.format(program), tables)
         columns = re.findall(r"(\w+)\(", (tables / "subscriber").read_text())
@@ -181,8 +183,8 @@ def prepare_original_script(
                     f"{user}:{plan.domain}:{PASSWORD}".encode(), usedforsecurity=False
                 )
                 row = {"id": number, "username": user, "domain": plan.domain, "password": PASSWORD}
-                print(*(row.get(each, ha1.hexdigest()) for each in columns), sep=":", file=file)
-    copies = {name: folder / f"side-file-{n}" for n, name in enumerate(conversion.side_files)}
+                print(*(row.get(column, ha1.hexdigest()) for column in columns), sep=":", file=file)
+    copies = {name: directory / f"side-file-{n}" for n, name in enumerate(conversion.side_files)}
     for name, copy in copies.items():
         copy.write_text(read_script_text(conversion.side_files[name]))
     out = [
@@ -210,8 +212,8 @@ def prepare_original_script(
 def find_opensips_modules() -> Path:
     """Return the module directory that belongs to the installed OpenSIPS."""
     prefix = Path(shutil.which("opensips") or "").resolve().parent.parent
-    found = [*prefix.glob("lib*/opensips/modules"), *prefix.glob("lib/*/opensips/modules"), prefix]
-    return found[0]
+    paths = [*prefix.glob("lib*/opensips/modules"), *prefix.glob("lib/*/opensips/modules"), prefix]
+    return paths[0]
 
 
 def write_loadable_script(lines: list[SourceLine], program: str, file: Path) -> None:
@@ -224,46 +226,48 @@ def write_loadable_script(lines: list[SourceLine], program: str, file: Path) -> 
     for _ in range(MAX_MISSING_MODULES):
         file.write_text(text)
         ran = subprocess.run([program, "-c", "-f", file], capture_output=True, check=False)
-        said = ran.stderr.decode("utf-8", "replace")
-        found = re.search(r"(?:not find module <|failed to load module )(?:\S*/)?(\w+)", said)
-        if not found:
+        stderr = ran.stderr.decode("utf-8", "replace")
+        match = re.search(r"(?:not find module <|failed to load module )(?:\S*/)?(\w+)", stderr)
+        if not match:
             break
-        missing.append(found[1])
-        pattern = rf"^[ \t]*(?:loadmodule[^\n]*\b{found[1]}\b|modparam\(\s*\"{found[1]}\")[^\n]*"
+        missing.append(match[1])
+        pattern = rf"^[ \t]*(?:loadmodule[^\n]*\b{match[1]}\b|modparam\(\s*\"{match[1]}\")[^\n]*"
         text = re.sub(pattern, "", text, flags=re.MULTILINE)
-    if wrong := re.search(_PARSE_ERRORS[program], said):
-        place = lines[int(wrong["line"]) - 1].location
-        more = f"; missing modules: {', '.join(missing)}" if missing else ""
-        raise SipherdError(f"{program} rejects {place}: {wrong['reason']}{more}")
+    if wrong := re.search(_PARSE_ERRORS[program], stderr):
+        location = lines[int(wrong["line"]) - 1].location
+        missing_note = f"; missing modules: {', '.join(missing)}" if missing else ""
+        raise SipherdError(f"{program} rejects {location}: {wrong['reason']}{missing_note}")
 
 
 def _run_on_original_server(
-    lines: list[SourceLine], program: str, folder: Path, plan: ComparisonPlan
+    lines: list[SourceLine], program: str, directory: Path, plan: ComparisonPlan
 ) -> list[list[Step]]:
-    file = folder / f"{program}.cfg"
+    file = directory / f"{program}.cfg"
     write_loadable_script(lines, program, file)  # resolves host names, so it must be isolated too
-    words = SERVER_COMMAND_ARGUMENTS[program].format(file=file, folder=folder).split()
-    return _run_scenarios_on_server([program, *words], folder / f"{program}.log", plan)
+    words = SERVER_COMMAND_ARGUMENTS[program].format(file=file, folder=directory).split()
+    return _run_scenarios_on_server([program, *words], directory / f"{program}.log", plan)
 
 
-def _run_on_sipherd(files: dict[str, str], folder: Path, plan: ComparisonPlan) -> list[list[Step]]:
+def _run_on_sipherd(
+    files: dict[str, str], directory: Path, plan: ComparisonPlan
+) -> list[list[Step]]:
     """Run the converted policy with the test's listeners and users, and without a media relay."""
     settings = tomllib.loads(files["sipherd.toml"])
     for section in ("media", "tls", "trace", "push", "log"):
         settings.pop(section, None)
     settings["listen"] = {kind: [f"{plan.server[0]}:{plan.server[1]}"] for kind in ("udp", "tcp")}
     settings["workers"] = {"udp": 1}
-    settings.setdefault("node", {})["runtime_dir"] = str(folder / "var")
-    settings.setdefault("storage", {})["urls"] = [f"sqlite:///{folder / 'sipherd.db'}"]
-    (folder / "sipherd.toml").write_text(format_toml(settings))
-    (folder / "routing.py").write_text(files["routing.py"])
-    command, config = [sys.executable, "-m", "workers"], ["-c", str(folder / "sipherd.toml")]
+    settings.setdefault("node", {})["runtime_dir"] = str(directory / "var")
+    settings.setdefault("storage", {})["urls"] = [f"sqlite:///{directory / 'sipherd.db'}"]
+    (directory / "sipherd.toml").write_text(format_toml(settings))
+    (directory / "routing.py").write_text(files["routing.py"])
+    command, config = [sys.executable, "-m", "workers"], ["-c", str(directory / "sipherd.toml")]
     for words in ("create", *(f"add-user {user}@{plan.domain}" for user in TEST_USERS)):
         whole = [*command, "db", *words.split(), *config]
         ran = subprocess.run(whole, input=PASSWORD, capture_output=True, text=True, check=False)
         if ran.returncode:
             raise SipherdError(f"sipherd db {words} failed: {ran.stderr.strip()}")
-    return _run_scenarios_on_server([*command, "run", *config], folder / "sipherd.log", plan)
+    return _run_scenarios_on_server([*command, "run", *config], directory / "sipherd.log", plan)
 
 
 def _run_scenarios_on_server(
@@ -274,11 +278,11 @@ def _run_scenarios_on_server(
     probe = Scenario("probe", "OPTIONS", f"sip:{plan.domain}", "probe")
     with closing(SocketNetwork(plan.server, plan.peers)) as network:
         prober, player = (
-            ScenarioPlayer(network, plan.domain, each) for each in ("probe", "scenario")
+            ScenarioPlayer(network, plan.domain, item) for item in ("probe", "scenario")
         )
         try:
             with running_server(command, log, lambda: bool(prober.play(probe)[0][1])):
                 player.past_call_ids = {b"probe-%d" % (n + 1) for n in range(prober.number)}
-                return [player.play(each) for each in plan.scenarios]
+                return [player.play(item) for item in plan.scenarios]
         except SipherdError as error:
             raise SipherdError(f"{log.stem} does not start with this script: {error}") from None

@@ -82,10 +82,10 @@ VALUE_OPERATORS: Final = ("strlen", "selval")  # they look like calls, but yield
 
 def translate_comparison(scope: TranslationScope, value: BinaryOperation) -> PythonExpression:
     """Translate a comparison such as `a == b`, `a =~ "pattern"` or `a < 5`."""
-    sign = _NEGATED_OPERATORS.get(value.operator, value.operator)
-    code = _translate_keyword_test(scope, BinaryOperation(sign, value.left, value.right))
-    code = code or _compare_operands(scope, value, sign)
-    return code if sign == value.operator else negate_expression(code)
+    comparator = _NEGATED_OPERATORS.get(value.operator, value.operator)
+    code = _translate_keyword_test(scope, BinaryOperation(comparator, value.left, value.right))
+    code = code or _compare_operands(scope, value, comparator)
+    return code if comparator == value.operator else negate_expression(code)
 
 
 def _keyword_name(scope: TranslationScope, value: Expression) -> str:
@@ -97,8 +97,8 @@ def _translate_keyword_test(
     scope: TranslationScope, value: BinaryOperation
 ) -> PythonExpression | None:
     """Translate a test of the method, of an address or of `myself`; None for any other."""
-    if (asked := methods_tested_by_condition(value, scope.defined)) is not None:
-        return build_method_test(scope, asked)
+    if (methods := methods_tested_by_condition(value, scope.defined)) is not None:
+        return build_method_test(scope, methods)
     if value.operator != "==":
         return None
     left, right = _keyword_name(scope, value.left), _keyword_name(scope, value.right)
@@ -124,8 +124,8 @@ def _address_test(scope: TranslationScope, value: BinaryOperation, text: str) ->
     try:
         network = ipaddress.ip_network(text, strict=False)
     except ValueError:
-        why = f"{text} is not an IP address or network"
-        return scope.report_unsupported(format_expression(value), why, SEVERITY_SECURITY)
+        reason = f"{text} is not an IP address or network"
+        return scope.report_unsupported(format_expression(value), reason, SEVERITY_SECURITY)
     address = as_str(scope.translate_as_value(value.left))
     if network.num_addresses == 1:
         return _build_python_comparison("==", address, str_literal(str(network.network_address)))
@@ -133,41 +133,41 @@ def _address_test(scope: TranslationScope, value: BinaryOperation, text: str) ->
 
 
 def _compare_operands(
-    scope: TranslationScope, value: BinaryOperation, sign: str
+    scope: TranslationScope, value: BinaryOperation, comparator: str
 ) -> PythonExpression:
     """Translate `left <sign> right` for two ordinary expressions."""
     constant = script_constant_value(scope, value.right)
-    if isinstance(value, CaseTest) and sign == "=~":  # unlike the operator, it observes case
+    if isinstance(value, CaseTest) and comparator == "=~":  # unlike the operator, it observes case
         pattern = translate_pattern(scope, scope.translate_as_value(value.right))
         text = as_str(scope.translate_as_value(value.left))
         return PythonExpression(f"re.search({pattern.text}, {text.text})", BOOL)
     if isinstance(value, CaseTest) and scope.is_kamailio:  # the label's type decides
-        sign = "ieq" if isinstance(constant, int) else "eq"
+        comparator = "ieq" if isinstance(constant, int) else "eq"
     if isinstance(value.left, Call) and value.left.name not in VALUE_OPERATORS:
-        return _compare_call_result(scope, value, sign)
-    is_numeric = scope.is_kamailio and sign not in ("==", "=~", "eq")
+        return _compare_call_result(scope, value, comparator)
+    is_numeric = scope.is_kamailio and comparator not in ("==", "=~", "eq")
     left = (translate_number if is_numeric else _translate_operand)(scope, value.left)
-    if sign == "=~":
+    if comparator == "=~":
         return translate_regex_match(scope, left, value.right)
     is_null = format_expression(value.right).lower() in ("$null", "null")
     if scope.is_kamailio and constant == "" and value.operator == "==":  # but `!= ""` is numeric
-        sign = "eq"
-    is_numeric |= scope.is_kamailio and (sign, left.kind) == ("==", INT)
+        comparator = "eq"
+    is_numeric |= scope.is_kamailio and (comparator, left.kind) == ("==", INT)
     right = (translate_number if is_numeric and not is_null else _translate_operand)(
         scope, value.right
     )
-    if is_null and sign in ("==", "eq", "ieq"):
+    if is_null and comparator in ("==", "eq", "ieq"):
         return build_null_test(left)
     if not scope.is_kamailio or _keyword_name(scope, value.left):
-        sign = sign if sign in _OPERATOR_FUNCTIONS else "=="
+        comparator = comparator if comparator in _OPERATOR_FUNCTIONS else "=="
         if isinstance(constant, int) and left.kind in (STR, OPTIONAL):
             note_mixed_types(scope, value)  # the test is then false, also for `!=`
             return negate_expression(build_null_test(left)) if value.operator == "!=" else FALSE
-        return _compare_as_opensips(sign, left, right)
-    if sign == "eq":
+        return _compare_as_opensips(comparator, left, right)
+    if comparator == "eq":
         return _build_python_comparison("==", as_str(left), as_str(right))
     return (
-        build_integer_comparison(sign, left, right)
+        build_integer_comparison(comparator, left, right)
         if is_numeric
         else _build_kamailio_equality(left, right)
     )
@@ -202,8 +202,8 @@ def translate_number(scope: TranslationScope, value: Expression) -> PythonExpres
 
 def note_mixed_types(scope: TranslationScope, value: Expression) -> None:
     """Report an OpenSIPS expression that fails at run time, and so never had an effect."""
-    why = "OpenSIPS logs an error here, because it does not convert a string to a number"
-    scope.add_report_note(f"{format_expression(value)}: {why}", SEVERITY_SECURITY)
+    reason = "OpenSIPS logs an error here, because it does not convert a string to a number"
+    scope.add_report_note(f"{format_expression(value)}: {reason}", SEVERITY_SECURITY)
 
 
 def build_null_test(code: PythonExpression) -> PythonExpression:
@@ -229,70 +229,84 @@ def _build_kamailio_equality(left: PythonExpression, right: PythonExpression) ->
 
 
 def _compare_as_opensips(
-    sign: str, left: PythonExpression, right: PythonExpression
+    comparator: str, left: PythonExpression, right: PythonExpression
 ) -> PythonExpression:
     """Return OpenSIPS' `left <sign> right`, without the helper if the types are known."""
     text = constant_value(right)
     if left.kind == right.kind == INT:
-        return build_integer_comparison(sign, left, right)
+        return build_integer_comparison(comparator, left, right)
     if constant_number(right) is not None and left.kind == NONE:
         return FALSE
-    if constant_number(right) is not None and sign != "==":
+    if constant_number(right) is not None and comparator != "==":
         is_number = PythonExpression(f"isinstance({left.text}, int)", BOOL)
-        return logical_and(is_number, _build_python_comparison(sign, left, right))
-    if sign == "==" and (constant_number(right) is not None or text == ""):
-        return _build_python_comparison(sign, left, right)
-    if sign == "==" and text:
+        return logical_and(is_number, _build_python_comparison(comparator, left, right))
+    if comparator == "==" and (constant_number(right) is not None or text == ""):
+        return _build_python_comparison(comparator, left, right)
+    if comparator == "==" and text:
         left = without_none(left) if left.kind == OPTIONAL and text.isdigit() else as_str(left)
         if text.lower() != text.upper() and not left.text.endswith((".host", ".transport")):
             left = PythonExpression(f"{left.as_operand(ATOM_PRECEDENCE)}.lower()", STR)
-        return _build_python_comparison(sign, left, str_literal(text.lower()))
-    return PythonExpression(f'compare({left.text}, "{sign}", {right.text})', BOOL)
+        return _build_python_comparison(comparator, left, str_literal(text.lower()))
+    return PythonExpression(f'compare({left.text}, "{comparator}", {right.text})', BOOL)
 
 
 def _build_python_comparison(
-    sign: str, left: PythonExpression, right: PythonExpression
+    comparator: str, left: PythonExpression, right: PythonExpression
 ) -> PythonExpression:
     """Return the Python comparison of two expressions of the same type."""
-    one, other = constant_value(left), constant_value(right)
-    if one is not None and other is not None:
-        return TRUE if _OPERATOR_FUNCTIONS[sign](one, other) else FALSE
+    left_constant, other = constant_value(left), constant_value(right)
+    if left_constant is not None and other is not None:
+        return TRUE if _OPERATOR_FUNCTIONS[comparator](left_constant, other) else FALSE
     if left.text.endswith("uri.host") and other and re.fullmatch(r"[a-zA-Z0-9.-]+", other):
         right = str_literal(other.lower())  # the policy API gives hosts in lower case
-    text = f"{left.as_operand(SUM_PRECEDENCE)} {sign} {right.as_operand(SUM_PRECEDENCE)}"
+    text = f"{left.as_operand(SUM_PRECEDENCE)} {comparator} {right.as_operand(SUM_PRECEDENCE)}"
     return PythonExpression(text, BOOL, COMPARISON_PRECEDENCE)
 
 
 def build_integer_comparison(
-    sign: str, left: PythonExpression, right: PythonExpression
+    comparator: str, left: PythonExpression, right: PythonExpression
 ) -> PythonExpression:
     """Compare two int expressions, folding constants and return codes."""
-    sign, one, other = sign.replace("ieq", "=="), constant_number(left), constant_number(right)
-    if one is not None and other is not None:
-        return TRUE if _OPERATOR_FUNCTIONS[sign](one, other) else FALSE
-    ways = RETURN_CODE_PATTERN.fullmatch(left.text)
-    if not ways or other is None:
-        return _build_python_comparison(sign, left, right)
-    yes, no = (
-        build_integer_comparison(sign, PythonExpression(ways[at], INT), right) for at in (1, 3)
+    comparator, left_number, other = (
+        comparator.replace("ieq", "=="),
+        constant_number(left),
+        constant_number(right),
     )
-    asked = PythonExpression(ways[2])
+    if left_number is not None and other is not None:
+        return TRUE if _OPERATOR_FUNCTIONS[comparator](left_number, other) else FALSE
+    match = RETURN_CODE_PATTERN.fullmatch(left.text)
+    if not match or other is None:
+        return _build_python_comparison(comparator, left, right)
+    yes, no = (
+        build_integer_comparison(comparator, PythonExpression(match[at], INT), right)
+        for at in (1, 3)
+    )
+    expression = PythonExpression(match[2])
     if yes == no:
         return yes
-    return logical_or(asked, no) if yes == TRUE else logical_and(negate_expression(asked), no)
+    return (
+        logical_or(expression, no)
+        if yes == TRUE
+        else logical_and(negate_expression(expression), no)
+    )
 
 
 def _compare_call_result(
-    scope: TranslationScope, value: BinaryOperation, sign: str
+    scope: TranslationScope, value: BinaryOperation, comparator: str
 ) -> PythonExpression:
     """Translate `f() == 1`. In an expression, a function yields 1 or 0, not its return code."""
-    asked, right = scope.translate_as_condition(value.left), translate_number(scope, value.right)
-    if sign not in _OPERATOR_FUNCTIONS or constant_number(right) is None:
+    expression, right = (
+        scope.translate_as_condition(value.left),
+        translate_number(scope, value.right),
+    )
+    if comparator not in _OPERATOR_FUNCTIONS or constant_number(right) is None:
         return scope.report_unsupported(format_expression(value), "compare a call with a number")
-    yes, no = (build_integer_comparison(sign, PythonExpression(each, INT), right) for each in "10")
+    yes, no = (
+        build_integer_comparison(comparator, PythonExpression(item, INT), right) for item in "10"
+    )
     if yes != no:
-        return asked if yes == TRUE else negate_expression(asked)
-    why = "its result never changed, because a function yields only 1 or 0 here"
-    scope.add_report_note(f"{format_expression(value)}: {why}", SEVERITY_SECURITY)
-    scope.emit_side_effects(asked)
+        return expression if yes == TRUE else negate_expression(expression)
+    reason = "its result never changed, because a function yields only 1 or 0 here"
+    scope.add_report_note(f"{format_expression(value)}: {reason}", SEVERITY_SECURITY)
+    scope.emit_side_effects(expression)
     return yes

@@ -46,7 +46,7 @@ from workers.convert.layout import (
 )
 from workers.convert.mappings import SEVERITY_MINOR, SEVERITY_ROUTING, split_words
 from workers.convert.matching import build_method_test
-from workers.convert.report import NOTHING_TO_DO
+from workers.convert.report import VERDICT_NOTHING_TO_DO
 from workers.convert.scope import REQUEST_CONTEXT, TranslationScope
 from workers.convert.variables import ParsedVariable
 
@@ -76,13 +76,13 @@ def read_return_code(scope: TranslationScope, variable: ParsedVariable) -> Pytho
     uses = RETURN_CODE_READ_PATTERN.split(text)[1:]
     if rc == AUTH_FAILURE_CODE and not scope.is_logging:
         known = "258" if scope.is_kamailio else "24"
-        is_known = all(re.match(f" (?:[<>]=? 0|[=!]= -[{known}]\\b)", each) for each in uses)
+        is_known = all(re.match(f" (?:[<>]=? 0|[=!]= -[{known}]\\b)", use) for use in uses)
         why = "an unknown user gives -2, and a stale nonce the code for missing credentials"
         scope.add_report_note(why, SEVERITY_MINOR if is_known else SEVERITY_ROUTING)
     elif (
         scope.inexact_rc_function
         and not scope.is_logging
-        and not all(re.match(" [<>]=? 0", each) for each in uses)
+        and not all(re.match(" [<>]=? 0", use) for use in uses)
     ):
         report_inexact_return_code(scope)
     return rc
@@ -95,22 +95,25 @@ def report_inexact_return_code(scope: TranslationScope) -> None:
 
 def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
     """Translate an `if` statement."""
-    test, rc, marks = statement.test, scope.rc, len(scope.report.verdict_ranges)
-    nodes, before, read = len(scope.nodes), scope.path, _variables_read(scope)
+    test, rc, verdict_count = statement.test, scope.rc, len(scope.report.verdict_ranges)
+    nodes, before, read = len(scope.nodes), scope.flow_state, _variables_read(scope)
     assigned = set(scope.function.assigned_variables)
     code = scope.translate_as_condition(test)
     needs_lines = any(
-        SEPARATE_CONDITION_HINT in each.explanation
-        for *_, each in scope.report.verdict_ranges[marks:]
+        SEPARATE_CONDITION_HINT in report_entry.explanation
+        for *_, report_entry in scope.report.verdict_ranges[verdict_count:]
     )
     modes = conversion_modes(test)
     if (needs_lines or "authorize" in modes) and (nested := _split_condition(statement)):
-        del scope.nodes[nodes:], scope.report.verdict_ranges[marks:]
-        scope.path, scope.rc, scope.function.assigned_variables = before, rc, assigned
+        del scope.nodes[nodes:], scope.report.verdict_ranges[verdict_count:]
+        scope.flow_state, scope.rc, scope.function.assigned_variables = before, rc, assigned
         translate_if(scope, nested)
         return
     _report_ack_and_cancel(scope, statement)
-    notes, read_by_test = slice(marks, len(scope.report.verdict_ranges)), _variables_read(scope)
+    notes, read_by_test = (
+        slice(verdict_count, len(scope.report.verdict_ranges)),
+        _variables_read(scope),
+    )
     scope.enclosing_tests.append(test)
     then, other = _translate_branches(scope, statement, code)
     scope.enclosing_tests.pop()
@@ -125,11 +128,11 @@ def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
     elif "missing(" in code.text and not may_act and has_only_log_statements([*then, *other]):
         return  # an unsupported value that only guards logging must not fail the request
     elif then or other:
-        after, scope.path = scope.path, before
+        after, scope.flow_state = scope.flow_state, before
         scope.nodes.append(
             IfNode(code if other else _skip_unused_nat_test(scope, code, then), then, other)
         )
-        scope.path = after
+        scope.flow_state = after
     elif may_act:
         scope.emit_side_effects(code)
     else:
@@ -155,22 +158,27 @@ def _skip_unused_nat_test(
     if "nat_test(" not in code.text or not all(flags) or not is_side_effect_free(code):
         return code
     kinds = reduce(or_, (scope.kinds_that_read(each[1]) for each in flags if each))
-    return logical_and(build_method_test(scope, scope.path.restricted_to(kinds).methods), code)
+    return logical_and(
+        build_method_test(scope, scope.flow_state.restricted_to(kinds).methods), code
+    )
 
 
 def _split_condition(statement: IfStatement) -> IfStatement | None:
     """Rewrite `if (a && b)` or `if (a || b)` as nested statements; None for any other condition."""
     test = statement.test
     if isinstance(test, UnaryOperation) and test.operator == "!":
-        turned = replace(
-            statement, test=test.operand, then=statement.else_body, else_body=statement.then
+        if_statement = replace(
+            statement,
+            test=test.operand,
+            then_body=statement.else_body,
+            else_body=statement.then_body,
         )
-        return _split_condition(turned)
+        return _split_condition(if_statement)
     if not isinstance(test, BinaryOperation) or test.operator not in ("&&", "||"):
         return None
     inner: list[Statement] = [replace(statement, test=test.right, comments=[])]
     if test.operator == "&&":
-        return replace(statement, test=test.left, then=inner)
+        return replace(statement, test=test.left, then_body=inner)
     return replace(statement, test=test.left, else_body=inner)
 
 
@@ -178,7 +186,7 @@ def _report_ack_and_cancel(scope: TranslationScope, statement: IfStatement) -> N
     """Report what a script does specially for ACK or CANCEL, which never reach a policy."""
     if scope.context == REQUEST_CONTEXT and names_ack_or_cancel(statement.test):
         scope.skip("sipherd handles ACK and CANCEL before the policy runs")
-        if action := next(find_unconverted_actions(statement.then, scope.blocks, True), ""):
+        if action := next(find_unconverted_actions(statement.then_body, scope.blocks, True), ""):
             scope.add_report_note(f"{action} does not run for ACK or CANCEL")
 
 
@@ -191,8 +199,8 @@ def _report_lost_branch(scope: TranslationScope, statement: IfStatement, result:
 
     An example is the failover in `if (!t_relay()) { ... }`, or in `if (t_relay()) exit; ...`.
     """
-    lost = statement.else_body if result else statement.then
-    if not scope.path and not (lost and isinstance(lost[-1], JumpStatement)):
+    lost = statement.else_body if result else statement.then_body
+    if not scope.flow_state and not (lost and isinstance(lost[-1], JumpStatement)):
         lost = [*lost, *scope.following_statements()]
     if action := next(find_unconverted_actions(lost, scope.blocks), ""):
         why = f"this condition is always {str(result).lower()} in sipherd"
@@ -210,20 +218,20 @@ def _translate_branches(
     scope: TranslationScope, statement: IfStatement, code: PythonExpression
 ) -> list[Nodes]:
     """Translate both branches of an `if`, and merge the flow analysis states at their ends."""
-    start, assigned = scope.path, scope.function.assigned_variables
+    start, assigned = scope.flow_state, scope.function.assigned_variables
     rc, inexact_rc = scope.rc, scope.inexact_rc_function
     reason = "".join(scope.skip_reasons[-1:]) or explain_unreachable(statement)
     made, ends, assigned_at_ends, codes = list[Nodes](), UNREACHABLE, [], set()
-    for test_result, body in ((True, statement.then), (False, statement.else_body)):
+    for test_result, body in ((True, statement.then_body), (False, statement.else_body)):
         condition = code if test_result else negate_expression(code)
-        scope.path = scope.narrow_flow_state(start, statement.test, test_result)
+        scope.flow_state = scope.narrow_flow_state(start, statement.test, test_result)
         scope.rc = _return_code_in_branch(statement.test, test_result, rc, condition)
         scope.inexact_rc_function = inexact_rc
         scope.function.assigned_variables = set(assigned)
-        if condition == FALSE or not scope.path:
+        if condition == FALSE or not scope.flow_state:
             if body:
                 scope.report.record_verdict(
-                    body[0].first_line, body[-1].last_line, NOTHING_TO_DO, reason
+                    body[0].first_line, body[-1].last_line, VERDICT_NOTHING_TO_DO, reason
                 )
             made.append([])
             continue
@@ -233,13 +241,13 @@ def _translate_branches(
         if is_rejected:
             scope.add_facts(Fact.AUTH_REJECTED, removed=[Fact.UNHANDLED])
         made.append(simplify_nodes(scope.translate_block(body)))
-        if is_rejected and scope.path and not scope.may_hold(Fact.AUTH_REJECTED):
+        if is_rejected and scope.flow_state and not scope.may_hold(Fact.AUTH_REJECTED):
             made[-1].append(JumpNode("exit"))  # the script has omitted it after its challenge
-        elif scope.path:
-            ends = ends.merged_with(scope.path)
+        elif scope.flow_state:
+            ends = ends.merged_with(scope.flow_state)
             assigned_at_ends.append(scope.function.assigned_variables)
             codes.add(scope.rc)
-    scope.path, scope.rc = ends, codes.pop() if len(codes) == 1 else None
+    scope.flow_state, scope.rc = ends, codes.pop() if len(codes) == 1 else None
     scope.function.assigned_variables = set.intersection(*assigned_at_ends or [assigned])
     return made
 
@@ -270,24 +278,27 @@ def _return_code_in_branch(
 def translate_while(scope: TranslationScope, statement: WhileStatement) -> None:
     """Translate a `while` loop. Its condition moves into the body if it needs statements."""
     outer, assigned = scope.loop_exits, scope.function.assigned_variables
-    marks, rows = len(scope.report.verdict_ranges), (statement.first_line, statement.first_line)
+    verdict_count, rows = (
+        len(scope.report.verdict_ranges),
+        (statement.first_line, statement.first_line),
+    )
     check = IfStatement(
         *rows, UnaryOperation("!", statement.test), [JumpStatement(*rows, "break", None)], []
     )
     while True:  # until the facts at the head of the loop are stable
-        before, scope.loop_exits, scope.rc = scope.path, [], None
-        del scope.report.verdict_ranges[marks:]
+        before, scope.loop_exits, scope.rc = scope.flow_state, [], None
+        del scope.report.verdict_ranges[verdict_count:]
         scope.function.assigned_variables = set(assigned)
         head = scope.translate_block([check])
         body = simplify_nodes(scope.translate_block(statement.body))
-        scope.path = before.merged_with(scope.path)
-        if scope.path == before:
+        scope.flow_state = before.merged_with(scope.flow_state)
+        if scope.flow_state == before:
             break
-    scope.path, scope.rc = UNREACHABLE, None
+    scope.flow_state, scope.rc = UNREACHABLE, None
     for state in scope.loop_exits or ():
-        scope.path = scope.path.merged_with(state)
+        scope.flow_state = scope.flow_state.merged_with(state)
     scope.loop_exits, scope.function.assigned_variables = outer, assigned
-    if len(head) == 1 and isinstance(head[0], IfNode) and head[0].then == [JumpNode("break")]:
+    if len(head) == 1 and isinstance(head[0], IfNode) and head[0].then_body == [JumpNode("break")]:
         scope.nodes.append(LoopNode(negate_expression(head[0].test), body))
     elif head != [JumpNode("break")]:
         scope.nodes.append(LoopNode(TRUE, [*head, *body]))

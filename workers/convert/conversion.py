@@ -17,10 +17,10 @@ from workers.convert.passes import translate_routes
 from workers.convert.policy import PolicyBuilder
 from workers.convert.preprocessor import Preprocessor, unmet_ifdef_conditions
 from workers.convert.report import (
-    NOTHING_TO_DO,
     VERDICT_CONTINUED,
     VERDICT_CONVERTED,
     VERDICT_NEEDS_DECISION,
+    VERDICT_NOTHING_TO_DO,
     LineReport,
     ReportCollector,
     ReportEntry,
@@ -60,13 +60,13 @@ def _report_unconverted_lines(parsed: ParsedScript, report: ReportCollector) -> 
             continue
         lines, title = (block.first_line, block.last_line), f"{block.route_type}[{block.name}]"
         if block.name and block.route_type in CALLED_ROUTE_TYPES:
-            report.record_verdict(*lines, NOTHING_TO_DO, f"no converted route uses {title}")
+            report.record_verdict(*lines, VERDICT_NOTHING_TO_DO, f"no converted route uses {title}")
         elif block.body or block.syntax_error:
             severity = severity_of_unconverted_route(block, routes)
             text = f"{title} is not converted"
             report.record_verdict(*lines, VERDICT_NEEDS_DECISION, text, severity)
         else:
-            report.record_verdict(*lines, NOTHING_TO_DO, "the route is empty")
+            report.record_verdict(*lines, VERDICT_NOTHING_TO_DO, "the route is empty")
 
 
 def _list_gaps(settings: SettingsBuilder, policy: str) -> list[str]:
@@ -117,7 +117,10 @@ def _convert(
     settings = SettingsBuilder(
         report, preprocessor.defined, script.parent, preprocessor.is_kamailio, interfaces
     )
-    routes = (preprocessor.lines[each.first_line : each.last_line + 1] for each in parsed.blocks)
+    routes = (
+        preprocessor.lines[route_block.first_line : route_block.last_line + 1]
+        for route_block in parsed.blocks
+    )
     routes_text = "\n".join(line.text.partition("#")[0] for lines in routes for line in lines)
     settings.convert_global_settings(parsed.settings, routes_text)
     if preprocessor.is_kamailio:
@@ -126,43 +129,43 @@ def _convert(
         settings.constants[DISPATCHER_FROM_FILE] = ""
     if flag := settings.values.get("dialog.dlg_flag"):
         settings.constants[DIALOG_FLAG] = flag
-    translator, more = translate_routes(
+    translator, route_report = translate_routes(
         parsed.blocks, preprocessor.lines, preprocessor.defined, settings.constants
     )
-    report.verdict_ranges += more.verdict_ranges
-    report.overrides += more.overrides
+    report.verdict_ranges += route_report.verdict_ranges
+    report.overrides += route_report.overrides
     title = f"Generated from {script.name} by `sipherd convert`. See convert.txt for open items."
     found = find_periodic_routes(parsed.blocks, parsed.settings)
     clock = build_periodic_functions(
         found, parsed.blocks, preprocessor.lines, preprocessor.defined, translator, report
     )
-    made = PolicyBuilder(translator, title, clock)
-    policy = made.build_source_text()
+    policy_builder = PolicyBuilder(translator, title, clock)
+    policy = policy_builder.build_source_text()
     _report_unconverted_lines(parsed, report)
-    remarks = [NOTE_PRELOADED_ROUTE] if made.rejects_preloaded_route else []
+    remarks = [NOTE_PRELOADED_ROUTE] if policy_builder.rejects_preloaded_route else []
     if "listen" not in settings.sections:
         remarks.append(NOTE_NO_LISTEN_ADDRESS)
     remarks += add_required_settings(settings, policy, translator.constants)
-    told = _collect_line_reports(preprocessor, report, source)
+    line_reports = _collect_line_reports(preprocessor, report, source)
     gaps = _list_gaps(settings, policy)
     remarks += gaps
     if preprocessor.ran_m4:
         remarks.append(f"{script.name} was preprocessed with m4.")
-    if names := unmet_ifdef_conditions(preprocessor.remarks):
+    if names := unmet_ifdef_conditions(preprocessor.notes):
         reasons = ", ".join(names)
         remarks.append(f"Blocks were skipped because {reasons}. Define names with -A NAME.")
-    summary = summarize_verdicts(told, bool(gaps))
+    summary = summarize_verdicts(line_reports, bool(gaps))
     files = {
         "sipherd.toml": settings.render_toml(title),
         "routing.py": policy,
-        "convert.txt": format_report(told, summary, remarks),
+        "convert.txt": format_report(line_reports, summary, remarks),
     }
     address = settings.get_list_setting("listen", "udp")[0].partition("=")[0]
     domain = (settings.get_list_setting("node", "domains") or [address.rpartition(":")[0]])[0]
     has_routes = any(block.route_type == "route" and not block.name for block in parsed.blocks)
     mode = preprocessor.mode | 0o600
     return ConversionResult(
-        files, told, summary, remarks, domain, has_routes, mode, settings.side_files
+        files, line_reports, summary, remarks, domain, has_routes, mode, settings.side_files
     )
 
 
@@ -202,18 +205,27 @@ def _collect_line_reports(
     preprocessor: Preprocessor, report: ReportCollector, source: TokenizedSource
 ) -> list[LineReport]:
     """Return the conversion report's entry for each script line that contains code."""
-    said = {row for token in source.tokens for row in range(token.first_line, token.last_line + 1)}
+    code_lines = {
+        row for token in source.tokens for row in range(token.first_line, token.last_line + 1)
+    }
     # a line may be included twice or come from an m4 macro
     verdicts: dict[str, list[ReportEntry]] = {}
     for row, entries in enumerate(report.verdicts_per_line()):
-        if row in said and preprocessor.lines[row].text.strip():
-            found = entries or [ReportEntry(VERDICT_CONTINUED, "")]
-            verdicts.setdefault(preprocessor.lines[row].location, []).extend(found)
-    for remark in preprocessor.remarks:
-        verdict = VERDICT_NEEDS_DECISION if remark.needs_decision else NOTHING_TO_DO
+        if row in code_lines and preprocessor.lines[row].text.strip():
+            report_entries = entries or [ReportEntry(VERDICT_CONTINUED, "")]
+            verdicts.setdefault(preprocessor.lines[row].location, []).extend(report_entries)
+    for remark in preprocessor.notes:
+        verdict = VERDICT_NEEDS_DECISION if remark.needs_decision else VERDICT_NOTHING_TO_DO
         verdicts.setdefault(remark.line.location, []).append(ReportEntry(verdict, remark.text))
-    lines = {each.location: each for each in preprocessor.all_lines if each.location in verdicts}
-    return [LineReport(line, _merge_verdicts(verdicts[place])) for place, line in lines.items()]
+    lines = {
+        all_line.location: all_line
+        for all_line in preprocessor.all_lines
+        if all_line.location in verdicts
+    }
+    return [
+        LineReport(line, _merge_verdicts(verdicts[line_index]))
+        for line_index, line in lines.items()
+    ]
 
 
 def _merge_verdicts(entries: list[ReportEntry]) -> ReportEntry:
@@ -222,12 +234,12 @@ def _merge_verdicts(entries: list[ReportEntry]) -> ReportEntry:
     Entries that ask the operator for a decision are joined and get the highest of their severities.
     If there are none, "carried over" is preferred to "nothing to do".
     """
-    decisions = [each for each in entries if each.verdict == VERDICT_NEEDS_DECISION]
+    decisions = [item for item in entries if item.verdict == VERDICT_NEEDS_DECISION]
     if not decisions:
-        return min(entries, key=lambda each: each.verdict != VERDICT_CONVERTED)
-    text = "; ".join(dict.fromkeys(each.explanation for each in decisions))
+        return min(entries, key=lambda item: item.verdict != VERDICT_CONVERTED)
+    text = "; ".join(dict.fromkeys(item.explanation for item in decisions))
     return ReportEntry(
         VERDICT_NEEDS_DECISION,
         text,
-        min((each.severity for each in decisions), key=SEVERITIES.index),
+        min((item.severity for item in decisions), key=SEVERITIES.index),
     )

@@ -120,10 +120,10 @@ def _assign_uri(scope: TranslationScope, named: ParsedVariable, code: PythonExpr
 
 def _emit_host_change(scope: TranslationScope, host: PythonExpression, port: str) -> None:
     """Emit a change of the host; `port` is the code for the port if `host` names none."""
-    found = re.fullmatch(r"([\w.-]+)(?::([0-9]+))?", constant_value(host) or "")
-    if found:
-        port = str(int(found[2])) if found[2] else port
-        text = f'request.change_uri(host="{found[1]}"{port and f", port={port}"})'
+    match = re.fullmatch(r"([\w.-]+)(?::([0-9]+))?", constant_value(host) or "")
+    if match:
+        port = str(int(match[2])) if match[2] else port
+        text = f'request.change_uri(host="{match[1]}"{port and f", port={port}"})'
     else:
         text = f"change_host(request, {host.text}{port and f', {port}'})"
     _emit_uri_change(scope, text, True)
@@ -164,8 +164,8 @@ def _convert_set_uri(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `seturi("sip:...")` and `revert_uri()`."""
     is_revert = call.name == "revert_uri"
     if is_revert and scope.is_variable_assigned(APPLY_CHANGES_CALLS_KEY):
-        why = "revert_uri() restores the received URI, even after msg_apply_changes()"
-        scope.add_report_note(why)
+        reason = "revert_uri() restores the received URI, even after msg_apply_changes()"
+        scope.add_report_note(reason)
     uri = "request.original_uri" if is_revert else text_argument(scope, call).text
     return _emit_uri_change(scope, f"request.uri = {uri}", True)
 
@@ -214,14 +214,14 @@ def _convert_dialplan(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `dp_translate(1, "$rU/$rU", $avp(attrs))`, or the same with separate arguments."""
     plan = as_int(translate_argument(scope, call.arguments[0])).text
     first, *outputs = [argument_text(scope, call, at) for at in range(1, 4)]
-    if found := re.fullmatch(r"(\$.*?)/(\$.*)", first or "$rU/$rU"):
-        first, outputs = found[1], [found[2], outputs[0]]
+    if match := re.fullmatch(r"(\$.*?)/(\$.*)", first or "$rU/$rU"):
+        first, outputs = match[1], [match[2], outputs[0]]
     outputs[1] = outputs[1] or scope.modparam("dialplan.attrs_pvar")
-    values = (PythonExpression(f"found.{each}", STR) for each in ("number", "attrs"))
-    given = {name: value for name, value in zip(outputs, values, strict=True) if name}
+    values = (PythonExpression(f"found.{item}", STR) for item in ("number", "attrs"))
+    assigned = {name: value for name, value in zip(outputs, values, strict=True) if name}
     number = as_str(translate_format_string(scope, first)).text
-    more = "" if plan == "1" else f", plan={plan}"
-    return emit_lookup_with_outputs(scope, f"request.translate({number}{more})", given)
+    plan_argument = "" if plan == "1" else f", plan={plan}"
+    return emit_lookup_with_outputs(scope, f"request.translate({number}{plan_argument})", assigned)
 
 
 # -- registered contacts --------------------------------------------------------------------------
@@ -232,13 +232,15 @@ def _convert_lookup(scope: TranslationScope, call: Call) -> PythonExpression:
     if _is_other_table(scope, call):
         return FALSE
     at = 1 if scope.is_kamailio else 2
-    given = f", {text_argument(scope, call, at).text}" if argument_text(scope, call, at) else ""
+    uri_argument = (
+        f", {text_argument(scope, call, at).text}" if argument_text(scope, call, at) else ""
+    )
     _stop_following_route(scope)
-    scope.rc = PythonExpression("-1", INT) if given else LOOKUP_FAILURE_CODE
+    scope.rc = PythonExpression("-1", INT) if uri_argument else LOOKUP_FAILURE_CODE
     if scope.modparam("registrar.append_branches") == "0":
-        given += ", limit=1"
+        uri_argument += ", limit=1"
     scope.add_facts(Fact.NEXT_HOP_SET, Fact.TARGET_CHANGED, Fact.MULTIPLE_BRANCHES)
-    return PythonExpression(f"lookup(request{given})", BOOL)
+    return PythonExpression(f"lookup(request{uri_argument})", BOOL)
 
 
 def _is_other_table(scope: TranslationScope, call: Call) -> bool:

@@ -68,13 +68,13 @@ def _convert_loose_route(scope: TranslationScope, call: Call) -> PythonExpressio
             PythonExpression("request.has_route", BOOL), 'request.values["destination"] = None'
         )
     scope.add_facts(Fact.ROUTE_FOLLOWED)
-    if scope.path.in_dialog:
+    if scope.flow_state.in_dialog:
         return PythonExpression("request.came_by_our_route", BOOL)
     if scope.context == REQUEST_CONTEXT:
         scope.constants[CHECKS_PRELOADED_ROUTE] = ""
         scope.write_variable("follows_route", TRUE)
         scope.add_facts(removed=[Fact.ROUTE_UNCHECKED])
-    if scope.path.in_dialog is None:
+    if scope.flow_state.in_dialog is None:
         return PythonExpression(
             "request.came_by_our_route or request.has_route", BOOL, OR_PRECEDENCE
         )
@@ -99,8 +99,8 @@ def _convert_hide_topology(scope: TranslationScope, call: Call) -> PythonExpress
     prefix = scope.modparam("topology_hiding.th_callid_prefix")
     call_id = quote_python_string(prefix) if prefix else "True"
     options = {"C": f"call_id={call_id}", "U": "keep_user=True", "D": "dialog_id_in_user=True"}
-    given = [text for flag, text in options.items() if flag in argument_text(scope, call)]
-    scope.emit_line(f"request.hide_topology({', '.join(given)})")
+    arguments = [text for flag, text in options.items() if flag in argument_text(scope, call)]
+    scope.emit_line(f"request.hide_topology({', '.join(arguments)})")
     return TRUE
 
 
@@ -128,7 +128,7 @@ def _convert_route_parameter(scope: TranslationScope, call: Call) -> PythonExpre
         scope.add_report_note(
             f"{format_expression(call)}: Record-Route stays unchanged", SEVERITY_MINOR
         )
-    elif scope.path.has_initial_invite:
+    elif scope.flow_state.has_initial_invite:
         parts = [translate_variable(scope, _ROUTE_PARAMETERS), text_argument(scope, call)]
         scope.emit_line(f'set_dialog_variable(request, "route_params", {concatenate(parts).text})')
     return scope.skip("only the initial INVITE's Record-Route counts")
@@ -145,11 +145,11 @@ def _convert_is_direction(scope: TranslationScope, call: Call) -> PythonExpressi
 
 def _convert_flag(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `setflag(X)`, `isflagset(X)` and similar into a boolean variable."""
-    given, value = call.arguments[0], argument_text(scope, call)
+    profile, value = call.arguments[0], argument_text(scope, call)
     if not re.fullmatch(r"[\w.-]+", value):
         return reject_call(scope, call, "the flag must be a constant")
     kind = re.sub(r"^(?:reset|set|is)|set$", "", call.name)
-    name = python_flag_name(given.text if isinstance(given, Literal) else value)
+    name = python_flag_name(profile.text if isinstance(profile, Literal) else value)
     # `#!define` can give one flag several names
     name = scope.python_names.setdefault(
         (kind, f"={value}"), scope.python_names.get((kind, name), name)
@@ -159,7 +159,7 @@ def _convert_flag(scope: TranslationScope, call: Call) -> PythonExpression:
         return _read_flag(scope, call, name, is_nat)
     if call.name == "setflag" and value == scope.constants.get(DIALOG_FLAG):
         scope.emit_side_effects(_create_dialog(scope, ""))
-    if call.name == "setbflag" and not is_nat and "REGISTER" in scope.path.methods:
+    if call.name == "setbflag" and not is_nat and "REGISTER" in scope.flow_state.methods:
         scope.get_variable_usage(f"registered {name}").value_types.add(BOOL)
     if (
         kind == "bflag"
@@ -189,7 +189,7 @@ def _read_flag(scope: TranslationScope, call: Call, name: str, is_nat: bool) -> 
 
 def _create_dialog(scope: TranslationScope, flags: str) -> PythonExpression:
     """Return the code that tracks the call if the request is an initial INVITE."""
-    if not scope.path.has_initial_invite:
+    if not scope.flow_state.has_initial_invite:
         return scope.skip("only an initial INVITE creates a dialog")
     if not re.search(r"record_route|topology_hiding", scope.script_text):
         scope.add_report_note(
@@ -242,17 +242,17 @@ def _convert_profile(scope: TranslationScope, call: Call) -> PythonExpression:
     name = quote_python_string(argument_text(scope, call).partition("/")[0])
     is_size = call.name == "get_profile_size"
     has_value = len(call.arguments) > 1 + is_size and argument_text(scope, call, 1)
-    given = f"{name}, {text_argument(scope, call, 1).text}" if has_value else name
+    arguments = f"{name}, {text_argument(scope, call, 1).text}" if has_value else name
     if is_size:
-        size = PythonExpression(f"request.profile_size({given})", INT)
+        size = PythonExpression(f"request.profile_size({arguments})", INT)
         emit_variable_assignment(scope, argument_text(scope, call, len(call.arguments) - 1), size)
         return TRUE
     if call.name == "is_in_profile":
         profiles = 'getattr(request.dialog, "profiles", ())'
-        text = f"({given}) in {profiles}" if has_value else f"{name} in dict({profiles})"
+        text = f"({arguments}) in {profiles}" if has_value else f"{name} in dict({profiles})"
         return PythonExpression(text, BOOL, COMPARISON_PRECEDENCE)
     verb = "join" if call.name == "set_dlg_profile" else "leave"
-    return PythonExpression(f"request.{verb}_profile({given})", BOOL)
+    return PythonExpression(f"request.{verb}_profile({arguments})", BOOL)
 
 
 # -- accounting -----------------------------------------------------------------------------------
@@ -266,7 +266,7 @@ def _convert_accounting(scope: TranslationScope, call: Call) -> PythonExpression
     scope.report.record_verdict(
         scope.row, scope.row, VERDICT_CONVERTED, "[dialog]: every call gets a CDR"
     )
-    if scope.path.methods.isdisjoint(("INVITE", "BYE")):
+    if scope.flow_state.methods.isdisjoint(("INVITE", "BYE")):
         scope.add_report_note(f"{format_expression(call)}: only calls get CDRs", SEVERITY_RECORDS)
     return TRUE
 
@@ -281,7 +281,7 @@ def _assign_cdr_field(
 
 def emit_cdr_fields(scope: TranslationScope) -> None:
     """Emit the code that stores acc's extra fields with a call that is about to be relayed."""
-    if CDR_FIELDS not in scope.constants or not scope.path.has_initial_invite:
+    if CDR_FIELDS not in scope.constants or not scope.flow_state.has_initial_invite:
         return
     lines: Nodes = []
     for name, variable in dict(re.findall(r"(\w+)=(\S+)", scope.constants[CDR_FIELDS])).items():

@@ -53,11 +53,11 @@ def describe_message(captured: CapturedMessage) -> list[str]:
     headers = [
         (name.strip().lower(), value) for name, _, value in (h.partition(":") for h in lines)
     ]
-    for name, value in sorted(headers, key=lambda each: each[0]):
-        for each in (
+    for name, value in sorted(headers, key=lambda item: item[0]):
+        for item in (
             re.split(r",\s*(?=<|SIP/)", value) if name in _OPAQUE_TOKEN_PATTERNS else [value]
         ):
-            line = f"  {name}: {re.sub(_OPAQUE_TOKEN_PATTERNS.get(name, '$^'), '', each.strip())}"
+            line = f"  {name}: {re.sub(_OPAQUE_TOKEN_PATTERNS.get(name, '$^'), '', item.strip())}"
             if name not in ignored and not (name.endswith("-authenticate") and line in found):
                 found.append(line)
     return [*found, *(f"  | {line}" for line in body.splitlines())]
@@ -70,7 +70,7 @@ def describe_step(step: Step | None) -> list[str]:
     """
     if step is None:
         return []
-    return [f"after {step[0]}:", *(line for each in step[1] for line in describe_message(each))]
+    return [f"after {step[0]}:", *(line for item in step[1] for line in describe_message(item))]
 
 
 def find_differences(old: list[Step], new: list[Step]) -> list[str]:
@@ -78,12 +78,12 @@ def find_differences(old: list[Step], new: list[Step]) -> list[str]:
     for theirs, ours in zip_longest(old, new):
         lines = list(unified_diff(describe_step(theirs), describe_step(ours), n=999, lineterm=""))
         if lines:
-            return [each for each in lines[3:] if not each.startswith("   ")]
-        for one, other in zip(theirs[1], ours[1], strict=True):
+            return [line for line in lines[3:] if not line.startswith("   ")]
+        for old_line, other in zip(theirs[1], ours[1], strict=True):
             if (
-                abs(one.delay_s - other.delay_s)
-                > DELAY_TOLERANCE_S + DELAY_TOLERANCE_FRACTION * one.delay_s
+                abs(old_line.delay_s - other.delay_s)
+                > DELAY_TOLERANCE_S + DELAY_TOLERANCE_FRACTION * old_line.delay_s
             ):
-                times = f"-  after {one.delay_s:.1f} s", f"+  after {other.delay_s:.1f} s"
-                return [f" after {theirs[0]}:", f" {describe_message(one)[0]}", *times]
+                times = f"-  after {old_line.delay_s:.1f} s", f"+  after {other.delay_s:.1f} s"
+                return [f" after {theirs[0]}:", f" {describe_message(old_line)[0]}", *times]
     return []

@@ -121,24 +121,26 @@ def _translate_logical(scope: TranslationScope, value: BinaryOperation) -> Pytho
     left = _translate_operand(scope, value.left)
     if left == (TRUE if is_and else FALSE):  # such as `!record_route() || ...`
         return _translate_operand(scope, value.right)
-    start = after = scope.path
-    scope.path = scope.narrow_flow_state(start, value.left, is_and)
-    asked = scope.path
+    start = after = scope.flow_state
+    scope.flow_state = scope.narrow_flow_state(start, value.left, is_and)
+    flow_state = scope.flow_state
     nodes = scope.nodes[:]
     assigned = set(scope.function.assigned_variables)
     scope.short_circuit_depth += 1
     try:
         right = (
-            _translate_operand(scope, value.right) if scope.path else (TRUE if is_and else FALSE)
+            _translate_operand(scope, value.right)
+            if scope.flow_state
+            else (TRUE if is_and else FALSE)
         )
-        if scope.path != asked:  # lookup() or a route was called for some request kinds
-            after = start.merged_with(scope.path)
+        if scope.flow_state != flow_state:  # lookup() or a route was called for some request kinds
+            after = start.merged_with(scope.flow_state)
     except StatementNeededError:
         scope.nodes[:] = nodes  # undo any change that `b` made to earlier lines
         right = scope.report_unsupported(format_expression(value.right), SEPARATE_CONDITION_HINT)
     finally:
         scope.short_circuit_depth -= 1
-        scope.path, scope.function.assigned_variables = after, assigned
+        scope.flow_state, scope.function.assigned_variables = after, assigned
     return logical_and(left, right) if is_and else logical_or(left, right)
 
 

@@ -96,10 +96,11 @@ def convert_sql_query(scope: TranslationScope, call: Call) -> PythonExpression:
         return scope.report_unsupported(format_expression(call), str(error), SEVERITY_SECURITY)
     if scope.is_kamailio and (table := _UNWRITTEN_TABLE_PATTERN.search(statement)):
         scope.add_report_note(f"sipherd does not write the table {table[1]}")
-    given = "".join(f", {name}={value}" for name, value in values.items())
+    arguments = "".join(f", {name}={value}" for name, value in values.items())
     method = "sql_query" if is_read else "sql_execute"
     code = (
-        f"request.{method}({quote_python_string(statement)}{given}, timeout={SQL_TIMEOUT_SECONDS})"
+        f"request.{method}({quote_python_string(statement)}{arguments}, "
+        f"timeout={SQL_TIMEOUT_SECONDS})"
     )
     if call.name == "sql_query_async" or not (is_read or scope.can_await):
         scope.emit_line(code)
@@ -132,14 +133,14 @@ def _assigned_statement(scope: TranslationScope, text: str) -> str:
     while isinstance(value, BinaryOperation) and value.operator == "+":
         parts, value = [value.right, *parts], value.left
     made = ""
-    for each in (value, *parts):
-        constant = script_constant_value(scope, each)
-        if isinstance(each, Variable) and each.text != text:
-            is_text = parse_variable(each.text).base == "_s"
+    for item in (value, *parts):
+        constant = script_constant_value(scope, item)
+        if isinstance(item, Variable) and item.text != text:
+            is_text = parse_variable(item.text).base == "_s"
             made += (
-                each.text[4:-1]
+                item.text[4:-1]
                 if is_text
-                else f"{_strip_sql_escaping(each.text)[:-1]}{{{NULL_AS_EMPTY_TRANSFORMATION}}})"
+                else f"{_strip_sql_escaping(item.text)[:-1]}{{{NULL_AS_EMPTY_TRANSFORMATION}}})"
             )
         elif constant is None or last.operator != "=":
             return text
@@ -153,7 +154,7 @@ def _emit_outputs(scope: TranslationScope, call: Call, outputs: str) -> None:
 
     The generated policy holds the result in its variable `answer`.
     """
-    targets = [each.text for each in split_format_string(outputs) if isinstance(each, Variable)]
+    targets = [item.text for item in split_format_string(outputs) if isinstance(item, Variable)]
     if call.name == "sql_xquery":
         stack = avp_stack(scope, parse_variable(f"$xavp({outputs})"), ANY)
         scope.emit_line(f"{stack}[:0] = xavp_rows(answer)")
@@ -163,8 +164,8 @@ def _emit_outputs(scope: TranslationScope, call: Call, outputs: str) -> None:
     elif not targets:  # the AVPs are named by the number of their column
         for number in re.findall(r"\$\(?avp\((?:i:)?([1-9]\d?)\)", scope.script_text):
             targets += [
-                f"$avp({'i:' * scope.is_kamailio}{each})"
-                for each in range(len(targets) + 1, int(number) + 1)
+                f"$avp({'i:' * scope.is_kamailio}{item})"
+                for item in range(len(targets) + 1, int(number) + 1)
             ]
     others = {}
     for at, target in enumerate(targets):
@@ -179,24 +180,24 @@ def emit_push_column(
     scope: TranslationScope, avp: str, column_index: int, keeps_empty: bool = False
 ) -> None:
     """Emit code that pushes one column of an SQL result onto an AVP, with the first row on top."""
-    named = parse_variable(avp)
-    if "$" in script_variable_name(named):
+    variable = parse_variable(avp)
+    if "$" in script_variable_name(variable):
         scope.emit_side_effects(scope.report_unsupported(avp, "the name is computed at run time"))
         return
     values = f'if_null(each, "<null>") for each in column(answer, {column_index})'
     if scope.is_kamailio:
         test = "is not None" if keeps_empty else 'not in (None, "")'
         values = f"each for each in column(answer, {column_index}) if each {test}"
-    scope.emit_line(f"{avp_stack(scope, named, STR_OR_INT)}[:0] = [{values}]")
+    scope.emit_line(f"{avp_stack(scope, variable, STR_OR_INT)}[:0] = [{values}]")
 
 
 def _bind_values(scope: TranslationScope, text: str) -> tuple[str, dict[str, str]]:
     """Replace a statement's strings and variables with `:name`; return it and their code."""
     parts = list(split_format_string(text))
     masked = "".join(
-        each if isinstance(each, str) else f"\x01{at}\x02" for at, each in enumerate(parts)
+        item if isinstance(item, str) else f"\x01{at}\x02" for at, item in enumerate(parts)
     )
-    variables = {str(at): each.text for at, each in enumerate(parts) if isinstance(each, Variable)}
+    variables = {str(at): item.text for at, item in enumerate(parts) if isinstance(item, Variable)}
     values: dict[str, str] = {}
 
     def bind(found: re.Match[str]) -> str:
@@ -298,12 +299,12 @@ def _with_distinct_columns(statement: str) -> str:
         return statement
     head, *rest = split_outside_brackets(statement, (" FROM ", " from ", " From "))
     columns = split_outside_brackets(head, (",",))
-    if any(each.endswith("*") for each in columns) and re.search(r"(?i)\bjoin\b", statement):
+    if any(item.endswith("*") for item in columns) and re.search(r"(?i)\bjoin\b", statement):
         raise UnsafeStatementError("list the columns: those of joined tables may share a name")
-    names = [re.split(r"[\s.,]", each)[-1].lower() for each in columns]
-    for at, each in enumerate(columns if columns[1:] else ()):
-        if each.endswith(")") or names[at] in names[:at]:
-            columns[at] = re.sub(r"(?i) as \w+$", "", each) + f" AS column_{at}"
+    names = [re.split(r"[\s.,]", item)[-1].lower() for item in columns]
+    for at, item in enumerate(columns if columns[1:] else ()):
+        if item.endswith(")") or names[at] in names[:at]:
+            columns[at] = re.sub(r"(?i) as \w+$", "", item) + f" AS column_{at}"
     return "".join([*columns, *rest])
 
 
@@ -317,19 +318,19 @@ def convert_subscriber_query(scope: TranslationScope, call: Call) -> PythonExpre
         return scope.report_unsupported(format_expression(call), "use request.sql_query()")
     uri = {"from": "$fu", "to": "$tu", "request-uri": "$ru", "": "$ru"}.get(which.lower(), which)
     if which.lower() == "credentials":
-        user, domain = (translate_variable(scope, each).text for each in ("$au", "$ar"))
+        user, domain = (translate_variable(scope, item).text for item in ("$au", "$ar"))
     else:
         text = as_str(translate_format_string(scope, uri)).text
-        user, domain = (f'uri_part({text}, "{each}")' for each in ("user", "host"))
+        user, domain = (f'uri_part({text}, "{item}")' for item in ("user", "host"))
     values = {"username": user}
-    uses_domain = ((scope.modparam(f"{each}.use_domain") or "0") for each in (module, module[:-3]))
-    if any(each.lower() not in ("0", "no") for each in uses_domain):
+    uses_domain = ((scope.modparam(f"{item}.use_domain") or "0") for item in (module, module[:-3]))
+    if any(item.lower() not in ("0", "no") for item in uses_domain):
         values["domain"] = domain
     if is_group:
         values["grp"] = as_str(translate_argument(scope, call.arguments[1])).text
     tests = " AND ".join(f"{name} = :{name}" for name in values)
-    given = ", ".join(f"{name}={value}" for name, value in values.items())
-    query = f'await request.sql_query("SELECT username FROM {table} WHERE {tests}", {given})'
+    arguments = ", ".join(f"{name}={value}" for name, value in values.items())
+    query = f'await request.sql_query("SELECT username FROM {table} WHERE {tests}", {arguments})'
     return PythonExpression(f"({query}).rows", BOOL)
 
 
@@ -362,8 +363,8 @@ def convert_http_client_query(scope: TranslationScope, call: Call) -> PythonExpr
     body, headers = [*options, "", ""][:2]
     content_type = re.fullmatch(r"(?i)(?:content-type:\s*([^\r\n]+?))?\s*", headers)
     if not content_type or not scope.can_await or (body and call.name == "http_client_get"):
-        why = "a policy cannot send custom HTTP headers, nor wait in this route"
-        return scope.report_unsupported(format_expression(call), why)
+        reason = "a policy cannot send custom HTTP headers, nor wait in this route"
+        return scope.report_unsupported(format_expression(call), reason)
     timeout = scope.modparam("http_client.connection_timeout") or "4"
     _emit_http_request(scope, call, body, content_type[1], timeout)
     text = 'decode(answer.body if answer.status < 500 else b"")'
@@ -378,9 +379,9 @@ def convert_http_client_query(scope: TranslationScope, call: Call) -> PythonExpr
 
 def convert_rest_request(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate OpenSIPS' `rest_get(url, body, type, status)` and `rest_post()`."""
-    given = [argument_text(scope, call, at) for at in range(1, 6)]
+    arguments = [argument_text(scope, call, at) for at in range(1, 6)]
     body, content_type, result, result_type, status = (
-        given if call.name == "rest_post" else ["", "", *given[:3]]
+        arguments if call.name == "rest_post" else ["", "", *arguments[:3]]
     )
     if not result:
         return scope.report_unsupported(format_expression(call), "it has no result variable")

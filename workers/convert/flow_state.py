@@ -97,9 +97,9 @@ class FlowState:
         if not self or not other or self == other:
             return self or other
         both = [
-            (facts | more, kinds & others)
+            (facts | other_facts, kinds & others)
             for facts, kinds in self.request_kinds_by_facts.items()
-            for more, others in other.request_kinds_by_facts.items()
+            for other_facts, others in other.request_kinds_by_facts.items()
             if kinds & others
         ]
         apart = (
@@ -131,10 +131,10 @@ class FlowState:
         """Return the facts that may hold and start with `prefix`, such as "failure_route["."""
         return sorted(
             {
-                each
+                fact
                 for facts in self.request_kinds_by_facts
-                for each in facts
-                if each.startswith(prefix)
+                for fact in facts
+                if fact.startswith(prefix)
             }
         )
 
@@ -173,7 +173,7 @@ def methods_tested_by_condition(value: Expression, defined: Mapping[str, str]) -
     if isinstance(value, Call) and value.name == "is_method" and value.arguments:
         words = _constant_text(value.arguments[0], defined).upper().split("|")
         return (
-            {each.strip() for each in words}
+            {item.strip() for item in words}
             if all(map(_METHOD_NAME_PATTERN.fullmatch, words))
             else None
         )
@@ -186,12 +186,12 @@ def methods_tested_by_condition(value: Expression, defined: Mapping[str, str]) -
         is_plain = text.isupper() or value.left.text == "method"
         return {text.upper()} if text.isalpha() and is_plain else None
     text = text.upper()
-    words = [each.strip("^$()") for each in text.split("|")]
-    if not all(each.isalpha() for each in words) or text.count("(") != text.count(")"):
+    words = [item.strip("^$()") for item in text.split("|")]
+    if not all(item.isalpha() for item in words) or text.count("(") != text.count(")"):
         return None
     known = [*METHODS[:-1], "ACK", "CANCEL"]
-    unknown = [word for word in words if not any(word in each for each in known)]
-    return {each for each in (*known, *unknown) if re.search(text, each)}
+    unknown = [word for word in words if not any(word in item for item in known)]
+    return {item for item in (*known, *unknown) if re.search(text, item)}
 
 
 _DIALOG_ROUTE_TESTS: Final = ("loose_route", "loose_route_mode", "topology_hiding_match")
@@ -210,11 +210,11 @@ def narrow_state_by_condition(
     The result keeps only the kinds of request for which the condition `test` can have the truth
     value `test_result`.
     """
-    asked = methods_tested_by_condition(test, defined)
-    if asked is not None:
-        mask = sum(_METHOD_MASKS.get(each, 0) for each in asked)
-        is_uncommon = bool(asked - {*METHODS, "ACK", "CANCEL"})
-        if ("ACK" in asked) != test_result:
+    methods = methods_tested_by_condition(test, defined)
+    if methods is not None:
+        mask = sum(_METHOD_MASKS.get(item, 0) for item in methods)
+        is_uncommon = bool(methods - {*METHODS, "ACK", "CANCEL"})
+        if ("ACK" in methods) != test_result:
             path = path.with_facts(removed=[Fact.ACK_FOLLOWS])
         return path.restricted_to(
             mask | _METHOD_MASKS["other"] * is_uncommon if test_result else ~mask
@@ -239,7 +239,9 @@ def narrow_state_by_condition(
                 test_result,
                 defined,
             )
-        one = narrow_state_by_condition(path, test.left, test_result, defined)
+        flow_state = narrow_state_by_condition(path, test.left, test_result, defined)
         left = narrow_state_by_condition(path, test.left, not test_result, defined)
-        return one.merged_with(narrow_state_by_condition(left, test.right, test_result, defined))
+        return flow_state.merged_with(
+            narrow_state_by_condition(left, test.right, test_result, defined)
+        )
     return path

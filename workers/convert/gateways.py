@@ -93,8 +93,8 @@ def _convert_dispatch(scope: TranslationScope, call: Call) -> PythonExpression:
     if algorithm == "8" and len(set(_ALGORITHM.findall(scope.script_text))) > 1:
         text = "priorities now apply to all dispatcher sets, also to those with other algorithms"
         scope.add_report_note(text)
-    for name, usual in (("use_default", "0"), ("force_dst", "1")):
-        if scope.modparam(f"dispatcher.{name}") not in ("", usual):
+    for name, default in (("use_default", "0"), ("force_dst", "1")):
+        if scope.modparam(f"dispatcher.{name}") not in ("", default):
             scope.add_report_note(f"{format_expression(call)}: {name} is not converted")
     return _build_gateway_selection(
         scope, call, ", ".join(filter(None, arguments_code)), *[Fact.GATEWAY_IN_URI] * is_in_uri

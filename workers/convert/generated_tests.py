@@ -79,41 +79,43 @@ def make_placeholder_gateways(policy: str, settings: dict[str, Any]) -> dict[str
     """
     names = sorted(set(re.findall(r'b?"((?:dispatcher|load_balancer):[\w.-]+)"', policy)))
     tables = settings.get("gateways", {})
-    kept = {name: tables.get(name.partition(":")[0], {}).get("keep_uri", False) for name in names}
+    keeps_uri = {
+        name: tables.get(name.partition(":")[0], {}).get("keep_uri", False) for name in names
+    }
     return {
         name: {"members": {f"gateway-{number}": {"uri": f"sip:192.0.2.{50 + number}"}}}
-        | ({"keep_uri": True} if kept[name] else {})
+        | ({"keep_uri": True} if keeps_uri[name] else {})
         for number, name in enumerate(names)
     }
 
 
-def generate_policy_tests(folder: Path, domain: str, policy: str) -> str:
+def generate_policy_tests(directory: Path, domain: str, policy: str) -> str:
     """Return the source of test_routing.py for the policy and settings in a directory."""
     from workers.testing.policy_kit import PolicyKit  # imports all of the routing code
 
     users = {"alice": PASSWORD, "bob": PASSWORD}
     gateways = make_placeholder_gateways(
-        policy, tomllib.loads((folder / "sipherd.toml").read_text("utf-8"))
+        policy, tomllib.loads((directory / "sipherd.toml").read_text("utf-8"))
     )
     options = "settings=SETTINGS"
-    given: dict[str, Any] = {"settings": folder / "sipherd.toml"}
+    kit_options: dict[str, Any] = {"settings": directory / "sipherd.toml"}
     if ".authorize(" in policy:
         options += f", users={users!r}".replace("'", '"')
-        given["users"] = users
+        kit_options["users"] = users
     if gateways:
         options += f", gateways={gateways!r}".replace("'", '"')
-        given["gateways"] = gateways
+        kit_options["gateways"] = gateways
     phone, contact = f"sip:bob@{domain}", f"sip:bob@{PHONE_ADDRESS}"
     tests = []
     for case in _sample_requests(domain):
         with redirect_stderr(StringIO()):  # hide the errors logged for unconverted statements
-            kit = PolicyKit(**given)
+            kit = PolicyKit(**kit_options)
             kit.register(phone, contact)
             sent = kit.request(case.method, case.uri, **case.extra_arguments)
-        lines = [str(each) for each in sent if "100 Trying" not in each.line]
+        lines = [str(item) for item in sent if "100 Trying" not in item.line]
         tests.append(_format_test(case, lines, _explain_failure(kit.log, lines)))
     header = TEST_FILE_HEADER.format(
-        imports="import pytest\n\n" * any("pytest.mark" in each for each in tests),
+        imports="import pytest\n\n" * any("pytest.mark" in item for item in tests),
         options=options,
         phone=quote_python_string(phone),
         contact=quote_python_string(contact),
@@ -123,17 +125,17 @@ def generate_policy_tests(folder: Path, domain: str, policy: str) -> str:
 
 def _explain_failure(log: list[str], lines: list[str]) -> str:
     """Return why a sample request got a server error, which no test should expect, or ""."""
-    if found := re.search(r"NotImplementedError\(?[\"': ]*([\w./-]+:\d+)", " ".join(log)):
-        return f"{found[1]} is not converted: see convert.txt"
-    if any(each.split()[1] == "500" for each in lines):
+    if match := re.search(r"NotImplementedError\(?[\"': ]*([\w./-]+:\d+)", " ".join(log)):
+        return f"{match[1]} is not converted: see convert.txt"
+    if any(line.split()[1] == "500" for line in lines):
         return "gets 500: does the kit lack a database row, host name or web service?"
     return ""
 
 
 def _format_test(case: SampleRequest, lines: list[str], failure: str) -> str:
     """Return a test that expects `lines`, or after a `failure` one that is expected to fail."""
-    more = "".join(f", {name}={value!r}" for name, value in case.extra_arguments.items())
-    arguments = f"{case.method!r}, {case.uri!r}{more}".replace("'", '"')
+    extra_arguments = "".join(f", {name}={value!r}" for name, value in case.extra_arguments.items())
+    arguments = f"{case.method!r}, {case.uri!r}{extra_arguments}".replace("'", '"')
     out = [f"def test_{case.test_name}() -> None:"]
     out += wrap_statement(f"sent = send(kit(), {arguments})", 1)
     if failure:

@@ -121,7 +121,7 @@ class IfStatement(Statement):
     """An `if` statement with its condition and both branches."""
 
     test: Expression
-    then: list[Statement]
+    then_body: list[Statement]
     else_body: list[Statement]
 
 
@@ -165,9 +165,9 @@ class ScriptParser:
             sign: n for n, signs in enumerate(levels) for sign in signs.split()
         }
         self.token_index = 0
-        self.comments = [each for each in source.comments if each.is_on_own_line]
+        self.comments = [comment for comment in source.comments if comment.is_on_own_line]
         self.trailing_comments = {
-            each.first_line: each for each in source.comments if not each.is_on_own_line
+            comment.first_line: comment for comment in source.comments if not comment.is_on_own_line
         }
         self._next_comment_index = 0
 
@@ -191,8 +191,10 @@ class ScriptParser:
         """Consume and return the current token, which must equal `text` if that is given."""
         token = self.current_token
         if text and token.text != text:
-            what = token.text[:30] or "the end of the file"
-            raise ScriptSyntaxError(token.first_line, f"{what!r} found where {text!r} was expected")
+            token_text = token.text[:30] or "the end of the file"
+            raise ScriptSyntaxError(
+                token.first_line, f"{token_text!r} found where {text!r} was expected"
+            )
         if token.kind == END:
             raise ScriptSyntaxError(token.first_line, "unexpected end of file inside a block")
         self.token_index += 1
@@ -200,14 +202,14 @@ class ScriptParser:
 
     def consume_comments_before(self, line_index: int) -> list[str]:
         """Consume and return the whole-line comments before line `line_index`."""
-        found: list[ScriptComment] = []
+        script_comments: list[ScriptComment] = []
         while (
             self._next_comment_index < len(self.comments)
             and self.comments[self._next_comment_index].first_line < line_index
         ):
-            found.append(self.comments[self._next_comment_index])
+            script_comments.append(self.comments[self._next_comment_index])
             self._next_comment_index += 1
-        return [each.text for each in found]
+        return [script_comment.text for script_comment in script_comments]
 
     def _comments_above(self, line_index: int) -> list[str]:
         """Consume the comments before line `line_index`; return those directly above it."""
@@ -222,7 +224,9 @@ class ScriptParser:
             found.append(comment)
             self._next_comment_index += 1
         return (
-            [each.text for each in found] if found and found[-1].last_line >= line_index - 2 else []
+            [script_comment.text for script_comment in found]
+            if found and found[-1].last_line >= line_index - 2
+            else []
         )
 
     # -- blocks -------------------------------------------------------------------------------
@@ -297,40 +301,40 @@ class ScriptParser:
         token = self.current_token
         comments = self.consume_comments_before(token.first_line)
         if token.kind == WORD and token.text in _STATEMENT_PARSERS:
-            made = _STATEMENT_PARSERS[token.text](self)
+            statement = _STATEMENT_PARSERS[token.text](self)
         elif token.kind in (WORD, VARIABLE) or (token.kind == PUNCTUATION and token.text == "("):
-            made = self._parse_simple_statement()
+            statement = self._parse_simple_statement()
         else:
             raise ScriptSyntaxError(
                 token.first_line, f"{token.text[:30] or 'the end'!r} cannot start a statement"
             )
-        behind = (
-            self.trailing_comments.get(made.last_line)
-            if made.first_line == made.last_line
+        script_comment = (
+            self.trailing_comments.get(statement.last_line)
+            if statement.first_line == statement.last_line
             else None
         )
-        made.comments = comments + ([behind.text] if behind else [])
-        return [made]
+        statement.comments = comments + ([script_comment.text] if script_comment else [])
+        return [statement]
 
     def _parse_simple_statement(self) -> Statement:
         first = self.current_token.first_line
         left = self._parse_expression()
-        made: Statement
+        statement: Statement
         if self.current_token_is(*_ASSIGNMENT_OPERATORS):
             sign = self.consume_token().text
             value = self._parse_expression()
-            made = AssignStatement(first, self._previous_token_line(), left, sign, value)
+            statement = AssignStatement(first, self._previous_token_line(), left, sign, value)
         elif self.current_token_is("++", "--"):
             sign = self.consume_token().text
-            made = AssignStatement(
+            statement = AssignStatement(
                 first, self._previous_token_line(), left, sign[0] + "=", Literal(NUMBER, "1")
             )
         else:
             if isinstance(left, Literal) and left.kind == WORD:  # `force_rport;`
                 left = Call(left.text, [])
-            made = ExpressionStatement(first, self._previous_token_line(), left)
+            statement = ExpressionStatement(first, self._previous_token_line(), left)
         self._end_statement()
-        return made
+        return statement
 
     def _previous_token_line(self) -> int:
         return self.tokens[self.token_index - 1].last_line
@@ -421,9 +425,11 @@ class ScriptParser:
             and self.current_token.first_line == token.first_line
         ):
             value = self._parse_expression()
-        made = JumpStatement(token.first_line, self._previous_token_line(), token.text, value)
+        jump_statement = JumpStatement(
+            token.first_line, self._previous_token_line(), token.text, value
+        )
         self._end_statement()
-        return made
+        return jump_statement
 
     # -- expressions --------------------------------------------------------------------------
 
@@ -559,13 +565,13 @@ def walk_expression(value: Expression) -> Iterator[Expression]:
         inner = [value.operand]
     elif isinstance(value, BinaryOperation):
         inner = [value.left, value.right]
-    for each in inner:
-        yield from walk_expression(each)
+    for item in inner:
+        yield from walk_expression(item)
 
 
 def has_call(value: Expression) -> bool:
     """Return True if an expression contains a function or route call."""
-    return any(isinstance(each, Call) for each in walk_expression(value))
+    return any(isinstance(item, Call) for item in walk_expression(value))
 
 
 @dataclass(slots=True)

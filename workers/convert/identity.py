@@ -58,13 +58,15 @@ def _convert_authorize(scope: TranslationScope, call: Call) -> PythonExpression:
             scope, call, "only the request route can authenticate", SEVERITY_SECURITY
         )
     report_ignored_changes(scope, call)
-    given = _challenge_arguments(scope, call)
+    arguments = _challenge_arguments(scope, call)
     checks_at = {"auth_check": 2, "pv_auth_check": 3}.get(call.name)
     if checks_at is None or argument_text(scope, call, checks_at) != "1":
-        given.append("check_user=False")
+        arguments.append("check_user=False")
     if password := password_argument(scope, call):
-        given.append(f"password={password}")
-    scope.emit_line(f'user = request.values["user"] = await request.authorize({", ".join(given)})')
+        arguments.append(f"password={password}")
+    scope.emit_line(
+        f'user = request.values["user"] = await request.authorize({", ".join(arguments)})'
+    )
     scope.rc = AUTH_FAILURE_CODE
     return AUTHENTICATED
 
@@ -82,12 +84,12 @@ def report_ignored_changes(scope: TranslationScope, call: Call) -> None:
 def _challenge_arguments(scope: TranslationScope, call: Call) -> list[str]:
     """Return the realm and the kind of challenge, where they differ from sipherd's defaults."""
     is_own_domain = argument_text(scope, call) in ("", "$fd", "$td")
-    given = [] if is_own_domain else [text_argument(scope, call).text]
-    if "www" in call.name and scope.path.methods != {"REGISTER"}:
-        given.append("www=True")
-    if "proxy" in call.name and "REGISTER" in scope.path.methods:
-        given.append("www=False")
-    return given
+    arguments = [] if is_own_domain else [text_argument(scope, call).text]
+    if "www" in call.name and scope.flow_state.methods != {"REGISTER"}:
+        arguments.append("www=True")
+    if "proxy" in call.name and "REGISTER" in scope.flow_state.methods:
+        arguments.append("www=False")
+    return arguments
 
 
 def report_rejected_request(scope: TranslationScope) -> None:
@@ -108,7 +110,7 @@ def _convert_challenge(scope: TranslationScope, call: Call) -> PythonExpression:
 
 def _convert_consume_credentials(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `consume_credentials()`. `authorize()` leaves them only in a REGISTER."""
-    if scope.may_hold(Fact.UNHANDLED) and "REGISTER" in scope.path.methods:
+    if scope.may_hold(Fact.UNHANDLED) and "REGISTER" in scope.flow_state.methods:
         is_verified = PythonExpression('request.values.get("user")', BOOL)
         test = logical_and(build_method_test(scope, {"REGISTER"}), is_verified)
         scope.emit_guarded(test, 'del request.headers["Authorization"]')
@@ -160,16 +162,18 @@ def _convert_check_address(scope: TranslationScope, call: Call) -> PythonExpress
     text = argument_text(scope, call).removeprefix("default:") or "1"
     if not re.fullmatch(r"\d+|\$.*", text):
         return reject_call(scope, call, "sipherd has one table of addresses", SEVERITY_SECURITY)
-    given = text if text.isdigit() else as_int(translate_argument(scope, call.arguments[0])).text
-    if scope.is_kamailio and not re.fullmatch(r"[1-9]\d*", given):
-        given = f"({given}) or -1"  # group 0 would match every group
+    argument_code = (
+        text if text.isdigit() else as_int(translate_argument(scope, call.arguments[0])).text
+    )
+    if scope.is_kamailio and not re.fullmatch(r"[1-9]\d*", argument_code):
+        argument_code = f"({argument_code}) or -1"  # group 0 would match every group
     output = scope.modparam("permissions.peer_tag_avp")
     if call.name.startswith("check_"):  # OpenSIPS' functions have an output and a pattern
         at = 4 if call.name == "check_address" else 1
         output = argument_text(scope, call, at)
         if argument_text(scope, call, at + 1):
-            given += f", {text_argument(scope, call, at + 1).text}"
-    code = f"request.check_source_address({given})"
+            argument_code += f", {text_argument(scope, call, at + 1).text}"
+    code = f"request.check_source_address({argument_code})"
     code = "await request.check_trusted()" if call.name == "allow_trusted" else code
     if output:
         tag = PythonExpression("found.context_info", STR)
@@ -196,7 +200,7 @@ def _convert_flood_check(scope: TranslationScope, call: Call) -> PythonExpressio
     statement, actions = scope.statement, []
     if isinstance(statement, IfStatement):
         is_negated = "!pike_check_req" in format_expression(statement.test)
-        flooding = statement.then if is_negated else statement.else_body
+        flooding = statement.then_body if is_negated else statement.else_body
         actions = [*find_unconverted_actions(flooding, scope.blocks)]
     bans = {action: _ban_seconds(scope, action) for action in actions}
     for action, seconds in bans.items():
@@ -215,8 +219,8 @@ def _convert_flood_check(scope: TranslationScope, call: Call) -> PythonExpressio
 
 def _may_exempt_sources(scope: TranslationScope) -> bool:
     """Return True if a condition, an earlier `return` or a calling route may skip the statement."""
-    tests = [format_expression(each) for each in scope.enclosing_tests]
-    if scope.state_at_returns or any(each != "src_ip != myself" for each in tests):
+    tests = [format_expression(item) for item in scope.enclosing_tests]
+    if scope.state_at_returns or any(item != "src_ip != myself" for item in tests):
         return True
     return is_called_conditionally(scope.function.name.partition("[")[2][:-1], scope.blocks)
 

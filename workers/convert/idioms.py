@@ -87,10 +87,10 @@ def walk_statements(
     while waiting:
         each = waiting.pop()
         if for_ack_or_cancel and isinstance(each, IfStatement) and _tested_methods(each.test):
-            waiting += (each.then if names_ack_or_cancel(each.test) else each.else_body)[::-1]
+            waiting += (each.then_body if names_ack_or_cancel(each.test) else each.else_body)[::-1]
             continue
         yield each
-        blocks = [getattr(each, name, []) for name in ("then", "else_body", "body")]
+        blocks = [getattr(each, name, []) for name in ("then_body", "else_body", "body")]
         blocks += [body for _, body in getattr(each, "cases", ())]
         for call in called_functions(each):
             if (key := (call.name, _first_argument(call))) in routes and key not in seen:
@@ -103,12 +103,12 @@ def find_unconverted_actions(
     statements: list[Statement], routes: Routes, for_ack_or_cancel: bool = False
 ) -> Iterator[str]:
     """Yield the text of each action that is lost if these statements do not run."""
-    for each in walk_statements(statements, routes, for_ack_or_cancel):
-        if isinstance(each, AssignStatement):
-            target = format_expression(each.target)
+    for statement in walk_statements(statements, routes, for_ack_or_cancel):
+        if isinstance(statement, AssignStatement):
+            target = format_expression(statement.target)
             if not _PRIVATE_VARIABLE_PATTERN.match(target):
-                yield f"{target} = {format_expression(each.value)}"
-        for call in called_functions(each):
+                yield f"{target} = {format_expression(statement.value)}"
+        for call in called_functions(statement):
             if (call.name, _first_argument(call)) not in routes and not _is_safe_to_omit(call):
                 yield format_expression(call)
 

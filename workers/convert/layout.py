@@ -46,7 +46,7 @@ class IfNode(CodeNode):
     """A generated `if` statement."""
 
     test: PythonExpression
-    then: list[CodeNode]
+    then_body: list[CodeNode]
     else_body: list[CodeNode]
 
 
@@ -76,7 +76,7 @@ def walk_nodes(nodes: Nodes) -> Iterator[CodeNode]:
         yield (node := waiting.pop())
         if isinstance(node, IfNode | LoopNode):
             waiting += reversed(
-                node.body if isinstance(node, LoopNode) else node.then + node.else_body
+                node.body if isinstance(node, LoopNode) else node.then_body + node.else_body
             )
 
 
@@ -86,7 +86,7 @@ def always_ends_in_jump(nodes: Nodes) -> bool:
         return False
     last = nodes[-1]
     if isinstance(last, IfNode):
-        return always_ends_in_jump(last.then) and always_ends_in_jump(last.else_body)
+        return always_ends_in_jump(last.then_body) and always_ends_in_jump(last.else_body)
     return isinstance(last, JumpNode)
 
 
@@ -116,7 +116,7 @@ class PythonFunctionWriter:
 
     def __init__(self, return_values: dict[str, str]) -> None:
         self.return_values = return_values  # the return value to write for "exit" and for "return"
-        self.out: list[str] = []
+        self.lines: list[str] = []
 
     def write_body(self, nodes: Nodes, depth: int, is_tail: bool = False) -> None:
         """Write a block of nodes; a bare `return` at the end of the function is omitted."""
@@ -143,16 +143,16 @@ class PythonFunctionWriter:
             self._write_line(f"return {value}".rstrip(), depth)
 
     def _write_block(self, nodes: Nodes, depth: int, is_tail: bool) -> None:
-        before = len(self.out)
+        before = len(self.lines)
         self.write_body(nodes, depth, is_tail)
-        if not any(line.strip() and line.lstrip()[0] != "#" for line in self.out[before:]):
+        if not any(line.strip() and line.lstrip()[0] != "#" for line in self.lines[before:]):
             self._write_line(
                 "return" if nodes and isinstance(nodes[-1], JumpNode) else "pass", depth
             )
 
     def _write_if(self, node: IfNode, depth: int, is_last: bool, keyword: str = "if") -> None:
         self._write_condition(f"{keyword} ", node.test, depth)
-        self._write_block(node.then, depth + 1, is_last)
+        self._write_block(node.then_body, depth + 1, is_last)
         if not node.else_body:
             return
         only = node.else_body[0]
@@ -169,29 +169,29 @@ class PythonFunctionWriter:
         parts = split_outside_brackets(test.text, (" and ", " or "))
         lines = wrap_statement(test.text, depth) if len(parts) == 1 else []
         if len(line) <= MAX_LINE_LENGTH or len(lines) == 1:
-            self.out.append(line)
+            self.lines.append(line)
         elif lines:
-            self.out += [lead + keyword + lines[0].strip(), *lines[1:-1], f"{lines[-1]}:"]
+            self.lines += [lead + keyword + lines[0].strip(), *lines[1:-1], f"{lines[-1]}:"]
         else:
-            self.out.append(f"{lead}{keyword}(")
+            self.lines.append(f"{lead}{keyword}(")
             for part in parts:
-                self.out += wrap_statement(part.strip(), depth + 1)
-            self.out.append(f"{lead}):")
+                self.lines += wrap_statement(part.strip(), depth + 1)
+            self.lines.append(f"{lead}):")
 
     def _write_comments(self, comments: list[str], depth: int) -> None:
         lines, lead = clean_comments(comments), "    " * depth + "# "
         if any(len(lead + line) > MAX_LINE_LENGTH for line in lines):
             lines = textwrap.wrap(" ".join(lines), MAX_LINE_LENGTH - len(lead))
-        self.out += [lead + line for line in lines]
+        self.lines += [lead + line for line in lines]
 
     def _write_line(self, text: str, depth: int, note: str = "") -> None:
         whole = f"{'    ' * depth}{text}"
         if note and len(whole) + len(note) + 4 <= MAX_LINE_LENGTH:
             whole += f"  # {note}"
         if len(whole) <= MAX_LINE_LENGTH:
-            self.out.append(whole)
+            self.lines.append(whole)
         else:
-            self.out += wrap_statement(text, depth)
+            self.lines += wrap_statement(text, depth)
 
 
 def wrap_statement(text: str, depth: int) -> list[str]:
@@ -211,10 +211,10 @@ def wrap_statement(text: str, depth: int) -> list[str]:
     if len(parts) == 1:
         chain = [part.strip() for part in split_outside_brackets(inside, (" and ", " or "))]
         if len(chain) > 1:
-            return [lead + opened[0], *(f"{lead}    {each}" for each in chain), lead + ")"]
+            return [lead + opened[0], *(f"{lead}    {item}" for item in chain), lead + ")"]
         if len(lead) + len(inside) + 4 > MAX_LINE_LENGTH:
             halves = _split_long_literal(inside, MAX_LINE_LENGTH - len(lead) - 6)
-            return [lead + opened[0], *[f"{lead}    {each}" for each in halves], lead + ")"]
+            return [lead + opened[0], *[f"{lead}    {item}" for item in halves], lead + ")"]
     nodes = [lead + opened[0]]
     for part in parts:
         nodes += wrap_statement(part, depth + 1)
@@ -240,17 +240,17 @@ def find_closing_bracket(text: str, open_index: int) -> int:
 
 def _split_long_literal(text: str, width: int) -> list[str]:
     """Split a long string literal into adjacent literals that fit into `width`."""
-    found = re.fullmatch(r'(r?)"((?:[^"\\]|\\.)*)"', text)
-    if not found:
+    match = re.fullmatch(r'(r?)"((?:[^"\\]|\\.)*)"', text)
+    if not match:
         return [text]
-    pieces = re.findall(r"(?:\\x..|\\.|[^\\])", found[2])
+    pieces = re.findall(r"(?:\\x..|\\.|[^\\])", match[2])
     lines, line = [], ""
     for piece in pieces:
         line += piece
         if (len(line) >= width - 12 and piece == " ") or len(line) >= width - 3:
-            lines.append(f'{found[1]}"{line}"')
+            lines.append(f'{match[1]}"{line}"')
             line = ""
-    return [*lines, f'{found[1]}"{line}"'] if line else lines
+    return [*lines, f'{match[1]}"{line}"'] if line else lines
 
 
 def drop_trailing_returns(nodes: Nodes, exits: bool) -> Nodes:
@@ -260,8 +260,8 @@ def drop_trailing_returns(nodes: Nodes, exits: bool) -> Nodes:
         last = nodes[-1]
         if not isinstance(last, IfNode):
             break
-        inside = [*last.then, *last.else_body]
-        if not all(isinstance(each, JumpNode) and not each.value for each in inside):
+        inside = [*last.then_body, *last.else_body]
+        if not all(isinstance(code_node, JumpNode) and not code_node.value for code_node in inside):
             break
         if not exits and "exit" in collect_jump_kinds(inside):
             break
@@ -277,9 +277,9 @@ def drop_trailing_returns(nodes: Nodes, exits: bool) -> Nodes:
 
 def _merge_nested_ifs(if_node: IfNode) -> IfNode:
     """Merge `if a: if b:` into `if a and b:` if the result fits on one line."""
-    inner = if_node.then[0]
+    inner = if_node.then_body[0]
     if (
-        len(if_node.then) > 1
+        len(if_node.then_body) > 1
         or if_node.else_body
         or not isinstance(inner, IfNode)
         or inner.else_body
@@ -288,7 +288,7 @@ def _merge_nested_ifs(if_node: IfNode) -> IfNode:
     test = logical_and(if_node.test, inner.test)
     if len(test.text) > MAX_CONDITION_LENGTH:
         return if_node
-    return IfNode(test, inner.then, [], comments=if_node.comments + inner.comments)
+    return IfNode(test, inner.then_body, [], comments=if_node.comments + inner.comments)
 
 
 def _invert_last_guard(nodes: Nodes) -> Nodes:
@@ -300,9 +300,13 @@ def _invert_last_guard(nodes: Nodes) -> Nodes:
     if len(nodes) < 3 or not isinstance(nodes[-1], JumpNode) or not isinstance(nodes[-3], IfNode):
         return nodes
     if_node, step, end = nodes[-3], nodes[-2], nodes[-1]
-    is_same = [(each.kind, each.value) for each in if_node.then if isinstance(each, JumpNode)]
+    is_same = [
+        (jump_node.kind, jump_node.value)
+        for jump_node in if_node.then_body
+        if isinstance(jump_node, JumpNode)
+    ]
     if (
-        len(if_node.then) != 1
+        len(if_node.then_body) != 1
         or if_node.else_body
         or is_same != [(end.kind, end.value)]
         or not isinstance(step, LineNode)
@@ -327,20 +331,23 @@ def flatten_code(nodes: Nodes) -> str:
 
 def simplify_nodes(nodes: Nodes) -> Nodes:
     """Simplify a block whose inner blocks are simple: remove dead code and `else` after a jump."""
-    made: Nodes = []
+    code_nodes: Nodes = []
     for node in nodes:
         if isinstance(node, IfNode):
-            test, then, other = node.test, node.then, node.else_body
+            test, then, other = node.test, node.then_body, node.else_body
             if not then:
                 test, then, other = negate_expression(test), other, []
             after, other = (other, []) if always_ends_in_jump(then) else ([], other)
-            made += [_merge_nested_ifs(IfNode(test, then, other, comments=node.comments)), *after]
+            code_nodes += [
+                _merge_nested_ifs(IfNode(test, then, other, comments=node.comments)),
+                *after,
+            ]
         else:
-            _drop_redundant_return(made, node)
-            made.append(node)
-        if always_ends_in_jump(made):
+            _drop_redundant_return(code_nodes, node)
+            code_nodes.append(node)
+        if always_ends_in_jump(code_nodes):
             break
-    return _invert_last_guard(made)
+    return _invert_last_guard(code_nodes)
 
 
 def _drop_redundant_return(nodes: Nodes, end: CodeNode) -> None:
@@ -351,8 +358,11 @@ def _drop_redundant_return(nodes: Nodes, end: CodeNode) -> None:
     last = nodes[-1] if nodes else None
     if not isinstance(end, JumpNode) or not isinstance(last, IfNode) or last.else_body:
         return
-    ways = [(each.kind, each.value) if isinstance(each, JumpNode) else None for each in last.then]
-    if ways == [(end.kind, end.value)] and _ROUTE_CALL_PATTERN.fullmatch(last.test.text):
+    jumps = [
+        (code_node.kind, code_node.value) if isinstance(code_node, JumpNode) else None
+        for code_node in last.then_body
+    ]
+    if jumps == [(end.kind, end.value)] and _ROUTE_CALL_PATTERN.fullmatch(last.test.text):
         nodes[-1] = LineNode(last.test.text, comments=last.comments)
 
 
@@ -381,5 +391,5 @@ def has_only_log_statements(nodes: Nodes) -> bool:
 
 def has_side_effect_condition(nodes: Nodes) -> bool:
     """Return True if any condition has a side effect, such as sending a digest challenge."""
-    tests = (each.test for each in walk_nodes(nodes) if isinstance(each, IfNode | LoopNode))
+    tests = (node.test for node in walk_nodes(nodes) if isinstance(node, IfNode | LoopNode))
     return not all(map(is_side_effect_free, tests))

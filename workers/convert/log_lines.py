@@ -23,12 +23,12 @@ _LEVEL_BY_LETTER: Final = dict.fromkeys("ABCE", "error") | {"W": "warning", "D":
 
 def convert_log(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `xlog([facility,] [level,] text)`, `xinfo(text)`, `log(level, text)` and so on."""
-    *options, text = [literal_text(scope, each) for each in call.arguments] or [""]
+    *options, text = [literal_text(scope, item) for item in call.arguments] or [""]
     level = _parse_log_level(scope, options[-1]) if options else LEVEL_BY_FUNCTION[call.name]
     if call.name == "xlog" and not options and not scope.is_kamailio:
         level = "info"
     parts = [text.strip()] if call.name == "log" else split_format_string(text.strip())
-    message = join_format_parts([_logged_value(scope, each) for each in parts])
+    message = join_format_parts([_logged_value(scope, item) for item in parts])
     option = "" if level == "info" else f', level="{level}"'
     if constant_value(message) is None:  # the log is rate-limited by its constant phrase
         option += f", text={message.text}"
@@ -49,14 +49,15 @@ def _parse_log_level(scope: TranslationScope, text: str) -> str:
 
 def _logged_value(scope: TranslationScope, part: str | Variable) -> PythonExpression:
     """Translate a part of a log text. A variable that has no translation is logged by name."""
-    marks = len(scope.report.verdict_ranges)
+    verdict_count = len(scope.report.verdict_ranges)
     code = translate_format_part(scope, part)
     is_open = any(
-        entry.verdict == VERDICT_NEEDS_DECISION for *_, entry in scope.report.verdict_ranges[marks:]
+        entry.verdict == VERDICT_NEEDS_DECISION
+        for *_, entry in scope.report.verdict_ranges[verdict_count:]
     )
     if not is_open or isinstance(part, str):
         return code
-    del scope.report.verdict_ranges[marks:]
+    del scope.report.verdict_ranges[verdict_count:]
     note = f"the log line shows the name {part.text}, whose value is not available"
     scope.report.record_verdict(scope.row, scope.last_row, VERDICT_CONVERTED, note)
     return str_literal(part.text)

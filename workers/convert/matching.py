@@ -35,18 +35,18 @@ def build_method_test(scope: TranslationScope, methods: set[str]) -> PythonExpre
 
     Methods that cannot occur at this point of the script need not be tested.
     """
-    possible = scope.path.methods
+    possible = scope.flow_state.methods
     odd = sorted(methods - set(METHODS) - {"ACK", "CANCEL"}) if "other" in possible else []
-    named = [each for each in METHODS if each in methods & possible]
-    others = [each for each in METHODS if each in possible - methods]
-    if not named and not odd:
+    tested = [method for method in METHODS if method in methods & possible]
+    others = [method for method in METHODS if method in possible - methods]
+    if not tested and not odd:
         return FALSE
     if not odd and not others:
         return TRUE
     owner = "reply" if scope.context == REPLY_CONTEXT else "request"
-    if "other" in named or (len(others) == 1 and others != ["other"] and not odd):
+    if "other" in tested or (len(others) == 1 and others != ["other"] and not odd):
         return _build_membership_test(f"{owner}.method", others, "!=", "not in")
-    return _build_membership_test(f"{owner}.method", [*named, *odd], "==", "in")
+    return _build_membership_test(f"{owner}.method", [*tested, *odd], "==", "in")
 
 
 def _build_membership_test(
@@ -56,7 +56,7 @@ def _build_membership_test(
         return PythonExpression(
             f'{name} {equality_operator} "{values[0]}"', BOOL, COMPARISON_PRECEDENCE
         )
-    texts = ", ".join(f'"{each}"' for each in values)
+    texts = ", ".join(f'"{value}"' for value in values)
     return PythonExpression(f"{name} {membership_operator} ({texts})", BOOL, COMPARISON_PRECEDENCE)
 
 

@@ -78,7 +78,7 @@ def _convert_nat_test(scope: TranslationScope, call: Call) -> PythonExpression:
     if re.fullmatch(r"\d+|0x[0-9a-f]+", text) and not (flags := parse_script_number(text)) >> len(
         bits
     ):
-        tests = sum(each for at, each in enumerate(bits) if flags >> at & 1)
+        tests = sum(item for at, item in enumerate(bits) if flags >> at & 1)
     elif set(names) <= _NAT_TEST_NAMES.keys():
         tests = sum(map(_NAT_TEST_NAMES.__getitem__, set(names)))
     else:
@@ -112,11 +112,15 @@ def _convert_anchor_media(scope: TranslationScope, call: Call) -> PythonExpressi
     context, is_recording = scope.context, "recording" in call.name
     is_end = context == FAILURE_CONTEXT and call.name.endswith("manage")
     is_offer = (
-        scope.path.has_initial_invite and context != REPLY_CONTEXT and "answer" not in call.name
+        scope.flow_state.has_initial_invite
+        and context != REPLY_CONTEXT
+        and "answer" not in call.name
     )
-    given = _media_arguments(scope, argument_text(scope, call) if "engine_" in call.name else "")
-    given += ["record=True"] if is_recording else []
-    if not is_offer and (is_recording or ("record=True" in given and "answer" in call.name)):
+    arguments = _media_arguments(
+        scope, argument_text(scope, call) if "engine_" in call.name else ""
+    )
+    arguments += ["record=True"] if is_recording else []
+    if not is_offer and (is_recording or ("record=True" in arguments and "answer" in call.name)):
         scope.add_report_note(
             "recording must start with the call: anchor_media(record=True)", SEVERITY_RECORDS
         )
@@ -128,19 +132,20 @@ def _convert_anchor_media(scope: TranslationScope, call: Call) -> PythonExpressi
         scope.add_report_note(
             "a later attempt keeps the media options of the first one", SEVERITY_MINOR
         )
-    if given and context == BRANCH_CONTEXT and scope.may_hold(Fact.MULTIPLE_BRANCHES):
+    if arguments and context == BRANCH_CONTEXT and scope.may_hold(Fact.MULTIPLE_BRANCHES):
         scope.add_report_note("parallel branches all get the media options of the last one")
     scope.get_variable_usage(_ANCHORING_CALLS_KEY).value_types.add(BOOL)
-    text = ", ".join(given)
+    text = ", ".join(arguments)
     if re.search(r"start_recording|set_rtp\w+_set|_use_set", scope.script_text):
-        text = f"**media_options({', '.join(['request', *given])})"  # several calls give options
+        # several calls give options
+        text = f"**media_options({', '.join(['request', *arguments])})"
     scope.emit_line(f"request.anchor_media({text})")
     return TRUE
 
 
 def _media_arguments(scope: TranslationScope, flags: str) -> list[str]:
     """Return the arguments of `anchor_media()` for rtpengine's flags, and report the others."""
-    variables = [each.text for each in split_format_string(flags) if not isinstance(each, str)]
+    variables = [item.text for item in split_format_string(flags) if not isinstance(item, str)]
     words = flags
     for variable in variables:  # check all that the script puts into it
         values = re.findall(rf"{re.escape(variable)}\s*[+:]?=(?![=~])([^;]*);", scope.script_text)
@@ -148,10 +153,10 @@ def _media_arguments(scope: TranslationScope, flags: str) -> list[str]:
         words = f"{words} {text}".replace(variable, "")
     options = rtpengine_options(words)
     known = [pattern for name, pattern in _OPTION_FLAGS.items() if name in options]
-    profiles = {rtpengine_options(each).get("callee", "") for each in words.split()}
-    known += [_FLAGS_BY_PROFILE[each] for each in profiles - {""} or [""]]
+    profiles = {rtpengine_options(item).get("callee", "") for item in words.split()}
+    known += [_FLAGS_BY_PROFILE[item] for item in profiles - {""} or [""]]
     understood = re.compile("|".join([_IMPLIED_FLAGS, *known]), re.I)
-    if unknown := [each for each in dict.fromkeys(words.split()) if not understood.fullmatch(each)]:
+    if unknown := [item for item in dict.fromkeys(words.split()) if not understood.fullmatch(item)]:
         text = f"rtpengine flags {' '.join(unknown)} are not converted: see anchor_media()"
         scope.add_report_note(text)
     if variables and options:

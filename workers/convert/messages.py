@@ -61,9 +61,9 @@ _MANAGED_HEADER_NOTE: Final = "sipherd manages this header itself"
 
 def build_initial_request_test(scope: TranslationScope) -> PythonExpression:
     """Return the condition that the request is outside a dialog."""
-    if scope.path.in_dialog is None:
+    if scope.flow_state.in_dialog is None:
         return PythonExpression("not request.in_dialog", BOOL, NOT_PRECEDENCE)
-    return FALSE if scope.path.in_dialog else TRUE
+    return FALSE if scope.flow_state.in_dialog else TRUE
 
 
 def _convert_is_method(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -76,7 +76,7 @@ def _convert_is_method(scope: TranslationScope, call: Call) -> PythonExpression:
 def _convert_has_totag(scope: TranslationScope, call: Call) -> PythonExpression:
     if scope.context == REPLY_CONTEXT:
         return PythonExpression("bool(reply.received.to_tag)", BOOL)
-    known = scope.path.in_dialog
+    known = scope.flow_state.in_dialog
     return (
         PythonExpression("request.in_dialog", BOOL) if known is None else TRUE if known else FALSE
     )
@@ -116,7 +116,7 @@ def translate_header_lines(
     only known at run time. An expression is the result if the call is not converted.
     """
     text = re.sub(r"\r?\n[ \t]+", " ", argument_text(scope, call)).strip()
-    lines = [each.partition(":") for each in re.split(r"\r?\n", text)]
+    lines = [part.partition(":") for part in re.split(r"\r?\n", text)]
     if not all(colon and re.fullmatch(r"[\w.-]+ *", name) for name, colon, _ in lines):
         if "$" not in text:
             return reject_call(scope, call, "this is not a header line")
@@ -142,7 +142,9 @@ def _convert_add_header(scope: TranslationScope, call: Call) -> PythonExpression
     return TRUE
 
 
-def _build_header_addition(scope: TranslationScope, function: str, name: str, given: str) -> str:
+def _build_header_addition(
+    scope: TranslationScope, function: str, name: str, value_code: str
+) -> str:
     """Return the code that adds a header line, and record that the header has been added.
 
     The old servers send the inserted lines first, then the received and the appended ones.
@@ -150,12 +152,12 @@ def _build_header_addition(scope: TranslationScope, function: str, name: str, gi
     """
     message, name = message_object_name(scope), name.lower()
     was_appended, was_inserted = (
-        any(scope.may_hold(f"{ADDED_HEADER_FACT_PREFIX}{each} by {verb}") for each in ("*", name))
+        any(scope.may_hold(f"{ADDED_HEADER_FACT_PREFIX}{item} by {verb}") for item in ("*", name))
         or (
             name == "*"
             and any(
-                each.endswith(verb)
-                for each in scope.path.facts_with_prefix(ADDED_HEADER_FACT_PREFIX)
+                item.endswith(verb)
+                for item in scope.flow_state.facts_with_prefix(ADDED_HEADER_FACT_PREFIX)
             )
         )
         for verb in ("append_hf", "insert_hf")
@@ -166,21 +168,21 @@ def _build_header_addition(scope: TranslationScope, function: str, name: str, gi
     if inserted and (name == "*" or inserted & {"*", name}):
         scope.add_facts(f"{ADDED_HEADER_FACT_PREFIX}{name} by {function}")
     if function == "append_hf":
-        return f"{message}.headers.append({given})"
+        return f"{message}.headers.append({value_code})"
     if not was_appended:
-        return f"{message}.headers.add({given})"
+        return f"{message}.headers.add({value_code})"
     if was_inserted:
         scope.add_report_note(
             "this header comes before those that were inserted earlier", SEVERITY_MINOR
         )
-    return f"insert_header({message}, {given})"
+    return f"insert_header({message}, {value_code})"
 
 
 @lru_cache(1)
 def _inserted_names(script: str) -> frozenset[str]:
     """Return the headers that `insert_hf()` adds; "*" if a call is not one line with a name."""
     calls = re.findall(r'insert_hf\s*\(\s*(?:"([\w.-]+) *:(?:[^"\\]|\\")*(?:\\r\\n)?")?', script)
-    return frozenset(each.lower() or "*" for each in calls)
+    return frozenset(call.lower() or "*" for call in calls)
 
 
 @lru_cache(1)
@@ -194,7 +196,7 @@ def _convert_remove_header(scope: TranslationScope, call: Call) -> PythonExpress
     if call.name != "remove_hf":
         pattern = "^" + fnmatch.translate(name) if "glob" in call.name else python_regex(name)
         if re.search(r"\$[\w(]", name) or any(
-            re.search(pattern, each, re.I) for each in _MANAGED_HEADERS[:9]
+            re.search(pattern, item, re.I) for item in _MANAGED_HEADERS[:9]
         ):
             return reject_call(scope, call, "remove each header by its name", SEVERITY_SECURITY)
         test = f"re.search({regex_literal(pattern)}, each, re.I)"
@@ -212,7 +214,7 @@ def _convert_remove_header(scope: TranslationScope, call: Call) -> PythonExpress
         return FALSE
     code = text_argument(scope, call).text
     is_added = name.lower() not in _removed_header_names(scope.script_text) or any(
-        scope.may_hold(ADDED_HEADER_FACT_PREFIX + each) for each in ("*", name.lower())
+        scope.may_hold(ADDED_HEADER_FACT_PREFIX + item) for item in ("*", name.lower())
     )
     if is_added or call is not scope.call_with_ignored_result:
         return PythonExpression(f"remove_received({message}, [{code}])", BOOL)
@@ -280,18 +282,20 @@ def _assign_from_to_variable(
 
 def _convert_has_body(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `has_body("application/sdp")`. Only Kamailio's does not search multipart bodies."""
-    message, wanted = message_object_name(scope), argument_text(scope, call).lower()
+    message, content_type = message_object_name(scope), argument_text(scope, call).lower()
     searches_parts = call.name != "has_body" or not scope.is_kamailio
-    if call.name == "sdp_content" or (wanted == "application/sdp" and searches_parts):
+    if call.name == "sdp_content" or (content_type == "application/sdp" and searches_parts):
         return PythonExpression(f"bool({message}.sdp)", BOOL)
     has_body = PythonExpression(f"bool({message}.received.body)", BOOL)
-    if not wanted:
+    if not content_type:
         return has_body
-    if not re.fullmatch(r"[\w/+.-]+", wanted):
+    if not re.fullmatch(r"[\w/+.-]+", content_type):
         return reject_call(scope, call, "the content type must be a constant")
-    text = f'{message}.received.headers.get("Content-Type", "").lower().startswith("{wanted}")'
+    text = (
+        f'{message}.received.headers.get("Content-Type", "").lower().startswith("{content_type}")'
+    )
     if searches_parts:
-        part = quote_python_string(f"content-type: {wanted}")
+        part = quote_python_string(f"content-type: {content_type}")
         return PythonExpression(
             f"{text} or b{part} in {message}.received.body.lower()", BOOL, OR_PRECEDENCE
         )

@@ -12,9 +12,9 @@ from workers.convert.flow_state import INITIAL_STATE, FlowState
 from workers.convert.grammar import RouteBlock
 from workers.convert.reading import SourceLine
 from workers.convert.report import (
-    NOTHING_TO_DO,
     VERDICT_CONVERTED,
     VERDICT_NEEDS_DECISION,
+    VERDICT_NOTHING_TO_DO,
     ReportCollector,
     ReportEntry,
 )
@@ -48,10 +48,10 @@ def translate_routes(
     by_name = {(block.route_type, block.name): block for block in reversed(blocks)}
     plain = [(name, block) for (kind, name), block in by_name.items() if kind == "route" and name]
     by_name |= {(kind, name): block for kind in SUBROUTE_TYPES.values() for name, block in plain}
-    places = [line.location for line in lines]
+    locations = [line.location for line in lines]
     last: TranslationPass | None = None
     for _ in range(MAX_PASSES):
-        now = TranslationPass(by_name, defined, places, ReportCollector(lines), last)
+        now = TranslationPass(by_name, defined, locations, ReportCollector(lines), last)
         if last is None:
             text = "\n".join(line.text for line in lines if not line.text.lstrip().startswith("#"))
             now.script_text, now.constants = text, dict(constants)
@@ -85,12 +85,12 @@ def _repeatable_routes(blocks: list[RouteBlock], lines: list[SourceLine]) -> set
     calls = []
     for block in blocks:
         text = " ".join(
-            each.text.partition("#")[0] for each in lines[block.first_line : block.last_line + 1]
+            item.text.partition("#")[0] for item in lines[block.first_line : block.last_line + 1]
         )
-        named = [f"route[{name}]" for name in _ROUTE_CALL_PATTERN.findall(text)] * (
+        called = [f"route[{name}]" for name in _ROUTE_CALL_PATTERN.findall(text)] * (
             1 + ("while" in text)
         )
-        calls += [(f"{block.route_type}[{block.name}]", each) for each in named]
+        calls += [(f"{block.route_type}[{block.name}]", item) for item in called]
     found = {key for key, times in Counter(key for _, key in calls).items() if times > 1}
     callees: dict[str, set[str]] = {}
     for caller, key in calls:
@@ -116,10 +116,12 @@ class TranslationPass(RouteTranslator):
         str, dict[str, FlowState]
     ]  # each route's entry facts, by calling route
 
-    def run(self, last: TranslationPass | None) -> bool:
-        """Translate all reachable routes; return True if nothing has changed since `last`."""
-        self.route_entry_states = last.route_entry_states if last else {}
-        order = _callees_first(last.translations) if last else []
+    def run(self, previous_pass: TranslationPass | None) -> bool:
+        """Translate all reachable routes; return True if nothing has changed since
+        `previous_pass`.
+        """
+        self.route_entry_states = previous_pass.route_entry_states if previous_pass else {}
+        order = _callees_first(previous_pass.translations) if previous_pass else []
         # Alternate the order, so that facts flow from callers to callees and back.
         waiting = [
             *(order if self.pass_number % 2 else reversed(order)),
@@ -129,7 +131,9 @@ class TranslationPass(RouteTranslator):
         for key in waiting:
             kind, _, name = key[:-1].partition("[")
             if key not in self.translations and (kind, name) in self.blocks:
-                translation = self._translate_if_changed(key, self.blocks[kind, name], last)
+                translation = self._translate_if_changed(
+                    key, self.blocks[kind, name], previous_pass
+                )
                 self.translations[key] = translation
                 dict.__setitem__(self.previous_routes, key, translation.summary)
                 waiting += translation.function.reached_routes
@@ -139,8 +143,8 @@ class TranslationPass(RouteTranslator):
         for callers in self.route_entry_states.values():
             for key in callers.keys() - self.translations.keys():
                 del callers[key]
-        return last is not None and all(
-            getattr(self, name) == getattr(last, name)
+        return previous_pass is not None and all(
+            getattr(self, name) == getattr(previous_pass, name)
             for name in ("route_summaries", "variable_usage", "next_return_kinds")
         )
 
@@ -171,9 +175,9 @@ class TranslationPass(RouteTranslator):
             self.route_entry_states[called].pop(key, None)
         for called, entered in self.function.flow_state_by_called_route.items():
             self.route_entry_states.setdefault(called, {})[key] = entered
-        marks, self.report.verdict_ranges = self.report.verdict_ranges, []
+        verdicts, self.report.verdict_ranges = self.report.verdict_ranges, []
         return RouteTranslation(
-            self.function, summary, routes.dependencies, variables.dependencies, marks
+            self.function, summary, routes.dependencies, variables.dependencies, verdicts
         )
 
     def _is_translation_current(
@@ -205,7 +209,7 @@ class TranslationPass(RouteTranslator):
         for first, last, entry in translation.report_verdicts:
             if is_omitted and entry.verdict == VERDICT_CONVERTED:
                 entry = ReportEntry(
-                    NOTHING_TO_DO, f"{key} at most writes to the debug log or sets flags"
+                    VERDICT_NOTHING_TO_DO, f"{key} at most writes to the debug log or sets flags"
                 )
             self.report.verdict_ranges.append((first, last, entry))
 
@@ -213,23 +217,23 @@ class TranslationPass(RouteTranslator):
 def _callees_first(translations: dict[str, RouteTranslation]) -> list[str]:
     """Return the reachable routes, callees before callers except in cycles."""
     found: dict[str, None] = {}
-    begun: set[str] = set()
+    visited: set[str] = set()
     for first in sorted(translations.keys() & {MAIN_ROUTE, DEFAULT_REPLY_ROUTE}):
         way = (
             [(first, iter(translations[first].function.reached_routes))]
-            if first not in begun
+            if first not in visited
             else []
         )
-        begun.add(first)
+        visited.add(first)
         while way:
             key, rest = way[-1]
             following = next(
-                (each for each in rest if each not in begun and each in translations), None
+                (item for item in rest if item not in visited and item in translations), None
             )
             if following is None:
                 found[key] = None
                 way.pop()
             else:
-                begun.add(following)
+                visited.add(following)
                 way.append((following, iter(translations[following].function.reached_routes)))
     return list(found)

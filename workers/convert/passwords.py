@@ -43,11 +43,11 @@ def _password(value: PythonExpression, is_hash: bool) -> str:
 
 def _password_from_modparams(scope: TranslationScope, call: Call) -> str:
     """Return the password of OpenSIPS' `pv_www_authorize()`, which is valid for one user name."""
-    specs = [scope.modparam(f"auth.{each}_spec") for each in ("username", "password")]
+    specs = [scope.modparam(f"auth.{item}_spec") for item in ("username", "password")]
     if not all(specs):
-        why = "username_spec or password_spec is not set"
-        return scope.report_unsupported(format_expression(call), why, SEVERITY_SECURITY).text
-    user, password = (translate_variable(scope, each) for each in specs)
+        reason = "username_spec or password_spec is not set"
+        return scope.report_unsupported(format_expression(call), reason, SEVERITY_SECURITY).text
+    user, password = (translate_variable(scope, item) for item in specs)
     is_user = f'compare(credential(request, "username"), "==", {user.text})'
     return f'{_password(password, not scope.is_enabled("auth.calculate_ha1"))} if {is_user} else ""'
 
@@ -55,8 +55,8 @@ def _password_from_modparams(scope: TranslationScope, call: Call) -> str:
 def _load_credentials_columns(scope: TranslationScope) -> dict[str, str]:
     """Return the column for each AVP of `load_credentials` that the script reads."""
     found = {}
-    for each in scope.modparam("auth_db.load_credentials").split(";"):
-        avp, _, column = (part.strip() for part in each.rpartition("="))
+    for item in scope.modparam("auth_db.load_credentials").split(";"):
+        avp, _, column = (part.strip() for part in item.rpartition("="))
         avp = avp if avp.startswith("$") else f"$avp({avp or column})"
         if column and scope.is_variable_read(resolved_variable_name(scope, parse_variable(avp))):
             found[avp] = column
@@ -76,17 +76,17 @@ def _query_subscriber(scope: TranslationScope, call: Call) -> str | None:
         and not loaded
     ):
         return None
-    if not all(re.fullmatch(r"[\w.]+", each) for each in (*names, *loaded.values())):
-        why = "the table and its columns must be plain names"
-        return scope.report_unsupported(format_expression(call), why, SEVERITY_SECURITY).text
-    columns = ", ".join(f"{each} AS c{at}" for at, each in enumerate([secret, *loaded.values()]))
+    if not all(re.fullmatch(r"[\w.]+", item) for item in (*names, *loaded.values())):
+        reason = "the table and its columns must be plain names"
+        return scope.report_unsupported(format_expression(call), reason, SEVERITY_SECURITY).text
+    columns = ", ".join(f"{item} AS c{at}" for at, item in enumerate([secret, *loaded.values()]))
     statement = f"SELECT {columns} FROM {names[0]} WHERE {user} = :user"
     values = 'user=credential(request, "user")'
     if scope.is_enabled("auth_db.use_domain"):
         realm = translate_format_string(scope, argument_text(scope, call))
         if constant_value(realm) == "":
             realm = translate_variable(
-                scope, "$td" if scope.path.methods == {"REGISTER"} else "$fd"
+                scope, "$td" if scope.flow_state.methods == {"REGISTER"} else "$fd"
             )
         statement, values = f"{statement} AND {domain} = :realm", f"{values}, realm={realm.text}"
     scope.emit_line(f'answer = await request.sql_query("{statement}", {values})')

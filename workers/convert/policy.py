@@ -108,7 +108,7 @@ class PolicyBuilder:
         It rejects initial requests with a preloaded Route, which the original t_relay() ignores but
         sipherd would follow. For B2BUA calls, it also relays in-dialog requests.
         """
-        text = "".join(flatten_code(each.nodes) for each in self.routes.values())
+        text = "".join(flatten_code(route.nodes) for route in self.routes.values())
         main = self.routes.get(MAIN_ROUTE) or RouteSummary()
         if CHECKS_PRELOADED_ROUTE not in self.translator.constants and re.search(
             r"relay\w*\(", text
@@ -159,33 +159,35 @@ class PolicyBuilder:
         kind, name = key.partition("[")[0], self._function_name(key)
         exits = "exit" in summary.jump_kinds
         is_called = kind.startswith("route") and key != MAIN_ROUTE
-        gives, words = "None", {"exit": "", "return": ""}
+        return_type, words = "None", {"exit": "", "return": ""}
         if summary.return_kind:
-            gives = f"{summary.return_kind}{' | None' * exits}"
+            return_type = f"{summary.return_kind}{' | None' * exits}"
             words = {"exit": "None", "return": "1" if summary.return_kind == INT else "True"}
         elif exits and "return" in summary.jump_kinds and is_called:
-            gives, words = "bool", {"exit": "True", "return": "False"}
+            return_type, words = "bool", {"exit": "True", "return": "False"}
         nodes, writer = list(summary.nodes), PythonFunctionWriter({**words, "break": ""})
-        while gives == "None" and nodes and isinstance(nodes[-1], JumpNode):
+        while return_type == "None" and nodes and isinstance(nodes[-1], JumpNode):
             nodes.pop()  # the function ends here anyway
-        writer.write_body(nodes, 1, is_tail=gives == "None")
-        if gives != "None" and not always_ends_in_jump(nodes):
-            writer.out.append(f"    return {words['return']}")
+        writer.write_body(nodes, 1, is_tail=return_type == "None")
+        if return_type != "None" and not always_ends_in_jump(nodes):
+            writer.lines.append(f"    return {words['return']}")
         body = _ROUTE_CALL_PATTERN.sub(
-            self._add_await_if_async, "\n".join(writer.out or ["    return"])
+            self._add_await_if_async, "\n".join(writer.lines or ["    return"])
         )
         body = _FINAL_BOOLEAN_IF.sub(r"\1return \2", body)
-        given = "request: sipherd.Request" + ", reply: sipherd.Reply" * (
+        parameters = "request: sipherd.Request" + ", reply: sipherd.Reply" * (
             ROUTE_CONTEXTS[kind] == REPLY_CONTEXT
         )
-        head = f"{'async ' * (name in self.async_functions)}def {name}({given}) -> {gives}:"
+        head = (
+            f"{'async ' * (name in self.async_functions)}def {name}({parameters}) -> {return_type}:"
+        )
         if len(head) > MAX_LINE_LENGTH:
-            head = head.replace(given, f"\n    {given}\n")
+            head = head.replace(parameters, f"\n    {parameters}\n")
         names = _identifiers_in_code(body)
         initial = [
-            f"    {each} = {value}"
-            for each, value in summary.initial_values.items()
-            if each in names
+            f"    {item} = {value}"
+            for item, value in summary.initial_values.items()
+            if item in names
         ]
         decorator = ["@sipherd.on_every_request"] * (key == MAIN_ROUTE)
         lines = [

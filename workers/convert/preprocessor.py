@@ -94,7 +94,7 @@ class Preprocessor:
         self.root = script.parent
         self.defined = dict(defined)
         self.lines: list[SourceLine] = []
-        self.remarks: list[PreprocessorNote] = []
+        self.notes: list[PreprocessorNote] = []
         self.all_lines: list[SourceLine] = []
         self.ifdef_stack: list[tuple[str, bool]] = []
         self.substitutions: list[tuple[str, SubstdefRule]] = []  # with text that any match has
@@ -108,10 +108,10 @@ class Preprocessor:
         self._read_file(script, 0)
         self.is_kamailio = any(_KAMAILIO_SCRIPT_PATTERN.match(line.text) for line in self.all_lines)
         if self.ifdef_stack:
-            why = (
+            reason = (
                 f"an #!endif is missing: the lines after `{self.ifdef_stack[-1][0]}` may be skipped"
             )
-            self.remarks.append(PreprocessorNote(self.all_lines[-1], True, why))
+            self.notes.append(PreprocessorNote(self.all_lines[-1], True, reason))
 
     def _read_file(self, path: Path, depth: int) -> None:
         lines = read_source_lines(path, self.root)
@@ -133,7 +133,7 @@ class Preprocessor:
             directive = None if self.is_opensips else _DIRECTIVE.match(text)
             if directive and text.endswith("\\"):
                 pending = text[:-1]
-                self.remarks.append(PreprocessorNote(line, False, "continues on the next line"))
+                self.notes.append(PreprocessorNote(line, False, "continues on the next line"))
                 continue
             pending = ""
             include = _INCLUDE.match(text)
@@ -147,9 +147,9 @@ class Preprocessor:
                 self._add_line(line)
 
     def _is_excluded_by_ifdef(self, line: SourceLine) -> bool:
-        for name, holds in self.ifdef_stack:
-            if not holds:
-                self.remarks.append(PreprocessorNote(line, False, f"skipped: {name}"))
+        for name, is_active in self.ifdef_stack:
+            if not is_active:
+                self.notes.append(PreprocessorNote(line, False, f"skipped: {name}"))
                 return True
         return False
 
@@ -162,9 +162,9 @@ class Preprocessor:
     def _add_line(self, line: SourceLine) -> None:
         text, was_in_comment = self._apply_substitutions(line.text), self._in_comment
         pieces = _STRING_OR_COMMENT_PATTERN.finditer(f"/* {text}" if self._in_comment else text)
-        self._in_comment = any(each["open"] for each in pieces)
+        self._in_comment = any(piece["open"] for piece in pieces)
         if _TEMPLATE_TAG_PATTERN.search(text):
-            self.remarks.append(
+            self.notes.append(
                 PreprocessorNote(
                     line, True, "template syntax: render it first; both branches were kept"
                 )
@@ -181,30 +181,32 @@ class Preprocessor:
             "_".join(_IDENTIFIER_PATTERN.findall(next(filter(None, match.groups()), ""))) or "PLACE"
         )
         if is_code and name not in self._command_line_defines:
-            self.remarks.append(PreprocessorNote(line, True, f"give the value with -A {name}=..."))
+            self.notes.append(PreprocessorNote(line, True, f"give the value with -A {name}=..."))
         return self.defined[name] if name in self._command_line_defines else name
 
-    def _include(self, line: SourceLine, include: re.Match[str], folder: Path, depth: int) -> None:
+    def _include(
+        self, line: SourceLine, include: re.Match[str], directory: Path, depth: int
+    ) -> None:
         kind, name = include[1], include[2]
-        places = folder / name, self.root / Path(name).name
-        sources = *places, *(each.parent / f"{each.name}.m4" for each in places)
-        found = [each for each in sources if each.is_file()]
-        if not found:
+        candidates = directory / name, self.root / Path(name).name
+        sources = *candidates, *(item.parent / f"{item.name}.m4" for item in candidates)
+        paths = [item for item in sources if item.is_file()]
+        if not paths:
             is_needed = kind == "include_file"
-            why = (
+            reason = (
                 "was not found: add it and convert again"
                 if is_needed
                 else "was not found (optional)"
             )
-            self.remarks.append(PreprocessorNote(line, is_needed, f"{name} {why}"))
+            self.notes.append(PreprocessorNote(line, is_needed, f"{name} {reason}"))
             return
         if depth == MAX_INCLUDE_DEPTH or len(self.all_lines) > MAX_LINES:
-            self.remarks.append(
+            self.notes.append(
                 PreprocessorNote(line, True, f"{name} includes itself, or too many files")
             )
             return
-        self.remarks.append(PreprocessorNote(line, False, f"included {name}"))
-        self._read_file(found[0], depth + 1)
+        self.notes.append(PreprocessorNote(line, False, f"included {name}"))
+        self._read_file(paths[0], depth + 1)
 
     # -- directives ---------------------------------------------------------------------------
 
@@ -212,8 +214,8 @@ class Preprocessor:
         if directive in ("ifdef", "ifndef", "ifexp"):
             self._begin_conditional(directive, arguments)
         elif directive == "else" and self.ifdef_stack:
-            name, holds = self.ifdef_stack[-1]
-            self.ifdef_stack[-1] = (_negate_condition_text(name), not holds)
+            name, is_active = self.ifdef_stack[-1]
+            self.ifdef_stack[-1] = (_negate_condition_text(name), not is_active)
         elif directive == "endif" and self.ifdef_stack:
             self.ifdef_stack.pop()
         elif self._is_excluded_by_ifdef(line):
@@ -223,9 +225,9 @@ class Preprocessor:
         elif directive in ("substdef", "substdefs", "subst"):
             self._on_subst_directive(directive, arguments)
         elif directive not in ("kamailio", "opensips", "ser", "all", "maxcompat"):
-            self.remarks.append(PreprocessorNote(line, True, f"unknown directive {directive}"))
+            self.notes.append(PreprocessorNote(line, True, f"unknown directive {directive}"))
             return
-        self.remarks.append(PreprocessorNote(line, False, "applied by the preprocessor"))
+        self.notes.append(PreprocessorNote(line, False, "applied by the preprocessor"))
 
     def _begin_conditional(self, directive: str, arguments: str) -> None:
         if directive == "ifexp":
@@ -233,48 +235,50 @@ class Preprocessor:
                 (f"#!ifexp {arguments}", self._evaluate_ifexp(_without_comments(arguments)))
             )
             return
-        found = _IDENTIFIER_PATTERN.search(arguments)
-        name = found[0] if found else ""
-        holds = (name in self.names) == (directive == "ifdef")
+        match = _IDENTIFIER_PATTERN.search(arguments)
+        name = match[0] if match else ""
+        is_active = (name in self.names) == (directive == "ifdef")
         self.ifdef_stack.append(
-            (f"{name} is {'not ' if directive == 'ifdef' else ''}defined", holds)
+            (f"{name} is {'not ' if directive == 'ifdef' else ''}defined", is_active)
         )
 
     def _evaluate_ifexp(self, text: str) -> bool:
         """Evaluate an `#!ifexp` expression: names, comparisons, `!`, `||`, `&&` and parentheses."""
         plain = text.strip()
         for sign, joined in (("||", any), ("&&", all)):
-            if len(ways := split_outside_brackets(plain, (sign,))) > 1:
-                return joined(self._evaluate_ifexp(way.removeprefix(sign)) for way in ways)
+            if len(operands := split_outside_brackets(plain, (sign,))) > 1:
+                return joined(
+                    self._evaluate_ifexp(operand.removeprefix(sign)) for operand in operands
+                )
         if plain.startswith("("):
             return self._evaluate_ifexp(plain[1:].removesuffix(")"))
         if plain.startswith("!"):
             return not self._evaluate_ifexp(plain[1:])
         if compared := _COMPARISON_PATTERN.fullmatch(plain):
-            one, other = (self._defined_value(each) for each in compared.group(1, 3))
-            if one.isdigit() and other.isdigit():
-                return _OPERATORS[compared[2]](int(one), int(other))
-            return (one == other) == (compared[2] != "!=")
+            left, other = (self._defined_value(item) for item in compared.group(1, 3))
+            if left.isdigit() and other.isdigit():
+                return _OPERATORS[compared[2]](int(left), int(other))
+            return (left == other) == (compared[2] != "!=")
         return (plain in self.names or plain.isdigit()) and self._defined_value(plain) != "0"
 
     def _defined_value(self, name: str) -> str:
         return self.defined.get(name, _PREDEFINED_VERSIONS.get(name, name)).strip().strip("\"'")
 
     def _on_define(self, line: SourceLine, directive: str, arguments: str) -> None:
-        found = _DEFINE_PATTERN.match(arguments)
-        if not found:
+        match = _DEFINE_PATTERN.match(arguments)
+        if not match:
             return
-        name, value = found[1], found[2]
+        name, value = match[1], match[2]
         if name in self._command_line_defines or (
             name in self.names and directive.startswith("try")
         ):
             return
         if "env" in directive:
-            self.remarks.append(PreprocessorNote(line, True, f"give the value with -A {name}=..."))
+            self.notes.append(PreprocessorNote(line, True, f"give the value with -A {name}=..."))
             return
         if "exp" in directive and not re.fullmatch(r'\d+|"[^"]*"', _without_comments(value)):
-            why = f"the expression is not evaluated: give its result with -A {name}=..."
-            self.remarks.append(PreprocessorNote(line, True, why))
+            reason = f"the expression is not evaluated: give its result with -A {name}=..."
+            self.notes.append(PreprocessorNote(line, True, reason))
         self.names.add(name)
         self.defined[name] = self._apply_substitutions(_without_comments(value))
 
@@ -300,7 +304,7 @@ class Preprocessor:
 
 
 def _without_comments(text: str) -> str:
-    return _STRING_OR_COMMENT_PATTERN.sub(lambda found: found[1] or "", text).strip()
+    return _STRING_OR_COMMENT_PATTERN.sub(lambda match: match[1] or "", text).strip()
 
 
 def _negate_condition_text(name: str) -> str:
@@ -312,5 +316,7 @@ def unmet_ifdef_conditions(remarks: list[PreprocessorNote]) -> dict[str, None]:
 
     Only conditions that could be met by defining a name are included.
     """
-    texts = (each.text.removeprefix("skipped: ") for each in remarks if "skipped: " in each.text)
+    texts = (
+        remark.text.removeprefix("skipped: ") for remark in remarks if "skipped: " in remark.text
+    )
     return dict.fromkeys(text for text in texts if not text.endswith(" is defined"))

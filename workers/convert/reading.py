@@ -57,7 +57,7 @@ def read_source_lines(path: Path, root: Path) -> list[SourceLine]:
     text = read_script_text(path)
     if M4_MACRO_PATTERN.search(text):
         return _run_m4(path, name)
-    return [SourceLine(name, number, each) for number, each in enumerate(text.split("\n"), 1)]
+    return [SourceLine(name, number, item) for number, item in enumerate(text.split("\n"), 1)]
 
 
 def uses_m4(path: Path) -> bool:

@@ -150,7 +150,7 @@ def _build_repeated_relay_test(scope: TranslationScope) -> PythonExpression:
 
     Kamailio needs a new destination, and OpenSIPS must not have received a 6xx.
     """
-    path = scope.path
+    path = scope.flow_state
     if not scope.is_kamailio:
         is_blocked = (
             scope.context == FAILURE_CONTEXT and scope.modparam("tm.disable_6xx_block") != "1"
@@ -183,7 +183,7 @@ def _report_differences(scope: TranslationScope, has_failure_route: bool) -> Non
 
     The differences depend on what the script has done to the request before the relay.
     """
-    path = scope.path
+    path = scope.flow_state
     if path.kinds_with_fact(Fact.DYNAMIC_ROUTING) and path.kinds_with_fact(Fact.SEND_SOCKET_SET):
         scope.add_report_note("set the socket on the gateway, or dr_rules does not apply")
     if scope.context == REQUEST_CONTEXT and path.request_kinds_mask & ~(
@@ -223,26 +223,26 @@ def default_relay_options(scope: TranslationScope) -> dict[str, float]:
 
 def _emit_address_argument(scope: TranslationScope, call: Call) -> bool:
     """Set the next hop, as for `forward("10.0.0.1", 5060)`; False if the form is unknown."""
-    given = [argument_text(scope, call, at) for at in range(len(call.arguments))]
+    arguments = [argument_text(scope, call, at) for at in range(len(call.arguments))]
     if (
-        len(given) == 2
-        and re.fullmatch(r"[1-9]\d+|\$.+", given[1])
-        and not _RELAY_FLAGS.fullmatch(given[0])
+        len(arguments) == 2
+        and re.fullmatch(r"[1-9]\d+|\$.+", arguments[1])
+        and not _RELAY_FLAGS.fullmatch(arguments[0])
     ):
-        given = [":".join(given)]
-    for flags in filter(_RELAY_FLAGS.fullmatch, given):
+        arguments = [":".join(arguments)]
+    for flags in filter(_RELAY_FLAGS.fullmatch, arguments):
         if not _IMPLIED_FLAGS.fullmatch(flags):
             scope.add_report_note(f"the relay flags {flags} are not converted")
-    given = [each for each in given if not _RELAY_FLAGS.fullmatch(each)]
+    arguments = [item for item in arguments if not _RELAY_FLAGS.fullmatch(item)]
     transport = call.name.partition("t_relay_to_")[2]
-    if not given or given == ["uri:host", "uri:port"]:
+    if not arguments or arguments == ["uri:host", "uri:port"]:
         return not transport
-    found = _NEXT_HOP_ADDRESS_PATTERN.fullmatch(given[0])
-    if not found or len(given) > 1 or given[0].isdigit():
+    match = _NEXT_HOP_ADDRESS_PATTERN.fullmatch(arguments[0])
+    if not match or len(arguments) > 1 or arguments[0].isdigit():
         return False
-    port, transport = found[3] or "", found[1] or transport
-    hop = f"sip:{found[2]}{port and f':{port}'}{transport and f';transport={transport}'}"
-    has_more_targets = scope.may_hold(Fact.MULTIPLE_BRANCHES) or scope.path.facts_with_prefix(
+    port, transport = match[3] or "", match[1] or transport
+    hop = f"sip:{match[2]}{port and f':{port}'}{transport and f';transport={transport}'}"
+    has_more_targets = scope.may_hold(Fact.MULTIPLE_BRANCHES) or scope.flow_state.facts_with_prefix(
         "failure_route["
     )
     template = "set_outbound_proxy(request, {})" if has_more_targets else SET_DESTINATION
@@ -254,7 +254,7 @@ def _emit_timeout_avps(scope: TranslationScope) -> None:
     for parameter, option in TIMEOUT_PARAMETERS.items():
         avp = scope.modparam(parameter)
         avp = avp if avp.startswith("$") else avp and f"$avp({avp})"
-        if not avp or not (option or scope.path.has_initial_invite):
+        if not avp or not (option or scope.flow_state.has_initial_invite):
             continue
         if not scope.is_variable_assigned(resolved_variable_name(scope, parse_variable(avp))):
             continue
@@ -271,7 +271,7 @@ def _routes_disarmed_by_relay(scope: TranslationScope) -> list[str]:
     OpenSIPS keeps its branch route.
     """
     kinds = ["failure_route[", *["branch_route["] * (scope.is_kamailio)]
-    return [key for kind in kinds for key in scope.path.facts_with_prefix(kind)]
+    return [key for kind in kinds for key in scope.flow_state.facts_with_prefix(kind)]
 
 
 def _enter_armed_routes(scope: TranslationScope, kind: str) -> bool:
@@ -290,9 +290,9 @@ def _enter_armed_routes(scope: TranslationScope, kind: str) -> bool:
     if kind == "failure_route" and not scope.is_kamailio:
         removed += GATEWAY_FACTS[1:]
     has_effect = False
-    state = scope.path.with_facts([Fact.RELAYED] * (kind == "failure_route"), removed)
-    for key in scope.path.facts_with_prefix(f"{kind}["):
-        scope.record_route_entry(key, state.restricted_to(scope.path.kinds_with_fact(key)))
+    state = scope.flow_state.with_facts([Fact.RELAYED] * (kind == "failure_route"), removed)
+    for key in scope.flow_state.facts_with_prefix(f"{kind}["):
+        scope.record_route_entry(key, state.restricted_to(scope.flow_state.kinds_with_fact(key)))
         has_effect |= scope.route_has_effect(kind, key[len(kind) + 1 : -1])
     return has_effect
 
@@ -306,7 +306,7 @@ def _convert_t_on_route(scope: TranslationScope, call: Call) -> PythonExpression
         )
     is_defined = bool(name) and (kind, name) in scope.blocks
     scope.add_facts(
-        *[f"{kind}[{name}]"] * is_defined, removed=scope.path.facts_with_prefix(f"{kind}[")
+        *[f"{kind}[{name}]"] * is_defined, removed=scope.flow_state.facts_with_prefix(f"{kind}[")
     )
     if is_defined and scope.route_has_effect(kind, name):
         scope.get_variable_usage(_ARMED_ROUTE_KEYS[kind]).value_types.add(kind)
@@ -325,8 +325,12 @@ def _convert_t_is_set(scope: TranslationScope, call: Call) -> PythonExpression:
     name, statement = _ARMED_ROUTE_KEYS.get(argument_text(scope, call)), scope.statement
     if name is None:
         return reject_call(scope, call, "unknown type of route")
-    body = [*statement.then, *statement.else_body] if isinstance(statement, IfStatement) else [None]
-    if any(getattr(getattr(each, "value", None), "name", "") != f"t_{name}" for each in body):
+    body = (
+        [*statement.then_body, *statement.else_body]
+        if isinstance(statement, IfStatement)
+        else [None]
+    )
+    if any(getattr(getattr(item, "value", None), "name", "") != f"t_{name}" for item in body):
         scope.get_variable_usage(name).value_types.add(BOOL)  # even an empty route must be stored
     return PythonExpression(f'"{name}" in request.values', BOOL, COMPARISON_PRECEDENCE)
 

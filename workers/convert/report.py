@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from workers.convert.mappings import SEVERITIES, SEVERITY_MINOR, SEVERITY_ROUTING
 from workers.convert.reading import SourceLine
 
-VERDICT_CONVERTED, NOTHING_TO_DO, VERDICT_NEEDS_DECISION = (
+VERDICT_CONVERTED, VERDICT_NOTHING_TO_DO, VERDICT_NEEDS_DECISION = (
     "carried over",
     "nothing to do",
     "to decide",
@@ -45,19 +45,25 @@ class ReportCollector:
         self.overrides: list[tuple[int, int, ReportEntry]] = []
 
     def record_verdict(
-        self, first: int, last: int, verdict: str, text: str, cost: str = SEVERITY_ROUTING
+        self,
+        first_line: int,
+        last_line: int,
+        verdict: str,
+        text: str,
+        severity: str = SEVERITY_ROUTING,
     ) -> None:
-        """Record for the report how the script lines with indexes `first` to `last` were converted.
+        """Record for the report how the script lines with indexes `first_line` to `last_line` were
+        converted.
 
-        `text` explains the verdict, and `cost` is its severity.
+        `text` explains the verdict, and `severity` is its severity.
         """
-        self.verdict_ranges.append((first, last, ReportEntry(verdict, text, cost)))
+        self.verdict_ranges.append((first_line, last_line, ReportEntry(verdict, text, severity)))
 
     def override_verdict(
-        self, first: int, last: int, text: str, verdict: str = NOTHING_TO_DO
+        self, first_line: int, last_line: int, text: str, verdict: str = VERDICT_NOTHING_TO_DO
     ) -> None:
         """Record a verdict for a line range that overrides all other verdicts on it."""
-        self.overrides.append((first, last, ReportEntry(verdict, text)))
+        self.overrides.append((first_line, last_line, ReportEntry(verdict, text)))
 
     def verdicts_per_line(self) -> list[list[ReportEntry]]:
         """Return the conversion report entries that apply to each script line.
@@ -66,16 +72,18 @@ class ReportCollector:
         entry with the narrowest line range.
         """
         found: list[list[ReportEntry]] = [[] for _ in self.lines]
-        for first, last, entry in sorted(self.verdict_ranges, key=lambda mark: mark[0] - mark[1]):
-            for row in range(first, last + 1):
+        for first_line, last_line, entry in sorted(
+            self.verdict_ranges, key=lambda mark: mark[0] - mark[1]
+        ):
+            for row in range(first_line, last_line + 1):
                 has_decision = found[row] and found[row][0].verdict == VERDICT_NEEDS_DECISION
                 if entry.verdict == VERDICT_NEEDS_DECISION:
-                    if row == first:  # report a multi-line statement only once
+                    if row == first_line:  # report a multi-line statement only once
                         found[row] = [*(found[row] if has_decision else []), entry]
                 elif not has_decision:
                     found[row] = [entry]
-        for first, last, entry in self.overrides:
-            found[first : last + 1] = [[entry] for _ in range(first, last + 1)]
+        for first_line, last_line, entry in self.overrides:
+            found[first_line : last_line + 1] = [[entry] for _ in range(first_line, last_line + 1)]
         return found
 
 
@@ -100,10 +108,10 @@ def summarize_verdicts(line_reports: list[LineReport], has_gaps: bool) -> str:
     It is incomplete if important lines need a decision, or if `has_gaps` is True.
     """
     severities = [
-        each.entry.severity for each in line_reports if each.entry.verdict == VERDICT_NEEDS_DECISION
+        item.entry.severity for item in line_reports if item.entry.verdict == VERDICT_NEEDS_DECISION
     ]
     lines = f"{len(severities)} line{'s' * (len(severities) != 1)}"
-    if has_gaps or any(each != SEVERITY_MINOR for each in severities):
+    if has_gaps or any(item != SEVERITY_MINOR for item in severities):
         return "The conversion is NOT complete" + (f": {lines} to decide" if severities else "")
     if severities:
         return f"The conversion is complete, except for minor differences on {lines}"
@@ -125,23 +133,23 @@ def format_report(line_reports: list[LineReport], summary: str, remarks: list[st
     out = [f"{summary}.", *remarks, GENERAL_DIFFERENCES]
     for severity in SEVERITIES:
         found = [
-            each for each in line_reports if each.entry[::2] == (VERDICT_NEEDS_DECISION, severity)
+            item for item in line_reports if item.entry[::2] == (VERDICT_NEEDS_DECISION, severity)
         ]
         out += ["", f"For you to decide: {SEVERITY_HEADINGS[severity]}", ""] if found else []
         for line, entry in found:
             out += [f"  {line.location}  {entry.explanation}", f"      {line.text.strip()}"]
     by_reason: dict[str, list[str]] = {}
     for line, entry in line_reports:
-        if entry.verdict == NOTHING_TO_DO and line.text.strip():
+        if entry.verdict == VERDICT_NOTHING_TO_DO and line.text.strip():
             quoted = f"      {line.location}  {line.text.strip()}"
             by_reason.setdefault(entry.explanation, []).append(quoted)
     out += ["", "Nothing to do:", ""] if by_reason else []
     for reason, quotes in by_reason.items():
         out += [f"  {reason}", *quotes]
     out += ["", "Carried over:", ""]
-    for (entry, _), rows in groupby(line_reports, key=lambda each: (each.entry, each.line.file)):
-        first, *others = (each.line for each in rows)
+    for (entry, _), rows in groupby(line_reports, key=lambda item: (item.entry, item.line.file)):
+        first_line, *source_lines = (item.line for item in rows)
         if entry.verdict == VERDICT_CONVERTED:
-            upto = f"-{others[-1].number}" if others else ""
-            out.append(f"  {first.location}{upto}  {entry.explanation}")
+            upto = f"-{source_lines[-1].number}" if source_lines else ""
+            out.append(f"  {first_line.location}{upto}  {entry.explanation}")
     return _PASSWORD_PATTERN.sub(r"\1\2***", "\n".join([*out, ""]))

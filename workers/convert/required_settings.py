@@ -78,25 +78,30 @@ def add_required_settings(
     return _avoid_kamailio_tables(builder) if builder.is_kamailio else []
 
 
-def _track_only_created_dialogs(made: SettingsBuilder, policy: str) -> None:
+def _track_only_created_dialogs(builder: SettingsBuilder, policy: str) -> None:
     """Turn off automatic tracking if the script tests for a dialog, and no feature needs one."""
     needs_dialog = r'anchor_media|b2bua\(|hide_topology|_profile\(|"load_balancer|"route_params"'
-    is_needed = made.get_setting("dialog", "cdr_file") or re.search(needs_dialog, policy)
-    if re.search("is_known_dlg|match_dialog|validate_dialog", made.routes_text) and not is_needed:
-        made.set_setting("[dialog] automatic", False, "the script decides which calls are tracked")
+    is_needed = builder.get_setting("dialog", "cdr_file") or re.search(needs_dialog, policy)
+    if (
+        re.search("is_known_dlg|match_dialog|validate_dialog", builder.route_blocks_source)
+        and not is_needed
+    ):
+        builder.set_setting(
+            "[dialog] automatic", False, "the script decides which calls are tracked"
+        )
 
 
 def _make_expires_consistent(builder: SettingsBuilder) -> None:
     """Adjust the registrar's expiry settings so that min <= default <= max."""
-    given = {
+    expiries = {
         name: builder.get_setting("registrar", f"{name}_expires")
         for name in ("min", "default", "max")
     }
-    least = 60 if given["min"] is None else int(str(given["min"]))
-    most = max(int(str(given["max"] or 7200)), least)
-    usual = min(max(int(str(given["default"] or 3600)), least), most)
-    for name, value, default in (("default", usual, 3600), ("max", most, 7200)):
-        if value != (given[name] or default):
+    least = 60 if expiries["min"] is None else int(str(expiries["min"]))
+    max_expires = max(int(str(expiries["max"] or 7200)), least)
+    default_expires = min(max(int(str(expiries["default"] or 3600)), least), max_expires)
+    for name, value, default in (("default", default_expires, 3600), ("max", max_expires, 7200)):
+        if value != (expiries[name] or default):
             builder.set_setting(f"[registrar] {name}_expires", value)
 
 
@@ -109,11 +114,11 @@ def _apply_advertised_address(builder: SettingsBuilder) -> None:
     for host in builder.advertised_hosts:
         for kind in TRANSPORTS:
             listed = builder.get_list_setting("listen", kind)
-            for at, each in enumerate(listed):
-                port = builder.values.get("advertised_port", each.rpartition(":")[2])
+            for at, item in enumerate(listed):
+                port = builder.values.get("advertised_port", item.rpartition(":")[2])
                 is_taken = any(other.endswith(f"={host}:{port}") for other in listed)
-                if "=" not in each and ("[" in each) == ("[" in host) and not is_taken:
-                    listed[at] = f"{each}={host}:{port}"
+                if "=" not in item and ("[" in item) == ("[" in host) and not is_taken:
+                    listed[at] = f"{item}={host}:{port}"
 
 
 def _defer_tls_listeners(builder: SettingsBuilder) -> None:
@@ -122,8 +127,10 @@ def _defer_tls_listeners(builder: SettingsBuilder) -> None:
         return
     builder.sections.pop("tls", None)
     for kind in ("tls", "wss"):
-        if (kept := builder.sections.get("listen", {}).pop(kind, None)) and kept.value:
-            builder.pending_tls_listeners[kind] = kept.value
+        if (
+            setting_value := builder.sections.get("listen", {}).pop(kind, None)
+        ) and setting_value.value:
+            builder.pending_tls_listeners[kind] = setting_value.value
 
 
 def _gateway_set_options(builder: SettingsBuilder, probe_parameter: str) -> dict[str, Value]:
@@ -217,5 +224,5 @@ def _add_sql_beside_redis(builder: SettingsBuilder) -> None:
     Redis only stores registrations, so everything else needs an SQL database.
     """
     urls = builder.get_list_setting("storage", "urls")
-    if urls and all(each.startswith("redis") for each in urls):
+    if urls and all(url.startswith("redis") for url in urls):
         builder.append_to_list_setting("storage", "urls", "sqlite:///sipherd.db")

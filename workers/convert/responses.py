@@ -62,19 +62,21 @@ def _convert_reply(scope: TranslationScope, call: Call) -> PythonExpression:
     if scope.context == REQUEST_CONTEXT and scope.may_hold(Fact.RELAYED):
         text = "a response after the relay cancels it; the original let it continue"
         scope.add_report_note(text)
-    given = [status.text]
+    arguments = [status.text]
     text = argument_text(scope, call, 1)
     reason = as_str(translate_format_string(scope, text))
     if call.name == "t_reply" and scope.is_kamailio and not text.startswith("$"):
         reason = str_literal(text)  # it takes a variable or a constant, but no mixture
     if text and not (number and constant_value(reason) == reason_phrase(number).decode()):
-        given.append(reason.text)
+        arguments.append(reason.text)
     headers = [_REPLY_HEADERS_CODE] if scope.may_hold(Fact.REPLY_HEADERS_ADDED) else []
     if number is None or 300 <= number < 400:
         headers.append(f"redirect_contacts(request, {status.text})")
-    given += [f"headers={' + '.join(headers)}"] if headers else []
-    given += [f"body={text_argument(scope, call, 2).text}"] if call.name.endswith("body") else []
-    scope.emit_line(f"request.reply({', '.join(given)})")
+    arguments += [f"headers={' + '.join(headers)}"] if headers else []
+    arguments += (
+        [f"body={text_argument(scope, call, 2).text}"] if call.name.endswith("body") else []
+    )
+    scope.emit_line(f"request.reply({', '.join(arguments)})")
     if number and number >= 200:
         scope.add_facts(removed=[Fact.UNHANDLED])
     return TRUE
@@ -103,7 +105,7 @@ def _convert_append_to_reply(scope: TranslationScope, call: Call) -> PythonExpre
     lines = translate_header_lines(scope, call)
     if isinstance(lines, PythonExpression):
         return lines
-    pairs = lines if isinstance(lines, str) else f"[{', '.join(f'({each})' for each in lines)}]"
+    pairs = lines if isinstance(lines, str) else f"[{', '.join(f'({line})' for line in lines)}]"
     scope.emit_line(f'request.values.setdefault("reply_headers", []).extend({pairs})')
     scope.add_facts(Fact.REPLY_HEADERS_ADDED)
     return TRUE

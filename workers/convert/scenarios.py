@@ -83,9 +83,9 @@ Step = tuple[str, list[CapturedMessage]]  # what a peer sent, and what the serve
 def _build_message(lines: list[str], replacements: Sequence[str], body: str) -> bytes:
     """Join a start line, headers and a body. A replacement without a value removes the header."""
     lines += ["Content-Type: application/sdp"] if body.startswith("v=0") else []
-    names = {each.partition(":")[0] for each in replacements}
-    lines = [each for each in lines if each.partition(":")[0] not in names]
-    lines += [each for each in replacements if not each.endswith(":")]
+    names = {item.partition(":")[0] for item in replacements}
+    lines = [item for item in lines if item.partition(":")[0] not in names]
+    lines += [item for item in replacements if not item.endswith(":")]
     return "\r\n".join([*lines, f"Content-Length: {len(body.encode())}", "", body]).encode()
 
 
@@ -130,9 +130,9 @@ class ScenarioPlayer:
             else:
                 break
             steps.append((name, found))
-            for each in found:
-                message = parse(each.data)
-                (self._on_request if message.is_request else self._on_response)(each, message)
+            for item in found:
+                message = parse(item.data)
+                (self._on_request if message.is_request else self._on_response)(item, message)
         self.past_call_ids |= {parse(data).call_id for _, data in self.seen_messages}
         return steps
 
@@ -141,24 +141,24 @@ class ScenarioPlayer:
         found: list[CapturedMessage] = []
         waited_s = 0.0
         while not found and waited_s <= wait_s and (got := self.network.receive(wait_s - waited_s)):
-            for each in got:
+            for item in got:
                 is_old = (
-                    each[:2] in self.seen_messages or parse(each.data).call_id in self.past_call_ids
+                    item[:2] in self.seen_messages or parse(item.data).call_id in self.past_call_ids
                 )
-                self.seen_messages.add(each[:2])
-                if each.data.startswith(b"OPTIONS ") and self.label.encode() not in each.data:
-                    self.network.send(each.flow, self._build_response(each, 200))  # a ping
-                elif not is_old and not each.data.startswith(b"SIP/2.0 100 "):
-                    found.append(each._replace(delay_s=waited_s + each.delay_s))
+                self.seen_messages.add(item[:2])
+                if item.data.startswith(b"OPTIONS ") and self.label.encode() not in item.data:
+                    self.network.send(item.flow, self._build_response(item, 200))  # a ping
+                elif not is_old and not item.data.startswith(b"SIP/2.0 100 "):
+                    found.append(item._replace(delay_s=waited_s + item.delay_s))
             waited_s += got[-1].delay_s + 0.001
-        return sorted(found, key=lambda each: (each.flow.peer, each.data.partition(b"\r\n")[0]))
+        return sorted(found, key=lambda item: (item.flow.peer, item.data.partition(b"\r\n")[0]))
 
     def _build_via_header(self, flow: Flow) -> str:
         branch = f"z9hG4bK-{self.label}-{self.number}-{self.cseq}-{len(self.in_dialog)}"
         host, port = flow.peer
         return f"Via: SIP/2.0/{flow.transport.upper()} {host}:{port};branch={branch};rport"
 
-    def _send_initial_request(self, *more: str) -> None:
+    def _send_initial_request(self, *extra_headers: str) -> None:
         self.cseq += 1
         scenario, host = self.scenario, self.flow.peer[0]
         aor = f"sip:{scenario.caller}@{'example.net' if scenario.caller == 'eve' else self.domain}"
@@ -174,8 +174,8 @@ class ScenarioPlayer:
         ]
         offer = SDP.format(host) if scenario.method == "INVITE" else ""
         body = offer if scenario.body is None else scenario.body
-        self.request = parse(_build_message(lines, [*scenario.headers, *more], body))
-        name = scenario.method + (" with credentials" if more else "")
+        self.request = parse(_build_message(lines, [*scenario.headers, *extra_headers], body))
+        name = scenario.method + (" with credentials" if extra_headers else "")
         self.queue.append((name, self.flow, self.request.data))
 
     def _on_request(self, captured: CapturedMessage, request: Message) -> None:
@@ -206,7 +206,7 @@ class ScenarioPlayer:
         request, (host, port) = parse(captured.data), captured.flow.peer
         lines = [f"SIP/2.0 {status} Peer"]
         for name in ("Via", "Record-Route", "From", "Call-ID", "CSeq"):
-            lines += [f"{name}: {each.decode()}" for each in request.named(name.encode())]
+            lines += [f"{name}: {item.decode()}" for item in request.named(name.encode())]
         tag = "" if request.to_tag else f";tag=callee-{host}-{port}"
         lines.append(f"To: {_header_value(request, 'To')}{tag}")
         is_invite = request.method == "INVITE"
@@ -240,7 +240,7 @@ class ScenarioPlayer:
         assert self.answer is not None
         is_callee, _, method = name.rpartition(":")
         flow, learned = self.flow, parse(self.answer[0].data) if is_callee else self.dialog
-        routes = [each.decode() for each in learned.values(RECORD_ROUTE)]
+        routes = [item.decode() for item in learned.values(RECORD_ROUTE)]
         parties = [
             _header_value(self.answer[1] if is_callee else learned, n) for n in ("From", "To")
         ]
@@ -251,7 +251,7 @@ class ScenarioPlayer:
             return
         self.cseq += method != "ACK"
         lines = [f"{method} {target} SIP/2.0", self._build_via_header(flow), "Max-Forwards: 70"]
-        lines += [f"Route: {each}" for each in reversed(routes)]
+        lines += [f"Route: {item}" for item in reversed(routes)]
         lines += [f"From: {parties[0]}", f"To: {parties[1]}", f"CSeq: {self.cseq} {method}"]
         lines += [f"Call-ID: {learned.call_id.decode()}"]
         body = SDP.format(flow.peer[0]) if method == "INVITE" else ""
@@ -281,8 +281,8 @@ def standard_scenarios(
         Scenario("call from a foreign domain", "INVITE", bob, "eve"),
         Scenario("MESSAGE to a user", "MESSAGE", bob),
         Scenario("call with failover", "INVITE", number, responses=failures),
-        *(Scenario(f"call to {each}", "INVITE", f"sip:{each}@{domain}") for each in numbers),
-        *(Scenario(each, each, bob, "bob", ["Event: presence"]) for each in methods),
+        *(Scenario(f"call to {item}", "INVITE", f"sip:{item}@{domain}") for item in numbers),
+        *(Scenario(item, item, bob, "bob", ["Event: presence"]) for item in methods),
         Scenario("ring timeout", "INVITE", bob, responses=["180", "200"], wait_s=wait_s),
         Scenario("response timeout", "INVITE", bob, responses=["", "200"], wait_s=wait_s),
         Scenario("unregistration", "REGISTER", server, "bob", ["Expires: 0"]),

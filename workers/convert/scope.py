@@ -227,7 +227,7 @@ class TranslationScope:
         self.translations: dict[str, RouteTranslation] = {}
         # The present position in the script.
         self.function = RouteFunction("", REQUEST_CONTEXT)
-        self.path = INITIAL_STATE
+        self.flow_state = INITIAL_STATE
         self.state_at_returns = UNREACHABLE  # the facts at the current route's returns so far
         self.nodes: Nodes = []
         self.statement: Statement | None = None
@@ -261,7 +261,7 @@ class TranslationScope:
 
     def may_hold(self, *facts: str) -> bool:
         """Return True if any of the facts may hold for a request that gets here."""
-        return any(map(self.path.kinds_with_fact, facts))
+        return any(map(self.flow_state.kinds_with_fact, facts))
 
     @property
     def is_kamailio(self) -> bool:
@@ -304,7 +304,7 @@ class TranslationScope:
         `removed`.
         """
         self.function.added_facts.update(added)
-        self.path = self.path.with_facts(added, removed)
+        self.flow_state = self.flow_state.with_facts(added, removed)
 
     def skip(self, reason: str) -> PythonExpression:
         """Note in the conversion report why a statement needs no code; return the expression
@@ -344,8 +344,8 @@ class TranslationScope:
 
     def is_variable_assigned(self, name: str) -> bool:
         """Return True if any statement assigns the variable."""
-        kept = self.previous_variables.get(name) or self.function.variable_usage.get(name)
-        return kept is not None and bool(kept.value_types)
+        usage = self.previous_variables.get(name) or self.function.variable_usage.get(name)
+        return usage is not None and bool(usage.value_types)
 
     def mark_route_reachable(self, kind: str, name: str) -> str:
         """Record that the script uses a route, so that the route will be translated too.
@@ -381,9 +381,9 @@ class TranslationScope:
                 self.emit_line(line.text)
                 return
             test = TRUE
-            for each in before:
+            for item in before:
                 test = logical_and(
-                    test, negate_expression(_parse_or_operand(each.removeprefix(" or ")))
+                    test, negate_expression(_parse_or_operand(item.removeprefix(" or ")))
                 )
             self.nodes.append(IfNode(test, [line], []))
 
@@ -412,25 +412,25 @@ class TranslationScope:
         the condition `test` can have the truth value `test_result`.
         """
         if self.function.context == REPLY_CONTEXT and any(
-            isinstance(each, Call) and each.name == "has_totag" for each in walk_expression(test)
+            isinstance(item, Call) and item.name == "has_totag" for item in walk_expression(test)
         ):
             return path  # here it tests the response's To tag
         return narrow_state_by_condition(path, test, test_result, self.defined)
 
     # -- unsupported constructs -------------------------------------------------------------------
 
-    def build_not_implemented_raise(self, what: str) -> str:
+    def build_not_implemented_raise(self, construct: str) -> str:
         """Return a `raise NotImplementedError` statement, which results in a 500 response."""
         return (
             "raise "
-            f"NotImplementedError({quote_python_string(f'{self.locations[self.row]} {what}')})"
+            f"NotImplementedError({quote_python_string(f'{self.locations[self.row]} {construct}')})"
         )
 
     def report_unsupported(
-        self, what: str, reason: str, severity: str = SEVERITY_ROUTING
+        self, construct: str, reason: str, severity: str = SEVERITY_ROUTING
     ) -> PythonExpression:
         """Report an unsupported construct and return code that fails the request with 500."""
-        short = what if len(what) < 58 else what[:54] + "..."
+        short = construct if len(construct) < 58 else construct[:54] + "..."
         self.report.record_verdict(
             self.row, self.last_row, VERDICT_NEEDS_DECISION, f"{short}: {reason}", severity
         )
@@ -450,13 +450,13 @@ class TranslationScope:
 
         Only the assignments directly before the current statement are searched.
         """
-        for each in reversed(self.preceding_statements):
-            if not isinstance(each, AssignStatement):
+        for statement in reversed(self.preceding_statements):
+            if not isinstance(statement, AssignStatement):
                 return None
-            said = each.value
-            if format_expression(each.target) == variable:
-                is_text = isinstance(said, Literal) and said.kind == QUOTED
-                return unquote_string_literal(format_expression(said)) if is_text else None
+            value = statement.value
+            if format_expression(statement.target) == variable:
+                is_text = isinstance(value, Literal) and value.kind == QUOTED
+                return unquote_string_literal(format_expression(value)) if is_text else None
         return None
 
     # -- variables --------------------------------------------------------------------------------
@@ -470,8 +470,8 @@ class TranslationScope:
 
         Also return True if that is not known yet.
         """
-        kept = self.previous_variables.get(name)
-        return not self.previous_variables or (kept is not None and bool(kept.reading_routes))
+        usage = self.previous_variables.get(name)
+        return not self.previous_variables or (usage is not None and bool(usage.reading_routes))
 
     def kinds_that_read(self, flag: str) -> int:
         """Return the mask of the request kinds for which a flag is read; -1 if not known yet."""
@@ -483,17 +483,17 @@ class TranslationScope:
 
         That is needed when its value must outlive one call of the generated function.
         """
-        kept = self.previous_variables.get(name)
-        if kept is None:
+        usage = self.previous_variables.get(name)
+        if usage is None:
             return False
-        return len(kept.reading_routes | kept.writing_routes) > 1 or (
-            kept.persists_across_runs and bool(kept.writing_routes)
+        return len(usage.reading_routes | usage.writing_routes) > 1 or (
+            usage.persists_across_runs and bool(usage.writing_routes)
         )
 
     def read_variable(self, name: str, kind: str = BOOL) -> PythonExpression:
         """Return the code that reads a flag, or a route's argument if `kind` is `ANY`."""
         self.get_variable_usage(name).reading_routes.add(self.function.name)
-        self.get_variable_usage(name).reading_kinds |= self.path.request_kinds_mask
+        self.get_variable_usage(name).reading_kinds |= self.flow_state.request_kinds_mask
         is_assigned = name in self.function.assigned_variables
         if not is_assigned and self.function.name in self.repeatable_routes:
             self.get_variable_usage(name).persists_across_runs = True
@@ -507,12 +507,12 @@ class TranslationScope:
         """Emit an assignment to a variable, or only its side effects if it is never read."""
         usage = self.get_variable_usage(name)
         usage.value_types.add(value.kind)
-        if not self.kinds_that_read(name) & self.path.request_kinds_mask:
+        if not self.kinds_that_read(name) & self.flow_state.request_kinds_mask:
             self.emit_side_effects(value)
             return
         usage.writing_routes.add(self.function.name)
-        place = f'request.values["{name}"]' if self.is_variable_shared(name) else name
-        self.emit_line(f"{place} = {value.text}")
+        target = f'request.values["{name}"]' if self.is_variable_shared(name) else name
+        self.emit_line(f"{target} = {value.text}")
         self.function.assigned_variables.add(name)
 
 

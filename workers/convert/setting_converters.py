@@ -18,7 +18,7 @@ from workers.convert.mappings import (
     split_words,
 )
 from workers.convert.reading import read_script_text
-from workers.convert.report import NOTHING_TO_DO, VERDICT_NEEDS_DECISION
+from workers.convert.report import VERDICT_NEEDS_DECISION, VERDICT_NOTHING_TO_DO
 from workers.convert.scope import CDR_FIELDS
 from workers.convert.setting_map import find_setting
 from workers.settings.database_url import USERINFO_PATTERN
@@ -79,11 +79,11 @@ def _set_number(builder: SettingsBuilder, mapping: NameMapping, name: str, numbe
 
 def _convert_number(builder: SettingsBuilder, mapping: NameMapping, name: str, value: str) -> None:
     """Convert a number. For the mode `limit`, 0 means unlimited; a `timeout` becomes seconds."""
-    found = re.fullmatch(r"(\d+)(?:\s+use_auto_scaling_profile.*)?", value)
-    if not found:
+    match = re.fullmatch(r"(\d+)(?:\s+use_auto_scaling_profile.*)?", value)
+    if not match:
         builder.record_verdict(VERDICT_NEEDS_DECISION, f"{name}: {value} is not a number")
         return
-    number: float = int(found[1]) or (math.inf if mapping.conversion_mode == "limit" else 0)
+    number: float = int(match[1]) or (math.inf if mapping.conversion_mode == "limit" else 0)
     if mapping.conversion_mode == "timeout" and builder.is_kamailio and number > MAX_LEGACY_TIMER:
         number = (
             number / 1000 if "failover" in mapping.sipherd_equivalent else math.ceil(number / 1000)
@@ -98,24 +98,24 @@ def _convert_number(builder: SettingsBuilder, mapping: NameMapping, name: str, v
 def _convert_listeners(
     builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
 ) -> None:
-    for each in _LISTENER_SEPARATOR.split(value):
-        found = _LISTENER_PATTERN.match(each)
-        assert found is not None
-        if rest := _LISTENER_OPTION_PATTERN.sub("", each[found.end() :]).strip(" \t\"';"):
+    for part in _LISTENER_SEPARATOR.split(value):
+        match = _LISTENER_PATTERN.match(part)
+        assert match is not None
+        if rest := _LISTENER_OPTION_PATTERN.sub("", part[match.end() :]).strip(" \t\"';"):
             builder.record_verdict(VERDICT_NEEDS_DECISION, f"{rest} is not converted")
         # Since OpenSIPS 2.1, each transport is a module, and a listener has only one.
         has_both = builder.is_kamailio or (
             name == "listen" and "proto_udp.so" not in builder.values
         )
-        kinds = [found[1].lower()] if found[1] else ["udp", "tcp"][: 1 + has_both]
+        kinds = [match[1].lower()] if match[1] else ["udp", "tcp"][: 1 + has_both]
         for kind in kinds:
             if kind not in TRANSPORTS:
                 builder.record_verdict(
                     VERDICT_NEEDS_DECISION, f"{kind} is not a supported transport"
                 )
             elif builder.values.get(f"disable_{kind}") != "1":
-                for at, host in enumerate(_listener_hosts(builder, found[2])):
-                    _convert_listener(builder, kind, host, found[3] or "", "" if at else each)
+                for at, host in enumerate(_listener_hosts(builder, match[2])):
+                    _convert_listener(builder, kind, host, match[3] or "", "" if at else part)
 
 
 def _listener_hosts(builder: SettingsBuilder, host: str) -> list[str]:
@@ -156,10 +156,10 @@ def _convert_listener(
         host = LOOPBACK_ADDRESS
     port = _checked_port(builder, port, builder.default_port(kind))
     address = f"{host}:{port}"
-    if any(each.partition("=")[0] == address for each in builder.get_list_setting("listen", kind)):
+    if any(item.partition("=")[0] == address for item in builder.get_list_setting("listen", kind)):
         return
-    if named := re.search(r"\s(?:name|tag)\s+[\"']?([\w.-]+)", value):
-        builder.constants[f"listener {named[1]}"] = f"{kind}:{address}"
+    if match := re.search(r"\s(?:name|tag)\s+[\"']?([\w.-]+)", value):
+        builder.constants[f"listener {match[1]}"] = f"{kind}:{address}"
     outside = _ADVERTISED_ADDRESS_PATTERN.search(value)
     if outside and _is_unicast_ip(outside[1]) and (":" in host) == (":" in outside[1]):
         address += f"={outside[1]}:{_checked_port(builder, outside[2] or '', port)}"
@@ -179,7 +179,7 @@ def _convert_websocket_listeners(
 
     They are those that the HTTP route requires by `$Rp != PORT`, or else the only one.
     """
-    route = re.search(r"(?s)xhttp:request.*?ws_handle_handshake", builder.routes_text)
+    route = re.search(r"(?s)xhttp:request.*?ws_handle_handshake", builder.route_blocks_source)
     tests = re.findall(r"\$Rp\s*!=\s*(\S+?)(?=[\s)&])", route[0] if route else "")
     ports = {builder.resolve_defines(each) for each in tests}
     streams = [
@@ -209,8 +209,8 @@ def _is_unicast_ip(host: str) -> bool:
 
 
 def _convert_domain(builder: SettingsBuilder, mapping: NameMapping, name: str, value: str) -> None:
-    for each in re.split(r"[\s,]+", value.replace('"', " ")):
-        host = re.sub(r"^(?:udp|tcp|tls|ws|wss|sctp):", "", each.strip("\"'"))
+    for part in re.split(r"[\s,]+", value.replace('"', " ")):
+        host = re.sub(r"^(?:udp|tcp|tls|ws|wss|sctp):", "", part.strip("\"'"))
         host = re.sub(r":\w+$", "", host).lower()
         if re.fullmatch(r"[a-z0-9]([a-z0-9.-]*[a-z0-9])?", host):
             builder.append_to_list_setting("node", "domains", host)
@@ -241,8 +241,8 @@ def _convert_database_url(
         )
         return
     url = f"sqlite:///{path}" if scheme == "sqlite" else url
-    place = _database_location(url) if path else ""
-    if not place:
+    location = _database_location(url) if path else ""
+    if not location:
         builder.record_verdict(
             VERDICT_NEEDS_DECISION, f"{name}: invalid host: set the database in [storage] urls"
         )
@@ -250,13 +250,13 @@ def _convert_database_url(
     # Redis stores registrations in addition to an SQL database
     is_redis = scheme.startswith("redis")
     listed = [
-        each
-        for each in builder.get_list_setting("storage", "urls")
-        if each.startswith("redis") == is_redis
+        item
+        for item in builder.get_list_setting("storage", "urls")
+        if item.startswith("redis") == is_redis
     ]
     if not listed:
         builder.append_to_list_setting("storage", "urls", url)
-    elif _database_location(listed[0]) != place:
+    elif _database_location(listed[0]) != location:
         text = (
             f"{name}: differs from {_database_location(listed[0])}, but sipherd reads only one "
             "database"
@@ -345,17 +345,17 @@ def _convert_dialog_profiles(
     others = builder.get_list_setting(
         "dialog", "profiles_no_value" if key == "profiles" else "profiles"
     )
-    names = [re.sub(r"/\w+$", "", each.strip()) for each in re.split("[;,]", value)]
+    names = [re.sub(r"/\w+$", "", item.strip()) for item in re.split("[;,]", value)]
     if re.search(r"/\w", value):
         builder.record_verdict(
             VERDICT_NEEDS_DECISION, f"{name}: configure [cluster] to share profiles"
         )
-    others[:] = [each for each in others if each not in names]
-    for each in filter(None, names):
-        if re.fullmatch(r"[\w.-]{1,31}", each, re.ASCII):
-            builder.append_to_list_setting("dialog", key, each, name)
+    others[:] = [item for item in others if item not in names]
+    for item in filter(None, names):
+        if re.fullmatch(r"[\w.-]{1,31}", item, re.ASCII):
+            builder.append_to_list_setting("dialog", key, item, name)
         else:
-            builder.record_verdict(VERDICT_NEEDS_DECISION, f"{each} is not a valid profile name")
+            builder.record_verdict(VERDICT_NEEDS_DECISION, f"{item} is not a valid profile name")
 
 
 def _convert_media_relays(
@@ -364,13 +364,13 @@ def _convert_media_relays(
     """Convert a list such as `1 == udp:10.0.0.1:2223=2 udp:10.0.0.2:2223`."""
     number, _, sockets = value.rpartition("==")
     prefix = f"{number.strip()} == " if number.strip() not in ("", "0") else ""
-    for each in sockets.replace("localhost:", f"{LOOPBACK_ADDRESS}:").split():
-        found = re.fullmatch(r"(?:udp6?:)?((\[[^\]]+\]|[\w.-]+):\d+(?:=\d+)?)", each)
-        if found and _is_unicast_ip(found[2]):
-            builder.append_to_list_setting("media", "rtpengine", prefix + found[1])
+    for part in sockets.replace("localhost:", f"{LOOPBACK_ADDRESS}:").split():
+        match = re.fullmatch(r"(?:udp6?:)?((\[[^\]]+\]|[\w.-]+):\d+(?:=\d+)?)", part)
+        if match and _is_unicast_ip(match[2]):
+            builder.append_to_list_setting("media", "rtpengine", prefix + match[1])
         else:
             builder.record_verdict(
-                VERDICT_NEEDS_DECISION, f"replace {each} with an IP address and a UDP port"
+                VERDICT_NEEDS_DECISION, f"replace {part} with an IP address and a UDP port"
             )
 
 
@@ -379,7 +379,7 @@ def _convert_dispatcher_list(
 ) -> None:
     """Read the gateways from dispatcher.list: `1 sip:10.0.0.1:5060 flags priority attrs`."""
     if builder.values.get("dispatcher.db_url"):
-        builder.record_verdict(NOTHING_TO_DO, "the dispatcher reads its database instead")
+        builder.record_verdict(VERDICT_NOTHING_TO_DO, "the dispatcher reads its database instead")
         return
     path, file = builder.find_file(value), Path(value).name
     for number, row in enumerate(read_script_text(path).split("\n") if path else [], 1):
@@ -396,18 +396,18 @@ def _convert_dispatcher_list(
                 found[2], int(found[3] or 0), int(found[4] or 0), found[5] or ""
             )
             builder.dispatcher_list_gateways.setdefault(str(int(found[1])), []).append(entry)
-            for each in re.findall(r"\b(socket|sockname|obproxy|maxload)=", entry.attributes):
+            for item in re.findall(r"\b(socket|sockname|obproxy|maxload)=", entry.attributes):
                 builder.record_verdict(
-                    VERDICT_NEEDS_DECISION, f"{file}:{number}: {each} is not converted"
+                    VERDICT_NEEDS_DECISION, f"{file}:{number}: {item} is not converted"
                 )
         elif row.strip():
             builder.record_verdict(
                 VERDICT_NEEDS_DECISION, f"{file}:{number}: not a valid gateway: {row.strip()}"
             )
     if not builder.dispatcher_list_gateways:
-        why = "has no gateways" if path else "was not found: put it next to the script"
+        reason = "has no gateways" if path else "was not found: put it next to the script"
         builder.record_verdict(
-            VERDICT_NEEDS_DECISION, f"{file} {why}, so the gateway sets are empty"
+            VERDICT_NEEDS_DECISION, f"{file} {reason}, so the gateway sets are empty"
         )
 
 
@@ -427,7 +427,7 @@ def _report_custom_table_name(
     if mapping.conversion_mode == "column_name":
         standard = [re.sub(r".*\.|_col(?:umn)?$", "", name).replace("user", "username")]
     if value in standard:
-        builder.record_verdict(NOTHING_TO_DO, "sipherd uses the same name")
+        builder.record_verdict(VERDICT_NOTHING_TO_DO, "sipherd uses the same name")
     else:
         builder.record_verdict(
             VERDICT_NEEDS_DECISION, f"{name}: sipherd cannot use {value}: create a view"
@@ -439,36 +439,42 @@ def _report_module_variable(
 ) -> None:
     """Report a variable that a module sets or reads, if the script uses it too."""
     own = re.escape(re.sub(r"^\$\(?\w+\((?:[si]:)?|\)+$", "", value))
-    if re.search(rf"(?:avp|var)\((?:[si]:)?{own}\b", builder.routes_text):
+    if re.search(rf"(?:avp|var)\((?:[si]:)?{own}\b", builder.route_blocks_source):
         builder.record_verdict(
             VERDICT_NEEDS_DECISION, f"{name}: the policy does not connect {value} to the module"
         )
     else:
-        builder.record_verdict(NOTHING_TO_DO, "no route uses this variable")
+        builder.record_verdict(VERDICT_NOTHING_TO_DO, "no route uses this variable")
 
 
 def _report_if_function_called(
     builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
 ) -> None:
     """Report a parameter only if a route calls the function that it affects."""
-    if mapping.sipherd_equivalent in builder.routes_text.replace('""', ""):
+    if mapping.sipherd_equivalent in builder.route_blocks_source.replace('""', ""):
         builder.record_verdict(
             VERDICT_NEEDS_DECISION, f"{name} is not applied to {mapping.sipherd_equivalent}"
         )
     else:
-        builder.record_verdict(NOTHING_TO_DO, f"no route calls {mapping.sipherd_equivalent}")
+        builder.record_verdict(
+            VERDICT_NOTHING_TO_DO, f"no route calls {mapping.sipherd_equivalent}"
+        )
 
 
-def _address_family(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
+def _convert_address_family(
+    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
+) -> None:
     """Report `dns_try_ipv6=no` only if the script has an IPv6 listener."""
-    if any("[" in each for each in made.listeners):
-        made.record_verdict(
+    if any("[" in listener for listener in builder.listeners):
+        builder.record_verdict(
             VERDICT_NEEDS_DECISION,
             f"{name}: with an IPv6 listener, sipherd uses AAAA",
             SEVERITY_MINOR,
         )
     else:
-        made.record_verdict(NOTHING_TO_DO, "without an IPv6 listener, sipherd uses no AAAA records")
+        builder.record_verdict(
+            VERDICT_NOTHING_TO_DO, "without an IPv6 listener, sipherd uses no AAAA records"
+        )
 
 
 def _convert_cdr_fields(
@@ -498,10 +504,10 @@ def _convert_cdr_fields(
 def _convert_hep_collector(
     builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
 ) -> None:
-    found = re.search(r"([\w.-]+):(\d+)", value.replace("sip:", ""))
-    if found and _is_unicast_ip(found[1]):
+    match = re.search(r"([\w.-]+):(\d+)", value.replace("sip:", ""))
+    if match and _is_unicast_ip(match[1]):
         builder.set_setting(
-            mapping, f"{'tcp' if 'tcp' in value else 'udp'}:{found[1]}:{found[2]}", name
+            mapping, f"{'tcp' if 'tcp' in value else 'udp'}:{match[1]}:{match[2]}", name
         )
     else:
         builder.record_verdict(
@@ -532,11 +538,13 @@ def _convert_tls_cfg(builder: SettingsBuilder, mapping: NameMapping, name: str, 
         )
         return
     sections = re.findall(r"(?ms)^\s*\[(.*?)\](.*?)(?=^\s*\[|\Z)", read_script_text(path))
-    for title, text in sorted(sections, key=lambda each: not each[0].endswith("default")):
+    for title, text in sorted(sections, key=lambda item: not item[0].endswith("default")):
         side = "server" if title.startswith("s") else "client"
-        for key, given in re.findall(r"(?m)^\s*(\w+)\s*=\s*[\"']?([^\"'\s]+)", text):
+        for key, option_value in re.findall(r"(?m)^\s*(\w+)\s*=\s*[\"']?([^\"'\s]+)", text):
             is_general = title.endswith("default") or key in ("certificate", "private_key")
-            builder.convert_setting(f"tls.{side if is_general else title}_{key}", as_flag(given))
+            builder.convert_setting(
+                f"tls.{side if is_general else title}_{key}", as_flag(option_value)
+            )
 
 
 def as_flag(value: str) -> str:
@@ -568,7 +576,7 @@ def _convert_connection_lifetime(
 ) -> None:
     """Report the fixed idle timeout. It is minor for a registrar, whose phones are exempt."""
     is_short = value.isdecimal() and int(value) <= 120
-    is_minor = is_short or re.search(r"save\s*\(", builder.routes_text)
+    is_minor = is_short or re.search(r"save\s*\(", builder.route_blocks_source)
     builder.record_verdict(
         VERDICT_NEEDS_DECISION,
         f"{name}: {mapping.sipherd_equivalent}",
@@ -599,7 +607,7 @@ CONVERTERS: Final[dict[str, Callable[[SettingsBuilder, NameMapping, str, str], N
     "registrant": _convert_registrant,
     "variable": _report_module_variable,
     "only_affects": _report_if_function_called,
-    "address_family": _address_family,
+    "address_family": _convert_address_family,
     "record_fields": _convert_cdr_fields,
     "tracing": _convert_hep_collector,
     "certificate": _convert_certificate,

@@ -14,9 +14,9 @@ from workers.convert.code import quote_python_string
 from workers.convert.grammar import GlobalSetting
 from workers.convert.mappings import SEVERITY_ROUTING, NameMapping
 from workers.convert.report import (
-    NOTHING_TO_DO,
     VERDICT_CONVERTED,
     VERDICT_NEEDS_DECISION,
+    VERDICT_NOTHING_TO_DO,
     ReportCollector,
 )
 from workers.convert.setting_converters import CONVERTERS, DispatcherEntry, as_flag
@@ -41,16 +41,16 @@ class SettingsBuilder:
         self,
         report: ReportCollector,
         defined: dict[str, str],
-        folder: Path,
+        directory: Path,
         is_kamailio: bool,
         interfaces: Mapping[str, list[str]],
     ) -> None:
         self.interfaces = interfaces  # the IP addresses of this machine, by interface
         self.report = report
         self.defined = defined
-        self.folder = folder
+        self.directory = directory
         self.is_kamailio = is_kamailio
-        self.routes_text = ""
+        self.route_blocks_source = ""
         self.values: dict[str, str] = {}  # the last value of each of the script's settings
         self.sections: dict[str, dict[str, SettingValue]] = {}
         self.gateways: dict[str, dict[str, Value]] = {}
@@ -68,16 +68,16 @@ class SettingsBuilder:
 
     def convert_global_settings(self, settings: list[GlobalSetting], routes_text: str) -> None:
         """Convert core settings, modules and their parameters, and report each line's result."""
-        self.routes_text = re.sub(
+        self.route_blocks_source = re.sub(
             r"(?<=avp\()\w+|(?<=flag\()[\s\"]*\w+\"?",
-            lambda found: self.resolve_defines(found[0]),
+            lambda match: self.resolve_defines(match[0]),
             routes_text,
         )
-        rows = [(each, *pair) for each in settings for pair in self._names_and_values(each)]
+        rows = [(item, *pair) for item in settings for pair in self._names_and_values(item)]
         self.values = {name: as_flag(value) for _, name, value in rows}
         self.listeners = [value for _, name, value in rows if name in ("listen", "socket")]
-        for each, name, value in rows:
-            if each.name.startswith("modparam"):
+        for item, name, value in rows:
+            if item.name.startswith("modparam"):
                 known = self.constants.get(f"modparam {name}")
                 is_list = known and name in ("htable.htable", "pv.varset", "pv.shvset")
                 self.constants[f"modparam {name}"] = f"{known}\n{value}" if is_list else value
@@ -92,7 +92,7 @@ class SettingsBuilder:
             del defaults["tls_mgm.require_cert"]
         if "myself" not in routes_text:
             del defaults["domain.register_myself"]
-        loads = {name: each for each, name, _ in rows}
+        loads = {name: item for item, name, _ in rows}
         for name, default in defaults.items():
             load = loads.get(f"{name.partition('.')[0]}.so")
             if load and default and name not in self.values:
@@ -136,9 +136,9 @@ class SettingsBuilder:
         word = find_setting(name, as_flag(value.rpartition("]")[2]))  # tls_mgm has `[domain]value`
         text, mode = word.sipherd_equivalent, word.conversion_mode
         if mode == "set" and name.endswith("_flag") and not self._is_flag_set(value):
-            self.record_verdict(NOTHING_TO_DO, "no route sets this flag")
+            self.record_verdict(VERDICT_NOTHING_TO_DO, "no route sets this flag")
         elif mode == "nothing":
-            self.record_verdict(NOTHING_TO_DO, text)
+            self.record_verdict(VERDICT_NOTHING_TO_DO, text)
         elif mode == "missing":
             self.record_verdict(VERDICT_NEEDS_DECISION, f"{name}: {text}", word.severity)
         else:
@@ -148,12 +148,14 @@ class SettingsBuilder:
             CONVERTERS[mode](self, word, name, value)
 
     def _is_flag_set(self, flag: str) -> bool:
-        return bool(re.search(rf"\bsetflag(?:\(\$|\s|\({re.escape(flag)}\b)", self.routes_text))
+        return bool(
+            re.search(rf"\bsetflag(?:\(\$|\s|\({re.escape(flag)}\b)", self.route_blocks_source)
+        )
 
-    def record_verdict(self, verdict: str, text: str, cost: str = SEVERITY_ROUTING) -> None:
+    def record_verdict(self, verdict: str, text: str, severity: str = SEVERITY_ROUTING) -> None:
         """Record in the conversion report how the current script setting was converted."""
         self.report.record_verdict(
-            self.setting.first_line, self.setting.last_line, verdict, text, cost
+            self.setting.first_line, self.setting.last_line, verdict, text, severity
         )
 
     def set_setting(self, setting: NameMapping | str, value: Value, note: str = "") -> None:
@@ -163,9 +165,9 @@ class SettingsBuilder:
         entry that contains one.
         """
         text = setting if isinstance(setting, str) else setting.sipherd_equivalent
-        found = re.match(r"\[([\w.-]+)\] (\w+)", text)
-        assert found is not None
-        self.sections.setdefault(found[1], {})[found[2]] = SettingValue(value, note)
+        match = re.match(r"\[([\w.-]+)\] (\w+)", text)
+        assert match is not None
+        self.sections.setdefault(match[1], {})[match[2]] = SettingValue(value, note)
 
     def set_from_toml(self, line: str, note: str = "") -> None:
         """Set a value from a line such as `[dialog] cdr_tables = true`."""
@@ -173,8 +175,8 @@ class SettingsBuilder:
 
     def get_setting(self, section: str, key: str) -> Value | None:
         """Return the current value of a setting, or None if it is not set."""
-        kept = self.sections.get(section, {}).get(key)
-        return None if kept is None else kept.value
+        setting_value = self.sections.get(section, {}).get(key)
+        return None if setting_value is None else setting_value.value
 
     def get_list_setting(self, section: str, key: str) -> list[str]:
         """Return the current value of a list setting, or [] if it is not set."""
@@ -183,24 +185,26 @@ class SettingsBuilder:
 
     def append_to_list_setting(self, section: str, key: str, value: str, note: str = "") -> None:
         """Append a value to a list setting, unless it is already there."""
-        kept = self.sections.setdefault(section, {}).setdefault(key, SettingValue([], note))
-        if isinstance(kept.value, list) and value not in kept.value:
-            kept.value.append(value)
+        setting_value = self.sections.setdefault(section, {}).setdefault(
+            key, SettingValue([], note)
+        )
+        if isinstance(setting_value.value, list) and value not in setting_value.value:
+            setting_value.value.append(value)
 
     def find_file(self, name: str) -> Path | None:
         """Find a file that the script names, next to the script or at its path; None if missing."""
-        given, beside = self.folder / name, self.folder / Path(name).name
-        places = (beside, given) if Path(name).is_absolute() else (given, beside)
-        for each in filter(os.path.isfile, places):
-            return self.side_files.setdefault(name, each.absolute())
+        given, beside = self.directory / name, self.directory / Path(name).name
+        candidates = (beside, given) if Path(name).is_absolute() else (given, beside)
+        for path in filter(os.path.isfile, candidates):
+            return self.side_files.setdefault(name, path.absolute())
         return None
 
     def default_port(self, kind: str) -> str:
         """Return the default port for listeners of a transport."""
-        usual = {"tls": "5061", "ws": "80", "wss": "443"}.get(kind, "5060")
+        port = {"tls": "5061", "ws": "80", "wss": "443"}.get(kind, "5060")
         names = f"proto_{kind}.{kind}_port", "tls_port_no" if kind == "tls" else "port"
         ports = (self.values.get(name, "") for name in names)
-        return next((each for each in ports if each.isdecimal() and 0 < int(each) < 65_536), usual)
+        return next((each for each in ports if each.isdecimal() and 0 < int(each) < 65_536), port)
 
     # -- writing ------------------------------------------------------------------------------
 
@@ -211,11 +215,15 @@ class SettingsBuilder:
         for section in sorted(self.sections, key=lambda name: order.index(name.split(".")[0])):
             keys = self.sections[section]
             out += ["", f"[{section}]"]
-            for key, kept in ((key, kept) for key, kept in keys.items() if kept.value != []):
-                line = f"{key} = {_format_toml_value(kept.value)}"
+            for key, setting_value in (
+                (key, setting_value)
+                for key, setting_value in keys.items()
+                if setting_value.value != []
+            ):
+                line = f"{key} = {_format_toml_value(setting_value.value)}"
                 out.append(
-                    f"{line:<38} # {_replace_forbidden_characters(kept.trailing_comment)}"
-                    if kept.trailing_comment
+                    f"{line:<38} # {_replace_forbidden_characters(setting_value.trailing_comment)}"
+                    if setting_value.trailing_comment
                     else line
                 )
             if section == "listen":
@@ -228,9 +236,9 @@ class SettingsBuilder:
             out += [f"{key} = {_format_toml_value(value)}" for key, value in values.items()]
             if self.gateway_members.get(name):
                 out += ["", f"[gateways.{name}.members]"]
-                for member, said in self.gateway_members[name].items():
+                for member, settings in self.gateway_members[name].items():
                     row = ", ".join(
-                        f"{key} = {_format_toml_value(value)}" for key, value in said.items()
+                        f"{key} = {_format_toml_value(value)}" for key, value in settings.items()
                     )
                     out.append(f"{member} = {{ {row} }}")
         return "\n".join(out) + "\n"
@@ -245,8 +253,8 @@ def _format_dotted_keys(head: str, value: Any) -> list[str]:
     if isinstance(value, dict) and value:
         return [
             line
-            for key, each in value.items()
-            for line in _format_dotted_keys(f"{head}.{_format_toml_value(key)}", each)
+            for key, item in value.items()
+            for line in _format_dotted_keys(f"{head}.{_format_toml_value(key)}", item)
         ]
     return [f"{head[1:]} = {'{}' if value == {} else _format_toml_value(value)}"]
 

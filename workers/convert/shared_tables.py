@@ -55,11 +55,11 @@ def _translate_table_entry(
         return _TableEntryCode(build_table(scope, "shared_variables", 0), key, initial, 0, False)
     name, arrow, key = variable.argument.partition("=>")
     definitions = scope.modparam("htable.htable")
-    found = re.search(rf"(?m)^\s*{re.escape(name.strip())}\s*=>(.*)", definitions)
-    if not found or not arrow:
+    match = re.search(rf"(?m)^\s*{re.escape(name.strip())}\s*=>(.*)", definitions)
+    if not match or not arrow:
         return None
     options = {
-        key: int(value) for key, value in re.findall(r"(\w+)\s*=\s*(-?\d+)", found[1].lower())
+        key: int(value) for key, value in re.findall(r"(\w+)\s*=\s*(-?\d+)", match[1].lower())
     }
     seconds = options.get("autoexpire", 0)
     return _TableEntryCode(

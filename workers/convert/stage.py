@@ -56,10 +56,10 @@ class SocketNetwork:
             return
         with suppress(OSError):  # the step then shows that the server sent nothing
             if flow not in self.sockets:
-                self._add_connection(made := socket.socket(), flow)
-                made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-                made.bind(flow.peer)
-                made.connect(flow.server)
+                self._add_connection(sock := socket.socket(), flow)
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+                sock.bind(flow.peer)
+                sock.connect(flow.server)
             self.sockets[flow].sendall(data)
 
     def _add_connection(self, connection: socket.socket, flow: Flow) -> None:
@@ -73,7 +73,7 @@ class SocketNetwork:
         while time.monotonic() < start + wait_s + 3 and (
             ready := self.selector.select(self.quiet_s if found else max(wait_s, self.quiet_s))
         ):
-            for flow, data in (each for key, _ in ready for each in self._read_ready_socket(key)):
+            for flow, data in (item for key, _ in ready for item in self._read_ready_socket(key)):
                 with suppress(BadMessage):  # such as a keepalive
                     found.append(CapturedMessage(flow, parse(data).data, time.monotonic() - start))
         return found
@@ -121,7 +121,7 @@ def running_server(command: list[str], log: Path, is_up: Callable[[], bool]) -> 
         while not is_up() and time.monotonic() < deadline:
             if process.poll() is not None:
                 lines = log.read_text("utf-8", "replace").splitlines()
-                errors = [each for each in lines if "ERROR" in each or "CRITICAL" in each] or lines
+                errors = [line for line in lines if "ERROR" in line or "CRITICAL" in line] or lines
                 raise SipherdError(" / ".join(errors[:3])[:700] or "it exited without a message")
         yield
     finally:

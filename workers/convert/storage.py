@@ -99,7 +99,7 @@ def modparam_using_variable(scope: TranslationScope, variable: ParsedVariable) -
             if not setting.startswith("modparam ") or setting.endswith(_SUPPORTED_AVP_MODPARAMS):
                 continue
             found = re.findall(r"\$\(?(\w+)\((?:[si]:)?([\w.-]+)", value)
-            found += [(each, value) for each in re.findall("x?avp", setting.partition(".")[2])]
+            found += [(item, value) for item in re.findall("x?avp", setting.partition(".")[2])]
             scope.constants |= {
                 f"{_MODPARAM_VARIABLE_KEY_PREFIX} {base} {name}": setting for base, name in found
             }
@@ -122,7 +122,7 @@ def _union_type(members: set[str]) -> str:
     A variable that has only been null gets `ANY`, because a later route may still set it.
     """
     return next(
-        (kind for kind, each in _UNION_TYPE_MEMBERS.items() if each == members != {NONE}), ANY
+        (kind for kind, item in _UNION_TYPE_MEMBERS.items() if item == members != {NONE}), ANY
     )
 
 
@@ -222,7 +222,9 @@ def _is_avp_hidden_in_reply(scope: TranslationScope, name: str) -> bool:
         return False
     is_off = not scope.is_kamailio and (scope.modparam("tm.onreply_avp_mode") or "0") == "0"
     previous = scope.previous_variables.get(name)
-    is_foreign = previous and any("reply" not in each for each in previous.writing_routes)
+    is_foreign = previous and any(
+        "reply" not in writing_route for writing_route in previous.writing_routes
+    )
     return bool(is_foreign and (is_off or scope.function.name == DEFAULT_REPLY_ROUTE))
 
 
@@ -269,14 +271,14 @@ def _read_avp_stack(
 def _read_xavp(
     scope: TranslationScope, text: str, variable: ParsedVariable, name: str
 ) -> PythonExpression:
-    found = _XAVP_NAME_PATTERN.fullmatch(variable.argument)
-    if not found:
+    match = _XAVP_NAME_PATTERN.fullmatch(variable.argument)
+    if not match:
         return scope.report_unsupported(text, "only $xavp(name[index]=>field) is supported")
-    index = "" if found[1] in (None, "0") else f", {translate_index(scope, found[1])}"
-    if found[2] is None:
+    index = "" if match[1] in (None, "0") else f", {translate_index(scope, match[1])}"
+    if match[2] is None:
         return PythonExpression(f'avp(request, "{name}"{index})', ANY)
     kind = _union_type(_known_types(scope, name) | {NONE})
-    return PythonExpression(f'xavp(request, "{name}", "{found[2]}"{index})', kind)
+    return PythonExpression(f'xavp(request, "{name}", "{match[2]}"{index})', kind)
 
 
 def build_json_field(
@@ -306,8 +308,8 @@ def write_script_variable(
         or is_member
         or (variable.subscript and variable.base != "avp")
     ):
-        why = "only whole variables with a constant name can be assigned"
-        scope.emit_side_effects(scope.report_unsupported(text, why))
+        reason = "only whole variables with a constant name can be assigned"
+        scope.emit_side_effects(scope.report_unsupported(text, reason))
         return
     name = resolved_variable_name(scope, variable)
     code = as_int(code) if code.kind in (BOOL, "list") else code
@@ -332,8 +334,8 @@ def write_script_variable(
         if variable.base in PROCESS_VARIABLE_CLASSES and previous and previous.persists_across_runs:
             scope.emit_line(f'set_var(request, "{name}", {code.text})')
         else:
-            place = f'request.values["{name}"]' if _needs_request_values(scope, name) else name
-            scope.emit_line(f"{place} = {code.text}")
+            target = f'request.values["{name}"]' if _needs_request_values(scope, name) else name
+            scope.emit_line(f"{target} = {code.text}")
         scope.function.assigned_variables.add(name)
 
 
@@ -367,12 +369,12 @@ def _write_avp_stack(
 def _write_xavp(
     scope: TranslationScope, text: str, variable: ParsedVariable, name: str, code: PythonExpression
 ) -> None:
-    found = _XAVP_NAME_PATTERN.fullmatch(variable.argument)
-    if found and found[2] is None and code.kind == NONE and found[1] in (None, "0", "*"):
-        scope.emit_line(f'del avps(request, "{name}")[:{"" if found[1] == "*" else 1}]')
-    elif found and found[2] and not variable.argument.endswith("]"):
-        index = f", index={translate_index(scope, found[1])}" if found[1] else ""
-        scope.emit_line(f'set_xavp(request, "{name}", "{found[2]}", {code.text}{index})')
+    match = _XAVP_NAME_PATTERN.fullmatch(variable.argument)
+    if match and match[2] is None and code.kind == NONE and match[1] in (None, "0", "*"):
+        scope.emit_line(f'del avps(request, "{name}")[:{"" if match[1] == "*" else 1}]')
+    elif match and match[2] and not variable.argument.endswith("]"):
+        index = f", index={translate_index(scope, match[1])}" if match[1] else ""
+        scope.emit_line(f'set_xavp(request, "{name}", "{match[2]}", {code.text}{index})')
     else:
-        why = "only $xavp(name[index]=>field) is supported"
-        scope.emit_side_effects(scope.report_unsupported(text, why))
+        reason = "only $xavp(name[index]=>field) is supported"
+        scope.emit_side_effects(scope.report_unsupported(text, reason))

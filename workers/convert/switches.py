@@ -38,10 +38,10 @@ def switch_to_if_chain(statement: SwitchStatement, value: Expression) -> list[St
         test: Expression | None = None
         for label in labels:
             assert label is not None
-            one = CaseTest("==", value, label)
+            case_test = CaseTest("==", value, label)
             if isinstance(label, BinaryOperation) and label.operator == "=~":
-                one = CaseTest("=~", value, label.right)
-            test = one if test is None else BinaryOperation("||", test, one)
+                case_test = CaseTest("=~", value, label.right)
+            test = case_test if test is None else BinaryOperation("||", test, case_test)
         assert test is not None
         first = body[0].first_line if body else statement.first_line
         last = body[-1].last_line if body else statement.last_line
@@ -57,12 +57,12 @@ def _expand_fallthrough(
     A case that falls through gets a copy of the following case's statements, and `break` is
     removed.
     """
-    made: list[tuple[list[Expression | None], list[Statement]]] = []
-    following: list[Statement] = []
+    cases: list[tuple[list[Expression | None], list[Statement]]] = []
+    statements: list[Statement] = []
     for labels, body in reversed(statement.cases):
-        following = _remove_breaks(body, following)
-        made.insert(0, (labels, following))
-    return made
+        statements = _remove_breaks(body, statements)
+        cases.insert(0, (labels, statements))
+    return cases
 
 
 def _remove_breaks(statements: list[Statement], following: list[Statement]) -> list[Statement]:
@@ -71,18 +71,21 @@ def _remove_breaks(statements: list[Statement], following: list[Statement]) -> l
     `following` holds the statements that the case falls through to. They are appended on each path
     that does not `break`.
     """
-    for at, each in enumerate(statements):
-        if isinstance(each, JumpStatement):
-            return statements[:at] if each.kind == "break" else statements
-        if isinstance(each, IfStatement) and _may_break(each):
+    for at, statement in enumerate(statements):
+        if isinstance(statement, JumpStatement):
+            return statements[:at] if statement.kind == "break" else statements
+        if isinstance(statement, IfStatement) and _may_break(statement):
             rest = _remove_breaks(statements[at + 1 :], following)
-            then, other = (_remove_breaks(way, rest) for way in (each.then, each.else_body))
-            return [*statements[:at], replace(each, then=then, else_body=other)]
+            then, other = (
+                _remove_breaks(branch_body, rest)
+                for branch_body in (statement.then_body, statement.else_body)
+            )
+            return [*statements[:at], replace(statement, then_body=then, else_body=other)]
     return [*statements, *following]
 
 
 def _may_break(statement: Statement) -> bool:
     """Return True if a statement may `break` out of its switch case."""
     if isinstance(statement, IfStatement):
-        return any(map(_may_break, [*statement.then, *statement.else_body]))
+        return any(map(_may_break, [*statement.then_body, *statement.else_body]))
     return isinstance(statement, JumpStatement) and statement.kind == "break"

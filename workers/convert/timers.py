@@ -41,7 +41,9 @@ def find_periodic_routes(
         if block.route_type == "startup_route" or block.name.strip('"') == "htable:mod-init":
             yield PeriodicRoute(block, 0, [])
     lines = [
-        (each, _parse_modparam_fields(each)) for each in settings if each.values[:1] == ["rtimer"]
+        (setting, _parse_modparam_fields(setting))
+        for setting in settings
+        if setting.values[:1] == ["rtimer"]
     ]
     routes = {block.name: block for block in blocks if block.route_type == "route"}
     clocks = {fields["name"]: (line, fields) for line, fields in lines if "name" in fields}
@@ -54,7 +56,7 @@ def find_periodic_routes(
 def _parse_modparam_fields(setting: GlobalSetting) -> dict[str, str]:
     """Parse a modparam value such as `name=ta;interval=60` into a dict."""
     text = setting.values[2].strip("\"'") if len(setting.values) > 2 else ""
-    pairs = (each.partition("=") for each in text.split(";"))
+    pairs = (part.partition("=") for part in text.split(";"))
     return {name.strip(): value.strip() for name, _, value in pairs if name.strip()}
 
 
@@ -71,14 +73,18 @@ def build_periodic_functions(
     Only routes that need no SIP message can be converted. The others are left in the conversion
     report for the operator to review.
     """
-    others = [each for each in blocks if (each.route_type, each.name) != ("route", "")]
+    route_blocks = [item for item in blocks if (item.route_type, item.name) != ("route", "")]
     taken = {
-        each for key, each in main.names.items() if "{}[{}]".format(*key) in main.route_summaries
+        item for key, item in main.names.items() if "{}[{}]".format(*key) in main.route_summaries
     }
     for block, seconds, settings in periodic_routes:
-        alone = replace(block, route_type="route", name="")
-        own, said = translate_routes([alone, *others], lines, defined, dict(main.constants))
-        if any(entry.verdict == VERDICT_NEEDS_DECISION for _, _, entry in said.verdict_ranges):
+        route_block = replace(block, route_type="route", name="")
+        own, timer_report = translate_routes(
+            [route_block, *route_blocks], lines, defined, dict(main.constants)
+        )
+        if any(
+            entry.verdict == VERDICT_NEEDS_DECISION for _, _, entry in timer_report.verdict_ranges
+        ):
             continue
         body = _rewrite_for_server(PolicyBuilder(own, "").main_function_body() or "request")
         if not _needs_no_message(body):
@@ -92,9 +98,9 @@ def build_periodic_functions(
             name += "_"
         taken.add(name)
         main.constants |= own.constants
-        for each in settings:
+        for item in settings:
             report.override_verdict(
-                each.first_line, each.last_line, f"routing.py, {name}", VERDICT_CONVERTED
+                item.first_line, item.last_line, f"routing.py, {name}", VERDICT_CONVERTED
             )
         if f"route[{block.name}]" not in main.route_summaries:
             report.override_verdict(

@@ -38,10 +38,10 @@ class ScriptComment(NamedTuple):
 class ScriptSyntaxError(Exception):
     """Syntax error in the script, with the line index and a reason."""
 
-    def __init__(self, row: int, why: str) -> None:
-        super().__init__(why)
-        self.row = row
-        self.why = why
+    def __init__(self, line_index: int, reason: str) -> None:
+        super().__init__(reason)
+        self.line_index = line_index
+        self.reason = reason
 
 
 _STATEMENT_START_REGEX: Final = (  # a string cannot continue on a line that starts like this
@@ -106,26 +106,28 @@ class TokenizedSource:
         If the value is a single token, the name is kept, because it is more readable.
         """
         parts = [
-            each for each in _scan_lexemes(self.defined[token.text].strip()) if each[0] != "blank"
+            lexeme
+            for lexeme in _scan_lexemes(self.defined[token.text].strip())
+            if lexeme[0] != "blank"
         ]
         if len(parts) < 2 or depth == MAX_DEFINE_DEPTH:
             yield token
             return
         for kind, text, _ in parts:
-            made = token._replace(kind=kind, text=text)
+            expanded = token._replace(kind=kind, text=text)
             if kind == WORD and text in self.defined and text != token.text:
-                yield from self._expand_define(made, depth + 1)
+                yield from self._expand_define(expanded, depth + 1)
             elif kind != "comment":
-                yield made
+                yield expanded
 
 
 def _scan_lexemes(text: str) -> Iterator[tuple[str, str, int]]:
     """Yield (kind, text, offset) for each lexeme, including whitespace and comments."""
     at = 0
     while at < len(text):
-        found = _TOKEN.match(text, at)
-        assert found is not None
-        kind, end = found.lastgroup or PUNCTUATION, found.end()
+        match = _TOKEN.match(text, at)
+        assert match is not None
+        kind, end = match.lastgroup or PUNCTUATION, match.end()
         if kind == "variable":
             end = _end_of_variable(text, at)
         value = text[at:end]
@@ -140,12 +142,12 @@ def _end_of_variable(text: str, offset: int) -> int:
     end = offset + 1
     if end < len(text) and text[end] == "(":
         return _after_closing_bracket(text, end)
-    found = _VARIABLE_NAME_PATTERN.match(text, end)
-    end = found.end() if found else end
+    match = _VARIABLE_NAME_PATTERN.match(text, end)
+    end = match.end() if match else end
     if end < len(text) and text[end] == "(":
         end = _after_closing_bracket(text, end)
-    while found := _VARIABLE_SUFFIX_PATTERN.match(text, end):
-        end = found.end()
+    while match := _VARIABLE_SUFFIX_PATTERN.match(text, end):
+        end = match.end()
     while end < len(text) and text[end] == "[":
         end = _after_closing_bracket(text, end)
     return end

@@ -174,8 +174,8 @@ def translate_transformation(
     if name == "re.subst":
         rule = scope.last_assigned_literal(rest) if rest.startswith("$") else rest.strip()
         is_cut = "," in rest and not scope.is_kamailio  # OpenSIPS ends the argument at a comma
-        made = None if is_cut else build_substitution(scope, code, rule or "")
-        return made or scope.report_unsupported(
+        substitution = None if is_cut else build_substitution(scope, code, rule or "")
+        return substitution or scope.report_unsupported(
             text, f"the rule of {{{transformation}}} is not understood"
         )
     table = _KAMAILIO_TRANSFORMATIONS if scope.is_kamailio else _OPENSIPS_TRANSFORMATIONS
@@ -185,7 +185,7 @@ def translate_transformation(
         return scope.report_unsupported(text, f"unsupported transformation {{{transformation}}}")
     if name.startswith("tobody.") and _CONTACT_PATTERN.match(text):
         why = "with several contacts, Kamailio returns null and sipherd reads the first"
-        is_likely = "REGISTER" in scope.path.methods and not scope.is_logging
+        is_likely = "REGISTER" in scope.flow_state.methods and not scope.is_logging
         scope.add_report_note(f"{text}: {why}", SEVERITY_ROUTING if is_likely else SEVERITY_MINOR)
     return _apply_transformation(row, code, arguments)
 
@@ -194,26 +194,28 @@ def _translate_arguments(
     scope: TranslationScope, name: str, text: str, argument_types: str
 ) -> list[str] | None:
     """Return the Python code for a transformation's arguments, or None if they do not fit."""
-    given = text.split(",", len(argument_types) - 1) if text else []
-    if len(given) != len(argument_types):
+    raw_arguments = text.split(",", len(argument_types) - 1) if text else []
+    if len(raw_arguments) != len(argument_types):
         return None
-    made = []
-    for letter, each in zip(argument_types, given, strict=True):
-        plain = each.lstrip() or each
+    arguments = []
+    for letter, item in zip(argument_types, raw_arguments, strict=True):
+        plain = item.lstrip() or item
         if name in ("s.select", "s.rm"):
-            plain = re.sub(r"\\(.)", lambda found: _ESCAPES.get(found[1], found[1]), plain)
+            plain = re.sub(r"\\(.)", lambda match: _ESCAPES.get(match[1], match[1]), plain)
         if re.match(r"\$[\w(]", plain):
             value = translate_variable(scope, plain.strip())
             text = (as_int if letter == "i" else as_str)(value).as_operand(ATOM_PRECEDENCE)
-            made.append(f"{text}[:1]" if letter == "c" else text)
+            arguments.append(f"{text}[:1]" if letter == "c" else text)
         elif letter != "i" and (plain[1:] == "" or "," not in plain):
-            made.append(quote_python_string(plain[:1] if letter == "c" else plain))
+            arguments.append(quote_python_string(plain[:1] if letter == "c" else plain))
         elif re.fullmatch(r"\d+ *" if "strip" in name else r"[+-]?\d+ *", plain):
-            made.append(str(int(plain)))
+            arguments.append(str(int(plain)))
         else:
             return None
     # a negative length counts from the end in OpenSIPS, but Kamailio rejects it
-    return None if name == "s.substr" and made[1][0] == "-" and scope.is_kamailio else made
+    return (
+        None if name == "s.substr" and arguments[1][0] == "-" and scope.is_kamailio else arguments
+    )
 
 
 def _apply_transformation(
@@ -255,21 +257,21 @@ def build_substitution(
     """Translate a sed-style `/pattern/replacement/flags` rule; None if it is not understood."""
     if not scope.is_kamailio:
         rule = re.sub(r"\\([{}])", r"\1", rule)
-    found = re.fullmatch(r"(?s)(.)((?:\\.|(?!\1).)*)\1((?:\\[^u]|(?!\1)[^\\])*)\1([gis]*)", rule)
-    if not found:
+    match = re.fullmatch(r"(?s)(.)((?:\\.|(?!\1).)*)\1((?:\\[^u]|(?!\1)[^\\])*)\1([gis]*)", rule)
+    if not match:
         return None
-    pattern = python_regex(found[2])
+    pattern = python_regex(match[2])
     for group in (
         _REGEX_ALTERNATION_PATTERN.findall(pattern)
         if not _MATCHES_TO_END_PATTERN.search(pattern)
         else ()
     ):
         if any(b.startswith(a) for a, b in combinations(group.split("|"), 2)):
-            why = "POSIX takes the longest match, Python the first alternative: reorder them"
-            scope.add_report_note(f"{group}: {why}")
-    flags = "i" * ("i" in found[4]) + ("s" if "s" in found[4] else "m")
+            reason = "POSIX takes the longest match, Python the first alternative: reorder them"
+            scope.add_report_note(f"{group}: {reason}")
+    flags = "i" * ("i" in match[4]) + ("s" if "s" in match[4] else "m")
     parts, template = [], ""
-    for part in split_format_string(re.sub(r"\\(.)", _protect_dollar, found[3])):
+    for part in split_format_string(re.sub(r"\\(.)", _protect_dollar, match[3])):
         if isinstance(part, str):
             template += (text := re.sub(r"\\(.)", _replacement_escape, part))
             parts.append(regex_literal(text))
@@ -280,7 +282,7 @@ def build_substitution(
         re.compile(pattern).sub(template, "")
     except re.error:
         return None
-    count = ", count=0" if "g" in found[4] else ""
+    count = ", count=0" if "g" in match[4] else ""
     arguments = (
         f"{regex_literal(f'(?{flags}){pattern}')}, {' + '.join(parts) or chr(34) * 2}{count}"
     )

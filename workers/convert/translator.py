@@ -66,7 +66,7 @@ from workers.convert.layout import (
     walk_nodes,
 )
 from workers.convert.mappings import SEVERITY_MINOR, SEVERITY_SECURITY
-from workers.convert.report import NOTHING_TO_DO, VERDICT_CONVERTED, VERDICT_NEEDS_DECISION
+from workers.convert.report import VERDICT_CONVERTED, VERDICT_NEEDS_DECISION, VERDICT_NOTHING_TO_DO
 from workers.convert.scope import (
     BRANCH_CONTEXT,
     DEFAULT_REPLY_ROUTE,
@@ -110,7 +110,7 @@ class RouteTranslator(TranslationScope):
         kind = key.partition("[")[0]
         context = ROUTE_CONTEXTS[kind]
         is_called = kind in SUBROUTE_TYPES.values() and key != MAIN_ROUTE
-        self.path = entry_state = entry_state or INITIAL_STATE
+        self.flow_state = entry_state = entry_state or INITIAL_STATE
         self.function = RouteFunction(key, context)
         self.state_at_returns = UNREACHABLE
         self.rc = None
@@ -121,11 +121,14 @@ class RouteTranslator(TranslationScope):
             block.first_line, block.last_line, VERDICT_CONVERTED, self.converted_explanation
         )
         if block.syntax_error:
-            self.row, reason = block.syntax_error.row, f"syntax error: {block.syntax_error.why}"
+            self.row, reason = (
+                block.syntax_error.line_index,
+                f"syntax error: {block.syntax_error.reason}",
+            )
             self.report.record_verdict(self.row, self.row, VERDICT_NEEDS_DECISION, reason)
             return RouteSummary([LineNode(self.build_not_implemented_raise(reason))], {"return"})
         self.nodes = self.translate_block(self._with_implicit_return(block.body))
-        if key == MAIN_ROUTE and self.path:
+        if key == MAIN_ROUTE and self.flow_state:
             self.translate_exit()
         nodes = simplify_nodes(self.nodes)
         if key not in self.return_kinds:
@@ -140,7 +143,7 @@ class RouteTranslator(TranslationScope):
             nodes=nodes,
             jump_kinds=jumps,
             entry_state=entry_state,
-            exit_state=self.state_at_returns.merged_with(self.path),
+            exit_state=self.state_at_returns.merged_with(self.flow_state),
             added_facts=frozenset(self.function.added_facts),
             return_kind=self.return_kinds.get(key, ""),
             # nothing reads the flags after a failure route that does not relay
@@ -167,8 +170,8 @@ class RouteTranslator(TranslationScope):
         """Rewrite a final `f();` as `return f();` if a caller uses the route's return code."""
         last = body[-1] if body and self.function.name in self.return_kinds else None
         if isinstance(last, IfStatement):
-            then, other = map(self._with_implicit_return, (last.then, last.else_body))
-            return [*body[:-1], replace(last, then=then, else_body=other)]
+            then, other = map(self._with_implicit_return, (last.then_body, last.else_body))
+            return [*body[:-1], replace(last, then_body=then, else_body=other)]
         if not isinstance(last, ExpressionStatement) or not isinstance(last.value, Call):
             return body
         rows = last.first_line, last.last_line
@@ -180,15 +183,15 @@ class RouteTranslator(TranslationScope):
         """Translate a list of statements, up to the first unreachable one."""
         outer, self.nodes = (self.nodes, self.current_block), []
         for at, statement in enumerate(statements):
-            if not self.path:
+            if not self.flow_state:
                 rows = statement.first_line, statements[-1].last_line
                 reason = explain_unreachable(statements[at - 1] if at else None)
-                self.report.record_verdict(*rows, NOTHING_TO_DO, reason)
+                self.report.record_verdict(*rows, VERDICT_NOTHING_TO_DO, reason)
                 break
             self.current_block = statements, at
             self._translate_statement(statement)
-        made, (self.nodes, self.current_block) = self.nodes, outer
-        return made
+        code_nodes, (self.nodes, self.current_block) = self.nodes, outer
+        return code_nodes
 
     def _translate_statement(self, statement: Statement) -> None:
         """Translate one statement, and record in the report whether it needed code."""
@@ -199,22 +202,22 @@ class RouteTranslator(TranslationScope):
         self.skip_reasons = []
         size = len(self.nodes)
         is_late = self.may_hold(Fact.RELAY_AWAITED)
-        marks = len(self.report.verdict_ranges)
+        verdict_count = len(self.report.verdict_ranges)
         _STATEMENT_TRANSLATORS[type(statement)](self, statement)  # type: ignore[operator]
-        made = self.nodes[size:]
-        if made:
-            made[0].comments = statement.comments + made[0].comments
+        code_nodes = self.nodes[size:]
+        if code_nodes:
+            code_nodes[0].comments = statement.comments + code_nodes[0].comments
             self.report.record_verdict(
                 self.row, self.row, VERDICT_CONVERTED, self.converted_explanation
             )
-        elif all(first != self.row for first, _, _ in self.report.verdict_ranges[marks:]):
+        elif all(first != self.row for first, _, _ in self.report.verdict_ranges[verdict_count:]):
             reason = self.skip_reasons[-1] if self.skip_reasons else "the result is never used"
-            self.report.record_verdict(self.row, self.last_row, NOTHING_TO_DO, reason)
+            self.report.record_verdict(self.row, self.last_row, VERDICT_NOTHING_TO_DO, reason)
         is_simple = isinstance(statement, ExpressionStatement | AssignStatement)
         if (
             is_late
             and is_simple
-            and made
+            and code_nodes
             and not self.may_hold(Fact.UNHANDLED)
             and not self.is_logging
         ):
@@ -224,11 +227,11 @@ class RouteTranslator(TranslationScope):
 
     def _translate_call_statement(self, statement: ExpressionStatement) -> None:
         call, following = statement.value, next(iter(self.following_statements(1)), None)
-        asked = getattr(following, "test", None) or getattr(following, "value", None)
+        next_expression = getattr(following, "test", None) or getattr(following, "value", None)
         if (
             isinstance(call, Call)
-            and asked
-            and RETURN_CODE_READ_PATTERN.search(format_expression(asked))
+            and next_expression
+            and RETURN_CODE_READ_PATTERN.search(format_expression(next_expression))
         ):
             self.call_with_ignored_result = call if call.name in LOG_FUNCTIONS else None
             self.rc = self.translate_return_code(call)
@@ -283,11 +286,11 @@ class RouteTranslator(TranslationScope):
         The code after it can then assume that authentication succeeded (return code 1).
         """
         self.nodes.append(IfNode(negate_expression(AUTHENTICATED), [JumpNode("exit")], []))
-        acts = any(find_unconverted_actions(self.following_statements(1), self.blocks))
+        loses_actions = any(find_unconverted_actions(self.following_statements(1), self.blocks))
         text = (
             "authorize() responds to a failure by itself, so the script's own handling never runs"
         )
-        self.add_report_note(text, SEVERITY_SECURITY if acts else SEVERITY_MINOR)
+        self.add_report_note(text, SEVERITY_SECURITY if loses_actions else SEVERITY_MINOR)
         self.inexact_rc_function = ""
         return SUCCESS_RETURN_CODE
 
@@ -297,13 +300,13 @@ class RouteTranslator(TranslationScope):
         if is_volatile(value):  # evaluate it only once for all cases
             value, row = Variable("$var(switched)"), statement.first_line
             self._translate_statement(AssignStatement(row, row, value, "=", statement.value))
-        for each in switch_to_if_chain(statement, value):
+        for item in switch_to_if_chain(statement, value):
             self.rc = rc
-            self._translate_statement(each)
+            self._translate_statement(item)
 
     def _translate_jump(self, statement: JumpStatement) -> None:
         if statement.kind == "break" and self.loop_exits is not None:
-            self.loop_exits.append(self.path)
+            self.loop_exits.append(self.flow_state)
             self._emit_jump(JumpNode("break"))
             return
         value, kind = statement.value, self.return_kinds.get(self.function.name)
@@ -315,7 +318,7 @@ class RouteTranslator(TranslationScope):
             code = as_int(self.translate_as_value(value)) if value else SUCCESS_RETURN_CODE
         number, is_top = constant_number(code), not self.function.name.startswith("route")
         is_last = self.function.name == MAIN_ROUTE or is_top
-        if not self.path:
+        if not self.flow_state:
             return
         if statement.kind in ("drop", "exit") or number == 0 or is_last:
             self.emit_side_effects(code)
@@ -329,22 +332,22 @@ class RouteTranslator(TranslationScope):
             code = PythonExpression(
                 str(number > 0) if number else f"{code.as_operand(SUM_PRECEDENCE)} > 0"
             )
-        self.state_at_returns = self.state_at_returns.merged_with(self.path)
+        self.state_at_returns = self.state_at_returns.merged_with(self.flow_state)
         self._emit_jump(JumpNode("return", code.text if kind else ""))
 
     def _exit_if_zero(self, code: PythonExpression) -> None:
-        outer, path, self.nodes = self.nodes, self.path, []
+        outer, path, self.nodes = self.nodes, self.flow_state, []
         self.translate_exit()
         outer.append(
             IfNode(
                 PythonExpression(f"{code.text} == 0", BOOL, COMPARISON_PRECEDENCE), self.nodes, []
             )
         )
-        self.nodes, self.path = outer, path
+        self.nodes, self.flow_state = outer, path
 
     def _emit_jump(self, jump: JumpNode) -> None:
         self.nodes.append(jump)
-        self.path = UNREACHABLE
+        self.flow_state = UNREACHABLE
 
     def translate_exit(self, drops: bool = False) -> None:
         """Translate `exit` or `drop`; a request without a response or relay is dropped silently."""

@@ -67,7 +67,7 @@ _STRING_TESTS: Final = {
 
 def _translate_string_arguments(scope: TranslationScope, call: Call) -> list[PythonExpression]:
     """Translate a call's arguments as strings, in which a variable that is null is "<null>"."""
-    return [translate_text(scope, literal_text(scope, each)) for each in call.arguments]
+    return [translate_text(scope, literal_text(scope, argument)) for argument in call.arguments]
 
 
 def _report_unsupported_arguments(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -78,17 +78,17 @@ def _report_unsupported_arguments(scope: TranslationScope, call: Call) -> Python
 
 def _convert_string_test(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate a script function that tests strings, such as `starts_with()` or `ends_with()`."""
-    template, given = _STRING_TESTS[call.name], _translate_string_arguments(scope, call)
-    if len(given) != len(set(re.findall(r"\{\d\}", template))):
+    template, expressions = _STRING_TESTS[call.name], _translate_string_arguments(scope, call)
+    if len(expressions) != len(set(re.findall(r"\{\d\}", template))):
         return _report_unsupported_arguments(scope, call)
     try:
-        if call.name == "is_in_subnet" and (networks := constant_value(given[1])) is not None:
-            for each in networks.split(","):
-                ipaddress.ip_network(each.strip(), strict=False)
+        if call.name == "is_in_subnet" and (networks := constant_value(expressions[1])) is not None:
+            for item in networks.split(","):
+                ipaddress.ip_network(item.strip(), strict=False)
     except ValueError as error:
         return scope.report_unsupported(format_expression(call), str(error), SEVERITY_SECURITY)
     return PythonExpression(
-        template.format(*(each.as_operand(ATOM_PRECEDENCE) for each in given)), BOOL
+        template.format(*(item.as_operand(ATOM_PRECEDENCE) for item in expressions)), BOOL
     )
 
 
@@ -97,7 +97,7 @@ def _convert_operator(scope: TranslationScope, call: Call) -> PythonExpression:
     if call.name == "selval":
         test = scope.translate_as_condition(call.arguments[0])
         yes, no = (scope.translate_as_value(call.arguments[at]) for at in (1, 2))
-        texts = (f'if_null({each.text}, "")' for each in (yes, no))
+        texts = (f'if_null({expression.text}, "")' for expression in (yes, no))
         return PythonExpression(f"({next(texts)} if {test.text} else {next(texts)})", STR_OR_INT)
     text = as_str(scope.translate_as_value(call.arguments[0]))
     if call.name == "strlen":
@@ -124,7 +124,9 @@ def _convert_pcre_match(scope: TranslationScope, call: Call) -> PythonExpression
         pattern = checked_pattern(scope, source)
     options = {"caseless": "re.I", "multiline": "re.M", "dotall": "re.S", "extended": "re.X"}
     flags = [
-        options[each] for each in options if (scope.modparam(f"regex.pcre_{each}") or "0") != "0"
+        options[option]
+        for option in options
+        if (scope.modparam(f"regex.pcre_{option}") or "0") != "0"
     ]
     arguments = ", ".join([pattern.text, text.text, *([" | ".join(flags)] if flags else [])])
     return PythonExpression(f"re.search({arguments})", BOOL)
@@ -144,8 +146,8 @@ def _convert_is_present_hf(scope: TranslationScope, call: Call) -> PythonExpress
 def _convert_apply_changes(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `msg_apply_changes()`, after which the script reads its own changes."""
     if scope.context == REPLY_CONTEXT:
-        why = "reads see the received response; use reply.headers for the changed one"
-        scope.add_report_note(f"msg_apply_changes(): {why}")
+        reason = "reads see the received response; use reply.headers for the changed one"
+        scope.add_report_note(f"msg_apply_changes(): {reason}")
         return TRUE
     scope.get_variable_usage(APPLY_CHANGES_CALLS_KEY).value_types.add(ANY)
     scope.emit_line('request.values["applied changes"] = request.snapshot()')
@@ -157,9 +159,9 @@ def _convert_apply_changes(scope: TranslationScope, call: Call) -> PythonExpress
 
 def _avp_argument(scope: TranslationScope, call: Call, index: int = 0) -> tuple[str, str]:
     """Split an argument of avpops, such as "$avp(name)/g", into the variable and its flags."""
-    found = re.fullmatch(r"(.*?)(?:/(\w+))?", argument_text(scope, call, index), re.S)
-    assert found is not None
-    return found[1] if found[1].startswith("$") else f"$avp({found[1]})", (found[2] or "").lower()
+    match = re.fullmatch(r"(.*?)(?:/(\w+))?", argument_text(scope, call, index), re.S)
+    assert match is not None
+    return match[1] if match[1].startswith("$") else f"$avp({match[1]})", (match[2] or "").lower()
 
 
 def _convert_is_set(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -179,13 +181,13 @@ def _convert_is_set(scope: TranslationScope, call: Call) -> PythonExpression:
 def _convert_unset(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `avp_delete("$avp(name)/g")` and `pv_unset()`."""
     variable, flags = _avp_argument(scope, call)
-    named = parse_variable(variable)
-    if flags not in ("", "g") or "*" in named.argument:
+    parsed = parse_variable(variable)
+    if flags not in ("", "g") or "*" in parsed.argument:
         return _report_unsupported_arguments(scope, call)
     if call.name == "pv_unset":
         emit_variable_assignment(scope, variable, NONE_LITERAL)
         return TRUE
-    stack = avp_stack(scope, named)
+    stack = avp_stack(scope, parsed)
     return PythonExpression(f"delete_avp({stack}, every={bool(flags)})", BOOL)
 
 
@@ -255,8 +257,8 @@ def _convert_cache_call(scope: TranslationScope, call: Call) -> PythonExpression
     """Translate `cache_store("local", "key", "value", 60)` and the other cache functions."""
     engine = argument_text(scope, call)
     if not re.fullmatch(r"local(?::\w+)?", engine):
-        why = "an external cache that other programs may share"
-        return scope.report_unsupported(format_expression(call), why)
+        reason = "an external cache that other programs may share"
+        return scope.report_unsupported(format_expression(call), reason)
     table = build_table(scope, engine, 0)
     key = _translate_string_arguments(scope, Call("", call.arguments[1:2]))[0].text
     if call.name == "cache_remove":
@@ -264,11 +266,11 @@ def _convert_cache_call(scope: TranslationScope, call: Call) -> PythonExpression
         return TRUE
     if call.name.endswith("fetch"):
         function = "str" if call.name == "cache_fetch" else "number_of"
-        found = _emit_optional_output(
+        expression = _emit_optional_output(
             scope, f"{table}.get({key})", argument_text(scope, call, 2), function
         )
         scope.rc = PythonExpression("(1 if found else -2)", INT)
-        return found
+        return expression
     value = translate_argument(scope, call.arguments[2])
     seconds = (
         as_int(translate_argument(scope, call.arguments[3])).text if call.arguments[3:] else "0"

@@ -142,7 +142,7 @@ def _parse_rows(table: str) -> dict[str, PythonExpression]:
             " and ": AND_PRECEDENCE,
             " ": SUM_PRECEDENCE,
         }
-        levels = (signs[each] for each in signs if split_outside_brackets(text, (each,))[1:])
+        levels = (signs[sign] for sign in signs if split_outside_brackets(text, (sign,))[1:])
         found |= dict.fromkeys(
             names.split(), PythonExpression(text, kind, next(levels, ATOM_PRECEDENCE))
         )
@@ -173,16 +173,16 @@ def visible_message(scope: TranslationScope) -> str:
 
 def read_variable(scope: TranslationScope, text: str) -> PythonExpression:
     """Translate a read of a variable, including its transformations."""
-    named = parse_variable(text)
-    code = _read_untransformed(scope, text, named)
+    variable = parse_variable(text)
+    code = _read_untransformed(scope, text, variable)
     # Uri.user normalises escapes, which would defeat a script that looks for them itself.
-    if (found := _URI_USER_CODE_PATTERN.fullmatch(code.text)) and _has_percent_escapes(
+    if (match := _URI_USER_CODE_PATTERN.fullmatch(code.text)) and _has_percent_escapes(
         scope.script_text
     ):
-        code = code._replace(text=f'uri_part(str({found[1]}), "user") or None')
-    if (found := _URI_HOST_CODE_PATTERN.fullmatch(code.text)) and _has_ipv6(scope.script_text):
-        code = code._replace(text=f'text_of(uri_part(str({found[1]}), "host"))')  # with brackets
-    for change in named.transformations:
+        code = code._replace(text=f'uri_part(str({match[1]}), "user") or None')
+    if (match := _URI_HOST_CODE_PATTERN.fullmatch(code.text)) and _has_ipv6(scope.script_text):
+        code = code._replace(text=f'text_of(uri_part(str({match[1]}), "host"))')  # with brackets
+    for change in variable.transformations:
         code = translate_transformation(scope, text, code, change)
     return code
 
@@ -197,7 +197,7 @@ def _has_ipv6(script: str) -> bool:
 def _has_percent_escapes(script: str) -> bool:
     """Return True if a script contains a percent-escape that `Uri.user` would respell."""
     escapes = re.findall(r"%[2-7][0-9a-fA-F]", script)
-    return any(escape_user(bytes.fromhex(each[1:])) != each.encode() for each in escapes)
+    return any(escape_user(bytes.fromhex(escape[1:])) != escape.encode() for escape in escapes)
 
 
 def _read_untransformed(
@@ -222,12 +222,12 @@ def _read_untransformed(
         return code._replace(text=code.text.replace("MESSAGE", visible_message(scope)))
     reader = scope.readers.get(variable.base) or _READERS.get(variable.base)
     code = reader(scope, variable) if reader else None
-    why = (
+    reason = (
         "it is not available for a response"
         if key in _REQUEST_ROUTE_VARIABLES
         else "unknown variable"
     )
-    return code or scope.report_unsupported(text, why)
+    return code or scope.report_unsupported(text, reason)
 
 
 def _read_header(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
@@ -268,8 +268,8 @@ def _read_environment_variable(
 
 def _custom_parameter(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression | None:
     """Translate `$sel(cfg_get.pstn.gw_ip)`, a custom parameter, into a policy constant."""
-    found = re.fullmatch(r"cfg_get\.(\w+)\.(\w+)", variable.argument)
-    name = f"{found[1]}_{found[2]}".upper() if found else ""
+    match = re.fullmatch(r"cfg_get\.(\w+)\.(\w+)", variable.argument)
+    name = f"{match[1]}_{match[2]}".upper() if match else ""
     if name not in scope.constants:
         return None
     is_number = scope.constants[name].lstrip("-").isdigit()
@@ -296,13 +296,13 @@ def _read_dialog_variable(scope: TranslationScope, variable: ParsedVariable) -> 
 
 def _read_sql_result(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression | None:
     """Translate `$dbr(name=>rows)` and `$dbr(name=>[row,column])`."""
-    name, _, what = variable.argument.replace(" ", "").partition("=>")
+    name, _, selector = variable.argument.replace(" ", "").partition("=>")
     result = f"request.values.get({sql_result_key(name)})"
-    if what == "rows":
+    if selector == "rows":
         return PythonExpression(f"len(column({result}, 0))", INT)
-    if not (found := re.fullmatch(r"\[([^,]+),([^,]+)\]", what)):
+    if not (match := re.fullmatch(r"\[([^,]+),([^,]+)\]", selector)):
         return None
-    row, column = (translate_index(scope, each) for each in found.groups())
+    row, column = (translate_index(scope, group) for group in match.groups())
     return PythonExpression(f"cell({result}, {row}, {column})", ANY)
 
 

@@ -64,8 +64,8 @@ def parse_variable(text: str) -> ParsedVariable:
     at = 0
     while at < len(inner) and inner[at] != "{":
         at = _after_closing_bracket(inner, at) if inner[at] in "([" else at + 1
-    found = re.match(r"@?[\w.:?]+", inner)
-    base = found[0] if found else inner[:at]
+    match = re.match(r"@?[\w.:?]+", inner)
+    base = match[0] if match else inner[:at]
     argument, rest = "", inner[len(base) : at]
     if rest.startswith("("):
         end = _after_closing_bracket(rest, 0)
@@ -116,7 +116,7 @@ def python_flag_name(text: str) -> str:
 
 def resolve_name_collisions(text: str, routes: Iterable[str]) -> dict[tuple[str, str], str]:
     """Give each flag of a script a Python name that no route and no other flag has."""
-    names = {("taken", each): each for each in routes}
+    names = {("taken", route): route for route in routes}
     for kind, flag in sorted(
         {(kind, python_flag_name(flag)) for kind, flag in _FLAG_CALL_PATTERN.findall(text)}
     ):
@@ -143,8 +143,8 @@ def resolved_variable_name(scope: TranslationScope, variable: ParsedVariable) ->
         text = identity[1].removeprefix("s:")
         identity = base, text.lower() + "^" * (sum(map(str.isupper, text)) % 2)
     if identity not in scope.python_names:
-        wanted = _to_python_identifier(f"uac_{name}" if base == "uac_req" else name, base)
-        _allocate_python_name(scope.python_names, identity, wanted)
+        identifier = _to_python_identifier(f"uac_{name}" if base == "uac_req" else name, base)
+        _allocate_python_name(scope.python_names, identity, identifier)
     return scope.python_names[identity]
 
 
@@ -159,13 +159,13 @@ def translate_variable(scope: TranslationScope, text: str) -> PythonExpression:
 def split_format_string(text: str) -> Iterator[str | Variable]:
     """Yield the literal texts and the variables of a string such as "sip:$rU@$(rd{s.trim})"."""
     start = 0
-    while found := _VARIABLE_NAME_PATTERN.search(text, start):
-        end = found.end() - found[0].endswith("(")
-        if found[0] != "$$" and text[end : end + 1] == "(":
+    while match := _VARIABLE_NAME_PATTERN.search(text, start):
+        end = match.end() - match[0].endswith("(")
+        if match[0] != "$$" and text[end : end + 1] == "(":
             end = _after_closing_bracket(text, end)
-        if found.start() > start:
-            yield text[start : found.start()]
-        yield "$" if found[0] == "$$" else Variable(text[found.start() : end])
+        if match.start() > start:
+            yield text[start : match.start()]
+        yield "$" if match[0] == "$$" else Variable(text[match.start() : end])
         start = end
     if text[start:]:
         yield text[start:]
@@ -196,8 +196,8 @@ def translate_format_part(scope: TranslationScope, part: str | Variable) -> Pyth
 
 def join_format_parts(parts: list[PythonExpression]) -> PythonExpression:
     """Join the translated parts of a format string into one str expression."""
-    values = [each for each in parts if constant_value(each) is None]
-    if all(each.kind == STR for each in values) and len(values) < 3:
+    values = [item for item in parts if constant_value(item) is None]
+    if all(item.kind == STR for item in values) and len(values) < 3:
         return concatenate(parts)
     if len(parts) == 1:
         is_text = parts[0].kind in (OPTIONAL, NONE)
@@ -205,16 +205,16 @@ def join_format_parts(parts: list[PythonExpression]) -> PythonExpression:
             return as_str(with_default(parts[0], str_literal("<null>")))
     texts = map(constant_value, parts)
     template = "".join(
-        "{}" if each is None else re.sub("[{}]", r"\g<0>\g<0>", each) for each in texts
+        "{}" if item is None else re.sub("[{}]", r"\g<0>\g<0>", item) for item in texts
     )
-    arguments = ", ".join(each.text for each in values)
+    arguments = ", ".join(item.text for item in values)
     return PythonExpression(f"fill({quote_python_string(template)}, {arguments})", STR)
 
 
 def translate_text(scope: TranslationScope, text: str) -> PythonExpression:
     """Translate a string with embedded variables into a str expression; null is "<null>"."""
     return join_format_parts(
-        [translate_format_part(scope, each) for each in split_format_string(text)]
+        [translate_format_part(scope, item) for item in split_format_string(text)]
     )
 
 

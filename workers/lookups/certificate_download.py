@@ -44,7 +44,7 @@ async def download_certificate(
     except (OSError, UnicodeError):
         raise FetchError("the host name cannot be resolved") from None
     allowed = [
-        each for each in addresses if parsed.is_configured_repository or is_public_address(each)
+        item for item in addresses if parsed.is_configured_repository or is_public_address(item)
     ]
     if not allowed:
         raise FetchError("the host has only private or special-purpose addresses")

@@ -20,7 +20,7 @@ class CertificateService:
         self._child = child
         self._client = RepositoryClient()
         download = partial(download_certificate, resolve=self._client.resolve, get=self._client.get)
-        counters = child.tables.slots.counters(child.slot)
+        counters = child.tables.process_table.counters(child.process_row)
         self._cache = CertificateCache(child.config.stir, download, counters, child.log)
 
     def get(self, url: str, waiter: CertificateCallback) -> None:

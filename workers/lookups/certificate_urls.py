@@ -52,11 +52,11 @@ def parse_certificate_url(url: str, repositories: Collection[str]) -> Certificat
     Raise FetchError if it does not, for example because it has a query string. The host's IP
     addresses are checked later, after DNS resolution.
     """
-    found = _URL_PATTERN.fullmatch(url)
-    if found is None:
+    match = _URL_PATTERN.fullmatch(url)
+    if match is None:
         raise FetchError("the URL is not of the form https://host/path")
-    scheme, host, path = found[1].lower(), found[2].lower(), found[4] or "/"
-    port = int(found[3] or (443 if scheme == "https" else 80))
+    scheme, host, path = match[1].lower(), match[2].lower(), match[4] or "/"
+    port = int(match[3] or (443 if scheme == "https" else 80))
     if any(character in path for character in "?#;\\"):
         raise FetchError("the URL has a query, a fragment or parameters")
     is_exempt = host in repositories or f"{host}:{port}" in repositories
@@ -64,7 +64,7 @@ def parse_certificate_url(url: str, repositories: Collection[str]) -> Certificat
         raise FetchError("the URL is not https")
     if not (0 < port < 65_536 if is_exempt else port in ALLOWED_PORTS):
         raise FetchError("the URL has another port than 443 or 8443")
-    host_header = f"{host}:{port}" if found[3] else host
+    host_header = f"{host}:{port}" if match[3] else host
     return CertificateUrl(scheme, host.strip("[]"), port, path, host_header, is_exempt)
 
 

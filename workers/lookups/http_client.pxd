@@ -2,12 +2,12 @@ cimport cython
 from workers.lookups.http_response cimport HttpResponseParser
 
 @cython.final
-cdef class Exchange:
+cdef class HttpExchange:
     cdef readonly object origin, callback
     cdef public object connect_task
     cdef bytes request
     cdef double deadline
-    cdef bint may_repeat
+    cdef bint may_retry
     cdef HttpConnection connection
     cpdef abort(self)
 
@@ -17,14 +17,14 @@ cdef class HttpConnection:
     cdef object origin, sock
     cdef bint is_open
     cdef bytes unsent
-    cdef Exchange exchange
+    cdef HttpExchange exchange
     cdef HttpResponseParser parser
     cdef readonly double idle_since
-    cpdef send(self, Exchange exchange)
+    cpdef send(self, HttpExchange exchange)
     cdef _write(self, bytes data)
-    @cython.locals(data=bytes, exchange=Exchange, parser=HttpResponseParser)
+    @cython.locals(data=bytes, exchange=HttpExchange, parser=HttpResponseParser)
     cpdef on_readable(self)
-    @cython.locals(exchange=Exchange, parser=HttpResponseParser, client=HttpClient)
+    @cython.locals(exchange=HttpExchange, parser=HttpResponseParser, client=HttpClient)
     cdef _on_connection_lost(self, bint is_orderly)
     cpdef close(self)
 
@@ -36,15 +36,15 @@ cdef class HttpClient:
     cdef double _timer_at
     cdef dict _idle_connections
     cdef Py_ssize_t _idle_count
-    @cython.locals(exchange=Exchange, idle=list, connection=HttpConnection)
+    @cython.locals(exchange=HttpExchange, idle=list, connection=HttpConnection)
     cpdef request(
         self, str url, bytes body, str content_type, double seconds, object callback,
-        bint may_repeat)
-    cdef finish(self, Exchange exchange, int status, bytes body, object error)
+        bint may_retry)
+    cdef finish(self, HttpExchange exchange, int status, bytes body, object error)
     cdef _set_timer(self, double deadline)
-    @cython.locals(now=double, earliest=double, exchange=Exchange)
+    @cython.locals(now=double, earliest=double, exchange=HttpExchange)
     cpdef _on_timer(self)
-    cdef connect(self, Exchange exchange)
+    cdef connect(self, HttpExchange exchange)
     cdef keep_idle(self, HttpConnection connection)
 
 @cython.locals(target=str)

@@ -46,7 +46,7 @@ class Origin(NamedTuple):
     headers: str
 
 
-class Exchange:
+class HttpExchange:
     """One HTTP request in progress, with its deadline and the callback for its response."""
 
     def __init__(
@@ -55,13 +55,13 @@ class Exchange:
         request: bytes,
         callback: ResponseCallback,
         deadline: float,
-        may_repeat: bool,
+        may_retry: bool,
     ) -> None:
         self.origin = origin
         self.request = request
         self.callback = callback
         self.deadline = deadline
-        self.may_repeat = may_repeat
+        self.may_retry = may_retry
         self.connect_task: asyncio.Task[None] | None = None
         self.connection: HttpConnection | None = None
 
@@ -82,12 +82,12 @@ class HttpConnection:
         self.sock = sock
         self.is_open = True
         self.unsent = b""  # the rest of a request that the socket has not accepted yet
-        self.exchange: Exchange | None = None
+        self.exchange: HttpExchange | None = None
         self.parser: HttpResponseParser | None = None  # None until the response begins
         self.idle_since = 0.0
         asyncio.get_running_loop().add_reader(sock.fileno(), self.on_readable)
 
-    def send(self, exchange: Exchange) -> None:
+    def send(self, exchange: HttpExchange) -> None:
         """Send a request."""
         self.exchange, self.parser, exchange.connection = exchange, None, self
         self._write(exchange.request)
@@ -146,9 +146,9 @@ class HttpConnection:
             return
         if parser is not None and parser.ends_with_connection and is_orderly:
             client.finish(exchange, parser.status, parser.body, None)
-        elif parser is None and exchange.may_repeat:
+        elif parser is None and exchange.may_retry:
             # The server has probably just closed an idle connection (RFC 9112 §9.3.1).
-            exchange.may_repeat = False
+            exchange.may_retry = False
             client.connect(exchange)
         else:
             error = ConnectionError("closed before the response was complete")
@@ -178,7 +178,7 @@ class HttpClient:
         self.max_body = max_body
         self._connector = Connector()
         self._connect_tasks: set[asyncio.Task[None]] = set()
-        self._exchanges: set[Exchange] = set()
+        self._exchanges: set[HttpExchange] = set()
         self._timer: asyncio.TimerHandle | None = None  # for the earliest deadline
         self._timer_at = inf
         # in the order in which they became idle
@@ -192,18 +192,18 @@ class HttpClient:
         content_type: str,
         seconds: float,
         callback: ResponseCallback,
-        may_repeat: bool,
+        may_retry: bool,
     ) -> None:
         """Start a POST, or a GET if `body` is None; `callback` is called once within `seconds`.
 
-        With `may_repeat`, the request is sent once more if the server closes without a response.
+        With `may_retry`, the request is sent once more if the server closes without a response.
         """
         try:
             origin, request = build_request(url, body, content_type)
         except ValueError as error:
             callback(0, b"", error)
             return
-        exchange = Exchange(origin, request, callback, time.monotonic() + seconds, may_repeat)
+        exchange = HttpExchange(origin, request, callback, time.monotonic() + seconds, may_retry)
         self._exchanges.add(exchange)
         if exchange.deadline < self._timer_at:
             self._set_timer(exchange.deadline)
@@ -216,7 +216,9 @@ class HttpClient:
                 return
         self.connect(exchange)
 
-    def finish(self, exchange: Exchange, status: int, body: bytes, error: Exception | None) -> None:
+    def finish(
+        self, exchange: HttpExchange, status: int, body: bytes, error: Exception | None
+    ) -> None:
         """Pass a response or an error to the request's callback, unless it has been called."""
         if exchange in self._exchanges:
             self._exchanges.remove(exchange)
@@ -245,14 +247,14 @@ class HttpClient:
             exchange.abort()
             self.finish(exchange, 0, b"", TimeoutError())
 
-    def connect(self, exchange: Exchange) -> None:
+    def connect(self, exchange: HttpExchange) -> None:
         """Send a request on a new connection."""
         exchange.connection = None
         exchange.connect_task = asyncio.create_task(self._connect_and_send(exchange))
         self._connect_tasks.add(exchange.connect_task)
         exchange.connect_task.add_done_callback(self._connect_tasks.discard)
 
-    async def _connect_and_send(self, exchange: Exchange) -> None:
+    async def _connect_and_send(self, exchange: HttpExchange) -> None:
         origin = exchange.origin
         try:
             sock = await self._connector.connect(origin.host, origin.port, origin.uses_tls)

@@ -119,8 +119,8 @@ class HttpResponseParser:
             self._parser_state = RESPONSE_COMPLETE if is_empty else TRAILERS
         elif self._parser_state == CHUNK_END and is_empty:
             self._parser_state = CHUNK_SIZE
-        elif self._parser_state == CHUNK_SIZE and (found := _CHUNK_SIZE.fullmatch(line)):
-            size = int(found[1], 16)
+        elif self._parser_state == CHUNK_SIZE and (match := _CHUNK_SIZE.fullmatch(line)):
+            size = int(match[1], 16)
             self._parser_state, self._remaining_bytes = (
                 (CHUNK, size) if size else (TRAILERS, MAX_HEAD_BYTES)
             )

@@ -173,7 +173,7 @@ class HttpLookupService:
                 query.content_type,
                 query.timeout_ms / 1_000,
                 partial(self.on_lookup_response, query),
-                may_repeat=query.body is None,
+                may_retry=query.body is None,
             )
         else:
             self.send_result(query, 0, TOO_MANY_LOOKUPS)
@@ -217,7 +217,7 @@ class HttpLookupService:
             query.content_type,
             query.timeout_ms / 1_000,
             lambda *response: responses.put_nowait(response),
-            may_repeat=True,
+            may_retry=True,
         )
         status, body, error = await responses.get()
         if error is not None:

@@ -48,10 +48,10 @@ KEEPALIVE_OPTIONS: Final = (  # keeps firewall state alive, and detects quickly 
 
 def _create_http2_client() -> httpx2.AsyncClient:
     """Create an HTTP/2 client with long-lived connections."""
-    way = httpx2.AsyncHTTPTransport(
+    transport = httpx2.AsyncHTTPTransport(
         http1=False, http2=True, limits=CONNECTION_LIMITS, socket_options=KEEPALIVE_OPTIONS
     )
-    return httpx2.AsyncClient(transport=way)
+    return httpx2.AsyncClient(transport=transport)
 
 
 class PushAuthToken:
@@ -66,14 +66,14 @@ class PushAuthToken:
         self.failed_until = 0.0
         self.renewal_lock = asyncio.Lock()
 
-    async def get(self, refused: str = "") -> str:
-        """Return the current auth token, renewing it if it has expired or equals `refused`.
+    async def get(self, rejected_token: str = "") -> str:
+        """Return the current auth token, renewing it if it has expired or equals `rejected_token`.
 
         Renewals back off, because the services also reject tokens that are renewed too often.
         """
         async with self.renewal_lock:
             now = time.time()
-            life_s = self.renewal_backoff_s if refused == self.token else TOKEN_LIFETIME_S
+            life_s = self.renewal_backoff_s if rejected_token == self.token else TOKEN_LIFETIME_S
             if time.monotonic() < self.failed_until:
                 raise ConnectionError("authentication at the push service failed")
             if not 0 <= now - self.created_at < life_s:  # the clock may have been set back
@@ -83,7 +83,9 @@ class PushAuthToken:
                     self.failed_until = time.monotonic() + TOKEN_RETRY_S
                     raise
                 self.renewal_backoff_s = (
-                    min(max(1.0, 2 * self.renewal_backoff_s), TOKEN_LIFETIME_S) if refused else 0.0
+                    min(max(1.0, 2 * self.renewal_backoff_s), TOKEN_LIFETIME_S)
+                    if rejected_token
+                    else 0.0
                 )
             return self.token
 
@@ -100,8 +102,8 @@ class PushServiceClient:
         self.fcm_auth = PushAuthToken(self._google_token)
         if settings.apple_key is not None:
             self.apple_key = settings.apple_key.read_text()
-            found = APPLE_KEY_FILE_NAME.fullmatch(settings.apple_key.name)
-            self.key_id = found[1] if found else ""
+            match = APPLE_KEY_FILE_NAME.fullmatch(settings.apple_key.name)
+            self.key_id = match[1] if match else ""
         if settings.google_account is not None:
             self.google_account = orjson.loads(settings.google_account.read_bytes())
         self.client = _create_http2_client()
@@ -161,10 +163,10 @@ class PushServiceClient:
             return await _post_push(self.client, self.apns_auth, url, headers, body)
         # only Apple can tell whether this team matches the key
         async with _create_http2_client() as client:
-            login = PushAuthToken(partial(self._apple_token, team))
-            status = await _post_push(client, login, url, headers, body)
+            credentials = PushAuthToken(partial(self._apple_token, team))
+            status = await _post_push(client, credentials, url, headers, body)
             if status == 200:
-                self.apple_team_id, self.apns_auth = team, login
+                self.apple_team_id, self.apns_auth = team, credentials
             return status
 
     async def _apple_token(self, team: str, now: int) -> str:
@@ -221,7 +223,7 @@ async def _post_push(
         if response.status_code != 401 and b'ProviderToken"' not in response.content:
             auth_token.renewal_backoff_s = 0.0
             break
-        renewed = await auth_token.get(refused=token)
+        renewed = await auth_token.get(rejected_token=token)
         if renewed == token:
             break
         token = renewed

@@ -44,7 +44,7 @@ class WebhookSender:
     def __init__(self, child: ChildProcessContext) -> None:
         self.child = child
         self.path = child.config.node.runtime_dir / WEBHOOK_FILE
-        self.counters = child.tables.slots.counters(child.slot)
+        self.counters = child.tables.process_table.counters(child.process_row)
         self.outbox: EventOutbox | None = None
         self.inode = 0
         self.batch_size = child.config.webhook.batch  # current batch size
@@ -123,13 +123,15 @@ class WebhookSender:
             self.counters.add(WEBHOOK_DROPPED, lost)
             self.child.log.error("webhook events lost", events=lost)
         size = 0
-        for place, event in enumerate(events):
+        for index, event in enumerate(events):
             size += len(event.text)
-            if size > BATCH_BYTES and place:
-                return events[:place]
+            if size > BATCH_BYTES and index:
+                return events[:index]
         return events
 
-    async def _is_event_invalid(self, session: ClientSession, refused: list[PendingEvent]) -> bool:
+    async def _is_event_invalid(
+        self, session: ClientSession, rejected_event: list[PendingEvent]
+    ) -> bool:
         """Test whether the webhook server rejected an event because that event itself is invalid.
 
         Other events are posted as a probe. Return True if the server accepts one of them but
@@ -143,11 +145,11 @@ class WebhookSender:
         )
         for other in dict.fromkeys(others):
             if (
-                other.sequence_number > refused[0].sequence_number
+                other.sequence_number > rejected_event[0].sequence_number
                 and 200 <= await self.post_batch(session, [other]) < 300
             ):
                 self.known_good_events = [other]
-                return await self.post_batch(session, refused) in BAD_EVENT_STATUSES
+                return await self.post_batch(session, rejected_event) in BAD_EVENT_STATUSES
         return False
 
     async def post_batch(self, session: ClientSession, batch: list[PendingEvent]) -> int:
@@ -170,7 +172,9 @@ class WebhookSender:
 def _build_webhook_body(batch: list[PendingEvent]) -> bytes:
     """Encode a batch of events as JSON, each with its ID and sequence number."""
     events = (
-        b'{"id":"%b","number":%d,%b' % (one.id, one.sequence_number, one.text[1:]) for one in batch
+        b'{"id":"%b","number":%d,%b'
+        % (pending_event.id, pending_event.sequence_number, pending_event.text[1:])
+        for pending_event in batch
     )
     return b'{"events":[%b]}' % b",".join(events)
 

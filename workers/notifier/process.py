@@ -75,7 +75,7 @@ class NotifierProcess:
         self._dialog_table = calls
         self._cluster = child.tables.cluster
         self._change_reader = ChangeReader(child.tables.changes)
-        self._counters = child.tables.slots.counters(child.slot)
+        self._counters = child.tables.process_table.counters(child.process_row)
         self._notifier: Notifier | None = None  # None while there are no subscriptions
         self._is_index_complete = False  # the call index is complete
         self._liveness_check_at = 0.0
@@ -127,8 +127,8 @@ class NotifierProcess:
 
     def _create_notifier(self) -> Notifier:
         domains = build_registrar_rules(self._child).domains
-        if self._child.tables.lists is not None:
-            found = self._child.tables.lists.read_rows(DOMAINS_LIST)
+        if self._child.tables.row_lists is not None:
+            found = self._child.tables.row_lists.read_rows(DOMAINS_LIST)
             domains.load_rows(found[1] if found else ())
         calls = UserCalls(self._dialog_table, self._child.tables.location, domains)
         ways = (
@@ -146,7 +146,7 @@ class NotifierProcess:
         The connections of another node are unknown here, and count as open.
         """
         streams = self._child.stream_tables
-        if streams is None or phone.sleeper or phone.origin != self._child.config.node.id:
+        if streams is None or phone.push_client or phone.origin != self._child.config.node.id:
             return True
         address = address_from_uri_target(phone.received)
         if address is None or not address.flow or streams.flow_tables.is_open(address.flow):
@@ -159,10 +159,10 @@ class NotifierProcess:
         These are a change of the domains or BLF settings, the exit of a process, and a sharing tag
         failover. NOTIFYs may have been lost or become outdated in each case.
         """
-        config, lists = self._child.config, self._child.tables.lists
+        config, lists = self._child.config, self._child.tables.row_lists
         generation = 0 if lists is None else lists.generation(DOMAINS_LIST)
         names = (config.node.domains, generation, config.dialog.lamps_show_callers)
-        alive = {row.pid for row in self._child.tables.slots.occupied_rows()}
+        alive = {row.pid for row in self._child.tables.process_table.occupied_rows()}
         tags = 0 if self._cluster is None else self._cluster.tag_change_count()
         if names != self._indexed_domain_config:
             self._notifier = None
@@ -182,10 +182,10 @@ class NotifierProcess:
     def _rescan(self, notifier: Notifier, now: float, wall: int) -> None:
         """Rebuild the call index and the list of watched users with a full table scan."""
         self._change_reader.skip_to_ring_head()
-        notifier.calls.clear()
+        notifier.user_calls.clear()
         parties: set[bytes] = set()
         for key, payload in self._iter_records(self._dialog_table):
-            parties |= notifier.calls.update_call(key, payload)
+            parties |= notifier.user_calls.update_call(key, payload)
         for aor in {watched_aor(key) for key, _ in self._iter_records(self._subscriptions.table)}:
             notifier.on_user_scanned(aor, now, wall)
         notifier.on_call_change(parties, now)
@@ -217,7 +217,7 @@ class NotifierProcess:
                 changed[ring.table].add(ring.key)
         for key in changed[DIALOGS]:
             notifier.on_call_change(
-                notifier.calls.update_call(key, self._dialog_table.read(key)), now
+                notifier.user_calls.update_call(key, self._dialog_table.read(key)), now
             )
         for key in changed[SUBSCRIPTIONS]:
             notifier.on_subscription_change(watched_aor(key), now)

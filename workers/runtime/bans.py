@@ -50,8 +50,8 @@ class SourceBanManager:
         """Ban a source that exceeded the datagram rate limit, unless it is trusted."""
         if source in self._trusted_networks:
             return
-        passed_s = max(now_ms % self._sources.unit, 1) / 1_000
-        rate = round((self._sources.density + 1) / passed_s)
+        passed_s = max(now_ms % self._sources.sampling_interval_s, 1) / 1_000
+        rate = round((self._sources.max_datagrams_per_interval + 1) / passed_s)
         self._ban(source, self._ban_duration_s, now_ms, rate=rate)
 
     def ban(self, address: str, seconds: float, reason: str = "policy") -> bool:
@@ -109,10 +109,10 @@ class SourceBanManager:
 
 def create_ban_manager(child: ChildProcessContext) -> SourceBanManager | None:
     """Create the `SourceBanManager` for a process, or return None if the flood guard is off."""
-    settings, sources = child.config.flood, child.tables.sources
+    settings, sources = child.config.flood, child.tables.flood_sources
     if sources is None:
         return None
-    counters = child.tables.slots.counters(child.slot)
+    counters = child.tables.process_table.counters(child.process_row)
     writer = ScriptTableContext(child.config.node.id, HybridClock(), wall_ms, counters)
     return SourceBanManager(
         sources,
@@ -121,7 +121,10 @@ def create_ban_manager(child: ChildProcessContext) -> SourceBanManager | None:
         counters,
         child.log,
         ScriptTable(
-            BANS_TABLE_NAME, child.tables.scripts[BANS_TABLE_NAME], WRONG_PASSWORD_WINDOW_S, writer
+            BANS_TABLE_NAME,
+            child.tables.script_tables[BANS_TABLE_NAME],
+            WRONG_PASSWORD_WINDOW_S,
+            writer,
         ),
         settings.wrong_passwords,
     )

@@ -56,27 +56,27 @@ class ChildProcessContext:
         "_record_heartbeat",
         "_report_ready",
         "_revision_follower",
+        "change_ring_readers",
         "clusterer_mailbox",
         "config",
-        "first",
+        "draining_listener_maps",
         "inbox_eventfds",
         "index",
+        "is_first_of_role",
         "listeners",
         "log",
         "log_levels",
         "lookups_mailbox",
-        "neighbours",
+        "neighbour_sockets",
         "parent_fd",
         "policy_bytecode",
-        "predecessors",
-        "prepare",
+        "prepare_reload",
         "previous_heartbeat_at",
+        "process_row",
         "reader_eventfds",
-        "readers",
         "revision_board",
         "role",
         "secret",
-        "slot",
         "sockets",
         "stop_fd",
         "stream_tables",
@@ -87,17 +87,17 @@ class ChildProcessContext:
     config: Config
     role: str
     index: int  # for a worker, its index in the worker table (proxy/shm/worker_table.py)
-    first: bool  # first of the children of this role that were started together
-    slot: int  # row in tables.slots
+    is_first_of_role: bool  # first of the children of this role that were started together
+    process_row: int  # row in tables.process_table
     # per listener, another worker's sockets, read if that worker stalls
-    neighbours: list[list[int]]
+    neighbour_sockets: list[list[int]]
     sockets: list[list[int]]  # per listener, the descriptors this child reads and sends by
     listeners: list[Address]
     # by worker index: its number for each of `listeners`, or -1
-    predecessors: dict[int, tuple[int, ...]]
+    draining_listener_maps: dict[int, tuple[int, ...]]
     inbox_eventfds: list[int]  # one per worker index
     reader_eventfds: list[int]  # one per reader of the change ring
-    readers: ChangeRingReaders  # to be woken after a change, before this process sleeps
+    change_ring_readers: ChangeRingReaders  # to be woken after a change, before this process sleeps
     wakeup_fd: int  # eventfd that wakes this process from a long sleep (wakeups.py)
     # time of the previous process's last heartbeat; 0 if there was none
     previous_heartbeat_at: float
@@ -114,18 +114,20 @@ class ChildProcessContext:
     # shared state through which a reload offers a configuration revision
     revision_board: ConfigRevisionBoard
     policy_bytecode: bytes  # the policy, compiled
-    prepare: PrepareReload  # prepares for a new configuration revision; run() may replace it
+    prepare_reload: PrepareReload  # prepares for a new configuration revision; run() may replace it
 
     def __init__(self, ready: Callable[[], object], **values: object) -> None:
         for name, value in values.items():
             setattr(self, name, value)
         self._report_ready: Callable[[], object] | None = ready
-        self._record_heartbeat = self.tables.slots.record_heartbeat
-        self.readers = ChangeRingReaders(self.tables.changes, getattr(self, "reader_eventfds", []))
-        self._revision_follower = ConfigReloadFollower(self.revision_board, self.slot)
-        self.prepare = _nothing_to_prepare
+        self._record_heartbeat = self.tables.process_table.record_heartbeat
+        self.change_ring_readers = ChangeRingReaders(
+            self.tables.changes, getattr(self, "reader_eventfds", [])
+        )
+        self._revision_follower = ConfigReloadFollower(self.revision_board, self.process_row)
+        self.prepare_reload = _nothing_to_prepare
         self._heartbeat_disabled = False
-        count_lost = partial(self.tables.slots.counters(self.slot).add, EVENTS_LOST)
+        count_lost = partial(self.tables.process_table.counters(self.process_row).add, EVENTS_LOST)
         self.log.set_event_inbox(self.tables.events, count_lost)
 
     def disable_heartbeat(self) -> None:
@@ -150,7 +152,7 @@ class ChildProcessContext:
 
     def heartbeat_only(self) -> None:
         """Update the heartbeat without applying a pending reload."""
-        self._record_heartbeat(self.slot, time.monotonic_ns() // 1_000_000)
+        self._record_heartbeat(self.process_row, time.monotonic_ns() // 1_000_000)
 
     def heartbeat_and_yield(self) -> None:
         """Update the heartbeat and yield the CPU between two chunks of long-running work."""
@@ -236,10 +238,10 @@ def run_child_entry_point(child: ChildProcessContext, spec: ChildSpec) -> int:
         return ExitCode.CRASHED if child.is_ready else ExitCode.BOOT_FAILED
 
 
-Commit = Callable[[], None]
+CommitReload = Callable[[], None]
 # Prepares for a new revision, given a context with the new configuration, without changing
 # anything. Returns None if it needs more time; it is then called again.
-PrepareReload = Callable[["ChildProcessContext"], Commit | None]
+PrepareReload = Callable[["ChildProcessContext"], CommitReload | None]
 
 
 class ConfigReloadFollower:
@@ -255,7 +257,7 @@ class ConfigReloadFollower:
         self._offered_revision = board.last_decided_revision
         self._is_offer_pending = False  # the offered revision is neither applied nor withdrawn yet
         self._candidate_context: ChildProcessContext | None = None
-        self._commit: Commit | None = None
+        self._commit: CommitReload | None = None
         board.set_active_revision(row, board.committed_revision_number)
 
     def poll(self, child: ChildProcessContext) -> None:
@@ -292,7 +294,7 @@ class ConfigReloadFollower:
                     revision.config,
                     revision.policy_bytecode,
                 )
-            self._commit = child.prepare(self._candidate_context)
+            self._commit = child.prepare_reload(self._candidate_context)
         except Exception as error:  # noqa: BLE001 - after any error, the old revision stays in use
             child.log.error("cannot apply configuration", error=repr(error))
             self._is_offer_pending = False
@@ -301,7 +303,7 @@ class ConfigReloadFollower:
                 self._process_row, self._offered_revision, self._is_offer_pending
             )
 
-    def _apply(self, child: ChildProcessContext, commit: Commit) -> None:
+    def _apply(self, child: ChildProcessContext, commit: CommitReload) -> None:
         assert self._candidate_context is not None
         child.config, child.policy_bytecode = (
             self._candidate_context.config,
@@ -312,7 +314,7 @@ class ConfigReloadFollower:
         self._revision_board.set_active_revision(self._process_row, self._offered_revision)
 
 
-def _nothing_to_prepare(child: ChildProcessContext) -> Commit:
+def _nothing_to_prepare(child: ChildProcessContext) -> CommitReload:
     """Return a no-op commit function, for processes that read their settings on demand."""
     return lambda: None
 

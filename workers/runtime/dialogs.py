@@ -36,7 +36,7 @@ def create_dialog_tracker(child: ChildProcessContext, clock: HybridClock) -> Dia
     rules = dialog_rules_from_config(child)
     divided = gateway_quota_cluster_id(child.config) > 0
     profiles = DialogProfiles(members, settings.profiles, settings.profiles_no_value, divided)
-    counters = child.tables.slots.counters(child.slot)
+    counters = child.tables.process_table.counters(child.process_row)
     return DialogTracker(DialogStore(table, profiles, rules, clock, counters, child.tables.cluster))
 
 
@@ -64,7 +64,7 @@ def build_dialog_rules(
     """Build `DialogTrackingSettings` from the dialog settings, the node ID and Timer C."""
     return DialogTrackingSettings(
         node=node,
-        automatic=settings.automatic,
+        tracks_all_calls=settings.automatic,
         refuse_when_full=settings.when_full == "refuse",
         default_timeout=settings.default_timeout,
         intervals=dialog_intervals(settings),
@@ -115,7 +115,7 @@ def enable_dialog_tracking(child: ChildProcessContext, worker: WorkerContext) ->
         bridges = enable_bridging(worker, tracker)
         own_requests = bridges.sender
         worker.internal_messages[int(InternalMessage.CHECK_BRIDGED_LEG)] = bridges.on_worker_message
-        worker.internal_messages[int(InternalMessage.DIALOG)] = own_requests.run_due_actions
+        worker.internal_messages[int(InternalMessage.DIALOG_DUE)] = own_requests.run_due_actions
         worker.internal_messages[int(InternalMessage.PING_DIALOG)] = own_requests.probe_dialog
         worker.internal_messages[int(InternalMessage.PICKUP)] = partial(add_pickup_branch, worker)
         subscriptions = tracker.subscriptions = create_subscription_store(child, worker.clock)

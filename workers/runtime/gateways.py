@@ -61,9 +61,9 @@ class GatewaySetDefinition:
 GatewaySetsByName = dict[str, GatewaySetDefinition]
 
 
-def gateway_snapshot_path(folder: Path, generation: int) -> Path:
+def gateway_snapshot_path(directory: Path, generation: int) -> Path:
     """Return the path of the gateway table snapshot with the given generation number."""
-    return folder / f"gateways-{generation}.book"
+    return directory / f"gateways-{generation}.book"
 
 
 class GatewayDefinitionSource:
@@ -73,8 +73,8 @@ class GatewayDefinitionSource:
     gateway tables.
     """
 
-    def __init__(self, folder: Path, table: GatewayTable) -> None:
-        self._runtime_dir = folder
+    def __init__(self, directory: Path, table: GatewayTable) -> None:
+        self._runtime_dir = directory
         self._table = table
         self._configured_sets: Mapping[str, settings.GatewaySetSettings] | None = None
         self._snapshot_generation = 0

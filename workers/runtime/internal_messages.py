@@ -35,28 +35,28 @@ class InternalMessage(enum.IntEnum):
     """
 
     HTTP_RESULT = 8  # result of a policy's HTTP lookup
-    DURABLE = 1  # the database has what was committed up to ring.done(READER_STORAGE)
+    WRITES_COMMITTED = 1  # the database has what was committed up to ring.done(READER_STORAGE)
     STORAGE_RESULT = 2  # part of a storage query result
-    CREDENTIALS = 3  # result of a credentials query: a state and the query key
+    CREDENTIALS_RESULT = 3  # result of a credentials query: a state and the query key
     RELOAD_LIST = 4  # reload a list from the database; payload: its number
     CLUSTER_COMMAND = 6  # operator command for the clusterer, as JSON
-    UNSENT = 9  # a request whose connection was closed or never established
-    PROBE = 10  # send an OPTIONS ping to a gateway: a Call-ID and its name
-    REGISTER = 13  # register with a carrier, as JSON (11 was this without credentials)
-    PONGS = 12  # numbers of NAT keepalive responses that another worker received
-    ROWS = 20  # provisioned rows from the storage process, for one node or all
+    REQUEST_UNSENT = 9  # a request whose connection was closed or never established
+    PROBE_GATEWAY = 10  # send an OPTIONS ping to a gateway: a Call-ID and its name
+    REGISTER_TRUNK = 13  # register with a carrier, as JSON (11 was this without credentials)
+    NAT_PING_RESPONSES = 12  # numbers of NAT keepalive responses that another worker received
+    PROVISIONED_ROWS = 20  # provisioned rows from the storage process, for one node or all
     NOTIFY = 14  # send a dialog event NOTIFY to a subscriber
     SUBSCRIBERS_AT_LIMIT = 30  # names of subscribers that have reached their limit of watched users
-    EVENT = 21  # for the history of other nodes (proxy/shm/history.py)
-    EVENTS = 22  # several of those, each after its u16 length
+    HISTORY_EVENT = 21  # for the history of other nodes (proxy/shm/history.py)
+    HISTORY_EVENTS = 22  # several of those, each after its u16 length
     ANYCAST_DATAGRAM = 23  # a datagram for the anycast node that has its transaction
     ANYCAST_COPY = 24  # a copy of a SIP message for, or from, the other anycast nodes
     AUTH_DROP = 26  # cached credentials that other nodes must drop (workers/runtime/user_cache.py)
     SYNC_LISTS = 40  # apply the latest lists now, and confirm it (workers/runtime/worker_sync.py)
     SYNC_GATEWAYS = 41  # apply the latest gateways and routes now, and confirm it
-    TRACES = 25  # tracing was started or stopped: reread the tracer's shared page
+    TRACES_CHANGED = 25  # tracing was started or stopped: reread the tracer's shared page
     POLICY_EVENT = POLICY_EVENT_MESSAGE  # for an `on_event` handler, in the webhook's JSON
-    DIALOG = 5  # a timer is due in the dialog with this key
+    DIALOG_DUE = 5  # a timer is due in the dialog with this key
     PICKUP = PICKUP_MESSAGE  # call pickup: add a branch to a ringing call
     # like DIALOG, but sent by another worker for bridged legs
     CHECK_BRIDGED_LEG = DIALOG_DUE_MESSAGE
@@ -84,19 +84,19 @@ def get_worker_inbox(child: ChildProcessContext, worker_index: int) -> Inbox:
     inboxes = child.tables.inboxes
     inbox = inboxes[worker_index]
     if inbox is None:
-        folder = child.config.node.runtime_dir
+        directory = child.config.node.runtime_dir
         inbox = inboxes[worker_index] = Inbox.open_shared(
-            str(folder / inbox_file_name(worker_index))
+            str(directory / inbox_file_name(worker_index))
         )
     return inbox
 
 
 def get_draining_calls(child: ChildProcessContext, worker_index: int) -> DrainingCalls:
     """Return the set of calls that a draining worker still owns, mapping it on first use."""
-    calls = child.tables.kept[worker_index]
+    calls = child.tables.draining_calls[worker_index]
     if calls is None:
         path = child.config.node.runtime_dir / draining_calls_file_name(worker_index)
-        calls = child.tables.kept[worker_index] = DrainingCalls.open_shared(str(path))
+        calls = child.tables.draining_calls[worker_index] = DrainingCalls.open_shared(str(path))
     return calls
 
 
@@ -106,9 +106,9 @@ def find_call_owner(child: ChildProcessContext, call_id_hash: int) -> int:
     If a draining worker still owns the call, that worker takes precedence.
     """
     tables = child.tables
-    for place in tables.places.draining_slots():
-        if get_draining_calls(child, place).contains_call(call_id_hash):
-            return place
+    for slot in tables.worker_table.draining_slots():
+        if get_draining_calls(child, slot).contains_call(call_id_hash):
+            return slot
     return tables.shards.owning_worker(call_id_hash)
 
 
@@ -123,8 +123,8 @@ def send_to_call_owner(
 
 def broadcast_to_workers(child: ChildProcessContext, message: int, data: bytes) -> None:
     """Send an internal message to every worker that handles calls."""
-    for place in child.tables.places.active_slots():
-        send_internal_message(child, place, message, data)
+    for slot in child.tables.worker_table.active_slots():
+        send_internal_message(child, slot, message, data)
 
 
 class RetryingInboxSender:

@@ -86,7 +86,7 @@ class Log:
 
     def __init__(self, style: LogStyle, page: SharedLogLevels, write: WriteLine) -> None:
         self.style = style
-        self.dropped = 0  # lines that found the pipe full
+        self.dropped_lines = 0  # lines that found the pipe full
         self._levels = page.levels
         self._write = write
         self._rate_limiter = LogRateLimiter()
@@ -158,7 +158,7 @@ class Log:
             except MemoryError:  # memory may be available again immediately
                 self._write_line(level, event, fields)
         except (OSError, MemoryError):
-            self.dropped += 1
+            self.dropped_lines += 1
 
     def _write_line(self, level: str, event: str, fields: dict[str, object]) -> None:
         suppressed = self._rate_limiter.admit_line(event, time.monotonic())
@@ -171,7 +171,7 @@ class Log:
             datetime.now(UTC), level, f"{self.style.process_name}[{self._pid}]", event, fields
         )
         if not self._write(line):
-            self.dropped += 1
+            self.dropped_lines += 1
 
 
 def format_text_log_line(
@@ -255,9 +255,9 @@ def _truncate_line(line: bytes) -> bytes:
 class LogPipe:
     """Non-blocking pipe that carries the children's log lines to the supervisor."""
 
-    def __init__(self, ends: tuple[int, int] | None = None) -> None:
-        self.ends = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC) if ends is None else ends
-        self.reader, self._writer = self.ends
+    def __init__(self, fds: tuple[int, int] | None = None) -> None:
+        self.fds = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC) if fds is None else fds
+        self.reader, self._writer = self.fds
         with contextlib.suppress(OSError):  # the kernel's limit for pipes may be lower
             fcntl.fcntl(self._writer, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
 
@@ -286,7 +286,7 @@ class LogSink:
     def __init__(self, file: Path | None, backlog: bytes = b"") -> None:
         self._socket: socket.socket | None = None
         self._backlog = bytearray(backlog)
-        self.dropped = 0
+        self.dropped_lines = 0
         self._file = file
         self._fd = _open_stderr() if file is None else _open_file(file)
         if stat.S_ISSOCK(os.fstat(self._fd).st_mode):
@@ -320,7 +320,7 @@ class LogSink:
         Return False if the buffer is full and the lines were dropped.
         """
         if len(self._backlog) + len(lines) > BACKLOG_BYTES:
-            self.dropped += lines.count(b"\n")
+            self.dropped_lines += lines.count(b"\n")
             return False
         self._backlog += lines
         self.flush()
@@ -339,7 +339,7 @@ class LogSink:
                     if error.errno in TRANSIENT_ERRNOS:
                         return
                     taken = len(chunk)  # the reader is gone, so the error cannot be reported
-                    self.dropped += chunk.count(b"\n")
+                    self.dropped_lines += chunk.count(b"\n")
                 del self._backlog[:taken]
 
     def _send(self, chunk: bytes) -> int:

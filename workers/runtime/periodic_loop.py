@@ -28,7 +28,7 @@ def run_periodic_loop(
     while True:
         child.heartbeat()
         wait_ms = tick(time.monotonic(), time.time_ns() // 1_000_000)
-        child.readers.wake()
+        child.change_ring_readers.wake()
         ready = [fd for fd, _ in poll.poll(min(wait_ms, int(1_000 * child.max_sleep_s)))]
         if ready == [wakeup.fileno()]:
             wakeup.clear_wakeup()

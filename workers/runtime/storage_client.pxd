@@ -15,7 +15,7 @@ cdef class StorageClient:
     cdef readonly WorkerContext worker
     cdef public double query_timeout_s
     cdef public bint is_enabled
-    cdef readonly long long number
+    cdef readonly long long last_query_id
     cdef readonly dict open_queries
     @cython.locals(message=bytes)
     cpdef query(self, object kind, list fields, Pending pending, double seconds=*)

@@ -82,7 +82,7 @@ def wait_for_storage_ready(
 
 
 def _is_storage_ready(child: ChildProcessContext) -> bool:
-    text = child.tables.storage.read()
+    text = child.tables.storage_status.read()
     if not text or child.tables.location.count:
         return bool(text)
     status = orjson.loads(text)
@@ -105,7 +105,7 @@ class StorageQueryRetryTimer(TimerOwner):
 
     def on_timer(self, timer: int, now: float) -> None:
         """Resend the query unless it has already finished."""
-        if not self.pending.done:
+        if not self.pending.is_done:
             self.client.enqueue_query(self.message, self.pending)
 
 
@@ -121,7 +121,7 @@ class StorageClient:
         self.worker = worker
         self.query_timeout_s = child.config.storage.wait_seconds
         self.is_enabled = child.config.needs_storage_process
-        self.number = first & QUERY_NUMBER_MASK
+        self.last_query_id = first & QUERY_NUMBER_MASK
         self.open_queries: dict[int, InFlightStorageQuery] = {}
         worker.internal_messages[int(InternalMessage.STORAGE_RESULT)] = self.on_result_part
 
@@ -134,14 +134,16 @@ class StorageClient:
         if not self.is_enabled:
             pending.finish(UNAVAILABLE)
             return
-        if not self.worker.pendings.start_operation(
+        if not self.worker.pending_operations.start_operation(
             pending, seconds or self.query_timeout_s, self.worker.now
         ):
             return
-        self.number = self.number + 1 & QUERY_NUMBER_MASK
-        message = encode_storage_query(StorageQuery(kind, self.child.index, self.number, fields))
+        self.last_query_id = self.last_query_id + 1 & QUERY_NUMBER_MASK
+        message = encode_storage_query(
+            StorageQuery(kind, self.child.index, self.last_query_id, fields)
+        )
         self._drop_expired_queries()
-        self.open_queries[self.number] = InFlightStorageQuery(
+        self.open_queries[self.last_query_id] = InFlightStorageQuery(
             pending, self.worker.now + LATE_RESULT_WINDOW_S
         )
         self.enqueue_query(message, pending)
@@ -151,7 +153,7 @@ class StorageClient:
         wake_fd = self.child.reader_eventfds[READER_STORAGE]
         if not push_and_wake(self.child.tables.storage_queries, wake_fd, message):
             again = StorageQueryRetryTimer(self, message, pending)
-            self.worker.layer.timers.start(self.worker.now, RETRY_DELAY_S, again, 0)
+            self.worker.transaction_layer.timers.start(self.worker.now, RETRY_DELAY_S, again, 0)
 
     def on_result_part(self, data: bytes) -> None:
         """Handle one part of a query result, and finish the query on the last part."""
@@ -179,6 +181,6 @@ class StorageClient:
                 self.worker.now < in_flight.expires_at
                 and len(self.open_queries) <= MAX_OPEN_QUERIES
             )
-            if is_kept or not in_flight.pending.done:
+            if is_kept or not in_flight.pending.is_done:
                 return
             del self.open_queries[number]

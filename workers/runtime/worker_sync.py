@@ -25,7 +25,7 @@ def sync_workers(child: ChildProcessContext, message: InternalMessage) -> None:
     A timeout is not an error: a worker that is being replaced loads the tables when it starts, and
     one of an older version has checked for new tables by then.
     """
-    waiting = set(child.tables.places.active_slots())
+    waiting = set(child.tables.worker_table.active_slots())
     deadline = time.monotonic() + SYNC_TIMEOUT_S
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as receiver:
         receiver.bind("")  # the kernel assigns an abstract address
@@ -36,7 +36,7 @@ def sync_workers(child: ChildProcessContext, message: InternalMessage) -> None:
             with suppress(TimeoutError):
                 while waiting:
                     waiting.discard(int.from_bytes(receiver.recv(2), "little"))
-            waiting &= set(child.tables.places.active_slots())
+            waiting &= set(child.tables.worker_table.active_slots())
 
 
 def confirm_sync(child: ChildProcessContext, address: bytes) -> None:

@@ -73,7 +73,7 @@ def build_cluster_protocol_settings(
         tags=tuple(member.tags),
         timers=cluster_timers,
         rerouting=cluster.enable_rerouting,
-        max_lead_ms=cluster.max_clock_lead_seconds * 1_000,
+        max_clock_lead_ms=cluster.max_clock_lead_seconds * 1_000,
     )
 
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-from proxy.cluster.counts import PIPE, PROFILE
+from proxy.cluster.counts import PROFILE_COUNT, RATE_LIMIT_COUNT
 from proxy.shm import table_ids
 from proxy.storage.modes import SQL_ONLY
 from workers.settings.limits import FloodSettings
@@ -95,7 +95,7 @@ REPLICATED_DATA_KINDS: Final = (
     ),
     ReplicatedDataKind(DIALOGS, "dialog-dlg-repl", _tracks_dialogs, table_id=table_ids.DIALOGS),
     ReplicatedDataKind(
-        DESTINATIONS, "destination-status-repl", _always, table_id=table_ids.DESTINATIONS
+        DESTINATIONS, "destination-status-repl", _always, table_id=table_ids.GATEWAY_STATES
     ),
     ReplicatedDataKind(
         *(SUBSCRIPTIONS, "presence", _tracks_dialogs),
@@ -106,14 +106,14 @@ REPLICATED_DATA_KINDS: Final = (
         STORED_REQUESTS,
         "push-call-repl",
         _has_stored_requests,
-        table_id=table_ids.WAKING,
+        table_id=table_ids.STORED_REQUESTS,
         added_after_0_1=True,
     ),
     ReplicatedDataKind(
-        TABLES, "htable-repl", _has_tables, table_id=table_ids.SCRIPTS, added_after_0_1=True
+        TABLES, "htable-repl", _has_tables, table_id=table_ids.SCRIPT_TABLES, added_after_0_1=True
     ),
-    ReplicatedDataKind(PROFILES, "dialog-prof-repl", _tracks_dialogs, counter_type=PROFILE),
-    ReplicatedDataKind(LIMITS, "ratelimit-pipe-repl", _always, counter_type=PIPE),
+    ReplicatedDataKind(PROFILES, "dialog-prof-repl", _tracks_dialogs, counter_type=PROFILE_COUNT),
+    ReplicatedDataKind(LIMITS, "ratelimit-pipe-repl", _always, counter_type=RATE_LIMIT_COUNT),
 )
 TABLES_ADDED_AFTER_0_1: Final = frozenset(
     each.table_id for each in REPLICATED_DATA_KINDS if each.added_after_0_1

@@ -44,20 +44,20 @@ OPTION_WITH_AT_SIGN: Final = re.compile(r"://[^:/?]*(?::\d+(?:,[^/?]*)?)?(?:/[^?
 POSTGRESQL_HOST_PATTERN: Final = re.compile(r"(?:\[([^\]]+)\]|([^:\[\]]*))(?::(\d*))?")
 
 
-def parse_database_url(value: str, folder: Path) -> str:
+def parse_database_url(value: str, directory: Path) -> str:
     """Validate and normalize a database URL, given directly or as `env:NAME` or `file:NAME`."""
-    url = resolve_secret(value, folder).strip()
+    url = resolve_secret(value, directory).strip()
     scheme, separator, rest = url.partition("://")
     if separator and DRIVERS.get(scheme.lower()) is _POSTGRESQL:
-        return _parse_postgresql_url(separator + rest, folder)
+        return _parse_postgresql_url(separator + rest, directory)
     parts = _split_url(url)
     if parts.scheme == "sqlite":
         path = url.removeprefix("sqlite:///")
         if path in {url, "", ":memory:"}:
             raise ValueError('must name a file: "sqlite:///var/sipherd.db"')
-        return f"sqlite:///{os.path.normpath(folder / path)}"
+        return f"sqlite:///{os.path.normpath(directory / path)}"
     if product := backend_for_url(url):
-        return _parse_key_value_url(parts, product, folder)
+        return _parse_key_value_url(parts, product, directory)
     if parts.scheme not in DRIVERS:
         raise ValueError(
             'must be a URL such as "mysql://user:password@host/opensips", "postgresql://…"'
@@ -78,7 +78,7 @@ def parse_database_url(value: str, folder: Path) -> str:
     _require_driver(driver)
     start = credentials.end() if credentials else len(parts.scheme)
     location = MYSQL_FILE_OPTION.sub(
-        lambda match: f"{match[1]}={quote(os.path.normpath(folder / unquote(match[2])))}",
+        lambda match: f"{match[1]}={quote(os.path.normpath(directory / unquote(match[2])))}",
         url[start:],
     )
     return driver.sqlalchemy_name + url[len(parts.scheme) : start] + location
@@ -89,7 +89,7 @@ def _require_driver(driver: SqlDriver) -> None:
         raise ValueError(needs)
 
 
-def _parse_postgresql_url(url: str, folder: Path) -> str:
+def _parse_postgresql_url(url: str, directory: Path) -> str:
     """Convert a libpq connection URI, given from its "://" on, to SQLAlchemy's form.
 
     SQLAlchemy accepts several hosts and socket directories only as `host` and `port` options.
@@ -103,7 +103,7 @@ def _parse_postgresql_url(url: str, folder: Path) -> str:
     if "@" in authority:  # the log would show the rest of the password as the host
         raise ValueError("has an @ in its password: write %40")
     hosts, ports = zip(*map(_parse_postgresql_host, authority.split(",")), strict=True)
-    options = [_parse_postgresql_option(item, folder) for item in query.split("&") if item]
+    options = [_parse_postgresql_option(item, directory) for item in query.split("&") if item]
     option_values = dict(options)
     if len(hosts) > 1 or hosts[0][:1] in ("", "/", "@") or "host" in option_values:
         authority = ""
@@ -134,15 +134,15 @@ def _parse_postgresql_host(text: str) -> tuple[str, str]:
     return unquote(match[1] or match[2]), match[3] or ""
 
 
-def _parse_postgresql_option(text: str, folder: Path) -> tuple[str, str]:
-    """Decode one NAME=VALUE of a URL. A file name is resolved relative to `folder`."""
+def _parse_postgresql_option(text: str, directory: Path) -> tuple[str, str]:
+    """Decode one NAME=VALUE of a URL. A file name is resolved relative to `directory`."""
     name, _, value = text.partition("=")
     # For libpq a plus sign is no space, except that server options are often written that way.
     value = unquote(value.replace("+", " ") if name == "options" else value)
     if (name, value) == ("ssl", "true"):
         return "sslmode", "require"
     if name in POSTGRESQL_FILE_OPTIONS and value and (name, value) != ("sslrootcert", "system"):
-        value = os.path.normpath(folder / value)
+        value = os.path.normpath(directory / value)
     return name, value
 
 
@@ -155,7 +155,7 @@ def _split_url(url: str) -> SplitResult:
         ) from None
 
 
-def _parse_key_value_url(parts: SplitResult, product: KeyValueBackend, folder: Path) -> str:
+def _parse_key_value_url(parts: SplitResult, product: KeyValueBackend, directory: Path) -> str:
     """Validate a key-value store URL and make its certificate paths absolute."""
     if parts.fragment or "@" in parts.path:
         raise ValueError("has a # or / in its password: write %23 or %2F")
@@ -166,7 +166,7 @@ def _parse_key_value_url(parts: SplitResult, product: KeyValueBackend, folder: P
     options = dict(parse_qsl(parts.query, keep_blank_values=True))
     for name, value in options.items():
         if name in TLS_FILE_OPTIONS and parts.scheme == "rediss":
-            options[name] = os.path.normpath(folder / value)
+            options[name] = os.path.normpath(directory / value)
         elif name not in TIMEOUT_OPTIONS or not value.replace(".", "", 1).isdecimal():
             known = ", ".join((*TIMEOUT_OPTIONS, *TLS_FILE_OPTIONS))
             raise ValueError(f"has unknown options after the ?; valid options are {known}")
@@ -188,7 +188,7 @@ def _has_valid_port(parts: SplitResult) -> bool:
         return False
 
 
-def resolve_secret(value: str, folder: Path) -> str:
+def resolve_secret(value: str, directory: Path) -> str:
     """Resolve a secret: read `env:NAME` or `file:NAME`, or else return the value itself."""
     if value.startswith(ENV_PREFIX):
         name = value.removeprefix(ENV_PREFIX)
@@ -196,7 +196,7 @@ def resolve_secret(value: str, folder: Path) -> str:
             raise ValueError(f"needs the environment variable {name}, which is not set")
         return os.environ[name].strip()
     if value.startswith(FILE_PREFIX):
-        path = folder / value.removeprefix(FILE_PREFIX)
+        path = directory / value.removeprefix(FILE_PREFIX)
         try:
             return read_text(path).strip()
         except (OSError, UnicodeDecodeError):

@@ -21,8 +21,8 @@ def unreadable_file_warnings(config: Config) -> list[str]:
 
     The check is only made when running as root.
     """
-    folder = config.node.runtime_dir
-    if os.geteuid() != 0 or not folder.exists():
+    directory = config.node.runtime_dir
+    if os.geteuid() != 0 or not directory.exists():
         return []
     pairs = [
         file
@@ -35,11 +35,11 @@ def unreadable_file_warnings(config: Config) -> list[str]:
     stir = (config.stir.key, config.stir.authorities, config.stir.revoked)
     paths = [file for file in (*authorities, *keys, *stir) if file]
     try:
-        user = pwd.getpwuid(folder.stat().st_uid)
+        user = pwd.getpwuid(directory.stat().st_uid)
     except KeyError:  # a container's user, or a deleted one
         return []
     return [
-        f"{file} cannot be read by {user.pw_name}, the owner of {folder}"
+        f"{file} cannot be read by {user.pw_name}, the owner of {directory}"
         for file in _files_unreadable_by([config.path, config.routing.script, *pairs, *paths], user)
     ]
 

@@ -56,7 +56,7 @@ def build_registrar_rules(child: ChildProcessContext) -> RegistrarRules:
             *(address.host for address in (*child.listeners, *advertised_addresses(child))),
         ],
         hosts=local_host_names(child),
-        uniform=random.random,
+        random_float=random.random,
         **registrar_options(child.config),
     )
 

@@ -23,7 +23,7 @@ def apply_worker_limits(config: Config, worker: WorkerContext) -> None:
     worker.timer_c = float(config.limits.timer_c_seconds)
     worker.dns_failover_s = config.resolver.failover_seconds
     worker.invite_timeout_s = float(config.routing.answer_seconds)
-    worker.layer.capacity = config.limits.transactions
+    worker.transaction_layer.capacity = config.limits.transactions
 
 
 def build_emergency_matcher(config: Config) -> EmergencyMatcher:

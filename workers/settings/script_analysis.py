@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from proxy.api.public import request as public_request
 from proxy.api.public import server as public_server
-from proxy.api.public.decorators import PARAMETERS
+from proxy.api.public.decorators import HANDLER_PARAMETERS
 from proxy.api.server import Server
 from proxy.core.reply import Reply
 from proxy.routing.request import Request
@@ -36,7 +36,10 @@ API_CLASSES: Final = {each.__name__: each for each in (Server, Request, Reply)}
 REQUEST_CLASSES: Final = (Request, public_request.Request)
 SERVER_CLASSES: Final = (Server, public_server.Server, *REQUEST_CLASSES)
 PUBLIC_CLASSES: Final = {
-    kind.__name__: kind for each in PARAMETERS.values() for kind in each.values() if kind is not str
+    kind.__name__: kind
+    for each in HANDLER_PARAMETERS.values()
+    for kind in each.values()
+    if kind is not str
 }
 
 
@@ -329,7 +332,7 @@ def _public_parameter_types(function: FunctionNode, decorator: str) -> dict[str,
     """Return a function's `sipherd` parameter types, by its decorator or by annotation."""
     arguments = [*function.args.posonlyargs, *function.args.args]
     if decorator:
-        pairs = zip(arguments, PARAMETERS[decorator].values(), strict=False)
+        pairs = zip(arguments, HANDLER_PARAMETERS[decorator].values(), strict=False)
         return {item.arg: kind for item, kind in pairs if kind is not str}
     found: dict[str, type] = {}
     for item in (*arguments, *function.args.kwonlyargs):

@@ -138,18 +138,18 @@ def _resolve_path(value: object, info: ValidationInfo) -> Path:
         return value
     if not isinstance(value, str) or not value or "\0" in value:
         raise ValueError("must be a file or directory path")
-    folder: Path = info.context["folder"] if info.context else Path.cwd()
-    return Path(os.path.normpath(folder.joinpath(value).absolute()))
+    directory: Path = info.context["folder"] if info.context else Path.cwd()
+    return Path(os.path.normpath(directory.joinpath(value).absolute()))
 
 
 def _resolve_database_url(value: object, info: ValidationInfo) -> object:
-    folder: Path = info.context["folder"] if info.context else Path.cwd()
-    return parse_database_url(value, folder) if isinstance(value, str) else value
+    directory: Path = info.context["folder"] if info.context else Path.cwd()
+    return parse_database_url(value, directory) if isinstance(value, str) else value
 
 
 def _resolve_secret_setting(value: object, info: ValidationInfo) -> object:
-    folder: Path = info.context["folder"] if info.context else Path.cwd()
-    return resolve_secret(value, folder) if isinstance(value, str) else value
+    directory: Path = info.context["folder"] if info.context else Path.cwd()
+    return resolve_secret(value, directory) if isinstance(value, str) else value
 
 
 def require_readable_file(value: Path) -> Path:

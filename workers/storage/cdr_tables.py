@@ -43,7 +43,7 @@ def _cdr_to_row(
     """
     answered, ms_duration = cdr["answer"], round(cdr["duration"] * 1_000)
     moment = answered or cdr["end"]
-    told: dict[str, Any] = {
+    values: dict[str, Any] = {
         **cdr["variables"],
         **cdr,
         "method": "INVITE",
@@ -60,8 +60,8 @@ def _cdr_to_row(
     }
     row = {}
     for column in table.columns:
-        if column.name in told and column.name != "id":
-            value = told[column.name]
+        if column.name in values and column.name != "id":
+            value = values[column.name]
             if isinstance(value, list | dict):
                 value = orjson.dumps(value).decode()
             if ascii_only and isinstance(value, str):
@@ -100,7 +100,7 @@ class CdrTableWriter:
 
         Return True if more CDRs may be waiting.
         """
-        more = False
+        has_more = False
         for database, at in self._next_poll_at.items():
             if self._path is None or now < at or not database.is_available():
                 continue
@@ -115,7 +115,7 @@ class CdrTableWriter:
                 self.failures.pop(database, None)
                 if has_written:
                     self._next_poll_at[database] = now
-                    more = True
+                    has_more = True
                 else:
                     self._caught_up_at[database] = state
             except SqlStatementRejected as error:
@@ -128,7 +128,7 @@ class CdrTableWriter:
                 self.failures[database] = str(error)
             except OSError:
                 continue
-        return more
+        return has_more
 
     def _write_batch(self, database: Database) -> bool:
         """Write the next batch of CDRs, retrying in ASCII if the database rejects it.
@@ -155,17 +155,18 @@ class CdrTableWriter:
         notes = connection.execute(query).all()
         first_ms = notes[1].position if len(notes) > 1 else 0  # earlier versions wrote only one row
         noted = CdrFilePosition(notes[0].first, notes[0].position, first_ms) if notes else None
-        details, place = reader.read_after(noted)
-        if place is None or place == noted:  # foreign lines also advance the position
+        details, next_position = reader.read_after(noted)
+        # foreign lines also advance the position
+        if next_position is None or next_position == noted:
             return False
         for table, rows in self._rows_by_table(connection, details, ascii_only):
             # A bulk insert uses the columns of its first row, and calls differ in their variables.
-            for _, alike in groupby(rows, key=tuple):
-                connection.execute(insert(table), list(alike))
+            for _, group in groupby(rows, key=tuple):
+                connection.execute(insert(table), list(group))
         connection.execute(delete(schema.accounted).where(ours))
         both = [
-            (node, place.first_dialog_id, place.position),
-            (node + SECOND_ROW_ID_OFFSET, "", place.first_call_end_ms),
+            (node, next_position.first_dialog_id, next_position.position),
+            (node + SECOND_ROW_ID_OFFSET, "", next_position.first_call_end_ms),
         ]
         connection.execute(insert(schema.accounted).values(both))
         return True
@@ -177,9 +178,9 @@ class CdrTableWriter:
         clock.query_time(connection)
         tables = {name: self._reflect_table(connection, name) for name in ("acc", "missed_calls")}
         rows = []
-        for each in cdrs:
-            name = "missed_calls" if each["answer"] is None else "acc"
-            rows.append(CdrRow(each, name, _cdr_to_row(each, tables[name], clock, ascii_only)))
+        for cdr in cdrs:
+            name = "missed_calls" if cdr["answer"] is None else "acc"
+            rows.append(CdrRow(cdr, name, _cdr_to_row(cdr, tables[name], clock, ascii_only)))
         if self._child.config.is_content_replicated("dialogs"):
             rows = select_new_rows(connection, tables, rows)
         for name, table in tables.items():
@@ -190,10 +191,10 @@ class CdrTableWriter:
 
         SQLAlchemy caches compiled statements by table object, and keeps hundreds of them alive.
         """
-        columns = {each["name"]: each["type"] for each in inspect(connection).get_columns(name)}
+        columns = {item["name"]: item["type"] for item in inspect(connection).get_columns(name)}
         key, description = (connection.engine, name), repr(columns)
         if key not in self._tables or self._tables[key][0] != description:
             columns |= dict.fromkeys(columns.keys() & {"time", "created"}, schema.TIME)
-            table = Table(name, MetaData(), *(Column(*each) for each in columns.items()))
+            table = Table(name, MetaData(), *(Column(*item) for item in columns.items()))
             self._tables[key] = description, table
         return self._tables[key][1]

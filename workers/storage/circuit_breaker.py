@@ -38,7 +38,7 @@ class CircuitBreaker:
         self.failure_streak = 0
         self.failed_at = 0.0
         self.retry_at = 0.0
-        self.allowed = True  # set by the operator with db_set
+        self.is_enabled = True  # set by the operator with db_set
 
     def allows_attempt(self, now: float) -> bool:
         """Return True if the database may be contacted now.
@@ -46,7 +46,7 @@ class CircuitBreaker:
         The operator must not have disabled it, and it must either be up or have reached its retry
         time.
         """
-        return self.allowed and (self.failures == 0 or now >= self.retry_at)
+        return self.is_enabled and (self.failures == 0 or now >= self.retry_at)
 
     def record_success(self) -> None:
         """Record a successful operation, which closes the breaker."""
@@ -99,7 +99,7 @@ class MonitoredDatabase:
     def is_available(self) -> bool:
         """Return True if the database may be used, starting a background probe if it was down."""
         if not self.breaker.failures or self._probe_state is True:
-            return self.breaker.allowed
+            return self.breaker.is_enabled
         if self._probe_state is None and self.breaker.allows_attempt(time.monotonic()):
             self._probe_state = False
             threading.Thread(target=self._run_probe, daemon=True).start()
@@ -124,26 +124,26 @@ class MonitoredDatabase:
     def mark_unusable(self, error: str) -> None:
         """Treat the database as down although it responds, as when its schema is wrong."""
         self.last_error = error
-        self.on_failure(changing=True)
+        self.on_failure(is_write=True)
 
-    def on_success(self, changed: bool = False) -> None:
-        """Record a successful database operation; `changed` is True if it was a write.
+    def on_success(self, is_write: bool = False) -> None:
+        """Record a successful database operation; `is_write` is True if it was a write.
 
         A database that rejects writes, such as a full or read-only one, is not reported as
         recovered after a mere read.
         """
-        if self._outage_logged and (changed or not self._rejects_writes):
+        if self._outage_logged and (is_write or not self._rejects_writes):
             self.log.notice("database is up again", database=self.name)
             self._outage_logged = self._rejects_writes = False
         self.breaker.record_success()
         self._probe_state = None
 
-    def on_failure(self, changing: bool = False) -> None:
+    def on_failure(self, is_write: bool = False) -> None:
         """Record a failed operation, described by `last_error`, and open the breaker.
 
-        `changing` says whether the operation was a write.
+        `is_write` says whether the operation was a write.
         """
-        self._rejects_writes |= changing
+        self._rejects_writes |= is_write
         if not self._outage_logged:
             self._outage_logged = True
             self.log.error("database is down", database=self.name, error=self.last_error)

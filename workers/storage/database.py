@@ -52,7 +52,7 @@ _READ_ONLY_QUERIES: Final = {
     " OR current_setting('default_transaction_read_only') = 'on'",
 }
 
-Result = TypeVar("Result")
+ResultT = TypeVar("ResultT")
 
 
 class SqlStatementRejected(Exception):
@@ -96,15 +96,15 @@ class Database(MonitoredDatabase):
         self,
         url: str,
         log: Log,
-        reading: bool = False,
+        is_read_only: bool = False,
         runs_policy_sql: bool = False,
         heartbeat: Callable[[], None] | None = None,
     ) -> None:
         self.url = make_url(url)
         super().__init__(redact_url(self.url), log)
-        self.runs_policy_sql = reading or runs_policy_sql
-        self.engine = make_engine(self.url, reading)
-        self._is_read_connection = reading
+        self.runs_policy_sql = is_read_only or runs_policy_sql
+        self.engine = make_engine(self.url, is_read_only)
+        self._is_read_connection = is_read_only
         self.autocommits = False  # True: `run_in_transaction` saves the BEGIN and the COMMIT
         self._session_limits = ""  # the last SET statement on the current MySQL connection
         self._next_role_check_at = inf if self.engine.dialect.name == "sqlite" else 0.0
@@ -118,9 +118,9 @@ class Database(MonitoredDatabase):
         event.listen(self.engine, "before_cursor_execute", self._on_statement)
 
     def run_in_transaction(
-        self, work: Callable[[Connection], Result], read_only: bool = False
-    ) -> Result:
-        """Run `work` in a transaction, retrying after a conflict with another transaction.
+        self, operation: Callable[[Connection], ResultT], read_only: bool = False
+    ) -> ResultT:
+        """Run `operation` in a transaction, retrying after a conflict with another transaction.
 
         With `read_only`, the work is a query and is not retried after a timeout. Raise
         `DatabaseUnavailable` if the database is down, its subclass `ReadOnlyDatabase` if the work
@@ -133,7 +133,7 @@ class Database(MonitoredDatabase):
         self._has_written = False
         for attempt in range(1, MAX_TRANSACTION_ATTEMPTS + 1):
             try:
-                result = self._attempt(work)
+                result = self._attempt(operation)
             # SQLite cannot store integers above 64 bits; a stored text may be invalid
             except (OverflowError, UnicodeDecodeError) as error:
                 raise SqlStatementRejected(str(error)) from None
@@ -278,13 +278,13 @@ class Database(MonitoredDatabase):
     def _on_statement(self, _: Any, __: Any, statement: str, *___: Any) -> None:
         self._has_written |= statement.startswith(WRITE_KEYWORDS)
 
-    def _attempt(self, work: Callable[[Connection], Result]) -> Result:
-        """Run `work` and commit, reconnecting if the connection was closed while idle."""
+    def _attempt(self, operation: Callable[[Connection], ResultT]) -> ResultT:
+        """Run `operation` and commit, reconnecting if the connection was closed while idle."""
         began = time.monotonic()
         is_open = self._connection is not None and not self._connection.invalidated
         if self._connection is not None and is_open and began < self._used_at + MAX_IDLE_S:
             try:
-                return self._run_and_commit(self._connection, work)
+                return self._run_and_commit(self._connection, operation)
             except SQLAlchemyError as error:
                 is_silent = time.monotonic() >= began + CONNECT_TIMEOUT_S
                 if (
@@ -297,20 +297,20 @@ class Database(MonitoredDatabase):
         self._connection, self._session_limits = self.engine.connect(), ""
         if self.autocommits:
             self._connection.execution_options(isolation_level="AUTOCOMMIT")
-        return self._run_and_commit(self._connection, work)
+        return self._run_and_commit(self._connection, operation)
 
     def _run_and_commit(
-        self, connection: Connection, work: Callable[[Connection], Result]
-    ) -> Result:
+        self, connection: Connection, operation: Callable[[Connection], ResultT]
+    ) -> ResultT:
         self._is_committing = False
         if self.autocommits:
-            result = work(connection)
+            result = operation(connection)
             self._used_at = time.monotonic()
             return result
         # reset what inspect() leaves set
         connection.execution_options(skip_user_error_events=False)
         with connection.begin():
-            result = work(connection)
+            result = operation(connection)
             # if the commit fails, it is unknown whether the data was written
             self._is_committing = True
         self._used_at = time.monotonic()
@@ -342,44 +342,48 @@ def is_read_only_server(connection: Connection) -> bool:
     return query is not None and connection.exec_driver_sql(query).scalar() not in (0, "OFF")
 
 
-def make_engine(url: URL, reading: bool = False, longest_s: int = STATEMENT_TIMEOUT_S) -> Engine:
+def make_engine(
+    url: URL, is_read_only: bool = False, timeout_s: int = STATEMENT_TIMEOUT_S
+) -> Engine:
     """Create an unpooled SQLAlchemy engine whose calls all have a timeout."""
     make = ENGINE_FACTORIES.get(url.get_backend_name(), _mysql_engine)
-    return make(url, reading, longest_s)
+    return make(url, is_read_only, timeout_s)
 
 
-def _sqlite_engine(url: URL, reading: bool, _: int) -> Engine:
+def _sqlite_engine(url: URL, is_read_only: bool, _: int) -> Engine:
     engine = create_engine(url, poolclass=NullPool)
-    event.listen(engine, "connect", _prepare_sqlite_reader if reading else _prepare_sqlite)
+    event.listen(engine, "connect", _prepare_sqlite_reader if is_read_only else _prepare_sqlite)
     event.listen(engine, "begin", _clear_sqlite_deadline)
-    event.listen(engine, "begin", _begin_deferred if reading else _begin_immediate)
+    event.listen(engine, "begin", _begin_deferred if is_read_only else _begin_immediate)
     return engine
 
 
-def _postgresql_engine(url: URL, reading: bool, longest_s: int) -> Engine:
+def _postgresql_engine(url: URL, is_read_only: bool, timeout_s: int) -> Engine:
     from workers.storage import postgresql
 
     return postgresql.make_postgresql_engine(
         url,
-        reading,
-        longest_s,
+        is_read_only,
+        timeout_s,
         connect_timeout_s=CONNECT_TIMEOUT_S,
         idle_transaction_s=IDLE_TRANSACTION_TIMEOUT_S,
         lock_wait_s=LOCK_WAIT_TIMEOUT_S,
     )
 
 
-def _mysql_engine(url: URL, reading: bool, longest_s: int) -> Engine:
+def _mysql_engine(url: URL, is_read_only: bool, timeout_s: int) -> Engine:
     arguments = {
         "connect_timeout": CONNECT_TIMEOUT_S,
-        "read_timeout": longest_s,
-        "write_timeout": longest_s,
+        "read_timeout": timeout_s,
+        "write_timeout": timeout_s,
         "charset": "utf8mb4",
     }
     # one connection for the work, and one for the thread that probes a server that is down
-    asked = {name: value for name, value in arguments.items() if name not in url.query}
-    engine = create_engine(url, connect_args=asked, poolclass=NullPool)
-    event.listen(engine, "connect", _prepare_mysql_reader if reading else _prepare_mysql_writer)
+    options = {name: value for name, value in arguments.items() if name not in url.query}
+    engine = create_engine(url, connect_args=options, poolclass=NullPool)
+    event.listen(
+        engine, "connect", _prepare_mysql_reader if is_read_only else _prepare_mysql_writer
+    )
     event.listen(engine, "handle_error", attach_sqlstate)
     return engine
 

@@ -42,7 +42,7 @@ class DatabaseSet:
         settings = child.config.storage
         self.child = child
         self.policy = settings.policy
-        self.loaded: set[int] = set()
+        self.loaded_tables: set[int] = set()
         self.databases: list[Database] = []  # SQL databases only
         self.stores: list[MirroredDatabase] = []
         shared: list[MirroredDatabase] = []
@@ -50,7 +50,7 @@ class DatabaseSet:
         for url in settings.urls:
             if kind := store_class_for_url(url):
                 store = kind(url, child.log)
-                store.counters = child.tables.slots.counters(child.slot)
+                store.counters = child.tables.process_table.counters(child.process_row)
                 shared.append(MirroredDatabase(store, [LocationKeyValueMirror(child, store)]))
                 self.stores.append(shared[-1])
             else:
@@ -61,7 +61,7 @@ class DatabaseSet:
                 )
         others = [store for store in self.stores if store not in shared]
         self.groups = [
-            kind(stores, settings.policy, child.log, self.loaded)
+            kind(stores, settings.policy, child.log, self.loaded_tables)
             for kind, stores in ((KeyValueServerGroup, shared), (DatabaseGroup, others))
             if stores
         ]
@@ -124,12 +124,12 @@ class DatabaseSet:
     @property
     def active_databases(self) -> list[MirroredDatabase]:
         """The databases that currently receive writes."""
-        return [store for group in self.groups for store in group.active]
+        return [store for group in self.groups for store in group.active_databases]
 
     @property
     def has_active_databases(self) -> bool:
         """True if each configured kind of database (SQL, key-value) has one to write to."""
-        return all(group.active for group in self.groups)
+        return all(group.active_databases for group in self.groups)
 
     def are_tables_loaded(self, tables: set[int]) -> bool:
         """Return True if the in-memory tables with these IDs have been loaded from their databases.
@@ -137,7 +137,7 @@ class DatabaseSet:
         If both SQL and key-value databases are configured and all of one kind are down, the tables
         stored there count as loaded, so that they are not waited for.
         """
-        missing = tables - self.loaded
+        missing = tables - self.loaded_tables
         if len(self.groups) == 1:
             return not missing
         return not any(
@@ -166,7 +166,7 @@ class DatabaseSet:
             if mirrored_table.table_id == table_id:
                 mirrored_table.discard_known_state()
         for group in self.groups:
-            group.active = []
+            group.active_databases = []
         self.select_active_databases()
 
     def queue_changes(self, changes: list[TableChange]) -> None:
@@ -294,7 +294,7 @@ class DatabaseSet:
             {
                 "url": store.database.name,
                 "state": "down" if self._counts_as_down(store) else "up",
-                "allowed": store.database.breaker.allowed,
+                "allowed": store.database.breaker.is_enabled,
                 "in_use": store in active,
                 "current": store.is_up_to_date,
                 "pending": store.pending_write_count,

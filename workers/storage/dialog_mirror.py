@@ -8,7 +8,7 @@ from typing import Final
 
 from proxy.dialog.deadlines import confirm_without_ack, next_check_time
 from proxy.dialog.decoded import DialogRecord, decode, encode
-from proxy.dialog.layout import AT_STATE
+from proxy.dialog.layout import STATE_OFFSET
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.record import dialog_gauge_weight, is_record_well_formed, read_dialog_id
 from proxy.dialog.rows import (
@@ -75,7 +75,7 @@ class DialogSqlMirror(SqlMirror):
         self.clock = HybridClock()
         self.needs_rewrite = False  # rewrite all active dialogs and delete all other rows
         self.startup_version = record_version_for_time(
-            int(child.tables.slots.read_row(0).started_at)
+            int(child.tables.process_table.read_row(0).started_at)
         )
 
     def compute_row_changes(self, key: bytes, payload: bytes | None) -> RowChanges | None:
@@ -83,7 +83,7 @@ class DialogSqlMirror(SqlMirror):
 
         A dialog has one row while it is active. Return None if nothing has to be written.
         """
-        versions = self.known.get(key, NO_ROWS).versions_by_row_id
+        versions = self.known_states.get(key, NO_ROWS).versions_by_row_id
         if payload is None or not self._is_active(payload):
             return RowChanges([], versions, [], None) if versions else None
         version = stored_version(payload)
@@ -92,7 +92,7 @@ class DialogSqlMirror(SqlMirror):
             return None
         if (
             list(versions.values()) == [version]
-            and self.known[key].static_digest != DIGEST_COMMIT_UNKNOWN
+            and self.known_states[key].static_digest != DIGEST_COMMIT_UNKNOWN
         ):
             return None
         try:
@@ -111,7 +111,7 @@ class DialogSqlMirror(SqlMirror):
 
         The missing row shows that the call has ended.
         """
-        payload, commit_stamp = self.table.read_with_stamp(key)
+        payload, commit_stamp = self.table.read_with_commit_stamp(key)
         if payload is not None and stored_version(payload) == version:
             with suppress(ShmError):
                 self.table.commit(key, commit_stamp, None, 0, 0)
@@ -121,7 +121,7 @@ class DialogSqlMirror(SqlMirror):
         return (
             payload is not None
             and is_record_well_formed(payload)
-            and payload[AT_STATE] in STORED_STATES
+            and payload[STATE_OFFSET] in STORED_STATES
         )
 
     def on_bad_schema(self, error: SqlSchemaMismatch) -> DatabaseUnavailable:
@@ -146,9 +146,9 @@ class DialogSqlMirror(SqlMirror):
         are treated as belonging to this node.
         """
         changed = super().reconcile_with_database()
-        for key, known in list(self.known.items()) if self.needs_rewrite else ():
-            if self._is_active(self.table.read_with_stamp(key)[0]):
-                self.known[key] = known._replace(static_digest=DIGEST_COMMIT_UNKNOWN)
+        for key, known in list(self.known_states.items()) if self.needs_rewrite else ():
+            if self._is_active(self.table.read_with_commit_stamp(key)[0]):
+                self.known_states[key] = known._replace(static_digest=DIGEST_COMMIT_UNKNOWN)
         self.needs_rewrite = False
         return changed
 
@@ -167,7 +167,7 @@ class DialogSqlMirror(SqlMirror):
                     self._remember_row(record, row)
             except (CorruptRecord, ShmError) as error:
                 if self.needs_rewrite:
-                    self.known[b"\0%d" % int(row["dlg_id"])] = make_known_rows(
+                    self.known_states[b"\0%d" % int(row["dlg_id"])] = make_known_rows(
                         _row_id_and_version(row)
                     )
                 else:
@@ -175,15 +175,15 @@ class DialogSqlMirror(SqlMirror):
         return changed
 
     def _remember_row(self, record: DialogRecord, row: Row) -> None:
-        rows = self.known.get(record.key, NO_ROWS).versions_by_row_id | dict(
+        rows = self.known_states.get(record.key, NO_ROWS).versions_by_row_id | dict(
             _row_id_and_version(row)
         )
         rest = (
             0 if record.db_id in rows else DIGEST_COMMIT_UNKNOWN
         )  # version 0.1.0 used its own row ids
         known = make_known_rows(rows.items(), rest)
-        if known != self.known.get(record.key):
-            self.known[record.key] = known
+        if known != self.known_states.get(record.key):
+            self.known_states[record.key] = known
             self.pending[record.key] = None  # the in-memory record may be newer
 
     def _load_dialog(self, record: DialogRecord, row: Row) -> bool:
@@ -191,7 +191,7 @@ class DialogSqlMirror(SqlMirror):
         if record.version > record_version_for_time(now + MAX_CLOCK_LEAD_S):
             raise CorruptRecord("the dialog row has a version from the future: check the clocks")
         while record.state in STORED_STATES:
-            payload, commit_stamp = self.table.read_with_stamp(record.key)
+            payload, commit_stamp = self.table.read_with_commit_stamp(record.key)
             floor = 0
             if payload is not None and is_record_well_formed(payload):
                 floor = stored_version(payload)
@@ -215,7 +215,7 @@ class DialogSqlMirror(SqlMirror):
                 commit_stamp,
                 encoded,
                 record.next_check_at,
-                dialog_gauge_weight(encoded[AT_STATE]),
+                dialog_gauge_weight(encoded[STATE_OFFSET]),
             ):
                 hash32 = self.table.hash_key(record.key)
                 add_dialog_to_profiles(

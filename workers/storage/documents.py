@@ -51,7 +51,7 @@ def compute_document_version(record: bytes) -> bytes:
     CODEC.compute_fingerprints(record)
     return b"%016x%016x" % (
         CODEC.highest_version(record),
-        (CODEC.live_fingerprint + 3 * CODEC.dead_fingerprint) & MASK_64,
+        (CODEC.live_fingerprint + 3 * CODEC.tombstone_fingerprint) & MASK_64,
     )
 
 

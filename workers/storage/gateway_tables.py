@@ -27,7 +27,7 @@ from proxy.gateways.route_table import RouteTable
 from proxy.gateways.routes import Carrier
 from proxy.shm.arena import Arena
 from proxy.storage.queries import StorageQuery
-from workers.runtime.child import ChildProcessContext, Commit
+from workers.runtime.child import ChildProcessContext, CommitReload
 from workers.runtime.gateways import DR_GATEWAYS_TABLE, gateway_snapshot_path
 from workers.runtime.media_relays import RELAYS_KEY
 from workers.settings.gateways import GatewaySetSettings
@@ -101,12 +101,14 @@ class GatewayTableLoader:
         Calls can then be routed even if the database is down at startup. The newest intact snapshot
         file in the runtime directory is used.
         """
-        folder: Path = self._child.config.node.runtime_dir
-        found = sorted(filter(None, map(_snapshot_generation, folder.glob("gateways-*.book"))))
+        directory: Path = self._child.config.node.runtime_dir
+        found = sorted(filter(None, map(_snapshot_generation, directory.glob("gateways-*.book"))))
         for generation in reversed(found):
             with suppress(ShmError):  # incomplete after a crash or power failure
                 self._snapshots.append(
-                    RouteTable(Arena.open_exclusive(str(gateway_snapshot_path(folder, generation))))
+                    RouteTable(
+                        Arena.open_exclusive(str(gateway_snapshot_path(directory, generation)))
+                    )
                 )
                 self._gateway_state_table.publish_generation(generation)
                 return
@@ -134,7 +136,7 @@ class GatewayTableLoader:
             self._thread = threading.Thread(target=self._run_loader_thread, args=args, daemon=True)
             self._thread.start()
 
-    def prepare_reload(self, child: ChildProcessContext) -> Commit | None:
+    def prepare_reload(self, child: ChildProcessContext) -> CommitReload | None:
         """Load the gateway tables that a new configuration adds, before the reload takes effect.
 
         Calls may need these tables at once. Return None while the load is running, for at most
@@ -182,10 +184,10 @@ class GatewayTableLoader:
 
     def _load(self, configured: ConfiguredGatewayTables) -> None:
         for shared in self._databases:
-            if not shared.breaker.allowed:
+            if not shared.breaker.is_enabled:
                 continue
             url = shared.url.render_as_string(hide_password=False)
-            database = Database(url, self._child.log, reading=True)
+            database = Database(url, self._child.log, is_read_only=True)
             try:
                 self._publish(database.run_in_transaction(self._make_read_transaction(configured)))
                 self.failure = ""
@@ -226,9 +228,9 @@ class GatewayTableLoader:
     def _write_snapshot(
         self, rules: dict[tuple[int, bytes], bytes], metadata: dict[str, Any]
     ) -> None:
-        folder: Path = self._child.config.node.runtime_dir
+        directory: Path = self._child.config.node.runtime_dir
         generation = self._gateway_state_table.snapshot_generation + 1
-        path = gateway_snapshot_path(folder, generation)
+        path = gateway_snapshot_path(directory, generation)
         path.unlink(missing_ok=True)
         shown = orjson.dumps(metadata, default=_to_snapshot_tuple, option=orjson.OPT_NON_STR_KEYS)
         self._snapshots.append(
@@ -236,7 +238,7 @@ class GatewayTableLoader:
         )
         self._gateway_state_table.publish_generation(generation)
         del self._snapshots[:-MAX_SNAPSHOT_FILES]
-        gateway_snapshot_path(folder, generation - MAX_SNAPSHOT_FILES).unlink(missing_ok=True)
+        gateway_snapshot_path(directory, generation - MAX_SNAPSHOT_FILES).unlink(missing_ok=True)
 
 
 def _uses_new_table(new_set: GatewaySetSettings, old_set: GatewaySetSettings | None) -> bool:

@@ -112,7 +112,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
                 self.store.retry_count += len(keys)
         finally:
             for key in unmerged_records:
-                self.known.pop(key, None)  # so that the next write reads them again
+                self.known_states.pop(key, None)  # so that the next write reads them again
         raise DatabaseUnavailable("too many concurrent writes to the same records")
 
     def _needs_write(
@@ -129,7 +129,10 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
             theirs = CODEC.remove_expired_parts(
                 decode_location_document(document) or b"", *self._expiry_cutoffs(int(time.time()))
             )
-            self.known[key], unmerged_records[key] = read_document_version(document), theirs or b""
+            self.known_states[key], unmerged_records[key] = (
+                read_document_version(document),
+                theirs or b"",
+            )
             return True
 
     def _plan_writes(
@@ -143,13 +146,13 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         """
         changes, unclear = [], []
         for key in keys:
-            record = self.table.read_with_stamp(key)[0]
+            record = self.table.read_with_commit_stamp(key)[0]
             if record is None or binding_count(record) < 0:
-                self.known.pop(key, None)  # the document expires in the store by itself
+                self.known_states.pop(key, None)  # the document expires in the store by itself
                 continue
             if unmerged_records.get(key):
                 record = CODEC.merge(unmerged_records[key], record)
-            version, known = compute_document_version(record), self.known.get(key, b"")
+            version, known = compute_document_version(record), self.known_states.get(key, b"")
             if version == known:
                 continue
             if is_wanted or has_newer_contact(version, known):
@@ -172,7 +175,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
             raise
         for change in changes:
             if change.aor not in others:
-                self.known[change.aor] = change.document.version
+                self.known_states[change.aor] = change.document.version
         self.counters.add(ids.STORAGE_TRANSACTIONS)
         self.counters.add(ids.STORAGE_ROWS_WRITTEN, len(changes) - len(others))
         return others
@@ -198,12 +201,14 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
             )
             theirs = None
         ours = (
-            self.table.read_with_stamp(key)[0] if theirs is None else self._merge(key, theirs, now)
+            self.table.read_with_commit_stamp(key)[0]
+            if theirs is None
+            else self._merge(key, theirs, now)
         )
         if document:
-            self.known[key] = read_document_version(document)
+            self.known_states[key] = read_document_version(document)
         else:
-            self.known.pop(key, None)
+            self.known_states.pop(key, None)
         return ours is not None and (theirs is None or CODEC.merge(theirs, ours) is not theirs)
 
     def _merge(self, key: bytes, stored_record: bytes, now: int) -> bytes | None:
@@ -214,7 +219,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         """
         cutoffs = self._expiry_cutoffs(now)
         while True:
-            ours, commit_stamp = self.table.read_with_stamp(key)
+            ours, commit_stamp = self.table.read_with_commit_stamp(key)
             if ours is not None and binding_count(ours) < 0:
                 ours = None
             merged = stored_record if ours is None else CODEC.merge(ours, stored_record)
@@ -252,7 +257,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
                 self.start_rescan()
                 return
             self._load_documents(
-                [key for key, version in versions.items() if version != self.known.get(key)]
+                [key for key, version in versions.items() if version != self.known_states.get(key)]
             )
             if len(versions) < BATCH_SIZE:
                 return
@@ -314,7 +319,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         writing.
         """
         self.overflow_rows = 0
-        self.known = {}
+        self.known_states = {}
         self.feed_position = self._call_store(self.store.change_feed_end_position)
         self.scanned_generation = self.store.generation
         cursor = ""
@@ -332,7 +337,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
             self.queue_changed_keys(keys)
             yield True
 
-    def record_written_until_time(self, moment: int) -> None:
+    def record_written_until_time(self, unix_time: int) -> None:
         """Do nothing, so that the in-memory location table keeps its tombstones.
 
         Tombstones are markers of removed contacts. The base class records up to which time all
@@ -353,8 +358,8 @@ class KeyValueServerGroup(DatabaseGroup):
 
         The active server comes first. At startup, the one with the most recent write comes first.
         """
-        if self.active:
-            return sorted(self.stores, key=lambda store: store not in self.active)
+        if self.active_databases:
+            return sorted(self.stores, key=lambda store: store not in self.active_databases)
         return sorted(self.stores, key=lambda store: -_last_write_time(store.database))
 
 

@@ -180,9 +180,9 @@ class ContactTombstoneTable:
 
 
 def _ensure_tombstone_table(connection: Connection) -> None:
-    if not inspect(connection).has_table(schema.removed.name):
-        schema.removed.create(connection)
-    connection.execute(select(schema.removed.c.id).limit(1)).all()
+    if not inspect(connection).has_table(schema.removed_contacts.name):
+        schema.removed_contacts.create(connection)
+    connection.execute(select(schema.removed_contacts.c.id).limit(1)).all()
 
 
 class LocationSqlMirror(SqlMirror):
@@ -208,7 +208,7 @@ class LocationSqlMirror(SqlMirror):
         self.overflow_rows = 0  # rows that did not fit into the in-memory table
         self.preserved_columns = OpensipsDataCache()
         self.startup_version = record_version_for_time(
-            int(child.tables.slots.read_row(0).started_at)
+            int(child.tables.process_table.read_row(0).started_at)
         )
 
     def _apply_domain_settings(self) -> None:
@@ -228,10 +228,14 @@ class LocationSqlMirror(SqlMirror):
         self._apply_domain_settings()
         if self.omitted_domain != before:
             concerned = [
-                key for key in self.known if split_aor(key)[1] in (before, self.omitted_domain)
+                key
+                for key in self.known_states
+                if split_aor(key)[1] in (before, self.omitted_domain)
             ]
             for key in concerned:
-                self.known[key] = self.known[key]._replace(static_digest=DIGEST_COMMIT_UNKNOWN)
+                self.known_states[key] = self.known_states[key]._replace(
+                    static_digest=DIGEST_COMMIT_UNKNOWN
+                )
             self.queue_changed_keys(concerned)
 
     def compute_row_changes(self, key: bytes, payload: bytes | None) -> RowChanges | None:
@@ -245,7 +249,7 @@ class LocationSqlMirror(SqlMirror):
                 stored = self._drop_deleted_contacts(key, stored)
         except CorruptRecord:
             return None
-        known, as_time = self.known.get(key), self.clock.to_datetime_string
+        known, as_time = self.known_states.get(key), self.clock.to_datetime_string
         row_changes = compute_row_changes(
             key, known, stored, as_time, self.match_call_id, self.omitted_domain
         )
@@ -271,7 +275,7 @@ class LocationSqlMirror(SqlMirror):
         After a clean shutdown, a missing row means that another server has deleted the contact.
         Return the remaining bindings.
         """
-        rows = self.known.get(key, NO_ROWS).versions_by_row_id
+        rows = self.known_states.get(key, NO_ROWS).versions_by_row_id
         name = split_aor(key)[0] if self.omitted_domain else key
         while True:
             bindings = [
@@ -284,7 +288,7 @@ class LocationSqlMirror(SqlMirror):
                 or identity in rows
                 or binding.version in rows.values()
             ]
-            payload, commit_stamp = self.table.read_with_stamp(key)
+            payload, commit_stamp = self.table.read_with_commit_stamp(key)
             if len(bindings) == len(stored) or payload is None:
                 return bindings
             if stored == decode(payload) and commit_bindings(
@@ -302,11 +306,11 @@ class LocationSqlMirror(SqlMirror):
         if time.monotonic() < self.refresh_resumes_at:
             return super().build_write_batch(keys)
         refreshed, known, others = classify_changes(
-            keys, self.table, self.known, self.node, self.clock.to_datetime_string
+            keys, self.table, self.known_states, self.node, self.clock.to_datetime_string
         )
         group = WriteBatch()
         group.refreshed = refreshed
-        group.known.update(known)
+        group.known_rows_after.update(known)
         for key, payload in others:
             self.add_to_batch(group, key, payload)
         return group
@@ -355,11 +359,11 @@ class LocationSqlMirror(SqlMirror):
             return
         super()._write_records(keys)
 
-    def on_write_rejected(self, key: bytes, piece: WriteBatch, error: SqlStatementRejected) -> None:
+    def on_write_rejected(self, key: bytes, batch: WriteBatch, error: SqlStatementRejected) -> None:
         """Report a `location` row that the database rejected, so that its REGISTER fails."""
-        super().on_write_rejected(key, piece, error)
-        versions = [read_kv_store_version(row["kv_store"]) for row in piece.rows]
-        versions += [tombstone.version for _, tombstone in piece.tombstones]
+        super().on_write_rejected(key, batch, error)
+        versions = [read_kv_store_version(row["kv_store"]) for row in batch.rows]
+        versions += [tombstone.version for _, tombstone in batch.tombstones]
         self.rejected_writes.update(aor_change_hash(key, version) for version in versions)
 
     def map_deleted_to_new_rows(self, group: WriteBatch) -> dict[int, Row]:
@@ -493,7 +497,7 @@ class LocationSqlMirror(SqlMirror):
 
     def _apply_tombstone(self, key: bytes, record: bytes) -> None:
         while True:
-            payload, commit_stamp = self.table.read_with_stamp(key)
+            payload, commit_stamp = self.table.read_with_commit_stamp(key)
             if payload is None:
                 return
             merged = CODEC.merge(payload, record)
@@ -522,7 +526,7 @@ class LocationSqlMirror(SqlMirror):
         time, and OpenSIPS may use another time zone.
         """
         version = record_version_for_time(binding.modified) or 1
-        payload = self.table.read_with_stamp(key)[0]
+        payload = self.table.read_with_commit_stamp(key)[0]
         stored = [] if payload is None or binding_count(payload) < 0 else decode(payload)
         for item in stored:
             if (
@@ -538,7 +542,7 @@ class LocationSqlMirror(SqlMirror):
         If the in-memory table has no room for the rows, they are ignored entirely, so that they are
         not later deleted from the database as obsolete.
         """
-        before = self.known.get(key, NO_ROWS)
+        before = self.known_states.get(key, NO_ROWS)
         rows = before.versions_by_row_id
         if all(rows.get(identity) == version for identity, version, _ in loaded):
             return False
@@ -556,13 +560,15 @@ class LocationSqlMirror(SqlMirror):
             self.report_bad_record("row not loaded", key, error)
             return False
         rows.update({identity: version for identity, version, _ in loaded})
-        self.known[key] = make_known_rows(rows.items(), removal_version=before.removal_version)
+        self.known_states[key] = make_known_rows(
+            rows.items(), removal_version=before.removal_version
+        )
         self.pending[key] = None  # the in-memory record may be newer
         return changed
 
     def _merge(self, key: bytes, loaded: list[Binding], now: int) -> bool:
         while True:
-            payload, commit_stamp = self.table.read_with_stamp(key)
+            payload, commit_stamp = self.table.read_with_commit_stamp(key)
             stored = [] if payload is None or binding_count(payload) < 0 else decode(payload)
             merged = merge_loaded_bindings(stored, loaded, now, self._is_same_contact)
             if merged is None:

@@ -48,7 +48,8 @@ class RowChangedExternally(Exception):
 class WriteBatch:
     """The SQL row changes that are written together in one transaction.
 
-    `known` holds the rows that each in-memory record will have in the database after the commit.
+    `known_rows_after` holds the rows that each in-memory record will have in the database after the
+    commit.
     """
 
     def __init__(self) -> None:
@@ -56,7 +57,8 @@ class WriteBatch:
         self.refreshed: list[RefreshValues] = []
         self.deleted: list[dict[str, Any]] = []
         self.tombstones: list[tuple[bytes, Binding]] = []  # tombstones to publish for other nodes
-        self.known: dict[bytes, KnownDatabaseRows | None] = {}  # None: the record has no rows left
+        # None: the record has no rows left
+        self.known_rows_after: dict[bytes, KnownDatabaseRows | None] = {}
 
     def split_by_row(self, replaced: dict[int, Row]) -> Iterator[WriteBatch]:
         """Split a rejected write batch into small ones, so one bad row cannot block the rest.
@@ -95,10 +97,10 @@ def _rescan_database(mirror: SqlMirror, start_version: int) -> Iterator[bool]:
         yield True
     mirror.on_all_rows_read()
     mirror.poll_remote_changes()  # rows that other nodes removed do not count as missing
-    keys = list(mirror.known)
+    keys = list(mirror.known_states)
     for start in range(0, len(keys), RESCAN_RECORDS):
         for key in keys[start : start + RESCAN_RECORDS]:
-            known = mirror.known.get(key)
+            known = mirror.known_states.get(key)
             if known is None:
                 continue
             there = [
@@ -107,7 +109,7 @@ def _rescan_database(mirror: SqlMirror, start_version: int) -> Iterator[bool]:
                 if version >= start_version or _sorted_contains(seen, identity)
             ]
             if 2 * len(there) < len(known.row_ids_and_versions):
-                mirror.known[key] = make_known_rows(there, 0, known.removal_version)
+                mirror.known_states[key] = make_known_rows(there, 0, known.removal_version)
                 mirror.queue_changed_keys([key])
         yield True
 
@@ -197,7 +199,7 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
     def _write_records(self, keys: list[bytes]) -> None:
         """Write records in one transaction. If it is rejected, bisect to find the bad record."""
         group = self.build_write_batch(keys)
-        if not group.known:
+        if not group.known_rows_after:
             return
         try:
             self._commit(group)
@@ -227,7 +229,7 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         if is_whole:
             self._remember_written_rows(group)
 
-    def on_write_rejected(self, key: bytes, piece: WriteBatch, error: SqlStatementRejected) -> None:
+    def on_write_rejected(self, key: bytes, batch: WriteBatch, error: SqlStatementRejected) -> None:
         """Log and count a row of the record `key` that the database has rejected."""
         self.report_bad_record("row refused", key, error)
 
@@ -235,7 +237,7 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         """Build the write batch that brings the database in line with these records."""
         group = WriteBatch()
         for key in keys:
-            self.add_to_batch(group, key, self.table.read_with_stamp(key)[0])
+            self.add_to_batch(group, key, self.table.read_with_commit_stamp(key)[0])
         return group
 
     def add_to_batch(self, batch: WriteBatch, key: bytes, payload: bytes | None) -> None:
@@ -244,7 +246,7 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         if row_changes is not None:
             batch.rows += row_changes.rows_to_write
             batch.tombstones += [(key, tombstone) for tombstone in row_changes.unwritten_tombstones]
-            batch.known[key] = row_changes.known_rows_after
+            batch.known_rows_after[key] = row_changes.known_rows_after
             for identity, version in row_changes.rows_to_delete.items():
                 batch.deleted.append({"identity": identity, "known": self._version_hex(version)})
 
@@ -260,8 +262,8 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         except BaseException as error:
             if not isinstance(error, RowChangedExternally):
                 self.counters.add(ids.STORAGE_FAILURES)
-            for key, known in batch.known.items():
-                self.known[key] = union_of_known_rows(self.known.get(key), known)
+            for key, known in batch.known_rows_after.items():
+                self.known_states[key] = union_of_known_rows(self.known_states.get(key), known)
             if isinstance(error, SqlSchemaMismatch):
                 raise self.on_bad_schema(error) from None
             raise
@@ -272,11 +274,11 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
 
     def _remember_written_rows(self, batch: WriteBatch) -> None:
         """Remember which rows each record has in the database after a batch is written."""
-        for key, known in batch.known.items():
+        for key, known in batch.known_rows_after.items():
             if known is None:
-                self.known.pop(key, None)
+                self.known_states.pop(key, None)
             else:
-                self.known[key] = known
+                self.known_states[key] = known
 
     def execute_batch(self, connection: Connection, group: WriteBatch) -> None:
         """Execute a write batch's deletes and upserts inside a transaction."""

@@ -39,10 +39,10 @@ class MirroredTable(Generic[StoredState]):
         self.name = database.name
         self.table_id = table_id
         self.table = table
-        self.counters = child.tables.slots.counters(child.slot)
-        self.known: dict[bytes, StoredState] = {}
+        self.counters = child.tables.process_table.counters(child.process_row)
+        self.known_states: dict[bytes, StoredState] = {}
         self.pending: dict[bytes, None] = {}
-        self.is_in_sync = False  # whether `known` matches the database
+        self.is_in_sync = False  # whether `known_states` matches the database
         # remaining steps of the rescan after an outage
         self.rescan_steps: Iterator[bool] = iter(())
         self.rejected_writes: set[int] = set()  # hashes of the changes that the database rejected
@@ -77,7 +77,7 @@ class MirroredTable(Generic[StoredState]):
     def queue_changed_keys(self, keys: Iterable[bytes]) -> None:
         """Queue changed records for writing."""
         self.pending.update(dict.fromkeys(keys))
-        if len(self.pending) > self.table.count + len(self.known) + MAX_SURPLUS_PENDING:
+        if len(self.pending) > self.table.count + len(self.known_states) + MAX_SURPLUS_PENDING:
             self._prune_pending()
 
     def _prune_pending(self) -> None:
@@ -86,7 +86,7 @@ class MirroredTable(Generic[StoredState]):
         self.pending = {
             key: None
             for key in self.pending
-            if key in self.known or table.read_with_stamp(key)[0] is not None
+            if key in self.known_states or table.read_with_commit_stamp(key)[0] is not None
         }
 
     def queue_stripe_records(self, stripe: int) -> None:
@@ -97,7 +97,7 @@ class MirroredTable(Generic[StoredState]):
         table = self.table
         self.queue_changed_keys(key for key, _ in table.scan_stripe(stripe))
         self.queue_changed_keys(
-            [key for key in self.known if table.hash_key(key) & table.stripe_mask == stripe]
+            [key for key in self.known_states if table.hash_key(key) & table.stripe_mask == stripe]
         )
 
     def queue_all_records(self) -> None:
@@ -105,7 +105,7 @@ class MirroredTable(Generic[StoredState]):
         self.counters.add(ids.STORAGE_COMPARISONS)
         for keys in self._key_batches():
             self.queue_changed_keys(keys)
-        self.queue_changed_keys(list(self.known))
+        self.queue_changed_keys(list(self.known_states))
 
     def _key_batches(self) -> Iterator[list[bytes]]:
         for records in iter_batches(self.table.scan, SCAN_BATCH):
@@ -124,15 +124,15 @@ class MirroredTable(Generic[StoredState]):
         The next use of this database then starts with a full comparison with the in-memory table.
         """
         self.is_in_sync = False
-        self.known, self.pending, self.rescan_steps = {}, {}, iter(())
+        self.known_states, self.pending, self.rescan_steps = {}, {}, iter(())
 
     def enter_standby(self) -> None:
         """Put this database on standby because another one now receives the writes."""
         self.discard_known_state()
 
-    def record_written_until_time(self, moment: int) -> None:
-        """Record that all changes up to the Unix time `moment` have been written."""
-        self.written_until_time = moment
+    def record_written_until_time(self, unix_time: int) -> None:
+        """Record that all changes up to the Unix time `unix_time` have been written."""
+        self.written_until_time = unix_time
 
     def continue_rescan(self) -> bool:
         """Run the next step of rereading the database after an outage; False when finished."""

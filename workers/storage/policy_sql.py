@@ -24,7 +24,7 @@ from workers.storage.driver_statements import (
     translating_driver_errors,
 )
 
-Result = TypeVar("Result")
+ResultT = TypeVar("ResultT")
 StatusAndRows = tuple[int, list[Fields]]  # a `QueryStatus`; the column names, then the rows
 
 
@@ -36,10 +36,10 @@ class PolicySqlSession:
     """
 
     def __init__(
-        self, url: str, log: Log, reading: bool, count: CountStatement = lambda _: None
+        self, url: str, log: Log, is_read_only: bool, count: CountStatement = lambda _: None
     ) -> None:
         self._count_statement = count
-        self.database = Database(url, log, reading, runs_policy_sql=True)
+        self.database = Database(url, log, is_read_only, runs_policy_sql=True)
         self._backend = self.database.url.get_backend_name()
         self._postgresql = None
         if self._backend == "postgresql":
@@ -47,18 +47,18 @@ class PolicySqlSession:
 
             self._postgresql = PostgresqlStatements()
         else:  # PostgreSQL needs the transaction for its time limit, because of pgbouncer
-            self.database.autocommits = reading
+            self.database.autocommits = is_read_only
 
     def write(self, statement: str, values: Values, seconds: float) -> int:
         """Execute a write within `seconds` and return the number of affected rows."""
 
-        def work(connection: Connection) -> int:
+        def operation(connection: Connection) -> int:
             self.database.set_query_limits(connection, seconds, 1)
             if self._postgresql is not None:
                 return self._postgresql.execute(connection, statement, values)
             return connection.execute(text(statement), values).rowcount
 
-        return max(self._run(work), 0)
+        return max(self._run(operation), 0)
 
     def query(
         self,
@@ -76,7 +76,7 @@ class PolicySqlSession:
         """
         until = time.monotonic() + seconds
 
-        def work(connection: Connection) -> None:
+        def operation(connection: Connection) -> None:
             self.database.set_query_limits(connection, seconds, MAX_SQL_ROWS + 1)
             remaining = parameters[len(results) :]
             result_sets = self._execute(connection, statement, remaining, is_typed)
@@ -90,7 +90,7 @@ class PolicySqlSession:
                     if time.monotonic() > until:
                         return
 
-        self._run(work)
+        self._run(operation)
 
     def _execute(
         self, connection: Connection, statement: str, parameters: Sequence[Values], is_typed: bool
@@ -100,10 +100,10 @@ class PolicySqlSession:
         run = query_sqlite if self._backend == "sqlite" else query_mysql
         return run(connection, statement, parameters, self._count_statement)
 
-    def _run(self, work: Callable[[Connection], Result]) -> Result:
+    def _run(self, operation: Callable[[Connection], ResultT]) -> ResultT:
         while True:
             try:
-                return self.database.run_in_transaction(work, read_only=True)
+                return self.database.run_in_transaction(operation, read_only=True)
             except SqlStatementRejected:
                 if self._postgresql is None or not self._postgresql.should_retry():
                     raise

@@ -127,11 +127,13 @@ class PolicySqlPool:
         """Run queued statements forever, on this thread's own connections."""
         use_batch_scheduling()  # or else each result of a batch would preempt the database
         log = self.child.log
-        urls = [each.url.render_as_string(hide_password=False) for each in self.databases]
-        count = partial(count_statement, self.child.tables.slots.counters(self.child.slot))
-        readers = [PolicySqlSession(url, log, reading=True, count=count) for url in urls]
-        writers = [PolicySqlSession(url, log, reading=False) for url in urls]
-        mine = [each.database for each in readers + writers]
+        urls = [item.url.render_as_string(hide_password=False) for item in self.databases]
+        count = partial(
+            count_statement, self.child.tables.process_table.counters(self.child.process_row)
+        )
+        readers = [PolicySqlSession(url, log, is_read_only=True, count=count) for url in urls]
+        writers = [PolicySqlSession(url, log, is_read_only=False) for url in urls]
+        mine = [item.database for item in readers + writers]
         databases = list(zip(mine, 2 * list(self.databases), strict=True))
         while True:
             batch = self.wait_for_next_batch(databases)
@@ -170,10 +172,10 @@ class PolicySqlPool:
         same database.
         """
         while True:
-            failed = [(each, own) for each, own in databases if each.breaker.failures]
-            for each, own in failed:
-                if own.breaker.allowed:
-                    each.is_available()
+            failed = [(item, database) for item, database in databases if item.breaker.failures]
+            for item, database in failed:
+                if database.breaker.is_enabled:
+                    item.is_available()
             with suppress(queue.Empty):
                 return self.batches.get(timeout=PROBE_INTERVAL_S if failed else None)
 
@@ -207,8 +209,8 @@ class PolicySqlPool:
         results: list[StatusAndRows] = []
         until = time.monotonic() + timeout_s
         pairs = zip(readers, self.databases, strict=True)
-        for reader, own in sorted(pairs, key=lambda pair: pair[1].is_read_only):
-            while own.breaker.allowed and len(results) < len(jobs):
+        for reader, database in sorted(pairs, key=lambda pair: pair[1].is_read_only):
+            while database.breaker.is_enabled and len(results) < len(jobs):
                 try:
                     reader.query(statement, parameters, timeout_s, is_typed, results)
                 except DatabaseUnavailable:
@@ -229,8 +231,8 @@ class PolicySqlPool:
         A write whose outcome is unknown is not repeated on another database.
         """
         pairs = zip(writers, self.databases, strict=True)
-        for writer, own in sorted(pairs, key=lambda pair: pair[0].database.is_read_only):
-            if not own.breaker.allowed or not writer.database.is_writable():
+        for writer, database in sorted(pairs, key=lambda pair: pair[0].database.is_read_only):
+            if not database.breaker.is_enabled or not writer.database.is_writable():
                 continue
             try:
                 count = writer.write(job.statement, job.parameters, timeout_s)

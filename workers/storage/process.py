@@ -30,7 +30,7 @@ from proxy.storage.queries import (
 )
 from proxy.storage.rejected_writes import RejectedWriteLog
 from proxy.storage.status import PERSISTED_REMOVALS_KEY
-from workers.runtime.child import ChildProcessContext, Commit
+from workers.runtime.child import ChildProcessContext, CommitReload
 from workers.runtime.impairments import IMPAIRMENTS_KEY
 from workers.runtime.internal_messages import InternalMessage, broadcast_to_workers
 from workers.settings import contents
@@ -95,14 +95,14 @@ class AddressTakeoverWatcher:
         if not self._watch.table.is_complete:
             return
         has = self._watch.table.has_address
-        hosts = {each.host for each in self._child.config.listen.udp}
-        here = {address: has(address) for address in map(ipaddress.ip_address, hosts)}
+        hosts = {item.host for item in self._child.config.listen.udp}
+        is_local = {address: has(address) for address in map(ipaddress.ip_address, hosts)}
         came = [
-            str(each)
-            for each, is_here in here.items()
-            if is_here > self._is_local_by_address.get(each, True)
+            str(item)
+            for item, is_here in is_local.items()
+            if is_here > self._is_local_by_address.get(item, True)
         ]
-        self._is_local_by_address = here
+        self._is_local_by_address = is_local
         if came:
             self._child.log.info(
                 "virtual IP acquired", address=came[0], remedy="reloading from the database"
@@ -111,9 +111,9 @@ class AddressTakeoverWatcher:
 
     def _start_rescans(self) -> None:
         for store in self._stores.active_databases:
-            for each in store.mirrors:
-                if isinstance(each, LocationSqlMirror) and each.is_in_sync:
-                    each.start_rescan()
+            for mirror in store.mirrors:
+                if isinstance(mirror, LocationSqlMirror) and mirror.is_in_sync:
+                    mirror.start_rescan()
 
 
 class StorageProcess:
@@ -124,9 +124,9 @@ class StorageProcess:
         self.child = child
         self.ring = child.tables.changes
         self.query_ring = child.tables.storage_queries
-        self.status_page = child.tables.storage
-        self.rejected_writes = RejectedWriteLog(child.tables.refusals)
-        self.counters = child.tables.slots.counters(child.slot)
+        self.status_page = child.tables.storage_status
+        self.rejected_writes = RejectedWriteLog(child.tables.rejected_writes)
+        self.counters = child.tables.process_table.counters(child.process_row)
         self.wake_fd = child.reader_eventfds[READER_STORAGE]
         self.is_write_through = settings.mode in SYNCHRONOUS_MODES
         self.write_intervals = mirror_write_intervals(child.config)
@@ -139,7 +139,9 @@ class StorageProcess:
             mark_table_complete(table, int(time.time()))
         self.reader = ChangeReader(self.ring)
         self.stores = DatabaseSet(child)
-        self.stores.loaded.update(orjson.loads(self.status_page.read() or b"{}").get("tables", ()))
+        self.stores.loaded_tables.update(
+            orjson.loads(self.status_page.read() or b"{}").get("tables", ())
+        )
         self.takeover_watcher = AddressTakeoverWatcher(child, self.stores)
         self.query_handler = StorageQueryHandler(child, self.stores)
         self.table_check = RequiredTableCheck(child, self.stores)
@@ -148,7 +150,7 @@ class StorageProcess:
         self.policy_sql.wake_fd = self.wake_fd
         self.cdr_writer = CdrTableWriter(child, self.stores.databases)
         self.gateways = GatewayTableLoader(child, self.stores.databases)
-        child.prepare = self.prepare_reload
+        child.prepare_reload = self.prepare_reload
         self.provisioning = ProvisioningReplicator(
             child, RowCacheInvalidator(child, self.gateways), self.wake_fd
         )
@@ -168,7 +170,10 @@ class StorageProcess:
             self.handlers[QueryKind.REGISTER] = self.sql_only.handle_register
             self.handlers[QueryKind.LOOKUP] = self.sql_only.handle_location_lookup
         self.idle_s = min(
-            [MAX_IDLE_SLEEP_S, *(each.poll_interval_s for each in self.stores.mirrored_tables)]
+            [
+                MAX_IDLE_SLEEP_S,
+                *(mirrored_table.poll_interval_s for mirrored_table in self.stores.mirrored_tables),
+            ]
         )
         self.next_db_selection_at = 0.0
         self.next_status_at = 0.0
@@ -177,7 +182,7 @@ class StorageProcess:
         self.last_flush_succeeded = True
         self.publish_status()
 
-    def prepare_reload(self, child: ChildProcessContext) -> Commit | None:
+    def prepare_reload(self, child: ChildProcessContext) -> CommitReload | None:
         """Prepare the storage process for a configuration reload.
 
         Return None while gateway tables that the new configuration adds are still loading.
@@ -190,8 +195,8 @@ class StorageProcess:
 
         def commit_all() -> None:
             commit()
-            for each in self.stores.mirrored_tables:
-                each.on_reload()
+            for mirrored_table in self.stores.mirrored_tables:
+                mirrored_table.on_reload()
             if self.sql_only is not None:
                 self.sql_only.apply_settings()
 
@@ -208,7 +213,7 @@ class StorageProcess:
         while True:
             busy = self.tick(time.monotonic())
             child.heartbeat()
-            child.readers.wake()
+            child.change_ring_readers.wake()
             if busy or not self._announce_sleep():
                 ready = poll.poll(0)
             else:
@@ -317,13 +322,13 @@ class StorageProcess:
                 self.rejected_writes.add(self.stores.pop_rejected_writes(), position)
                 self.ring.set_processed_position(READER_STORAGE, position)
                 if self.is_write_through:
-                    broadcast_to_workers(self.child, InternalMessage.DURABLE, b"")
+                    broadcast_to_workers(self.child, InternalMessage.WRITES_COMMITTED, b"")
         return has_all
 
     def shut_down(self) -> int:
         """Shut down: keep writing until the workers have exited, then flush the rest."""
         deadline = time.monotonic() + SHUTDOWN_GRACE_S
-        slots = self.child.tables.slots
+        slots = self.child.tables.process_table
         is_alone = False
         while time.monotonic() < deadline and not is_alone:
             self.tick(time.monotonic())
@@ -336,11 +341,11 @@ class StorageProcess:
         if self._flush_tables(set(self.write_intervals)):
             if is_alone and self.stores.is_in_sync:
                 followed = [
-                    each for store in self.stores.active_databases for each in store.mirrors
+                    item for store in self.stores.active_databases for item in store.mirrors
                 ]
-                mirrors = [each for each in followed if isinstance(each, SqlMirror)]
-                databases = {each.database for each in mirrors}
-                tables = [each.table for each in mirrors]
+                mirrors = [item for item in followed if isinstance(item, SqlMirror)]
+                databases = {item.database for item in mirrors}
+                tables = [item.table for item in mirrors]
                 write_shutdown_marker(databases, self.child.config.node.id, tables)
         elif self.stores.pending_write_count:
             self.child.log.error("changes not written", records=self.stores.pending_write_count)
@@ -418,7 +423,7 @@ class StorageProcess:
         """
         index, allowed, again = (int(field or 0) for field in query.fields)
         breaker = self.stores.stores[index].database.breaker
-        breaker.allowed = bool(allowed)
+        breaker.is_enabled = bool(allowed)
         if again:
             breaker.reset_backoff()
         self.next_db_selection_at = 0.0
@@ -434,7 +439,7 @@ class StorageProcess:
                     "loaded": self.stores.are_tables_loaded(set(self.write_intervals)),
                     "lists": True,  # this version supports all list queries of workers
                     "away": any(group.is_down for group in self.stores.groups),
-                    "tables": sorted(self.stores.loaded),
+                    "tables": sorted(self.stores.loaded_tables),
                     "flushes": self.flush_count,
                     "pending": self.stores.pending_write_count,
                     "written": self.last_flush_succeeded,
@@ -476,6 +481,6 @@ def mirror_write_intervals(config: Config) -> dict[int, float]:
 
 def serve(child: ChildProcessContext) -> int:
     """Run the storage process until it is told to stop, and return the exit status."""
-    install_statement_counters(child.tables.slots.counters(child.slot))
+    install_statement_counters(child.tables.process_table.counters(child.process_row))
     use_batch_scheduling()
     return StorageProcess(child).serve()

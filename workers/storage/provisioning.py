@@ -96,7 +96,9 @@ class ProvisioningReplicator:
             else:
                 node, message = done
                 data = node.to_bytes(2, "little") + message
-                send_internal_message(self._child, CLUSTERER, InternalMessage.ROWS, data)
+                send_internal_message(
+                    self._child, CLUSTERER, InternalMessage.PROVISIONED_ROWS, data
+                )
 
 
 class ProvisioningSyncThread:

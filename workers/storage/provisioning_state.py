@@ -14,7 +14,7 @@ from sqlalchemy import Connection, bindparam, delete, inspect, or_, select, text
 from proxy.errors import SipherdError
 from proxy.storage import schema
 from proxy.storage.provisioned import (
-    BUCKETS,
+    BUCKET_COUNT,
     NODE_BITS,
     ProvisionedRecordIndex,
     ProvisionedRecordState,
@@ -71,7 +71,7 @@ class ProvisioningSyncState:
     """
 
     def __init__(self, url: str, node: int, tables: Sequence[str], log: Log) -> None:
-        self.read_database = Database(url, log, reading=True)
+        self.read_database = Database(url, log, is_read_only=True)
         self.write_database = Database(url, log)
         self.node, self.log = node, log
         self.known = ProvisionedRecordIndex(tables)
@@ -128,8 +128,10 @@ class ProvisioningSyncState:
                 "id": record_id_for_key(table, key),
                 "table_name": table,
                 "row_key": orjson.dumps(key).decode(),
+                "version": state.version,
+                "told": state.origin_checksum,
+                "here": state.local_checksum,
             }
-            | state._asdict()
             for table, key, state in states
         ]
         connection.execute(upsert_provisioned_state(dialect_family(connection.dialect)), rows)
@@ -242,7 +244,7 @@ class ProvisioningSyncState:
                 scan_result.checksums.get(number, 0),
             )
             keys.append(key)
-            if key and here != state.here:
+            if key and here != state.local_checksum:
                 written.append((key, number, here))
             else:
                 restored[number] = state
@@ -285,7 +287,7 @@ class ProvisioningSyncState:
         records: list[ProvisionedRecord] = []
         size = 0
         # records in an average bucket
-        full = 1 + sum(map(len, self.known.tables.values())) // BUCKETS
+        full = 1 + sum(map(len, self.known.tables.values())) // BUCKET_COUNT
         at_once = min(max(RECORDS_PER_QUERY // full, 1), RECORDS_PER_QUERY // 2)
         for chunk in split_into_write_chunks(
             list(self.known.differing_buckets(peer_checksums, first_bucket)), at_once
@@ -332,9 +334,11 @@ class ProvisioningSyncState:
                 number = record_id_for_key(name, key)
                 state = self.known.tables[name].get(number)
                 record_rows = rows.get(number, [])
-                if state is not None and state.here == table.record_checksum(record_rows):
+                if state is not None and state.local_checksum == table.record_checksum(record_rows):
                     values = [list(row.values) for row in record_rows]
-                    record = ProvisionedRecord(name, key, state.version, state.told, values)
+                    record = ProvisionedRecord(
+                        name, key, state.version, state.origin_checksum, values
+                    )
                     found[record_bucket_index(number)].append(record)
         return found
 
@@ -397,7 +401,7 @@ class ProvisioningSyncState:
             number = record_id_for_key(table.name, record.key)
             rows, state = local_rows.get(number, []), self.known.tables[table.name].get(number)
             # otherwise it was just changed locally
-            if table.record_checksum(rows) == (state.here if state else 0):
+            if table.record_checksum(rows) == (state.local_checksum if state else 0):
                 pairs.append((rows, record.rows))
                 taken.append(record)
         table.replace_records(connection, columns, pairs)

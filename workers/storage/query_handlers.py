@@ -58,14 +58,14 @@ class CaseInsensitiveLike(FunctionElement[bool]):
 
 
 @compiles(CaseInsensitiveLike)
-def _compile_like(element: CaseInsensitiveLike, compiler: SQLCompiler, **more: Any) -> str:
-    column, pattern = (compiler.process(each, **more) for each in element.clauses)
+def _compile_like(element: CaseInsensitiveLike, compiler: SQLCompiler, **options: Any) -> str:
+    column, pattern = (compiler.process(clause, **options) for clause in element.clauses)
     return f"{column} LIKE {pattern} ESCAPE '/'"
 
 
 @compiles(CaseInsensitiveLike, schema.POSTGRESQL)
-def _compile_ilike(element: CaseInsensitiveLike, compiler: SQLCompiler, **more: Any) -> str:
-    return _compile_like(element, compiler, **more).replace(" LIKE ", " ILIKE ", 1)
+def _compile_ilike(element: CaseInsensitiveLike, compiler: SQLCompiler, **options: Any) -> str:
+    return _compile_like(element, compiler, **options).replace(" LIKE ", " ILIKE ", 1)
 
 
 def domain_sql_condition(column: ColumnElement[str], name: str) -> ColumnElement[bool]:
@@ -232,9 +232,9 @@ class StorageQueryHandler:
         by_domain: dict[bytes | None, list[StorageQuery]] = defaultdict(list)
         for query in queries:
             by_domain[query.fields[1]].append(query)
-        for domain, some in by_domain.items():
-            if len(some) == 1 or not self._handle_domain_batch(domain, some):
-                for query in some:
+        for domain, storage_queries in by_domain.items():
+            if len(storage_queries) == 1 or not self._handle_domain_batch(domain, storage_queries):
+                for query in storage_queries:
                     self.handle_query(query)
 
     def _handle_domain_batch(self, domain: bytes | None, queries: list[StorageQuery]) -> bool:
@@ -261,9 +261,9 @@ class StorageQueryHandler:
 def encode_result_messages(query_id: int, status: int, rows: list[Fields]) -> Iterator[bytes]:
     """Yield the encoded messages of a query result."""
     for start in range(0, max(len(rows), 1), ROWS_PER_RESULT_MESSAGE):
-        some = rows[start : start + ROWS_PER_RESULT_MESSAGE]
+        chunk = rows[start : start + ROWS_PER_RESULT_MESSAGE]
         yield encode_result_part(
-            QueryResultPart(query_id, status, start + ROWS_PER_RESULT_MESSAGE < len(rows), some)
+            QueryResultPart(query_id, status, start + ROWS_PER_RESULT_MESSAGE < len(rows), chunk)
         )
 
 
@@ -274,7 +274,7 @@ def row_to_fields(row: Any) -> Fields:
     workers expect are included.
     """
     columns = row._mapping
-    for sign, wanted, convert in (
+    for sign, result_kind, convert in (
         ("ha1", SUBSCRIBER_COLUMNS, convert_subscriber),
         ("dpid", DIALPLAN, convert_dialplan),
         ("grp", ADDRESS_COLUMNS, convert_address),
@@ -283,5 +283,5 @@ def row_to_fields(row: Any) -> Fields:
     ):
         if sign in columns:
             converted = convert(columns)
-            return [column_to_field(converted.get(name)) for name in wanted]
-    return [column_to_field(each) for each in row]
+            return [column_to_field(converted.get(name)) for name in result_kind]
+    return [column_to_field(item) for item in row]

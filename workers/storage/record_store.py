@@ -110,8 +110,10 @@ class KeyValueLocationStore(MonitoredDatabase, ABC):
         """Return the time of the last write by the store's clock, or 0 if there was none."""
 
     @abstractmethod
-    def read_change_feed(self, place: str) -> ChangeFeedBatch:
-        """Return the next batch of the store's log of written AoRs, after the position `place`."""
+    def read_change_feed(self, feed_position: str) -> ChangeFeedBatch:
+        """Return the next batch of the store's log of written AoRs, after the position
+        `feed_position`.
+        """
 
     @classmethod
     @abstractmethod
@@ -157,13 +159,13 @@ class KeyValueLocationStore(MonitoredDatabase, ABC):
             self._run_id = run_id
             self.generation += 1
 
-    def on_failure(self, changing: bool = False) -> None:
+    def on_failure(self, is_write: bool = False) -> None:
         """Record a failed operation on the key-value store and mark the store as down.
 
         The server's remembered ID is discarded, because another server with different data may take
         its place before the next connection.
         """
-        super().on_failure(changing)
+        super().on_failure(is_write)
         self._run_id = ""
 
     def drop_connection(self) -> None:

@@ -129,17 +129,20 @@ class Store(KeyValueLocationStore):
         """
         return int(self.change_feed_end_position().partition("-")[0])
 
-    def read_change_feed(self, place: str) -> ChangeFeedBatch:
-        """Return the AoRs that were written after the position `place` in the Redis change stream.
+    def read_change_feed(self, feed_position: str) -> ChangeFeedBatch:
+        """Return the AoRs that were written after the position `feed_position` in the Redis change
+        stream.
 
         If the entry at that position has been trimmed from the stream, later ones may be lost too,
         so the batch is marked as incomplete.
         """
-        found = self._client.xrange(CHANGE_STREAM_KEY, min=place, count=BATCH_SIZE + 1)
-        has_all = place == STREAM_START_ID or bool(found and found[0][0].decode() == place)
+        found = self._client.xrange(CHANGE_STREAM_KEY, min=feed_position, count=BATCH_SIZE + 1)
+        has_all = feed_position == STREAM_START_ID or bool(
+            found and found[0][0].decode() == feed_position
+        )
         versions: dict[bytes, bytes] = {}
         for number, fields in found:
-            if number.decode() != place:
+            if number.decode() != feed_position:
                 versions.update(fields)
         return ChangeFeedBatch(
             versions, found[-1][0].decode() if found else STREAM_START_ID, has_all

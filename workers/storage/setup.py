@@ -67,7 +67,7 @@ def _create_password_trigger(connection: Connection) -> list[str]:
     kind = dialect_family(connection.dialect)
     if connection.exec_driver_sql(_TRIGGER_EXISTS_SQL[kind].format(name=TRIGGER_NAME)).first():
         return []
-    have = {each["name"].lower() for each in inspect(connection).get_columns("subscriber")}
+    have = {column["name"].lower() for column in inspect(connection).get_columns("subscriber")}
     # the trigger would make every password change fail
     if missing := [name for name in OTHER_HASH_COLUMNS if name not in have]:
         return [
@@ -139,12 +139,12 @@ def _change_schema(url: str, *steps: Callable[[Connection], list[str]]) -> list[
     A read-only standby is skipped, because it gets the changes from its primary.
     """
 
-    def work(connection: Connection) -> list[str]:
+    def operation(connection: Connection) -> list[str]:
         if is_read_only_server(connection):
             return ["skipped, because the server is read-only"]
         return [message for step in steps for message in step(connection)]
 
-    return run_in_db_transaction(_ensure_sqlite_file(url), work)
+    return run_in_db_transaction(_ensure_sqlite_file(url), operation)
 
 
 def writable_urls(urls: Sequence[str]) -> Iterator[str]:
@@ -152,7 +152,7 @@ def writable_urls(urls: Sequence[str]) -> Iterator[str]:
     skipped = 0
     for url in urls:
         if run_in_db_transaction(
-            url, lambda each: ["read-only"] if is_read_only_server(each) else []
+            url, lambda item: ["read-only"] if is_read_only_server(item) else []
         ):
             skipped += 1
         else:
@@ -172,14 +172,14 @@ def check_database(url: str) -> list[str]:
     return run_in_db_transaction(url, _schema_problems)
 
 
-def run_in_db_transaction(url: str, work: Callable[[Connection], list[str]]) -> list[str]:
-    """Run `work` in one transaction, converting database errors to SipherdError."""
+def run_in_db_transaction(url: str, operation: Callable[[Connection], list[str]]) -> list[str]:
+    """Run `operation` in one transaction, converting database errors to SipherdError."""
     if (file := _sqlite_file(url)) and not file.exists():
         raise SipherdError(f"{file} does not exist: create it with `sipherd db create`")
-    engine = make_engine(make_url(url), longest_s=MIGRATION_TIMEOUT_S)
+    engine = make_engine(make_url(url), timeout_s=MIGRATION_TIMEOUT_S)
     try:
         with engine.begin() as connection:
-            return work(connection)
+            return operation(connection)
     except SQLAlchemyError as error:
         raise SipherdError(f"{redact_url(engine.url)}: {database_error_text(error)}.") from None
     finally:
@@ -208,8 +208,8 @@ def _ensure_sqlite_file(url: str) -> str:
 def _chown_to_directory_owner(file: Path) -> None:
     """When run as root, give a file to its directory's owner, so the server can write to it."""
     if os.geteuid() == 0:
-        folder = file.parent.stat()
-        os.chown(file, folder.st_uid, folder.st_gid)
+        directory = file.parent.stat()
+        os.chown(file, directory.st_uid, directory.st_gid)
 
 
 def _create_missing_tables(connection: Connection) -> list[str]:
@@ -271,12 +271,12 @@ def _update_versions(connection: Connection) -> list[str]:
     """Update the `version` table for each table whose columns are all suitable."""
     if KamailioTables(connection).owns_database:
         return []
-    have, told = set(inspect(connection).get_table_names()), _read_versions(connection)
-    unfit = {table.name for table, _ in _incompatible_columns(connection)}
+    have, versions = set(inspect(connection).get_table_names()), _read_versions(connection)
+    incompatible = {table.name for table, _ in _incompatible_columns(connection)}
     done = []
     for table, number in _own_tables(connection).items():
         least = schema.LEGACY_TABLE_VERSIONS.get(table, number)
-        if table.name in have - unfit and told.get(table.name, 0) < least:
+        if table.name in have - incompatible and versions.get(table.name, 0) < least:
             _set_version(connection, table)
             done.append(f"table {table.name} set to version {number}")
     return done
@@ -303,12 +303,14 @@ def _schema_problems(connection: Connection) -> list[str]:
     faults += [words for _, words in _incompatible_columns(connection)]
     if schema.version.name not in have:
         return [*faults, "table version is missing"]
-    told, kamailio = _read_versions(connection), KamailioTables(connection)
+    versions, kamailio = _read_versions(connection), KamailioTables(connection)
     for table, number in () if kamailio.owns_database else own.items():
         fitting = {number, schema.LEGACY_TABLE_VERSIONS.get(table, number)}
-        if table.name in have and told.get(table.name) not in fitting:
-            faults.append(f"table {table.name} has version {told.get(table.name)}, not {number}")
-    if repairs := "\n    ".join(kamailio.repair_statements(told)):
+        if table.name in have and versions.get(table.name) not in fitting:
+            faults.append(
+                f"table {table.name} has version {versions.get(table.name)}, not {number}"
+            )
+    if repairs := "\n    ".join(kamailio.repair_statements(versions)):
         faults.append(
             "an earlier `sipherd db upgrade` has changed Kamailio's tables. These statements "
             f"repair them:\n    {repairs}\nRun them before you start Kamailio"
@@ -322,7 +324,7 @@ def describe_schema(url: str) -> list[str]:
     For a Kamailio database, they also name the tables that sipherd does not read.
     """
 
-    def work(connection: Connection) -> list[str]:
+    def operation(connection: Connection) -> list[str]:
         kamailio = KamailioTables(connection)
         if not kamailio.owns_database:
             borrowed = f", with Kamailio's {', '.join(sorted(kamailio.names))}"
@@ -330,16 +332,16 @@ def describe_schema(url: str) -> list[str]:
             return [] if is_empty else [f"OpenSIPS' schema{borrowed if kamailio.names else ''}"]
         return ["Kamailio's schema, which sipherd does not alter"]
 
-    return [] if store_class_for_url(url) else run_in_db_transaction(url, work)
+    return [] if store_class_for_url(url) else run_in_db_transaction(url, operation)
 
 
 def _missing_columns(connection: Connection) -> Sequence[tuple[Table, list[Any]]]:
     inspector = inspect(connection)
     have = set(inspector.get_table_names())
-    told = _read_versions(connection) if schema.version.name in have else {}
+    versions = _read_versions(connection) if schema.version.name in have else {}
     found = []
     for table in _own_tables(connection):
-        is_former = told.get(table.name) == schema.LEGACY_TABLE_VERSIONS.get(table, -1)
+        is_former = versions.get(table.name) == schema.LEGACY_TABLE_VERSIONS.get(table, -1)
         if table.name in have and not is_former:
             names = {column["name"].lower() for column in inspector.get_columns(table.name)}
             missing = [column for column in table.columns if column.name.lower() not in names]
@@ -357,9 +359,9 @@ def _incompatible_columns(connection: Connection) -> list[tuple[Table, str]]:
     found = []
     for table in _own_tables(connection):
         columns = inspector.get_columns(table.name) if table.name in have else []
-        for name, kind in ((each["name"], each["type"]) for each in columns):
-            if name in table.columns and (why := _type_mismatch(kind, table.columns[name].type)):
-                found.append((table, f"column {table.name}.{name} {why}"))
+        for name, kind in ((column["name"], column["type"]) for column in columns):
+            if name in table.columns and (reason := _type_mismatch(kind, table.columns[name].type)):
+                found.append((table, f"column {table.name}.{name} {reason}"))
     return found
 
 
@@ -386,7 +388,9 @@ def _set_version(connection: Connection, table: Table) -> None:
         )
 
 
-HOW_TO_COMPARE: Final = "pipe in the other node's rows: ssh NODE sipherd db rows | sipherd db diff"
+DB_DIFF_USAGE_HINT: Final = (
+    "pipe in the other node's rows: ssh NODE sipherd db rows | sipherd db diff"
+)
 
 RecordChecksums = dict[tuple[str, str], str]  # (table, key) -> checksum
 
@@ -397,18 +401,18 @@ def list_record_checksums(url: str, tables: Sequence[str]) -> list[str]:
     Each line has a record's table, its key as JSON and a checksum of its rows. It contains no
     passwords or password hashes.
     """
-    return run_in_db_transaction(url, lambda each: list(_checksum_lines(each, tables)))
+    return run_in_db_transaction(url, lambda item: list(_checksum_lines(item, tables)))
 
 
 def _checksum_lines(connection: Connection, names: Sequence[str]) -> Iterator[str]:
     have = set(inspect(connection).get_table_names())
-    for name in (each for each in names if each in have):
+    for name in (item for item in names if item in have):
         table = ProvisionedTable(connection, name)
         sums: dict[str, int] = {}
         for row in table.iter_rows(connection):
             key = orjson.dumps(table.record_key_of_row(row.values)).decode()
             sums[key] = combine_checksums(sums.get(key, 0), row_checksum(table.columns, row.values))
-        yield from (f"{name} {key} {said:016x}" for key, said in sorted(sums.items()))
+        yield from (f"{name} {key} {checksum:016x}" for key, checksum in sorted(sums.items()))
 
 
 def parse_record_listing(lines: Iterable[str]) -> RecordChecksums:
@@ -416,12 +420,12 @@ def parse_record_listing(lines: Iterable[str]) -> RecordChecksums:
     found = {}
     for line in filter(None, map(str.strip, lines)):
         table, _, rest = line.partition(" ")
-        key, _, said = rest.rpartition(" ")
-        if not key.startswith("[") or len(said) != 16:
+        key, _, checksum = rest.rpartition(" ")
+        if not key.startswith("[") or len(checksum) != 16:
             raise SipherdError(
-                f'"{line[:60]}" is not output of `sipherd db rows`: {HOW_TO_COMPARE}'
+                f'"{line[:60]}" is not output of `sipherd db rows`: {DB_DIFF_USAGE_HINT}'
             )
-        found[table, key] = said
+        found[table, key] = checksum
     return found
 
 

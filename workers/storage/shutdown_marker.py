@@ -25,7 +25,7 @@ from workers.storage.database import Database, SqlStatementRejected
 NEVER_EXPIRES: Final = 0xFFFF_FFFF  # tombstones expire, but the marker does not
 VERSIONS_PER_MS: Final = 1 << 16
 
-_marker_table: Final = schema.removed
+_marker_table: Final = schema.removed_contacts
 
 
 def write_shutdown_marker(

@@ -54,9 +54,11 @@ class SqlOnlyRegistrar:
         self.child = child
         self.stores = stores
         self.query_handler = query_handler
-        self.counters = child.tables.slots.counters(child.slot)
+        self.counters = child.tables.process_table.counters(child.process_row)
         self.match_call_id = child.config.registrar.match_call_id
-        self.table: LocationTable = create_private_location(child.config, f"storage-{child.slot}")
+        self.table: LocationTable = create_private_location(
+            child.config, f"storage-{child.process_row}"
+        )
         self.apply_settings()
         self.select = statements.select_user_contacts(lock=False)
         self.select_locked = statements.select_user_contacts(lock=True)
@@ -136,7 +138,7 @@ class SqlOnlyRegistrar:
         self._set_private_record(aor, stored)
         now_ms = wall_ms()
         result = self.registrar.save(message, address_from_sockaddr(source), listener, now_ms)
-        payload, _ = self.table.read_with_stamp(aor)
+        payload, _ = self.table.read_with_commit_stamp(aor)
         self._set_private_record(aor, [])
         if result.is_record_changed:
             bindings = decode(payload) if payload is not None else []
@@ -165,7 +167,7 @@ class SqlOnlyRegistrar:
         return bindings, make_known_rows(versions.items())
 
     def _set_private_record(self, aor: bytes, bindings: list[Binding]) -> None:
-        commit_bindings(self.table, aor, self.table.read_with_stamp(aor)[1], bindings)
+        commit_bindings(self.table, aor, self.table.read_with_commit_stamp(aor)[1], bindings)
 
     def _write_changes(
         self,

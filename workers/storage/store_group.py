@@ -65,7 +65,7 @@ class DatabaseGroup:
         self.log = log
         # ids of the tables that have been loaded from any database
         self.loaded_tables = loaded_tables
-        self.active: list[MirroredDatabase] = []
+        self.active_databases: list[MirroredDatabase] = []
 
     def mirrors_any_table(self, tables: set[int]) -> bool:
         """Return True if any of these tables is mirrored to this group."""
@@ -92,7 +92,7 @@ class DatabaseGroup:
             if store not in active and active and self.policy != "parallel":
                 for mirror in store.mirrors:
                     mirror.enter_standby()
-        self.active = active
+        self.active_databases = active
         if not active:
             self._load_from_read_only()
 
@@ -117,7 +117,7 @@ class DatabaseGroup:
 
     def _try_activate(self, store: MirroredDatabase) -> bool:
         for mirror in store.mirrors:
-            if mirror.is_in_sync and store in self.active:
+            if mirror.is_in_sync and store in self.active_databases:
                 continue
             if mirror.retry_at > time.monotonic():
                 continue
@@ -141,7 +141,7 @@ class DatabaseGroup:
     def continue_rescan(self) -> bool:
         """Run one step of rereading the databases after an outage; True if more remains."""
         has_more = False
-        for store in self.active:
+        for store in self.active_databases:
             for mirror in store.mirrors:
                 with suppress(DatabaseUnavailable):
                     has_more = mirror.continue_rescan() or has_more
@@ -152,7 +152,7 @@ class DatabaseGroup:
 
         Each table is polled at its own interval.
         """
-        for store in self.active:
+        for store in self.active_databases:
             for mirror in store.mirrors:
                 if mirror.is_in_sync and now >= mirror.next_poll_at:
                     mirror.next_poll_at = now + mirror.poll_interval_s
@@ -164,8 +164,8 @@ class DatabaseGroup:
 
         Return True if all of those databases now have the changes.
         """
-        written = bool(self.active)
-        for store in self.active:
+        written = bool(self.active_databases)
+        for store in self.active_databases:
             for mirror in store.mirrors:
                 if mirror.table_id != table_id or not mirror.is_in_sync:
                     continue
@@ -176,8 +176,8 @@ class DatabaseGroup:
                     written = written and not store.requires_table(mirror)
         if written:
             return True
-        left = [store for store in self.active if not store.is_unusable]
+        left = [store for store in self.active_databases if not store.is_unusable]
         if left and self.policy == "parallel":  # the failed databases catch up later
-            self.active = left
+            self.active_databases = left
             return True
         return False

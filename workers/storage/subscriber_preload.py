@@ -70,7 +70,7 @@ class SubscriberPreloader:
         self.cache: UserCache = build_query_cache(auth, tables)
         try:
             if not self.databases.fetch_rows(
-                _SELECT_OVERFLOW_ROW, room=int(tables.answers.capacity * MAX_CACHE_FRACTION)
+                _SELECT_OVERFLOW_ROW, room=int(tables.query_cache.capacity * MAX_CACHE_FRACTION)
             ):
                 self.last_row_id = 0
         except (DatabaseUnavailable, SqlStatementRejected):

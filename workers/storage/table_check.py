@@ -58,7 +58,7 @@ class RequiredTableCheck:
 
     def _required_tables(self) -> list[Table]:
         tables = []
-        if read_condition(self._child.tables.runs, USES_SUBSCRIBER_DB_KEY):
+        if read_condition(self._child.tables.periodic_task_runs, USES_SUBSCRIBER_DB_KEY):
             tables.append(schema.subscriber)
         if self._child.config.storage.mode == SQL_ONLY:
             tables.append(schema.location)

@@ -10,7 +10,7 @@ cdef class StreamConnection
 
 
 cdef class ConnectionCallbacks:
-    cpdef on_connection_timer(self, StreamConnection connection, int matter, double now)
+    cpdef on_connection_timer(self, StreamConnection connection, int timer_id, double now)
 
 
 @cython.final
@@ -36,7 +36,7 @@ cdef class StreamConnection(TimerOwner):
     cdef list extra_output
     cdef public bytes unsent
     cdef public double last_request_at
-    cdef public dict ringing
+    cdef public dict ringing_deadlines
     cdef public bint is_half_closed
     @cython.locals(found=list, payload=bytes)
     cpdef list extract_messages(self, bytes data)

@@ -30,10 +30,10 @@ MAX_RINGING_CALLS: Final = 1_024
 class ConnectionCallbacks:
     """The callbacks that a connection makes to the event loop that manages it."""
 
-    def on_connection_timer(self, connection: StreamConnection, matter: int, now: float) -> None:
-        """Handle the expiry of one of a connection's timers; `matter` is the timer ID."""
+    def on_connection_timer(self, connection: StreamConnection, timer_id: int, now: float) -> None:
+        """Handle the expiry of one of a connection's timers; `timer_id` is the timer ID."""
 
-    def set_client_address(self, connection: StreamConnection, named: Address) -> None:
+    def set_client_address(self, connection: StreamConnection, client_address: Address) -> None:
         """Set a connection's client address to the one that a load balancer reported.
 
         Raise BadMessage if that address has too many connections.
@@ -73,7 +73,8 @@ class StreamConnection(TimerOwner):
         self.extra_output: list[bytes] | None = None  # further output chunks
         self.unsent = b""  # bytes that the socket has not accepted yet
         self.last_request_at = 0.0  # time of the last request sent on this connection
-        self.ringing: dict[bytes, float] | None = None  # deadlines of ringing calls, by branch
+        # deadlines of ringing calls, by branch
+        self.ringing_deadlines: dict[bytes, float] | None = None
         self.is_half_closed = False  # half-closed by the peer, which may still await responses
 
     def on_timer(self, timer: int, now: float) -> None:
@@ -103,18 +104,20 @@ class StreamConnection(TimerOwner):
                 self.queue_bytes(websocket.build_frame(websocket.CLOSE, payload[:2]))
         return found
 
-    def track_ringing_call(self, branch: bytes, until: float) -> None:
-        """Record a call as ringing on this connection until its final response or `until`."""
-        if self.ringing is None:
-            self.ringing = {}
-        if len(self.ringing) < MAX_RINGING_CALLS:
-            self.ringing[branch] = until
+    def track_ringing_call(self, branch: bytes, deadline: float) -> None:
+        """Record a call as ringing on this connection until its final response or `deadline`."""
+        if self.ringing_deadlines is None:
+            self.ringing_deadlines = {}
+        if len(self.ringing_deadlines) < MAX_RINGING_CALLS:
+            self.ringing_deadlines[branch] = deadline
 
     def has_ringing_call(self, now: float) -> bool:
         """Return True if a call is still ringing over this connection."""
-        if self.ringing:
-            self.ringing = {branch: until for branch, until in self.ringing.items() if until > now}
-        return bool(self.ringing)
+        if self.ringing_deadlines:
+            self.ringing_deadlines = {
+                branch: until for branch, until in self.ringing_deadlines.items() if until > now
+            }
+        return bool(self.ringing_deadlines)
 
     def take_closing_output(self) -> bytes:
         """Remove and return the last bytes to send before the connection is closed.
@@ -125,10 +128,10 @@ class StreamConnection(TimerOwner):
         if self.state != OPEN or self.unsent:
             return b""
         if self.frames is not None and self.frames.close_code != websocket.NORMAL_CLOSURE:
-            why = self.frames.close_code or websocket.GOING_AWAY
-            self.queue_bytes(websocket.build_frame(websocket.CLOSE, why.to_bytes(2, "big")))
-        said = self.take_output()
-        return said if self.tls is None else said + self.tls.close_notify()
+            reason = self.frames.close_code or websocket.GOING_AWAY
+            self.queue_bytes(websocket.build_frame(websocket.CLOSE, reason.to_bytes(2, "big")))
+        output = self.take_output()
+        return output if self.tls is None else output + self.tls.close_notify()
 
     def framing_error(self) -> BadMessage | None:
         """Return the framing error that prevents further reading, or None."""

@@ -37,7 +37,7 @@ cdef class StreamLoop(OpenConnections):
     cdef readonly list pending_writes
     cdef readonly object pending_handshakes
     cdef readonly bint is_accepting
-    @cython.locals(connection=StreamConnection, others=list, callers=list, heard=list, fd=int,
+    @cython.locals(connection=StreamConnection, others=list, callers=list, connections=list, fd=int,
                    mask=int,
                    event="long long", is_busy=bint)
     cpdef list run_iteration(self, list events)

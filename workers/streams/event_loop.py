@@ -87,7 +87,7 @@ class StreamLoop(OpenConnections):
         super().__init__(flows, dispatcher, listeners, admission, counters, log)
         self.inbox = mailbox.inbox
         self.wake_fd = mailbox.eventfd
-        self.listeners = {each.fd: each for each in listeners}
+        self.listeners = {listener.fd: listener for listener in listeners}
         self.handshaker = handshaker
         self.pending_writes: list[StreamConnection] = []  # connections with queued output
         # connections with handshake data to process
@@ -96,13 +96,13 @@ class StreamLoop(OpenConnections):
 
     # -- loop iterations -----------------------------------------------------------------------
 
-    def set_accepting(self, wanted: bool) -> None:
+    def set_accepting(self, is_accepting: bool) -> None:
         """Start or stop accepting connections; when stopped, they wait in the listen backlog."""
-        if wanted == self.is_accepting:
+        if is_accepting == self.is_accepting:
             return
-        self.is_accepting = wanted
+        self.is_accepting = is_accepting
         for fd in self.listeners:
-            if wanted:
+            if is_accepting:
                 self.poller.register(fd, select.EPOLLIN | select.EPOLLEXCLUSIVE)
             else:
                 self.poller.unregister(fd)
@@ -117,7 +117,7 @@ class StreamLoop(OpenConnections):
         self.wall_ns = time.time_ns()
         others: list[int] = []
         callers: list[StreamListener] = []
-        heard: list[StreamConnection] = []
+        connections: list[StreamConnection] = []
         for event in events:
             fd, mask = event & LARGEST_FD, event >> 32
             connection = self.connections.get(fd)
@@ -125,14 +125,14 @@ class StreamLoop(OpenConnections):
                 if mask & EPOLL_WRITABLE:
                     self._on_writable(connection)
                 if mask != EPOLL_WRITABLE and self._on_readable(connection):
-                    heard.append(connection)
+                    connections.append(connection)
             elif fd in self.listeners:
                 callers.append(self.listeners[fd])
             elif fd != self.wake_fd:
                 others.append(fd)
         # Read everything, then process it, then write. Alternating per message would make the
         # kernel's code and ours evict each other from the CPU cache.
-        for connection in heard:
+        for connection in connections:
             self._process_input(connection)
         self._queue_worker_messages()
         self.timers.fire_due(self.now)
@@ -175,7 +175,7 @@ class StreamLoop(OpenConnections):
             if caller is None:
                 return
             peer = uncached_address(caller[1])
-            connection = self.add_connection(caller[0], listener, peer, is_ours=False)
+            connection = self.add_connection(caller[0], listener, peer, is_outbound=False)
             if connection is not None:
                 connection.state = self.handshaker.start_inbound_handshake(connection, listener)
                 if connection.state != OPEN:
@@ -377,8 +377,8 @@ class StreamLoop(OpenConnections):
         if data[STATUS_CODE_OFFSET] == PROVISIONAL_FIRST_DIGIT:
             until = self.now + self.admission.limits.ringing_idle_timeout_s
             connection.track_ringing_call(data[head.branch_start : head.branch_end], until)
-        elif connection.ringing and head.method_kind != CANCEL_METHOD_INITIAL:
-            connection.ringing.pop(data[head.branch_start : head.branch_end], None)
+        elif connection.ringing_deadlines and head.method_kind != CANCEL_METHOD_INITIAL:
+            connection.ringing_deadlines.pop(data[head.branch_start : head.branch_end], None)
 
     def _queue_message(self, connection: StreamConnection, message: bytes) -> None:
         """Queue a message to be written at the end of this loop iteration."""
@@ -457,8 +457,8 @@ class StreamLoop(OpenConnections):
         only once. Writing is watched while there is unsent data.
         """
         if connection.state != CLOSED:
-            wanted = 0 if connection.is_half_closed else select.EPOLLIN
-            self.poller.modify(connection.fd, wanted | (EPOLL_WRITABLE if connection.unsent else 0))
+            mask = 0 if connection.is_half_closed else select.EPOLLIN
+            self.poller.modify(connection.fd, mask | (EPOLL_WRITABLE if connection.unsent else 0))
 
     # -- closing -------------------------------------------------------------------------------
 
@@ -482,18 +482,18 @@ class StreamLoop(OpenConnections):
         ):
             self.close(connection, "closed by the peer")
 
-    def on_connection_timer(self, connection: StreamConnection, matter: int, now: float) -> None:
+    def on_connection_timer(self, connection: StreamConnection, timer_id: int, now: float) -> None:
         """Handle a connection's partial message, handshake or idle check timer."""
         if connection.state == CLOSED:
             return
-        if matter == PARTIAL_MESSAGE_TIMER:
+        if timer_id == PARTIAL_MESSAGE_TIMER:
             if (
                 connection.partial_message_since
                 and now - connection.partial_message_since >= PARTIAL_MESSAGE_TIMEOUT_S
             ):
                 self.close(connection, "timeout on incomplete message")
             return
-        if matter == HANDSHAKE_TIMER:
+        if timer_id == HANDSHAKE_TIMER:
             if connection.state != OPEN:
                 self.close(connection, "handshake timeout")
             return
@@ -501,17 +501,17 @@ class StreamLoop(OpenConnections):
             self._close_if_drained(connection)
             self.idle_check_timers.start(now + IDLE_CHECK_INTERVAL_S, connection, IDLE_CHECK_TIMER)
             return
-        silence = now - connection.last_received_at
+        idle_s = now - connection.last_received_at
         if self.flows.has_registration(connection.source.flow):
-            patience = self.admission.limits.registered_idle_timeout_s
+            timeout_s = self.admission.limits.registered_idle_timeout_s
         else:
-            patience = (
+            timeout_s = (
                 IDLE_TIMEOUT_S
                 if connection.has_received_message or connection.is_outbound
                 else FIRST_MESSAGE_TIMEOUT_S
             )
         is_used = self.awaits_response(connection, now) or connection.has_ringing_call(now)
-        if silence >= patience and not is_used:
+        if idle_s >= timeout_s and not is_used:
             self.close(connection, "idle")
             return
         if connection.frames is not None:

@@ -106,9 +106,9 @@ class ConnectionHandshaker:
         if found is None:
             connection.input_buffer = data
             return b""
-        size, named = found
-        if named is not None:
-            connection.loop.set_client_address(connection, named)
+        size, address = found
+        if address is not None:
+            connection.loop.set_client_address(connection, address)
         connection.state = self._after_proxy_header(connection)
         return data[size:]
 
@@ -141,17 +141,17 @@ class ConnectionHandshaker:
         Each proxy appends the address it saw, so the list is read from the end. Entries that the
         browser supplied come before those.
         """
-        named = None
+        reply = None
         for host in reversed(upgrade.forwarded_for):
             try:
-                named = parse_address(host, connection.source.port)
+                reply = parse_address(host, connection.source.port)
             except ValueError:
                 break
-            if source_key_from_sockaddr(named.sockaddr) not in self.trusted_proxies:
+            if source_key_from_sockaddr(reply.sockaddr) not in self.trusted_proxies:
                 break
-        if named is not None:
+        if reply is not None:
             try:
-                connection.loop.set_client_address(connection, named)
+                connection.loop.set_client_address(connection, reply)
             except BadMessage as error:
                 return upgrade.reject(error.status)
         return True

@@ -42,7 +42,7 @@ cdef class OpenConnections(ConnectionCallbacks):
     cpdef StreamConnection find_or_connect(self, bytes sockaddr, int listener)
     cpdef bint awaits_response(self, StreamConnection connection, double now) except *
     cpdef bint is_peer_waiting(self, StreamConnection connection) except *
-    cpdef close(self, StreamConnection connection, str why)
+    cpdef close(self, StreamConnection connection, str reason)
 
 @cython.locals(p=Bytes, at=int)
 cdef uint64_t _flow_id_from_sockaddr(bytes sockaddr) except? 1

@@ -73,17 +73,19 @@ class OpenConnections(ConnectionCallbacks):
     ) -> None:
         self.flows = flows
         self.dispatcher = dispatcher
-        self.listeners_by_id = {each.listener_id: each for each in listeners}
+        self.listeners_by_id = {listener.listener_id: listener for listener in listeners}
         self.admission = admission
         self.counters = counters
         self.log = log
         self.timers = Timers()
         self.idle_check_timers = self.timers.get_queue_for_duration(IDLE_CHECK_INTERVAL_S)
-        most = admission.limits.max_pending_request_bytes
-        self.inbound_requests = StreamRetransmitter(self.timers, most, self._resend_to_worker)
+        max_pending_request_bytes = admission.limits.max_pending_request_bytes
+        self.inbound_requests = StreamRetransmitter(
+            self.timers, max_pending_request_bytes, self._resend_to_worker
+        )
         # requests that we sent; never retransmitted
         self.outbound_requests = StreamRetransmitter(
-            self.timers, most, self._resend_to_worker, GIVE_UP_AFTER_S
+            self.timers, max_pending_request_bytes, self._resend_to_worker, GIVE_UP_AFTER_S
         )
         self.poller = select.epoll()
         self.poll_fd = self.poller.fileno()
@@ -112,7 +114,7 @@ class OpenConnections(ConnectionCallbacks):
         return True
 
     def add_connection(
-        self, fd: int, listener: StreamListener, peer: Address, is_ours: bool
+        self, fd: int, listener: StreamListener, peer: Address, is_outbound: bool
     ) -> StreamConnection | None:
         """Register a new connection; close it and return None if a limit is exceeded."""
         counted_as = source_key_from_sockaddr(peer.sockaddr)
@@ -126,10 +128,10 @@ class OpenConnections(ConnectionCallbacks):
         slot = self.free_slots.pop() if self.free_slots else len(self.slots)
         wall_s = self.wall_ns // 1_000_000_000
         number = self.flows.add_connection(
-            slot, listener.listener_id, listener.transport, is_ours, wall_s, peer.sockaddr
+            slot, listener.listener_id, listener.transport, is_outbound, wall_s, peer.sockaddr
         )
         source = address_with_transport(peer, listener.transport, number)
-        connection = StreamConnection(self, fd, listener.listener_id, source, is_ours, self.now)
+        connection = StreamConnection(self, fd, listener.listener_id, source, is_outbound, self.now)
         connection.source_key = counted_as
         if slot == len(self.slots):
             self.slots.append(connection)
@@ -137,7 +139,9 @@ class OpenConnections(ConnectionCallbacks):
             self.slots[slot] = connection
         self.connections[connection.fd] = connection
         self.by_address.setdefault(sockaddr_with_transport(peer, listener.transport), connection)
-        self.poller.register(connection.fd, EPOLL_READ_WRITE_MASK if is_ours else EPOLL_READ_MASK)
+        self.poller.register(
+            connection.fd, EPOLL_READ_WRITE_MASK if is_outbound else EPOLL_READ_MASK
+        )
         self.timers.start(self.now, IDLE_CHECK_INTERVAL_S, connection, IDLE_CHECK_TIMER)
         self.counters.add(ids.STREAMS_OPENED, 1)
         self.counters.set(ids.STREAMS_OPEN, self.admission.open_count)
@@ -170,12 +174,12 @@ class OpenConnections(ConnectionCallbacks):
         while len(self.stalled_handshakes) > self.admission.limits.max_connections // 10:
             self.close(next(iter(self.stalled_handshakes)), "too many idle connections")
 
-    def set_client_address(self, connection: StreamConnection, named: Address) -> None:
+    def set_client_address(self, connection: StreamConnection, client_address: Address) -> None:
         """Set a connection's client address to the one that a load balancer reported.
 
         Raise BadMessage if that address has too many connections.
         """
-        counted_as = source_key_from_sockaddr(named.sockaddr)
+        counted_as = source_key_from_sockaddr(client_address.sockaddr)
         if not self.admission.try_admit(counted_as):
             self.counters.add(ids.STREAMS_REFUSED, 1)
             raise BadMessage("too many connections from this source", 503)
@@ -183,9 +187,13 @@ class OpenConnections(ConnectionCallbacks):
         source = connection.source
         connection.source_key = counted_as
         self.remove_from_address_index(connection)
-        connection.source = address_with_transport(named, source.transport, source.flow)
-        self.by_address.setdefault(sockaddr_with_transport(named, source.transport), connection)
-        self.flows.set_peer_address(connection.flow_table_slot, sockaddr_with_transport(named, UDP))
+        connection.source = address_with_transport(client_address, source.transport, source.flow)
+        self.by_address.setdefault(
+            sockaddr_with_transport(client_address, source.transport), connection
+        )
+        self.flows.set_peer_address(
+            connection.flow_table_slot, sockaddr_with_transport(client_address, UDP)
+        )
 
     def find_or_connect(self, sockaddr: bytes, listener: int) -> StreamConnection | None:
         """Return the connection on which to send to the destination `sockaddr`.
@@ -204,20 +212,21 @@ class OpenConnections(ConnectionCallbacks):
             return None
         return connection
 
-    def _reuse_or_connect(self, to: Address, listener: int) -> StreamConnection | None:
-        """Return an outbound connection to the address `to`, opening a new one if necessary.
+    def _reuse_or_connect(self, destination: Address, listener: int) -> StreamConnection | None:
+        """Return an outbound connection to the address `destination`, opening a new one if
+        necessary.
 
-        If `to` is a bare IP address, an open connection to that address is reused whatever host
-        name it was opened for. Carriers put an IP address in Contact although their certificate is
-        for their domain.
+        If `destination` is a bare IP address, an open connection to that address is reused whatever
+        host name it was opened for. Carriers put an IP address in Contact although their
+        certificate is for their domain.
         """
-        if to.name == to.host:
+        if destination.name == destination.host:
             found: StreamConnection | None = self.by_address.get(
-                sockaddr_with_transport(to, to.transport)
+                sockaddr_with_transport(destination, destination.transport)
             )
             if found is not None and found.is_outbound:
                 return found
-        return self.connect(to, listener)
+        return self.connect(destination, listener)
 
     def connect_for_response(
         self, response: bytes, sockaddr: bytes, listener: int
@@ -226,10 +235,10 @@ class OpenConnections(ConnectionCallbacks):
 
         See RFC 3261 §18.2.2.
         """
-        to = reconnect_address(response, address_from_sockaddr(sockaddr))
-        return None if to is None else self.find_or_connect(to.sockaddr, listener)
+        destination = reconnect_address(response, address_from_sockaddr(sockaddr))
+        return None if destination is None else self.find_or_connect(destination.sockaddr, listener)
 
-    def connect(self, to: Address, listener: int) -> StreamConnection | None:
+    def connect(self, destination: Address, listener: int) -> StreamConnection | None:
         """Start a non-blocking outbound connection and return it, or None if that fails at once.
 
         Messages can be queued on it immediately; they are sent when it is established.
@@ -237,43 +246,43 @@ class OpenConnections(ConnectionCallbacks):
         by = self.listeners_by_id.get(listener)
         if by is None:
             return None
-        family = socket.AF_INET6 if to.is_v6 else socket.AF_INET
+        family = socket.AF_INET6 if destination.is_v6 else socket.AF_INET
         try:
             sock = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         except OSError as error:  # out of sockets
-            self.log_connect_failure(to, error.strerror or "")
+            self.log_connect_failure(destination, error.strerror or "")
             return None
         try:
             by.bind_outgoing_socket(sock)
-            sock.connect((to.host.decode(), to.port))
+            sock.connect((destination.host.decode(), destination.port))
         except BlockingIOError:
             pass
         except OSError as error:
-            self.log_connect_failure(to, error.strerror or "")
+            self.log_connect_failure(destination, error.strerror or "")
             sock.close()
             return None
         connection = self.add_connection(
-            sock.detach(), by, address_with_transport(to, 0), is_ours=True
+            sock.detach(), by, address_with_transport(destination, 0), is_outbound=True
         )
         if connection is not None:
             connection.state = CONNECTING
-            self.by_address[to.sockaddr] = connection
-            connection.destination = to
+            self.by_address[destination.sockaddr] = connection
+            connection.destination = destination
             self.begin_handshake(connection, CONNECT_TIMEOUT_S)
         return connection
 
-    def log_connect_failure(self, to: Address, reason: str) -> None:
+    def log_connect_failure(self, destination: Address, reason: str) -> None:
         """Log a connection failure unless it was logged recently.
 
         A gateway that is down is retried every second, which would flood the log.
         """
-        before, told_at = self.failures.get(to.sockaddr, ("", 0.0))
+        before, told_at = self.failures.get(destination.sockaddr, ("", 0.0))
         if reason == before and self.now - told_at < FAILURE_LOG_INTERVAL_S:
             return
         if len(self.failures) >= MAX_TRACKED_FAILURES:
             self.failures.clear()
-        self.failures[to.sockaddr] = reason, self.now
-        self.log.warning("connection failed", to=to.hostport, reason=reason)
+        self.failures[destination.sockaddr] = reason, self.now
+        self.log.warning("connection failed", to=destination.hostport, reason=reason)
 
     def awaits_response(self, connection: StreamConnection, now: float) -> bool:
         """Return True if a request sent on this connection may still get a response."""
@@ -291,9 +300,12 @@ class OpenConnections(ConnectionCallbacks):
     def remove_from_address_index(self, connection: StreamConnection) -> None:
         """Remove a connection from the address index, so that it is not reused."""
         called = b"" if connection.destination is None else connection.destination.sockaddr
-        for to in (sockaddr_with_transport(connection.source, connection.source.transport), called):
-            if self.by_address.get(to) is connection:
-                del self.by_address[to]
+        for destination in (
+            sockaddr_with_transport(connection.source, connection.source.transport),
+            called,
+        ):
+            if self.by_address.get(destination) is connection:
+                del self.by_address[destination]
 
     def fail_pending_requests(self, connection: StreamConnection) -> None:
         """Report the unanswered requests sent on this connection to their workers as failed."""
@@ -301,8 +313,8 @@ class OpenConnections(ConnectionCallbacks):
             for data in self.outbound_requests.drop_connection(connection):
                 self.dispatcher.report_unsent_request(data)
 
-    def close(self, connection: StreamConnection, why: str) -> None:
-        """Close a connection and release its resources; `why` is logged."""
+    def close(self, connection: StreamConnection, reason: str) -> None:
+        """Close a connection and release its resources; `reason` is logged."""
         if connection.state == CLOSED:
             return
         if (
@@ -310,13 +322,13 @@ class OpenConnections(ConnectionCallbacks):
             and connection.last_request_at
             and connection.state != OPEN
         ):
-            self.log_connect_failure(connection.destination, why)
+            self.log_connect_failure(connection.destination, reason)
         else:
-            self.log.debug("connection closed", source=connection.source.hostport, why=why)
+            self.log.debug("connection closed", source=connection.source.hostport, why=reason)
         with suppress(OSError):  # the peer may already be gone
-            said = connection.take_closing_output()
-            if said:
-                transmit(connection.fd, said)
+            output = connection.take_closing_output()
+            if output:
+                transmit(connection.fd, output)
         self.end_handshake(connection)
         connection.state = CLOSED
         self.flows.mark_connection_closed(connection.flow_table_slot)

@@ -14,7 +14,7 @@ from proxy.limits.source import TrustedNetworks
 from proxy.shm.flows import PROCESS_STOPPED
 from proxy.streams.admission import ConnectionAdmission, StreamLimits
 from proxy.streams.retransmission import GIVE_UP_AFTER_S
-from workers.runtime.child import ChildProcessContext, Commit
+from workers.runtime.child import ChildProcessContext, CommitReload
 from workers.settings.certificates import TlsContexts
 from workers.settings.sections import Config
 from workers.settings.streams import max_connections_by_rlimit
@@ -62,12 +62,12 @@ class StreamsProcess:
             child.stream_tables.listeners,
             ConnectionAdmission(build_stream_limits(child.config)),
             self.build_handshaker(child),
-            child.tables.slots.counters(child.slot),
+            child.tables.process_table.counters(child.process_row),
             child.log,
         )
         self.tls_file_states = stat_tls_files(child.config)
         self.update_cert_days_left()
-        child.prepare = self.prepare_reload
+        child.prepare_reload = self.prepare_reload
 
     def build_handshaker(self, child: ChildProcessContext) -> ConnectionHandshaker:
         """Build the handshake driver from the configuration; may raise CertificateError."""
@@ -99,7 +99,7 @@ class StreamsProcess:
 
     def enforce_bans(self) -> None:
         """Close the connections of sources that the flood guard has banned, and reject new ones."""
-        sources, loop = self.child.tables.sources, self.loop
+        sources, loop = self.child.tables.flood_sources, self.loop
         if sources is None:
             return
         now_ms = int(1_000 * loop.now)
@@ -118,7 +118,7 @@ class StreamsProcess:
             self.loop.counters.set(counters.CERTIFICATE_DAYS_LEFT, days)
         return days
 
-    def prepare_reload(self, child: ChildProcessContext) -> Commit:
+    def prepare_reload(self, child: ChildProcessContext) -> CommitReload:
         """Prepare a configuration reload and return its commit function. Connections stay open."""
         handshaker, bounds = self.build_handshaker(child), build_stream_limits(child.config)
 

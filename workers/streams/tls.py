@@ -55,12 +55,12 @@ class TlsLayer:
     def decrypt(self, data: bytes) -> bytes:
         """Decrypt received data and return the plaintext; may raise ssl.SSLError."""
         is_one = self._is_single_record(data)
-        most = len(data)
+        size = len(data)
         found = b""
         _incoming.write(data)
         while True:  # drain the shared BIO, or another connection would read it
             try:
-                piece: bytes = self.ssl_object.read(most)
+                piece: bytes = self.ssl_object.read(size)
             except ssl.SSLWantReadError:
                 break
             except Exception:
@@ -72,7 +72,7 @@ class TlsLayer:
                 self.is_peer_closed = True
                 break
             found = found + piece if found else piece
-            if len(piece) < most and not _incoming.pending:
+            if len(piece) < size and not _incoming.pending:
                 break  # raising SSLWantReadError costs more than decrypting
         if _incoming.pending:
             _incoming.read()  # discard data after close_notify
@@ -101,15 +101,15 @@ class TlsLayer:
                 raise
         if not self.pending_output:
             return _outgoing.read()
-        said, self.pending_output = self.pending_output, b""
-        return said + _outgoing.read()
+        output, self.pending_output = self.pending_output, b""
+        return output + _outgoing.read()
 
     def close_notify(self) -> bytes:
         """Return the close_notify alert, which shows the peer that nothing was truncated."""
         with suppress(ssl.SSLError):  # shutdown would wait for the peer's close_notify
             self.ssl_object.shutdown()
-        said, self.pending_output = self.pending_output, b""
-        return said + _outgoing.read()
+        output, self.pending_output = self.pending_output, b""
+        return output + _outgoing.read()
 
     @property
     def peer_names(self) -> tuple[str, ...]:

@@ -23,12 +23,12 @@ cdef class WorkerDispatcher:
     cdef readonly list draining
     cdef readonly dict inboxes_to_wake
     cdef readonly object version
-    cpdef dispatch(self, uint32_t call, int listener, Address source, long long received_ns,
+    cpdef dispatch(self, uint32_t call_id_hash, int listener, Address source, long long received_ns,
                   bytes data)
     cpdef report_unsent_request(self, bytes data)
-    @cython.locals(place=int, inbox=Inbox, outcome=int)
+    @cython.locals(worker_index=int, inbox=Inbox, outcome=int)
     cdef _push_to_worker_inbox(self, uint32_t call_id_hash, int listener, bytes sockaddr,
         long long received_ns, bytes data)
-    @cython.locals(place=int, kept=DrainingCalls)
+    @cython.locals(draining_calls=int, kept=DrainingCalls)
     cdef int _find_owning_worker(self, uint32_t call_id_hash) except -1
     cpdef wake_workers(self)

@@ -15,7 +15,7 @@ from workers.runtime.internal_messages import InternalMessage, get_draining_call
 from workers.system.wakeups import wake_inbox_owners
 
 RESPONSE_PREFIX: Final = b"SIP/2.0 "
-UNSENT_REQUEST_MARKER: Final = bytes([InternalMessage.UNSENT])
+UNSENT_REQUEST_MARKER: Final = bytes([InternalMessage.REQUEST_UNSENT])
 
 
 class WorkerDispatcher:
@@ -27,10 +27,10 @@ class WorkerDispatcher:
 
     def __init__(self, child: ChildProcessContext) -> None:
         self.child = child
-        self.worker_table = child.tables.places
+        self.worker_table = child.tables.worker_table
         self.inboxes = child.tables.inboxes
         self.shards = child.tables.shards
-        self.counters = child.tables.slots.counters(child.slot)
+        self.counters = child.tables.process_table.counters(child.process_row)
         self.draining: list[tuple[int, DrainingCalls]] = []
         self.inboxes_to_wake: dict[int, Inbox] = {}
         self.version = -1
@@ -45,10 +45,10 @@ class WorkerDispatcher:
             ]
 
     def dispatch(
-        self, call: int, listener: int, source: Address, received_ns: int, data: bytes
+        self, call_id_hash: int, listener: int, source: Address, received_ns: int, data: bytes
     ) -> None:
-        """Push a message to the worker that owns its call; `call` is the Call-ID hash."""
-        self._push_to_worker_inbox(call, listener, source.sockaddr, received_ns, data)
+        """Push a message to the worker that owns its call; `call_id_hash` is the Call-ID hash."""
+        self._push_to_worker_inbox(call_id_hash, listener, source.sockaddr, received_ns, data)
 
     def report_unsent_request(self, data: bytes) -> None:
         """Tell the owning worker that its request could not be sent. Responses are just dropped."""
@@ -60,19 +60,19 @@ class WorkerDispatcher:
     def _push_to_worker_inbox(
         self, call_id_hash: int, listener: int, sockaddr: bytes, received_ns: int, data: bytes
     ) -> None:
-        place = self._find_owning_worker(call_id_hash)
-        inbox = self.inboxes[place] or get_worker_inbox(self.child, place)
+        worker_index = self._find_owning_worker(call_id_hash)
+        inbox = self.inboxes[worker_index] or get_worker_inbox(self.child, worker_index)
         outcome = inbox.push(listener, sockaddr, received_ns, data)
         if outcome == FULL:
             outcome = inbox.push_with_long_timeout(listener, sockaddr, received_ns, data)
         self.counters.add(INBOX_FULL if outcome == FULL else HANDED_OFF, 1)
         if outcome == QUEUED_NEEDS_WAKEUP:
-            self.inboxes_to_wake[place] = inbox
+            self.inboxes_to_wake[worker_index] = inbox
 
     def _find_owning_worker(self, call_id_hash: int) -> int:
-        for place, kept in self.draining:
+        for draining_calls, kept in self.draining:
             if kept.contains_call(call_id_hash):
-                return place
+                return draining_calls
         return self.shards.owning_worker(call_id_hash)
 
     def wake_workers(self) -> None:

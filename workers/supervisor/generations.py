@@ -57,7 +57,7 @@ class WorkerGenerations:
         spawn: Callable[[ChildSlot], None],
     ) -> None:
         self._resources = resources
-        self._worker_table = resources.tables.places
+        self._worker_table = resources.tables.worker_table
         self._log = resources.log
         self._system = system
         self._slots = children.slots
@@ -329,7 +329,7 @@ class WorkerGenerations:
     def _stop_generation(self, generation: WorkerGeneration, now: float) -> None:
         for slot in generation.slots:
             slot.is_expected_to_exit, slot.respawn_at = True, None
-            self._worker_table.set_command(slot.index, WorkerCommand.LEAVE)
+            self._worker_table.set_command(slot.index, WorkerCommand.EXIT)
         self.publish_worker_commands()
         generation.state, generation.deadline = (
             WorkerGenerationState.EXITING,
@@ -355,19 +355,19 @@ class WorkerGenerations:
     def reject_new_requests(self, now: float) -> None:
         """Begin shutdown: make all workers reject new requests."""
         if self.incoming is not None and self.incoming.state is WorkerGenerationState.TAKING_OVER:
-            self._complete_handover(now, WorkerCommand.REFUSE)
+            self._complete_handover(now, WorkerCommand.REJECT_NEW)
         elif self.incoming is not None:
             self.abandon_new_generation("the server is stopping")
         self._worker_table.set_stopping()
         for slot in self.serving.slots:
-            self._worker_table.set_command(slot.index, WorkerCommand.REFUSE)
+            self._worker_table.set_command(slot.index, WorkerCommand.REJECT_NEW)
         self.serving.version = self.publish_worker_commands()
 
     def stop_all_workers(self) -> None:
         """Tell all workers to exit because the server is stopping."""
         for all_generation in self.all_generations:
             for slot in all_generation.slots:
-                self._worker_table.set_command(slot.index, WorkerCommand.LEAVE)
+                self._worker_table.set_command(slot.index, WorkerCommand.EXIT)
         self.publish_worker_commands()
 
     def publish_worker_commands(self) -> int:
@@ -379,7 +379,7 @@ class WorkerGenerations:
         for all_generation in self.all_generations:
             for slot in all_generation.slots:
                 if slot.is_expected_to_exit and not slot.pid:
-                    self._worker_table.set_command(slot.index, WorkerCommand.GONE)
+                    self._worker_table.set_command(slot.index, WorkerCommand.NO_WORKER)
         version = self._worker_table.announce_change()
         for all_generation in self.all_generations:
             for slot in all_generation.running_slots:

@@ -36,7 +36,7 @@ from workers.supervisor.steps import Steps, WaitUntil
 from workers.supervisor.system import SYSTEM_ERRORS, SystemCalls, describe_error
 from workers.supervisor.upgrade import LiveUpgradeProcedure
 from workers.supervisor.validation import ValidationProcess
-from workers.system.version import FOLDER, VERSION
+from workers.system.version import PROGRAM_DIRECTORY, VERSION
 
 if TYPE_CHECKING:
     from workers.supervisor.generations import WorkerGenerations
@@ -361,7 +361,7 @@ class Supervisor:
         stopping = self.lifecycle.stage is SupervisorStage.STOPPING or slot.is_expected_to_exit
         stopping |= self.lifecycle.stage is SupervisorStage.DRAINING and exit.code == ExitCode.OK
         decision = decide_restart(exit, slot, stopping, now)
-        self.resources.tables.slots.release_row(slot.row)
+        self.resources.tables.process_table.release_row(slot.row)
         # it may have died just before waking the reader of its messages
         self.resources.wake_all_children()
         lived_s = now - slot.started_at
@@ -396,19 +396,19 @@ class Supervisor:
     def _restart_after_upgrade(self, slot: ChildSlot, exit: ProcessExit) -> None:
         slot.pid, slot.exit_deadline = 0, None
         slot.heartbeat_at = slot.respawn_at = self._system.now()
-        self.resources.tables.slots.release_row(slot.row)
+        self.resources.tables.process_table.release_row(slot.row)
         self._clear_gauges(slot)
         self._spawn(slot)
         self.log.info("process restarted as planned", what=slot.process_title, ended=exit)
 
     def _clear_gauges(self, slot: ChildSlot) -> None:
-        row = self.resources.tables.slots.counters(slot.row)
+        row = self.resources.tables.process_table.counters(slot.row)
         for gauge in counters.GAUGES:
             row.set(gauge, 0)
 
     def _restart_child(self, slot: ChildSlot, after_s: float, now: float) -> None:
         self._clear_gauges(slot)
-        self.resources.tables.slots.counters(0).add(counters.RESTARTS)
+        self.resources.tables.process_table.counters(0).add(counters.RESTARTS)
         if after_s:
             slot.respawn_at = now + after_s
         else:
@@ -427,7 +427,7 @@ class Supervisor:
         slot.ready_at = slot.aborted_at = slot.exit_deadline = None
         try:
             if slot.generation:
-                self.resources.tables.places.reset_phase(slot.index)
+                self.resources.tables.worker_table.reset_phase(slot.index)
             slot.spec.import_target()
             self.resources.open_stop_eventfd(slot)
             pid = self._system.fork(partial(self._child_main, slot))
@@ -477,7 +477,7 @@ class Supervisor:
             "registered": self.resources.tables.location.count_aors_and_bindings()[0],
             "capacity": self.resources.tables.location.capacity,
             "version": VERSION,
-            "folder": FOLDER,
+            "folder": PROGRAM_DIRECTORY,
         }
 
     def _check_heartbeats(self, now: float) -> None:
@@ -486,14 +486,16 @@ class Supervisor:
         if asleep_s < HEARTBEAT_CHECK_S:
             return
         self._heartbeats_checked_at = now
-        self.resources.tables.slots.record_heartbeat(0, int(now * 1_000))
+        self.resources.tables.process_table.record_heartbeat(0, int(now * 1_000))
         hang_s = self.resources.config.workers.hang_seconds
         # the machine was suspended, so missed heartbeats do not count
         suspended = asleep_s > HEARTBEAT_CHECK_S + hang_s / 2
         for slot in self.slots:
             if not slot.pid:
                 continue
-            last_heartbeat_at = self.resources.tables.slots.read_row(slot.row).last_heartbeat_at
+            last_heartbeat_at = self.resources.tables.process_table.read_row(
+                slot.row
+            ).last_heartbeat_at
             if suspended or last_heartbeat_at != slot.heartbeat:
                 slot.heartbeat, slot.heartbeat_at = last_heartbeat_at, now
                 slot.is_reported_slow = False
@@ -521,7 +523,7 @@ class Supervisor:
             self.log.error(
                 "process hangs", what=slot.process_title, silent_s=now - slot.heartbeat_at
             )
-            self.resources.tables.slots.counters(0).add(counters.HANGS)
+            self.resources.tables.process_table.counters(0).add(counters.HANGS)
             self._system.kill(slot.pid, signal.SIGABRT)
         elif slot.spec.reads_sockets and slot.ready_at is not None and not slot.is_reported_slow:
             self._trace_if_slow(slot, now - slot.heartbeat_at)
@@ -531,7 +533,7 @@ class Supervisor:
         if silent_s > self.resources.config.workers.slow_seconds:
             slot.is_reported_slow = True
             self.log.warning("process is slow", what=slot.process_title, silent_s=silent_s)
-            self.resources.tables.slots.counters(0).add(counters.SLOW_TURNS)
+            self.resources.tables.process_table.counters(0).add(counters.SLOW_TURNS)
             self._system.kill(slot.pid, signals.DUMP_STACK)
 
     # Shutdown
@@ -556,6 +558,6 @@ class Supervisor:
     def _finish_shutdown(self) -> None:
         self.lifecycle.stage, self.lifecycle.is_finished = SupervisorStage.STOPPED, True
         self.resources.log_output.forward_child_lines()
-        self.resources.tables.slots.release_row(0)
+        self.resources.tables.process_table.release_row(0)
         self.resources.tables.close(clean=self.lifecycle.is_clean_shutdown)
         self.log.notice("stopped", clean=self.lifecycle.is_clean_shutdown)

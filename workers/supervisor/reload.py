@@ -65,7 +65,7 @@ class ReloadProcedure:
         The files are validated, the new configuration is offered to all processes, and it is then
         committed or rejected.
         """
-        outcome_buffer = self.resources.tables.reloads
+        outcome_buffer = self.resources.tables.reload_outcome
         outcome = ReloadOutcome.read(outcome_buffer)
         outcome._replace(begun=outcome.begun + 1).write(outcome_buffer)
         try:
@@ -193,7 +193,7 @@ class ReloadProcedure:
             ):
                 resources.log.warning("older process keeps its settings", what=slot.process_title)
         # counted last, so the log already has the details
-        resources.tables.slots.counters(0).add(counters.RELOADS)
+        resources.tables.process_table.counters(0).add(counters.RELOADS)
         return True
 
     def _reject(self, reasons: list[str]) -> bool:
@@ -213,13 +213,13 @@ class ReloadProcedure:
                 item[:MAX_ERROR_LENGTH] for item in reasons[:MAX_REPORTED_ERRORS]
             )
         )
-        resources.tables.slots.counters(0).add(counters.RELOADS_REFUSED)
+        resources.tables.process_table.counters(0).add(counters.RELOADS_REFUSED)
         return True
 
     def _publish_outcome(self, changed: str = "", rejection_reasons: tuple[str, ...] = ()) -> None:
         """Write the result of the reload to shared memory, where `sipherd reload` reads it."""
         resources = self.resources
-        started_count = ReloadOutcome.read(resources.tables.reloads).begun
+        started_count = ReloadOutcome.read(resources.tables.reload_outcome).begun
         outcome = ReloadOutcome(
             started_count,
             started_count,
@@ -227,7 +227,7 @@ class ReloadProcedure:
             changed,
             rejection_reasons,
         )
-        outcome.write(resources.tables.reloads)
+        outcome.write(resources.tables.reload_outcome)
 
 
 def target_worker_count(config: Config, current_count: int) -> int:

@@ -40,7 +40,7 @@ from workers.supervisor.steering import attach_call_id_steering
 from workers.supervisor.systemd import SystemdNotifier, close_unused_fds
 from workers.supervisor.upgrade_state import ProgramHistory
 from workers.system import priority
-from workers.system.version import FOLDER, VERSION
+from workers.system.version import PROGRAM_DIRECTORY, VERSION
 from workers.system.wakeups import signal_eventfd
 from workers.tables.limits import create_configured_pipes
 from workers.tables.runtime_dir import (
@@ -147,7 +147,9 @@ class SupervisorResources:
         groups = _open_socket_groups(config, log, systemd_fds)
         attach_call_id_steering(groups.values(), config.workers.udp, log)
         tables = open_shared_tables(config, log)
-        tables.slots.claim_row(0, os.getpid(), SUPERVISOR_TITLE, int(time.time()), VERSION, FOLDER)
+        tables.process_table.claim_row(
+            0, os.getpid(), SUPERVISOR_TITLE, int(time.time()), VERSION, PROGRAM_DIRECTORY
+        )
         return cls(
             config=config,
             log_output=log_output,
@@ -265,8 +267,10 @@ class SupervisorResources:
             if other is not slot and other.stop_fd >= 0:
                 os.close(other.stop_fd)
         now = int(time.time())
-        self.tables.slots.claim_row(slot.row, os.getpid(), slot.process_title, now, VERSION, FOLDER)
-        own = self.tables.slots.counters(slot.row)
+        self.tables.process_table.claim_row(
+            slot.row, os.getpid(), slot.process_title, now, VERSION, PROGRAM_DIRECTORY
+        )
+        own = self.tables.process_table.counters(slot.row)
         generation = next(item for item in generations if slot.generation in {0, item.number})
         sockets, neighbours = (
             self._worker_socket_fds(slot, generation, 0),
@@ -280,12 +284,12 @@ class SupervisorResources:
             config=self.config,
             role=slot.spec.role,
             index=slot.index,
-            first=slot.position_in_generation == 0,
-            slot=slot.row,
+            is_first_of_role=slot.position_in_generation == 0,
+            process_row=slot.row,
             sockets=sockets,
-            neighbours=neighbours,
+            neighbour_sockets=neighbours,
             listeners=[Address.parse(e.host.encode(), e.port) for e in generation.endpoints],
-            predecessors=_map_listeners_to_old_workers(generation, generations),
+            draining_listener_maps=_map_listeners_to_old_workers(generation, generations),
             inbox_eventfds=self.inbox_eventfds,
             lookups_mailbox=self.lookups_mailbox,
             clusterer_mailbox=self.clusterer_mailbox,
@@ -316,7 +320,7 @@ class SupervisorResources:
     def wake_all_children(self) -> None:
         """Wake every child process immediately."""
         signal_eventfd(self.wakeup_fd)
-        for worker_index in self.tables.places.active_slots():
+        for worker_index in self.tables.worker_table.active_slots():
             signal_eventfd(self.inbox_eventfds[worker_index])
 
     def store_sockets_in_systemd(self) -> None:

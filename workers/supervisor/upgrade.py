@@ -34,7 +34,7 @@ from workers.supervisor.upgrade_state import (
 )
 from workers.supervisor.validation import ValidationProcess
 from workers.system.pure_python import unset_pure_python_env_var
-from workers.system.version import FOLDER, VERSION
+from workers.system.version import PROGRAM_DIRECTORY, VERSION
 from workers.tables.streams import STREAMS_ROLE
 
 if TYPE_CHECKING:
@@ -120,7 +120,10 @@ class LiveUpgradeProcedure:
             yield from self._replace_all_children()
             if before is not None:
                 resources.log.notice(
-                    "upgraded", version=VERSION, before=before.command.version, folder=FOLDER
+                    "upgraded",
+                    version=VERSION,
+                    before=before.command.version,
+                    folder=PROGRAM_DIRECTORY,
                 )
                 self._increment_counter(counters.UPGRADES)
         except SipherdError as error:
@@ -217,14 +220,14 @@ class LiveUpgradeProcedure:
                 if slot.pid and slot.role not in known:
                     self.validation_process.system.kill(slot.pid, signal.SIGKILL)
                     # the previous version does not know this slot
-                    self.resources.tables.slots.release_row(slot.row)
+                    self.resources.tables.process_table.release_row(slot.row)
             state = build_rollback_state(self._build_state(), received_state, failure)
             exec_with_state(program, state, self.resources.service_manager.environment)
         except (SipherdError, *SYSTEM_ERRORS) as error:
             log.error("upgrade not undone", reason=describe_error(error))
 
     def _increment_counter(self, counter_index: int) -> None:
-        self.resources.tables.slots.counters(0).add(counter_index)
+        self.resources.tables.process_table.counters(0).add(counter_index)
 
 
 # -- the dry run -----------------------------------------------------------------------------------

@@ -101,7 +101,7 @@ def build_upgrade_state(
         sockets={str(item): tuple(group.fds) for item, group in resources.socket_groups.items()},
         eventfds=events,
         pipes={
-            "log": log_output.pipe.ends,
+            "log": log_output.pipe.fds,
             "life": resources.liveness_pipe,
             "ready": resources.readiness_pipe,
         },
@@ -113,11 +113,11 @@ def build_upgrade_state(
 
 
 def adopt_inherited_resources(
-    config: Config, upgrade_state: UpgradeState, manager: SystemdNotifier, folder: Path
+    config: Config, upgrade_state: UpgradeState, manager: SystemdNotifier, directory: Path
 ) -> SupervisorResources:
     """Rebuild the supervisor's resources from an `UpgradeState`; may raise `SipherdError`.
 
-    Shared files that the previous version did not have are created in `folder`.
+    Shared files that the previous version did not have are created in `directory`.
     """
     upgrade_state.check_compatibility()
     if differences := restart_required_errors(upgrade_state.settings, config):
@@ -136,7 +136,7 @@ def adopt_inherited_resources(
         clusterer_mailbox=_adopt_mailbox(upgrade_state, CLUSTERER_MAILBOX_KEY),
         stream_tables=_adopt_stream_tables(config, upgrade_state),
         reader_eventfds=list(upgrade_state.eventfds[READER_EVENTFDS_KEY]),
-        tables=inherit_tables(upgrade_state.files, SharedFileOpenContext(folder, config, log)),
+        tables=inherit_tables(upgrade_state.files, SharedFileOpenContext(directory, config, log)),
         secret=load_or_create_node_secret(config),
         liveness_pipe=upgrade_state.pipes["life"],
         child_nice_value=upgrade_state.nice,

@@ -29,7 +29,7 @@ IPC_VERSION: Final = 2
 MAX_STATE_BYTES: Final = 64 << 20
 # The counters of version 0.1.0. A version refuses to take over if the state names a counter that it
 # lacks.
-BASELINE_COUNTERS: Final = counters.NAMES[:163]
+BASELINE_COUNTERS: Final = counters.COUNTER_NAMES[:163]
 
 
 class UpgradeStateModel(BaseModel):
@@ -80,8 +80,8 @@ class ProgramCommand(UpgradeStateModel):
         script = sys.argv[0]
         executable = os.path.realpath(self.executable)
         if self.executable != script:  # a virtualenv's python links outside the environment
-            folder, name = os.path.split(self.executable)
-            executable = os.path.join(os.path.realpath(folder), name)
+            directory, name = os.path.split(self.executable)
+            executable = os.path.join(os.path.realpath(directory), name)
         return ProgramCommand(
             executable=executable,
             arguments=tuple(os.path.realpath(a) if a == script else a for a in self.arguments),
@@ -192,7 +192,7 @@ class UpgradeState(UpgradeStateModel):
                 "the running version uses a different inter-process protocol: restart the server "
                 "instead"
             )
-        if self.counters != counters.NAMES[: len(self.counters)]:
+        if self.counters != counters.COUNTER_NAMES[: len(self.counters)]:
             raise SipherdError(
                 "the running version has incompatible counters: restart the server instead"
             )

@@ -11,8 +11,9 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Final
 
-NEXT: Final = "0.2.0"
-LAST: Final = "3722b72abb9e1cac051dffa4ab369ce73370a49f"  # the commit of the previous release
+NEXT_VERSION: Final = "0.2.0"
+# the commit of the previous release
+LAST_RELEASE_COMMIT: Final = "3722b72abb9e1cac051dffa4ab369ce73370a49f"
 SOURCE_ROOT: Final = Path(__file__).resolve().parents[2]
 
 
@@ -24,13 +25,15 @@ def git_clone_version(clone: Path) -> str:
     if not (clone / ".git").exists():
         return ""
     git = ["git", "-c", "safe.directory=*", "-C", str(clone), "rev-list", "--abbrev-commit"]
-    for commits in (f"{LAST}..HEAD", "--max-count=1 HEAD"):
+    for commits in (f"{LAST_RELEASE_COMMIT}..HEAD", "--max-count=1 HEAD"):
         words = [*git, "--abbrev=8", *commits.split()]
         try:
             found = subprocess.run(words, capture_output=True, text=True, check=True).stdout.split()
         except (OSError, subprocess.CalledProcessError):
             continue
-        return f"{NEXT}.dev{len(found) if LAST in commits else 0}+g{found[0]}"
+        return (
+            f"{NEXT_VERSION}.dev{len(found) if LAST_RELEASE_COMMIT in commits else 0}+g{found[0]}"
+        )
     return ""
 
 
@@ -42,4 +45,6 @@ def _installed_package_version() -> str:
 
 
 VERSION: Final = git_clone_version(SOURCE_ROOT) or _installed_package_version()
-FOLDER: Final = sys.prefix if SOURCE_ROOT.is_relative_to(sys.prefix) else str(SOURCE_ROOT)
+PROGRAM_DIRECTORY: Final = (
+    sys.prefix if SOURCE_ROOT.is_relative_to(sys.prefix) else str(SOURCE_ROOT)
+)

@@ -8,7 +8,7 @@ from proxy.shm.inbox cimport Inbox
 cdef class ChangeRingReaders:
     cdef readonly ChangeRing changes
     cdef readonly list eventfds
-    cdef unsigned long long told
+    cdef unsigned long long last_wakeup_position
     @cython.locals(reader=Py_ssize_t)
     cpdef wake(self)
 

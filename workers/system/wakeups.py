@@ -22,16 +22,16 @@ class ChangeRingReaders:
     def __init__(self, changes: ChangeRing, eventfds: list[int]) -> None:
         self.changes = changes
         self.eventfds = eventfds
-        self.told = 0  # change ring position at the last wake-up
+        self.last_wakeup_position = 0  # change ring position at the last wake-up
 
     def wake(self) -> None:
         """Wake the processes that are waiting for new entries in the change ring.
 
         Do nothing unless this process has written to the ring since the previous wake-up.
         """
-        if self.changes.last_appended_position == self.told:
+        if self.changes.last_appended_position == self.last_wakeup_position:
             return
-        self.told = self.changes.last_appended_position
+        self.last_wakeup_position = self.changes.last_appended_position
         for reader in range(len(self.eventfds)):
             if self.changes.is_reader_sleeping(reader):
                 signal_eventfd(self.eventfds[reader])
@@ -62,10 +62,10 @@ def wake_inbox_owners(idle_inboxes: dict[int, Inbox], eventfds: list[int]) -> No
 
     `idle_inboxes` maps the index of each such process to its inbox, and is cleared afterwards.
     """
-    for place, inbox in idle_inboxes.items():
+    for worker_index, inbox in idle_inboxes.items():
         sleep = inbox.wakeup_request_id()
         if sleep:
-            signal_eventfd(eventfds[place])
+            signal_eventfd(eventfds[worker_index])
             inbox.mark_wakeup_sent(sleep)
     idle_inboxes.clear()
 

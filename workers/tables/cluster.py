@@ -31,7 +31,7 @@ def _open_cluster_state(context: SharedFileOpenContext) -> SharedClusterState | 
     if not cluster.is_clustering_enabled:
         return None
     # Until the clocks have been compared, assume the maximum allowed skew.
-    grace_s = DEFAULT_TIMING.grace_s + 2 * cluster.max_clock_lead_seconds
+    grace_s = DEFAULT_TIMING.replica_expiry_grace_s + 2 * cluster.max_clock_lead_seconds
     path = context.delete_and_get_path(CLUSTER_STATE_FILE)
     return SharedClusterState.create(
         path, node, cluster.sharing_tag_names, cluster.cluster_ids, grace_s

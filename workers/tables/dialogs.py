@@ -13,7 +13,7 @@ from typing import Final
 from proxy.dialog.clock_steps import SteadyClock
 from proxy.dialog.deadlines import DialogTimerSettings
 from proxy.dialog.decoded import DialogRecord, decode
-from proxy.dialog.layout import AT_STATE
+from proxy.dialog.layout import STATE_OFFSET
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.record import dialog_gauge_weight, read_dialog_id
 from proxy.dialog.states import DialogState
@@ -48,13 +48,13 @@ def dialog_intervals(settings: DialogSettings) -> DialogTimerSettings:
     )
 
 
-def _open_dialogs(opening: SharedFileOpenContext) -> DialogTable | None:
+def _open_dialogs(context: SharedFileOpenContext) -> DialogTable | None:
     """Open the persistent dialog table; return None if dialog tracking is disabled."""
-    settings = opening.config.dialog
+    settings = context.config.dialog
     if not settings.enabled:
         return None
     table = open_persistent_table(
-        opening, DIALOGS_FILE, DialogTable, settings.capacity, _packed_dialog_counts
+        context, DIALOGS_FILE, DialogTable, settings.capacity, _packed_dialog_counts
     )
     table.arena.cache_as_single_pages()
     table.begin_id_epoch(int(time.time()))
@@ -73,15 +73,15 @@ def _packed_dialog_counts(payload: bytes) -> int:
 
     The dialog table sums these integers to count its early and active dialogs.
     """
-    return dialog_gauge_weight(payload[AT_STATE])
+    return dialog_gauge_weight(payload[STATE_OFFSET])
 
 
-def _open_profiles(opening: SharedFileOpenContext) -> ProfileTable | None:
+def _open_profiles(context: SharedFileOpenContext) -> ProfileTable | None:
     """Create the shared table of dialog profile counts and fill it from the stored dialogs.
 
     Return None if dialog tracking is disabled.
     """
-    config, table = opening.config, opening.opened_tables["dialogs"]
+    config, table = context.config, context.opened_tables["dialogs"]
     if table is None:
         return None
     settings = config.dialog
@@ -102,7 +102,7 @@ def _open_profiles(opening: SharedFileOpenContext) -> ProfileTable | None:
     declared = DialogProfiles(profiles, settings.profiles, settings.profiles_no_value)
     joined = _rebuild_profiles(profiles, declared, table)
     if joined:
-        opening.log.info("dialog profiles rebuilt", members=joined)
+        context.log.info("dialog profiles rebuilt", members=joined)
     return profiles
 
 

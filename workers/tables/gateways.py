@@ -21,7 +21,7 @@ def _count_gateway_state(body: bytes) -> int:
 FILES: Final = (
     declare_persistent_file(
         *("destinations", "destinations.table", DestinationTable, bounds.MAX_DESTINATIONS),
-        *(_count_gateway_state, table_ids.DESTINATIONS),
+        *(_count_gateway_state, table_ids.GATEWAY_STATES),
     ),
     declare_transient_file("gateways", "gateways.table", GatewayTable, bounds.MAX_GATEWAYS),
 )

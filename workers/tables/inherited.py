@@ -31,19 +31,19 @@ from workers.tables.shared_files import (
 def mapped_files(tables: SharedTables) -> dict[str, Arena]:
     """Return the mapping of every shared file, by file name."""
     found = {file.file_name: getattr(tables, file.field) for file in FILES}
-    further = tables.slots.extension
+    further = tables.process_table.extension
     for number in count(2):
         if further is None:
             break
         found[_counters_file_name(number)] = further
         further = further.extension
-    found |= {script_table_file_name(name): item for name, item in tables.scripts.items()}
+    found |= {script_table_file_name(name): item for name, item in tables.script_tables.items()}
     found |= {
         inbox_file_name(worker_index): item for worker_index, item in enumerate(tables.inboxes)
     }
     found |= {
         draining_calls_file_name(worker_index): item
-        for worker_index, item in enumerate(tables.kept)
+        for worker_index, item in enumerate(tables.draining_calls)
     }
     return {name: item.arena for name, item in found.items() if item is not None}
 
@@ -79,18 +79,20 @@ def inherit_tables(fds: Mapping[str, int], context: SharedFileOpenContext) -> Sh
     for index in range(MAX_WORKER_SLOTS):
         if inbox_file_name(index) in fds and draining_calls_file_name(index) in fds:
             tables.inboxes[index] = find(inbox_file_name(index), Inbox.from_arena)
-            tables.kept[index] = find(draining_calls_file_name(index), DrainingCalls.from_arena)
-    last = tables.slots
+            tables.draining_calls[index] = find(
+                draining_calls_file_name(index), DrainingCalls.from_arena
+            )
+    last = tables.process_table
     for number in count(2):
         name, missing = (
             _counters_file_name(number),
-            measures.TOTAL_COLUMNS - tables.slots.column_count,
+            measures.TOTAL_COLUMNS - tables.process_table.column_count,
         )
         if name in fds:
             last.extension = find(name, ProcessTable.from_arena)
         elif missing > 0:
             last.extension = ProcessTable.create(
-                context.delete_and_get_path(name), tables.slots.rows, missing
+                context.delete_and_get_path(name), tables.process_table.rows, missing
             )
         else:
             break

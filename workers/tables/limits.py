@@ -73,7 +73,7 @@ FILES: Final = (
         "pipes", PIPES_FILE, _open_rate_limit_table, make_inherited_table_wrapper(RateLimitTable)
     ),
     SharedFileSpec(
-        "sources",
+        "flood_sources",
         FLOOD_SOURCES_FILE,
         _open_flood_source_table,
         make_inherited_table_wrapper(FloodSourceTable),

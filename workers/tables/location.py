@@ -62,7 +62,7 @@ FILES: Final = (
             LocationTable,
             _stored_request_capacity,
             _count_contacts,
-            table_ids.WAKING,
+            table_ids.STORED_REQUESTS,
         ),
     ),
 )

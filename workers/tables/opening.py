@@ -17,7 +17,7 @@ from workers.tables.runtime_dir import read_boot_id
 class SharedFileOpenContext:
     """The context for opening shared files: directory, configuration and tables opened so far."""
 
-    folder: Path
+    directory: Path
     config: Config
     log: Log
     boot_id: bytes = field(default_factory=read_boot_id)
@@ -25,7 +25,7 @@ class SharedFileOpenContext:
 
     def delete_and_get_path(self, name: str) -> str:
         """Delete any old file with this name and return the path for a new one."""
-        path = self.folder / name
+        path = self.directory / name
         path.unlink(missing_ok=True)
         return str(path)
 

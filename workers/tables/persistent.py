@@ -80,7 +80,7 @@ def open_and_resize_table(
     count_record: RecordCountFunction,
 ) -> TableType:
     """Open a persistent table and resize it to `capacity`, unless its records would not fit."""
-    path, log = context.folder / name, context.log
+    path, log = context.directory / name, context.log
     table = attach_existing_file(
         path, partial(table_class.open_and_recover, boot_id=context.boot_id), log.error
     )

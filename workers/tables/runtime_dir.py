@@ -29,27 +29,27 @@ class RuntimeDirInUse(ShmError):
     exit_status = ExitStatus.IN_USE
 
 
-def prepare_runtime_dir(folder: Path) -> None:
+def prepare_runtime_dir(directory: Path) -> None:
     """Create the private runtime directory and check that it is writable."""
     try:
-        folder.mkdir(mode=0o750, parents=True, exist_ok=True)
-        probe = folder / ".writable"
+        directory.mkdir(mode=0o750, parents=True, exist_ok=True)
+        probe = directory / ".writable"
         try:
             probe.write_bytes(b"\n")  # an empty file would fit on a full disk
         finally:
             probe.unlink(missing_ok=True)
     except OSError as error:
-        raise ShmError(f"{folder} is not writable: {error.strerror}.") from None
+        raise ShmError(f"{directory} is not writable: {error.strerror}.") from None
 
 
-def lock_runtime_dir(folder: Path) -> int:
+def lock_runtime_dir(directory: Path) -> int:
     """Lock the runtime directory and return the lock's descriptor, which children inherit."""
-    path = folder / LOCK_FILE
+    path = directory / LOCK_FILE
     try:
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
     except PermissionError:
         raise ShmError(
-            f"{folder} contains files of another user, probably from a start as root: fix their "
+            f"{directory} contains files of another user, probably from a start as root: fix their "
             "owner with `chown -R`."
         ) from None
     deadline = time.monotonic() + LOCK_WAIT_S
@@ -65,7 +65,7 @@ def lock_runtime_dir(folder: Path) -> int:
             if time.monotonic() > deadline:
                 os.close(fd)
                 raise RuntimeDirInUse(
-                    f"{folder} is in use by another sipherd (PID {owner})."
+                    f"{directory} is in use by another sipherd (PID {owner})."
                 ) from None
             time.sleep(0.01)
     os.ftruncate(fd, 0)
@@ -73,10 +73,10 @@ def lock_runtime_dir(folder: Path) -> int:
     return fd
 
 
-def is_runtime_dir_in_use(folder: Path) -> bool:
+def is_runtime_dir_in_use(directory: Path) -> bool:
     """Return True if a server holds the directory's lock. The PID in the file may be stale."""
     try:
-        fd = os.open(folder / LOCK_FILE, os.O_RDONLY | os.O_CLOEXEC)
+        fd = os.open(directory / LOCK_FILE, os.O_RDONLY | os.O_CLOEXEC)
     except (FileNotFoundError, NotADirectoryError):
         return False
     try:
@@ -88,11 +88,11 @@ def is_runtime_dir_in_use(folder: Path) -> bool:
     return False
 
 
-def supervisor_pid(folder: Path) -> int:
+def supervisor_pid(directory: Path) -> int:
     """Return the PID of the supervisor that uses the directory, or 0 if there is none."""
-    if not is_runtime_dir_in_use(folder):
+    if not is_runtime_dir_in_use(directory):
         return 0
-    text = (folder / LOCK_FILE).read_text(encoding="ascii").strip()
+    text = (directory / LOCK_FILE).read_text(encoding="ascii").strip()
     return int(text) if text.isdigit() else 0  # the PID may not be written yet
 
 

@@ -39,7 +39,7 @@ def declare_script_table_files(config: Config) -> list[SharedFileSpec]:
             ScriptRecordStore,
             item,
             _count_script_record,
-            table_ids.SCRIPTS,
+            table_ids.SCRIPT_TABLES,
         )
         for name, item in capacities.items()
     ]

@@ -84,7 +84,7 @@ def _open_event_queue(context: SharedFileOpenContext) -> Inbox | None:
     if context.config.control.history_hours == 0 and not context.config.webhook.url:
         return None
     with suppress(ShmError):
-        events = Inbox.attach(str(context.folder / EVENTS_FILE))
+        events = Inbox.attach(str(context.directory / EVENTS_FILE))
         if events.size == EVENT_RING_BYTES:
             return events
         events.arena.close()
@@ -99,20 +99,27 @@ FILES: Final[tuple[SharedFileSpec, ...]] = (
     *cluster.FILES,
     *gateways.FILES,
     SharedFileSpec(
-        "slots", PROCESSES_FILE, _open_process_table, make_inherited_table_wrapper(ProcessTable)
+        "process_table",
+        PROCESSES_FILE,
+        _open_process_table,
+        make_inherited_table_wrapper(ProcessTable),
     ),
-    declare_transient_file("places", "workers.table", WorkerTable),
+    declare_transient_file("worker_table", "workers.table", WorkerTable),
     declare_transient_file("shards", "shards.table", ShardTable, 1),
-    declare_transient_file("runs", "runs.state", NamedSharedIntegers, 2 * MAX_SCRIPT_TIMERS),
-    declare_transient_file("figures", "figures.state", NamedSharedIntegers, 4 * MAX_POLICY_METRICS),
+    declare_transient_file(
+        "periodic_task_runs", "runs.state", NamedSharedIntegers, 2 * MAX_SCRIPT_TIMERS
+    ),
+    declare_transient_file(
+        "policy_counters", "figures.state", NamedSharedIntegers, 4 * MAX_POLICY_METRICS
+    ),
     declare_transient_file("changes", "changes.ring", ChangeRing, CHANGE_RING_UNITS),
     declare_transient_file("storage_queries", "questions.ring", Inbox, QUERY_RING_BYTES),
-    declare_transient_file("storage", "storage.state", SharedByteString),
-    declare_transient_file("refusals", "refusals.state", SharedByteString),
-    declare_transient_file("reloads", RELOAD_STATE_FILE, SharedByteString),
+    declare_transient_file("storage_status", "storage.state", SharedByteString),
+    declare_transient_file("rejected_writes", "refusals.state", SharedByteString),
+    declare_transient_file("reload_outcome", RELOAD_STATE_FILE, SharedByteString),
     declare_transient_file("traces", "traces.state", SharedByteString),
-    declare_transient_file("traced", "traced.ring", Inbox, TRACE_RING_BYTES),
-    declare_transient_file("trace_off", "trace-off.state", SharedByteString),
+    declare_transient_file("traced_messages", "traced.ring", Inbox, TRACE_RING_BYTES),
+    declare_transient_file("trace_disabled_revision", "trace-off.state", SharedByteString),
     SharedFileSpec(
         "events",
         EVENTS_FILE,
@@ -129,59 +136,59 @@ class SharedTables:
     """All shared memory tables of a node, including those of each worker slot."""
 
     location: LocationTable
-    slots: ProcessTable
-    places: WorkerTable
+    process_table: ProcessTable
+    worker_table: WorkerTable
     shards: ShardTable
-    runs: NamedSharedIntegers  # run state of the policy's periodic tasks
-    figures: NamedSharedIntegers  # the policy's custom counters
+    periodic_task_runs: NamedSharedIntegers  # run state of the policy's periodic tasks
+    policy_counters: NamedSharedIntegers  # the policy's custom counters
     pipes: RateLimitTable
-    sources: FloodSourceTable | None  # None: no flood guard
+    flood_sources: FloodSourceTable | None  # None: no flood guard
     changes: ChangeRing
     storage_queries: Inbox  # queries for the storage process
-    storage: SharedByteString  # status of the storage process
+    storage_status: SharedByteString  # status of the storage process
     events: Inbox | None  # events for the history, which the timekeeper writes
-    refusals: SharedByteString  # registrations that the database rejected
-    reloads: SharedByteString  # result of the last reload
+    rejected_writes: SharedByteString  # registrations that the database rejected
+    reload_outcome: SharedByteString  # result of the last reload
     cluster_status: SharedByteString | None  # status of the clusterer; None: no [cluster]
     cluster: SharedClusterState | None  # sharing tag states and sync status
     gateways: GatewayTable
     destinations: DestinationTable  # gateway states set by nodes and operators
     waking: LocationTable  # stored requests that wait for phones
     traces: SharedByteString  # the active traces
-    traced: Inbox  # traced messages and commands for the tracer
+    traced_messages: Inbox  # traced messages and commands for the tracer
     # configuration revision in which a command disabled [trace] hep, if any
-    trace_off: SharedByteString
+    trace_disabled_revision: SharedByteString
     dialogs: DialogTable | None  # None: dialog tracking is disabled
     profiles: ProfileTable | None
     subscriptions: LocationTable | None  # BLF subscriptions
-    answers: QueryCacheTable | None  # database query cache; None: no database is used
-    lists: SharedRowLists | None
+    query_cache: QueryCacheTable | None  # database query cache; None: no database is used
+    row_lists: SharedRowLists | None
     extra_row_lists: SharedRowLists | None
     nonces: NonceTable | None  # None: authentication is disabled
     inboxes: list[Inbox | None]  # per worker slot, created on first use
-    kept: list[DrainingCalls | None]
-    scripts: dict[str, ScriptRecordStore]  # script tables by name
+    draining_calls: list[DrainingCalls | None]
+    script_tables: dict[str, ScriptRecordStore]  # script tables by name
 
     @property
     def access_tables(self) -> AccessTables | None:
         """The tables of users, domains and addresses; None if no database is used."""
-        if self.answers is None or self.lists is None or self.extra_row_lists is None:
+        if self.query_cache is None or self.row_lists is None or self.extra_row_lists is None:
             return None
-        return AccessTables(self.answers, self.lists, self.extra_row_lists, self.nonces)
+        return AccessTables(self.query_cache, self.row_lists, self.extra_row_lists, self.nonces)
 
-    def prepare_worker_slot(self, worker_index: int, folder: Path, inbox_bytes: int) -> None:
+    def prepare_worker_slot(self, worker_index: int, directory: Path, inbox_bytes: int) -> None:
         """Prepare the shared files of the worker slot `worker_index` for a new worker.
 
         The slot's inbox and its set of Call-IDs that are kept while draining are created, or
         emptied if they exist.
         """
-        inbox, draining_calls = self.inboxes[worker_index], self.kept[worker_index]
+        inbox, draining_calls = self.inboxes[worker_index], self.draining_calls[worker_index]
         if inbox is None or draining_calls is None:
             self.inboxes[worker_index] = Inbox.create(
-                str(folder / inbox_file_name(worker_index)), inbox_bytes
+                str(directory / inbox_file_name(worker_index)), inbox_bytes
             )
-            self.kept[worker_index] = DrainingCalls.create(
-                str(folder / draining_calls_file_name(worker_index))
+            self.draining_calls[worker_index] = DrainingCalls.create(
+                str(directory / draining_calls_file_name(worker_index))
             )
         else:
             inbox.clear()
@@ -198,12 +205,12 @@ class SharedTables:
         """Close the persistent tables. Pass `clean` if no process was killed while using one."""
         lasting = (
             *(self.location, self.dialogs, self.subscriptions, self.destinations),
-            *(self.answers, self.waking, *self.scripts.values()),
+            *(self.query_cache, self.waking, *self.script_tables.values()),
         )
         for table in lasting:
             if table is not None:
                 table.close(clean=clean)
-        for page in (self.lists, self.extra_row_lists, self.nonces):
+        for page in (self.row_lists, self.extra_row_lists, self.nonces):
             if page is not None:
                 page.close()
 
@@ -222,20 +229,20 @@ def open_shared_tables(config: Config, log: Log) -> SharedTables:
     """Attach or create every shared file of this node."""
     context = SharedFileOpenContext(config.node.runtime_dir, config, log)
     worker_files = [
-        path for pattern in PER_WORKER_FILE_PATTERNS for path in context.folder.glob(pattern)
+        path for pattern in PER_WORKER_FILE_PATTERNS for path in context.directory.glob(pattern)
     ]
     for path in [
         *worker_files,
-        *(context.folder / item.file_name for item in FILES if not item.is_persistent),
+        *(context.directory / item.file_name for item in FILES if not item.is_persistent),
     ]:
         path.unlink(missing_ok=True)
     tables = assemble_tables(context, lambda file: file.open(context))
-    restore_bans(config, tables.scripts, tables.sources)
+    restore_bans(config, tables.script_tables, tables.flood_sources)
     workers = range(config.workers.udp)
     tables.shards.distribute_shards(list(workers))
     for worker_index in workers:
-        tables.prepare_worker_slot(worker_index, context.folder, config.workers.inbox_bytes)
-        tables.places.init_slot(worker_index, 1, WorkerCommand.SERVE)
+        tables.prepare_worker_slot(worker_index, context.directory, config.workers.inbox_bytes)
+        tables.worker_table.init_slot(worker_index, 1, WorkerCommand.SERVE)
     return tables
 
 
@@ -258,5 +265,8 @@ def assemble_tables(
         scripts[file.field] = open_file(file)
         scripts[file.field].enable_change_log(opened["changes"], file.change_table_id)
     return SharedTables(
-        **opened, inboxes=[None] * MAX_WORKER_SLOTS, kept=[None] * MAX_WORKER_SLOTS, scripts=scripts
+        **opened,
+        inboxes=[None] * MAX_WORKER_SLOTS,
+        draining_calls=[None] * MAX_WORKER_SLOTS,
+        script_tables=scripts,
     )

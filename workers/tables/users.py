@@ -40,7 +40,7 @@ FileT = TypeVar("FileT", QueryCacheTable, NonceTable, SharedRowLists)
 class AccessTables:
     """The workers' shared copies of database data on users, domains and addresses."""
 
-    answers: QueryCacheTable
+    query_cache: QueryCacheTable
     row_lists: SharedRowLists
     extra_row_lists: SharedRowLists
     nonces: NonceTable | None  # None: authentication is disabled
@@ -59,7 +59,7 @@ class AccessTables:
 def build_query_cache(settings: AuthSettings, tables: AccessTables) -> UserCache:
     """Build the database query cache with the configured TTLs."""
     return UserCache(
-        tables.answers,
+        tables.query_cache,
         ttl=settings.cache_ttl,
         negative_ttl=settings.negative_ttl,
         stale_seconds=settings.stale_seconds,
@@ -137,7 +137,7 @@ def _reuse_or_create(
     `fits` checks the settings. Discarding the old file is safe because its contents can be fetched
     again.
     """
-    file = attach_existing_file(context.folder / name, attach, context.log.error)
+    file = attach_existing_file(context.directory / name, attach, context.log.error)
     if file is not None:
         if fits(file):
             return file
@@ -147,14 +147,14 @@ def _reuse_or_create(
 
 FILES: Final = (
     SharedFileSpec(
-        "answers",
+        "query_cache",
         QUERY_CACHE_FILE,
         _open_query_cache,
         make_inherited_table_wrapper(QueryCacheTable),
         is_persistent=True,
     ),
     SharedFileSpec(
-        "lists",
+        "row_lists",
         LISTS_FILE,
         partial(_open_row_lists, LISTS_FILE, LIST_COUNT),
         make_inherited_table_wrapper(SharedRowLists),

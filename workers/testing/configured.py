@@ -70,7 +70,7 @@ def fake_worker_options(config: Config) -> dict[str, Any]:
 
 
 def apply_config(
-    config: Config, fake_worker: FakeWorker, folder: Path, web: dict[str, tuple[int, bytes]]
+    config: Config, fake_worker: FakeWorker, directory: Path, web: dict[str, tuple[int, bytes]]
 ) -> None:
     """Apply the limits, script tables, push and media settings to a `FakeWorker`."""
     worker = fake_worker.worker
@@ -81,7 +81,7 @@ def apply_config(
     worker.features[Ratelimit] = build_rate_limiter(config, pipes, worker.counters)
     files = {
         name: ScriptRecordStore.create(
-            str(folder / f"table-{name}.table"), min(table_settings.capacity, MAX_TABLE_ENTRIES)
+            str(directory / f"table-{name}.table"), min(table_settings.capacity, MAX_TABLE_ENTRIES)
         )
         for name, table_settings in config.tables.items()
     }
@@ -89,7 +89,7 @@ def apply_config(
     enable_stir_shaken(config.stir, worker)
     if not config.flood.can_ban:
         worker.features[PolicyServices].bans = None
-    table = LocationTable.create(str(folder / "waking.table"), STORED_REQUEST_CAPACITY)
+    table = LocationTable.create(str(directory / "waking.table"), STORED_REQUEST_CAPACITY)
     worker.features[RequestStore] = RequestStore(worker, table, os.getpid())
     if config.push.supported_providers:
         web[PUSH_URL] = (200, b"")
@@ -118,20 +118,20 @@ class PeriodicTaskTimer(TimerOwner):
         """Run the due tasks, except on the initial call, and restart the timer."""
         if timer:
             self._jobs.run_due_jobs()
-        self._worker.layer.timers.start(now, 1.0, self, 1)
+        self._worker.transaction_layer.timers.start(now, 1.0, self, 1)
 
 
 class AutoCreatedTables(dict[str, ScriptTable]):
     """Script tables for a policy tested without a configuration, created on first use."""
 
-    def __init__(self, worker: WorkerContext, folder: Path) -> None:
+    def __init__(self, worker: WorkerContext, directory: Path) -> None:
         super().__init__()
         self._worker = worker
-        self._folder = folder
+        self._directory = directory
 
     def __missing__(self, name: str) -> ScriptTable:
         """Create the script table `name` on first access."""
-        file = self._folder / f"table-{name}.table"
+        file = self._directory / f"table-{name}.table"
         records = ScriptRecordStore.create(str(file), MAX_TABLE_ENTRIES)
         config = Config(tables={name: TableSettings()})
         self.update(build_script_tables(config, {name: records}, self._worker))
@@ -179,7 +179,7 @@ class FakeMediaRelays:
         self._relay_client = MediaRelayClient(worker, table, self._respond_to_ng_command, "kit")
         self._relay_client.set_relays(build_relay_gateways(sets, table))
         install_media(worker, MediaAnchor(worker, self._relay_client))
-        worker.features[MediaAnchor].music = settings.music
+        worker.features[MediaAnchor].music_file = settings.music
 
     def _respond_to_ng_command(self, relay_address: str, datagram: bytes) -> None:
         """Respond immediately to an ng protocol command, as rtpengine would."""

@@ -96,7 +96,7 @@ class FakeWorker:
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         script: RoutingScript,
         listeners: tuple[str, ...] = ("192.0.2.100:5060",),
         streams: tuple[str, ...] = (),  # like listeners, prefixed with tcp:, tls:, ws: or wss:
@@ -107,19 +107,23 @@ class FakeWorker:
         cluster: SharedClusterState | None = None,
         **rules: Any,
     ) -> None:
-        self.location = LocationTable.create(str(folder / "location.table"), 1000)
-        self.slots = ProcessTable.create(None, 4, measures.TOTAL_COLUMNS)
-        self.counters = self.slots.counters(3)
+        self.location = LocationTable.create(str(directory / "location.table"), 1000)
+        self.process_table = ProcessTable.create(None, 4, measures.TOTAL_COLUMNS)
+        self.counters = self.process_table.counters(3)
         self.pipes = RateLimitTable.create(None, 64, PipeTiming())
         self.dialogs = dialogs
         self.node = 1
         self.cluster = cluster
         if dialogs is not None:
-            self.dialog_table = DialogTable.create(str(folder / "dialogs.table"), dialogs.capacity)
+            self.dialog_table = DialogTable.create(
+                str(directory / "dialogs.table"), dialogs.capacity
+            )
             self.dialog_table.begin_id_epoch(1)
             self.profile_table = ProfileTable.create(None, 1_000, 1_000)
-            self.watchers = LocationTable.create(str(folder / "subscriptions.table"), 2_000)
-        self.declared: dict[str, RateLimitPipeConfig] = {}
+            self.subscription_table = LocationTable.create(
+                str(directory / "subscriptions.table"), 2_000
+            )
+        self.declared_profiles: dict[str, RateLimitPipeConfig] = {}
         self.listeners = [address(text.partition("=")[0]) for text in listeners]
         self.advertised = [address(text.rpartition("=")[2]) for text in listeners]
         self.streams: tuple[Address, ...] = ()
@@ -138,8 +142,8 @@ class FakeWorker:
         self.log = RecordingLog()
         self.now = self.started = 1000.0
         self.unreachable: set[Address] = set()
-        self.dns_waits = False
-        self.trying_after = 0.0  # no delay, so a test always gets the 100 Trying first
+        self.delays_dns = False
+        self.trying_delay_s = 0.0  # no delay, so a test always gets the 100 Trying first
         self.cores: list[ProxyCore] = []  # the last one is current
         self.dns_queries: list[tuple[bytes, bytes, Callable[[Any], None]]] = []
         self.start_worker()
@@ -169,13 +173,13 @@ class FakeWorker:
             181.0,
         )
         self.worker.features[Ratelimit] = Ratelimit(
-            self.pipes, self.declared, "TAILDROP", self.counters
+            self.pipes, self.declared_profiles, "TAILDROP", self.counters
         )
         if self.dialogs is not None:
             tracker = self._create_tracker(self.dialogs, self.worker)
-            tracker.subscriptions = Subscriptions(self.watchers, self.worker.clock)
+            tracker.subscriptions = Subscriptions(self.subscription_table, self.worker.clock)
             set_dialog_tracker(self.worker, tracker)
-            self.joints = enable_bridging(self.worker, tracker)
+            self.bridge_manager = enable_bridging(self.worker, tracker)
         apply_policy_traits(
             self.worker,
             self.script.on_reply,
@@ -183,11 +187,11 @@ class FakeWorker:
             self.script.uses_topology_hiding,
             self.script.uses_transfers,
         )
-        self.worker.trying_after = self.trying_after
+        self.worker.trying_delay_s = self.trying_delay_s
         self.cores.append(ProxyCore(self.worker, self.script.on_request))
         self.core.rewrites_caller = self.script.may_rewrite_from_header
         if self.dialogs is not None:
-            self.joints.resume_transfer = partial(resume_transfer, self.core)
+            self.bridge_manager.resume_transfer = partial(resume_transfer, self.core)
         self.sync_clock()
 
     def _listeners_for(self, destination: Address) -> int:
@@ -214,16 +218,18 @@ class FakeWorker:
     def resolve(
         self, host: bytes, port: int, transport: bytes, callback: Callable[[Any], None]
     ) -> None:
-        """Resolve a host from `names`, immediately or, with `dns_waits`, in `answer_dns`."""
+        """Resolve a host from `names`, immediately or, with `delays_dns`, in
+        `complete_dns_queries`.
+        """
         known = literal_hop_address(NextHop(host, port, transport))
         if known is not None:
             callback(NextHopResult((known,)))
             return
         self.dns_queries.append((host, transport, callback))
-        if not self.dns_waits:
-            self.answer_dns()
+        if not self.delays_dns:
+            self.complete_dns_queries()
 
-    def answer_dns(self) -> None:
+    def complete_dns_queries(self) -> None:
         """Complete all pending DNS queries."""
         queries, self.dns_queries = self.dns_queries, []
         for host, transport, callback in queries:
@@ -270,11 +276,11 @@ class FakeWorker:
     def remaining_state(self) -> tuple[int, int, int]:
         """Return the numbers of server transactions, client transactions and timers."""
         layer = self.layer
-        return len(layer.servers), len(layer.clients), len(layer.timers)
+        return len(layer.server_transactions), len(layer.client_transactions), len(layer.timers)
 
     def count(self, name: str) -> int:
         """Return the value of a statistic, given its OpenSIPS name."""
-        return self.slots.counter_total(ids.BY_NAME[name])
+        return self.process_table.counter_total(ids.COLUMN_BY_NAME[name])
 
 
 class Sent:

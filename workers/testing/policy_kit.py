@@ -170,21 +170,21 @@ class FakeUsers:
 
 
 def enable_authentication(
-    fake_worker: FakeWorker, users: FakeUsers, config: Config, folder: Path
+    fake_worker: FakeWorker, users: FakeUsers, config: Config, directory: Path
 ) -> None:
     """Enable digest authentication in a `FakeWorker`, with the `[auth]` settings and `users`."""
     # Test users have plaintext passwords.
     settings = config.auth.model_copy(update={"calculate_ha1": True})
     config = config.model_copy(update={"auth": settings})
     worker = fake_worker.worker
-    table = QueryCacheTable.create(str(folder / "answers.table"), TABLE_ENTRIES)
+    table = QueryCacheTable.create(str(directory / "answers.table"), TABLE_ENTRIES)
     user_cache = UserCache(table, ttl=600, negative_ttl=30, stale_seconds=86_400)
     worker.features[PolicyServices].find_password = fake_worker.script.find_password
     ask = PolicyPasswords(worker, users.ask).send_query
     worker.features[UserLookup] = UserLookup(worker, user_cache, ask, lambda key: None)
     lifetime_ms = settings.nonce_lifetime * 1_000
     worker.features[Authentication] = Authentication(
-        build_auth_rules(config, worker.identity.host),
+        build_auth_rules(config, worker.identity.default_host),
         DigestNonceIssuer(SECRET, 1, lifetime_ms=lifetime_ms, binds_source=settings.bind_source),
         NonceTable.create(None, TABLE_ENTRIES, lifetime_ms, WALL_MS - lifetime_ms),
         worker.features[UserLookup],
@@ -309,11 +309,11 @@ class PolicyKit:
             options["domains"] = tuple(domain.encode() for domain in domains)
         if listeners is not None:
             options["listeners"] = tuple(listeners)
-        folder = Path(tempfile.mkdtemp(prefix="sipherd-policy-"))
-        self._finalizer = weakref.finalize(self, shutil.rmtree, folder, True)
+        directory = Path(tempfile.mkdtemp(prefix="sipherd-policy-"))
+        self._finalizer = weakref.finalize(self, shutil.rmtree, directory, True)
         policy, checker = load_checked_policy(Path(script or config.routing.script))
         self.world = FakeWorker(
-            folder,
+            directory,
             policy,
             names={
                 name.encode(): tuple(address(item) for item in found)
@@ -324,14 +324,14 @@ class PolicyKit:
         )
         self.users = FakeUsers(dict(users or {}))
         if users is not None or config.auth.enabled or self.world.script.find_password:
-            enable_authentication(self.world, self.users, config, folder)
+            enable_authentication(self.world, self.users, config, directory)
         sets: dict[str, Any] = {**config.gateways, **(gateways or {})}
         self._gateways = FakeGateways(self.world, sets, routes or {})
         self._address_rows: list[list[bytes | None]] = []
         self._dialplan_rows: list[list[bytes | None]] = []
-        self._install_fakes(folder, None if settings is None else config.metrics.counters)
+        self._install_fakes(directory, None if settings is None else config.metrics.counters)
         if settings is not None:
-            apply_config(config, self.world, folder, self.web.answers)
+            apply_config(config, self.world, directory, self.web.answers)
         start_periodic_tasks(self.world)
         checker.report = partial(_report_mixed_text, self.world.log)
         self._tasks = PolicyTasks(self.world.worker)
@@ -340,7 +340,7 @@ class PolicyKit:
         self._callees: dict[tuple[bytes, int], list[tuple[bytes, bytes]]] = {}
         self._invites: list[tuple[Message, Address, int]] = []
 
-    def _install_fakes(self, folder: Path, counters: Sequence[str] | None) -> None:
+    def _install_fakes(self, directory: Path, counters: Sequence[str] | None) -> None:
         """Replace the web servers, the database, bans, counters and tables by fakes."""
         worker = self.world.worker
         self.web = worker.features[HttpLookupClient] = FakeWebServers()
@@ -349,7 +349,7 @@ class PolicyKit:
         services = worker.features[PolicyServices]
         self.banned = services.bans = FakeBans()
         self._policy_counters = services.custom_counters = FakePolicyCounters(counters)
-        services.tables = AutoCreatedTables(worker, folder)
+        services.tables = AutoCreatedTables(worker, directory)
 
     # -- test set-up ----------------------------------------------------------------------------
 

@@ -39,7 +39,7 @@ class CdrFileProbe:
 
     def __init__(self, child: ChildProcessContext) -> None:
         self._child = child
-        self._counters = child.tables.slots.counters(child.slot)
+        self._counters = child.tables.process_table.counters(child.process_row)
         self._last_write_counts = self._read_write_counts()
         self._failing_until = 0.0
 
@@ -61,4 +61,4 @@ class CdrFileProbe:
             error = predict_write_error(dialog.cdr_file)
         if not error and now < self._failing_until:
             error = errno.EIO  # the log has the exact reason
-        publish_condition(self._child.tables.runs, CDR_FILE_ERRNO, error)
+        publish_condition(self._child.tables.periodic_task_runs, CDR_FILE_ERRNO, error)

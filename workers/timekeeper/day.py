@@ -40,22 +40,22 @@ class DailyMetricsSampler:
         tables = self._child.tables
         calls = 0 if tables.dialogs is None else sum(tables.dialogs.count_early_and_active())
         now = [calls, tables.location.count_aors_and_bindings()[0]]
-        kept = [each for each in self._samples if wall - DAY_S < each[0] <= wall]
-        if kept and wall < kept[-1][0] + SAMPLE_INTERVAL_S:
-            begun, *_, failures = kept.pop()
-            sample = [begun, *now, failures + self.failures]
+        samples = [item for item in self._samples if wall - DAY_S < item[0] <= wall]
+        if samples and wall < samples[-1][0] + SAMPLE_INTERVAL_S:
+            sample_time, *_, failures = samples.pop()
+            sample = [sample_time, *now, failures + self.failures]
         else:
             sample = [wall, *now, self.failures]
         self.failures = 0
         if self._samples[-1:] != [sample]:
-            self._samples = [*kept, sample]
+            self._samples = [*samples, sample]
             self._write()
 
     def _write(self) -> None:
         """Replace the sample file atomically; on failure, only log a warning."""
-        beside = self._path.with_suffix(".new")
+        path = self._path.with_suffix(".new")
         try:
-            beside.write_bytes(orjson.dumps(self._samples))
-            os.replace(beside, self._path)
+            path.write_bytes(orjson.dumps(self._samples))
+            os.replace(path, self._path)
         except OSError as error:
             self._child.log.warning("cannot write status page graphs", reason=error.strerror)

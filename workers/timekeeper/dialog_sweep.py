@@ -60,7 +60,7 @@ class DialogExpirySweep(DialogSweep):
 
     def on_live_dialog_due(self, dialog: Dialog) -> None:
         """Notify the worker that owns the Call-ID that a timer is due in a live dialog."""
-        send_to_call_owner(self._child, dialog.call_id, InternalMessage.DIALOG, dialog.key)
+        send_to_call_owner(self._child, dialog.call_id, InternalMessage.DIALOG_DUE, dialog.key)
 
     def on_cleanup_due(self, dialog: Dialog) -> None:
         """Have the call's worker send pending BYEs, release its media and end a bridged call."""
@@ -102,7 +102,7 @@ class DialogExpirySweep(DialogSweep):
         is_reported, is_logged = self._webhook_needs_calls(), self._log.is_level_enabled("debug")
         if self._cdr_file is not None or is_reported or is_logged:
             ended = finalize_ended_dialogs(ended)
-            lines = [self._format_cdr(each) for each in ended]
+            lines = [self._format_cdr(item) for item in ended]
             if self._cdr_file is not None and not self._write_cdrs(self._cdr_file, lines):
                 return False
             if is_reported and not self._queue_webhook_cdrs(lines):
@@ -110,9 +110,9 @@ class DialogExpirySweep(DialogSweep):
             for line in lines if is_logged else ():
                 self._log.debug("call ended", **orjson.loads(line))
         else:  # nothing needs a CDR, so only those with unfinished cleanup are left
-            ended = [each for each in ended if not self._store.release_if_finished(each.key)]
+            ended = [item for item in ended if not self._store.release_if_finished(item.key)]
         for dialog in ended:
-            self._store.release_ended_dialog(dialog.key, dialog.stamp, dialog.encoded_record)
+            self._store.release_ended_dialog(dialog.key, dialog.commit_stamp, dialog.encoded_record)
         return True
 
     def _format_cdr(self, dialog: Dialog) -> bytes:

@@ -12,7 +12,7 @@ from proxy.shm.table_ids import DIALOGS
 from proxy.storage.modes import DELAYED, REALTIME
 from proxy.storage.status import persisted_removal_version
 from proxy.versions.hlc import HybridClock
-from workers.runtime.child import ChildProcessContext, Commit
+from workers.runtime.child import ChildProcessContext, CommitReload
 from workers.runtime.dialogs import create_dialog_tracker, dialog_rules_from_config
 from workers.timekeeper.cdr_file import CdrFile
 from workers.timekeeper.dialog_sweep import DialogExpirySweep
@@ -56,9 +56,9 @@ class DialogMaintenance:
         self._next_sweep_at = 0.0
         self._cluster = child.tables.cluster
         self._sharing_tag_change_count = 0
-        child.prepare = self.prepare_reload
+        child.prepare_reload = self.prepare_reload
 
-    def prepare_reload(self, child: ChildProcessContext) -> Commit:
+    def prepare_reload(self, child: ChildProcessContext) -> CommitReload:
         """Prepare the dialog settings of a reloaded configuration, without applying them yet.
 
         Return the function that applies them.
@@ -104,7 +104,8 @@ class DialogMaintenance:
             before = max(replicated, self._cluster.expiry_cutoffs()[2])
             if self._child.config.dialog.db_mode in {REALTIME, DELAYED}:
                 before = min(
-                    before, persisted_removal_version(self._child.tables.storage.read(), DIALOGS)
+                    before,
+                    persisted_removal_version(self._child.tables.storage_status.read(), DIALOGS),
                 )
             at_once = SWEEP_RECORDS_PER_SECOND // TOMBSTONE_BATCH_SIZE
             for _ in range(at_once if self._expiry_sweep.is_table_nearly_full else stretches):

@@ -95,7 +95,9 @@ class GatewayHealthMonitor:
             try:
                 self._share_health(wall_ms)
             except ShmError:  # retried in the next iteration
-                self._child.tables.slots.counters(self._child.slot).add(LOCK_TIMEOUTS)
+                self._child.tables.process_table.counters(self._child.process_row).add(
+                    LOCK_TIMEOUTS
+                )
             self._timerec_updater.update_active_flags(self._definitions, wall_ms // 1_000)
             self._registrations.start_due_registrations(
                 self._definitions.groups, self._is_pinging_node, wall_ms // 1_000
@@ -106,7 +108,7 @@ class GatewayHealthMonitor:
     def _can_connect(self) -> bool:
         """Return True once TCP/TLS connections can be made; earlier pings would wrongly fail."""
         streams = self._child.stream_tables
-        return streams is None or any(each.state == OPEN for each in streams.flow_tables.tables)
+        return streams is None or any(table.state == OPEN for table in streams.flow_tables.tables)
 
     # -- OPTIONS pings ------------------------------------------------------------------------
 
@@ -126,7 +128,7 @@ class GatewayHealthMonitor:
         row = self._table.find_row(entry.name.encode())
         if row < 0 or self._table.is_disabled(row):
             return False
-        asked = self._last_ping_at.get(entry.name, -1e9)
+        last_ping_at = self._last_ping_at.get(entry.name, -1e9)
         is_suspect = (
             self._table.read_u32(row, DOWN)
             or self._table.read_u32(row, CONSECUTIVE_TIMEOUTS) >= health.FAILURES_FOR_FAST_PING
@@ -137,19 +139,19 @@ class GatewayHealthMonitor:
             return False
         if is_suspect:
             patient = self._unanswered_pings[entry.name] >= PINGS_BEFORE_SLOW_INTERVAL
-            return now - asked >= min(
+            return now - last_ping_at >= min(
                 interval, DOWN_PING_INTERVAL_S if patient else SUSPECT_PING_INTERVAL_S
             )
         if entry.our_name:  # such a gateway expects pings even while calls are flowing
-            return now - asked >= interval
-        heard = self._table.read_u64(row, LAST_RESPONSE_AT) / 1_000
-        return now - max(asked, heard) >= interval
+            return now - last_ping_at >= interval
+        last_response_at = self._table.read_u64(row, LAST_RESPONSE_AT) / 1_000
+        return now - max(last_ping_at, last_response_at) >= interval
 
     def _send_ping(self, entry: GatewayEntry, now: float) -> None:
         self._ping_serial += 1
         call_id = f"probe-{self._ping_serial}-{int(now * 1_000):x}@node{self._node}".encode()
         message = call_id + b"\0" + entry.name.encode()
-        if send_to_call_owner(self._child, call_id, InternalMessage.PROBE, message):
+        if send_to_call_owner(self._child, call_id, InternalMessage.PROBE_GATEWAY, message):
             self._last_ping_at[entry.name] = now
             self._unanswered_pings[entry.name] += 1
 
@@ -167,9 +169,9 @@ class GatewayHealthMonitor:
         known.write_state(SITE_RECORD, b"%d" % self._node, self._site, wall_ms)
         self._is_pinging_node = self._should_ping_for_site()
         found = {
-            each.subject[-1]: each
-            for each in known.records_of_kind(HEALTH_RECORD)
-            if each.subject[0] == self._site
+            item.subject[-1]: item
+            for item in known.records_of_kind(HEALTH_RECORD)
+            if item.subject[0] == self._site
         }
         for entry in unique_gateway_entries(self._definitions.groups):
             name = entry.name.encode()
@@ -196,10 +198,10 @@ class GatewayHealthMonitor:
                 self._shared_state_versions[entry.name] = other.version
             self._shared_states[entry.name] = down
 
-    def _record_state_change(self, name: bytes, row: int, down: int) -> None:
+    def _record_state_change(self, name: bytes, row: int, is_down: int) -> None:
         """Record a gateway-down or gateway-up event in the history."""
-        kind = EventKind.GATEWAY_DOWN if down else EventKind.GATEWAY_UP
-        reason = self._table.down_reason(row) if down else b""
+        kind = EventKind.GATEWAY_DOWN if is_down else EventKind.GATEWAY_UP
+        reason = self._table.down_reason(row) if is_down else b""
         if self._history is not None:
             at_ms = self._table.read_u64(row, CHANGED_AT) * 1_000
             self._history.record_event(HistoryEvent(kind, at_ms, name, phrase=reason))
@@ -229,8 +231,8 @@ class GatewayHealthMonitor:
         if page.has_tag(tag):
             return page.is_active_for_tag(tag)
         sites = {
-            int(each.subject[0]): each.payload
-            for each in self._state_store.records_of_kind(SITE_RECORD)
+            int(item.subject[0]): item.payload
+            for item in self._state_store.records_of_kind(SITE_RECORD)
         }
         return not any(
             node < self._node and sites.get(node) == self._site for node in self._live_peers()

@@ -8,7 +8,7 @@ from typing import Final
 import cython
 
 from proxy.dialog.ended_call import encode_call_event
-from proxy.dialog.layout import AT_CREATED, AT_FLAGS, BYES_PENDING, CDR_STARTED
+from proxy.dialog.layout import BYES_PENDING, CDR_STARTED, CREATED_MS_OFFSET, FLAGS_OFFSET
 from proxy.errors import ShmError
 from proxy.limits.counters import EVENTS_LOST
 from proxy.registrar.binding import decode as bindings_in
@@ -52,8 +52,10 @@ class EventHistoryWriter:
         self._path = child.config.node.runtime_dir / HISTORY_FILE
         self._node = child.config.node.id
         self._retention_hours = settings.history_hours
-        wanted = settings.history_bytes or HISTORY_BYTES_PER_PHONE * child.config.location.capacity
-        self._file_size_bytes = max(MIN_FILE_BYTES, wanted)
+        file_bytes = (
+            settings.history_bytes or HISTORY_BYTES_PER_PHONE * child.config.location.capacity
+        )
+        self._file_size_bytes = max(MIN_FILE_BYTES, file_bytes)
         self.webhook = WebhookOutboxWriter(child)
         self.daily_metrics = DailyMetricsSampler(child)
         self._history: History | None = None
@@ -85,8 +87,8 @@ class EventHistoryWriter:
         self._drain_event_queue()
         if self._history is not None:
             share = self._file_size_bytes / REJECTION_BUDGET_DIVISOR
-            earned = share * (now - self._ticked_at) / (self._retention_hours * 3_600)
-            self._rejection_budget_bytes = min(share, self._rejection_budget_bytes + earned)
+            refill = share * (now - self._ticked_at) / (self._retention_hours * 3_600)
+            self._rejection_budget_bytes = min(share, self._rejection_budget_bytes + refill)
             self._ticked_at = now
             self._history.delete_older_than(wall_ms - self._retention_hours * HOUR_MS, EXPIRE_BATCH)
 
@@ -165,7 +167,7 @@ class EventHistoryWriter:
 
     def _store_event(self, event: HistoryEvent) -> None:
         if event.category == EventCategory.FAILURES:
-            self.daily_metrics.failures += event.times
+            self.daily_metrics.failures += event.occurrences
         if self._history is None:
             return
         is_refusal = event.code not in (0, STATUS_OK)
@@ -179,22 +181,23 @@ class EventHistoryWriter:
 
     def _replicate_event(self, body: bytes) -> None:
         if self._child.clusterer_mailbox is not None:
-            self._child.clusterer_mailbox.put(bytes((InternalMessage.EVENT,)) + body)
+            self._child.clusterer_mailbox.put(bytes((InternalMessage.HISTORY_EVENT,)) + body)
 
     def record_ended_call(self, key: bytes, payload: bytes) -> None:
         """Add an ended call to the event history, unless it is already there.
 
         A call is recorded once its BYEs are done, and before its CDR is written.
         """
-        if self._history is None or get_u32(payload, AT_FLAGS) & (BYES_PENDING | CDR_STARTED):
+        if self._history is None or get_u32(payload, FLAGS_OFFSET) & (BYES_PENDING | CDR_STARTED):
             return
         body = encode_call_event(key, payload, self._node)
         if is_answered_call(body):
             if add_answered_call(self._history.ring, body):
                 self._unsent_calls.append(body)
-        elif self._is_call_unrecorded((key, get_u64(payload, AT_CREATED))):
+        elif self._is_call_unrecorded((key, get_u64(payload, CREATED_MS_OFFSET))):
             event = HistoryEvent.decode(body)
-            if event.refuser or event.code not in (401, 407):  # a challenged INVITE is sent again
+            # a challenged INVITE is sent again
+            if event.rejected_by or event.code not in (401, 407):
                 self._store_event(event._replace(node=0))
 
     def replicate_calls(self) -> None:
@@ -205,8 +208,10 @@ class EventHistoryWriter:
             return
         for at in range(0, len(calls), CALLS_PER_MESSAGE):
             batch = calls[at : at + CALLS_PER_MESSAGE]
-            if not mailbox.put(bytes((InternalMessage.EVENTS,)) + join_events(batch)):
-                self._child.tables.slots.counters(self._child.slot).add(EVENTS_LOST, len(batch))
+            if not mailbox.put(bytes((InternalMessage.HISTORY_EVENTS,)) + join_events(batch)):
+                self._child.tables.process_table.counters(self._child.process_row).add(
+                    EVENTS_LOST, len(batch)
+                )
 
     def _is_call_unrecorded(self, call: tuple[bytes, int]) -> bool:
         """Return True the first time that an unanswered call is seen.
@@ -228,7 +233,7 @@ def expired_binding_events(
     if payload is None or binding_count(payload) < 0:
         return []
     return [
-        expiry_event(aor, one)
-        for one in bindings_in(payload)
-        if not one.flags & REMOVED and cutoffs.is_expired(one.expires, one.origin)
+        expiry_event(aor, binding)
+        for binding in bindings_in(payload)
+        if not binding.flags & REMOVED and cutoffs.is_expired(binding.expires, binding.origin)
     ]

@@ -78,8 +78,8 @@ class SystemLoadSampler:
             self._pipes.remove_idle_pipes(int(now * 1_000))
         if now >= self._next_cpu_sample_at:
             self.is_needed = any(
-                pipe_view.has_pipe_with_algorithm(self._pipes, each)
-                for each in LOAD_BASED_ALGORITHMS
+                pipe_view.has_pipe_with_algorithm(self._pipes, algorithm)
+                for algorithm in LOAD_BASED_ALGORITHMS
             )
             if not self.is_needed:
                 self._next_cpu_sample_at = now + CPU_SAMPLE_INTERVAL_S
@@ -105,10 +105,10 @@ class SystemLoadSampler:
         gains = pipe_view.get_pid_gains(self._pipes)
         pid_states: dict[bytes, PidControllerState] = {}
         for pipe in pipe_view.list_pipes(self._pipes, now_ms, algorithms.FEEDBACK):
-            course = self._pid_states.get(pipe.name) or pid_state_from_drop_rate(
+            state = self._pid_states.get(pipe.name) or pid_state_from_drop_rate(
                 gains, pipe.drop_rate
             )
-            rate, pid_states[pipe.name] = run_pid_step(gains, pipe.limit / 100, load, course)
+            rate, pid_states[pipe.name] = run_pid_step(gains, pipe.limit / 100, load, state)
             pipe_view.set_drop_rate(self._pipes, pipe.name, rate)
         self._pid_states = pid_states
 
@@ -136,18 +136,18 @@ class CpuUsageAverage:
 
     def add_sample(self, usage: CpuUsage) -> None:
         """Add a sample, dropping the oldest one if the window is full."""
-        gone = (
+        cpu_usage = (
             self._samples.popleft()
             if len(self._samples) == self._window_size
             else CpuUsage(0.0, 0.0)
         )
         self._samples.append(usage)
-        self._sums = [a + b - c for a, b, c in zip(self._sums, usage, gone, strict=True)]
+        self._sums = [a + b - c for a, b, c in zip(self._sums, usage, cpu_usage, strict=True)]
 
     @property
     def percentages(self) -> list[int]:
         """The current averages in whole percent: workers, then all processes."""
-        return [round(each / max(len(self._samples), 1)) for each in self._sums]
+        return [round(item / max(len(self._samples), 1)) for item in self._sums]
 
 
 def cpu_time_ns(pid: int) -> int:
@@ -172,8 +172,8 @@ class ProcessCpuSampler:
     ) -> None:
         self._child = child
         self._read_cpu_time_ns = time_of
-        self._process_table = child.tables.slots
-        self._counters = self._process_table.counters(child.slot)
+        self._process_table = child.tables.process_table
+        self._counters = self._process_table.counters(child.process_row)
         self._cpu_ns_by_pid: dict[int, int] = {}  # CPU time by PID
         self._averages = (
             CpuUsageAverage(1, counters.LOAD, counters.LOAD_ALL),

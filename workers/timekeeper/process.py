@@ -93,7 +93,7 @@ class TableSweeper:
         self._child = child
         self._history = history
         self._table: LocationTable = child.tables.location
-        self._counters = child.tables.slots.counters(child.slot)
+        self._counters = child.tables.process_table.counters(child.process_row)
         self._is_location_replicated = child.config.is_content_replicated("location")
         self._tombstone_collector = TombstoneCollector(self._table)
         self._sweep_schedule = SweepSchedule(child, self._table)
@@ -156,7 +156,7 @@ class TableSweeper:
         if tables.cluster is not None:
             me, grace_s, _ = tables.cluster.expiry_cutoffs()
         cutoffs = me, grace_s, self._replicated_version(TABLES)
-        for records in tables.scripts.values():
+        for records in tables.script_tables.values():
             try:
                 script_table.delete_expired_records(
                     records, cutoffs, time.time_ns() // 1_000_000, self._child.heartbeat_and_yield
@@ -181,17 +181,17 @@ class TableSweeper:
         access = self._child.tables.access_tables
         if access is None:
             return
-        for keys in iter_batches(partial(access.answers.scan_expired, now_wall), SWEEP_BATCH):
+        for keys in iter_batches(partial(access.query_cache.scan_expired, now_wall), SWEEP_BATCH):
             for key in keys:
-                self._expire_cache_entry(access.answers, key, now_wall)
+                self._expire_cache_entry(access.query_cache, key, now_wall)
             self._child.heartbeat_and_yield()
-        reclaim_leaked_slots(access.answers, LEAK_CHECK_SLOTS_PER_TICK)
+        reclaim_leaked_slots(access.query_cache, LEAK_CHECK_SLOTS_PER_TICK)
 
     def _expire_cache_entry(self, cache: QueryCacheTable, key: bytes, now_wall: int) -> None:
-        stamp = cache.read_with_stamp(key)[1]
+        commit_stamp = cache.read_with_commit_stamp(key)[1]
         try:
             if cache.expires_at(key) <= now_wall:
-                cache.commit(key, stamp, None, 0, 0)
+                cache.commit(key, commit_stamp, None, 0, 0)
         except LockTimeout:  # the next sweep finds it again
             self._counters.add(counters.LOCK_TIMEOUTS)
 
@@ -221,7 +221,8 @@ class TableSweeper:
             cutoffs = BindingExpiryCutoffs(node, now_wall, grace, before)
         if config.storage.mode in MIRRORED_MODES:
             before = min(
-                cutoffs.tombstone_cutoff, persisted_removal_version(tables.storage.read(), LOCATION)
+                cutoffs.tombstone_cutoff,
+                persisted_removal_version(tables.storage_status.read(), LOCATION),
             )
             cutoffs = cutoffs._replace(tombstone_cutoff=before)
         return cutoffs
@@ -246,7 +247,7 @@ class ErrorCounterLogger:
     """
 
     def __init__(self, child: ChildProcessContext) -> None:
-        self._process_table = child.tables.slots
+        self._process_table = child.tables.process_table
         self._table: LocationTable = child.tables.location
         self._log = child.log
         self._last_logged: dict[int, tuple[int, float]] = {
@@ -267,8 +268,8 @@ class ErrorCounterLogger:
         log, table = self._log, self._table
         if refused := self._unreported_increase(counters.TABLE_FULL, now):
             users, _ = table.count_aors_and_bindings()
-            room = {"registered": users, "removed": table.count - users}
-            log.error("location table full", refused=refused, **room, capacity=table.capacity)
+            fields = {"registered": users, "removed": table.count - users}
+            log.error("location table full", refused=refused, **fields, capacity=table.capacity)
         if refused := self._unreported_increase(counters.TRANSACTIONS_REFUSED, now):
             log.error("too many transactions", refused=refused)
         if lost := self._unreported_increase(counters.INBOX_FULL, now):

@@ -33,7 +33,8 @@ from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import GatewaySetsByName, unique_gateway_entries
 from workers.runtime.internal_messages import InternalMessage, send_to_call_owner
 
-REFRESH_MARGIN: Final = 0.1  # fraction of the lifetime left when a registration is refreshed
+# fraction of the lifetime left when a registration is refreshed
+REFRESH_MARGIN_FRACTION: Final = 0.1
 RETRY_DELAY_S: Final = 60  # retry delay after a failure
 # longer than two transactions, so the sending worker must have died
 IN_PROGRESS_TIMEOUT_S: Final = 80
@@ -53,11 +54,11 @@ class OutboundRegisterScheduler:
         self, groups: GatewaySetsByName, is_active_node: bool, wall: int
     ) -> None:
         """Start the due registrations and unregistrations that this node is responsible for."""
-        wanted = {entry.name: entry for entry in unique_gateway_entries(groups) if entry.register}
-        for name in self._sent_registrations.keys() - wanted.keys():
+        entries = {entry.name: entry for entry in unique_gateway_entries(groups) if entry.register}
+        for name in self._sent_registrations.keys() - entries.keys():
             self._unregister_old_account(self._sent_registrations.pop(name))
         left = MAX_REGISTERS_PER_TICK
-        for entry in wanted.values():
+        for entry in entries.values():
             row = self._table.find_row(entry.name.encode())
             if row < 0 or not left:
                 continue
@@ -83,17 +84,20 @@ class OutboundRegisterScheduler:
         One is needed for the first registration, a refresh, a retry after a failure, or changed
         account settings.
         """
-        before, wanted = self._sent_registrations.get(entry.name), self._build_registration(entry)
-        is_new = self._table.read_u64(row, REGISTRATION_HASH) != _account_hash(wanted.entry)
+        before, registration = (
+            self._sent_registrations.get(entry.name),
+            self._build_registration(entry),
+        )
+        is_new = self._table.read_u64(row, REGISTRATION_HASH) != _account_hash(registration.entry)
         if not is_new and not self._is_register_due(row, wall):
             return False
-        if before is not None and before.binding_identity != wanted.binding_identity:
+        if before is not None and before.binding_identity != registration.binding_identity:
             self._unregister_old_account(before)
         has_failed = (
             before is not None and self._table.read_u32(row, REGISTRATION_STATE) in FAILED_STATES
         )
         attempt = 1 + before.attempt if before is not None and has_failed and not is_new else 1
-        self._send_register(wanted._replace(attempt=attempt), row, REGISTERING, wall)
+        self._send_register(registration._replace(attempt=attempt), row, REGISTERING, wall)
         return True
 
     def _is_register_due(self, row: int, wall: int) -> bool:
@@ -104,7 +108,7 @@ class OutboundRegisterScheduler:
         if state == REGISTERED:
             until = self._table.read_u64(row, REGISTERED_UNTIL)
             whole = until - sent_at
-            return wall >= until - max(int(REFRESH_MARGIN * whole), min(2, whole // 2))
+            return wall >= until - max(int(REFRESH_MARGIN_FRACTION * whole), min(2, whole // 2))
         return wall >= sent_at + (
             RETRY_DELAY_S if state in FAILED_STATES else IN_PROGRESS_TIMEOUT_S
         )
@@ -121,8 +125,8 @@ class OutboundRegisterScheduler:
             if wall >= self._table.read_u64(row, REGISTERED_UNTIL):
                 self._table.write_u32(row, REGISTRATION_STATE, NOT_REGISTERED)
                 return False
-        wanted = self._sent_registrations.get(entry.name) or self._build_registration(entry)
-        self._send_register(wanted.unregistration, row, UNREGISTERING, wall)
+        registration = self._sent_registrations.get(entry.name) or self._build_registration(entry)
+        self._send_register(registration.unregistration, row, UNREGISTERING, wall)
         return True
 
     def _unregister_old_account(self, previous: GatewayRegistration) -> None:
@@ -138,7 +142,7 @@ class OutboundRegisterScheduler:
         self._send_to_worker(previous.unregistration._replace(cseq=cseq))
 
     def _build_registration(self, entry: GatewayEntry) -> GatewayRegistration:
-        started = self._child.tables.slots.read_row(0).started_at
+        started = self._child.tables.process_table.read_row(0).started_at
         call_id = (
             f"register-{started:x}-{entry.name.encode().hex()}@node{self._child.config.node.id}"
         )
@@ -168,7 +172,7 @@ class OutboundRegisterScheduler:
     def _send_to_worker(self, registration: GatewayRegistration) -> bool:
         call_id = registration.call_id.encode()
         return send_to_call_owner(
-            self._child, call_id, InternalMessage.REGISTER, registration.encoded_message
+            self._child, call_id, InternalMessage.REGISTER_TRUNK, registration.encoded_message
         )
 
 

@@ -15,7 +15,7 @@ import orjson
 from proxy.dialog.call_detail import build_cdr, decode_for_json, ms_to_seconds
 from proxy.dialog.cdr_fields import CallDetailRecord
 from proxy.dialog.decoded import decode
-from proxy.dialog.layout import AT_ANSWERED
+from proxy.dialog.layout import ANSWERED_MS_OFFSET
 from proxy.dialog.record import is_record_well_formed
 from proxy.dialog.replica import is_dialog_tombstone
 from proxy.dialog.store import DialogStore
@@ -45,8 +45,8 @@ MAX_REJECTIONS_PER_TICK: Final = 200
 MAX_REMEMBERED_EVENTS: Final = 20_000  # IDs of the events that the policy has got
 MAX_ANSWER_DETECTION_MS: Final = 10_000  # maximum delay between a call's answer and its detection
 
-BINDING_FIELDS: Final = {"aor": "who", "source": "source", "user_agent": "phrase"}
-RESPONSE_FIELDS: Final = {"code": "code", "refused_by": "refuser", "phrase": "phrase"}
+BINDING_FIELDS: Final = {"aor": "user", "source": "source", "user_agent": "phrase"}
+RESPONSE_FIELDS: Final = {"code": "code", "refused_by": "rejected_by", "phrase": "phrase"}
 # Per event kind: the webhook event name, and its fields mapped to `HistoryEvent` attributes.
 EVENT_FORMATS: Final[dict[int, tuple[str, dict[str, str]]]] = {
     EventKind.REGISTERED: ("registered", BINDING_FIELDS),
@@ -55,7 +55,7 @@ EVENT_FORMATS: Final[dict[int, tuple[str, dict[str, str]]]] = {
     EventKind.EXPIRED: ("expired", BINDING_FIELDS),
     EventKind.REFUSED: (
         "registration_refused",
-        {"aor": "who", "source": "source"} | RESPONSE_FIELDS,
+        {"aor": "user", "source": "source"} | RESPONSE_FIELDS,
     ),
     EventKind.CALL: (
         "call_failed",
@@ -63,11 +63,11 @@ EVENT_FORMATS: Final[dict[int, tuple[str, dict[str, str]]]] = {
         | RESPONSE_FIELDS
         | {"gateways": "gateways", "number": "number"},
     ),
-    EventKind.GATEWAY_DOWN: ("gateway_down", {"gateway": "who", "reason": "phrase"}),
-    EventKind.GATEWAY_UP: ("gateway_up", {"gateway": "who"}),
+    EventKind.GATEWAY_DOWN: ("gateway_down", {"gateway": "user", "reason": "phrase"}),
+    EventKind.GATEWAY_UP: ("gateway_up", {"gateway": "user"}),
     EventKind.BANNED: ("banned", {"source": "source", "seconds": "seconds"}),
-    EventKind.NODE_LOST: ("node_lost", {"peer": "who"}),
-    EventKind.NODE_BACK: ("node_back", {"peer": "who"}),
+    EventKind.NODE_LOST: ("node_lost", {"peer": "user"}),
+    EventKind.NODE_BACK: ("node_back", {"peer": "user"}),
 }
 CALL_EVENTS: Final = {"call_started", "call_ended", "call_failed"}
 CALL_STARTED_FIELDS: Final = (
@@ -86,7 +86,7 @@ class WebhookOutboxWriter:
         self._child = child
         self._path = child.config.node.runtime_dir / WEBHOOK_FILE
         self._next_open_attempt_at = 0.0
-        self._counters = child.tables.slots.counters(child.slot)
+        self._counters = child.tables.process_table.counters(child.process_row)
         self._open_failures = 0
         self._rejections_this_tick = 0  # rejection events since the last tick
         self.outbox: EventOutbox | None = None
@@ -98,7 +98,7 @@ class WebhookOutboxWriter:
         """Open the outbox file if a webhook URL is configured, or delete it if not."""
         settings = self._child.config.webhook
         self._rejections_this_tick = 0
-        self._policy_events = read_wanted_events(self._child.tables.runs)
+        self._policy_events = read_wanted_events(self._child.tables.periodic_task_runs)
         if not settings.url:
             self._path.unlink(missing_ok=True)
         elif self.outbox is None and now >= self._next_open_attempt_at:
@@ -159,8 +159,8 @@ class WebhookOutboxWriter:
         else:
             found = ((key, getattr(event, field)) for key, field in fields.items())
             data = {
-                key: decode_for_json(each) if isinstance(each, bytes) else each
-                for key, each in found
+                key: decode_for_json(item) if isinstance(item, bytes) else item
+                for key, item in found
             }
             # another node may report the same expiry; keep the IDs equal
             if event.kind != EventKind.EXPIRED:
@@ -282,7 +282,7 @@ class AnsweredCallReporter:
     def _report_if_answered(self, key: bytes, payload: bytes | None) -> None:
         if payload is None or not is_record_well_formed(payload) or is_dialog_tombstone(payload):
             return
-        answered_ms = get_u64(payload, AT_ANSWERED)
+        answered_ms = get_u64(payload, ANSWERED_MS_OFFSET)
         is_late = (
             answered_ms < self._report_since_ms
             or self._reported_answer_times.get(key) == answered_ms

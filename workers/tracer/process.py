@@ -31,7 +31,7 @@ from workers.tracer.collectors import TraceCollector, create_trace_collector
 from workers.tracer.trace_store import TracedMessageRecorder
 
 if TYPE_CHECKING:
-    from workers.runtime.child import ChildProcessContext, Commit
+    from workers.runtime.child import ChildProcessContext, CommitReload
 
 MESSAGES_PER_BATCH: Final = 500  # messages per loop iteration
 BATCH_INTERVAL_MS: Final = 20  # time for messages to accumulate
@@ -55,11 +55,11 @@ class Tracer:
 
     def __init__(self, child: ChildProcessContext) -> None:
         self._child = child
-        self._active_traces_page, self._ring = child.tables.traces, child.tables.traced
-        self._counters = child.tables.slots.counters(child.slot)
+        self._active_traces_page, self._ring = child.tables.traces, child.tables.traced_messages
+        self._counters = child.tables.process_table.counters(child.process_row)
         self._collectors: dict[int, TraceCollector] = {}  # by trace bit number
         self._is_configured_trace_on = (
-            child.tables.trace_off.read() != self._revision
+            child.tables.trace_disabled_revision.read() != self._revision
         )  # [trace] hep
         self._last_trace_bit = CONFIGURED_TRACE_BIT  # the bit of the last trace that began
         # left by a previous tracer, whose TCP connections are gone
@@ -69,7 +69,7 @@ class Tracer:
                 self._last_trace_bit = trace.number
         self._recorder = TracedMessageRecorder(child)
         self._set_configured_collector(child.config.trace.hep)
-        child.prepare = self._prepare_reload
+        child.prepare_reload = self._prepare_reload
 
     @property
     def _revision(self) -> bytes:
@@ -78,9 +78,9 @@ class Tracer:
         It is stored when an operator runs `trace mode=off`, so that the pause ends at the next
         reload.
         """
-        return b"%d" % self._child.revision_board.get_active_revision(self._child.slot)
+        return b"%d" % self._child.revision_board.get_active_revision(self._child.process_row)
 
-    def _prepare_reload(self, child: ChildProcessContext) -> Commit:
+    def _prepare_reload(self, child: ChildProcessContext) -> CommitReload:
         hep_address = child.config.trace.hep
 
         def commit() -> None:
@@ -172,7 +172,9 @@ class Tracer:
 
     def _set_configured_collector(self, hep_address: str | None) -> None:
         """Start, change or stop the trace to the `[trace] hep` collector."""
-        self._child.tables.trace_off.write(b"" if self._is_configured_trace_on else self._revision)
+        self._child.tables.trace_disabled_revision.write(
+            b"" if self._is_configured_trace_on else self._revision
+        )
         before = self._collectors.get(CONFIGURED_TRACE_BIT)
         if before is not None and (
             not self._is_configured_trace_on or before.trace.collector != hep_address
@@ -196,4 +198,4 @@ class Tracer:
         self._active_traces_page.write(
             encode_traces([collector.trace for collector in self._collectors.values()])
         )
-        broadcast_to_workers(self._child, InternalMessage.TRACES, b"")
+        broadcast_to_workers(self._child, InternalMessage.TRACES_CHANGED, b"")

@@ -20,7 +20,7 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from proxy.core.request import ServerRequest
-from proxy.dialog.layout import AT_INVITE_CSEQ, AT_NODE, AT_OWNER_NODE
+from proxy.dialog.layout import INVITE_CSEQ_OFFSET, NODE_OFFSET, OWNER_NODE_OFFSET
 from proxy.dialog.states import DialogState
 from proxy.dialog.topology_hiding import restore_hiding_parameters
 from proxy.errors import SipherdError
@@ -78,7 +78,7 @@ class AnycastRouter:
         have been set or changed.
         """
         own_end = len(b"%d" % self.node_id + BRANCH_PARAM)
-        self.vias = [via[5:-own_end] for via in self.worker.identity.vias]
+        self.vias = [via[5:-own_end] for via in self.worker.identity.via_prefixes]
 
     def divert_if_not_local(self, listener: int, sockaddr: bytes, data: bytes) -> bool:
         """Pass a received datagram to the anycast node that owns it, if that is another node.
@@ -124,7 +124,7 @@ class AnycastRouter:
         """
         message = parse(node_and_message[2:])
         if not message.is_request:
-            self.worker.layer.match_received_message(message, self.worker.now)
+            self.worker.transaction_layer.match_received_message(message, self.worker.now)
             return
         if message.method == "CANCEL":
             self._on_remote_cancel(message)
@@ -140,8 +140,12 @@ class AnycastRouter:
 
         This applies when both nodes received and forwarded the same INVITE.
         """
-        invite = self.worker.layer.find_cancelled_invite(cancel)
-        fork = invite.user.context if invite and isinstance(invite.user, ServerRequest) else None
+        invite = self.worker.transaction_layer.find_cancelled_invite(cancel)
+        fork = (
+            invite.transaction_user.fork
+            if invite and isinstance(invite.transaction_user, ServerRequest)
+            else None
+        )
         if fork is not None and not fork.final_status:
             fork.cancel_reason = reason_header_lines(cancel)
             fork.end_without_response(STATUS_REQUEST_TERMINATED, self.worker.now)
@@ -206,12 +210,12 @@ class AnycastRouter:
             )
             return node or (OWNER_UNKNOWN if self._awaits_dialog(message) else 0)
         by_owner = found.state in (DialogState.EARLY, DialogState.DELETED)
-        return get_u16(found.encoded_record, AT_OWNER_NODE if by_owner else AT_NODE)
+        return get_u16(found.encoded_record, OWNER_NODE_OFFSET if by_owner else NODE_OFFSET)
 
     def _awaits_dialog(self, message: Message) -> bool:
         """Return True if a CANCEL or re-INVITE must belong to a call that is not known here yet."""
         if message.method == "CANCEL":
-            return self.worker.layer.find_cancelled_invite(message) is None
+            return self.worker.transaction_layer.find_cancelled_invite(message) is None
         return (
             message.method == "INVITE" and message.to_tag != b"" and DIALOG_ID_PARAM in message.data
         )
@@ -228,7 +232,7 @@ class RequestAwaitingDialog(TimerOwner):
         if datagram.data.startswith(
             b"CANCEL "
         ):  # an INVITE is only announced after waiting this long
-            self.max_polls += round(router.worker.trying_after / OWNER_POLL_S)
+            self.max_polls += round(router.worker.trying_delay_s / OWNER_POLL_S)
 
     def start_waiting(self) -> bool:
         """Start holding the request; return False if too many are already held."""
@@ -241,7 +245,7 @@ class RequestAwaitingDialog(TimerOwner):
     def _schedule_check(self, now: float) -> None:
         """Schedule the next check for the request's owner."""
         self.poll_count += 1
-        self.router.worker.layer.timers.start(now, OWNER_POLL_S, self, 0)
+        self.router.worker.transaction_layer.timers.start(now, OWNER_POLL_S, self, 0)
 
     def on_timer(self, timer: int, now: float) -> None:
         """Check again which anycast node owns the held request, and pass it on if known.
@@ -258,7 +262,7 @@ class RequestAwaitingDialog(TimerOwner):
 
 def _is_initial_ack(message: Message, call: Dialog) -> bool:
     """Return True if a message is the caller's ACK for the 2xx to the initial INVITE."""
-    first = get_u32(call.encoded_record, AT_INVITE_CSEQ)
+    first = get_u32(call.encoded_record, INVITE_CSEQ_OFFSET)
     return message.method == "ACK" and call.from_caller and message.cseq == first
 
 

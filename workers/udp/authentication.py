@@ -89,7 +89,9 @@ class DatabaseListLoader:
         self.worker = worker
         self.send_query = send_query
         self.applied_generations = dict.fromkeys(QUERY_KIND_BY_LIST, 0)
-        self.next_query_at = dict.fromkeys(QUERY_KIND_BY_LIST, 0.0 if child.first else float("inf"))
+        self.next_query_at = dict.fromkeys(
+            QUERY_KIND_BY_LIST, 0.0 if child.is_first_of_role else float("inf")
+        )
         self.next_hash_query_at = 0.0
         self.has_hash_result = False
         # available hashes: MD5, SHA-256, SHA-512-256
@@ -118,7 +120,7 @@ class DatabaseListLoader:
     @property
     def is_initial_load_done(self) -> bool:
         """True once all data needed to handle requests is loaded, or all databases are down."""
-        status = orjson.loads(self.child.tables.storage.read() or b"{}")
+        status = orjson.loads(self.child.tables.storage_status.read() or b"{}")
         if all(database["state"] == "down" for database in status.get("databases", ())):
             return bool(status)
         # The storage process of version 0.1.0, replaced after the workers in an upgrade, does not
@@ -146,13 +148,13 @@ class DatabaseListLoader:
 
     def on_digest_algorithms(self, pending: Pending) -> None:
         """Handle the result of the digest algorithm query; retry later if it failed."""
-        found = pending.result
-        if not found or found.status == QueryStatus.UNAVAILABLE:
+        result = pending.result
+        if not result or result.status == QueryStatus.UNAVAILABLE:
             self.next_hash_query_at = self.worker.now + QUERY_RETRY_S
             return
         self.has_hash_result = True
-        if found.rows:
-            sha256, sha512_256 = (field in (b"1", b"True") for field in found.rows[0])
+        if result.rows:
+            sha256, sha512_256 = (field in (b"1", b"True") for field in result.rows[0])
             self.available_digest_hashes = True, sha256, sha512_256
             self.apply_digest_algorithms()
 
@@ -164,8 +166,8 @@ class DatabaseListLoader:
     def apply_published_lists(self) -> None:
         """Load each domain, address or dialplan list that has a newer version in shared memory."""
         for number in QUERY_KIND_BY_LIST:
-            page, place = self.tables.locate_row_list(number)
-            is_new = page.generation(place) != self.applied_generations[number]
+            page, list_index = self.tables.locate_row_list(number)
+            is_new = page.generation(list_index) != self.applied_generations[number]
             if is_new and number not in self.lists_being_applied:
                 self._run_in_steps(self._apply_list(number))
 
@@ -211,7 +213,7 @@ class DatabaseListLoader:
         self.applied_generations[DOMAINS_LIST] = 0
         self.apply_digest_algorithms()
         self.next_hash_query_at = self.worker.now
-        if self.child.first:
+        if self.child.is_first_of_role:
             self.next_query_at = dict.fromkeys(QUERY_KIND_BY_LIST, self.worker.now)
         self.apply_published_lists()
 
@@ -228,9 +230,9 @@ class DatabaseListLoader:
             self.next_query_at[list_id] = self.worker.now + RETRY_AFTER_TIMEOUT_S
         if result and result.status == QueryStatus.FAILED:
             self.next_query_at[list_id] = self.worker.now + MISSING_TABLE_RETRY_S
-            page, place = self.tables.locate_row_list(list_id)
-            if not page.generation(place):
-                page.publish_rows(place, [])  # a missing table counts as an empty list
+            page, list_index = self.tables.locate_row_list(list_id)
+            if not page.generation(list_index):
+                page.publish_rows(list_index, [])  # a missing table counts as an empty list
         if result and result.status == QueryStatus.ANSWERED:
             self.next_query_at[list_id] = float("inf")
             self._run_in_steps(self.publish_list(list_id, result.rows))
@@ -244,16 +246,16 @@ class DatabaseListLoader:
         reading = self.load_count = self.load_count + 1
         data = [len(rows).to_bytes(4, "little")]
         self.unpublished_load_count += 1
-        for place in range(0, len(rows), ROWS_PER_STEP):
-            data.append(pack_row_chunk(rows[place : place + ROWS_PER_STEP]))
+        for start in range(0, len(rows), ROWS_PER_STEP):
+            data.append(pack_row_chunk(rows[start : start + ROWS_PER_STEP]))
             yield
         self.unpublished_load_count -= 1
         if reading < self.last_published_load.get(list_id, 0):
             return
         self.last_published_load[list_id] = reading
         try:
-            page, place = self.tables.locate_row_list(list_id)
-            page.publish_encoded_rows(place, b"".join(data))
+            page, start = self.tables.locate_row_list(list_id)
+            page.publish_encoded_rows(start, b"".join(data))
         except ShmError as error:
             self.child.log.error("list too long", reason=error)
 
@@ -262,8 +264,8 @@ class DatabaseListLoader:
 
         This is a generator, so that SIP messages can be handled while a long list is loaded.
         """
-        page, place = self.tables.locate_row_list(list_id)
-        found = page.read_encoded_rows(place)
+        page, list_index = self.tables.locate_row_list(list_id)
+        found = page.read_encoded_rows(list_index)
         if found is None:
             return  # it is being published right now
         generation, data = found
@@ -279,7 +281,7 @@ class DatabaseListLoader:
             yield from rules.replace_rules_in_steps(unpack_rows(data))
             self.lists_being_applied.discard(list_id)
             self.applied_content_hashes[list_id] = hash(data)
-            if self.child.first:
+            if self.child.is_first_of_role:
                 self._log_invalid_rows(TABLE_NAME_BY_LIST[list_id], rules)
         self.applied_generations[list_id] = generation
 
@@ -302,7 +304,7 @@ class StepwiseTask(TimerOwner):
     def on_timer(self, timer: int, now: float) -> None:
         """Run the next step and schedule the following one, unless the task is finished."""
         for _ in self.steps:
-            self.worker.layer.timers.start(now, TASK_STEP_INTERVAL_S, self, timer)
+            self.worker.transaction_layer.timers.start(now, TASK_STEP_INTERVAL_S, self, timer)
             return
 
 
@@ -340,14 +342,14 @@ def setup_database_access(
     if tables is None:
         return None
     settings = child.config.auth
-    answers = build_query_cache(child.config.auth, tables)
+    user_cache = build_query_cache(child.config.auth, tables)
 
     def ask_kind(kind: bytes, fields: list[ColumnValue], pending: Pending) -> None:
         send_query(USER_QUERY_KINDS[kind], fields, pending)
 
     ask_policy = PolicyPasswords(worker, ask_kind).send_query
     worker.features[UserLookup] = UserLookup(
-        worker, answers, ask_policy, partial(broadcast_credentials_result, child)
+        worker, user_cache, ask_policy, partial(broadcast_credentials_result, child)
     )
     if tables.nonces is not None:
         rules, nonces = auth_rules_for_child(child), create_nonces(child, settings)
@@ -355,7 +357,7 @@ def setup_database_access(
             rules, nonces, tables.nonces, worker.features[UserLookup]
         )
     lists = DatabaseListLoader(child, tables, worker, send_query)
-    worker.internal_messages[int(InternalMessage.CREDENTIALS)] = worker.features[
+    worker.internal_messages[int(InternalMessage.CREDENTIALS_RESULT)] = worker.features[
         UserLookup
     ].on_worker_notification
     worker.internal_messages[int(InternalMessage.RELOAD_LIST)] = lambda data: lists.query_list(
@@ -402,6 +404,6 @@ def auth_rules_for_child(child: ChildProcessContext) -> AuthenticationRules:
 def broadcast_credentials_result(child: ChildProcessContext, notification: bytes) -> None:
     """Broadcast the result of a credentials query to the other workers."""
     tables = child.tables
-    for worker in tables.places.active_slots():
+    for worker in tables.worker_table.active_slots():
         if worker != child.index and tables.inboxes[worker] is not None:
-            send_internal_message(child, worker, InternalMessage.CREDENTIALS, notification)
+            send_internal_message(child, worker, InternalMessage.CREDENTIALS_RESULT, notification)

@@ -21,7 +21,7 @@ from workers.udp.dispatch import CallDispatcher
 Incoming = tuple[int, bytes, int, bytes]
 Outgoing = tuple[bytes, Address, int, Transaction | None]
 
-BATCH: Final = 64
+BATCH_SIZE: Final = 64
 BACKLOG: Final = 3  # consecutive full batches that mean this worker is overloaded
 MAX_DATAGRAM_BYTES: Final = 65_536
 MAX_DISCARDED_DATAGRAMS: Final = 65_536
@@ -67,17 +67,17 @@ class DatagramSocket:
         self,
         dispatch: CallDispatcher,
         now_ns: int,
-        most_ns: int,
+        max_wait_ns: int,
         batch: list[Incoming],
-        limit: int = BATCH,
+        limit: int = BATCH_SIZE,
     ) -> int:
         """Receive up to `limit` datagrams and return how many were read.
 
         Datagrams that this worker handles are appended to `batch`. The others are passed to the
         worker that owns their call.
         """
-        found = self._read_datagrams(min(limit, BATCH), now_ns)
-        self.waited_ns = min(max(now_ns - found[0][0], 0), most_ns) if found else 0
+        found = self._read_datagrams(min(limit, BATCH_SIZE), now_ns)
+        self.waited_ns = min(max(now_ns - found[0][0], 0), max_wait_ns) if found else 0
         received_ns = now_ns - self.waited_ns
         self._full_batches = self._full_batches + 1 if len(found) == limit else 0
         spread = self._full_batches >= BACKLOG
@@ -121,7 +121,9 @@ class DatagramSocket:
     def discard_queued(self) -> int:
         """Discard up to `MAX_DISCARDED_DATAGRAMS` queued datagrams and return their number."""
         discarded = 0
-        while discarded < MAX_DISCARDED_DATAGRAMS and (found := self._read_datagrams(BATCH, 0)):
+        while discarded < MAX_DISCARDED_DATAGRAMS and (
+            found := self._read_datagrams(BATCH_SIZE, 0)
+        ):
             discarded += len(found)
         return discarded
 

@@ -1,6 +1,6 @@
 """Batched UDP I/O with recvmmsg and sendmmsg, and hand-off to the worker that owns a call.
 
-One system call receives up to BATCH datagrams. Outgoing datagrams are sorted by destination and
+One system call receives up to BATCH_SIZE datagrams. Outgoing datagrams are sorted by destination and
 size, and runs of equal size to one destination (a trunk, a load balancer) pass through the kernel
 once (UDP_SEGMENT); each still arrives as a separate datagram. The receiving worker reads only the
 Call-ID: if another worker owns it, the bytes go to that worker's inbox.
@@ -70,7 +70,7 @@ cdef extern from "poll.h":
     int POLLOUT
 
 cdef enum:
-    BATCH = 64
+    BATCH_SIZE = 64
     ROOM = 65536 + 1088  # not a power of two, or all buffers would share a few cache lines
     RUN = 64  # UDP_MAX_SEGMENTS of every kernel that has the option
     RUN_BYTES = 60000
@@ -162,13 +162,13 @@ cdef class DatagramSocket:
         self.listener = listener
         self.last_source = b""
         self.guard = self.anycast_router = None
-        self.incoming = <mmsghdr *>calloc(BATCH, sizeof(mmsghdr))
-        self.outgoing = <mmsghdr *>calloc(BATCH, sizeof(mmsghdr))
-        self.into = <iovec *>calloc(BATCH, sizeof(iovec))
+        self.incoming = <mmsghdr *>calloc(BATCH_SIZE, sizeof(mmsghdr))
+        self.outgoing = <mmsghdr *>calloc(BATCH_SIZE, sizeof(mmsghdr))
+        self.into = <iovec *>calloc(BATCH_SIZE, sizeof(iovec))
         self.pieces = <iovec *>calloc(VECTORS, sizeof(iovec))
-        self.sources = <sockaddr_storage *>calloc(BATCH, sizeof(sockaddr_storage))
-        self.buffers = <char *>calloc(BATCH, ROOM)
-        self.controls = <char *>calloc(BATCH, CONTROL)
+        self.sources = <sockaddr_storage *>calloc(BATCH_SIZE, sizeof(sockaddr_storage))
+        self.buffers = <char *>calloc(BATCH_SIZE, ROOM)
+        self.controls = <char *>calloc(BATCH_SIZE, CONTROL)
         self.stamp = <char *>calloc(1, STAMP)
         if (not self.incoming or not self.outgoing or not self.into or not self.pieces
                 or not self.sources or not self.buffers or not self.controls or not self.stamp):
@@ -176,13 +176,13 @@ cdef class DatagramSocket:
         cdef int i
         cdef int on = 1
         setsockopt(fd, SOL_SOCKET, SO_TIMESTAMPNS, &on, sizeof(on))
-        for i in range(BATCH):
+        for i in range(BATCH_SIZE):
             self.into[i].iov_base = self.buffers + i * ROOM
             self.into[i].iov_len = ROOM
             self.incoming[i].msg_hdr.msg_iov = &self.into[i]
             self.incoming[i].msg_hdr.msg_iovlen = 1
             self.incoming[i].msg_hdr.msg_name = &self.sources[i]
-        self.written = BATCH
+        self.written = BATCH_SIZE
         self.incoming[0].msg_hdr.msg_control = self.stamp
 
     def __dealloc__(self):
@@ -196,14 +196,14 @@ cdef class DatagramSocket:
         free(self.stamp)
 
     def receive(
-        self, CallDispatcher dispatch, int64_t now_ns, int64_t most_ns, list batch, int limit=BATCH
+        self, CallDispatcher dispatch, int64_t now_ns, int64_t max_wait_ns, list batch, int limit=BATCH_SIZE
     ):
         """Receive up to `limit` datagrams and return the number read.
 
         This worker's datagrams are appended to `batch` as (listener, sockaddr, received_ns, data),
         the format of an inbox. The others are handed off, and NAT keepalive responses are recorded.
         `waited_ns` is set to the first datagram's queueing time, from its kernel timestamp and
-        capped at `most_ns`; the others are assumed to have arrived with it. Raises OSError for
+        capped at `max_wait_ns`; the others are assumed to have arrived with it. Raises OSError for
         unrecoverable socket errors.
         """
         cdef int i, count, spread
@@ -215,7 +215,7 @@ cdef class DatagramSocket:
         cdef object moment  # received_ns as one Python object shared by the batch
         self.waited_ns = 0
         self.incoming[0].msg_hdr.msg_controllen = STAMP
-        limit = min(limit, BATCH)
+        limit = min(limit, BATCH_SIZE)
         for i in range(self.written):
             self.incoming[i].msg_hdr.msg_namelen = sizeof(sockaddr_storage)
         count = recvmmsg(self.fd, self.incoming, limit, MSG_DONTWAIT, NULL)
@@ -225,7 +225,7 @@ cdef class DatagramSocket:
             if errno in (EAGAIN, EINTR, ECONNREFUSED):
                 return 0
             raise OSError(errno, os.strerror(errno))
-        self.waited_ns = min(max(now_ns - self.stamped_ns(now_ns), 0), most_ns)
+        self.waited_ns = min(max(now_ns - self.stamped_ns(now_ns), 0), max_wait_ns)
         moment = received_ns = now_ns - self.waited_ns
         self.full_batches = self.full_batches + 1 if count == limit else 0
         spread = self.full_batches >= BACKLOG
@@ -244,7 +244,7 @@ cdef class DatagramSocket:
             if spread or not is_stateless_request(data):
                 if dispatch.pass_to_owner(self.listener, source, received_ns, data):
                     continue
-            elif dispatch.predecessors is not None and dispatch.pass_to_draining_worker(
+            elif dispatch.draining_workers is not None and dispatch.pass_to_draining_worker(
                 datagram_call_id_hash(data), self.listener, source, received_ns, data
             ):
                 continue
@@ -263,11 +263,11 @@ cdef class DatagramSocket:
 
     def discard_queued(self):
         """Discard up to MAX_DISCARDED_DATAGRAMS queued datagrams and return how many there were."""
-        cdef int count = BATCH
+        cdef int count = BATCH_SIZE
         cdef int discarded = 0
-        self.written = BATCH
-        while count == BATCH and discarded < MAX_DISCARDED_DATAGRAMS:
-            count = recvmmsg(self.fd, self.incoming, BATCH, MSG_DONTWAIT, NULL)
+        self.written = BATCH_SIZE
+        while count == BATCH_SIZE and discarded < MAX_DISCARDED_DATAGRAMS:
+            count = recvmmsg(self.fd, self.incoming, BATCH_SIZE, MSG_DONTWAIT, NULL)
             if count > 0:
                 discarded += count
         return discarded
@@ -336,7 +336,7 @@ cdef class DatagramSocket:
         cdef int used = 0
         cdef int run
         cdef msghdr *header
-        while at < end and messages < BATCH and used + RUN <= VECTORS:
+        while at < end and messages < BATCH_SIZE and used + RUN <= VECTORS:
             header = &self.outgoing[messages].msg_hdr
             run = self.load_run(outbox, at, end, &self.pieces[used], messages >= self.plain)
             header.msg_iov = &self.pieces[used]

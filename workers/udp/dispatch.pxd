@@ -8,7 +8,7 @@ from proxy.shm.process_table cimport Counters
 from proxy.sip.scanner cimport datagram_call_id_hash
 from workers.system.wakeups cimport wake_inbox_owners
 
-cdef int FIRST_STREAM_LISTENER, HANDED_OFF, INBOX_FULL, FULL, WAKE
+cdef int FIRST_STREAM_LISTENER, HANDED_OFF, INBOX_FULL, FULL, QUEUED_NEEDS_WAKEUP
 
 
 @cython.final
@@ -27,14 +27,14 @@ cdef class CallDispatcher:
     cdef readonly list eventfds
     cdef readonly Counters counters
     cdef readonly dict workers_to_wake
-    cdef readonly list predecessors
+    cdef readonly list draining_workers
     cdef public list keepalive_responses
     cpdef bint hand_over_stateful_request(self, int listener, bytes sockaddr, bytes data) except *
     @cython.locals(call_id_hash="uint32_t", owner=int)
     cpdef bint pass_to_owner(
         self, int listener, bytes sockaddr, uint64_t received_ns, bytes data
     ) except *
-    @cython.locals(each=DrainingWorker, number=int)
+    @cython.locals(item=DrainingWorker, number=int)
     cpdef bint pass_to_draining_worker(
         self, uint32_t call_id_hash, int listener, bytes sockaddr, uint64_t received_ns, bytes data
     ) except *

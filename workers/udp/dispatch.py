@@ -22,7 +22,7 @@ HANDED_OFF = ids.HANDED_OFF
 INBOX_FULL = ids.INBOX_FULL
 FULL = rings.FULL
 FIRST_STREAM_LISTENER = constants.FIRST_STREAM_LISTENER
-WAKE = rings.QUEUED_NEEDS_WAKEUP
+QUEUED_NEEDS_WAKEUP = rings.QUEUED_NEEDS_WAKEUP
 
 
 class DrainingWorker:
@@ -62,7 +62,7 @@ class CallDispatcher:
         self.eventfds = eventfds
         self.counters = counters
         self.workers_to_wake: dict[int, Inbox] = {}
-        self.predecessors: list[DrainingWorker] | None = None
+        self.draining_workers: list[DrainingWorker] | None = None
         # NAT keepalive responses; None if they are not collected
         self.keepalive_responses: list[int] | None = None
 
@@ -72,7 +72,7 @@ class CallDispatcher:
 
     def set_draining_workers(self, draining_workers: list[DrainingWorker]) -> None:
         """Set the draining workers, whose remaining calls are still routed to them."""
-        self.predecessors = draining_workers or None
+        self.draining_workers = draining_workers or None
 
     def hand_over_stateful_request(self, listener: int, sockaddr: bytes, data: bytes) -> bool:
         """Pass a request that turned out to need state to the worker that owns its Call-ID.
@@ -87,7 +87,7 @@ class CallDispatcher:
     def pass_to_owner(self, listener: int, sockaddr: bytes, received_ns: int, data: bytes) -> bool:
         """Pass a datagram to the worker that owns its call; return False if that is this worker."""
         call_id_hash = datagram_call_id_hash(data)
-        if self.predecessors is not None and self.pass_to_draining_worker(
+        if self.draining_workers is not None and self.pass_to_draining_worker(
             call_id_hash, listener, sockaddr, received_ns, data
         ):
             return True
@@ -104,12 +104,12 @@ class CallDispatcher:
         self, call_id_hash: int, listener: int, sockaddr: bytes, received_ns: int, data: bytes
     ) -> bool:
         """Pass a datagram to the draining worker that has its call; return False if none has."""
-        for each in self.predecessors or ():
-            if each.calls.contains_call(call_id_hash):
-                number = listener if listener >= FIRST_STREAM_LISTENER else each.listeners[listener]
+        for item in self.draining_workers or ():
+            if item.calls.contains_call(call_id_hash):
+                number = listener if listener >= FIRST_STREAM_LISTENER else item.listeners[listener]
                 if number >= 0:
                     self.push_to_inbox(
-                        each.worker_index, each.inbox, number, sockaddr, received_ns, data
+                        item.worker_index, item.inbox, number, sockaddr, received_ns, data
                     )
                     return True
         return False
@@ -129,7 +129,7 @@ class CallDispatcher:
             self.counters.add(INBOX_FULL, 1)
             return
         self.counters.add(HANDED_OFF, 1)
-        if outcome == WAKE:
+        if outcome == QUEUED_NEEDS_WAKEUP:
             self.workers_to_wake[worker_index] = inbox
 
     def wake_sleeping_workers(self) -> None:

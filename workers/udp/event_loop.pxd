@@ -14,7 +14,7 @@ from workers.system.wakeups cimport ChangeRingReaders
 cdef int HANDED_IN, INBOX_WAKEUPS, NEIGHBOUR_DATAGRAMS, RECEIVED_DATAGRAMS
 cdef int SEND_ERRORS, SENT_DATAGRAMS, STALE_DATAGRAMS, TURNS
 cdef int MAX_BATCH_DATAGRAMS, MAX_EPOLL_EVENTS, TRANSPORT_ERROR
-cdef double TIMER_SLACK_S, PONG_BATCH_SLEEP_S, TIMEOUT_CHECK_S, SECOND, STALE_AFTER_STALL_S
+cdef double TIMER_SLACK_S, KEEPALIVE_BATCH_SLEEP_S, TIMEOUT_CHECK_S, SECOND, STALE_AFTER_STALL_S
 cdef double BUSY_POLL_INTERVAL_S, LONG_ITERATION_S, _IDLE_SECONDS
 cdef Py_ssize_t MIN_BATCH_DATAGRAMS
 
@@ -22,19 +22,19 @@ cdef Py_ssize_t MIN_BATCH_DATAGRAMS
 cdef class WorkerEventLoop:
     cdef readonly ProxyCore core
     cdef readonly WorkerContext worker
-    cdef readonly TransactionLayer layer
+    cdef readonly TransactionLayer transaction_layer
     cdef readonly Counters counters
     cdef readonly list sockets
     cdef public list sockets_being_read
     cdef public dict by_descriptor
     cdef list ready_sockets
     cdef readonly dict socket_by_listener
-    cdef readonly CallDispatcher dispatch
+    cdef readonly CallDispatcher dispatcher
     cdef readonly Inbox inbox
     cdef readonly int wake_fd
-    cdef readonly ChangeRingReaders readers
+    cdef readonly ChangeRingReaders change_ring_readers
     cdef readonly object resolver
-    cdef readonly FloodGuard guard
+    cdef readonly FloodGuard flood_guard
     cdef readonly list timeout_checks
     cdef double next_timeout_check_at
     cdef readonly list once_per_second_tasks
@@ -54,13 +54,13 @@ cdef class WorkerEventLoop:
     cdef double next_busy_poll_at
     cdef readonly Py_ssize_t batch_size
     cdef double cpu_time_at_full_batch
-    cdef public dict neighbours
+    cdef public dict neighbour_sockets
     cdef public list ready_neighbour_sockets
     cdef readonly dict readable_handlers
     cdef list ready_handlers
     @cython.locals(ready=list, now=double, is_due=bint)
     cpdef list run_until_event(self, object poll, double checked_at)
-    @cython.locals(batch=list, count=Py_ssize_t, more=bint, handed_in=list, stalled_s=double,
+    @cython.locals(batch=list, count=Py_ssize_t, is_full=bint, handed_in=list, stalled_s=double,
                    received_ns="long long", handed_ns="long long", finished_at=double)
     cpdef bint run_iteration(self) except *
     cdef _run_ready_handlers(self)

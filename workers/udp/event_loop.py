@@ -49,7 +49,8 @@ IDLE_SECONDS = 0.1  # maximum sleep between heartbeats while the worker is busy
 _IDLE_SECONDS = IDLE_SECONDS  # a C constant for compiled code
 STALE_AFTER_STALL_S = 2.0  # after a stall this long, queued datagrams are considered stale
 SECOND = 1.0
-PONG_BATCH_SLEEP_S = 0.002  # seconds to let NAT keepalive responses accumulate, saving wake-ups
+# seconds to let NAT keepalive responses accumulate, saving wake-ups
+KEEPALIVE_BATCH_SLEEP_S = 0.002
 TIMEOUT_CHECK_S = 0.05  # seconds between timeout checks
 TIMER_SLACK_S = 0.01  # seconds that timers may be delayed to share a wake-up
 BUSY_POLL_INTERVAL_S = 0.005  # poll interval for DNS and media relay sockets under constant load
@@ -64,15 +65,15 @@ class WorkerEventLoop:
         self,
         core: ProxyCore,
         sockets: list[DatagramSocket],
-        dispatch: CallDispatcher,
+        dispatcher: CallDispatcher,
         inbox: Inbox,
         wake_fd: int,
-        readers: ChangeRingReaders,
+        change_ring_readers: ChangeRingReaders,
         resolver: DnsResolver,
     ) -> None:
         self.core = core
         self.worker = core.worker
-        self.layer = core.worker.layer
+        self.transaction_layer = core.worker.transaction_layer
         self.counters = core.worker.counters
         self.sockets = sockets
         self.sockets_being_read: list[DatagramSocket] = []  # the sockets currently being read
@@ -80,19 +81,19 @@ class WorkerEventLoop:
         # sockets that epoll found readable; None if not polled
         self.ready_sockets: list[DatagramSocket] | None = None
         self.socket_by_listener = {sock.listener: sock for sock in reversed(sockets)}
-        self.dispatch = dispatch
+        self.dispatcher = dispatcher
         self.inbox = inbox
         self.wake_fd = wake_fd
-        self.readers = readers
+        self.change_ring_readers = change_ring_readers
         self.resolver = resolver
         # the next worker's sockets, read when epoll reports them
-        self.neighbours: dict[int, DatagramSocket] = {}
+        self.neighbour_sockets: dict[int, DatagramSocket] = {}
         # the next worker's sockets that were found readable
         self.ready_neighbour_sockets: list[DatagramSocket] = []
         # by descriptor: called in the iteration after epoll has found it readable
         self.readable_handlers: dict[int, Callable[[], None]] = {}
         self.ready_handlers: list[Callable[[], None]] = []
-        self.guard: FloodGuard | None = None
+        self.flood_guard: FloodGuard | None = None
         # timeout checks, called with the current time
         self.timeout_checks: list[Callable[[float], None]] = []
         # time of the next timeout check; iterations may be much shorter
@@ -153,7 +154,7 @@ class WorkerEventLoop:
         self.last_iteration_at = self.worker.now
         batch: list[Incoming] = []
         count = self.receive_batch(received_ns, batch)
-        more = self.has_backlog = self.backlog_ns > 0
+        is_full = self.has_backlog = self.backlog_ns > 0
         handed_in = self.inbox.pop_batch(self.batch_size)
         if handed_in:
             self.counters.add(HANDED_IN, len(handed_in))
@@ -169,8 +170,8 @@ class WorkerEventLoop:
             self.last_received_at = self.last_iteration_at
             self.counters.add(RECEIVED_DATAGRAMS, count)
             self.counters.add(TURNS, 1)
-            self._plan_keepalive_batching(count, more)
-            return more  # only keepalive responses or handed-off datagrams: nothing to do
+            self._plan_keepalive_batching(count, is_full)
+            return is_full  # only keepalive responses or handed-off datagrams: nothing to do
         self.timers_run_at = self.worker.now
         if self.ready_handlers:
             self._run_ready_handlers()
@@ -181,8 +182,8 @@ class WorkerEventLoop:
             self.traffic.count_received(batch)
             self.core.receive_batch(batch)
         self.run_timers(self.worker.now)
-        self.readers.wake()
-        if self.layer.outbox:
+        self.change_ring_readers.wake()
+        if self.transaction_layer.outbox:
             self.send_outbox()
         if count or handed_in:
             self.last_received_at = self.last_iteration_at
@@ -191,7 +192,7 @@ class WorkerEventLoop:
             finished_at = time.monotonic()
             self.traffic.record_latency(self.waited_ns, int((finished_at - self.worker.now) * 1e9))
         self._adapt_batch_size(self.backlog_ns > 0)
-        return more
+        return is_full
 
     def _run_ready_handlers(self) -> None:
         """Call the handlers of readable descriptors; an exception affects only one handler."""
@@ -207,7 +208,7 @@ class WorkerEventLoop:
         It may if this iteration received nothing else. Handling these responses in batches saves
         wake-ups.
         """
-        pongs = len(self.dispatch.keepalive_responses or ())
+        pongs = len(self.dispatcher.keepalive_responses or ())
         self.may_sleep_for_keepalives = (
             not has_backlog and pongs == self.keepalive_responses + count
         )
@@ -216,10 +217,10 @@ class WorkerEventLoop:
     def process_internal_messages(self) -> list[Incoming]:
         """Process internal messages during start-up; return the datagrams found in the inbox."""
         self._update_clocks()
-        came = self.inbox.pop_batch(MAX_BATCH_DATAGRAMS)
-        self.core.receive_batch([each for each in came if each[0] == INTERNAL_LISTENER])
+        messages = self.inbox.pop_batch(MAX_BATCH_DATAGRAMS)
+        self.core.receive_batch([item for item in messages if item[0] == INTERNAL_LISTENER])
         self.run_timers(self.worker.now)
-        return [each for each in came if each[0] != INTERNAL_LISTENER]
+        return [item for item in messages if item[0] != INTERNAL_LISTENER]
 
     def _adapt_batch_size(self, is_full: bool) -> None:
         """Adapt the number of datagrams per batch to the CPU time that a batch takes.
@@ -247,7 +248,7 @@ class WorkerEventLoop:
         reading = self.sockets_being_read if self.ready_sockets is None else self.ready_sockets
         self.ready_sockets = None
         for sock in reading:
-            received = sock.receive(self.dispatch, now_ns, max_wait_ns, batch, self.batch_size)
+            received = sock.receive(self.dispatcher, now_ns, max_wait_ns, batch, self.batch_size)
             if received:
                 count += received
                 self._record_queue_delay(sock.waited_ns, received == self.batch_size)
@@ -256,7 +257,7 @@ class WorkerEventLoop:
         if self.ready_neighbour_sockets:
             count += self._read_neighbour_sockets(now_ns, max_wait_ns, batch)
         if len(batch) < count:
-            self.dispatch.wake_sleeping_workers()
+            self.dispatcher.wake_sleeping_workers()
         return count
 
     def _record_queue_delay(self, waited_ns: int, is_full: bool) -> None:
@@ -271,7 +272,7 @@ class WorkerEventLoop:
 
     def _report_queue_delay(self, now_ns: int) -> None:
         """Report the current queueing times to overload control."""
-        shedder = self.worker.shedder
+        shedder = self.worker.load_shedder
         waited, standing = self.waited_ns / 1e9, self.backlog_ns / 1e9
         shedder.observe_queue_delay(waited, standing, self.worker.now)
         shedder.set_age_cutoffs(waited, standing, now_ns)
@@ -283,7 +284,7 @@ class WorkerEventLoop:
         """
         count = 0
         for sock in self.ready_neighbour_sockets:
-            count += sock.receive(self.dispatch, now_ns, max_wait_ns, batch)
+            count += sock.receive(self.dispatcher, now_ns, max_wait_ns, batch)
         self.ready_neighbour_sockets = []
         self.counters.add(NEIGHBOUR_DATAGRAMS, count)
         return count
@@ -295,23 +296,23 @@ class WorkerEventLoop:
         would undo newer registrations.
         """
         count = 0
-        for sock in (*self.sockets_being_read, *self.neighbours.values()):
+        for sock in (*self.sockets_being_read, *self.neighbour_sockets.values()):
             count += sock.discard_queued()
         self.counters.add(STALE_DATAGRAMS, count)
         self.worker.log.warning("stood still", seconds=round(stalled_s, 1), dropped=count)
 
     def set_flood_guard(self, guard: FloodGuard | None) -> None:
         """Install a new flood guard on all sockets, after a configuration change."""
-        self.guard = guard
-        for sock in (*self.sockets, *self.neighbours.values()):
+        self.flood_guard = guard
+        for sock in (*self.sockets, *self.neighbour_sockets.values()):
             sock.guard = guard
 
     def _update_clocks(self) -> int:
         """Update the worker's and the flood guard's clocks; return the wall time in nanoseconds."""
         wall_ns = time.time_ns()
         self.worker.set_time(time.monotonic(), wall_ns // 1_000_000)
-        if self.guard is not None:
-            self.guard.now_ms = int(self.worker.now * 1_000)
+        if self.flood_guard is not None:
+            self.flood_guard.now_ms = int(self.worker.now * 1_000)
         return wall_ns
 
     def run_timers(self, now: float) -> None:
@@ -319,8 +320,8 @@ class WorkerEventLoop:
         it.
         """
         try:
-            if now >= self.layer.timers.next_batch_at():
-                self.layer.timers.fire_due(now)
+            if now >= self.transaction_layer.timers.next_batch_at():
+                self.transaction_layer.timers.fire_due(now)
             if self.resolver.active_lookups or self.resolver.lookups_by_query:
                 self.resolver.process_timeouts()
             if now >= self.next_timeout_check_at:
@@ -336,8 +337,8 @@ class WorkerEventLoop:
 
     def send_outbox(self) -> None:
         """Send the outbox, each message through its listener's socket."""
-        outbox = self.layer.outbox
-        self.layer.outbox = []
+        outbox = self.transaction_layer.outbox
+        self.transaction_layer.outbox = []
         if self.draining_publisher is not None:
             self.draining_publisher.publish_outgoing_calls(outbox)
         failed: list[Outgoing] = []
@@ -369,7 +370,9 @@ class WorkerEventLoop:
             )
             if transaction is not None:
                 try:
-                    self.layer.run_transition(transaction, TRANSPORT_ERROR, None, self.worker.now)
+                    self.transaction_layer.run_transition(
+                        transaction, TRANSPORT_ERROR, None, self.worker.now
+                    )
                 except Exception as error:  # noqa: BLE001 - as in run_timers
                     self.core.log_internal_error(error)
 
@@ -384,7 +387,7 @@ class WorkerEventLoop:
         """Sleep in `poll` until an event arrives; return the events this loop does not handle."""
         if self.may_sleep_for_keepalives:
             self.may_sleep_for_keepalives = False
-            time.sleep(PONG_BATCH_SLEEP_S)
+            time.sleep(KEEPALIVE_BATCH_SLEEP_S)
         if not self.inbox.request_wakeup():
             return []
         ready = poll(self.poll_timeout_s(), MAX_EPOLL_EVENTS)
@@ -403,8 +406,8 @@ class WorkerEventLoop:
                 self.ready_sockets.append(sock)
             elif fd == self.wake_fd:
                 self.counters.add(INBOX_WAKEUPS, 1)
-            elif fd in self.neighbours:
-                self.ready_neighbour_sockets.append(self.neighbours[fd])
+            elif fd in self.neighbour_sockets:
+                self.ready_neighbour_sockets.append(self.neighbour_sockets[fd])
             elif fd in self.readable_handlers:
                 self.ready_handlers.append(self.readable_handlers[fd])
             else:
@@ -413,12 +416,12 @@ class WorkerEventLoop:
 
     def poll_timeout_s(self) -> float:
         """Return how long the worker may sleep, in seconds."""
-        if self.layer.outbox:  # messages caused by a failed send
+        if self.transaction_layer.outbox:  # messages caused by a failed send
             return 0.0
         wait = self.max_sleep_s
         now = time.monotonic()
         if wait > _IDLE_SECONDS:
             wait = min(wait, self.next_second_tick_at - now)
         # delay timers slightly: a message will probably wake the worker anyway
-        wait = min(wait, max(self.layer.timers.next_batch_at() - now, TIMER_SLACK_S))
+        wait = min(wait, max(self.transaction_layer.timers.next_batch_at() - now, TIMER_SLACK_S))
         return max(wait, 0.0)

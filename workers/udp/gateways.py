@@ -41,8 +41,12 @@ class GatewayUpdater:
             tables.destinations, child.config.node.id, worker.clock
         )
         self._addresses = GatewayAddresses(worker)
-        worker.internal_messages[int(InternalMessage.PROBE)] = GatewayProber(worker).start_probe
-        worker.internal_messages[int(InternalMessage.REGISTER)] = self._start_outbound_registration
+        worker.internal_messages[int(InternalMessage.PROBE_GATEWAY)] = GatewayProber(
+            worker
+        ).start_probe
+        worker.internal_messages[int(InternalMessage.REGISTER_TRUNK)] = (
+            self._start_outbound_registration
+        )
         worker.internal_messages[int(InternalMessage.SYNC_GATEWAYS)] = self._on_sync
         self.tick()
 

@@ -52,13 +52,13 @@ class WorkerLifecycle:
         loop: WorkerEventLoop,
         poller: select.epoll,
         counter_publisher: WorkerCounterPublisher,
-        predecessors: list[DrainingWorker],
+        draining_workers: list[DrainingWorker],
         reinstall_policy: Callable[[], None],
     ) -> None:
         self.child = child
         self.counter_publisher = counter_publisher
-        self.predecessors = predecessors
-        self.places = child.tables.places
+        self.draining_workers = draining_workers
+        self.worker_table = child.tables.worker_table
         self.worker_index = child.index
         self.loop = loop
         self.worker = loop.worker
@@ -80,13 +80,13 @@ class WorkerLifecycle:
 
         Return False if the worker must exit instead.
         """
-        self.places.report_phase(self.worker_index, WorkerPhase.READY)
+        self.worker_table.report_phase(self.worker_index, WorkerPhase.READY)
         while True:
-            order = self.places.get_command(self.worker_index)
+            order = self.worker_table.get_command(self.worker_index)
             # after reading the command, so a committed revision is applied before serving
             self.child.heartbeat()
             if order is not WorkerCommand.PREPARE:
-                return order is not WorkerCommand.LEAVE
+                return order is not WorkerCommand.EXIT
             if not self.wait_for_supervisor(HEARTBEAT_INTERVAL_MS):
                 return False
 
@@ -107,25 +107,25 @@ class WorkerLifecycle:
 
     def poll_command(self) -> bool:
         """Execute and acknowledge the supervisor's current command; return False to exit."""
-        version, order = self.places.version, self.places.get_command(self.worker_index)
+        version, order = self.worker_table.version, self.worker_table.get_command(self.worker_index)
         if order is not self.command:
             before, self.command = self.command, order
-            if before is WorkerCommand.PREPARE and order is not WorkerCommand.LEAVE:
+            if before is WorkerCommand.PREPARE and order is not WorkerCommand.EXIT:
                 self._start_serving()
             if order in DRAINING_COMMANDS and before not in DRAINING_COMMANDS:
                 self._drain()
-            elif order is WorkerCommand.REFUSE:
+            elif order is WorkerCommand.REJECT_NEW:
                 self.rejecting_since = self.worker.now
                 self.reinstall_policy()
         if version != self.seen_table_version:
             self.on_worker_table_change()
-        if order is WorkerCommand.LEAVE:
+        if order is WorkerCommand.EXIT:
             return False
         if self.command is not WorkerCommand.SERVE:
             self._report_progress()
         if version != self.seen_table_version:
             self.seen_table_version = version
-            self.places.acknowledge_version(self.worker_index, version)
+            self.worker_table.acknowledge_version(self.worker_index, version)
         return True
 
     def _start_serving(self) -> None:
@@ -140,10 +140,10 @@ class WorkerLifecycle:
                 self.child.previous_heartbeat_at, time.monotonic() - waited_s
             )
         before = self.counter_publisher.start_counting_drops(
-            self.places.socket_drop_baseline(self.worker_index)
+            self.worker_table.socket_drop_baseline(self.worker_index)
         )
-        self.places.set_socket_drop_baseline(self.worker_index, before)
-        self.places.report_phase(self.worker_index, WorkerPhase.SERVING)
+        self.worker_table.set_socket_drop_baseline(self.worker_index, before)
+        self.worker_table.report_phase(self.worker_index, WorkerPhase.SERVING)
 
     def _set_read_sockets(self, sockets: list[Any]) -> None:
         """Register exactly these sockets with epoll for reading."""
@@ -159,12 +159,14 @@ class WorkerLifecycle:
     def _drain(self) -> None:
         """Start draining: new workers read the sockets, and calls in progress stay here."""
         self.counter_publisher.stop_counting_drops()
-        dispatch = self.loop.dispatch
+        dispatch = self.loop.dispatcher
         # keep the old mapping; the shared one now belongs to the new workers
         dispatch.shards = dispatch.shards.copy()
-        draining_calls = self.child.tables.kept[self.worker_index]
+        draining_calls = self.child.tables.draining_calls[self.worker_index]
         assert draining_calls is not None
-        self.loop.draining_publisher = DrainingCallPublisher(draining_calls, self.worker.layer)
+        self.loop.draining_publisher = DrainingCallPublisher(
+            draining_calls, self.worker.transaction_layer
+        )
         self.loop.once_per_second_tasks.append(
             self.loop.draining_publisher.unpublish_finished_calls
         )
@@ -175,13 +177,13 @@ class WorkerLifecycle:
         This updates the list of old workers that still get their calls' messages, and the set of
         sockets that this worker reads.
         """
-        worker_table = self.places
+        worker_table = self.worker_table
         # a worker index may have been reused by a newer generation
         own = worker_table.generation(self.worker_index)
-        self.loop.dispatch.set_draining_workers(
+        self.loop.dispatcher.set_draining_workers(
             [
                 item
-                for item in self.predecessors
+                for item in self.draining_workers
                 if worker_table.get_command(item.worker_index) is WorkerCommand.DRAIN
                 and worker_table.generation(item.worker_index) < own
             ]
@@ -200,7 +202,7 @@ class WorkerLifecycle:
         unfinished = self.count_unfinished_requests()
         has_more = bool(unfinished) or self.expects_more_messages()
         phase = WorkerPhase.DRAINING if has_more else WorkerPhase.EMPTY
-        self.places.report_phase(self.worker_index, phase, unfinished)
+        self.worker_table.report_phase(self.worker_index, phase, unfinished)
 
     def count_unfinished_requests(self) -> int:
         """Return the number of requests that still await a response in this worker.
@@ -211,23 +213,25 @@ class WorkerLifecycle:
         worker = self.worker
         delayed = worker.features.get(DelayedRegisterResponses)
         parked = 0 if delayed is None else len(delayed.queue)
-        waits = not self.places.is_stopping or worker.now - self.rejecting_since < RESPONSE_WAIT_S
+        waits = (
+            not self.worker_table.is_stopping or worker.now - self.rejecting_since < RESPONSE_WAIT_S
+        )
         return (
-            worker.pendings.count
+            worker.pending_operations.count
             + parked
-            + (worker.layer.count_pending_transactions() if waits else 0)
+            + (worker.transaction_layer.count_pending_transactions() if waits else 0)
         )
 
     def expects_more_messages(self) -> bool:
         """Return True if retransmissions or ACKs may still arrive that only this worker can
         handle.
         """
-        worker, layer = self.worker, self.worker.layer
-        if not self.places.is_stopping:
-            return bool(len(layer.servers) + len(layer.clients))
+        worker, layer = self.worker, self.worker.transaction_layer
+        if not self.worker_table.is_stopping:
+            return bool(len(layer.server_transactions) + len(layer.client_transactions))
         open_invites = [
             transaction
-            for transaction in layer.servers.list_by_method("INVITE")
+            for transaction in layer.server_transactions.list_by_method("INVITE")
             if transaction.state < TransactionState.COMPLETED
         ]
         before, self.open_invite_count = self.open_invite_count, len(open_invites)
@@ -237,7 +241,7 @@ class WorkerLifecycle:
 
     def wrap_policy_for_draining(self, policy: Policy) -> Policy:
         """Return the policy to run, wrapped to reject new requests while stopping or draining."""
-        if self.command is WorkerCommand.REFUSE:
+        if self.command is WorkerCommand.REJECT_NEW:
             return reject_new_requests(policy, None, self.worker.counters)
         if self.command in DRAINING_COMMANDS and self.loop.sockets_being_read:
             closing = frozenset(item.listener for item in self.loop.sockets_being_read)

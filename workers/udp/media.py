@@ -98,7 +98,7 @@ class MediaRelayUpdater:
 
     def set_relays_and_hold_music(self, sets: MediaRelaySets, music: str) -> None:
         """Set the media relays for new calls and the music on hold file."""
-        self._media_anchor.music = music
+        self._media_anchor.music_file = music
         self._media_anchor.playback_failed.clear()
         self._relay_sets = sets
         self._disabled_in_set = None

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from workers.udp.event_loop import WorkerEventLoop
 
 TICK_INTERVAL_S: Final = 0.2
-PONGS_PER_MESSAGE: Final = 4_096  # ping numbers per internal message
+RESPONSES_PER_MESSAGE: Final = 4_096  # ping numbers per internal message
 MAX_CALL_ID_ATTEMPTS: Final = 1_000  # each try succeeds with probability 1 / number of workers
 
 
@@ -34,18 +34,20 @@ class NatPinger:
     ) -> None:
         self.child = child
         self.worker = worker
-        self.dispatcher, self.traffic = loop.dispatch, loop.traffic
+        self.dispatcher, self.traffic = loop.dispatcher, loop.traffic
         self.next_tick_at = 0.0
         self.call_id = b""
         registrar = worker.registrar
         self.pings = NatPingScheduler(
             registrar.table,
-            LocationEditor(registrar.table, registrar.rules, registrar.clock),
+            LocationEditor(registrar.table, registrar.rules, registrar.version_clock),
             worker.identity.sockets,
             child.tables.cluster,
         )
         worker.nat_pings = self.pings
-        worker.internal_messages[int(InternalMessage.PONGS)] = self._on_forwarded_responses
+        worker.internal_messages[int(InternalMessage.NAT_PING_RESPONSES)] = (
+            self._on_forwarded_responses
+        )
 
     def tick(self, now: float) -> None:
         """Process collected keepalive responses and send the NAT pings that are due."""
@@ -53,7 +55,7 @@ class NatPinger:
         if now < self.next_tick_at:
             return
         self.next_tick_at = now + TICK_INTERVAL_S
-        workers = self.child.tables.places.active_slots()
+        workers = self.child.tables.worker_table.active_slots()
         # while tracing, responses must take the normal path to be seen
         is_enabled = interval and self.traffic.tap is None
         responses, self.dispatcher.keepalive_responses = (
@@ -72,7 +74,7 @@ class NatPinger:
             return  # other workers already own its calls
         due = self.pings.due_pings(self.worker.wall_ms, interval, share, len(workers), call_id)
         for datagram, address, listener in due:
-            self.worker.layer.send_stateless(datagram, address, listener)
+            self.worker.transaction_layer.send_stateless(datagram, address, listener)
         self.worker.counters.add(NAT_PINGS, len(due))
 
     def _on_keepalive_responses(self, responses: list[int], workers: list[int]) -> None:
@@ -80,11 +82,13 @@ class NatPinger:
         self.traffic.count_keepalive_responses(responses)
         self.worker.counters.add(RCV_REPLIES, len(responses))
         others = self.pings.record_ping_responses(responses, self.worker.wall_ms)
-        for at in range(0, len(others), PONGS_PER_MESSAGE):
-            payload = array("I", others[at : at + PONGS_PER_MESSAGE]).tobytes()
+        for at in range(0, len(others), RESPONSES_PER_MESSAGE):
+            payload = array("I", others[at : at + RESPONSES_PER_MESSAGE]).tobytes()
             for worker in workers:
                 if worker != self.child.index:
-                    send_internal_message(self.child, worker, InternalMessage.PONGS, payload)
+                    send_internal_message(
+                        self.child, worker, InternalMessage.NAT_PING_RESPONSES, payload
+                    )
 
     def _on_forwarded_responses(self, data: bytes) -> None:
         """Record keepalive responses that another worker received and passed on."""

@@ -36,7 +36,7 @@ class NextWorkerSocketWatcher:
     def __init__(
         self, sockets: list[DatagramSocket], loop: WorkerEventLoop, poller: select.epoll
     ) -> None:
-        self.sockets = {each.fd: each for each in sockets}
+        self.sockets = {socket.fd: socket for socket in sockets}
         self.loop = loop
         self.poller = poller
         self.last_datagram_count = self.last_iteration_count = self.last_stateless_count = 0
@@ -49,9 +49,9 @@ class NextWorkerSocketWatcher:
         """
         counters = self.loop.counters
         iterations, datagrams = counters.get(TURNS), counters.get(RECEIVED_DATAGRAMS)
-        stateless_requests = sum(counters.get(each) for each in STATELESS_METHOD_COUNTERS)
-        wanted = is_serving and should_watch_next_worker(
-            bool(self.loop.neighbours),
+        stateless_requests = sum(counters.get(counter) for counter in STATELESS_METHOD_COUNTERS)
+        should_watch = is_serving and should_watch_next_worker(
+            bool(self.loop.neighbour_sockets),
             iterations - self.last_iteration_count,
             datagrams - self.last_datagram_count,
             stateless_requests - self.last_stateless_count,
@@ -61,16 +61,16 @@ class NextWorkerSocketWatcher:
             datagrams,
             stateless_requests,
         )
-        if wanted and not self.loop.neighbours:
+        if should_watch and not self.loop.neighbour_sockets:
             for fd, sock in self.sockets.items():
-                sock.guard = self.loop.guard
+                sock.guard = self.loop.flood_guard
                 sock.anycast_router = self.loop.sockets[0].anycast_router
                 self.poller.register(fd, select.EPOLLIN | select.EPOLLEXCLUSIVE)
-            self.loop.neighbours = self.sockets
-        elif not wanted and self.loop.neighbours:
+            self.loop.neighbour_sockets = self.sockets
+        elif not should_watch and self.loop.neighbour_sockets:
             for fd in self.sockets:
                 self.poller.unregister(fd)
-            self.loop.neighbours, self.loop.ready_neighbour_sockets = {}, []
+            self.loop.neighbour_sockets, self.loop.ready_neighbour_sockets = {}, []
 
 
 def should_watch_next_worker(

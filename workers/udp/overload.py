@@ -49,7 +49,7 @@ class OverloadLogger:
                 self._counters.add(OVERLOADS, 1)
                 self._log.warning(
                     "overloaded",
-                    delay_ms=round(self._shedder.delay * 1_000),
+                    delay_ms=round(self._shedder.standing_delay_s * 1_000),
                     turned_away=f"{pressure:.0%}",
                 )
             return

@@ -42,7 +42,7 @@ from proxy.storage.modes import SQL_ONLY, SYNCHRONOUS_MODES
 from proxy.storage.rejected_writes import RejectedWrites
 from proxy.transaction.layer import TransactionLayer
 from proxy.transaction.timers import TimerConfig
-from workers.runtime.child import ChildProcessContext, Commit
+from workers.runtime.child import ChildProcessContext, CommitReload
 from workers.runtime.dialogs import enable_dialog_tracking
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.mailbox import Mailbox
@@ -85,7 +85,7 @@ class UdpWorker:
     def __init__(self, child: ChildProcessContext) -> None:
         self.child = child
         revision = WorkerConfigRevision(child, load_initial_policy(child))
-        counters = child.tables.slots.counters(child.slot)
+        counters = child.tables.process_table.counters(child.process_row)
         self.memory_trimmer = MemoryTrimmer()
         sockets = wrap_datagram_sockets(child.sockets)
         dispatch = _create_dispatcher(child, counters)
@@ -93,9 +93,9 @@ class UdpWorker:
         self.resolver = create_resolver(child, self.watch_socket)
         self.watched_fds: set[int] = set()
         timers = TimerConfig(timer_c=float(child.config.limits.timer_c_seconds))
-        self.layer = TransactionLayer(timers, child.config.limits.transactions)
+        self.transaction_layer = TransactionLayer(timers, child.config.limits.transactions)
         self.worker = create_worker_context(
-            self.layer,
+            self.transaction_layer,
             Signer(child.secret),
             revision.identity,
             _select_location_table(child),
@@ -116,11 +116,15 @@ class UdpWorker:
             dispatch,
             child.tables.inbox(child.index),
             child.inbox_eventfds[child.index],
-            child.readers,
+            child.change_ring_readers,
             self.resolver,
         )
         self.counter_publisher = WorkerCounterPublisher(
-            counters, self.layer, self.resolver, self.worker.registrar.error_counts, sockets
+            counters,
+            self.transaction_layer,
+            self.resolver,
+            self.worker.registrar.error_counts,
+            sockets,
         )
         self.lifecycle = WorkerLifecycle(
             child,
@@ -130,8 +134,8 @@ class UdpWorker:
             _find_draining_workers(child),
             self._install_policy,
         )
-        neighbours = wrap_datagram_sockets(child.neighbours)
-        self.neighbours = NextWorkerSocketWatcher(neighbours, self.loop, self.poller)
+        neighbours = wrap_datagram_sockets(child.neighbour_sockets)
+        self.next_worker_watcher = NextWorkerSocketWatcher(neighbours, self.loop, self.poller)
         self._setup_housekeeping()
         self._setup_overload_control()
         self._setup_dialog_tasks()
@@ -141,7 +145,7 @@ class UdpWorker:
         self._setup_policy_tasks()
         self._apply_revision(revision)
         self._setup_gateways()
-        child.prepare = self.prepare_reload
+        child.prepare_reload = self.prepare_reload
 
     def _setup_http_lookups(self) -> None:
         """Connect the worker to the lookups process, if the node has one."""
@@ -170,7 +174,7 @@ class UdpWorker:
 
     def _setup_overload_control(self) -> None:
         """Set up overload control: load shedding, its logging and the socket filter."""
-        child, loop, shedder = self.child, self.loop, self.worker.shedder
+        child, loop, shedder = self.child, self.loop, self.worker.load_shedder
         shedder.salt = random_shedding_salt()
         loop.once_per_second_tasks.append(OverloadLogger(shedder, loop.counters, child.log).tick)
         early = LoadSheddingSocketFilter(
@@ -207,7 +211,7 @@ class UdpWorker:
                 self.worker.large_requests = LargeRequestTcpSelector(limit)
             self.loop.streams = StreamSender(streams)
             unsent = partial(on_request_unsent, self.worker)
-            self.worker.internal_messages[int(InternalMessage.UNSENT)] = unsent
+            self.worker.internal_messages[int(InternalMessage.REQUEST_UNSENT)] = unsent
 
     def _setup_storage(self) -> None:
         """Set up the storage client and the configured features that depend on the database."""
@@ -226,7 +230,7 @@ class UdpWorker:
         if delayed_answers is not None:
             loop.timeout_checks.append(delayed_answers.reject_timed_out_registers)
 
-    def prepare_reload(self, child: ChildProcessContext) -> Commit:
+    def prepare_reload(self, child: ChildProcessContext) -> CommitReload:
         """Prepare a new configuration revision; return the function that applies it.
 
         Requests in progress continue with the settings and the policy they started with.
@@ -250,9 +254,11 @@ class UdpWorker:
         self.script = revision.script
         self.periodic_tasks.set_jobs(self.script.periodic_tasks)
         self.policy_tasks.set_handlers(self.script.on_start, self.script.on_event)
-        publish_wanted_events(self.child.tables.runs, self.script.on_event)
+        publish_wanted_events(self.child.tables.periodic_task_runs, self.script.on_event)
         reads_subscribers = self.child.config.auth.enabled and self.script.find_password is None
-        publish_condition(self.child.tables.runs, USES_SUBSCRIBER_DB_KEY, reads_subscribers)
+        publish_condition(
+            self.child.tables.periodic_task_runs, USES_SUBSCRIBER_DB_KEY, reads_subscribers
+        )
         revision.apply(self.worker, self.loop)
         self._install_policy()
 
@@ -278,7 +284,9 @@ class UdpWorker:
     def _release_old_policies(self) -> None:
         """Free replaced policies that no request is using any more."""
         if self.old_scripts:
-            self.old_scripts = [each for each in self.old_scripts if not each.release_if_idle()]
+            self.old_scripts = [
+                old_script for old_script in self.old_scripts if not old_script.release_if_idle()
+            ]
 
     def serve(self) -> int:
         """Run the main loop until told to exit; return the exit code 0."""
@@ -301,7 +309,7 @@ class UdpWorker:
                 last_checked_at = self.worker.now
                 child.heartbeat()
                 stays = lifecycle.poll_command()
-                self.neighbours.update_watch(lifecycle.command is WorkerCommand.SERVE)
+                self.next_worker_watcher.update_watch(lifecycle.command is WorkerCommand.SERVE)
                 if not stays:
                     return self.finish_and_exit()
                 loop.max_sleep_s = self.max_sleep_s()
@@ -324,7 +332,7 @@ class UdpWorker:
         is_busy = (
             worker.now - self.loop.last_received_at < LONG_SLEEP_AFTER_IDLE_S
             or self.lifecycle.command is not WorkerCommand.SERVE
-            or worker.pendings.count
+            or worker.pending_operations.count
             or self.resolver.active_lookups
             or SqlOnlyClient in worker.features
             or (delayed is not None and delayed.queue)
@@ -367,8 +375,8 @@ class UdpWorker:
             if not self.lifecycle.wait_for_supervisor(STARTUP_POLL_MS):
                 return
             if (
-                self.lifecycle.places.get_command(self.lifecycle.worker_index)
-                is WorkerCommand.LEAVE
+                self.lifecycle.worker_table.get_command(self.lifecycle.worker_index)
+                is WorkerCommand.EXIT
             ):
                 return
             if time.monotonic() > until:
@@ -390,7 +398,7 @@ class UdpWorker:
 
     def _trim_memory(self) -> None:
         """Return memory to the system after a traffic flood."""
-        self.memory_trimmer.record_transaction_count(self.layer.slots_used)
+        self.memory_trimmer.record_transaction_count(self.transaction_layer.slots_used)
 
     def _setup_dialog_tasks(self) -> None:
         """Register the periodic tasks of dialog tracking, if it is enabled."""
@@ -420,7 +428,7 @@ def load_initial_policy(child: ChildProcessContext) -> RoutingScript:
     file = child.config.routing.script
     script = run_script(child.policy_bytecode, file)
     # skip the slow check when a worker is restarted
-    if child.first and not child.previous_heartbeat_at:
+    if child.is_first_of_role and not child.previous_heartbeat_at:
         from workers.settings.script_lint import reject_missing_awaits
 
         reject_missing_awaits(child.policy_bytecode, script, file)
@@ -429,12 +437,12 @@ def load_initial_policy(child: ChildProcessContext) -> RoutingScript:
 
 def create_task_scheduler(child: ChildProcessContext, worker: WorkerContext) -> PeriodicJobs:
     """Create the scheduler for the policy's periodic tasks."""
-    slots, page = child.tables.slots, child.tables.cluster
+    slots, page = child.tables.process_table, child.tables.cluster
 
     def acts(tag: str) -> bool:
         return page is None or page.is_active_for_tag(tag.encode())
 
-    runs = PeriodicTaskRuns(child.tables.runs, child.slot)
+    runs = PeriodicTaskRuns(child.tables.periodic_task_runs, child.process_row)
     return PeriodicJobs(worker, runs, lambda row: slots.read_row(row).pid > 0, acts)
 
 
@@ -474,11 +482,12 @@ def build_home_nodes(child: ChildProcessContext, signer: Signer) -> HomeNodeRout
 
 def _find_draining_workers(child: ChildProcessContext) -> list[DrainingWorker]:
     """Return the older workers that may still be draining calls."""
-    inboxes, kept = child.tables.inboxes, child.tables.kept
+    inboxes, draining_calls = child.tables.inboxes, child.tables.draining_calls
     return [
-        DrainingWorker(place, calls, inbox, listeners)
-        for place, listeners in child.predecessors.items()
-        if (calls := kept[place]) is not None and (inbox := inboxes[place]) is not None
+        DrainingWorker(worker_index, calls, inbox, listeners)
+        for worker_index, listeners in child.draining_listener_maps.items()
+        if (calls := draining_calls[worker_index]) is not None
+        and (inbox := inboxes[worker_index]) is not None
     ]
 
 
@@ -514,12 +523,12 @@ def setup_delayed_responses(
         settings.wait_seconds,
         settings.parked,
         _retry_after_header(child),
-        child.tables.slots.counters(child.slot),
+        child.tables.process_table.counters(child.process_row),
         worker.clock,
-        RejectedWrites(child.tables.refusals),
+        RejectedWrites(child.tables.rejected_writes),
     )
     worker.features[DelayedRegisterResponses] = delayed_answers
-    worker.internal_messages[int(InternalMessage.DURABLE)] = (
+    worker.internal_messages[int(InternalMessage.WRITES_COMMITTED)] = (
         delayed_answers.send_responses_once_stored
     )
     return delayed_answers
@@ -530,7 +539,9 @@ def create_http_lookups(
 ) -> HttpLookupClient:
     """Create the client for HTTP lookups through the lookups process."""
     first = os.getpid() << 32
-    lookups = HttpLookupClient(child.index, first, mailbox.put, worker.pendings, worker.counters)
+    lookups = HttpLookupClient(
+        child.index, first, mailbox.put, worker.pending_operations, worker.counters
+    )
     worker.internal_messages[int(InternalMessage.HTTP_RESULT)] = lookups.on_result
     return lookups
 
@@ -543,7 +554,7 @@ def create_resolver(child: ChildProcessContext, watch: SocketWatcher) -> DnsReso
         map(str, settings.nameservers),
         timeout=settings.timeout_seconds,
         families=sorted({6 if listener.is_v6 else 4 for listener in child.listeners}),
-        transports=sorted({UDP, *(each.transport for each in streams)}),
+        transports=sorted({UDP, *(stream.transport for stream in streams)}),
         on_socket=watch,
     )
 

@@ -57,10 +57,10 @@ class StoredRequestRecovery:
             self.watcher = VirtualIpWatcher(core, self.cluster, addresses, self._on_tag_change)
         self.takeover: CallTakeover | None = None
         if CallTracker in core.worker.features:
-            core.worker.features[CallTracker].bridges.resume_transfer = partial(
+            core.worker.features[CallTracker].bridge_manager.resume_transfer = partial(
                 resume_transfer, core
             )
-            self.takeover = CallTakeover(core, request_store.process, self._handles_call)
+            self.takeover = CallTakeover(core, request_store.pid, self._handles_call)
             self.takeover.watcher = self.watcher
 
     def tick(self, now: float = 0.0) -> None:
@@ -117,7 +117,7 @@ class StoredRequestRecovery:
             is_responsible = is_own_node
         else:
             is_responsible = self.cluster.is_responsible_for(self.sharing_tag, row.owner_node)
-        is_other_worker = is_own_node and row.owner_pid != self.request_store.process
+        is_other_worker = is_own_node and row.owner_pid != self.request_store.pid
         return is_responsible and not (is_other_worker and _is_process_alive(row.owner_pid))
 
     def _expiry_cutoffs(self) -> BindingExpiryCutoffs:

@@ -21,9 +21,9 @@ from proxy.core.next_hop.dns_cache import (
     DNS_TIMEOUT,
     NO_SUCH_HOST,
     RESOLVER_CLOSED,
-    DnsAnswer,
     DnsCache,
     DnsQuery,
+    DnsResult,
     Naptr,
     Srv,
 )
@@ -69,7 +69,7 @@ class _ActiveLookup:
         self.search = search
         self.deadline = deadline
         self.callbacks: list[Callback] = []
-        self.results: list[DnsAnswer] = []
+        self.results: list[DnsResult] = []
         self.pending_query_count = 0
 
 
@@ -117,7 +117,7 @@ class DnsResolver:
         hosts_file: str = HOSTS_FILE,
         servers_file: str = "/etc/resolv.conf",
         clock: Callable[[], float] = time.monotonic,
-        uniform: Callable[[], float] = random.random,
+        random_float: Callable[[], float] = random.random,
         cache: DnsCache | None = None,
     ) -> None:
         self._servers, self._port = parse_nameservers(nameservers)
@@ -134,7 +134,7 @@ class DnsResolver:
         self._search_file = WatchedFile(servers_file)
         self._search_list = read_search_list(servers_file)
         self._clock = clock
-        self._random_fraction = uniform
+        self._random_fraction = random_float
         self._cache = DnsCache() if cache is None else cache
         self._channel: Any = None
         self._channel_opened_at = 0.0
@@ -254,7 +254,7 @@ class DnsResolver:
         self._close_channel()
 
     def _advance_lookup(
-        self, lookup: _ActiveLookup, results: tuple[DnsAnswer, ...] | None, may_query: bool = True
+        self, lookup: _ActiveLookup, results: tuple[DnsResult, ...] | None, may_query: bool = True
     ) -> None:
         """Advance a lookup until it needs a DNS response or finishes, using the cache if
         possible.
@@ -275,7 +275,7 @@ class DnsResolver:
             results = tuple(lookup.results)
 
     def _start_queries(self, lookup: _ActiveLookup, queries: tuple[DnsQuery, ...]) -> None:
-        lookup.results = [DnsAnswer(failed=True)] * len(queries)
+        lookup.results = [DnsResult(failed=True)] * len(queries)
         lookup.pending_query_count = 0
         now = self._clock()
         for index, query in enumerate(queries):
@@ -350,7 +350,7 @@ class DnsResolver:
         """Pass the results reported by c-ares to the lookups that are waiting for them."""
         while self._undelivered_results:
             query, result, error = self._undelivered_results.popleft()
-            answer = make_dns_answer(query.record_type, result, error)
+            answer = make_dns_result(query.record_type, result, error)
             now = self._clock()
             self.slow_query_count += now - self._query_sent_at.pop(query, now) > SLOW_QUERY_S
             self.failures += answer.failed
@@ -398,19 +398,19 @@ def read_search_list(path: str) -> DnsSearchList:
     return DnsSearchList(domains, dots)
 
 
-def make_dns_answer(kind: str, result: Any, error: int | None) -> DnsAnswer:
-    """Convert a c-ares result or error into a `DnsAnswer`."""
+def make_dns_result(kind: str, result: Any, error: int | None) -> DnsResult:
+    """Convert a c-ares result or error into a `DnsResult`."""
     if error is not None or not result:
-        return DnsAnswer(failed=error is not None and error not in _NO_RECORDS_ERRORS)
+        return DnsResult(failed=error is not None and error not in _NO_RECORDS_ERRORS)
     ttl = min(record.ttl if record.ttl >= 0 else DEFAULT_TTL_S for record in result)
     if kind == "SRV":
-        return DnsAnswer(
+        return DnsResult(
             tuple(Srv(r.priority, r.weight, r.port, _normalize_dns_name(r.host)) for r in result),
             ttl,
         )
     if kind == "NAPTR":
-        return DnsAnswer(tuple(_convert_naptr_record(record) for record in result), ttl)
-    return DnsAnswer(tuple(_to_bytes(record.host) for record in result), ttl)
+        return DnsResult(tuple(_convert_naptr_record(record) for record in result), ttl)
+    return DnsResult(tuple(_to_bytes(record.host) for record in result), ttl)
 
 
 def _convert_naptr_record(record: Any) -> Naptr:

@@ -51,7 +51,7 @@ class WorkerConfigRevision:
         self.script = script
         self.identity = build_server_identity(child)
         self.rules = build_registrar_rules(child)
-        counters = child.tables.slots.counters(child.slot)
+        counters = child.tables.process_table.counters(child.process_row)
         self.pipes = build_rate_limiter(child.config, child.tables.pipes, counters)
         self.bans = create_ban_manager(child)
         self.guard = create_flood_guard(child, self.bans)
@@ -71,13 +71,15 @@ class WorkerConfigRevision:
         )
         worker.features[ProtectedAddresses].set_cluster_hosts(_peer_hosts(child))
         apply_worker_limits(config, worker)
-        worker.shedder.apply_settings(build_overload_rules(config))
+        worker.load_shedder.apply_settings(build_overload_rules(config))
         toolbox = worker.features[PolicyServices]
         toolbox.find_password = self.script.find_password
-        toolbox.owns_call_id = loop.dispatch.owns_call_id
+        toolbox.owns_call_id = loop.dispatcher.owns_call_id
         toolbox.bans = self.bans
-        toolbox.custom_counters = PolicyCounters(child.tables.figures, config.metrics.counters)
-        toolbox.tables = build_script_tables(config, child.tables.scripts, worker)
+        toolbox.custom_counters = PolicyCounters(
+            child.tables.policy_counters, config.metrics.counters
+        )
+        toolbox.tables = build_script_tables(config, child.tables.script_tables, worker)
         loop.set_flood_guard(self.guard)
         siblings = setup_anycast_router(child, worker, loop.sockets[0].anycast_router)
         for sock in loop.sockets:
@@ -91,10 +93,10 @@ def create_flood_guard(
     child: ChildProcessContext, bans: SourceBanManager | None
 ) -> FloodGuard | None:
     """Create the flood guard, or return None if `[flood]` does not enable it."""
-    sources = child.tables.sources
+    sources = child.tables.flood_sources
     if sources is None or bans is None:
         return None
-    counters = child.tables.slots.counters(child.slot)
+    counters = child.tables.process_table.counters(child.process_row)
     urgent = build_emergency_matcher(child.config).matches_datagram
     return FloodGuard(
         sources, counters, FLOOD_STOPPED, FLOOD_DISPLACED, bans.on_rate_exceeded, urgent

@@ -7,7 +7,7 @@ from proxy.sip.address cimport Address
 from proxy.streams.header_scan cimport is_response
 from workers.system.wakeups cimport wake_inbox_owners
 
-cdef int FULL, WAKE, OPEN
+cdef int FULL, QUEUED_NEEDS_WAKEUP, OPEN
 
 
 @cython.final
@@ -19,9 +19,9 @@ cdef class StreamSender:
     cdef list responses
     @cython.locals(datagrams=list, entry=tuple, address=Address, data=bytes)
     cpdef list send_requests(self, list outbox, list failed)
-    @cython.locals(answers=list)
+    @cython.locals(responses=list)
     cpdef send_responses(self, list failed)
-    @cython.locals(address=Address, left=Address, flow=uint64_t, place=int, outcome=int,
+    @cython.locals(address=Address, left=Address, flow=uint64_t, process_index=int, outcome=int,
                    inbox=Inbox)
     cdef queue_for_streams_process(self, tuple entry, list failed)
     cdef int _process_for_address(self, Address address) except -2

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from workers.tables.streams import StreamTables
 
 FULL = rings.FULL
-WAKE = rings.QUEUED_NEEDS_WAKEUP
+QUEUED_NEEDS_WAKEUP = rings.QUEUED_NEEDS_WAKEUP
 OPEN = states.OPEN
 TRANSPORT_ERROR = int(Stimulus.TRANSPORT_ERROR)
 
@@ -34,8 +34,8 @@ class StreamSender:
 
     def __init__(self, streams: StreamTables) -> None:
         self.flows: FlowTables = streams.flow_tables
-        self.inboxes = [each.inbox for each in streams.mailboxes]
-        self.eventfds = [each.eventfd for each in streams.mailboxes]
+        self.inboxes = [mailbox.inbox for mailbox in streams.mailboxes]
+        self.eventfds = [mailbox.eventfd for mailbox in streams.mailboxes]
         self.processes_to_wake: dict[int, Inbox] = {}
         self.responses: list[Outgoing] = []
 
@@ -63,10 +63,10 @@ class StreamSender:
 
         Then wake the streams processes that have messages to send.
         """
-        answers = self.responses
-        if answers:
+        responses = self.responses
+        if responses:
             self.responses = []
-            for entry in answers:
+            for entry in responses:
                 self.queue_for_streams_process(entry, failed)
         wake_inbox_owners(self.processes_to_wake, self.eventfds)
 
@@ -81,18 +81,18 @@ class StreamSender:
                 return
             address = left
             flow = address.flow
-        place = flow >> 56 if flow else self._process_for_address(address)
-        if place < 0:
+        process_index = flow >> 56 if flow else self._process_for_address(address)
+        if process_index < 0:
             failed.append(entry)
             return
-        inbox: Inbox = self.inboxes[place]
+        inbox: Inbox = self.inboxes[process_index]
         outcome = inbox.push(entry[2], address.sockaddr, 0, entry[0])
         if outcome == FULL:
             outcome = inbox.push_with_long_timeout(entry[2], address.sockaddr, 0, entry[0])
         if outcome == FULL:
             failed.append(entry)
-        elif outcome == WAKE:
-            self.processes_to_wake[place] = inbox
+        elif outcome == QUEUED_NEEDS_WAKEUP:
+            self.processes_to_wake[process_index] = inbox
 
     def _fallback_destination(self, data: bytes, closed_address: Address) -> Address | None:
         """Return where to send a SIP message whose connection has closed, or None to fail it.
@@ -119,6 +119,6 @@ class StreamSender:
 def on_request_unsent(worker: WorkerContext, data: bytes) -> None:
     """Signal a transport error to the client transaction of a request that could not be sent."""
     message = parse(data)
-    client = worker.layer.find_client_transaction(message.branch, message.method)
+    client = worker.transaction_layer.find_client_transaction(message.branch, message.method)
     if client is not None:
-        worker.layer.run_transition(client, TRANSPORT_ERROR, None, worker.now)
+        worker.transaction_layer.run_transition(client, TRANSPORT_ERROR, None, worker.now)

@@ -81,11 +81,12 @@ class WorkerCounterPublisher:
                 counters.add(counter, now - before)
         self._published_counts = counted
         counters.set(
-            ids.TM_INUSE_TRANSACTIONS, len(transactions.servers) + len(transactions.clients)
+            ids.TM_INUSE_TRANSACTIONS,
+            len(transactions.server_transactions) + len(transactions.client_transactions),
         )
         if self._drop_baseline is not None:
             unread = counters.get(ids.SHED_UNREAD)  # dropped on purpose by the overload filter
-            more = (
+            columns = (
                 self._kernel_drop_total()
                 - self._drop_baseline
                 - unread
@@ -93,7 +94,7 @@ class WorkerCounterPublisher:
             )
             counters.add(
                 ids.RECEIVE_DROPS,
-                (more + DROP_COUNTER_MODULUS // 2) % DROP_COUNTER_MODULUS
+                (columns + DROP_COUNTER_MODULUS // 2) % DROP_COUNTER_MODULUS
                 - DROP_COUNTER_MODULUS // 2,
             )
 
@@ -116,7 +117,7 @@ class WorkerCounterPublisher:
         self._drop_baseline = None
 
     def _kernel_drop_total(self) -> int:
-        return sum(each.kernel_drop_count() for each in self._sockets)
+        return sum(socket.kernel_drop_count() for socket in self._sockets)
 
     def _current_counts(self) -> list[int]:
         tallies, location_errors = self._transactions.get_stats(), self._location_errors
@@ -125,7 +126,7 @@ class WorkerCounterPublisher:
             self._resolver.queries,
             self._resolver.slow_query_count,
             self._resolver.failures,
-            location_errors.full,
+            location_errors.table_full,
             location_errors.lock_timeouts,
             location_errors.corrupt,
             location_errors.conflicts,

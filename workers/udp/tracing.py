@@ -25,11 +25,11 @@ class TraceTapInstaller:
     def __init__(
         self, child: ChildProcessContext, worker: WorkerContext, traffic: TrafficStats
     ) -> None:
-        self.active_traces, self.ring = child.tables.traces, child.tables.traced
+        self.active_traces, self.ring = child.tables.traces, child.tables.traced_messages
         self.worker = worker
         self.traffic = traffic
         self.applied_traces_version: tuple[int, ServerIdentity | None] = (0, None)
-        worker.internal_messages[int(InternalMessage.TRACES)] = self._on_traces_changed
+        worker.internal_messages[int(InternalMessage.TRACES_CHANGED)] = self._on_traces_changed
 
     def _on_traces_changed(self, data: bytes) -> None:
         """Handle the internal message that a trace has started or ended."""

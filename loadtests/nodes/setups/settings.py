@@ -8,8 +8,8 @@ from typing import Final
 
 from loadtests.databases.subscribers import PASSWORD
 
-HERE: Final = Path(__file__).parent
-TUTORIAL: Final = HERE.parents[2] / "docs" / "provider.md"
+SETUPS_DIR: Final = Path(__file__).parent
+TUTORIAL_POLICY: Final = SETUPS_DIR.parents[2] / "docs" / "provider.md"
 SUBSCRIBER_PREFIX: Final = "+4930555"  # the tutorial's own numbers
 # Rows of the `address` table: the load generator's address, and others that never call.
 PBX_ADDRESSES: Final = ("127.0.0.1", *(f"127.0.9.{number}" for number in range(1, 231)))
@@ -20,7 +20,7 @@ def provider_policy(statement: str = "", uses_lcr: bool = False) -> str:
 
     With `uses_lcr`, the carriers are selected by the rules in `dr_rules`.
     """
-    policy: str = re.findall(r"^```python\n(.*?)^```", TUTORIAL.read_text(), re.M | re.S)[0]
+    policy: str = re.findall(r"^```python\n(.*?)^```", TUTORIAL_POLICY.read_text(), re.M | re.S)[0]
     if statement:
         policy = replace_once(
             policy, r"^    if number.startswith\(OURS\)", rf"    {statement}\n\g<0>"
@@ -32,13 +32,13 @@ def provider_policy(statement: str = "", uses_lcr: bool = False) -> str:
 
 def trunk_policy() -> str:
     """Return the policy of the trunk set-up."""
-    return (HERE / "trunk.py").read_text()
+    return (SETUPS_DIR / "trunk.py").read_text()
 
 
 def lookup_policy(source: str, web_service: str, gateway: str) -> str:
     """Return the policy that finds each call's gateway in `source`: "sql", "http" or "table"."""
     values = f"SOURCE, WEB_SERVICE, GATEWAY = {source!r}, {web_service!r}, {gateway!r}"
-    return replace_once((HERE / "lookup.py").read_text(), r"^SOURCE, .*", values)
+    return replace_once((SETUPS_DIR / "lookup.py").read_text(), r"^SOURCE, .*", values)
 
 
 def replace_once(text: str, pattern: str, replacement: str) -> str:

@@ -88,17 +88,17 @@ class AgentNetwork:
             self._selector.unregister(sock)
 
     def _send(self, agent: Agent, data: bytes) -> None:
-        self._note(agent, "sends", data)
+        self._record_message(agent, "sends", data)
         with suppress(OSError, KeyError):  # no node has the address, or the phone is gone
             self._sockets[agent].sendto(data, (VIRTUAL_IP, 5060))
 
     def _receive(self, agent: Agent) -> None:
         with suppress(BlockingIOError, KeyError):
             data = self._sockets[agent].recv(65_535)
-            self._note(agent, "gets", data)
+            self._record_message(agent, "gets", data)
             agent.receive(data)
 
-    def _note(self, agent: Agent, verb: str, data: bytes) -> None:
+    def _record_message(self, agent: Agent, verb: str, data: bytes) -> None:
         call = self.traffic.find_call_of_message(agent, data)
         self.messages[call].append((self.scheduler.now, describe_message(agent, verb, data)))
 
@@ -108,30 +108,30 @@ def find_leftovers(pair: ProviderPair) -> Iterator[str]:
     for node in pair.nodes:
         for dialog in node.ctl("dlg_list")["Dialogs"]:
             if dialog["state"] < 5:
-                yield f"stuck dialog: {dialog['callid']} on node {node.number}"
-        counts = {each["name"]: each["calls"] for each in node.ctl("gateway_list")["Gateways"]}
-        for each in node.ctl("profile_get_values", profile="caller"):
-            counts[each["value"]] = each["count"]
+                yield f"stuck dialog: {dialog['callid']} on node {node.node_number}"
+        counts = {item["name"]: item["calls"] for item in node.ctl("gateway_list")["Gateways"]}
+        for item in node.ctl("profile_get_values", profile="caller"):
+            counts[item["value"]] = item["count"]
         for name, calls in counts.items():
             if calls:
-                yield f"stuck count: {calls} for {name} on node {node.number}"
+                yield f"stuck count: {calls} for {name} on node {node.node_number}"
 
 
-def audit_calls(board: AgentNetwork, pair: ProviderPair) -> audit.Verdict:
+def audit_calls(network: AgentNetwork, pair: ProviderPair) -> audit.AuditResult:
     """Compare the ledger with the CDR files of both nodes."""
 
     def was_unreplicated(call: Call) -> bool:
-        times = [at for at, _ in board.messages[call]]
+        times = [at for at, _ in network.messages[call]]
         return any(
             abs(at - cut) <= MAX_REPLICATION_LAG_S for cut in pair.replication_cuts for at in times
         )
 
     def was_in_split_brain(call: Call) -> bool:
-        last_at = max((at for at, _ in board.messages[call]), default=call.began_at)
+        last_at = max((at for at, _ in network.messages[call]), default=call.began_at)
         return any(call.began_at <= end and start <= last_at for start, end in pair.split_brains)
 
     files = [path for node in pair.nodes for path in node.directory.glob(f"{setup.CDR_FILE}*")]
-    return audit.audit_traffic(board.traffic, files, was_unreplicated, was_in_split_brain)
+    return audit.audit_traffic(network.traffic, files, was_unreplicated, was_in_split_brain)
 
 
 def inject_faults(pair: ProviderPair, names: list[str], seconds: float) -> None:
@@ -146,34 +146,34 @@ def inject_faults(pair: ProviderPair, names: list[str], seconds: float) -> None:
         pair.settle()
 
 
-def place_calls(board: AgentNetwork, pair: ProviderPair, args: argparse.Namespace) -> None:
+def place_calls(network: AgentNetwork, pair: ProviderPair, args: argparse.Namespace) -> None:
     """Place calls for as long as the faults last, and wait until they are over and billed."""
     pauses = random.Random(args.seed)
 
     def place_call() -> None:
         if not faults.done():
-            board.traffic.start_call()
-            board.scheduler.call_later(pauses.expovariate(args.rate), place_call)
+            network.traffic.start_call()
+            network.scheduler.call_later(pauses.expovariate(args.rate), place_call)
 
     def is_finished() -> bool:
-        if not all(call.is_over for call in board.traffic.calls.values()):
+        if not all(call.has_ended for call in network.traffic.calls.values()):
             return False
-        return not audit_calls(board, pair).lacks_cdrs and not any(find_leftovers(pair))
+        return not audit_calls(network, pair).lacks_cdrs and not any(find_leftovers(pair))
 
     with ThreadPoolExecutor(1) as thread:
         faults = thread.submit(inject_faults, pair, args.faults.split(","), args.seconds)
         place_call()
-        board.run_until(faults.done)
+        network.run_until(faults.done)
     faults.result()
     deadline = time.monotonic() + MAX_WAIT_S
-    board.run_until(lambda: time.monotonic() > deadline or is_finished())
+    network.run_until(lambda: time.monotonic() > deadline or is_finished())
 
 
-def measure(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
+def measure(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
     longest_s = (args.faults.count(",") + 1) * (args.seconds + MAX_FAULT_S)
     with (
         NamespaceNetwork() as network,
-        closing(ProviderPair(network, folder, args.keepalived)) as pair,
+        closing(ProviderPair(network, directory, args.keepalived)) as pair,
         network.in_namespace(PHONES_NAMESPACE),
         closing(AgentNetwork(args.seed)) as board,
     ):
@@ -186,20 +186,22 @@ def measure(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
         verdict = audit_calls(board, pair)
         problems = [*map(str, verdict.violations), *find_leftovers(pair)]
         problems += [
-            f"bug: see the log of node {x.number}" for x in pair.nodes if x.count_tracebacks()
+            f"bug: see the log of node {x.node_number}" for x in pair.nodes if x.count_tracebacks()
         ]
     for node in pair.nodes if problems else ():
-        print(f"The log of node {node.number}:\n{node.log}", file=sys.stderr)
-    for each in verdict.violations[:MAX_TRACES]:
-        messages = board.messages[each.call and (each.call.original or each.call)]
-        print(each, *(f"  {at:.3f} {text}" for at, text in messages), sep="\n", file=sys.stderr)
+        print(f"The log of node {node.node_number}:\n{node.log}", file=sys.stderr)
+    for violation in verdict.violations[:MAX_TRACES]:
+        messages = board.messages[violation.call and (violation.call.original or violation.call)]
+        print(
+            violation, *(f"  {at:.3f} {text}" for at, text in messages), sep="\n", file=sys.stderr
+        )
     calls = board.traffic.calls.values()
     report = {
         "calls": len(calls),
         "answered": sum(bool(call.answered_legs) for call in calls),
         "excused": verdict.excused_calls,
         "superseded_cdrs": verdict.superseded_cdrs,
-        "violations": Counter(each.text.partition(":")[0] for each in verdict.violations),
+        "violations": Counter(violation.text.partition(":")[0] for violation in verdict.violations),
         "problems": problems[:20],
     }
     return report, not problems

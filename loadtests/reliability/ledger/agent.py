@@ -30,10 +30,10 @@ class Leg:
 
     agent: Agent
     call_id: str
-    local: str  # the From header of this side's requests
-    remote: str
+    local_party: str  # the From header of this side's requests
+    remote_party: str
     target: str
-    began_at: float
+    started_at: float
     route: list[str] = field(default_factory=list)
     local_cseq: int = 0
     remote_cseq: int = 0
@@ -127,14 +127,16 @@ class Agent:
     def dial(self, number: str, host: str, headers: str = "") -> Leg:
         """Send an INVITE and return the caller's leg."""
         leg = self._new_leg(f"<sip:{number}@{host}>", f"sip:{number}@{host}")
-        self._legs[leg.call_id, leg.local.rpartition("=")[2]] = leg
+        self._legs[leg.call_id, leg.local_party.rpartition("=")[2]] = leg
         self.request(leg, "INVITE", partial(self._on_call_response, leg), headers)
         return leg
 
     def cancel(self, leg: Leg) -> None:
         """Cancel a call that has had a provisional response."""
         assert leg.invite is not None
-        self._start_client(Transaction(Packet(_hop_by_hop("CANCEL", leg.invite.request))))
+        self._start_client(
+            Transaction(Packet(_build_cancel_or_failure_ack("CANCEL", leg.invite.request)))
+        )
 
     def hang_up(self, leg: Leg) -> None:
         """Send a BYE if the leg is up."""
@@ -170,9 +172,9 @@ class Agent:
         """Send a request, and repeat it with credentials if it is challenged."""
 
         def on_any_response(status: int, response: Packet | None) -> None:
-            login = Credentials(self.user, PASSWORD)
-            if response and challenges < MAX_CHALLENGES and login.store_challenge(response):
-                proof = login.authorization_header(method, leg.target, self._new_token())
+            credentials = Credentials(self.user, PASSWORD)
+            if response and challenges < MAX_CHALLENGES and credentials.store_challenge(response):
+                proof = credentials.authorization_header(method, leg.target, self._new_token())
                 self.request(leg, method, on_response, headers, proof, challenges + 1)
             else:
                 on_response(status, response)
@@ -193,12 +195,12 @@ class Agent:
         return Leg(self, f"id-{self._new_token()}", local, remote, target, self.scheduler.now)
 
     def _build_request(self, leg: Leg, method: str, cseq: int, headers: str = "") -> bytes:
-        route = "".join(f"Route: {each}\r\n" for each in leg.route)
+        route = "".join(f"Route: {item}\r\n" for item in leg.route)
         contact = "" if method in ("ACK", "BYE") else self._contact
         return (
             f"{method} {leg.target} SIP/2.0\r\n"
             f"Via: SIP/2.0/UDP {self._hostport};branch=z9hG4bK{self._new_token()};rport\r\n"
-            f"Max-Forwards: 70\r\n{route}From: {leg.local}\r\nTo: {leg.remote}\r\n"
+            f"Max-Forwards: 70\r\n{route}From: {leg.local_party}\r\nTo: {leg.remote_party}\r\n"
             f"Call-ID: {leg.call_id}\r\nCSeq: {cseq} {method}\r\n"
             f"{contact}{headers}{_body(has_sdp=method == 'INVITE')}"
         ).encode()
@@ -213,7 +215,7 @@ class Agent:
         self,
         transaction: Transaction,
         data: bytes,
-        longest_s: float,
+        max_interval_s: float,
         on_timeout: Callable[..., object],
         *arguments: object,
     ) -> None:
@@ -229,7 +231,7 @@ class Agent:
                 return
             self._transmit(data)
             next_at = min(self.scheduler.now + interval_s, deadline)
-            self.scheduler.call_at(next_at, transmit, min(2 * interval_s, longest_s))
+            self.scheduler.call_at(next_at, transmit, min(2 * interval_s, max_interval_s))
 
         transaction.message, transaction.is_retransmitting = data, True
         transmit(T1)
@@ -256,7 +258,7 @@ class Agent:
         leg, tag = client.leg, response.tag("to")
         assert leg is not None
         if response.status >= 300:
-            self._transmit(_hop_by_hop("ACK", client.request, response.get("to")))
+            self._transmit(_build_cancel_or_failure_ack("ACK", client.request, response.get("to")))
             return
         if tag in client.acks:
             self._transmit(client.acks[tag])
@@ -264,9 +266,9 @@ class Agent:
         is_unwanted = False
         if not client.request.tag("to"):
             if is_unwanted := bool(leg.status):
-                leg = Leg(self, leg.call_id, leg.local, "", "", leg.began_at, status=200)
+                leg = Leg(self, leg.call_id, leg.local_party, "", "", leg.started_at, status=200)
                 leg.local_cseq = int(_cseq(response))
-            leg.remote, leg.route = response.get("to"), response.route[::-1]
+            leg.remote_party, leg.route = response.get("to"), response.route[::-1]
         leg.target = response.target or leg.target
         client.acks[tag] = self._build_request(leg, "ACK", int(_cseq(response)))
         self._transmit(client.acks[tag])
@@ -371,7 +373,7 @@ class Agent:
         is_invite = request.method == "INVITE"
         to = request.get("to")
         if status > 100 and not request.tag("to"):
-            to = f"{to};tag={self._new_token()}" if leg is None else leg.local
+            to = f"{to};tag={self._new_token()}" if leg is None else leg.local_party
         copied = ("via", "record-route", "from", "call-id", "cseq")
         lines = "".join(f"{name}: {value}\r\n" for name, value in request.headers if name in copied)
         contact = self._contact if is_invite and 100 < status < 300 else ""
@@ -393,7 +395,7 @@ class Agent:
 def describe_message(agent: Agent, verb: str, data: bytes) -> str:
     """Return one line about a message for a trace, such as "north gets 200 (1 BYE)"."""
     message, name = Packet(data), agent.user if agent.role == "phone" else agent.role
-    summary = message.first.removeprefix("SIP/2.0 ") if message.status else message.method
+    summary = message.start_line.removeprefix("SIP/2.0 ") if message.status else message.method
     return f"{name} {verb} {summary.removesuffix(' Status')} ({message.get('cseq')})"
 
 
@@ -411,9 +413,9 @@ def _body(has_sdp: bool) -> str:
     return f"{ALLOW}Content-Type: application/sdp\r\nContent-Length: {len(SDP)}\r\n\r\n{SDP}"
 
 
-def _hop_by_hop(method: str, invite: Packet, to: str = "") -> bytes:
+def _build_cancel_or_failure_ack(method: str, invite: Packet, to: str = "") -> bytes:
     """Build the CANCEL for an INVITE, or the ACK for its failure response."""
-    route = "".join(f"Route: {each}\r\n" for each in invite.all("route"))
+    route = "".join(f"Route: {item}\r\n" for item in invite.all("route"))
     return (
         f"{method} {invite.uri} SIP/2.0\r\nVia: {invite.get('via')}\r\nMax-Forwards: 70\r\n{route}"
         f"From: {invite.get('from')}\r\nTo: {to or invite.get('to')}\r\n"

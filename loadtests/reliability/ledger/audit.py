@@ -30,10 +30,13 @@ class Violation(NamedTuple):
     def __str__(self) -> str:
         if self.call is None:
             return self.text
-        return f"{self.call.number} {'hidden ' * self.call.is_hidden}{self.call.kind}: {self.text}"
+        return (
+            f"{self.call.number} {'hidden ' * self.call.hides_topology}{self.call.kind}: "
+            f"{self.text}"
+        )
 
 
-class Verdict(NamedTuple):
+class AuditResult(NamedTuple):
     """The result of an audit."""
 
     violations: list[Violation]
@@ -43,7 +46,7 @@ class Verdict(NamedTuple):
     @property
     def lacks_cdrs(self) -> bool:
         """True if a call has no CDR, perhaps because it has not been written yet."""
-        return any(each.text == CDR_MISSING for each in self.violations)
+        return any(violation.text == CDR_MISSING for violation in self.violations)
 
 
 def audit_traffic(
@@ -51,7 +54,7 @@ def audit_traffic(
     cdr_files: Iterable[Path],
     was_unreplicated: Callable[[Call], bool],
     was_in_split_brain: Callable[[Call], bool],
-) -> Verdict:
+) -> AuditResult:
     """Compare every call with its plan and with the CDRs of all nodes.
 
     Args:
@@ -79,18 +82,18 @@ def audit_traffic(
         elif call_faults and was_in_split_brain(first):
             found, excused = cdr_faults, excused + 1
         violations += [Violation(text, call) for text in found]
-    return Verdict(violations, excused, len(written) - len(merged))
+    return AuditResult(violations, excused, len(written) - len(merged))
 
 
 def find_call_faults(call: Call) -> Iterator[str]:
     """Yield the ways in which a call did not go as planned for its parties."""
-    yield from (f"failed: {each}" for each in call.complaints)
-    if call.complaints or (call.original is not None and call.original.complaints):
+    yield from (f"failed: {complaint}" for complaint in call.problems)
+    if call.problems or (call.original is not None and call.original.problems):
         return
     kind, answered = CALL_KINDS[call.kind], call.answered_legs
-    wanted = 200 if kind.answered_by else kind.callee_status or 487
-    if call.caller is not None and call.caller.status != wanted:
-        yield f"failed: the caller got {call.caller.status} instead of {wanted}"
+    expected = 200 if kind.answered_by else kind.callee_status or 487
+    if call.caller is not None and call.caller.status != expected:
+        yield f"failed: the caller got {call.caller.status} instead of {expected}"
     elif len(answered) != bool(kind.answered_by):
         yield f"failed: answered by {[leg.agent.role for leg in answered]}"
     elif answered and answered[0].agent.role not in kind.answered_by:
@@ -121,11 +124,11 @@ def _find_teardown_faults(call: Call, callee: Leg) -> Iterator[str]:
 def _find_ringing_faults(call: Call) -> Iterator[str]:
     caller_done_at = call.cancelled_at or (call.caller.final_at if call.caller else 0.0)
     for leg in call.callees:
-        limit = max(caller_done_at, leg.began_at) + MAX_FAILOVER_DELAY_S
+        limit = max(caller_done_at, leg.started_at) + MAX_FAILOVER_DELAY_S
         if not leg.status or (leg.status == 487 and caller_done_at and leg.final_at > limit):
             yield f"left ringing: {leg.agent.role}"
     if call.kind == "unanswered" and len(call.callees) > 1:
-        rang_s = call.callees[-1].began_at - call.callees[0].began_at
+        rang_s = call.callees[-1].started_at - call.callees[0].started_at
         if (
             not RING_TIMEOUT_S - MAX_FAILOVER_DELAY_S
             <= rang_s
@@ -143,7 +146,7 @@ def find_cdr_faults(
     CDRs is checked.
     """
     if len(cdrs) > 1:
-        yield f"CDRs conflict: {[_summarize(each) for each in cdrs]}"
+        yield f"CDRs conflict: {[_summarize(item) for item in cdrs]}"
     elif not cdrs and call.callees:
         yield CDR_MISSING
     elif cdrs and not has_failed:
@@ -170,7 +173,7 @@ def _find_billing_faults(call: Call, callee: Leg, cdr: Cdr, is_split: bool) -> I
         yield f"gateway wrong: {role} answered, but it says {_summarize(cdr)}"
     elif role != "phone" and cdr["number"] != call.number:
         yield f"number wrong: it says {cdr['number']!r}"
-    if call.payer and cdr["billed_to"] != f"{call.payer}@{DOMAIN}":
+    if call.billed_user and cdr["billed_to"] != f"{call.billed_user}@{DOMAIN}":
         yield f"payer wrong: it says {cdr['billed_to']!r}"
 
 

@@ -28,20 +28,22 @@ WAIT_TIMEOUT_S: Final = 60.0
 class ProviderNode(Sipherd):
     """One of the two servers, with the programs that manage its virtual IP."""
 
-    def __init__(self, network: NamespaceNetwork, folder: Path, number: int) -> None:
-        folder.mkdir()
-        super().__init__(folder, port=5060)
-        self.network, self.number = network, number
-        self.public_key = generate_key_pair(folder / "cluster.key")
-        self.cdr_file = folder / setup.CDR_FILE
+    def __init__(self, network: NamespaceNetwork, directory: Path, node_number: int) -> None:
+        directory.mkdir()
+        super().__init__(directory, port=5060)
+        self.network, self.node_number = network, node_number
+        self.public_key = generate_key_pair(directory / "cluster.key")
+        self.cdr_file = directory / setup.CDR_FILE
         self.database_url = f"sqlite:///{self.runtime_dir}/sipherd.db"
         self._helpers: list[subprocess.Popen[bytes]] = []
-        network.run_ip_command(number, "addr", "add", f"{setup.NODE_IPS[number]}/24", "dev", "eth0")
-        network.run_ip_command(number, "route", "add", "default", "via", ROUTER_IP)
+        network.run_ip_command(
+            node_number, "addr", "add", f"{setup.NODE_IPS[node_number]}/24", "dev", "eth0"
+        )
+        network.run_ip_command(node_number, "route", "add", "default", "via", ROUTER_IP)
 
     def configure(self, peer: ProviderNode) -> None:
         """Write the configuration and the policy, and create the database."""
-        text = setup.build_config(self.number, self.directory, peer.public_key)
+        text = setup.build_config(self.node_number, self.directory, peer.public_key)
         self.config_path.write_text(f"{text}[workers]\nudp = 2\n{NO_LOAD_SHEDDING}")
         (self.directory / "routing.py").write_text(setup.build_policy())
         create_tables(self.database_url)
@@ -51,7 +53,7 @@ class ProviderNode(Sipherd):
         names = [f"{OUR_PREFIX}{serial:05}" for serial in range(1, count + 1)]
         users = [with_password(name, DOMAIN, DOMAIN, PASSWORD, False) for name in names]
         run_in_db_transaction(
-            self.database_url, lambda db: [each.value for each in write_users(db, users, False)]
+            self.database_url, lambda db: [user.value for user in write_users(db, users, False)]
         )
 
     def erase_disk(self) -> None:
@@ -61,12 +63,12 @@ class ProviderNode(Sipherd):
         create_tables(self.database_url)
 
     def command(self) -> list[str]:
-        return self.network.command_in_namespace(self.number, super().command())
+        return self.network.command_in_namespace(self.node_number, super().command())
 
     def wait_until_healthy(self) -> None:
         """Wait until the node serves and is synchronised."""
         if not wait_until(lambda: self._health() is HealthStatus.SERVING, WAIT_TIMEOUT_S, 0.2):
-            raise ServerFailed(f"node {self.number}: {check_health(self.runtime_dir).reason}")
+            raise ServerFailed(f"node {self.node_number}: {check_health(self.runtime_dir).reason}")
 
     def _health(self) -> HealthStatus:
         return check_health(self.runtime_dir).status
@@ -74,23 +76,23 @@ class ProviderNode(Sipherd):
     # -- The virtual IP ----------------------------------------------------------------------------
 
     @property
-    def has_address(self) -> bool:
+    def has_virtual_ip(self) -> bool:
         """True if the virtual IP is on this node's interface."""
-        words = self.network.command_in_namespace(self.number, ["ip", "-o", "address"])
+        words = self.network.command_in_namespace(self.node_number, ["ip", "-o", "address"])
         return f" {VIRTUAL_IP}/".encode() in subprocess.check_output(words)
 
-    def set_address(self, is_present: bool) -> None:
+    def set_virtual_ip(self, is_present: bool) -> None:
         """Add or remove the virtual IP."""
-        if is_present != self.has_address:
+        if is_present != self.has_virtual_ip:
             action = "add" if is_present else "del"
             self.network.run_ip_command(
-                self.number, "addr", action, f"{VIRTUAL_IP}/24", "dev", "eth0"
+                self.node_number, "addr", action, f"{VIRTUAL_IP}/24", "dev", "eth0"
             )
 
-    def announce_address(self) -> None:
+    def announce_virtual_ip(self) -> None:
         """Make the router send the virtual IP's traffic here, as a gratuitous ARP does."""
         words = ["cat", "/sys/class/net/eth0/address"]
-        mac = subprocess.check_output(self.network.command_in_namespace(self.number, words))
+        mac = subprocess.check_output(self.network.command_in_namespace(self.node_number, words))
         self.network.run_ip_command(
             PHONES_NAMESPACE,
             "neigh",
@@ -104,11 +106,13 @@ class ProviderNode(Sipherd):
 
     def set_switch_port(self, *options: str) -> None:
         """Change the node's port on the bridge, with options of `ip link set`."""
-        self.network.run_ip_command(PHONES_NAMESPACE, "link", "set", f"node{self.number}", *options)
+        self.network.run_ip_command(
+            PHONES_NAMESPACE, "link", "set", f"node{self.node_number}", *options
+        )
 
     def start_keepalived(self) -> None:
         """Start keepalived and `tell-keepalived` from the shipped files."""
-        folder = self.directory
+        directory = self.directory
         texts = {
             "keepalived.conf": keepalived.build_keepalived_config(VIRTUAL_IP),
             "tell-keepalived": keepalived.SHIPPED_CONFIG_PATH.with_name(
@@ -116,22 +120,22 @@ class ProviderNode(Sipherd):
             ).read_text(),
         }
         for name, text in texts.items():
-            local = text.replace("/run/sipherd-health", f"{folder}/health")
+            local = text.replace("/run/sipherd-health", f"{directory}/health")
             program = f"{sys.executable} -m workers"
-            (folder / name).write_text(local.replace("/opt/sipherd/bin/sipherd", program))
-        for stale in (*folder.glob("*.pid"), folder / "health"):
+            (directory / name).write_text(local.replace("/opt/sipherd/bin/sipherd", program))
+        for stale in (*directory.glob("*.pid"), directory / "health"):
             stale.unlink(missing_ok=True)
         commands = (
-            ["sh", f"{folder}/tell-keepalived", "-c", str(self.config_path)],
+            ["sh", f"{directory}/tell-keepalived", "-c", str(self.config_path)],
             [
                 *("keepalived", "--vrrp", "--dont-fork", "--log-console", "--no-syslog"),
-                *(f"--use-file={folder}/keepalived.conf", f"--pid={folder}/keepalived.pid"),
-                f"--vrrp_pid={folder}/vrrp.pid",
+                *(f"--use-file={directory}/keepalived.conf", f"--pid={directory}/keepalived.pid"),
+                f"--vrrp_pid={directory}/vrrp.pid",
             ],
         )
-        with (folder / "keepalived.log").open("ab") as log:
+        with (directory / "keepalived.log").open("ab") as log:
             for words in commands:
-                command = self.network.command_in_namespace(self.number, words)
+                command = self.network.command_in_namespace(self.node_number, words)
                 self._helpers.append(
                     subprocess.Popen(command, cwd=self.root, stdout=log, stderr=log)
                 )
@@ -151,14 +155,16 @@ class ProviderNode(Sipherd):
 class ProviderPair:
     """Both servers, and the faults that the ledger test injects into them."""
 
-    def __init__(self, network: NamespaceNetwork, folder: Path, uses_keepalived: bool) -> None:
+    def __init__(self, network: NamespaceNetwork, directory: Path, uses_keepalived: bool) -> None:
         # otherwise the bridge takes the address of a port, and changes it when that is unplugged
         network.run_ip_command(
             PHONES_NAMESPACE, "link", "set", "br0", "address", "02:00:00:00:00:01"
         )
         for address in (f"{ROUTER_IP}/24", PHONES_IP, *GATEWAYS.values()):
             network.run_ip_command(PHONES_NAMESPACE, "addr", "add", address, "dev", "br0")
-        self.nodes = [ProviderNode(network, folder / str(each), each) for each in setup.NODE_IPS]
+        self.nodes = [
+            ProviderNode(network, directory / str(node_ip), node_ip) for node_ip in setup.NODE_IPS
+        ]
         self.active, self.standby = self.nodes
         self._uses_keepalived = uses_keepalived
         # in monotonic time: when replication was cut, and when both nodes received traffic
@@ -173,14 +179,14 @@ class ProviderPair:
         for node in self.nodes:
             self._boot(node)
         if not self._uses_keepalived:
-            self._give_address_to(self.active)
+            self._move_virtual_ip_to(self.active)
         self.settle()
 
     def close(self) -> None:
         """Kill every process of both nodes."""
         for node in self.nodes:
             node.stop_keepalived(is_clean=False)
-            node.kill_everything()
+            node.kill_all_processes()
 
     def settle(self) -> None:
         """Wait until both nodes are healthy and exactly one has the virtual IP."""
@@ -188,9 +194,11 @@ class ProviderPair:
             time.sleep(1.0)
             for node in self.nodes:
                 node.wait_until_healthy()
-        if not wait_until(lambda: sum(x.has_address for x in self.nodes) == 1, WAIT_TIMEOUT_S, 0.2):
+        if not wait_until(
+            lambda: sum(x.has_virtual_ip for x in self.nodes) == 1, WAIT_TIMEOUT_S, 0.2
+        ):
             raise ServerFailed("the virtual IP is not on exactly one node")
-        self.active, self.standby = sorted(self.nodes, key=lambda node: not node.has_address)
+        self.active, self.standby = sorted(self.nodes, key=lambda node: not node.has_virtual_ip)
 
     def _boot(self, node: ProviderNode) -> None:
         node.set_switch_port("master", "br0")
@@ -198,15 +206,15 @@ class ProviderPair:
         if self._uses_keepalived:
             node.start_keepalived()
 
-    def _give_address_to(self, node: ProviderNode) -> None:
-        for each in sorted(self.nodes, key=lambda each: each is node):
-            each.set_address(each is node)
-        node.announce_address()
+    def _move_virtual_ip_to(self, node: ProviderNode) -> None:
+        for item in sorted(self.nodes, key=lambda item: item is node):
+            item.set_virtual_ip(item is node)
+        node.announce_virtual_ip()
 
     def _act_as_keepalived(self, holder: ProviderNode, delay_s: float = 0.0) -> None:
         if not self._uses_keepalived:
             time.sleep(delay_s)
-            self._give_address_to(holder)
+            self._move_virtual_ip_to(holder)
 
     def _power_off(self, node: ProviderNode, successor: ProviderNode) -> None:
         node.set_switch_port("nomaster")
@@ -214,8 +222,8 @@ class ProviderPair:
         node.freeze()  # killing takes seconds on a busy machine
         self._act_as_keepalived(successor, 0.8)
         node.stop_keepalived(is_clean=False)
-        node.kill_everything()
-        node.set_address(False)
+        node.kill_all_processes()
+        node.set_virtual_ip(False)
 
     # -- Faults; each lasts about `seconds` --------------------------------------------------------
 
@@ -263,7 +271,7 @@ class ProviderPair:
         self.standby.set_switch_port("nomaster")
         time.sleep(0.8)
         if not self._uses_keepalived:
-            self.standby.set_address(True)
+            self.standby.set_virtual_ip(True)
         time.sleep(seconds)
         self.standby.set_switch_port("master", "br0")
         self._act_as_keepalived(self.active, 0.3)
@@ -276,8 +284,8 @@ class ProviderPair:
             node.set_switch_port("type", "bridge_slave", "isolated", "on")
         for node in (self.standby, self.active, self.standby):
             if not self._uses_keepalived:
-                node.set_address(True)
-                node.announce_address()
+                node.set_virtual_ip(True)
+                node.announce_virtual_ip()
             time.sleep(seconds / 3)
         for node in self.nodes:
             node.set_switch_port("type", "bridge_slave", "isolated", "off")
@@ -292,7 +300,7 @@ class ProviderPair:
         file.rename(f"{file}.{time.monotonic_ns()}")
         file.mkdir()
         if self._uses_keepalived and not wait_until(
-            lambda: self.standby.has_address, WAIT_TIMEOUT_S, 0.2
+            lambda: self.standby.has_virtual_ip, WAIT_TIMEOUT_S, 0.2
         ):
             raise ServerFailed("the virtual IP stays with a node that cannot write CDRs")
         time.sleep(seconds)

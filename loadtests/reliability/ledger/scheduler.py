@@ -14,7 +14,7 @@ class Scheduler:
     def __init__(self) -> None:
         self.now = 0.0
         self._queue: list[tuple[float, int, Callable[..., object], tuple[object, ...]]] = []
-        self._order = count()
+        self._sequence = count()
 
     @property
     def next_time(self) -> float:
@@ -23,11 +23,11 @@ class Scheduler:
 
     def call_at(self, time: float, action: Callable[..., object], *arguments: object) -> None:
         """Run an action at the given time."""
-        heapq.heappush(self._queue, (time, next(self._order), action, arguments))
+        heapq.heappush(self._queue, (time, next(self._sequence), action, arguments))
 
     def call_later(self, delay_s: float, action: Callable[..., object], *arguments: object) -> None:
         """Run an action after a delay."""
-        heapq.heappush(self._queue, (self.now + delay_s, next(self._order), action, arguments))
+        heapq.heappush(self._queue, (self.now + delay_s, next(self._sequence), action, arguments))
 
     def run_until(self, end: float) -> None:
         """Run the actions that are due up to the time `end`, and advance the clock to it."""

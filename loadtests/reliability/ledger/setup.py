@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 from typing import Final
 
-from loadtests.nodes.servers import ROOT
+from loadtests.nodes.servers import PROJECT_ROOT
 from loadtests.reliability.ledger.traffic import HIDE_HEADER, VIRTUAL_IP
 
 NODE_IPS: Final = {1: "192.0.2.10", 2: "192.0.2.11"}
@@ -19,7 +19,9 @@ _TOPOLOGY_HIDING_LINES: Final = (
 
 
 def _read_tutorial(language: str) -> list[str]:
-    return re.findall(rf"(?s)```{language}\n(.*?)```", (ROOT / "docs/provider.md").read_text())
+    return re.findall(
+        rf"(?s)```{language}\n(.*?)```", (PROJECT_ROOT / "docs/provider.md").read_text()
+    )
 
 
 def _replace(text: str, *changes: tuple[str, str]) -> str:
@@ -37,14 +39,14 @@ def build_policy() -> str:
     )
 
 
-def build_config(node: int, folder: Path, peer_key: str = "", is_anycast: bool = False) -> str:
+def build_config(node: int, directory: Path, peer_key: str = "", is_anycast: bool = False) -> str:
     """Return a node's configuration, without TLS.
 
-    Its `runtime_dir` is `var` in `folder`, and its CDR file is in `folder` itself. Without the
-    peer's public key, the cluster link is not encrypted and users are not replicated.
+    Its `runtime_dir` is `var` in `directory`, and its CDR file is in `directory` itself. Without
+    the peer's public key, the cluster link is not encrypted and users are not replicated.
     """
     server, cluster = _read_tutorial("toml")
-    dialog = f'cdr_file = "{folder / CDR_FILE}"\noptions_ping_interval = {PING_INTERVAL_S}\n'
+    dialog = f'cdr_file = "{directory / CDR_FILE}"\noptions_ping_interval = {PING_INTERVAL_S}\n'
     dialog += "" if is_anycast else 'sharing_tag = "vip"\n'
     peer = 3 - node
     secure = [("peer_keys = .*", f'peer_keys = {{ {peer} = "{peer_key}" }}')]
@@ -54,7 +56,7 @@ def build_config(node: int, folder: Path, peer_key: str = "", is_anycast: bool =
         ("id = 1", f"id = {node}"),
         (r"tls = .*\n\n\[tls\]\n.*\n.*\n", ""),
         (NODE_IPS[1], VIRTUAL_IP),
-        ("/var/lib/sipherd", str(folder / "var")),
+        ("/var/lib/sipherd", str(directory / "var")),
         (r"\[dialog\]\n", f"[dialog]\n{dialog}"),
     ) + _replace(
         cluster,

@@ -63,18 +63,18 @@ class Call:
 
     kind: str
     number: str
-    is_hidden: bool
+    hides_topology: bool
     ring_s: float
     talk_s: float
     began_at: float
-    payer: str = ""  # the user to whom it must be billed; empty for a carrier's call
+    billed_user: str = ""  # the user to whom it must be billed; empty for a carrier's call
     caller: Leg | None = None  # None until it is dialled, and for a transfer's new call
     callees: list[Leg] = field(default_factory=list)
     transfer: Call | None = None  # the call to the transfer target
     original: Call | None = None  # the reverse
     cancelled_at: float = 0.0
     hung_up_at: float = 0.0  # when a party ended the call on purpose, or lost power
-    complaints: list[str] = field(default_factory=list)
+    problems: list[str] = field(default_factory=list)
 
     @property
     def answered_legs(self) -> list[Leg]:
@@ -82,10 +82,10 @@ class Call:
         return [leg for leg in self.callees if leg.status == 200]
 
     @property
-    def is_over(self) -> bool:
+    def has_ended(self) -> bool:
         """True once no party has anything left to do."""
         legs = [*self.callees, *filter(None, [self.caller])]
-        has_begun = self.caller is not None or self.original is not None or bool(self.complaints)
+        has_begun = self.caller is not None or self.original is not None or bool(self.problems)
         return has_begun and all(
             leg.ended_at and (leg.bye_done_at or leg.ended_by != "own BYE") for leg in legs
         )
@@ -101,7 +101,7 @@ class Traffic:
         self._random = random.Random(seed)
         self.calls: dict[str, Call] = {}  # by dialled number
         self.agents: dict[Address, Agent] = {}
-        self._call_of_phone: dict[Agent, Call] = {}
+        self._call_by_phone: dict[Agent, Call] = {}
         self.on_new_agent: Callable[[Agent], object] = lambda _: None
         self._serial = 0
         self.gateways = {
@@ -112,36 +112,38 @@ class Traffic:
 
     def find_call(self, uri: str) -> Call | None:
         """Return the call to the number in a URI, if there is one."""
-        found = _DIALLED_NUMBER_PATTERN.search(uri)
-        return self.calls.get(found[1]) if found else None
+        match = _DIALLED_NUMBER_PATTERN.search(uri)
+        return self.calls.get(match[1]) if match else None
 
     def find_call_of_message(self, agent: Agent, data: bytes) -> Call | None:
         """Return the call to which an agent's message belongs; for a transfer, the original."""
-        if agent in self._call_of_phone:
-            return self._call_of_phone[agent]
+        if agent in self._call_by_phone:
+            return self._call_by_phone[agent]
         for number in _DIALLED_NUMBER_PATTERN.findall(data.decode()):
             if call := self.calls.get(number):
                 return call.original or call
         return None
 
-    def start_call(self, kinds: list[str] | None = None, hidden_share: float = 0.25) -> Call:
+    def start_call(
+        self, kinds: list[str] | None = None, topology_hiding_fraction: float = 0.25
+    ) -> Call:
         """Register the phones of a new call of one of the given kinds, and then dial."""
         names = kinds or [*CALL_KINDS]
-        kind = self._random.choices(names, [CALL_KINDS[each].weight for each in names])[0]
-        call = self._plan_call(kind, self._random.random() < hidden_share)
+        kind = self._random.choices(names, [CALL_KINDS[item].weight for item in names])[0]
+        call = self._plan_call(kind, self._random.random() < topology_hiding_fraction)
         if kind == "transferred":
             target = self._random.choice(("transfer to phone", "transfer to carrier"))
-            call.transfer = self._plan_call(target, is_hidden=False)
-            call.transfer.original, call.transfer.payer = call, call.number
+            call.transfer = self._plan_call(target, hides_topology=False)
+            call.transfer.original, call.transfer.billed_user = call, call.number
         if CALL_KINDS[kind].is_incoming:
             caller = self.gateways[self._random.choice(CARRIERS)]
         else:
             caller = self._add_phone(call, self._new_number(OUR_PREFIX))
-            call.payer = caller.user
+            call.billed_user = caller.user
         phones = [
-            self._add_phone(call, each.number)
-            for each in (call, call.transfer)
-            if each is not None and each.number.startswith(OUR_PREFIX)
+            self._add_phone(call, item.number)
+            for item in (call, call.transfer)
+            if item is not None and item.number.startswith(OUR_PREFIX)
         ]
         self._register_then_dial(call, caller, phones)
         return call
@@ -150,9 +152,11 @@ class Traffic:
         self._serial += 1
         return f"{prefix}{self._serial:05}"
 
-    def _plan_call(self, kind: str, is_hidden: bool) -> Call:
+    def _plan_call(self, kind: str, hides_topology: bool) -> Call:
         number, between = self._new_number(CALL_KINDS[kind].prefix), self._random.uniform
-        call = Call(kind, number, is_hidden, between(0.3, 6), between(1, 14), self.scheduler.now)
+        call = Call(
+            kind, number, hides_topology, between(0.3, 6), between(1, 14), self.scheduler.now
+        )
         self.calls[number] = call
         return call
 
@@ -164,7 +168,7 @@ class Traffic:
 
     def _add_phone(self, call: Call, user: str) -> Agent:
         phone = self._add_agent("phone", user, (PHONES_IP, FIRST_PORT + len(self.agents)))
-        self._call_of_phone[phone] = call
+        self._call_by_phone[phone] = call
         return phone
 
     def _register_then_dial(self, call: Call, caller: Agent, phones: list[Agent]) -> None:
@@ -172,7 +176,7 @@ class Traffic:
             if status == 200:
                 self._register_then_dial(call, caller, phones[1:])
             elif status >= 300 or status == TIMED_OUT:
-                call.complaints.append(f"REGISTER got {status}")
+                call.problems.append(f"REGISTER got {status}")
 
         if phones:
             phones[0].register(on_response)
@@ -183,7 +187,9 @@ class Traffic:
 
     def _dial(self, call: Call, caller: Agent) -> None:
         host = DOMAIN if caller.role == "phone" else VIRTUAL_IP
-        call.caller = caller.dial(call.number, host, f"{HIDE_HEADER}: yes\r\n" * call.is_hidden)
+        call.caller = caller.dial(
+            call.number, host, f"{HIDE_HEADER}: yes\r\n" * call.hides_topology
+        )
         call.caller.on_event = partial(self._on_caller_event, call, call.caller)
         self.scheduler.call_later(WAIT_TIMEOUT_S, self._give_up, call, call.caller)
 
@@ -202,7 +208,7 @@ class Traffic:
 
     def _give_up(self, call: Call, leg: Leg) -> None:
         if not leg.status:
-            call.complaints.append("the caller got no final response")
+            call.problems.append("the caller got no final response")
             self._cancel(call, leg)
             self.scheduler.call_later(5.0, leg.end, "CANCEL")
 
@@ -226,18 +232,18 @@ class Traffic:
             else:
                 end()
 
-    def _hold(self, call: Call, leg: Leg, then: Callable[[], object]) -> None:
+    def _hold(self, call: Call, leg: Leg, on_done: Callable[[], object]) -> None:
         def on_final(status: int) -> None:
             if status != 200:
-                call.complaints.append(f"a re-INVITE got {status}")
-            then()
+                call.problems.append(f"a re-INVITE got {status}")
+            on_done()
 
         leg.agent.reinvite(leg, on_final)
 
     def _transfer(self, call: Call, transferee: Leg, transferor: Leg) -> None:
         def on_response(status: int, _: Packet | None) -> None:
             if status >= 300 or status == TIMED_OUT:
-                call.complaints.append(f"REFER got {status}")
+                call.problems.append(f"REFER got {status}")
                 self._hang_up(call, transferee)
 
         def on_event(event: str) -> None:

@@ -22,9 +22,10 @@ from proxy.api.public.server import Server
 from proxy.api.public.values import Branch
 from proxy.shm.wanted_events import EVENT_NAMES
 
-REGISTRATIONS: Final = "__sipherd_handlers__"  # the name of the list in a module's namespace
+# the name of the list in a module's namespace
+REGISTRATIONS_ATTRIBUTE: Final = "__sipherd_handlers__"
 # The parameters of each kind of handler.
-PARAMETERS: Final[dict[str, dict[str, type]]] = {
+HANDLER_PARAMETERS: Final[dict[str, dict[str, type]]] = {
     "on_request": {"request": Request},
     "on_in_dialog": {"request": Request},
     "on_every_request": {"request": Request},
@@ -35,8 +36,8 @@ PARAMETERS: Final[dict[str, dict[str, type]]] = {
     "every": {"server": Server},
     "password_source": {"server": Server, "username": str, "realm": str},
 }
-_SYNCHRONOUS: Final = ("on_reply", "on_branch")
-_METHOD: Final = re.compile(r"[A-Z][A-Z0-9_-]*")
+_SYNCHRONOUS_DECORATORS: Final = ("on_reply", "on_branch")
+_METHOD_PATTERN: Final = re.compile(r"[A-Z][A-Z0-9_-]*")
 
 RequestHandler = TypeVar("RequestHandler", bound=Callable[[Request], Coroutine[Any, Any, None]])
 ReplyHandler = TypeVar("ReplyHandler", bound=Callable[[Request, Reply], None])
@@ -48,7 +49,7 @@ PasswordSource = TypeVar(
 )
 
 
-class Registration(NamedTuple):
+class HandlerRegistration(NamedTuple):
     """One use of a decorator: its name, the function, the methods or events, and its options."""
 
     kind: str
@@ -258,7 +259,7 @@ def _register_for_methods(kind: str, methods: tuple[Any, ...], options: dict[str
     if len(methods) == 1 and callable(methods[0]):  # the decorator was written without ()
         return _register(kind, methods[0], (ANY_METHOD,), options)
     for method in methods:
-        if not isinstance(method, str) or not _METHOD.fullmatch(method):
+        if not isinstance(method, str) or not _METHOD_PATTERN.fullmatch(method):
             raise ValueError(f'{kind}() takes methods in upper case, as in "INVITE": {method!r}')
         if method in ("ACK", "CANCEL"):
             raise ValueError(f"{method} never reaches a handler, because the server handles it")
@@ -272,18 +273,18 @@ def _register(
     kind: str, handler: Function, keys: tuple[str, ...] = (), options: dict[str, Any] | None = None
 ) -> Function:
     """Check a handler's signature, and store it in the module whose code is being executed."""
-    is_async = kind not in _SYNCHRONOUS
-    wanted = f"{'async ' if is_async else ''}def handler({', '.join(PARAMETERS[kind])})"
+    is_async = kind not in _SYNCHRONOUS_DECORATORS
+    signature = f"{'async ' if is_async else ''}def handler({', '.join(HANDLER_PARAMETERS[kind])})"
     if not inspect.isfunction(handler) or inspect.iscoroutinefunction(handler) != is_async:
-        raise TypeError(f"@sipherd.{kind} must decorate `{wanted}`")
+        raise TypeError(f"@sipherd.{kind} must decorate `{signature}`")
     try:
-        inspect.signature(handler).bind(*PARAMETERS[kind])
+        inspect.signature(handler).bind(*HANDLER_PARAMETERS[kind])
     except TypeError:
-        raise TypeError(f"@sipherd.{kind} must decorate `{wanted}`") from None
+        raise TypeError(f"@sipherd.{kind} must decorate `{signature}`") from None
     frame: FrameType = sys._getframe(1)
     while frame.f_code.co_name != "<module>" and frame.f_back is not None:
         frame = frame.f_back
     location = f"{frame.f_code.co_filename}:{frame.f_lineno}"
-    registration = Registration(kind, handler, keys, options or {}, location)
-    frame.f_globals.setdefault(REGISTRATIONS, []).append(registration)
+    registration = HandlerRegistration(kind, handler, keys, options or {}, location)
+    frame.f_globals.setdefault(REGISTRATIONS_ATTRIBUTE, []).append(registration)
     return handler

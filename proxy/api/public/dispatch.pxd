@@ -19,11 +19,11 @@ cdef class DefaultAction:
 
 @cython.final
 cdef class Dispatcher:
-    cdef dict _initial, _in_dialog
-    cdef InitialHandler _any_initial
-    cdef object _any_in_dialog, _on_reply
+    cdef dict _initial_handlers, _in_dialog_handlers
+    cdef InitialHandler _fallback_initial_handler
+    cdef object _fallback_in_dialog_handler, _on_reply
     cdef bint _accepts_quality_reports
-    cdef bytes _allow
+    cdef bytes _allow_header
     cpdef object route(self, InternalRequest request)
     @cython.locals(method=str, handler=InitialHandler, has_route=bint, is_ping=bint)
     cdef object _route_initial(self, InternalRequest request)
@@ -36,4 +36,4 @@ cdef class SingleHandler:
 
 cdef object _default_in_dialog(InternalRequest request)
 @cython.locals(action=DefaultAction)
-cdef DefaultAction _action(InternalRequest request, int status, str reason=*, bytes headers=*)
+cdef DefaultAction _make_default_action(InternalRequest request, int status, str reason=*, bytes headers=*)

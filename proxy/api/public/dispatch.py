@@ -17,7 +17,7 @@ from proxy.errors import BadMessage
 from proxy.features.blf.subscribe import handle_blf_subscribe
 from proxy.sip.header_ids import ROUTE
 
-DIALOG_FORMING = ("INVITE", "SUBSCRIBE", "REFER")
+DIALOG_FORMING_METHODS = ("INVITE", "SUBSCRIBE", "REFER")
 ANY_METHOD = "*"  # the key of a handler for all methods that have none of their own
 
 
@@ -28,7 +28,7 @@ class InitialHandler:
         self, method: str, function: Callable[..., Any], record_route: bool, preloaded_route: bool
     ) -> None:
         self.function = function
-        self.record_route = record_route and method in DIALOG_FORMING
+        self.record_route = record_route and method in DIALOG_FORMING_METHODS
         self.preloaded_route = preloaded_route
 
 
@@ -67,19 +67,19 @@ class Dispatcher:
         on_reply: Any,
         accepts_quality_reports: bool,
     ) -> None:
-        self._any_initial = initial.get(ANY_METHOD)
-        self._any_in_dialog = in_dialog.get(ANY_METHOD)
-        self._initial = initial
-        self._in_dialog = in_dialog
+        self._fallback_initial_handler = initial.get(ANY_METHOD)
+        self._fallback_in_dialog_handler = in_dialog.get(ANY_METHOD)
+        self._initial_handlers = initial
+        self._in_dialog_handlers = in_dialog
         self._on_reply = on_reply
         self._accepts_quality_reports = accepts_quality_reports
-        self._allow = allow_header(initial)
+        self._allow_header = allow_header(initial)
 
     def route(self, request: InternalRequest) -> Any:
         """Return the coroutine, or its stand-in, that handles a request."""
         try:
-            if request.last_hop and not _may_end_here(request):
-                return _action(request, 483)
+            if request.last_hop and not _needs_no_further_hop(request):
+                return _make_default_action(request, 483)
             if request.in_dialog:
                 return self._route_in_dialog(request)
             return self._route_initial(request)
@@ -92,27 +92,29 @@ class Dispatcher:
 
     def _route_initial(self, request: InternalRequest) -> Any:
         method = request.method
-        handler = self._initial.get(method)
-        has_route = request.message.has(ROUTE) and len(request.relaying.get_remaining_routes()) > 0
+        handler = self._initial_handlers.get(method)
+        has_route = (
+            request.message.has(ROUTE) and len(request.relay_state.get_remaining_routes()) > 0
+        )
         if handler is None:
             is_ping = method == "OPTIONS" and not has_route and request.is_for_us
             if is_ping and not request._parsed_uri().user:
-                return _action(request, 200)
-            handler = self._any_initial
+                return _make_default_action(request, 200)
+            handler = self._fallback_initial_handler
         if has_route and (handler is None or not handler.preloaded_route):
-            return _action(request, 403, "Preload Route denied")
+            return _make_default_action(request, 403, "Preload Route denied")
         if handler is None:
-            return _action(request, 405, "", self._allow)
+            return _make_default_action(request, 405, "", self._allow_header)
         if handler.record_route:
-            request.relaying.record_route = True
+            request.relay_state.record_route = True
         return handler.function(wrap_request(request))
 
     def _route_in_dialog(self, request: InternalRequest) -> Any:
         if not request.own_route:
             return _handle_unrouted(request, self._accepts_quality_reports)
-        if not self._in_dialog:
+        if not self._in_dialog_handlers:
             return _default_in_dialog(request)
-        handler = self._in_dialog.get(request.method, self._any_in_dialog)
+        handler = self._in_dialog_handlers.get(request.method, self._fallback_in_dialog_handler)
         return _default_in_dialog(request) if handler is None else _run_in_dialog(handler, request)
 
 
@@ -134,7 +136,7 @@ def allow_header(methods: Collection[str]) -> bytes:
     return f"Allow: {', '.join(calls + others)}\r\n".encode()
 
 
-def _may_end_here(request: InternalRequest) -> bool:
+def _needs_no_further_hop(request: InternalRequest) -> bool:
     """Return True if a request needs no further hop (RFC 3261 §16.3 step 3)."""
     return request.method in ("REGISTER", "OPTIONS") and request.is_for_us
 
@@ -144,13 +146,13 @@ def _default_in_dialog(request: InternalRequest) -> Any:
     may_be_refer = request.message.data[request.message.start] == ord("R")  # cheaper than a str
     if may_be_refer and request.method == "REFER" and not request.other_side.takes("REFER"):
         return transfer_call(request)
-    return _action(request, 0)
+    return _make_default_action(request, 0)
 
 
 async def _run_in_dialog(handler: Callable[..., Any], request: InternalRequest) -> None:
     """Run an `on_in_dialog` handler, then the default unless the handler has decided."""
     await handler(wrap_request(request))
-    is_decided = request.answered or request.dropped or request.fallback_status
+    is_decided = request.final_status or request.dropped or request.fallback_status
     if not is_decided and request.outcome is None:
         await _default_in_dialog(request)
 
@@ -168,7 +170,9 @@ async def _raise_in_runner(errors: list[BadMessage]) -> None:
     raise errors.pop()
 
 
-def _action(request: InternalRequest, status: int, reason: str = "", headers: bytes = b"") -> Any:
+def _make_default_action(
+    request: InternalRequest, status: int, reason: str = "", headers: bytes = b""
+) -> Any:
     action = DefaultAction.__new__(DefaultAction)
     action.request = request
     action.status = status

@@ -9,26 +9,26 @@ from proxy.gateways.gateway import Gateway, GatewaySet
 from proxy.gateways.routes import Routes
 
 
-def has_free_gateway(request: ProxyRequest, where: str | Routes, resource: str) -> bool:
+def has_free_gateway(request: ProxyRequest, gateways: str | Routes, resource: str) -> bool:
     """Return True if a member of a set is enabled, up and below its call limit."""
-    members = _members(request.worker.features[Gateways], where, resource).members
-    return any(has_free_channel(request, each, resource) for each in members)
+    members = _set_members(request.worker.features[Gateways], gateways, resource).members
+    return any(has_free_channel(request, member, resource) for member in members)
 
 
 def select_gateways(
-    request: ProxyRequest, where: str | Routes, key: bytes | None, resource: str
+    request: ProxyRequest, gateways: str | Routes, key: bytes | None, resource: str
 ) -> list[Routes]:
     """Return the usable members of a set in failover order, each as a set of its own."""
     worker = request.worker
     installed = worker.features[Gateways]
-    members = _members(installed, where, resource)
+    members = _set_members(installed, gateways, resource)
     selector = installed.create_gateway_selector(members, worker, key, resource)
     chosen = []
     while (gateway := selector.next_gateway(worker.wall_ms)) is not None:
         if has_free_channel(request, gateway, resource):
-            alone = Routes([gateway])
-            alone.set_name = "" if isinstance(where, Routes) else where
-            chosen.append(alone)
+            routes = Routes([gateway])
+            routes.set_name = "" if isinstance(gateways, Routes) else gateways
+            chosen.append(routes)
     return chosen
 
 
@@ -39,19 +39,21 @@ def find_gateway(worker: WorkerContext, host: bytes, port: int, set_name: str) -
         return None
     found = installed.sources.gateways_at_host(host)
     if set_name:
-        sets = [each for name, each in installed.sets.items() if _is_named(name, set_name)]
-        found = {gateway for gateway in found if any(gateway in each.members for each in sets)}
-    matching = [each for each in found if not port or installed.sources.has_port(each, host, port)]
-    return min(matching, key=lambda each: each.name, default=None)
+        sets = [item for name, item in installed.sets.items() if _matches_set_name(name, set_name)]
+        found = {gateway for gateway in found if any(gateway in item.members for item in sets)}
+    matching = [item for item in found if not port or installed.sources.has_port(item, host, port)]
+    return min(matching, key=lambda item: item.name, default=None)
 
 
-def _is_named(name: str, wanted: str) -> bool:
-    """Return True if `wanted` names this set, or the table that it comes from ("lb" for "lb:1")."""
-    return wanted in (name, name.partition(":")[0])
+def _matches_set_name(name: str, requested_name: str) -> bool:
+    """Return True if `requested_name` names this set, or the table that it comes from ("lb" for
+    "lb:1").
+    """
+    return requested_name in (name, name.partition(":")[0])
 
 
-def _members(installed: Gateways, where: str | Routes, resource: str) -> GatewaySet:
-    if isinstance(where, Routes):
-        return where
-    members = installed.get_gateway_set(where)
+def _set_members(installed: Gateways, gateways: str | Routes, resource: str) -> GatewaySet:
+    if isinstance(gateways, Routes):
+        return gateways
+    members = installed.get_gateway_set(gateways)
     return installed.filter_by_resource(members, resource) if resource else members

@@ -7,10 +7,10 @@ from functools import partial, wraps
 from typing import Any, Final
 
 from proxy.api.branch_hook import BranchHandler
-from proxy.api.public.decorators import Registration
+from proxy.api.public.decorators import HandlerRegistration
 from proxy.api.public.dispatch import (
     ANY_METHOD,
-    DIALOG_FORMING,
+    DIALOG_FORMING_METHODS,
     Dispatcher,
     InitialHandler,
     SingleHandler,
@@ -23,7 +23,7 @@ from proxy.errors import ConfigError
 from proxy.registrar.lookup import Target
 
 POLICY: Final = "__sipherd_policy__"  # the name of `Dispatcher.route` in the policy's namespace
-_REPEATABLE: Final = ("on_start", "on_event", "every")
+_REPEATABLE_DECORATORS: Final = ("on_start", "on_event", "every")
 
 
 class Handlers:
@@ -35,65 +35,91 @@ class Handlers:
 
     def __init__(
         self,
-        registrations: Sequence[Registration],
+        registrations: Sequence[HandlerRegistration],
         namespace: dict[str, object],
         used_names: Collection[str],
     ) -> None:
         _reject_duplicates(registrations)
         self.registrations = registrations
-        by_method = {method: each for each in self._of("on_request") for method in each.keys}
-        if ANY_METHOD in by_method:  # these need entries of their own, which add Record-Route
-            by_method = dict.fromkeys(DIALOG_FORMING, by_method[ANY_METHOD]) | by_method
-        initial = {
-            method: InitialHandler(method, each.function, **each.options)
-            for method, each in by_method.items()
+        by_method = {
+            method: item
+            for item in self._registrations_of_kind("on_request")
+            for method in item.keys
         }
-        in_dialog = {key: each.function for each in self._of("on_in_dialog") for key in each.keys}
-        on_reply, on_branch = self._only("on_reply"), self._only("on_branch")
+        if ANY_METHOD in by_method:  # these need entries of their own, which add Record-Route
+            by_method = dict.fromkeys(DIALOG_FORMING_METHODS, by_method[ANY_METHOD]) | by_method
+        initial = {
+            method: InitialHandler(method, item.function, **item.options)
+            for method, item in by_method.items()
+        }
+        in_dialog = {
+            key: item.function
+            for item in self._registrations_of_kind("on_in_dialog")
+            for key in item.keys
+        }
+        on_reply, on_branch = (
+            self._single_handler_of_kind("on_reply"),
+            self._single_handler_of_kind("on_branch"),
+        )
         dispatcher = Dispatcher(initial, in_dialog, on_reply, "accept_quality_report" in used_names)
-        on_every = self._only("on_every_request")
+        on_every = self._single_handler_of_kind("on_every_request")
         namespace[POLICY] = dispatcher.route if on_every is None else SingleHandler(on_every).route
         self.handles_calls = "INVITE" in initial or on_every is not None
         self.on_reply = None if on_reply is None else dispatcher.call_on_reply
         self.on_branch: BranchHandler | None = on_branch and partial(_call_on_branch, on_branch)
-        source = self._only("password_source")
-        self.find_password = source and _task(source, namespace, _decode_arguments)
-        self.on_start = [_task(each.function, namespace) for each in self._of("on_start")]
+        source = self._single_handler_of_kind("password_source")
+        self.find_password = source and _adapt_task_handler(source, namespace, _decode_arguments)
+        self.on_start = [
+            _adapt_task_handler(item.function, namespace)
+            for item in self._registrations_of_kind("on_start")
+        ]
         self.periodic_jobs = [
-            each.options["schedule"](_task(each.function, namespace)) for each in self._of("every")
+            item.options["schedule"](_adapt_task_handler(item.function, namespace))
+            for item in self._registrations_of_kind("every")
         ]
         self.on_event: dict[str, list[Callable[..., Any]]] = {}
-        for each in self._of("on_event"):
-            for name in each.keys:
-                task = _task(each.function, namespace, _event_arguments)
+        for item in self._registrations_of_kind("on_event"):
+            for name in item.keys:
+                task = _adapt_task_handler(item.function, namespace, _event_arguments)
                 self.on_event.setdefault(name, []).append(task)
 
-    def _of(self, kind: str) -> list[Registration]:
-        return [each for each in self.registrations if each.kind == kind]
+    def _registrations_of_kind(self, kind: str) -> list[HandlerRegistration]:
+        return [registration for registration in self.registrations if registration.kind == kind]
 
-    def _only(self, kind: str) -> Any:
-        return next((each.function for each in self._of(kind)), None)
+    def _single_handler_of_kind(self, kind: str) -> Any:
+        return next(
+            (registration.function for registration in self._registrations_of_kind(kind)), None
+        )
 
 
-def _reject_duplicates(registrations: Sequence[Registration]) -> None:
+def _reject_duplicates(registrations: Sequence[HandlerRegistration]) -> None:
     """Raise ConfigError if two handlers compete for the same messages or the same timer."""
-    first: dict[tuple[str, str], Registration] = {}
-    every = next((each for each in registrations if each.kind == "on_every_request"), None)
-    for each in registrations:
-        if every is not None and each.kind in ("on_request", "on_in_dialog"):
+    first: dict[tuple[str, str], HandlerRegistration] = {}
+    every = next(
+        (registration for registration in registrations if registration.kind == "on_every_request"),
+        None,
+    )
+    for registration in registrations:
+        if every is not None and registration.kind in ("on_request", "on_in_dialog"):
             reason = f"on_every_request at {every.location} gets all requests"
-            raise ConfigError([f"{each.location}: {each.kind} would never run, because {reason}."])
-        if each.kind == "every":  # its schedule is stored under its name
-            keys: Sequence[str] = (each.function.__name__,)
-        elif each.kind in _REPEATABLE:
+            raise ConfigError(
+                [f"{registration.location}: {registration.kind} would never run, because {reason}."]
+            )
+        if registration.kind == "every":  # its schedule is stored under its name
+            keys: Sequence[str] = (registration.function.__name__,)
+        elif registration.kind in _REPEATABLE_DECORATORS:
             continue
         else:
-            keys = each.keys or (ANY_METHOD,)
+            keys = registration.keys or (ANY_METHOD,)
         for key in keys:
-            other = first.setdefault((each.kind, key), each)
-            if other is not each:
-                what = each.kind if key == ANY_METHOD else f"{each.kind} for {key}"
-                raise ConfigError([f"{each.location}: {what} is already at {other.location}."])
+            other = first.setdefault((registration.kind, key), registration)
+            if other is not registration:
+                description = (
+                    registration.kind if key == ANY_METHOD else f"{registration.kind} for {key}"
+                )
+                raise ConfigError(
+                    [f"{registration.location}: {description} is already at {other.location}."]
+                )
 
 
 def _call_on_branch(
@@ -102,7 +128,7 @@ def _call_on_branch(
     handler(wrap_request(request), wrap_branch(target, gateway))
 
 
-def _task(
+def _adapt_task_handler(
     handler: Callable[..., Any],
     namespace: dict[str, object],
     convert: Callable[..., Sequence[object]] = lambda: (),

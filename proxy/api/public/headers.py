@@ -67,7 +67,7 @@ class Headers:
         Example:
             agent = request.headers.get("User-Agent", "")
         """
-        value = self._first(name)
+        value = self._first_value(name)
         return default if value is None else value
 
     def get_all(self, name: str, *, split: bool = False) -> list[str]:
@@ -95,7 +95,7 @@ class Headers:
         Example:
             request.headers.add("Diversion", f"<{request.uri}>;reason=no-answer")
         """
-        self._writable().add(encode_text(name), encode_text(value))
+        self._writable_changes().add(encode_text(name), encode_text(value))
 
     def append(self, name: str, value: str) -> None:
         """Add a line below the existing lines of a header.
@@ -106,13 +106,13 @@ class Headers:
         Example:
             request.headers.append("History-Info", f"<{request.uri}>;index=1.1")
         """
-        changes, encoded = self._writable(), encode_text(name)
+        changes, encoded = self._writable_changes(), encode_text(name)
         header_line(name, value)  # an invalid value must not remove the existing lines
         if self._message().named(encoded):  # added lines go above all received ones
             existing = self._values(encoded)
             changes.remove(encoded)
-            for each in existing:
-                changes.add(encoded, each.translate(_CONTROL_TO_SPACE))
+            for item in existing:
+                changes.add(encoded, item.translate(_CONTROL_TO_SPACE))
         changes.add(encoded, encode_text(value))
 
     def pop(self, name: str, default: str | None = None) -> str | None:
@@ -121,8 +121,8 @@ class Headers:
         Example:
             account = request.headers.pop("X-Account")
         """
-        value = self._first(name)
-        self._writable().remove(encode_text(name))
+        value = self._first_value(name)
+        self._writable_changes().remove(encode_text(name))
         return default if value is None else value
 
     def keys(self) -> list[str]:
@@ -155,19 +155,19 @@ class Headers:
         return [(decode_text(name), decode_text(value.strip())) for name, value in lines]
 
     def __getitem__(self, name: str) -> str:
-        value = self._first(name)
+        value = self._first_value(name)
         if value is None:
             raise KeyError(name)
         return value
 
     def __setitem__(self, name: str, value: str) -> None:
-        self._writable().replace(encode_text(name), encode_text(value))
+        self._writable_changes().replace(encode_text(name), encode_text(value))
 
     def __delitem__(self, name: str) -> None:
-        self._writable().remove(encode_text(name))
+        self._writable_changes().remove(encode_text(name))
 
     def __contains__(self, name: str) -> bool:
-        return self._first(name) is not None
+        return self._first_value(name) is not None
 
     def __iter__(self) -> Iterator[str]:
         return iter(self.keys())
@@ -181,14 +181,14 @@ class Headers:
     def _message(self) -> Message:
         if self._relay is not None:
             return self._relay.message
-        return self._received if self._reply is None else self._reply.sent
+        return self._received if self._reply is None else self._reply.outgoing_message
 
     def _changes(self) -> HeaderChanges | None:
         if self._relay is not None:
-            return self._relay.changes
+            return self._relay.pending_header_changes
         return None if self._reply is None else self._reply.changes
 
-    def _writable(self) -> HeaderChanges:
+    def _writable_changes(self) -> HeaderChanges:
         if self._relay is not None:
             return self._relay.header_changes()
         if self._reply is None:
@@ -197,7 +197,7 @@ class Headers:
             raise TypeError("a snapshot is read-only: change request.headers")
         return self._reply.changes
 
-    def _first(self, name: str) -> str | None:
+    def _first_value(self, name: str) -> str | None:
         changes, header = self._changes(), _cached_header_id(name)
         if header and changes is None:
             value = self._message().header(header)

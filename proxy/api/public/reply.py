@@ -97,14 +97,14 @@ class Response:
         if client is None and fork is not None:  # over TCP, a failure ends its transaction at once
             for branch in fork.branches:
                 if branch.response is message:
-                    client = branch.client
+                    client = branch.client_transaction
         return None if client is None else wrap_address(client.address)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.status} {self.reason}>"
 
     def _message(self) -> Message:
-        return self._received if self._reply is None else self._reply.sent
+        return self._received if self._reply is None else self._reply.outgoing_message
 
 
 @cython.no_gc
@@ -166,7 +166,7 @@ class Reply(Response):
                 reply.replace_body(b"")
                 reply.change_status(180)
         """
-        line = _status_line(self._reply.sent)
+        line = _status_line(self._reply.outgoing_message)
         self._reply.replace_body(body, content_type or "")
         self._set_status_line(line)
 
@@ -185,9 +185,9 @@ class Reply(Response):
         self._reply.drop()
 
     def _set_status_line(self, line: bytes) -> None:
-        sent = self._reply.sent
+        sent = self._reply.outgoing_message
         if line != _status_line(sent):
-            self._reply.sent = parse(line + sent.data[sent.first_line_end :])
+            self._reply.outgoing_message = parse(line + sent.data[sent.first_line_end :])
 
 
 @cython.no_gc
@@ -245,7 +245,7 @@ class RelayResult:
         if self.ok or self._outcome.response is not None:
             return True
         branches = () if self._fork is None else self._fork.branches[self._first_branch :]
-        return any(each.has_provisional for each in branches)
+        return any(branch.has_provisional for branch in branches)
 
     @property
     def gateway(self) -> Gateway | None:
@@ -256,11 +256,11 @@ class RelayResult:
     @property
     def tried(self) -> list[Gateway]:
         """The gateways that `relay_to` tried, in order."""
-        return [wrap_gateway(each) for each in getattr(self._outcome, "tried", ())]
+        return [wrap_gateway(item) for item in getattr(self._outcome, "tried", ())]
 
     def __await__(self) -> Generator[Any, None, RelayResult]:
         outcome = self._outcome
-        if isinstance(outcome, Pending) and not outcome.done:
+        if isinstance(outcome, Pending) and not outcome.is_done:
             yield outcome
         return self
 
@@ -277,7 +277,7 @@ def wrap_reply(request: ServerRequest, reply: InternalReply) -> Reply:
     view._received = reply.message
     view._reply = reply
     view._worker = request.worker
-    view._fork = request.context
+    view._fork = request.fork
     return view
 
 
@@ -298,7 +298,7 @@ def wrap_result(runner: PolicyRunner, outcome: Any) -> RelayResult:
     view._fork, view._first_branch = None, 0
     if isinstance(runner, ServerRequest):
         request = runner
-        view._fork, view._first_branch = request.context, request.earlier_branch_count
+        view._fork, view._first_branch = request.fork, request.earlier_branch_count
     return view
 
 

@@ -2,7 +2,7 @@ cimport cython
 from proxy.api.public.headers cimport header_lines
 from proxy.api.public.reply cimport RelayResult, unwrap_result, wrap_result
 from proxy.api.public.request_editor cimport RequestEditor
-from proxy.api.public.server cimport Converted
+from proxy.api.public.server cimport ConvertingAwaitable
 from proxy.api.public.values cimport (
     checked_next_hop,
     checked_uri,
@@ -33,10 +33,10 @@ cdef class Authorization:
 @cython.locals(view=Request)
 cpdef Request wrap_request(InternalRequest request)
 @cython.locals(awaitable=Authorization)
-cdef Authorization _authorization(InternalRequest request, bytes realm, object www, bint check_user)
-@cython.locals(given=list)
+cdef Authorization _make_authorization(InternalRequest request, bytes realm, object www, bint check_user)
+@cython.locals(unwrapped=list)
 cdef list _unwrap_targets(object targets)
 @cython.locals(target=InternalTarget)
-cdef list _with_route(InternalRequest request, list targets, object next_hop, object socket)
+cdef list _set_next_hop_and_socket(InternalRequest request, list targets, object next_hop, object socket)
 @cython.locals(outcome=Outcome)
 cdef Outcome _fail_without_targets(InternalRequest request)

@@ -14,7 +14,7 @@ from proxy.api.public.headers import NewHeaders, header_lines
 from proxy.api.public.records import Dialog
 from proxy.api.public.reply import RelayResult, unwrap_result, wrap_result
 from proxy.api.public.request_editor import RequestEditor
-from proxy.api.public.server import Converted
+from proxy.api.public.server import ConvertingAwaitable
 from proxy.api.public.trusted_peers import find_trusted_peer
 from proxy.api.public.values import (
     Gateway,
@@ -41,7 +41,7 @@ from proxy.features.auth.address_groups import AddressRow
 from proxy.features.auth.sender import authenticate
 from proxy.features.b2bua.parking import retrieve_parked_call
 from proxy.features.blf.subscribe import handle_blf_subscribe
-from proxy.features.gateways.failover import TRY_NEXT
+from proxy.features.gateways.failover import DEFAULT_FAILOVER_STATUSES
 from proxy.gateways.routes import Routes
 from proxy.registrar.lookup import Target as InternalTarget
 
@@ -105,8 +105,8 @@ class Request(RequestEditor):
         if password is not None:
             secret = encode_text(password)
             authenticating = authenticate(self._request, encoded_realm, www, check_user, secret)
-            return Converted(CheckedAwaitable("authorize", authenticating), wrap_user)
-        return _authorization(self._request, encoded_realm, www, check_user)
+            return ConvertingAwaitable(CheckedAwaitable("authorize", authenticating), wrap_user)
+        return _make_authorization(self._request, encoded_realm, www, check_user)
 
     def challenge(self, realm: str | None = None, *, www: bool | None = None) -> None:
         """Send a digest challenge, whatever credentials the request has.
@@ -167,8 +167,8 @@ class Request(RequestEditor):
         Example:
             await request.relay(request.lookup() + request.lookup("sip:reception@example.com"))
         """
-        found = self._request.lookup(None if uri is None else checked_uri(uri).raw)
-        return [wrap_target(each) for each in found]
+        targets = self._request.lookup(None if uri is None else checked_uri(uri).raw)
+        return [wrap_target(target) for target in targets]
 
     def alias_lookup(self) -> Awaitable[bool]:
         """Replace an alias in the Request-URI with its user, from the `dbaliases` table.
@@ -241,7 +241,7 @@ class Request(RequestEditor):
         """
         encoded_key = None if key is None else encode_text(key)
         chosen = select_gateways(self._request, gateways, encoded_key, resource)
-        return [wrap_selected_gateway(each) for each in chosen]
+        return [wrap_selected_gateway(routes) for routes in chosen]
 
     # -- responding and forwarding ----------------------------------------------------------------
 
@@ -284,7 +284,7 @@ class Request(RequestEditor):
                 request.save()
         """
         self._request.save()
-        return self._request.answered < 300
+        return self._request.final_status < 300
 
     def drop(self) -> None:
         """Discard the request without a response.
@@ -333,11 +333,11 @@ class Request(RequestEditor):
         request = self._request
         chosen = None if targets is None else _unwrap_targets(targets)
         if next_hop is not None or socket is not None:
-            chosen = _with_route(request, chosen, next_hop, socket)
+            chosen = _set_next_hop_and_socket(request, chosen, next_hop, socket)
         elif chosen is None and not request.in_dialog and BranchHook in request.worker.features:
-            chosen = _with_route(request, None, None, None)
+            chosen = _set_next_hop_and_socket(request, None, None, None)
         is_empty = chosen is not None and len(chosen) == 0
-        if is_empty and (request.context is None or not request.context.open_branches):
+        if is_empty and (request.fork is None or not request.fork.open_branches):
             return wrap_result(request, _fail_without_targets(request))
         outcome = request.relay(chosen, timeout, response_timeout, continue_on_6xx)
         return wrap_result(request, outcome)
@@ -382,12 +382,12 @@ class Request(RequestEditor):
             unwrap_selected_gateway(gateways) if isinstance(gateways, Gateway) else gateways,
             key=None if key is None else encode_text(key),
             at_most=max_attempts,
-            try_next=TRY_NEXT if failover_on is None else failover_on,
+            try_next=DEFAULT_FAILOVER_STATUSES if failover_on is None else failover_on,
             timeout=timeout,
             silence=response_timeout,
             resource=resource,
         )
-        return Converted(relaying, self._wrap_result)
+        return ConvertingAwaitable(relaying, self._wrap_result)
 
     def discard_failures(self) -> None:
         """Ignore the failures so far when the best one is chosen for the caller.
@@ -400,7 +400,7 @@ class Request(RequestEditor):
                 request.discard_failures()
                 await request.relay_to("voicemail")
         """
-        fork = self._request.context
+        fork = self._request.fork
         if fork is not None and not fork.open_branches:
             fork.discarded_branch_count = len(fork.branches)
 
@@ -423,7 +423,9 @@ class Request(RequestEditor):
             result = await request.follow_redirect(await request.relay(request.lookup()))
         """
         following = follow_if_redirected(self._request, unwrap_result(result), max_redirects)
-        return Converted(CheckedAwaitable("follow_redirect", following), self._wrap_result)
+        return ConvertingAwaitable(
+            CheckedAwaitable("follow_redirect", following), self._wrap_result
+        )
 
     # -- dialogs ----------------------------------------------------------------------------------
 
@@ -440,7 +442,7 @@ class Request(RequestEditor):
     @property
     def from_caller(self) -> bool:
         """False if this is an in-dialog request that the callee has sent; else True."""
-        return self._request.relaying.from_caller
+        return self._request.relay_state.from_caller
 
     @property
     def dialog(self) -> Dialog | None:
@@ -664,7 +666,7 @@ class Request(RequestEditor):
         return self._request.take_report()
 
     def __repr__(self) -> str:
-        return f"<Request {self.method} {decode_text(self._request.relaying.request_uri)}>"
+        return f"<Request {self.method} {decode_text(self._request.relay_state.request_uri)}>"
 
 
 @cython.no_gc
@@ -683,14 +685,14 @@ class Authorization:
         if user is not NotImplemented:
             return known(wrap_user(user))
         authenticating = authenticate(self._request, self._realm, self._www, self._check_user)
-        return _wrapping_user(authenticating)
+        return _await_public_user(authenticating)
 
 
-def _wrapping_user(authenticating: Awaitable[Any]) -> Generator[Any, Any, User | None]:
+def _await_public_user(authenticating: Awaitable[Any]) -> Generator[Any, Any, User | None]:
     return wrap_user((yield from authenticating.__await__()))
 
 
-def _authorization(
+def _make_authorization(
     request: InternalRequest, realm: bytes | None, www: bool | None, check_user: bool
 ) -> Authorization:
     request.auth_unawaited = True
@@ -726,11 +728,11 @@ async def transfer_call(
 def _unwrap_targets(targets: Any) -> list[InternalTarget]:
     if not isinstance(targets, list):
         targets = [targets] if isinstance(targets, (Target, Uri, str, bytes)) else list(targets)
-    given = targets
-    return [unwrap_target(each) for each in given]
+    unwrapped = targets
+    return [unwrap_target(item) for item in unwrapped]
 
 
-def _with_route(
+def _set_next_hop_and_socket(
     request: InternalRequest,
     targets: list[InternalTarget] | None,
     next_hop: str | Uri | None,
@@ -742,7 +744,7 @@ def _with_route(
         for feature in request.worker.features.before_relay:
             feature.before_relay(request, None)
         request._dialog()
-        targets = [default_target(request.relaying, request.own_route)]
+        targets = [default_target(request.relay_state, request.own_route)]
     for target in targets:
         if next_hop is not None:
             target.next_hop = checked_next_hop(next_hop)
@@ -757,7 +759,7 @@ def _fail_without_targets(request: InternalRequest) -> Outcome:
     """Return the outcome 480, which the caller gets only if the handler does nothing else."""
     request.count_policy_operation()
     request.fallback_status = 480
-    request.refuser = NO_PHONE
+    request.rejected_by = NO_PHONE
     outcome = Outcome()
     outcome.end(487 if request.cancelled else 480)
     return outcome

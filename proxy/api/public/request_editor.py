@@ -115,7 +115,7 @@ class RequestEditor(RequestFields):
         Example:
             saved = request.save_changes()
         """
-        return capture_changes(self._request.relaying, self._request.message)
+        return capture_changes(self._request.relay_state, self._request.message)
 
     def restore_changes(self, saved: SavedChanges, target: Target | None = None) -> None:
         """Undo all changes to the Request-URI, the headers and the body since `save_changes`.
@@ -132,7 +132,7 @@ class RequestEditor(RequestFields):
             request.restore_changes(saved)
             await request.relay_to("backup")
         """
-        request, relay = self._request, self._request.relaying
+        request, relay = self._request, self._request.relay_state
         internal = None if target is None else unwrap_target(target)
         uri = undo_changes(relay, request.message, saved, internal)
         if uri != relay.request_uri:
@@ -145,7 +145,7 @@ class RequestEditor(RequestFields):
             request.remove_routes()
             request.relay(request.lookup())
         """
-        relay = self._request.relaying
+        relay = self._request.relay_state
         if not relay.message.has(ROUTE) and not relay.remaining_routes:
             return
         relay.get_loop_hash()  # it covers the Route as received
@@ -297,7 +297,7 @@ class RequestEditor(RequestFields):
         Example:
             request.anchor_media(caller="webrtc", callee="rtp")
         """
-        dialog = None if self._request.context is None else self._request._dialog()
+        dialog = None if self._request.fork is None else self._request._dialog()
         if dialog is not None and dialog.record().flags & MEDIA:
             return True  # the options of the first relay stay
         return self._request.anchor_media(caller, callee, networks, record, relay_set, codecs)

@@ -113,12 +113,12 @@ class RequestFields(Server):
     @property
     def headers(self) -> Headers:
         """The headers by name. Changes apply to the forwarded request."""
-        return wrap_headers(self._request.relaying, None, None)
+        return wrap_headers(self._request.relay_state, None, None)
 
     @property
     def body(self) -> bytes:
         """The body, including changes by the policy; empty if there is none."""
-        return self._request.relaying.message.body
+        return self._request.relay_state.message.body
 
     @property
     def sdp(self) -> Sdp:
@@ -138,7 +138,7 @@ class RequestFields(Server):
             request.change_from(user="anonymous")
             request.log("caller withheld", caller=before.from_uri.user)
         """
-        relay = self._request.relaying
+        relay = self._request.relay_state
         start_line = encode_text(self.method) + b" " + relay.request_uri + b" SIP/2.0"
         return changed_snapshot(start_line, self.headers, relay.message.body)
 
@@ -195,7 +195,7 @@ class RequestFields(Server):
     @property
     def is_same_domain(self) -> bool:
         """True if the caller claims to be in the called local domain, that is, the same tenant."""
-        return self._request._is_from_colleague()
+        return self._request._is_same_tenant_caller()
 
     @property
     def must_authenticate(self) -> bool:
@@ -215,7 +215,7 @@ class RequestFields(Server):
     @property
     def transferred_by(self) -> User | None:
         """The user whose transfer or 3xx redirect caused this call, and who pays; else None."""
-        return wrap_user(self._request.forwarder)
+        return wrap_user(self._request.forwarded_by)
 
     # -- the destination --------------------------------------------------------------------------
 
@@ -230,7 +230,7 @@ class RequestFields(Server):
 
         After `authorize` it is "password", "other user" or "database", and "" for a mere challenge.
         """
-        return decode_text(self._request.refuser or b"")
+        return decode_text(self._request.rejected_by or b"")
 
     @property
     def is_emergency(self) -> bool:
@@ -250,22 +250,26 @@ class RequestFields(Server):
     @property
     def has_route(self) -> bool:
         """True if Route entries remain after this server's own were removed."""
-        return len(self._request.relaying.get_remaining_routes()) > 0
+        return len(self._request.relay_state.get_remaining_routes()) > 0
 
     @property
     def next_hop(self) -> Uri:
         """Where `relay()` without targets would send the request: by Route or Request-URI."""
-        relay = self._request.relaying
+        relay = self._request.relay_state
         self._request._dialog()  # a tracked dialog knows the real address of a party behind NAT
         return wrap_uri(relay.next_hop(target_for_request_uri(relay)))
 
     def _forwarded_message(self) -> Message:
-        return self._request.relaying.message
+        return self._request.relay_state.message
 
     def _name_addr(self, header: int) -> NameAddr:
         """Return From or To as it would be forwarded."""
-        relay = self._request.relaying
-        changed = b"" if relay.changes is None else relay.changes.changed_value(header)
+        relay = self._request.relay_state
+        changed = (
+            b""
+            if relay.pending_header_changes is None
+            else relay.pending_header_changes.changed_value(header)
+        )
         return parse_name_addr(
             changed or relay.message.value(relay.message.first_header_index(header))
         )

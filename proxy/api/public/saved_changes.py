@@ -21,7 +21,7 @@ from proxy.sip.header_ids import (
 from proxy.sip.message import Message
 
 # The server's own edits, such as the removal of our credentials, are never undone.
-_KEPT_HEADERS = frozenset({AUTHORIZATION, CALL_ID, CSEQ, PROXY_AUTHORIZATION, ROUTE})
+_NEVER_RESTORED_HEADERS = frozenset({AUTHORIZATION, CALL_ID, CSEQ, PROXY_AUTHORIZATION, ROUTE})
 
 
 @cython.no_gc
@@ -50,7 +50,7 @@ class SavedChanges:
 
 def capture_changes(relay: Relay, received: Message) -> SavedChanges:
     """Return the changes that the policy has made to a request so far."""
-    changes = relay.changes
+    changes = relay.pending_header_changes
     saved = SavedChanges.__new__(SavedChanges)
     saved._received = received
     saved._message = relay.message
@@ -70,7 +70,7 @@ def undo_changes(
     """
     if saved._received is not received:
         raise ValueError("these changes were saved from another request")
-    changes = relay.changes
+    changes = relay.pending_header_changes
     if changes is not None and (changes.lines != saved._lines or changes.edits != saved._edits):
         if target is not None:
             _move_to_target(changes, saved, target)
@@ -86,7 +86,7 @@ def _restore_headers(
     edits = dict(saved._edits)
     for index, value in changes.edits:
         header = header_id(_header_name(changes.message, index))
-        if header in _KEPT_HEADERS or (keeps_from_to and header in (FROM, TO)):
+        if header in _NEVER_RESTORED_HEADERS or (keeps_from_to and header in (FROM, TO)):
             edits[index] = value
         elif header in (FROM, TO):  # earlier branches still need their responses rewritten
             edits.setdefault(index, changes.message.value(index))
@@ -102,8 +102,8 @@ def _move_to_target(changes: HeaderChanges, saved: SavedChanges, target: Target)
     names += [
         _header_name(changes.message, index) for index, _ in {*changes.edits} - {*saved._edits}
     ]
-    for key, name in {header_name_key(each): each for each in names}.items():
-        if key not in _KEPT_HEADERS and key not in (FROM, TO):
+    for key, name in {header_name_key(item): item for item in names}.items():
+        if key not in _NEVER_RESTORED_HEADERS and key not in (FROM, TO):
             remove_target_header(target, name)
             for value in changes.final_values(name):
                 target.headers += name + b": " + value + b"\r\n"
@@ -112,11 +112,11 @@ def _move_to_target(changes: HeaderChanges, saved: SavedChanges, target: Target)
 def remove_target_header(target: Target, name: bytes) -> None:
     """Remove a header, whether received or added, from the request for one target."""
     key = header_name_key(name)
-    kept = b""
+    contact = b""
     for line in target.headers.splitlines(True):
         if header_name_key(line.partition(b":")[0]) != key:
-            kept += line
-    target.headers = kept
+            contact += line
+    target.headers = contact
     removed = target.removed_headers or ()
     if name not in removed:
         target.removed_headers = (*removed, name)

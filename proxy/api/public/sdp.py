@@ -39,11 +39,11 @@ class Sdp:
 
         Assignment raises ValueError if the message has no SDP; use `replace_body` to add one.
         """
-        return decode_text(self._data())
+        return decode_text(self._sdp_bytes())
 
     @text.setter
     def text(self, text: str) -> None:
-        data, old = encode_text(text), self._data()
+        data, old = encode_text(text), self._sdp_bytes()
         if data == old:
             return
         if self._replace_body is None:
@@ -55,27 +55,27 @@ class Sdp:
     @property
     def streams(self) -> list[MediaStream]:
         """A copy of each media section: its kind, port, protocol, codecs, address and direction."""
-        return parse_sdp(self._data()).streams
+        return parse_sdp(self._sdp_bytes()).streams
 
     @property
     def codecs(self) -> list[str]:
         """The codec names of all streams in upper case and in order, such as ["PCMA", "OPUS"]."""
-        return _parse_cached(self._data()).codecs
+        return _parse_cached(self._sdp_bytes()).codecs
 
     @property
     def addresses(self) -> list[str]:
         """The distinct connection addresses (c=) of the active streams."""
-        return _parse_cached(self._data()).addresses
+        return _parse_cached(self._sdp_bytes()).addresses
 
     @property
     def has_video(self) -> bool:
         """True if there is an active video stream."""
-        return _parse_cached(self._data()).has_video
+        return _parse_cached(self._sdp_bytes()).has_video
 
     @property
     def is_hold(self) -> bool:
         """True if all audio streams are on hold (RFC 3264 §8.4)."""
-        return _parse_cached(self._data()).is_hold
+        return _parse_cached(self._sdp_bytes()).is_hold
 
     def keep_codecs(self, *names: str, media: str = "audio") -> bool:
         """Remove all other codecs. DTMF events and comfort noise stay.
@@ -92,8 +92,8 @@ class Sdp:
             if not request.sdp.keep_codecs("PCMA", "PCMU"):
                 request.reply(488)
         """
-        wanted = AUXILIARY_FORMATS | _codec_names(names)
-        return self._apply(filter_codecs(self.text, media, wanted.__contains__))
+        kept_codecs = AUXILIARY_FORMATS | _codec_names(names)
+        return self._apply_filtered_sdp(filter_codecs(self.text, media, kept_codecs.__contains__))
 
     def remove_codecs(self, *names: str) -> bool:
         """Remove codecs from all streams, together with their rtpmap, fmtp and rtcp-fb lines.
@@ -108,7 +108,9 @@ class Sdp:
             request.sdp.remove_codecs("G729", "GSM")
         """
         unwanted = _codec_names(names)
-        return self._apply(filter_codecs(self.text, "", lambda name: name not in unwanted))
+        return self._apply_filtered_sdp(
+            filter_codecs(self.text, "", lambda name: name not in unwanted)
+        )
 
     def disable_media(self, media: str) -> None:
         """Reject all streams of a type, such as "video", by setting their port to 0.
@@ -119,15 +121,15 @@ class Sdp:
         self.text = disable_streams(self.text, media)
 
     def __bool__(self) -> bool:
-        return bool(self._data())
+        return bool(self._sdp_bytes())
 
     def __str__(self) -> str:
         return self.text
 
-    def _data(self) -> bytes:
+    def _sdp_bytes(self) -> bytes:
         return extract_sdp(self._get_message())
 
-    def _apply(self, filtered: str | None) -> bool:
+    def _apply_filtered_sdp(self, filtered: str | None) -> bool:
         if filtered is not None:
             self.text = filtered
         return filtered is not None

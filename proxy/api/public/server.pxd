@@ -6,7 +6,7 @@ from proxy.api.request cimport Request as InternalRequest
 from proxy.core.runner cimport PolicyRunner
 
 @cython.final
-cdef class Converted:
+cdef class ConvertingAwaitable:
     cdef object _awaitable
     cdef object _convert
 

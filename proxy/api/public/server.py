@@ -29,10 +29,10 @@ from proxy.features.lookups.sql_query import SqlChange
 from proxy.features.lookups.typed_columns import typed_field_to_column
 
 SqlValue = str | bytes | int | float | None
-_LOGGED_AS_IS = (str, bytes, int, float, type(None), list, tuple, dict)
+_DIRECTLY_LOGGED_TYPES = (str, bytes, int, float, type(None), list, tuple, dict)
 
 
-class Converted:
+class ConvertingAwaitable:
     """An awaitable that converts the result of another, which still reports a missing `await`."""
 
     def __init__(self, awaitable: Awaitable[Any], convert: Callable[[Any], Any]) -> None:
@@ -90,7 +90,7 @@ class Server:
         if not self._runner._is_logged(level):
             return
         for name, value in fields.items():
-            if not isinstance(value, _LOGGED_AS_IS):
+            if not isinstance(value, _DIRECTLY_LOGGED_TYPES):
                 fields[name] = str(value)
         self._runner.log(event, level, **fields)
 
@@ -111,7 +111,7 @@ class Server:
         Example:
             is_online = bool(server.lookup("sip:bob@example.com"))
         """
-        return [wrap_target(each) for each in self._runner.lookup(checked_uri(uri).raw)]
+        return [wrap_target(target) for target in self._runner.lookup(checked_uri(uri).raw)]
 
     def is_local(self, uri: str | Uri) -> bool:
         """Return True if a URI names one of this server's domains or listeners.
@@ -163,8 +163,8 @@ class Server:
             if request.find_gateway(request.source.host, gateways="pbx"):
                 await request.relay_to("carriers")
         """
-        found = find_gateway(self._runner.worker, encode_text(host), port or 0, gateways)
-        return None if found is None else wrap_gateway(found)
+        gateway = find_gateway(self._runner.worker, encode_text(host), port or 0, gateways)
+        return None if gateway is None else wrap_gateway(gateway)
 
     def http_get(self, url: str, timeout: float = 1.0) -> Awaitable[HttpResult]:
         """Send an HTTP GET request. This needs `[lookups]`.
@@ -231,7 +231,7 @@ class Server:
         Example:
             result = await request.sql_query("SELECT * FROM blocked WHERE number = :n", n=number)
         """
-        return Converted(
+        return ConvertingAwaitable(
             self._runner._start_sql_query(statement, values, timeout, True), _sql_result
         )
 
@@ -296,7 +296,7 @@ class Server:
             caller=None if from_uri is None else checked_uri(from_uri).raw,
             timeout=timeout,
         )
-        return Converted(sending, self._wrap_result)
+        return ConvertingAwaitable(sending, self._wrap_result)
 
     def table(self, name: str) -> Table:
         """Return the key-value table `[tables.NAME]`, which all workers and nodes share.
@@ -350,10 +350,10 @@ class Server:
             if translation := request.translate(request.uri.user):
                 request.change_uri(user=translation.number)
         """
-        found = self._runner.translate(number, plan)
-        if found is None:
+        translation = self._runner.translate(number, plan)
+        if translation is None:
             return None
-        return Translation(decode_text(found.number), decode_text(found.attrs))
+        return Translation(decode_text(translation.number), decode_text(translation.attrs))
 
     def count(self, name: str, by: int = 1) -> None:
         """Increase the custom counter `policy:NAME`.

@@ -23,7 +23,7 @@ cdef class User:
 
 @cython.final
 cdef class Gateway:
-    cdef object _gateway, _alone
+    cdef object _gateway, _single_gateway_routes
 
 cdef class Target:
     cdef InternalTarget _target
@@ -42,7 +42,7 @@ cpdef User wrap_user(InternalUser user)
 @cython.locals(view=Gateway)
 cpdef Gateway wrap_gateway(object gateway)
 @cython.locals(view=Gateway)
-cpdef Gateway wrap_selected_gateway(object alone)
+cpdef Gateway wrap_selected_gateway(object routes)
 cpdef object unwrap_selected_gateway(Gateway gateway)
 @cython.locals(view=Target)
 cpdef Target wrap_target(InternalTarget target)

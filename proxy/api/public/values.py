@@ -25,7 +25,7 @@ from proxy.sip.uri import escape_user, parse_uri, uri_with
 if not cython.compiled:
     from proxy.sip.grammar import contains_text
 
-_ESCAPE = re.compile(rb"%([0-9A-Fa-f]{2})")
+_ESCAPE_PATTERN = re.compile(rb"%([0-9A-Fa-f]{2})")
 _OTHER_TARGET_SCHEMES = (b"tel", b"urn")
 
 
@@ -86,7 +86,7 @@ class Uri:
         """
         user = self._uri.user
         if contains_text(user, b"%"):
-            user = _ESCAPE.sub(_canonical_escape, user)
+            user = _ESCAPE_PATTERN.sub(_canonical_escape, user)
         return decode_text(user)
 
     @property
@@ -102,7 +102,7 @@ class Uri:
     @property
     def params(self) -> dict[str, str]:
         """A copy of the URI parameters by lower-case name; one without a value has ""."""
-        pairs = [each.partition("=") for each in decode_text(self._uri.params).split(";") if each]
+        pairs = [part.partition("=") for part in decode_text(self._uri.params).split(";") if part]
         return {name.lower(): value for name, _, value in pairs}
 
     def replace(
@@ -253,11 +253,12 @@ class Gateway:
             await request.relay_to("carriers")
     """
 
-    __slots__ = ("_alone", "_gateway")
+    __slots__ = ("_gateway", "_single_gateway_routes")
 
     def __init__(self) -> None:
         self._gateway: Any
-        self._alone: Any  # `Routes` with only this gateway, if `select_gateways` returned it
+        # `Routes` with only this gateway, if `select_gateways` returned it
+        self._single_gateway_routes: Any
         raise TypeError("gateways come from the configuration, as in request.gateway")
 
     @property
@@ -471,22 +472,22 @@ def wrap_gateway(gateway: Any) -> Gateway:
     """Return the public view of a gateway."""
     view = Gateway.__new__(Gateway)
     view._gateway = gateway
-    view._alone = None
+    view._single_gateway_routes = None
     return view
 
 
-def wrap_selected_gateway(alone: Any) -> Gateway:
+def wrap_selected_gateway(routes: Any) -> Gateway:
     """Return the public view of the only member of a `Routes` object."""
-    view = wrap_gateway(alone.members[0])
-    view._alone = alone
+    view = wrap_gateway(routes.members[0])
+    view._single_gateway_routes = routes
     return view
 
 
 def unwrap_selected_gateway(gateway: Gateway) -> Any:
     """Return the `Routes` behind a gateway from `select_gateways`."""
-    if gateway._alone is None:
+    if gateway._single_gateway_routes is None:
         raise ValueError("relay_to() takes only a gateway that select_gateways() has returned")
-    return gateway._alone
+    return gateway._single_gateway_routes
 
 
 def wrap_target(target: InternalTarget) -> Target:

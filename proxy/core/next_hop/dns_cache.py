@@ -42,7 +42,7 @@ class Srv(NamedTuple):
     target: bytes
 
 
-class DnsAnswer(NamedTuple):
+class DnsResult(NamedTuple):
     """The result of one DNS query: its records, or a failure if `failed` is set.
 
     A and AAAA records are IP addresses in text form. `records` is empty if the name has none.
@@ -67,34 +67,34 @@ class DnsCache:
         self.max_ttl = max_ttl
         self.negative_ttl = negative_ttl
         self.failure_ttl = failure_ttl
-        self._answers: dict[DnsQuery, tuple[float, DnsAnswer]] = {}
+        self._results: dict[DnsQuery, tuple[float, DnsResult]] = {}
 
     def __len__(self) -> int:
-        return len(self._answers)
+        return len(self._results)
 
-    def get(self, query: DnsQuery, now: float) -> DnsAnswer | None:
+    def get(self, query: DnsQuery, now: float) -> DnsResult | None:
         """Return the cached result of a query, or None if it is missing or expired."""
-        entry = self._answers.get(query)
+        entry = self._results.get(query)
         if entry is None:
             return None
         if entry[0] <= now:
-            del self._answers[query]
+            del self._results[query]
             return None
         return entry[1]
 
-    def put(self, query: DnsQuery, answer: DnsAnswer, now: float) -> None:
+    def put(self, query: DnsQuery, result: DnsResult, now: float) -> None:
         """Cache a DNS result, evicting the oldest entry if the cache is full."""
-        seconds = self._ttl_for(answer)
-        self._answers.pop(query, None)
+        seconds = self._ttl_for(result)
+        self._results.pop(query, None)
         if seconds <= 0 or self.capacity <= 0:
             return
-        while len(self._answers) >= self.capacity:
-            del self._answers[next(iter(self._answers))]
-        self._answers[query] = (now + seconds, answer)
+        while len(self._results) >= self.capacity:
+            del self._results[next(iter(self._results))]
+        self._results[query] = (now + seconds, result)
 
-    def _ttl_for(self, answer: DnsAnswer) -> int:
-        if answer.failed:
+    def _ttl_for(self, result: DnsResult) -> int:
+        if result.failed:
             return self.failure_ttl
-        if not answer.records:
+        if not result.records:
             return self.negative_ttl
-        return min(answer.ttl, self.max_ttl)
+        return min(result.ttl, self.max_ttl)

@@ -84,8 +84,8 @@ def current_phone_address(
         worker, request.to_addr.uri, request.request_uri, address.uri_target
     )
     if b";flow=" not in reach:
-        place = parse_uri(b"sip:" + reach)
-        return literal_address(place.host, place.port)
+        uri = parse_uri(b"sip:" + reach)
+        return literal_address(uri.host, uri.port)
     found = address_from_uri_target(reach)
     return None if found is None or not flows.is_open(found.flow) else found
 
@@ -93,8 +93,8 @@ def current_phone_address(
 def format_connection_id(source: Address) -> bytes:
     """Return the name of a connection, as used in the `i` parameter of our Via."""
     if not source.via_flow_text:
-        way = source.uri_target[len(source.hostport) + len(b";transport=") :]
-        source.via_flow_text = way.replace(b";flow=", b"-")
+        transport_suffix = source.uri_target[len(source.hostport) + len(b";transport=") :]
+        source.via_flow_text = transport_suffix.replace(b";flow=", b"-")
     return source.via_flow_text
 
 

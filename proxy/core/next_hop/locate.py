@@ -13,7 +13,7 @@ from typing import NamedTuple, TypeAlias, cast
 import cython
 
 from proxy.constants import SIP_PORT, TRANSPORT_NAMES, TRANSPORT_SPECS, UDP
-from proxy.core.next_hop.dns_cache import DNS_TIMEOUT, NO_SUCH_HOST, DnsAnswer, DnsQuery, Naptr, Srv
+from proxy.core.next_hop.dns_cache import DNS_TIMEOUT, NO_SUCH_HOST, DnsQuery, DnsResult, Naptr, Srv
 from proxy.errors import LocateError
 from proxy.limits.bounds import DNS_NAME_BYTES, MAX_DNS_RECORDS, MAX_RESOLVED_TARGETS
 from proxy.sip.address import Address, address_with_transport, parse_address
@@ -62,9 +62,9 @@ class NextHopResult(NamedTuple):
     failure_reason: str = ""
 
 
-Uniform: TypeAlias = Callable[[], float]
-NextHopLookup: TypeAlias = Generator[tuple[DnsQuery, ...], tuple[DnsAnswer, ...], NextHopResult]
-SrvLookup: TypeAlias = Generator[tuple[DnsQuery, ...], tuple[DnsAnswer, ...], tuple[int, list[Srv]]]
+UniformRandom: TypeAlias = Callable[[], float]
+NextHopLookup: TypeAlias = Generator[tuple[DnsQuery, ...], tuple[DnsResult, ...], NextHopResult]
+SrvLookup: TypeAlias = Generator[tuple[DnsQuery, ...], tuple[DnsResult, ...], tuple[int, list[Srv]]]
 
 
 class NextHopLookupError(LocateError):
@@ -138,13 +138,13 @@ def literal_address(host: bytes, port: int) -> Address | None:
 
 def locate_sip_server(
     hop: NextHop,
-    uniform: Uniform,
+    random_float: UniformRandom,
     families: Sequence[int] = (4, 6),
     transports: Sequence[int] = (UDP,),
 ) -> NextHopLookup:
     """Resolve `hop` to addresses, as a generator of DNS queries.
 
-    `uniform` returns random numbers in [0, 1). `families` lists the IP versions in order of
+    `random_float` returns random numbers in [0, 1). `families` lists the IP versions in order of
     preference, and `transports` those that this node supports.
     """
     address = literal_hop_address(hop)
@@ -152,8 +152,8 @@ def locate_sip_server(
         return NextHopResult((address,))
     try:
         name = _normalize_dns_name(hop.host)
-        transport, places = yield from _select_srv_targets(name, hop, uniform, transports)
-        return (yield from _resolve_srv_targets(places, families, transport, name))
+        transport, srvs = yield from _select_srv_targets(name, hop, random_float, transports)
+        return (yield from _resolve_srv_targets(srvs, families, transport, name))
     except NextHopLookupError as failure:
         return NextHopResult((), str(failure))
 
@@ -178,7 +178,7 @@ def is_dns_name(name: bytes) -> bool:
 
 
 def _select_srv_targets(
-    name: bytes, hop: NextHop, uniform: Uniform, transports: Sequence[int]
+    name: bytes, hop: NextHop, random_float: UniformRandom, transports: Sequence[int]
 ) -> SrvLookup:
     """Choose the transport for a host name (RFC 3263 §4.1), and the servers to try (§4.2).
 
@@ -194,9 +194,13 @@ def _select_srv_targets(
         # A NAPTR failure is ignored, because such servers often handle SRV correctly.
         chosen = _naptr_service(cast("tuple[Naptr, ...]", answer.records), transports)
         streams = [
-            one for one in transports if one != UDP and not TRANSPORT_SPECS[one].is_websocket
+            candidate
+            for candidate in transports
+            if candidate != UDP and not TRANSPORT_SPECS[candidate].is_websocket
         ]
-        others = [(one, TRANSPORT_SPECS[one].srv_prefix + name) for one in streams]
+        others = [
+            (candidate, TRANSPORT_SPECS[candidate].srv_prefix + name) for candidate in streams
+        ]
         services = [chosen] if chosen else services + others
     declined = ""
     for transport, service in services:
@@ -204,7 +208,7 @@ def _select_srv_targets(
         if answer.failed:
             raise NextHopLookupError(DNS_TIMEOUT)
         records = cast("tuple[Srv, ...]", answer.records)
-        if offered := _usable_srv_records(records, uniform):
+        if offered := _usable_srv_records(records, random_float):
             return transport, offered
         if records and not declined:  # RFC 2782: the service is explicitly not offered
             declined = TRANSPORT_NAMES[transport].decode().upper()
@@ -214,10 +218,10 @@ def _select_srv_targets(
     return transport, [Srv(0, 0, TRANSPORT_SPECS[transport].default_port, name)]
 
 
-def _usable_srv_records(records: Sequence[Srv], uniform: Uniform) -> list[Srv]:
+def _usable_srv_records(records: Sequence[Srv], random_float: UniformRandom) -> list[Srv]:
     offered = [record for record in records if record.port and is_dns_name(record.target)]
     offered.sort(key=_srv_priority)
-    return order_srv_records(offered[:MAX_DNS_RECORDS], uniform)
+    return order_srv_records(offered[:MAX_DNS_RECORDS], random_float)
 
 
 def _srv_priority(record: Srv) -> int:
@@ -247,14 +251,14 @@ def _naptr_rank(record: Naptr) -> tuple[int, int]:
     return record.order, record.preference
 
 
-def order_srv_records(records: Sequence[Srv], uniform: Uniform) -> list[Srv]:
+def order_srv_records(records: Sequence[Srv], random_float: UniformRandom) -> list[Srv]:
     """Order SRV records by priority, then by weighted random selection (RFC 2782)."""
     ordered: list[Srv] = []
     for priority in sorted({record.priority for record in records}):
         # Weight 0 goes first, so that it keeps a very small chance.
         waiting = sorted((r for r in records if r.priority == priority), key=_srv_weight)
         while waiting:
-            ordered.append(waiting.pop(_pick_by_weight(waiting, uniform)))
+            ordered.append(waiting.pop(_pick_by_weight(waiting, random_float)))
     return ordered
 
 
@@ -262,9 +266,9 @@ def _srv_weight(record: Srv) -> int:
     return record.weight
 
 
-def _pick_by_weight(candidates: list[Srv], uniform: Uniform) -> int:
+def _pick_by_weight(candidates: list[Srv], random_float: UniformRandom) -> int:
     total = sum(record.weight for record in candidates)
-    mark = int(uniform() * (total + 1))
+    mark = int(random_float() * (total + 1))
     running = 0
     for index, record in enumerate(candidates):
         running += record.weight
@@ -278,14 +282,14 @@ def _resolve_srv_targets(
 ) -> NextHopLookup:
     """Resolve all SRV targets to addresses; targets that fail are skipped."""
     queries = tuple(
-        DnsQuery(place.target, _RECORD_TYPE_BY_IP_VERSION[family])
-        for place in srv_targets
+        DnsQuery(srv_target.target, _RECORD_TYPE_BY_IP_VERSION[family])
+        for srv_target in srv_targets
         for family in families
     )
-    answers = yield queries
+    results = yield queries
     targets: list[Address] = []
     failed = False
-    for index, answer in enumerate(answers):
+    for index, answer in enumerate(results):
         failed = failed or answer.failed
         for text in cast("tuple[bytes, ...]", answer.records[:MAX_DNS_RECORDS]):
             port = srv_targets[index // len(families)].port

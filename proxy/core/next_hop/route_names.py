@@ -34,10 +34,10 @@ class RouteNameLookup(Pending):
         RouteNameLookup.pending_count += 1
         request.worker.resolve(hop.host, hop.port, hop.transport, self.on_resolved)
 
-    def on_resolved(self, located: NextHopResult) -> None:
+    def on_resolved(self, dns_result: NextHopResult) -> None:
         """Complete the lookup with the resolver's result."""
         RouteNameLookup.pending_count -= 1
-        self.finish(located)
+        self.finish(dns_result)
 
 
 def _top_route_hostname(request: ServerRequest) -> NextHop | None:
@@ -46,7 +46,7 @@ def _top_route_hostname(request: ServerRequest) -> NextHop | None:
     The lookup shows whether the name is this server's. The result is None for an IP address or a
     URI with a user part.
     """
-    routes = request.relaying.get_remaining_routes()
+    routes = request.relay_state.get_remaining_routes()
     if not routes or RouteNameLookup.pending_count >= MAX_PENDING_LOOKUPS:
         return None
     uri = parse_uri(parse_name_addr(routes[0]).uri)
@@ -62,10 +62,10 @@ def _pop_route_if_local(request: ServerRequest, dns_result: Any) -> bool:
     """Remove the top Route and return True if it resolved to one of our listeners."""
     identity = request.worker.identity
     if not dns_result or not any(
-        identity.is_listening_address(at.host, at.port) for at in dns_result.targets
+        identity.is_listening_address(offset.host, offset.port) for offset in dns_result.targets
     ):
         return False
-    relay = request.relaying
+    relay = request.relay_state
     relay.drop_routes += 1
     relay.remaining_routes, relay.loop_hash = None, -1
     request.preprocess_route()
@@ -81,7 +81,7 @@ def pop_cached_local_routes(request: ServerRequest) -> RouteNameLookup | None:
     while (hop := _top_route_hostname(request)) is not None:
         lookup = RouteNameLookup()
         lookup.start_lookup(request, hop)
-        if not lookup.done:
+        if not lookup.is_done:
             return lookup
         if not _pop_route_if_local(request, lookup.result):
             break
@@ -94,7 +94,7 @@ async def resolve_routes_then_run(
     """Resolve and remove Route entries that name this server, then run the policy."""
     worker = request.worker
     while (lookup := pop_cached_local_routes(request)) is not None:
-        worker.pendings.start_operation(lookup, DNS_TIMEOUT_S, worker.now)
+        worker.pending_operations.start_operation(lookup, DNS_TIMEOUT_S, worker.now)
         if not _pop_route_if_local(request, await lookup):
             break
     await policy(request)

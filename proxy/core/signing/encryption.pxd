@@ -9,21 +9,21 @@ cdef int TOKEN_CACHE_SIZE, MAC_BYTES
 cdef bytes UNCOMPRESSED_MARKER, URLSAFE_TO_STANDARD_BASE64, MAC_PLACEHOLDER, BASE64_DIGITS
 cdef bytes DICTIONARY_FIRST_BYTES
 cdef tuple COMPRESSION_DICTIONARY
-cdef BytesBuilder _draft
+cdef BytesBuilder _token_buffer
 
-@cython.locals(text=bytes, mac="unsigned long long", whole=bytearray, made=bytes)
+@cython.locals(text=bytes, mac="unsigned long long", whole=bytearray, token=bytes)
 cpdef bytes encrypt_token(Signer signer, bytes context, list texts, bint compressed=*)
 @cython.locals(known=tuple, whole=bytearray, found=bytes, mac="unsigned long long", texts=list)
 cpdef list decrypt_token(Signer signer, bytes context, bytes text, bint compressed=*)
 cpdef int put_in_bounded_cache(dict cache, bytes key, object value) except -1
 @cython.locals(size=Py_ssize_t, text=bytearray, p="const unsigned char *", q="unsigned char *",
-               digits="const unsigned char *", at=Py_ssize_t, i=Py_ssize_t, group="unsigned int")
+               digits="const unsigned char *", offset=Py_ssize_t, i=Py_ssize_t, group="unsigned int")
 cdef bytes _encode_base64(bytearray raw)
-@cython.locals(at=Py_ssize_t)
+@cython.locals(offset=Py_ssize_t)
 cdef int _apply_keystream(Signer signer, unsigned long long mac, bytearray token) except -1
 @cython.locals(p="unsigned char *", i=Py_ssize_t)
-cdef int _xor_word(bytearray token, Py_ssize_t at, unsigned long long word) except -1
-@cython.locals(p="const unsigned char *", draft=BytesBuilder, start=Py_ssize_t, at=Py_ssize_t,
+cdef int _xor_word(bytearray token, Py_ssize_t offset, unsigned long long word) except -1
+@cython.locals(p="const unsigned char *", draft=BytesBuilder, start=Py_ssize_t, offset=Py_ssize_t,
                end=Py_ssize_t, stop=Py_ssize_t, word=bytes, byte=bytes,
                begins_word="const unsigned char *")
 cdef bytes _compress_headers(bytes text)

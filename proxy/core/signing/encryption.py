@@ -40,7 +40,7 @@ DICTIONARY_FIRST_BYTES = bytes(
     any(word[0] == byte for word, _ in COMPRESSION_DICTIONARY) for byte in range(256)
 )
 UNCOMPRESSED_MARKER = b"\xff"  # prefix of uncompressed text that has non-ASCII bytes
-_draft = BytesBuilder()
+_token_buffer = BytesBuilder()
 
 
 def encrypt_token(
@@ -60,9 +60,9 @@ def encrypt_token(
     whole = mutable_copy(MAC_PLACEHOLDER + text)
     _xor_word(whole, 0, mac)
     _apply_keystream(signer, mac, whole)
-    made = _encode_base64(whole)
-    put_in_bounded_cache(signer.token_cache, made, (context, texts))
-    return made
+    token = _encode_base64(whole)
+    put_in_bounded_cache(signer.token_cache, token, (context, texts))
+    return token
 
 
 def decrypt_token(
@@ -104,29 +104,29 @@ def _encode_base64(raw: bytearray) -> bytes:
     size = len(raw)
     text = zeroed_buffer((size + 2) // 3 * 4)
     p, q, digits = raw, text, BASE64_DIGITS
-    at = 0
+    offset = 0
     for i in range(0, size, 3):
         group = p[i] << 16
         if i + 1 < size:
             group |= p[i + 1] << 8 | (p[i + 2] if i + 2 < size else 0)
-        q[at], q[at + 1] = digits[group >> 18], digits[group >> 12 & 63]
-        q[at + 2], q[at + 3] = digits[group >> 6 & 63], digits[group & 63]
-        at += 4
+        q[offset], q[offset + 1] = digits[group >> 18], digits[group >> 12 & 63]
+        q[offset + 2], q[offset + 3] = digits[group >> 6 & 63], digits[group & 63]
+        offset += 4
     return frozen_copy(text)[: (4 * size + 2) // 3]
 
 
 def _apply_keystream(signer: Signer, mac: int, token: bytearray) -> int:
     """Encrypt or decrypt the bytes after the MAC in place, by XOR with the keystream."""
-    for at in range(MAC_BYTES, len(token), 8):
-        _xor_word(token, at, signer.token_keystream(mac, at // 8 - 1))
+    for offset in range(MAC_BYTES, len(token), 8):
+        _xor_word(token, offset, signer.token_keystream(mac, offset // 8 - 1))
     return 0
 
 
-def _xor_word(token: bytearray, at: int, word: int) -> int:
-    """XOR up to eight bytes at offset `at` with a big-endian 64-bit `word`."""
+def _xor_word(token: bytearray, offset: int, word: int) -> int:
+    """XOR up to eight bytes at `offset` with a big-endian 64-bit `word`."""
     p = token
-    for i in range(min(8, len(token) - at)):
-        p[at + i] ^= word >> (56 - 8 * i) & 0xFF
+    for i in range(min(8, len(token) - offset)):
+        p[offset + i] ^= word >> (56 - 8 * i) & 0xFF
     return 0
 
 
@@ -135,21 +135,21 @@ def _compress_headers(text: bytes) -> bytes:
     if not text.isascii():
         return UNCOMPRESSED_MARKER + text
     p = text
-    draft = _draft
+    draft = _token_buffer
     draft.reset()
-    start = at = 0
+    start = offset = 0
     end, begins_word = len(text), DICTIONARY_FIRST_BYTES
-    while at < end:
-        if begins_word[p[at]]:
+    while offset < end:
+        if begins_word[p[offset]]:
             for word, byte in COMPRESSION_DICTIONARY:
-                stop = at + len(word)
-                if stop <= end and p[at + 1] == word[1] and slice_equals(p, at, stop, word):
-                    draft.add_slice(text, start, at)
+                stop = offset + len(word)
+                if stop <= end and p[offset + 1] == word[1] and slice_equals(p, offset, stop, word):
+                    draft.add_slice(text, start, offset)
                     draft.add(byte)
                     start = stop
-                    at = stop - 1
+                    offset = stop - 1
                     break
-        at += 1
+        offset += 1
     draft.add_slice(text, start, end)
     return draft.to_bytes()
 

@@ -43,7 +43,7 @@ cdef inline bytes _unescape_flow_address(bytes tokens, Py_ssize_t start, Py_ssiz
 
 cpdef bytes flow_token(Signer signer, bytes param_prefix, bytes call_id, bytes contact,
     bytes real_address)
-@cython.locals(at=int, start=int, end=int, reach=bytes)
+@cython.locals(offset=int, start=int, end=int, reach=bytes)
 cpdef bytes flow_token_address(
     Signer signer, bytes tokens, bytes param_prefix, bytes call_id, bytes contact
 )
@@ -51,7 +51,7 @@ cpdef bytes flow_token_address(
 cdef unsigned long long _flow_token_mac(
     Signer signer, bytes call_id, bytes contact, bytes real_address
 ) except? 0
-@cython.locals(index=int, start=Py_ssize_t, at=Py_ssize_t, value=bytes, token=bytes)
+@cython.locals(index=int, start=Py_ssize_t, offset=Py_ssize_t, value=bytes, token=bytes)
 cpdef tuple callee_token_edits(
     Signer signer, bytes route, Message response, bytes contact, bytes real_address
 )

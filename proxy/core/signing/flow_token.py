@@ -63,9 +63,9 @@ def flow_token_address(
     signer: Signer, tokens: bytes, param_prefix: bytes, call_id: bytes, contact: bytes
 ) -> bytes:
     """Return a Contact's real address from a Route's flow tokens; empty if none is valid."""
-    at = find_text(tokens, param_prefix)
-    while at >= 0:
-        start = at + len(param_prefix)
+    offset = find_text(tokens, param_prefix)
+    while offset >= 0:
+        start = offset + len(param_prefix)
         end = find_byte(tokens, start, len(tokens), ord(";"))
         if end < 0:
             end = len(tokens)
@@ -76,7 +76,7 @@ def flow_token_address(
             ):
                 return reach
         tokens = slice_bytes(tokens, end, len(tokens))
-        at = find_text(tokens, param_prefix)
+        offset = find_text(tokens, param_prefix)
     return b""
 
 
@@ -114,10 +114,10 @@ def callee_token_edits(
         return ()
     value = response.value(index)
     token = flow_token(signer, CALLEE_PARAM, response.call_id, contact, real_address)
-    at = find_text(value, COOKIE_PARAM)
-    if at < 0 or token in value:
+    offset = find_text(value, COOKIE_PARAM)
+    if offset < 0 or token in value:
         return ()
-    return ((index, value[:at] + token + value[at:]),)
+    return ((index, value[:offset] + token + value[offset:]),)
 
 
 def callee_contact_token(signer: Signer, message: Message, contact: bytes, host: bytes) -> bytes:

@@ -44,7 +44,11 @@ def contact_with_host(value: bytes, address: bytes) -> bytes:
         first = parse_contacts([value])[0]
     except BadMessage:
         return b"<sip:" + address + b">"
-    login, at, _ = first.uri.rpartition(b"@")
-    named = (login if at else first.uri.partition(b":")[0] or b"sip") + (at or b":") + address
+    credentials, at_sign, _ = first.uri.rpartition(b"@")
+    prefix = (
+        (credentials if at_sign else first.uri.partition(b":")[0] or b"sip")
+        + (at_sign or b":")
+        + address
+    )
     params = b";" + first.params if first.params else b""
-    return b"<" + named + b">" + params + value.partition(first.raw)[2]
+    return b"<" + prefix + b">" + params + value.partition(first.raw)[2]

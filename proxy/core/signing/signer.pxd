@@ -27,12 +27,12 @@ cdef inline bytes _hex16(unsigned long long number):
     return digits[:16]
 
 cdef inline bint matches_hex16(
-    const unsigned char *p, Py_ssize_t at, unsigned long long number
+    const unsigned char *p, Py_ssize_t offset, unsigned long long number
 ) noexcept:
-    """Return True if the sixteen characters at offset `at` are the hex digits of `number`."""
+    """Return True if the sixteen characters at `offset` are the hex digits of `number`."""
     cdef unsigned char digits[16]
     put_digits(digits, number)
-    return memcmp(p + at, digits, 16) == 0
+    return memcmp(p + offset, digits, 16) == 0
 
 cdef unsigned long long LOW_32_BITS, MAC_DOMAIN_ROUTE_COOKIE, MAC_DOMAIN_FLOW_TOKEN
 cdef unsigned long long MAC_DOMAIN_TOKEN, MAC_DOMAIN_KEYSTREAM, MAC_DOMAIN_TO_TAG
@@ -55,11 +55,11 @@ cpdef bytes hex_digits(unsigned long long value, int width)
 cdef class Signer:
     cdef readonly unsigned long long key0, key1, hash_key0, hash_key1
     cdef readonly dict external_id_cache, token_cache
-    @cython.locals(made=SipHash)
+    @cython.locals(hasher=SipHash)
     cpdef unsigned long long loop_hash(
         self, Message request, bytes request_uri, bytes routes
     ) except? 0
-    @cython.locals(made=SipHash)
+    @cython.locals(hasher=SipHash)
     cpdef unsigned long long target_hash(
         self, bytes uri, bytes received, bytes path, unsigned int attempt
     ) except? 0
@@ -72,27 +72,27 @@ cdef class Signer:
     cpdef bint verify_via_branch(
         self, bytes branch, bytes next_branch, bytes origin, Message response
     ) except *
-    @cython.locals(made=SipHash)
+    @cython.locals(hasher=SipHash)
     cdef unsigned long long _branch_mac(
         self, bytes branch, bytes origin, Message message, unsigned long long suffix
     ) except? 0
     cpdef bytes route_cookie(self, bytes call_id, bytes caller_tag, bytes did=*)
     cpdef bint verify_route_cookie(
-        self, bytes data, Py_ssize_t at, bytes call_id, bytes caller_tag, bytes did
+        self, bytes data, Py_ssize_t offset, bytes call_id, bytes caller_tag, bytes did
     ) except -1
-    @cython.locals(made=SipHash)
+    @cython.locals(hasher=SipHash)
     cdef unsigned long long _route_cookie_mac(self, bytes call_id, bytes caller_tag,
         bytes did) except? 0
-    @cython.locals(made=SipHash)
+    @cython.locals(hasher=SipHash)
     cpdef unsigned long long flow_token_mac(
         self, bytes call_id, bytes host, unsigned long long port, bytes real_address
     ) except? 0
-    @cython.locals(made=SipHash)
+    @cython.locals(hasher=SipHash)
     cpdef unsigned long long token_mac(self, bytes call_id, bytes plaintext) except? 0
-    @cython.locals(made=SipHash)
+    @cython.locals(hasher=SipHash)
     cpdef unsigned long long token_keystream(
         self, unsigned long long mac, unsigned long long block
     ) except? 0
-    @cython.locals(made=SipHash)
+    @cython.locals(hasher=SipHash)
     cpdef bytes local_to_tag(self, Message request)
     cpdef bytes via_branch_for_own_request(self, bytes request)

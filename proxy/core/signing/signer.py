@@ -28,9 +28,9 @@ if not cython.compiled:
         """Return a 64-bit number as sixteen hex digits."""
         return b"%016x" % number
 
-    def matches_hex16(p: bytes, at: int, number: int) -> bool:
-        """Return True if the sixteen characters at offset `at` are the hex digits of `number`."""
-        return p[at : at + 16] == b"%016x" % number
+    def matches_hex16(p: bytes, offset: int, number: int) -> bool:
+        """Return True if the sixteen characters at `offset` are the hex digits of `number`."""
+        return p[offset : offset + 16] == b"%016x" % number
 
 
 # When compiled, a literal of more than 31 bits would be a slow Python integer.
@@ -77,16 +77,16 @@ class Signer:
         The To tag is excluded, because the ACK for a failed INVITE has one and must get the
         INVITE's branch.
         """
-        made = _hash
-        made.reset_with_key(self.hash_key0, self.hash_key1, True)
-        made.add_number(request.cseq | len(request_uri) << 32)
-        made.add_number(len(routes) | len(request.from_tag) << 32)
-        made.add_bytes(request_uri)
+        hasher = _hash
+        hasher.reset_with_key(self.hash_key0, self.hash_key1, True)
+        hasher.add_number(request.cseq | len(request_uri) << 32)
+        hasher.add_number(len(routes) | len(request.from_tag) << 32)
+        hasher.add_bytes(request_uri)
         if routes:
-            made.add_bytes(routes)
-        made.add_bytes(request.from_tag)
-        made.add_bytes(request.call_id)
-        return made.finalize() & LOW_32_BITS
+            hasher.add_bytes(routes)
+        hasher.add_bytes(request.from_tag)
+        hasher.add_bytes(request.call_id)
+        return hasher.finalize() & LOW_32_BITS
 
     def target_hash(self, uri: bytes, received: bytes, path: bytes, attempt: int) -> int:
         """Return the 32-bit hash that makes the Via branch differ for each target and attempt.
@@ -94,15 +94,15 @@ class Signer:
         It includes the contact's Path, so that the outbound flows of one phone (RFC 5626) get
         different branches.
         """
-        made = _hash
-        made.reset_with_key(self.hash_key1, self.hash_key0, True)
-        made.add_number(attempt | len(uri) << 32)
-        made.add_bytes(uri)
+        hasher = _hash
+        hasher.reset_with_key(self.hash_key1, self.hash_key0, True)
+        hasher.add_number(attempt | len(uri) << 32)
+        hasher.add_bytes(uri)
         if received or path:
-            made.add_number(len(received))
-            made.add_bytes(received)
-            made.add_bytes(path)
-        return made.finalize() & LOW_32_BITS
+            hasher.add_number(len(received))
+            hasher.add_bytes(received)
+            hasher.add_bytes(path)
+        return hasher.finalize() & LOW_32_BITS
 
     def make_via_branch(
         self, request: Message, origin: bytes, loop_hash: int, target_hash: int
@@ -135,14 +135,14 @@ class Signer:
         )
 
     def _branch_mac(self, branch: bytes, origin: bytes, message: Message, suffix: int) -> int:
-        made = _hash
-        made.reset_with_key(self.key0, self.key1, False)
-        made.add_number(message.cseq | len(branch) << 32 | len(origin) << 56)  # an IP address
-        made.add_number(suffix)
-        made.add_bytes(branch)
-        made.add_bytes(origin)
-        made.add_bytes(message.call_id)
-        return made.finalize()
+        hasher = _hash
+        hasher.reset_with_key(self.key0, self.key1, False)
+        hasher.add_number(message.cseq | len(branch) << 32 | len(origin) << 56)  # an IP address
+        hasher.add_number(suffix)
+        hasher.add_bytes(branch)
+        hasher.add_bytes(origin)
+        hasher.add_bytes(message.call_id)
+        return hasher.finalize()
 
     def route_cookie(self, call_id: bytes, caller_tag: bytes, did: bytes = b"") -> bytes:
         """Return the signature (cookie) that this server puts into its Record-Route for a dialog.
@@ -153,20 +153,20 @@ class Signer:
         return _hex16(self._route_cookie_mac(call_id, caller_tag, did))
 
     def verify_route_cookie(
-        self, data: bytes, at: int, call_id: bytes, caller_tag: bytes, did: bytes
+        self, data: bytes, offset: int, call_id: bytes, caller_tag: bytes, did: bytes
     ) -> bool:
-        """Return True if the sixteen characters at offset `at` are the dialog's Route cookie."""
-        return matches_hex16(data, at, self._route_cookie_mac(call_id, caller_tag, did))
+        """Return True if the sixteen characters at `offset` are the dialog's Route cookie."""
+        return matches_hex16(data, offset, self._route_cookie_mac(call_id, caller_tag, did))
 
     def _route_cookie_mac(self, call_id: bytes, caller_tag: bytes, did: bytes) -> int:
-        made = _hash
-        made.reset_with_key(self.key0, self.key1, False)
-        made.add_number(MAC_DOMAIN_ROUTE_COOKIE | len(call_id) | len(caller_tag) << 24)
-        made.add_bytes(call_id)
-        made.add_bytes(caller_tag)
+        hasher = _hash
+        hasher.reset_with_key(self.key0, self.key1, False)
+        hasher.add_number(MAC_DOMAIN_ROUTE_COOKIE | len(call_id) | len(caller_tag) << 24)
+        hasher.add_bytes(call_id)
+        hasher.add_bytes(caller_tag)
         if did:
-            made.add_bytes(did)
-        return made.finalize()
+            hasher.add_bytes(did)
+        return hasher.finalize()
 
     def flow_token_mac(self, call_id: bytes, host: bytes, port: int, real_address: bytes) -> int:
         """Return the MAC that signs a flow token.
@@ -174,36 +174,36 @@ class Signer:
         It binds a Contact's host and port to the party's real address `real_address`, for one
         Call-ID.
         """
-        made = _hash
-        made.reset_with_key(self.key0, self.key1, False)
-        made.add_number(MAC_DOMAIN_FLOW_TOKEN | port | len(call_id) << 16 | len(host) << 40)
-        made.add_bytes(call_id)
-        made.add_bytes(host)
-        made.add_bytes(real_address)
-        return made.finalize()
+        hasher = _hash
+        hasher.reset_with_key(self.key0, self.key1, False)
+        hasher.add_number(MAC_DOMAIN_FLOW_TOKEN | port | len(call_id) << 16 | len(host) << 40)
+        hasher.add_bytes(call_id)
+        hasher.add_bytes(host)
+        hasher.add_bytes(real_address)
+        return hasher.finalize()
 
     def token_mac(self, call_id: bytes, plaintext: bytes) -> int:
         """Return the MAC that authenticates the plaintext of an encrypted token for one Call-ID.
 
         The keystream that encrypts the token is derived from this MAC.
         """
-        made = _hash
-        made.reset_with_key(self.key0, self.key1, False)
-        made.add_number(MAC_DOMAIN_TOKEN | len(call_id) | len(plaintext) << 24)
-        made.add_bytes(call_id)
-        made.add_bytes(plaintext)
-        return made.finalize()
+        hasher = _hash
+        hasher.reset_with_key(self.key0, self.key1, False)
+        hasher.add_number(MAC_DOMAIN_TOKEN | len(call_id) | len(plaintext) << 24)
+        hasher.add_bytes(call_id)
+        hasher.add_bytes(plaintext)
+        return hasher.finalize()
 
     def token_keystream(self, mac: int, block: int) -> int:
         """Return eight bytes of the keystream that encrypts a token, as an integer.
 
         The keystream is derived from the token's MAC. `block` selects the block within it.
         """
-        made = _hash
-        made.reset_with_key(self.key0, self.key1, False)
-        made.add_number(MAC_DOMAIN_KEYSTREAM | block)
-        made.add_number(mac)
-        return made.finalize()
+        hasher = _hash
+        hasher.reset_with_key(self.key0, self.key1, False)
+        hasher.add_number(MAC_DOMAIN_KEYSTREAM | block)
+        hasher.add_number(mac)
+        return hasher.finalize()
 
     def local_to_tag(self, request: Message) -> bytes:
         """Return the To tag for a response that this server generates for `request`.
@@ -211,18 +211,18 @@ class Signer:
         The tag is computed from the request, so retransmissions get the same one without stored
         state. For an INVITE, the tag also lets the server recognise the ACK for its own response.
         """
-        made = _hash
+        hasher = _hash
         if request.data[request.start] != ord("I") and request.data[request.start] != ord("A"):
-            made.reset_with_key(self.hash_key0, self.hash_key1, True)
-            made.add_number(MAC_DOMAIN_TO_TAG | len(request.call_id))
-            made.add_bytes(request.call_id)
-            return _hex16(made.finalize())
-        made.reset_with_key(self.key0, self.key1, False)
-        made.add_number(MAC_DOMAIN_TO_TAG | len(request.call_id) | len(request.from_tag) << 24)
-        made.add_bytes(request.call_id)
-        made.add_bytes(request.from_tag)
-        made.add_bytes(request.branch)
-        return _hex16(made.finalize())
+            hasher.reset_with_key(self.hash_key0, self.hash_key1, True)
+            hasher.add_number(MAC_DOMAIN_TO_TAG | len(request.call_id))
+            hasher.add_bytes(request.call_id)
+            return _hex16(hasher.finalize())
+        hasher.reset_with_key(self.key0, self.key1, False)
+        hasher.add_number(MAC_DOMAIN_TO_TAG | len(request.call_id) | len(request.from_tag) << 24)
+        hasher.add_bytes(request.call_id)
+        hasher.add_bytes(request.from_tag)
+        hasher.add_bytes(request.branch)
+        return _hex16(hasher.finalize())
 
     def via_branch_for_own_request(self, request: bytes) -> bytes:
         """Return the Via branch for a request that this server originates.

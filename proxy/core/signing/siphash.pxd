@@ -53,7 +53,7 @@ cdef class SipHash:
     cdef int add_number(self, unsigned long long number) noexcept
     @cython.locals(v="unsigned long long[4]", state="unsigned long long *",
                    p="const unsigned char *", size=Py_ssize_t, whole=Py_ssize_t,
-                   at=Py_ssize_t, lean=bint)
+                   offset=Py_ssize_t, compression_rounds=bint)
     cdef int add_bytes(self, bytes text) noexcept
     @cython.locals(v="unsigned long long *")
     cdef unsigned long long finalize(self) noexcept

@@ -84,10 +84,10 @@ class SipHash:
         p = text
         size = len(text)
         whole = size & -8
-        lean = self.lean
-        for at in range(0, whole, 8):
-            _absorb_word(v, word_at(p, at), lean)
-        _absorb_word(v, _last_word(p, whole, size), lean)
+        compression_rounds = self.lean
+        for offset in range(0, whole, 8):
+            _absorb_word(v, word_at(p, offset), compression_rounds)
+        _absorb_word(v, _last_word(p, whole, size), compression_rounds)
         state[0] = v[0]
         state[1] = v[1]
         state[2] = v[2]

@@ -12,7 +12,7 @@ cdef class AddressGroups(Feature):
     cpdef bint is_trusted(self, Address address) except -1
     cpdef object find_source_entry(self, object group, Address source, str pattern)
     cpdef Py_ssize_t group_of(self, Address address) except -2
-    @cython.locals(raw=bytes, at=int, index=int, number="unsigned int")
+    @cython.locals(raw=bytes, offset=int, index=int, number="unsigned int")
     cpdef list entries_for_host(self, Address address)
     @cython.locals(found=list, networks=dict, other=int, mask=int)
     cdef list _entries_for_ip_integer(self, int version, object number, int bits)

@@ -70,21 +70,21 @@ class AddressGroups(Feature):
         prefixes: dict[tuple[int, int], dict[int, list[AddressRow]]] = {}
         entries: list[AddressRow] = []
         bad = 0
-        mistakes: list[str] = []
-        for place, row in enumerate(rows):
-            if place % ROWS_PER_LOAD_BATCH == ROWS_PER_LOAD_BATCH - 1:
+        errors: list[str] = []
+        for row_index, row in enumerate(rows):
+            if row_index % ROWS_PER_LOAD_BATCH == ROWS_PER_LOAD_BATCH - 1:
                 yield
             try:
                 entry, version, number = parse_address_row(row)
             except ValueError as error:
                 bad += 1
-                if len(mistakes) < MAX_REPORTED_BAD_ROWS:
-                    mistakes.append(str(error))
+                if len(errors) < MAX_REPORTED_BAD_ROWS:
+                    errors.append(str(error))
                 continue
             entries.append(entry)
             networks = prefixes.setdefault((entry.mask, version), {})
             networks.setdefault(number, []).append(entry)
-        self.entries[:], self.bad_rows, self.errors = entries, bad, mistakes
+        self.entries[:], self.bad_rows, self.errors = entries, bad, errors
         self._prefixes = [
             (version, mask, networks)
             for (mask, version), networks in sorted(prefixes.items(), reverse=True)
@@ -109,13 +109,13 @@ class AddressGroups(Feature):
         """Return the entries whose network contains an address's host, longest prefix first."""
         if not self._prefixes:
             return []
-        raw, at = address.sockaddr, 4
+        raw, offset = address.sockaddr, 4
         if address.is_v6:
             if raw[8:20] != IPV4_MAPPED:
                 return self._entries_for_ip_integer(6, int.from_bytes(raw[8:24], "big"), 128)
-            at = 20
+            offset = 20
         number = 0
-        for index in range(at, at + 4):
+        for index in range(offset, offset + 4):
             number = number << 8 | raw[index]
         return self._entries_for_ip_integer(4, number, 32)
 
@@ -216,7 +216,7 @@ def source_group(request: ServerRequest) -> int:
     The result is -1 if there is no such group, or if the request is a call that a user has
     forwarded.
     """
-    if request.forwarder is not None:
+    if request.forwarded_by is not None:
         return -1
     groups: AddressGroups = request.worker.features[AddressGroups]
     return groups.group_of(request.source)

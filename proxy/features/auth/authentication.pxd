@@ -29,7 +29,7 @@ cdef tuple HASH_BY_ALGORITHM
 cdef class AuthenticationRules:
     cdef readonly tuple algorithms
     cdef readonly bytes realm, default_realm, qop
-    cdef readonly frozenset qops
+    cdef readonly frozenset offered_qops
     cdef readonly bint use_domain, calculate_ha1, check_uri, allow_rfc2069
 
 
@@ -55,17 +55,17 @@ cdef class Authentication(Feature):
     )
     cpdef bytes realm_for_request(self, ServerRequest request, bint www)
     @cython.locals(message=Message, best=Credentials, credentials=Credentials, rank=Py_ssize_t,
-                   place=Py_ssize_t, index=int, count=int, algorithms=tuple)
+                   stronger=Py_ssize_t, index=int, count=int, algorithms=tuple)
     cpdef Credentials _credentials_for_realm(self, ServerRequest request, int header, bytes realm)
     @cython.locals(lines=bytes, name=bytes, nonce=bytes, offered=tuple, algorithm=int)
     cpdef challenge(self, ServerRequest request, bint www, bytes realm, bint stale,
         int weaker_than=*)
-    @cython.locals(asked=bytes)
+    @cython.locals(request_uri=bytes)
     cpdef bint is_acceptable_digest(self, ServerRequest request, Credentials credentials) except *
     @cython.locals(kind=int, record=bytes, method=bytes, body=bytes, right=bint)
     cpdef bint verify_response(
         self, ServerRequest request, Credentials credentials, CachedResult cached_result) except *
-    @cython.locals(twin="unsigned long long", worker=WorkerContext, verdict=int)
+    @cython.locals(request_hash="unsigned long long", worker=WorkerContext, verdict=int)
     cpdef int record_nonce_use(
         self, ServerRequest request, Credentials credentials, long long issued_ms) except -2
     cpdef long long nonce_issued_ms(self, Credentials credentials, bytes realm,

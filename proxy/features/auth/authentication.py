@@ -70,11 +70,11 @@ class AuthenticationRules:
         check_uri: bool = True,
         allow_rfc2069: bool = False,
     ) -> None:
-        self.algorithms = tuple(each for each in STRONGEST_FIRST if each in algorithms)
+        self.algorithms = tuple(item for item in STRONGEST_FIRST if item in algorithms)
         self.realm = realm
         self.default_realm = default_realm
         self.qop = qop
-        self.qops = frozenset(qop.split(b","))
+        self.offered_qops = frozenset(qop.split(b","))
         self.use_domain = use_domain
         self.calculate_ha1 = calculate_ha1
         self.check_uri = check_uri
@@ -182,10 +182,10 @@ class Authentication(Feature):
                 raise BadMessage("Too many credentials")
             credentials = parse_credentials(message.value(index))
             if credentials is not None and credentials.realm == realm:
-                for place in range(rank):
-                    if algorithms[place] == credentials.algorithm:
+                for stronger in range(rank):
+                    if algorithms[stronger] == credentials.algorithm:
                         best = credentials
-                        rank = place
+                        rank = stronger
                         break
             index = message.next_header_index(index)
         return best
@@ -227,7 +227,11 @@ class Authentication(Feature):
         if self.rules.calculate_ha1 or self.uses_policy_passwords:
             return
         self.offered_algorithms = (
-            tuple(each for each in self.rules.algorithms if hashes[HASH_BY_ALGORITHM[each]])
+            tuple(
+                algorithm
+                for algorithm in self.rules.algorithms
+                if hashes[HASH_BY_ALGORITHM[algorithm]]
+            )
             or self.rules.algorithms
         )
 
@@ -240,9 +244,9 @@ class Authentication(Feature):
         so it does not reveal which user has which HA1.
         """
         weaker = [
-            each
-            for each in self.offered_algorithms
-            if HASH_BY_ALGORITHM[each] < HASH_BY_ALGORITHM[credentials.algorithm]
+            offered_algorithm
+            for offered_algorithm in self.offered_algorithms
+            if HASH_BY_ALGORITHM[offered_algorithm] < HASH_BY_ALGORITHM[credentials.algorithm]
         ]
         if weaker:
             self.challenge(request, www, credentials.realm, True, credentials.algorithm)
@@ -260,12 +264,12 @@ class Authentication(Feature):
         if credentials.qop == 0:
             if not self.rules.allow_rfc2069 or credentials.algorithm not in (1, 3, 5):
                 return False
-        elif credentials.qop_text not in self.rules.qops:
+        elif credentials.qop_text not in self.rules.offered_qops:
             return False
-        asked = request.message.request_uri
+        request_uri = request.message.request_uri
         if (
             not self.rules.check_uri
-            or credentials.uri == asked
+            or credentials.uri == request_uri
             or self._digest_uri_matches(request, credentials.uri)
         ):
             return True
@@ -279,21 +283,22 @@ class Authentication(Feature):
         registrar that the phone did not intend. With topology hiding, the digest `uri` is this
         server's address, which the phone saw in place of the other party's Contact.
         """
-        asked = parse_uri(request.message.request_uri)
+        request_uri = parse_uri(request.message.request_uri)
         try:
             uri = parse_uri(digest_uri)
         except BadMessage:
             return False
-        if request.own_route and request.relaying.hiding is not None:
+        if request.own_route and request.relay_state.topology_hiding is not None:
             return request.worker.identity.is_ours(uri)
-        if not uri.is_sip or not asked.is_sip:
-            return uri_equal(uri, asked)
-        if asked.user and unescape_user(uri.user) != unescape_user(asked.user):
+        if not uri.is_sip or not request_uri.is_sip:
+            return uri_equal(uri, request_uri)
+        if request_uri.user and unescape_user(uri.user) != unescape_user(request_uri.user):
             return False
         domains = request.worker.registrar.rules.domains
-        return uri.host == asked.host or (
+        return uri.host == request_uri.host or (
             domains.is_local_host(uri.host)
-            and domains.local_domain_for_host(uri.host) == domains.local_domain_for_host(asked.host)
+            and domains.local_domain_for_host(uri.host)
+            == domains.local_domain_for_host(request_uri.host)
         )
 
     def nonce_issued_ms(self, credentials: Credentials, realm: bytes, source: bytes) -> int:
@@ -355,7 +360,9 @@ class Authentication(Feature):
         tried = HASH_BY_ALGORITHM[credentials.algorithm]
         if cached_result.state != RESULT_FOUND or has_ha1(cached_result.body, tried):
             return False
-        kinds = [HASH_BY_ALGORITHM[each] for each in self.offered_algorithms]
+        kinds = [
+            HASH_BY_ALGORITHM[offered_algorithm] for offered_algorithm in self.offered_algorithms
+        ]
         return any(kind < tried and has_ha1(cached_result.body, kind) for kind in kinds)
 
     def report_auth_failure(
@@ -365,7 +372,7 @@ class Authentication(Feature):
 
         See docs/authentication.md#brute-force-protection.
         """
-        request.refuser = PASSWORD
+        request.rejected_by = PASSWORD
         if not self._has_only_weaker_ha1(cached_result, credentials):
             bans = request.worker.features[PolicyServices].bans
             if bans is not None:
@@ -385,11 +392,13 @@ class Authentication(Feature):
         worker = request.worker
         if not self.nonces.is_tracked_locally(credentials.nonce):
             return 0  # the issuing node is unreachable, or the phone has a new connection
-        twin = self.nonces.retransmission_hash(request.message.data, request.source.hostport)
+        request_hash = self.nonces.retransmission_hash(
+            request.message.data, request.source.hostport
+        )
         nc = credentials.nc if credentials.nc else 1
         try:
             verdict = self.used_nonces.record_use(
-                nonce_serial(credentials.nonce), issued_ms, nc, twin, worker.wall
+                nonce_serial(credentials.nonce), issued_ms, nc, request_hash, worker.wall
             )
         except LockTimeout:
             worker.counters.add(LOCK_TIMEOUTS, 1)
@@ -411,10 +420,10 @@ class Authentication(Feature):
         name, realm = credentials.username, credentials.realm
         if tried == 1 and domain != realm:
             return self.subscriber_query(name, realm, realm)
-        user, at, named = name.rpartition(b"@")
-        if tried > 3 or not at or not user or named.lower() not in (domain, realm):
+        user, at_sign, name_domain = name.rpartition(b"@")
+        if tried > 3 or not at_sign or not user or name_domain.lower() not in (domain, realm):
             return None
-        return self.subscriber_query(user, realm, named.lower(), name if tried < 3 else b"")
+        return self.subscriber_query(user, realm, name_domain.lower(), name if tried < 3 else b"")
 
     def subscriber_query(
         self, name: bytes, realm: bytes, domain: bytes, full_name: bytes = b""
@@ -438,7 +447,7 @@ class Authentication(Feature):
             while index >= 0:
                 credentials = parse_credentials(message.value(index))
                 if credentials is not None and credentials.realm == realm:
-                    request.relaying.header_changes().set_line_value(index, None)
+                    request.relay_state.header_changes().set_line_value(index, None)
                 index = message.next_header_index(index)
 
     # -- address ownership ----------------------------------------------------------------------
@@ -518,7 +527,7 @@ async def authorize(
     auth: Authentication,
     realm: bytes | None,
     www: bool,
-    own: bool,
+    check_user: bool,
     password: bytes | None = None,
 ) -> User | None:
     """Authenticate a request and return its user, or None after replying 401, 407, 403 or 503."""
@@ -529,7 +538,7 @@ async def authorize(
     header = AUTHORIZATION if www else PROXY_AUTHORIZATION
     credentials = auth.find_credentials(request, header, realm, uri)
     if credentials is None or not auth.is_acceptable_digest(request, credentials):
-        request_credentials(request, auth, domain, www, own)
+        request_credentials(request, auth, domain, www, check_user)
         return None
     asked_in, realm = realm, credentials.realm
     issued_ms = auth.nonce_issued_ms(credentials, realm, request.source.host)
@@ -559,8 +568,8 @@ async def authorize(
         worker.counters.add(AUTH_REPLAYS, 1)
         auth.challenge(request, www, realm, True)
         return None
-    named = www or not is_anonymous_uri(uri)  # an anonymous caller has no address to own
-    foreign = own and named and not auth.is_uri_of_user(request, user, uri)
+    local_only = www or not is_anonymous_uri(uri)  # an anonymous caller has no address to own
+    foreign = check_user and local_only and not auth.is_uri_of_user(request, user, uri)
     if foreign and not await _require_alias_owner(request, auth, user, uri):
         return None
     worker.counters.add(AUTH_ACCEPTED, 1)
@@ -571,7 +580,7 @@ async def authorize(
 
 def _is_request_handled(request: ServerRequest) -> bool:
     """Return True if the request has a final response or was handed to another worker."""
-    return request.answered > 0 or request.dropped
+    return request.final_status > 0 or request.dropped
 
 
 async def _verify_stored_password(
@@ -646,7 +655,7 @@ async def _require_alias_owner(
         _reply_auth_unavailable(request)
     elif not owner:
         request.worker.counters.add(AUTH_NOT_OWNER, 1)
-        request.refuser = OTHER_USER
+        request.rejected_by = OTHER_USER
         request.send_response(403, b"Forbidden auth ID", b"", b"")
     return owner is True
 
@@ -654,5 +663,5 @@ async def _require_alias_owner(
 def _reply_auth_unavailable(request: ServerRequest) -> None:
     """Reply 503 with Retry-After, so that the phone does not treat its password as wrong."""
     request.worker.counters.add(AUTH_UNAVAILABLE, 1)
-    request.refuser = DATABASE
+    request.rejected_by = DATABASE
     request.reject(503, RETRY_AFTER_HEADER)

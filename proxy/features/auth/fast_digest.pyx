@@ -215,7 +215,7 @@ cdef class DigestFastPath:
         self.applies = (
             rules.use_domain
             and not rules.realm
-            and b"auth" in rules.qops
+            and b"auth" in rules.offered_qops
             and not auth.nonces.binds_source
         )
 
@@ -223,11 +223,11 @@ cdef class DigestFastPath:
         """Return the authenticated user, or None if the fast path does not apply."""
         cdef Message message = request.message
         cdef Parameters found
-        cdef int index = message._first[AUTHORIZATION if is_register else PROXY_AUTHORIZATION] - 1
-        cdef int *party = &message.to_at[0] if is_register else &message.from_at[0]
+        cdef int index = message._first_line_by_id[AUTHORIZATION if is_register else PROXY_AUTHORIZATION] - 1
+        cdef int *party = &message.to_offsets[0] if is_register else &message.from_offsets[0]
         cdef int algorithm
         cdef User user
-        if not self.applies or index < 0 or message._next[index] != 0:
+        if not self.applies or index < 0 or message._next_line_by_line[index] != 0:
             return None
         if not is_register and message.has(AUTHORIZATION):  # may have to be removed too
             return None
@@ -245,7 +245,7 @@ cdef class DigestFastPath:
         except (BadMessage, ShmError):
             return None  # the general path reports the error
         if user is not None and not is_register:
-            request.relaying.header_changes().set_line_value(index, None)
+            request.relay_state.header_changes().set_line_value(index, None)
         return user
 
     cdef int accepted_algorithm(self, Message message, Parameters *found) except -1:

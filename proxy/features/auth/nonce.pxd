@@ -24,7 +24,7 @@ cdef SipHash _mac_hasher
 cdef class DigestNonceIssuer:
     cdef readonly unsigned long long key0
     cdef readonly unsigned long long key1
-    cdef readonly unsigned long long origin
+    cdef readonly unsigned long long issuer_id
     cdef public long long lifetime_ms
     cdef public bint binds_source
     cdef readonly unsigned long long node
@@ -38,7 +38,7 @@ cdef class DigestNonceIssuer:
     cpdef long long verified_issue_time_ms(
         self, bytes nonce, bytes realm, int algorithm, bytes source
     ) except? 0
-    @cython.locals(p="const unsigned char *", whole=Py_ssize_t, at=Py_ssize_t,
+    @cython.locals(p="const unsigned char *", whole=Py_ssize_t, offset=Py_ssize_t,
                    mark="unsigned long long")
     cpdef unsigned long long retransmission_hash(self, bytes data, bytes hostport) except? 0
     cpdef bint is_tracked_locally(self, bytes nonce) except *

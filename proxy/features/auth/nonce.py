@@ -40,7 +40,7 @@ class DigestNonceIssuer:
     def __init__(
         self,
         secret: bytes,
-        origin: int,
+        issuer_id: int,
         *,
         lifetime_ms: int,
         binds_source: bool = False,
@@ -50,7 +50,7 @@ class DigestNonceIssuer:
             raise ValueError("the secret must have at least 16 bytes")
         self.key0 = siphash(0x6E6F6E6365, 1, 0, secret)
         self.key1 = siphash(0x6E6F6E6365, 2, 0, secret)
-        self.origin = origin  # different for each worker of each node
+        self.issuer_id = issuer_id  # different for each worker of each node
         self.lifetime_ms = lifetime_ms
         self.binds_source = binds_source
         self.node = node  # this node's ID if its nonces can reach other nodes, else 0
@@ -69,7 +69,7 @@ class DigestNonceIssuer:
         """
         _mac_hasher.reset_with_key(self.key0, self.key1, False)
         _mac_hasher.add_number(now_ms)
-        _mac_hasher.add_number(self.origin)
+        _mac_hasher.add_number(self.issuer_id)
         _mac_hasher.add_number(self._issued_count)
         serial = _mac_hasher.finalize()
         if self.node:
@@ -110,8 +110,9 @@ class DigestNonceIssuer:
         p = data
         whole = len(data) & -16
         mark = self.key0
-        for at in range(0, whole, 16):  # a sixth of the cost of SipHash; the value is never exposed
-            mark = folded(mark ^ word_at(p, at), self.key1 ^ word_at(p, at + 8))
+        # a sixth of the cost of SipHash; the value is never exposed
+        for offset in range(0, whole, 16):
+            mark = folded(mark ^ word_at(p, offset), self.key1 ^ word_at(p, offset + 8))
         _mac_hasher.reset_with_key(self.key0, self.key1, True)
         _mac_hasher.add_number(mark)
         _mac_hasher.add_bytes(slice_bytes(data, whole, len(data)))

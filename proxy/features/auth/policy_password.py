@@ -23,8 +23,8 @@ def ha1_columns(username: bytes, realm: bytes, password: bytes) -> Ha1Columns:
     """Return the HA1 for each hash function, from a password or from "0x" plus an HA1."""
     if not 0 < len(password) <= PASSWORD_BYTES:
         raise ValueError(f"a password must have 1 to {PASSWORD_BYTES} bytes")
-    if found := _HEX_HA1_PATTERN.fullmatch(password):
-        return (found[1], None, None) if len(found[1]) == 32 else (None, found[1], None)
+    if match := _HEX_HA1_PATTERN.fullmatch(password):
+        return (match[1], None, None) if len(match[1]) == 32 else (None, match[1], None)
     return compute_all_ha1s(username, realm, password)
 
 

@@ -16,7 +16,7 @@ cdef class CachedResult:
     cdef readonly unsigned long long record_version
 
 
-@cython.locals(made=CachedResult)
+@cython.locals(cached_result=CachedResult)
 cpdef CachedResult make_cached_result(int state, bytes body, long long now)
 
 
@@ -28,7 +28,7 @@ cdef class UserCache:
     cdef long long _negative_count
     cdef long long _negatives_counted_at
 
-    @cython.locals(payload=bytes, made=CachedResult, p="const unsigned char *")
+    @cython.locals(payload=bytes, cached_result=CachedResult, p="const unsigned char *")
     cpdef CachedResult get_result(self, bytes key)
     cpdef bint is_fresh(self, CachedResult cached_result, long long now) except *
     cpdef bint needs_refresh(self, CachedResult cached_result, long long now) except *

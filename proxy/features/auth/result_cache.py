@@ -48,12 +48,12 @@ class CachedResult:
 
 def make_cached_result(state: int, body: bytes, now: int) -> CachedResult:
     """Create a `CachedResult` that is not stored in the shared table."""
-    made = CachedResult.__new__(CachedResult)
-    made.state = state
-    made.body = body
-    made.fetched_at = made.queried_at = now
-    made.record_version = 0
-    return made
+    cached_result = CachedResult.__new__(CachedResult)
+    cached_result.state = state
+    cached_result.body = body
+    cached_result.fetched_at = cached_result.queried_at = now
+    cached_result.record_version = 0
+    return cached_result
 
 
 class UserCache:
@@ -71,23 +71,23 @@ class UserCache:
 
     def get_result(self, key: bytes) -> CachedResult:
         """Return the cached result for a key; its state is `RESULT_UNKNOWN` if there is none."""
-        payload, stamp = self.table.read_with_stamp(key)
-        made = CachedResult.__new__(CachedResult)
-        made.record_version = stamp
-        made.body = b""
-        made.state = _RESULT_UNKNOWN
-        made.fetched_at = made.queried_at = 0
+        payload, commit_stamp = self.table.read_with_commit_stamp(key)
+        cached_result = CachedResult.__new__(CachedResult)
+        cached_result.record_version = commit_stamp
+        cached_result.body = b""
+        cached_result.state = _RESULT_UNKNOWN
+        cached_result.fetched_at = cached_result.queried_at = 0
         if (
             payload is not None
             and len(payload) >= _HEADER_BYTES
             and 0 < payload[0] <= _RESULT_UNKNOWN
         ):
             p = payload
-            made.state = p[0]
-            made.fetched_at = get_u32(p, 1)
-            made.queried_at = get_u32(p, 5)
-            made.body = payload[_HEADER_BYTES:]
-        return made
+            cached_result.state = p[0]
+            cached_result.fetched_at = get_u32(p, 1)
+            cached_result.queried_at = get_u32(p, 5)
+            cached_result.body = payload[_HEADER_BYTES:]
+        return cached_result
 
     def is_fresh(self, cached_result: CachedResult, now: int) -> bool:
         """Return True if a cached result is still within its TTL."""
@@ -146,8 +146,8 @@ class UserCache:
             return False
         try:
             for _ in range(COMMIT_ATTEMPTS):
-                stamp = self.table.read_with_stamp(key)[1]
-                if self._commit(key, stamp, state, now, now, body):
+                commit_stamp = self.table.read_with_commit_stamp(key)[1]
+                if self._commit(key, commit_stamp, state, now, now, body):
                     return True
         except (TableFull, LockTimeout):
             pass
@@ -157,10 +157,10 @@ class UserCache:
         """Remove a cached result, forcing a new query; return True if one was removed."""
         try:
             for _ in range(COMMIT_ATTEMPTS):
-                payload, stamp = self.table.read_with_stamp(key)
+                payload, commit_stamp = self.table.read_with_commit_stamp(key)
                 if payload is None:
                     return False
-                if self.table.commit(key, stamp, None, 0, 0):
+                if self.table.commit(key, commit_stamp, None, 0, 0):
                     return True
         except ShmError:
             pass
@@ -177,7 +177,13 @@ class UserCache:
         return self._negative_count * NEGATIVE_LIMIT_DIVISOR >= self.table.capacity
 
     def _commit(
-        self, key: bytes, stamp: int, state: int, fetched_at: int, queried_at: int, body: bytes
+        self,
+        key: bytes,
+        commit_stamp: int,
+        state: int,
+        fetched_at: int,
+        queried_at: int,
+        body: bytes,
     ) -> bool:
         head = bytes((state,)) + fetched_at.to_bytes(4, "little") + queried_at.to_bytes(4, "little")
         if state == _RESULT_FOUND:
@@ -186,4 +192,4 @@ class UserCache:
             expires_at = max(fetched_at + self.negative_ttl, queried_at + _QUERY_RETRY_SECONDS)
             self._negative_count += 1
         units = 0 if state == _RESULT_FOUND else 1
-        return self.table.commit(key, stamp, head + body, expires_at, units)
+        return self.table.commit(key, commit_stamp, head + body, expires_at, units)

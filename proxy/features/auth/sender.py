@@ -29,8 +29,8 @@ async def authenticate(
     auth = request.worker.features.get(Authentication)
     if auth is None:
         raise RuntimeError("authorize() needs [auth] enabled = true")
-    if request.forwarder is not None:
-        return request.forwarder
+    if request.forwarded_by is not None:
+        return request.forwarded_by
     as_registrar = request.method == "REGISTER" if www is None else www
     user = await authorize(request, auth, realm, as_registrar, must_own_uri, password)
     if user is not None:
@@ -40,8 +40,8 @@ async def authenticate(
 
 def record_account(request: ProxyRequest, user: User) -> None:
     """Record the authenticated sender of an INVITE, REFER or MESSAGE as the account to bill."""
-    relay = request.relaying
-    if relay.invite or request.method in ("REFER", "MESSAGE"):
+    relay = request.relay_state
+    if relay.is_invite or request.method in ("REFER", "MESSAGE"):
         relay.account = user.aor
-    if relay.invite and relay.dialog is not None and not request.in_dialog:
+    if relay.is_invite and relay.dialog is not None and not request.in_dialog:
         relay.dialog.set_extension(b"account", relay.account)

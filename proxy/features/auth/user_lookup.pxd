@@ -25,7 +25,7 @@ cdef class UserLookup:
     cdef readonly bint is_db_down
     cdef readonly double paused_until
     cdef readonly double last_result_at
-    cdef long long refresh_second
+    cdef long long refresh_window_start
     cdef int refresh_count
 
     @cython.locals(now="long long", answer=CachedResult)

@@ -64,7 +64,7 @@ class PendingUserQuery(Pending):
 
         The method may be called again, because a result can still arrive after the timeout.
         """
-        was_late = self.done
+        was_late = self.is_done
         Pending.finish(self, result)
         key = self.query.cache_key
         if isinstance(result, TimedOut):
@@ -103,7 +103,7 @@ class UserLookup:
         self.is_db_down = False  # True if the database was last seen unresponsive
         self.paused_until = 0.0
         self.last_result_at = -USER_FETCH_TIMEOUT_SECONDS
-        self.refresh_second = 0  # the second that `refresh_count` counts forced refreshes for
+        self.refresh_window_start = 0  # the second that `refresh_count` counts forced refreshes for
         self.refresh_count = 0
 
     def get_cached(self, query: UserQuery) -> CachedResult | None:
@@ -136,8 +136,8 @@ class UserLookup:
         )
         if now < heard + QUERY_RETRY_SECONDS:
             return False
-        if now != self.refresh_second:
-            self.refresh_second = now
+        if now != self.refresh_window_start:
+            self.refresh_window_start = now
             self.refresh_count = 0
         self.refresh_count += 1
         return self.refresh_count <= MAX_REFRESH_RATE and not self.is_db_down
@@ -176,7 +176,7 @@ class UserLookup:
         if waiting is not None and len(waiting) >= MAX_WAITERS:
             return None
         pending = Pending()
-        if not self.worker.pendings.start_operation(
+        if not self.worker.pending_operations.start_operation(
             pending, USER_FETCH_TIMEOUT_SECONDS, self.worker.now
         ):
             return None
@@ -298,9 +298,9 @@ async def resolve_alias(user_lookup: UserLookup, uri: Uri) -> bytes | None:
     """Return the URI of the user who owns an alias; None if not an alias or on failure."""
     if not uri.is_sip or not uri.user:
         return None
-    found = await user_lookup.lookup(AliasQuery(unescape_user(uri.user), uri.host))
-    if found is None or found.state != RESULT_FOUND:
+    cached_result = await user_lookup.lookup(AliasQuery(unescape_user(uri.user), uri.host))
+    if cached_result is None or cached_result.state != RESULT_FOUND:
         return None
-    name, _, domain = found.body.partition(b"\0")
+    name, _, domain = cached_result.body.partition(b"\0")
     raw = b"sip:" + escape_user(name) + b"@" + domain
     return parse_uri(raw).raw

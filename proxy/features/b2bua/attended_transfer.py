@@ -150,7 +150,7 @@ class TargetOfferRequest(Reinvite):
     """
 
     def __init__(self, transfer: Transfer, transfer_state: TransferState) -> None:
-        self.bridge_manager = transfer.bridges
+        self.bridge_manager = transfer.bridge_manager
         end = transfer_state.transferor_end(transfer.key).opposite
         super().__init__(transfer, end, "transferee_reinvite_cseq", b"", ignore_sdp)
         if transfer_state.target_needs_offer:
@@ -162,7 +162,7 @@ class TargetOfferRequest(Reinvite):
             transfer_state.connected_line,
             transfer_state.renegotiations,
         )
-        layer = transfer.worker.layer
+        layer = transfer.worker.transaction_layer
         layer.timers.start(
             transfer.worker.now, DISCARD_AFTER_TXN_TIMEOUTS * layer.transaction_timeout, self, 1
         )

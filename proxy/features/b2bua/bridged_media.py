@@ -81,7 +81,7 @@ def _connecting_dialog(worker: WorkerContext, dialog: Dialog) -> Dialog | None:
 
     The result is None unless a transfer is currently exchanging SDP between the two calls.
     """
-    bridge_manager = worker.features[CallTracker].bridges
+    bridge_manager = worker.features[CallTracker].bridge_manager
     for item in (dialog, bridge_manager.find_bridged_dialog(dialog)):
         transfer_state = None if item is None else read_transfer_state(item.encoded_record)
         if transfer_state is not None and transfer_state.step in SDP_EXCHANGE_STEPS:
@@ -115,7 +115,7 @@ def has_media_relay(dialog: Dialog) -> bool:
 
     The record's MEDIA flag alone does not show that, because it covers both of two bridged calls.
     """
-    return is_media_anchored(dialog) and load_media_session(dialog).engine != ""
+    return is_media_anchored(dialog) and load_media_session(dialog).relay_name != ""
 
 
 class BridgedMedia:

@@ -34,7 +34,7 @@ from proxy.dialog.bridge import (
 from proxy.dialog.cseq_shift import original_cseq
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import AT_INVITE_CSEQ
+from proxy.dialog.layout import INVITE_CSEQ_OFFSET
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.topology_hiding import (
     hiding_state_for_bridge,
@@ -284,12 +284,15 @@ class BridgeManager(BridgedCalls):
         relay.request_uri = target or relay.request_uri
         relay.drop_last_route = True  # the existing Route headers are replaced
         relay.loop_hash = -1
-        relay.tokens = b""
+        relay.flow_tokens = b""
         side = record.caller if not partner.from_caller else leg
         relay.outgoing_listener = self.worker.identity.sockets.get(side.socket, -1)
         relay.dialog = partner
-        if relay.hiding is None and (hiding_state := hiding_state_of_leg(record, leg)) is not None:
-            relay.hiding = hiding_state_for_bridge(hiding_state)
+        if (
+            relay.topology_hiding is None
+            and (hiding_state := hiding_state_of_leg(record, leg)) is not None
+        ):
+            relay.topology_hiding = hiding_state_for_bridge(hiding_state)
         shift_request_cseq(relay, partner)
 
     def translate_response(self, response: Message) -> Message | None:
@@ -301,7 +304,10 @@ class BridgeManager(BridgedCalls):
         dialog = self.tracker.match_dialog(response)
         if dialog is None or not has_bridge_state(dialog.encoded_record):
             return None
-        if response.cseq == get_u32(dialog.encoded_record, AT_INVITE_CSEQ) and dialog.from_caller:
+        if (
+            response.cseq == get_u32(dialog.encoded_record, INVITE_CSEQ_OFFSET)
+            and dialog.from_caller
+        ):
             return None  # a response to the initial INVITE
         partner, bridge = self.find_bridged_dialog(dialog), read_bridge(dialog.encoded_record)
         if partner is None or bridge is None or bool(bridge.is_caller_vacant) != dialog.from_caller:
@@ -471,7 +477,7 @@ class BridgeManager(BridgedCalls):
         """
         remainder = data.split(b"\r\n", 3)[3]
         if remainder.startswith(RESPONSE_PREFIX):
-            self.worker.layer.match_received_message(parse(remainder), self.worker.now)
+            self.worker.transaction_layer.match_received_message(parse(remainder), self.worker.now)
         else:
             self.sender.run_due_actions(remainder)
 
@@ -529,7 +535,9 @@ class BridgeManager(BridgedCalls):
         number = response.cseq + (
             0 if hiding_state is None else hiding_state.cseq_offset(dialog.from_caller)
         )
-        is_first = dialog.from_caller and number == get_u32(dialog.encoded_record, AT_INVITE_CSEQ)
+        is_first = dialog.from_caller and number == get_u32(
+            dialog.encoded_record, INVITE_CSEQ_OFFSET
+        )
         method = response.cseq_method
         if method not in SESSION_METHODS or not 200 <= response.status < 300 or is_first:
             return False
@@ -628,6 +636,6 @@ def enable_bridging(worker: WorkerContext, tracker: DialogTracker) -> BridgeMana
     """Enable transfers and parking on a worker that tracks dialogs."""
     bridge_manager = BridgeManager(worker, tracker, InDialogSender(worker, tracker))
     if CallTracker in worker.features:
-        worker.features[CallTracker].bridges = bridge_manager
+        worker.features[CallTracker].bridge_manager = bridge_manager
     install_media(worker, worker.features.get(MediaAnchor))  # its hooks also rewrite o= lines
     return bridge_manager

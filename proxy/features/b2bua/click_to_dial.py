@@ -59,7 +59,7 @@ class ClickToCall(Transfer):
         """Handle a response to the first party's INVITE."""
         if response.status >= 300:
             if self.target_request is not None:
-                self.bridges.loopback.ack_failure(self.target_request)
+                self.bridge_manager.loopback.ack_failure(self.target_request)
             self.close()
         elif response.status >= 200:
             self.on_2xx(response)
@@ -70,8 +70,10 @@ class ClickToCall(Transfer):
         This repeats every second while the first party rings. If it stops, another worker resends
         the INVITE.
         """
-        if self.bridges.transfers.get(self.key) is self and self.set_stored_state_fields():
-            self.worker.layer.timers.start(self.worker.now, HEARTBEAT_S, self, HEARTBEAT_TIMER)
+        if self.bridge_manager.transfers.get(self.key) is self and self.set_stored_state_fields():
+            self.worker.transaction_layer.timers.start(
+                self.worker.now, HEARTBEAT_S, self, HEARTBEAT_TIMER
+            )
 
     def on_timer(self, timer: int, now: float) -> None:
         """Handle the heartbeat timer or one of the transfer's timers."""
@@ -87,7 +89,7 @@ class ClickToCall(Transfer):
         if self.target_tag:
             demand = None if self.second_call is None else self.second_call.offer_request
             if tag != self.target_tag:
-                self.reject_late_2xx(response, self.invite)
+                self.reject_late_2xx(response, self.target_invite)
             elif demand is not None and demand.cseq == response.cseq:
                 demand.on_response(response)
             elif self.ack_request is not None:
@@ -97,7 +99,7 @@ class ClickToCall(Transfer):
         record = None if dialog is None else dialog.record()
         leg = None if record is None else record.find_callee(tag)
         if dialog is None or record is None or leg is None or not extract_sdp(response):
-            self.ack_request = self.bridges.ack_and_bye(self.key, tag)
+            self.ack_request = self.bridge_manager.ack_and_bye(self.key, tag)
             self.close()
             return
         number, offer = last_sent_cseq(leg, False), storable_sdp(response)
@@ -147,16 +149,16 @@ class ClickToCall(Transfer):
         if dialog.edit_record(follow):
             if sdp_answer:
                 end = CallEnd(self.key, b"", tag, False)
-                self.ack_request = self.bridges.build_ack(end, cseq, sdp_answer)
+                self.ack_request = self.bridge_manager.build_ack(end, cseq, sdp_answer)
             self.stop_running_on_worker()
-            self.bridges.sender.run_due_actions(self.key)
-            self.second_call = self.bridges.transfers.get(self.key)
+            self.bridge_manager.sender.run_due_actions(self.key)
+            self.second_call = self.bridge_manager.transfers.get(self.key)
 
 
 def start_click_to_call(core: ProxyCore, dialog: Dialog, transfer_state: TransferState) -> None:
     """Call the first party, billing the call to whichever party is a local user."""
     worker = core.worker
-    bridge_manager: BridgeManager = worker.features[CallTracker].bridges
+    bridge_manager: BridgeManager = worker.features[CallTracker].bridge_manager
     message, here = (
         parse(transfer_state.refer),
         worker.identity.contact_address(0, b"").partition(b";")[0],

@@ -59,7 +59,7 @@ class MusicOnHold(TimerOwner):
         self, transfer: Transfer, transferee: CallEnd, media_server_call_key: bytes = b""
     ) -> None:
         self.transfer = transfer
-        self.bridge_manager = transfer.bridges
+        self.bridge_manager = transfer.bridge_manager
         self.worker = transfer.worker
         self.transferee = transferee
         self.media_server_call_key = media_server_call_key
@@ -164,7 +164,9 @@ class MusicOnHold(TimerOwner):
             end = CallEnd(self.media_server_call_key, b"", self.media_server_tag, False)
             self.ack_request = self.bridge_manager.send_ack(end, number[0], sdp_answer)
             self.transferee_sdp = raw_sdp
-            self.worker.layer.timers.start(self.worker.now, TRANSFEROR_HOLD_DELAY_S, self, 0)
+            self.worker.transaction_layer.timers.start(
+                self.worker.now, TRANSFEROR_HOLD_DELAY_S, self, 0
+            )
 
     def skip_media_server(self) -> None:
         """Continue the transfer without the music-on-hold server, whose call has failed.

@@ -67,12 +67,12 @@ class LocalCallee:
         """Send 200 to the initial INVITE of a caller that is being parked or retrieves a parked
         call.
         """
-        relay, media = request.relaying, self.worker.features.get(MediaAnchor)
+        relay, media = request.relay_state, self.worker.features.get(MediaAnchor)
         parked.local_tag = self.worker.signer.via_branch_for_own_request(b"waits " + dialog.key)[
             len(BRANCH_COOKIE) :
         ]
         dialog.edit_record(partial(store_parking_state, parked=parked))
-        if media is not None and media.music and parked.slot and not is_media_anchored(dialog):
+        if media is not None and media.music_file and parked.slot and not is_media_anchored(dialog):
             media.anchor_call(dialog, MediaSession())
         listener: Address = self.worker.identity.listeners[relay.listener]
 
@@ -81,7 +81,7 @@ class LocalCallee:
             self._send_200(request, response)
 
         self._accept_request(request, dialog, dialog, media, respond)
-        if request.answered == 200:  # otherwise the call ends with the policy, freeing its slot
+        if request.final_status == 200:  # otherwise the call ends with the policy, freeing its slot
             relay.dialog = None
 
     def on_in_dialog_request(self, relay: Relay, dialog: Dialog, local_dialog: Dialog) -> int:
@@ -95,8 +95,10 @@ class LocalCallee:
             return 405
         if message.method not in ("INVITE", "UPDATE"):
             return 200
-        server = self.worker.layer.servers.find(message.method, server_transaction_key(message))
-        request = None if server is None else server.user
+        server = self.worker.transaction_layer.server_transactions.find(
+            message.method, server_transaction_key(message)
+        )
+        request = None if server is None else server.transaction_user
         if not isinstance(request, ServerRequest):
             return 500
         dialog.on_in_dialog_request(message)
@@ -117,11 +119,11 @@ class LocalCallee:
         The SDP of request and response goes through the call's media relay, if any. An offer
         without audio is rejected with 488.
         """
-        relay, identity = request.relaying, self.worker.identity
+        relay, identity = request.relay_state, self.worker.identity
         if not _is_audio_or_no_offer(request.message):
             request.reject(488)
             return
-        request.answered = 200  # prevents another response meanwhile
+        request.final_status = 200  # prevents another response meanwhile
         target = target_for(b"sip:" + identity.contact_address(relay.listener, b""))
         built = parse(
             relay.build_branch_request(target, relay.make_via_branch(target, 0), relay.listener, 0)
@@ -150,7 +152,9 @@ class LocalCallee:
         headers, body = b"Contact: <sip:%b>\r\n" % identity.contact_address(listener, b""), b""
         headers += parked.connected_line
         if offer or request.method == "INVITE":
-            has_music = media is not None and bool(media.music) and is_media_anchored(local_dialog)
+            has_music = (
+                media is not None and bool(media.music_file) and is_media_anchored(local_dialog)
+            )
             # a retrieving party gets audio soon
             is_heard = has_music or bool(parked.retrieved_call_key)
             body = build_placeholder_sdp(
@@ -166,7 +170,7 @@ class LocalCallee:
 
     def _send_200(self, request: ServerRequest, ok_response: Message) -> None:
         """Send a 200 response; for an INVITE, retransmit it until the ACK arrives."""
-        server, layer = request.server, self.worker.layer
+        server, layer = request.server_transaction, self.worker.transaction_layer
         if server is None:
             return
         datagram = hide_response(self.worker, ok_response, build_forwarded_response(ok_response))
@@ -191,7 +195,7 @@ class LocalCallee:
         record = dialog.record()
         name = b"%b %b %d" % (record.call_id, dialog_caller_tag(dialog), record.invite_cseq)
         since_s = (self.worker.wall_ms - record.answered_ms) / 1000
-        is_late = TRANSFER_RECHECK_S <= since_s < self.worker.layer.transaction_timeout
+        is_late = TRANSFER_RECHECK_S <= since_s < self.worker.transaction_layer.transaction_timeout
         return (
             is_parked_call_unacked(record, parked) and is_late and name not in self.retransmissions
         )

@@ -29,14 +29,14 @@ class Loopback(TimerOwner):
         self.worker = worker
         self.handlers: dict[bytes, LoopbackHandler] = {}
         self.queued_responses: list[bytes] = []
-        worker.layer.on_local_response = self._queue_response
+        worker.transaction_layer.on_local_response = self._queue_response
 
     def _queue_response(self, datagram: bytes) -> None:
         """Queue a response to a server-generated request, to be handled by a zero-delay timer.
 
         The code that produced the response thus finishes before the handler runs.
         """
-        self.worker.layer.timers.start(self.worker.now, 0.0, self, 0)
+        self.worker.transaction_layer.timers.start(self.worker.now, 0.0, self, 0)
         self.queued_responses.append(datagram)
 
     def on_timer(self, timer: int, now: float) -> None:
@@ -55,15 +55,17 @@ class Loopback(TimerOwner):
         Its responses go to the callback `handler`, and are prepared as for a party at the address
         `receiver`.
         """
-        message, relay = request.message, request.relaying
+        message, relay = request.message, request.relay_state
         relay.top_via = message.value(message.first_header_index(VIA))
         relay.origin = message.via.host
-        request.server = self.worker.layer.create_server_transaction(
+        request.server_transaction = self.worker.transaction_layer.create_server_transaction(
             message, receiver, LOCAL_LISTENER, request
         )
         self.handlers[message.branch] = handler
 
     def ack_failure(self, request: ServerRequest) -> None:
         """Acknowledge a non-2xx final response to an injected INVITE."""
-        if request.server is not None:
-            self.worker.layer.run_transition(request.server, ACK, None, self.worker.now)
+        if request.server_transaction is not None:
+            self.worker.transaction_layer.run_transition(
+                request.server_transaction, ACK, None, self.worker.now
+            )

@@ -48,5 +48,5 @@ class AckRequest(ClientRequest):
             self.is_destination_allowed is None or self.is_destination_allowed(address)
         ):
             local_hostport = identity.contact_address(listener, self.our_name)
-            datagram = self.build("ACK", self._via(listener, b"ACK"), local_hostport)
-            self.worker.layer.send_stateless(datagram, address, listener)
+            datagram = self.build_request("ACK", self._via(listener, b"ACK"), local_hostport)
+            self.worker.transaction_layer.send_stateless(datagram, address, listener)

@@ -48,7 +48,7 @@ def reusable_sdp_offer(dialog: Dialog, call_end: CallEnd) -> bytes:
     record = dialog.record()
     if has_media_relay(dialog):
         tag = dialog_caller_tag(dialog) if call_end.is_caller else call_end.tag
-        text = load_media_session(dialog).sides.get(tag, PartySdp()).sent
+        text = load_media_session(dialog).sdp_by_tag.get(tag, PartySdp()).rewritten
     else:
         side = find_party_leg(record, call_end)
         text = b"" if side is None else side.sdp
@@ -138,7 +138,7 @@ class TransfereeOfferRequest(Reinvite):
 
         Return False if no offer is waiting for an answer or the call is gone.
         """
-        found = self.transfer.bridges.find_party(self.call_end)
+        found = self.transfer.bridge_manager.find_party(self.call_end)
         has_refused = self.final_response is not None and not self.received_sdp
         if found is None or self.is_answered or has_refused:
             return False
@@ -201,7 +201,7 @@ class TransfereeReinvite(Reinvite):
             partial(_on_transferee_hung_up, transfer),
         )
         self.connected_line = connected_line_header(
-            transfer.bridges.tracker, transfer_state.target_end
+            transfer.bridge_manager.tracker, transfer_state.target_end
         )
 
     def on_final_status(self, status: int) -> None:

@@ -73,7 +73,7 @@ def park(
         return True
     aor = _slot_aor(request, slot_name)
     if not dialog.join_profile(PARKED_PROFILE, aor, 1):
-        request.fallback_status, request.refuser = STATUS_BUSY_HERE, LIMIT + PARKED_PROFILE
+        request.fallback_status, request.rejected_by = STATUS_BUSY_HERE, LIMIT + PARKED_PROFILE
         return False
     until = request.worker.wall + seconds
     parked = ParkingState(b"", aor, seconds, until, recall_uri)
@@ -82,7 +82,9 @@ def park(
         request.set_request_uri(music)
         request.relay(request.lookup() if request.is_for_us else None)
     else:
-        _require_call_tracker(request).bridges.local_callee.answer_call(request, dialog, parked)
+        _require_call_tracker(request).bridge_manager.local_callee.answer_call(
+            request, dialog, parked
+        )
     return True
 
 
@@ -105,7 +107,7 @@ async def retrieve_parked_call(request: ProxyRequest, slot_name: bytes, allow_an
     user = await authenticate(request) if needs_authentication(request) else None
     if reject_unauthorized_pickup(request, user, allow_anyone):
         return True
-    bridge_manager: BridgeManager = _require_call_tracker(request).bridges
+    bridge_manager: BridgeManager = _require_call_tracker(request).bridge_manager
     waiting, message = (
         _find_parked_call(bridge_manager, _slot_aor(request, slot_name)),
         request.message,
@@ -136,7 +138,7 @@ def _require_call_tracker(request: ProxyRequest) -> CallTracker:
 
 def _create_waiting_dialog(request: ProxyRequest) -> Dialog | None:
     """Create the dialog of an initial INVITE; reply 503 and return None if the table is full."""
-    calls, relay = _require_call_tracker(request), request.relaying
+    calls, relay = _require_call_tracker(request), request.relay_state
     if request.method != "INVITE" or request.in_dialog:
         raise ValueError(
             "only an initial INVITE can be parked; park an established call by a transfer"

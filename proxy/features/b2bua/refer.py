@@ -87,7 +87,7 @@ def _default_uri(refer: Message, domains: Domains) -> Uri | None:
     """
     transferee = parse_uri(refer.to_addr.uri)
     host = domains.local_domain_for_host(transferee.host) if transferee.is_sip else None
-    host = host or domains.default_domain or b"".join(domains.configured[:1])
+    host = host or domains.default_domain or b"".join(domains.configured_domains[:1])
     return parse_uri(b"sip:" + _bracket_ipv6_host(host)) if host else None
 
 

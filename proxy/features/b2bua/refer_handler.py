@@ -126,8 +126,8 @@ class AcceptedTransfer:
         transferee.
         """
         transfer = self.transfer
-        transfer.target_request, transfer.invite = call, self.invite
-        transfer.bridges.loopback.inject_request(
+        transfer.target_request, transfer.target_invite = call, self.invite
+        transfer.bridge_manager.loopback.inject_request(
             call, self.transferee_address, transfer.on_response
         )
         _track_transfer_call(call, self.transfer_state, self.user, transfer.key)
@@ -157,7 +157,7 @@ class AcceptedTransfer:
     def _start_music_on_hold(self, request_class: type[ServerRequest]) -> None:
         """Call the music-on-hold server for the transferee, unless that call is already over."""
         bridge_manager, transfer_state, worker = (
-            self.transfer.bridges,
+            self.transfer.bridge_manager,
             self.transfer_state,
             self.transfer.worker,
         )
@@ -201,7 +201,7 @@ class AcceptedTransfer:
             )
             bridge_manager.loopback.inject_request(call, self.transferee_address, waits.on_response)
             _track_transfer_call(call, transfer_state, self.user, self.transfer.key)
-            call.relaying.hiding = _inherited_hiding(record, moved)
+            call.relay_state.topology_hiding = _inherited_hiding(record, moved)
             call.run(_relay_to_request_uri)
 
         if transfer_state.needs_transferee_offer or transfer_state.interim_ack_cseq:
@@ -223,7 +223,7 @@ async def accept_refer(
     worker = request.worker
     if CallTracker not in worker.features:
         raise RuntimeError("transfer() needs [dialog] enabled = true")
-    bridge_manager: BridgeManager = worker.features[CallTracker].bridges
+    bridge_manager: BridgeManager = worker.features[CallTracker].bridge_manager
     if request.method != "REFER" or not request.came_by_our_route:
         raise ValueError("transfer() needs an in-dialog REFER")
     domains = worker.registrar.rules.domains
@@ -237,7 +237,7 @@ async def accept_refer(
         user = decode_billed_user(known.billed_user)
     else:
         user = await billed_user(request)
-        if request.answered:
+        if request.final_status:
             return None
     if not request.ensure_transaction():
         return None
@@ -271,10 +271,10 @@ async def billed_user(request: ProxyRequest) -> User | None:
         return None
     if needs_authentication(request):
         return await authenticate(request, must_own_uri=False)
-    if request.relaying.account:  # the dialog knows the user, although From does not name one
+    if request.relay_state.account:  # the dialog knows the user, although From does not name one
         return await _authorize_party(request)
     if not request.is_from_us:
-        if not is_refer_sender_exempt(request.relaying):
+        if not is_refer_sender_exempt(request.relay_state):
             reject_refer(request, UNKNOWN_SENDER)
             return None
         return _registered_sender(request)
@@ -299,7 +299,7 @@ async def _authorize_party(request: ProxyRequest) -> User | None:
     """
     auth = request.worker.features.get(Authentication)
     assert auth is not None
-    realm = user_for_aor(request.worker, request.relaying.account).realm
+    realm = user_for_aor(request.worker, request.relay_state.account).realm
     return await authenticate(request, None if auth.rules.realm else realm, must_own_uri=False)
 
 
@@ -325,30 +325,30 @@ def _start_transfer(
     if bridge is not None and bool(bridge.is_caller_vacant) == dialog.from_caller:
         request.reply(202)  # already done, but the worker crashed before replying
         return None
-    plan = read_transfer_state(dialog.encoded_record)
-    if plan is not None and plan.refer != refer.data:
+    state = read_transfer_state(dialog.encoded_record)
+    if state is not None and state.refer != refer.data:
         request.reply(491)
         return None
-    if plan is None:
-        plan = transfer_state
-        _fill_state_from_refer(plan, request, dialog, refer_target, user, call_end)
+    if state is None:
+        state = transfer_state
+        _fill_state_from_refer(state, request, dialog, refer_target, user, call_end)
         if not dialog.edit_record(
-            partial(bridge_manager.store_transfer_and_schedule, transfer_state=plan)
+            partial(bridge_manager.store_transfer_and_schedule, transfer_state=state)
         ):
             request.reply(503)
             return None
         worker.counters.add(TRANSFERS, 1)
-    has_to_call = bridge_manager.needs_invite_to_target(plan)
-    accepted = prepare_target_call(bridge_manager, dialog, plan, user) if has_to_call else None
+    has_to_call = bridge_manager.needs_invite_to_target(state)
+    accepted = prepare_target_call(bridge_manager, dialog, state, user) if has_to_call else None
     if accepted is None and has_to_call:
         request.reply(481)
         return None
     request.reply(202, headers=b"Refer-Sub: false\r\n" if has_refer_sub_false(refer) else b"")
-    if plan.release_transferor:
+    if state.release_transferor:
         bridge_manager.get_or_create_transfer(dialog.key).release_transferor_early()
-    elif plan.step not in (STEP_BRIDGED, STEP_FAILED):
+    elif state.step not in (STEP_BRIDGED, STEP_FAILED):
         bridge_manager.get_or_create_transfer(dialog.key).notify_transferor(
-            plan.notified_status or b"100 Trying"
+            state.notified_status or b"100 Trying"
         )
     if not has_to_call:
         bridge_manager.sender.run_due_actions(dialog.key)
@@ -533,7 +533,7 @@ def _track_transfer_call(
 
     `key` identifies the dialog in which the transfer was requested.
     """
-    calls, relay = call.worker.features.get(CallTracker), call.relaying
+    calls, relay = call.worker.features.get(CallTracker), call.relay_state
     relay.record_route = True
     if calls is None or not calls.create_dialog(relay, HAS_BRIDGE_STATE, 0, b""):
         return False
@@ -573,7 +573,7 @@ class PolicyHandover(Pending):
         self.invite: ServerRequest | None = invite
         self.in_progress = True
         worker = refer.worker
-        worker.layer.timers.start(worker.now, 0.0, self, 0)
+        worker.transaction_layer.timers.start(worker.now, 0.0, self, 0)
 
     def on_timer(self, timer: int, now: float) -> None:
         """Move the suspended coroutine to the INVITE and resume it there."""
@@ -582,7 +582,7 @@ class PolicyHandover(Pending):
         if refer is None or call is None or refer.coroutine is None:
             return
         coroutine, refer.coroutine, refer.awaited = refer.coroutine, None, None
-        self.done = True
+        self.is_done = True
         refer.on_policy_returned()
         call.run(ResumedPolicy(coroutine, refer.policy))
 

@@ -90,7 +90,7 @@ class Reinvite(TimerOwner):
             if transfer_state is None
             else getattr(transfer_state, self.cseq_field) or self.allocate_cseq()
         )
-        found = self.transfer.bridges.find_party(self.call_end)
+        found = self.transfer.bridge_manager.find_party(self.call_end)
         if found is None or not self.cseq:
             self.on_sdp(b"", b"")
             return
@@ -108,7 +108,7 @@ class Reinvite(TimerOwner):
                 headers += self.connected_line
             content = RequestContent(headers, self.sent_sdp)
             party = CallEnd(record.key, b"", leg.tag, self.call_end.is_caller)
-            self.transfer.reinvite_seeds[party] = via_branch_seed(party, "INVITE", self.cseq)
+            self.transfer.reinvite_branch_seeds[party] = via_branch_seed(party, "INVITE", self.cseq)
             arguments = ("INVITE", self.cseq, self.on_final_status, content)
             self.transfer.sender.send_in_dialog_request(
                 record, leg, self.call_end.is_caller, *arguments, None, self.on_response
@@ -130,7 +130,7 @@ class Reinvite(TimerOwner):
             taken[0] = 0 if leg is None else allocate_cseq(leg, self.call_end.is_caller)
             return taken[0] > 0
 
-        dialog = self.transfer.bridges.load_dialog(self.call_end.key)
+        dialog = self.transfer.bridge_manager.load_dialog(self.call_end.key)
         if dialog is None or not dialog.is_live or not dialog.edit_record(take):
             return 0
         return (
@@ -146,7 +146,7 @@ class Reinvite(TimerOwner):
             self.cseq = response.cseq
             self.transfer.set_stored_state_fields(**{self.cseq_field: self.cseq})
         waits = not self.offer and self.received_sdp != b""
-        bridge_manager = self.transfer.bridges
+        bridge_manager = self.transfer.bridge_manager
         has_moved = is_new and record_reinvite_2xx(
             bridge_manager, self.call_end, response, self.sent_sdp
         )
@@ -158,15 +158,17 @@ class Reinvite(TimerOwner):
 
     def send_ack(self, sdp_answer: bytes) -> None:
         """Send the delayed ACK with the SDP answer."""
-        self.ack_request = self.transfer.bridges.send_ack(self.call_end, self.cseq, sdp_answer)
+        self.ack_request = self.transfer.bridge_manager.send_ack(
+            self.call_end, self.cseq, sdp_answer
+        )
 
     def on_final_status(self, status: int) -> None:
         """Handle the final status: retry after glare, else pass the SDP to `on_sdp`."""
         worker, raw_sdp = self.transfer.worker, self.received_sdp
-        dialog = self.transfer.bridges.load_dialog(self.call_end.key)
+        dialog = self.transfer.bridge_manager.load_dialog(self.call_end.key)
         if status in GLARE_STATUSES and self.glare_retries < MAX_GLARE_RETRIES:
             self.glare_retries += 1
-            worker.layer.timers.start(worker.now, GLARE_BACKOFF_S, self, 0)
+            worker.transaction_layer.timers.start(worker.now, GLARE_BACKOFF_S, self, 0)
         elif dialog is None or self.final_response is None or not 200 <= status < 300:
             self.on_sdp(b"", b"")
         elif self.offer:

@@ -48,7 +48,7 @@ class OtherSide:
             if has_bridge_state(dialog.encoded_record)
             else None
         )
-        if calls is not None and calls.bridges.local_callee_dialog(dialog) is not None:
+        if calls is not None and calls.bridge_manager.local_callee_dialog(dialog) is not None:
             return True  # the other party is this server, which rejects it itself
         # the server already performs this call's transfers
         if record.bridge_state or record.transfer_state:

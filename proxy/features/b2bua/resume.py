@@ -56,7 +56,7 @@ def _call_transfer_target(core: ProxyCore, dialog: Dialog, transfer_state: Trans
     The call is made as if the party being replaced had sent a REFER.
     """
     worker = core.worker
-    bridge_manager: BridgeManager = worker.features[CallTracker].bridges
+    bridge_manager: BridgeManager = worker.features[CallTracker].bridge_manager
     moved, call_end = (
         transferee_party(dialog, transfer_state),
         transfer_state.transferor_end(dialog.key),
@@ -85,7 +85,7 @@ def _call_transfer_target(core: ProxyCore, dialog: Dialog, transfer_state: Trans
         worker, accepted.invite, source, transfer_state.listener, accepted.user
     )
     if recalls or transfer_state.billed_user:
-        invite.relaying.referred_uri = transfer_state.target
+        invite.relay_state.referred_uri = transfer_state.target
     accepted.inject_invite(invite)
     invite.run(core.policy)
 

@@ -118,7 +118,7 @@ def _initial_origin(dialog: Dialog, party: CallEnd) -> SdpOrigin | None:
     """
     record = dialog.record()
     leg = record.find_callee(party.tag)
-    if leg is None or (is_media_anchored(dialog) and load_media_session(dialog).engine):
+    if leg is None or (is_media_anchored(dialog) and load_media_session(dialog).relay_name):
         return None
     return parse_origin(leg.sdp if party.is_caller else record.caller.sdp)
 
@@ -130,11 +130,13 @@ def store_relay_origins(dialog: Dialog) -> None:
     """
     if not is_media_anchored(dialog):
         return
-    record, sdp_by_tag = dialog.record(), load_media_session(dialog).sides
+    record, sdp_by_tag = dialog.record(), load_media_session(dialog).sdp_by_tag
     sent = {}
     for leg in record.callees:
         for is_caller, peer_tag in ((True, leg.tag), (False, record.caller.tag)):
-            origin = parse_origin(sdp_by_tag[peer_tag].sent) if peer_tag in sdp_by_tag else None
+            origin = (
+                parse_origin(sdp_by_tag[peer_tag].rewritten) if peer_tag in sdp_by_tag else None
+            )
             if origin is not None and leg.is_confirmed:
                 sent[_party_origin_key(CallEnd(record.key, b"", leg.tag, is_caller))] = (
                     origin.encode()

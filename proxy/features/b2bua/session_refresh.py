@@ -62,7 +62,10 @@ class SessionRefreshReinvite(Reinvite):
             super().send_reinvite()
             return
         self.cseq = self.cseq or self.allocate_cseq()
-        found, to_caller = self.transfer.bridges.find_party(self.call_end), self.call_end.is_caller
+        found, to_caller = (
+            self.transfer.bridge_manager.find_party(self.call_end),
+            self.call_end.is_caller,
+        )
         if found is None or not self.cseq:
             self.on_sdp(b"", b"")
             return
@@ -76,14 +79,17 @@ class SessionRefreshReinvite(Reinvite):
         """Handle the final status; after glare, schedule a retry without blocking the transfer."""
         transfer = self.transfer
 
-        def note(record: DialogRecord, plan: TransferState) -> bool:
-            plan.session_refresh_cseq, soon = 0, GLARE_RETRY_S if status in GLARE_STATUSES else 0
+        def note(record: DialogRecord, transfer_state: TransferState) -> bool:
+            transfer_state.session_refresh_cseq, soon = (
+                0,
+                GLARE_RETRY_S if status in GLARE_STATUSES else 0,
+            )
             record_session_refresh(record, self.call_end.is_caller, transfer.worker.wall, soon)
             return True
 
         transfer.update_stored_state(note)
         if status in DIALOG_GONE_STATUSES:
-            transfer.bridges.end_call(self.call_end.key, EndReason.REINVITE_PING_TIMEOUT)
+            transfer.bridge_manager.end_call(self.call_end.key, EndReason.REINVITE_PING_TIMEOUT)
         if self.uses_media_relay and status not in GLARE_STATUSES:
             super().on_final_status(status)
         else:

@@ -26,16 +26,16 @@ class StoredTransfer(TimerOwner):
     `key` identifies the dialog in which the transfer was requested.
     """
 
-    def __init__(self, bridges: BridgedCalls, key: bytes) -> None:
-        self.bridges = bridges
-        self.worker = bridges.worker
-        self.sender = bridges.sender
+    def __init__(self, bridge_manager: BridgedCalls, key: bytes) -> None:
+        self.bridge_manager = bridge_manager
+        self.worker = bridge_manager.worker
+        self.sender = bridge_manager.sender
         self.key = key
         self.is_retired = False  # if True, a plan in the dialog belongs to a later transfer
 
     def load_dialog(self) -> Dialog | None:
         """Return the current state of the dialog in which the transfer was requested."""
-        return self.bridges.load_dialog(self.key)
+        return self.bridge_manager.load_dialog(self.key)
 
     def load_dialog_and_state(self) -> tuple[Dialog | None, TransferState | None]:
         """Return the dialog of this transfer and the `TransferState` stored in it.
@@ -58,9 +58,9 @@ class StoredTransfer(TimerOwner):
             if not record.transfer_state:
                 return False
             transfer_state = TransferState.decode(record.transfer_state)
-            return change(record, transfer_state) and self.bridges.store_transfer_and_schedule(
+            return change(
                 record, transfer_state
-            )
+            ) and self.bridge_manager.store_transfer_and_schedule(record, transfer_state)
 
         return dialog is not None and not self.is_retired and dialog.edit_record(edit)
 
@@ -70,9 +70,9 @@ class StoredTransfer(TimerOwner):
         Without arguments, only record that a worker is still handling the transfer.
         """
 
-        def put(record: DialogRecord, plan: TransferState) -> bool:
+        def put(record: DialogRecord, transfer_state: TransferState) -> bool:
             for name, value in values.items():
-                setattr(plan, name, value)
+                setattr(transfer_state, name, value)
             return True
 
         return self.update_stored_state(put)
@@ -84,11 +84,11 @@ class StoredTransfer(TimerOwner):
         at the current step.
         """
 
-        def put(record: DialogRecord, plan: TransferState) -> bool:
-            if not apply_transfer_event(plan, event):
+        def put(record: DialogRecord, transfer_state: TransferState) -> bool:
+            if not apply_transfer_event(transfer_state, event):
                 return False
             for name, value in values.items():
-                setattr(plan, name, value)
+                setattr(transfer_state, name, value)
             return True
 
         return self.update_stored_state(put)
@@ -97,7 +97,7 @@ class StoredTransfer(TimerOwner):
         """End the call to the music-on-hold server, if there is one."""
         _, transfer_state = self.load_dialog_and_state()
         dialog = (
-            self.bridges.load_dialog(transfer_state.moh_call_key)
+            self.bridge_manager.load_dialog(transfer_state.moh_call_key)
             if transfer_state is not None and transfer_state.moh_call_key
             else None
         )
@@ -106,9 +106,9 @@ class StoredTransfer(TimerOwner):
         answered_tags = [leg.tag for leg in dialog.record().callees if leg.is_confirmed]
         # a worker crashed before sending the ACK
         if answered_tags and dialog.state == DialogState.CONFIRMED_NA:
-            self.bridges.ack_and_bye(dialog.key, answered_tags[0])
+            self.bridge_manager.ack_and_bye(dialog.key, answered_tags[0])
         else:
-            self.bridges.end_call(dialog.key, EndReason.DOWNSTREAM_BYE)
+            self.bridge_manager.end_call(dialog.key, EndReason.DOWNSTREAM_BYE)
 
 
 def apply_transfer_event(transfer_state: TransferState, event: TransferEvent) -> bool:

@@ -93,18 +93,18 @@ class Transfer(TransferorDialog):
     transferor. `key` identifies the dialog in which the transfer was requested.
     """
 
-    def __init__(self, bridges: BridgedCalls, key: bytes) -> None:
-        super().__init__(bridges, key)
+    def __init__(self, bridge_manager: BridgedCalls, key: bytes) -> None:
+        super().__init__(bridge_manager, key)
         self.target_request: ServerRequest | None = None  # the INVITE to the transfer target
         # that INVITE as injected; its responses can outlive the plan
-        self.invite: Message | None = None
+        self.target_invite: Message | None = None
         # the last 18x with SDP; some UAs send SDP only there
         self.early_sdp_response: Message | None = None
         self.target_tag = b""  # To tag of the transfer target's 2xx
         self.late_2xx_acks: dict[CallEnd, AckRequest] = {}  # ACKs for unwanted 2xx responses
         self.offer_request: TransfereeOfferRequest | None = None  # asks the transferee for an offer
         # by party: the seed of the Via branch of the latest re-INVITE
-        self.reinvite_seeds: dict[CallEnd, bytes] = {}
+        self.reinvite_branch_seeds: dict[CallEnd, bytes] = {}
         self.is_backing_off = False  # our re-INVITE met glare and will be retried
         self.glare_retries = 0  # number of retries after glare
         self.ack_request: AckRequest | None = None
@@ -118,7 +118,7 @@ class Transfer(TransferorDialog):
         status = b"%d %b" % (response.status, response.reason)
         if response.status >= 300:
             if self.target_request is not None:
-                self.bridges.loopback.ack_failure(self.target_request)
+                self.bridge_manager.loopback.ack_failure(self.target_request)
             self.fail(status)
         elif response.status >= 200:
             self.on_2xx(response)
@@ -138,14 +138,14 @@ class Transfer(TransferorDialog):
             if response.to_tag == self.target_tag:
                 self._ack_target()  # the ACK was lost
             else:
-                self.reject_late_2xx(response, self.invite)
+                self.reject_late_2xx(response, self.target_invite)
             return
         if self.music_on_hold is not None and self.music_on_hold.defer_if_reinvite_pending(
             partial(self.on_2xx, response)
         ):
             return
         if transfer_state.target_call_tag not in (b"", response.to_tag):
-            self.reject_late_2xx(response, self.invite)
+            self.reject_late_2xx(response, self.target_invite)
             return
         if self.target_tag:  # retransmission
             self._ack_target()
@@ -185,13 +185,13 @@ class Transfer(TransferorDialog):
         end = CallEnd(key, b"", tag, False)
         if end in self.late_2xx_acks:
             self.late_2xx_acks[end].send()
-        elif (ack := self.bridges.ack_and_bye(key, tag, sdp_answer)) is not None:
+        elif (ack := self.bridge_manager.ack_and_bye(key, tag, sdp_answer)) is not None:
             self.late_2xx_acks[end] = ack
         return self.late_2xx_acks.get(end)
 
     def _last_target_cseq(self, transfer_state: TransferState) -> int:
         """Return the last CSeq sent to the transfer target, or 0 if its leg is gone."""
-        new = self.bridges.load_dialog(transfer_state.target_call_key)
+        new = self.bridge_manager.load_dialog(transfer_state.target_call_key)
         leg = None if new is None else new.record().find_callee(transfer_state.target_call_tag)
         return 0 if leg is None else last_sent_cseq(leg, bool(transfer_state.target_is_caller))
 
@@ -221,12 +221,12 @@ class Transfer(TransferorDialog):
             self.abort_after_answer(transfer_state.failure_reason)
         elif not transfer_state.target_sdp:
             moved = transferee_party(dialog, transfer_state)
-            other = self.bridges.load_dialog(moved.key)
+            other = self.bridge_manager.load_dialog(moved.key)
             offer = transfer_state.transferee_updated_sdp or (
                 reusable_sdp_offer(other, moved) if other else b""
             )
-            name = connected_line_header(self.bridges.tracker, moved, transfer_state.refer)
-            if not request_target_offer(self.bridges, self.key, transfer_state, offer, name):
+            name = connected_line_header(self.bridge_manager.tracker, moved, transfer_state.refer)
+            if not request_target_offer(self.bridge_manager, self.key, transfer_state, offer, name):
                 self.fail(b"481 Call/Transaction Does Not Exist")
         elif not self.target_tag:
             self.target_tag = transfer_state.target_call_tag
@@ -282,7 +282,7 @@ class Transfer(TransferorDialog):
             self, transferee_party(dialog, transfer_state), on_sdp
         )
         if transfer_state.target_call_tag:
-            name = connected_line_header(self.bridges.tracker, transfer_state.target_end)
+            name = connected_line_header(self.bridge_manager.tracker, transfer_state.target_end)
             self.offer_request.connected_line = name
         self.offer_request.send_reinvite()
 
@@ -323,7 +323,7 @@ class Transfer(TransferorDialog):
 
         When it fires, the offer gets an answer that puts the transferee on hold.
         """
-        self.worker.layer.timers.start(self.worker.now, seconds, self, OFFER_TIMER)
+        self.worker.transaction_layer.timers.start(self.worker.now, seconds, self, OFFER_TIMER)
 
     def back_off_after_glare(self) -> None:
         """Back off after re-INVITE glare; fail with 491 after too many retries."""
@@ -334,7 +334,9 @@ class Transfer(TransferorDialog):
         self.is_backing_off = self.advance_state_machine(
             TransferEvent.GLARE, transferee_reinvite_cseq=0
         )
-        self.worker.layer.timers.start(self.worker.now, GLARE_BACKOFF_S, self, GLARE_TIMER)
+        self.worker.transaction_layer.timers.start(
+            self.worker.now, GLARE_BACKOFF_S, self, GLARE_TIMER
+        )
 
     def retry_transferee_reinvite(self) -> None:
         """Re-INVITE the transferee again with a new CSeq."""
@@ -348,8 +350,8 @@ class Transfer(TransferorDialog):
         dialog, transfer_state = self.load_dialog_and_state()
         if dialog is None or transfer_state is None:
             return
-        found = self.bridges.find_party(transfer_state.target_end)
-        other = self.bridges.load_dialog(transferee_party(dialog, transfer_state).key)
+        found = self.bridge_manager.find_party(transfer_state.target_end)
+        other = self.bridge_manager.load_dialog(transferee_party(dialog, transfer_state).key)
         if found is None or other is None or not found.dialog.is_live:
             self.set_stored_state_fields(moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq)
             self.abort_after_answer(b"487 Request Terminated")
@@ -418,8 +420,8 @@ class Transfer(TransferorDialog):
         if dialog is None or state is None:
             return
         transferee = transferee_party(dialog, state)
-        target_call = self.bridges.load_dialog(state.target_call_key)
-        transferee_call = self.bridges.load_dialog(transferee.key)
+        target_call = self.bridge_manager.load_dialog(state.target_call_key)
+        transferee_call = self.bridge_manager.load_dialog(transferee.key)
         if (
             target_call is None
             or transferee_call is None
@@ -431,7 +433,7 @@ class Transfer(TransferorDialog):
         if bridge_records(self, dialog, state, transferee, transferee_call, target_call):
             self.worker.counters.add(TRANSFERS_JOINED, 1)
         if state.is_attended:
-            self.bridges.notify_owning_worker(state.target_call_key)
+            self.bridge_manager.notify_owning_worker(state.target_call_key)
         self.complete_transfer()
 
     def complete_transfer(self) -> None:
@@ -447,9 +449,9 @@ class Transfer(TransferorDialog):
             _, transfer_state = self.load_dialog_and_state()
             if transfer_state is None or not transfer_state.target_ack_cseq:
                 return
-            self.ack_request = self.bridges.build_target_ack(transfer_state)
+            self.ack_request = self.bridge_manager.build_target_ack(transfer_state)
             if (
-                target_call := self.bridges.load_dialog(transfer_state.target_call_key)
+                target_call := self.bridge_manager.load_dialog(transfer_state.target_call_key)
             ) is not None:
                 remove_setup_state(target_call)
         if self.ack_request is not None:
@@ -475,7 +477,9 @@ class Transfer(TransferorDialog):
         close_once = OneShotCallback(self.close)
         # the newly parked party must become retrievable soon
         if parked is not None and transfer_state.is_caller_replaced(self.key):
-            self.worker.layer.timers.start(self.worker.now, RESPONSE_WAIT_S, close_once, 0)
+            self.worker.transaction_layer.timers.start(
+                self.worker.now, RESPONSE_WAIT_S, close_once, 0
+            )
         elif parked is not None and not parked.local_tag:  # the call was parked at a media server
             free_parking_slot(dialog)
         if transfer_state.transferor_left or not self._send_bye_to_transferor(
@@ -491,7 +495,7 @@ class Transfer(TransferorDialog):
         if transfer_state is not None and transfer_state.step == STEP_UPDATING_TARGET:
             self.set_stored_state_fields(moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq)
         if transfer_state is not None and transfer_state.is_attended:
-            restore_consultation(self.bridges, transfer_state, status)
+            restore_consultation(self.bridge_manager, transfer_state, status)
         elif transfer_state is not None and self.target_tag:
             self._hang_up_target(transfer_state, self.target_tag)
         self.fail(status)
@@ -530,7 +534,7 @@ class Transfer(TransferorDialog):
             transfer_state.step = failed.step
             return apply_transfer_event(
                 transfer_state, TransferEvent.RECALL
-            ) and self.bridges.store_transfer_and_schedule(record, transfer_state)
+            ) and self.bridge_manager.store_transfer_and_schedule(record, transfer_state)
 
         dialog = self.load_dialog()
         if dialog is None or self.is_retired or not dialog.edit_record(replace):
@@ -579,7 +583,9 @@ class Transfer(TransferorDialog):
         self.update_stored_state(leave)
         self.close()
         if left:
-            self.bridges.end_call(self.key, bye_end_reason(bool(left[0].transferor_is_caller)))
+            self.bridge_manager.end_call(
+                self.key, bye_end_reason(bool(left[0].transferor_is_caller))
+            )
 
     # -- hang-ups ---------------------------------------------------------------------------------
 
@@ -628,7 +634,7 @@ class Transfer(TransferorDialog):
             mark_bye_done(
                 record, transfer_state.callee_tag, bit, self.worker.wall, self.sender.intervals
             )
-            return self.bridges.store_transfer_and_schedule(record, None)
+            return self.bridge_manager.store_transfer_and_schedule(record, None)
 
         self.end_music_on_hold()
         dialog, transfer_state = self.load_dialog_and_state()
@@ -638,15 +644,15 @@ class Transfer(TransferorDialog):
 
     def mark_running_on_worker(self) -> None:
         """Register the transfer as running on this worker."""
-        self.bridges.transfers[self.key] = self
+        self.bridge_manager.transfers[self.key] = self
         self._start_timer(WATCHDOG_TIMER)
 
     def _retire_if_orphaned(self) -> None:
         """Stop running the transfer if its stored state is gone and no INVITE is pending."""
-        if self.bridges.transfers.get(self.key) is not self:
+        if self.bridge_manager.transfers.get(self.key) is not self:
             return
         _, transfer_state = self.load_dialog_and_state()
-        server = None if self.target_request is None else self.target_request.server
+        server = None if self.target_request is None else self.target_request.server_transaction
         if transfer_state is None and (
             server is None or server.state > TransactionState.PROCEEDING
         ):
@@ -661,13 +667,13 @@ class Transfer(TransferorDialog):
         """
         if self.is_retired:
             return
-        self.bridges.transfers.pop(self.key, None)
+        self.bridge_manager.transfers.pop(self.key, None)
         self.target_request, self.is_retired = None, True
         self._start_timer(CLEANUP_TIMER)
 
     def _start_timer(self, timer: int) -> None:
         """Start one of the transfer's timers with the transaction timeout (64*T1)."""
-        layer = self.worker.layer
+        layer = self.worker.transaction_layer
         layer.timers.start(self.worker.now, layer.transaction_timeout, self, timer)
 
     def on_timer(self, timer: int, now: float) -> None:
@@ -679,8 +685,8 @@ class Transfer(TransferorDialog):
         elif timer == WATCHDOG_TIMER:
             self._retire_if_orphaned()
         elif timer == CLEANUP_TIMER:
-            if self.invite is not None:
-                self.bridges.loopback.handlers.pop(self.invite.branch, None)
+            if self.target_invite is not None:
+                self.bridge_manager.loopback.handlers.pop(self.target_invite.branch, None)
             self.ack_request = self.offer_request = None
             if self.music_on_hold is not None:
                 self.music_on_hold.detach_from_media_server()

@@ -36,34 +36,39 @@ class TransferorDialog(StoredTransfer):
 
         If the callback `on_done` is given, this is the final NOTIFY, and `on_done` runs after it.
         """
-        taken: list[int] = []
+        cseqs: list[int] = []
 
-        def take(record: DialogRecord, plan: TransferState) -> bool:
-            leg = record.find_callee(plan.callee_tag)
-            is_news = (
-                not plan.final_notify_only
+        def assign_cseq(record: DialogRecord, transfer_state: TransferState) -> bool:
+            leg = record.find_callee(transfer_state.callee_tag)
+            is_needed = (
+                not transfer_state.final_notify_only
                 or on_done is not None
-                or plan.notified_status in (b"", status)
+                or transfer_state.notified_status in (b"", status)
             )
-            if leg is None or plan.suppress_notify or plan.transferor_left or not is_news:
+            if (
+                leg is None
+                or transfer_state.suppress_notify
+                or transfer_state.transferor_left
+                or not is_needed
+            ):
                 return False
-            if plan.notified_status != status:
-                plan.notified_status, plan.notify_cseq = (
+            if transfer_state.notified_status != status:
+                transfer_state.notified_status, transfer_state.notify_cseq = (
                     status,
-                    allocate_cseq(leg, bool(plan.transferor_is_caller)),
+                    allocate_cseq(leg, bool(transfer_state.transferor_is_caller)),
                 )
-            taken[:] = [plan.notify_cseq, plan.refer_cseq]
+            cseqs[:] = [transfer_state.notify_cseq, transfer_state.refer_cseq]
             return True
 
         once = OneShotCallback(on_done)
-        if not self.update_stored_state(take):
+        if not self.update_stored_state(assign_cseq):
             once.on_final_status(0)
             return
-        headers, body = refer_notify_content(taken[1], status, on_done is not None)
+        headers, body = refer_notify_content(cseqs[1], status, on_done is not None)
         if on_done is not None:
-            self.worker.layer.timers.start(self.worker.now, RESPONSE_WAIT_S, once, 0)
+            self.worker.transaction_layer.timers.start(self.worker.now, RESPONSE_WAIT_S, once, 0)
         self._send_to_transferor(
-            "NOTIFY", taken[0], once.on_final_status, RequestContent(headers, body, SIPFRAG)
+            "NOTIFY", cseqs[0], once.on_final_status, RequestContent(headers, body, SIPFRAG)
         )
 
     def release_transferor_early(self) -> None:
@@ -83,25 +88,27 @@ class TransferorDialog(StoredTransfer):
 
     def _send_bye_to_transferor(self, on_status: Callable[[int], None]) -> bool:
         """Send BYE to the transferor; return False if its leg is gone."""
-        taken: list[int] = []
+        cseqs: list[int] = []
 
-        def take(record: DialogRecord, plan: TransferState) -> bool:
+        def assign_cseq(record: DialogRecord, transfer_state: TransferState) -> bool:
             leg, bit = (
-                record.find_callee(plan.callee_tag),
-                BYE_TO_CALLER if plan.transferor_is_caller else BYE_TO_CALLEE,
+                record.find_callee(transfer_state.callee_tag),
+                BYE_TO_CALLER if transfer_state.transferor_is_caller else BYE_TO_CALLEE,
             )
             if leg is None:
                 return False
             if not leg.flags & bit:
-                allocate_cseq(leg, bool(plan.transferor_is_caller))
+                allocate_cseq(leg, bool(transfer_state.transferor_is_caller))
             leg.flags |= bit
-            taken[:] = [
-                leg.caller_generated_cseq if plan.transferor_is_caller else leg.generated_cseq
+            cseqs[:] = [
+                leg.caller_generated_cseq
+                if transfer_state.transferor_is_caller
+                else leg.generated_cseq
             ]
             return True
 
-        return self.update_stored_state(take) and self._send_to_transferor(
-            "BYE", taken[0], on_status, RequestContent()
+        return self.update_stored_state(assign_cseq) and self._send_to_transferor(
+            "BYE", cseqs[0], on_status, RequestContent()
         )
 
     def _send_to_transferor(
@@ -112,7 +119,7 @@ class TransferorDialog(StoredTransfer):
         found = (
             None
             if transfer_state is None
-            else self.bridges.find_party(transfer_state.transferor_end(self.key))
+            else self.bridge_manager.find_party(transfer_state.transferor_end(self.key))
         )
         if transfer_state is None or found is None:
             return False
@@ -143,7 +150,7 @@ class TransferorDialog(StoredTransfer):
         relay.
         """
         other, media = (
-            self.bridges.load_dialog(transferee.key),
+            self.bridge_manager.load_dialog(transferee.key),
             self.worker.features.get(MediaAnchor),
         )
         if other is not None and media is not None:

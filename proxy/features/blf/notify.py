@@ -64,7 +64,9 @@ class NotifySender:
         self.in_flight[name] = request
         request.send_to(dialog_routing.next_hop, dialog_routing.socket)
         if notification.cseq <= LAST_INITIAL_NOTIFY_NUMBER:
-            self.worker.layer.timers.start(self.worker.now, INITIAL_NOTIFY_TIMEOUT_S, request, 0)
+            self.worker.transaction_layer.timers.start(
+                self.worker.now, INITIAL_NOTIFY_TIMEOUT_S, request, 0
+            )
 
     def _on_notify_result(self, notice: Notification, status: int) -> None:
         """Handle a NOTIFY's result: end the subscription on 408 or 481, else send the next one."""
@@ -91,6 +93,6 @@ class NotifyRequest(ClientRequest):
 
     def on_timer(self, timer: int, now: float) -> None:
         """Abandon an initial NOTIFY that got no response, and report 408."""
-        if not self.finished and self.client is not None:
-            self.worker.layer.abandon_transaction(self.client)
+        if not self.is_finished and self.client_transaction is not None:
+            self.worker.transaction_layer.abandon_transaction(self.client_transaction)
             self.report_final_status(STATUS_TIMEOUT)

@@ -34,7 +34,7 @@ from proxy.sip.uri cimport parse_uri
 from proxy.transaction.layer cimport Transaction
 
 cdef int END_REASON_FAILED, STATE_UNCONFIRMED, STATE_ANSWERED, STATE_DELETED
-cdef int AT_ANSWERED, AT_FLAGS, AT_LEGS, AT_OWNER_NODE, AT_STATE
+cdef int ANSWERED_MS_OFFSET, FLAGS_OFFSET, LEG_COUNT_OFFSET, OWNER_NODE_OFFSET, STATE_OFFSET
 cdef int FROM, TO, LEG_NOT_REGISTERED
 cdef int DIVERSION, HISTORY_INFO, P_ASSERTED_IDENTITY, REMOTE_PARTY_ID
 cdef int AUTHENTICATED_FROM, ANONYMOUS_FROM
@@ -47,8 +47,8 @@ cdef class CallTracker(DialogObserver):
     cdef readonly WorkerContext worker
     cdef readonly DialogTracker tracker
     cdef ProtectedAddresses protected_addresses
-    cdef public object bridges, takeover
-    cdef public unsigned int process
+    cdef public object bridge_manager, takeover
+    cdef public unsigned int pid
     @cython.locals(invite=ServerRequest, message=Message, dialog=Dialog)
     cdef on_initial_invite(self, object request)
     cdef bint is_taken_over(self, BranchOwner fork) except -1
@@ -71,7 +71,7 @@ cdef class CallTracker(DialogObserver):
     @cython.locals(dialog=Dialog)
     cdef on_branches_changed(self, BranchOwner fork)
     @cython.locals(dialog=Dialog, store=DialogStore, found=bytes)
-    cdef bint is_handled_elsewhere(self, Relay relay, bint heard, list unheard) except *
+    cdef bint is_handled_elsewhere(self, Relay relay, bint has_response, list unresponsive_branches) except *
     @cython.locals(relay=Relay, client=Transaction, dialog=Dialog, contact=bytes)
     cdef on_response(self, BranchOwner fork, int status, Message message, Branch branch)
     @cython.locals(relay=Relay, client=Transaction, destination=Address, listener=Address,
@@ -81,12 +81,12 @@ cdef class CallTracker(DialogObserver):
     cpdef on_bye_response(self, Dialog dialog, unsigned int cseq, int status)
     @cython.locals(dialog=Dialog, sender_contact=bytes, sender_address=bytes)
     cdef _apply_target_refresh(self, Relay relay, bytes contact, bytes real_address)
-    @cython.locals(found=Dialog)
+    @cython.locals(dialog=Dialog)
     cdef Dialog reopen_dialog(self, BranchOwner fork)
     @cython.locals(dialog=Dialog)
     cdef on_fork_succeeded(self, BranchOwner fork)
     @cython.locals(relay=Relay, dialog=Dialog, status=int)
-    cdef on_fork_failed(self, BranchOwner fork, Branch chosen)
+    cdef on_fork_failed(self, BranchOwner fork, Branch best_branch)
     @cython.locals(dialog=Dialog)
     cdef on_branch_ended(self, BranchOwner fork, Branch branch, Message message)
     @cython.locals(dialog=Dialog)

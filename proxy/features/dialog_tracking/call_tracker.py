@@ -27,20 +27,20 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.ended_call import user_at_host
 from proxy.dialog.layout import (
     ANONYMOUS_FROM,
-    AT_ANSWERED,
-    AT_END_REASON,
-    AT_FLAGS,
-    AT_INVITE_CSEQ,
-    AT_LEGS,
-    AT_LIFETIME,
-    AT_OWNER_NODE,
-    AT_STATE,
+    ANSWERED_MS_OFFSET,
     AUTHENTICATED_FROM,
     CALLER_TLS_VERIFIED,
+    END_REASON_OFFSET,
+    FLAGS_OFFSET,
     HAS_BRIDGE_STATE,
+    INVITE_CSEQ_OFFSET,
+    LEG_COUNT_OFFSET,
     LEG_NOT_REGISTERED,
     LEG_STORE_SDP,
+    LIFETIME_OFFSET,
+    OWNER_NODE_OFFSET,
     SHARING_TAG,
+    STATE_OFFSET,
     STORE_CALLER_SDP,
 )
 from proxy.dialog.nat import caller_real_address, sender_real_address
@@ -135,9 +135,9 @@ class CallTracker(DialogObserver):
         self.tracker = tracker
         self.protected_addresses = worker.features[ProtectedAddresses]
         self.stores_sdp = False  # True if the policy transfers calls, which needs the latest SDP
-        self.bridges: Any = None  # the manager of bridged (transferred or parked) calls
+        self.bridge_manager: Any = None  # the manager of bridged (transferred or parked) calls
         self.takeover: Any = None  # the `CallTakeover`, if this worker resumes calls in setup
-        self.process = 0  # this worker's PID, which marks the calls in setup that it owns
+        self.pid = 0  # this worker's PID, which marks the calls in setup that it owns
 
     # -- requests ---------------------------------------------------------------------------------
 
@@ -159,15 +159,15 @@ class CallTracker(DialogObserver):
             if relay.did:
                 shift_cseq_without_record(self.tracker, relay)
             return 0
-        if not relay.invite or not relay.record_route:
+        if not relay.is_invite or not relay.record_route:
             return 0
         rules = self.tracker.store.rules
-        if relay.dialog is None and not rules.automatic:
+        if relay.dialog is None and not rules.tracks_all_calls:
             return 0
         if self.create_dialog(relay, 0, 0, EMPTY_BYTES):
-            if relay.changes is not None:
+            if relay.pending_header_changes is not None:
                 self._store_rewritten_headers(relay)
-            if withholds_identity(relay.message, relay.changes) or (
+            if withholds_identity(relay.message, relay.pending_header_changes) or (
                 self.stores_sdp and _has_identity_headers(relay.message)
             ):
                 store_caller_identity(relay)
@@ -218,13 +218,13 @@ class CallTracker(DialogObserver):
 
     def _store_rewritten_headers(self, relay: Relay) -> None:
         """Store the Contact, From and To that the callee sees, if the policy changed them."""
-        changes, dialog = relay.changes, relay.dialog
+        changes, dialog = relay.pending_header_changes, relay.dialog
         if changes is None or dialog is None:
             return
         contact = contact_set_by_policy(changes, self.worker.identity)
         uris = [
             parse_name_addr(changes.changed_value(header)).uri
-            if header in relay.originals
+            if header in relay.original_headers
             else EMPTY_BYTES
             for header in (FROM, TO)
         ]
@@ -237,7 +237,7 @@ class CallTracker(DialogObserver):
             found = self.tracker.match_dialog(relay.message, relay.did)
             if found is None and relay.did:
                 found = recover_unreplicated_dialog(self.tracker, relay)
-            elif found is not None and found.encoded_record[AT_STATE] < STATE_ANSWERED:
+            elif found is not None and found.encoded_record[STATE_OFFSET] < STATE_ANSWERED:
                 infer_missed_answer(found, relay.message.method)
             relay.dialog = found
         return relay.dialog
@@ -249,16 +249,16 @@ class CallTracker(DialogObserver):
         have reached its receiver if the forwarding worker crashed, and subscriptions, especially
         that of a REFER, outlive the call (RFC 5057 §4).
         """
-        if relay.hiding is not None and relay.hiding.is_b2bua:
+        if relay.topology_hiding is not None and relay.topology_hiding.is_b2bua:
             reply_locally_if_needed(relay, dialog)
         method = relay.message.method
         if method == "NOTIFY" and dialog.callee_leg_offset >= 0:
             restore_refer_event_id(relay, dialog)
         if (
-            get_u32(dialog.encoded_record, AT_FLAGS) & HAS_BRIDGE_STATE
+            get_u32(dialog.encoded_record, FLAGS_OFFSET) & HAS_BRIDGE_STATE
             and dialog.callee_leg_offset >= 0
         ):
-            status: int = self.bridges.on_in_dialog_request(relay, dialog)
+            status: int = self.bridge_manager.on_in_dialog_request(relay, dialog)
             if status != FORWARD_NORMALLY:
                 return status
         if method == "BYE":
@@ -288,7 +288,7 @@ class CallTracker(DialogObserver):
         dialog = fork.relay.dialog
         if dialog is not None and dialog.callee_leg_offset < 0:
             dialog.extend_setup_deadline()
-            store_setup_state(dialog, fork, self.process)
+            store_setup_state(dialog, fork, self.pid)
             if self.tracker.store.rules.replicated and self.may_miss_calls():
                 _stop_retransmissions(fork)
 
@@ -301,12 +301,16 @@ class CallTracker(DialogObserver):
         dialog, store = fork.relay.dialog, self.tracker.store
         if not store.rules.replicated or store.rules.anycast or fork.is_in_dialog or dialog is None:
             return False
-        if fork.server.listener == LOCAL_LISTENER:
+        if fork.server_transaction.listener == LOCAL_LISTENER:
             return False  # a resumed transfer needs the 2xx again
         record = store.read_record(dialog.key)[0]
-        if record is None or format_dialog_id(record) != dialog.did or get_u64(record, AT_ANSWERED):
+        if (
+            record is None
+            or format_dialog_id(record) != dialog.did
+            or get_u64(record, ANSWERED_MS_OFFSET)
+        ):
             return True
-        return record[AT_STATE] == STATE_DELETED and get_u16(record, AT_END_REASON) in (
+        return record[STATE_OFFSET] == STATE_DELETED and get_u16(record, END_REASON_OFFSET) in (
             END_REASON_FAILED,
             END_REASON_CANCELLED,
         )
@@ -337,12 +341,15 @@ class CallTracker(DialogObserver):
             message, data, source, listener
         )
 
-    def is_handled_elsewhere(self, relay: Relay, heard: bool, unheard: list[Branch]) -> bool:
+    def is_handled_elsewhere(
+        self, relay: Relay, has_response: bool, unresponsive_branches: list[Branch]
+    ) -> bool:
         """Return True if another anycast node is receiving the responses to an INVITE.
 
         That is assumed if the call was answered on that node. If no response has arrived here
-        (`heard` is False), it is also assumed when that node made the last update to the dialog, or
-        has seen ringing on one of `unheard`, the branches without a response here.
+        (`has_response` is False), it is also assumed when that node made the last update to the
+        dialog, or has seen ringing on one of `unresponsive_branches`, the branches without a
+        response here.
         """
         dialog, store = relay.dialog, self.tracker.store
         if dialog is None or dialog.callee_leg_offset >= 0 or not store.rules.anycast:
@@ -350,13 +357,16 @@ class CallTracker(DialogObserver):
         found = store.read_record(dialog.key)[0]
         if found is None or format_dialog_id(found) != dialog.did:
             return False
-        if get_u64(found, AT_ANSWERED) > 0:
+        if get_u64(found, ANSWERED_MS_OFFSET) > 0:
             return True
-        if heard or found[AT_STATE] == STATE_UNCONFIRMED:
+        if has_response or found[STATE_OFFSET] == STATE_UNCONFIRMED:
             return False
-        if found[AT_STATE] == STATE_DELETED or get_u16(found, AT_OWNER_NODE) != store.rules.node:
+        if (
+            found[STATE_OFFSET] == STATE_DELETED
+            or get_u16(found, OWNER_NODE_OFFSET) != store.rules.node
+        ):
             return True
-        return is_ringing_on_peer(decode(dialog.key, found), unheard)
+        return is_ringing_on_peer(decode(dialog.key, found), unresponsive_branches)
 
     def adopt_invite(self, invite: Message) -> None:
         """Take over an INVITE from a crashed worker or node.
@@ -375,7 +385,7 @@ class CallTracker(DialogObserver):
 
         `message` is None for a 2xx to a non-INVITE request, where the status is enough.
         """
-        relay, client = fork.relay, branch.client
+        relay, client = fork.relay, branch.client_transaction
         if message is None:
             if relay.dialog is not None and relay.message.method == "BYE":
                 self.on_bye_response(relay.dialog, relay.message.cseq, status)
@@ -395,9 +405,9 @@ class CallTracker(DialogObserver):
             self._apply_target_refresh(
                 relay, contact or remote_target(message), branch.responder_address
             )
-            if get_u32(dialog.encoded_record, AT_FLAGS) & HAS_BRIDGE_STATE:
-                self.bridges.store_exchanged_sdp(dialog, relay.message, message)
-        if not get_u32(dialog.encoded_record, AT_FLAGS) & NEEDS_SDP_FLAGS:
+            if get_u32(dialog.encoded_record, FLAGS_OFFSET) & HAS_BRIDGE_STATE:
+                self.bridge_manager.store_exchanged_sdp(dialog, relay.message, message)
+        if not get_u32(dialog.encoded_record, FLAGS_OFFSET) & NEEDS_SDP_FLAGS:
             return
         if dialog.from_caller:
             _store_dialog_sdp(dialog, message.to_tag, relay.message, message)
@@ -408,7 +418,7 @@ class CallTracker(DialogObserver):
         self, dialog: Dialog, fork: BranchOwner, branch: Branch, message: Message, contact: bytes
     ) -> None:
         """Record a 1xx or 2xx to the initial INVITE; `contact` is empty unless it was rewritten."""
-        relay, client = fork.relay, branch.client
+        relay, client = fork.relay, branch.client_transaction
         assert client is not None
         destination = client.address
         listener: Address = self.worker.identity.listeners[client.listener]
@@ -451,9 +461,9 @@ class CallTracker(DialogObserver):
         """Handle a BYE's final response, and end the other leg if the call is bridged."""
         if (
             dialog.on_bye_response(cseq, status)
-            and get_u32(dialog.encoded_record, AT_FLAGS) & HAS_BRIDGE_STATE
+            and get_u32(dialog.encoded_record, FLAGS_OFFSET) & HAS_BRIDGE_STATE
         ):
-            self.bridges.end_other_leg(dialog)
+            self.bridge_manager.end_other_leg(dialog)
 
     def _apply_target_refresh(self, relay: Relay, contact: bytes, real_address: bytes) -> None:
         """Apply a target refresh (2xx to a re-INVITE or UPDATE) to both parties' contacts."""
@@ -463,11 +473,12 @@ class CallTracker(DialogObserver):
         sender_contact = remote_target(relay.message)
         sender_address = sender_real_address(sender_contact, relay.message, relay.source)
         sender_contact = (
-            contact_set_by_policy(relay.changes, self.worker.identity) or sender_contact
+            contact_set_by_policy(relay.pending_header_changes, self.worker.identity)
+            or sender_contact
         )
         dialog.on_target_refresh(sender_contact, sender_address, contact, real_address)
-        if get_u32(dialog.encoded_record, AT_FLAGS) & HAS_BRIDGE_STATE:
-            self.bridges.on_target_refresh(dialog, sender_contact, sender_address)
+        if get_u32(dialog.encoded_record, FLAGS_OFFSET) & HAS_BRIDGE_STATE:
+            self.bridge_manager.on_target_refresh(dialog, sender_contact, sender_address)
 
     def on_fork_succeeded(self, fork: BranchOwner) -> None:
         """Keep only the dialog's key and ID in a fork after its first 2xx, which frees memory.
@@ -480,28 +491,28 @@ class CallTracker(DialogObserver):
 
     def reopen_dialog(self, fork: BranchOwner) -> Dialog | None:
         """Return the dialog for a further 2xx to its INVITE; None if its record is gone."""
-        found = self.tracker.get_dialog(fork.dialog_key) if fork.dialog_key else None
-        if found is None or found.did != fork.dialog_id:
+        dialog = self.tracker.get_dialog(fork.dialog_key) if fork.dialog_key else None
+        if dialog is None or dialog.did != fork.dialog_id:
             return None
-        found.cancelled = fork.cancelled
-        return found
+        dialog.cancelled = fork.cancelled
+        return dialog
 
-    def on_fork_failed(self, fork: BranchOwner, chosen: Branch | None) -> None:
-        """Record the failure of an initial INVITE or a BYE; `chosen` has the best response."""
+    def on_fork_failed(self, fork: BranchOwner, best_branch: Branch | None) -> None:
+        """Record the failure of an initial INVITE or a BYE; `best_branch` has the best response."""
         relay = fork.relay
         dialog = relay.dialog
         if dialog is None:
             return
         if dialog.callee_leg_offset < 0:
-            if dialog.pending_extensions is None and chosen is not None and not fork.cancelled:
-                dialog.pending_extensions = record_branch_failure(relay, chosen)
+            if dialog.pending_extensions is None and best_branch is not None and not fork.cancelled:
+                dialog.pending_extensions = record_branch_failure(relay, best_branch)
             # If this worker crashes before it sends the failure, the callee retransmits that with
             # its own CSeq, which only the setup state can translate.
             if not fork.original_cseq:
                 discard_setup_state(dialog)
             dialog.on_failure(fork.final_status)
-        elif relay.message.method == "BYE" and chosen is not None:
-            status = 408 if chosen.response is None else chosen.status
+        elif relay.message.method == "BYE" and best_branch is not None:
+            status = 408 if best_branch.response is None else best_branch.status
             self.on_bye_response(dialog, relay.message.cseq, status)
 
     def on_branch_ended(self, fork: BranchOwner, branch: Branch, message: Message | None) -> None:
@@ -512,8 +523,8 @@ class CallTracker(DialogObserver):
         dialog = fork.relay.dialog
         if dialog is None or dialog.callee_leg_offset >= 0:
             return
-        store_setup_state(dialog, fork, self.process)
-        if not dialog.encoded_record[AT_LEGS]:
+        store_setup_state(dialog, fork, self.pid)
+        if not dialog.encoded_record[LEG_COUNT_OFFSET]:
             return
         store = dialog.store
         if store.rules.anycast and message is None and not branch.has_provisional:
@@ -530,10 +541,10 @@ class CallTracker(DialogObserver):
         """Track an ACK or CANCEL before forwarding; return False if it was consumed locally."""
         dialog = self.find_dialog(relay)
         if dialog is not None and dialog.callee_leg_offset >= 0:
-            if get_u32(dialog.encoded_record, AT_FLAGS) & HAS_BRIDGE_STATE:
-                if self.bridges.consume_ack_or_cancel(relay, dialog):
+            if get_u32(dialog.encoded_record, FLAGS_OFFSET) & HAS_BRIDGE_STATE:
+                if self.bridge_manager.consume_ack_or_cancel(relay, dialog):
                     return False
-                if self.bridges.bridge_ack_or_cancel(relay, dialog):
+                if self.bridge_manager.bridge_ack_or_cancel(relay, dialog):
                     return True
             shift_request_cseq(relay, dialog)
         return True
@@ -549,7 +560,7 @@ class CallTracker(DialogObserver):
             return
         dialog.on_ack(len(relay.did) > 0)
         # SDP answer
-        if get_u32(dialog.encoded_record, AT_FLAGS) & NEEDS_SDP_FLAGS and relay.message.body:
+        if get_u32(dialog.encoded_record, FLAGS_OFFSET) & NEEDS_SDP_FLAGS and relay.message.body:
             if dialog.from_caller:
                 _store_dialog_sdp(dialog, relay.message.to_tag, relay.message, None)
             else:
@@ -558,8 +569,8 @@ class CallTracker(DialogObserver):
     def restore_response(self, response: Message) -> Message:
         """Return a stateless response with its request's original CSeq and dialog identifiers."""
         if (
-            self.bridges is not None
-            and (crossed := self.bridges.translate_response(response)) is not None
+            self.bridge_manager is not None
+            and (crossed := self.bridge_manager.translate_response(response)) is not None
         ):
             message: Message = crossed
             return message
@@ -567,12 +578,16 @@ class CallTracker(DialogObserver):
         if restored is response and response.cseq_method == "INVITE":
             dialog = self.tracker.get_dialog(dialog_key(response.call_id, response.from_tag))
             if dialog is not None and find_stored_branch(dialog, response.branch) is not None:
-                return response_with_cseq(response, get_u32(dialog.encoded_record, AT_INVITE_CSEQ))
+                return response_with_cseq(
+                    response, get_u32(dialog.encoded_record, INVITE_CSEQ_OFFSET)
+                )
         return restored
 
     def on_unmatched_response(self, response: Message) -> bool:
         """Pass an unmatched response on to the other bridged leg; return True if that was done."""
-        return self.bridges is not None and self.bridges.on_unmatched_response(response)
+        return self.bridge_manager is not None and self.bridge_manager.on_unmatched_response(
+            response
+        )
 
     def on_stateless_response(self, response: Message, source: Address, listener: int) -> None:
         """Update the dialog after forwarding a response to INVITE, UPDATE or BYE statelessly."""
@@ -607,15 +622,15 @@ class CallTracker(DialogObserver):
 
 def _stop_retransmissions(fork: Any) -> None:
     """Send 100 Trying at once, because a peer without the record would route the INVITE again."""
-    if fork.user is not None and not fork.server.datagram:
-        fork.user.send_response(100, b"Trying", b"", b"")
+    if fork.owner is not None and not fork.server_transaction.datagram:
+        fork.owner.send_response(100, b"Trying", b"", b"")
 
 
 def _with_dialog_options(flags: int, lifetime: int, tag: bytes, record: bytes) -> bytearray | None:
     """Return a dialog record with flags added, and a lifetime and tag set; None if unchanged."""
     draft = bytearray(copy_with_dialog_string(record, SHARING_TAG, tag) if tag else record)
-    put_u32(draft, AT_FLAGS, get_u32(record, AT_FLAGS) | flags)
-    put_u32(draft, AT_LIFETIME, lifetime or get_u32(record, AT_LIFETIME))
+    put_u32(draft, FLAGS_OFFSET, get_u32(record, FLAGS_OFFSET) | flags)
+    put_u32(draft, LIFETIME_OFFSET, lifetime or get_u32(record, LIFETIME_OFFSET))
     return None if draft == record else draft
 
 

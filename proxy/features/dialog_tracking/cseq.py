@@ -19,9 +19,9 @@ from proxy.core.cseq import (
 )
 from proxy.core.relay import Relay
 from proxy.dialog.cseq_shift import forwarded_cseq, original_cseq
-from proxy.dialog.dialog import UNREPLICATED_STAMP, Dialog
+from proxy.dialog.dialog import UNREPLICATED_COMMIT_STAMP, Dialog
 from proxy.dialog.layout import (
-    AT_INVITE_CSEQ,
+    INVITE_CSEQ_OFFSET,
     LEG_CSEQ_SHIFT_BASE,
     LEG_GENERATED_CSEQ,
     LEG_PREV_CSEQ_SHIFT,
@@ -42,7 +42,7 @@ UNVERIFIED_CSEQ_GAP = 1_000  # more than the pings of several hours
 def shift_request_cseq(relay: Relay, dialog: Dialog) -> None:
     """Shift an in-dialog request's CSeq to the number that its receiver expects."""
     message = relay.message
-    if dialog.from_caller and CSEQ_SHIFT_PARAM in relay.tokens:
+    if dialog.from_caller and CSEQ_SHIFT_PARAM in relay.flow_tokens:
         _store_shift_from_route(relay, dialog)
     number = forwarded_cseq(
         dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller, message.cseq
@@ -69,7 +69,7 @@ def _store_shift_from_route(relay: Relay, dialog: Dialog) -> None:
     """
     record = dialog.encoded_record
     if not get_u32(record, dialog.callee_leg_offset + LEG_GENERATED_CSEQ):
-        received, shift = get_u32(record, AT_INVITE_CSEQ), read_cseq_shift(relay.tokens)
+        received, shift = get_u32(record, INVITE_CSEQ_OFFSET), read_cseq_shift(relay.flow_tokens)
         if shift and received + shift <= MAX_CSEQ:
             record_initial_cseq_shift(dialog, relay.message.to_tag, received, received + shift)
 
@@ -80,7 +80,7 @@ def raise_cseq_of_unverified_bye(relay: Relay, dialog: Dialog) -> None:
     A cluster node that is now unreachable may have sent requests of its own in the dialog. A CSeq
     that is too low gets 500, whereas a gap is allowed (RFC 3261 §12.2.2).
     """
-    if dialog.stamp == UNREPLICATED_STAMP or dialog.store.is_split():
+    if dialog.commit_stamp == UNREPLICATED_COMMIT_STAMP or dialog.store.is_split():
         number = outgoing_cseq(relay) if relay.original_cseq else relay.message.cseq
         increase_cseq(relay, min(number + UNVERIFIED_CSEQ_GAP, MAX_CSEQ) - relay.message.cseq)
 

@@ -14,7 +14,7 @@ from proxy.subscriptions.user_calls import normalize_contact
 
 def branch_endpoint(branch: Branch) -> tuple[bytes, bytes]:
     """Return a branch's contact and destination address, as stored in a dialog leg."""
-    client = branch.client
+    client = branch.client_transaction
     return normalize_contact(
         branch.target.uri
     ), b"" if client is None else client.address.uri_target

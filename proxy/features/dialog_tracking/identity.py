@@ -30,7 +30,7 @@ def store_caller_identity(relay: Relay) -> None:
     message, dialog = relay.message, relay.dialog
     if dialog is None:
         return
-    changes = relay.changes or HeaderChanges(message)
+    changes = relay.pending_header_changes or HeaderChanges(message)
     is_source_trusted = is_trusted(relay.worker, relay.source)
     lines = _privacy_line(changes)
     for name in (*IDENTITY_HEADERS, b"Diversion", b"History-Info"):
@@ -69,7 +69,7 @@ def _privacy_line(changes: HeaderChanges) -> bytes:
     """Return the Privacy line of a message that withholds its sender's identity, else nothing."""
     if not withholds_identity(changes.message, changes):
         return b""
-    values = [each for each in changes.final_values(b"Privacy") if each.lower() != b"none"]
+    values = [value for value in changes.final_values(b"Privacy") if value.lower() != b"none"]
     line = header_line(b"Privacy", b";".join(values))
     return line if values and len(line) <= MAX_IDENTITY_BYTES else PRIVACY_ID
 

@@ -49,7 +49,7 @@ class LimitRecheck:
         if worker.now >= self.next_check_at:
             self.next_check_at = worker.now + MIN_INTERVAL_S
             for key in self._member_keys(name, value):
-                self.calls.bridges.notify_owning_worker(key)
+                self.calls.bridge_manager.notify_owning_worker(key)
 
     def _member_keys(self, name: bytes, value: bytes) -> set[bytes]:
         """Return the dialog keys of the calls in a profile."""
@@ -65,7 +65,7 @@ class LimitRecheck:
 
 def _is_retransmitted(invite: ProxyRequest) -> bool:
     """Return True if the caller sends over UDP and has had no response to its INVITE."""
-    if invite.source.transport or invite.context is not None or invite.is_resumed:
+    if invite.source.transport or invite.fork is not None or invite.is_resumed:
         return False
-    server = invite.server
+    server = invite.server_transaction
     return server is None or not (server.datagram or server.listener == LOCAL_LISTENER)

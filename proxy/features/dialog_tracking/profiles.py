@@ -24,7 +24,7 @@ def track_call(request: ProxyRequest, flags: str = "", timeout: int = 0, tag: Te
     """Track the dialogs that an initial INVITE creates; return False if the table is full."""
     if request.method != "INVITE" or request.in_dialog:
         raise ValueError("only an initial INVITE can create a dialog")
-    calls, relay = require_call_tracker(request.worker), request.relaying
+    calls, relay = require_call_tracker(request.worker), request.relay_state
     cluster = calls.tracker.store.cluster
     tag = as_bytes(tag)
     if tag and cluster is not None and not cluster.has_tag(tag):
@@ -32,15 +32,15 @@ def track_call(request: ProxyRequest, flags: str = "", timeout: int = 0, tag: Te
     request.record_route()
     bits = parse_dialog_flag_letters(flags) if flags else 0
     if not calls.create_dialog(relay, bits, timeout, tag):
-        request.refuser = OVERLOAD
+        request.rejected_by = OVERLOAD
         return False
     if relay.dialog is not None:
         relay.dialog.cancelled = request.cancelled
-        context = request.context  # of a failed `relay()`, which may be the last
+        context = request.fork  # of a failed `relay()`, which may be the last
         if context is not None and context.final_status:
             calls.on_rejected(relay, context.final_status)
         elif context is not None and not context.open_branches:
-            context.calls = calls
+            context.dialog_observer = calls
     return True
 
 
@@ -60,7 +60,7 @@ def add_to_profile(request: ProxyRequest, name: Text, value: Text, limit: int | 
         recheck = request.worker.features.get(LimitRecheck)
         if recheck is not None and limit:
             recheck.on_limit_reached(request, as_bytes(name), as_bytes(value))
-    request.refuser = LIMIT + as_bytes(name)
+    request.rejected_by = LIMIT + as_bytes(name)
     return False
 
 

@@ -57,8 +57,9 @@ class CallReplay(TimerOwner):
         self.request = request
         self.dialog = dialog
         self.on_finished = on_finished
-        by_relay = groupby(state.branches, lambda each: each.relay_number)
-        self.relays = [list(branches) for _, branches in by_relay]  # those not yet restored
+        by_relay = groupby(state.branches, lambda stored_branch: stored_branch.relay_number)
+        # those not yet restored
+        self.unrestored_relays = [list(branches) for _, branches in by_relay]
         self.cancel_reason = state.cancel_reason if state.cancelled else None
         self.may_send_invite = not state.cancelled
         legs = dialog.record().callees
@@ -68,9 +69,9 @@ class CallReplay(TimerOwner):
         self.held_messages: list[Callable[[], None]] = []
         worker = request.worker
         self.give_up_at = worker.now + MAX_REPLAY_S
-        request.relaying.dialog, request.relaying.did = dialog, dialog.did
+        request.relay_state.dialog, request.relay_state.did = dialog, dialog.did
         request.is_resumed = True
-        worker.layer.timers.start(worker.now, 0.0, self, 0)
+        worker.transaction_layer.timers.start(worker.now, 0.0, self, 0)
 
     def hold(self, process_message: Callable[[], None]) -> None:
         """Postpone a response or CANCEL until the call's transactions exist."""
@@ -83,7 +84,7 @@ class CallReplay(TimerOwner):
         if request.replay is self and now >= self.give_up_at:
             self.continue_without_policy()
         if request.replay is self or (self._waits_for_media() and now < self.give_up_at):
-            request.worker.layer.timers.start(now, CHECK_INTERVAL_S, self, 0)
+            request.worker.transaction_layer.timers.start(now, CHECK_INTERVAL_S, self, 0)
             return
         if self.cancel_reason is not None and not request.cancelled:
             request.cancel(self.cancel_reason, now)
@@ -93,14 +94,14 @@ class CallReplay(TimerOwner):
 
     def _waits_for_media(self) -> bool:
         """Return True if a restored branch has no transaction yet, pending the media relay."""
-        fork = self.request.context
-        return fork is not None and any(each.resume is not None for each in fork.branches)
+        fork = self.request.fork
+        return fork is not None and any(branch.resume is not None for branch in fork.branches)
 
     # -- the core's `Replay` interface ------------------------------------------------------------
 
     def next_branch(self) -> StoredBranch:
         """Return the first stored branch that the policy's next `relay()` call will restore."""
-        return self.relays[0][0]
+        return self.unrestored_relays[0][0]
 
     def cancel_later(self, reason: bytes) -> None:
         """Cancel the request once its branches are restored."""
@@ -108,41 +109,43 @@ class CallReplay(TimerOwner):
 
     def restore_relay(self, targets: list[Target] | None) -> None:
         """Restore the stored branches of one `relay()` call, instead of creating new ones."""
-        request, fork = self.request, self.request.context
+        request, fork = self.request, self.request.fork
         assert fork is not None
         if targets is None:
-            targets = [default_target(request.relaying, request.own_route)]
-        stored = self.relays.pop(0)
-        matches = [_find_target(targets, each) for each in stored]
-        for each, target in zip(stored, matches, strict=True):
-            self._restore_branch(fork, each, target or each.target)
-        if not self.relays:
+            targets = [default_target(request.relay_state, request.own_route)]
+        stored = self.unrestored_relays.pop(0)
+        matches = [_find_target(targets, item) for item in stored]
+        for item, target in zip(stored, matches, strict=True):
+            self._restore_branch(fork, item, target or item.target)
+        if not self.unrestored_relays:
             request.replay = None
             if all(matches) and self.cancel_reason is None:
-                _add_untried_targets(fork, targets, [each for each in matches if each])
+                _add_untried_targets(fork, targets, [item for item in matches if item])
         self._wait_for_branches(fork, stored[-1].deadline_ms)
 
     def continue_without_policy(self) -> None:
         """Restore the remaining stored branches, because the policy did not repeat its routing."""
-        request, relay = self.request, self.request.relaying
+        request, relay = self.request, self.request.relay_state
         request.replay = request.coroutine = request.awaited = None
-        request.dropped, request.refuser = False, b""
+        request.dropped, request.rejected_by = False, b""
         self.may_send_invite = False  # it would lack the policy's changes
-        if request.context is None:
+        if request.fork is None:
             relay.record_route = True
             topology = get_topology_filter(request.worker)
-            relay.hiding = relay.hiding or topology.state_of_invite(request.message)
+            relay.topology_hiding = relay.topology_hiding or topology.state_of_invite(
+                request.message
+            )
             if not request.ensure_transaction() or not request.create_fork():
                 return
-        fork = request.context
+        fork = request.fork
         assert fork is not None
         request.start_outcome()
-        for stored in self.relays:
+        for stored in self.unrestored_relays:
             if not fork.open_branches:
                 request.earlier_branch_count = len(fork.branches)
-            for each in stored:
-                self._restore_branch(fork, each, each.target)
-        self._wait_for_branches(fork, self.relays[-1][-1].deadline_ms)
+            for stored_branch in stored:
+                self._restore_branch(fork, stored_branch, stored_branch.target)
+        self._wait_for_branches(fork, self.unrestored_relays[-1][-1].deadline_ms)
 
     # -- restoring branches -----------------------------------------------------------------------
 
@@ -212,14 +215,14 @@ class CallReplay(TimerOwner):
         """
         worker, relay, address = fork.worker, fork.relay, branch.destination
         assert address is not None
-        layer, name, listener = worker.layer, branch.via_branch, branch.listener
+        layer, name, listener = worker.transaction_layer, branch.via_branch, branch.listener
         branch.resume = None
         if branch.outgoing_cseq:
             increase_cseq(relay, branch.outgoing_cseq - relay.message.cseq)
             fork.original_cseq = relay.original_cseq
         relay.top_via_with_received()
-        invite = relay.build_branch_request(branch.target, name, listener, branch.breadth)
-        call = fork.server.call_id_hash if relay.hiding is None else 0
+        invite = relay.build_branch_request(branch.target, name, listener, branch.max_breadth)
+        call = fork.server_transaction.call_id_hash if relay.topology_hiding is None else 0
         is_ringing = address.uri_target in self.ringing_destinations
         # Timer B would have ended an older branch without a response. If the record is out of date,
         # its callee has forgotten the transaction and would take the INVITE for a new call.
@@ -239,30 +242,36 @@ class CallReplay(TimerOwner):
             )
             if may_send:
                 layer.outbox.append((invite, address, listener, client))
-        branch.client = client
+        branch.client_transaction = client
         fork.start_branch_timers(branch, now)
 
 
 def _restore_failure(fork: Fork, branch: Branch, stored_branch: StoredBranch) -> None:
     """Set a restored branch's stored failure status and response, so that it can be forwarded."""
-    branch.state, branch.context = FINAL, None
+    branch.state, branch.fork = FINAL, None
     branch.status = branch.failure_status = stored_branch.failure_status
     branch.failure_response = stored_branch.failure_response
     if stored_branch.failure_response:
         response = branch.response = parse(stored_branch.failure_response)
-        branch.edits = identity_removal_edits(fork.worker, response, fork.server.address)
+        branch.edits = identity_removal_edits(
+            fork.worker, response, fork.server_transaction.address
+        )
         branch.datagram = build_forwarded_response(response, branch.edits)
 
 
 def _find_target(targets: list[Target], stored_branch: StoredBranch) -> Target | None:
     """Return the one of the policy's targets that a stored branch went to, or None."""
-    wanted = stored_branch.target
+    stored_target = stored_branch.target
     if stored_branch.gateway and len(targets) == 1 and not targets[0].methods:
-        copy_route(targets[0], wanted)
+        copy_route(targets[0], stored_target)
         return targets[0]
     for target in targets:
         for flow in _outbound_flow_targets(target):
-            if (flow.uri, flow.received, flow.path) == (wanted.uri, wanted.received, wanted.path):
+            if (flow.uri, flow.received, flow.path) == (
+                stored_target.uri,
+                stored_target.received,
+                stored_target.path,
+            ):
                 return flow
     return None
 
@@ -283,10 +292,10 @@ def _add_untried_targets(fork: Fork, targets: list[Target], tried: list[Target])
     q-value are queued.
     """
     rest = [
-        each for each in targets if not any(flow in tried for flow in _outbound_flow_targets(each))
+        item for item in targets if not any(flow in tried for flow in _outbound_flow_targets(item))
     ]
-    current_q = min(each.q for each in tried)
-    parallel = [each for each in rest if each.q >= current_q and fork.open_branches]
-    fork.untried_groups = group_by_q([each for each in rest if each not in parallel])
+    current_q = min(item.q for item in tried)
+    parallel = [item for item in rest if item.q >= current_q and fork.open_branches]
+    fork.untried_groups = group_by_q([item for item in rest if item not in parallel])
     if parallel:
         fork.start(parallel, fork.worker.now)

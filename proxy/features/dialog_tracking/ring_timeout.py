@@ -55,7 +55,7 @@ class RingTimeoutConfirmation(TimerOwner):
 
     def start(self, now: float) -> None:
         """Cancel the ringing branches, and give up the other open ones."""
-        self.fork.worker.layer.timers.start(now, CONFIRMATION_TIMEOUT_S, self, 0)
+        self.fork.worker.transaction_layer.timers.start(now, CONFIRMATION_TIMEOUT_S, self, 0)
         self.fork.expire_open_branches(now, True)
 
     def on_timer(self, timer: int, now: float) -> None:
@@ -70,7 +70,9 @@ class RingTimeoutConfirmation(TimerOwner):
             fork.expire_open_branches(now, False)
 
     def _has_responded_to_cancel(self, branch: Branch) -> bool:
-        cancel = self.fork.worker.layer.find_client_transaction(branch.via_branch, "CANCEL")
+        cancel = self.fork.worker.transaction_layer.find_client_transaction(
+            branch.via_branch, "CANCEL"
+        )
         return cancel is None or cancel.state >= TransactionState.COMPLETED
 
 
@@ -89,5 +91,5 @@ def on_unrequested_487(fork: Any, branch: Branch, is_peer_unreachable: bool) -> 
         return True
     if is_peer_unreachable and not branch.is_abandoned:
         branch.state = FINAL  # so that only the other branches get a CANCEL
-        fork.user.cancel(b"", fork.worker.now)
+        fork.owner.cancel(b"", fork.worker.now)
     return False

@@ -14,23 +14,23 @@ from proxy.sip.draft cimport put_bytes
 
 cdef bytes SETUP_STATE_FIELD, EMPTY_BYTES
 cdef Py_ssize_t MAX_SETUP_BYTES, CALL_HEADER_BYTES, BRANCH_HEADER_BYTES
-cdef int AT_FLAGS, HAS_BRIDGE_STATE
+cdef int FLAGS_OFFSET, HAS_BRIDGE_STATE
 cdef bytearray _encode_buffer
 
 @cython.locals(request=ServerRequest, encoded=bytes, latest=Branch)
 cpdef store_setup_state(Dialog dialog, Fork fork, unsigned int pid)
 cpdef discard_setup_state(Dialog dialog)
 cpdef copy_route(Target target, Target stored)
-@cython.locals(p="unsigned char *", at=Py_ssize_t, call_end=Py_ssize_t, branch=Branch, text=bytes)
+@cython.locals(p="unsigned char *", offset=Py_ssize_t, call_end=Py_ssize_t, branch=Branch, text=bytes)
 cdef bytes _encode_setup_state(ServerRequest request, Fork fork, unsigned int pid)
-@cython.locals(target=Target, destination=Address, at=Py_ssize_t, has_room=bint)
+@cython.locals(target=Target, destination=Address, offset=Py_ssize_t, has_room=bint)
 cdef Py_ssize_t _put_branch(
     unsigned char *buffer, Py_ssize_t start, Branch branch, bytes gateway) except -1
 @cython.locals(size=Py_ssize_t)
 cdef Py_ssize_t _put_string(unsigned char *buffer, Py_ssize_t offset, bytes text) except -1
 @cython.locals(tried=tuple)
 cdef bytes _gateway_name(Relay relay, Target target)
-@cython.locals(at=Py_ssize_t, size=Py_ssize_t)
+@cython.locals(offset=Py_ssize_t, size=Py_ssize_t)
 cdef list _split_blocks(bytes encoded)
 cdef list _read_strings(bytes block, Py_ssize_t offset, int count)
 @cython.locals(target=Target)

@@ -27,7 +27,7 @@ from proxy.core.relay import Relay
 from proxy.core.request import ServerRequest
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.fields import read_extension
-from proxy.dialog.layout import AT_FLAGS, HAS_BRIDGE_STATE
+from proxy.dialog.layout import FLAGS_OFFSET, HAS_BRIDGE_STATE
 from proxy.registrar.lookup import Target, target_for
 from proxy.sip.address import Address, address_from_sockaddr
 from proxy.sip.message import parse
@@ -83,7 +83,7 @@ def store_setup_state(dialog: Dialog, fork: Any, pid: int) -> None:
     The CDR fields of the latest gateway are stored too, because another node may learn of the
     answer only from the ACK, which does not identify the gateway.
     """
-    request = fork.user
+    request = fork.owner
     if request is None or request.replay is not None:  # a replay has only some of the branches
         return
     encoded = _encode_setup_state(request, fork, pid)
@@ -106,7 +106,7 @@ def discard_setup_state(dialog: Dialog) -> None:
     They are not needed once the INVITE has its final response. The call to a transfer target keeps
     them until the ACK, because a transfer that is resumed before then replays its INVITE.
     """
-    if not get_u32(dialog.encoded_record, AT_FLAGS) & HAS_BRIDGE_STATE:
+    if not get_u32(dialog.encoded_record, FLAGS_OFFSET) & HAS_BRIDGE_STATE:
         dialog.stage_extension(SETUP_STATE_FIELD, EMPTY_BYTES)
 
 
@@ -157,7 +157,7 @@ def restore_relay_state(worker: WorkerContext, dialog: Dialog) -> Relay:
     relay = Relay.__new__(Relay)
     relay.init_relay(worker, parse(state.invite), state.source, state.listener)
     # A gateway has several branches after a challenge or with several addresses.
-    tried = {each.gateway: each.target for each in state.branches if each.gateway}
+    tried = {branch.gateway: branch.target for branch in state.branches if branch.gateway}
     relay.gateways_tried = [(target, name) for name, target in tried.items()] or None
     return relay
 
@@ -175,18 +175,20 @@ def _encode_setup_state(request: ServerRequest, fork: Any, pid: int) -> bytes:
     p = _encode_buffer
     put_u16(p, 2, request.worker.dialogs.store.rules.node)  # type: ignore[union-attr]
     put_u32(p, 4, pid)
-    put_u16(p, 8, fork.server.listener)  # `LOCAL_LISTENER` for the INVITE of a transfer
+    put_u16(p, 8, fork.server_transaction.listener)  # `LOCAL_LISTENER` for the INVITE of a transfer
     p[10], p[11] = fork.cancelled, 0
-    at = _put_string(p, CALL_HEADER_BYTES, request.source.sockaddr)
-    at = _put_string(p, at, request.datagram)
-    at = call_end = _put_string(p, at, fork.cancel_reason if fork.cancelled else EMPTY_BYTES)
-    put_u16(p, 0, at)
+    offset = _put_string(p, CALL_HEADER_BYTES, request.source.sockaddr)
+    offset = _put_string(p, offset, request.datagram)
+    offset = call_end = _put_string(
+        p, offset, fork.cancel_reason if fork.cancelled else EMPTY_BYTES
+    )
+    put_u16(p, 0, offset)
     for branch in fork.branches:
-        if at < MAX_SETUP_BYTES and (branch.failure_status or len(branch.via_branch) > 0):
-            at = _put_branch(p, at, branch, _gateway_name(fork.relay, branch.target))
-    if at >= MAX_SETUP_BYTES or at == call_end:
+        if offset < MAX_SETUP_BYTES and (branch.failure_status or len(branch.via_branch) > 0):
+            offset = _put_branch(p, offset, branch, _gateway_name(fork.relay, branch.target))
+    if offset >= MAX_SETUP_BYTES or offset == call_end:
         return EMPTY_BYTES
-    text = p[:at]
+    text = p[:offset]
     return text if cython.compiled else bytes(text)  # type: ignore[return-value]
 
 
@@ -196,24 +198,26 @@ def _put_branch(buffer: bytearray, start: int, branch: Branch, gateway: bytes) -
     put_u16(buffer, start + 2, branch.relay_number)
     put_u16(buffer, start + 4, branch.failure_status)
     put_u16(buffer, start + 6, branch.listener)
-    put_u16(buffer, start + 8, branch.breadth)
+    put_u16(buffer, start + 8, branch.max_breadth)
     put_u32(buffer, start + 10, branch.outgoing_cseq)
     put_u32(buffer, start + 14, target.methods)
     put_u64(buffer, start + 18, branch.sent_ms)
     put_u64(buffer, start + 26, branch.deadline_ms)
-    at = _put_string(buffer, start + BRANCH_HEADER_BYTES, branch.via_branch)
-    at = _put_string(buffer, at, EMPTY_BYTES if destination is None else destination.sockaddr)
-    at = _put_string(buffer, at, target.uri)
-    at = _put_string(buffer, at, target.received)
-    at = _put_string(buffer, at, target.path)
-    at = _put_string(buffer, at, target.our_name)
-    at = _put_string(buffer, at, target.aor)
-    at = _put_string(buffer, at, gateway)
+    offset = _put_string(buffer, start + BRANCH_HEADER_BYTES, branch.via_branch)
+    offset = _put_string(
+        buffer, offset, EMPTY_BYTES if destination is None else destination.sockaddr
+    )
+    offset = _put_string(buffer, offset, target.uri)
+    offset = _put_string(buffer, offset, target.received)
+    offset = _put_string(buffer, offset, target.path)
+    offset = _put_string(buffer, offset, target.our_name)
+    offset = _put_string(buffer, offset, target.aor)
+    offset = _put_string(buffer, offset, gateway)
     # The status alone is enough to continue, so responses give way to further branches.
-    has_room = at + len(branch.failure_response) < MAX_SETUP_BYTES // 2
-    at = _put_string(buffer, at, branch.failure_response if has_room else EMPTY_BYTES)
-    put_u16(buffer, start, at - start)
-    return at
+    has_room = offset + len(branch.failure_response) < MAX_SETUP_BYTES // 2
+    offset = _put_string(buffer, offset, branch.failure_response if has_room else EMPTY_BYTES)
+    put_u16(buffer, start, offset - start)
+    return offset
 
 
 def _put_string(buffer: bytearray, offset: int, text: bytes) -> int:
@@ -240,13 +244,13 @@ def _gateway_name(relay: Relay, target: Target) -> bytes:
 
 def _split_blocks(encoded: bytes) -> list[bytes]:
     """Return the blocks of an encoded state; raise ValueError if one is cut off."""
-    blocks, at = [], 0
-    while at < len(encoded):
-        size = get_u16(encoded, at) if at + 2 <= len(encoded) else 0
-        if size < CALL_HEADER_BYTES or at + size > len(encoded):
+    blocks, offset = [], 0
+    while offset < len(encoded):
+        size = get_u16(encoded, offset) if offset + 2 <= len(encoded) else 0
+        if size < CALL_HEADER_BYTES or offset + size > len(encoded):
             raise ValueError("a block of the setup state is cut off")
-        blocks.append(encoded[at : at + size])
-        at += size
+        blocks.append(encoded[offset : offset + size])
+        offset += size
     return blocks
 
 

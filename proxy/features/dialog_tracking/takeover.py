@@ -27,13 +27,13 @@ from proxy.core.request import ServerRequest
 from proxy.dialog.bridge import read_bridge, read_transfer_state
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import (
-    AT_CREATED,
-    AT_FLAGS,
-    AT_NEXT_CHECK,
-    AT_STATE,
+    CREATED_MS_OFFSET,
+    FLAGS_OFFSET,
     HAS_BRIDGE_STATE,
+    NEXT_CHECK_OFFSET,
     SHARING_TAG,
     SOCKET,
+    STATE_OFFSET,
 )
 from proxy.dialog.observations import apply_observation, is_observation, read_observation
 from proxy.dialog.record import dialog_key, read_dialog_string
@@ -53,7 +53,7 @@ from proxy.features.dialog_tracking.setup_state import (
 )
 from proxy.features.dialog_tracking.unreplicated import UnknownCallFilter
 from proxy.features.dialog_tracking.virtual_ip import VirtualIpWatcher, drop_request
-from proxy.shm.cluster_page import PEERS_CUT_OFF, PEERS_IN_SYNC, PEERS_LATE
+from proxy.shm.cluster_page import PEERS_HEARTBEAT_LATE, PEERS_IN_SYNC, PEERS_UNREACHABLE_ISOLATED
 from proxy.shm.in_parts import iter_batches
 from proxy.shm.words import get_u32, get_u64
 from proxy.sip.address import Address
@@ -71,28 +71,28 @@ RESCAN_AFTER_S: Final = 1.3  # the former owner's last records may arrive after 
 
 
 def resume_stored_request(
-    core: ProxyCore, message: Message, source: Address, listener: int, rings_until: int
+    core: ProxyCore, message: Message, source: Address, listener: int, ring_deadline: int
 ) -> None:
     """Run the policy for a request from the `RequestStore`, unless this worker has it already.
 
-    `rings_until` is the wall-clock second at which its ring timeout expires, or 0 if unknown.
+    `ring_deadline` is the wall-clock second at which its ring timeout expires, or 0 if unknown.
     """
     worker = core.worker
-    if worker.layer.get_server_transaction(message) is not None:
+    if worker.transaction_layer.get_server_transaction(message) is not None:
         return
     calls = worker.features.get(CallTracker)
     if calls is not None and message.method == "INVITE":
         dialog = calls.tracker.match_invite(message, message.branch)
         if dialog is not None and dialog.state > STATE_EARLY:
             return  # finished through a worker that did not remove the stored request
-        if dialog is not None and get_u32(dialog.encoded_record, AT_FLAGS) & HAS_BRIDGE_STATE:
+        if dialog is not None and get_u32(dialog.encoded_record, FLAGS_OFFSET) & HAS_BRIDGE_STATE:
             return  # this server's own INVITE to a transfer target, which the transfer resumes
         calls.adopt_invite(message)
     request = make_request(worker, message, source, listener)
     request.is_resumed = True
     request.run(core.policy)
-    outcome, left_s = request.outcome, max(rings_until - worker.wall, MIN_TIMEOUT_S)
-    if rings_until and outcome and outcome.context and left_s < outcome.timeout:
+    outcome, left_s = request.outcome, max(ring_deadline - worker.wall, MIN_TIMEOUT_S)
+    if ring_deadline and outcome and outcome.context and left_s < outcome.timeout:
         outcome.set_timeout(outcome.context, left_s, worker.now)
 
 
@@ -108,8 +108,8 @@ class CallTakeover:
     ) -> None:
         self.core = core
         self.worker = core.worker
-        self.calls = core.worker.features[CallTracker]
-        self.store = self.calls.tracker.store
+        self.call_tracker = core.worker.features[CallTracker]
+        self.store = self.call_tracker.tracker.store
         self.owner = (self.store.rules.node, pid)
         self.handles_call = handles_call
         self.watcher: VirtualIpWatcher | None = None
@@ -118,13 +118,13 @@ class CallTakeover:
         self.probed_keys: set[bytes] = set()  # calls that were resumed again as a probe
         self.unknown_calls = UnknownCallFilter(self.worker, self.store)
         self.worker.features[UnknownCallFilter] = self.unknown_calls
-        self.worker.features[LimitRecheck] = LimitRecheck(self.calls)
+        self.worker.features[LimitRecheck] = LimitRecheck(self.call_tracker)
         self.peer_state = PEERS_IN_SYNC
         self.rescan_at = inf
-        self.cut_off_since = inf
+        self.isolated_since = inf
         self.peer_resync_deadline = 0.0
         self.outage_ended_ms = 0
-        self.calls.takeover, self.calls.process = self, pid
+        self.call_tracker.takeover, self.call_tracker.pid = self, pid
 
     # -- losing calls -----------------------------------------------------------------------------
 
@@ -141,10 +141,10 @@ class CallTakeover:
             return True
         must_wait = False
         if self._may_continue_on_peer(dialog):
-            is_ringing = fork.server.datagram.startswith(b"SIP/2.0 18")
+            is_ringing = fork.server_transaction.datagram.startswith(b"SIP/2.0 18")
             must_wait = not (is_ringing and dialog.key in self.probed_keys)
         if not must_wait and self._is_awaiting_peer_resync():
-            must_wait = get_u64(dialog.encoded_record, AT_CREATED) < self.outage_ended_ms
+            must_wait = get_u64(dialog.encoded_record, CREATED_MS_OFFSET) < self.outage_ended_ms
         if not (must_wait and self._resumable_state(dialog)):
             return False
         self.dropped_keys.add(dialog.key)
@@ -169,7 +169,9 @@ class CallTakeover:
         """Return True if a call whose callee has sent no 487 may have been finished by the peer."""
         if self._has_lost_call(fork, dialog):
             return True
-        return self.calls.may_miss_calls() and (is_callee_up or self._may_continue_on_peer(dialog))
+        return self.call_tracker.may_miss_calls() and (
+            is_callee_up or self._may_continue_on_peer(dialog)
+        )
 
     def _exclusive_dialog(self, fork: Fork) -> Dialog | None:
         """Return the dialog of a fork's initial INVITE, unless the call has no single owner.
@@ -183,7 +185,7 @@ class CallTakeover:
         if self.watcher is not None:
             self.watcher.poll()
         self._follow_peer_state()
-        if fork.final_status or self.calls.is_finished_elsewhere(fork):
+        if fork.final_status or self.call_tracker.is_finished_elsewhere(fork):
             return True
         state = load_setup_state(self.store.read_record(dialog.key)[0] or dialog.encoded_record)
         if state is None or state.owner == self.owner:
@@ -202,7 +204,7 @@ class CallTakeover:
 
     def _may_miss_responses(self) -> bool:
         """Return True if responses may be getting lost, or reaching a peer that is unreachable."""
-        return self.store.peer_state() == PEERS_CUT_OFF or self.store.is_split()
+        return self.store.peer_state() == PEERS_UNREACHABLE_ISOLATED or self.store.is_split()
 
     # -- taking calls over ------------------------------------------------------------------------
 
@@ -224,15 +226,15 @@ class CallTakeover:
         """Note the end of an outage, and catch up with what a returned peer has seen."""
         before, state = self.peer_state, self.store.peer_state()
         # A late heartbeat is no outage, and must not cost a scan of the table.
-        self.peer_state = PEERS_IN_SYNC if state == PEERS_LATE else state
+        self.peer_state = PEERS_IN_SYNC if state == PEERS_HEARTBEAT_LATE else state
         now = self.worker.now
-        if self.peer_state == PEERS_CUT_OFF:
-            self.cut_off_since = min(self.cut_off_since, now)
-        elif self.cut_off_since < inf:
-            if now - self.cut_off_since >= LONG_OUTAGE_S:
+        if self.peer_state == PEERS_UNREACHABLE_ISOLATED:
+            self.isolated_since = min(self.isolated_since, now)
+        elif self.isolated_since < inf:
+            if now - self.isolated_since >= LONG_OUTAGE_S:
                 self.peer_resync_deadline = now + MAX_PEER_RESYNC_WAIT_S
                 self.outage_ended_ms = self.worker.wall_ms - PEER_STATE_DELAY_MS
-            self.cut_off_since = inf
+            self.isolated_since = inf
         if self.peer_state == PEERS_IN_SYNC and before != PEERS_IN_SYNC:
             self._apply_peer_observations()
             self.peer_resync_deadline, self.rescan_at = 0.0, now
@@ -266,12 +268,14 @@ class CallTakeover:
 
     def _keys_of_unanswered_calls(self) -> list[bytes]:
         batches = iter_batches(self.store.table.scan, SCAN_BATCH_ROWS)
-        return [key for rows in batches for key, record in rows if record[AT_STATE] <= STATE_EARLY]
+        return [
+            key for rows in batches for key, record in rows if record[STATE_OFFSET] <= STATE_EARLY
+        ]
 
     def _resume_calls(self, keys: Iterable[bytes]) -> None:
         for key in keys:
             try:
-                dialog = self.calls.tracker.get_dialog(key)
+                dialog = self.call_tracker.tracker.get_dialog(key)
                 state = self._resumable_state(dialog)
                 if dialog is None or state is None or not self._is_responsible(dialog, state):
                     continue
@@ -291,7 +295,7 @@ class CallTakeover:
         The sharing tag is not consulted, because it follows the virtual IP with a delay. `data` is
         processed again once the call's transactions exist.
         """
-        dialog = self.calls.tracker.get_dialog(dialog_key(message.call_id, message.from_tag))
+        dialog = self.call_tracker.tracker.get_dialog(dialog_key(message.call_id, message.from_tag))
         state = None if dialog is None else self._usable_state(dialog)
         if dialog is None or state is None or not _belongs_to_invite(message, state):
             is_unknown = dialog is None or state is not None
@@ -315,7 +319,7 @@ class CallTakeover:
         """
         if owner[0] == self.owner[0]:
             return owner == self.owner
-        return self.store.peer_state() in (PEERS_IN_SYNC, PEERS_LATE)
+        return self.store.peer_state() in (PEERS_IN_SYNC, PEERS_HEARTBEAT_LATE)
 
     def _resume_transfer(self, target_call: Dialog) -> bool:
         """Restart the interrupted transfer that placed `target_call`, the call to its target.
@@ -323,18 +327,23 @@ class CallTakeover:
         Return False if that transfer is still running or does not need to resend its INVITE. The
         restart may happen later; the resent INVITE then makes the target retransmit its response.
         """
-        bridges, bridge = self.calls.bridges, read_bridge(target_call.encoded_record)
+        bridge_manager, bridge = (
+            self.call_tracker.bridge_manager,
+            read_bridge(target_call.encoded_record),
+        )
         key = b"" if bridge is None else bridge.transfer_call_key
-        dialog = self.calls.tracker.get_dialog(key) if key else None
+        dialog = self.call_tracker.tracker.get_dialog(key) if key else None
         if dialog is None or not dialog.is_live:
             return False
         transfer_state = read_transfer_state(dialog.encoded_record)
         if transfer_state is None or transfer_state.target_call_key != target_call.key:
             return False
-        if dialog.key in bridges.transfers or not bridges.needs_invite_to_target(transfer_state):
+        if dialog.key in bridge_manager.transfers or not bridge_manager.needs_invite_to_target(
+            transfer_state
+        ):
             return False
         if self.handles_call(hash_call_id(dialog.call_id)):
-            bridges.sender.run_due_actions(dialog.key, has_message=True)
+            bridge_manager.sender.run_due_actions(dialog.key, has_message=True)
         return True
 
     def attach_replay(self, request: ServerRequest, dialog: Dialog) -> None:
@@ -350,7 +359,7 @@ class CallTakeover:
             request.datagram,
             request.source.hostport,
         )
-        is_own = state.listener == LOCAL_LISTENER and request.relaying.dialog is dialog
+        is_own = state.listener == LOCAL_LISTENER and request.relay_state.dialog is dialog
         if not (is_same or is_own):
             return
         replay = CallReplay(request, dialog, state, partial(self.replays.pop, dialog.key, None))
@@ -364,15 +373,15 @@ class CallTakeover:
         Nothing happens if this worker already owns the call and has its fork.
         """
         invite = parse(state.invite)
-        server = self.worker.layer.get_server_transaction(invite)
+        server = self.worker.transaction_layer.get_server_transaction(invite)
         if server is not None:
             is_stale = state.owner != self.owner and not self.store.rules.anycast
-            if not is_stale or not isinstance(server.user, ServerRequest):
+            if not is_stale or not isinstance(server.transaction_user, ServerRequest):
                 return
-            drop_request(server.user)
-        self.calls.adopt_invite(invite)
+            drop_request(server.transaction_user)
+        self.call_tracker.adopt_invite(invite)
         request = make_request(self.worker, invite, state.source, state.listener)
-        self.attach_replay(request, self.calls.tracker.get_dialog(dialog.key) or dialog)
+        self.attach_replay(request, self.call_tracker.tracker.get_dialog(dialog.key) or dialog)
         if request.replay is not None:
             request.run(self.core.policy)
 
@@ -383,18 +392,18 @@ class CallTakeover:
         takeover.
         """
         record, worker = dialog.encoded_record, self.worker
-        state = load_setup_state(record) if record[AT_STATE] < DialogState.CONFIRMED else None
+        state = load_setup_state(record) if record[STATE_OFFSET] < DialogState.CONFIRMED else None
         if state is None or not state.branches:
             return None
-        if record[AT_STATE] > STATE_EARLY:  # a transfer may have missed the 2xx
+        if record[STATE_OFFSET] > STATE_EARLY:  # a transfer may have missed the 2xx
             return state if state.listener == LOCAL_LISTENER else None
-        if get_u32(record, AT_NEXT_CHECK) <= worker.wall:
+        if get_u32(record, NEXT_CHECK_OFFSET) <= worker.wall:
             return None
         is_overdue = 0 < state.branches[-1].deadline_ms < worker.wall_ms - MAX_PAST_RING_TIMEOUT_MS
         if is_overdue or state.takeovers >= MAX_TAKEOVERS:
             return None
         listener_count = len(worker.identity.listeners)
-        return state if all(each.listener < listener_count for each in state.branches) else None
+        return state if all(branch.listener < listener_count for branch in state.branches) else None
 
     def _resumable_state(self, dialog: Dialog | None) -> SetupState | None:
         """Return the stored INVITE and branches of a call that this worker can take over, or None.
@@ -427,7 +436,7 @@ class CallTakeover:
 def _belongs_to_invite(message: Message, state: SetupState) -> bool:
     """Return True for a stored INVITE's CANCEL (RFC 3261 §9.1), or a response on its branches."""
     if not message.is_request:
-        sent = [each.via_branch for each in state.branches]
+        sent = [branch.via_branch for branch in state.branches]
         return message.cseq_method == "INVITE" and message.branch in sent
     invite = parse(state.invite)
     return (message.branch, message.cseq) == (invite.branch, invite.cseq)

@@ -122,14 +122,16 @@ def recover_unreplicated_dialog(tracker: DialogTracker, relay: Relay) -> Dialog 
         return None
     for caller, callee in ((message.from_tag, message.to_tag), (message.to_tag, message.from_tag)):
         key = dialog_key(message.call_id, caller)
-        for place in (key, key + b"\0" + did):
-            call = tracker.get_dialog(place)
+        for record_key in (key, key + b"\0" + did):
+            call = tracker.get_dialog(record_key)
             if call is not None and call.did == did and call.is_live:
                 seen = _callee_leg_from_request(relay, callee, caller == message.from_tag)
                 call.edit_record(partial(_add_callee_leg, new_leg=seen))
-                _restore_cseq_shift(call, callee, read_cseq_shift(relay.tokens))
+                _restore_cseq_shift(call, callee, read_cseq_shift(relay.flow_tokens))
                 return tracker.match_dialog(message, did)
-    return _placeholder_for_relay(tracker, relay) if tracker.store.rules.replicated else None
+    return (
+        _placeholder_dialog_for_request(tracker, relay) if tracker.store.rules.replicated else None
+    )
 
 
 def infer_missed_answer(dialog: Dialog, method: str) -> None:
@@ -152,8 +154,8 @@ def infer_missed_answer(dialog: Dialog, method: str) -> None:
 
 def shift_cseq_without_record(tracker: DialogTracker, relay: Relay) -> None:
     """Apply the CSeq shift in the Route to a request whose dialog record is missing."""
-    if read_cseq_shift(relay.tokens):
-        shift_request_cseq(relay, _placeholder_for_relay(tracker, relay))
+    if read_cseq_shift(relay.flow_tokens):
+        shift_request_cseq(relay, _placeholder_dialog_for_request(tracker, relay))
 
 
 def read_cseq_shift_of_response(response: Message) -> int:
@@ -164,7 +166,7 @@ def read_cseq_shift_of_response(response: Message) -> int:
 def _restore_cseq_shift(dialog: Dialog, tag: bytes, shift: int) -> None:
     """Give a new leg the CSeq shift from its Route, or else that of the call's only open branch."""
     state = load_setup_state(dialog.encoded_record)
-    sent = [each.cseq for each in state.branches if not each.failure_status] if state else []
+    sent = [branch.cseq for branch in state.branches if not branch.failure_status] if state else []
     received = dialog.record().invite_cseq
     if shift:
         record_initial_cseq_shift(dialog, tag, received, received + shift)
@@ -172,12 +174,12 @@ def _restore_cseq_shift(dialog: Dialog, tag: bytes, shift: int) -> None:
         record_initial_cseq_shift(dialog, tag, received, sent[0])
 
 
-def _placeholder_for_relay(tracker: DialogTracker, relay: Relay) -> Dialog:
+def _placeholder_dialog_for_request(tracker: DialogTracker, relay: Relay) -> Dialog:
     """Return a placeholder dialog for a call that another node has not replicated yet."""
     message = relay.message
     tags = message.from_tag, message.to_tag
     caller, callee = tags if relay.from_caller else tags[::-1]
-    shift = read_cseq_shift(relay.tokens) if message.cseq < MAX_CSEQ - MAX_CSEQ_SHIFT else 0
+    shift = read_cseq_shift(relay.flow_tokens) if message.cseq < MAX_CSEQ - MAX_CSEQ_SHIFT else 0
     return placeholder_dialog(
         tracker.store, message.call_id, caller, callee, relay.from_caller, relay.did, shift
     )
@@ -188,7 +190,7 @@ def _callee_leg_from_request(relay: Relay, tag: bytes, by_caller: bool) -> Leg:
     leg = Leg(tag, state=DialogState.EARLY)
     if by_caller:
         leg.contact, leg.route_set = relay.request_uri, b",".join(relay.get_remaining_routes())
-        leg.real_address = relay.other_party_address(leg.contact) if relay.tokens else b""
+        leg.real_address = relay.other_party_address(leg.contact) if relay.flow_tokens else b""
     return leg
 
 

@@ -62,11 +62,11 @@ class VirtualIpWatcher:
 
     def _drop_invites(self, hosts: set[bytes]) -> None:
         listeners = self.worker.identity.listeners
-        for server in self.worker.layer.servers.all_entries():
-            request = server.user
+        for server in self.worker.transaction_layer.server_transactions.all_entries():
+            request = server.transaction_user
             if (
                 isinstance(request, ServerRequest)
-                and request.relaying.invite
+                and request.relay_state.is_invite
                 and not request.in_dialog
                 and server.state < TransactionState.COMPLETED
                 and listeners[request.listener].host in hosts
@@ -75,8 +75,10 @@ class VirtualIpWatcher:
 
     def _stop_transfers(self, tags: set[bytes]) -> None:
         calls = self.worker.features.get(CallTracker)
-        for key, transfer in [*calls.bridges.transfers.items()] if calls and calls.bridges else ():
-            dialog = transfer.bridges.load_dialog(key)
+        for key, transfer in (
+            [*calls.bridge_manager.transfers.items()] if calls and calls.bridge_manager else ()
+        ):
+            dialog = transfer.bridge_manager.load_dialog(key)
             if dialog is None or read_dialog_string(dialog.encoded_record, SHARING_TAG) in tags:
                 self._stop_transfer(transfer)
 
@@ -86,7 +88,7 @@ class VirtualIpWatcher:
         The REFER's server transaction is discarded too, because the restart processes that REFER
         again.
         """
-        transfer_state, layer = transfer.load_dialog_and_state()[1], self.worker.layer
+        transfer_state, layer = transfer.load_dialog_and_state()[1], self.worker.transaction_layer
         if (
             transfer_state
             and transfer_state.refer
@@ -96,20 +98,20 @@ class VirtualIpWatcher:
         if transfer.target_request is not None:
             drop_request(transfer.target_request)
         # A re-INVITE that still has a transaction would not be sent again.
-        for seed in transfer.reinvite_seeds.values():
+        for seed in transfer.reinvite_branch_seeds.values():
             branch = self.worker.signer.via_branch_for_own_request(seed)
             if client := layer.find_client_transaction(branch, "INVITE"):
                 layer.abandon_transaction(client)
-        if transfer.invite is not None:
-            transfer.bridges.loopback.handlers.pop(transfer.invite.branch, None)
-        transfer.invite = None
+        if transfer.target_invite is not None:
+            transfer.bridge_manager.loopback.handlers.pop(transfer.target_invite.branch, None)
+        transfer.target_invite = None
         transfer.stop_running_on_worker()
 
 
 def drop_request(request: ServerRequest) -> None:
     """Stop an unanswered INVITE's policy and transactions without any effect on the call."""
-    if request.context is not None:
-        request.context.drop_silently()
-    elif request.server is not None and not request.answered:
-        request.worker.layer.abandon_transaction(request.server)
+    if request.fork is not None:
+        request.fork.drop_silently()
+    elif request.server_transaction is not None and not request.final_status:
+        request.worker.transaction_layer.abandon_transaction(request.server_transaction)
         request.on_peer_takeover()

@@ -16,5 +16,5 @@ cdef long long _capacity_row(GatewayTable table, Gateway gateway, str resource) 
 cdef long long _call_limit(GatewayTable table, Gateway gateway, str resource) except -2
 @cython.locals(worker=WorkerContext, limit="long long", value=bytes)
 cpdef bint acquire_channel(
-    ProxyRequest request, GatewayTable table, Gateway gateway, str resource, bint limited) except -1
+    ProxyRequest request, GatewayTable table, Gateway gateway, str resource, bint enforces_limits) except -1
 cpdef release_channel(ProxyRequest request, Gateway gateway, str resource)

@@ -84,17 +84,21 @@ def is_quota_exhausted(
 
 
 def acquire_channel(
-    request: ProxyRequest, table: GatewayTable, gateway: Gateway, resource: str, limited: bool
+    request: ProxyRequest,
+    table: GatewayTable,
+    gateway: Gateway,
+    resource: str,
+    enforces_limits: bool,
 ) -> bool:
     """Reserve a channel on a gateway; return False if its call or CPS limit is reached.
 
-    Emergency calls ignore both limits, and so does every call unless `limited` is set.
+    Emergency calls ignore both limits, and so does every call unless `enforces_limits` is set.
     """
     worker = request.worker
-    if not request.relaying.invite:
+    if not request.relay_state.is_invite:
         return True
     if worker.dialogs is not None:
-        limit = _call_limit(table, gateway, resource) if limited else UNLIMITED
+        limit = _call_limit(table, gateway, resource) if enforces_limits else UNLIMITED
         value = _profile_value(gateway, resource)
         if limit == UNLIMITED:
             add_to_profile(request, GATEWAY, value, None)
@@ -104,7 +108,7 @@ def acquire_channel(
             return False
         if resource:  # also count it in the gateway's total
             add_to_profile(request, GATEWAY, gateway.encoded_name, None)
-    if limited and gateway.per_second and not request.is_emergency:
+    if enforces_limits and gateway.per_second and not request.is_emergency:
         rates = worker.features.get(Ratelimit)
         pipe = "gateway:" + gateway.name
         if rates and not rates.admit_request(pipe, gateway.per_second, "SECOND", worker.now):
@@ -116,7 +120,7 @@ def acquire_channel(
 
 def release_channel(request: ProxyRequest, gateway: Gateway, resource: str) -> None:
     """Release the request's channel on a gateway."""
-    if request.relaying.invite and request.worker.dialogs is not None:
+    if request.relay_state.is_invite and request.worker.dialogs is not None:
         remove_from_profile(request, GATEWAY, gateway.encoded_name)
         if resource:
             remove_from_profile(request, GATEWAY, _profile_value(gateway, resource))

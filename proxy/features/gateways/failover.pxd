@@ -35,7 +35,7 @@ cdef class GatewayFailover:
     cdef InstalledGateways gateways
     cdef long long max_attempts
     cdef int first_branch
-    cdef object try_next, timeout, response_timeout, gateway_set, key, ringing_timer
+    cdef object failover_statuses, timeout, response_timeout, gateway_set, hash_key, ringing_timer
     cdef str resource
     cdef readonly GatewayResult result
     cdef list targets
@@ -49,7 +49,7 @@ cdef class GatewayFailover:
     cdef double started_at
     cdef TrunkAuthentication authentication
     cdef init_failover(
-        self, ProxyRequest request, long long max_attempts, object try_next, object timeout,
+        self, ProxyRequest request, long long max_attempts, object failover_statuses, object timeout,
         str resource)
     @cython.locals(gateways=InstalledGateways, members=GatewaySet, name=str, resource=str)
     cdef _select_set(self)
@@ -59,7 +59,7 @@ cdef class GatewayFailover:
     @cython.locals(wall_ms="long long", table=GatewayTable, gateway=Gateway)
     cdef Gateway _select_gateway(self)
     @cython.locals(gateways=InstalledGateways)
-    cdef bint _acquire_channel(self, Gateway gateway, bint limited) except -1
+    cdef bint _acquire_channel(self, Gateway gateway, bint enforces_limits) except -1
     @cython.locals(request=ProxyRequest, relay=Relay, target=Target, entry=list)
     cdef Pending _start_attempt(self, Gateway gateway)
     @cython.locals(request=ProxyRequest, outcome=Outcome, fork=Fork)
@@ -72,7 +72,7 @@ cdef class GatewayFailover:
 
 @cython.locals(failover=GatewayFailover)
 cpdef object relay_to(
-    ProxyRequest request, object gateway_set, object key, long long max_attempts, object try_next,
+    ProxyRequest request, object gateway_set, object key, long long max_attempts, object failover_statuses,
     object timeout, object response_timeout, str resource=*)
 cdef object _default_key(ProxyRequest request, GatewaySet members)
 @cython.locals(request_uri=bytes, uri=Uri, number=bytes, is_rewritten=bint)

@@ -42,7 +42,7 @@ from proxy.sip.message import Message
 from proxy.transaction.timers import TimerOwner
 
 __all__ = [
-    "TRY_NEXT",
+    "DEFAULT_FAILOVER_STATUSES",
     "GatewayResult",
     "Gateways",
     "find_routes",
@@ -51,7 +51,7 @@ __all__ = [
     "sending_gateway",
 ]
 
-TRY_NEXT = frozenset({408, 500, 502, 503, 504})
+DEFAULT_FAILOVER_STATUSES = frozenset({408, 500, 502, 503, 504})
 STATUS_UNAVAILABLE = 503
 STATUS_NOT_FOUND = 404
 NO_DIALOG = 481
@@ -64,7 +64,7 @@ class RingingTimer(TimerOwner):
     """Timer that fails over when a gateway does not ring in time and another one is available."""
 
     def __init__(self, fork: Fork, seconds: float, has_alternative: Callable[[], bool]) -> None:
-        self.context = fork
+        self.fork = fork
         self.target = fork.branches[-1].target
         self.seconds = seconds
         self.has_alternative: Callable[[], bool] | None = has_alternative
@@ -75,17 +75,19 @@ class RingingTimer(TimerOwner):
 
     def _start_timer(self, now: float, waited_s: int = 0) -> None:
         """Start the ringing timeout for the gateway's current address."""
-        self.branch = _branches_to(self.context, self.target)[-1]
-        self.context.worker.layer.timers.start(now, round_timeout(self.seconds - waited_s), self, 0)
+        self.branch = _branches_to(self.fork, self.target)[-1]
+        self.fork.worker.transaction_layer.timers.start(
+            now, round_timeout(self.seconds - waited_s), self, 0
+        )
 
     def on_timer(self, timer: int, now: float) -> None:
         """Fail over unless the branch is ringing or final, or no other gateway is available."""
-        branch = _branches_to(self.context, self.target)[-1]
+        branch = _branches_to(self.fork, self.target)[-1]
         is_waiting = not (branch.state == FINAL or branch.is_expired or branch.ringing_since)
         if branch is self.branch and is_waiting and self.has_alternative and self.has_alternative():
             self.expired = True
-            self.context.on_response_timeout(branch, now)  # resumes the policy if no branch is left
-        if _branches_to(self.context, self.target)[-1] is not self.branch:  # the next address
+            self.fork.on_response_timeout(branch, now)  # resumes the policy if no branch is left
+        if _branches_to(self.fork, self.target)[-1] is not self.branch:  # the next address
             self.expired = False
             self._start_timer(now)
         else:
@@ -110,15 +112,15 @@ def relay_to(
     gateway_set: str | Routes,
     key: str | bytes | None,
     max_attempts: int,
-    try_next: Collection[int],
+    failover_statuses: Collection[int],
     timeout: float | None,
     response_timeout: float | None,
     resource: str = "",
 ) -> Awaitable[GatewayResult]:
     """Return an awaitable that forwards a request to a gateway set, and gives a `GatewayResult`."""
     failover = GatewayFailover.__new__(GatewayFailover)
-    failover.init_failover(request, max_attempts, try_next, timeout, resource)
-    failover.gateway_set, failover.key = gateway_set, key
+    failover.init_failover(request, max_attempts, failover_statuses, timeout, resource)
+    failover.gateway_set, failover.hash_key = gateway_set, key
     failover.response_timeout = response_timeout
     return failover
 
@@ -131,7 +133,7 @@ class GatewayFailover:
     """
 
     gateway_set: str | Routes
-    key: str | bytes | None
+    hash_key: str | bytes | None
     response_timeout: float | None
 
     def __await__(self) -> Generator[Pending, None, GatewayResult]:
@@ -142,7 +144,7 @@ class GatewayFailover:
         self._select_set()
         pending = self.try_next_gateway()
         while pending is not None:
-            if not cython.cast(Pending, pending).done:
+            if not cython.cast(Pending, pending).is_done:
                 yield pending
             pending = self.on_awaited()
         return self.result
@@ -155,7 +157,7 @@ class GatewayFailover:
         self,
         request: ProxyRequest,
         max_attempts: int,
-        try_next: Collection[int],
+        failover_statuses: Collection[int],
         timeout: float | None,
         resource: str,
     ) -> None:
@@ -163,7 +165,7 @@ class GatewayFailover:
         self.is_awaited = False
         self.request = request
         self.max_attempts = max_attempts
-        self.try_next = try_next
+        self.failover_statuses = failover_statuses
         self.timeout = timeout
         self.resource = resource  # the load_balancer resource that the call needs; "" for none
         self.result = GatewayResult()
@@ -197,12 +199,12 @@ class GatewayFailover:
         self.timeouts = gateways.get_timeouts(name)
         if self.response_timeout is None:
             self.response_timeout = self.timeouts.response_timeout
-        self.key = self.key or _default_key(self.request, members)
+        self.hash_key = self.hash_key or _default_key(self.request, members)
         self._start_selection()
 
     def _start_selection(self) -> None:
         self.selector = self.gateways.create_gateway_selector(
-            self.members, self.request.worker, self.key, self.resource
+            self.members, self.request.worker, self.hash_key, self.resource
         )
 
     # -- choosing a gateway -----------------------------------------------------------------------
@@ -212,7 +214,7 @@ class GatewayFailover:
         request, tried = self.request, self.result.tried
         if request.replay is not None:
             return self._replay_next_gateway()
-        while not request.answered and not request.cancelled:
+        while not request.final_status and not request.cancelled:
             gateway = self._select_gateway()
             if gateway is None and not tried and self._should_wait_for_quota():
                 self.may_wait_for_quota = False
@@ -226,7 +228,7 @@ class GatewayFailover:
             request.fallback_status = (
                 STATUS_UNAVAILABLE if self.members.members else STATUS_NOT_FOUND
             )
-            request.refuser = NO_GATEWAY
+            request.rejected_by = NO_GATEWAY
         return None
 
     def _select_gateway(self) -> Gateway | None:
@@ -253,13 +255,15 @@ class GatewayFailover:
             self.request.worker, self.gateways.table, self.members, self.resource
         )
 
-    def _acquire_channel(self, gateway: Gateway, limited: bool) -> bool:
+    def _acquire_channel(self, gateway: Gateway, enforces_limits: bool) -> bool:
         """Reserve a channel, and count it in the gateway's load; return False if none is free."""
         gateways = self.gateways
-        if not acquire_channel(self.request, gateways.table, gateway, self.resource, limited):
+        if not acquire_channel(
+            self.request, gateways.table, gateway, self.resource, enforces_limits
+        ):
             return False
         load = gateways.loads.get((gateway.row, self.resource)) if gateways.loads else None
-        if load is not None and self.request.relaying.invite:
+        if load is not None and self.request.relay_state.is_invite:
             load.estimated_calls += 1
         return True
 
@@ -280,7 +284,7 @@ class GatewayFailover:
         if self.result.tried:
             return None
         if stored.gateway:  # no gateway of this set was free
-            request.fallback_status, request.refuser = STATUS_UNAVAILABLE, NO_GATEWAY
+            request.fallback_status, request.rejected_by = STATUS_UNAVAILABLE, NO_GATEWAY
             return None
         self.gateway = None
         self.outcome = request.relay([stored.target], None, None)
@@ -302,7 +306,7 @@ class GatewayFailover:
     def _start_attempt(self, gateway: Gateway) -> Pending | None:
         """Send the request to a gateway for the first time."""
         request = self.request
-        relay, target = request.relaying, _target_at_gateway(request, gateway)
+        relay, target = request.relay_state, _target_at_gateway(request, gateway)
         entry = [(target, gateway.encoded_name)]
         relay.gateways_tried = (
             entry if relay.gateways_tried is None else relay.gateways_tried + entry
@@ -318,8 +322,8 @@ class GatewayFailover:
         request, replay = self.request, self.request.replay
         self.is_replayed = replay is not None and replay.next_branch().failure_status > 0
         outcome = self.outcome = request.relay([target], self.timeout, self.response_timeout)
-        fork = self.fork = request.context
-        if fork is None or request.answered or request.dropped:  # ended before it could be sent
+        fork = self.fork = request.fork
+        if fork is None or request.final_status or request.dropped:  # ended before it could be sent
             self.result.status = outcome.status
             return None
         if self.first_branch < 0:
@@ -327,7 +331,7 @@ class GatewayFailover:
         fork.ignored_ring_status = 183 if self.timeouts.next_after_183 else 0
         if self.ringing_timer is not None:  # resent with credentials; the timeout keeps running
             self.ringing_timer.branch = fork.branches[-1]
-        elif self.timeouts.max_post_dial_delay and request.relaying.invite:
+        elif self.timeouts.max_post_dial_delay and request.relay_state.is_invite:
             self.ringing_timer = RingingTimer(
                 fork, self.timeouts.max_post_dial_delay, self.has_alternative
             )
@@ -364,7 +368,7 @@ class GatewayFailover:
         may_fail_over = (
             self.request.replay is not None
             or (self.ringing_timer is not None and self.ringing_timer.expired)
-            or (not branch.ringing_since and branch.status in self.try_next)
+            or (not branch.ringing_since and branch.status in self.failover_statuses)
         )
         return self.try_next_gateway() if may_fail_over else None
 
@@ -372,7 +376,7 @@ class GatewayFailover:
         """Add the trunk's credentials after a challenge; return False if they were rejected."""
         if self.authentication is None:
             self.authentication = TrunkAuthentication(
-                self.gateways, self.request.relaying, gateway, target
+                self.gateways, self.request.relay_state, gateway, target
             )
         return self.authentication.prepare_retry(branch)
 
@@ -421,7 +425,7 @@ async def _relay_in_dialog(
 
 def _target_at_gateway(request: ProxyRequest, gateway: Gateway) -> Target:
     """Return the target for a request to a gateway, with the number rewritten for it."""
-    request_uri, emergency = request.relaying.request_uri, request.worker.emergency
+    request_uri, emergency = request.relay_state.request_uri, request.worker.emergency
     if gateway.our_name and _is_transferred_back(request):
         return gateway.target_with_uri(request_uri)
     uri = request._parsed_uri()
@@ -434,7 +438,7 @@ def _target_at_gateway(request: ProxyRequest, gateway: Gateway) -> Target:
 
 def _branches_to(fork: Fork, target: Target) -> list[Branch]:
     """Return the branches to a gateway, one per address tried, oldest first."""
-    return [each for each in fork.branches if each.target is target]
+    return [branch for branch in fork.branches if branch.target is target]
 
 
 def _deciding_branch(fork: Fork, target: Target) -> Branch:
@@ -458,11 +462,11 @@ def _is_transferred_back(request: ProxyRequest) -> bool:
     Its Request-URI must then stay as the Refer-To gave it, because Microsoft Teams identifies the
     transfer target by the parameters of that URI.
     """
-    server = request.server
-    if server is None or server.listener != LOCAL_LISTENER or request.forwarder is not None:
+    server = request.server_transaction
+    if server is None or server.listener != LOCAL_LISTENER or request.forwarded_by is not None:
         return False
     is_named = (
-        canonical_uri_host(request.relaying.request_uri)
+        canonical_uri_host(request.relay_state.request_uri)
         in request.worker.features[Gateways].host_names
     )
     return is_named and sending_gateway(request) is not None

@@ -20,11 +20,11 @@ cdef class FailoverTimeouts:
 cdef class Gateways(Feature):
     cdef public dict sets, timeouts, loads
     cdef public GatewayTable table
-    cdef public object uniform, router, host_names
+    cdef public object random_float, router, host_names
     cdef public ChallengingGateways challenging_gateways
     cdef public GatewaySources sources
     cdef dict _by_name, _resource_sets
-    @cython.locals(found=GatewaySet)
+    @cython.locals(gateway_set=GatewaySet)
     cpdef GatewaySet get_gateway_set(self, str name)
     @cython.locals(found=FailoverTimeouts)
     cpdef FailoverTimeouts get_timeouts(self, str name)

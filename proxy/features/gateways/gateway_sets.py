@@ -57,18 +57,18 @@ class Gateways(Feature):
         self,
         sets: dict[str, GatewaySet],
         table: GatewayTable,
-        uniform: Callable[[], float],
+        random_float: Callable[[], float],
         router: DynamicRouter | None = None,
     ) -> None:
         self.sets = sets
         self.table = table
-        self.uniform = uniform
+        self.random_float = random_float
         self.router = router
         self.timeouts: dict[str, FailoverTimeouts] = {}  # by configured set name
-        self._by_name = {each.name: each for group in sets.values() for each in group.members}
-        self.sources = GatewaySources(each for group in sets.values() for each in group.members)
+        self._by_name = {member.name: member for group in sets.values() for member in group.members}
+        self.sources = GatewaySources(member for group in sets.values() for member in group.members)
         self.challenging_gateways = ChallengingGateways()
-        uris = {each.uri for group in sets.values() for each in group.members}
+        uris = {member.uri for group in sets.values() for member in group.members}
         # as configured, before any DNS lookup
         self.host_names = frozenset(map(canonical_uri_host, uris))
         self.loads: dict[tuple[int, str], GatewayLoad] = {}
@@ -94,10 +94,10 @@ class Gateways(Feature):
 
     def load_timeouts(self, sets: Mapping[str, Any]) -> None:
         """Load each gateway set's failover timeouts from the configuration."""
-        for title, each in sets.items():
-            timeouts = FailoverTimeouts(each.silence, each.ringing_within, each.next_after_183)
+        for title, item in sets.items():
+            timeouts = FailoverTimeouts(item.silence, item.ringing_within, item.next_after_183)
             self.timeouts[title] = timeouts
-            if each.table == "dr_gateways":
+            if item.table == "dr_gateways":
                 self.timeouts[PREFIX_ROUTING_KEY] = timeouts
 
     def get_gateway_set(self, name: str) -> GatewaySet:
@@ -106,9 +106,9 @@ class Gateways(Feature):
         A name such as `set:1` refers to a group in a database table; if the table has no such
         group, the set is empty.
         """
-        found = self.sets.get(name)
-        if found is not None:
-            return found
+        gateway_set = self.sets.get(name)
+        if gateway_set is not None:
+            return gateway_set
         title, _, group = name.partition(":")
         if group and title in self.timeouts and title not in self.sets:
             return GatewaySet([], 0)
@@ -131,14 +131,14 @@ class Gateways(Feature):
         """
         found = self._resource_sets.get((id(members), resource))
         if found is None:
-            made = [
-                Gateway(each.entry._replace(calls=calls[resource]), each.row, each.keeps_uri)
-                for each, calls in (
-                    (each, each.entry.call_limits_by_resource) for each in members.members
+            gateways = [
+                Gateway(item.entry._replace(calls=calls[resource]), item.row, item.keeps_uri)
+                for item, calls in (
+                    (item, item.entry.call_limits_by_resource) for item in members.members
                 )
                 if resource in calls
             ]
-            found = GatewaySet(made, members.order, members.first_ignores_priority)
+            found = GatewaySet(gateways, members.order, members.first_ignores_priority)
             self._resource_sets[id(members), resource] = found
         return found
 
@@ -152,7 +152,7 @@ class Gateways(Feature):
             else None
         )
         key = key.encode() if isinstance(key, str) else key
-        return GatewaySelector(members, self.table, self.uniform, calls, worker.wall_ms, key)
+        return GatewaySelector(members, self.table, self.random_float, calls, worker.wall_ms, key)
 
     def estimated_calls(self, worker: WorkerContext, resource: str, gateway: Gateway) -> int:
         """Return a gateway's approximate call count, for load balancing but not for limits."""
@@ -170,7 +170,7 @@ class Gateways(Feature):
 def sending_gateway(request: ProxyRequest) -> Gateway | None:
     """Return the gateway that sent a request; None if none did, or if a user forwards it."""
     gateways = request.worker.features.get(Gateways)
-    if gateways is None or request.forwarder is not None:
+    if gateways is None or request.forwarded_by is not None:
         return None
     listener: Address = request.worker.identity.listeners[request.listener]
     return gateways.sources.find_gateway(request.source, listener.hostport)
@@ -187,4 +187,4 @@ def find_routes(worker: WorkerContext, number: str, caller: Uri, group: int | No
     if group is None:
         user, host = (part.decode("utf-8", "replace") for part in (caller.user, caller.host))
         group = router.find_caller_group(user, host)
-    return router.select_gateways(number, group, gateways.uniform)
+    return router.select_gateways(number, group, gateways.random_float)

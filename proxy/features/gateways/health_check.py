@@ -9,14 +9,14 @@ from proxy.core.client_request import ClientRequest
 from proxy.core.context import WorkerContext
 from proxy.features.gateways.gateway_sets import Gateways
 from proxy.features.gateways.results import (
-    NO_ANSWER,
     REASON_NO_ADDRESS,
+    REASON_NO_RESPONSE,
     STATUS_UNAVAILABLE,
     log_gateway_state,
 )
 from proxy.gateways import health
 from proxy.gateways.gateway import Gateway
-from proxy.shm.cluster_page import PEERS_CUT_OFF
+from proxy.shm.cluster_page import PEERS_UNREACHABLE_ISOLATED
 from proxy.sip.address import Address
 from proxy.transaction.timers import TimerOwner
 
@@ -49,7 +49,7 @@ class GatewayProbe(TimerOwner):
         self.worker = worker
         self.name = name
         self.call_id = call_id
-        self.done = False
+        self.is_done = False
         self.request: ClientRequest | None = None
 
     def send_options_ping(
@@ -63,7 +63,9 @@ class GatewayProbe(TimerOwner):
         )
         self.request = ClientRequest(self.worker, "OPTIONS", name, build, report)
         self.request.addresses, self.request.address_index = addresses, address_index
-        self.worker.layer.timers.start(self.worker.now, PROBE_TIMEOUT_S, self, address_index)
+        self.worker.transaction_layer.timers.start(
+            self.worker.now, PROBE_TIMEOUT_S, self, address_index
+        )
         self.request.send_to(gateway.uri, gateway.socket, gateway.our_name)
 
     def on_timer(self, timer: int, now: float) -> None:
@@ -82,28 +84,36 @@ class GatewayProbe(TimerOwner):
         request = self.request
         if gateways is None or gateway is None or request is None:
             return
-        if self.done or address_index != request.address_index:
+        if self.is_done or address_index != request.address_index:
             return
         is_alive = status not in (0, STATUS_UNAVAILABLE)
         # as a call would (RFC 3263 §4.3)
         if not is_alive and address_index + 1 < len(request.addresses):
             self.send_options_ping(gateway, request.addresses, address_index + 1)
             return
-        self.done = True
+        self.is_done = True
         dialogs = self.worker.dialogs
-        if not is_alive and dialogs is not None and dialogs.store.peer_state() == PEERS_CUT_OFF:
+        if (
+            not is_alive
+            and dialogs is not None
+            and dialogs.store.peer_state() == PEERS_UNREACHABLE_ISOLATED
+        ):
             return  # the fault may be this node's, and its peers would adopt the verdict
         now_ms, wall_ms = int(self.worker.now * 1_000), self.worker.wall_ms
         if is_alive:
-            turned = health.record_gateway_success(
+            has_changed = health.record_gateway_success(
                 gateways.table, gateway.row, now_ms, wall_ms, True
             )
         else:
-            reason = NO_ANSWER if request.client is not None or not status else REASON_NO_ADDRESS
-            turned = health.record_gateway_failure(
+            reason = (
+                REASON_NO_RESPONSE
+                if request.client_transaction is not None or not status
+                else REASON_NO_ADDRESS
+            )
+            has_changed = health.record_gateway_failure(
                 gateways.table, gateway.row, reason, wall_ms, True
             )
-        if turned:
+        if has_changed:
             log_gateway_state(self.worker, gateway)
 
 

@@ -92,14 +92,14 @@ class GatewayRegistration(NamedTuple):
 class TrunkRegistration:
     """One outbound registration: a REGISTER and its retries after 401, 407 or 423."""
 
-    def __init__(self, worker: WorkerContext, spec: GatewayRegistration) -> None:
+    def __init__(self, worker: WorkerContext, registration: GatewayRegistration) -> None:
         self.worker = worker
-        self.spec = spec
-        self.entry = entry = spec.entry
+        self.registration = registration
+        self.entry = entry = registration.entry
         self.retries = 0
         self.expires = entry.register
         self.contact = entry.contact  # the URI at which we want to be called
-        self.login = DigestClient(entry.username.encode(), entry.password.encode())
+        self.digest_client = DigestClient(entry.username.encode(), entry.password.encode())
 
     def send_register(self, addresses: tuple[Address, ...] = ()) -> None:
         """Send the REGISTER; each new attempt uses the gateway's next address.
@@ -108,35 +108,35 @@ class TrunkRegistration:
         server that issued it.
         """
         if self.entry.register:
-            self._store_state(AUTHENTICATING if self.login.challenge_count else REGISTERING)
+            self._store_state(AUTHENTICATING if self.digest_client.challenge_count else REGISTERING)
         else:
             self._store_state(
-                AUTHENTICATING_UNREGISTER if self.login.challenge_count else UNREGISTERING
+                AUTHENTICATING_UNREGISTER if self.digest_client.challenge_count else UNREGISTERING
             )
-        name = f"{self.spec.call_id} {self.cseq}".encode()
+        name = f"{self.registration.call_id} {self.cseq}".encode()
         request = RegisterRequest(self.worker, "REGISTER", name, self.build_register, ignore_status)
         request.registration = self
-        request.addresses, request.address_index = addresses, self.spec.attempt - 1
+        request.addresses, request.address_index = addresses, self.registration.attempt - 1
         request.send_to(self.entry.uri.encode(), self.entry.socket.encode())
 
     @property
     def cseq(self) -> int:
         """The CSeq number of the current REGISTER."""
-        return self.spec.cseq + self.retries
+        return self.registration.cseq + self.retries
 
     def build_register(self, method: str, via: bytes, local_hostport: bytes) -> bytes:
         """Build the REGISTER request."""
-        entry, call_id = self.entry, self.spec.call_id
+        entry, call_id = self.entry, self.registration.call_id
         self.contact = entry.contact or f"sip:{aor_user_part(entry.aor)}@{local_hostport.decode()}"
         registrar, tag = entry.registrar.encode(), call_id.partition("@")[0]
-        cnonce = new_cnonce(self.worker.features[Gateways].uniform)
+        cnonce = new_cnonce(self.worker.features[Gateways].random_float)
         lines = (
             f"REGISTER {entry.registrar} SIP/2.0\r\n",
             via.decode(),
             f"Max-Forwards: 70\r\nFrom: <{entry.third_party_registrant or entry.aor}>;tag={tag}\r\n"
             f"To: <{entry.aor}>\r\nCall-ID: {call_id}\r\nCSeq: {self.cseq} REGISTER\r\n"
             f"Contact: <{self.contact}>{entry.contact_params}\r\nExpires: {self.expires}\r\n",
-            self.login.authorization_headers(b"REGISTER", registrar, cnonce).decode(),
+            self.digest_client.authorization_headers(b"REGISTER", registrar, cnonce).decode(),
             "Content-Length: 0\r\n\r\n",
         )
         return "".join(lines).encode()
@@ -164,7 +164,7 @@ class TrunkRegistration:
         succeed.
         """
         if response.status in AUTH_HEADERS_BY_STATUS:
-            return self.entry.username != "" and self.login.accept_challenge(response)
+            return self.entry.username != "" and self.digest_client.accept_challenge(response)
         if response.status != STATUS_INTERVAL_TOO_BRIEF:
             return False
         least = max(map(_parse_delta_seconds, response.named(b"Min-Expires")), default=0)
@@ -186,26 +186,29 @@ class TrunkRegistration:
     def on_failure(self, state: int, status: int) -> None:
         """Record and log a failed registration; the timekeeper retries it."""
         self._store_state(state)
-        if should_log_occurrence(self.spec.attempt):
+        if should_log_occurrence(self.registration.attempt):
             self.worker.log.warning(
                 "registration at gateway failed",
                 gateway=self.entry.name,
                 status=status,
-                times=self.spec.attempt,
+                times=self.registration.attempt,
             )
 
-    def _store_state(self, state: int, until: int = 0) -> None:
+    def _store_state(self, state: int, expires_at: int = 0) -> None:
         """Store the registration state in the gateway table, for the timekeeper and `reg_list`.
 
         Nothing is stored if a newer registration of the gateway has started.
         """
         gateways = self.worker.features[Gateways]
         gateway = gateways.gateway(self.entry.name)
-        if gateway is None or gateways.table.read_u32(gateway.row, REGISTER_CSEQ) != self.spec.cseq:
+        if (
+            gateway is None
+            or gateways.table.read_u32(gateway.row, REGISTER_CSEQ) != self.registration.cseq
+        ):
             return
         gateways.table.write_u32(gateway.row, REGISTRATION_STATE, state)
-        if until:
-            gateways.table.write_u64(gateway.row, REGISTERED_UNTIL, until)
+        if expires_at:
+            gateways.table.write_u64(gateway.row, REGISTERED_UNTIL, expires_at)
             now_ms = int(self.worker.now * 1_000)
             health.record_gateway_success(gateways.table, gateway.row, now_ms, self.worker.wall_ms)
 
@@ -223,11 +226,11 @@ class RegisterRequest(ClientRequest):
 
     def report_final_status(self, status: int) -> None:
         """Pass the final status and response to the registration, at most once."""
-        if not self.finished:
-            self.finished = True
-            said = self.response
-            found = said if said is not None and said.status == status else None
-            self.registration.on_final_status(status, found, self.addresses)
+        if not self.is_finished:
+            self.is_finished = True
+            response = self.response
+            message = response if response is not None and response.status == status else None
+            self.registration.on_final_status(status, message, self.addresses)
 
 
 def granted_expires(response: Message, our_contact: bytes, requested_s: int) -> int:
@@ -240,10 +243,10 @@ def granted_expires(response: Message, our_contact: bytes, requested_s: int) -> 
         contacts = parse_contacts(response.headers(CONTACT))
     except BadMessage:  # the registration succeeded anyway
         contacts = []
-    found = [each for each in contacts if _is_same_contact(each.uri, our_contact)] or contacts * (
-        len(contacts) == 1
-    )
-    value = found[0].param(b"expires") if found else None
+    contact_values = [
+        contact for contact in contacts if _is_same_contact(contact.uri, our_contact)
+    ] or contacts * (len(contacts) == 1)
+    value = contact_values[0].param(b"expires") if contact_values else None
     if value is None or not value.isdigit():
         value = response.header(EXPIRES) or b""
     return _parse_delta_seconds(value) if value.isdigit() else requested_s

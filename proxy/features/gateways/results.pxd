@@ -12,7 +12,7 @@ from proxy.sip.message cimport Message
 cdef size_t CALLS_ANSWERED, CALLS_ATTEMPTED, CALLS_RINGING, POST_DIAL_DELAY_MS
 
 @cython.locals(worker=WorkerContext, table=GatewayTable, row=int, status=int, response=Message,
-               now_ms="long long", wall_ms="long long", will_be_retried=bint, turned=bint)
+               now_ms="long long", wall_ms="long long", will_be_retried=bint, is_up_again=bint)
 cpdef record_gateway_result(
     ProxyRequest request, Gateways gateways, Gateway gateway, Branch branch, double started)
 @cython.locals(answered=bint, delay_ms="long long")

@@ -26,7 +26,7 @@ from proxy.shm.gateway_table import (
     GatewayTable,
 )
 
-NO_ANSWER = b"no answer"
+REASON_NO_RESPONSE = b"no answer"
 REASON_NO_ADDRESS = b"no address"
 REASON_UNREACHABLE = b"unreachable"
 STATUS_UNAVAILABLE = 503
@@ -43,26 +43,26 @@ def record_gateway_result(
     # With a `username`, a challenge means that the gateway has rejected our credentials.
     if status >= 300 and status in CHALLENGE_STATUSES and not gateway.username:
         gateways.challenging_gateways.remember(request.message.call_id, gateway)
-        will_be_retried = is_ordinary_challenge(request.relaying, branch)
-    if request.relaying.invite and not will_be_retried:
+        will_be_retried = is_ordinary_challenge(request.relay_state, branch)
+    if request.relay_state.is_invite and not will_be_retried:
         _count_gateway_call(table, row, branch, started, worker.now)
     if (
         200 <= status < 300
         or (response is not None and status != STATUS_UNAVAILABLE)
         or branch.has_provisional
     ):
-        turned = record_gateway_success(table, row, now_ms, wall_ms)
+        is_up_again = record_gateway_success(table, row, now_ms, wall_ms)
     elif response is not None:
-        turned = record_gateway_failure(table, row, b"503 " + response.reason, wall_ms)
+        is_up_again = record_gateway_failure(table, row, b"503 " + response.reason, wall_ms)
     elif request.cancelled:
         return  # the caller cancelled before the timeout
     else:
         table.increment_counter(row, RESPONSE_TIMEOUTS)
-        turned = record_gateway_failure(table, row, no_response_reason(branch), wall_ms)
+        is_up_again = record_gateway_failure(table, row, no_response_reason(branch), wall_ms)
     if response is not None and status == STATUS_UNAVAILABLE:
         for value in response.named(b"Retry-After"):
             suspend_gateway(table, row, parse_retry_after(value), wall_ms)
-    if turned:
+    if is_up_again:
         log_gateway_state(worker, gateway)
 
 
@@ -85,7 +85,7 @@ def _count_gateway_call(
 def no_response_reason(branch: Branch) -> bytes:
     """Return the failure reason for a branch that got no response from its gateway."""
     if branch.status != STATUS_UNAVAILABLE:
-        return NO_ANSWER
+        return REASON_NO_RESPONSE
     return (
         REASON_UNREACHABLE if branch.address is not None or branch.addresses else REASON_NO_ADDRESS
     )

@@ -11,7 +11,7 @@ cpdef bint is_challenged(Gateway gateway, Branch branch) except -1
 
 @cython.final
 cdef class TrunkAuthentication:
-    cdef readonly object gateways, login
+    cdef readonly object gateways, digest_client
     cdef readonly Relay relay
     cdef readonly Gateway gateway
     cdef readonly Target target

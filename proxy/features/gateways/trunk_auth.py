@@ -51,7 +51,7 @@ class TrunkAuthentication:
         self.gateway = gateway
         self.target = target
         self.credentials = b""  # the header lines that the last attempt added to the target
-        self.login = DigestClient(gateway.username, gateway.password)
+        self.digest_client = DigestClient(gateway.username, gateway.password)
 
     def prepare_retry(self, branch: Branch) -> bool:
         """Prepare a request that a gateway has challenged for resending with the trunk's
@@ -61,14 +61,14 @@ class TrunkAuthentication:
         credentials.
         """
         response = branch.response
-        if response is None or not self.login.accept_challenge(response):
+        if response is None or not self.digest_client.accept_challenge(response):
             return False
         suppress_challenge(branch)
         relay, gateways = self.relay, self.gateways
         message = relay.message
         method, body = message.method.encode(), message.body
-        cnonce = new_cnonce(gateways.uniform)
-        lines = self.login.authorization_headers(method, self.target.uri, cnonce, body)
+        cnonce = new_cnonce(gateways.random_float)
+        lines = self.digest_client.authorization_headers(method, self.target.uri, cnonce, body)
         self.target.headers = self.target.headers.removesuffix(self.credentials) + lines
         self.credentials = lines
         number = self._retry_cseq()
@@ -94,7 +94,9 @@ class TrunkAuthentication:
         is_last = message.to_tag and message.method == "BYE"
         is_alone = not message.to_tag and message.method not in DIALOG_CREATING_METHODS
         is_followed = dialog is not None
-        return message.cseq + self.login.challenge_count * bool(is_last or is_alone or is_followed)
+        return message.cseq + self.digest_client.challenge_count * bool(
+            is_last or is_alone or is_followed
+        )
 
 
 class InDialogAuthRetry(ForkOwner):
@@ -105,35 +107,35 @@ class InDialogAuthRetry(ForkOwner):
     """
 
     def __init__(self, fork_owner: ForkOwner, trunk_auth: TrunkAuthentication) -> None:
-        self.user = fork_owner
-        self.login = trunk_auth
+        self.fork_owner = fork_owner
+        self.trunk_auth = trunk_auth
 
-    def on_all_branches_failed(self, context: Fork, now: float) -> None:
+    def on_all_branches_failed(self, fork: Fork, now: float) -> None:
         """Retry with credentials after a challenge; pass any other failure on to the owner."""
-        branch = context.branches[-1]
-        login = self.login
-        if is_challenged(login.gateway, branch):
-            if context.cancelled:
+        branch = fork.branches[-1]
+        credentials = self.trunk_auth
+        if is_challenged(credentials.gateway, branch):
+            if fork.cancelled:
                 suppress_challenge(branch)
-            elif login.prepare_retry(branch):
-                context.start_single_target(login.target, now)
+            elif credentials.prepare_retry(branch):
+                fork.start_single_target(credentials.target, now)
                 return
             else:
-                worker, status = context.worker, branch.status
-                login.gateways.table.count_failure(login.gateway.row, status)
-                on_credentials_rejected(worker, login.gateways, login.gateway, branch)
-        context.user = self.user
-        self.user.on_all_branches_failed(context, now)
+                worker, status = fork.worker, branch.status
+                credentials.gateways.table.count_failure(credentials.gateway.row, status)
+                on_credentials_rejected(worker, credentials.gateways, credentials.gateway, branch)
+        fork.owner = self.fork_owner
+        self.fork_owner.on_all_branches_failed(fork, now)
 
-    def on_fork_succeeded(self, context: Fork, now: float) -> None:
+    def on_fork_succeeded(self, fork: Fork, now: float) -> None:
         """Pass the fork's success on to its owner."""
-        self.user.on_fork_succeeded(context, now)
+        self.fork_owner.on_fork_succeeded(fork, now)
 
 
 def retry_with_trunk_auth(gateways: Any, fork_owner: ForkOwner, fork: Fork, now: float) -> bool:
     """Handle a gateway's challenge to an in-dialog request; False if that does not apply."""
     branch: Branch = fork.branches[-1]
-    worker, client = fork.worker, branch.client
+    worker, client = fork.worker, branch.client_transaction
     if branch.status not in AUTH_HEADERS_BY_STATUS or branch.response is None:
         return False
     if client is None:
@@ -150,10 +152,10 @@ def retry_with_trunk_auth(gateways: Any, fork_owner: ForkOwner, fork: Fork, now:
     gateway = find_leg_gateway(gateways, profiles, client.address, listener.hostport)
     if gateway is None or not gateway.username:
         return False
-    fork.user = InDialogAuthRetry(
+    fork.owner = InDialogAuthRetry(
         fork_owner, TrunkAuthentication(gateways, fork.relay, gateway, branch.target)
     )
-    fork.user.on_all_branches_failed(fork, now)
+    fork.owner.on_all_branches_failed(fork, now)
     return True
 
 
@@ -165,9 +167,9 @@ def _follows_dialog_route(relay: Relay, target: Target) -> bool:
     validity = validate_in_dialog_request(
         dialog, relay.message, target.uri, relay.get_remaining_routes()
     )
-    usual = target_for_request_uri(relay)
-    ways = [(each.received, each.path, each.next_hop) for each in (target, usual)]
-    return validity in (Validity.VALID, Validity.BAD_CSEQ) and ways[0] == ways[1]
+    dialog_target = target_for_request_uri(relay)
+    routes = [(item.received, item.path, item.next_hop) for item in (target, dialog_target)]
+    return validity in (Validity.VALID, Validity.BAD_CSEQ) and routes[0] == routes[1]
 
 
 def find_leg_gateway(
@@ -179,10 +181,10 @@ def find_leg_gateway(
     found by `address`. `gateways` is the worker's `Gateways` object.
     """
     brought_to = dict(profiles).get(GATEWAY, b"").decode()
-    found: Gateway | None = gateways.gateway(brought_to) or gateways.sources.find_gateway(
+    gateway: Gateway | None = gateways.gateway(brought_to) or gateways.sources.find_gateway(
         address, socket
     )
-    return found
+    return gateway
 
 
 def _allocate_retry_cseq(dialog: Dialog, received_cseq: int) -> int:

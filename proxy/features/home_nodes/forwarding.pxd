@@ -17,16 +17,16 @@ cpdef list filter_reachable_bindings(WorkerContext worker, list phones)
 
 cdef class HomeNodeRouter(Feature):
     cdef readonly Signer signer
-    cdef readonly bytes own
-    cdef readonly dict others
+    cdef readonly bytes own_address
+    cdef readonly dict peer_addresses
     cpdef on_foreign_route(self, object request)
     cpdef object on_request(self, object request, object policy)
-    @cython.locals(best=dict, here=list, target=Target, home=bytes, q=int)
+    @cython.locals(best=dict, targets=list, target=Target, home=bytes, q=int)
     cpdef list select_contacts(self, object request, bytes called, list contacts)
     @cython.locals(home=bytes)
     cpdef Target remote_target_after_push(self, Message message, bytes called, Target phone)
     @cython.locals(target=Target)
     cdef Target _home_target(self, bytes home, int q, object message, bytes called)
-    @cython.locals(wanted=bytes)
+    @cython.locals(route_suffix=bytes)
     cpdef bint is_from_peer(self, Message message) except *
     cdef bytes _mac(self, object message, bytes home)

@@ -30,16 +30,16 @@ HOME_NODE_TIMEOUT_S = 2.0  # seconds; a live home node sends 100 Trying within 2
 class HomeNodeRouter(Feature):
     """Routing of requests to the cluster node through which a phone has registered.
 
-    Only that home node can reach a phone behind NAT or on a connection. `own` is this node's
-    address, and `others` has the other nodes' addresses by node ID.
+    Only that home node can reach a phone behind NAT or on a connection. `own_address` is this
+    node's address, and `peer_addresses` has the other nodes' addresses by node ID.
     """
 
     def __init__(
         self, signer: Signer, own_address: bytes, peer_addresses: dict[int, bytes]
     ) -> None:
         self.signer = signer
-        self.own = own_address
-        self.others = peer_addresses
+        self.own_address = own_address
+        self.peer_addresses = peer_addresses
 
     def on_foreign_route(self, request: Any) -> None:
         """Mark a request that another cluster node has forwarded for delivery to a local phone."""
@@ -56,19 +56,19 @@ class HomeNodeRouter(Feature):
         node.
         """
         best: dict[bytes, int] = {}
-        here: list[Target] = []
+        targets: list[Target] = []
         for target in contacts:
-            home = self.others.get(target.origin, b"")
+            home = self.peer_addresses.get(target.origin, b"")
             if home:
                 best[home] = max(best.get(home, -1), target.q)
             else:
-                here.append(target)
+                targets.append(target)
         if not best or request.is_from_peer_node:
-            return here
+            return targets
         for home, q in best.items():
-            here.append(self._home_target(home, q, request.message, called))
-        here.sort(key=_target_sort_key)
-        return here
+            targets.append(self._home_target(home, q, request.message, called))
+        targets.sort(key=_target_sort_key)
+        return targets
 
     def remote_target_after_push(
         self, message: Message, called: bytes, phone: Target
@@ -77,24 +77,24 @@ class HomeNodeRouter(Feature):
 
         The result is None if this node can reach the phone itself.
         """
-        home = self.others.get(phone.origin, b"")
-        if not home or phone.sleeper is None:
+        home = self.peer_addresses.get(phone.origin, b"")
+        if not home or phone.push_client is None:
             return None
         return self._home_target(
-            home, phone.q, message, called + PUSH_WOKEN_URI_PARAM + phone.sleeper.token_hash
+            home, phone.q, message, called + PUSH_WOKEN_URI_PARAM + phone.push_client.token_hash
         )
 
     def _home_target(self, home: bytes, q: int, message: Any, called: bytes) -> Target:
         target = target_for(called)
         target.path = b"<sip:" + home + b";lr" + HOME_PARAM + self._mac(message, home) + b">"
         target.q = q
-        target.silence = HOME_NODE_TIMEOUT_S
+        target.response_timeout = HOME_NODE_TIMEOUT_S
         return target
 
     def is_from_peer(self, message: Message) -> bool:
         """Return True if a request has a valid signed Route from another node of the cluster."""
-        wanted = HOME_PARAM + self._mac(message, self.own) + b">"
-        return wanted in b",".join(message.values(ROUTE))
+        route_suffix = HOME_PARAM + self._mac(message, self.own_address) + b">"
+        return route_suffix in b",".join(message.values(ROUTE))
 
     def _mac(self, message: Any, home: bytes) -> bytes:
         """Return the signature for the Route that sends a request to a phone's home node in the
@@ -109,11 +109,11 @@ class HomeNodeRouter(Feature):
 def filter_reachable_bindings(worker: WorkerContext, phones: list[Target]) -> list[Target]:
     """Return the bindings that are reachable locally, via a home node or by push."""
     homes = worker.features.get(HomeNodeRouter)
-    others = {} if homes is None else homes.others
+    others = {} if homes is None else homes.peer_addresses
     return [
         phone
         for phone in phones
-        if phone.sleeper or phone.origin in others or is_reachable(worker, phone)
+        if phone.push_client or phone.origin in others or is_reachable(worker, phone)
     ]
 
 
@@ -125,11 +125,15 @@ async def _deliver_from_peer(request: ProxyRequest) -> None:
     """Deliver a request from another cluster node to local bindings, bypassing the policy."""
     if request.message.has(RECORD_ROUTE):
         request.record_route()
-        request.relaying.did = UNMATCHED_DIALOG_ID
+        request.relay_state.did = UNMATCHED_DIALOG_ID
     targets = request.lookup()
     woken = request.uri.param(b"woken")
     if woken:
-        targets = [each for each in targets if each.sleeper and each.sleeper.token_hash == woken]
+        targets = [
+            target
+            for target in targets
+            if target.push_client and target.push_client.token_hash == woken
+        ]
     if targets:
         request.relay(targets)
     else:

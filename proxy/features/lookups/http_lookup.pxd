@@ -2,15 +2,15 @@ cimport cython
 from proxy.core.pending cimport Pending, PendingOperations
 
 cdef class HttpLookup(Pending):
-    cdef HttpLookupClient lookups
-    cdef object number
+    cdef HttpLookupClient client
+    cdef object lookup_id
     cpdef object outcome(self)
     cpdef on_timer(self, int timer, double now)
 
 cdef class HttpLookupClient:
     cdef public object worker, last_id, send, counters
-    cdef PendingOperations pendings
-    cdef readonly dict pending
+    cdef PendingOperations pending_operations
+    cdef readonly dict lookups_by_id
     @cython.locals(lookup=HttpLookup)
     cpdef HttpLookup start_lookup(
         self, object url, object body, object content_type, double seconds, double now)

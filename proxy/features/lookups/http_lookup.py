@@ -104,10 +104,10 @@ def encode_http_result(lookup_id: int, status: int, failure: int, body: bytes = 
 class HttpLookup(Pending):
     """A pending HTTP lookup that a policy awaits."""
 
-    def __init__(self, lookups: HttpLookupClient | None = None, lookup_id: int = 0) -> None:
+    def __init__(self, client: HttpLookupClient | None = None, lookup_id: int = 0) -> None:
         self.init_state()
-        self.lookups = lookups
-        self.number = lookup_id
+        self.client = client
+        self.lookup_id = lookup_id
 
     def outcome(self) -> HttpResult:
         """Return the lookup's `HttpResult`, with a failure text if it timed out."""
@@ -116,8 +116,8 @@ class HttpLookup(Pending):
 
     def on_timer(self, timer: int, now: float) -> None:
         """Fail the lookup because its deadline has passed."""
-        if self.lookups is not None and not self.done:
-            self.lookups.on_timeout(self.number)
+        if self.client is not None and not self.is_done:
+            self.client.on_timeout(self.lookup_id)
         Pending.on_timer(self, timer, now)
 
 
@@ -133,7 +133,7 @@ class HttpLookupClient:
         worker: int,
         initial_id: int,
         send: Callable[[bytes], bool],
-        pendings: PendingOperations,
+        pending_operations: PendingOperations,
         counters: Counters,
     ) -> None:
         """Initialise the client; lookup IDs count up from `initial_id`.
@@ -143,9 +143,9 @@ class HttpLookupClient:
         self.worker = worker
         self.last_id = initial_id
         self.send = send
-        self.pendings = pendings
+        self.pending_operations = pending_operations
         self.counters = counters
-        self.pending: dict[int, HttpLookup] = {}
+        self.lookups_by_id: dict[int, HttpLookup] = {}
 
     def start_lookup(
         self, url: str, body: bytes | None, content_type: str, seconds: float, now: float
@@ -157,18 +157,18 @@ class HttpLookupClient:
             self.last_id, self.worker, max(1, round(seconds * 1_000)), url, content_type, body
         )
         self.counters.add(LOOKUPS, 1)
-        if not self.pendings.start_operation(lookup, seconds, now) or not self.send(
+        if not self.pending_operations.start_operation(lookup, seconds, now) or not self.send(
             request.encode()
         ):
             self._complete_lookup(lookup, failed_http_result(TOO_MANY_LOOKUPS))
         else:
-            self.pending[self.last_id] = lookup
+            self.lookups_by_id[self.last_id] = lookup
         return lookup
 
     def on_result(self, data: bytes) -> None:
         """Handle a lookup's result; late results and those for a former worker are ignored."""
         number, status, failure = _RESULT_HEADER.unpack_from(data)
-        lookup = self.pending.pop(number, None)
+        lookup = self.lookups_by_id.pop(number, None)
         if lookup is not None:
             self._complete_lookup(
                 lookup, HttpResult(status, data[_RESULT_HEADER.size :], FAILURE_TEXTS[failure])
@@ -178,14 +178,14 @@ class HttpLookupClient:
         """Complete a lookup with its result, counting a failure."""
         if result.failure:
             self.counters.add(LOOKUP_FAILURES, 1)
-        if lookup.done:  # rejected: replace LATE with the more specific failure
+        if lookup.is_done:  # rejected: replace LATE with the more specific failure
             lookup.result = result
         lookup.finish(result)
 
     def on_timeout(self, lookup_id: int) -> None:
         """Remove a lookup that has timed out, and count the failure."""
         self.counters.add(LOOKUP_FAILURES, 1)
-        self.pending.pop(lookup_id, None)
+        self.lookups_by_id.pop(lookup_id, None)
 
 
 def failed_http_result(failure: int) -> HttpResult:

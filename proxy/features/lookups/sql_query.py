@@ -91,7 +91,7 @@ class PendingSqlChange(Pending):
 
     def finish(self, result: Any) -> None:
         """Complete with the storage process's result or a timeout, counting a failure."""
-        if not self.done and to_sql_result(result).failure:
+        if not self.is_done and to_sql_result(result).failure:
             self.counters.add(SQL_QUERY_FAILURES, 1)
         Pending.finish(self, result)
 
@@ -135,9 +135,9 @@ class PolicySqlClient:
         """Start a read-only query; the returned object completes within `seconds`."""
         fields = encode_sql_query(statement, values, seconds)
         self.counters.add(SQL_QUERIES, 1)
-        asked = PendingSqlQuery(self.counters)
-        self.send_request(TYPED_QUERY if is_typed else QUERY_KIND_PLAIN, fields, asked, seconds)
-        return asked
+        pending = PendingSqlQuery(self.counters)
+        self.send_request(TYPED_QUERY if is_typed else QUERY_KIND_PLAIN, fields, pending, seconds)
+        return pending
 
     def start_write(
         self, statement: str, values: dict[str, SqlParameterValue], seconds: float
@@ -145,9 +145,9 @@ class PolicySqlClient:
         """Start an SQL write; the returned object completes within `seconds`."""
         fields = encode_sql_write(statement, values, seconds)
         self.counters.add(SQL_QUERIES, 1)
-        asked = PendingSqlChange(self.counters)
-        self.send_request(int(QueryKind.CHANGE), fields, asked, seconds)
-        return asked
+        pending = PendingSqlChange(self.counters)
+        self.send_request(int(QueryKind.CHANGE), fields, pending, seconds)
+        return pending
 
 
 def to_sql_result(result: Any) -> SqlResult:
@@ -157,7 +157,9 @@ def to_sql_result(result: Any) -> SqlResult:
     if result.status != QUERY_STATUS_OK or not result.rows:
         return SqlResult(failure=FAILURE_TEXTS[result.status])
     columns = [(name or b"").decode() for name in result.rows[0]]
-    rows = [{columns[at]: row[at] for at in range(len(columns))} for row in result.rows[1:]]
+    rows = [
+        {columns[offset]: row[offset] for offset in range(len(columns))} for row in result.rows[1:]
+    ]
     return SqlResult(rows, "")
 
 
@@ -183,9 +185,9 @@ def encode_sql_query(
     placeholders = _validate_statement(statement, is_query)
     if values.keys() != placeholders:
         # Released policies had to pass a dummy value for the type name of each cast.
-        named = placeholders | (values.keys() & _TYPE_CAST_PATTERN.findall(statement))
-        if named != set(values):
-            odd = ", ".join(sorted(named ^ set(values)))
+        parameter_names = placeholders | (values.keys() & _TYPE_CAST_PATTERN.findall(statement))
+        if parameter_names != set(values):
+            odd = ", ".join(sorted(parameter_names ^ set(values)))
             raise ValueError(f"the query's placeholders and the given values do not match: {odd}")
     fields: Fields = [b"%d" % round(seconds * 1_000), statement.encode()]
     for name, value in values.items():
@@ -233,8 +235,8 @@ def decode_sql_query(fields: Fields) -> tuple[float, str, dict[str, SqlParameter
     if len(fields) < 2 or len(fields) % 2 or fields[0] is None or fields[1] is None:
         raise ValueError("truncated query")
     found = {}
-    for at in range(2, len(fields), 2):
-        found[(fields[at] or b"").decode()] = _decode_value(fields[at + 1])
+    for offset in range(2, len(fields), 2):
+        found[(fields[offset] or b"").decode()] = _decode_value(fields[offset + 1])
     return int(fields[0]) / 1_000, fields[1].decode(), found
 
 

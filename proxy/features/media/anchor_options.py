@@ -41,19 +41,19 @@ def anchor_request_media(
         raise ValueError("networks must be two interface names: the caller's and the callee's")
     if isinstance(codecs, str) or (codecs and not all(map(CODEC_NAME_PATTERN.fullmatch, codecs))):
         raise ValueError('codecs must be a sequence of names such as ("PCMA", "PCMU")')
-    if request.context is not None:
+    if request.fork is not None:
         raise RuntimeError("anchor_media() must be called before the first relay()")
     media = request.worker.features.get(MediaAnchor)
     if media is None or relay_set not in media.relay_client.sets or request.method != "INVITE":
         return False
     if request.in_dialog or not track_call(request):
         return False
-    dialog = request.relaying.dialog
+    dialog = request.relay_state.dialog
     if dialog is None:  # a spiral: the call is tracked on its first pass
         return False
     session = MediaSession()
-    session.group = str(relay_set) if relay_set else ""
-    session.caller, session.callee = caller_profile, callee_profile
+    session.relay_set_number = str(relay_set) if relay_set else ""
+    session.caller_profile, session.callee_profile = caller_profile, callee_profile
     session.networks, session.codecs = names, " ".join(codecs)
-    session.records = "yes" if record else ""
+    session.is_recorded = "yes" if record else ""
     return media.anchor_call(dialog, session)

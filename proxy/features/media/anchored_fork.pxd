@@ -9,7 +9,7 @@ from proxy.features.media.stateless_sdp cimport get_sdp_rewriter
 from proxy.sip.address cimport Address
 from proxy.sip.message cimport Message
 
-@cython.locals(made=AnchoredFork)
+@cython.locals(anchored_fork=AnchoredFork)
 cpdef Fork create_anchored_fork(Relay relay, Dialog dialog)
 
 cdef class AnchoredFork(Fork):
@@ -21,7 +21,7 @@ cdef class AnchoredFork(Fork):
     cdef bint can_share_offer
     cdef list queued_responses
     cdef init_media(self, object media, Message message, Dialog dialog)
-    @cython.locals(message=Message, address=Address, name=bytes, offer=Message, asking=list)
+    @cython.locals(message=Message, address=Address, name=bytes, offer=Message, branches=list)
     cpdef send_branch(self, Branch branch, double now)
     @cython.locals(source=Address)
     cdef bytes _offer_key(self, Branch branch, Address address)
@@ -31,7 +31,7 @@ cdef class AnchoredFork(Fork):
     cpdef on_branch_response(self, Branch branch, Message message, double now)
     @cython.locals(branch=Branch, message=Message)
     cdef _process_queued_responses(self)
-    @cython.locals(branch=Branch, came=Message)
+    @cython.locals(branch=Branch, message=Message)
     cpdef _on_response_rewritten(self, Message response)
     @cython.locals(now=double)
     cdef _process_response(self, Branch branch, Message message)

@@ -29,9 +29,9 @@ def create_anchored_fork(relay: Relay, dialog: Dialog) -> Fork:
     media = get_sdp_rewriter(relay.worker, dialog) if relay.message.method in SDP_METHODS else None
     if media is None:
         return Fork.__new__(Fork)
-    made = AnchoredFork.__new__(AnchoredFork)
-    made.init_media(media, relay.message, dialog)
-    return made
+    anchored_fork = AnchoredFork.__new__(AnchoredFork)
+    anchored_fork.init_media(media, relay.message, dialog)
+    return anchored_fork
 
 
 class AnchoredFork(Fork):
@@ -67,10 +67,10 @@ class AnchoredFork(Fork):
             Fork.send_branch(self, branch, now)
             return
         branch.state = LOCATING
-        asking = self.waiting_branches.setdefault(name, [])
-        asking.append(branch)
+        branches = self.waiting_branches.setdefault(name, [])
+        branches.append(branch)
         go_on = partial(self._on_offer_rewritten, name)
-        if len(asking) == 1 and not self.media.rewrite_sdp(
+        if len(branches) == 1 and not self.media.rewrite_sdp(
             self.anchored_dialog, self.original_request, go_on, address, name
         ):
             go_on(self.original_request)
@@ -128,7 +128,10 @@ class AnchoredFork(Fork):
         while self.queued_responses:
             branch, message = self.queued_responses[0]
             if 100 < message.status < 300 and self.media.rewrite_sdp(
-                self.anchored_dialog, message, self._on_response_rewritten, self.server.address
+                self.anchored_dialog,
+                message,
+                self._on_response_rewritten,
+                self.server_transaction.address,
             ):
                 return
             self.queued_responses.pop(0)
@@ -136,8 +139,8 @@ class AnchoredFork(Fork):
 
     def _on_response_rewritten(self, response: Message | None) -> None:
         """Forward the first queued response as rewritten, or unchanged if the relay failed."""
-        branch, came = self.queued_responses.pop(0)
-        self._process_response(branch, response or came)
+        branch, message = self.queued_responses.pop(0)
+        self._process_response(branch, response or message)
         self._process_queued_responses()
 
     def _process_response(self, branch: Branch, message: Message) -> None:
@@ -153,4 +156,4 @@ def _is_plain_rtp_session(session: MediaSession) -> bool:
     """Return True if a session asks for no particular networks, codecs or encryption."""
     if session.networks or session.codecs:
         return False
-    return session.caller in ("", "rtp") and session.callee in ("", "rtp")
+    return session.caller_profile in ("", "rtp") and session.callee_profile in ("", "rtp")

@@ -11,7 +11,7 @@ from proxy.sip.address cimport Address
 from proxy.sip.message cimport Message
 from proxy.sip.sdp cimport extract_sdp, with_sdp
 
-cdef int AT_ANSWERED, AT_FLAGS
+cdef int ANSWERED_MS_OFFSET, FLAGS_OFFSET
 cdef unsigned int CDR_STARTED, MEDIA
 
 cpdef bint is_media_anchored(Dialog dialog) except -1
@@ -21,7 +21,7 @@ cdef class MediaAnchor:
     cdef readonly WorkerContext worker
     cdef readonly MediaRelayClient relay_client
     cdef readonly set pending_deletes, playback_failed
-    cdef public str music
+    cdef public str music_file
     cpdef bint anchor_call(self, Dialog dialog, MediaSession session) except -1
     @cython.locals(tracker=DialogTracker, found=Dialog)
     cpdef Dialog reopen_dialog(self, Dialog dialog)
@@ -48,7 +48,7 @@ cdef class SdpRewrite:
     cdef object callback
     cdef Address receiver
     cdef bint no_endpoint_learning, modifies_session
-    cdef str engine
+    cdef str relay_name
     cdef int attempts
     @cython.locals(relay_client=MediaRelayClient, is_offer=bint)
     cdef send_sdp_to_relay(self, MediaSession session)
@@ -60,7 +60,7 @@ cdef class SdpRewrite:
     @cython.locals(current=Dialog, session=MediaSession, sent=bytes, stored=bytes)
     cpdef _on_relay_response(self, dict ng_response)
     cdef bint _retry_or_fail_over(self, MediaSession session, dict ng_response) except -1
-    cdef _store_result(self, MediaSession session, dict ng_response, bytes sent)
+    cdef _store_result(self, MediaSession session, dict ng_response, bytes rewritten_sdp)
     cdef _fail(self)
 
 @cython.locals(name=bytes)

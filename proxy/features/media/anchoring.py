@@ -16,7 +16,7 @@ from proxy.constants import UDP
 from proxy.core.context import WorkerContext
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.fields import copy_with_extension, read_extension
-from proxy.dialog.layout import AT_ANSWERED, AT_FLAGS, CDR_STARTED, MEDIA
+from proxy.dialog.layout import ANSWERED_MS_OFFSET, CDR_STARTED, FLAGS_OFFSET, MEDIA
 from proxy.features.media.bencode import BencodeValue
 from proxy.features.media.profiles import (
     NO_ENDPOINT_LEARNING,
@@ -52,7 +52,7 @@ SDP_METHODS: Final = ("INVITE", "UPDATE", "PRACK", "ACK")
 
 def is_media_anchored(dialog: Dialog) -> bool:
     """Return True if a call's media is anchored at a media relay."""
-    return get_u32(dialog.encoded_record, AT_FLAGS) & MEDIA != 0
+    return get_u32(dialog.encoded_record, FLAGS_OFFSET) & MEDIA != 0
 
 
 class MediaAnchor:
@@ -65,7 +65,7 @@ class MediaAnchor:
         self.worker = worker
         self.relay_client = relay_client
         self.pending_deletes: set[bytes] = set()  # calls with a pending `delete` command
-        self.music = ""  # path of the music-on-hold file on the relay hosts
+        self.music_file = ""  # path of the music-on-hold file on the relay hosts
         self.playback_failed: set[str] = set()  # relays whose playback failure has been logged
 
     def anchor_call(self, dialog: Dialog, session: MediaSession) -> bool:
@@ -124,11 +124,13 @@ class MediaAnchor:
                 session.offerer = b""
                 _store_media_session(dialog, session)
         elif message.method == "INVITE" and 200 <= message.status < 300:
-            side = session.sides.get(by)
+            side = session.sdp_by_tag.get(by)
             if side is not None and session.offerer == to and session.answerer != by:
-                name = relay_call_id(dialog, session.number)
+                name = relay_call_id(dialog, session.session_number)
                 self.relay_client.send_command(
-                    session.engine, _answer_command(name, to, by, side.received), ignore_response
+                    session.relay_name,
+                    _answer_command(name, to, by, side.received),
+                    ignore_response,
                 )
                 session.answerer = by
                 _store_media_session(dialog, session)
@@ -147,21 +149,21 @@ class MediaAnchor:
         if (
             current is None
             or session.offerer != by
-            or not session.before
-            or to not in session.sides
+            or not session.rollback_sdp
+            or to not in session.sdp_by_tag
         ):
             return
-        before, session.before, session.answerer = session.before, b"", to
-        session.sides[by].received = before
-        name = relay_call_id(current, session.number)
-        if session.former:
-            self.relay_client.deferred_deletes.append((session.engine, name))
+        before, session.rollback_sdp, session.answerer = session.rollback_sdp, b"", to
+        session.sdp_by_tag[by].received = before
+        name = relay_call_id(current, session.session_number)
+        if session.previous_relay:
+            self.relay_client.deferred_deletes.append((session.relay_name, name))
             session.revert_to_previous_relay()
         else:
-            answer = _answer_command(name, by, to, session.sides[to].received)
-            then_answer = partial(self._replay_answer, session.engine, answer)
+            answer = _answer_command(name, by, to, session.sdp_by_tag[to].received)
+            then_answer = partial(self._replay_answer, session.relay_name, answer)
             offer = _offer_command(name, by, to, before)
-            self.relay_client.send_command(session.engine, offer, then_answer)
+            self.relay_client.send_command(session.relay_name, offer, then_answer)
         _store_media_session(current, session)
 
     def _replay_answer(
@@ -196,17 +198,21 @@ class MediaAnchor:
     def release_relay_sessions(self, dialog: Dialog) -> None:
         """Delete an ended call's media relay sessions; this is idempotent."""
         session = load_media_session(dialog)
-        name = relay_call_id(dialog, session.number)
-        if not session.engine:
-            self.on_session_deleted(dialog, name, session.recording, {})
-        elif not (name in self.pending_deletes or self.relay_client.is_relay_down(session.engine)):
+        name = relay_call_id(dialog, session.session_number)
+        if not session.relay_name:
+            self.on_session_deleted(dialog, name, session.recording_files, {})
+        elif not (
+            name in self.pending_deletes or self.relay_client.is_relay_down(session.relay_name)
+        ):
             self.pending_deletes.add(name)
-            done = partial(self.on_session_deleted, dialog, name, session.recording)
-            self.relay_client.delete_session(session.engine, name, done, dialog_caller_tag(dialog))
-            if session.former:
+            done = partial(self.on_session_deleted, dialog, name, session.recording_files)
+            self.relay_client.delete_session(
+                session.relay_name, name, done, dialog_caller_tag(dialog)
+            )
+            if session.previous_relay:
                 session.revert_to_previous_relay()
                 self.release_old_session(
-                    dialog, session.engine, relay_call_id(dialog, session.number)
+                    dialog, session.relay_name, relay_call_id(dialog, session.session_number)
                 )
 
     def on_session_deleted(
@@ -225,7 +231,7 @@ class MediaAnchor:
             parse_relay_quality(ng_response, dialog_caller_tag(current)),
         )
         silent = [side for side, received in found.items() if not received["packets"]]
-        if silent and get_u64(current.encoded_record, AT_ANSWERED):
+        if silent and get_u64(current.encoded_record, ANSWERED_MS_OFFSET):
             self.worker.counters.add(MEDIA_ONE_WAY, 1)
             found["silent"] = sorted(silent)
         if recording:
@@ -255,7 +261,7 @@ class SdpRewrite:
         self.receiver = receiver
         self.branch = branch
         self.no_endpoint_learning = no_endpoint_learning
-        self.engine = ""  # the relay being queried
+        self.relay_name = ""  # the relay being queried
         self.attempts = 0  # commands sent so far
         # the session as of the last command, and its stored form at that time
         self.session: MediaSession | None = None
@@ -266,31 +272,31 @@ class SdpRewrite:
     def send_sdp_to_relay(self, session: MediaSession) -> None:
         """Send the SDP to the call's media relay, selecting one if it has none or it is down."""
         relay_client = self.anchoring.relay_client
-        self.engine = session.engine
+        self.relay_name = session.relay_name
         by, to = sender_receiver_tags(self.message)
         is_offer = not session.carries_sdp_answer(self.message)
         self.modifies_session = is_offer and session.has_sdp_of_both(by, to)
-        if self.modifies_session or not session.engine:
-            name = relay_call_id(self.dialog, session.number)
+        if self.modifies_session or not session.relay_name:
+            name = relay_call_id(self.dialog, session.session_number)
             self.selection = relay_client.select_relays(name, session.relay_set)
-        if not session.engine and not self._select_next_relay(session):
+        if not session.relay_name and not self._select_next_relay(session):
             self._fail()
             return
-        if self.modifies_session and relay_client.is_relay_down(session.engine):
+        if self.modifies_session and relay_client.is_relay_down(session.relay_name):
             self._select_next_relay(session)
         elif self.modifies_session and session.would_lose_srtp_keys(self.message, self.sdp):
-            self._assign_relay(session.engine, session)
+            self._assign_relay(session.relay_name, session)
         self.send_command(session)
 
     def _select_next_relay(self, session: MediaSession) -> bool:
         """Assign the call to the next media relay; return False if none is left."""
-        if session.engine != self.engine:
+        if session.relay_name != self.relay_name:
             return True  # another branch has already failed over
         wall_ms = self.anchoring.worker.wall_ms
         if self.selection is None:
             return False
         relay = self.selection.next_gateway(wall_ms)
-        if relay is not None and relay.name == session.engine:
+        if relay is not None and relay.name == session.relay_name:
             relay = self.selection.next_gateway(wall_ms)
         if relay is None:
             return False
@@ -306,17 +312,17 @@ class SdpRewrite:
         if self.modifies_session:
             session.move_to_relay(relay_name, self.anchoring.worker.wall_ms)
         else:
-            session.engine = relay_name
+            session.relay_name = relay_name
         _store_media_session(self.dialog, session)
 
     def send_command(self, session: MediaSession) -> None:
         """Send the offer or answer command to the session's media relay."""
-        self.engine = session.engine
+        self.relay_name = session.relay_name
         self.attempts += 1
         self.session = session
         self.stored_session = read_extension(self.dialog.encoded_record, SESSION_FIELD)
         self.anchoring.relay_client.send_command(
-            self.engine, self._build_command(session), self._on_relay_response
+            self.relay_name, self._build_command(session), self._on_relay_response
         )
 
     def _build_command(self, session: MediaSession) -> dict[str, BencodeValue]:
@@ -326,8 +332,8 @@ class SdpRewrite:
         """
         by, to = sender_receiver_tags(self.message)
         caller = dialog_caller_tag(self.dialog)
-        name = relay_call_id(self.dialog, session.number)
-        profile = session.caller if to == caller else session.callee
+        name = relay_call_id(self.dialog, session.session_number)
+        profile = session.caller_profile if to == caller else session.callee_profile
         transport = self.receiver.transport if self.receiver else UDP
         command = dict(media_profile_options(profile, transport, self.sdp))
         if self.no_endpoint_learning:
@@ -348,10 +354,10 @@ class SdpRewrite:
             command["direction"] = networks if by == caller else networks[::-1]
         if session.codecs and to != caller:
             command |= callee_codec_options(session.codecs)
-        elif session.codecs and to in session.sides:
-            command |= caller_codec_options(session.codecs, session.sides[to].received)
-        if session.records:
-            command["record-call"] = session.records
+        elif session.codecs and to in session.sdp_by_tag:
+            command |= caller_codec_options(session.codecs, session.sdp_by_tag[to].received)
+        if session.is_recorded:
+            command["record-call"] = session.is_recorded
         return command
 
     def _on_relay_response(self, ng_response: NgResponse | None) -> None:
@@ -379,9 +385,9 @@ class SdpRewrite:
         Return False if no further attempt is made.
         """
         relay_client = self.anchoring.relay_client
-        failed_session = (self.engine, relay_call_id(self.dialog, session.number))
+        failed_session = (self.relay_name, relay_call_id(self.dialog, session.session_number))
         # that relay keeps the session either way
-        is_established_relay = self.modifies_session and not session.former
+        is_established_relay = self.modifies_session and not session.previous_relay
         if self._select_next_relay(session):
             if ng_response is None and not is_established_relay:
                 relay_client.deferred_deletes.append(failed_session)
@@ -394,18 +400,20 @@ class SdpRewrite:
         self.send_command(session)
         return True
 
-    def _store_result(self, session: MediaSession, ng_response: NgResponse, sent: bytes) -> None:
+    def _store_result(
+        self, session: MediaSession, ng_response: NgResponse, rewritten_sdp: bytes
+    ) -> None:
         """Store the rewritten SDP in the session, and release a replaced relay session."""
-        session.record_sdp(self.message, self.sdp, sent)
+        session.record_sdp(self.message, self.sdp, rewritten_sdp)
         if self.branch:
             session.branches += b" " + self.branch
-        for each in ng_response.get(b"recordings", ()):
-            name = each.decode("utf-8", "replace")
-            if name not in session.recording.split():
-                session.recording = f"{session.recording} {name}".strip()
-        former = session.former if session.answerer else ""
+        for item in ng_response.get(b"recordings", ()):
+            name = item.decode("utf-8", "replace")
+            if name not in session.recording_files.split():
+                session.recording_files = f"{session.recording_files} {name}".strip()
+        former = session.previous_relay if session.answerer else ""
         if former:
-            session.former = ""
+            session.previous_relay = ""
         _store_media_session(self.dialog, session)
         if former:
             engine, _, number = former.partition(" ")
@@ -491,7 +499,7 @@ def _store_media_session(dialog: Dialog, session: MediaSession) -> None:
 def _copy_with_anchor(session: bytes, record: bytes) -> bytearray:
     """Return a dialog record that is marked as anchored and has this encoded media session."""
     draft = mutable_copy(copy_with_extension(record, SESSION_FIELD, session))
-    put_u32(draft, AT_FLAGS, get_u32(record, AT_FLAGS) | MEDIA)
+    put_u32(draft, FLAGS_OFFSET, get_u32(record, FLAGS_OFFSET) | MEDIA)
     return draft
 
 
@@ -500,7 +508,7 @@ def copy_with_relay_quality(new_stats: QualityStats, record: bytes) -> bytes:
 
     Nothing is added if the record's statistics are already final.
     """
-    if not new_stats or get_u32(record, AT_FLAGS) & CDR_STARTED:
+    if not new_stats or get_u32(record, FLAGS_OFFSET) & CDR_STARTED:
         return record
     stored = read_extension(record, QUALITY_FIELD)
     merged = merge_quality_stats(stored, add_earlier_packet_counts(stored, new_stats))
@@ -514,5 +522,5 @@ def _copy_without_anchor(new_stats: QualityStats, record: bytes) -> bytearray:
     merged = merge_quality_stats(read_extension(record, QUALITY_FIELD), new_stats)
     record = copy_with_extension(record, SESSION_FIELD, b"")
     draft = mutable_copy(copy_with_extension(record, QUALITY_FIELD, merged))
-    put_u32(draft, AT_FLAGS, get_u32(record, AT_FLAGS) & ~MEDIA)
+    put_u32(draft, FLAGS_OFFSET, get_u32(record, FLAGS_OFFSET) & ~MEDIA)
     return draft

@@ -12,7 +12,7 @@ cpdef object bencode_loads(bytes data)
 @cython.final
 cdef class BencodeReader:
     cdef bytes data
-    cdef Py_ssize_t at
+    cdef Py_ssize_t offset
     @cython.locals(kind=int, items=list, pairs=dict, name=bytes)
     cdef object read_value(self, int depth)
     @cython.locals(p="const unsigned char *")

@@ -34,13 +34,13 @@ def _encode_value(draft: BytesBuilder, value: Any) -> None:
     elif isinstance(value, dict):
         draft.add(b"d")
         pairs = value
-        for name, each in pairs.items():
+        for name, item in pairs.items():
             _encode_value(draft, name)
-            _encode_value(draft, each)
+            _encode_value(draft, item)
     else:
         draft.add(b"l")
-        for each in value:
-            _encode_value(draft, each)
+        for item in value:
+            _encode_value(draft, item)
     draft.add(b"e")
 
 
@@ -48,7 +48,7 @@ def bencode_loads(data: bytes) -> Any:
     """Decode bencoded data, with strings as bytes; raise ValueError if it is invalid."""
     reader = BencodeReader(data)
     value = reader.read_value(0)
-    if reader.at != len(data):
+    if reader.offset != len(data):
         raise ValueError("trailing data after the bencode value")
     return value
 
@@ -58,7 +58,7 @@ class BencodeReader:
 
     def __init__(self, data: bytes) -> None:
         self.data = data
-        self.at = 0
+        self.offset = 0
 
     def read_value(self, depth: int) -> Any:
         """Decode the value at the position, which is inside `depth` lists and dictionaries."""
@@ -69,7 +69,7 @@ class BencodeReader:
             return self._read_string()
         if depth >= MAX_DEPTH:
             raise ValueError("bencode is nested too deeply")
-        self.at += 1
+        self.offset += 1
         if kind == ord("l"):
             items = []
             while not self._skip_end():
@@ -82,39 +82,39 @@ class BencodeReader:
         return pairs
 
     def _peek(self) -> int:
-        if self.at >= len(self.data):
+        if self.offset >= len(self.data):
             raise ValueError("bencode is truncated")
         p = self.data
-        return p[self.at]
+        return p[self.offset]
 
     def _skip_end(self) -> bool:
         """Move past the "e" that ends a list or dictionary; return False if there is none."""
         if self._peek() != ord("e"):
             return False
-        self.at += 1
+        self.offset += 1
         return True
 
     def _read_integer(self) -> int:
-        start = self.at + 1
+        start = self.offset + 1
         while not self._skip_end():
-            self.at += 1
+            self.offset += 1
         p = self.data
-        if self.at == start + 2 and ord("0") <= p[start] <= ord("9"):
+        if self.offset == start + 2 and ord("0") <= p[start] <= ord("9"):
             return p[start] - ord("0")
-        return int(p[start : self.at - 1])
+        return int(p[start : self.offset - 1])
 
     def _read_string(self) -> bytes:
-        start, length = self.at, 0
+        start, length = self.offset, 0
         byte = self._peek()
         while ord("0") <= byte <= ord("9") and length <= len(self.data):
             length = 10 * length + byte - ord("0")
-            self.at += 1
+            self.offset += 1
             byte = self._peek()
-        if self.at == start or byte != ord(":"):
+        if self.offset == start or byte != ord(":"):
             raise ValueError("a bencode string has no valid length")
-        start = self.at + 1
-        self.at = start + length
-        if self.at > len(self.data):
+        start = self.offset + 1
+        self.offset = start + length
+        if self.offset > len(self.data):
             raise ValueError("a bencode string is truncated")
         p = self.data
-        return p[start : self.at]
+        return p[start : self.offset]

@@ -9,7 +9,7 @@ from proxy.shm.packed cimport get_u32
 from proxy.sip.address cimport Address
 from proxy.sip.message cimport Message
 
-cdef int AT_FLAGS, MEDIA
+cdef int FLAGS_OFFSET, MEDIA
 
 cdef class MediaHooks(Feature):
     cdef WorkerContext worker

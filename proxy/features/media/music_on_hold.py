@@ -16,26 +16,26 @@ REPEAT_COUNT: Final = 100_000  # repeat count, so that a short file lasts too
 def start_music(media: MediaAnchor, dialog: Dialog, tag: bytes) -> None:
     """Start music on hold for the party with `tag`, if music is configured."""
     session = load_media_session(dialog)
-    if media.music and session.engine:
+    if media.music_file and session.relay_name:
         command = _playback_command(dialog, tag, "play media")
-        command |= {"file": media.music, "repeat-times": REPEAT_COUNT}
+        command |= {"file": media.music_file, "repeat-times": REPEAT_COUNT}
         media.relay_client.send_command(
-            session.engine, command, partial(on_play_response, media, session.engine), True
+            session.relay_name, command, partial(on_play_response, media, session.relay_name), True
         )
 
 
 def stop_music(media: MediaAnchor, dialog: Dialog, tag: bytes) -> None:
     """Stop music on hold for the party with `tag`."""
     session = load_media_session(dialog)
-    if media.music and session.engine:
+    if media.music_file and session.relay_name:
         command = _playback_command(dialog, tag, "stop media")
         # a new offer may have stopped it already
-        media.relay_client.send_command(session.engine, command, ignore_response, True)
+        media.relay_client.send_command(session.relay_name, command, ignore_response, True)
 
 
 def _playback_command(dialog: Dialog, tag: bytes, command: str) -> dict[str, BencodeValue]:
     """Build a media playback command for one party of a call."""
-    name = relay_call_id(dialog, load_media_session(dialog).number)
+    name = relay_call_id(dialog, load_media_session(dialog).session_number)
     return {"command": command, "call-id": name, "from-tag": tag}
 
 

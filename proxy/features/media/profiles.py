@@ -40,8 +40,12 @@ PASSTHROUGH_PROFILE: Final[dict[str, BencodeValue]] = {  # keeps the sender's RT
 
 def callee_codec_options(codecs: str) -> dict[str, BencodeValue]:
     """Return relay options that offer the callee only `codecs`, plus unchanged DTMF events."""
-    wanted: BencodeValue = {"mask": ["all"], "except": [DTMF_CODEC], "transcode": codecs.split()}
-    return {"codec": wanted}
+    codec_options: BencodeValue = {
+        "mask": ["all"],
+        "except": [DTMF_CODEC],
+        "transcode": codecs.split(),
+    }
+    return {"codec": codec_options}
 
 
 def caller_codec_options(codecs: str, caller_sdp: bytes) -> dict[str, BencodeValue]:

@@ -32,14 +32,14 @@ def _stats_by_party(tags: Any, reports: Any, caller: bytes) -> QualityStats:
     found: QualityStats = {}
     for tag, party in tags.items():
         side = "caller" if tag == caller else "callee"
-        heard: QualityStats = {"packets": 0}
+        stats: QualityStats = {"packets": 0}
         for stream in _rtp_streams(party):
-            heard["packets"] += int(stream[b"stats"][b"packets"])
+            stats["packets"] += int(stream[b"stats"][b"packets"])
             report = reports.get(b"%d" % stream.get(b"SSRC", 0))
             if report:
-                heard |= _rtcp_averages(report)
-        if side not in found or found[side]["packets"] < heard["packets"]:
-            found[side] = heard
+                stats |= _rtcp_averages(report)
+        if side not in found or found[side]["packets"] < stats["packets"]:
+            found[side] = stats
     return found
 
 
@@ -55,10 +55,10 @@ def _rtcp_averages(report: Any) -> QualityStats:
     """Return a stream's average loss and jitter from its RTCP reports."""
     average = report.get(b"average MOS", {})
     found: QualityStats = {}
-    for name, said in (("lost_percent", b"packet loss"), ("jitter_ms", b"jitter")):
-        if said in average:
+    for name, field in (("lost_percent", b"packet loss"), ("jitter_ms", b"jitter")):
+        if field in average:
             with suppress(TypeError, ValueError):
-                found[name] = int(average[said])
+                found[name] = int(average[field])
     return found
 
 
@@ -66,8 +66,8 @@ def add_earlier_packet_counts(stored_json: bytes, new_stats: QualityStats) -> Qu
     """Return a relay's statistics with the packet counts stored from earlier relays added."""
     known = decode_quality_stats(stored_json)
     return {
-        side: {**said, "packets": said["packets"] + known.get(side, {}).get("packets", 0)}
-        for side, said in new_stats.items()
+        side: {**stats, "packets": stats["packets"] + known.get(side, {}).get("packets", 0)}
+        for side, stats in new_stats.items()
     }
 
 
@@ -83,6 +83,6 @@ def decode_quality_stats(stored_json: bytes) -> QualityStats:
 def merge_quality_stats(stored_json: bytes, new_stats: QualityStats) -> bytes:
     """Merge new statistics into the stored JSON and return the result."""
     known = decode_quality_stats(stored_json)
-    for name, said in new_stats.items():
-        known[name] = known.get(name, {}) | said if isinstance(said, dict) else said
+    for name, stats in new_stats.items():
+        known[name] = known.get(name, {}) | stats if isinstance(stats, dict) else stats
     return orjson.dumps(known) if known else b""

@@ -1,4 +1,4 @@
-"""Voice quality reports from phones (RFC 6035): `request.take_report()`.
+"""Voice quality reports from phones (RFC 6035): `request.accept_quality_report()`.
 
 A phone sends its report after the call, as a PUBLISH for `vq-rtcpxr`. It describes the audio
 received from the other party, and identifies the call by both tags, which only the parties know.
@@ -31,7 +31,7 @@ METRIC_PATTERN: Final = re.compile(rb"\b(NLR|IAJ|MOSLQ)=(\d{1,5}(?:\.\d{1,3})?)\
 METRIC_NAMES: Final = {b"NLR": "lost_percent", b"IAJ": "jitter_ms", b"MOSLQ": "mos"}
 
 
-def take_report(request: ProxyRequest) -> bool:
+def accept_quality_report(request: ProxyRequest) -> bool:
     """Store a `vq-rtcpxr` PUBLISH in the call's record and reply 200; False for other requests."""
     message = request.message
     if request.method != "PUBLISH" or event_package(message) != b"vq-rtcpxr":
@@ -47,12 +47,12 @@ def take_report(request: ProxyRequest) -> bool:
 
 def _store_quality_report(tracker: DialogTracker, signer: Signer, message: Message) -> None:
     """Add a quality report to its call's dialog record, unless the CDR is already written."""
-    named, found = DIALOG_ID_PATTERN.search(message.body), _parse_local_metrics(message.body)
-    if named is None or not found:
+    match, found = DIALOG_ID_PATTERN.search(message.body), _parse_local_metrics(message.body)
+    if match is None or not found:
         return
-    call_id = internal_call_id(signer, named[1])
-    one, other = (internal_tag(signer, tag) for tag in named.groups()[1:])
-    for caller, callee in ((other, one), (one, other)):  # some phones swap the tags
+    call_id = internal_call_id(signer, match[1])
+    first_tag, other = (internal_tag(signer, tag) for tag in match.groups()[1:])
+    for caller, callee in ((other, first_tag), (first_tag, other)):  # some phones swap the tags
         dialog = tracker.get_dialog(dialog_key(call_id, caller))
         if dialog is not None and find_leg_offset(dialog.encoded_record, callee) >= 0:
             dialog.edit_record(
@@ -84,8 +84,8 @@ def _add_reported_quality(record: DialogRecord, reporter: bytes, new_stats: Qual
     """
     if record.flags & CDR_STARTED:
         return False
-    heard = "callee" if _uri_user_part(record.from_uri) == reporter else "caller"
-    record.media_stats = merge_quality_stats(record.media_stats, {heard: new_stats})
+    party = "callee" if _uri_user_part(record.from_uri) == reporter else "caller"
+    record.media_stats = merge_quality_stats(record.media_stats, {party: new_stats})
     return True
 
 

@@ -8,7 +8,7 @@ from proxy.transaction.timers cimport TimerOwner
 
 cdef class NgCommand(TimerOwner):
     cdef MediaRelayClient client
-    cdef str engine
+    cdef str relay_name
     cdef bytes cookie, datagram
     cdef object callback
     cdef int send_count
@@ -39,10 +39,10 @@ cdef class MediaRelayClient:
     cpdef on_datagram(self, bytes datagram)
     cdef on_timeout(self, NgCommand command)
     @cython.locals(member=Gateway)
-    cpdef set_relay_health(self, str relay_name, bint down)
+    cpdef set_relay_health(self, str relay_name, bint is_down)
     @cython.locals(member=Gateway)
     cpdef bint is_relay_down(self, str relay_name) except -1
     @cython.locals(fields=dict, command=NgCommand)
-    cpdef delete_session(self, str relay_name, bytes call, object on_response, bytes tag=*)
+    cpdef delete_session(self, str relay_name, bytes session_id, object on_response, bytes tag=*)
 
 cpdef dict parse_ng_response(bytes body)

@@ -46,7 +46,7 @@ class NgCommand(TimerOwner):
         callback: NgCallback,
     ) -> None:
         self.client = client
-        self.engine = relay_name
+        self.relay_name = relay_name
         self.cookie = cookie
         self.datagram = datagram
         self.callback = callback
@@ -56,9 +56,11 @@ class NgCommand(TimerOwner):
 
     def send(self, now: float) -> None:
         """Send or retransmit the command and start its timer."""
-        self.client.worker.layer.timers.start(now, RETRANSMIT_INTERVALS_S[self.send_count], self, 0)
+        self.client.worker.transaction_layer.timers.start(
+            now, RETRANSMIT_INTERVALS_S[self.send_count], self, 0
+        )
         self.send_count += 1
-        self.client.send(self.engine, self.datagram)
+        self.client.send(self.relay_name, self.datagram)
 
     def on_timer(self, timer: int, now: float) -> None:
         """Retransmit the command or time it out, unless it has been completed."""
@@ -99,10 +101,10 @@ class MediaRelayClient:
 
         `unused` lists the relays that get no new calls, as pairs of set number and relay name.
         """
-        self.members = {each.name: each for members in sets.values() for each in members}
+        self.members = {member.name: member for members in sets.values() for member in members}
         self.sets = {}
         for number, members in sets.items():
-            used = [each for each in members if (number, each.name) not in unused]
+            used = [member for member in members if (number, member.name) not in unused]
             self.sets[number] = GatewaySet(used, ORDER_BY_WEIGHT)
 
     def select_relays(self, key: bytes, set_number: int = 0) -> GatewaySelector:
@@ -151,13 +153,13 @@ class MediaRelayClient:
         if command is None or not command.send_count:
             return
         del self.pending[cookie]
-        self.set_relay_health(command.engine, False)
+        self.set_relay_health(command.relay_name, False)
         response = parse_ng_response(body)
         if response.get(b"result") == b"error" and not command.may_fail:
             self.worker.counters.add(MEDIA_ERRORS, 1)
             reason = response.get(b"error-reason")
             self.worker.log.warning(
-                "media relay returned an error", engine=command.engine, reason=reason
+                "media relay returned an error", engine=command.relay_name, reason=reason
             )
         self._finish(command, response)
 
@@ -165,7 +167,7 @@ class MediaRelayClient:
         """Fail a command that has timed out, and mark its relay as down."""
         del self.pending[command.cookie]
         self.worker.counters.add(MEDIA_SILENCES, 1)
-        self.set_relay_health(command.engine, True)
+        self.set_relay_health(command.relay_name, True)
         self._finish(command, None)
 
     def _finish(self, command: NgCommand, response: NgResponse | None) -> None:
@@ -179,13 +181,15 @@ class MediaRelayClient:
                 self.deletes_in_flight -= 1
                 self._send_queued_deletes()
 
-    def set_relay_health(self, relay_name: str, down: bool) -> None:
+    def set_relay_health(self, relay_name: str, is_down: bool) -> None:
         """Publish a relay's up or down state to all workers, and log a change."""
         member = self.members.get(relay_name)
-        if member is None or self.table.read_u32(member.row, DOWN) == down:
+        if member is None or self.table.read_u32(member.row, DOWN) == is_down:
             return
-        if health.set_gateway_health(self.table, member.row, down, b"silent", self.worker.wall_ms):
-            event = "media relay is down" if down else "media relay is up again"
+        if health.set_gateway_health(
+            self.table, member.row, is_down, b"silent", self.worker.wall_ms
+        ):
+            event = "media relay is down" if is_down else "media relay is up again"
             self.worker.log.warning(event, engine=relay_name)
 
     def is_relay_down(self, relay_name: str) -> bool:
@@ -194,13 +198,13 @@ class MediaRelayClient:
         return member is not None and self.table.read_u32(member.row, DOWN) != 0
 
     def delete_session(
-        self, relay_name: str, call: bytes, on_response: NgCallback, tag: bytes = b""
+        self, relay_name: str, session_id: bytes, on_response: NgCallback, tag: bytes = b""
     ) -> None:
         """Delete a call's session on a relay; with a party's `tag`, statistics are returned.
 
         The command waits while `MAX_DELETES_IN_FLIGHT` others have no response yet.
         """
-        fields: dict[str, BencodeValue] = {"command": "delete", "call-id": call}
+        fields: dict[str, BencodeValue] = {"command": "delete", "call-id": session_id}
         if tag:
             fields["from-tag"] = tag
         command = self._create_command(relay_name, fields, on_response)
@@ -213,7 +217,8 @@ class MediaRelayClient:
         """Send as many queued `delete` commands as may be in flight."""
         while self.queued_deletes and self.deletes_in_flight < MAX_DELETES_IN_FLIGHT:
             command = self.queued_deletes.popleft()
-            if self.is_relay_down(command.engine):  # its timeout would delay those of other relays
+            # its timeout would delay those of other relays
+            if self.is_relay_down(command.relay_name):
                 del self.pending[command.cookie]
                 command.callback(None)
             else:
@@ -256,8 +261,8 @@ def parse_ng_response(body: bytes) -> NgResponse:
     files = response.get(b"recordings", [])
     if not isinstance(files, list):
         return UNREADABLE_RESPONSE
-    for each in files:
-        if not isinstance(each, bytes):
+    for file in files:
+        if not isinstance(file, bytes):
             return UNREADABLE_RESPONSE
     return response
 

@@ -10,14 +10,14 @@ cdef bytes ZLIB_STORED_BLOCK_START
 
 @cython.final
 cdef class PartySdp:
-    cdef public bytes received, sent
+    cdef public bytes received, rewritten
 
 @cython.final
 cdef class MediaSession:
-    cdef public str engine, number, former, group, caller, callee, networks, codecs, records
-    cdef public str recording
-    cdef public bytes offerer, answerer, before, branches
-    cdef public dict sides
+    cdef public str relay_name, session_number, previous_relay, relay_set_number, caller_profile, callee_profile, networks, codecs, is_recorded
+    cdef public str recording_files
+    cdef public bytes offerer, answerer, rollback_sdp, branches
+    cdef public dict sdp_by_tag
     @cython.locals(pairs=list, without_sdp=Py_ssize_t, tag=bytes, side=PartySdp, text=bytes,
                    packed=bytes)
     cpdef bytes encode(self)
@@ -28,14 +28,14 @@ cdef class MediaSession:
     @cython.locals(by=bytes, side=PartySdp)
     cpdef bytes cached_answer(self, Message message, bytes sdp)
     @cython.locals(by=bytes, to=bytes, tag=bytes, crosses=bint)
-    cpdef record_sdp(self, Message message, bytes received, bytes sent)
+    cpdef record_sdp(self, Message message, bytes received, bytes rewritten)
 
 @cython.locals(session=MediaSession, side=PartySdp, pairs=list, name=bytes, value=bytes)
 cpdef MediaSession decode_media_session(bytes data)
 cdef _add_text(list pairs, bytes name, str value)
 cdef _add_bytes(list pairs, bytes name, bytes value)
 cdef bytes _compress(bytes text)
-@cython.locals(size=Py_ssize_t, end=Py_ssize_t, at=Py_ssize_t, low=Py_ssize_t, high=Py_ssize_t,
+@cython.locals(size=Py_ssize_t, end=Py_ssize_t, offset=Py_ssize_t, low=Py_ssize_t, high=Py_ssize_t,
                block=bytearray, p="const unsigned char *", q="unsigned char *")
 cdef bytes _stored_block(bytes text)
 cdef bytes _decompress(bytes data)

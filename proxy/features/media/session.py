@@ -24,14 +24,22 @@ if not cython.compiled:
 
 # Attributes of `MediaSession`, by their names in the record.
 TEXT_FIELDS: Final = {
-    name.encode(): name
-    for name in (
-        *("engine", "number", "former", "group", "caller", "callee", "networks"),
-        *("codecs", "records", "recording"),
-    )
+    b"engine": "relay_name",
+    b"number": "session_number",
+    b"former": "previous_relay",
+    b"group": "relay_set_number",
+    b"caller": "caller_profile",
+    b"callee": "callee_profile",
+    b"networks": "networks",
+    b"codecs": "codecs",
+    b"records": "is_recorded",
+    b"recording": "recording_files",
 }
 BYTES_FIELDS: Final = {
-    name.encode(): name for name in ("offerer", "answerer", "before", "branches")
+    b"offerer": "offerer",
+    b"answerer": "answerer",
+    b"before": "rollback_sdp",
+    b"branches": "branches",
 }
 FAX_MEDIA_LINE: Final = b"m=image "
 ADDRESS_FAMILY_PATTERN: Final = re.compile(rb"(?m)^c=IN (IP4|IP6) (?!0\.0\.0\.0|::\s)")
@@ -52,53 +60,54 @@ _compressor = zlib.compressobj(1, zlib.DEFLATED, -zlib.MAX_WBITS, 5, zlib.Z_FIXE
 class PartySdp:
     """One party's SDP, as received and as rewritten by the media relay."""
 
-    def __init__(self, received: bytes = b"", sent: bytes = b"") -> None:
+    def __init__(self, received: bytes = b"", rewritten: bytes = b"") -> None:
         self.received = received
-        self.sent = sent
+        self.rewritten = rewritten
 
 
 class MediaSession:
     """The media relay session of one call; parties are identified by their tags."""
 
     def __init__(self) -> None:
-        self.engine = ""  # the media relay
-        self.number = ""  # suffix of the call's ID at the relay, if the session has moved
-        self.former = ""  # previous relay and number, kept while the last offer may be rejected
-        self.group = ""  # number of the relay set, unless it is 0
-        self.caller = ""  # media profiles of both parties, if set by the policy
-        self.callee = ""
+        self.relay_name = ""  # the media relay
+        self.session_number = ""  # suffix of the call's ID at the relay, if the session has moved
+        # previous relay and number, kept while the last offer may be rejected
+        self.previous_relay = ""
+        self.relay_set_number = ""  # number of the relay set, unless it is 0
+        self.caller_profile = ""  # media profiles of both parties, if set by the policy
+        self.callee_profile = ""
         self.networks = ""  # the relay's interface names for caller and callee, space-separated
         self.codecs = ""  # the only codecs offered to the callee, space-separated
-        self.records = ""  # "yes": the relay records the call
-        self.recording = ""  # the recording files, space-separated
+        self.is_recorded = ""  # "yes": the relay records the call
+        self.recording_files = ""  # the recording files, space-separated
         self.offerer = b""  # tag of the party that made the last offer
         self.answerer = b""  # tag of the party that answered it; b"": no answer yet
-        self.before = b""  # the offerer's previous SDP, for rollback
+        self.rollback_sdp = b""  # the offerer's previous SDP, for rollback
         self.branches = b""  # Via branches of the INVITE that have their own offer
-        self.sides: dict[bytes, PartySdp] = {}
+        self.sdp_by_tag: dict[bytes, PartySdp] = {}
 
     def encode(self) -> bytes:
         """Encode the session for the dialog record, without the SDPs if they are too large."""
         pairs: NameValuePairs = []
-        _add_text(pairs, b"engine", self.engine)
-        _add_text(pairs, b"number", self.number)
-        _add_text(pairs, b"former", self.former)
-        _add_text(pairs, b"group", self.group)
-        _add_text(pairs, b"caller", self.caller)
-        _add_text(pairs, b"callee", self.callee)
+        _add_text(pairs, b"engine", self.relay_name)
+        _add_text(pairs, b"number", self.session_number)
+        _add_text(pairs, b"former", self.previous_relay)
+        _add_text(pairs, b"group", self.relay_set_number)
+        _add_text(pairs, b"caller", self.caller_profile)
+        _add_text(pairs, b"callee", self.callee_profile)
         _add_text(pairs, b"networks", self.networks)
         _add_text(pairs, b"codecs", self.codecs)
-        _add_text(pairs, b"records", self.records)
-        _add_text(pairs, b"recording", self.recording)
+        _add_text(pairs, b"records", self.is_recorded)
+        _add_text(pairs, b"recording", self.recording_files)
         _add_bytes(pairs, b"offerer", self.offerer)
         _add_bytes(pairs, b"answerer", self.answerer)
         _add_bytes(pairs, b"branches", self.branches)
         without_sdp = len(pairs)
-        _add_bytes(pairs, b"before", self.before)
-        for tag, side in self.sides.items():
+        _add_bytes(pairs, b"before", self.rollback_sdp)
+        for tag, side in self.sdp_by_tag.items():
             _add_bytes(pairs, b"side", tag)
             _add_bytes(pairs, b"received", side.received)
-            _add_bytes(pairs, b"sent", side.sent)
+            _add_bytes(pairs, b"sent", side.rewritten)
         text = encode_pairs(pairs)
         packed = _compress(text)
         if len(text) > CALL_SDP_BYTES or len(packed) > MEDIA_RECORD_BYTES:
@@ -108,21 +117,23 @@ class MediaSession:
     @property
     def relay_set(self) -> int:
         """The number of the relay set that this call may use."""
-        return int(self.group) if self.group.isdecimal() else 0
+        return int(self.relay_set_number) if self.relay_set_number.isdecimal() else 0
 
     def has_sdp_of_both(self, tag: bytes, other_tag: bytes) -> bool:
         """Return True if an SDP is stored for both parties."""
-        return tag in self.sides and other_tag in self.sides
+        return tag in self.sdp_by_tag and other_tag in self.sdp_by_tag
 
     def media_address_family(self, tag: bytes, receiver: Address | None) -> str:
         """Return "IP4" or "IP6" for a party's media, from its SDP or else its signalling
         address.
         """
-        found = (
-            ADDRESS_FAMILY_PATTERN.search(self.sides[tag].received) if tag in self.sides else None
+        match = (
+            ADDRESS_FAMILY_PATTERN.search(self.sdp_by_tag[tag].received)
+            if tag in self.sdp_by_tag
+            else None
         )
-        if found:
-            return found[1].decode()
+        if match:
+            return match[1].decode()
         return "" if receiver is None else "IP6" if receiver.is_v6 else "IP4"
 
     def would_lose_srtp_keys(self, message: Message, sdp: bytes) -> bool:
@@ -131,8 +142,12 @@ class MediaSession:
         The phone keeps using those keys if the offer is rejected.
         """
         by, to = sender_receiver_tags(message)
-        encrypts = b"RTP/SAVP" in self.sides[to].received
-        return encrypts and FAX_MEDIA_LINE in sdp and FAX_MEDIA_LINE not in self.sides[by].received
+        encrypts = b"RTP/SAVP" in self.sdp_by_tag[to].received
+        return (
+            encrypts
+            and FAX_MEDIA_LINE in sdp
+            and FAX_MEDIA_LINE not in self.sdp_by_tag[by].received
+        )
 
     def move_to_relay(self, relay_name: str, session_number: int) -> None:
         """Move the call to a new session on the media relay `relay_name` when a new SDP offer is
@@ -140,13 +155,13 @@ class MediaSession:
 
         The previous session is remembered and keeps running until the offer is answered.
         """
-        self.former = self.former or f"{self.engine} {self.number}"
-        self.engine, self.number = relay_name, str(session_number)
+        self.previous_relay = self.previous_relay or f"{self.relay_name} {self.session_number}"
+        self.relay_name, self.session_number = relay_name, str(session_number)
 
     def revert_to_previous_relay(self) -> None:
         """Switch back to the previous relay session after an offer has failed."""
-        self.engine, _, self.number = self.former.partition(" ")
-        self.former = ""
+        self.relay_name, _, self.session_number = self.previous_relay.partition(" ")
+        self.previous_relay = ""
 
     def carries_sdp_answer(self, message: Message) -> bool:
         """Return True if a message's SDP is the answer to the other party's offer."""
@@ -163,30 +178,34 @@ class MediaSession:
         The result is empty if the SDP `sdp` is new or is not an answer.
         """
         by, _ = sender_receiver_tags(message)
-        side = self.sides.get(by)
+        side = self.sdp_by_tag.get(by)
         if side is None or self.answerer != by or side.received != sdp:
             return b""
-        return side.sent if self.carries_sdp_answer(message) else b""
+        return side.rewritten if self.carries_sdp_answer(message) else b""
 
-    def record_sdp(self, message: Message, received: bytes, sent: bytes) -> None:
-        """Update the offer/answer state with an SDP as `received` and as rewritten (`sent`)."""
+    def record_sdp(self, message: Message, received: bytes, rewritten: bytes) -> None:
+        """Update the offer/answer state with an SDP as `received` and as rewritten
+        (`rewritten`).
+        """
         by, to = sender_receiver_tags(message)
         if self.carries_sdp_answer(message):
             self.answerer = by
-            self.before = b""
+            self.rollback_sdp = b""
             if message.status >= 200:  # drop the other early dialogs
-                for tag in list(self.sides):
+                for tag in list(self.sdp_by_tag):
                     if tag != by and tag != to:
-                        del self.sides[tag]
+                        del self.sdp_by_tag[tag]
         else:
-            crosses = self.offerer == to and self.before != b"" and self.has_sdp_of_both(by, to)
+            crosses = (
+                self.offerer == to and self.rollback_sdp != b"" and self.has_sdp_of_both(by, to)
+            )
             if crosses:  # glare: both offers will be rejected (RFC 3261 §14.2)
-                self.sides[to].received = self.before
-            if crosses or (self.answerer and by in self.sides):
-                self.before = self.sides[by].received
+                self.sdp_by_tag[to].received = self.rollback_sdp
+            if crosses or (self.answerer and by in self.sdp_by_tag):
+                self.rollback_sdp = self.sdp_by_tag[by].received
             self.offerer, self.answerer = by, b""
-        if by in self.sides or len(self.sides) < MAX_MEDIA_PARTIES:
-            self.sides[by] = PartySdp(received, sent)
+        if by in self.sdp_by_tag or len(self.sdp_by_tag) < MAX_MEDIA_PARTIES:
+            self.sdp_by_tag[by] = PartySdp(received, rewritten)
 
 
 def decode_media_session(data: bytes) -> MediaSession:
@@ -198,11 +217,11 @@ def decode_media_session(data: bytes) -> MediaSession:
         return session
     for name, value in pairs:
         if name == b"side":
-            side = session.sides[value] = PartySdp()
+            side = session.sdp_by_tag[value] = PartySdp()
         elif name == b"received":
             side.received = value
         elif name == b"sent":
-            side.sent = value
+            side.rewritten = value
         elif name in BYTES_FIELDS:
             setattr(session, BYTES_FIELDS[name], value)
         elif name in TEXT_FIELDS:
@@ -241,8 +260,8 @@ def _stored_block(text: bytes) -> bytes:
     put_u16(q, 5, size ^ 0xFFFF)
     put_bytes(q, ZLIB_STORED_BLOCK_HEADER_BYTES, text, 0, size)
     low, high = 1, 0
-    for at in range(size):
-        low += p[at]
+    for offset in range(size):
+        low += p[offset]
         high += low
     low, high = low % ADLER_MODULUS, high % ADLER_MODULUS
     q[end], q[end + 1], q[end + 2], q[end + 3] = high >> 8, high & 0xFF, low >> 8, low & 0xFF

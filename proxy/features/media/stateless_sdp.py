@@ -46,9 +46,9 @@ def rewrite_stateless_sdp(
 def get_sdp_rewriter(worker: WorkerContext, dialog: Dialog) -> MediaAnchor | None:
     """Return the object that rewrites a call's SDP; for bridged calls it covers both relays."""
     calls = worker.features.get(CallTracker)
-    if calls is None or calls.bridges is None or dialog.callee_leg_offset < 0:
+    if calls is None or calls.bridge_manager is None or dialog.callee_leg_offset < 0:
         return worker.features.get(MediaAnchor)
-    handler: MediaAnchor | None = calls.bridges.sdp_handler(dialog, calls.stores_sdp)
+    handler: MediaAnchor | None = calls.bridge_manager.sdp_handler(dialog, calls.stores_sdp)
     return handler
 
 

@@ -66,7 +66,7 @@ def add_path(relay: Relay) -> None:
     params.append(_endpoint_param(SOCKET_PARAM, parse_uri(b"sip:" + listener)))
     if message.via_count == 1:  # only the first hop has a flow to the phone (RFC 5626 §5.1)
         params.append(b";ob")
-    relay.path = b"".join(dict.fromkeys(params))
+    relay.path_flow_tokens = b"".join(dict.fromkeys(params))
     if b"path" not in [option.lower() for option in message.values(SUPPORTED)]:
         relay.hides_path = True
         relay.header_changes().add(b"Supported", b"path")
@@ -86,7 +86,7 @@ class EdgeProxy(Feature):
             RequestRejected: With 430 Flow Failed (RFC 5626 §5.3), if the phone has no open
                 connection, or if the token is invalid and the Request-URI leads back to us.
         """
-        if PHONE_PARAM not in relay.tokens:
+        if PHONE_PARAM not in relay.flow_tokens:
             return None
         target = _target_from_token(relay)
         if target.received == relay.source.uri_target:
@@ -105,7 +105,7 @@ class EdgeProxy(Feature):
 
     def on_fork_succeeded(self, relay: Relay) -> None:
         """Store a binding that the registrar has accepted, so that it gets NAT keepalives."""
-        if not relay.path:
+        if not relay.path_flow_tokens:
             return
         worker = relay.worker
         if relay.source.flow and worker.flows is not None:
@@ -114,7 +114,7 @@ class EdgeProxy(Feature):
             self._registrar = worker.registrar.rules, unrestricted_registrar(worker.registrar)
         local: Address = worker.identity.listeners[relay.listener]
         with suppress(BadMessage):  # the phone already has its 200
-            response = parse(worker.layer.last_response(relay.message))
+            response = parse(worker.transaction_layer.last_response(relay.message))
             granted = register_as_granted(relay.message, response)
             self._registrar[1].save(granted, relay.source, local.uri_target, worker.wall_ms)
 
@@ -125,7 +125,7 @@ def _target_from_token(relay: Relay) -> Target:
     It has the phone's Contact and real address, and the phone's listener is selected for sending.
     Without a valid token, the target is the Request-URI with an empty `received`.
     """
-    signer, tokens = relay.worker.signer, relay.tokens
+    signer, tokens = relay.worker.signer, relay.flow_tokens
     for uri in (relay.request_uri, *_restored_contacts(relay)):
         with suppress(BadMessage):
             if reach := flow_token_address(signer, tokens, PHONE_PARAM, PATH_TOKEN_CONTEXT, uri):
@@ -165,7 +165,7 @@ def _restored_contacts(relay: Relay) -> list[bytes]:
     params = TRANSPORT_PARAM.sub(b"", semicolon + params)
     return [
         scheme + b":" + user + at_sign + endpoint + params
-        for endpoint in _endpoints_in(relay.tokens, CONTACT_PARAM)
+        for endpoint in _endpoints_in(relay.flow_tokens, CONTACT_PARAM)
     ]
 
 

@@ -62,7 +62,7 @@ def unrestricted_registrar(local_registrar: Registrar) -> Registrar:
     return Registrar(
         local_registrar.table,
         unrestricted,
-        local_registrar.clock,
+        local_registrar.version_clock,
         local_registrar.error_counts,
         local_registrar.on_binding_event,
     )

@@ -20,7 +20,7 @@ from proxy.core.targets import target_from_source
 from proxy.core.user import User
 from proxy.dialog.bridge import is_party_present
 from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.layout import AT_STATE
+from proxy.dialog.layout import STATE_OFFSET
 from proxy.dialog.nat import caller_real_address
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.states import DialogState
@@ -113,7 +113,7 @@ async def _scan_early_dialogs(
     while True:
         records, cursor = table.scan(cursor, SCAN_BATCH_RECORDS)
         for key, payload in records:
-            if payload[AT_STATE] == DialogState.EARLY:
+            if payload[STATE_OFFSET] == DialogState.EARLY:
                 calls.update_call(key, payload)
         if cursor == 0:
             return
@@ -177,6 +177,6 @@ def add_pickup_branch(worker: WorkerContext, data: bytes) -> None:
         target.provenance = 0 if reached else PROVENANCE_REFERRED
     target.headers = replacing
     for invite in find_initial_invites(worker, key):
-        context = invite.context
+        context = invite.fork
         if context is not None and context.open_branches and not context.cancelled:
             context.start_single_target(target, worker.now)

@@ -23,8 +23,8 @@ def remove_auto_answer(changes: HeaderChanges) -> int:
     for name in AUTO_ANSWER_HINT_HEADERS:
         for index in changes.message.header_indexes_by_name(name):
             values = split_commas(edits.get(index, changes.message.value(index)) or b"")
-            kept = [value for value in values if not AUTO_ANSWER_PATTERN.search(value)]
-            if len(kept) < len(values):
-                changes.set_line_value(index, b", ".join(kept) or None)
+            remaining = [value for value in values if not AUTO_ANSWER_PATTERN.search(value)]
+            if len(remaining) < len(values):
+                changes.set_line_value(index, b", ".join(remaining) or None)
                 removed += 1
     return removed

@@ -62,13 +62,13 @@ class DialplanRule(NamedTuple):
 
     def apply(self, number: str) -> Translation | None:
         """Return the translated number, or None if `substitution_pattern` does not match it."""
-        made = self.replacement or number
+        result = self.replacement or number
         if self.substitution_pattern is not None and self.replacement:
-            found = self.substitution_pattern.search(number)
-            if found is None:
+            match = self.substitution_pattern.search(number)
+            if match is None:
                 return None
-            made = _BACKREFERENCE_PATTERN.sub(lambda group: found[int(group[1])] or "", made)
-        return Translation(as_bytes(made), as_bytes(self.attrs))
+            result = _BACKREFERENCE_PATTERN.sub(lambda group: match[int(group[1])] or "", result)
+        return Translation(as_bytes(result), as_bytes(self.attrs))
 
 
 class DialplanRuleSet:
@@ -92,9 +92,13 @@ class DialplanRuleSet:
 
     def find_rule(self, number: str) -> DialplanRule | None:
         """Return the best-ranked rule that matches a number, or None."""
-        named = (self.exact_rules.get(number), self.caseless_rules.get(number.lower()))
-        found = [rule for rule in named if rule is not None]
-        matching = (each for each in self.patterns if each.pattern and each.pattern.search(number))
+        exact_matches = (self.exact_rules.get(number), self.caseless_rules.get(number.lower()))
+        found = [rule for rule in exact_matches if rule is not None]
+        matching = (
+            pattern
+            for pattern in self.patterns
+            if pattern.pattern and pattern.pattern.search(number)
+        )
         found += [rule for rule in (next(matching, None),) if rule is not None]
         return min(found, default=None)
 
@@ -117,24 +121,24 @@ class Dialplan:
 
         The worker can do other work between batches. The old rules apply until the generator ends.
         """
-        plans: dict[int, DialplanRuleSet] = {}
+        rule_sets: dict[int, DialplanRuleSet] = {}
         bad = 0
-        mistakes: list[str] = []
-        for place, row in enumerate(rows):
-            if place % ROWS_PER_LOAD_BATCH == ROWS_PER_LOAD_BATCH - 1:
+        errors: list[str] = []
+        for row_index, row in enumerate(rows):
+            if row_index % ROWS_PER_LOAD_BATCH == ROWS_PER_LOAD_BATCH - 1:
                 yield
             try:
-                plan, rule = parse_rule_row(row, place)
+                plan, rule = parse_rule_row(row, row_index)
             except ValueError as error:
                 bad += 1
-                if len(mistakes) < MAX_REPORTED_BAD_ROWS:
-                    mistakes.append(str(error))
+                if len(errors) < MAX_REPORTED_BAD_ROWS:
+                    errors.append(str(error))
             else:
                 if rule is not None:
-                    plans.setdefault(plan, DialplanRuleSet()).add(rule)
-        for each in plans.values():
-            each.patterns.sort()
-        self._rule_sets_by_dpid, self.bad_rows, self.errors = plans, bad, mistakes
+                    rule_sets.setdefault(plan, DialplanRuleSet()).add(rule)
+        for item in rule_sets.values():
+            item.patterns.sort()
+        self._rule_sets_by_dpid, self.bad_rows, self.errors = rule_sets, bad, errors
 
     def translate(self, number: str | bytes, plan: int) -> Translation | None:
         """Translate a number by one plan; return None if no rule matches or it is too long."""
@@ -167,9 +171,13 @@ def parse_rule_row(row: DatabaseRow, row_index: int) -> tuple[int, DialplanRule 
     has_case = _parse_int_column(texts["match_flags"], "match_flags") & 1 == 0
     pattern = _compile_regex(match, has_case) if numbers["match_op"] == MATCH_REGEX else None
     taken = _compile_regex(subst, has_case) if subst else None
-    wanted = max(map(int, _BACKREFERENCE_PATTERN.findall(replacement)), default=0) if taken else 0
-    if taken and wanted > taken.groups:
-        raise ValueError(f"{match!r} has a repl_exp with \\{wanted}, which its subst_exp lacks")
+    highest_group = (
+        max(map(int, _BACKREFERENCE_PATTERN.findall(replacement)), default=0) if taken else 0
+    )
+    if taken and highest_group > taken.groups:
+        raise ValueError(
+            f"{match!r} has a repl_exp with \\{highest_group}, which its subst_exp lacks"
+        )
     rank = numbers["pr"], row_index
     return numbers["dpid"], DialplanRule(
         rank, match, pattern, has_case, taken, replacement, texts["attrs"]
@@ -189,7 +197,7 @@ def _compile_regex(expression: str, is_case_sensitive: bool) -> re.Pattern[str]:
     ]
     if unknown:
         raise ValueError(f"{expression!r} uses the unsupported character class [:{unknown[0]}:]")
-    plain = _POSIX_CLASS_PATTERN.sub(lambda found: POSIX_CLASSES[found[1]], expression)
+    plain = _POSIX_CLASS_PATTERN.sub(lambda match: POSIX_CLASSES[match[1]], expression)
     try:
         return re.compile(plain, re.ASCII if is_case_sensitive else re.ASCII | re.IGNORECASE)
     except (re.error, OverflowError) as error:

@@ -88,7 +88,7 @@ class BranchAwaitingPush(TimerOwner):
                 else SLOW_POLL_S
             )
             # first, because the poll may raise
-            self.notifier.worker.layer.timers.start(now, pause, self, 0)
+            self.notifier.worker.transaction_layer.timers.start(now, pause, self, 0)
             if not self.notifier.poll_registration(self, now):
                 self.is_done_waiting = True
 
@@ -104,7 +104,7 @@ class PushNotifier(Feature):
         self.worker = worker
         self.request_store = request_store
 
-    def can_wake(self, method: str) -> bool:
+    def triggers_push(self, method: str) -> bool:
         """Return True if push is enabled and requests of this method trigger it."""
         return method in PUSH_EVENTS and self.worker.registrar.rules.push is not None
 
@@ -116,23 +116,23 @@ class PushNotifier(Feature):
         A phone that appears reachable is called at once, and gets the push only if it does not
         respond.
         """
-        context = cast("Fork", branch.context)
-        request, push_client = context.relay.message, branch.target.sleeper
-        if push_client is None or not self.can_wake(request.method):
+        context = cast("Fork", branch.fork)
+        request, push_client = context.relay.message, branch.target.push_client
+        if push_client is None or not self.triggers_push(request.method):
             return False
         waiting_branch = BranchAwaitingPush(self, branch, push_client, request, now)
         is_awake = not push_client.is_unreachable and is_reachable(self.worker, branch.target)
         if not is_awake and not self._store_and_push(waiting_branch, now):
             self._close_waiting_branch(waiting_branch, now)
             return True
-        self.worker.layer.timers.start(now, REGISTRATION_POLL_S, waiting_branch, 0)
+        self.worker.transaction_layer.timers.start(now, REGISTRATION_POLL_S, waiting_branch, 0)
         return not is_awake
 
     def on_branch_unreachable(self, branch: Branch, status: int, now: float) -> None:
         """Retry a failed branch with a push, because its phone only appeared to be reachable."""
-        context = cast("Fork", branch.context)
+        context = cast("Fork", branch.fork)
         target = branch.target
-        push_client = target.sleeper
+        push_client = target.push_client
         if (
             context is None
             or context.final_status
@@ -143,16 +143,16 @@ class PushNotifier(Feature):
         if (
             push_client is None
             or push_client.is_unreachable
-            or not self.can_wake(context.relay.message.method)
+            or not self.triggers_push(context.relay.message.method)
         ):
             return
-        target.sleeper = push_client._replace(is_unreachable=True)
+        target.push_client = push_client._replace(is_unreachable=True)
         context.open_branches += 1
-        context.start_branch(target, branch.breadth, now)
+        context.start_branch(target, branch.max_breadth, now)
 
     def _store_and_push(self, waiting_branch: BranchAwaitingPush, now: float) -> bool:
         """Store the request and send the push; return False if it cannot be stored."""
-        relay, now_s = cast("Fork", waiting_branch.branch.context).relay, self.worker.wall
+        relay, now_s = cast("Fork", waiting_branch.branch.fork).relay, self.worker.wall
         push = self.worker.registrar.rules.push
         key = stored_request_key(waiting_branch.request, waiting_branch.push_contact.token)
         # stored by a crashed worker, which already sent the push
@@ -183,7 +183,7 @@ class PushNotifier(Feature):
         answer = worker.features[HttpLookupClient].start_lookup(
             PUSH_URL, body, "application/json", PUSH_TIMEOUT_S, worker.now
         )
-        if answer.done:
+        if answer.is_done:
             self.on_push_response(waiting_branch, answer.outcome())
         else:
             answer.waiter = waiting_branch
@@ -214,7 +214,7 @@ class PushNotifier(Feature):
 
         Return True if the branch has to keep waiting.
         """
-        branch, context = waiting_branch.branch, waiting_branch.branch.context
+        branch, context = waiting_branch.branch, waiting_branch.branch.fork
         if branch.state == FINAL and not branch.status:
             return False  # taken over by another node, which needs the stored request
         if context is None or context.final_status or branch.state > CALLING or branch.is_abandoned:
@@ -242,12 +242,12 @@ class PushNotifier(Feature):
         """Return the phone's target if it has re-registered and is reachable, else None."""
         worker, push_client = self.worker, waiting_branch.push_contact
         table = worker.registrar.table
-        commit_stamp = table.read_with_stamp(push_client.aor)[1]
+        commit_stamp = table.read_with_commit_stamp(push_client.aor)[1]
         if commit_stamp == waiting_branch.location_version:
             return None
         waiting_branch.location_version = commit_stamp
         for target in lookup(table, push_client.aor, "", worker.wall):
-            found = target.sleeper
+            found = target.push_client
             if (
                 found
                 and found.token == push_client.token
@@ -258,7 +258,7 @@ class PushNotifier(Feature):
 
     def _route_to_phone(self, waiting_branch: BranchAwaitingPush, phone: Target) -> Target | None:
         """Return the target for a re-registered phone, directly or via its home node, or None."""
-        worker, context = self.worker, cast("Fork", waiting_branch.branch.context)
+        worker, context = self.worker, cast("Fork", waiting_branch.branch.fork)
         if HomeNodeRouter in worker.features:
             called = context.relay.request_uri
             target = worker.features[HomeNodeRouter].remote_target_after_push(
@@ -273,17 +273,19 @@ class PushNotifier(Feature):
     ) -> None:
         """Replace a waiting branch with one to the re-registered phone."""
         self.worker.counters.add(ids.PHONES_WOKEN, 1)
-        branch, client = waiting_branch.branch, waiting_branch.branch.client
+        branch, client = waiting_branch.branch, waiting_branch.branch.client_transaction
         before = branch.target
         if client is not None and (phone.uri, phone.received) == (before.uri, before.received):
             if not client.address.transport:  # UDP: it has missed all retransmissions so far
-                self.worker.layer.send_stateless(client.datagram, client.address, client.listener)
+                self.worker.transaction_layer.send_stateless(
+                    client.datagram, client.address, client.listener
+                )
             return
-        context = cast("Fork", branch.context)
-        phone.sleeper = None  # no second push
+        context = cast("Fork", branch.fork)
+        phone.push_client = None  # no second push
         phone.headers = before.headers
         context.open_branches += 1
-        context.start_branch(phone, branch.breadth, now)
+        context.start_branch(phone, branch.max_breadth, now)
         if client is None:
             self._close_waiting_branch(waiting_branch, now)
             return
@@ -297,8 +299,8 @@ class PushNotifier(Feature):
 
         Either the phone did not register in time, or it did and is called on a new branch.
         """
-        context = cast("Fork", waiting_branch.branch.context)
-        waiting_branch.branch.target.sleeper = None
+        context = cast("Fork", waiting_branch.branch.fork)
+        waiting_branch.branch.target.push_client = None
         context.close_branch(waiting_branch.branch, STATUS_NOT_WOKEN, None, now)
 
     def _send_cancel_push(self, waiting_branch: BranchAwaitingPush) -> None:
@@ -319,7 +321,7 @@ class PushNotifier(Feature):
 
 def push_caller_fields(relay: Relay) -> dict[str, str]:
     """Return the caller's URI and display name for a push; empty if they are withheld."""
-    message, changes = relay.message, relay.changes
+    message, changes = relay.message, relay.pending_header_changes
     changed_from = changes.changed_value(FROM) if changes is not None else b""
     address = parse_name_addr(changed_from or message.value(message.first_header_index(FROM)))
     if withholds_identity(message, changes) or is_anonymous_uri(parse_uri(address.uri)):

@@ -33,7 +33,7 @@ async def follow_redirect(
     if not 300 <= outcome.status < 400 or outcome.response is None:
         return outcome
     domains = request.worker.registrar.rules.domains
-    phone = _consume_redirects(request.context, request.earlier_branch_count)
+    phone = _consume_redirects(request.fork, request.earlier_branch_count)
     called, response, been = request.uri, outcome.response, request.visited_aors
     if been is None:
         been = request.visited_aors = []
@@ -56,12 +56,16 @@ async def _route_redirected(
     The call counts as made by `owner`, the user whose phone sent the 3xx. If that call fails, the
     request is restored to its earlier state.
     """
-    relay, before, forwarder = request.relaying, request.outcome, request.forwarder
-    uri, changes, message = relay.request_uri, relay.changes, _message_before_media_relay(request)
+    relay, before, forwarder = request.relay_state, request.outcome, request.forwarded_by
+    uri, changes, message = (
+        relay.request_uri,
+        relay.pending_header_changes,
+        _message_before_media_relay(request),
+    )
     # a copy of the current header changes
     changes = None if changes is None else changes.copy_without(())
     referred_uri, relay.referred_uri = relay.referred_uri, new_uri
-    request.forwarder = user_for_aor(request.worker, owner)
+    request.forwarded_by = user_for_aor(request.worker, owner)
     _record_forwarder(request, owner)
     relay.header_changes().add(b"Diversion", diversion_header)
     request.set_request_uri(new_uri)
@@ -79,13 +83,13 @@ async def _route_redirected(
         # further redirects are billed to the new callee
         last = await follow_redirect(request, outcome, max_redirects)
     finally:
-        request.forwarder, relay.referred_uri = forwarder, referred_uri
+        request.forwarded_by, relay.referred_uri = forwarder, referred_uri
     if last.status >= 300:
         _record_forwarder(request, b"" if forwarder is None else forwarder.aor)
         request.set_request_uri(uri)
-        relay.changes, relay.message = changes, message
+        relay.pending_header_changes, relay.message = changes, message
         # Rewritten headers stay in `originals`, because late responses still carry them.
-        for header, value in [*relay.originals.items()]:
+        for header, value in [*relay.original_headers.items()]:
             relay.rewrite_dialog_header(
                 header, relay.header_changes().changed_value(header) or value
             )
@@ -94,7 +98,7 @@ async def _route_redirected(
 
 def _message_before_media_relay(request: ProxyRequest) -> Message:
     """Return the request with the policy's SDP, before the media relay rewrote it."""
-    context, message = request.context, request.relaying.message
+    context, message = request.fork, request.relay_state.message
     if isinstance(context, AnchoredFork) and message in context.offers.values():
         return context.original_request
     return message

@@ -28,7 +28,7 @@ class CommittedTable(Protocol):
 
     last_change_position: int
 
-    def read_with_stamp(self, key: bytes) -> tuple[bytes | None, int]:
+    def read_with_commit_stamp(self, key: bytes) -> tuple[bytes | None, int]:
         """Return an AoR's record and its stamp."""
 
 
@@ -87,7 +87,7 @@ class DelayedRegisterResponses(Feature):
             self._reply_503(request)
             return True
         self.counters.add(STORAGE_PARKED, 1)
-        request.waiting = True
+        request.is_response_deferred = True
         self.queue.append((position, now + self.wait_s, request, result, version))
         return True
 
@@ -135,7 +135,7 @@ class DelayedRegisterResponses(Feature):
 
 def _last_version(request: ServerRequest, result: RegisterResult, table: CommittedTable) -> int:
     """Return the newest version among the bindings with this REGISTER's Call-ID, or 0."""
-    record = table.read_with_stamp(result.aor)[0]
+    record = table.read_with_commit_stamp(result.aor)[0]
     if record is None or binding_count(record) < 0:
         return 0
     same = [

@@ -96,7 +96,7 @@ class SqlOnlyClient(Feature):
         """Pass a REGISTER to the storage process; the response is sent without the policy."""
         if not request.ensure_transaction():
             return
-        request.waiting = True
+        request.is_response_deferred = True
         pending = Pending()
         pending.waiter = PendingRegisterSave(self, request)
         message, source = request.message, request.source
@@ -134,9 +134,9 @@ class SqlOnlyClient(Feature):
             self.cached_until[key] = self.worker.now + RECORD_CACHE_SECONDS
             self.cached_until.move_to_end(key)
         try:
-            commit_location_record(table, key, table.read_with_stamp(key)[1], payload)
+            commit_location_record(table, key, table.read_with_commit_stamp(key)[1], payload)
         except ShmError:
-            self.worker.registrar.error_counts.full += 1
+            self.worker.registrar.error_counts.table_full += 1
 
     def expire_fetched_records(self, now: float) -> None:
         """Remove the location records that were fetched a while ago from the worker's local
@@ -145,7 +145,7 @@ class SqlOnlyClient(Feature):
         table = self.worker.registrar.table
         while self.cached_until and next(iter(self.cached_until.values())) <= now:
             key, _ = self.cached_until.popitem(last=False)
-            table.commit(key, table.read_with_stamp(key)[1], None, 0, 0)
+            table.commit(key, table.read_with_commit_stamp(key)[1], None, 0, 0)
 
     def reply_unavailable(self, request: ServerRequest) -> None:
         """Reply 503 because the database is slow or down."""

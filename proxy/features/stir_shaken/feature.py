@@ -48,7 +48,7 @@ def attest(request: ProxyRequest, level: str, origid: str | None = None) -> bool
     feature = request.worker.features.get(StirShaken)
     if feature is None or feature.signer is None:
         raise RuntimeError("attest() needs [stir] key and certificate_url")
-    if not request.relaying.invite or request.in_dialog:
+    if not request.relay_state.is_invite or request.in_dialog:
         return False
     call = feature.state_of(request)
     call.attestation_level, call.requested_origid = level, origid or ""
@@ -66,8 +66,8 @@ async def verify_caller(request: ProxyRequest) -> Verdict:
     feature = request.worker.features.get(StirShaken)
     if feature is None or feature.verifier is None:
         raise RuntimeError("verify_caller() needs [stir] authorities")
-    relay = request.relaying
-    if not relay.invite or request.in_dialog:
+    relay = request.relay_state
+    if not relay.is_invite or request.in_dialog:
         return UNSIGNED_VERDICT
     caller = calling_number(relay)
     verdict = await feature.verifier.verify(request, caller)
@@ -105,12 +105,12 @@ class StirShakenCallState(TimerOwner):
     def on_timer(self, timer: int, now: float) -> None:
         """Drop the state if the INVITE has its final response; `timer` counts the checks."""
         request = self.request
-        fork = request.context
-        is_finished = request.answered or request.dropped or (fork and fork.final_status)
+        fork = request.fork
+        is_finished = request.final_status or request.dropped or (fork and fork.final_status)
         if is_finished or timer >= MAX_CLEANUP_CHECKS:
-            del self.states_by_relay[request.relaying]
+            del self.states_by_relay[request.relay_state]
         else:
-            request.worker.layer.timers.start(now, CLEANUP_INTERVAL_S, self, timer + 1)
+            request.worker.transaction_layer.timers.start(now, CLEANUP_INTERVAL_S, self, timer + 1)
 
     def sign(self, signer: AuthenticationService) -> bool:
         """Sign the INVITE, replacing any header lines that an earlier signing has added.
@@ -118,14 +118,14 @@ class StirShakenCallState(TimerOwner):
         Return True if the request now has a `shaken` PASSporT.
         """
         request, verdict = self.request, self.verdict
-        lines = request.relaying.header_changes().lines
+        lines = request.relay_state.header_changes().lines
         if self.added_lines:
             lines[:] = [line for line in lines if line not in self.added_lines]
         before = list(lines)
         may_divert = verdict is None or verdict.ok
         signature = signer.sign(request, self.attestation_level, self.requested_origid, may_divert)
         # Earlier lines stay listed, because a failed redirect restores the earlier changes.
-        lines = request.relaying.header_changes().lines
+        lines = request.relay_state.header_changes().lines
         self.added_lines += [line for line in lines if line not in before]
         self.signed_origid, self.signed_at = signature.origid, request.worker.wall
         self.signed_uri_and_headers = self._current_uri_and_headers()
@@ -141,12 +141,12 @@ class StirShakenCallState(TimerOwner):
             return False
         # A policy may remove our Identity header on purpose, for a carrier that rejects it.
         ours = [line for line in self.added_lines if line.startswith(b"Identity:")]
-        lines = self.request.relaying.header_changes().lines
+        lines = self.request.relay_state.header_changes().lines
         return not ours or any(line in lines for line in ours)
 
     def update_cdr(self) -> None:
         """Store the attestation, origid and verstat in the call's dialog, if it has one yet."""
-        dialog, verdict = self.request.relaying.dialog, self.verdict
+        dialog, verdict = self.request.relay_state.dialog, self.verdict
         if dialog is None:
             return
         level, origid = ("", "") if verdict is None else (verdict.attest, verdict.origid)
@@ -162,7 +162,7 @@ class StirShakenCallState(TimerOwner):
             dialog.update_extensions(lambda record: fields)
 
     def _current_uri_and_headers(self) -> object:
-        relay = self.request.relaying
+        relay = self.request.relay_state
         changes = relay.header_changes()
         return relay.request_uri, changes.edits, tuple(changes.lines)
 
@@ -176,7 +176,7 @@ class StirShaken(Feature):
     def __init__(self) -> None:
         self.signer: AuthenticationService | None = None
         self.verifier: VerificationService | None = None
-        self.calls: dict[Relay, StirShakenCallState] = {}
+        self.states_by_relay: dict[Relay, StirShakenCallState] = {}
 
     def attach_hooks(self, features: Features) -> None:
         """Subscribe to the routing hooks, as the first subscriber of `create_fork`.
@@ -188,18 +188,20 @@ class StirShaken(Feature):
 
     def state_of(self, request: ProxyRequest) -> StirShakenCallState:
         """Return the state of an INVITE, creating it on first use."""
-        call = self.calls.get(request.relaying)
+        call = self.states_by_relay.get(request.relay_state)
         if call is None:
-            call = self.calls[request.relaying] = StirShakenCallState(request, self.calls)
+            call = self.states_by_relay[request.relay_state] = StirShakenCallState(
+                request, self.states_by_relay
+            )
             worker = request.worker
-            worker.layer.timers.start(worker.now, CLEANUP_INTERVAL_S, call, 0)
+            worker.transaction_layer.timers.start(worker.now, CLEANUP_INTERVAL_S, call, 0)
         return call
 
     def before_relay(self, request: Any, targets: list[Target] | None) -> None:
         """Sign the request again before it is forwarded, if it has changed or its signature is
         old.
         """
-        call = self.calls.get(request.relaying)
+        call = self.states_by_relay.get(request.relay_state)
         if call is None:
             return
         if self.signer is not None and call.needs_new_signature():
@@ -213,6 +215,6 @@ class StirShaken(Feature):
         This hook is used because automatic dialog tracking creates that record only when the INVITE
         is first forwarded.
         """
-        call = self.calls.get(relay)
+        call = self.states_by_relay.get(relay)
         if call is not None:
             call.update_cdr()

@@ -66,7 +66,7 @@ def split_addresses(lines: list[bytes]) -> list[bytes]:
 
 def asserted_identities(relay: Relay) -> list[bytes]:
     """Return the P-Asserted-Identity values after the policy's changes."""
-    changes = relay.changes
+    changes = relay.pending_header_changes
     if changes is None or not (changes.lines or changes.edits):
         lines = relay.message.headers(P_ASSERTED_IDENTITY)
     else:
@@ -79,7 +79,11 @@ def calling_number(relay: Relay) -> str:
     for value in asserted_identities(relay):
         if number := number_in_address(value):
             return number
-    changed = b"" if relay.changes is None else relay.changes.changed_value(FROM)
+    changed = (
+        b""
+        if relay.pending_header_changes is None
+        else relay.pending_header_changes.changed_value(FROM)
+    )
     return number_in_address(changed) if changed else number_in_uri(relay.message.from_uri)
 
 
@@ -93,6 +97,10 @@ def received_calling_number(relay: Relay) -> str:
 
 def called_number(relay: Relay) -> str:
     """Return the number in To, else in the Request-URI, after the policy's changes."""
-    changed = b"" if relay.changes is None else relay.changes.changed_value(TO)
+    changed = (
+        b""
+        if relay.pending_header_changes is None
+        else relay.pending_header_changes.changed_value(TO)
+    )
     number = number_in_address(changed) if changed else number_in_uri(relay.message.to_uri)
     return number or number_in_uri(relay.request_uri)

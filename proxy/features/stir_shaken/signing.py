@@ -50,7 +50,7 @@ class AuthenticationService:
 
         `may_divert` is False if the received PASSporTs have failed verification.
         """
-        relay = request.relaying
+        relay = request.relay_state
         caller = calling_number(relay)
         passports = _passports_of(relay)
         original = next((passport for passport in passports if passport.ppt == SHAKEN), None)
@@ -69,7 +69,7 @@ class AuthenticationService:
         origid = origid or self._origid_of(relay)
         self._add_passport(relay, SHAKEN, caller, callee, {"attest": level, "origid": origid})
         # After a 3xx, To still has the number of the forwarding user.
-        if request.forwarder is not None and request.visited_aors is not None:
+        if request.forwarded_by is not None and request.visited_aors is not None:
             self._add_diversion(relay, caller, callee)
         return Signature(True, origid)
 

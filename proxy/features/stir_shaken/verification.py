@@ -62,7 +62,7 @@ class VerificationService:
         if unlinked:
             detail = "a div PASSporT forwards a number that was not called"
             raise VerificationError(INVALID_IDENTITY_HEADER, detail)
-        if not _is_call_to(request.relaying, destinations):
+        if not _is_call_to(request.relay_state, destinations):
             raise VerificationError(INVALID_IDENTITY_HEADER, "dest is not the called number")
         credential = await self._check_signature(request, original)
         for passport in diversions:

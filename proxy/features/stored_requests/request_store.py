@@ -44,14 +44,14 @@ class StoredRequest(NamedTuple):
 
     def to_binding(self) -> Binding:
         """Encode the stored request as a binding for the table."""
-        made = Binding(PLACEHOLDER_CONTACT)
-        made.expires, made.origin = self.expires_at, self.owner_node
-        made.extensions = {
+        binding = Binding(PLACEHOLDER_CONTACT)
+        binding.expires, binding.origin = self.expires_at, self.owner_node
+        binding.extensions = {
             b"by": b"%d %d" % (self.owner_pid, self.listener),
             b"data": self.data,
             b"from": self.sockaddr,
         }
-        return made
+        return binding
 
 
 def _decode_stored_request(payload: bytes | None) -> StoredRequest | None:
@@ -59,30 +59,30 @@ def _decode_stored_request(payload: bytes | None) -> StoredRequest | None:
     if payload is None or binding_count(payload) < 1:
         return None
     binding = decode(payload)[0]
-    later = binding.extensions
-    if b"data" not in later:
+    extensions = binding.extensions
+    if b"data" not in extensions:
         return None
-    process, listener = map(int, later[b"by"].split())
+    process, listener = map(int, extensions[b"by"].split())
     return StoredRequest(
-        binding.expires, binding.origin, process, listener, later[b"from"], later[b"data"]
+        binding.expires, binding.origin, process, listener, extensions[b"from"], extensions[b"data"]
     )
 
 
 class RequestStore(Feature):
     """One worker's access to the shared table that keeps ringing requests for crash recovery.
 
-    Another worker can resume a stored request. `process` is this worker's PID.
+    Another worker can resume a stored request. `pid` is this worker's PID.
     """
 
     def __init__(self, worker: WorkerContext, table: LocationTable, pid: int) -> None:
         self.worker = worker
         self.table = table
-        self.process = pid
+        self.pid = pid
 
-    def on_long_wait(self, relay: Relay, until: int) -> bytes:
+    def on_long_wait(self, relay: Relay, deadline: int) -> bytes:
         """Store a ringing INVITE, so that its policy resumes elsewhere after a crash (R22)."""
         key = stored_request_key(relay.message)
-        return key if self.store(key, relay, until) else b""
+        return key if self.store(key, relay, deadline) else b""
 
     def on_wait_ended(self, key: bytes) -> None:
         """Remove a stored INVITE whose relay has ended."""
@@ -90,19 +90,19 @@ class RequestStore(Feature):
 
     def stored_until(self, key: bytes) -> int:
         """Return the expiry time of an already stored request, or 0 if it is not stored."""
-        row = _decode_stored_request(self.table.read_with_stamp(key)[0])
+        row = _decode_stored_request(self.table.read_with_commit_stamp(key)[0])
         return row.expires_at if row is not None else 0
 
-    def store(self, key: bytes, relay: Relay, until: int) -> bool:
-        """Store a request until the wall-clock second `until`; return False if that fails."""
+    def store(self, key: bytes, relay: Relay, expires_at: int) -> bool:
+        """Store a request until the wall-clock second `expires_at`; return False if that fails."""
         origin, source = self.worker.registrar.rules.node, relay.source
         data = relay.message.data
-        row = StoredRequest(until, origin, self.process, relay.listener, source.sockaddr, data)
+        row = StoredRequest(expires_at, origin, self.pid, relay.listener, source.sockaddr, data)
         return self._write(key, row.to_binding())
 
     def remove(self, key: bytes) -> None:
         """Expire a stored request now, so that its removal is replicated to other nodes."""
-        if self.table.read_with_stamp(key)[0] is not None:
+        if self.table.read_with_commit_stamp(key)[0] is not None:
             ended = Binding(PLACEHOLDER_CONTACT)
             ended.expires, ended.origin = self.worker.wall, self.worker.registrar.rules.node
             self._write(key, ended)
@@ -111,24 +111,26 @@ class RequestStore(Feature):
         """Write a row with a new version; return False on failure."""
         binding.version = self.worker.clock.next_version(self.worker.wall_ms, 0)
         try:
-            return commit_bindings(self.table, key, self.table.read_with_stamp(key)[1], [binding])
+            return commit_bindings(
+                self.table, key, self.table.read_with_commit_stamp(key)[1], [binding]
+            )
         except ShmError:
             return False
 
-    def delete_expired_requests(self, horizon: BindingExpiryCutoffs) -> None:
+    def delete_expired_requests(self, cutoffs: BindingExpiryCutoffs) -> None:
         """Delete expired rows from the table."""
-        for keys in iter_batches(partial(self.table.scan_expired, horizon.now), SCAN_BATCH_ROWS):
+        for keys in iter_batches(partial(self.table.scan_expired, cutoffs.now), SCAN_BATCH_ROWS):
             for key in keys:
                 try:
-                    expire_bindings(self.table, key, horizon)
+                    expire_bindings(self.table, key, cutoffs)
                 except ShmError:
                     continue
 
     def list_stored_requests(self) -> list[StoredRequest]:
         """Return the unexpired stored requests of all nodes."""
         rows: list[StoredRequest] = []
-        for found in iter_batches(self.table.scan, SCAN_BATCH_ROWS):
-            waiting = [_decode_stored_request(payload) for _, payload in found]
+        for batch in iter_batches(self.table.scan, SCAN_BATCH_ROWS):
+            waiting = [_decode_stored_request(payload) for _, payload in batch]
             rows += [
                 row for row in waiting if row is not None and row.expires_at > self.worker.wall
             ]
@@ -137,5 +139,5 @@ class RequestStore(Feature):
 
 def stored_request_key(request: Message, phone: bytes = b"") -> bytes:
     """Return the table key for a request and the phone it waits for; equal on all workers."""
-    told = (request.branch, request.call_id, request.from_tag, phone)
-    return blake2b(b"\0".join(told), digest_size=16).digest()
+    key_parts = (request.branch, request.call_id, request.from_tag, phone)
+    return blake2b(b"\0".join(key_parts), digest_size=16).digest()

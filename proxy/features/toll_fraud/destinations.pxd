@@ -11,7 +11,7 @@ from proxy.sip.grammar cimport contains_text
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport parse_uri
 
-cdef int AT_FLAGS, CALLER_TLS_VERIFIED, CONTACT, LEG_CONTACT, LEG_DESTINATION, SOURCE
+cdef int FLAGS_OFFSET, CALLER_TLS_VERIFIED, CONTACT, LEG_CONTACT, LEG_DESTINATION, SOURCE
 cdef int PROVENANCE_BINDING, PROVENANCE_DENIED, PROVENANCE_IN_DIALOG, PROVENANCE_REFERRED
 cdef int PROVENANCE_UNSIGNED_ROUTE
 

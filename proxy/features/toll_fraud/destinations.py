@@ -23,9 +23,9 @@ from proxy.core.signing.flow_token import callee_contact_token
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import (
-    AT_FLAGS,
     CALLER_TLS_VERIFIED,
     CONTACT,
+    FLAGS_OFFSET,
     LEG_CONTACT,
     LEG_DESTINATION,
     SOURCE,
@@ -65,7 +65,7 @@ CHARGEABLE_METHODS: Final = ("INVITE", "REFER", "MESSAGE")
 # Record-Route parameters of an untracked dialog; route.py collects those that start with "calle".
 TRUSTED_CALLER: Final = b";caller-trusted="
 TRUSTED_CALLEE: Final = b";callee-trusted="
-NUMBER: Final = re.compile(rb"(?:\d[^a-zA-Z\d]*){3}")
+DIALLED_NUMBER_PATTERN: Final = re.compile(rb"(?:\d[^a-zA-Z\d]*){3}")
 
 
 def is_destination_allowed(relay: Relay, target: Target, address: Address) -> bool:
@@ -233,7 +233,7 @@ def _are_same_carrier_or_pbx(worker: WorkerContext, host: bytes, other_host: byt
             gateways.sources.gateways_at_host(host),
             gateways.sources.gateways_at_host(other_host),
         )
-        sets = (set(each.members) for each in gateways.sets.values())
+        sets = (set(item.members) for item in gateways.sets.values())
         return any(members & ours and members & theirs for members in sets)
     group = worker.features[ProtectedAddresses].address_group_id(host)
     return group >= 0 and group == worker.features[ProtectedAddresses].address_group_id(other_host)
@@ -255,7 +255,7 @@ def _dialog_may_reach(relay: Relay, target: Target, address: Address) -> bool:
         is_known = not source
         if dialog.from_caller:
             seen_at = read_leg_string(payload, leg, LEG_DESTINATION)
-        elif get_u32(payload, AT_FLAGS) & CALLER_TLS_VERIFIED:
+        elif get_u32(payload, FLAGS_OFFSET) & CALLER_TLS_VERIFIED:
             is_known = True
         if is_known or seen_at:
             is_party = is_known or _party_may_reach(relay.worker, seen_at, address, method)
@@ -279,7 +279,7 @@ def _dials_unproven_number(relay: Relay, request_uri: bytes, address: Address) -
     if not _dials_new_number(request_uri, b"", b""):
         return False
     token = callee_contact_token(relay.worker.signer, relay.message, request_uri, address.host)
-    return not (relay.from_caller and contains_text(relay.tokens, token))
+    return not (relay.from_caller and contains_text(relay.flow_tokens, token))
 
 
 def _reinvite_dials_new_number(dialog: Dialog, request_uri: bytes) -> bool:
@@ -302,7 +302,7 @@ def _has_party_token(relay: Relay) -> bool:
     name = TRUSTED_CALLEE if relay.from_caller else TRUSTED_CALLER
     message = relay.message
     caller_tag = message.from_tag if relay.from_caller else message.to_tag
-    return contains_text(relay.tokens, _party_token(relay, name, caller_tag))
+    return contains_text(relay.flow_tokens, _party_token(relay, name, caller_tag))
 
 
 def is_dialog_record_missing(relay: Relay) -> bool:
@@ -371,7 +371,7 @@ def _dials_new_number(request_uri: bytes, contact: bytes, number: bytes) -> bool
     gateways treat an INVITE with an unknown To tag as a new call (RFC 3261 §12.2.2).
     """
     user = parse_uri(request_uri).user
-    if user == number or NUMBER.search(unescape_user(user)) is None:
+    if user == number or DIALLED_NUMBER_PATTERN.search(unescape_user(user)) is None:
         return False
     return not contact or user != parse_uri(contact).user
 

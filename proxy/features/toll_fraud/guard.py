@@ -42,7 +42,7 @@ class TollFraudGuard(Feature):
     def on_in_dialog_request(self, relay: Relay, policy: Handler) -> Handler:
         """Identify the sender of a REFER, and drop a request that must wait for its record."""
         is_refer = _is_refer(relay.message)
-        lacks_record = (relay.invite or is_refer) and needs_record_from_peer(relay)
+        lacks_record = (relay.is_invite or is_refer) and needs_record_from_peer(relay)
         if lacks_record and self.record_wait.must_wait(relay.message, relay.worker.now):
             return drop_until_retransmitted
         return partial(identify_refer_sender, policy) if is_refer else policy
@@ -73,7 +73,7 @@ class TollFraudGuard(Feature):
         is_suspect = target.provenance != 0 and (by_dns or protected.contains(identity, address))
         if is_suspect and not is_destination_allowed(relay, target, address):
             return denial_status(target)
-        if relay.invite and relay.record_route and relay.dialog is None:
+        if relay.is_invite and relay.record_route and relay.dialog is None:
             to_protected = protected.contains(identity, address)
             from_trusted = protected.is_trusted_source(relay.source)
             relay.party_tokens = b""

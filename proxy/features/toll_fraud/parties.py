@@ -83,9 +83,13 @@ def _binding_at(
     worker: WorkerContext, aor: bytes, contact: bytes, host: bytes, needs_contact: bool
 ) -> Target | None:
     """Return the binding of `aor` that is reached at `host`, preferring one with this Contact."""
-    there = [each for each in get_live_bindings(worker, aor) if _is_reached_at(worker, each, host)]
-    found = find_binding_by_contact(there, contact)
-    return found if found is not None or needs_contact else next(iter(there), None)
+    targets = [
+        binding
+        for binding in get_live_bindings(worker, aor)
+        if _is_reached_at(worker, binding, host)
+    ]
+    target = find_binding_by_contact(targets, contact)
+    return target if target is not None or needs_contact else next(iter(targets), None)
 
 
 def get_live_bindings(worker: WorkerContext, aor: bytes) -> list[Target]:
@@ -97,7 +101,11 @@ def get_live_bindings(worker: WorkerContext, aor: bytes) -> list[Target]:
 def find_binding_by_contact(bindings: list[Target], contact: bytes) -> Target | None:
     """Return the binding that has this Contact."""
     return next(
-        (each for each in bindings if normalize_contact(each.uri) == normalize_contact(contact)),
+        (
+            binding
+            for binding in bindings
+            if normalize_contact(binding.uri) == normalize_contact(contact)
+        ),
         None,
     )
 
@@ -105,7 +113,7 @@ def find_binding_by_contact(bindings: list[Target], contact: bytes) -> Target | 
 def _is_reached_at(worker: WorkerContext, binding: Target, host: bytes) -> bool:
     """Return True if requests for a binding are sent to `host`, or come from there."""
     homes = worker.features.get(HomeNodeRouter)
-    home = b"" if homes is None else homes.others.get(binding.origin, b"")
+    home = b"" if homes is None else homes.peer_addresses.get(binding.origin, b"")
     if home and canonical_uri_host(b"sip:" + home) == host:
         return True
     if host in verified_register_hosts(worker, binding):

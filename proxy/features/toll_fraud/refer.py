@@ -42,7 +42,7 @@ async def identify_refer_sender(
     A party that knows both tags can pose as the other one, so the dialog identifies the sender
     only if the REFER comes from that party's host. Otherwise a local From is challenged.
     """
-    relay: Relay = request.relaying
+    relay: Relay = request.relay_state
     if not is_refer_sender_exempt(relay) and not _is_checked_by_peer(relay):
         dialog = request.dialog
         transfer_state = None if dialog is None else read_transfer_state(dialog.encoded_record)
@@ -111,7 +111,7 @@ def refer_denial_reason(relay: Relay, targets: list[Target] | None) -> bytes:
     parties = _tracked_parties(relay)
     if parties is None and is_dialog_record_missing(relay):
         return UNKNOWN_DIALOG
-    recipients = [each.aor for each in targets or ()] + ([parties[1].aor] if parties else [])
+    recipients = [target.aor for target in targets or ()] + ([parties[1].aor] if parties else [])
     if all(are_in_same_tenant(relay.worker, relay.account, aor) for aor in recipients if aor):
         return b""
     return OTHER_DOMAIN
@@ -119,17 +119,17 @@ def refer_denial_reason(relay: Relay, targets: list[Target] | None) -> bytes:
 
 def reject_refer_if_unauthorized(request: ProxyRequest, targets: list[Target] | None) -> None:
     """Reject a REFER that the policy is about to relay, unless its sender may send it."""
-    relay: Relay = request.relaying
+    relay: Relay = request.relay_state
     # nor may a user address one to a gateway
     if not request.in_dialog and not is_refer_sender_exempt(relay):
         relay.referred_uri = request.message.request_uri
-    objection = refer_denial_reason(relay, targets)
-    if objection and not request.answered:
-        reject_refer(request, objection)
+    reason = refer_denial_reason(relay, targets)
+    if reason and not request.final_status:
+        reject_refer(request, reason)
 
 
 def reject_refer(request: ProxyRequest, reason: bytes) -> None:
     """Respond 403 to a REFER, and log and count it."""
     request.worker.counters.add(FORBIDDEN_REFERS, 1)
-    report_denial(request.relaying, FORBIDDEN_REFER, STATUS_FORBIDDEN, reason)
+    report_denial(request.relay_state, FORBIDDEN_REFER, STATUS_FORBIDDEN, reason)
     request.reject(STATUS_FORBIDDEN)

@@ -35,7 +35,7 @@ def needs_record_from_peer(relay: Relay) -> bool:
     elif tracker.store.peer_state() == PEERS_IN_SYNC:
         return False
     try:
-        return not relay.invite or is_dialling_protected(relay, target_for_request_uri(relay))
+        return not relay.is_invite or is_dialling_protected(relay, target_for_request_uri(relay))
     except BadMessage:  # forwarding rejects it
         return False
 

@@ -14,15 +14,15 @@ cdef int CALL_ID, CSEQ, FROM, REPLACES, TAG_BYTES, TO
 
 @cython.final
 cdef class DecodedB2buaTag:
-    cdef readonly bytes side, did, tag
+    cdef readonly bytes party, did, tag
 
 
 @cython.locals(texts=list)
 cpdef DecodedB2buaTag decode_b2bua_tag(Signer signer, bytes tag)
 @cython.locals(party=DecodedB2buaTag)
 cpdef bytes internal_tag(Signer signer, bytes tag)
-@cython.locals(did=bytes, name=bytes, made=bytes)
-cpdef bytes external_tag(Signer signer, TopologyHidingState hiding_state, bytes side, bytes tag)
+@cython.locals(did=bytes, name=bytes, cached=bytes)
+cpdef bytes external_tag(Signer signer, TopologyHidingState hiding_state, bytes party, bytes tag)
 @cython.locals(changes=dict, caller=bytes)
 cpdef dict external_id_changes(
     Signer signer, TopologyHidingState hiding_state, bint to_callee, Message message
@@ -31,13 +31,13 @@ cpdef dict external_id_changes(
 cpdef dict _b2bua_id_changes(
     Signer signer, TopologyHidingState hiding_state, bint to_callee, Message message
 )
-@cython.locals(ways=bytes)
+@cython.locals(translation=bytes)
 cpdef bytes encode_id_translation(TopologyHidingState hiding_state, bint to_callee)
 @cython.locals(changes=dict, header=int, tag=bytes, shift="long long")
 cpdef dict internal_id_changes(Signer signer, Message message, bytes translation)
 @cython.locals(changes=dict, header=int, tag=bytes)
 cpdef Message internalize_response(Signer signer, Message response)
-@cython.locals(at="int *", index=int)
+@cython.locals(offsets="int *", index=int)
 cpdef dict header_changes_for_tag(Message message, int header, bytes tag)
 @cython.locals(changes=dict, index=int)
 cpdef dict cseq_shift_changes(Message message, long long shift)

@@ -51,8 +51,8 @@ RECEIVER_TAG_NAMES = (b"to", b"local")  # the receiver's own tag in Replaces, Jo
 class DecodedB2buaTag:
     """The decrypted content of a B2BUA tag: the party, its dialog ID and its real tag."""
 
-    def __init__(self, side: bytes, did: bytes, tag: bytes) -> None:
-        self.side = side
+    def __init__(self, party: bytes, did: bytes, tag: bytes) -> None:
+        self.party = party
         self.did = did
         self.tag = tag
 
@@ -72,20 +72,20 @@ def internal_tag(signer: Signer, tag: bytes) -> bytes:
 
 
 def external_tag(
-    signer: Signer, hiding_state: TopologyHidingState, side: bytes, tag: bytes
+    signer: Signer, hiding_state: TopologyHidingState, party: bytes, tag: bytes
 ) -> bytes:
-    """Return the From or To tag that the other party sees in place of `tag` of party `side`."""
+    """Return the From or To tag that the other party sees in place of `tag` of party `party`."""
     if not hiding_state.is_b2bua or not tag:
         return tag
     did = hiding_state.dialog_id()
-    name = side + b"\0" + did + b"\0" + tag
-    made = signer.external_id_cache.get(name)
-    if made is None:
-        made = TAG_PREFIX + encrypt_token(signer, TAG_ENCRYPTION_CONTEXT, [side, did, tag])
-        if len(made) > TAG_BYTES:
+    name = party + b"\0" + did + b"\0" + tag
+    cached = signer.external_id_cache.get(name)
+    if cached is None:
+        cached = TAG_PREFIX + encrypt_token(signer, TAG_ENCRYPTION_CONTEXT, [party, did, tag])
+        if len(cached) > TAG_BYTES:
             raise BadMessage("Tag too long for B2BUA mode")
-        put_in_bounded_cache(signer.external_id_cache, name, made)
-    return made
+        put_in_bounded_cache(signer.external_id_cache, name, cached)
+    return cached
 
 
 # -- messages -------------------------------------------------------------------------------------
@@ -142,10 +142,10 @@ def encode_id_translation(hiding_state: TopologyHidingState, to_callee: bool) ->
     The result holds flags and the CSeq offset. `internal_id_changes` uses it to undo the changes in
     a received message.
     """
-    ways: bytes = TRANSLATE_CALL_ID if to_callee and hiding_state.call_id_prefix else b""
+    translation: bytes = TRANSLATE_CALL_ID if to_callee and hiding_state.call_id_prefix else b""
     if hiding_state.is_b2bua:
-        ways += TRANSLATE_TAGS + b"%d" % hiding_state.cseq_offset(to_callee)
-    return ways
+        translation += TRANSLATE_TAGS + b"%d" % hiding_state.cseq_offset(to_callee)
+    return translation
 
 
 def internal_id_changes(signer: Signer, message: Message, translation: bytes) -> HeaderLineChanges:
@@ -174,18 +174,19 @@ def internalize_response(signer: Signer, response: Message) -> Message:
 def header_changes_for_tag(message: Message, header: int, tag: bytes) -> HeaderLineChanges:
     """Return the change that sets the tag of a message's From or To header."""
     index = message.first_header_index(header)
-    at = message.from_at
+    offsets = message.from_offsets
     if header == TO:
-        at = message.to_at
-    if at[6] == at[4] + 5 and at[7] == message.value_end[index]:  # no parameter but ;tag=
-        return {index: slice_bytes(message.data, message.value_start[index], at[6]) + tag}
+        offsets = message.to_offsets
+    # no parameter but ;tag=
+    if offsets[6] == offsets[4] + 5 and offsets[7] == message.value_end[index]:
+        return {index: slice_bytes(message.data, message.value_start[index], offsets[6]) + tag}
     return {index: _with_tag(message.value(index), tag)}
 
 
 def _with_tag(value: bytes, tag: bytes) -> bytes:
     """Return a From or To value with its tag replaced, wherever the tag parameter is."""
     params = value.rfind(b">") + 1
-    return value[:params] + TAG_PARAM.sub(lambda found: found[1] + tag, value[params:])
+    return value[:params] + TAG_PARAM.sub(lambda match: match[1] + tag, value[params:])
 
 
 def cseq_shift_changes(message: Message, shift: int) -> HeaderLineChanges:
@@ -206,7 +207,7 @@ def internal_dialog_ref(signer: Signer, value: bytes) -> bytes:
     """Restore the internal Call-ID and tags in a Replaces, Join or Target-Dialog value."""
     call_id, semicolon, tags = value.partition(b";")
     own = DIALOG_TAG_PARAM.sub(
-        lambda found: found[1] + found[2] + internal_tag(signer, found[3]), tags
+        lambda match: match[1] + match[2] + internal_tag(signer, match[3]), tags
     )
     return internal_call_id(signer, call_id.strip()) + semicolon + own
 
@@ -241,7 +242,7 @@ def external_dialog_ref(
 def to_tag_from_replaces(request: Message) -> bytes:
     """Return the receiver's tag from Replaces; in B2BUA mode only this identifies the target."""
     value = request.header(REPLACES)
-    for found in DIALOG_TAG_PARAM.finditer(value) if value else ():
-        if found[1].lower() in RECEIVER_TAG_NAMES:
-            return found[3]
+    for match in DIALOG_TAG_PARAM.finditer(value) if value else ():
+        if match[1].lower() in RECEIVER_TAG_NAMES:
+            return match[3]
     return b""

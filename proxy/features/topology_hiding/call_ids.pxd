@@ -9,10 +9,10 @@ cdef bytes CALL_ID_ENCRYPTION_CONTEXT, SHARD_SUFFIX_ALPHABET
 cdef int CALL_ID_BYTES, ASCII_LIMIT
 cdef unsigned int FNV_PRIME_INVERSE, FNV_PRIME, SHARDS
 
-@cython.locals(name=bytes, made=bytes, texts=list)
+@cython.locals(name=bytes, cached=bytes, texts=list)
 cpdef bytes external_call_id(Signer signer, bytes prefix, bytes call_id, bytes caller)
-@cython.locals(letters=Bytes, count=int, i=int, k=int, one="unsigned int", third="unsigned int",
+@cython.locals(letters=Bytes, count=int, i=int, k=int, partial_hash="unsigned int", third="unsigned int",
                before_last="unsigned int")
 cdef bytes _shard_suffix(unsigned int prefix_hash, unsigned int target_hash)
-@cython.locals(at=Py_ssize_t, texts=list)
+@cython.locals(offset=Py_ssize_t, texts=list)
 cpdef bytes internal_call_id(Signer signer, bytes call_id)

@@ -36,15 +36,15 @@ def external_call_id(signer: Signer, prefix: bytes, call_id: bytes, caller: byte
         return call_id
     # the NULs keep this key distinct from tag keys
     name = call_id + b"\0\0" + caller + b"\0" + prefix
-    made = signer.external_id_cache.get(name)
-    if made is None:
+    cached = signer.external_id_cache.get(name)
+    if cached is None:
         texts = [call_id, b"%08x" % hash_call_id(caller)]
-        made = prefix + b"." + encrypt_token(signer, CALL_ID_ENCRYPTION_CONTEXT, texts)
-        if len(made) + 3 > CALL_ID_BYTES:
+        cached = prefix + b"." + encrypt_token(signer, CALL_ID_ENCRYPTION_CONTEXT, texts)
+        if len(cached) + 3 > CALL_ID_BYTES:
             return call_id
-        made += _shard_suffix(hash_call_id(made), hash_call_id(call_id))
-        put_in_bounded_cache(signer.external_id_cache, name, made)
-    return made
+        cached += _shard_suffix(hash_call_id(cached), hash_call_id(call_id))
+        put_in_bounded_cache(signer.external_id_cache, name, cached)
+    return cached
 
 
 def sibling_call_id(token: bytes, call_id: bytes) -> bytes:
@@ -64,9 +64,9 @@ def _shard_suffix(prefix_hash: int, target_hash: int) -> bytes:
     # required hash state before the last multiplication
     before_last = target_hash % SHARDS * FNV_PRIME_INVERSE % SHARDS
     for i in range(count):
-        one = (prefix_hash ^ letters[i]) % SHARDS * FNV_PRIME % SHARDS
+        partial_hash = (prefix_hash ^ letters[i]) % SHARDS * FNV_PRIME % SHARDS
         for k in range(count):
-            third = ((one ^ letters[k]) % SHARDS * FNV_PRIME ^ before_last) % SHARDS
+            third = ((partial_hash ^ letters[k]) % SHARDS * FNV_PRIME ^ before_last) % SHARDS
             if third < ASCII_LIMIT and find_byte(letters, 0, count, third) >= 0:
                 return bytes((letters[i], letters[k], third))
     raise AssertionError("no three letters lead there")
@@ -74,8 +74,10 @@ def _shard_suffix(prefix_hash: int, target_hash: int) -> bytes:
 
 def internal_call_id(signer: Signer, call_id: bytes) -> bytes:
     """Return the original of a masked Call-ID; any other Call-ID is returned unchanged."""
-    at = call_id.rfind(b".")
+    offset = call_id.rfind(b".")
     texts = (
-        decrypt_token(signer, CALL_ID_ENCRYPTION_CONTEXT, call_id[at + 1 : -3]) if at >= 0 else []
+        decrypt_token(signer, CALL_ID_ENCRYPTION_CONTEXT, call_id[offset + 1 : -3])
+        if offset >= 0
+        else []
     )
     return texts[0] if texts else call_id

@@ -11,13 +11,13 @@ cdef int CONTACT
 cdef BytesBuilder _message_buffer
 
 @cython.locals(info=bytes)
-cpdef bytes _external_contact(Signer signer, TopologyHidingState hiding_state, bytes side,
+cpdef bytes _external_contact(Signer signer, TopologyHidingState hiding_state, bytes party,
     bytes contact)
 @cython.locals(changes=dict, contact=bytes, index=int)
 cpdef dict external_contact_changes(
-    Signer signer, TopologyHidingState hiding_state, bytes side, Message message
+    Signer signer, TopologyHidingState hiding_state, bytes party, Message message
 )
-@cython.locals(data=bytes, draft=BytesBuilder, at=int, index=int, last=int, line=int,
+@cython.locals(data=bytes, draft=BytesBuilder, offset=int, index=int, last=int, line=int,
                changed=bytes)
 cpdef bytes rewrite_message(Message message, dict changes, bytes lines=*, bytes request_uri=*)
 cpdef remove_header_lines(dict changes, Message message, int first_line)

@@ -25,23 +25,23 @@ HeaderLineChanges = dict[
 
 
 def _external_contact(
-    signer: Signer, hiding_state: TopologyHidingState, side: bytes, contact: bytes
+    signer: Signer, hiding_state: TopologyHidingState, party: bytes, contact: bytes
 ) -> bytes:
     """Return the Contact with this server's address that replaces a party's real `contact`.
 
-    `side` says whether that party is the caller or the callee. Without dialog tracking, the real
+    `party` says whether that party is the caller or the callee. Without dialog tracking, the real
     Contact travels encrypted in a URI parameter.
     """
     if hiding_state.is_tracked:
-        return build_hiding_contact(hiding_state, side, contact)
+        return build_hiding_contact(hiding_state, party, contact)
     info = b";thinfo=" + encrypt_token(
-        signer, EMPTY_ENCRYPTION_CONTEXT, [side, contact, *hiding_state.to_fields()], True
+        signer, EMPTY_ENCRYPTION_CONTEXT, [party, contact, *hiding_state.to_fields()], True
     )
-    return build_hiding_contact(hiding_state, side, contact, info)
+    return build_hiding_contact(hiding_state, party, contact, info)
 
 
 def external_contact_changes(
-    signer: Signer, hiding_state: TopologyHidingState, side: bytes, message: Message
+    signer: Signer, hiding_state: TopologyHidingState, party: bytes, message: Message
 ) -> HeaderLineChanges:
     """Return the header changes that replace a message's Contacts with this server's.
 
@@ -52,7 +52,7 @@ def external_contact_changes(
     while index >= 0:
         contact = contact_uri(message.value(index))
         changes[index] = (
-            _external_contact(signer, hiding_state, side, contact)
+            _external_contact(signer, hiding_state, party, contact)
             if hiding_state.own_routes
             else None
         )
@@ -70,12 +70,12 @@ def rewrite_message(
     data = message.data
     draft = _message_buffer
     draft.reset()
-    at = message.start
+    offset = message.start
     if request_uri:
-        draft.add_slice(data, at, at + len(message.method) + 1)
+        draft.add_slice(data, offset, offset + len(message.method) + 1)
         draft.add(request_uri)
         draft.add(b" SIP/2.0\r\n")
-        at = message.first_line_end
+        offset = message.first_line_end
     last = -1
     for _ in range(len(changes)):  # in ascending order; cheaper than sorting so few lines
         index = message.header_count
@@ -85,13 +85,13 @@ def rewrite_message(
         last = index
         changed = changes[index]
         if changed is None:
-            draft.add_slice(data, at, message.name_start[index])
+            draft.add_slice(data, offset, message.name_start[index])
         else:
-            draft.add_slice(data, at, message.value_start[index])
+            draft.add_slice(data, offset, message.value_start[index])
             draft.add(changed)
             draft.add(b"\r\n")
-        at = message.name_start[index + 1]
-    draft.add_slice(data, at, message.headers_end)
+        offset = message.name_start[index + 1]
+    draft.add_slice(data, offset, message.headers_end)
     draft.add(lines)
     draft.add_slice(data, message.headers_end, message.body_end)
     return draft.to_bytes()

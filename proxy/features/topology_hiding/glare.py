@@ -25,10 +25,10 @@ def reply_locally_if_needed(relay: Relay, dialog: Dialog) -> None:
 
     If so, raise `RequestRejected` with the response to send.
     """
-    if relay.invite:
+    if relay.is_invite:
         check_session_interval(relay.message)
         _check_reinvite_glare(relay, dialog)
-    elif relay.message.method == "UPDATE" and relay.hiding.has_timers and dialog.is_live:
+    elif relay.message.method == "UPDATE" and relay.topology_hiding.has_timers and dialog.is_live:
         reply_to_session_refresh(relay, dialog)
 
 
@@ -42,9 +42,11 @@ def _check_reinvite_glare(relay: Relay, dialog: Dialog) -> None:
     worker = relay.worker
     layer = worker.layer
     own = layer.find_cancelled_invite(relay.message)
-    other = layer.servers.find("INVITE", read_extension_field(dialog.encoded_record, b"asked"))
+    other = layer.server_transactions.find(
+        "INVITE", read_extension_field(dialog.encoded_record, b"asked")
+    )
     if other is not None and other is not own and other.state < TransactionState.COMPLETED:
-        status = 500 if other.user.relaying.from_caller == relay.from_caller else 491
+        status = 500 if other.user.relay_state.from_caller == relay.from_caller else 491
         raise RequestRejected(
             reason_phrase(status).decode(), status, RETRY_AFTER_HEADER if status == 500 else b""
         )

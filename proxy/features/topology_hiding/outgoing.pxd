@@ -19,11 +19,11 @@ from proxy.sip.grammar cimport contains_text
 from proxy.sip.message cimport Message, parse
 
 cdef bytes FLAG_TRACKED, TO_CALLEE, TO_CALLER
-cdef int AT_FLAGS, AT_LEGS, HEADER_BYTES, HAS_BRIDGE_STATE, RECORD_ROUTE, VIA
+cdef int FLAGS_OFFSET, LEG_COUNT_OFFSET, HEADER_BYTES, HAS_BRIDGE_STATE, RECORD_ROUTE, VIA
 
 @cython.locals(hiding_state=TopologyHidingState, outgoing_state=TopologyHidingState,
                message=Message, received=Message, dialog=Dialog, signer=Signer, from_caller=bint,
-               to_callee=bint, side=bytes, kind=bytes, top=int, changes=dict, lower_vias=bytes,
+               to_callee=bint, party=bytes, kind=bytes, top=int, changes=dict, lower_vias=bytes,
                sender_target=bytes, encoded_timer=bytes, translation=bytes, token=bytes,
                lines=bytes, texts=list, back=bytes)
 cpdef bytes build_hidden_request(

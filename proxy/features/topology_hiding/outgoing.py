@@ -13,7 +13,7 @@ import cython
 from proxy.core.relay import Relay
 from proxy.core.signing.encryption import encrypt_token
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import AT_FLAGS, AT_LEGS, HAS_BRIDGE_STATE, HEADER_BYTES
+from proxy.dialog.layout import FLAGS_OFFSET, HAS_BRIDGE_STATE, HEADER_BYTES, LEG_COUNT_OFFSET
 from proxy.dialog.nat import sender_real_address
 from proxy.dialog.record import dialog_key
 from proxy.dialog.route_set import remote_target
@@ -60,17 +60,17 @@ def build_hidden_request(
 
     The removed data is encrypted into our Via and comes back in the response.
     """
-    hiding_state = relay.hiding
+    hiding_state = relay.topology_hiding
     assert hiding_state is not None
-    relay.hiding = None
+    relay.topology_hiding = None
     try:
         message = parse(relay.build_branch_request(target, branch, listener, breadth))
     finally:
-        relay.hiding = hiding_state
+        relay.topology_hiding = hiding_state
     signer, received, dialog = relay.worker.signer, relay.message, relay.dialog
     from_caller = relay.from_caller
-    side = TO_CALLER if from_caller else TO_CALLEE  # the direction of its responses
-    kind = side
+    party = TO_CALLER if from_caller else TO_CALLEE  # the direction of its responses
+    kind = party
     if not message.to_tag and message.method != "CANCEL":
         kind = INITIAL_REQUEST
         hiding_state = _hiding_from_request(message, hiding_state, relay)
@@ -121,7 +121,7 @@ def _outgoing_leg_hiding(dialog: Dialog, hiding_state: TopologyHidingState) -> T
     After a transfer, that is another dialog than the one in which the request arrived.
     """
     if (
-        not get_u32(dialog.encoded_record, AT_FLAGS) & HAS_BRIDGE_STATE
+        not get_u32(dialog.encoded_record, FLAGS_OFFSET) & HAS_BRIDGE_STATE
         or dialog.callee_leg_offset < 0
     ):
         return hiding_state
@@ -164,7 +164,7 @@ def find_invite_hiding_state(worker: WorkerContext, request: Message) -> Topolog
     key = dialog_key(request.call_id, request.from_tag)
     dialog = None if worker.dialogs is None else worker.dialogs.get_dialog(key)
     known = None
-    if dialog is not None and dialog.encoded_record[AT_LEGS]:
+    if dialog is not None and dialog.encoded_record[LEG_COUNT_OFFSET]:
         known = read_hiding_state(dialog.encoded_record, HEADER_BYTES)
     if known is None:
         return None

@@ -23,8 +23,10 @@ DIALOG_REF_HEADERS: Final = (b"Replaces", b"Target-Dialog", b"Join")
 def find_referenced_dialog(worker: Any, request: Message, did: bytes) -> Dialog | None:
     """Return the dialog with this `did` that Replaces, Join or Target-Dialog refers to."""
     for index in _dialog_ref_lines(request):
-        call_id, _, named = internal_dialog_ref(worker.signer, request.value(index)).partition(b";")
-        tags = [found[3] for found in DIALOG_TAG_PARAM.finditer(named)]
+        call_id, _, tag_params = internal_dialog_ref(worker.signer, request.value(index)).partition(
+            b";"
+        )
+        tags = [match[3] for match in DIALOG_TAG_PARAM.finditer(tag_params)]
         for tag in tags:
             for key in (dialog_key(call_id, tag), dialog_key(call_id, tag) + b"\0" + did):
                 dialog: Dialog | None = worker.dialogs.get_dialog(key)
@@ -61,15 +63,15 @@ def translate_replaces(worker: Any, request: Message) -> Message | None:
         return None
     index = request.first_header_index(REPLACES)
     written = request.value(index)
-    shown = meant = internal_dialog_ref(worker.signer, written)
-    call_id, own, other = split_replaces_value(meant)
+    shown = internal_value = internal_dialog_ref(worker.signer, written)
+    call_id, own, other = split_replaces_value(internal_value)
     for caller, callee in ((other, own), (own, other)):
         dialog = worker.dialogs.get_dialog(dialog_key(call_id, caller))
         record = None if dialog is None else dialog.record()
         leg = None if record is None else record.find_callee(callee)
         hiding_state = None if record is None or leg is None else hiding_state_of_leg(record, leg)
         if hiding_state is not None:
-            shown = external_dialog_ref(worker.signer, hiding_state, callee == own, meant)
+            shown = external_dialog_ref(worker.signer, hiding_state, callee == own, internal_value)
     return None if shown == written else parse(rewrite_message(request, {index: shown}))
 
 

@@ -32,12 +32,12 @@ cdef bint _is_b2bua_contact(Uri uri, TopologyHidingState hiding_state) except -1
 cdef Message _with_internal_ids(Signer signer, Message request, bytes translation)
 @cython.locals(lines=bytes, dialog_state=TopologyHidingState, changes=dict)
 cdef tuple _restore_target_and_route(
-    Signer signer, Message request, bytes side, bytes contact, TopologyHidingState hiding_state
+    Signer signer, Message request, bytes party, bytes contact, TopologyHidingState hiding_state
 )
 cdef tuple _state_from_contact(WorkerContext worker, Uri uri)
 @cython.locals(dialog=Dialog, hiding_state=TopologyHidingState, is_caller=bint, payload=bytes,
                leg=Py_ssize_t,
                contact=bytes)
-cdef tuple _state_from_dialog(WorkerContext worker, Message request, bytes did, bytes side)
+cdef tuple _state_from_dialog(WorkerContext worker, Message request, bytes did, bytes party)
 @cython.locals(ours=bytes, behind=bytes)
-cdef bytes _unhidden_route(TopologyHidingState hiding_state, bytes side)
+cdef bytes _unhidden_route(TopologyHidingState hiding_state, bytes party)

@@ -78,7 +78,7 @@ def unhide_request(
     uri, tag_flag = parse_uri(restore_hiding_parameters(request_uri)), b""
     side, did = uri.param(b"th"), uri.param(b"did")
     if side is None and party is not None:
-        side, did, tag_flag = party.side, party.did, TRANSLATE_TAGS
+        side, did, tag_flag = party.party, party.did, TRANSLATE_TAGS
     if side not in (TO_CALLER, TO_CALLEE) or not worker.identity.is_ours(uri):
         return None
     from_callee = side == TO_CALLER
@@ -126,7 +126,11 @@ def _with_internal_ids(signer: Signer, request: Message, translation: bytes) -> 
 
 
 def _restore_target_and_route(
-    signer: Signer, request: Message, side: bytes, contact: bytes, hiding_state: TopologyHidingState
+    signer: Signer,
+    request: Message,
+    party: bytes,
+    contact: bytes,
+    hiding_state: TopologyHidingState,
 ) -> tuple[Message, TopologyHidingState | None]:
     """Rebuild a request with the party's real Contact as Request-URI and the full Route."""
     lines, dialog_state = b"", None
@@ -136,11 +140,11 @@ def _restore_target_and_route(
         remove_header_lines(changes, request, request.first_header_index(ROUTE))
         if request.method == "NOTIFY":  # its Event id is the REFER's external CSeq
             changes |= shift_cseq_references(
-                request, partial(add, hiding_state.cseq_offset(side == TO_CALLER))
+                request, partial(add, hiding_state.cseq_offset(party == TO_CALLER))
             )
-        lines = b"Route: " + _unhidden_route(hiding_state, side) + b"\r\n"
+        lines = b"Route: " + _unhidden_route(hiding_state, party) + b"\r\n"
     else:
-        changes = dialog_ref_changes(signer, request, hiding_state, side == TO_CALLEE)
+        changes = dialog_ref_changes(signer, request, hiding_state, party == TO_CALLEE)
     if not contact:
         raise BadMessage("Topology-hidden Contact without a target")
     return parse(rewrite_message(request, changes, lines, contact)), dialog_state
@@ -160,7 +164,7 @@ def _state_from_contact(
 
 
 def _state_from_dialog(
-    worker: WorkerContext, request: Message, did: bytes | None, side: bytes
+    worker: WorkerContext, request: Message, did: bytes | None, party: bytes
 ) -> tuple[bytes, TopologyHidingState] | None:
     """Return a party's real Contact and the hiding state from the dialog record, or None."""
     if worker.dialogs is None or not did:
@@ -174,7 +178,7 @@ def _state_from_dialog(
         return None
     hiding_state, is_caller = (
         read_hiding_state(dialog.encoded_record, dialog.callee_leg_offset),
-        side == TO_CALLER,
+        party == TO_CALLER,
     )
     if (
         is_caller
@@ -196,12 +200,12 @@ def _state_from_dialog(
     return (contact, hiding_state) if contact and hiding_state is not None else None
 
 
-def _unhidden_route(hiding_state: TopologyHidingState, side: bytes) -> bytes:
-    """Return the Route value that a request to `side` would have without topology hiding."""
+def _unhidden_route(hiding_state: TopologyHidingState, party: bytes) -> bytes:
+    """Return the Route value that a request to `party` would have without topology hiding."""
     if not hiding_state.own_routes:
         raise BadMessage("Topology-hidden Contact without our Route")
     ours, behind = hiding_state.own_routes, hiding_state.routes_to_caller
-    if side == TO_CALLEE:
+    if party == TO_CALLEE:
         behind = hiding_state.routes_to_callee
         if contains_text(ours, b","):
             ours = b", ".join(reversed(split_commas(ours)))

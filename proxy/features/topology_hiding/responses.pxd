@@ -26,7 +26,7 @@ cdef bytes INITIAL_REQUEST, TO_CALLEE, TO_CALLER
 @cython.locals(hiding_state=TopologyHidingState, top=int, changes=dict, lines=bytes)
 cpdef Message unhide_response(WorkerContext worker, Message response, ViaToken token=*)
 @cython.locals(kind=bytes, hiding_state=TopologyHidingState, message=Message, first_route=int,
-               changes=dict, lines=bytes, side=bytes, has_timers=bint)
+               changes=dict, lines=bytes, party=bytes, has_timers=bint)
 cpdef bytes hide_response(
     WorkerContext worker, Message response, bytes datagram, Dialog dialog=*, ViaToken token=*
 )

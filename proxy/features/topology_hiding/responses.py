@@ -98,8 +98,8 @@ def hide_response(
             changes[first_route] = hiding_state.routes_to_caller
         if message.to_tag and dialog is not None:
             _store_hiding_state(worker.signer, response, hiding_state, dialog)
-    side = TO_CALLER if kind == TO_CALLEE else TO_CALLEE
-    changes |= external_contact_changes(worker.signer, hiding_state, side, message)
+    party = TO_CALLER if kind == TO_CALLEE else TO_CALLEE
+    changes |= external_contact_changes(worker.signer, hiding_state, party, message)
     # after a transfer, only the responder's leg may have a session timer
     has_timers = hiding_state.has_timers or (
         hiding_state.is_tracked and contains_text(token.translation, TRANSLATE_TAGS)
@@ -139,9 +139,9 @@ def _find_response_dialog(
     else:
         found = worker.dialogs.match_dialog(response, hiding_state.dialog_id())
         if found is None:  # the request may come from a bridged leg without hiding
-            asking = worker.dialogs.match_dialog(response)
+            dialog = worker.dialogs.match_dialog(response)
             found = (
-                asking if asking is not None and has_bridge_state(asking.encoded_record) else None
+                dialog if dialog is not None and has_bridge_state(dialog.encoded_record) else None
             )
     return found
 
@@ -207,13 +207,13 @@ def hide_local_response(relay: Relay, datagram: bytes) -> bytes:
 
     The response gets the Call-ID and tags that the request's sender knows.
     """
-    hiding_state = relay.hiding
+    hiding_state = relay.topology_hiding
     if hiding_state is None or not hiding_state.call_id_prefix or not relay.message.to_tag:
         return datagram
     message = parse(datagram)
     changes = external_id_changes(relay.worker.signer, hiding_state, not relay.from_caller, message)
     lines = b""
     if 200 <= message.status < 300 and not message.has(CONTACT):
-        side = TO_CALLEE if relay.from_caller else TO_CALLER
-        lines = b"Contact: %b\r\n" % build_hiding_contact(hiding_state, side, relay.request_uri)
+        party = TO_CALLEE if relay.from_caller else TO_CALLER
+        lines = b"Contact: %b\r\n" % build_hiding_contact(hiding_state, party, relay.request_uri)
     return rewrite_message(message, changes, lines)

@@ -13,7 +13,7 @@ from proxy.dialog.bridged import bridged_dialog
 from proxy.dialog.deadlines import next_check_time
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import AT_FLAGS, HAS_SESSION_TIMER
+from proxy.dialog.layout import FLAGS_OFFSET, HAS_SESSION_TIMER
 from proxy.dialog.nat import sender_real_address
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.session_timers import (
@@ -56,12 +56,14 @@ def parse_session_timer(message: Message, local_refresher: bytes) -> SessionTime
         return None
     refresher = params.lower().replace(b" ", b"").partition(b"refresher=")[2][:3]
     options = [value.lower() for value in message.values(SUPPORTED)]
-    knows = not message.is_request or TIMER_OPTION_TAG in options
-    way = b"UPDATE" if b"UPDATE" in message.values(ALLOW) else b"INVITE"
+    supports_timers = not message.is_request or TIMER_OPTION_TAG in options
+    refresh_method = b"UPDATE" if b"UPDATE" in message.values(ALLOW) else b"INVITE"
     # a shorter request gets 422; a response cannot be rejected
     least = 0 if message.is_request else MIN_SESSION_EXPIRES_S
     interval = max(parse_expires(seconds.strip()), least)
-    return SessionTimer(interval, 0, way if refresher == local_refresher or not knows else b"")
+    return SessionTimer(
+        interval, 0, refresh_method if refresher == local_refresher or not supports_timers else b""
+    )
 
 
 def strip_timer_headers(message: Message) -> HeaderLineChanges:
@@ -72,7 +74,9 @@ def strip_timer_headers(message: Message) -> HeaderLineChanges:
     for header in (SUPPORTED, REQUIRE):
         for index in header_line_indexes(message, header):
             rest = [
-                one for one in split_commas(message.value(index)) if one.lower() != TIMER_OPTION_TAG
+                comma
+                for comma in split_commas(message.value(index))
+                if comma.lower() != TIMER_OPTION_TAG
             ]
             changes[index] = b", ".join(rest) or None
     return changes
@@ -161,30 +165,38 @@ def session_timer_2xx_changes(
     Return the header changes and the new header lines. `requested_timer` is the timer that the
     request's sender asked for, as carried in this server's Via.
     """
-    asking, answering = (
+    session_timer, answering = (
         decode_session_timer(requested_timer) if requested_timer else None,
         parse_session_timer(response, b"uac"),
     )
     bridge = None if dialog is None else read_bridge(dialog.encoded_record)
     if dialog is not None and bridge is None:
-        store_session_timers(worker, dialog, {by_caller: asking, not by_caller: answering})
+        store_session_timers(worker, dialog, {by_caller: session_timer, not by_caller: answering})
     elif dialog is not None and bridge is not None:
         has_asked = bool(bridge.is_caller_vacant) != dialog.from_caller
-        here, there = (asking, answering) if has_asked else (answering, asking)
-        _store_bridged_leg_timer(worker, dialog, here)
-        _store_bridged_leg_timer(worker, bridged_dialog(worker.dialogs, dialog), there)
-    return strip_timer_headers(response), b"" if asking is None else _granted_timer_headers(asking)
+        sender_timer, receiver_timer = (
+            (session_timer, answering) if has_asked else (answering, session_timer)
+        )
+        _store_bridged_leg_timer(worker, dialog, sender_timer)
+        _store_bridged_leg_timer(worker, bridged_dialog(worker.dialogs, dialog), receiver_timer)
+    return strip_timer_headers(response), b"" if session_timer is None else _granted_timer_headers(
+        session_timer
+    )
 
 
 def on_own_refresh_2xx(worker: Any, dialog: Dialog, to_caller: bool, response: Message) -> None:
     """Restart a leg's session timer on the 2xx to a server-generated re-INVITE."""
-    timer, said = (
+    timer, session_timer = (
         active_session_timers(dialog.record()).get(to_caller),
         parse_session_timer(response, b"uac"),
     )
     if timer is not None:
-        ours = timer if said is None else timer._replace(interval_s=said.interval_s)
-        store_session_timers(worker, dialog, {to_caller: ours if timer.refresh_method else said})
+        ours = (
+            timer if session_timer is None else timer._replace(interval_s=session_timer.interval_s)
+        )
+        store_session_timers(
+            worker, dialog, {to_caller: ours if timer.refresh_method else session_timer}
+        )
 
 
 def _store_bridged_leg_timer(
@@ -207,10 +219,10 @@ def store_session_timers(
 
     def edit(record: DialogRecord) -> bool:
         timers = decode_session_timers(record.session_timers)
-        for side, timer in timers_by_leg.items():
-            timers.pop(side, None)
+        for party, timer in timers_by_leg.items():
+            timers.pop(party, None)
             if timer is not None:
-                timers[side] = timer._replace(refreshed_at=worker.wall)
+                timers[party] = timer._replace(refreshed_at=worker.wall)
         record.session_timers = encode_session_timers(timers)
         record.flags = (
             record.flags | HAS_SESSION_TIMER if timers else record.flags & ~HAS_SESSION_TIMER
@@ -221,7 +233,10 @@ def store_session_timers(
             )
         return True
 
-    if any(timers_by_leg.values()) or get_u32(dialog.encoded_record, AT_FLAGS) & HAS_SESSION_TIMER:
+    if (
+        any(timers_by_leg.values())
+        or get_u32(dialog.encoded_record, FLAGS_OFFSET) & HAS_SESSION_TIMER
+    ):
         dialog.edit_record(edit)
 
 
@@ -230,12 +245,12 @@ def store_sent_sdp(dialog: Dialog, call_end: CallEnd, sdp: bytes) -> None:
 
     See RFC 4028 §7.4. The SDP is stored in the dialog record as that of the party's peer.
     """
-    kept = sdp if len(sdp) <= DIALOG_SDP_BYTES else b""
+    stored_sdp = sdp if len(sdp) <= DIALOG_SDP_BYTES else b""
 
     def edit(record: DialogRecord) -> bool:
         leg = record.find_callee(call_end.tag)
         if leg is not None:
-            (leg if call_end.is_caller else record.caller).sdp = kept
+            (leg if call_end.is_caller else record.caller).sdp = stored_sdp
         return leg is not None
 
     if sdp and is_b2bua_record(dialog.encoded_record):

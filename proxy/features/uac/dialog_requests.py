@@ -108,10 +108,10 @@ class InDialogSender:
         self.gone_parties = RecentMessages()  # 481 responses, by dialog key and `to_caller`
 
     @property
-    def bridges(self) -> Any:
+    def bridge_manager(self) -> Any:
         """The manager of bridged (transferred or parked) calls; None without dialog tracking."""
         calls = self.worker.features.get(CallTracker)
-        return None if calls is None else calls.bridges
+        return None if calls is None else calls.bridge_manager
 
     def run_due_actions(self, key: bytes, has_message: bool = False) -> None:
         """Run the actions that are pending in the record of the dialog `key`.
@@ -140,7 +140,7 @@ class InDialogSender:
             self._refresh_during_transfer(
                 dialog, pings_due(record, self.worker.wall, self.intervals)
             )
-            self.bridges.run_due_actions(dialog)
+            self.bridge_manager.run_due_actions(dialog)
         elif record.next_check_at <= self.worker.wall:
             self._ping(dialog, pings_due(record, self.worker.wall, self.intervals))
         elif not record.bridge_state and self.tracker.store.is_split():
@@ -174,13 +174,15 @@ class InDialogSender:
     def _clean_up(self, dialog: Dialog) -> None:
         """Send an ended call's pending BYEs, release its media and notify its bridged call."""
         payload = dialog.encoded_record
-        flags = get_u32(payload, at.AT_FLAGS)
+        flags = get_u32(payload, at.FLAGS_OFFSET)
         if flags & at.BYES_PENDING:
             self._send_byes(dialog.record())
         if flags & at.MEDIA and MediaAnchor in self.worker.features:
             self.worker.features[MediaAnchor].release_relay_sessions(dialog)
         if read_extension(payload, b"joined"):
-            self.bridges.on_call_ended(dialog, EndReason(get_u16(payload, at.AT_END_REASON)))
+            self.bridge_manager.on_call_ended(
+                dialog, EndReason(get_u16(payload, at.END_REASON_OFFSET))
+            )
 
     def _load_owned_dialog(self, key: bytes) -> Dialog | None:
         """Return the dialog stored under `key`; None if it is gone or another node is
@@ -207,7 +209,7 @@ class InDialogSender:
             record = dialog.record()
             self._send_byes(record)
             if record.bridge_state or record.transfer_state:
-                self.bridges.on_call_ended(dialog, reason)
+                self.bridge_manager.on_call_ended(dialog, reason)
 
     def _cancel(self, key: bytes) -> None:
         """Cancel the dialog's initial INVITE if this worker received it."""
@@ -283,7 +285,7 @@ class InDialogSender:
         transfer_state = read_transfer_state(dialog.encoded_record)
         if transfer_state is None or not pings:
             return
-        wanted, asker = (
+        dialog_pings, asker = (
             [DialogPing(not transfer_state.transferor_is_caller, "UPDATE")],
             bool(transfer_state.transferor_is_caller),
         )
@@ -293,13 +295,13 @@ class InDialogSender:
             and transfer_state.has_both_parties
             and timer.deadline <= self.worker.wall
         ):
-            wanted.append(DialogPing(asker, "UPDATE"))
+            dialog_pings.append(DialogPing(asker, "UPDATE"))
             if (
                 transfer_state.step == STEP_CALLING_TARGET
-                and not self.bridges.get_or_create_transfer(dialog.key).is_hold_pending
+                and not self.bridge_manager.get_or_create_transfer(dialog.key).is_hold_pending
             ):
-                wanted.append(DialogPing(asker, "INVITE"))
-        if due := [ping for ping in pings if ping in wanted]:
+                dialog_pings.append(DialogPing(asker, "INVITE"))
+        if due := [ping for ping in pings if ping in dialog_pings]:
             self._ping(dialog, due)
 
     def _send_ping(
@@ -313,7 +315,7 @@ class InDialogSender:
         # (`store_sent_sdp`).
         if method == "INVITE" and (timer is not None or not record.bridge_state):
             # would undo the transfer
-            if record.bridge_state and self.bridges.is_being_transferred(record.key):
+            if record.bridge_state and self.bridge_manager.is_being_transferred(record.key):
                 self._on_refresh_result(record.key, ping.to_caller, ignore_status, REQUEST_PENDING)
                 return
             sdp = leg.sdp if ping.to_caller else record.caller.sdp
@@ -331,13 +333,13 @@ class InDialogSender:
         )
         if timer is not None and headers:
             report = partial(self._on_refresh_result, record.key, ping.to_caller, report)
-        hear = None
+        result = None
         if method != "OPTIONS" and (ping.to_caller or not is_leg_answered_by_server(record, leg)):
-            hear = self.bridges.refresh_response_handler(
+            result = self.bridge_manager.refresh_response_handler(
                 CallEnd(record.key, b"", leg.tag, ping.to_caller)
             )
         self.send_in_dialog_request(
-            record, leg, ping.to_caller, method, cseq, report, content, None, hear
+            record, leg, ping.to_caller, method, cseq, report, content, None, result
         )
 
     def _on_refresh_result(
@@ -381,7 +383,7 @@ class InDialogSender:
             and bool(transfer_state.transferor_is_caller) == to_caller
             and not transfer_state.cancel_on_hangup
         ):
-            self.bridges.get_or_create_transfer(key).on_transferor_left()
+            self.bridge_manager.get_or_create_transfer(key).on_transferor_left()
         else:
             self.end_call(dialog, reason)
 
@@ -413,16 +415,18 @@ class InDialogSender:
             return
         if is_caller_end_vacant(dialog.record()) is to_caller:
             to_caller = not to_caller
-        asked: list[tuple[bytes, int]] = []
+        pending_byes: list[tuple[bytes, int]] = []
 
         def take(record: DialogRecord) -> bool:
-            sides = [leg for leg in record.callees if leg.is_confirmed]
-            asked[:] = [(leg.tag, allocate_cseq(leg, to_caller)) for leg in sides[:1]]
-            return bool(asked)
+            confirmed_legs = [leg for leg in record.callees if leg.is_confirmed]
+            pending_byes[:] = [
+                (leg.tag, allocate_cseq(leg, to_caller)) for leg in confirmed_legs[:1]
+            ]
+            return bool(pending_byes)
 
         if not dialog.edit_record(take):
             return
-        record, (tag, number) = dialog.record(), asked[0]
+        record, (tag, number) = dialog.record(), pending_byes[0]
         leg = record.find_callee(tag)
         if leg is not None and number:
             since = self.tracker.store.sharing_tag_epoch(dialog.encoded_record)
@@ -466,22 +470,24 @@ class InDialogSender:
         party = CallEnd(record.key, b"", leg.tag, to_caller)
         name = via_branch_seed(party, method, cseq)
         try:
-            way = current_routing_to_party(self.worker, record, leg, to_caller)
+            dialog_routing = current_routing_to_party(self.worker, record, leg, to_caller)
         except BadMessage:
             on_status(0)
             return
         said = content = self._with_next_sdp_version(party, method, content)
         if digest_client is not None:
-            cnonce = new_cnonce(self.worker.features[Gateways].uniform)
+            cnonce = new_cnonce(self.worker.features[Gateways].random_float)
             lines = digest_client.authorization_headers(
-                method.encode(), way.request_uri, cnonce, content.body
+                method.encode(), dialog_routing.request_uri, cnonce, content.body
             )
             said = replace(content, headers=content.headers + lines)
 
-        def build(each: str, via: bytes, here: bytes) -> bytes:
-            filled = said if each == method else RequestContent()
-            made = build_in_dialog_request(record, leg, to_caller, each, cseq, way, via, filled)
-            return externalize_request(self.worker.signer, record, leg, to_caller, made)
+        def build(item: str, via: bytes, local_hostport: bytes) -> bytes:
+            filled = said if item == method else RequestContent()
+            datagram = build_in_dialog_request(
+                record, leg, to_caller, item, cseq, dialog_routing, via, filled
+            )
+            return externalize_request(self.worker.signer, record, leg, to_caller, datagram)
 
         request = InDialogRequest(self.worker, method, name, build, on_status)
         request.on_response, request.internal_cseq = on_response, cseq
@@ -502,7 +508,7 @@ class InDialogSender:
         if not request.is_in_flight:
             if method == "BYE":
                 self.worker.counters.add(DIALOG_BYES, 1)
-            request.send_to(way.next_hop, way.socket)
+            request.send_to(dialog_routing.next_hop, dialog_routing.socket)
 
     def _with_next_sdp_version(
         self, party: CallEnd, method: str, content: RequestContent
@@ -514,7 +520,7 @@ class InDialogSender:
         """
         if method not in SESSION_METHODS or not content.body:
             return content
-        return replace(content, body=self.bridges.continue_session(party, content.body))
+        return replace(content, body=self.bridge_manager.continue_session(party, content.body))
 
     def _send_to_local_leg(
         self,
@@ -529,14 +535,14 @@ class InDialogSender:
         """Deliver an in-dialog request to a callee that is this server itself."""
 
         def deliver() -> None:
-            self.bridges.local_callee.on_local_request(
+            self.bridge_manager.local_callee.on_local_request(
                 record, leg, method, cseq, content.body, on_response
             )
             on_status(STATUS_OK)
 
         # deferred, so another worker can resume until earlier messages are sent
         if method == "BYE":
-            self.worker.layer.timers.start(
+            self.worker.transaction_layer.timers.start(
                 self.worker.now, LOCAL_BYE_DELAY_S, OneShotCallback(deliver), 0
             )
         else:
@@ -625,12 +631,12 @@ class InDialogRequest(ClientRequest):
 
     def on_response_received(self, client: Transaction, response: Message, now: float) -> None:
         """Handle a response; after a challenge, a request with credentials replaces this one."""
-        is_asked = response.status in AUTH_HEADERS_BY_STATUS and not self.finished
+        is_asked = response.status in AUTH_HEADERS_BY_STATUS and not self.is_finished
         if is_asked and self.on_challenge(response, client):
-            self.finished = True
-        is_final = response.status >= 200 and (response.status < 300 or not self.finished)
-        hear = self.on_response if is_final else None
-        if hear is not None and hear(self._restore_internal_ids(response)):
+            self.is_finished = True
+        is_final = response.status >= 200 and (response.status < 300 or not self.is_finished)
+        response_handler = self.on_response if is_final else None
+        if response_handler is not None and response_handler(self._restore_internal_ids(response)):
             self.ack_datagram = b""
         super().on_response_received(client, response, now)
 
@@ -665,17 +671,20 @@ def current_routing_to_party(
 
 def find_initial_invites(worker: WorkerContext, key: bytes) -> list[ServerRequest]:
     """Return the initial INVITEs of the dialog under `key` that this worker received."""
-    users = [server.user for server in worker.layer.servers.list_by_method("INVITE")]
+    users = [
+        server.transaction_user
+        for server in worker.transaction_layer.server_transactions.list_by_method("INVITE")
+    ]
     return [
-        each
-        for each in users
-        if isinstance(each, ServerRequest) and _is_initial_invite_of(each, key)
+        user
+        for user in users
+        if isinstance(user, ServerRequest) and _is_initial_invite_of(user, key)
     ]
 
 
 def _is_initial_invite_of(incoming: ServerRequest, key: bytes) -> bool:
     """Return True if a request is the initial INVITE of the dialog under `key`."""
-    dialog = incoming.relaying.dialog
+    dialog = incoming.relay_state.dialog
     return dialog is not None and dialog.key == key and not incoming.message.to_tag
 
 
@@ -721,7 +730,7 @@ def mark_bye_done(
         # The call has lasted until this BYE, unless a ping had found a party gone before.
         is_exact = record.end_reason not in PING_END_REASONS.values()
         record.flags &= ~(at.END_INFERENCE_FLAGS if is_exact else at.ENDED_WHILE_ISOLATED)
-    if not any(each.flags & (at.BYE_TO_CALLEE | at.BYE_TO_CALLER) for each in record.callees):
+    if not any(callee.flags & (at.BYE_TO_CALLEE | at.BYE_TO_CALLER) for callee in record.callees):
         record.flags &= ~at.BYES_PENDING
         record.next_check_at = next_check_time(record, now, intervals)
     return True

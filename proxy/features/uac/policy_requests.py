@@ -86,10 +86,12 @@ class PolicyRequestSender(Pending):
     for the result.
     """
 
-    def __init__(self, worker: WorkerContext, spec: PolicyRequestSpec, cause: bytes) -> None:
+    def __init__(
+        self, worker: WorkerContext, request_spec: PolicyRequestSpec, cause: bytes
+    ) -> None:
         super().__init__()
         self.worker = worker
-        self.spec = spec
+        self.request_spec = request_spec
         self.from_tag = self._derive_id(b"tag " + cause)
         number = 0
         self.call_id = self._derive_id(b"call " + cause)
@@ -98,7 +100,7 @@ class PolicyRequestSender(Pending):
             number += 1
             self.call_id = self._derive_id(b"call %d %b" % (number, cause))
         self.pending_branches = 0
-        self.best = SendResult(STATUS_NO_CONTACT)
+        self.best_result = SendResult(STATUS_NO_CONTACT)
 
     @property
     def is_from_peer_node(self) -> bool:
@@ -125,12 +127,12 @@ class PolicyRequestSender(Pending):
         targets = self._targets()
         self.pending_branches = len(targets)
         if not targets:
-            self.finish(self.best)
+            self.finish(self.best_result)
         for target in targets:
             self.worker.counters.add(OWN_REQUESTS, 1)
             name = self.call_id + b" " + target.uri + b" " + target.received + target.path
             build = partial(self._build_request, target)
-            copy = PolicyRequestBranch(self.worker, self.spec.method, name, build, self)
+            copy = PolicyRequestBranch(self.worker, self.request_spec.method, name, build, self)
             copy.is_destination_allowed = partial(
                 own_request_may_reach_binding, self.worker, target, copy.method
             )
@@ -138,38 +140,38 @@ class PolicyRequestSender(Pending):
 
     def _targets(self) -> list[Target]:
         """Return the registered contacts of a local user, else the URI itself."""
-        worker, uri = self.worker, parse_uri(self.spec.uri)
+        worker, uri = self.worker, parse_uri(self.request_spec.uri)
         is_user = worker.registrar.rules.domains.is_local_host(uri.host) and not uri.port
         if not is_user and not worker.identity.is_ours(uri):
-            return [target_for(self.spec.uri)]
-        phones = worker.registrar.lookup_targets(uri, self.spec.method, worker.wall)
-        if is_sips(self.spec.uri):
+            return [target_for(self.request_spec.uri)]
+        phones = worker.registrar.lookup_targets(uri, self.request_spec.method, worker.wall)
+        if is_sips(self.request_spec.uri):
             phones = [phone for phone in phones if is_secure_target(phone)]
         for feature in worker.features.select_contacts:
-            phones = feature.select_contacts(self, self.spec.uri, phones)
+            phones = feature.select_contacts(self, self.request_spec.uri, phones)
         return filter_reachable_targets(worker, phones)
 
     def _build_request(
         self, target: Target, method: str, via: bytes, local_hostport: bytes
     ) -> bytes:
-        wanted, name = self.spec, method.encode()
+        request_spec, name = self.request_spec, method.encode()
         lines = [
             b"%b %b SIP/2.0\r\n" % (name, target.uri),
             via,
             b"Max-Forwards: %d\r\n" % MAX_FORWARDS,
             b"Route: " + target.path + b"\r\n" if target.path else b"",
-            b"From: <%b>;tag=%b\r\n" % (wanted.from_uri, self.from_tag),
-            b"To: <%b>\r\n" % wanted.uri,
+            b"From: <%b>;tag=%b\r\n" % (request_spec.from_uri, self.from_tag),
+            b"To: <%b>\r\n" % request_spec.uri,
             b"Call-ID: %b\r\nCSeq: 1 %b\r\n" % (self.call_id, name),
             b""
             if method == "MESSAGE"
             else b"Contact: <sip:%b>\r\n" % local_hostport,  # RFC 3428 §4
-            wanted.headers,
+            request_spec.headers,
             b""
-            if not wanted.body or _CONTENT_TYPE_HEADER.search(wanted.headers)
+            if not request_spec.body or _CONTENT_TYPE_HEADER.search(request_spec.headers)
             else TEXT_PLAIN_HEADER,
-            b"Content-Length: %d\r\n\r\n" % len(wanted.body),
-            wanted.body,
+            b"Content-Length: %d\r\n\r\n" % len(request_spec.body),
+            request_spec.body,
         ]
         return b"".join(lines)
 
@@ -180,10 +182,12 @@ class PolicyRequestSender(Pending):
         other response is preferred to 480, and 480 to a timeout.
         """
         self.pending_branches -= 1
-        if self.best.response is None or _result_rank(result) > _result_rank(self.best):
-            self.best = result
+        if self.best_result.response is None or _result_rank(result) > _result_rank(
+            self.best_result
+        ):
+            self.best_result = result
         if result.status < 300 or self.pending_branches == 0:
-            self.finish(self.best)
+            self.finish(self.best_result)
 
     def outcome(self) -> SendResult:
         """Return the result of awaiting the request; 408 if it timed out."""
@@ -210,7 +214,7 @@ class PolicyRequestBranch(ClientRequest):
 
     def on_response_received(self, client: Transaction, response: Message, now: float) -> None:
         """Store the final response, then handle it as usual."""
-        if response.status >= 200 and not self.finished:
+        if response.status >= 200 and not self.is_finished:
             self.response = response
         super().on_response_received(client, response, now)
 

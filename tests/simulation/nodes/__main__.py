@@ -53,7 +53,11 @@ def parse_arguments() -> argparse.Namespace:
 
 def print_trace(simulation: Simulation, violations: list[Violation], is_full: bool) -> None:
     """Print the faults, the log and the messages of the calls that have violations, or of all."""
-    calls = {each.call.original or each.call for each in violations if each.call is not None}
+    calls = {
+        violation.call.original or violation.call
+        for violation in violations
+        if violation.call is not None
+    }
     for call, line, data in simulation.network.lines or ():
         is_general = call is None and not data
         if is_general or (call is not None and (not calls or (call.original or call) in calls)):
@@ -65,7 +69,7 @@ def main() -> int:
     totals: Counter[str] = Counter()
     gc.freeze()
     with (
-        tempfile.TemporaryDirectory(dir=MEMORY if MEMORY.is_dir() else None) as folder,
+        tempfile.TemporaryDirectory(dir=MEMORY if MEMORY.is_dir() else None) as directory,
         machine.installed(),
     ):
         for seed in (seed for seeds in asked.seeds for seed in seeds):
@@ -75,12 +79,12 @@ def main() -> int:
                 scenario = replace(scenario, is_anycast=asked.layout == "anycast")
             if asked.short:
                 scenario = scenario.shortened()
-            simulation = Simulation(scenario, machine, Path(folder), asked.trace)
+            simulation = Simulation(scenario, machine, Path(directory), asked.trace)
             violations, excused, superseded = simulation.run()
             if asked.trace:
                 print_trace(simulation, violations, asked.full)
-            for each in violations:
-                print(f"{scenario}: {each}", flush=True)
+            for violation in violations:
+                print(f"{scenario}: {violation}", flush=True)
             if asked.verbose and (excused or superseded):
                 print(f"{scenario}: {excused} calls excused, {superseded} CDRs superseded")
             totals.update(

@@ -42,8 +42,8 @@ class Faults:
         self._network.trace(f"* traffic goes to node {node.number}")
         self._network.routes = [node]
         if not self._is_anycast:
-            for each in self._network.nodes:
-                each.set_address(each is node)
+            for simulated_node in self._network.nodes:
+                simulated_node.set_address(simulated_node is node)
 
     def _fail_over(self) -> None:
         self.active, self.standby = self.standby, self.active

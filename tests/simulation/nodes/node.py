@@ -67,15 +67,17 @@ STORAGE_STATUS: Final = orjson.dumps(
 
 
 @cache
-def _load_settings(folder: Path, node: int, is_anycast: bool, workers: int) -> tuple[Config, bytes]:
+def _load_settings(
+    directory: Path, node: int, is_anycast: bool, workers: int
+) -> tuple[Config, bytes]:
     """Return a node's configuration and its compiled policy."""
-    text = setup.build_config(node, folder, is_anycast=is_anycast)
+    text = setup.build_config(node, directory, is_anycast=is_anycast)
     text = text.replace("[dialog]\n", "[dialog]\ncapacity = 128\n")
     text = text.replace("[auth]\n", "[auth]\ncache = 128\nnonces = 1_024\n")
     text = text.replace("[storage]\n", "[storage]\nlist_bytes = 4_096\n")
-    (folder / "sipherd.toml").write_text(text + SMALL_TABLES.format(workers=workers))
-    (folder / "routing.py").write_text(setup.build_policy())
-    return load_config(folder / "sipherd.toml"), compile_script(folder / "routing.py")
+    (directory / "sipherd.toml").write_text(text + SMALL_TABLES.format(workers=workers))
+    (directory / "routing.py").write_text(setup.build_policy())
+    return load_config(directory / "sipherd.toml"), compile_script(directory / "routing.py")
 
 
 @cache
@@ -93,12 +95,12 @@ class SimulatedNode:
     """A machine that runs sipherd. Each process runs one loop iteration at a time."""
 
     def __init__(
-        self, number: int, folder: Path, network: Network, is_anycast: bool, workers: int
+        self, number: int, directory: Path, network: Network, is_anycast: bool, workers: int
     ) -> None:
-        self.number, self.folder, self._network = number, folder, network
+        self.number, self.directory, self._network = number, directory, network
         self._machine: Machine = network.machine
-        folder.mkdir(exist_ok=True)
-        self.config, self._policy = _load_settings(folder, number, is_anycast, workers)
+        directory.mkdir(exist_ok=True)
+        self.config, self._policy = _load_settings(directory, number, is_anycast, workers)
         self.workers = WORKERS[:workers]
         self.clock_offset_s = 0.0
         self.has_address = is_anycast
@@ -121,7 +123,7 @@ class SimulatedNode:
         self._clusterer_events: set[int] = set()
         self._ring_position = 0
         self.erase_disk()
-        (folder / setup.CDR_FILE).unlink(missing_ok=True)
+        (directory / setup.CDR_FILE).unlink(missing_ok=True)
 
     # -- The server --------------------------------------------------------------------------------
 
@@ -129,7 +131,7 @@ class SimulatedNode:
         """Open the shared files and start all processes."""
         self._machine.node, self._machine.pid = self, next(self._next_pid)
         self.tables = open_shared_tables(self.config, self._create_log("supervisor"))
-        self.tables.storage.write(STORAGE_STATUS)
+        self.tables.storage_status.write(STORAGE_STATUS)
         self._mailbox = Mailbox.open(1 << 18)
         self._sockets = _shared_resources()[2][5 : 5 + len(self.workers)]
         self.queues = {fd: deque() for fd in self._sockets}
@@ -145,7 +147,7 @@ class SimulatedNode:
         tables, self.tables, self.queues = self.tables, None, {}
         tables.close(clean=is_clean)
         files = [getattr(tables, each.name) for each in fields(tables)]
-        for each in (*files, *tables.inboxes, *tables.kept, self._mailbox.inbox):
+        for each in (*files, *tables.inboxes, *tables.draining_calls, self._mailbox.inbox):
             if hasattr(each, "arena"):
                 each.arena.close()
         os.close(self._mailbox.eventfd)
@@ -153,12 +155,12 @@ class SimulatedNode:
     def stop(self) -> None:
         """Shut down cleanly, which takes a moment."""
         assert self.tables is not None
-        self.tables.places.set_stopping()
+        self.tables.worker_table.set_stopping()
         for role in self.workers:
             self.kill_process(role)
-        self._machine.scheduler.call_later(0.2, self._say_goodbye)
+        self._machine.scheduler.call_later(0.2, self._announce_shutdown)
 
-    def _say_goodbye(self) -> None:
+    def _announce_shutdown(self) -> None:
         if (clusterer := self._processes.get(CLUSTERER)) is not None:
             self._machine.node = self
             for cluster in clusterer.clusters.values():
@@ -195,11 +197,13 @@ class SimulatedNode:
 
     def start_process(self, role: str) -> None:
         """Start a process, unless it is running or the server is not."""
-        if self.tables is None or role in self.pids or self.tables.places.is_stopping:
+        if self.tables is None or role in self.pids or self.tables.worker_table.is_stopping:
             return
         self._machine.node = self
         self._machine.pid = self.pids[role] = next(self._next_pid)
-        self.tables.slots.claim_row(ROWS[role], self.pids[role], role, int(self._machine.time()))
+        self.tables.process_table.claim_row(
+            ROWS[role], self.pids[role], role, int(self._machine.time())
+        )
         child = self._create_context(role)
         if role == TIMEKEEPER:
             self._processes[role] = child, timekeeper.run(child)
@@ -216,9 +220,9 @@ class SimulatedNode:
         self._processes.pop(role, None)
         if (pid := self.pids.pop(role, None)) and self.tables is not None:
             self._machine.close_files(pid)
-            self.tables.slots.release_row(ROWS[role])
+            self.tables.process_table.release_row(ROWS[role])
             if role in self.workers:
-                self.tables.places.reset_phase(WORKERS.index(role))
+                self.tables.worker_table.reset_phase(WORKERS.index(role))
 
     def _create_log(self, role: str) -> Log:
         def write(line: bytes) -> bool:
@@ -239,12 +243,12 @@ class SimulatedNode:
             config=self.config,
             role=role,
             index=index,
-            first=index == 0,
-            slot=ROWS[role],
+            is_first_of_role=index == 0,
+            process_row=ROWS[role],
             sockets=[[self._sockets[index]]],
-            neighbours=[[]],
+            neighbour_sockets=[[]],
             listeners=[Address.parse(VIRTUAL_IP.encode(), 5060)],
-            predecessors={},
+            draining_listener_maps={},
             inbox_eventfds=[bell] * len(self.tables.inboxes),
             reader_eventfds=[bell] * MAX_READERS,
             lookups_mailbox=None,
@@ -270,7 +274,7 @@ class SimulatedNode:
         def on_sleep() -> float:
             raise _Started
 
-        assert child.tables.places.get_command(child.index) is WorkerCommand.SERVE
+        assert child.tables.worker_table.get_command(child.index) is WorkerCommand.SERVE
         worker: Any = UdpWorker(child)
         worker.lifecycle.wait_for_supervisor, worker.max_sleep_s = on_wait, on_sleep
         with suppress(_Started):
@@ -328,9 +332,9 @@ class SimulatedNode:
             return inf
         if not worker.child.tables.storage_queries.is_empty:
             self._answer_queries(worker.child)
-        if has_more or worker.layer.outbox:
+        if has_more or worker.transaction_layer.outbox:
             return 0.0
-        deadline = worker.layer.timers.next_deadline() or inf
+        deadline = worker.transaction_layer.timers.next_deadline() or inf
         return min(IDLE_S + WAKE_UP_S, max(deadline - self._machine.monotonic(), 0.01))
 
     def _wake_readers(self, writer: str) -> None:

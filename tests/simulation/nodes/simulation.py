@@ -48,7 +48,7 @@ class Scenario:
 
     def shortened(self) -> Scenario:
         """Return a cheaper scenario: one brief fault, and no calls that wait for a timeout."""
-        kinds = tuple(each for each in self.kinds if each not in ("unanswered", "dead"))
+        kinds = tuple(kind for kind in self.kinds if kind not in ("unanswered", "dead"))
         return replace(self, faults=self.faults[:1], kinds=kinds, is_short=True)
 
     def __str__(self) -> str:
@@ -59,19 +59,21 @@ class Simulation:
     """Two nodes and their users, from the boot until the last CDR."""
 
     def __init__(
-        self, scenario: Scenario, machine: Machine, folder: Path, is_tracing: bool = False
+        self, scenario: Scenario, machine: Machine, directory: Path, is_tracing: bool = False
     ) -> None:
         machine.reset(scenario.seed)
         self.scenario, self._machine = scenario, machine
         self.network = network = Network(machine, scenario.seed, is_tracing)
         network.nodes = [
-            SimulatedNode(each, folder / str(each), network, scenario.is_anycast, scenario.workers)
-            for each in setup.NODE_IPS
+            SimulatedNode(
+                node_ip, directory / str(node_ip), network, scenario.is_anycast, scenario.workers
+            )
+            for node_ip in setup.NODE_IPS
         ]
         self.faults = Faults(network, scenario.is_anycast)
         self.calls = network.traffic.calls
 
-    def run(self) -> audit.Verdict:
+    def run(self) -> audit.AuditResult:
         """Run the scenario, and audit the calls and the nodes."""
         try:
             for node in self.network.nodes:
@@ -120,13 +122,13 @@ class Simulation:
         while scheduler.now < min(busy_at + SETTLE_S, deadline):
             self._wait(1.0)
             has_calls = any(_count_dialogs(node) for node in self.network.nodes)
-            if has_calls or not all(call.is_over for call in self.calls.values()):
+            if has_calls or not all(call.has_ended for call in self.calls.values()):
                 busy_at = scheduler.now
 
     # -- The verdict -------------------------------------------------------------------------------
 
-    def _audit_calls(self) -> audit.Verdict:
-        files = [node.folder / setup.CDR_FILE for node in self.network.nodes]
+    def _audit_calls(self) -> audit.AuditResult:
+        files = [node.directory / setup.CDR_FILE for node in self.network.nodes]
         traffic = self.network.traffic
         return audit.audit_traffic(
             traffic, files, self._had_unreplicated_changes, self._alternated_in_split_brain
@@ -134,7 +136,7 @@ class Simulation:
 
     def _trace_cdrs(self) -> None:
         for node in self.network.nodes:
-            for cdr in audit.read_cdrs([node.folder / setup.CDR_FILE]):
+            for cdr in audit.read_cdrs([node.directory / setup.CDR_FILE]):
                 call = self.network.traffic.find_call(cdr["callee"])
                 self.network.trace(f"node {node.number} has the CDR {cdr}", call)
 
@@ -154,8 +156,8 @@ class Simulation:
         )
 
     def _audit_nodes(self) -> Iterator[Violation]:
-        payers = {f"{call.payer}@example.com".encode() for call in self.calls.values()}
-        keys = [b"caller\0" + each for each in sorted(payers)]
+        payers = {f"{call.billed_user}@example.com".encode() for call in self.calls.values()}
+        keys = [b"caller\0" + payer for payer in sorted(payers)]
         keys += [GATEWAY + b"\0" + name.encode() for name in GATEWAYS]
         for node in self.network.nodes:
             assert node.tables is not None

@@ -12,7 +12,7 @@ import sys
 
 import pytest
 
-from loadtests.nodes.servers import ROOT
+from loadtests.nodes.servers import PROJECT_ROOT
 
 
 def simulate(*words: str, before: str = "") -> subprocess.CompletedProcess[str]:
@@ -20,7 +20,7 @@ def simulate(*words: str, before: str = "") -> subprocess.CompletedProcess[str]:
     code = f"from tests.simulation.nodes.__main__ import main\n{before}\nraise SystemExit(main())"
     return subprocess.run(
         [sys.executable, "-c", code, *words],
-        cwd=ROOT,
+        cwd=PROJECT_ROOT,
         env=os.environ | {"PYTHONHASHSEED": "0"},
         capture_output=True,
         text=True,

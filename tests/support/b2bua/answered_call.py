@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from proxy.dialog.decoded import DialogRecord, decode
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit
 
@@ -22,8 +22,8 @@ class Call:
         *_, self.invite = self.kit.request("INVITE", OUTSIDE, password="secret")
         (self.answer,) = self.kit.answer(self.invite, 200)
         self.kit.follow_up(self.answer, "ACK")
-        self.alice = Telephone("alice", address("192.0.2.1:5060"))
-        self.carrier = Telephone("4930123", address("198.51.100.7:5060"))
+        self.alice = ScriptedPhone("alice", address("192.0.2.1:5060"))
+        self.carrier = ScriptedPhone("4930123", address("198.51.100.7:5060"))
         for phone in (self.alice, self.carrier):
             phone.enter_dialog(self.answer.message, caller=phone is self.alice)
         self.carrier.peer = self.alice.contact

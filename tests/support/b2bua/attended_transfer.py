@@ -11,7 +11,7 @@ class AutoAnswerTransfer(BlindTransfer):
     """A transfer scenario in which every phone responds on its own, unless it has hung up."""
 
     def refer(self, wanted: str = "sip:103@example.com") -> None:
-        self.done = {each.branch for phone in self.phones.values() for each in phone.received}
+        self.done = {message.branch for phone in self.phones.values() for message in phone.received}
         self.send(self.second, self.second.in_dialog("REFER", headers=f"Refer-To: <{wanted}>"))
 
     def go_on(self, answers: int, left=None) -> None:
@@ -19,11 +19,13 @@ class AutoAnswerTransfer(BlindTransfer):
         own = {self.third: THIRD, self.carrier: build_sdp(4002, "0"), self.second: build_sdp(5000)}
         for _ in range(answers):
             for phone, text in own.items():
-                asked = [each for each in phone.received if each.method in ("INVITE", "BYE")]
-                asked = [each for each in asked if each.is_request and each.branch not in self.done]
-                if asked and phone is not left:
-                    self.done.add(asked[-1].branch)
-                    if asked[-1].method == "BYE":
+                messages = [each for each in phone.received if each.method in ("INVITE", "BYE")]
+                messages = [
+                    each for each in messages if each.is_request and each.branch not in self.done
+                ]
+                if messages and phone is not left:
+                    self.done.add(messages[-1].branch)
+                    if messages[-1].method == "BYE":
                         self.send(phone, phone.reply(200, "BYE"))
                     else:
                         self.answer(phone, text)

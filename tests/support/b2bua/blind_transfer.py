@@ -9,7 +9,7 @@ from proxy.sip.sdp import extract_sdp
 from tests.support.b2bua.transferor_phone import SDP, Phone
 from tests.support.b2bua.transferred_dialog import transferred_call_key
 from tests.support.calls.policies import holds, renegotiates, with_registrar
-from tests.support.features.office import Office
+from tests.support.features.office import Harness
 
 
 def build_sdp(port: int, codecs: str = "0 8", more: str = "", host: str = "198.51.100.7") -> str:
@@ -23,18 +23,18 @@ CARRIER = build_sdp(4000)
 THIRD = build_sdp(6000, "0", host="192.0.2.3")
 
 
-class BlindTransfer(Office):
+class BlindTransfer(Harness):
     """A blind transfer: a carrier calls 102, which transfers the call to 103."""
 
-    def __init__(self, folder, said: str = CARRIER, policy=None) -> None:
-        super().__init__(folder, "101", "102", "103", policy=policy)
+    def __init__(self, directory, said: str = CARRIER, policy=None) -> None:
+        super().__init__(directory, "101", "102", "103", policy=policy)
         self.third = self.phones["103"] = Phone("103", "192.0.2.3:5060")
         self.second = self.phones["102"] = Phone("102", "192.0.2.2:5060")
         self.carrier = self.phones["carrier"] = Phone("49301234567", "198.51.100.7:5060")
         self.connect(said)
         self.refer()
         self.turn(1)
-        self.heard = {each.name: len(each.received) for each in self.phones.values()}
+        self.received_counts = {phone.name: len(phone.received) for phone in self.phones.values()}
 
     def connect(self, said: str) -> None:
         """Set up the call from the carrier to 102."""
@@ -58,34 +58,34 @@ class BlindTransfer(Office):
         self.send(phone, phone.reply(status, "INVITE", headers=SDP if text else "", body=text))
         self.turn(1)
 
-    def news(self, phone) -> list[str]:
+    def new_methods(self, phone) -> list[str]:
         """Return the methods `phone` received since the last check, without retransmissions."""
-        heard = phone.received[self.heard[phone.name] :]
-        self.heard[phone.name] = len(phone.received)
+        heard = phone.received[self.received_counts[phone.name] :]
+        self.received_counts[phone.name] = len(phone.received)
         return list({each.data: each.method for each in heard if each.is_request}.values())
 
 
-def assert_reconnected(office) -> None:
+def assert_reconnected(harness) -> None:
     """Assert that the transferee is reconnected to the transferor."""
-    second, carrier = office.second, office.carrier
+    second, carrier = harness.second, harness.carrier
     assert second.last("INVITE").body == b""
-    office.answer(second, build_sdp(5000))
+    harness.answer(second, build_sdp(5000))
     assert media_of(carrier.last("INVITE").body) == media_of(build_sdp(5000))
-    office.answer(carrier, CARRIER)
+    harness.answer(carrier, CARRIER)
     assert media_of(second.last("ACK").body) == media_of(CARRIER)
 
 
-def follow(office, asked) -> list[str]:
+def follow(harness, asked) -> list[str]:
     """Replace the worker and assert that the new one retransmits the pending INVITE to `asked`.
 
     Return the methods of all requests that the new worker sends to that phone.
     """
     before = asked.last("INVITE")
-    office.news(asked)
-    office.world.start_worker()
-    office.world.joints.sender.run_due_actions(transferred_call_key(office))
-    office.hand_out(office.world.collect())
-    heard = office.news(asked)
+    harness.new_methods(asked)
+    harness.world.start_worker()
+    harness.world.bridge_manager.sender.run_due_actions(transferred_call_key(harness))
+    harness.hand_out(harness.world.collect())
+    heard = harness.new_methods(asked)
     assert heard[-1] == "INVITE"
     assert asked.last("INVITE").branch == before.branch
     return heard

@@ -8,9 +8,9 @@ from proxy.dialog.sweep import DialogSweep
 class NotifyingSweep(DialogSweep):
     """A timekeeper sweep that notifies the worker of each dialog that is due."""
 
-    def __init__(self, joints) -> None:
-        super().__init__(joints.tracker)
-        self.joints = joints
+    def __init__(self, bridge_manager) -> None:
+        super().__init__(bridge_manager.tracker)
+        self.bridge_manager = bridge_manager
 
     def on_live_dialog_due(self, dialog) -> None:
-        self.joints.sender.run_due_actions(dialog.key)
+        self.bridge_manager.sender.run_due_actions(dialog.key)

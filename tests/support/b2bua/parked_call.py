@@ -6,23 +6,23 @@ from proxy.dialog.profiles import GATEWAY
 from tests.support.b2bua.blind_transfer import CARRIER, build_sdp
 from tests.support.b2bua.transferor_phone import SDP, Phone
 from tests.support.calls.policies import parks, with_registrar
-from tests.support.features.office import DeskPhone, Office
+from tests.support.features.office import DeskPhone, Harness
 
 POLICY = with_registrar(parks)
 OWN = build_sdp(5000, host="192.0.2.1")
 
 
-class ParkRetrieval(Office):
+class ParkRetrieval(Harness):
     """A carrier's caller is parked in a slot, and 101 retrieves the call."""
 
-    def __init__(self, folder, said: str = CARRIER, own: str = OWN) -> None:
-        super().__init__(folder, "101", policy=POLICY)
+    def __init__(self, directory, said: str = CARRIER, own: str = OWN) -> None:
+        super().__init__(directory, "101", policy=POLICY)
         self.desk = self.phones["101"] = Phone("101", "192.0.2.1:5060")
         self.carrier = self.phones["carrier"] = DeskPhone("49301234567", "198.51.100.7:5060")
         self.call(self.carrier, said)
         ((key, _),) = self.world.dialog_table.scan(0, 9)[0]
         # the call keeps counting against its gateway
-        assert self.world.joints.load_dialog(key).join_profile(GATEWAY, b"carrier", 0)
+        assert self.world.bridge_manager.load_dialog(key).join_profile(GATEWAY, b"carrier", 0)
         self.call(self.desk, own)
 
     def call(self, phone, said: str) -> None:

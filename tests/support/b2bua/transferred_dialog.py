@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from proxy.dialog.bridge import read_transfer_state
-from tests.support.features.office import Office
+from tests.support.features.office import Harness
 
 
-def transferred_call_key(office: Office) -> bytes:
+def transferred_call_key(harness: Harness) -> bytes:
     """Return the key of the dialog that is being transferred."""
-    rows = office.world.dialog_table.scan(0, 100)[0]
+    rows = harness.world.dialog_table.scan(0, 100)[0]
     return next(key for key, payload in rows if read_transfer_state(payload) is not None)

@@ -15,16 +15,16 @@ from proxy.limits.bounds import MAX_PENDING_LOOKUPS
 from proxy.limits.overload import INVITE, OPTIONS, OTHER, REFRESH, REGISTER, OverloadRules
 from proxy.registrar.lookup import Target, lookup
 from proxy.sip.message import Message, parse
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from tests.support.calls.world import World, address
 from workers.testing.policy_kit import PolicyKit
 
 CALLER = address("192.0.2.1:5060")
 
 
-def with_policy(folder: Path, body: str, more: str = "", **options: Any) -> PolicyKit:
+def with_policy(directory: Path, body: str, more: str = "", **options: Any) -> PolicyKit:
     """Return a `PolicyKit` whose `on_request` runs `body`; `more` is appended to the script."""
-    script = folder / "routing.py"
+    script = directory / "routing.py"
     handler = textwrap.indent(textwrap.dedent(body).strip() + "\n", "    ")
     imports = "from proxy.registrar.lookup import target_for\n"
     script.write_text(f"{imports}async def on_request(request):\n{handler}{textwrap.dedent(more)}")
@@ -62,13 +62,13 @@ def relay_of(world: World, message: Message, listener: int = 0) -> Relay:
     return relay
 
 
-def world(folder: Path, *listeners: str) -> World:
+def world(directory: Path, *listeners: str) -> World:
     """Create a test node with the given listeners, or with the default listener."""
     for number in range(1000):
-        place = folder / f"node-{number}"
-        if not place.exists():
-            place.mkdir()
-            return World(place, listeners=listeners) if listeners else World(place)
+        path = directory / f"node-{number}"
+        if not path.exists():
+            path.mkdir()
+            return World(path, listeners=listeners) if listeners else World(path)
     raise AssertionError("too many nodes")
 
 
@@ -80,7 +80,7 @@ def fill_pending_slots(pendings: PendingOperations) -> None:
 
 def registered(here: World, contact: str, source: str = "", path: str = "") -> Target:
     """Register `contact` from `source` through `path`, and return the resulting target."""
-    phone = Telephone("bob", address(source or contact.partition("@")[2]))
+    phone = ScriptedPhone("bob", address(source or contact.partition("@")[2]))
     headers = f"Supported: path|Path: {path}" if path else ""
     here.deliver(phone.register(contact=f"<{contact}>", headers=headers), phone.at)
     return lookup(here.location, b"bob@example.com", "INVITE", here.worker.wall)[0]
@@ -91,7 +91,7 @@ KINDS = (OPTIONS, REGISTER, INVITE, OTHER, REFRESH)
 
 def press(world: World, refreshes: bool = True) -> None:
     """Overload a node so that it sheds all new requests, and refreshes too if `refreshes`."""
-    shedder = world.worker.shedder
+    shedder = world.worker.load_shedder
     shedder.apply_settings(OverloadRules(target_delay_s=0.0))
     # allows for the decay with an empty queue
     shedder.pressure = (1.0 if refreshes else 0.5) / 0.93

@@ -65,7 +65,7 @@ from pathlib import Path
 from proxy.constants import FIRST_STREAM_LISTENER, TCP
 from proxy.dialog.decoded import DialogRecord, Leg, decode
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import AT_NEXT_CHECK, AT_STATE
+from proxy.dialog.layout import NEXT_CHECK_OFFSET, STATE_OFFSET
 from proxy.dialog.record import dialog_gauge_weight
 from proxy.dialog.removal import is_dialog_removable
 from proxy.dialog.states import DialogState
@@ -81,7 +81,7 @@ from proxy.sip.address import Address, address_with_transport
 from proxy.sip.header_ids import RECORD_ROUTE, VIA
 from proxy.sip.message import Message
 from tests.support.calls import policies
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from tests.support.calls.world import Sent, World, address
 from workers.control.commands.dialog_base import mark_for_termination
 from workers.settings import storage as settings
@@ -128,11 +128,11 @@ class CollectingSweep(DialogSweep):
 class Flow:
     """The interpreter state of one scenario."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         self._world: World | None = None
         self.page: SharedClusterState | None = None
-        self.phones: dict[str, Telephone] = {}
+        self.phones: dict[str, ScriptedPhone] = {}
         self.listener_of: dict[str, int] = {}
         self.connections: FlowTable | None = None
         self.shown: list[bytes] = []
@@ -208,7 +208,9 @@ class Flow:
         if did:
             self.made["{did}"] = did[1].decode()
 
-    def deliver(self, phone: Telephone, data: bytes, source: str = "", swap: str = "") -> list[str]:
+    def deliver(
+        self, phone: ScriptedPhone, data: bytes, source: str = "", swap: str = ""
+    ) -> list[str]:
         if swap:
             old, _, new = swap.partition(" -> ")
             data, times = re.subn(old.encode(), new.replace("|", "\r\n").encode(), data, count=1)
@@ -219,17 +221,17 @@ class Flow:
     def describe(self, sent: list[Sent], timed: bool = False) -> list[str]:
         lines = []
         several = len(self.world.listeners) > 1
-        for one in sent:
-            phone = next((p for p in self.phones.values() if p.at == one.to), None)
-            self.remember(one.message)
+        for datagram in sent:
+            phone = next((p for p in self.phones.values() if p.at == datagram.to), None)
+            self.remember(datagram.message)
             if phone is not None:
-                phone.received.append(one.message)
-            who = phone.name if phone else one.to.hostport.decode()
-            when = f"{one.at - self.world.started:7.3f} " if timed else ""
+                phone.received.append(datagram.message)
+            who = phone.name if phone else datagram.to.hostport.decode()
+            when = f"{datagram.at - self.world.started:7.3f} " if timed else ""
             by = ""
             if several:
-                by = f" from {self.world.listeners[one.listener].hostport.decode()}"
-            lines.append(f"{when}{who} <- {self.summary(one)}{by}")
+                by = f" from {self.world.listeners[datagram.listener].hostport.decode()}"
+            lines.append(f"{when}{who} <- {self.summary(datagram)}{by}")
         return lines
 
     def summary(self, one: Sent) -> str:
@@ -257,7 +259,7 @@ class Flow:
 
     def plain(self, value: bytes) -> str:
         """Return a header value with the proxy's branches numbered and its signatures masked."""
-        value = OUR_BRANCH.sub(lambda found: b"branch=#%d" % self.number(found[1]), value)
+        value = OUR_BRANCH.sub(lambda match: b"branch=#%d" % self.number(match[1]), value)
         return SIGNED.sub(rb"\1#", value).decode()
 
     # -- setup --------------------------------------------------------------------------------
@@ -271,7 +273,7 @@ class Flow:
         for entry in options.pop("names", "").split(","):
             host, _, addresses = entry.partition(":")
             if host:
-                names[host.encode()] = tuple(address(one) for one in addresses.split("+"))
+                names[host.encode()] = tuple(address(part) for part in addresses.split("+"))
         capacity = int(options.pop("capacity", "1000"))
         dialogs = dialog_settings(options)
         if dialogs is not None and dialogs.sharing_tag:
@@ -279,7 +281,7 @@ class Flow:
         waits = options.pop("dns", "") == "waits"
         rules = {name: int(value) for name, value in options.items()}
         self._world = World(
-            self.folder,
+            self.directory,
             listeners=listeners,
             streams=streams,
             policy=policy,
@@ -289,11 +291,11 @@ class Flow:
             cluster=self.page,
             **rules,
         )
-        self._world.dns_waits = waits
+        self._world.delays_dns = waits
         return []
 
     def phone(self, name: str, at: str, user: str = "", to: str = "") -> list[str]:
-        phone = self.phones[name] = Telephone(name, address(at), user)
+        phone = self.phones[name] = ScriptedPhone(name, address(at), user)
         listeners = self.world.listeners
         if to:
             self.listener_of[name] = listeners.index(address(to))
@@ -334,7 +336,7 @@ class Flow:
         return self.describe(self.world.wait(float(seconds)), timed=True)
 
     def dns(self) -> list[str]:
-        self.world.answer_dns()
+        self.world.complete_dns_queries()
         return self.describe(self.world.collect())
 
     def down(self, at: str) -> list[str]:
@@ -361,11 +363,11 @@ class Flow:
         """Fail over to another node, whose dialog table is the snapshot taken by `share`."""
         table = self.world.dialog_table
         for key, _ in table.scan(0, 1000)[0]:
-            _, stamp = table.read_with_stamp(key)
+            _, stamp = table.read_with_commit_stamp(key)
             assert table.commit(key, stamp, None, 0, 0)
         for key, payload in self.known_elsewhere:
-            units = dialog_gauge_weight(payload[AT_STATE])
-            assert table.commit(key, 0, payload, get_u32(payload, AT_NEXT_CHECK), units)
+            units = dialog_gauge_weight(payload[STATE_OFFSET])
+            assert table.commit(key, 0, payload, get_u32(payload, NEXT_CHECK_OFFSET), units)
         self.world.node += 1
         self.world.start_worker()
         return []
@@ -376,11 +378,15 @@ class Flow:
     def left(self) -> list[str]:
         servers, clients, timers = self.world.remaining_state()
         calls = self.world.worker.features.get(CallTracker)
-        joints = None if calls is None else calls.bridges
+        bridge_manager = None if calls is None else calls.bridge_manager
         kept = (
             []
-            if joints is None
-            else [joints.transfers, joints.offer_requests, joints.loopback.handlers]
+            if bridge_manager is None
+            else [
+                bridge_manager.transfers,
+                bridge_manager.offer_requests,
+                bridge_manager.loopback.handlers,
+            ]
         )
         moving = sum(map(len, kept))
         more = f", calls being moved {moving}" if moving else ""

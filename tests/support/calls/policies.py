@@ -165,7 +165,7 @@ async def follows(request: Request) -> None:
             return
         request.record_route()
         contacts = outcome.response.values(CONTACT)
-        outcome = await request.relay([target_for(contact_uri(each)) for each in contacts])
+        outcome = await request.relay([target_for(contact_uri(contact)) for contact in contacts])
 
 
 async def hides_outside(request: Request) -> None:
@@ -256,7 +256,7 @@ async def impatient(request: Request) -> None:
         await request.relay([target_for(ELSEWHERE)], timeout=4)
 
 
-async def limits_told(request: Request) -> None:
+async def reply_with_relay_status(request: Request) -> None:
     """Reply 599 with the status that the relay ended with."""
     outcome = await request.relay(request.lookup())
     request.reply(599, f"Relay ended with {outcome.status}")

@@ -20,6 +20,6 @@ MOVED = (
 
 def expect(flow: Flow, *steps: tuple[str, str]) -> None:
     """Run each command and assert that its output contains the expected text."""
-    for line, wanted in steps:
+    for line, expected in steps:
         printed = flow.run([line, "wait 0"])
-        assert any(wanted in each for each in printed), (line, printed)
+        assert any(expected in each for each in printed), (line, printed)

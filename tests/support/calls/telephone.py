@@ -9,7 +9,7 @@ from proxy.sip.headers import parse_contacts, split_commas
 from proxy.sip.message import Message, parse
 
 
-class Telephone:
+class ScriptedPhone:
     """A user agent at one address, with sequentially numbered branches, tags and Call-IDs."""
 
     def __init__(self, name: str, at: Address, user: str = "", domain: str = "example.com") -> None:

@@ -67,13 +67,13 @@ class Transcript:
 
     def format_sent(self, sent: list[Sent]) -> list[str]:
         lines = []
-        for one in sent:
-            message = one.message
+        for datagram in sent:
+            message = datagram.message
             if message.is_request and message.method not in ("ACK", "CANCEL"):
-                self.requests[one.to.hostport.decode()] = one
+                self.requests[datagram.to.hostport.decode()] = datagram
             elif 200 <= message.status < 300 and message.cseq_method == "INVITE":
-                self.success.append(one)
-            text = str(one)
+                self.success.append(datagram)
+            text = str(datagram)
             for name in self.shown:
                 for value in message.named(name.encode()):
                     plain = SIGNED.sub(r"\1#", value.decode())
@@ -82,7 +82,7 @@ class Transcript:
         return lines
 
     def do_kit(self, script: str, users: str = "", profiles: str = "none") -> list[str]:
-        known = dict(each.split(":") for each in users.split(",")) if users else None
+        known = dict(part.split(":") for part in users.split(",")) if users else None
         named = [] if profiles == "none" else profiles.split(",")
         settings = tomllib.loads((EXAMPLES / f"{script}.toml").read_text())
         gateways = settings.get("gateways")

@@ -22,7 +22,7 @@ def policy_from(path: Path) -> Policy:
 def script_of(policy: Policy, on_reply: Any = None) -> RoutingScript:
     """Build a `RoutingScript` from a policy's module, ignoring other functions' topology hiding."""
     functions = (policy, *getattr(policy, "__globals__", {}).values())
-    codes = [getattr(each, "__code__", None) for each in functions]
+    codes = [getattr(function, "__code__", None) for function in functions]
     named = frozenset(name for code in codes for name in getattr(code, "co_names", ()))
     return RoutingScript(policy, on_reply, used_names=named - {"hide", "stand_between"})
 
@@ -31,8 +31,8 @@ class World(FakeWorker):
     """A fake worker that runs a policy function from the tests, or the shipped policy."""
 
     def __init__(
-        self, folder: Path, policy: Policy | RoutingScript | None = None, **options: Any
+        self, directory: Path, policy: Policy | RoutingScript | None = None, **options: Any
     ) -> None:
         if not isinstance(policy, RoutingScript):
             policy = script_of(policy) if policy else load_policy(DEFAULT_POLICY)
-        super().__init__(folder, policy, **options)
+        super().__init__(directory, policy, **options)

@@ -70,7 +70,7 @@ class Clusterer:
     @property
     def nodes(self) -> dict[int, set[int]]:
         """Peer node IDs, by cluster."""
-        return {number: set(each.links) for number, each in self.topology.clusters.items()}
+        return {number: set(cluster.links) for number, cluster in self.topology.clusters.items()}
 
     def sent(self, kind: FrameKind) -> list[tuple[int, bytes]]:
         """Return the destination and body of each outgoing frame of this kind."""

@@ -29,14 +29,14 @@ ALL = b"all\0"
 class Node:
     """One node's dialog table, with a worker's tracker and the clusterer's adapter."""
 
-    def __init__(self, folder: Path, number: int, lead_ms: int = 0) -> None:
+    def __init__(self, directory: Path, number: int, lead_ms: int = 0) -> None:
         self.number = number
         self.table = DialogTable.create(
-            str(folder / f"dialogs-{number}.table"), 64, seed=number * 7_919
+            str(directory / f"dialogs-{number}.table"), 64, seed=number * 7_919
         )
         self.table.begin_id_epoch(WALL_MS // 1000)
         self.members = ProfileTable.create(None, 64, 256, seed=number)
-        self.slots = ProcessTable.create(None, 2, ids.COUNT)
+        self.slots = ProcessTable.create(None, 2, ids.COUNTER_COUNT)
         profiles = DialogProfiles(self.members, ("caller",), ("all",))
         rules = DialogTrackingSettings(node=number, replicated=True)
         counters = self.slots.counters(0)
@@ -49,7 +49,7 @@ class Node:
         self.store.set_time(self.store.wall_ms + ms)
 
     def body(self, key: bytes = KEY) -> bytes | None:
-        payload, _ = self.table.read_with_stamp(key)
+        payload, _ = self.table.read_with_commit_stamp(key)
         return None if payload is None else self.adapter.body_to_replicate(key, payload)
 
     def take(self, key: bytes, body: bytes, before: int = 0) -> bool:
@@ -57,17 +57,17 @@ class Node:
         changed.
         """
         horizon = ExpiryCutoffs(self.number, self.store.wall, 5, before)
-        payload, stamp = self.table.read_with_stamp(key)
+        payload, stamp = self.table.read_with_commit_stamp(key)
         merged = merge_peer_record(self.adapter.codec, payload, body, horizon)
         return merged is not None and self.adapter.commit(key, stamp, payload, merged)
 
-    def hears_of(self, other: Node, key: bytes = KEY) -> bool:
+    def replicate_from(self, other: Node, key: bytes = KEY) -> bool:
         body = other.body(key)
         return body is not None and self.take(key, body)
 
-    def hears_all_of(self, other: Node) -> None:
+    def replicate_all_from(self, other: Node) -> None:
         for key, _ in other.table.scan(0, 1_000)[0]:
-            self.hears_of(other, key)
+            self.replicate_from(other, key)
 
     def dialog(self, key: bytes = KEY) -> Dialog:
         found = self.tracker.get_dialog(key)

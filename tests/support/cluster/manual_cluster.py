@@ -30,7 +30,7 @@ class ManualCluster:
         self.settings = settings
         self.stores: dict[int, MemoryStore] = {}
         self.clusters: dict[int, Cluster] = {}
-        self.places: dict[int, SimulatedQuotas] = {}  # only for nodes with channel limits
+        self.quotas: dict[int, SimulatedQuotas] = {}  # only for nodes with channel limits
         self.frames: list[tuple[int, int, Frame]] = []
         self.keep: Keep = deliver_all
         self.epochs = dict.fromkeys(self.numbers, 0)
@@ -50,7 +50,7 @@ class ManualCluster:
             **{"tables": (1, 3), "tags": ("vip",), **self.settings},  # type: ignore[arg-type]
         )
         store = self.stores[number]
-        places = self.places.get(number)
+        places = self.quotas.get(number)
         self.clusters[number] = Cluster(
             settings, store, HybridClock(), self.epochs[number], False, places
         )
@@ -78,7 +78,7 @@ class ManualCluster:
             self.frames.append((source, target, frame))
             self.clusters[target].on_frame(data, self.now, self.wall(target))
 
-    def say(
+    def inject_frame(
         self, kind: FrameKind, source: int, target: int, body: bytes, sequence: int = 0
     ) -> None:
         """Inject a frame into `target` as if `source` had sent it."""

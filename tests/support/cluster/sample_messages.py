@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from proxy.cluster.digests import BUCKETS
+from proxy.cluster.digests import BUCKET_COUNT
 from proxy.cluster.messages import (
     ClusterHeartbeat,
     CountsReport,
@@ -30,7 +30,7 @@ MESSAGES: list[Any] = [
     Hello(1, 2, 3, 4, (1, 2), b"mark of a secret"),
     Welcome(9, 10, True),
     ReplicationAck(7, 32, True, False),
-    SyncRequest(4, bytes(range(256)) * (8 * BUCKETS // 256)),
+    SyncRequest(4, bytes(range(256)) * (8 * BUCKET_COUNT // 256)),
     SnapshotEnd(1, 2, 2**64 - 1),
     SyncAck(1, True),
     BEAT,

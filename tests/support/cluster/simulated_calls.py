@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from proxy.dialog.layout import (
-    AT_ANSWERED,
-    AT_CREATED,
-    AT_ENDED,
-    AT_FLAGS,
-    AT_OWNER_NODE,
-    AT_STATE,
-    AT_USER_FLAGS,
-    AT_VERSION,
+    ANSWERED_MS_OFFSET,
     CDR_STARTED,
+    CREATED_MS_OFFSET,
+    ENDED_MS_OFFSET,
+    FLAGS_OFFSET,
     NEVER,
+    OWNER_NODE_OFFSET,
+    STATE_OFFSET,
+    USER_FLAGS_OFFSET,
+    VERSION_OFFSET,
 )
 from proxy.dialog.record import mutable_copy_with_added_leg, new_dialog_record
 from proxy.dialog.replica import is_dialog_tombstone, make_dialog_tombstone
@@ -39,23 +39,23 @@ def next_record(before: bytes | None, way: float, version: int, node: int, did: 
     """Return a dialog's next record; `way`, from 0 to 1, selects the transition."""
     if before is None or is_dialog_tombstone(before):
         return _ringing(before, version, node, did)
-    state = before[AT_STATE]
+    state = before[STATE_OFFSET]
     if state == DialogState.DELETED:
         if way < 0.1:
             return _ringing(before, version, node, did)
-        sealed = get_u32(before, AT_FLAGS) & CDR_STARTED
+        sealed = get_u32(before, FLAGS_OFFSET) & CDR_STARTED
         draft = _sealed(before) if way < 0.4 and not sealed else make_dialog_tombstone(before)
     elif state == DialogState.EARLY and way < 0.4:
         draft = _answered(before, version >> 16)
     elif way < 0.6:
         draft = bytearray(before)
-        put_u32(draft, AT_USER_FLAGS, get_u32(draft, AT_USER_FLAGS) + 1)
+        put_u32(draft, USER_FLAGS_OFFSET, get_u32(draft, USER_FLAGS_OFFSET) + 1)
     else:
         draft = bytearray(before)
-        draft[AT_STATE] = DialogState.DELETED
-        put_u64(draft, AT_ENDED, version >> 16)
-    put_u64(draft, AT_VERSION, version)
-    put_u16(draft, AT_OWNER_NODE, node)
+        draft[STATE_OFFSET] = DialogState.DELETED
+        put_u64(draft, ENDED_MS_OFFSET, version >> 16)
+    put_u64(draft, VERSION_OFFSET, version)
+    put_u16(draft, OWNER_NODE_OFFSET, node)
     return bytes(draft)
 
 
@@ -63,21 +63,21 @@ def _ringing(before: bytes | None, version: int, node: int, did: bytes) -> bytes
     """Return the record of a new ringing call, created later than the one it replaces."""
     created = version >> 16
     if before is not None:
-        created = max(created, get_u64(before, AT_CREATED) + 1)
+        created = max(created, get_u64(before, CREATED_MS_OFFSET) + 1)
     body = new_dialog_record(did, version, node, created, NEVER, 0, 0, 1, 0, TEXTS)
     draft = mutable_copy_with_added_leg(body, DialogState.EARLY, 1, 0, *CALLEE)
-    draft[AT_STATE] = DialogState.EARLY
+    draft[STATE_OFFSET] = DialogState.EARLY
     return bytes(draft)
 
 
 def _answered(before: bytes, now_ms: int) -> bytearray:
     draft = bytearray(before)
-    draft[AT_STATE] = DialogState.CONFIRMED
-    put_u64(draft, AT_ANSWERED, now_ms)
+    draft[STATE_OFFSET] = DialogState.CONFIRMED
+    put_u64(draft, ANSWERED_MS_OFFSET, now_ms)
     return draft
 
 
 def _sealed(before: bytes) -> bytearray:
     draft = bytearray(before)
-    put_u32(draft, AT_FLAGS, get_u32(draft, AT_FLAGS) | CDR_STARTED)
+    put_u32(draft, FLAGS_OFFSET, get_u32(draft, FLAGS_OFFSET) | CDR_STARTED)
     return draft

@@ -12,7 +12,7 @@ from tests.support.convert.conversion import REFUSAL, convert_text
 from workers.convert.destinations import NOTE_ACK_DESTINATION
 from workers.convert.runtime_source import HELPER_SOURCES
 
-USUAL = (  # boilerplate present in every conversion
+BOILERPLATE = (  # boilerplate present in every conversion
     '[listen]\ntcp = ["127.0.0.1:5060"]\nudp = ["127.0.0.1:5060"]\n\n',
     *('[listen]\nudp = ["127.0.0.1:5060"]\n\n', '[routing]\nscript = "routing.py"\n\n'),
     '[registrar]\nshort_expires = "raise"                # same as the original server\n'
@@ -37,10 +37,10 @@ def script_of(title: str, lines: str) -> str:
     return head + "\n".join([*rows[:first], "route {", *rows[first:], "}"]) + "\n"
 
 
-def said(folder: Path, title: str, lines: str, width: int = WIDTH) -> str:
+def condensed_output(directory: Path, title: str, lines: str, width: int = WIDTH) -> str:
     """Return the manual decisions, settings and functions, without boilerplate."""
     script = script_of(title, lines)
-    made = convert_text(folder, script, "x.cfg")
+    made = convert_text(directory, script, "x.cfg")
     rows = script.split("\n")
     out = [
         f"! {each.entry.severity}: {text}   <- {rows[each.line.number - 1].strip()}"
@@ -56,7 +56,7 @@ def said(folder: Path, title: str, lines: str, width: int = WIDTH) -> str:
         "",
         policy,
     )
-    for text in (*USUAL, REFUSAL, *HELPER_SOURCES.values()):
+    for text in (*BOILERPLATE, REFUSAL, *HELPER_SOURCES.values()):
         settings, policy = settings.replace(text, ""), policy.replace(text.strip("\n"), "")
     policy = re.sub(r'async def on_request.*\n    """The main route."""\n', "", policy)
     policy = re.sub(r": sipherd\.Re\w+|(?<=\)) -> None", "", policy)

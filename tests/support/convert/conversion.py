@@ -13,20 +13,20 @@ ROUTE = "route{{\n{}\n}}\n"
 
 
 def convert_text(
-    folder: Path, text: str | bytes, name: str = "opensips.cfg", **defined: str
+    directory: Path, text: str | bytes, name: str = "opensips.cfg", **defined: str
 ) -> ConversionResult:
     """Convert a script text, write the output files next to it and return the result."""
-    script = folder / name
+    script = directory / name
     script.write_bytes(text if isinstance(text, bytes) else text.encode())
     made = convert_script(script, defined)
     for file, content in made.files.items():
-        (folder / file).write_text(content)
+        (directory / file).write_text(content)
     return made
 
 
-def lint_errors(folder: Path) -> list[str]:
+def lint_errors(directory: Path) -> list[str]:
     """Return the lint errors that `sipherd check` would report."""
-    settings = load_config(folder / "sipherd.toml")
+    settings = load_config(directory / "sipherd.toml")
     script = settings.routing.script
     code = compile_script(script)
     return lint_script(code, run_script(code, script), script, settings)
@@ -45,8 +45,8 @@ def body(made: ConversionResult) -> str:
     return text.partition("\n\n\n")[0].partition('."""\n')[2].replace(REFUSAL, "", 1)
 
 
-def one(folder: Path, text: str) -> str:
+def one(directory: Path, text: str) -> str:
     """Return the Python code generated for a few lines of the main route."""
-    made = convert_text(folder, ROUTE.format(text))
-    assert lint_errors(folder) == []
+    made = convert_text(directory, ROUTE.format(text))
+    assert lint_errors(directory) == []
     return "\n".join(line.strip() for line in body(made).strip().split("\n"))

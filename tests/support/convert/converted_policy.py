@@ -11,11 +11,11 @@ USERS = {"alice": "secret"}
 GATEWAY = {"members": {"a": {"uri": "sip:192.0.2.7"}}}
 
 
-def converted_kit(folder: Path, text: str, **given: object) -> PolicyKit:
+def converted_kit(directory: Path, text: str, **given: object) -> PolicyKit:
     """Return a `PolicyKit` that runs the converted script."""
-    convert_text(folder, text, "kamailio.cfg")
-    assert lint_errors(folder) == []
-    return PolicyKit(settings=folder / "sipherd.toml", users=USERS, **given)  # type: ignore[arg-type]
+    convert_text(directory, text, "kamailio.cfg")
+    assert lint_errors(directory) == []
+    return PolicyKit(settings=directory / "sipherd.toml", users=USERS, **given)  # type: ignore[arg-type]
 
 
 def call(kit: PolicyKit, uri: str, **given: object) -> str:

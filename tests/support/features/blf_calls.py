@@ -5,23 +5,23 @@ from __future__ import annotations
 from workers.testing.policy_kit import credentials
 
 
-def ring(office, caller, callee, seconds=1.0):
-    caller, callee = office.phones[caller], office.phones[callee]
-    office.send(caller, caller.request("INVITE", f"sip:{callee.name}@example.com"))
-    office.send(callee, callee.reply(180, "INVITE"))
-    office.turn(seconds)
+def ring(harness, caller, callee, seconds=1.0):
+    caller, callee = harness.phones[caller], harness.phones[callee]
+    harness.send(caller, caller.request("INVITE", f"sip:{callee.name}@example.com"))
+    harness.send(callee, callee.reply(180, "INVITE"))
+    harness.turn(seconds)
 
 
-def answer(office, caller, callee):
-    caller, callee = office.phones[caller], office.phones[callee]
-    office.send(callee, callee.reply(200, "INVITE"))
-    office.send(caller, caller.ack(caller.final_response()))
-    office.turn(1)
+def answer(harness, caller, callee):
+    caller, callee = harness.phones[caller], harness.phones[callee]
+    harness.send(callee, callee.reply(200, "INVITE"))
+    harness.send(caller, caller.ack(caller.final_response()))
+    harness.turn(1)
 
 
-def subscribe_with_password(office, user, watcher="101"):
+def subscribe_with_password(harness, user, watcher="101"):
     uri = f"sip:{user}@example.com"
-    challenge = office.subscribe(watcher, user)
+    challenge = harness.subscribe(watcher, user)
     assert challenge.status == 407
     line = credentials(challenge, "SUBSCRIBE", uri, watcher, "secret")
-    return office.subscribe(watcher, user, headers=line).status
+    return harness.subscribe(watcher, user, headers=line).status

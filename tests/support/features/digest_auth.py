@@ -100,7 +100,7 @@ class Database:
 class AuthWorld(World):
     """A test node with an [auth] section."""
 
-    def __init__(self, folder: Path, **options: Any) -> None:
+    def __init__(self, directory: Path, **options: Any) -> None:
         self.auth_rules = {
             "algorithms": (SHA_256, MD5),
             "default_realm": b"example.com",
@@ -116,15 +116,17 @@ class AuthWorld(World):
         }
         self.nonces = DigestNonceIssuer(SECRET, 1, lifetime_ms=LIFETIME_MS)
         self.used = NonceTable.create(None, 1000, LIFETIME_MS, WALL_MS - 1_000_000)
-        self.table = QueryCacheTable.create(str(folder / "answers.table"), 1000)
+        self.table = QueryCacheTable.create(str(directory / "answers.table"), 1000)
         self.database = Database()
-        self.told: list[bytes] = []
-        super().__init__(folder, **options)
+        self.notifications: list[bytes] = []
+        super().__init__(directory, **options)
 
     def start_worker(self) -> None:
         super().start_worker()
-        answers = UserCache(self.table, ttl=600, negative_ttl=30, stale_seconds=86_400)
-        user_lookup = UserLookup(self.worker, answers, self.database.ask, self.told.append)
+        user_cache = UserCache(self.table, ttl=600, negative_ttl=30, stale_seconds=86_400)
+        user_lookup = UserLookup(
+            self.worker, user_cache, self.database.ask, self.notifications.append
+        )
         self.auth = Authentication(
             AuthenticationRules(**self.auth_rules),  # type: ignore[arg-type]
             self.nonces,
@@ -217,7 +219,7 @@ class Phone:
         """Send a request and return the messages sent back to this phone."""
         self.cseq += 1
         sent = self.here.deliver(self.text(method, headers, **options), self.source)
-        return [one.message for one in sent if one.to.host == self.source.host]
+        return [datagram.message for datagram in sent if datagram.to.host == self.source.host]
 
     def text(
         self,
@@ -259,5 +261,5 @@ class Phone:
 
     def register(self, **options: Any) -> int:
         """Register, responding to the challenge, and return the final status code."""
-        given = self.asked()[0]
-        return self.send(headers=self.answering(given), **options)[-1].status
+        challenge = self.asked()[0]
+        return self.send(headers=self.answering(challenge), **options)[-1].status

@@ -15,7 +15,7 @@ from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.shm.gateway_table import GatewayTable
 from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from tests.support.calls.world import Sent, World, address
 from workers.settings.storage import DialogSettings
 
@@ -29,30 +29,32 @@ def sdp(port: int, more: str = "") -> str:
 
 
 def port_in(message: Message) -> int:
-    found = PORT.search(extract_sdp(message))
-    return int(found[1]) if found else 0
+    match = PORT.search(extract_sdp(message))
+    return int(match[1]) if match else 0
 
 
-class FakeEngine:
-    """A fake rtpengine that adds 10000 to SDP ports and logs one line per command in `told`."""
+class FakeRelay:
+    """A fake rtpengine that adds 10000 to SDP ports and logs one line per command in
+    `command_log`.
+    """
 
     def __init__(self, name: str, world: World) -> None:
         self.name = name
         self.world = world
-        self.told: list[str] = []
+        self.command_log: list[str] = []
         self.commands: list[dict] = []
         self.end: dict = {}  # extra fields in the result of a delete command
         self.calls: set[bytes] = set()
         self.silent = False
         self.failure = b""
         self.plays = True
-        self.says: Any = None  # if set, the result of every command
+        self.forced_result: Any = None  # if set, the result of every command
         self.waits = False
         self.waiting: list[bytes] = []
 
     def send(self, datagram: bytes) -> None:
         if self.silent:
-            self.told.append("?")
+            self.command_log.append("?")
             return
         self.waiting.append(datagram)
         if not self.waits:
@@ -63,18 +65,22 @@ class FakeEngine:
         waiting, self.waiting = self.waiting, []
         for datagram in waiting:
             cookie, _, body = datagram.partition(b" ")
-            said = self.heard(bencode_loads(body)) if self.says is None else self.says
+            said = (
+                self.handle_command(bencode_loads(body))
+                if self.forced_result is None
+                else self.forced_result
+            )
             self.world.worker.features[MediaAnchor].relay_client.on_datagram(
                 cookie + b" " + bencode_dumps(said)
             )
 
-    def heard(self, command: dict) -> dict:
+    def handle_command(self, command: dict) -> dict:
         self.commands.append(command)
         kind, call = command[b"command"].decode(), command.get(b"call-id", b"")
         text = command.get(b"sdp", b"")
         port = PORT.search(text)
         tags = [command[name].decode() for name in (b"from-tag", b"to-tag") if name in command]
-        self.told.append(" ".join([kind, *tags, *([port[1].decode()] if port else [])]))
+        self.command_log.append(" ".join([kind, *tags, *([port[1].decode()] if port else [])]))
         if kind == "ping":
             return {"result": "pong"}
         if self.failure:
@@ -90,19 +96,19 @@ class FakeEngine:
         files = {"recordings": ["/rec/1.pcap"]} if b"record-call" in command else {}
         return {"result": "ok", "sdp": moved.replace(b"10.0.0.1", b"192.0.2.200"), **files}
 
-    def said(self) -> list[str]:
+    def pop_commands(self) -> list[str]:
         """Return and clear the log of received commands."""
-        told, self.told = self.told, []
+        told, self.command_log = self.command_log, []
         return told
 
 
-class Engines:
+class FakeRelaySet:
     """The fake media relays of a test node, which outlive worker restarts."""
 
     def __init__(self, world: World, number: int = 1, music: str = "") -> None:
         self.world, self.music = world, music
         self.table = GatewayTable.create(None, 16)
-        self.engines = [FakeEngine(f"192.0.2.{200 + n}:2223", world) for n in range(number)]
+        self.engines = [FakeRelay(f"192.0.2.{200 + n}:2223", world) for n in range(number)]
         self.start_worker()
 
     def restart(self) -> None:
@@ -112,7 +118,7 @@ class Engines:
 
     def start_worker(self) -> None:
         """Connect the current worker to the fake media relays."""
-        by_name = {each.name: each for each in self.engines}
+        by_name = {engine.name: engine for engine in self.engines}
         worker = self.world.worker
         engines = MediaRelayClient(
             worker, self.table, lambda name, data: by_name[name].send(data), "t"
@@ -122,38 +128,38 @@ class Engines:
             {0: [Gateway(GatewayEntry(name, ""), row) for name, row in rows.items()]}
         )
         install_media(worker, MediaAnchor(worker, engines))
-        worker.features[MediaAnchor].music = self.music
+        worker.features[MediaAnchor].music_file = self.music
 
     @property
-    def engine(self) -> FakeEngine:
+    def engine(self) -> FakeRelay:
         return self.engines[0]
 
 
-class Stage(Engines):
+class Stage(FakeRelaySet):
     """A proxy that anchors the media of every call, with its media relays and phones."""
 
     def __init__(
-        self, folder: Path, policy: object = None, engines: int = 1, **options: Any
+        self, directory: Path, policy: object = None, engines: int = 1, **options: Any
     ) -> None:
         settings = DialogSettings(enabled=True)
-        super().__init__(World(folder, policy or anchored, dialogs=settings, **options), engines)
-        self.phones: dict[str, Telephone] = {}
+        super().__init__(World(directory, policy or anchored, dialogs=settings, **options), engines)
+        self.phones: dict[str, ScriptedPhone] = {}
 
-    def phone(self, name: str, host: int | str) -> Telephone:
+    def phone(self, name: str, host: int | str) -> ScriptedPhone:
         at = f"192.0.2.{host}:5060" if isinstance(host, int) else host
-        phone = self.phones[name] = Telephone(name, address(at))
+        phone = self.phones[name] = ScriptedPhone(name, address(at))
         self.send(phone, phone.register())
         return phone
 
-    def send(self, phone: Telephone, data: bytes) -> list[Sent]:
+    def send(self, phone: ScriptedPhone, data: bytes) -> list[Sent]:
         return self.take(self.world.deliver(data, phone.at))
 
     def take(self, sent: list[Sent]) -> list[Sent]:
         """Deliver the sent messages to the phones and return them."""
-        for one in sent:
+        for datagram in sent:
             for phone in self.phones.values():
-                if phone.at == one.to:
-                    phone.received.append(one.message)
+                if phone.at == datagram.to:
+                    phone.received.append(datagram.message)
         return sent
 
     def wait(self, seconds: float) -> list[Sent]:

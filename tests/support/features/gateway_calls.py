@@ -44,11 +44,11 @@ def made(tmp_path: Path, policy: str = POLICY) -> PolicyKit:
 
 
 def requests(sent: list[Sent], method: str = "INVITE") -> list[Sent]:
-    return [each for each in sent if each.line.startswith(method + " ")]
+    return [datagram for datagram in sent if datagram.line.startswith(method + " ")]
 
 
 def responses(sent: list[Sent]) -> list[Sent]:
-    return [each for each in sent if not each.message.is_request]
+    return [datagram for datagram in sent if not datagram.message.is_request]
 
 
 def call(kit: PolicyKit) -> Sent:
@@ -63,7 +63,7 @@ def answered(kit: PolicyKit) -> Sent:
     return answer
 
 
-def said(sent: Sent) -> dict[bytes, bytes]:
+def digest_params(sent: Sent) -> dict[bytes, bytes]:
     return parse_challenge((sent.header("Proxy-Authorization") or "").encode())
 
 
@@ -79,7 +79,7 @@ def callee_sends(
     """Send an in-dialog request from the callee and return what the proxy sends."""
     message = invite.message
     target = parse_contacts(message.headers(CONTACT))[0].uri.decode()
-    routes = "".join(f"Route: {each.decode()}\n" for each in message.values(RECORD_ROUTE))
+    routes = "".join(f"Route: {value.decode()}\n" for value in message.values(RECORD_ROUTE))
     source = invite.to.hostport.decode()
     text = (
         f"{method} {target} SIP/2.0\n"

@@ -6,7 +6,7 @@ from proxy.dialog.call_detail import build_cdr
 from proxy.dialog.decoded import decode
 from proxy.features.uac.dialog_requests import InDialogSender
 from tests.support.calls.flow import CollectingSweep
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from tests.support.features.fake_media_relay import Stage, port_in, sdp
 
 TYPE = "Content-Type: application/sdp"
@@ -21,7 +21,7 @@ class Call:
         self.alice, self.bob = stage.phone("alice", 1), stage.phone("bob", 2)
         self.offer = offer
 
-    def also_rings(self, name: str, host: int | str) -> Telephone:
+    def also_rings(self, name: str, host: int | str) -> ScriptedPhone:
         """Register another phone for Bob's address of record and return it."""
         phone = self.stage.phone(name, host)
         phone.aor = self.bob.aor
@@ -33,7 +33,7 @@ class Call:
         self.ask(self.alice, "INVITE", self.offer, uri=self.bob.aor, outside=True)
 
     def ask(
-        self, who: Telephone, method: str, body: str = "", uri: str = "", outside: bool = False
+        self, who: ScriptedPhone, method: str, body: str = "", uri: str = "", outside: bool = False
     ) -> int:
         """Send a request; return the media port in the forwarded SDP, or 0 if there is none."""
         headers = TYPE if body else ""
@@ -43,7 +43,9 @@ class Call:
             data = who.in_dialog(method, headers=headers, body=body)
         return self.port(self.stage.send(who, data), method)
 
-    def reply(self, who: Telephone, status: int, method: str, body: str = "", **more: str) -> int:
+    def reply(
+        self, who: ScriptedPhone, status: int, method: str, body: str = "", **more: str
+    ) -> int:
         """Send a response; return the media port in the forwarded SDP, or 0 if there is none."""
         more.setdefault("headers", TYPE if body else "")
         return self.port(self.stage.send(who, who.reply(status, method, body=body, **more)), method)
@@ -60,9 +62,9 @@ class Call:
         self.begin()
         self.reply(self.bob, 200, "INVITE", sdp(5000))
         self.ack()
-        assert self.engine.said() == ["offer alice2 4000", "answer alice2 bob 5000"]
+        assert self.engine.pop_commands() == ["offer alice2 4000", "answer alice2 bob 5000"]
 
-    def transfer(self, by: Telephone, *takers: tuple[Telephone, int]) -> None:
+    def transfer(self, by: ScriptedPhone, *takers: tuple[ScriptedPhone, int]) -> None:
         """Send a REFER to Carol from `by`; then each of `takers` answers with its media port."""
         self.stage.send(by, by.in_dialog("REFER", headers="Refer-To: <sip:carol@example.com>"))
         self.stage.wait(0)

@@ -19,7 +19,7 @@ from proxy.subscriptions.notification import Notification
 from proxy.subscriptions.notifier import Notifier
 from proxy.subscriptions.subscriptions import watched_aor
 from proxy.subscriptions.user_calls import UserCalls
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from tests.support.calls.world import Sent, World, address
 from workers.settings.storage import DialogSettings
 
@@ -28,7 +28,7 @@ PRESENCE = re.compile(r"<basic>(\w+)</basic>|<note>([^<]+)</note>")
 VERSION = re.compile(rb' version="(\d+)"')
 
 
-class DeskPhone(Telephone):
+class DeskPhone(ScriptedPhone):
     """A phone with BLF keys that is as strict as real desk phones.
 
     It responds to each NOTIFY. It fails the test on a CSeq or version lower than the last (Polycom
@@ -37,8 +37,8 @@ class DeskPhone(Telephone):
 
     def __init__(self, name: str, at: str) -> None:
         super().__init__(name, address(at))
-        self.lamps: dict[str, str] = {}
-        self.heard: dict[bytes, tuple[int, int]] = {}
+        self.blf_states: dict[str, str] = {}
+        self.last_notify: dict[bytes, tuple[int, int]] = {}
         self.subscriptions: dict[str, Message] = {}  # the 200 to the SUBSCRIBE, by watched user
         self.status = 200  # response status for a NOTIFY; 0 means no response
         self.notified: list[Message] = []
@@ -47,22 +47,25 @@ class DeskPhone(Telephone):
         if (message.header(EVENT) or b"").startswith(b"presence"):
             assert b"<presence " in message.body
             found = PRESENCE.findall(message.body.decode())
-            self.lamps[user_in(message.from_uri)] = ", ".join(map("".join, found))
+            self.blf_states[user_in(message.from_uri)] = ", ".join(map("".join, found))
             return
         body = message.body
         states, version = STATE.findall(body), VERSION.search(body)
         assert len(states) == 1, "one <dialog>, always"
         assert version is not None
         assert message.header(EVENT) == b"dialog"
-        number, last = (message.cseq, int(version[1])), self.heard.get(message.call_id, (0, 0))
+        number, last = (
+            (message.cseq, int(version[1])),
+            self.last_notify.get(message.call_id, (0, 0)),
+        )
         assert number >= last, "this one would be ignored"
         if number == last:  # retransmission
             return
-        self.heard[message.call_id] = number
+        self.last_notify[message.call_id] = number
         self.notified.append(message)
         user = user_in(message.from_uri)
         over = (message.header(SUBSCRIPTION_STATE) or b"").startswith(b"terminated")
-        self.lamps[user] = "off" if over else states[0].decode()
+        self.blf_states[user] = "off" if over else states[0].decode()
 
 
 def user_in(uri: bytes) -> str:
@@ -70,18 +73,18 @@ def user_in(uri: bytes) -> str:
     return uri.decode().removeprefix("sip:").partition("@")[0]
 
 
-class Office:
+class Harness:
     """One node with the default policy, and a notifier process that the test steps manually."""
 
-    last: ClassVar[Office | None] = None  # the most recently created instance
+    last: ClassVar[Harness | None] = None  # the most recently created instance
 
     def __init__(
-        self, folder: Path, *names: str, shows_callers: bool = False, **options: Any
+        self, directory: Path, *names: str, shows_callers: bool = False, **options: Any
     ) -> None:
-        Office.last = self
+        Harness.last = self
         self.shows_callers = shows_callers
         options.setdefault("dialogs", DialogSettings(enabled=True, capacity=100))
-        self.world = World(folder, **options)
+        self.world = World(directory, **options)
         self.phones = {
             name: DeskPhone(name, f"192.0.2.{n}:5060") for n, name in enumerate(names, 1)
         }
@@ -89,7 +92,7 @@ class Office:
             self.send(phone, phone.register())
         ring = ChangeRing.create(None, 4_096)
         self.world.dialog_table.enable_change_log(ring, DIALOGS)
-        self.world.watchers.enable_change_log(ring, SUBSCRIPTIONS)
+        self.world.subscription_table.enable_change_log(ring, SUBSCRIPTIONS)
         self.world.location.enable_change_log(ring, LOCATION)
         self.reader = ChangeReader(ring)
         self.start_notifier()
@@ -101,18 +104,18 @@ class Office:
         domains = worker.registrar.rules.domains
         calls = UserCalls(self.world.dialog_table, self.world.location, domains)
         horizon = lambda wall: standalone_expiry_cutoffs(1, wall)  # noqa: E731
-        self.acts, self.works = True, True
+        self.is_active, self.works = True, True
         self.notifying = NotifySender(worker, worker.dialogs.subscriptions)
-        ways = (lambda _: self.acts, self.tell, self.ask, horizon)
+        ways = (lambda _: self.is_active, self.send_notify, self.ask, horizon)
         self.notifier = Notifier(
             worker.dialogs.subscriptions, calls, *ways, shows_callers=self.shows_callers
         )
         for key, payload in self.world.dialog_table.scan(0, 1_000)[0]:
             self.notifier.on_call_change(calls.update_call(key, payload), self.world.now)
-        for key, _ in self.world.watchers.scan(0, 1_000)[0]:
+        for key, _ in self.world.subscription_table.scan(0, 1_000)[0]:
             self.notifier.on_user_scanned(watched_aor(key), self.world.now, worker.wall)
 
-    def tell(self, notice: Notification) -> bool:
+    def send_notify(self, notice: Notification) -> bool:
         if self.works:
             self.notifying.send_or_queue_notify(notice.encode())
         return self.works
@@ -124,19 +127,19 @@ class Office:
             InDialogSender(worker, worker.dialogs).probe_dialog(key)
         return self.works
 
-    def send(self, phone: Telephone, data: bytes) -> list[Message]:
+    def send(self, phone: ScriptedPhone, data: bytes) -> list[Message]:
         """Send a datagram from `phone` and return the messages that it receives as a result."""
         before = len(phone.received)
         self.hand_out(self.world.deliver(data, phone.at))
         return phone.received[before:]
 
     def hand_out(self, sent: list[Sent]) -> None:
-        for one in sent:
+        for datagram in sent:
             for phone in self.phones.values():
-                if phone.at == one.to:
-                    phone.received.append(one.message)
-                    if one.message.method == "NOTIFY" and one.message.is_request:
-                        phone.notify(one.message)
+                if phone.at == datagram.to:
+                    phone.received.append(datagram.message)
+                    if datagram.message.method == "NOTIFY" and datagram.message.is_request:
+                        phone.notify(datagram.message)
                         if phone.status:
                             self.send(phone, phone.reply(phone.status, "NOTIFY"))
 
@@ -150,7 +153,7 @@ class Office:
                 if change.table == DIALOGS:
                     payload = self.world.dialog_table.read(change.key)
                     self.notifier.on_call_change(
-                        self.notifier.calls.update_call(change.key, payload), now
+                        self.notifier.user_calls.update_call(change.key, payload), now
                     )
                 elif change.table == LOCATION:
                     self.notifier.on_registration_change(change.key, now, self.world.worker.wall)

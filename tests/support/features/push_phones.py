@@ -26,10 +26,10 @@ TOKEN = ";pn-provider=apns;pn-param=TEAM.org.example.voip;pn-prid=00fc13ad"
 class Phones:
     """A proxy with one mobile phone that connects and disconnects over TCP, and UDP desk phones."""
 
-    def __init__(self, folder: Path, rows: int = 100, policy: Path = POLICY) -> None:
+    def __init__(self, directory: Path, rows: int = 100, policy: Path = POLICY) -> None:
         self.kit = PolicyKit(policy)
         self.kit.web.answers[PUSH_URL] = (200, b"")
-        self.table = LocationTable.create(str(folder / "waking.table"), rows)
+        self.table = LocationTable.create(str(directory / "waking.table"), rows)
         self.open = FlowTable.create(0, 7)
         self.open.reset()
         self.slot = 0
@@ -95,9 +95,9 @@ class Phones:
 
     def goes_to_phone(self, sent: list[Sent]) -> Sent:
         """Return the only message in `sent` that went to the mobile phone's current connection."""
-        (one,) = [each for each in sent if each.to == self.way]
-        return one
+        (datagram,) = [sent_message for sent_message in sent if sent_message.to == self.way]
+        return datagram
 
 
 def statuses(sent: list[Sent]) -> list[int]:
-    return [each.message.status for each in sent if not each.message.is_request]
+    return [datagram.message.status for datagram in sent if not datagram.message.is_request]

@@ -8,14 +8,22 @@ from typing import Any
 
 import jwt
 
-from loadtests.machine.shaken_pki import Party, authority, shaken_claims, signer
+from loadtests.machine.shaken_pki import (
+    CertificateWithKey,
+    issue_ca_certificate,
+    issue_signer_certificate,
+    shaken_claims,
+)
 from proxy.dialog.call_detail import build_cdr
 from workers.testing.fake_worker import Sent
 from workers.testing.policy_kit import PolicyKit
 
-ROOT = authority("Root")
-INTERMEDIATE = authority("Intermediate", ROOT)
-OURS, THEIRS = signer("1234", INTERMEDIATE), signer("567J", INTERMEDIATE)
+ROOT = issue_ca_certificate("Root")
+INTERMEDIATE = issue_ca_certificate("Intermediate", ROOT)
+OURS, THEIRS = (
+    issue_signer_certificate("1234", INTERMEDIATE),
+    issue_signer_certificate("567J", INTERMEDIATE),
+)
 OUR_URL, THEIR_URL = "https://cr.example.com/1234.pem", "https://cr.example.net/567J.pem"
 CALLER, CALLEE, MOBILE, OFFICE = "12155551212", "12125551213", "13015550100", "14155550199"
 NEXT_HOP = "192.0.2.50"
@@ -50,16 +58,16 @@ dialogs = []
 """
 
 
-def write_settings(folder: Path, more: str = "") -> Path:
+def write_settings(directory: Path, more: str = "") -> Path:
     """Write the configuration file with its key and authorities, and return its path."""
-    (folder / "shaken.key").write_bytes(OURS.key_pem)
-    (folder / "sti-ca.pem").write_bytes(ROOT.chain_pem)
-    (folder / "policy.py").touch()
-    (folder / "s.toml").write_text(SETTINGS + more)
-    return folder / "s.toml"
+    (directory / "shaken.key").write_bytes(OURS.key_pem)
+    (directory / "sti-ca.pem").write_bytes(ROOT.chain_pem)
+    (directory / "policy.py").touch()
+    (directory / "s.toml").write_text(SETTINGS + more)
+    return directory / "s.toml"
 
 
-def claims_of(identity: str, party: Party = OURS) -> dict[str, Any]:
+def claims_of(identity: str, party: CertificateWithKey = OURS) -> dict[str, Any]:
     """Verify an Identity value's signature with PyJWT, and return its claims."""
     token = identity.partition(";")[0]
     return jwt.decode(token, party.key.public_key(), ["ES256"], {"verify_iat": False})
@@ -73,10 +81,10 @@ def identities(sent: Sent) -> list[str]:
 class Provider:
     """A proxy whose policy runs `steps` for each initial request, and then relays it."""
 
-    def __init__(self, folder: Path, steps: str, settings: str = "") -> None:
+    def __init__(self, directory: Path, steps: str, settings: str = "") -> None:
         steps = textwrap.indent(textwrap.dedent(steps), "    ")
-        (folder / "policy.py").write_text(POLICY.format(steps=steps))
-        self.kit = PolicyKit(settings=write_settings(folder, settings))
+        (directory / "policy.py").write_text(POLICY.format(steps=steps))
+        self.kit = PolicyKit(settings=write_settings(directory, settings))
         self.kit.web.answers[OUR_URL] = (200, OURS.chain_pem)
         self.kit.web.answers[THEIR_URL] = (200, THEIRS.chain_pem)
         self.globals = self.kit.world.script.on_request.__globals__
@@ -86,14 +94,16 @@ class Provider:
     def now(self) -> int:
         return self.kit.world.worker.wall
 
-    def shaken(self, party: Party = THEIRS, url: str = THEIR_URL, **changes: Any) -> str:
+    def shaken(
+        self, party: CertificateWithKey = THEIRS, url: str = THEIR_URL, **changes: Any
+    ) -> str:
         """Return another provider's Identity value for the default call."""
-        return party.identity(url, shaken_claims(CALLER, CALLEE, self.now) | changes)
+        return party.sign_identity_header(url, shaken_claims(CALLER, CALLEE, self.now) | changes)
 
-    def div(self, old: str, new: str, party: Party = THEIRS, **changes: Any) -> str:
+    def div(self, old: str, new: str, party: CertificateWithKey = THEIRS, **changes: Any) -> str:
         """Return another provider's Identity value for forwarding the default call."""
         numbers = {"orig": {"tn": CALLER}, "div": {"tn": old}, "dest": {"tn": [new]}}
-        return party.identity(THEIR_URL, {"iat": self.now, **numbers, **changes}, "div")
+        return party.sign_identity_header(THEIR_URL, {"iat": self.now, **numbers, **changes}, "div")
 
     def call(
         self,

@@ -43,11 +43,11 @@ VIRTUAL_IP = b"192.0.2.100"
 class Node(PolicyKit):
     """A simulated proxy whose worker can be replaced, and whose virtual IP can move."""
 
-    def __init__(self, folder: Path) -> None:
-        (folder / "routing.py").write_text(POLICY)
+    def __init__(self, directory: Path) -> None:
+        (directory / "routing.py").write_text(POLICY)
         voicemail = {"members": {"box": {"uri": f"sip:{VOICEMAIL}"}}}
         super().__init__(
-            folder / "routing.py",
+            directory / "routing.py",
             domains=["example.com"],
             listeners=["192.0.2.100:5060"],
             users={"alice": "secret"},
@@ -104,7 +104,7 @@ class Node(PolicyKit):
 
     @property
     def dialog(self):
-        return self.takeover.calls.tracker.get_dialog(self.key)
+        return self.takeover.call_tracker.tracker.get_dialog(self.key)
 
     @property
     def record(self) -> DialogRecord:

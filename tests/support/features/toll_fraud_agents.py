@@ -91,10 +91,10 @@ class Call:
         agent, branch = self.agent, f"z9hG4bK-{next(_serial)}"
         self.cseq += 1
         self._write(method, branch, self.remote, lines)
-        wanted = 180 if agent.stops_at_ringing else 200
+        expected = 180 if agent.stops_at_ringing else 200
 
         def responses() -> list[Message]:
-            return [m for m in agent.seen if m.status >= wanted and m.branch == branch.encode()]
+            return [m for m in agent.seen if m.status >= expected and m.branch == branch.encode()]
 
         found = agent.network.until(responses)
         response: Message | None = found[-1] if found else None
@@ -198,23 +198,23 @@ class Agent:
 
 def tutorial_policy() -> str:
     """Return the policy of docs/provider.md."""
-    found = re.search(r"(?s)```python\n(.*?)```", (ROOT / "docs/provider.md").read_text())
-    assert found
-    return found[1]
+    match = re.search(r"(?s)```python\n(.*?)```", (ROOT / "docs/provider.md").read_text())
+    assert match
+    return match[1]
 
 
 class Site:
     """A simulated provider with four users, a carrier, a PBX, an edge proxy and an outsider."""
 
-    def __init__(self, folder: Path, policy: str = "", tracked: bool = True) -> None:
-        (folder / "policy.py").write_text(policy or tutorial_policy())
+    def __init__(self, directory: Path, policy: str = "", tracked: bool = True) -> None:
+        (directory / "policy.py").write_text(policy or tutorial_policy())
         members = {"carriers": CARRIER, "mobile": CARRIER, "voicemail": VOICEMAIL}
         members |= {"pbx": PBX, "edge": EDGE, "named": "sip.carrier.example"}
         sets = {name: {"members": {name: {"uri": f"sip:{at}"}}} for name, at in members.items()}
         names = {"evil.example": [f"{CARRIER}:5060"], "loop.example": [f"{SERVER}:5060"]}
         names |= {"sip.carrier.example": ["192.0.2.51:5060"], "pbx.example": [f"{PBX}:5060"]}
         self.kit = PolicyKit(
-            folder / "policy.py",
+            directory / "policy.py",
             domains=["example.com", "example.net"],
             listeners=[f"{SERVER}:5060", "[2001:db8::100]:5060"],
             users=dict.fromkeys((ALICE, BOB, CAROL, DAVE), PASSWORD),
@@ -261,7 +261,7 @@ class Site:
         """Let time pass, and do what is due in the dialogs as the timekeeper would ask for."""
         self._queue += self.kit.world.wait(seconds)
         for key, _ in self._records():
-            self.kit.world.joints.sender.run_due_actions(key)
+            self.kit.world.bridge_manager.sender.run_due_actions(key)
         self.until(lambda: True)
 
     def cdrs(self) -> list[CallDetailRecord]:

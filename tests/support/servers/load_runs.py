@@ -7,19 +7,19 @@ import subprocess
 import sys
 from typing import Any
 
-from loadtests.nodes.servers import ROOT, parse_last_json_line
+from loadtests.nodes.servers import PROJECT_ROOT, parse_last_json_line
 
-PATIENCE_S = 600  # a safety timeout, not a performance target
+WAIT_TIMEOUT_S = 600  # a safety timeout, not a performance target
 
 
 def run(script: str, *options: object) -> dict[str, Any]:
     """Run a load test, assert that it passes, and return its report."""
     done = subprocess.run(
         [sys.executable, "-m", f"loadtests.{script}", *map(str, options)],
-        cwd=ROOT,
+        cwd=PROJECT_ROOT,
         capture_output=True,
         text=True,
-        timeout=PATIENCE_S,
+        timeout=WAIT_TIMEOUT_S,
         check=False,
     )
     assert "{" in done.stdout, f"{script}: {done.stdout}\n{done.stderr[-4000:]}"

@@ -13,28 +13,28 @@ from typing import Self
 import workers
 from loadtests.machine.processes import is_process_alive as is_alive  # noqa: F401
 from loadtests.nodes.servers import NO_LOAD_SHEDDING, wait_for
-from loadtests.nodes.warm_start import START_S, WAIT_TIMEOUT_S, WarmServer, shared_fork_server  # noqa: F401
+from loadtests.nodes.warm_start import START_S, WAIT_TIMEOUT_S, PreloadedServer, shared_fork_server  # noqa: F401
 
 HERE = Path(__file__).parent
 SOURCES = Path(workers.__file__).parent.parent
 
 
-class Server(WarmServer):
+class Server(PreloadedServer):
     """A server process tree whose workers can be replaced with stubs from `echo_server`."""
 
     def __init__(
-        self, folder: Path, settings: str = "", worker: str = "echo", policy: str = ""
+        self, directory: Path, settings: str = "", worker: str = "echo", policy: str = ""
     ) -> None:
         if policy:
             settings += '\n[routing]\nscript = "policy.py"\n'
-            (folder / "policy.py").write_text(policy)
-        super().__init__(folder, settings)
+            (directory / "policy.py").write_text(policy)
+        super().__init__(directory, settings)
         self.worker = worker
         self.program = SOURCES  # the source directory to run
 
     def launch(self) -> Self:
         self.log_path.touch()
-        words = [str(HERE / "echo_server.py"), str(self.file), self.worker]
+        words = [str(HERE / "echo_server.py"), str(self.config_path), self.worker]
         environment = {**os.environ, "PYTHONPATH": str(self.program)}
         if self.program == SOURCES:
             self.process = shared_fork_server().start(words, self.log_path, environment)

@@ -45,8 +45,8 @@ PROGRAMS = {
 class Machine:
     """One server from the guide, simulated in a directory."""
 
-    def __init__(self, folder: Path, address: str, port: int) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, address: str, port: int) -> None:
+        self.directory = directory
         self.address = address
         self.port = port
         self.place = SOURCES  # the reader's current directory
@@ -57,16 +57,16 @@ class Machine:
             "opt/sipherd/share",
             "var/lib/sipherd",
         ):
-            (folder / name).mkdir(parents=True)
-        (folder / "opt/sipherd/share/sipherd").symlink_to(SOURCES / "conf" / "failover")
+            (directory / name).mkdir(parents=True)
+        (directory / "opt/sipherd/share/sipherd").symlink_to(SOURCES / "conf" / "failover")
         for name, text in PROGRAMS.items():
-            program = folder / "bin" / name
+            program = directory / "bin" / name
             program.write_text(f"#!/bin/bash\n{text}\n")
             program.chmod(0o755)
 
     def localize(self, text: str) -> str:
         """Rewrite the guide's paths, addresses and ports for this machine."""
-        text = re.sub(r"(?<![\w.])/(etc|opt|usr|var)/", rf"{self.folder}/\1/", text)
+        text = re.sub(r"(?<![\w.])/(etc|opt|usr|var)/", rf"{self.directory}/\1/", text)
         text = text.replace("./package", "package").replace("192.0.2.100", self.address)
         text = re.sub(r"sip:(203\.0\.113\.\d|192\.0\.2\.20)", rf"sip:\1:{self.port}", text)
         for written, ours in ADDRESSES.items():
@@ -79,10 +79,10 @@ class Machine:
         """Run shell commands from the guide and return their output."""
         environment = {
             **os.environ,
-            "PATH": f"{self.folder}/bin:{os.environ['PATH']}",
-            "ROOT": str(self.folder),
-            "BIN": f"{self.folder}/bin",
-            "ETC": f"{self.folder}/etc",
+            "PATH": f"{self.directory}/bin:{os.environ['PATH']}",
+            "ROOT": str(self.directory),
+            "BIN": f"{self.directory}/bin",
+            "ETC": f"{self.directory}/etc",
         }
         words = ["bash", "-e", "-c", f"{self.localize(commands)}\npwd >$ROOT/place"]
         done = subprocess.run(
@@ -94,9 +94,9 @@ class Machine:
             timeout=3 * START_S,
             check=False,
         )
-        log = self.folder / "log"
+        log = self.directory / "log"
         assert done.returncode == 0, (done.stdout, done.stderr, log.exists() and log.read_text())
-        self.place = Path((self.folder / "place").read_text().strip())
+        self.place = Path((self.directory / "place").read_text().strip())
         return done.stdout
 
     def follow(self, *titles: str) -> None:
@@ -118,4 +118,4 @@ def parts(title: str) -> Iterator[tuple[str, str, str]]:
         section[1],
         re.MULTILINE | re.DOTALL,
     )
-    return ((each[1], each[2], textwrap.dedent(each[3] or "")) for each in found)
+    return ((match[1], match[2], textwrap.dedent(match[3] or "")) for match in found)

@@ -72,22 +72,22 @@ def establish_media_call(
     """Set up a call and assert that RTP flows in both directions."""
     invite = caller.invite(callee.user, body=one.sdp)
     caller.send(invite)
-    asked = callee.expect(method="INVITE")
-    other.set_remote_from_sdp(asked)
-    callee.respond(asked, 200, "OK", body=other.sdp)
+    packet = callee.expect(method="INVITE")
+    other.set_remote_from_sdp(packet)
+    callee.respond(packet, 200, "OK", body=other.sdp)
     answer = caller.expect(200, "INVITE")
     one.set_remote_from_sdp(answer)
     caller.send(caller.build_in_dialog_request("ACK", invite, answer, cseq=caller.cseq))
     callee.expect(method="ACK")
     assert has_two_way_audio(one, other)
-    return invite, asked, answer
+    return invite, packet, answer
 
 
 def relay_settings(*engines: Rtpengine) -> str:
     """Return the settings of a server that uses these media relays."""
     return (
         '[routing]\nscript = "policy.py"\n[dialog]\nenabled = true\ncdr_file = "cdr"\n'
-        f"[media]\nrtpengine = {json.dumps([each.address for each in engines])}\n"
+        f"[media]\nrtpengine = {json.dumps([engine.address for engine in engines])}\n"
     )
 
 

@@ -39,7 +39,7 @@ class StreamPhone(Phone):
             self.ws.receive_data(self.sock.recv(65_536))
             next(self.ws.events())
 
-    def send(self, data: str | bytes, to: tuple[str, int] | None = None) -> None:
+    def send(self, data: str | bytes, destination: tuple[str, int] | None = None) -> None:
         raw = data.encode("utf-8", "surrogateescape") if isinstance(data, str) else data
         self.sock.sendall(self.ws.send(TextMessage(raw.decode())) if self.ws else raw)
 

@@ -55,7 +55,7 @@ def refer(phone: Phone, call: Dialog, to: str) -> None:
 
 def answer_reinvite(phone: Phone, ear: RtpEndpoint) -> None:
     """Expect a re-INVITE and answer it."""
-    asked = phone.expect(method="INVITE")
-    learn(ear, asked)
-    phone.respond(asked, 200, "OK", body=ear.sdp)
+    packet = phone.expect(method="INVITE")
+    learn(ear, packet)
+    phone.respond(packet, 200, "OK", body=ear.sdp)
     learn(ear, phone.expect(method="ACK"))

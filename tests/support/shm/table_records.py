@@ -8,11 +8,11 @@ from proxy.shm.location_table import LocationTable
 
 
 def put(table: LocationTable, key: bytes, payload: bytes | None, units: int = 1) -> None:
-    assert table.commit(key, table.read_with_stamp(key)[1], payload, 100, units)
+    assert table.commit(key, table.read_with_commit_stamp(key)[1], payload, 100, units)
 
 
 def slot_of(table: LocationTable, key: bytes) -> int:
-    return (table.read_with_stamp(key)[1] & 0xFFFF_FFFF) << layout.SLOT_REFERENCE_SHIFT
+    return (table.read_with_commit_stamp(key)[1] & 0xFFFF_FFFF) << layout.SLOT_REFERENCE_SHIFT
 
 
 def restarted(table: LocationTable) -> LocationTable:

@@ -71,11 +71,11 @@ def read(packet: bytes) -> CapturedMessage:
 class Collector:
     """A HEP collector on UDP or TCP that stores all captured messages."""
 
-    def __init__(self, transport: str, patience_s: float = 30.0) -> None:
+    def __init__(self, transport: str, timeout_s: float = 30.0) -> None:
         kind = socket.SOCK_STREAM if transport == "tcp" else socket.SOCK_DGRAM
         self.sock = socket.socket(socket.AF_INET, kind)
         self.sock.bind(("127.0.0.1", 0))
-        self.sock.settimeout(patience_s)
+        self.sock.settimeout(timeout_s)
         self.port = int(self.sock.getsockname()[1])
         self.copies: list[CapturedMessage] = []
         self.rest = b""
@@ -97,7 +97,7 @@ class Collector:
 
     def wait_for_line(self, line: str, count: int = 1) -> list[CapturedMessage]:
         """Wait for `count` messages whose start line begins with `line`; return all so far."""
-        while sum(each.line.startswith(line) for each in self.copies) < count:
+        while sum(copy.line.startswith(line) for copy in self.copies) < count:
             try:
                 data = self.sock.recv(65_535)
             except TimeoutError:

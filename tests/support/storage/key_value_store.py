@@ -28,7 +28,7 @@ class Contents:
     def __init__(self, other: Contents | None = None) -> None:
         self.documents = {} if other is None else dict(other.documents)
         self.written = [] if other is None else list(other.written)
-        self.life = str(random.random())
+        self.run_id = str(random.random())
 
 
 class Server:
@@ -55,8 +55,8 @@ class MemoryStore(KeyValueLocationStore):
         self.server = server
         self.is_cut = False
         self.loses_answers = False
-        self.has_news = True  # False if the change log has lost entries
-        self.most_news = 1_000
+        self.has_complete_feed = True  # False if the change log has lost entries
+        self.max_feed_entries = 1_000
         self.told: Contents | None = None
 
     def is_available(self) -> bool:
@@ -65,7 +65,7 @@ class MemoryStore(KeyValueLocationStore):
     def connect(self) -> str:
         self.told = self.server.serving
         self.contents()
-        return self.told.life
+        return self.told.run_id
 
     def disconnect(self) -> None:
         self.told = None
@@ -102,10 +102,10 @@ class MemoryStore(KeyValueLocationStore):
     def last_write_time(self) -> int:
         return len(self.contents().written)
 
-    def read_change_feed(self, place: str) -> ChangeFeedBatch:
-        written = self.contents().written[: int(place) + self.most_news]
-        news = dict(written[int(place) :]) if self.has_news else {}
-        return ChangeFeedBatch(news, str(len(written)), self.has_news)
+    def read_change_feed(self, feed_position: str) -> ChangeFeedBatch:
+        written = self.contents().written[: int(feed_position) + self.max_feed_entries]
+        news = dict(written[int(feed_position) :]) if self.has_complete_feed else {}
+        return ChangeFeedBatch(news, str(len(written)), self.has_complete_feed)
 
     @classmethod
     def find_unsafe_server_settings(cls, url: str) -> list[str]:
@@ -117,10 +117,10 @@ class MemoryStore(KeyValueLocationStore):
 
 def contact(name: bytes, age_s: int, left_s: int, flags: int = 0) -> Binding:
     """Return a binding that another node changed `age_s` seconds ago."""
-    made, now = Binding(b"sip:%b@192.0.2.7" % name, b"1"), int(time.time())
-    made.version, made.origin, made.flags = (now - age_s) * 65_536_000, 2, flags
-    made.modified, made.expires = now - age_s, now + left_s
-    return made
+    binding, now = Binding(b"sip:%b@192.0.2.7" % name, b"1"), int(time.time())
+    binding.version, binding.origin, binding.flags = (now - age_s) * 65_536_000, 2, flags
+    binding.modified, binding.expires = now - age_s, now + left_s
+    return binding
 
 
 def put(server: Server, *bindings: Binding, key: bytes = ALICE) -> None:

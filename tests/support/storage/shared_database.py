@@ -18,10 +18,10 @@ class CutDatabase(Database):
 
     is_cut = False
 
-    def run_in_transaction(self, work: Any, read_only: bool = False) -> Any:
+    def run_in_transaction(self, operation: Any, read_only: bool = False) -> Any:
         if self.is_cut:
             raise DatabaseUnavailable("cut off")
-        return super().run_in_transaction(work, read_only)
+        return super().run_in_transaction(operation, read_only)
 
 
 def rows_in(url: str) -> Connect:

@@ -41,15 +41,15 @@ NO_ROOM = ("row not loaded", {"reason": "location table full", "rows": 15, "capa
 class Node:
     """One server's location table and its database mirror."""
 
-    def __init__(self, number: int, connect: Connect, folder: Path, capacity: int = 100) -> None:
-        self.number, self.connect, self.folder = number, connect, folder
+    def __init__(self, number: int, connect: Connect, directory: Path, capacity: int = 100) -> None:
+        self.number, self.connect, self.directory = number, connect, directory
         self.capacity = capacity
         self.tables = 0
         self.lose_table()
 
     def lose_table(self) -> None:
         self.tables += 1
-        path = self.folder / f"{self.number}.{self.tables}"
+        path = self.directory / f"{self.number}.{self.tables}"
         self.table = LocationTable.create(str(path), self.capacity)
         self.start()
 
@@ -67,7 +67,7 @@ class Node:
         )
         tables = SimpleNamespace(
             location=self.table,
-            slots=SimpleNamespace(
+            process_table=SimpleNamespace(
                 counters=lambda _: counters,
                 read_row=lambda _: SimpleNamespace(started_at=time.time()),
             ),
@@ -78,7 +78,7 @@ class Node:
         self.errors: list[tuple[str, dict[str, Any]]] = []
         told = {"error": lambda event, **fields: self.errors.append((event, fields))}
         log = SimpleNamespace(**vars(LOG) | told)
-        child = SimpleNamespace(config=config, tables=tables, log=log, slot=0, **alive)
+        child = SimpleNamespace(config=config, tables=tables, log=log, process_row=0, **alive)
         self.database, self.mirror = self.connect(child)
         self.database.is_cut = is_cut
 
@@ -115,12 +115,13 @@ class Network:
     """Two nodes, their database, and the registration state confirmed to the phones."""
 
     def __init__(
-        self, connect: Connect, folder: Path, chance: random.Random, through: bool
+        self, connect: Connect, directory: Path, chance: random.Random, through: bool
     ) -> None:
         self.chance, self.through = chance, through
-        self.nodes = [Node(number, connect, folder) for number in (1, 2)]
+        self.nodes = [Node(number, connect, directory) for number in (1, 2)]
         self.clock, self.cseq = HybridClock(), 0
-        self.told: dict[str, set[bool]] = {}  # per user: the acceptable values of "is registered"
+        # per user: the acceptable values of "is registered"
+        self.acceptable_states: dict[str, set[bool]] = {}
 
     def phone(self) -> None:
         """Register or unregister a random user at a random node.
@@ -148,9 +149,9 @@ class Network:
         if node.mirror.is_in_sync:  # simulate the change ring
             node.mirror.queue_changed_keys([f"{user}@example.com".encode()])
         if not self.through or node.write():
-            self.told[user] = {comes}
+            self.acceptable_states[user] = {comes}
         else:
-            self.told.setdefault(user, {False}).add(comes)
+            self.acceptable_states.setdefault(user, {False}).add(comes)
 
     def random_event(self) -> None:
         """Disconnect, reconnect, restart or run a random node."""

@@ -27,11 +27,11 @@ NOW = int(time.time())
 
 
 def phone(contact: bytes, flow: int = 0) -> Binding:
-    made = Binding(contact, b"call", 1)
-    made.expires, made.modified, made.origin = NOW + 3_600, NOW, 7
+    binding = Binding(contact, b"call", 1)
+    binding.expires, binding.modified, binding.origin = NOW + 3_600, NOW, 7
     if flow:
-        made.instance, made.reg_id = b"<urn:uuid:1>", flow
-    return made
+        binding.instance, binding.reg_id = b"<urn:uuid:1>", flow
+    return binding
 
 
 def execute(mirror: SqlMirror, statement: str) -> list[Any]:
@@ -50,6 +50,6 @@ def look_again(mirror: SqlMirror) -> None:
 @cache
 def empty_database() -> bytes:
     """Return the contents of an SQLite file with empty tables."""
-    with TemporaryDirectory() as folder:
-        create_tables(f"sqlite:///{folder}/empty.db")
-        return Path(folder, "empty.db").read_bytes()
+    with TemporaryDirectory() as directory:
+        create_tables(f"sqlite:///{directory}/empty.db")
+        return Path(directory, "empty.db").read_bytes()

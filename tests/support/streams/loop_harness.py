@@ -37,7 +37,7 @@ ANSWER = (
     b"Call-ID: %d\r\nCSeq: 1 OPTIONS\r\nContent-Length: 0\r\n\r\n"
 )
 
-UNSENT = bytes([InternalMessage.UNSENT])
+UNSENT = bytes([InternalMessage.REQUEST_UNSENT])
 
 
 class QuietLog:
@@ -74,18 +74,18 @@ class Workers:
     def __init__(self, count: int = 1) -> None:
         self.inboxes = [Inbox.create() for _ in range(count)]
         self.inbox = self.inboxes[-1]
-        self.heard: list[tuple[Address, bytes]] = []
-        self.ways: list[tuple[int, int]] = []  # listener and arrival time of each message
+        self.received: list[tuple[Address, bytes]] = []
+        self.arrivals: list[tuple[int, int]] = []  # listener and arrival time of each message
         self.returned: list[bytes] = []
         self.eventfd = os.eventfd(0, os.EFD_NONBLOCK)
         tables = SimpleNamespace(
-            places=None,
+            worker_table=None,
             inboxes=self.inboxes,
             shards=ShardTable.create(None, count),
-            slots=ProcessTable.create(None, 1, measures.TOTAL_COLUMNS),
+            process_table=ProcessTable.create(None, 1, measures.TOTAL_COLUMNS),
         )
         eventfds = [-1] * (count - 1) + [self.eventfd]
-        child = SimpleNamespace(tables=tables, slot=0, inbox_eventfds=eventfds)
+        child = SimpleNamespace(tables=tables, process_row=0, inbox_eventfds=eventfds)
         self.delivery = WorkerDispatcher(child)
 
     def listen(self) -> None:
@@ -93,13 +93,13 @@ class Workers:
             if listener == INTERNAL_LISTENER:
                 self.returned.append(data.removeprefix(UNSENT))
             else:
-                self.heard.append((address_from_sockaddr(sockaddr), data))
-                self.ways.append((listener, received_ns))
+                self.received.append((address_from_sockaddr(sockaddr), data))
+                self.arrivals.append((listener, received_ns))
 
     @property
     def messages(self) -> list[tuple[Address, bytes]]:
         self.listen()
-        return self.heard
+        return self.received
 
     @property
     def unsent(self) -> list[bytes]:

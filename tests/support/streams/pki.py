@@ -9,11 +9,11 @@ KINDS = {"ec": ["ec", "-pkeyopt", "ec_paramgen_curve:P-256"], "rsa": ["rsa:2048"
 
 
 def certificate(
-    folder: Path, name: str, kind: str = "ec", stem: str = "", days: int = 30, more: str = ""
+    directory: Path, name: str, kind: str = "ec", stem: str = "", days: int = 30, more: str = ""
 ) -> tuple[Path, Path]:
     """Create a self-signed certificate for `name`; return its path and its key's path."""
     stem = stem or f"{name.replace('*', 'any')}-{kind}"
-    made, key = folder / f"{stem}.crt", folder / f"{stem}.key"
+    path, key = directory / f"{stem}.crt", directory / f"{stem}.key"
     command = ["openssl", "req", "-x509", "-newkey", *KINDS[kind], "-nodes", "-days", str(days)]
     command += [
         "-subj",
@@ -21,5 +21,5 @@ def certificate(
         "-addext",
         f"subjectAltName=DNS:{name},email:a@{name}{more}",
     ]
-    subprocess.run([*command, "-keyout", key, "-out", made], check=True, capture_output=True)
-    return made, key
+    subprocess.run([*command, "-keyout", key, "-out", path], check=True, capture_output=True)
+    return path, key

@@ -61,18 +61,18 @@ def child(config: Config, log: Log) -> Iterator[ChildProcessContext]:
     page, board = SharedLogLevels(), ConfigRevisionBoard()
     bell = os.eventfd(0, os.EFD_NONBLOCK)
     tables = open_shared_tables(config, log)
-    tables.slots.claim_row(0, os.getpid(), "supervisor", 1_000)
-    tables.slots.claim_row(3, 4_242, "udp worker 1", 1_001)
+    tables.process_table.claim_row(0, os.getpid(), "supervisor", 1_000)
+    tables.process_table.claim_row(3, 4_242, "udp worker 1", 1_001)
     yield ChildProcessContext(
         ready=lambda: None,
         config=config,
         role="control",
         index=0,
-        first=True,
-        predecessors={},
-        slot=2,
+        is_first_of_role=True,
+        draining_listener_maps={},
+        process_row=2,
         sockets=[],
-        neighbours=[],
+        neighbour_sockets=[],
         listeners=[],
         inbox_eventfds=[-1 for _ in tables.inboxes],  # no worker needs a wakeup
         wakeup_fd=bell,

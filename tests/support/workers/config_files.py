@@ -11,13 +11,15 @@ from workers.settings.file import load_config
 from workers.settings.sections import Config
 
 
-def mistakes(tmp_path: Path, text: str) -> list[str]:
+def config_errors(tmp_path: Path, text: str) -> list[str]:
     file = tmp_path / "s.toml"
     file.write_text(text)
     with pytest.raises(ConfigError) as caught:
         load_config(file)
-    assert all(each.startswith(f"{file}:") and each.endswith(".") for each in caught.value.errors)
-    return [each.removeprefix(f"{file}:").removesuffix(".") for each in caught.value.errors]
+    assert all(
+        error.startswith(f"{file}:") and error.endswith(".") for error in caught.value.errors
+    )
+    return [error.removeprefix(f"{file}:").removesuffix(".") for error in caught.value.errors]
 
 
 def loaded(tmp_path: Path, text: str) -> Config:

@@ -13,7 +13,7 @@ from workers.control.connections import BufferedSocketStream
 from workers.control.metrics import MetricsEndpoint
 from workers.settings.value_types import Endpoint
 
-NOBODY = 1 << 23  # no process has this PID
+UNUSED_PID = 1 << 23  # no process has this PID
 
 
 def called(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, *words: str) -> Any:
@@ -30,7 +30,7 @@ def called(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, 
 ADDRESS = Endpoint(host="127.0.0.1", port=9100)
 
 
-def said_to(endpoint: MetricsEndpoint, request: bytes, source: str = "") -> bytes:
+def raw_http_response(endpoint: MetricsEndpoint, request: bytes, source: str = "") -> bytes:
     """Send `request` to `endpoint` and return the raw HTTP response."""
 
     async def talk() -> bytes:

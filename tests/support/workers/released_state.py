@@ -16,26 +16,26 @@ from workers.settings.file import load_config
 from workers.supervisor.upgrade_state import UpgradeState
 
 RECORDED = Path(__file__).parents[2] / "released"
-FOLDER, PORT = "/var/lib/sipherd", 5060  # where the recorded servers ran
+PROGRAM_DIRECTORY, PORT = "/var/lib/sipherd", 5060  # where the recorded servers ran
 
 
 class Running:
     """Recorded upgrade state of a released server, with descriptors opened in this process."""
 
-    def __init__(self, archive: Path, folder: Path) -> None:
-        folder.mkdir()
+    def __init__(self, archive: Path, directory: Path) -> None:
+        directory.mkdir()
         with tarfile.open(archive) as files:
             for member in files:
                 content = files.extractfile(member)
                 assert content is not None
-                (folder / member.name).write_bytes(content.read())
-        self.folder = folder
+                (directory / member.name).write_bytes(content.read())
+        self.directory = directory
         self.port = free_port()
         for name in ("sipherd.toml", "state.json"):
-            text = (folder / name).read_text().replace(FOLDER, str(folder))
-            (folder / name).write_text(text.replace(f":{PORT}", f":{self.port}"))
-        self.config = load_config(folder / "sipherd.toml")
-        self.form = json.loads((folder / "state.json").read_text())
+            text = (directory / name).read_text().replace(PROGRAM_DIRECTORY, str(directory))
+            (directory / name).write_text(text.replace(f":{PORT}", f":{self.port}"))
+        self.config = load_config(directory / "sipherd.toml")
+        self.form = json.loads((directory / "state.json").read_text())
         self.state = UpgradeState.model_validate(self.with_descriptors(dict(self.form)))
 
     def with_descriptors(self, form: dict[str, Any]) -> dict[str, Any]:
@@ -55,16 +55,16 @@ class Running:
         }
 
     def open(self, name: str) -> int:
-        return os.open(self.folder / name, os.O_RDWR)
+        return os.open(self.directory / name, os.O_RDWR)
 
     def event(self) -> int:
         return os.eventfd(0, os.EFD_NONBLOCK)
 
     def socket(self) -> int:
-        made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-        made.bind(("127.0.0.1", self.port))
-        return made.detach()
+        sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+        sock.bind(("127.0.0.1", self.port))
+        return sock.detach()
 
     def close(self) -> None:
         for fd in chain(*self.state.fds_to_keep_open().values()):

@@ -29,16 +29,17 @@ class World:
         self.config = OLD
         self.policy_bytecode = CODE
         self.service_manager = SystemdNotifier()
-        self.said: list[tuple[str, dict[str, object]]] = []
+        self.log_lines: list[tuple[str, dict[str, object]]] = []
         self.killed: list[int] = []
         self.hurried: list[int] = []
         self.child_nice_value = 7
         self.fork_fails: Exception | None = None
-        say = lambda event, **fields: self.said.append((event, fields))  # noqa: E731
+        say = lambda event, **fields: self.log_lines.append((event, fields))  # noqa: E731
         self.log = SimpleNamespace(notice=say, warning=say, error=say)
         count = SimpleNamespace(add=lambda column: None)
         self.tables = SimpleNamespace(
-            reloads=SharedByteString.create(), slots=SimpleNamespace(counters=lambda row: count)
+            reload_outcome=SharedByteString.create(),
+            process_table=SimpleNamespace(counters=lambda row: count),
         )
         self.slots = [slot(1), slot(2)]
         self.children = [Process(self.revision_board, 1), Process(self.revision_board, 2)]
@@ -55,7 +56,7 @@ class World:
         self.changes = ReloadUpgradeScheduler(self, self, self.generations, self.slots)  # type: ignore[arg-type]
         self.now = 0.0
         self.trials = 0
-        self.said_by_trial = -1
+        self.validation_exit_code = -1
 
     def fork(self, child: Any) -> int:
         if self.fork_fails:
@@ -68,7 +69,7 @@ class World:
             self.child_nice_value,
         )
         assert not os.get_inheritable(child.args[1])
-        self.said_by_trial = os.dup(child.args[1])
+        self.validation_exit_code = os.dup(child.args[1])
         return 77
 
     def kill(self, pid: int, number: int) -> None:
@@ -102,14 +103,14 @@ class World:
         self.trial_ends(ProcessExit(77, status), said)
 
     def trial_ends(self, exit: ProcessExit, said: bytes = b"") -> None:
-        os.write(self.said_by_trial, said)
-        os.close(self.said_by_trial)
+        os.write(self.validation_exit_code, said)
+        os.close(self.validation_exit_code)
         self.changes.on_process_exit(exit)
         self.tick()
 
     @property
     def reasons(self) -> list[object]:
-        return [fields["reason"] for event, fields in self.said if event == "reload refused"]
+        return [fields["reason"] for event, fields in self.log_lines if event == "reload refused"]
 
 
 class Process:
@@ -123,7 +124,7 @@ class Process:
         self.is_busy = False
         self.commits = 0
         self.log = SimpleNamespace(error=lambda event, **fields: None)
-        self.taker = ConfigReloadFollower(board, row)
+        self.follower = ConfigReloadFollower(board, row)
 
     def prepare(self, candidate: Any) -> Any:
         assert candidate.config is not self.config
@@ -135,7 +136,7 @@ class Process:
         self.commits += self.config is not OLD  # the new configuration must already be in place
 
     def look(self) -> None:
-        self.taker.poll(self)  # type: ignore[arg-type]
+        self.follower.poll(self)  # type: ignore[arg-type]
 
 
 def slot(row: int) -> ChildSlot:

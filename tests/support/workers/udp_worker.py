@@ -16,7 +16,7 @@ from workers.settings.policy_script import compile_script
 from workers.udp.process import UdpWorker
 
 
-class Office:
+class Harness:
     """UDP worker 1 of two, with a phone socket connected to it."""
 
     def __init__(self, child: ChildProcessContext, open: ExitStack, listeners: int = 1) -> None:
@@ -28,19 +28,19 @@ class Office:
             each.setblocking(False)
             each.bind(("127.0.0.1", 0))
         self.phone.connect(ours[0].getsockname())
-        child.index, child.slot, child.lookups_mailbox = (
+        child.index, child.process_row, child.lookups_mailbox = (
             0,
             3,
             getattr(child, "lookups_mailbox", None),
         )
-        child.sockets, child.neighbours = [[each.fileno()] for each in ours], [[]]
+        child.sockets, child.neighbour_sockets = [[each.fileno()] for each in ours], [[]]
         child.stop_fd, child.parent_fd = os.eventfd(0), os.eventfd(0)
         child.inbox_eventfds[0] = os.eventfd(0, os.EFD_NONBLOCK)
         for fd in (child.stop_fd, child.parent_fd, child.inbox_eventfds[0]):
             open.callback(os.close, fd)
         child.listeners = [Address.parse(b"127.0.0.1", each.getsockname()[1]) for each in ours]
         child.policy_bytecode = compile_script(child.config.routing.script)
-        self.child, self.places = child, child.tables.places
+        self.child, self.places = child, child.tables.worker_table
         self.worker = UdpWorker(child)
         self.users = 0
 
@@ -67,8 +67,8 @@ class Office:
     def statistics(self) -> dict[str, int]:
         """Advance one second and return all non-zero statistics."""
         self.worker.loop.run_timers(self.worker.worker.now + 1.0)
-        totals = self.child.tables.slots.counter_totals(ids.COUNT)
-        return {name: count for name, count in zip(ids.NAMES, totals, strict=True) if count}
+        totals = self.child.tables.process_table.counter_totals(ids.COUNTER_COUNT)
+        return {name: count for name, count in zip(ids.COUNTER_NAMES, totals, strict=True) if count}
 
     def counted(self, column: int) -> int:
-        return self.child.tables.slots.counter_total(column)
+        return self.child.tables.process_table.counter_total(column)

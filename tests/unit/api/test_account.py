@@ -39,8 +39,8 @@ def with_bob(kit: PolicyKit) -> PolicyKit:
 
 def call_anonymously(kit: PolicyKit) -> Sent:
     """Place an anonymous call that authenticates as alice; return the last message sent."""
-    (asked,) = kit.request("INVITE", BOB, caller=WITHHELD, headers=PREFERRED)
-    line = credentials(asked.message, "INVITE", BOB, "alice", "pw")
+    (datagram,) = kit.request("INVITE", BOB, caller=WITHHELD, headers=PREFERRED)
+    line = credentials(datagram.message, "INVITE", BOB, "alice", "pw")
     signed = dict([line.split(": ", 1)])
     return kit.request("INVITE", BOB, caller=WITHHELD, headers=PREFERRED | signed)[-1]
 
@@ -63,13 +63,15 @@ def test_account_of_anonymous_caller(script):
     assert build_cdr(record)["account"] == "alice@example.com"
     history = History.create(None, MIN_FILE_BYTES)
     history.add(call_history_event(record))
-    assert [event.who for event in history.search(b"alice", 9)] == [b"alice@example.com"]
+    assert [event.user for event in history.search(b"alice", 9)] == [b"alice@example.com"]
 
 
 def test_account_of_rejected_anonymous_caller(tmp_path):
     kit = with_policy(tmp_path, "if await request.authorize(): request.reply(403)", users=ALICE)
     assert call_anonymously(kit).message.status == 403
-    assert [each.who for each in kit.world.worker.log.history_events] == [b"alice@example.com"]
+    assert [history_event.user for history_event in kit.world.worker.log.history_events] == [
+        b"alice@example.com"
+    ]
 
 
 def test_p_preferred_identity_takes_precedence_over_other_headers(tmp_path):
@@ -85,8 +87,12 @@ def test_account_is_set_if_dialog_is_created_before_authentication(tmp_path):
     )
     kit = with_bob(with_policy(tmp_path, policy, profiles=[], users={"alice": "pw"}))
     kit.answer(call_anonymously(kit), 200)
-    found = [decode(*row) for row in kit.world.worker.dialogs.store.table.scan(0, 100)[0]]
-    (account,) = [build_cdr(each)["account"] for each in found if each.answered_ms]
+    dialog_records = [decode(*row) for row in kit.world.worker.dialogs.store.table.scan(0, 100)[0]]
+    (account,) = [
+        build_cdr(dialog_record)["account"]
+        for dialog_record in dialog_records
+        if dialog_record.answered_ms
+    ]
     assert account == "alice@example.com"
 
 
@@ -97,8 +103,8 @@ def test_in_dialog_authentication_does_not_change_account(tmp_path):
     kit = with_bob(with_policy(tmp_path, policy, profiles=[], users=users))
     invite = kit.request("INVITE", BOB, password="pw")[-1]
     kit.follow_up(kit.answer(invite, 200)[-1], "ACK")
-    (asked,) = callee_sends(kit, invite, "INVITE", 1)
-    line = credentials(asked.message, "INVITE", "sip:alice@192.0.2.1:5060", "bob", "pw")
+    (sent_message,) = callee_sends(kit, invite, "INVITE", 1)
+    line = credentials(sent_message.message, "INVITE", "sip:alice@192.0.2.1:5060", "bob", "pw")
     again = callee_sends(kit, invite, "INVITE", 2, f"{line}\n")[-1]
     assert again.message.method == "INVITE"
     assert build_cdr(record_of(kit))["account"] == "alice@example.com"
@@ -122,8 +128,8 @@ def test_policy_chooses_401_or_407(tmp_path, method, www, status):
 def test_policy_may_allow_any_from_identity(tmp_path, own, status):
     policy = f"if await request.authorize(own={own}):\n    request.reply(299)"
     kit = with_policy(tmp_path, policy, users={"alice": "pw"})
-    (asked,) = kit.request("MESSAGE", BOB, caller="sip:sales@example.com")
-    line = credentials(asked.message, "MESSAGE", BOB, "alice", "pw")
+    (datagram,) = kit.request("MESSAGE", BOB, caller="sip:sales@example.com")
+    line = credentials(datagram.message, "MESSAGE", BOB, "alice", "pw")
     (answer,) = kit.request(
         "MESSAGE", BOB, caller="sip:sales@example.com", headers=dict([line.split(": ", 1)])
     )
@@ -142,11 +148,11 @@ def test_account_of_caller_using_an_alias():
     kit = kit_of("routing.py", users={"alice": "pw"})
     kit.users.aliases["sip:4930111@example.com"] = "sip:alice@example.com"
     number = "sip:4930111@example.com"
-    (asked,) = kit.request("INVITE", BOB, caller=number)
-    line = credentials(asked.message, "INVITE", BOB, "alice", "pw")
+    (datagram,) = kit.request("INVITE", BOB, caller=number)
+    line = credentials(datagram.message, "INVITE", BOB, "alice", "pw")
     kit.request("INVITE", BOB, caller=number, headers=dict([line.split(": ", 1)]))
     event = call_history_event(record_of(kit))
-    assert (event.who, event.account) == (b"4930111@example.com", b"alice@example.com")
+    assert (event.user, event.account) == (b"4930111@example.com", b"alice@example.com")
     assert type(event).decode(event.encode()) == event
     assert all(event.matches_search(text) for text in (b"alice", b"4930111", b"alice@example.com"))
 

@@ -59,4 +59,4 @@ def test_local_user_may_be_music_source_for_parked_call(tmp_path: Path) -> None:
         for number in (7, 8)
     ]
     told = ["192.0.2.9:5060 INVITE sip:moh@192.0.2.9:5060", "198.51.100.8:5060 486 Busy Here"]
-    assert [str(each) for each in calls] == told
+    assert [str(call) for call in calls] == told

@@ -42,8 +42,8 @@ def kit(tmp_path: Path) -> Make:
 
 
 def one(sent: list[Sent], what: str) -> Sent:
-    (found,) = [each for each in sent if each.line.startswith(what)]
-    return found
+    (datagram,) = [sent_message for sent_message in sent if sent_message.line.startswith(what)]
+    return datagram
 
 
 def relayed(kit: PolicyKit) -> bytes:
@@ -103,10 +103,10 @@ HOSTILE = [b"a\r\nVia: x", b"a\nb", b"a\rb", b"a\0b", b"\x7f"]
     ],
 )
 def test_control_characters_in_values_are_rejected(kit: Make, call: str, value: bytes) -> None:
-    office = kit(
+    harness = kit(
         f"try:\n    {call.format(repr(value))}\nexcept ValueError:\n    request.reply(299)\n"
     )
-    assert one(office.receive(INVITE), "299")
+    assert one(harness.receive(INVITE), "299")
 
 
 @pytest.mark.parametrize(
@@ -125,8 +125,8 @@ def test_core_headers_cannot_be_added_or_removed(kit: Make, name: str) -> None:
 def test_added_headers_are_limited_in_number_and_size(kit: Make, more: int, sent: str) -> None:
     half = bounds.ADDED_HEADERS_BYTES // 2 - len("X: \r\n")
     for sizes in ([1] * (bounds.MAX_ADDED_HEADERS + more), [half, half + more]):
-        office = kit(f"for size in {sizes}:\n    request.add_header('X', '\\t' * size)\n{TO_BOB}")
-        assert one(office.receive(INVITE), sent)
+        harness = kit(f"for size in {sizes}:\n    request.add_header('X', '\\t' * size)\n{TO_BOB}")
+        assert one(harness.receive(INVITE), sent)
 
 
 @pytest.mark.parametrize(
@@ -140,20 +140,20 @@ def test_added_headers_are_limited_in_number_and_size(kit: Make, more: int, sent
     ],
 )
 def test_change_uri_replaces_parts_of_request_uri(kit: Make, change: str, uri: str) -> None:
-    office = kit(f"request.change_uri({change})\nrequest.reply(299, request.uri.raw.decode())\n")
-    assert one(office.receive(INVITE), "299").line == f"299 {uri}"
+    harness = kit(f"request.change_uri({change})\nrequest.reply(299, request.uri.raw.decode())\n")
+    assert one(harness.receive(INVITE), "299").line == f"299 {uri}"
 
 
 @pytest.mark.parametrize("user", [b"a@evil.example", b"a;b?c@d", b"a b", b"%zz", b"a:b"])
 def test_user_with_uri_delimiters_is_rejected(kit: Make, user: bytes) -> None:
-    office = kit(f"request.change_uri(user={user!r})\nrequest.reply(299)\n")
-    assert one(office.receive(INVITE), "500")
+    harness = kit(f"request.change_uri(user={user!r})\nrequest.reply(299)\n")
+    assert one(harness.receive(INVITE), "500")
 
 
 def test_changed_request_uri_is_looked_up_and_relayed(kit: Make) -> None:
-    office = kit("request.change_uri(user=b'carol')\nrequest.relay(request.lookup() or None)\n")
-    office.register("sip:carol@example.com", "sip:carol@192.0.2.3:5060")
-    sent = one(office.receive(INVITE), "INVITE")
+    harness = kit("request.change_uri(user=b'carol')\nrequest.relay(request.lookup() or None)\n")
+    harness.register("sip:carol@example.com", "sip:carol@192.0.2.3:5060")
+    sent = one(harness.receive(INVITE), "INVITE")
     assert str(sent) == "192.0.2.3:5060 INVITE sip:carol@192.0.2.3:5060"
 
 
@@ -164,37 +164,37 @@ RENAMED = (
 
 
 def test_changed_from_and_to_are_restored_in_responses(kit: Make) -> None:
-    office = kit(RENAMED)
-    invite = one(office.receive(INVITE), "INVITE")
+    harness = kit(RENAMED)
+    invite = one(harness.receive(INVITE), "INVITE")
     assert b'\r\nf: "Sales \\"north\\"" <sip:+4930@example.com>;tag=a1;x=y\r\n' in invite.data
     assert b"\r\nTo: <sip:bob@intern.example.com>;p=q\r\n" in invite.data
     for status, times in ((180, 1), (200, 2)):
         for _ in range(times):  # also in a retransmitted 2xx
-            up = one(office.answer(invite, status), str(status))
+            up = one(harness.answer(invite, status), str(status))
             assert up.header("From") == '"Alice \\"A\\" B" <sip:alice@example.com>;tag=a1;x=y'
             assert up.header("To") == "<sip:bob@example.com>;p=q;tag=callee-5060"
 
 
 def test_from_and_to_are_restored_in_failure_response(kit: Make) -> None:
-    office = kit(RENAMED)
-    invite = one(office.receive(INVITE), "INVITE")
-    up = office.answer(invite, 486)
+    harness = kit(RENAMED)
+    invite = one(harness.receive(INVITE), "INVITE")
+    up = harness.answer(invite, 486)
     assert one(up, "ACK").header("From") == '"Sales \\"north\\"" <sip:+4930@example.com>;tag=a1;x=y'
     assert one(up, "486").header("To") == "<sip:bob@example.com>;p=q;tag=callee-5060"
 
 
 def test_in_dialog_requests_use_from_and_to_known_to_each_party(kit: Make) -> None:
     renamed = textwrap.indent(f"request.record_route()\n{RECORDED}{RENAMED}", "    ")
-    office = kit(f"if request.in_dialog:\n    request.relay()\nelse:\n{renamed}")
-    invite = one(office.answer(one(office.receive(INVITE), "INVITE"), 404), "INVITE")
-    ack = one(office.follow_up(one(office.answer(invite, 200), "200"), "ACK"), "ACK").message
-    bye = one(callee_sends(office, invite, "BYE", 1), "BYE")
-    names = [(each.from_addr.uri, each.to_addr.uri) for each in (ack, bye.message)]
+    harness = kit(f"if request.in_dialog:\n    request.relay()\nelse:\n{renamed}")
+    invite = one(harness.answer(one(harness.receive(INVITE), "INVITE"), 404), "INVITE")
+    ack = one(harness.follow_up(one(harness.answer(invite, 200), "200"), "ACK"), "ACK").message
+    bye = one(callee_sends(harness, invite, "BYE", 1), "BYE")
+    names = [(message.from_addr.uri, message.to_addr.uri) for message in (ack, bye.message)]
     assert names == [
         (b"sip:+4930@example.com", b"sip:bob@intern.example.com"),
         (b"sip:bob@example.com", b"sip:alice@example.com"),
     ]
-    over = one(office.answer(bye, 200), "200")
+    over = one(harness.answer(bye, 200), "200")
     assert over.header("To") == invite.header("From"), "as the callee has written it"
 
 
@@ -212,8 +212,8 @@ def test_in_dialog_requests_use_from_and_to_known_to_each_party(kit: Make) -> No
 )
 def test_successive_from_and_to_changes_accumulate(kit, changes, name):
     lines = "request.change_to('Alice \"A\" B', 'sip:alice@example.com')\n"
-    for each in changes:
-        lines += f"request.change_from({each})\nrequest.change_to({each})\n"
+    for change in changes:
+        lines += f"request.change_from({change})\nrequest.change_to({change})\n"
     sent = relayed(kit(lines + TO_BOB))
     assert f"\r\nf: {name};tag=a1;x=y\r\n".encode() in sent
     assert f"\r\nTo: {name};p=q\r\n".encode() in sent
@@ -221,9 +221,9 @@ def test_successive_from_and_to_changes_accumulate(kit, changes, name):
 
 @pytest.mark.parametrize("work", ["change_from(display=b'x')", "create_dialog()"])
 def test_change_from_and_create_dialog_fail_in_dialog(tmp_path: Path, work: str) -> None:
-    office = with_policy(tmp_path, f"request.{work}\nrequest.reply(299)", profiles=[])
+    harness = with_policy(tmp_path, f"request.{work}\nrequest.reply(299)", profiles=[])
     text = INVITE.replace(";p=q", ";tag=there")
-    assert one(office.receive(text), "500")
+    assert one(harness.receive(text), "500")
 
 
 # -- Timeouts -------------------------------------------------------------------------------------
@@ -236,15 +236,15 @@ PATIENT = (
 
 
 def lines(sent: list[Sent]) -> list[str]:
-    return [str(each) for each in sent]
+    return [str(datagram) for datagram in sent]
 
 
 @pytest.mark.parametrize("name", ["P-Asserted-Identity", "P-Preferred-Identity", "Remote-Party-ID"])
 def test_remove_identity_strips_asserted_identity_headers(kit: Make, name: str) -> None:
-    made = kit(f"if request.has_identity:\n    request.remove_identity()\n{TO_BOB}")
+    policy_kit = kit(f"if request.has_identity:\n    request.remove_identity()\n{TO_BOB}")
     said = INVITE.replace("X-Odd:", f"{name}: <sip:boss@example.com>\n    X-Odd:")
     assert b"boss" in one(kit(TO_BOB).receive(said), "INVITE").data
-    assert b"boss" not in one(made.receive(said), "INVITE").data
+    assert b"boss" not in one(policy_kit.receive(said), "INVITE").data
 
 
 @pytest.mark.parametrize(
@@ -259,9 +259,9 @@ def test_remove_identity_strips_asserted_identity_headers(kit: Make, name: str) 
     ],
 )
 def test_remove_auto_answer_strips_intercom_headers(kit: Make, line: str, left: str | None) -> None:
-    office = kit("assert request.remove_auto_answer() == 2\n" + TO_BOB)
+    harness = kit("assert request.remove_auto_answer() == 2\n" + TO_BOB)
     lines = f"{line}\n    {line}\n    Alert-Info: <tone>,<bell>\n    X-Odd:"
-    sent = one(office.receive(INVITE.replace("X-Odd:", lines, 1)), "INVITE").message
+    sent = one(harness.receive(INVITE.replace("X-Odd:", lines, 1)), "INVITE").message
     found = [each for each in sent.named(line.partition(":")[0]) if b"<tone>" not in each]
     assert [each.decode().partition(";")[2] for each in found] == ([left] * 2 if left else [])
     assert sent.named(b"Alert-Info") == [b"<tone>,<bell>"]
@@ -278,145 +278,145 @@ def test_remove_auto_answer_strips_intercom_headers(kit: Make, line: str, left: 
 def test_remove_auto_answer_keeps_alert_info_set_by_policy(
     kit: Make, change: str, removed: int, left: list
 ) -> None:
-    office = kit(f"request.{change}\nassert request.remove_auto_answer() == {removed}\n{TO_BOB}")
+    harness = kit(f"request.{change}\nassert request.remove_auto_answer() == {removed}\n{TO_BOB}")
     said = ("Alert-Info: <a>, <intercom>, <b>", "Answer-Mode: Auto", "P-Auto-Answer: 1", "X-Odd:")
     invite = INVITE.replace("X-Odd:", "\n    ".join(said), 1)
-    assert one(office.receive(invite), "INVITE").message.named(b"Alert-Info") == left
+    assert one(harness.receive(invite), "INVITE").message.named(b"Alert-Info") == left
 
 
 def test_ringing_branch_is_cancelled_on_timeout(kit: Make) -> None:
-    office = kit(PATIENT)
-    invite = one(office.receive(INVITE), "INVITE")
-    office.answer(invite, 180)
-    assert office.advance(19.9) == []
-    assert lines(office.advance(0.2)) == [
+    harness = kit(PATIENT)
+    invite = one(harness.receive(INVITE), "INVITE")
+    harness.answer(invite, 180)
+    assert harness.advance(19.9) == []
+    assert lines(harness.advance(0.2)) == [
         "192.0.2.2:5060 CANCEL sip:bob@192.0.2.2",
         "192.0.2.20:5060 INVITE sip:voicemail@192.0.2.20",
     ]
-    assert lines(office.answer(invite, 487)) == ["192.0.2.2:5060 ACK sip:bob@192.0.2.2"]
-    office.advance(400)
-    assert office.world.remaining_state() == (0, 0, 0)
+    assert lines(harness.answer(invite, 487)) == ["192.0.2.2:5060 ACK sip:bob@192.0.2.2"]
+    harness.advance(400)
+    assert harness.world.remaining_state() == (0, 0, 0)
 
 
 def test_unresponsive_phone_does_not_delay_next_relay(kit: Make) -> None:
-    office = kit(PATIENT)
-    one(office.receive(INVITE), "INVITE")
-    (voicemail,) = [each for each in office.advance(20.1) if "voicemail" in each.line]
-    assert one(office.answer(voicemail, 480), "480")
-    office.advance(400)
-    assert office.world.remaining_state() == (0, 0, 0)
+    harness = kit(PATIENT)
+    one(harness.receive(INVITE), "INVITE")
+    (voicemail,) = [datagram for datagram in harness.advance(20.1) if "voicemail" in datagram.line]
+    assert one(harness.answer(voicemail, 480), "480")
+    harness.advance(400)
+    assert harness.world.remaining_state() == (0, 0, 0)
 
 
 def test_2xx_from_cancelled_branch_wins_the_call(kit: Make) -> None:
-    office = kit(PATIENT)
-    invite = one(office.receive(INVITE), "INVITE")
-    office.answer(invite, 180)
-    voicemail = one(office.advance(20.1), "INVITE")
-    office.answer(voicemail, 180)
-    assert lines(office.answer(invite, 200)) == [
+    harness = kit(PATIENT)
+    invite = one(harness.receive(INVITE), "INVITE")
+    harness.answer(invite, 180)
+    voicemail = one(harness.advance(20.1), "INVITE")
+    harness.answer(voicemail, 180)
+    assert lines(harness.answer(invite, 200)) == [
         "192.0.2.1:5060 200 Answer",
         "192.0.2.20:5060 CANCEL sip:voicemail@192.0.2.20",
     ]
 
 
 def test_relay_timeout_yields_408(kit: Make) -> None:
-    office = kit("await request.relay([target_for(b'sip:bob@192.0.2.2')], timeout=5)\n")
-    office.world.worker.invite_timeout_s = 60  # the default when a relay has no timeout
-    one(office.receive(INVITE), "INVITE")
-    assert one(office.advance(5.1), "408")
+    harness = kit("await request.relay([target_for(b'sip:bob@192.0.2.2')], timeout=5)\n")
+    harness.world.worker.invite_timeout_s = 60  # the default when a relay has no timeout
+    one(harness.receive(INVITE), "INVITE")
+    assert one(harness.advance(5.1), "408")
 
 
 def test_timeout_covers_all_branches_together(kit: Make) -> None:
-    office = kit("await request.relay(request.lookup(), silence=2, timeout=5)\n")
+    harness = kit("await request.relay(request.lookup(), silence=2, timeout=5)\n")
     for number, q in ((2, "1.0"), (3, "1.0"), (4, "0.5")):
-        office.register("sip:bob@example.com", f"sip:bob@192.0.2.{number}:5060", q=q)
-    office.answer(office.receive(INVITE)[1], 180)
-    sent = office.advance(5.1)
+        harness.register("sip:bob@example.com", f"sip:bob@192.0.2.{number}:5060", q=q)
+    harness.answer(harness.receive(INVITE)[1], 180)
+    sent = harness.advance(5.1)
     assert one(sent, "408")
     assert "192.0.2.4" not in str(lines(sent))
 
 
 def test_outcome_includes_the_response(kit: Make) -> None:
-    office = kit(
+    harness = kit(
         "outcome = await request.relay([target_for(b'sip:bob@192.0.2.2')])\n"
         "contact = outcome.response.named(b'contact')[0]\n"
         "await request.relay([target_for(contact.strip(b'<>'))])\n"
     )
-    invite = one(office.receive(INVITE), "INVITE")
-    moved = one(office.answer(invite, 302, headers={"Contact": "<sip:bob@192.0.2.30>"}), "INVITE")
+    invite = one(harness.receive(INVITE), "INVITE")
+    moved = one(harness.answer(invite, 302, headers={"Contact": "<sip:bob@192.0.2.30>"}), "INVITE")
     assert str(moved) == "192.0.2.30:5060 INVITE sip:bob@192.0.2.30"
-    assert one(office.answer(moved, 486), "486"), "and the caller hears of no redirection"
+    assert one(harness.answer(moved, 486), "486"), "and the caller hears of no redirection"
 
 
 def test_first_2xx_wins_and_cancels_other_branches(kit: Make) -> None:
-    office = kit(
+    harness = kit(
         "await request.relay([target_for(b'sip:1@192.0.2.%d' % n) for n in (50, 51, 52)])\n"
     )
-    first, second, third = office.receive(INVITE)[1:]
-    for each in (first, second):
-        office.answer(each, 180)
-    office.answer(third, 503)
-    assert lines(office.answer(second, 200)) == [
+    first, second, third = harness.receive(INVITE)[1:]
+    for datagram in (first, second):
+        harness.answer(datagram, 180)
+    harness.answer(third, 503)
+    assert lines(harness.answer(second, 200)) == [
         "192.0.2.1:5060 200 Answer",
         "192.0.2.50:5060 CANCEL sip:1@192.0.2.50",
     ]
 
 
 def test_timeout_cancel_does_not_inherit_earlier_reason(kit: Make) -> None:
-    office = kit(
+    harness = kit(
         "await request.relay([target_for(b'sip:1@192.0.2.%d' % n) for n in (50, 51)])\n"
         "await request.relay([target_for(b'sip:1@192.0.2.52')], timeout=5)\n"
         "request.reply(480)\n"
     )
-    first, second = office.receive(INVITE)[1:]
-    office.answer(second, 180)
-    declined = one(office.answer(first, 603), "CANCEL")
+    first, second = harness.receive(INVITE)[1:]
+    harness.answer(second, 180)
+    declined = one(harness.answer(first, 603), "CANCEL")
     assert declined.header("Reason") == 'SIP;cause=603;text="Decline"'
-    office.answer(one(office.answer(second, 487), "INVITE"), 180)
-    assert one(office.advance(5.2), "CANCEL sip:1@192.0.2.52").header("Reason") is None
+    harness.answer(one(harness.answer(second, 487), "INVITE"), 180)
+    assert one(harness.advance(5.2), "CANCEL sip:1@192.0.2.52").header("Reason") is None
 
 
 def test_sleep_delays_the_policy(kit: Make) -> None:
-    office = kit("await request.sleep(100)\nrequest.reply(480)\n")
-    assert lines(office.receive(INVITE)) == ["192.0.2.1:5060 100 Trying"]
-    assert office.advance(99.9) == []
-    assert lines(office.advance(0.2)) == ["192.0.2.1:5060 480 Temporarily Unavailable"]
+    harness = kit("await request.sleep(100)\nrequest.reply(480)\n")
+    assert lines(harness.receive(INVITE)) == ["192.0.2.1:5060 100 Trying"]
+    assert harness.advance(99.9) == []
+    assert lines(harness.advance(0.2)) == ["192.0.2.1:5060 480 Temporarily Unavailable"]
 
 
 @pytest.mark.parametrize("has_relayed", [False, True])
 def test_cancel_during_sleep_gets_487_immediately(kit: Make, has_relayed: bool) -> None:
-    office = kit(RECORDED * has_relayed + "await request.sleep(3)\nrequest.relay()\n")
-    sent = office.receive(INVITE)
+    harness = kit(RECORDED * has_relayed + "await request.sleep(3)\nrequest.relay()\n")
+    sent = harness.receive(INVITE)
     if has_relayed:
-        office.answer(one(sent, "INVITE"), 486)
-    assert [each.message.status for each in office.hang_up()] == [200, 487]
-    assert not [each for each in office.advance(4) if each.message.is_request]
+        harness.answer(one(sent, "INVITE"), 486)
+    assert [each.message.status for each in harness.hang_up()] == [200, 487]
+    assert not [each for each in harness.advance(4) if each.message.is_request]
 
 
 @pytest.mark.parametrize(("end", "heard"), [("reply(486)", [486]), ("drop()", [])])
 def test_policy_may_continue_after_reply_or_drop(kit: Make, end: str, heard: list[int]) -> None:
-    office = kit(f"request.{end}\nawait request.sleep(1)\nrequest.log('over')\n")
-    assert [each.message.status for each in office.receive(INVITE)] == heard
-    assert office.world.remaining_state()[0] == 0
-    office.advance(1)
-    assert office.log[-1].startswith("over")
+    harness = kit(f"request.{end}\nawait request.sleep(1)\nrequest.log('over')\n")
+    assert [datagram.message.status for datagram in harness.receive(INVITE)] == heard
+    assert harness.world.remaining_state()[0] == 0
+    harness.advance(1)
+    assert harness.log[-1].startswith("over")
 
 
 def test_policy_may_drop_request_after_await(kit: Make) -> None:
-    office = kit("await request.sleep(1)\nrequest.drop()\n")
-    office.receive(INVITE)
-    assert (office.advance(1.1), office.world.remaining_state()[0]) == ([], 0)
+    harness = kit("await request.sleep(1)\nrequest.drop()\n")
+    harness.receive(INVITE)
+    assert (harness.advance(1.1), harness.world.remaining_state()[0]) == ([], 0)
 
 
 def test_request_values_persist_across_await(kit: Make) -> None:
-    office = kit(
+    harness = kit(
         "assert request.values == {}\n"
         "request.values['tries'] = 1\n"
         "await request.sleep(1)\n"
         "request.reply(200 + request.values['tries'])\n"
     )
-    office.receive(INVITE)
-    assert one(office.advance(1), "201")
+    harness.receive(INVITE)
+    assert one(harness.advance(1), "201")
 
 
 @pytest.mark.parametrize(
@@ -430,12 +430,14 @@ def test_request_values_persist_across_await(kit: Make) -> None:
     ],
 )
 def test_policy_with_too_many_awaits_is_stopped(kit: Make, work: str) -> None:
-    office = kit(f"for _ in range(1_000):\n    await request.{work}\nrequest.reply(480)\n")
-    sent = office.receive(INVITE) + office.advance(60)
+    harness = kit(f"for _ in range(1_000):\n    await request.{work}\nrequest.reply(480)\n")
+    sent = harness.receive(INVITE) + harness.advance(60)
     assert "192.0.2.1:5060 500 Server Internal Error" in lines(sent)
-    assert office.count("sipherd:policy_errors") == 1
-    assert sum(each.line.startswith("INVITE") for each in sent) < 10 * bounds.MAX_POLICY_STEPS
-    assert len(office.web.asked + office.database.asked) in (0, bounds.MAX_POLICY_STEPS)
+    assert harness.count("sipherd:policy_errors") == 1
+    assert (
+        sum(datagram.line.startswith("INVITE") for datagram in sent) < 10 * bounds.MAX_POLICY_STEPS
+    )
+    assert len(harness.web.asked + harness.database.asked) in (0, bounds.MAX_POLICY_STEPS)
 
 
 # -- bodies ---------------------------------------------------------------------------------------
@@ -456,12 +458,12 @@ G729
 
 
 def test_policy_reads_sdp_of_request(kit: Make) -> None:
-    office = kit(
+    harness = kit(
         "said = request.description\nrequest.reply(299, f'{said.codecs} {said.is_hold}')\n"
     )
     streams = "m=audio 4 RTP/AVP 0\na=sendonly\nm=video 8 RTP/AVP 96"
     text = WITH_BODY.strip().replace("l: 4\n", "").replace("G729", streams)
-    assert one(office.receive(text.replace("\n", "\r\n")), "299").line == "299 ['PCMU', '96'] True"
+    assert one(harness.receive(text.replace("\n", "\r\n")), "299").line == "299 ['PCMU', '96'] True"
 
 
 @pytest.mark.parametrize(
@@ -487,16 +489,16 @@ def test_policy_reads_sdp_of_request(kit: Make) -> None:
 def test_replaced_body_is_forwarded(
     kit: Make, given: str, length: str, kind: str, body: bytes
 ) -> None:
-    office = kit(f"request.replace_body({given})\nrequest.add_header('X-New', 'one')\n" + TO_BOB)
-    sent = one(office.receive(WITH_BODY.strip().replace("\n", "\r\n")), "INVITE")
+    harness = kit(f"request.replace_body({given})\nrequest.add_header('X-New', 'one')\n" + TO_BOB)
+    sent = one(harness.receive(WITH_BODY.strip().replace("\n", "\r\n")), "INVITE")
     assert sent.message.body == body
     assert (sent.header("Content-Length"), sent.header("Content-Type")) == (length, kind)
     assert sent.header("X-New") == "one"
 
 
 def test_added_body_needs_content_type(kit: Make) -> None:
-    office = kit("request.replace_body('hello', 'text/plain')\n" + TO_BOB)
-    sent = one(office.receive(INVITE), "INVITE")
+    harness = kit("request.replace_body('hello', 'text/plain')\n" + TO_BOB)
+    sent = one(harness.receive(INVITE), "INVITE")
     assert (sent.message.body, sent.header("Content-Type")) == (b"hello", "text/plain")
     given = kit("request.add_header('Content-Type', 'a/b')\nrequest.replace_body('x')\n" + TO_BOB)
     assert relayed(given).endswith(b"Length: 1\r\nContent-Type: a/b\r\n\r\nx")
@@ -520,7 +522,7 @@ def replying(body: str) -> str:
 
 
 def test_on_reply_changes_forwarded_responses(kit: Make) -> None:
-    office = kit(
+    harness = kit(
         RECORDED,
         replying(
             """
@@ -534,11 +536,11 @@ def test_on_reply_changes_forwarded_responses(kit: Make) -> None:
             """
         ),
     )
-    invite = one(office.receive(INVITE), "INVITE")
-    assert office.answer(invite, 183) == []
-    assert one(office.receive(INVITE), "100"), "what a repeated one hears"
+    invite = one(harness.receive(INVITE), "INVITE")
+    assert harness.answer(invite, 183) == []
+    assert one(harness.receive(INVITE), "100"), "what a repeated one hears"
     for status in (180, 200, 200):
-        up = one(office.answer(invite, status, headers={"Server": "x"}), str(status))
+        up = one(harness.answer(invite, status, headers={"Server": "x"}), str(status))
         assert (up.header("X-Via"), up.header("Server")) == ("example.com", None)
         assert (up.header("X-Said"), up.header("X-From")) == (
             "Answer to INVITE",
@@ -550,40 +552,40 @@ def test_on_reply_changes_forwarded_responses(kit: Make) -> None:
 @pytest.mark.parametrize("kind", ["", ", 'application/sdp'"])
 def test_on_reply_replaces_body(kit: Make, kind: str) -> None:
     """The Content-Type is kept unless the policy gives one."""
-    office = kit(RECORDED, replying(f"reply.replace_body('v=0'{kind})"))
+    harness = kit(RECORDED, replying(f"reply.replace_body('v=0'{kind})"))
     had = {} if kind else {"Content-Type": "application/sdp"}
-    up = one(office.answer(one(office.receive(INVITE), "INVITE"), 200, headers=had), "200")
+    up = one(harness.answer(one(harness.receive(INVITE), "INVITE"), 200, headers=had), "200")
     assert (up.message.body, up.header("Content-Length")) == (b"v=0", "3")
     assert up.header("Content-Type") == "application/sdp"
 
 
 def test_reliable_provisional_response_cannot_be_dropped(kit: Make) -> None:
-    office = kit(RECORDED, replying("reply.drop()"))
-    invite = one(office.receive(INVITE), "INVITE")
-    assert office.answer(invite, 183) == []
-    assert one(office.answer(invite, 183, headers={"Require": "100Rel", "RSeq": "1"}), "183")
+    harness = kit(RECORDED, replying("reply.drop()"))
+    invite = one(harness.receive(INVITE), "INVITE")
+    assert harness.answer(invite, 183) == []
+    assert one(harness.answer(invite, 183, headers={"Require": "100Rel", "RSeq": "1"}), "183")
 
 
 @pytest.mark.parametrize("status", [200, 486])
 def test_final_response_reaches_on_reply_but_cannot_be_dropped(kit: Make, status: int) -> None:
-    office = kit(RECORDED, replying("reply.add_header(b'X-Seen', b'1')\nreply.drop()"))
-    invite = one(office.receive(INVITE), "INVITE")
-    up = one(office.answer(invite, status), str(status))
+    harness = kit(RECORDED, replying("reply.add_header(b'X-Seen', b'1')\nreply.drop()"))
+    invite = one(harness.receive(INVITE), "INVITE")
+    up = one(harness.answer(invite, status), str(status))
     assert up.header("X-Seen") is None, "a handler that fails changes nothing"
-    assert office.count("sipherd:policy_errors") == 1
+    assert harness.count("sipherd:policy_errors") == 1
 
 
 def test_unawaited_coroutine_in_on_reply_does_not_fail_next_request(kit: Make) -> None:
-    office = kit(TO_BOB, "\nasync def note(reply):\n    pass\n" + replying("note(reply)"))
-    office.answer(one(office.receive(INVITE), "INVITE"), 200)
-    assert one(office.request("MESSAGE", "sip:bob@example.com"), "MESSAGE")
+    harness = kit(TO_BOB, "\nasync def note(reply):\n    pass\n" + replying("note(reply)"))
+    harness.answer(one(harness.receive(INVITE), "INVITE"), 200)
+    assert one(harness.request("MESSAGE", "sip:bob@example.com"), "MESSAGE")
 
 
 def test_reload_may_remove_on_reply_during_ringing(kit: Make) -> None:
-    office = kit(RECORDED, replying("reply.drop()"))
-    invite = one(office.receive(INVITE), "INVITE")
-    office.world.worker.on_reply = None
-    assert (lines(office.answer(invite, 180)), office.log) == (["192.0.2.1:5060 180 Answer"], [])
+    harness = kit(RECORDED, replying("reply.drop()"))
+    invite = one(harness.receive(INVITE), "INVITE")
+    harness.world.worker.on_reply = None
+    assert (lines(harness.answer(invite, 180)), harness.log) == (["192.0.2.1:5060 180 Answer"], [])
 
 
 def test_on_reply_must_not_be_async(kit: Make) -> None:
@@ -595,19 +597,19 @@ def test_on_reply_must_not_be_async(kit: Make) -> None:
 
 
 def test_policy_without_response_yields_500_and_is_logged(kit: Make) -> None:
-    office = kit("pass\n")
-    assert one(office.receive(INVITE), "500")
-    assert office.log == ["policy gave no answer {'method': 'INVITE'}"]
+    harness = kit("pass\n")
+    assert one(harness.receive(INVITE), "500")
+    assert harness.log == ["policy gave no answer {'method': 'INVITE'}"]
 
 
 def test_policy_error_logs_traceback_once_and_is_always_counted(kit: Make) -> None:
-    office = kit(
+    harness = kit(
         "if request.method == 'OPTIONS':\n    {}[0]\nraise KeyError(request.message.cseq)\n"
     )
     for _ in range(25):
-        assert one(office.request("MESSAGE", "sip:bob@example.com"), "500")
-    assert one(office.request("OPTIONS", "sip:bob@example.com"), "500")
-    told = [fields for _, event, fields in office.world.log.events if event == "policy failed"]
+        assert one(harness.request("MESSAGE", "sip:bob@example.com"), "500")
+    assert one(harness.request("OPTIONS", "sip:bob@example.com"), "500")
+    told = [fields for _, event, fields in harness.world.log.events if event == "policy failed"]
     assert [(fields["times"], bool(fields["trace"])) for fields in told] == [
         (1, True),
         (10, False),
@@ -620,7 +622,7 @@ def test_policy_error_logs_traceback_once_and_is_always_counted(kit: Make) -> No
         "routing.py:5",
         "routing.py:4",
     ]
-    assert office.count("sipherd:policy_errors") == 26
+    assert harness.count("sipherd:policy_errors") == 26
 
 
 FAILOVER = """
@@ -633,36 +635,36 @@ for number in (50, 51):
 
 
 def test_response_timeout_fails_over_to_next_gateway(kit: Make) -> None:
-    office = kit(FAILOVER)
-    first = one(office.receive(INVITE), "INVITE")
-    second = next(each for each in office.advance(5.1) if "51" in str(each))
+    harness = kit(FAILOVER)
+    first = one(harness.receive(INVITE), "INVITE")
+    second = next(each for each in harness.advance(5.1) if "51" in str(each))
     assert str(second) == "192.0.2.51:5060 INVITE sip:1@192.0.2.51"
-    office.answer(second, 100)
-    assert [each for each in office.advance(20) if each.to != first.to] == [], "it may ring long"
-    assert lines(office.answer(first, 180)) == ["192.0.2.50:5060 CANCEL sip:1@192.0.2.50"]
-    assert lines(office.answer(second, 200)) == ["192.0.2.1:5060 200 Answer"]
-    office.advance(400)
-    assert office.world.remaining_state() == (0, 0, 0)
+    harness.answer(second, 100)
+    assert [each for each in harness.advance(20) if each.to != first.to] == [], "it may ring long"
+    assert lines(harness.answer(first, 180)) == ["192.0.2.50:5060 CANCEL sip:1@192.0.2.50"]
+    assert lines(harness.answer(second, 200)) == ["192.0.2.1:5060 200 Answer"]
+    harness.advance(400)
+    assert harness.world.remaining_state() == (0, 0, 0)
 
 
 def test_slow_dns_lookup_counts_against_response_timeout(kit: Make) -> None:
-    office = kit(FAILOVER.replace("192.0.2.%d", "gw%d.example.net"))
+    harness = kit(FAILOVER.replace("192.0.2.%d", "gw%d.example.net"))
     names = {b"gw%d.example.net" % n: (address(f"192.0.2.{n}:5060"),) for n in (50, 51)}
-    office.world.names, office.world.dns_waits = names, True
-    assert lines(office.receive(INVITE)) == ["192.0.2.1:5060 100 Trying"]
-    assert office.advance(5.1) == []
-    office.world.answer_dns()
-    assert lines(office.world.collect()) == ["192.0.2.51:5060 INVITE sip:1@gw51.example.net"]
+    harness.world.names, harness.world.delays_dns = names, True
+    assert lines(harness.receive(INVITE)) == ["192.0.2.1:5060 100 Trying"]
+    assert harness.advance(5.1) == []
+    harness.world.complete_dns_queries()
+    assert lines(harness.world.collect()) == ["192.0.2.51:5060 INVITE sip:1@gw51.example.net"]
 
 
 def test_message_is_not_sent_after_its_timeout(kit: Make) -> None:
-    office = kit(FAILOVER.replace("192.0.2.%d", "gw%d.example.net").replace("silence", "timeout"))
-    office.world.names = {b"gw50.example.net": (address("192.0.2.50:5060"),)}
-    office.world.dns_waits = True
-    office.request("MESSAGE", "sip:1@example.com")
-    office.advance(5.1)
-    office.world.answer_dns()
-    assert office.world.collect() == []
+    harness = kit(FAILOVER.replace("192.0.2.%d", "gw%d.example.net").replace("silence", "timeout"))
+    harness.world.names = {b"gw50.example.net": (address("192.0.2.50:5060"),)}
+    harness.world.delays_dns = True
+    harness.request("MESSAGE", "sip:1@example.com")
+    harness.advance(5.1)
+    harness.world.complete_dns_queries()
+    assert harness.world.collect() == []
 
 
 def test_removed_proxy_require_is_not_enforced(kit: Make) -> None:
@@ -671,50 +673,50 @@ def test_removed_proxy_require_is_not_enforced(kit: Make) -> None:
         ("remove_header('Proxy-Require')", "MESSAGE"),
         ("remove_header('X')", "420"),
     ):
-        office = kit(f"request.{work}\n{TO_BOB}")
-        assert one(office.request("MESSAGE", "sip:bob@example.com", headers=needs), line)
+        harness = kit(f"request.{work}\n{TO_BOB}")
+        assert one(harness.request("MESSAGE", "sip:bob@example.com", headers=needs), line)
 
 
 def test_response_timeout_applies_only_to_its_own_relay(kit: Make) -> None:
-    office = kit(
+    harness = kit(
         "await request.relay([target_for(b'sip:1@192.0.2.50')], silence=1)\n"
         "await request.relay([target_for(b'sip:1@192.0.2.51')])\n"
     )
-    office.receive(INVITE)
-    assert office.advance(1.1)[-1].to.host == b"192.0.2.51"
-    assert {each.line.partition(" ")[0] for each in office.advance(9)} == {"INVITE"}
+    harness.receive(INVITE)
+    assert harness.advance(1.1)[-1].to.host == b"192.0.2.51"
+    assert {datagram.line.partition(" ")[0] for datagram in harness.advance(9)} == {"INVITE"}
 
 
 def test_message_is_not_retransmitted_to_address_after_failover(kit: Make) -> None:
-    office = kit("await request.relay([target_for(b'sip:1@gw.example.net')], silence=1)\n")
+    harness = kit("await request.relay([target_for(b'sip:1@gw.example.net')], silence=1)\n")
     places = address("192.0.2.50:5060"), address("192.0.2.51:5060")
-    office.world.names = {b"gw.example.net": places}
-    office.request("MESSAGE", "sip:1@example.com")
-    office.advance(1.1)
-    assert {each.to for each in office.advance(0.8)} == {places[1]}
+    harness.world.names = {b"gw.example.net": places}
+    harness.request("MESSAGE", "sip:1@example.com")
+    harness.advance(1.1)
+    assert {datagram.to for datagram in harness.advance(0.8)} == {places[1]}
 
 
 def test_spiralled_request_reserves_max_breadth_for_later_q_groups(kit: Make) -> None:
     """Contacts that point at each other would otherwise amplify the request (RFC 5393 §5.3)."""
-    office = kit("request.relay(request.lookup())\n")
+    harness = kit("request.relay(request.lookup())\n")
     for number, q in ((2, "1.0"), (3, "0.5")):
-        office.register("sip:bob@example.com", f"sip:bob@192.0.2.{number}:5060", q=q)
+        harness.register("sip:bob@example.com", f"sip:bob@192.0.2.{number}:5060", q=q)
     via = "Via: SIP/2.0/UDP 192.0.2.{};branch=z9hG4bK2\n    "
     again = INVITE.replace("Via", via.format(9) + via.format(100) + "Via")
-    sent = [one(office.receive(each), "INVITE") for each in (INVITE, again)]
+    sent = [one(harness.receive(each), "INVITE") for each in (INVITE, again)]
     assert [each.header("Max-Breadth") for each in sent] == ["60", "30"]
 
 
 def test_each_resolved_address_has_its_own_response_timeout(kit: Make) -> None:
-    office = kit("await request.relay([target_for(b'sip:1@gw.example.net')], silence=4)\n")
+    harness = kit("await request.relay([target_for(b'sip:1@gw.example.net')], silence=4)\n")
     places = address("192.0.2.50:5060"), address("192.0.2.51:5060")
-    office.world.names = {b"gw.example.net": places}
-    first = one(office.receive(INVITE), "INVITE")
-    office.advance(3)
-    second = one(office.answer(first, 503), "INVITE")
+    harness.world.names = {b"gw.example.net": places}
+    first = one(harness.receive(INVITE), "INVITE")
+    harness.advance(3)
+    second = one(harness.answer(first, 503), "INVITE")
     assert second.to == places[1]
-    assert {each.to for each in office.advance(3.9)} == {second.to}
-    assert one(office.advance(0.2), "408")
+    assert {datagram.to for datagram in harness.advance(3.9)} == {second.to}
+    assert one(harness.advance(0.2), "408")
 
 
 @pytest.mark.parametrize(("status", "hangs_up", "told"), [(500, False, "500"), (503, True, "487")])
@@ -722,59 +724,59 @@ def test_only_503_fails_over_to_next_address(
     kit: Make, status: int, hangs_up: bool, told: str
 ) -> None:
     """Any other response shows that the server is up (RFC 3263 §4.3)."""
-    office = kit("await request.relay([target_for(b'sip:1@gw.example.net')])\n")
-    office.world.names = {
+    harness = kit("await request.relay([target_for(b'sip:1@gw.example.net')])\n")
+    harness.world.names = {
         b"gw.example.net": (address("192.0.2.50:5060"), address("192.0.2.51:5060"))
     }
-    invite = one(office.receive(INVITE), "INVITE")
+    invite = one(harness.receive(INVITE), "INVITE")
     if hangs_up:
-        office.answer(invite, 180)
-        office.hang_up()
-    sent = office.answer(invite, status)
-    assert [each.line.partition(" ")[0] for each in sent] == ["ACK", told]
+        harness.answer(invite, 180)
+        harness.hang_up()
+    sent = harness.answer(invite, status)
+    assert [datagram.line.partition(" ")[0] for datagram in sent] == ["ACK", told]
 
 
 def test_second_address_may_ring_for_a_long_time(kit: Make) -> None:
     """Its 200 is still forwarded after the first address's transaction has been removed."""
-    office = kit("request.relay([target_for('sip:1@gw.example.net')])\n")
-    office.world.names = {
+    harness = kit("request.relay([target_for('sip:1@gw.example.net')])\n")
+    harness.world.names = {
         b"gw.example.net": (address("192.0.2.50:5060"), address("192.0.2.51:5060"))
     }
-    first = one(office.receive(INVITE), "INVITE")
-    second = one(office.answer(first, 503), "INVITE")
-    office.answer(second, 180)
-    office.advance(60)
-    assert one(office.answer(second, 200), "200").to == address("192.0.2.1:5060")
+    first = one(harness.receive(INVITE), "INVITE")
+    second = one(harness.answer(first, 503), "INVITE")
+    harness.answer(second, 180)
+    harness.advance(60)
+    assert one(harness.answer(second, 200), "200").to == address("192.0.2.1:5060")
 
 
 def test_delivered_message_is_not_sent_to_name_resolved_later(kit: Make) -> None:
-    office = kit(
+    harness = kit(
         "request.relay([target_for(f'sip:1@{at}') for at in ('gw.example.net', '192.0.2.2')])"
     )
-    office.world.names = {b"gw.example.net": (address("192.0.2.50:5060"),)}
-    office.world.dns_waits = True
-    office.answer(one(office.request("MESSAGE", "sip:1@example.com"), "MESSAGE"), 200)
-    office.world.answer_dns()
-    assert office.world.collect() == []
+    harness.world.names = {b"gw.example.net": (address("192.0.2.50:5060"),)}
+    harness.world.delays_dns = True
+    harness.answer(one(harness.request("MESSAGE", "sip:1@example.com"), "MESSAGE"), 200)
+    harness.world.complete_dns_queries()
+    assert harness.world.collect() == []
 
 
 def test_default_ring_timeout_applies_only_to_invite(kit: Make) -> None:
-    office = kit(TO_BOB)
-    office.world.worker.invite_timeout_s = 3
-    message = one(office.request("MESSAGE", "sip:bob@example.com"), "MESSAGE")
-    office.answer(one(office.receive(INVITE), "INVITE"), 180)
-    assert one(office.advance(3.1), "CANCEL")
-    assert one(office.answer(message, 200), "200")
+    harness = kit(TO_BOB)
+    harness.world.worker.invite_timeout_s = 3
+    message = one(harness.request("MESSAGE", "sip:bob@example.com"), "MESSAGE")
+    harness.answer(one(harness.receive(INVITE), "INVITE"), 180)
+    assert one(harness.advance(3.1), "CANCEL")
+    assert one(harness.answer(message, 200), "200")
 
 
 def test_response_timeout_spares_ringing_branch_then_tries_next_group(kit: Make) -> None:
-    office = kit("await request.relay(request.lookup(), silence=5)\n")
+    harness = kit("await request.relay(request.lookup(), silence=5)\n")
     for number, q in ((2, "1.0"), (3, "1.0"), (4, "0.5")):
-        office.register("sip:bob@example.com", f"sip:bob@192.0.2.{number}:5060", q=q)
-    ringing, silent = office.receive(INVITE)[1:]
-    office.answer(ringing, 180)
-    assert {str(each.to.host) for each in office.advance(10)} == {str(silent.to.host)}
-    again = office.answer(ringing, 480)
+        harness.register("sip:bob@example.com", f"sip:bob@192.0.2.{number}:5060", q=q)
+    ringing, silent = harness.receive(INVITE)[1:]
+    harness.answer(ringing, 180)
+    assert {str(datagram.to.host) for datagram in harness.advance(10)} == {str(silent.to.host)}
+    again = harness.answer(ringing, 480)
     assert "192.0.2.4:5060 INVITE sip:bob@192.0.2.4:5060" in lines(again)
 
 
@@ -811,28 +813,31 @@ def test_api_accepts_str_or_bytes(as_given: type, tmp_path: Path) -> None:
     script = tmp_path / "routing.py"
     script.write_text(f"as_given = {as_given.__qualname__}\nasync def on_request(request):{NAMING}")
     gateways = {"carriers": {"members": {"north": {"uri": "sip:192.0.2.50"}}}}
-    office = PolicyKit(script, profiles=["caller"], gateways=gateways, routes={"030": ["north"]})
-    office.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
-    sent = one(office.receive(INVITE), "INVITE").data
+    harness = PolicyKit(script, profiles=["caller"], gateways=gateways, routes={"030": ["north"]})
+    harness.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
+    sent = one(harness.receive(INVITE), "INVITE").data
     assert b"\r\nX-New: One\r\nX-Other: Two\r\n" in sent
     assert b'\r\nf: "Sales" <sip:Desk@example.com>;tag=a1;x=y\r\n' in sent
     assert b'\r\nTo: "Carol" <sip:Carol@example.com>;p=q\r\n' in sent
-    assert office.log == []
+    assert harness.log == []
 
 
 def test_target_for_accepts_str(kit: Make) -> None:
-    office = kit("request.relay([target_for('sip:1@example.net', next_hop='sip:192.0.2.7')])\n")
-    assert str(one(office.receive(INVITE), "INVITE")) == "192.0.2.7:5060 INVITE sip:1@example.net"
+    harness = kit("request.relay([target_for('sip:1@example.net', next_hop='sip:192.0.2.7')])\n")
+    assert str(one(harness.receive(INVITE), "INVITE")) == "192.0.2.7:5060 INVITE sip:1@example.net"
 
 
 def test_policy_may_use_every_status_and_log_level(kit: Make) -> None:
     levels = ("debug", "info", "warning", "error")
     logs = "".join(f"request.log('Said', '{level}', method='own')\n" for level in levels)
-    office = kit(logs + "for status in (100, 199, 699):\n    request.reply(status)\n")
-    sent = [(each.message.status, bool(each.message.to_tag)) for each in office.receive(INVITE)]
+    harness = kit(logs + "for status in (100, 199, 699):\n    request.reply(status)\n")
+    sent = [
+        (datagram.message.status, bool(datagram.message.to_tag))
+        for datagram in harness.receive(INVITE)
+    ]
     assert sent == [(100, False), (199, True), (699, True)]
     said = {"call_id": b"one", "method": "own"}
-    assert office.world.log.events == [(level, "Said", said) for level in levels]
+    assert harness.world.log.events == [(level, "Said", said) for level in levels]
 
 
 @pytest.mark.parametrize("text", ["'{}'", "b'{}'"])
@@ -852,7 +857,7 @@ names = "is_for_us is_emergency is_from_us is_from_colleague is_anonymous has_id
 names += " is_registered is_unsupported came_by_our_route behind_nat must_authenticate"
 request.reply(299, " ".join(each for each in names.split() if getattr(request, each)))
 """
-ALICE, EVE, NOBODY = "alice@example.com", "eve@example.net", "anonymous@anonymous.invalid"
+ALICE, EVE, UNKNOWN_USER = "alice@example.com", "eve@example.net", "anonymous@anonymous.invalid"
 BOB, AWAY, AT_BOB = "sip:bob@example.com", "sip:carol@192.0.2.9", "is_for_us is_registered"
 OURS = "is_from_us must_authenticate"
 NAMED = "P-Preferred-Identity: <sip:{}>"
@@ -869,16 +874,21 @@ SIGNED = 'Proxy-Authorization: Digest username="a", realm="{}", nonce="1", uri="
         (EVE, BOB, "", AT_BOB),
         ("eve@notexample.com", BOB, "", AT_BOB),
         (EVE, "sip:zoe@example.net", "", ""),
-        (NOBODY, BOB, "", f"{AT_BOB} is_anonymous"),
+        (UNKNOWN_USER, BOB, "", f"{AT_BOB} is_anonymous"),
         (
-            *(NOBODY, BOB, NAMED.format(ALICE)),
+            *(UNKNOWN_USER, BOB, NAMED.format(ALICE)),
             f"{AT_BOB} {OURS} is_from_colleague is_anonymous has_identity",
         ),
-        (NOBODY, BOB, NAMED.format(EVE), f"{AT_BOB} is_anonymous has_identity"),
-        (NOBODY, AWAY, f"Remote-Party-ID: <sip:{ALICE}>", f"{OURS} is_anonymous has_identity"),
-        (NOBODY, AWAY, SIGNED.format("example.com"), f"{OURS} is_anonymous"),
-        (NOBODY, AWAY, SIGNED.format("office"), f"{OURS} is_anonymous"),
-        (NOBODY, AWAY, SIGNED.format("example.net"), "is_anonymous"),
+        (UNKNOWN_USER, BOB, NAMED.format(EVE), f"{AT_BOB} is_anonymous has_identity"),
+        (
+            UNKNOWN_USER,
+            AWAY,
+            f"Remote-Party-ID: <sip:{ALICE}>",
+            f"{OURS} is_anonymous has_identity",
+        ),
+        (UNKNOWN_USER, AWAY, SIGNED.format("example.com"), f"{OURS} is_anonymous"),
+        (UNKNOWN_USER, AWAY, SIGNED.format("office"), f"{OURS} is_anonymous"),
+        (UNKNOWN_USER, AWAY, SIGNED.format("example.net"), "is_anonymous"),
         (EVE, AWAY, SIGNED.format("example.com"), ""),
         (EVE, "sip:112@192.0.2.9", "", "is_emergency"),
         (EVE, "sip:112@example.com", "", "is_for_us is_emergency"),
@@ -895,9 +905,9 @@ def test_request_predicates_for_caller_and_callee(tmp_path, caller, called, head
     headers = {name: value} if name else {}
     for apart in ("true", "false"):
         settings.write_text(f'[auth]\nenabled = true\nrealm = "office"\nuse_domain = {apart}\n')
-        office = with_policy(tmp_path, SEEN, settings=settings, **options)
-        office.register(BOB, "sip:bob@192.0.2.2:5060")
-        (answer,) = office.request("INVITE", called, caller=f"sip:{caller}", headers=headers)
+        harness = with_policy(tmp_path, SEEN, settings=settings, **options)
+        harness.register(BOB, "sip:bob@192.0.2.2:5060")
+        (answer,) = harness.request("INVITE", called, caller=f"sip:{caller}", headers=headers)
         assert {*answer.message.reason.decode().split()} - {"Unknown"} == {*seen.split()}
 
 
@@ -905,16 +915,16 @@ def test_request_predicates_for_caller_and_callee(tmp_path, caller, called, head
 @pytest.mark.parametrize("strangers", [False, True])
 def test_unauthenticated_callers_need_strangers_option(tmp_path, work, strangers):
     body = f"if not await request.{work}strangers={strangers}):\n    request.reply(404)"
-    office = with_policy(tmp_path, body, profiles=[])
+    harness = with_policy(tmp_path, body, profiles=[])
     method = "SUBSCRIBE" if work == "watch(" else "INVITE"
-    sent = office.request(method, BOB, caller=f"sip:{EVE}", headers={"Event": "dialog"})
+    sent = harness.request(method, BOB, caller=f"sip:{EVE}", headers={"Event": "dialog"})
     assert (sent[-1].message.status != 403) is strangers
 
 
 def test_register_is_not_topology_hidden(kit: Make) -> None:
-    office = kit("request.hide()\n" + TO_BOB)
+    harness = kit("request.hide()\n" + TO_BOB)
     contact = {"Contact": "<sip:alice@192.0.2.1>"}
-    sent = one(office.request("REGISTER", "sip:example.org", headers=contact), "REGISTER")
+    sent = one(harness.request("REGISTER", "sip:example.org", headers=contact), "REGISTER")
     assert (sent.header("Contact"), sent.message.via_count) == (contact["Contact"], 2)
 
 
@@ -925,58 +935,58 @@ def test_register_is_not_topology_hidden(kit: Make) -> None:
 def test_address_entry_matches_transport_and_pattern(
     kit: Make, transport: int, pattern: str, found: bool
 ) -> None:
-    office = kit(
+    harness = kit(
         f"request.reply(299, str(request.check_source_address(1, {pattern!r}) is not None))"
     )
     row = [b"1", b"192.0.2.1", b"32", b"0", b"tls", b"alice*", b""]
-    office.world.worker.features[AddressGroups].replace_entries([row])
+    harness.world.worker.features[AddressGroups].replace_entries([row])
     source = address("192.0.2.1:5061")
     if transport == TLS:
         source = address_with_transport(source, TLS, 7, b"")
-    (answer,) = office.world.deliver(as_datagram(INVITE), source)
+    (answer,) = harness.world.deliver(as_datagram(INVITE), source)
     assert answer.line == f"299 {found}"
 
 
 @pytest.mark.parametrize(("port", "group"), [(5060, 7), (5061, -1)])
 def test_address_group_may_match_a_single_port(kit: Make, port: int, group: int) -> None:
-    office = kit("request.reply(299, str(request.source_group))\n")
-    office.add_address(7, "192.0.2.1", port=5060)
-    answer = one(office.receive(INVITE, source=f"192.0.2.1:{port}"), "299")
+    harness = kit("request.reply(299, str(request.source_group))\n")
+    harness.add_address(7, "192.0.2.1", port=5060)
+    answer = one(harness.receive(INVITE, source=f"192.0.2.1:{port}"), "299")
     assert answer.line == f"299 {group}"
 
 
 def test_sql_execute_returns_number_of_changed_rows(kit: Make) -> None:
-    office = kit(
+    harness = kit(
         "statement = 'UPDATE users SET calls = calls + 1 WHERE name = :name'\n"
         "done = await request.sql_execute(statement, name=request.uri.user)\n"
         "request.reply(200 + done.count, done.failure or str(done.ok))\n"
     )
-    office.database.script("CREATE TABLE users (name, calls); INSERT INTO users VALUES ('bob', 0)")
-    assert one(office.receive(INVITE), "201").line == "201 True"
-    assert one(office.request("MESSAGE", "sip:eve@example.com"), "200").line == "200 True"
-    assert office.database.answer("SELECT calls FROM users", {}).rows[1] == [b"1"]
-    assert office.count("sipherd:sql_query_failures") == 0
-    office.database.away = True
-    refused = one(office.request("MESSAGE", "sip:bob@example.com"), "200")
+    harness.database.script("CREATE TABLE users (name, calls); INSERT INTO users VALUES ('bob', 0)")
+    assert one(harness.receive(INVITE), "201").line == "201 True"
+    assert one(harness.request("MESSAGE", "sip:eve@example.com"), "200").line == "200 True"
+    assert harness.database.answer("SELECT calls FROM users", {}).rows[1] == [b"1"]
+    assert harness.count("sipherd:sql_query_failures") == 0
+    harness.database.away = True
+    refused = one(harness.request("MESSAGE", "sip:bob@example.com"), "200")
     assert refused.line == "200 no database can be asked"
-    assert office.count("sipherd:sql_query_failures") == 1
+    assert harness.count("sipherd:sql_query_failures") == 1
 
 
 @pytest.mark.parametrize(("names", "shown"), [(b"a.test,b.test", ("a.test", "b.test")), (b"", ())])
 def test_peer_names_come_from_tls_certificate(
     kit: Make, names: bytes, shown: tuple[str, ...]
 ) -> None:
-    office = kit("request.reply(299, f'{request.transport}: {request.peer_names}')\n")
+    harness = kit("request.reply(299, f'{request.transport}: {request.peer_names}')\n")
     source = address_with_transport(address("192.0.2.1:5061"), TLS, 7, names)
-    (answer,) = office.world.deliver(as_datagram(INVITE), source)
+    (answer,) = harness.world.deliver(as_datagram(INVITE), source)
     assert answer.line == f"299 tls: {shown}"
 
 
 def test_capability_headers_appear_once_in_options_response(kit: Make) -> None:
     """A header set by the policy replaces the default one (RFC 3261 §11.2)."""
-    office = kit("request.reply(200, headers=request.uri.user and 'ALLOW : OPTIONS\\r\\n')\n")
+    harness = kit("request.reply(200, headers=request.uri.user and 'ALLOW : OPTIONS\\r\\n')\n")
     for uri, is_own in (("sip:a@example.com", True), ("sip:example.com", False)):
-        (answer,) = office.request("OPTIONS", uri)
+        (answer,) = harness.request("OPTIONS", uri)
         found = [answer.message.named(name) for name in (b"Allow", b"Accept", b"Supported")]
         assert [len(each) for each in found] == [1, 1, 1]
         assert ((found[0] == [b"OPTIONS"]), found[1]) == (is_own, [b"application/sdp"])
@@ -990,10 +1000,10 @@ def test_rejected_or_dropped_call_leaves_its_profile(tmp_path: Path, end: str) -
         "    request.join_profile('caller', 'alice')\n"
         f"    request.log('size', calls=request.profile_size('caller'))\n    request.{end}\n"
     )
-    office = PolicyKit(script, profiles=["caller"])
+    harness = PolicyKit(script, profiles=["caller"])
     for _ in range(2):
-        office.request("INVITE", "sip:bob@example.com")
-    assert [line.rpartition(" ")[2] for line in office.log] == ["1}", "1}"]
+        harness.request("INVITE", "sip:bob@example.com")
+    assert [line.rpartition(" ")[2] for line in harness.log] == ["1}", "1}"]
 
 
 @pytest.mark.parametrize("hangs_up", [False, True])
@@ -1008,19 +1018,19 @@ def test_call_joining_profile_after_last_relay_leaves_it(
         request.join_profile('caller', 'alice')
         {end}
         """
-    office = with_policy(tmp_path, body, profiles=["caller"])
+    harness = with_policy(tmp_path, body, profiles=["caller"])
     for _ in range(2):
-        office.request("INVITE", "sip:bob@example.com")
+        harness.request("INVITE", "sip:bob@example.com")
         if hangs_up:
-            office.hang_up()
-        office.advance(2)
-    assert [line[-2:] for line in office.log if line.startswith("size")] == ["0}", "0}"]
+            harness.hang_up()
+        harness.advance(2)
+    assert [line[-2:] for line in harness.log if line.startswith("size")] == ["0}", "0}"]
 
 
 def test_await_gets_503_when_too_many_policies_are_suspended(kit: Make) -> None:
-    office = kit("await request.sleep(1)\nrequest.reply(200)\n")
-    fill_pending_slots(office.world.worker.pendings)
-    refused = one(office.receive(INVITE), "503")
+    harness = kit("await request.sleep(1)\nrequest.reply(200)\n")
+    fill_pending_slots(harness.world.worker.pending_operations)
+    refused = one(harness.receive(INVITE), "503")
     assert refused.header("Retry-After") == "5"
 
 

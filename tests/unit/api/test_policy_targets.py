@@ -6,7 +6,7 @@ from pathlib import Path
 
 from proxy.api.request import Request
 from proxy.registrar.lookup import target_for
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from tests.support.calls.world import World, address
 
 ALICE = address("192.0.2.1:5060")
@@ -14,19 +14,25 @@ ALICE = address("192.0.2.1:5060")
 
 async def to_two(request: Request) -> None:
     """Fork to two servers, with different next hops and headers."""
-    one = target_for(b"sip:100@example.net", next_hop=b"sip:192.0.2.7", socket=b"192.0.2.101:5060")
+    target = target_for(
+        b"sip:100@example.net", next_hop=b"sip:192.0.2.7", socket=b"192.0.2.101:5060"
+    )
     two = target_for(b"sip:100@192.0.2.8")
     for name in (b"X-Way", b"X-Other"):
-        request.add_header(name, b"1", one)
+        request.add_header(name, b"1", target)
     request.log("two ways", number=request.uri.user)
-    request.relay([one, two])
+    request.relay([target, two])
 
 
 def test_each_target_has_its_own_next_hop_listener_and_headers(tmp_path: Path) -> None:
     world = World(tmp_path, to_two, listeners=("192.0.2.100:5060", "192.0.2.101:5060"))
-    sent = world.deliver(Telephone("alice", ALICE).request("INVITE", "sip:100@example.com"), ALICE)
+    sent = world.deliver(
+        ScriptedPhone("alice", ALICE).request("INVITE", "sip:100@example.com"), ALICE
+    )
     names = ("X-Way", "X-Other")
-    found = {str(one): (one.listener, *map(one.header, names)) for one in sent[1:]}
+    found = {
+        str(datagram): (datagram.listener, *map(datagram.header, names)) for datagram in sent[1:]
+    }
     assert found == {
         "192.0.2.7:5060 INVITE sip:100@example.net": (1, "1", "1"),
         "192.0.2.8:5060 INVITE sip:100@192.0.2.8": (0, None, None),
@@ -42,7 +48,7 @@ def test_next_hop_may_be_a_host_name_and_overrides_route(tmp_path: Path) -> None
     names = {b"edge.example.net": (address("192.0.2.7:5070"),)}
     world = World(tmp_path, on_request, names=names)
     route = "Route: <sip:192.0.2.66;lr>"
-    invite = Telephone("alice", ALICE).request("INVITE", "sip:100@example.com", headers=route)
+    invite = ScriptedPhone("alice", ALICE).request("INVITE", "sip:100@example.com", headers=route)
     (sent,) = world.deliver(invite, ALICE)[1:]
     assert str(sent) == "192.0.2.7:5070 INVITE sip:100@example.net"
     assert sent.header("Route") == "<sip:192.0.2.66;lr>"
@@ -55,7 +61,7 @@ def test_is_unsupported_when_no_contact_allows_method(tmp_path: Path) -> None:
         else:
             request.reply(480 if request.is_registered else 405 if request.is_unsupported else 404)
 
-    world, alice = World(tmp_path, on_request), Telephone("alice", ALICE)
+    world, alice = World(tmp_path, on_request), ScriptedPhone("alice", ALICE)
     world.deliver(alice.register(headers="Allow: INVITE, ACK, BYE"), ALICE)
     for method, name, status in (
         ("INVITE", "alice", 480),
@@ -71,6 +77,8 @@ def test_unknown_listener_yields_500(tmp_path: Path) -> None:
         request.relay([target_for(b"sip:192.0.2.8", socket=b"192.0.2.99:5060")])
 
     world = World(tmp_path, on_request)
-    sent = world.deliver(Telephone("alice", ALICE).request("INVITE", "sip:100@example.com"), ALICE)
+    sent = world.deliver(
+        ScriptedPhone("alice", ALICE).request("INVITE", "sip:100@example.com"), ALICE
+    )
     assert str(sent[-1]) == "192.0.2.1:5060 500 Server Internal Error"
     assert "is not one of the listeners: 192.0.2.100:5060" in str(world.log.events)

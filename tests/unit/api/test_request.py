@@ -91,7 +91,7 @@ def test_full_worker_sends_503_before_creating_transaction(tmp_path):
 def test_relay_to_no_targets_yields_480(tmp_path):
     here = world(tmp_path)
     assert seen(here).relay([]).status == 480
-    assert [one.message.status for one in here.collect()] == [100, 480]
+    assert [datagram.message.status for datagram in here.collect()] == [100, 480]
 
 
 @pytest.mark.parametrize("options", [{}, {"profiles": []}])
@@ -100,7 +100,7 @@ def test_relay_to_no_targets_after_failed_relay_yields_480(tmp_path, options):
     kit = with_policy(tmp_path, policy, domains=["example.com"], **options)
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     sent = kit.answer(kit.request("INVITE", "sip:bob@example.com")[-1], 486)
-    assert [one.line.split()[0] for one in sent] == ["ACK", "480"]
+    assert [datagram.line.split()[0] for datagram in sent] == ["ACK", "480"]
     kit.advance(40)
     assert kit.world.remaining_state() == (0, 0, 0)
 
@@ -114,16 +114,16 @@ def test_relay_after_reply_or_drop_sends_nothing(tmp_path):
     dropped.drop()
     assert dropped.relay().status == 500
     dropped.reply(200)
-    assert [one.message.status for one in here.collect()] == [404]
+    assert [datagram.message.status for datagram in here.collect()] == [404]
 
 
 def test_concurrent_relays_share_one_fork_and_outcome(tmp_path):
-    asked = seen(world(tmp_path))
-    first = asked.relay([target_for(b"sip:bob@192.0.2.2")])
-    second = asked.relay([target_for(b"sip:bob@192.0.2.3")])
+    request = seen(world(tmp_path))
+    first = request.relay([target_for(b"sip:bob@192.0.2.2")])
+    second = request.relay([target_for(b"sip:bob@192.0.2.3")])
     assert first is second
-    assert asked.context is not None
-    assert asked.context.open_branches == 2
+    assert request.fork is not None
+    assert request.fork.open_branches == 2
 
 
 def test_bad_message_raised_in_policy_yields_400_not_policy_error(tmp_path):
@@ -210,7 +210,9 @@ def test_relay_to_options_control_failover(tmp_path, option, status, then):
     kit = with_policy(tmp_path, f"await request.relay_to(b'c', {option})", gateways=TWO)
     invite = kit.request("INVITE", "sip:1@example.com")[-1]
     sent = (kit.answer(invite, status) if status else []) + kit.advance(0.4)
-    assert [str(one)[:22] for one in sent if one.line[:6] in ("INVITE", "CANCEL")][:1] == then
+    assert [str(datagram)[:22] for datagram in sent if datagram.line[:6] in ("INVITE", "CANCEL")][
+        :1
+    ] == then
 
 
 def test_routes_use_number_changed_by_policy(tmp_path):
@@ -228,4 +230,6 @@ def test_from_with_local_host_but_other_port_is_not_local(tmp_path):
 
 def test_relay_after_unawaited_call_yields_500(tmp_path):
     kit = with_policy(tmp_path, "request.sleep(1)\nrequest.relay()")
-    assert [one.message.status for one in kit.request("MESSAGE", "sip:bob@192.0.2.2")] == [500]
+    assert [
+        datagram.message.status for datagram in kit.request("MESSAGE", "sip:bob@192.0.2.2")
+    ] == [500]

@@ -15,7 +15,7 @@ from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.shm.named_words import NamedSharedIntegers
 from proxy.shm.timed_runs import PeriodicTaskRuns
 from tests.support.calls import policies
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from workers.testing.fake_worker import address
 from workers.testing.policy_kit import PolicyKit
 
@@ -75,7 +75,7 @@ def test_server_exposes_lookup_profiles_and_pipes(kit):
 
 
 def test_server_lookup_includes_phones_that_do_not_allow_invite(kit):
-    bob = Telephone("bob", address("192.0.2.2:5060"))
+    bob = ScriptedPhone("bob", address("192.0.2.2:5060"))
     kit.world.core.policy = policies.with_registrar(policies.mute)
     kit.world.deliver(bob.register(headers="Allow: MESSAGE"), bob.at)
     assert len(Task(kit.world.worker).lookup("sip:bob@example.com")) == 1
@@ -91,7 +91,7 @@ def test_server_log_lines_have_no_call_id(kit):
 
 def test_two_tasks_cannot_await_same_pending(kit):
     shared = Pending()
-    kit.world.worker.pendings.start_operation(shared, 2.0, kit.world.now)
+    kit.world.worker.pending_operations.start_operation(shared, 2.0, kit.world.now)
 
     async def work(server: Server) -> object:
         return await shared

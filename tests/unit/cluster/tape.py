@@ -12,7 +12,7 @@ import zlib
 from pathlib import Path
 
 from proxy.cluster.cluster import Cluster
-from proxy.cluster.counts import PROFILE
+from proxy.cluster.counts import PROFILE_COUNT
 from proxy.cluster.frames import HEADER_BYTES, decode
 from proxy.cluster.merge import encode_live_record, encode_tombstone
 from proxy.cluster.messages import DATA_HEADER_STRUCT, FrameKind
@@ -31,7 +31,7 @@ from tests.support.cluster.simulated_store import (
 )
 from tests.unit.cluster.future_frames import later
 
-FOLDER = Path(__file__).parent / "streams"
+PROGRAM_DIRECTORY = Path(__file__).parent / "streams"
 MARK = make_secret_fingerprint(b"a secret of the nodes", 1)
 BEATS = 3  # how many identical heartbeats are recorded
 ANSWERS = (FrameKind.WELCOME, FrameKind.SNAPSHOT, FrameKind.SNAPSHOT_END)
@@ -53,14 +53,21 @@ class Recorder(ManualCluster):
         self.stores[1].commit(table, key, body, "edge")
 
     def phone(self, user: bytes, contact: bytes, flags: int = 0, flow: int = 0) -> None:
-        one = Binding(contact, b"" if flags else b"call-" + user, 0 if flags else 3)
-        one.version, one.origin, one.flags = (WALL + self.now) << 16, 1, flags
-        one.expires = 1 if flags else WALL // 1000 + 3_600
+        binding = Binding(contact, b"" if flags else b"call-" + user, 0 if flags else 3)
+        binding.version, binding.origin, binding.flags = (WALL + self.now) << 16, 1, flags
+        binding.expires = 1 if flags else WALL // 1000 + 3_600
         if flow:
-            one.instance, one.reg_id = b"<urn:uuid:00000000-0000-1000-8000-AABBCCDDEEFF>", flow
+            binding.instance, binding.reg_id = (
+                b"<urn:uuid:00000000-0000-1000-8000-AABBCCDDEEFF>",
+                flow,
+            )
         if not flags:
-            one.user_agent, one.path, one.q = b"phone/1.0", b"<sip:edge.example.com;lr>", 500
-        self.commit(LOCATION, user + b"@example.com", encode([one]))
+            binding.user_agent, binding.path, binding.q = (
+                b"phone/1.0",
+                b"<sip:edge.example.com;lr>",
+                500,
+            )
+        self.commit(LOCATION, user + b"@example.com", encode([binding]))
 
     def call(self, key: bytes, ways: tuple[float, ...]) -> None:
         body = None
@@ -96,11 +103,13 @@ def record() -> tuple[list[bytes], str]:
     pair.run(1_000)
     cluster = pair.clusters[1]
     cluster.activate_tag("vip", pair.now, WALL + pair.now)
-    cluster.counts.set_local_count(PROFILE, b"trunk\0alice", 4)
+    cluster.counts.set_local_count(PROFILE_COUNT, b"trunk\0alice", 4)
     pair.run(400)
     cluster.announce_shutdown()
     pair.run(20)
-    assert cluster.replication.digests.root == pair.clusters[2].replication.digests.root
+    assert (
+        cluster.replication.digests.root_digest == pair.clusters[2].replication.digests.root_digest
+    )
     return fewer_beats(pair.kept), result(pair.clusters[2])
 
 
@@ -123,7 +132,7 @@ def result(cluster: Cluster) -> str:
     sums = cluster.replication.digests
     tag = cluster.tags.get("vip")
     return (
-        f"{sums.root:016x} {sums.live_record_count} {sums.tombstone_record_count} "
+        f"{sums.root_digest:016x} {sums.live_record_count} {sums.tombstone_record_count} "
         f"{tag.active_node} {tag.epoch}"
     )
 
@@ -156,7 +165,8 @@ class Player:
                 self.beat = b""
             self.cluster.on_frame(self.answering(data), self.now, WALL + self.now)
             self.counted = max(
-                self.counted, self.cluster.counts.cluster_total(PROFILE, b"trunk\0alice", self.now)
+                self.counted,
+                self.cluster.counts.cluster_total(PROFILE_COUNT, b"trunk\0alice", self.now),
             )
             self.pass_time()
         return len(frames)
@@ -194,7 +204,7 @@ class Player:
 
 def load(name: str) -> tuple[list[bytes], str]:
     """Return the frames of a recording and the expected final state."""
-    first, *lines = (FOLDER / name).read_text(encoding="ascii").splitlines()
+    first, *lines = (PROGRAM_DIRECTORY / name).read_text(encoding="ascii").splitlines()
     frames = [zlib.decompress(base64.b64decode(line.split()[1])) for line in lines]
     return frames, first
 
@@ -206,11 +216,11 @@ def save(name: str, frames: list[bytes], final_state: str) -> None:
         known = data[3] in FrameKind.__members__.values()
         kind = FrameKind(data[3]).name if known else str(data[3])
         lines.append(f"{kind} {base64.b64encode(zlib.compress(data, 9)).decode()}")
-    (FOLDER / name).write_text("\n".join(lines) + "\n", encoding="ascii")
+    (PROGRAM_DIRECTORY / name).write_text("\n".join(lines) + "\n", encoding="ascii")
 
 
 if __name__ == "__main__":
-    FOLDER.mkdir(exist_ok=True)
+    PROGRAM_DIRECTORY.mkdir(exist_ok=True)
     stream, outcome = record()
     save("version-1.txt", stream, outcome)
     save("later-minor.txt", [each for data in stream for each in later(data)], outcome)

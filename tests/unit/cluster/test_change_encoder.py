@@ -35,10 +35,10 @@ def take(telling: ChangeEncoder, states: list[tuple[int, bytes, bytes | None]], 
         telling.add_record_state(body)
 
 
-def told(telling: ChangeEncoder) -> list[Record]:
+def encoded_records(telling: ChangeEncoder) -> list[Record]:
     """Return the records of all batches, asserting that the batches have no gaps."""
     found: list[Record] = []
-    after = telling.start
+    after = telling.start_position
     while after in telling.batches:
         upto, body, body_sum, records, _ = telling.batches[after]
         assert DATA_HEADER_STRUCT.unpack_from(body) == (after,)
@@ -47,15 +47,15 @@ def told(telling: ChangeEncoder) -> list[Record]:
         assert len(here) == records
         found += here
         after = upto
-    assert after == telling.start + telling.count
+    assert after == telling.start_position + telling.change_count
     return found
 
 
 def phone(version: int, call_id: bytes = b"c") -> bytes:
     """Return a location record with one binding."""
-    made = Binding(b"sip:alice@192.0.2.1", call_id, 1)
-    made.version, made.origin = version, 1
-    return encode([made])
+    binding = Binding(b"sip:alice@192.0.2.1", call_id, 1)
+    binding.version, binding.origin = version, 1
+    return encode([binding])
 
 
 def test_new_changes_are_encoded_in_order_and_logged():
@@ -63,8 +63,8 @@ def test_new_changes_are_encoded_in_order_and_logged():
     states = [(DESTINATIONS, key_of(n), body) for n, body in enumerate(bodies)]
     telling = telling_of([*states, states[0], states[3]])
     notes = telling.finish_iteration()
-    assert told(telling) == states
-    assert telling.count == 4
+    assert encoded_records(telling) == states
+    assert telling.change_count == 4
     assert decode_backlog_entries(notes, 0, 9) == [
         (DESTINATIONS, key_of(number)) for number in range(4)
     ]
@@ -74,8 +74,8 @@ def test_new_changes_are_encoded_in_order_and_logged():
 def test_purged_record_is_not_replicated():
     telling = telling_of([(DESTINATIONS, key_of(1), encode_live_record(5, 1, b"state"))])
     take(telling, [(DESTINATIONS, key_of(1), None)], 8)
-    assert (telling.finish_iteration(), telling.count, telling.batches) == (b"", 0, {})
-    assert telling.digests.root == 0
+    assert (telling.finish_iteration(), telling.change_count, telling.batches) == (b"", 0, {})
+    assert telling.digests.root_digest == 0
 
 
 def test_batch_is_limited_to_batch_records():
@@ -85,9 +85,9 @@ def test_batch_is_limited_to_batch_records():
     ]
     telling = telling_of(list(states))
     telling.finish_iteration()
-    ends = [batch[0] - telling.start for batch in telling.batches.values()]
+    ends = [batch[0] - telling.start_position for batch in telling.batches.values()]
     assert ends == [bounds.MAX_BATCH_RECORDS, bounds.MAX_BATCH_RECORDS + 1]
-    assert told(telling) == states
+    assert encoded_records(telling) == states
 
 
 def test_a_batch_ends_with_the_record_that_fills_it():
@@ -97,7 +97,7 @@ def test_a_batch_ends_with_the_record_that_fills_it():
     telling = telling_of(list(states))
     telling.finish_iteration()
     assert [batch[3] for batch in telling.batches.values()] == [2, 2, 1]
-    assert told(telling) == states
+    assert encoded_records(telling) == states
 
 
 def test_disabled_table_advances_the_position_but_sends_no_records():
@@ -108,19 +108,19 @@ def test_disabled_table_advances_the_position_but_sends_no_records():
     ]
     take(telling, list(states), 0)
     telling.finish_iteration()
-    assert telling.count == 2
-    assert told(telling) == states[1:]
+    assert telling.change_count == 2
+    assert encoded_records(telling) == states[1:]
 
 
 def test_refresh_is_brief_once_its_strings_were_sent():
     alice = b"alice@example.com"
     telling = telling_of([(LOCATION, alice, phone(5))])
     telling.finish_iteration()
-    assert [body[0] == DELTA_FORMAT for _, _, body in told(telling)] == [False]
+    assert [body[0] == DELTA_FORMAT for _, _, body in encoded_records(telling)] == [False]
     for version, call_id, brief in ((6, b"c", True), (7, b"d", False), (8, b"d", True)):
         take(telling, [(LOCATION, alice, phone(version, call_id))], version)
         telling.finish_iteration()
-        assert [body[0] == DELTA_FORMAT for _, _, body in told(telling)] == [brief]
+        assert [body[0] == DELTA_FORMAT for _, _, body in encoded_records(telling)] == [brief]
         assert [batch[4] for batch in telling.batches.values()] == [brief]
 
 
@@ -146,9 +146,9 @@ def refresh(
     pair: ManualCluster, node: int = 1, user: bytes = ALICE, call_id: bytes = b"c"
 ) -> bytes:
     """Simulate a REGISTER at `node` and return the resulting record."""
-    made = Binding(b"sip:%b@192.0.2.1" % user, call_id, pair.now + 1)
-    made.version, made.origin = pair.wall(node) << 16, node
-    record = encode([made])
+    binding = Binding(b"sip:%b@192.0.2.1" % user, call_id, pair.now + 1)
+    binding.version, binding.origin = pair.wall(node) << 16, node
+    record = encode([binding])
     pair.stores[node].commit(LOCATION, user, record, "edge")
     pair.run(10)
     return record
@@ -172,8 +172,8 @@ def test_a_refresh_is_brief(pair):
         record = refresh(pair)
         assert here(pair, 2) == record
     assert reached(pair.sent(FrameKind.DATA)) == [False, True, True]
-    assert pair.clusters[1].wire.counters["briefs"] == 2
-    assert pair.clusters[2].wire.counters["incomplete"] == 0
+    assert pair.clusters[1].outbox.counters["briefs"] == 2
+    assert pair.clusters[2].outbox.counters["incomplete"] == 0
 
 
 def test_binding_with_changed_strings_is_sent_in_full(pair):
@@ -185,14 +185,14 @@ def test_binding_with_changed_strings_is_sent_in_full(pair):
 
 def test_concurrent_registrations_of_one_aor_reach_all_nodes():
     """Node 1 receives a peer's change to the record before it has read its own local change."""
-    trio, made = ManualCluster(3), Binding(b"sip:desk@192.0.2.9", b"d", 1)
+    trio, binding = ManualCluster(3), Binding(b"sip:desk@192.0.2.9", b"d", 1)
     trio.run(7_000)
-    made.version, made.origin = trio.wall(1) << 16, 1
+    binding.version, binding.origin = trio.wall(1) << 16, 1
 
     def register_first(source: int, target: int, frame: Frame) -> bool:
-        if (frame.kind, target) == (FrameKind.DATA, 1) and made.origin:
-            trio.stores[1].commit(LOCATION, ALICE, encode([made]), "edge")
-            made.origin = 0
+        if (frame.kind, target) == (FrameKind.DATA, 1) and binding.origin:
+            trio.stores[1].commit(LOCATION, ALICE, encode([binding]), "edge")
+            binding.origin = 0
         return True
 
     trio.keep = register_first
@@ -212,7 +212,7 @@ def test_peer_without_the_strings_gets_full_records(pair):
     pair.run(30)
     assert here(pair, 2) == record
     assert reached(pair.sent(FrameKind.DATA)) == [False, False, True, False, False]
-    assert pair.clusters[2].wire.counters["incomplete"] == 1
+    assert pair.clusters[2].outbox.counters["incomplete"] == 1
     refresh(pair)
     assert reached(pair.sent(FrameKind.DATA))[5:] == [True]
 

@@ -31,7 +31,7 @@ from tests.support.cluster.simulated_trunk import LIMITS, SimulatedQuotas
 
 MARK = b"of one secret..."
 NORTH = b"north"
-PLACES = LIMITS[NORTH]
+CHANNELS = LIMITS[NORTH]
 SOON = 1_000
 LEASE = ClusterTimers().quota_lease_ms
 
@@ -41,15 +41,15 @@ class Nodes(ManualCluster):
 
     def __init__(self, nodes: int = 2) -> None:
         super().__init__(nodes, secret_fingerprint=MARK)
-        self.places = {number: SimulatedQuotas() for number in self.numbers}
+        self.quotas = {number: SimulatedQuotas() for number in self.numbers}
         for number in self.numbers:
             self.boot(number)
 
     def shares(self) -> list[int]:
-        return [self.places[number].shares.get(NORTH, 0) for number in self.clusters]
+        return [self.quotas[number].shares.get(NORTH, 0) for number in self.clusters]
 
     def restart(self, number: int) -> None:
-        self.places[number].shares.clear()
+        self.quotas[number].shares.clear()
         self.boot(number, keep_tables=True)
 
 
@@ -66,23 +66,23 @@ def test_lost_quota_assignments_are_retransmitted():
     cluster.keep = lose(FrameKind.ALLOT)
     cluster.run(SOON)
     assert cluster.shares()[1] == 0
-    assert cluster.shares()[0] <= PLACES - PLACES // 2
+    assert cluster.shares()[0] <= CHANNELS - CHANNELS // 2
     cluster.keep = deliver_all
     cluster.run(2 * SOON)
-    assert sum(cluster.shares()) == PLACES
+    assert sum(cluster.shares()) == CHANNELS
 
 
 @pytest.mark.parametrize("in_a_frame", [1, COUNTS_PER_FRAME])
 def test_all_pending_assignments_are_retransmitted_within_a_second(in_a_frame, monkeypatch):
     monkeypatch.setattr("proxy.limits.bounds.COUNTS_PER_FRAME", in_a_frame)
     cluster = Nodes(3)
-    for places in cluster.places.values():
+    for places in cluster.quotas.values():
         places.limits = {NORTH: 3, b"south": 6}
     cluster.keep = lose(FrameKind.ALLOT)
     cluster.run(SOON, 50)
     cluster.keep = deliver_all
     cluster.run(ClusterTimers().quota_refresh_ms, 50)
-    assert [each.shares for each in cluster.places.values()] == [{NORTH: 1, b"south": 2}] * 3
+    assert [each.shares for each in cluster.quotas.values()] == [{NORTH: 1, b"south": 2}] * 3
 
 
 def test_leader_assigns_quotas_for_all_reported_gateways_at_once():
@@ -93,7 +93,7 @@ def test_leader_assigns_quotas_for_all_reported_gateways_at_once():
     )
     session = cluster.clusters[2].quotas._quota_session_id
     told = QuotaReportMessage(1, cluster.epochs[1], session, len(LIMITS) + 2, entries)
-    cluster.say(FrameKind.PLACES, 2, 1, told.encode())
+    cluster.inject_frame(FrameKind.PLACES, 2, 1, told.encode())
     (said,) = (
         QuotaAssignmentMessage.decode(decode(data).body)
         for _, _, data in cluster.clusters[1].drain_outbox()
@@ -107,20 +107,20 @@ def test_bye_frame_of_a_later_version_also_frees_the_quota():
     cluster = Nodes()
     cluster.run(SOON, 50)
     del cluster.clusters[2]
-    cluster.say(FrameKind.BYE, 2, 1, b"\1and later fields")
+    cluster.inject_frame(FrameKind.BYE, 2, 1, b"\1and later fields")
     cluster.run(100, 50)
-    assert cluster.shares() == [PLACES]
+    assert cluster.shares() == [CHANNELS]
 
 
 def test_stale_quota_assignments_are_ignored():
     cluster = Nodes()
     cluster.run(SOON)
     for number in (2, 1):
-        cluster.places[number].calls.clear()
+        cluster.quotas[number].calls.clear()
         for _ in range(20):
-            cluster.places[number].call(NORTH)
+            cluster.quotas[number].call(NORTH)
             cluster.run(100)
-        cluster.places[number].calls.clear()
+        cluster.quotas[number].calls.clear()
     shares = cluster.shares()
     orders = cluster.sent(FrameKind.ALLOT, 1)
     said = [
@@ -139,17 +139,19 @@ def test_split_brain_halves_keep_their_quotas_until_the_lease_expires():
     cluster.run(LEASE, 100)
     cluster.keep = nothing
     cluster.run(LEASE - SOON, 100)
-    assert sum(cluster.shares()) == PLACES
+    assert sum(cluster.shares()) == CHANNELS
     cluster.run(3 * SOON, 100)
-    assert cluster.shares() == [PLACES, PLACES]
+    assert cluster.shares() == [CHANNELS, CHANNELS]
     former = cluster.sent(FrameKind.ALLOT, 1)
     cluster.keep = deliver_all
     cluster.run(3 * SOON)
     shares = cluster.shares()
-    assert sum(shares) == PLACES
+    assert sum(shares) == CHANNELS
     for frame in former:
         allotting = QuotaAssignmentMessage.decode(frame.body)
-        orders = tuple(each._replace(serial=99, quota=PLACES) for each in allotting.assignments)
+        orders = tuple(
+            assignment._replace(serial=99, quota=CHANNELS) for assignment in allotting.assignments
+        )
         frame.body = allotting._replace(assignments=orders).encode()
         cluster.clusters[2].on_frame(encode(frame), cluster.now, cluster.wall(2))
         assert cluster.shares() == shares, "they are of before"
@@ -160,10 +162,10 @@ def test_nodes_follow_one_leader_after_a_partition_heals():
     cluster.run(SOON)
     cluster.keep = lambda source, target, frame: 1 not in (source, target)
     cluster.run(LEASE + 3 * SOON, 100)
-    assert cluster.shares()[0] == sum(cluster.shares()[1:]) == PLACES
+    assert cluster.shares()[0] == sum(cluster.shares()[1:]) == CHANNELS
     cluster.keep = deliver_all
     cluster.run(3 * SOON)
-    assert sum(cluster.shares()) == PLACES
+    assert sum(cluster.shares()) == CHANNELS
 
 
 def test_lowest_of_three_leaders_is_followed_at_once():
@@ -175,7 +177,7 @@ def test_lowest_of_three_leaders_is_followed_at_once():
     third = cluster.clusters[3]
     for number in (2, 1):
         told = QuotaReportMessage(number, cluster.epochs[number], 1, 0, ())
-        cluster.say(FrameKind.PLACES, number, 3, told.encode())
+        cluster.inject_frame(FrameKind.PLACES, number, 3, told.encode())
     cluster.run(100, 50)
     followed = [
         what for event, what in third.drain_log_events() if event == "gateway quota leader changed"
@@ -193,7 +195,7 @@ def test_quota_of_an_unreachable_node_is_reserved_until_its_lease_expires():
         cluster.run(LEASE // 2 + 2 * SOON, 100)
     assert cluster.shares()[1] == before
     cluster.run(LEASE // 2, 100)
-    assert cluster.shares()[1] == PLACES
+    assert cluster.shares()[1] == CHANNELS
 
 
 def test_quotas_of_several_unreachable_nodes_add_up():
@@ -201,7 +203,7 @@ def test_quotas_of_several_unreachable_nodes_add_up():
     cluster.run(SOON, 50)
     cluster.keep = nothing
     cluster.run(3 * SOON, 100)
-    assert sum(cluster.shares()) == PLACES
+    assert sum(cluster.shares()) == CHANNELS
     assert ("gateway quota leader changed", "node 1 assigns the quotas") in cluster.clusters[
         3
     ].drain_log_events()
@@ -210,26 +212,26 @@ def test_quotas_of_several_unreachable_nodes_add_up():
 def test_calls_of_a_removed_leader_keep_their_channels():
     cluster = Nodes()
     cluster.run(SOON, 50)
-    cluster.places[2].left[NORTH] = 2
+    cluster.quotas[2].left[NORTH] = 2
     cluster.clusters[2].set_peers((), {})
     cluster.run(SOON, 50)
-    assert cluster.shares()[1] == PLACES - 2
+    assert cluster.shares()[1] == CHANNELS - 2
 
 
 def test_calls_of_a_node_never_seen_keep_their_channels():
     cluster = Nodes()
     del cluster.clusters[2]
-    cluster.places[1].left[NORTH] = 2
+    cluster.quotas[1].left[NORTH] = 2
     cluster.run(LEASE + SOON, 500)
-    assert cluster.shares() == [PLACES - 2]
+    assert cluster.shares() == [CHANNELS - 2]
 
 
 def test_channel_taken_during_a_quota_reduction_is_not_reassigned():
     cluster = Nodes()
     cluster.run(SOON, 50)
-    session, places = cluster.clusters[2].quotas._quota_session_id, cluster.places[2]
+    session, places = cluster.clusters[2].quotas._quota_session_id, cluster.quotas[2]
     assert places.call(NORTH)
-    cluster.say(
+    cluster.inject_frame(
         FrameKind.ALLOT,
         1,
         2,
@@ -239,17 +241,19 @@ def test_channel_taken_during_a_quota_reduction_is_not_reassigned():
         QuotaReportMessage.decode(decode(data).body)
         for _, _, data in cluster.clusters[2].drain_outbox()
     )
-    assert [each.demand for each in told.gateways] == [ChannelDemand(0, 1)]
+    assert [gateway.demand for gateway in told.gateways] == [ChannelDemand(0, 1)]
 
 
 def test_report_of_the_latest_session_wins():
     cluster = Nodes()
     cluster.run(SOON, 50)
     for session, calls in ((9, 5), (8, 0)):
-        entry = GatewayQuotaReport(NORTH, 90 - 10 * session, PLACES, ChannelDemand(calls, calls), 0)
+        entry = GatewayQuotaReport(
+            NORTH, 90 - 10 * session, CHANNELS, ChannelDemand(calls, calls), 0
+        )
         told = QuotaReportMessage(1, cluster.epochs[1], session, 1, (entry,))
-        cluster.say(FrameKind.PLACES, 2, 1, told.encode())
-        assert cluster.shares()[0] <= PLACES - 5
+        cluster.inject_frame(FrameKind.PLACES, 2, 1, told.encode())
+        assert cluster.shares()[0] <= CHANNELS - 5
     assert cluster.clusters[1].quotas.allocator.peers[2].reserved_channels(NORTH) >= 5
 
 
@@ -258,7 +262,7 @@ def test_only_the_leader_assigns_quotas_and_only_for_this_session():
     cluster.run(SOON)
     shares = cluster.shares()
     session = cluster.clusters[2].quotas._quota_session_id
-    orders = QuotaAssignment(b"unknown", 99, 1), QuotaAssignment(NORTH, 99, PLACES)
+    orders = QuotaAssignment(b"unknown", 99, 1), QuotaAssignment(NORTH, 99, CHANNELS)
     for sender, ago, is_taken in ((3, 0, False), (1, 1, False), (1, 0, True)):
         body = QuotaAssignmentMessage(session - ago, orders).encode()
         frame = Frame(FrameKind.ALLOT, 1, sender, 2, cluster.epochs[sender], 0, body)
@@ -271,9 +275,9 @@ def test_calls_left_by_a_dead_node_keep_their_channels():
     cluster.run(SOON)
     del cluster.clusters[1]
     for number, left in ((2, 1), (3, 2)):  # one node does not know yet that a call has ended
-        cluster.places[number].left[NORTH] = left
+        cluster.quotas[number].left[NORTH] = left
     cluster.run(LEASE + 3 * SOON, 100)
-    assert sum(cluster.shares()) == PLACES - 2
+    assert sum(cluster.shares()) == CHANNELS - 2
 
 
 @pytest.mark.parametrize("number", [1, 2])
@@ -282,10 +286,10 @@ def test_stopped_node_releases_its_quota_until_it_restarts(number):
     cluster.run(SOON)
     cluster.leave(number, idle=True)
     cluster.run(SOON)
-    assert cluster.shares() == [PLACES]
+    assert cluster.shares() == [CHANNELS]
     cluster.restart(number)
     cluster.run(2 * SOON)
-    assert sum(cluster.shares()) == PLACES
+    assert sum(cluster.shares()) == CHANNELS
     assert min(cluster.shares()) > 0
 
 
@@ -303,12 +307,12 @@ def test_restarted_node_keeps_the_channels_of_its_calls(number):
     cluster = Nodes()
     cluster.run(SOON)
     for _ in range(3):
-        assert cluster.places[number].call(NORTH)
+        assert cluster.quotas[number].call(NORTH)
     cluster.restart(number)
-    assert not cluster.places[number].call(NORTH), "it does not know yet what others have"
+    assert not cluster.quotas[number].call(NORTH), "it does not know yet what others have"
     cluster.run(2 * SOON)
-    assert sum(cluster.shares()) == PLACES
-    assert cluster.places[number].call(NORTH)
+    assert sum(cluster.shares()) == CHANNELS
+    assert cluster.quotas[number].call(NORTH)
 
 
 def test_clusterer_restart_never_oversubscribes_the_gateway():
@@ -317,25 +321,25 @@ def test_clusterer_restart_never_oversubscribes_the_gateway():
     cluster.run(SOON)
     for number in (2, 1):
         for _ in range(20):
-            cluster.places[number].call(NORTH)
+            cluster.quotas[number].call(NORTH)
             cluster.run(100)
-        cluster.places[number].calls.clear()
+        cluster.quotas[number].calls.clear()
         cluster.boot(number, keep_tables=True)
         for _ in range(200):
             cluster.run(10)
-            assert sum(cluster.shares()) <= PLACES
-    assert sum(cluster.shares()) == PLACES
+            assert sum(cluster.shares()) <= CHANNELS
+    assert sum(cluster.shares()) == CHANNELS
 
 
 def test_node_gets_no_quota_until_its_calls_are_known():
     cluster = Nodes()
-    known = cluster.places[2].gateway_usage
-    cluster.places[2].gateway_usage = lambda gone: None  # type: ignore[method-assign,assignment,return-value]
+    known = cluster.quotas[2].gateway_usage
+    cluster.quotas[2].gateway_usage = lambda gone: None  # type: ignore[method-assign,assignment,return-value]
     cluster.run(SOON)
     assert cluster.shares()[1] == 0
-    cluster.places[2].gateway_usage = known  # type: ignore[method-assign]
+    cluster.quotas[2].gateway_usage = known  # type: ignore[method-assign]
     cluster.run(2 * SOON)
-    assert sum(cluster.shares()) == PLACES
+    assert sum(cluster.shares()) == CHANNELS
 
 
 def test_quota_of_a_removed_node_is_redistributed():
@@ -347,7 +351,7 @@ def test_quota_of_a_removed_node_is_redistributed():
         cluster.clusters[number].set_peers((3 - number,), {})
     cluster.keep = deliver_all
     cluster.run(2 * SOON)
-    assert sum(cluster.shares()) == PLACES
+    assert sum(cluster.shares()) == CHANNELS
 
 
 def test_leader_removed_and_readded_at_once_is_followed_again():
@@ -361,15 +365,15 @@ def test_leader_removed_and_readded_at_once_is_followed_again():
     cluster.run(100)
     cluster.keep = deliver_all
     cluster.run(3 * SOON)
-    assert (follower.quotas.leader, sum(cluster.shares())) == (1, PLACES)
+    assert (follower.quotas.leader, sum(cluster.shares())) == (1, CHANNELS)
 
 
 @pytest.mark.parametrize("number", [1, 2])
 def test_node_without_limited_gateways_does_not_block_the_others(number):
     cluster = Nodes()
-    cluster.places[number].limits = {}
+    cluster.quotas[number].limits = {}
     cluster.run(SOON)
-    assert cluster.shares() == [PLACES * (number == 2), PLACES * (number == 1)]
+    assert cluster.shares() == [CHANNELS * (number == 2), CHANNELS * (number == 1)]
 
 
 @pytest.mark.parametrize(("alone", "part"), [(1, 3), (3, 2)])
@@ -378,7 +382,7 @@ def test_isolated_node_starts_with_an_equal_share(alone, part):
     cluster.clusters = {alone: cluster.clusters[alone]}
     cluster.now = 10 * LEASE
     silence = ClusterTimers().failure_timeout_ms
-    for ms, share in ((silence, 0), (100, part), (LEASE - silence - 100, part), (100, PLACES)):
+    for ms, share in ((silence, 0), (100, part), (LEASE - silence - 100, part), (100, CHANNELS)):
         cluster.run(ms, 100)  # its first tick comes after 100 ms
         assert cluster.shares() == [share]
 
@@ -425,17 +429,17 @@ def test_gateways_per_peer_are_limited():
 
 def test_quotas_are_assigned_for_more_gateways_than_fit_in_a_frame():
     cluster, limits = Nodes(), {b"%d" % number: 2 for number in range(COUNTS_PER_FRAME + 1)}
-    for places in cluster.places.values():
+    for places in cluster.quotas.values():
         places.limits = limits
     cluster.run(900, 100)
-    assert [each.shares for each in cluster.places.values()] == [dict.fromkeys(limits, 1)] * 2
-    assert not any(each.wire.counters["bad_frames"] for each in cluster.clusters.values())
+    assert [each.shares for each in cluster.quotas.values()] == [dict.fromkeys(limits, 1)] * 2
+    assert not any(each.outbox.counters["bad_frames"] for each in cluster.clusters.values())
 
 
 def test_lowest_configured_limit_applies():
     cluster = Nodes()
     cluster.run(SOON)
-    cluster.places[2].limits = {**LIMITS, NORTH: 4}
+    cluster.quotas[2].limits = {**LIMITS, NORTH: 4}
     cluster.run(SOON)
     assert sum(cluster.shares()) == 4
 
@@ -443,12 +447,12 @@ def test_lowest_configured_limit_applies():
 @pytest.mark.parametrize("number", [1, 2])
 def test_node_without_gateways_takes_no_part(number):
     cluster = Nodes()
-    unused = cluster.places.pop(number)
+    unused = cluster.quotas.pop(number)
     cluster.boot(number)
     cluster.run(SOON)
-    assert cluster.places[3 - number].shares[NORTH] == PLACES
+    assert cluster.quotas[3 - number].shares[NORTH] == CHANNELS
     assert not unused.shares
-    assert not cluster.clusters[number].wire.counters["unknown_frames"]
+    assert not cluster.clusters[number].outbox.counters["unknown_frames"]
 
 
 # -- Quota calculation: calls in progress keep their channels, and few channels move --------------

@@ -48,12 +48,12 @@ def test_tombstone_retention_horizon():
     assert tuple(replication.compute_expiry_cutoffs(wall)) == (
         1,
         wall // 1_000,
-        pace.grace_s + 3,
+        pace.replica_expiry_grace_s + 3,
         before,
     )
     settled = replication.fully_replicated_version()
     assert before < settled
-    lead = replication.settings.max_lead_ms
+    lead = replication.settings.max_clock_lead_ms
     assert lead <= wall - (settled >> 16) <= lead + pace.heartbeat_ms + 50
     replication.is_low_on_space = True
     assert replication.tombstone_cutoff_version(wall) == settled
@@ -62,7 +62,7 @@ def test_tombstone_retention_horizon():
         "there is no later news"
     )
     wall += 100_000_000
-    left = wall - 1_000 * (pace.max_record_lifetime_s + pace.grace_s) - 2 * lead
+    left = wall - 1_000 * (pace.max_record_lifetime_s + pace.replica_expiry_grace_s) - 2 * lead
     assert replication.tombstone_cutoff_version(wall) == left << 16
     # with 0, records may live forever
     for_ever = ManualCluster(timers=ClusterTimers(max_record_lifetime_s=0)).clusters[1]
@@ -105,12 +105,12 @@ def test_snapshot_with_wrong_count_or_digest_is_incomplete(lie):
     pair.run(1000)
     assert pair.holds(2, b"call")
     assert not joiner.anti_entropy.is_synced()
-    assert joiner.wire.counters["snapshots_failed"] in (1, 2), "it waits before it asks again"
-    why = (
+    assert joiner.outbox.counters["snapshots_failed"] in (1, 2), "it waits before it asks again"
+    reason = (
         "the snapshot of node 1 was aborted: "
         "its record count or digest does not match the received data"
     )
-    assert joiner.anti_entropy.describe_sync_state() == f"not synced: {why}"
+    assert joiner.anti_entropy.describe_sync_state() == f"not synced: {reason}"
     joiner._handlers[FrameKind.SNAPSHOT_END] = genuine
     pair.run(1500)
     assert joiner.anti_entropy.is_synced()
@@ -144,10 +144,13 @@ def test_interrupted_snapshot_still_completes(happens):
         trio.put(1, b"call%d" % number, bytes(1000))
     trio.run(6000, 50)
     joiner = trio.boot(2)
-    while joiner.anti_entropy.incoming is None or not joiner.anti_entropy.incoming.record_count:
+    while (
+        joiner.anti_entropy.incoming_snapshot is None
+        or not joiner.anti_entropy.incoming_snapshot.record_count
+    ):
         trio.run(2, 2)
-    donor = joiner.anti_entropy.incoming.source_node
-    count = joiner.anti_entropy.incoming.record_count
+    donor = joiner.anti_entropy.incoming_snapshot.source_node
+    count = joiner.anti_entropy.incoming_snapshot.record_count
     assert (
         joiner.anti_entropy.describe_sync_state()
         == f"a snapshot of node {donor} is coming: {count} records"
@@ -158,7 +161,7 @@ def test_interrupted_snapshot_still_completes(happens):
     assert len(trio.stores[2].records) == 300
     for cluster in trio.clusters.values():
         assert (
-            cluster.anti_entropy.incoming,
+            cluster.anti_entropy.incoming_snapshot,
             cluster.anti_entropy.count_snapshots_to_serve(trio.now),
         ) == (
             None,
@@ -173,7 +176,7 @@ def test_node_removed_by_one_peer_syncs_with_the_others(is_asked):
     trio.put(1, b"before")
     trio.run(100)
     joiner = trio.boot(2)
-    while is_asked and joiner.anti_entropy.incoming is None:
+    while is_asked and joiner.anti_entropy.incoming_snapshot is None:
         trio.run(2, 2)
     trio.clusters[1].set_peers((3,), {})
     trio.run(20_000, 50)
@@ -191,7 +194,7 @@ def test_node_removed_by_one_peer_syncs_with_the_others(is_asked):
     assert describe_peer_status(joiner, link, trio.now) == "has everything"
 
 
-def with_much_to_tell() -> tuple[ManualCluster, AntiEntropy, AntiEntropy]:
+def start_node_with_large_snapshot() -> tuple[ManualCluster, AntiEntropy, AntiEntropy]:
     """Start a second node that has 300 kB to fetch; return the pair and both `AntiEntropy`s."""
     pair = ManualCluster()
     del pair.clusters[2]
@@ -204,10 +207,10 @@ def with_much_to_tell() -> tuple[ManualCluster, AntiEntropy, AntiEntropy]:
 
 def test_counts_over_the_per_node_limit_increment_a_counter(pair, monkeypatch):
     monkeypatch.setattr(bounds, "COUNTS_PER_NODE", 1)
-    told = CountsReport(tuple((1, name, 1) for name in (b"a", b"b", b"c")))
+    counts_report = CountsReport(tuple((1, name, 1) for name in (b"a", b"b", b"c")))
     for sequence in (7, 8):
-        pair.say(FrameKind.COUNTS, 1, 2, told.encode(), sequence)
-    assert pair.clusters[2].wire.counters["counts_refused"] == 4
+        pair.inject_frame(FrameKind.COUNTS, 1, 2, counts_report.encode(), sequence)
+    assert pair.clusters[2].outbox.counters["counts_refused"] == 4
 
 
 def test_replication_resumes_after_one_way_loss_unnoticed_by_the_peer(pair):
@@ -216,27 +219,33 @@ def test_replication_resumes_after_one_way_loss_unnoticed_by_the_peer(pair):
     while pair.clusters[2].links[1].next_hop:
         pair.run(10)
     pair.keep = deliver_all
-    pair.say(FrameKind.BEAT, 1, 2, pair.sent(FrameKind.BEAT, 1)[-1].body)
+    pair.inject_frame(FrameKind.BEAT, 1, 2, pair.sent(FrameKind.BEAT, 1)[-1].body)
     pair.run(1_000)
     assert pair.clusters[2].links[1].receiver.state == LinkState.FOLLOWING
 
 
 def test_frames_for_an_earlier_sync_request_are_ignored():
-    pair, donor, joiner = with_much_to_tell()
-    while donor.outgoing is None or joiner.incoming is None or not joiner.incoming.record_count:
+    pair, donor, joiner = start_node_with_large_snapshot()
+    while (
+        donor.outgoing_snapshot is None
+        or joiner.incoming_snapshot is None
+        or not joiner.incoming_snapshot.record_count
+    ):
         pair.run(2, 2)
-    pull, serving = joiner.incoming, donor.outgoing
+    pull, serving = joiner.incoming_snapshot, donor.outgoing_snapshot
     before = replace(pull), serving.next_frame_number, len(serving.frames_in_flight)
     old = pull.request_id - 1
     head = SNAPSHOT_HEADER_STRUCT.pack(old)
-    pair.say(FrameKind.SYNC_LATER, 1, 2, head)
-    pair.say(FrameKind.SNAPSHOT, 1, 2, encode_records(head, []), pull.next_frame_number)
+    pair.inject_frame(FrameKind.SYNC_LATER, 1, 2, head)
+    pair.inject_frame(FrameKind.SNAPSHOT, 1, 2, encode_records(head, []), pull.next_frame_number)
     end = SnapshotEnd(old, pull.record_count, pull.digest)
-    pair.say(FrameKind.SNAPSHOT_END, 1, 2, end.encode(), pull.next_frame_number)
-    pair.say(FrameKind.SYNC_ASK, 2, 1, SyncRequest(old, bytes(CHECKSUMS_BYTES)).encode())
-    pair.say(FrameKind.SYNC_ACK, 2, 1, SyncAck(old, False).encode(), serving.next_frame_number)
-    assert joiner.incoming is pull
-    assert donor.outgoing is serving
+    pair.inject_frame(FrameKind.SNAPSHOT_END, 1, 2, end.encode(), pull.next_frame_number)
+    pair.inject_frame(FrameKind.SYNC_ASK, 2, 1, SyncRequest(old, bytes(CHECKSUMS_BYTES)).encode())
+    pair.inject_frame(
+        FrameKind.SYNC_ACK, 2, 1, SyncAck(old, False).encode(), serving.next_frame_number
+    )
+    assert joiner.incoming_snapshot is pull
+    assert donor.outgoing_snapshot is serving
     assert (pull, serving.next_frame_number, len(serving.frames_in_flight)) == before
     assert joiner.is_transferring_snapshot
     assert donor.is_transferring_snapshot
@@ -250,8 +259,8 @@ def test_frames_for_an_earlier_sync_request_are_ignored():
 @pytest.mark.parametrize("how", ["ring overrun", "table out"])
 def test_change_missed_during_a_snapshot_is_fetched_by_the_next(how):
     """The current snapshot has already passed the record."""
-    pair, _, joiner = with_much_to_tell()
-    while joiner.incoming is None or not joiner.incoming.record_count:
+    pair, _, joiner = start_node_with_large_snapshot()
+    while joiner.incoming_snapshot is None or not joiner.incoming_snapshot.record_count:
         pair.run(2, 2)
     pair.stores[1].overrun = how == "ring overrun"
     pair.clusters[2].set_table_replication(DESTINATIONS, how != "table out", pair.now)
@@ -265,20 +274,22 @@ def test_change_missed_during_a_snapshot_is_fetched_by_the_next(how):
 
 
 def test_lost_snapshot_frames_are_resent_but_not_for_every_nack():
-    pair, donor, _ = with_much_to_tell()
+    pair, donor, _ = start_node_with_large_snapshot()
     pair.keep = lambda source, target, frame: frame.kind != FrameKind.SNAPSHOT
-    while donor.outgoing is None or len(donor.outgoing.frames_in_flight) < 16:
+    while donor.outgoing_snapshot is None or len(donor.outgoing_snapshot.frames_in_flight) < 16:
         pair.run(2, 2)
-    complaint, again = SyncAck(donor.outgoing.request_id, True).encode(), []
+    complaint, again = SyncAck(donor.outgoing_snapshot.request_id, True).encode(), []
     for wait_ms, has in ((99, 3), (1, 3), (99, 5), (1, 5)):
         pair.now += wait_ms
-        pair.say(FrameKind.SYNC_ACK, 2, 1, complaint, has)
+        pair.inject_frame(FrameKind.SYNC_ACK, 2, 1, complaint, has)
         again.append([decode(data).sequence for _, _, data in pair.clusters[1].drain_outbox()])
     assert again == [[], [*range(3, 16)], [], [*range(5, 16)]]
 
 
 def test_removed_peer_gets_no_snapshot(pair):
-    pair.say(FrameKind.SYNC_ASK, 2, 1, SyncRequest(1 << 60, bytes(CHECKSUMS_BYTES)).encode())
+    pair.inject_frame(
+        FrameKind.SYNC_ASK, 2, 1, SyncRequest(1 << 60, bytes(CHECKSUMS_BYTES)).encode()
+    )
     pair.clusters[1].set_peers((), {})
     pair.run(100)
     assert not pair.clusters[1].anti_entropy.is_transferring_snapshot
@@ -292,7 +303,9 @@ def test_peer_behind_the_backlog_must_resync(has, answer):
     for key in (b"a", b"b", b"c"):
         pair.put(1, key)
         pair.run(10)
-    pair.say(FrameKind.ACK, 2, 1, ReplicationAck(pair.epochs[1], 32, True, False).encode(), has)
+    pair.inject_frame(
+        FrameKind.ACK, 2, 1, ReplicationAck(pair.epochs[1], 32, True, False).encode(), has
+    )
     pair.clusters[1].replication.process_local_changes(pair.now, pair.wall(1))
     assert [decode(data).kind for _, _, data in pair.clusters[1].drain_outbox()] == [answer]
 
@@ -311,7 +324,9 @@ def test_resync_notice_is_repeated_until_the_peer_is_in_sync(pair, why, lost):
     pair.keep = lambda source, target, frame: frame.kind != lost
     pair.run(2_500, 50)
     # a stale ACK
-    pair.say(FrameKind.ACK, 2, 1, ReplicationAck(pair.epochs[1], 32, False, True).encode(), 0)
+    pair.inject_frame(
+        FrameKind.ACK, 2, 1, ReplicationAck(pair.epochs[1], 32, False, True).encode(), 0
+    )
     assert describe_peer_status(one, one.links[2], pair.now) == "compares, catching up"
     pair.keep = deliver_all
     pair.run(1_500, 50)
@@ -335,14 +350,14 @@ def test_disabled_table_stays_disabled_and_other_tables_replicate(pair):
     cluster.set_table_replication(DESTINATIONS, True, pair.now)
     assert cluster.anti_entropy.describe_sync_state() == "comparing with node 1"
     cluster.set_table_replication(LOCATION, True, pair.now)
-    assert cluster.replication.disabled == set()
+    assert cluster.replication.disabled_tables == set()
 
 
 @pytest.mark.parametrize("remover", [1, 2])
 def test_tombstone_is_kept_until_a_node_with_the_table_disabled_has_it(remover):
     """Otherwise that node would resurrect the record."""
     pair = ManualCluster(
-        max_lead_ms=100, timers=ClusterTimers(seed_wait_ms=0, min_tombstone_age_s=0)
+        max_clock_lead_ms=100, timers=ClusterTimers(seed_wait_ms=0, min_tombstone_age_s=0)
     )
 
     def may_forget() -> list[bool]:
@@ -373,9 +388,9 @@ def test_only_the_welcome_for_the_latest_hello_is_accepted():
     last = following.hello_id
     assert last > 1
     for greeting, state in ((last - 1, LinkState.GREETING), (last, LinkState.CATCHING_UP)):
-        pair.say(FrameKind.WELCOME, 1, 2, Welcome(greeting, 0, False).encode())
+        pair.inject_frame(FrameKind.WELCOME, 1, 2, Welcome(greeting, 0, False).encode())
         assert following.state == state
-    pair.say(FrameKind.WELCOME, 1, 2, Welcome(last, 9, False).encode())
+    pair.inject_frame(FrameKind.WELCOME, 1, 2, Welcome(last, 9, False).encode())
     assert following.position == 0, "it has been answered"
 
 
@@ -409,7 +424,7 @@ def test_frames_are_accepted_relayed_or_rejected_by_their_header(
     trio = ManualCluster(3)
     trio.run(1_000, 50)
     node = trio.clusters[1]
-    bad, relayed = (node.wire.counters[each] for each in ("bad_frames", "relayed"))
+    bad, relayed = (node.outbox.counters[each] for each in ("bad_frames", "relayed"))
     frame = Frame(kind, cluster, 2, target, trio.epochs[2], 10**6, CountsReport(()).encode(), hops)
     node.on_frame(encode(frame), trio.now, trio.wall(1))
     passed = [
@@ -418,12 +433,12 @@ def test_frames_are_accepted_relayed_or_rejected_by_their_header(
         if decode(data).sender == 2
     ]
     assert passed == [1] * (is_taken and target == 3)
-    assert node.wire.counters["bad_frames"] - bad == (not is_taken)
-    assert node.wire.counters["relayed"] - relayed == (is_taken and target == 3)
+    assert node.outbox.counters["bad_frames"] - bad == (not is_taken)
+    assert node.outbox.counters["relayed"] - relayed == (is_taken and target == 3)
     if target == 3:
         node.settings = replace(node.settings, rerouting=False)
         node.on_frame(encode(frame), trio.now, trio.wall(1))
-        assert node.wire.counters["bad_frames"] - bad == 1 + (not is_taken)
+        assert node.outbox.counters["bad_frames"] - bad == 1 + (not is_taken)
 
 
 def test_starting_node_scans_its_tables_before_reporting_drained():
@@ -456,8 +471,8 @@ def test_slow_snapshot_does_not_time_out_while_frames_arrive():
     pair.run(6_000, 50)
     joiner = pair.boot(2).anti_entropy
     pair.run(7_000, 100)
-    assert joiner.incoming is not None
-    assert joiner.incoming.request_id == joiner.incoming.requested_at << 16 | 1, (
+    assert joiner.incoming_snapshot is not None
+    assert joiner.incoming_snapshot.request_id == joiner.incoming_snapshot.requested_at << 16 | 1, (
         "the first is under way"
     )
     pair.run(9_000, 100)
@@ -477,7 +492,7 @@ def test_long_search_for_differences_does_not_time_out(pair):
     pair.run(10_000, 500)
     assert pair.holds(2, b"call")
     assert pair.clusters[2].anti_entropy.is_synced()
-    assert not pair.clusters[2].wire.counters["snapshots_failed"]
+    assert not pair.clusters[2].outbox.counters["snapshots_failed"]
     assert len(pair.sent(FrameKind.SNAPSHOT, 1)) >= 5, "a word after each second of search"
 
 
@@ -601,8 +616,8 @@ def test_batch_is_applied_only_if_its_last_record_is_valid_too(lead_ms, origin, 
         (DESTINATIONS, b"first", encode_live_record(pair.wall(2) << 16, 1, b"")),
         (DESTINATIONS, b"last", encode_live_record(pair.wall(2) + lead_ms << 16, origin, b"")),
     ]
-    pair.say(FrameKind.DATA, 1, 2, encode_records(DATA_HEADER_STRUCT.pack(0), records), 2)
-    assert pair.clusters[2].wire.counters[counted]
+    pair.inject_frame(FrameKind.DATA, 1, 2, encode_records(DATA_HEADER_STRUCT.pack(0), records), 2)
+    assert pair.clusters[2].outbox.counters[counted]
     assert len(pair.stores[2].records) == 2 * (counted == "applied")
 
 
@@ -652,7 +667,7 @@ def test_full_table_is_reported(pair):
         pair.put(1, key)
         pair.run(50)
     cluster = pair.clusters[2]
-    assert cluster.wire.counters["refused"] == 2
+    assert cluster.outbox.counters["refused"] == 2
     assert not cluster.anti_entropy.is_synced()
     assert "holds its 1 records" in cluster.anti_entropy.describe_sync_state()
     assert not pair.sent(FrameKind.SYNC_ASK, 2), "there is no room for a snapshot either"
@@ -667,10 +682,10 @@ def test_nodes_with_different_tables_do_not_replicate(pair):
     link = pair.clusters[1].links[2]
     hello = Hello(1, 0, 0, 0, (1,)).encode()
     frame = Frame(FrameKind.HELLO, 1, 2, 1, pair.epochs[2], 0, hello)
-    before = link.sender.sent
+    before = link.sender.sent_position
     pair.clusters[1].on_frame(encode(frame), pair.now, WALL)
     assert link.stall_reason == "it keeps the tables (1,) and we (1, 3)"
-    assert link.sender.sent == before
+    assert link.sender.sent_position == before
     pair.put(1, b"call")
     pair.run(100)
     assert not pair.holds(2, b"call")
@@ -708,7 +723,7 @@ def test_a_table_that_an_older_node_lacks_waits_for_its_upgrade():
     assert all(table != LATER for table, _, _ in told)
     assert all(trio.holds(number, b"call") for number in (2, 3))
     assert all(cluster.anti_entropy.is_synced() for cluster in trio.clusters.values())
-    assert len({cluster.replication.digests.root for cluster in trio.clusters.values()}) == 1
+    assert len({cluster.replication.digests.root_digest for cluster in trio.clusters.values()}) == 1
 
     assert not is_shown()
     trio.clusters[3].announce_shutdown()
@@ -720,7 +735,7 @@ def test_a_table_that_an_older_node_lacks_waits_for_its_upgrade():
     assert is_shown()
     for key in (b"before", b"meanwhile", b"after"):
         assert holders(key) == [1, 2, 3]
-    assert len({cluster.replication.digests.root for cluster in trio.clusters.values()}) == 1
+    assert len({cluster.replication.digests.root_digest for cluster in trio.clusters.values()}) == 1
 
 
 def test_changes_missed_while_a_table_was_hidden_are_fetched_later():
@@ -776,7 +791,7 @@ def test_disabled_node_neither_accepts_nor_relays_frames():
 
 
 def test_cluster_honours_its_settings():
-    trio = ManualCluster(3, rerouting=False, max_lead_ms=5_000, tables=(3, 1))
+    trio = ManualCluster(3, rerouting=False, max_clock_lead_ms=5_000, tables=(3, 1))
     trio.keep = lambda source, target, frame: {source, target} != {1, 3}
     trio.skew_ms[2] = 9_000
     trio.clusters[2].activate_tag("vip", trio.now, trio.wall(2))
@@ -794,7 +809,7 @@ def test_cluster_honours_its_settings():
 def test_stream_resumes_only_from_a_valid_epoch_and_position(pair, epoch, position):
     pair.put(1, b"call")
     pair.run(20)
-    pair.say(FrameKind.HELLO, 2, 1, Hello(9, epoch, position, 0, (1, 3)).encode())
+    pair.inject_frame(FrameKind.HELLO, 2, 1, Hello(9, epoch, position, 0, (1, 3)).encode())
     assert [decode(data).body for _, _, data in pair.clusters[1].drain_outbox()] == [
         Welcome(9, 1, False).encode()
     ]
@@ -803,10 +818,10 @@ def test_stream_resumes_only_from_a_valid_epoch_and_position(pair, epoch, positi
 
 @pytest.mark.parametrize(("credit", "frames"), [(2, 2), (9, 3)])
 def test_smaller_of_send_window_and_credit_applies(credit, frames):
-    pair = ManualCluster(window=3)
+    pair = ManualCluster(send_window=3)
     pair.run(1_500, 50)
     pair.keep = lambda source, target, frame: frame.kind != FrameKind.ACK
-    pair.say(FrameKind.ACK, 2, 1, ReplicationAck(1, credit, False, True).encode())
+    pair.inject_frame(FrameKind.ACK, 2, 1, ReplicationAck(1, credit, False, True).encode())
     for number in range(5):
         pair.put(1, b"%d" % number)
         pair.run(10)
@@ -814,7 +829,7 @@ def test_smaller_of_send_window_and_credit_applies(credit, frames):
 
 
 def test_settled_version_follows_the_slowest_node():
-    trio = ManualCluster(3, max_lead_ms=0)
+    trio = ManualCluster(3, max_clock_lead_ms=0)
     trio.run(2_000, 50)
     one, two = trio.clusters[1].replication, trio.clusters[2].replication
     trio.put(1, b"first")
@@ -838,7 +853,9 @@ def test_a_change_is_stable_once_it_is_confirmed_though_later_ones_are_not():
     for key in (b"first", b"second"):
         versions.append(pair.put(1, key))
         pair.run(20)
-    pair.say(FrameKind.ACK, 2, 1, ReplicationAck(pair.epochs[1], 32, False, True).encode(), 1)
+    pair.inject_frame(
+        FrameKind.ACK, 2, 1, ReplicationAck(pair.epochs[1], 32, False, True).encode(), 1
+    )
     pair.run(10)
     assert versions[0] < pair.clusters[1].replication.replicated_until_ms << 16 <= versions[1]
 
@@ -874,10 +891,10 @@ def test_change_missed_between_hello_and_welcome_prevents_resuming(pair):
     pair.run(2_000, 100)
     pair.keep = lambda source, target, frame: frame.kind != FrameKind.WELCOME
     pair.run(1_000, 50)
-    pair.say(FrameKind.WELCOME, 1, 2, Welcome(0, 9, False).encode())
+    pair.inject_frame(FrameKind.WELCOME, 1, 2, Welcome(0, 9, False).encode())
     assert following.position == 0, "it has not been answered"
     cluster.set_table_replication(DESTINATIONS, True, pair.now)
-    pair.say(FrameKind.WELCOME, 1, 2, Welcome(following.hello_id, 0, True).encode())
+    pair.inject_frame(FrameKind.WELCOME, 1, 2, Welcome(following.hello_id, 0, True).encode())
     assert following.state == LinkState.CATCHING_UP
 
 

@@ -4,72 +4,76 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.cluster.counts import PIPE, PROFILE, ClusterWideCounts
+from proxy.cluster.counts import PROFILE_COUNT, RATE_LIMIT_COUNT, ClusterWideCounts
 from proxy.cluster.messages import FrameKind
 from proxy.limits import bounds
 from tests.support.cluster.manual_cluster import ManualCluster
 
 
-def heard(*told: tuple[int, int, int]) -> ClusterWideCounts:
+def counts_after_report(*told: tuple[int, int, int]) -> ClusterWideCounts:
     """Return `ClusterWideCounts` after receiving node 2's (epoch, stamp, count) reports in
     order.
     """
     counts = ClusterWideCounts(10_000)
     for epoch, stamp, count in told:
-        counts.on_peer_counts(2, epoch, stamp, [(PROFILE, b"a", count)], 0)
+        counts.on_peer_counts(2, epoch, stamp, [(PROFILE_COUNT, b"a", count)], 0)
     return counts
 
 
 def test_total_is_summed_over_nodes():
-    counts = heard((1, 1, 3))
-    counts.on_peer_counts(3, 1, 1, [(PROFILE, b"a", 4), (PIPE, b"a", 100)], 0)
-    counts.set_local_count(PROFILE, b"a", 1)
-    assert counts.cluster_total(PROFILE, b"a", 0) == 8
-    assert counts.cluster_total(PIPE, b"a", 0) == 100
-    assert counts.cluster_total(PROFILE, b"unknown", 0) == 0
+    counts = counts_after_report((1, 1, 3))
+    counts.on_peer_counts(3, 1, 1, [(PROFILE_COUNT, b"a", 4), (RATE_LIMIT_COUNT, b"a", 100)], 0)
+    counts.set_local_count(PROFILE_COUNT, b"a", 1)
+    assert counts.cluster_total(PROFILE_COUNT, b"a", 0) == 8
+    assert counts.cluster_total(RATE_LIMIT_COUNT, b"a", 0) == 100
+    assert counts.cluster_total(PROFILE_COUNT, b"unknown", 0) == 0
 
 
 def test_newer_count_wins_regardless_of_arrival_order():
-    assert heard((1, 1, 3), (1, 2, 5)).cluster_total(PROFILE, b"a", 0) == 5
-    assert heard((1, 2, 5), (1, 1, 3)).cluster_total(PROFILE, b"a", 0) == 5
-    assert heard((1, 2, 5), (1, 2, 7)).cluster_total(PROFILE, b"a", 0) == 5
-    counts = heard((1, 2, 5))
-    counts.on_peer_counts(2, 1, 1, [(PROFILE, b"a", 3), (PROFILE, b"b", 4)], 0)
-    assert counts.drain_peer_updates(9, 0) == [(2, PROFILE, b"a", 5), (2, PROFILE, b"b", 4)]
+    assert counts_after_report((1, 1, 3), (1, 2, 5)).cluster_total(PROFILE_COUNT, b"a", 0) == 5
+    assert counts_after_report((1, 2, 5), (1, 1, 3)).cluster_total(PROFILE_COUNT, b"a", 0) == 5
+    assert counts_after_report((1, 2, 5), (1, 2, 7)).cluster_total(PROFILE_COUNT, b"a", 0) == 5
+    counts = counts_after_report((1, 2, 5))
+    counts.on_peer_counts(2, 1, 1, [(PROFILE_COUNT, b"a", 3), (PROFILE_COUNT, b"b", 4)], 0)
+    assert counts.drain_peer_updates(9, 0) == [
+        (2, PROFILE_COUNT, b"a", 5),
+        (2, PROFILE_COUNT, b"b", 4),
+    ]
 
 
 def test_new_incarnation_starts_at_zero():
-    counts = heard((1, 9, 5))
+    counts = counts_after_report((1, 9, 5))
     counts.on_peer_counts(2, 2, 1, [], 0)
-    assert counts.cluster_total(PROFILE, b"a", 0) == 0
-    counts.on_peer_counts(2, 1, 10, [(PROFILE, b"a", 5)], 0)
-    assert counts.cluster_total(PROFILE, b"a", 0) == 0
+    assert counts.cluster_total(PROFILE_COUNT, b"a", 0) == 0
+    counts.on_peer_counts(2, 1, 10, [(PROFILE_COUNT, b"a", 5)], 0)
+    assert counts.cluster_total(PROFILE_COUNT, b"a", 0) == 0
 
 
 def test_count_expires_unless_refreshed():
-    counts = heard((1, 1, 3))
-    assert counts.cluster_total(PROFILE, b"a", 9_999) == 3
-    assert counts.cluster_total(PROFILE, b"a", 10_000) == 0
+    counts = counts_after_report((1, 1, 3))
+    assert counts.cluster_total(PROFILE_COUNT, b"a", 9_999) == 3
+    assert counts.cluster_total(PROFILE_COUNT, b"a", 10_000) == 0
     counts.expire_peer_counts(10_000)
-    assert counts.peer_count(2, PROFILE, b"a", 0) == 0
+    assert counts.peer_count(2, PROFILE_COUNT, b"a", 0) == 0
 
 
 def test_changes_are_reported_once_and_all_counts_on_request():
     counts = ClusterWideCounts(10_000)
-    counts.set_local_count(PROFILE, b"a", 2)
-    counts.set_local_count(PROFILE, b"b", 1)
-    counts.set_local_count(PROFILE, b"a", 3)
-    assert counts.drain_changed_counts() == [(PROFILE, b"a", 3), (PROFILE, b"b", 1)]
-    counts.set_local_count(PROFILE, b"a", 3)
+    counts.set_local_count(PROFILE_COUNT, b"a", 2)
+    counts.set_local_count(PROFILE_COUNT, b"b", 1)
+    counts.set_local_count(PROFILE_COUNT, b"a", 3)
+    assert counts.drain_changed_counts() == [(PROFILE_COUNT, b"a", 3), (PROFILE_COUNT, b"b", 1)]
+    counts.set_local_count(PROFILE_COUNT, b"a", 3)
     assert counts.drain_changed_counts() == []
-    counts.set_local_count(PROFILE, b"b", 0)
-    assert counts.drain_changed_counts() == [(PROFILE, b"b", 0)]
-    assert counts.drain_all_local_counts() == [(PROFILE, b"b", 0), (PROFILE, b"a", 3)], (
-        "gone is told twice"
-    )
-    assert counts.drain_all_local_counts() == [(PROFILE, b"a", 3)]
-    counts.set_local_count(PROFILE, b"a", 0)
-    assert counts.drain_all_local_counts() == [(PROFILE, b"a", 0)], (
+    counts.set_local_count(PROFILE_COUNT, b"b", 0)
+    assert counts.drain_changed_counts() == [(PROFILE_COUNT, b"b", 0)]
+    assert counts.drain_all_local_counts() == [
+        (PROFILE_COUNT, b"b", 0),
+        (PROFILE_COUNT, b"a", 3),
+    ], "gone is told twice"
+    assert counts.drain_all_local_counts() == [(PROFILE_COUNT, b"a", 3)]
+    counts.set_local_count(PROFILE_COUNT, b"a", 0)
+    assert counts.drain_all_local_counts() == [(PROFILE_COUNT, b"a", 0)], (
         "nothing that is pending gets lost"
     )
     assert counts.drain_changed_counts() == []
@@ -77,103 +81,110 @@ def test_changes_are_reported_once_and_all_counts_on_request():
 
 def test_changed_counts_are_delivered_before_refreshes():
     counts = ClusterWideCounts(10_000)
-    counts.on_peer_counts(2, 1, 1, [(PROFILE, b"a", 1), (PROFILE, b"b", 1)], 0)
+    counts.on_peer_counts(2, 1, 1, [(PROFILE_COUNT, b"a", 1), (PROFILE_COUNT, b"b", 1)], 0)
     assert len(counts.drain_peer_updates(9, 0)) == 2
-    counts.on_peer_counts(2, 1, 2, [(PROFILE, b"a", 1), (PROFILE, b"b", 2)], 0)
-    assert counts.drain_peer_updates(1, 0) == [(2, PROFILE, b"b", 2)]
-    assert counts.drain_peer_updates(1, 0) == [(2, PROFILE, b"a", 1)]
+    counts.on_peer_counts(2, 1, 2, [(PROFILE_COUNT, b"a", 1), (PROFILE_COUNT, b"b", 2)], 0)
+    assert counts.drain_peer_updates(1, 0) == [(2, PROFILE_COUNT, b"b", 2)]
+    assert counts.drain_peer_updates(1, 0) == [(2, PROFILE_COUNT, b"a", 1)]
 
 
 def test_negative_count_raises():
     with pytest.raises(ValueError, match="must not be negative"):
-        ClusterWideCounts(1).set_local_count(PROFILE, b"a", -1)
+        ClusterWideCounts(1).set_local_count(PROFILE_COUNT, b"a", -1)
 
 
 def test_counts_per_peer_are_limited():
     counts = ClusterWideCounts(10_000)
-    told = [(PROFILE, b"%d" % number, 1) for number in range(bounds.COUNTS_PER_NODE + 1)]
+    told = [(PROFILE_COUNT, b"%d" % number, 1) for number in range(bounds.COUNTS_PER_NODE + 1)]
     assert counts.on_peer_counts(2, 1, 1, told, 0) == 1
-    assert counts.cluster_total(PROFILE, told[-1][1], 0) == 0
+    assert counts.cluster_total(PROFILE_COUNT, told[-1][1], 0) == 0
     assert (
-        counts.on_peer_counts(2, 1, 2, [told[-1], (PROFILE, b"0", 7), (PROFILE, b"x", 1)], 0) == 2
+        counts.on_peer_counts(
+            2, 1, 2, [told[-1], (PROFILE_COUNT, b"0", 7), (PROFILE_COUNT, b"x", 1)], 0
+        )
+        == 2
     )
-    assert counts.cluster_total(PROFILE, b"0", 0) == 7
+    assert counts.cluster_total(PROFILE_COUNT, b"0", 0) == 7
 
 
 def test_a_node_can_be_dropped():
-    counts = heard((1, 1, 3))
+    counts = counts_after_report((1, 1, 3))
     counts.drop_node_counts(2)
     counts.drop_node_counts(77)
-    assert counts.cluster_total(PROFILE, b"a", 0) == 0
+    assert counts.cluster_total(PROFILE_COUNT, b"a", 0) == 0
 
 
 def test_disabled_count_kind_is_neither_sent_nor_accepted():
     counts = ClusterWideCounts(10_000)
-    counts.set_local_count(PIPE, b"a", 5)
-    counts.on_peer_counts(2, 1, 1, [(PIPE, b"a", 3), (PROFILE, b"b", 4)], 0)
+    counts.set_local_count(RATE_LIMIT_COUNT, b"a", 5)
+    counts.on_peer_counts(2, 1, 1, [(RATE_LIMIT_COUNT, b"a", 3), (PROFILE_COUNT, b"b", 4)], 0)
     counts.drain_changed_counts()
-    counts.set_enabled(PIPE, False)
-    assert counts.drain_changed_counts() == [(PIPE, b"a", 0)]
-    counts.set_local_count(PIPE, b"a", 7)
-    counts.on_peer_counts(2, 1, 2, [(PIPE, b"a", 9), (PROFILE, b"c", 6)], 0)
-    assert counts.cluster_total(PIPE, b"a", 0) == 0
-    assert [counts.cluster_total(PROFILE, name, 0) for name in (b"b", b"c")] == [4, 6]
-    counts.set_enabled(PIPE, True)
-    counts.set_local_count(PIPE, b"a", 7)
-    counts.on_peer_counts(2, 1, 3, [(PIPE, b"a", 9)], 0)
-    assert counts.cluster_total(PIPE, b"a", 0) == 16
+    counts.set_enabled(RATE_LIMIT_COUNT, False)
+    assert counts.drain_changed_counts() == [(RATE_LIMIT_COUNT, b"a", 0)]
+    counts.set_local_count(RATE_LIMIT_COUNT, b"a", 7)
+    counts.on_peer_counts(2, 1, 2, [(RATE_LIMIT_COUNT, b"a", 9), (PROFILE_COUNT, b"c", 6)], 0)
+    assert counts.cluster_total(RATE_LIMIT_COUNT, b"a", 0) == 0
+    assert [counts.cluster_total(PROFILE_COUNT, name, 0) for name in (b"b", b"c")] == [4, 6]
+    counts.set_enabled(RATE_LIMIT_COUNT, True)
+    counts.set_local_count(RATE_LIMIT_COUNT, b"a", 7)
+    counts.on_peer_counts(2, 1, 3, [(RATE_LIMIT_COUNT, b"a", 9)], 0)
+    assert counts.cluster_total(RATE_LIMIT_COUNT, b"a", 0) == 16
 
 
 @pytest.mark.parametrize("is_off", [False, True], ids=["too old", "switched off"])
 def test_ended_counts_are_reported_as_zero_for_every_node_and_name(is_off):
     counts, names = ClusterWideCounts(10_000), (b"a", b"b")
     for name in names:
-        counts.set_local_count(PIPE, name, 5)
+        counts.set_local_count(RATE_LIMIT_COUNT, name, 5)
         for node in (2, 3):
-            counts.on_peer_counts(node, 1, 1, [(PIPE, name, 1)], 0)
+            counts.on_peer_counts(node, 1, 1, [(RATE_LIMIT_COUNT, name, 1)], 0)
     counts.drain_peer_updates(9, 0)
-    counts.set_enabled(PIPE, not is_off)
+    counts.set_enabled(RATE_LIMIT_COUNT, not is_off)
     counts.expire_peer_counts(0 if is_off else 10_000)
     assert counts.drain_peer_updates(9, 0) == [
-        (node, PIPE, name, 0) for node in (2, 3) for name in names
+        (node, RATE_LIMIT_COUNT, name, 0) for node in (2, 3) for name in names
     ]
-    assert counts.drain_changed_counts() == [(PIPE, name, 0 if is_off else 5) for name in names]
+    assert counts.drain_changed_counts() == [
+        (RATE_LIMIT_COUNT, name, 0 if is_off else 5) for name in names
+    ]
 
 
 def test_counts_of_a_removed_node_are_dropped():
     trio = ManualCluster(3)
     trio.run(3_000)
-    trio.clusters[2].counts.set_local_count(PROFILE, b"trunk", 4)
+    trio.clusters[2].counts.set_local_count(PROFILE_COUNT, b"trunk", 4)
     trio.run(1_000)
     counts = trio.clusters[1].counts
     counts.drain_peer_updates(9, trio.now)
-    assert counts.peer_count(2, PROFILE, b"trunk", trio.now) == 4
+    assert counts.peer_count(2, PROFILE_COUNT, b"trunk", trio.now) == 4
     trio.clusters[1].set_peers((3,), {})
-    assert counts.peer_count(2, PROFILE, b"trunk", trio.now) == 0
-    assert counts.drain_peer_updates(9, trio.now) == [(2, PROFILE, b"trunk", 0)]
+    assert counts.peer_count(2, PROFILE_COUNT, b"trunk", trio.now) == 0
+    assert counts.drain_peer_updates(9, trio.now) == [(2, PROFILE_COUNT, b"trunk", 0)]
 
 
 def test_counts_are_refreshed_and_expire_ten_seconds_after_node_loss(pair):
     names = [b"%d" % number for number in range(bounds.COUNTS_PER_FRAME + 1)]
     for name in names:
-        pair.clusters[1].counts.set_local_count(PROFILE, name, 1)
+        pair.clusters[1].counts.set_local_count(PROFILE_COUNT, name, 1)
     counts = pair.clusters[2].counts
     pair.run(10_000, 250)
     assert len(pair.sent(FrameKind.COUNTS)) == 2 * 3, "when they are new, and each five seconds"
     del pair.clusters[1]
     pair.run(5_000, 500)
     assert {*counts.drain_peer_updates(9_999, pair.now)} == {
-        (1, PROFILE, name, 1) for name in names
+        (1, PROFILE_COUNT, name, 1) for name in names
     }
     pair.run(6_000, 500)
     assert {*counts.drain_peer_updates(9_999, pair.now)} == {
-        (1, PROFILE, name, 0) for name in names
+        (1, PROFILE_COUNT, name, 0) for name in names
     }
-    pair.boot(1).counts.set_local_count(PROFILE, b"before", 1)
+    pair.boot(1).counts.set_local_count(PROFILE_COUNT, b"before", 1)
     pair.run(1_000, 50)
-    pair.boot(1).counts.set_local_count(PROFILE, b"after", 2)
+    pair.boot(1).counts.set_local_count(PROFILE_COUNT, b"after", 2)
     pair.run(1_000, 50)
-    assert [counts.cluster_total(PROFILE, name, pair.now) for name in (b"before", b"after")] == [
+    assert [
+        counts.cluster_total(PROFILE_COUNT, name, pair.now) for name in (b"before", b"after")
+    ] == [
         0,
         2,
     ]

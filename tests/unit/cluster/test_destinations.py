@@ -26,7 +26,7 @@ from proxy.errors import TableFull
 from proxy.limits import bounds
 from proxy.shm.changes import ChangeRing
 from proxy.shm.destination_table import DestinationTable
-from proxy.shm.table_ids import DESTINATIONS
+from proxy.shm.table_ids import GATEWAY_STATES
 from proxy.versions.hlc import HybridClock
 from workers.clusterer.replicated import GatewayStateAdapter
 from workers.clusterer.store import ReplicatedTableStore
@@ -40,14 +40,14 @@ AT_ONCE = ExpiryCutoffs(1, 0, 0, 0)
 class Side:
     """One cluster node with its destination table."""
 
-    def __init__(self, number: int, folder: Path) -> None:
-        self.table = DestinationTable.create(str(folder / f"{number}.table"), 64)
+    def __init__(self, number: int, directory: Path) -> None:
+        self.table = DestinationTable.create(str(directory / f"{number}.table"), 64)
         self.ring = ChangeRing.create(None, 256)
-        self.table.enable_change_log(self.ring, DESTINATIONS)
+        self.table.enable_change_log(self.ring, GATEWAY_STATES)
         self.known = GatewayStateStore(self.table, number, HybridClock())
         self.store = ReplicatedTableStore(self.ring, [GatewayStateAdapter(self.table)])
 
-    def tell(self, other: Side) -> int:
+    def replicate_to(self, other: Side) -> int:
         """Replicate the local changes to `other`; return how many were new there."""
         telling = ChangeEncoder(AntiEntropyDigests(), self.store.codecs, set())
         telling.begin_iteration(0)
@@ -91,11 +91,11 @@ def test_last_writer_wins_on_both_nodes(pair):
     one, two = pair
     one.known.write_state(HEALTH_RECORD, NORTH, DOWN, NOW)
     two.known.write_state(HEALTH_RECORD, NORTH, UP, NOW + 5)
-    assert one.tell(two) == 0
-    assert two.tell(one) == 1
+    assert one.replicate_to(two) == 0
+    assert two.replicate_to(one) == 1
     assert one.known.get(HEALTH_RECORD, NORTH) == two.known.get(HEALTH_RECORD, NORTH)
     assert one.known.write_state(HEALTH_RECORD, NORTH, DOWN, NOW - 60_000)  # the clock is behind
-    assert one.tell(two) == 1
+    assert one.replicate_to(two) == 1
     assert [each.payload for each in two.known.records_of_kind(HEALTH_RECORD)] == [DOWN]
 
 
@@ -115,8 +115,8 @@ def test_each_site_has_its_own_gateway_state(pair):
     one, two = pair
     one.known.write_state(HEALTH_RECORD, NORTH, DOWN, NOW)
     two.known.write_state(HEALTH_RECORD, b"munich\0north", UP, NOW + 5)
-    one.tell(two)
-    two.tell(one)
+    one.replicate_to(two)
+    two.replicate_to(one)
     found = {each.subject[0]: each.payload for each in one.known.records_of_kind(HEALTH_RECORD)}
     assert found == {b"berlin": DOWN, b"munich": UP}
 
@@ -124,11 +124,11 @@ def test_each_site_has_its_own_gateway_state(pair):
 def test_removed_state_is_not_resurrected(pair):
     one, two = pair
     one.known.write_state(HEALTH_RECORD, NORTH, DOWN, NOW)
-    late = one.table.read_with_stamp(state_record_key(HEALTH_RECORD, NORTH))[0]
-    one.tell(two)
+    late = one.table.read_with_commit_stamp(state_record_key(HEALTH_RECORD, NORTH))[0]
+    one.replicate_to(two)
     assert two.known.remove_state(HEALTH_RECORD, NORTH, NOW + 1)
     assert not two.known.remove_state(HEALTH_RECORD, NORTH, NOW + 2)
-    two.tell(one)
+    two.replicate_to(one)
     assert (
         list(one.known.records_of_kind(HEALTH_RECORD))
         == list(two.known.records_of_kind(HEALTH_RECORD))
@@ -137,13 +137,13 @@ def test_removed_state_is_not_resurrected(pair):
     assert late is not None
     assert (
         one.store.merge_peer_record(
-            DESTINATIONS, state_record_key(HEALTH_RECORD, NORTH), late, AT_ONCE
+            GATEWAY_STATES, state_record_key(HEALTH_RECORD, NORTH), late, AT_ONCE
         )
         is None
     )
-    assert two.table.read_with_stamp(state_record_key(HEALTH_RECORD, NORTH))[0] == encode_tombstone(
-        NOW + 1 << 16, 2
-    )
+    assert two.table.read_with_commit_stamp(state_record_key(HEALTH_RECORD, NORTH))[
+        0
+    ] == encode_tombstone(NOW + 1 << 16, 2)
     assert (two.table.count, two.table.gauge_total) == (1, 0)
     later = (NOW + 1) // 1_000 + MIN_TOMBSTONE_AGE_S
     assert sweep_tombstones(one.table, later - 1, 2**64 - 1) == 0

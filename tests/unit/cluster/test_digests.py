@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from proxy.cluster import digests
-from proxy.cluster.digests import BUCKETS, AntiEntropyDigests
+from proxy.cluster.digests import BUCKET_COUNT, AntiEntropyDigests
 from proxy.cluster.fingerprints import FingerprintTable
 from proxy.shm.mixing import fnv1a, fnv1a_slice, mix64
 
@@ -38,7 +38,9 @@ def test_digests_depend_only_on_the_current_records(changes):
     walked = summed(changes)
     direct = summed(list(last.values())[::-1])
     assert walked.bucket_checksums == direct.bucket_checksums
-    assert walked.root == direct.root == sum(array("Q", walked.bucket_checksums)) % 2**64
+    assert (
+        walked.root_digest == direct.root_digest == sum(array("Q", walked.bucket_checksums)) % 2**64
+    )
     assert walked.live_record_count == sum(live != 0 for _, _, live, _ in last.values())
     assert walked.tombstone_record_count == sum(dead != 0 for _, _, _, dead in last.values())
 
@@ -53,7 +55,7 @@ def test_known_stamps_are_not_reported_as_a_change():
     assert made.update_record(1, b"a", 0, 6)
     assert made.update_record(1, b"a", 0, 0)
     assert not made.update_record(1, b"a", 0, 0)
-    assert made.root == 0
+    assert made.root_digest == 0
 
 
 def test_unchanged_strings_are_recognized_until_a_peer_writes():
@@ -74,13 +76,16 @@ def test_one_differing_record_marks_one_bucket():
     for number in range(500):
         ours.update_record(1, b"%d" % number, number + 1, 0)
         theirs.update_record(1, b"%d" % number, number + 1, 0)
-    assert ours.differing_buckets(theirs.bucket_checksums) == bytes(BUCKETS)
+    assert ours.differing_buckets(theirs.bucket_checksums) == bytes(BUCKET_COUNT)
     theirs.update_record(1, b"77", 1, 0)
-    wanted = ours.differing_buckets(theirs.bucket_checksums)
-    assert [bucket for bucket in range(BUCKETS) if wanted[bucket]] == [
+    expected = ours.differing_buckets(theirs.bucket_checksums)
+    assert [bucket for bucket in range(BUCKET_COUNT) if expected[bucket]] == [
         digests.digest_bucket_index(1, b"77")
     ]
-    assert AntiEntropyDigests().differing_buckets((bytes(7) + b"\1") * BUCKETS) == b"\1" * BUCKETS
+    assert (
+        AntiEntropyDigests().differing_buckets((bytes(7) + b"\1") * BUCKET_COUNT)
+        == b"\1" * BUCKET_COUNT
+    )
 
 
 def test_tombstone_changes_the_digest():
@@ -90,7 +95,7 @@ def test_tombstone_changes_the_digest():
 
 
 def test_digests_of_the_wrong_size_are_rejected():
-    for size in (0, 8 * BUCKETS - 1, 8 * BUCKETS + 8):
+    for size in (0, 8 * BUCKET_COUNT - 1, 8 * BUCKET_COUNT + 8):
         with pytest.raises(ValueError, match=f"{size} bytes"):
             AntiEntropyDigests().differing_buckets(bytes(size))
 
@@ -98,9 +103,9 @@ def test_digests_of_the_wrong_size_are_rejected():
 def test_keys_spread_over_the_buckets():
     filled = {
         digests.digest_bucket_index(1, b"user%06d@example.com" % number)
-        for number in range(4 * BUCKETS)
+        for number in range(4 * BUCKET_COUNT)
     }
-    assert len(filled) > 0.95 * BUCKETS
+    assert len(filled) > 0.95 * BUCKET_COUNT
 
 
 def test_hash_values_match_the_protocol():
@@ -122,7 +127,7 @@ def test_clear_resets_all_digests():
     made = summed([(1, b"a", 5, 6)])
     made.clear()
     assert (
-        made.root,
+        made.root_digest,
         made.live_record_count,
         made.tombstone_record_count,
         set(made.bucket_checksums),

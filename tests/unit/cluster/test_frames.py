@@ -195,18 +195,18 @@ def test_truncated_message_is_rejected(message):
 
 
 def test_hello_of_an_earlier_version_has_no_secret_fingerprint():
-    told = Hello(1, 2, 3, 4, (1, 2), supports_opensips_dids=False)
-    assert Hello.decode(told.encode()) == told
+    hello = Hello(1, 2, 3, 4, (1, 2), supports_opensips_dids=False)
+    assert Hello.decode(hello.encode()) == hello
 
 
 def test_hello_capabilities_default_to_off_for_earlier_versions():
-    told = Hello(1, 2, 3, 4, (1, 2), b"mark of a secret")
-    assert Hello.decode(told.encode()).supports_opensips_dids
-    assert not Hello.decode(told.encode()[:-3]).supports_opensips_dids
-    assert Hello.decode(told._replace(supports_quotas=True).encode()).supports_quotas
-    assert not Hello.decode(told._replace(supports_quotas=True).encode()[:-2]).supports_quotas
-    assert Hello.decode(told._replace(optional_tables=(4, 5)).encode()).optional_tables == (4, 5)
-    assert Hello.decode(told._replace(optional_tables=(4, 5)).encode()[:-3]).optional_tables == ()
+    hello = Hello(1, 2, 3, 4, (1, 2), b"mark of a secret")
+    assert Hello.decode(hello.encode()).supports_opensips_dids
+    assert not Hello.decode(hello.encode()[:-3]).supports_opensips_dids
+    assert Hello.decode(hello._replace(supports_quotas=True).encode()).supports_quotas
+    assert not Hello.decode(hello._replace(supports_quotas=True).encode()[:-2]).supports_quotas
+    assert Hello.decode(hello._replace(optional_tables=(4, 5)).encode()).optional_tables == (4, 5)
+    assert Hello.decode(hello._replace(optional_tables=(4, 5)).encode()[:-3]).optional_tables == ()
 
 
 def test_sync_request_with_another_bucket_count_is_rejected():

@@ -94,7 +94,7 @@ def test_unacknowledged_frames_are_resent_with_backoff():
     waits = []
     for _ in range(6):
         assert sending.check_retransmit_timeout(now)
-        sending.rewind_for_retransmit(sending.acked, now)
+        sending.rewind_for_retransmit(sending.acked_position, now)
         sending.on_frame_sent(1, now)
         waits.append(sending.retransmit_timeout_ms)
         now += sending.retransmit_timeout_ms
@@ -129,8 +129,8 @@ def test_begin_resets_all_sending_state():
     known.on_ack(1, 2, True, 5)
     known.on_frame_sent(3, 6)
     assert known.check_retransmit_timeout(6 + PACE.retransmit_ms)
-    for each in (known, new):
-        each.start_sending(7, 900)
+    for link_sender in (known, new):
+        link_sender.start_sending(7, 900)
     assert vars(known) == vars(new)
     known.on_frame_sent(8, 901)
     known.on_ack(8, 2, True, 902)
@@ -167,7 +167,7 @@ def test_an_old_acknowledgement_changes_nothing():
     sending.on_frame_sent(4, 0)
     sending.on_ack(4, 2, True, 1)
     sending.on_ack(2, 2, True, 2)
-    assert (sending.acked, sending.sent, sending.frames_in_flight) == (4, 4, 0)
+    assert (sending.acked_position, sending.sent_position, sending.frames_in_flight) == (4, 4, 0)
 
 
 # -- The change backlog ---------------------------------------------------------------------------

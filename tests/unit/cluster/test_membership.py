@@ -182,8 +182,8 @@ def test_cluster_status_reports_peer_state_and_lag():
     for cluster in trio.clusters.values():
         cluster.set_peers((3 - cluster.settings.node, 9), {})
         there, unheard = status.cluster_status(cluster, trio.now)["peers"]  # type: ignore[misc]
-        assert [there[each] for each in fields[:2]] == [0, 0]
-        assert [unheard[each] for each in fields] == [None] * 4
+        assert [there[field] for field in fields[:2]] == [0, 0]
+        assert [unheard[field] for field in fields] == [None] * 4
 
 
 def test_cluster_status_reports_problems():
@@ -202,7 +202,7 @@ def test_cluster_status_reports_problems():
     cluster.set_enabled(False)
     said: Any = status.cluster_status(cluster, trio.now)
     fields = ("cluster_id", "node_id", "enabled", "synced", "tombstones")
-    assert [said[each] for each in fields] == [7, 2, False, False, 1]
+    assert [said[field] for field in fields] == [7, 2, False, False, 1]
     peer = said["peers"][0]
     assert (peer["next_hop"], peer["behind"]) == (3, 0)
     assert peer["trouble"].startswith("its versions lead our clock")

@@ -12,7 +12,7 @@ from proxy.shm import table_ids
 from tests.support.cluster.manual_cluster import ManualCluster
 
 
-def said(trio: ManualCluster) -> object:
+def peer_statuses(trio: ManualCluster) -> object:
     """Return the status of the other nodes as reported by node 1."""
     return status.cluster_status(trio.clusters[1], trio.now)["nodes"]
 
@@ -22,7 +22,7 @@ def test_unsynced_peer_with_all_our_changes_is_catching_up():
     trio.boot(1, seed=False)
     trio.run(8_000)
     assert trio.clusters[1].links[2].sender.is_peer_synced
-    assert said(trio) == {"node 2": "compares, catching up"}
+    assert peer_statuses(trio) == {"node 2": "compares, catching up"}
 
 
 def test_peer_without_acks_is_behind_after_1_s_and_stuck_after_5_s(pair):
@@ -37,7 +37,7 @@ def test_peer_without_acks_is_behind_after_1_s_and_stuck_after_5_s(pair):
     ):
         pair.run(ms // 100 * 100, 100)
         pair.now += ms % 100
-        assert said(pair) == {"node 2": words}
+        assert peer_statuses(pair) == {"node 2": words}
 
 
 def test_link_counts_only_if_it_works_in_both_directions():

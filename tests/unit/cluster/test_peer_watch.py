@@ -6,7 +6,7 @@ import pytest
 
 from proxy.cluster.messages import FrameKind
 from proxy.cluster.peer_watch import PeerWatch
-from proxy.shm.cluster_page import PEERS_AWAITED, PEERS_CUT_OFF, PEERS_IN_SYNC
+from proxy.shm.cluster_page import PEERS_AWAITED, PEERS_IN_SYNC, PEERS_UNREACHABLE_ISOLATED
 from tests.support.cluster.manual_cluster import WALL, ManualCluster, deliver_all
 
 WAIT_S = 20
@@ -60,7 +60,7 @@ def test_heartbeat_is_late_before_the_peer_counts_as_down(pair):
 
 def test_node_without_traffic_waits_until_some_arrives(pair):
     pair.cut()
-    assert pair.after(2 * WAIT_S) == PEERS_CUT_OFF
+    assert pair.after(2 * WAIT_S) == PEERS_UNREACHABLE_ISOLATED
     assert [pair.after(1, 1), pair.after(WAIT_S - 2), pair.after(2)] == [
         PEERS_AWAITED,
         PEERS_AWAITED,

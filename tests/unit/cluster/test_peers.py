@@ -31,11 +31,11 @@ def state_of(pair: ManualCluster) -> list[object]:
     return [
         dict(pair.stores[2].records),
         (following.state, following.epoch, following.position, following.quarantined_version),
-        (sending.sent, sending.acked, sending.is_peer_synced),
-        (cluster.replication.digests.root, cluster.replication.clock.last_version),
+        (sending.sent_position, sending.acked_position, sending.is_peer_synced),
+        (cluster.replication.digests.root_digest, cluster.replication.clock.last_version),
         (
-            cluster.anti_entropy.incoming,
-            cluster.anti_entropy.outgoing,
+            cluster.anti_entropy.incoming_snapshot,
+            cluster.anti_entropy.outgoing_snapshot,
             cluster.anti_entropy.has_baseline,
         ),
         cluster.tags.heartbeat_entries(),
@@ -91,10 +91,10 @@ def test_hostile_frames_change_nothing(pair, index):
     pair.run(50)
     before = state_of(pair)
     cluster = pair.clusters[2]
-    counted = sum(cluster.wire.counters.values())
+    counted = sum(cluster.outbox.counters.values())
     cluster.on_frame(encode(hostile(pair)[index]), pair.now, WALL + pair.now)
     assert state_of(pair) == before
-    refused = sum(cluster.wire.counters.values()) - counted
+    refused = sum(cluster.outbox.counters.values()) - counted
     assert refused == (0 if index in (5, 6, 7, 8, 11) else 1)
 
 
@@ -124,7 +124,7 @@ def test_nodes_with_different_secrets_do_not_sync_and_report_it():
         assert [what for event, what in cluster.drain_log_events() if event == "node rejected"] == [
             text
         ] * 3
-        assert cluster.wire.counters["hellos_refused"] > 100
+        assert cluster.outbox.counters["hellos_refused"] > 100
     assert not pair.holds(2, b"call")
     assert (
         not pair.sent(FrameKind.WELCOME) + pair.sent(FrameKind.DATA) + pair.sent(FrameKind.SNAPSHOT)
@@ -175,11 +175,11 @@ def test_recorded_stream_is_replayed_correctly(stream):
     assert not cluster.membership.is_peer_alive(1, player.now), "it has said good-bye"
     assert result(cluster) == came_of_it
     assert player.counted == 4
-    assert not cluster.wire.counters["bad_frames"]
+    assert not cluster.outbox.counters["bad_frames"]
     kinds = {frame[3] for frame in frames}
     since = {kind for kind in FrameKind if kind > FrameKind.BYE}
     assert kinds >= set(FrameKind) - {FrameKind.SYNC_LATER} - since, "each kind is in the recording"
-    assert cluster.wire.counters["unknown_frames"] == sum(f[3] == LATER_KIND for f in frames)
+    assert cluster.outbox.counters["unknown_frames"] == sum(f[3] == LATER_KIND for f in frames)
 
 
 def test_two_versions_share_a_cluster():
@@ -193,12 +193,12 @@ def test_two_versions_share_a_cluster():
     pair.put(1, b"before 7", None)
     pair.run(2_000)
     one, two = pair.clusters[1], pair.clusters[2]
-    assert one.replication.digests.root == two.replication.digests.root
+    assert one.replication.digests.root_digest == two.replication.digests.root_digest
     assert two.replication.digests.live_record_count == 899
     assert two.links[1].receiver.state == LinkState.FOLLOWING
     assert two.anti_entropy.is_synced()
-    assert not two.wire.counters["bad_frames"]
-    assert two.wire.counters["unknown_frames"] > 10
+    assert not two.outbox.counters["bad_frames"]
+    assert two.outbox.counters["unknown_frames"] > 10
 
 
 def test_frame_of_a_later_version_is_decoded():

@@ -34,9 +34,9 @@ class Slow(ManualCluster):
     def standings(self) -> set[str]:
         clusters = self.clusters.values()
         return {
-            describe_peer_status(each, link, self.now)
-            for each in clusters
-            for link in each.links.values()
+            describe_peer_status(cluster, link, self.now)
+            for cluster in clusters
+            for link in cluster.links.values()
         }
 
 

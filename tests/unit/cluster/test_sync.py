@@ -80,27 +80,29 @@ class Scripted(ManualCluster):
 
     def ask(self, *nodes: int) -> None:
         for node in nodes:
-            self.say(FrameKind.SYNC_ASK, node, 1, SyncRequest(5, bytes(CHECKSUMS_BYTES)).encode())
+            self.inject_frame(
+                FrameKind.SYNC_ASK, node, 1, SyncRequest(5, bytes(CHECKSUMS_BYTES)).encode()
+            )
 
     def confirm(self, node: int, frames: int, gap: bool = False) -> None:
-        self.say(FrameKind.SYNC_ACK, node, 1, SyncAck(5, gap).encode(), frames)
+        self.inject_frame(FrameKind.SYNC_ACK, node, 1, SyncAck(5, gap).encode(), frames)
 
     def asked(self) -> tuple[int, bytes]:
         """Return node 1's current donor and the header that its snapshot frames must have."""
-        pull = self.clusters[1].anti_entropy.incoming
+        pull = self.clusters[1].anti_entropy.incoming_snapshot
         assert pull is not None
         return pull.source_node, SNAPSHOT_HEADER_STRUCT.pack(pull.request_id)
 
     def give(self, number: int, *records: Record) -> None:
         donor, head = self.asked()
-        self.say(FrameKind.SNAPSHOT, donor, 1, encode_records(head, [*records]), number)
+        self.inject_frame(FrameKind.SNAPSHOT, donor, 1, encode_records(head, [*records]), number)
 
     def end(self, frames: int, *records: Record) -> None:
         donor, head = self.asked()
         end = SnapshotEnd(
             *SNAPSHOT_HEADER_STRUCT.unpack(head), len(records), snapshot_checksum([*records])
         )
-        self.say(FrameKind.SNAPSHOT_END, donor, 1, end.encode(), frames)
+        self.inject_frame(FrameKind.SNAPSHOT_END, donor, 1, end.encode(), frames)
 
 
 def test_donor_serves_one_joiner_until_it_acknowledges_the_end():
@@ -136,9 +138,9 @@ def test_joiner_tries_another_donor_and_reports_why_it_waits():
     assert joiner.describe_sync_state() == "not synced: just started"
     nodes.answers(1_500)
     first, head = nodes.asked()
-    nodes.say(FrameKind.SYNC_LATER, 5 - first, 1, head)
+    nodes.inject_frame(FrameKind.SYNC_LATER, 5 - first, 1, head)
     assert nodes.asked() == (first, head), "nobody has asked that one"
-    nodes.say(FrameKind.SYNC_LATER, first, 1, head)
+    nodes.inject_frame(FrameKind.SYNC_LATER, first, 1, head)
     assert joiner.describe_sync_state() == f"not synced: node {first} is busy with another snapshot"
     assert nodes.answers() == [f"{5 - first} SYNC_ASK"]
     nodes.clusters[1].set_peers((first,), {})
@@ -151,12 +153,14 @@ def test_joiner_tries_another_donor_and_reports_why_it_waits():
 @pytest.mark.parametrize("busy", [2, 3])
 def test_donor_that_is_serving_a_snapshot_is_asked_last(busy):
     nodes = Scripted()
-    nodes.say(FrameKind.SYNC_ASK, 5 - busy, busy, SyncRequest(5, bytes(CHECKSUMS_BYTES)).encode())
+    nodes.inject_frame(
+        FrameKind.SYNC_ASK, 5 - busy, busy, SyncRequest(5, bytes(CHECKSUMS_BYTES)).encode()
+    )
     nodes.answers(500)
     nodes.clusters[1].resync_now(nodes.now)
     assert nodes.answers() == [f"{5 - busy} SYNC_ASK"]
     assert nodes.clusters[1].anti_entropy.describe_sync_state() == "comparing with node 2, 3"
-    nodes.say(FrameKind.HELLO, busy, 1, Hello(9, 0, 0, 0, (1,)).encode())
+    nodes.inject_frame(FrameKind.HELLO, busy, 1, Hello(9, 0, 0, 0, (1,)).encode())
     trouble = "it keeps the tables (1,) and we (1, 3)"
     assert (
         nodes.clusters[1].anti_entropy.describe_sync_state()
@@ -179,7 +183,7 @@ def test_snapshot_is_accepted_only_in_order_and_complete(frames):
     assert nodes.answers() == ["2 SYNC_ACK"]
     for each in (request_id, request_id, request_id - 1):
         end = SnapshotEnd(each, 2, snapshot_checksum([ONE, OTHER]))
-        nodes.say(FrameKind.SNAPSHOT_END, 2, 1, end.encode(), frames)
+        nodes.inject_frame(FrameKind.SNAPSHOT_END, 2, 1, end.encode(), frames)
     assert taker.is_synced() == (frames == 2)
     if frames == 2:
         assert taker.last_snapshot == {"node": 2, "records": 2, "new": 1, "at": nodes.now}
@@ -196,7 +200,7 @@ def test_joiner_reports_received_and_new_record_counts():
     assert joiner.describe_sync_state() == "a snapshot of node 2 is coming: 3 records"
     nodes.end(2, ONE, OTHER, third)
     assert joiner.describe_sync_state() == "synced: by a snapshot of node 2, 3 records"
-    assert [joiner.wire.counters[each] for each in ("applied", "repaired")] == [3, 2]
+    assert [joiner.outbox.counters[each] for each in ("applied", "repaired")] == [3, 2]
 
 
 def test_started_snapshot_is_not_requested_again_and_times_out_after_5_s():
@@ -242,7 +246,7 @@ def test_failed_repair_is_reported_and_retried_soon(error):
     nodes.stores[1].merge_peer_record = refuse  # type: ignore[method-assign,assignment]
     nodes.give(0, ONE, OTHER)
     assert cluster.anti_entropy.describe_sync_state() == "comparing with node 2; no room"
-    assert [cluster.wire.counters[each] for each in ("refused", "snapshots_failed")] == [1, 1]
+    assert [cluster.outbox.counters[each] for each in ("refused", "snapshots_failed")] == [1, 1]
     assert nodes.answers(ClusterTimers().first_resync_ms - 50) == []
     assert nodes.answers(100) == ["2 SYNC_ASK"]
 
@@ -273,7 +277,7 @@ def test_peer_restart_aborts_snapshots_and_quarantine():
     nodes.put(2, b"call", later=4_000_000)
     nodes.answers()
     assert link.receiver.quarantined_version
-    nodes.say(FrameKind.DATA, 2, 1, encode_records(bytes([9]) + bytes(7), []), 10)
+    nodes.inject_frame(FrameKind.DATA, 2, 1, encode_records(bytes([9]) + bytes(7), []), 10)
     nodes.boot(2)
     nodes.confirm(2, 0)
     nodes.put(1, b"call")

@@ -19,7 +19,7 @@ from textwrap import fill
 import pytest
 
 from proxy.cluster.cluster import Cluster
-from proxy.cluster.counts import PROFILE
+from proxy.cluster.counts import PROFILE_COUNT
 from proxy.cluster.frames import decode
 from proxy.cluster.messages import (
     FrameKind,
@@ -31,8 +31,8 @@ from tests.support.cluster.simulated_store import DESTINATIONS
 from tests.support.cluster.simulated_trunk import SimulatedQuotas
 from tests.support.recorded import recorded, sections
 
-TALKS = Path(__file__).parent / "talks.txt"
-SECTIONS = sections(TALKS)
+TRANSCRIPTS = Path(__file__).parent / "talks.txt"
+SECTIONS = sections(TRANSCRIPTS)
 WIDTH = 120
 SYNCED_MS = 7_000
 
@@ -43,7 +43,7 @@ class TranscriptCluster(ManualCluster):
     As in the clusterer, a node runs when a frame arrives or a timer is due.
     """
 
-    def __init__(self, nodes: int, *, synced: int = 0, places: int = 0, **settings: int) -> None:
+    def __init__(self, nodes: int, *, synced: int = 0, quotas: int = 0, **settings: int) -> None:
         # (sender, text) -> (time, target)
         self.said: dict[tuple[int, str], list[tuple[int, int]]] = {}
         self.losses: Counter[str] = Counter()
@@ -53,27 +53,27 @@ class TranscriptCluster(ManualCluster):
         self.turns: dict[int, int] = {}  # time of each node's next iteration
         self.due: dict[int, int] = {}  # time of each node's next timer
         super().__init__(nodes, secret_fingerprint=b"of one secret...", **settings)
-        if places:
-            self.places = {number: SimulatedQuotas() for number in self.numbers}
+        if quotas:
+            self.quotas = {number: SimulatedQuotas() for number in self.numbers}
             for number in self.numbers:
                 self.boot(number)
         self.turns, self.due = (dict.fromkeys(self.numbers, 0) for _ in range(2))
         if synced:
             self.do(f"run {SYNCED_MS}")
             for cluster in self.clusters.values():
-                cluster.wire.counters.clear()
+                cluster.outbox.counters.clear()
 
     def run(self, ms: int, step_ms: int = 0) -> None:
         end = self.now + ms
         while (at := min(self.turns[number] for number in self.clusters)) <= end:
             self.now = max(at, self.now)
-            for number in [each for each in self.clusters if self.turns[each] <= self.now]:
+            for number in [cluster for cluster in self.clusters if self.turns[cluster] <= self.now]:
                 self.turn(number, self.clusters[number])
         self.now = end
 
     def turn(self, number: int, cluster: Cluster) -> None:
         if self.now >= self.due[number]:
-            cluster.wire.counters["turns"] += 1
+            cluster.outbox.counters["turns"] += 1
             self.due[number] = max(cluster.tick(self.now, self.wall(number)), self.now + 1)
         self.turns[number] = self.due[number]
         for hop, _, data in cluster.drain_outbox():
@@ -93,8 +93,8 @@ class TranscriptCluster(ManualCluster):
         elif target in self.clusters:
             self.clusters[target].on_frame(data, self.now, self.wall(target))
             self.turns[target] = self.now + 1
-            wanted = max(self.clusters[target].next_deadline(), self.now + 1)
-            self.due[target] = min(self.due.get(target, 0), wanted)
+            expected = max(self.clusters[target].next_deadline(), self.now + 1)
+            self.due[target] = min(self.due.get(target, 0), expected)
 
     def do(self, line: str) -> str:
         """Run one line of commands and return its outcome as text."""
@@ -113,19 +113,19 @@ class TranscriptCluster(ManualCluster):
             words.append("beats " + " ".join(str(self.beats[number]) for number in self.numbers))
         self.said.clear()
         self.beats.clear()
-        return "; ".join([*words, *self.news()])
+        return "; ".join([*words, *self.status_changes()])
 
-    def news(self) -> list[str]:
+    def status_changes(self) -> list[str]:
         """Return the status entries that changed since the last step."""
         now, news = {}, dict[str, list[str]]()
         for number, cluster in self.clusters.items():
             now[f"{number}"] = cluster.anti_entropy.describe_sync_state()
             now[f"{number} of vip"] = f"held by {cluster.tags.get('vip').active_node or 'nobody'}"
             now[f"{number} of calls"] = str(
-                cluster.counts.cluster_total(PROFILE, b"trunk", self.now)
+                cluster.counts.cluster_total(PROFILE_COUNT, b"trunk", self.now)
             )
-            if number in self.places:
-                now[f"{number} of places"] = listed(self.places[number].shares)
+            if number in self.quotas:
+                now[f"{number} of places"] = listed(self.quotas[number].shares)
             for link in cluster.links.values():
                 beat = cluster.membership.peers[link.peer].last_heartbeat
                 serves = (
@@ -137,13 +137,13 @@ class TranscriptCluster(ManualCluster):
                     describe_peer_status(cluster, link, self.now) + serves
                 )
         for who, said in now.items():
-            if self.states.get(who, USUAL.get(who[2:])) != said:
+            if self.states.get(who, INITIAL_STATUS.get(who[2:])) != said:
                 news.setdefault(said, []).append(who)
         self.states = now
         return [f"{', '.join(who)}: {said}" for said, who in news.items()]
 
 
-USUAL = {"of vip": "held by nobody", "of calls": "0"}
+INITIAL_STATUS = {"of vip": "held by nobody", "of calls": "0"}
 
 
 def put(
@@ -168,7 +168,7 @@ COMMANDS: dict[str, Callable[..., object]] = {
         "vip", talk.now, talk.wall(node)
     ),
     "count": lambda talk, node, count: talk.clusters[node].counts.set_local_count(
-        PROFILE, b"trunk", count
+        PROFILE_COUNT, b"trunk", count
     ),
     "enable": lambda talk, node, on: talk.clusters[node].set_enabled(on > 0),
     "table": lambda talk, node, on: talk.clusters[node].set_table_replication(
@@ -182,14 +182,14 @@ COMMANDS: dict[str, Callable[..., object]] = {
     "clock": lambda talk, node, ms: talk.skew_ms.update({node: ms}),
     "ring": lambda talk, node, size: setattr(talk.stores[node], "ring", size),
     "call": lambda talk, node, name, times=1: [
-        talk.places[node].call(name.encode()) for _ in range(times)
+        talk.quotas[node].call(name.encode()) for _ in range(times)
     ],
 }
 
 
 def played(nodes: str, *lines: str) -> str:
     """Run a transcript's commands and return the transcript that results."""
-    settings = (each.partition("=") for each in nodes.split()[1:])
+    settings = (part.partition("=") for part in nodes.split()[1:])
     talk = TranscriptCluster(
         int(nodes.split()[0]), **{name: int(value or 1) for name, _, value in settings}
     )
@@ -198,7 +198,7 @@ def played(nodes: str, *lines: str) -> str:
         if not line.startswith("  "):
             out += [line, fill(talk.do(line), WIDTH, initial_indent="  ", subsequent_indent="  ")]
     for number, cluster in sorted(talk.clusters.items()):
-        counted = sorted((+cluster.wire.counters).items())
+        counted = sorted((+cluster.outbox.counters).items())
         ago = talk.wall(number) - cluster.replication.replicated_until_ms
         settled = f"settled {ago} ms ago" if ago < WALL else "nothing settled"
         words = [f"{name} {count}" for name, count in counted] + [settled]
@@ -209,4 +209,4 @@ def played(nodes: str, *lines: str) -> str:
 @pytest.mark.parametrize(("title", "text"), SECTIONS, ids=[title for title, _ in SECTIONS])
 def test_frame_exchange_matches_the_transcript(title, text, request):
     now = played(*text.split("\n"))
-    assert now == recorded(request, TALKS, title, text, now)
+    assert now == recorded(request, TRANSCRIPTS, title, text, now)

@@ -33,8 +33,8 @@ def test_summary_is_printed_and_file_modes_follow_the_script(tmp_path, capsys):
     script = tmp_path / "opensips.cfg"
     script.write_text("route {\n\tif (moon()) exit;\n\tt_relay();\n}\n")
     script.chmod(0o640)
-    folder = tmp_path / "new" / "conf"
-    assert command.run(script, folder, []) == 0
+    directory = tmp_path / "new" / "conf"
+    assert command.run(script, directory, []) == 0
     assert (
         capsys.readouterr().out
         == f"""\
@@ -43,11 +43,11 @@ Changed: initial requests with a preloaded Route are rejected. The original did 
 Set this server's address in [listen] of sipherd.toml: the script names none, and phones cannot \
 reach 127.0.0.1.
 Requests that reach an unconverted statement get a 500 response until you rewrite it.
-{folder}/convert.txt lists the lines that need your decision first.
-Then: sipherd check -c {folder}/sipherd.toml
+{directory}/convert.txt lists the lines that need your decision first.
+Then: sipherd check -c {directory}/sipherd.toml
 """
     )
-    modes = {path.name: oct(path.stat().st_mode & 0o777) for path in folder.iterdir()}
+    modes = {path.name: oct(path.stat().st_mode & 0o777) for path in directory.iterdir()}
     hidden = dict.fromkeys(("sipherd.toml", "routing.py", "convert.txt"), "0o640")
     assert modes == {**hidden, "test_routing.py": "0o644"}
 
@@ -137,7 +137,9 @@ def test_oversized_script_is_rejected(tmp_path):
 
 def test_recursive_include_is_reported(tmp_path):
     made = convert_text(tmp_path, 'include_file "x.cfg"\n' + ROUTE.format("t_relay();"), "x.cfg")
-    decision = next(each for each in made.line_reports if each.entry.verdict == "to decide")
+    decision = next(
+        line_report for line_report in made.line_reports if line_report.entry.verdict == "to decide"
+    )
     assert decision.entry.explanation == "x.cfg includes itself, or too many files"
     assert body(made).strip() == "request.relay()"
 
@@ -228,7 +230,7 @@ def test_long_string_is_wrapped_at_spaces_or_at_the_line_limit(tmp_path):
         assert "".join(pieces) == said
         assert all(pieces)
         assert max(map(len, lines)) <= 100
-        assert " " not in said or all(each.endswith(" ") for each in pieces[:-1])
+        assert " " not in said or all(piece.endswith(" ") for piece in pieces[:-1])
 
 
 @pytest.mark.parametrize("length", range(78, 99))
@@ -241,12 +243,14 @@ def test_code_that_fits_on_one_line_is_not_wrapped(length):
     others = PythonFunctionWriter({})
     others.write_body([LineNode(f"f({word})", comments=["# c", f"# {word[1:]} b"])], 1)
     assert (
-        (f"    # {word[1:]} b" in others.out) == (f"    f({word})" in others.out) == (length <= 93)
+        (f"    # {word[1:]} b" in others.lines)
+        == (f"    f({word})" in others.lines)
+        == (length <= 93)
     )
     head, noted = f"    if {word} or b:", f"        {word}()  # note"
-    assert (writer.out[0] == head) == (len(head) <= 100)
-    assert (writer.out[-1] == noted) == (len(noted) <= 100)
-    assert length > 90 or writer.out[-1] in (noted, noted.removesuffix("  # note"))
+    assert (writer.lines[0] == head) == (len(head) <= 100)
+    assert (writer.lines[-1] == noted) == (len(noted) <= 100)
+    assert length > 90 or writer.lines[-1] in (noted, noted.removesuffix("  # note"))
 
 
 @pytest.mark.parametrize("text", ["ö" * 140, "a" + "\udcf6" * 40, "'\")" * 30])
@@ -260,7 +264,7 @@ def test_long_condition_is_wrapped_with_correct_indentation():
     word, writer = "a" * 92, PythonFunctionWriter({})
     for test in (f"{word} or {word}", f"bool({word})", f"any({word} or {word})"):
         writer.write_body([IfNode(PythonExpression(test), [], [])], 1)
-    assert "\n".join(writer.out).replace(word, "A").split("\n        pass") == [
+    assert "\n".join(writer.lines).replace(word, "A").split("\n        pass") == [
         "    if (\n        A\n        or A\n    ):",
         "\n    if bool(\n        A\n    ):",
         "\n    if any(\n        A\n        or A\n    ):",
@@ -330,7 +334,7 @@ modparam("tls_mgm", "private_key", "[default]{tmp_path}/b.pem")
 def test_names_used_by_policy_helpers_are_reserved():
     """No variable or route of a script may shadow them."""
     table = symtable.symtable("\n\n".join(HELPER_SOURCES.values()), "helpers", "exec")
-    found = {name for each in table.get_children() for name in each.get_globals()}
+    found = {name for child in table.get_children() for name in child.get_globals()}
     assert {
         name for name in {*HELPER_SOURCES, *IMPORTS, *found} if name.islower()
     } <= RESERVED_NAMES

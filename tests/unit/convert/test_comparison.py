@@ -38,12 +38,12 @@ INVITE = CapturedMessage(
 )
 
 
-def play(folder: Path, handler: str, scenario: Scenario) -> list[str]:
+def play(directory: Path, handler: str, scenario: Scenario) -> list[str]:
     """Return the step names of a scenario, played to a policy with one line in its handler."""
     head = "import sipherd\n@sipherd.on_request\nasync def handle(request):\n"
-    (folder / "routing.py").write_text(f"{head}    {handler}\n")
+    (directory / "routing.py").write_text(f"{head}    {handler}\n")
     player = ScenarioPlayer(
-        KitNetwork(PolicyKit(folder / "routing.py", users={"alice": "secret"})), "example.com"
+        KitNetwork(PolicyKit(directory / "routing.py", users={"alice": "secret"})), "example.com"
     )
     return [name.removesuffix(" from 192.0.2.50") for name, _ in player.play(scenario)]
 
@@ -141,8 +141,8 @@ def test_example_number_is_derived_from_a_pattern(pattern, number):
     assert _example_number(pattern) == number
 
 
-def plan_of(folder: Path, script: str) -> ComparisonPlan:
-    file = folder / "kamailio.cfg"
+def plan_of(directory: Path, script: str) -> ComparisonPlan:
+    file = directory / "kamailio.cfg"
     file.write_text(script)
     return build_comparison_plan(convert_script(file, {}), Preprocessor(file, {}).lines)
 
@@ -169,7 +169,7 @@ request_route {
     assert [f"{host}:{port}" for host, port in plan.peers[2:]] == [
         *("10.1.0.5:5060", "10.1.0.1:5060", "10.1.0.1:5070", "10.1.0.7:5060", "10.1.0.7:5080")
     ]
-    names = [each.name for each in plan.scenarios]
+    names = [scenario.name for scenario in plan.scenarios]
     assert names[-8:-3] == ["call to 100", "call to 00", "call to *9", "INFO", "SUBSCRIBE"]
 
 

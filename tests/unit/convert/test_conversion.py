@@ -31,7 +31,10 @@ def office(tmp_path):
 
 def call(kit: PolicyKit, user: str) -> list[str]:
     caller = {"caller": "sip:alice@office.example.com", "password": "secret"}
-    return [str(each) for each in kit.request("INVITE", f"sip:{user}@office.example.com", **caller)]
+    return [
+        str(datagram)
+        for datagram in kit.request("INVITE", f"sip:{user}@office.example.com", **caller)
+    ]
 
 
 def test_the_policy_does_what_the_script_did(office):
@@ -52,7 +55,7 @@ def test_failure_route_logic_runs_after_the_relay(tmp_path):
     caller = {"caller": "sip:alice@office.example.com", "password": "secret"}
     invite = kit.request("INVITE", "sip:bob@office.example.com", **caller)[-1]
     assert str(invite) == "192.0.2.2:5060 INVITE sip:bob@192.0.2.2:5060"
-    sent = [str(each) for each in kit.answer(invite, 486)]
+    sent = [str(datagram) for datagram in kit.answer(invite, 486)]
     assert "192.0.2.20:5060 INVITE sip:bob@192.0.2.20" in sent
 
 
@@ -65,7 +68,7 @@ def test_report_covers_every_script_line(tmp_path, names):
         for number, line in enumerate(lines, 1)
         if line.strip() and not re.match(r"\s*#(?!!)", line)
     }
-    assert sorted(each.line.number for each in made.line_reports) == sorted(says)
+    assert sorted(line_report.line.number for line_report in made.line_reports) == sorted(says)
     report = made.files["convert.txt"]
     covered = set()
     for first, last in re.findall(r"^ +office\.cfg:(\d+)(?:-(\d+))?  ", report, re.MULTILINE):
@@ -96,7 +99,9 @@ REPORTED = [
 
 def test_report_gives_the_outcome_of_each_line(tmp_path):
     made = convert_text(tmp_path, "".join(f"{line}\n" for line, _ in REPORTED))
-    assert [each.entry.explanation for each in made.line_reports] == [said for _, said in REPORTED]
+    assert [line_report.entry.explanation for line_report in made.line_reports] == [
+        said for _, said in REPORTED
+    ]
 
 
 @pytest.mark.parametrize(
@@ -122,7 +127,9 @@ def test_passwords_do_not_appear_in_the_report(tmp_path, capsys):
 def test_startup_route_actions_need_a_manual_decision(tmp_path):
     text = 'startup_route {\n\txlog("up");\n\traise_event("up", "mq:guest:s3cret@192.0.2.9");\n}\n'
     made = convert_text(tmp_path, text + ROUTE.format("t_relay();"))
-    (decision,) = [each for each in made.line_reports if each.entry.verdict == "to decide"]
+    (decision,) = [
+        line_report for line_report in made.line_reports if line_report.entry.verdict == "to decide"
+    ]
     assert decision.line.number == 1
     assert "s3cret" not in made.files["convert.txt"]
 
@@ -153,7 +160,9 @@ def test_unknown_function_causes_a_500(tmp_path):
     kit = PolicyKit(settings=tmp_path / "sipherd.toml")
     assert kit.request("MESSAGE", "sip:bob@127.0.0.1")[-1].line == "500 Server Internal Error"
     assert 'opensips.cfg:2 moon_is_full("x")' in " ".join(kit.log)
-    (decision,) = [each for each in made.line_reports if each.entry.verdict == "to decide"]
+    (decision,) = [
+        line_report for line_report in made.line_reports if line_report.entry.verdict == "to decide"
+    ]
     assert (decision.line.number, decision.entry.severity) == (2, "safety")
 
 
@@ -189,7 +198,9 @@ def test_mid_registrar_in_mirror_mode(tmp_path, mode, insertion, ours, decisions
     )
     assert ours in body(made)
     assert [
-        each.entry.explanation for each in made.line_reports if each.entry.verdict == "to decide"
+        line_report.entry.explanation
+        for line_report in made.line_reports
+        if line_report.entry.verdict == "to decide"
     ] == decisions
 
 
@@ -209,7 +220,14 @@ def test_rtpengine_codec_flags_are_converted(tmp_path, flags, ours, decisions):
     )
     assert f"request.anchor_media({ours})" in body(made)
     assert (
-        len([each for each in made.line_reports if each.entry.verdict == "to decide"]) == decisions
+        len(
+            [
+                line_report
+                for line_report in made.line_reports
+                if line_report.entry.verdict == "to decide"
+            ]
+        )
+        == decisions
     )
 
 
@@ -239,7 +257,7 @@ def test_timer_route_becomes_a_periodic_task(tmp_path, settings, head, seconds):
     kit.database.script("CREATE TABLE desk (free); INSERT INTO desk VALUES (1), (9);")
     kit.advance(seconds + 1)
     assert kit.database.connection.execute("SELECT free FROM desk").fetchall() == [(1,)]
-    assert "to decide" not in {each.entry.verdict for each in made.line_reports}
+    assert "to decide" not in {line_report.entry.verdict for line_report in made.line_reports}
 
 
 @pytest.mark.parametrize("needs", ['exec("rm x");', 'if ($si == "192.0.2.1") exit;'])
@@ -249,7 +267,7 @@ def test_unsupported_timer_route_needs_a_manual_decision(tmp_path, needs):
         tmp_path, f"{ROUTE.format('t_relay();')}timer_route[clean, 300] {{\n\t{work}\n}}\n"
     )
     assert "@sipherd.every" not in made.files["routing.py"]
-    assert "to decide" in {each.entry.verdict for each in made.line_reports}
+    assert "to decide" in {line_report.entry.verdict for line_report in made.line_reports}
 
 
 EDGE = """
@@ -335,7 +353,9 @@ def test_includes_are_followed_and_missing_ones_named(tmp_path):
     made = convert_text(tmp_path / "a", text)
     assert body(made).strip() == 'request.reply(404, "No")'
     assert f"  {tmp_path}/more.cfg:1  routing.py" in made.files["convert.txt"]
-    (decision,) = [each for each in made.line_reports if each.entry.verdict == "to decide"]
+    (decision,) = [
+        line_report for line_report in made.line_reports if line_report.entry.verdict == "to decide"
+    ]
     assert decision.entry.explanation == "gone.cfg was not found: add it and convert again"
 
 
@@ -518,7 +538,7 @@ def test_non_numeric_user_fails_numeric_comparisons(tmp_path):
 def test_topology_hiding_is_preserved(tmp_path, modules, line, ours):
     made = convert_text(tmp_path, modules + ROUTE.format(f"{line}\nt_relay();"))
     assert lint_errors(tmp_path) == []
-    assert ours in [each.strip() for each in body(made).split("\n")]
+    assert ours in [part.strip() for part in body(made).split("\n")]
 
 
 def test_topology_hiding_in_a_condition_becomes_a_statement(tmp_path):
@@ -534,4 +554,6 @@ def test_variable_may_have_a_long_chain_of_transformations(tmp_path):
     row = "{s.trim}" * 30 + "{s.tolower}"
     made = convert_text(tmp_path, f"route {{ $rU = $(fU{row}); t_relay(); }}")
     assert "lower" in made.files["routing.py"].partition("def on_request")[2]
-    assert not [each for each in made.line_reports if each.entry.verdict == "to decide"]
+    assert not [
+        line_report for line_report in made.line_reports if line_report.entry.verdict == "to decide"
+    ]

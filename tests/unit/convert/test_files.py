@@ -15,7 +15,13 @@ from textwrap import wrap
 
 import pytest
 
-from tests.support.convert.condensed_output import USUAL, WIDTH, folded, section_of, statements
+from tests.support.convert.condensed_output import (
+    BOILERPLATE,
+    WIDTH,
+    folded,
+    section_of,
+    statements,
+)
 from tests.support.convert.conversion import REFUSAL, convert_text, lint_errors
 from tests.support.recorded import recorded, sections
 from workers.convert.conversion import (
@@ -35,30 +41,31 @@ PLAIN = re.compile(
 )
 
 
-def shown(folder: Path, title: str, files: str) -> str:
+def shown(directory: Path, title: str, files: str) -> str:
     """Return report, settings and policy, abridged unless the title has "report" or "laid out"."""
-    script, *more = re.split(r"\n-- (\S+)", files.replace("HERE", str(folder)))
+    script, *more = re.split(r"\n-- (\S+)", files.replace("HERE", str(directory)))
     for name, text in zip(more[::2], more[1::2], strict=True):
-        (folder / name).parent.mkdir(exist_ok=True)
-        (folder / name).write_text(text[1:] + "\n")
+        (directory / name).parent.mkdir(exist_ok=True)
+        (directory / name).write_text(text[1:] + "\n")
     made = convert_text(
-        folder, script + "\nroute { t_relay(); }" * (not MAIN.search(files)), "x.cfg"
+        directory, script + "\nroute { t_relay(); }" * (not MAIN.search(files)), "x.cfg"
     )
     report, settings = made.files["convert.txt"], made.files["sipherd.toml"] + "\n"
-    assert "\n[tls]" in settings or lint_errors(folder) == []  # these certificates are empty files
+    # these certificates are empty files
+    assert "\n[tls]" in settings or lint_errors(directory) == []
     if "report" not in title:
         report = re.split("Carried over:|Nothing to do:", report)[0]
         report = re.sub("For you to decide.*|The conversion is.*|\n      .*", "", report)
     policy = re.sub(r"(?m)^(?:from|import) .*", "", made.files["routing.py"].split('"""', 2)[2])
     remarks = NOTE_NO_LISTEN_ADDRESS, NOTE_UNSUPPORTED, NOTE_PRELOADED_ROUTE, GENERAL_DIFFERENCES
-    for usual in (*USUAL, REFUSAL, *remarks, *HELPER_SOURCES.values()):
+    for usual in (*BOILERPLATE, REFUSAL, *remarks, *HELPER_SOURCES.values()):
         report, settings, policy = (each.replace(usual, "") for each in (report, settings, policy))
     tables = [
         section_of(each, WIDTH) if " = " in each else each for each in settings.split("\n\n")[1:]
     ]
     policy = PLAIN.sub("", policy)
     lines = [policy] if "laid out" in title else folded(statements(policy))
-    rows = "\n".join([report, *tables, *lines]).replace(str(folder), "HERE")
+    rows = "\n".join([report, *tables, *lines]).replace(str(directory), "HERE")
     cut = (wrap(row, WIDTH, subsequent_indent="    ") for row in rows.split("\n"))
     return "\n".join(part for parts in cut for part in parts)
 

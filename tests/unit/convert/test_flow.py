@@ -19,7 +19,7 @@ from workers.testing.fake_worker import Sent
 
 METHODS = ("INVITE", "MESSAGE", "FOO")
 HOSTS = [f"192.0.2.{n}" for n in (9, 11, 12, 13)]
-QUESTIONS = (
+CONDITIONS = (
     ('is_method("{method}")', 'r.method == "{method}"'),
     ('is_method("{method}|{other}")', 'r.method in ("{method}", "{other}")'),
     ('$rm != "{method}"', 'r.method != "{method}"'),
@@ -80,7 +80,7 @@ class Author:
     def __init__(self, seed: int) -> None:
         self.pick = Random(seed).choice
         self.marks = count(10)
-        self.questions, self.actions = [*QUESTIONS], [*ACTIONS]
+        self.questions, self.actions = [*CONDITIONS], [*ACTIONS]
         self.asked: list[Piece] = []  # conditions to reuse, as real scripts do
 
     def one_of(self, pieces: list[Piece]) -> Piece:
@@ -124,7 +124,7 @@ class Author:
         pieces = [self.statement(depth, ends) for _ in range(size or self.pick((0, 1, 1, 2)))]
         if size or self.pick((True, False, False, False)):
             pieces.append(self.pick(ends))
-        return "\n".join(each[0] for each in pieces), "\n".join(each[1] for each in pieces)
+        return "\n".join(piece[0] for piece in pieces), "\n".join(piece[1] for piece in pieces)
 
     def script(self) -> Piece:
         theirs, ours = ARMED, ""
@@ -148,7 +148,7 @@ def lookup(r: SimpleNamespace) -> bool:
     return True
 
 
-def meant(code: CodeType, **given: object) -> tuple[object, ...]:
+def expected_actions(code: CodeType, **given: object) -> tuple[object, ...]:
     """Run the Python model of the script on a request and return the outcome."""
     r = SimpleNamespace(a=0, b=0, text=None, flags=set(), host=9, hop=None, end=None, **given)
     r.received = set(r.headers)
@@ -170,7 +170,7 @@ def done(kit: PolicyKit, method: str, in_dialog: bool, user: int, names: str) ->
     uri = f"sip:{user}@192.0.2.9"
     to = uri + ">;tag=1\r\nX-Rest: <" * in_dialog
     found = kit.request(method, uri, to=to, headers={f"X-{name}": "1" for name in names})
-    found = [each for each in found if each.line != "100 Trying"]
+    found = [datagram for datagram in found if datagram.line != "100 Trying"]
     if not found:
         return ()
     (sent,) = found
@@ -191,6 +191,8 @@ def test_policy_behaves_like_its_script(tmp_path, seed):
     for host in HOSTS:
         kit.register(f"sip:1@{host}", "sip:2@192.0.2.12:5060")
     for method, is_up, user, names in product(METHODS, (False, True), (1, 2, 3), ("ab", "")):
-        wanted = meant(code, method=method, in_dialog=is_up, user=user, headers=set(names))
+        expected = expected_actions(
+            code, method=method, in_dialog=is_up, user=user, headers=set(names)
+        )
         found = done(kit, method, is_up, user, names)
-        assert found == wanted, (method, is_up, user, names)
+        assert found == expected, (method, is_up, user, names)

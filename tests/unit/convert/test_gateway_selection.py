@@ -75,9 +75,9 @@ FULL = {"dispatcher:1": {"members": {}}}
 )
 def test_call_gets_a_gateway_or_the_fallback_of_the_script(tmp_path, text, with_gateway, without):
     sets = {"dispatcher:1": GATEWAY, "dispatcher:2": {"members": {}}}
-    for given, wanted in ({}, (SENT, with_gateway)), (FULL, (REFUSED, without)):
+    for given, expected in ({}, (SENT, with_gateway)), (FULL, (REFUSED, without)):
         kit = converted_kit(tmp_path, ROUTE.format(text), gateways=sets | given)
-        for user, each in zip("12", wanted, strict=True):
+        for user, each in zip("12", expected, strict=True):
             assert each in call(kit, f"sip:{user}@127.0.0.1")
 
 
@@ -117,7 +117,7 @@ def test_route_called_from_a_failure_route_may_reply(tmp_path):
     """
     kit = converted_kit(tmp_path, text)
     sent = [kit.request("INVITE", f"sip:{user}@192.0.2.9")[-1] for user in "12"]
-    assert [kit.answer(each, 486)[-1].message.status for each in sent] == [480, 486]
+    assert [kit.answer(datagram, 486)[-1].message.status for datagram in sent] == [480, 486]
 
 
 def test_comments_survive_a_split_condition(tmp_path):

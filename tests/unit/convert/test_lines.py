@@ -15,7 +15,7 @@ from textwrap import wrap
 
 import pytest
 
-from tests.support.convert.condensed_output import WIDTH, said
+from tests.support.convert.condensed_output import WIDTH, condensed_output
 from tests.support.recorded import recorded, sections
 
 FILES = [Path(__file__).parent / name for name in ("lines.txt", "routes.txt", "calls.txt")]
@@ -50,10 +50,12 @@ FRAMES = {  # per section: the enclosing script, and a regex for the part shown
 BECOMES = "  =>  "
 
 
-def becomes(folder: Path, title: str, line: str) -> str:
+def becomes(directory: Path, title: str, line: str) -> str:
     """Return the conversion of a script line as a single line."""
     frame, shown = FRAMES.get(title, ("%s" if "route {" in line else "%s\nt_relay();", ""))
-    text = said(folder, title, frame.replace("%s", line).replace(" ¶ ", "\n"), width=999)
+    text = condensed_output(
+        directory, title, frame.replace("%s", line).replace(" ¶ ", "\n"), width=999
+    )
     if shown:
         found = re.search(shown, text)
         text = "\n".join([*re.findall("(?m)^!.*", text), (found and found[1]) or "nothing"])

@@ -90,7 +90,7 @@ def test_contact_at_a_gateway_is_not_called_after_lookup(tmp_path):
         sent = kit.request(
             "INVITE", f"sip:{user}@127.0.0.1", caller="sip:alice@127.0.0.1", password="secret"
         )
-        assert any(str(each).startswith("192.0.2.7") for each in sent) == is_called
+        assert any(str(datagram).startswith("192.0.2.7") for datagram in sent) == is_called
 
 
 SCRIPT = """
@@ -143,7 +143,11 @@ def test_a_failure_route_leaves_no_reference_cycle(tmp_path):
         *_, sent = kit.request("INVITE", "sip:bob@127.0.0.1")
         assert kit.answer(sent, 486)[-1].message.status == 480
         kit.advance(400)
-        assert not [each for each in gc.get_objects() if type(each) is sipherd.RelayResult]
+        assert not [
+            relay_result
+            for relay_result in gc.get_objects()
+            if type(relay_result) is sipherd.RelayResult
+        ]
     finally:
         gc.enable()
 

@@ -18,10 +18,10 @@ RECORDED = Path(__file__).parent / "recorded"
 
 @pytest.mark.parametrize("name", ["carrier", "company"])
 def test_converted_script_matches_the_golden_file(tmp_path, name, request):
-    folder = tmp_path / "new"
-    command.run(RECORDED / f"{name}.cfg", folder, [])
-    assert lint_errors(folder) == []
-    files = {path.name: path.read_text() for path in sorted(folder.iterdir()) if path.is_file()}
+    directory = tmp_path / "new"
+    command.run(RECORDED / f"{name}.cfg", directory, [])
+    assert lint_errors(directory) == []
+    files = {path.name: path.read_text() for path in sorted(directory.iterdir()) if path.is_file()}
     made = "\n".join(f"==== {file}\n{text}" for file, text in files.items())
     if request.config.getoption("--rewrite"):
         (RECORDED / f"{name}.txt").write_text(made)

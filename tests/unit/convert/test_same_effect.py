@@ -208,7 +208,7 @@ def test_script_that_continues_after_a_failed_authentication_is_reported(tmp_pat
 def test_a_condition_holds_for_the_same_requests(tmp_path, test, holds):
     kit = converted_kit(tmp_path, KAMAILIO.format(f'if ({test}) send_reply(486, "Yes");\nexit;'))
     sent = kit.request("MESSAGE", "sip:bob@127.0.0.1", headers={"X-A": "7"})
-    assert [each.line for each in sent] == (["486 Yes"] if holds else [])
+    assert [datagram.line for datagram in sent] == (["486 Yes"] if holds else [])
 
 
 def test_variable_may_hold_a_number_or_a_string(tmp_path):
@@ -330,7 +330,11 @@ def test_gateway_selection_applies_to_one_relay_only(tmp_path):
     """
     kit = converted_kit(tmp_path, text, gateways={"dispatcher:1": GATEWAY})
     sent = {user: kit.request("INVITE", f"sip:{user}@127.0.0.1")[-1] for user in "123"}
-    assert [str(each)[:9] for each in sent.values()] == ["192.0.2.7", "192.0.2.2", "192.0.2.3"]
+    assert [str(datagram)[:9] for datagram in sent.values()] == [
+        "192.0.2.7",
+        "192.0.2.2",
+        "192.0.2.3",
+    ]
     for first in sent.values():
         voicemail = kit.answer(first, 486)[-1]
         assert "sip:vm@192.0.2.8" in str(voicemail)
@@ -370,8 +374,8 @@ def test_message_to_invite_only_contacts_gets_405(tmp_path, kept, asked):
     kit = converted_kit(tmp_path, ROUTE.format(lines))
     phone = {"Contact": "<sip:bob@192.0.2.2:5060>", "Allow": "INVITE, ACK"}
     kit.request("REGISTER", "sip:127.0.0.1", to="sip:bob@127.0.0.1", headers=phone)
-    found = [kit.request("MESSAGE", f"sip:{name}@127.0.0.1")[-1] for name in ("bob", "carol")]
-    assert [each.message.status for each in found] == [405, 404]
+    datagrams = [kit.request("MESSAGE", f"sip:{name}@127.0.0.1")[-1] for name in ("bob", "carol")]
+    assert [datagram.message.status for datagram in datagrams] == [405, 404]
     assert "INVITE sip:bob@192.0.2.2" in call(kit, "sip:bob@127.0.0.1")
 
 
@@ -384,7 +388,7 @@ def test_contacts_ring_in_parallel_unless_the_script_orders_them(tmp_path, lines
     phones = {"Contact": "<sip:bob@192.0.2.2>;q=0.9, <sip:bob@192.0.2.3>;q=0.1"}
     kit.request("REGISTER", "sip:127.0.0.1", to="sip:bob@127.0.0.1", headers=phones)
     sent = kit.request("INVITE", "sip:bob@127.0.0.1")
-    assert sum(each.message.is_request for each in sent) == count
+    assert sum(datagram.message.is_request for datagram in sent) == count
 
 
 def test_gateway_attempt_limit_is_preserved(tmp_path):

@@ -56,12 +56,16 @@ def script_of(server: str, source: str, uses: list[str]) -> str:
     return text + "}\n"
 
 
-def done_by(folder: Path, server: str, source: str, uses: list[str]) -> list[tuple[str, bool]]:
+def done_by(directory: Path, server: str, source: str, uses: list[str]) -> list[tuple[str, bool]]:
     """Return the policy's result for each use, and whether the report flags that use."""
-    made = convert_text(folder, script_of(server, source, uses), "old.cfg")
-    assert lint_errors(folder) == []
-    told = {each.line.number for each in made.line_reports if each.entry.verdict == "to decide"}
-    kit = PolicyKit(settings=folder / "sipherd.toml")
+    made = convert_text(directory, script_of(server, source, uses), "old.cfg")
+    assert lint_errors(directory) == []
+    told = {
+        line_report.line.number
+        for line_report in made.line_reports
+        if line_report.entry.verdict == "to decide"
+    }
+    kit = PolicyKit(settings=directory / "sipherd.toml")
     found = []
     for number in range(len(uses)):
         headers = {"X-A": "7", "X-Use": str(number)}

@@ -18,18 +18,18 @@ SUBSCRIBERS = """
 """
 
 
-def decisions(folder: Path, frame: str, statements: str, settings: str = "") -> str:
+def decisions(directory: Path, frame: str, statements: str, settings: str = "") -> str:
     """Convert a script and return the explanations of its lines to decide."""
-    made = convert_text(folder, frame % (settings, statements), "old.cfg")
+    made = convert_text(directory, frame % (settings, statements), "old.cfg")
     entries = (each.entry for each in made.line_reports)
     return "\n".join(each.explanation for each in entries if each.verdict == "to decide")
 
 
-def run(folder: Path, frame: str, statements: str, settings: str = "") -> PolicyKit:
+def run(directory: Path, frame: str, statements: str, settings: str = "") -> PolicyKit:
     """Load the conversion of a script, which must be complete."""
-    assert decisions(folder, frame, statements, settings) == ""
-    assert lint_errors(folder) == []
-    return PolicyKit(settings=folder / "sipherd.toml")
+    assert decisions(directory, frame, statements, settings) == ""
+    assert lint_errors(directory) == []
+    return PolicyKit(settings=directory / "sipherd.toml")
 
 
 def reason(kit: PolicyKit, user: str = "100", **headers: str) -> str:

@@ -17,7 +17,7 @@ from proxy.dialog.layout import BYE_TO_CALLEE, BYE_TO_CALLER, BYES_PENDING
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.gateways.health_check import build_options_ping
 from proxy.features.uac.dialog_requests import mark_bye_done, mark_byes_pending
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from tests.support.calls.world import Sent, World, address
 
 LONG = 400
@@ -34,9 +34,9 @@ def build(method: str, via: bytes, here: bytes) -> bytes:
 class ClientScenario:
     """A worker that sends a request to bob; `told` collects the reported statuses."""
 
-    def __init__(self, folder: Path, method: str) -> None:
-        self.world = World(folder)
-        self.bob = Telephone("bob", address("192.0.2.2:5060"))
+    def __init__(self, directory: Path, method: str) -> None:
+        self.world = World(directory)
+        self.bob = ScriptedPhone("bob", address("192.0.2.2:5060"))
         self.told: list[int] = []
         self.request = ClientRequest(self.world.worker, method, b"x", build, self.told.append)
         self.got: list[str] = []
@@ -46,10 +46,10 @@ class ClientScenario:
         self.see(self.world.collect())
 
     def see(self, sent: list[Sent]) -> None:
-        for one in sent:
-            if one.message.data not in [each.data for each in self.bob.received]:
-                self.got.append(one.message.method)
-            self.bob.received.append(one.message)
+        for datagram in sent:
+            if datagram.message.data not in [message.data for message in self.bob.received]:
+                self.got.append(datagram.message.method)
+            self.bob.received.append(datagram.message)
 
     def reply(self, status: int) -> None:
         self.see(self.world.deliver(self.bob.reply(status, self.request.method), self.bob.at))
@@ -95,7 +95,7 @@ def test_each_late_2xx_to_abandoned_invite_gets_ack(tmp_path):
     for seconds in (60, 10):
         asking.see(asking.world.wait(seconds))
         asking.reply(200)
-    assert [each.method for each in asking.bob.received].count("ACK") == 2
+    assert [message.method for message in asking.bob.received].count("ACK") == 2
 
 
 def test_each_2xx_gets_its_ack(tmp_path):
@@ -103,7 +103,7 @@ def test_each_2xx_gets_its_ack(tmp_path):
     asking.send_to()
     for number in (1, 2, 3):
         asking.reply(200)
-        assert [each.method for each in asking.bob.received] == ["INVITE"] + ["ACK"] * number
+        assert [message.method for message in asking.bob.received] == ["INVITE"] + ["ACK"] * number
     invite, ack, *_ = asking.bob.received
     assert invite.branch != ack.branch, "a transaction of its own (RFC 3261 §17.1.1.3)"
     assert asking.told == [200]
@@ -112,28 +112,30 @@ def test_each_2xx_gets_its_ack(tmp_path):
 def test_listener_determines_transport(tmp_path):
     world = World(tmp_path, streams=("tcp:192.0.2.100:5060",))
     for socket, transport in ((b"", UDP), (b"192.0.2.100:5060;transport=tcp", TCP)):
-        asked = ClientRequest(world.worker, "OPTIONS", b"x" + socket, build, print)
-        asked.send_to(b"sip:192.0.2.2:5060", socket)
-        assert [one.to.transport for one in world.collect()] == [transport]
+        client_request = ClientRequest(world.worker, "OPTIONS", b"x" + socket, build, print)
+        client_request.send_to(b"sip:192.0.2.2:5060", socket)
+        assert [datagram.to.transport for datagram in world.collect()] == [transport]
 
 
 def test_cancel_uses_listener_of_its_invite(tmp_path):
     world = World(tmp_path, listeners=("192.0.2.100:5060", "192.0.2.100:5070"))
-    bob = Telephone("bob", address("192.0.2.2:5060"))
+    bob = ScriptedPhone("bob", address("192.0.2.2:5060"))
     ClientRequest(world.worker, "INVITE", b"x", build, print).send_to(
         b"sip:192.0.2.2", b"192.0.2.100:5070"
     )
     bob.received.append(world.collect()[0].message)
     world.deliver(bob.reply(180, "INVITE"), bob.at, 1)
-    assert {(one.message.method, one.listener) for one in world.wait(33)} == {("CANCEL", 1)}
+    assert {(datagram.message.method, datagram.listener) for datagram in world.wait(33)} == {
+        ("CANCEL", 1)
+    }
 
 
 def test_options_ping_over_tcp_uses_our_name_in_all_headers(tmp_path):
     world, uri = World(tmp_path, streams=("tcp:192.0.2.100:5060",)), b"sip:192.0.2.2;transport=tcp"
-    asked = ClientRequest(
+    client_request = ClientRequest(
         world.worker, "OPTIONS", b"x", partial(build_options_ping, uri, b"1@a"), print
     )
-    asked.send_to(uri, b"", b"sbc.example.net:5060")
+    client_request.send_to(uri, b"", b"sbc.example.net:5060")
     (sent,) = world.collect()
     assert sent.message.via.host == b"sbc.example.net"
     assert sent.header("Contact") == "<sip:sbc.example.net:5060;transport=tcp>"
@@ -143,8 +145,8 @@ def test_options_ping_over_tcp_uses_our_name_in_all_headers(tmp_path):
 def test_unsendable_request_reports_503_immediately(tmp_path):
     uris = b"tel:110", b"sip:", b"sip:nowhere.example", b"sip:192.0.2.2", b"sip:[2001:db8::2]"
     for number, uri in enumerate(uris):
-        (folder := tmp_path / f"{number}").mkdir()
-        asking = ClientScenario(folder, "OPTIONS")
+        (directory := tmp_path / f"{number}").mkdir()
+        asking = ClientScenario(directory, "OPTIONS")
         asking.world.unreachable.add(asking.bob.at)
         asking.send_to(uri)
         assert (asking.told, asking.got) == ([503], [])
@@ -177,7 +179,7 @@ def test_callback_is_released_after_result(tmp_path):
     def hear(status: int) -> None:
         """A callback that only the request references."""
 
-    asking.request.report, kept = hear, weakref.ref(hear)
+    asking.request.on_final_status, kept = hear, weakref.ref(hear)
     del hear
     asking.send_to()
     asking.reply(200)

@@ -6,7 +6,7 @@ from proxy.core.emergency import DEFAULT_EMERGENCY_NAMES, RAW_SCAN_BYTES, Emerge
 from proxy.sip.message import parse
 from proxy.sip.uri import parse_uri
 from tests.support.calls.bench import press, with_policy
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from tests.support.calls.world import World, address
 from workers.policy_kit import PolicyKit
 
@@ -38,7 +38,7 @@ MARK = "Resource-Priority: dsn.flash, esnet.1"
 )
 def test_emergency_call_detection(uri, headers, for_help):
     names = EmergencyMatcher(DEFAULT_EMERGENCY_NAMES)
-    data = Telephone("alice", ALICE).request("INVITE", uri, headers=headers)
+    data = ScriptedPhone("alice", ALICE).request("INVITE", uri, headers=headers)
     assert (names.matches_request(parse(data)), names.matches_datagram(data)) == (
         for_help,
         for_help,
@@ -57,7 +57,7 @@ def test_emergency_call_detection(uri, headers, for_help):
 )
 def test_emergency_is_detected_in_request_uri_or_to(uri, to):
     """The Request-URI may already have been rewritten to the emergency centre's address."""
-    data = Telephone("alice", ALICE).request("INVITE", uri, to="<sip:a@b>")
+    data = ScriptedPhone("alice", ALICE).request("INVITE", uri, to="<sip:a@b>")
     data = data.replace(b"To: <sip:a@b>", to.encode())
     names = EmergencyMatcher(DEFAULT_EMERGENCY_NAMES)
     assert (names.matches_request(parse(data)), names.matches_datagram(data)) == (True, True)
@@ -82,13 +82,13 @@ def test_service_urn_maps_to_emergency_number_for_gateways():
 
 
 def test_emergency_names_are_case_insensitive():
-    data = Telephone("alice", ALICE).request("INVITE", "urn:service:sos")
+    data = ScriptedPhone("alice", ALICE).request("INVITE", "urn:service:sos")
     assert EmergencyMatcher([b"URN:Service:SOS"]).matches_request(parse(data))
 
 
 def test_resource_priority_is_ignored_without_configured_namespace():
     headers = "Resource-Priority: dsn.flash"
-    data = Telephone("alice", ALICE).request("INVITE", "sip:bob@example.com", headers=headers)
+    data = ScriptedPhone("alice", ALICE).request("INVITE", "sip:bob@example.com", headers=headers)
     names = EmergencyMatcher([b"112"])
     assert (names.matches_request(parse(data)), names.matches_datagram(data)) == (False, False)
 
@@ -97,14 +97,14 @@ def test_resource_priority_is_ignored_without_configured_namespace():
 @pytest.mark.parametrize("uri", ["sip:112@example.com", "urn:service:sos"])
 def test_overloaded_server_accepts_emergency_call(tmp_path, uri, desk):
     world = World(tmp_path)
-    help_desk = Telephone(desk, address("192.0.2.9:5060"))
+    help_desk = ScriptedPhone(desk, address("192.0.2.9:5060"))
     world.deliver(help_desk.register(), help_desk.at)
-    alice = Telephone("alice", ALICE)
+    alice = ScriptedPhone("alice", ALICE)
     *_, unknown = world.deliver(alice.request("INVITE", "sip:bob@example.com"), ALICE)
     assert unknown.message.status == 404, "and not everybody's call"
     press(world)
     refused = world.deliver(alice.request("INVITE", "sip:bob@example.com"), ALICE)
-    assert [str(one) for one in refused] == ["192.0.2.1:5060 503 Service Unavailable"]
+    assert [str(datagram) for datagram in refused] == ["192.0.2.1:5060 503 Service Unavailable"]
     taken = world.deliver(alice.request("INVITE", uri), ALICE)
     assert str(taken[-1]) == f"192.0.2.9:5060 INVITE sip:{desk}@192.0.2.9:5060"
 
@@ -161,6 +161,6 @@ def test_other_service_urns_are_not_dialled_as_emergency():
     names = EmergencyMatcher([b"112", b"urn:service:rescue"])
     services = (b"SOS.fire", b"rescue", b"counseling", b"sosial", b"sos-test")
     dialled = [
-        names.dialled_number(parse_uri(b"urn:service:" + each)) == b"112" for each in services
+        names.dialled_number(parse_uri(b"urn:service:" + service)) == b"112" for service in services
     ]
     assert dialled == [True, True, False, False, False]

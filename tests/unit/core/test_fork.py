@@ -61,7 +61,7 @@ def play_steps(flow: Flow, steps: list[tuple[str, int]], method: str) -> None:
         if who == "wait":
             flow.wait(str(what))
         elif who == "again":
-            if flow.world.layer.servers:  # otherwise it would be a new request
+            if flow.world.layer.server_transactions:  # otherwise it would be a new request
                 flow.again("alice", method)
         elif who == "cancel":
             if method == "INVITE":
@@ -128,23 +128,23 @@ def test_the_best_response_follows_the_order_of_classes(statuses):
 @pytest.mark.parametrize("policy", ["", "policy=excuse"])
 def test_failure_responses_are_freed_before_timer_c(tmp_path, policy):
     flow = ringing(tmp_path, ("1.0", "1.0", "1.0"), policy=policy)
-    servers = flow.world.layer.servers.list_by_method("INVITE")
+    servers = flow.world.layer.server_transactions.list_by_method("INVITE")
     request = servers[0].user
-    context = request.context  # type: ignore[union-attr]
+    context = request.fork  # type: ignore[union-attr]
     for phone in PHONES:
         flow.reply(phone, "486")
     assert [branch.status for branch in context.branches] == [486] * 3
     assert [branch.response for branch in context.branches] == [None] * 3
     assert {branch.datagram for branch in context.branches} == {b""}
-    assert [branch.context for branch in context.branches] == [None] * 3
+    assert [branch.fork for branch in context.branches] == [None] * 3
 
 
 def test_messages_are_freed_once_a_branch_answers(tmp_path):
     flow = ringing(tmp_path, ("1.0", "1.0", "1.0"))
-    request = flow.world.layer.servers.list_by_method("INVITE")[0].user
-    context = request.context
+    request = flow.world.layer.server_transactions.list_by_method("INVITE")[0].user
+    context = request.fork
     flow.run(["reply bob 202", "reply bob2 487"])
-    assert (request.context, context.relay, context.branches[0].datagram) == (None, None, b"")
+    assert (request.fork, context.relay, context.branches[0].datagram) == (None, None, b"")
     kept = [(branch.status, branch.response) for branch in context.branches]
     assert kept == [(202, None), (487, None), (0, None)]
 
@@ -156,7 +156,7 @@ def test_notify_forks_in_parallel_regardless_of_q(tmp_path):
 
 def test_ringing_time_starts_at_first_180(tmp_path):
     flow = ringing(tmp_path, ("1.0", "1.0", "1.0"))
-    branch = flow.world.layer.servers.list_by_method("INVITE")[0].user.context.branches[0]
+    branch = flow.world.layer.server_transactions.list_by_method("INVITE")[0].user.fork.branches[0]
     for pause, status in (("0", "179"), ("1", "180"), ("3", "180")):
         flow.wait(pause)
         flow.reply("bob", status)
@@ -282,8 +282,8 @@ def on_reply(request, reply):
 """
 
 
-def kit_of(folder: Path, policy: str, more: str = "") -> PolicyKit:
-    kit = with_policy(folder, policy, more, listeners=["192.0.2.100:5060", "192.0.2.100:5070"])
+def kit_of(directory: Path, policy: str, more: str = "") -> PolicyKit:
+    kit = with_policy(directory, policy, more, listeners=["192.0.2.100:5060", "192.0.2.100:5070"])
     for number in (2, 3):
         kit.register("sip:bob@example.com", f"sip:bob@192.0.2.{number}:5060")
     return kit
@@ -305,7 +305,7 @@ def test_challenges_of_two_branches_are_merged_for_caller(tmp_path, policy, more
     for invite, status, realm in zip(invites, (407, 403, 407), ("one", "no", "two"), strict=True):
         said = {"Proxy-Authenticate": f'Digest realm="{realm}"', "Record-Route": "<sip:inner;lr>"}
         last = kit.answer(invite, status, headers=said)
-    (answer,) = [each for each in last if not each.message.is_request]
+    (answer,) = [datagram for datagram in last if not datagram.message.is_request]
     asked = sorted(answer.message.named(b"Proxy-Authenticate"))
     assert asked == [b'Digest realm="one"', b'Digest realm="two"']
     assert (answer.header("X-Seen"), answer.message.via_count) == (seen, 1)
@@ -327,7 +327,7 @@ def test_180_after_timeout_is_cancelled_and_not_forwarded(tmp_path):
     kit = kit_of(tmp_path, f"{relays.format(0)}; {relays.format(1)}")
     late = kit.request("INVITE", "sip:bob@example.com")[-1]
     kit.advance(1.1)
-    assert [each.message.method for each in kit.answer(late, 180)] == ["CANCEL"]
+    assert [datagram.message.method for datagram in kit.answer(late, 180)] == ["CANCEL"]
 
 
 def test_each_attempt_at_each_address_is_a_new_transaction(tmp_path):
@@ -344,7 +344,9 @@ def test_each_attempt_at_each_address_is_a_new_transaction(tmp_path):
 def test_hidden_call_is_listed_by_both_call_ids_and_freed_before_timer_c(tmp_path):
     kit = kit_of(tmp_path, "request.hide(True); request.relay(request.lookup()[:1])")
     sent = kit.request("INVITE", "sip:bob@example.com")
-    assert kit.world.layer.call_id_hashes() == {hash_call_id(each.message.call_id) for each in sent}
+    assert kit.world.layer.call_id_hashes() == {
+        hash_call_id(datagram.message.call_id) for datagram in sent
+    }
     kit.answer(sent[-1], 200)
     kit.advance(33)
     assert kit.world.remaining_state() == (0, 0, 0)
@@ -383,7 +385,7 @@ def test_only_invite_branches_are_cancelled(tmp_path):
     kit = kit_of(tmp_path, "request.relay(request.lookup())")
     slow, quick = kit.request("MESSAGE", "sip:bob@example.com")
     assert kit.answer(slow, 100) == []
-    assert [each.line for each in kit.answer(quick, 200)] == ["200 Answer"]
+    assert [datagram.line for datagram in kit.answer(quick, 200)] == ["200 Answer"]
 
 
 @pytest.mark.parametrize("is_heard", [True, False])
@@ -393,8 +395,8 @@ def test_cancelling_caller_gets_487_rather_than_earlier_486(tmp_path, is_heard):
     kit.answer(busy, 486)
     kit.answer(ringing, 180)
     kit.hang_up()
-    told = kit.answer(ringing, 487) if is_heard else kit.advance(32.1)
-    assert told[-1].line == ("487 Answer" if is_heard else "487 Request Terminated")
+    datagrams = kit.answer(ringing, 487) if is_heard else kit.advance(32.1)
+    assert datagrams[-1].line == ("487 Answer" if is_heard else "487 Request Terminated")
 
 
 def test_malformed_target_does_not_affect_other_branches(tmp_path):
@@ -422,7 +424,9 @@ TWO_USERS = "for user in ('bob', 'carol'): request.relay(request.lookup(f'sip:{u
 
 
 def called(sent: list[Sent]) -> list[str]:
-    return [each.line.partition("@")[2] for each in sent if each.line.startswith("INVITE")]
+    return [
+        datagram.line.partition("@")[2] for datagram in sent if datagram.line.startswith("INVITE")
+    ]
 
 
 def test_two_concurrent_relays_keep_all_lower_q_targets(tmp_path):
@@ -453,7 +457,7 @@ def test_ring_on_applies_per_relay_call(tmp_path):
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.4:5060")
     declines, rings = kit.answer(kit.request("INVITE", "sip:bob@example.com")[-1], 486)[1:]
     kit.answer(rings, 180)
-    assert "CANCEL" in [each.message.method for each in kit.answer(declines, 603)]
+    assert "CANCEL" in [datagram.message.method for datagram in kit.answer(declines, 603)]
 
 
 def test_relay_to_empty_list_does_not_end_running_fork(tmp_path):
@@ -516,7 +520,7 @@ def test_highest_q_targets_are_kept_when_over_branch_limit(tmp_path):
     assert called([first]) == [desks[14]]
     _, *others = kit.answer(first, 480)
     assert {*desks} - {*called(others)} == {desks[number] for number in (0, 4, 8, 14)}
-    assert [kit.answer(each, 480) for each in others][-1][-1].line == "480 Answer"
+    assert [kit.answer(datagram, 480) for datagram in others][-1][-1].line == "480 Answer"
     said = {"to": b"sip:all@example.com", "tried": MAX_BRANCHES, "left_out": 3}
     assert kit.log == [f"too many targets {said}"]
     assert [len(group) for group in group_by_q([target_for(b"sip:a")] * (MAX_BRANCHES + 1))] == [
@@ -531,7 +535,7 @@ def test_timer_c_does_not_spin_just_before_expiry(tmp_path, rings_after):
     kit.advance(rings_after)
     kit.answer(ringing, 180)
     assert kit.advance(180.99) == []
-    assert {one.line.split()[0] for one in kit.advance(1.02)} == {"CANCEL"}
+    assert {datagram.line.split()[0] for datagram in kit.advance(1.02)} == {"CANCEL"}
 
 
 def test_configured_timer_c_restarts_on_provisional_response(tmp_path):
@@ -559,7 +563,10 @@ def test_dns_failover_uses_configured_timeout(tmp_path):
     first, second = address("192.0.2.50:5060"), address("192.0.2.51:5060")
     kit.world.names, kit.world.worker.dns_failover_s = {b"gw.example.net": (first, second)}, 1.7
     kit.request("INVITE", "sip:1@example.com")
-    assert [{one.to for one in kit.advance(time)} for time in (1.6, 0.2)] == [{first}, {second}]
+    assert [{datagram.to for datagram in kit.advance(time)} for time in (1.6, 0.2)] == [
+        {first},
+        {second},
+    ]
 
 
 @pytest.mark.parametrize(
@@ -621,7 +628,9 @@ def test_branch_started_after_6xx_does_not_inherit_its_reason(tmp_path, timeout)
     _, declines, rings = kit.request("INVITE", "sip:bob@example.com")
     kit.answer(declines, 603)
     kit.answer(kit.answer(rings, 486)[-1], 180)
-    assert {each.header("Reason") for each in kit.advance(182) if "CANCEL" in each.line} == {None}
+    assert {
+        datagram.header("Reason") for datagram in kit.advance(182) if "CANCEL" in datagram.line
+    } == {None}
 
 
 def test_6xx_crossing_2xx_is_ignored(tmp_path):
@@ -651,8 +660,11 @@ def test_local_in_dialog_response_does_not_leak_hidden_call_id(tmp_path):
     invite = kit.request("INVITE", "sip:bob@192.0.2.2")[-1]
     kit.follow_up(kit.answer(invite, 200)[-1], "ACK")
     callee_sends(kit, invite, "INVITE", 1)
-    told = kit.advance(1.1)[-1]
-    assert (told.line, told.header("Call-ID")) == ("408 Request Timeout", invite.header("Call-ID"))
+    datagram = kit.advance(1.1)[-1]
+    assert (datagram.line, datagram.header("Call-ID")) == (
+        "408 Request Timeout",
+        invite.header("Call-ID"),
+    )
 
 
 def test_408_from_callee_keeps_its_reason_phrase(tmp_path):
@@ -765,7 +777,7 @@ def test_only_503_fails_over_to_next_address(tmp_path, status):
     """RFC 3263 §4.3."""
     kit = with_policy(tmp_path, "request.relay()", names=TWO_ADDRESSES)
     (first,) = kit.request("MESSAGE", "sip:1@gw.example.net")
-    assert [each.line for each in kit.answer(first, status)] == [f"{status} Answer"]
+    assert [datagram.line for datagram in kit.answer(first, status)] == [f"{status} Answer"]
 
 
 def test_last_address_gets_full_timeout_after_late_503(tmp_path):
@@ -800,7 +812,7 @@ def test_q_groups_share_max_breadth_of_spiralled_request(tmp_path):
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.4:5060", q="0.5")
     vias = [f"192.0.2.{host};branch=z9hG4bK{host}" for host in (1, 100, 9)]
     _, *invites = kit.receive(request(uri="sip:bob@example.com", vias=(*vias,)).data)
-    assert [each.header("Max-Breadth") for each in invites] == ["15", "15"]
+    assert [invite.header("Max-Breadth") for invite in invites] == ["15", "15"]
 
 
 @pytest.mark.parametrize(("method", "status"), [("INVITE", 408), ("MESSAGE", 100)])
@@ -808,7 +820,7 @@ def test_local_responses_of_fork_include_received_and_rport(tmp_path, method, st
     """RFC 3581 §4."""
     kit = with_policy(tmp_path, "request.relay(timeout=6)")
     kit.receive(request(method, vias=("10.0.0.7;branch=z9hG4bKa;rport",)).data)
-    (answer,) = [each for each in kit.advance(6.1) if each.message.status == status]
+    (answer,) = [datagram for datagram in kit.advance(6.1) if datagram.message.status == status]
     assert (answer.message.via.received, answer.message.via.rport) == (b"192.0.2.1", 5060)
 
 
@@ -851,6 +863,6 @@ def test_outcome_is_best_response_of_last_relay(tmp_path):
     lines = "for _ in range(2): outcome = await request.relay(request.lookup())"
     kit = kit_of(tmp_path, f"{lines}\nrequest.reply(299, str(outcome.status))")
     _, *invites = kit.request("INVITE", "sip:bob@example.com")
-    one, other = [kit.answer(each, 404) for each in invites][-1][1:]
-    kit.answer(one, 500)
+    datagram, other = [kit.answer(invite, 404) for invite in invites][-1][1:]
+    kit.answer(datagram, 500)
     assert kit.answer(other, 486)[-1].line == "299 486"

@@ -9,7 +9,7 @@ import pytest
 from proxy.features.lookups.http_lookup import HttpLookupClient
 from proxy.features.lookups.sql_query import PolicySqlClient
 from proxy.features.policy_tools.toolbox import PolicyServices
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from tests.support.calls.world import World, address
 from workers.testing.configured import AutoCreatedTables
 
@@ -31,8 +31,8 @@ class Elsewhere:
 
 
 @pytest.fixture
-def alice() -> Telephone:
-    return Telephone("alice", ALICE)
+def alice() -> ScriptedPhone:
+    return ScriptedPhone("alice", ALICE)
 
 
 async def relay_and_go_on(request: Any) -> None:
@@ -92,7 +92,7 @@ def test_handed_over_request_has_no_local_effects(tmp_path, alice, policy, uri):
         lambda *asked: changed.append(asked), world.counters
     )
     world.worker.features[HttpLookupClient] = HttpLookupClient(
-        0, 0, changed.append, world.worker.pendings, world.counters
+        0, 0, changed.append, world.worker.pending_operations, world.counters
     )
     tables = world.worker.features[PolicyServices].tables = AutoCreatedTables(
         world.worker, tmp_path
@@ -114,7 +114,7 @@ def test_owner_processes_request_itself(tmp_path, alice):
     world = World(tmp_path, policy=relay_and_go_on)
     elsewhere = Elsewhere(world, owns=False)
     sent = world.deliver(alice.request("OPTIONS", "sip:192.0.2.7"), ALICE)
-    assert [one.message.method for one in sent] == ["OPTIONS"]
+    assert [datagram.message.method for datagram in sent] == ["OPTIONS"]
     assert len(elsewhere.taken) == 1
 
 
@@ -122,7 +122,7 @@ def test_request_with_immediate_response_is_not_handed_over(tmp_path, alice):
     world = World(tmp_path)
     elsewhere = Elsewhere(world)
     sent = world.deliver(alice.request("OPTIONS", "sip:example.com"), ALICE)
-    assert [one.message.status for one in sent] == [200]
+    assert [datagram.message.status for datagram in sent] == [200]
     assert elsewhere.taken == []
 
 

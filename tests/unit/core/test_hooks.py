@@ -56,7 +56,7 @@ def test_feature_can_replace_the_policy_for_a_request(tmp_path):
     node = world(tmp_path)
     node.worker.features[Maintenance] = Maintenance()
     sent = node.deliver(request().data, CALLER)
-    assert [each.line for each in sent] == ["503 Service Unavailable"]
+    assert [datagram.line for datagram in sent] == ["503 Service Unavailable"]
 
 
 def test_messages_pass_unchanged_without_a_topology_filter(tmp_path):

@@ -12,7 +12,7 @@ from proxy.registrar.lookup import target_for
 from proxy.sip.address import address_with_transport
 from proxy.sip.patching import build_response
 from tests.support.calls.bench import request
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from tests.support.calls.world import Sent, World, address
 
 ALICE, BOB, CARRIER = (address(f"192.0.2.{host}:5060") for host in (1, 2, 50))
@@ -22,15 +22,15 @@ LARGE = "x" * 1_300
 class Node(World):
     """A node that listens on UDP and TCP."""
 
-    def __init__(self, folder: Path) -> None:
-        super().__init__(folder, streams=("tcp:192.0.2.100:5060",))
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory, streams=("tcp:192.0.2.100:5060",))
         self.worker.large_requests = LargeRequestTcpSelector(1_300)
-        self.alice = Telephone("alice", ALICE)
+        self.alice = ScriptedPhone("alice", ALICE)
 
     def ask(self, uri: str, body: str = LARGE, **options: str) -> list[Sent]:
         """Send a MESSAGE from alice and return the forwarded requests."""
         sent = self.deliver(self.alice.request("MESSAGE", uri, body=body, **options), ALICE)
-        return [each for each in sent if each.message.is_request]
+        return [datagram for datagram in sent if datagram.message.is_request]
 
 
 @pytest.fixture
@@ -48,7 +48,7 @@ def node(tmp_path: Path) -> Node:
     ],
 )
 def test_large_request_uses_tcp_unless_transport_is_fixed(node, uri, body, transport):
-    node.deliver(Telephone("bob", BOB).register(), BOB)
+    node.deliver(ScriptedPhone("bob", BOB).register(), BOB)
     (sent,) = node.ask(uri, body)
     assert sent.to.transport == transport
     assert (b"SIP/2.0/TCP" in sent.data) == (transport == TCP)

@@ -49,7 +49,9 @@ def test_domain_is_local_at_default_port_and_named_at_any_port():
 
 
 def test_own_host_name_is_local():
-    one = ServerIdentity([address(each) for each in LISTENERS], (b"example.com",), hosts=[b"sip1"])
+    one = ServerIdentity(
+        [address(listener) for listener in LISTENERS], (b"example.com",), hosts=[b"sip1"]
+    )
     found = {port: one.is_ours(parse_uri(b"sip:sip1" + port)) for port in (b"", b":5080", b":5070")}
     assert found == {b"": True, b":5080": True, b":5070": False}
 
@@ -105,8 +107,8 @@ def test_no_listener_for_address_family_or_transport():
 
 def test_via_and_route_prefixes_are_prebuilt():
     one = identity()
-    assert one.vias[1] == b"Via: SIP/2.0/UDP [2001:db8::100]:5060;branch="
-    assert one.routes[2] == b"<sip:198.51.100.1:5080;lr"
+    assert one.via_prefixes[1] == b"Via: SIP/2.0/UDP [2001:db8::100]:5060;branch="
+    assert one.record_route_prefixes[2] == b"<sip:198.51.100.1:5080;lr"
 
 
 @pytest.mark.parametrize(
@@ -124,7 +126,7 @@ def test_advertised_address_is_local():
     for known in ("sip:10.0.0.5", "sip:bob@203.0.113.5:5070"):
         assert ours.is_ours(parse_uri(known.encode()))
     assert not ours.is_ours(parse_uri(b"sip:203.0.113.5"))
-    assert ours.vias[0].startswith(b"Via: SIP/2.0/UDP 203.0.113.5:5070;")
+    assert ours.via_prefixes[0].startswith(b"Via: SIP/2.0/UDP 203.0.113.5:5070;")
     assert ours.sockets == {b"203.0.113.5:5070": 0, b"10.0.0.5:5060": 0}
 
 
@@ -146,8 +148,8 @@ def test_multihomed_listener_choice_for_every_transport():
         == FIRST_STREAM_LISTENER + 3
     )
     assert ours.select_listener(to, 0, 1) == 0  # an explicitly chosen listener
-    both = tuple(address_with_transport(address(each), TCP) for each in LISTENERS[1::-1])
-    mixed = ServerIdentity([address(each) for each in LISTENERS[:2]], (), both)
+    both = tuple(address_with_transport(address(listener), TCP) for listener in LISTENERS[1::-1])
+    mixed = ServerIdentity([address(listener) for listener in LISTENERS[:2]], (), both)
     assert (
         mixed.find_compatible_listener(address_with_transport(to, TCP), 0)
         == FIRST_STREAM_LISTENER + 1
@@ -158,14 +160,15 @@ def test_stream_listeners_use_advertised_address():
     here, known = address("10.0.0.5:5060"), address("203.0.113.5:5060")
     by_tcp = address_with_transport(here, TCP), address_with_transport(known, TCP)
     ours = ServerIdentity([here], (), by_tcp[:1], [known, by_tcp[1]])
-    assert ours.vias[FIRST_STREAM_LISTENER] == b"Via: SIP/2.0/TCP 203.0.113.5:5060;branch="
+    assert ours.via_prefixes[FIRST_STREAM_LISTENER] == b"Via: SIP/2.0/TCP 203.0.113.5:5060;branch="
     assert ours.contact_address(FIRST_STREAM_LISTENER, b"") == b"203.0.113.5:5060;transport=tcp"
     assert [ours.sockets[one.uri_target] for one in by_tcp] == [FIRST_STREAM_LISTENER] * 2
 
 
 def test_first_domain_is_default_domain():
     assert (
-        ServerIdentity([address(LISTENERS[0])], (b"b.example", b"a.example")).host == b"b.example"
+        ServerIdentity([address(LISTENERS[0])], (b"b.example", b"a.example")).default_host
+        == b"b.example"
     )
 
 
@@ -198,14 +201,15 @@ def test_our_name_aliases_are_local():
     assert ours.is_listening_address(b"sbc.example.net", 5071)
     assert sorted(ours.transports) == [b"tcp", b"tls", b"udp"]
     of_three = ServerIdentity([here], (), streams, node=3)
-    vias = of_three.vias[0], of_three.vias[FIRST_STREAM_LISTENER]
+    vias = of_three.via_prefixes[0], of_three.via_prefixes[FIRST_STREAM_LISTENER]
     # needed by a node that does not have the connection
     assert [b";node=3;" in via for via in vias] == [True, False]
     assert ours.listener_of_route(parse_uri(b"sip:10.0.0.5;lr"), 7) == 0
     assert ours.find_compatible_listener(streams[1], 0) == FIRST_STREAM_LISTENER + 1
     assert ours.contact_address(FIRST_STREAM_LISTENER + 1, b"sbc:1") == b"sbc:1;transport=tls"
     assert ours.via_prefix(FIRST_STREAM_LISTENER + 1, b"sbc:1") == b"Via: SIP/2.0/TLS sbc:1;branch="
-    assert ours.via_prefix(0, b"sbc:1") == ours.vias[0]  # UDP responses are sent to the address
+    # UDP responses are sent to the address
+    assert ours.via_prefix(0, b"sbc:1") == ours.via_prefixes[0]
 
 
 def test_listener_of_other_address_family_is_not_chosen():

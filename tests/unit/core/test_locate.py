@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.constants import TCP, TLS, UDP, WS
-from proxy.core.next_hop.dns_cache import DnsAnswer, DnsCache, DnsQuery, Naptr, Srv
+from proxy.core.next_hop.dns_cache import DnsCache, DnsQuery, DnsResult, Naptr, Srv
 from proxy.core.next_hop.locate import (
     NextHop,
     NextHopResult,
@@ -25,9 +25,9 @@ from proxy.core.next_hop.locate import (
 from proxy.errors import LocateError
 from proxy.sip.uri import parse_uri
 
-FAILED = DnsAnswer(failed=True)
+FAILED = DnsResult(failed=True)
 HOPS = [NextHop(*at) for at in ((b"a", 1, b""), (b"b", 1, b""), (b"a", 2, b""), (b"a", 1, b"tls"))]
-Zone = dict[tuple[bytes, str], DnsAnswer]
+Zone = dict[tuple[bytes, str], DnsResult]
 
 
 def first() -> float:
@@ -44,42 +44,42 @@ def test_next_hops_are_equal_only_if_all_fields_are():
 )
 def test_default_port_per_transport(way, port):
     assert literal_hop_address(NextHop(b"192.0.2.7", 0, way)).port == port
-    named = literal_hop_address(NextHop(b"192.0.2.7", 7, way))
-    assert (named.port, named.name) == (7, b"192.0.2.7" if way == b"tls" else b"")
+    address = literal_hop_address(NextHop(b"192.0.2.7", 7, way))
+    assert (address.port, address.name) == (7, b"192.0.2.7" if way == b"tls" else b"")
 
 
 def test_longest_name_is_normalised_for_query_and_certificate():
     name = b".".join([b"x" * 63] * 4)[:253]
     located, _ = search(NextHop(name.upper() + b".", 1, b"tls"), {(name, "A"): a(b"192.0.2.7")})
-    assert [each.name for each in located.targets] == [name]
+    assert [target.name for target in located.targets] == [name]
 
 
 def test_zero_ttl_result_does_not_evict_cache_entry():
-    cache, kept = DnsCache(capacity=1), DnsQuery(b"a", "A")
-    cache.put(kept, a(b"192.0.2.7"), 0)
-    cache.put(DnsQuery(b"b", "A"), DnsAnswer((b"192.0.2.8",), 0), 0)
-    assert cache.get(kept, 0) == a(b"192.0.2.7")
+    cache, dns_query = DnsCache(capacity=1), DnsQuery(b"a", "A")
+    cache.put(dns_query, a(b"192.0.2.7"), 0)
+    cache.put(DnsQuery(b"b", "A"), DnsResult((b"192.0.2.8",), 0), 0)
+    assert cache.get(dns_query, 0) == a(b"192.0.2.7")
 
 
 def search(hop: NextHop, zone: Zone, **settings: Any) -> tuple[NextHopResult, list[DnsQuery]]:
     """Resolve `hop` against a fake zone; return the result and all queries in order."""
-    asked: list[DnsQuery] = []
+    dns_queries: list[DnsQuery] = []
     steps = locate_sip_server(hop, settings.pop("uniform", first), **settings)
     try:
         queries = next(steps)
         while True:
-            asked.extend(queries)
-            queries = steps.send(tuple(zone.get(query, DnsAnswer()) for query in queries))
+            dns_queries.extend(queries)
+            queries = steps.send(tuple(zone.get(query, DnsResult()) for query in queries))
     except StopIteration as end:
-        return end.value, asked
+        return end.value, dns_queries
 
 
 def found(located: NextHopResult) -> list[bytes]:
     return [target.hostport for target in located.targets]
 
 
-def a(*addresses: bytes) -> DnsAnswer:
-    return DnsAnswer(addresses, 60)
+def a(*addresses: bytes) -> DnsResult:
+    return DnsResult(addresses, 60)
 
 
 @pytest.mark.parametrize(
@@ -134,8 +134,8 @@ def test_unsupported_transport_raises_locate_error(uri, served):
     ],
 )
 def test_ip_literal_needs_no_dns_query(host, port, hostport):
-    located, asked = search(NextHop(host, port, b""), {})
-    assert (found(located), asked) == ([hostport], [])
+    located, dns_queries = search(NextHop(host, port, b""), {})
+    assert (found(located), dns_queries) == ([hostport], [])
     address = literal_address(host, port)
     assert address is not None
     assert address.hostport == hostport
@@ -157,31 +157,31 @@ def test_ip_literal_needs_no_dns_query(host, port, hostport):
 )
 def test_non_unicast_address_is_neither_used_nor_resolved(host):
     assert literal_address(host, 0) is None
-    located, asked = search(NextHop(host, 5060, b""), {})
-    assert (located, asked) == (NextHopResult((), "not a host name"), [])
+    located, dns_queries = search(NextHop(host, 5060, b""), {})
+    assert (located, dns_queries) == (NextHopResult((), "not a host name"), [])
 
 
 def test_explicit_port_skips_naptr_and_srv():
     nobody = b"224.0.1.75"
     zone = {(b"7.example.com", "A"): a(nobody, b"192.0.2.1", b"192.0.2.2", b"192.0.2.1")}
-    located, asked = search(NextHop(b"7.Example.COM.", 5070, b""), zone, families=(4,))
+    located, dns_queries = search(NextHop(b"7.Example.COM.", 5070, b""), zone, families=(4,))
     assert found(located) == [b"192.0.2.1:5070", b"192.0.2.2:5070"]
-    assert asked == [DnsQuery(b"7.example.com", "A")]
+    assert dns_queries == [DnsQuery(b"7.example.com", "A")]
 
 
 def test_without_naptr_and_srv_address_records_are_used_with_5060():
     zone = {(b"example.com", "A"): a(b"192.0.2.1"), (b"example.com", "AAAA"): a(b"2001:db8::1")}
-    located, asked = search(NextHop(b"example.com", 0, b""), zone)
+    located, dns_queries = search(NextHop(b"example.com", 0, b""), zone)
     assert found(located) == [b"192.0.2.1:5060", b"[2001:db8::1]:5060"]
-    assert [query.record_type for query in asked] == ["NAPTR", "SRV", "A", "AAAA"]
-    located, asked = search(NextHop(b"example.com", 0, b""), zone, families=(6, 4))
+    assert [query.record_type for query in dns_queries] == ["NAPTR", "SRV", "A", "AAAA"]
+    located, dns_queries = search(NextHop(b"example.com", 0, b""), zone, families=(6, 4))
     assert found(located) == [b"[2001:db8::1]:5060", b"192.0.2.1:5060"]
 
 
 def test_a_transport_skips_naptr():
     zone = {(b"example.com", "A"): a(b"192.0.2.1")}
-    _, asked = search(NextHop(b"example.com", 0, b"udp"), zone, families=(4,))
-    assert asked == [DnsQuery(b"_sip._udp.example.com", "SRV"), DnsQuery(b"example.com", "A")]
+    _, dns_queries = search(NextHop(b"example.com", 0, b"udp"), zone, families=(4,))
+    assert dns_queries == [DnsQuery(b"_sip._udp.example.com", "SRV"), DnsQuery(b"example.com", "A")]
     by_tls, _ = search(NextHop(b"example.com", 0, b"tls"), zone, families=(4,))
     assert found(by_tls) == [b"192.0.2.1:5061"]
 
@@ -199,44 +199,44 @@ NAPTRS: tuple[Naptr, ...] = (
 
 def test_naptr_selects_srv_name():
     zone: Zone = {
-        (b"example.com", "NAPTR"): DnsAnswer(NAPTRS, 60),
-        (b"first.example.com", "SRV"): DnsAnswer((Srv(0, 0, 5090, b"a.example.net"),), 60),
+        (b"example.com", "NAPTR"): DnsResult(NAPTRS, 60),
+        (b"first.example.com", "SRV"): DnsResult((Srv(0, 0, 5090, b"a.example.net"),), 60),
         (b"a.example.net", "A"): a(b"192.0.2.7"),
     }
-    located, asked = search(NextHop(b"example.com", 0, b""), zone, families=(4,))
+    located, dns_queries = search(NextHop(b"example.com", 0, b""), zone, families=(4,))
     assert found(located) == [b"192.0.2.7:5090"]
-    assert asked[1] == DnsQuery(b"first.example.com", "SRV")
+    assert dns_queries[1] == DnsQuery(b"first.example.com", "SRV")
 
 
-@pytest.mark.parametrize("answer", [FAILED, DnsAnswer(NAPTRS[:1], 60)])
+@pytest.mark.parametrize("answer", [FAILED, DnsResult(NAPTRS[:1], 60)])
 def test_unusable_naptr_falls_back_to_srv(answer):
     zone = {(b"example.com", "NAPTR"): answer, (b"example.com", "A"): a(b"192.0.2.1")}
-    located, asked = search(NextHop(b"example.com", 0, b""), zone, transports=(UDP, TCP, WS))
-    assert [each.transport for each in located.targets] == [UDP]
-    services = [query.name for query in asked if query.record_type == "SRV"]
+    located, dns_queries = search(NextHop(b"example.com", 0, b""), zone, transports=(UDP, TCP, WS))
+    assert [target.transport for target in located.targets] == [UDP]
+    services = [query.name for query in dns_queries if query.record_type == "SRV"]
     assert services == [b"_sip._udp.example.com", b"_sip._tcp.example.com"]
 
 
 def test_domain_that_declines_udp_is_reached_over_tcp():
     zone: Zone = {
-        (b"_sip._udp.example.com", "SRV"): DnsAnswer((Srv(0, 0, 0, b""),), 60),
+        (b"_sip._udp.example.com", "SRV"): DnsResult((Srv(0, 0, 0, b""),), 60),
         (b"example.com", "A"): a(b"192.0.2.1"),
     }
     hop = NextHop(b"example.com", 0, b"")
     declined = NextHopResult((), "the domain offers no SIP over UDP")
     silent = NextHopResult((), "DNS timeout")
     refusal = zone[b"_sip._udp.example.com", "SRV"]
-    for by_tcp, located in ((DnsAnswer(), declined), (refusal, declined), (FAILED, silent)):
+    for by_tcp, located in ((DnsResult(), declined), (refusal, declined), (FAILED, silent)):
         zone[b"_sip._tcp.example.com", "SRV"] = by_tcp
         assert search(hop, zone, transports=(UDP, TCP))[0] == located
-    zone[b"_sip._tcp.example.com", "SRV"] = DnsAnswer((Srv(0, 0, 5070, b"example.com"),), 60)
+    zone[b"_sip._tcp.example.com", "SRV"] = DnsResult((Srv(0, 0, 5070, b"example.com"),), 60)
     (target,) = search(hop, zone, transports=(UDP, TCP))[0].targets
     assert target.uri_target == b"192.0.2.1:5070;transport=tcp"
 
 
 def test_srv_failover_order_with_ports():
     zone: Zone = {
-        (b"_sip._udp.example.com", "SRV"): DnsAnswer(
+        (b"_sip._udp.example.com", "SRV"): DnsResult(
             (
                 Srv(20, 0, 5060, b"backup.example.com"),
                 Srv(10, 0, 5061, b"gone.example.com"),
@@ -268,7 +268,7 @@ def test_srv_failover_order_with_ports():
         (
             NextHop(b"example.com", 0, b"udp"),
             {
-                (b"_sip._udp.example.com", "SRV"): DnsAnswer(
+                (b"_sip._udp.example.com", "SRV"): DnsResult(
                     (Srv(0, 0, 0, b"example.com"), Srv(0, 0, 5060, b"")), 60
                 ),
                 (b"example.com", "A"): a(b"192.0.2.1"),
@@ -291,12 +291,12 @@ def test_resolution_failure_reasons(hop, zone, words):
 
 def test_huge_dns_results_are_truncated():
     records = tuple(Srv(i, 0, 6000 + i, b"h%d.example.com" % i) for i in reversed(range(200)))
-    zone: Zone = {(b"_sip._udp.example.com", "SRV"): DnsAnswer(records, 60)}
+    zone: Zone = {(b"_sip._udp.example.com", "SRV"): DnsResult(records, 60)}
     for record in records:
         zone[(record.target, "A")] = a(*(b"10.0.%d.%d" % (record.priority, i) for i in range(200)))
-    located, asked = search(NextHop(b"example.com", 0, b"udp"), zone, families=(4,))
+    located, dns_queries = search(NextHop(b"example.com", 0, b"udp"), zone, families=(4,))
     assert [target.port for target in located.targets] == [6000] * 8 + [6001] * 8
-    assert [query.name for query in asked[1:]] == [b"h%d.example.com" % i for i in range(8)]
+    assert [query.name for query in dns_queries[1:]] == [b"h%d.example.com" % i for i in range(8)]
 
 
 def test_srv_weights_determine_traffic_shares():
@@ -332,9 +332,9 @@ def test_srv_order_is_permutation_sorted_by_priority(records, draws):
     ("answer", "seconds"),
     [
         (a(b"192.0.2.1"), 60),
-        (DnsAnswer((b"192.0.2.1",), 9_999), 300),
-        (DnsAnswer((b"192.0.2.1",), 0), 0),
-        (DnsAnswer(), 30),
+        (DnsResult((b"192.0.2.1",), 9_999), 300),
+        (DnsResult((b"192.0.2.1",), 0), 0),
+        (DnsResult(), 30),
         (FAILED, 2),
     ],
 )
@@ -356,8 +356,8 @@ def test_cache_size_is_limited():
     assert len(cache) == 3
     assert cache.get(DnsQuery(b"h6", "A"), 1.0) is None
     assert cache.get(DnsQuery(b"h7", "A"), 1.0) is not None
-    cache.put(DnsQuery(b"h7", "A"), DnsAnswer(), 1.0)
-    assert cache.get(DnsQuery(b"h7", "A"), 2.0) == DnsAnswer()
+    cache.put(DnsQuery(b"h7", "A"), DnsResult(), 1.0)
+    assert cache.get(DnsQuery(b"h7", "A"), 2.0) == DnsResult()
     assert len(cache) == 3
     none = DnsCache(capacity=0)
     none.put(DnsQuery(b"h", "A"), a(b"192.0.2.1"), 0.0)
@@ -365,7 +365,7 @@ def test_cache_size_is_limited():
 
 
 def test_naptr_chooses_among_supported_transports():
-    naptr = DnsAnswer(
+    naptr = DnsResult(
         (
             Naptr(1, 1, b"S", b"SIPS+D2T", b"", b"_sips._tcp.example.com"),
             Naptr(2, 1, b"S", b"SIP+D2T", b"", b"_sip._tcp.example.com"),
@@ -374,23 +374,25 @@ def test_naptr_chooses_among_supported_transports():
     )
     zone = {
         DnsQuery(b"example.com", "NAPTR"): naptr,
-        DnsQuery(b"_sips._tcp.example.com", "SRV"): DnsAnswer((Srv(1, 1, 5061, b"a.test"),), 60),
-        DnsQuery(b"_sip._tcp.example.com", "SRV"): DnsAnswer((Srv(1, 1, 5060, b"a.test"),), 60),
+        DnsQuery(b"_sips._tcp.example.com", "SRV"): DnsResult((Srv(1, 1, 5061, b"a.test"),), 60),
+        DnsQuery(b"_sip._tcp.example.com", "SRV"): DnsResult((Srv(1, 1, 5060, b"a.test"),), 60),
         DnsQuery(b"a.test", "A"): a(b"192.0.2.1"),
     }
     hop = NextHop(b"example.com", 0, b"")
     by_tls, _ = search(hop, zone, families=(4,), transports=(UDP, TCP, TLS))
-    assert [(one.transport, one.port, one.name) for one in by_tls.targets] == [
+    assert [(target.transport, target.port, target.name) for target in by_tls.targets] == [
         (TLS, 5061, b"example.com")
     ]
     by_tcp, _ = search(hop, zone, families=(4,), transports=(UDP, TCP))
-    assert [(one.transport, one.port, one.name) for one in by_tcp.targets] == [(TCP, 5060, b"")]
+    assert [(target.transport, target.port, target.name) for target in by_tcp.targets] == [
+        (TCP, 5060, b"")
+    ]
 
 
 def test_statically_listed_host_uses_requested_transport():
-    (found,) = static_addresses(NextHop(b"trunk.test", 0, b"tls"), [b"192.0.2.7", b"no address"])
-    assert found.uri_target == b"192.0.2.7:5061;transport=tls"
-    assert found.name == b"trunk.test"
+    (address,) = static_addresses(NextHop(b"trunk.test", 0, b"tls"), [b"192.0.2.7", b"no address"])
+    assert address.uri_target == b"192.0.2.7:5061;transport=tls"
+    assert address.name == b"trunk.test"
     assert (
         static_addresses(NextHop(b"trunk.test", 7, b""), [b"192.0.2.7"])[0].uri_target
         == b"192.0.2.7:7"

@@ -70,7 +70,9 @@ def test_app_ringing_on_two_connections_is_cancelled_on_old_one(tmp_path):
     kit.advance(2)
     phones.register()
     new = phones.goes_to_phone(kit.advance(0.3))
-    assert [(one.to, one.message.method) for one in kit.answer(old, 180)] == [(old.to, "CANCEL")]
+    assert [(datagram.to, datagram.message.method) for datagram in kit.answer(old, 180)] == [
+        (old.to, "CANCEL")
+    ]
     assert statuses(kit.answer(new, 486)) == [486]
     kit.advance(400)
     assert kit.world.remaining_state() == (0, 0, 0)

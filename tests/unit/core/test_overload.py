@@ -18,7 +18,7 @@ from proxy.limits.overload import (
 )
 from proxy.sip.message import parse
 from tests.support.calls.bench import press
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from tests.support.calls.world import World, address
 from tests.support.features.digest_auth import PHONE, AuthWorld, Phone
 
@@ -32,21 +32,21 @@ def world(tmp_path: Path) -> World:
 
 
 @pytest.fixture
-def alice() -> Telephone:
-    return Telephone("alice", ALICE)
+def alice() -> ScriptedPhone:
+    return ScriptedPhone("alice", ALICE)
 
 
 @pytest.fixture
-def bob() -> Telephone:
-    return Telephone("bob", BOB)
+def bob() -> ScriptedPhone:
+    return ScriptedPhone("bob", BOB)
 
 
 def relieve(world: World) -> None:
-    world.worker.shedder.active = False
+    world.worker.load_shedder.is_shedding = False
 
 
-def lines(world: World, phone: Telephone, data: bytes) -> list[str]:
-    return [one.line for one in world.deliver(data, phone.at)]
+def lines(world: World, phone: ScriptedPhone, data: bytes) -> list[str]:
+    return [datagram.line for datagram in world.deliver(data, phone.at)]
 
 
 def test_new_request_gets_503_with_random_retry_after(world, alice):
@@ -58,14 +58,14 @@ def test_new_request_gets_503_with_random_retry_after(world, alice):
         assert (answer.to, answer.listener) == (ALICE, 1)
         seen.add(int(answer.header("Retry-After") or ""))
     assert 10 <= min(seen) < max(seen) <= 20
-    times = {retry_after_header(world.worker.shedder, drawn) for drawn in range(99)}
+    times = {retry_after_header(world.worker.load_shedder, drawn) for drawn in range(99)}
     assert times == {b"Retry-After: %d\r\n" % seconds for seconds in range(10, 21)}
     assert world.count("sipherd:shed_options") == world.count("sipherd:shed_answered") == 20
     assert world.remaining_state() == (0, 0, 0)
 
 
 def test_light_overload_sheds_only_some_requests(world, alice):
-    shedder = world.worker.shedder
+    shedder = world.worker.load_shedder
     shedder.apply_settings(OverloadRules(target_delay_s=0.0))
     shedder.pressure = 0.5
     shedder.decide_admission(OPTIONS, 0xFFFFFFFF)
@@ -78,7 +78,7 @@ def test_light_overload_sheds_only_some_requests(world, alice):
 def test_shed_requests_are_counted_per_kind(world, alice):
     world.deliver(alice.register(), ALICE)
     press(world)
-    bob = Telephone("bob", BOB)
+    bob = ScriptedPhone("bob", BOB)
     for data in (
         alice.register(),
         bob.register(),
@@ -127,8 +127,8 @@ def test_registration_refresh_has_priority_over_new_requests(world, alice, bob):
 
 
 def test_request_queued_too_long_is_dropped(world, alice):
-    shedder = world.worker.shedder
-    shedder.active = True
+    shedder = world.worker.load_shedder
+    shedder.is_shedding = True
     shedder.reject_cutoff_ns = shedder.serve_cutoff_ns = 5_000
     data = alice.request("OPTIONS", "sip:example.com")
     world.core.receive_batch([(0, ALICE.sockaddr, 4_999, data), (0, ALICE.sockaddr, 5_000, data)])
@@ -164,7 +164,7 @@ def test_requests_are_accepted_again_after_overload(world, alice):
 def test_request_classification(world, alice, method, kind):
     new = parse(alice.request(method, "sip:example.com"))
     assert classify_for_load_shedding(world.worker, new, ALICE) == kind
-    within = parse(alice.request(method, "sip:example.com", to="<sip:b@example.com>;tag=x"))
+    within = parse(alice.request(method, "sip:example.com", to_uri="<sip:b@example.com>;tag=x"))
     expected = REGISTER if method == "REGISTER" else ESTABLISHED  # a REGISTER is never in a dialog
     assert classify_for_load_shedding(world.worker, within, ALICE) == expected
 
@@ -172,8 +172,8 @@ def test_request_classification(world, alice, method, kind):
 def test_register_with_valid_nonce_has_refresh_priority(tmp_path):
     here = AuthWorld(tmp_path)
     phone = Phone(here, b"alice", b"wonderland")
-    given = phone.asked()[0]
-    answering = phone.answering(given)
+    challenge = phone.asked()[0]
+    answering = phone.answering(challenge)
 
     def kind(headers: bytes) -> int:
         return classify_for_load_shedding(
@@ -182,7 +182,7 @@ def test_register_with_valid_nonce_has_refresh_priority(tmp_path):
 
     assert kind(b"") == REGISTER
     assert kind(answering) == REFRESH
-    assert kind(answering.replace(given.nonce, b"0" * len(given.nonce))) == REGISTER
+    assert kind(answering.replace(challenge.nonce, b"0" * len(challenge.nonce))) == REGISTER
     assert kind(b"Authorization: Digest nonsense\r\n") == REGISTER
     here.wait(301)
     assert kind(answering) == REGISTER, "its nonce is too old"
@@ -193,7 +193,7 @@ def test_shedding_decision_depends_on_salt(world, alice):
     press(world)
     asked, told = [alice.request("OPTIONS", "sip:example.com") for _ in range(8)], []
     for salt in (1, 2):
-        world.worker.shedder.salt = salt
+        world.worker.load_shedder.salt = salt
         told.append([world.deliver(each, ALICE)[0].header("Retry-After") for each in asked])
     assert told[0] != told[1]
 

@@ -70,7 +70,7 @@ class AwaitingPolicy:
     async def __call__(self, request: Request) -> None:
         pending = Pending()
         self.asked.append(pending)
-        request.worker.pendings.start_operation(pending, 2.0, request.worker.now)
+        request.worker.pending_operations.start_operation(pending, 2.0, request.worker.now)
         self.told.append(await pending)
         request.reply(486 if self.told[-1] else 503)
 
@@ -86,13 +86,13 @@ def test_result_resumes_the_policy(tmp_path):
     assert trying.message.status == 100
     (again,) = world.deliver(invite(1), PHONE)
     assert again.data == trying.data, "a repeated request is not asked about again"
-    assert world.worker.pendings.count == 1
+    assert world.worker.pending_operations.count == 1
     policy.asked[0].finish("found")
     policy.asked[0].finish("too late to matter")
     (answer,) = world.collect()
     assert answer.message.status == 486
     assert policy.told == ["found"]
-    assert world.worker.pendings.count == 0
+    assert world.worker.pending_operations.count == 0
     assert {sent.message.status for sent in world.wait(10)} == {486}, "again, for want of an ACK"
     assert world.count("sipherd:pendings_late") == 0
 
@@ -103,14 +103,14 @@ def test_timeout_resumes_policy_with_late(tmp_path):
     (answer,) = world.wait(2.0)
     assert answer.message.status == 503
     assert policy.told == [TIMED_OUT]
-    assert world.worker.pendings.count == 0
+    assert world.worker.pending_operations.count == 0
     assert world.count("sipherd:pendings_late") == 1
 
 
 def test_result_may_arrive_before_await(tmp_path):
     async def policy(request: Request) -> None:
         pending = Pending()
-        request.worker.pendings.start_operation(pending, 1.0, request.worker.now)
+        request.worker.pending_operations.start_operation(pending, 1.0, request.worker.now)
         pending.finish(486)
         request.reply(await pending)
 
@@ -136,9 +136,9 @@ def test_awaiting_unstarted_pending_is_a_policy_error(tmp_path):
     async def another(request: Request) -> None:
         await Outcome()
 
-    for folder, policy in (("a", nobody), ("b", another)):
-        (tmp_path / folder).mkdir()
-        world = World(tmp_path / folder, policy=policy)
+    for directory, policy in (("a", nobody), ("b", another)):
+        (tmp_path / directory).mkdir()
+        world = World(tmp_path / directory, policy=policy)
         (answer,) = world.deliver(invite(1), PHONE)
         assert answer.message.status == 500
         assert world.count("sipherd:policy_errors") == 1
@@ -150,7 +150,7 @@ def test_two_policies_cannot_await_same_pending(tmp_path):
 
     async def policy(request: Request) -> None:
         if not shared.in_progress:
-            request.worker.pendings.start_operation(shared, 2.0, request.worker.now)
+            request.worker.pending_operations.start_operation(shared, 2.0, request.worker.now)
         await shared
         request.reply(486)
 
@@ -191,12 +191,14 @@ LONGEST = "https://x/".ljust(bounds.URI_BYTES, "y")
 class HttpGetScenario:
     """A test node whose policy calls `http_get`, with the queries it has put into the ring."""
 
-    def __init__(self, folder: Path, has_room: bool = True) -> None:
+    def __init__(self, directory: Path, has_room: bool = True) -> None:
         self.answers: list[HttpResult] = []
         self.queries: list[HttpLookupRequest] = []
-        self.world = World(folder, policy=self.policy)
+        self.world = World(directory, policy=self.policy)
         worker = self.world.worker
-        self.lookups = HttpLookupClient(3, 7 << 32, self.take, worker.pendings, worker.counters)
+        self.lookups = HttpLookupClient(
+            3, 7 << 32, self.take, worker.pending_operations, worker.counters
+        )
         worker.features[HttpLookupClient] = self.lookups
         self.has_room = has_room
 
@@ -221,7 +223,7 @@ def test_http_get_returns_matching_result_once(tmp_path):
     (answer,) = asking.answers
     assert (answer.ok, answer.json(), answer.failure) == (True, {"x": 1}, "")
     assert [sent.line for sent in asking.world.collect()] == ["486 Busy Here"]
-    assert (asking.lookups.pending, asking.world.worker.pendings.count) == ({}, 0)
+    assert (asking.lookups.lookups_by_id, asking.world.worker.pending_operations.count) == ({}, 0)
     asking.world.wait(1)  # past the query's deadline
     assert asking.world.count("sipherd:lookups") == 1
     assert asking.world.count("sipherd:lookup_failures") == 0
@@ -253,7 +255,7 @@ def test_timed_out_lookup_is_discarded(tmp_path):
     assert asking.answers == []
     asking.world.wait(0.2)
     assert asking.answers == [HttpResult(failure="no answer in time")]
-    assert asking.lookups.pending == {}
+    assert asking.lookups.lookups_by_id == {}
     assert asking.world.count("sipherd:lookup_failures") == 1
     asking.lookups.on_result(encode_http_result(asking.queries[0].lookup_id, 200, LOOKUP_OK))
 
@@ -261,13 +263,13 @@ def test_timed_out_lookup_is_discarded(tmp_path):
 @pytest.mark.parametrize("what_is_full", ["the ring", "those who wait"])
 def test_lookup_fails_immediately_when_queue_is_full(tmp_path, what_is_full):
     asking = HttpGetScenario(tmp_path, has_room=what_is_full != "the ring")
-    pendings = asking.world.worker.pendings
+    pendings = asking.world.worker.pending_operations
     if asking.has_room:
         fill_pending_slots(pendings)
     before = pendings.count
     asking.world.deliver(invite(1), PHONE)
     assert asking.answers == [HttpResult(failure="too many lookups are pending")]
-    assert (asking.lookups.pending, pendings.count) == ({}, before)
+    assert (asking.lookups.lookups_by_id, pendings.count) == ({}, before)
     assert asking.world.count("sipherd:pendings_refused") == asking.has_room
     assert asking.world.count("sipherd:lookup_failures") == 1
 
@@ -346,24 +348,24 @@ def kit(tmp_path: Path) -> Callable[[str], PolicyKit]:
 
 
 def test_sql_query_returns_rows(kit):
-    office = kit(SCRIPT)
+    harness = kit(SCRIPT)
     for number, line in (
         ("4930123", "200 ok 2 b'192.0.2.51' b'5'"),
         ("123", "200 ok 1 None b'0'"),
         ("7", "200 ok 0 None None"),
         ("%27%20OR%201", "200 ok 0 None None"),
     ):
-        sent = office.request("OPTIONS", f"sip:{number}@example.com")
+        sent = harness.request("OPTIONS", f"sip:{number}@example.com")
         assert [one.line for one in sent] == [line]
-    assert office.count("sipherd:sql_queries") == 4
-    office.database.away = True
-    (sent_back,) = office.request("OPTIONS", "sip:49@example.com")
+    assert harness.count("sipherd:sql_queries") == 4
+    harness.database.away = True
+    (sent_back,) = harness.request("OPTIONS", "sip:49@example.com")
     assert sent_back.line == "200 no database can be asked 0 None None"
-    assert office.count("sipherd:sql_query_failures") == 1
+    assert harness.count("sipherd:sql_query_failures") == 1
 
 
 def test_policy_timeout_is_passed_to_database(kit):
-    office = kit(
+    harness = kit(
         """
         async def on_request(request):
             await request.sql_query("SELECT 1", timeout=2.5)
@@ -375,16 +377,19 @@ def test_policy_timeout_is_passed_to_database(kit):
 
     def ask(*query: Any) -> None:
         asked.append(query[3])
-        office.database.ask(*query)
+        harness.database.ask(*query)
 
-    office.world.worker.features[PolicySqlClient] = PolicySqlClient(
-        ask, office.world.worker.counters
+    harness.world.worker.features[PolicySqlClient] = PolicySqlClient(
+        ask, harness.world.worker.counters
     )
-    for office.database.away, line in ((False, "299 3 "), (True, "299 0 no database can be asked")):
-        assert office.request("OPTIONS", "sip:1@example.com")[-1].line == line
+    for harness.database.away, line in (
+        (False, "299 3 "),
+        (True, "299 0 no database can be asked"),
+    ):
+        assert harness.request("OPTIONS", "sip:1@example.com")[-1].line == line
     assert asked == [2.5, 1.5] * 2
     names = ("sql_queries", "sql_query_failures")
-    assert [office.count(f"sipherd:{name}") for name in names] == [4, 2]
+    assert [harness.count(f"sipherd:{name}") for name in names] == [4, 2]
 
 
 @pytest.mark.parametrize(
@@ -397,10 +402,10 @@ def test_policy_timeout_is_passed_to_database(kit):
     ],
 )
 def test_invalid_sql_call_is_a_policy_error(kit, call):
-    office = kit(f"async def on_request(request):\n    await {call}\n")
-    (sent,) = office.request("OPTIONS", "sip:1@example.com")
+    harness = kit(f"async def on_request(request):\n    await {call}\n")
+    (sent,) = harness.request("OPTIONS", "sip:1@example.com")
     assert sent.line.startswith("500 ")
-    assert office.count("sipherd:policy_errors") == 1
+    assert harness.count("sipherd:policy_errors") == 1
 
 
 @pytest.mark.parametrize(
@@ -461,7 +466,7 @@ def test_insert_replace_update_and_delete_are_accepted(verb):
 def test_write_that_fails_after_timeout_counts_as_one_failure(tmp_path):
     world = World(tmp_path)
     change = PendingSqlChange(world.worker.counters)
-    world.worker.pendings.start_operation(change, 1, world.now)
+    world.worker.pending_operations.start_operation(change, 1, world.now)
     world.wait(2)
     change.finish(StorageResult(QueryStatus.FAILED, []))
     assert change.outcome().failure == "no answer in time"
@@ -542,16 +547,16 @@ def test_storage_result_is_converted_to_sql_result():
 
 
 def test_too_many_rows_fail_the_query(kit):
-    office = kit(
+    harness = kit(
         """
         async def on_request(request):
             answer = await request.sql_query("SELECT prefix FROM routes")
             request.reply(200, f"{len(answer.rows)} {answer.failure}")
         """
     )
-    (sent,) = office.request("OPTIONS", "sip:1@example.com")
+    (sent,) = harness.request("OPTIONS", "sip:1@example.com")
     assert sent.line == "200 3 "
     rows = ",".join(f"('{n}', NULL, 0)" for n in range(MAX_SQL_ROWS))
-    office.database.script(f"INSERT INTO routes VALUES {rows}")
-    (sent,) = office.request("OPTIONS", "sip:1@example.com")
+    harness.database.script(f"INSERT INTO routes VALUES {rows}")
+    (sent,) = harness.request("OPTIONS", "sip:1@example.com")
     assert sent.line == "200 0 the answer is too large"

@@ -37,7 +37,7 @@ INVITE = (
 )
 
 
-MISTAKES: dict[str, Callable[[Request], object]] = {
+POLICY_BUGS: dict[str, Callable[[Request], object]] = {
     "sys.exit": lambda request: sys.exit(3),
     "KeyboardInterrupt": raises(KeyboardInterrupt()),
     "CancelledError": raises(asyncio.CancelledError()),
@@ -60,10 +60,10 @@ MISTAKES: dict[str, Callable[[Request], object]] = {
 }
 
 
-@pytest.mark.parametrize("name", MISTAKES)
+@pytest.mark.parametrize("name", POLICY_BUGS)
 def test_policy_error_yields_500(tmp_path: Path, name: str) -> None:
     async def policy(request: Request) -> None:
-        MISTAKES[name](request)
+        POLICY_BUGS[name](request)
         request.reply(200)
 
     world = World(tmp_path, policy=policy)
@@ -108,8 +108,8 @@ def test_missing_await_is_a_policy_error(tmp_path: Path, name: str) -> None:
     assert kit.count("registrar:accepted_regs") == 0
 
 
-def guarded(folder: Path, body: str) -> PolicyKit:
-    script = folder / "routing.py"
+def guarded(directory: Path, body: str) -> PolicyKit:
+    script = directory / "routing.py"
     script.write_text(
         "async def is_allowed(request):\n    return False\n"
         f"async def on_request(request):\n    {body}\n"
@@ -181,14 +181,16 @@ LACKING = {
 }
 
 
-def told_of(folder: Path, call: str, **options: Any) -> PolicyKit:
-    return with_policy(folder, f"{call}\nrequest.reply(299)", **options)
+def kit_with_failing_call(directory: Path, call: str, **options: Any) -> PolicyKit:
+    return with_policy(directory, f"{call}\nrequest.reply(299)", **options)
 
 
 @pytest.mark.parametrize("call", SENSELESS)
 def test_invalid_api_call_is_explained_in_log(tmp_path: Path, call: str) -> None:
     gateways = {"carriers": {"members": {"north": {"uri": "sip:192.0.2.50"}}}}
-    kit = told_of(tmp_path, call, profiles=[], gateways=gateways, routes={"030": ["north"]})
+    kit = kit_with_failing_call(
+        tmp_path, call, profiles=[], gateways=gateways, routes={"030": ["north"]}
+    )
     assert kit.request("INVITE", "sip:bob@192.0.2.2")[-1].message.status == 500
     assert SENSELESS[call] in kit.log[-1].replace("\\'", "'")
 
@@ -205,7 +207,7 @@ def test_unknown_sharing_tag_is_an_error(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("call", LACKING)
 def test_use_of_disabled_feature_is_explained_in_log(tmp_path: Path, call: str) -> None:
-    kit = told_of(tmp_path, call)
+    kit = kit_with_failing_call(tmp_path, call)
     worker = kit.world.worker
     worker.features[PolicySqlClient] = worker.features[Ratelimit] = worker.features[Gateways] = None
     worker.features[PolicyServices].bans = worker.features[PolicyServices].custom_counters = None

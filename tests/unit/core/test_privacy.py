@@ -14,7 +14,7 @@ from tests.support.calls.transcript import EXAMPLES
 from workers.policy_kit import PolicyKit
 
 HIDDEN = {"Privacy": "id", "P-Asserted-Identity": "<tel:+4930>"}
-WHO = ("P-Asserted-Identity", "P-Preferred-Identity", "Remote-Party-ID")
+IDENTITY_HEADER_NAMES = ("P-Asserted-Identity", "P-Preferred-Identity", "Remote-Party-ID")
 CARRIER = "198.51.100.50:5060"
 
 
@@ -83,10 +83,13 @@ def test_privacy_applies_to_in_dialog_requests(trusted: bool, privacy: str, told
         "INFO sip:bob@192.0.2.2:5060 SIP/2.0\n"
         f"Via: SIP/2.0/UDP {CARRIER};branch=z9hG4bK-within\n"
         f"Max-Forwards: 70\nRoute: {answer.header('Record-Route')}\n{names}CSeq: 9 INFO\n"
-        f"Privacy: {privacy}\n" + "".join(f"{name}: <tel:+4930>\n" for name in WHO),
+        f"Privacy: {privacy}\n"
+        + "".join(f"{name}: <tel:+4930>\n" for name in IDENTITY_HEADER_NAMES),
         source=CARRIER,
     )
-    assert [sent.header(name) is not None for name in WHO] == [told] * len(WHO)
+    assert [sent.header(name) is not None for name in IDENTITY_HEADER_NAMES] == [told] * len(
+        IDENTITY_HEADER_NAMES
+    )
 
 
 @pytest.mark.parametrize(
@@ -129,7 +132,9 @@ def test_which_privacy_values_withhold_identity(privacy: str, told: bool) -> Non
     assert (invite.header("P-Asserted-Identity") is not None) == told
 
 
-@pytest.mark.parametrize("line", ["'Privacy', 'id'", f"'{WHO[2]}', '<sip:1@a>;privacy=full'"])
+@pytest.mark.parametrize(
+    "line", ["'Privacy', 'id'", f"'{IDENTITY_HEADER_NAMES[2]}', '<sip:1@a>;privacy=full'"]
+)
 def test_privacy_added_by_policy_strips_only_identity_headers(tmp_path: Path, line: str) -> None:
     policy = f"""
     (phone,) = request.lookup()
@@ -142,11 +147,13 @@ def test_privacy_added_by_policy_strips_only_identity_headers(tmp_path: Path, li
     """
     kit = with_policy(tmp_path, policy)
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
-    said = {"Subject": "0", **dict.fromkeys(WHO, "<tel:+4930>")}
+    said = {"Subject": "0", **dict.fromkeys(IDENTITY_HEADER_NAMES, "<tel:+4930>")}
     *_, phone, server = kit.request("INVITE", "sip:bob@example.com", headers=said)
-    seen = [phone.header(name) for name in ("X-New", "Subject", "X-Own", *WHO)]
+    seen = [phone.header(name) for name in ("X-New", "Subject", "X-Own", *IDENTITY_HEADER_NAMES)]
     assert seen == ["1", "2", "3", None, None, None]
-    assert server.header(WHO[0]) == "<tel:+4930>", "whom the policy trusts with it"
+    assert server.header(IDENTITY_HEADER_NAMES[0]) == "<tel:+4930>", (
+        "whom the policy trusts with it"
+    )
 
 
 def test_identity_is_kept_for_initial_request_to_non_phone_target(tmp_path: Path) -> None:

@@ -9,12 +9,12 @@ import pytest
 
 from proxy.constants import FIRST_STREAM_LISTENER, INTERNAL_LISTENER, TCP
 from proxy.limits.bounds import MAX_SPIRALS
-from proxy.limits.counters import BY_NAME
+from proxy.limits.counters import COLUMN_BY_NAME
 from proxy.sip.address import address_with_transport
 from proxy.sip.header_ids import RECORD_ROUTE
 from proxy.sip.patching import build_response
 from tests.support.calls.bench import CALLER, registered, request, with_policy, world
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from tests.support.calls.world import World, address
 from workers.testing.policy_kit import PolicyKit
 
@@ -41,7 +41,7 @@ def test_exception_in_one_datagram_does_not_crash_worker(tmp_path):
         for method in ("ACK", "CANCEL")
     ]
     here.core.receive_batch([(1, CALLER.sockaddr, 0, each) for each in (*poison, after.data)])
-    answers = [(one.message.status, one.listener) for one in here.collect()]
+    answers = [(datagram.message.status, datagram.listener) for datagram in here.collect()]
     assert answers == [(500, 1), (200, 1)], "nobody answers an ACK"
     assert [here.count(name) for name in ("sipherd:internal_errors", "sl:5xx_replies")] == [2, 1]
     level, event, fields = here.log.events[0]
@@ -108,22 +108,24 @@ def test_non_sip_input_is_rejected_or_dropped_and_counted(tmp_path, data, answer
     here = world(tmp_path, *OURS)
     # the sender listens on the port in its Via
     sent = here.deliver(data, address("192.0.2.1:40001"), 1)
-    told = [(one.to, one.listener, one.data[: len(answer)]) for one in sent]
+    told = [(datagram.to, datagram.listener, datagram.data[: len(answer)]) for datagram in sent]
     assert told == [(CALLER, 1, answer)] * bool(answer)
-    assert {name: n for name in BY_NAME if (n := here.count(name))} == dict.fromkeys(counted, 1)
+    assert {name: n for name in COLUMN_BY_NAME if (n := here.count(name))} == dict.fromkeys(
+        counted, 1
+    )
     said = [(event, fields["source"], [*fields]) for _, event, fields in here.log.events]
     malformed = ("malformed message", b"192.0.2.1:40001", ["source", "error"])
     assert said == [malformed] * ("core:bad_msg_hdr" in counted)
 
 
 def test_register_with_locked_aor_is_dropped_until_retransmitted(tmp_path):
-    here, phone = world(tmp_path), Telephone("alice", CALLER)
+    here, phone = world(tmp_path), ScriptedPhone("alice", CALLER)
     table = here.location
     text = phone.register()
     table.lock_stripe(table.hash_key(b"alice@example.com") & table.stripe_mask)
     assert here.deliver(text, CALLER) == []
     table.arena.unlock(table.stripe_lock_offset(table.hash_key(b"alice@example.com")))
-    assert [one.message.status for one in here.deliver(text, CALLER)] == [200]
+    assert [datagram.message.status for datagram in here.deliver(text, CALLER)] == [200]
     assert here.count("sipherd:internal_errors") == 0
 
 
@@ -134,7 +136,7 @@ def test_stateless_ack_splits_max_breadth_between_contacts(tmp_path):
         registered(here, f"sip:bob@{host}:5060")
     here.collect()
     sent = here.deliver(request("ACK", uri="sip:bob@example.com").data, CALLER)
-    assert [each.header("Max-Breadth") for each in sent] == ["30", "30"]
+    assert [datagram.header("Max-Breadth") for datagram in sent] == ["30", "30"]
     ours = [f"192.0.2.100;branch=z9hG4bK{number}" for number in range(MAX_SPIRALS + 1)]
     wandering = request("ACK", uri="sip:bob@example.com", vias=("192.0.2.1;branch=z9hG4bKb", *ours))
     assert here.deliver(wandering.data, CALLER) == []
@@ -143,7 +145,7 @@ def test_stateless_ack_splits_max_breadth_between_contacts(tmp_path):
 @pytest.mark.parametrize(("host", "heard"), [("203.0.113.9", "CANCEL"), ("203.0.113.8", "481")])
 def test_stateless_cancel_is_forwarded_only_from_registered_address(tmp_path, host, heard):
     here, at = world(tmp_path), address("203.0.113.9:40001")
-    here.deliver(Telephone("alice", at).register(contact="<sip:alice@10.0.0.7:5060>"), at)
+    here.deliver(ScriptedPhone("alice", at).register(contact="<sip:alice@10.0.0.7:5060>"), at)
     cancel = request("CANCEL", uri="sip:eve@198.51.100.9").data
     (sent,) = here.deliver(cancel, address(f"{host}:40002"))
     assert sent.line.startswith(heard)
@@ -162,7 +164,7 @@ def test_cancel_with_malformed_header_gets_400(tmp_path):
     here = world(tmp_path)
     registered(here, "sip:bob@192.0.2.2:5060")
     cancel = request("CANCEL", uri="sip:bob@example.com", headers="Max-Breadth: many")
-    assert [one.message.status for one in here.deliver(cancel.data, CALLER)] == [400]
+    assert [datagram.message.status for datagram in here.deliver(cancel.data, CALLER)] == [400]
 
 
 def test_response_after_crash_returns_over_connection_of_request(tmp_path):
@@ -178,7 +180,7 @@ def test_batch_handles_responses_first_and_loses_nothing(tmp_path):
     here = world(tmp_path)
     registered(here, "sip:bob@192.0.2.2:5060")
     here.deliver(request("INVITE", uri="sip:bob@example.com").data, CALLER)
-    invite = here.worker.layer.clients.list_by_method("INVITE")[0].datagram
+    invite = here.worker.transaction_layer.client_transactions.list_by_method("INVITE")[0].datagram
     vias = [line for line in invite.split(b"\r\n") if line.startswith(b"Via")]
     head = [b"SIP/2.0 180 Ringing", *vias, b"From: <sip:alice@example.com>;tag=a"]
     head += [b"To: <sip:bob@example.com>;tag=b", b"Call-ID: c1", b"CSeq: 1 INVITE", b"", b""]
@@ -188,7 +190,7 @@ def test_batch_handles_responses_first_and_loses_nothing(tmp_path):
     came += [(CALLER, options)] * 40  # more than are parsed at once
     here.core.receive_batch([(0, source.sockaddr, 0, data) for source, data in came])
     answers = [b"180", b"200", b"400", *[b"200"] * 40]
-    assert [one.data[8:11] for one in here.collect()] == answers
+    assert [datagram.data[8:11] for datagram in here.collect()] == answers
 
 
 def test_counters_of_a_complete_call(tmp_path):
@@ -204,7 +206,7 @@ def test_counters_of_a_complete_call(tmp_path):
     kit.follow_up(answer, "ACK")
     (bye,) = kit.follow_up(answer, "BYE")
     kit.answer(bye, 200)
-    assert {name: n for name in BY_NAME if (n := kit.world.count(name))} == {
+    assert {name: n for name in COLUMN_BY_NAME if (n := kit.world.count(name))} == {
         "core:rcv_requests": 6,
         "core:fwd_requests": 3,
         "core:rcv_replies": 3,

@@ -69,22 +69,22 @@ def policy_by(draw: random.Random) -> str:
 class RandomScenario(Phones):
     """One request to bob, who has desk phones and possibly a mobile that needs push."""
 
-    def __init__(self, folder: Path, seed: int) -> None:
+    def __init__(self, directory: Path, seed: int) -> None:
         self.draw = draw = random.Random(seed)
         self.policy, more = policy_by(draw), draw.choice(("", ON_REPLY))
         sets = {"trunk": {"members": MEMBERS, "ringing_within": draw.choice((0, 2))}}
         self.kit = with_policy(
-            folder, self.policy, more, names=NAMES, gateways=sets, profiles=["calls"]
+            directory, self.policy, more, names=NAMES, gateways=sets, profiles=["calls"]
         )
         self.world = world = self.kit.world
-        world.dns_waits = draw.random() < 0.5
+        world.delays_dns = draw.random() < 0.5
         world.unreachable = {address(f"192.0.2.{draw.randrange(2, 20)}:5060")}
         self.due: list[tuple[float, float, Callable[[], list[Sent] | None]]] = []
         self.sent: list[Sent] = []
         self.asked: dict[bytes, Sent] = {}  # keyed by branch, like the next two
         self.ringing: set[bytes] = set()  # neither cancelled nor answered yet
         self.ended: set[bytes] = set()
-        self.connect_phones(folder)
+        self.connect_phones(directory)
         self.method = draw.choice(("INVITE", "INVITE", "MESSAGE"))
         self.request = request(self.method, "sip:bob@example.com", "Contact: <sip:a@192.0.2.1>")
         self.soon(self.call, 0)
@@ -92,9 +92,9 @@ class RandomScenario(Phones):
         if self.method == "INVITE" and draw.random() < 0.4:
             self.soon(partial(world.deliver, build_cancel(self.request), CALLER))
 
-    def connect_phones(self, folder: Path) -> None:
+    def connect_phones(self, directory: Path) -> None:
         """Register most desk phones, and sometimes a mobile that disconnects and reconnects."""
-        self.table = LocationTable.create(str(folder / "waking.table"), 100)
+        self.table = LocationTable.create(str(directory / "waking.table"), 100)
         self.open, self.slot = FlowTable.create(0, 7), 0
         self.open.reset()
         self.prepare(1)
@@ -134,22 +134,24 @@ class RandomScenario(Phones):
             self.soon(partial(self.answer, asked, status, again=True))
         return self.kit.answer(asked, status, headers=HEADERS.get(status))
 
-    def hear(self, sent: list[Sent]) -> None:
+    def schedule_responses(self, sent: list[Sent]) -> None:
         """Schedule random responses to the new requests in `sent`."""
         self.sent += sent
-        for one in sent:
-            message, choice = one.message, self.draw.choice
-            asked = self.asked.get(message.branch)
-            if asked is not None and one.data.startswith(b"CANCEL"):
+        for datagram in sent:
+            message, choice = datagram.message, self.draw.choice
+            sent_message = self.asked.get(message.branch)
+            if sent_message is not None and datagram.data.startswith(b"CANCEL"):
                 self.ringing.discard(message.branch)
-                self.soon(partial(self.kit.answer, one, choice((200, 200, 481))), 1)
-                self.soon(partial(self.answer, asked, choice((487, 487, 487, 200, 0))), 2)
-            elif asked is None and one.data.startswith((b"INVITE", b"MESSAGE", b"OPTIONS")):
-                self.asked[message.branch] = one
-                self.soon(partial(self.answer, one, choice((0, 0, 100, 180, 180, 183))), 5)
-                self.soon(partial(self.answer, one, choice(FINALS)), choice((1, 10, 50)))
+                self.soon(partial(self.kit.answer, datagram, choice((200, 200, 481))), 1)
+                self.soon(partial(self.answer, sent_message, choice((487, 487, 487, 200, 0))), 2)
+            elif sent_message is None and datagram.data.startswith(
+                (b"INVITE", b"MESSAGE", b"OPTIONS")
+            ):
+                self.asked[message.branch] = datagram
+                self.soon(partial(self.answer, datagram, choice((0, 0, 100, 180, 180, 183))), 5)
+                self.soon(partial(self.answer, datagram, choice(FINALS)), choice((1, 10, 50)))
         if self.world.dns_queries:
-            self.soon(self.world.answer_dns, 3)
+            self.soon(self.world.complete_dns_queries, 3)
 
     def finals(self) -> list[int]:
         """Return the final statuses that the caller has received, without retransmissions."""
@@ -163,10 +165,12 @@ class RandomScenario(Phones):
             moments = (timers.next_deadline(), self.due[0][0] if self.due else None)
             if not any(moments):
                 break
-            self.hear(self.kit.advance(max(0, min(filter(None, moments)) - world.now)))
+            self.schedule_responses(
+                self.kit.advance(max(0, min(filter(None, moments)) - world.now))
+            )
             if self.due and self.due[0][0] <= world.now:
-                self.hear((heapq.heappop(self.due)[2]() or []) + world.collect())
-        assert [each for each in world.log.events if each[0] == "error"] == []
+                self.schedule_responses((heapq.heappop(self.due)[2]() or []) + world.collect())
+        assert [event for event in world.log.events if event[0] == "error"] == []
         finals = self.finals()
         if self.method == "INVITE":  # RFC 3261 §16.7 step 5: every 2xx is forwarded
             assert finals or "drop" in self.policy
@@ -181,8 +185,8 @@ def test_request_ends_cleanly_with_random_policy_and_phones(tmp_path: Path) -> N
     gc.disable()
     try:
         for seed in SEEDS:
-            (folder := tmp_path / str(seed)).mkdir()
-            play = RandomScenario(folder, seed)
+            (directory := tmp_path / str(seed)).mkdir()
+            play = RandomScenario(directory, seed)
             gc.collect()  # free the previous scenario
             try:
                 play.run()

@@ -12,11 +12,11 @@ from proxy.dialog.call_detail import build_cdr
 from proxy.dialog.cdr_fields import CallDetailRecord
 from proxy.dialog.decoded import decode
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.limits.counters import BY_NAME
+from proxy.limits.counters import COLUMN_BY_NAME
 from proxy.registrar.lookup import target_for
 from proxy.shm.history import EventKind, HistoryEvent
 from tests.support.calls.bench import fill_pending_slots, with_policy
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from tests.support.calls.world import World, address
 from workers.settings.storage import DialogSettings
 from workers.testing.policy_kit import PolicyKit
@@ -43,7 +43,7 @@ def records(kit: PolicyKit) -> list[CallDetailRecord]:
     return sorted(found, key=lambda one: float(str(one["start"])))
 
 
-def told(kit: PolicyKit) -> tuple[Any, ...]:
+def rejection_fields(kit: PolicyKit) -> tuple[Any, ...]:
     """Return code, refused_by, phrase, hung_up and gateways from the last call's CDR."""
     last = records(kit)[-1]
     kit.advance(1)  # so that the next call starts later
@@ -53,7 +53,7 @@ def told(kit: PolicyKit) -> tuple[Any, ...]:
 def counted(kit: PolicyKit) -> dict[str, int]:
     """Return the rejection counters that are not 0."""
     counters = kit.world.worker.counters
-    found = {name: counters.get(column) for name, column in BY_NAME.items()}
+    found = {name: counters.get(column) for name, column in COLUMN_BY_NAME.items()}
     return {name.removeprefix(REFUSALS): n for name, n in found.items() if n and REFUSALS in name}
 
 
@@ -66,7 +66,7 @@ def test_cdr_has_gateway_and_reason_phrase_of_carrier_rejection():
     sent = kit.request("INVITE", "sip:+4930123@example.com", password="pw")
     sent = kit.answer(sent[-1], 503)
     kit.answer(sent[-1], 403, "Destination not allowed")
-    assert told(kit) == (
+    assert rejection_fields(kit) == (
         *(403, "gateway south", "Destination not allowed", "callee"),
         "north south",
     )
@@ -77,7 +77,7 @@ def test_cdr_of_answered_call_has_gateway_and_number():
     kit = PolicyKit(EXAMPLES / "two_carriers.py", users={"alice": "pw"}, gateways=CARRIERS)
     sent = kit.request("INVITE", "sip:+4930123@example.com", password="pw")
     kit.answer(sent[-1], 200)
-    assert told(kit) == (200, "", "", "proxy", "north")
+    assert rejection_fields(kit) == (200, "", "", "proxy", "north")
     assert records(kit)[-1]["number"] == "004930123"
 
 
@@ -86,7 +86,7 @@ def test_full_or_disabled_gateways_are_recorded_as_no_gateway():
     kit.gateway("north", enabled=False)
     kit.gateway("south", calls=1)
     kit.request("INVITE", "sip:+4930123@example.com", password="pw")
-    assert told(kit) == (503, "no gateway", "Service Unavailable", "proxy", "")
+    assert rejection_fields(kit) == (503, "no gateway", "Service Unavailable", "proxy", "")
 
 
 def test_rejection_by_another_server_names_that_server():
@@ -95,14 +95,14 @@ def test_rejection_by_another_server_names_that_server():
     sent = kit.request("INVITE", BOB, password="pw")
     sent = kit.answer(sent[-1], 486, "Busy Here")  # the call moves on to the voicemail
     kit.answer(sent[-1], 404, "No mailbox")
-    assert told(kit)[:4] == (404, "server 192.0.2.20:5060", "No mailbox", "callee")
+    assert rejection_fields(kit)[:4] == (404, "server 192.0.2.20:5060", "No mailbox", "callee")
 
 
 def test_long_number_and_reason_phrase_are_truncated_in_cdr(tmp_path):
     kit = written(tmp_path, "request.create_dialog()\nrequest.relay()")
     kit.answer(kit.request("INVITE", f"sip:{'1' * 201}@192.0.2.2:7")[-1], 404, "N" * 201)
     assert records(kit)[-1]["number"] == "1" * 200
-    assert told(kit)[:3] == (404, "server 192.0.2.2:7", "N" * 200)
+    assert rejection_fields(kit)[:3] == (404, "server 192.0.2.2:7", "N" * 200)
 
 
 def test_rejection_causes_phone_no_phone_and_no_answer(tmp_path):
@@ -119,16 +119,16 @@ def test_rejection_causes_phone_no_phone_and_no_answer(tmp_path):
     )
     kit.register(BOB, "sip:bob@192.0.2.2:5060")
     kit.answer(kit.request("INVITE", BOB)[-1], 486, "Busy Here")
-    assert told(kit) == (486, "phone", "Busy Here", "callee", "")
+    assert rejection_fields(kit) == (486, "phone", "Busy Here", "callee", "")
     kit.request("INVITE", "sip:nobody@example.com")
-    assert told(kit) == (404, "no phone", "Who is that?", "proxy", "")
+    assert rejection_fields(kit) == (404, "no phone", "Who is that?", "proxy", "")
     kit.request("INVITE", BOB)
     kit.advance(200)
-    assert told(kit)[:4] == (408, "no answer", "", "proxy")
+    assert rejection_fields(kit)[:4] == (408, "no answer", "", "proxy")
     kit.request("INVITE", BOB)
     kit.hang_up()
     kit.advance(60)
-    assert told(kit)[3] == "caller"
+    assert rejection_fields(kit)[3] == "caller"
     assert counted(kit) == {"phone": 1, "no_phone": 1, "no_answer": 1}
 
 
@@ -151,7 +151,7 @@ def test_failed_limit_check_is_recorded_as_rejection_cause(check, who, tmp_path)
         """,
     )
     kit.request("INVITE", BOB)
-    assert told(kit) == (486, who, "Too many calls", "proxy", "")
+    assert rejection_fields(kit) == (486, who, "Too many calls", "proxy", "")
 
 
 def test_empty_lookup_is_cause_only_of_not_found_statuses(tmp_path):
@@ -159,27 +159,27 @@ def test_empty_lookup_is_cause_only_of_not_found_statuses(tmp_path):
     kit, who = written(tmp_path, body), {}
     for status in (403, 404, 410, 480, 486, 600, 604):
         kit.request("INVITE", f"sip:{status}@example.com")
-        who.setdefault(told(kit)[1], []).append(status)
+        who.setdefault(rejection_fields(kit)[1], []).append(status)
     assert who == {"no phone": [404, 410, 480, 604], "policy": [403, 486, 600]}
 
 
 def test_policy_error_and_invalid_request_have_distinct_causes(tmp_path):
     kit = written(tmp_path, "request.create_dialog()\nraise ValueError")
     kit.request("INVITE", BOB)
-    assert told(kit)[:2] == (500, "fault")
+    assert rejection_fields(kit)[:2] == (500, "fault")
     kit = written(tmp_path, "request.create_dialog()\nrequest.relay()")
     kit.request("INVITE", BOB, headers={"Proxy-Require": "telepathy"})
-    assert told(kit)[:2] == (420, "request")
+    assert rejection_fields(kit)[:2] == (420, "request")
     track, wait = "request.create_dialog()", "await request.sleep(1)"
     for body in (f"{wait}\n{track}", f"{track}\n{wait}"):
         kit = written(tmp_path, body)
         kit.request("INVITE", BOB)
         kit.hang_up()
         kit.advance(1)
-        assert (told(kit)[3], counted(kit)) == ("caller", {}), "nobody has refused it"
-    fill_pending_slots(kit.world.worker.pendings)
+        assert (rejection_fields(kit)[3], counted(kit)) == ("caller", {}), "nobody has refused it"
+    fill_pending_slots(kit.world.worker.pending_operations)
     kit.request("INVITE", BOB)
-    assert (told(kit)[:2], counted(kit)) == ((503, "overload"), {"overload": 1})
+    assert (rejection_fields(kit)[:2], counted(kit)) == ((503, "overload"), {"overload": 1})
 
 
 def test_last_target_tried_is_recorded_as_rejecting(tmp_path):
@@ -196,7 +196,7 @@ def test_last_target_tried_is_recorded_as_rejecting(tmp_path):
     last = kit.answer(kit.request("INVITE", BOB)[-1], 404)[-1]
     answer = kit.answer(last, 486)[-1]
     said = (480, "server 192.0.2.20:5060", "486 486")
-    assert (answer.line, told(kit)[:3]) == ("480 486 486", said)
+    assert (answer.line, rejection_fields(kit)[:3]) == ("480 486 486", said)
 
 
 def test_cancel_between_two_relays_ends_call_immediately(tmp_path):
@@ -205,7 +205,7 @@ def test_cancel_between_two_relays_ends_call_immediately(tmp_path):
     )
     kit.answer(kit.request("INVITE", "sip:bob@192.0.2.2")[-1], 486)
     kit.hang_up()
-    assert (told(kit)[0], told(kit)[3]) == (487, "caller")
+    assert (rejection_fields(kit)[0], rejection_fields(kit)[3]) == (487, "caller")
 
 
 def test_cdr_of_dropped_call_keeps_dialled_number(tmp_path):
@@ -234,7 +234,7 @@ def test_gateway_with_best_response_is_listed_last():
     kit = PolicyKit(EXAMPLES / "two_carriers.py", users={"alice": "pw"}, gateways=CARRIERS)
     kit.request("INVITE", "sip:+4930123@example.com", password="pw")
     kit.answer(kit.advance(4.1)[-1], 503)  # the first gateway's timeout is the better failure
-    code, refused_by, *_, gateways = told(kit)
+    code, refused_by, *_, gateways = rejection_fields(kit)
     assert (code, refused_by, gateways) == (408, "no answer", "south north")
 
 
@@ -243,7 +243,9 @@ def test_rejected_reinvite_is_not_a_failed_call():
     kit.register(BOB, "sip:bob@192.0.2.2:5060")
     answer = kit.answer(kit.request("INVITE", BOB)[-1], 200)[-1]
     assert kit.answer(kit.follow_up(answer, "INVITE")[-1], 488)[-1].message.status == 488
-    assert [each for each in kit.world.worker.log.history_events if each.code] == []
+    assert [
+        history_event for history_event in kit.world.worker.log.history_events if history_event.code
+    ] == []
 
 
 def test_history_has_calls_and_registers_rejected_by_policy(tmp_path):
@@ -258,9 +260,10 @@ def test_history_has_calls_and_registers_rejected_by_policy(tmp_path):
     assert kit.world.worker.log.history_events == expected
     kit = with_policy(tmp_path, "request.save()")  # also a REGISTER that cannot be saved
     kit.request("REGISTER", BOB, headers={"Require": "telepathy"})
-    assert [(each.refuser, each.code) for each in kit.world.worker.log.history_events] == [
-        (b"request", 420)
-    ]
+    assert [
+        (history_event.rejected_by, history_event.code)
+        for history_event in kit.world.worker.log.history_events
+    ] == [(b"request", 420)]
 
 
 @pytest.mark.parametrize(
@@ -278,7 +281,8 @@ def test_history_has_rejection_cause_number_and_status(tmp_path, policy, said):
     kit = with_policy(tmp_path, policy)
     kit.request("INVITE", "sip:bob@192.0.2.2")
     assert [
-        (each.refuser, each.number, each.code) for each in kit.world.worker.log.history_events
+        (history_event.rejected_by, history_event.number, history_event.code)
+        for history_event in kit.world.worker.log.history_events
     ] == [said]
 
 
@@ -294,7 +298,7 @@ def test_history_has_gateways_and_account_of_anonymous_caller(tmp_path, shown, w
     kit.world.worker.features[CallTracker] = kit.world.worker.dialogs = None
     sent = kit.request("INVITE", BOB, password="pw", headers={"From": f"<sip:{shown}>;tag=a"})
     kit.answer(kit.answer(sent[-1], 503)[-1], 404)
-    assert [(one.who, one.gateways) for one in kit.world.worker.log.history_events] == [
+    assert [(one.user, one.gateways) for one in kit.world.worker.log.history_events] == [
         (who, b"north south")
     ]
 
@@ -302,7 +306,7 @@ def test_history_has_gateways_and_account_of_anonymous_caller(tmp_path, shown, w
 def test_cancel_while_policy_waits_is_not_a_rejection(tmp_path):
     kit = with_policy(tmp_path, "await request.sleep(1); request.relay()")
     kit.request("INVITE", BOB)
-    assert [each.message.status for each in kit.hang_up()] == [200, 487]
+    assert [datagram.message.status for datagram in kit.hang_up()] == [200, 487]
     assert counted(kit) == {}
 
 
@@ -314,7 +318,9 @@ def test_failures_of_tracked_calls_are_left_to_timekeeper(profiles, times):
     kit.answer(kit.request("INVITE", BOB)[-1], 486)
     names = b"alice@example.com", b"bob@example.com", b"192.0.2.1:5060", b"kit-2"
     failed = HistoryEvent(EventKind.CALL, wall_ms, *names, b"phone", b"Answer", code=486)
-    assert [each for each in kit.world.worker.log.history_events if each.code] == [failed] * times
+    assert [
+        history_event for history_event in kit.world.worker.log.history_events if history_event.code
+    ] == [failed] * times
 
 
 def test_full_dialog_table_is_counted_as_overload(tmp_path):
@@ -326,7 +332,7 @@ def test_full_dialog_table_is_counted_as_overload(tmp_path):
             request.reply(503)
 
     settings = DialogSettings(enabled=True, capacity=16, profiles=("caller",))
-    world, alice = World(tmp_path, policy, dialogs=settings), Telephone("alice", ALICE)
+    world, alice = World(tmp_path, policy, dialogs=settings), ScriptedPhone("alice", ALICE)
     for name in [*["bob"] * 16, "first", "second"]:
         sent = world.deliver(alice.request("INVITE", f"sip:{name}@example.com"), ALICE)
     assert sent[-1].message.status == 503
@@ -341,7 +347,7 @@ def test_policy_gets_503_outcome_when_dialog_table_is_full(tmp_path):
         heard.append((await request.relay()).status)
 
     settings = DialogSettings(enabled=True, capacity=16, when_full="refuse")
-    world, alice = World(tmp_path, policy, dialogs=settings), Telephone("alice", ALICE)
+    world, alice = World(tmp_path, policy, dialogs=settings), ScriptedPhone("alice", ALICE)
     for _ in range(17):
         sent = world.deliver(alice.request("INVITE", "sip:bob@192.0.2.2"), ALICE)
     assert (heard, sent[-1].message.status, sent[-1].header("Retry-After")) == ([503], 503, "5")
@@ -365,6 +371,7 @@ def test_unroutable_request_with_privacy_is_not_a_policy_error(tmp_path):
 def test_483_is_attributed_to_the_request(tmp_path):
     kit = with_policy(tmp_path, "request.relay()")
     kit.request("INVITE", "sip:bob@192.0.2.2", headers={"Max-Forwards": "0"})
-    assert [(each.refuser, each.code) for each in kit.world.worker.log.history_events] == [
-        (b"request", 483)
-    ]
+    assert [
+        (history_event.rejected_by, history_event.code)
+        for history_event in kit.world.worker.log.history_events
+    ] == [(b"request", 483)]

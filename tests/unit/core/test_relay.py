@@ -59,20 +59,20 @@ def test_contact_is_not_rewritten_if_flow_token_matches_source(tmp_path, from_ca
     relay = relay_of(world(tmp_path), request(headers="Contact: <sip:a@10.0.0.1>", to_tag="b"))
     relay.from_caller, reach = from_caller, relay.source.uri_target
     for side, is_told in ((own, False), (other, True)):
-        relay.tokens = flow_token(relay.worker.signer, side, b"c1", b"sip:a@10.0.0.1", reach)
+        relay.flow_tokens = flow_token(relay.worker.signer, side, b"c1", b"sip:a@10.0.0.1", reach)
         relay.fix_contact_after_nat_change()
-        assert (relay.changes is not None) == is_told
+        assert (relay.pending_header_changes is not None) == is_told
 
 
 def test_contact_is_not_rewritten_if_it_matches_source_again(tmp_path):
     relay = relay_of(world(tmp_path), request(headers="Contact: <sip:a@192.0.2.1>", to_tag="b"))
-    relay.tokens = flow_token(
+    relay.flow_tokens = flow_token(
         relay.worker.signer, CALLER_PARAM, b"c1", b"sip:a@192.0.2.1", b"1.2.3.4:5"
     )
-    relay.tokens += b";names=forged"
+    relay.flow_tokens += b";names=forged"
     relay.fix_contact_after_nat_change()
     relay.translate_from_to()
-    assert relay.changes is None
+    assert relay.pending_header_changes is None
 
 
 def test_phone_is_called_from_its_listener_if_that_still_exists(tmp_path):
@@ -232,7 +232,7 @@ def test_each_address_and_path_has_its_own_branch(tmp_path):
 def test_branch_depends_on_request_as_received(tmp_path):
     here = world(tmp_path)
     routes = [f"Route: <sip:192.0.2.60;lr>, <sip:192.0.2.{n};lr>" for n in (61, 61, 62)]
-    first, redirected, routed = (relay_of(here, request(headers=each)) for each in routes)
+    first, redirected, routed = (relay_of(here, request(headers=route)) for route in routes)
     redirected.set_request_uri(b"sip:carol@example.com")
     assert (
         first.make_via_branch(TARGET, 0)

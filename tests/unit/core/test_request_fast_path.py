@@ -15,7 +15,7 @@ from proxy.registrar.lookup import target_for
 from proxy.sip.message import parse
 from proxy.sip.patching import build_forwarded_request
 from tests.support.calls.bench import relay_of, request
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from tests.support.calls.world import World, address
 from workers.settings.storage import DialogSettings
 
@@ -26,8 +26,8 @@ LINES = [ROUTE, f"{ROUTE}, <sip:192.0.2.101;lr>", "X: 1", "Subject: a,b", "Expir
 
 @pytest.fixture(scope="module")
 def here(tmp_path_factory: pytest.TempPathFactory) -> World:
-    folder: Path = tmp_path_factory.mktemp("node")
-    return World(folder)
+    directory: Path = tmp_path_factory.mktemp("node")
+    return World(directory)
 
 
 @settings(deadline=None)
@@ -45,7 +45,15 @@ def test_forwarded_request_is_identical_on_both_paths(here, headers, hops, via, 
     relay.drop_routes = dropped
     left = int(hops) - 1 if hops else 70
     expected = build_forwarded_request(
-        message, URI, here.worker.identity.vias[0], relay.top_via, left, dropped, b"", (), BRANCH
+        message,
+        URI,
+        here.worker.identity.via_prefixes[0],
+        relay.top_via,
+        left,
+        dropped,
+        b"",
+        (),
+        BRANCH,
     )
     assert relay.build_branch_request(target_for(URI), BRANCH, 0, 0) == expected
 
@@ -57,25 +65,27 @@ ALICE, BOB = address("192.0.2.1:5060"), address("192.0.2.2:5060")
 PLAIN, INSIDE = "sip:bob@192.0.2.2:5060", "sip:bob@10.0.0.7:5060"
 
 
-class Twins:
+class PathPair:
     """Two nodes with the same secret and the same call, which bob has answered."""
 
-    def __init__(self, folder: Path, contact: str, *, tracked: bool) -> None:
+    def __init__(self, directory: Path, contact: str, *, tracked: bool) -> None:
         self.worlds = []
         for name in ("usual", "general"):
-            (folder / name).mkdir()
+            (directory / name).mkdir()
             dialogs = DialogSettings(enabled=True, capacity=100) if tracked else None
-            self.worlds.append(World(folder / name, dialogs=dialogs))
-        self.alice, self.bob = Telephone("alice", ALICE), Telephone("bob", BOB)
+            self.worlds.append(World(directory / name, dialogs=dialogs))
+        self.alice, self.bob = ScriptedPhone("alice", ALICE), ScriptedPhone("bob", BOB)
         self.to_both(self.bob.register(contact=f"<{contact}>"), self.bob)
         invite = self.to_both(self.alice.request("INVITE", "sip:bob@example.com"), self.alice)[-1]
         self.bob.received.append(parse(invite))
         answer = self.to_both(self.bob.reply(200, "INVITE", contact=contact), self.bob)
         self.ack = self.alice.ack(parse(answer[0])).decode()
 
-    def to_both(self, data: bytes, phone: Telephone) -> list[bytes]:
+    def to_both(self, data: bytes, phone: ScriptedPhone) -> list[bytes]:
         """Deliver a message to both nodes, assert equal output, and return it."""
-        found = [[one.data for one in world.deliver(data, phone.at)] for world in self.worlds]
+        found = [
+            [datagram.data for datagram in world.deliver(data, phone.at)] for world in self.worlds
+        ]
         assert found[0] == found[1]
         return found[0]
 
@@ -90,23 +100,27 @@ class Twins:
             handle_unmatched_ack(make_request(usual.worker, ack, ALICE, 0), False)
         handle_unmatched_ack(make_request(general.worker, parse(text.encode()), ALICE, 0), False)
         assert seen(usual) == seen(general)
-        sent = [[(one.data, one.to) for one in world.collect()] for world in self.worlds]
+        sent = [
+            [(datagram.data, datagram.to) for datagram in world.collect()] for world in self.worlds
+        ]
         assert sent[0] == sent[1]
         return taken, len(sent[0])
 
 
 def seen(world: World) -> tuple[object, ...]:
     """Return a snapshot of all state that an ACK may change."""
-    counts = [world.counters.get(counters.column_of(at)) for at in range(len(counters.NAMES))]
+    counts = [
+        world.counters.get(counters.column_of(at)) for at in range(len(counters.COUNTER_NAMES))
+    ]
     return counts, len(world.layer.outbox), len(world.layer.timers)
 
 
 @pytest.mark.parametrize("tracked", [False, True])
 @pytest.mark.parametrize("contact", [PLAIN, INSIDE])
 def test_ordinary_ack_takes_fast_path(tmp_path, contact, tracked):
-    twins = Twins(tmp_path, contact, tracked=tracked)
-    assert twins.same(twins.ack) == (True, 1)
-    assert twins.same(twins.ack) == (True, 1)  # the ACK for a retransmitted 2xx
+    path_pair = PathPair(tmp_path, contact, tracked=tracked)
+    assert path_pair.same(path_pair.ack) == (True, 1)
+    assert path_pair.same(path_pair.ack) == (True, 1)  # the ACK for a retransmitted 2xx
 
 
 @pytest.mark.parametrize(
@@ -126,6 +140,6 @@ def test_ordinary_ack_takes_fast_path(tmp_path, contact, tracked):
     ],
 )
 def test_unusual_ack_is_forwarded_identically(tmp_path, old, new, taken, sent):
-    twins = Twins(tmp_path, PLAIN, tracked=False)
-    assert old in twins.ack
-    assert twins.same(twins.ack.replace(old, new, 1)) == (taken, sent)
+    path_pair = PathPair(tmp_path, PLAIN, tracked=False)
+    assert old in path_pair.ack
+    assert path_pair.same(path_pair.ack.replace(old, new, 1)) == (taken, sent)

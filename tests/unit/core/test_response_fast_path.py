@@ -14,7 +14,7 @@ from proxy.core.local_names import ServerIdentity
 from proxy.limits import counters
 from proxy.sip.address import address_with_transport
 from proxy.sip.message import Message, parse
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from tests.support.calls.world import World, address
 from workers.settings.storage import DialogSettings
 
@@ -103,7 +103,7 @@ def policy_that(dialogs: DialogSettings | None) -> Policy | None:
     return on_request if dialogs else None
 
 
-class Twins:
+class PathPair:
     """Two nodes with the same secret that get the same messages and must behave identically.
 
     A leading CRLF forces the general path. With `by_stream` both phones use TCP.
@@ -111,7 +111,7 @@ class Twins:
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         contact: str,
         vias: str = "",
         by_stream: bool = False,
@@ -119,9 +119,9 @@ class Twins:
     ) -> None:
         self.worlds = []
         for name in ("usual", "general"):
-            (folder / name).mkdir(parents=True)
-            self.worlds.append(World(folder / name, policy_that(dialogs), dialogs=dialogs))
-        self.alice, self.bob = Telephone("alice", ALICE), Telephone("bob", BOB)
+            (directory / name).mkdir(parents=True)
+            self.worlds.append(World(directory / name, policy_that(dialogs), dialogs=dialogs))
+        self.alice, self.bob = ScriptedPhone("alice", ALICE), ScriptedPhone("bob", BOB)
         self.listener = 0
         if by_stream:
             self.listener = FIRST_STREAM_LISTENER
@@ -135,7 +135,7 @@ class Twins:
         self.to_both(self.bob.register(contact=f"<{contact}>"), self.bob)
         self.contact, self.vias = contact, vias
 
-    def to_both(self, data: bytes, phone: Telephone) -> list[Message]:
+    def to_both(self, data: bytes, phone: ScriptedPhone) -> list[Message]:
         """Deliver a request to both nodes, assert equal output, and return it."""
         found = [
             [one.data for one in world.deliver(data, phone.at, self.listener)]
@@ -169,7 +169,9 @@ class Twins:
             usual.core.receive(b"\r\n" + data, self.bob.at, self.listener)
         general.core.receive(b"\r\n" + data, self.bob.at, self.listener)
         assert seen(usual) == seen(general), data
-        sent = [[(one.data, one.to) for one in world.collect()] for world in self.worlds]
+        sent = [
+            [(datagram.data, datagram.to) for datagram in world.collect()] for world in self.worlds
+        ]
         assert sent[0] == sent[1], data
         return taken
 
@@ -177,8 +179,12 @@ class Twins:
 def seen(world: World) -> tuple[object, ...]:
     """Return a snapshot of all state that a response may change."""
     layer = world.layer
-    states = [(one.state, one.datagram, one.user is None) for one in layer.all_transactions()]
-    counts = [world.counters.get(counters.column_of(at)) for at in range(len(counters.NAMES))]
+    states = [
+        (one.state, one.datagram, one.transaction_user is None) for one in layer.all_transactions()
+    ]
+    counts = [
+        world.counters.get(counters.column_of(at)) for at in range(len(counters.COUNTER_NAMES))
+    ]
     records = world.dialog_table.scan(0, 100)[0] if world.dialogs else []
     return (
         states,
@@ -198,12 +204,12 @@ def seen(world: World) -> tuple[object, ...]:
 def test_ordinary_response_takes_fast_path(
     tmp_path: Path, method: str, contact: str, vias: str, by_stream: bool
 ) -> None:
-    twins = Twins(tmp_path, contact, vias, by_stream)
-    request = twins.call(method)
+    path_pair = PathPair(tmp_path, contact, vias, by_stream)
+    request = path_pair.call(method)
     for status in (100, 180, 183, 200):
-        assert twins.same(twins.answer(request, status, []))
+        assert path_pair.same(path_pair.answer(request, status, []))
     # retransmission: the request state is already gone
-    assert not twins.same(twins.answer(request, 200, []))
+    assert not path_pair.same(path_pair.answer(request, 200, []))
 
 
 @pytest.mark.parametrize("contact", ["sip:bob@192.0.2.2:5060", INSIDE])
@@ -211,15 +217,15 @@ def test_ordinary_response_takes_fast_path(
 def test_response_to_bye_is_forwarded_identically(
     tmp_path: Path, contact: str, by_stream: bool
 ) -> None:
-    twins = Twins(tmp_path, contact, "", by_stream)
-    answer = twins.answer(twins.call(), 200, [])
-    assert twins.same(answer)
-    twins.alice.enter_dialog(parse(answer), caller=True)
-    bye = twins.to_both(twins.alice.in_dialog("BYE"), twins.alice)[-1]
+    path_pair = PathPair(tmp_path, contact, "", by_stream)
+    answer = path_pair.answer(path_pair.call(), 200, [])
+    assert path_pair.same(answer)
+    path_pair.alice.enter_dialog(parse(answer), caller=True)
+    bye = path_pair.to_both(path_pair.alice.in_dialog("BYE"), path_pair.alice)[-1]
     elsewhere = [("sip:bob@", "sip:bob@192.0.2.7;x=")]
-    assert not twins.same(twins.answer(bye, 200, elsewhere))
-    bye = twins.to_both(twins.alice.in_dialog("BYE"), twins.alice)[-1]
-    assert twins.same(twins.answer(bye, 200, []))
+    assert not path_pair.same(path_pair.answer(bye, 200, elsewhere))
+    bye = path_pair.to_both(path_pair.alice.in_dialog("BYE"), path_pair.alice)[-1]
+    assert path_pair.same(path_pair.answer(bye, 200, []))
 
 
 @pytest.mark.parametrize("contact", ["sip:bob@192.0.2.2:5060", INSIDE])
@@ -227,49 +233,51 @@ def test_response_to_bye_is_forwarded_identically(
 def test_ordinary_responses_update_dialog_identically(
     tmp_path: Path, contact: str, by_stream: bool
 ) -> None:
-    twins = Twins(tmp_path, contact, "", by_stream, DialogSettings(enabled=True))
-    request = twins.call()
+    path_pair = PathPair(tmp_path, contact, "", by_stream, DialogSettings(enabled=True))
+    request = path_pair.call()
     for status in (100, 180, 183, 200):
-        assert twins.same(twins.answer(request, status, []))
+        assert path_pair.same(path_pair.answer(request, status, []))
 
 
 @pytest.mark.parametrize("change", CHANGES)
 def test_unusual_responses_update_dialog_identically(
     tmp_path: Path, change: tuple[str, str]
 ) -> None:
-    twins = Twins(tmp_path, "sip:bob@192.0.2.2:5060", "", False, DialogSettings(enabled=True))
-    request = twins.call()
+    path_pair = PathPair(
+        tmp_path, "sip:bob@192.0.2.2:5060", "", False, DialogSettings(enabled=True)
+    )
+    request = path_pair.call()
     for status in (180, 200):
-        twins.same(twins.answer(request, status, [change]))
+        path_pair.same(path_pair.answer(request, status, [change]))
 
 
 @pytest.mark.parametrize("status", [302, 486, 503, 603])
 def test_failure_response_takes_general_path(tmp_path: Path, status: int) -> None:
-    twins = Twins(tmp_path, INSIDE)
-    request = twins.call()
-    assert not twins.same(twins.answer(request, status, []))
-    assert not twins.same(twins.answer(request, 200, []))
+    path_pair = PathPair(tmp_path, INSIDE)
+    request = path_pair.call()
+    assert not path_pair.same(path_pair.answer(request, status, []))
+    assert not path_pair.same(path_pair.answer(request, 200, []))
 
 
 def test_responses_after_cancel_are_forwarded_identically(tmp_path: Path) -> None:
-    twins = Twins(tmp_path, INSIDE)
-    request = twins.call()
-    twins.same(twins.answer(request, 180, []))
-    sent = twins.to_both(twins.alice.cancel(), twins.alice)
+    path_pair = PathPair(tmp_path, INSIDE)
+    request = path_pair.call()
+    path_pair.same(path_pair.answer(request, 180, []))
+    sent = path_pair.to_both(path_pair.alice.cancel(), path_pair.alice)
     cancel = next(one for one in sent if one.is_request)
-    assert not twins.same(twins.answer(cancel, 200, []))
-    twins.same(twins.answer(request, 200, []))  # the 200 has crossed the CANCEL
+    assert not path_pair.same(path_pair.answer(cancel, 200, []))
+    path_pair.same(path_pair.answer(request, 200, []))  # the 200 has crossed the CANCEL
 
 
 @settings(deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(data=st.data())
 def test_random_responses_are_forwarded_identically(tmp_path_factory, data: st.DataObject) -> None:
     contact = data.draw(st.sampled_from(["sip:bob@192.0.2.2:5060", INSIDE]))
-    twins = Twins(tmp_path_factory.mktemp("twins"), contact, "", data.draw(st.booleans()))
-    request = twins.call(data.draw(st.sampled_from(["INVITE", "MESSAGE"])))
+    path_pair = PathPair(tmp_path_factory.mktemp("twins"), contact, "", data.draw(st.booleans()))
+    request = path_pair.call(data.draw(st.sampled_from(["INVITE", "MESSAGE"])))
     some = st.lists(st.sampled_from(CHANGES), max_size=3)
     for status in data.draw(st.lists(st.sampled_from([99, 100, 180, 200, 202, 486]), max_size=4)):
-        twins.same(twins.answer(request, status, data.draw(some)))
+        path_pair.same(path_pair.answer(request, status, data.draw(some)))
 
 
 @pytest.mark.parametrize("change", CHANGES)
@@ -277,7 +285,7 @@ def test_random_responses_are_forwarded_identically(tmp_path_factory, data: st.D
 def test_each_unusual_response_is_forwarded_identically(
     tmp_path: Path, change: tuple[str, str], by_stream: bool
 ) -> None:
-    twins = Twins(tmp_path, "sip:bob@192.0.2.2:5060", "", by_stream)
-    request = twins.call()
+    path_pair = PathPair(tmp_path, "sip:bob@192.0.2.2:5060", "", by_stream)
+    request = path_pair.call()
     for status in (180, 200):
-        twins.same(twins.answer(request, status, [change]))
+        path_pair.same(path_pair.answer(request, status, [change]))

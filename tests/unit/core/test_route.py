@@ -85,7 +85,7 @@ def test_two_route_entries_in_one_line_both_contribute_tokens(tmp_path):
     ours = f"<sip:192.0.2.100:5060;lr;caller=a>, <sip:192.0.2.100:5060;lr;callee=b;k={k}>"
     relay = relay_of(here, request("BYE", headers=f"Route: {ours}", to_tag="b"))
     assert (remove_own_routes(relay), relay.drop_routes) == (True, 2)
-    assert (b";caller=a" in relay.tokens, b";callee=b" in relay.tokens) == (True, True)
+    assert (b";caller=a" in relay.flow_tokens, b";callee=b" in relay.flow_tokens) == (True, True)
 
 
 @pytest.mark.parametrize(("mark", "host"), [("k=0123456789abcdef", 100), ("did=7.1", 2)])

@@ -8,7 +8,7 @@ import pytest
 
 from proxy.core.next_hop.locate import NextHopResult
 from proxy.core.next_hop.route_names import MAX_PENDING_LOOKUPS, RouteNameLookup
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from tests.support.calls.world import World, address
 
 ALICE, BOB = address("192.0.2.1:5060"), address("192.0.2.2:5060")
@@ -23,7 +23,7 @@ OURS = "<sip:sip1.example.net;lr>"
 @pytest.fixture
 def world(tmp_path: Path) -> World:
     made = World(tmp_path, names=NAMES)
-    bob = Telephone("bob", BOB)
+    bob = ScriptedPhone("bob", BOB)
     made.deliver(bob.register(), BOB)
     return made
 
@@ -42,14 +42,14 @@ def world(tmp_path: Path) -> World:
     ],
 )
 def test_initial_request_with_preloaded_route(world, route, answer, waits):
-    world.dns_waits = waits
-    alice = Telephone("alice", ALICE)
+    world.delays_dns = waits
+    alice = ScriptedPhone("alice", ALICE)
     invite = alice.request("INVITE", "sip:bob@example.com", headers=f"Route: {route}")
     sent = world.deliver(invite, ALICE)
     if waits:
         assert [one.line for one in sent] == ["100 Trying"]
         for _ in range(route.count("example.net")):
-            world.answer_dns()
+            world.complete_dns_queries()
         sent = world.collect()
     assert str(sent[-1]) == answer
 
@@ -63,7 +63,7 @@ def test_name_is_resolved_with_port_and_transport_but_ip_is_not(world):
     for place in ("sip1.example.net:5070;transport=udp", "192.0.2.66"):
         route = f"Route: <sip:{place};lr>"
         world.deliver(
-            Telephone(place[:3], ALICE).request("INVITE", "sip:bob@example.com", headers=route),
+            ScriptedPhone(place[:3], ALICE).request("INVITE", "sip:bob@example.com", headers=route),
             ALICE,
         )
     assert asked == [(b"sip1.example.net", 5070, b"udp")]
@@ -72,13 +72,13 @@ def test_name_is_resolved_with_port_and_transport_but_ip_is_not(world):
 @pytest.mark.parametrize("named", ["somebody@sip1.example.net", "sip1.example.net;transport=sctp"])
 def test_route_with_user_or_unsupported_transport_is_not_local(world, named):
     route = f"Route: <sip:{named};lr>"
-    invite = Telephone("alice", ALICE).request("INVITE", "sip:bob@example.com", headers=route)
+    invite = ScriptedPhone("alice", ALICE).request("INVITE", "sip:bob@example.com", headers=route)
     assert [one.line for one in world.deliver(invite, ALICE)] == ["403 Preload Route denied"]
 
 
 def test_dns_timeout_rejects_preloaded_route_after_two_seconds(world):
-    world.dns_waits = True
-    alice = Telephone("alice", ALICE)
+    world.delays_dns = True
+    alice = ScriptedPhone("alice", ALICE)
     invite = alice.request("INVITE", "sip:bob@example.com", headers=f"Route: {OURS}")
     world.deliver(invite, ALICE)
     assert [one.line for one in world.wait(2.1)] == ["403 Preload Route denied"]
@@ -87,18 +87,18 @@ def test_dns_timeout_rejects_preloaded_route_after_two_seconds(world):
 def test_pending_route_lookups_are_limited(world, monkeypatch):
     # the count is shared by all test nodes
     monkeypatch.setattr(RouteNameLookup, "pending_count", 0)
-    world.dns_waits = True
-    alice = Telephone("alice", ALICE)
+    world.delays_dns = True
+    alice = ScriptedPhone("alice", ALICE)
     for number in range(MAX_PENDING_LOOKUPS + 1):
         message = alice.request("MESSAGE", "sip:bob@example.com", headers=f"Route: {OURS}")
         sent = [one.line for one in world.deliver(message, ALICE)]
         assert sent == ["403 Preload Route denied"] * (number == MAX_PENDING_LOOKUPS)
-    world.answer_dns()
+    world.complete_dns_queries()
     assert len(world.collect()) == MAX_PENDING_LOOKUPS
 
 
 def test_completed_route_lookups_do_not_count_against_limit(world):
-    alice = Telephone("alice", ALICE)
+    alice = ScriptedPhone("alice", ALICE)
     for _ in range(MAX_PENDING_LOOKUPS + 1):
         message = alice.request("MESSAGE", "sip:bob@example.com", headers=f"Route: {OURS}")
         (sent,) = world.deliver(message, ALICE)
@@ -107,7 +107,7 @@ def test_completed_route_lookups_do_not_count_against_limit(world):
 
 @pytest.mark.parametrize("ours", [OURS, "<sip:192.0.2.100;lr>"])
 def test_complete_call_with_outbound_proxy_route(world, ours):
-    alice, bob = Telephone("alice", ALICE), Telephone("bob", BOB)
+    alice, bob = ScriptedPhone("alice", ALICE), ScriptedPhone("bob", BOB)
     invite = alice.request("INVITE", "sip:bob@example.com", headers=f"Route: {ours}")
     bob.received.append(world.deliver(invite, ALICE)[-1].message)
     (answer,) = world.deliver(bob.reply(200, "INVITE"), BOB)

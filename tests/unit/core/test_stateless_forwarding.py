@@ -11,7 +11,7 @@ from proxy.limits.bounds import MAX_SPIRALS
 from proxy.sip.address import Address
 from tests.support.calls.bench import CALLER, records, registered, request, with_policy, world
 from tests.support.calls.flow import Flow
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from tests.support.features.gateway_calls import callee_sends
 from workers.testing.fake_worker import WALL_MS, address
 from workers.testing.policy_kit import PolicyKit
@@ -22,10 +22,10 @@ BEHIND_NAT = {"Contact": "<sip:bob@10.0.0.7>"}
 WANDERED = [f"192.0.2.100;branch=z9hG4bK{number}" for number in range(MAX_SPIRALS + 1)]
 
 
-def kit_of(folder: Path, profiles: list[str] | None = None) -> PolicyKit:
+def kit_of(directory: Path, profiles: list[str] | None = None) -> PolicyKit:
     """Return a record-routing `PolicyKit` that reaches Bob through its second listener."""
     policy = "request.record_route()\nrequest.relay()"
-    return with_policy(folder, policy, listeners=OURS, profiles=profiles)
+    return with_policy(directory, policy, listeners=OURS, profiles=profiles)
 
 
 @pytest.mark.parametrize("dies", [False, True])
@@ -36,7 +36,7 @@ def test_in_dialog_requests_reach_nated_callee_on_second_listener(tmp_path, dies
         kit.world.start_worker()
     (answer,) = kit.answer(invite, 200, headers=BEHIND_NAT)
     sent = kit.follow_up(answer, "ACK") + kit.follow_up(answer, "BYE")
-    assert [(each.to, each.listener) for each in sent] == [(invite.to, 1)] * 2
+    assert [(datagram.to, datagram.listener) for datagram in sent] == [(invite.to, 1)] * 2
 
 
 @pytest.mark.parametrize(
@@ -53,10 +53,10 @@ def test_stateless_response_contact_is_fixed_only_on_target_refresh(
 ):
     kit = kit_of(tmp_path, profiles)
     (answer,) = kit.answer(kit.request("INVITE", BOB)[-1], 200)
-    asked = kit.follow_up(answer, method)[-1]
-    asked.data = asked.data.replace(b"Record-Route", b"Unrecorded")
+    datagram = kit.follow_up(answer, method)[-1]
+    datagram.data = datagram.data.replace(b"Record-Route", b"Unrecorded")
     kit.world.start_worker()
-    (answer,) = kit.answer(asked, status, headers=BEHIND_NAT)
+    (answer,) = kit.answer(datagram, status, headers=BEHIND_NAT)
     assert (answer.header("Contact") != BEHIND_NAT["Contact"]) == is_changed
 
 
@@ -67,7 +67,7 @@ def test_stateful_contact_fix_applies_only_to_untracked_calls(tmp_path, profiles
     (answer,) = kit.answer(invite, 200)
     (answer,) = kit.answer(kit.follow_up(answer, "UPDATE")[-1], 200, headers=BEHIND_NAT)
     (update,) = callee_sends(kit, invite, "UPDATE", 1, "Contact: <sip:bob@10.0.0.7>\n")
-    changed = [each.header("Contact") != BEHIND_NAT["Contact"] for each in (answer, update)]
+    changed = [datagram.header("Contact") != BEHIND_NAT["Contact"] for datagram in (answer, update)]
     assert changed == [profiles is None] * 2
 
 
@@ -90,21 +90,27 @@ def test_ack_to_cached_address_uses_listener_of_its_family(tmp_path, more, ways)
     cookie = here.worker.signer.route_cookie(b"c1", b"a").decode()
     route = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>"
     ack = request("ACK", "sip:bob@[2001:db8::2]", route, to_tag="b").data
-    assert [[one.listener for one in here.deliver(ack, CALLER)] for _ in range(2)] == [ways] * 2
+    assert [[datagram.listener for datagram in here.deliver(ack, CALLER)] for _ in range(2)] == [
+        ways
+    ] * 2
 
 
 @pytest.mark.parametrize("paths", [("", ""), ("<sip:192.0.2.70;lr>", "<sip:192.0.2.71;lr>")])
 def test_cancel_after_crash_has_right_branch_for_identical_contacts(tmp_path, paths):
     here = world(tmp_path)
     for number, path in enumerate(paths):
-        bob = Telephone("bob", address("192.0.2.70:5060" if path else f"203.0.113.{number}:4000"))
+        bob = ScriptedPhone(
+            "bob", address("192.0.2.70:5060" if path else f"203.0.113.{number}:4000")
+        )
         contact = f'<sip:bob@10.0.0.7>;+sip.instance="<urn:uuid:{number}>";reg-id=1'
         headers = f"Supported: path|Path: {path}" if path else ""
         here.deliver(bob.register(contact=contact, call_id=str(number), headers=headers), bob.at)
     _, *invites = here.deliver(request(uri="sip:bob@example.com").data, CALLER)
     here.start_worker()
     cancels = here.deliver(request("CANCEL", uri="sip:bob@example.com").data, CALLER)
-    before, after = ({one.to: one.message.branch for one in sent} for sent in (invites, cancels))
+    before, after = (
+        {datagram.to: datagram.message.branch for datagram in sent} for sent in (invites, cancels)
+    )
     assert (len(before), before) == (2, after)
 
 
@@ -114,17 +120,17 @@ def test_ack_for_local_response_is_absorbed(tmp_path):
     route = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>"
     tags = "b", here.worker.signer.local_to_tag(request()).decode()
     sent = [here.deliver(request("ACK", headers=route, to_tag=tag).data, CALLER) for tag in tags]
-    assert [len(each) for each in sent] == [1, 0]
+    assert [len(datagrams) for datagrams in sent] == [1, 0]
 
 
 def test_ack_to_host_name_carries_max_breadth(tmp_path):
     here = world(tmp_path)
     here.names = {b"pc.example.org": (address("192.0.2.7:5060"),)}
-    bob = Telephone("bob", address("192.0.2.7:5060"))
+    bob = ScriptedPhone("bob", address("192.0.2.7:5060"))
     for user in ("one", "two"):
         here.deliver(bob.register(contact=f"<sip:{user}@pc.example.org>"), bob.at)
     sent = here.deliver(request("ACK", uri="sip:bob@example.com").data, CALLER)
-    assert [each.header("Max-Breadth") for each in sent] == ["30", "30"]
+    assert [datagram.header("Max-Breadth") for datagram in sent] == ["30", "30"]
 
 
 def test_cancel_after_crash_reaches_all_branches_within_max_breadth(tmp_path):
@@ -133,8 +139,13 @@ def test_cancel_after_crash_reaches_all_branches_within_max_breadth(tmp_path):
         registered(here, f"sip:bob@192.0.2.{host}:5060")
     sent = []
     for method in ("INVITE", "CANCEL"):
-        came = request(method, "sip:bob@example.com", "Max-Breadth: 3")
-        sent.append({one.to: one.message.branch for one in here.deliver(came.data, CALLER)[-3:]})
+        message = request(method, "sip:bob@example.com", "Max-Breadth: 3")
+        sent.append(
+            {
+                datagram.to: datagram.message.branch
+                for datagram in here.deliver(message.data, CALLER)[-3:]
+            }
+        )
         here.start_worker()
     assert (len(sent[0]), sent[0]) == (3, sent[1])
 
@@ -145,13 +156,13 @@ def test_response_after_crash_goes_to_previous_hop_and_updates_dialog(tmp_path):
     invite = kit.receive(request("INVITE", BOB, "Contact: <sip:a@192.0.2.9>", vias).data)[-1]
     kit.world.start_worker()
     kit.world.wait(0.25)
-    assert [each.to for each in kit.answer(invite, 200)] == [CALLER]
+    assert [datagram.to for datagram in kit.answer(invite, 200)] == [CALLER]
     (record,) = records(kit.world.dialog_table)
     assert (record.callees[0].socket, record.answered_ms) == (OURS[1].encode(), WALL_MS + 250)
 
 
 def test_stateless_cancel_skips_phone_that_does_not_allow_invite(tmp_path):
-    here, bob = world(tmp_path, *OURS), Telephone("bob", address("192.0.2.2:5060"))
+    here, bob = world(tmp_path, *OURS), ScriptedPhone("bob", address("192.0.2.2:5060"))
     here.deliver(bob.register(headers="Allow: MESSAGE"), bob.at)
     cancel = request("CANCEL", uri="sip:bob@example.com").data
     (sent,) = here.deliver(cancel, address("192.0.2.1:40001"), 1)
@@ -163,11 +174,13 @@ def test_any_registered_phone_of_user_may_cancel_external_call(tmp_path, host):
     here = world(tmp_path)
     for at in ("192.0.2.7:5060", "192.0.2.8:5060"):
         here.deliver(
-            Telephone("alice", address(at)).register(call_id=at, headers="Allow: INVITE"),
+            ScriptedPhone("alice", address(at)).register(call_id=at, headers="Allow: INVITE"),
             address(at),
         )
     cancel = request("CANCEL", uri="sip:eve@198.51.100.9").data
-    assert [each.line[:6] for each in here.deliver(cancel, Address.parse(host, 5060))] == ["CANCEL"]
+    assert [datagram.line[:6] for datagram in here.deliver(cancel, Address.parse(host, 5060))] == [
+        "CANCEL"
+    ]
 
 
 @pytest.mark.parametrize("status", [180, 200])
@@ -184,7 +197,7 @@ def test_late_2xx_from_transfer_target_after_crash_gets_ack_and_bye(tmp_path, st
     for name in ("late", "late", "carol"):
         answer = flow.phones[name].reply(status, "INVITE")
         for back in flow.world.deliver(answer, flow.phones[name].at):
-            heard += [each.line[:3] for each in flow.world.deliver(back.data, back.to)]
+            heard += [datagram.line[:3] for datagram in flow.world.deliver(back.data, back.to)]
     assert heard == ["ACK", "BYE", "ACK"] * (status == 200)
     assert flow.run(["dialog carol INFO"])[0].startswith("alice <- INFO")
 
@@ -200,7 +213,7 @@ def test_cancel_keeps_hidden_call_id_after_policy_stops_hiding(tmp_path):
     kit.world.start_worker()
     # the new worker has a different policy
     kit.world.worker.features[TopologyHiding].used_by_policy = False
-    assert [each.header("Call-ID") for each in kit.hang_up()] == [invite.header("Call-ID")]
+    assert [datagram.header("Call-ID") for datagram in kit.hang_up()] == [invite.header("Call-ID")]
 
 
 def test_reinvite_in_topology_hidden_call_is_cancelled_after_crash(tmp_path):
@@ -230,7 +243,7 @@ def test_late_failure_from_abandoned_address_is_dropped(tmp_path, first, method,
     slow, second = kit.request(method, "sip:1@gw.example.net")[-1], kit.advance(4.1)[-1]
     kit.answer(second, 180), kit.advance(seconds - 4)
     assert kit.answer(slow, status) == []
-    assert [each.line for each in kit.answer(second, 200)] == ["200 Answer"]
+    assert [datagram.line for datagram in kit.answer(second, 200)] == ["200 Answer"]
     assert kit.answer(slow, status) == []
     assert (kit.count("core:drop_replies"), kit.world.dialog_table.count_early_and_active()[1]) == (
         2,

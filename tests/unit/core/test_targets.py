@@ -23,9 +23,9 @@ CLOSED = b"198.51.100.1:1;transport=tcp;flow=5"
 
 @pytest.fixture
 def kit() -> PolicyKit:
-    made = PolicyKit(SHIPPED, profiles=[])
-    made.register("sip:carol@example.com", SOFTPHONE, source=OUTSIDE)
-    return made
+    policy_kit = PolicyKit(SHIPPED, profiles=[])
+    policy_kit.register("sip:carol@example.com", SOFTPHONE, source=OUTSIDE)
+    return policy_kit
 
 
 @pytest.mark.parametrize("came_back", [False, True])
@@ -63,11 +63,11 @@ def test_invite_with_replaces_reaches_party_of_that_dialog(kit, side, came_back)
     theirs, hers = tags if side == "callee" else tags[::-1]
     call = invite.message.call_id.decode()
     replaces = f"{call} ;To-Tag = {hers}; from-tag={theirs}"
-    wanted = f"{SOFTPHONE};ob"  # as written by the transferor
+    expected = f"{SOFTPHONE};ob"  # as written by the transferor
     headers = {"Replaces": replaces, "Privacy": "id", "P-Asserted-Identity": "<tel:1>"}
     kit.add_address(1, "192.0.2.1")
-    sent = kit.request("INVITE", wanted, headers=headers, source=ALICE)[-1]
-    assert str(sent) == f"{OUTSIDE} INVITE {wanted}"
+    sent = kit.request("INVITE", expected, headers=headers, source=ALICE)[-1]
+    assert str(sent) == f"{OUTSIDE} INVITE {expected}"
     assert sent.header("P-Asserted-Identity") is None, "it is a phone"
 
 

@@ -9,14 +9,14 @@ import pytest
 
 from proxy.api.request import Request
 from proxy.registrar.lookup import target_for
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from tests.support.calls.world import World, address
 
 ALICE = address("192.0.2.1:5060")
 LINE = "INVITE sip:bob@192.0.2.2:5060"
 
 
-def answers_after(pause: float, folder: Path, then: int) -> list[str]:
+def answers_after(pause: float, directory: Path, then: int) -> list[str]:
     """Return the messages sent for an INVITE whose policy sleeps for `pause` seconds."""
 
     async def on_request(request: Request) -> None:
@@ -26,10 +26,12 @@ def answers_after(pause: float, folder: Path, then: int) -> list[str]:
         else:
             request.relay([target_for(b"sip:bob@192.0.2.2:5060")])
 
-    world = World(folder, on_request)
-    world.worker.trying_after = 0.2
-    sent = world.deliver(Telephone("alice", ALICE).request("INVITE", "sip:bob@example.com"), ALICE)
-    return [one.line for one in sent + world.wait(pause + 0.25)]
+    world = World(directory, on_request)
+    world.worker.trying_delay_s = 0.2
+    sent = world.deliver(
+        ScriptedPhone("alice", ALICE).request("INVITE", "sip:bob@example.com"), ALICE
+    )
+    return [datagram.line for datagram in sent + world.wait(pause + 0.25)]
 
 
 @pytest.mark.parametrize(
@@ -53,23 +55,27 @@ def test_100_is_delayed_three_seconds_during_dns_lookup(tmp_path):
         request.relay([target_for(b"sip:bob@slow.example")])
 
     world = World(tmp_path, on_request)
-    world.worker.trying_after = 0.2
+    world.worker.trying_delay_s = 0.2
     asked = []
     world.worker.resolve = lambda *arguments: asked.append(arguments)
-    sent = world.deliver(Telephone("alice", ALICE).request("INVITE", "sip:bob@example.com"), ALICE)
+    sent = world.deliver(
+        ScriptedPhone("alice", ALICE).request("INVITE", "sip:bob@example.com"), ALICE
+    )
     assert len(asked) == 1
     assert sent + world.wait(1.0) == []
-    assert [one.line for one in world.wait(2.5)] == ["100 Trying"]
+    assert [datagram.line for datagram in world.wait(2.5)] == ["100 Trying"]
 
 
 def test_no_100_after_180(tmp_path):
     world = World(tmp_path)
-    world.worker.trying_after = 0.2
-    alice, bob = Telephone("alice", ALICE), Telephone("bob", address("192.0.2.2:5060"))
+    world.worker.trying_delay_s = 0.2
+    alice, bob = ScriptedPhone("alice", ALICE), ScriptedPhone("bob", address("192.0.2.2:5060"))
     world.deliver(bob.register(), bob.at)
     (invite,) = world.deliver(alice.request("INVITE", "sip:bob@example.com"), ALICE)
     bob.received.append(invite.message)
-    assert [one.line for one in world.deliver(bob.reply(180, "INVITE"), bob.at)] == ["180 Answer"]
+    assert [datagram.line for datagram in world.deliver(bob.reply(180, "INVITE"), bob.at)] == [
+        "180 Answer"
+    ]
     assert world.wait(1) == []
 
 
@@ -78,9 +84,11 @@ def test_100_is_sent_once_any_branch_is_forwarded(tmp_path):
         request.relay([target_for(b"sip:bob@slow.example"), target_for(b"sip:bob@192.0.2.2:5060")])
 
     world = World(tmp_path, on_request)
-    world.worker.trying_after, world.dns_waits = 0.2, True
-    sent = world.deliver(Telephone("alice", ALICE).request("INVITE", "sip:bob@example.com"), ALICE)
-    assert [one.line for one in sent + world.wait(0.25)] == [LINE, "100 Trying"]
+    world.worker.trying_delay_s, world.delays_dns = 0.2, True
+    sent = world.deliver(
+        ScriptedPhone("alice", ALICE).request("INVITE", "sip:bob@example.com"), ALICE
+    )
+    assert [datagram.line for datagram in sent + world.wait(0.25)] == [LINE, "100 Trying"]
 
 
 def test_timer_does_not_keep_a_finished_request_in_memory(tmp_path):
@@ -93,7 +101,7 @@ def test_timer_does_not_keep_a_finished_request_in_memory(tmp_path):
         request.reply(403)
 
     world = World(tmp_path, on_request)
-    world.worker.trying_after = 0.2
-    world.deliver(Telephone("alice", ALICE).request("INVITE", "sip:bob@example.com"), ALICE)
+    world.worker.trying_delay_s = 0.2
+    world.deliver(ScriptedPhone("alice", ALICE).request("INVITE", "sip:bob@example.com"), ALICE)
     assert [one.line for one in world.wait(0.15)] == ["403 Forbidden"]
     assert [each() for each in references] == [None]

@@ -74,7 +74,7 @@ def test_loop_hash_covers_all_routing_inputs():
         (invite(cseq=2), b"sip:bob@a", b""),
         (invite(call_id="c2"), b"sip:bob@a", b""),
     ]
-    assert len({signer.loop_hash(*each) for each in requests}) == len(requests)
+    assert len({signer.loop_hash(*request) for request in requests}) == len(requests)
 
 
 def test_another_request_target_or_secret_gets_another_branch():

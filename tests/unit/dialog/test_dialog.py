@@ -65,11 +65,11 @@ from workers.control.commands.dialog_base import mark_for_termination
 class TrackerPair:
     """Two dialog trackers over the same shared tables, simulating two processes."""
 
-    def __init__(self, folder: Path, **rules: Any) -> None:
-        self.table = DialogTable.create(str(folder / "dialogs.table"), 100)
+    def __init__(self, directory: Path, **rules: Any) -> None:
+        self.table = DialogTable.create(str(directory / "dialogs.table"), 100)
         self.table.begin_id_epoch(WALL_MS // 1000)
         self.members = ProfileTable.create(None, 100, 1_000)
-        self.slots = ProcessTable.create(None, 2, ids.COUNT)
+        self.slots = ProcessTable.create(None, 2, ids.COUNTER_COUNT)
         self.one = self.tracker(0, **rules)
         self.other = self.tracker(1, **rules)
 
@@ -83,9 +83,9 @@ class TrackerPair:
         return DialogTracker(store)
 
     def create(self, number: int = 1) -> Dialog:
-        made = self.one.create(invite(number), b"s:1")
-        assert made is not None
-        return made
+        dialog = self.one.create(invite(number), b"s:1")
+        assert dialog is not None
+        return dialog
 
     def confirmed(self, number: int = 1) -> Dialog:
         dialog = self.create(number)
@@ -93,7 +93,7 @@ class TrackerPair:
         return dialog
 
     def count(self, name: str) -> int:
-        return self.slots.counter_total(ids.NAMES.index(name))
+        return self.slots.counter_total(ids.COUNTER_NAMES.index(name))
 
 
 @pytest.fixture
@@ -210,7 +210,7 @@ def test_flag_letters_match_opensips():
 def test_watcher_is_notified_once_per_state_change(hands):
     heard = []
     hands.one.store.on_state_change = lambda key, before, now: heard.append(
-        (before, now[at.AT_STATE])
+        (before, now[at.STATE_OFFSET])
     )
     assert hands.confirmed().set_variable(b"account", b"17")
     found = hands.one.match_dialog(in_dialog_request(b"ACK", 1))
@@ -469,7 +469,7 @@ def test_ended_call_is_not_removed_while_lock_is_busy(tmp_path, replicated):
     assert call.on_failure(486)
     table, hash32 = hands.table, hands.table.hash_key(call.key)
     table.lock_stripe(hash32 & table.stripe_mask)
-    is_gone = hands.one.store.release_ended_dialog(call.key, call.stamp, call.encoded_record)
+    is_gone = hands.one.store.release_ended_dialog(call.key, call.commit_stamp, call.encoded_record)
     table.arena.unlock(table.stripe_lock_offset(hash32))
     assert (is_gone, hands.count("sipherd:lock_timeouts")) == (False, 1)
 
@@ -591,7 +591,7 @@ def test_full_table_is_not_counted_as_lock_timeout(hands):
 
 def test_removed_record_rejects_changes(hands):
     dialog = hands.confirmed()
-    hands.one.store.remove_record(dialog.key, dialog.stamp)
+    hands.one.store.remove_record(dialog.key, dialog.commit_stamp)
     assert not dialog.set_variable(b"a", b"b")
     assert not dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
     assert not dialog.join_profile(b"all", b"", 0)
@@ -601,7 +601,7 @@ def test_removed_record_rejects_changes(hands):
 
 def test_stale_dialog_handle_does_not_change_replacement_call(hands):
     dialog = hands.create()
-    hands.one.store.remove_record(dialog.key, dialog.stamp)
+    hands.one.store.remove_record(dialog.key, dialog.commit_stamp)
     other = hands.create()
     assert not dialog.set_variable(b"a", b"b")
     assert hands.one.get_dialog(other.key).encoded_record == other.encoded_record
@@ -716,7 +716,9 @@ def test_late_invite_creates_no_dialog_until_32_seconds_have_passed(hands, has_h
     assert hands.one.match_invite(response(180, cseq=2), b"z9hG4bKx", beside.did) is None
     assert hands.one.match_invite(response(180), b"z9hG4bKother") is None
     first = hands.one.get_dialog(dialog.key)
-    assert hands.one.store.remove_record(first.key, first.stamp), "the one beside it outlives it"
+    assert hands.one.store.remove_record(first.key, first.commit_stamp), (
+        "the one beside it outlives it"
+    )
     (did,) = {dialog.did, beside.did} - {first.did}
     hands.one.match_invite(response(180), b"", did).on_provisional(response(180), b"s:2", b"d")
     assert hands.one.match_dialog(in_dialog_request(b"INFO", 2), did).did == did
@@ -1007,13 +1009,13 @@ def test_concurrent_profile_joins_cause_no_duplicates_and_stop_at_eight(hands, v
 
 def test_invalid_profile_name_or_value_is_rejected(hands):
     dialog = hands.create()
-    for name, value, why in (
+    for name, value, reason in (
         (b"unknown", b"", "declares no profile unknown"),
         (b"caller", b"", "caller needs a value"),
         (b"all", b"x", "all takes no value"),
         (b"caller", b"x" * 97, "not exceed 96 bytes"),
     ):
-        with pytest.raises(ProfileUnknown, match=why):
+        with pytest.raises(ProfileUnknown, match=reason):
             dialog.join_profile(name, value, 0)
     with pytest.raises(ProfileUnknown):
         hands.one.store.profiles.sizes_by_value(b"unknown", 0)
@@ -1104,7 +1106,7 @@ def test_sweep_removes_profile_members_without_dialog(hands):
     for dialog in (kept, lost):
         assert dialog.join_profile(b"all", b"", 0)
     # its worker crashed before leaving the profile
-    hands.one.store.remove_record(lost.key, lost.stamp)
+    hands.one.store.remove_record(lost.key, lost.commit_stamp)
     ended = hands.create(3)
     assert ended.on_failure(486)
     hash32 = hands.table.hash_key(ended.key)
@@ -1173,7 +1175,7 @@ def test_tombstone_version_exceeds_version_written_by_fast_clock(tmp_path):
     assert dialog.on_failure(486)
     ahead = dialog.record()
     ahead.version += 1 << 40
-    assert table.commit(dialog.key, dialog.stamp, encode(ahead), ahead.next_check_at, 0)
+    assert table.commit(dialog.key, dialog.commit_stamp, encode(ahead), ahead.next_check_at, 0)
     assert hands.other.store.release_if_finished(dialog.key)
     left = hands.one.get_dialog(dialog.key)
     assert is_dialog_tombstone(left.encoded_record)
@@ -1427,8 +1429,8 @@ def test_dialog_timers_use_configured_intervals(tmp_path):
     hands = TrackerPair(
         tmp_path, intervals=DialogTimerSettings(options_ping_interval_s=17, delete_delay=9)
     )
-    made = hands.one.create(invite(), b"s:1", at.PING_CALLER)
-    made.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
+    dialog = hands.one.create(invite(), b"s:1", at.PING_CALLER)
+    dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     found = hands.one.match_dialog(in_dialog_request(b"ACK", 1))
     found.on_ack()
     assert found.record().next_check_at == WALL_MS // 1_000 + 17
@@ -1475,14 +1477,14 @@ def test_ended_dialog_is_kept_for_late_messages_and_pending_work():
     assert next_check_time(record, T0, EVERY) == T0 + 7
     assert [is_dialog_removable(encode(record), T0 + now, 7) for now in (6, 7)] == [False, True]
     at_once = DialogTimerSettings(delete_delay=0)
-    for flag, due, patience in (
+    for flag, due, timeout_s in (
         (at.BYES_PENDING, 12, 40),
         (at.MEDIA, 12, 300),
         (at.HAS_BRIDGE_STATE, 0, 5),
     ):
         record.flags = flag
         assert next_check_time(record, T0 + 9, at_once) == T0 + due
-        seconds = (patience - 1, patience)
+        seconds = (timeout_s - 1, timeout_s)
         assert [is_dialog_removable(encode(record), T0 + now, 0) for now in seconds] == [
             False,
             True,
@@ -1497,9 +1499,9 @@ def test_nearly_full_table_keeps_live_calls_and_newest_tombstones(tmp_path):
         calls.append(hands.create(number))
         crowded.append(sweep.is_table_nearly_full)
     assert crowded.count(False) == 75
-    for each in calls[:10]:
-        assert each.on_failure(486)
-    assert all(store.release_if_finished(each.key) for each in calls[:4])
+    for call in calls[:10]:
+        assert call.on_failure(486)
+    assert all(store.release_if_finished(call.key) for call in calls[:4])
     store.set_time(WALL_MS + 1_000)
     assert sweep.sweep_tombstones(0) == 0
     assert sweep.sweep_tombstones(1 << 62) == 4, "which every node knows"

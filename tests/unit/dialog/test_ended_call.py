@@ -60,10 +60,10 @@ def test_event_names_rejecting_party_unless_call_was_answered():
     event = HistoryEvent(EventKind.CALL, 1_000, *texts, 480, account=b"c@x", transferred_by=b"t@x")
     assert call_history_event(record) == event
     record.answered_ms = 4_000
-    event = event._replace(refuser=b"", phrase=b"", code=200, duration_ms=5_000)
+    event = event._replace(rejected_by=b"", phrase=b"", code=200, duration_ms=5_000)
     assert call_history_event(record) == event
     record.flags = ANONYMOUS_FROM
-    assert call_history_event(record) == event._replace(who=b"c@x", account=b"")
+    assert call_history_event(record) == event._replace(user=b"c@x", account=b"")
 
 
 @pytest.mark.parametrize(

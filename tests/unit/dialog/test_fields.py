@@ -45,7 +45,7 @@ def test_unchanged_fields_return_the_same_object():
 
 def test_tombstone_with_a_length_but_no_data_has_no_fields():
     tombstone = make_dialog_tombstone(encode(full()))
-    tombstone[layout.AT_LENGTHS + 2 * layout.EXTENSIONS] = 11
+    tombstone[layout.STRING_LENGTHS_OFFSET + 2 * layout.EXTENSIONS] = 11
     assert read_extension(bytes(tombstone), b"media") == b""
 
 
@@ -67,4 +67,8 @@ def test_dialog_keeps_fields_that_another_process_has_written(tmp_path):
     dialog.stage_extension(b"branches", b"")
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     record = dialog.record()
-    assert (record.media_relay_state, record.sent_number, record.unknown) == (b"relay", b"1", [])
+    assert (record.media_relay_state, record.sent_number, record.unknown_extensions) == (
+        b"relay",
+        b"1",
+        [],
+    )

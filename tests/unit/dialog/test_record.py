@@ -195,17 +195,17 @@ def test_extension_field_is_preserved_by_versions_that_do_not_know_it():
     form = RecordLayout(NextLeg, layout.LEG_STRING_COUNT)
     texts = form.encode_fields(bytearray(layout.LEG_BYTES), NextLeg(b"bob", colour=b"red"))
     record = full()
-    record.callees = [Leg(b"bob", unknown=decode_pairs(texts[-1]))]
-    record.unknown = [(b"weather", b"\r\n" * 3_000), (b"wind", b"")]
+    record.callees = [Leg(b"bob", unknown_extensions=decode_pairs(texts[-1]))]
+    record.unknown_extensions = [(b"weather", b"\r\n" * 3_000), (b"wind", b"")]
     payload = copy_with_added_leg(encode(record), 2, 1, 1, b"carol", b"c", b"", b"s", b"d", b"")
     payload = copy_with_dialog_string(
         copy_with_dialog_string(payload, layout.TO_URI, b"x" * 99), layout.SDP, b""
     )
     assert is_valid_dialog_record(payload)
-    found = decode(KEY, payload)
-    assert found.unknown == record.unknown
-    assert [leg.unknown for leg in found.callees] == [[(b"colour", b"red")], []]
-    assert decode(KEY, encode(found)) == found
+    dialog_record = decode(KEY, payload)
+    assert dialog_record.unknown_extensions == record.unknown_extensions
+    assert [leg.unknown_extensions for leg in dialog_record.callees] == [[(b"colour", b"red")], []]
+    assert decode(KEY, encode(dialog_record)) == dialog_record
     read = form.decode_fields(
         bytes(layout.LEG_BYTES), lambda at: read_leg_string(payload, layout.HEADER_BYTES, at)
     )
@@ -218,11 +218,12 @@ def test_extension_field_is_preserved_by_versions_that_do_not_know_it():
 
 def test_tombstone_written_by_0_1_0_is_read_as_ended():
     record = full()
-    record.state, record.unknown = 5, [(b"media", b"v=0")]
+    record.state, record.unknown_extensions = 5, [(b"media", b"v=0")]
     left = make_dialog_tombstone(encode(record))
-    left[layout.AT_LENGTHS + 2 * layout.EXTENSIONS] = 11  # that version does not know this length
+    # that version does not know this length
+    left[layout.STRING_LENGTHS_OFFSET + 2 * layout.EXTENSIONS] = 11
     assert DialogCodec().is_valid_body(bytes(left))
-    assert decode(KEY, bytes(left)).unknown == []
+    assert decode(KEY, bytes(left)).unknown_extensions == []
     assert read_dialog_string(bytes(left), layout.EXTENSIONS) == b""
 
 
@@ -230,7 +231,7 @@ def test_corruption_is_detected():
     payload = encode(full())
     for size in range(len(payload)):
         assert not is_record_well_formed(payload[:size])
-    for where in (layout.AT_STATE, layout.HEADER_BYTES + layout.LEG_BYTES + layout.LEG_STATE):
+    for where in (layout.STATE_OFFSET, layout.HEADER_BYTES + layout.LEG_BYTES + layout.LEG_STATE):
         states = [payload[:where] + bytes([state]) + payload[where + 1 :] for state in range(7)]
         assert [*map(is_record_well_formed, states)] == [False, *[True] * 5, False]
     draw = random.Random(4)

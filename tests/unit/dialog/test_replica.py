@@ -44,7 +44,7 @@ OURS = b"192.0.2.9:5060"
 
 
 def record(**more: Any) -> DialogRecord:
-    made = DialogRecord(
+    dialog_record = DialogRecord(
         KEY,
         node=1,
         epoch=7,
@@ -64,8 +64,8 @@ def record(**more: Any) -> DialogRecord:
             Leg(b"to", b"sip:b@192.0.2.2", b"", OURS, DialogState.CONFIRMED, 0, 3, 9, 11),
         ],
     )
-    made.caller.sdp = b"v=0\r\n"
-    return replace(made, **more)
+    dialog_record.caller.sdp = b"v=0\r\n"
+    return replace(dialog_record, **more)
 
 
 def body(**more: Any) -> bytes:
@@ -177,12 +177,12 @@ def test_call_end_survives_merge_with_higher_version(flags):
     both = FORM.merge(live, over)
     assert both == FORM.merge(over, live)
     assert FORM.is_valid_body(both)
-    found = decode(KEY, both)
-    assert (found.version, found.user_flags) == (9, 7)
-    assert (found.state, found.ended_ms) == (DialogState.DELETED, HUNG_UP)
-    assert found.end_reason == EndReason.UPSTREAM_BYE
-    assert found.next_check_at == HUNG_UP // 1_000 + 5
-    assert [leg.state for leg in found.callees] == [DialogState.DELETED] * 2
+    dialog_record = decode(KEY, both)
+    assert (dialog_record.version, dialog_record.user_flags) == (9, 7)
+    assert (dialog_record.state, dialog_record.ended_ms) == (DialogState.DELETED, HUNG_UP)
+    assert dialog_record.end_reason == EndReason.UPSTREAM_BYE
+    assert dialog_record.next_check_at == HUNG_UP // 1_000 + 5
+    assert [leg.state for leg in dialog_record.callees] == [DialogState.DELETED] * 2
     for one in (live, over):
         assert FORM.merge(both, one) is both
         assert FORM.merge(one, both) is both
@@ -194,15 +194,15 @@ def test_merged_call_ends_with_its_last_callee(late):
     ends[late] += 2_000
     live = body(version=9, callees=[talking(), replace(talking(), tag=b"x")])
     legs = [gone(ended_ms=ends[0]), replace(gone(ended_ms=ends[1]), tag=b"x")]
-    found = decode(KEY, FORM.merge(live, body(version=2, owner_node=2, callees=legs)))
-    assert (found.state, found.ended_ms) == (DialogState.DELETED, HUNG_UP + 2_000)
+    dialog_record = decode(KEY, FORM.merge(live, body(version=2, owner_node=2, callees=legs)))
+    assert (dialog_record.state, dialog_record.ended_ms) == (DialogState.DELETED, HUNG_UP + 2_000)
 
 
 def test_branch_that_failed_later_does_not_set_the_end_of_a_merged_call():
     busy = Leg(b"x", state=DialogState.DELETED, ended_at_ms=HUNG_UP + 9_000)
     live = body(version=9, callees=[busy, talking()])
-    found = decode(KEY, FORM.merge(live, ended(version=2, owner_node=2, callees=[gone()])))
-    assert (found.ended_ms, found.end_reason) == (HUNG_UP, EndReason.UPSTREAM_BYE)
+    dialog_record = decode(KEY, FORM.merge(live, ended(version=2, owner_node=2, callees=[gone()])))
+    assert (dialog_record.ended_ms, dialog_record.end_reason) == (HUNG_UP, EndReason.UPSTREAM_BYE)
 
 
 CALLEES = st.builds(
@@ -249,9 +249,10 @@ def test_same_invite_on_two_anycast_nodes_gets_same_dialog_id(tmp_path):
     dialogs = []
     for tracker in (nodes.one, nodes.two):
         tracker.store.rules = DialogTrackingSettings(node=tracker.store.rules.node, anycast=True)
-        made = tracker.create(invite(), b"s:1")
-        dialogs.append((made.did, made.encoded_record))
-        nodes.table.commit(made.key, made.stamp, None, 0, 0)  # not yet replicated to the other node
+        dialog = tracker.create(invite(), b"s:1")
+        dialogs.append((dialog.did, dialog.encoded_record))
+        # not yet replicated to the other node
+        nodes.table.commit(dialog.key, dialog.commit_stamp, None, 0, 0)
     (did, first), (same, later) = dialogs
     assert did == same
     assert first != later
@@ -276,8 +277,11 @@ def test_ack_survives_merge():
     second = replace(talking(DialogState.CONFIRMED_NA), tag=b"x")
     waits = body(version=9, state=3, callees=[talking(DialogState.CONFIRMED_NA), second])
     both = FORM.merge(waits, body(version=2, callees=[talking()]))
-    found = decode(KEY, both)
-    assert (found.state, found.callees[0].state) == (DialogState.CONFIRMED, DialogState.CONFIRMED)
+    dialog_record = decode(KEY, both)
+    assert (dialog_record.state, dialog_record.callees[0].state) == (
+        DialogState.CONFIRMED,
+        DialogState.CONFIRMED,
+    )
 
 
 @pytest.mark.parametrize("known", [[Leg(b"to", state=DialogState.EARLY)], []])
@@ -290,12 +294,12 @@ def test_bye_that_overtakes_2xx_survives_merge(known):
         body(version=9, callees=known, **ringing),
         body(version=2, callees=[hung_up], **ringing),
     )
-    found = decode(KEY, both)
-    assert (found.version, found.state) == (9, DialogState.EARLY)
-    assert [(leg.state, leg.flags) for leg in found.callees] == [
+    dialog_record = decode(KEY, both)
+    assert (dialog_record.version, dialog_record.state) == (9, DialogState.EARLY)
+    assert [(leg.state, leg.flags) for leg in dialog_record.callees] == [
         (DialogState.EARLY, at.LEG_HAS_BYE)
     ]
-    assert known or found.callees[0].caller_cseq == 7
+    assert known or dialog_record.callees[0].caller_cseq == 7
     answered = FORM.merge(both, body(version=10, callees=[talking()]))
     assert decode(KEY, answered).state == DialogState.DELETED
 
@@ -394,8 +398,8 @@ def leg_with(**more: Any) -> bytes:
         body(callees=[Leg(state=DialogState.EARLY)] * (bounds.MAX_DIALOG_LEGS + 1)),
         body(caller=Leg(b"from", b"sip:a@b>\r\n")),
         body(caller=Leg(sdp=b"x" * (bounds.DIALOG_SDP_BYTES + 1))),
-        spoilt(at.AT_PROFILES, 1),
-        spoilt(at.AT_STATE, 6),
+        spoilt(at.PROFILE_COUNT_OFFSET, 1),
+        spoilt(at.STATE_OFFSET, 6),
         spoilt(at.HEADER_BYTES + at.LEG_LENGTHS + 2 * at.LEG_EXTENSIONS, 9_999),
         # overlaps the strings of other fields
         spoilt(at.HEADER_BYTES + at.LEG_BYTES + at.LEG_STRINGS_OFFSET, 0),
@@ -452,7 +456,7 @@ def test_unterminated_lists_are_rejected():
         whole = body(variables={b"0123456789": b""}, profiles=[(b"0123456789", b"")])
         start = at.HEADER_BYTES + 2 * at.LEG_BYTES
         for before in range(field):
-            start += int.from_bytes(whole[at.AT_LENGTHS + 2 * before :][:2], "little")
+            start += int.from_bytes(whole[at.STRING_LENGTHS_OFFSET + 2 * before :][:2], "little")
         hostile = bytearray(whole)
         hostile[start : start + len(blob)] = blob
         assert FORM.is_valid_body(whole)
@@ -460,7 +464,7 @@ def test_unterminated_lists_are_rejected():
 
 
 def test_leg_overlapping_extension_fields_of_another_is_rejected():
-    first = Leg(b"x", unknown=[(b"colour", b"red")])
+    first = Leg(b"x", unknown_extensions=[(b"colour", b"red")])
     whole = bytearray(body(callees=[first, Leg(b"to")]))
     assert FORM.is_valid_body(bytes(whole))
     whole[at.HEADER_BYTES + at.LEG_BYTES + at.LEG_STRINGS_OFFSET] -= 1
@@ -485,9 +489,9 @@ def test_every_accepted_record_can_be_decoded(where, value):
     put_u32(made, where, value)
     taken = bytes(made)
     if FORM.is_valid_body(taken):
-        found = decode(KEY, taken)
-        assert len(found.callees) <= bounds.MAX_DIALOG_LEGS
-        assert found.end_reason_text is not None
+        dialog_record = decode(KEY, taken)
+        assert len(dialog_record.callees) <= bounds.MAX_DIALOG_LEGS
+        assert dialog_record.end_reason_text is not None
         assert FORM.merge(taken, bytes(made)) is taken
 
 
@@ -501,11 +505,11 @@ SETUP = 301
 class TwoNodes:
     """Nodes 1 and 2 sharing one table, simulating instant replication."""
 
-    def __init__(self, folder: Path, tag: str = "") -> None:
-        self.table = DialogTable.create(str(folder / "dialogs.table"), 100)
+    def __init__(self, directory: Path, tag: str = "") -> None:
+        self.table = DialogTable.create(str(directory / "dialogs.table"), 100)
         self.table.begin_id_epoch(WALL_MS // 1000)
         self.members = ProfileTable.create(None, 100, 1_000)
-        self.slots = ProcessTable.create(None, 2, ids.COUNT)
+        self.slots = ProcessTable.create(None, 2, ids.COUNTER_COUNT)
         self.pages = [SharedClusterState.create(None, node, ("vip",)) for node in (1, 2)]
         self.one, self.two = (self.tracker(page, tag) for page in self.pages)
 
@@ -521,9 +525,9 @@ class TwoNodes:
 
     def call(self, tag: bytes = b"") -> Dialog:
         """Create an answered call on node 1."""
-        made = self.one.create(invite(), b"s:1", tag=tag)
-        made.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
-        return made
+        dialog = self.one.create(invite(), b"s:1", tag=tag)
+        dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
+        return dialog
 
     def sweep(self, node: int, after_s: int) -> int:
         """Run the sweep on `node` after `after_s` seconds; return the call's state, 0 if
@@ -588,7 +592,7 @@ def test_anycast_call_is_handled_by_its_creator_unless_overdue(untagged):
             store.set_time(WALL_MS + (store.rules.delete_delay + late) * 1000)
         assert [store.is_responsible_for(call.encoded_record) for store in stores] == acts
     sealed = bytearray(call.encoded_record)
-    put_u32(sealed, at.AT_FLAGS, at.CDR_STARTED)
+    put_u32(sealed, at.FLAGS_OFFSET, at.CDR_STARTED)
     stores[0].set_time(WALL_MS)
     assert not stores[0].is_responsible_for(bytes(sealed))
 

@@ -46,7 +46,7 @@ URI = st.text(
 
 
 def up(**more: Any) -> DialogRecord:
-    made = DialogRecord(
+    dialog_record = DialogRecord(
         key=b"call@host\0from",
         node=7,
         epoch=5,
@@ -72,11 +72,11 @@ def up(**more: Any) -> DialogRecord:
             Leg(b"to", b"sip:b@192.0.2.2", b"", OURS, DialogState.CONFIRMED, 0, 3, 9, 11, 4),
         ],
     )
-    made.caller.state = made.state
-    made.caller.sdp = b"v=0\r\n"
+    dialog_record.caller.state = dialog_record.state
+    dialog_record.caller.sdp = b"v=0\r\n"
     for name, value in more.items():
-        setattr(made, name, value)
-    return made
+        setattr(dialog_record, name, value)
+    return dialog_record
 
 
 def stored(record: DialogRecord) -> DialogRecord:
@@ -142,9 +142,9 @@ def test_nul_is_replaced_and_trailing_blanks_may_be_stripped():
 
 def test_row_round_trip():
     record = up(variables={b"account": b"1#7|\\"})
-    found = stored(record)
-    assert found == record
-    assert encode(found) == encode(record)
+    dialog_record = stored(record)
+    assert dialog_record == record
+    assert encode(dialog_record) == encode(record)
 
 
 @given(URI, URI, TEXT, st.binary(max_size=200), st.integers(0, 2**64 - 1))
@@ -177,15 +177,15 @@ def test_column_changed_by_opensips_overrides_stored_record():
         "profiles": "caller/b#bob|",
         "flags": (1 << 5) | (1 << 17),
     }
-    found = dialog_record_from_row(dialog_row(up(variables={})) | changed)
-    assert found.variables.pop(OPENSIPS_DATA_VARIABLE), "whose profile it is"
+    dialog_record = dialog_record_from_row(dialog_row(up(variables={})) | changed)
+    assert dialog_record.variables.pop(OPENSIPS_DATA_VARIABLE), "whose profile it is"
     record = up(variables={}, version=0, state=5, timeout_at=1_800_000_000, lifetime_s=100_000_005)
     record.profiles, record.flags = [(b"caller", b"bob")], at.PING_CALLER | at.CANCEL_RACE
     caller, leg = record.caller, record.callees[1]
     caller.contact, caller.route_set = b"sip:a@192.0.2.77", b"<sip:p8;lr>"
     leg.contact, leg.route_set, leg.state = b"sip:b@192.0.2.77", b"<sip:p9;lr>", 5
     leg.cseq, leg.caller_cseq, leg.caller_generated_cseq, leg.generated_cseq = 30, 90, 31, 91
-    assert found == record
+    assert dialog_record == record
 
 
 def test_row_written_only_by_opensips_is_read():
@@ -194,13 +194,20 @@ def test_row_written_only_by_opensips_is_read():
         "caller_contact": "<sip:a@h>;x",
         "callee_contact": "<sip:b@h>",
     }
-    found = dialog_record_from_row(row)
-    assert (found.epoch, found.version, read_row_version(row)) == (0, 0, 0)
-    assert (found.call_id, found.caller.tag, found.callees[0].tag) == (b"call@host", b"from", b"to")
-    assert (found.caller.contact, found.callees[0].contact) == (b"sip:a@h", b"sip:b@h")
-    assert found.variables == {b"account": b"4711"}
-    assert found.callees[0].caller_cseq == found.invite_cseq == 9
-    assert decode(found.key, encode(found)).timeout_at == 1_700_040_000
+    dialog_record = dialog_record_from_row(row)
+    assert (dialog_record.epoch, dialog_record.version, read_row_version(row)) == (0, 0, 0)
+    assert (dialog_record.call_id, dialog_record.caller.tag, dialog_record.callees[0].tag) == (
+        b"call@host",
+        b"from",
+        b"to",
+    )
+    assert (dialog_record.caller.contact, dialog_record.callees[0].contact) == (
+        b"sip:a@h",
+        b"sip:b@h",
+    )
+    assert dialog_record.variables == {b"account": b"4711"}
+    assert dialog_record.callees[0].caller_cseq == dialog_record.invite_cseq == 9
+    assert decode(dialog_record.key, encode(dialog_record)).timeout_at == 1_700_040_000
 
 
 def test_all_fields_of_opensips_row_are_read():
@@ -210,12 +217,12 @@ def test_all_fields_of_opensips_row_are_read():
         "flags": 1 << 11,
         "timeout": 0,
     }
-    found = dialog_record_from_row(row)
+    dialog_record = dialog_record_from_row(row)
     began = 1_699_999_995_000
     caller, callee = up().caller, up().callees[1]
     caller.sdp, callee.sdp, callee.answered_at_ms = b"v=0 a", b"v=0 b", began
-    caller.state = found.caller.state
-    assert found == DialogRecord(
+    caller.state = dialog_record.caller.state
+    assert dialog_record == DialogRecord(
         up().key,
         dialog_id_number=at.OPENSIPS_DID_BIT | row["dlg_id"],
         state=DialogState.CONFIRMED,
@@ -230,13 +237,15 @@ def test_all_fields_of_opensips_row_are_read():
         **names,
         variables={
             b"count": b"many",
-            OPENSIPS_DATA_VARIABLE: found.variables[OPENSIPS_DATA_VARIABLE],
+            OPENSIPS_DATA_VARIABLE: dialog_record.variables[OPENSIPS_DATA_VARIABLE],
         },
         profiles=up().profiles,
         caller=caller,
         callees=[callee],
     )
-    again = {name: kind for name, kind, _ in parse_opensips_typed_list(dialog_row(found)["vars"])}
+    again = {
+        name: kind for name, kind, _ in parse_opensips_typed_list(dialog_row(dialog_record)["vars"])
+    }
     assert again[b"count"] == again[b"uCSDP"] == b"1", "it is no number, whatever it says"
 
 
@@ -279,10 +288,10 @@ def test_row_values_are_read_up_to_their_limits():
 
 def test_oversized_variable_does_not_displace_later_ones():
     variables = [(b"big", b"x" * 5_000), (b"n" * 256, b"x" * 3_835), (b"account", b"17")]
-    found = dialog_record_from_row(
+    dialog_record = dialog_record_from_row(
         dialog_row(up()) | {"vars": encode_opensips_list(variables), "rt_on_hangup": "over"}
     )
-    assert [*found.variables] == [b"account", OPENSIPS_DATA_VARIABLE]
+    assert [*dialog_record.variables] == [b"account", OPENSIPS_DATA_VARIABLE]
 
 
 def test_plain_row_contains_only_ascii():
@@ -349,9 +358,9 @@ def test_arbitrary_bytes_in_vars_are_tolerated(blob):
         None,
         "text",
     ):
-        found = dialog_record_from_row(row | {"vars": vars_})
-        assert found.call_id == b"call@host"
-        decode(found.key, encode(found))
+        dialog_record = dialog_record_from_row(row | {"vars": vars_})
+        assert dialog_record.call_id == b"call@host"
+        decode(dialog_record.key, encode(dialog_record))
 
 
 @given(st.dictionaries(TEXT.filter(len), TEXT))
@@ -405,12 +414,12 @@ def test_large_call_is_stored_without_sdp():
     record.callees[0].state = DialogState.EARLY
     row = dialog_row(record)
     assert len(row["vars"]) <= MAX_VARS_COLUMN_BYTES
-    found = dialog_record_from_row(row)
+    dialog_record = dialog_record_from_row(row)
     expected = deepcopy(record)
     for side in (expected.caller, *expected.callees):
         side.sdp = b""
-    assert found.caller == expected.caller
-    assert found.callees == expected.callees[1:], "and without who only rings"
+    assert dialog_record.caller == expected.caller
+    assert dialog_record.callees == expected.callees[1:], "and without who only rings"
     for leg in record.callees:
         leg.route_set = b"r" * 5_000
     with pytest.raises(CorruptRecord):
@@ -448,11 +457,15 @@ def test_columns_cleared_by_opensips_are_restored_from_known_record():
         "caller_cseq": "30",
         "flags": 1 << 5,
     }
-    found = dialog_record_from_row(row, deepcopy(record))
-    assert found.flags == at.PING_CALLER
-    assert found.caller == record.caller
-    assert (found.variables, found.profiles) == (record.variables, record.profiles)
-    assert (found.did, found.version, found.callees[1].cseq) == (record.did, 0, 30)
+    dialog_record = dialog_record_from_row(row, deepcopy(record))
+    assert dialog_record.flags == at.PING_CALLER
+    assert dialog_record.caller == record.caller
+    assert (dialog_record.variables, dialog_record.profiles) == (record.variables, record.profiles)
+    assert (dialog_record.did, dialog_record.version, dialog_record.callees[1].cseq) == (
+        record.did,
+        0,
+        30,
+    )
     assert dialog_record_from_row(row).profiles == []
 
 
@@ -467,20 +480,22 @@ def test_opensips_only_values_are_written_back():
         "rt_on_hangup": "over",
     }
     row = dialog_row(up()) | theirs
-    found = dialog_record_from_row(row)
-    assert found.did == "ca7.b156abf5"
-    assert found.profiles == [(b"all", b""), (b"caller", "jörg".encode()), (b"trunk", b"")]
+    dialog_record = dialog_record_from_row(row)
+    assert dialog_record.did == "ca7.b156abf5"
+    assert dialog_record.profiles == [(b"all", b""), (b"caller", "jörg".encode()), (b"trunk", b"")]
     shown = {
-        name: value for name, value in found.variables.items() if name != OPENSIPS_DATA_VARIABLE
+        name: value
+        for name, value in dialog_record.variables.items()
+        if name != OPENSIPS_DATA_VARIABLE
     }
     assert shown == {b"units": b"42", b"plan": b"gold|x", b"n": b"7"}
-    found.node, found.version = 7, 9
-    again = dialog_row(decode(found.key, encode(found)))
+    dialog_record.node, dialog_record.version = 7, 9
+    again = dialog_row(decode(dialog_record.key, encode(dialog_record)))
     assert {name: again[name] for name in theirs} == theirs | {
         "flags": 24856 & ~(1 << 8) | 1 << 20,
         "vars": again["vars"],
     }
-    assert dialog_row(replace(found, profiles=[]))["profiles"] is None
+    assert dialog_row(replace(dialog_record, profiles=[]))["profiles"] is None
     kinds = {name: (kind, value) for name, kind, value in parse_opensips_typed_list(again["vars"])}
     assert (kinds[b"units"], kinds[b"n"]) == ((b"2", b"42"), (b"2", b"7"))
     assert kinds[b"Cct"] == (b"1", b"Contact: <sip:x>")
@@ -504,8 +519,10 @@ def test_sockets_use_opensips_transport_names():
     row = dialog_row(record)
     assert row["caller_sock"] == "tcp:192.0.2.9:5060"
     assert dialog_record_from_row(row | {"vars": None}).caller.socket == record.caller.socket
-    found = dialog_record_from_row(row | {"vars": None, "callee_sock": "udp:192.0.2.10:5070"})
-    assert [leg.socket for leg in found.callees] == [b"192.0.2.10:5070"]
+    dialog_record = dialog_record_from_row(
+        row | {"vars": None, "callee_sock": "udp:192.0.2.10:5070"}
+    )
+    assert [leg.socket for leg in dialog_record.callees] == [b"192.0.2.10:5070"]
 
 
 def test_text_columns_may_be_read_as_bytes():
@@ -517,7 +534,7 @@ def test_text_columns_may_be_read_as_bytes():
 
 
 def test_wrong_column_type_or_encoding_does_not_lose_call():
-    found = dialog_record_from_row(
+    dialog_record = dialog_record_from_row(
         dialog_row(up()) | {"caller_cseq": date.min, "caller_contact": "sip:\udcff@x"}
     )
-    assert (found.callees[1].cseq, found.caller.contact) == (0, b"sip:?@x")
+    assert (dialog_record.callees[1].cseq, dialog_record.caller.contact) == (0, b"sip:?@x")

@@ -22,7 +22,12 @@ from proxy.dialog.supersession import cdr_rank
 from proxy.dialog.sweep import DialogSweep
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.unreplicated import placeholder_dialog
-from proxy.shm.cluster_page import PEERS_AWAITED, PEERS_CUT_OFF, PEERS_IN_SYNC, SharedClusterState
+from proxy.shm.cluster_page import (
+    PEERS_AWAITED,
+    PEERS_IN_SYNC,
+    PEERS_UNREACHABLE_ISOLATED,
+    SharedClusterState,
+)
 from proxy.shm.continuity import mark_table_complete
 from proxy.versions.hlc import HybridClock
 from tests.support.calls.call_messages import in_dialog_request, invite, response
@@ -47,8 +52,8 @@ class BillingSweep(DialogSweep):
 class TaggedNode(Node):
     """A node with a sharing tag, a steady clock and a sweep."""
 
-    def __init__(self, folder: Path, number: int, cdrs: list[Any]) -> None:
-        super().__init__(folder, number)
+    def __init__(self, directory: Path, number: int, cdrs: list[Any]) -> None:
+        super().__init__(directory, number)
         self.page = SharedClusterState.create(None, number, ["vip"])
         rules = DialogTrackingSettings(node=number, replicated=True, tag=b"vip")
         parts = self.store.profiles, rules, HybridClock(), self.store.counters, self.page
@@ -65,16 +70,16 @@ class TaggedNode(Node):
     def in_dialog(self, did: bytes, tag: bytes = b"b", by_caller: bool = True) -> Dialog:
         """Return the handle to which the call tracker reports an ACK or BYE."""
         tags = (b"a", tag) if by_caller else (tag, b"a")
-        found = self.tracker.match_dialog(in_dialog_request(b"BYE", 2, *tags), did)
-        return found or placeholder_dialog(self.store, b"call-1", b"a", tag, by_caller, did)
+        dialog = self.tracker.match_dialog(in_dialog_request(b"BYE", 2, *tags), did)
+        return dialog or placeholder_dialog(self.store, b"call-1", b"a", tag, by_caller, did)
 
 
 class Pair:
     """Two nodes with one call. Node 1 is active, and during a split both are."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         self.cdrs: list[Any] = []
-        self.nodes = self.one, self.two = [TaggedNode(folder, n, self.cdrs) for n in (1, 2)]
+        self.nodes = self.one, self.two = [TaggedNode(directory, n, self.cdrs) for n in (1, 2)]
         self.seconds = 0
         self.did = b""
         self.heal()
@@ -99,7 +104,7 @@ class Pair:
             for node, other in (self.nodes, self.nodes[::-1]):
                 node.set_time(self.seconds)
                 if not self.is_split:
-                    node.hears_all_of(other)
+                    node.replicate_all_from(other)
                 node.store.retry_failed_commits(self.seconds)
                 node.sweep.process_due_dialogs()
 
@@ -195,7 +200,7 @@ def test_timeout_on_a_node_that_is_cut_off_ends_no_call(pair, is_answered):
     if is_answered:
         pair.answer(pair.one)
         pair.wait(1)
-    pair.split(PEERS_AWAITED, PEERS_CUT_OFF)
+    pair.split(PEERS_AWAITED, PEERS_UNREACHABLE_ISOLATED)
     pair.wait(25)
     assert pair.two.dialog().end(DialogEvent.TERMINATE, EndReason.PING_TIMEOUT, 0)
     pair.wait(10)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from workers.testing.fake_worker import address
 from workers.testing.policy_kit import PolicyKit
 
@@ -18,12 +18,12 @@ BOB = "192.0.2.2:5060"
 def test_spiralled_request_may_pass_twice_with_same_cseq(number, passes):
     """Another proxy routes the request back with its own branch and the same CSeq."""
     kit = PolicyKit(RESIDENTIAL, users={}, profiles=[])
-    alice = Telephone("alice", address("192.0.2.1:5060"), domain="example.net")
+    alice = ScriptedPhone("alice", address("192.0.2.1:5060"), domain="example.net")
     kit.register("sip:bob@example.com", f"sip:bob@{BOB}")
     invite = kit.receive(alice.request("INVITE", "sip:bob@example.com"))[-1]
     kit.receive(alice.ack(kit.answer(invite, 200)[-1].message))
     kit.receive(alice.in_dialog("INFO", cseq="7"))
-    (told,) = kit.receive(alice.in_dialog("INFO", cseq=number))
-    assert str(told) == (
+    (datagram,) = kit.receive(alice.in_dialog("INFO", cseq=number))
+    assert str(datagram) == (
         f"{BOB} INFO sip:bob@{BOB}" if passes else f"{alice.address} 403 Out of order"
     )

@@ -135,7 +135,7 @@ def test_recurrence_is_accurate_to_the_second(text, begins, ends):
     holds, second = parse_timerec(f"{zone}|{text}"), timedelta(seconds=1)
     first, last = (datetime.fromisoformat(t).replace(tzinfo=ZoneInfo(zone)) for t in (begins, ends))
     moments = (first - second, first, last - second, last)
-    assert [holds(each.astimezone(UTC)) for each in moments] == [False, True, True, False]
+    assert [holds(moment.astimezone(UTC)) for moment in moments] == [False, True, True, False]
 
 
 @pytest.mark.parametrize("month", [1, 7])
@@ -219,14 +219,14 @@ def test_date_that_occurs_once_in_28_years_matches(frequency):
 
 def test_new_route_snapshot_reloads_its_recurrences():
     source: Any = SimpleNamespace()
-    keeper = TimerecFlagUpdater()
-    for text, wanted in (("UTC|20440229", True), ("UTC|20440301", False)):
-        holds = dict.fromkeys(range(3), not wanted)
+    timekeeper = TimerecFlagUpdater()
+    for text, expected in (("UTC|20440229", True), ("UTC|20440301", False)):
+        holds = dict.fromkeys(range(3), not expected)
         source.snapshot = SimpleNamespace(
             is_recurrence_active=holds.get, set_recurrence_active=holds.__setitem__
         )
         source.table_data = {"times": [text, f"!{text}", text]}
-        keeper.update_active_flags(source, int(LEAP_MONDAY.timestamp()))
+        timekeeper.update_active_flags(source, int(LEAP_MONDAY.timestamp()))
         source.table_data = None  # they are read once, not each second
-        keeper.update_active_flags(source, int(LEAP_MONDAY.timestamp()))
-        assert holds == {0: wanted, 1: not wanted, 2: wanted}
+        timekeeper.update_active_flags(source, int(LEAP_MONDAY.timestamp()))
+        assert holds == {0: expected, 1: not expected, 2: expected}

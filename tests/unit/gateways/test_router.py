@@ -50,7 +50,7 @@ def test_carrier_has_its_own_gateway_order(order: str, names: list[str]) -> None
     gateways = {name: Gateway(GatewayEntry(name, "sip:192.0.2.1"), 0) for name in "ab"}
     carriers = {"c": Carrier(True, False, order, [("a", 1), ("b", 9)])}
     router = DynamicRouter(book, gateways, carriers, {}, lambda value: [rule])
-    assert [each.name for each in router.select_gateways("1", 0, lambda: 0.5).members] == names
+    assert [member.name for member in router.select_gateways("1", 0, lambda: 0.5).members] == names
 
 
 def test_maximum_length_prefix_is_found_at_end_of_large_route_table() -> None:

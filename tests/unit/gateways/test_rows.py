@@ -173,7 +173,10 @@ def test_sloppy_but_unambiguous_values_are_accepted() -> None:
     sets = reader.parse_gateway_sets(
         "dispatcher", [OPENSIPS | {"id": at, "setid": at % 2} for at in (1, 2, 3)]
     )
-    assert {at: [each.number for each in sets[at]] for at in sets} == {0: [2], 1: [1, 3]}
+    assert {at: [gateway_entry.number for gateway_entry in sets[at]] for at in sets} == {
+        0: [2],
+        1: [1, 3],
+    }
 
 
 def test_gateway_in_opensips_probing_state_stays_enabled() -> None:
@@ -324,11 +327,11 @@ def router(
 
 
 def way(found: DynamicRouter, number: str, group: int = 0) -> list[str]:
-    return [each.name for each in found.select_gateways(number, group, random.random).members]
+    return [member.name for member in found.select_gateways(number, group, random.random).members]
 
 
 def test_longest_currently_active_prefix_wins() -> None:
-    found = router(
+    dynamic_router = router(
         [
             {"prefix": "", "gwlist": "gw3"},
             {"prefix": "49", "gwlist": "gw2", "groupid": "0,3"},
@@ -336,31 +339,31 @@ def test_longest_currently_active_prefix_wins() -> None:
             {"prefix": "4930", "gwlist": "gw1,gw2", "priority": -1},
         ]
     )
-    assert way(found, "493012") == ["gw1"]
-    routes = found.select_gateways("493012", 0, random.random)
+    assert way(dynamic_router, "493012") == ["gw1"]
+    routes = dynamic_router.select_gateways("493012", 0, random.random)
     assert (routes.prefix, routes.attrs) == ("4930", "x")
-    found.route_table.set_recurrence_active(0, False)
-    assert way(found, "+493012") == ["gw1", "gw2"]
-    assert way(found, "4989") == ["gw2"]
-    assert way(found, "1") == ["gw3"]
-    assert way(found, "1", 3) == []
-    assert not found.select_gateways("1", 3, random.random)
+    dynamic_router.route_table.set_recurrence_active(0, False)
+    assert way(dynamic_router, "+493012") == ["gw1", "gw2"]
+    assert way(dynamic_router, "4989") == ["gw2"]
+    assert way(dynamic_router, "1") == ["gw3"]
+    assert way(dynamic_router, "1", 3) == []
+    assert not dynamic_router.select_gateways("1", 3, random.random)
     asked = ("a.example", "a.example.", "b.example")
-    assert [found.find_caller_group("bob", domain) for domain in asked] == [3, 3, 0]
-    assert [found.find_caller_group("carol", domain) for domain in asked] == [3, 3, 3]
+    assert [dynamic_router.find_caller_group("bob", domain) for domain in asked] == [3, 3, 0]
+    assert [dynamic_router.find_caller_group("carol", domain) for domain in asked] == [3, 3, 3]
 
 
 def test_prefix_with_plus_takes_precedence_over_same_digits() -> None:
-    found = router([{"prefix": "+49", "gwlist": "gw1"}, {"prefix": "49", "gwlist": "gw2"}])
-    assert [way(found, number) for number in ("+4930", "4930")] == [["gw1"], ["gw2"]]
+    dynamic_router = router([{"prefix": "+49", "gwlist": "gw1"}, {"prefix": "49", "gwlist": "gw2"}])
+    assert [way(dynamic_router, number) for number in ("+4930", "4930")] == [["gw1"], ["gw2"]]
 
 
 def test_each_time_recurrence_is_evaluated_separately() -> None:
     times = [{"prefix": f"{n}", "gwlist": "gw1", "timerec": f"203{n}0101T000000"} for n in range(3)]
     times.insert(2, {**times[1], "prefix": "3"})
-    found = router(times)
-    found.route_table.set_recurrence_active(1, False)
-    assert [way(found, f"{n}") for n in range(4)] == [["gw1"], [], ["gw1"], []]
+    dynamic_router = router(times)
+    dynamic_router.route_table.set_recurrence_active(1, False)
+    assert [way(dynamic_router, f"{n}") for n in range(4)] == [["gw1"], [], ["gw1"], []]
 
 
 def test_carrier_expands_to_its_gateway_list() -> None:
@@ -369,8 +372,8 @@ def test_carrier_expands_to_its_gateway_list() -> None:
         {"id": 2, "carrierid": "c2", "gwlist": "gw3", "flags": 0, "sort_alg": "N", "state": 1},
         {"id": 3, "carrierid": "c3", "gwlist": "gw3", "flags": 2, "sort_alg": "N", "state": 0},
     ]
-    found = router([{"prefix": "1", "gwlist": "#c1,#c2,#c3,gw1,gw2"}], carriers)
-    assert way(found, "12") == ["gw2", "gw1"]
+    dynamic_router = router([{"prefix": "1", "gwlist": "#c1,#c2,#c3,gw1,gw2"}], carriers)
+    assert way(dynamic_router, "12") == ["gw2", "gw1"]
 
 
 def test_gwlist_drops_only_unknown_gateways() -> None:
@@ -390,7 +393,7 @@ def test_gwlist_drops_only_unknown_gateways() -> None:
         {"ruleid": 10, "groupid": "0", "prefix": "3", "gwlist": "gw1", "timerec": "never"},
     ]
     rules = reader.parse_rules(rows, {"gw1", "gw2"}, found)
-    assert [rule.listed for rule in decode_routing_rules(rules[0, b"1"])] == [
+    assert [rule.destinations for rule in decode_routing_rules(rules[0, b"1"])] == [
         [["gw2", 1]],
         [["gw1", 1]],
         [["gw1", 3], ["#c1", 1]],
@@ -484,9 +487,17 @@ def test_credentials_from_any_section_apply_to_table_gateway(order: tuple[str, s
     later = {entry.name: {"username": "them"}}
     published = {"groups": {"trunk": {"0": [entry.legacy_fields]}}, "later": later}
     groups = build_gateway_set_definitions({name: sets[name] for name in order}, published)
-    (found,) = groups["trunk"].members
-    assert (found.username, found.register, found.aor) == ("us", 60, "sip:us@192.0.2.9")
-    assert (found.uri, found.prefix, found.strip) == (entry.uri, entry.prefix, entry.strip)
+    (gateway_entry,) = groups["trunk"].members
+    assert (gateway_entry.username, gateway_entry.register, gateway_entry.aor) == (
+        "us",
+        60,
+        "sip:us@192.0.2.9",
+    )
+    assert (gateway_entry.uri, gateway_entry.prefix, gateway_entry.strip) == (
+        entry.uri,
+        entry.prefix,
+        entry.strip,
+    )
 
 
 def test_every_gateway_setting_has_an_entry_field() -> None:
@@ -499,8 +510,8 @@ def test_gateway_object_copies_settings_from_its_entry() -> None:
     numbers = {"weight": 2, "priority": 3, "calls": 4, "per_second": 5, "strip": 6}
     entry = GatewayEntry("north", "sip:192.0.2.1", **texts, **numbers)
     gateway = Gateway(entry, 0)
-    wanted = (*numbers, "uri", "prefix", "socket", "attrs", "username", "password", "our_name")
-    for name in wanted:
+    expected = (*numbers, "uri", "prefix", "socket", "attrs", "username", "password", "our_name")
+    for name in expected:
         found, said = getattr(gateway, name), getattr(entry, name)
         assert (found.decode() if isinstance(found, bytes) else found) == said
 

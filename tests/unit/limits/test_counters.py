@@ -30,15 +30,19 @@ def plain(text: str) -> str:
 
 
 def test_counter_columns_are_unique():
-    assert sorted(columns().values()) == list(counters.BY_NAME.values())
-    assert len(counters.BY_NAME) == len(set(counters.BY_NAME.values())) == counters.COUNT
+    assert sorted(columns().values()) == list(counters.COLUMN_BY_NAME.values())
+    assert (
+        len(counters.COLUMN_BY_NAME)
+        == len(set(counters.COLUMN_BY_NAME.values()))
+        == counters.COUNTER_COUNT
+    )
 
 
 def test_released_columns_do_not_move():
     """Processes of the released version keep counting in them during an upgrade."""
     assert (measures.RECEIVED_BY_METHOD_COLUMN, measures.END_COLUMN) == (256, 1_576)
-    assert counters.BY_NAME["core:rcv_requests"] == 0
-    assert counters.BY_NAME["sipherd:upgrades_failed"] == 162
+    assert counters.COLUMN_BY_NAME["core:rcv_requests"] == 0
+    assert counters.COLUMN_BY_NAME["sipherd:upgrades_failed"] == 162
     assert [counters.column_of(place) for place in (255, 256)] == [255, 1_576]
     steps = [100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000]
     assert [*measures.BUCKET_BOUNDS_US] == [*steps, 250_000, 500_000, 1_000_000]
@@ -49,22 +53,22 @@ def test_gauges_are_exactly_the_per_process_current_values():
     loads = {f"load:load{minutes}{of}" for minutes in ("", "1m", "10m") for of in ("", "-all")}
     others = {"tm:inuse_transactions", "shmem:max_used_size", "sipherd:streams_open"}
     others |= {"sipherd:certificate_days_left", "sipherd:webhook_waiting"}
-    gauges = {name for name, column in counters.BY_NAME.items() if column in counters.GAUGES}
+    gauges = {name for name, column in counters.COLUMN_BY_NAME.items() if column in counters.GAUGES}
     assert gauges == loads | others
 
 
 def test_each_constant_is_named_like_its_column():
-    names = {column: name for name, column in counters.BY_NAME.items()}
+    names = {column: name for name, column in counters.COLUMN_BY_NAME.items()}
     for name, column in columns().items():
         group, _, rest = names[column].partition(":")
         assert plain(name) in {plain(rest), plain(f"{group}:{rest}")}
 
 
 def test_status_classes_map_to_their_columns():
-    assert counters.NAMES[counters.SL_CLASS_REPLIES + 1] == "sl:1xx_replies"
-    assert counters.NAMES[counters.SL_CLASS_REPLIES + 6] == "sl:6xx_replies"
-    assert counters.NAMES[counters.TM_CLASS_TRANSACTIONS + 2] == "tm:2xx_transactions"
-    assert counters.NAMES[counters.TM_CLASS_TRANSACTIONS + 6] == "tm:6xx_transactions"
+    assert counters.COUNTER_NAMES[counters.SL_CLASS_REPLIES + 1] == "sl:1xx_replies"
+    assert counters.COUNTER_NAMES[counters.SL_CLASS_REPLIES + 6] == "sl:6xx_replies"
+    assert counters.COUNTER_NAMES[counters.TM_CLASS_TRANSACTIONS + 2] == "tm:2xx_transactions"
+    assert counters.COUNTER_NAMES[counters.TM_CLASS_TRANSACTIONS + 6] == "tm:6xx_transactions"
 
 
 def test_every_counter_is_counted_somewhere():

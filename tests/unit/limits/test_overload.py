@@ -22,8 +22,8 @@ from proxy.limits.overload import (
     OPTIONS,
     OTHER,
     REFRESH,
-    REFUSE,
     REGISTER,
+    REJECT,
     REQUEST_KIND_COUNT,
     LoadShedder,
     OverloadRules,
@@ -47,13 +47,13 @@ def shedder(**rules: float) -> LoadShedder:
 
 def pressed(delays: list[float], offered: dict[int, int]) -> LoadShedder:
     """Return a shedder that has observed `delays`, with `offered` requests per iteration."""
-    found = shedder()
+    load_shedder = shedder()
     for number, delay in enumerate(delays):
         for kind, count in offered.items():
             for _ in range(count):
-                found.decide_admission(kind, 0xFFFFFFFF)
-        found.observe_queue_delay(delay, delay, number * TURN)
-    return found
+                load_shedder.decide_admission(kind, 0xFFFFFFFF)
+        load_shedder.observe_queue_delay(delay, delay, number * TURN)
+    return load_shedder
 
 
 class Queue:
@@ -85,30 +85,31 @@ class Queue:
 
 @given(DELAYS, DRAWS, st.booleans())
 def test_established_traffic_is_never_shed(delays, drawn, late):
-    found = pressed(delays, {INVITE: 3, OPTIONS: 1})
-    found.is_too_old_to_reject = late
-    assert found.decide_admission(ESTABLISHED, drawn) == ADMIT
-    assert found.decide_admission(REQUEST_KIND_COUNT, drawn) == ADMIT  # nor is an unknown kind
+    load_shedder = pressed(delays, {INVITE: 3, OPTIONS: 1})
+    load_shedder.is_too_old_to_reject = late
+    assert load_shedder.decide_admission(ESTABLISHED, drawn) == ADMIT
+    # nor is an unknown kind
+    assert load_shedder.decide_admission(REQUEST_KIND_COUNT, drawn) == ADMIT
 
 
 @given(DELAYS, st.dictionaries(st.sampled_from(ORDER), st.integers(0, 5)))
 def test_less_important_requests_are_shed_first(delays, offered):
-    found = pressed(delays, offered)
-    assert 0 <= found.pressure <= 1
+    load_shedder = pressed(delays, offered)
+    assert 0 <= load_shedder.pressure <= 1
     assert (
-        found.shedding_threshold(OPTIONS)
-        >= found.shedding_threshold(INVITE)
-        >= found.shedding_threshold(REFRESH)
+        load_shedder.shedding_threshold(OPTIONS)
+        >= load_shedder.shedding_threshold(INVITE)
+        >= load_shedder.shedding_threshold(REFRESH)
         >= 0
     )
     assert (
-        found.shedding_threshold(INVITE)
-        == found.shedding_threshold(REGISTER)
-        == found.shedding_threshold(OTHER)
+        load_shedder.shedding_threshold(INVITE)
+        == load_shedder.shedding_threshold(REGISTER)
+        == load_shedder.shedding_threshold(OTHER)
     )
-    assert found.shedding_threshold(OPTIONS) <= 65_536
-    if found.shedding_threshold(REFRESH):
-        assert found.shedding_threshold(INVITE) == 65_536
+    assert load_shedder.shedding_threshold(OPTIONS) <= 65_536
+    if load_shedder.shedding_threshold(REFRESH):
+        assert load_shedder.shedding_threshold(INVITE) == 65_536
 
 
 @given(st.lists(st.floats(0, 1), min_size=60, max_size=60), st.floats(0, 0.5))
@@ -119,26 +120,26 @@ def test_longer_queues_shed_more(delays, more):
 
 
 def test_maximum_pressure_sheds_all_new_requests():
-    found = pressed([10.0] * 200, dict.fromkeys(ORDER, 1))
-    assert found.pressure == 1
-    assert {found.shedding_threshold(kind) for kind in ORDER} == {65_536}
-    found.observe_queue_delay(0.0, 0.0, 200 * TURN)
-    assert found.active, "also in a turn that has nothing to do"
+    load_shedder = pressed([10.0] * 200, dict.fromkeys(ORDER, 1))
+    assert load_shedder.pressure == 1
+    assert {load_shedder.shedding_threshold(kind) for kind in ORDER} == {65_536}
+    load_shedder.observe_queue_delay(0.0, 0.0, 200 * TURN)
+    assert load_shedder.is_shedding, "also in a turn that has nothing to do"
 
 
 def test_nothing_is_shed_without_a_standing_queue():
-    found = shedder()
+    load_shedder = shedder()
     for number in range(1_000):
         standing = 1.0 if number % 10 else 0.0  # bursts that are over within a tenth of a second
-        found.observe_queue_delay(1.0, standing, number * TURN)
-    assert found.pressure == 0
+        load_shedder.observe_queue_delay(1.0, standing, number * TURN)
+    assert load_shedder.pressure == 0
     for waited, is_active in ((0.5, False), (0.6, True), (0.0, False)):
-        found.observe_queue_delay(waited, 0.0, 1_001 * TURN)
-        assert found.active == is_active, "but what nobody waits for any more"
+        load_shedder.observe_queue_delay(waited, 0.0, 1_001 * TURN)
+        assert load_shedder.is_shedding == is_active, "but what nobody waits for any more"
 
 
 def test_pressure_follows_the_delay_and_its_change_and_then_decays():
-    found = shedder(target_delay_s=0.01)
+    load_shedder = shedder(target_delay_s=0.01)
     rise = 1.25 * 0.02  # per 0.1 s at 20 ms above the target
     first = rise + 5 * (0.03 - 0.008)
     left = first + 2 * rise - 1.25 * 0.01 - 5 * 0.03
@@ -148,8 +149,11 @@ def test_pressure_follows_the_delay_and_its_change_and_then_decays():
         *((0.03, first + 2 * rise, True), (0.0, left, True), (0.0, 0.93 * left - 0.0125, True)),
     ]
     for number, (standing, pressure, is_active) in enumerate(course, 1):
-        found.observe_queue_delay(standing, standing, number / 10)
-        assert (found.pressure, found.active) == (pytest.approx(pressure), is_active)
+        load_shedder.observe_queue_delay(standing, standing, number / 10)
+        assert (load_shedder.pressure, load_shedder.is_shedding) == (
+            pytest.approx(pressure),
+            is_active,
+        )
 
 
 def test_double_load_is_shed_to_a_steady_delay():
@@ -168,7 +172,7 @@ def test_shedding_stops_within_seconds_after_overload():
     assert queue.shedder.pressure > 0.7
     queue.run(4.5, 0.5)
     assert queue.shedder.pressure == 0
-    assert not queue.shedder.active
+    assert not queue.shedder.is_shedding
     queue.run(0.1, 0.5)
     assert all(queue.shedder.shedding_threshold(kind) == 0 for kind in ORDER)
 
@@ -197,116 +201,120 @@ def test_draws_are_spread_evenly():
 
 
 def test_rejection_responses_are_rate_limited():
-    found = shedder(max_reject_rate=100.0)
-    queue = Queue(found)
+    load_shedder = shedder(max_reject_rate=100.0)
+    queue = Queue(load_shedder)
     queue.run(2, 3.0)
-    said = [found.decide_admission(INVITE, shedding_hash(b"%064d" % n, 1)) for n in range(10_000)]
+    said = [
+        load_shedder.decide_admission(INVITE, shedding_hash(b"%064d" % n, 1)) for n in range(10_000)
+    ]
     # Of 2,000 requests per second two thirds are shed, and 100 of those get a response.
-    assert 0.04 < said.count(REFUSE) / (10_000 - said.count(ADMIT)) < 0.16
+    assert 0.04 < said.count(REJECT) / (10_000 - said.count(ADMIT)) < 0.16
     assert said.count(DROP) > 4_000
 
 
 def test_kernel_drops_count_as_shed_requests():
-    found = shedder(max_reject_rate=100.0)
+    load_shedder = shedder(max_reject_rate=100.0)
     for number, silent in enumerate((0.45, 0.675, 0.7875), 1):  # converges to 90 of 100
-        found.count_kernel_drops(30)
-        found.count_kernel_drops(70)
-        found.observe_queue_delay(0.1, 0.1, number * 0.1)
-        assert found.silent_drop_fraction == pytest.approx(silent, abs=1e-4)
+        load_shedder.count_kernel_drops(30)
+        load_shedder.count_kernel_drops(70)
+        load_shedder.observe_queue_delay(0.1, 0.1, number * 0.1)
+        assert load_shedder.silent_drop_fraction == pytest.approx(silent, abs=1e-4)
     for now in (2.0, 3.0):
-        found.observe_queue_delay(0.0, 0.0, now)
-    assert found.silent_drop_fraction == 0, "those who are few again are all told"
-    found.count_kernel_drops(16)
-    found.observe_queue_delay(0.0, 0.0, 3.1)
-    assert found.silent_drop_fraction == pytest.approx(6 / 16 / 2)
+        load_shedder.observe_queue_delay(0.0, 0.0, now)
+    assert load_shedder.silent_drop_fraction == 0, "those who are few again are all told"
+    load_shedder.count_kernel_drops(16)
+    load_shedder.observe_queue_delay(0.0, 0.0, 3.1)
+    assert load_shedder.silent_drop_fraction == pytest.approx(6 / 16 / 2)
 
 
 def test_under_pressure_the_oldest_requests_are_shed_first():
-    found = shedder(target_delay_s=0.01, stale_after_s=0.5)
-    found.set_age_cutoffs(0.2, 0.2, 10**12)
-    assert found.serve_cutoff_ns == 0  # no pressure yet; the worker may have just started
-    found.pressure = 0.1
-    found.set_age_cutoffs(0.2, 0.0, 10**12)
-    assert found.serve_cutoff_ns == 0  # a burst that one iteration has drained
-    found.set_age_cutoffs(0.2, 0.2, 10**12)
-    assert found.serve_cutoff_ns == 10**12 - 50_000_000
-    assert found.reject_cutoff_ns == 0
+    load_shedder = shedder(target_delay_s=0.01, stale_after_s=0.5)
+    load_shedder.set_age_cutoffs(0.2, 0.2, 10**12)
+    assert load_shedder.serve_cutoff_ns == 0  # no pressure yet; the worker may have just started
+    load_shedder.pressure = 0.1
+    load_shedder.set_age_cutoffs(0.2, 0.0, 10**12)
+    assert load_shedder.serve_cutoff_ns == 0  # a burst that one iteration has drained
+    load_shedder.set_age_cutoffs(0.2, 0.2, 10**12)
+    assert load_shedder.serve_cutoff_ns == 10**12 - 50_000_000
+    assert load_shedder.reject_cutoff_ns == 0
     fates = []
     for age_ms in (0, 49, 51, 400):
-        found.classify_message_age(10**12 - age_ms * 10**6)
-        fates.append(found.decide_admission(INVITE, 0xFFFFFFFF))
-        assert found.decide_admission(ESTABLISHED, 0xFFFFFFFF) == ADMIT
-    assert fates == [ADMIT, ADMIT, REFUSE, REFUSE]
-    found.classify_message_age(0)  # unknown arrival time
-    assert found.decide_admission(INVITE, 0xFFFFFFFF) == ADMIT
-    found.set_age_cutoffs(0.6, 0.6, 10**12)
-    for age_ms, fate in ((450, REFUSE), (550, DROP)):
-        found.classify_message_age(10**12 - age_ms * 10**6)
-        assert found.decide_admission(INVITE, 0xFFFFFFFF) == fate
-    found.set_age_cutoffs(0.0, 0.0, 10**12)
-    assert not found.is_too_old_to_serve
-    assert not found.is_too_old_to_reject
-    assert found.decide_admission(INVITE, 0) == ADMIT, "nor does the lowest draw go without a share"
+        load_shedder.classify_message_age(10**12 - age_ms * 10**6)
+        fates.append(load_shedder.decide_admission(INVITE, 0xFFFFFFFF))
+        assert load_shedder.decide_admission(ESTABLISHED, 0xFFFFFFFF) == ADMIT
+    assert fates == [ADMIT, ADMIT, REJECT, REJECT]
+    load_shedder.classify_message_age(0)  # unknown arrival time
+    assert load_shedder.decide_admission(INVITE, 0xFFFFFFFF) == ADMIT
+    load_shedder.set_age_cutoffs(0.6, 0.6, 10**12)
+    for age_ms, fate in ((450, REJECT), (550, DROP)):
+        load_shedder.classify_message_age(10**12 - age_ms * 10**6)
+        assert load_shedder.decide_admission(INVITE, 0xFFFFFFFF) == fate
+    load_shedder.set_age_cutoffs(0.0, 0.0, 10**12)
+    assert not load_shedder.is_too_old_to_serve
+    assert not load_shedder.is_too_old_to_reject
+    assert load_shedder.decide_admission(INVITE, 0) == ADMIT, (
+        "nor does the lowest draw go without a share"
+    )
 
 
 def test_a_long_pause_counts_as_a_short_one():
     """The worker itself may have been stalled."""
     pressures = []
     for pause in (0.2, 60.0):
-        found = shedder()
+        load_shedder = shedder()
         for now in (1.0, 1.1, 1.1 + pause):
-            found.observe_queue_delay(0.05, 0.05, now)
-        pressures.append(found.pressure)
+            load_shedder.observe_queue_delay(0.05, 0.05, now)
+        pressures.append(load_shedder.pressure)
     assert 0 < pressures[0] < 1
     assert pressures[1] == pytest.approx(pressures[0])
 
 
 def test_one_long_interval_is_not_a_standing_queue():
-    found = shedder()
+    load_shedder = shedder()
     for number, standing in enumerate((0.0, 0.1, 0.0)):
-        found.observe_queue_delay(standing, standing, 1.0 + number * 0.06)
-        assert found.pressure == 0
+        load_shedder.observe_queue_delay(standing, standing, 1.0 + number * 0.06)
+        assert load_shedder.pressure == 0
 
 
 def test_registration_refreshes_are_shed_last():
     """To shed half of the work, all keepalives go first, then other requests by cost."""
-    found = shedder()
+    load_shedder = shedder()
     for number in range(200):
         for kind in (*ORDER, REFRESH):
-            found.decide_admission(kind, 0xFFFFFFFF)
-        found.observe_queue_delay(0.0, 0.0, number * 0.06)
-        found.pressure = 0.5
-    found.observe_queue_delay(0.0, 0.0, 13.0)
-    others = (found.pressure * (1 + 1 + 7 + 3 + 2) - 1) / (1 + 7 + 3)
-    assert found.shedding_threshold(OPTIONS) == 65_536
-    assert found.shedding_threshold(INVITE) == pytest.approx(65_536 * others, abs=2)
-    assert found.shedding_threshold(REFRESH) == 0
+            load_shedder.decide_admission(kind, 0xFFFFFFFF)
+        load_shedder.observe_queue_delay(0.0, 0.0, number * 0.06)
+        load_shedder.pressure = 0.5
+    load_shedder.observe_queue_delay(0.0, 0.0, 13.0)
+    others = (load_shedder.pressure * (1 + 1 + 7 + 3 + 2) - 1) / (1 + 7 + 3)
+    assert load_shedder.shedding_threshold(OPTIONS) == 65_536
+    assert load_shedder.shedding_threshold(INVITE) == pytest.approx(65_536 * others, abs=2)
+    assert load_shedder.shedding_threshold(REFRESH) == 0
 
 
 def test_old_traffic_does_not_affect_the_thresholds():
-    found = shedder()
+    load_shedder = shedder()
     for _ in range(1_000):
-        found.decide_admission(OPTIONS, 0xFFFFFFFF)
+        load_shedder.decide_admission(OPTIONS, 0xFFFFFFFF)
     for number in range(200):
-        found.decide_admission(INVITE, 0xFFFFFFFF)
-        found.observe_queue_delay(0.0, 0.0, number * 0.06)
-        found.pressure = 0.5
-    assert abs(found.shedding_threshold(INVITE) - 65_536 * 0.46) < 655
+        load_shedder.decide_admission(INVITE, 0xFFFFFFFF)
+        load_shedder.observe_queue_delay(0.0, 0.0, number * 0.06)
+        load_shedder.pressure = 0.5
+    assert abs(load_shedder.shedding_threshold(INVITE) - 65_536 * 0.46) < 655
 
 
 def test_new_rules_take_effect_at_once():
-    found = shedder(target_delay_s=0.02)
+    load_shedder = shedder(target_delay_s=0.02)
     other = OverloadRules(1.0, 2.0, 3.0, 4)
-    found.apply_settings(other)
+    load_shedder.apply_settings(other)
     assert (
-        found.target_delay,
-        found.stale_after,
-        found.max_reject_rate,
-        found.retry_after,
+        load_shedder.target_delay,
+        load_shedder.stale_after,
+        load_shedder.max_reject_rate,
+        load_shedder.retry_after,
     ) == other
     for number in range(100):
-        found.observe_queue_delay(0.1, 0.1, number * TURN)
-    assert found.pressure == 0
+        load_shedder.observe_queue_delay(0.1, 0.1, number * TURN)
+    assert load_shedder.pressure == 0
 
 
 # -- feedback ------------------------------------------------------------

@@ -9,7 +9,7 @@ import pytest
 
 from loadtests.comparison import capacity, report, rounds
 from loadtests.comparison.rounds import LoadFailed, compare_costs, run_alternating_rounds
-from loadtests.comparison.rows import ROWS
+from loadtests.comparison.rows import ALL_CASES
 from loadtests.nodes.setups import settings
 
 RATE = 1_000
@@ -28,7 +28,7 @@ class Clock:
 class SimulatedServer:
     """Uses `us` per call at once, `later_us` per call after 30 seconds, and 1 % of a core."""
 
-    row, deferred_s, nodes = ROWS["trunk"], 33.0, (SimpleNamespace(log="the log"),)
+    case, deferred_s, nodes = ALL_CASES["trunk"], 33.0, (SimpleNamespace(log="the log"),)
 
     def __init__(self, clock: Clock, title: str, us: float, later_us: float = 0.0) -> None:
         self.clock, self.title, self.us, self.later_us = clock, title, us, later_us

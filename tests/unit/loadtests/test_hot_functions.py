@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from loadtests.nodes.servers import ROOT
+from loadtests.nodes.servers import PROJECT_ROOT
 from loadtests.speed.hot_functions import linker_pattern
 
 
@@ -27,7 +27,7 @@ def test_pattern_survives_a_new_method_in_the_module(symbol, pattern):
 @pytest.mark.compiled
 @pytest.mark.skipif(not shutil.which("nm"), reason="Debian's package binutils is missing")
 def test_hot_functions_of_different_packages_are_close_together():
-    (library,) = ROOT.glob("proxy/libsipherd.*.so")
+    (library,) = PROJECT_ROOT.glob("proxy/libsipherd.*.so")
     lines = subprocess.check_output(["nm", "--defined-only", library], text=True).splitlines()
     addresses = {line.split()[2]: int(line.split()[0], 16) for line in lines}
     receive = addresses["__pyx_f_5proxy_4core_10proxy_core_9ProxyCore_receive_batch"]

@@ -97,7 +97,7 @@ def test_phones_on_tcp_are_served(mode, tmp_path, monkeypatch):
         monkeypatch.setattr(loop, "time", loop.time)  # the simulation replaces the clock
     world = counted_streams.StreamBenchmark(tmp_path, TCP, 2)
     try:
-        counted_streams.run_waves(world, mode, 1)
+        counted_streams.run_batches(world, mode, 1)
     finally:
         world.close()
     assert asked[-1] == ValgrindCounter.STOP

@@ -9,7 +9,7 @@ from loadtests.machine import ports
 
 @pytest.fixture(autouse=True)
 def _few(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ports, "LAST", ports.FIRST + 59)
+    monkeypatch.setattr(ports, "LAST_PORT", ports.FIRST_PORT + 59)
     monkeypatch.setattr(ports, "_allocated_ports", {})
 
 
@@ -22,5 +22,5 @@ def test_consecutive_ports_are_found_after_all_were_handed_out():
     for _ in range(100):
         last = ports.free_port()
     row = ports.free_port(5)
-    assert ports.FIRST <= row <= ports.LAST - 4
+    assert ports.FIRST_PORT <= row <= ports.LAST_PORT - 4
     assert last not in range(row, row + 5)

@@ -30,10 +30,10 @@ def line_at(address: str) -> SharedPhoneSocket:
 
 @pytest.fixture
 def call() -> OutgoingCall:
-    login = Credentials("a", "p")
+    credentials = Credentials("a", "p")
     line = line_at("192.0.2.1:5070")
     return OutgoingCall(
-        line, "b", "answer", TrafficCounters(), random.Random(1), login, "example.com"
+        line, "b", "answer", TrafficCounters(), random.Random(1), credentials, "example.com"
     )
 
 
@@ -44,7 +44,7 @@ def parsed(text: str) -> Packet:
 
 
 def target(packet: Packet) -> str:
-    return packet.first.split(" ")[1]
+    return packet.start_line.split(" ")[1]
 
 
 def sent_at(timers: RetransmissionTimers) -> list[float]:
@@ -150,7 +150,7 @@ def answered(text: str, address: str = "192.0.2.2:5080") -> Packet:
 
 
 def test_ack_and_bye_follow_the_route_set(call):
-    invite = call.transaction.text
+    invite = call.transaction.request_text
     assert target(parsed(invite)) == "sip:b@example.com"
     assert parsed(invite).get("content-type") == "application/sdp"
     call.acknowledge(answered(invite))
@@ -167,16 +167,16 @@ def test_ack_and_bye_follow_the_route_set(call):
 
 
 def test_a_re_invite_does_not_change_the_route(call):
-    call.acknowledge(answered(call.transaction.text))
+    call.acknowledge(answered(call.transaction.request_text))
     routes = call.dialog.routes
-    call.acknowledge(answered(call.create_invite_transaction().text, "192.0.2.3:5090"))
+    call.acknowledge(answered(call.create_invite_transaction().request_text, "192.0.2.3:5090"))
     assert call.dialog.routes == routes
     assert call.dialog.target == "sip:b@192.0.2.3:5090"
 
 
 def test_callee_builds_its_bye_from_the_invite(call):
     routes = "Record-Route: <sip:p2;lr>\r\nRecord-Route: <sip:p1;lr>\r\n"
-    text = call.transaction.text.replace("Max-Forwards", f"{routes}Max-Forwards", 1)
+    text = call.transaction.request_text.replace("Max-Forwards", f"{routes}Max-Forwards", 1)
     invite = Packet(text.encode())
     bye = parsed(Dialog.for_callee(invite, "totag").request(call.phone_socket, "BYE"))
     assert target(bye) == "sip:a@192.0.2.1:5070"
@@ -187,12 +187,12 @@ def test_callee_builds_its_bye_from_the_invite(call):
 
 @pytest.mark.parametrize("method", ["ACK", "CANCEL"])
 def test_hop_by_hop_ack_and_cancel_match_the_invite(call, method):
-    invite = call.transaction.text
-    sent, made = (
+    invite = call.transaction.request_text
+    sent, packet = (
         parsed(invite),
         parsed(build_cancel_or_failure_ack(call.phone_socket, method, invite)),
     )
     for name in ("via", "from", "call-id", "to"):
-        assert made.get(name) == sent.get(name)
-    assert target(made) == target(sent)
-    assert made.get("cseq") == f"1 {method}"
+        assert packet.get(name) == sent.get(name)
+    assert target(packet) == target(sent)
+    assert packet.get("cseq") == f"1 {method}"

@@ -110,17 +110,17 @@ def test_typical_binding_fits_in_330_bytes():
 
 
 def test_fields_of_a_later_version_are_preserved():
-    one, two = phone(), phone()
+    binding, two = phone(), phone()
     two.contact, two.extensions = b"sip:other@198.51.100.2", {b"colour": b"\0\xff", b"": b""}
-    for order in ([one, two], [two, one]):
+    for order in ([binding, two], [two, binding]):
         payload = encode(order)
         assert decode(payload) == order
         at = find_contact_offset(payload, 2, two.contact)
         assert decode(copy_with_refreshed_binding(payload, at, 99, 3_000, 6, 1, 2, 3, 4))[
             order.index(two)
         ].extensions
-    one.contact, one.extensions = two.contact, dict(reversed(two.extensions.items()))
-    assert encode([one]) == encode([two]), "nodes compare the bytes"
+    binding.contact, binding.extensions = two.contact, dict(reversed(two.extensions.items()))
+    assert encode([binding]) == encode([two]), "nodes compare the bytes"
     cut = encode([two])[:-1]
     (read,) = decode(cut[:4] + len(cut).to_bytes(4, "little") + cut[8:])
     assert (read.contact, read.extensions) == (two.contact, {}), (
@@ -129,23 +129,23 @@ def test_fields_of_a_later_version_are_preserved():
 
 
 def test_patching_is_encoding_with_those_fields_changed():
-    one, two = phone(), phone()
+    binding, two = phone(), phone()
     two.contact, two.is_unresponsive = b"sip:other@198.51.100.2", True
-    payload = encode([one, two])
+    payload = encode([binding, two])
     at = find_contact_offset(payload, 2, two.contact)
     two.is_unresponsive = False  # a refresh clears the flag
     two.version, two.expires, two.cseq, two.modified = 99 << 16, 3_000, 6, 1_500
     two.methods, two.origin = 5951, 7
     for two.q in (500, 0, -1):
         made = copy_with_refreshed_binding(payload, at, 99 << 16, 3_000, 6, 1_500, 5951, two.q, 7)
-        assert made == encode([one, two])
+        assert made == encode([binding, two])
 
 
 def test_a_contact_is_found_by_its_bytes():
-    one, two = phone(), phone()
-    two.contact = one.contact[:-1] + b"c"
-    payload = encode([one, two])
-    assert find_contact_offset(payload, 2, one.contact) == 8
+    binding, two = phone(), phone()
+    two.contact = binding.contact[:-1] + b"c"
+    payload = encode([binding, two])
+    assert find_contact_offset(payload, 2, binding.contact) == 8
     assert find_contact_offset(payload, 2, two.contact) == 64
     assert find_contact_offset(payload, 2, b"sip:nobody@example.com") == -1
 
@@ -163,11 +163,11 @@ def test_corruption_never_raises_out_of_a_reader(shared, data):
         payload[data.draw(st.integers(0, len(payload) - 1))] = data.draw(st.integers(0, 255))
     cut = data.draw(st.one_of(st.just(len(payload)), st.integers(0, len(payload))))
     broken = bytes(payload[:cut])
-    assert shared.commit(b"a@b", shared.read_with_stamp(b"a@b")[1], broken, 1, 1)
+    assert shared.commit(b"a@b", shared.read_with_commit_stamp(b"a@b")[1], broken, 1, 1)
     faults = LocationErrorCounts()
-    found = lookup(shared, b"a@b", "INVITE", 1, faults)
+    targets = lookup(shared, b"a@b", "INVITE", 1, faults)
     assert (faults.corrupt == 1) is (binding_count(broken) < 0)
-    assert len(found) <= max(binding_count(broken), 0)
+    assert len(targets) <= max(binding_count(broken), 0)
     try:
         read = decode(broken)
     except CorruptRecord:
@@ -232,11 +232,11 @@ def test_q_value_is_formatted_per_the_grammar(q, text):
 
 
 def test_contact_lines():
-    one, two, gone = phone(), phone(), phone()
-    one.q, one.reg_id = 500, 70_000
+    binding, two, gone = phone(), phone(), phone()
+    binding.q, binding.reg_id = 500, 70_000
     two.contact, two.instance, two.expires = b"sip:bob@198.51.100.2", b"", 0
     gone.expires = 1_000
-    assert contact_lines(encode([one, two, gone]), 3, 1_000) == (
+    assert contact_lines(encode([binding, two, gone]), 3, 1_000) == (
         b"Contact: <sip:alice@192.168.1.10:5060;transport=udp;ob>;q=0.5;expires=1000"
         b';+sip.instance="<urn:uuid:f81d4fae-7dec-11d0-a765-00a0c91e6bf6>";reg-id=70000\r\n'
         b"Contact: <sip:bob@198.51.100.2>;expires=3600\r\n"
@@ -244,7 +244,7 @@ def test_contact_lines():
 
 
 def test_permanent_binding_is_counted_and_never_expires():
-    one, two = phone(), phone()
+    binding, two = phone(), phone()
     two.expires = 0
-    payload = encode([one, two])
+    payload = encode([binding, two])
     assert (count_live_bindings(payload, 2, 1_999), next_expiry(payload, 2)) == (2, 2_000)

@@ -190,13 +190,13 @@ def test_bindings_stored_by_the_previous_version_are_migrated(registrar, to):
     """0.1.0 keyed bindings by the To URI's own port, host and escapes; they are still found."""
     former = to.replace(b"%61", b"a")
     for number in (1, 2):
-        kept = Binding(b"sip:alice@198.51.100.%d" % number, b"c%d" % number, 5)
-        kept.expires = NOW + 600
-        registrar.editor.add_binding(former, kept, NOW, NOW * 1000)
+        binding = Binding(b"sip:alice@198.51.100.%d" % number, b"c%d" % number, 5)
+        binding.expires = NOW + 600
+        registrar.editor.add_binding(former, binding, NOW, NOW * 1000)
     uri = parse_uri(b"sip:" + to)
     assert len(registrar.made().lookup_targets(uri, "INVITE", NOW)) == 2
     phone = {"to": b"<sip:" + to + b">", "call_id": b"c1"}
-    registrar.clock = HybridClock()  # as in another worker
+    registrar.version_clock = HybridClock()  # as in another worker
     assert registrar.register(contact(1), **phone, cseq=4).status == 500
     moved = registrar.bindings(registrar.rules.domains.aor_key_for_uri(uri))
     assert [each.version >> 16 for each in moved] == [NOW * 1000] * 2
@@ -245,7 +245,7 @@ def test_zero_disables_the_configurable_limits():
     rules = RegistrarRules([b"Example.COM"], max_expires=0, max_contacts=0, **least)
     assert rules.granted_expires(2**32 - 1) == 2**32 - 1
     assert rules.max_contacts == 32
-    assert rules.domains.configured == [b"example.com"]
+    assert rules.domains.configured_domains == [b"example.com"]
 
 
 @pytest.mark.parametrize(
@@ -268,7 +268,7 @@ def test_interval_too_brief_follows_the_rfc(minimum, asked, brief):
 
 @given(st.integers(60, 10_000), st.floats(0, 0.99), st.floats(0, 1, exclude_max=True))
 def test_jitter_only_shortens_and_never_below_the_minimum(asked, jitter, draw):
-    rules = RegistrarRules([], expires_jitter=jitter, uniform=lambda: draw)
+    rules = RegistrarRules([], expires_jitter=jitter, random_float=lambda: draw)
     granted = rules.granted_expires(asked)
     assert 60 <= granted <= min(asked, 7200)
     assert granted >= min(asked, 7200) * (1 - jitter) - 1 or granted == 60

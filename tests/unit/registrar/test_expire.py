@@ -68,7 +68,7 @@ def test_an_unreadable_record_is_removed(registrar):
     registrar.table.commit(AOR, 0, b"garbage", NOW, 1)
     table = registrar.table
     table.overtake, table.times = (
-        lambda: table.commit(AOR, table.read_with_stamp(AOR)[1], b"more", NOW, 1),
+        lambda: table.commit(AOR, table.read_with_commit_stamp(AOR)[1], b"more", NOW, 1),
         1,
     )
     assert (
@@ -119,7 +119,7 @@ def test_move_transfers_only_live_bindings_not_already_present(registrar):
         old.expires = expires
         registrar.editor.add_binding(b"former", old, NOW - 5, NOW * 1000)
     registrar.editor.move_bindings(b"former", AOR, NOW, NOW * 1000)
-    assert [(each.contact, each.cseq) for each in registrar.bindings()] == [
+    assert [(binding.contact, binding.cseq) for binding in registrar.bindings()] == [
         (b"sip:a@h1", 9),
         (b"sip:a@h2", 1),
     ]

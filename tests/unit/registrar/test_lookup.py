@@ -69,7 +69,7 @@ def test_only_one_flow_per_instance_is_tried_at_a_time(registrar):
     registrar.register(b"Contact: <sip:d@h6>", call_id=b"c4")
     newest, *others = lookup(registrar.table, AOR, "INVITE", NOW)
     assert newest.uri == b"sip:a@h3"
-    found = [(each.uri, each.other_flow) for each in others]
+    found = [(target.uri, target.other_flow) for target in others]
     assert found == [(b"sip:b@h4", None), (b"sip:c@h5", None), (b"sip:d@h6", None)], "they ring too"
     assert newest.other_flow.uri == b"sip:a@h2"
     assert newest.other_flow.other_flow.uri == b"sip:a@h1"
@@ -127,7 +127,7 @@ def test_allow_header_cache_is_limited(registrar):
     rules, most = registrar.rules, 0
     invite = rules.allowed_methods(b"INVITE")
     fields = vars(rules).values() if hasattr(rules, "__dict__") else gc.get_referents(rules)
-    (known,) = (each for each in fields if isinstance(each, dict))
+    (known,) = (field for field in fields if isinstance(field, dict))
     assert rules.allowed_methods(b"INVITE".ljust(MAX_CACHED_TEXT_BYTES + 1)) == invite
     assert known == {b"INVITE": invite}
     for number in range(1_100):

@@ -51,7 +51,7 @@ def add(registrar: Registrar, aor: bytes, **more: object) -> None:
 
 def test_ping_is_an_options_request_to_the_received_address(registrar):
     registrar.register(CONTACT)
-    before = registrar.table.read_with_stamp(AOR)
+    before = registrar.table.read_with_commit_stamp(AOR)
     clock = Round(registrar)
     clock.pings.node_parameter = b";node=2"
     ((datagram, address, listener),) = clock.play(INTERVAL)
@@ -64,7 +64,7 @@ def test_ping_is_an_options_request_to_the_received_address(registrar):
     assert message.via.param(b"node") == b"2"
     more = [parse(ping[0]).cseq for ping in clock.play(10 * INTERVAL)]
     assert len({message.cseq, *more}) == 11  # no ping looks like a retransmission
-    assert registrar.table.read_with_stamp(AOR) == before, "who answers costs no write"
+    assert registrar.table.read_with_commit_stamp(AOR) == before, "who answers costs no write"
 
 
 def test_only_the_unresponsive_phone_of_a_user_is_marked(registrar):
@@ -86,7 +86,7 @@ def test_dead_nat_binding_does_not_remove_the_live_one_of_the_same_contact(regis
     clock, living = Round(registrar), registrar.bindings()[1]
     sent = clock.play(6 * INTERVAL, answering=registrar.source.host)
     assert {address.hostport for _, address, _ in sent} == {b"203.0.113.1:40000", living.received}
-    assert [each.is_unresponsive for each in registrar.bindings()] == [True, False]
+    assert [binding.is_unresponsive for binding in registrar.bindings()] == [True, False]
     clock.now_ms = (NOW + 6_800) * 1_000
     clock.play(6 * INTERVAL, answering=registrar.source.host)
     assert registrar.bindings() == [living]
@@ -98,7 +98,7 @@ def test_unresponsive_push_contact_is_kept_until_it_expires(registrar):
     clock = Round(registrar)
     clock.now_ms += 600_000 * 1_000
     clock.play(5 * INTERVAL, answering=False)
-    assert [each.is_unresponsive for each in registrar.bindings()] == [True]
+    assert [binding.is_unresponsive for binding in registrar.bindings()] == [True]
 
 
 @pytest.mark.parametrize("received", [b"nat.example:5060", b"203.0.113.1:" + b"9" * 11])
@@ -185,9 +185,9 @@ def test_contact_missing_three_pings_is_tried_last_until_it_responds(registrar):
     assert lookup(registrar.table, AOR, "INVITE", NOW)[0].q == 1000
     clock.play(4 * INTERVAL, answering=False)
     assert lookup(registrar.table, AOR, "INVITE", NOW)[0].q == -1
-    before = registrar.table.read_with_stamp(AOR)
+    before = registrar.table.read_with_commit_stamp(AOR)
     clock.play(2 * INTERVAL, answering=False)
-    assert registrar.table.read_with_stamp(AOR) == before, "it costs one write"
+    assert registrar.table.read_with_commit_stamp(AOR) == before, "it costs one write"
     other = Round(registrar)  # a worker that replaced this one
     other.now_ms = clock.now_ms
     other.play(INTERVAL + 1)

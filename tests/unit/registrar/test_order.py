@@ -85,20 +85,20 @@ def lines(step: Step) -> list[bytes]:
 
 @given(st.lists(STEPS, max_size=25))
 def test_registrar_matches_the_model(steps):
-    with TemporaryDirectory() as folder:
-        path = str(Path(folder) / "location.table")
+    with TemporaryDirectory() as directory:
+        path = str(Path(directory) / "location.table")
         table = RacingTable.create(path, 10)
         registrar, model, now, version = Registrar(table), Model(), NOW, 0
         for step in steps:
             now += step.later
-            before = table.read_with_stamp(AOR)
+            before = table.read_with_commit_stamp(AOR)
             accepted = model.register(step, now)
             result = registrar.register(
                 *lines(step), cseq=step.cseq, call_id=b"call-%d" % step.call_id, now=now
             )
             assert result.status == (200 if accepted else 500)
             if not accepted:
-                assert table.read_with_stamp(AOR) == before
+                assert table.read_with_commit_stamp(AOR) == before
             found = {
                 binding.contact: (binding.call_id, binding.cseq, binding.expires)
                 for binding in registrar.bindings()

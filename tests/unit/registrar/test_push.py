@@ -39,14 +39,14 @@ def test_token_is_stored_but_not_exposed(phones):
     assert b"00fc13ad" not in repr(binding).encode()
     (target,) = lookup(phones.table, AOR, "INVITE", NOW)
     last = struct.pack("<II", 1, NOW) + b"198.51.100.7:40000" + b"c1@phone"
-    assert target.sleeper == PushClient(AOR, TOKEN, last)
-    assert target.sleeper.token_hash == b"02e051b38397938a", "as other nodes know it"
+    assert target.push_client == PushClient(AOR, TOKEN, last)
+    assert target.push_client.token_hash == b"02e051b38397938a", "as other nodes know it"
 
 
 def test_push_binding_expiry_is_capped(phones):
     longer = contact(more=b";expires=%d" % (2 * WEEK))
     phones.register(longer, contact(b"10.0.0.8", b""), b"Expires: 300")
-    assert [each.expires - NOW for each in phones.bindings()] == [WEEK, 60]
+    assert [binding.expires - NOW for binding in phones.bindings()] == [WEEK, 60]
 
 
 def test_same_token_from_a_new_address_replaces_the_binding(phones):
@@ -63,7 +63,7 @@ def test_new_token_adds_a_binding_unless_the_contact_is_the_same(phones):
     phones.register(contact(b"10.1.1.1:5080", PARAMS + b"ff"), EXPIRES, call_id=b"another")
     assert len(phones.bindings()) == 2
     phones.register(contact(params=PARAMS + b"ee"), EXPIRES, cseq=2)
-    assert sorted(each.extensions[PUSH_TOKEN] for each in phones.bindings()) == [
+    assert sorted(binding.extensions[PUSH_TOKEN] for binding in phones.bindings()) == [
         TOKEN + b"ee",
         TOKEN + b"ff",
     ]
@@ -71,7 +71,10 @@ def test_new_token_adds_a_binding_unless_the_contact_is_the_same(phones):
 
 def test_each_contact_of_a_request_has_its_own_token(phones):
     phones.register(contact(), contact(b"10.1.1.1:5080", PARAMS + b"ff"), EXPIRES)
-    assert [each.extensions[PUSH_TOKEN] for each in phones.bindings()] == [TOKEN, TOKEN + b"ff"]
+    assert [binding.extensions[PUSH_TOKEN] for binding in phones.bindings()] == [
+        TOKEN,
+        TOKEN + b"ff",
+    ]
 
 
 def test_short_expires_raise_applies_to_push_bindings_too(phones):
@@ -83,7 +86,7 @@ def test_a_phone_with_a_token_may_have_two_flows(phones):
     for number in (1, 2):
         flow = b';+sip.instance="<urn:uuid:1>";reg-id=%d' % number
         phones.register(contact(b"10.0.0.%d" % number, more=flow), EXPIRES, cseq=number)
-    assert [each.reg_id for each in phones.bindings()] == [1, 2]
+    assert [binding.reg_id for binding in phones.bindings()] == [1, 2]
 
 
 def test_removal_by_instance_matches_only_a_push_binding(phones):
@@ -220,7 +223,7 @@ def test_existing_binding_gets_its_token_once_push_is_enabled(registrar):
     for cseq, push in enumerate((None, PushRules((b"apns",), WEEK)), 1):
         registrar.use(push=push)
         registrar.register(contact(b"198.51.100.7"), EXPIRES, cseq=cseq)
-    assert [each.extensions.get(PUSH_TOKEN) for each in registrar.bindings()] == [TOKEN]
+    assert [binding.extensions.get(PUSH_TOKEN) for binding in registrar.bindings()] == [TOKEN]
 
 
 def test_contacts_are_unchanged_when_push_is_disabled(registrar):
@@ -228,7 +231,7 @@ def test_contacts_are_unchanged_when_push_is_disabled(registrar):
     registrar.register(contact(params=PARAMS + b";wakes"), EXPIRES)
     assert registrar.contacts() == [b"sip:103@10.0.0.7:5060;transport=tcp%b;wakes" % PARAMS]
     (target,) = lookup(registrar.table, AOR, "INVITE", NOW)
-    assert target.sleeper is None
+    assert target.push_client is None
 
 
 def test_wakes_parameter_does_not_copy_another_users_token(phones):
@@ -252,7 +255,10 @@ def test_unresponsive_push_contact_keeps_its_q_and_is_marked_lost(phones, wanted
     uri = b"sip:103@10.0.0.7:5060;transport=tcp;wakes"
     assert phones.editor.set_unresponsive(AOR, uri, True, NOW * 1_000 + 5)
     (target,) = lookup(phones.table, AOR, "INVITE", NOW)
-    assert (target.q, target.sleeper) == (awake.q, awake.sleeper._replace(is_unreachable=True))
+    assert (target.q, target.push_client) == (
+        awake.q,
+        awake.push_client._replace(is_unreachable=True),
+    )
 
 
 APP, REMOTE, VOIP = b"TEAM123456.org.example", ("org.example", "AA"), ("org.example.voip", "BB")
@@ -275,8 +281,8 @@ APP, REMOTE, VOIP = b"TEAM123456.org.example", ("org.example", "AA"), ("org.exam
 def test_linphone_token_formats(param, prid, call, message):
     sleeper = PushClient(AOR, b" ".join((b"apns", param, prid)), b"")
     for event, (app, token) in (("call", call), ("cancel", call), ("message", message)):
-        wanted = {"provider": "apns", "param": f"TEAM123456.{app}", "prid": token}
-        assert sleeper.push_parameters(event) == wanted
+        expected = {"provider": "apns", "param": f"TEAM123456.{app}", "prid": token}
+        assert sleeper.push_parameters(event) == expected
 
 
 @pytest.mark.parametrize(
@@ -304,9 +310,9 @@ def test_legacy_and_other_token_formats(token, wanted):
 def test_invalidated_token_shortens_the_binding_to_the_normal_expiry(phones, asked, left):
     phones.register(contact(), b"Expires: %d" % asked)
     (before,) = phones.bindings()
-    untouched = phones.table.read_with_stamp(AOR)
+    untouched = phones.table.read_with_commit_stamp(AOR)
     phones.editor.remove_push_token(AOR, TOKEN + b"ff", NOW * 1_000)
-    assert phones.table.read_with_stamp(AOR) == untouched, "it is another phone's"
+    assert phones.table.read_with_commit_stamp(AOR) == untouched, "it is another phone's"
     phones.editor.remove_push_token(AOR, TOKEN, NOW * 1_000)
     (after,) = phones.bindings()
     assert after.version > before.version

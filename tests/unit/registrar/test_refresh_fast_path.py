@@ -15,7 +15,7 @@ pytestmark = pytest.mark.compiled
 
 GENERAL = b"Require: path"  # forces the general code and has no other effect
 PLAIN = b"Contact: <sip:alice@198.51.100.7>"
-PLACES = (b"198.51.100.7:0", b"203.0.113.9", b"198.51.100.7", b"198.51.100.77")
+HOSTS = (b"198.51.100.7:0", b"203.0.113.9", b"198.51.100.7", b"198.51.100.77")
 
 
 def after(registrar: Registrar, *registers: tuple[bytes, ...], **fields: bytes) -> object:
@@ -27,7 +27,7 @@ def after(registrar: Registrar, *registers: tuple[bytes, ...], **fields: bytes) 
     bindings = registrar.bindings()
     for binding in bindings:
         binding.version = 0  # differs on every run
-    registrar.table.commit(AOR, registrar.table.read_with_stamp(AOR)[1], None, 0, 0)
+    registrar.table.commit(AOR, registrar.table.read_with_commit_stamp(AOR)[1], None, 0, 0)
     return answers, bindings
 
 
@@ -93,10 +93,12 @@ def test_refresh_from_a_new_nat_port_updates_received(registrar):
     for cseq, port in enumerate((4711, 4711, 4712), 1):
         registrar.source = Address.parse(b"203.0.113.9", port)
         registrar.register(PLAIN, cseq=cseq)
-        assert [each.received for each in registrar.bindings()] == [registrar.source.uri_target]
+        assert [binding.received for binding in registrar.bindings()] == [
+            registrar.source.uri_target
+        ]
 
 
-@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("place", HOSTS)
 def test_refresh_restores_a_missing_received_address(registrar, place):
     """Another program may have stored the binding in the database without it."""
     line = b"Contact: <sip:alice@%b>" % place
@@ -104,7 +106,7 @@ def test_refresh_restores_a_missing_received_address(registrar, place):
     (binding,) = registrar.bindings()
     received, binding.received = binding.received, b""
     assert received == (b"" if line == PLAIN else registrar.source.uri_target)
-    commit_bindings(registrar.table, AOR, registrar.table.read_with_stamp(AOR)[1], [binding])
+    commit_bindings(registrar.table, AOR, registrar.table.read_with_commit_stamp(AOR)[1], [binding])
     registrar.register(line, cseq=2)
     assert [each.received for each in registrar.bindings()] == [received]
 
@@ -120,14 +122,14 @@ def test_refresh_binds_the_contact_to_its_current_connection(registrar, longest)
     registrar.register(hidden)
     registrar.source = other
     registrar.register(hidden, cseq=2)
-    assert [each.received for each in registrar.bindings()] == [other.uri_target]
+    assert [binding.received for binding in registrar.bindings()] == [other.uri_target]
 
 
 @pytest.mark.parametrize("to", [b"<sip:alice@192.0.2.1>", b"<sip:%61lice@example.com>"])
 def test_equivalent_to_uris_refresh_the_same_binding(registrar, to):
     registrar.register(PLAIN)
     assert registrar.register(PLAIN, cseq=2, to=to).status == 200
-    assert [each.cseq for each in registrar.bindings()] == [2]
+    assert [binding.cseq for binding in registrar.bindings()] == [2]
 
 
 @pytest.mark.parametrize("call_id", [b"c2@phone", b"c22@phone", b"c1@phone"])
@@ -139,7 +141,7 @@ def test_rebooted_phone_refreshes_its_binding(registrar, call_id, cseq):
         again = registrar.register(*lines, cseq=cseq, call_id=call_id, now=NOW + 100)
         (binding,) = registrar.bindings()
         found.append((again.status, again.headers, binding.call_id, binding.cseq, binding.expires))
-        registrar.table.commit(AOR, registrar.table.read_with_stamp(AOR)[1], None, 0, 0)
+        registrar.table.commit(AOR, registrar.table.read_with_commit_stamp(AOR)[1], None, 0, 0)
     assert found[0] == found[1]
     assert found[0][0] == (500 if call_id == b"c1@phone" and cseq < 8 else 200)
 

@@ -273,10 +273,10 @@ def test_tombstones_are_dropped_first_when_there_are_too_many_bindings():
     ours = encode([binding(b"sip:%03d" % n, 9) for n in range(half)])
     theirs = encode([binding(b"sip:%03d" % n, 10, flags=REMOVED) for n in range(half, 2 * half)])
     everything = encode([binding(ALL_CONTACTS, 8, flags=REMOVED)])
-    kept = decode(FORM.merge(FORM.merge(ours, everything), theirs))
-    assert len(kept) == MOST_BINDINGS
-    assert sum(not one.flags & REMOVED for one in kept) == half
-    assert ALL_CONTACTS in [one.contact for one in kept], "or what it removed would come back"
+    bindings = decode(FORM.merge(FORM.merge(ours, everything), theirs))
+    assert len(bindings) == MOST_BINDINGS
+    assert sum(not one.flags & REMOVED for one in bindings) == half
+    assert ALL_CONTACTS in [one.contact for one in bindings], "or what it removed would come back"
 
 
 def test_excess_bindings_of_equal_version_are_dropped_deterministically():
@@ -291,9 +291,9 @@ def test_oversized_merge_keeps_live_bindings_and_the_newest_tombstones():
     alive = [binding(b"sip:me", 1)]
     merged = FORM.merge(encode(dead[:60] + alive), encode(dead[60:]))
     assert len(merged) <= 60_000
-    kept = decode(merged)
-    assert b"sip:me" in [one.contact for one in kept]
-    versions = sorted(one.version for one in kept if one.flags & REMOVED)
+    bindings = decode(merged)
+    assert b"sip:me" in [one.contact for one in bindings]
+    versions = sorted(one.version for one in bindings if one.flags & REMOVED)
     assert versions[-1] == 120
     assert versions == list(range(120 - len(versions) + 1, 121))
 

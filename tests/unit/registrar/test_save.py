@@ -186,10 +186,10 @@ def test_several_contacts_one_line_or_many(registrar):
         ({"max_expires": 5000}, (C1, b"Expires: 5001"), 5000),
         # the latest representable time
         ({"max_expires": 0}, (C1, b"Expires: 4294967295"), 2**32 - 1 - NOW),
-        ({"expires_jitter": 0.1, "uniform": lambda: 0.5}, (C1,), 3420),
+        ({"expires_jitter": 0.1, "random_float": lambda: 0.5}, (C1,), 3420),
         ({"short_expires": "raise"}, (C1 + b";expires=59",), 60),
         # the largest possible jitter
-        ({"expires_jitter": 0.1, "uniform": lambda: 0.999}, (C1,), 3241),
+        ({"expires_jitter": 0.1, "random_float": lambda: 0.999}, (C1,), 3241),
     ],
 )
 def test_expiry(registrar, settings, lines, seconds):
@@ -223,7 +223,8 @@ def test_only_contacts_in_the_request_are_refreshed(registrar):
     registrar.register(contact(1) + b";q=0.5", contact(2), contact(3), b"User-Agent: a")
     registrar.register(contact(1), contact(2), cseq=2, now=NOW + 1)
     found = [
-        ((each.version >> 16) // 1000, each.q, each.user_agent) for each in registrar.bindings()
+        ((binding.version >> 16) // 1000, binding.q, binding.user_agent)
+        for binding in registrar.bindings()
     ]
     assert found == [(NOW + 1, -1, b""), (NOW + 1, -1, b""), (NOW, -1, b"a")]
     # as after a reload; it affects only new contacts
@@ -277,7 +278,7 @@ def test_wildcard_contact_must_be_alone_with_expires_0(registrar, lines):
 @pytest.mark.parametrize("line", [C1, C1 + b";expires=0", C1 + b";q=0.3"])
 def test_lower_cseq_rejects_the_whole_request(registrar, line):
     registrar.register(C1, cseq=5)
-    before = registrar.table.read_with_stamp(AOR)
+    before = registrar.table.read_with_commit_stamp(AOR)
     result = registrar.register(C2, line, cseq=4)
     assert (result.status, result.reason, result.is_record_changed) == (
         500,
@@ -285,19 +286,19 @@ def test_lower_cseq_rejects_the_whole_request(registrar, line):
         False,
     )
     assert result.aor == AOR
-    assert registrar.table.read_with_stamp(AOR) == before
+    assert registrar.table.read_with_commit_stamp(AOR) == before
 
 
 @pytest.mark.parametrize(("later", "status"), [(0, 200), (15, 200), (16, 500)])
 def test_retransmission_gets_the_same_response_and_writes_nothing(registrar, later, status):
     registrar.use(cseq_delay=15)
     first = registrar.register(C1, C2 + b";q=0.5")
-    before = registrar.table.read_with_stamp(AOR)
+    before = registrar.table.read_with_commit_stamp(AOR)
     again = registrar.register(C1, C2 + b";q=0.5", now=NOW + later)
     assert (again.status, again.is_record_changed) == (status, False)
     if later == 0:
         assert again.headers == first.headers
-    assert registrar.table.read_with_stamp(AOR) == before
+    assert registrar.table.read_with_commit_stamp(AOR) == before
 
 
 @pytest.mark.parametrize(
@@ -313,9 +314,9 @@ def test_retransmission_gets_the_same_response_and_writes_nothing(registrar, lat
 def test_same_cseq_with_different_contacts_is_out_of_order(registrar, lines):
     registrar.register(C1)
     registrar.register(C2, call_id=b"other")
-    before = registrar.table.read_with_stamp(AOR)
+    before = registrar.table.read_with_commit_stamp(AOR)
     assert registrar.register(*lines).status == 500
-    assert registrar.table.read_with_stamp(AOR) == before
+    assert registrar.table.read_with_commit_stamp(AOR) == before
 
 
 def test_retransmitted_remove_and_add_is_recognized(registrar):
@@ -358,7 +359,7 @@ def test_path(registrar, mode, supported, status, headers, stored):
         lines.append(b"Supported: gruu, PATH")
     result = registrar.register(*lines)
     assert (result.status, result.headers) == (status, headers)
-    assert [each.path for each in lookup(registrar.table, AOR, "INVITE", NOW)] == stored
+    assert [target.path for target in lookup(registrar.table, AOR, "INVITE", NOW)] == stored
     assert registrar.register(C1, b"Supported: path", cseq=2).headers == OK
 
 
@@ -438,9 +439,9 @@ def test_history_is_notified_before_the_commit(registrar):
     """Otherwise the event would be lost if the worker crashed in between."""
     told, log, made = [], RecordingLog(), registrar.made()
 
-    def witness(news, wanted):
-        told.append((news, registrar.contacts(wanted.aor)))
-        RegistrationEventLogger(log).log_change(news, wanted)
+    def witness(news, expected):
+        told.append((news, registrar.contacts(expected.aor)))
+        RegistrationEventLogger(log).log_change(news, expected)
 
     made.on_binding_event = witness
     flow = b";reg-id=1;" + INSTANCE
@@ -538,17 +539,19 @@ def test_lock_timeout_gives_no_response(registrar):
 
 def test_full_table_gives_503_and_keeps_its_records(registrar):
     made, come = registrar.made(), []
-    made.on_binding_event = lambda _, wanted: come.append(wanted.aor)
+    made.on_binding_event = lambda _, expected: come.append(expected.aor)
     requests = [register(C1, to=b"<sip:user%d@example.com>" % number) for number in range(500)]
-    statuses = [made.save(each, registrar.source, LISTENER, NOW * 1000).status for each in requests]
+    statuses = [
+        made.save(request, registrar.source, LISTENER, NOW * 1000).status for request in requests
+    ]
     held = statuses.index(503)
     assert held >= 100
     assert set(statuses[held:]) == {503}
-    assert registrar.faults.full == 500 - held
+    assert registrar.faults.table_full == 500 - held
     assert registrar.table.count == held
     assert come == [b"user%d@example.com" % number for number in range(held)]
     seen = []
-    made.on_binding_event = lambda _, wanted: seen.append(registrar.contacts(wanted.aor))
+    made.on_binding_event = lambda _, expected: seen.append(registrar.contacts(expected.aor))
     another = register(C1, C2, cseq=2, to=b"<sip:user0@example.com>")
     assert made.save(another, registrar.source, LISTENER, NOW * 1000).status == 200
     assert seen == [[URI1]], "who has a record has room"

@@ -23,9 +23,9 @@ C1 = b"sip:alice@198.51.100.7"
 
 @pytest.fixture
 def table(tmp_path: Path) -> Iterator[LocationTable]:
-    made = LocationTable.create(str(tmp_path / "location.table"), CAPACITY)
-    yield made
-    made.close()
+    location_table = LocationTable.create(str(tmp_path / "location.table"), CAPACITY)
+    yield location_table
+    location_table.close()
 
 
 def bury(table: LocationTable, version: int) -> None:
@@ -99,7 +99,7 @@ def test_scan_state_is_reset_when_the_table_is_no_longer_crowded(table):
     assert graves.is_scanning
     for number in versions(table):
         key = b"gone%d@x" % number
-        table.commit(key, table.read_with_stamp(key)[1], None, 0, 0)
+        table.commit(key, table.read_with_commit_stamp(key)[1], None, 0, 0)
     assert (graves.scan_next_batch(0, 1), graves.is_scanning) == (0, False)
     for first in (1, 101):
         for number in range(first, first + SHARE + 2):
@@ -139,7 +139,7 @@ def test_record_changed_during_the_scan_is_kept(table):
         bury(table, number)
     graves = TombstoneCollector(table)
     scan = table.scan(0, 10 * CAPACITY)
-    _, stamp = table.read_with_stamp(b"gone1@x")
+    _, stamp = table.read_with_commit_stamp(b"gone1@x")
     live = Binding(C1)
     live.version, live.origin = 1, 7
     assert commit_bindings(table, b"gone1@x", stamp, [live])

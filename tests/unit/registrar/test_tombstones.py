@@ -31,15 +31,15 @@ def contact(uri: bytes, more: bytes = b"") -> bytes:
 
 
 def live(registrar: Registrar) -> list[bytes]:
-    return [each.contact for each in registrar.bindings() if not each.flags & REMOVED]
+    return [binding.contact for binding in registrar.bindings() if not binding.flags & REMOVED]
 
 
 def dead(registrar: Registrar) -> list[bytes]:
-    return [binding_key(each) for each in registrar.bindings() if each.flags & REMOVED]
+    return [binding_key(binding) for binding in registrar.bindings() if binding.flags & REMOVED]
 
 
 def record(registrar: Registrar) -> bytes:
-    payload = registrar.table.read_with_stamp(AOR)[0]
+    payload = registrar.table.read_with_commit_stamp(AOR)[0]
     assert payload is not None
     return payload
 
@@ -80,10 +80,10 @@ def test_every_change_gets_the_highest_version_in_the_record(node, change):
     woken.extensions = {PUSH_TOKEN: b"fcm  1"}
     node.editor.add_binding(AOR, woken, NOW, NOW * 1_000)
     node.register(contact(b"sip:gone@h", b";expires=0"), call_id=b"other", now=NOW + 500)
-    before = max(each.version for each in node.bindings())
+    before = max(binding.version for binding in node.bindings())
     node.clock = HybridClock()
     change(node)
-    assert max(each.version for each in node.bindings()) > before
+    assert max(binding.version for binding in node.bindings()) > before
     assert {b"sip:gone@h", b"*"} & set(dead(node)), "and what was removed stays so"
 
 
@@ -106,7 +106,7 @@ def test_removing_one_of_two_contacts_keeps_the_other(node):
     assert (live(node), dead(node), node.table.gauge_total) == ([C2], [C1], 1)
     # earlier than the live binding's expiry
     assert node.table.expires_at(AOR) == NOW + MIN_TOMBSTONE_AGE_S
-    assert [each.origin for each in node.bindings()] == [7, 7]
+    assert [binding.origin for binding in node.bindings()] == [7, 7]
 
 
 def test_wildcard_removal_leaves_one_tombstone(node):
@@ -116,7 +116,7 @@ def test_wildcard_removal_leaves_one_tombstone(node):
     assert not node.editor.set_unresponsive(AOR, C1, True, NOW * 1_000)
     assert node.register(b"Contact: *", b"Expires: 0").status == 500  # RFC 3261 §10.3-6
     node.register(b"Contact: *", b"Expires: 0", call_id=b"rebooted")
-    assert [(each.contact, each.origin) for each in node.bindings()] == [(b"*", 7)]
+    assert [(binding.contact, binding.origin) for binding in node.bindings()] == [(b"*", 7)]
 
 
 def test_evicted_contacts_leave_tombstones(registrar):
@@ -145,7 +145,7 @@ def test_removing_an_unknown_contact_leaves_a_tombstone(node):
     theirs = Binding(C1, b"c1@phone", 1)
     theirs.version, theirs.origin = (NOW * 1000 - 5) << 16, 8
     merged = FORM.merge(record(node), encode([theirs]))
-    assert all(each.flags & REMOVED for each in decode(merged))
+    assert all(binding.flags & REMOVED for binding in decode(merged))
 
 
 def test_retransmitted_register_writes_nothing(node):
@@ -179,9 +179,9 @@ def test_operator_removal_leaves_tombstones(node):
     assert (sorted(live(node)), dead(node)) == ([C1, C2], [])
     assert node.editor.remove_aor(AOR, NOW * 1000)
     assert (live(node), dead(node)) == ([], [b"*"])
-    assert [each.modified for each in node.bindings()] == [NOW]
+    assert [binding.modified for binding in node.bindings()] == [NOW]
     assert not node.editor.remove_aor(AOR, NOW * 1000)
-    highest = max(each.version for each in node.bindings())
+    highest = max(binding.version for binding in node.bindings())
     assert highest > added.version
 
 
@@ -198,7 +198,7 @@ def test_move_to_another_aor_uses_a_new_version_and_respects_tombstones(node):
     assert (live(node), dead(node), node.bindings()[0].modified) == ([C2], [C1], NOW + 5)
     # all have expired
     node.editor.move_bindings(AOR, b"former@example.com", NOW + 9_000, (NOW + 9_000) * 1000)
-    assert [each.version >> 16 for each in node.bindings()] == [(NOW + 9_000) * 1000]
+    assert [binding.version >> 16 for binding in node.bindings()] == [(NOW + 9_000) * 1000]
 
 
 def test_sweep_removes_tombstones_once_resurrection_is_impossible(node):
@@ -230,7 +230,9 @@ def test_bindings_of_other_nodes_expire_after_a_grace_period(node):
     node.register(contact(C2, b";expires=60"))
     (ours,) = node.bindings()
     ours.expires = NOW
-    node.table.commit(AOR, node.table.read_with_stamp(AOR)[1], encode([ours, theirs]), NOW, 2)
+    node.table.commit(
+        AOR, node.table.read_with_commit_stamp(AOR)[1], encode([ours, theirs]), NOW, 2
+    )
     assert expire_bindings(node.table, AOR, BindingExpiryCutoffs(7, NOW, 5, 0)) == 1
     assert live(node) == [C1]
     assert expire_bindings(node.table, AOR, BindingExpiryCutoffs(7, NOW + 5, 5, 0)) == 1
@@ -241,7 +243,7 @@ def test_standalone_server_drops_its_tombstones(node):
     node.register(contact(C1) + b", <" + C2 + b">")
     node.register(contact(C1), b"Expires: 0", cseq=2)
     assert expire_bindings(node.table, AOR, standalone_expiry_cutoffs(7, NOW)) == 0
-    assert [each.contact for each in node.bindings()] == [C2]
+    assert [binding.contact for binding in node.bindings()] == [C2]
 
 
 def test_versions_rise_above_tombstones_of_a_faster_clock(node):
@@ -250,5 +252,5 @@ def test_versions_rise_above_tombstones_of_a_faster_clock(node):
     (left,) = node.bindings()
     node.clock = HybridClock()
     node.register(contact(C2), cseq=3)
-    assert min(each.version for each in node.bindings()) == left.version
-    assert max(each.version for each in node.bindings()) > left.version
+    assert min(binding.version for binding in node.bindings()) == left.version
+    assert max(binding.version for binding in node.bindings()) > left.version

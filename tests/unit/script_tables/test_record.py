@@ -108,7 +108,7 @@ def test_change_discards_expired_and_replaced_parts():
     )
     assert record.as_tombstone(now, NOW) == ScriptRecord(now, NOW + 9)
     assert record.with_value(2, NOW + 9, now, NOW) == ScriptRecord(mark(NOW, 0), NOW + 9, (own,))
-    assert [each.newest_version for each in (record, ScriptRecord(now))] == [
+    assert [script_record.newest_version for script_record in (record, ScriptRecord(now))] == [
         live.created_version[0],
         now[0],
     ]
@@ -226,9 +226,9 @@ def test_a_record_is_kept_until_the_clocks_of_all_nodes_have_passed_its_end():
 def test_live_and_removed_records_have_separate_stamps():
     CODEC.compute_fingerprints(encode(there := counted(ScriptRecord(), 1)))
     assert CODEC.live_fingerprint
-    assert not CODEC.dead_fingerprint
+    assert not CODEC.tombstone_fingerprint
     CODEC.compute_fingerprints(encode(there.as_tombstone(mark(NOW + 1, 1), NOW + 1)))
-    assert CODEC.dead_fingerprint
+    assert CODEC.tombstone_fingerprint
     assert not CODEC.live_fingerprint
     stamps = {
         CODEC.fingerprints(encode(each)) for each in (there, counted(there, 1), counted(there, 2))

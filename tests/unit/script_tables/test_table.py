@@ -24,10 +24,10 @@ from proxy.versions.hlc import HybridClock
 class Bench:
     """A policy table with a manually advanced clock."""
 
-    def __init__(self, folder: Path, capacity: int = 100, seconds: int = 60) -> None:
+    def __init__(self, directory: Path, capacity: int = 100, seconds: int = 60) -> None:
         self.now_ms = 1_700_000_000_000
-        self.counters = ProcessTable.create(None, 1, ids.COUNT).counters(0)
-        self.records = ScriptRecordStore.create(str(folder / "x.table"), capacity, seed=7)
+        self.counters = ProcessTable.create(None, 1, ids.COUNTER_COUNT).counters(0)
+        self.records = ScriptRecordStore.create(str(directory / "x.table"), capacity, seed=7)
         writer = ScriptTableContext(1, HybridClock(), lambda: self.now_ms, self.counters)
         self.table = ScriptTable("x", self.records, seconds, writer)
 
@@ -181,7 +181,7 @@ def test_corrupt_record_is_swept(bench):
     bench.records.commit(b"x\0torn", 0, b"\xff" * 40, bench.now_ms - 1, 1)
     assert bench.table.get("torn") is None
     assert bench.sweep() == 1
-    _, stamp = bench.records.read_with_stamp(b"x\0whole")
+    _, stamp = bench.records.read_with_commit_stamp(b"x\0whole")
     assert commit_with_eviction(bench.records, b"x\0whole", stamp, None, bench.counters), (
         "as other nodes may ask"
     )
@@ -200,8 +200,8 @@ def test_expired_entry_is_kept_for_the_peer_grace_period(bench):
 
 def test_entry_set_during_the_sweep_is_kept(bench):
     class Overtaken(ScriptRecordStore):
-        def read_with_stamp(self, key: bytes) -> tuple[bytes | None, int]:
-            found = super().read_with_stamp(key)
+        def read_with_commit_stamp(self, key: bytes) -> tuple[bytes | None, int]:
+            found = super().read_with_commit_stamp(key)
             bench.table.setdefault("a", 2)  # by another process
             return found
 

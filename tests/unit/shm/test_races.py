@@ -117,14 +117,14 @@ class Other:
 
 
 def put(found: LocationTable, key: bytes, payload: bytes | None) -> None:
-    assert found.commit(key, found.read_with_stamp(key)[1], payload, 1_000, 1)
+    assert found.commit(key, found.read_with_commit_stamp(key)[1], payload, 1_000, 1)
 
 
 @pytest.fixture
 def found(tmp_path: Path) -> Iterator[LocationTable]:
-    made = LocationTable.create(str(tmp_path / "table"), 64, seed=7)
-    yield made
-    made.close()
+    location_table = LocationTable.create(str(tmp_path / "table"), 64, seed=7)
+    yield location_table
+    location_table.close()
 
 
 @pytest.fixture
@@ -148,7 +148,7 @@ def unrelated_keys(found: LocationTable) -> list[bytes]:
 
 
 def read(found: LocationTable) -> bytes | None:
-    return found.read_with_stamp(b"alice")[0]
+    return found.read_with_commit_stamp(b"alice")[0]
 
 
 def scan(found: LocationTable) -> bytes | None:
@@ -193,10 +193,10 @@ class Overtaken(Interrupted):
 
 def test_reader_that_always_loses_the_race_falls_back_to_the_lock(found):
     put(found, b"alice", OLD)
-    expected = found.read_with_stamp(b"alice"), scan(found)
+    expected = found.read_with_commit_stamp(b"alice"), scan(found)
     use(found, Overtaken(found.arena, (), 0))
-    assert (found.read_with_stamp(b"alice"), scan(found)) == expected
-    assert found.read_with_stamp(b"bob") == (None, 0)
+    assert (found.read_with_commit_stamp(b"alice"), scan(found)) == expected
+    assert found.read_with_commit_stamp(b"bob") == (None, 0)
 
 
 class Crowded(Interrupted):
@@ -213,7 +213,7 @@ def test_allocator_waits_for_each_busy_list_before_reporting_full(tmp_path):
     for number in range(stored):
         put(table, b"%d" % number, None)
     size_class = table.slabs.page_size_class(0)
-    assert run(lambda: [table.slabs.lock_free_list(size_class, each) for each in range(4)]) == 0
+    assert run(lambda: [table.slabs.lock_free_list(size_class, index) for index in range(4)]) == 0
     use(table, Crowded(arena, (), 0))
     assert fill(table, payload) == stored
     for _ in range(4):  # uses the last slot of each list; none can be freed
@@ -257,7 +257,7 @@ def test_scavenger_never_reclaims_a_slot_in_use(found, other, story):
         other.resume()
         return int(acquire(stripe))
 
-    wanted = {"it is linked": [b"bob"], "it is free": []}.get(story, names)
+    expected = {"it is linked": [b"bob"], "it is free": []}.get(story, names)
     stands, store = True, 0
     while stands:
         store += 1
@@ -270,9 +270,9 @@ def test_scavenger_never_reclaims_a_slot_in_use(found, other, story):
         other.resume()
         report = check_table(found)
         assert (report.errors, report.leaked_slots) == ([], 0)
-        assert sorted(key for key in (b"bob", *names) if found.read_with_stamp(key)[0]) == sorted(
-            wanted
-        )
+        assert sorted(
+            key for key in (b"bob", *names) if found.read_with_commit_stamp(key)[0]
+        ) == sorted(expected)
     assert store > 10
 
 
@@ -555,8 +555,8 @@ def test_ban_survives_a_concurrent_first_packet_from_its_source():
 
 def deliver(past: History) -> list[PendingEvent]:
     """Return the waiting events; those that evicted them must appear all or not at all."""
-    found = EventOutbox(past.ring).pending_events(9)
-    return [] if found and found[0].text.startswith(b"\xff") else found
+    pending_events = EventOutbox(past.ring).pending_events(9)
+    return [] if pending_events and pending_events[0].text.startswith(b"\xff") else pending_events
 
 
 @pytest.mark.parametrize(
@@ -627,9 +627,11 @@ def test_skipped_change_entry_is_written_again(key):
         ring = ChangeRing.create()
         reader, other = ChangeReader(ring), Other(ring)
         stands = other.begin(moment, lambda ring=ring: ring.append_change(5, key), (*STORES, "u64"))
-        found = [*reader.read_changes(9, 0), *reader.read_changes(9, PUBLISH_TIMEOUT_MS)]
+        table_changes = [*reader.read_changes(9, 0), *reader.read_changes(9, PUBLISH_TIMEOUT_MS)]
         other.resume()
-        assert [*found, *reader.read_changes(9, PUBLISH_TIMEOUT_MS)] == [make_table_change(5, key)]
+        assert [*table_changes, *reader.read_changes(9, PUBLISH_TIMEOUT_MS)] == [
+            make_table_change(5, key)
+        ]
         assert not reader.overrun
     assert moment > 4
 

@@ -17,22 +17,22 @@ from proxy.sip.socket_names import from_opensips_socket, to_opensips_socket
 
 
 def test_ipv4():
-    found = Address.parse(b"192.0.2.1", 5060)
-    assert (found.host, found.port, found.hostport) == (b"192.0.2.1", 5060, b"192.0.2.1:5060")
-    assert found.sockaddr == struct.pack("=H", 2) + b"\x13\xc4\xc0\x00\x02\x01" + bytes(8)
-    assert not found.is_v6
-    assert found.via_rport_received_params == b"=5060;received=192.0.2.1"
+    address = Address.parse(b"192.0.2.1", 5060)
+    assert (address.host, address.port, address.hostport) == (b"192.0.2.1", 5060, b"192.0.2.1:5060")
+    assert address.sockaddr == struct.pack("=H", 2) + b"\x13\xc4\xc0\x00\x02\x01" + bytes(8)
+    assert not address.is_v6
+    assert address.via_rport_received_params == b"=5060;received=192.0.2.1"
 
 
 @pytest.mark.parametrize(
     "text", [b"2001:db8::1", b"[2001:db8::1]", b"2001:DB8:0::1", b"2001:db8:::0.0.0.1"]
 )
 def test_ipv6(text):
-    found = Address.parse(text, 5060)
-    assert (found.host, found.hostport) == (b"2001:db8::1", b"[2001:db8::1]:5060")
-    assert len(found.sockaddr) == 28
-    assert found.is_v6
-    assert found is Address.parse(b"2001:db8::1", 5060)
+    address = Address.parse(text, 5060)
+    assert (address.host, address.hostport) == (b"2001:db8::1", b"[2001:db8::1]:5060")
+    assert len(address.sockaddr) == 28
+    assert address.is_v6
+    assert address is Address.parse(b"2001:db8::1", 5060)
 
 
 @given(st.lists(st.sampled_from([0, 0, 0, 1, 0x10, 0xA0B, 0xFFFF]), min_size=8, max_size=8))
@@ -72,8 +72,8 @@ def test_addresses_that_collide_in_the_cache_stay_distinct():
     for _ in range(2):
         for (host, port), raw in zip(every, raws, strict=True):
             for _ in range(2):
-                found = Address.from_sockaddr(raw)
-                assert (found.host, found.port) == (host, port)
+                address = Address.from_sockaddr(raw)
+                assert (address.host, address.port) == (host, port)
 
 
 def test_address_cache_is_limited_under_a_flood_of_new_sources():
@@ -99,9 +99,9 @@ def test_kernel_sockaddr_is_normalized():
 
 
 def test_ipv4_mapped_addresses_remain_ipv6():
-    found = Address.parse(b"::ffff:192.0.2.1", 1)
-    assert found.is_v6
-    assert found != Address.parse(b"192.0.2.1", 1)
+    address = Address.parse(b"::ffff:192.0.2.1", 1)
+    assert address.is_v6
+    assert address != Address.parse(b"192.0.2.1", 1)
     assert Address.parse(b"0000:0000:0000:0000:0000:ffff:192.168.100.200", 1).is_v6
 
 

@@ -56,9 +56,9 @@ VECTORS = {
 
 
 def read(value: bytes) -> Credentials:
-    found = parse_credentials(value)
-    assert found is not None
-    return found
+    credentials = parse_credentials(value)
+    assert credentials is not None
+    return credentials
 
 
 def ha1(given: Credentials, password: bytes) -> bytes:
@@ -68,13 +68,18 @@ def ha1(given: Credentials, password: bytes) -> bytes:
 def test_the_examples_of_the_rfcs():
     verifier = DigestVerifier()
     for value, password in [*VECTORS.values()] * 2:  # the second round uses the cache
-        given = read(value)
+        credentials = read(value)
         assert (
-            verifier.expected_response(given, b"GET", b"", ha1(given, password)) == given.response
+            verifier.expected_response(credentials, b"GET", b"", ha1(credentials, password))
+            == credentials.response
         )
-        assert verifier.is_response_correct(given, b"GET", b"", ha1(given, password))
-        assert not verifier.is_response_correct(given, b"GET", b"", ha1(given, password + b" "))
-        assert not verifier.is_response_correct(given, b"PUT", b"", ha1(given, password))
+        assert verifier.is_response_correct(credentials, b"GET", b"", ha1(credentials, password))
+        assert not verifier.is_response_correct(
+            credentials, b"GET", b"", ha1(credentials, password + b" ")
+        )
+        assert not verifier.is_response_correct(
+            credentials, b"PUT", b"", ha1(credentials, password)
+        )
 
 
 @pytest.mark.parametrize("algorithm", sorted(DIGEST_NAMES))
@@ -87,7 +92,7 @@ def test_response_matches_a_reference_implementation(algorithm, qop):
         return hashlib.new(name, text).hexdigest().encode()
 
     size = RESPONSE_HEX_LENGTHS[algorithm]
-    given = read(
+    credentials = read(
         b'Digest username="u", realm="r", nonce="n", uri="sip:x", nc=0000000A, cnonce="c", '
         b"response=%b, algorithm=%b, qop=%b" % (b"0" * size, DIGEST_NAMES[algorithm], qop)
     )
@@ -95,10 +100,10 @@ def test_response_matches_a_reference_implementation(algorithm, qop):
     if DIGEST_NAMES[algorithm].endswith(b"-sess"):
         a1 = h(a1 + b":n:c")
     a2 = h(b"REGISTER:sip:x" + (b":" + h(b"body") if qop == b"auth-int" else b""))
-    wanted = h(b":".join((a1, b"n", b"0000000A", b"c", qop, a2)))
+    expected = h(b":".join((a1, b"n", b"0000000A", b"c", qop, a2)))
     verifier = DigestVerifier()
-    found = verifier.expected_response(given, b"REGISTER", b"body", ha1(given, b"p"))
-    assert (found, len(found)) == (wanted, size)
+    found = verifier.expected_response(credentials, b"REGISTER", b"body", ha1(credentials, b"p"))
+    assert (found, len(found)) == (expected, size)
     assert verifier.secret_hash_count == 1 + DIGEST_NAMES[algorithm].endswith(b"-sess")
 
 
@@ -124,8 +129,8 @@ def test_verifier_cache_is_limited(count, size):
     given = [read(value % (size, number)) for number in range(count)]
     verifier = DigestVerifier()
     tracemalloc.start()
-    for each in given:
-        verifier.is_response_correct(each, b"REGISTER", b"", DUMMY_HA1S[0])
+    for credentials in given:
+        verifier.is_response_correct(credentials, b"REGISTER", b"", DUMMY_HA1S[0])
     kept, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert verifier.secret_hash_count == count
@@ -158,15 +163,15 @@ def without(name: bytes) -> bytes:
 
 
 def test_rfc_3261_example_credentials_are_parsed():
-    found = read(GOOD)
-    assert (found.username, found.realm, found.uri) == (
+    credentials = read(GOOD)
+    assert (credentials.username, credentials.realm, credentials.uri) == (
         b"bob",
         b"biloxi.com",
         b"sip:bob@biloxi.com",
     )
-    assert (found.algorithm, found.qop, found.nc) == (MD5, 1, 1)
-    assert (found.nc_text, found.cnonce) == (b"00000001", b"0a4f113b")
-    assert found.response == b"6629fae49393a05397450978507c4ef1"
+    assert (credentials.algorithm, credentials.qop, credentials.nc) == (MD5, 1, 1)
+    assert (credentials.nc_text, credentials.cnonce) == (b"00000001", b"0a4f113b")
+    assert credentials.response == b"6629fae49393a05397450978507c4ef1"
     old = read(without(b"qop"))
     assert (old.qop, old.nc, old.qop_text, old.nc_text, old.cnonce) == (0, 0, b"", b"", b"")
 
@@ -186,10 +191,10 @@ def test_rfc_3261_example_credentials_are_parsed():
     ],
 )
 def test_equivalent_spellings_of_credentials_are_parsed_alike(written):
-    found = read(written)
+    credentials = read(written)
     same = read(GOOD)
     for name in ("username", "realm", "nonce", "uri", "response", "algorithm", "nc", "cnonce"):
-        assert getattr(found, name) == getattr(same, name)
+        assert getattr(credentials, name) == getattr(same, name)
 
 
 @pytest.mark.parametrize(
@@ -271,10 +276,10 @@ def test_ambiguous_or_malformed_credentials_are_rejected(case):
 def test_truncated_credentials_are_rejected_or_parsed_correctly():
     for length in range(len(GOOD)):
         try:
-            found = parse_credentials(GOOD[:length])
+            credentials = parse_credentials(GOOD[:length])
         except BadMessage:
             continue
-        assert found is None or found.response == read(GOOD).response
+        assert credentials is None or credentials.response == read(GOOD).response
 
 
 def test_size_limits_are_exact():

@@ -41,15 +41,15 @@ def mufasa(password: bytes = b"Circle of Life") -> DigestClient:
     return DigestClient(b"Mufasa", password)
 
 
-def said(login: DigestClient, body: bytes = b"") -> list[dict[bytes, bytes]]:
+def authorization_params(login: DigestClient, body: bytes = b"") -> list[dict[bytes, bytes]]:
     lines = login.authorization_headers(*GET, body).splitlines()
     return [parse_challenge(line.partition(b": ")[2]) for line in lines]
 
 
 def answer(*challenges: str, password: bytes = b"Circle of Life") -> dict[bytes, bytes]:
-    login = mufasa(password)
-    assert login.accept_challenge(asking(*challenges))
-    (found,) = said(login)
+    credentials = mufasa(password)
+    assert credentials.accept_challenge(asking(*challenges))
+    (found,) = authorization_params(credentials)
     return found
 
 
@@ -93,9 +93,12 @@ def test_stored_ha1_replaces_the_password_only_for_its_algorithm():
 
 def test_auth_int_covers_the_body():
     challenge = 'Digest realm="r", nonce="n", qop="auth-int"'
-    login = mufasa()
-    assert login.accept_challenge(asking(challenge))
-    (with_body,), (without,) = said(login, b"v=0"), said(login)
+    credentials = mufasa()
+    assert credentials.accept_challenge(asking(challenge))
+    (with_body,), (without,) = (
+        authorization_params(credentials, b"v=0"),
+        authorization_params(credentials),
+    )
     assert with_body[b"qop"] == without[b"qop"] == b"auth-int"
     # md5(md5(Mufasa:r:Circle of Life):n:00000001:cnonce:auth-int:md5(GET:uri:md5(v=0)))
     assert with_body[b"response"] == b"4018a37b070aba6287e5dd428ba74e2c"
@@ -112,9 +115,9 @@ def test_challenge_without_qop_uses_the_rfc_2069_form():
 
 
 def test_quotes_and_backslashes_round_trip():
-    login = DigestClient(b'dom\\"a"', b"secret")
-    assert login.accept_challenge(asking(r'Digest realm="r\\", nonce="n\"", opaque="\\\"o"'))
-    (found,) = said(login)
+    credentials = DigestClient(b'dom\\"a"', b"secret")
+    assert credentials.accept_challenge(asking(r'Digest realm="r\\", nonce="n\"", opaque="\\\"o"'))
+    (found,) = authorization_params(credentials)
     texts = [found[name] for name in (b"username", b"realm", b"nonce", b"opaque")]
     assert texts == [b'dom\\"a"', b"r\\", b'n"', b'\\"o']
 
@@ -130,35 +133,42 @@ def test_unsupported_challenges_are_ignored():
 
 
 def test_second_challenge_is_a_rejection_unless_stale():
-    login = mufasa()
-    assert login.accept_challenge(asking('Digest realm="r", nonce="1"'))
-    assert not login.accept_challenge(asking('Digest realm="r", nonce="2", stale=false'))
-    assert login.accept_challenge(asking('Digest realm="r", nonce="3", stale=TRUE'))
-    assert [each[b"nonce"] for each in said(login)] == [b"3"]
+    credentials = mufasa()
+    assert credentials.accept_challenge(asking('Digest realm="r", nonce="1"'))
+    assert not credentials.accept_challenge(asking('Digest realm="r", nonce="2", stale=false'))
+    assert credentials.accept_challenge(asking('Digest realm="r", nonce="3", stale=TRUE'))
+    assert [each[b"nonce"] for each in authorization_params(credentials)] == [b"3"]
 
 
 def test_each_challenging_realm_gets_its_credentials():
-    login = mufasa()
-    assert login.accept_challenge(asking('Digest realm="proxy", nonce="1"', status=407))
-    assert login.accept_challenge(asking('Digest realm="server", nonce="2"'))
-    assert login.accept_challenge(asking('Digest realm="another proxy", nonce="3"', status=407))
-    names = [line.partition(b":")[0] for line in login.authorization_headers(*GET).splitlines()]
+    credentials = mufasa()
+    assert credentials.accept_challenge(asking('Digest realm="proxy", nonce="1"', status=407))
+    assert credentials.accept_challenge(asking('Digest realm="server", nonce="2"'))
+    assert credentials.accept_challenge(
+        asking('Digest realm="another proxy", nonce="3"', status=407)
+    )
+    names = [
+        line.partition(b":")[0] for line in credentials.authorization_headers(*GET).splitlines()
+    ]
     assert names == [b"Proxy-Authorization", b"Authorization", b"Proxy-Authorization"]
 
 
 def test_repeated_stale_challenges_are_limited():
-    login = mufasa()
+    credentials = mufasa()
     old = asking('Digest realm="r", nonce="1", stale=true')
-    assert [login.accept_challenge(old) for _ in range(MAX_CHALLENGES + 1)] == [
+    assert [credentials.accept_challenge(old) for _ in range(MAX_CHALLENGES + 1)] == [
         True
     ] * MAX_CHALLENGES + [False]
 
 
 def test_nonce_count_increments_per_use():
-    login = mufasa()
-    assert login.accept_challenge(asking(HEAD + "MD5"))
-    assert [said(login)[0][b"nc"] for _ in range(10)][::9] == [b"00000001", b"0000000a"]
-    assert login.accept_challenge(
+    credentials = mufasa()
+    assert credentials.accept_challenge(asking(HEAD + "MD5"))
+    assert [authorization_params(credentials)[0][b"nc"] for _ in range(10)][::9] == [
+        b"00000001",
+        b"0000000a",
+    ]
+    assert credentials.accept_challenge(
         asking('Digest realm="http-auth@example.org", nonce=2, qop=auth', status=407)
     )
-    assert [each[b"nc"] for each in said(login)] == [b"0000000b", b"00000001"]
+    assert [each[b"nc"] for each in authorization_params(credentials)] == [b"0000000b", b"00000001"]

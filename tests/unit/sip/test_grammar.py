@@ -43,8 +43,8 @@ def via(text: bytes) -> Parts:
 
 
 def party(text: bytes) -> Parts:
-    found = parse_name_addr(text)
-    return found.display, found.tag
+    name_addr = parse_name_addr(text)
+    return name_addr.display, name_addr.tag
 
 
 def cseq(text: bytes) -> Parts:

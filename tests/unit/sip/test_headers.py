@@ -81,8 +81,13 @@ def test_via_with_an_empty_port_or_lookalike_parameters(odd):
     ],
 )
 def test_name_addr(value, display, uri, params, tag):
-    found = parse_name_addr(value)
-    assert (found.display, found.uri, found.params, found.tag) == (display, uri, params, tag)
+    name_addr = parse_name_addr(value)
+    assert (name_addr.display, name_addr.uri, name_addr.params, name_addr.tag) == (
+        display,
+        uri,
+        params,
+        tag,
+    )
 
 
 @pytest.mark.parametrize("value", [b"sip:a@x, sip:b@y", b"<sip:a@x>, <sip:b@y>"])
@@ -112,27 +117,29 @@ def test_contact_uri_returns_the_first_contact():
 def test_contact_inherits_no_fields_from_the_previous_one():
     first = b'"A" <sip:a@b>;tag=1;q=1;expires=4294967295;+sip.instance=1;reg-id=2147483647'
     for second in (b"<sip:c@d>", b"sip:c@d", b"<sip:c@d>;+sip.instanze=1;reg-id=2147483648"):
-        found = parse_contacts([first + b", " + second])
-        assert [(c.raw, c.display, c.tag, c.q, c.expires, c.instance, c.reg_id) for c in found] == [
+        contact_values = parse_contacts([first + b", " + second])
+        assert [
+            (c.raw, c.display, c.tag, c.q, c.expires, c.instance, c.reg_id) for c in contact_values
+        ] == [
             (first, b"A", b"1", 1000, 4294967295, b"1", 2147483647),
             (second, b"", b"", -1, -1, b"", -1),
         ]
 
 
 def test_contacts():
-    found = parse_contacts(
+    contact_values = parse_contacts(
         [
             b'<sip:a@b>;q=0.7;expires=60;+sip.instance="<urn:uuid:1>";reg-id=2, sip:c@d',
             b'"x, y" <sip:e@f;a=b,c>;q=1.000;expires=bad',
         ]
     )
-    assert [c.uri for c in found] == [b"sip:a@b", b"sip:c@d", b"sip:e@f;a=b,c"]
-    assert [c.q for c in found] == [700, -1, 1000]
-    assert [c.expires for c in found] == [60, -1, 3600]
-    assert (found[0].instance, found[0].reg_id) == (b"<urn:uuid:1>", 2)
-    assert (found[1].instance, found[1].reg_id) == (b"", -1)
-    assert found[0].param(b"Reg-ID") == b"2"
-    assert not any(c.star for c in found)
+    assert [c.uri for c in contact_values] == [b"sip:a@b", b"sip:c@d", b"sip:e@f;a=b,c"]
+    assert [c.q for c in contact_values] == [700, -1, 1000]
+    assert [c.expires for c in contact_values] == [60, -1, 3600]
+    assert (contact_values[0].instance, contact_values[0].reg_id) == (b"<urn:uuid:1>", 2)
+    assert (contact_values[1].instance, contact_values[1].reg_id) == (b"", -1)
+    assert contact_values[0].param(b"Reg-ID") == b"2"
+    assert not any(c.star for c in contact_values)
     assert len(parse_contacts([b"<sip:a@b>"] * 32)) == 32
 
 
@@ -188,9 +195,9 @@ def test_quoted_and_empty_numeric_contact_parameters():
 
 
 def test_routes():
-    found = parse_routes([b'<sip:a;lr>;x=y , "P" <sip:b>', b"<sip:c>"])
-    assert [route.uri for route in found] == [b"sip:a;lr", b"sip:b", b"sip:c"]
-    assert found[0].param(b"x") == b"y"
+    name_addrs = parse_routes([b'<sip:a;lr>;x=y , "P" <sip:b>', b"<sip:c>"])
+    assert [route.uri for route in name_addrs] == [b"sip:a;lr", b"sip:b", b"sip:c"]
+    assert name_addrs[0].param(b"x") == b"y"
     assert len(parse_routes([b"<sip:a;lr>"] * 32)) == 32
 
 

@@ -33,19 +33,19 @@ def test_response_with_record_route_timestamp_and_body():
         b"<sip:p0.example.com;lr>"
     ]
     assert parse(build_response(request, 100, b"Trying")).header(h.TIMESTAMP) == b"54"
-    made = parse(build_response(request, 200, b"OK", headers=b"Content-Type: a/b\r\n", body=SDP))
-    assert made.body == SDP
-    assert made.content_length == len(SDP)
+    message = parse(build_response(request, 200, b"OK", headers=b"Content-Type: a/b\r\n", body=SDP))
+    assert message.body == SDP
+    assert message.content_length == len(SDP)
 
 
 def test_response_uses_the_fixed_via_and_keeps_an_existing_to_tag():
     to = b"To: <sip:bob@example.com>"
     request = parse(INVITE.replace(to, to + b";tag=t"))
     fixed = top_via_with_received(request, SOURCE)
-    made = parse(build_response(request, 200, b"OK", b"mine", via_params=fixed))
-    assert made.to_tag == b"t"
-    assert made.values(h.VIA)[0] == fixed
-    assert made.values(h.VIA)[1:] == request.values(h.VIA)[1:]
+    message = parse(build_response(request, 200, b"OK", b"mine", via_params=fixed))
+    assert message.to_tag == b"t"
+    assert message.values(h.VIA)[0] == fixed
+    assert message.values(h.VIA)[1:] == request.values(h.VIA)[1:]
 
 
 @pytest.mark.parametrize("to", [b"<sip:b@c>", b"sip:b@c ;x = 1", b'"B" <sip:b@c>;x'])
@@ -118,22 +118,22 @@ def test_top_via_of_an_ipv6_phone():
     ],
 )
 def test_response_address(via, where):
-    found = response_address(parse_via(via))
-    assert (found.hostport if found else None) == where
+    address = response_address(parse_via(via))
+    assert (address.hostport if address else None) == where
 
 
 def test_forwarded_request_changes_only_what_it_must():
     request = parse(b"\r\n" + REGISTER)
     top = top_via_with_received(request, SOURCE)
     sent = build_forwarded_request(request, b"sip:next", OURS, top, 69)
-    wanted = (
+    expected = (
         REGISTER.replace(
             b"REGISTER sip:example.com SIP/2.0\r\n", b"REGISTER sip:next SIP/2.0\r\n" + OURS
         )
         .replace(b";rport\r\n", b";rport=40000;received=198.51.100.7\r\n")
         .replace(b"Max-Forwards: 70", b"Max-Forwards: 69")
     )
-    assert sent == wanted
+    assert sent == expected
 
 
 @pytest.mark.parametrize(
@@ -227,13 +227,13 @@ def test_ack_and_cancel():
     sent = parse(INVITE)
     refused = parse(build_response(sent, 486, b"Busy", b"theirs"))
     ack, cancel = parse(build_ack(sent, refused)), parse(build_cancel(sent, 69))
-    for made, method in ((ack, "ACK"), (cancel, "CANCEL")):
-        assert (made.method, made.cseq_method, made.cseq) == (method, method, 1)
-        assert made.request_uri == sent.request_uri
-        assert made.values(h.VIA) == sent.values(h.VIA)[:1]
-        assert made.values(h.ROUTE) == sent.values(h.ROUTE)
-        assert (made.call_id, made.from_tag) == (sent.call_id, sent.from_tag)
-        assert made.content_length == 0
+    for message, method in ((ack, "ACK"), (cancel, "CANCEL")):
+        assert (message.method, message.cseq_method, message.cseq) == (method, method, 1)
+        assert message.request_uri == sent.request_uri
+        assert message.values(h.VIA) == sent.values(h.VIA)[:1]
+        assert message.values(h.ROUTE) == sent.values(h.ROUTE)
+        assert (message.call_id, message.from_tag) == (sent.call_id, sent.from_tag)
+        assert message.content_length == 0
     assert (ack.to_tag, cancel.to_tag) == (b"theirs", b"")
     assert (ack.max_forwards, cancel.max_forwards) == (70, 69)
     assert parse(build_ack(sent, refused, 5)).max_forwards == 5

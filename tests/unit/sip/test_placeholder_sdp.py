@@ -51,5 +51,5 @@ def test_offer_without_usable_audio_gets_no_answer(line):
 def test_disabled_stream_stays_disabled():
     offer = b"v=0\r\nm=audio 0 RTP/AVP 0\r\nm=audio 4 RTP/AVP 0\r\na=mid:2\r\n"
     text = build_placeholder_sdp(offer, HERE, 1, True)
-    assert [each.port for each in parse_sdp(text).streams] == [0, 9]
+    assert [stream.port for stream in parse_sdp(text).streams] == [0, 9]
     assert b"a=mid:2" in text

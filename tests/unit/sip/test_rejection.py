@@ -21,12 +21,12 @@ def refused(data: bytes) -> bytes | None:
 def test_400_names_the_error_and_goes_to_the_source():
     answer = refused(b"\r\n" + REGISTER.replace(b"CSeq: 42 REGISTER", b"CSeq: 42 BYE"))
     assert answer is not None
-    made = parse(answer)
-    assert (made.status, made.call_id) == (400, b"7f3d9a2b1c4e5f60@192.0.2.10")
-    assert made.reason.startswith(b"CSeq")
-    assert (made.via.received, made.via.rport) == (b"198.51.100.7", 40000)
-    assert made.sent_by() == parse(REGISTER).sent_by()
-    assert made.branch == parse(REGISTER).branch
+    message = parse(answer)
+    assert (message.status, message.call_id) == (400, b"7f3d9a2b1c4e5f60@192.0.2.10")
+    assert message.reason.startswith(b"CSeq")
+    assert (message.via.received, message.via.rport) == (b"198.51.100.7", 40000)
+    assert message.sent_by() == parse(REGISTER).sent_by()
+    assert message.branch == parse(REGISTER).branch
 
 
 @pytest.mark.parametrize("name", [b"received", b"Received"])

@@ -78,7 +78,7 @@ def test_sdp_codecs_addresses_and_directions_are_parsed():
     assert found.addresses == ["10.0.0.1", "10.0.0.2"]
     assert found.has_video
     assert found.is_hold
-    assert [each.direction for each in found.streams] == ["sendonly", "inactive"]
+    assert [stream.direction for stream in found.streams] == ["sendonly", "inactive"]
 
 
 def test_each_stream_has_codecs_of_its_own():

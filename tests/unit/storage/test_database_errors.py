@@ -116,7 +116,7 @@ POSTGRESQL = {
 @pytest.mark.parametrize(("fault", "states"), POSTGRESQL.items())
 def test_postgresql_sqlstates_are_classified(fault, states):
     errors = [psycopg.errors.lookup(state)() for state in states.split()]
-    assert {classify_database_error(DBAPIError("", {}, each)) for each in errors} == {fault}
+    assert {classify_database_error(DBAPIError("", {}, error)) for error in errors} == {fault}
 
 
 def test_psycopg_errors_are_classified():
@@ -132,7 +132,7 @@ def test_psycopg_errors_are_classified():
 
 def test_sqlalchemy_errors_are_classified():
     errors = (exc.TimeoutError("with values"), exc.ResourceClosedError())
-    assert [classify_database_error(each) for each in errors] == [
+    assert [classify_database_error(error) for error in errors] == [
         DatabaseErrorKind.UNAVAILABLE,
         DatabaseErrorKind.STATEMENT,
     ]
@@ -148,9 +148,9 @@ def test_an_error_is_one_short_line_without_the_statement():
 
 
 def clock(offset: int = 0) -> DatabaseClock:
-    made = DatabaseClock(create_engine("sqlite://").dialect)
-    made._offset = offset
-    return made
+    database_clock = DatabaseClock(create_engine("sqlite://").dialect)
+    database_clock._offset = offset
+    return database_clock
 
 
 def test_datetime_uses_the_database_time_zone():
@@ -169,7 +169,10 @@ def test_invalid_datetime_is_0(nothing):
 
 
 def test_datetime_in_opensips_rows_uses_the_local_time_zone(tokyo):  # noqa: F811
-    made = clock(7_200)
-    made.uses_local_time = True
-    assert made.to_datetime_string(1_792_890_000) == "2026-10-25 10:00:00"
-    assert [made.to_unix_time(each) for each in ("2026-10-25 10:00:00", None)] == [1_792_890_000, 0]
+    database_clock = clock(7_200)
+    database_clock.uses_local_time = True
+    assert database_clock.to_datetime_string(1_792_890_000) == "2026-10-25 10:00:00"
+    assert [database_clock.to_unix_time(each) for each in ("2026-10-25 10:00:00", None)] == [
+        1_792_890_000,
+        0,
+    ]

@@ -68,7 +68,7 @@ def users_in(server: Server) -> set[str]:
         record = decode_location_document(document)
         assert record is not None
         assert read_document_version(document) == compute_document_version(record)
-        if any(not each.flags & REMOVED for each in decode(record)):
+        if any(not binding.flags & REMOVED for binding in decode(record)):
             found.add(key.partition(b"@")[0].decode())
     return found
 
@@ -93,7 +93,7 @@ def test_confirmed_registrations_survive_random_failures(seed, through, make_net
         network.phone() if network.chance.random() < 0.5 else disturb(network, server)
     network.settle()
     network.settle()
-    for user, may_be in network.told.items():
+    for user, may_be in network.acceptable_states.items():
         assert (user in users_in(server)) in may_be, f"{user} in the store"
         for node in network.nodes:
             assert (user in node.users()) in may_be, f"{user} at node {node.number}"
@@ -127,7 +127,9 @@ def test_expired_contact_is_not_resurrected(make_network, server):
         assert node.write()
         node.mirror.queue_all_records()
     assert len(server.serving.written) == 1
-    assert [each.contact for each in decode(one.table.read_with_stamp(ALICE)[0])] == [long.contact]
+    assert [each.contact for each in decode(one.table.read_with_commit_stamp(ALICE)[0])] == [
+        long.contact
+    ]
 
 
 @pytest.mark.parametrize(("ahead_s", "is_believed"), [(80_000, True), (90_000, False)])
@@ -144,12 +146,12 @@ def test_most_recently_written_of_two_stores_is_used(is_first, make_network):
     """A read-only store is a replica, or was started by accident."""
     servers = [Server(), Server(), Server()]
     servers[is_first].serving.written = [(b"alice@example.com", b"1")]
-    stores: Any = [SimpleNamespace(database=MemoryStore(each)) for each in servers]
+    stores: Any = [SimpleNamespace(database=MemoryStore(server)) for server in servers]
     servers[2].serving.written = [(b"alice@example.com", b"1")] * 2
     stores[2].database.is_cut = True
-    group: Any = SimpleNamespace(active=[], stores=stores)
+    group: Any = SimpleNamespace(active_databases=[], stores=stores)
     assert KeyValueServerGroup.databases_by_preference(group)[0] is stores[is_first]
-    group.active = stores[1:2]
+    group.active_databases = stores[1:2]
     assert KeyValueServerGroup.databases_by_preference(group)[0] is stores[1]
 
 
@@ -172,7 +174,7 @@ def test_node_behind_the_change_log_rereads_everything(make_network):
     network.settle()
     one, other = network.nodes
     network.register(one, "u1", True, "<sip:a@192.0.2.7>")
-    for other.database.has_news in (False, True):
+    for other.database.has_complete_feed in (False, True):
         assert other.write()
     assert other.users() == {"u1"}
 
@@ -233,7 +235,7 @@ def test_node_does_not_remove_a_contact_it_cannot_load_right_now(make_network, s
         assert one.write()
         table.arena.unlock(table.stripe_lock_offset(table.hash_key(key)))
         stored = decode(decode_location_document(server.serving.documents[key]))
-        assert sorted(each.cseq for each in stored) == [1, network.cseq]
+        assert sorted(binding.cseq for binding in stored) == [1, network.cseq]
     assert (one.errors[0][0], one.errors[0][1]["key"]) == ("row not loaded", key)
 
 
@@ -256,7 +258,7 @@ def test_records_are_written_in_counted_batches_with_heartbeats(make_network, se
         written | {"heartbeat": 3, "heartbeat_only": 5},
         1,
     )
-    other.database.most_news = 3
+    other.database.max_feed_entries = 3
     other.mirror.poll_remote_changes()
     assert other.users() == {*USERS, "last"}
     other.lose_table()
@@ -264,12 +266,15 @@ def test_records_are_written_in_counted_batches_with_heartbeats(make_network, se
     assert (other.counted["heartbeat"] >= 3, other.counted[ids.STORAGE_COMPARISONS]) == (True, 1)
     other.mirror.flush()
     other.table.commit(
-        b"u1@example.com", other.table.read_with_stamp(b"u1@example.com")[1], None, 0, 0
+        b"u1@example.com", other.table.read_with_commit_stamp(b"u1@example.com")[1], None, 0, 0
     )
     network.register(other, "after", True, "<sip:a@192.0.2.7>")
     other.mirror.pending = {b"u1@example.com": None, **other.mirror.pending}  # expired
     other.mirror.flush()
-    assert ("after" in users_in(server), b"u1@example.com" in other.mirror.known) == (True, False)
+    assert ("after" in users_in(server), b"u1@example.com" in other.mirror.known_states) == (
+        True,
+        False,
+    )
 
 
 def test_slow_queries_are_counted(server, monkeypatch):
@@ -309,7 +314,7 @@ def test_write_that_keeps_conflicting_is_deferred_to_the_next_iteration(make_net
     node.write()
     for user in ("alice", "bob"):
         network.register(node, user, True, "<sip:a@192.0.2.7>")
-    node.database.compare_and_set = lambda changes: {each.aor: b"" for each in changes}
+    node.database.compare_and_set = lambda changes: {change.aor: b"" for change in changes}
     assert (node.write(), [*node.mirror.pending]) == (False, [ALICE, b"bob@example.com"])
     assert node.database.retry_count == 2 * key_value_mirror.MAX_WRITE_ROUNDS
 
@@ -328,7 +333,10 @@ def test_a_phone_that_registers_while_a_document_is_merged_is_not_lost(make_netw
     network.register(one, "u0", True, "<sip:there@192.0.2.7>"), one.write()
     monkeypatch.setattr(key_value_mirror, "commit_location_record", come_between)
     other.mirror.poll_remote_changes()
-    found = {each.contact for each in decode(other.table.read_with_stamp(b"u0@example.com")[0])}
+    found = {
+        binding.contact
+        for binding in decode(other.table.read_with_commit_stamp(b"u0@example.com")[0])
+    }
     assert found == {b"sip:here@192.0.2.7", b"sip:there@192.0.2.7"}
 
 
@@ -364,8 +372,8 @@ def test_document_version_order_depends_only_on_the_newest_contact():
 @pytest.mark.parametrize(("expires", "ends_at"), [(9_000, 9_060), (7_000, 7_265)])
 def test_document_expires_a_minute_after_its_last_binding_or_tombstone(order, expires, ends_at):
     bindings = [Binding(b"sip:\xff@%d" % number, b"call", 1) for number in range(3)]
-    for each, until in zip(bindings, (expires, 100, 100), strict=True):
-        each.version, each.origin, each.expires = 5_000 << 16, 1, until
+    for binding, until in zip(bindings, (expires, 100, 100), strict=True):
+        binding.version, binding.origin, binding.expires = 5_000 << 16, 1, until
     bindings[1].flags = REMOVED
     assert (
         encode_location_document(encode(bindings[::order]), b"0" * 32, 7_200).expires_at == ends_at
@@ -420,13 +428,14 @@ def test_expired_entries_are_neither_loaded_nor_rewritten(make_network, server, 
     if is_held:
         node.table.arena.unlock(node.table.stripe_lock_offset(node.table.hash_key(ALICE)))
     found = {
-        each.contact for each in decode(decode_location_document(server.serving.documents[ALICE]))
+        binding.contact
+        for binding in decode(decode_location_document(server.serving.documents[ALICE]))
     }
     assert found == {b"sip:here@192.0.2.7", b"sip:7000@192.0.2.7"}
     assert (node.write(), node.table.count) == (True, 1)
-    stamp = node.table.read_with_stamp(ALICE)[1]
-    put(server, over, *decode(node.table.read_with_stamp(ALICE)[0])), node.write()
-    assert node.table.read_with_stamp(ALICE)[1] == stamp, "nothing has changed"
+    stamp = node.table.read_with_commit_stamp(ALICE)[1]
+    put(server, over, *decode(node.table.read_with_commit_stamp(ALICE)[0])), node.write()
+    assert node.table.read_with_commit_stamp(ALICE)[1] == stamp, "nothing has changed"
     began = time.time()
     network.register(node, "alice", False, "*"), node.write()
     assert ends[-1] >= began + 7_200

@@ -9,7 +9,7 @@ from itertools import pairwise
 import pytest
 
 from proxy.storage.provisioned import (
-    BUCKETS,
+    BUCKET_COUNT,
     DEFAULT_SHARED_TABLES,
     MAX_BIGINT,
     RECORD_KEY_COLUMNS,
@@ -93,7 +93,7 @@ def test_buckets_differ_by_record_key_and_content():
     )
     other = known((1, ProvisionedRecordState(1, 5, 5)), (3, ProvisionedRecordState(1, 6, 6)))
     found = [[*one.differing_buckets(other.bucket_checksums, first)] for first in (0, 1)]
-    assert found == [[0, BUCKETS - 1], [BUCKETS - 1]]
+    assert found == [[0, BUCKET_COUNT - 1], [BUCKET_COUNT - 1]]
 
 
 def test_database_normalization_is_not_a_change():
@@ -160,7 +160,7 @@ def test_checksums_match_those_of_other_versions():
 
 
 def test_each_number_is_in_one_bucket():
-    edges = [bucket_id_range(bucket) for bucket in range(BUCKETS)]
+    edges = [bucket_id_range(bucket) for bucket in range(BUCKET_COUNT)]
     assert (edges[0][0], edges[-1][1]) == (0, 2**63 - 1)
     assert all(one[1] + 1 == other[0] for one, other in pairwise(edges))
 
@@ -170,12 +170,12 @@ def test_messages_round_trip():
     mark = table_names_hash(DEFAULT_SHARED_TABLES)
     rows = [[name, None, *range(10)] for name in ("alice", "bob", "carol")]
     record = ProvisionedRecord("t", ["Alice ", "example.com", "", "5060", "udp"], 3, 7, rows)
-    answer = RowSyncResponse({"t": [*"abcdefghijkl"]}, [record], BUCKETS - 1)
+    answer = RowSyncResponse({"t": [*"abcdefghijkl"]}, [record], BUCKET_COUNT - 1)
     assert decode(encode_root_announcement(mark, 5)) == (ROOT_ANNOUNCEMENT, mark, 5)
-    assert decode(encode_sync_request(mark, BUCKETS - 1, sums)) == (
+    assert decode(encode_sync_request(mark, BUCKET_COUNT - 1, sums)) == (
         SYNC_REQUEST,
         mark,
-        (BUCKETS - 1, sums),
+        (BUCKET_COUNT - 1, sums),
     )
     assert decode(encode_sync_response(mark, answer)) == (SYNC_RESPONSE, mark, answer)
     assert (

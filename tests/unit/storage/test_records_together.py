@@ -32,7 +32,7 @@ def node(server, tmp_path) -> Node:
 def keep(node: Node, key: bytes, *ages_s: int) -> None:
     """Store local contacts that were registered `ages_s` seconds ago."""
     bindings = [contact(b"%d" % age_s, age_s, 900) for age_s in ages_s]
-    assert commit_bindings(node.table, key, node.table.read_with_stamp(key)[1], bindings)
+    assert commit_bindings(node.table, key, node.table.read_with_commit_stamp(key)[1], bindings)
     node.mirror.queue_changed_keys([key])
 
 

@@ -244,14 +244,14 @@ def test_opensips_row_for_a_contact_behind_nat(user):
 
 def test_a_tombstone_removes_what_is_older():
     (everything,) = wildcard_bindings()
-    for each in (
+    for binding in (
         make_binding_tombstone(Fresh.binding(), 1, 1),
         make_binding_tombstone(everything, 1, 1),
     ):
-        each.version = 5
-        removed = [is_removed_by(each, Fresh.binding(version=version)) for version in (4, 5, 6)]
+        binding.version = 5
+        removed = [is_removed_by(binding, Fresh.binding(version=version)) for version in (4, 5, 6)]
         assert removed == [True, False, False]
-        assert is_removed_by(each, Fresh.binding(b"sip:other", 4)) == (each.contact == b"*")
+        assert is_removed_by(binding, Fresh.binding(b"sip:other", 4)) == (binding.contact == b"*")
 
 
 def test_contact_ids_are_unique_and_in_range():
@@ -465,9 +465,9 @@ NODE = 7
 
 @pytest.fixture
 def table(tmp_path: Path) -> Iterator[LocationTable]:
-    made = LocationTable.create(str(tmp_path / "location.table"), 10)
-    yield made
-    made.close()
+    location_table = LocationTable.create(str(tmp_path / "location.table"), 10)
+    yield location_table
+    location_table.close()
 
 
 def binding() -> Binding:
@@ -483,7 +483,7 @@ def rest(made: Binding) -> int:
 
 
 def store(table: LocationTable, *bindings: Binding, key: bytes = AOR) -> None:
-    stamp = table.read_with_stamp(key)[1]
+    stamp = table.read_with_commit_stamp(key)[1]
     made = list(bindings)
     assert commit_bindings(table, key, stamp, made)
 
@@ -564,15 +564,15 @@ ONE, TWO = contact_id(AOR, b"sip:1"), contact_id(AOR, b"sip:2")
 
 
 def bound(contact: bytes = b"sip:1", version: int = 5, expires: int = 2_000) -> Binding:
-    made = Binding(contact, b"call", 3)
-    made.version, made.expires = version, expires
-    return made
+    binding = Binding(contact, b"call", 3)
+    binding.version, binding.expires = version, expires
+    return binding
 
 
 def removed(contact: bytes = b"sip:1", version: int = 5) -> Binding:
-    made = make_binding_tombstone(Binding(contact), 0, 1)
-    made.version = version
-    return made
+    binding = make_binding_tombstone(Binding(contact), 0, 1)
+    binding.version = version
+    return binding
 
 
 def differs(known: KnownDatabaseRows | None, *bindings: Binding) -> RowChanges | None:
@@ -601,9 +601,11 @@ def test_only_changed_bindings_are_written():
     [(b"", "example.com", AOR), (b"example.com", None, b"alice"), (b"x", "example.com", b"alice")],
 )
 def test_rows_for_opensips_without_use_domain(home, domain, name):
-    found = compute_row_changes(AOR, None, [bound()], str, by_call_id=False, default_domain=home)
-    assert found is not None
-    (row,) = found.rows_to_write
+    row_changes = compute_row_changes(
+        AOR, None, [bound()], str, by_call_id=False, default_domain=home
+    )
+    assert row_changes is not None
+    (row,) = row_changes.rows_to_write
     assert (row["domain"], row["contact_id"]) == (domain, contact_id(name, b"sip:1"))
     gone = compute_row_changes(AOR, None, [removed()], str, by_call_id=False, default_domain=home)
     assert gone is not None
@@ -611,9 +613,11 @@ def test_rows_for_opensips_without_use_domain(home, domain, name):
 
 
 def test_call_id_is_part_of_the_contact_id_when_matching_by_call_id():
-    found = compute_row_changes(AOR, None, [bound()], str, by_call_id=True)
-    assert found is not None
-    assert found.known_rows_after == KnownDatabaseRows((contact_id(AOR, b"sip:1", b"call"), 5))
+    row_changes = compute_row_changes(AOR, None, [bound()], str, by_call_id=True)
+    assert row_changes is not None
+    assert row_changes.known_rows_after == KnownDatabaseRows(
+        (contact_id(AOR, b"sip:1", b"call"), 5)
+    )
 
 
 KNOWN, TOLD = KnownDatabaseRows((ONE, 5, TWO, 9)), KnownDatabaseRows((), removal_version=7)
@@ -666,9 +670,9 @@ def test_rows_with_foreign_ids_are_kept_until_they_change():
 
 
 def test_row_with_a_future_version_is_replaced():
-    found = differs(KnownDatabaseRows((ONE, 99)), bound(version=6))
-    assert found is not None
-    assert (len(found.rows_to_write), found.rows_to_delete) == (1, {ONE: 99})
+    row_changes = differs(KnownDatabaseRows((ONE, 99)), bound(version=6))
+    assert row_changes is not None
+    assert (len(row_changes.rows_to_write), row_changes.rows_to_delete) == (1, {ONE: 99})
 
 
 def test_all_rows_are_rewritten_after_an_in_doubt_transaction():

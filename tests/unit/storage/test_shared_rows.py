@@ -33,38 +33,38 @@ def test_confirmed_registrations_survive_random_failures(seed, through, tmp_path
     engine = network.nodes[0].database.engine
     with engine.connect() as connection:
         rows = set(connection.execute(text("SELECT username FROM location")).scalars())
-    for user, may_be in network.told.items():
+    for user, may_be in network.acceptable_states.items():
         assert (user in rows) in may_be, f"{user} in the database"
     for node in network.nodes:
         node.start()
         assert node.write()
-        for user, may_be in network.told.items():
+        for user, may_be in network.acceptable_states.items():
             assert (user in node.users()) in may_be, f"{user} at node {node.number}"
 
 
 def test_reconnected_node_resynchronizes_with_the_rows(tmp_path):
     """Without a restart, rows of other nodes are loaded and missing rows are rewritten."""
     network = network_on(f"sqlite:///{tmp_path}/db", tmp_path)
-    one, other = network.nodes
+    node, other = network.nodes
     network.settle()
     for user in ("stays", "lost", "leaves"):
-        network.register(one, user, True, "<sip:a@192.0.2.7>")
+        network.register(node, user, True, "<sip:a@192.0.2.7>")
     other.start()
     other.write()
-    one.database.is_cut = True
+    node.database.is_cut = True
     for user in USERS:
         network.register(other, user, True, "<sip:a@192.0.2.7>")
     network.register(other, "leaves", False, "*")
-    with one.database.engine.begin() as connection:
+    with node.database.engine.begin() as connection:
         connection.execute(text("DELETE FROM location WHERE username = 'lost'"))
-    one.database.is_cut = False
-    one.mirror.start_rescan()
-    one.finish_scan()
-    assert one.users() == {*USERS, "stays", "lost"}
-    assert one.write()
-    with one.database.engine.connect() as connection:
+    node.database.is_cut = False
+    node.mirror.start_rescan()
+    node.finish_scan()
+    assert node.users() == {*USERS, "stays", "lost"}
+    assert node.write()
+    with node.database.engine.connect() as connection:
         rows = connection.execute(text("SELECT username FROM location")).scalars()
-        assert set(rows) == one.users()
+        assert set(rows) == node.users()
 
 
 def test_row_that_does_not_fit_the_table_stays_in_the_database(tmp_path):
@@ -168,7 +168,7 @@ def test_commit_group_splits_into_replacements_and_separate_removals():
     group.rows, group.deleted = [{"a": 1}, {"b": 2}], [{"identity": 7}, {"identity": 8}]
     group.tombstones = [(b"alice", Binding(b"sip:a@h"))]
     pieces = group.split_by_row({7: group.rows[1], 8: group.rows[0]})
-    assert [(each.tombstones, each.rows, each.deleted) for each in pieces] == [
+    assert [(piece.tombstones, piece.rows, piece.deleted) for piece in pieces] == [
         (group.tombstones, [], []),
         ([], [{"a": 1}], [{"identity": 8}]),
         ([], [{"b": 2}], [{"identity": 7}]),

@@ -44,7 +44,7 @@ ROWS = {
 @pytest.fixture
 def database() -> Iterator[Connection]:
     with create_engine("sqlite://").connect() as connection:
-        schema.METADATA.create_all(connection, [schema.location, schema.removed])
+        schema.METADATA.create_all(connection, [schema.location, schema.removed_contacts])
         yield connection
 
 

@@ -90,7 +90,7 @@ def test_request_without_a_response_is_retransmitted_to_the_workers() -> None:
         for later in (0.6, 1.7):
             server.loop.timers.fire_due(server.loop.now + later)
         assert [data for _, data in server.workers.messages[3:]] == [REQUEST % (2, 2)] * 2
-        listeners, times_ns = zip(*server.workers.ways, strict=True)
+        listeners, times_ns = zip(*server.workers.arrivals, strict=True)
         assert {*listeners} == {FIRST_STREAM_LISTENER}
         assert before_ns <= times_ns[0] <= time.time_ns()
         assert times_ns[3:] == (0, 0), "it has not been received once more"
@@ -143,7 +143,7 @@ def test_closed_connection_ends_its_flow_and_returns_pending_requests() -> None:
 
 def test_connection_events_are_counted() -> None:
     def counted() -> dict[str, int]:
-        found = {counters.NAMES[column]: n for column, n in server.counters.values.items()}
+        found = {counters.COUNTER_NAMES[column]: n for column, n in server.counters.values.items()}
         return {name.removeprefix("sipherd:streams_"): n for name, n in found.items()}
 
     with harness() as server:
@@ -325,8 +325,8 @@ def test_stun_binding_request_gets_the_mapped_address() -> None:
         phone.sendall(REQUEST % (1, 1) + asked + b"\1" + asked[1:] + REQUEST % (2, 2))
         server.run_iterations()
         port = phone.getsockname()[1]
-        wanted = b"\0\1" + (port ^ 0x2112).to_bytes(2, "big") + b"\x5e\x12\xa4\x43"
-        assert phone.recv(4096).endswith(wanted)
+        expected = b"\0\1" + (port ^ 0x2112).to_bytes(2, "big") + b"\x5e\x12\xa4\x43"
+        assert phone.recv(4096).endswith(expected)
         assert len(server.workers.messages) == 2
 
 
@@ -426,7 +426,9 @@ def test_connection_closed_while_queued_is_read_and_then_closed() -> None:
         came = [event & 0xFFFF_FFFF for event in server.events]
         server.run_iterations(1)
         assert (len(server.workers.messages), len(server.loop.pending_handshakes)) == (8, 4)
-        assert [each.fd for each in server.loop.pending_handshakes] == came[16:], "who came last"
+        assert [
+            pending_handshake.fd for pending_handshake in server.loop.pending_handshakes
+        ] == came[16:], "who came last"
         server.run_iterations(1)
         assert (len(server.workers.messages), server.loop.connections) == (10, {})
 
@@ -561,8 +563,8 @@ def test_idle_timeout_depends_on_the_connection_state(monkeypatch: pytest.Monkey
             if later == 100:
                 phones["more after 100 seconds"].sendall(b"\r\n\r\n")
                 server.run_iterations(1)
-                asked = left["what is asked after 100 seconds"].source
-                server.send(from_ring(asked), REQUEST % (2, 2))
+                source = left["what is asked after 100 seconds"].source
+                server.send(from_ring(source), REQUEST % (2, 2))
             server.run_iterations(1)
             closed |= {name: later for name in left if left[name].state == CLOSED}
             left = {name: each for name, each in left.items() if name not in closed}
@@ -571,7 +573,7 @@ def test_idle_timeout_depends_on_the_connection_state(monkeypatch: pytest.Monkey
 
 def test_operator_close_does_not_affect_the_next_connection_in_the_slot() -> None:
     with harness() as server, server.call() as first:
-        flows = [each.source.flow for each in server.loop.connections.values()]
+        flows = [connection.source.flow for connection in server.loop.connections.values()]
         for expected in (b"", None):
             server.mailbox.put(flows[0].to_bytes(8, "little"))
             server.run_iterations()
@@ -720,7 +722,7 @@ def test_silent_connections_yield_to_waiting_ones_oldest_first(monkeypatch) -> N
     with harness(proxies=("127.0.0.0/8",), **few) as server, ExitStack() as stack:
         there = ("127.0.0.1", server.port)
         callers = [stack.enter_context(socket.create_connection(there)) for _ in range(6)]
-        ports, found = [each.getsockname()[1] for each in callers], []
+        ports, found = [caller.getsockname()[1] for caller in callers], []
         for turn in range(4):
             server.run_iterations(3)
             assert server.events == [], "who waits does not wake it"

@@ -27,24 +27,24 @@ def openssl(*words: str | Path, given: bytes = b"") -> bytes:
 @pytest.fixture(scope="module")
 def pki(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Create a root CA, an intermediate CA and a `leaf` certificate; return the directory."""
-    folder = tmp_path_factory.mktemp("pki")
-    root = certificate(folder, "Root", stem="root")
+    directory = tmp_path_factory.mktemp("pki")
+    root = certificate(directory, "Root", stem="root")
     for name, by, extension in (
         ("middle", root, "basicConstraints=CA:TRUE"),
         (
             "leaf",
-            (folder / "middle.crt", folder / "middle.key"),
+            (directory / "middle.crt", directory / "middle.key"),
             "subjectAltName=DNS:SIP.test,IP:::1",
         ),
     ):
-        made, key = folder / f"{name}.crt", folder / f"{name}.key"
-        (folder / "extension").write_text(extension)
+        path, key = directory / f"{name}.crt", directory / f"{name}.key"
+        (directory / "extension").write_text(extension)
         command = ["req", "-newkey", *KINDS["ec"], "-nodes", "-subj", f"/CN={name}", "-keyout", key]
         request = openssl(*command)
-        signed = ["-CA", by[0], "-CAkey", by[1], "-extfile", folder / "extension"]
+        signed = ["-CA", by[0], "-CAkey", by[1], "-extfile", directory / "extension"]
         signed += ["-CAcreateserial", "-days", "30"]
-        made.write_bytes(openssl("x509", "-req", *signed, given=request))
-    return folder
+        path.write_bytes(openssl("x509", "-req", *signed, given=request))
+    return directory
 
 
 def load(certificate: Path, key: Path | None) -> TlsContexts:
@@ -70,9 +70,9 @@ def test_certificate_encodings_are_accepted(pki: Path, tmp_path: Path) -> None:
         openssl("x509", "-outform", "der", given=plain) + b"\n",
     ):
         (tmp_path / "some.crt").write_bytes(data)
-        found = load(tmp_path / "some.crt", pki / "leaf.key")
-        assert found.infos[0].host_names == ("sip.test",)
-        assert found.pairs[0].chain == (der(pki / "leaf.crt"),)
+        tls_contexts = load(tmp_path / "some.crt", pki / "leaf.key")
+        assert tls_contexts.infos[0].host_names == ("sip.test",)
+        assert tls_contexts.pairs[0].chain == (der(pki / "leaf.crt"),)
 
 
 def test_key_encodings_are_accepted(pki: Path, tmp_path: Path) -> None:
@@ -98,9 +98,9 @@ def test_concatenated_bundle_is_accepted_in_any_order(
     parts = [(pki / f"{name}.crt").read_text().strip() for name in order.split()]
     (tmp_path / "all.pem").write_text("".join(parts) + (pki / "leaf.key").read_text().strip())
     pair = {"certificate": tmp_path / "all.pem"}
-    made = TlsContexts(TlsSettings.model_validate({**pair, "more": [pair]}))
+    tls_contexts = TlsContexts(TlsSettings.model_validate({**pair, "more": [pair]}))
     chain = tuple(der(pki / f"{name}.crt") for name in ("leaf", "middle", "root", "stray"))
-    assert [each.chain for each in made.pairs] == [chain, chain]
+    assert [each.chain for each in tls_contexts.pairs] == [chain, chain]
 
 
 @pytest.mark.parametrize(
@@ -113,15 +113,20 @@ def test_certificate_without_san_uses_its_common_name(
     made = openssl("req", "-x509", "-new", "-key", pki / "leaf.key", "-subj", subject)
     (tmp_path / "some.crt").write_bytes(made)
     pairs = [
-        {"certificate": each, "key": pki / "leaf.key"}
-        for each in (tmp_path / "some.crt", pki / "leaf.crt")
+        {"certificate": path, "key": pki / "leaf.key"}
+        for path in (tmp_path / "some.crt", pki / "leaf.crt")
     ]
-    found = TlsContexts(TlsSettings.model_validate({**pairs[0], "more": pairs[1:]}))
+    tls_contexts = TlsContexts(TlsSettings.model_validate({**pairs[0], "more": pairs[1:]}))
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname, client.verify_mode = False, ssl.CERT_NONE
-    assert found.infos[0].host_names == names
-    assert handshake_in_memory(found.server, client).getpeercert(True) == der(tmp_path / "some.crt")
-    assert found.server_contexts == [found.server, found.contexts_by_host_name["sip.test"]]
+    assert tls_contexts.infos[0].host_names == names
+    assert handshake_in_memory(tls_contexts.server, client).getpeercert(True) == der(
+        tmp_path / "some.crt"
+    )
+    assert tls_contexts.server_contexts == [
+        tls_contexts.server,
+        tls_contexts.contexts_by_host_name["sip.test"],
+    ]
 
 
 def test_sni_matches_every_san_and_prefers_exact_names_to_wildcards(
@@ -129,14 +134,18 @@ def test_sni_matches_every_san_and_prefers_exact_names_to_wildcards(
 ) -> None:
     wide = certificate(tmp_path, "a.example", more=",DNS:b.example,DNS:*.test")
     files = [(pki / "root.crt", pki / "root.key"), wide, (pki / "leaf.crt", pki / "leaf.key")]
-    first, *more = ({"certificate": made, "key": key} for made, key in files)
-    found = TlsContexts(TlsSettings.model_validate({**first, "more": [first, *more]}))
+    first, *more = ({"certificate": path, "key": key} for path, key in files)
+    tls_contexts = TlsContexts(TlsSettings.model_validate({**first, "more": [first, *more]}))
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname, client.verify_mode = False, ssl.CERT_NONE
     for name, place in (("b.example", 1), ("b.test", 1), ("sip.test", 2), ("a.b.test", 0)):
         there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
         phone = client.wrap_bio(back, there, server_hostname=name)
-        for end in (phone, found.server_contexts[0].wrap_bio(there, back, server_side=True), phone):
+        for end in (
+            phone,
+            tls_contexts.server_contexts[0].wrap_bio(there, back, server_side=True),
+            phone,
+        ):
             with suppress(ssl.SSLWantReadError):
                 end.do_handshake()
         assert phone.getpeercert(True) == der(files[place][0]), name
@@ -149,21 +158,22 @@ def test_client_uses_the_first_certificate_and_the_configured_ciphers(pki: Path)
         for name in ("root", "leaf")
     )
     given = {"more": [more], "client_ca": pki / "root.crt", "verify_servers": False}
-    made = TlsContexts(TlsSettings.model_validate({**first, **given, "ciphers": cipher}))
-    for context in (*made.server_contexts, made.client):
+    tls_contexts = TlsContexts(TlsSettings.model_validate({**first, **given, "ciphers": cipher}))
+    for context in (*tls_contexts.server_contexts, tls_contexts.client):
         older = [each["name"] for each in context.get_ciphers() if each["protocol"] != "TLSv1.3"]
         assert older == [cipher]
-    made.client.maximum_version = ssl.TLSVersion.TLSv1_2  # with TLS 1.2 the client sees a rejection
+    # with TLS 1.2 the client sees a rejection
+    tls_contexts.client.maximum_version = ssl.TLSVersion.TLSv1_2
     # the other certificate is not trusted
-    handshake_in_memory(made.server_contexts[0], made.client)
+    handshake_in_memory(tls_contexts.server_contexts[0], tls_contexts.client)
 
 
 def test_1024_bit_key_is_accepted_if_the_ciphers_allow_it(tmp_path: Path) -> None:
     both = tmp_path / "both.pem"
     made = ("-newkey", "rsa:1024", "-nodes", "-subj", "/CN=old.test", "-keyout", "-")
     both.write_bytes(openssl("req", "-x509", *made))
-    found = TlsContexts(TlsSettings(certificate=both, ciphers="DEFAULT:@SECLEVEL=0"))
-    assert found.infos[0].host_names == ("old.test",)
+    tls_contexts = TlsContexts(TlsSettings(certificate=both, ciphers="DEFAULT:@SECLEVEL=0"))
+    assert tls_contexts.infos[0].host_names == ("old.test",)
 
 
 def test_wrong_file_contents_are_explained(pki: Path, tmp_path: Path) -> None:
@@ -220,9 +230,9 @@ def test_ca_files_are_accepted_in_any_encoding(pki: Path, tmp_path: Path) -> Non
         client_ca=tmp_path / "ca",
         server_ca=tmp_path / "ca",
     )
-    made = TlsContexts(settings)
-    assert made.server is not None
-    for context in (made.server, made.client):
+    tls_contexts = TlsContexts(settings)
+    assert tls_contexts.server is not None
+    for context in (tls_contexts.server, tls_contexts.client):
         assert {*context.get_ca_certs(True)} == {*map(der, trusted)}
     with pytest.raises(
         CertificateError, match='ciphers "GOOD" matches no cipher that OpenSSL supports'
@@ -247,7 +257,7 @@ def test_certificate_validity_period_is_reported(pki: Path, tmp_path: Path) -> N
     (tmp_path / "old.crt").write_bytes(again)
     old = load(tmp_path / "old.crt", pki / "leaf.key")
     assert [" expired on " in each for each in old.validity_warnings(time.time())] == [True]
-    found = load(pki / "leaf.crt", pki / "leaf.key")
+    tls_contexts = load(pki / "leaf.crt", pki / "leaf.key")
     more = [{"certificate": tmp_path / "old.crt", "key": pki / "leaf.key"}]
     both = {**more[0], "certificate": pki / "leaf.crt", "more": more}
     two = TlsContexts(TlsSettings.model_validate(both))
@@ -256,7 +266,9 @@ def test_certificate_validity_period_is_reported(pki: Path, tmp_path: Path) -> N
         [*old.validity_warnings(time.time())],
     )
     begins = 1_800_040_000  # 15 January 2027, in Tokyo the 16th
-    found.infos[0] = replace(found.infos[0], not_before=begins, not_after=begins + 30 * DAY_S)
+    tls_contexts.infos[0] = replace(
+        tls_contexts.infos[0], not_before=begins, not_after=begins + 30 * DAY_S
+    )
     for after, said in (
         (-1, ["is not valid before 2027-01-15: clients reject it until then"]),
         (0, []),
@@ -264,7 +276,7 @@ def test_certificate_validity_period_is_reported(pki: Path, tmp_path: Path) -> N
         (16 * DAY_S + 1, ["expires on 2027-02-14"]),
         (30 * DAY_S, ["expired on 2027-02-14: clients reject it"]),
     ):
-        assert [*found.validity_warnings(begins + after)] == [
+        assert [*tls_contexts.validity_warnings(begins + after)] == [
             f"{pki}/leaf.crt {each}" for each in said
         ]
 
@@ -312,7 +324,9 @@ def test_origins_are_normalized_as_browsers_send_them(written, sent):
 def test_origin_that_can_never_match_is_reported_by_check(origin, said):
     settings = StreamSettings(origins=[origin, "https://phone.example.com", origin])
     assert settings.origins[0] == origin
-    assert [f'origins: "{origin}" {said}' in each for each in settings.origin_errors] == [
+    assert [
+        f'origins: "{origin}" {said}' in origin_error for origin_error in settings.origin_errors
+    ] == [
         True,
         True,
     ]

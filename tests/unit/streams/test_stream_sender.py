@@ -178,7 +178,7 @@ def test_message_that_is_never_resent_waits_for_a_busy_ring(way: str, monkeypatc
 def test_unsent_request_fails_its_client_transaction(tmp_path: Path, method: str) -> None:
     world, caller = World(tmp_path), Caller()
     request = REQUEST.replace(b"Content-Length", b"Max-Forwards: 70\r\nContent-Length")
-    layer, request = world.worker.layer, request.replace(b"INVITE", method.encode())
+    layer, request = world.worker.transaction_layer, request.replace(b"INVITE", method.encode())
     layer.send_request(
         b"z9hG4bK1", method, request, parse_address(b"192.0.2.9", 5060), 0, caller, 0
     )

@@ -29,14 +29,14 @@ HERE = ("127.0.0.1", 0)
 
 
 @pytest.fixture(scope="module")
-def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tmp_path_factory.mktemp("pki")
 
 
 @pytest.fixture(scope="module")
-def settings(folder: Path) -> TlsSettings:
-    ec, rsa = certificate(folder, "sip.test"), certificate(folder, "sip.test", "rsa")
-    others = certificate(folder, "*.other.test"), certificate(folder, "third.test")
+def settings(directory: Path) -> TlsSettings:
+    ec, rsa = certificate(directory, "sip.test"), certificate(directory, "sip.test", "rsa")
+    others = certificate(directory, "*.other.test"), certificate(directory, "third.test")
     more = [CertificatePair(certificate=path, key=key) for path, key in (rsa, *others)]
     return TlsSettings(certificate=ec[0], key=ec[1], more=more)
 
@@ -103,19 +103,19 @@ def test_rsa_only_clients_get_the_rsa_certificate(settings: TlsSettings, ciphers
 
 def test_minimum_tls_version_is_configurable(settings: TlsSettings) -> None:
     for name, version in (("1.2", ssl.TLSVersion.TLSv1_2), ("1.3", ssl.TLSVersion.TLSv1_3)):
-        asked = settings.model_copy(update={"minimum_version": name})
-        made = TlsContexts(asked)
-        assert made.server.minimum_version == made.client.minimum_version == version
+        tls_settings = settings.model_copy(update={"minimum_version": name})
+        tls_contexts = TlsContexts(tls_settings)
+        assert tls_contexts.server.minimum_version == tls_contexts.client.minimum_version == version
 
 
-def test_certificate_is_selected_by_sni(settings: TlsSettings, folder: Path) -> None:
+def test_certificate_is_selected_by_sni(settings: TlsSettings, directory: Path) -> None:
     shown = {}
     with harness(transport=TLS, tls=settings) as server:
         for name in ("sip.test", "A.Other.test", "Third.test", "unknown.test", None):
             with call(server, client(), name) as phone:
                 shown[name] = ssl.DER_cert_to_PEM_cert(phone.getpeercert(True))
     first, other, third = (
-        (folder / f"{stem}-ec.crt").read_text()
+        (directory / f"{stem}-ec.crt").read_text()
         for stem in ("sip.test", "any.other.test", "third.test")
     )
     usual = dict.fromkeys(("sip.test", "unknown.test", None), first)
@@ -265,9 +265,9 @@ def test_frame_sent_before_the_websocket_upgrade_completes_is_handled(
         assert [browser.recv(4096)[:4] for _ in range(2)] == [b"HTTP", b"\x88\x02\x03\xe9"]
 
 
-def test_session_tickets_are_issued_only_for_rsa(settings: TlsSettings, folder: Path) -> None:
+def test_session_tickets_are_issued_only_for_rsa(settings: TlsSettings, directory: Path) -> None:
     """None are issued if an ECDSA certificate covers one of the same names."""
-    path, key = certificate(folder, "old.test", "rsa", more=",DNS:third.test")
+    path, key = certificate(directory, "old.test", "rsa", more=",DNS:third.test")
     _, other, third = settings.more
     for more, tickets in (((), 1), ((other,), 1), ((third,), 0)):
         context = TlsContexts(TlsSettings(certificate=path, key=key, more=more)).server
@@ -293,8 +293,8 @@ def test_silent_connections_do_not_block_handshakes(settings: TlsSettings) -> No
             assert server.workers.messages
 
 
-def test_outgoing_tls_verifies_the_server_name(folder: Path) -> None:
-    path, key = certificate(folder, "trunk.test")
+def test_outgoing_tls_verifies_the_server_name(directory: Path) -> None:
+    path, key = certificate(directory, "trunk.test")
     settings = TlsSettings(certificate=path, key=key, server_ca=path, client_ca=path)
     with (
         harness(transport=TLS, tls=settings) as trunk,
@@ -345,9 +345,9 @@ def test_certificate_errors_have_clear_messages(tmp_path: Path) -> None:
 
 
 def test_trunk_is_identified_by_its_client_certificate_names(
-    settings: TlsSettings, folder: Path
+    settings: TlsSettings, directory: Path
 ) -> None:
-    path, key = certificate(folder, "trunk.test", stem="client", more=",URI:sip:b.test")
+    path, key = certificate(directory, "trunk.test", stem="client", more=",URI:sip:b.test")
     trunk = client()
     trunk.load_cert_chain(path, key)
     trusting = settings.model_copy(update={"client_ca": path})
@@ -383,9 +383,9 @@ def test_close_notify_is_reciprocated(settings: TlsSettings) -> None:
             meanwhile(server, other.unwrap).close()
 
 
-def test_connection_is_closed_when_tls_blocks_writing(folder: Path) -> None:
+def test_connection_is_closed_when_tls_blocks_writing(directory: Path) -> None:
     """Half of a ticket holding the large certificate has arrived, as in a renegotiation."""
-    path, key = certificate(folder, "trunk.test", stem="large", more=",DNS:many.test" * 1_600)
+    path, key = certificate(directory, "trunk.test", stem="large", more=",DNS:many.test" * 1_600)
     settings = TlsSettings(certificate=path, key=key, server_ca=path, client_ca=path)
     (context, *_) = TlsContexts(settings).server_contexts
     context.num_tickets = 1

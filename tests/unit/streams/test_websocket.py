@@ -74,10 +74,10 @@ def test_wsproto_accepts_our_frames(size):
         + build_frame(CLOSE, b"\x03\xe8")
     )
     events = list(theirs.events())
-    text = "".join(each.data for each in events if isinstance(each, TextMessage))
+    text = "".join(event.data for event in events if isinstance(event, TextMessage))
     assert text == "x" * size
-    assert any(isinstance(each, Message) and each.message_finished for each in events)
-    assert [type(each) for each in events[-2:]] == [Ping, CloseConnection]
+    assert any(isinstance(event, Message) and event.message_finished for event in events)
+    assert [type(event) for event in events[-2:]] == [Ping, CloseConnection]
 
 
 @pytest.mark.parametrize(

@@ -48,11 +48,11 @@ def test_request_and_response_over_websocket() -> None:
         source, data = server.workers.messages[0]
         assert data == without_length
         server.send(from_ring(source), ANSWER % (1, 1))
-        assert [each.data for each in browser.events()] == [(ANSWER % (1, 1)).decode()]
+        assert [event.data for event in browser.events()] == [(ANSWER % (1, 1)).decode()]
         server.send(from_ring(source), (ANSWER % (1, 1)).replace(b"OK", b"B\xf6b"))
         assert b"B\xf6b" in browser.events()[0].data, "what is no UTF-8 goes as bytes"
         browser.say(b"\r\n\r\n")
-        assert [each.data for each in browser.events()] == ["\r\n"]
+        assert [event.data for event in browser.events()] == ["\r\n"]
         browser.socket.close()
 
 
@@ -60,7 +60,7 @@ def test_idle_websocket_is_pinged() -> None:
     with harness(transport=WS) as server:
         browser = Browser(server)
         server.loop.timers.fire_due(server.loop.now + 21)
-        assert [type(each) for each in browser.events()] == [Ping]
+        assert [type(event) for event in browser.events()] == [Ping]
         browser.socket.close()
 
 
@@ -183,9 +183,9 @@ def test_forwarded_address_is_used_only_from_trusted_proxies(lines: bytes, sourc
         with harness(transport=WS, proxies=proxies) as server, server.call() as browser:
             browser.sendall(HANDSHAKE + lines + b"\r\n" + frame)
             server.run_iterations()
-            ((named, data),) = server.workers.messages
-            assert (named.host, named.transport, data) == (believed, WS, request)
-            assert named.port == browser.getsockname()[1]
+            ((address, data),) = server.workers.messages
+            assert (address.host, address.transport, data) == (believed, WS, request)
+            assert address.port == browser.getsockname()[1]
 
 
 def test_per_source_limit_applies_behind_a_reverse_proxy() -> None:

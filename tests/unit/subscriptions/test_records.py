@@ -38,11 +38,11 @@ def test_watchers_with_long_contacts_use_more_records(tmp_path):
 
 def test_subscriptions_with_same_call_id_but_other_tag_are_distinct(tmp_path):
     subscriptions = Subscriptions(LocationTable.create(str(tmp_path / "w"), 100), HybridClock())
-    one, other = watcher_named(b"1"), watcher_named(b"1")
+    binding, other = watcher_named(b"1"), watcher_named(b"1")
     other.instance = subscription_id(b"1", b"another tag")
-    assert all(subscriptions.save_subscription(AOR, each, NOW * 1_000) for each in (one, other))
+    assert all(subscriptions.save_subscription(AOR, each, NOW * 1_000) for each in (binding, other))
     assert {each.instance for each in subscriptions.list_subscriptions(AOR)} == {
-        one.instance,
+        binding.instance,
         other.instance,
     }
 
@@ -57,7 +57,7 @@ def test_later_write_has_higher_version_despite_slow_clock(tmp_path):
     for lead_ms in (60_000, 0):  # each node has a clock of its own
         node = Subscriptions(table, HybridClock())
         assert node.save_subscription(AOR, watcher_named(b"1"), NOW * 1_000 + lead_ms)
-        versions += [each.version for each in node.list_subscriptions(AOR)]
+        versions += [subscription.version for subscription in node.list_subscriptions(AOR)]
     assert versions[0] < versions[1]
 
 
@@ -82,7 +82,10 @@ def test_two_workers_may_add_watchers_of_one_user_concurrently(tmp_path):
     )
     table.times = 1
     assert subscriptions.save_subscription(AOR, watcher_named(b"ours"), NOW * 1_000)
-    assert {each.call_id for each in subscriptions.list_subscriptions(AOR)} == {b"ours", b"theirs"}
+    assert {subscription.call_id for subscription in subscriptions.list_subscriptions(AOR)} == {
+        b"ours",
+        b"theirs",
+    }
 
 
 def test_name_that_is_suffix_of_another_does_not_enter_full_record(tmp_path):

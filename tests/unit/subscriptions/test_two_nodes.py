@@ -22,8 +22,8 @@ AOR = b"103@example.com"
 
 
 class Node:
-    def __init__(self, folder, number):
-        table = LocationTable.create(str(folder / f"{number}.table"), 100)
+    def __init__(self, directory, number):
+        table = LocationTable.create(str(directory / f"{number}.table"), 100)
         self.subscriptions = Subscriptions(table, HybridClock(), number)
         adapter = LocationAdapter(table, SUBSCRIPTIONS)
         self.store = ReplicatedTableStore(ChangeRing.create(None, 64), [adapter])
@@ -72,8 +72,8 @@ def test_ended_subscription_is_not_revived_by_replication(nodes):
 def watchers_of(number, expires):
     """Return enough watchers to fill one record."""
     made = []
-    for place in range(WATCHERS_PER_RECORD):
-        watcher = Binding(b"sip:1@192.0.2.4", b"%d.%d" % (number, place), 1)
+    for index in range(WATCHERS_PER_RECORD):
+        watcher = Binding(b"sip:1@192.0.2.4", b"%d.%d" % (number, index), 1)
         watcher.instance, watcher.reg_id = subscription_id(watcher.call_id, b"t"), 1
         watcher.expires = expires
         made.append(watcher)

@@ -134,10 +134,13 @@ def test_traced_calls_are_limited_and_survive_a_trace_change():
         for call in ("oldest", "last", "one-more")
     ]
     assert found == [0, 8, 8]
-    kept, ended = selection(ip="192.0.2.1"), TraceSelector([Trace(4, "two", "", 1, ip="192.0.2.1")])
-    for after in (kept, ended):
+    trace_selector, ended = (
+        selection(ip="192.0.2.1"),
+        TraceSelector([Trace(4, "two", "", 1, ip="192.0.2.1")]),
+    )
+    for after in (trace_selector, ended):
         after.inherit_followed_calls(traced)
-    assert kept.mask_by_call == traced.mask_by_call
+    assert trace_selector.mask_by_call == traced.mask_by_call
     assert ended.mask_by_call == {}
 
 

@@ -36,4 +36,6 @@ def test_call_is_found_among_many_with_a_similar_call_id():
     kept = TracedMessageStore.create(None, MIN_FILE_BYTES)
     for at_us in range(300):
         kept.store(TracedMessage(at_us, b"a:1", b"b:1", b"1@%d.example" % at_us, b"BYE"))
-    assert [each.timestamp_us for each in kept.messages_for_call(b"1@0.example", 3)] == [0]
+    assert [
+        traced_message.timestamp_us for traced_message in kept.messages_for_call(b"1@0.example", 3)
+    ] == [0]

@@ -92,7 +92,7 @@ class Bench:
     @property
     def empty(self) -> bool:
         layer = self.layer
-        return not layer.servers and not layer.clients
+        return not layer.server_transactions and not layer.client_transactions
 
 
 def request(method: str = "INVITE", branch: str = "z9hG4bKa", host: str = "192.0.2.1") -> Message:
@@ -370,7 +370,7 @@ def test_unfinished_transactions_and_their_calls_are_reported():
 @pytest.mark.parametrize("method", ["INVITE", "MESSAGE"])
 def test_nothing_is_retransmitted_over_tcp(method):
     bench = Bench()
-    caller, callee = (address_with_transport(each, TCP, 7) for each in (CALLER, CALLEE))
+    caller, callee = (address_with_transport(address, TCP, 7) for address in (CALLER, CALLEE))
     datagram = request(method).data
     bench.layer.send_request(b"z9hG4bKa", method, datagram, callee, 0, bench.user, 0.0)
     bench.server = bench.layer.create_server_transaction(request(method), caller, 0, bench.user)
@@ -450,7 +450,7 @@ def test_server_transport_error_is_reported_before_the_final_response(method, st
     if status:
         bench.respond(status, method)
     assert bench.layer.run_transition(server, TRANSPORT_ERROR, None, 0.0)
-    assert (bench.user.notes, len(bench.layer.servers)) == ([("transport", 0.0)], left)
+    assert (bench.user.notes, len(bench.layer.server_transactions)) == ([("transport", 0.0)], left)
 
 
 def test_transaction_still_terminates_if_its_user_raises():

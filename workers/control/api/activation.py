@@ -47,7 +47,8 @@ class Activator(CommandGroup):
         except CommandError as error:
             raise ActivationFailed(str(error)) from None
         finally:
-            self._child.readers.wake()  # storage and the clusterer pass on removed registrations
+            # storage and the clusterer pass on removed registrations
+            self._child.change_ring_readers.wake()
 
     def _reload_table(self, table: str) -> None:
         child = self._child

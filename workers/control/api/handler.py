@@ -111,7 +111,7 @@ class RequestHandler:
     def _read(self, query: Callable[[Store[Any]], Result]) -> Result:
         """Run a query on the first database that is reachable."""
         for url in self._config.storage.sql_urls:
-            database = Database(url, self._child.log, reading=True)
+            database = Database(url, self._child.log, is_read_only=True)
             try:
                 with self._translate_database_errors():
                     return database.run_in_transaction(

@@ -42,7 +42,7 @@ class AccessCommands(CommandGroup):
         tables = self._require_access_tables()
         counts = {f"{name}": 0 for name in CACHE_KEY_PREFIXES.values()}
         absent = 0
-        for key, payload in self._scan_records(tables.answers):
+        for key, payload in self._scan_records(tables.query_cache):
             if payload[:1] == bytes((RESULT_FOUND,)):
                 counts[CACHE_KEY_PREFIXES.get(key[:1], "subscribers")] += 1
             elif payload[:1] == bytes((RESULT_NOT_FOUND,)):
@@ -51,7 +51,7 @@ class AccessCommands(CommandGroup):
         return {
             **counts,
             "absent": absent,
-            "capacity": tables.answers.capacity,
+            "capacity": tables.query_cache.capacity,
             "nonces": nonces.occupied_slot_count if nonces else 0,
             "nonces_capacity": nonces.capacity if nonces else 0,
             "nonces_evicted": nonces.evicted_nonce_count if nonces else 0,

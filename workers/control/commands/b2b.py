@@ -228,7 +228,7 @@ class B2bCommands(DialogCommandBase):
             raise CommandError(
                 CONFLICT_ERROR_CODE, "The call is ending, or a transfer is already in progress"
             )
-        send_to_call_owner(self._child, dialog.call_id, InternalMessage.DIALOG, dialog.key)
+        send_to_call_owner(self._child, dialog.call_id, InternalMessage.DIALOG_DUE, dialog.key)
 
     def _originate_call(
         self, first: B2bEntity, second: B2bEntity, variables: dict[bytes, bytes]
@@ -247,7 +247,7 @@ class B2bCommands(DialogCommandBase):
                 SERVICE_UNAVAILABLE,
                 "The dialog table is full, or the context variables are too large",
             )
-        send_to_call_owner(self._child, dialog.call_id, InternalMessage.DIALOG, dialog.key)
+        send_to_call_owner(self._child, dialog.call_id, InternalMessage.DIALOG_DUE, dialog.key)
 
 
 def create_originated_call(

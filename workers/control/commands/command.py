@@ -88,7 +88,7 @@ class CommandGroup:
         Return None on timeout, or at once if the server is shutting down.
         """
         deadline = time.monotonic() + seconds
-        while time.monotonic() < deadline and not self._child.tables.places.is_stopping:
+        while time.monotonic() < deadline and not self._child.tables.worker_table.is_stopping:
             found = check()
             if found is not None:
                 return found

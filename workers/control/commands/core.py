@@ -30,7 +30,7 @@ class CoreCommands(CommandGroup):
 
     def __init__(self, child: ChildProcessContext) -> None:
         super().__init__(child)
-        self._process_table = child.tables.slots
+        self._process_table = child.tables.process_table
         self._statistics = NodeStatistics(child)
 
     @runs_inline
@@ -81,7 +81,7 @@ class CoreCommands(CommandGroup):
         """
         if worker_index < 0:
             return {}
-        worker_table = self._child.tables.places
+        worker_table = self._child.tables.worker_table
         phase = worker_table.phase(worker_index)
         found = {"Generation": worker_table.generation(worker_index), "State": phase.name.lower()}
         return (

@@ -103,7 +103,7 @@ class DialogCommandBase(CommandGroup):
         if headers and not dialog.set_variable(BYE_HEADERS_VARIABLE, headers):
             raise CommandError(INVALID_PARAMS, "The extra headers do not fit into the dialog")
         dialog.edit_record(partial(mark_for_termination, now=self._tracker().store.wall))
-        send_to_call_owner(self._child, dialog.call_id, InternalMessage.DIALOG, dialog.key)
+        send_to_call_owner(self._child, dialog.call_id, InternalMessage.DIALOG_DUE, dialog.key)
 
     def _terminate_via_owner(self, dialog: Dialog) -> None:
         """Mark an early dialog for termination by the node that owns it.

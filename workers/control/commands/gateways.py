@@ -275,7 +275,7 @@ class GatewayCommands(GatewayTableCommands):
         prefix, rule = found
         listed = [
             {"CARRIER": name[1:]} if name.startswith("#") else {"GATEWAY": name}
-            for name, _ in rule.listed
+            for name, _ in rule.destinations
         ]
         shown = {"Matched Prefix": prefix, "GW List": listed}
         return shown | ({"ATTRS": rule.attrs} if rule.attrs else {})

@@ -45,6 +45,14 @@ from workers.tables.runtime_dir import HISTORY_FILE
 MAX_EVENTS: Final = 1_000
 # how many recent events are scanned for phones that are not registered
 MAX_SCANNED_EVENTS: Final = 20_000
+# The names under which `history` shows these fields of a `HistoryEvent`.
+RELEASED_FIELD_NAMES: Final = {
+    "user": "who",
+    "callee_aor": "other",
+    "rejected_by": "refuser",
+    "occurrences": "times",
+    "repeat_span_s": "until_s",
+}
 STATE_REACHABLE, STATE_PUSH_ONLY, STATE_OFFLINE, STATE_WRONG_PASSWORD = (
     "there",
     "asleep",
@@ -139,9 +147,9 @@ class HistoryCommands(CommandGroup):
         for thread in (EventCategory.LOST_REGISTRATIONS, EventCategory.FAILURES):
             for event in islice(history.newest_events_in_category(thread), MAX_SCANNED_EVENTS):
                 if event.kind in UNREGISTERED_KINDS or _is_wrong_password(event):
-                    before = last.get(event.who)
+                    before = last.get(event.user)
                     if before is None or before.last_ms < event.last_ms:
-                        last[event.who] = event
+                        last[event.user] = event
         for aor, event in last.items():
             if aor not in registered_aors:
                 yield {
@@ -202,7 +210,7 @@ class HistoryCommands(CommandGroup):
 
 def _is_wrong_password(event: HistoryEvent) -> bool:
     """Return True if the event is a rejection because of a wrong password."""
-    return event.kind == EventKind.REFUSED and event.refuser == PASSWORD
+    return event.kind == EventKind.REFUSED and event.rejected_by == PASSWORD
 
 
 def describe_history_event(
@@ -212,7 +220,7 @@ def describe_history_event(
     formatter: HistoryEventFormatter = PLAIN_FORMATTER,
 ) -> str:
     """Describe an event in one sentence, adding context from related events."""
-    since = _describe_offline_since(history, event) if event.refuser == NO_PHONE else ""
+    since = _describe_offline_since(history, event) if event.rejected_by == NO_PHONE else ""
     return format_event_sentence(event, search_term, formatter) + since
 
 
@@ -227,7 +235,7 @@ def _describe_offline_since(history: History, call: HistoryEvent) -> str:
 
     before = (
         event
-        for event in islice(history.events_for_user(call.other), MAX_EVENTS)
+        for event in islice(history.events_for_user(call.callee_aor), MAX_EVENTS)
         if event.kind not in (EventKind.CALL, EventKind.REFUSED) and event.at_ms <= call.at_ms
     )
     # A slightly older event may have recurred after the newest one.
@@ -248,7 +256,9 @@ def _format_timestamp_ms(at_ms: int) -> str:
 
 def _event_fields(event: HistoryEvent) -> dict[str, Any]:
     """Return an event's raw fields for machine-readable output."""
-    fields = event._asdict()
+    fields = {
+        RELEASED_FIELD_NAMES.get(name, name): value for name, value in event._asdict().items()
+    }
     fields["kind"] = EventKind(event.kind).name.lower() if event.kind in list(EventKind) else ""
     return {
         n: decode_for_json(item) if isinstance(item, bytes) else item for n, item in fields.items()

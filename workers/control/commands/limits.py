@@ -31,7 +31,7 @@ class LimitCommands(CommandGroup):
     def __init__(self, child: ChildProcessContext) -> None:
         super().__init__(child)
         self._pipes = child.tables.pipes
-        self._source_bans = child.tables.sources
+        self._source_bans = child.tables.flood_sources
 
     @command
     def rl_list(self, pipe: str = "", filter: str = "", filter_out: str = "") -> dict[str, Any]:

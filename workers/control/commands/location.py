@@ -71,7 +71,7 @@ class LocationCommands(CommandGroup):
     def ul_show_contact(self, table_name: str, aor: str) -> dict[str, Any]:
         """Show the contacts registered for an AoR."""
         key = self._aor_key(table_name, aor)
-        payload, _ = self._table.read_with_stamp(key)
+        payload, _ = self._table.read_with_commit_stamp(key)
         bindings = None if payload is None else live_bindings(payload)
         if bindings is None:
             raise CommandError(NOT_FOUND, "AOR not found")

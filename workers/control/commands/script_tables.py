@@ -38,7 +38,7 @@ class ScriptTableCommands(CommandGroup):
     def table_list(self, table: str = "", key: str = "") -> dict[str, Any]:
         """List the policy's shared tables, or one table's records whose keys start with `key`."""
         if not table:
-            tables = self._child.tables.scripts
+            tables = self._child.tables.script_tables
             return {
                 "Tables": [
                     {
@@ -104,9 +104,9 @@ class ScriptTableCommands(CommandGroup):
         settings = child.config.tables.get(name)
         if settings is None:
             raise CommandError(NOT_FOUND, "Table not found", f"There is no [tables.{name}].")
-        counters = child.tables.slots.counters(child.slot)
+        counters = child.tables.process_table.counters(child.process_row)
         writer = ScriptTableContext(child.config.node.id, self._clock, wall_ms, counters)
-        return ScriptTable(name, child.tables.scripts[name], settings.seconds, writer)
+        return ScriptTable(name, child.tables.script_tables[name], settings.seconds, writer)
 
 
 def _format_value(value: Value, expires_at_ms: int) -> dict[str, Any]:

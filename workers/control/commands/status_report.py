@@ -127,7 +127,7 @@ class StatusReportCommands(CommandGroup):
         health = current_health(get_health_sources(self._child.tables))
         starts = tuple(
             (row.started_at, f"{row.role} started with PID {row.pid}")
-            for row in self._child.tables.slots.occupied_rows()
+            for row in self._child.tables.process_table.occupied_rows()
         )
         yield StatusReportEntry("main", STATUS_BY_HEALTH[health.status], health.reason, starts)
 

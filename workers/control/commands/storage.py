@@ -27,7 +27,7 @@ class DatabaseCommands(CommandGroup):
     @command
     def db_status(self) -> dict[str, Any]:
         """Show each database's state, whether it is in use and up to date, and pending writes."""
-        text = self._child.tables.storage.read()
+        text = self._child.tables.storage_status.read()
         if not self._child.config.needs_storage_process or not text:
             raise CommandError(SERVER_ERROR, "No database is in use")
         status: dict[str, Any] = orjson.loads(text)

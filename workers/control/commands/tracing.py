@@ -119,7 +119,7 @@ class TraceCommands(CommandGroup):
         The tracer passes the change on to the workers. `is_done` is polled to detect completion;
         CommandError is raised on timeout.
         """
-        ring = self._child.tables.traced
+        ring = self._child.tables.traced_messages
         is_left = (
             ring.push_with_long_timeout(INTERNAL_LISTENER, b"", 0, orjson.dumps(tracer_command))
             != FULL

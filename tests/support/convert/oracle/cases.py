@@ -10,7 +10,7 @@ from typing import Any
 
 from workers.convert.scenarios import Scenario
 
-FOLDER = Path(__file__).parents[3] / "e2e/kamailio_cases"
+PROGRAM_DIRECTORY = Path(__file__).parents[3] / "e2e/kamailio_cases"
 SERVER, DOMAIN = ("192.0.2.100", 5060), "example.com"
 DEFAULT_REQUEST = "INVITE sip:100@192.0.2.50"
 # Every case has these modules. OPTIONAL_MODULES are loaded if the script seems to use them.
@@ -64,7 +64,7 @@ class Case:
             return self._kamailio_head()
         lines = ["udp_workers=1", "auto_aliases=no", f"alias={DOMAIN}"]
         lines += [f"socket=udp:{SERVER[0]}:{SERVER[1]}"]
-        lines += [f'loadmodule "{each}.so"' for each in OPENSIPS_MODULES]
+        lines += [f'loadmodule "{opensips_module}.so"' for opensips_module in OPENSIPS_MODULES]
         return "\n".join([*lines, *self.settings, ""])
 
     def _kamailio_head(self) -> str:
@@ -106,7 +106,7 @@ class Case:
 
 def _parse_request(text: str) -> Scenario:
     method, uri, *options = shlex.split(text)
-    given: dict[str, Any] = dict(each.split("=", 1) for each in options)
+    given: dict[str, Any] = dict(option.split("=", 1) for option in options)
     names = {"from": "caller", "wait": "wait_s", "then": "in_dialog"}
     kinds = {
         "wait": float,
@@ -150,8 +150,8 @@ def parse_cases(text: str, prefix: str = "") -> list[Case]:
             if line.strip() and not line.startswith("# "):
                 _add_line(case, line)
         case.scenarios = [
-            each._replace(responses=each.responses or ("180 200",))
-            for each in case.scenarios or [_parse_request(DEFAULT_REQUEST)]
+            scenario._replace(responses=scenario.responses or ("180 200",))
+            for scenario in case.scenarios or [_parse_request(DEFAULT_REQUEST)]
         ]
         cases.append(case)
     return cases
@@ -159,12 +159,12 @@ def parse_cases(text: str, prefix: str = "") -> list[Case]:
 
 def load_cases() -> list[Case]:
     """Return the cases of all files."""
-    files = sorted(FOLDER.glob("*.txt"))
+    files = sorted(PROGRAM_DIRECTORY.glob("*.txt"))
     return [case for file in files for case in parse_cases(file.read_text(), f"{file.stem}-")]
 
 
 def load_exemptions() -> dict[str, str]:
     """Return the functions that have no case, with the reasons that the case files give."""
-    text = "\n".join(file.read_text() for file in FOLDER.glob("*.txt"))
+    text = "\n".join(file.read_text() for file in PROGRAM_DIRECTORY.glob("*.txt"))
     rows = re.findall(r"(?m)^# no case for ([\w ]+): (.+)", text)
     return {name: reason for names, reason in rows for name in names.split()}

@@ -31,8 +31,8 @@ class KitNetwork:
         self.world = kit.world
         self.sent = kit.advance(0)
         self.listeners = [
-            (TRANSPORT_NAMES[each.transport].decode(), (each.host.decode(), each.port))
-            for each in self.world.worker.identity.listeners
+            (TRANSPORT_NAMES[listener.transport].decode(), (listener.host.decode(), listener.port))
+            for listener in self.world.worker.identity.listeners
         ]
 
     def send(self, flow: Flow, data: bytes) -> None:
@@ -46,21 +46,21 @@ class KitNetwork:
         while not self.sent and self.world.now < start + wait_s:
             self.sent += self.world.wait(TICK_S)
         sent, self.sent, found = self.sent, [], []
-        for each in sent:
-            transport, server = self.listeners[each.listener]
-            flow = Flow(transport, (each.to.host.decode(), each.to.port), server)
+        for datagram in sent:
+            transport, server = self.listeners[datagram.listener]
+            flow = Flow(transport, (datagram.to.host.decode(), datagram.to.port), server)
             if flow.peer == SERVER:  # a spiral
-                self.send(flow, each.data)
+                self.send(flow, datagram.data)
             else:
-                found.append(CapturedMessage(flow, each.data, each.at - start))
+                found.append(CapturedMessage(flow, datagram.data, datagram.at - start))
         return found + (self.receive(0) if self.sent else [])
 
 
-def convert_case(case: Case, folder: Path) -> ConversionResult:
-    """Convert a case into `folder`."""
+def convert_case(case: Case, directory: Path) -> ConversionResult:
+    """Convert a case into `directory`."""
     for name, text in case.files.items():
-        (folder / name).write_text(text)
-    return convert_text(folder, case.head + case.body, "kamailio.cfg")
+        (directory / name).write_text(text)
+    return convert_text(directory, case.head + case.body, "kamailio.cfg")
 
 
 def list_decisions(made: ConversionResult) -> list[str]:
@@ -69,10 +69,10 @@ def list_decisions(made: ConversionResult) -> list[str]:
     return [f"{each.line.text.strip()}  <- {each.entry.explanation}" for each in rows]
 
 
-def _build_kit(case: Case, folder: Path) -> PolicyKit:
+def _build_kit(case: Case, directory: Path) -> PolicyKit:
     """Return a kit with the rows that a real server would load from the case's database."""
     if DATABASE_URL not in case.head:
-        return PolicyKit(settings=folder / "sipherd.toml")
+        return PolicyKit(settings=directory / "sipherd.toml")
     database = sqlite3.connect(":memory:")
     fill_database(database, case)
     sets: dict[str, Any] = {}
@@ -81,7 +81,7 @@ def _build_kit(case: Case, folder: Path) -> PolicyKit:
         made = sets.setdefault(f"dispatcher:{group}", {"members": {}, "keep_uri": True})
         made["members"][f"gw{number}"] = {"uri": uri, "priority": 99 - priority, "attrs": attrs}
     users = dict.fromkeys(("alice", "bob"), PASSWORD) if "auth_db" in case.head else None
-    kit = PolicyKit(settings=folder / "sipherd.toml", users=users)
+    kit = PolicyKit(settings=directory / "sipherd.toml", users=users)
     if sets:  # the kit's own argument for them would also enable dialog tracking
         FakeGateways(kit.world, sets, {})
     kit.database.connection = database
@@ -107,11 +107,13 @@ def _without(pattern: str, steps: list[Step]) -> list[Step]:
     return [(name, list(map(strip, found))) for name, found in steps]
 
 
-def compare_case(case: Case, folder: Path, expected: list[list[Step]]) -> list[str]:
-    """Play a case that is converted in `folder`. Return its differences from Kamailio's steps."""
-    if errors := lint_errors(folder):
+def compare_case(case: Case, directory: Path, expected: list[list[Step]]) -> list[str]:
+    """Play a case that is converted in `directory`. Return its differences from Kamailio's
+    steps.
+    """
+    if errors := lint_errors(directory):
         return errors
-    kit = _build_kit(case, folder)
+    kit = _build_kit(case, directory)
     player = ScenarioPlayer(KitNetwork(kit), DOMAIN, call_label(case))
     ignored = case.marks.get("ignore", "$^")
     for scenario, theirs in zip(case.scenarios, expected, strict=True):

@@ -200,22 +200,22 @@ def generate_script(seed: int, program: str) -> list[str]:
 
 
 def compare_scripts(
-    scripts: list[list[str]], program: str, folder: Path
+    scripts: list[list[str]], program: str, directory: Path
 ) -> list[tuple[str, list[str]]]:
     """Return "same", "reported", "differs" or "invalid" for each script, with the details."""
     text = "".join("\n".join([f"== {program}{n}", *each, ""]) for n, each in enumerate(scripts))
     cases = parse_cases(
         re.sub(r"{\n(?=})", "{ $var(z) = 0;\n", text)
     )  # Kamailio rejects an empty block
-    expected, results = play_to_original(cases, folder), []
+    expected, results = play_to_original(cases, directory), []
     for case in cases:
         if isinstance(steps := expected[case.name], str):
             results.append(("invalid", [steps]))
             continue
         try:
             with redirect_stderr(StringIO()):
-                decisions = list_decisions(convert_case(case, folder))
-                differences = [] if decisions else compare_case(case, folder, steps)
+                decisions = list_decisions(convert_case(case, directory))
+                differences = [] if decisions else compare_case(case, directory, steps)
         except Exception as error:  # noqa: BLE001 - a crash of the converter is a finding
             decisions, differences = [], [repr(error)]
         verdict = "reported" if decisions else "differs" if differences else "same"
@@ -241,14 +241,14 @@ def _removable(lines: list[str]) -> Iterator[range | tuple[int, ...]]:
             yield (at,) if line.count("{") == line.count("}") else ()
 
 
-def reduce_script(lines: list[str], program: str, folder: Path) -> tuple[list[str], list[str]]:
+def reduce_script(lines: list[str], program: str, directory: Path) -> tuple[list[str], list[str]]:
     """Return a shorter script that still differs, and its differences. Large parts go first."""
     parts = sorted(map(set, _removable(lines)), key=len, reverse=True)
     gone: set[int] = set()
 
     def run(*removals: set[int]) -> list[tuple[str, list[str]]]:
         scripts = [[x for at, x in enumerate(lines) if at not in each] for each in removals]
-        return compare_scripts(scripts, program, folder)
+        return compare_scripts(scripts, program, directory)
 
     while parts := [each for each in parts if each - gone]:
         batch, parts = parts[:8], parts[8:]
@@ -279,7 +279,7 @@ def main() -> None:
             print(
                 f"\n== seed {seeds[n]}",
                 *lines,
-                *(f"# {each}" for each in details),
+                *(f"# {detail}" for detail in details),
                 sep="\n",
                 flush=True,
             )

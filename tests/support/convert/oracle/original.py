@@ -55,7 +55,7 @@ def is_installed(program: str) -> bool:
 
 
 def _find(pattern: str) -> list[Path]:
-    return [each for root in ROOTS for each in root.glob(pattern)]
+    return [path for root in ROOTS for path in root.glob(pattern)]
 
 
 def fill_database(database: sqlite3.Connection, case: Case) -> None:
@@ -114,7 +114,7 @@ def _combine(cases: list[Case]) -> str:
     reset = RESET[cases[0].program].format(f"sip:alice@{DOMAIN}", f"sip:bob@{DOMAIN}")
     hook = HOOK.format(source=CONTROL[0], reset=reset)
     if len(cases) == 1:
-        return MAIN_ROUTE.sub(lambda found: found[0] + hook, cases[0].body)
+        return MAIN_ROUTE.sub(lambda match: match[0] + hook, cases[0].body)
     out, calls = [], ""
     for number, case in enumerate(cases):
         body = MAIN_ROUTE.sub("route[main] {", case.body)
@@ -124,11 +124,11 @@ def _combine(cases: list[Case]) -> str:
     return f"route {{\n{hook}{calls}}}\n{''.join(out)}"
 
 
-def _play_group(cases: list[Case], folder: Path) -> Results:
-    first, file, database = cases[0], folder / "kamailio.cfg", folder / "kamailio.db"
+def _play_group(cases: list[Case], directory: Path) -> Results:
+    first, file, database = cases[0], directory / "kamailio.cfg", directory / "kamailio.db"
     for name, text in first.files.items():
-        (folder / name).write_text(text)
-    for stale in (database, folder / "pid"):
+        (directory / name).write_text(text)
+    for stale in (database, directory / "pid"):
         stale.unlink(missing_ok=True)
     if DATABASE_URL in first.head:
         with closing(sqlite3.connect(database)) as connection:
@@ -137,7 +137,7 @@ def _play_group(cases: list[Case], folder: Path) -> Results:
     words = (
         SERVER_COMMAND_ARGUMENTS[first.program]
         .replace("-m 64", "-m 16")
-        .format(file=file, folder=folder)
+        .format(file=file, folder=directory)
     )
     command = [first.program, *words.split()]
     if first.program == "kamailio":
@@ -153,7 +153,7 @@ def _play_group(cases: list[Case], folder: Path) -> Results:
     results: Results = {}
     with (
         closing(PolledNetwork([(host, port) for host in hosts for port in ports])) as network,
-        running_server(command, folder / "log", lambda: network.ask("idle", 0.02)),
+        running_server(command, directory / "log", lambda: network.ask("idle", 0.02)),
     ):
         past: set[bytes] = set()
         for number, case in enumerate(cases):
@@ -170,18 +170,18 @@ def call_label(case: Case) -> str:
     return re.sub(r"\W", "-", case.name)
 
 
-def _play_or_split(cases: list[Case], folder: Path) -> Results:
+def _play_or_split(cases: list[Case], directory: Path) -> Results:
     """Play a group of cases; if the server fails, find the cases that cause it by bisection."""
     try:
-        return _play_group(cases, folder)
+        return _play_group(cases, directory)
     except SipherdError as error:
         if len(cases) == 1:
             return {cases[0].name: str(error)}
         half = len(cases) // 2
-        return _play_or_split(cases[:half], folder) | _play_or_split(cases[half:], folder)
+        return _play_or_split(cases[:half], directory) | _play_or_split(cases[half:], directory)
 
 
-def _play_all(cases: list[Case], folder: Path) -> Results:
+def _play_all(cases: list[Case], directory: Path) -> Results:
     groups: dict[str, list[Case]] = {}
     for case in cases:
         is_alone = _NEEDS_OWN_SERVER.search(case.body)
@@ -189,10 +189,10 @@ def _play_all(cases: list[Case], folder: Path) -> Results:
     results: Results = {}
     for group in groups.values():
         for start in range(0, len(group), MAX_CASES_PER_SERVER):
-            results |= _play_or_split(group[start : start + MAX_CASES_PER_SERVER], folder)
+            results |= _play_or_split(group[start : start + MAX_CASES_PER_SERVER], directory)
     return results
 
 
-def play_to_original(cases: list[Case], folder: Path) -> Results:
+def play_to_original(cases: list[Case], directory: Path) -> Results:
     """Play cases to the original server in a private network namespace."""
-    return run_isolated(_play_all, cases, folder, timeout_s=600)
+    return run_isolated(_play_all, cases, directory, timeout_s=600)

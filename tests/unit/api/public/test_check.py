@@ -76,7 +76,7 @@ def test_parameter_types_follow_from_the_decorator_or_the_annotation(tmp_path):
 def test_relay_that_any_sender_can_reach_gets_a_warning(tmp_path, body, is_open):
     path = write_policy(tmp_path, invite_handler(body))
     warnings = script_config_warnings(load_policy(path), path, Config())
-    assert any("open relay" in each for each in warnings) == is_open
+    assert any("open relay" in warning for warning in warnings) == is_open
 
 
 def first_api_policy(tmp_path, expression):

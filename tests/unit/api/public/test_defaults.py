@@ -83,9 +83,9 @@ def test_forged_dialogs_preloaded_routes_and_exhausted_hops_are_rejected(tmp_pat
         ({"Route": THIRD_PARTY}, 403),
         ({"Max-Forwards": "0"}, 483),
     ):
-        assert [each.message.status for each in kit.request("INVITE", BOB, headers=headers)] == [
-            status
-        ]
+        assert [
+            datagram.message.status for datagram in kit.request("INVITE", BOB, headers=headers)
+        ] == [status]
     assert logged(kit) == []
 
 
@@ -266,7 +266,7 @@ def test_exception_in_a_library_is_logged_with_the_policys_line(tmp_path):
 def test_missing_await_fails_the_request(tmp_path, call):
     body = f"if request.{call}:\n    request.relay(request.lookup())"
     kit = kit_for(tmp_path, invite_handler(body), users={}, gateways=CARRIERS)
-    assert [each.message.status for each in kit.request("INVITE", BOB)] == [500]
+    assert [datagram.message.status for datagram in kit.request("INVITE", BOB)] == [500]
     assert call.partition("(")[0] in logged(kit, "policy failed")[0]["error"]
 
 

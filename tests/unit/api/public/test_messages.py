@@ -102,7 +102,7 @@ def test_bytes_that_are_not_utf8_pass_through(tmp_path):
 def test_line_breaks_and_wrong_types_fail_at_the_policys_line(tmp_path, statement):
     body = f'TEXT = "a\\r\\nX-Injected: 1"\n{statement}\n{TO_PHONES}'
     kit = kit_for(tmp_path, invite_handler(body))
-    assert [each.message.status for each in kit.request("INVITE", BOB)] == [500]
+    assert [datagram.message.status for datagram in kit.request("INVITE", BOB)] == [500]
     (failure,) = logged(kit, "policy failed")
     assert failure["at"].endswith("routing.py:5")
     assert failure["error"].startswith(("ValueError", "TypeError"))
@@ -254,7 +254,7 @@ def test_reply_handler_sees_the_source_and_changes_status_and_sdp(tmp_path, mode
     assert b"RTP/AVP 8 0 11\r\n" in answer.body
     declined = kit.answer(kit.request("INVITE", BOB)[-1], 603)[-1]
     assert declined.line == "486 Changed"
-    assert {each.header("X-From") for each in (ringing, answer, declined)} == {BOBS_PHONE}
+    assert {datagram.header("X-From") for datagram in (ringing, answer, declined)} == {BOBS_PHONE}
 
 
 def test_failure_cannot_be_changed_into_a_success(tmp_path):

@@ -33,9 +33,9 @@ BAD: list[list[bytes | None]] = [
 
 @pytest.fixture
 def groups() -> AddressGroups:
-    made = AddressGroups()
-    made.replace_entries(ROWS + BAD)
-    return made
+    address_groups = AddressGroups()
+    address_groups.replace_entries(ROWS + BAD)
+    return address_groups
 
 
 def info(groups: AddressGroups, *asked: object) -> str | None:
@@ -59,11 +59,11 @@ def test_ipv4_and_ipv6_entries_coexist(ip, group):
 
 
 def test_port_selects_group_among_rows_of_one_address():
-    made = AddressGroups()
-    made.replace_entries(
+    address_groups = AddressGroups()
+    address_groups.replace_entries(
         [b"%d" % n, b"192.0.2.7", None, b"506%d" % n, None, None, None] for n in range(4)
     )
-    assert [made.group_of(parse_address(b"192.0.2.7", 5060 + n)) for n in range(5)] == [
+    assert [address_groups.group_of(parse_address(b"192.0.2.7", 5060 + n)) for n in range(5)] == [
         0,
         1,
         2,
@@ -73,26 +73,28 @@ def test_port_selects_group_among_rows_of_one_address():
 
 
 def test_row_may_name_any_transport():
-    names, made = ["udp", "tcp", "tls", "sctp", "ws", "wss"], AddressGroups()
-    made.replace_entries(
-        [b"1", b"::1", None, None, each.encode(), None, each.encode()] for each in names
+    names, address_groups = ["udp", "tcp", "tls", "sctp", "ws", "wss"], AddressGroups()
+    address_groups.replace_entries(
+        [b"1", b"::1", None, None, name.encode(), None, name.encode()] for name in names
     )
-    assert [info(made, 1, "::1", 0, each) for each in names] == names
+    assert [info(address_groups, 1, "::1", 0, name) for name in names] == names
 
 
 def test_only_first_20_bad_rows_are_reported():
-    made = AddressGroups()
-    assert (made.bad_rows, made.errors) == (0, [])
-    made.replace_entries(BAD * 20)
-    assert (made.bad_rows, len(made.errors)) == (len(BAD) * 20, 20)
-    made.replace_entries(ROWS)
-    assert (made.bad_rows, made.errors) == (0, [])
+    address_groups = AddressGroups()
+    assert (address_groups.bad_rows, address_groups.errors) == (0, [])
+    address_groups.replace_entries(BAD * 20)
+    assert (address_groups.bad_rows, len(address_groups.errors)) == (len(BAD) * 20, 20)
+    address_groups.replace_entries(ROWS)
+    assert (address_groups.bad_rows, address_groups.errors) == (0, [])
 
 
 def test_empty_columns_get_defaults_and_first_duplicate_wins():
-    made, ip = AddressGroups(), b"2001:db8::7"
-    made.replace_entries([[None, ip, None, None, None, b"A*", b"B\xf6b"], [b"2", ip, *[b""] * 5]])
-    assert made.find_matching_entry(2, "2001:db8::7") == (
+    address_groups, ip = AddressGroups(), b"2001:db8::7"
+    address_groups.replace_entries(
+        [[None, ip, None, None, None, b"A*", b"B\xf6b"], [b"2", ip, *[b""] * 5]]
+    )
+    assert address_groups.find_matching_entry(2, "2001:db8::7") == (
         0,
         "2001:db8::7",
         128,
@@ -140,9 +142,9 @@ def test_check_address(groups):
     ],
 )
 def test_cidr_notation_in_ip_column(ip, mask, shown):
-    made = AddressGroups()
-    made.replace_entries([[b"1", ip, mask, b"0", b"any", None, None]])
-    assert [(each.ip, each.mask) for each in made.entries] == [shown]
+    address_groups = AddressGroups()
+    address_groups.replace_entries([[b"1", ip, mask, b"0", b"any", None, None]])
+    assert [(each.ip, each.mask) for each in address_groups.entries] == [shown]
 
 
 @pytest.mark.parametrize(
@@ -157,10 +159,10 @@ def test_cidr_notation_in_ip_column(ip, mask, shown):
     ],
 )
 def test_invalid_row_is_reported(row, reason):
-    made = AddressGroups()
-    made.replace_entries([[*row, b"0", b"any", None, None]])
-    assert made.bad_rows == 1
-    assert made.errors[0].startswith(reason)
+    address_groups = AddressGroups()
+    address_groups.replace_entries([[*row, b"0", b"any", None, None]])
+    assert address_groups.bad_rows == 1
+    assert address_groups.errors[0].startswith(reason)
 
 
 def test_old_list_stays_in_effect_until_new_one_is_loaded(groups):

@@ -47,11 +47,12 @@ def alice(here: AuthWorld) -> Phone:
 
 
 def test_register_with_correct_password_succeeds(here: AuthWorld, alice: Phone) -> None:
-    given = alice.asked()
-    assert [each.algorithm for each in given] == [b"SHA-256", b"MD5"]  # RFC 8760: strongest first
-    assert {each.realm for each in given} == {b"example.com"}
-    assert not any(each.stale for each in given)
-    assert alice.send(headers=alice.answering(given[0]))[0].status == 200
+    challenges = alice.asked()
+    # RFC 8760: strongest first
+    assert [each.algorithm for each in challenges] == [b"SHA-256", b"MD5"]
+    assert {each.realm for each in challenges} == {b"example.com"}
+    assert not any(each.stale for each in challenges)
+    assert alice.send(headers=alice.answering(challenges[0]))[0].status == 200
     assert here.location.count == 1
     assert here.count("sipherd:auth_accepted") == 1
 
@@ -66,15 +67,15 @@ def test_options_ping_to_server_is_not_challenged(here: AuthWorld, alice: Phone)
 @pytest.mark.parametrize("qop", [b"auth", b"auth-int"])
 def test_every_algorithm_and_qop(tmp_path: Path, algorithm: int, qop: bytes) -> None:
     alice = Phone(AuthWorld(tmp_path, algorithms=(algorithm,), qop=qop), b"alice", b"wonderland")
-    (given,) = alice.asked()
-    assert given.algorithm == DIGEST_NAMES[algorithm]
-    wrong = Phone(alice.here, b"alice", b"wonderbread").answering(given, qop=qop, body=b"x")
+    (challenge,) = alice.asked()
+    assert challenge.algorithm == DIGEST_NAMES[algorithm]
+    wrong = Phone(alice.here, b"alice", b"wonderbread").answering(challenge, qop=qop, body=b"x")
     assert alice.send(headers=wrong, body=b"x")[0].status == 401
-    right = alice.answering(given, qop=qop, body=b"x")
+    right = alice.answering(challenge, qop=qop, body=b"x")
     if qop == b"auth-int":
         assert alice.send(headers=right, body=b"y")[0].status == 401
     assert alice.send(headers=right, body=b"x")[0].status == 200
-    assert len(given.nonce) == 44
+    assert len(challenge.nonce) == 44
     assert RESPONSE_HEX_LENGTHS[algorithm] in (32, 64)
 
 
@@ -83,10 +84,10 @@ def test_unknown_user_and_wrong_password_are_indistinguishable(here: AuthWorld) 
     for user in (b"alice", b"nobody"):
         phone = Phone(here, user, b"guess")
         phone.call_id = b"same"
-        given = phone.asked()[0]
-        phone.send(headers=phone.answering(given, nc=1))  # now both are cached
+        challenge = phone.asked()[0]
+        phone.send(headers=phone.answering(challenge, nc=1))  # now both are cached
         before = here.auth.verifier.secret_hash_count
-        answer = phone.send(headers=phone.answering(given, nc=2))[0]
+        answer = phone.send(headers=phone.answering(challenge, nc=2))[0]
         worked.append(here.auth.verifier.secret_hash_count - before)
         told.append((answer.status, [c._replace(nonce=b"") for c in challenges(answer)]))
     assert told[0] == told[1]
@@ -145,7 +146,7 @@ def test_failed_authentication_is_logged(here: AuthWorld) -> None:
 def test_forbidden_relay_attempt_is_logged(here: AuthWorld) -> None:
     mallory = Phone(here, b"mallory", b"")
     elsewhere = {"uri": b"sip:1@bank.example", "sender": b"sip:mallory@evil.example"}
-    assert [each.status for each in mallory.send(b"MESSAGE", **elsewhere)] == [403]
+    assert [message.status for message in mallory.send(b"MESSAGE", **elsewhere)] == [403]
     assert here.log.events[-1] == (
         "warning",
         "request refused",
@@ -181,23 +182,23 @@ def test_user_agents_that_fail_on_sha256_are_offered_md5_only(
     tmp_path, configured, agent, algorithms
 ):
     alice = Phone(AuthWorld(tmp_path, algorithms=configured), b"alice", b"wonderland")
-    asked = alice.asked(headers=b"User-Agent: %b\r\n" % agent)
-    assert [each.algorithm for each in asked] == algorithms
+    challenges = alice.asked(headers=b"User-Agent: %b\r\n" % agent)
+    assert [challenge.algorithm for challenge in challenges] == algorithms
 
 
 # -- nonces -------------------------------------------------------------------------------------
 
 
 def test_nonce_may_be_reused_with_unused_nc(here: AuthWorld, alice: Phone) -> None:
-    given = alice.asked()[0]
+    challenge = alice.asked()[0]
     for nc in (1, 2, 3, 10, 7, 8):
-        assert alice.send(headers=alice.answering(given, nc=nc))[0].status == 200
+        assert alice.send(headers=alice.answering(challenge, nc=nc))[0].status == 200
     assert here.count("sipherd:auth_challenges") == 1
 
 
 def test_replay_is_rejected_on_any_worker(here: AuthWorld, alice: Phone) -> None:
-    given = alice.asked()[0]
-    line = alice.answering(given)
+    challenge = alice.asked()[0]
+    line = alice.answering(challenge)
     assert alice.send(headers=line)[0].status == 200
     (again,) = alice.send(headers=line, contact=b"sip:thief@198.51.100.66")
     assert again.status == 401
@@ -239,7 +240,7 @@ def test_nonce_counted_by_another_node_is_stale(here: AuthWorld, alice: Phone) -
         if used:
             (answer,) = alice.send(headers=alice.answering(used[0], nc=2))
             assert answer.status == 401
-            assert all(each.stale for each in challenges(answer))
+            assert all(challenge.stale for challenge in challenges(answer))
         used = alice.asked()
         assert alice.send(headers=alice.answering(used[0]))[0].status == 200
 
@@ -248,16 +249,16 @@ def test_nonce_can_be_bound_to_source_ip(here: AuthWorld, alice: Phone) -> None:
     """The source port may differ, because a NAT can change it."""
     here.nonces = DigestNonceIssuer(SECRET, 1, lifetime_ms=LIFETIME_MS, binds_source=True)
     here.start_worker()
-    given = alice.asked()[0]
+    challenge = alice.asked()[0]
     for nc, (source, status) in enumerate((("203.0.113.7:9", 200), ("203.0.113.8:5060", 401)), 1):
         alice.source = address(source)
-        assert alice.send(headers=alice.answering(given, nc=nc))[0].status == status
+        assert alice.send(headers=alice.answering(challenge, nc=nc))[0].status == status
 
 
 def test_expired_nonce_is_stale(here: AuthWorld, alice: Phone) -> None:
-    given = alice.asked()[0]
+    challenge = alice.asked()[0]
     here.wait(301)
-    (answer,) = alice.send(headers=alice.answering(given))
+    (answer,) = alice.send(headers=alice.answering(challenge))
     assert answer.status == 401
     renewed = challenges(answer)
     assert all(each.stale for each in renewed)
@@ -266,9 +267,9 @@ def test_expired_nonce_is_stale(here: AuthWorld, alice: Phone) -> None:
 
 
 def test_forged_nonce_gets_new_challenge(here: AuthWorld, alice: Phone) -> None:
-    given = alice.asked()[0]
-    for forged in (b"f" + given.nonce[1:], given.nonce[:-1], b""):
-        (answer,) = alice.send(headers=alice.answering(given._replace(nonce=forged)))
+    challenge = alice.asked()[0]
+    for forged in (b"f" + challenge.nonce[1:], challenge.nonce[:-1], b""):
+        (answer,) = alice.send(headers=alice.answering(challenge._replace(nonce=forged)))
         assert (answer.status, [each.stale for each in challenges(answer)]) == (401, [False] * 2)
     assert here.database.asked == []  # no database query without a valid nonce
 
@@ -277,7 +278,10 @@ def test_failed_invite_authentication_gets_407_again(here: AuthWorld, alice: Pho
     sha, md5 = alice.asked(INVITE, uri=BOB)
     right = alice.answering(sha, INVITE, target=BOB)
     assert alice.send(INVITE, right, uri=BOB)[-1].status == 404
-    wrong = [Phone(here, b"alice", b"x").answering(each, INVITE, target=BOB) for each in (sha, md5)]
+    wrong = [
+        Phone(here, b"alice", b"x").answering(challenge, INVITE, target=BOB)
+        for challenge in (sha, md5)
+    ]
     forged = alice.answering(sha._replace(nonce=b"1"), INVITE, target=BOB)
     for seconds, line in ((0, right), (0, wrong[0]), (0, wrong[1]), (0, forged), (301, right)):
         here.wait(seconds)
@@ -307,9 +311,9 @@ def test_nonce_is_valid_for_one_realm_only(here: AuthWorld, alice: Phone) -> Non
 def test_nonce_is_accepted_by_node_with_same_secret(tmp_path: Path, alice: Phone) -> None:
     (tmp_path / "b").mkdir()
     sibling = AuthWorld(tmp_path / "b")
-    given = alice.asked()[0]
+    challenge = alice.asked()[0]
     alice.here = sibling
-    assert alice.send(headers=alice.answering(given))[0].status == 200
+    assert alice.send(headers=alice.answering(challenge))[0].status == 200
 
 
 # -- Scope of the credentials ---------------------------------------------------------------------
@@ -341,27 +345,27 @@ def test_register_for_foreign_domain_gets_404_without_challenge(
 def test_user_may_register_own_aliases_and_uris(here: AuthWorld, alice: Phone) -> None:
     here.database.aliases[b"sales", b"example.com"] = (b"alice", b"example.com")
     here.database.uris[b"alice"] = [b"alice.smith", b"desk", b"reception"]
-    given = alice.asked()[0]
+    challenge = alice.asked()[0]
     for nc, name in enumerate((b"s%61les", b"rec%65ption", b"bob", b"smith"), 1):
         alice.call_id = name
-        line = alice.answering(given, nc=nc)
-        answers = alice.send(headers=line, to=b"sip:%b@example.com" % name)
-        assert answers[-1].status == (403 if name in (b"bob", b"smith") else 200)
+        line = alice.answering(challenge, nc=nc)
+        messages = alice.send(headers=line, to=b"sip:%b@example.com" % name)
+        assert messages[-1].status == (403 if name in (b"bob", b"smith") else 200)
     assert here.location.count == 2
     here.wait(4)
     asked = len(here.database.asked)
-    assert alice.send(headers=alice.answering(given, nc=9), to=b"sip:sales@example.com")
+    assert alice.send(headers=alice.answering(challenge, nc=9), to=b"sip:sales@example.com")
     assert len(here.database.asked) == asked, "what is known of names holds for longer"
 
 
 def test_digest_username_may_include_domain(here: AuthWorld, alice: Phone) -> None:
     """The domain is case-insensitive, and the phone may have hashed the user name alone."""
     here.database.domains = [b"example.com"]
-    given = alice.asked()[0]
+    challenge = alice.asked()[0]
     names = {b"alice@Example.COM": 200, b"alice@else.example": 401, b"nobody@example.com": 401}
     names[b"@example.com"] = 401
     for nc, (name, status) in enumerate(names.items(), 1):
-        line = alice.answering(given, nc=nc, username=b'"%b"' % name)
+        line = alice.answering(challenge, nc=nc, username=b'"%b"' % name)
         assert alice.send(headers=line)[0].status == status
     assert all(name for _, (name, _) in here.database.asked)
 
@@ -383,16 +387,16 @@ def test_invite_is_authenticated_and_own_credentials_are_removed(
     bob = Phone(here, b"bob", b"builder")
     bob.source = THIEF
     assert bob.register(contact=b"sip:bob@198.51.100.66:5060") == 200
-    (asked,) = alice.send(INVITE, uri=BOB, to=BOB)
-    assert asked.status == 407
+    (message,) = alice.send(INVITE, uri=BOB, to=BOB)
+    assert message.status == 407
     foreign = b'Proxy-Authorization: Digest username="alice", realm="other", nonce="1", uri="sip:x"'
     foreign += b', response=""\r\n'
-    line = alice.answering(challenges(asked)[0], INVITE, target=BOB)
+    line = alice.answering(challenges(message)[0], INVITE, target=BOB)
     alice.cseq += 1
     bearer = b"Authorization: Bearer 7\r\n"
     first, _, rest = alice.text(INVITE, bearer + foreign, uri=BOB, to=BOB).partition(b"\r\n")
     sent = here.deliver(first + b"\r\n" + 2 * line + rest, PHONE)  # in any header position
-    (forwarded,) = [one.message for one in sent if one.to == THIEF]
+    (forwarded,) = [datagram.message for datagram in sent if datagram.to == THIEF]
     assert forwarded.named(b"Proxy-Authorization") == [foreign[21:-2]]
     assert forwarded.named(b"Authorization") == [b"Bearer 7"]
 
@@ -405,14 +409,14 @@ def test_forwarded_register_keeps_credentials_for_upstream_registrar(tmp_path: P
     alice = Phone(AuthWorld(tmp_path, policy=policy), b"alice", b"wonderland")
     line = alice.answering(alice.asked()[0])
     sent = alice.here.deliver(alice.text(b"REGISTER", line), PHONE)
-    (forwarded,) = [one.message for one in sent if one.to == THIEF]
+    (forwarded,) = [datagram.message for datagram in sent if datagram.to == THIEF]
     assert forwarded.named(b"Authorization") == [line[15:-2]]
 
 
 def test_call_from_foreign_domain_to_local_user_is_not_challenged(here: AuthWorld) -> None:
     stranger = Phone(here, b"zoe", b"")
-    answers = stranger.send(INVITE, uri=BOB, to=BOB, sender=b"sip:zoe@example.org")
-    assert answers[-1].status == 404
+    messages = stranger.send(INVITE, uri=BOB, to=BOB, sender=b"sip:zoe@example.org")
+    assert messages[-1].status == 404
 
 
 # -- Multiple and unusual Authorization headers ---------------------------------------------------
@@ -441,18 +445,20 @@ def test_unknown_algorithm_is_rejected(alice: Phone, algorithm: bytes) -> None:
 def test_rfc2069_digest_is_accepted_only_if_allowed(tmp_path: Path, algorithm: int) -> None:
     """It is never accepted with a -sess algorithm."""
     for allowed in (False, True):
-        (folder := tmp_path / str(allowed)).mkdir()
-        here = AuthWorld(folder, allow_rfc2069=allowed, algorithms=(algorithm,))
+        (directory := tmp_path / str(allowed)).mkdir()
+        here = AuthWorld(directory, allow_rfc2069=allowed, algorithms=(algorithm,))
         alice = Phone(here, b"alice", b"wonderland")
-        (given,) = alice.asked()
-        line = alice.answering(given, qop=b"", cnonce=b"")
-        is_taken = allowed and not given.algorithm.endswith(b"-sess")
+        (challenge,) = alice.asked()
+        line = alice.answering(challenge, qop=b"", cnonce=b"")
+        is_taken = allowed and not challenge.algorithm.endswith(b"-sess")
         assert alice.send(headers=line)[0].status == (200 if is_taken else 401)
         # without nc, a nonce is valid for one request only
         assert alice.send(headers=line)[0].status == 401
         assert here.count("sipherd:auth_replays") == is_taken
-        assert alice.send(headers=alice.answering(given))[0].status == (401 if is_taken else 200)
-        assert alice.send(headers=alice.answering(given, nc=2))[0].status == 200
+        assert alice.send(headers=alice.answering(challenge))[0].status == (
+            401 if is_taken else 200
+        )
+        assert alice.send(headers=alice.answering(challenge, nc=2))[0].status == 200
 
 
 def test_qop_that_was_not_offered_is_rejected(here: AuthWorld, alice: Phone) -> None:
@@ -474,12 +480,12 @@ HOSTILE = (b"'", b'"', b"\\", b"%00", b"\x00", b"--", b";", "😀".encode(), b"\
 def test_sql_injection_in_username_is_bound_as_value_or_rejected(
     here: AuthWorld, alice: Phone, piece: bytes
 ) -> None:
-    given = alice.asked()[0]
+    challenge = alice.asked()[0]
     for name in (piece, b"alice" + piece, piece + b" OR 1=1", b"' UNION SELECT " + piece):
         mallory = Phone(here, b"alice", b"x")
-        line = mallory.answering(given, username=b'"' + name + b'"')
-        answers = alice.send(headers=line)
-        assert [answer.status for answer in answers] in ([400], [401])
+        line = mallory.answering(challenge, username=b'"' + name + b'"')
+        messages = alice.send(headers=line)
+        assert [answer.status for answer in messages] in ([400], [401])
         if here.database.asked:
             assert here.database.asked[-1][1][0] == name
             name.decode()
@@ -498,8 +504,10 @@ def test_ha1_columns_work_like_plaintext_password(tmp_path: Path) -> None:
         md5,
     ]  # the last value is invalid for its column
     alice = Phone(here, b"alice", b"wonderland")
-    for given in alice.asked():
-        assert alice.send(headers=alice.answering(given, nc=int(given.algorithm == b"MD5") + 1))
+    for challenge in alice.asked():
+        assert alice.send(
+            headers=alice.answering(challenge, nc=int(challenge.algorithm == b"MD5") + 1)
+        )
     assert here.count("sipherd:auth_accepted") == 2
     own = compute_all_ha1s(b"bob", b"example.com", b"builder")[0]
     here.database.columns[b"bob"] = [own, b"not a hash", None]
@@ -530,9 +538,9 @@ def test_placeholder_for_missing_hash_never_authenticates(tmp_path: Path) -> Non
     here.database.users = {}
     for name in (b"bob", b"nobody"):
         phone = Phone(here, name, b"")
-        given = phone.asked()[0]
+        challenge = phone.asked()[0]
         for nc in (1, 2):  # the second time the user's hashes are cached
-            line = phone.answering(given, nc=nc, ha1=DUMMY_HA1S[1])
+            line = phone.answering(challenge, nc=nc, ha1=DUMMY_HA1S[1])
             assert phone.send(headers=line)[0].status == 401
 
 
@@ -547,7 +555,7 @@ def test_missing_hash_is_logged_as_failure_if_no_fallback_is_offered(
     here = AuthWorld(tmp_path, calculate_ha1=False, algorithms=offered)
     here.auth.set_available_hashes((has_md5, True, False))
     ha1s = compute_all_ha1s(b"bob", b"example.com", b"builder")
-    here.database.columns[b"bob"] = [each if each == ha1s[kind] else None for each in ha1s]
+    here.database.columns[b"bob"] = [ha1 if ha1 == ha1s[kind] else None for ha1 in ha1s]
     bob = Phone(here, b"bob", b"builder")
     assert bob.send(headers=bob.answering(bob.asked()[-1]))[0].status == 401
     assert [event for _, event, _ in here.log.events] == ["login refused"]
@@ -574,19 +582,19 @@ def test_cached_users_authenticate_while_database_is_down(
     assert alice.register() == 200
     here.wait(4)
     bob = Phone(here, b"bob", b"builder")
-    given = bob.asked()[0]
-    (answer,) = bob.send(headers=bob.answering(given))
+    challenge = bob.asked()[0]
+    (answer,) = bob.send(headers=bob.answering(challenge))
     assert answer.status == 503
     assert answer.named(b"Retry-After") == [b"5"]
     assert here.count("sipherd:auth_unavailable") == 1
     assert here.count("sipherd:refusals_database") == 1
     asked = len(here.database.asked)
-    assert bob.send(headers=bob.answering(given, nc=2))[0].status == 503
+    assert bob.send(headers=bob.answering(challenge, nc=2))[0].status == 503
     assert alice.register() == 200
     assert len(here.database.asked) == asked  # no new query during the backoff
     here.database.away = False
     here.wait(3)
-    assert bob.send(headers=bob.answering(given, nc=3))[0].status == 200
+    assert bob.send(headers=bob.answering(challenge, nc=3))[0].status == 200
 
 
 def test_hanging_database_yields_503_for_uncached_user_after_2_seconds(
@@ -595,7 +603,7 @@ def test_hanging_database_yields_503_for_uncached_user_after_2_seconds(
     here.database.silent = True
     assert alice.send(headers=alice.answering(alice.asked()[0])) == []
     late = here.wait(2.5)
-    assert [one.message.status for one in late] == [503]
+    assert [datagram.message.status for datagram in late] == [503]
     assert here.auth.user_lookup.waiters == {}
     bob = Phone(here, b"bob", b"builder")
     bob.call_id = b"bob"
@@ -636,7 +644,7 @@ def test_policy_may_resolve_alias_and_challenge_any_request(tmp_path: Path) -> N
         zoe.call_id = b"call-%d" % number
         (answer,) = zoe.send(b"OPTIONS", uri=b"sip:%b@example.com" % user)
         assert answer.status == 401
-        assert {each.realm for each in challenges(answer)} == {b"elsewhere"}
+        assert {challenge.realm for challenge in challenges(answer)} == {b"elsewhere"}
     others = [(False, b"sip:%b@example.com" % name) for name in (b"bob", b"eve")]
     assert seen == [(True, b"sip:A%20lice@example.com"), *others]
     for uri in (b"sip:example.com", b"tel:+4930"):
@@ -654,7 +662,7 @@ def test_only_algorithms_with_stored_hashes_are_offered(tmp_path: Path) -> None:
     alice = Phone(here, b"alice", b"wonderland")
     for has_sha, names in ((False, [b"MD5"]), (True, [b"SHA-256", b"MD5"])):
         here.auth.set_available_hashes((True, has_sha, False))
-        assert [each.algorithm for each in alice.asked()] == names
+        assert [challenge.algorithm for challenge in alice.asked()] == names
     here.auth.set_available_hashes((False, False, False))
     assert len(alice.asked()) == 2, "nobody is there yet"
     here.worker.features[
@@ -676,7 +684,7 @@ def test_failure_is_challenged_with_weaker_algorithms_in_use(tmp_path, hashes, a
     here.auth.set_available_hashes(hashes)
     guesser = Phone(here, b"alice", b"guess")
     (answer,) = guesser.send(headers=guesser.answering(guesser.asked()[1]))
-    assert [(each.algorithm, each.stale) for each in challenges(answer)] == again
+    assert [(challenge.algorithm, challenge.stale) for challenge in challenges(answer)] == again
 
 
 def test_sess_variant_is_not_a_separate_hash(tmp_path: Path) -> None:
@@ -742,7 +750,7 @@ def test_no_capacity_to_wait_for_alias_query_gets_503(tmp_path: Path) -> None:
     sales = b"sip:sales@example.com"
     line = alice.answering(alice.asked(to=sales)[0])
     assert bob.send(headers=bob.answering(bob.asked()[0])) == []
-    assert [each.status for each in alice.send(headers=line, to=sales)] == [503]
+    assert [message.status for message in alice.send(headers=line, to=sales)] == [503]
     assert len(here.database.open) == 1, "nobody asks for what nobody waits for"
 
 
@@ -757,8 +765,8 @@ def test_policy_sends_challenge_itself(tmp_path: Path) -> None:
 
     here = AuthWorld(tmp_path, policy=policy, domains=(b"example.com", b"example.org"))
     alice, to = Phone(here, b"alice", b"wonderland"), b"sip:alice@example.org"
-    found = [alice.asked(each, to=to)[0] for each in (b"REGISTER", b"INVITE", b"MESSAGE")]
-    assert [(each.header, each.realm, each.stale) for each in found] == [
+    challenges = [alice.asked(each, to=to)[0] for each in (b"REGISTER", b"INVITE", b"MESSAGE")]
+    assert [(each.header, each.realm, each.stale) for each in challenges] == [
         (b"Authorization", b"example.org", False),
         (b"Proxy-Authorization", b"example.com", False),
         (b"Proxy-Authorization", b"sales", False),
@@ -786,8 +794,8 @@ def test_p_preferred_identity_does_not_authorize_another_users_from(
     """The callee sees From, so another header identifies the caller only if From is anonymous."""
     said = b"P-Preferred-Identity: <sip:alice@example.com>\r\n"
     call = {"uri": b"sip:x@example.org", "sender": BOB}
-    given = alice.asked(INVITE, headers=said, **call)[0]
-    line = alice.answering(given, INVITE, target=b"sip:x@example.org")
+    challenge = alice.asked(INVITE, headers=said, **call)[0]
+    line = alice.answering(challenge, INVITE, target=b"sip:x@example.org")
     assert alice.send(INVITE, said + line, **call)[-1].status == 403
 
 
@@ -862,8 +870,8 @@ def test_each_domain_is_a_realm(
     here = AuthWorld(tmp_path, use_domain=use_domain)
     for domains in (here.worker.identity.domains, here.worker.registrar.rules.domains):
         domains.load_rows([[b"example.org", None, b"1"]])
-    given = Phone(here, b"alice", b"").asked(to=b"sip:alice@" + host)
-    assert {each.realm for each in given} == {realm}
+    challenges = Phone(here, b"alice", b"").asked(to=b"sip:alice@" + host)
+    assert {challenge.realm for challenge in challenges} == {realm}
 
 
 def test_register_fails_after_domain_is_removed(here: AuthWorld) -> None:
@@ -871,10 +879,10 @@ def test_register_fails_after_domain_is_removed(here: AuthWorld) -> None:
     alice, to = Phone(here, b"alice", b"wonderland"), b"sip:alice@example.net"
     for domains in every:
         domains.load_rows([[b"example.net", None, None]])
-    given = alice.asked(to=to, uri=b"sip:example.net")[0]
+    challenge = alice.asked(to=to, uri=b"sip:example.net")[0]
     found = []
     for nc in (1, 2, 3):
-        line = alice.answering(given, nc=nc, target=b"sip:example.net")
+        line = alice.answering(challenge, nc=nc, target=b"sip:example.net")
         found.append(alice.send(headers=line, to=to, uri=b"sip:example.net")[-1].status)
         if nc == 2:
             for domains in every:
@@ -892,18 +900,20 @@ def test_authorization_header_for_own_401_is_removed_from_invite(tmp_path: Path)
 
     alice = Phone(AuthWorld(tmp_path, policy=policy), b"alice", b"wonderland")
     call = {"uri": BOB, "to": b"sip:alice@example.com"}
-    given = alice.asked(INVITE, **call)[0]
+    challenge = alice.asked(INVITE, **call)[0]
     alice.cseq += 1
-    text = alice.text(INVITE, alice.answering(given, INVITE, target=BOB), **call)
-    (forwarded,) = [one.message for one in alice.here.deliver(text, PHONE) if one.to == THIEF]
+    text = alice.text(INVITE, alice.answering(challenge, INVITE, target=BOB), **call)
+    (forwarded,) = [
+        datagram.message for datagram in alice.here.deliver(text, PHONE) if datagram.to == THIEF
+    ]
     assert forwarded.named(b"Authorization") == []
 
 
 def test_anonymous_caller_is_challenged_with_realm_of_own_domain(tmp_path: Path) -> None:
     zoe = Phone(AuthWorld(tmp_path, domains=(b"example.com", b"example.org")), b"zoe", b"")
     said = b"P-Preferred-Identity: <sip:zoe@example.org>\r\n"
-    given = zoe.asked(INVITE, headers=said, uri=BOB, sender=b"sip:anonymous@anonymous.invalid")
-    assert {each.realm for each in given} == {b"example.org"}
+    challenges = zoe.asked(INVITE, headers=said, uri=BOB, sender=b"sip:anonymous@anonymous.invalid")
+    assert {challenge.realm for challenge in challenges} == {b"example.org"}
 
 
 def test_realm_set_by_policy_applies_to_all_domains(tmp_path: Path) -> None:
@@ -912,6 +922,8 @@ def test_realm_set_by_policy_applies_to_all_domains(tmp_path: Path) -> None:
             request.reply(200)
 
     alice = Phone(AuthWorld(tmp_path, policy=policy), b"alice", b"wonderland")
-    given = alice.asked(to=b"sip:alice@example.net")
-    assert {each.realm for each in given} == {b"office"}
-    assert alice.send(headers=alice.answering(given[0]), to=b"sip:alice@office")[0].status == 200
+    challenges = alice.asked(to=b"sip:alice@example.net")
+    assert {challenge.realm for challenge in challenges} == {b"office"}
+    assert (
+        alice.send(headers=alice.answering(challenges[0]), to=b"sip:alice@office")[0].status == 200
+    )

@@ -24,8 +24,8 @@ class OvertakenTable(QueryCacheTable):
     KIND = b"answers"
     times = 0
 
-    def read_with_stamp(self, key: bytes) -> tuple[bytes | None, int]:
-        found = super().read_with_stamp(key)
+    def read_with_commit_stamp(self, key: bytes) -> tuple[bytes | None, int]:
+        found = super().read_with_commit_stamp(key)
         if self.times:
             self.times -= 1
             assert self.commit(key, found[1], b"\1" + bytes(8), NOW, 0)
@@ -125,7 +125,7 @@ def test_usable_entry_does_not_expire_from_table(cache):
 
 def test_corrupt_entry_is_treated_as_missing(cache):
     for payload in (b"", b"\1short", bytes(20), b"\4" * 20):
-        stamp = cache.table.read_with_stamp(b"bob")[1]
+        stamp = cache.table.read_with_commit_stamp(b"bob")[1]
         cache.table.commit(b"bob", stamp, payload, NOW, 0)
         assert cache.get_result(b"bob").state == RESULT_UNKNOWN
 

@@ -32,18 +32,18 @@ def waiting(world: AuthWorld, call: bytes, password: bytes = b"wonderland") -> P
     """Return a phone of alice whose REGISTER is waiting in `world` for the database."""
     alice = Phone(world, b"alice", password)
     alice.call_id = call
-    given = alice.asked()[0]
-    assert alice.send(headers=alice.answering(given)) == []
+    challenge = alice.asked()[0]
+    assert alice.send(headers=alice.answering(challenge)) == []
     return alice
 
 
 def pass_on(source: AuthWorld, target: AuthWorld) -> None:
-    for news in source.told:
+    for news in source.notifications:
         target.auth.user_lookup.on_worker_notification(news)
 
 
 def statuses(world: AuthWorld) -> list[int]:
-    return [one.message.status for one in world.collect()]
+    return [datagram.message.status for datagram in world.collect()]
 
 
 def test_one_query_serves_both_workers(workers):
@@ -53,7 +53,7 @@ def test_one_query_serves_both_workers(workers):
         waiting(world, call)
     assert len(first.database.asked) == 1
     first.database.answer()
-    assert first.told == [b"\1s" + b"example.com\0alice"]
+    assert first.notifications == [b"\1s" + b"example.com\0alice"]
     pass_on(first, second)
     assert (statuses(first), statuses(second)) == ([200, 200], [200])
     assert [world.auth.user_lookup.waiters for world in workers] == [{}, {}]
@@ -119,10 +119,10 @@ def test_worker_that_times_out_reports_outage_to_others(workers):
     assert [one.message.status for one in first.wait(2)] == [503]
     assert first.auth.user_lookup.is_db_down
     assert not second.auth.user_lookup.is_db_down
-    assert first.told == [b"\3sexample.com\0alice"]
+    assert first.notifications == [b"\3sexample.com\0alice"]
     pass_on(first, second)
     assert second.auth.user_lookup.is_db_down
-    first.told.clear()
+    first.notifications.clear()
     first.database.silent = False
     first.wait(1)
     assert Phone(first, b"bob", b"builder").register() == 200
@@ -141,7 +141,7 @@ def test_negative_result_and_failure_are_shared_between_workers(workers):
     assert (statuses(first), statuses(second)) == ([401], [401])
     for world in workers:
         world.wait(40)
-    first.told.clear()
+    first.notifications.clear()
     first.database.away = True
     waiting(first, b"three")
     waiting(second, b"four")
@@ -179,7 +179,7 @@ def test_waiting_requests_per_user_are_limited(workers):
 def test_worker_with_too_many_pending_operations_sends_no_query(tmp_path: Path) -> None:
     world = AuthWorld(tmp_path)
     for _ in range(MAX_PENDING_LOOKUPS):
-        world.worker.pendings.start_operation(Pending(), 9.0, world.worker.now)
+        world.worker.pending_operations.start_operation(Pending(), 9.0, world.worker.now)
     assert Phone(world, b"alice", b"wonderland").register() == 503
     assert (world.database.asked, world.auth.user_lookup.is_db_down) == ([], False)
 
@@ -195,7 +195,7 @@ def test_failed_statement_affects_only_its_user(workers):
     assert not first.auth.user_lookup.is_db_down
     assert not second.auth.user_lookup.is_db_down
     second.auth.user_lookup.mark_db_down()
-    second.auth.user_lookup.on_worker_notification(first.told[0])
+    second.auth.user_lookup.on_worker_notification(first.notifications[0])
     assert not second.auth.user_lookup.is_db_down, "who refuses is there"
     second.database.users[b"carol"] = b"christmas"
     assert Phone(second, b"carol", b"christmas").register() == 200, "and can be asked at once"
@@ -245,7 +245,7 @@ def test_slow_database_is_not_down_and_late_results_are_used(workers):
     first, second = workers
     assert Phone(first, b"bob", b"builder").register() == 200
     pass_on(first, second)
-    first.told.clear()
+    first.notifications.clear()
     first.database.silent = True
     waiting(first, b"one")
     waiting(second, b"two")
@@ -287,9 +287,9 @@ def test_late_failure_is_not_an_outage(workers):
     asked = first.database.open[0][2]
     asked.finish(TIMED_OUT)
     assert statuses(first) == [503]
-    first.told.clear()
+    first.notifications.clear()
     asked.finish(FakeQueryResult(1, []))
-    assert (first.told, first.auth.user_lookup.is_db_down) == ([], False)
+    assert (first.notifications, first.auth.user_lookup.is_db_down) == ([], False)
 
 
 @pytest.mark.parametrize("exists", [True, False])
@@ -311,7 +311,7 @@ def test_timed_out_query_uses_result_cached_by_another_worker(tmp_path: Path) ->
     world.auth.user_lookup.cache.store_result(
         b"sexample.com\0alice", RESULT_NOT_FOUND, b"", world.worker.wall
     )
-    assert [one.message.status for one in world.wait(2.1)] == [401]
+    assert [datagram.message.status for datagram in world.wait(2.1)] == [401]
 
 
 def test_result_cached_just_before_waiting_is_returned_immediately(tmp_path: Path) -> None:

@@ -70,13 +70,13 @@ def test_digest_username_may_include_domain(tmp_path, hashed, calculate):
     here.database.rows_of[b"alice", b"example.com"] = row
     here.database.users = {}
     phone = Phone(here, b"alice", b"pw")
-    (given,) = phone.asked()
+    (challenge,) = phone.asked()
     ha1 = compute_all_ha1s(hashed, b"example.com", b"pw")[0]
-    line = phone.answering(given, ha1=ha1, username=b'"alice@example.com"')
+    line = phone.answering(challenge, ha1=ha1, username=b'"alice@example.com"')
     assert phone.send(headers=line)[0].status == 200
-    line = phone.answering(given, nc=2, ha1=ha1, username=b'"alice@example.com"')
+    line = phone.answering(challenge, nc=2, ha1=ha1, username=b'"alice@example.com"')
     assert phone.send(headers=line, to=BOB)[-1].status == 403
-    stranger = phone.answering(given, nc=3, ha1=ha1, username=b'"alice@example.org"')
+    stranger = phone.answering(challenge, nc=3, ha1=ha1, username=b'"alice@example.org"')
     assert phone.send(headers=stranger)[0].status == 401
 
 
@@ -101,8 +101,8 @@ def test_email_style_username_may_have_realm_appended(tmp_path):
         Phone(here, b"a@mail.example@example.com", b"pw"),
         b"sip:a%40mail.example@example.org",
     )
-    (given,) = phone.asked(to=to)
-    assert phone.send(headers=phone.answering(given), to=to)[-1].status == 200
+    (challenge,) = phone.asked(to=to)
+    assert phone.send(headers=phone.answering(challenge), to=to)[-1].status == 200
 
 
 def test_one_realm_for_two_domains(tmp_path):
@@ -122,8 +122,10 @@ def test_one_realm_for_two_domains(tmp_path):
         for domain in (b"example.com", b"a.example.org"):
             phone.call_id = password + domain
             to = b"sip:%b@%b" % (name.partition(b"@")[0], domain)
-            (given,) = phone.asked(to=to)
-            told[password, domain] = phone.send(headers=phone.answering(given), to=to)[-1].status
+            (challenge,) = phone.asked(to=to)
+            told[password, domain] = phone.send(headers=phone.answering(challenge), to=to)[
+                -1
+            ].status
     assert told == {
         (b"one", b"example.com"): 200,
         (b"one", b"a.example.org"): 401,  # a different carol
@@ -163,8 +165,10 @@ def test_missing_hash_is_not_logged_as_wrong_password_in_any_domain(
     md5 = compute_all_ha1s(name, b"example.com", b"pw")[0]
     here.database.rows_of[name, domain] = [None, md5, None, None]
     phone, to = Phone(here, written, b"guess"), b"sip:dave@example.org"
-    for given, reasons in zip(phone.asked(to=to, sender=to), ([], ["wrong password"]), strict=True):
-        assert phone.send(headers=phone.answering(given), to=to, sender=to)[-1].status == 401
+    for challenge, reasons in zip(
+        phone.asked(to=to, sender=to), ([], ["wrong password"]), strict=True
+    ):
+        assert phone.send(headers=phone.answering(challenge), to=to, sender=to)[-1].status == 401
         told = [(fields["realm"], fields["reason"]) for _, _, fields in here.log.events]
         assert told == [(b"example.com", reason) for reason in reasons]
 
@@ -175,9 +179,9 @@ def test_user_is_recognised_at_server_ip_address(tmp_path, domains):
     here.database.domains = [b"example.com"]
     phone = Phone(here, b"alice", b"wonderland")
     to = b"sip:alice@192.0.2.100"
-    (given,) = phone.asked(to=to, uri=b"sip:192.0.2.100")
-    assert given.realm == b"example.com"
-    line = phone.answering(given, target=b"sip:192.0.2.100")
+    (challenge,) = phone.asked(to=to, uri=b"sip:192.0.2.100")
+    assert challenge.realm == b"example.com"
+    line = phone.answering(challenge, target=b"sip:192.0.2.100")
     assert phone.send(headers=line, to=to, uri=b"sip:192.0.2.100")[0].status == 200
 
 
@@ -220,9 +224,9 @@ def test_ip_address_is_no_fallback_realm_if_realm_is_configured(tmp_path):
         tmp_path, realm=b"office", domains=(b"192.0.2.100", b"example.com"), algorithms=(MD5,)
     )
     phone, to = Phone(here, b"alice", b"guess"), b"sip:alice@192.0.2.100"
-    given = phone.asked(to=to)[0]
+    challenge = phone.asked(to=to)[0]
     for realm in (b"office", b"192.0.2.100"):
-        (answer,) = phone.send(headers=phone.answering(given._replace(realm=realm)), to=to)
+        (answer,) = phone.send(headers=phone.answering(challenge._replace(realm=realm)), to=to)
         assert [(each.realm, each.stale) for each in challenges(answer)] == [(b"office", False)]
 
 
@@ -251,8 +255,8 @@ def test_alias_resolves_to_user_of_right_domain(tmp_path):
         (b"erin", b"example.org", 200),
     ):
         phone, to = Phone(here, name, name + domain), b"sip:%bs@example.org" % name
-        (given,) = phone.asked(to=to)
-        assert phone.send(headers=phone.answering(given), to=to)[-1].status == status
+        (challenge,) = phone.asked(to=to)
+        assert phone.send(headers=phone.answering(challenge), to=to)[-1].status == status
         if status == 403:
             assert database.asked[-1] == (URIS_QUERY_KIND, [name, domain])
 
@@ -306,8 +310,10 @@ def test_rows_of_user_equal_only_by_collation_are_ignored(here, alice):
 def test_every_spelling_of_local_from_is_challenged(here, alice, sender):
     (asked,) = alice.send(INVITE, uri=BOB, sender=sender)
     assert asked.status == 407
-    given = next(each for each in challenges(asked) if each.realm == b"example.com")
-    answers = alice.send(INVITE, alice.answering(given, INVITE, target=BOB), uri=BOB, sender=sender)
+    challenge = next(each for each in challenges(asked) if each.realm == b"example.com")
+    answers = alice.send(
+        INVITE, alice.answering(challenge, INVITE, target=BOB), uri=BOB, sender=sender
+    )
     assert answers[-1].status == 403
     assert here.count("sipherd:refusals_other_user") == 1
 
@@ -351,10 +357,10 @@ def test_uri_table_names_apply_only_to_own_domain(tmp_path):
 
     here.core.policy = policy
     alice = Phone(here, b"alice", b"wonderland")
-    given = alice.asked()[0]
+    challenge = alice.asked()[0]
     for nc, to in enumerate((b"sip:reception@example.net", b"sip:alice@example.net")):
         alice.call_id = to
-        line = alice.answering(given, nc=nc + 1)
+        line = alice.answering(challenge, nc=nc + 1)
         assert alice.send(headers=line, to=to)[-1].status == 403
     assert seen == [None] * 3
 
@@ -373,8 +379,8 @@ def test_phone_cannot_choose_its_realm(tmp_path, named, host):
     domains = (b"example.com", b"example.net")
     here = AuthWorld(tmp_path, policy=policy, domains=domains, use_domain=bool(named))
     alice, sender = Phone(here, b"alice", b"wonderland"), b"sip:alice@" + host
-    given = alice.asked(b"MESSAGE", sender=sender)[0]
-    line = alice.answering(given._replace(realm=host), b"MESSAGE")
+    challenge = alice.asked(b"MESSAGE", sender=sender)[0]
+    line = alice.answering(challenge._replace(realm=host), b"MESSAGE")
     again = challenges(alice.send(b"MESSAGE", line, sender=sender)[0])
     assert {(each.realm, each.stale) for each in again} == {(b"example.com", False)}
     guess = Phone(here, b"alice", b"guess").answering(again[-1], b"MESSAGE")
@@ -389,8 +395,8 @@ def test_invented_subdomains_do_not_fill_the_cache(tmp_path):
     guesser = Phone(here, b"alice", b"guess")
     for number in range(10):
         to = b"sip:alice@s%d.example.com" % number
-        given = guesser.asked(to=to)[0]
-        answer = guesser.send(headers=guesser.answering(given), to=to)[-1]
+        challenge = guesser.asked(to=to)[0]
+        answer = guesser.send(headers=guesser.answering(challenge), to=to)[-1]
         assert {each.realm for each in challenges(answer)} == {b"example.com"}
     assert here.table.count == 1
     alice = Phone(here, b"alice", b"wonderland")
@@ -419,9 +425,9 @@ def test_algorithm_downgrade_is_rejected(tmp_path):
     """Credentials for an algorithm that was not offered fail even with the right password."""
     here = AuthWorld(tmp_path, algorithms=(max(DIGEST_NAMES),))
     alice = Phone(here, b"alice", b"wonderland")
-    (given,) = alice.asked()
+    (challenge,) = alice.asked()
     for algorithm in (b"MD5", b"SHA-256", b"MD5-sess"):
-        weak = given._replace(algorithm=algorithm)
+        weak = challenge._replace(algorithm=algorithm)
         assert alice.send(headers=alice.answering(weak))[-1].status == 401
     assert here.location.count == 0
 
@@ -436,7 +442,7 @@ def test_digest_uri_of_server_is_rejected_for_initial_hidden_invite(tmp_path):
 
     alice = Phone(AuthWorld(tmp_path, policy=policy), b"alice", b"wonderland")
     call = {"uri": b"sip:0900@example.com"}
-    given = alice.asked(INVITE, **call)[0]
+    challenge = alice.asked(INVITE, **call)[0]
     for nc, (signed, status) in enumerate(((b"sip:example.com", 407), (call["uri"], 200)), 1):
-        line = alice.answering(given, INVITE, nc=nc, target=signed)
+        line = alice.answering(challenge, INVITE, nc=nc, target=signed)
         assert alice.send(INVITE, line, **call)[-1].status == status

@@ -26,12 +26,13 @@ from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp, parse_sdp
 from tests.support.b2bua.blind_transfer import assert_sessions_continue
 from tests.support.calls.flow import format_fields
-from tests.support.features.office import Office
+from tests.support.features.office import Harness
 from tests.support.recorded import recorded_section
 from workers.testing.fake_worker import WALL_MS
 
 RECORDINGS = Path(__file__).parent / "recordings"
-USUAL = re.compile(  # fields that are not recorded, and the session-level part of SDP
+# fields that are not recorded, and the session-level part of SDP
+UNRECORDED_FIELDS_PATTERN = re.compile(
     r" (node|epoch|owner|lifetime|from_uri|to_uri|source|socket|destination)=\S*|"
     r" (?:sdp_origins|identity)=.*?(?= \w+=|$)|"
     r"v=0\\d.*?(?=m=)"
@@ -41,24 +42,26 @@ USUAL = re.compile(  # fields that are not recorded, and the session-level part 
 def summarize_message(message: Message) -> str:
     """Summarise a message: method or status, CSeq, sipfrag status and media ports."""
     streams = parse_sdp(extract_sdp(message)).streams
-    places = [f"{each.port} {each.direction}".removesuffix(" sendrecv") for each in streams]
+    places = [f"{stream.port} {stream.direction}".removesuffix(" sendrecv") for stream in streams]
     what = message.method if message.is_request else f"{message.status}"
     news = message.body[8:11].decode() if message.body.startswith(b"SIP/2.0 ") else ""
     return " ".join(filter(None, [f"{what}/{message.cseq}", news, *places]))
 
 
-def recording_of(office: Office) -> list[str]:
+def recording_of(harness: Harness) -> list[str]:
     """Return one line per received message and per field of the dialog records."""
     lines = []
-    for name, phone in office.phones.items():
+    for name, phone in harness.phones.items():
         for summary, copies in groupby(map(summarize_message, phone.received)):
             count = len(list(copies))
             lines.append(f"{name} <- {summary}" + (f" x{count}" if count > 1 else ""))
-    for key, payload in office.world.dialog_table.scan(0, 99)[0]:
+    for key, payload in harness.world.dialog_table.scan(0, 99)[0]:
         record = decode(key, copy_with_extension(payload, b"branches", b""))  # binary setup state
         for part in (record, *record.callees):
             lines.append(f"{'dialog' if part is record else 'leg'} {record.did}")
-            lines += field_lines(USUAL.sub("", " " + format_fields(part, WALL_MS)))
+            lines += field_lines(
+                UNRECORDED_FIELDS_PATTERN.sub("", " " + format_fields(part, WALL_MS))
+            )
     return lines
 
 
@@ -88,14 +91,14 @@ def assert_branches_differ(received: list[Message]) -> None:
 
 @pytest.fixture(autouse=True)
 def _is_as_recorded(request):
-    Office.last = None
+    Harness.last = None
     yield
-    office, Office.last = Office.last, None
-    if office is None:
+    harness, Harness.last = Harness.last, None
+    if harness is None:
         return
-    for phone in office.phones.values():
+    for phone in harness.phones.values():
         assert_branches_differ(phone.received)
         assert_sessions_continue(phone.received)
     case = getattr(request.node, "callspec", None)
     words = [request.node.originalname, *(case.indices.values() if case else ())]
-    assert_as_recorded(request, " ".join(map(str, words)), recording_of(office))
+    assert_as_recorded(request, " ".join(map(str, words)), recording_of(harness))

@@ -5,36 +5,36 @@ import pytest
 from tests.support.b2bua.transferor_phone import SDP, Phone
 from tests.support.calls.policies import parks, with_registrar
 from tests.support.features.blf_calls import answer, ring
-from tests.support.features.office import DeskPhone, Office
+from tests.support.features.office import DeskPhone, Harness
 
 
 @pytest.mark.parametrize("calls", [False, True])
 def test_blf_shows_transferor_idle_and_target_busy(tmp_path, calls):
-    office = Office(tmp_path, "101", "102", "103")
-    watcher, third = office.phones["101"], office.phones["103"]
-    second = office.phones["102"] = Phone("102", "192.0.2.2:5060")
-    carrier = office.phones["carrier"] = DeskPhone("49301234567", "198.51.100.7:5060")
+    harness = Harness(tmp_path, "101", "102", "103")
+    watcher, third = harness.phones["101"], harness.phones["103"]
+    second = harness.phones["102"] = Phone("102", "192.0.2.2:5060")
+    carrier = harness.phones["carrier"] = DeskPhone("49301234567", "198.51.100.7:5060")
     for user in ("102", "103"):
-        office.subscribe("101", user)
+        harness.subscribe("101", user)
     if calls:
-        office.send(second, second.request("INVITE", "sip:49301234567@198.51.100.7"))
-        answer(office, "102", "carrier")
+        harness.send(second, second.request("INVITE", "sip:49301234567@198.51.100.7"))
+        answer(harness, "102", "carrier")
     else:
-        ring(office, "carrier", "102")
-        answer(office, "carrier", "102")
-    assert watcher.lamps == {"102": "confirmed", "103": "terminated"}
-    office.send(second, second.in_dialog("REFER", headers="Refer-To: <sip:103@example.com>"))
-    office.turn(1)
-    office.send(third, third.reply(180, "INVITE"))
-    office.turn(1)
-    assert watcher.lamps == {"102": "confirmed", "103": "early"}
-    office.send(third, third.reply(200, "INVITE", headers=SDP, body="offer"))
-    office.turn(1)
-    office.send(carrier, carrier.reply(200, "INVITE", headers=SDP, body="answer"))
-    office.turn(3)
-    office.send(second, second.reply(200, "BYE"))
-    office.turn(1)
-    assert watcher.lamps == {"102": "terminated", "103": "confirmed"}
+        ring(harness, "carrier", "102")
+        answer(harness, "carrier", "102")
+    assert watcher.blf_states == {"102": "confirmed", "103": "terminated"}
+    harness.send(second, second.in_dialog("REFER", headers="Refer-To: <sip:103@example.com>"))
+    harness.turn(1)
+    harness.send(third, third.reply(180, "INVITE"))
+    harness.turn(1)
+    assert watcher.blf_states == {"102": "confirmed", "103": "early"}
+    harness.send(third, third.reply(200, "INVITE", headers=SDP, body="offer"))
+    harness.turn(1)
+    harness.send(carrier, carrier.reply(200, "INVITE", headers=SDP, body="answer"))
+    harness.turn(3)
+    harness.send(second, second.reply(200, "BYE"))
+    harness.turn(1)
+    assert watcher.blf_states == {"102": "terminated", "103": "confirmed"}
 
 
 def test_blf_of_parking_slot(tmp_path):
@@ -42,16 +42,16 @@ def test_blf_of_parking_slot(tmp_path):
         if request.method != "SUBSCRIBE" or not await request.watch(strangers=True):
             await parks(request)
 
-    office = Office(tmp_path, "101", policy=with_registrar(policy))
-    watcher = office.phones["101"]
-    carrier = office.phones["carrier"] = DeskPhone("49301234567", "198.51.100.7:5060")
-    office.subscribe("101", "799")
-    office.turn(1)
-    assert watcher.lamps == {"799": "terminated"}
-    office.send(carrier, carrier.request("INVITE", "sip:799@example.com"))
-    office.turn(1)
-    assert watcher.lamps == {"799": "confirmed"}
-    office.send(carrier, carrier.ack(carrier.final_response("")))
-    office.send(carrier, carrier.in_dialog("BYE"))
-    office.turn(1)
-    assert watcher.lamps == {"799": "terminated"}
+    harness = Harness(tmp_path, "101", policy=with_registrar(policy))
+    watcher = harness.phones["101"]
+    carrier = harness.phones["carrier"] = DeskPhone("49301234567", "198.51.100.7:5060")
+    harness.subscribe("101", "799")
+    harness.turn(1)
+    assert watcher.blf_states == {"799": "terminated"}
+    harness.send(carrier, carrier.request("INVITE", "sip:799@example.com"))
+    harness.turn(1)
+    assert watcher.blf_states == {"799": "confirmed"}
+    harness.send(carrier, carrier.ack(carrier.final_response("")))
+    harness.send(carrier, carrier.in_dialog("BYE"))
+    harness.turn(1)
+    assert watcher.blf_states == {"799": "terminated"}

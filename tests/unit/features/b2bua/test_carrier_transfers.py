@@ -64,35 +64,35 @@ def calls_with(headers: str, kind: type[BlindTransfer] = BlindTransfer) -> type[
     return Scenario
 
 
-def bridged(folder) -> BlindTransfer:
+def bridged(directory) -> BlindTransfer:
     """Return a completed blind transfer."""
-    office = BlindTransfer(folder)
-    office.answer(office.third, THIRD)
-    office.answer(office.carrier, CARRIER)
-    return office
+    harness = BlindTransfer(directory)
+    harness.answer(harness.third, THIRD)
+    harness.answer(harness.carrier, CARRIER)
+    return harness
 
 
 def test_target_gets_new_call_id_of_same_worker(tmp_path):
-    office = BlindTransfer(tmp_path)
-    old, new = (each.last("INVITE").call_id for each in (office.second, office.third))
+    harness = BlindTransfer(tmp_path)
+    old, new = (phone.last("INVITE").call_id for phone in (harness.second, harness.third))
     assert old != new
     assert hash_call_id(old) % SHARDS == hash_call_id(new) % SHARDS
 
 
 def test_target_gets_privacy_and_forwarding_history(tmp_path):
-    office = calls_with(f"{RESTRICTED}|Diversion: <sip:4950@carrier.example>")(tmp_path)
-    invite = office.third.last("INVITE")
+    harness = calls_with(f"{RESTRICTED}|Diversion: <sip:4950@carrier.example>")(tmp_path)
+    invite = harness.third.last("INVITE")
     assert header(invite, "Privacy") == ["id"]
     assert header(invite, "P-Asserted-Identity") == [], "a phone is outside the trust domain"
     assert header(invite, "Diversion") == [
         "<sip:102@example.com>;reason=deflection;counter=1",
         "<sip:4950@carrier.example>",
     ]
-    office.third.received.clear()
-    office.world.start_worker()
-    office.world.joints.sender.run_due_actions(transferred_call_key(office))
-    office.turn(0.1)
-    assert office.third.last("INVITE").data == invite.data
+    harness.third.received.clear()
+    harness.world.start_worker()
+    harness.world.bridge_manager.sender.run_due_actions(transferred_call_key(harness))
+    harness.turn(0.1)
+    assert harness.third.last("INVITE").data == invite.data
 
 
 @pytest.mark.parametrize(
@@ -131,59 +131,61 @@ def test_gateway_gets_its_refer_to_and_referred_by_back(tmp_path):
 
 
 def test_forwarded_sdp_continues_session_after_transfer(tmp_path):
-    office = bridged(tmp_path)
-    third, carrier, held = office.third, office.carrier, THIRD + "a=sendonly\r\n"
+    harness = bridged(tmp_path)
+    third, carrier, held = harness.third, harness.carrier, THIRD + "a=sendonly\r\n"
     for _ in range(2):  # the second one only refreshes the session
-        office.send(third, third.in_dialog("INVITE", headers=SDP, body=held))
+        harness.send(third, third.in_dialog("INVITE", headers=SDP, body=held))
         assert b"o=- 1 3 IN IP4 198.51.100.7\r\n" in carrier.last("INVITE").body
-        office.answer(carrier, CARRIER + "a=recvonly\r\n")
+        harness.answer(carrier, CARRIER + "a=recvonly\r\n")
         assert b"o=- 1 2 IN IP4 198.51.100.7\r\n" in third.final_response().body
-        office.send(third, third.ack(third.final_response()))
+        harness.send(third, third.ack(third.final_response()))
 
 
 def test_reason_of_bye_reaches_other_leg(tmp_path):
-    office = bridged(tmp_path)
-    office.send(office.carrier, office.carrier.in_dialog("BYE", headers="Reason: Q.850;cause=31"))
-    assert header(office.third.last("BYE"), "Reason") == ["Q.850;cause=31"]
+    harness = bridged(tmp_path)
+    harness.send(
+        harness.carrier, harness.carrier.in_dialog("BYE", headers="Reason: Q.850;cause=31")
+    )
+    assert header(harness.third.last("BYE"), "Reason") == ["Q.850;cause=31"]
 
 
 @pytest.mark.parametrize("crashes", [False, True])
 @pytest.mark.parametrize(("status", "more"), [(488, ""), (200, ""), (200, "a=recvonly\r\n")])
 def test_consulted_target_without_usable_offer_gets_one(tmp_path, status, more, crashes):
-    office = AttendedTransfer(tmp_path)
-    third, carrier = office.third, office.carrier
-    office.answer(third, more and THIRD + more, status)
+    harness = AttendedTransfer(tmp_path)
+    third, carrier = harness.third, harness.carrier
+    harness.answer(third, more and THIRD + more, status)
     if crashes:
-        office.world.start_worker()
-        for key, _ in office.world.dialog_table.scan(0, 9)[0]:
-            office.world.joints.sender.run_due_actions(key)
-        office.turn(0.1)
+        harness.world.start_worker()
+        for key, _ in harness.world.dialog_table.scan(0, 9)[0]:
+            harness.world.bridge_manager.sender.run_due_actions(key)
+        harness.turn(0.1)
     assert media_of(third.last("INVITE").body) == media_of(CARRIER)
-    office.answer(third, THIRD)
+    harness.answer(third, THIRD)
     assert place(carrier.last("INVITE")) == (6000, "sendrecv")
-    office.answer(carrier, build_sdp(4002, "0"))
+    harness.answer(carrier, build_sdp(4002, "0"))
     assert place(third.last("INVITE")) == (4002, "sendrecv")
-    office.answer(third, THIRD)
-    assert office.second.last("NOTIFY").body == b"SIP/2.0 200 OK\r\n"
-    assert office.news(carrier) == ["INVITE", "ACK"]
+    harness.answer(third, THIRD)
+    assert harness.second.last("NOTIFY").body == b"SIP/2.0 200 OK\r\n"
+    assert harness.new_methods(carrier) == ["INVITE", "ACK"]
 
 
 def test_consulted_target_is_held_again_if_transferee_rejects(tmp_path):
-    office = AttendedTransfer(tmp_path)
-    office.answer(office.third, status=488)
-    office.answer(office.third, THIRD)
-    office.answer(office.carrier, status=488)
-    assert place(office.third.last("INVITE")) == (4000, "inactive")
+    harness = AttendedTransfer(tmp_path)
+    harness.answer(harness.third, status=488)
+    harness.answer(harness.third, THIRD)
+    harness.answer(harness.carrier, status=488)
+    assert place(harness.third.last("INVITE")) == (4000, "inactive")
 
 
 @pytest.mark.parametrize(("status", "said"), [(488, ""), (200, CARRIER + "a=recvonly\r\n")])
 def test_transferee_without_usable_offer_gets_one(tmp_path, status, said):
-    office = BlindTransfer(tmp_path, policy=ASKS)
-    office.answer(office.third, THIRD)
-    office.answer(office.carrier, said, status)
-    assert place(office.carrier.last("INVITE")) == (6000, "sendrecv")
-    office.answer(office.carrier, CARRIER)
-    assert office.second.last("NOTIFY").body == b"SIP/2.0 200 OK\r\n"
+    harness = BlindTransfer(tmp_path, policy=ASKS)
+    harness.answer(harness.third, THIRD)
+    harness.answer(harness.carrier, said, status)
+    assert place(harness.carrier.last("INVITE")) == (6000, "sendrecv")
+    harness.answer(harness.carrier, CARRIER)
+    assert harness.second.last("NOTIFY").body == b"SIP/2.0 200 OK\r\n"
 
 
 @pytest.mark.parametrize(
@@ -194,15 +196,15 @@ def test_transferee_without_usable_offer_gets_one(tmp_path, status, said):
     ],
 )
 def test_only_phones_get_connected_line_after_attended_transfer(tmp_path, headers, shown):
-    office = calls_with(headers, AttendedTransfer)(tmp_path)
-    assert header(office.third.last("INVITE"), "P-Asserted-Identity") == [shown]
-    office.answer(office.third, THIRD)
-    assert header(office.carrier.last("INVITE"), "P-Asserted-Identity") == []
+    harness = calls_with(headers, AttendedTransfer)(tmp_path)
+    assert header(harness.third.last("INVITE"), "P-Asserted-Identity") == [shown]
+    harness.answer(harness.third, THIRD)
+    assert header(harness.carrier.last("INVITE"), "P-Asserted-Identity") == []
 
 
 def test_retrieving_phone_gets_connected_line(tmp_path):
-    office = ParkRetrieval(tmp_path)
-    shown = header(office.desk.final_response(), "P-Asserted-Identity")
+    harness = ParkRetrieval(tmp_path)
+    shown = header(harness.desk.final_response(), "P-Asserted-Identity")
     assert shown == ["<sip:49301234567@example.com>"]
 
 
@@ -212,26 +214,28 @@ def test_refer_between_phones_is_carried_out_with_an_offer(tmp_path):
             self.carrier = self.phones["101"]
             super().connect(said)
 
-    office = Internal(tmp_path)
-    assert office.third.last("INVITE").body.decode() == CARRIER
-    office.answer(office.third, THIRD)
-    assert office.news(office.carrier) == ["INVITE"]
-    assert header(office.carrier.last("INVITE"), "P-Asserted-Identity") == ["<sip:103@example.com>"]
+    harness = Internal(tmp_path)
+    assert harness.third.last("INVITE").body.decode() == CARRIER
+    harness.answer(harness.third, THIRD)
+    assert harness.new_methods(harness.carrier) == ["INVITE"]
+    assert header(harness.carrier.last("INVITE"), "P-Asserted-Identity") == [
+        "<sip:103@example.com>"
+    ]
 
 
 @pytest.mark.parametrize("crashes", [False, True])
 def test_transferor_is_recalled_if_target_is_busy(tmp_path, crashes):
-    office = BlindTransfer(tmp_path)
-    second, carrier = office.second, office.carrier
-    office.send(second, second.in_dialog("BYE"))
-    office.answer(office.third, status=486)
-    assert (office.news(second), office.news(carrier)) == (["INVITE"], [])
+    harness = BlindTransfer(tmp_path)
+    second, carrier = harness.second, harness.carrier
+    harness.send(second, second.in_dialog("BYE"))
+    harness.answer(harness.third, status=486)
+    assert (harness.new_methods(second), harness.new_methods(carrier)) == (["INVITE"], [])
     if crashes:
-        follow(office, second)
+        follow(harness, second)
     assert second.last("INVITE").body.decode() == CARRIER
-    office.answer(second, build_sdp(5002))
+    harness.answer(second, build_sdp(5002))
     assert place(carrier.last("INVITE")) == (5002, "sendrecv")
-    office.answer(carrier, CARRIER)
-    office.send(carrier, carrier.in_dialog("BYE"))
-    assert office.news(second) == ["ACK", "BYE"]
+    harness.answer(carrier, CARRIER)
+    harness.send(carrier, carrier.in_dialog("BYE"))
+    assert harness.new_methods(second) == ["ACK", "BYE"]
     assert second.last("BYE").call_id == second.last("INVITE").call_id

@@ -18,26 +18,26 @@ from tests.support.b2bua.transferor_phone import SDP
 from tests.support.calls.flow import Flow
 from tests.support.calls.policies import parks, parks_with_music, with_registrar
 from tests.support.calls.world import World
-from tests.support.features.office import DeskPhone, Office
+from tests.support.features.office import DeskPhone, Harness
 from workers.settings.storage import DialogSettings
 
 OPUS = "a=rtpmap:%d opus/48000/2\r\n"
 
 
-def assert_joined(office) -> None:
+def assert_joined(harness) -> None:
     """Assert that an in-dialog request from the retriever reaches the parked caller."""
-    office.send(office.desk, office.desk.in_dialog("INFO"))
-    assert office.asked(office.carrier)[-1] == "INFO"
+    harness.send(harness.desk, harness.desk.in_dialog("INFO"))
+    assert harness.asked(harness.carrier)[-1] == "INFO"
 
 
 def test_retriever_is_answered_with_sdp_of_parked_caller(tmp_path):
-    office = ParkRetrieval(tmp_path)
-    desk, carrier = office.desk, office.carrier
+    harness = ParkRetrieval(tmp_path)
+    desk, carrier = harness.desk, harness.carrier
     assert media_of(desk.final_response().body) == media_of(CARRIER)
     assert media_of(carrier.last("INVITE").body) == media_of(OWN)
-    office.answer(carrier, CARRIER)
-    assert (office.asked(desk), office.asked(carrier)) == ([], ["INVITE", "ACK"])
-    assert_joined(office)
+    harness.answer(carrier, CARRIER)
+    assert (harness.asked(desk), harness.asked(carrier)) == ([], ["INVITE", "ACK"])
+    assert_joined(harness)
 
 
 @pytest.mark.parametrize(
@@ -51,56 +51,56 @@ def test_retriever_is_answered_with_sdp_of_parked_caller(tmp_path):
     ],
 )
 def test_incompatible_sdp_is_renegotiated(tmp_path, said, own):
-    office = ParkRetrieval(tmp_path, said, own)
-    desk, carrier = office.desk, office.carrier
+    harness = ParkRetrieval(tmp_path, said, own)
+    desk, carrier = harness.desk, harness.carrier
     answer = desk.final_response().body
     assert parse_sdp(answer).streams[0].port == 9
     assert (b"a=inactive" in answer) == ("sendonly" in own), "else it would sound like a hold"
-    assert (office.asked(desk), office.asked(carrier)) == (["INVITE"], [])
-    office.answer(desk, OWN)
-    office.answer(carrier, CARRIER)
+    assert (harness.asked(desk), harness.asked(carrier)) == (["INVITE"], [])
+    harness.answer(desk, OWN)
+    harness.answer(carrier, CARRIER)
     assert media_of(desk.last("ACK").body) == media_of(CARRIER)
-    assert_joined(office)
+    assert_joined(harness)
 
 
 def test_changed_media_port_of_parked_caller_is_renegotiated(tmp_path):
-    office = ParkRetrieval(tmp_path)
-    desk, carrier = office.desk, office.carrier
-    office.answer(carrier, build_sdp(4002))
+    harness = ParkRetrieval(tmp_path)
+    desk, carrier = harness.desk, harness.carrier
+    harness.answer(carrier, build_sdp(4002))
     assert desk.last("INVITE").body == b""
-    office.answer(desk, OWN)
-    office.answer(carrier, build_sdp(4002))
+    harness.answer(desk, OWN)
+    harness.answer(carrier, build_sdp(4002))
     assert media_of(desk.last("ACK").body) == media_of(build_sdp(4002))
-    assert_joined(office)
+    assert_joined(harness)
 
 
 def test_retriever_may_send_reinvite_before_bridging(tmp_path):
-    office = ParkRetrieval(tmp_path)
-    desk, more = office.desk, build_sdp(5000, host="192.0.2.1") + "m=video 7000 RTP/AVP 34\r\n"
-    office.send(desk, desk.in_dialog("INVITE", headers=SDP, body=more))
+    harness = ParkRetrieval(tmp_path)
+    desk, more = harness.desk, build_sdp(5000, host="192.0.2.1") + "m=video 7000 RTP/AVP 34\r\n"
+    harness.send(desk, desk.in_dialog("INVITE", headers=SDP, body=more))
     assert len(parse_sdp(desk.final_response().body).streams) == 2
 
 
 def test_second_retriever_gets_486(tmp_path):
-    office = ParkRetrieval(tmp_path)
-    late = office.phones["late"] = DeskPhone("late", "198.51.100.8:5060")
-    office.send(late, late.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN))
-    office.turn(1)
+    harness = ParkRetrieval(tmp_path)
+    late = harness.phones["late"] = DeskPhone("late", "198.51.100.8:5060")
+    harness.send(late, late.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN))
+    harness.turn(1)
     assert late.final_response().status == 486
-    records = [decode(*each) for each in office.world.dialog_table.scan(0, 9)[0]]
+    records = [decode(*each) for each in harness.world.dialog_table.scan(0, 9)[0]]
     assert [each.rejected_by for each in records if each.end_code == 486] == [b"limit parked"]
 
 
 def test_replacement_worker_continues_retrieval(tmp_path):
-    office = ParkRetrieval(tmp_path)
-    keys = [key for key, _ in office.world.dialog_table.scan(0, 9)[0]]
-    office.world.start_worker()
+    harness = ParkRetrieval(tmp_path)
+    keys = [key for key, _ in harness.world.dialog_table.scan(0, 9)[0]]
+    harness.world.start_worker()
     for key in keys:
-        office.world.joints.sender.run_due_actions(key)
-    office.turn(1)
-    office.answer(office.carrier, CARRIER)
-    assert office.asked(office.desk) == []
-    assert_joined(office)
+        harness.world.bridge_manager.sender.run_due_actions(key)
+    harness.turn(1)
+    harness.answer(harness.carrier, CARRIER)
+    assert harness.asked(harness.desk) == []
+    assert_joined(harness)
 
 
 class LostRetrieval(ParkRetrieval):
@@ -113,18 +113,18 @@ class LostRetrieval(ParkRetrieval):
 
 
 def test_call_can_be_retrieved_again_after_retrieval_lost_in_crash(tmp_path):
-    office, Office.last = LostRetrieval(tmp_path), None
-    desk, carrier = office.desk, office.carrier
-    office.world.start_worker()
-    office.send(desk, desk.in_dialog("BYE"))
+    harness, Harness.last = LostRetrieval(tmp_path), None
+    desk, carrier = harness.desk, harness.carrier
+    harness.world.start_worker()
+    harness.send(desk, desk.in_dialog("BYE"))
     for _ in range(4):
-        NotifyingSweep(office.world.joints).process_due_dialogs()
-        office.turn(1)
+        NotifyingSweep(harness.world.bridge_manager).process_due_dialogs()
+        harness.turn(1)
     for _ in range(2):  # one re-INVITE for the departed retriever, one to park the caller again
-        office.answer(carrier, CARRIER)
-    ParkRetrieval.call(office, desk, OWN)
-    office.answer(carrier, CARRIER)
-    assert_joined(office)
+        harness.answer(carrier, CARRIER)
+    ParkRetrieval.call(harness, desk, OWN)
+    harness.answer(carrier, CARRIER)
+    assert_joined(harness)
 
 
 class LateRetrieval(ParkRetrieval):
@@ -141,8 +141,8 @@ class LateRetrieval(ParkRetrieval):
 
 
 def test_retriever_gets_bye_if_parked_caller_has_hung_up(tmp_path):
-    office = LateRetrieval(tmp_path)
-    assert office.asked(office.desk) == ["BYE"]
+    harness = LateRetrieval(tmp_path)
+    assert harness.asked(harness.desk) == ["BYE"]
 
 
 class ConcurrentRetrieval(ParkRetrieval):
@@ -161,26 +161,26 @@ class ConcurrentRetrieval(ParkRetrieval):
 
 
 def test_second_of_two_concurrent_retrievers_gets_bye(tmp_path):
-    office = ConcurrentRetrieval(tmp_path)
-    assert office.asked(office.late) == ["BYE"]
-    office.answer(office.carrier, CARRIER)
-    assert_joined(office)
+    harness = ConcurrentRetrieval(tmp_path)
+    assert harness.asked(harness.late) == ["BYE"]
+    harness.answer(harness.carrier, CARRIER)
+    assert_joined(harness)
 
 
 def test_call_cannot_be_retrieved_before_media_server_answers(tmp_path):
-    office = Office(tmp_path, "101", "102", policy=with_registrar(parks_with_music))
-    for phone in office.phones.values():
-        office.send(phone, phone.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN))
-    assert [each.received[-1].status for each in office.phones.values()] == [100, 486]
+    harness = Harness(tmp_path, "101", "102", policy=with_registrar(parks_with_music))
+    for phone in harness.phones.values():
+        harness.send(phone, phone.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN))
+    assert [desk_phone.received[-1].status for desk_phone in harness.phones.values()] == [100, 486]
 
 
 def test_caller_stays_parked_after_rejecting_reinvite(tmp_path):
-    office = ParkRetrieval(tmp_path)
-    office.answer(office.carrier, status=488)
-    assert office.asked(office.desk) == ["BYE"]
-    office.send(office.carrier, office.carrier.in_dialog("INFO"))
-    assert office.carrier.final_response().status == 200
-    assert office.asked(office.carrier) == ["INVITE", "ACK"]
+    harness = ParkRetrieval(tmp_path)
+    harness.answer(harness.carrier, status=488)
+    assert harness.asked(harness.desk) == ["BYE"]
+    harness.send(harness.carrier, harness.carrier.in_dialog("INFO"))
+    assert harness.carrier.final_response().status == 200
+    assert harness.asked(harness.carrier) == ["INVITE", "ACK"]
 
 
 class AttendedPark(AttendedTransfer):
@@ -197,50 +197,52 @@ class AttendedPark(AttendedTransfer):
 
 @pytest.mark.parametrize("status", [200, 488])
 def test_attended_park_replaces_transferor_in_slot_unless_it_fails(tmp_path, status):
-    office = AttendedPark(tmp_path, policy=POLICY)
-    office.answer(office.carrier, CARRIER, status)
-    office.turn(3)
-    phone = office.carrier if status == 200 else office.line
-    office.send(phone, phone.in_dialog("INFO"))
+    harness = AttendedPark(tmp_path, policy=POLICY)
+    harness.answer(harness.carrier, CARRIER, status)
+    harness.turn(3)
+    phone = harness.carrier if status == 200 else harness.line
+    harness.send(phone, phone.in_dialog("INFO"))
     assert phone.received[-1].status == 200
 
 
-def call_parking_slot(office: Office) -> DeskPhone:
+def call_parking_slot(harness: Harness) -> DeskPhone:
     """Call the parking slot from 101, send the ACK and return that phone."""
-    Office.last, desk = None, office.phones["101"]
-    office.send(desk, desk.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN))
+    Harness.last, desk = None, harness.phones["101"]
+    harness.send(desk, desk.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN))
     assert desk.final_response().status == 200
-    office.send(desk, desk.ack(desk.final_response()))
+    harness.send(desk, desk.ack(desk.final_response()))
     return desk
 
 
-def assert_retrieved(office: BlindTransfer, desk: DeskPhone) -> None:
+def assert_retrieved(harness: BlindTransfer, desk: DeskPhone) -> None:
     """Assert that the parked caller is bridged to `desk` within five seconds."""
-    said = {desk: OWN, office.carrier: CARRIER}
-    done = {each.branch for each in office.carrier.received}
+    said = {desk: OWN, harness.carrier: CARRIER}
+    done = {each.branch for each in harness.carrier.received}
     for _ in range(5):
-        NotifyingSweep(office.world.joints).process_due_dialogs()
-        office.turn(1)
+        NotifyingSweep(harness.world.bridge_manager).process_due_dialogs()
+        harness.turn(1)
         for phone, text in said.items():
-            asked = [each for each in phone.received if each.is_request and each.method == "INVITE"]
-            if asked and asked[-1].branch not in done:
-                done.add(asked[-1].branch)
-                office.answer(phone, text)
-    office.send(office.carrier, office.carrier.in_dialog("INFO"))
+            messages = [
+                each for each in phone.received if each.is_request and each.method == "INVITE"
+            ]
+            if messages and messages[-1].branch not in done:
+                done.add(messages[-1].branch)
+                harness.answer(phone, text)
+    harness.send(harness.carrier, harness.carrier.in_dialog("INFO"))
     assert desk.received[-1].method == "INFO"
 
 
 @pytest.mark.parametrize("then", ["answers", "is silent", "a worker dies"])
 def test_call_is_retrieved_before_parker_responds_to_bye(tmp_path, then):
-    office = AttendedPark(tmp_path, policy=POLICY)
-    office.answer(office.carrier, CARRIER)
-    assert office.second.last("BYE")
-    desk = call_parking_slot(office)
+    harness = AttendedPark(tmp_path, policy=POLICY)
+    harness.answer(harness.carrier, CARRIER)
+    assert harness.second.last("BYE")
+    desk = call_parking_slot(harness)
     if then == "answers":
-        office.send(office.second, office.second.reply(200, "BYE"))
+        harness.send(harness.second, harness.second.reply(200, "BYE"))
     elif then == "a worker dies":
-        office.world.start_worker()
-    assert_retrieved(office, desk)
+        harness.world.start_worker()
+    assert_retrieved(harness, desk)
 
 
 class PendingPark(BlindTransfer):
@@ -252,13 +254,13 @@ class PendingPark(BlindTransfer):
 
 
 def test_call_is_retrieved_while_park_is_still_in_progress(tmp_path):
-    office = PendingPark(tmp_path, policy=POLICY)
-    moving = office.carrier.last("INVITE")
-    desk = call_parking_slot(office)
-    office.turn(1)
-    assert office.carrier.last("INVITE").data == moving.data
-    office.answer(office.carrier, CARRIER)
-    assert_retrieved(office, desk)
+    harness = PendingPark(tmp_path, policy=POLICY)
+    moving = harness.carrier.last("INVITE")
+    desk = call_parking_slot(harness)
+    harness.turn(1)
+    assert harness.carrier.last("INVITE").data == moving.data
+    harness.answer(harness.carrier, CARRIER)
+    assert_retrieved(harness, desk)
 
 
 def test_no_recall_while_park_is_still_in_progress(tmp_path):
@@ -268,12 +270,12 @@ def test_no_recall_while_park_is_still_in_progress(tmp_path):
         else:
             await parks(request)
 
-    office, Office.last = PendingPark(tmp_path, policy=with_registrar(policy)), None
+    harness, Harness.last = PendingPark(tmp_path, policy=with_registrar(policy)), None
     for called in ([], ["INVITE"]):
-        NotifyingSweep(office.world.joints).process_due_dialogs()
-        office.turn(1)
-        assert office.news(office.third) == called
-        office.answer(office.carrier, CARRIER)
+        NotifyingSweep(harness.world.bridge_manager).process_due_dialogs()
+        harness.turn(1)
+        assert harness.new_methods(harness.third) == called
+        harness.answer(harness.carrier, CARRIER)
 
 
 class MediaServerPark(AttendedTransfer):
@@ -290,11 +292,11 @@ class MediaServerPark(AttendedTransfer):
 
 
 def test_attended_park_with_media_server_can_be_retrieved(tmp_path):
-    office = MediaServerPark(tmp_path, policy=with_registrar(parks_with_music))
-    office.answer(office.phones["moh"], build_sdp(7000))
-    office.answer(office.carrier, CARRIER)
-    office.send(office.second, office.second.reply(200, "BYE"))
-    assert_retrieved(office, call_parking_slot(office))
+    harness = MediaServerPark(tmp_path, policy=with_registrar(parks_with_music))
+    harness.answer(harness.phones["moh"], build_sdp(7000))
+    harness.answer(harness.carrier, CARRIER)
+    harness.send(harness.second, harness.second.reply(200, "BYE"))
+    assert_retrieved(harness, call_parking_slot(harness))
 
 
 BOB = b"sip:bob@example.com"
@@ -333,22 +335,22 @@ def test_parked_caller_gets_address_of_listener_it_called(tmp_path):
 
 def test_sdp_version_increases_for_parked_caller(tmp_path):
     """RFC 3264 §8."""
-    office = Office(tmp_path, "101", policy=POLICY)
-    phone = office.phones["101"]
-    office.send(phone, phone.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN))
-    office.send(phone, phone.ack(first := phone.final_response()))
-    office.send(phone, phone.in_dialog("INVITE", headers=SDP, body=build_sdp(5000, "8")))
-    versions = [int(each.body.split()[3]) for each in (first, phone.final_response())]
+    harness = Harness(tmp_path, "101", policy=POLICY)
+    phone = harness.phones["101"]
+    harness.send(phone, phone.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN))
+    harness.send(phone, phone.ack(first := phone.final_response()))
+    harness.send(phone, phone.in_dialog("INVITE", headers=SDP, body=build_sdp(5000, "8")))
+    versions = [int(message.body.split()[3]) for message in (first, phone.final_response())]
     assert versions[1] == versions[0] + 1
 
 
 def test_call_is_parked_only_with_media_server_that_answered(tmp_path):
-    office = Office(tmp_path, "101", "102", policy=with_registrar(parks_with_music))
-    first, second = office.phones.values()
-    media = office.phones["moh"] = DeskPhone("moh", "192.0.2.9:5060")
-    office.send(first, first.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN))
-    office.send(media, media.reply(180, "INVITE", tag="rings"))
-    office.send(second, second.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN))
+    harness = Harness(tmp_path, "101", "102", policy=with_registrar(parks_with_music))
+    first, second = harness.phones.values()
+    media = harness.phones["moh"] = DeskPhone("moh", "192.0.2.9:5060")
+    harness.send(first, first.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN))
+    harness.send(media, media.reply(180, "INVITE", tag="rings"))
+    harness.send(second, second.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN))
     assert second.final_response().status == 486
 
 
@@ -365,12 +367,14 @@ def test_park_requires_new_call_and_transfer_an_established_one(tmp_path):
         except ValueError:
             refused.append(request.method)
 
-    office = Office(tmp_path, "101", policy=with_registrar(policy))
-    phone = office.phones["101"]
+    harness = Harness(tmp_path, "101", policy=with_registrar(policy))
+    phone = harness.phones["101"]
     for method, seconds in (("REFER", 1), ("MESSAGE", 1), ("INVITE", 86_401), ("INVITE", 86_400)):
-        office.send(phone, phone.request(method, f"sip:{seconds}@example.com"))
+        harness.send(phone, phone.request(method, f"sip:{seconds}@example.com"))
     assert (refused, phone.final_response().status) == (["REFER", "MESSAGE", "INVITE"], 200)
-    office.send(phone, phone.request("INVITE", "sip:1@example.com", to="<sip:1@example.com>;tag=1"))
+    harness.send(
+        phone, phone.request("INVITE", "sip:1@example.com", to="<sip:1@example.com>;tag=1")
+    )
     assert refused[3:] == ["INVITE"]
 
 
@@ -396,19 +400,22 @@ def test_parked_call_times_out_after_given_seconds(tmp_path):
     async def policy(request) -> None:
         request.relay() if request.in_dialog else request.park(b"701", seconds=5)
 
-    office = Office(tmp_path, "101", policy=with_registrar(policy))
-    phone = call_parking_slot(office)
+    harness = Harness(tmp_path, "101", policy=with_registrar(policy))
+    phone = call_parking_slot(harness)
     for seconds, asked in ((4, []), (1, ["BYE"])):
-        office.world.wait(seconds), NotifyingSweep(office.world.joints).process_due_dialogs()
-        office.turn()
-        assert [each.method for each in phone.received if each.is_request] == asked
+        (
+            harness.world.wait(seconds),
+            NotifyingSweep(harness.world.bridge_manager).process_due_dialogs(),
+        )
+        harness.turn()
+        assert [message.method for message in phone.received if message.is_request] == asked
 
 
 def test_leaving_a_slot_keeps_other_profiles(tmp_path):
-    office = Office(tmp_path, "101", policy=POLICY)
-    call_parking_slot(office)
-    ((key, _),) = office.world.dialog_table.scan(0, 9)[0]
-    dialog = office.world.joints.load_dialog(key)
+    harness = Harness(tmp_path, "101", policy=POLICY)
+    call_parking_slot(harness)
+    ((key, _),) = harness.world.dialog_table.scan(0, 9)[0]
+    dialog = harness.world.bridge_manager.load_dialog(key)
     assert dialog.join_profile(GATEWAY, b"carrier", 0)
     assert dialog.join_profile(PARKED_PROFILE, b"702@example.com", 1)
     free_parking_slot(dialog)

@@ -14,7 +14,7 @@ from proxy.dialog.bridge import read_transfer_state
 from proxy.dialog.states import DialogEvent, EndReason
 from tests.support.b2bua.dialog_sweep import NotifyingSweep
 from tests.support.b2bua.random_transfer import (
-    SAID,
+    SDP_BY_PARTY,
     Consulting,
     Mixture,
 )
@@ -34,14 +34,14 @@ SEEDS += [256, 35, 127, 274, 12, 23, 262, 289, 60, 82, 112]
 
 def test_target_hangup_during_bridging_ends_call_of_transferee(tmp_path):
     """The target's BYE is still on its way to the transferor."""
-    office = Consulting(tmp_path, policies.cancels)
-    office.react("103")
-    office.hang_up("103")
-    answer = office.second.reply(200, "BYE")
-    office.react("carrier")
-    office.send(office.second, answer)
-    office.turn(1)
-    assert "BYE" in office.wanted("carrier")
+    harness = Consulting(tmp_path, policies.cancels)
+    harness.react("103")
+    harness.hang_up("103")
+    answer = harness.second.reply(200, "BYE")
+    harness.react("carrier")
+    harness.send(harness.second, answer)
+    harness.turn(1)
+    assert "BYE" in harness.wanted("carrier")
 
 
 @pytest.mark.parametrize(
@@ -57,20 +57,22 @@ def test_target_hangup_during_bridging_ends_call_of_transferee(tmp_path):
 )
 def test_no_reinvite_is_sent_while_bye_is_pending(tmp_path, policy, leaver, before, late):
     """A 2xx has crossed the CANCEL, or a re-INVITE was still scheduled (RFC 3261 §15.1.1)."""
-    office = Mixture(tmp_path, policy)
+    harness = Mixture(tmp_path, policy)
     for name, status in before:
-        phone = office.phones[name]
-        office.send(phone, phone.reply(status, "INVITE", headers=SDP, body=SAID[name]))
-        office.turn()
-    for phone in (office.carrier, office.second):
-        office.news(phone)
-    office.hang_up(leaver)
+        phone = harness.phones[name]
+        harness.send(phone, phone.reply(status, "INVITE", headers=SDP, body=SDP_BY_PARTY[name]))
+        harness.turn()
+    for phone in (harness.carrier, harness.second):
+        harness.new_methods(phone)
+    harness.hang_up(leaver)
     if late:
-        office.answer(office.phones[late[0]], SAID[late[0]], late[1])
-    office.turn(3)
-    assert "INVITE" not in office.news(office.carrier) + office.news(office.second)
+        harness.answer(harness.phones[late[0]], SDP_BY_PARTY[late[0]], late[1])
+    harness.turn(3)
+    assert "INVITE" not in harness.new_methods(harness.carrier) + harness.new_methods(
+        harness.second
+    )
     if late != ("103", 487):
-        assert office.phones[late[0] if late else "103"].last("BYE")
+        assert harness.phones[late[0] if late else "103"].last("BYE")
 
 
 @pytest.mark.parametrize(
@@ -83,55 +85,59 @@ def test_no_reinvite_is_sent_while_bye_is_pending(tmp_path, policy, leaver, befo
 )
 def test_transferor_is_notified_of_failure_missed_by_its_worker(tmp_path, reason, code, told):
     """The call to the transfer target ends while the worker crashes."""
-    office = Mixture(tmp_path, policies.renegotiates)
-    joints = office.world.joints
-    plan = read_transfer_state(joints.load_dialog(transferred_call_key(office)).encoded_record)
-    assert joints.load_dialog(plan.target_call_key).end(DialogEvent.TERMINATE, reason, code)
-    office.world.start_worker()
-    office.look()
-    assert office.second.last("NOTIFY").body == b"SIP/2.0 %b\r\n" % told
+    harness = Mixture(tmp_path, policies.renegotiates)
+    bridge_manager = harness.world.bridge_manager
+    transfer_state = read_transfer_state(
+        bridge_manager.load_dialog(transferred_call_key(harness)).encoded_record
+    )
+    assert bridge_manager.load_dialog(transfer_state.target_call_key).end(
+        DialogEvent.TERMINATE, reason, code
+    )
+    harness.world.start_worker()
+    harness.look()
+    assert harness.second.last("NOTIFY").body == b"SIP/2.0 %b\r\n" % told
 
 
 def test_request_in_ended_call_gets_481(tmp_path):
     """The sender may have missed the BYE."""
-    office = Mixture(tmp_path, policies.plays_music)
-    office.react("moh")
-    office.react("carrier")
-    office.hang_up("carrier")
+    harness = Mixture(tmp_path, policies.plays_music)
+    harness.react("moh")
+    harness.react("carrier")
+    harness.hang_up("carrier")
     for method in ("INFO", "OPTIONS"):
-        answers = office.send(office.phones["moh"], office.phones["moh"].in_dialog(method))
-        assert [each.status for each in answers if not each.is_request] == [481]
+        messages = harness.send(harness.phones["moh"], harness.phones["moh"].in_dialog(method))
+        assert [message.status for message in messages if not message.is_request] == [481]
 
 
 def test_transferee_hears_music_while_consulted_target_is_reinvited(tmp_path):
     """The transferor has hung up. The seed gives the call a media relay."""
-    office = Consulting(tmp_path, policies.renegotiates, random.Random(1))
-    told = office.engines.engine.told
+    harness = Consulting(tmp_path, policies.renegotiates, random.Random(1))
+    told = harness.engines.engine.command_log
     before = len(told)
-    office.hang_up("102"), office.turn()
+    harness.hang_up("102"), harness.turn()
     assert [each.split()[0] for each in told[before:]] == ["play"]
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_every_remaining_party_has_a_peer(tmp_path, request, seed):
     chance, policy = random.Random(seed), POLICIES[seed % len(POLICIES)]
-    office = (Mixture, Consulting)[seed % 2](tmp_path, policy, chance)
-    happened = [office.happen() for _ in range(chance.randrange(3, 9))]
-    office.settle()
-    left = [each for each in ("carrier", "101", "103") if office.phones[each].peer]
-    talks = {name: office.hearer(name) for name in left if name not in office.gone}
+    harness = (Mixture, Consulting)[seed % 2](tmp_path, policy, chance)
+    happened = [harness.happen() for _ in range(chance.randrange(3, 9))]
+    harness.settle()
+    left = [each for each in ("carrier", "101", "103") if harness.phones[each].peer]
+    talks = {name: harness.info_receiver(name) for name in left if name not in harness.gone}
     assert all(talks.values())
-    assert not office.world.joints.offer_requests, "nothing is kept of what was asked"
+    assert not harness.world.bridge_manager.offer_requests, "nothing is kept of what was asked"
     assert all(talks.get(other, name) == name for name, other in talks.items())
-    steps = [type(office).__name__, policy.__name__, *filter(None, happened)]
-    engine = office.engines and office.engines.engine
-    told = zip(engine.told, engine.commands, strict=True) if engine else ()
+    steps = [type(harness).__name__, policy.__name__, *filter(None, happened)]
+    engine = harness.engines and harness.engines.engine
+    told = zip(engine.command_log, engine.commands, strict=True) if engine else ()
     told = [what + " exactly" * (b"endpoint-learning" in command) for what, command in told]
-    lines = [f"event: {each}" for each in steps] + recording_of(office)
+    lines = [f"event: {each}" for each in steps] + recording_of(harness)
     lines += [f"relay: {each}" for each in told]
     assert_as_recorded(request, f"seed {seed:03}", lines)
     for _ in range(5):  # from here on no phone sends anything
-        office.world.wait(50)
-        NotifyingSweep(office.world.joints).process_due_dialogs()
-    office.world.wait(100)
-    office.assert_nothing_is_left()
+        harness.world.wait(50)
+        NotifyingSweep(harness.world.bridge_manager).process_due_dialogs()
+    harness.world.wait(100)
+    harness.assert_nothing_is_left()

@@ -15,9 +15,9 @@ CALL = "?replaces=y%3Bto-tag%3D1%3Bfrom-tag%3D2"
 
 def refer(*targets: str, to: bytes = b"<sip:bob@example.com>") -> Message:
     """Build a REFER from alice, whose phone is at 192.0.2.1."""
-    lines = ["Contact: <sip:alice@192.0.2.1:5062>", *(f"Refer-To: {each}" for each in targets)]
-    made = request("REFER", headers="|".join(lines), to_tag="b")
-    return parse(made.data.replace(b"<sip:bob@example.com>", to))
+    lines = ["Contact: <sip:alice@192.0.2.1:5062>", *(f"Refer-To: {target}" for target in targets)]
+    message = request("REFER", headers="|".join(lines), to_tag="b")
+    return parse(message.data.replace(b"<sip:bob@example.com>", to))
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.support.b2bua.answered_call import OUTSIDE, Call
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from workers.testing.fake_worker import address
 from workers.testing.policy_kit import PolicyKit, credentials
 
@@ -27,9 +27,9 @@ def test_transferor_authenticates_and_is_billed(tmp_path, home):
     (tmp_path / "sipherd.toml").write_text('[auth]\nrealm = "office"\n')
     ours = {"domains": ["example.com"], "listeners": ["192.0.2.100:5060"]}
     call = Call(home, settings=tmp_path / "sipherd.toml", **ours)
-    accepted, told = call.refer("sip:carol@example.com", 11, refer_credentials(call, 11))
-    assert (accepted.message.status, told.message.method) == (202, "NOTIFY")
-    assert (told.to.hostport, told.header("Event")) == (b"192.0.2.1:5060", "refer;id=11")
+    accepted, datagram = call.refer("sip:carol@example.com", 11, refer_credentials(call, 11))
+    assert (accepted.message.status, datagram.message.method) == (202, "NOTIFY")
+    assert (datagram.to.hostport, datagram.header("Event")) == (b"192.0.2.1:5060", "refer;id=11")
     (invite,) = call.kit.advance(0)
     assert str(invite) == "192.0.2.3:5060 INVITE sip:carol@192.0.2.3:5060"
     assert invite.header("From").startswith(f"<{OUTSIDE}>;tag=")
@@ -37,15 +37,15 @@ def test_transferor_authenticates_and_is_billed(tmp_path, home):
     record = call.records()[-1]
     assert (record.forwarded_by, record.transferred_by) == (b"alice@example.com",) * 2
     call.kit.world.start_worker()
-    call.kit.world.joints.sender.run_due_actions(call.records()[0].key)
+    call.kit.world.bridge_manager.sender.run_due_actions(call.records()[0].key)
     assert str(call.kit.advance(0)[-1]) == str(invite)
     assert call.records()[-1].forwarded_by == b"alice@example.com", "for the next worker as well"
 
 
 def test_digest_uri_of_proxy_is_rejected_without_topology_hiding():
     call = Call()
-    login = refer_credentials(call, 11, "sip:192.0.2.100")
-    (again,) = call.refer("sip:carol@example.com", 11, login)
+    credentials = refer_credentials(call, 11, "sip:192.0.2.100")
+    (again,) = call.refer("sip:carol@example.com", 11, credentials)
     assert again.message.status == 407
 
 
@@ -96,9 +96,9 @@ def test_target_sees_transferee_display_name_known_to_transferor():
 
 def refer_credentials(call: Call, number: int, uri: str = OUTSIDE) -> str:
     """Send a REFER without credentials and return the authorization line for its challenge."""
-    (asked,) = call.refer("sip:carol@example.com", number - 1)
-    assert asked.message.status == 407
-    return credentials(asked.message, "REFER", uri, "alice", "secret")
+    (datagram,) = call.refer("sip:carol@example.com", number - 1)
+    assert datagram.message.status == 407
+    return credentials(datagram.message, "REFER", uri, "alice", "secret")
 
 
 def test_refer_sub_false_suppresses_notify():
@@ -124,12 +124,12 @@ def test_policy_runs_again_when_transfer_target_redirects(tmp_path):
     *_, invite = kit.request("INVITE", "sip:bob@example.com")
     (answer,) = kit.answer(invite, 200)
     kit.follow_up(answer, "ACK")
-    alice = Telephone("alice", address("192.0.2.1:5060"))
+    alice = ScriptedPhone("alice", address("192.0.2.1:5060"))
     alice.enter_dialog(answer.message, caller=True)
     refer = alice.in_dialog("REFER", headers="Refer-To: <sip:carol@example.com>", cseq="9")
     kit.receive(refer, source=alice.address)
     (called,) = kit.advance(0)
-    carol = Telephone("carol", called.to)
+    carol = ScriptedPhone("carol", called.to)
     carol.received.append(called.message)
     moved = carol.reply(302, "INVITE", contact="sip:dave@example.com")
     onward = kit.receive(moved, source=carol.address)[-1]

@@ -17,7 +17,7 @@ from proxy.dialog.record import find_leg_offset
 from proxy.features.b2bua.remote_party import OtherSide
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from tests.support.b2bua.answered_call import Call
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from workers.testing.policy_kit import PolicyKit, address
 
 POLICY = """
@@ -53,9 +53,9 @@ def test_phone_supports_methods_from_allow_of_its_register(
     kit = PolicyKit(tmp_path / "routing.py", profiles=[])
     kit.world.worker.features[CallTracker].stores_sdp = True
     for user, place in (("alice", ALICE), ("bob", BOB)):
-        registration = Telephone(user, address(place)).register(headers=f"Allow: {methods}")
+        registration = ScriptedPhone(user, address(place)).register(headers=f"Allow: {methods}")
         kit.receive(registration, source=place)
-    alice, bob = Telephone("alice", address(ALICE)), Telephone("bob", address(called))
+    alice, bob = ScriptedPhone("alice", address(ALICE)), ScriptedPhone("bob", address(called))
     uri = "sip:bob@example.com" if called == BOB else "sip:+4930@example.com"
     for sent in kit.receive(alice.request("INVITE", uri), source=ALICE):
         bob.received += [sent.message] if sent.message.is_request else []
@@ -93,7 +93,7 @@ def test_refer_is_not_left_to_phone_once_proxy_has_begun_a_transfer(change, take
     for contact in ("sip:alice@192.0.2.8", call.alice.contact, "sip:alice@192.0.2.9"):
         call.kit.register("sip:alice@example.com", contact)
     world, (record,) = call.kit.world, call.records()
-    dialog = world.joints.load_dialog(record.key)
+    dialog = world.bridge_manager.load_dialog(record.key)
     assert dialog.edit_record(lambda record: not change(record))
     dialog.callee_leg_offset, dialog.from_caller = (
         find_leg_offset(dialog.encoded_record, record.callees[0].tag),

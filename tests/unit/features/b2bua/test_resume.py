@@ -39,14 +39,14 @@ def test_billed_account_carries_over_to_new_call(payer):
     """Alice has called an external number and is bridged to another external number."""
     call = Call()
     (before,) = call.records()
-    joints = call.kit.world.joints
-    dialog = joints.load_dialog(before.key)
+    bridge_manager = call.kit.world.bridge_manager
+    dialog = bridge_manager.load_dialog(before.key)
     if payer != b"alice@example.com":  # this user's phone had forwarded the call
         assert dialog.edit_record(lambda record: setattr(record, "forwarded_by", payer) is None)
     callee = CallEnd(dialog.key, dialog.did, before.callees[0].tag, False)
-    plan = make_server_initiated_transfer(callee, ABROAD, b"chance", b"b2b_bridge")
-    assert dialog.edit_record(lambda record: store_transfer_state(record, plan) is None)
-    joints.sender.run_due_actions(dialog.key)
+    transfer_state = make_server_initiated_transfer(callee, ABROAD, b"chance", b"b2b_bridge")
+    assert dialog.edit_record(lambda record: store_transfer_state(record, transfer_state) is None)
+    bridge_manager.sender.run_due_actions(dialog.key)
     (invite,) = call.kit.world.collect()
     assert str(invite) == "198.51.100.9:5060 INVITE sip:0900@198.51.100.9"
     assert invite.header("From").startswith("<sip:alice@example.com>;tag=")
@@ -54,7 +54,7 @@ def test_billed_account_carries_over_to_new_call(payer):
     record = call.records()[-1]
     assert (record.forwarded_by, record.transferred_by) == (payer, b"b2b_bridge")
     call.kit.world.start_worker()
-    call.kit.world.joints.sender.run_due_actions(dialog.key)
+    call.kit.world.bridge_manager.sender.run_due_actions(dialog.key)
     assert str(call.kit.world.collect()[0]) == str(invite)
     assert call.kit.world.count("sipherd:transfers") == 1
 
@@ -64,8 +64,8 @@ def test_headers_are_replaced_in_any_order():
     head, via = b"SIP/2.0 200 OK", b"Via: SIP/2.0/UDP h;branch=z9hG4bKx\r\n\r\n"
     values = {FROM: b"<sip:from>;tag=1", CSEQ: b"1000 INFO", TO: b"<sip:to>;tag=22", CALL_ID: b"id"}
     for order in (lines, lines[::-1]):
-        made = with_header_values(parse(b"\r\n".join([head, *order, via])), values)
-        assert {name: made.header(name) for name in values} == values
+        message = with_header_values(parse(b"\r\n".join([head, *order, via])), values)
+        assert {name: message.header(name) for name in values} == values
 
 
 @pytest.mark.parametrize("is_caller", [True, False])
@@ -84,19 +84,19 @@ def test_new_call_has_source_and_listener_of_leaving_party(tmp_path, is_caller):
     for number, name in enumerate(("alice", "bob"), 1):
         flow.run([f"registered {name} 192.0.2.{number}:5060 to={listeners[number]}"])
     flow.run(["invite alice bob call_id=x", "reply bob 200", "ack alice"])
-    joints = flow.world.joints
-    dialog = joints.load_dialog(b"x\0alice2")
-    plan = make_server_initiated_transfer(
+    bridge_manager = flow.world.bridge_manager
+    dialog = bridge_manager.load_dialog(b"x\0alice2")
+    transfer_state = make_server_initiated_transfer(
         CallEnd(dialog.key, dialog.did, b"bob", is_caller), ABROAD, b"chance", b"b2b_bridge"
     )
     assert dialog.edit_record(
         lambda record: not setattr(record, "forwarded_by", b"a@b@example.com")
     )
-    assert dialog.edit_record(lambda record: store_transfer_state(record, plan) is None)
-    joints.sender.run_due_actions(dialog.key)
+    assert dialog.edit_record(lambda record: store_transfer_state(record, transfer_state) is None)
+    bridge_manager.sender.run_due_actions(dialog.key)
     assert seen[-1] == ((b"192.0.2.1", 1) if is_caller else (b"192.0.2.2", 2))
     payer = resume.billed_user_for_command(
-        flow.world.worker, [(dialog.record(), plan.transferor_end(dialog.key))]
+        flow.world.worker, [(dialog.record(), transfer_state.transferor_end(dialog.key))]
     )
     assert (payer.name, payer.domain) == (b"a@b", b"example.com")
 
@@ -106,14 +106,14 @@ def test_staying_party_is_billed_if_leaving_party_is_not_local(tmp_path):
     flow.run(["world dialogs=99", "phone far 198.51.100.7:5060", "registered bob 192.0.2.2:5060"])
     flow.run(['invite far bob call_id=x from="<sip:49@far.example>;tag=far"', "reply bob 200"])
     flow.run(["ack far"])
-    dialog = flow.world.joints.load_dialog(b"x\0far")
-    plan = make_server_initiated_transfer(
+    dialog = flow.world.bridge_manager.load_dialog(b"x\0far")
+    transfer_state = make_server_initiated_transfer(
         CallEnd(dialog.key, dialog.did, b"bob", True), ABROAD, b"chance", b"b2b_bridge"
     )
-    assert dialog.edit_record(lambda record: store_transfer_state(record, plan) is None)
-    flow.world.joints.sender.run_due_actions(dialog.key)
+    assert dialog.edit_record(lambda record: store_transfer_state(record, transfer_state) is None)
+    flow.world.bridge_manager.sender.run_due_actions(dialog.key)
     assert (
-        flow.world.joints.load_dialog(plan.target_call_key).record().forwarded_by
+        flow.world.bridge_manager.load_dialog(transfer_state.target_call_key).record().forwarded_by
         == b"bob@example.com"
     )
 
@@ -122,15 +122,15 @@ def test_unauthenticated_from_identity_is_not_billed():
     """A caller that needs no password claims to be alice, whose own phone is elsewhere."""
     call = Call()
     (before,) = call.records()
-    joints = call.kit.world.joints
-    dialog = joints.load_dialog(before.key)
+    bridge_manager = call.kit.world.bridge_manager
+    dialog = bridge_manager.load_dialog(before.key)
     assert dialog.edit_record(
         lambda record: setattr(record, "flags", record.flags & ~AUTHENTICATED_FROM) is None
     )
     callee = CallEnd(dialog.key, dialog.did, before.callees[0].tag, False)
-    plan = make_server_initiated_transfer(callee, ABROAD, b"chance", b"b2b_bridge")
-    assert dialog.edit_record(lambda record: store_transfer_state(record, plan) is None)
-    joints.sender.run_due_actions(dialog.key)
+    transfer_state = make_server_initiated_transfer(callee, ABROAD, b"chance", b"b2b_bridge")
+    assert dialog.edit_record(lambda record: store_transfer_state(record, transfer_state) is None)
+    bridge_manager.sender.run_due_actions(dialog.key)
     assert call.kit.world.collect() == []
 
 
@@ -140,39 +140,41 @@ def test_local_user_is_billed_when_authentication_is_off(is_caller, other):
     names = (b"sip:b%6fb@192.0.2.100", other)[:: 1 if is_caller else -1]
     record = DialogRecord(b"c\0a", from_uri=names[0], to_uri=names[1], callees=[Leg(b"b")])
     ours = CallEnd(record.key, b"", b"b", is_caller)
-    found = resume.billed_user_for_command(
+    user = resume.billed_user_for_command(
         PolicyKit().world.worker, [(record, ours.opposite), (record, ours)]
     )
-    assert found.aor == b"bob@example.com"
+    assert user.aor == b"bob@example.com"
 
 
 def test_leg_claimed_by_one_transfer_is_denied_to_another():
     """Of two concurrent transfers, the second finds the transfer target's call already bridged."""
     call = Call()
     (before,) = call.records()
-    joints = call.kit.world.joints
+    bridge_manager = call.kit.world.bridge_manager
     caller = CallEnd(before.key, b"", before.callees[0].tag, True)
-    plan = TransferState(
+    transfer_state = TransferState(
         STEP_AWAITING_OFFER,
         target_call_key=before.key,
         target_call_tag=caller.tag,
         target_is_caller=1,
     )
-    assert request_target_offer(joints, b"a call", plan, b"", b"")
-    assert request_target_offer(joints, b"a call", plan, b"", b""), "its worker has died"
-    assert not request_target_offer(joints, b"another call", plan, b"", b"")
-    assert joints.load_dialog(before.key).edit_record(
+    assert request_target_offer(bridge_manager, b"a call", transfer_state, b"", b"")
+    assert request_target_offer(bridge_manager, b"a call", transfer_state, b"", b""), (
+        "its worker has died"
+    )
+    assert not request_target_offer(bridge_manager, b"another call", transfer_state, b"", b"")
+    assert bridge_manager.load_dialog(before.key).edit_record(
         lambda record: vacate_end(record, caller, caller) is None
     )
-    assert not request_target_offer(joints, b"a call", plan, b"", b"")
+    assert not request_target_offer(bridge_manager, b"a call", transfer_state, b"", b"")
 
 
 def test_transferee_is_not_moved_into_ended_call():
     call = Call()
     (before,) = call.records()
-    call.kit.world.joints.end_call(before.key, EndReason.MI_TERMINATION)
+    call.kit.world.bridge_manager.end_call(before.key, EndReason.MI_TERMINATION)
     assert not request_target_offer(
-        call.kit.world.joints,
+        call.kit.world.bridge_manager,
         b"a call",
         TransferState(STEP_AWAITING_OFFER, target_call_key=before.key),
         b"",
@@ -200,13 +202,13 @@ def test_consultation_call_must_be_live_and_include_transferor(change, is_it):
     """Otherwise the Replaces is passed to the transfer target, whose phone may know the dialog."""
     call = Call()
     (before,) = call.records()
-    joints, (leg,) = call.kit.world.joints, before.callees
-    assert joints.load_dialog(before.key).edit_record(
+    bridge_manager, (leg,) = call.kit.world.bridge_manager, before.callees
+    assert bridge_manager.load_dialog(before.key).edit_record(
         lambda record: not change(record, record.callees[0])
     )
     name = b"%b;to-tag=%b;from-tag=%b" % (before.call_id, leg.tag, before.caller.tag)
     found = find_consultation_call(
-        joints, name, request("REFER", headers="Contact: <sip:alice@192.0.2.1:5060>")
+        bridge_manager, name, request("REFER", headers="Contact: <sip:alice@192.0.2.1:5060>")
     )
     assert (found and found[0]) == (
         CallEnd(before.key, before.did.encode(), leg.tag, True) if is_it else None
@@ -215,38 +217,43 @@ def test_consultation_call_must_be_live_and_include_transferor(change, is_it):
 
 def test_first_party_may_ring_for_a_minute():
     kit = Call().kit
-    joints = kit.world.joints
+    bridge_manager = kit.world.bridge_manager
     both = [B2bEntity(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
-    dialog = create_originated_call(joints.tracker, *both, {b"ticket": b"17"}, (b"one", b"two"))
-    joints.sender.run_due_actions(dialog.key)
+    dialog = create_originated_call(
+        bridge_manager.tracker, *both, {b"ticket": b"17"}, (b"one", b"two")
+    )
+    bridge_manager.sender.run_due_actions(dialog.key)
     (invite,) = kit.world.collect()
     assert str(invite) == "192.0.2.3:5060 INVITE sip:carol@192.0.2.3:5060"
     kit.answer(invite, 180)
     for _ in range(60):
         assert not kit.advance(1)
-        NotifyingSweep(joints).process_due_dialogs()
-    record = joints.load_dialog(dialog.key).record()
+        NotifyingSweep(bridge_manager).process_due_dialogs()
+    record = bridge_manager.load_dialog(dialog.key).record()
     assert (record.state, record.forwarded_by) == (DialogState.EARLY, b"carol@example.com")
     assert record.variables == {b"ticket": b"17"}
     for _ in range(2):  # its worker reports progress every second
         assert not kit.advance(1)
-        assert joints.load_dialog(dialog.key).record().next_check_at > kit.world.worker.wall + 1
+        assert (
+            bridge_manager.load_dialog(dialog.key).record().next_check_at
+            > kit.world.worker.wall + 1
+        )
     kit.world.start_worker()  # the replacement worker resumes the call
     assert not kit.advance(3)
-    NotifyingSweep(kit.world.joints).process_due_dialogs()
+    NotifyingSweep(kit.world.bridge_manager).process_due_dialogs()
     assert str(kit.world.collect()[0]) == str(invite)
 
 
 @pytest.mark.parametrize("first", [ABROAD, b"sip:example.com"])
 def test_local_party_of_the_two_is_billed(first):
     kit = Call().kit
-    joints = kit.world.joints
+    bridge_manager = kit.world.bridge_manager
     both = B2bEntity(first, b""), B2bEntity(b"sip:c%61rol@192.0.2.100", b"")
-    dialog = create_originated_call(joints.tracker, *both, {}, (b"one", b"two"))
-    joints.sender.run_due_actions(dialog.key)
+    dialog = create_originated_call(bridge_manager.tracker, *both, {}, (b"one", b"two"))
+    bridge_manager.sender.run_due_actions(dialog.key)
     called = ["198.51.100.9:5060 INVITE sip:0900@198.51.100.9"]
     assert [*map(str, kit.world.collect())] == called * (first == ABROAD)
-    assert joints.load_dialog(dialog.key).record().forwarded_by == b"carol@example.com"
+    assert bridge_manager.load_dialog(dialog.key).record().forwarded_by == b"carol@example.com"
 
 
 @pytest.mark.parametrize(
@@ -256,17 +263,17 @@ def test_second_party_is_not_called_if_first_does_not_answer(status, heard):
     """A 2xx without SDP also counts as a failure, because no media could be set up."""
     kit = Call().kit
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
-    joints, servers = kit.world.joints, kit.world.remaining_state()[0]
+    bridge_manager, servers = kit.world.bridge_manager, kit.world.remaining_state()[0]
     both = [B2bEntity(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
-    dialog = create_originated_call(joints.tracker, *both, {}, (b"one", b"two"))
-    joints.sender.run_due_actions(dialog.key)
+    dialog = create_originated_call(bridge_manager.tracker, *both, {}, (b"one", b"two"))
+    bridge_manager.sender.run_due_actions(dialog.key)
     (invite,) = kit.world.collect()
     sent = kit.answer(invite, status) + kit.advance(1)
     assert [each.message.method for each in sent][: len(heard)] == heard
     assert {each.to.host for each in sent} == {b"192.0.2.3"}
-    assert joints.load_dialog(dialog.key).record().state == DialogState.DELETED
-    assert not joints.load_dialog(dialog.key).record().transfer_state
-    assert not joints.transfers
+    assert bridge_manager.load_dialog(dialog.key).record().state == DialogState.DELETED
+    assert not bridge_manager.load_dialog(dialog.key).record().transfer_state
+    assert not bridge_manager.transfers
     again = kit.answer(invite, status) + kit.advance(0)
     assert [each.message.method for each in again] == ["ACK"]
     kit.advance(10)
@@ -278,21 +285,23 @@ def test_second_party_is_not_called_if_first_does_not_answer(status, heard):
 def test_worker_that_owns_call_is_notified_to_continue():
     """The owner may differ from the worker that stored the plan."""
     kit = Call().kit
-    joints, worker = kit.world.joints, kit.world.worker
+    bridge_manager, worker = kit.world.bridge_manager, kit.world.worker
     both = [B2bEntity(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
-    dialog = create_originated_call(joints.tracker, *both, {}, (b"one", b"two"))
+    dialog = create_originated_call(bridge_manager.tracker, *both, {}, (b"one", b"two"))
     brought: list[tuple[int, bytes, bytes]] = []
     worker.hand_over = lambda *what: not brought.append(what)
-    joints.notify_owning_worker(dialog.key)
+    bridge_manager.notify_owning_worker(dialog.key)
     assert kit.world.collect() == []
     ((listener, _, data),) = brought
     assert (listener, data[0]) == (INTERNAL_LISTENER, DIALOG_DUE_MESSAGE)
     assert datagram_call_id_hash(data) == hash_call_id(dialog.key.partition(b"\0")[0])
     worker.hand_over = None
-    joints.on_worker_message(data[1:])
-    assert [each.line for each in kit.world.collect()] == ["INVITE sip:carol@192.0.2.3:5060"]
+    bridge_manager.on_worker_message(data[1:])
+    assert [datagram.line for datagram in kit.world.collect()] == [
+        "INVITE sip:carol@192.0.2.3:5060"
+    ]
     # the call has ended in the meantime
-    joints.on_worker_message(data[1:].replace(dialog.key, b"gone\0tag\0"))
+    bridge_manager.on_worker_message(data[1:].replace(dialog.key, b"gone\0tag\0"))
     assert kit.world.collect() == []
 
 
@@ -302,12 +311,12 @@ def test_call_is_abandoned_after_repeated_worker_crashes(rings_s):
     kit = Call().kit
     both = [B2bEntity(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
     key, called = (
-        create_originated_call(kit.world.joints.tracker, *both, {}, (b"one", b"two")).key,
+        create_originated_call(kit.world.bridge_manager.tracker, *both, {}, (b"one", b"two")).key,
         [],
     )
     for _ in range(5):
-        kit.world.joints.sender.run_due_actions(key)
-        called.append(any(each.line.startswith("INVITE") for each in kit.world.collect()))
+        kit.world.bridge_manager.sender.run_due_actions(key)
+        called.append(any(datagram.line.startswith("INVITE") for datagram in kit.world.collect()))
         kit.advance(rings_s)
         kit.world.start_worker()
     assert called == [True] * 3 + [rings_s > 0] * 2
@@ -343,7 +352,10 @@ def test_replacement_worker_repeats_call_with_same_parameters(tmp_path):
 
 def test_account_billed_for_either_bridged_leg_is_used():
     first, second = DialogRecord(b"c\0a"), DialogRecord(b"c\0b", forwarded_by=b"bob@example.com")
-    talkers = [(each, CallEnd(each.key, b"", b"x", True)) for each in (first, second)]
+    talkers = [
+        (dialog_record, CallEnd(dialog_record.key, b"", b"x", True))
+        for dialog_record in (first, second)
+    ]
     assert (
         resume.billed_user_for_command(PolicyKit().world.worker, talkers).aor == b"bob@example.com"
     )
@@ -355,7 +367,7 @@ def test_first_2xx_to_ping_updates_remote_target():
     (before,) = call.records()
     (leg,), places = before.callees, []
     ping = SessionRefreshResponseHandler(
-        call.kit.world.joints, CallEnd(before.key, b"", leg.tag, False)
+        call.kit.world.bridge_manager, CallEnd(before.key, b"", leg.tag, False)
     )
     for status, name in ((b" 300 ", b"a"), (b" 200 ", b"b"), (b" 200 ", b"c")):
         data = call.answer.message.data.replace(b" 200 ", status, 1)

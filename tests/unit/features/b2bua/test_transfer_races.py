@@ -16,15 +16,15 @@ from tests.support.calls.flow import Flow
 )
 def test_hangup_at_any_step_leaves_no_orphaned_leg(tmp_path, who, live, steps):
     """The outcome is two bridged legs, no call, or the original call."""
-    office = AutoAnswerTransfer(tmp_path)
-    office.go_on(steps)
-    leaver = getattr(office, who)
-    is_busy = leaver is office.third and not steps
-    office.send(leaver, leaver.reply(486, "INVITE") if is_busy else leaver.in_dialog("BYE"))
+    harness = AutoAnswerTransfer(tmp_path)
+    harness.go_on(steps)
+    leaver = getattr(harness, who)
+    is_busy = leaver is harness.third and not steps
+    harness.send(leaver, leaver.reply(486, "INVITE") if is_busy else leaver.in_dialog("BYE"))
     for _ in range(2):
-        office.go_on(9, leaver)
-        office.turn(40)
-    assert office.world.dialog_table.count_early_and_active() == (0, int(live[steps]))
+        harness.go_on(9, leaver)
+        harness.turn(40)
+    assert harness.world.dialog_table.count_early_and_active() == (0, int(live[steps]))
 
 
 class InboundAttendedTransfer(AttendedTransfer):
@@ -39,49 +39,49 @@ class InboundAttendedTransfer(AttendedTransfer):
 
 
 def test_target_that_placed_consultation_call_gets_ack_with_right_cseq(tmp_path):
-    office = InboundAttendedTransfer(tmp_path, policy=ASKS)
-    office.answer(office.third, THIRD)
-    office.answer(office.carrier, CARRIER)
-    asked, ack = (office.third.last(method) for method in ("INVITE", "ACK"))
-    assert (ack.cseq, media_of(ack.body)) == (asked.cseq, media_of(CARRIER))
+    harness = InboundAttendedTransfer(tmp_path, policy=ASKS)
+    harness.answer(harness.third, THIRD)
+    harness.answer(harness.carrier, CARRIER)
+    message, ack = (harness.third.last(method) for method in ("INVITE", "ACK"))
+    assert (ack.cseq, media_of(ack.body)) == (message.cseq, media_of(CARRIER))
 
 
 def test_transferor_is_notified_of_target_timeout(tmp_path):
-    office = AttendedTransfer(tmp_path)
-    office.hand_out(office.world.wait(32))
-    assert b" 408 " in office.second.last("NOTIFY").body
+    harness = AttendedTransfer(tmp_path)
+    harness.hand_out(harness.world.wait(32))
+    assert b" 408 " in harness.second.last("NOTIFY").body
 
 
 def test_target_asked_for_offer_gets_ack_from_replacement_worker(tmp_path):
     """The first worker crashes before it learns that the transferee has rejected the offer."""
-    office = AttendedTransfer(tmp_path)
-    office.answer(office.third, THIRD)
-    office.world.worker.hand_over = lambda *told: True
-    office.answer(office.carrier, status=488)
-    office.world.start_worker()
-    office.turn(3)
-    NotifyingSweep(office.world.joints).process_due_dialogs()
-    office.turn()
-    asked, ack = (office.third.last(method) for method in ("INVITE", "ACK"))
-    assert (ack.cseq, b"a=inactive" in ack.body) == (asked.cseq, True)
+    harness = AttendedTransfer(tmp_path)
+    harness.answer(harness.third, THIRD)
+    harness.world.worker.hand_over = lambda *told: True
+    harness.answer(harness.carrier, status=488)
+    harness.world.start_worker()
+    harness.turn(3)
+    NotifyingSweep(harness.world.bridge_manager).process_due_dialogs()
+    harness.turn()
+    message, ack = (harness.third.last(method) for method in ("INVITE", "ACK"))
+    assert (ack.cseq, b"a=inactive" in ack.body) == (message.cseq, True)
 
 
 @pytest.mark.parametrize("is_elsewhere", [False, True])
 def test_bridged_response_after_crash_goes_via_worker_of_requester(tmp_path, is_elsewhere):
-    office = AttendedTransfer(tmp_path)
-    office.go_on(9)
-    third, carrier, brought = office.third, office.carrier, []
-    office.send(third, third.in_dialog("INFO", cseq="7"))
-    office.world.start_worker()
-    office.world.worker.hand_over = lambda *what: brought.append(parse(what[2])) or is_elsewhere
-    office.send(carrier, carrier.reply(200, "INFO"))
-    answers = [each for each in third.received if each.cseq_method == "INFO"]
-    names = [(each.call_id, each.cseq) for each in brought + answers]
+    harness = AttendedTransfer(tmp_path)
+    harness.go_on(9)
+    third, carrier, brought = harness.third, harness.carrier, []
+    harness.send(third, third.in_dialog("INFO", cseq="7"))
+    harness.world.start_worker()
+    harness.world.worker.hand_over = lambda *what: brought.append(parse(what[2])) or is_elsewhere
+    harness.send(carrier, carrier.reply(200, "INFO"))
+    messages = [each for each in third.received if each.cseq_method == "INFO"]
+    names = [(each.call_id, each.cseq) for each in brought + messages]
     assert names == [(b"consultation", 7)] * (1 if is_elsewhere else 2)
 
 
-@pytest.mark.parametrize(("asker", "other"), [("alice", "carol"), ("carol", "alice")])
-def test_bridged_request_uses_listener_known_to_its_receiver(tmp_path, asker, other):
+@pytest.mark.parametrize(("requester", "other"), [("alice", "carol"), ("carol", "alice")])
+def test_bridged_request_uses_listener_known_to_its_receiver(tmp_path, requester, other):
     """The response is routed back after a crash, even if its CSeq equals that of an initial
     INVITE.
     """
@@ -93,21 +93,21 @@ def test_bridged_request_uses_listener_known_to_its_receiver(tmp_path, asker, ot
     flow.run(["invite alice bob cseq=4", "reply bob 200", "ack alice"])
     flow.run(['dialog bob REFER headers="Refer-To: <sip:carol@example.com>"', "wait 0"])
     flow.run([f"reply carol 200 {said}", "wait 0", f"reply alice 200 {said}", "wait 0"])
-    phone = flow.phones[asker]
+    phone = flow.phones[requester]
     for _ in range(3):
-        assert flow.run([f"dialog {asker} INFO"])[-1].endswith(ours[other])
-        asked = parse(phone.history[-1])
+        assert flow.run([f"dialog {requester} INFO"])[-1].endswith(ours[other])
+        message = parse(phone.history[-1])
         flow.run(["forget", f"reply {other} 200 INFO"])
         answer = phone.received[-1]
-        assert (answer.status, answer.cseq, answer.to_tag) == (200, asked.cseq, asked.to_tag)
+        assert (answer.status, answer.cseq, answer.to_tag) == (200, message.cseq, message.to_tag)
 
 
 def test_offerless_reinvite_is_retried_after_491(tmp_path):
     """RFC 3261 §14.1."""
-    office = AttendedTransfer(tmp_path)
-    first = office.third.last("INVITE")
-    office.answer(office.third, status=491)
-    office.turn(2)
-    assert office.third.last("INVITE").cseq == first.cseq + 1
-    office.answer(office.third, THIRD)
-    assert media_of(office.carrier.last("INVITE").body) == media_of(THIRD)
+    harness = AttendedTransfer(tmp_path)
+    first = harness.third.last("INVITE")
+    harness.answer(harness.third, status=491)
+    harness.turn(2)
+    assert harness.third.last("INVITE").cseq == first.cseq + 1
+    harness.answer(harness.third, THIRD)
+    assert media_of(harness.carrier.last("INVITE").body) == media_of(THIRD)

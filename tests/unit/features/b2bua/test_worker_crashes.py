@@ -10,10 +10,10 @@ from tests.support.b2bua.blind_transfer import media_of
 from tests.support.b2bua.transferor_phone import SDP, Phone
 from tests.support.b2bua.transferred_dialog import transferred_call_key
 from tests.support.features.blf_calls import answer, ring
-from tests.support.features.office import DeskPhone, Office
+from tests.support.features.office import DeskPhone, Harness
 from workers.control.commands.b2b import B2bEntity, create_originated_call
 
-SAID = "v=0\r\nc=IN IP4 192.0.2.1\r\nm=audio 4000 RTP/AVP 0\r\n"
+OFFER_SDP = "v=0\r\nc=IN IP4 192.0.2.1\r\nm=audio 4000 RTP/AVP 0\r\n"
 
 
 class Killed(Exception):
@@ -21,16 +21,16 @@ class Killed(Exception):
 
 
 def test_half_bridged_calls_are_completed_by_replacement_worker(tmp_path, monkeypatch):
-    office = Office(tmp_path, "101", "102", "103")
-    third = office.phones["103"]
-    second = office.phones["102"] = Phone("102", "192.0.2.2:5060")
-    carrier = office.phones["carrier"] = DeskPhone("49301234567", "198.51.100.7:5060")
-    ring(office, "carrier", "102")
-    answer(office, "carrier", "102")
-    office.send(second, second.in_dialog("REFER", headers="Refer-To: <sip:103@example.com>"))
-    office.turn(1)
-    office.send(third, third.reply(200, "INVITE", headers=SDP, body="offer"))
-    office.turn(1)
+    harness = Harness(tmp_path, "101", "102", "103")
+    third = harness.phones["103"]
+    second = harness.phones["102"] = Phone("102", "192.0.2.2:5060")
+    carrier = harness.phones["carrier"] = DeskPhone("49301234567", "198.51.100.7:5060")
+    ring(harness, "carrier", "102")
+    answer(harness, "carrier", "102")
+    harness.send(second, second.in_dialog("REFER", headers="Refer-To: <sip:103@example.com>"))
+    harness.turn(1)
+    harness.send(third, third.reply(200, "INVITE", headers=SDP, body="offer"))
+    harness.turn(1)
 
     def revise(transfer: Transfer, change) -> bool:
         dialog = transfer.load_dialog()
@@ -42,11 +42,11 @@ def test_half_bridged_calls_are_completed_by_replacement_worker(tmp_path, monkey
     with monkeypatch.context() as patch:
         patch.setattr(Transfer, "update_stored_state", revise)
         with pytest.raises(Killed):
-            office.send(carrier, carrier.reply(200, "INVITE", headers=SDP, body="answer"))
-    office.world.start_worker()
-    office.world.joints.sender.run_due_actions(transferred_call_key(office))
-    office.hand_out(office.world.collect())
-    office.turn(3)
+            harness.send(carrier, carrier.reply(200, "INVITE", headers=SDP, body="answer"))
+    harness.world.start_worker()
+    harness.world.bridge_manager.sender.run_due_actions(transferred_call_key(harness))
+    harness.hand_out(harness.world.collect())
+    harness.turn(3)
     heard = {message.data: message.method for message in third.received if message.is_request}
     assert list(heard.values()) == ["INVITE", "ACK"]
     assert third.received[-1].body == b"answer"
@@ -55,10 +55,10 @@ def test_half_bridged_calls_are_completed_by_replacement_worker(tmp_path, monkey
 
 @pytest.mark.parametrize("is_command", [False, True])
 def test_target_gets_offer_despite_crash_while_building_it(tmp_path, monkeypatch, is_command):
-    office, Office.last = Office(tmp_path, "101", "102", "103"), None
-    third = office.phones["103"]
-    first = office.phones["carrier"] = DeskPhone("49301234567", "198.51.100.7:5060")
-    second = office.phones["102"] = Phone("102", "192.0.2.2:5060")
+    harness, Harness.last = Harness(tmp_path, "101", "102", "103"), None
+    third = harness.phones["103"]
+    first = harness.phones["carrier"] = DeskPhone("49301234567", "198.51.100.7:5060")
+    second = harness.phones["102"] = Phone("102", "192.0.2.2:5060")
 
     def die(*_) -> bytes:
         raise Killed
@@ -67,17 +67,19 @@ def test_target_gets_offer_despite_crash_while_building_it(tmp_path, monkeypatch
         patch.setattr("proxy.features.b2bua.refer_handler.reusable_sdp_offer", die)
         if is_command:
             both = [B2bEntity(uri.encode(), b"") for uri in (first.contact, third.aor)]
-            create_originated_call(office.world.joints.tracker, *both, {}, (b"one", b"two"))
-            office.world.joints.sender.run_due_actions(transferred_call_key(office))
-            office.turn()
-            office.send(first, first.reply(200, "INVITE", headers=SDP, body=SAID))
+            create_originated_call(
+                harness.world.bridge_manager.tracker, *both, {}, (b"one", b"two")
+            )
+            harness.world.bridge_manager.sender.run_due_actions(transferred_call_key(harness))
+            harness.turn()
+            harness.send(first, first.reply(200, "INVITE", headers=SDP, body=OFFER_SDP))
         else:
-            office.send(first, first.request("INVITE", second.aor, headers=SDP, body=SAID))
-            office.send(second, second.reply(200, "INVITE", headers=SDP, body="answer"))
-            office.send(first, first.ack(first.final_response()))
-            office.send(second, second.in_dialog("REFER", headers=f"Refer-To: <{third.aor}>"))
-        office.turn()
-    office.world.start_worker()
-    office.world.joints.sender.run_due_actions(transferred_call_key(office))
-    office.turn(1)
-    assert media_of(third.last("INVITE").body) == media_of(SAID)
+            harness.send(first, first.request("INVITE", second.aor, headers=SDP, body=OFFER_SDP))
+            harness.send(second, second.reply(200, "INVITE", headers=SDP, body="answer"))
+            harness.send(first, first.ack(first.final_response()))
+            harness.send(second, second.in_dialog("REFER", headers=f"Refer-To: <{third.aor}>"))
+        harness.turn()
+    harness.world.start_worker()
+    harness.world.bridge_manager.sender.run_due_actions(transferred_call_key(harness))
+    harness.turn(1)
+    assert media_of(third.last("INVITE").body) == media_of(OFFER_SDP)

@@ -16,7 +16,7 @@ from proxy.subscriptions.notifier import CALL_PROBES_PER_TICK, USERS_PER_TICK, N
 from proxy.subscriptions.subscriptions import WATCHER_AOR_FIELD
 from tests.support.calls.policies import record_all, with_registrar
 from tests.support.features.blf_calls import answer, ring, subscribe_with_password
-from tests.support.features.office import DeskPhone, Office
+from tests.support.features.office import DeskPhone, Harness
 from workers.settings.sections import Config
 from workers.testing.policy_kit import FakeUsers, credentials, enable_authentication
 
@@ -24,8 +24,8 @@ DARK = {"101": "terminated", "102": "terminated", "103": "terminated"}
 
 
 @pytest.fixture
-def office(tmp_path):
-    made = Office(tmp_path, "101", "102", "103")
+def harness(tmp_path):
+    made = Harness(tmp_path, "101", "102", "103")
     for watcher in made.phones:
         for user in made.phones:
             if watcher != user:
@@ -35,67 +35,67 @@ def office(tmp_path):
     return made
 
 
-def blf_states(office):
+def blf_states(harness):
     """Return each user's BLF state, asserting that all watchers see the same."""
     found = {}
-    for name in office.phones:
-        seen = {phone.lamps[name] for phone in office.phones.values() if phone.name != name}
+    for name in harness.phones:
+        seen = {phone.blf_states[name] for phone in harness.phones.values() if phone.name != name}
         assert len(seen) == 1, (name, seen)
         found[name] = seen.pop()
     return found
 
 
-def active_blf_states(office):
+def active_blf_states(harness):
     """Return the BLF states of the users that are not idle."""
-    return {name: state for name, state in blf_states(office).items() if state != "terminated"}
+    return {name: state for name, state in blf_states(harness).items() if state != "terminated"}
 
 
-def hang_up(office, one, other):
-    one, other = office.phones[one], office.phones[other]
-    office.send(one, one.in_dialog("BYE"))
-    office.send(other, other.reply(200, "BYE"))
-    office.turn(1)
+def hang_up(harness, one, other):
+    one, other = harness.phones[one], harness.phones[other]
+    harness.send(one, one.in_dialog("BYE"))
+    harness.send(other, other.reply(200, "BYE"))
+    harness.turn(1)
 
 
-def test_blf_follows_call_from_ringing_to_end(office):
-    ring(office, "101", "102")
-    assert active_blf_states(office) == {"101": "confirmed", "102": "early"}
-    answer(office, "101", "102")
-    callee = office.phones["102"]
-    office.send(callee, callee.register("0")), office.turn(1)
-    assert active_blf_states(office) == {"101": "confirmed", "102": "confirmed"}, (
+def test_blf_follows_call_from_ringing_to_end(harness):
+    ring(harness, "101", "102")
+    assert active_blf_states(harness) == {"101": "confirmed", "102": "early"}
+    answer(harness, "101", "102")
+    callee = harness.phones["102"]
+    harness.send(callee, callee.register("0")), harness.turn(1)
+    assert active_blf_states(harness) == {"101": "confirmed", "102": "confirmed"}, (
         "though it has left"
     )
-    hang_up(office, "101", "102")
-    assert active_blf_states(office) == {}
-    assert not office.notifier.calls._calls_by_party, "nothing is kept of what is over"
+    hang_up(harness, "101", "102")
+    assert active_blf_states(harness) == {}
+    assert not harness.notifier.user_calls._calls_by_party, "nothing is kept of what is over"
 
 
 @pytest.mark.parametrize("contact", ["", "sip:line1@192.0.2.77"])
-def test_blf_shows_busy_when_one_of_two_phones_answers(office, contact):
-    desk = office.phones["102"]
+def test_blf_shows_busy_when_one_of_two_phones_answers(harness, contact):
+    desk = harness.phones["102"]
     mobile = type(desk)("102", "192.0.2.77:5060")
-    office.phones["mobile"] = mobile
-    office.send(mobile, mobile.register())
-    caller = office.phones["101"]
-    office.send(caller, caller.request("INVITE", "sip:102@example.com"))
+    harness.phones["mobile"] = mobile
+    harness.send(mobile, mobile.register())
+    caller = harness.phones["101"]
+    harness.send(caller, caller.request("INVITE", "sip:102@example.com"))
     for phone in (desk, mobile):
-        office.send(phone, phone.reply(180, "INVITE", tag=phone.at.host.decode()))
-    office.turn(1)
-    assert caller.lamps["102"] == "early"
-    office.send(mobile, mobile.reply(200, "INVITE", tag="192.0.2.77", contact=contact))
-    office.send(desk, desk.reply(200, "CANCEL"))
-    office.send(desk, desk.reply(487, "INVITE", tag="192.0.2.2"))
-    office.turn(1)
-    assert caller.lamps["102"] == "confirmed"
+        harness.send(phone, phone.reply(180, "INVITE", tag=phone.at.host.decode()))
+    harness.turn(1)
+    assert caller.blf_states["102"] == "early"
+    harness.send(mobile, mobile.reply(200, "INVITE", tag="192.0.2.77", contact=contact))
+    harness.send(desk, desk.reply(200, "CANCEL"))
+    harness.send(desk, desk.reply(487, "INVITE", tag="192.0.2.2"))
+    harness.turn(1)
+    assert caller.blf_states["102"] == "confirmed"
 
 
-def test_remote_party_is_not_disclosed_by_default(office):
-    ring(office, "101", "102")
+def test_remote_party_is_not_disclosed_by_default(harness):
+    ring(harness, "101", "102")
     for name, direction in (("102", "recipient"), ("101", "initiator")):
         body = next(
             each.body.decode()
-            for each in reversed(office.phones["103"].notified)
+            for each in reversed(harness.phones["103"].notified)
             if each.from_uri == f"sip:{name}@example.com".encode()
         )
         dialog = body.partition("<dialog ")[2].partition("</dialog>")[0]
@@ -106,11 +106,11 @@ def test_remote_party_is_not_disclosed_by_default(office):
 
 def test_dialog_info_has_identifiers_needed_for_pickup(tmp_path):
     """Snom builds its Replaces from these fields, and some phones need them to show the caller."""
-    office = Office(tmp_path, "101", "102", "103", shows_callers=True)
-    office.subscribe("103", "102")
-    ring(office, "101", "102")
-    body = office.phones["103"].notified[-1].body.decode()
-    invite = office.phones["102"].last("INVITE")
+    harness = Harness(tmp_path, "101", "102", "103", shows_callers=True)
+    harness.subscribe("103", "102")
+    ring(harness, "101", "102")
+    body = harness.phones["103"].notified[-1].body.decode()
+    invite = harness.phones["102"].last("INVITE")
     for part in (
         f'call-id="{invite.call_id.decode()}" local-tag="102" ',
         f'remote-tag="{invite.from_tag.decode()}" direction="recipient"',
@@ -127,100 +127,100 @@ def test_blf_does_not_reveal_caller_anonymised_by_policy(tmp_path):
         if not await request.watch():
             await record_all(request)
 
-    office = Office(
+    harness = Harness(
         tmp_path, "101", "102", "103", shows_callers=True, policy=with_registrar(policy)
     )
-    office.subscribe("103", "102")
-    ring(office, "101", "102")
-    body = office.phones["103"].notified[-1].body
+    harness.subscribe("103", "102")
+    ring(harness, "101", "102")
+    body = harness.phones["103"].notified[-1].body
     assert b">sip:anonymous@anonymous.invalid</identity>" in body
     assert b"sip:101" not in body
 
 
 def test_reloaded_calls_are_tracked_and_only_watched_ones_are_pinged(tmp_path):
     """The notifier reloads all calls when it has missed changes."""
-    office = Office(tmp_path, "101", "102", "103", "104")
-    office.subscribe("103", "102")
+    harness = Harness(tmp_path, "101", "102", "103", "104")
+    harness.subscribe("103", "102")
     for both in (("101", "102"), ("103", "104")):
-        ring(office, *both), answer(office, *both)
-    calls = office.notifier.calls
+        ring(harness, *both), answer(harness, *both)
+    calls = harness.notifier.user_calls
     calls.clear()
     assert calls.find_calls_of_user(b"102@example.com", {}) == []
-    for key, payload in office.world.dialog_table.scan(0, 9)[0]:
-        office.notifier.on_call_change(calls.update_call(key, payload), office.world.now)
-    office.notifier.probe_watched_calls()
-    office.turn(0.2)
-    assert office.phones["103"].lamps == {"102": "confirmed"}
-    last = [office.phones[name].received[-1].method for name in ("102", "104")]
+    for key, payload in harness.world.dialog_table.scan(0, 9)[0]:
+        harness.notifier.on_call_change(calls.update_call(key, payload), harness.world.now)
+    harness.notifier.probe_watched_calls()
+    harness.turn(0.2)
+    assert harness.phones["103"].blf_states == {"102": "confirmed"}
+    last = [harness.phones[name].received[-1].method for name in ("102", "104")]
     assert last == ["OPTIONS", "ACK"]
 
 
-def test_notify_follows_route_set_of_subscription(office):
-    proxy = office.phones["101"]
+def test_notify_follows_route_set_of_subscription(harness):
+    proxy = harness.phones["101"]
     route = "<sip:192.0.2.1;lr>, <sip:192.0.2.9;lr>"
-    del office.phones["103"].subscriptions["102"]
-    answer = office.subscribe("103", "102", call_id="far", headers=f"Record-Route: {route}")
+    del harness.phones["103"].subscriptions["102"]
+    answer = harness.subscribe("103", "102", call_id="far", headers=f"Record-Route: {route}")
     assert b", ".join(answer.named(b"Record-Route")) == route.encode()
-    office.turn(1)
+    harness.turn(1)
     told = proxy.last("NOTIFY")
     assert (told.call_id, told.request_uri) == (b"far", b"sip:103@192.0.2.3:5060")
     assert told.named(b"Route") == [route.encode()]
     assert (told.from_uri, told.to_uri) == (b"sip:102@example.com", b"sip:103@example.com")
-    office.subscribe("103", "102", 600)  # a refresh does not change the route set (RFC 3261 §12.2)
-    office.turn(1)
+    harness.subscribe("103", "102", 600)  # a refresh does not change the route set (RFC 3261 §12.2)
+    harness.turn(1)
     told = proxy.last("NOTIFY")
     assert told.named(b"Subscription-State") == [b"active;expires=600"]
     assert told.named(b"Route") == [route.encode()]
 
 
-def test_refresh_without_contact_keeps_remote_target(office):
-    watcher = office.phones["103"]
+def test_refresh_without_contact_keeps_remote_target(harness):
+    watcher = harness.phones["103"]
     watcher.contact = "sip:103@10.0.0.3"
     for expires, contact in ((900, watcher.contact), (600, "")):
-        office.subscribe("103", "102", expires, contact=contact)
-        office.turn(1)
+        harness.subscribe("103", "102", expires, contact=contact)
+        harness.turn(1)
         told = watcher.last("NOTIFY")
         assert told.named(b"Subscription-State") == [b"active;expires=%d" % expires]
         assert told.request_uri == b"sip:103@10.0.0.3"
 
 
-def test_notifies_are_limited_to_one_per_second_and_last_state_is_sent(office):
-    watcher = office.phones["103"]
+def test_notifies_are_limited_to_one_per_second_and_last_state_is_sent(harness):
+    watcher = harness.phones["103"]
     before = len(watcher.notified)
     for _ in range(3):
-        ring(office, "101", "102", seconds=0.1)
-        caller, callee = office.phones["101"], office.phones["102"]
-        office.send(callee, callee.reply(486, "INVITE"))
-        office.turn(0.1)
+        ring(harness, "101", "102", seconds=0.1)
+        caller, callee = harness.phones["101"], harness.phones["102"]
+        harness.send(callee, callee.reply(486, "INVITE"))
+        harness.turn(0.1)
     assert len(watcher.notified) - before == 2, "one of each user"
-    office.turn(1)
+    harness.turn(1)
     assert len(watcher.notified) - before == 4
-    assert active_blf_states(office) == {}
-    assert caller.lamps["102"] == "terminated"
+    assert active_blf_states(harness) == {}
+    assert caller.blf_states["102"] == "terminated"
 
 
-def test_rate_limit_interval_starts_at_last_notify(office):
-    office.turn(1)
-    ring(office, "101", "102", seconds=0.8)
-    callee = office.phones["102"]
-    office.send(callee, callee.reply(486, "INVITE"))
-    office.turn(0.5)
-    assert active_blf_states(office) == {}
+def test_rate_limit_interval_starts_at_last_notify(harness):
+    harness.turn(1)
+    ring(harness, "101", "102", seconds=0.8)
+    callee = harness.phones["102"]
+    harness.send(callee, callee.reply(486, "INVITE"))
+    harness.turn(0.5)
+    assert active_blf_states(harness) == {}
 
 
-def test_notifier_iteration_limits_pings_and_users(office):
+def test_notifier_iteration_limits_pings_and_users(harness):
     """The process must also serve its heartbeat and control commands."""
-    worker, asked = office.world.worker, []
+    worker, asked = harness.world.worker, []
     ways = (
         bool,
         bool,
         lambda key: not asked.append(key),
         lambda wall: standalone_expiry_cutoffs(1, wall),
     )
-    notifier = Notifier(worker.dialogs.subscriptions, office.notifier.calls, *ways)
+    notifier = Notifier(worker.dialogs.subscriptions, harness.notifier.user_calls, *ways)
     call = DialogRecord(b"k", from_uri=b"sip:101@example.com", to_uri=b"sip:102@example.com")
     for number in range(CALL_PROBES_PER_TICK + 1):
-        notifier.calls.update_call(b"%d" % number, encode(call))
+        notifier.user_calls.update_call(b"%d" % number, encode(call))
     for number in range(USERS_PER_TICK):
         notifier.on_subscription_change(b"%d@example.net" % number, 0)
     notifier.on_subscription_change(b"101@example.com", 1)
@@ -230,11 +230,11 @@ def test_notifier_iteration_limits_pings_and_users(office):
         assert (len(asked), bool(notifier._subscription_counts)) == (count, is_looked_at)
 
 
-def test_corrupt_or_nameless_call_belongs_to_no_user(office):
-    ring(office, "101", "102")
-    table, calls = office.world.dialog_table, office.notifier.calls
+def test_corrupt_or_nameless_call_belongs_to_no_user(harness):
+    ring(harness, "101", "102")
+    table, calls = harness.world.dialog_table, harness.notifier.user_calls
     ((key, payload),) = table.scan(0, 9)[0]
-    assert table.commit(key, table.read_with_stamp(key)[1], payload[:-9], 0, 1)
+    assert table.commit(key, table.read_with_commit_stamp(key)[1], payload[:-9], 0, 1)
     assert calls.find_calls_of_user(b"101@example.com", {}) == []
     assert b"101@example.com" in calls.update_call(key, payload[:-9])
     assert not [*calls.live_calls()]
@@ -242,113 +242,115 @@ def test_corrupt_or_nameless_call_belongs_to_no_user(office):
 
 
 def test_group_call_shows_ringing_on_blf_of_each_member(tmp_path):
-    office = Office(tmp_path, "101", "102", "103", "104")
-    caller, *rung = office.phones.values()
+    harness = Harness(tmp_path, "101", "102", "103", "104")
+    caller, *rung = harness.phones.values()
     for phone in rung:
-        office.subscribe("101", phone.name)
+        harness.subscribe("101", phone.name)
         member = DeskPhone("group", phone.at.hostport.decode())
-        office.send(member, member.register(contact=f"<sip:{phone.name}@{phone.at.host.decode()}>"))
-    office.send(caller, caller.request("INVITE", "sip:group@example.com"))
+        harness.send(
+            member, member.register(contact=f"<sip:{phone.name}@{phone.at.host.decode()}>")
+        )
+    harness.send(caller, caller.request("INVITE", "sip:group@example.com"))
     for phone in rung:
-        office.send(phone, phone.reply(180, "INVITE"))
-    office.turn(1)
-    assert caller.lamps == dict.fromkeys(("102", "103", "104"), "early")
+        harness.send(phone, phone.reply(180, "INVITE"))
+    harness.turn(1)
+    assert caller.blf_states == dict.fromkeys(("102", "103", "104"), "early")
 
 
-def test_refresh_triggers_full_state_notify(office):
-    ring(office, "101", "102")
-    watcher = office.phones["103"]
+def test_refresh_triggers_full_state_notify(harness):
+    ring(harness, "101", "102")
+    watcher = harness.phones["103"]
     before = len(watcher.notified)
-    answer = office.subscribe("103", "102", expires=600)
+    answer = harness.subscribe("103", "102", expires=600)
     assert (answer.status, answer.named(b"Expires")) == (200, [b"600"])
-    assert office.subscribe("103", "101", expires=99_999).named(b"Expires") == [b"3600"]
+    assert harness.subscribe("103", "101", expires=99_999).named(b"Expires") == [b"3600"]
     before += 1
-    office.turn(1)
+    harness.turn(1)
     assert len(watcher.notified) == before + 1
     assert watcher.notified[-1].named(b"Subscription-State") == [b"active;expires=600"]
     assert b"<state>early</state>" in watcher.notified[-1].body
 
 
 @pytest.mark.parametrize("by", ["watcher", "time", "another node"])
-def test_final_notify_is_sent_once(office, by):
-    watcher = office.phones["103"]
+def test_final_notify_is_sent_once(harness, by):
+    watcher = harness.phones["103"]
     if by == "another node":  # that node's subscriptions are kept for a while
-        office.notifier._get_expiry_cutoffs = lambda wall: BindingExpiryCutoffs(2, wall, 60, 0)
+        harness.notifier._get_expiry_cutoffs = lambda wall: BindingExpiryCutoffs(2, wall, 60, 0)
     if by == "watcher":
-        assert office.subscribe("103", "102", expires=0).status == 200
-        office.turn(1)
+        assert harness.subscribe("103", "102", expires=0).status == 200
+        harness.turn(1)
     else:
-        office.subscribe("103", "102", expires=5)
-        office.turn(6)
-    assert watcher.lamps["102"] == "off"
+        harness.subscribe("103", "102", expires=5)
+        harness.turn(6)
+    assert watcher.blf_states["102"] == "off"
     told = watcher.notified[-1]
     assert told.named(b"Subscription-State") == [b"terminated;reason=timeout"]
     before = len(watcher.notified)
-    ring(office, "101", "102")
+    ring(harness, "101", "102")
     assert len(watcher.notified) == before + 1, "of 101 alone"
-    assert office.subscribe("103", "102").status == 481, "and so it begins anew"
+    assert harness.subscribe("103", "102").status == 481, "and so it begins anew"
 
 
 @pytest.mark.parametrize(
     ("status", "goes_on"), [(0, False), (481, False), (500, True), (503, True)]
 )
-def test_notify_timeout_or_481_ends_subscription(office, status, goes_on):
+def test_notify_timeout_or_481_ends_subscription(harness, status, goes_on):
     """A 5xx is treated as temporary, so the subscription continues."""
-    watcher = office.phones["103"]
+    watcher = harness.phones["103"]
     watcher.status = status
-    ring(office, "101", "102")
-    office.turn(35)
+    ring(harness, "101", "102")
+    harness.turn(35)
     watcher.status = 200
     before = len(watcher.received)
-    callee = office.phones["102"]
-    office.send(callee, callee.reply(486, "INVITE"))
-    office.turn(1)
+    callee = harness.phones["102"]
+    harness.send(callee, callee.reply(486, "INVITE"))
+    harness.turn(1)
     assert (len(watcher.received) > before) == goes_on
-    assert office.subscribe("103", "102").status == (200 if goes_on else 481)
+    assert harness.subscribe("103", "102").status == (200 if goes_on else 481)
     told = [
         said
-        for _, event, said in office.world.log.events
+        for _, event, said in harness.world.log.events
         if event == "NOTIFY to subscriber timed out"
     ]
     silent = {"watched": b"102@example.com", "contact": watcher.contact.encode()}
     assert told.count(silent) == (status == 0)
 
 
-def test_subscription_ends_early_if_first_notify_gets_no_response(office):
+def test_subscription_ends_early_if_first_notify_gets_no_response(harness):
     """The Contact may have been forged to point at a victim."""
     victim = DeskPhone("victim", "192.0.2.99:5060")
     victim.status = 0
-    office.phones["victim"] = victim
+    harness.phones["victim"] = victim
     for user in ("101", "102"):
-        office.subscribe("103", user, contact="sip:v@192.0.2.99", call_id=f"forged{user}", to="")
-    office.turn(12)
+        harness.subscribe("103", user, contact="sip:v@192.0.2.99", call_id=f"forged{user}", to="")
+    harness.turn(12)
     assert len(victim.received) <= 10
     before = len(victim.received)
-    ring(office, "101", "102")
-    office.turn(40)
+    ring(harness, "101", "102")
+    harness.turn(40)
     assert len(victim.received) == before
 
 
 @pytest.mark.parametrize("status", [200, 500])
-def test_notify_waits_for_response_to_previous_one(office, status):
-    watcher = office.phones["103"]
-    office.turn(3)
+def test_notify_waits_for_response_to_previous_one(harness, status):
+    watcher = harness.phones["103"]
+    harness.turn(3)
     watcher.status = 0
-    ring(office, "101", "102")
-    answer(office, "101", "102")
-    hang_up(office, "101", "102")
+    ring(harness, "101", "102")
+    answer(harness, "101", "102")
+    hang_up(harness, "101", "102")
     told = {(each.from_uri, each.cseq) for each in watcher.received if each.method == "NOTIFY"}
     assert len(told) == 4, "two when it subscribed, and the first news of each"
-    office.turn(9)  # a watcher that has responded before gets a longer timeout
+    harness.turn(9)  # a watcher that has responded before gets a longer timeout
     watcher.status = status
-    office.turn(5)
+    harness.turn(5)
     assert {each.cseq for each in watcher.notified[-2:]} == {watcher.notified[-1].cseq}
-    assert watcher.lamps == {"101": "terminated", "102": "terminated"}
+    assert watcher.blf_states == {"101": "terminated", "102": "terminated"}
 
 
-def test_in_dialog_subscribe_with_wrong_tag_gets_481(office):
-    eve = office.phones["101"]
-    known = office.phones["103"].subscriptions["102"]
+def test_in_dialog_subscribe_with_wrong_tag_gets_481(harness):
+    eve = harness.phones["101"]
+    known = harness.phones["103"].subscriptions["102"]
     forged = {
         "from": f"<sip:103@example.com>;tag={known.from_tag.decode()}",
         "to": "<sip:102@example.com>;tag=guessed",
@@ -358,60 +360,62 @@ def test_in_dialog_subscribe_with_wrong_tag_gets_481(office):
     lines = "Event: dialog|Expires: 0"
     uri = "sip:102@example.com"
     assert (
-        office.send(eve, eve.request("SUBSCRIBE", uri, headers=lines, **forged))[-1].status == 481
+        harness.send(eve, eve.request("SUBSCRIBE", uri, headers=lines, **forged))[-1].status == 481
     )
-    office.turn(1)
-    assert office.phones["103"].lamps["102"] == "terminated"
+    harness.turn(1)
+    assert harness.phones["103"].blf_states["102"] == "terminated"
 
 
-def test_retransmitted_subscribe_gets_same_response(office):
-    phone = office.phones["101"]
-    first = office.subscribe("101", "102", expires=0)
-    again = office.send(phone, phone.history[-1])[-1]
+def test_retransmitted_subscribe_gets_same_response(harness):
+    phone = harness.phones["101"]
+    first = harness.subscribe("101", "102", expires=0)
+    again = harness.send(phone, phone.history[-1])[-1]
     assert again.data == first.data
 
 
 def test_restarted_phone_replaces_its_old_subscription(tmp_path):
-    office = Office(tmp_path, "101", "102")
+    harness = Harness(tmp_path, "101", "102")
     for call_id, port in (("another", 5070), ("w0", 5060), ("w1", 5060), ("w2", 5060)):
         at = f"sip:101@192.0.2.1:{port}"
-        assert office.subscribe("101", "102", call_id=call_id, contact=at).status == 200
-        del office.phones["101"].subscriptions["102"]
-    office.turn(1)
-    ring(office, "102", "101")
-    told = [each.call_id for each in office.phones["101"].notified]
+        assert harness.subscribe("101", "102", call_id=call_id, contact=at).status == 200
+        del harness.phones["101"].subscriptions["102"]
+    harness.turn(1)
+    ring(harness, "102", "101")
+    told = [each.call_id for each in harness.phones["101"].notified]
     assert told == [b"w2", b"w2"]
-    watchers = office.world.worker.dialogs.subscriptions.list_subscriptions(b"102@example.com")
+    watchers = harness.world.worker.dialogs.subscriptions.list_subscriptions(b"102@example.com")
     assert [each.call_id for each in watchers if not each.is_unresponsive] == [b"another", b"w2"]
 
 
 def test_one_phone_may_hold_several_subscriptions_to_one_user(tmp_path):
     """With the same Contact, another line or event package does not replace a subscription."""
-    office = Office(tmp_path, "101", "102")
+    harness = Harness(tmp_path, "101", "102")
     wishes = [("dialog", "101"), ("presence", "101"), ("dialog", "103")]
     for number, (event, line) in enumerate(wishes):
         names = {"from": f"<sip:{line}@example.com>;tag=w", "call_id": f"w{number}"}
-        assert office.subscribe("101", "102", event=event, **names).status == 200
-        del office.phones["101"].subscriptions["102"]
-    office.turn(1)
-    told = {each.call_id for each in office.phones["101"].received if each.method == "NOTIFY"}
+        assert harness.subscribe("101", "102", event=event, **names).status == 200
+        del harness.phones["101"].subscriptions["102"]
+    harness.turn(1)
+    told = {
+        message.call_id for message in harness.phones["101"].received if message.method == "NOTIFY"
+    }
     assert told == {b"w0", b"w1", b"w2"}
 
 
 @pytest.mark.compiled  # reaching the limit is slow in plain Python
 def test_watchers_per_user_are_limited(tmp_path):
     """The 1,000 allowed watchers must all fit and be notified."""
-    office = Office(tmp_path, "101", "102")
+    harness = Harness(tmp_path, "101", "102")
     for number in range(MAX_WATCHERS):
         watcher = {"call_id": f"w{number}", "contact": f"sip:w{number}@192.0.2.1"}
-        assert office.subscribe("101", "102", **watcher).status == 200
-        del office.phones["101"].subscriptions["102"]
-    office.turn(1)
-    assert len(office.phones["101"].notified) == MAX_WATCHERS
-    refused = office.subscribe("101", "102", call_id="one-more", contact="sip:w@192.0.2.1")
+        assert harness.subscribe("101", "102", **watcher).status == 200
+        del harness.phones["101"].subscriptions["102"]
+    harness.turn(1)
+    assert len(harness.phones["101"].notified) == MAX_WATCHERS
+    refused = harness.subscribe("101", "102", call_id="one-more", contact="sip:w@192.0.2.1")
     assert (refused.status, refused.named(b"Retry-After")) == (503, [b"60"])
-    assert office.world.count("sipherd:subscriptions_refused") == 1
-    level, event, said = office.world.log.events[-1]
+    assert harness.world.count("sipherd:subscriptions_refused") == 1
+    level, event, said = harness.world.log.events[-1]
     assert (level, event, said["watched"]) == (
         "warning",
         "subscription rejected",
@@ -423,12 +427,12 @@ def test_watchers_per_user_are_limited(tmp_path):
 @pytest.fixture
 def known(tmp_path):
     """Return an office whose database has users 101 to 103, and the alias reception for 102."""
-    office = Office(tmp_path, "101", "102", domains=(b"example.com", b"example.net"))
+    harness = Harness(tmp_path, "101", "102", domains=(b"example.com", b"example.net"))
     users = FakeUsers(dict.fromkeys(("101", "102", "103"), "secret"))
     users.aliases["sip:reception@example.com"] = "sip:102@example.com"
     users.aliases["sip:partner@example.com"] = "sip:102@example.net"
-    enable_authentication(office.world, users, Config(), tmp_path)
-    return office
+    enable_authentication(harness.world, users, Config(), tmp_path)
+    return harness
 
 
 def test_unknown_user_or_other_domain_cannot_be_watched(known):
@@ -443,7 +447,7 @@ def test_blf_for_alias_follows_its_user(known):
     assert subscribe_with_password(known, "reception") == 200
     known.world.worker.features[Authentication] = None
     ring(known, "101", "102")
-    assert known.phones["101"].lamps == {"reception": "early"}
+    assert known.phones["101"].blf_states == {"reception": "early"}
     assert b'entity="sip:reception@example.com"' in known.phones["101"].notified[-1].body
     assert known.subscribe("101", "reception").status == 200, "a refresh finds it as well"
 
@@ -461,89 +465,89 @@ def test_anonymous_caller_is_shown_as_busy(known):
     lines = f"{identity}|{line}"
     known.send(caller, caller.request("INVITE", uri, headers=lines, **nobody))
     known.turn(1)
-    assert known.phones["102"].lamps == {"101": "confirmed"}
+    assert known.phones["102"].blf_states == {"101": "confirmed"}
 
 
 def test_presence_states(tmp_path):
     """Covers the states open, closed and on the phone."""
-    office = Office(tmp_path, "101", "102")
-    watcher, callee = office.phones.values()
-    office.subscribe("101", "102", event="presence;id=1", to="<sip:102@example.com:5060>")
-    office.turn(1)
+    harness = Harness(tmp_path, "101", "102")
+    watcher, callee = harness.phones.values()
+    harness.subscribe("101", "102", event="presence;id=1", to="<sip:102@example.com:5060>")
+    harness.turn(1)
     assert b' entity="sip:102@example.com:5060"' in watcher.last("NOTIFY").body
-    assert watcher.lamps == {"102": "open"}
+    assert watcher.blf_states == {"102": "open"}
     assert watcher.last("NOTIFY").named(b"Content-Type") == [b"application/pidf+xml"]
-    ring(office, "101", "102")
-    assert watcher.lamps == {"102": "open"}
-    answer(office, "101", "102")
-    assert watcher.lamps == {"102": "open, On the phone"}
+    ring(harness, "101", "102")
+    assert watcher.blf_states == {"102": "open"}
+    answer(harness, "101", "102")
+    assert watcher.blf_states == {"102": "open, On the phone"}
     assert b"<rpid:on-the-phone/>" in watcher.last("NOTIFY").body
-    hang_up(office, "101", "102")
-    assert watcher.lamps == {"102": "open"}
-    office.send(callee, callee.register(expires="0"))
-    office.turn(1)
-    assert watcher.lamps == {"102": "closed"}
-    office.send(callee, callee.register())
-    office.turn(1)
-    assert watcher.lamps == {"102": "open"}
+    hang_up(harness, "101", "102")
+    assert watcher.blf_states == {"102": "open"}
+    harness.send(callee, callee.register(expires="0"))
+    harness.turn(1)
+    assert watcher.blf_states == {"102": "closed"}
+    harness.send(callee, callee.register())
+    harness.turn(1)
+    assert watcher.blf_states == {"102": "open"}
 
 
-def test_restarted_notifier_corrects_blf_within_a_minute(office):
+def test_restarted_notifier_corrects_blf_within_a_minute(harness):
     """The notifier was killed, and a call ended while it was down."""
-    ring(office, "101", "102")
-    callee = office.phones["102"]
-    office.send(callee, callee.reply(486, "INVITE"))
-    office.start_notifier()
-    office.turn(1)
-    assert active_blf_states(office) == {}
-    told = len(office.phones["103"].notified)
-    office.turn(60)
-    assert len(office.phones["103"].notified) == told
+    ring(harness, "101", "102")
+    callee = harness.phones["102"]
+    harness.send(callee, callee.reply(486, "INVITE"))
+    harness.start_notifier()
+    harness.turn(1)
+    assert active_blf_states(harness) == {}
+    told = len(harness.phones["103"].notified)
+    harness.turn(60)
+    assert len(harness.phones["103"].notified) == told
 
 
-def test_notifier_that_missed_changes_rechecks_known_users_immediately(office):
-    office.world.wait(70)
-    ring(office, "101", "102", 0)
-    office.turn(1)
-    office.send(office.phones["102"], office.phones["102"].reply(486, "INVITE"))
-    office.reader.skip_to_ring_head()
+def test_notifier_that_missed_changes_rechecks_known_users_immediately(harness):
+    harness.world.wait(70)
+    ring(harness, "101", "102", 0)
+    harness.turn(1)
+    harness.send(harness.phones["102"], harness.phones["102"].reply(486, "INVITE"))
+    harness.reader.skip_to_ring_head()
     for user in (b"101", b"102"):
-        office.notifier.on_user_scanned(
-            user + b"@example.com", office.world.now, office.world.worker.wall
+        harness.notifier.on_user_scanned(
+            user + b"@example.com", harness.world.now, harness.world.worker.wall
         )
-    office.turn(1)
-    assert active_blf_states(office) == {}
+    harness.turn(1)
+    assert active_blf_states(harness) == {}
 
 
-def test_one_recently_notified_watcher_triggers_resend(office):
-    office.world.wait(70)
-    office.subscribe("103", "102"), office.turn(1.5)
-    told = len(office.phones["103"].notified)
-    office.notifier.resend_recent_notifies(office.world.now, include_older=False)
-    office.turn()
-    assert len(office.phones["103"].notified) == told + 1
+def test_one_recently_notified_watcher_triggers_resend(harness):
+    harness.world.wait(70)
+    harness.subscribe("103", "102"), harness.turn(1.5)
+    told = len(harness.phones["103"].notified)
+    harness.notifier.resend_recent_notifies(harness.world.now, include_older=False)
+    harness.turn()
+    assert len(harness.phones["103"].notified) == told + 1
 
 
 def test_node_with_slow_clock_starts_at_cseq_1(tmp_path):
-    office = Office(tmp_path, "101", "102")
-    office.subscribe("101", "102")
-    office.notifier.on_subscription_change(b"102@example.com", office.world.now)
-    office.notifier.tick(office.world.now, office.world.worker.wall_ms - 5_000)
-    assert [one.message.cseq for one in office.world.collect()] == [1]
+    harness = Harness(tmp_path, "101", "102")
+    harness.subscribe("101", "102")
+    harness.notifier.on_subscription_change(b"102@example.com", harness.world.now)
+    harness.notifier.tick(harness.world.now, harness.world.worker.wall_ms - 5_000)
+    assert [datagram.message.cseq for datagram in harness.world.collect()] == [1]
 
 
-def test_presence_subscription_coexists_with_blf(office):
-    del office.phones["103"].subscriptions["102"]
-    office.subscribe("103", "102", event="presence", call_id="another")
-    office.turn(1)
-    assert office.phones["103"].lamps["102"] == "open"
+def test_presence_subscription_coexists_with_blf(harness):
+    del harness.phones["103"].subscriptions["102"]
+    harness.subscribe("103", "102", event="presence", call_id="another")
+    harness.turn(1)
+    assert harness.phones["103"].blf_states["102"] == "open"
 
 
-def test_removed_call_still_updates_both_users_and_both_phones(office):
-    ring(office, "101", "102")
-    ((key, _),) = office.world.dialog_table.scan(0, 9)[0]
+def test_removed_call_still_updates_both_users_and_both_phones(harness):
+    ring(harness, "101", "102")
+    ((key, _),) = harness.world.dialog_table.scan(0, 9)[0]
     phones = {b"101@192.0.2.1 192.0.2.1", b"102@192.0.2.2 192.0.2.2"}
-    assert office.notifier.calls.update_call(key, None) - {b""} == {
+    assert harness.notifier.user_calls.update_call(key, None) - {b""} == {
         b"101@example.com",
         b"102@example.com",
         *phones,
@@ -551,150 +555,153 @@ def test_removed_call_still_updates_both_users_and_both_phones(office):
 
 
 def test_older_of_two_ringing_calls_is_shown(tmp_path):
-    office = Office(tmp_path, "101", "102", "103", shows_callers=True)
-    office.subscribe("101", "102")
-    ring(office, "103", "102"), ring(office, "101", "102")
-    assert b'<remote><identity display="103">' in office.phones["101"].notified[-1].body
+    harness = Harness(tmp_path, "101", "102", "103", shows_callers=True)
+    harness.subscribe("101", "102")
+    ring(harness, "103", "102"), ring(harness, "101", "102")
+    assert b'<remote><identity display="103">' in harness.phones["101"].notified[-1].body
 
 
-def test_subscription_made_while_notifier_is_down_is_notified_on_restart(office):
+def test_subscription_made_while_notifier_is_down_is_notified_on_restart(harness):
     """The notifier was killed, and its replacement starts a few seconds later."""
-    office.world.wait(70)  # the other subscriptions are no longer recent
-    del office.phones["103"].subscriptions["102"]
-    office.subscribe("103", "102", call_id="meanwhile")
-    office.world.wait(5)
-    office.reader.skip_to_ring_head()
-    office.start_notifier()
-    office.turn(1)
-    assert office.phones["103"].last("NOTIFY").call_id == b"meanwhile"
+    harness.world.wait(70)  # the other subscriptions are no longer recent
+    del harness.phones["103"].subscriptions["102"]
+    harness.subscribe("103", "102", call_id="meanwhile")
+    harness.world.wait(5)
+    harness.reader.skip_to_ring_head()
+    harness.start_notifier()
+    harness.turn(1)
+    assert harness.phones["103"].last("NOTIFY").call_id == b"meanwhile"
 
 
-def test_at_watcher_limit_refresh_succeeds_and_unsubscribe_frees_slot(office, monkeypatch):
+def test_at_watcher_limit_refresh_succeeds_and_unsubscribe_frees_slot(harness, monkeypatch):
     monkeypatch.setattr(subscriptions, "MAX_WATCHERS", 2)
-    assert office.subscribe("103", "102").status == 200
+    assert harness.subscribe("103", "102").status == 200
     # the record is kept
-    office.notifier._get_expiry_cutoffs = lambda wall: BindingExpiryCutoffs(2, wall, 60, 0)
-    assert office.subscribe("103", "102", expires=0).status == 200
-    office.turn(1)
+    harness.notifier._get_expiry_cutoffs = lambda wall: BindingExpiryCutoffs(2, wall, 60, 0)
+    assert harness.subscribe("103", "102", expires=0).status == 200
+    harness.turn(1)
     found = []
     for number in range(2):
-        office.phones["103"].subscriptions.pop("102", None)
+        harness.phones["103"].subscriptions.pop("102", None)
         other = {"call_id": f"w{number}", "contact": f"sip:w{number}@192.0.2.3"}
-        found.append(office.subscribe("103", "102", **other).status)
+        found.append(harness.subscribe("103", "102", **other).status)
     assert found == [200, 503]
 
 
-def test_subscriptions_stored_by_older_release_still_work(office):
+def test_subscriptions_stored_by_older_release_still_work(harness):
     """The older release stored no account."""
-    subscriptions = office.world.worker.dialogs.subscriptions
+    subscriptions = harness.world.worker.dialogs.subscriptions
     for user in (b"101@example.com", b"102@example.com"):
         for watcher in subscriptions.list_subscriptions(user):
             del watcher.extensions[WATCHER_AOR_FIELD]
-            assert subscriptions.save_subscription(user, watcher, office.world.worker.wall_ms)
-    office.start_notifier()
-    ring(office, "101", "102")
-    assert active_blf_states(office) == {"101": "confirmed", "102": "early"}
-    assert office.notifier.watchers_at_limit() == []
+            assert subscriptions.save_subscription(user, watcher, harness.world.worker.wall_ms)
+    harness.start_notifier()
+    ring(harness, "101", "102")
+    assert active_blf_states(harness) == {"101": "confirmed", "102": "early"}
+    assert harness.notifier.watchers_at_limit() == []
 
 
-def test_subscription_records_the_notifying_node(office):
-    subscriptions = office.world.worker.dialogs.subscriptions
+def test_subscription_records_the_notifying_node(harness):
+    subscriptions = harness.world.worker.dialogs.subscriptions
     subscriptions.node, subscriptions.tag = 7, b"vip"
-    office.subscribe("101", "103")
+    harness.subscribe("101", "103")
     told = {
-        (each.contact, each.origin, each.tag)
-        for each in subscriptions.list_subscriptions(b"103@example.com")
+        (subscription.contact, subscription.origin, subscription.tag)
+        for subscription in subscriptions.list_subscriptions(b"103@example.com")
     }
     assert (b"sip:101@192.0.2.1:5060", 7, b"vip") in told
 
 
 @pytest.mark.parametrize("later", [0, 55])
-def test_notify_lost_in_worker_crash_is_resent(office, later):
+def test_notify_lost_in_worker_crash_is_resent(harness, later):
     """The crash may come late, while the worker is still retransmitting or has it queued."""
-    office.works = False
-    office.notifier._send = lambda notice: True  # the NOTIFY is handed to a worker and lost
-    ring(office, "101", "102")
-    office.turn(later)
-    assert active_blf_states(office) == {}
-    office.works, office.notifier._send = True, office.tell
-    office.notifier.resend_recent_notifies(office.world.now, include_older=False)
-    office.turn(1)
-    assert active_blf_states(office) == {"101": "confirmed", "102": "early"}
+    harness.works = False
+    harness.notifier._send = lambda notice: True  # the NOTIFY is handed to a worker and lost
+    ring(harness, "101", "102")
+    harness.turn(later)
+    assert active_blf_states(harness) == {}
+    harness.works, harness.notifier._send = True, harness.send_notify
+    harness.notifier.resend_recent_notifies(harness.world.now, include_older=False)
+    harness.turn(1)
+    assert active_blf_states(harness) == {"101": "confirmed", "102": "early"}
 
 
-def test_expired_subscription_gets_final_notify_as_another_starts(office):
-    office.subscribe("103", "102", expires=1)
-    office.hand_out(office.world.wait(2))  # before the notifier's next iteration
-    office.subscribe("101", "102")
-    office.turn(1)
-    assert office.phones["103"].lamps["102"] == "off"
+def test_expired_subscription_gets_final_notify_as_another_starts(harness):
+    harness.subscribe("103", "102", expires=1)
+    harness.hand_out(harness.world.wait(2))  # before the notifier's next iteration
+    harness.subscribe("101", "102")
+    harness.turn(1)
+    assert harness.phones["103"].blf_states["102"] == "off"
 
 
-def test_accounts_at_subscription_limit_are_listed(office, monkeypatch):
+def test_accounts_at_subscription_limit_are_listed(harness, monkeypatch):
     """Ended subscriptions and those without an account do not count."""
     monkeypatch.setattr(bounds, "MAX_WATCHED_USERS", 2)
-    assert sorted(office.notifier.watchers_at_limit()) == [
+    assert sorted(harness.notifier.watchers_at_limit()) == [
         b"%d@example.com" % n for n in (101, 102, 103)
     ]
-    subscriptions = office.world.worker.dialogs.subscriptions
-    office.notifier._get_expiry_cutoffs = lambda wall: BindingExpiryCutoffs(2, wall, 60, 0)
-    office.subscribe("103", "102", expires=0), office.turn(1)
-    assert sorted(office.notifier.watchers_at_limit()) == [b"101@example.com", b"102@example.com"]
+    subscriptions = harness.world.worker.dialogs.subscriptions
+    harness.notifier._get_expiry_cutoffs = lambda wall: BindingExpiryCutoffs(2, wall, 60, 0)
+    harness.subscribe("103", "102", expires=0), harness.turn(1)
+    assert sorted(harness.notifier.watchers_at_limit()) == [b"101@example.com", b"102@example.com"]
     for watcher in subscriptions.list_subscriptions(b"103@example.com"):
         del watcher.extensions[WATCHER_AOR_FIELD]
         assert subscriptions.save_subscription(
-            b"103@example.com", watcher, office.world.worker.wall_ms
+            b"103@example.com", watcher, harness.world.worker.wall_ms
         )
-    office.turn(1)
-    assert office.notifier.watchers_at_limit() == []
+    harness.turn(1)
+    assert harness.notifier.watchers_at_limit() == []
 
 
-def test_full_worker_inbox_loses_no_notify(office):
-    office.works = False
-    ring(office, "101", "102")
-    office.works = True
-    office.turn(0.2)
-    assert active_blf_states(office) == {"101": "confirmed", "102": "early"}
-    office.works = False
-    office.subscribe("103", "102", expires=0)
-    office.turn(1)
-    office.works = True
-    office.turn(0.2)
-    assert office.phones["103"].lamps["102"] == "off"
+def test_full_worker_inbox_loses_no_notify(harness):
+    harness.works = False
+    ring(harness, "101", "102")
+    harness.works = True
+    harness.turn(0.2)
+    assert active_blf_states(harness) == {"101": "confirmed", "102": "early"}
+    harness.works = False
+    harness.subscribe("103", "102", expires=0)
+    harness.turn(1)
+    harness.works = True
+    harness.turn(0.2)
+    assert harness.phones["103"].blf_states["102"] == "off"
 
 
-def test_node_sends_pending_notifies_after_failover(office):
-    office.acts = False
-    ring(office, "101", "102")
-    assert active_blf_states(office) == {}
-    office.acts = True
-    office.notifier.resend_recent_notifies(office.world.now, include_older=True)
-    office.turn(1)
-    assert active_blf_states(office) == {"101": "confirmed", "102": "early"}
-    office.turn(70)
-    told = {name: len(phone.notified) for name, phone in office.phones.items()}
+def test_node_sends_pending_notifies_after_failover(harness):
+    harness.is_active = False
+    ring(harness, "101", "102")
+    assert active_blf_states(harness) == {}
+    harness.is_active = True
+    harness.notifier.resend_recent_notifies(harness.world.now, include_older=True)
+    harness.turn(1)
+    assert active_blf_states(harness) == {"101": "confirmed", "102": "early"}
+    harness.turn(70)
+    told = {name: len(phone.notified) for name, phone in harness.phones.items()}
     # Old NOTIFYs count as delivered. A full resend notifies each watcher once, spread over time.
     for everything, seconds, news in ((False, 61, 0), (True, 1, 0), (True, 61, 2)):
-        office.notifier.resend_recent_notifies(office.world.now, everything)
-        office.turn(seconds)
-        again = {name: len(phone.notified) - told[name] for name, phone in office.phones.items()}
-        assert again == dict.fromkeys(office.phones, news)
-    office.start_notifier()
-    told = {name: len(phone.notified) for name, phone in office.phones.items()}
-    office.turn(10)
-    again = {name: len(phone.notified) - told[name] for name, phone in office.phones.items()}
+        harness.notifier.resend_recent_notifies(harness.world.now, everything)
+        harness.turn(seconds)
+        again = {name: len(phone.notified) - told[name] for name, phone in harness.phones.items()}
+        assert again == dict.fromkeys(harness.phones, news)
+    harness.start_notifier()
+    told = {name: len(phone.notified) for name, phone in harness.phones.items()}
+    harness.turn(10)
+    again = {name: len(phone.notified) - told[name] for name, phone in harness.phones.items()}
     assert again == {"101": 0, "102": 0, "103": 0}, "a process that begins anew takes its time"
 
 
 @pytest.mark.parametrize("acts", [True, False])
 def test_no_state_remains_for_unwatched_user(tmp_path, acts):
     """No recheck stays scheduled either, even if another node notifies the watchers."""
-    office = Office(tmp_path, "101", "102")
-    office.acts = acts
-    office.subscribe("101", "102", expires=1)
-    office.turn(70)
-    assert (len(office.phones["101"].notified), office.world.watchers.count) == (2 * acts, 0)
-    notifier = office.notifier
+    harness = Harness(tmp_path, "101", "102")
+    harness.is_active = acts
+    harness.subscribe("101", "102", expires=1)
+    harness.turn(70)
+    assert (len(harness.phones["101"].notified), harness.world.subscription_table.count) == (
+        2 * acts,
+        0,
+    )
+    notifier = harness.notifier
     assert not any(
         (
             notifier._watched_users,
@@ -706,31 +713,31 @@ def test_no_state_remains_for_unwatched_user(tmp_path, acts):
 
 
 @pytest.mark.parametrize(("caller_says", "left"), [(481, {}), (200, {"101", "102"})])
-def test_call_whose_bye_was_lost_with_its_node_is_cleared_by_ping(office, caller_says, left):
+def test_call_whose_bye_was_lost_with_its_node_is_cleared_by_ping(harness, caller_says, left):
     """Both parties must reply 481, because a 481 from a gateway alone may be wrong."""
-    ring(office, "101", "102")
-    answer(office, "101", "102")
-    ring(office, "103", "101")
-    assert active_blf_states(office)["101"] == "early", "what rings could be taken"
-    office.notifier.probe_watched_calls()
-    office.works = False
-    office.turn(0.1)
-    office.works = True
-    office.turn(0.1)
+    ring(harness, "101", "102")
+    answer(harness, "101", "102")
+    ring(harness, "103", "101")
+    assert active_blf_states(harness)["101"] == "early", "what rings could be taken"
+    harness.notifier.probe_watched_calls()
+    harness.works = False
+    harness.turn(0.1)
+    harness.works = True
+    harness.turn(0.1)
     for name, status in (("102", 481), ("101", caller_says)):
-        phone = office.phones[name]
+        phone = harness.phones[name]
         assert phone.last("OPTIONS").to_tag
-        office.send(phone, phone.reply(status, "OPTIONS"))
+        harness.send(phone, phone.reply(status, "OPTIONS"))
     for name in ("101", "102") if not left else ():
-        phone = office.phones[name]
-        office.send(phone, phone.reply(481, "BYE"))
-    third = office.phones["103"]
-    office.send(third, third.cancel())
-    ringing = office.phones["101"]
-    office.send(ringing, ringing.reply(200, "CANCEL"))
-    office.send(ringing, ringing.reply(487, "INVITE"))
-    office.turn(1)
-    assert set(active_blf_states(office)) == set(left)
+        phone = harness.phones[name]
+        harness.send(phone, phone.reply(481, "BYE"))
+    third = harness.phones["103"]
+    harness.send(third, third.cancel())
+    ringing = harness.phones["101"]
+    harness.send(ringing, ringing.reply(200, "CANCEL"))
+    harness.send(ringing, ringing.reply(487, "INVITE"))
+    harness.turn(1)
+    assert set(active_blf_states(harness)) == set(left)
 
 
 async def with_a_code(request):
@@ -747,13 +754,13 @@ async def with_a_code(request):
 
 
 def test_call_pickup_with_feature_code(tmp_path):
-    office = Office(tmp_path, "101", "102", "103", policy=with_a_code)
-    caller, taker = office.phones["101"], office.phones["103"]
+    harness = Harness(tmp_path, "101", "102", "103", policy=with_a_code)
+    caller, taker = harness.phones["101"], harness.phones["103"]
     code = taker.request("INVITE", "sip:*8102@example.com")
-    assert office.send(taker, code)[-1].status == 404, "nothing rings"
-    ring(office, "101", "102")
+    assert harness.send(taker, code)[-1].status == 404, "nothing rings"
+    ring(harness, "101", "102")
     first = parse(caller.history[-1])
-    office.send(taker, taker.request("INVITE", "sip:*8102@example.com"))
+    harness.send(taker, taker.request("INVITE", "sip:*8102@example.com"))
     taken = caller.last("INVITE")
     assert taken.request_uri == b"sip:101@192.0.2.1:5060"
     replaces = b"%b;to-tag=%b;from-tag=102;early-only" % (first.call_id, first.from_tag)
@@ -776,41 +783,41 @@ async def by_group(request):
 
 
 def test_blf_follows_the_phone_that_actually_rings(tmp_path):
-    office = Office(tmp_path, "101", "102", "103", policy=by_group)
+    harness = Harness(tmp_path, "101", "102", "103", policy=by_group)
     for user in ("102", "103"):
-        office.subscribe("101", user)
-    caller, callee = office.phones["101"], office.phones["103"]
-    office.send(caller, caller.request("INVITE", "sip:200@example.com"))
-    office.send(callee, callee.reply(180, "INVITE"))
-    office.turn(1)
-    assert caller.lamps == {"102": "terminated", "103": "early"}
-    office.send(callee, callee.reply(486, "INVITE"))
-    office.send(caller, caller.request("INVITE", "sip:102@example.com"))
-    office.send(callee, callee.reply(200, "INVITE", contact="sip:mailbox@192.0.2.3"))
-    office.turn(1)
-    assert caller.lamps == {"102": "terminated", "103": "terminated"}
+        harness.subscribe("101", user)
+    caller, callee = harness.phones["101"], harness.phones["103"]
+    harness.send(caller, caller.request("INVITE", "sip:200@example.com"))
+    harness.send(callee, callee.reply(180, "INVITE"))
+    harness.turn(1)
+    assert caller.blf_states == {"102": "terminated", "103": "early"}
+    harness.send(callee, callee.reply(486, "INVITE"))
+    harness.send(caller, caller.request("INVITE", "sip:102@example.com"))
+    harness.send(callee, callee.reply(200, "INVITE", contact="sip:mailbox@192.0.2.3"))
+    harness.turn(1)
+    assert caller.blf_states == {"102": "terminated", "103": "terminated"}
 
 
 def test_blf_follows_new_user_of_a_hot_desk(tmp_path):
     """The previous user unregisters only afterwards."""
-    office = Office(tmp_path, "101", policy=by_group)
-    caller, desk = office.phones["101"], DeskPhone("103", "192.0.2.3:5060")
-    office.phones["103"] = desk
+    harness = Harness(tmp_path, "101", policy=by_group)
+    caller, desk = harness.phones["101"], DeskPhone("103", "192.0.2.3:5060")
+    harness.phones["103"] = desk
     desk.contact = "sip:desk@192.0.2.3:5060"
     for user in ("102", "103"):
-        office.subscribe("101", user)
+        harness.subscribe("101", user)
     before = {"to": "<sip:102@example.com>", "call_id": "before"}
     for data in (desk.register(**before), desk.register(), desk.register("0", **before)):
-        assert office.send(desk, data)[-1].status == 200
-        office.turn(1)
-    office.send(caller, caller.request("INVITE", "sip:200@example.com"))
-    office.send(desk, desk.reply(180, "INVITE"))
-    office.turn(1)
-    assert caller.lamps == {"102": "terminated", "103": "early"}
-    answer(office, "101", "103")
+        assert harness.send(desk, data)[-1].status == 200
+        harness.turn(1)
+    harness.send(caller, caller.request("INVITE", "sip:200@example.com"))
+    harness.send(desk, desk.reply(180, "INVITE"))
+    harness.turn(1)
+    assert caller.blf_states == {"102": "terminated", "103": "early"}
+    answer(harness, "101", "103")
     # a node has failed, and this call's BYE may have been lost
-    office.notifier.probe_watched_calls()
-    office.turn(0.1)
+    harness.notifier.probe_watched_calls()
+    harness.turn(0.1)
     assert desk.last("OPTIONS").to_tag
 
 
@@ -832,30 +839,30 @@ async def one_after_the_other(request):
 @pytest.fixture
 def group(tmp_path):
     """Return an office in which 101 watches the users that it calls."""
-    office = Office(tmp_path, "101", "102", "103", policy=one_after_the_other)
+    harness = Harness(tmp_path, "101", "102", "103", policy=one_after_the_other)
     for user in ("102", "103"):
-        office.subscribe("101", user)
-    return office
+        harness.subscribe("101", user)
+    return harness
 
 
-def rings(office, *names):
+def rings(harness, *names):
     for name in names:
-        phone = office.phones[name]
-        office.send(phone, phone.reply(180, "INVITE"))
-    office.turn(1)
+        phone = harness.phones[name]
+        harness.send(phone, phone.reply(180, "INVITE"))
+    harness.turn(1)
 
 
 def test_declining_user_is_idle_while_others_ring(group):
     caller, declines, other = group.phones.values()
     group.send(caller, caller.request("INVITE", "sip:200@example.com"))
     rings(group, "102", "103")
-    assert caller.lamps == {"102": "early", "103": "early"}
+    assert caller.blf_states == {"102": "early", "103": "early"}
     group.send(declines, declines.reply(486, "INVITE"))
     group.turn(1)
-    assert caller.lamps == {"102": "terminated", "103": "early"}
+    assert caller.blf_states == {"102": "terminated", "103": "early"}
     group.send(other, other.reply(200, "INVITE"))
     group.turn(1)
-    assert caller.lamps == {"102": "terminated", "103": "confirmed"}
+    assert caller.blf_states == {"102": "terminated", "103": "confirmed"}
 
 
 @pytest.mark.parametrize("how", ["declines", "is given up", "is silent to the CANCEL"])
@@ -863,7 +870,7 @@ def test_first_user_of_serial_fork_is_idle_while_next_rings(group, how):
     caller, first, _ = group.phones.values()
     group.send(caller, caller.request("INVITE", "sip:300@example.com"))
     rings(group, "102")
-    assert caller.lamps == {"102": "early", "103": "terminated"}
+    assert caller.blf_states == {"102": "early", "103": "terminated"}
     if how == "declines":
         group.send(first, first.reply(486, "INVITE"))
     else:
@@ -874,7 +881,7 @@ def test_first_user_of_serial_fork_is_idle_while_next_rings(group, how):
     rings(group, "103")
     if how == "is silent to the CANCEL":
         group.turn(33)
-    assert caller.lamps == {"102": "terminated", "103": "early"}
+    assert caller.blf_states == {"102": "terminated", "103": "early"}
 
 
 def test_user_that_declined_can_ring_again(group):
@@ -883,43 +890,43 @@ def test_user_that_declined_can_ring_again(group):
     group.send(caller, caller.request("INVITE", "sip:400@example.com"))
     for _ in range(2):
         rings(group, "102")
-        assert caller.lamps["102"] == "early"
+        assert caller.blf_states["102"] == "early"
         group.send(phone, phone.reply(486, "INVITE"))
         group.turn(1)
-        assert caller.lamps["102"] == "terminated"
+        assert caller.blf_states["102"] == "terminated"
 
 
-def register_from_inside(office, phone):
+def register_from_inside(harness, phone):
     """Register `phone` from behind NAT, with a common private address."""
     phone.contact = "sip:101@192.168.1.10:5060"
     via = f"SIP/2.0/UDP 192.168.1.10:5060;branch=z9hG4bK{phone.next_serial()};rport"
-    assert office.send(phone, phone.register(via=via))[-1].status == 200
+    assert harness.send(phone, phone.register(via=via))[-1].status == 200
 
 
 def test_tenants_with_same_numbers_and_private_addresses_stay_separate(tmp_path):
     """Each phone is reached through its own office's NAT router."""
-    office = Office(tmp_path, "100", domains=(b"example.net", b"example.com"))
-    boss = office.phones["100"]
+    harness = Harness(tmp_path, "100", domains=(b"example.net", b"example.com"))
+    boss = harness.phones["100"]
     here = DeskPhone("101", "203.0.113.1:5060")
     there = DeskPhone("101", "203.0.113.2:5060")
     there.aor = "sip:101@example.net"
     caller = DeskPhone("200", "203.0.113.2:5061")
     caller.aor = "sip:200@example.net"
     for phone in (here, there, caller):
-        office.phones[phone.at.hostport.decode()] = phone
-        register_from_inside(office, phone)
-    assert [office.subscribe("100", "101").status for _ in range(3)] == [200] * 3
-    office.send(caller, caller.request("INVITE", "sip:101@example.net"))
-    office.send(there, there.reply(180, "INVITE"))
-    office.turn(1)
-    assert boss.lamps == {"101": "terminated"}
-    office.send(there, there.reply(200, "INVITE"))
-    office.turn(1)
-    assert boss.lamps == {"101": "terminated"}
-    office.send(boss, boss.request("INVITE", "sip:101@example.com"))
-    office.send(here, here.reply(180, "INVITE"))
-    office.turn(1)
-    assert boss.lamps == {"101": "early"}
+        harness.phones[phone.at.hostport.decode()] = phone
+        register_from_inside(harness, phone)
+    assert [harness.subscribe("100", "101").status for _ in range(3)] == [200] * 3
+    harness.send(caller, caller.request("INVITE", "sip:101@example.net"))
+    harness.send(there, there.reply(180, "INVITE"))
+    harness.turn(1)
+    assert boss.blf_states == {"101": "terminated"}
+    harness.send(there, there.reply(200, "INVITE"))
+    harness.turn(1)
+    assert boss.blf_states == {"101": "terminated"}
+    harness.send(boss, boss.request("INVITE", "sip:101@example.com"))
+    harness.send(here, here.reply(180, "INVITE"))
+    harness.turn(1)
+    assert boss.blf_states == {"101": "early"}
 
 
 def test_decline_does_not_affect_other_phone_with_same_private_address(group):
@@ -932,7 +939,7 @@ def test_decline_does_not_affect_other_phone_with_same_private_address(group):
     rings(group, "102", "103")
     group.send(declines, declines.reply(486, "INVITE", tag="another"))
     group.turn(1)
-    assert caller.lamps == {"102": "terminated", "103": "early"}
+    assert caller.blf_states == {"102": "terminated", "103": "early"}
 
 
 async def diverting(request):
@@ -948,22 +955,22 @@ async def diverting(request):
 
 
 def test_call_answered_by_voicemail_leaves_blf_idle(tmp_path):
-    office = Office(tmp_path, "101", "103", policy=diverting)
-    caller, desk = office.phones.values()
-    office.phones["mailbox"] = mailbox = DeskPhone("mailbox", "192.0.2.3:5070")
+    harness = Harness(tmp_path, "101", "103", policy=diverting)
+    caller, desk = harness.phones.values()
+    harness.phones["mailbox"] = mailbox = DeskPhone("mailbox", "192.0.2.3:5070")
     for user in ("102", "200"):
-        office.subscribe("101", user)
+        harness.subscribe("101", user)
     for callee, number, lamp in ((mailbox, "102", "terminated"), (desk, "200", "")):
         for status, shown in ((180, "early"), (200, "confirmed")):
             if status == 180:
-                office.send(caller, caller.request("INVITE", f"sip:{number}@example.com"))
-            office.send(callee, callee.reply(status, "INVITE"))
-            office.turn(1)
-            assert caller.lamps[number] == (lamp or shown)
+                harness.send(caller, caller.request("INVITE", f"sip:{number}@example.com"))
+            harness.send(callee, callee.reply(status, "INVITE"))
+            harness.turn(1)
+            assert caller.blf_states[number] == (lamp or shown)
 
 
 def test_keys_for_a_user_and_its_alias_coexist_on_one_phone(known):
     assert [subscribe_with_password(known, each) for each in ("102", "reception")] == [200, 200]
     known.world.worker.features[Authentication] = None
     ring(known, "101", "102")
-    assert known.phones["101"].lamps == {"102": "early", "reception": "early"}
+    assert known.phones["101"].blf_states == {"102": "early", "reception": "early"}

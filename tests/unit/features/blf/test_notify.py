@@ -23,7 +23,7 @@ def flow(tmp_path):
     return made
 
 
-def tell(flow: Flow, number: int, left: int = 60, received: bytes = b"") -> list[str]:
+def send_notify(flow: Flow, number: int, left: int = 60, received: bytes = b"") -> list[str]:
     """Send Alice a NOTIFY about Bob and return the messages sent."""
     watcher, worker = Binding(b"sip:alice@192.0.2.1:5060", b"w", 1), flow.world.worker
     watcher.instance, watcher.received = b"w 1", received
@@ -38,12 +38,12 @@ def test_notify_uses_current_connection_of_watcher(flow):
     flow.run(["connect alice"])
     before = flow.phones["alice"].at.uri_target
     flow.run(["connect alice", 'register alice headers="Allow: NOTIFY"'])
-    assert tell(flow, 1, received=before)[0].startswith("alice <- NOTIFY")
+    assert send_notify(flow, 1, received=before)[0].startswith("alice <- NOTIFY")
 
 
 def test_each_notify_is_a_new_transaction(flow):
     flow.run(["show branch"])
-    assert [tell(flow, number)[0][-2:] for number in (1, 2)] == ["#1", "#2"]
+    assert [send_notify(flow, number)[0][-2:] for number in (1, 2)] == ["#1", "#2"]
 
 
 @pytest.mark.parametrize(
@@ -55,7 +55,7 @@ def test_each_notify_is_a_new_transaction(flow):
     ],
 )
 def test_first_notify_times_out_early_and_final_timeout_is_not_logged(flow, number, left):
-    tell(flow, number, left)
+    send_notify(flow, number, left)
     flow.run(["wait 10.1"])
     assert bool(flow.run(["wait 30"])) == (number > LAST_INITIAL_NOTIFY_NUMBER)
     assert [event for _, event, _ in flow.world.log.events] == [

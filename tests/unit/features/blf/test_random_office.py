@@ -8,13 +8,13 @@ import pytest
 
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.sip.message import Message
-from tests.support.calls.telephone import Telephone
-from tests.support.features.office import DeskPhone, Office
+from tests.support.calls.telephone import ScriptedPhone
+from tests.support.features.office import DeskPhone, Harness
 
 NAMES = ("yealink", "snom", "polycom", "grandstream", "cisco")
 
 
-class Line(Telephone):
+class Line(ScriptedPhone):
     """One line of a phone, which sees only the messages of its own call."""
 
     def __init__(self, phone: DeskPhone, call: bytes = b"") -> None:
@@ -25,35 +25,39 @@ class Line(Telephone):
         return self.phone.next_serial()
 
     def of_call(self) -> list[Message]:
-        return [each for each in reversed(self.received) if each.call_id == self.call]
+        return [message for message in reversed(self.received) if message.call_id == self.call]
 
     def last(self, method: str) -> Message:
-        return next(each for each in self.of_call() if each.is_request and each.method == method)
+        return next(
+            message for message in self.of_call() if message.is_request and message.method == method
+        )
 
     def final_response(self, tag: str = "") -> Message:
         return next(
-            each
-            for each in self.of_call()
-            if each.status >= 200 and each.cseq_method == "INVITE" and tag in each.to_tag.decode()
+            message
+            for message in self.of_call()
+            if message.status >= 200
+            and message.cseq_method == "INVITE"
+            and tag in message.to_tag.decode()
         )
 
 
 class Talk:
     """A call between two phones, which starts in the ringing state."""
 
-    def __init__(self, office: Office, caller: str, callee: str) -> None:
-        self.office, self.names = office, (caller, callee)
-        self.caller = Line(office.phones[caller])
+    def __init__(self, harness: Harness, caller: str, callee: str) -> None:
+        self.harness, self.names = harness, (caller, callee)
+        self.caller = Line(harness.phones[caller])
         invite = self.caller.request("INVITE", f"sip:{callee}@example.com")
         assert self.caller.invite is not None
         self.caller.call = self.caller.invite.call_id
-        self.callee = Line(office.phones[callee], self.caller.call)
+        self.callee = Line(harness.phones[callee], self.caller.call)
         self.say(self.caller, invite)
         self.say(self.callee, self.callee.reply(180, "INVITE"))
         self.rings = True
 
     def say(self, line: Line, data: bytes) -> None:
-        self.office.send(line.phone, data)
+        self.harness.send(line.phone, data)
 
     def sides(self, chance: random.Random) -> list[Line]:
         return chance.sample([self.caller, self.callee], 2)
@@ -78,54 +82,54 @@ class Talk:
         return True
 
     def hold(self, chance: random.Random) -> bool:
-        one, other = self.sides(chance)
-        self.say(one, one.in_dialog("INVITE"))
+        line, other = self.sides(chance)
+        self.say(line, line.in_dialog("INVITE"))
         self.say(other, other.reply(200, "INVITE"))
-        self.say(one, one.ack(one.final_response()))
+        self.say(line, line.ack(line.final_response()))
         return False
 
     def hang_up(self, chance: random.Random) -> bool:
-        one, other = self.sides(chance)
-        self.say(one, one.in_dialog("BYE"))
+        line, other = self.sides(chance)
+        self.say(line, line.in_dialog("BYE"))
         self.say(other, other.reply(200, "BYE"))
         return True
 
     def refer(self, chance: random.Random, to: str) -> str:
         """Send a REFER and a BYE from one party; return the name of the transferee."""
-        one, other = self.sides(chance)
-        self.say(one, one.in_dialog("REFER", headers=f"Refer-To: <sip:{to}@example.com>"))
+        line, other = self.sides(chance)
+        self.say(line, line.in_dialog("REFER", headers=f"Refer-To: <sip:{to}@example.com>"))
         self.say(other, other.reply(202, "REFER"))
-        self.say(one, one.in_dialog("BYE"))
+        self.say(line, line.in_dialog("BYE"))
         self.say(other, other.reply(200, "BYE"))
         return other.name
 
 
 def wanted(talks: list[Talk]) -> dict[str, str]:
     """Return the expected BLF states: ringing takes precedence, and a caller is busy."""
-    lamps = dict.fromkeys(NAMES, "terminated")
+    blf_states = dict.fromkeys(NAMES, "terminated")
     for talk in sorted(talks, key=lambda talk: talk.rings):
         caller, callee = talk.names
-        if lamps[caller] != "early":
-            lamps[caller] = "confirmed"
-        lamps[callee] = "early" if talk.rings else "confirmed"
-    return lamps
+        if blf_states[caller] != "early":
+            blf_states[caller] = "confirmed"
+        blf_states[callee] = "early" if talk.rings else "confirmed"
+    return blf_states
 
 
 @pytest.mark.parametrize("seed", range(3))
 def test_blf_always_matches_call_state(tmp_path, seed):
-    chance, office, talks = random.Random(seed), Office(tmp_path, *NAMES), []
-    office.world.worker.features[CallTracker].stores_sdp = False  # so that REFER is relayed
+    chance, harness, talks = random.Random(seed), Harness(tmp_path, *NAMES), []
+    harness.world.worker.features[CallTracker].stores_sdp = False  # so that REFER is relayed
     for watcher in NAMES:
         for user in NAMES:
-            assert watcher == user or office.subscribe(watcher, user).status == 200
-    office.turn(1)
+            assert watcher == user or harness.subscribe(watcher, user).status == 200
+    harness.turn(1)
     for _ in range(40):
-        is_late = office.phones["cisco"].status == 0
+        is_late = harness.phones["cisco"].status == 0
         # it leaves some NOTIFYs without a response
-        office.phones["cisco"].status = chance.choice([200, 200, 0])
+        harness.phones["cisco"].status = chance.choice([200, 200, 0])
         free = [name for name in NAMES if sum(name in talk.names for talk in talks) < 2]
         if len(free) > 1 and (not talks or chance.random() < 0.4):
-            talks.append(Talk(office, *chance.sample(free, 2)))
+            talks.append(Talk(harness, *chance.sample(free, 2)))
         else:
             talk = talks.pop(chance.randrange(len(talks)))
             if talk.rings:
@@ -135,13 +139,13 @@ def test_blf_always_matches_call_state(tmp_path, seed):
             others = [name for name in free if name not in talk.names]
             if not talk.rings and others and chance.random() < 0.3:
                 to = chance.choice(others)
-                talks.append(Talk(office, talk.refer(chance, to), to))
+                talks.append(Talk(harness, talk.refer(chance, to), to))
             elif not is_over(chance):
                 talks.append(talk)
-        office.turn(5 if is_late else 1.1)
-        for name, phone in office.phones.items():
+        harness.turn(5 if is_late else 1.1)
+        for name, phone in harness.phones.items():
             if phone.status == 0:  # it gets the remaining updates once it responds
                 continue
             expected = wanted(talks)
             del expected[name]
-            assert phone.lamps == expected, [(talk.names, talk.rings) for talk in talks]
+            assert phone.blf_states == expected, [(talk.names, talk.rings) for talk in talks]

@@ -20,7 +20,7 @@ BOTH_RING = ["reply bob 180", "reply desk 180"]
 TAKEN = 'Reason: SIP;cause=200;text="Call completed elsewhere"'
 
 
-def calling(folder: Path, *more: str, **options: float) -> Flow:
+def calling(directory: Path, *more: str, **options: float) -> Flow:
     """Start a call that forks to bob's two phones, with a mailbox as fallback."""
 
     async def policy(request: Request) -> None:
@@ -31,7 +31,7 @@ def calling(folder: Path, *more: str, **options: float) -> Flow:
         finally:
             request.log("over")
 
-    flow = Flow(folder)
+    flow = Flow(directory)
     flow.run(["world dialogs=100", "phone alice 192.0.2.1:5060", "phone mailbox 192.0.2.9:5060"])
     flow.run(["registered bob 192.0.2.2:5060", "registered desk 192.0.2.3:5060 user=bob", *more])
     flow.world.core.policy = policy
@@ -40,7 +40,7 @@ def calling(folder: Path, *more: str, **options: float) -> Flow:
     return flow
 
 
-def hear_elsewhere(flow: Flow, status: int, at: bytes = b"192.0.2.2:5060") -> None:
+def replicate_remote_response(flow: Flow, status: int, at: bytes = b"192.0.2.2:5060") -> None:
     """Simulate a replicated record in which another node has received `status` from bob."""
     tracker = flow.world.worker.dialogs
     ours, tracker.store.rules = tracker.store.rules, DialogTrackingSettings(node=3, anycast=True)
@@ -72,7 +72,7 @@ def test_node_that_missed_the_response_withdraws_silently(
 ):
     flow = calling(tmp_path, **options)
     flow.run(before)
-    hear_elsewhere(flow, status)
+    replicate_remote_response(flow, status)
     record = flow.run(["records"])
     sent = flow.wait(str(seconds))
     assert [line.split()[1] for line in sent] == cancelled.split()
@@ -86,14 +86,14 @@ def test_node_that_missed_the_response_withdraws_silently(
 def test_node_with_only_failures_withdraws_while_phone_rings_elsewhere(tmp_path):
     flow = calling(tmp_path, silence=1)
     flow.run(["reply desk 100", "wait 1.1"])
-    hear_elsewhere(flow, 180)
+    replicate_remote_response(flow, 180)
     assert [line.split()[:3] for line in flow.reply("desk", "486")] == [["desk", "<-", "ACK"]]
     assert (flow.wait("200"), "desk EARLY" in flow.run(["calls"])[0]) == ([], False)
 
 
 def test_node_that_got_all_failures_continues_despite_remote_ringing(tmp_path):
     flow = calling(tmp_path)
-    hear_elsewhere(flow, 180)
+    replicate_remote_response(flow, 180)
     assert flow.run(["reply bob 486", "reply desk 486"])[-1].startswith("mailbox <- INVITE")
 
 
@@ -116,7 +116,7 @@ def test_which_node_keeps_the_call(tmp_path, case, leaves):
     worker = flow.world.worker
     if "nobody" not in case:
         at = b"192.0.2.7:5060" if "another" in case else b"192.0.2.2:5060"
-        hear_elsewhere(flow, 486 if "failed" in case else 180, at)
+        replicate_remote_response(flow, 486 if "failed" in case else 180, at)
     if "dead" in case:
         worker.features[CallTracker].adopt_invite(flow.phones["alice"].invite)
     flow.run(["reply desk 180", "reply desk 486"] if "desk" in case else [])
@@ -145,7 +145,7 @@ def test_call_is_left_to_live_node_for_which_any_phone_rings(tmp_path, phone, is
 def test_node_that_got_cancel_or_6xx_keeps_the_call(tmp_path, ending):
     flow = calling(tmp_path)
     flow.run([ending])
-    hear_elsewhere(flow, 180)
+    replicate_remote_response(flow, 180)
     assert flow.wait("0.6")[0].split()[1:4] == ["bob", "<-", "INVITE"]
 
 

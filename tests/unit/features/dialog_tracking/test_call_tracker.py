@@ -21,7 +21,7 @@ from proxy.shm.cluster_page import SharedClusterState
 from proxy.sip.message import parse
 from tests.support.calls.bench import records, with_policy
 from tests.support.calls.flow import Flow
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from tests.support.calls.world import World, address
 from workers.settings.storage import DialogSettings
 
@@ -54,7 +54,7 @@ def test_invalid_create_dialog_yields_500_and_no_record(
     settings = DialogSettings.model_validate({"enabled": True, "capacity": 16})
     cluster = SharedClusterState.create(None, 1, ("east",))
     world = World(tmp_path, policy, dialogs=settings, cluster=cluster)
-    alice = Telephone("alice", address("192.0.2.1:5060"))
+    alice = ScriptedPhone("alice", address("192.0.2.1:5060"))
     sent = world.deliver(alice.request(method, "sip:bob@example.com"), alice.at)
     assert sent[-1].message.status == 500
     assert records(world.dialog_table) == []
@@ -163,7 +163,7 @@ def test_policy_changes_are_stored_in_dialog(tmp_path: Path, change: str, known:
     """Locally generated in-dialog requests must use the same values."""
     policy = f"request.create_dialog()\nrequest.{change}\nrequest.relay()"
     kit = with_policy(tmp_path, policy, profiles=[])
-    kit.world.worker.dialogs.store.rules = DialogTrackingSettings(automatic=False)
+    kit.world.worker.dialogs.store.rules = DialogTrackingSettings(tracks_all_calls=False)
     kit.request("INVITE", "sip:bob@192.0.2.2")
     (record,) = records(kit.world.dialog_table)
     contact = record.caller.contact.replace(b"sip:alice@192.0.2.1:5060", b"")
@@ -220,7 +220,7 @@ def test_redirect_after_crash_neither_answers_nor_refreshes_target(flow: Flow) -
     flow.run(["dialog alice UPDATE", "forget", f"reply bob 302 UPDATE {away}"])
     assert records(flow.world.dialog_table)[0].callees[0].contact == b"sip:bob@192.0.2.2:5060"
     flow.run(["invite alice bob call_id=x", "forget", f"reply bob 300 {away}"])
-    (failed,) = [each for each in records(flow.world.dialog_table) if each.call_id == b"x"]
+    (failed,) = [record for record in records(flow.world.dialog_table) if record.call_id == b"x"]
     assert (failed.end_reason_text, failed.end_code, failed.answered_ms) == ("Failed", 300, 0)
 
 
@@ -370,21 +370,24 @@ def test_requests_with_same_cseq_may_go_to_each_party_of_each_dialog(flow: Flow)
     (record,) = records(flow.world.dialog_table)
     for leg in (record.callees[0], replace(record.callees[0], tag=b"other")):
         for to_caller in (False, True):
-            flow.world.joints.sender.send_in_dialog_request(
+            flow.world.bridge_manager.sender.send_in_dialog_request(
                 record, leg, to_caller, "INFO", 9, print, RequestContent()
             )
     sides = [flow.phones[name].at for name in ("bob", "alice")]
-    assert [one.to for one in flow.world.collect()] == sides * 2
+    assert [datagram.to for datagram in flow.world.collect()] == sides * 2
 
 
 def test_ack_for_local_invite_does_not_repeat_offer(flow: Flow) -> None:
     (record,), offer = records(flow.world.dialog_table), RequestContent(b"X: 1\r\n", b"v=0\r\n")
-    flow.world.joints.sender.send_in_dialog_request(
+    flow.world.bridge_manager.sender.send_in_dialog_request(
         record, record.callees[0], False, "INVITE", 9, print, offer
     )
     flow.describe(flow.world.collect())
     flow.run(["reply bob 200"])
-    got = [(each.method, each.named(b"X"), each.body) for each in flow.phones["bob"].received[-2:]]
+    got = [
+        (message.method, message.named(b"X"), message.body)
+        for message in flow.phones["bob"].received[-2:]
+    ]
     assert got == [("INVITE", [b"1"], offer.body), ("ACK", [], b"")]
 
 
@@ -403,7 +406,7 @@ def test_failed_ping_ends_call_unless_sharing_tag_moved_meanwhile(tmp_path, is_a
     flow.run(["phone alice 192.0.2.1:5060", "phone bob 192.0.2.2:5060"])
     flow.run(["request alice INVITE sip:bob@192.0.2.2", "reply bob 200", "ack alice"])
     if is_asked:
-        flow.world.joints.sender.probe_dialog(
+        flow.world.bridge_manager.sender.probe_dialog(
             records(flow.world.dialog_table)[0].key, to_caller=True
         )
         flow.describe(flow.world.collect())
@@ -432,7 +435,7 @@ def test_local_invite_reports_every_2xx_but_failure_only_once(flow: Flow) -> Non
     (record,), heard = records(flow.world.dialog_table), []
     for number, status in ((8, 200), (9, 488)):
         what = "INVITE", number, print, RequestContent()
-        flow.world.joints.sender.send_in_dialog_request(
+        flow.world.bridge_manager.sender.send_in_dialog_request(
             record, record.callees[0], False, *what, on_response=heard.append
         )
         flow.describe(flow.world.collect())
@@ -454,7 +457,9 @@ def test_local_bye_to_calling_gateway_is_authenticated_with_next_cseq(tmp_path):
     kit = with_policy(tmp_path, "request.record_route()\nrequest.relay()", gateways=trunk)
     invite = kit.request("INVITE", "sip:bob@192.0.2.2", source="192.0.2.50:5060")[-1]
     kit.follow_up(kit.answer(invite, 200)[0], "ACK")
-    kit.world.joints.end_call(records(kit.world.dialog_table)[0].key, EndReason.MI_TERMINATION)
+    kit.world.bridge_manager.end_call(
+        records(kit.world.dialog_table)[0].key, EndReason.MI_TERMINATION
+    )
     _, bye = kit.world.collect()
     (again,) = kit.answer(bye, 407, headers={"Proxy-Authenticate": 'Digest realm="r", nonce="n"'})
     assert (again.to, again.message.cseq) == (address("192.0.2.50:5060"), bye.message.cseq + 1)
@@ -482,7 +487,7 @@ def test_liveness_check_pings_the_callee_that_answered(tmp_path: Path) -> None:
     ((key, _),) = flow.world.dialog_table.scan(0, 99)[0]
     for steps, asked in (([], []), (["reply desk 200", "reply bob 487"], ["desk <- OPTIONS"])):
         flow.run(steps)
-        flow.world.joints.sender.probe_dialog(key)
+        flow.world.bridge_manager.sender.probe_dialog(key)
         assert [line.partition(" sip")[0] for line in flow.describe(flow.world.collect())] == asked
     assert flow.run(["reply desk 408 OPTIONS"]) == []
     flow.run(["wait 30", "sweep", "wait 30", "sweep"])

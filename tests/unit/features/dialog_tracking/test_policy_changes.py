@@ -14,7 +14,7 @@ from proxy.dialog.states import EndReason
 from proxy.dialog.validation import Validity
 from proxy.features.uac.dialog_requests import InDialogSender
 from proxy.registrar.lookup import target_for
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from tests.support.calls.world import Sent, World, address, script_of
 from workers.settings.storage import DialogSettings
 
@@ -27,13 +27,13 @@ MOVED = b"sip:sales@moved.example.com"
 class Call:
     """A call from Alice to Bob through a policy that changes From, To and Contact."""
 
-    def __init__(self, folder: Path, contact: bytes = SHOWN) -> None:
+    def __init__(self, directory: Path, contact: bytes = SHOWN) -> None:
         self.contact = contact
         self.judged: list[Validity] = []
         self.fixed: list[tuple[bytes, bytes]] = []
         script = script_of(self.on_request, self.on_reply)
-        self.world = World(folder, script, dialogs=DialogSettings(enabled=True))
-        self.alice, self.bob = Telephone("alice", ALICE), Telephone("bob", BOB)
+        self.world = World(directory, script, dialogs=DialogSettings(enabled=True))
+        self.alice, self.bob = ScriptedPhone("alice", ALICE), ScriptedPhone("bob", BOB)
 
     async def on_request(self, request: Request) -> None:
         if request.in_dialog:
@@ -56,10 +56,10 @@ class Call:
         if reply.method == "INVITE":
             reply.replace_header(b"Contact", b"<%b>" % SHOWN_BOB)
 
-    def deliver(self, data: bytes, source: Telephone) -> list[Sent]:
+    def deliver(self, data: bytes, source: ScriptedPhone) -> list[Sent]:
         sent = self.world.deliver(data, source.at)
         for phone in (self.alice, self.bob):
-            phone.received += [one.message for one in sent if one.to == phone.at]
+            phone.received += [datagram.message for datagram in sent if datagram.to == phone.at]
         return sent
 
     def set_up(self) -> Call:
@@ -123,7 +123,7 @@ def test_local_bye_uses_from_and_to_known_to_each_party(tmp_path):
     dialog = tracker.get_dialog(call.record().key)
     assert dialog is not None
     InDialogSender(call.world.worker, tracker).end_call(dialog, EndReason.MI_TERMINATION)
-    to_bob, to_alice = (one.message for one in call.world.collect())
+    to_bob, to_alice = (datagram.message for datagram in call.world.collect())
     assert to_bob.from_addr.uri == b"sip:+4930123456@example.com"
     assert to_bob.to_addr.uri == b"sip:555@gateway.example.com"
     assert (to_bob.request_uri, to_alice.request_uri) == (SHOWN_BOB, SHOWN)

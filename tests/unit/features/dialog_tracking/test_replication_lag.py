@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from proxy.dialog.decoded import DialogRecord, decode
-from proxy.dialog.layout import AT_NEXT_CHECK, AT_STATE
+from proxy.dialog.layout import NEXT_CHECK_OFFSET, STATE_OFFSET
 from proxy.dialog.record import dialog_gauge_weight
 from proxy.dialog.replica import DialogCodec
 from proxy.dialog.rules import DialogTrackingSettings
@@ -48,14 +48,18 @@ class Nodes:
         assert tracker is not None
         tracker.store.rules = DialogTrackingSettings(node=node, replicated=True)
 
-    def hear(self) -> None:
+    def replicate_call(self) -> None:
         """Replicate the first node's record of the call to the current node."""
         table = self.flow.world.dialog_table
         for key, theirs in self.up:
-            ours, stamp = table.read_with_stamp(key)
+            ours, stamp = table.read_with_commit_stamp(key)
             body = theirs if ours is None else DialogCodec().merge(ours, theirs)
             assert table.commit(
-                key, stamp, body, get_u32(body, AT_NEXT_CHECK), dialog_gauge_weight(body[AT_STATE])
+                key,
+                stamp,
+                body,
+                get_u32(body, NEXT_CHECK_OFFSET),
+                dialog_gauge_weight(body[STATE_OFFSET]),
             )
 
     def let_pass(self, seconds: float) -> None:
@@ -85,7 +89,7 @@ def test_bye_waits_for_replicated_record(nodes, side, elsewhere):
         assert nodes.flow.run([step])
     assert nodes.calls() == []
     nodes.let_pass(0.3)
-    nodes.hear()
+    nodes.replicate_call()
     assert [call.state for call in nodes.calls()] == [DialogState.CONFIRMED]
     nodes.let_pass(0.3)
     (call,) = nodes.calls()
@@ -113,7 +117,7 @@ def test_2xx_replicated_after_bye_does_not_revive_call(nodes):
     nodes.move(nodes.ringing, 1)
     nodes.flow.run(["bye alice", "reply bob 200 BYE"])
     assert [call.state for call in nodes.calls()] == [DialogState.EARLY]
-    nodes.hear()
+    nodes.replicate_call()
     (call,) = nodes.calls()
     assert (call.state, call.end_reason_text) == (DialogState.DELETED, "Downstream BYE")
     assert call.answered_ms
@@ -124,7 +128,7 @@ def test_bye_overtakes_ack(nodes):
     nodes.flow.run(["bye alice", "reply bob 200 BYE"])
     nodes.flow.run(["again alice ACK"])
     assert [call.state for call in nodes.calls()] == [DialogState.DELETED]
-    nodes.hear()
+    nodes.replicate_call()
     assert [call.state for call in nodes.calls()] == [DialogState.DELETED]
 
 
@@ -136,7 +140,7 @@ def test_bye_ends_call_whose_callee_no_node_has_recorded(nodes):
     nodes.flow.run(["reply bob 200"])
     nodes.move([])
     nodes.flow.run(["ack alice", "bye alice", "reply bob 200 BYE"])
-    nodes.hear()
+    nodes.replicate_call()
     nodes.let_pass(0.3)
     assert DialogState.UNCONFIRMED not in [call.state for call in nodes.calls()]
     ended = [call for call in nodes.calls() if call.state == DialogState.DELETED]
@@ -153,9 +157,9 @@ def test_2xx_retransmitted_after_bye_does_not_revive_call(nodes):
     assert call.answered_ms
 
 
-def unheard(folder: Path, *steps: str, answer: str = "") -> Flow:
+def unheard(directory: Path, *steps: str, answer: str = "") -> Flow:
     """Set up a call that Bob has answered while the other node knows only the INVITE."""
-    flow = Flow(folder)
+    flow = Flow(directory)
     flow.run([*RINGING[:3], *steps, "shared", f"reply bob 200 {answer}"])
     return flow
 

@@ -18,7 +18,7 @@ from proxy.features.dialog_tracking.setup_state import (
     load_setup_state,
 )
 from proxy.features.uac.dialog_requests import InDialogSender
-from proxy.shm.cluster_page import PEERS_AWAITED, PEERS_CUT_OFF, PEERS_IN_SYNC
+from proxy.shm.cluster_page import PEERS_AWAITED, PEERS_IN_SYNC, PEERS_UNREACHABLE_ISOLATED
 from tests.support.features.gateway_calls import calls_on, challenge, requests, responses
 from tests.support.features.takeover_node import (
     BOB,
@@ -46,7 +46,7 @@ def new_invites(sent: list[Sent]) -> list[str]:
     return summary(requests(sent))
 
 
-@pytest.mark.parametrize("state", [PEERS_AWAITED, PEERS_CUT_OFF])
+@pytest.mark.parametrize("state", [PEERS_AWAITED, PEERS_UNREACHABLE_ISOLATED])
 def test_voicemail_is_called_once_the_phone_confirms_the_ring_timeout(node: Node, state) -> None:
     invite, _ = time_out_without_peer(node, state)
     assert summary(node.answer(invite, 487)) == [f"ACK {BOB}", f"INVITE {VOICEMAIL}"]
@@ -73,7 +73,8 @@ def test_ring_timeout_needs_the_confirmation_of_every_ringing_phone(node: Node) 
 
 
 @pytest.mark.parametrize(
-    ("state", "expected"), [(PEERS_AWAITED, [f"INVITE {VOICEMAIL}"]), (PEERS_CUT_OFF, [])]
+    ("state", "expected"),
+    [(PEERS_AWAITED, [f"INVITE {VOICEMAIL}"]), (PEERS_UNREACHABLE_ISOLATED, [])],
 )
 def test_dead_phone_leads_to_voicemail_unless_the_node_is_cut_off(node: Node, state, expected):
     time_out_without_peer(node, state)
@@ -81,7 +82,7 @@ def test_dead_phone_leads_to_voicemail_unless_the_node_is_cut_off(node: Node, st
 
 
 def test_unconfirmed_call_continues_when_the_peer_is_back(node: Node) -> None:
-    time_out_without_peer(node, PEERS_CUT_OFF)
+    time_out_without_peer(node, PEERS_UNREACHABLE_ISOLATED)
     node.advance(9), node.tick()
     node.cluster.set_peer_state(PEERS_IN_SYNC)
     assert new_invites(node.tick() + node.advance(1.6))[-1] == f"INVITE {VOICEMAIL}"
@@ -114,7 +115,7 @@ def test_487_before_the_timeout_is_the_callers_cancel_through_the_peer(node: Nod
 
 def test_cut_off_node_probes_a_silent_gateway_once_and_then_waits(node: Node) -> None:
     node.dial("+4930")
-    node.cluster.set_peer_state(PEERS_CUT_OFF)
+    node.cluster.set_peer_state(PEERS_UNREACHABLE_ISOLATED)
     for _ in range(12):
         assert set(summary(node.advance(1) + node.tick())) <= {f"INVITE {NORTH}"}
     node.cluster.set_peer_state(PEERS_AWAITED)
@@ -127,14 +128,14 @@ def test_cut_off_node_times_out_a_call_without_a_sharing_tag(node: Node) -> None
     """No peer can continue a call at this node's own address, so the caller must not wait."""
     node.takeover.store.rules = DialogTrackingSettings(replicated=True)
     node.ring("bob")
-    node.cluster.set_peer_state(PEERS_CUT_OFF)
+    node.cluster.set_peer_state(PEERS_UNREACHABLE_ISOLATED)
     assert summary(node.advance(21))[:2] == [f"CANCEL {BOB}", f"INVITE {VOICEMAIL}"]
 
 
 def cut_off_until_ring_timeout(node: Node) -> Sent:
     """Isolate the node while a phone rings; return the 180, with the call resumed at the heal."""
     (ringing,) = responses(node.answer(node.dial("bob"), 180))
-    node.cluster.set_peer_state(PEERS_CUT_OFF)
+    node.cluster.set_peer_state(PEERS_UNREACHABLE_ISOLATED)
     for _ in range(25):
         node.advance(1)
         node.tick()
@@ -151,7 +152,7 @@ def test_call_resumed_by_the_returning_tag_does_not_time_out_before_the_sync(nod
 def test_ack_that_the_peer_has_seen_is_applied_before_the_ring_timeout(node: Node) -> None:
     ringing, store = cut_off_until_ring_timeout(node).message, node.takeover.store
     record, did = node.dialog.encoded_record, node.dialog.did
-    store.remove_record(node.key, node.dialog.stamp)
+    store.remove_record(node.key, node.dialog.commit_stamp)
     parties = ringing.call_id, ringing.from_tag, ringing.to_tag, True, did
     apply_or_defer_observation(
         store, Observation(DialogEvent.ACK, *parties, store.wall_ms - 20_000, 0)
@@ -172,7 +173,7 @@ def test_487_from_the_peers_slightly_earlier_timeout_leads_to_voicemail(node: No
 def test_bye_of_an_unreplicated_call_has_a_cseq_above_the_carriers(node: Node) -> None:
     (invite,) = requests(node.answer(node.dial("+4930"), 407, headers=challenge()))
     (answer,) = responses(node.answer(invite, 200))
-    node.takeover.store.remove_record(node.key, node.dialog.stamp)
+    node.takeover.store.remove_record(node.key, node.dialog.commit_stamp)
     node.cluster.set_peer_state(PEERS_AWAITED)
     (bye,) = requests(node.follow_up(answer, "BYE"), "BYE")
     assert responses(node.answer(bye, 200))[0].message.cseq == bye.message.cseq - 1_001
@@ -187,7 +188,7 @@ def answer_through_peer(node: Node, contact: str = "") -> tuple[Sent, Sent, byte
     headers = {"Contact": contact or f"<sip:{NORTH}>"}
     (answer,) = responses(node.answer(invite, 200, headers=headers))
     record = node.dialog.encoded_record
-    node.takeover.store.remove_record(node.key, node.dialog.stamp)
+    node.takeover.store.remove_record(node.key, node.dialog.commit_stamp)
     node.crash()
     node.cluster.set_peer_state(PEERS_AWAITED)
     return invite, answer, record
@@ -204,7 +205,7 @@ def test_route_gives_an_unreplicated_call_the_carriers_cseq(node: Node) -> None:
 def test_next_gateway_gets_no_cseq_shift(node: Node) -> None:
     (north,) = requests(node.answer(node.dial("+4930"), 407, headers=challenge()))
     (south,) = requests(node.answer(north, 503))
-    assert [read_cseq_shift(each.data) for each in (north, south)] == [1, 0]
+    assert [read_cseq_shift(datagram.data) for datagram in (north, south)] == [1, 0]
 
 
 @pytest.mark.parametrize("value", [b"", b"-1", b"x", b"4294967296", b"\xb2"])
@@ -233,7 +234,7 @@ def test_hold_is_denied_if_the_record_does_not_arrive(node: Node, state, early) 
 def forget_call(node: Node) -> bytes:
     """Make the node one that has never seen the call in setup; return the call's record."""
     record = node.dialog.encoded_record
-    node.takeover.store.remove_record(node.key, node.dialog.stamp)
+    node.takeover.store.remove_record(node.key, node.dialog.commit_stamp)
     node.crash()
     node.cluster.set_peer_state(PEERS_AWAITED)
     return record
@@ -259,10 +260,12 @@ def test_carriers_failure_reaches_the_caller_without_the_record(node: Node, stat
 
 @pytest.mark.parametrize(("state", "statuses"), [(PEERS_AWAITED, [100]), (PEERS_IN_SYNC, [])])
 def test_invite_that_the_peer_may_not_learn_of_gets_100_at_once(node: Node, state, statuses):
-    node.world.worker.trying_after = 0.2
+    node.world.worker.trying_delay_s = 0.2
     node.cluster.set_peer_state(state)
     sent = node.request("INVITE", "sip:bob@example.com")
-    assert [each.message.status for each in sent if not each.message.is_request] == statuses
+    assert [
+        datagram.message.status for datagram in sent if not datagram.message.is_request
+    ] == statuses
 
 
 def test_route_gives_the_carriers_cseq_to_a_record_that_missed_the_answer(node: Node) -> None:
@@ -349,8 +352,8 @@ def test_callee_of_a_2xx_that_preceded_the_record_can_be_held_and_pinged(node: N
     node.follow_up(answer, "ACK")
     node.takeover.store.commit_record(node.key, 0, record)
     node.cluster.set_peer_state(PEERS_IN_SYNC)
-    DialogSweep(node.takeover.calls.tracker).process_due_dialogs()
-    InDialogSender(node.world.worker, node.takeover.calls.tracker).probe_dialog(node.key)
+    DialogSweep(node.takeover.call_tracker.tracker).process_due_dialogs()
+    InDialogSender(node.world.worker, node.takeover.call_tracker.tracker).probe_dialog(node.key)
     (ping,) = requests(node.advance(0), "OPTIONS")
     assert (ping.to, ping.message.cseq) == (invite.to, invite.message.cseq + 1)
     assert summary(node.follow_up(answer, "INVITE")) == [f"INVITE {NORTH}"]
@@ -395,7 +398,7 @@ def test_answer_of_a_gateway_that_only_the_peer_has_called_is_billed_to_it(node:
 def test_call_that_the_peer_may_have_transferred_needs_two_481(node: Node, callers_status, is_live):
     (answer,) = responses(node.answer(node.dial("bob"), 200))
     node.follow_up(answer, "ACK")
-    calls = node.takeover.calls
+    calls = node.takeover.call_tracker
     calls.stores_sdp = True
     node.dialog.edit_record(ping_both_parties_now)
     node.advance(30)
@@ -458,7 +461,7 @@ def test_call_that_has_ended_through_the_peer_stops_counting_after_a_ping(node: 
     )
     node.follow_up(answer, "ACK")
     enter_split_brain(node)
-    InDialogSender(node.world.worker, node.takeover.calls.tracker).probe_dialog(node.key)
+    InDialogSender(node.world.worker, node.takeover.call_tracker.tracker).probe_dialog(node.key)
     node.answer(node.answer(node.advance(0)[0], 481)[0], 481)
     assert (
         node.takeover.store.profiles.count_dialogs(b"gateway", b"north", 0),
@@ -473,7 +476,7 @@ def test_outdated_fork_does_not_write_into_the_tombstone_of_its_call(node: Node)
     node.ring("bob")
     dialog, store = node.dialog, node.takeover.store
     dialog.on_failure(486)
-    store.release_ended_dialog(node.key, dialog.stamp, dialog.encoded_record)
+    store.release_ended_dialog(node.key, dialog.commit_stamp, dialog.encoded_record)
     tombstone = node.dialog.encoded_record
     node.hang_up()
     assert node.dialog.encoded_record == tombstone

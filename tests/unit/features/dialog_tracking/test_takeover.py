@@ -39,7 +39,7 @@ def test_ack_alone_gives_the_cdr_its_gateway_and_the_carrier_its_cseq(node: Node
     (invite,) = requests(node.answer(node.dial("+4930"), 407, headers=challenge()))
     unanswered = node.dialog.encoded_record
     (answer,) = responses(node.answer(invite, 200))
-    node.takeover.store.commit_record(node.key, node.dialog.stamp, unanswered)
+    node.takeover.store.commit_record(node.key, node.dialog.commit_stamp, unanswered)
     (ack,) = node.follow_up(answer, "ACK")
     assert ack.message.cseq == invite.message.cseq
     assert [node.dialog.extension(name) for name in (b"gateways", b"number")] == [
@@ -121,7 +121,7 @@ def test_gateway_that_has_rung_does_not_fail_over_in_the_replay(node: Node) -> N
 def test_stored_gateway_is_kept_although_it_is_now_disabled(node: Node) -> None:
     invite = node.ring("+4930")
     node.gateway("north", enabled=False)
-    assert [each.data for each in requests(node.crash())] == [invite.data]
+    assert [request.data for request in requests(node.crash())] == [invite.data]
 
 
 def test_ring_timeout_keeps_its_deadline(node: Node) -> None:
@@ -138,14 +138,14 @@ def test_phone_that_has_declined_does_not_ring_again(node: Node) -> None:
     node.register("sip:bob@example.com", "sip:bob@192.0.2.4", q="0.1")
     busy, ringing = requests(node.request("INVITE", "sip:bob@example.com"))
     node.answer(busy, 486)
-    assert [each.to for each in requests(node.crash())] == [ringing.to]
+    assert [request.to for request in requests(node.crash())] == [ringing.to]
     assert summary(requests(node.answer(ringing, 480))) == ["INVITE 192.0.2.4"]
 
 
 def test_forwarded_call_continues_at_its_new_destination(node: Node) -> None:
     contact = {"Contact": "<sip:+4940@example.com>"}
     (invite,) = requests(node.answer(node.dial("bob"), 302, headers=contact))
-    assert [each.data for each in requests(node.crash())] == [invite.data]
+    assert [request.data for request in requests(node.crash())] == [invite.data]
     assert summary(requests(node.answer(invite, 503))) == [f"INVITE {SOUTH}"]
 
 
@@ -180,7 +180,7 @@ def test_retransmitted_invite_is_replayed_without_a_challenge(node: Node) -> Non
     invite = node.dial("+4930", Auth="1")
     received = node._invites[-1][0].data
     node.crash(resumes=False)
-    assert [each.data for each in requests(node.receive(received))] == [invite.data]
+    assert [request.data for request in requests(node.receive(received))] == [invite.data]
 
 
 def test_changed_invite_cannot_reuse_the_credentials_of_a_stored_one(node: Node) -> None:
@@ -252,7 +252,7 @@ def test_active_node_takes_back_a_call_that_the_standby_claimed(node: Node) -> N
 def test_call_answered_through_the_peer_does_not_go_to_voicemail(node: Node, status: int) -> None:
     invite = node.ring("bob")
     dialog = node.dialog
-    dialog.callee_leg_offset = node.takeover.calls.tracker.match_dialog(
+    dialog.callee_leg_offset = node.takeover.call_tracker.tracker.match_dialog(
         responses(node.answer(invite, 183))[0].message
     ).callee_leg_offset
     dialog.on_ack(True)

@@ -49,8 +49,8 @@ SETS = {
 class Node:
     """A worker that periodically resolves the addresses of its gateways."""
 
-    def __init__(self, folder: Path) -> None:
-        self.here = world(folder)
+    def __init__(self, directory: Path) -> None:
+        self.here = world(directory)
         self.worker = self.here.worker
         self.worker.resolve = self.resolve
         self.told = NextHopResult((NORTH,))
@@ -71,11 +71,11 @@ class Node:
         self.here.now += 31
         self.here.sync_clock()
         self.addresses.refresh_addresses()
-        found = [
+        gateways = [
             self.worker.features[Gateways].sources.find_gateway(each, b"")
             for each in (NORTH, MOVED)
         ]
-        return [each.name if each else "" for each in found]
+        return [each.name if each else "" for each in gateways]
 
 
 def test_full_table_drops_only_gateways_that_do_not_fit(tmp_path):
@@ -83,7 +83,7 @@ def test_full_table_drops_only_gateways_that_do_not_fit(tmp_path):
     node.table = GatewayTable.create(None, 1)
     node.table.claim_row(b"south", int(time.time()))
     node.reload()
-    assert [each.name for each in node.worker.features[Gateways].sets["carriers"].members] == [
+    assert [member.name for member in node.worker.features[Gateways].sets["carriers"].members] == [
         "south"
     ]
     carriers = {name: [name == "on", False, "", [["south", 1]]] for name in ("on", "off")}
@@ -233,7 +233,7 @@ def test_gateway_in_several_sets_is_shared_but_uses_options_of_each():
     ]
     first, kept, again = (each.members[0] for each in build_gateways(source, table).sets.values())
     assert (first is again, first.keeps_uri, kept.keeps_uri) == (True, False, True)
-    assert build_gateways(source, table, float).uniform is float
+    assert build_gateways(source, table, float).random_float is float
 
 
 def test_explicit_registrar_overrides_account_domain():

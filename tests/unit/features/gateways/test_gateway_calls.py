@@ -21,10 +21,10 @@ from tests.support.features.gateway_calls import (
     callee_sends,
     calls_on,
     challenge,
+    digest_params,
     made,
     requests,
     responses,
-    said,
 )
 from workers.clusterer.gateway_quotas import NEVER_EXPIRES, OTHER_NODES_ID
 from workers.testing import fake_worker
@@ -41,11 +41,13 @@ def kit(tmp_path: Path) -> PolicyKit:
     return made(tmp_path)
 
 
-def trunk(folder: Path, members: dict[str, Any], names: Any = None, **settings: Any) -> PolicyKit:
+def trunk(
+    directory: Path, members: dict[str, Any], names: Any = None, **settings: Any
+) -> PolicyKit:
     """Return a `PolicyKit` that routes all calls to one gateway set."""
     group = {"order": "listed", "members": members, **settings}
     body = "await request.relay_to('trunk')"
-    return with_policy(folder, body, gateways={"trunk": group}, names=names or {})
+    return with_policy(directory, body, gateways={"trunk": group}, names=names or {})
 
 
 def test_prack_rack_uses_cseq_of_authenticated_invite(kit: PolicyKit) -> None:
@@ -76,10 +78,10 @@ def test_prack_rack_uses_cseq_of_authenticated_invite(kit: PolicyKit) -> None:
 
 
 def test_first_and_tenth_credential_rejection_are_logged(kit: PolicyKit) -> None:
-    kit.world.worker.features[Gateways].uniform, nonces = random.Random(1).random, set()
+    kit.world.worker.features[Gateways].random_float, nonces = random.Random(1).random, set()
     for _ in range(11):
         again = kit.answer(call(kit), 407, headers=challenge())[-1]
-        nonces.add(said(again)[b"cnonce"])
+        nonces.add(digest_params(again)[b"cnonce"])
         kit.answer(again, 407, headers=challenge())
     assert len(nonces) == 11
     assert [fields["times"] for *_, fields in kit.world.log.events] == [1, 10]
@@ -91,7 +93,7 @@ def test_caller_and_policy_get_response_to_authenticated_retry(tmp_path: Path, s
     kit = made(tmp_path, POLICY.replace("request.relay()", told))
     (info,) = kit.follow_up(answered(kit), "INFO")
     (again,) = kit.answer(info, 407, headers=challenge())
-    assert [each.message.status for each in kit.answer(again, status)] == [status]
+    assert [sent_message.message.status for sent_message in kit.answer(again, status)] == [status]
     assert [fields["status"] for *_, fields in kit.world.log.events] == [status]
 
 
@@ -107,7 +109,7 @@ def test_unsendable_request_takes_no_gateway_channel(kit: PolicyKit) -> None:
         CSeq: 1 INVITE
         """
     )
-    assert [each.message.status for each in responses(sent)][-1] == 483
+    assert [response.message.status for response in responses(sent)][-1] == 483
     assert [calls_on(kit, name) for name in ("north", "south")] == [0, 0]
     assert (requests(sent), kit.log) == ([], [])
 
@@ -157,11 +159,11 @@ def test_each_gateway_address_has_own_ringing_timeout_and_response(
     kit = trunk(tmp_path, members, NORTH_WEST, ringing_within=within)
     found = {0: call(kit).to.host.decode()[-2:]}
     for _ in range(150):
-        for each in requests(kit.advance(0.1)):
-            if (host := each.to.host.decode()[-2:]) not in found.values():
-                found[round(each.at - kit.world.started)] = host
+        for request in requests(kit.advance(0.1)):
+            if (host := request.to.host.decode()[-2:]) not in found.values():
+                found[round(request.at - kit.world.started)] = host
                 if says and host == "49":
-                    kit.answer(each, says)
+                    kit.answer(request, says)
     assert found == asked
 
 
@@ -169,13 +171,18 @@ def test_late_2xx_from_any_address_counts_for_its_gateway(tmp_path: Path) -> Non
     members = {"north": {"uri": "sip:gw.example.net"}, "south": {"uri": "sip:192.0.2.51"}}
     kit = trunk(tmp_path, members, NORTH_WEST)
     call(kit)
-    kit.answer(next(each for each in kit.advance(8.1) if each.to.host == b"192.0.2.49"), 200)
+    kit.answer(
+        next(datagram for datagram in kit.advance(8.1) if datagram.to.host == b"192.0.2.49"), 200
+    )
     assert [calls_on(kit, name) for name in members] == [1, 0]
 
 
 def test_gateway_with_one_dead_address_works_via_the_other(tmp_path: Path) -> None:
-    login = {"username": "us", "password": "secret"}
-    members = {"north": {"uri": "sip:gw.example.net", **login}, "south": {"uri": "sip:192.0.2.51"}}
+    credentials = {"username": "us", "password": "secret"}
+    members = {
+        "north": {"uri": "sip:gw.example.net", **credentials},
+        "south": {"uri": "sip:192.0.2.51"},
+    }
     kit = trunk(tmp_path, members, NORTH_WEST, ringing_within=5)
 
     def second() -> Sent:
@@ -348,7 +355,9 @@ def test_routes_are_selected_by_group_of_caller(tmp_path: Path) -> None:
     body += "request.reply(299 if request.routes('030') else 298)"
     kit = with_policy(tmp_path, body, gateways=TRUNK, routes={"030": ["north"]})
     kit.world.worker.features[Gateways].router.groups = {"bob@example.com": 7, "eve@example.net": 7}
-    found = [kit.request("MESSAGE", "sip:1@example.com", caller=f"sip:{who}") for who in CALLERS]
+    found = [
+        kit.request("MESSAGE", "sip:1@example.com", caller=f"sip:{caller}") for caller in CALLERS
+    ]
     assert [sent[-1].message.status for sent in found] == [299, 298, 299, 298]
 
 

@@ -9,7 +9,7 @@ import pytest
 from proxy.features.gateways.failover import Gateways
 from proxy.features.gateways.health_check import GatewayProber
 from proxy.gateways import health
-from proxy.shm.cluster_page import PEERS_CUT_OFF, PEERS_IN_SYNC, SharedClusterState
+from proxy.shm.cluster_page import PEERS_IN_SYNC, PEERS_UNREACHABLE_ISOLATED, SharedClusterState
 from proxy.shm.gateway_table import CONSECUTIVE_TIMEOUTS, DOWN, LAST_RESPONSE_AT
 from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit
@@ -26,8 +26,8 @@ LISTENERS = ("192.0.2.100:5060", "192.0.2.100:5070")
 class Probed:
     """A worker that pings one gateway on the timekeeper's request."""
 
-    def __init__(self, folder: Path, name: str = "north") -> None:
-        script = folder / "routing.py"
+    def __init__(self, directory: Path, name: str = "north") -> None:
+        script = directory / "routing.py"
         script.write_text("async def on_request(request):\n    request.reply(404)\n")
         self.kit = PolicyKit(script, gateways={"c": {"members": MEMBERS}}, listeners=LISTENERS)
         self.prober = GatewayProber(self.kit.world.worker)
@@ -47,13 +47,13 @@ class Probed:
 
 
 def test_ping_is_sent_from_listener_of_gateway(tmp_path):
-    (asked,) = Probed(tmp_path).ask()
-    assert (str(asked), asked.listener) == ("192.0.2.50:5060 OPTIONS sip:192.0.2.50", 1)
-    message = asked.message
+    (datagram,) = Probed(tmp_path).ask()
+    assert (str(datagram), datagram.listener) == ("192.0.2.50:5060 OPTIONS sip:192.0.2.50", 1)
+    message = datagram.message
     assert (message.call_id, message.cseq, message.max_forwards) == (b"probe1@here", 1, 70)
     assert message.via.host == b"192.0.2.100"
-    assert asked.header("Contact") == "<sip:192.0.2.100:5070>"
-    assert asked.header("From") == "<sip:probe@192.0.2.100:5070>;tag=probe1"
+    assert datagram.header("Contact") == "<sip:192.0.2.100:5070>"
+    assert datagram.header("From") == "<sip:probe@192.0.2.100:5070>;tag=probe1"
 
 
 def test_lost_ping_does_not_count_on_a_node_that_is_cut_off(tmp_path):
@@ -62,7 +62,7 @@ def test_lost_ping_does_not_count_on_a_node_that_is_cut_off(tmp_path):
     gateways, world.cluster = world.worker.features[Gateways], cluster
     world.start_worker()
     world.worker.features[Gateways], probed.prober = gateways, GatewayProber(world.worker)
-    for state, failures in ((PEERS_CUT_OFF, 0), (PEERS_IN_SYNC, 1)):
+    for state, failures in ((PEERS_UNREACHABLE_ISOLATED, 0), (PEERS_IN_SYNC, 1)):
         cluster.set_peer_state(state)
         probed.ask()
         probed.kit.advance(3)
@@ -70,15 +70,15 @@ def test_lost_ping_does_not_count_on_a_node_that_is_cut_off(tmp_path):
 
 
 def test_ping_uses_our_name_in_contact(tmp_path):
-    (asked,) = Probed(tmp_path, "named").ask()
-    assert asked.header("Contact") == "<sip:sbc.example.net:5070>"
+    (datagram,) = Probed(tmp_path, "named").ask()
+    assert datagram.header("Contact") == "<sip:sbc.example.net:5070>"
 
 
 @pytest.mark.parametrize(("status", "misses"), [(200, 0), (404, 0), (503, 1)])
 def test_any_response_but_503_counts_as_up(tmp_path, status, misses):
     probed = Probed(tmp_path)
-    (asked,) = probed.ask()
-    probed.kit.answer(asked, status)
+    (datagram,) = probed.ask()
+    probed.kit.answer(datagram, status)
     assert probed.state(CONSECUTIVE_TIMEOUTS) == misses
     table, now_ms = (
         probed.kit.world.worker.features[Gateways].table,
@@ -100,8 +100,12 @@ def test_gateway_is_down_after_3_timeouts_until_2_responses(tmp_path):
         assert probed.state(CONSECUTIVE_TIMEOUTS) == misses
     assert probed.kit.log == ["gateway is down {'gateway': 'north', 'reason': b'no answer'}"]
     for is_down in (1, 0):
-        (asked,) = [each for each in probed.ask() if each.message.call_id.startswith(b"probe")]
-        probed.kit.answer(asked, 200)
+        (datagram,) = [
+            sent_message
+            for sent_message in probed.ask()
+            if sent_message.message.call_id.startswith(b"probe")
+        ]
+        probed.kit.answer(datagram, 200)
         assert probed.state(DOWN) == is_down
     assert probed.kit.log[-1] == "gateway is up again {'gateway': 'north'}"
 
@@ -123,13 +127,15 @@ def test_gateway_that_ignores_options_but_takes_calls_stays_up(tmp_path):
 def test_down_reason_distinguishes_dns_failure_from_503(tmp_path, name, reason):
     probed = Probed(tmp_path, name)
     for _ in range(3):
-        assert [probed.kit.answer(each, 503) for each in probed.ask()] == [[]] * (name == "north")
+        assert [probed.kit.answer(datagram, 503) for datagram in probed.ask()] == [[]] * (
+            name == "north"
+        )
     assert probed.kit.log == [f"gateway is down { {'gateway': name, 'reason': reason} }"]
 
 
 def test_dns_timeout_is_not_reported_as_no_address(tmp_path):
     probed = Probed(tmp_path, "gone")
-    probed.kit.world.dns_waits = True
+    probed.kit.world.delays_dns = True
     for _ in range(3):
         probed.ask(), probed.kit.advance(2.1)
     assert probed.kit.log == ["gateway is down {'gateway': 'gone', 'reason': b'no answer'}"]
@@ -145,14 +151,14 @@ def test_gateway_is_up_while_any_of_its_addresses_is(tmp_path, first, second, mi
     )
     kit = probed.kit
     kit.world.names[b"pair.example.net"] = places
-    (asked,) = probed.ask()
-    again = (kit.answer(asked, first) if first else kit.advance(2.1))[-1]
-    assert ((asked.to, again.to), again.listener, probed.state(CONSECUTIVE_TIMEOUTS)) == (
+    (sent_message,) = probed.ask()
+    again = (kit.answer(sent_message, first) if first else kit.advance(2.1))[-1]
+    assert ((sent_message.to, again.to), again.listener, probed.state(CONSECUTIVE_TIMEOUTS)) == (
         places,
         1,
         0,
     )
-    assert again.message.branch != asked.message.branch
+    assert again.message.branch != sent_message.message.branch
     if second:
         kit.answer(again, second)
     kit.advance(40)
@@ -166,10 +172,10 @@ def test_each_address_is_pinged_once_with_its_own_timeout(tmp_path):
     )
     kit = probed.kit
     kit.world.names[b"pair.example.net"] = places
-    (asked,) = probed.ask()
+    (datagram,) = probed.ask()
     kit.advance(1.5)
     kit.world.names[b"pair.example.net"] = places[::-1]  # SRV records are reordered on each lookup
-    (again,) = kit.answer(asked, 503)
+    (again,) = kit.answer(datagram, 503)
     assert [each.to for each in (again, *kit.advance(1))] == [places[1]] * 2, "repeated after T1"
     assert (kit.answer(again, 200), probed.state(CONSECUTIVE_TIMEOUTS)) == ([], 0)
 
@@ -177,8 +183,8 @@ def test_each_address_is_pinged_once_with_its_own_timeout(tmp_path):
 def test_removed_gateway_is_not_pinged_and_its_response_is_ignored(tmp_path):
     assert Probed(tmp_path, "another").ask() == []
     probed = Probed(tmp_path)
-    (asked,), worker = probed.ask(), probed.kit.world.worker
+    (datagram,), worker = probed.ask(), probed.kit.world.worker
     worker.features[Gateways] = Gateways(
-        {}, worker.features[Gateways].table, worker.features[Gateways].uniform
+        {}, worker.features[Gateways].table, worker.features[Gateways].random_float
     )
-    assert (probed.kit.answer(asked, 200), probed.kit.log) == ([], [])
+    assert (probed.kit.answer(datagram, 200), probed.kit.log) == ([], [])

@@ -66,7 +66,7 @@ def test_gateway_behind_nat_is_reached_at_source_of_its_response(kit: PolicyKit)
         None  # no dialog tracking: only the Route has it
     )
     answer = kit.answer(invite, 200, headers={"Contact": "<sip:10.0.0.50>"})[-1]
-    assert [each.to for each in kit.follow_up(answer, "BYE")] == [invite.to]
+    assert [datagram.to for datagram in kit.follow_up(answer, "BYE")] == [invite.to]
 
 
 @pytest.mark.parametrize(
@@ -81,7 +81,7 @@ def test_contact_is_rewritten_to_our_name_until_phone_changes_it(
     invite = kit.request("INVITE", "sip:+49@example.com", source=phone, headers=headers)[-1]
     answer = kit.answer(invite, 200, headers={"Contact": "<sip:192.0.2.50>"})[-1]
     kit.follow_up(answer, "ACK")
-    routes = ", ".join(each.decode() for each in answer.message.values(RECORD_ROUTE)[::-1])
+    routes = ", ".join(value.decode() for value in answer.message.values(RECORD_ROUTE)[::-1])
     names = "".join(f"{name}: {answer.header(name)}\n" for name in ("From", "To", "Call-ID"))
     again = kit.receive(
         f"INVITE sip:192.0.2.50 SIP/2.0\nVia: SIP/2.0/UDP {phone};branch=z9hG4bK-again\n"
@@ -184,7 +184,7 @@ def test_our_name_combines_with_other_policy_changes(tmp_path: Path) -> None:
     kit = with_policy(tmp_path, policy, gateways={"a": {"members": members}})
     invite = kit.request("INVITE", "sip:+49@example.com", headers={"Subject": "x"})[-1]
     assert (invite.header("Contact"), invite.header("Subject")) == (f"<sip:alice@{NAME}>", None)
-    hosts = [each.decode().split(";")[0] for each in invite.message.values(RECORD_ROUTE)]
+    hosts = [value.decode().split(";")[0] for value in invite.message.values(RECORD_ROUTE)]
     assert hosts == [f"<sip:{NAME}", "<sip:192.0.2.100:5060"]
     answer = kit.answer(invite, 200, headers={"Contact": "<sip:192.0.2.50>"})[-1]
     assert kit.follow_up(answer, "BYE")[-1].header("From") == invite.header("From")
@@ -195,10 +195,10 @@ def test_table_gateway_keeps_its_credentials_when_given_our_name() -> None:
     sets = {"a": GatewaySetSettings(table="dr_gateways"), "b": GatewaySetSettings(**named)}
     own = GatewayEntry("gw", "sip:192.0.2.51", username="own")
     second = GatewayEntry("second", "sip:192.0.2.52", priority=0)
-    found = build_gateway_set_definitions(
+    members = build_gateway_set_definitions(
         sets, {"groups": {"a": {"0": [own.legacy_fields, second.legacy_fields]}}}
     )["a"].members
-    assert found == [own._replace(our_name=NAME), second]
+    assert members == [own._replace(our_name=NAME), second]
     sets["c"] = GatewaySetSettings(table="dispatcher")
     assert [*build_gateway_set_definitions(sets, {"groups": {}})] == ["a", "b"], (
         "no rows, no numbers"

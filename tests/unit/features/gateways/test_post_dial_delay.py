@@ -24,8 +24,8 @@ NUMBER = "sip:+4930@example.com"
 NORTH, SOUTH = "192.0.2.50:5060", "192.0.2.51:5060"
 
 
-def kit_of(folder: Path, options: str = "", **settings: Any) -> PolicyKit:
-    script = folder / "routing.py"
+def kit_of(directory: Path, options: str = "", **settings: Any) -> PolicyKit:
+    script = directory / "routing.py"
     script.write_text(POLICY.replace("{options}", options))
     carriers = {name: {"uri": f"sip:192.0.2.5{at}"} for at, name in enumerate(("north", "south"))}
     group = {"order": "listed", "ringing_within": 6, "members": carriers, **settings}
@@ -37,7 +37,7 @@ def call(kit: PolicyKit, number: str = NUMBER) -> Sent:
 
 
 def asked(sent: list[Sent]) -> list[tuple[str, str]]:
-    return [(one.to.hostport.decode(), one.line.split()[0]) for one in sent]
+    return [(datagram.to.hostport.decode(), datagram.line.split()[0]) for datagram in sent]
 
 
 @pytest.mark.parametrize("options", ["", ", silence=20"])
@@ -125,7 +125,9 @@ def test_attempt_is_cancelled_only_if_next_gateway_can_take_the_call(
 def test_other_calls_on_next_gateway_do_not_occupy_its_resource(tmp_path: Path) -> None:
     kit = kit_of(tmp_path, ", resource='conf'")
     members = kit.world.worker.features[Gateways].sets["carriers"].members
-    members[:] = [Gateway(each.entry._replace(resource="conf=1"), each.row) for each in members]
+    members[:] = [
+        Gateway(member.entry._replace(resource="conf=1"), member.row) for member in members
+    ]
     kit.gateway("south", calls=1)
     kit.answer(call(kit), 100)
     assert asked(kit.advance(6.2)) == [(NORTH, "CANCEL"), (SOUTH, "INVITE")]
@@ -153,7 +155,7 @@ def test_ringing_timeout_restarts_for_next_gateway(tmp_path: Path, says_no: bool
     second = (kit.answer(first, 503) if says_no else sent)[-1]
     assert second.to.hostport == SOUTH.encode()
     kit.answer(second, 100)
-    assert {each.to.hostport for each in kit.advance(5.7)} <= {NORTH.encode()}
+    assert {datagram.to.hostport for datagram in kit.advance(5.7)} <= {NORTH.encode()}
     went_on = {(SOUTH, "CANCEL"), ("192.0.2.52:5060", "INVITE")}
     assert went_on <= {*asked(kit.advance(0.5))}
 

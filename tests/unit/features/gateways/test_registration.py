@@ -49,18 +49,18 @@ ASKING = {"WWW-Authenticate": 'Digest realm="provider.example", nonce="n1", qop=
 class Carrier:
     """A simulated carrier registrar that receives the proxy's REGISTERs and responds to them."""
 
-    def __init__(self, folder: Path) -> None:
-        script = folder / "routing.py"
+    def __init__(self, directory: Path) -> None:
+        script = directory / "routing.py"
         script.write_text("async def on_request(request):\n    request.reply(200)\n")
         self.kit = PolicyKit(script, gateways=NORTH, listeners=LISTENERS)
         self.table = self.kit.world.worker.features[Gateways].table
         self.row = self.table.find_row(b"north")
 
     def register(self, cseq: int = WANTED.cseq, attempt: int = 1, **more: object) -> Sent:
-        wanted = WANTED._replace(cseq=cseq, attempt=attempt, entry=WANTED.entry._replace(**more))
-        assert GatewayRegistration.decode(wanted.encoded_message) == wanted
-        self.table.write_u32(self.row, REGISTER_CSEQ, wanted.cseq)
-        TrunkRegistration(self.kit.world.worker, wanted).send_register()
+        expected = WANTED._replace(cseq=cseq, attempt=attempt, entry=WANTED.entry._replace(**more))
+        assert GatewayRegistration.decode(expected.encoded_message) == expected
+        self.table.write_u32(self.row, REGISTER_CSEQ, expected.cseq)
+        TrunkRegistration(self.kit.world.worker, expected).send_register()
         (sent,) = self.kit.world.collect()
         return sent
 
@@ -101,7 +101,7 @@ def test_which_setting_changes_create_a_different_binding(part: str) -> None:
 
 def test_gateway_may_be_removed_while_register_is_pending(carrier: Carrier) -> None:
     sent, worker = carrier.register(), carrier.kit.world.worker
-    worker.features[Gateways] = Gateways({}, carrier.table, worker.features[Gateways].uniform)
+    worker.features[Gateways] = Gateways({}, carrier.table, worker.features[Gateways].random_float)
     assert (carrier.answer(sent, 200), carrier.kit.log) == ([], [])
 
 
@@ -219,8 +219,8 @@ def test_200_with_zero_expires_is_an_error(carrier: Carrier) -> None:
 )
 def test_timeout_is_distinguished_from_dns_failure(carrier: Carrier, uri: str, state: str) -> None:
     carrier.table.write_u32(carrier.row, REGISTER_CSEQ, WANTED.cseq)
-    wanted = WANTED._replace(entry=WANTED.entry._replace(uri=uri))
-    TrunkRegistration(carrier.kit.world.worker, wanted).send_register()
+    expected = WANTED._replace(entry=WANTED.entry._replace(uri=uri))
+    TrunkRegistration(carrier.kit.world.worker, expected).send_register()
     for sent in carrier.kit.world.collect():
         carrier.answer(sent, 100)
     carrier.kit.advance(40)

@@ -60,7 +60,11 @@ def kit(make: Make) -> PolicyKit:
 
 
 def call(kit: PolicyKit) -> Sent:
-    (invite,) = [each for each in kit.request("INVITE", "sip:+4930@example.com") if is_invite(each)]
+    (invite,) = [
+        datagram
+        for datagram in kit.request("INVITE", "sip:+4930@example.com")
+        if is_invite(datagram)
+    ]
     return invite
 
 
@@ -93,7 +97,7 @@ def test_timeout_and_503_fail_over_and_result_names_gateway(kit: PolicyKit) -> N
     call(kit)
     second = kit.advance(4.1)[-1]  # the earlier messages are retransmissions
     assert second.to.host == b"192.0.2.51"
-    (third,) = [each for each in kit.answer(second, 503) if is_invite(each)]
+    (third,) = [datagram for datagram in kit.answer(second, 503) if is_invite(datagram)]
     assert third.to.host == b"192.0.2.52"
     kit.answer(third, 200)
     assert way(kit) == "way {'status': 200, 'taken': 'spare', 'tried': 3}"
@@ -101,7 +105,7 @@ def test_timeout_and_503_fail_over_and_result_names_gateway(kit: PolicyKit) -> N
 
 def test_only_gateway_failure_statuses_cause_failover(kit: PolicyKit) -> None:
     statuses = (403, 404, 408, 480, 500, 501, 502, 504, 505, 603)
-    led_on = [each for each in statuses if is_invite(kit.answer(call(kit), each)[-1])]
+    led_on = [status for status in statuses if is_invite(kit.answer(call(kit), status)[-1])]
     assert led_on == [408, 500, 502, 504]
 
 
@@ -114,10 +118,10 @@ def test_result_reports_status_of_request_that_could_not_be_sent(make: Make) -> 
 def test_policy_limits_number_of_attempts_and_response_timeout(make: Make) -> None:
     kit = make('await request.relay_to("carriers", at_most=2, silence=1)')
     assert call(kit).to.host == b"192.0.2.50"
-    second = [each for each in kit.advance(1.1) if is_invite(each)][-1]
+    second = [sent_message for sent_message in kit.advance(1.1) if is_invite(sent_message)][-1]
     assert second.to.host == b"192.0.2.51"
-    acknowledged, told = kit.answer(second, 503)
-    assert (acknowledged.message.method, told.message.status) == ("ACK", 408)
+    acknowledged, datagram = kit.answer(second, 503)
+    assert (acknowledged.message.method, datagram.message.status) == ("ACK", 408)
 
 
 @pytest.mark.parametrize("status", [404, 486, 603])
@@ -130,7 +134,7 @@ def test_callee_rejection_is_forwarded_without_failover(kit: PolicyKit, status: 
 def test_no_failover_after_caller_cancels(kit: PolicyKit) -> None:
     call(kit)
     kit.hang_up()
-    assert {each.to.host for each in kit.advance(40)} == {b"192.0.2.50", b"192.0.2.1"}
+    assert {datagram.to.host for datagram in kit.advance(40)} == {b"192.0.2.50", b"192.0.2.1"}
     assert way(kit) == "way {'status': 487, 'taken': 'nobody', 'tried': 1}"
 
 
@@ -165,9 +169,9 @@ def test_least_loaded_gateway_is_chosen_in_a_burst_and_afterwards(make: Make) ->
     kit = make('await request.relay_to("carriers")', free)
     one, other, third = (call(kit) for _ in range(3))
     assert one.to.host != other.to.host
-    for each in (one, other, third):
-        if each.to.host == third.to.host:  # this gateway has two of the three calls
-            kit.answer(each, 486)
+    for datagram in (one, other, third):
+        if datagram.to.host == third.to.host:  # this gateway has two of the three calls
+            kit.answer(datagram, 486)
     kit.advance(1)
     assert call(kit).to.host == third.to.host
 
@@ -257,7 +261,9 @@ def test_resource_subset_inherits_order_of_its_gateway_set(kit: PolicyKit) -> No
         GatewaySet([Gateway(entry, 3, True)], ORDER_AS_LISTED, first_ignores_priority=True), "conf"
     )
     assert (found.order, found.first_ignores_priority) == (ORDER_AS_LISTED, True)
-    assert [(each.calls, each.row, each.keeps_uri) for each in found.members] == [(7, 3, True)]
+    assert [(member.calls, member.row, member.keeps_uri) for member in found.members] == [
+        (7, 3, True)
+    ]
 
 
 def test_table_set_uses_response_timeout_of_its_section(make: Make) -> None:
@@ -266,7 +272,7 @@ def test_table_set_uses_response_timeout_of_its_section(make: Make) -> None:
     gateways = kit.world.worker.features.get(Gateways)
     gateways.sets["out:1"] = gateways.sets["carriers"]
     call(kit)
-    assert b"192.0.2.51" in {each.to.host for each in kit.advance(1.1)}
+    assert b"192.0.2.51" in {datagram.to.host for datagram in kit.advance(1.1)}
 
 
 def test_late_2xx_counts_for_its_gateway_even_if_full(kit: PolicyKit) -> None:
@@ -284,7 +290,9 @@ def test_all_gateways_full_yields_503_with_retry_after(make: Make) -> None:
     kit = make('await request.relay_to("one")', {"one": {"members": members}})
     kit.gateway("north", calls=1)
     (refusal,) = [
-        each for each in kit.request("INVITE", "sip:1@example.com") if each.message.status >= 200
+        datagram
+        for datagram in kit.request("INVITE", "sip:1@example.com")
+        if datagram.message.status >= 200
     ]
     assert refusal.message.status == 503
     assert refusal.header("Retry-After") == "5"
@@ -310,7 +318,7 @@ def test_policy_can_fall_back_to_another_set_when_first_is_full(make: Make) -> N
 def gateway_counter(kit: PolicyKit, name: str, number: int) -> int:
     """Return a counter of the named gateway from the shared gateway table."""
     gateways = kit.world.worker.features.get(Gateways)
-    (row,) = [each.row for each in gateways.sets["carriers"].members if each.name == name]
+    (row,) = [member.row for member in gateways.sets["carriers"].members if member.name == name]
     return gateways.table.read_counter(row, number)
 
 
@@ -361,8 +369,8 @@ def test_policy_sets_gateway_timeouts(
     first = call(kit)
     if then:
         kit.answer(first, 180)
-    asked = [each for each in kit.advance(after) if each.message.is_request]
-    assert [each.message.method for each in asked if each.data != first.data] == then
+    datagrams = [each for each in kit.advance(after) if each.message.is_request]
+    assert [each.message.method for each in datagrams if each.data != first.data] == then
 
 
 def test_gateway_call_statistics(kit: PolicyKit) -> None:
@@ -433,7 +441,7 @@ def test_gateways_are_still_tried_when_all_are_down(kit: PolicyKit) -> None:
         kit.gateway(name, up=False)
     first = call(kit)
     assert first.to.host == b"192.0.2.50"
-    assert b"192.0.2.51" in {each.to.host for each in kit.answer(first, 503)}
+    assert b"192.0.2.51" in {datagram.to.host for datagram in kit.answer(first, 503)}
     kit.gateway("north", up=True, enabled=False)
     assert call(kit).to.host == b"192.0.2.51"
 
@@ -522,9 +530,9 @@ def test_result_reports_response_to_in_dialog_request(make: Make, limit: str) ->
     )
     (answer,) = kit.answer(call(kit), 200)
     for status in (404, 0):
-        (asked,) = kit.follow_up(answer, "INFO")
+        (datagram,) = kit.follow_up(answer, "INFO")
         if status:
-            kit.answer(asked, status)
+            kit.answer(datagram, status)
     kit.advance(1.1)
     assert kit.log[1:] == [
         "way {'call_id': b'kit-1', 'method': 'INFO', 'status': 404, 'said': 404}",

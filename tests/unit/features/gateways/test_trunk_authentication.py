@@ -24,10 +24,10 @@ from tests.support.features.gateway_calls import (
     callee_sends,
     calls_on,
     challenge,
+    digest_params,
     made,
     requests,
     responses,
-    said,
 )
 from workers.testing import policy_kit
 from workers.testing.fake_worker import Sent, address
@@ -61,8 +61,8 @@ def test_challenged_invite_is_resent_with_credentials_and_next_cseq(kit: PolicyK
     (second,) = requests(kit.answer(first, 407, headers=challenge()))
     assert second.message.cseq == number + 1
     assert second.message.branch != first.message.branch
-    assert said(second)[b"username"] == b"Us"
-    assert said(second)[b"uri"] == b"sip:+4930@192.0.2.50"
+    assert digest_params(second)[b"username"] == b"Us"
+    assert digest_params(second)[b"uri"] == b"sip:+4930@192.0.2.50"
     (answer,) = responses(kit.answer(second, 200))
     assert answer.message.cseq == number
     (ack,) = kit.follow_up(answer, "ACK")
@@ -75,7 +75,8 @@ def test_challenged_invite_is_resent_with_credentials_and_next_cseq(kit: PolicyK
 
 
 def test_auth_int_digest_covers_body(kit: PolicyKit) -> None:
-    kit.world.worker.features[Gateways].uniform = lambda: 0.5  # the same client nonce each time
+    # the same client nonce each time
+    kit.world.worker.features[Gateways].random_float = lambda: 0.5
     covers = challenge() | {"Proxy-Authenticate": 'Digest realm="r", nonce="n", qop="auth-int"'}
     found = set()
     for number, body in enumerate(("v=0", "v=0", "v=1")):
@@ -87,7 +88,7 @@ def test_auth_int_digest_covers_body(kit: PolicyKit) -> None:
             f"Max-Forwards: 70\nContent-Length: 3\n\n{body}"
         )[-1]
         (second,) = requests(kit.answer(first, 407, headers=covers))
-        found.add(said(second)[b"response"])
+        found.add(digest_params(second)[b"response"])
     assert len(found) == 2
 
 
@@ -105,9 +106,9 @@ def test_failover_after_challenge_uses_callers_cseq(kit: PolicyKit) -> None:
 def test_dialog_creating_request_keeps_its_cseq_when_resent(
     kit: PolicyKit, method: str, more: int
 ) -> None:
-    (asked,) = kit.request(method, "sip:+4930@example.com")
-    (again,) = kit.answer(asked, 407, headers=challenge())
-    assert again.message.cseq == asked.message.cseq + more
+    (datagram,) = kit.request(method, "sip:+4930@example.com")
+    (again,) = kit.answer(datagram, 407, headers=challenge())
+    assert again.message.cseq == datagram.message.cseq + more
 
 
 @pytest.mark.parametrize(("status", "shown"), [(486, 486), (404, 404), (503, 200)])
@@ -118,7 +119,7 @@ def test_response_to_authenticated_invite_decides_failover(
     sent = kit.answer(second, status)
     for invite in requests(sent):
         sent = kit.answer(invite, 200)
-    assert [each.message.status for each in responses(sent)] == [shown]
+    assert [response.message.status for response in responses(sent)] == [shown]
 
 
 def test_rejected_credentials_cause_failover(kit: PolicyKit) -> None:
@@ -137,14 +138,14 @@ def test_challenge_after_cancel_is_not_retried_or_forwarded(kit: PolicyKit) -> N
     kit.answer(first, 180)
     kit.hang_up()
     sent = kit.answer(first, 407, headers=challenge())
-    assert [each.line[:3] for each in sent] == ["ACK", "487"]
+    assert [datagram.line[:3] for datagram in sent] == ["ACK", "487"]
 
 
 def test_stale_nonce_is_retried(kit: PolicyKit) -> None:
     first = call(kit)
     (second,) = requests(kit.answer(first, 407, headers=challenge()))
     (third,) = requests(kit.answer(second, 407, headers=challenge("n2", ", stale=true")))
-    assert (third.to.host, said(third)[b"nonce"]) == (b"192.0.2.50", b"n2")
+    assert (third.to.host, digest_params(third)[b"nonce"]) == (b"192.0.2.50", b"n2")
     assert third.message.cseq == first.message.cseq + 2
     (answer,) = responses(kit.answer(third, 200))
     (ack,) = kit.follow_up(answer, "ACK")
@@ -177,9 +178,9 @@ def test_untracked_call_keeps_its_cseq_when_resent(
     (ack,) = kit.follow_up(answer, "ACK")
     assert first.message.cseq == second.message.cseq == ack.message.cseq
     for method, more in (("INFO", 0), ("BYE", 1)):  # nothing follows a BYE
-        (asked,) = kit.follow_up(answer, method)
-        (again,) = kit.answer(asked, 407, headers=challenge())
-        assert again.message.cseq == asked.message.cseq + more
+        (datagram,) = kit.follow_up(answer, method)
+        (again,) = kit.answer(datagram, 407, headers=challenge())
+        assert again.message.cseq == datagram.message.cseq + more
 
 
 # -- In-dialog requests ---------------------------------------------------------------------------
@@ -191,7 +192,7 @@ def test_challenged_bye_is_authenticated_and_ends_call(kit: PolicyKit) -> None:
     (again,) = kit.answer(bye, 407, headers=challenge())
     assert again.message.cseq == bye.message.cseq + 1
     assert again.message.branch != bye.message.branch
-    assert said(again)[b"uri"] == again.message.request_uri
+    assert digest_params(again)[b"uri"] == again.message.request_uri
     (over,) = kit.answer(again, 200)
     assert (over.message.status, over.message.cseq) == (200, bye.message.cseq)
     assert calls_on(kit, "north") == 0
@@ -233,7 +234,7 @@ def test_bye_of_callee_is_authenticated_to_calling_gateway(kit: PolicyKit) -> No
     (bye,) = callee_sends(kit, invite, "BYE", 1)
     assert bye.to.host == b"192.0.2.50"
     (again,) = kit.answer(bye, 407, headers=challenge())
-    assert said(again)[b"username"] == b"Us"
+    assert digest_params(again)[b"username"] == b"Us"
     assert again.message.cseq == 2
     (over,) = kit.answer(again, 200)
     assert (over.message.status, over.message.cseq) == (200, 1)
@@ -272,7 +273,7 @@ def test_credentials_go_only_to_their_gateway_when_policy_retargets(
     if user is None:
         assert sent.message.status == 407
     else:
-        assert said(sent)[b"username"] == user
+        assert digest_params(sent)[b"username"] == user
 
 
 def test_per_target_headers_are_kept_in_authenticated_retry(tmp_path: Path) -> None:
@@ -281,7 +282,7 @@ def test_per_target_headers_are_kept_in_authenticated_retry(tmp_path: Path) -> N
     kit = made(tmp_path, f"from proxy.registrar.lookup import target_for{policy}")
     (info,) = kit.follow_up(answered(kit), "INFO")
     (again,) = kit.answer(info, 407, headers=challenge())
-    assert (again.header("X"), said(again)[b"username"]) == ("1", b"Us")
+    assert (again.header("X"), digest_params(again)[b"username"]) == ("1", b"Us")
 
 
 def test_listener_selects_between_two_accounts_at_one_address(kit: PolicyKit) -> None:
@@ -293,7 +294,7 @@ def test_listener_selects_between_two_accounts_at_one_address(kit: PolicyKit) ->
     (invite,) = requests(kit.request("INVITE", "sip:bob@example.com", source="192.0.2.50:5060"))
     kit.answer(invite, 200)
     (again,) = kit.answer(callee_sends(kit, invite, "BYE", 1)[0], 407, headers=challenge())
-    assert said(again)[b"username"] == b"we"
+    assert digest_params(again)[b"username"] == b"we"
 
 
 def test_dialog_identifies_gateway_despite_others_at_same_address(kit: PolicyKit) -> None:
@@ -303,7 +304,7 @@ def test_dialog_identifies_gateway_despite_others_at_same_address(kit: PolicyKit
     sources.set_addresses(other, (address("192.0.2.50:5060"),))
     (bye,) = kit.follow_up(answer, "BYE")
     (again,) = kit.answer(bye, 407, headers=challenge())
-    assert said(again)[b"username"] == b"Us"
+    assert digest_params(again)[b"username"] == b"Us"
 
 
 @pytest.mark.parametrize(
@@ -369,7 +370,7 @@ def test_locally_generated_bye_is_resent_with_credentials(kit: PolicyKit) -> Non
     assert to_north.to.host == b"192.0.2.50"
     (again,) = kit.answer(to_north, 407, headers=challenge())
     assert (again.message.cseq, again.header("X")) == (to_north.message.cseq + 1, "1")
-    assert said(again)[b"username"] == b"Us"
+    assert digest_params(again)[b"username"] == b"Us"
     assert decode(*tracker.store.table.scan(0, 1000)[0][0]).flags & BYES_PENDING, (
         "until it is answered"
     )
@@ -379,9 +380,10 @@ def test_locally_generated_bye_is_resent_with_credentials(kit: PolicyKit) -> Non
 
 def test_local_reinvite_gets_its_response_after_auth_int_challenge(kit: PolicyKit) -> None:
     answered(kit)
-    kit.world.worker.features[Gateways].uniform = lambda: 0.5  # the same client nonce each time
+    # the same client nonce each time
+    kit.world.worker.features[Gateways].random_float = lambda: 0.5
     covers = {"Proxy-Authenticate": 'Digest realm="r", nonce="n", qop="auth-int"'}
-    own, found, told, heard = kit.world.joints.sender, set(), [], []
+    own, found, told, heard = kit.world.bridge_manager.sender, set(), [], []
     for number, body in enumerate((b"v=0", b"v=0", b"v=1"), 20):
         record = decode(*kit.world.dialog_table.scan(0, 1000)[0][0])
         what = "INVITE", number, told.append, RequestContent(body=body)
@@ -389,7 +391,7 @@ def test_local_reinvite_gets_its_response_after_auth_int_challenge(kit: PolicyKi
             record, record.callees[0], False, *what, on_response=heard.append
         )
         (again,) = requests(kit.answer(kit.world.collect()[0], 407, headers=covers))
-        found.add(said(again)[b"response"])
+        found.add(digest_params(again)[b"response"])
         assert requests(kit.answer(again, 200), "ACK")
     assert (len(found), told, [each.status for each in heard]) == (2, [200] * 3, [200] * 3)
 
@@ -397,8 +399,8 @@ def test_local_reinvite_gets_its_response_after_auth_int_challenge(kit: PolicyKi
 def test_local_bye_is_not_resent_if_gateway_has_no_credentials(kit: PolicyKit) -> None:
     kit.gateway("north", up=False)
     answered(kit)
-    joints, ((key, _),) = kit.world.joints, kit.world.dialog_table.scan(0, 1000)[0]
-    joints.end_call(key, EndReason.MI_TERMINATION)
+    bridge_manager, ((key, _),) = kit.world.bridge_manager, kit.world.dialog_table.scan(0, 1000)[0]
+    bridge_manager.end_call(key, EndReason.MI_TERMINATION)
     assert not kit.answer(kit.world.collect()[0], 407, headers=challenge())
 
 
@@ -417,7 +419,7 @@ def test_challenge_to_cancelled_reinvite_yields_487(kit: PolicyKit, logins: int)
     kit.answer(invite, 180)
     assert requests(kit.hang_up(), "CANCEL")
     sent = kit.answer(invite, 407, headers=challenge("n2", ", stale=true"))
-    assert [each.line[:3] for each in sent] == ["ACK", "487"]
+    assert [datagram.line[:3] for datagram in sent] == ["ACK", "487"]
 
 
 def test_deferred_ack_has_cseq_of_authenticated_invite(kit: PolicyKit) -> None:
@@ -425,16 +427,16 @@ def test_deferred_ack_has_cseq_of_authenticated_invite(kit: PolicyKit) -> None:
     answer.
     """
     answered(kit)
-    joints = kit.world.joints
+    bridge_manager = kit.world.bridge_manager
     ((key, _),) = kit.world.dialog_table.scan(0, 1000)[0]
     leaver = CallEnd(key, b"", b"callee-5060", True)
     plan = make_server_initiated_transfer(
         leaver, b"sip:carol@example.com", b"chance", b"b2b_bridge"
     )
-    assert joints.load_dialog(key).edit_record(
+    assert bridge_manager.load_dialog(key).edit_record(
         lambda record: not store_transfer_state(record, plan)
     )
-    transfer = joints.get_or_create_transfer(key)
+    transfer = bridge_manager.get_or_create_transfer(key)
     transfer.request_transferee_offer(lambda said, offer: None)
     (first,) = requests(kit.world.collect())
     (second,) = requests(kit.answer(first, 407, headers=challenge()))

@@ -23,13 +23,13 @@ from proxy.shm.location_table import LocationTable
 from proxy.sip.message import Message, parse
 from proxy.sip.patching import build_response
 from tests.support.calls.bench import CALLER, request
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from tests.support.calls.world import World, address
 from workers.settings.storage import DialogSettings
 
 BERLIN, MUNICH = b"192.0.2.1:5060", b"198.51.100.1:5060"
 CALLED = b"sip:bob@example.com"
-PLACES = {"alice": "192.0.2.9:5060", "bob": "198.51.100.2:5060"}
+PHONE_ADDRESSES = {"alice": "192.0.2.9:5060", "bob": "198.51.100.2:5060"}
 
 
 def homes(own: bytes, others: dict[int, bytes]) -> HomeNodeRouter:
@@ -43,38 +43,38 @@ def invite(call_id: bytes = b"call", route: bytes = b"") -> Message:
     return parse(head + names + more + b"Call-ID: %b\r\nCSeq: 1 INVITE\r\n\r\n" % call_id)
 
 
-def looked_up(folder: Path, bindings: list[Binding]) -> list[Target]:
-    table = LocationTable.create(str(folder / "location"), 64)
+def looked_up(directory: Path, bindings: list[Binding]) -> list[Target]:
+    table = LocationTable.create(str(directory / "location"), 64)
     assert table.commit(b"bob", 0, encode(bindings), 2_000, len(bindings))
-    found = lookup(table, b"bob", "INVITE", 1_000)
+    targets = lookup(table, b"bob", "INVITE", 1_000)
     table.close()
-    return found
+    return targets
 
 
-def phones(folder: Path, *registered: tuple[int, int]) -> list[Target]:
+def phones(directory: Path, *registered: tuple[int, int]) -> list[Target]:
     """Return targets for bindings given as (registering node, q value) pairs."""
     bindings = []
     for number, (origin, q) in enumerate(registered):
         binding = Binding(b"sip:bob@10.0.0.%d" % number)
         binding.origin, binding.q = origin, q
         bindings.append(binding)
-    return looked_up(folder, bindings)
+    return looked_up(directory, bindings)
 
 
 def test_contacts_of_one_home_node_share_one_branch_with_highest_q(tmp_path):
     asked: Any = SimpleNamespace(message=invite(), is_from_peer_node=False)
-    found = phones(tmp_path, (1, 700), (2, 900), (3, 500), (2, 100))
+    targets = phones(tmp_path, (1, 700), (2, 900), (3, 500), (2, 100))
     here = homes(BERLIN, {2: MUNICH, 3: MUNICH})
-    away, near = here.select_contacts(asked, CALLED, found)
-    assert (away.uri, away.q, away.silence) == (CALLED, 900, 2.0)
+    away, near = here.select_contacts(asked, CALLED, targets)
+    assert (away.uri, away.q, away.response_timeout) == (CALLED, 900, 2.0)
     assert away.path.startswith(b"<sip:%b;lr;home=" % MUNICH)
     assert near.uri == b"sip:bob@10.0.0.0"
-    near.sleeper = PushClient._make([b""] * len(PushClient._fields))
+    near.push_client = PushClient._make([b""] * len(PushClient._fields))
     assert here.remote_target_after_push(invite(), CALLED, near) is None, (
         "who wakes up here is called from here"
     )
     asked.is_from_peer_node = True
-    assert here.select_contacts(asked, CALLED, found) == [near], "it never goes back"
+    assert here.select_contacts(asked, CALLED, targets) == [near], "it never goes back"
 
 
 def test_remote_contact_keeps_its_lowered_priority(tmp_path):
@@ -84,7 +84,7 @@ def test_remote_contact_keeps_its_lowered_priority(tmp_path):
     here, (phone,) = homes(BERLIN, {2: MUNICH}), looked_up(tmp_path, [binding])
     assert here.select_contacts(asked, CALLED, [phone])[0].q < 0
     assert here.remote_target_after_push(invite(), CALLED, phone) is None, "it has not slept"
-    phone.sleeper = PushClient._make([b""] * len(PushClient._fields))
+    phone.push_client = PushClient._make([b""] * len(PushClient._fields))
     assert here.remote_target_after_push(invite(), CALLED, phone).q == phone.q
 
 
@@ -112,8 +112,8 @@ def test_home_node_accepts_peer_route_signed_for_this_call_only(tmp_path):
 def test_phone_reached_over_tls_is_private(tmp_path, uri, received, private):
     binding = Binding(uri)
     binding.received = received
-    (found,) = looked_up(tmp_path, [binding])
-    assert is_secure_target(found) == private
+    (target,) = looked_up(tmp_path, [binding])
+    assert is_secure_target(target) == private
 
 
 def test_phone_connected_to_another_home_node_counts_as_reachable(tmp_path):
@@ -136,12 +136,12 @@ def test_disconnected_push_phone_is_reachable_for_methods_that_wake_it(tmp_path,
     binding = Binding(b"sip:bob@10.0.0.7")
     binding.received = b"203.0.113.7:1;transport=tcp;flow=5"
     (phone,) = looked_up(tmp_path, [binding])
-    phone.sleeper = PushClient._make([b""] * len(PushClient._fields))
-    (folder := tmp_path / "node").mkdir()
-    worker = World(folder, push=PushRules((b"apns",), 604_800)).worker
-    kept = RequestStore(worker, LocationTable.create(str(folder / "kept"), 9), 0)
+    phone.push_client = PushClient._make([b""] * len(PushClient._fields))
+    (directory := tmp_path / "node").mkdir()
+    worker = World(directory, push=PushRules((b"apns",), 604_800)).worker
+    request_store = RequestStore(worker, LocationTable.create(str(directory / "kept"), 9), 0)
     worker.features[PushNotifier], worker.flows = (
-        PushNotifier(worker, kept),
+        PushNotifier(worker, request_store),
         FlowTables([FlowTable.create(0, 7)]),
     )
     asked = Request(worker, request(method), CALLER, 0)
@@ -161,22 +161,22 @@ async def telling(request) -> None:
     await request.send_request("MESSAGE", "sip:bob@example.com", body="Hello")
 
 
-def two_homes(folder_of_all: Path, policy=None, **more: Any) -> tuple[World, World, Telephone]:
+def two_homes(folder_of_all: Path, policy=None, **more: Any) -> tuple[World, World, ScriptedPhone]:
     """Return node Berlin running `policy`, node Munich, and bob's phone registered at Munich."""
     nodes = []
     for number, (own, script) in enumerate(((BERLIN, policy), (MUNICH, refusing)), 1):
-        folder = folder_of_all / str(number)
-        folder.mkdir()
+        directory = folder_of_all / str(number)
+        directory.mkdir()
         push = PushRules((b"apns",), 604_800)
-        node = World(folder, script, listeners=(own.decode(),), node=number, push=push, **more)
+        node = World(directory, script, listeners=(own.decode(),), node=number, push=push, **more)
         node.worker.features[HomeNodeRouter] = HomeNodeRouter(
             node.worker.signer, own, {3 - number: (MUNICH, BERLIN)[number - 1]}
         )
         nodes.append(node)
     berlin, munich = nodes
-    bob = Telephone("bob", address(PLACES["bob"]))
+    bob = ScriptedPhone("bob", address(PHONE_ADDRESSES["bob"]))
     munich.deliver(bob.register(), bob.at)
-    payload = munich.location.read_with_stamp(b"bob@example.com")[0]
+    payload = munich.location.read_with_commit_stamp(b"bob@example.com")[0]
     assert decode(payload)[0].origin == 2
     commit_location_record(berlin.location, b"bob@example.com", 0, payload)
     return berlin, munich, bob
@@ -184,7 +184,7 @@ def two_homes(folder_of_all: Path, policy=None, **more: Any) -> tuple[World, Wor
 
 def test_locally_generated_message_is_routed_via_home_node(tmp_path):
     berlin, munich, bob = two_homes(tmp_path, telling)
-    alice = Telephone("alice", address(PLACES["alice"]))
+    alice = ScriptedPhone("alice", address(PHONE_ADDRESSES["alice"]))
     (message,) = berlin.deliver(alice.request("OPTIONS", "sip:example.com"), alice.at)
     assert str(message) == "198.51.100.1:5060 MESSAGE sip:bob@example.com"
     (there,) = munich.deliver(message.data, address(BERLIN.decode()))
@@ -193,37 +193,40 @@ def test_locally_generated_message_is_routed_via_home_node(tmp_path):
 
 def test_locally_generated_message_has_one_branch_per_home_node(tmp_path):
     berlin, _, _ = two_homes(tmp_path, telling)
-    berlin.worker.features[HomeNodeRouter].others[3] = b"203.0.113.1:5060"
-    payload, stamp = berlin.location.read_with_stamp(b"bob@example.com")
+    berlin.worker.features[HomeNodeRouter].peer_addresses[3] = b"203.0.113.1:5060"
+    payload, stamp = berlin.location.read_with_commit_stamp(b"bob@example.com")
     (desk,), (mobile,) = decode(payload), decode(payload)
     mobile.contact, mobile.origin = b"sip:bob@203.0.113.2", 3
     commit_location_record(berlin.location, b"bob@example.com", stamp, encode([desk, mobile]))
-    alice = Telephone("alice", address(PLACES["alice"]))
+    alice = ScriptedPhone("alice", address(PHONE_ADDRESSES["alice"]))
     sent = berlin.deliver(alice.request("OPTIONS", "sip:example.com"), alice.at)
     assert len({one.to for one in sent}) == len({one.message.branch for one in sent}) == 2
 
 
 def test_unresponsive_home_node_times_out_after_two_seconds(tmp_path):
     berlin, _, _ = two_homes(tmp_path)
-    alice = Telephone("alice", address(PLACES["alice"]))
+    alice = ScriptedPhone("alice", address(PHONE_ADDRESSES["alice"]))
     berlin.deliver(alice.request("INVITE", "sip:bob@example.com"), alice.at)
-    told = [[one.line for one in berlin.wait(time) if one.to == alice.at] for time in (1.9, 0.2)]
+    told = [
+        [datagram.line for datagram in berlin.wait(time) if datagram.to == alice.at]
+        for time in (1.9, 0.2)
+    ]
     assert told == [[], ["408 Request Timeout"]]
 
 
 def test_message_via_home_node_has_no_short_timeout(tmp_path):
     """Unlike an INVITE, a MESSAGE gets no 100 that would show the home node is up."""
     berlin, _, _ = two_homes(tmp_path)
-    alice = Telephone("alice", address(PLACES["alice"]))
+    alice = ScriptedPhone("alice", address(PHONE_ADDRESSES["alice"]))
     (sent,) = berlin.deliver(alice.request("MESSAGE", "sip:bob@example.com"), alice.at)
     berlin.wait(3)
-    answers = berlin.deliver(build_response(sent.message, 200, b"Read", b"tag"), sent.to)
-    assert [str(one) for one in answers] == ["192.0.2.9:5060 200 Read"]
+    datagrams = berlin.deliver(build_response(sent.message, 200, b"Read", b"tag"), sent.to)
+    assert [str(datagram) for datagram in datagrams] == ["192.0.2.9:5060 200 Read"]
 
 
 def test_home_node_forwards_call_from_peer_without_running_policy(tmp_path):
     berlin, munich, bob = two_homes(tmp_path, dialogs=DialogSettings(enabled=True, capacity=16))
-    alice = Telephone("alice", address(PLACES["alice"]))
+    alice = ScriptedPhone("alice", address(PHONE_ADDRESSES["alice"]))
     (invite,) = berlin.deliver(alice.request("INVITE", "sip:bob@example.com"), alice.at)[1:]
     assert str(invite) == "198.51.100.1:5060 INVITE sip:bob@example.com"
     trying, ringing = munich.deliver(invite.data, address(BERLIN.decode()))
@@ -242,11 +245,11 @@ def test_home_node_forwards_call_from_peer_without_running_policy(tmp_path):
 
 
 def test_cancel_after_crash_reaches_home_node(tmp_path):
-    alice = Telephone("alice", address(PLACES["alice"]))
+    alice = ScriptedPhone("alice", address(PHONE_ADDRESSES["alice"]))
     sent = []
-    for folder in ("before", "after"):
-        (tmp_path / folder).mkdir()
-        berlin, _, _ = two_homes(tmp_path / folder)
+    for directory in ("before", "after"):
+        (tmp_path / directory).mkdir()
+        berlin, _, _ = two_homes(tmp_path / directory)
         message = alice.cancel() if sent else alice.request("INVITE", "sip:bob@example.com")
         sent.append(berlin.deliver(message, alice.at)[-1])
     invite, cancel = sent
@@ -259,7 +262,9 @@ def test_only_pushed_phone_rings_after_waking_at_another_home_node(tmp_path):
     for number, node in enumerate((berlin, munich)):
         worker, table = node.worker, LocationTable.create(str(tmp_path / f"kept{number}"), 9)
         worker.features[PushNotifier] = PushNotifier(worker, RequestStore(worker, table, number))
-    mobile, alice = (Telephone(name, address(PLACES["alice"])) for name in ("bob", "alice"))
+    mobile, alice = (
+        ScriptedPhone(name, address(PHONE_ADDRESSES["alice"])) for name in ("bob", "alice")
+    )
     contact = "<sip:bob@192.0.2.9:{};pn-provider=apns;pn-param=T.a.voip;pn-prid=1>"
     berlin.deliver(mobile.register(contact=contact.format(5060)), mobile.at)
     berlin.deliver(alice.request("INVITE", "sip:bob@example.com"), alice.at)
@@ -267,8 +272,8 @@ def test_only_pushed_phone_rings_after_waking_at_another_home_node(tmp_path):
     for port, token in ((5062, "=1"), (5064, "=2")):
         there = contact.format(port).replace("=1", token)
         munich.deliver(mobile.register(contact=there), mobile.at)
-    stamp = berlin.location.read_with_stamp(b"bob@example.com")[1]
-    payload = munich.location.read_with_stamp(b"bob@example.com")[0]
+    stamp = berlin.location.read_with_commit_stamp(b"bob@example.com")[1]
+    payload = munich.location.read_with_commit_stamp(b"bob@example.com")[0]
     commit_location_record(berlin.location, b"bob@example.com", stamp, payload)
     (invite,) = (one for one in berlin.wait(0.4) if b";woken=" in one.message.request_uri)
     assert invite.to.hostport == MUNICH

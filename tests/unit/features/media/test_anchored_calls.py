@@ -37,15 +37,15 @@ def test_relay_gets_offer_answer_and_delete(call):
     assert call.ask(call.alice, "INVITE", sdp(4000), uri=call.bob.aor, outside=True) == 14000
     assert call.reply(call.bob, 200, "INVITE", sdp(5000)) == 15000
     call.ack()
-    assert call.engine.said() == ["offer alice2 4000", "answer alice2 bob 5000"]
+    assert call.engine.pop_commands() == ["offer alice2 4000", "answer alice2 bob 5000"]
     assert len(call.engine.calls) == 1
     call.ask(call.bob, "BYE")
     call.reply(call.alice, 200, "BYE")
     call.sweep()
-    assert call.engine.said() == ["delete alice2"]
+    assert call.engine.pop_commands() == ["delete alice2"]
     call.sweep(10)
     call.sweep()
-    assert call.engine.said() == []
+    assert call.engine.pop_commands() == []
     assert call.stage.world.dialog_table.count == 0
 
 
@@ -56,7 +56,7 @@ def test_second_call_with_same_key_is_deleted_by_its_callers_tag(tmp_path):
     names = {"call_id": alice.call_id, "from": alice.local, "headers": TYPE, "body": sdp(6000)}
     stage.send(carol, carol.request("INVITE", call.bob.aor, **names))
     call.reply(call.bob, 486, "INVITE"), call.sweep()
-    assert call.engine.said() == ["offer alice2 6000", "delete alice2"]
+    assert call.engine.pop_commands() == ["offer alice2 6000", "delete alice2"]
     assert len(call.engine.calls) == 1, "the first one goes on"
 
 
@@ -67,7 +67,7 @@ def test_retransmitted_2xx_has_same_sdp_from_any_worker(call):
     assert call.stage.send(call.bob, answer)[-1].data == first
     call.stage.restart()
     assert call.stage.send(call.bob, answer)[-1].data == first
-    assert call.engine.said() == ["offer alice2 4000", "answer alice2 bob 5000"]
+    assert call.engine.pop_commands() == ["offer alice2 4000", "answer alice2 bob 5000"]
 
 
 @pytest.mark.parametrize("status", [300, 488])
@@ -78,14 +78,14 @@ def test_replacement_worker_completes_call_without_seeing_invite(call, status):
     call.ack()
     assert call.ask(call.bob, "INVITE", sdp(5002)) == 15002
     call.reply(call.alice, 488, "INVITE")
-    assert call.engine.said() == [
+    assert call.engine.pop_commands() == [
         *("offer alice2 4000", "answer alice2 bob 5000"),
         *("offer bob alice2 5002", "offer bob alice2 5000", "answer bob alice2 4000"),
     ]
     call.ask(call.bob, "INVITE", sdp(5004))
     call.stage.restart()
     assert call.reply(call.alice, status, "INVITE", sdp(4004)) == 4004, "what she could do instead"
-    assert call.engine.said()[1:] == ["offer bob alice2 5000", "answer bob alice2 4000"]
+    assert call.engine.pop_commands()[1:] == ["offer bob alice2 5000", "answer bob alice2 4000"]
 
 
 @pytest.mark.parametrize("method", ["INVITE", "UPDATE"])
@@ -95,7 +95,7 @@ def test_either_party_may_modify_the_session(call, method):
     assert call.reply(call.bob, 200, method, sdp(5000)) == 15000
     assert call.ask(call.bob, method, sdp(5000, HELD.decode() + "\r\n")) == 15000
     assert call.reply(call.alice, 200, method, sdp(4004)) == 14004
-    assert call.engine.said() == [
+    assert call.engine.pop_commands() == [
         *("offer alice2 bob 4002", "answer alice2 bob 5000"),
         *("offer bob alice2 5000", "answer bob alice2 4004"),
     ]
@@ -107,15 +107,15 @@ def test_rejected_offer_is_rolled_back(call, status):
     call.ask(call.alice, "INVITE", sdp(4002))
     call.reply(call.bob, status, "INVITE", sdp(5004))  # SDP in a failure response is not an answer
     undone = ["offer alice2 bob 4000", "answer alice2 bob 5000"]
-    assert call.engine.said() == ["offer alice2 bob 4002", *undone]
+    assert call.engine.pop_commands() == ["offer alice2 bob 4002", *undone]
     call.ask(call.bob, "INVITE", sdp(5002))
     call.reply(call.alice, status, "INVITE")
     undone = ["offer bob alice2 5000", "answer bob alice2 4000"]
-    assert call.engine.said() == ["offer bob alice2 5002", *undone]
+    assert call.engine.pop_commands() == ["offer bob alice2 5002", *undone]
     call.ask(call.bob, "UPDATE"), call.reply(call.alice, status, "UPDATE")
-    assert call.engine.said() == [], "there is nothing more to undo"
+    assert call.engine.pop_commands() == [], "there is nothing more to undo"
     call.ask(call.bob, "INVITE", sdp(5004)), call.reply(call.alice, status, "INVITE")
-    assert call.engine.said() == ["offer bob alice2 5004", *undone]
+    assert call.engine.pop_commands() == ["offer bob alice2 5004", *undone]
 
 
 @pytest.mark.parametrize("order", [1, -1])
@@ -125,10 +125,10 @@ def test_glare_rolls_back_both_offers(tmp_path, order):
     call.set_up()
     call.ask(call.alice, "INVITE", sdp(4002))
     call.ask(call.bob, "INVITE", sdp(5002))
-    call.engine.said()
+    call.engine.pop_commands()
     for phone in (call.alice, call.bob)[::order]:
         call.reply(phone, 491, "INVITE")
-    assert call.engine.said() == ["offer bob alice2 5000", "answer bob alice2 4000"]
+    assert call.engine.pop_commands() == ["offer bob alice2 5000", "answer bob alice2 4000"]
 
 
 @pytest.mark.parametrize("is_restarted", [False, True])
@@ -139,7 +139,7 @@ def test_sdp_in_options_response_is_not_an_answer(call, is_restarted):
     if is_restarted:
         call.stage.restart()
     assert call.reply(call.bob, 200, "OPTIONS", sdp(5002)) == 5002
-    assert call.engine.said() == []
+    assert call.engine.pop_commands() == []
 
 
 def test_late_offer_is_answered_in_ack(call):
@@ -153,17 +153,17 @@ def test_late_offer_is_answered_in_ack(call):
     for _ in range(2):
         assert call.port(call.stage.send(call.alice, ack.encode()), "ACK") == 14000
         assert call.bob.last("ACK").from_tag == call.bob.last("INVITE").from_tag
-    assert call.engine.said() == ["offer bob alice2 5000", "answer bob alice2 4000"]
+    assert call.engine.pop_commands() == ["offer bob alice2 5000", "answer bob alice2 4000"]
     call.ask(call.alice, "INVITE")
     assert call.reply(call.bob, 200, "INVITE", sdp(5002)) == 15002
-    assert call.engine.said() == ["offer bob alice2 5002"]
+    assert call.engine.pop_commands() == ["offer bob alice2 5002"]
 
 
 def test_previous_offerer_may_send_offerless_reinvite(call):
     call.set_up()
     call.ask(call.alice, "INVITE")
     assert call.reply(call.bob, 200, "INVITE", sdp(5002)) == 15002
-    assert call.engine.said() == ["offer bob alice2 5002"]
+    assert call.engine.pop_commands() == ["offer bob alice2 5002"]
 
 
 def test_answer_in_reliable_183_need_not_be_repeated_in_200(call):
@@ -173,7 +173,7 @@ def test_answer_in_reliable_183_need_not_be_repeated_in_200(call):
     assert call.ask(call.alice, "PRACK", sdp(4002)) == 14002
     assert call.reply(call.bob, 200, "PRACK", sdp(5000)) == 15000
     assert call.reply(call.bob, 200, "INVITE") == 0
-    assert call.engine.said() == [
+    assert call.engine.pop_commands() == [
         *("offer alice2 4000", "answer alice2 bob 5000"),
         *("offer alice2 bob 4002", "answer alice2 bob 5000"),
     ]
@@ -186,9 +186,9 @@ def test_200_is_not_an_answer_after_early_offer_from_callee(tmp_path):
     call.bob.enter_dialog(call.alice.received[-1], caller=False)
     call.bob.peer = call.alice.contact
     assert call.ask(call.bob, "UPDATE", sdp(5002)) == 15002
-    call.reply(call.alice, 200, "UPDATE", sdp(4000)), call.engine.said()
+    call.reply(call.alice, 200, "UPDATE", sdp(4000)), call.engine.pop_commands()
     call.reply(call.bob, 200, "INVITE")
-    assert call.engine.said() == []
+    assert call.engine.pop_commands() == []
 
 
 @pytest.mark.parametrize("is_restarted", [False, True])
@@ -219,7 +219,7 @@ def test_late_offer_in_reliable_183_is_answered_in_prack(call):
     for _ in range(2):
         assert call.ask(call.alice, "PRACK", sdp(4000)) == 14000
         call.reply(call.bob, 200, "PRACK")
-    assert call.engine.said() == ["offer bob alice2 5000", "answer bob alice2 4000"]
+    assert call.engine.pop_commands() == ["offer bob alice2 5000", "answer bob alice2 4000"]
 
 
 def test_relay_uses_fork_that_answered_not_last_early_media(call):
@@ -228,9 +228,9 @@ def test_relay_uses_fork_that_answered_not_last_early_media(call):
     assert call.reply(call.bob, 183, "INVITE", sdp(5000)) == 15000
     assert call.reply(carol, 183, "INVITE", sdp(6000)) == 16000
     told = ["offer alice2 4000", "answer alice2 bob 5000", "answer alice2 carol 6000"]
-    assert call.engine.said() == told
+    assert call.engine.pop_commands() == told
     assert call.reply(call.bob, 200, "INVITE") == 0
-    assert call.engine.said() == ["answer alice2 bob 5000"]
+    assert call.engine.pop_commands() == ["answer alice2 bob 5000"]
 
 
 def test_cancelled_call_is_deleted_from_relay(call):
@@ -239,7 +239,7 @@ def test_cancelled_call_is_deleted_from_relay(call):
     call.stage.send(call.alice, call.alice.cancel())
     call.reply(call.bob, 487, "INVITE")
     call.sweep()
-    assert call.engine.said() == ["offer alice2 4000", "delete alice2"]
+    assert call.engine.pop_commands() == ["offer alice2 4000", "delete alice2"]
 
 
 def test_failed_call_without_sdp_leaves_no_state(call):
@@ -248,7 +248,7 @@ def test_failed_call_without_sdp_leaves_no_state(call):
     call.reply(call.bob, 486, "INVITE")
     for _ in range(3):
         call.sweep(10)
-    assert call.engine.said() == []
+    assert call.engine.pop_commands() == []
     assert call.stage.world.dialog_table.count == 0
 
 
@@ -263,7 +263,7 @@ def test_cancel_while_waiting_for_relay_forwards_no_invite(call):
 
 
 def test_invite_waiting_for_relay_survives_worker_crash(call):
-    call.stage.world.trying_after = 0.2
+    call.stage.world.trying_delay_s = 0.2
     call.stage.restart()
     call.engine.waits = True
     call.begin()
@@ -276,7 +276,7 @@ def test_invite_waiting_for_relay_survives_worker_crash(call):
 
 
 def test_100_trying_is_sent_after_relay_responds(call):
-    call.stage.world.trying_after = 0.2
+    call.stage.world.trying_delay_s = 0.2
     call.stage.restart()
     call.engine.waits = True
     call.begin()
@@ -304,16 +304,16 @@ def test_new_call_fails_over_to_next_relay(tmp_path, failure):
     stage = Stage(tmp_path, engines=2)
     call = Call(stage)
     call.begin()
-    first, second = stage.engines if stage.engines[0].told else stage.engines[::-1]
+    first, second = stage.engines if stage.engines[0].command_log else stage.engines[::-1]
     call.reply(call.bob, 486, "INVITE")
-    first.said()
+    first.pop_commands()
     first.silent, first.failure = failure == "silence", b"Ran out of ports"
     for _ in range(8):  # until a call is assigned to the first relay
         call.begin()
         stage.wait(1)
         call.reply(call.bob, 486, "INVITE")
-    assert first.said()
-    assert len([each for each in second.said() if each.startswith("offer")]) == 8
+    assert first.pop_commands()
+    assert len([each for each in second.pop_commands() if each.startswith("offer")]) == 8
     engines = stage.world.worker.features[MediaAnchor].relay_client
     assert (
         engines.is_relay_down(first.name)
@@ -331,7 +331,7 @@ def test_new_call_fails_over_to_next_relay(tmp_path, failure):
     "answer", [{"sdp": 7}, {"sdp": ["a"]}, {"sdp": sdp(1), "recordings": {"a": 1}}, [], 5, "ok"]
 )
 def test_malformed_relay_result_yields_500(call, answer):
-    call.engine.says = answer
+    call.engine.forced_result = answer
     call.begin()
     assert call.alice.received[-1].status == 500
     assert call.stage.world.count("sipherd:media_errors") == 1
@@ -343,7 +343,7 @@ def test_relay_errors_and_timeouts_are_logged(call):
     call.engine.silent = True
     call.begin(), call.stage.wait(3)
     engine = {"engine": call.engine.name}
-    assert [each[1:] for each in call.stage.world.log.events if each[1].startswith("media")] == [
+    assert [event[1:] for event in call.stage.world.log.events if event[1].startswith("media")] == [
         ("media relay returned an error", engine | {"reason": b"Ran out of ports"}),
         ("media relay is down", engine),
     ]
@@ -367,7 +367,7 @@ def test_only_relay_is_retried_when_slow(call):
     call.stage.wait(1)
     assert port_in(call.bob.last("INVITE")) == 14000
     call.stage.world.worker.features[MediaAnchor].relay_client.tick()
-    assert "delete" not in call.engine.told[-1]
+    assert "delete" not in call.engine.command_log[-1]
 
 
 def test_without_relay_new_call_is_rejected_and_existing_one_survives(call):
@@ -376,7 +376,7 @@ def test_without_relay_new_call_is_rejected_and_existing_one_survives(call):
     call.ask(call.bob, "INVITE", sdp(5002))
     call.stage.wait(3)
     assert call.bob.received[-1].status == 500
-    assert call.engine.said() == ["?"] * len(RETRANSMIT_INTERVALS_S) * MAX_RELAY_ATTEMPTS
+    assert call.engine.pop_commands() == ["?"] * len(RETRANSMIT_INTERVALS_S) * MAX_RELAY_ATTEMPTS
     call.alice.received.clear()
     call.begin()
     call.stage.wait(3)
@@ -429,12 +429,12 @@ def test_unanswered_call_is_not_counted_as_one_way_audio(call):
     call.reply(call.bob, 486, "INVITE")
     call.sweep()
     call.sweep(10)
-    assert call.engine.told[-1]
+    assert call.engine.command_log[-1]
     assert call.stage.world.count("sipherd:media_one_way") == 0
 
 
 def party(*streams: int) -> dict:
-    rtp = [{"flags": ["RTP"], "SSRC": 7, "stats": {"packets": each}} for each in streams]
+    rtp = [{"flags": ["RTP"], "SSRC": 7, "stats": {"packets": stream}} for stream in streams]
     rtcp = {"flags": ["RTCP"], "stats": {"packets": 3}}
     return {"medias": [{"streams": [*rtp, rtcp]}]}
 
@@ -453,7 +453,10 @@ def test_cdr_of_recorded_call_lists_its_files(tmp_path):
     assert b"record-call" not in call.engine.commands[1]
     call.ask(call.alice, "INVITE", sdp(4002))
     call.reply(call.bob, 200, "INVITE", sdp(5000))
-    call.engine.says = {"sdp": sdp(15002), "recordings": [b"/rec/1.pcap", b"/rec/\xff.pcap"]}
+    call.engine.forced_result = {
+        "sdp": sdp(15002),
+        "recordings": [b"/rec/1.pcap", b"/rec/\xff.pcap"],
+    }
     call.ask(call.bob, "UPDATE", sdp(5002))
     assert call.ended()["media"]["recording"] == "/rec/1.pcap /rec/\ufffd.pcap"
 

@@ -11,11 +11,11 @@ from tests.support.features.media_call import Call
 from workers.control.commands.b2b import B2bEntity, create_originated_call
 
 
-@pytest.mark.parametrize("has_engine", [True, False])
-def test_endpoint_learning_is_off_towards_another_relay(tmp_path, has_engine):
+@pytest.mark.parametrize("has_relay", [True, False])
+def test_endpoint_learning_is_off_towards_another_relay(tmp_path, has_relay):
     async def policy(request) -> None:
         call = await request.transfer() if request.method == "REFER" else request
-        if has_engine or call is request:
+        if has_relay or call is request:
             await anchored(call)
         else:
             call.relay(call.lookup())
@@ -26,7 +26,7 @@ def test_endpoint_learning_is_off_towards_another_relay(tmp_path, has_engine):
     call.transfer(bob, (carol, 6000))
     offer = stage.engine.commands[-1]
     assert (offer[b"from-tag"], offer[b"to-tag"]) == (b"bob", b"alice2")
-    assert offer.get(b"endpoint-learning") == ([b"off"] if has_engine else None)
+    assert offer.get(b"endpoint-learning") == ([b"off"] if has_relay else None)
 
 
 def test_endpoint_learning_stays_off_in_second_transfer(tmp_path):
@@ -43,15 +43,15 @@ def test_endpoint_learning_stays_off_in_second_transfer(tmp_path):
     assert (offer[b"to-tag"], offer[b"endpoint-learning"]) == (b"alice2", [b"off"])
 
 
-@pytest.mark.parametrize("has_engine", [True, False])
-def test_transferred_browser_gets_webrtc_sdp_for_target(tmp_path, has_engine):
+@pytest.mark.parametrize("has_relay", [True, False])
+def test_transferred_browser_gets_webrtc_sdp_for_target(tmp_path, has_relay):
     """The SDP comes from the browser's own media relay, or else from that of the new call.
 
     In the first case the two relays exchange plain RTP.
     """
 
     async def policy(request) -> None:
-        if has_engine or request.method != "INVITE" or request.in_dialog:
+        if has_relay or request.method != "INVITE" or request.in_dialog:
             await transferring(request)
         else:
             request.record_route()
@@ -61,19 +61,21 @@ def test_transferred_browser_gets_webrtc_sdp_for_target(tmp_path, has_engine):
     browser = stage.phone("dave", "192.0.2.4:4000;transport=ws;flow=4")
     alice, carol = call.alice, stage.phone("carol", 3)
     call.ask(alice, "INVITE", sdp(4000), uri=browser.aor, outside=True)
-    call.reply(browser, 200, "INVITE", sdp(7000) + ("" if has_engine else "a=ice-ufrag:x\r\n"))
+    call.reply(browser, 200, "INVITE", sdp(7000) + ("" if has_relay else "a=ice-ufrag:x\r\n"))
     call.ack()
     call.transfer(alice)
     stage.engine.commands.clear()
     call.reply(carol, 200, "INVITE", sdp(6000))
     stage.wait(0)
-    told = [(each[b"command"], each[b"ICE"]) for each in stage.engine.commands]
+    told = [(command[b"command"], command[b"ICE"]) for command in stage.engine.commands]
     both = [(b"answer", b"remove"), (b"offer", b"force")]
-    assert told == (both if has_engine else [(b"offer", b"force")])
+    assert told == (both if has_relay else [(b"offer", b"force")])
     call.reply(browser, 200, "INVITE", sdp(7000)), stage.wait(0)
     stage.engine.commands.clear()
     call.ask(carol, "INVITE", sdp(6002))
-    assert [each[b"ICE"] for each in stage.engine.commands] == [ice for _, ice in told], "later too"
+    assert [command[b"ICE"] for command in stage.engine.commands] == [ice for _, ice in told], (
+        "later too"
+    )
 
 
 @pytest.mark.parametrize("named", ["bob", "carol"])
@@ -108,17 +110,17 @@ def test_bridged_sdp_passes_through_both_relays(tmp_path):
     call.transfer(bob, (carol, 6000), (alice, 4000))
     call.reply(bob, 200, "NOTIFY")
     stage.wait(3)
-    stage.engine.said()
+    stage.engine.pop_commands()
     assert call.ask(carol, "INVITE", sdp(6002)) == 26_002
     assert call.reply(alice, 200, "INVITE", sdp(4002)) == 24_002
-    told = [each.split() for each in stage.engine.said()]
+    told = [each.split() for each in stage.engine.pop_commands()]
     assert [each[0] for each in told] == ["offer", "offer", "answer", "answer"]
     assert [each[-1] for each in told] == ["6002", "16002", "4002", "14002"]
     assert [each[1:3] for each in told[1:3]] == [["bob", "alice2"]] * 2  # with the tags of that leg
     assert call.ask(alice, "INVITE", sdp(4004)) == 24_004
-    stage.engine.said()
+    stage.engine.pop_commands()
     assert call.reply(carol, 488, "INVITE") == 0
-    undone = {each.rpartition(" ")[0] for each in stage.engine.said()}
+    undone = {each.rpartition(" ")[0] for each in stage.engine.pop_commands()}
     assert len(undone) == 4, "offer and answer of before, in both calls"
 
 
@@ -130,13 +132,13 @@ def test_bridged_previous_offerer_may_send_offerless_reinvite(tmp_path, dies):
     call.set_up()
     call.transfer(call.bob, (carol, 6000), (alice, 4000))
     call.ask(carol, "INVITE", sdp(6002)), call.reply(alice, 200, "INVITE", sdp(4002))
-    stage.engine.said()
+    stage.engine.pop_commands()
     assert call.ask(carol, "INVITE") == 0
     if dies:
         stage.restart()
     assert call.reply(alice, 200, "INVITE", sdp(4004)) == 24_004
     assert call.ask(carol, "ACK", sdp(6004)) == 26_004
-    told = [each.split() for each in stage.engine.said()]
+    told = [each.split() for each in stage.engine.pop_commands()]
     assert [each[0] for each in told] == ["offer", "offer", "answer", "answer"]
     hers = ("offer", "4004"), ("answer", "16004")
     assert [told[0], told[3]] == [[kind, "alice2", "bob", port] for kind, port in hers]
@@ -169,9 +171,9 @@ def test_anchored_retriever_is_not_given_port_of_parked_caller(tmp_path):
 def test_first_party_of_click_to_dial_is_held_at_its_relay(tmp_path):
     call = Call(stage := Stage(tmp_path))
     both = [B2bEntity(b"sip:%b@example.com" % name, b"") for name in (b"alice", b"bob")]
-    joints = stage.world.joints
-    joints.sender.run_due_actions(
-        create_originated_call(joints.tracker, *both, {}, (b"one", b"two")).key
+    bridge_manager = stage.world.bridge_manager
+    bridge_manager.sender.run_due_actions(
+        create_originated_call(bridge_manager.tracker, *both, {}, (b"one", b"two")).key
     )
     stage.take(stage.world.collect())
     call.reply(call.alice, 200, "INVITE", sdp(4000)), stage.wait(0)

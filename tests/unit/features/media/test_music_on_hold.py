@@ -19,7 +19,7 @@ def stage_with(tmp_path, music: str) -> tuple[Stage, list[object]]:
     """Return a `Stage` that parks calls, and the list that collects its log warnings."""
     stage, told = Stage(tmp_path, with_registrar(parks)), []
     worker = stage.world.worker
-    worker.features[MediaAnchor].music = music
+    worker.features[MediaAnchor].music_file = music
     worker.log.warning = lambda event, **fields: told.append((event, fields))
     return stage, told
 
@@ -40,7 +40,7 @@ def park(stage: Stage, name: str) -> None:
 def test_music_starts_once_caller_is_parked(tmp_path):
     stage, warned = stage_with(tmp_path, "/music.wav")
     park(stage, "carrier")
-    kinds = [each.partition(" ")[0] for each in stage.engine.said()]
+    kinds = [each.partition(" ")[0] for each in stage.engine.pop_commands()]
     assert kinds == ["offer", "answer", "play"]
     told = next(each for each in stage.engine.commands if each[b"command"] == b"play media")
     assert told[b"file"] == b"/music.wav"
@@ -59,7 +59,7 @@ def test_music_stops_when_call_is_retrieved(tmp_path):
         stage.wait(0)
     stage.send(carrier, carrier.reply(200, "INVITE", headers=SDP, body=sdp(4_000)))
     stage.wait(1)
-    told = [each for each in stage.engine.said() if " media " in each]
+    told = [each for each in stage.engine.pop_commands() if " media " in each]
     tag = carrier.final_response("").from_tag.decode()
     assert told == [f"play media {tag}", f"stop media {tag}"]
 
@@ -70,7 +70,9 @@ def test_caller_parked_by_transfer_hears_music(tmp_path):
     stage.send(call.bob, call.bob.in_dialog("REFER", headers="Refer-To: <sip:701@example.com>"))
     stage.wait(0)
     call.reply(call.alice, 200, "INVITE", sdp(4000)), stage.wait(0)
-    assert [each for each in call.engine.said() if " media " in each][-1].startswith("play ")
+    assert [each for each in call.engine.pop_commands() if " media " in each][-1].startswith(
+        "play "
+    )
 
 
 def test_parked_call_keeps_relay_options_of_policy(tmp_path):
@@ -79,7 +81,7 @@ def test_parked_call_keeps_relay_options_of_policy(tmp_path):
         await parks(request)
 
     stage = Stage(tmp_path, with_registrar(policy))
-    stage.world.worker.features[MediaAnchor].music = "/music.wav"
+    stage.world.worker.features[MediaAnchor].music_file = "/music.wav"
     park(stage, "carrier")
     assert stage.engine.commands[0][b"record-call"] == b"yes"
 
@@ -87,7 +89,7 @@ def test_parked_call_keeps_relay_options_of_policy(tmp_path):
 def test_call_parked_before_music_was_configured_stays_inactive(tmp_path):
     call = Call(stage := stage_with(tmp_path, "")[0])
     call.ask(call.alice, "INVITE", sdp(4000), uri="sip:701@example.com", outside=True), call.ack()
-    stage.world.worker.features[MediaAnchor].music = "/music.wav"
+    stage.world.worker.features[MediaAnchor].music_file = "/music.wav"
     call.ask(call.alice, "INVITE", sdp(4002))
     assert b"a=inactive" in call.alice.final_response().body
 
@@ -103,20 +105,20 @@ def test_playback_failure_is_logged_once_per_relay(tmp_path):
         {b"result": b"error", b"error-reason": b"none"},
     )
     engines = stage.engine.name, "other"
-    assert warned == [(NO_MUSIC, {"engine": each, "reason": b"none"}) for each in engines]
+    assert warned == [(NO_MUSIC, {"engine": engine, "reason": b"none"}) for engine in engines]
 
 
 def test_failed_stop_or_timeout_is_not_logged_as_playback_failure(tmp_path):
     call = Call(stage := Stage(tmp_path))
     media, call.offer = stage.world.worker.features.get(MediaAnchor), ""
-    media.music, stage.engine.plays = "/music.wav", False
+    media.music_file, stage.engine.plays = "/music.wav", False
     call.begin()
     for how in (start_music, stop_music):  # the call is not on any relay yet
         how(media, media.worker.dialogs.get_dialog(b"alice-2\0alice2"), b"bob")
     call.reply(call.bob, 200, "INVITE", sdp(5000))
     dialog = media.worker.dialogs.get_dialog(b"alice-2\0alice2")
     stop_music(media, dialog, b"bob")
-    assert stage.engine.said() == ["offer bob alice2 5000", "stop media bob"]
+    assert stage.engine.pop_commands() == ["offer bob alice2 5000", "stop media bob"]
     stage.engine.silent = True
     start_music(media, dialog, b"bob"), stage.wait(1)
     warned = [event for level, event, _ in stage.world.log.events if level != "debug"]
@@ -128,7 +130,7 @@ def test_without_music_parked_caller_is_on_hold(tmp_path):
     caller = stage.phone("carrier", "198.51.100.7:5060")
     stage.send(caller, caller.request("INVITE", "sip:799@example.com", headers=SDP, body=sdp(4)))
     assert b"a=inactive" in caller.final_response("").body
-    assert stage.engine.said() == []
+    assert stage.engine.pop_commands() == []
 
 
 @pytest.mark.parametrize(
@@ -139,7 +141,7 @@ def test_transferee_hears_music_from_transferor_bye_until_target_answers(
     tmp_path, music, is_late, tag
 ):
     call = Call(stage := Stage(tmp_path, transferring))
-    stage.world.worker.features[MediaAnchor].music = music
+    stage.world.worker.features[MediaAnchor].music_file = music
     carol, by = stage.phone("carol", 3), call.alice if tag == "bob" else call.bob
     call.set_up()
     stage.send(by, by.in_dialog("REFER", headers="Refer-To: <sip:carol@example.com>"))
@@ -148,7 +150,7 @@ def test_transferee_hears_music_from_transferor_bye_until_target_answers(
         stage.wait(0)
         step()
     stage.wait(0)
-    told = [each for each in call.engine.said() if " media " in each]
+    told = [each for each in call.engine.pop_commands() if " media " in each]
     assert told == ([f"play media {tag}", f"stop media {tag}"] if tag else [])
 
 
@@ -164,7 +166,7 @@ def test_relay_plays_music_if_media_server_rejects_during_worker_crash(tmp_path,
             await anchored(call)
 
     call = Call(stage := Stage(tmp_path, policy))
-    stage.world.worker.features[MediaAnchor].music = "/music.wav"
+    stage.world.worker.features[MediaAnchor].music_file = "/music.wav"
     stage.phone("carol", 3)
     server, bob = stage.phone("moh", 9), call.bob
     call.set_up()
@@ -180,21 +182,21 @@ def test_relay_plays_music_if_media_server_rejects_during_worker_crash(tmp_path,
         stage.wait(0)
     else:
         stage.restart()
-    stage.world.worker.features[MediaAnchor].music = "/music.wav"
+    stage.world.worker.features[MediaAnchor].music_file = "/music.wav"
     call.sweep(3)
     stage.wait(0)
-    told = [each for each in call.engine.said() if " media " in each]
+    told = [each for each in call.engine.pop_commands() if " media " in each]
     assert told == ["play media alice2"] * (leaves and not is_held)
 
 
 def test_pinging_parked_call_keeps_its_slot_and_music(tmp_path):
     """For a parked call the server sends the OPTIONS to itself."""
     stage, _ = stage_with(tmp_path, "/music.wav")
-    caller, joints = stage.phone("carrier", "198.51.100.7:5060"), stage.world.joints
+    caller, bridge_manager = stage.phone("carrier", "198.51.100.7:5060"), stage.world.bridge_manager
     stage.send(caller, caller.request("INVITE", "sip:799@example.com", headers=SDP, body=sdp(4)))
     stage.send(caller, caller.ack(caller.final_response("")))
-    stage.engine.said()
+    stage.engine.pop_commands()
     ((key, _),) = stage.world.dialog_table.scan(0, 10**6)[0]
-    joints.sender.probe_dialog(key)
-    assert (stage.wait(1), stage.engine.said()) == ([], [])
-    assert joints.load_dialog(key).profiles() == [(b"parked", b"799@example.com")]
+    bridge_manager.sender.probe_dialog(key)
+    assert (stage.wait(1), stage.engine.pop_commands()) == ([], [])
+    assert bridge_manager.load_dialog(key).profiles() == [(b"parked", b"799@example.com")]

@@ -18,7 +18,7 @@ from proxy.features.media.quality import (
 )
 from proxy.features.topology_hiding.b2bua_tags import external_tag
 from proxy.features.topology_hiding.call_ids import external_call_id
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from tests.support.calls.world import World, address
 from workers.settings.storage import DialogSettings
 
@@ -36,10 +36,10 @@ FOUND = {"lost_percent": 2.5, "jitter_ms": 7.0, "mos": 3.9}
 class Call:
     """A completed call from Alice to Bob."""
 
-    def __init__(self, folder) -> None:
-        self.world = World(folder, dialogs=DialogSettings(enabled=True, capacity=100))
-        self.alice = Telephone("alice", address("192.0.2.1:5060"))
-        self.bob = Telephone("bob", address("192.0.2.2:5060"))
+    def __init__(self, directory) -> None:
+        self.world = World(directory, dialogs=DialogSettings(enabled=True, capacity=100))
+        self.alice = ScriptedPhone("alice", address("192.0.2.1:5060"))
+        self.bob = ScriptedPhone("bob", address("192.0.2.2:5060"))
         self.send(self.bob, self.bob.register())
         self.send(self.alice, self.alice.request("INVITE", self.bob.aor))
         self.send(self.bob, self.bob.reply(200, "INVITE"))
@@ -47,13 +47,13 @@ class Call:
         self.send(self.alice, self.alice.in_dialog("BYE"))
         self.send(self.bob, self.bob.reply(200, "BYE"))
 
-    def send(self, phone: Telephone, data: bytes) -> None:
-        for one in self.world.deliver(data, phone.at):
-            next(each for each in (self.alice, self.bob) if each.at == one.to).received.append(
-                one.message
+    def send(self, phone: ScriptedPhone, data: bytes) -> None:
+        for datagram in self.world.deliver(data, phone.at):
+            next(each for each in (self.alice, self.bob) if each.at == datagram.to).received.append(
+                datagram.message
             )
 
-    def report(self, phone: Telephone, text: str, **options: str) -> int:
+    def report(self, phone: ScriptedPhone, text: str, **options: str) -> int:
         """PUBLISH a quality report from `phone` and return the response status."""
         invite = self.bob.last("INVITE")
         tags = {"of": invite.from_tag.decode(), "to": "bob", "call": invite.call_id.decode()}

@@ -8,7 +8,7 @@ from proxy.features.media.anchor_options import anchor_request_media
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.music_on_hold import start_music
 from tests.support.calls.world import address
-from tests.support.features.fake_media_relay import FakeEngine, Stage, anchoring, sdp
+from tests.support.features.fake_media_relay import FakeRelay, Stage, anchoring, sdp
 from tests.support.features.media_call import Call
 
 SAFE = sdp(4000).replace("RTP/AVP", "RTP/SAVP")
@@ -16,15 +16,15 @@ FAX = sdp(5002).replace("m=audio 5002 RTP/AVP 0", "m=image 5002 udptl t38")
 
 
 @pytest.fixture
-def pair(tmp_path) -> tuple[Call, FakeEngine, FakeEngine]:
+def pair(tmp_path) -> tuple[Call, FakeRelay, FakeRelay]:
     """Return an established call, its media relay and a spare relay."""
     stage = Stage(tmp_path, engines=2)
     call = Call(stage)
     call.begin()
-    first, second = stage.engines if stage.engines[0].told else stage.engines[::-1]
+    first, second = stage.engines if stage.engines[0].command_log else stage.engines[::-1]
     call.reply(call.bob, 200, "INVITE", sdp(5000))
     call.ack()
-    first.said()
+    first.pop_commands()
     return call, first, second
 
 
@@ -34,7 +34,7 @@ def test_reinvite_fails_over_when_relay_times_out(pair):
     call.ask(call.bob, "INVITE", sdp(5002))
     call.stage.wait(1)
     assert call.reply(call.alice, 200, "INVITE", sdp(4002)) == 14002
-    assert second.said() == ["offer bob alice2 5002", "answer bob alice2 4002"]
+    assert second.pop_commands() == ["offer bob alice2 5002", "answer bob alice2 4002"]
     call.stage.world.worker.features[MediaAnchor].relay_client.tick()
     first.silent = False
     call.stage.world.worker.features[MediaAnchor].relay_client.tick()
@@ -46,7 +46,7 @@ def test_reinvite_fails_over_when_relay_times_out(pair):
     call.ask(call.alice, "BYE")
     call.reply(call.bob, 200, "BYE")
     call.sweep()
-    assert second.said() == ["delete alice2"]
+    assert second.pop_commands() == ["delete alice2"]
     assert second.commands[-1][b"from-tag"] == b"alice2"
     assert not second.calls
 
@@ -56,20 +56,20 @@ def test_moved_call_keeps_its_id_at_relay_until_it_moves_again(pair):
     first.failure = b"Ran out of ports"
     call.ask(call.alice, "INVITE", sdp(4002))
     first.failure = b""
-    call.reply(call.bob, 183, "INVITE"), first.said()
+    call.reply(call.bob, 183, "INVITE"), first.pop_commands()
     assert len(first.calls) == 1, "they talk there until the offer has its answer"
     call.reply(call.bob, 200, "INVITE", sdp(5002))
     call.ask(call.alice, "INVITE", sdp(4004)), call.reply(call.bob, 488, "INVITE")
     media = call.stage.world.worker.features.get(MediaAnchor)
-    media.music = "/music.wav"
+    media.music_file = "/music.wav"
     start_music(media, media.worker.dialogs.get_dialog(b"alice-2\0alice2"), b"bob")
-    assert first.said() == ["delete alice2"]
-    assert second.said()[-3:] == [
+    assert first.pop_commands() == ["delete alice2"]
+    assert second.pop_commands()[-3:] == [
         "offer alice2 bob 4002",
         "answer alice2 bob 5002",
         "play media bob",
     ]
-    assert {each[b"call-id"] for each in second.commands} == second.calls
+    assert {command[b"call-id"] for command in second.commands} == second.calls
     assert len(second.calls) == 1
     call.stage.wait(1)
     second.failure = b"Ran out of ports"
@@ -104,10 +104,10 @@ def test_rejected_reinvite_keeps_call_on_its_relay(pair):
     call.reply(call.bob, 488, "INVITE")
     for _ in range(2):
         call.stage.world.worker.features[MediaAnchor].relay_client.tick()
-    assert second.said() == ["offer alice2 bob 4002", "delete"]
-    first.said()
+    assert second.pop_commands() == ["offer alice2 bob 4002", "delete"]
+    first.pop_commands()
     call.ask(call.alice, "INVITE", sdp(4004))
-    assert first.said() == ["offer alice2 bob 4004"]
+    assert first.pop_commands() == ["offer alice2 bob 4004"]
 
 
 def test_call_survives_reinvite_that_no_relay_accepts(pair):
@@ -121,7 +121,7 @@ def test_call_survives_reinvite_that_no_relay_accepts(pair):
     for _ in range(2):
         call.stage.world.worker.features[MediaAnchor].relay_client.tick()
     assert call.ask(call.alice, "INVITE", sdp(4004)) == 14004
-    assert first.said()[-1] == "offer alice2 bob 4004"
+    assert first.pop_commands()[-1] == "offer alice2 bob 4004"
     assert len(first.calls) == 1
     assert not second.calls
     call.ask(call.bob, "BYE")
@@ -159,7 +159,7 @@ def test_packet_counts_of_two_relays_are_summed(pair):
     call.reply(call.bob, 200, "INVITE", sdp(5002))
     first.end = {"tags": {"alice2": {}, "bob": heard["tags"]["alice2"]}}
     assert call.ended()["media"] == {"caller": {"packets": 18}, "callee": {"packets": 9}}
-    assert first.said()[-1] == "delete alice2", "or it would not say who was heard"
+    assert first.pop_commands()[-1] == "delete alice2", "or it would not say who was heard"
 
 
 def test_reoffer_carries_all_options_for_restarted_relay(tmp_path):
@@ -179,12 +179,12 @@ def test_callee_is_offered_codecs_named_by_policy(tmp_path):
     call = Call(Stage(tmp_path, policy), opus)
     call.set_up()
     call.ask(call.alice, "UPDATE", opus), call.reply(call.bob, 200, "UPDATE", sdp(5000))
-    call.engine.says = {"sdp": sdp(14000)}  # with the codec that the callee is offered
+    call.engine.forced_result = {"sdp": sdp(14000)}  # with the codec that the callee is offered
     call.ask(call.alice, "INVITE", opus)
-    call.engine.says = None
+    call.engine.forced_result = None
     call.reply(call.bob, 200, "INVITE", sdp(5000))
     call.ask(call.bob, "INVITE", sdp(5000))
-    wishes = [each.get(b"codec") for each in call.engine.commands]
+    wishes = [command.get(b"codec") for command in call.engine.commands]
     alone = {b"mask": [b"all"], b"except": [b"telephone-event"], b"transcode": [b"PCMU", b"PCMA"]}
     assert wishes == [alone, None, alone, None, None, {b"transcode": [b"OPUS"]}]
     (tmp_path / "late").mkdir()
@@ -200,7 +200,7 @@ def test_rejected_t38_offer_preserves_srtp_keys(tmp_path):
     call.ask(call.bob, "INVITE", FAX)
     call.reply(call.alice, 488, "INVITE")
     call.stage.world.worker.features[MediaAnchor].relay_client.tick()
-    assert call.engine.said() == ["offer bob alice2 5002", "delete"]
+    assert call.engine.pop_commands() == ["offer bob alice2 5002", "delete"]
     assert call.engine.calls == {voice}
     call.ask(call.bob, "INVITE", FAX)
     assert call.reply(call.alice, 200, "INVITE", FAX) == 15002
@@ -222,7 +222,9 @@ def test_each_fork_is_offered_its_own_address_family(tmp_path):
     call = Call(Stage(tmp_path, listeners=("192.0.2.100:5060", "[2001:db8::100]:5060")))
     mobile = call.also_rings("mobile", "[2001:db8::7]:5060")
     call.begin()
-    families = {each.get(b"via-branch"): each[b"address-family"] for each in call.engine.commands}
+    families = {
+        command.get(b"via-branch"): command[b"address-family"] for command in call.engine.commands
+    }
     assert families == {None: b"IP4", mobile.last("INVITE").branch: b"IP6"}
     call.reply(mobile, 200, "INVITE", sdp(6000).replace("IP4 10.0.0.1", "IP6 2001:db8::7"))
     call.ack()
@@ -240,8 +242,8 @@ def test_webrtc_and_plain_phones_each_get_a_suitable_offer(tmp_path):
     ]
     call.begin()
     kinds = {each.get(b"via-branch"): each[b"ICE"] for each in call.engine.commands}
-    wanted = {each.last("INVITE").branch: b"force" for each in browsers}
-    assert kinds == {None: b"remove"} | wanted
+    expected = {each.last("INVITE").branch: b"force" for each in browsers}
+    assert kinds == {None: b"remove"} | expected
     call.reply(browsers[0], 200, "INVITE", sdp(6000))
     assert call.engine.commands[-1][b"ICE"] == b"remove"
     call.ask(browsers[0], "INVITE", sdp(6000), uri=call.alice.aor, outside=True)
@@ -277,7 +279,9 @@ def test_each_resolved_address_gets_its_own_offer(tmp_path):
     call.stage.send(call.bob, call.bob.register("0"))
     call.stage.send(call.bob, call.bob.register(contact="<sip:bob@bob.example>"))
     call.begin(), call.reply(call.bob, 503, "INVITE")
-    families = {each[b"via-branch"]: each[b"address-family"] for each in call.engine.commands}
+    families = {
+        command[b"via-branch"]: command[b"address-family"] for command in call.engine.commands
+    }
     assert families == {call.bob.last("INVITE").branch: b"IP4", other.last("INVITE").branch: b"IP6"}
 
 
@@ -294,7 +298,7 @@ def test_relay_gets_body_modified_by_policy(tmp_path):
     call = Call(Stage(tmp_path, policy))
     call.begin()
     call.reply(call.bob, 486, "INVITE")
-    assert call.engine.said() == ["offer alice2 4002", "offer alice2 4004"]
+    assert call.engine.pop_commands() == ["offer alice2 4002", "offer alice2 4004"]
 
 
 def test_reinvite_skips_relay_known_to_be_down(pair):
@@ -303,9 +307,9 @@ def test_reinvite_skips_relay_known_to_be_down(pair):
     call.ask(call.alice, "INVITE", sdp(4002))
     call.stage.wait(1)
     call.reply(call.bob, 488, "INVITE")
-    first.said(), second.said()
+    first.pop_commands(), second.pop_commands()
     assert call.ask(call.alice, "INVITE", sdp(4004)) == 14004
-    assert (first.said(), second.said()) == ([], ["offer alice2 bob 4004"])
+    assert (first.pop_commands(), second.pop_commands()) == ([], ["offer alice2 bob 4004"])
 
 
 def test_bye_during_relay_failover_deletes_both_sessions(pair):
@@ -327,12 +331,12 @@ def test_offer_rejected_by_all_relays_causes_no_rollback(tmp_path):
     call.ask(call.alice, "INVITE", sdp(4002))
     call.reply(call.bob, 200, "INVITE", sdp(5000))
     call.ack()
-    call.engine.said()
+    call.engine.pop_commands()
     call.engine.failure = b"Ran out of ports"
     call.ask(call.alice, "INVITE", sdp(4004))
     assert call.alice.received[-1].status == 500
     call.stage.world.worker.features[MediaAnchor].relay_client.tick()
-    assert call.engine.said() == ["offer alice2 bob 4004"], "and it keeps the call"
+    assert call.engine.pop_commands() == ["offer alice2 bob 4004"], "and it keeps the call"
 
 
 @pytest.mark.parametrize(
@@ -355,11 +359,11 @@ def test_200_without_sdp_selects_early_media_of_its_fork(tmp_path, phone, status
     call.alice.enter_dialog(call.alice.received[-1], caller=True)
     call.ask(call.alice, "PRACK")
     call.reply(phones["carol"], 183, "INVITE", sdp(6000))
-    call.engine.said()
+    call.engine.pop_commands()
     call.reply(phones[phone], status, method)
-    assert call.engine.said() == told
+    assert call.engine.pop_commands() == told
     call.stage.send(phones[phone], phones[phone].sent_before(str(status)))
-    assert call.engine.said() == [], "he has said so before"
+    assert call.engine.pop_commands() == [], "he has said so before"
 
 
 def test_prack_without_sdp_does_not_request_an_offer(tmp_path):
@@ -372,7 +376,7 @@ def test_prack_without_sdp_does_not_request_an_offer(tmp_path):
     call.ask(call.alice, "PRACK")
     call.reply(call.bob, 200, "PRACK")
     assert call.reply(call.bob, 200, "INVITE", sdp(5000)) == 15000
-    assert call.engine.said() == ["offer alice2 4000", "answer alice2 bob 5000"]
+    assert call.engine.pop_commands() == ["offer alice2 4000", "answer alice2 bob 5000"]
 
 
 def test_relay_commands_contain_no_unneeded_options(tmp_path):
@@ -380,8 +384,8 @@ def test_relay_commands_contain_no_unneeded_options(tmp_path):
     call = Call(Stage(tmp_path))
     call.set_up()
     offer, answer = (
-        {name: each[name] for name in each if name not in (b"sdp", b"call-id")}
-        for each in call.engine.commands
+        {name: command[name] for name in command if name not in (b"sdp", b"call-id")}
+        for command in call.engine.commands
     )
     both = {b"from-tag": b"alice2", b"replace": [b"origin", b"SDP-version"]}
     both |= {b"ICE": b"remove", b"SDES": [b"pad"]}
@@ -395,7 +399,7 @@ def test_rejection_does_not_roll_back_offer_of_other_party(pair):
     call.ask(call.bob, "UPDATE")
     call.reply(call.alice, 500, "UPDATE")
     assert call.reply(call.bob, 200, "UPDATE", sdp(5002)) == 15002
-    assert first.said() == ["offer alice2 bob 4002", "answer alice2 bob 5002"]
+    assert first.pop_commands() == ["offer alice2 bob 4002", "answer alice2 bob 5002"]
 
 
 def test_timed_out_relay_gets_no_delete_before_offer_is_answered(pair):

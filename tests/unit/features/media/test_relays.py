@@ -51,7 +51,10 @@ def test_marking_relay_down_again_keeps_its_retry_time(call):
 def test_relay_is_marked_down_after_three_attempts_in_700_ms(call):
     engines, call.engine.silent = call.stage.world.worker.features[MediaAnchor].relay_client, True
     call.ask(call.alice, "UPDATE", sdp(4002)), call.stage.wait(0.65)
-    assert (call.engine.said(), engines.is_relay_down(call.engine.name)) == (["?"] * 3, False)
+    assert (call.engine.pop_commands(), engines.is_relay_down(call.engine.name)) == (
+        ["?"] * 3,
+        False,
+    )
     call.stage.wait(0.1)
     assert engines.is_relay_down(call.engine.name)
     assert call.stage.table.down_reason(engines.members[call.engine.name].row) == b"silent"
@@ -78,7 +81,7 @@ def test_queued_deletes_fail_at_once_when_their_relay_goes_down(call):
         client.delete_session(call.engine.name, b"%d" % number, done.append)
     call.stage.wait(0.75)
     assert (done, client.pending) == ([None] * 3 * MAX_DELETES_IN_FLIGHT, {})
-    assert len(call.engine.said()) == len(RETRANSMIT_INTERVALS_S) * MAX_DELETES_IN_FLIGHT
+    assert len(call.engine.pop_commands()) == len(RETRANSMIT_INTERVALS_S) * MAX_DELETES_IN_FLIGHT
 
 
 def test_deferred_deletes_are_sent_in_limited_batches(call):
@@ -87,7 +90,7 @@ def test_deferred_deletes_are_sent_in_limited_batches(call):
         (call.engine.name, b"%d" % n) for n in range(MAX_DELETES_PER_TICK + 1)
     )
     engines.tick()
-    assert call.engine.said() == ["delete"] * MAX_DELETES_PER_TICK
+    assert call.engine.pop_commands() == ["delete"] * MAX_DELETES_PER_TICK
     assert engines.deferred_deletes.maxlen == MAX_PENDING_MEDIA_REQUESTS, (
         "an engine may never come back"
     )
@@ -97,7 +100,7 @@ def test_removed_relay_still_gets_delete_for_its_calls(call):
     call.stage.world.worker.features[MediaAnchor].relay_client.set_relays({0: []})
     hang_up(call)
     call.sweep()
-    assert call.engine.said() == ["delete alice2"]
+    assert call.engine.pop_commands() == ["delete alice2"]
 
 
 def test_disabled_relay_gets_no_new_calls(tmp_path):
@@ -109,7 +112,7 @@ def test_disabled_relay_gets_no_new_calls(tmp_path):
     for _ in range(6):
         call.begin()
         call.reply(call.bob, 486, "INVITE")
-    assert (len(aside.said()), len(other.said())) == (0, 6)
+    assert (len(aside.pop_commands()), len(other.pop_commands())) == (0, 6)
     assert aside.name in engines.members, "calls that it has go on"
 
 
@@ -128,7 +131,7 @@ def test_call_fails_immediately_if_all_relays_are_disabled(call):
     engines = call.stage.world.worker.features[MediaAnchor].relay_client
     engines.set_relays({0: [*engines.members.values()]}, {(0, call.engine.name)})
     call.begin()
-    assert (call.alice.received[-1].status, call.engine.said()) == (500, [])
+    assert (call.alice.received[-1].status, call.engine.pop_commands()) == (500, [])
     assert call.stage.world.count("sipherd:media_failures") == 1
     engines.set_relays({1: [*engines.members.values()]})
     assert [*engines.sets] == [1]
@@ -141,7 +144,7 @@ def test_call_ends_normally_after_media_relays_are_unconfigured(call):
     install_media(call.stage.world.worker, None)
     hang_up(call)
     call.sweep()
-    assert call.engine.said() == []
+    assert call.engine.pop_commands() == []
 
 
 def test_relay_result_is_not_applied_to_next_call_with_same_key(call):
@@ -178,13 +181,13 @@ def test_unreachable_relay_gets_delete_when_it_is_back_up(call):
     call.sweep()
     call.stage.wait(1)
     assert engines.is_relay_down(call.engine.name)
-    call.engine.said()
+    call.engine.pop_commands()
     call.sweep()
-    assert call.engine.said() == [], "nobody asks it but for whether it is there"
+    assert call.engine.pop_commands() == [], "nobody asks it but for whether it is there"
     call.engine.silent = False
     engines.tick()
     call.sweep()
-    assert call.engine.said() == ["ping", "delete alice2"]
+    assert call.engine.pop_commands() == ["ping", "delete alice2"]
 
 
 def test_relay_that_responds_too_late_gets_delete(tmp_path):
@@ -215,7 +218,7 @@ def test_per_branch_offers_all_use_the_same_relay(tmp_path, number):
     full.answer()
     stage.take(stage.world.collect())
     assert [len(each.calls) for each in (full, other)] == [0, 1]
-    assert other.said() == ["offer alice2 4000"] * 2
+    assert other.pop_commands() == ["offer alice2 4000"] * 2
     for phone in (call.bob, carol):
         assert port_in(phone.last("INVITE")) == 14000
 
@@ -281,7 +284,7 @@ def test_forks_share_one_offer_if_it_is_plain_rtp(tmp_path, wishes, offers):
     call = Call(Stage(tmp_path, anchoring(**wishes)))
     call.also_rings("carol", 3)
     call.begin()
-    assert call.engine.said() == ["offer alice2 4000"] * offers
+    assert call.engine.pop_commands() == ["offer alice2 4000"] * offers
 
 
 @pytest.mark.parametrize(
@@ -341,4 +344,4 @@ def test_spiralled_call_is_anchored_only_once(tmp_path):
     _, _, rest = call.bob.last("INVITE").data.partition(b"\r\n")
     via = b"Via: SIP/2.0/UDP 192.0.2.2:5060;branch=z9hG4bKback\r\n"
     call.stage.send(call.bob, b"INVITE sip:alice@example.com SIP/2.0\r\n" + via + rest)
-    assert (said, call.engine.said()) == ([True, False], ["offer alice2 4000"])
+    assert (said, call.engine.pop_commands()) == ([True, False], ["offer alice2 4000"])

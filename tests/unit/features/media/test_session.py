@@ -34,10 +34,12 @@ def state_of(session: MediaSession) -> dict[str, object]:
     """Return all data attributes of a session, in a form that can be compared."""
     names = [name for name in dir(session) if not name.startswith("_") and name != "relay_set"]
     state = {name: value for name in names if not callable(value := getattr(session, name))}
-    return state | {"sides": {tag: (s.received, s.sent) for tag, s in session.sides.items()}}
+    return state | {
+        "sides": {tag: (s.received, s.rewritten) for tag, s in session.sdp_by_tag.items()}
+    }
 
 
-def said(method: str, by: str, to: str, status: int = 0) -> Message:
+def build_message(method: str, by: str, to: str, status: int = 0) -> Message:
     """Build a request from tag `by` to tag `to`, or a response if `status` is given."""
     first = f"SIP/2.0 {status} Answer" if status else f"{method} sip:x@192.0.2.2 SIP/2.0"
     tags = [f";tag={tag}" if tag else "" for tag in ((to, by) if status else (by, to))]
@@ -49,16 +51,16 @@ def said(method: str, by: str, to: str, status: int = 0) -> Message:
 @pytest.mark.parametrize(
     ("message", "answered_by", "is_answer"),
     [
-        (said("INVITE", "alice", "bob", 200), b"", True),
-        (said("INVITE", "bob", "alice", 200), b"", False),  # the offerer repeats its offer
-        (said("ACK", "alice", "bob"), b"", True),
-        (said("INVITE", "alice", "bob"), b"", False),  # another offer
-        (said("UPDATE", "alice", "bob"), b"", False),
-        (said("PRACK", "alice", "bob"), b"", True),
-        (said("PRACK", "alice", "bob"), b"alice", True),  # retransmission
+        (build_message("INVITE", "alice", "bob", 200), b"", True),
+        (build_message("INVITE", "bob", "alice", 200), b"", False),  # the offerer repeats its offer
+        (build_message("ACK", "alice", "bob"), b"", True),
+        (build_message("INVITE", "alice", "bob"), b"", False),  # another offer
+        (build_message("UPDATE", "alice", "bob"), b"", False),
+        (build_message("PRACK", "alice", "bob"), b"", True),
+        (build_message("PRACK", "alice", "bob"), b"alice", True),  # retransmission
         # the offer is already answered, so this is a new one
-        (said("PRACK", "alice", "bob"), b"carol", False),
-        (said("PRACK", "alice", "bob", 200), b"carol", True),
+        (build_message("PRACK", "alice", "bob"), b"carol", False),
+        (build_message("PRACK", "alice", "bob", 200), b"carol", True),
     ],
 )
 def test_which_messages_answer_the_pending_offer(message, answered_by, is_answer):
@@ -69,40 +71,40 @@ def test_which_messages_answer_the_pending_offer(message, answered_by, is_answer
 def test_rollback_state_is_last_negotiated_sdp():
     """An unanswered offer never takes effect, and an answer clears the rollback state."""
     session = MediaSession()
-    session.record_sdp(said("INVITE", "alice", "bob"), b"first", b"")
-    assert session.before == b""
-    session.record_sdp(said("INVITE", "bob", "alice", 200), b"yes", b"")
+    session.record_sdp(build_message("INVITE", "alice", "bob"), b"first", b"")
+    assert session.rollback_sdp == b""
+    session.record_sdp(build_message("INVITE", "bob", "alice", 200), b"yes", b"")
     for text in (b"second", b"third"):
-        session.record_sdp(said("UPDATE", "alice", "bob"), text, b"")
-        assert session.before == b"first"
-    session.record_sdp(said("UPDATE", "bob", "alice", 200), b"yes", b"")
-    assert (session.before, session.sides[b"alice"].received) == (b"", b"third")
+        session.record_sdp(build_message("UPDATE", "alice", "bob"), text, b"")
+        assert session.rollback_sdp == b"first"
+    session.record_sdp(build_message("UPDATE", "bob", "alice", 200), b"yes", b"")
+    assert (session.rollback_sdp, session.sdp_by_tag[b"alice"].received) == (b"", b"third")
 
 
 def test_offer_after_completed_negotiation_is_not_glare():
     session = session_with(offerer=b"alice", answerer=b"bob")
-    session.sides = {b"alice": PartySdp(b"offer"), b"bob": PartySdp(b"yes")}
-    session.record_sdp(said("UPDATE", "bob", "alice"), b"his own", b"")
-    assert (session.before, session.sides[b"alice"].received) == (b"yes", b"offer")
+    session.sdp_by_tag = {b"alice": PartySdp(b"offer"), b"bob": PartySdp(b"yes")}
+    session.record_sdp(build_message("UPDATE", "bob", "alice"), b"his own", b"")
+    assert (session.rollback_sdp, session.sdp_by_tag[b"alice"].received) == (b"yes", b"offer")
 
 
 def test_early_forks_are_dropped_when_one_answers():
     session = MediaSession()
-    session.record_sdp(said("INVITE", "alice", ""), b"offer", b"")
+    session.record_sdp(build_message("INVITE", "alice", ""), b"offer", b"")
     for name, status, known in (("bob", 183, 2), ("carol", 183, 3), ("carol", 200, 2)):
-        session.record_sdp(said("INVITE", name, "alice", status), b"yes", b"")
-        assert len(session.sides) == known
+        session.record_sdp(build_message("INVITE", name, "alice", status), b"yes", b"")
+        assert len(session.sdp_by_tag) == known
     assert session.has_sdp_of_both(b"alice", b"carol")
 
 
 def test_only_first_early_forks_are_tracked_up_to_limit():
     session = MediaSession()
-    session.record_sdp(said("INVITE", "alice", ""), b"offer", b"")
+    session.record_sdp(build_message("INVITE", "alice", ""), b"offer", b"")
     for number in range(MAX_MEDIA_PARTIES + 2):
-        session.record_sdp(said("INVITE", f"phone{number}", "alice", 183), b"yes", b"")
-    assert len(session.sides) == MAX_MEDIA_PARTIES
-    session.record_sdp(said("INVITE", "phone0", "alice", 183), b"another", b"")
-    assert session.sides[b"phone0"].received == b"another"
+        session.record_sdp(build_message("INVITE", f"phone{number}", "alice", 183), b"yes", b"")
+    assert len(session.sdp_by_tag) == MAX_MEDIA_PARTIES
+    session.record_sdp(build_message("INVITE", "phone0", "alice", 183), b"another", b"")
+    assert session.sdp_by_tag[b"phone0"].received == b"another"
 
 
 def test_repeated_answer_is_served_from_cache():
@@ -111,15 +113,15 @@ def test_repeated_answer_is_served_from_cache():
     One from another fork must switch the relay to that fork.
     """
     session = MediaSession()
-    session.record_sdp(said("INVITE", "alice", ""), b"offer", b"")
-    carol, bob = (said("INVITE", name, "alice", 183) for name in ("carol", "bob"))
+    session.record_sdp(build_message("INVITE", "alice", ""), b"offer", b"")
+    carol, bob = (build_message("INVITE", name, "alice", 183) for name in ("carol", "bob"))
     assert session.cached_answer(bob, b"yes") == b""
     session.record_sdp(carol, b"yes", b"of carol")
     session.record_sdp(bob, b"yes", b"of bob")
     assert session.cached_answer(bob, b"yes") == b"of bob"
     assert session.cached_answer(bob, b"another") == b""
     assert session.cached_answer(carol, b"yes") == b""
-    assert session.cached_answer(said("UPDATE", "bob", "alice"), b"yes") == b"", (
+    assert session.cached_answer(build_message("UPDATE", "bob", "alice"), b"yes") == b"", (
         "an offer like his answer"
     )
 
@@ -135,10 +137,13 @@ def test_repeated_answer_is_served_from_cache():
 def test_stored_sdp_is_size_limited(text, sides, is_kept):
     """If the SDP is dropped, the call still keeps its media relay."""
     session = session_with(engine="engine", offerer=b"0", before=b"1")
-    session.sides = {b"%d" % n: PartySdp(text, text) for n in range(sides)}
-    found = decode_media_session(session.encode())
-    assert (found.engine, found.offerer) == ("engine", b"0")
-    assert (b"0" in found.sides, found.before) == (is_kept, b"1" if is_kept else b"")
+    session.sdp_by_tag = {b"%d" % n: PartySdp(text, text) for n in range(sides)}
+    media_session = decode_media_session(session.encode())
+    assert (media_session.relay_name, media_session.offerer) == ("engine", b"0")
+    assert (b"0" in media_session.sdp_by_tag, media_session.rollback_sdp) == (
+        is_kept,
+        b"1" if is_kept else b"",
+    )
 
 
 V4, V6 = parse_address(b"192.0.2.1", 5060), parse_address(b"2001:db8::1", 5060)
@@ -173,16 +178,20 @@ def test_address_family_follows_sdp_of_receiver(text, receiver, family):
 def test_first_t38_offer_would_lose_srtp_keys(receiver, before, text, would):
     sides = {b"alice": PartySdp(before), b"bob": PartySdp(receiver)}
     session = session_with(sides=sides)
-    assert session.would_lose_srtp_keys(said("INVITE", "alice", "bob"), text) == would
+    assert session.would_lose_srtp_keys(build_message("INVITE", "alice", "bob"), text) == would
 
 
 def test_rejected_offer_returns_call_to_original_relay():
     session = session_with(engine="first", number="7")
     session.move_to_relay("second", 8)
     session.move_to_relay("third", 9)
-    assert (session.engine, session.number) == ("third", "9")
+    assert (session.relay_name, session.session_number) == ("third", "9")
     session.revert_to_previous_relay()
-    assert (session.engine, session.number, session.former) == ("first", "7", "")
+    assert (session.relay_name, session.session_number, session.previous_relay) == (
+        "first",
+        "7",
+        "",
+    )
 
 
 @pytest.mark.parametrize(("group", "number"), [("", 0), ("3", 3), ("three", 0)])
@@ -195,7 +204,7 @@ def test_media_session_round_trip():
     texts = {name: f"{name}ü" for name in TEXT_FIELDS.values()}
     tags = {name: name.encode() for name in BYTES_FIELDS.values()}
     session = session_with(**texts, **tags)
-    session.sides = {b"alice": PartySdp(b"as it came", b"as it went"), b"bob": PartySdp()}
+    session.sdp_by_tag = {b"alice": PartySdp(b"as it came", b"as it went"), b"bob": PartySdp()}
     assert state_of(session).keys() == {*texts, *tags, "sides"}
     assert state_of(decode_media_session(session.encode())) == state_of(session)
 
@@ -210,7 +219,9 @@ def test_sessions_are_exchanged_with_released_versions_in_zlib_format(size, is_c
     assert (
         decode_pairs(zlib.decompress(session_with(sides={b"a": PartySdp(sdp)}).encode())) == pairs
     )
-    assert decode_media_session(zlib.compress(encode_pairs(pairs), 1)).sides[b"a"].received == sdp
+    assert (
+        decode_media_session(zlib.compress(encode_pairs(pairs), 1)).sdp_by_tag[b"a"].received == sdp
+    )
 
 
 def test_compressed_session_does_not_refer_to_the_previous_one():
@@ -225,5 +236,5 @@ def test_unreadable_media_session_data_is_ignored():
     odd = encode_pairs([(b"\xff", b"1"), (b"group", b"\xff"), (b"engine", b"first")])
     for data in (b"not packed", zlib.compress(odd[:-1])):
         assert state_of(decode_media_session(data)) == state_of(MediaSession())
-    found = decode_media_session(zlib.compress(odd))
-    assert (found.engine, found.relay_set) == ("first", 0)
+    media_session = decode_media_session(zlib.compress(odd))
+    assert (media_session.relay_name, media_session.relay_set) == ("first", 0)

@@ -57,7 +57,7 @@ def call(kit: PolicyKit, route: str, source: str = REGISTRAR) -> list[Sent]:
     headers = {"Route": route, "Privacy": "id", "P-Asserted-Identity": "<sip:bob@example.com>"}
     contact, to = "sip:alice@10.0.0.7:5060", "sip:alice@example.com"
     sent = kit.request("INVITE", contact, to=to, source=source, headers=headers)
-    return [each for each in sent if each.message.status != 100]
+    return [datagram for datagram in sent if datagram.message.status != 100]
 
 
 def test_call_along_path_reaches_nat_address_of_phone(kit: PolicyKit) -> None:
@@ -150,7 +150,7 @@ def test_closed_connection_yields_430(kit: PolicyKit) -> None:
     assert path is not None
     (invite,) = call(kit, path)
     assert invite.to.flow == phone.flow
-    assert [each.flow_id for each in phone.flows.list_open_flows()] == [phone.flow]
+    assert [flow.flow_id for flow in phone.flows.list_open_flows()] == [phone.flow]
     kit.world.unreachable.add(invite.to)  # the failure is detected on writing
     assert call(kit, path)[-1].line == "430 Flow Failed"
     phone.flows.mark_connection_closed(1)

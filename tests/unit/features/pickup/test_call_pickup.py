@@ -10,7 +10,7 @@ import pytest
 from proxy.features.pickup import call_pickup
 from proxy.sip.header_ids import RECORD_ROUTE
 from proxy.sip.message import Message
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit, credentials
 
@@ -32,18 +32,18 @@ CARRIER = "198.51.100.7:5060"
 PASSWORDS = {"alice": "wonderland", "carol": "secret"}
 
 
-def kit_of(folder: Path, **options: Any) -> PolicyKit:
-    (folder / "routing.py").write_text(POLICY)
-    return PolicyKit(folder / "routing.py", **options)
+def kit_of(directory: Path, **options: Any) -> PolicyKit:
+    (directory / "routing.py").write_text(POLICY)
+    return PolicyKit(directory / "routing.py", **options)
 
 
 @pytest.fixture
 def kit(tmp_path: Path) -> PolicyKit:
     domains = ["example.com", "other.example"]
-    made = kit_of(tmp_path, domains=domains, users=PASSWORDS, profiles=[])
+    policy_kit = kit_of(tmp_path, domains=domains, users=PASSWORDS, profiles=[])
     for user, place in (("alice", ALICE), ("bob", BOB), ("carol", CAROL)):
-        made.register(f"sip:{user}@example.com", f"sip:{user}@{place}")
-    return made
+        policy_kit.register(f"sip:{user}@example.com", f"sip:{user}@{place}")
+    return policy_kit
 
 
 def ring(kit: PolicyKit, source: str = ALICE, caller: str = "sip:alice@example.com") -> Message:
@@ -57,7 +57,7 @@ def pick_up(kit: PolicyKit, who: str, source: str = CAROL, password: str = "") -
     sent = kit.request(
         "INVITE", "sip:*8bob@example.com", caller=who, source=source, password=password
     )
-    return [str(each) for each in sent]
+    return [str(datagram) for datagram in sent]
 
 
 @pytest.mark.parametrize(
@@ -131,7 +131,7 @@ def test_external_call_is_forked_to_picking_phone_with_replaces(kit):
 
 @pytest.mark.parametrize("end", ["answered", "refused", "cancelled"])
 def test_call_that_ended_meanwhile_is_not_forked_to_picking_phone(kit, end):
-    carrier = Telephone("carrier", address(CARRIER))
+    carrier = ScriptedPhone("carrier", address(CARRIER))
     invite = carrier.request("INVITE", "sip:bob@example.com")
     first = kit.receive(invite, source=CARRIER)[-1]
     kit.answer(first, 180)
@@ -162,8 +162,8 @@ def test_anonymous_pickup_is_authorized_by_credentials(kit, user, taken):
     lines = {"Privacy": "id", "Contact": f"<sip:carol@{CAROL}>"}
     uri, nobody = "sip:*8bob@example.com", "sip:anonymous@anonymous.invalid"
     named = lines | {"P-Preferred-Identity": f"<{aor}>"}  # needed to get the challenge
-    asked = kit.request("INVITE", uri, caller=nobody, source=CAROL, headers=named)[-1].message
-    name, _, value = credentials(asked, "INVITE", uri, user, "secret").partition(": ")
+    message = kit.request("INVITE", uri, caller=nobody, source=CAROL, headers=named)[-1].message
+    name, _, value = credentials(message, "INVITE", uri, user, "secret").partition(": ")
     lines = (lines if taken else named) | {name: value}
     sent = kit.request("INVITE", uri, caller=nobody, source=CAROL, headers=lines)
     assert sent[-1].message.status == (180 if taken else 403)
@@ -209,7 +209,7 @@ def test_pickup_works_within_domain_without_authentication(tmp_path):
     kit.register("sip:bob@example.com", f"sip:bob@{BOB}")
     ring(kit, CARRIER, "sip:+4930@carrier.example")
     assert "180" in pick_up(kit, "sip:carol@example.com")[-1]
-    assert [str(each) for each in kit.advance(0.1)] == [f"{CAROL} INVITE sip:carol@{CAROL}"]
+    assert [str(datagram) for datagram in kit.advance(0.1)] == [f"{CAROL} INVITE sip:carol@{CAROL}"]
 
 
 def test_pickup_finds_nothing_without_dialog_tracking(tmp_path):

@@ -15,14 +15,17 @@ from proxy.features.policy_tools.dialplan import (
 from proxy.limits.bounds import DIALPLAN_NUMBER_BYTES
 from workers.testing.policy_kit import PolicyKit
 
-USUAL = {"dpid": "1", "pr": "0", "match_op": "1"}
+DEFAULT_COLUMNS = {"dpid": "1", "pr": "0", "match_op": "1"}
 ALNUM = string.ascii_letters + string.digits
 
 
 def dialplan(*rules: dict[str, str]) -> Dialplan:
     found = Dialplan()
     found.replace_rules(
-        [[({**USUAL, **rule}.get(name) or "").encode() for name in COLUMNS] for rule in rules]
+        [
+            [({**DEFAULT_COLUMNS, **rule}.get(name) or "").encode() for name in COLUMNS]
+            for rule in rules
+        ]
     )
     return found
 
@@ -63,8 +66,8 @@ def dialplan(*rules: dict[str, str]) -> Dialplan:
     ],
 )
 def test_rule_translates_number(rule, number, made):
-    found = dialplan(rule | {"attrs": "pstn"}).translate(number, 1)
-    assert found == (None if made is None else (made.encode(), b"pstn"))
+    translation = dialplan(rule | {"attrs": "pstn"}).translate(number, 1)
+    assert translation == (None if made is None else (made.encode(), b"pstn"))
 
 
 def test_lowest_priority_value_wins_then_first_row():

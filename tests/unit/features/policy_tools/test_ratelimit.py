@@ -13,21 +13,21 @@ from proxy.limits import counters as ids
 from proxy.limits.algorithms import SBT, rate_limit_algorithm_id
 from proxy.limits.bounds import MAX_PIPE_LIMIT
 from proxy.shm import pipe_view
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from tests.support.calls.world import World, address
 
 
-def world_of(folder: Path, ask: Callable[[Request], bool]) -> World:
+def world_of(directory: Path, ask: Callable[[Request], bool]) -> World:
     """Return a node that replies 200 if `ask` lets the request pass, and 503 otherwise."""
 
     async def on_request(request: Request) -> None:
         request.reply(200 if ask(request) else 503)
 
-    return World(folder, policy=on_request)
+    return World(directory, policy=on_request)
 
 
 def statuses(world: World, count: int) -> list[int]:
-    phone = Telephone("alice", address("192.0.2.1:5060"))
+    phone = ScriptedPhone("alice", address("192.0.2.1:5060"))
     answers = []
     for _ in range(count):
         (sent,) = world.deliver(phone.request("OPTIONS", "sip:b@example.com"), phone.at)
@@ -59,13 +59,13 @@ def test_second_algorithm_window_is_not_aligned_to_the_clock(tmp_path):
 )
 def test_policy_limit_overrides_declared_limit(tmp_path, own, declared, passed):
     world = world_of(tmp_path, lambda request: request.pipe("trunk", *own))
-    world.declared["trunk"] = RateLimitPipeConfig(declared, SBT)
+    world.declared_profiles["trunk"] = RateLimitPipeConfig(declared, SBT)
     assert statuses(world, 4) == [200] * passed + [503] * (4 - passed)
 
 
 def test_policy_algorithm_overrides_declared_algorithm(tmp_path):
     world = world_of(tmp_path, lambda request: request.pipe("trunk", algorithm="FEEDBACK"))
-    world.declared["trunk"] = RateLimitPipeConfig(1, SBT)
+    world.declared_profiles["trunk"] = RateLimitPipeConfig(1, SBT)
     assert statuses(world, 1) == [200]
     (pipe,) = pipe_view.list_pipes(world.pipes, 0)
     assert (pipe.limit, pipe.algorithm) == (1, rate_limit_algorithm_id("FEEDBACK"))

@@ -17,7 +17,7 @@ from proxy.registrar.push import PushClient, PushRules
 from proxy.registrar.rules import RegistrarRules
 from proxy.sip.header_ids import FROM
 from tests.support.calls.bench import relay_of, request
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from tests.support.calls.world import World
 from tests.support.features.push_phones import TOKEN, Phones, statuses
 from workers.testing.fake_worker import address
@@ -116,7 +116,7 @@ def test_expired_message_sends_no_cancel_push(phones):
     phones.sleep()
     phones.kit.request("MESSAGE", "sip:bob@example.com")
     phones.kit.advance(21)
-    told = {each["prid"]: each["event"] for each in phones.pushes}
+    told = {push["prid"]: push["event"] for push in phones.pushes}
     assert told == {"00fc13ad": "message", "AAAA": "message"}
 
 
@@ -159,7 +159,7 @@ def test_push_has_caller_id_as_rewritten_by_policy(tmp_path):
     assert push_caller_fields(relay) == {"caller": "sip:" + "1" * 252, "name": "ä" * 256}
     relay.rewrite_dialog_header(FROM, b'"J\xf6rg" <sip:100@example.com>;tag=a')
     assert push_caller_fields(relay)["name"] == "J\ufffdrg"
-    relay.changes.add(b"Privacy", b"id")
+    relay.pending_header_changes.add(b"Privacy", b"id")
     assert push_caller_fields(relay) == {"caller": "", "name": ""}
 
 
@@ -202,7 +202,7 @@ def test_desk_phone_answers_before_mobile_registers(phones, method, told):
     desk = phones.kit.request(method, "sip:bob@example.com")[-1]
     assert statuses(phones.kit.answer(desk, 200)) == [200]
     phones.kit.advance(0.3)
-    assert (phones.waiting, [each["event"] for each in phones.pushes]) == (0, told)
+    assert (phones.waiting, [push["event"] for push in phones.pushes]) == (0, told)
     phones.register()
     assert phones.kit.advance(1) == []
 
@@ -211,10 +211,12 @@ def test_message_delivered_to_desk_phone_leaves_no_reference_cycle(phones):
     phones.kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     phones.sleep()
     desk = phones.kit.request("MESSAGE", "sip:bob@example.com")[-1]
-    branches = phones.kit.world.layer.servers.list_by_method("MESSAGE")[0].user.context.branches
+    branches = phones.kit.world.layer.server_transactions.list_by_method("MESSAGE")[
+        0
+    ].transaction_user.fork.branches
     phones.kit.answer(desk, 200)
     phones.kit.advance(40)
-    assert [branch.context for branch in branches] == [None, None]
+    assert [branch.fork for branch in branches] == [None, None]
 
 
 def test_486_from_desk_phone_is_held_until_push_times_out(phones):
@@ -240,7 +242,7 @@ def test_cancel_ends_wait_and_sends_cancel_push(phones):
     assert sorted(statuses(phones.kit.hang_up())) == [200, 487]
     phones.register()
     assert phones.kit.advance(1) == []
-    assert [each["event"] for each in phones.pushes] == ["call", "cancel"]
+    assert [push["event"] for push in phones.pushes] == ["call", "cancel"]
 
 
 @pytest.mark.parametrize("patience", [5.0, 20.0])
@@ -258,7 +260,7 @@ def test_push_wait_uses_configured_timeout(phones, patience):
 def test_only_invite_and_message_trigger_push(phones):
     phones.sleep()
     assert phones.kit.request("MESSAGE", "sip:bob@example.com") == []
-    assert [each["event"] for each in phones.pushes] == ["message"]
+    assert [push["event"] for push in phones.pushes] == ["message"]
     phones.register()
     message = phones.goes_to_phone(phones.kit.advance(0.3))
     assert statuses(phones.kit.answer(message, 200)) == [200]
@@ -280,7 +282,7 @@ def test_connected_but_unresponsive_phone_gets_push(phones):
     kit.advance(0.9)
     assert phones.pushes == []
     kit.advance(1.1)
-    assert [each["event"] for each in phones.pushes] == ["call"]
+    assert [push["event"] for push in phones.pushes] == ["call"]
     phones.register()
     invite = phones.goes_to_phone(kit.advance(0.3))
     assert statuses(kit.answer(invite, 486)) == [486]
@@ -307,7 +309,7 @@ def test_register_on_same_connection_resends_only_for_new_contact(phones):
 def test_phone_that_never_responds_gets_one_call_push(phones):
     phones.kit.request("INVITE", "sip:bob@example.com")
     assert 408 in statuses(phones.kit.advance(40))
-    assert ([each["event"] for each in phones.pushes], phones.waiting) == (["call", "cancel"], 0)
+    assert ([push["event"] for push in phones.pushes], phones.waiting) == (["call", "cancel"], 0)
 
 
 def test_late_answer_is_accepted_although_push_token_is_invalid(phones):
@@ -340,7 +342,7 @@ def test_ringing_phone_gets_no_cancel_push(phones, rings):
         kit.answer(invite, 180)
     kit.hang_up()
     kit.advance(1)
-    assert [each["event"] for each in phones.pushes] == ["call", "cancel"][: 2 - rings]
+    assert [push["event"] for push in phones.pushes] == ["call", "cancel"][: 2 - rings]
 
 
 def test_phone_that_rejected_call_gets_no_cancel_push(phones):
@@ -348,7 +350,7 @@ def test_phone_that_rejected_call_gets_no_cancel_push(phones):
     phones.kit.advance(2)
     phones.kit.answer(invite, 486)
     phones.kit.advance(1)
-    assert [each["event"] for each in phones.pushes] == ["call"]
+    assert [push["event"] for push in phones.pushes] == ["call"]
 
 
 def test_no_push_for_finished_request(phones):
@@ -372,7 +374,7 @@ def test_non_push_method_is_not_retried_after_430(phones):
 def test_send_failure_on_closed_connection_triggers_push(phones):
     phones.kit.world.unreachable.add(phones.way)
     assert statuses(phones.kit.request("INVITE", "sip:bob@example.com")) == [100]
-    assert [each["event"] for each in phones.pushes] == ["call"]
+    assert [push["event"] for push in phones.pushes] == ["call"]
     phones.register()
     assert phones.goes_to_phone(phones.kit.advance(0.3)).message.method == "INVITE"
 
@@ -425,13 +427,13 @@ def test_slow_push_service_does_not_block_call(phones, comes):
 
 def test_invite_is_resent_immediately_when_udp_phone_reregisters(phones):
     """Over UDP, the next retransmission would be seconds away."""
-    kit, carol = phones.kit, Telephone("carol", address("192.0.2.5:5060"))
+    kit, carol = phones.kit, ScriptedPhone("carol", address("192.0.2.5:5060"))
     ours = [address("192.0.2.100:5060"), address("192.0.2.100:5070")]
     kit.world.worker.identity = ServerIdentity(ours, (b"example.com",))
     kit.world.deliver(carol.register(contact=f"<{carol.contact}{TOKEN}>"), carol.at, 1)
     kit.request("INVITE", "sip:carol@example.com")
     assert len(kit.advance(3.6)) == 3
-    assert [each["event"] for each in phones.pushes] == ["call"]
+    assert [push["event"] for push in phones.pushes] == ["call"]
     kit.world.deliver(carol.register(contact=f"<{carol.contact}{TOKEN}>"), carol.at, 1)
     (again,) = kit.advance(0.4)
     assert (again.to, again.listener, again.message.method) == (carol.at, 1, "INVITE")
@@ -441,7 +443,7 @@ def test_invite_is_resent_immediately_when_udp_phone_reregisters(phones):
 def test_caller_gets_100_promptly_while_waiting_for_push(phones):
     """The request is stored for other workers, so the caller need not retransmit it."""
     phones.sleep()
-    phones.kit.world.worker.trying_after = 0.2
+    phones.kit.world.worker.trying_delay_s = 0.2
     assert phones.kit.request("INVITE", "sip:bob@example.com") == []
     assert statuses(phones.kit.advance(0.3)) == [100]
 
@@ -450,8 +452,8 @@ def test_caller_gets_100_promptly_while_waiting_for_push(phones):
 def test_server_lookup_includes_disconnected_phone_with_push_token(phones, token):
     phones.register(token=token)
     phones.sleep()
-    found = Task(phones.kit.world.worker).lookup("sip:bob@example.com")
-    assert len([each for each in found if b":5062" in each.uri]) == bool(token)
+    targets = Task(phones.kit.world.worker).lookup("sip:bob@example.com")
+    assert len([target for target in targets if b":5062" in target.uri]) == bool(token)
 
 
 def test_full_stored_request_table_yields_480(phones, monkeypatch):

@@ -40,15 +40,15 @@ OUTSIDE = {"caller": "sip:+4930@carrier.example", "source": CARRIER}
 def kit(tmp_path: Path) -> PolicyKit:
     (tmp_path / "routing.py").write_text(POLICY)
     members = {"north": {"uri": f"sip:{CARRIER}"}}
-    made = PolicyKit(
+    policy_kit = PolicyKit(
         tmp_path / "routing.py",
         users={"bob": "secret"},
         profiles=[],
         gateways={"carriers": {"members": members}},
     )
     for user, place in PHONES.items():
-        made.register(f"sip:{user}@example.com", f"sip:{user}@{place}")
-    return made
+        policy_kit.register(f"sip:{user}@example.com", f"sip:{user}@{place}")
+    return policy_kit
 
 
 def redirect_with_302(kit: PolicyKit, invite, *contacts: str, **headers: str) -> list:
@@ -165,10 +165,10 @@ async def on_request(request):
 """
 
 
-def forwarded_twice(folder: Path, follows: bool, goes_on: bool) -> tuple[PolicyKit, list]:
+def forwarded_twice(directory: Path, follows: bool, goes_on: bool) -> tuple[PolicyKit, list]:
     """Forward a call from Bob to Carol, and from Carol to a forbidden number."""
-    (folder / "routing.py").write_text(PAYING.format(follows=follows, goes_on=goes_on))
-    kit = PolicyKit(folder / "routing.py", profiles=[])
+    (directory / "routing.py").write_text(PAYING.format(follows=follows, goes_on=goes_on))
+    kit = PolicyKit(directory / "routing.py", profiles=[])
     for user, place in PHONES.items():
         kit.register(f"sip:{user}@example.com", f"sip:{user}@{place}")
     sent = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)

@@ -54,7 +54,7 @@ class Table:
     last_change_position: int = 0
     record: bytes | None = None
 
-    def read_with_stamp(self, key: bytes) -> tuple[bytes | None, int]:
+    def read_with_commit_stamp(self, key: bytes) -> tuple[bytes | None, int]:
         assert key == AOR
         return self.record, 0
 

@@ -13,7 +13,7 @@ from proxy.features.sql_location.sql_only import SqlOnlyClient
 from proxy.registrar.binding import Binding, encode
 from proxy.storage.queries import Fields, QueryKind, QueryStatus
 from tests.support.calls.policies import mute
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from tests.support.calls.world import Sent, World, address
 from workers.runtime.storage_client import StorageResult
 
@@ -25,14 +25,14 @@ CUT_SHORT = StorageResult(QueryStatus.FAILED, [[b"200", b"OK", b""]])
 class Node(World):
     """A node in sql-only mode, which keeps no registrations locally."""
 
-    def __init__(self, folder: Path, policy: Policy | None = None, capacity: int = 100) -> None:
+    def __init__(self, directory: Path, policy: Policy | None = None, capacity: int = 100) -> None:
         listeners = ("192.0.2.100:5060", "192.0.2.100:5070")
-        super().__init__(folder, policy, capacity=capacity, listeners=listeners)
+        super().__init__(directory, policy, capacity=capacity, listeners=listeners)
         self.asked: list[tuple[int, Fields, Pending]] = []
         self.worker.features[SqlOnlyClient] = SqlOnlyClient(
             self.worker, self.ask, b"Retry-After: 7\r\n"
         )
-        self.alice = Telephone("alice", ALICE)
+        self.alice = ScriptedPhone("alice", ALICE)
 
     def ask(self, kind: int, fields: Fields, pending: Pending) -> None:
         self.asked.append((kind, fields, pending))
@@ -44,7 +44,7 @@ class Node(World):
 
     def call(self, uri: str, method: str = "INVITE") -> list[str]:
         """Send a request from alice and return the messages sent immediately."""
-        return [str(each) for each in self.deliver(self.alice.request(method, uri), ALICE)]
+        return [str(datagram) for datagram in self.deliver(self.alice.request(method, uri), ALICE)]
 
 
 @pytest.fixture
@@ -84,7 +84,7 @@ def test_full_worker_sends_no_storage_query(tmp_path):
 
     node = Node(tmp_path, policy, capacity=1)
     for request in (node.alice.register(), node.alice.request("INVITE", "sip:bob@example.com")):
-        assert [one.message.status for one in node.deliver(request, ALICE)] == [503]
+        assert [datagram.message.status for datagram in node.deliver(request, ALICE)] == [503]
     assert (node.asked, seen) == ([], ["REGISTER"])
 
 
@@ -146,7 +146,7 @@ def test_full_location_table_is_counted_but_not_an_error(node):
     record = encode([Binding(b"sip:bob@192.0.2.2:5060")])
     for number in range(node.location.capacity + 1):
         node.worker.features[SqlOnlyClient].cache_record(b"%d" % number, record)
-    assert node.worker.registrar.error_counts.full == 1
+    assert node.worker.registrar.error_counts.table_full == 1
 
 
 def test_malformed_request_uri_still_reaches_policy(tmp_path):

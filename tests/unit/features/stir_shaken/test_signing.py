@@ -90,7 +90,7 @@ def test_asserted_identity_has_priority_over_from(tmp_path):
 )
 def test_numbers_are_those_after_the_changes_of_the_policy(tmp_path, change, numbers, order):
     invite = Provider(tmp_path, "\n".join([change, ATTEST][::order])).call()
-    assert [numbers_of(each) for each in identities(invite)] == [numbers]
+    assert [numbers_of(identity) for identity in identities(invite)] == [numbers]
     assert len(invite.message.named(b"Date")) == 1
 
 
@@ -129,11 +129,11 @@ def test_later_attempt_gets_a_fresh_iat_and_the_same_origid(tmp_path):
     provider.kit.answer(first, 180)
     provider.kit.advance(90)
     second = provider.kit.answer(first, 480)[-1]
-    (old,), (new,) = (map(claims_of, identities(each)) for each in (first, second))
+    (old,), (new,) = (map(claims_of, identities(datagram)) for datagram in (first, second))
     assert new == old | {"iat": old["iat"] + 90}
     provider.kit.answer(second, 486)
     provider.kit.advance(40)
-    assert provider.kit.world.worker.features[StirShaken].calls == {}
+    assert provider.kit.world.worker.features[StirShaken].states_by_relay == {}
     assert provider.kit.world.remaining_state() == (0, 0, 0)
 
 
@@ -180,7 +180,7 @@ def test_no_div_passport_is_added(tmp_path, steps, claims):
 def test_call_with_a_replaced_calling_number_is_signed_as_a_new_call(tmp_path):
     provider = Provider(tmp_path, f'request.change_from(user="+{OFFICE}")\n{ATTEST}')
     invite = provider.call(provider.shaken())
-    assert [numbers_of(each) for each in identities(invite)] == [(OFFICE, CALLEE)]
+    assert [numbers_of(identity) for identity in identities(invite)] == [(OFFICE, CALLEE)]
 
 
 @pytest.mark.parametrize("is_signed", [True, False])
@@ -198,7 +198,7 @@ def test_call_redirected_by_a_phone_gets_a_div_passport(tmp_path, is_signed):
     ringing = provider.call(*received, uri=f"sip:+{CALLEE}@example.com")
     redirect = {"Contact": f"<sip:+{MOBILE}@example.com>"}
     invite = provider.kit.answer(ringing, 302, headers=redirect)[-1]
-    ours = [numbers_of(each) for each in identities(invite) if each not in received]
+    ours = [numbers_of(identity) for identity in identities(invite) if identity not in received]
     assert ours == [(CALLER, CALLEE)] * (not is_signed) + [(CALLER, CALLEE, MOBILE)]
     assert len(identities(invite)) == 2
 

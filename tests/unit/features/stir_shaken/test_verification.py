@@ -12,7 +12,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from loadtests.machine.shaken_pki import ORIGID, authority, shaken_claims, signer
+from loadtests.machine.shaken_pki import (
+    ORIGID,
+    issue_ca_certificate,
+    issue_signer_certificate,
+    shaken_claims,
+)
 from proxy.features.stir_shaken import certificates
 from proxy.features.stir_shaken.passport import parse_identity_headers
 from proxy.features.stir_shaken.verdict import Verdict
@@ -36,7 +41,7 @@ VERIFY = "results.append(await request.verify_caller())"
 PASSED, FAILED = ";verstat=TN-Validation-Passed", ";verstat=TN-Validation-Failed"
 NOW = 1_700_000_000
 CLAIMS = shaken_claims(CALLER, CALLEE, NOW)
-VALID = THEIRS.identity(THEIR_URL, CLAIMS)
+VALID = THEIRS.sign_identity_header(THEIR_URL, CLAIMS)
 TOKEN = VALID.partition(";")[0]
 
 
@@ -69,11 +74,11 @@ def test_verdict_on_a_valid_call(provider):
     "lines",
     [
         [f'{TOKEN} ; PPT="shaken" ; info=<{THEIR_URL}>;other=1'],
-        [THEIRS.identity(THEIR_URL, CLAIMS, "rcd"), "garbage", VALID],
-        [f"{OURS.identity(THEIR_URL, CLAIMS)}, {VALID}"],
-        [THEIRS.identity(THEIR_URL, CLAIMS | {"iat": NOW + 60})],
-        [THEIRS.identity(THEIR_URL, CLAIMS | {"iat": NOW - 60})],
-        [THEIRS.identity(THEIR_URL, CLAIMS | {"dest": {"tn": [OFFICE, f"+{CALLEE}"]}})],
+        [THEIRS.sign_identity_header(THEIR_URL, CLAIMS, "rcd"), "garbage", VALID],
+        [f"{OURS.sign_identity_header(THEIR_URL, CLAIMS)}, {VALID}"],
+        [THEIRS.sign_identity_header(THEIR_URL, CLAIMS | {"iat": NOW + 60})],
+        [THEIRS.sign_identity_header(THEIR_URL, CLAIMS | {"iat": NOW - 60})],
+        [THEIRS.sign_identity_header(THEIR_URL, CLAIMS | {"dest": {"tn": [OFFICE, f"+{CALLEE}"]}})],
     ],
     ids=["parameter spelling", "other types", "one line", "early", "late", "several dest"],
 )
@@ -112,7 +117,7 @@ def test_wrong_claims_fail(provider, changes, status, detail):
 
 
 MALFORMED = {
-    "unknown type only": (THEIRS.identity(THEIR_URL, CLAIMS, "rcd"), 428),
+    "unknown type only": (THEIRS.sign_identity_header(THEIR_URL, CLAIMS, "rcd"), 428),
     "no semicolon": (TOKEN, 438),
     "not a token": ("garbage", 438),
     "compact form": (re.sub(r"^[^.]*\.[^.]*", ".", VALID), 438),
@@ -120,7 +125,7 @@ MALFORMED = {
     "info differs from x5u": (VALID.replace("567J.pem>", "other.pem>"), 436),
     "other alg parameter": (VALID.replace("alg=ES256", "alg=RS256"), 437),
     "alg none": (with_part(0, {"alg": "none", "ppt": "shaken", "x5u": THEIR_URL}), 437),
-    "other typ": (THEIRS.identity(THEIR_URL, CLAIMS, typ="JWT"), 438),
+    "other typ": (THEIRS.sign_identity_header(THEIR_URL, CLAIMS, typ="JWT"), 438),
     "other ppt inside": (VALID.replace("ppt=shaken", "ppt=div"), 438),
     "changed payload": (with_part(1, CLAIMS | {"attest": "B"}), 438),
     "payload is a list": (with_part(1, []), 438),
@@ -222,7 +227,7 @@ def test_policy_can_normalize_numbers_before_verifying(tmp_path):
 def test_worker_caches_valid_certificates_only_and_is_bounded(tmp_path, monkeypatch):
     monkeypatch.setattr(certificates, "MAX_CACHED_CERTIFICATES", 2)
     provider = Provider(tmp_path, VERIFY)
-    untrusted = signer("666X", authority("Root"))
+    untrusted = issue_signer_certificate("666X", issue_ca_certificate("Root"))
     parties = {"a": THEIRS, "b": THEIRS, "c": THEIRS, "x": untrusted}
     for name in "aabacabxx":
         url = f"https://cr.example.net/{name}"

@@ -101,7 +101,7 @@ def test_only_initial_invite_with_waiting_policy_is_stored(kit, method, user, ta
         CSeq: 1 {method}
         """
     )
-    assert kit.world.layer.clients.list_by_method(method)
+    assert kit.world.layer.client_transactions.list_by_method(method)
     kit.advance(1.1)
     assert not kit.world.worker.features[RequestStore].list_stored_requests()
 
@@ -132,7 +132,7 @@ def test_row_version_increases_with_each_change(kit):
     ((key, payload),) = worker.features[RequestStore].table.scan(0, 1_000)[0]
     seen.append(decode(payload)[0])
     kit.answer(invite, 200)
-    seen.append(decode(worker.features[RequestStore].table.read_with_stamp(key)[0])[0])
+    seen.append(decode(worker.features[RequestStore].table.read_with_commit_stamp(key)[0])[0])
     assert 0 < seen[0].version < seen[1].version
     assert seen[0].origin == seen[1].origin == worker.registrar.rules.node
     worker.features[RequestStore].remove(b"never kept")
@@ -141,13 +141,13 @@ def test_row_version_increases_with_each_change(kit):
 
 def test_more_rows_than_one_scan_are_all_listed_and_swept(kit, tmp_path):
     worker, relay = kit.world.worker, relay_of(kit.world, request())
-    kept = RequestStore(worker, LocationTable.create(str(tmp_path / "many"), 2_000), 77)
+    request_store = RequestStore(worker, LocationTable.create(str(tmp_path / "many"), 2_000), 77)
     for number in range(SCAN_BATCH_ROWS + 1):
-        assert kept.store(b"%d" % number, relay, worker.wall + 1)
+        assert request_store.store(b"%d" % number, relay, worker.wall + 1)
     row = StoredRequest(worker.wall + 1, 1, 77, 0, relay.source.sockaddr, relay.message.data)
-    assert kept.list_stored_requests() == [row] * (SCAN_BATCH_ROWS + 1)
-    kept.delete_expired_requests(standalone_expiry_cutoffs(1, worker.wall + 2))
-    assert kept.list_stored_requests() == []
+    assert request_store.list_stored_requests() == [row] * (SCAN_BATCH_ROWS + 1)
+    request_store.delete_expired_requests(standalone_expiry_cutoffs(1, worker.wall + 2))
+    assert request_store.list_stored_requests() == []
 
 
 def test_each_request_and_phone_has_its_own_key():

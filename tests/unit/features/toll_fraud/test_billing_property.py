@@ -37,7 +37,7 @@ class Play:
         self.site, self.random = site, Random(seed)
         self.users = [site.alice, site.bob, site.carol, site.dave]
         self.actors = [*self.users, site.outsider, site.pbx]
-        self.numbers = {each: f"+4990055500{index}" for index, each in enumerate(self.actors)}
+        self.numbers = {agent: f"+4990055500{index}" for index, agent in enumerate(self.actors)}
         self.outgoing: list[Call] = []
 
     def premium(self, agent: Agent) -> str:
@@ -55,7 +55,7 @@ class Play:
 
     def call_of(self, agent: Agent) -> Call | None:
         """Return one of the agent's recent dialogs."""
-        calls = [each for each in self.outgoing if each.agent is agent][-2:] + agent.calls[-2:]
+        calls = [call for call in self.outgoing if call.agent is agent][-2:] + agent.calls[-2:]
         return self.random.choice(calls) if calls else None
 
     def register(self, agent: Agent) -> None:

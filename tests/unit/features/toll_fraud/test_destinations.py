@@ -60,9 +60,11 @@ def test_registered_contact_does_not_lead_to_a_protected_address(site, host):
     assert site.voicemail.numbers() == [DAVE]
     assert site.kit.count("sipherd:forbidden_targets") == 1
     (event,) = [
-        each for each in site.worker.log.history_events if each.refuser == b"forbidden target"
+        history_event
+        for history_event in site.worker.log.history_events
+        if history_event.rejected_by == b"forbidden target"
     ]
-    assert event.other == f"{DAVE}@example.com".encode()
+    assert event.callee_aor == f"{DAVE}@example.com".encode()
 
 
 @pytest.mark.parametrize("host", ["evil.example", f"198.51.100.4;maddr={CARRIER}"])
@@ -95,7 +97,7 @@ def test_gateway_added_after_the_registration_is_protected(site):
     assert premium_requests(site) == []
 
 
-def test_denial_is_the_refuser_in_the_cdr(tmp_path):
+def test_denial_is_named_in_the_cdr(tmp_path):
     site = Site(tmp_path, DEFAULT)
     site.dave.register(AT_CARRIER, INNER_VIA)
     assert site.outsider.dial(DAVE).status == 480

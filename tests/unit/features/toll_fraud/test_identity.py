@@ -45,7 +45,7 @@ def test_refer_from_an_outside_caller_is_rejected(tmp_path, policy, early):
     assert site.outsider.dial(BOB).refer(TO_PREMIUM) == 403
     assert site.bob.requests("REFER") == site.carrier.requests() == []
     assert site.kit.count("sipherd:forbidden_refers") == 1
-    assert b"forbidden REFER" in [event.refuser for event in site.worker.log.history_events]
+    assert b"forbidden REFER" in [event.rejected_by for event in site.worker.log.history_events]
 
 
 @pytest.mark.parametrize("tracked", [True, False])

@@ -11,7 +11,7 @@ import pytest
 
 from proxy.sip.header_ids import CONTACT
 from proxy.sip.headers import contact_uri
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from workers.testing.fake_worker import address
 from workers.testing.policy_kit import CALLER, PolicyKit, credentials
 
@@ -38,15 +38,17 @@ def test_transferor_authenticates_in_topology_hidden_call(tmp_path: Path, hides:
     invite = kit.request("INVITE", "sip:4930111@example.com", password="pw")[-1]
     answer = kit.answer(invite, 200)[-1]
     kit.follow_up(answer, "ACK")
-    alice, to = Telephone("alice", address(CALLER)), "Refer-To: <sip:carol@192.0.2.60>"
+    alice, to = ScriptedPhone("alice", address(CALLER)), "Refer-To: <sip:carol@192.0.2.60>"
     alice.enter_dialog(answer.message, caller=True)
-    (asked,) = kit.receive(alice.in_dialog("REFER", headers=to, cseq="70"))
-    assert asked.message.status == 407
+    (datagram,) = kit.receive(alice.in_dialog("REFER", headers=to, cseq="70"))
+    assert datagram.message.status == 407
 
     shown = contact_uri(answer.message.headers(CONTACT)[0]).decode()
     for uri, status in (("sip:carol@192.0.2.60", 407), (shown, 202)):
-        line = credentials(asked.message, "REFER", uri, "alice", "pw")
+        line = credentials(datagram.message, "REFER", uri, "alice", "pw")
         sent = kit.receive(alice.in_dialog("REFER", headers=f"{to}|{line}"))
         assert sent[0].message.status == status
-    (invite,) = [each for each in kit.advance(0) if each.message.method == "INVITE"]
+    (invite,) = [
+        sent_message for sent_message in kit.advance(0) if sent_message.message.method == "INVITE"
+    ]
     assert invite.header("Record-Route"), "whatever the policy says: the end has to come by us"

@@ -34,9 +34,9 @@ ASKS = "Supported: timer|Session-Expires: 600"
 SIDES = ("alice", "bob")
 
 
-def calling(folder: Path, world: str, answer: str, offer: str = "") -> Flow:
+def calling(directory: Path, world: str, answer: str, offer: str = "") -> Flow:
     """Set up a call from Alice, who requests a session timer, to Bob."""
-    flow = Flow(folder)
+    flow = Flow(directory)
     flow.run([f"world {world}"])
     flow.run(["registered alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
     flow.run([f'invite alice bob headers="{ASKS}" {offer}', "reply bob 183"])
@@ -56,8 +56,8 @@ def test_session_timer_is_end_to_end_without_b2bua(tmp_path, world):
     """Each leg has its own session timer only in B2BUA mode with dialog tracking."""
     answer = "Require: timer|Session-Expires: 600;refresher=uac"
     flow = calling(tmp_path, world, answer)
-    asked, answered = flow.phones["bob"].last("INVITE"), flow.phones["alice"].final_response()
-    assert (asked.headers(SUPPORTED), asked.headers(SESSION_EXPIRES)) == ([b"timer"], [b"600"])
+    message, answered = flow.phones["bob"].last("INVITE"), flow.phones["alice"].final_response()
+    assert (message.headers(SUPPORTED), message.headers(SESSION_EXPIRES)) == ([b"timer"], [b"600"])
     assert answered.headers(REQUIRE) == [b"timer"]
     assert answered.headers(SESSION_EXPIRES) == [b"600;refresher=uac"]
     flow.run([f'dialog alice UPDATE headers="{ASKS}"'])
@@ -159,24 +159,26 @@ def test_each_leg_gets_its_own_session_expires(tmp_path):
     assert flow.run(["dialog alice UPDATE"])[-1].endswith(": 800;refresher=uas")
 
 
-@pytest.mark.parametrize(("asker", "other"), [("alice", "bob"), ("bob", "alice")])
-def test_local_200_to_update_has_contact_of_other_party(tmp_path, asker, other):
+@pytest.mark.parametrize(("requester", "other"), [("alice", "bob"), ("bob", "alice")])
+def test_local_200_to_update_has_contact_of_other_party(tmp_path, requester, other):
     """The response is a target refresh for the sender of the UPDATE."""
     flow = Flow(tmp_path)
     one, two = "192.0.2.100:5060", "192.0.2.100:5070"
     flow.run([f"world policy=stands_with_users dialogs=99 listeners={one},{two}"])
     flow.run(["registered alice 192.0.2.1:5060", f"registered bob 192.0.2.2:5060 to={two}"])
     flow.run(["invite alice bob", "reply bob 200", "ack alice"])
-    phone = flow.phones[asker]
-    known = next(each for each in phone.received[1:] if each.has(CONTACT)).headers(CONTACT)
-    flow.run([f'dialog {asker} UPDATE headers="{ASKS}"'])
+    phone = flow.phones[requester]
+    known = next(message for message in phone.received[1:] if message.has(CONTACT)).headers(CONTACT)
+    flow.run([f'dialog {requester} UPDATE headers="{ASKS}"'])
     assert phone.received[-1].headers(CONTACT) == known
     assert other.encode() in known[0]
 
 
 def test_timer_headers_are_removed_between_legs():
-    asked = request(headers="x: 600|Session-Expires: 600|Min-SE: 90|Require: timer|Require: timer")
-    assert list(strip_timer_headers(asked).values()) == [None] * 5
+    message = request(
+        headers="x: 600|Session-Expires: 600|Min-SE: 90|Require: timer|Require: timer"
+    )
+    assert list(strip_timer_headers(message).values()) == [None] * 5
 
 
 @pytest.mark.parametrize(
@@ -195,9 +197,9 @@ def test_target_refresh_behind_nat_survives_worker_crash(tmp_path):
     assert flow.run(["dialog bob INFO"])[-1].startswith("alice <- INFO sip:alice@10.0.0.7:5070 ")
 
 
-def refreshing(folder: Path, world: str, side: str, allow: str = "") -> Flow:
+def refreshing(directory: Path, world: str, side: str, allow: str = "") -> Flow:
     """Set up a call in which `side` has a pending session refresh or ping from the proxy."""
-    flow = Flow(folder)
+    flow = Flow(directory)
     flow.run([f"world policy={world} dialogs=99"])
     flow.run(["registered alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
     timer = f'headers="{allow}Session-Expires: 600;refresher=%s" body=v=0'
@@ -285,12 +287,12 @@ def test_proxies_on_both_legs_stay_in_route_set_after_refresh(tmp_path, dialogs)
     flow.run([f'invite alice bob headers="{b"|".join(lines).decode()}"'])
     lines = [b"Record-Route: " + each for each in his[::-1]]
     flow.run([f'reply bob 200 headers="{b"|".join(lines).decode()}"', "ack alice"])
-    asked, answer = bob.last("INVITE"), alice.final_response()
-    assert (asked.via_count, asked.has(RECORD_ROUTE)) == (1, False)
+    message, answer = bob.last("INVITE"), alice.final_response()
+    assert (message.via_count, message.has(RECORD_ROUTE)) == (1, False)
     assert (answer.values(VIA)[1:], answer.values(RECORD_ROUTE)) == (vias, hers)
     alice.routes = bob.routes = []  # their proxies have removed their Routes
-    for asker, other, routes in ((alice, bob, his), (bob, alice, hers), (alice, bob, his)):
-        flow.run([f"dialog {asker.name} UPDATE", f"reply {other.name} 200 UPDATE"])
+    for requester, other, routes in ((alice, bob, his), (bob, alice, hers), (alice, bob, his)):
+        flow.run([f"dialog {requester.name} UPDATE", f"reply {other.name} 200 UPDATE"])
         assert other.last("UPDATE").values(ROUTE) == routes
         other.peer = contact_uri(other.last("UPDATE").header(CONTACT)).decode()
 

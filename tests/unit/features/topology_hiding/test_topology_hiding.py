@@ -96,7 +96,7 @@ def test_rewritten_tag_encodes_party_and_dialog_id():
     for did, side in ((b"1", TO_CALLER), (b"1", TO_CALLEE), (b"2", TO_CALLEE)):
         hidden = TopologyHidingState(b"tb", b"", b"<sip:h;lr;did=%b>" % did)
         party = decode_b2bua_tag(SIGNER, external_tag(SIGNER, hidden, side, b"same"))
-        assert (party.side, party.did, party.tag) == (side, did, b"same")
+        assert (party.party, party.did, party.tag) == (side, did, b"same")
         assert external_tag(SIGNER, hidden, side, b"") == b""
 
 

@@ -40,9 +40,9 @@ def test_each_party_sees_only_proxy_address_of_its_own_network(
         assert line.endswith("10.0.0.5:5060" if line.startswith("alice") else "198.51.100.5:5060")
     for name, network in (("alice", b"10.0.0.5"), ("carrier", b"203.0.113.5")):
         other = b"203.0.113.5" if name == "alice" else b"10.0.0."
-        heard = [each for each in flow.phones[name].received if each.method != "REGISTER"]
-        assert not [each for each in heard if other in each.data]
-        assert [each for each in heard if network in each.data]
+        messages = [each for each in flow.phones[name].received if each.method != "REGISTER"]
+        assert not [each for each in messages if other in each.data]
+        assert [each for each in messages if network in each.data]
 
 
 @pytest.mark.parametrize(
@@ -69,15 +69,15 @@ def test_callee_behind_proxy_stays_reachable_after_target_refresh(
     alice.peer = contact_uri(alice.last("INVITE").headers(CONTACT)[0]).decode()
     alice.routes = []  # the caller's proxies have removed their Routes
     flow.run(["reply alice 200", "ack bob", "dialog alice INFO"])
-    asked = flow.phones["bob"].last("INFO")
-    assert (asked.request_uri, asked.values(ROUTE)) == (b"sip:bob@10.0.0.2", routes)
+    message = flow.phones["bob"].last("INFO")
+    assert (message.request_uri, message.values(ROUTE)) == (b"sip:bob@10.0.0.2", routes)
     moved = contact_uri(flow.phones["bob"].final_response().header(CONTACT)).decode()
     flow.run([f"dialog bob INFO uri={moved}"])
     assert alice.last("INFO").values(ROUTE) == hers
 
 
-def hidden_call(folder: Path, world: str) -> Flow:
-    flow = Flow(folder)
+def hidden_call(directory: Path, world: str) -> Flow:
+    flow = Flow(directory)
     flow.run([f"world policy={world}", "phone alice 192.0.2.1:5060"])
     flow.run(["registered bob 192.0.2.2:5060", "invite alice bob", "reply bob 200", "ack alice"])
     return flow
@@ -92,9 +92,9 @@ def test_unusual_message_leaks_no_topology(tmp_path: Path, world: str) -> None:
         "Route: <sip:192.0.2.77;lr>|Route: <sip:192.0.2.78;lr>|Contact: <sip:alice@192.0.2.1:5070>"
     )
     flow.deliver(alice, b"\r\n" + alice.in_dialog("INFO", headers=lines, body="1") + b"192.0.2.1:")
-    asked = bob.last("INFO")
-    assert (asked.request_uri, asked.values(ROUTE)) == (b"sip:bob@192.0.2.2:5060", [])
-    assert b"192.0.2.1:" not in asked.data
+    message = bob.last("INFO")
+    assert (message.request_uri, message.values(ROUTE)) == (b"sip:bob@192.0.2.2:5060", [])
+    assert b"192.0.2.1:" not in message.data
     flow.deliver(bob, b"\r\n" + bob.reply(200, "INFO", body="2") + b"192.0.2.2")
     answer = alice.received[-1].data
     assert (answer[:11], answer[-5:]) == (b"SIP/2.0 200", b"\r\n\r\n2")

@@ -23,11 +23,11 @@ async def pinging_policy(request: Request) -> None:
     request.relay()
 
 
-def answered_call(folder: Path, peer_state: int) -> Flow:
+def answered_call(directory: Path, peer_state: int) -> Flow:
     settings = DialogSettings.model_validate({"enabled": True, "capacity": 16})
-    flow, page = Flow(folder), SharedClusterState.create(None, 1)
+    flow, page = Flow(directory), SharedClusterState.create(None, 1)
     page.set_peer_state(peer_state)
-    flow._world = World(folder, pinging_policy, dialogs=settings, cluster=page)
+    flow._world = World(directory, pinging_policy, dialogs=settings, cluster=page)
     flow.world.worker.dialogs.store.rules = DialogTrackingSettings(replicated=True)
     flow.run(["phone alice 192.0.2.1:5060", "phone bob 192.0.2.2:5060"])
     flow.run(["request alice INVITE sip:bob@192.0.2.2", "reply bob 200"])

@@ -14,7 +14,7 @@ from proxy.limits.bounds import LOCAL_REQUEST_BYTES
 from proxy.registrar.lookup import lookup
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.sip.address import address_with_transport
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from tests.support.calls.world import World, address
 from workers.testing.policy_kit import PolicyKit
 
@@ -32,13 +32,13 @@ async def on_request(request):
 """
 
 
-def office(tmp_path, policy=POLICY):
+def harness(tmp_path, policy=POLICY):
     (tmp_path / "policy.py").write_text(HEAD + policy)
     return PolicyKit(tmp_path / "policy.py")
 
 
 def test_request_to_user_is_sent_to_all_contacts(tmp_path):
-    kit = office(tmp_path)
+    kit = harness(tmp_path)
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     kit.register("sip:bob@example.com", "sip:bob@10.0.0.3:5060", source="192.0.2.3:4000")
     desk, mobile = kit.request("OPTIONS", "sip:bob@example.com")
@@ -60,14 +60,14 @@ def test_request_to_user_is_sent_to_all_contacts(tmp_path):
 @pytest.mark.parametrize("name", ["Content-Type", "content-type", "c"])
 def test_content_type_is_not_duplicated(tmp_path, name):
     text = POLICY.replace("timeout=5", f"timeout=5, headers='{name}: a/b\\r\\n'")
-    kit = office(tmp_path, text)
+    kit = harness(tmp_path, text)
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     (sent,) = kit.request("OPTIONS", "sip:bob@example.com")
     assert sent.message.named(b"Content-Type") == [b"a/b"]
 
 
 def test_request_uses_connection_of_phone_while_open(tmp_path):
-    kit, table, place = office(tmp_path), FlowTable.create(0, 7), address("203.0.113.9:40001")
+    kit, table, place = harness(tmp_path), FlowTable.create(0, 7), address("203.0.113.9:40001")
     table.reset()
     flow = table.add_connection(1, FIRST_STREAM_LISTENER, TCP, False, 0, place.sockaddr)
     place, worker = address_with_transport(place, TCP, flow), kit.world.worker
@@ -78,7 +78,7 @@ def test_request_uses_connection_of_phone_while_open(tmp_path):
     )
     worker.flows = FlowTables([table])
     for header, is_kept_open in (("Require", False), ("Supported", True)):
-        register = Telephone("eve", place).register(headers=f"{header}: telepathy")
+        register = ScriptedPhone("eve", place).register(headers=f"{header}: telepathy")
         kit.world.deliver(register, place, FIRST_STREAM_LISTENER)
         assert table.has_registration(flow) is is_kept_open
     (sent,) = kit.request("OPTIONS", "sip:bob@example.com")
@@ -90,7 +90,7 @@ def test_request_uses_connection_of_phone_while_open(tmp_path):
 
 
 def test_generated_call_id_maps_to_sending_worker(tmp_path):
-    kit = office(tmp_path)
+    kit = harness(tmp_path)
     kit.world.worker.features[PolicyServices].owns_call_id = lambda call_id: call_id[0] % 4 == 0
     found = set()
     for number in range(8):
@@ -115,7 +115,7 @@ def test_generated_call_id_maps_to_sending_worker(tmp_path):
     ],
 )
 def test_2xx_ranks_highest_and_timeout_lowest(tmp_path, statuses, said):
-    kit = office(tmp_path)
+    kit = harness(tmp_path)
     for place in ("192.0.2.2", "192.0.2.3"):
         kit.register("sip:bob@example.com", f"sip:bob@{place}:5060")
     phones = kit.request("OPTIONS", "sip:bob@example.com")
@@ -125,7 +125,7 @@ def test_2xx_ranks_highest_and_timeout_lowest(tmp_path, statuses, said):
 
 
 def test_unreachable_contact_does_not_override_real_response(tmp_path):
-    kit = office(tmp_path)
+    kit = harness(tmp_path)
     for place in ("gone.example.net", "192.0.2.3"):
         kit.register("sip:bob@example.com", f"sip:bob@{place}:5060", source="192.0.2.3:5060")
     (sent,) = kit.request("OPTIONS", "sip:bob@example.com")
@@ -133,21 +133,23 @@ def test_unreachable_contact_does_not_override_real_response(tmp_path):
 
 
 def test_sips_request_is_not_sent_over_insecure_transport(tmp_path):
-    kit = office(tmp_path, POLICY.replace("request.uri.raw", "'sips:bob@example.com'"))
+    kit = harness(tmp_path, POLICY.replace("request.uri.raw", "'sips:bob@example.com'"))
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     assert [one.line for one in kit.request("OPTIONS", "sip:example.com")] == ["200 480"]
 
 
 def test_two_identical_calls_send_two_distinct_requests(tmp_path):
     text = "    for _ in (1, 2):\n        request.send_request('MESSAGE', 'sip:a@192.0.2.9')\n"
-    sent = office(tmp_path, f"async def on_request(request):\n{text}").request("OPTIONS", "sip:x@y")
+    sent = harness(tmp_path, f"async def on_request(request):\n{text}").request(
+        "OPTIONS", "sip:x@y"
+    )
     asked = [each.message for each in sent if each.message.is_request]
     names = [(each.call_id, each.branch, each.from_tag) for each in asked]
     assert [len(set(kind)) for kind in zip(*names, strict=True)] == [2, 2, 2]
 
 
 def test_two_phones_with_same_contact_both_get_request(tmp_path):
-    kit, aor = office(tmp_path), "sip:bob@example.com"
+    kit, aor = harness(tmp_path), "sip:bob@example.com"
     places = ["203.0.113.1:4000", "203.0.113.2:4000"]
     for number, place in enumerate(places):
         phone = {"Contact": f'<sip:bob@10.0.0.7>;+sip.instance="<urn:uuid:{number}>";reg-id=1'}
@@ -160,17 +162,17 @@ def test_two_phones_with_same_contact_both_get_request(tmp_path):
 def test_request_ids_differ_between_workers_and_nodes(tmp_path):
     causes = set()
     for node, process in ((1, 2), (1, 3), (2, 3)):
-        folder = tmp_path / f"{node}-{process}"
-        folder.mkdir()
-        world = World(folder, node=node)
-        world.counters = world.slots.counters(process)
+        directory = tmp_path / f"{node}-{process}"
+        directory.mkdir()
+        world = World(directory, node=node)
+        world.counters = world.process_table.counters(process)
         world.start_worker()
         causes.add(Task(world.worker).policy_invocation_id())
     assert len(causes) == 3
 
 
 def test_phone_that_does_not_allow_method_is_skipped(tmp_path):
-    kit, aor = office(tmp_path), "sip:bob@example.com"
+    kit, aor = harness(tmp_path), "sip:bob@example.com"
     phone = {"Contact": "<sip:bob@192.0.2.2:5060>", "Allow": "INVITE, ACK, BYE"}
     kit.request("REGISTER", "sip:example.com", to=aor, headers=phone)
     assert kit.request("OPTIONS", aor)[-1].line == "200 480"
@@ -189,7 +191,7 @@ def test_request_is_sent_from_listener_of_binding(tmp_path):
 
 
 def test_retransmitted_trigger_generates_identical_request(tmp_path):
-    kit = office(tmp_path)
+    kit = harness(tmp_path)
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     options = """
         OPTIONS sip:bob@example.com SIP/2.0
@@ -210,7 +212,7 @@ def test_retransmitted_trigger_generates_identical_request(tmp_path):
 
 @pytest.mark.parametrize(("timeout", "told_after"), [(5, 5), (40, 32)])
 def test_timeout_yields_408_and_unregistered_user_480(tmp_path, timeout, told_after):
-    kit = office(tmp_path, POLICY.replace("timeout=5", f"timeout={timeout}"))
+    kit = harness(tmp_path, POLICY.replace("timeout=5", f"timeout={timeout}"))
     assert kit.request("OPTIONS", "sip:nobody@example.com")[-1].line == "200 480"
     (message,) = kit.request("OPTIONS", "sip:other@198.51.100.7")
     assert str(message) == "198.51.100.7:5060 MESSAGE sip:other@198.51.100.7"
@@ -219,7 +221,7 @@ def test_timeout_yields_408_and_unregistered_user_480(tmp_path, timeout, told_af
 
 
 def test_user_may_be_addressed_at_server_ip(tmp_path):
-    kit = office(tmp_path)
+    kit = harness(tmp_path)
     kit.register("sip:bob@192.0.2.100", "sip:bob@192.0.2.2:5060")
     for uri in ("sip:bob@192.0.2.100", "sip:bob@192.0.2.100:5060"):
         (message,) = kit.request("OPTIONS", uri)
@@ -229,7 +231,7 @@ def test_user_may_be_addressed_at_server_ip(tmp_path):
 
 
 def test_periodic_task_can_send_requests(tmp_path):
-    kit = office(
+    kit = harness(
         tmp_path,
         """
 @every(60)
@@ -266,7 +268,7 @@ async def on_request(request):
     ],
 )
 def test_invalid_send_request_arguments_are_rejected(tmp_path, arguments, status):
-    kit = office(
+    kit = harness(
         tmp_path,
         f"async def on_request(request):\n    request.send_request({arguments})\n"
         "    request.reply(299)\n",
@@ -289,7 +291,7 @@ def test_dialog_methods_and_core_headers_are_rejected():
 
 
 def test_request_follows_path_of_binding(tmp_path):
-    kit = office(tmp_path)
+    kit = harness(tmp_path)
     path = "<sip:192.0.2.70;lr>, <sip:192.0.2.71;lr>"
     kit.register("sip:bob@example.com", "sip:bob@10.0.0.7:5060", path=path)
     (sent,) = kit.request("OPTIONS", "sip:bob@example.com")
@@ -299,12 +301,12 @@ def test_request_follows_path_of_binding(tmp_path):
 
 def test_full_worker_fails_generated_request_with_503(tmp_path):
     world, came = World(tmp_path, capacity=2), []
-    phone = Telephone("alice", address("192.0.2.1:5060"))
+    phone = ScriptedPhone("alice", address("192.0.2.1:5060"))
     world.deliver(phone.request("MESSAGE", "sip:bob@192.0.2.2"), phone.at)
     assert world.layer.is_full()
-    asked = ClientRequest(world.worker, "OPTIONS", b"x", lambda *parts: b"", came.append)
+    client_request = ClientRequest(world.worker, "OPTIONS", b"x", lambda *parts: b"", came.append)
     before = world.count("sipherd:transactions_refused")
-    asked.send_to(b"sip:192.0.2.9", b"")
+    client_request.send_to(b"sip:192.0.2.9", b"")
     assert (came, world.collect()) == ([503], [])
     assert world.count("sipherd:transactions_refused") == before + 1
 
@@ -313,5 +315,7 @@ def test_two_simultaneous_periodic_tasks_use_distinct_call_ids(tmp_path):
     work = (
         "@every(60)\nasync def {}(server):\n    server.send_request('OPTIONS', 'sip:192.0.2.8')\n"
     )
-    kit = office(tmp_path, f"{work.format('one')}{work.format('two')}async def on_request(r): pass")
+    kit = harness(
+        tmp_path, f"{work.format('one')}{work.format('two')}async def on_request(r): pass"
+    )
     assert len({each.message.call_id for each in kit.advance(1)}) == 2

@@ -21,7 +21,7 @@ def cdr(number: int = 1, **more: object) -> dict[str, object]:
 
 
 def lines(*cdrs: dict[str, object]) -> bytes:
-    return "".join(json.dumps(each, ensure_ascii=False) + "\n" for each in cdrs).encode()
+    return "".join(json.dumps(cdr, ensure_ascii=False) + "\n" for cdr in cdrs).encode()
 
 
 @pytest.fixture

@@ -38,7 +38,7 @@ from workers.control.health import HealthCheckResult, HealthStatus
 from workers.runtime.reload_outcome import ReloadOutcome
 from workers.settings.cluster import read_cluster_secret_key
 from workers.supervisor.upgrade_environment import DRY_RUN_ENV_VAR, HANDOVER_ENV_VAR
-from workers.system.version import FOLDER, VERSION
+from workers.system.version import PROGRAM_DIRECTORY, VERSION
 
 SHELL = Path(__file__).parent / "shell.txt"
 SECTIONS = sections(SHELL)
@@ -74,20 +74,20 @@ def test_client_commands_do_not_import_server_settings():
 class Shell:
     """Simulated shell session in a directory."""
 
-    def __init__(self, folder: Path, capsys: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.folder, self.capsys, self.monkeypatch = folder, capsys, monkeypatch
+    def __init__(self, directory: Path, capsys: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.directory, self.capsys, self.monkeypatch = directory, capsys, monkeypatch
         self.told: list[str] = []
-        monkeypatch.chdir(folder)
+        monkeypatch.chdir(directory)
         monkeypatch.setattr(
             "workers.supervisor.sockets.is_local_address", lambda host: host == "127.0.0.1"
         )
         monkeypatch.setattr(client, "send_command", self.tell)
 
-    def tell(self, folder: Path, method: str, params: dict[str, str]) -> Any:
+    def tell(self, directory: Path, method: str, params: dict[str, str]) -> Any:
         if params:
             self.told.append(f"-> {method} {' '.join(params.values())}")
-            assert folder == self.folder / "var"
-        return send_command(folder, method, params)
+            assert directory == self.directory / "var"
+        return send_command(directory, method, params)
 
     def played(self, text: str) -> Iterator[str]:
         """Run the commands in `text` and yield each one followed by its output."""
@@ -99,24 +99,24 @@ class Shell:
     def answers(self, line: str) -> Iterator[Any]:
         if line.startswith("$ sqlite3"):
             file, query = line.split(" ", 3)[2:]
-            with closing(sqlite3.connect(self.folder / file)) as database, database:
+            with closing(sqlite3.connect(self.directory / file)) as database, database:
                 yield from (" ".join(row) for row in database.execute(query))
         elif line.startswith("$ "):
             yield from self.run(line.removeprefix("$ sipherd"))
         elif line:
             name, _, text = line.partition(": ")
-            with (self.folder / name).open("a") as opened:
+            with (self.directory / name).open("a") as opened:
                 opened.write(f"{text}\n")
 
     def run(self, line: str) -> Iterator[str]:
         line, _, target = line.partition(" > ")
         line, _, given = line.partition(" < ")
-        if (self.folder / given).is_file():
-            given = (self.folder / given).read_text()
+        if (self.directory / given).is_file():
+            given = (self.directory / given).read_text()
         self.monkeypatch.setattr("sys.stdin", io.StringIO(f"{given}\n"))
         status, out, err = called(self.capsys, self.monkeypatch, *line.split())
         if target:
-            (self.folder / target).write_text(out)
+            (self.directory / target).write_text(out)
         else:
             yield from out.splitlines()
         yield from (f"! {each}" for each in err.splitlines())
@@ -137,7 +137,7 @@ def test_command_output_matches_transcript(title, text, tmp_path, capsys, monkey
 
 def test_version_option_prints_version_and_directory(capsys, monkeypatch):
     status, out, err = called(capsys, monkeypatch, "--version")
-    assert (status, out, err) == (0, f"sipherd {VERSION} in {FOLDER}\n", "")
+    assert (status, out, err) == (0, f"sipherd {VERSION} in {PROGRAM_DIRECTORY}\n", "")
 
 
 @pytest.mark.parametrize(
@@ -422,7 +422,7 @@ def test_os_error_is_printed_as_readable_message(error, said, capsys, monkeypatc
 
 
 @pytest.mark.parametrize(
-    ("text", "folder"),
+    ("text", "directory"),
     [
         ("[workers]\nudp = 0\nunknown = 1\n", "var"),
         ('[node]\nruntime_dir = "there"\nid = "x"\n', "there"),
@@ -436,7 +436,7 @@ def test_os_error_is_printed_as_readable_message(error, said, capsys, monkeypatc
     ],
 )
 def test_ctl_finds_control_socket_despite_invalid_config(
-    text, folder, tmp_path, capsys, monkeypatch
+    text, directory, tmp_path, capsys, monkeypatch
 ):
     file = tmp_path / "s.toml"
     file.write_text(text)
@@ -444,7 +444,7 @@ def test_ctl_finds_control_socket_despite_invalid_config(
     status, _, err = called(capsys, monkeypatch, "ctl", "-c", str(file), "ps")
     assert status == ExitStatus.NOT_RUNNING
     assert err.startswith(
-        f"sipherd: cannot connect to the server at {tmp_path}/{folder}/control.sock: "
+        f"sipherd: cannot connect to the server at {tmp_path}/{directory}/control.sock: "
     )
 
 

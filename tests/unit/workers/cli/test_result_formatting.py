@@ -55,7 +55,7 @@ def test_dump_has_one_line_per_contact():
     there = {"Contact": "sip:a@example.com@10.0.0.1;ob", "Expires": 3, "User-agent": "x"}
     behind = {**there, "Received": "sip:192.0.2.1:1024"}
     phones = [{"AOR": "alice", "Contacts": [there, behind]}, {"AOR": "bob"}]
-    rows = flatten_ul_dump({"Domains": [{"AORs": [each]} for each in phones]})
+    rows = flatten_ul_dump({"Domains": [{"AORs": [phone]} for phone in phones]})
     assert [row.get("Contact") for row in rows] == ["10.0.0.1", "192.0.2.1:1024", None]
     assert [row["AOR"] for row in rows] == ["alice", "alice", "bob"]
 

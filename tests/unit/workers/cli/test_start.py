@@ -41,10 +41,10 @@ ANSWERS = "async def on_request(request): request.reply(404)\n"
 
 @pytest.fixture(scope="module")
 def before(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
-    folder = tmp_path_factory.mktemp("before") / "run"
-    found = Running(max(RECORDED.glob("running-*.tar.xz")), folder)
-    yield found
-    found.close()
+    directory = tmp_path_factory.mktemp("before") / "run"
+    running = Running(max(RECORDED.glob("running-*.tar.xz")), directory)
+    yield running
+    running.close()
 
 
 def hand(before: Running, /, **otherwise: Any) -> list[ChildSpec]:
@@ -53,11 +53,14 @@ def hand(before: Running, /, **otherwise: Any) -> list[ChildSpec]:
     os.environ[HANDOVER_ENV_VAR] = str(upgrade_state.write_upgrade_state(state))
     for fd in chain(*state.fds_to_keep_open().values()):
         os.set_inheritable(fd, True)
-    return [ChildSpec(role, lambda child: 0) for role in {each.role for each in state.children}]
+    return [
+        ChildSpec(role, lambda child: 0)
+        for role in {saved_child.role for saved_child in state.children}
+    ]
 
 
 def test_trial_rejects_what_start_would_and_leaves_no_files(before, tmp_path, capfd):
-    file, left = tmp_path / "policy.py", before.folder / ".trial"
+    file, left = tmp_path / "policy.py", before.directory / ".trial"
     routing = before.config.routing.model_copy(update={"script": file})
     config = before.config.model_copy(update={"routing": routing})
 
@@ -71,10 +74,10 @@ def test_trial_rejects_what_start_would_and_leaves_no_files(before, tmp_path, ca
 
     def said(*given: Any) -> str:
         assert run(partial(trial, *given)) == 0
-        assert sorted(before.folder.iterdir()) == files
+        assert sorted(before.directory.iterdir()) == files
         return capfd.readouterr().out
 
-    files = sorted(before.folder.iterdir())
+    files = sorted(before.directory.iterdir())
     (left / "of one that was killed").mkdir(parents=True)
     assert said(ANSWERS) == f'{{"version":"{VERSION}"}}\n'
     assert "is never awaited" in said("async def on_request(request): request.authorize()")
@@ -94,7 +97,7 @@ def test_upgrade_takes_exclusive_ownership_and_listens_to_children(
         )
         assert (gc.isenabled(), gc.get_freeze_count() > 0, steps) == (True, True, ["ahead"])
         found: deque[int] = deque()
-        os.write(resources.log_output.pipe.ends[1], b"a line of a child\n")
+        os.write(resources.log_output.pipe.fds[1], b"a line of a child\n")
         system.wait(0, found)
         assert list(found) == [signal.SIGHUP] * is_reload_pending
         os.write(resources.readiness_pipe[1], bytes(4))

@@ -85,9 +85,9 @@ class Nodes:
 
 
 def opened(secure: bool) -> Iterator[Nodes]:
-    made = Nodes(secure)
-    yield made
-    for bus in made.opened:
+    nodes = Nodes(secure)
+    yield nodes
+    for bus in nodes.opened:
         bus.close()
 
 

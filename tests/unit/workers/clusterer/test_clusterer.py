@@ -14,7 +14,7 @@ import orjson
 import pytest
 
 from proxy.cluster.change_encoder import ChangeEncoder
-from proxy.cluster.counts import PIPE, PROFILE
+from proxy.cluster.counts import PROFILE_COUNT, RATE_LIMIT_COUNT
 from proxy.cluster.digests import AntiEntropyDigests
 from proxy.cluster.frames import Frame, decode, encode
 from proxy.cluster.link import LinkState
@@ -40,7 +40,7 @@ from proxy.shm.history_codec import join_events
 from proxy.shm.in_parts import iter_batches
 from proxy.shm.profile_table import ProfileTable
 from proxy.shm.script_records import ScriptRecordStore
-from proxy.shm.table_ids import DESTINATIONS, DIALOGS, LOCATION, SCRIPTS
+from proxy.shm.table_ids import DIALOGS, GATEWAY_STATES, LOCATION, SCRIPT_TABLES
 from proxy.storage.queries import decode_storage_query
 from proxy.versions.hlc import HybridClock
 from tests.support.cluster.clusterer import WALL, Clusterer, config
@@ -90,7 +90,7 @@ def clusterer(child: Any) -> Clusterer:
 )
 def test_rows_are_sent_once_to_each_recipient(to, reached, told, clusterer):
     clusterer.reach(*reached, over=reached[0])
-    message = bytes((InternalMessage.ROWS,)) + to.to_bytes(2, "little") + b"rows"
+    message = bytes((InternalMessage.PROVISIONED_ROWS,)) + to.to_bytes(2, "little") + b"rows"
     assert clusterer.rows.send(message)
     assert clusterer.sent(FrameKind.ROWS) == [(node, b"rows") for node in told]
 
@@ -100,17 +100,17 @@ def test_events_are_queued_until_peer_is_reachable(clusterer, child, monkeypatch
     events = messengers.HistoryEventRelay(clusterer.topology)
     clusterer.reach()
     for number in range(5):
-        assert events.send(bytes((InternalMessage.EVENT, number)))
-    assert child.tables.slots.counter_total(EVENTS_LOST) == 2
+        assert events.send(bytes((InternalMessage.HISTORY_EVENT, number)))
+    assert child.tables.process_table.counter_total(EVENTS_LOST) == 2
     assert clusterer.sent(FrameKind.EVENT) == []
     clusterer.reach(2, 3)
     events.tick(), events.tick()
     newest = [(node, bytes((number,))) for node in (2, 3) for number in (2, 3, 4)]
     assert clusterer.sent(FrameKind.EVENT) == newest
-    assert events.send(bytes((InternalMessage.EVENT, 9)))
+    assert events.send(bytes((InternalMessage.HISTORY_EVENT, 9)))
     assert clusterer.sent(FrameKind.EVENT) == [(node, b"\x09") for node in (2, 3)], "at once"
-    heard = Frame(FrameKind.EVENT, 1, 2, 7, 5, 1, b"event")
-    clusterer.topology.clusters[1].on_frame(encode(heard), 0, WALL)
+    frame = Frame(FrameKind.EVENT, 1, 2, 7, 5, 1, b"event")
+    clusterer.topology.clusters[1].on_frame(encode(frame), 0, WALL)
     assert child.tables.events.pop_batch(9) == [(0, b"", 0, b"event")]
 
 
@@ -121,7 +121,7 @@ def test_events_are_sent_in_one_frame_unless_the_peer_is_too_old(clusterer, chil
     for each in clusterer.topology.clusters.values():
         each.membership.on_heartbeat(2, 5, beat, 0, WALL)
     clusterer.reach(2)
-    assert clusterer.events.send(bytes((InternalMessage.EVENTS,)) + join_events(bodies))
+    assert clusterer.events.send(bytes((InternalMessage.HISTORY_EVENTS,)) + join_events(bodies))
     kind = FrameKind.EVENTS if steady_ms else FrameKind.EVENT
     sent = [body for _, body in clusterer.sent(kind)]
     assert len(sent) == (1 if steady_ms else 2)
@@ -135,10 +135,10 @@ def test_queued_events_are_paced_to_socket_capacity(clusterer):
     events, told = clusterer.events, []
     clusterer.reach()
     for number in range(500):
-        events.send(b"%c%03d" % (InternalMessage.EVENT, number))
+        events.send(b"%c%03d" % (InternalMessage.HISTORY_EVENT, number))
     assert not events.has_backlog, "nobody would hear them"
     clusterer.reach(3)
-    events.send(b"%c500" % InternalMessage.EVENT)
+    events.send(b"%c500" % InternalMessage.HISTORY_EVENT)
     while sent := clusterer.sent(FrameKind.EVENT):
         told += [int(body) for _, body in sent]
         assert len(sent) < QUEUE_SIZES[DATA_CHANNEL] / 2, "changes need room too"
@@ -169,15 +169,15 @@ COUNTED = (  # tallies of the bus and of each cluster, as name or name=statistic
 def test_each_tally_is_added_to_its_statistic_once(clusterer, child):
     report, sums = ClusterStatusReporter(clusterer.topology, {}), Counter[int]()
     of_clusters = [
-        (each.wire.counters, COUNTED[1]) for each in clusterer.topology.clusters.values()
+        (each.outbox.counters, COUNTED[1]) for each in clusterer.topology.clusters.values()
     ]
     for now, more in enumerate((2, 0, 1)):
         for tallies, words in ((clusterer.bus.counters, COUNTED[0]), *of_clusters):
             for number, names in enumerate((word.split("=") for word in words.split()), 1):
                 tallies[names[0]] += more * number
-                sums[ids.BY_NAME[f"sipherd:cluster_{names[-1]}"]] += more * number
+                sums[ids.COLUMN_BY_NAME[f"sipherd:cluster_{names[-1]}"]] += more * number
         report.tick(now, WALL)
-        assert {each: child.tables.slots.counter_total(each) for each in sums} == sums
+        assert {each: child.tables.process_table.counter_total(each) for each in sums} == sums
 
 
 def test_invalid_peer_frames_are_counted(clusterer, child):
@@ -195,7 +195,7 @@ def test_invalid_peer_frames_are_counted(clusterer, child):
         *(ids.CLUSTER_BAD_FRAMES, ids.CLUSTER_UNKNOWN_FRAMES),
         *(ids.CLUSTER_HELLOS_REFUSED, ids.CLUSTER_STALE_FRAMES),
     )
-    assert [child.tables.slots.counter_total(each) for each in amiss] == [1, 2, 2, 2]
+    assert [child.tables.process_table.counter_total(each) for each in amiss] == [1, 2, 2, 2]
 
 
 def test_rejected_connections_are_logged_once_a_minute(clusterer, lines):
@@ -231,7 +231,7 @@ def test_peer_datagrams_and_rows_are_accepted_only_if_configured(wanted, child):
     cluster = Clusterer(child).topology.clusters[1]
     for kind in (FrameKind.COPY, FrameKind.ROWS, FrameKind.EVENT):
         cluster.on_frame(encode(Frame(kind, 1, 2, 7, 5, 1, b"SIP/2.0 200 OK\r\n\r\n")), 0, WALL)
-    assert cluster.wire.counters["unknown_frames"] == (0 if wanted else 2)
+    assert cluster.outbox.counters["unknown_frames"] == (0 if wanted else 2)
     asked = [
         decode_storage_query(data).query_id
         for *_, data in child.tables.storage_queries.pop_batch(9)
@@ -273,8 +273,11 @@ def test_commands_apply_per_cluster_until_overridden(clusterer, child):
     assert clusterer.nodes == {1: set(), 2: {2}}
     for status in (False, True):
         assert clusterer.order("set_status", cluster=1, node=7, status=status) == ""
-        assert [each.enabled for each in clusterer.topology.clusters.values()] == [status, True]
-    pipes = {"cluster": 2, "capability": COUNTER_CAPABILITIES[PIPE], "status": False}
+        assert [cluster.enabled for cluster in clusterer.topology.clusters.values()] == [
+            status,
+            True,
+        ]
+    pipes = {"cluster": 2, "capability": COUNTER_CAPABILITIES[RATE_LIMIT_COUNT], "status": False}
     assert clusterer.order("set_cap_status", **pipes) == ""
     child.tables.cluster.set_clusterer_start_epoch(clusterer.topology.saved_state.epoch)
     successor = Clusterer(child)
@@ -304,7 +307,10 @@ def test_disabled_nodes_and_capabilities_are_shown_as_disabled(clusterer, child,
     ][::-1]
     off = {"cluster": 2, "node": 3, "status": False}
     assert clusterer.order("set_status", **off) == ""
-    for cluster, capability in ((1, "usrloc-contact-repl"), (2, COUNTER_CAPABILITIES[PIPE])):
+    for cluster, capability in (
+        (1, "usrloc-contact-repl"),
+        (2, COUNTER_CAPABILITIES[RATE_LIMIT_COUNT]),
+    ):
         off = {"cluster": cluster, "capability": capability, "status": False}
         assert clusterer.order("set_cap_status", **off) == ""
     assert clusterer.order("synchronize", table=LOCATION) == "No other node can be reached"
@@ -333,11 +339,16 @@ def test_disabled_nodes_and_capabilities_are_shown_as_disabled(clusterer, child,
     ]
     assert shown[0].pop("usrloc-contact-repl") == "no"
     assert {*shown[0].values()} == {"yes"}
-    assert shown[1] == {COUNTER_CAPABILITIES[PIPE]: "no"}
+    assert shown[1] == {COUNTER_CAPABILITIES[RATE_LIMIT_COUNT]: "no"}
     clusterer.topology.ticked_at = 99
-    for cluster, capability in ((1, "usrloc-contact-repl"), (2, COUNTER_CAPABILITIES[PIPE])):
+    for cluster, capability in (
+        (1, "usrloc-contact-repl"),
+        (2, COUNTER_CAPABILITIES[RATE_LIMIT_COUNT]),
+    ):
         clusterer.order("set_cap_status", cluster=cluster, capability=capability, status=True)
-    assert not one.replication.disabled | clusterer.topology.clusters[2].counts.disabled
+    assert (
+        not one.replication.disabled_tables | clusterer.topology.clusters[2].counts.disabled_kinds
+    )
     assert following.resync_at == 99, "for what was left out meanwhile"
 
 
@@ -362,7 +373,7 @@ def test_obsolete_saved_commands_do_not_block_others(clusterer):
 def test_command_results_are_limited_to_status_page_size(clusterer):
     for _ in range(MAX_RESULTS + 3):
         clusterer.order("set_status", cluster=1, node=2, status=True)
-    assert [*clusterer.orders.results] == [str(each) for each in range(4, MAX_RESULTS + 4)]
+    assert [*clusterer.orders.results] == [str(index) for index in range(4, MAX_RESULTS + 4)]
 
 
 def test_epoch_increases_despite_clock_rollback_or_lost_file(child):
@@ -420,13 +431,13 @@ def test_each_cluster_event_has_its_log_level(clusterer, lines):
         "notice": ["node up", "node removed", "synced", "sharing tag changed"],
         "info": ["next hop"],
     }
-    wanted = [(level, event) for level, events in levels.items() for event in events]
-    for _, event in wanted:
-        clusterer.topology.clusters[2].wire.log_event(event, "node 3")
+    expected = [(level, event) for level, events in levels.items() for event in events]
+    for _, event in expected:
+        clusterer.topology.clusters[2].outbox.log_event(event, "node 3")
     del lines[:]
     ClusterStatusReporter(clusterer.topology, {}).tick(0, WALL)
     found = [line.removesuffix(' cluster=2 what="node 3"\n').split(maxsplit=3) for line in lines]
-    assert [(level, event) for _, level, _, event in found] == wanted
+    assert [(level, event) for _, level, _, event in found] == expected
 
 
 def test_failed_state_file_write_is_retried(clusterer):
@@ -454,14 +465,14 @@ def test_recreated_table_is_not_synced(is_same, child):
     known = ([1] if is_same else [], before.node_rows, before.reachable_peers)
     assert (after.synced_clusters, after.node_rows, after.reachable_peers) == known
     found = Clusterer(child).topology.clusters.values()
-    assert [each.anti_entropy.has_baseline for each in found] == [is_same, False]
+    assert [cluster.anti_entropy.has_baseline for cluster in found] == [is_same, False]
 
 
 def test_node_that_lost_a_policy_table_is_not_synced(child, tmp_path):
     child.config = child.config.model_copy(update={"tables": {"notes": None}})
     found = []
     for number, seed in enumerate((5, 5, 6)):
-        child.tables.scripts = {
+        child.tables.script_tables = {
             "notes": ScriptRecordStore.create(f"{tmp_path}/{number}", 9, seed=seed)
         }
         memory = saved_state.load_saved_state(child, WALL)
@@ -473,9 +484,10 @@ def test_node_that_lost_a_policy_table_is_not_synced(child, tmp_path):
         "of phones, gateways and notes: others may come and go"
     )
     settings = Clusterer(child).topology.clusters[1].settings
-    assert (settings.tables, settings.optional_tables) == ((LOCATION, DESTINATIONS), (SCRIPTS,)), (
-        "for 0.1.0"
-    )
+    assert (settings.tables, settings.optional_tables) == (
+        (LOCATION, GATEWAY_STATES),
+        (SCRIPT_TABLES,),
+    ), "for 0.1.0"
     cluster = child.config.cluster.model_copy(update={"contents": ("location",)})
     child.config = child.config.model_copy(update={"cluster": cluster})
     assert saved_state.read_table_hash_seeds(child) == [child.tables.location.seed], (
@@ -497,12 +509,15 @@ def test_gateway_channels_are_divided_in_one_cluster_only(child):
     child.tables.profiles = ProfileTable.create(None, 16, 16)
     topology = Clusterer(child).topology
     assert [topology.clusters[each].replication.supports_quotas for each in (1, 2)] == [True, False]
-    assert [topology.shared_count_kinds(each) for each in (1, 2)] == [[PROFILE, PIPE], [PIPE]]
+    assert [topology.shared_count_kinds(each) for each in (1, 2)] == [
+        [PROFILE_COUNT, RATE_LIMIT_COUNT],
+        [RATE_LIMIT_COUNT],
+    ]
     ClusterStatusReporter(topology, {}).tick(0, WALL)
     shown = orjson.loads(child.tables.cluster_status.read())["clusters"][0]["capabilities"]
     assert [each["name"] for each in shown["Capabilities"][-2:]] == [
-        COUNTER_CAPABILITIES[PROFILE],
-        COUNTER_CAPABILITIES[PIPE],
+        COUNTER_CAPABILITIES[PROFILE_COUNT],
+        COUNTER_CAPABILITIES[RATE_LIMIT_COUNT],
     ]
 
 
@@ -600,7 +615,7 @@ def test_ended_call_releases_gateway_channel(by_another_node, child, tmp_path):
         ended = encode_dialog(replace(call, state=DialogState.DELETED))
         adapter = create_dialog_adapter(child)
         assert adapter is not None
-        assert adapter.commit(call.key, calls.read_with_stamp(call.key)[1], payload, ended)
+        assert adapter.commit(call.key, calls.read_with_commit_stamp(call.key)[1], payload, ended)
     else:
         tracker = create_dialog_tracker(child, HybridClock())
         assert tracker is not None
@@ -645,7 +660,7 @@ def test_database_row_makes_running_node_a_seed(clusterer):
     topology, cluster = clusterer.topology, clusterer.topology.clusters[2]
     told = []
     for now, seed in ((0, False), (9_000, False), (10_000, True)):
-        topology.set_nodes([each._replace(is_seed_node=seed) for each in topology.nodes])
+        topology.set_nodes([node._replace(is_seed_node=seed) for node in topology.nodes])
         cluster.tick(now, WALL + now)
         told.append(
             (
@@ -666,7 +681,7 @@ def test_node_loss_and_return_are_recorded_as_events(clusterer, child):
         told.append([])
         for body in events:
             event = HistoryEvent.decode(body)
-            told[-1].append((event.kind, event.who))
+            told[-1].append((event.kind, event.user))
             assert event[1] == WALL
             child.tables.events.consume_peeked()
     lost, back = EventKind.NODE_LOST, EventKind.NODE_BACK
@@ -688,7 +703,7 @@ def test_node_returning_right_after_start_raises_event(clusterer, child):
         clusterer.reach(2, 3)
         report.tick(0, WALL), report.tick(STARTUP_GRACE_MS, WALL)
         events = [HistoryEvent.decode(each) for *_, each in child.tables.events.pop_batch(9)]
-        assert [(event.kind, event.who) for event in events] == [
+        assert [(event.kind, event.user) for event in events] == [
             (EventKind.NODE_BACK, who) for who in told
         ]
         assert saved_state.load_saved_state(child, WALL).reachable_peers == [2, 3]
@@ -756,7 +771,7 @@ def test_status_of_slow_clusterer_is_used_but_not_of_hung_one(clusterer, child):
 
 def test_cluster_shares_only_configured_tables(child):
     child.tables = replace(child.tables, subscriptions=child.tables.location)
-    tables = {each.name: each.table_id for each in REPLICATED_DATA_KINDS if each.table_id}
+    tables = {kind.name: kind.table_id for kind in REPLICATED_DATA_KINDS if kind.table_id}
     found = {name: [*open_replicated_table_store(child, [name]).codecs] for name in tables}
     nothing = {"dialogs": [], "tables": []}  # dialog tracking is off and there are no policy tables
     assert found == {name: [table] for name, table in tables.items()} | nothing
@@ -764,44 +779,44 @@ def test_cluster_shares_only_configured_tables(child):
 
 def test_all_policy_tables_are_compared(child, tmp_path):
     names = ("a", "b", "c")
-    child.tables.scripts = {n: ScriptRecordStore.create(str(tmp_path / n), 64) for n in names}
-    wanted = [b"%b\0%d" % (name.encode(), number) for name in names for number in range(9)]
-    for key in wanted:
-        assert child.tables.scripts[key[:1].decode()].commit(key, 0, b"record", 99, 1)
+    child.tables.script_tables = {n: ScriptRecordStore.create(str(tmp_path / n), 64) for n in names}
+    expected = [b"%b\0%d" % (name.encode(), number) for name in names for number in range(9)]
+    for key in expected:
+        assert child.tables.script_tables[key[:1].decode()].commit(key, 0, b"record", 99, 1)
     adapter = create_script_table_adapter(child)
     assert adapter is not None
     found = [key for rows in iter_batches(adapter.scan, 2) for key, _ in rows]
-    assert sorted(found) == wanted
+    assert sorted(found) == expected
     tables = [
         adapter.table_for_key(b"%b\0a\0key" % name) for name in (b"a", b"b", b"c", b"of others")
     ]
-    assert tables == [*child.tables.scripts.values(), None]
-    assert adapter.body_to_replicate(wanted[0], b"record") is None, (
+    assert tables == [*child.tables.script_tables.values(), None]
+    assert adapter.body_to_replicate(expected[0], b"record") is None, (
         "a peer would refuse all that comes with it"
     )
     theirs = encode_record(ScriptRecord().with_value(b"text", NEVER_EXPIRES, (5, 2), 0))
     assert adapter.commit(b"b\0key", 0, None, theirs)
-    assert child.tables.scripts["b"].read(b"b\0key") == theirs
+    assert child.tables.script_tables["b"].read(b"b\0key") == theirs
     store, horizon = (
         open_replicated_table_store(child, ["location", "tables"]),
         ExpiryCutoffs(7, 0, 0, 0),
     )
     keys = b"c\0key", b"of others\0key"
-    assert [store.merge_peer_record(SCRIPTS, key, theirs, horizon) for key in keys] == [
+    assert [store.merge_peer_record(SCRIPT_TABLES, key, theirs, horizon) for key in keys] == [
         theirs,
         None,
     ]
-    assert [store.read_record(SCRIPTS, key) for key in keys] == [theirs, None]
+    assert [store.read_record(SCRIPT_TABLES, key) for key in keys] == [theirs, None]
     scanned = [key for found in iter_batches(store.scan_records, 1_000) for _, key, _ in found]
     assert scanned == [b"b\0key", b"c\0key"]
-    for hidden, shown in (({SCRIPTS}, (LOCATION,)), (set(), (LOCATION, SCRIPTS))):
+    for hidden, shown in (({SCRIPT_TABLES}, (LOCATION,)), (set(), (LOCATION, SCRIPT_TABLES))):
         store.exclude_tables(hidden)  # while a node of an earlier version is reachable
         assert store.tables == shown
     telling = ChangeEncoder(AntiEntropyDigests(), store.codecs, set())
     telling.begin_iteration(0)
-    for key in (*keys, wanted[0]):
-        child.tables.changes.append_change(SCRIPTS, key)
-    assert (store.read_changes(9, 0, telling), telling.count) == (3, 1)
+    for key in (*keys, expected[0]):
+        child.tables.changes.append_change(SCRIPT_TABLES, key)
+    assert (store.read_changes(9, 0, telling), telling.change_count) == (3, 1)
 
 
 def test_reload_applies_nodes_from_file_but_keeps_database_nodes(child):
@@ -867,7 +882,7 @@ def test_control_command_returns_clusterer_result(child, refusal, code):
 def test_shutdown_waits_only_for_workers(child):
     process: Any = SimpleNamespace(child=child)
     assert ClustererProcess._has_workers(process)
-    child.tables.slots.release_row(3)
+    child.tables.process_table.release_row(3)
     assert not ClustererProcess._has_workers(process)
 
 
@@ -877,14 +892,18 @@ def test_final_worker_changes_are_replicated_before_leaving(stay, monkeypatch):
     if stay:
         monkeypatch.setattr("workers.clusterer.process.SHUTDOWN_DRAIN_S", 0.0)
     did: list[str] = []
-    sending = SimpleNamespace(started=True, acked=4)
+    sending = SimpleNamespace(is_started=True, acked_position=4)
     cluster = SimpleNamespace(
         announce_shutdown=lambda idle: did.append(f"leave, idle={idle}"),
         replication=SimpleNamespace(backlog=SimpleNamespace(head=5)),
         links={
             2: SimpleNamespace(next_hop=2, sender=sending),
-            3: SimpleNamespace(next_hop=0, sender=SimpleNamespace(started=True, acked=0)),
-            4: SimpleNamespace(next_hop=4, sender=SimpleNamespace(started=False, acked=0)),
+            3: SimpleNamespace(
+                next_hop=0, sender=SimpleNamespace(is_started=True, acked_position=0)
+            ),
+            4: SimpleNamespace(
+                next_hop=4, sender=SimpleNamespace(is_started=False, acked_position=0)
+            ),
         },
     )
     workers = iter([True] * 2 if stay else [True, False, False, False])
@@ -900,7 +919,7 @@ def test_final_worker_changes_are_replicated_before_leaving(stay, monkeypatch):
 
     def attend(_ready: object) -> None:
         did.append("turn")
-        sending.acked += did.count("turn") == 4  # the peer has everything
+        sending.acked_position += did.count("turn") == 4  # the peer has everything
 
     process.run_iteration = attend
     process._shutdown_iteration = lambda: ClustererProcess._shutdown_iteration(process)

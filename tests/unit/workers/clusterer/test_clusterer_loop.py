@@ -15,7 +15,7 @@ import orjson
 import pytest
 
 from proxy.cluster.cluster import Cluster
-from proxy.cluster.counts import PIPE, PROFILE
+from proxy.cluster.counts import PROFILE_COUNT, RATE_LIMIT_COUNT
 from proxy.cluster.frames import Frame, decode, encode
 from proxy.cluster.messages import FrameKind
 from proxy.dialog.profiles import GATEWAY
@@ -160,9 +160,9 @@ class World:
         page = orjson.loads(tables.cluster_status.read())
         acts = [tag for tag in tags.names if tables.cluster.is_active_for_tag(tag.encode())]
         known = [tags.get(tag).active_node for tag in tags.names]
-        bad = tables.slots.counter_total(CLUSTER_BAD_FRAMES)
-        why = page["clusters"][0]["status"]["why"].partition(":")[0]
-        shown = f"{why}, {page['answers']}, bad frames {bad}, acts for {acts}, node 2: {known}"
+        bad = tables.process_table.counter_total(CLUSTER_BAD_FRAMES)
+        reason = page["clusters"][0]["status"]["why"].partition(":")[0]
+        shown = f"{reason}, {page['answers']}, bad frames {bad}, acts for {acts}, node 2: {known}"
         if shown != self.shown:
             self.shown = shown
             self.said.append(f"{self.now} {shown}")
@@ -186,7 +186,7 @@ class World:
 def world(child: ChildProcessContext, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
     fds = [os.eventfd(0, os.EFD_NONBLOCK) for _ in range(2 + MAX_READERS)]
     child.stop_fd, child.parent_fd, *child.reader_eventfds = fds
-    child.readers = ChangeRingReaders(child.tables.changes, child.reader_eventfds)
+    child.change_ring_readers = ChangeRingReaders(child.tables.changes, child.reader_eventfds)
     child.clusterer_mailbox = Mailbox.open(1 << 16)
     world, addresses = World(child), Addresses()
     world.addresses = addresses
@@ -209,8 +209,8 @@ def world(child: ChildProcessContext, monkeypatch: pytest.MonkeyPatch) -> Iterat
         os.close(fd)
 
 
-ROWS = bytes((InternalMessage.ROWS,)) + b"\2\0rows"
-EVENT = bytes((InternalMessage.EVENT,)) + b"event"
+ROWS = bytes((InternalMessage.PROVISIONED_ROWS,)) + b"\2\0rows"
+EVENT = bytes((InternalMessage.HISTORY_EVENT,)) + b"event"
 FOREIGN = encode(Frame(FrameKind.COUNTS, 9, 2, 7, 1, 1))
 ANSWER = encode(Frame(FrameKind.ROWS, CLUSTER, 2, 7, 1, 1, b"more"))
 COURSE = """
@@ -295,7 +295,7 @@ def test_clusterer_follows_expected_timeline(world, child, lines):
         for user in users:
             aor, now_ms = b"%d@example.com" % user, WALL + world.now
             editor.add_binding(aor, phone(b"sip:a@h"), now_ms // 1_000, now_ms)
-        child.readers.wake()
+        child.change_ring_readers.wake()
 
     def there(*users: int) -> None:
         """Register phones at the peer while the local storage process sleeps."""
@@ -337,8 +337,8 @@ def test_clusterer_follows_expected_timeline(world, child, lines):
     assert world.end_naps == [child.stop_fd, child.parent_fd]
     assert process.topology.ticked_at == world.now, "an operator's comparison is due by this"
     assert os.eventfd_read(child.reader_eventfds[READER_STORAGE]) == 2, "whenever some came"
-    world.said.append(", ".join(f"{name} {count}" for name, count in world.did.items()))
-    assert "\n".join(world.said) == COURSE.strip()
+    world.log_lines.append(", ".join(f"{name} {count}" for name, count in world.did.items()))
+    assert "\n".join(world.log_lines) == COURSE.strip()
     ((*_, asked),) = child.tables.storage_queries.pop_batch(9)
     assert decode_storage_query(asked) == StorageQuery(QueryKind.ROWS, CLUSTERER, 2, [b"more"])
     assert "nodes are not authenticated bind=127.0.0.1:5555" in "".join(lines)
@@ -355,7 +355,7 @@ def test_secure_clusterer_startup(of_database, world, child, lines, tmp_path):
     memory.write(), child.tables.cluster.set_clusterer_start_epoch(memory.epoch)
     world.now, process = 9_000, ClustererProcess(child)
     process.run_iteration(())
-    assert [each.links for each in process.clusters.values()] == [{}] * (not of_database)
+    assert [cluster.links for cluster in process.clusters.values()] == [{}] * (not of_database)
     asked = [
         decode_storage_query(data).kind for *_, data in child.tables.storage_queries.pop_batch(9)
     ]
@@ -403,7 +403,7 @@ def test_reload_keeps_nodes_loaded_from_database_meanwhile(world, child):
     nodes_in_the_database(child, 2, 7)
     process = ClustererProcess(child)
     with_cluster(child, peer_keys={2: "x" * 40})
-    commit = child.prepare(child)
+    commit = child.prepare_reload(child)
     process.run_iteration(())
     commit()
     assert ([*process.clusters[CLUSTER].links], process.topology.keys) == ([2], {2: "x" * 40})
@@ -421,15 +421,15 @@ def test_profiles_are_resent_after_quick_disable_and_enable(world, child):
     for status in (False, True):
         arguments = {
             "cluster": CLUSTER,
-            "capability": COUNTER_CAPABILITIES[PROFILE],
+            "capability": COUNTER_CAPABILITIES[PROFILE_COUNT],
             "status": status,
         }
         child.clusterer_mailbox.put(order_of("set_cap_status", **arguments))
         process.run_iteration(())
     world.now, counts = 1_000, process.clusters[CLUSTER].counts
-    counts.on_peer_counts(2, 1, 1, [(PROFILE, GATEWAY + b"\0north", 3)], world.now)
+    counts.on_peer_counts(2, 1, 1, [(PROFILE_COUNT, GATEWAY + b"\0north", 3)], world.now)
     process.run_iteration(())
-    assert counts.local_counts == {(PROFILE, b"trunk\0a"): 1}
+    assert counts.local_counts == {(PROFILE_COUNT, b"trunk\0a"): 1}
     sizes = [
         child.tables.profiles.member_count(GATEWAY + b"\0north", WALL // 1_000 + s)
         for s in (10, 12)
@@ -451,14 +451,14 @@ def test_reload_command_completes_once_nodes_are_loaded(world, child):
     child.clusterer_mailbox.put(bytes((InternalMessage.STORAGE_RESULT,)) + encode_result_part(part))
     process.run_iteration(())
     assert orjson.loads(child.tables.cluster_status.read())["answers"] == {"5": ""}
-    assert [each.node_id for each in process.topology.nodes] == [2, 7]
+    assert [node.node_id for node in process.topology.nodes] == [2, 7]
 
 
 def test_supervisor_exit_replicates_last_changes_and_stops(world, child, lines, tmp_path):
     with_cluster(child, key_file=tmp_path / "none is needed")
     process = ClustererProcess(child)
     world.join(process.clusters[CLUSTER])
-    child.tables.slots.release_row(3)  # no worker is left
+    child.tables.process_table.release_row(3)  # no worker is left
     editor = LocationEditor(child.tables.location, build_registrar_rules(child), HybridClock())
 
     def die() -> None:
@@ -468,7 +468,7 @@ def test_supervisor_exit_replicates_last_changes_and_stops(world, child, lines, 
     world.steps += [(1_530, "a reload", lambda: os.eventfd_write(child.wakeup_fd, 1))]
     world.steps += [(1_531, "", int), (1_555, "the supervisor dies", die), (9_000, "", int)]
     assert process.serve() == 0
-    said = world.said[-6:]
+    said = world.log_lines[-6:]
     before, after = (int(each.split()[-2]) for each in said[:2])
     assert after == before + 1, "a reload is seen to at once"
     assert said[3:] == ["1565 node 7: DATA 1", "1566 node 2: ACK 1 whole", "1566 node 7: BYE idle"]
@@ -526,7 +526,7 @@ def paced(world: World, monkeypatch: pytest.MonkeyPatch) -> Paced:
 def test_sleeps_until_earliest_cluster_tick(paced, wanted, pipes, wait):
     paced.wanted = dict(zip(paced.wanted, wanted, strict=True))
     paced.clusters[0].counts.on_peer_counts(
-        2, 1, 1, [(PIPE, b"%d" % n, 1) for n in range(pipes)], 1_000
+        2, 1, 1, [(RATE_LIMIT_COUNT, b"%d" % n, 1) for n in range(pipes)], 1_000
     )
     assert paced.turn(paced.process.wake_fd) == ([1_000], wait)
     assert paced.process.change_ring.is_reader_sleeping(READER_CLUSTER) == (wait > 1), (
@@ -608,7 +608,7 @@ def test_yields_cpu_after_heavy_work(paced, world, what, used_ns, is_waited_for,
     process = paced.process
     process.next_tick_at, module.time.thread_time_ns = wanted, lambda: used_ns
     for cluster, waits in zip(paced.clusters, (False, is_waited_for), strict=True):
-        cluster.wire.counters[what] = module.BUSY_THRESHOLD_RECORDS // 2
+        cluster.outbox.counters[what] = module.BUSY_THRESHOLD_RECORDS // 2
         cluster.anti_entropy = SimpleNamespace(is_transferring_snapshot=waits)
     world.poll = lambda ms, is_nap=False: paced.did.append(f"{'nap' if is_nap else 'wait'} {ms}")
     process._sleep()

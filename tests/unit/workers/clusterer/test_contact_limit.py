@@ -46,6 +46,6 @@ def test_both_nodes_keep_the_newest_contacts(child, first, second, kept, is_swap
     for _ in range(2):  # the tombstones keep a repeated record from bringing the surplus back
         store.merge_peer_record(LOCATION, AOR, theirs, ExpiryCutoffs(7, now, 0, 0))
         stored = decode(child.tables.location.read(AOR))
-        live = sorted(each.contact for each in stored if each.is_live(now))
+        live = sorted(binding.contact for binding in stored if binding.is_live(now))
         assert live == [b"sip:%d@192.0.2.1" % age for age in kept]
     assert store.at_end == (len(kept) == len(first + second)), "a removal must be replicated"

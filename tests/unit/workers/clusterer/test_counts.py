@@ -8,7 +8,7 @@ from typing import cast
 
 import pytest
 
-from proxy.cluster.counts import PIPE, PROFILE
+from proxy.cluster.counts import PROFILE_COUNT, RATE_LIMIT_COUNT
 from proxy.dialog.decoded import DialogRecord, Leg, encode
 from proxy.dialog.profiles import GATEWAY, gateway_quota_key
 from proxy.dialog.states import DialogState
@@ -37,10 +37,10 @@ class Site:
         self.number, self.sites = number, sites
         self.pipes = RateLimitTable.create(None, 2_000, PipeTiming(), seed=number)
         self.profiles = ProfileTable.create(None, 1_000, 4_000, seed=number)
-        with TemporaryDirectory() as folder:
-            self.dialogs = DialogTable.create(f"{folder}/dialogs", 1_000, seed=number)
+        with TemporaryDirectory() as directory:
+            self.dialogs = DialogTable.create(f"{directory}/dialogs", 1_000, seed=number)
         self.page = SharedClusterState.create(None, number, ("vip", "other"))
-        self.slots = ProcessTable.create(None, 4, ids.COUNT)
+        self.slots = ProcessTable.create(None, 4, ids.COUNTER_COUNT)
         cluster: dict[str, object] = {
             "bind": f"tcp://127.0.0.{number}:6400",
             "tags": {"vip": "backup", "other": "backup"},
@@ -65,9 +65,9 @@ class Site:
             profiles=self.profiles,
             dialogs=self.dialogs,
             cluster=self.page,
-            slots=self.slots,
+            process_table=self.slots,
         )
-        child = SimpleNamespace(tables=tables, config=self.config, slot=1)
+        child = SimpleNamespace(tables=tables, config=self.config, process_row=1)
         clusters = {1: self.sites.trio.clusters[self.number]}
         if self.pair:  # only the membership of this cluster matters
             clusters[9] = cast(
@@ -181,7 +181,7 @@ def test_the_size_of_a_profile_is_the_sum_over_the_nodes():
     assert sites.sizes() == [5, 5, 5]
     assert sites.sizes(b"trunk\0any\0value") == [1, 1, 1]
     assert sites.sizes(b"all\0") == sites.sizes(GATEWAY + b"\0north") == [1, 1, 1]
-    assert sites.trio.clusters[3].counts.local_counts == {(PROFILE, KEY): 1}
+    assert sites.trio.clusters[3].counts.local_counts == {(PROFILE_COUNT, KEY): 1}
 
 
 def test_profile_limit_is_cluster_wide_except_for_updates_in_flight():
@@ -291,12 +291,12 @@ def test_peer_counts_leave_capacity_for_local_values():
     _one, two = sites.nodes
     cluster = sites.trio.clusters[1]
     for number in range(3_000):
-        cluster.counts.set_local_count(PROFILE, b"trunk\0%d" % number, 1)
+        cluster.counts.set_local_count(PROFILE_COUNT, b"trunk\0%d" % number, 1)
     sites.run(4_000)
     values = two.profiles.counts_by_prefix(b"trunk", WALL // 1000)
     assert 0.65 * two.profiles.groups < len(values) <= 1 + 0.7 * two.profiles.groups
     assert two.slots.counter_total(ids.CLUSTER_COUNTS_REFUSED) >= 3_000 - len(values)
-    cluster.counts.set_local_count(PROFILE, values[0][0], 7)
+    cluster.counts.set_local_count(PROFILE_COUNT, values[0][0], 7)
     sites.run(500)
     assert (values[0][0], 0, 7) in two.profiles.counts_by_prefix(b"trunk", WALL // 1000), (
         "it is known"
@@ -304,9 +304,9 @@ def test_peer_counts_leave_capacity_for_local_values():
     two.call(1)
     assert two.size() == 1
     for key, *_ in values:
-        cluster.counts.set_local_count(PROFILE, key, 0)
+        cluster.counts.set_local_count(PROFILE_COUNT, key, 0)
     sites.run(400)
-    cluster.counts.set_local_count(PROFILE, b"trunk\0new", 1)
+    cluster.counts.set_local_count(PROFILE_COUNT, b"trunk\0new", 1)
     sites.run(400)
     assert two.size(b"trunk\0new") == 1, "there is room again"
 
@@ -333,7 +333,7 @@ def test_count_lost_to_lock_timeout_is_counted_and_applied_later():
 def test_large_update_is_applied_in_batches(monkeypatch):
     sites = Sites(3, pairs=((1, 3),))
     monkeypatch.setattr("workers.clusterer.counts.UPDATE_BATCH_SIZE", 2)
-    told = [(PROFILE, b"trunk\0%d" % number, 1) for number in range(3)]
+    told = [(PROFILE_COUNT, b"trunk\0%d" % number, 1) for number in range(3)]
     sites.trio.clusters[1].counts.on_peer_counts(2, 1, 99, told, sites.trio.now)
     one = sites.nodes[0]
     for more, sizes in ((True, [1, 1, 0]), (False, [1, 1, 1])):
@@ -366,7 +366,7 @@ def test_node_with_active_tags_reports_calls_of_its_pair(pair_and_site):
             site.page.set_sharing_tag_state(b"other", 1, active=site is active)
         sites.run(1_000)
         assert sites.sizes() == [5, 5, 5]
-        assert sites.trio.clusters[active.number].counts.local_counts == {(PROFILE, KEY): 4}
+        assert sites.trio.clusters[active.number].counts.local_counts == {(PROFILE_COUNT, KEY): 4}
     last = one.call(21, key=b"all\0")
     one.passing(SBT, 10, 1)  # the cluster has no "limits"
     sites.run(200)
@@ -389,18 +389,18 @@ def test_each_node_reports_calls_of_its_active_tag(pair_and_site, monkeypatch):
     one.page.set_sharing_tag_state(b"vip", 1, active=True)
     two.page.set_sharing_tag_state(b"other", 1, active=True)
     sites.run(2_000)
-    assert sites.trio.clusters[1].counts.local_counts == {(PROFILE, KEY): 4}
-    assert sites.trio.clusters[2].counts.local_counts == {(PROFILE, KEY): 2}
+    assert sites.trio.clusters[1].counts.local_counts == {(PROFILE_COUNT, KEY): 4}
+    assert sites.trio.clusters[2].counts.local_counts == {(PROFILE_COUNT, KEY): 2}
     assert sites.sizes() == [6, 6, 6]
     two.page.set_sharing_tag_state(b"other", 2, active=False)
     one.page.set_sharing_tag_state(b"other", 2, active=True)
     sites.run(2_000)
-    assert sites.trio.clusters[1].counts.local_counts == {(PROFILE, KEY): 6}
+    assert sites.trio.clusters[1].counts.local_counts == {(PROFILE_COUNT, KEY): 6}
     assert sites.sizes() == [6, 6, 6]
     for active, calls in ((False, 4), (True, 6)):  # and all that once more
         one.page.set_sharing_tag_state(b"other", 3, active=active)
         sites.run(1_000)
-        assert sites.trio.clusters[1].counts.local_counts == {(PROFILE, KEY): calls}
+        assert sites.trio.clusters[1].counts.local_counts == {(PROFILE_COUNT, KEY): calls}
 
 
 def test_calls_in_same_hash_bucket_are_distinguished(pair_and_site):
@@ -413,7 +413,7 @@ def test_calls_in_same_hash_bucket_are_distinguished(pair_and_site):
     assert one.profiles.join(KEY, b"a call that went", 5, 0, 1)
     one.page.set_sharing_tag_state(b"vip", 1, active=True)
     sites.run(2_000)
-    assert sites.trio.clusters[1].counts.local_counts == {(PROFILE, KEY): 2}
+    assert sites.trio.clusters[1].counts.local_counts == {(PROFILE_COUNT, KEY): 2}
 
 
 def test_without_tags_each_node_reports_calls_it_owns():
@@ -500,9 +500,9 @@ def test_idle_pipes_are_reported_as_zero():
         one.passing(RED, 10, 5, name)
         two.passing(RED, 10, 1, name)
     sites.run(1_000)
-    assert sites.trio.clusters[2].counts.peer_count(1, PIPE, b"p", sites.trio.now) == 5
+    assert sites.trio.clusters[2].counts.peer_count(1, RATE_LIMIT_COUNT, b"p", sites.trio.now) == 5
     sites.run(40_000)
-    assert sites.trio.clusters[2].counts.peer_count(1, PIPE, b"p", sites.trio.now) == 0
+    assert sites.trio.clusters[2].counts.peer_count(1, RATE_LIMIT_COUNT, b"p", sites.trio.now) == 0
     assert sites.trio.clusters[1].counts.local_counts == {}
 
 
@@ -512,9 +512,9 @@ def test_counts_are_resent_when_reenabled():
     one.call(1)
     sites.run(1_000)
     counts = sites.trio.clusters[1].counts
-    counts.set_enabled(PROFILE, False)
+    counts.set_enabled(PROFILE_COUNT, False)
     sites.run(1_000)
     assert two.size() == 0
-    counts.set_enabled(PROFILE, True)
+    counts.set_enabled(PROFILE_COUNT, True)
     sites.run(1_000)
     assert two.size() == 1

@@ -81,7 +81,7 @@ def test_retransmission_is_acknowledged_but_not_applied_again(child, applied):
 def test_malformed_drop_is_counted(child, applied, body):
     node = Node(child)
     node.receive(FrameKind.AUTH_DROP, body)
-    assert (applied, node.topology.clusters[1].wire.counters["bad_frames"]) == ([], 1)
+    assert (applied, node.topology.clusters[1].outbox.counters["bad_frames"]) == ([], 1)
 
 
 def test_without_use_domain_the_user_is_dropped_in_every_domain():

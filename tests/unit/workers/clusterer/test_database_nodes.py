@@ -73,7 +73,7 @@ class Table:
             number = decode_storage_query(query).query_id
             part = encode_result_part(QueryResultPart(number, status, False, list(rows)))
             assert self.nodes.on_query_result(bytes((InternalMessage.STORAGE_RESULT,)) + part)
-        return [each.node_id for each in self.taken[-1] if each.enabled]
+        return [cluster_node.node_id for cluster_node in self.taken[-1] if cluster_node.enabled]
 
 
 @pytest.fixture

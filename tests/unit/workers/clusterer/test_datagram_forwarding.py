@@ -29,31 +29,34 @@ class Node:
 
     def __init__(self, number: int, peer: int) -> None:
         self.first, self.inbox = Inbox.create(None, 4096), Inbox.create(None, 4096)
-        self.slots = ProcessTable.create(None, 1, ids.COUNT)
+        self.slots = ProcessTable.create(None, 1, ids.COUNTER_COUNT)
         self.eventfd = os.eventfd(0, os.EFD_NONBLOCK)
         places = SimpleNamespace(draining_slots=list, active_slots=lambda: [0, 1])
         shards = SimpleNamespace(owning_worker=lambda call: int(call == hash_call_id(b"x")))
         tables = SimpleNamespace(
-            slots=self.slots, places=places, shards=shards, inboxes=[self.first, self.inbox]
+            process_table=self.slots,
+            worker_table=places,
+            shards=shards,
+            inboxes=[self.first, self.inbox],
         )
         child: Any = SimpleNamespace(
-            tables=tables, slot=0, listeners=["one"], inbox_eventfds=[-1, self.eventfd]
+            tables=tables, process_row=0, listeners=["one"], inbox_eventfds=[-1, self.eventfd]
         )
         settings = ClusterProtocolSettings(node=number, cluster=1, peers=(peer,))
-        self.link = PeerLink(peer, settings.timers, settings.window)
+        self.link = PeerLink(peer, settings.timers, settings.send_window)
         self.wire = ClusterOutbox(settings, 1)
         self.handlers: dict[int, Any] = {}
         cluster: Any = SimpleNamespace(
             links={peer: self.link},
-            wire=self.wire,
+            outbox=self.wire,
             register_frame_handler=self.handlers.__setitem__,
         )
         self.messenger = AnycastRelay(child, {1: cluster})
         self.messenger.register_frame_handlers(cluster)
 
-    def hear(self, other: Node) -> None:
+    def receive_frames(self, other: Node) -> None:
         """Receive the frames that `other` has sent."""
-        for _, _, data in other.wire.outbox:
+        for _, _, data in other.wire.frames:
             frame = decode(data)
             self.handlers[frame.kind](self.link, frame, 0, 0)
 
@@ -83,7 +86,7 @@ def test_forwarded_datagram_reaches_worker_with_original_source(nodes):
     one.messenger.send(message())
     assert one.inbox.is_empty
     two.inbox.request_wakeup()
-    two.hear(one)
+    two.receive_frames(one)
     assert two.inbox.pop_batch(9) == [(0, SENDER, 0, OPTIONS)]
     assert os.eventfd_read(two.eventfd) == 1, "it is woken"
 
@@ -93,7 +96,7 @@ def test_copy_reaches_only_worker_of_other_node(nodes):
     one.messenger.send(bytes((ANYCAST_COPY,)) + OPTIONS)
     one.link.next_hop = 2
     one.messenger.send(bytes((ANYCAST_COPY,)) + OPTIONS)
-    two.hear(one)
+    two.receive_frames(one)
     told = bytes((ANYCAST_COPY,)) + b"\1\3" + OPTIONS
     assert two.inbox.pop_batch(9) == [(INTERNAL_LISTENER, b"", 0, told)]
     assert one.inbox.is_empty
@@ -105,7 +108,7 @@ def test_pending_invite_is_announced_to_all_workers(nodes):
     invite = b"INVITE sip:bob@example.com SIP/2.0\r\nCall-ID: x\r\n\r\n"
     one.link.next_hop = 2
     one.messenger.send(bytes((ANYCAST_COPY,)) + invite)
-    two.hear(one)
+    two.receive_frames(one)
     told = bytes((ANYCAST_COPY,)) + b"\1\3" + invite
     assert two.first.pop_batch(9) == two.inbox.pop_batch(9) == [(INTERNAL_LISTENER, b"", 0, told)]
 
@@ -117,7 +120,7 @@ def test_undeliverable_datagram_is_dropped(nodes):
     for _ in range(99):
         one.messenger.send(message())
     assert (
-        one.slots.counter_total(ids.BY_NAME["sipherd:inbox_full"])
+        one.slots.counter_total(ids.COLUMN_BY_NAME["sipherd:inbox_full"])
         == 99 - len(one.inbox.pop_batch(99))
         > 0
     )

@@ -35,8 +35,8 @@ from workers.clusterer.store import ReplicatedTableStore
 class Pair:
     """Two nodes, with helpers that set up a call on the first."""
 
-    def __init__(self, folder: Path) -> None:
-        self.a, self.b = Node(folder, 1), Node(folder, 2)
+    def __init__(self, directory: Path) -> None:
+        self.a, self.b = Node(directory, 1), Node(directory, 2)
 
     def ringing(self) -> Dialog:
         dialog = self.a.tracker.create(invite(), b"s:1")
@@ -44,13 +44,13 @@ class Pair:
         dialog.join_profile(b"all", b"", 1)
         dialog.join_profile(b"caller", b"alice", 1)
         dialog.on_provisional(response(180), b"s:2", b"192.0.2.2:5060")
-        assert self.b.hears_of(self.a)
+        assert self.b.replicate_from(self.a)
         return dialog
 
     def up(self) -> Dialog:
         dialog = self.ringing()
         dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
-        assert self.b.hears_of(self.a)
+        assert self.b.replicate_from(self.a)
         return dialog
 
     def equal(self) -> bool:
@@ -65,8 +65,8 @@ def pair(tmp_path: Path) -> Pair:
 def test_replica_is_byte_identical(pair):
     pair.up()
     assert pair.equal()
-    assert not pair.b.hears_of(pair.a)
-    assert not pair.a.hears_of(pair.b)
+    assert not pair.b.replicate_from(pair.a)
+    assert not pair.a.replicate_from(pair.b)
     assert pair.b.table.count_early_and_active() == (0, 1)
     assert pair.b.table.expires_at(KEY) == pair.a.table.expires_at(KEY)
 
@@ -79,7 +79,7 @@ def test_call_of_either_node_is_in_profile_on_both(pair):
     assert other is not None
     assert not other.join_profile(b"all", b"", 1), "the limit counts the other node's call"
     assert other.join_profile(b"all", b"", 2)
-    assert pair.a.hears_of(pair.b, dialog_key(b"call-2", b"a"))
+    assert pair.a.replicate_from(pair.b, dialog_key(b"call-2", b"a"))
     assert (pair.a.size(), pair.b.size()) == (2, 2)
 
 
@@ -87,11 +87,11 @@ def test_replicated_profile_members_ignore_limit_and_count_once(pair):
     dialog = pair.up()
     for number in range(3):
         dialog.set_variable(b"n", b"%d" % number)
-        assert pair.b.hears_of(pair.a)
+        assert pair.b.replicate_from(pair.a)
     assert pair.b.size() == 1
     dialog.leave_profile(b"all", b"")
     dialog.join_profile(b"caller", b"bob", 0)
-    pair.b.hears_of(pair.a)
+    pair.b.replicate_from(pair.a)
     assert (pair.b.size(), pair.b.size(b"caller\0bob")) == (0, 1)
 
 
@@ -118,7 +118,7 @@ def test_bye_on_one_node_ends_dialog_on_both(pair):
     found = pair.b.tracker.match_dialog(in_dialog_request(b"BYE", 2))
     assert found is not None
     assert found.on_bye_response(2, 200)
-    assert pair.a.hears_of(pair.b)
+    assert pair.a.replicate_from(pair.b)
     assert (pair.a.size(), pair.b.size()) == (0, 0)
     assert pair.a.table.count_early_and_active() == pair.b.table.count_early_and_active() == (0, 0)
     assert pair.a.dialog().record().owner_node == 2, "who acted last"
@@ -130,7 +130,7 @@ def test_dialog_is_owned_by_node_that_last_changed_it(pair):
     found = pair.b.tracker.match_dialog(in_dialog_request(b"INFO", 2))
     assert found is not None
     found.on_in_dialog_request(in_dialog_request(b"INFO", 2))
-    pair.a.hears_of(pair.b)
+    pair.a.replicate_from(pair.b)
     assert pair.equal()
     assert pair.a.dialog().record().owner_node == 2
     assert pair.a.dialog().set_variable(b"n", b"1")
@@ -156,8 +156,8 @@ def test_2xx_may_arrive_at_other_node(pair):
     pair.a.pass_time(60_000)
     assert pair.a.dialog().end(DialogEvent.FAILURE, EndReason.FAILED, 408)
     assert pair.a.size() == 0
-    assert pair.a.hears_of(pair.b)
-    assert not pair.b.hears_of(pair.a)
+    assert pair.a.replicate_from(pair.b)
+    assert not pair.b.replicate_from(pair.a)
     assert pair.a.dialog().state == DialogState.CONFIRMED_NA
     assert (pair.a.size(), pair.b.size()) == (1, 1)
 
@@ -167,7 +167,7 @@ def test_worker_change_conflicts_with_replicated_change(pair):
     found = pair.b.tracker.match_dialog(in_dialog_request(b"BYE", 2))
     assert found is not None
     found.on_bye_response(2, 200)
-    pair.a.hears_of(pair.b)
+    pair.a.replicate_from(pair.b)
     # a worker of the first node still holds the old state of the call
     dialog.callee_leg_offset, dialog.from_caller = at.HEADER_BYTES, True
     assert not dialog.on_bye_response(3, 200)
@@ -181,7 +181,7 @@ def test_late_bye_response_does_not_change_tombstone(pair):
     assert found is not None
     pair.a.dialog().end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
     pair.a.bury()
-    assert pair.b.hears_of(pair.a)
+    assert pair.b.replicate_from(pair.a)
     assert not found.on_bye_response(2, 200)
     found.on_ack()
     found.on_in_dialog_request(in_dialog_request(b"INFO", 9))
@@ -198,7 +198,7 @@ def test_callee_leg_is_found_after_peer_reorders_legs(pair):
         return True
 
     assert dialog.edit_record(reorder)
-    pair.b.hears_of(pair.a)
+    pair.b.replicate_from(pair.a)
     assert found.on_bye_response(2, 200)
     assert [leg.cseq for leg in found.record().callees] == [0, 0]
     assert [leg.caller_cseq for leg in found.record().callees] == [0, 2]
@@ -210,7 +210,7 @@ def test_ended_call_leaves_tombstone_until_all_nodes_have_it(pair):
     full = pair.a.body()
     assert full is not None
     pair.a.bury()
-    pair.b.hears_of(pair.a)
+    pair.b.replicate_from(pair.a)
     assert pair.equal()
     assert not pair.b.take(KEY, full), "what is late brings nothing back"
     for node in (pair.a, pair.b):
@@ -241,12 +241,12 @@ def test_tombstones_are_evicted_to_make_space_for_calls(tmp_path):
 def test_reused_call_id_and_tag_create_new_dialog_on_all_nodes(pair):
     dialog = pair.ringing()
     dialog.on_failure(407)
-    pair.b.hears_of(pair.a)
+    pair.b.replicate_from(pair.a)
     again = pair.a.tracker.create(invite(cseq=2, branch=b"z9hG4bKx2"), b"s:1")
     assert again is not None
     assert again.did != dialog.did
     assert again.key == KEY
-    pair.b.hears_all_of(pair.a)
+    pair.b.replicate_all_from(pair.a)
     assert pair.equal()
     assert pair.b.dialog().did == again.did
     assert pair.b.table.count == pair.a.table.count == 2
@@ -256,22 +256,22 @@ def test_reused_call_id_and_tag_create_new_dialog_on_all_nodes(pair):
 def test_reused_call_id_and_tag_replace_tombstone(pair):
     pair.ringing().on_failure(486)
     pair.a.bury()
-    pair.b.hears_of(pair.a)
+    pair.b.replicate_from(pair.a)
     again = pair.b.tracker.create(invite(cseq=2, branch=b"z9hG4bKx2"), b"s:1")
     assert again is not None
     assert pair.b.table.count == 1
-    assert pair.a.hears_of(pair.b)
+    assert pair.a.replicate_from(pair.b)
     assert pair.equal()
 
 
 def test_new_dialog_wins_even_after_clock_rollback(pair):
     dialog = pair.ringing()
     dialog.on_failure(407)
-    pair.b.hears_of(pair.a)
+    pair.b.replicate_from(pair.a)
     pair.b.store.set_time(WALL_MS - 3_600_000)
     again = pair.b.tracker.create(invite(cseq=2, branch=b"z9hG4bKx2"), b"s:1")
     assert again is not None
-    assert pair.a.hears_of(pair.b)
+    assert pair.a.replicate_from(pair.b)
     assert pair.a.dialog().did == again.did
 
 
@@ -285,7 +285,7 @@ def test_cdr_is_finalized_once(pair):
     pair.a.bury()
     assert not pair.a.take(KEY, encode(late))
     assert pair.b.take(KEY, encode(late))
-    assert pair.b.hears_of(pair.a)
+    assert pair.b.replicate_from(pair.a)
     assert pair.equal()
 
 
@@ -293,7 +293,7 @@ def test_record_that_peer_would_reject_is_not_sent(pair):
     dialog = pair.up()
     odd = replace(dialog.record(), from_uri=b"sip:a\x01@b")
     payload = encode(odd)
-    assert pair.a.table.commit(KEY, dialog.stamp, payload, odd.next_check_at, 0)
+    assert pair.a.table.commit(KEY, dialog.commit_stamp, payload, odd.next_check_at, 0)
     assert pair.a.body() is None
     assert pair.a.adapter.body_to_replicate(b"no key of a call", dialog.encoded_record) is None
     assert pair.a.slots.counters(1).get(ids.CORRUPT_RECORDS) == 2
@@ -302,7 +302,7 @@ def test_record_that_peer_would_reject_is_not_sent(pair):
 def test_corrupt_record_is_replaced(pair):
     assert pair.b.table.commit(KEY, 0, b"garbage", 0, 0)
     body = encode(DialogRecord(KEY, state=DialogState.EARLY, profiles=[(b"all", b"")]))
-    assert pair.b.adapter.commit(KEY, pair.b.table.read_with_stamp(KEY)[1], b"garbage", body)
+    assert pair.b.adapter.commit(KEY, pair.b.table.read_with_commit_stamp(KEY)[1], b"garbage", body)
     assert pair.b.size() == 1
 
 
@@ -310,9 +310,9 @@ def test_profile_member_added_before_crash_counts_once(pair):
     dialog = pair.a.tracker.create(invite(), b"s:1")
     assert dialog is not None
     dialog.join_profile(b"all", b"", 0)
-    did = dialog.encoded_record[at.AT_DID : at.DID_END]
+    did = dialog.encoded_record[at.DID_OFFSET : at.DID_END]
     pair.b.members.join(ALL, did, pair.b.table.hash_key(KEY), 0, 1)
-    assert pair.b.hears_of(pair.a)
+    assert pair.b.replicate_from(pair.a)
     assert pair.b.size() == 1
 
 
@@ -322,7 +322,7 @@ def test_locked_profile_does_not_block_replication(pair):
     members.arena.lock(stripe_at)
     pair.up().end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
     assert (pair.b.size(), pair.b.size(b"caller\0alice")) == (0, 1)
-    assert pair.b.hears_of(pair.a)
+    assert pair.b.replicate_from(pair.a)
     members.arena.unlock(stripe_at)
     assert pair.b.size(b"caller\0alice") == 0
     assert pair.b.slots.counters(1).get(ids.LOCK_TIMEOUTS) == 2, "to join it, and to leave it"
@@ -338,7 +338,7 @@ def test_call_is_replicated_even_if_profile_table_is_full(tmp_path):
     dialog = pair.a.tracker.create(invite(), b"s:1")
     assert dialog is not None
     dialog.join_profile(b"all", b"", 0)
-    assert pair.b.hears_of(pair.a), "the call goes on, and is counted as one without room"
+    assert pair.b.replicate_from(pair.a), "the call goes on, and is counted as one without room"
     assert pair.b.slots.counters(1).get(ids.PROFILES_FULL) == 1
 
 
@@ -356,15 +356,15 @@ def test_store_replicates_and_scans_both_tables(pair, tmp_path):
         assert location.table.commit(b"u%d@example.com" % number, 0, encode_bindings([phone]), 0, 1)
     telling = ChangeEncoder(AntiEntropyDigests(), store.codecs, set())
     telling.begin_iteration(0)
-    assert store.read_changes(1_000, 0, telling) == telling.count == 80
+    assert store.read_changes(1_000, 0, telling) == telling.change_count == 80
     for limit in (7, 1_000):
         tables = [
-            table for found in iter_batches(store.scan_records, limit) for table, _, _ in found
+            table for batch in iter_batches(store.scan_records, limit) for table, _, _ in batch
         ]
         assert Counter(tables) == {LOCATION: 40, DIALOGS: 40}
     for hidden, shown in (({LOCATION}, {DIALOGS: 40}), (set(), {LOCATION: 40, DIALOGS: 40})):
         store.exclude_tables(hidden)
-        records = [record for found in iter_batches(store.scan_records, 1_000) for record in found]
+        records = [record for batch in iter_batches(store.scan_records, 1_000) for record in batch]
         assert Counter(table for table, _, _ in records) == shown
         for table, key, _ in [(LOCATION, b"gone", b""), *records]:
             ring.append_change(table, key)

@@ -43,8 +43,8 @@ BEGINNING = [
 class Calls:
     """Three-node cluster to which call events are applied."""
 
-    def __init__(self, folder: Path) -> None:
-        self.nodes = [Node(folder, number) for number in range(1, NODES + 1)]
+    def __init__(self, directory: Path) -> None:
+        self.nodes = [Node(directory, number) for number in range(1, NODES + 1)]
         self.cseq = 1
         self.written: set[str] = set()  # dialog IDs whose CDR was written
         self.answered: set[bytes] = set()
@@ -53,7 +53,7 @@ class Calls:
         node = self.nodes[number]
         node.pass_time(1)
         if action == "hears":
-            node.hears_all_of(self.nodes[other])
+            node.replicate_all_from(self.nodes[other])
         elif action == "time":
             node.pass_time(other)
         elif action == "sweep":
@@ -76,24 +76,24 @@ class Calls:
 
     def respond(self, node: Node, action: str) -> None:
         branch = b"z9hG4bK%d" % self.cseq
-        found = node.tracker.match_invite(response(200, cseq=self.cseq), branch)
-        if found is not None and action == "rings":
-            found.on_provisional(response(180, cseq=self.cseq), b"s", b"d")
-        elif found is not None and action == "answered":
-            found.on_answer(response(200, cseq=self.cseq), b"s", b"d")
-            if found.is_live:
-                self.answered.add(found.did)
-        elif found is not None:
-            found.on_failure(486)
+        dialog = node.tracker.match_invite(response(200, cseq=self.cseq), branch)
+        if dialog is not None and action == "rings":
+            dialog.on_provisional(response(180, cseq=self.cseq), b"s", b"d")
+        elif dialog is not None and action == "answered":
+            dialog.on_answer(response(200, cseq=self.cseq), b"s", b"d")
+            if dialog.is_live:
+                self.answered.add(dialog.did)
+        elif dialog is not None:
+            dialog.on_failure(486)
 
     def within(self, node: Node, action: str) -> None:
-        found = node.tracker.match_dialog(in_dialog_request(b"INFO", 50))
-        if found is not None and action == "ack":
-            found.on_ack()
-        elif found is not None and action == "bye":
-            found.on_bye_response(50, 200)
-        elif found is not None:
-            found.on_in_dialog_request(in_dialog_request(b"INFO", 40))
+        dialog = node.tracker.match_dialog(in_dialog_request(b"INFO", 50))
+        if dialog is not None and action == "ack":
+            dialog.on_ack()
+        elif dialog is not None and action == "bye":
+            dialog.on_bye_response(50, 200)
+        elif dialog is not None:
+            dialog.on_in_dialog_request(in_dialog_request(b"INFO", 40))
 
     def sweep(self, node: Node) -> None:
         """Sweep ended dialogs on `node` and note which CDRs have been written."""
@@ -108,14 +108,14 @@ class Calls:
         for _ in range(2):
             for node in self.nodes:
                 for other in self.nodes:
-                    node.hears_all_of(other)
+                    node.replicate_all_from(other)
 
 
 @settings(max_examples=150, deadline=None, derandomize=True)
 @given(st.integers(0, len(BEGINNING)), STEPS)
 def test_all_nodes_converge_on_same_dialogs(known, steps):
-    with tempfile.TemporaryDirectory() as folder:
-        calls = Calls(Path(folder))
+    with tempfile.TemporaryDirectory() as directory:
+        calls = Calls(Path(directory))
         for first in BEGINNING[:known]:
             calls.act(*first)
         for step in steps:

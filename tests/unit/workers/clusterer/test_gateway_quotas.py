@@ -66,7 +66,7 @@ from workers.timekeeper.process import run as timekeeper
 
 KEY = GATEWAY + b"\0north"
 NOW = 1_800_000_000
-NOBODY_GONE: frozenset[int] = frozenset()
+NO_DEPARTED_NODES: frozenset[int] = frozenset()
 
 
 class Node:
@@ -82,13 +82,13 @@ class Node:
         child.config = child.config.model_copy(update={"gateways": SETS})
         assert child.config.node.id == ME
         self.child = child
-        self.places = SharedChannelCounters(child, self.members)
+        self.channel_counters = SharedChannelCounters(child, self.members)
 
     def enter(self, number: int, limit: int = 30) -> bool:
         return self.profiles.add_member(KEY, did(number), 7, limit, NOW)
 
     def calls(self) -> int:
-        trunks = self.places.gateway_usage(NOBODY_GONE)
+        trunks = self.channel_counters.gateway_usage(NO_DEPARTED_NODES)
         assert trunks is not None
         return trunks[b"north"].active_calls
 
@@ -101,45 +101,45 @@ def node(child: ChildProcessContext) -> Node:
 def test_no_channel_is_granted_before_quota_is_set(node):
     assert not node.enter(1)
     assert node.members.member_count(KEY, NOW) == 0
-    assert node.places.set_quota(b"north", 0) == 0
+    assert node.quotas.set_quota(b"north", 0) == 0
     assert not node.enter(1)
 
 
 def test_calls_are_limited_to_quota(node):
-    node.places.set_quota(b"north", 5)
+    node.quotas.set_quota(b"north", 5)
     assert [node.enter(number) for number in range(7)] == [True] * 5 + [False] * 2
     assert node.members.member_count(KEY, NOW) == node.calls() == 5
     assert gateway_quota(node.members, b"north", NOW) == 5
     assert CommandRegistry(node.child).call("gateway_list", {})["Gateways"][0]["share"] == 5
-    assert node.places.set_quota(b"north", 3) == 5
+    assert node.quotas.set_quota(b"north", 3) == 5
     assert node.profiles.remove_member(KEY, did(0), NOW)
     assert not node.enter(8)
-    assert node.places.set_quota(b"north", 6) == 4
+    assert node.quotas.set_quota(b"north", 6) == 4
     assert [node.enter(number) for number in (8, 9, 10)] == [True, True, False]
 
 
 def test_quota_update_is_retried_after_lock_timeout(node):
     """While the lock is held elsewhere, the previous quota applies."""
     members, place = node.members, gateway_quota_key(b"north")
-    node.places.set_quota(b"north", 5)
+    node.quotas.set_quota(b"north", 5)
     assert [node.enter(number) for number in range(2)] == [True, True]
     stripe_at = (
         layout.HEADER_BYTES + (members.hash_group_key(place) & 255) * layout.CACHE_LINE_BYTES
     )
     members.arena.lock(stripe_at)
     try:
-        assert node.places.set_quota(b"north", 1) == 5
-        assert node.child.tables.slots.counter_total(LOCK_TIMEOUTS) == 1
+        assert node.quotas.set_quota(b"north", 1) == 5
+        assert node.child.tables.process_table.counter_total(LOCK_TIMEOUTS) == 1
     finally:
         members.arena.unlock(stripe_at)
     for share in (1, 4):
         assert node.calls() == 2
         assert gateway_quota(members, b"north", NOW) == share
-        node.places.set_quota(b"north", 4)
+        node.quotas.set_quota(b"north", 4)
 
 
 def test_cluster_wide_limit_also_applies(node):
-    node.places.set_quota(b"north", 5)
+    node.quotas.set_quota(b"north", 5)
     for number in range(28):
         assert node.members.join(KEY, did(number, 2), 7, 0, NOW)  # replicas
     assert [node.enter(number) for number in range(3)] == [True, True, False]
@@ -147,13 +147,13 @@ def test_cluster_wide_limit_also_applies(node):
 
 
 def test_emergency_calls_bypass_quota_but_count(node):
-    node.places.set_quota(b"north", 1)
+    node.quotas.set_quota(b"north", 1)
     assert [node.enter(number, limit=0) for number in range(3)] == [True] * 3
     assert node.calls() == 3
 
 
 def test_unlimited_gateway_has_no_quota(node):
-    trunks = node.places.gateway_usage(NOBODY_GONE)
+    trunks = node.quotas.gateway_usage(NO_DEPARTED_NODES)
     assert trunks is not None
     assert trunks.keys() == {b"north"}
     assert node.profiles.add_member(GATEWAY + b"\0south", did(1), 7, 0, NOW)
@@ -163,11 +163,11 @@ def test_unlimited_gateway_has_no_quota(node):
 
 def test_gateway_whose_limit_was_removed_gets_unlimited_quota(node):
     """Otherwise the workers would keep applying the old quota."""
-    node.places.set_quota(b"north", 5)
+    node.quotas.set_quota(b"north", 5)
     usual = {"north": {"uri": "sip:192.0.2.50"}}
     sets = {"carriers": GatewaySetSettings.model_validate({"members": usual})}
     node.child.config = node.child.config.model_copy(update={"gateways": sets})
-    trunks = node.places.gateway_usage(NOBODY_GONE)
+    trunks = node.quotas.gateway_usage(NO_DEPARTED_NODES)
     assert trunks is not None
     assert trunks[b"north"].max_calls == UNLIMITED
 
@@ -175,8 +175,8 @@ def test_gateway_whose_limit_was_removed_gets_unlimited_quota(node):
 def test_load_balancer_resources_have_separate_quotas(node):
     entry = GatewayEntry("lb", "sip:192.0.2.9", resource="pstn=4;transcoding=2")
     groups = {"lb": SimpleNamespace(members=[entry])}
-    node.places._definitions = SimpleNamespace(reload_if_changed=lambda sets: True, groups=groups)
-    trunks = node.places.gateway_usage(NOBODY_GONE)
+    node.quotas._definitions = SimpleNamespace(reload_if_changed=lambda sets: True, groups=groups)
+    trunks = node.quotas.gateway_usage(NO_DEPARTED_NODES)
     assert trunks is not None
     assert {name: each.max_calls for name, each in trunks.items()} == entry.resource_limits
     assert [*entry.resource_limits.values()] == [4, 2]
@@ -208,24 +208,24 @@ def test_calls_from_previous_version_get_channels_for_a_minute(node):
     survey, placed = GatewayCallScan(node.members, ME), []
     for number, now in enumerate((90.0, 94.0, 96.0, 160.0, 170.0)):
         node.members.join(KEY, did(number), 7, 0, NOW)
-        assert survey.tick(frozenset({b"north"}), NOBODY_GONE, now)
+        assert survey.tick(frozenset({b"north"}), NO_DEPARTED_NODES, now)
         placed.append(node.members.member_count(gateway_quota_key(b"north"), NOW))
     assert placed == [1, 1, 3, 4, 4]
 
 
 def test_node_without_limits_skips_call_scan(node):
-    assert GatewayCallScan(node.members, ME).tick(frozenset(), NOBODY_GONE, 0.0)
+    assert GatewayCallScan(node.members, ME).tick(frozenset(), NO_DEPARTED_NODES, 0.0)
 
 
 def test_leader_receives_limit_and_demand(node):
     node.gateways.increment_counter(node.row, OVER_CALL_LIMIT, 3)
-    node.places.set_quota(b"north", 5)
-    trunks = node.places.gateway_usage(NOBODY_GONE)
+    node.quotas.set_quota(b"north", 5)
+    trunks = node.quotas.gateway_usage(NO_DEPARTED_NODES)
     assert trunks is not None
     assert trunks[b"north"].rejected_calls == 0, "that was before anybody asked"
     node.gateways.increment_counter(node.row, OVER_CALL_LIMIT, 4)
     node.gateways.write_u32(node.row, CALL_LIMIT_OVERRIDE, 21)
-    trunks = node.places.gateway_usage(NOBODY_GONE)
+    trunks = node.quotas.gateway_usage(NO_DEPARTED_NODES)
     assert trunks is not None
     assert trunks[b"north"] == (20, 0, 4, 0)
 
@@ -236,10 +236,10 @@ def test_existing_calls_get_channels_and_departed_nodes_are_counted(node):
         node.members.join(KEY, did(number, 2), 7, 0, NOW)
         node.members.join(KEY, did(number, 3), 7, 0, NOW)
     node.members.join(GATEWAY + b"\0south", did(9), 7, 0, NOW)
-    node.places.set_quota(b"north", 0)
+    node.quotas.set_quota(b"north", 0)
     assert node.calls() == 3
     assert not node.members.has_group(gateway_quota_key(b"south")), "it takes any number"
-    trunks = node.places.gateway_usage(frozenset({3}))
+    trunks = node.quotas.gateway_usage(frozenset({3}))
     assert trunks is not None
     assert (trunks[b"north"].active_calls, trunks[b"north"].orphaned_calls) == (3, 3)
 
@@ -263,13 +263,13 @@ class Site:
         self.child.tables = replace(child.tables, gateways=self.table)
         name = child.config.node.model_copy(update={"id": node, "site": site})
         self.child.config = child.config.model_copy(update={"node": name, "gateways": KEPT})
-        self.keeper = GatewayHealthMonitor(self.child)
+        self.timekeeper = GatewayHealthMonitor(self.child)
         self.seconds = 0
 
     def tick(self) -> int:
         """Advance the timekeeper by one tick and return 1 if the gateway is down on this node."""
         self.seconds += 2
-        self.keeper.tick(float(self.seconds), WALL + 1_000 * self.seconds)
+        self.timekeeper.tick(float(self.seconds), WALL + 1_000 * self.seconds)
         return self.table.read_u32(self.table.find_row(b"north"), DOWN)
 
     def find(self, down: bool) -> None:
@@ -357,14 +357,16 @@ def test_restarted_node_resumes_known_gateway_state(child, berlin, lines):
 def test_gateway_state_change_is_recorded_in_history_once(child, berlin):
     history = EventHistoryWriter(berlin.child)
     history.tick(0.0, WALL)
-    berlin.keeper = GatewayHealthMonitor(berlin.child, history)
+    berlin.timekeeper = GatewayHealthMonitor(berlin.child, history)
     for down in (True, False):
         berlin.find(down)
         berlin.tick(), berlin.tick()
-    found = History.open_shared(str(child.config.node.runtime_dir / HISTORY_FILE)).search(
+    match = History.open_shared(str(child.config.node.runtime_dir / HISTORY_FILE)).search(
         b"north", 9
     )
-    assert [(each.kind, each.at_ms, each.phrase) for each in found] == [
+    assert [
+        (history_event.kind, history_event.at_ms, history_event.phrase) for history_event in match
+    ] == [
         (EventKind.GATEWAY_UP, WALL, b""),
         (EventKind.GATEWAY_DOWN, WALL, b"no answer"),
     ]
@@ -376,7 +378,7 @@ def test_first_live_node_of_site_or_tag_holder_sends_pings(child):
     sites = [Site(child, *each) for each in ((11, "berlin"), (12, "berlin"), (3, "munich"))]
     found = []
     sites[1].tick()
-    assert sites[1].keeper._is_pinging_node, "while the clusterer has said nothing"
+    assert sites[1].timekeeper._is_pinging_node, "while the clusterer has said nothing"
     sites[1] = Site(child, 12, "berlin")
     for up in ((11, 12, 3), (11, 12, 3), (12, 3)):
         peers = [{"node_id": node, "next_hop": node * (node in up)} for node in (3, 12, 11)]
@@ -385,23 +387,25 @@ def test_first_live_node_of_site_or_tag_holder_sends_pings(child):
         for each in sites:
             each.seconds += 60
             each.tick()
-        found.append([each.keeper._is_pinging_node for each in sites])
+        found.append([each.timekeeper._is_pinging_node for each in sites])
         if len(found) == 2:
-            assert [each.keeper._ping_serial > 0 for each in sites][1:] == [False, True], "who asks"
+            assert [each.timekeeper._ping_serial > 0 for each in sites][1:] == [False, True], (
+                "who asks"
+            )
     assert found[1:] == [[True, False, True], [True, True, True]]
     first = sites[0]
     first.child.config = with_setting(first.child.config, "dialog", "sharing_tag", "vip")
     first.tick()
-    assert not first.keeper._is_pinging_node
+    assert not first.timekeeper._is_pinging_node
     page.set_sharing_tag_state(b"vip", 1, active=True)
     first.tick()
-    assert first.keeper._is_pinging_node
+    assert first.timekeeper._is_pinging_node
 
 
 def test_suspect_gateway_is_pinged_at_once_and_disabled_one_never(berlin, monkeypatch):
     asked = []
     berlin.tick()
-    monkeypatch.setattr(berlin.keeper, "_send_ping", lambda *_: asked.append(berlin.seconds))
+    monkeypatch.setattr(berlin.timekeeper, "_send_ping", lambda *_: asked.append(berlin.seconds))
     row = berlin.table.find_row(b"north")
     health.record_gateway_success(berlin.table, row, 1_000 * berlin.seconds, WALL)
     berlin.tick()
@@ -409,9 +413,9 @@ def test_suspect_gateway_is_pinged_at_once_and_disabled_one_never(berlin, monkey
     berlin.table.write_u32(row, CONSECUTIVE_TIMEOUTS, health.FAILURES_FOR_FAST_PING)
     berlin.tick()
     assert len(asked) == 1
-    (group,) = berlin.keeper._definitions.groups.values()
+    (group,) = berlin.timekeeper._definitions.groups.values()
     for enabled, queries in ((False, 1), (True, 2)):
-        set_enabled_override(group.members[0], enabled, berlin.keeper._state_store, WALL)
+        set_enabled_override(group.members[0], enabled, berlin.timekeeper._state_store, WALL)
         berlin.tick()
         assert len(asked) == queries
 
@@ -452,24 +456,24 @@ def test_time_recurrences_use_wall_clock_seconds(berlin, monkeypatch):
         TimerecFlagUpdater, "update_active_flags", lambda _, _source, wall: walls.append(wall)
     )
     for now in (2.0, 2.9, 3.0):
-        berlin.keeper.tick(now, WALL + int(1_000 * now))
+        berlin.timekeeper.tick(now, WALL + int(1_000 * now))
     assert walls == [WALL // 1_000 + 2, WALL // 1_000 + 3]
 
 
 def test_pings_per_tick_are_limited(berlin, monkeypatch):
     asked = []
-    monkeypatch.setattr(berlin.keeper, "_send_ping", lambda *_: asked.append(berlin.seconds))
+    monkeypatch.setattr(berlin.timekeeper, "_send_ping", lambda *_: asked.append(berlin.seconds))
     monkeypatch.setattr(module, "MAX_PINGS_PER_TICK", 3)
     berlin.tick()
-    ((name, group),) = berlin.keeper._definitions.groups.items()
-    berlin.keeper._definitions.groups = {name: replace(group, members=[*group.members] * 5)}
-    monkeypatch.setattr(berlin.keeper._definitions, "reload_if_changed", lambda _sets: None)
+    ((name, group),) = berlin.timekeeper._definitions.groups.items()
+    berlin.timekeeper._definitions.groups = {name: replace(group, members=[*group.members] * 5)}
+    monkeypatch.setattr(berlin.timekeeper._definitions, "reload_if_changed", lambda _sets: None)
     berlin.find(down=True)
     asked.clear()
     berlin.seconds += 60
     berlin.tick()
     assert len(asked) == 3
-    berlin.keeper._definitions.groups = {name: replace(group, probe_interval_s=0)}
+    berlin.timekeeper._definitions.groups = {name: replace(group, probe_interval_s=0)}
     berlin.seconds += 60
     berlin.tick()
     assert len(asked) == 3
@@ -478,7 +482,7 @@ def test_pings_per_tick_are_limited(berlin, monkeypatch):
 def test_gateway_with_recent_traffic_is_not_pinged(berlin, monkeypatch):
     asked = []
     berlin.tick()
-    monkeypatch.setattr(berlin.keeper, "_send_ping", lambda *_: asked.append(berlin.seconds))
+    monkeypatch.setattr(berlin.timekeeper, "_send_ping", lambda *_: asked.append(berlin.seconds))
     row = berlin.table.find_row(b"north")
     for _ in range(40):
         health.record_gateway_success(berlin.table, row, 1_000 * berlin.seconds, WALL)
@@ -502,14 +506,16 @@ def test_no_pings_until_streams_process_is_ready(berlin):
     for flow.state in (0, OPEN, 0):
         berlin.seconds += 60
         berlin.tick()
-        asked.append((berlin.keeper._ping_serial, berlin.table.read_u32(row, REGISTER_CSEQ) > 0))
+        asked.append(
+            (berlin.timekeeper._ping_serial, berlin.table.read_u32(row, REGISTER_CSEQ) > 0)
+        )
     assert asked == [(0, False), (1, True), (2, True)]
     assert berlin.table.read_u64(row, REGISTERED_AT) == WALL // 1_000 + 124
     berlin.child.tables.cluster = SharedClusterState.create(None, 1, ["vip"])
     berlin.child.config = with_setting(berlin.child.config, "dialog", "sharing_tag", "vip")
     berlin.seconds += 600
     berlin.tick()
-    found = berlin.keeper._ping_serial, berlin.table.read_u32(row, REGISTRATION_STATE)
+    found = berlin.timekeeper._ping_serial, berlin.table.read_u32(row, REGISTRATION_STATE)
     assert found == (2, NOT_REGISTERED), "nor by a node that stands by"
 
 
@@ -522,21 +528,21 @@ def test_state_change_is_published_again_after_lock_timeout(child, berlin):
     berlin.tick()
     for number in stripes:
         facts.arena.unlock(facts.stripe_lock_offset(number))
-    assert child.tables.slots.counter_total(LOCK_TIMEOUTS) == 1
+    assert child.tables.process_table.counter_total(LOCK_TIMEOUTS) == 1
     assert [each.tick() for each in (neighbour, berlin, neighbour)] == [0, 1, 1]
 
 
 def test_enable_command_applies_until_configured_state_changes(child):
     known = GatewayStateStore(child.tables.destinations, ME, HybridClock())
-    for before, wanted, now in product((True, False), repeat=3):
-        set_enabled_override(GatewayEntry("north", "", before), wanted, known, WALL)
+    for before, expected, now in product((True, False), repeat=3):
+        set_enabled_override(GatewayEntry("north", "", before), expected, known, WALL)
         found = is_gateway_enabled(GatewayEntry("north", "", now), known)
-        assert found == (wanted if now == before else now)
+        assert found == (expected if now == before else now)
 
 
 def test_command_superseded_by_configuration_does_not_return(child):
     known = GatewayStateStore(child.tables.destinations, ME, HybridClock())
-    keeper, table, found = GatewayHealthMonitor(child), child.tables.gateways, []
+    timekeeper, table, found = GatewayHealthMonitor(child), child.tables.gateways, []
     row = table.claim_row(b"north", NOW)
     steps = [
         (True, False),
@@ -552,7 +558,7 @@ def test_command_superseded_by_configuration_does_not_return(child):
         child.config = child.config.model_copy(update={"gateways": sets})
         if command is not None:
             set_enabled_override(GatewayEntry("north", "", described), command, known, WALL)
-        keeper.tick(60.0 * turn, WALL)
+        timekeeper.tick(60.0 * turn, WALL)
         found.append(not table.is_disabled(row))
     assert found == [False, False, True, False, False, True]
 
@@ -587,12 +593,12 @@ def test_rules_are_active_within_their_time_recurrence():
     )
     daily = "UTC|20260101T120000||PT2H|DAILY"
     source: Any = SimpleNamespace(snapshot=None, table_data={"times": [daily, f"!({daily})"]})
-    keeper, found = TimerecFlagUpdater(), []
-    keeper.update_active_flags(source, NOW)
+    timekeeper, found = TimerecFlagUpdater(), []
+    timekeeper.update_active_flags(source, NOW)
     assert holds == {0: False, 1: True}
     source.snapshot = book
     for hour in (11, 12, 13, 14):
-        keeper.update_active_flags(source, NOW - NOW % 86_400 + 3_600 * hour)
+        timekeeper.update_active_flags(source, NOW - NOW % 86_400 + 3_600 * hour)
         found.append((holds[0], holds[1]))
     assert found == [(False, True), (True, False), (True, False), (False, True)]
 
@@ -677,7 +683,7 @@ WORRIED = [*range(60), *range(69, 130, 10)]  # every second for a minute, then l
 def test_gateway_is_pinged_when_no_traffic_shows_its_state(
     node, entry, interval, down, heard_s, asked
 ):
-    keeper, north = (
+    timekeeper, north = (
         GatewayHealthMonitor(node.child),
         GatewayEntry("north", "sip:192.0.2.50", **entry),
     )
@@ -687,8 +693,8 @@ def test_gateway_is_pinged_when_no_traffic_shows_its_state(
         node.gateways.write_u32(node.row, DOWN, down)
         found = []
         for second in range(130):
-            if keeper._is_ping_due(north, interval, began + second):
-                keeper._send_ping(north, began + second)
+            if timekeeper._is_ping_due(north, interval, began + second):
+                timekeeper._send_ping(north, began + second)
                 found.append(second)
         return found
 

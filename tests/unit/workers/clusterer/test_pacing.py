@@ -59,7 +59,7 @@ def test_early_polls_do_not_postpone_next_poll_further():
 @pytest.mark.parametrize("why", ["", "database", "bus", "history", "cluster", "log", "records"])
 def test_clusterer_polls_often_for_sources_without_wakeup(why):
     config = SimpleNamespace(cluster=SimpleNamespace(from_database=why == "database"))
-    calm = SimpleNamespace(is_idle=True, wire=SimpleNamespace(events=[]))
+    calm = SimpleNamespace(is_idle=True, outbox=SimpleNamespace(events=[]))
     wire = SimpleNamespace(events=["node up"] * (why == "log"))
     process: Any = SimpleNamespace(
         record_count=5 + (why == "records"),
@@ -67,7 +67,7 @@ def test_clusterer_polls_often_for_sources_without_wakeup(why):
         child=SimpleNamespace(config=config),
         bus=SimpleNamespace(has_failed_send=why == "bus"),
         events=SimpleNamespace(has_backlog=why == "history"),
-        clusters={1: calm, 2: SimpleNamespace(is_idle=why != "cluster", wire=wire)},
+        clusters={1: calm, 2: SimpleNamespace(is_idle=why != "cluster", outbox=wire)},
     )
     assert ClustererProcess.is_idle.fget(process) == (not why)
 

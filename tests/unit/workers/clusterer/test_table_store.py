@@ -40,9 +40,9 @@ def agree(pair: Pair) -> None:
 
 
 def record(contact: bytes = URI_A, version: int = 5, flags: int = 0, expires: int = 0) -> bytes:
-    made = Binding(contact, b"c", 1)
-    made.version, made.origin, made.flags, made.expires = version, 2, flags, expires
-    return encode([made])
+    binding = Binding(contact, b"c", 1)
+    binding.version, binding.origin, binding.flags, binding.expires = version, 2, flags, expires
+    return encode([binding])
 
 
 # -- between two nodes -----------------------------------------------------------------------------
@@ -211,7 +211,7 @@ def test_nodes_converge_after_change_ring_overrun(tmp_path):
         pair.run(10 * (number == 250))
     pair.register(1, b"u1", A, expires=0)
     pair.run(10_000)
-    assert pair.nodes[1].cluster.wire.counters["overruns"] == 2
+    assert pair.nodes[1].cluster.outbox.counters["overruns"] == 2
     assert len(pair.users(2)) == 499
     agree(pair)
     pair.close()
@@ -275,13 +275,13 @@ def test_a_full_table_keeps_what_it_has(tmp_path):
     store = ReplicatedTableStore(pair.nodes[1].ring, [LocationAdapter(small)])
     for number in range(16):
         assert store.merge_peer_record(LOCATION, b"u%d@example.com" % number, record(), AT_ONCE)
-    kept = small.count
+    count = small.count
     with pytest.raises(TableFull):
         store.merge_peer_record(LOCATION, b"one more", record(), AT_ONCE)
     assert (
         store.merge_peer_record(LOCATION, b"u0@example.com", record(version=6), AT_ONCE) is not None
     )
-    assert small.count == kept
+    assert small.count == count
     small.close()
     pair.close()
 
@@ -294,7 +294,7 @@ def test_full_table_at_peer_is_reported(tmp_path):
         pair.nodes[2].table.commit(key, 0, record(flags=REMOVED, expires=1), 2**32 - 1, 1)
     pair.register(1, b"alice", A)
     pair.run(200)
-    assert pair.nodes[2].cluster.wire.counters["refused"]
+    assert pair.nodes[2].cluster.outbox.counters["refused"]
     assert "2000" in pair.nodes[2].cluster.links[1].stall_reason
     assert not pair.nodes[2].cluster.anti_entropy.is_synced()
     pair.close()
@@ -333,7 +333,7 @@ def test_a_scan_gives_everything_once(pair):
     for number in range(300):
         pair.register(1, b"u%d" % number, A)
     store = pair.nodes[1].store
-    keys = [key for found in iter_batches(store.scan_records, 16) for _, key, _ in found]
+    keys = [key for batch in iter_batches(store.scan_records, 16) for _, key, _ in batch]
     assert sorted(keys) == sorted(b"u%d@example.com" % n for n in range(300))
     assert store.read_record(LOCATION, b"u300@example.com") is None
     assert ReplicatedTableStore(pair.nodes[1].ring, []).scan_records(0, 10) == ([], 0)

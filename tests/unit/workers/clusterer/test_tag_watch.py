@@ -69,9 +69,9 @@ def kernel(monkeypatch: pytest.MonkeyPatch) -> Kernel:
 
 @pytest.fixture
 def trio() -> ManualCluster:
-    made = ManualCluster(2)
-    made.run(3_000)
-    return made
+    manual_cluster = ManualCluster(2)
+    manual_cluster.run(3_000)
+    return manual_cluster
 
 
 BACKUP_HERE = SharingTagState(epoch=5 << 16 | OTHER, active_node=OTHER)
@@ -156,14 +156,14 @@ def test_node_that_receives_virtual_ip_becomes_active(trio, log, monkeypatch):
     for number, each in zip((ME, OTHER), kernels, strict=True):
         monkeypatch.setattr(module, "NetlinkAddressWatcher", lambda each=each: each)
         nodes.append(Node(number, trio, log, str(VIP)))
-    one, two = nodes
+    node, two = nodes
 
     def turns() -> tuple[bool, bool]:
         trio.run(400)
-        one.tick(), two.tick()
+        node.tick(), two.tick()
         trio.run(400)
-        one.tick(), two.tick()
-        return one.acts, two.acts
+        node.tick(), two.tick()
+        return node.acts, two.acts
 
     kernels[0].here.add(VIP)
     assert turns() == (True, False)
@@ -317,7 +317,7 @@ def test_cluster_page_has_expiry_horizon_and_synced_state(trio, log):
     cluster.settings = replace(cluster.settings, tables=(), optional_tables=(1, 3))
     node.tick()
     wall = WALL + trio.now
-    assert node.page.clusterer_start_epoch() == cluster.wire.epoch
+    assert node.page.clusterer_start_epoch() == cluster.outbox.epoch
     assert node.page.is_synced(1) == cluster.anti_entropy.is_synced()
     horizon = cluster.replication.compute_expiry_cutoffs(wall)
     assert node.page.expiry_cutoffs() == (
@@ -351,14 +351,14 @@ def test_more_conservative_cluster_sets_expiry_horizon(is_first, trio, log):
     of_counts.settings = replace(of_counts.settings, tables=(), optional_tables=())
     node.tick()
     old, new = (each.clusters[ME].replication for each in (trio, younger))
-    wanted = [each.compute_expiry_cutoffs(WALL + trio.now) for each in (old, new)]
-    assert wanted[0].replica_expiry_grace_s < wanted[1].replica_expiry_grace_s
-    assert wanted[0].tombstone_cutoff > wanted[1].tombstone_cutoff
+    expected = [each.compute_expiry_cutoffs(WALL + trio.now) for each in (old, new)]
+    assert expected[0].replica_expiry_grace_s < expected[1].replica_expiry_grace_s
+    assert expected[0].tombstone_cutoff > expected[1].tombstone_cutoff
     assert old.fully_replicated_version() > new.fully_replicated_version()
     assert node.page.expiry_cutoffs() == (
         ME,
-        wanted[1].replica_expiry_grace_s,
-        wanted[1].tombstone_cutoff,
+        expected[1].replica_expiry_grace_s,
+        expected[1].tombstone_cutoff,
     )
     assert node.page.fully_replicated_version() == new.fully_replicated_version()
     node.location.gauge_total, node.location.count = 251 * layout.TOMBSTONE_UNITS, 251

@@ -32,9 +32,9 @@ LATER = 2  # after the expiry of a tombstone, before that of any binding
 class Node:
     """One server, whose table survives its clusterer and optionally a full restart."""
 
-    def __init__(self, number: int, folder: Path, units: int = 1_024) -> None:
+    def __init__(self, number: int, directory: Path, units: int = 1_024) -> None:
         self.number = number
-        self.path = str(folder / f"location-{number}.table")
+        self.path = str(directory / f"location-{number}.table")
         self.table = LocationTable.create(self.path, 2_000)
         self.units = units
         self.epoch = 0
@@ -80,10 +80,10 @@ class Node:
 class Pair:
     """Cluster of two nodes by default, with one clock and frames that can be delayed."""
 
-    def __init__(self, folder: Path, nodes: int = 2, units: int = 1_024) -> None:
+    def __init__(self, directory: Path, nodes: int = 2, units: int = 1_024) -> None:
         self.now = 0
         self.cseq = 0
-        self.nodes = {n: Node(n, folder, units) for n in range(1, nodes + 1)}
+        self.nodes = {n: Node(n, directory, units) for n in range(1, nodes + 1)}
         self.cut: set[int] = set()  # nodes that are cut off from the network
         # DATA frames are held here while this is a list
         self.held: list[tuple[int, bytes]] | None = None
@@ -152,15 +152,18 @@ class Pair:
     def sweep(self, number: int) -> int:
         """Expire bindings at node `number` as the timekeeper does; return how many expired."""
         node = self.nodes[number]
-        told = node.cluster.replication.compute_expiry_cutoffs(self.wall)
+        expiry_cutoffs = node.cluster.replication.compute_expiry_cutoffs(self.wall)
         horizon = BindingExpiryCutoffs(
-            told.local_node_id, told.now_s, told.replica_expiry_grace_s, told.tombstone_cutoff
+            expiry_cutoffs.local_node_id,
+            expiry_cutoffs.now_s,
+            expiry_cutoffs.replica_expiry_grace_s,
+            expiry_cutoffs.tombstone_cutoff,
         )
         keys = [key for key, _ in node.table.scan(0, 10_000)[0]]
         return sum(expire_bindings(node.table, key, horizon) for key in keys)
 
     def roots(self) -> set[int]:
-        return {node.cluster.replication.digests.root for node in self.nodes.values()}
+        return {node.cluster.replication.digests.root_digest for node in self.nodes.values()}
 
     def users(self, number: int) -> dict[bytes, list[bytes]]:
         return self.nodes[number].users()

@@ -57,8 +57,8 @@ def refusal(commands: CommandRegistry, name: str, params: Any) -> tuple[int, str
 
 def test_ul_add_makes_this_node_the_contact_origin(commands, child):
     commands.call("ul_add", LEFT)
-    payload, _ = child.tables.location.read_with_stamp(b"alice@example.com")
-    assert [each.origin for each in decode(payload)] == [7]
+    payload, _ = child.tables.location.read_with_commit_stamp(b"alice@example.com")
+    assert [binding.origin for binding in decode(payload)] == [7]
 
 
 @pytest.mark.parametrize(
@@ -72,7 +72,7 @@ def test_binding_changed_by_command_gets_current_version(child, name, params):
     child.tables.location.commit(b"alice@example.com", 0, encode([phone]), 2**31, 1)
     CommandRegistry(child).call(name, params)
     stored = decode(child.tables.location.read(b"alice@example.com"))
-    assert max(version_milliseconds(each.version) for each in stored) >= began_ms
+    assert max(version_milliseconds(binding.version) for binding in stored) >= began_ms
     told = [
         HistoryEvent.decode(data).at_ms >= began_ms for *_, data in child.tables.events.pop_batch(9)
     ]
@@ -146,8 +146,8 @@ def test_corrupt_aor_is_listed_without_contacts(commands, child):
 
 
 def test_ps_shows_no_draining_calls_for_new_worker(commands, child):
-    child.tables.slots.claim_row(FIRST_WORKER_ROW, 50, "udp worker 1", 1_001)
-    child.tables.places.init_slot(0, 2, WorkerCommand.SERVE)
+    child.tables.process_table.claim_row(FIRST_WORKER_ROW, 50, "udp worker 1", 1_001)
+    child.tables.worker_table.init_slot(0, 2, WorkerCommand.SERVE)
     worker = commands.call("ps", [])["Processes"][-1]
     assert (worker["Generation"], "Calls" in worker) == (2, False)
 
@@ -179,7 +179,9 @@ def test_waiting_for_another_process_does_not_spin(child):
 
 def test_all_statistics_are_numbers(commands):
     everything = commands.call("get_statistics", ["all"])
-    assert set(counters.NAMES) < set(everything) == set(commands.call("list_statistics", []))
+    assert (
+        set(counters.COUNTER_NAMES) < set(everything) == set(commands.call("list_statistics", []))
+    )
     assert all(type(value) is int for value in everything.values())
     groups = [group for group, _ in groupby(name.partition(":")[0] for name in everything)]
     assert len(groups) == len({*groups}), "those of a group stand together"
@@ -217,7 +219,7 @@ def test_exited_process_reports_no_memory():
 
 
 def test_slow_messages_is_derived_from_latency_histogram(commands, child):
-    row = child.tables.slots.counters(3)
+    row = child.tables.process_table.counters(3)
     for kind, step, count in ((0, 9, 1), (0, 10, 2), (4, 13, 4)):  # up to 0.1 s, 0.25 s, beyond 1 s
         row.add(measures.PROCESSING_TIME_COLUMN + kind * measures.HISTOGRAM_COLUMNS + step, count)
     assert commands.call("get_statistics", ["slow_messages"]) == {"core:slow_messages": 6}
@@ -265,7 +267,7 @@ def test_log_level_applies_to_processes_started_later(commands, child):
 
 def test_command_stops_waiting_when_server_shuts_down(child, monkeypatch):
     monkeypatch.setattr(
-        ChildProcessContext, "heartbeat", lambda _: child.tables.places.set_stopping()
+        ChildProcessContext, "heartbeat", lambda _: child.tables.worker_table.set_stopping()
     )
     looks: list[int] = []
     assert CommandGroup(child)._poll_until(lambda: looks.append(1), 60.0) is None
@@ -316,7 +318,7 @@ def test_json_rpc(child):
             notification = b'{"jsonrpc":"2.0","method":"%b"}' % name
             assert answered(endpoint, shape % notification) == b""
     batch = answered(endpoint, orjson.dumps([REQUEST, 3, {"jsonrpc": "2.0", "method": "which"}]))
-    assert [("result" in each, each["id"]) for each in orjson.loads(batch)] == [
+    assert [("result" in load, load["id"]) for load in orjson.loads(batch)] == [
         (True, 1),
         (False, None),
     ]
@@ -327,14 +329,14 @@ def test_after_a_reload_commands_know_the_new_domains(child):
     endpoint.commands.call("ul_add", LEFT)
     assert refusal(endpoint.commands, "ul_show_contact", asked) == (404, "AOR not found")
     child.config = with_setting(child.config, "node", "domains", ("example.com", "new.example"))
-    child.prepare(child)()
+    child.prepare_reload(child)()
     shown = endpoint.commands.call("ul_show_contact", asked)
     assert shown["AOR"] == "alice@example.com", "without passwords all domains are one"
 
 
 def test_command_wakes_change_ring_readers(child):
     reader, changes = os.eventfd(0, os.EFD_NONBLOCK), child.tables.changes
-    child.readers = ChangeRingReaders(changes, [reader])
+    child.change_ring_readers = ChangeRingReaders(changes, [reader])
     assert changes.request_reader_wakeup(0, changes.head_position)
     answered(JsonRpcServer(child), orjson.dumps({**REQUEST, "method": "ul_add", "params": LEFT}))
     assert os.eventfd_read(reader) == 1
@@ -359,7 +361,7 @@ def test_exception_in_command_returns_json_rpc_error(child, lines):
     )
     answer = orjson.loads(answered(endpoint, asking("ps", 7)))
     assert (answer["id"], answer["error"]["code"]) == (7, 500)
-    assert child.tables.slots.counter_total(counters.TABLE_FULL) == 0
+    assert child.tables.process_table.counter_total(counters.TABLE_FULL) == 0
 
 
 def asking(name: str, number: int) -> bytes:
@@ -388,7 +390,7 @@ def test_slow_command_does_not_block_others(child, monkeypatch):
         return os.read(read, 10).decode()
 
     endpoint.commands._commands["wait"] = wait
-    beaten = child.tables.slots.read_row(child.slot).last_heartbeat_at
+    beaten = child.tables.process_table.read_row(child.process_row).last_heartbeat_at
 
     async def scenario() -> None:
         waits = [
@@ -406,7 +408,7 @@ def test_slow_command_does_not_block_others(child, monkeypatch):
         assert waits == []
 
     asyncio.run(scenario())
-    assert child.tables.slots.read_row(child.slot).last_heartbeat_at == beaten
+    assert child.tables.process_table.read_row(child.process_row).last_heartbeat_at == beaten
     for fd in (read, write):
         os.close(fd)
 
@@ -515,7 +517,7 @@ def test_full_table_is_reported_and_counted(child):
     request = {"jsonrpc": "2.0", "id": 1, "method": "ul_add", "params": {**ADD, "expires": 600}}
     answer = orjson.loads(answered(endpoint, orjson.dumps(request)))
     assert "holds its 1000 records" in answer["error"]["message"]
-    assert child.tables.slots.counter_total(counters.TABLE_FULL) == 1
+    assert child.tables.process_table.counter_total(counters.TABLE_FULL) == 1
 
 
 @pytest.mark.parametrize(
@@ -537,11 +539,11 @@ def test_trailing_parameters_may_be_given_by_name(params, taken):
 
 
 def test_reset_statistics_keeps_gauges(commands, child):
-    row = child.tables.slots.counters(3)
+    row = child.tables.process_table.counters(3)
     row.set(counters.LOAD, 7)
     row.add(counters.TABLE_FULL, 5)
     assert commands.call("reset_statistics", ["all"]) == "OK"
-    slots = child.tables.slots
+    slots = child.tables.process_table
     assert (slots.counter_total(counters.LOAD), slots.counter_total(counters.TABLE_FULL)) == (7, 0)
 
 

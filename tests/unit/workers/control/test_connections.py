@@ -47,8 +47,8 @@ MOST = 3
 class EchoServer:
     """Echo server on a Unix socket, with its test clients."""
 
-    def __init__(self, folder: Path, log: Log, name: str = "door.sock") -> None:
-        self.path = str(folder / name)
+    def __init__(self, directory: Path, log: Log, name: str = "door.sock") -> None:
+        self.path = str(directory / name)
         self.listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         self.listener.bind(self.path)
         self.listener.listen()
@@ -87,13 +87,13 @@ class EchoServer:
 
 @pytest.fixture
 def door(tmp_path: Path, log: Log) -> Iterator[EchoServer]:
-    made = EchoServer(tmp_path, log)
-    yield made
-    for each in (made.listener, *made.clients):
-        each.close()
+    echo_server = EchoServer(tmp_path, log)
+    yield echo_server
+    for sock in (echo_server.listener, *echo_server.clients):
+        sock.close()
 
 
-async def said(client: socket.socket, line: bytes) -> bytes:
+async def send_line(client: socket.socket, line: bytes) -> bytes:
     """Send `line` and return the response, or b"" if the connection is closed."""
     loop = asyncio.get_running_loop()
     try:
@@ -111,7 +111,7 @@ def test_command_fork_closes_inherited_connections(door, child):
     ]
 
     async def scenario() -> None:
-        assert await said(door.client(), b"hello\n") == b"hello\n"
+        assert await send_line(door.client(), b"hello\n") == b"hello\n"
         held = [door.listener, *(each.connection for each in door.connections._open)]
         paths = [Path(f"/proc/self/fd/{each.fileno()}") for each in held]
         assert bytes(await forks.run_in_fork(lambda: bytes(map(Path.is_socket, paths)))) == b"\0\0"
@@ -138,11 +138,15 @@ def test_failed_fork_logs_traceback_and_returns_no_result(child, tmp_path):
 def test_failing_connection_handler_is_closed_and_logged(door, lines):
     async def scenario() -> None:
         client, other = door.client(), door.client()
-        assert await said(other, b"hello\n") == b"hello\n"
-        assert await said(client, b"fail\n") == await said(door.client(), b"late\n") == b""
-        assert await said(door.client(), b"gone\n") == b""
-        assert await said(door.client(), b"\n") == b"\n"
-        assert await said(other, b"still here\n") == b"still here\n", "they have left their places"
+        assert await send_line(other, b"hello\n") == b"hello\n"
+        assert (
+            await send_line(client, b"fail\n") == await send_line(door.client(), b"late\n") == b""
+        )
+        assert await send_line(door.client(), b"gone\n") == b""
+        assert await send_line(door.client(), b"\n") == b"\n"
+        assert await send_line(other, b"still here\n") == b"still here\n", (
+            "they have left their places"
+        )
 
     door.open(scenario)
     (line,) = lines
@@ -158,9 +162,9 @@ def test_connection_is_closed_and_logged_if_task_creation_fails(door, lines):
     async def scenario() -> None:
         loop = asyncio.get_running_loop()
         loop.set_task_factory(no_memory)
-        assert await said(door.client(), b"hello\n") == b""
+        assert await send_line(door.client(), b"hello\n") == b""
         loop.set_task_factory(None)
-        assert await said(door.client(), b"hello\n") == b"hello\n"
+        assert await send_line(door.client(), b"hello\n") == b"hello\n"
 
     door.open(scenario)
     assert len(lines) == 1
@@ -199,7 +203,7 @@ def test_descriptor_exhaustion_pauses_accept_and_is_logged(door, lines):
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
         door.connections.listen(door.listener)
-        assert await said(client, b"hello\n") == b"hello\n"
+        assert await send_line(client, b"hello\n") == b"hello\n"
 
     door.open(scenario)
     (line,) = lines  # only one line, because accept was not retried immediately
@@ -211,11 +215,11 @@ def test_connection_limit_evicts_least_recently_used(door):
     async def scenario() -> None:
         first, second = door.client(), door.client()
         for client in (first, second, first):
-            assert await said(client, b"hello\n") == b"hello\n"
+            assert await send_line(client, b"hello\n") == b"hello\n"
         for _ in range(MOST - 1):
-            assert await said(door.client(), b"hello\n") == b"hello\n"
+            assert await send_line(door.client(), b"hello\n") == b"hello\n"
         assert await asyncio.get_running_loop().sock_recv(second, 1) == b""
-        assert await said(first, b"hello\n") == b"hello\n"
+        assert await send_line(first, b"hello\n") == b"hello\n"
 
     door.open(scenario)
 
@@ -224,11 +228,11 @@ def test_connection_with_failed_authentication_is_evicted_first(door):
     async def scenario() -> None:
         clients = [door.client() for _ in range(MOST)]
         for client in clients:
-            assert await said(client, b"hello\n") == b"hello\n"
+            assert await send_line(client, b"hello\n") == b"hello\n"
         door.connections.mark_for_eviction([*door.connections._open][-1])
         for client in (door.client(), clients[0]):
-            assert await said(client, b"hello\n") == b"hello\n"
-        assert await said(clients[-1], b"hello\n") == b""
+            assert await send_line(client, b"hello\n") == b"hello\n"
+        assert await send_line(clients[-1], b"hello\n") == b""
 
     door.open(scenario)
 
@@ -237,13 +241,13 @@ def test_all_connections_can_be_closed_without_waiting(door, lines):
     async def scenario() -> None:
         clients = [door.client() for _ in range(MOST)]
         for client in clients:
-            assert await said(client, b"hello\n") == b"hello\n"
+            assert await send_line(client, b"hello\n") == b"hello\n"
         door.connections.close_all()
         for client in clients:
             assert await asyncio.get_running_loop().sock_recv(client, 1) == b""
         left = asyncio.all_tasks() - {asyncio.current_task()}
         assert all(task.cancelling() for task in left)
-        assert await said(door.client(), b"hello\n") == b"hello\n"
+        assert await send_line(door.client(), b"hello\n") == b"hello\n"
 
     door.open(scenario)
     assert lines == []
@@ -301,11 +305,13 @@ def test_active_client_is_kept_unless_it_stops_reading(door, child, monkeypatch)
     async def scenario() -> None:
         first, second = door.client(), door.client()
         for client in (first, second, first):
-            assert await said(client, b"x\n")
-        assert await said(door.client(), b"x\n")
-        assert await said(second, b"x\n") == b""
+            assert await send_line(client, b"x\n")
+        assert await send_line(door.client(), b"x\n")
+        assert await send_line(second, b"x\n") == b""
         monkeypatch.setattr("workers.control.process.IDLE_TIMEOUT_S", 0.0)
-        assert b"xxx" in await said(first, b'{"jsonrpc": "2.0", "id": 0.5, "method": "much"}\n')
+        assert b"xxx" in await send_line(
+            first, b'{"jsonrpc": "2.0", "id": 0.5, "method": "much"}\n'
+        )
         while len(door.connections._open) > 1:
             await asyncio.sleep(0)
 
@@ -319,7 +325,7 @@ def test_pipelining_client_does_not_starve_others(door, child):
 
     async def scenario() -> None:
         door.client().sendall(line * 30)
-        assert b'"result":31' not in await said(door.client(), line)
+        assert b'"result":31' not in await send_line(door.client(), line)
 
     door.open(scenario)
 
@@ -346,8 +352,8 @@ def test_failed_callback_closes_waiting_connections(door, child, lines):
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(endpoint.on_callback_error)
         client = door.client()
-        assert b"Parse error" in await said(client, b"x" * MAX_LINE_BYTES + b"\n")
-        assert b"too long" in await said(door.client(), b"x" * MAX_LINE_BYTES + b"x\n")
+        assert b"Parse error" in await send_line(client, b"x" * MAX_LINE_BYTES + b"\n")
+        assert b"too long" in await send_line(door.client(), b"x" * MAX_LINE_BYTES + b"x\n")
         assert await loop.sock_recv(door.clients[-1], 1) == b""
         reader, writer = os.pipe()
         command = loop.create_task(endpoint.forks.run_in_fork(lambda: os.read(reader, 9)))
@@ -357,7 +363,7 @@ def test_failed_callback_closes_waiting_connections(door, child, lines):
         os.write(writer, b"done")
         assert bytes(await command) == b"done"
         os.close(reader), os.close(writer)
-        assert b"Parse error" in await said(door.client(), b"hello\n")
+        assert b"Parse error" in await send_line(door.client(), b"hello\n")
 
     door.open(scenario)
     assert any("callback failed reason=" in line for line in lines)
@@ -381,8 +387,8 @@ def test_client_waits_for_control_socket_and_complete_response(
         assert asked == b'{"jsonrpc": "2.0", "id": 1, "method": "ps", "params": ["x"]}\n'
         await (stream.read() if answer is None else stream.send(answer))
 
-    def starts(folder: Path) -> bool:
-        return bool((folder / "soon").rename(folder / CONTROL_SOCKET))
+    def starts(directory: Path) -> bool:
+        return bool((directory / "soon").rename(directory / CONTROL_SOCKET))
 
     async def scenario() -> None:
         try:
@@ -524,7 +530,7 @@ def test_connections_of_banned_source_are_closed(child, monkeypatch):
     ):
         server.run_iterations()
         process = StreamsProcess.__new__(StreamsProcess)
-        child.tables.sources = sources
+        child.tables.flood_sources = sources
         child.stream_tables = SimpleNamespace(listeners=())
         process.child, process.loop = child, server.loop
         process.enforce_bans()
@@ -555,7 +561,9 @@ def test_exiting_streams_process_invalidates_its_flows(child):
         process.dispatcher = WorkerDispatcher(child)
         child.parent_fd, child.stop_fd = os.eventfd(0), os.eventfd(1)
         assert (process.serve(), server.flows.state) == (0, PROCESS_STOPPED)
-        assert process.dispatcher.version == child.tables.places.version, "it knows who keeps calls"
+        assert process.dispatcher.version == child.tables.worker_table.version, (
+            "it knows who keeps calls"
+        )
         for fd in (child.parent_fd, child.stop_fd):
             os.close(fd)
 

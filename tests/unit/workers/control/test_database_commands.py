@@ -46,7 +46,7 @@ class Storage:
     """Fake storage process that responds immediately by updating its status page."""
 
     def __init__(self, child: Any) -> None:
-        self.page = child.tables.storage
+        self.page = child.tables.storage_status
         self.status = {"databases": [], "flushes": 5, "pending": 0, "written": True}
         self.page.write(orjson.dumps(self.status))
         self.answers = True
@@ -116,11 +116,11 @@ FITTING: dict[str, dict[str, Any]] = {
 }
 
 
-def used_by_opensips(folder: Path) -> str:
+def used_by_opensips(directory: Path) -> str:
     """Create a database with three contacts of one user, a call and a plaintext password."""
-    url, now = f"sqlite:///{folder}/opensips.db", 1_800_000_000
+    url, now = f"sqlite:///{directory}/opensips.db", 1_800_000_000
     create_tables(url)
-    with closing(sqlite3.connect(folder / "opensips.db")) as plain, plain:
+    with closing(sqlite3.connect(directory / "opensips.db")) as plain, plain:
         for number, seconds in enumerate((45, 45, 55)):
             began = f"{datetime.fromtimestamp(now - seconds, UTC):%Y-%m-%d %H:%M:%S}"
             plain.execute(

@@ -87,15 +87,15 @@ class Desk:
 
     def record(self, name: bytes) -> DialogRecord:
         key = dialog_key(b"call-" + name, b"tag-" + name)
-        payload, _ = self.table.read_with_stamp(key)
+        payload, _ = self.table.read_with_commit_stamp(key)
         assert payload is not None
         return decode(key, payload)
 
     def internal_messages(self) -> list[bytes]:
         return [
             data
-            for place in self.child.tables.places.active_slots()
-            for listener, _, _, data in self.child.tables.inbox(place).pop_batch(100)
+            for slot in self.child.tables.worker_table.active_slots()
+            for listener, _, _, data in self.child.tables.inbox(slot).pop_batch(100)
             if listener == INTERNAL_LISTENER
         ]
 
@@ -114,7 +114,7 @@ def test_dlg_end_dlg_marks_dialog_and_notifies_worker(desk):
     # in case the worker misses the notification
     assert abs(record.next_check_at - time.time()) < 60
     assert record.variables == {b"end_headers": b"X: y\r\nReason: Q.850\r\n"}
-    assert desk.internal_messages() == [bytes([InternalMessage.DIALOG]) + record.key]
+    assert desk.internal_messages() == [bytes([InternalMessage.DIALOG_DUE]) + record.key]
 
 
 def joined(record: DialogRecord, here: CallEnd, there: CallEnd) -> bool:
@@ -187,7 +187,9 @@ def test_early_dialog_is_ended_by_node_that_has_its_invite(desk, state, owner, s
     assert record.flags & at.END_REQUESTED
     assert abs(record.next_check_at - time.time()) < 60
     assert (record.owner_node, record.version > 0) == (owner if stays else 7, True)
-    assert desk.internal_messages() == [bytes([InternalMessage.DIALOG]) + record.key] * (not stays)
+    assert desk.internal_messages() == [bytes([InternalMessage.DIALOG_DUE]) + record.key] * (
+        not stays
+    )
 
 
 def test_dlg_end_dlg_wins_over_version_from_fast_peer_clock(desk):
@@ -195,7 +197,7 @@ def test_dlg_end_dlg_wins_over_version_from_fast_peer_clock(desk):
     call = desk.record(b"dora")
     call.version = HybridClock().next_version(int(time.time() + 30) * 1_000, 0)
     assert desk.table.commit(
-        call.key, desk.table.read_with_stamp(call.key)[1], encode(call), 2**31, 0
+        call.key, desk.table.read_with_commit_stamp(call.key)[1], encode(call), 2**31, 0
     )
     assert desk.ask("dlg_end_dlg", dialog_id="call-dora") == "OK"
     assert desk.record(b"dora").version > call.version
@@ -208,7 +210,7 @@ def test_dlg_end_dlg_retries_after_concurrent_change(desk, monkeypatch):
     def overtaken(record: DialogRecord, now: int) -> bool:
         monkeypatch.setattr(dialog_base, "mark_for_termination", want_end)
         assert desk.table.commit(
-            call.key, desk.table.read_with_stamp(call.key)[1], encode(call), 2**31, 0
+            call.key, desk.table.read_with_commit_stamp(call.key)[1], encode(call), 2**31, 0
         )
         return want_end(record, now)
 
@@ -230,8 +232,8 @@ def test_one_of_two_concurrent_b2b_bridge_commands_is_rejected(desk, monkeypatch
 
 def test_dialog_counters_go_to_row_of_acting_process(desk):
     call = create_dialog_tracker(desk.child, HybridClock()).create(invite(1), b"s:1")
-    rows = [desk.child.tables.slots.counters(slot) for slot in (0, desk.child.slot)]
-    assert (call is not None, [each.get(PROCESSED_DIALOGS) for each in rows]) == (True, [0, 1])
+    rows = [desk.child.tables.process_table.counters(slot) for slot in (0, desk.child.process_row)]
+    assert (call is not None, [row.get(PROCESSED_DIALOGS) for row in rows]) == (True, [0, 1])
 
 
 def test_ambiguous_call_id_selects_first_call(desk):
@@ -271,7 +273,7 @@ def test_bridged_party_renegotiates_if_configured(child, renegotiates):
     (call,) = (each for each in desk.ask("dlg_list")["Dialogs"] if "b2b" in each["callid"])
     key = dialog_key(call["callid"].encode(), call["caller_tag"].encode())
     plan = TransferState.decode(
-        (record := decode(key, desk.table.read_with_stamp(key)[0])).transfer_state
+        (record := decode(key, desk.table.read_with_commit_stamp(key)[0])).transfer_state
     )
     assert (
         plan.needs_transferee_offer,
@@ -385,6 +387,6 @@ def test_b2bua_call_is_listed_as_b2b_session(desk):
     call = desk.record(b"ben")
     call.topology_hiding = encode_pairs([(b"", FLAG_B2BUA)])
     assert desk.table.commit(
-        call.key, desk.table.read_with_stamp(call.key)[1], encode(call), 2**31, 0
+        call.key, desk.table.read_with_commit_stamp(call.key)[1], encode(call), 2**31, 0
     )
     assert [each["key"] for each in desk.ask("b2b_list")["Tuples"]] == ["7.10.2"]

@@ -33,7 +33,7 @@ from proxy.shm.page import SharedByteString
 from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase
 from tests.support.workers.changed_settings import with_setting
 from tests.support.workers.child_fixtures import without_root_privileges
-from tests.support.workers.control_client import ADDRESS, NOBODY, called, said_to
+from tests.support.workers.control_client import ADDRESS, UNUSED_PID, called, raw_http_response
 from workers.cli import quick_commands
 from workers.control import health, metrics
 from workers.control.client import ServerNotResponding, ServerNotRunning, send_command
@@ -74,13 +74,13 @@ def pages(child: ChildProcessContext) -> HealthSources:
     """Return the status pages of two serving workers and a supervisor with a recent heartbeat."""
     tables = child.tables
     for place in (0, 1):
-        tables.places.init_slot(place, 1, WorkerCommand.SERVE)
-        tables.places.report_phase(place, WorkerPhase.SERVING)
-        tables.slots.claim_row(
+        tables.worker_table.init_slot(place, 1, WorkerCommand.SERVE)
+        tables.worker_table.report_phase(place, WorkerPhase.SERVING)
+        tables.process_table.claim_row(
             FIRST_WORKER_ROW + place, 50 + place, f"udp worker {place + 1}", 1_001
         )
-        tables.slots.record_heartbeat(FIRST_WORKER_ROW + place, NOW - 100)
-    tables.slots.record_heartbeat(0, NOW - 500)
+        tables.process_table.record_heartbeat(FIRST_WORKER_ROW + place, NOW - 100)
+    tables.process_table.record_heartbeat(0, NOW - 500)
     return get_health_sources(tables)
 
 
@@ -265,8 +265,8 @@ class Waiter:
     """Fake environment of a waiting CLI command; `then` maps the n-th sleep to an action."""
 
     def __init__(self, child: ChildProcessContext, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.folder, self.slept, self.signals = child.config.node.runtime_dir, 0, []
-        self.lock, self.then = lock_runtime_dir(self.folder), {}
+        self.directory, self.slept, self.signals = child.config.node.runtime_dir, 0, []
+        self.lock, self.then = lock_runtime_dir(self.directory), {}
         monkeypatch.setattr(time, "sleep", self.sleep)
         monkeypatch.setattr(time, "monotonic", lambda: self.slept / 8)
         monkeypatch.setattr(health, "monotonic_ms", lambda: NOW)
@@ -305,14 +305,14 @@ def test_stop_sends_sigterm_once_then_sigkill(waiter, pages, state, signals):
         pages.process_table.record_heartbeat(FIRST_WORKER_ROW + place, 1)
     if state == "frozen":
         (
-            pages.process_table.claim_row(0, NOBODY, "supervisor", 1_001),
+            pages.process_table.claim_row(0, UNUSED_PID, "supervisor", 1_001),
             pages.process_table.record_heartbeat(0, 1),
         )
     if state != "frozen":  # the lock file is briefly empty
-        write = (waiter.folder / LOCK_FILE).write_text
+        write = (waiter.directory / LOCK_FILE).write_text
         waiter.then = {1: partial(write, ""), 2: partial(write, str(os.getpid()))}
     waiter.then[4] = waiter.end
-    stop_server(waiter.folder, 0.3)
+    stop_server(waiter.directory, 0.3)
     assert waiter.signals == [(at, os.getpid(), number) for at, number in signals]
 
 
@@ -322,47 +322,47 @@ def test_stop_also_stops_server_that_replaces_exited_one(waiter, monkeypatch):
         raise ProcessLookupError
 
     monkeypatch.setattr(os, "kill", gone)
-    waiter.then = {1: partial((waiter.folder / LOCK_FILE).write_text, "4242"), 3: waiter.end}
-    stop_server(waiter.folder)
+    waiter.then = {1: partial((waiter.directory / LOCK_FILE).write_text, "4242"), 3: waiter.end}
+    stop_server(waiter.directory)
     assert waiter.signals == [(os.getpid(), signal.SIGTERM), (4_242, signal.SIGTERM)]
 
 
 def test_server_with_incomplete_files_counts_as_starting(waiter):
     for name in ("storage.state", RELOAD_STATE_FILE):
-        (waiter.folder / name).unlink()
-        (waiter.folder / name).touch()
-    assert health.check_health(waiter.folder).reason == "not serving: the server is starting"
+        (waiter.directory / name).unlink()
+        (waiter.directory / name).touch()
+    assert health.check_health(waiter.directory).reason == "not serving: the server is starting"
     with pytest.raises(SipherdError, match=f"`kill -HUP {os.getpid()}` and check its log"):
-        reload_server(waiter.folder)
+        reload_server(waiter.directory)
 
 
 def test_unreadable_files_give_unknown_status(waiter, monkeypatch):
     monkeypatch.setattr(health, "is_runtime_dir_in_use", lambda _: True)
-    (waiter.folder / "processes.table").chmod(0)
+    (waiter.directory / "processes.table").chmod(0)
     with without_root_privileges():
-        assert health.check_health(waiter.folder).status is HealthStatus.UNKNOWN
+        assert health.check_health(waiter.directory).status is HealthStatus.UNKNOWN
 
 
 def test_reload_waits_for_reload_that_began_after_its_request(waiter, child):
-    page = child.tables.reloads
+    page = child.tables.reload_outcome
     ReloadOutcome(5, 4).write(page)  # a reload is in progress
     waiter.then[1] = partial(ReloadOutcome(6, 5, 8).write, page)
     waiter.then[2] = partial(ReloadOutcome(6, 6, 9).write, page)
-    assert reload_server(waiter.folder).edition == 9
+    assert reload_server(waiter.directory).edition == 9
     assert waiter.signals == [(0, os.getpid(), signal.SIGHUP)]
     with pytest.raises(ServerNotResponding, match="has not responded for 2 s"):
-        reload_server(waiter.folder, 2.0)
+        reload_server(waiter.directory, 2.0)
     assert waiter.slept == 2 + 16
     waiter.then[19] = waiter.end
     with pytest.raises(ServerNotRunning, match="the server has exited"):
-        reload_server(waiter.folder)
+        reload_server(waiter.directory)
 
 
 def test_client_waits_limited_time_for_starting_server(waiter):
     descriptors = {*os.listdir("/proc/self/fd")}
     for timeout_s, until_s in ((1.0, 1), (60.0, 1 + 10)):
         with pytest.raises(ServerNotRunning):
-            send_command(waiter.folder, "ps", [], timeout_s)
+            send_command(waiter.directory, "ps", [], timeout_s)
         assert time.monotonic() == until_s
     assert {*os.listdir("/proc/self/fd")} <= descriptors
 
@@ -371,24 +371,24 @@ def test_watch_reports_changes_but_ignores_brief_ones(waiter, pages):
     def beat(at: int) -> None:
         pages.process_table.record_heartbeat(FIRST_WORKER_ROW, at)
 
-    assert (health.check_health(waiter.folder).reason, waiter.slept) == ("serving", 0)
-    SharedByteString.create(str(waiter.folder / "cluster.status"))
-    heard = health.watch_health(waiter.folder)
+    assert (health.check_health(waiter.directory).reason, waiter.slept) == ("serving", 0)
+    SharedByteString.create(str(waiter.directory / "cluster.status"))
+    heard = health.watch_health(waiter.directory)
     assert (next(heard).status, waiter.slept) == (HealthStatus.NOT_SYNCED, 0)
-    (waiter.folder / "cluster.status").unlink()
+    (waiter.directory / "cluster.status").unlink()
     assert (next(heard).status, waiter.slept) == (HealthStatus.SERVING, 1)
     waiter.slept = 0
-    (file := waiter.folder / "s.toml").write_text('node.runtime_dir = "."')
+    (file := waiter.directory / "s.toml").write_text('node.runtime_dir = "."')
     waiter.then = {1: partial(beat, 1), 7: partial(beat, NOW), 9: pages.worker_table.set_stopping}
     waiter.then[40] = lambda: 1 / 0  # ends the watch
-    with open(waiter.folder / "heard", "w") as heard, redirect_stdout(heard):
+    with open(waiter.directory / "heard", "w") as heard, redirect_stdout(heard):
         assert quick_commands.pid(file) == 0
         with pytest.raises(ZeroDivisionError):
             quick_commands.health(file, watch=True)
-        said = (waiter.folder / "heard").read_text()
+        said = (waiter.directory / "heard").read_text()
     assert said == f"{os.getpid()}\n0 serving\n1 not serving: the server is stopping\n"
     began = waiter.slept
-    assert health.check_health(waiter.folder).status is HealthStatus.NOT_SERVING
+    assert health.check_health(waiter.directory).status is HealthStatus.NOT_SERVING
     assert waiter.slept - began == 8, "a second, on a machine that is too busy for all looks"
 
 
@@ -426,12 +426,12 @@ def whole(tmp_path: Path, log: Log) -> Iterator[ChildProcessContext]:
     """
     config = Config.model_validate(tomllib.loads(text))
     tables = open_shared_tables(config, log)
-    tables.slots.claim_row(0, os.getpid(), "supervisor", 1_000)
-    tables.slots.claim_row(3, 4_242, "udp worker 1", 1_001)
-    tables.storage.write(orjson.dumps(STORAGE))
+    tables.process_table.claim_row(0, os.getpid(), "supervisor", 1_000)
+    tables.process_table.claim_row(3, 4_242, "udp worker 1", 1_001)
+    tables.storage_status.write(orjson.dumps(STORAGE))
     assert tables.cluster_status is not None
     tables.cluster_status.write(orjson.dumps({**CLUSTER, "at": wall_ms() - 60_000}))
-    names = {"role": "control", "index": 0, "first": True, "slot": 2, "log": log}
+    names = {"role": "control", "index": 0, "is_first_of_role": True, "process_row": 2, "log": log}
     more = {
         "log_levels": SharedLogLevels(),
         "revision_board": ConfigRevisionBoard(),
@@ -455,15 +455,17 @@ def samples(child: ChildProcessContext) -> dict[str, float]:
 
 
 def test_every_statistic_has_a_metric_of_its_own(whole):
-    whole.tables.slots.counters(3).add(counters.RCV_REQUESTS, 5)
-    whole.tables.slots.counters(3).set(counters.TM_INUSE_TRANSACTIONS, 2)
+    whole.tables.process_table.counters(3).add(counters.RCV_REQUESTS, 5)
+    whole.tables.process_table.counters(3).set(counters.TM_INUSE_TRANSACTIONS, 2)
     found = samples(whole)
     for name, kind in NodeStatistics(whole).select_statistic_types(["all"]).items():
         name = re.sub(r":\d+-", ":N-", name)
-        assert name in counters.BY_NAME or name in DERIVED_STATISTICS, name
+        assert name in counters.COLUMN_BY_NAME or name in DERIVED_STATISTICS, name
         ending = "_total" if kind == "incremental" else ""
         assert to_prometheus_name(name) + ending in found or name.startswith("pkmem:"), name
-    assert len({to_prometheus_name(name) for name in counters.NAMES}) == counters.COUNT
+    assert (
+        len({to_prometheus_name(name) for name in counters.COUNTER_NAMES}) == counters.COUNTER_COUNT
+    )
     assert found["sipherd_core_rcv_requests_total"] == 5
     assert found["sipherd_tm_inuse_transactions"] == 2
     assert found["sipherd_usrloc_location_expires_total"] == 0
@@ -521,7 +523,7 @@ def test_gateways_have_metrics_without_dialog_tracking(child):
 def test_policy_counters_can_be_reset(child):
     child.config = with_setting(child.config, "metrics", "counters", ("a", "b", "c"))
     for name in "abc":
-        PolicyCounters(child.tables.figures, "abc").count(name, 5)
+        PolicyCounters(child.tables.policy_counters, "abc").count(name, 5)
     assert NodeStatistics(child).reset(["a", "policy:c"])
     assert [*NodeStatistics(child).select_values(["policy:"]).values()] == [0, 5, 0]
 
@@ -534,7 +536,7 @@ def test_each_cluster_has_metrics_once_its_status_is_published(whole):
     assert found["sipherd_peer_up cluster=2 node=3"] == 0
     assert found["sipherd_clusterer_clusterer_nodes"] == 2
     assert found["sipherd_cluster_report_age_seconds"] == 0, "a clock was set back"
-    for page in (whole.tables.cluster_status, whole.tables.storage):
+    for page in (whole.tables.cluster_status, whole.tables.storage_status):
         page.write(b"")
     found = samples(whole)
     assert found["sipherd_clusterer_clusterer_nodes"] == 0
@@ -543,7 +545,7 @@ def test_each_cluster_has_metrics_once_its_status_is_published(whole):
 
 def test_derived_statistics_are_read_from_tables(whole):
     tables, began = whole.tables, int(time.time())
-    tables.slots.counters(3).add(counters.DNS_QUERIES, 4)
+    tables.process_table.counters(3).add(counters.DNS_QUERIES, 4)
     assert tables.location.commit(b"a@example.com", 0, b"record", 2**31, 3)
     for number, state in enumerate((DialogState.EARLY, *[DialogState.CONFIRMED] * 2)):
         call = DialogRecord(key=b"call%d\0a" % number, state=state)
@@ -623,7 +625,7 @@ def test_impairment_reaches_health_endpoints_and_metrics(
 
 
 def test_message_counters_and_latency_histograms(whole):
-    row = whole.tables.slots.counters(3)
+    row = whole.tables.process_table.counters(3)
     row.add(measures.RECEIVED_BY_METHOD_COLUMN + measures.METHODS.index("BYE"), 4)
     row.add(measures.SENT_BY_METHOD_COLUMN + measures.METHODS.index("INVITE"), 2)
     row.add(measures.SENT_BY_STATUS_COLUMN + 503 - measures.FIRST_STATUS_CODE, 6)
@@ -672,7 +674,7 @@ def test_drops_by_listener(monkeypatch):
 
 
 def test_disabled_features_have_no_metrics(child):
-    child.tables.storage.write(orjson.dumps(STORAGE))  # left by an earlier run
+    child.tables.storage_status.write(orjson.dumps(STORAGE))  # left by an earlier run
     found = samples(child)
     assert "sipherd_usrloc_registered_users" in found
     optional = (
@@ -734,7 +736,7 @@ def test_manual_and_alert_rules_name_only_exported_metrics(whole, file):
     ],
 )
 def test_status_code_for_each_request(child, line, host, status):
-    answer = said_to(
+    answer = raw_http_response(
         MetricsEndpoint(child, ADDRESS, ForkRunner(child)), line + b"\r\n" + host + b"\r\n"
     )
     head, _, body = answer.partition(b"\r\n\r\n")
@@ -746,7 +748,7 @@ def test_status_code_for_each_request(child, line, host, status):
     "line", [b"GET /health", b"GET http://sip.example.com/health", b"OPTIONS /", b"OPTIONS /health"]
 )
 def test_health_endpoint_accepts_common_load_balancer_probes(child, line):
-    answer = said_to(
+    answer = raw_http_response(
         MetricsEndpoint(child, ADDRESS, ForkRunner(child)), line + b" HTTP/1.0\r\n\r\n"
     )
     assert answer.startswith(b"HTTP/1.1 503 ")
@@ -765,7 +767,10 @@ def test_health_endpoint_accepts_common_load_balancer_probes(child, line):
 def test_foreign_host_header_gets_no_metrics(child, monkeypatch, path, name, status):
     monkeypatch.setattr(socket, "gethostname", lambda: name)
     request = b"GET %b HTTP/1.1\r\nHost: page.example\r\n\r\n" % path
-    assert said_to(MetricsEndpoint(child, ADDRESS, ForkRunner(child)), request).split()[1] == status
+    assert (
+        raw_http_response(MetricsEndpoint(child, ADDRESS, ForkRunner(child)), request).split()[1]
+        == status
+    )
 
 
 def test_domain_added_by_reload_is_accepted_as_host(child):
@@ -773,7 +778,7 @@ def test_domain_added_by_reload_is_accepted_as_host(child):
     request, found = b"GET /metrics HTTP/1.1\r\nHost: sip.new.example\r\n\r\n", []
     for domains in (("example.com",), ("new.example",)):
         child.config = with_setting(child.config, "node", "domains", domains)
-        found.append(said_to(endpoint, request).split()[1])
+        found.append(raw_http_response(endpoint, request).split()[1])
     assert found == [b"421", b"200"]
 
 
@@ -782,7 +787,7 @@ def test_incomplete_request_times_out(child, monkeypatch):
     monkeypatch.setattr(MetricsEndpoint, "response_timeout_s", 3_600.0)
     for half in (b"GET /health", b"GET /health HTTP/1.1\r\nContent-Length: 2\r\n\r\n"):
         with pytest.raises(TimeoutError):
-            said_to(MetricsEndpoint(child, ADDRESS, ForkRunner(child)), half)
+            raw_http_response(MetricsEndpoint(child, ADDRESS, ForkRunner(child)), half)
 
 
 def test_metrics_response_is_cached_for_a_second(child):
@@ -790,7 +795,7 @@ def test_metrics_response_is_cached_for_a_second(child):
     endpoint = MetricsEndpoint(child, ADDRESS, ForkRunner(child), lambda: now)
     first = asyncio.run(endpoint.handle_request(b"/metrics"))
     assert first.content_type.startswith("text/plain; version=0.0.4;")
-    child.tables.slots.counters(3).add(counters.RCV_REQUESTS)
+    child.tables.process_table.counters(3).add(counters.RCV_REQUESTS)
     now += metrics.METRICS_CACHE_S / 2
     assert asyncio.run(endpoint.handle_request(b"/metrics")) == first
     now += metrics.METRICS_CACHE_S / 2
@@ -809,7 +814,7 @@ def test_cache_lifetime_starts_when_response_is_ready(child):
 
 
 def test_internal_error_returns_500_and_is_logged(whole, lines):
-    whole.tables.storage.write(b"no JSON")
+    whole.tables.storage_status.write(b"no JSON")
     endpoint = MetricsEndpoint(whole, ADDRESS, ForkRunner(whole), lambda: 10.0)
     assert [asyncio.run(endpoint.handle_request(b"/metrics")).status for _ in range(2)] == [
         500,
@@ -821,10 +826,14 @@ def test_internal_error_returns_500_and_is_logged(whole, lines):
 def test_password_guessing_throttles_only_requests_with_credentials(child):
     endpoint = MetricsEndpoint(child, ADDRESS, ForkRunner(child))
     endpoint._auth_delays_by_source[parse_source_key("192.0.2.1")] = MAX_AUTH_DELAYS
-    login, found = b"Authorization: Basic eDp5\r\n", []
-    for source, header in (("192.0.2.1", b""), ("192.0.2.1", login), ("192.0.2.2", login)):
+    credentials, found = b"Authorization: Basic eDp5\r\n", []
+    for source, header in (
+        ("192.0.2.1", b""),
+        ("192.0.2.1", credentials),
+        ("192.0.2.2", credentials),
+    ):
         request = b"GET /metrics HTTP/1.1\r\n" + header + b"\r\n"
-        found.append(said_to(endpoint, request, source))
+        found.append(raw_http_response(endpoint, request, source))
     assert [each.split()[1] for each in found] == [b"200", b"429", b"200"]
     assert b"\r\nRetry-After: 1\r\n" in found[1]
     endpoint._end_auth_delay(parse_source_key("192.0.2.1"))

@@ -9,7 +9,7 @@ import pytest
 from proxy.cluster import status
 from proxy.shm.history import HistoryEvent
 from workers.cli.readable_values import make_readable
-from workers.control.commands import command_help, commands_by_topic
+from workers.control.commands import command_help, commands_by_topic, history
 from workers.control.commands.help_texts import describe_fields, describe_parameters, load_help
 
 COMMANDS = {name: method for each in commands_by_topic().values() for name, method in each.items()}
@@ -49,10 +49,11 @@ def test_every_field_that_a_command_module_writes_is_described():
         by_file.setdefault(inspect.getfile(method), set()).update(describe_fields(name))
     del by_file[inspect.getfile(COMMANDS["help"])]
     by_file[status.__file__] = by_file[inspect.getfile(COMMANDS["cluster_status"])]
-    ignored = {each.strip() for each in NOT_FIELDS.split(",")}
+    ignored = {part.strip() for part in NOT_FIELDS.split(",")} | set(history.RELEASED_FIELD_NAMES)
     for path, described in by_file.items():
         assert literal_keys(path) - described - ignored == set(), path
-    assert set(HistoryEvent._fields) <= set(describe_fields("history"))
+    shown = {history.RELEASED_FIELD_NAMES.get(name, name) for name in HistoryEvent._fields}
+    assert shown <= set(describe_fields("history"))
 
 
 def test_help_for_a_command_lists_its_parameters_and_fields():

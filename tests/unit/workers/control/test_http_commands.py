@@ -14,7 +14,7 @@ import pytest
 
 from tests.support.workers.changed_settings import with_setting
 from tests.support.workers.child_fixtures import is_readable
-from tests.support.workers.control_client import ADDRESS, said_to
+from tests.support.workers.control_client import ADDRESS, raw_http_response
 from workers.control import http_endpoint
 from workers.control.commands import CommandRegistry
 from workers.control.connections import BufferedSocketStream
@@ -43,7 +43,7 @@ def asked(
     endpoint = HttpCommandEndpoint(child, ADDRESS, run, CommandRegistry(child), ForkRunner(child))
     lines = [f"{first} HTTP/1.1", *(f"{name}: {value}" for name, value in headers.items())]
     head = "\r\n".join([*lines, f"Content-Length: {len(body)}", "\r\n"])
-    status, _, rest = said_to(endpoint, head.encode() + body).partition(b"\r\n")  # type: ignore[arg-type]
+    status, _, rest = raw_http_response(endpoint, head.encode() + body).partition(b"\r\n")  # type: ignore[arg-type]
     assert not endpoint._auth_delays_by_source, "whoever has waited may try again"
     return int(status.split()[1]), rest.partition(b"\r\n\r\n")[2]
 
@@ -118,7 +118,9 @@ def test_rejection_has_header_that_says_what_is_accepted(child, lines, monkeypat
     monkeypatch.setattr(http_endpoint, "AUTH_FAILURE_DELAY_S", 0.0)
     child.config = with_setting(child.config, "control", "password", "night")
     endpoint = HttpCommandEndpoint(child, ADDRESS, None, None, None)
-    assert f"\r\n{told}".encode() in said_to(endpoint, f"{request_}\r\n\r\n".encode(), "192.0.2.1")
+    assert f"\r\n{told}".encode() in raw_http_response(
+        endpoint, f"{request_}\r\n\r\n".encode(), "192.0.2.1"
+    )
     assert all('source=192.0.2.1 user=noc reason="wrong password"' in line for line in lines)
 
 
@@ -126,7 +128,7 @@ def test_status_page_has_security_and_no_store_headers(child):
     endpoint = HttpCommandEndpoint(
         child, ADDRESS, ForkRunner(child).run_in_fork, CommandRegistry(child), ForkRunner(child)
     )
-    page = said_to(endpoint, b"GET / HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")  # type: ignore[arg-type]
+    page = raw_http_response(endpoint, b"GET / HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")  # type: ignore[arg-type]
     head = page.partition(b"\r\n\r\n")[0].decode()
     assert re.sub(r"(?<=Length: )\d+|(?<=sha256-)[^']+", "", head).splitlines() == [
         "HTTP/1.1 200 OK",
@@ -286,12 +288,15 @@ def test_body_size_is_limited_and_notification_gets_no_content(
     monkeypatch.setattr(http_endpoint, "MAX_BODY_BYTES", 8)
     monkeypatch.setattr(http_endpoint, "MAX_BODY_CHUNKS", 3)
     endpoint = HttpCommandEndpoint(child, ADDRESS, lambda _: asyncio.sleep(0, b""), None, None)
-    assert said_to(endpoint, request_).split()[1] == status
+    assert raw_http_response(endpoint, request_).split()[1] == status
 
 
 def test_oversized_header_is_rejected_immediately(child):
     endpoint = HttpCommandEndpoint(child, ADDRESS, None, None, None)
-    assert said_to(endpoint, b"GET /" + b"x" * http_endpoint.MAX_HEADER_BYTES).split()[1] == b"431"
+    assert (
+        raw_http_response(endpoint, b"GET /" + b"x" * http_endpoint.MAX_HEADER_BYTES).split()[1]
+        == b"431"
+    )
 
 
 def test_client_that_disconnects_before_request_gets_no_response(child):
@@ -312,4 +317,4 @@ def test_client_that_does_not_read_response_times_out(child):
     )
     endpoint.response_timeout_s = 0.0
     with pytest.raises(TimeoutError):
-        said_to(endpoint, CHUNKED % b"1\r\nx\r\n")
+        raw_http_response(endpoint, CHUNKED % b"1\r\nx\r\n")

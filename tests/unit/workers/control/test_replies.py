@@ -291,7 +291,7 @@ def make_gateways(child: ChildProcessContext) -> None:
     # Two nodes have started the same counter, each with its own expiry.
     parts = tuple(script_record.RecordPart((n, n), 1, (NOW + n) * 1_000, n) for n in (2, 3))
     counted = script_record.encode(script_record.ScriptRecord(parts=parts))
-    child.tables.scripts["brief"].commit(b"brief\0calls", 0, counted, 2**31, 1)
+    child.tables.script_tables["brief"].commit(b"brief\0calls", 0, counted, 2**31, 1)
 
 
 def make_users(child: ChildProcessContext) -> None:
@@ -318,14 +318,14 @@ def make_users(child: ChildProcessContext) -> None:
     for name, contacts in phones:
         commit_bindings(child.tables.location, name + b"@example.com", 0, contacts)
     tables = child.tables.access_tables
-    answers = UserCache(tables.answers, ttl=100, negative_ttl=10, stale_seconds=1_000)
+    user_cache = UserCache(tables.query_cache, ttl=100, negative_ttl=10, stale_seconds=1_000)
     record = subscriber.pack_ha1s((None, *compute_all_ha1s(b"alice", b"example.com", b"x")[1:]))
-    answers.store_result(b"sexample.com\0alice", RESULT_FOUND, record, NOW - 5)
-    answers.store_result(b"aexample.com\0sales", RESULT_FOUND, b"alice\0example.com", NOW)
+    user_cache.store_result(b"sexample.com\0alice", RESULT_FOUND, record, NOW - 5)
+    user_cache.store_result(b"aexample.com\0sales", RESULT_FOUND, b"alice\0example.com", NOW)
     for key in (b"sexample.com\0nobody", b"aexample.com\0nobody"):
-        answers.store_result(key, RESULT_NOT_FOUND, b"", NOW)
+        user_cache.store_result(key, RESULT_NOT_FOUND, b"", NOW)
     for user in (b"ben", b"carl"):
-        answers.store_result(b"uexample.com\0" + user, RESULT_FOUND, b"", NOW)
+        user_cache.store_result(b"uexample.com\0" + user, RESULT_FOUND, b"", NOW)
     for serial in range(16, 200, 16) if tables.nonces else ():  # twelve nonces for ten slots
         tables.nonces.record_use(serial, NOW * 1_000 + serial, 1, 1, NOW + 1)
     addresses = [
@@ -373,26 +373,28 @@ def make_connections(child: ChildProcessContext) -> None:
 
 def make_past(child: ChildProcessContext) -> None:
     """Create a history with one successful and three failed calls, and phones that have left."""
-    keeper = EventHistoryWriter(child)
+    timekeeper = EventHistoryWriter(child)
     child.tables.events.pop_batch(9)  # discard the ban events
-    keeper.tick(0.0, NOW * 1_000)
+    timekeeper.tick(0.0, NOW * 1_000)
     call = HistoryEvent(EventKind.CALL, (NOW - 600) * 1_000, b"4930@a.example", b"4940@a.example")
     call = call._replace(source=b"203.0.113.8:5060", call_id=b"c@x", gateways=b"west north")
-    keeper.record_event(call._replace(code=200, duration_ms=65_000))
-    refused = call._replace(code=403, refuser=b"gateway north", gateways=b"north", phrase=b"<No>")
+    timekeeper.record_event(call._replace(code=200, duration_ms=65_000))
+    refused = call._replace(
+        code=403, rejected_by=b"gateway north", gateways=b"north", phrase=b"<No>"
+    )
     for number in range(3):
         who = b"%d@a.example" % (4_930 + number // 2)
-        keeper.record_event(
-            refused._replace(at_ms=call.at_ms + 9_000, call_id=b"%d@x" % number, who=who)
+        timekeeper.record_event(
+            refused._replace(at_ms=call.at_ms + 9_000, call_id=b"%d@x" % number, user=who)
         )
     for number, who in enumerate((b"gone@a.example", b"x@a.example", b"carol@example.com")):
         event = HistoryEvent(
             EventKind.EXPIRED, NOW * 1_000 - 9 + number, who, source=b"203.0.113.9:5060"
         )
-        keeper.record_event(event._replace(phrase=b"Snom"))
+        timekeeper.record_event(event._replace(phrase=b"Snom"))
         if number:
-            wrong = event._replace(kind=EventKind.REFUSED, refuser=PASSWORD, phrase=b"No")
-            keeper.record_event(wrong._replace(at_ms=NOW * 1_000))
+            wrong = event._replace(kind=EventKind.REFUSED, rejected_by=PASSWORD, phrase=b"No")
+            timekeeper.record_event(wrong._replace(at_ms=NOW * 1_000))
     memory, invite = TracedMessageRecorder(child), b"INVITE sip:b@x SIP/2.0\r\nCall-ID: c@x\r\n\r\n"
     caller, here, callee = (
         parse_address(host, 5060).sockaddr for host in (b"203.0.113.8", b"192.0.2.10", b"192.0.2.8")
@@ -438,7 +440,11 @@ class Others:
     """Simulation of the other processes while a command waits for them."""
 
     def __init__(self, child: ChildProcessContext) -> None:
-        self.page, self.access, self.flushes = child.tables.storage, child.tables.access_tables, 0
+        self.page, self.access, self.flushes = (
+            child.tables.storage_status,
+            child.tables.access_tables,
+            0,
+        )
         self.read_rows: Callable[[], None] = lambda: None
         self.beat()
         self.tracer = Tracer(child)
@@ -465,27 +471,29 @@ class Others:
             self.tracer.run_iteration(0.0, NOW * 1_000)
 
     def close(self) -> None:
-        for each in self.tracer._collectors.values():
-            each.close()
+        for collector in self.tracer._collectors.values():
+            collector.close()
 
 
 def fill(child: ChildProcessContext) -> None:
     """Populate the node with every kind of state."""
     tables = child.tables
-    tables.slots.claim_row(0, 100, "supervisor", NOW - 90, "1.0", "/opt")
+    tables.process_table.claim_row(0, 100, "supervisor", NOW - 90, "1.0", "/opt")
     for place, order in enumerate((WorkerCommand.SERVE, WorkerCommand.DRAIN)):
-        tables.slots.claim_row(
+        tables.process_table.claim_row(
             FIRST_WORKER_ROW + place, 50 + place, f"udp worker {place + 1}", 1_001
         )
-        tables.slots.record_heartbeat(FIRST_WORKER_ROW + place, 10**9)
-        tables.slots.counters(FIRST_WORKER_ROW + place).add(counters.RCV_REQUESTS, 5 + place)
-        tables.places.init_slot(place, 4, order)
+        tables.process_table.record_heartbeat(FIRST_WORKER_ROW + place, 10**9)
+        tables.process_table.counters(FIRST_WORKER_ROW + place).add(
+            counters.RCV_REQUESTS, 5 + place
+        )
+        tables.worker_table.init_slot(place, 4, order)
         phase = (WorkerPhase.SERVING, WorkerPhase.DRAINING)[place]
-        tables.places.report_phase(place, phase, 2 + place)
+        tables.worker_table.report_phase(place, phase, 2 + place)
     for make in (make_calls, make_gateways, make_users, make_connections, make_past):
         make(child)
     child.reader_eventfds = [-1] * MAX_READERS
-    PolicyCounters(tables.figures, child.config.metrics.counters).count("abroad", 4)
+    PolicyCounters(tables.policy_counters, child.config.metrics.counters).count("abroad", 4)
     tables.cluster_status = SharedByteString.create(None, 1 << 16)
     child.clusterer_mailbox = Clusterer(tables.cluster_status)
 
@@ -498,7 +506,8 @@ def fall_silent(child: ChildProcessContext, monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(time, "time", lambda: NOW + len(passed))
     child.clusterer_mailbox.put = lambda _: True
     child.tables.shards.distribute_shards([1])  # the first worker no longer serves
-    child.tables.lists.publish_rows(DOMAINS_LIST, [])  # one generation ahead of the address list
+    # one generation ahead of the address list
+    child.tables.row_lists.publish_rows(DOMAINS_LIST, [])
 
 
 # -- formatting of results -------------------------------------------------------------------------
@@ -521,7 +530,7 @@ def fields(reply: Any, name: str) -> Iterator[Any]:
             yield from fields(each, name)
 
 
-def figures(child: ChildProcessContext, group: str) -> str:
+def metrics_text(child: ChildProcessContext, group: str) -> str:
     """Return the metrics of `group` as text, without families that are zero."""
     lines = []
     for family in text_string_to_metric_families(
@@ -566,23 +575,23 @@ def page(child: ChildProcessContext, commands: CommandRegistry, asked: str) -> s
     return " / ".join(line for line in lines if line.strip(" |"))
 
 
-def heard(child: ChildProcessContext, since: int) -> Iterator[str]:
+def changes_and_messages(child: ChildProcessContext, since: int) -> Iterator[str]:
     """Yield the table changes after `since` and the messages sent to other processes."""
     tables, ring = child.tables, child.tables.changes
     while ring.read_entry(since) == ENTRY_RECORD_CHANGED:
         since = ring.next_position
         yield f"{TABLES[ring.table]} {ring.key.replace(bytes(1), b' ').decode()}"
-    for place in tables.places.active_slots():
-        for *_, data in tables.inbox(place).pop_batch(99):
+    for slot in tables.worker_table.active_slots():
+        for *_, data in tables.inbox(slot).pop_batch(99):
             words = re.sub("[\1-\x1f]", lambda sign: str(ord(sign[0])), data[1:].decode())
             words = words.replace("\0", " ")
-            yield f"worker {place + 1}: {InternalMessage(data[0]).name} {words}"
+            yield f"worker {slot + 1}: {InternalMessage(data[0]).name} {words}"
     for *_, data in tables.storage_queries.pop_batch(99):
         query = decode_storage_query(data)
         yield f"storage: {QueryKind(query.kind).name} {b' '.join(query.fields).decode()}"
     for *_, data in tables.events.pop_batch(99):
         event = HistoryEvent.decode(data)
-        yield f"history: {EventKind(event.kind).name} {event.who.decode()} {event.phrase.decode()}"
+        yield f"history: {EventKind(event.kind).name} {event.user.decode()} {event.phrase.decode()}"
     for number, mailbox in enumerate(child.stream_tables.mailboxes if child.stream_tables else ()):
         for *_, data in mailbox.inbox.pop_batch(99):
             yield f"streams {number + 1}: {int.from_bytes(data, 'little'):x}"
@@ -594,11 +603,11 @@ def heard(child: ChildProcessContext, since: int) -> Iterator[str]:
 
 def answered(child: ChildProcessContext, commands: CommandRegistry, line: str) -> Any:
     """Run the command in `line` and return its result, or the field named after a |."""
-    words, _, wanted = line.partition(" | ")
+    words, _, expected = line.partition(" | ")
     name, *params = shlex.split(words)
     if name == "GET":
         path, _, asked = params[0].partition("?")
-        return figures(child, asked) if path == "/metrics" else page(child, commands, asked)
+        return metrics_text(child, asked) if path == "/metrics" else page(child, commands, asked)
     if name == "LATER":  # run the command that many seconds later
         with pytest.MonkeyPatch.context() as later:
             later.setattr(time, "time", lambda: NOW + int(params[0]))
@@ -610,7 +619,7 @@ def answered(child: ChildProcessContext, commands: CommandRegistry, line: str) -
         reply = commands.call(name, json.loads(params[1]) if is_json else parse_params(params))
     except CommandError as error:
         return f"{error.code} {error}. {error.advice}".strip()
-    return [*fields(reply, wanted)] if wanted else reply
+    return [*fields(reply, expected)] if expected else reply
 
 
 def played(child: ChildProcessContext, lines: str) -> Iterator[str]:
@@ -620,7 +629,7 @@ def played(child: ChildProcessContext, lines: str) -> Iterator[str]:
         if line.startswith("$ "):
             asked, since = line.partition(SHORT)[0], child.tables.changes.head_position
             reply = answered(child, commands, asked[2:])
-            told = "; ".join(dict.fromkeys(heard(child, since)))
+            told = "; ".join(dict.fromkeys(changes_and_messages(child, since)))
             rows = [*written(f"{reply} -> {told}" if told else reply)]
             is_short = len(rows) == 1 and len(asked + SHORT + rows[0]) <= WIDTH
             yield from [asked + SHORT + rows[0]] if is_short else [asked, *rows]
@@ -654,7 +663,7 @@ def test_command_results_match_transcript(
             others.find_rows(child)
         if "nobody answers" in title:
             fall_silent(child, monkeypatch)
-        [*heard(child, child.tables.changes.head_position)]
+        [*changes_and_messages(child, child.tables.changes.head_position)]
     found = "\n".join(played(child, text)).strip("\n")
     if others is not None:
         others.close()

@@ -58,10 +58,10 @@ def child(child):
 
 
 @pytest.fixture
-def keeper(child):
-    keeper = EventHistoryWriter(child)
-    keeper.tick(0.0, NOW * 1_000)
-    return keeper
+def timekeeper(child):
+    timekeeper = EventHistoryWriter(child)
+    timekeeper.tick(0.0, NOW * 1_000)
+    return timekeeper
 
 
 def page(child, **fields: str) -> str:
@@ -124,31 +124,37 @@ def test_non_numbers_have_no_digits(written):
     assert normalize_phone_number(written) == ""
 
 
-def test_phone_is_found_by_any_notation_of_its_number(child, keeper):
-    keeper.record_event(CALL._replace(code=486, refuser=rejection_sources.PHONE))
+def test_phone_is_found_by_any_notation_of_its_number(child, timekeeper):
+    timekeeper.record_event(CALL._replace(code=486, rejected_by=rejection_sources.PHONE))
     for written in ("030 555100", "+49 30 555100", "555100", "4930555100"):
         found = words(page(child, q=written))
         assert "4930555100" in found
         assert f"called {BOB.decode()}" in found
         assert CommandRegistry(child).call("history", [written])["events"]
-    keeper.record_event(CALL._replace(who=b"4940555100@example.com", call_id=b"c2@x", code=486))
+    timekeeper.record_event(
+        CALL._replace(user=b"4940555100@example.com", call_id=b"c2@x", code=486)
+    )
     assert "Multiple matches" in page(child, q="555100")
     assert CommandRegistry(child).call("history", ["555100"])["events"] == []
-    keeper.record_event(CALL._replace(who=b"555100@example.com", call_id=b"c3@x", code=486))
+    timekeeper.record_event(CALL._replace(user=b"555100@example.com", call_id=b"c3@x", code=486))
     assert "Multiple matches" not in page(child, q="555100"), "it is somebody's own"
 
 
 @pytest.mark.parametrize(
     "field", [name for name, value in CALL._asdict().items() if isinstance(value, bytes)]
 )
-def test_untrusted_text_is_escaped(field, child, keeper):
+def test_untrusted_text_is_escaped(field, child, timekeeper):
     """This holds for every event field, on every page that shows it."""
     evil = '"><i>\u202ex'.encode()  # includes a right-to-left override
-    event = CALL._replace(code=403, refuser=rejection_sources.GATEWAY + b"north", gateways=b"north")
-    keeper.record_event(event._replace(**{field: evil}))
-    told = CALL._replace(code=403, phrase=evil, call_id=evil, who=evil, other=evil, source=evil)
+    event = CALL._replace(
+        code=403, rejected_by=rejection_sources.GATEWAY + b"north", gateways=b"north"
+    )
+    timekeeper.record_event(event._replace(**{field: evil}))
+    history_event = CALL._replace(
+        code=403, phrase=evil, call_id=evil, user=evil, callee_aor=evil, source=evil
+    )
     for kind in EventKind:
-        keeper.record_event(told._replace(kind=kind, at_ms=CALL.at_ms + kind))
+        timekeeper.record_event(history_event._replace(kind=kind, at_ms=CALL.at_ms + kind))
     phone = Binding(b"sip:" + evil)
     phone.user_agent = evil
     commit_bindings(child.tables.location, evil, 0, [phone])
@@ -176,7 +182,7 @@ def test_links_are_escaped_and_made_only_for_searchable_names():
         CALL._replace(transferred_by=b"b2b_<i>"), b"", HTML_FORMATTER
     )
     assert "<a" not in format_rejection_sentence(
-        CALL._replace(refuser=rejection_sources.LIMIT + b"trunk"), HTML_FORMATTER
+        CALL._replace(rejected_by=rejection_sources.LIMIT + b"trunk"), HTML_FORMATTER
     )
 
 
@@ -190,12 +196,12 @@ def test_ladder_diagram_escapes_messages_including_self_addressed():
     ) in drawn
 
 
-def test_headline_lists_every_problem(child, keeper):
+def test_headline_lists_every_problem(child, timekeeper):
     health.set_gateway_health(
         child.tables.gateways, child.tables.gateways.claim_row(b"south", 1), True, b"No", 0
     )
     for number in range(3):
-        keeper.record_event(CALL._replace(call_id=b"%d" % number, phrase=b"\xe4", **NORTH))
+        timekeeper.record_event(CALL._replace(call_id=b"%d" % number, phrase=b"\xe4", **NORTH))
     found = StatusPage(
         child, CommandRegistry(child), HealthCheckResult(HealthStatus.NOT_SYNCED, "apart")
     ).render({})
@@ -205,12 +211,12 @@ def test_headline_lists_every_problem(child, keeper):
     assert (b" autofocus>" in found, "autofocus" in page(child, q="x")) == (True, False)
 
 
-def test_repeated_event_is_ordered_by_last_occurrence(child, keeper):
+def test_repeated_event_is_ordered_by_last_occurrence(child, timekeeper):
     began = int(time.time()) - DAY_S - 60
-    often = CALL._replace(at_ms=began * 1_000, times=3, until_s=DAY_S - 120, **NORTH)
-    keeper.record_event(often)
-    keeper.record_event(
-        often._replace(at_ms=(began + 600) * 1_000, until_s=0, code=404, call_id=b"2")
+    often = CALL._replace(at_ms=began * 1_000, occurrences=3, repeat_span_s=DAY_S - 120, **NORTH)
+    timekeeper.record_event(often)
+    timekeeper.record_event(
+        often._replace(at_ms=(began + 600) * 1_000, repeat_span_s=0, code=404, call_id=b"2")
     )
     for asked in ("", "north"):
         found = words(page(child, q=asked))
@@ -219,12 +225,14 @@ def test_repeated_event_is_ordered_by_last_occurrence(child, keeper):
         assert "Gateway north rejected the last 3 calls" in found
 
 
-def test_gateway_has_own_history_and_is_listed_first_when_rejecting(child, keeper):
-    keeper.record_event(HistoryEvent(EventKind.GATEWAY_UP, CALL.at_ms - 1, b"south"))
+def test_gateway_has_own_history_and_is_listed_first_when_rejecting(child, timekeeper):
+    timekeeper.record_event(HistoryEvent(EventKind.GATEWAY_UP, CALL.at_ms - 1, b"south"))
     for number, name in enumerate((b"south", b"south", b"south", b"southern")):
         refused = CALL._replace(code=500 + number, call_id=b"%d" % number, gateways=name)
-        keeper.record_event(
-            refused._replace(at_ms=CALL.at_ms + number, refuser=rejection_sources.GATEWAY + name)
+        timekeeper.record_event(
+            refused._replace(
+                at_ms=CALL.at_ms + number, rejected_by=rejection_sources.GATEWAY + name
+            )
         )
     found = words(page(child, q="south"))
     assert re.findall(r"rejected by gateway south ?: \d+|up again", found) == [
@@ -247,8 +255,8 @@ def test_phone_is_shown_with_full_aor_and_bare_address(child):
     assert "value='ali'" in page(child, phones=" ali ")
 
 
-def test_calls_of_phone_are_found_by_any_notation_of_its_number(child, keeper):
-    keeper.record_event(CALL._replace(code=486))
+def test_calls_of_phone_are_found_by_any_notation_of_its_number(child, timekeeper):
+    timekeeper.record_event(CALL._replace(code=486))
     asked = {}
     commands = SimpleNamespace(call=lambda name, params: asked.update({name: params}) or {})
     StatusPage(child, commands, HealthCheckResult(HealthStatus.SERVING, "")).render(
@@ -257,20 +265,27 @@ def test_calls_of_phone_are_found_by_any_notation_of_its_number(child, keeper):
     assert asked["dlg_find"] == asked["ul_show_contact"][1:] != ["030 555100"]
 
 
-def test_international_number_finds_history_of_national_form(child, keeper):
-    keeper.record_event(CALL._replace(who=b"030555100@example.com", other=b"040555100@x", code=486))
+def test_international_number_finds_history_of_national_form(child, timekeeper):
+    timekeeper.record_event(
+        CALL._replace(user=b"030555100@example.com", callee_aor=b"040555100@x", code=486)
+    )
     (found,) = CommandRegistry(child).call("history", ["+49 30 555100"])["events"]
     assert found["event"] == "called 040555100@x: ended with 486"
 
 
-def test_failures_are_grouped_by_cause_with_newest_first(child, keeper, monkeypatch):
-    call = CALL._replace(code=403, refuser=rejection_sources.POLICY, phrase=b"No")
-    login = call._replace(kind=EventKind.REFUSED, other=b"")
+def test_failures_are_grouped_by_cause_with_newest_first(child, timekeeper, monkeypatch):
+    call = CALL._replace(code=403, rejected_by=rejection_sources.POLICY, phrase=b"No")
+    credentials = call._replace(kind=EventKind.REFUSED, callee_aor=b"")
     others = {"code": 404, "refuser": rejection_sources.PHONE, "phrase": b"Never"}
     events = [call._replace(**{name: value}) for name, value in others.items()]
-    events += [call, login, login._replace(who=BOB), call._replace(who=BOB, other=ALICE)]
+    events += [
+        call,
+        credentials,
+        credentials._replace(user=BOB),
+        call._replace(user=BOB, callee_aor=ALICE),
+    ]
     for number, event in enumerate(events):
-        keeper.record_event(event._replace(at_ms=CALL.at_ms + number, call_id=b"%d" % number))
+        timekeeper.record_event(event._replace(at_ms=CALL.at_ms + number, call_id=b"%d" % number))
 
     def told() -> list[str]:
         return [
@@ -288,39 +303,39 @@ def test_failures_are_grouped_by_cause_with_newest_first(child, keeper, monkeypa
         f'{alice} called {bob} : rejected locally: 404 "No"',
     ]
     for number, who in enumerate((ALICE, BOB)):  # these have no rejection source
-        keeper.record_event(CALL._replace(who=who, code=500, call_id=b"x%d" % number))
+        timekeeper.record_event(CALL._replace(user=who, code=500, call_id=b"x%d" % number))
     assert len(told()) == 8
     monkeypatch.setattr("workers.control.status_page.MAX_FAILURES_SHOWN", 2)
     assert len(told()) == 2
 
 
-def test_gateway_rejections_are_flagged_for_an_hour_with_last_response(child, keeper):
+def test_gateway_rejections_are_flagged_for_an_hour_with_last_response(child, timekeeper):
     for number, (minutes, code) in enumerate(((61, 500), (59, 501), (58, 502), (57, 503))):
         assert "No problems detected." in page(child)
         at_ms = int(time.time() - 60 * minutes) * 1_000  # NOW may be minutes ago
         call = CALL._replace(at_ms=at_ms, call_id=b"%d" % number, **NORTH)
-        keeper.record_event(call._replace(code=code, gateways=b"south north"))
+        timekeeper.record_event(call._replace(code=code, gateways=b"south north"))
     found = words(page(child))
     assert (
         "Gateway north rejected the last 3 calls: 503. Gateway south rejected the last 3" in found
     )
 
 
-def test_rejected_register_does_not_hide_when_phone_expired(child, keeper):
-    keeper.record_event(HistoryEvent(EventKind.EXPIRED, 86_400_000 * 19_000, BOB))
-    keeper.record_event(
-        HistoryEvent(EventKind.REFUSED, CALL.at_ms - 1, BOB, refuser=rejection_sources.PASSWORD)
+def test_rejected_register_does_not_hide_when_phone_expired(child, timekeeper):
+    timekeeper.record_event(HistoryEvent(EventKind.EXPIRED, 86_400_000 * 19_000, BOB))
+    timekeeper.record_event(
+        HistoryEvent(EventKind.REFUSED, CALL.at_ms - 1, BOB, rejected_by=rejection_sources.PASSWORD)
     )
-    keeper.record_event(CALL._replace(code=404, refuser=rejection_sources.NO_PHONE))
+    timekeeper.record_event(CALL._replace(code=404, rejected_by=rejection_sources.NO_PHONE))
     assert "no phone is registered since 2022-01-0" in words(page(child, q="c1@x"))
 
 
-def test_history_is_limited_to_newest_events(child, keeper, monkeypatch):
+def test_history_is_limited_to_newest_events(child, timekeeper, monkeypatch):
     for name in ("status_page.MAX_EVENTS_SHOWN", "commands.history.MAX_EVENTS"):
         monkeypatch.setattr(f"workers.control.{name}", 2)
     for number in range(3):
         call = CALL._replace(at_ms=CALL.at_ms + number, call_id=b"%d" % number, **NORTH)
-        keeper.record_event(call._replace(code=500 + number))
+        timekeeper.record_event(call._replace(code=500 + number))
     for about in ("north", ALICE.decode()):
         assert re.findall(r"rejected by gateway \w+ ?: (\d+)", words(page(child, q=about))) == [
             "502",
@@ -328,8 +343,8 @@ def test_history_is_limited_to_newest_events(child, keeper, monkeypatch):
         ]
     assert len(CommandRegistry(child).call("history", [ALICE.decode(), 9])["events"]) == 2
     for town in range(3):
-        keeper.record_event(
-            CALL._replace(who=b"4%d777888@x" % town, call_id=b"t%d" % town, code=486)
+        timekeeper.record_event(
+            CALL._replace(user=b"4%d777888@x" % town, call_id=b"t%d" % town, code=486)
         )
     assert words(page(child, q="777888")).count("777888@x") == 2
 
@@ -347,41 +362,43 @@ def test_read_only_page_has_no_buttons(child):
     assert not re.search("<form method|Disable|Enable|End", shown)
 
 
-def test_page_lists_failures_of_last_24_hours(child, keeper):
+def test_page_lists_failures_of_last_24_hours(child, timekeeper):
     for hours in (23, 25):
         at_ms = (NOW - 3_600 * hours) * 1_000
-        keeper.record_event(CALL._replace(at_ms=at_ms, code=500, phrase=b"%d hours ago" % hours))
-    assert keeper.daily_metrics.failures == 2
+        timekeeper.record_event(
+            CALL._replace(at_ms=at_ms, code=500, phrase=b"%d hours ago" % hours)
+        )
+    assert timekeeper.daily_metrics.failures == 2
     found = words(page(child))
     assert ("23 hours ago" in found, "25 hours ago" in found) == (True, False)
 
 
-def test_gateway_is_not_blamed_for_rejections_by_others(child, keeper, monkeypatch):
+def test_gateway_is_not_blamed_for_rejections_by_others(child, timekeeper, monkeypatch):
     for number in range(3):
         call = CALL._replace(at_ms=CALL.at_ms + number, call_id=b"%d" % number, gateways=b"north")
-        keeper.record_event(call._replace(code=500, refuser=rejection_sources.PHONE))
+        timekeeper.record_event(call._replace(code=500, rejected_by=rejection_sources.PHONE))
     assert "No problems detected." in page(child)
     for number in range(3):  # one caller who keeps retrying
-        keeper.record_event(CALL._replace(at_ms=CALL.at_ms + number, call_id=b"again", **NORTH))
+        timekeeper.record_event(CALL._replace(at_ms=CALL.at_ms + number, call_id=b"again", **NORTH))
     assert "Gateway north rejected the last 3 calls" in page(child)
     monkeypatch.setattr("workers.control.status_page.MAX_EVENTS_SCANNED", 4)
     for number in range(4):
         assert "Gateway north rejected" in page(child)
         carried = CALL._replace(at_ms=CALL.at_ms + 9 + number, call_id=b"s%d" % number, code=200)
-        keeper.record_event(carried._replace(gateways=b"south"))
+        timekeeper.record_event(carried._replace(gateways=b"south"))
     assert "No problems detected." in page(child), "nobody knows whose calls it carried before"
 
 
 @pytest.mark.parametrize(("minutes", "is_blamed"), [(30, True), (70, False)])
 def test_rejections_between_successful_calls_count_for_an_hour(
-    child, keeper, monkeypatch, minutes, is_blamed
+    child, timekeeper, monkeypatch, minutes, is_blamed
 ):
     monkeypatch.setattr("workers.control.status_page.MAX_EVENTS_SCANNED", 2)
     now_ms = int(time.time()) * 1_000
     for ago in (90, 1):
         carried = CALL._replace(code=200, call_id=b"%d" % ago, gateways=b"south")
-        keeper.record_event(carried._replace(at_ms=now_ms - ago * 60_000))
-    keeper.record_event(CALL._replace(at_ms=now_ms - minutes * 60_000, times=3, **NORTH))
+        timekeeper.record_event(carried._replace(at_ms=now_ms - ago * 60_000))
+    timekeeper.record_event(CALL._replace(at_ms=now_ms - minutes * 60_000, occurrences=3, **NORTH))
     assert ("Gateway north rejected" in page(child)) == is_blamed
 
 
@@ -398,14 +415,14 @@ def test_page_shows_top_profile_values_and_status_of_older_version(child, monkey
     assert render_colored_state("unknown", False) in found
 
 
-def test_gateway_is_flagged_when_its_calls_fail_over(child, keeper):
+def test_gateway_is_flagged_when_its_calls_fail_over(child, timekeeper):
     for number in range(3):
         assert "No problems detected." in page(child)
         by = b"north south" if number else b"north"
-        keeper.record_event(
+        timekeeper.record_event(
             CALL._replace(at_ms=CALL.at_ms + number, code=200, call_id=b"%d" % number, gateways=by)
         )
-    keeper.record_event(
+    timekeeper.record_event(
         CALL._replace(at_ms=CALL.at_ms + 3, code=200, call_id=b"3", gateways=b"north south")
     )
     assert "Gateway north rejected the last 3 calls." in page(child)
@@ -413,21 +430,21 @@ def test_gateway_is_flagged_when_its_calls_fail_over(child, keeper):
     for to, is_blamed in (("0", False), ("1", True)):
         assert CommandRegistry(child).call("dr_gw_status", ["north", to]) == "OK"
         assert ("No problems detected." in page(child)) != is_blamed
-    keeper.record_event(
+    timekeeper.record_event(
         CALL._replace(at_ms=CALL.at_ms + 4, code=200, call_id=b"4", gateways=b"north")
     )
     assert "No problems detected." in page(child)
 
 
-def test_all_gateways_tried_before_last_count_as_rejecting(child, keeper):
-    keeper.record_event(CALL._replace(code=200, times=3, gateways=b"north south west"))
+def test_all_gateways_tried_before_last_count_as_rejecting(child, timekeeper):
+    timekeeper.record_event(CALL._replace(code=200, occurrences=3, gateways=b"north south west"))
     assert words(page(child)).count("rejected the last 3 calls.") == 2
 
 
-def test_frequent_failure_does_not_hide_others(child, keeper, monkeypatch):
+def test_frequent_failure_does_not_hide_others(child, timekeeper, monkeypatch):
     monkeypatch.setattr("workers.control.status_page.MAX_EVENTS_SHOWN", 1)
     for code in (500, 501):
-        keeper.record_event(CALL._replace(code=code, call_id=b"%d" % code))
+        timekeeper.record_event(CALL._replace(code=code, call_id=b"%d" % code))
     assert words(page(child)).count("ended with 50") == 2
 
 
@@ -447,7 +464,7 @@ def test_long_lists_show_worst_entries_and_remaining_count(child, monkeypatch):
     assert ("alice@" in phones, "bob@" in phones, phones[-7:]) == (True, False, "1 more.")
 
 
-def test_day_view_has_three_graphs(child, keeper):
+def test_day_view_has_three_graphs(child, timekeeper):
     path = child.config.node.runtime_dir / "day.json"
     day, now = DailyMetricsSampler(child), int(time.time())
     for step in range(400):
@@ -477,19 +494,19 @@ def test_day_view_has_three_graphs(child, keeper):
     assert "<svg" not in page(child)
 
 
-def test_rejected_registrations_do_not_count_as_calls_of_a_gateway(child, keeper):
+def test_rejected_registrations_do_not_count_as_calls_of_a_gateway(child, timekeeper):
     for number in range(5):
         who = b"%d@example.com" % number
-        keeper.record_event(HistoryEvent(EventKind.REFUSED, NOW * 1_000, who, **NORTH))
+        timekeeper.record_event(HistoryEvent(EventKind.REFUSED, NOW * 1_000, who, **NORTH))
     assert "No problems detected." in page(child)
 
 
-def test_failure_shows_reason_and_warning(child, keeper):
-    keeper.record_event(CALL._replace(**NORTH, details=b'Warning: 399 pbx "<no route>"'))
+def test_failure_shows_reason_and_warning(child, timekeeper):
+    timekeeper.record_event(CALL._replace(**NORTH, details=b'Warning: 399 pbx "<no route>"'))
     assert '403 (Warning: 399 pbx "<no route>")' in words(page(child))
 
 
-def test_traced_calls_are_listed_newest_first_and_by_party(child, keeper):
+def test_traced_calls_are_listed_newest_first_and_by_party(child, timekeeper):
     path = child.config.node.runtime_dir / TRACED_MESSAGES_FILE
     store = TracedMessageStore.create(str(path), 0)
     for call_id, caller in ((b"t1", ALICE), (b"t1", ALICE), (b"t2", b"carol@example.com")):

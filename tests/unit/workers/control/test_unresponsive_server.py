@@ -5,7 +5,7 @@ import signal
 import subprocess
 
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase
-from tests.support.workers.control_client import NOBODY
+from tests.support.workers.control_client import UNUSED_PID
 from workers.control import health
 from workers.control.health import FIRST_WORKER_ROW, get_health_sources
 
@@ -26,10 +26,10 @@ def test_server_is_not_frozen_while_supervisor_is_alive(child, monkeypatch):
     for place in (0, 1):
         pages.worker_table.init_slot(place, 1, WorkerCommand.SERVE)
         pages.worker_table.report_phase(place, WorkerPhase.SERVING)
-        pages.process_table.claim_row(FIRST_WORKER_ROW + place, NOBODY, "udp worker", 1_001)
+        pages.process_table.claim_row(FIRST_WORKER_ROW + place, UNUSED_PID, "udp worker", 1_001)
     monkeypatch.setattr(health, "monotonic_ms", lambda: NOW)
     assert not is_frozen(os.getpid(), 60_000)  # a running process
-    assert [is_frozen(NOBODY, each) for each in (0, 9_999, 10_000)] == [False, False, True]
+    assert [is_frozen(UNUSED_PID, each) for each in (0, 9_999, 10_000)] == [False, False, True]
     with subprocess.Popen(["sleep", "60"]) as stopped:
         try:
             stopped.send_signal(signal.SIGSTOP)

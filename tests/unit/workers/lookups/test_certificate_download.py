@@ -230,7 +230,7 @@ def test_certificate_is_downloaded_once_a_day_and_a_failure_is_retried_soon(cach
         clock = SimpleNamespace(time=lambda now=start + seconds: now)
         monkeypatch.setattr(certificate_cache, "time", clock)
         results = cached.get("valid", "valid", "missing", "missing")
-        assert sorted(each.status for each in results) == [200, 200, 436, 436]
+        assert sorted(result.status for result in results) == [200, 200, 436, 436]
         assert list(cached.downloads.values()) == downloads
 
 

@@ -90,9 +90,9 @@ def play(child: Any) -> Play:
                 "push": PushSettings(url=f"{url}0", at_once=3),
             }
             child.config = child.config.model_copy(update=settings)
-            asker = HttpLookupService(child, Mailbox.open(4_096))
-            await ask(asker, url)
-            await asker.client.close()
+            requester = HttpLookupService(child, Mailbox.open(4_096))
+            await ask(requester, url)
+            await requester.client.close()
 
     def played(ask: Ask) -> list[tuple[int, int, int]]:
         asyncio.run(run(ask))
@@ -102,13 +102,13 @@ def play(child: Any) -> Play:
 
 
 def test_pushes_and_lookups_have_separate_concurrency_limits(play):
-    async def ask(asker: HttpLookupService, url: str) -> None:
+    async def ask(requester: HttpLookupService, url: str) -> None:
         began = time.monotonic()
         for number in range(1, 5):
-            asker.start_query(HttpLookupRequest(number, 1, 40, f"{url}0"))
-            asker.start_query(HttpLookupRequest(10 + number, 1, 40, PUSH_URL, "", PUSH))
-        assert (asker.open_lookups, len(asker.push_tasks)) == (2, 3)
-        await finish_queries(asker)
+            requester.start_query(HttpLookupRequest(number, 1, 40, f"{url}0"))
+            requester.start_query(HttpLookupRequest(10 + number, 1, 40, PUSH_URL, "", PUSH))
+        assert (requester.open_lookups, len(requester.push_tasks)) == (2, 3)
+        await finish_queries(requester)
         assert time.monotonic() - began > 0.039, "each has had its time"
 
     told = play(ask)
@@ -133,15 +133,15 @@ def test_webhook_sender_failure_ends_process(child, tmp_path):
 
 
 def test_process_sleeps_until_worker_sends_request(play):
-    async def ask(asker: HttpLookupService, url: str) -> None:
-        asker.drain_mailbox()
-        assert asker.mailbox.put(HttpLookupRequest(1, 1, 30_000, f"{url}5").encode())
+    async def ask(requester: HttpLookupService, url: str) -> None:
+        requester.drain_mailbox()
+        assert requester.mailbox.put(HttpLookupRequest(1, 1, 30_000, f"{url}5").encode())
         wakeups = poll()
-        wakeups.register(asker.mailbox.eventfd, POLLIN)
+        wakeups.register(requester.mailbox.eventfd, POLLIN)
         for is_woken in (True, False):
             assert bool(wakeups.poll(0)) == is_woken
-            asker.drain_mailbox()
-        await finish_queries(asker)
+            requester.drain_mailbox()
+        await finish_queries(requester)
 
     assert play(ask) == [(1, 200, LOOKUP_OK)]
 
@@ -152,18 +152,20 @@ def test_process_beats_does_not_decompress_and_stops_without_waiting(play, monke
     monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: beats.append(1))
     monkeypatch.setattr("workers.lookups.process.HEARTBEAT_INTERVAL_S", 0.001)
 
-    async def ask(asker: HttpLookupService, url: str) -> None:
-        asker.child.stop_fd = asker.child.parent_fd = stop = os.eventfd(0)
-        asker.mailbox.put(HttpLookupRequest(1, 1, 30_000, f"{url}plain").encode())
-        serving = asyncio.create_task(asker.serve())
-        while len(beats) < 2 or asker.open_lookups:
+    async def ask(requester: HttpLookupService, url: str) -> None:
+        requester.child.stop_fd = requester.child.parent_fd = stop = os.eventfd(0)
+        requester.mailbox.put(HttpLookupRequest(1, 1, 30_000, f"{url}plain").encode())
+        serving = asyncio.create_task(requester.serve())
+        while len(beats) < 2 or requester.open_lookups:
             await asyncio.sleep(0)
         assert (
             asyncio.get_running_loop().get_exception_handler()
-            == asker.child.log.on_asyncio_exception
+            == requester.child.log.on_asyncio_exception
         )
-        assert asyncio.get_running_loop().remove_reader(asker.mailbox.eventfd), "workers wake it"
-        asker.push_tasks.add(push := asyncio.create_task(asyncio.Event().wait()))
+        assert asyncio.get_running_loop().remove_reader(requester.mailbox.eventfd), (
+            "workers wake it"
+        )
+        requester.push_tasks.add(push := asyncio.create_task(asyncio.Event().wait()))
         os.eventfd_write(stop, 1)
         assert (await serving, push.cancelled()) == (0, True)
         os.close(stop)
@@ -174,15 +176,17 @@ def test_process_beats_does_not_decompress_and_stops_without_waiting(play, monke
 def test_results_for_busy_worker_are_delivered_later(play):
     sent = []
 
-    async def ask(asker: HttpLookupService, url: str) -> None:
-        while not asker.deliveries.pending:
+    async def ask(requester: HttpLookupService, url: str) -> None:
+        while not requester.deliveries.pending:
             sent.append(len(sent))
-            asker.send_result(HttpLookupRequest(sent[-1], 1, 1, url), 200, LOOKUP_OK, bytes(300))
-        inbox = asker.child.tables.inbox(1)
+            requester.send_result(
+                HttpLookupRequest(sent[-1], 1, 1, url), 200, LOOKUP_OK, bytes(300)
+            )
+        inbox = requester.child.tables.inbox(1)
         early = [unpack_from("<Q", data, 1)[0] for *_, data in inbox.pop_batch(100_000)]
         assert early == sent[:-1]
-        assert asker.is_retry_scheduled
-        while asker.is_retry_scheduled:
+        assert requester.is_retry_scheduled
+        while requester.is_retry_scheduled:
             await asyncio.sleep(0)
 
     assert play(ask) == [(len(sent) - 1, 200, LOOKUP_OK)]
@@ -201,16 +205,16 @@ def test_worker_receives_status_and_failure_of_each_lookup(play, lines):
         ("[", None): (0, LOOKUP_UNREACHABLE),
     }
 
-    async def ask(asker: HttpLookupService, url: str) -> None:
+    async def ask(requester: HttpLookupService, url: str) -> None:
         for number, (path, body) in enumerate(expected):
             where = "http://[" if path == "[" else f"{url}{path}"
             query = HttpLookupRequest(number, 1, 30_000, where, "text/x", body)
-            asker.start_query(query)
-            await finish_queries(asker)
+            requester.start_query(query)
+            await finish_queries(requester)
         odd = HttpLookupRequest(
             9, 1, 30_000, f"{url}posted?password=secret", "text/x\r\nA: b", b"x"
         )
-        asker.start_query(odd)
+        requester.start_query(odd)
 
     assert [said[1:] for said in play(ask)] == [*expected.values(), (0, LOOKUP_UNREACHABLE)]
     assert sum("HTTP lookup failed" in line for line in lines) == 2
@@ -222,11 +226,11 @@ def test_push_response_status_is_mapped_for_worker(play):
     """A push is resent if the service has just closed its connection."""
     answers = {"push": 200, "push-410": 410, "push-404-UNREGISTERED": 410, "push-404": 404}
 
-    async def ask(asker: HttpLookupService, url: str) -> None:
+    async def ask(requester: HttpLookupService, url: str) -> None:
         for path in answers:
             push = {"push": PushSettings(url=f"{url}{path}")}
-            asker.child.config = asker.child.config.model_copy(update=push)
-            await asker.run_push(HttpLookupRequest(1, 1, 30_000, PUSH_URL, "", PUSH))
+            requester.child.config = requester.child.config.model_copy(update=push)
+            await requester.run_push(HttpLookupRequest(1, 1, 30_000, PUSH_URL, "", PUSH))
 
     assert [status for _, status, _ in play(ask)] == list(answers.values())
 
@@ -234,7 +238,7 @@ def test_push_response_status_is_mapped_for_worker(play):
 def test_each_failing_push_service_is_logged_once_a_minute(play, lines):
     told = []
 
-    async def ask(asker: HttpLookupService, url: str) -> None:
+    async def ask(requester: HttpLookupService, url: str) -> None:
         for provider, status, later_s in (
             ("fcm", 410, 0.0),  # an expired token
             ("apns", 405, 0.0),  # a token that is valid for calls only
@@ -244,12 +248,12 @@ def test_each_failing_push_service_is_logged_once_a_minute(play, lines):
             ("apns", 300, 0.0),
             ("fcm", 500, 20.0),
         ):
-            silent = asker.log_suppressed_until
-            asker.log_suppressed_until = {name: at - later_s for name, at in silent.items()}
+            silent = requester.log_suppressed_until
+            requester.log_suppressed_until = {name: at - later_s for name, at in silent.items()}
             push = json.dumps({"provider": provider}).encode()
-            asker.send_result(HttpLookupRequest(1, 1, 1, PUSH_URL, "", push), status, LOOKUP_OK)
+            requester.send_result(HttpLookupRequest(1, 1, 1, PUSH_URL, "", push), status, LOOKUP_OK)
             told.append(sum("push failed" in line for line in lines))
-        asker.send_result(
+        requester.send_result(
             HttpLookupRequest(1, 1, 1, PUSH_URL, "", b'{"provider":"own"}'), 0, LOOKUP_TIMED_OUT
         )
 

@@ -151,12 +151,15 @@ def test_apns_push_for_call(play, keys):
 def test_apns_skips_cancel_and_message_and_sends_alert_to_non_voip_app(child, play):
     async def ask(services, fake):
         assert await services.send({**APPLE, "event": "cancel"}) == 200
-        asker, text = (
+        requester, text = (
             HttpLookupService(child, Mailbox.open(4_096)),
             json.dumps({**APPLE, "event": "message"}),
         )
-        asker.services = services
-        assert await asker.send_push(HttpLookupRequest(1, 1, 9, PUSH_URL, "", text.encode())) == 405
+        requester.services = services
+        assert (
+            await requester.send_push(HttpLookupRequest(1, 1, 9, PUSH_URL, "", text.encode()))
+            == 405
+        )
         assert fake.asked == []
         unknown = {**APPLE, "param": "TEAM123456.org.example.myvoip", "caller": "", "name": ""}
         assert await services.send(unknown) == 200
@@ -228,10 +231,10 @@ async def make(now: int) -> str:
 
 
 def test_auth_token_backoff_is_capped_at_token_lifetime():
-    login = PushAuthToken(make)
-    login.token, login.renewal_backoff_s = "old", TOKEN_LIFETIME_S - 1.0
-    asyncio.run(login.get(refused=login.token))
-    assert login.renewal_backoff_s == TOKEN_LIFETIME_S
+    credentials = PushAuthToken(make)
+    credentials.token, credentials.renewal_backoff_s = "old", TOKEN_LIFETIME_S - 1.0
+    asyncio.run(credentials.get(rejected_token=credentials.token))
+    assert credentials.renewal_backoff_s == TOKEN_LIFETIME_S
 
 
 def test_auth_token_lifetime_meets_apple_limits():
@@ -239,14 +242,16 @@ def test_auth_token_lifetime_meets_apple_limits():
 
     A token dated in the future was made before the clock was set back.
     """
-    login = PushAuthToken(make)
-    asyncio.run(login.get())
+    credentials = PushAuthToken(make)
+    asyncio.run(credentials.get())
     for minutes, is_new in ((20, False), (59, True), (-60, True)):
-        login.token, login.created_at = "old", time.time() - 60 * minutes
-        assert (asyncio.run(login.get()) != "old") == is_new
-    assert login.renewal_backoff_s == 0, "none was refused"
-    login.token, login.created_at = "new", time.time() - 60
-    assert asyncio.run(login.get(refused="old")) == "new", "a late refusal of the one before"
+        credentials.token, credentials.created_at = "old", time.time() - 60 * minutes
+        assert (asyncio.run(credentials.get()) != "old") == is_new
+    assert credentials.renewal_backoff_s == 0, "none was refused"
+    credentials.token, credentials.created_at = "new", time.time() - 60
+    assert asyncio.run(credentials.get(rejected_token="old")) == "new", (
+        "a late refusal of the one before"
+    )
 
 
 def test_apple_team_may_be_configured(tmp_path, keys):
@@ -270,11 +275,11 @@ def test_one_key_enables_only_its_service(child, tmp_path, setting, name, told):
     # stopped by the supervisor; otherwise by the supervisor's exit
     is_told = setting == "apple_key"
     child.stop_fd, child.parent_fd = os.eventfd(is_told), os.eventfd(not is_told)
-    asker = HttpLookupService(child, Mailbox.open(4_096))
-    assert asyncio.run(asker.serve()) == 0
-    assert asker.services is not None
-    assert [each for each in PUSH_SERVICE_URLS if asker.services.supports_provider(each)] == told
-    assert asker.services.client.is_closed
+    requester = HttpLookupService(child, Mailbox.open(4_096))
+    assert asyncio.run(requester.serve()) == 0
+    assert requester.services is not None
+    assert [url for url in PUSH_SERVICE_URLS if requester.services.supports_provider(url)] == told
+    assert requester.services.client.is_closed
     os.close(child.stop_fd), os.close(child.parent_fd)
 
 

@@ -48,15 +48,15 @@ def push(child, tmp_path) -> Callable[[Pusher, int], list[int]]:
         server = await asyncio.start_server(pusher.serve, "127.0.0.1", 0)
         url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/push"
         child.config = child.config.model_copy(update={"push": PushSettings(url=url)})
-        asker = HttpLookupService(child, Mailbox.open(4_096))
+        requester = HttpLookupService(child, Mailbox.open(4_096))
         # serves other providers only
-        asker.services = PushServiceClient(PushSettings(google_account=account))
+        requester.services = PushServiceClient(PushSettings(google_account=account))
         request = HttpLookupRequest(1, 0, 5_000, PUSH_URL, "application/json", PUSH)
-        said = [await asker.send_push(request) for _ in range(times)]
-        await asker.client.close()
+        said = [await requester.send_push(request) for _ in range(times)]
+        await requester.client.close()
         await asyncio.sleep(0.01)  # for both ends to close their sockets
         server.close()
-        await asker.services.client.aclose()
+        await requester.services.client.aclose()
         return said
 
     return lambda pusher, times: asyncio.run(play(pusher, times))

@@ -45,7 +45,7 @@ class Receiver:
         self.asked.append((request.path, request.headers["webhook-id"], len(events)))
         status = self.answer(events)
         if status == 200:
-            self.taken += [each["number"] for each in events]
+            self.taken += [event["number"] for event in events]
         return web.Response(status=status, headers={"Location": "/elsewhere"})
 
 
@@ -89,7 +89,7 @@ def add(outbox: EventOutbox, numbers: range, text: bytes = b'{"type":"moved"}') 
 
 
 def counted(child, column: int) -> int:
-    return int(child.tables.slots.counter_total(column))
+    return int(child.tables.process_table.counter_total(column))
 
 
 @pytest.mark.parametrize("status", [400, 413, 422])
@@ -111,7 +111,7 @@ def test_many_rejected_events_in_a_row_do_not_block_others(child, outbox, receiv
     def answer(events: list[dict[str, Any]]) -> int:
         if receiver.taken:  # from now on the newest event is rejected too
             add(outbox, range(99, 100), b'{"type":"expired"}')
-        return 422 if any(each["type"] == "expired" for each in events) else 200
+        return 422 if any(event["type"] == "expired" for event in events) else 200
 
     add(outbox, range(1, 16), b'{"type":"expired"}')
     add(outbox, range(16, 17))
@@ -209,10 +209,10 @@ def test_consecutive_batches_are_signed_as_documented(child, outbox, monkeypatch
     key, asked = b"0123456789abcdef", []
 
     async def serve(request: web.Request) -> web.Response:
-        said = request.headers
-        signed = f"{said['webhook-id']}.{said['webhook-timestamp']}.".encode()
+        headers = request.headers
+        signed = f"{headers['webhook-id']}.{headers['webhook-timestamp']}.".encode()
         digest = hmac.digest(key, signed + await request.read(), "sha256")
-        is_genuine = said["webhook-signature"] == f"v1,{base64.b64encode(digest).decode()}"
+        is_genuine = headers["webhook-signature"] == f"v1,{base64.b64encode(digest).decode()}"
         asked.append((is_genuine, request.content_type, dict(request.cookies)))
         return web.Response(status=204, headers={"Set-Cookie": "a=b"})
 
@@ -266,7 +266,12 @@ def test_reload_reduces_batch_size_at_once(child, outbox):
     add(outbox, range(9))
     sender = WebhookSender(child)
     child.config = child.config.model_copy(update={"webhook": WebhookSettings(batch=4)})
-    assert [each.sequence_number for each in sender.next_batch(outbox)] == [1, 2, 3, 4]
+    assert [pending_event.sequence_number for pending_event in sender.next_batch(outbox)] == [
+        1,
+        2,
+        3,
+        4,
+    ]
 
 
 def test_the_same_events_have_the_same_id_whenever_they_are_sent():

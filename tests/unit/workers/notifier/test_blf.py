@@ -13,7 +13,7 @@ from proxy.registrar.commit import commit_bindings
 from proxy.shm.changes import MAX_READERS, ChangeRing
 from proxy.shm.cluster_page import SharedClusterState
 from proxy.shm.row_page import SharedRowLists
-from proxy.shm.table_ids import DIALOGS, LOCATION, READER_NOTIFIER, SCRIPTS
+from proxy.shm.table_ids import DIALOGS, LOCATION, READER_NOTIFIER, SCRIPT_TABLES
 from proxy.sip.message import parse
 from proxy.sip.scanner import hash_call_id
 from proxy.subscriptions.notification import Notification
@@ -44,7 +44,7 @@ def config(config: Config) -> Config:
     return Config.model_validate({**kept, "dialog": {"enabled": True, "capacity": 100}})
 
 
-class Office:
+class Harness:
     """Notifier with a watcher of bob; collects the NOTIFYs that workers are told to send."""
 
     def __init__(self, child: ChildProcessContext) -> None:
@@ -55,7 +55,7 @@ class Office:
     def start(self) -> None:
         tables = self.child.tables
         subscriptions = create_subscription_store(self.child, HybridClock())
-        self.lamps = NotifierProcess(self.child, subscriptions, tables.dialogs)
+        self.blf_states = NotifierProcess(self.child, subscriptions, tables.dialogs)
         self.subscriptions = subscriptions
 
     def watch(self, event: bytes = b"dialog", whom: bytes = BOB, who: bytes = b"104") -> None:
@@ -77,110 +77,115 @@ class Office:
         self.call = self.tracker.create(parse(invite(number).data.replace(BOB, whom)), b"s:1")
         self.call.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
 
-    def told(self, seconds: float = 2.0) -> dict[int, list[bytes]]:
+    def run_notifier(self, seconds: float = 2.0) -> dict[int, list[bytes]]:
         """Run the notifier for `seconds` and return the internal messages it sent, by kind."""
         for _ in range(int(10 * seconds)):
             self.now += 0.1
             self.wall_ms += 100
-            self.wait_ms = self.lamps.run_iteration(self.now, self.wall_ms)
+            self.wait_ms = self.blf_states.run_iteration(self.now, self.wall_ms)
         found: dict[int, list[bytes]] = {}
         # the worker that receives the watcher's responses
         hears = find_call_owner(self.child, hash_call_id(b"watching"))
-        for place in self.child.tables.places.active_slots():
-            for *_, data in self.child.tables.inbox(place).pop_batch(100):
-                assert data[0] != InternalMessage.NOTIFY or place == hears
+        for slot in self.child.tables.worker_table.active_slots():
+            for *_, data in self.child.tables.inbox(slot).pop_batch(100):
+                assert data[0] != InternalMessage.NOTIFY or slot == hears
                 found.setdefault(data[0], []).append(data[1:])
         return found
 
     def shown(self) -> list[bytes]:
-        notices = self.told().get(InternalMessage.NOTIFY, [])
-        return [Notification.decode(each).body for each in notices]
+        notices = self.run_notifier().get(InternalMessage.NOTIFY, [])
+        return [Notification.decode(notice).body for notice in notices]
 
 
 @pytest.fixture
-def office(child: ChildProcessContext) -> Office:
-    made = Office(child)
-    made.told()
+def harness(child: ChildProcessContext) -> Harness:
+    made = Harness(child)
+    made.run_notifier()
     return made
 
 
-def test_notifier_is_idle_until_there_is_a_subscription(office):
-    assert office.wait_ms == IDLE_SLEEP_MS
-    office.child.readers.eventfds.extend([bell := os.eventfd(0, os.EFD_NONBLOCK)] * MAX_READERS)
-    office.child.tables.changes.append_change(LOCATION, b"somebody"), office.child.readers.wake()
+def test_notifier_is_idle_until_there_is_a_subscription(harness):
+    assert harness.wait_ms == IDLE_SLEEP_MS
+    harness.child.change_ring_readers.eventfds.extend(
+        [bell := os.eventfd(0, os.EFD_NONBLOCK)] * MAX_READERS
+    )
+    (
+        harness.child.tables.changes.append_change(LOCATION, b"somebody"),
+        harness.child.change_ring_readers.wake(),
+    )
     assert os.eventfd_read(bell) == 1, "a change ends its sleep"
-    os.close(bell), office.told(0.1)
-    assert office.wait_ms == POLL_INTERVAL_MS, "and more may follow"
-    office.told(0.1), office.watch()
-    (dark,) = office.shown()
-    assert office.wait_ms == POLL_INTERVAL_MS
-    assert not office.child.tables.changes.is_reader_sleeping(READER_NOTIFIER), (
+    os.close(bell), harness.run_notifier(0.1)
+    assert harness.wait_ms == POLL_INTERVAL_MS, "and more may follow"
+    harness.run_notifier(0.1), harness.watch()
+    (dark,) = harness.shown()
+    assert harness.wait_ms == POLL_INTERVAL_MS
+    assert not harness.child.tables.changes.is_reader_sleeping(READER_NOTIFIER), (
         "nobody has to wake it"
     )
     assert b"confirmed" not in dark
-    office.ring()
-    (lit,) = office.shown()
+    harness.ring()
+    (lit,) = harness.shown()
     assert b"confirmed" in lit
-    assert office.shown() == []
+    assert harness.shown() == []
 
 
-def test_registration_sets_presence_to_open(office):
-    office.watch(b"presence")
-    assert b"closed" in office.shown()[-1]
+def test_registration_sets_presence_to_open(harness):
+    harness.watch(b"presence")
+    assert b"closed" in harness.shown()[-1]
     phone = Binding(b"sip:bob@192.0.2.2", b"c", 1)
-    assert commit_bindings(office.child.tables.location, BOB, 0, [phone])
-    assert b"open" in office.shown()[-1]
+    assert commit_bindings(harness.child.tables.location, BOB, 0, [phone])
+    assert b"open" in harness.shown()[-1]
 
 
 @pytest.mark.parametrize(("event", "word"), [(b"dialog", b"confirmed"), (b"presence", b"open")])
-def test_all_changes_of_one_iteration_are_notified(office, event, word):
+def test_all_changes_of_one_iteration_are_notified(harness, event, word):
     users = b"carol@example.com", b"dave@example.com"
-    office.watch(), office.shown()
+    harness.watch(), harness.shown()
     for user in users:
-        office.watch(event, user)
-    assert [word in each for each in office.shown()] == [False, False]
+        harness.watch(event, user)
+    assert [word in each for each in harness.shown()] == [False, False]
     phone = Binding(b"sip:phone@192.0.2.2", b"c", 1)
-    phone.expires = office.wall_ms // 1_000 + 600
+    phone.expires = harness.wall_ms // 1_000 + 600
     for number, user in enumerate(users):
         if event == b"dialog":
-            office.ring(user, number)
+            harness.ring(user, number)
         else:
-            assert commit_bindings(office.child.tables.location, user, 0, [phone])
-    assert [word in each for each in office.shown()] == [True, True]
+            assert commit_bindings(harness.child.tables.location, user, 0, [phone])
+    assert [word in each for each in harness.shown()] == [True, True]
 
 
-def test_notifications_are_resent_after_process_crash(office):
-    office.watch(), office.ring(), office.shown()
-    office.child.tables.slots.release_row(3)
-    (lit,) = office.shown()
+def test_notifications_are_resent_after_process_crash(harness):
+    harness.watch(), harness.ring(), harness.shown()
+    harness.child.tables.process_table.release_row(3)
+    (lit,) = harness.shown()
     assert b"confirmed" in lit
-    assert InternalMessage.NOTIFY not in office.told(70)
-    office.child.tables.slots.release_row(0)
-    assert InternalMessage.NOTIFY not in office.told(61), "that has arrived long ago"
+    assert InternalMessage.NOTIFY not in harness.run_notifier(70)
+    harness.child.tables.process_table.release_row(0)
+    assert InternalMessage.NOTIFY not in harness.run_notifier(61), "that has arrived long ago"
 
 
-def test_new_worker_learns_which_watchers_exceed_blf_limit(office, monkeypatch):
+def test_new_worker_learns_which_watchers_exceed_blf_limit(harness, monkeypatch):
     monkeypatch.setattr("proxy.limits.bounds.MAX_WATCHED_USERS", 1)
-    office.watch(), office.watch(whom=b"carol@example.com", who=b"105")
-    names = office.told()[InternalMessage.SUBSCRIBERS_AT_LIMIT][-1]
+    harness.watch(), harness.watch(whom=b"carol@example.com", who=b"105")
+    names = harness.run_notifier()[InternalMessage.SUBSCRIBERS_AT_LIMIT][-1]
     assert (b"104" in names, b"105" in names) == (True, True)
-    assert InternalMessage.SUBSCRIBERS_AT_LIMIT not in office.told()
-    office.child.tables.slots.claim_row(4, 4_243, "udp worker 2", 1_001)
-    assert office.told()[InternalMessage.SUBSCRIBERS_AT_LIMIT]
+    assert InternalMessage.SUBSCRIBERS_AT_LIMIT not in harness.run_notifier()
+    harness.child.tables.process_table.claim_row(4, 4_243, "udp worker 2", 1_001)
+    assert harness.run_notifier()[InternalMessage.SUBSCRIBERS_AT_LIMIT]
 
 
-def test_notifier_restart_clears_list_of_watchers_over_limit(office):
-    assert InternalMessage.SUBSCRIBERS_AT_LIMIT not in office.told()
-    office.start()
-    assert office.told().keys() == {InternalMessage.SUBSCRIBERS_AT_LIMIT}
+def test_notifier_restart_clears_list_of_watchers_over_limit(harness):
+    assert InternalMessage.SUBSCRIBERS_AT_LIMIT not in harness.run_notifier()
+    harness.start()
+    assert harness.run_notifier().keys() == {InternalMessage.SUBSCRIBERS_AT_LIMIT}
 
 
 @pytest.mark.parametrize("how", ["its writer died", "it fell behind", "it is told"])
-def test_removed_dialog_clears_blf_state(office, how):
-    office.watch(), office.ring()
-    assert b"confirmed" in office.shown()[-1]
-    office.told(70)
-    tables, key = office.child.tables, office.call.key
+def test_removed_dialog_clears_blf_state(harness, how):
+    harness.watch(), harness.ring()
+    assert b"confirmed" in harness.shown()[-1]
+    harness.run_notifier(70)
+    tables, key = harness.child.tables, harness.call.key
     if how != "it is told":
         tables.dialogs.enable_change_log(ChangeRing.create(None, 4_096), DIALOGS)
     assert tables.dialogs.commit(key, tables.dialogs.read_with_stamp(key)[1], None, 0, 0)
@@ -189,110 +194,116 @@ def test_removed_dialog_clears_blf_state(office, how):
     elif how == "it fell behind":
         for _ in range(CHANGE_RING_UNITS + 1):
             tables.changes.append_change(LOCATION, b"somebody")
-    assert b"confirmed" not in office.shown()[-1]
+    assert b"confirmed" not in harness.shown()[-1]
 
 
-def test_restarted_notifier_loads_dialogs_before_notifying(office):
-    office.watch(), office.told(70)
-    office.ring()
+def test_restarted_notifier_loads_dialogs_before_notifying(harness):
+    harness.watch(), harness.run_notifier(70)
+    harness.ring()
     for number in range(2, 30):
-        office.tracker.create(parse(invite(number).data.replace(BOB, b"eve@example.com")), b"s:1")
-    office.start()
-    assert b"confirmed" in office.shown()[-1]
+        harness.tracker.create(parse(invite(number).data.replace(BOB, b"eve@example.com")), b"s:1")
+    harness.start()
+    assert b"confirmed" in harness.shown()[-1]
 
 
-def test_notifier_sends_heartbeats_while_scanning_dialogs(office, pauses, monkeypatch):
+def test_notifier_sends_heartbeats_while_scanning_dialogs(harness, pauses, monkeypatch):
     monkeypatch.setattr("workers.notifier.process.SCAN_BATCH_SIZE", 1)
     for number in range(40):
-        office.tracker.create(invite(number), b"s:1")
-    office.watch(), office.told(0.1)
+        harness.tracker.create(invite(number), b"s:1")
+    harness.watch(), harness.run_notifier(0.1)
     assert len(pauses) > 20
     # two writer crashes are reported for each table
-    for table, reads in ((SCRIPTS, 0), (DIALOGS, 1)):
+    for table, reads in ((SCRIPT_TABLES, 0), (DIALOGS, 1)):
         pauses.clear()
         for _ in range(2):
-            office.child.tables.changes.append_stripe_change(table, 0)
-        office.told(0.1)
+            harness.child.tables.changes.append_stripe_change(table, 0)
+        harness.run_notifier(0.1)
         assert bool(pauses) == reads
-        pauses.clear(), office.told(0.1)
+        pauses.clear(), harness.run_notifier(0.1)
         assert not pauses, "once is enough"
 
 
-def test_locked_subscription_is_retried_a_minute_later(office):
-    office.watch(), office.shown()
-    office.subscriptions.terminate_silently(BOB, subscription_id(b"watching", b"t"), office.wall_ms)
-    table, counters = office.subscriptions.table, office.child.tables.slots
+def test_locked_subscription_is_retried_a_minute_later(harness):
+    harness.watch(), harness.shown()
+    harness.subscriptions.terminate_silently(
+        BOB, subscription_id(b"watching", b"t"), harness.wall_ms
+    )
+    table, counters = harness.subscriptions.table, harness.child.tables.process_table
     table.lock_stripe(table.hash_key(BOB) & table.stripe_mask)
-    office.told(0.2)
+    harness.run_notifier(0.2)
     assert (table.count, counters.counter_total(LOCK_TIMEOUTS)) == (1, 1)
     table.arena.unlock(table.stripe_lock_offset(table.hash_key(BOB)))
-    office.told(61)
-    assert (table.count, office.wait_ms) == (0, IDLE_SLEEP_MS)
+    harness.run_notifier(61)
+    assert (table.count, harness.wait_ms) == (0, IDLE_SLEEP_MS)
 
 
-def test_reload_enables_caller_identity_in_blf(office):
-    office.watch(), office.ring()
-    (plain,) = office.shown()
-    config = office.child.config
+def test_reload_enables_caller_identity_in_blf(harness):
+    harness.watch(), harness.ring()
+    (plain,) = harness.shown()
+    config = harness.child.config
     shows = config.dialog.model_copy(update={"lamps_show_callers": True})
-    office.child.config = config.model_copy(update={"dialog": shows})
-    (named,) = office.shown()
+    harness.child.config = config.model_copy(update={"dialog": shows})
+    (named,) = harness.shown()
     assert b"alice" in named
     assert b"alice" not in plain
 
 
-def test_domain_added_by_reload_is_recognized(office):
-    office.watch(), office.shown()
-    office.ring(b"bob@198.51.100.7")
-    assert office.shown() == []
-    config = office.child.config
+def test_domain_added_by_reload_is_recognized(harness):
+    harness.watch(), harness.shown()
+    harness.ring(b"bob@198.51.100.7")
+    assert harness.shown() == []
+    config = harness.child.config
     node = config.node.model_copy(update={"domains": (*config.node.domains, "198.51.100.7")})
-    office.child.config = config.model_copy(update={"node": node})
-    assert b"confirmed" in office.shown()[-1]
+    harness.child.config = config.model_copy(update={"node": node})
+    assert b"confirmed" in harness.shown()[-1]
 
 
 def test_address_in_domain_table_maps_to_first_domain(child):
-    child.tables.lists = lists = SharedRowLists.create(None, LIST_COUNT, 9_000)
-    office = Office(child)
-    office.watch(), office.shown()
-    office.ring(b"bob@198.51.100.7")
-    assert office.shown() == []
+    child.tables.row_lists = lists = SharedRowLists.create(None, LIST_COUNT, 9_000)
+    harness = Harness(child)
+    harness.watch(), harness.shown()
+    harness.ring(b"bob@198.51.100.7")
+    assert harness.shown() == []
     lists.publish_rows(DOMAINS_LIST, [[b"198.51.100.7", None, b"0"]])
-    (lit,) = office.shown()
+    (lit,) = harness.shown()
     assert b"confirmed" in lit
 
 
 @pytest.mark.parametrize("dead", [False, True])
-def test_calls_are_probed_when_their_end_may_have_been_missed(dead, office):
-    office.watch(), office.ring(), office.shown()
-    office.child.previous_heartbeat_at = float(dead)
-    office.start()
-    office.lamps.run_iteration(office.now, office.wall_ms)
-    owner = find_call_owner(office.child, hash_call_id(office.call.key.partition(b"\0")[0]))
-    asked = [data for *_, data in office.child.tables.inbox(owner).pop_batch(9)]
-    assert (bytes((InternalMessage.PING_DIALOG,)) + office.call.key in asked) != dead
+def test_calls_are_probed_when_their_end_may_have_been_missed(dead, harness):
+    harness.watch(), harness.ring(), harness.shown()
+    harness.child.previous_heartbeat_at = float(dead)
+    harness.start()
+    harness.blf_states.run_iteration(harness.now, harness.wall_ms)
+    owner = find_call_owner(harness.child, hash_call_id(harness.call.key.partition(b"\0")[0]))
+    asked = [data for *_, data in harness.child.tables.inbox(owner).pop_batch(9)]
+    assert (bytes((InternalMessage.PING_DIALOG,)) + harness.call.key in asked) != dead
 
 
 def test_backup_node_sends_no_notify_until_it_becomes_active(child):
     child.tables.cluster = page = SharedClusterState.create(None, 7, ("vip",))
-    office = Office(child)
-    office.watch(), office.ring()
-    assert len(office.told()[InternalMessage.NOTIFY]) == 1, "it is of this node"
-    office.subscriptions.tag = b"vip"
-    office.watch()
-    assert InternalMessage.NOTIFY not in office.told()
+    harness = Harness(child)
+    harness.watch(), harness.ring()
+    assert len(harness.run_notifier()[InternalMessage.NOTIFY]) == 1, "it is of this node"
+    harness.subscriptions.tag = b"vip"
+    harness.watch()
+    assert InternalMessage.NOTIFY not in harness.run_notifier()
     page.set_sharing_tag_state(b"vip", 1 << 16 | 7, active=True)
-    told = office.told()
+    told = harness.run_notifier()
     assert len(told[InternalMessage.NOTIFY]) == 1
     # the call may have ended unnoticed
-    assert told[InternalMessage.PING_DIALOG] == [office.call.key]
-    office.told(70)
+    assert told[InternalMessage.PING_DIALOG] == [harness.call.key]
+    harness.run_notifier(70)
     page.set_sharing_tag_state(b"vip", 2 << 16 | 7, active=True)
-    assert len(office.told(61)[InternalMessage.NOTIFY]) == 1, "also of what was told long ago"
+    assert len(harness.run_notifier(61)[InternalMessage.NOTIFY]) == 1, (
+        "also of what was told long ago"
+    )
     page.set_expiry_cutoffs(77, 88, 5)
-    assert office.lamps._get_expiry_cutoffs(99) == (7, 99, 0, 77), "what has run out goes at once"
-    office.subscriptions.tag = b""
-    assert office.lamps._get_expiry_cutoffs(99) == (7, 99, 5, 77), "but not another node's"
+    assert harness.blf_states._get_expiry_cutoffs(99) == (7, 99, 0, 77), (
+        "what has run out goes at once"
+    )
+    harness.subscriptions.tag = b""
+    assert harness.blf_states._get_expiry_cutoffs(99) == (7, 99, 5, 77), "but not another node's"
 
 
 @pytest.mark.parametrize("takes_over", [False, True])
@@ -300,9 +311,12 @@ def test_calls_taken_over_without_watchers_are_probed_later(takes_over, child):
     child.tables.cluster = page = SharedClusterState.create(None, 7, ("vip",))
     page.set_sharing_tag_state(b"vip", 1 << 16 | 7, active=False)
     child.previous_heartbeat_at = 1.0
-    office = Office(child)
-    office.ring()
+    harness = Harness(child)
+    harness.ring()
     if takes_over:
         page.set_sharing_tag_state(b"vip", 2 << 16 | 7, active=True)
-    office.told(), office.watch()
-    assert office.told().get(InternalMessage.PING_DIALOG, []) == [office.call.key] * takes_over
+    harness.run_notifier(), harness.watch()
+    assert (
+        harness.run_notifier().get(InternalMessage.PING_DIALOG, [])
+        == [harness.call.key] * takes_over
+    )

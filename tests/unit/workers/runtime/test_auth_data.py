@@ -41,8 +41,8 @@ from workers.udp.authentication import (
 )
 
 
-def configured(folder: Path, **auth: Any) -> Config:
-    node = NodeSettings(id=7, domains=("example.com",), runtime_dir=folder)
+def configured(directory: Path, **auth: Any) -> Config:
+    node = NodeSettings(id=7, domains=("example.com",), runtime_dir=directory)
     small = {"nonces": 100, "cache": 100}
     storage = {"list_bytes": auth.pop("list_bytes", 4_096)}
     sections = {"auth": {"enabled": True, **small, **auth}, "storage": storage}
@@ -61,7 +61,7 @@ def tables(child: ChildProcessContext) -> AccessTables:
 
 
 def answers_of(tables: AccessTables) -> UserCache:
-    return UserCache(tables.answers, ttl=100, negative_ttl=10, stale_seconds=1000)
+    return UserCache(tables.query_cache, ttl=100, negative_ttl=10, stale_seconds=1000)
 
 
 @pytest.mark.parametrize("realm", ["example.com", "voice"])
@@ -92,7 +92,7 @@ def test_auth_drop_removes_all_cache_entries_of_user(child, tables, realm):
     for key in keys:
         answers_of(tables).store_result(key, RESULT_FOUND, b"\1", int(time.time()))
     assert commands.call("auth_drop", ["carol", "example.com"]) == "OK"
-    assert tables.answers.count == 0
+    assert tables.query_cache.count == 0
 
 
 def test_auth_drop_accepts_domain_known_only_to_database(child, tables):
@@ -104,14 +104,14 @@ def test_auth_drop_accepts_domain_known_only_to_database(child, tables):
     auth = child.config.auth.model_copy(update={"realm": "Voice"})
     child.config = child.config.model_copy(update={"auth": auth})
     assert CommandRegistry(child).call("auth_drop", ["carol", "Listed.Example."]) == "OK"
-    assert tables.answers.count == 0
+    assert tables.query_cache.count == 0
 
 
 def test_auth_drop_without_user_clears_cache(child, tables):
     for number in range(50):
         answers_of(tables).store_result(b"s%d" % number, RESULT_FOUND, b"\1", int(time.time()))
     assert CommandRegistry(child).call("auth_drop", []) == "OK"
-    assert tables.answers.count == 0
+    assert tables.query_cache.count == 0
 
 
 def test_next_query_discards_timed_out_queries(child, tmp_path_factory):
@@ -129,9 +129,9 @@ def test_lists_complete_with_first_version_storage_status(child, tables):
     lists.applied_generations = dict.fromkeys(lists.applied_generations, 1)
     assert not lists.is_initial_load_done, "nobody has said anything"
     told = {"databases": [{"state": "up"}], "loaded": True}
-    child.tables.storage.write(orjson.dumps(told))
+    child.tables.storage_status.write(orjson.dumps(told))
     assert lists.is_initial_load_done
-    child.tables.storage.write(orjson.dumps({**told, "away": False}))
+    child.tables.storage_status.write(orjson.dumps({**told, "away": False}))
     assert not lists.is_initial_load_done
 
 
@@ -152,9 +152,9 @@ def test_worker_starts_once_bindings_are_loaded_or_databases_are_down(
         dict.fromkeys(lists.applied_generations, 1),
         True,
     )
-    databases = [{"state": each} for each in states]
+    databases = [{"state": state} for state in states]
     told = {"databases": databases, "loaded": loaded, "away": False, "lists": True}
-    child.tables.storage.write(orjson.dumps(told))
+    child.tables.storage_status.write(orjson.dumps(told))
     assert lists.is_initial_load_done == is_complete
 
 
@@ -182,10 +182,10 @@ def test_missing_table_keeps_previous_list(child, tables, known, generation):
 class Loading:
     """Worker that loads lists from a fake database."""
 
-    def __init__(self, child: ChildProcessContext, folder: Path, first: bool) -> None:
+    def __init__(self, child: ChildProcessContext, directory: Path, first: bool) -> None:
         child = copy.copy(child)
-        child.first = first
-        self.world = World(folder)
+        child.is_first_of_role = first
+        self.world = World(directory)
         self.asked: list[int] = []
         self.status = {
             QueryKind.DOMAINS: QueryStatus.ANSWERED,
@@ -213,7 +213,7 @@ class Loading:
     def serves(self) -> bool:
         worker = self.world.worker
         kept = worker.identity.domains, worker.registrar.rules.domains
-        return all(each.is_local_host(b"new.example") for each in kept)
+        return all(domains.is_local_host(b"new.example") for domains in kept)
 
 
 def test_one_worker_loads_lists_and_all_apply_them(child, tables, tmp_path_factory):
@@ -230,8 +230,8 @@ def test_one_worker_loads_lists_and_all_apply_them(child, tables, tmp_path_facto
     tables.row_lists.publish_rows(DOMAINS_LIST, [])
     first.play(1), other.play(1)
     assert (first.serves, other.serves) == (False, False)
-    for each in (first, other):
-        each.lists.reload_all_lists()
+    for loading in (first, other):
+        loading.lists.reload_all_lists()
     assert QueryKind.DOMAINS in first.play(2)
     assert QueryKind.HASHES in first.asked
     assert other.play(1) == []
@@ -270,19 +270,19 @@ def test_addresses_and_dialplan_apply_to_all_and_one_worker_logs_errors(
     page.publish_rows(place, [rule, [b"x", *rule[1:]]])
     for rows in ([good, bad], [good, bad], [good]):
         tables.row_lists.publish_rows(ADDRESSES_LIST, rows)
-        for each in workers:
-            each.lists.apply_published_lists()
+        for worker in workers:
+            worker.lists.apply_published_lists()
             assert (
-                each.world.worker.features[AddressGroups].group_of(
+                worker.world.worker.features[AddressGroups].group_of(
                     parse_address(b"192.0.2.9", 5060)
                 )
                 == 4
             )
             assert (
-                each.world.worker.features[PolicyServices].dialplan.translate("110", 3).number
+                worker.world.worker.features[PolicyServices].dialplan.translate("110", 3).number
                 == b"112"
             )
-            assert each.lists.applied_generations[ADDRESSES_LIST] == tables.row_lists.generation(
+            assert worker.lists.applied_generations[ADDRESSES_LIST] == tables.row_lists.generation(
                 ADDRESSES_LIST
             )
     assert sum("ignored" in line for line in lines) == 4, "the rows, and how many they are"
@@ -332,7 +332,7 @@ def test_worker_waits_for_each_list_that_storage_supports(child, tables, lacking
     )
     for more in ({}, {"lists": True}):
         told = {"databases": [{"state": "up"}], "loaded": True, **more}
-        child.tables.storage.write(orjson.dumps(told))
+        child.tables.storage_status.write(orjson.dumps(told))
         found.append(lists.is_initial_load_done)
     assert found == [lacking == DIALPLAN_LIST, False]
 
@@ -340,7 +340,7 @@ def test_worker_waits_for_each_list_that_storage_supports(child, tables, lacking
 def test_user_credentials_are_shared_with_other_workers(child):
     broadcast_credentials_result(child, b"news")
     told = [[data for *_, data in child.tables.inbox(place).pop_batch(9)] for place in (0, 1)]
-    assert told == [[], [bytes((InternalMessage.CREDENTIALS,)) + b"news"]]
+    assert told == [[], [bytes((InternalMessage.CREDENTIALS_RESULT,)) + b"news"]]
 
 
 def features_with(auth):
@@ -381,8 +381,8 @@ def test_only_digest_algorithms_with_stored_hashes_are_offered(child, tables):
         pending, lists.next_hash_query_at, lists.has_hash_result = Pending(), 305.0, False
         pending.finish(TIMED_OUT if status is None else SimpleNamespace(status=status, rows=[]))
         lists.on_digest_algorithms(pending)
-        wanted = (305.0, True) if status == QueryStatus.FAILED else (10.0, False)
-        assert (lists.next_hash_query_at, lists.has_hash_result) == wanted
+        expected = (305.0, True) if status == QueryStatus.FAILED else (10.0, False)
+        assert (lists.next_hash_query_at, lists.has_hash_result) == expected
     lists.worker.features[Authentication] = None  # the database is not used for authentication
     lists.apply_digest_algorithms()
     assert len(offered) == 2
@@ -407,18 +407,18 @@ def test_table_files_persist_and_can_be_resized(tmp_path, log):
     now_ms = time.time_ns() // 1_000_000 + 1
     tables.nonces.record_use(7, now_ms, 1, 1, now_ms // 1000)
     answers_of(tables).store_result(b"sr\0u", RESULT_FOUND, b"body", now_ms // 1000)
-    tables.lists.publish_rows(DOMAINS_LIST, [[b"example.org", None, b"0"]])
+    tables.row_lists.publish_rows(DOMAINS_LIST, [[b"example.org", None, b"0"]])
     tables.close(clean=True)
     again = open_shared_tables(config, log)
-    assert (again.nonces.occupied_slot_count, again.answers.count) == (1, 1)
-    assert again.lists.read_rows(DOMAINS_LIST) == (1, [[b"example.org", None, b"0"]])
+    assert (again.nonces.occupied_slot_count, again.query_cache.count) == (1, 1)
+    assert again.row_lists.read_rows(DOMAINS_LIST) == (1, [[b"example.org", None, b"0"]])
     again.close(clean=True)
     larger = open_shared_tables(
         configured(tmp_path, nonces=5_000, cache=1_000, list_bytes=8_192), log
     )
     assert larger.nonces.capacity >= 5_000
-    assert larger.answers.capacity == 1_000
-    assert larger.lists.max_list_bytes == 8_192
+    assert larger.query_cache.capacity == 1_000
+    assert larger.row_lists.max_list_bytes == 8_192
     larger.close(clean=True)
 
 
@@ -432,31 +432,39 @@ def test_corrupt_table_file_is_renamed(tmp_path, log, lines):
 
 
 def test_timekeeper_removes_expired_cache_entries(child, tables, pauses, monkeypatch):
-    answers = answers_of(tables)
+    user_cache = answers_of(tables)
     now = int(time.time())
-    answers.store_result(b"sr\0known", RESULT_FOUND, b"", now)
-    answers.store_result(b"sr\0absent", RESULT_NOT_FOUND, b"", now)
+    user_cache.store_result(b"sr\0known", RESULT_FOUND, b"", now)
+    user_cache.store_result(b"sr\0absent", RESULT_NOT_FOUND, b"", now)
     sweeper, left = TableSweeper(child), []
     for seconds in (9, 10):
         sweeper.tick(float(seconds), now + seconds)
-        left.append(tables.answers.count)
+        left.append(tables.query_cache.count)
     assert left == [2, 1]
-    hashed = tables.answers.hash_key(b"sr\0known")
-    tables.answers.lock_stripe(hashed & tables.answers.stripe_mask)
+    hashed = tables.query_cache.hash_key(b"sr\0known")
+    tables.query_cache.lock_stripe(hashed & tables.query_cache.stripe_mask)
     sweeper.expire_lookup_cache(now + 1000)
-    tables.answers.arena.unlock(tables.answers.stripe_lock_offset(hashed))
-    assert (tables.answers.count, child.tables.slots.counter_total(LOCK_TIMEOUTS)) == (1, 1)
+    tables.query_cache.arena.unlock(tables.query_cache.stripe_lock_offset(hashed))
+    assert (tables.query_cache.count, child.tables.process_table.counter_total(LOCK_TIMEOUTS)) == (
+        1,
+        1,
+    )
     for number in range(80):
-        answers.store_result(b"sr\0%d" % number, RESULT_NOT_FOUND, b"", now)
+        user_cache.store_result(b"sr\0%d" % number, RESULT_NOT_FOUND, b"", now)
     pauses.clear(), monkeypatch.setattr("workers.timekeeper.process.SWEEP_BATCH", 4)
     sweeper.expire_lookup_cache(now + 1000)
-    assert (tables.answers.count, len(pauses) > 5) == (0, True)
+    assert (tables.query_cache.count, len(pauses) > 5) == (0, True)
     assert (
-        run(lambda: [tables.answers.lock_stripe(3), tables.answers.slabs.allocate_slot(99, 3, 0)])
+        run(
+            lambda: [
+                tables.query_cache.lock_stripe(3),
+                tables.query_cache.slabs.allocate_slot(99, 3, 0),
+            ]
+        )
         == 0
     )
     monkeypatch.setattr(
         "workers.timekeeper.process.LEAK_CHECK_SLOTS_PER_TICK", 10**9
     )  # scan every slot
     sweeper.expire_lookup_cache(now + 1000)
-    assert tables.answers.recovered_slot_count == 1, "and what a dead writer had taken"
+    assert tables.query_cache.recovered_slot_count == 1, "and what a dead writer had taken"

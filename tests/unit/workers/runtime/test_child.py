@@ -22,7 +22,7 @@ from proxy.shm.inbox import Inbox
 from workers.runtime.child import (
     ChildProcessContext,
     ChildSpec,
-    Commit,
+    CommitReload,
     ConfigReloadFollower,
     ExitCode,
     run_child_entry_point,
@@ -42,9 +42,9 @@ from workers.system.clocks import monotonic_ms
 
 
 def slot(*, ever_up: bool = True, up: bool = True, hung: bool = False) -> ChildSlot:
-    made = ChildSlot(ChildSpec("udp worker", lambda child: 0), 0, 3, was_ever_ready=ever_up)
-    made.ready_at, made.aborted_at = 1.0 if up else None, 2.0 if hung else None
-    return made
+    child_slot = ChildSlot(ChildSpec("udp worker", lambda child: 0), 0, 3, was_ever_ready=ever_up)
+    child_slot.ready_at, child_slot.aborted_at = 1.0 if up else None, 2.0 if hung else None
+    return child_slot
 
 
 def left(code: int) -> ProcessExit:
@@ -177,13 +177,13 @@ def test_all_children_that_reported_ready_are_up(resources, count):
 
 def test_readiness_report_survives_memory_error(resources):
     os.write(resources.readiness_pipe[1], struct.pack("=2i", 7, 8))
-    found = Short()
+    short = Short()
     with pytest.raises(MemoryError):
-        resources.read_ready_pids(found)
+        resources.read_ready_pids(short)
     os.write(resources.readiness_pipe[1], struct.pack("=i", 9))
-    resources.read_ready_pids(found)
-    resources.read_ready_pids(found)
-    assert found == {7, 8, 9}
+    resources.read_ready_pids(short)
+    resources.read_ready_pids(short)
+    assert short == {7, 8, 9}
 
 
 def test_signals_survive_memory_error(resources):
@@ -241,22 +241,22 @@ def test_child_maps_errors_to_exit_status(error, at_start, later, said, child, l
 def test_child_may_prepare_slowly_and_applies_revision_on_commit(
     child: ChildProcessContext, lines, fails
 ):
-    def prepare(candidate: ChildProcessContext) -> Commit | None:
+    def prepare(candidate: ChildProcessContext) -> CommitReload | None:
         asked.append(candidate)
         if fails:
             raise ValueError("no")
         return None if len(asked) < 2 else lambda: taken.append(child.policy_bytecode)
 
     asked, taken, board, found = [], [], child.revision_board, []
-    child.prepare = prepare
+    child.prepare_reload = prepare
     board.store_revision(ConfigRevision(child.config, b"new")), board.offer_revision()
     for step in (int, int, int, lambda: board.commit_or_withdraw(should_commit=not fails), int):
         step(), child.heartbeat()
         found.append(
             (
-                board.get_vote(child.slot),
+                board.get_vote(child.process_row),
                 child.policy_bytecode,
-                board.get_active_revision(child.slot),
+                board.get_active_revision(child.process_row),
             )
         )
     if fails:
@@ -273,7 +273,7 @@ def test_committed_revision_is_applied_even_after_next_offer(child: ChildProcess
         board.store_revision(ConfigRevision(child.config, script)), board.offer_revision()
         child.heartbeat()
         board.commit_or_withdraw(holds)
-        found.append((child.policy_bytecode, board.get_active_revision(child.slot)))
+        found.append((child.policy_bytecode, board.get_active_revision(child.process_row)))
     child.heartbeat()
     assert (found, child.policy_bytecode) == ([(b"", 1), (b"second", 2), (b"second", 2)], b"second")
 
@@ -323,12 +323,12 @@ def test_garbage_is_collected_again_after_a_module_was_loaded(tmp_path, monkeypa
 def test_lost_events_are_counted(child):
     child.tables = dataclasses.replace(child.tables, events=Inbox.create(None, 4_096))
     made = ChildProcessContext(
-        int, tables=child.tables, slot=3, revision_board=child.revision_board, log=child.log
+        int, tables=child.tables, process_row=3, revision_board=child.revision_board, log=child.log
     )
     for number in range(100):
         made.log.add_to_history(HistoryEvent(EventKind.REGISTERED, number, b"alice@example.com"))
     lost = 100 - len(child.tables.events.pop_batch(100))
-    assert child.tables.slots.counters(3).get(EVENTS_LOST) == lost > 0
+    assert child.tables.process_table.counters(3).get(EVENTS_LOST) == lost > 0
 
 
 def test_child_logs_failure_to_acquire_resources(log, lines):
@@ -337,16 +337,16 @@ def test_child_logs_failure_to_acquire_resources(log, lines):
 
     held = SimpleNamespace(init_forked_child=enter_child)
     ours = SimpleNamespace(
-        resources=held, slots=[], generations=SimpleNamespace(all_generations=[]), log=log
+        resources=held, process_table=[], generations=SimpleNamespace(all_generations=[]), log=log
     )
     assert Supervisor._child_main(ours, slot()) == ExitCode.CRASHED
     assert 'failed to start what="udp worker" reason="out of memory"' in lines[-1]
 
 
 def test_heartbeat_records_current_time(child: ChildProcessContext) -> None:
-    child.slot, began = 3, monotonic_ms()
+    child.process_row, began = 3, monotonic_ms()
     child.heartbeat()
-    assert began <= child.tables.slots.read_row(3).last_heartbeat_at <= monotonic_ms()
+    assert began <= child.tables.process_table.read_row(3).last_heartbeat_at <= monotonic_ms()
 
 
 def test_revisions_are_counted_from_initial_number():

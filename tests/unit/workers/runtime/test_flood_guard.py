@@ -44,7 +44,7 @@ class Gate:
 
     def __init__(self, log: Log, *trusted: str) -> None:
         self.sources = FloodSourceTable.create(None, 64, unit=1_000, density=5, seed=7)
-        self.counters = ProcessTable.create(None, 1, ids.COUNT).counters(0)
+        self.counters = ProcessTable.create(None, 1, ids.COUNTER_COUNT).counters(0)
         self.bans = SourceBanManager(
             self.sources,
             TrustedNetworks(map(ipaddress.ip_network, trusted)),
@@ -132,10 +132,15 @@ def test_ban_raises_event_for_history_and_webhooks(gate, log):
     log.set_event_inbox(events, list)
     began = wall_ms()
     gate.passed("192.0.2.1", 10)
-    (told,) = [HistoryEvent.decode(data) for *_, data in events.pop_batch(9)]
+    (history_event,) = [HistoryEvent.decode(data) for *_, data in events.pop_batch(9)]
     who = b"192.0.2.1"
-    assert (told.kind, told.who, told.source, told.seconds) == (EventKind.BANNED, who, who, 45)
-    assert began <= told.at_ms <= wall_ms()
+    assert (
+        history_event.kind,
+        history_event.user,
+        history_event.source,
+        history_event.seconds,
+    ) == (EventKind.BANNED, who, who, 45)
+    assert began <= history_event.at_ms <= wall_ms()
 
 
 @pytest.fixture
@@ -162,8 +167,8 @@ def banned(gate: Gate) -> dict[str, int]:
 
 
 def test_ban_survives_restart_unless_source_is_now_trusted(child, config, log, tmp_path):
-    (folder := tmp_path / "own").mkdir()
-    node = config.node.model_copy(update={"runtime_dir": folder})
+    (directory := tmp_path / "own").mkdir()
+    node = config.node.model_copy(update={"runtime_dir": directory})
     flood = FloodSettings(wrong_passwords=9)
     child.config = config.model_copy(update={"node": node, "flood": flood})
     child.tables = open_shared_tables(child.config, log)
@@ -174,7 +179,7 @@ def test_ban_survives_restart_unless_source_is_now_trusted(child, config, log, t
     child.tables.close(clean=True)
     flood = FloodSettings.model_validate({"wrong_passwords": 9, "trusted": ["198.51.100.0/24"]})
     child.tables = open_shared_tables(child.config.model_copy(update={"flood": flood}), log)
-    banned = dict(child.tables.sources.list_bans(monotonic_ms()))
+    banned = dict(child.tables.flood_sources.list_bans(monotonic_ms()))
     assert len(banned) > 1_050, "but for the few that may find no place among their neighbours"
     assert {*map(format_source_key, banned)} <= hosts
     assert all(200_000 < left_ms <= 300_000 for left_ms in banned.values())
@@ -184,8 +189,8 @@ def test_ban_survives_restart_unless_source_is_now_trusted(child, config, log, t
 def test_ban_applies_on_peers_unless_they_trust_source(child, config, log, tmp_path):
     nodes = []
     for name, trusted in (("one", "10.0.0.0/8"), ("other", "198.51.100.0/24")):
-        (folder := tmp_path / name).mkdir()
-        node = config.node.model_copy(update={"runtime_dir": folder})
+        (directory := tmp_path / name).mkdir()
+        node = config.node.model_copy(update={"runtime_dir": directory})
         made = copy.copy(child)
         flood = FloodSettings.model_validate({"wrong_passwords": 9, "trusted": [trusted]})
         made.config = config.model_copy(update={"node": node, "flood": flood})
@@ -197,7 +202,7 @@ def test_ban_applies_on_peers_unless_they_trust_source(child, config, log, tmp_p
     for key, payload in [row for rows in iter_batches(one.scan, 100) for row in rows]:
         assert other.commit(key, 0, None, one.body_to_replicate(key, payload))
         assert not other.commit(b"\000203.0.113.1", 77, None, payload), "a worker was faster"
-    ((source, left_ms),) = nodes[1].tables.sources.list_bans(monotonic_ms())
+    ((source, left_ms),) = nodes[1].tables.flood_sources.list_bans(monotonic_ms())
     assert format_source_key(source) == "192.0.2.1"
     assert 200_000 < left_ms <= 300_000
     assert other.body_to_replicate(b"key", b"noise") is None
@@ -317,13 +322,13 @@ def test_flood_guard_is_built_from_settings(config, child, log, tmp_path):
         )
         == 5
     )
-    assert child.tables.slots.counter_total(ids.FLOOD_STOPPED) == 5
-    assert child.tables.slots.counters(child.slot).get(ids.FLOOD_BANS) == 1
+    assert child.tables.process_table.counter_total(ids.FLOOD_STOPPED) == 5
+    assert child.tables.process_table.counters(child.process_row).get(ids.FLOOD_BANS) == 1
     bans = create_ban_manager(child)
     assert bans is not None
     bans.count_wrong_password("192.0.2.9")  # a wrong password counts for a minute
-    writer = ScriptTableContext(1, HybridClock(), wall_ms, child.tables.slots.counters(0))
-    counted = ScriptTable(BANS_TABLE_NAME, child.tables.scripts[BANS_TABLE_NAME], 0, writer)
+    writer = ScriptTableContext(1, HybridClock(), wall_ms, child.tables.process_table.counters(0))
+    counted = ScriptTable(BANS_TABLE_NAME, child.tables.script_tables[BANS_TABLE_NAME], 0, writer)
     _, ends_ms = counted.get_with_expiry("wrong 192.0.2.9")
     assert 0 < ends_ms - wall_ms() <= 60_000
     child.tables.close(clean=True)

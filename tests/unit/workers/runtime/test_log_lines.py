@@ -30,7 +30,7 @@ WHEN = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
 HEAD = {"time": "2026-01-02T03:04:05.000Z", "level": "info", "process": "p[a]", "pid": 7}
 
 
-def said(event: str, /, **fields: object) -> dict[str, object]:
+def json_fields(event: str, /, **fields: object) -> dict[str, object]:
     """Return the fields of a JSON line other than its header.
 
     Also assert that the line fits one atomic pipe write and has no control characters.
@@ -43,16 +43,16 @@ def said(event: str, /, **fields: object) -> dict[str, object]:
 
 
 def test_fields_cannot_override_header():
-    assert said("e", time=3, pid="x") == {"event": "e", "time_": 3, "pid_": "x"}
+    assert json_fields("e", time=3, pid="x") == {"event": "e", "time_": 3, "pid_": "x"}
 
 
 def test_oversized_json_line_stays_valid():
-    assert said("\x9b" * 5_000, a=1) == {"event": "\x9b" * 256, "a": "1"}
-    assert said("\udcff") == {"event": "\\udcff"}
+    assert json_fields("\x9b" * 5_000, a=1) == {"event": "\x9b" * 256, "a": "1"}
+    assert json_fields("\udcff") == {"event": "\\udcff"}
     many = {f"k{number}": "x" * 300 for number in range(500)}
     some = dict([*many.items()][:20])
-    assert said("\x9b", **some) == {"event": "\x9b", **dict.fromkeys(some, "...")}
-    assert said("e", **many) == {"event": "e"}
+    assert json_fields("\x9b", **some) == {"event": "\x9b", **dict.fromkeys(some, "...")}
+    assert json_fields("e", **many) == {"event": "e"}
 
 
 @pytest.mark.parametrize("event", ["e", "ee"])
@@ -68,7 +68,12 @@ def test_values_are_shown_faithfully_with_control_characters_escaped():
     fields = {"a": "x\\n", "b": memoryview(b"y"), "c": -(2**53), "d": 2**53 - 1, "e": True}
     line = format_text_log_line(WHEN, "info", "p[7]", "a\nb", fields)
     assert line.endswith(rb" a\nb a=x\\n b=y c=-9007199254740992 d=9007199254740991 e=True" + b"\n")
-    assert said("\x7f", **fields) == {**fields, "event": "\x7f", "b": "y", "c": str(-(2**53))}
+    assert json_fields("\x7f", **fields) == {
+        **fields,
+        "event": "\x7f",
+        "b": "y",
+        "c": str(-(2**53)),
+    }
 
 
 def test_quote_is_escaped_and_float_stays_a_number():
@@ -76,7 +81,7 @@ def test_quote_is_escaped_and_float_stays_a_number():
     assert format_text_log_line(WHEN, "info", "p[7]", "e", fields).endswith(
         b' a="\\"x" b=y c=0.25\n'
     )
-    assert said("e", **fields) == {**fields, "event": "e", "b": "y"}
+    assert json_fields("e", **fields) == {**fields, "event": "e", "b": "y"}
 
 
 @pytest.mark.parametrize("render", [format_text_log_line, format_json_log_line])
@@ -102,7 +107,7 @@ def test_failed_callback_is_logged_and_lost_line_is_counted(log, lines):
     assert [line.split()[-1] for line in lines] == ["reason=KeyError(3)", "reason='late'"]
     lost = Log(LogStyle("a", 1, False), SharedLogLevels(), lambda line: False)
     lost.info("no room")
-    assert lost.dropped == 1
+    assert lost.dropped_lines == 1
 
 
 def test_per_process_log_levels_survive_upgrade():
@@ -119,8 +124,8 @@ def test_per_process_log_levels_survive_upgrade():
 def test_log_pipe_is_read_in_bulk_and_not_inherited():
     pipe, line = LogPipe(), b"x" * (MAX_LINE_BYTES - 1) + b"\n"
     assert (pipe.write(line), pipe.write(line), pipe.read()) == (True, True, 2 * line)
-    assert not any(map(os.get_inheritable, pipe.ends))
-    os.close(pipe.ends[0]), os.close(pipe.ends[1])
+    assert not any(map(os.get_inheritable, pipe.fds))
+    os.close(pipe.fds[0]), os.close(pipe.fds[1])
 
 
 def sink_at(fd: int, lines: bytes = b"one\ntwo\n") -> LogSink:
@@ -148,10 +153,10 @@ def test_each_undelivered_line_is_counted():
     with ours:
         sink = sink_at(ours.fileno(), b"line\n" * 20_000)
     sink._socket.close()
-    assert sink.dropped == 20_000
+    assert sink.dropped_lines == 20_000
     full = LogSink(Path("/dev/full"), bytes(BACKLOG_BYTES - 4))
     assert [full.write(each) for each in (b"a\nb\nc\n", b"a\nb\n")] == [False, True]
-    assert (full.dropped, len(full.backlog)) == (3, BACKLOG_BYTES)
+    assert (full.dropped_lines, len(full.backlog)) == (3, BACKLOG_BYTES)
 
 
 def test_old_file_is_kept_if_reopen_fails(tmp_path):
@@ -166,10 +171,10 @@ def test_rotated_files_are_ordered_by_age_not_name(tmp_path):
     for age, name in enumerate(names):
         (tmp_path / name).touch(), os.utime(tmp_path / name, (age, age))
     (tmp_path / "log.d").mkdir()
-    assert [each.name for each in list_recent_rotated_files(tmp_path / "log")] == names[1:]
+    assert [file.name for file in list_recent_rotated_files(tmp_path / "log")] == names[1:]
     for name in names:  # equal times, as after copying
         os.utime(tmp_path / name, (1, 1))
-    assert [each.name for each in list_recent_rotated_files(tmp_path / "log")] == [
+    assert [file.name for file in list_recent_rotated_files(tmp_path / "log")] == [
         *sorted(names)[2:],
         "log",
     ]

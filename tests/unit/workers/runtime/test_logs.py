@@ -47,9 +47,9 @@ def test_write_error_drops_line_without_raising(error):
     def write(line: bytes) -> bool:
         raise error
 
-    said = Log(LogStyle("control", 3, False), SharedLogLevels("info"), write)
-    said.notice("it happened")
-    assert said.dropped == 1
+    log = Log(LogStyle("control", 3, False), SharedLogLevels("info"), write)
+    log.notice("it happened")
+    assert log.dropped_lines == 1
 
 
 def test_text_line_format():
@@ -159,11 +159,11 @@ def test_full_pipe_only_drops_lines():
     talker = Log(LogStyle("a", 1, False), SharedLogLevels(), pipe.write)
     for number in range(2_000):
         talker.info(f"event {number}", text="x" * 2_000)
-    assert talker.dropped > 0
+    assert talker.dropped_lines > 0
     taken = b""
     while piece := pipe.read():
         taken += piece
-    assert taken.count(b"\n") == 2_000 - talker.dropped
+    assert taken.count(b"\n") == 2_000 - talker.dropped_lines
 
 
 @pytest.mark.parametrize("kind", ["pipe", "socket"])  # the latter is systemd's journal
@@ -179,8 +179,8 @@ def test_sink_never_blocks_and_limits_its_backlog(kind):
     for _ in range(200):
         sink.write(b"x" * 9_999 + b"\n")
     assert sink.has_backlog
-    assert sink.dropped > 0
-    before = sink.dropped
+    assert sink.dropped_lines > 0
+    before = sink.dropped_lines
     total = 0
     while sink.has_backlog:
         total += len(os.read(reader, 1 << 20))
@@ -209,7 +209,7 @@ def test_lines_are_buffered_while_disk_is_full(tmp_path, monkeypatch, number, li
         patch.setattr(os, "write", refuse)
         sink.write(b"one\n")
     assert sink.has_backlog == (number != errno.EPIPE)
-    assert sink.dropped == (number == errno.EPIPE)
+    assert sink.dropped_lines == (number == errno.EPIPE)
     sink.write(b"two\n")
     assert (tmp_path / "log").read_bytes() == lines
 
@@ -371,5 +371,5 @@ def test_control_socket_cdr_and_log_files_are_not_world_accessible(tmp_path):
     finally:
         os.umask(before)
     listener.close(), calls.close()
-    modes = {each.name: each.stat().st_mode & 0o777 for each in tmp_path.iterdir()}
+    modes = {path.name: path.stat().st_mode & 0o777 for path in tmp_path.iterdir()}
     assert modes == {"control.sock": 0o660, "calls": 0o640, "log": 0o640}

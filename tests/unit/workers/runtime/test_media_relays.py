@@ -59,7 +59,7 @@ def test_media_relay_is_disabled_for_all_workers(child, tmp_path: Path):
     assert chosen(3) == set()
     media.playback_failed.add("lan")
     follower.set_relays_and_hold_music(build_media_relay_sets(child.config.media, {}), "song.wav")
-    assert (media.music, media.playback_failed) == ("song.wav", set())
+    assert (media.music_file, media.playback_failed) == ("song.wav", set())
     assert chosen(3) == set(), "a reload changes nothing of it"
     assert commands.call("rtpengine:enable", ["192.0.2.7:2223", "1"]) == "OK"
     assert chosen() == {"192.0.2.7:2223", "192.0.2.8:2223"}

@@ -43,24 +43,30 @@ from workers.tables.streams import TICKET_KEY_BYTES, StreamTables
 
 @pytest.mark.parametrize("verifies", [True, False])
 def test_server_name_is_verified_unless_disabled(verifies):
-    made = TlsSettings() if verifies else TlsSettings(verify_servers=False)
-    client, days_left = TlsContexts(made).client, TlsContexts(made).days_until_expiry
-    wanted = ssl.CERT_REQUIRED if verifies else ssl.CERT_NONE
-    assert (client.verify_mode, client.check_hostname, days_left) == (wanted, verifies, 0)
+    tls_settings = TlsSettings() if verifies else TlsSettings(verify_servers=False)
+    client, days_left = (
+        TlsContexts(tls_settings).client,
+        TlsContexts(tls_settings).days_until_expiry,
+    )
+    expected = ssl.CERT_REQUIRED if verifies else ssl.CERT_NONE
+    assert (client.verify_mode, client.check_hostname, days_left) == (expected, verifies, 0)
 
 
 def test_only_configured_cas_are_trusted(tmp_path):
     ours, key = certificate(tmp_path, "sip.example.com")
     carriers, trunks = (certificate(tmp_path, name)[0] for name in ("carriers.ca", "trunks.ca"))
     given = {"certificate": ours, "key": key, "server_ca": carriers, "client_ca": trunks}
-    made = TlsContexts(TlsSettings.model_validate(given))
-    assert made.server is not None
+    tls_contexts = TlsContexts(TlsSettings.model_validate(given))
+    assert tls_contexts.server is not None
 
     def trusted(context: ssl.SSLContext) -> list[str]:
-        return [dict(*each["subject"])["commonName"] for each in context.get_ca_certs()]
+        return [dict(*cert["subject"])["commonName"] for cert in context.get_ca_certs()]
 
-    assert (trusted(made.client), trusted(made.server)) == (["carriers.ca"], ["trunks.ca"])
-    assert made.server.verify_mode == ssl.CERT_OPTIONAL
+    assert (trusted(tls_contexts.client), trusted(tls_contexts.server)) == (
+        ["carriers.ca"],
+        ["trunks.ca"],
+    )
+    assert tls_contexts.server.verify_mode == ssl.CERT_OPTIONAL
 
 
 def test_renewed_certificate_is_used_once_files_are_complete(child, tmp_path, lines, monkeypatch):
@@ -72,7 +78,7 @@ def test_renewed_certificate_is_used_once_files_are_complete(child, tmp_path, li
     )
     process: Any = StreamsProcess.__new__(StreamsProcess)
     process.child, process.tls_file_states = child, stat_tls_files(child.config)
-    counted = child.tables.slots.counters(3)
+    counted = child.tables.process_table.counters(3)
     process.loop = SimpleNamespace(handshaker=process.build_handshaker(child), counters=counted)
     assert process.update_cert_days_left() == counted.get(CERTIFICATE_DAYS_LEFT) == 29
 
@@ -149,7 +155,10 @@ def test_streams_process_serves_its_own_socket_of_each_listener(
         mailboxes = (Mailbox.open(4_096), Mailbox.open(4_096))
         child.stream_tables = StreamTables((*listeners.values(),), mailboxes, FlowTables(tables))
         assert run(child) == 0
-        loop, counted = child.prepare.__self__.loop, child.tables.slots.counters(child.slot)
+        loop, counted = (
+            child.prepare_reload.__self__.loop,
+            child.tables.process_table.counters(child.process_row),
+        )
         for connection in [*loop.connections.values()]:
             loop.close(connection, "the test is over")
     for fd in (child.parent_fd, child.stop_fd):
@@ -202,9 +211,13 @@ def test_new_ban_closes_connections_as_another_ban_expires(child):
     with harness() as server, server.call(), server.call():
         process.child, process.loop = child, server.loop
         for host in ("127.0.0.2", "127.0.0.1"):
-            child.tables.sources = FloodSourceTable.create(None, 64, unit=1_000, density=5, seed=7)
+            child.tables.flood_sources = FloodSourceTable.create(
+                None, 64, unit=1_000, density=5, seed=7
+            )
             now_ms = int(1_000 * server.loop.now)
-            child.tables.sources.insert_and_ban(parse_source_key(host), now_ms + 9_000, now_ms)
+            child.tables.flood_sources.insert_and_ban(
+                parse_source_key(host), now_ms + 9_000, now_ms
+            )
             process.enforce_bans()
             assert bool(server.loop.connections) == (host == "127.0.0.2")
 
@@ -217,14 +230,14 @@ def test_worker_started_after_streams_process_receives_messages(child):
 
 
 def test_draining_workers_get_their_own_calls_and_are_woken(child):
-    folder, places, inboxes = child.config.node.runtime_dir, (5, 6), []
+    directory, places, inboxes = child.config.node.runtime_dir, (5, 6), []
     for place in places:
-        inboxes.append(Inbox.create(str(folder / inbox_file_name(place)), 65_536))
-        DrainingCalls.create(str(folder / draining_calls_file_name(place))).add(place)
-        child.tables.places.init_slot(place, 2, WorkerCommand.DRAIN)
+        inboxes.append(Inbox.create(str(directory / inbox_file_name(place)), 65_536))
+        DrainingCalls.create(str(directory / draining_calls_file_name(place))).add(place)
+        child.tables.worker_table.init_slot(place, 2, WorkerCommand.DRAIN)
         child.inbox_eventfds[place] = os.eventfd(0)
         assert inboxes[-1].request_wakeup()
-    child.tables.places.announce_change()
+    child.tables.worker_table.announce_change()
     delivery, phone = WorkerDispatcher(child), parse_address(b"127.0.0.1", 5060)
     delivery.refresh_draining_workers()
     for place in places:

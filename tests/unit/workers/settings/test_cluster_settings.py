@@ -8,7 +8,7 @@ import pytest
 
 from proxy.cluster.settings import ClusterProtocolSettings, ClusterTimers
 from proxy.errors import ConfigError
-from tests.support.workers.config_files import loaded, mistakes
+from tests.support.workers.config_files import config_errors, loaded
 from workers.settings.cluster import is_curve_key, parse_cluster_url, read_cluster_secret_key
 from workers.settings.cluster_rules import (
     build_cluster_protocol_settings,
@@ -113,7 +113,7 @@ def test_intervals_are_converted_to_milliseconds(tmp_path):
         max_record_lifetime_s=7_200,
     )
     assert build_cluster_protocol_settings(config, config.cluster, (2,)) == ClusterProtocolSettings(
-        7, (2,), seed=True, tags=("vip",), timers=pace, rerouting=False, max_lead_ms=7_000
+        7, (2,), seed=True, tags=("vip",), timers=pace, rerouting=False, max_clock_lead_ms=7_000
     )
 
 
@@ -135,7 +135,8 @@ def test_clusters_with_different_contents(tmp_path):
     assert settings.tags == ()
     assert settings.validate() == []
     seeds = [
-        build_cluster_protocol_settings(config, each, (2,)).seed for each in config.cluster.clusters
+        build_cluster_protocol_settings(config, cluster, (2,)).seed
+        for cluster in config.cluster.clusters
     ]
     assert seeds == [False, True, False]
 
@@ -163,17 +164,17 @@ def test_call_counts_are_shared_only_where_dialogs_are_not_replicated(
         dividing,
     )
     lives = [
-        build_cluster_protocol_settings(config, each, ()).timers.max_record_lifetime_s
-        for each in config.cluster.clusters
+        build_cluster_protocol_settings(config, cluster, ()).timers.max_record_lifetime_s
+        for cluster in config.cluster.clusters
     ]
     assert lives == [43_200 if "dialogs" in first else 7_200, 7_200]
 
 
 def test_first_version_nodes_receive_only_tables_they_know():
     assert {
-        each.name
-        for each in REPLICATED_DATA_KINDS
-        if each.table_id and each.table_id not in TABLES_ADDED_AFTER_0_1
+        kind.name
+        for kind in REPLICATED_DATA_KINDS
+        if kind.table_id and kind.table_id not in TABLES_ADDED_AFTER_0_1
     } == {*("location", "dialogs", "destinations")}
 
 
@@ -193,7 +194,7 @@ def test_inconsistent_keys_are_reported(tmp_path):
     keys = f'key_file = "key"\npeer_keys = {{ 3 = "{KEY}", 4 = "{KEY}" }}\n'
     text = PAIR.replace("insecure = true\n", keys)
     text += "[[cluster.further]]\nid = 2\ncontents = []\npeers.5 = 'tcp://127.0.0.5'"
-    assert [each.partition(" (")[0] for each in mistakes(tmp_path, text)] == [
+    assert [each.partition(" (")[0] for each in config_errors(tmp_path, text)] == [
         f'6: [cluster] key_file "{tmp_path / "key"}" cannot be read: No such file or directory',
         "7: [cluster] peer_keys gives two nodes the same key",
         "7: [cluster] peer_keys has a key for node 3, 4, which is not a peer",
@@ -237,12 +238,14 @@ def test_sharing_tag_must_be_defined_in_cluster(tmp_path):
     good = PAIR + 'tags = { vip = "backup" }\n[dialog]\nsharing_tag = "vip"\n'
     assert loaded(tmp_path, good).dialog.sharing_tag == "vip"
     wrong = PAIR + '[dialog]\nsharing_tag = "vip"\n[location]\nsharing_tag = "other"\n'
-    assert mistakes(tmp_path, wrong) == [
+    assert config_errors(tmp_path, wrong) == [
         '9: [dialog] sharing_tag: [cluster] tags has no "vip"',
         '11: [location] sharing_tag: [cluster] tags has no "other"',
     ]
     alone = '[dialog]\nsharing_tag = "vip"\n'
-    assert mistakes(tmp_path, alone) == ['2: [dialog] sharing_tag: [cluster] tags has no "vip"']
+    assert config_errors(tmp_path, alone) == [
+        '2: [dialog] sharing_tag: [cluster] tags has no "vip"'
+    ]
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from proxy.errors import ConfigError, SipherdError
-from tests.support.workers.config_files import loaded, mistakes
+from tests.support.workers.config_files import config_errors, loaded
 from workers.cli import start
 from workers.cli.roles import build_child_specs
 from workers.settings import extras
@@ -42,10 +42,10 @@ def test_empty_file_gives_default_configuration(tmp_path, monkeypatch):
     link.symlink_to(tmp_path / "s.toml")
     for text, file in product(("", "[node]\nid = 2\n"), (tmp_path / "s.toml", link)):
         (tmp_path / "s.toml").write_text(text)
-        folder, found = file.parent, load_config(file)
-        assert found.path.parent == folder
-        assert found.node.runtime_dir == runtime_dir(file) == folder / "var"
-        assert found.storage.urls == (f"sqlite:///{folder}/var/sipherd.db",)
+        directory, found = file.parent, load_config(file)
+        assert found.path.parent == directory
+        assert found.node.runtime_dir == runtime_dir(file) == directory / "var"
+        assert found.storage.urls == (f"sqlite:///{directory}/var/sipherd.db",)
     assert config.log.file is None
     monkeypatch.chdir(tmp_path)
     assert load_config(Path("s.toml")).path == tmp_path / "s.toml"
@@ -76,8 +76,8 @@ listen = "127.0.0.1"
 hep = "tcp:192.0.2.70"
 """,
     )
-    found = [*config.listen.ws, *config.resolver.nameservers, config.control.http]
-    assert [str(each) for each in (*found, config.metrics.listen, config.trace.hep)] == [
+    endpoints = [*config.listen.ws, *config.resolver.nameservers, config.control.http]
+    assert [str(each) for each in (*endpoints, config.metrics.listen, config.trace.hep)] == [
         "127.0.0.1:80",
         "192.0.2.1:53",
         "[2001:db8::1]:53",
@@ -136,7 +136,7 @@ file = "../sip.log"
 
 
 def test_all_errors_are_reported_in_line_order(tmp_path):
-    found = mistakes(
+    found = config_errors(
         tmp_path,
         """\
 nodee = 3  # ["localhost:5060"
@@ -195,7 +195,8 @@ enabled = true
 
 def test_number_of_reported_errors_is_not_limited(tmp_path):
     assert (
-        len(mistakes(tmp_path, "".join(f"[tables.t{n}]\nseconds = -1\n" for n in range(30)))) == 30
+        len(config_errors(tmp_path, "".join(f"[tables.t{n}]\nseconds = -1\n" for n in range(30))))
+        == 30
     )
 
 
@@ -341,13 +342,13 @@ def test_all_missing_packages_are_named():
 def test_error_message_for_invalid_setting(tmp_path, text, sentence):
     if text.endswith('"'):
         text += "\n"
-    assert mistakes(tmp_path, text) == [sentence]
+    assert config_errors(tmp_path, text) == [sentence]
 
 
 @pytest.mark.parametrize("rest", ["id\u00a0= 1", "idd = 1", "domains = [", "domains = [\n'a b'\n]"])
 def test_unicode_line_separators_do_not_shift_line_numbers(tmp_path, rest):
     plain, odd = (f'# a{x}b\n[node]\nruntime_dir = "r"\n{rest}\n' for x in ("", "\u2028\x85"))
-    assert mistakes(tmp_path, plain) == mistakes(tmp_path, odd)
+    assert config_errors(tmp_path, plain) == config_errors(tmp_path, odd)
     (file := tmp_path / "odd.toml").write_text(odd)
     assert runtime_dir(file) == tmp_path / "r"
 
@@ -362,7 +363,7 @@ def test_a_secret_is_never_shown(tmp_path):
         "[storage]\nurls = ['redis://[{}]:b@h']",
     )
     for text in (*texts, "[control]\npassword = '{}'\nusername = 'a:b'"):
-        assert "hunter2" not in " ".join(mistakes(tmp_path, text.format("hunter2")))
+        assert "hunter2" not in " ".join(config_errors(tmp_path, text.format("hunter2")))
 
 
 def test_runtime_dir_of_invalid_file(tmp_path):
@@ -475,13 +476,13 @@ def test_derived_settings(tmp_path, text, said, value):
 def test_http_features_enable_lookups_process(tmp_path, monkeypatch, text):
     file = tmp_path / "s.toml"
     file.write_text(f"\n{text}")
-    assert "lookups" in [each.role for each in build_child_specs(load_config(file))]
+    assert "lookups" in [spec.role for spec in build_child_specs(load_config(file))]
     monkeypatch.setattr(extras, "find_spec", lambda name: None)
     with pytest.raises(ConfigError) as caught:
         load_config(file)
     (mistake,) = caught.value.errors
-    wanted = f"needs the package aiohttp: {sys.executable} -m pip install 'sipherd[lookups]'"
-    assert f":2: {text.splitlines()[0]} {wanted}" in mistake
+    expected = f"needs the package aiohttp: {sys.executable} -m pip install 'sipherd[lookups]'"
+    assert f":2: {text.splitlines()[0]} {expected}" in mistake
 
 
 def test_push_credentials_require_their_packages(tmp_path, monkeypatch):
@@ -491,12 +492,12 @@ def test_push_credentials_require_their_packages(tmp_path, monkeypatch):
         ({"httpx2", "jwt"}, "1: [push] needs the package aiohttp"),
     ):
         monkeypatch.setattr(extras, "find_spec", dict.fromkeys(there, True).get)
-        assert [each.startswith(said) for each in mistakes(tmp_path, text)] == [True]
+        assert [each.startswith(said) for each in config_errors(tmp_path, text)] == [True]
 
 
 def test_listener_with_advertised_address():
     listen = ListenSettings(udp=("10.0.0.5:5080=203.0.113.5", "[::1]:5070 = [2001:db8::5]:5060"))
-    assert [str(each.advertised) for each in listen.udp] == [
+    assert [str(endpoint.advertised) for endpoint in listen.udp] == [
         "203.0.113.5:5080",
         "[2001:db8::5]:5060",
     ]
@@ -539,9 +540,9 @@ def test_changing_tag_name_or_address_requires_restart():
         Config.model_validate({"cluster": {"tags": {n: {"address": a}}}}) for n, a in tags
     )
     for new in others:
-        assert [each[:21] for each in restart_required_errors(restart_only_settings(old), new)] == [
-            "[cluster] tags cannot"
-        ]
+        assert [
+            error[:21] for error in restart_required_errors(restart_only_settings(old), new)
+        ] == ["[cluster] tags cannot"]
     written = restart_only_settings(old)
     written["cluster"]["tags"]["vip"]["later"] = 1  # a field that only another version knows
     assert restart_required_errors(written, old) == []
@@ -562,7 +563,7 @@ def test_changing_tag_name_or_address_requires_restart():
     ],
 )
 def test_adding_or_removing_address_requires_restart(section, name, values):
-    both = [Config.model_validate({section: {name: each} if each else {}}) for each in values]
+    both = [Config.model_validate({section: {name: value} if value else {}}) for value in values]
     for old, new in (both, both[::-1]):
         (said,) = restart_required_errors(restart_only_settings(old), new)
         assert said.startswith(f"[{section}] {name} cannot be changed while the server is running")

@@ -23,24 +23,24 @@ pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give fi
 
 
 @pytest.fixture
-def folder() -> Iterator[Path]:
+def directory() -> Iterator[Path]:
     """Yield a runtime directory owned by user `nobody`; pytest's own are private to root."""
     with tempfile.TemporaryDirectory() as outer:
         Path(outer).chmod(0o755)
-        made = Path(outer, "var")
-        made.mkdir()
-        os.chown(made, NOBODY, NOBODY)
-        yield made
+        path = Path(outer, "var")
+        path.mkdir()
+        os.chown(path, NOBODY, NOBODY)
+        yield path
 
 
-def test_files_unreadable_by_server_user_are_reported(folder, capsys):
-    file, script = folder.parent / "s.toml", folder.parent / "policy.py"
+def test_files_unreadable_by_server_user_are_reported(directory, capsys):
+    file, script = directory.parent / "s.toml", directory.parent / "policy.py"
     script.write_text("async def on_request(request): pass\n")
     file.write_text('[routing]\nscript = "policy.py"\n')
     config, group, groups = load_config(file), os.getegid(), os.getgroups()
     assert unreadable_file_warnings(config) == []
     script.chmod(0o640)
-    told = f"{script} cannot be read by nobody, the owner of {folder}"
+    told = f"{script} cannot be read by nobody, the owner of {directory}"
     check(file)
     assert capsys.readouterr().out == f"{file}: no errors.\n{file}: {told}.\n"
     assert unreadable_file_warnings(config) == [told]
@@ -50,35 +50,35 @@ def test_files_unreadable_by_server_user_are_reported(folder, capsys):
         assert os.getgroups() == [0]
     finally:
         os.setgroups(groups)
-    os.chown(folder, NOBODY, 0)
+    os.chown(directory, NOBODY, 0)
     assert unreadable_file_warnings(config) == [told], "its owner counts, not its group"
-    os.chown(folder, 61_234, 0)
+    os.chown(directory, 61_234, 0)
     assert unreadable_file_warnings(config) == [], "nothing is known of a user without a name"
     assert (os.geteuid(), os.getegid(), os.getgroups()) == (0, group, groups), "root is root again"
     assert os.access(script, os.R_OK, effective_ids=True)
 
 
-def test_every_configured_file_is_checked_for_readability(folder):
+def test_every_configured_file_is_checked_for_readability(directory):
     names = "s.toml a.py a.crt a.key b.pem trunks.pem carriers.pem AuthKey_A.p8 google.json n.key"
-    files = [folder.parent / name for name in names.split()]
+    files = [directory.parent / name for name in names.split()]
     for each in files:
         each.touch(0o600)
     file, script, certificate, key, more, trunks, carriers, apple, google, node = files
     tls = {"certificate": certificate, "key": key, "more": [{"certificate": more}]}
     tls |= {"client_ca": trunks, "server_ca": carriers}
     push = {"apple_key": apple, "google_account": google}
-    given = {"node": {"runtime_dir": folder}, "routing": {"script": script}, "tls": tls}
+    given = {"node": {"runtime_dir": directory}, "routing": {"script": script}, "tls": tls}
     given["cluster"] = {"key_file": node}
     config = Config.model_validate({"path": file, "push": push, **given})
     assert [each.partition(" ")[0] for each in unreadable_file_warnings(config)] == [
         *map(str, files)
     ]
-    os.chown(folder, 0, 0)
+    os.chown(directory, 0, 0)
     assert unreadable_file_warnings(config) == []
 
 
-def test_music_file_must_exist_when_media_relay_is_local(folder):
-    file, music = folder.parent / "s.toml", folder.parent / "waiting.wav"
+def test_music_file_must_exist_when_media_relay_is_local(directory):
+    file, music = directory.parent / "s.toml", directory.parent / "waiting.wav"
     told = []
     for engine in ("192.0.2.7", '192.0.2.7", "1 == 127.0.0.1:2223=2'):
         file.write_text(f'[media]\nrtpengine = ["{engine}"]\nmusic = "{music}"\n')
@@ -91,8 +91,8 @@ def test_music_file_must_exist_when_media_relay_is_local(folder):
         assert list(missing_hold_music_warnings(load_config(file))) == []
 
 
-def test_new_database_belongs_to_owner_of_its_directory(folder):
-    file = folder / "sipherd.db"
+def test_new_database_belongs_to_owner_of_its_directory(directory):
+    file = directory / "sipherd.db"
     setup.create_tables(f"sqlite:///{file}")
     assert (file.stat().st_uid, file.stat().st_gid) == (NOBODY, NOBODY)
     os.chown(file, 0, 0)
@@ -100,11 +100,11 @@ def test_new_database_belongs_to_owner_of_its_directory(folder):
     assert file.stat().st_uid == 0  # an existing file is left alone
 
 
-def test_directory_with_files_of_root_is_rejected(folder):
-    (folder / LOCK_FILE).touch(0o600)
+def test_directory_with_files_of_root_is_rejected(directory):
+    (directory / LOCK_FILE).touch(0o600)
     os.seteuid(NOBODY)
     try:
         with pytest.raises(ShmError, match="contains files of another user"):
-            lock_runtime_dir(folder)
+            lock_runtime_dir(directory)
     finally:
         os.seteuid(0)

@@ -137,8 +137,8 @@ def test_ratelimit_settings_reach_pipes_table(config, child):
 
 
 def test_flood_settings_reach_sources_table(child):
-    sources = child.tables.sources
-    assert (sources.unit, sources.density) == (5_000, 3)
+    sources = child.tables.flood_sources
+    assert (sources.sampling_interval_s, sources.max_datagrams_per_interval) == (5_000, 3)
     assert sources.sets * 4 == 8_192, "the next power of two"
 
 
@@ -150,19 +150,19 @@ def test_configured_limits_apply_from_startup(config, log):
     (pipe,) = pipe_view.list_pipes(tables.pipes, 1_000)
     assert (pipe.name, pipe.limit) == (b"own", 0)
     assert pipe_view.get_pid_gains(tables.pipes) == PidGains()
-    assert tables.sources is not None
-    assert tables.sources.density > 10_000_000
+    assert tables.flood_sources is not None
+    assert tables.flood_sources.max_datagrams_per_interval > 10_000_000
     tables.close(clean=True)
 
 
 def test_dialog_settings_reach_dialog_table(config, child):
-    wanted = DialogTimerSettings(
+    expected = DialogTimerSettings(
         options_ping_interval_s=41,
         reinvite_ping_interval_s=301,
         race_condition_timeout_s=8,
         delete_delay=7,
     )
-    assert dialog_intervals(config.dialog) == wanted
+    assert dialog_intervals(config.dialog) == expected
     assert (child.tables.dialogs.capacity, child.tables.dialogs.hash_size) == (300, 1_024)
     assert child.tables.dialogs.id_epoch() > 1_700_000_000, "no start gives an id again"
 
@@ -208,19 +208,25 @@ def test_pipe_uses_its_own_algorithm_or_the_default(config, child, is_listed):
     if is_listed:
         create_configured_pipes(pipes, config)
     else:
-        asked = build_rate_limiter(config, pipes, child.tables.slots.counters(child.slot))
-        assert asked.admit_request("own", None, None, 1.0)
-        assert asked.admit_request("usual", None, None, 1.0)
-    shown = [each[:3] for each in pipe_view.list_pipes(pipes, 1_000)]
+        ratelimit = build_rate_limiter(
+            config, pipes, child.tables.process_table.counters(child.process_row)
+        )
+        assert ratelimit.admit_request("own", None, None, 1.0)
+        assert ratelimit.admit_request("usual", None, None, 1.0)
+    shown = [pipe[:3] for pipe in pipe_view.list_pipes(pipes, 1_000)]
     assert shown == [(b"own", SBT, 2), (b"usual", RED, 3)]
 
 
 def test_timeouts_and_transaction_limit_reach_worker():
-    worker: Any = SimpleNamespace(layer=SimpleNamespace())
+    worker: Any = SimpleNamespace(transaction_layer=SimpleNamespace())
     limits = {"timer_c_seconds": 99, "transactions": 77}
     given = {"resolver": {"failover_seconds": 7.5}, "limits": limits}
     apply_worker_limits(Config.model_validate(given), worker)
-    assert (worker.dns_failover_s, worker.timer_c, worker.layer.capacity) == (7.5, 99, 77)
+    assert (worker.dns_failover_s, worker.timer_c, worker.transaction_layer.capacity) == (
+        7.5,
+        99,
+        77,
+    )
 
 
 def test_auth_settings_reach_authentication_rules(config):
@@ -232,7 +238,7 @@ def test_auth_settings_reach_authentication_rules(config):
     }
     switched = {"calculate_ha1": True, "check_uri": False, "allow_rfc2069": True}
     given = Config.model_validate({"auth": said | switched, "node": {"domains": ["a.test", "b"]}})
-    wanted = AuthenticationRules(
+    expected = AuthenticationRules(
         algorithms=(SHA_512_256, SHA_256, MD5),
         realm=b"voice",
         default_realm=b"a.test",
@@ -244,7 +250,7 @@ def test_auth_settings_reach_authentication_rules(config):
     )
     found = build_auth_rules(given, b"192.0.2.1")
     for name in ("default_realm", *said, *switched):
-        assert getattr(found, name) == getattr(wanted, name), name
+        assert getattr(found, name) == getattr(expected, name), name
     assert build_auth_rules(Config(), b"192.0.2.1").default_realm == b"192.0.2.1"
 
 
@@ -265,7 +271,7 @@ def test_resolver_uses_configured_servers_and_timeout(config, child):
 
 def test_location_table_and_inboxes_have_configured_size(child):
     assert child.tables.location.capacity == 1_000
-    assert {each.size for each in child.tables.inboxes if each is not None} == {262_144}
+    assert {inbox.size for inbox in child.tables.inboxes if inbox is not None} == {262_144}
 
 
 def test_push_table_capacity_follows_calls_setting(child):
@@ -282,9 +288,9 @@ def test_home_nodes_are_mapped_to_site_addresses(config, child, node, own):
     ours = {**config.node.model_dump(), "id": node}
     child.config = Config.model_validate({"node": ours, "cluster": cluster})
     found: Any = build_home_nodes(child, None)  # type: ignore[arg-type]
-    assert found.own == own
-    assert found.others[3] == b"10.1.0.10:5060"
-    assert (2 in found.others) == (node == 9)
+    assert found.own_address == own
+    assert found.peer_addresses[3] == b"10.1.0.10:5060"
+    assert (2 in found.peer_addresses) == (node == 9)
 
 
 def test_rows_omit_default_domain_without_use_domain(config, child):
@@ -311,15 +317,15 @@ def test_database_write_intervals_follow_settings(modes, seconds):
 
 def test_auth_tables_have_configured_size(child):
     access = child.tables.access_tables
-    assert access.answers.capacity == 5_000
+    assert access.query_cache.capacity == 5_000
     assert 3_000 <= access.nonces.capacity < 6_000
     assert access.nonces.lifetime_ms == 70_000
     assert {access.row_lists.max_list_bytes, access.extra_row_lists.max_list_bytes} == {9_024}
 
 
 def test_credential_cache_uses_configured_ttls(config, child):
-    answers = build_query_cache(config.auth, child.tables.access_tables)
-    assert (answers.ttl, answers.negative_ttl, answers.stale_seconds) == (70, 7, 700)
+    user_cache = build_query_cache(config.auth, child.tables.access_tables)
+    assert (user_cache.ttl, user_cache.negative_ttl, user_cache.stale_seconds) == (70, 7, 700)
 
 
 def test_greeter_uses_configured_origins_and_proxies(config):
@@ -336,7 +342,10 @@ def test_tombstone_grace_covers_maximum_clock_lead(config, log):
     tables = open_shared_tables(config, log)
     assert tables.cluster is not None
     for page in (tables.cluster, inherit_cluster_state(tables.cluster.arena, config)):
-        assert page.expiry_cutoffs()[:2] == (config.node.id, DEFAULT_TIMING.grace_s + 14)
+        assert page.expiry_cutoffs()[:2] == (
+            config.node.id,
+            DEFAULT_TIMING.replica_expiry_grace_s + 14,
+        )
         assert page.has_tag(b"vip")
     tables.close(clean=True)
 
@@ -346,7 +355,7 @@ def test_clean_shutdown_marks_every_table_clean(config, log):
         tables = open_shared_tables(config, log)
         lasting = [
             *(tables.location, tables.dialogs, tables.subscriptions, tables.destinations),
-            *(tables.answers, tables.waking, *tables.scripts.values()),
+            *(tables.query_cache, tables.waking, *tables.script_tables.values()),
         ]
         found = [each.recovery_result for each in lasting]
         tables.close(clean=True)
@@ -376,7 +385,7 @@ def test_no_two_workers_make_the_same_nonce(config, child):
     for node in (7, 8):
         child.config = with_setting(config, "node", "id", node)
         for child.index in (0, 1):
-            origins.add(create_nonces(child, config.auth).origin)
+            origins.add(create_nonces(child, config.auth).issuer_id)
     assert len(origins) == 4
 
 
@@ -455,14 +464,14 @@ def test_child_counts_and_grace_periods_follow_settings():
     given |= {"listen": {"tcp": ["127.0.0.1"]}, "streams": {"processes": 2}, "cluster": pair}
     given["workers"] = {"udp": 3, "grace_seconds": 7}
     specs = build_child_specs(Config(**given))
-    found = {each.role: (each.count, each.shutdown_grace_s) for each in specs}
-    assert [each.role for each in specs if each.starts_before_workers] == ["storage"]
-    assert [each.role for each in specs if each.reads_sockets] == ["udp worker"]
-    assert [each.role for each in specs if each.upgrade_grace_s == 30] == ["control"]
+    found = {spec.role: (spec.count, spec.shutdown_grace_s) for spec in specs}
+    assert [spec.role for spec in specs if spec.starts_before_workers] == ["storage"]
+    assert [spec.role for spec in specs if spec.reads_sockets] == ["udp worker"]
+    assert [spec.role for spec in specs if spec.upgrade_grace_s == 30] == ["control"]
     always = dict.fromkeys(("timekeeper", "tracer", "control"), (1, 7)) | {"udp worker": (3, 7)}
-    wanted = {"lookups": (1, 7), "storage": (1, 17), "notifier": (1, 7), "clusterer": (1, 11)}
-    assert found == always | wanted | {"streams": (2, 7)}
-    assert {each.role for each in build_child_specs(Config())} == always.keys()
+    expected = {"lookups": (1, 7), "storage": (1, 17), "notifier": (1, 7), "clusterer": (1, 11)}
+    assert found == always | expected | {"streams": (2, 7)}
+    assert {spec.role for spec in build_child_specs(Config())} == always.keys()
     assert (
         build_child_specs(Config.model_validate({"dialog": {"enabled": True}}))[0].role
         == "notifier"
@@ -483,7 +492,7 @@ def test_anycast_nodes_identify_themselves(config, child):
         worker: Any = SimpleNamespace(internal_messages={}, dialogs=None)
         nonces, calls = create_nonces(child, child.config.auth), dialog_rules_from_config(child)
         worker.identity = build_server_identity(child)
-        in_via = b";node=7;" in worker.identity.vias[0]
+        in_via = b";node=7;" in worker.identity.via_prefixes[0]
         siblings = setup_anycast_router(child, worker)
         tells = (
             siblings is not None

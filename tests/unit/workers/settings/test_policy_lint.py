@@ -21,21 +21,21 @@ ROOT = Path(__file__).parents[4]
 SCRIPTS = [ROOT / "conf" / "routing.py", *sorted((ROOT / "conf" / "examples").glob("*.py"))]
 
 
-def written(folder: Path, text: str) -> Path:
-    (file := folder / "policy.py").write_text(text)
+def written(directory: Path, text: str) -> Path:
+    (file := directory / "policy.py").write_text(text)
     return file
 
 
-def slips(file: Path, config: Config | None = None, doubts: bool = False) -> list[str]:
+def lint_findings(file: Path, config: Config | None = None, warnings: bool = False) -> list[str]:
     code = compile_script(file)
-    found = lint_script(code, run_script(code, file), file, config, doubts)
+    found = lint_script(code, run_script(code, file), file, config, warnings)
     return [each.removeprefix(f"{file}:") for each in found]
 
 
 @pytest.mark.parametrize("file", SCRIPTS, ids=lambda file: file.stem)
 def test_shipped_policies_pass_lint(file):
     settings = file.with_name("sipherd.toml") if file.stem == "routing" else file
-    assert slips(file, load_config(settings.with_suffix(".toml")), doubts=True) == []
+    assert lint_findings(file, load_config(settings.with_suffix(".toml")), warnings=True) == []
 
 
 TIMED = "from proxy.routing.server import every\n" + "\n".join(
@@ -98,7 +98,7 @@ def test_unusable_policy_is_rejected(text, told, tmp_path):
 )
 def test_errors_that_would_fail_first_call_are_reported(text, told, tmp_path):
     file = written(tmp_path, text + "\n")
-    assert slips(file) == told
+    assert lint_findings(file) == told
 
 
 @pytest.mark.compiled
@@ -110,7 +110,7 @@ def test_unknown_attributes_are_reported(tmp_path):
         "def call(asked: Request):\n    return [asked.methid for _ in '12'], asked.dialog.idd\n"
         "def on_reply(request, reply):\n    reply.status, request.method, reply.relay()\n",
     )
-    assert slips(file) == [
+    assert lint_findings(file) == [
         "3: a request has no attribute `lokup`: perhaps you mean lookup.",
         "6: `asked.dialog` has no attribute `idd`: perhaps you mean did.",
         "6: a request has no attribute `methid`: perhaps you mean method.",
@@ -198,7 +198,7 @@ async def on_request(request):
 )
 def test_missing_await_is_reported(text, name, tmp_path):
     file = written(tmp_path, f"{HELPERS}    {text}\n")
-    (told,) = slips(file)
+    (told,) = lint_findings(file)
     assert told.partition(": ")[2] == f"{name}() is never awaited: write `await {name}(...)`."
     with pytest.raises(ConfigError, match="is never awaited"):
         refuse(file)
@@ -245,7 +245,7 @@ def refuse(file: Path) -> None:
 )
 def test_deferred_or_unneeded_await_is_accepted(text, tmp_path):
     file = written(tmp_path, f"{HELPERS}    {text}\n")
-    assert slips(file) == []
+    assert lint_findings(file) == []
     refuse(file)
 
 
@@ -268,7 +268,7 @@ def test_request_is_tracked_through_function_calls(tmp_path):
         "guard = Guard()\n",
     )
     nobody = "{0}() is never awaited: write `await {0}(...)`."
-    assert slips(file) == [
+    assert lint_findings(file) == [
         "7: a request has no attribute `lokup`: perhaps you mean lookup.",
         f"13: {nobody.format('self.knows')}",
         f"15: {nobody.format('Guard.waits')}",
@@ -289,7 +289,7 @@ def test_request_parameters_are_inferred_from_calls(tmp_path):
         "class Guard:\n    @classmethod\n    async def waits(cls, request):\n        pass\n"
         "    def on_reply(one, other):\n        one.qq; other.waits()\n",
     )
-    assert slips(file) == [
+    assert lint_findings(file) == [
         "2: a request has no attribute `qq`.",
         "3: Guard.waits() is never awaited: write `await Guard.waits(...)`.",
         "7: a request has no attribute `qq`.",
@@ -313,7 +313,9 @@ def test_request_argument_position_accounts_for_method_binding(method, call, tmp
         f"class Guard:\n    {method}user, asked, more=3):\n        user.aa, asked.qq, more.zz\n"
         f"guard = Guard()\nasync def on_request(request):\n    {call}1, request)\n",
     )
-    assert [each.partition(": ")[2] for each in slips(file)] == ["a request has no attribute `qq`."]
+    assert [each.partition(": ")[2] for each in lint_findings(file)] == [
+        "a request has no attribute `qq`."
+    ]
 
 
 def test_request_and_reply_are_tracked_at_any_argument_position(tmp_path):
@@ -323,7 +325,7 @@ def test_request_and_reply_are_tracked_at_any_argument_position(tmp_path):
         "def on_reply(request, reply):\n    one(1, request, reply), two(a=reply, b=request)\n"
         "def one(a, b, c):\n    b.qq, c.qq\ndef two(a, b):\n    a.qq, b.qq\n",
     )
-    assert slips(file) == [
+    assert lint_findings(file) == [
         f"{n}: a {each} has no attribute `qq`." for n in (5, 7) for each in ("reply", "request")
     ]
 
@@ -346,7 +348,7 @@ def test_imported_modules_are_linted(tmp_path, monkeypatch):
         "    await house_rules.is_full(request)\n"
     )
     try:
-        told = slips(file, Config(), doubts=True)
+        told = lint_findings(file, Config(), warnings=True)
     finally:
         del sys.modules["house_rules"], sys.modules["house_limits"]
     assert told == [
@@ -374,7 +376,7 @@ def test_each_imported_module_is_linted_in_its_own_namespace(tmp_path, monkeypat
         )
     file = written(tmp_path, f"import {', '.join(names)}\nasync def on_request(request): pass\n")
     try:
-        told, script = slips(file, Config()), load_policy(file)
+        told, script = lint_findings(file, Config()), load_policy(file)
     finally:
         for name in names:
             del sys.modules[name]
@@ -487,7 +489,7 @@ def test_calls_that_do_not_match_configuration_are_reported(text, told, tmp_path
         '["sqlite:///x.db"]\n'
         '[gateways.lines]\ntable = "registrant"\n[metrics]\ncounters = ["late"]\n'
     )
-    assert slips(file, load_config(settings)) == ([f"3: {told}"] if told else [])
+    assert lint_findings(file, load_config(settings)) == ([f"3: {told}"] if told else [])
 
 
 def test_replaced_policy_is_kept_while_a_request_uses_it(tmp_path):
@@ -509,7 +511,7 @@ def test_dialog_features_require_dialog_tracking(call, tmp_path):
     awaited = "await " if name == "fetch" else ""
     file.write_text(f"async def on_request(request):\n    {awaited}request.{call}\n")
     settings.write_text('[routing]\nscript = "policy.py"\n')
-    assert slips(file, load_config(settings)) == [f"2: {name}(): [dialog] is not enabled."]
+    assert lint_findings(file, load_config(settings)) == [f"2: {name}(): [dialog] is not enabled."]
 
 
 @pytest.mark.parametrize("is_imported", [False, True])
@@ -533,7 +535,7 @@ def test_features_used_by_policy_are_detected(other, is_imported, tmp_path, monk
     known = dict.fromkeys(("transfer", "park", "on_hang_up"), (True, False, False))
     known |= dict.fromkeys(("hide", "stand_between"), (False, True, False))
     known |= {"change_from": (False, False, True), "relay": (False, False, False)}
-    for name, wanted in known.items():
+    for name, expected in known.items():
         text = f"from proxy.routing.request import Request\n{other.format(name)}"
         (tmp_path / "own_rules.py").write_text(text)
         text = "import own_rules" if is_imported else text
@@ -543,7 +545,7 @@ def test_features_used_by_policy_are_detected(other, is_imported, tmp_path, monk
             script.uses_transfers,
             script.uses_topology_hiding,
             script.may_rewrite_from_header,
-        ) == wanted
+        ) == expected
 
 
 def test_modules_in_namespace_packages_count_as_policy_code(tmp_path, monkeypatch):
@@ -556,7 +558,7 @@ def test_modules_in_namespace_packages_count_as_policy_code(tmp_path, monkeypatc
     file = written(tmp_path, text)
     try:
         assert load_policy(file).uses_topology_hiding
-        assert slips(file) == [], "what has no source is not read"
+        assert lint_findings(file) == [], "what has no source is not read"
     finally:
         del sys.modules["own"], sys.modules["own.rules"], sys.modules["sealed"]
 
@@ -566,7 +568,7 @@ def test_features_enabled_indirectly_are_accepted(tmp_path):
         tmp_path, "async def on_request(r): r.ban('192.0.2.9', 60), r.http_post('h', b'')"
     )
     given = {"flood": {"wrong_passwords": 5}, "webhook": {"url": "http://h"}}
-    assert slips(file, Config.model_validate(given)) == []
+    assert lint_findings(file, Config.model_validate(given)) == []
 
 
 def test_periodic_tasks_are_linted(tmp_path):
@@ -588,7 +590,7 @@ def test_periodic_tasks_are_linted(tmp_path):
         'peers = { 2 = "tcp://127.0.0.2:5555" }\n'
         "further = [{ id = 2, contents = [], tags.b = {}, peers.2 = 'tcp://127.0.0.2' }]"
     )
-    assert slips(file, load_config(settings)) == [
+    assert lint_findings(file, load_config(settings)) == [
         "2: every(): [cluster] tags does not list vips: perhaps you mean vip.",
         "4: server.http_get() is never awaited: write `await server.http_get(...)`.",
         "5: the signature must be two(server).",
@@ -599,7 +601,7 @@ def test_periodic_tasks_are_linted(tmp_path):
     ]
     alone, _, _ = settings.read_text().partition("[cluster]")
     settings.write_text(alone)
-    assert not any("vips" in each for each in slips(file, load_config(settings)))
+    assert not any("vips" in each for each in lint_findings(file, load_config(settings)))
 
 
 def test_dynamically_defined_names_are_not_errors(tmp_path):
@@ -616,12 +618,14 @@ def test_dynamically_defined_names_are_not_errors(tmp_path):
         "def of_another(request: Request):\n    request = str(request)\n    return request.x()\n"
         "_HERE = __file__\n",
     )
-    assert (slips(file), load_policy(file).namespace["_HERE"]) == ([], str(file))
+    assert (lint_findings(file), load_policy(file).namespace["_HERE"]) == ([], str(file))
 
 
 def test_all_errors_and_unreadable_policy_are_reported(tmp_path):
     file = written(tmp_path, "async def on_request(request):\n" + "    request.qq\n" * 30)
-    assert slips(file) == [f"{line}: a request has no attribute `qq`." for line in range(2, 32)]
+    assert lint_findings(file) == [
+        f"{line}: a request has no attribute `qq`." for line in range(2, 32)
+    ]
     with pytest.raises(ConfigError, match="cannot be read: Is a directory"):
         compile_script(tmp_path)
 
@@ -713,7 +717,7 @@ async def on_request(request):
 )
 def test_unknown_attributes_of_request_parts_are_reported(text, told, tmp_path):
     file = written(tmp_path, f"{BELOW}    {text}\n")
-    assert slips(file) == [f"9: {told}"]
+    assert lint_findings(file) == [f"9: {told}"]
 
 
 @pytest.mark.parametrize(
@@ -823,8 +827,8 @@ def test_unknown_attributes_of_request_parts_are_reported(text, told, tmp_path):
 )
 def test_legal_but_suspicious_code_gives_warning(text, told, tmp_path):
     file = written(tmp_path, f"{BELOW}    {text}\n")
-    assert slips(file, doubts=True) == [f"9: {told}"]
-    assert slips(file) == [], "a reload takes it"
+    assert lint_findings(file, warnings=True) == [f"9: {told}"]
+    assert lint_findings(file) == [], "a reload takes it"
 
 
 def test_blocking_call_in_helper_function_gives_warning(tmp_path):
@@ -834,7 +838,7 @@ def test_blocking_call_in_helper_function_gives_warning(tmp_path):
         "def prepare():\n    time.sleep(0.001)\nprepare()\n"
         "async def on_request(request):\n    wait_for(request)\n",
     )
-    (told,) = slips(file, doubts=True)
+    (told,) = lint_findings(file, warnings=True)
     assert told.startswith("3: time.sleep() blocks all calls of this worker: ")
 
 
@@ -843,7 +847,7 @@ def test_str_pattern_matched_against_bytes_gives_warning(tmp_path):
         tmp_path,
         f"{BELOW}    match number:\n        case b'3': pass\n        case '1' | b'2': pass\n",
     )
-    assert slips(file, doubts=True) == [
+    assert lint_findings(file, warnings=True) == [
         "11: `number` is bytes and can never equal '1': write b'1'."
     ]
 
@@ -886,7 +890,7 @@ def test_str_pattern_matched_against_bytes_gives_warning(tmp_path):
 )
 def test_valid_code_gives_no_warning(text, tmp_path):
     file = written(tmp_path, f"{BELOW}    {text}\n")
-    assert slips(file, doubts=True) == []
+    assert lint_findings(file, warnings=True) == []
 
 
 def test_running_policy_is_unaffected_by_changed_or_deleted_file(tmp_path):

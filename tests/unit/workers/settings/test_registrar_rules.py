@@ -43,7 +43,7 @@ def test_registrar_serves_all_host_names_and_advertised_addresses(child, tmp_pat
         b"public.example.com",
     ]
     assert b"sip3" not in read_hosts_file(str(hosts))
-    assert build_registrar_rules(child).uniform is random.random, (
+    assert build_registrar_rules(child).random_float is random.random, (
         "so that phones do not come back together"
     )
     domains = build_registrar_rules(child).domains

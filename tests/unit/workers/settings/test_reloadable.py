@@ -40,7 +40,7 @@ FOLLOWED: dict[tuple[str, str, Any], tuple[Callable[[Any], Any], Any]] = {
     ("auth", "qop", "auth-int"): (lambda w: w.features[Authentication].rules.qop, b"auth-int"),
     ("auth", "realm", "voice"): (lambda w: w.features[Authentication].rules.realm, b"voice"),
     ("auth", "stale_seconds", 700): (lambda w: w.features[UserLookup].cache.stale_seconds, 700),
-    ("dialog", "automatic", False): (lambda w: w.dialogs.store.rules.automatic, False),
+    ("dialog", "automatic", False): (lambda w: w.dialogs.store.rules.tracks_all_calls, False),
     ("dialog", "default_timeout", 600): (lambda w: w.dialogs.store.rules.default_timeout, 600),
     ("dialog", "delete_delay", 7): (lambda w: w.dialogs.store.rules.intervals.delete_delay, 7),
     ("dialog", "late_requests", "relay"): (lambda w: w.dialogs.store.rules.refuse_late, False),

@@ -17,13 +17,13 @@ from cryptography.hazmat.primitives.serialization import Encoding, PrivateFormat
 
 from loadtests.machine.shaken_pki import (
     TN_AUTH_LIST,
-    Party,
-    authority,
-    issue,
+    CertificateWithKey,
+    encode_provider_code,
+    issue_ca_certificate,
+    issue_certificate,
+    issue_signer_certificate,
     key_usage,
-    provider_code,
     revocation_list,
-    signer,
 )
 from proxy.errors import ConfigError
 from tests.support.features.stir_shaken import INTERMEDIATE, OURS, ROOT, THEIRS, write_settings
@@ -33,45 +33,53 @@ from workers.settings.stir import stir_warnings
 from workers.settings.stir_files import load_certificates, load_crls, load_signing_key
 from workers.settings.stir_trust import TrustStore
 
-ADMINISTRATOR = authority("Policy Administrator")
-CODE = provider_code("1234")
+ADMINISTRATOR = issue_ca_certificate("Policy Administrator")
+CODE = encode_provider_code("1234")
 REVOKED = 'revoked = "sti-pa.crl"\n'
 
 
-def trust_store(folder: Path, crl: bytes = b"") -> TrustStore:
-    (folder / "sti-pa.crl").write_bytes(crl)
-    return TrustStore(load_config(write_settings(folder, REVOKED if crl else "")).stir)
+def trust_store(directory: Path, crl: bytes = b"") -> TrustStore:
+    (directory / "sti-pa.crl").write_bytes(crl)
+    return TrustStore(load_config(write_settings(directory, REVOKED if crl else "")).stir)
 
 
-def below(*extensions: x509.ExtensionType) -> Party:
+def below(*extensions: x509.ExtensionType) -> CertificateWithKey:
     """Return a signer whose issuer has these extensions."""
-    return signer("1234", issue("Issuer", ROOT, *extensions))
+    return issue_signer_certificate("1234", issue_certificate("Issuer", ROOT, *extensions))
 
 
 def test_valid_certificate_is_cached_for_a_day_or_until_its_chain_expires(tmp_path):
     store, now = trust_store(tmp_path), time.time()
     result = store.validate(THEIRS.chain_pem, now)
     assert (result.status, result.provider, result.expires_at) == (200, "567J", now + 86_400)
-    expiring = authority("Expiring", ROOT, days=(-1, 0.5))
-    result = store.validate(signer("1234", expiring).chain_pem, now)
+    expiring = issue_ca_certificate("Expiring", ROOT, days=(-1, 0.5))
+    result = store.validate(issue_signer_certificate("1234", expiring).chain_pem, now)
     assert result.expires_at == expiring.certificate.not_valid_after_utc.timestamp()
 
 
 def test_minimal_certificates_are_accepted(tmp_path):
-    minimal = issue("Signer", issue("Issuer", ROOT, x509.BasicConstraints(True, 0)), CODE)
+    minimal = issue_certificate(
+        "Signer", issue_certificate("Issuer", ROOT, x509.BasicConstraints(True, 0)), CODE
+    )
     assert trust_store(tmp_path).validate(minimal.chain_pem, time.time()).status == 200
 
 
 NO_CHAIN = "no valid chain"
 TWO_CODES = x509.UnrecognizedExtension(TN_AUTH_LIST, b"\x30\x10" + CODE.value[2:] * 2)
 UNUSABLE = {
-    "expired": (lambda: signer("1", ROOT, days=(-2, -1)), "has expired"),
-    "not valid yet": (lambda: signer("1", ROOT, days=(1, 2)), "not valid yet"),
-    "other root with the same name": (lambda: signer("1", authority("Root")), NO_CHAIN),
-    "self-signed": (lambda: issue("Root", None, CODE), NO_CHAIN),
-    "missing intermediate": (lambda: Party(OURS.key, OURS.certificate), NO_CHAIN),
-    "expired issuer": (lambda: signer("1", authority("Old", ROOT, days=(-2, -1))), NO_CHAIN),
-    "issued by a signer": (lambda: signer("1", THEIRS), NO_CHAIN),
+    "expired": (lambda: issue_signer_certificate("1", ROOT, days=(-2, -1)), "has expired"),
+    "not valid yet": (lambda: issue_signer_certificate("1", ROOT, days=(1, 2)), "not valid yet"),
+    "other root with the same name": (
+        lambda: issue_signer_certificate("1", issue_ca_certificate("Root")),
+        NO_CHAIN,
+    ),
+    "self-signed": (lambda: issue_certificate("Root", None, CODE), NO_CHAIN),
+    "missing intermediate": (lambda: CertificateWithKey(OURS.key, OURS.certificate), NO_CHAIN),
+    "expired issuer": (
+        lambda: issue_signer_certificate("1", issue_ca_certificate("Old", ROOT, days=(-2, -1))),
+        NO_CHAIN,
+    ),
+    "issued by a signer": (lambda: issue_signer_certificate("1", THEIRS), NO_CHAIN),
     "issuer is no CA": (lambda: below(x509.BasicConstraints(False, None)), NO_CHAIN),
     "issuer without constraints": (lambda: below(key_usage(True)), NO_CHAIN),
     "issuer may not sign": (
@@ -79,13 +87,22 @@ UNUSABLE = {
         NO_CHAIN,
     ),
     "path too long": (
-        lambda: signer("1", authority("B", issue("A", ROOT, x509.BasicConstraints(True, 0)))),
+        lambda: issue_signer_certificate(
+            "1",
+            issue_ca_certificate("B", issue_certificate("A", ROOT, x509.BasicConstraints(True, 0))),
+        ),
         NO_CHAIN,
     ),
-    "key not for signatures": (lambda: issue("S", ROOT, CODE, key_usage(True)), NO_CHAIN),
-    "other curve": (lambda: signer("1", ROOT, curve=ec.SECP384R1()), "no P-256 key"),
-    "no TNAuthList": (lambda: issue("S", ROOT, key_usage(False)), "no TNAuthList"),
-    "two provider codes": (lambda: issue("S", ROOT, TWO_CODES), "exactly one"),
+    "key not for signatures": (
+        lambda: issue_certificate("S", ROOT, CODE, key_usage(True)),
+        NO_CHAIN,
+    ),
+    "other curve": (
+        lambda: issue_signer_certificate("1", ROOT, curve=ec.SECP384R1()),
+        "no P-256 key",
+    ),
+    "no TNAuthList": (lambda: issue_certificate("S", ROOT, key_usage(False)), "no TNAuthList"),
+    "two provider codes": (lambda: issue_certificate("S", ROOT, TWO_CODES), "exactly one"),
 }
 
 
@@ -114,7 +131,7 @@ def test_file_without_a_certificate_gets_436(tmp_path, body):
 )
 def test_revoked_certificate_gets_437(tmp_path, crl, statuses):
     store = trust_store(tmp_path, crl)
-    found = [store.validate(each.chain_pem, time.time()).status for each in (OURS, THEIRS)]
+    found = [store.validate(party.chain_pem, time.time()).status for party in (OURS, THEIRS)]
     assert found == statuses
 
 
@@ -162,7 +179,7 @@ def encrypted_key(form: PrivateFormat) -> bytes:
         ("shaken.key", OURS.key_pem + THEIRS.key_pem, "contains 2 private keys"),
         ("shaken.key", encrypted_key(PrivateFormat.PKCS8), "is encrypted"),
         ("shaken.key", encrypted_key(PrivateFormat.TraditionalOpenSSL), "is encrypted"),
-        ("shaken.key", authority("A", curve=ec.SECP384R1()).key_pem, "curve P-256"),
+        ("shaken.key", issue_ca_certificate("A", curve=ec.SECP384R1()).key_pem, "curve P-256"),
         ("sti-ca.pem", b"<html>", "contains no certificate in PEM or DER"),
         ("sti-ca.pem", OURS.chain_pem[:-100], "has a damaged certificate: number 2"),
         ("sti-ca.pem", OURS.chain_pem[5:], "BEGIN line is missing"),

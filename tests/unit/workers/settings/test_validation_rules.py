@@ -9,7 +9,7 @@ from string import ascii_letters, digits
 import pytest
 from pydantic import ValidationError
 
-from tests.support.workers.config_files import loaded, mistakes
+from tests.support.workers.config_files import config_errors, loaded
 from workers.settings.node import NodeSettings
 from workers.settings.sections import Config
 
@@ -260,7 +260,7 @@ RULES = [
 
 @pytest.mark.parametrize(("text", "words", "right"), RULES, ids=[words for _, words, _ in RULES])
 def test_rule_rejects_invalid_and_accepts_valid_config(tmp_path, text, words, right):
-    (found,) = mistakes(tmp_path, text)
+    (found,) = config_errors(tmp_path, text)
     assert words in found
     assert not found.endswith("."), "a sentence has one full stop"
     loaded(tmp_path, right)

@@ -81,7 +81,7 @@ def test_recovered_database_is_usable_at_once_unless_disabled():
     assert [breaker.allows_attempt(at) for at in (100.2, 100.3)] == [False, True]
     breaker.record_success()
     assert breaker.allows_attempt(100.2)
-    breaker.allowed = False
+    breaker.is_enabled = False
     assert not breaker.allows_attempt(200.0)
 
 
@@ -105,7 +105,7 @@ def test_read_only_database_is_not_back_after_successful_read(tmp_path):
     assert log.events == ["database is down"]
     database.on_success()
     assert log.events == ["database is down"]
-    database.on_success(changed=True)
+    database.on_success(is_write=True)
     assert log.events == ["database is down", "database is up again"]
     database.close()
 
@@ -154,7 +154,7 @@ def test_each_outage_is_logged_and_ends_when_failed_operation_works():
 
     changing = ("CREATE TABLE a (b)", "DELETE FROM a", "SELECT 1")
     assert back_after(changing, ()) == [False]
-    database.on_success(changed=True)
+    database.on_success(is_write=True)
     assert back_after(()) == [False, True, False, True]
     database.close()
 
@@ -169,9 +169,9 @@ def test_one_probe_thread_at_a_time_and_new_one_after_each_failure():
         (thread,) = set(threading.enumerate()) - before
         knocks.put(""), thread.join()
         assert database.is_available()
-    database.breaker.allowed = False
+    database.breaker.is_enabled = False
     assert not database.is_available()
-    database.breaker.allowed = True
+    database.breaker.is_enabled = True
     database.on_success(), database.breaker.record_failure(inf)
     assert not database.is_available()
 
@@ -217,8 +217,8 @@ def test_slow_and_failing_statements_are_counted(monkeypatch):
     database.run_in_transaction(lambda each: each.execution_options(skip_user_error_events=True))
     install_statement_counters(counters, database.engine)
     asked = ("SELECT 1", "SELECT 1 FROM nowhere")
-    for longest_s in (60.0, -1.0):
-        monkeypatch.setattr(database_module, "SLOW_QUERY_S", longest_s)
+    for timeout_s in (60.0, -1.0):
+        monkeypatch.setattr(database_module, "SLOW_QUERY_S", timeout_s)
         assert database.fetch_rows(text(asked[0])) == [(1,)]
         with pytest.raises(SqlStatementRejected):
             database.fetch_rows(text(asked[1]))
@@ -327,14 +327,14 @@ def test_sqlite_file_is_durable_and_has_one_writer(tmp_path):
     file, log = tmp_path / "a.db", RecordingLog()
     database, other = Database(f"sqlite:///{file}", log), sqlite3.connect(file, timeout=0)  # type: ignore[arg-type]
     names = ("journal_mode", "synchronous", "busy_timeout")
-    assert [database.fetch_rows(text(f"PRAGMA {each}"))[0][0] for each in names] == [
+    assert [database.fetch_rows(text(f"PRAGMA {name}"))[0][0] for name in names] == [
         "wal",
         2,
         1_000,
     ]
     with pytest.raises(sqlite3.OperationalError, match="locked"):
         database.run_in_transaction(lambda _: other.execute("BEGIN IMMEDIATE"))
-    reader = Database(f"sqlite:///{file}", log, reading=True)  # type: ignore[arg-type]
+    reader = Database(f"sqlite:///{file}", log, is_read_only=True)  # type: ignore[arg-type]
     assert database.run_in_transaction(lambda _: reader.fetch_rows(text("SELECT 1"))) == [(1,)]
     assert (tmp_path / "a.db-wal").exists()
     database.close(), other.close(), reader.close()
@@ -351,15 +351,15 @@ def test_sqlite_file_is_durable_and_has_one_writer(tmp_path):
             {"read_timeout": 9, "charset": "latin1"},
         ),
         ("mysql+mysqldb", "connect_timeout=9", {"connect_timeout": 9, "read_timeout": 7}),
-        ("postgresql+psycopg", "", {"connect_timeout": 2, "longest_s": 4.0}),
+        ("postgresql+psycopg", "", {"connect_timeout": 2, "timeout_s": 4.0}),
         (
             *("postgresql+psycopg", "connect_timeout=9&read_timeout=8"),
-            {"connect_timeout": "9", "longest_s": 8.0},
+            {"connect_timeout": "9", "timeout_s": 8.0},
         ),
     ],
 )
 def test_url_may_override_timeouts(monkeypatch, kind, more, given):
-    longer = {"longest_s": 7} if more else {}  # as `sipherd db` sets it
+    longer = {"timeout_s": 7} if more else {}  # as `sipherd db` sets it
     engine, found = make_engine(make_url(f"{kind}://127.0.0.1/x?{more}"), **longer), {}
 
     def connect(*_: Any, **how: Any) -> None:
@@ -367,7 +367,7 @@ def test_url_may_override_timeouts(monkeypatch, kind, more, given):
         raise ConnectionError  # never actually connect
 
     def connect_mortal(made: type[TimeoutConnection], **how: Any) -> None:
-        connect(**how, longest_s=made.timeout_s)
+        connect(**how, timeout_s=made.timeout_s)
 
     monkeypatch.setattr(TimeoutConnection, "connect", classmethod(connect_mortal))
     event.listen(engine, "do_connect", connect)
@@ -379,13 +379,13 @@ def test_url_may_override_timeouts(monkeypatch, kind, more, given):
         assert ("read_timeout" in found, found["prepare_threshold"]) == (False, None)
         begun: list[str] = []
         engine.dispatch.begin(SimpleNamespace(exec_driver_sql=begun.append))
-        assert f"SET LOCAL statement_timeout = {given['longest_s']:.0f}000;" in begun[0]
+        assert f"SET LOCAL statement_timeout = {given['timeout_s']:.0f}000;" in begun[0]
     else:
-        assert found["write_timeout"] == longer.get("longest_s", 4)
+        assert found["write_timeout"] == longer.get("timeout_s", 4)
 
 
 def test_postgresql_timeouts_are_set_in_each_transaction():
-    engine, told = make_engine(make_url("postgresql+psycopg://h/x"), reading=True), []
+    engine, told = make_engine(make_url("postgresql+psycopg://h/x"), is_read_only=True), []
     engine.dispatch.begin(SimpleNamespace(exec_driver_sql=told.append))
     assert told[0].split("; SET LOCAL ") == [
         "SET TRANSACTION READ ONLY",
@@ -460,7 +460,7 @@ def test_value_that_driver_cannot_send_raises_bad_statement():
     database.close()
 
 
-@pytest.mark.parametrize("kind", [{"runs_policy_sql": True}, {"reading": True}, {}])
+@pytest.mark.parametrize("kind", [{"runs_policy_sql": True}, {"is_read_only": True}, {}])
 def test_ambiguous_error_blames_policy_statement_or_database(kind):
     database = Database("sqlite://", RecordingLog(), **kind)  # type: ignore[arg-type]
 

@@ -46,7 +46,7 @@ def mirror(
     now, tables = time.time(), child.tables
     monkeypatch.setattr(time, "time", lambda: now)
     monkeypatch.setattr(Config, "is_content_replicated", lambda _, content: content == "dialogs")
-    tables.slots.claim_row(0, os.getpid(), "supervisor", int(now) + STARTED)
+    tables.process_table.claim_row(0, os.getpid(), "supervisor", int(now) + STARTED)
     (tmp_path / "rows.db").write_bytes(empty_database())
     database = Database(f"sqlite:///{tmp_path}/rows.db", child.log)
     assert tables.dialogs is not None
@@ -58,20 +58,20 @@ def mirror(
 def call(second: int = 0, number: int = 1, node: int = 7) -> DialogRecord:
     """Return a confirmed dialog that was last changed `second` seconds from now."""
     now = int(time.time())
-    made = DialogRecord(dialog_key(b"call%d" % number, b"a"), node, 1, number, state=UP)
-    made.owner_node, made.version, made.timeout_at = (
+    dialog_record = DialogRecord(dialog_key(b"call%d" % number, b"a"), node, 1, number, state=UP)
+    dialog_record.owner_node, dialog_record.version, dialog_record.timeout_at = (
         node,
         record_version_for_time(now + second),
         now + 600,
     )
-    made.created_ms = made.answered_ms = (now - 900) * 1_000
-    made.callees = [Leg(b"b", b"sip:b@192.0.2.2", state=UP, answered_at_ms=1)]
-    made.profiles = [(b"all", b"")]
-    return made
+    dialog_record.created_ms = dialog_record.answered_ms = (now - 900) * 1_000
+    dialog_record.callees = [Leg(b"b", b"sip:b@192.0.2.2", state=UP, answered_at_ms=1)]
+    dialog_record.profiles = [(b"all", b"")]
+    return dialog_record
 
 
 def keep(mirror: DialogSqlMirror, record: DialogRecord, payload: bytes = b"") -> None:
-    stamp = mirror.table.read_with_stamp(record.key)[1]
+    stamp = mirror.table.read_with_commit_stamp(record.key)[1]
     assert mirror.table.commit(record.key, stamp, payload or encode(record), 0, 0)
 
 
@@ -100,7 +100,7 @@ def test_confirmed_dialogs_are_loaded_with_gauges_and_profiles(mirror):
     )
     assert table.expires_at(theirs.key) == now + 600
     assert mirror.profile_table.counts_by_prefix(b"", now) == [(b"all\0", 2, 0)]
-    hashes = {table.hash_key(each.key) for each in (damaged, theirs)}
+    hashes = {table.hash_key(dialog_record.key) for dialog_record in (damaged, theirs)}
     assert {*mirror.profile_table.list_dialog_hashes(b"all\0")} == hashes
 
 
@@ -113,8 +113,11 @@ def test_opensips_change_wins_unless_dialog_changed_since_start(mirror, basis, o
     known.version += later
     keep(mirror, known), insert(mirror, call(basis, node=9), timeout=known.timeout_at + 7)
     assert mirror.reconcile_with_database() == counts
-    found = decode(known.key, mirror.table.read_with_stamp(known.key)[0])
-    assert (found.timeout_at - known.timeout_at, found.node) == (7 if counts else 0, 9)
+    dialog_record = decode(known.key, mirror.table.read_with_commit_stamp(known.key)[0])
+    assert (dialog_record.timeout_at - known.timeout_at, dialog_record.node) == (
+        7 if counts else 0,
+        9,
+    )
 
 
 def test_dialog_has_exactly_one_row_that_matches_table(mirror):
@@ -176,7 +179,9 @@ def test_unusable_table_is_logged_once_per_outage(mirror, lines):
 def test_opensips_change_gets_higher_version_regardless_of_clock(mirror):
     keep(mirror, known := call(50)), insert(mirror, known, timeout=known.timeout_at + 7)
     mirror.reconcile_with_database()
-    assert decode(known.key, mirror.table.read_with_stamp(known.key)[0]).version > known.version
+    assert (
+        decode(known.key, mirror.table.read_with_commit_stamp(known.key)[0]).version > known.version
+    )
 
 
 def test_stale_row_does_not_revive_locally_ended_dialog(mirror):
@@ -184,11 +189,14 @@ def test_stale_row_does_not_revive_locally_ended_dialog(mirror):
     ended, earlier, theirs, damaged = (call(0, n, 9 if n == 2 else 7) for n in range(4))
     theirs.owner_node = 7
     keep(mirror, damaged, b"x")
-    for each in (ended, earlier, theirs, damaged):
-        each.created_ms = complete_since_ms(mirror.table) - (each is earlier)
-        each.answered_ms = each.created_ms + 2_000
-        insert(mirror, each)
-    assert (mirror.reconcile_with_database(), mirror.table.read_with_stamp(ended.key)[0]) == (
+    for dialog_record in (ended, earlier, theirs, damaged):
+        dialog_record.created_ms = complete_since_ms(mirror.table) - (dialog_record is earlier)
+        dialog_record.answered_ms = dialog_record.created_ms + 2_000
+        insert(mirror, dialog_record)
+    assert (
+        mirror.reconcile_with_database(),
+        mirror.table.read_with_commit_stamp(ended.key)[0],
+    ) == (
         3,
         None,
     )

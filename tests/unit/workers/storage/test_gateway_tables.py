@@ -99,7 +99,7 @@ def obey_commands(tables: GatewayTableLoader, monkeypatch: pytest.MonkeyPatch) -
 
 
 def books(child: Any) -> set[str]:
-    return {each.name for each in child.config.node.runtime_dir.glob("*.book")}
+    return {path.name for path in child.config.node.runtime_dir.glob("*.book")}
 
 
 def test_old_snapshots_are_deleted_and_latest_survives_restart(child, database):
@@ -150,7 +150,7 @@ def test_next_database_is_read_when_first_is_unavailable(child, database, tmp_pa
     other, none = (Database(f"sqlite:///{tmp_path}/{name}", child.log) for name in ("no/a", "b"))
     tables, read = GatewayTableLoader(child, [other, database, none]), []
     for is_allowed in (True, False):
-        database.breaker.allowed = is_allowed
+        database.breaker.is_enabled = is_allowed
         tables._load(configured_gateway_tables(child.config))
         read.append((child.tables.gateways.snapshot_generation, tables._load_requested))
     assert read == [(1, False), (1, False)]
@@ -175,7 +175,7 @@ def test_readers_see_latest_snapshot(child, database):
         assert source.reload_if_changed(child.config.gateways)
         router = build_gateways(source, child.tables.gateways).router
         found.append(
-            [each.name for each in router.select_gateways("4940", 0, random.random).members]
+            [member.name for member in router.select_gateways("4940", 0, random.random).members]
         )
         insert(database, f"UPDATE dr_rules SET gwlist = 'a,{gateway}' WHERE groupid = '0'")
     assert (found, router.find_caller_group("bob", "a")) == ([["b"], ["a", "b"]], 2)
@@ -187,18 +187,18 @@ def test_reload_waits_limited_time_for_added_tables(child, database):
     read = child.tables.gateways.snapshot_generation
     own = GatewaySetSettings.model_validate({"members": {"own": {"uri": "sip:192.0.2.9"}}})
     for same in ({}, {"own": own}):
-        wanted = offered(child, {**child.config.gateways, **same})
-        assert tables.prepare_reload(wanted) is not None, "no table is added"
+        expected = offered(child, {**child.config.gateways, **same})
+        assert tables.prepare_reload(expected) is not None, "no table is added"
     another = {"routes": GatewaySetSettings(table="dispatcher")}
     assert tables.prepare_reload(offered(child, another)) is None
     more = {**child.config.gateways, "sets": GatewaySetSettings(table="dispatcher")}
-    wanted = offered(child, more)
-    assert tables.prepare_reload(wanted) is None
+    expected = offered(child, more)
+    assert tables.prepare_reload(expected) is None
     tables.start_load_if_due(0.0), wait_for(tables)
     assert child.tables.gateways.snapshot_generation == read + 1
-    commit = tables.prepare_reload(wanted)
+    commit = tables.prepare_reload(expected)
     assert commit is not None
-    child.config = wanted.config
+    child.config = expected.config
     commit(), tables.start_load_if_due(0.0), wait_for(tables)
     assert child.tables.gateways.snapshot_generation == read + 1, "they are not read twice"
     other = offered(child, {**more, "c": GatewaySetSettings(table="load_balancer")})
@@ -210,11 +210,11 @@ def test_reload_waits_limited_time_for_added_tables(child, database):
 
 
 def test_reload_waits_for_added_media_relay_table(child, database):
-    wanted = offered(child, {**child.config.gateways})
+    expected = offered(child, {**child.config.gateways})
     media = child.config.media.model_copy(update={"table": "rtpengine"})
-    wanted.config = wanted.config.model_copy(update={"media": media})
+    expected.config = expected.config.model_copy(update={"media": media})
     tables = GatewayTableLoader(child, [database])
-    assert tables.prepare_reload(wanted) is None
+    assert tables.prepare_reload(expected) is None
     tables.start_load_if_due(0.0), wait_for(tables)
     source = GatewayDefinitionSource(child.config.node.runtime_dir, child.tables.gateways)
     source.reload_if_changed({})
@@ -402,12 +402,12 @@ def test_rule_applies_only_within_its_time_recurrence(child, database):
         " ('4', '49', 1, 'a', '20200101T000000|20200102T000000')",
     )
     GatewayTableLoader(child, [database])._load(configured_gateway_tables(child.config))
-    keeper, found = GatewayHealthMonitor(child), []
+    timekeeper, found = GatewayHealthMonitor(child), []
     assert CommandRegistry(child).call("dr_number_routing", ["4940", 4]) != "No match", (
         "until it looks"
     )
     for day in (1, 2):
-        keeper.tick(float(day), int(datetime(2020, 1, day, 12).timestamp()) * 1_000)
+        timekeeper.tick(float(day), int(datetime(2020, 1, day, 12).timestamp()) * 1_000)
         found.append(CommandRegistry(child).call("dr_number_routing", ["4940", 4]) != "No match")
     assert found == [True, False]
 
@@ -420,8 +420,8 @@ def test_set_from_table_is_addressed_by_number(child, database, monkeypatch):
         " VALUES (1, 'sip:192.0.2.5', 'pstn=3;conf=2')",
     )
     sets = {"sets": {"table": "dispatcher"}, "media": {"table": "load_balancer"}}
-    wanted = {name: GatewaySetSettings.model_validate(each) for name, each in sets.items()}
-    child.config = offered(child, wanted).config
+    expected = {name: GatewaySetSettings.model_validate(each) for name, each in sets.items()}
+    child.config = offered(child, expected).config
     tables, commands = GatewayTableLoader(child, [database]), CommandRegistry(child)
 
     obey_commands(tables, monkeypatch)

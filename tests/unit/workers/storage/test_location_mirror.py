@@ -59,8 +59,8 @@ def make_mirror(
         return LocationSqlMirror(child, databases[-1])
 
     yield make
-    for each in databases:
-        each.close()
+    for database in databases:
+        database.close()
 
 
 @pytest.fixture
@@ -89,7 +89,9 @@ def contacts(mirror: LocationSqlMirror) -> list[str]:
 
 def put(mirror: LocationSqlMirror, *bindings: Binding, key: bytes = AOR) -> None:
     """Replace the record's bindings and write them to the database."""
-    assert commit_bindings(mirror.table, key, mirror.table.read_with_stamp(key)[1], [*bindings])
+    assert commit_bindings(
+        mirror.table, key, mirror.table.read_with_commit_stamp(key)[1], [*bindings]
+    )
     mirror.queue_changed_keys([key]), mirror.flush()
 
 
@@ -100,7 +102,7 @@ def at(second: int, binding: Binding) -> Binding:
 
 
 def stored(child: ChildProcessContext) -> list[Binding]:
-    payload = child.tables.location.read_with_stamp(AOR)[0]
+    payload = child.tables.location.read_with_commit_stamp(AOR)[0]
     return [] if payload is None else decode(payload)
 
 
@@ -112,7 +114,7 @@ def test_tombstone_deletes_row_and_is_not_stored_as_one(mirror, editor):
     assert write(mirror) == ["sip:a@h1"]
     assert editor.remove_aor(AOR, NOW * 1_000)
     assert write(mirror) == []
-    assert not mirror.known[AOR].row_ids_and_versions
+    assert not mirror.known_states[AOR].row_ids_and_versions
     editor.add_binding(AOR, phone(b"sip:b@h2"), NOW, NOW * 1_000)
     assert write(mirror) == ["sip:b@h2"]
 
@@ -130,7 +132,7 @@ def test_stale_row_does_not_restore_removed_binding(make_mirror, child, editor, 
     else:
         assert editor.remove_aor(AOR, NOW * 1_000)
     make_mirror().reconcile_with_database()
-    assert [each.flags for each in stored(child)] == [REMOVED]
+    assert [binding.flags for binding in stored(child)] == [REMOVED]
 
 
 def test_loaded_row_gets_local_origin_and_no_future_version(mirror, make_mirror, child):
@@ -139,7 +141,7 @@ def test_loaded_row_gets_local_origin_and_no_future_version(mirror, make_mirror,
     commit_bindings(table, AOR, 0, [phone(b"sip:a@h1"), phone(b"sip:b@h1")])
     write(mirror)
     for kv_store in ("NULL", f'\'{{"_v":"{(NOW + 3_000) * 1_000 << 16:016x}"}}\''):
-        table.commit(AOR, table.read_with_stamp(AOR)[1], None, 0, 0)
+        table.commit(AOR, table.read_with_commit_stamp(AOR)[1], None, 0, 0)
         query = text(f"UPDATE location SET kv_store = {kv_store}")
         mirror.database.run_in_transaction(
             lambda connection, query=query: connection.execute(query)
@@ -241,7 +243,7 @@ def test_flow_written_by_peer_is_deleted_whatever_its_contact(mirror, make_mirro
     assert write(mirror) == ["sip:a@h1", "sip:b@h1"]
     gone = make_binding_tombstone(phone(b"sip:a@h2", 1), NOW, 8)
     gone.version = record_version_for_time(NOW + 2)
-    commit_bindings(table, AOR, table.read_with_stamp(AOR)[1], [gone])
+    commit_bindings(table, AOR, table.read_with_commit_stamp(AOR)[1], [gone])
     assert write(other) == ["sip:b@h1"]
 
 
@@ -317,7 +319,7 @@ def test_contacts_distinguished_by_call_id_are_loaded_separately(make_mirror, ch
     if not by_call_id:
         execute(mirror, "UPDATE location SET callid = 'another'")
     else:
-        table.commit(AOR, table.read_with_stamp(AOR)[1], None, 0, 0)
+        table.commit(AOR, table.read_with_commit_stamp(AOR)[1], None, 0, 0)
     make_mirror().reconcile_with_database()
     assert len(stored(child)) == 1 + by_call_id
 
@@ -331,7 +333,7 @@ def test_row_stored_as_ascii_is_deleted_with_its_binding(mirror, child):
     commit_bindings(table, AOR, 0, [spoken])
     assert write(mirror) == write(mirror) == ["sip:a@h1"]
     assert mirror.counters.get(ids.STORAGE_ROWS_WRITTEN) == 1
-    table.commit(AOR, table.read_with_stamp(AOR)[1], None, 0, 0)
+    table.commit(AOR, table.read_with_commit_stamp(AOR)[1], None, 0, 0)
     mirror.queue_all_records(), mirror.flush()
     assert contacts(mirror) == []
 
@@ -341,7 +343,8 @@ def test_bindings_added_and_removed_during_outage_use_no_memory(mirror, editor):
     gone = [b"%d" % number for number in range(MAX_SURPLUS_PENDING)]
     mirror.queue_changed_keys([AOR, *gone])
     assert len(mirror.pending) == MAX_SURPLUS_PENDING + 1
-    mirror.known[b"x"] = mirror.known[b"y"] = NO_ROWS  # rows that have yet to be deleted
+    # rows that have yet to be deleted
+    mirror.known_states[b"x"] = mirror.known_states[b"y"] = NO_ROWS
     mirror.queue_changed_keys([b"x", b"y", b"another"])
     assert [*mirror.pending] == [AOR, b"x", b"y"]
 
@@ -376,7 +379,7 @@ def test_many_records_are_processed_in_batches_with_heartbeats(make_mirror, edit
     mirror.queue_changed_keys(keys), mirror.flush()
     execute(mirror, "UPDATE location SET contact_id = substr(username, 2)")  # consecutive IDs
     for key in keys:
-        table.commit(key, table.read_with_stamp(key)[1], None, 0, 0)
+        table.commit(key, table.read_with_commit_stamp(key)[1], None, 0, 0)
     assert mirror.reconcile_with_database() == 5
     assert seen == [(5, 2), (5, 4), (5, 5), (0, 5), (0, 5), (2, 5), (4, 5), (5, 5)]
     mirror.flush()
@@ -387,7 +390,7 @@ def test_many_records_are_processed_in_batches_with_heartbeats(make_mirror, edit
         True,
         2,
     ]
-    del mirror.known[[*mirror.known][2]]  # it has expired meanwhile
+    del mirror.known_states[[*mirror.known_states][2]]  # it has expired meanwhile
     while mirror.continue_rescan():
         pass
     assert len(mirror.pending) == 4
@@ -427,7 +430,7 @@ def test_concurrent_register_and_database_change_are_both_kept(
     write(mirror)
     monkeypatch.setattr(location_mirror, name, come_between)
     if event_ == "loaded":
-        table.commit(AOR, table.read_with_stamp(AOR)[1], None, 0, 0)
+        table.commit(AOR, table.read_with_commit_stamp(AOR)[1], None, 0, 0)
     elif event_ == "removal heard":
         gone = make_binding_tombstone(phone(b"sip:a@h"), NOW, 8)
         gone.version = record_version_for_time(NOW + 2)
@@ -450,7 +453,7 @@ def test_row_for_locked_record_is_logged_and_kept(mirror, make_mirror, lines):
     table = mirror.table
     commit_bindings(table, AOR, 0, [phone(b"sip:a@h1")])
     write(mirror)
-    table.commit(AOR, table.read_with_stamp(AOR)[1], None, 0, 0)
+    table.commit(AOR, table.read_with_commit_stamp(AOR)[1], None, 0, 0)
     other = make_mirror()
     table.lock_stripe(table.hash_key(AOR) & table.stripe_mask)
     other.load_rows(next(other.read_row_pages(9)))
@@ -501,7 +504,7 @@ def test_rows_are_written_in_order_and_partially_updated_unless_shared(mirror, m
         execute(mirror, "UPDATE location SET user_agent = 'old'")
         execute(mirror, "DELETE FROM seen")
         for key in keys:
-            commit_bindings(table, key, table.read_with_stamp(key)[1], [binding])
+            commit_bindings(table, key, table.read_with_commit_stamp(key)[1], [binding])
         mirror.queue_changed_keys(keys), mirror.flush()
         for name in ("location", "sipherd_removed"):
             numbers = execute(mirror, f"SELECT number FROM seen WHERE name = '{name}'")
@@ -544,8 +547,8 @@ def test_new_removals_are_read_and_all_of_them_on_full_comparison(mirror, make_m
     assert other.tombstones.read_new_tombstones() == [], "old ones are not read each second"
     put(mirror), put(mirror, at(0, phone(b"sip:a@h")), key=bob)
     other.reconcile_with_database()
-    assert other.table.read_with_stamp(AOR)[0] is None, "who is not here leaves nothing"
-    assert all(each.flags & REMOVED for each in decode(other.table.read_with_stamp(bob)[0]))
+    assert other.table.read_with_commit_stamp(AOR)[0] is None, "who is not here leaves nothing"
+    assert all(each.flags & REMOVED for each in decode(other.table.read_with_commit_stamp(bob)[0]))
 
 
 @pytest.mark.parametrize(
@@ -563,7 +566,7 @@ def test_removing_all_contacts_also_deletes_earlier_rows_of_peers(
     commit_bindings(
         other.table,
         b"bob@example.com",
-        other.table.read_with_stamp(b"bob@example.com")[1],
+        other.table.read_with_commit_stamp(b"bob@example.com")[1],
         [at(1, make_binding_tombstone(gone, NOW, 8))],
     )
     other.queue_changed_keys([b"bob@example.com"])
@@ -602,11 +605,11 @@ def test_opensips_row_is_newer_than_bindings_from_before_start(
     assert execute(mirror, "SELECT last_modified FROM location") == [written]
     execute(mirror, "UPDATE location SET kv_store = NULL")
     commit_bindings(
-        mirror.table, AOR, mirror.table.read_with_stamp(AOR)[1], [at(ours, phone(contact))]
+        mirror.table, AOR, mirror.table.read_with_commit_stamp(AOR)[1], [at(ours, phone(contact))]
     )
-    child.tables.slots.claim_row(0, os.getpid(), "supervisor", NOW - 100)
+    child.tables.process_table.claim_row(0, os.getpid(), "supervisor", NOW - 100)
     (started := make_mirror()).reconcile_with_database()
-    assert sorted(each.version for each in stored(child)) == [
+    assert sorted(binding.version for binding in stored(child)) == [
         record_version_for_time(NOW + n) for n in then
     ]
     assert (mirror.clock.uses_local_time, started.clock.uses_local_time) == (False, True)
@@ -614,11 +617,11 @@ def test_opensips_row_is_newer_than_bindings_from_before_start(
 
 def test_corrupt_record_keeps_row_and_is_replaced_by_manual_row(mirror, child):
     put(mirror, at(0, phone(b"sip:a@h")))
-    mirror.table.commit(AOR, mirror.table.read_with_stamp(AOR)[1], b"damaged", 0, 0)
+    mirror.table.commit(AOR, mirror.table.read_with_commit_stamp(AOR)[1], b"damaged", 0, 0)
     assert write(mirror) == ["sip:a@h"]
     by_hand = "contact_id = 0, kv_store = NULL, last_modified = '1900-01-01 00:00:01'"
     execute(mirror, f"UPDATE location SET {by_hand}"), mirror.reconcile_with_database()
-    assert [each.contact for each in stored(child)] == [b"sip:a@h"]
+    assert [binding.contact for binding in stored(child)] == [b"sip:a@h"]
 
 
 @pytest.mark.parametrize(
@@ -652,7 +655,9 @@ def test_rescan_reconciles_each_contact_separately(mirror, make_mirror, child):
     theirs, ours = at(-2, phone(b"sip:1@h")), at(-1, phone(b"sip:2@h"))
     theirs.origin = 8
     put(other, first[0], theirs, first[2])
-    commit_bindings(mirror.table, AOR, mirror.table.read_with_stamp(AOR)[1], [*first[:2], ours])
+    commit_bindings(
+        mirror.table, AOR, mirror.table.read_with_commit_stamp(AOR)[1], [*first[:2], ours]
+    )
     look_again(mirror)
     assert [(each.origin, each.modified - NOW) for each in stored(child)] == [
         (7, -9),
@@ -669,13 +674,13 @@ def test_standalone_node_accepts_row_up_to_a_day_ahead(make_mirror, child, monke
     mirror = make_mirror()
     put(mirror, at(80_000, phone(b"sip:a@h")))
     (
-        commit_bindings(mirror.table, AOR, mirror.table.read_with_stamp(AOR)[1], []),
+        commit_bindings(mirror.table, AOR, mirror.table.read_with_commit_stamp(AOR)[1], []),
         mirror.reconcile_with_database(),
     )
-    assert [each.version for each in stored(child)] == [record_version_for_time(NOW + 80_000)]
+    assert [binding.version for binding in stored(child)] == [record_version_for_time(NOW + 80_000)]
     put(mirror, at(160_000, phone(b"sip:a@h")))
     (
-        commit_bindings(mirror.table, AOR, mirror.table.read_with_stamp(AOR)[1], []),
+        commit_bindings(mirror.table, AOR, mirror.table.read_with_commit_stamp(AOR)[1], []),
         mirror.reconcile_with_database(),
     )
     assert stored(child)[0].version <= record_version_for_time(int(time.time()) + 86_400), (
@@ -690,7 +695,7 @@ def test_set_aside_clears_state_and_opensips_2_schema_is_rejected(mirror):
         mirror.start_rescan(),
         mirror.enter_standby(),
     )
-    assert (mirror.is_in_sync, mirror.known, mirror.pending, mirror.continue_rescan()) == (
+    assert (mirror.is_in_sync, mirror.known_states, mirror.pending, mirror.continue_rescan()) == (
         False,
         {},
         {},
@@ -713,11 +718,11 @@ def test_only_newer_rows_are_loaded_and_rows_go_with_their_binding(mirror, child
     over.expires = NOW - 1
     (
         put(mirror, over, key=b"bob"),
-        commit_bindings(table, b"bob", table.read_with_stamp(b"bob")[1], []),
+        commit_bindings(table, b"bob", table.read_with_commit_stamp(b"bob")[1], []),
     )
     put(mirror, at(0, phone(b"sip:a@h", 1)), at(0, phone(b"sip:b@h")))
     moved = at(1, phone(b"sip:moved@h", 1))  # the same flow
-    commit_bindings(table, AOR, table.read_with_stamp(AOR)[1], [moved, stored(child)[1]])
+    commit_bindings(table, AOR, table.read_with_commit_stamp(AOR)[1], [moved, stored(child)[1]])
     assert (mirror.reconcile_with_database(), table.count, len(stored(child))) == (0, 1, 2)
     put(mirror), write(mirror)
     counted = map(mirror.counters.get, (ids.STORAGE_TRANSACTIONS, ids.STORAGE_ROWS_DELETED))

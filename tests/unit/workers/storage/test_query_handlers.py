@@ -57,8 +57,8 @@ from workers.tables.users import build_query_cache
 @pytest.mark.parametrize(("rows", "more"), [(0, [False]), (200, [False]), (201, [True, False])])
 def test_last_part_of_result_is_marked(rows, more):
     assert [
-        decode_result_part(each).has_more
-        for each in encode_result_messages(1, QueryStatus.ANSWERED, [[b"x"]] * rows)
+        decode_result_part(message).has_more
+        for message in encode_result_messages(1, QueryStatus.ANSWERED, [[b"x"]] * rows)
     ] == more
 
 
@@ -98,9 +98,9 @@ def answerer(child: ChildProcessContext, tmp_path: Path) -> Noting:
             [(f"u{n}", "example.com", f"hash {n}") for n in range(9)]
             + [("u1", "example.net", "another")],
         )
-    made = Noting(child, OneDatabase(Database(make_url(f"sqlite:///{file}"), child.log)))  # type: ignore[arg-type]
-    made.heard = {}
-    return made
+    noting = Noting(child, OneDatabase(Database(make_url(f"sqlite:///{file}"), child.log)))  # type: ignore[arg-type]
+    noting.heard = {}
+    return noting
 
 
 def crowd(*users: tuple[bytes, bytes | None]) -> list[StorageQuery]:
@@ -271,7 +271,7 @@ def says(states: str, *tables: int, loaded: bool = False) -> bytes:
 def test_worker_waits_until_storage_can_answer_queries(child, text, waits):
     child.stop_fd, child.parent_fd = os.eventfd(0), os.eventfd(0)
     if text:
-        child.tables.storage.write(text)
+        child.tables.storage_status.write(text)
     began = time.monotonic()
     wait_for_storage_ready(child, 0.05)
     assert (time.monotonic() - began >= 0.05) == waits
@@ -281,7 +281,7 @@ def test_worker_waits_until_storage_can_answer_queries(child, text, waits):
         began = time.monotonic()
         wait_for_storage_ready(child, 5.0)
         assert time.monotonic() - began < 5
-    child.tables.storage.write(b"")
+    child.tables.storage_status.write(b"")
     for fd in (child.stop_fd, child.parent_fd):
         os.eventfd_write(fd, 1)
         wait_for_storage_ready(child, 3_600.0)
@@ -320,13 +320,17 @@ def test_query_is_retried_when_queue_is_full(child, world):
     first, second = Pending(), Pending()
     client.query(QueryKind.DOMAINS, [], first)
     world.wait(0.5)
-    assert not first.done
+    assert not first.is_done
     ring.pop_batch(100_000)
     world.wait(0.2)
-    (asked,) = [decode_storage_query(data) for *_, data in ring.pop_batch(10)]
-    assert (asked.kind, asked.sender_worker, asked.query_id) == (QueryKind.DOMAINS, 3, 1)
+    (storage_query,) = [decode_storage_query(data) for *_, data in ring.pop_batch(10)]
+    assert (storage_query.kind, storage_query.sender_worker, storage_query.query_id) == (
+        QueryKind.DOMAINS,
+        3,
+        1,
+    )
     client.on_result_part(b"\1")
-    assert not first.done, "that was no answer"
+    assert not first.is_done, "that was no answer"
     client.on_result_part(encode_result_part(QueryResultPart(1, QueryStatus.FAILED, False, [])))
     assert first.result == StorageResult(QueryStatus.FAILED, [])
     fill(ring)
@@ -370,7 +374,7 @@ def test_late_result_is_delivered_but_query_eventually_discarded(child, world, m
     assert list(client.open_queries) == [3, 4], "the oldest goes with the next query"
     client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], Pending())
     assert list(client.open_queries) == [4, 5]
-    while world.worker.pendings.start_operation(Pending(), 60.0, world.worker.now):
+    while world.worker.pending_operations.start_operation(Pending(), 60.0, world.worker.now):
         refused = Pending()
     client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], refused)
     assert (refused.result, list(client.open_queries)) == (TIMED_OUT, [4, 5])
@@ -399,23 +403,23 @@ def test_query_with_longer_timeout_is_answered_later(child, world):
 
 
 def test_no_wait_when_no_database_is_configured(child, world):
-    child.config, asked = Config(), Pending()
+    child.config, pending = Config(), Pending()
     child.stop_fd = child.parent_fd = child.wakeup_fd
     wait_for_storage_ready(child, 3_600.0)
-    StorageClient(child, world.worker).query(QueryKind.DOMAINS, [], asked)
-    assert asked.result == UNAVAILABLE
+    StorageClient(child, world.worker).query(QueryKind.DOMAINS, [], pending)
+    assert pending.result == UNAVAILABLE
 
 
 def test_result_for_crashed_worker_is_ignored_by_replacement(child, world):
     before = StorageClient(child, world.worker, 4_711 << 16)
     before.query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"], Pending())
-    successor, asked = StorageClient(child, world.worker, 4_712 << 16), Pending()
-    successor.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], asked)
-    for number, row in ((before.number, b"alice"), (successor.number, b"bob")):
+    successor, pending = StorageClient(child, world.worker, 4_712 << 16), Pending()
+    successor.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], pending)
+    for number, row in ((before.last_query_id, b"alice"), (successor.last_query_id, b"bob")):
         successor.on_result_part(
             encode_result_part(QueryResultPart(number, QueryStatus.ANSWERED, False, [[row]]))
         )
-    assert asked.result.rows == [[b"bob"]]
+    assert pending.result.rows == [[b"bob"]]
 
 
 # -- Preloading all subscribers under load ---------------------------------------------------------
@@ -443,8 +447,8 @@ def test_query_burst_preloads_all_subscribers_if_realms_are_known(
         columns = "username, domain, password, ha1"
         rows = [(f"u{number}", *last[1:]) for number in range(ROWS_PER_PAGE)]
         plain.executemany(f"INSERT INTO subscriber ({columns}) VALUES (?, ?, ?, ?)", [*rows, last])
-    (folder := tmp_path / "own").mkdir()
-    node = child.config.node.model_copy(update={"runtime_dir": folder}).model_dump()
+    (directory := tmp_path / "own").mkdir()
+    node = child.config.node.model_copy(update={"runtime_dir": directory}).model_dump()
     given = {"enabled": True, "cache": 2 * USERS, "cache_ttl": 100, **auth}
     child.config = Config.model_validate({"node": node, "storage": {"urls": [url]}, "auth": given})
     child.tables = open_shared_tables(child.config, log)
@@ -481,7 +485,7 @@ def test_query_burst_preloads_all_subscribers_if_realms_are_known(
         databases.run_in_transaction(lambda each: each.exec_driver_sql("DROP TABLE subscriber"))
         assert not groups.tick(now)
         groups.count_lookups(BURST_THRESHOLD, 700.0)
-        groups.last_row_id, databases.databases[0].breaker.allowed = 0, False
+        groups.last_row_id, databases.databases[0].breaker.is_enabled = 0, False
         assert not groups.tick(now), "the database has gone meanwhile"
         groups.count_lookups(BURST_THRESHOLD, 999.0)
         assert groups.last_row_id < 0

@@ -18,7 +18,7 @@ import pytest
 
 from proxy.features.auth.result_cache import RESULT_FOUND
 from proxy.features.auth.user_queries import AliasQuery, UrisQuery
-from proxy.storage.provisioned import BUCKETS, record_bucket_index, record_id_for_key
+from proxy.storage.provisioned import BUCKET_COUNT, record_bucket_index, record_id_for_key
 from proxy.storage.queries import QueryKind, StorageQuery
 from proxy.storage.row_messages import (
     RowSyncResponse,
@@ -57,9 +57,11 @@ TABLES = ("subscriber", "domain")
 class Side:
     """One node's row replication thread, stepped and connected by the test."""
 
-    def __init__(self, child: ChildProcessContext, folder: Path, number: int, *tables: str) -> None:
-        self.number, self.url = number, f"sqlite:///{folder}/{number}.db"
-        if not (file := folder / f"{number}.db").exists():
+    def __init__(
+        self, child: ChildProcessContext, directory: Path, number: int, *tables: str
+    ) -> None:
+        self.number, self.url = number, f"sqlite:///{directory}/{number}.db"
+        if not (file := directory / f"{number}.db").exists():
             file.write_bytes(empty_database())
         child = copy.copy(child)
         storage = child.config.storage.model_copy(update={"urls": (self.url, "sqlite://")})
@@ -250,7 +252,7 @@ def test_messages_pass_between_thread_and_process(child):
     between.deliver_thread_output()
     assert (changes, os.eventfd_read(bell)) == ([{"domain": [["a"]]}], 2)
     assert child.clusterer_mailbox.pop_messages(9) == [
-        bytes((InternalMessage.ROWS, 2, 1)) + b"said"
+        bytes((InternalMessage.PROVISIONED_ROWS, 2, 1)) + b"said"
     ]
     os.close(bell)
 
@@ -308,12 +310,12 @@ def test_unshareable_rows_do_not_block_others(child, tmp_path, lines):
     told = [line.partition(": row not replicated table=")[2][:7] for line in lines]
     assert sorted(filter(None, told)) == ["domain "] * 4 + ["keyless"]
     assert sum("too large to replicate" in line for line in lines) == 2
-    (taken,) = (each["domain"] for each in other.changes if "domain" in each)
+    (taken,) = (change["domain"] for change in other.changes if "domain" in change)
     assert sorted(taken) == [["a.example"], ["z.example"]]
     in_database(one, "DELETE FROM domain WHERE domain IN ('bad', 'a.example')"), look(one)
     assert pass_on(one, other) == {"domain": [["a.example"]]}, "one of two"
     in_database(one, "DROP TABLE domain"), look(one)
-    assert one.thread._rows.build_sync_response(0, [0] * BUCKETS).records == []
+    assert one.thread._rows.build_sync_response(0, [0] * BUCKET_COUNT).records == []
 
 
 def test_a_table_of_several_pages_is_read_to_its_end(child, tmp_path, monkeypatch):
@@ -332,13 +334,13 @@ def test_a_table_of_several_pages_is_read_to_its_end(child, tmp_path, monkeypatc
     talk(one, other)
     assert in_database(other, "SELECT COUNT(*) FROM domain") == [(81,)]
     for side in (one, other):
-        assert sum(len(each["domain"]) for each in side.changes) == 81
+        assert sum(len(change["domain"]) for change in side.changes) == 81
         started = Side(child, tmp_path, side.number, "domain")
         assert started.thread._rows.known.tables == side.thread._rows.known.tables
     in_database(one, "DELETE FROM domain WHERE id IN (9, 80)")
     assert look(one) == {"domain": [["80.example"], ["9.example"]]}
     # as if each bucket had more records than are read at once
-    monkeypatch.setattr(provisioning_state, "BUCKETS", 1)
+    monkeypatch.setattr(provisioning_state, "BUCKET_COUNT", 1)
     monkeypatch.setattr(provisioning_state, "RECORDS_PER_QUERY", 2)
     assert len(pass_on(one, other)["domain"]) == 2
 
@@ -383,28 +385,31 @@ def test_changed_rows_trigger_reload_in_their_readers(child):
 )
 def test_changed_subscriber_row_invalidates_cache(child, more, is_kept):
     now = int(time.time())
-    answers = get_subscriber_cache(child, child.tables.access_tables)
+    user_cache = get_subscriber_cache(child, child.tables.access_tables)
     keys = [
         subscriber_cache_keys(child.config, user, "example.com")[0] for user in ("alice", "bob")
     ]
     for key in keys:
-        answers.store_result(key, RESULT_FOUND, b"", now)
+        user_cache.store_result(key, RESULT_FOUND, b"", now)
     changes = {"subscriber": [["dave", "example.com"], ["alice", "example.com"]]} | more
     readers = RowCacheInvalidator(child, SimpleNamespace(request_load=lambda _: None))  # type: ignore[arg-type]
     readers.on_rows_changed(changes | {"dispatcher": [["1"]]})
-    assert [answers.is_fresh(answers.get_result(key), now) for key in keys] == [False, is_kept]
+    assert [user_cache.is_fresh(user_cache.get_result(key), now) for key in keys] == [
+        False,
+        is_kept,
+    ]
 
 
 @pytest.mark.parametrize(("table", "kind"), [("dbaliases", AliasQuery), ("uri", UrisQuery)])
 def test_changed_alias_or_uri_row_invalidates_cache(child, table, kind):
-    now, answers = int(time.time()), get_subscriber_cache(child, child.tables.access_tables)
+    now, user_cache = int(time.time()), get_subscriber_cache(child, child.tables.access_tables)
     keys = [kind(user, b"example.com").cache_key for user in (b"Alice", b"bob")]
     for key in keys:
-        answers.store_result(key, RESULT_FOUND, b"", now)
+        user_cache.store_result(key, RESULT_FOUND, b"", now)
     rest = ["Example.com", *(["sales"] if table == "uri" else [])]
     changes = {table: [["carol", *rest], ["Alice", *rest]]}
     RowCacheInvalidator(child, None).on_rows_changed(changes)  # type: ignore[arg-type]
-    assert [answers.is_fresh(answers.get_result(key), now) for key in keys] == [False, True]
+    assert [user_cache.is_fresh(user_cache.get_result(key), now) for key in keys] == [False, True]
 
 
 @pytest.mark.parametrize(
@@ -522,7 +527,7 @@ def test_each_response_fits_message_size_limit(child, tmp_path, monkeypatch, rec
             "domain", [(key, record_id_for_key("domain", key), 0) for key in keys], wall_ms()
         )
     full = {record_bucket_index(number) for number in rows.known.tables["domain"]}
-    theirs = [int(bucket in full) for bucket in range(BUCKETS)]
+    theirs = [int(bucket in full) for bucket in range(BUCKET_COUNT)]
     answers = [rows.build_sync_response(0, theirs)]
     while answers[-1].next_bucket:
         answers.append(rows.build_sync_response(answers[-1].next_bucket, theirs))
@@ -544,10 +549,10 @@ def test_responses_cover_all_tables_bucket_by_bucket(child, tmp_path, monkeypatc
     rows += f", ('{names[0]}', ''), ('{names[-1]}', '')"
     in_database(side, f"INSERT INTO domain (domain, attrs) VALUES {rows}")
     add_user(side.url, "alice", "example.com", "example.com", "secret"), look(side)
-    answers = [side.thread._rows.build_sync_response(0, [0] * BUCKETS)]
+    answers = [side.thread._rows.build_sync_response(0, [0] * BUCKET_COUNT)]
     while answers[-1].next_bucket:
         answers.append(
-            side.thread._rows.build_sync_response(answers[-1].next_bucket, [0] * BUCKETS)
+            side.thread._rows.build_sync_response(answers[-1].next_bucket, [0] * BUCKET_COUNT)
         )
     told = [record.key[0] for each in answers for record in each.records]
     assert sorted(told) == sorted((short, names[0], names[-1], "alice"))

@@ -186,7 +186,7 @@ class Storage:
 
     def parts(self, kind: QueryKind, *fields: int | bytes) -> list[QueryResultPart]:
         """Send a query to the storage process and return the result parts with their status."""
-        told = [each if isinstance(each, bytes) else b"%d" % each for each in fields]
+        told = [field if isinstance(field, bytes) else b"%d" % field for field in fields]
         query = encode_storage_query(StorageQuery(kind, 0, 0, [*told]))
         assert self.child.tables.storage_queries.push(0, b"", 0, query)
         self.turn()
@@ -199,7 +199,7 @@ class Storage:
 
     @property
     def status(self) -> dict[str, Any]:
-        found: dict[str, Any] = orjson.loads(self.child.tables.storage.read())
+        found: dict[str, Any] = orjson.loads(self.child.tables.storage_status.read())
         return found
 
 
@@ -260,7 +260,7 @@ def test_register_is_confirmed_once_binding_is_written(storage, monkeypatch):
     assert storage.play() == [{"alice"}, set()]
     assert seen == [(LOCATION, False), (("refused", ring.head_position), False), (DIALOGS, True)]
     told = storage.child.tables.inbox(0).pop_batch(9)
-    assert told[-1][-1][0] == InternalMessage.DURABLE
+    assert told[-1][-1][0] == InternalMessage.WRITES_COMMITTED
 
 
 @pytest.fixture
@@ -283,7 +283,7 @@ def test_dialogs_beside_key_value_store_are_rescanned_and_marked_on_exit(storage
     assert storage.users("dialog", "callid", 1) == {"call-1", "call-2"}
     stores.mirrored_tables[1].rescan_steps = iter([True])
     assert [stores.continue_rescan(), stores.continue_rescan()] == [True, False]
-    tables.slots.release_row(3)  # the last worker
+    tables.process_table.release_row(3)  # the last worker
     storage.process.shut_down()
     assert [last_shutdown(each)[0] > 0 for each in (tables.location, tables.dialogs)] == [
         False,
@@ -317,7 +317,7 @@ def test_bindings_and_dialogs_do_not_wait_for_each_others_database(storage, stor
     assert child.tables.dialogs.count == 1 + (not has_phones)
     assert (storage.status["away"], len(storage.status["databases"])) == (True, 2)
     assert storage.process.idle_s == 0.1, "so soon it knows who registers at other servers"
-    assert (child.tables.slots.counter_total(ids.CDB_TOTAL_QUERIES) > 0) == has_phones
+    assert (child.tables.process_table.counter_total(ids.CDB_TOTAL_QUERIES) > 0) == has_phones
     storage.process.stores.databases.clear()
     assert storage.process.stores.fetch_rows(text("SELECT 1")) == [], "who has no SQL has no rows"
 
@@ -358,7 +358,9 @@ def test_reconnected_database_receives_missed_writes(storage, settings, second):
     storage.register("a")
     assert storage.play(1) == [{"a"}, second]
     assert in_use() == [True, bool(second)]
-    forgotten_before = persisted_removal_version(storage.child.tables.storage.read(), LOCATION)
+    forgotten_before = persisted_removal_version(
+        storage.child.tables.storage_status.read(), LOCATION
+    )
     has_all = forgotten_before >= record_version_for_time(began - IN_FLIGHT_MARGIN_S)
     assert has_all == bool(second), "who is not in use may have what was removed"
     storage.ask(QueryKind.SET_DATABASE, 0, 0, 0)
@@ -379,7 +381,7 @@ def test_reconnected_database_receives_missed_writes(storage, settings, second):
         str(stores.run_in_transaction(lambda each: each.execute(which).all())) for _ in range(4)
     }
     assert len(written) == 1
-    stores.databases[1].breaker.allowed = False
+    stores.databases[1].breaker.is_enabled = False
     assert {str(stores.fetch_rows(which)) for _ in range(2)} == written, "whoever's turn it is"
 
 
@@ -391,7 +393,7 @@ def test_rows_lost_during_database_outage_are_rewritten(storage, is_second_start
     storage.register("a"), storage.call()
     assert storage.play(1)[0] == {"a"}
     if is_second_start:  # after a clean restart, rows missing at first count as removed
-        storage.child.tables.slots.release_row(3)  # the last worker
+        storage.child.tables.process_table.release_row(3)  # the last worker
         storage.process.shut_down()
         storage.end(), storage.begin()
         storage.ask(QueryKind.SET_DATABASE, 1, 0, 0)
@@ -433,7 +435,7 @@ def test_restored_stale_rows_are_replaced_by_newer_state(storage):
 
 def test_up_to_date_database_gets_no_writes_on_return(storage):
     def written() -> int:
-        return storage.child.tables.slots.counter_total(ids.STORAGE_ROWS_WRITTEN)
+        return storage.child.tables.process_table.counter_total(ids.STORAGE_ROWS_WRITTEN)
 
     storage.ask(QueryKind.SET_DATABASE, 1, 0, 0)
     storage.register("a"), storage.play(1)
@@ -536,10 +538,10 @@ def test_policy_query_result_is_limited(storage, most, size, seconds, status):
     statement = ROWS if size else ROWS.replace("zeroblob(:size)", "count(*)")
     values = {"most": most, **({"size": size} if size else {})}
     job = PolicySqlJob(StorageQuery(QueryKind.QUERY, 0, 0, []), statement, values, 0.0)
-    readers = [PolicySqlSession(url, storage.child.log, reading=True) for url in urls]
+    readers = [PolicySqlSession(url, storage.child.log, is_read_only=True) for url in urls]
     assert queries.run_queries(readers, [job], seconds)[0][0] == status
-    for each in readers:
-        each.database.close()
+    for reader in readers:
+        reader.database.close()
 
 
 def test_expired_policy_change_is_not_executed(storage, query):
@@ -588,7 +590,7 @@ def test_recreated_dialog_table_is_refilled(storage, monkeypatch, lines, is_seco
     assert not storage.status["written"]
     assert sum("dialogs not written" in line for line in lines) == 1
     if is_second_start:  # the restarted process must not treat the calls as ended
-        storage.child.tables.slots.release_row(3)  # the last worker
+        storage.child.tables.process_table.release_row(3)  # the last worker
         storage.process.shut_down(), storage.end(), storage.begin(), storage.play()
         assert sum("dialogs not written" in line for line in lines) == 2
     create_tables(storage.child.config.storage.urls[0])
@@ -634,7 +636,7 @@ def test_process_does_not_sleep_while_work_remains(storage, monkeypatch):
     phones.start_rescan(), storage.turn()
     assert not phones.continue_rescan()
     assert storage.play()[0] == {*names}
-    answers, keys = get_subscriber_cache(child, child.tables.access_tables), []
+    user_cache, keys = get_subscriber_cache(child, child.tables.access_tables), []
     child.tables.storage_queries.push(0, b"", 0, b"no query")
     for number, name in enumerate(each.encode() for each in names):
         keys.append(subscriber_cache_key(name, b"example.com", b"", b""))
@@ -647,9 +649,12 @@ def test_process_does_not_sleep_while_work_remains(storage, monkeypatch):
         if data[0] == InternalMessage.STORAGE_RESULT
     ]
     assert [decode_result_part(data[1:]).rows[0][0].decode() for data in came] == [*names]
-    assert (child.tables.slots.counter_total(ids.STORAGE_QUESTIONS), answers.table.count) == (6, 0)
+    assert (
+        child.tables.process_table.counter_total(ids.STORAGE_QUESTIONS),
+        user_cache.table.count,
+    ) == (6, 0)
     storage.ask(QueryKind.SUBSCRIBER, b"nobody", b"example.com")
-    assert {answers.get_result(key).state for key in keys} == {RESULT_FOUND}
+    assert {user_cache.get_result(key).state for key in keys} == {RESULT_FOUND}
 
 
 def test_result_rejected_by_full_inbox_is_sent_in_next_iteration(storage):
@@ -700,7 +705,7 @@ def test_row_replication_messages_pass_to_and_from_clusterer(storage):
     storage.child.clusterer_mailbox = SimpleNamespace(put=lambda data: told.append(data) or True)
     storage.process.provisioning._outbound.put((2, b"rows"))
     storage.turn()
-    assert told == [bytes([InternalMessage.ROWS]) + b"\2\0rows"]
+    assert told == [bytes([InternalMessage.PROVISIONED_ROWS]) + b"\2\0rows"]
 
 
 def test_more_rows_than_one_statement_takes_are_written_and_refreshed(storage):
@@ -717,7 +722,11 @@ def test_more_rows_than_one_statement_takes_are_written_and_refreshed(storage):
 
 def test_storage_statistics_are_counted(storage):
     def counted() -> dict[str, int]:
-        totals = zip(ids.NAMES, storage.child.tables.slots.counter_totals(ids.COUNT), strict=True)
+        totals = zip(
+            ids.COUNTER_NAMES,
+            storage.child.tables.process_table.counter_totals(ids.COUNTER_COUNT),
+            strict=True,
+        )
         return {name[8:]: n for name, n in totals if name.startswith("storage:") and n}
 
     storage.play()
@@ -746,8 +755,8 @@ def test_restarted_process_loads_bindings_from_database(storage, monkeypatch, li
     assert storage.users(column="domain") == domains
     table = storage.child.tables.location
     for key in (b"a@example.com", b"b@example.com"):
-        table.commit(key, table.read_with_stamp(key)[1], None, 0, 0)
-    storage.child.tables.storage.write(b"")
+        table.commit(key, table.read_with_commit_stamp(key)[1], None, 0, 0)
+    storage.child.tables.storage_status.write(b"")
     storage.end(), storage.begin()
     assert not storage.status["loaded"]
     assert storage.play()[0] == {"a", "b"}
@@ -766,7 +775,7 @@ def test_rows_omit_new_default_domain_after_reload(storage):
         storage.editor.add_binding(aor, phone(b"sip:a@h"), now, now * 1_000)
     for domains in (("example.com", "b.example"), ("b.example", "example.com")):
         child.config = with_setting(child.config, "node", "domains", domains)
-        child.prepare(child)()
+        child.prepare_reload(child)()
         storage.play(1)
         names = "username || '@' || ifnull(domain, '')"
         found.append(storage.users(column=names))
@@ -790,7 +799,7 @@ def test_dialogs_are_written_according_to_db_mode_and_at_shutdown(storage, found
         rows.append(len(storage.users("dialog", "callid")))
     assert rows == found
     assert tracker.match_dialog(in_dialog_request(b"BYE", 2, number=2)).on_bye_response(2, 200)
-    storage.child.tables.slots.release_row(3)  # the last worker
+    storage.child.tables.process_table.release_row(3)  # the last worker
     storage.process.shut_down()
     assert storage.users("dialog", "callid") == {"call-1"}
 
@@ -857,10 +866,10 @@ def test_first_query_after_database_recovery_succeeds(storage, query, monkeypatc
             query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"]).status,
         }
 
-    kept = file.rename(file.with_suffix(".kept"))
+    path = file.rename(file.with_suffix(".kept"))
     file.mkdir()
     assert answers() == {QueryStatus.UNAVAILABLE}
-    file.rmdir(), kept.rename(file)
+    file.rmdir(), path.rename(file)
     wait_for(lambda: storage.turn(1) or all(each._probe_state for each in away))
     assert answers() == {QueryStatus.ANSWERED}
 
@@ -875,7 +884,7 @@ def test_same_username_in_different_domains_is_kept_apart(storage):
         assert status == b"200"
     for port, (user, domain) in enumerate(users, 5071):
         ((record,),) = storage.ask(QueryKind.LOOKUP, f"{user}@{domain}".encode())
-        assert [each.contact for each in decode(record)] == [
+        assert [binding.contact for binding in decode(record)] == [
             f"sip:{user}@127.0.0.1:{port}".encode()
         ]
     by_opensips = "kv_store = NULL, attr = 'x' WHERE domain = 'example.com'"
@@ -913,7 +922,7 @@ def test_sql_only_omits_default_domain_and_learns_new_domains(tokyo, storage):
         for cseq in (1, 2):
             request = build_register(user, 5071, cseq, domain=domain)
             assert storage.ask(QueryKind.REGISTER, request, here, b"127.0.0.1:5060")[0][0] == b"200"
-            child.prepare(child)()
+            child.prepare_reload(child)()
         assert storage.ask(QueryKind.LOOKUP, f"{user}@{domain}".encode())
     assert storage.users(column="domain") == {None, "new.example", "next.example"}
     assert min(storage.users(column="last_modified")) >= began, "in the zone of the database"
@@ -927,7 +936,7 @@ def test_rows_deleted_by_others_during_downtime_count_as_ended(storage, is_anoth
     storage.play()
     storage.call(), storage.register("alice")
     assert storage.play(1)[0] == {"alice"}
-    tables.slots.release_row(3)  # the last worker
+    tables.process_table.release_row(3)  # the last worker
     storage.process.shut_down(), storage.end()
     # OpenSIPS computes contact IDs differently
     storage.execute("UPDATE location SET contact_id = 99")
@@ -971,9 +980,9 @@ def test_reload_that_adds_gateway_table_commits_once_table_is_read(storage):
     child, reloaded = storage.child, copy(storage.child)
     added = {"routes": GatewaySetSettings(table="dispatcher")}
     reloaded.config = child.config.model_copy(update={"gateways": added})
-    assert child.prepare(reloaded) is None
+    assert child.prepare_reload(reloaded) is None
     storage.turn(), storage.process.gateways._thread.join()
-    commit, child.config = child.prepare(reloaded), reloaded.config
+    commit, child.config = child.prepare_reload(reloaded), reloaded.config
     commit(), storage.turn(), storage.process.gateways._thread.join()
     assert child.tables.gateways.snapshot_generation == 1, "once"
     storage.ask(QueryKind.GATEWAYS), storage.process.gateways._thread.join()
@@ -987,7 +996,7 @@ def test_reload_applies_to_registrar_in_sql_only_mode(storage):
         settings = {"min_expires": 60, "default_expires": 90, "max_expires": longest}
         registrar = RegistrarSettings.model_validate(settings)
         child.config = child.config.model_copy(update={"registrar": registrar})
-        child.prepare(child)()
+        child.prepare_reload(child)()
         request = build_register(user, 5071, domain="example.com")
         ((_, _, headers),) = storage.ask(QueryKind.REGISTER, request, here, b"127.0.0.1:5060")
         granted.append(int(headers.partition(b"expires=")[2].split()[0]))
@@ -1064,7 +1073,7 @@ def test_opensips_changes_to_local_dialog_are_merged(storage, lines):
     (before,) = (decode_call(*each) for each in table.scan(0, 99)[0])
     storage.execute("UPDATE dialog SET vars = NULL, timeout = timeout + 7")
     storage.put(opensips_row(2, 5060, to_tag=""))
-    storage.child.tables.slots.claim_row(0, os.getpid(), "supervisor", int(time.time()) + 5)
+    storage.child.tables.process_table.claim_row(0, os.getpid(), "supervisor", int(time.time()) + 5)
     storage.end(), storage.begin(), storage.play(1)
     (after,) = (decode_call(*each) for each in table.scan(0, 99)[0])
     assert (after.timeout_at - 7, after.created_ms) == (before.timeout_at, before.created_ms)
@@ -1169,7 +1178,7 @@ def test_each_node_writes_its_cdrs_to_database_once(child, log, lines, tmp_path,
     database.run_in_transaction(lambda connection: connection.execute(text("DROP TABLE acc")))
     follow(9, "fifth")  # retried half a minute later
     assert (
-        sum(f"cannot write CDRs, will retry database={url} reason=" in each for each in lines) == 1
+        sum(f"cannot write CDRs, will retry database={url} reason=" in line for line in lines) == 1
     )
     database.close()
 
@@ -1200,7 +1209,7 @@ def test_cdr_column_keeps_default_when_call_lacks_variable(storage, records):
         storage.execute(f"ALTER TABLE acc ADD COLUMN {column} TEXT NOT NULL DEFAULT 'none'")
     storage.turn()
     found = storage.execute("SELECT account, rate FROM acc ORDER BY id")
-    assert found == [(each.get("account", "none"), each.get("rate", "none")) for each in calls]
+    assert found == [(call.get("account", "none"), call.get("rate", "none")) for call in calls]
 
 
 def test_complete_cdrs_are_written_in_batches_and_idle_costs_no_query(
@@ -1333,7 +1342,7 @@ def test_binding_rejected_by_all_databases_is_reported_once(storage, refused):
     assert stores.flush(LOCATION)
     assert [len(stores.pop_rejected_writes()) for _ in range(2)] == refused
     assert storage.users() == {"bob"}
-    assert not any(each.rejected_writes for each in stores.mirrored_tables), (
+    assert not any(mirrored_table.rejected_writes for mirrored_table in stores.mirrored_tables), (
         "or they would gather for ever"
     )
 
@@ -1375,7 +1384,7 @@ def test_register_response_reflects_database_result(storage, lines):
     assert answer("carol") == (QueryStatus.ANSWERED, [b"500"])
     storage.refuse("Büro", "user_agent")  # as if the database supported only ASCII
     assert answer("dave", agent="Büro") == (QueryStatus.ANSWERED, [b"200"])
-    assert storage.child.tables.slots.counter_total(ids.STORAGE_ROWS_REFUSED) == 1
+    assert storage.child.tables.process_table.counter_total(ids.STORAGE_ROWS_REFUSED) == 1
     storage.execute("ALTER TABLE location RENAME TO gone")
     storage.play(11)  # expired rows cannot be deleted either
     assert answer("bob", 2) == (QueryStatus.FAILED, [])
@@ -1396,7 +1405,7 @@ def test_sync_command_compares_all_bindings(storage):
     storage.play()
     storage.register("a"), storage.register("b"), storage.play(1)
     table = storage.child.tables.location
-    table.commit(b"a@example.com", table.read_with_stamp(b"a@example.com")[1], None, 0, 0)
+    table.commit(b"a@example.com", table.read_with_commit_stamp(b"a@example.com")[1], None, 0, 0)
     storage.execute("DELETE FROM location WHERE username = 'b'")
     flushes = storage.status["flushes"]
     storage.ask(QueryKind.SYNC)
@@ -1428,7 +1437,7 @@ def test_ended_dialog_is_not_reloaded_from_its_stale_row(storage):
     storage.put(opensips_row(1, 5060)), storage.play()
     table = storage.child.tables.dialogs
     ((key, _),) = table.scan(0, 9)[0]
-    assert table.commit(key, table.read_with_stamp(key)[1], None, 0, 0)
+    assert table.commit(key, table.read_with_commit_stamp(key)[1], None, 0, 0)
     storage.ask(QueryKind.SYNC_DIALOGS)
     assert (table.count, storage.users("dialog", "callid")) == (0, set())
 
@@ -1437,7 +1446,7 @@ def test_policy_change_goes_to_first_usable_database(storage, monkeypatch, lines
     storage.play()
     storage.register("a"), storage.register("b"), storage.play(1)
     urls, queries = storage.child.config.storage.urls, storage.process.policy_sql
-    writers = [PolicySqlSession(url, storage.child.log, reading=False) for url in urls]
+    writers = [PolicySqlSession(url, storage.child.log, is_read_only=False) for url in urls]
 
     def change(statement: str, seconds: float = 60.0) -> tuple[int, list[Fields]]:
         job = PolicySqlJob(StorageQuery(QueryKind.CHANGE, 0, 0, []), statement, {}, 0.0)
@@ -1457,12 +1466,12 @@ def test_policy_change_goes_to_first_usable_database(storage, monkeypatch, lines
     assert change("DELETE FROM location") == (QueryStatus.ANSWERED, [[b"count"], [b"2"]])
     storage.ask(QueryKind.SET_DATABASE, 0, 0, 0)  # the other database now receives all bindings
     assert change("DELETE FROM location WHERE username = 'a'")[1] == [[b"count"], [b"1"]]
-    readers = [PolicySqlSession(url, storage.child.log, reading=True) for url in urls]
+    readers = [PolicySqlSession(url, storage.child.log, is_read_only=True) for url in urls]
     job = PolicySqlJob(
         StorageQuery(QueryKind.QUERY, 0, 0, []), "SELECT username FROM location", {}, 0.0
     )
     assert queries.run_queries(readers, [job], 60.0)[0][1][1:] == [[b"b"]]
-    queries.databases[0].breaker.allowed = True
+    queries.databases[0].breaker.is_enabled = True
     readers[0].database.breaker.record_failure(inf)
     assert queries.run_queries(readers, [job], 60.0)[0][1][1:] == [[b"b"]], "the first one is away"
     assert queries.run_queries(readers, [job._replace(statement="SELECT x")], 60.0)[0] == (
@@ -1479,7 +1488,7 @@ def test_policy_change_goes_to_first_usable_database(storage, monkeypatch, lines
     assert storage.users(database=1) == {"b"}, "nobody knows whether it was done in the first"
     writers[0].database.breaker.retry_at = inf
     assert change("UPDATE location SET cseq = 9")[1] == [[b"count"], [b"1"]], "now it is away"
-    queries.databases[0].breaker.allowed = False
+    queries.databases[0].breaker.is_enabled = False
     storage.ask(QueryKind.SET_DATABASE, 1, 0, 0)
     assert change("DELETE FROM location") == (QueryStatus.UNAVAILABLE, [])
     with pytest.raises(DatabaseUnavailable):
@@ -1503,7 +1512,7 @@ def test_stripe_notification_covers_current_and_deleted_records(storage):
         n for n in names if not table.hash_key(f"{n}@example.com".encode()) & table.stripe_mask
     )
     storage.register(first)
-    table.commit(b"a@example.com", table.read_with_stamp(b"a@example.com")[1], None, 0, 0)
+    table.commit(b"a@example.com", table.read_with_commit_stamp(b"a@example.com")[1], None, 0, 0)
     storage.process.reader.skip_to_ring_head()  # the per-key notifications are lost
     for stripe in range(table.stripe_mask + 1):
         ring.append_stripe_change(LOCATION, stripe)
@@ -1522,7 +1531,9 @@ def test_write_to_one_database_does_not_wait_for_failed_one(storage, has_all):
     storage.process.read_change_ring(storage.now)
     assert stores.flush(LOCATION) == has_all
     assert storage.users() == ({"a"} if has_all else set())
-    assert [stores.stores.index(each) for each in stores.active_databases] == [0]
+    assert [
+        stores.stores.index(active_database) for active_database in stores.active_databases
+    ] == [0]
 
 
 @pytest.mark.parametrize("settings", [{"policy": "parallel", "calls": "realtime"}])
@@ -1543,8 +1554,8 @@ def test_tombstones_stay_until_all_databases_have_them_or_expiry(storage, monkey
     stores, now, found = storage.process.stores, int(time.time()), []
     longest = storage.child.config.max_registration_seconds
     for number, store in enumerate(stores.stores):
-        for each in store.mirrors:
-            each.written_until_time = now - 500 * number
+        for mirror in store.mirrors:
+            mirror.written_until_time = now - 500 * number
     for later in (0, longest):
         settled_at = stores.tombstone_cutoffs(now + later)
         found.append([settled_at[str(table)] for table in (LOCATION, DIALOGS)])
@@ -1628,7 +1639,7 @@ def test_shutdown_waits_for_workers_and_writes_shutdown_marker(
     def last_step(*_: object) -> None:  # last action of the worker being waited for
         storage.register("a")
         if leaves:
-            child.tables.slots.release_row(3)
+            child.tables.process_table.release_row(3)
 
     storage.register("before")
     monkeypatch.setattr(process, "MAX_CHANGES_PER_TICK", 1)  # so that work remains after one batch
@@ -1659,8 +1670,8 @@ def test_each_wakeup_sends_heartbeat_and_wakes_readers(storage, monkeypatch):
     monkeypatch.setattr(
         select, "poll", lambda: SimpleNamespace(register=lambda *_: None, poll=sleep)
     )
-    child.readers = SimpleNamespace(wake=lambda: done.append("wake"))
-    tables.slots.release_row(3)  # the last worker
+    child.change_ring_readers = SimpleNamespace(wake=lambda: done.append("wake"))
+    tables.process_table.release_row(3)  # the last worker
     assert storage.process.serve() == 0
     assert done == ["beat", *2 * ("beat", "wake", "sleep"), "beat"]
     assert not tables.changes.is_reader_sleeping(READER_STORAGE)
@@ -1697,7 +1708,7 @@ def test_newly_stored_table_is_not_treated_as_deleted(storage, changed):
     child = storage.child
     storage.play()
     storage.register("a"), storage.call(1), storage.play(1)
-    child.tables.slots.release_row(3)  # the last worker
+    child.tables.process_table.release_row(3)  # the last worker
     storage.process.shut_down(), storage.end()
     child.config = with_setting(child.config, *changed)
     storage.begin()
@@ -1730,7 +1741,7 @@ def test_unwritten_changes_are_logged_at_shutdown(storage, lines, monkeypatch):
     storage.play()
     for number in (0, 1):
         storage.ask(QueryKind.SET_DATABASE, number, 0, 0)
-    storage.child.tables.slots.release_row(3)  # the last worker
+    storage.child.tables.process_table.release_row(3)  # the last worker
     storage.process.shut_down()  # with nothing to be written
     storage.register("a"), storage.register("b"), storage.register("c")
     monkeypatch.setattr(process, "MAX_CHANGES_PER_TICK", 1)
@@ -1760,7 +1771,7 @@ def test_expiry_event_has_domain_of_its_user(storage):
             b"127.0.0.1:5060",
         )
     storage.execute("UPDATE location SET expires = 1"), events.pop_batch(9), storage.turn(11)
-    told = {HistoryEvent.decode(data).who for *_, data in events.pop_batch(9)}
+    told = {HistoryEvent.decode(data).user for *_, data in events.pop_batch(9)}
     assert told == {b"alice@example.com", b"alice@b.example"}
 
 
@@ -1776,7 +1787,7 @@ def test_lookup_with_unsupported_characters_finds_nothing(storage, lines):
 @pytest.mark.parametrize("settings", [{"mode": "sql-only"}])
 def test_time_zone_is_queried_again_after_connection_loss(tokyo, storage):
     here, began = Address.parse(b"127.0.0.1", 5070).sockaddr, time.strftime("%F %T")
-    storage.process.stores.databases[1].breaker.allowed = False
+    storage.process.stores.databases[1].breaker.is_enabled = False
     failing = storage.fail("localtime", 2006)
     storage.turn(), failing.clear()
     storage.process.stores.databases[0].on_success()

@@ -69,13 +69,13 @@ def test_password_change_by_other_tool_clears_old_hashes(url: str) -> None:
 
 def test_new_database_file_is_private_to_directory_owner(tmp_path: Path) -> None:
     setup.create_tables(f"sqlite:///{tmp_path}/a/b/one.db")
-    folder = tmp_path / "a" / "b"
-    owner = (os.geteuid(), folder.stat().st_gid) if os.geteuid() else (65_534, 65_533)
-    os.chown(folder, *owner)
-    setup.upgrade_tables(f"sqlite:///{folder}/two.db")
-    made = (folder / "two.db").stat()
+    directory = tmp_path / "a" / "b"
+    owner = (os.geteuid(), directory.stat().st_gid) if os.geteuid() else (65_534, 65_533)
+    os.chown(directory, *owner)
+    setup.upgrade_tables(f"sqlite:///{directory}/two.db")
+    made = (directory / "two.db").stat()
     assert (made.st_uid, made.st_gid) == owner
-    assert (folder.stat().st_mode | made.st_mode) & 0o027 == 0
+    assert (directory.stat().st_mode | made.st_mode) & 0o027 == 0
 
 
 def test_schema_of_other_version_is_reported_only_if_unusable(url: str) -> None:
@@ -126,7 +126,9 @@ def test_check_ignores_custom_columns_and_reports_short_ones(url: str) -> None:
     with create_engine(url).connect() as connection:
         connection.dialect.name = "mysql"  # MySQL enforces declared column sizes
         (words,) = (
-            each for each in setup._schema_problems(connection) if not each.endswith("missing")
+            problem
+            for problem in setup._schema_problems(connection)
+            if not problem.endswith("missing")
         )
     assert words == "column uri.username holds 9 characters but needs 64"
 

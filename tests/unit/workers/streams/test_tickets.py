@@ -15,28 +15,28 @@ from workers.tables.streams import TICKET_KEY_BYTES
 
 
 @pytest.fixture(scope="module")
-def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    made = tmp_path_factory.mktemp("tls")
-    generate_certificate(made)
-    return made
+def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    path = tmp_path_factory.mktemp("tls")
+    generate_certificate(path)
+    return path
 
 
 def server_context(
-    folder: Path, key: bytes, asks: ssl.VerifyMode = ssl.CERT_NONE
+    directory: Path, key: bytes, asks: ssl.VerifyMode = ssl.CERT_NONE
 ) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(folder / "server.crt", folder / "server.key")
+    context.load_cert_chain(directory / "server.crt", directory / "server.key")
     context.verify_mode = asks
     assert set_session_ticket_key([context], key)
     return context
 
 
-def test_session_resumes_on_any_context_with_same_ticket_key(folder):
+def test_session_resumes_on_any_context_with_same_ticket_key(directory):
     """Sessions are not resumed when the server requests client certificates."""
     key, phone, reused = os.urandom(TICKET_KEY_BYTES), phone_context(), []
     for asks in (ssl.CERT_NONE, ssl.CERT_OPTIONAL):
-        session = meet(server_context(folder, key, asks), phone).session
+        session = meet(server_context(directory, key, asks), phone).session
         for shared in (key, os.urandom(TICKET_KEY_BYTES)):
-            met = meet(server_context(folder, shared, asks), phone, session)
+            met = meet(server_context(directory, shared, asks), phone, session)
             reused.append(met.session_reused)
     assert reused == [True, False, False, False]

@@ -119,12 +119,12 @@ class FakeResources:
     def __init__(self, machine: Machine, drain_s: float) -> None:
         self.machine = machine
         self.rows = Rows()
-        self.said: list[str] = []
+        self.count_logged: list[str] = []
         self.closed: list[bool] = []
         self.up: set[int] = set()
         self.used: Any = None  # the addresses whose sockets were last kept open
         self.done: Counter[str] = Counter()
-        say = self._say
+        say = self._log
         self.log = SimpleNamespace(debug=say, info=say, notice=say, warning=say, error=say)
         self.config = SimpleNamespace(
             workers=SimpleNamespace(
@@ -134,15 +134,15 @@ class FakeResources:
             limits=SimpleNamespace(timer_c_seconds=181),
         )
         self.tables = SimpleNamespace(
-            reloads=SharedByteString.create(),
-            slots=self.rows,
+            reload_outcome=SharedByteString.create(),
+            process_table=self.rows,
             location=SimpleNamespace(count=0, capacity=10, count_aors_and_bindings=lambda: (0, 7)),
             close=lambda clean: self.closed.append(clean),
-            places=WorkerTable.create(None),
+            worker_table=WorkerTable.create(None),
             shards=ShardTable.create(None, 2),
         )
-        for place in range(2):
-            self.tables.places.init_slot(place, 1, WorkerCommand.SERVE)
+        for index in range(2):
+            self.tables.worker_table.init_slot(index, 1, WorkerCommand.SERVE)
         self.revision_board = ConfigRevisionBoard()
         self.policy_bytecode = marshal.dumps("policy")
         self.no_room = False
@@ -154,8 +154,8 @@ class FakeResources:
             sink=sink, forward_child_lines=lambda: self.done.update(["passed on"])
         )
 
-    def _say(self, event: str, **fields: object) -> None:
-        self.said.append(f"{event} {fields}")
+    def _log(self, event: str, **fields: object) -> None:
+        self.count_logged.append(f"{event} {fields}")
 
     def open_stop_eventfd(self, slot: Any) -> None:
         if slot.stop_fd >= 0:
@@ -208,7 +208,7 @@ class World:
     def close(self) -> None:
         for fd in self.stop_fds:
             os.close(fd)
-        self.property.tables.places.arena.close()
+        self.property.tables.worker_table.arena.close()
         self.property.tables.shards.arena.close()
         os.close(self.property.revision_board.fd)
 
@@ -252,7 +252,7 @@ class System:
         self.machine, self.property = self.world.machine, self.world.property
         self.supervisor = self.world.supervisor
         self.generations = self.supervisor.generations
-        self.places = self.property.tables.places
+        self.places = self.property.tables.worker_table
         self.machine.at_each_wait = self.live
         self.calls: dict[int, int] = {}  # calls in progress, by worker position
         self.reluctant: set[int] = set()  # generations whose workers do not become ready
@@ -306,14 +306,14 @@ class System:
         self.property.rows.beats[slot.row] += 1
         if slot.pid not in self.mute:
             self.property.up.add(slot.pid)
-        elif order not in {WorkerCommand.GONE, WorkerCommand.PREPARE}:
+        elif order not in {WorkerCommand.NO_WORKER, WorkerCommand.PREPARE}:
             self.machine.end(slot.pid, ExitCode.BOOT_FAILED)
             return
         board = self.property.revision_board
         board.cast_vote(slot.row, board.offered_revision_number, True)
-        if order is WorkerCommand.LEAVE and slot.generation in self.lingering:
+        if order is WorkerCommand.EXIT and slot.generation in self.lingering:
             return
-        if order is WorkerCommand.LEAVE:
+        if order is WorkerCommand.EXIT:
             self.machine.end(slot.pid, ExitCode.OK)
         elif order is WorkerCommand.PREPARE:
             if slot.generation not in self.reluctant:
@@ -332,8 +332,8 @@ class System:
     def look_for_a_gap(self) -> None:
         """Assert that a worker is always reading the sockets, except briefly during a handover."""
         reading = any(
-            self.places.get_command(place) in {WorkerCommand.SERVE, WorkerCommand.REFUSE}
-            for place in range(MAX_WORKER_SLOTS)
+            self.places.get_command(index) in {WorkerCommand.SERVE, WorkerCommand.REJECT_NEW}
+            for index in range(MAX_WORKER_SLOTS)
         )
         now = self.machine.clock
         if reading or self.stage is SupervisorStage.STOPPING:
@@ -360,10 +360,10 @@ class System:
 
         return [step] * int(seconds * 4)
 
-    def said(self, event: str) -> int:
-        return sum(line.startswith(event) for line in self.property.said)
+    def count_logged(self, event: str) -> int:
+        return sum(line.startswith(event) for line in self.property.count_logged)
 
-    def kill_somebody(self, generation: Any) -> None:
+    def kill_random_worker(self, generation: Any) -> None:
         chosen = generation()
         if chosen is not None and chosen.running_slots:
             self.machine.end(chosen.running_slots[0].pid, None, signal.SIGKILL)

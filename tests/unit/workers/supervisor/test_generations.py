@@ -32,28 +32,28 @@ def system() -> Iterator[System]:
     made.world.close()
 
 
-def places_of(system: System) -> list[int]:
+def worker_indexes_of(system: System) -> list[int]:
     return [slot.index for slot in system.generations.serving.slots]
 
 
 def test_worker_count_is_clamped_to_valid_range(system):
-    for more, wanted in ((99, 64), (-99, 1)):
+    for more, expected in ((99, 64), (-99, 1)):
         system.generations.adjust_target_worker_count(more)
-        assert system.generations.target_count == wanted
+        assert system.generations.target_count == expected
 
 
 def test_single_worker_is_replaced_like_several(system):
     less, more = system.send(signal.SIGTTOU), system.send(signal.SIGTTIN)
     script = [less, *system.passes(9), more, *system.passes(9), system.send(signal.SIGTERM)]
     assert system.run(*script) == 0
-    assert (len(places_of(system)), system.said("workers starting")) == (2, 2)
+    assert (len(worker_indexes_of(system)), system.count_logged("workers starting")) == (2, 2)
 
 
 def test_slow_exiting_worker_does_not_delay_datagrams(system):
     system.lingering = {1}
     more = [system.send(signal.SIGTTIN), *system.passes(2)]
     assert system.run(*more, *more, system.send(signal.SIGTERM)) == 0
-    assert system.said("workers serving") == 2
+    assert system.count_logged("workers serving") == 2
     assert system.longest_unread <= 0.5
 
 
@@ -63,7 +63,7 @@ def test_dead_old_worker_does_not_starve_systemd_watchdog(system):
     system.property.service_manager.watchdog_s = 2.0
     system.property.service_manager.notify_watchdog = lambda: fed.append(system.machine.clock)
     system.calls = {1: 1}
-    kill = lambda: system.kill_somebody(lambda: system.generations.draining[0])  # noqa: E731
+    kill = lambda: system.kill_random_worker(lambda: system.generations.draining[0])  # noqa: E731
     script = [system.send(signal.SIGTTIN), *system.passes(2), kill, *system.passes(4), fed.clear]
     assert system.run(*script, *system.passes(8), system.send(signal.SIGQUIT)) == 0
     assert len(fed) >= 4
@@ -76,8 +76,8 @@ def test_worker_that_exits_during_handover_is_replaced(system):
         == 0
     )
     assert system.machine.forks == 3 + 3 + 3
-    assert len(places_of(system)) == 3
-    assert not system.said("giving up")
+    assert len(worker_indexes_of(system)) == 3
+    assert not system.count_logged("giving up")
 
 
 def revision(count: int | None, *endpoints: Endpoint) -> ConfigRevision:
@@ -101,8 +101,8 @@ def test_reload_without_worker_count_keeps_count_set_by_signal(system):
     system.verdict = revision(None, *system.generations.serving.endpoints)
     script = [system.send(signal.SIGTTIN), *system.passes(5), system.send(signal.SIGHUP)]
     assert system.run(*script, *system.passes(5), system.send(signal.SIGTERM)) == 0
-    assert len(places_of(system)) == 3
-    assert system.said("workers serving") == 1
+    assert len(worker_indexes_of(system)) == 3
+    assert system.count_logged("workers serving") == 1
 
 
 @pytest.mark.parametrize(("count", "last"), [(2, "reloaded"), (3, "old workers exited")])
@@ -111,11 +111,11 @@ def test_reload_proceeds_as_soon_as_children_are_ready(system, count, last):
 
     def live() -> None:
         system.live()
-        if system.said("reloaded") and system.generations.incoming:
+        if system.count_logged("reloaded") and system.generations.incoming:
             unread.append(system.machine.clock - waits[-1])
         if system.property.done["all woken"]:  # woken by the revision offer
             waits.append(system.machine.clock)
-        if system.said(last):
+        if system.count_logged(last):
             system.machine.signals.append(signal.SIGQUIT)
 
     waits: list[float] = []
@@ -123,7 +123,7 @@ def test_reload_proceeds_as_soon_as_children_are_ready(system, count, last):
     system.verdict = revision(count, *system.generations.serving.endpoints)
     system.machine.at_each_wait = live
     assert system.run(system.send(signal.SIGHUP)) == 0
-    assert len(places_of(system)) == count
+    assert len(worker_indexes_of(system)) == count
     assert (waits[-1] - waits[0] < HEARTBEAT_CHECK_S, max(unread) < 0.01) == (True, True)
 
 
@@ -139,7 +139,7 @@ def test_signal_storm_leaves_limited_number_of_generations(system):
     storm = [system.send(signal.SIGTTIN), *pause, system.send(signal.SIGTTOU), *pause] * 20
     assert system.run(*storm, system.send(signal.SIGTERM)) == 0
     assert most == MAX_DRAINING_GENERATIONS
-    gone = [line for line in system.property.said if line.startswith("old workers exited")]
+    gone = [line for line in system.property.count_logged if line.startswith("old workers exited")]
     assert gone[:20] == [f"old workers exited {{'generation': {n}}}" for n in range(1, 21)]
 
 
@@ -155,8 +155,8 @@ def test_new_generation_starts_only_with_space_for_maximum_workers(system):
 
 def test_old_workers_keep_reading_addresses_that_new_ones_lack(system):
     def reload(*hosts: int) -> list[Any]:
-        wanted = revision(1, *(Endpoint(f"127.0.0.{host}", 5060) for host in hosts))
-        write = lambda: setattr(system, "verdict", wanted)  # noqa: E731
+        expected = revision(1, *(Endpoint(f"127.0.0.{host}", 5060) for host in hosts))
+        write = lambda: setattr(system, "verdict", expected)  # noqa: E731
         look = lambda: read.append(system.places.retained_listeners(2))  # noqa: E731
         return [write, system.send(signal.SIGHUP), *system.passes(2), look]
 
@@ -177,7 +177,7 @@ def test_old_workers_keep_reading_addresses_that_new_ones_lack(system):
 
 def test_call_at_old_worker_may_ring_until_timer_c(system):
     system.property.config.limits.timer_c_seconds, system.calls, gone = 30, {1: 1}, []
-    look = [*system.passes(2), lambda: gone.append(system.said("old workers exited"))]
+    look = [*system.passes(2), lambda: gone.append(system.count_logged("old workers exited"))]
     script = [system.send(signal.SIGTTIN), *look, system.world.later(85), *look, *look, *look]
     assert (system.run(*script, system.send(signal.SIGTERM)), gone[:2], gone[3]) == (0, [0, 0], 1)
 
@@ -206,7 +206,7 @@ def test_generation_numbers_after_upgrade_skip_abandoned_ones(system):
     )
     system.property.no_room = True
     after.adjust_target_worker_count(1), after.apply_target_worker_count()
-    assert system.property.said[-1].startswith("new workers aborted {'generation': 4,")
+    assert system.property.count_logged[-1].startswith("new workers aborted {'generation': 4,")
     system.property.no_room = False
     after.start_generation("upgrade", 1, (OTHER,))
     assert after.incoming.number == 4
@@ -255,7 +255,7 @@ def test_no_worker_is_stopped_before_it_has_seen_the_shutdown(system):
     assert not places.is_stopping
     system.generations.reject_new_requests(100.0)
     assert places.is_stopping
-    assert [places.get_command(slot.index) for slot in slots] == [WorkerCommand.REFUSE] * 2
+    assert [places.get_command(slot.index) for slot in slots] == [WorkerCommand.REJECT_NEW] * 2
     for slot in slots:
         assert not system.generations.is_drained
         places.acknowledge_version(slot.index, places.version)
@@ -277,10 +277,10 @@ def happen(system: System, event: str) -> None:
         )
         system.send(signal.SIGHUP)()
     elif event == "kill old":
-        system.kill_somebody(lambda: generations.draining[0] if generations.draining else None)
-        system.kill_somebody(lambda: generations.serving)
+        system.kill_random_worker(lambda: generations.draining[0] if generations.draining else None)
+        system.kill_random_worker(lambda: generations.serving)
     elif event == "kill new":
-        system.kill_somebody(lambda: generations.incoming or generations.serving)
+        system.kill_random_worker(lambda: generations.incoming or generations.serving)
     else:
         system.send(getattr(signal, f"SIG{event}"))()
 
@@ -310,10 +310,10 @@ def test_every_pair_of_events_at_every_moment(first):
             *system.passes(8),
             system.send(signal.SIGTERM),
         )
-        assert status == 0, (second, moment, system.property.said)
+        assert status == 0, (second, moment, system.property.count_logged)
         assert not system.machine.living, (second, moment)
-        orders = {system.places.get_command(place) for place in range(MAX_WORKER_SLOTS)}
-        assert orders <= {WorkerCommand.GONE, WorkerCommand.LEAVE}, (second, moment)
+        orders = {system.places.get_command(index) for index in range(MAX_WORKER_SLOTS)}
+        assert orders <= {WorkerCommand.NO_WORKER, WorkerCommand.EXIT}, (second, moment)
         system.world.close()
     gc.collect()  # free the shared memory mappings
     if first == "TTIN":
@@ -331,7 +331,7 @@ class Scarce:
     def __init__(self, system: System, fails: int) -> None:
         self.left = fails
         held = system.property
-        held.tables.places = system.generations._worker_table = self.guarded(system.places)
+        held.tables.worker_table = system.generations._worker_table = self.guarded(system.places)
         held.tables.shards = self.guarded(held.tables.shards)
         for name in (
             "allocate_for_workers",

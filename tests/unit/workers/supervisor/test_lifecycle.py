@@ -34,9 +34,9 @@ from workers.supervisor import upgrade
 from workers.supervisor.process import SupervisorStage
 from workers.supervisor.slots import ChildProcesses, ChildSlot
 from workers.supervisor.upgrade_state import ProgramCommand
-from workers.system.version import FOLDER, VERSION
+from workers.system.version import PROGRAM_DIRECTORY, VERSION
 
-LIVES = Path(__file__).parent / "lifecycle.txt"
+RECORDING_FILE = Path(__file__).parent / "lifecycle.txt"
 HELD = (
     "allocate_for_workers",
     "close_unused_sockets",
@@ -52,10 +52,10 @@ PLACES = (
     "announce_change",
     "set_stopping",
 )
-COUNTED = {column: name for name, column in counters.BY_NAME.items()}
+COUNTED = {column: name for name, column in counters.COLUMN_BY_NAME.items()}
 FIELDS = (  # substitutions that normalize the fields of a log line
     (re.escape(VERSION), "VERSION"),
-    (re.escape(FOLDER), "FOLDER"),
+    (re.escape(PROGRAM_DIRECTORY), "FOLDER"),
     (r"<\w+\.(\w+): \d+>", r"\1"),
     (r"ProcessExit\(pid=\d+, code=(\w+), signal=(\w+)\)", r"\1/\2"),
     (r"'(\w+)': ", r" \1="),
@@ -93,7 +93,7 @@ def shown(word: object) -> str:
     return word.name if isinstance(word, WorkerCommand) else str(word)
 
 
-class Life(System):
+class RecordedSupervisor(System):
     """Simulated supervisor whose every action is recorded."""
 
     def __init__(self) -> None:
@@ -112,14 +112,16 @@ class Life(System):
         held, machine, rows = self.property, self.machine, self.property.rows
         for name in HELD:
             setattr(held, name, getattr(Noted(held, HELD, self.note), name))
-        held.said = SimpleNamespace(append=self.note_line)  # type: ignore[assignment]
+        held.count_logged = SimpleNamespace(append=self.note_line)  # type: ignore[assignment]
         held.service_manager._notify = lambda text, _=(): self.note(
             "tell", text.partition("\nMONO")[0]
         )
-        held.tables.places = self.generations._worker_table = Noted(self.places, PLACES, self.note)
+        held.tables.worker_table = self.generations._worker_table = Noted(
+            self.places, PLACES, self.note
+        )
         held.tables.shards = Noted(held.tables.shards, ("distribute_shards",), self.note)
         held.log_output.forward_child_lines = lambda: self.note("pass on the log")
-        held.tables.slots = Noted(rows, ("release_row",), self.note)
+        held.tables.process_table = Noted(rows, ("release_row",), self.note)
         self.fork, machine.fork = machine.fork, self.note_fork  # type: ignore[method-assign]
         self.kill, machine.kill = machine.kill, self.note_kill  # type: ignore[method-assign]
         self.end, machine.end = machine.end, self.note_end  # type: ignore[method-assign]
@@ -226,8 +228,8 @@ class Life(System):
     # -- scenario events ---------------------------------------------------------------------------
 
     def steps_of(self, text: str) -> Iterator[Callable[[], None]]:
-        for each in text.split(", "):
-            word, *rest = each.split(" ")
+        for part in text.split(", "):
+            word, *rest = part.split(" ")
             if word == "up":
                 yield from self.passes(1)
                 yield self.lines.clear
@@ -250,16 +252,22 @@ class Life(System):
         self.calls = {**self.calls, int(place): int(calls)}
 
     def let_die(self, *title: str) -> None:
-        slot = next(each for each in self.slots if each.process_title == " ".join(title))
+        slot = next(
+            child_slot for child_slot in self.slots if child_slot.process_title == " ".join(title)
+        )
         self.machine.end(slot.pid, None, signal.SIGKILL)
 
     def let_leave(self, *title: str) -> None:
-        slot = next(each for each in self.slots if each.process_title == " ".join(title))
+        slot = next(
+            child_slot for child_slot in self.slots if child_slot.process_title == " ".join(title)
+        )
         self.machine.end(slot.pid, ExitCode.OK)
 
     def let_relapse(self, *title: str) -> None:
         """Crash a process after many earlier crashes, so that its restart delay is long."""
-        slot = next(each for each in self.slots if each.process_title == " ".join(title))
+        slot = next(
+            child_slot for child_slot in self.slots if child_slot.process_title == " ".join(title)
+        )
         slot.failures.extend([self.machine.clock] * 12)
         self.machine.end(slot.pid, ExitCode.CRASHED)
 
@@ -312,12 +320,16 @@ class Life(System):
 
     def let_come(self, version: str, lacking: str = "") -> None:
         """Start as if just upgraded from `version`, or rolled back if it is "back"."""
-        known = [SimpleNamespace(role=each.role) for each in self.slots if each.role != lacking]
+        known = [
+            SimpleNamespace(role=child_slot.role)
+            for child_slot in self.slots
+            if child_slot.role != lacking
+        ]
         command = ProgramCommand(
             executable="the one before", arguments=(), path="", version=version
         )
         before = SimpleNamespace(command=command, revision_board_fd=os.dup(0))
-        lineage, config, life = (
+        lineage, config, recorder = (
             self.property.program_history,
             self.property.config,
             self.supervisor.lifecycle,
@@ -333,7 +345,7 @@ class Life(System):
                 "version 2: worker 3 could not start",
             )
         config.workers.model_fields_set = frozenset()
-        life.stage = life.announced_stage = SupervisorStage.RUNNING
+        recorder.stage = recorder.announced_stage = SupervisorStage.RUNNING
         self.slots.sort(key=lambda slot: slot.role == lacking)  # new roles come last
         for slot in self.slots:
             slot.was_ever_ready, slot.respawn_at = True, 0.0
@@ -343,49 +355,60 @@ class Life(System):
                 slot.ready_at = self.machine.clock
 
 
-def over(life: Life, *words: object) -> NoReturn:
+def over(recorder: RecordedSupervisor, *words: object) -> NoReturn:
     if words:
-        life.note(*words)
+        recorder.note(*words)
     raise Over
 
 
 def state_of(_: object, family: ChildProcesses, reload_asked: bool) -> list[str]:
     """Describe the state that an upgrade hands over, as words for the transcript."""
-    living = [[slot.process_title for slot in each.running_slots] for each in family.generations]
+    living = [
+        [slot.process_title for slot in generation.running_slots]
+        for generation in family.generations
+    ]
     return ["with", ", ".join(map(shown, living)), *["and reload"] * reload_asked]
 
 
 @pytest.fixture
-def life(monkeypatch: pytest.MonkeyPatch) -> Iterator[Life]:
-    life = Life()
-    life.property.program_history.command = "the program that is there"  # type: ignore[assignment]
+def recorder(monkeypatch: pytest.MonkeyPatch) -> Iterator[RecordedSupervisor]:
+    recorder = RecordedSupervisor()
+    recorder.property.program_history.command = "the program that is there"  # type: ignore[assignment]
     monkeypatch.setattr("workers.supervisor.reload.changed_settings", lambda old, new: [])
     monkeypatch.setattr(upgrade, "build_upgrade_state", state_of)
-    monkeypatch.setattr(upgrade, "build_rollback_state", lambda state, _, why: [f"({why})", *state])
-    monkeypatch.setattr(upgrade, "unset_pure_python_env_var", lambda: life.note("end permission"))
-    monkeypatch.setattr(upgrade, "exec_with_state", life.become)
-    yield life
-    life.world.close()
+    monkeypatch.setattr(
+        upgrade, "build_rollback_state", lambda state, _, reason: [f"({reason})", *state]
+    )
+    monkeypatch.setattr(
+        upgrade, "unset_pure_python_env_var", lambda: recorder.note("end permission")
+    )
+    monkeypatch.setattr(upgrade, "exec_with_state", recorder.become)
+    yield recorder
+    recorder.world.close()
 
 
-SCENES = sections(LIVES)
+SCENES = sections(RECORDING_FILE)
 
 
 @pytest.mark.parametrize(("title", "text"), SCENES, ids=[title for title, _ in SCENES])
 def test_supervisor_actions_match_transcript(
-    title: str, text: str, life: Life, request: Any
+    title: str, text: str, recorder: RecordedSupervisor, request: Any
 ) -> None:
     happens = text.partition("\n")[0]
-    first, *steps = life.steps_of(happens)
+    first, *steps = recorder.steps_of(happens)
     first()
-    life.machine.script = [*steps, *([] if "TERM" in happens else [lambda: over(life)])]
+    recorder.machine.script = [*steps, *([] if "TERM" in happens else [lambda: over(recorder)])]
     with suppress(Over):
-        life.note("end with", life.supervisor.run())
-    life.live()
-    counted = [f"{COUNTED[column]} {n}" for column, n in life.property.rows.counted.items()]
+        recorder.note("end with", recorder.supervisor.run())
+    recorder.live()
+    counted = [f"{COUNTED[column]} {n}" for column, n in recorder.property.rows.counted.items()]
     rows = (
-        row for line in life.lines + counted for row in wrap(line, 140, subsequent_indent="      ")
+        row
+        for line in recorder.lines + counted
+        for row in wrap(line, 140, subsequent_indent="      ")
     )
     found = "\n".join([happens, *rows])
-    assert "end permission" not in found or life.property.program_history.rollback_target is None
-    assert found == recorded(request, LIVES, title, text, found)
+    assert (
+        "end permission" not in found or recorder.property.program_history.rollback_target is None
+    )
+    assert found == recorded(request, RECORDING_FILE, title, text, found)

@@ -54,7 +54,7 @@ def running(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Running]
 def take_over(
     running: Running, config: Config, specs: list[ChildSpec]
 ) -> tuple[SupervisorResources, ChildProcesses]:
-    new = running.folder / "new"
+    new = running.directory / "new"
     new.mkdir()
     resources = adopt_inherited_resources(config, running.state, SystemdNotifier(), new)
     return resources, adopt_inherited_children(running.state, specs)
@@ -67,14 +67,14 @@ def test_upgrade_adopts_all_tables_and_children(running):
     assert tables.location.count == 3
     assert tables.dialogs is not None
     assert tables.dialogs.count_early_and_active() == (0, 1)
-    assert tables.slots.counter_total(counters.REGISTRAR_ACCEPTED_REGS) == 3
+    assert tables.process_table.counter_total(counters.REGISTRAR_ACCEPTED_REGS) == 3
     assert (
-        tables.slots.counter_total(
+        tables.process_table.counter_total(
             measures.RECEIVED_BY_METHOD_COLUMN + measures.METHODS.index("REGISTER")
         )
         == 3
     )
-    assert tables.slots.column_count >= measures.TOTAL_COLUMNS
+    assert tables.process_table.column_count >= measures.TOTAL_COLUMNS
     roles = {child["role"] for child in running.form["children"]}
     assert {slot.spec.role for slot in family.slots if slot.pid} == roles
 
@@ -121,8 +121,8 @@ def test_upgrade_creates_what_released_version_lacks(running, monkeypatch):
     monkeypatch.setattr(measures, "TOTAL_COLUMNS", measures.TOTAL_COLUMNS + 5)
     specs = [ChildSpec("further", lambda child: 0), *child_specs(config)]
     resources, family = take_over(running, config, specs)
-    assert resources.tables.slots.column_count == measures.TOTAL_COLUMNS
-    assert {path.name for path in (running.folder / "new").iterdir()} >= {
+    assert resources.tables.process_table.column_count == measures.TOTAL_COLUMNS
+    assert {path.name for path in (running.directory / "new").iterdir()} >= {
         "further.state",
         "processes-2.table",
     }
@@ -138,11 +138,13 @@ def test_policy_tables_are_created_by_upgrade_and_inherited(running):
     tables = {"notes": TableSettings(capacity=100)}
     config = running.config.model_copy(update={"tables": tables})
     resources, family = take_over(running, config, child_specs(config))
-    assert resources.tables.scripts["notes"].commit(b"notes\0alice", 0, b"away", 2**60, 1)
+    assert resources.tables.script_tables["notes"].commit(b"notes\0alice", 0, b"away", 2**60, 1)
     now = build_upgrade_state(resources, family, is_reload_pending=False)
     assert "table-notes.table" in now.files
-    again = inherit_tables(now.files, SharedFileOpenContext(running.folder, config, resources.log))
-    assert again.scripts["notes"].read(b"notes\0alice") == b"away"
+    again = inherit_tables(
+        now.files, SharedFileOpenContext(running.directory, config, resources.log)
+    )
+    assert again.script_tables["notes"].read(b"notes\0alice") == b"away"
 
 
 def made(opening: SharedFileOpenContext) -> shared_files.SharedByteString:

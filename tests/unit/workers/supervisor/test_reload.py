@@ -48,7 +48,7 @@ def test_supervisor_applies_new_revision(child):
     SupervisorResources.apply_revision(
         held, ConfigRevision(Config.model_validate(settings), NEW_CODE)
     )
-    assert [each[0] for each in list_pipes(child.tables.pipes, 1_000)] == [b"new"]
+    assert [pipe[0] for pipe in list_pipes(child.tables.pipes, 1_000)] == [b"new"]
     assert (child.log_levels.get_level(5), held.policy_bytecode) == (LEVELS["error"], NEW_CODE)
     child.log_levels.set_level(LEVELS["debug"])
     SupervisorResources.apply_revision(
@@ -76,7 +76,9 @@ def test_revision_is_committed_once_all_children_accept():
         child.look()
         assert (child.config, child.policy_bytecode, child.commits) == (NEW, NEW_CODE, 1)
     assert [world.revision_board.get_active_revision(row) for row in (1, 2)] == [2, 2]
-    assert world.said == [("reloaded", {"edition": 2, "changed": "registrar.max_contacts,policy"})]
+    assert world.log_lines == [
+        ("reloaded", {"edition": 2, "changed": "registrar.max_contacts,policy"})
+    ]
 
 
 def test_long_list_of_changes_is_truncated():
@@ -86,7 +88,7 @@ def test_long_list_of_changes_is_truncated():
     world.tried(ConfigRevision(config, NEW_CODE))
     world.answers()
     told = ",".join([*(f"gateways.{name}" for name in names[:50]), "450 more", "policy"])
-    assert ReloadOutcome.read(world.tables.reloads) == (1, 1, 2, told, [])
+    assert ReloadOutcome.read(world.tables.reload_outcome) == (1, 1, 2, told, [])
 
 
 def test_one_rejecting_child_fails_reload_for_all():
@@ -102,7 +104,7 @@ def test_one_rejecting_child_fails_reload_for_all():
     assert (
         world.revision_board.last_decided_revision == world.revision_board.offered_revision_number
     ), "the next has nothing to prepare"
-    assert ReloadOutcome.read(world.tables.reloads).edition == 1, "which goes on"
+    assert ReloadOutcome.read(world.tables.reload_outcome).edition == 1, "which goes on"
 
 
 def test_reload_waits_for_slow_child():
@@ -139,26 +141,27 @@ def test_child_of_previous_program_is_not_asked():
     world.tried(ConfigRevision(NEW, CODE))
     world.answers(world.children[0])
     assert world.config == NEW
-    assert world.said[-1] == ("older process keeps its settings", {"what": "process 2"})
+    assert world.log_lines[-1] == ("older process keeps its settings", {"what": "process 2"})
     world.tried(ConfigRevision(NEW, NEW_CODE))
     world.answers(world.children[0])
-    assert world.said[-1][0] == "reloaded"  # no warning, because no setting has changed
+    assert world.log_lines[-1][0] == "reloaded"  # no warning, because no setting has changed
     world.slots[1].is_expected_to_exit = True
     world.tried(ConfigRevision(OLD, NEW_CODE))
     world.answers(world.children[0])
-    assert world.said[-1][0] == "reloaded"  # no warning, because it exits when its calls end
+    assert world.log_lines[-1][0] == "reloaded"  # no warning, because it exits when its calls end
     world.slots[1].is_expected_to_exit, world.slots[1].pid = False, 0
     world.tried(ConfigRevision(NEW, NEW_CODE))
     world.answers(world.children[0])
-    assert world.said[-1][0] == "reloaded"  # no warning, because its replacement runs this program
-    assert ReloadOutcome.read(world.tables.reloads)[:3] == (4, 4, 5)
+    # no warning, because its replacement runs this program
+    assert world.log_lines[-1][0] == "reloaded"
+    assert ReloadOutcome.read(world.tables.reload_outcome)[:3] == (4, 4, 5)
 
 
 def test_same_policy_in_different_encoding_is_no_change():
     world = World()
     world.tried(ConfigRevision(OLD, marshal.dumps("policy", 2)))
     world.answers()
-    assert world.said == [("reloaded", {"edition": 2, "changed": "nothing"})]
+    assert world.log_lines == [("reloaded", {"edition": 2, "changed": "nothing"})]
 
 
 def test_os_error_during_reload_rejects_it():
@@ -263,7 +266,7 @@ def test_trial_waits_for_idle_workers_and_ends_on_exit_despite_open_pipe():
     assert (world.reasons, world.changes.next_deadline(1.0)) == ([], 1.0 + IDLE_PRIORITY_S)
     world.changes.on_process_exit(ProcessExit(77, None, signal.SIGSEGV)), world.tick()
     assert "killed by SIGSEGV" in str(world.reasons)
-    os.close(world.said_by_trial)
+    os.close(world.validation_exit_code)
 
 
 def test_reload_works_again_after_unexpected_error():
@@ -282,7 +285,7 @@ def test_reload_command_receives_first_errors():
     world.tried(
         None, ExitCode.CONFIG_ERROR, b"".join(b"%d%b\n" % (n, b"x" * 2_000) for n in range(30))
     )
-    refused = ReloadOutcome.read(world.tables.reloads).refused
+    refused = ReloadOutcome.read(world.tables.reload_outcome).refused
     assert [each[:2] for each in refused] == [*(f"{n}x" for n in range(MAX_REPORTED_ERRORS))]
     assert {len(each) for each in refused} == {MAX_ERROR_LENGTH}
     assert [len(each) for each in world.reasons] == [2_001] * MAX_REPORTED_ERRORS, (

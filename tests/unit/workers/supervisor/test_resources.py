@@ -14,7 +14,7 @@ import pytest
 
 from loadtests.machine.ports import free_port
 from proxy.errors import SipherdError
-from proxy.limits.counters import LOG_LINES_DROPPED, NAMES
+from proxy.limits.counters import COUNTER_NAMES, LOG_LINES_DROPPED
 from proxy.shm.changes import MAX_READERS
 from proxy.shm.shards import SHARDS
 from proxy.shm.worker_table import MAX_WORKER_SLOTS
@@ -40,7 +40,7 @@ from workers.supervisor.upgrade_restore import (
     build_upgrade_state,
 )
 from workers.supervisor.upgrade_state import UpgradeState, build_rollback_state
-from workers.system.version import FOLDER, VERSION
+from workers.system.version import PROGRAM_DIRECTORY, VERSION
 from workers.tables.runtime_dir import RuntimeDirInUse
 
 SPECS = [ChildSpec("streams", int), ChildSpec("udp worker", int, count=3, reads_sockets=True)]
@@ -100,14 +100,19 @@ def test_worker_keeps_its_resources_and_predecessor_heartbeat_time(held, asked):
     slot.was_ever_ready, slot.heartbeat_at = True, 77.0
     ready = os.dup(held.readiness_pipe[0])
     child = held.init_forked_child(slot, family.slots, family.generations)
-    assert (child.index, child.first, child.slot, child.previous_heartbeat_at) == (
+    assert (
+        child.index,
+        child.is_first_of_role,
+        child.process_row,
+        child.previous_heartbeat_at,
+    ) == (
         1,
         False,
         slot.row,
         77.0,
     )
     assert (child.role, child.log_levels) == ("udp worker", output.log_levels)
-    assert (child.sockets, child.neighbours) == ([group.fds[1:2]], [group.fds[2:]])
+    assert (child.sockets, child.neighbour_sockets) == ([group.fds[1:2]], [group.fds[2:]])
     assert [is_open(each.stop_fd) for each in family.slots] == [False, False, True, False]
     assert [*map(is_open, group.fds)] == [False, True, True]
     assert not any(
@@ -126,7 +131,7 @@ def test_worker_keeps_its_resources_and_predecessor_heartbeat_time(held, asked):
     assert [name for name in shared.split() if getattr(child, name) != getattr(held, name)] == []
     assert (child.stop_fd, child.parent_fd) == (slot.stop_fd, held.liveness_pipe[0])
     child.log.error("nobody reads this")
-    assert held.tables.slots.counters(slot.row).get(LOG_LINES_DROPPED) == 1
+    assert held.tables.process_table.counters(slot.row).get(LOG_LINES_DROPPED) == 1
     child.heartbeat()
     assert os.read(ready, 9) == os.getpid().to_bytes(4, "little")
     assert asked == [
@@ -171,14 +176,14 @@ def test_later_generation_worker_uses_its_number_and_own_addresses(held, asked):
     held.allocate_for_workers(new.endpoints, [3, 4])
     (one, two), slots[0].heartbeat_at = (held.socket_groups[each].fds for each in endpoints), 77.0
     child = held.init_forked_child(slots[0], slots, [old, new])
-    assert (child.index, child.first, child.previous_heartbeat_at) == (3, True, 0.0)
-    assert (child.sockets, child.neighbours) == ([one[:1], two[:1]], [one[1:], two[1:]])
+    assert (child.index, child.is_first_of_role, child.previous_heartbeat_at) == (3, True, 0.0)
+    assert (child.sockets, child.neighbour_sockets) == ([one[:1], two[:1]], [one[1:], two[1:]])
     assert [each.hostport.decode() for each in child.listeners] == [*map(str, endpoints)]
-    assert child.predecessors == dict.fromkeys(range(3), (-1, -1))
+    assert child.draining_listener_maps == dict.fromkeys(range(3), (-1, -1))
     for row, role in ((0, "supervisor"), (slots[0].row, "udp worker 4")):
-        found = held.tables.slots.read_row(row)
+        found = held.tables.process_table.read_row(row)
         assert (found.pid, found.role, found.version) == (os.getpid(), role, VERSION)
-        assert found.program_directory[-9:] == FOLDER[-9:]
+        assert found.program_directory[-9:] == PROGRAM_DIRECTORY[-9:]
         assert 1e9 < found.started_at <= time.time()
     for fd in (*one, *two):
         os.close(fd)
@@ -313,8 +318,11 @@ def test_upgrade_adopts_all_resources_and_can_roll_back(held, tmp_path):
     same += ["inbox_eventfds", "reader_eventfds", "lock_fd", "service_manager"]
     held.log_output.log_levels.set_level(LEVELS["debug"], 5)
     assert taken.log_output.log_levels.get_level(5) == LEVELS["debug"]
-    assert taken.log_output.pipe.ends == held.log_output.pipe.ends
-    assert (state.settings, state.counters) == (restart_only_settings(held.config), NAMES[:163])
+    assert taken.log_output.pipe.fds == held.log_output.pipe.fds
+    assert (state.settings, state.counters) == (
+        restart_only_settings(held.config),
+        COUNTER_NAMES[:163],
+    )
     assert [getattr(taken, name) for name in same] == [getattr(held, name) for name in same]
     assert (taken.lookups_mailbox.pop_messages(9), taken.clusterer_mailbox.pop_messages(9)) == (
         [b"a query"],

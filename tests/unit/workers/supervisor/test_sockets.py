@@ -140,8 +140,8 @@ def test_each_worker_reads_own_and_neighbour_sockets():
     generation = WorkerGeneration(1, (one, two), slots, WorkerGenerationState.SERVING)
     held: Any = SimpleNamespace(socket_groups=groups)
     found = [
-        [SupervisorResources._worker_socket_fds(held, each, generation, n) for n in (0, 1, 2)]
-        for each in slots
+        [SupervisorResources._worker_socket_fds(held, slot, generation, n) for n in (0, 1, 2)]
+        for slot in slots
     ]
     even, odd = [[10, 12], [20]], [[11, 13], [21]]
     assert found == [[even, odd, []], [odd, even, []]]
@@ -161,7 +161,7 @@ def test_wake_all_signals_shared_and_worker_eventfds():
     bell, *own = (os.eventfd(0, os.EFD_NONBLOCK) for _ in range(4))
     places = SimpleNamespace(active_slots=lambda: [1, 2])
     held: Any = SimpleNamespace(
-        wakeup_fd=bell, inbox_eventfds=own, tables=SimpleNamespace(places=places)
+        wakeup_fd=bell, inbox_eventfds=own, tables=SimpleNamespace(worker_table=places)
     )
     SupervisorResources.wake_all_children(held)
     assert [os.eventfd_read(each) for each in (bell, *own[1:])] == [1, 1, 1]
@@ -180,9 +180,9 @@ def test_kernel_steers_datagram_to_owner_of_call_id(group):
             assert members[owner].recv(2_000) == sent, call_id
         for odd in (message_with("a", "i: "), message_with("a" * 96), b"REGISTER x", b"\r\n\r\n"):
             client.sendto(odd, here)  # any socket may get it
-            assert any(poll_one(each) for each in members), odd
-    for each in members:
-        each.close()
+            assert any(poll_one(member) for member in members), odd
+    for member in members:
+        member.close()
 
 
 LIKE_IT = ('From: "Caller" <sip:a@b>', "Call-Info: <http://a/b>", "Session-ID: ab5", "Cart-ID: 7")
@@ -212,8 +212,8 @@ def test_headers_resembling_call_id_do_not_mislead_steering(group, reach):
             sent = message_with(call_id, name, reach.max_first_search_bytes - 80 - less)
             client.sendto(sent, ("127.0.0.1", group.endpoint.port))
             assert members[(datagram_call_id_hash(sent) % SHARDS) % 3].recv(2_000) == sent, sent
-    for each in members:
-        each.close()
+    for member in members:
+        member.close()
 
 
 @pytest.mark.parametrize(
@@ -525,7 +525,7 @@ def test_filters_are_attached_under_overload_and_removed_after(ours, shedder):
     assert counters.get(SHED_UNREAD) == 55
     counting.fd = os.eventfd(0)  # a descriptor that accepts no filter
     early.update_filters(101.0), os.close(counting.fd)
-    assert [(each[1], [*each[2]]) for each in log.events] == [
+    assert [(event[1], [*event[2]]) for event in log.events] == [
         ("cannot attach overload filter", ["reason"])
     ]
 
@@ -542,8 +542,8 @@ def test_filters_follow_easing_overload_and_count_drops_of_all_sockets(ours):
     reading += [Counting(ours), Counting(ours)]
     for now, shedder.silent_drop_fraction in ((1.0, 1.0), (2.0, 0.5)):
         early.update_filters(now)
-        for each in reading:
-            each.dropped += 3
+        for counting in reading:
+            counting.dropped += 3
     assert passed(ours, sent) == [
         data for data in sent if shedding_hash(data, SALT) >> 16 >= 32_768
     ]
@@ -599,7 +599,7 @@ def test_reload_creates_configured_sockets_and_releases_unused_ones():
 
 def test_overload_start_and_end_are_logged_once(log, lines):
     counted: list[tuple[int, int]] = []
-    shedder: Any = SimpleNamespace(pressure=0.0, delay=0.2496)
+    shedder: Any = SimpleNamespace(pressure=0.0, standing_delay_s=0.2496)
     counters: Any = SimpleNamespace(add=lambda column, n: counted.append((column, n)))
     watch = OverloadLogger(shedder, counters, log)
     for shedder.pressure in (0.0, 0.4, 0.0, 0.6, *[0.0] * (OVERLOAD_END_DELAY_S + 3)):
@@ -616,7 +616,7 @@ def test_overload_start_and_end_are_logged_once(log, lines):
 
 def test_connections_use_tcp_keepalive_to_detect_dead_peers():
     """Accepted connections inherit the listener's options."""
-    wanted = {
+    expected = {
         socket.TCP_NODELAY: 1,
         socket.TCP_KEEPIDLE: TCP_KEEPALIVE_IDLE_S,
         socket.TCP_KEEPINTVL: TCP_KEEPALIVE_INTERVAL_S,
@@ -627,12 +627,12 @@ def test_connections_use_tcp_keepalive_to_detect_dead_peers():
         phone = socket.create_connection(listener.getsockname())
         listener.setblocking(True)
         with phone, listener.accept()[0] as let_in:
-            found = {each: let_in.getsockopt(socket.IPPROTO_TCP, each) for each in wanted}
+            found = {each: let_in.getsockopt(socket.IPPROTO_TCP, each) for each in expected}
             assert let_in.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) == 1
-    assert found == wanted
+    assert found == expected
     with socket.socket() as ours:  # outgoing connections get the same options
         StreamListener(1, TCP, Endpoint("127.0.0.1", 5060), listener).bind_outgoing_socket(ours)
-        assert {each: ours.getsockopt(socket.IPPROTO_TCP, each) for each in wanted} == wanted
+        assert {each: ours.getsockopt(socket.IPPROTO_TCP, each) for each in expected} == expected
         assert ours.getsockname()[1] == 0, "a port serves calls to many"
 
 

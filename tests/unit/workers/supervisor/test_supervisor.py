@@ -63,7 +63,7 @@ def test_it_serves_once_every_process_is_up(world, late):
         world.property.up = {*world.pids} - {world.pids[late]}
 
     def look() -> None:
-        running.append(any(line.startswith("running ") for line in world.property.said))
+        running.append(any(line.startswith("running ") for line in world.property.count_logged))
 
     running: list[bool] = []
     steps = [others_up, look, look, world.all_up, lambda: None, look]
@@ -197,7 +197,7 @@ def test_fork_is_retried_after_any_error(world, error, said):
 
     assert world.run(kill, wait, wait, world.all_up) == 0
     assert world.machine.forks == 4
-    assert sum(line.startswith(said) for line in world.property.said) == 1
+    assert sum(line.startswith(said) for line in world.property.count_logged) == 1
 
 
 def test_signal_is_handled_in_next_iteration_after_memory_error(world):
@@ -210,7 +210,11 @@ def test_signal_is_handled_in_next_iteration_after_memory_error(world):
     assert world.supervisor.run() == 0
     assert world.property.closed == [True]
     assert (
-        sum(line.startswith("supervisor recovered from error") for line in world.property.said) == 3
+        sum(
+            line.startswith("supervisor recovered from error")
+            for line in world.property.count_logged
+        )
+        == 3
     )
 
 
@@ -229,7 +233,7 @@ def test_readiness_is_recorded_in_next_iteration_after_error(world):
     once(world, world.property.log, "debug", MemoryError(), times=2)
     world.machine.script = [world.all_up, *[lambda: None] * 2, world.term, world.all_end]
     assert world.supervisor.run() == 0
-    assert sum(line.startswith("running ") for line in world.property.said) == 1
+    assert sum(line.startswith("running ") for line in world.property.count_logged) == 1
 
 
 @pytest.mark.parametrize(
@@ -242,7 +246,7 @@ def test_ready_notification_is_retried_after_error(world, name):
     holder = {"notify_ready": manager, "count_aors_and_bindings": world.property.tables.location}
     once(world, holder.get(name, world.property), name, MemoryError())
     assert world.run(world.later(1.0)) == 0
-    assert any(line.startswith("running ") for line in world.property.said)
+    assert any(line.startswith("running ") for line in world.property.count_logged)
     assert told == ["running"]
 
 
@@ -259,7 +263,9 @@ def test_event_that_always_fails_is_dropped_without_blocking_others(world):
 
     rest = [*[lambda: None] * MAX_FAILED_ITERATIONS, world.later(1.0)]
     said: list[str] = []
-    assert world.run(hang_up, *rest, end, *rest, lambda: said.extend(world.property.said)) == 0
+    assert (
+        world.run(hang_up, *rest, end, *rest, lambda: said.extend(world.property.count_logged)) == 0
+    )
     assert world.machine.forks == 3
     failed = [line for line in said if line.startswith("supervisor recovered from error")]
     assert len(failed) == 2 * (MAX_FAILED_ITERATIONS + 1), "each has had all its tries"
@@ -274,7 +280,7 @@ def test_long_traceback_is_logged_from_its_end(world):
     with pytest.raises(ValueError, match="bottom") as caught:
         dig(30)
     world.supervisor._on_iteration_error(caught.value)
-    assert 'raise ValueError("the bottom")' in world.property.said[0][-200:]
+    assert 'raise ValueError("the bottom")' in world.property.count_logged[0][-200:]
 
 
 def test_children_that_run_already_are_neither_forked_nor_announced_again(world):
@@ -296,7 +302,9 @@ def test_hang_timer_restarts_when_slow_child_becomes_ready(world):
 def test_error_closing_tables_does_not_prevent_exit(world):
     once(world, world.property.tables, "close", MemoryError())
     assert world.run() == 0
-    assert any(line.startswith("supervisor recovered from error") for line in world.property.said)
+    assert any(
+        line.startswith("supervisor recovered from error") for line in world.property.count_logged
+    )
 
 
 @pytest.mark.parametrize(

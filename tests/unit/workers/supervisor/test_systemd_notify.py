@@ -25,10 +25,10 @@ Make = Callable[[dict[str, str]], SystemdNotifier]
 
 @pytest.fixture
 def listener(tmp_path: Path) -> Iterator[socket.socket]:
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as made:
-        made.bind(str(tmp_path / "notify"))
-        made.setblocking(False)
-        yield made
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
+        sock.bind(str(tmp_path / "notify"))
+        sock.setblocking(False)
+        yield sock
 
 
 @pytest.fixture
@@ -93,8 +93,8 @@ def test_abstract_notify_socket_works_and_never_blocks(make):
 def test_missing_or_closed_notify_socket_is_ignored(listener, make, tmp_path):
     managers = [make({"NOTIFY_SOCKET": str(tmp_path / name)}) for name in ("notify", "nowhere")]
     listener.close()
-    for each in managers:
-        each.notify_ready("up")
+    for manager in managers:
+        manager.notify_ready("up")
 
 
 def test_reloading_notification_has_time_in_microseconds(listener, make):
@@ -106,7 +106,10 @@ def test_reloading_notification_has_time_in_microseconds(listener, make):
 
 def test_fd_store_is_cleared_before_sockets_are_stored(listener, make):
     endpoints = [Endpoint("127.0.0.1", port) for port in (5060, 5070)]
-    groups = {each: ReuseportSocketGroup(each, [listener.fileno()] * 2, 0, 2) for each in endpoints}
+    groups = {
+        endpoint: ReuseportSocketGroup(endpoint, [listener.fileno()] * 2, 0, 2)
+        for endpoint in endpoints
+    }
     manager = make({"NOTIFY_SOCKET": listener.getsockname()})
     holdings: Any = SimpleNamespace(socket_groups=groups, service_manager=manager)
     SupervisorResources.store_sockets_in_systemd(holdings)

@@ -57,7 +57,11 @@ def form(**values: Any) -> UpgradeState:
         "pid": os.getpid(),
     }
     usual |= {"image": 2, "command": command(), "before": None, "own": None, "failed": ""}
-    usual |= {"reload_asked": False, "settings": {"node": {"id": 1}}, "counters": counters.NAMES}
+    usual |= {
+        "reload_asked": False,
+        "settings": {"node": {"id": 1}},
+        "counters": counters.COUNTER_NAMES,
+    }
     usual |= {"edition": 3, "nice": 0, "lock": create_memfd(64), "sockets": {}, "backlog": "\xff\n"}
     usual |= {"files": {"x.table": create_memfd(64)}, "events": {"readers": (os.eventfd(0),)}}
     serving = {"number": 1, "endpoints": ("127.0.0.1:5060",), "step": "serving", "version": 0}
@@ -98,8 +102,8 @@ def test_unknown_fields_of_other_version_are_ignored():
     [
         (lambda: {"form": 2}, "restart the server instead"),
         (lambda: {"family": 99}, "different inter-process protocol"),
-        (lambda: {"counters": ("core:x", *counters.NAMES)}, "incompatible counters"),
-        (lambda: {"counters": counters.NAMES[1::-1]}, "incompatible counters"),
+        (lambda: {"counters": ("core:x", *counters.COUNTER_NAMES)}, "incompatible counters"),
+        (lambda: {"counters": counters.COUNTER_NAMES[1::-1]}, "incompatible counters"),
         (lambda: {"lock": os.eventfd(0)}, "should be / but"),
         (lambda: {"events": {"a": (), "readers": os.pipe()}}, "should be anon"),
         (
@@ -119,7 +123,7 @@ def test_incompatible_state_is_rejected(change, said):
 
 
 def test_state_with_fewer_counters_is_accepted():
-    form(counters=counters.NAMES[:-3]).check_compatibility()
+    form(counters=counters.COUNTER_NAMES[:-3]).check_compatibility()
 
 
 @pytest.mark.parametrize(
@@ -167,10 +171,10 @@ def test_program_record_contains_its_configuration_revision():
 
 def test_rollback_state_uses_format_of_previous_program():
     before = previous(create_memfd(64))
-    came = form(before=before, counters=counters.NAMES[:9], settings={"node": {"id": 1}})
+    came = form(before=before, counters=counters.COUNTER_NAMES[:9], settings={"node": {"id": 1}})
     now = came.model_copy(
         update={
-            "counters": counters.NAMES,
+            "counters": counters.COUNTER_NAMES,
             "settings": {"node": {"id": 1, "mood": "good"}, "further": {}},
             "image": 3,
             "events": {**came.eventfds, "further": (os.eventfd(0),)},
@@ -332,7 +336,7 @@ def test_changing_policy_tables_requires_restart():
     before = restart_only_settings(
         Config.model_validate({"tables": {"a": {"capacity": 9}, "c": {}}})
     )
-    assert [each.partition("]")[0] for each in restart_required_errors(before, config)] == [
+    assert [error.partition("]")[0] for error in restart_required_errors(before, config)] == [
         "[tables.b",
         "[tables.c",
     ]

@@ -20,14 +20,14 @@ from workers.udp import process as udp
 
 def may_go_ahead() -> bool:
     """Return True if the system allows raising a process's priority."""
-    wanted = max(priority.MIN_NICE, priority.current_nice() - 1)
+    expected = max(priority.MIN_NICE, priority.current_nice() - 1)
 
     def act() -> None:
         with suppress(PermissionError):
-            os.setpriority(os.PRIO_PROCESS, 0, wanted)
+            os.setpriority(os.PRIO_PROCESS, 0, expected)
 
     with process(act) as pid:
-        return os.getpriority(os.PRIO_PROCESS, pid) == wanted
+        return os.getpriority(os.PRIO_PROCESS, pid) == expected
 
 
 @pytest.mark.parametrize(

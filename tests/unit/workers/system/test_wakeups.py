@@ -56,7 +56,7 @@ def test_change_in_any_table_wakes_sleeping_readers():
     assert not is_readable(eventfds[1])
     ring.append_change(6, b"key")
     readers.wake()
-    assert [is_readable(each) for each in eventfds] == [False, True, True]
+    assert [is_readable(eventfd) for eventfd in eventfds] == [False, True, True]
     os.eventfd_read(eventfds[1])
     readers.wake()
     assert not is_readable(eventfds[1])
@@ -89,7 +89,7 @@ def test_wakeup_causes_one_iteration_which_wakes_change_readers(child):
 
     turns, ring = [], child.tables.changes
     child.stop_fd, child.parent_fd, news, reader = fds = [os.eventfd(0) for _ in range(4)]
-    child.readers.eventfds.append(reader)
+    child.change_ring_readers.eventfds.append(reader)
     assert run_periodic_loop(child, turn, news) == 0
     assert (len(turns), turns[2] - turns[1] > 0.015) == (3, True)
     assert (child.is_ready, is_readable(reader)) == (True, True)
@@ -97,21 +97,21 @@ def test_wakeup_causes_one_iteration_which_wakes_change_readers(child):
         os.close(fd)
 
 
-@pytest.mark.parametrize("has_news", [True, False])
-def test_sleep_ends_on_wakeup_or_in_time_for_heartbeat(child, has_news, monkeypatch):
+@pytest.mark.parametrize("has_complete_feed", [True, False])
+def test_sleep_ends_on_wakeup_or_in_time_for_heartbeat(child, has_complete_feed, monkeypatch):
     def turn(now: float, wall_ms: int) -> int:
         if turns:
             signal_eventfd(child.stop_fd)
-        elif has_news:
+        elif has_complete_feed:
             signal_eventfd(news)
         turns.append(now)
         return 3_600_000
 
     turns = []
-    monkeypatch.setattr(ChildProcessContext, "max_sleep_s", 3_600 if has_news else 0.03)
+    monkeypatch.setattr(ChildProcessContext, "max_sleep_s", 3_600 if has_complete_feed else 0.03)
     child.stop_fd, child.parent_fd, news = fds = [os.eventfd(0) for _ in range(3)]
     assert (run_periodic_loop(child, turn, news), len(turns)) == (0, 2)
-    assert has_news or turns[1] - turns[0] > 0.025
+    assert has_complete_feed or turns[1] - turns[0] > 0.025
     for fd in fds:
         os.close(fd)
 

@@ -92,7 +92,7 @@ def test_records_survive_restart(config, log, lines):
     tables.location.commit(b"a@x", 0, record(b"sip:a@b"), 99, 2)
     tables.close(clean=True)
     again = open_shared_tables(config, log)
-    assert again.location.read_with_stamp(b"a@x")[0] == record(b"sip:a@b")
+    assert again.location.read_with_commit_stamp(b"a@x")[0] == record(b"sip:a@b")
     assert complete_since_ms(again.location) > 0
     assert "table attached" in lines[-1]
     assert "was_clean=True" in lines[-1]
@@ -111,8 +111,8 @@ def test_records_are_migrated_when_capacity_changes(config, log, tmp_path):
     assert (table.capacity, table.count, table.gauge_total) == (5_000, 300, 600)
     assert again.location.expires_at(b"u7@x") == 106
     again.close(clean=True)
-    for wanted, capacity in ((299, 5_000), (300, 300)):
-        smaller = config.model_copy(update={"location": LocationSettings(capacity=wanted)})
+    for expected, capacity in ((299, 5_000), (300, 300)):
+        smaller = config.model_copy(update={"location": LocationSettings(capacity=expected)})
         kept = open_shared_tables(smaller, log)
         assert (kept.location.capacity, kept.location.count) == (capacity, 300)
         kept.close(clean=True)
@@ -136,9 +136,9 @@ def test_removed_policy_entries_stay_uncounted_after_resize(config, log):
     for capacity in (100, 5_000):
         given = {"tables": {"notes": {"capacity": capacity}}}
         tables = open_shared_tables(Config.model_validate({**kept, **given}), log)
-        records = tables.scripts["notes"]
+        records = tables.script_tables["notes"]
         if not records.count:
-            writer = ScriptTableContext(1, HybridClock(), wall_ms, tables.slots.counters(0))
+            writer = ScriptTableContext(1, HybridClock(), wall_ms, tables.process_table.counters(0))
             notes = ScriptTable("notes", records, 60, writer)
             for name in ("alice", "bob"):
                 notes.set(name, b"away")
@@ -190,15 +190,15 @@ def test_each_table_reports_changes_under_its_id(config, log):
     noted = {
         table_ids.LOCATION: tables.location,
         table_ids.DIALOGS: tables.dialogs,
-        table_ids.DESTINATIONS: tables.destinations,
+        table_ids.GATEWAY_STATES: tables.destinations,
         table_ids.SUBSCRIPTIONS: tables.subscriptions,
-        table_ids.WAKING: tables.waking,
-        table_ids.SCRIPTS: tables.scripts["notes"],
+        table_ids.STORED_REQUESTS: tables.waking,
+        table_ids.SCRIPT_TABLES: tables.script_tables["notes"],
     }
     reader = ChangeReader(tables.changes)
     for table in noted.values():
         table.commit(b"key", 0, b"record", 99, 1)
-    assert [each.table for each in reader.read_changes(9, 0)] == [*noted]
+    assert [change.table for change in reader.read_changes(9, 0)] == [*noted]
     tables.close(clean=True)
 
 
@@ -227,10 +227,10 @@ def test_reused_worker_position_starts_empty(config, log, tmp_path):
     tables = open_shared_tables(config, log)
     assert {tables.shards.owning_worker(call) for call in range(9)} == {0, 1}, "both have calls"
     assert tables.inbox(0).push(0, b"", 0, b"late")
-    assert tables.kept[0].add(7)
+    assert tables.draining_calls[0].add(7)
     tables.prepare_worker_slot(0, tmp_path, 4_096)
     assert tables.inbox(0).is_empty
-    assert not tables.kept[0].contains_call(7)
+    assert not tables.draining_calls[0].contains_call(7)
     tables.close(clean=True)
 
 
@@ -239,12 +239,14 @@ def test_upgrade_inherits_each_file_and_creates_missing_ones(config, log, tmp_pa
     config = Config.model_validate({**kept, "tables": {"notes": {"capacity": 100}}})
     tables = open_shared_tables(config, log)
     # from a version with fewer counters
-    tables.slots = ProcessTable.create(None, tables.slots.rows, 5)
+    tables.process_table = ProcessTable.create(None, tables.process_table.rows, 5)
     path = str(tmp_path / "processes-2.table")  # from the next version, which lacks one counter
-    tables.slots.extension = ProcessTable.create(path, tables.slots.rows, TOTAL_COLUMNS - 6)
-    tables.scripts["notes"].commit(b"key", 0, b"record", 99, 1)
+    tables.process_table.extension = ProcessTable.create(
+        path, tables.process_table.rows, TOTAL_COLUMNS - 6
+    )
+    tables.script_tables["notes"].commit(b"key", 0, b"record", 99, 1)
     tables.inbox(1).push(0, b"", 0, b"late")
-    tables.kept[1].add(7)
+    tables.draining_calls[1].add(7)
     fds = {name: arena.descriptor for name, arena in mapped_files(tables).items()}
     assert {*fds} == {path.name for path in tmp_path.iterdir()}
     del fds["figures.state"]
@@ -252,15 +254,21 @@ def test_upgrade_inherits_each_file_and_creates_missing_ones(config, log, tmp_pa
     for number in (1, 2):
         earlier.append(tables)
         tables = inherit_tables(fds, SharedFileOpenContext(tmp_path, config, log))
-        tables.slots.counters(3).add(TOTAL_COLUMNS - 1)
-        assert (tables.slots.column_count, tables.slots.counter_total(TOTAL_COLUMNS - 1)) == (
+        tables.process_table.counters(3).add(TOTAL_COLUMNS - 1)
+        assert (
+            tables.process_table.column_count,
+            tables.process_table.counter_total(TOTAL_COLUMNS - 1),
+        ) == (
             TOTAL_COLUMNS,
             number,
         )
         fds = {name: arena.descriptor for name, arena in mapped_files(tables).items()}
         assert {*fds} == {path.name for path in tmp_path.iterdir()} >= {"processes-3.table"}
-    assert (tables.inbox(1).pop_next(), tables.kept[1].contains_call(7)) == (b"late", True)
-    assert (tables.scripts["notes"].read(b"key"), tables.inboxes[2]) == (b"record", None)
+    assert (tables.inbox(1).pop_next(), tables.draining_calls[1].contains_call(7)) == (
+        b"late",
+        True,
+    )
+    assert (tables.script_tables["notes"].read(b"key"), tables.inboxes[2]) == (b"record", None)
     with pytest.raises(ShmError, match="is not a location file: restart the server instead"):
         inherit_tables(
             {"location.table": fds["shards.table"]}, SharedFileOpenContext(tmp_path, config, log)
@@ -359,8 +367,10 @@ def test_auth_cache_and_nonce_table_follow_configured_size(config, log, before, 
         storage = {"urls": ["sqlite:///a.db"], "list_bytes": 64 * room}
         given = {"auth": {"enabled": True, "cache": room, "nonces": room}, "storage": storage}
         tables = open_shared_tables(Config.model_validate(kept | given), log)
-        assert tables.answers.capacity == room <= tables.nonces.capacity < 2 * room
-        assert tables.lists.max_list_bytes >= 64 * max(before, room), "a larger page keeps its rows"
+        assert tables.query_cache.capacity == room <= tables.nonces.capacity < 2 * room
+        assert tables.row_lists.max_list_bytes >= 64 * max(before, room), (
+            "a larger page keeps its rows"
+        )
         tables.close(clean=True)
 
 
@@ -408,7 +418,7 @@ def test_file_is_not_renamed_on_temporary_os_error(config, log, tmp_path):
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
     again = location.open(SharedFileOpenContext(tmp_path, config, log, b""))
-    assert again.read_with_stamp(b"a@x")[0] == record(b"sip:a@b")
+    assert again.read_with_commit_stamp(b"a@x")[0] == record(b"sip:a@b")
     again.close(clean=True)
 
 
@@ -452,10 +462,10 @@ def test_a_file_system_without_locks_is_not_taken_for_another_server(tmp_path, m
 
 
 def test_runtime_directory_is_created_private(tmp_path):
-    folder = tmp_path / "a" / "b"
-    prepare_runtime_dir(folder)
-    os.close(lock_runtime_dir(folder))
-    assert {path.stat().st_mode & 0o007 for path in (folder, folder / LOCK_FILE)} == {0}
+    directory = tmp_path / "a" / "b"
+    prepare_runtime_dir(directory)
+    os.close(lock_runtime_dir(directory))
+    assert {path.stat().st_mode & 0o007 for path in (directory, directory / LOCK_FILE)} == {0}
 
 
 def test_uncreatable_runtime_directory_gives_readable_error(tmp_path):
@@ -480,8 +490,8 @@ def test_node_secret_is_generated_stored_and_replaced_if_corrupt(config, tmp_pat
         assert (len(anew), load_or_create_node_secret(config)) == (32, anew)
     assert load_or_create_node_secret(config) != made
     found = set()
-    for folder in (tmp_path, tmp_path / "of another node"):
-        node = {"secret": "0123456789abcdef", "runtime_dir": folder}
+    for directory in (tmp_path, tmp_path / "of another node"):
+        node = {"secret": "0123456789abcdef", "runtime_dir": directory}
         node = config.node.model_copy(update=node)
         found.add(load_or_create_node_secret(config.model_copy(update={"node": node})))
     key = blake2b(b"0123456789abcdef", digest_size=32).digest()

@@ -81,18 +81,18 @@ def test_every_example_config_runs_in_kit(settings):
 
 
 def test_configured_addresses_domains_and_timeouts_apply(kit):
-    office = kit()
+    harness = kit()
     phone = {"to": "sip:bob@office.example", "source": "192.0.2.2:5060"}
     contact = {"Contact": "<sip:bob@192.0.2.2>;expires=3600"}
-    (registered,) = office.request("REGISTER", "sip:office.example", headers=contact, **phone)
+    (registered,) = harness.request("REGISTER", "sip:office.example", headers=contact, **phone)
     assert registered.header("Contact") == "<sip:bob@192.0.2.2>;expires=600"
     # the listen address counts as a domain too
-    office.register("sip:carol@10.0.0.5", "sip:carol@192.0.2.3")
-    _, invite = office.request("INVITE", "sip:bob@office.example")
+    harness.register("sip:carol@10.0.0.5", "sip:carol@192.0.2.3")
+    _, invite = harness.request("INVITE", "sip:bob@office.example")
     assert invite.header("Via").startswith("SIP/2.0/UDP 203.0.113.5:5060;")
-    office.answer(invite, 180)
-    assert not office.advance(19)
-    assert office.advance(2)[0].line.startswith("CANCEL")
+    harness.answer(invite, 180)
+    assert not harness.advance(19)
+    assert harness.advance(2)[0].line.startswith("CANCEL")
 
 
 @pytest.mark.parametrize("algorithm", ["MD5", "MD5-sess", "SHA-256", "SHA-512-256-sess"])
@@ -102,17 +102,17 @@ def test_digest_challenge_follows_auth_settings(kit, algorithm, qop):
         "async def on_request(request):\n    if await request.authorize(): request.reply(202)\n"
     )
     more = f'[auth]\nenabled = true\nrealm = "ours"\nalgorithms = ["{algorithm}"]\nqop = "{qop}"\n'
-    office = kit(more, policy, users={"alice": "secret"})
+    harness = kit(more, policy, users={"alice": "secret"})
     caller = "sip:alice@office.example"
-    (challenge,) = office.request("MESSAGE", "sip:office.example", caller=caller)
+    (challenge,) = harness.request("MESSAGE", "sip:office.example", caller=caller)
     assert 'realm="ours", ' in challenge.header("Proxy-Authenticate")
-    office.advance(20)  # the nonce is still valid
+    harness.advance(20)  # the nonce is still valid
     asked = ("MESSAGE", "sip:office.example")
     said = credentials(challenge.message, *asked, "alice", "secret", 10).split(": ", 1)
     assert f"qop={qop.split(',')[0]}, nc=0000000a, " in said[1]
-    (answer,) = office.request(*asked, caller=caller, headers=dict([said]))
+    (answer,) = harness.request(*asked, caller=caller, headers=dict([said]))
     assert answer.line.startswith("202")
-    (answer,) = office.request("MESSAGE", "sip:office.example", caller=caller, password="secret")
+    (answer,) = harness.request("MESSAGE", "sip:office.example", caller=caller, password="secret")
     assert answer.line.startswith("202")
 
 
@@ -122,11 +122,11 @@ def test_tcp_call_is_relayed_to_tcp_gateway(kit):
         "    request.log(request.transport)\n    await request.relay_to('carriers')\n"
     )
     more = '[gateways.carriers.members]\nnorth = { uri = "sip:north.example;transport=tcp" }\n'
-    office = kit(more, policy, names={"north.example": ["192.0.2.50:5060"]})
-    trying, invite = office.request(
+    harness = kit(more, policy, names={"north.example": ["192.0.2.50:5060"]})
+    trying, invite = harness.request(
         "INVITE", "sip:1@office.example", source="192.0.2.1:40000;transport=tcp"
     )
-    assert office.log[0].startswith("tcp ")
+    assert harness.log[0].startswith("tcp ")
     assert (trying.to.uri_target, trying.listener) == (
         b"192.0.2.1:40000;transport=tcp",
         invite.listener,
@@ -134,16 +134,16 @@ def test_tcp_call_is_relayed_to_tcp_gateway(kit):
     assert invite.to.uri_target == b"192.0.2.50:5060;transport=tcp"
     assert invite.header("Via").startswith("SIP/2.0/TCP 203.0.113.5:5060;")
     assert trying.header("Via").startswith("SIP/2.0/TCP 192.0.2.1:40000;")
-    assert office.answer(invite, 486)[-1].line.startswith("486")
-    browser = office.request("INVITE", "sip:1@office.example", source="192.0.2.1:9;transport=ws")
+    assert harness.answer(invite, 486)[-1].line.startswith("486")
+    browser = harness.request("INVITE", "sip:1@office.example", source="192.0.2.1:9;transport=ws")
     assert browser[0].listener == invite.listener + 1
 
 
 def test_database_gateway_sets_are_supplied_as_argument(kit):
     policy = "async def on_request(request):\n    await request.relay_to('lb:1')\n"
     more = '[storage]\nurls = ["sqlite:///x.db"]\n[gateways.lb]\ntable = "load_balancer"\n'
-    office = kit(more, policy, gateways={"lb:1": {"members": {"a": {"uri": "sip:192.0.2.50"}}}})
-    assert str(office.request("INVITE", "sip:1@office.example")[-1]).startswith("192.0.2.50:5060")
+    harness = kit(more, policy, gateways={"lb:1": {"members": {"a": {"uri": "sip:192.0.2.50"}}}})
+    assert str(harness.request("INVITE", "sip:1@office.example")[-1]).startswith("192.0.2.50:5060")
 
 
 def test_pipes_and_profiles_use_configured_names_and_limits(kit):
@@ -157,9 +157,9 @@ def test_pipes_and_profiles_use_configured_names_and_limits(kit):
         '[ratelimit]\npipes = [{ name = "new", limit = 3 }]\nlimit_per_interval = true\n'
         '[dialog]\nenabled = true\nprofiles = ["caller"]\nprofiles_no_value = ["all"]\n'
     )
-    office = kit(more, policy)
-    office.register("sip:bob@office.example", "sip:bob@192.0.2.2:5060")
-    last = [office.request("INVITE", "sip:bob@office.example")[-1].line[:6] for _ in range(4)]
+    harness = kit(more, policy)
+    harness.register("sip:bob@office.example", "sip:bob@192.0.2.2:5060")
+    last = [harness.request("INVITE", "sip:bob@office.example")[-1].line[:6] for _ in range(4)]
     assert last == ["INVITE", "INVITE", "486 Bu", "503 Se"]
 
 
@@ -173,10 +173,10 @@ def test_pipes_and_profiles_use_configured_names_and_limits(kit):
 )
 def test_call_media_is_anchored_at_media_relay(kit, media, named):
     more = f"[dialog]\nenabled = true\n[media]\nmusic = '/wait.wav'\n{media}\n"
-    office = kit(more)
-    assert office.world.worker.features[MediaAnchor].music == "/wait.wav"
-    office.register("sip:bob@office.example", "sip:bob@192.0.2.2:5060")
-    _, invite = office.receive(CALL + "c=IN IP6 2001:db8::1\n")
+    harness = kit(more)
+    assert harness.world.worker.features[MediaAnchor].music_file == "/wait.wav"
+    harness.register("sip:bob@office.example", "sip:bob@192.0.2.2:5060")
+    _, invite = harness.receive(CALL + "c=IN IP6 2001:db8::1\n")
     assert extract_sdp(invite.message).count(b"c=IN %b\r\n" % named) == 2
 
 
@@ -184,21 +184,21 @@ def test_kit_controls_gateway_load_and_route_order(kit):
     members = {
         name: {"uri": f"sip:192.0.2.{at}", "calls": 2} for at, name in ((50, "a"), (51, "b"))
     }
-    office = kit("", TO_ROUTES, gateways={"out": {"members": members}}, routes={"": ["b", "a"]})
+    harness = kit("", TO_ROUTES, gateways={"out": {"members": members}}, routes={"": ["b", "a"]})
 
     found = []
     for calls in (0, 2, 0):
-        office.gateway("b", calls=calls)
-        office.advance(calls * 3_600)  # the simulated calls do not expire
-        found.append(office.request("INVITE", "sip:1@office.example")[-1].to.host)
+        harness.gateway("b", calls=calls)
+        harness.advance(calls * 3_600)  # the simulated calls do not expire
+        found.append(harness.request("INVITE", "sip:1@office.example")[-1].to.host)
     assert found == [b"192.0.2.51", b"192.0.2.50", b"192.0.2.51"]
 
 
 def test_address_without_mask_matches_only_itself(kit):
-    office, hosts = kit(), ("192.0.2.9", "2001:db8::9", "192.0.2.8", "2001:db8::8")
+    harness, hosts = kit(), ("192.0.2.9", "2001:db8::9", "192.0.2.8", "2001:db8::8")
     for host in hosts[:2]:
-        office.add_address(2, host)
-    group_of = office.world.worker.features[AddressGroups].group_of
+        harness.add_address(2, host)
+    group_of = harness.world.worker.features[AddressGroups].group_of
     assert [group_of(parse_address(host.encode(), 5060)) == 2 for host in hosts] == [
         True,
         True,
@@ -209,14 +209,14 @@ def test_address_without_mask_matches_only_itself(kit):
 
 def test_call_to_push_binding_sends_push_notification(kit):
     more = '[push]\nurl = "http://127.0.0.1:9/push"\nservices = ["apns"]\n'
-    office = kit(more)
+    harness = kit(more)
     token = ";pn-provider=apns;pn-param=TEAM.example;pn-prid=00fc"
-    office.register("sip:bob@office.example", f"sip:bob@192.0.2.2:5060{token}")
-    office.request("INVITE", "sip:bob@office.example")
-    office.advance(1.5)
-    ((url, body),) = office.web.asked
+    harness.register("sip:bob@office.example", f"sip:bob@192.0.2.2:5060{token}")
+    harness.request("INVITE", "sip:bob@office.example")
+    harness.advance(1.5)
+    ((url, body),) = harness.web.asked
     assert (url, json.loads(body)["prid"]) == (PUSH_URL, "00fc")
-    assert office.count("sipherd:pushes_refused") == 0
+    assert harness.count("sipherd:pushes_refused") == 0
 
 
 def test_tables_bans_and_sql_have_real_server_limits(kit):
@@ -228,28 +228,30 @@ def test_tables_bans_and_sql_have_real_server_limits(kit):
         "ROWS = 'WITH t(i) AS (SELECT 1 UNION SELECT i + 1 FROM t WHERE i < :n) SELECT i FROM t'\n"
     )
     for bans in (False, True):
-        office = kit(
+        harness = kit(
             f"[tables.seen]\nseconds = 3\n[flood]\nenabled = {str(bans).lower()}\n", policy
         )
         for rows, said in ((200, "200 1"), (201, "0 2"), (1, "1 1")):
-            assert office.request("OPTIONS", f"sip:{rows}@office.example")[-1].line == f"299 {said}"
-            office.advance(2)
-        assert office.banned == ({"192.0.2.9": 7.5} if bans else {})
+            assert (
+                harness.request("OPTIONS", f"sip:{rows}@office.example")[-1].line == f"299 {said}"
+            )
+            harness.advance(2)
+        assert harness.banned == ({"192.0.2.9": 7.5} if bans else {})
 
 
 def test_kit_registers_contacts_and_reports_misuse(kit):
-    office = kit(gateways={"a": {"members": {"north": {"uri": "sip:192.0.2.50"}}}})
-    office.register("sip:bob@office.example", "sip:bob@192.0.2.2", q="0.1")
-    office.register("sip:bob@office.example", "sip:bob@10.0.0.3", path="<sip:192.0.2.60;lr>")
-    first = office.request("MESSAGE", "sip:bob@office.example")[-1]
+    harness = kit(gateways={"a": {"members": {"north": {"uri": "sip:192.0.2.50"}}}})
+    harness.register("sip:bob@office.example", "sip:bob@192.0.2.2", q="0.1")
+    harness.register("sip:bob@office.example", "sip:bob@10.0.0.3", path="<sip:192.0.2.60;lr>")
+    first = harness.request("MESSAGE", "sip:bob@office.example")[-1]
     assert [first.to.port, first.to.host] == [5060, b"192.0.2.60"]
-    assert str(office.answer(first, 480)[-1]) == "192.0.2.2:5060 MESSAGE sip:bob@192.0.2.2"
+    assert str(harness.answer(first, 480)[-1]) == "192.0.2.2:5060 MESSAGE sip:bob@192.0.2.2"
     for contact in ("sip:192.0.2.3", "sip:carol@[2001:db8::3]", "sip:carol@[2001:db8::3]:7;ob"):
-        office.register("sip:carol@office.example", contact)
+        harness.register("sip:carol@office.example", contact)
     with pytest.raises(SipherdError, match="cannot be registered"):
-        office.register("sip:bob@elsewhere.example", "sip:bob@192.0.2.2")
+        harness.register("sip:bob@elsewhere.example", "sip:bob@192.0.2.2")
     with pytest.raises(SipherdError, match="unknown gateway south"):
-        office.gateway("south", up=False)
+        harness.gateway("south", up=False)
     with pytest.raises(SipherdError, match="routes refer to unknown gateway south"):
         kit(gateways={"a": {"members": {"n": {"uri": "sip:n"}}}}, routes={"49": ["n", "south"]})
     with pytest.raises(SipherdError, match="counting calls needs profiles"):
@@ -267,22 +269,22 @@ def said(kit: PolicyKit, user: str = "bob", **more) -> str:
 
 def test_a_realm_may_have_a_comma(kit):
     policy = saying("'in'", "if not await request.authorize(): return")
-    office = kit('[auth]\nenabled = true\nrealm = "A, Inc."\n', policy, users={"alice": "x"})
-    assert said(office, caller="sip:alice@office.example", password="x") == "in"
+    harness = kit('[auth]\nenabled = true\nrealm = "A, Inc."\n', policy, users={"alice": "x"})
+    assert said(harness, caller="sip:alice@office.example", password="x") == "in"
 
 
 def test_domains_argument_overrides_config_file(kit):
-    office = kit(domains=["first.example", "Other.Example"])
-    office.register("sip:bob@other.example", "sip:bob@192.0.2.2")
-    assert office.request("MESSAGE", "sip:bob@other.example")[-1].to.host == b"192.0.2.2"
+    harness = kit(domains=["first.example", "Other.Example"])
+    harness.register("sip:bob@other.example", "sip:bob@192.0.2.2")
+    assert harness.request("MESSAGE", "sip:bob@other.example")[-1].to.host == b"192.0.2.2"
 
 
 def test_given_header_replaces_default_single_value_header(kit):
-    office = kit()
-    office.register("sip:bob@office.example", "sip:bob@192.0.2.2")
-    assert said(office, headers={"max-forwards": "0"}) == "Too Many Hops"
+    harness = kit()
+    harness.register("sip:bob@office.example", "sip:bob@192.0.2.2")
+    assert said(harness, headers={"max-forwards": "0"}) == "Too Many Hops"
     given = {"From": '"A" <sip:a@office.example>;tag=1', "Call-ID": "mine", "CSeq": "9 MESSAGE"}
-    (sent,) = office.request("MESSAGE", "sip:bob@office.example", headers=given)
+    (sent,) = harness.request("MESSAGE", "sip:bob@office.example", headers=given)
     assert {name: sent.header(name) for name in given} == given
     assert sent.header("Contact") is None
 
@@ -290,54 +292,58 @@ def test_given_header_replaces_default_single_value_header(kit):
 def test_policy_counters_must_be_declared_only_with_config_file(kit, tmp_path):
     policy = saying("'counted'", "request.count('abroad', 2)")
     declared = kit('[metrics]\ncounters = ["abroad"]\n', policy)
-    for office in (declared, PolicyKit(tmp_path / "routing.py", domains=["office.example"])):
+    for harness in (declared, PolicyKit(tmp_path / "routing.py", domains=["office.example"])):
         for count in (0, 2, 4):
-            assert (office.count("policy:abroad"), said(office)) == (count, "counted")
+            assert (harness.count("policy:abroad"), said(harness)) == (count, "counted")
     assert said(kit("", policy)) != "counted"
 
 
 def test_kit_supports_many_large_gateways(kit):
     members = {f"g{at}": {"uri": f"sip:192.0.2.50:{at}", "calls": 5_000} for at in range(1, 301)}
-    office = kit("", TO_ROUTES, gateways={"out": {"members": members}}, routes={"": ["g300", "g1"]})
+    harness = kit(
+        "", TO_ROUTES, gateways={"out": {"members": members}}, routes={"": ["g300", "g1"]}
+    )
     for calls, port in ((4_999, 300), (5_000, 1)):
-        office.gateway("g300", calls=calls)
-        assert office.request("INVITE", "sip:1@office.example")[-1].to.port == port
+        harness.gateway("g300", calls=calls)
+        assert harness.request("INVITE", "sip:1@office.example")[-1].to.port == port
 
 
 def test_kit_acts_as_compliant_caller_and_callee(kit):
     policy = "async def on_request(request):\n    request.log(request.method)\n"
     policy += "    request.record_route()\n    request.relay(request.lookup() or None)\n"
-    office = kit("", policy, listeners=["10.0.0.5:5060", "10.0.1.5:5060"])
-    office.register("sip:bob@office.example", "sip:bob@10.0.0.2")
-    office.advance(599)
+    harness = kit("", policy, listeners=["10.0.0.5:5060", "10.0.1.5:5060"])
+    harness.register("sip:bob@office.example", "sip:bob@10.0.0.2")
+    harness.advance(599)
     far = {"source": "10.0.1.1:5060", "listener": 1}
     mine = {"Contact": "<sip:mine@10.0.1.1>"}
-    trying, invite = office.request("INVITE", "sip:bob@office.example", headers=mine, **far)
+    trying, invite = harness.request("INVITE", "sip:bob@office.example", headers=mine, **far)
     assert (trying.listener, invite.message.named(b"Contact")) == (1, [b"<sip:mine@10.0.1.1>"])
-    assert not office.answer(invite, 100)
-    (ringing,) = office.answer(invite, 180, "Rings")
+    assert not harness.answer(invite, 100)
+    (ringing,) = harness.answer(invite, 180, "Rings")
     assert (ringing.line, ringing.header("Contact")) == ("180 Rings", "<sip:bob@10.0.0.2>")
-    (ok,) = office.answer(invite, 200, headers={"Contact": "<sip:his@10.0.0.2>"})
+    (ok,) = harness.answer(invite, 200, headers={"Contact": "<sip:his@10.0.0.2>"})
     assert ok.message.named(b"Contact") == [b"<sip:his@10.0.0.2>"]
-    sent = [office.follow_up(ok, method, listener=1)[0] for method in ("ACK", "INFO", "BYE")]
+    sent = [harness.follow_up(ok, method, listener=1)[0] for method in ("ACK", "INFO", "BYE")]
     assert {(each.to.host, each.header("Route")) for each in sent} == {(b"10.0.0.2", None)}
     assert {(each.listener, each.header("Contact")) for each in sent} == {(0, None)}
     ack, info, bye = (each.message.cseq for each in sent)
     assert invite.message.cseq == ack < info < bye
-    (refused,) = office.answer(sent[-1], 481)
+    (refused,) = harness.answer(sent[-1], 481)
     assert (refused.listener, refused.header("To")) == (1, ok.header("To"))
     assert refused.header("Contact") is None
-    office.answer(office.follow_up(ok, "INVITE", listener=1)[-1], 488)
-    assert not [each for each in office.advance(2) if each.line.startswith("488")], "acknowledged"
+    harness.answer(harness.follow_up(ok, "INVITE", listener=1)[-1], 488)
+    assert not [each for each in harness.advance(2) if each.line.startswith("488")], "acknowledged"
 
 
 def test_kit_caller_acks_failures_and_hangs_up_on_same_listener(kit):
-    office = kit(listeners=["10.0.0.5:5060", "10.0.1.5:5060"])
-    office.register("sip:bob@office.example", "sip:bob@10.0.0.2")
-    invites = [office.request("INVITE", "sip:bob@office.example", listener=1)[-1] for _ in range(3)]
-    assert office.answer(invites[0], 302)[-1].line.startswith("302")
-    assert {each.listener for each in office.hang_up()} == {1}
-    sent = [each for _ in range(200) for each in office.advance(0.4)]
+    harness = kit(listeners=["10.0.0.5:5060", "10.0.1.5:5060"])
+    harness.register("sip:bob@office.example", "sip:bob@10.0.0.2")
+    invites = [
+        harness.request("INVITE", "sip:bob@office.example", listener=1)[-1] for _ in range(3)
+    ]
+    assert harness.answer(invites[0], 302)[-1].line.startswith("302")
+    assert {each.listener for each in harness.hang_up()} == {1}
+    sent = [each for _ in range(200) for each in harness.advance(0.4)]
     assert sum(each.to.host == b"192.0.2.1" for each in sent) == 2, "no answer is repeated"
 
 
@@ -347,12 +353,12 @@ def test_kit_arguments_override_config_file(kit, tmp_path):
     last = {"members": {"c": {"uri": "sip:192.0.2.53", "our_name": "we.example"}}}
     (tmp_path / "other.py").write_text(TO_ROUTES)
     sets, routes = {"out": {"members": members}, "last": last}, {"": ["off", "b", "c"]}
-    office = kit(more, script=tmp_path / "other.py", gateways=sets, routes=routes)
+    harness = kit(more, script=tmp_path / "other.py", gateways=sets, routes=routes)
     for up, host in ((None, b"192.0.2.51"), (False, b"192.0.2.53"), (True, b"192.0.2.51")):
-        office.gateway("b", up=up)
-        assert office.request("INVITE", "sip:1@office.example")[-1].to.host == host
-    office = kit("", saying("(request.is_for_us, request.gateway.name)"), gateways=sets)
-    (answer,) = office.request("MESSAGE", "sip:1@we.example", source="192.0.2.53:5060")
+        harness.gateway("b", up=up)
+        assert harness.request("INVITE", "sip:1@office.example")[-1].to.host == host
+    harness = kit("", saying("(request.is_for_us, request.gateway.name)"), gateways=sets)
+    (answer,) = harness.request("MESSAGE", "sip:1@we.example", source="192.0.2.53:5060")
     assert answer.line == "299 (True, 'c')"
 
 
@@ -361,14 +367,14 @@ def test_kit_arguments_override_config_file(kit, tmp_path):
 )
 def test_nonce_lifetime_and_source_binding_follow_settings(kit, seconds, host, is_good):
     policy = saying("'in'", "if not await request.authorize(): return")
-    office = kit("[auth]\nenabled = true\nnonce_lifetime = 10\nbind_source = true\n", policy)
-    office.users.passwords["alice"] = "x"
+    harness = kit("[auth]\nenabled = true\nnonce_lifetime = 10\nbind_source = true\n", policy)
+    harness.users.passwords["alice"] = "x"
     asked, caller = ("MESSAGE", "sip:bob@office.example"), "sip:alice@office.example"
-    (challenge,) = office.request(*asked, caller=caller)
-    office.advance(seconds)
+    (challenge,) = harness.request(*asked, caller=caller)
+    harness.advance(seconds)
     for count in (1, 2):
         login = dict([credentials(challenge.message, *asked, "alice", "x", count).split(": ", 1)])
-        found = said(office, caller=caller, headers=login, source=f"192.0.2.{host}:5060")
+        found = said(harness, caller=caller, headers=login, source=f"192.0.2.{host}:5060")
         assert (found == "in") == is_good
 
 
@@ -378,35 +384,35 @@ def test_kit_sends_credentials_only_when_challenged_on_same_listener(kit):
     asked = {"caller": "sip:alice@office.example", "password": "x", "listener": 1}
     (answer,) = kit("", policy, **two).request("MESSAGE", "sip:office.example", **asked)
     assert (answer.message.status, answer.listener) == (407, 1)
-    office = kit("", "async def on_request(request):\n    request.reply(407, 'No')\n", **two)
-    assert said(office, **asked) == "No"
+    harness = kit("", "async def on_request(request):\n    request.reply(407, 'No')\n", **two)
+    assert said(harness, **asked) == "No"
 
 
 def test_policy_sees_addresses_bans_and_database_of_kit(kit):
     seen = "(request.ban('192.0.2.9', 7), request.check_source_address(2).context_info, failure)"
     policy = saying(seen, "failure = (await request.sql_query('SELECT :a FROM t', a=1)).failure")
-    office = kit("[flood]\nenabled = true\n", policy)
-    office.add_address(2, "192.0.2.0/24", info="trunk")
-    assert said(office) == "(True, 'trunk', 'the database has refused the statement')"
-    assert office.database.asked == [("SELECT :a FROM t", {"a": 1})]
+    harness = kit("[flood]\nenabled = true\n", policy)
+    harness.add_address(2, "192.0.2.0/24", info="trunk")
+    assert said(harness) == "(True, 'trunk', 'the database has refused the statement')"
+    assert harness.database.asked == [("SELECT :a FROM t", {"a": 1})]
 
 
 def test_periodic_tasks_run_as_on_active_node(kit):
     work = "from proxy.routing.server import every\n"
     for name in "abcde":
         work += f"@every(5, tag='vip')\nasync def {name}(server):\n    server.log('{name}')\n"
-    office = kit("", work + POLICY)
-    office.advance(6)
-    assert {line.split()[0] for line in office.log} == {*"abcde"}
+    harness = kit("", work + POLICY)
+    harness.advance(6)
+    assert {line.split()[0] for line in harness.log} == {*"abcde"}
 
 
 def test_in_dialog_request_uses_reversed_record_route(kit):
     policy = "async def on_request(request):\n    request.record_route()\n"
-    office = kit("", policy + "    request.relay(request.lookup() or None)\n")
-    office.register("sip:bob@office.example", "sip:bob@10.0.0.2")
-    _, invite = office.request("INVITE", "sip:bob@office.example")
+    harness = kit("", policy + "    request.relay(request.lookup() or None)\n")
+    harness.register("sip:bob@office.example", "sip:bob@10.0.0.2")
+    _, invite = harness.request("INVITE", "sip:bob@office.example")
     invite.data = invite.data.replace(b"\r\n", b"\r\nRecord-Route: <sip:10.0.0.9;lr>\r\n", 1)
-    (bye,) = office.follow_up(office.answer(invite, 200)[0], "BYE")
+    (bye,) = harness.follow_up(harness.answer(invite, 200)[0], "BYE")
     assert bye.message.named(b"Route") == [b"<sip:10.0.0.9;lr>"]
     assert bye.to.host == b"10.0.0.9"
 
@@ -415,10 +421,10 @@ def test_policy_table_expires_by_kit_clock(kit, tmp_path):
     keep = "if request.uri.user != b'old': request.table('t').set(request.uri.user, 1, 0.7)"
     two = saying("(request.table('t').get('a'), request.table('u').get('a'))", keep)
     declared = kit("[tables.u]\n[tables.t]\n", two)
-    for office in (declared, PolicyKit(tmp_path / "routing.py", domains=["office.example"])):
-        assert said(office, "a") == "(1, None)"
-        office.advance(0.8)
-        assert said(office, "old") == "(None, None)"
+    for harness in (declared, PolicyKit(tmp_path / "routing.py", domains=["office.example"])):
+        assert said(harness, "a") == "(1, None)"
+        harness.advance(0.8)
+        assert said(harness, "old") == "(None, None)"
 
 
 def test_as_datagram_converts_line_ends_to_crlf():
@@ -427,25 +433,25 @@ def test_as_datagram_converts_line_ends_to_crlf():
 
 
 def test_each_callee_of_a_call_has_a_tag_of_its_own(kit):
-    office = kit()
+    harness = kit()
     edge = "<sip:192.0.2.60;lr>"
     for host, path in ((2, ""), (3, edge), (4, edge)):
-        office.register("sip:bob@office.example", f"sip:bob@192.0.2.{host}", path=path)
+        harness.register("sip:bob@office.example", f"sip:bob@192.0.2.{host}", path=path)
     for turn in (1, -1):
-        invites = office.request("INVITE", "sip:bob@office.example")[1:][::turn]
+        invites = harness.request("INVITE", "sip:bob@office.example")[1:][::turn]
         for status in (180, 183):
-            tags = [office.answer(each, status)[0].message.to_tag for each in invites]
+            tags = [harness.answer(invite, status)[0].message.to_tag for invite in invites]
             assert tags == [b"callee-5060", b"callee-5060-2", b"callee-5060-3"]
 
 
 @pytest.mark.parametrize("broken", ["INVITE garbage", CALL.replace("CSeq: 1", "CSeq: x")])
 def test_malformed_invite_does_not_affect_other_calls(kit, broken):
-    office = kit()
-    office.register("sip:bob@office.example", "sip:bob@192.0.2.2")
-    office.request("INVITE", "sip:bob@office.example")
-    assert all(each.data.startswith(b"SIP/2.0 400 ") for each in office.receive(broken))
-    assert office.hang_up()[0].line.startswith("200")
-    assert office.request("INVITE", "sip:nobody@office.example")[-1].message.status >= 400
+    harness = kit()
+    harness.register("sip:bob@office.example", "sip:bob@192.0.2.2")
+    harness.request("INVITE", "sip:bob@office.example")
+    assert all(each.data.startswith(b"SIP/2.0 400 ") for each in harness.receive(broken))
+    assert harness.hang_up()[0].line.startswith("200")
+    assert harness.request("INVITE", "sip:nobody@office.example")[-1].message.status >= 400
 
 
 def test_all_configured_listeners_exist_with_advertised_addresses(tmp_path):
@@ -461,33 +467,33 @@ def test_all_configured_listeners_exist_with_advertised_addresses(tmp_path):
 
 def test_each_request_is_new_and_comes_from_given_source(kit):
     more = '[gateways.out.members]\na = { uri = "sip:10.0.1.2" }\n'
-    office = kit(more, TO_ROUTES, listeners=["10.0.0.5:5060", "10.0.1.5:5060"], routes={"": ["a"]})
+    harness = kit(more, TO_ROUTES, listeners=["10.0.0.5:5060", "10.0.1.5:5060"], routes={"": ["a"]})
     asked = ("INVITE", "sip:1@office.example")
-    first, second = (office.request(*asked, source="10.0.0.1:7")[-1] for _ in range(2))
+    first, second = (harness.request(*asked, source="10.0.0.1:7")[-1] for _ in range(2))
     assert all(first.header(name) != second.header(name) for name in ("From", "Call-ID", "CSeq"))
     assert (first.header("Contact"), first.listener) == ("<sip:alice@10.0.0.1:7>", 1)
     assert b";rport=7" in first.data
     before = b"\r\nVia: SIP/2.0/UDP 10.0.0.9;branch=z9hG4bK9\r\nMax-Forwards"
     first.data = first.data.replace(b"\r\nMax-Forwards", before)
-    assert len(office.answer(first, 180)[0].message.named(b"Via")) == 2
+    assert len(harness.answer(first, 180)[0].message.named(b"Via")) == 2
 
 
 def test_kit_uses_all_dns_addresses_and_dialplan_rules(kit):
     policy = "async def on_request(request):\n    request.log(request.translate('0301')[0])\n"
     policy += "    request.join_profile('b', 'x')\n    request.relay(request.lookup())\n"
     names = {"far": ["192.0.2.8:5060", "192.0.2.9:5060"]}
-    office = kit("", policy, names=names, profiles=["a", "b"])
-    office.register("sip:1@office.example", "sip:1@10.0.0.2", path="<sip:far;transport=tcp;lr>")
-    office.add_rule("^0(.*)", r"+49\1")
-    office.add_rule("^1", "local")
-    invite = office.request("INVITE", "sip:1@office.example")[-1]
-    assert "+49301" in office.log[0]
-    assert office.answer(invite, 503)[-1].to.uri_target == b"192.0.2.9:5060;transport=tcp"
+    harness = kit("", policy, names=names, profiles=["a", "b"])
+    harness.register("sip:1@office.example", "sip:1@10.0.0.2", path="<sip:far;transport=tcp;lr>")
+    harness.add_rule("^0(.*)", r"+49\1")
+    harness.add_rule("^1", "local")
+    invite = harness.request("INVITE", "sip:1@office.example")[-1]
+    assert "+49301" in harness.log[0]
+    assert harness.answer(invite, 503)[-1].to.uri_target == b"192.0.2.9:5060;transport=tcp"
 
 
 def test_a_kit_leaves_no_files_behind(kit, tmp_path, monkeypatch):
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    office = kit()
+    harness = kit()
     assert [*tmp_path.glob("sipherd-policy-*")]
-    del office  # dropping the last reference cleans up
+    del harness  # dropping the last reference cleans up
     assert not [*tmp_path.glob("sipherd-policy-*")]

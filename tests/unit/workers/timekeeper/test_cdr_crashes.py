@@ -33,20 +33,20 @@ from workers.timekeeper.cdr_file import CdrFile
 from workers.timekeeper.dialog_sweep import DialogExpirySweep
 
 NOW = 1_700_000_000
-DEATHS = 50
+KILL_COUNT = 50
 ROUND = 20  # calls that end between two crashes
 
 
 class Place:
     """Dialog table of ended calls, with a CDR file."""
 
-    def __init__(self, folder: Path) -> None:
-        self.table = DialogTable.create(str(folder / "dialogs"), 2_000, seed=7)
+    def __init__(self, directory: Path) -> None:
+        self.table = DialogTable.create(str(directory / "dialogs"), 2_000, seed=7)
         self.profiles = DialogProfiles(
-            ProfileTable.create(str(folder / "profiles"), 16, 64), (), ()
+            ProfileTable.create(str(directory / "profiles"), 16, 64), (), ()
         )
-        self.slots = ProcessTable.create(None, 4, counters.COUNT)
-        self.path = folder / "cdr.jsonl"
+        self.slots = ProcessTable.create(None, 4, counters.COUNTER_COUNT)
+        self.path = directory / "cdr.jsonl"
         self.made = 0
         self.errors: list[str] = []
 
@@ -76,9 +76,9 @@ class Place:
         )
         store.set_time(NOW * 1000)
         log = SimpleNamespace(is_level_enabled=lambda _: False, error=self.say)
-        tables = SimpleNamespace(slots=self.slots)
+        tables = SimpleNamespace(process_table=self.slots)
         child: Any = SimpleNamespace(
-            tables=tables, slot=0, log=log, heartbeat_and_yield=lambda: None
+            tables=tables, process_row=0, log=log, heartbeat_and_yield=lambda: None
         )
         return DialogExpirySweep(child, DialogTracker(store), CdrFile(self.path))
 
@@ -135,7 +135,7 @@ def test_each_cdr_is_written_once_despite_crashes(place):
     chance = random.Random(20)
     deaths = 0
     next_rename = 5
-    while deaths < DEATHS:
+    while deaths < KILL_COUNT:
         place.end_calls(ROUND)
 
         def work(in_file: int, store: int) -> None:
@@ -151,7 +151,7 @@ def test_each_cdr_is_written_once_despite_crashes(place):
         assert status in (0, -signal.SIGKILL)
         deaths += status != 0
         if deaths == next_rename and place.path.exists():
-            next_rename += DEATHS // 3
+            next_rename += KILL_COUNT // 3
             place.path.rename(place.path.with_name(f"cdr.jsonl.{deaths}"))
     heir = place.lifetimes()
     heir.process_due_dialogs()

@@ -26,13 +26,13 @@ def test_write_errors_are_predicted_without_creating_the_file(tmp_path, monkeypa
 
 
 def test_failed_write_counts_until_one_succeeds_or_it_is_forgotten(child):
-    probe, counters = CdrFileProbe(child), child.tables.slots.counters(child.slot)
+    probe, counters = CdrFileProbe(child), child.tables.process_table.counters(child.process_row)
     seen = []
     for now, counter in enumerate((None, CDR_FAILURES, None, CDR_WRITTEN, CDR_FAILURES)):
         if counter is not None:
             counters.add(counter)
         probe.tick(now)
-        seen.append(read_condition(child.tables.runs, CDR_FILE_ERRNO))
+        seen.append(read_condition(child.tables.periodic_task_runs, CDR_FILE_ERRNO))
     assert seen == [0, errno.EIO, errno.EIO, 0, errno.EIO]
     probe.tick(4 + WRITE_FAILURE_HOLD_S)
-    assert read_condition(child.tables.runs, CDR_FILE_ERRNO) == 0
+    assert read_condition(child.tables.periodic_task_runs, CDR_FILE_ERRNO) == 0

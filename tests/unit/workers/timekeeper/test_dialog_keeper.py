@@ -53,10 +53,10 @@ from workers.timekeeper.process import TableSweeper
 NOW = 1_700_000_000
 
 
-def configured(folder: Path, **dialog: object) -> Config:
+def configured(directory: Path, **dialog: object) -> Config:
     """Return a configuration with dialog tracking and a CDR file."""
-    given = {"enabled": True, "capacity": 100, "cdr_file": folder / "cdr", **dialog}
-    node = NodeSettings(id=7, runtime_dir=folder)
+    given = {"enabled": True, "capacity": 100, "cdr_file": directory / "cdr", **dialog}
+    node = NodeSettings(id=7, runtime_dir=directory)
     return Config.model_validate({"node": node, "location": {"capacity": 100}, "dialog": given})
 
 
@@ -73,7 +73,7 @@ class Node:
         tracker = create_dialog_tracker(child, HybridClock())
         self.tracker, self.table = tracker, tracker.store.table
         self.tracker.store.set_time(NOW * 1_000)
-        self.keeper = DialogMaintenance(child)
+        self.timekeeper = DialogMaintenance(child)
 
     def call(self, number: int = 1, tag: bytes = b"") -> Dialog:
         made = self.tracker.create(invite(number), b"s:1", tag=tag)
@@ -87,16 +87,16 @@ class Node:
 
     def tick(self, seconds: int) -> int:
         """Tick at `seconds` after `NOW` and return the number of dialogs in the table."""
-        self.keeper.tick(float(seconds), (NOW + seconds) * 1_000)
+        self.timekeeper.tick(float(seconds), (NOW + seconds) * 1_000)
         return self.table.count
 
-    def told(self) -> list[bytes]:
+    def worker_messages(self) -> list[bytes]:
         """Return the internal messages that the workers have received."""
         tables = self.child.tables
         rows = [
             row
-            for each in tables.places.active_slots()
-            for row in tables.inbox(each).pop_batch(100)
+            for slot in tables.worker_table.active_slots()
+            for row in tables.inbox(slot).pop_batch(100)
         ]
         return [data for listener, _, _, data in rows if listener == INTERNAL_LISTENER]
 
@@ -124,7 +124,7 @@ def test_ended_calls_get_cdr_and_are_then_removed(node, lines, monkeypatch):
     assert synced == [(sum(len(line) + 1 for line in written), 2)], "on the disk before they go"
     details = [build_cdr(each.record(), [b"price"]) for each in (dialog, other)]
     assert sorted(map(orjson.loads, written), key=itemgetter("call_id")) == details
-    assert node.child.tables.slots.counter_total(counters.CDR_WRITTEN) == 2
+    assert node.child.tables.process_table.counter_total(counters.CDR_WRITTEN) == 2
     (said,) = (line for line in lines if "call ended" in line and details[0]["did"] in line)
     assert ("price" in said, "secret" in said, node.told()) == (True, False, [])
 
@@ -137,11 +137,11 @@ def test_cdr_written_by_crashed_timekeeper_is_not_repeated(node):
     assert read_last_cdr_dialog_ids(file.path) == [
         each.record().unique_did for each in (first, second)
     ]
-    assert node.child.tables.slots.counter_total(counters.CDR_WRITTEN) == 1
+    assert node.child.tables.process_table.counter_total(counters.CDR_WRITTEN) == 1
     # OpenSIPS dialog IDs have another format
     adopted = replace(first.record(), dialog_id_number=OPENSIPS_DID_BIT | 7)
     line = format_cdr(adopted.key, encode(adopted), ())
-    assert all(node.keeper._expiry_sweep._write_cdrs(file, [line]) for _ in range(2))
+    assert all(node.timekeeper._expiry_sweep._write_cdrs(file, [line]) for _ in range(2))
     assert read_last_cdr_dialog_ids(file.path)[2:] == [adopted.unique_did]
 
 
@@ -170,30 +170,30 @@ def test_long_sweeps_run_in_batches_and_faster_when_table_is_full(
     child.tables.cluster = SharedClusterState.create(None, 7)
     node, done = Node(child), Counter()
     node.call()
-    node.keeper._expiry_sweep = SimpleNamespace(
+    node.timekeeper._expiry_sweep = SimpleNamespace(
         **dict.fromkeys(("tombstone_cursor", "member_cursor"), 1),
         is_table_nearly_full=is_crowded,
         process_due_dialogs=int,
         sweep_tombstones=lambda *_: done.update(["graves"]),
         remove_stale_profile_members=lambda: done.update(["members"]) or 0,
     )
-    for second, wanted in enumerate(zip(graves, (10, 1), strict=True), 1):
+    for second, expected in enumerate(zip(graves, (10, 1), strict=True), 1):
         done.clear(), pauses.clear(), node.tick(second)
-        assert ((done["graves"], done["members"]), len(pauses) > sum(wanted)) == (wanted, True)
-    node.keeper._expiry_sweep.tombstone_cursor = node.keeper._expiry_sweep.member_cursor = 0
+        assert ((done["graves"], done["members"]), len(pauses) > sum(expected)) == (expected, True)
+    node.timekeeper._expiry_sweep.tombstone_cursor = node.timekeeper._expiry_sweep.member_cursor = 0
     node.call(3), done.clear(), node.tick(3)
     assert done == {"graves": 1, "members": 1}, "a walk that has ended does not begin again"
 
 
 def test_cdr_is_not_written_for_concurrently_changed_call(node):
     """A late 2xx may revive the call."""
-    dialog, lifetimes = node.ended(), node.keeper._expiry_sweep
+    dialog, lifetimes = node.ended(), node.timekeeper._expiry_sweep
     lifetimes.tracker.store.set_time((NOW + 5) * 1_000)
     lifetimes.on_ended_dialog_due(lifetimes.tracker.get_dialog(dialog.key))
     assert dialog.set_variable(b"price", b"3")
     lifetimes.on_sweep_done()
     assert node.table.count == 1
-    assert node.child.tables.slots.counter_total(counters.CDR_WRITTEN) == 0
+    assert node.child.tables.process_table.counter_total(counters.CDR_WRITTEN) == 0
 
 
 def test_call_stays_ended_in_table_while_cdr_cannot_be_written(child, tmp_path, lines):
@@ -203,7 +203,7 @@ def test_call_stays_ended_in_table_while_cdr_cannot_be_written(child, tmp_path, 
     assert node.call(3).end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
     for seconds in (5, 9, 10):
         assert node.tick(seconds) == 2
-        failures.append(child.tables.slots.counter_total(counters.CDR_FAILURES))
+        failures.append(child.tables.process_table.counter_total(counters.CDR_FAILURES))
     assert failures == [1, 1, 2]
     assert (
         f'cannot write CDRs, will retry file={tmp_path} reason="Is a directory" calls=2'
@@ -228,7 +228,7 @@ def test_active_node_adds_ended_calls_to_history_of_all_nodes(child, acts):
     child.clusterer_mailbox = Mailbox.open(4_096)
     node, history = Node(child), EventHistoryWriter(child)
     history.tick(0.0, NOW * 1_000)
-    node.keeper = DialogMaintenance(child, history)
+    node.timekeeper = DialogMaintenance(child, history)
     missed = node.tracker.create(invite(3), b"s:1", tag=b"east")
     assert missed.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
     calls = [node.ended(tag=b"east").call_id, missed.call_id]
@@ -239,12 +239,16 @@ def test_active_node_adds_ended_calls_to_history_of_all_nodes(child, acts):
         True,
         False,
     ] * acts
-    told = [
+    history_events = [
         HistoryEvent.decode(body)
         for each in child.clusterer_mailbox.pop_messages(9)
-        for body in (split_events(each[1:]) if each[0] == InternalMessage.EVENTS else [each[1:]])
+        for body in (
+            split_events(each[1:]) if each[0] == InternalMessage.HISTORY_EVENTS else [each[1:]]
+        )
     ]
-    assert {(each.call_id, each.node) for each in told} == {(each, 7) for each in calls * acts}
+    assert {(each.call_id, each.node) for each in history_events} == {
+        (each, 7) for each in calls * acts
+    }
 
 
 def test_due_call_is_handed_to_its_worker(node):
@@ -252,24 +256,24 @@ def test_due_call_is_handed_to_its_worker(node):
     assert node.tick(59) == 1
     assert node.told() == []
     assert node.tick(60) == 1, "its ACK never came"
-    assert node.told() == [bytes([InternalMessage.DIALOG]) + up.key]
+    assert node.told() == [bytes([InternalMessage.DIALOG_DUE]) + up.key]
 
 
 @pytest.mark.parametrize(
-    ("flag", "patience_s"), [(BYES_PENDING, BYE_TIMEOUT_S), (MEDIA, MEDIA_RELEASE_TIMEOUT_S)]
+    ("flag", "timeout_s"), [(BYES_PENDING, BYE_TIMEOUT_S), (MEDIA, MEDIA_RELEASE_TIMEOUT_S)]
 )
-def test_ended_call_waits_for_bye_and_media_relay_responses(node, flag, patience_s):
+def test_ended_call_waits_for_bye_and_media_relay_responses(node, flag, timeout_s):
     dialog = node.ended(flag)
-    assert [node.tick(seconds) for seconds in (3, patience_s - 1)] == [1, 1]
-    assert node.told() == [bytes([InternalMessage.DIALOG]) + dialog.key] * 2
-    assert node.tick(patience_s) == 0
+    assert [node.tick(seconds) for seconds in (3, timeout_s - 1)] == [1, 1]
+    assert node.told() == [bytes([InternalMessage.DIALOG_DUE]) + dialog.key] * 2
+    assert node.tick(timeout_s) == 0
 
 
 def test_leaks_of_crashed_writers_are_recovered_and_counted(node, tmp_path):
     """The leaks are locks and newly allocated slots."""
     tables = node.child.tables
-    tables.scripts = {"a": ScriptRecordStore.create(str(tmp_path / "a.table"), 100, seed=7)}
-    written = (tables.location, tables.dialogs, tables.scripts["a"])
+    tables.script_tables = {"a": ScriptRecordStore.create(str(tmp_path / "a.table"), 100, seed=7)}
+    written = (tables.location, tables.dialogs, tables.script_tables["a"])
     for table in written:
         assert (
             run(lambda table=table: [table.lock_stripe(3), table.slabs.allocate_slot(200, 3, 0)])
@@ -280,7 +284,7 @@ def test_leaks_of_crashed_writers_are_recovered_and_counted(node, tmp_path):
         (1, 1)
     ] * 3
     columns = (counters.SLOTS_SCAVENGED, counters.REPAIRS)
-    assert [tables.slots.counter_total(column) for column in columns] == [2, 2]
+    assert [tables.process_table.counter_total(column) for column in columns] == [2, 2]
 
 
 def test_day_sample_counts_all_calls_and_each_aor_once(node, lines):
@@ -323,7 +327,7 @@ def test_new_revision_takes_effect_on_commit(node, tmp_path):
     node.ended()
     later = copy(node.child)
     later.config = configured(tmp_path, delete_delay=30)
-    commit = node.keeper.prepare_reload(later)
+    commit = node.timekeeper.prepare_reload(later)
     commit()
     assert [node.tick(seconds) for seconds in (29, 30)] == [1, 0]
 
@@ -331,7 +335,7 @@ def test_new_revision_takes_effect_on_commit(node, tmp_path):
 def test_orphaned_profile_members_are_removed(node, lines):
     dialog = node.call()
     assert dialog.join_profile(b"all", b"", 0)
-    node.tracker.store.remove_record(dialog.key, dialog.stamp)
+    node.tracker.store.remove_record(dialog.key, dialog.commit_stamp)
     for seconds, size in ((4, 1), (5, 0)):
         node.tick(seconds)
         assert node.tracker.store.profiles.count_dialogs(b"all", None, NOW) == size
@@ -359,6 +363,8 @@ def test_tombstone_is_removed_once_all_nodes_and_database_have_it(child, tmp_pat
     assert node.tick(5) == 1
     for seconds, (nodes, database) in enumerate([(late, 0), (0, late), (late, late)], 6):
         page.set_expiry_cutoffs(*((nodes, 0) if mode == "realtime" else (0, nodes)), 0)
-        child.tables.storage.write(orjson.dumps({PERSISTED_REMOVALS_KEY: {str(DIALOGS): database}}))
+        child.tables.storage_status.write(
+            orjson.dumps({PERSISTED_REMOVALS_KEY: {str(DIALOGS): database}})
+        )
         left.append(node.tick(seconds))
     assert left == [1, 1, 0]

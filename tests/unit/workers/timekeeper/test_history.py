@@ -43,70 +43,86 @@ CALL = HistoryEvent(EventKind.CALL, NOW * 1_000, ALICE, BOB, b"203.0.113.8:5060"
 
 
 @pytest.fixture
-def keeper(child):
-    keeper = EventHistoryWriter(child)
-    keeper.tick(0.0, NOW * 1_000)
-    return keeper
+def timekeeper(child):
+    timekeeper = EventHistoryWriter(child)
+    timekeeper.tick(0.0, NOW * 1_000)
+    return timekeeper
 
 
-def told(child, about: str) -> list[str]:
+def history_texts(child, about: str) -> list[str]:
     return [each["event"] for each in CommandRegistry(child).call("history", [about])["events"]]
 
 
-def test_history_explains_missed_call_by_expired_registration(child, keeper):
+def test_history_explains_missed_call_by_expired_registration(child, timekeeper):
     commands, later = CommandRegistry(child), int(time.time()) + 90
     contact = {"contact": "sip:4930222@203.0.113.9:40001", "expires": 60}
     commands.call("ul_add", {"table_name": "location", "aor": BOB.decode(), **contact})
-    assert TableSweeper(child, keeper).remove_expired_bindings(later) == 1
-    missed = CALL._replace(at_ms=later * 1_000, code=404, refuser=rejection_sources.NO_PHONE)
-    keeper.record_event(missed)
-    keeper.record_event(missed._replace(other=b"nobody@example.com", call_id=b"c2@x"))
-    keeper.record_event(
+    assert TableSweeper(child, timekeeper).remove_expired_bindings(later) == 1
+    missed = CALL._replace(at_ms=later * 1_000, code=404, rejected_by=rejection_sources.NO_PHONE)
+    timekeeper.record_event(missed)
+    timekeeper.record_event(missed._replace(callee_aor=b"nobody@example.com", call_id=b"c2@x"))
+    timekeeper.record_event(
         HistoryEvent(EventKind.UNREGISTERED, later * 1_000 + 9, b"nobody@example.com")
     )
-    assert told(child, "4930222")[1].startswith("registration expired, last at 203.0.113.9:40001")
+    assert history_texts(child, "4930222")[1].startswith(
+        "registration expired, last at 203.0.113.9:40001"
+    )
     there = HistoryEvent(EventKind.REGISTERED, later * 1_000 + 9, b"there@example.com")
-    keeper.record_event(there)
-    keeper.record_event(missed._replace(other=there.who, call_id=b"c3@x", at_ms=there.at_ms))
-    first, second, third = sorted(told(child, "+4930111"))
+    timekeeper.record_event(there)
+    timekeeper.record_event(
+        missed._replace(callee_aor=there.user, call_id=b"c3@x", at_ms=there.at_ms)
+    )
+    first, second, third = sorted(history_texts(child, "+4930111"))
     assert third == "called there@example.com: not reached: no phone is registered"
     assert first.startswith(f"called {BOB.decode()}: not reached: no phone is registered since ")
     assert second.endswith("no phone is registered, and none was recently")
 
 
-def test_later_rejections_do_not_change_time_since_phone_left(child, keeper):
-    missed = CALL._replace(code=404, refuser=rejection_sources.NO_PHONE)
+def test_later_rejections_do_not_change_time_since_phone_left(child, timekeeper):
+    missed = CALL._replace(code=404, rejected_by=rejection_sources.NO_PHONE)
     gone = HistoryEvent(EventKind.EXPIRED, (NOW - 600) * 1_000, BOB)
-    keeper.record_event(gone)
+    timekeeper.record_event(gone)
     for code in range(400, 420):
-        keeper.record_event(
-            HistoryEvent(EventKind.REFUSED, (NOW - 300) * 1_000, BOB, code=code, refuser=b"policy")
+        timekeeper.record_event(
+            HistoryEvent(
+                EventKind.REFUSED, (NOW - 300) * 1_000, BOB, code=code, rejected_by=b"policy"
+            )
         )
-    keeper.record_event(missed)
-    assert told(child, "4930111")[0].endswith(f"registered since {format_clock_time(NOW - 600)}")
+    timekeeper.record_event(missed)
+    assert history_texts(child, "4930111")[0].endswith(
+        f"registered since {format_clock_time(NOW - 600)}"
+    )
     (phone,) = CommandRegistry(child).call("phone_list", [])["Phones"]
     assert (phone["state"], phone["since"]) == ("gone", format_clock_time(NOW - 600))
 
 
-def test_flapping_phone_is_gone_since_its_last_expiry(child, keeper):
+def test_flapping_phone_is_gone_since_its_last_expiry(child, timekeeper):
     """Repeated events are counted in the entry of their first occurrence."""
-    came, went = EventKind.REGISTERED, EventKind.EXPIRED
-    for ago, kind in ((1_200, went), (900, came), (600, went), (300, came), (120, went)):
-        keeper.record_event(HistoryEvent(kind, (NOW - ago) * 1_000, BOB))
-    keeper.record_event(
-        CALL._replace(at_ms=(NOW - 120) * 1_000, code=404, refuser=rejection_sources.NO_PHONE)
+    event_kind, went = EventKind.REGISTERED, EventKind.EXPIRED
+    for ago, kind in (
+        (1_200, went),
+        (900, event_kind),
+        (600, went),
+        (300, event_kind),
+        (120, went),
+    ):
+        timekeeper.record_event(HistoryEvent(kind, (NOW - ago) * 1_000, BOB))
+    timekeeper.record_event(
+        CALL._replace(at_ms=(NOW - 120) * 1_000, code=404, rejected_by=rejection_sources.NO_PHONE)
     )
-    keeper.record_event(HistoryEvent(came, (NOW + 60) * 1_000, BOB))
-    assert told(child, "4930111")[0].endswith(f"registered since {format_clock_time(NOW - 120)}")
+    timekeeper.record_event(HistoryEvent(event_kind, (NOW + 60) * 1_000, BOB))
+    assert history_texts(child, "4930111")[0].endswith(
+        f"registered since {format_clock_time(NOW - 120)}"
+    )
 
 
-def test_unregistered_phone_is_listed_by_its_latest_event(child, keeper):
+def test_unregistered_phone_is_listed_by_its_latest_event(child, timekeeper):
     for ago, kind in ((900, EventKind.REFUSED), (600, EventKind.EXPIRED), (300, EventKind.REFUSED)):
         event = HistoryEvent(
-            kind, (NOW - ago) * 1_000, b"Bob@example.com", refuser=rejection_sources.PASSWORD
+            kind, (NOW - ago) * 1_000, b"Bob@example.com", rejected_by=rejection_sources.PASSWORD
         )
-        keeper.record_event(event._replace(at_ms=event.at_ms - 120_000))
-        keeper.record_event(event)
+        timekeeper.record_event(event._replace(at_ms=event.at_ms - 120_000))
+        timekeeper.record_event(event)
         (phone,) = CommandRegistry(child).call("phone_list", ["bob"])["Phones"]
         state = "gone" if kind == EventKind.EXPIRED else "wrong password"
         assert (phone["state"], phone["since"]) == (state, format_clock_time(NOW - ago))
@@ -128,11 +144,11 @@ def test_push_phone_is_present_while_connected_then_asleep(child):
     assert CommandRegistry(child).call("phone_list", [])["asleep"] == 1
 
 
-def test_exact_number_match_excludes_similar_numbers(child, keeper):
+def test_exact_number_match_excludes_similar_numbers(child, timekeeper):
     names = ("555100@a.example", "4930555100@a.example", "+4930555100@b.example", "4940555100@c")
     for number, name in enumerate(names):
-        keeper.record_event(CALL._replace(who=name.encode(), call_id=b"%d@x" % number))
-    keeper.record_event(CALL._replace(who=b"4930777200@a.example"))
+        timekeeper.record_event(CALL._replace(user=name.encode(), call_id=b"%d@x" % number))
+    timekeeper.record_event(CALL._replace(user=b"4930777200@a.example"))
     removed = encode_bindings([make_binding_tombstone(Binding(b"sip:a@192.0.2.8"), NOW, 7)])
     child.tables.location.commit(b"4950555100@a.example", 0, removed, 2**31, 0)
 
@@ -153,10 +169,10 @@ def test_unregistered_contact_does_not_also_expire():
         expired_binding_events(ALICE, data, standalone_expiry_cutoffs(7, NOW))
         for data in (payload, b"damaged", None)
     ]
-    assert [[each.who for each in events] for events in found] == [[ALICE], [], []]
+    assert [[event.user for event in events] for events in found] == [[ALICE], [], []]
 
 
-def test_each_contact_expires_and_peer_contact_after_grace_period(child, keeper):
+def test_each_contact_expires_and_peer_contact_after_grace_period(child, timekeeper):
     phones = [Binding(b"sip:%d@192.0.2.%d" % (number, number)) for number in range(3)]
     for phone, origin in zip(phones, (7, 8, 7), strict=True):
         phone.expires, phone.origin = NOW, origin
@@ -169,17 +185,19 @@ def test_each_contact_expires_and_peer_contact_after_grace_period(child, keeper)
     phones[0].expires, phones[1].expires = NOW - 2, NOW - 1
     child.tables.location.commit(BOB, 0, encode_bindings(phones), NOW - 2, 3)
     assert (
-        TableSweeper(child, keeper).remove_expired_bindings(NOW) == len(told(child, "4930222")) == 3
+        TableSweeper(child, timekeeper).remove_expired_bindings(NOW)
+        == len(history_texts(child, "4930222"))
+        == 3
     )
 
 
 def test_each_rejection_source_has_its_own_message():
     named = [each + b"x" * each.endswith(b" ") for each in rejection_sources.REJECTION_SOURCES]
-    events = [CALL._replace(code=403, refuser=each) for each in named]
+    events = [CALL._replace(code=403, rejected_by=each) for each in named]
     sentences = {format_rejection_sentence(each._replace(phrase=b"No")) for each in events}
     assert len(sentences) == len(named)
     assert not any("rejected (" in each for each in sentences)
-    taken = CALL._replace(code=486, refuser=b"limit parked")
+    taken = CALL._replace(code=486, rejected_by=b"limit parked")
     assert format_rejection_sentence(taken) == "rejected locally: the parking slot is occupied"
     assert format_rejection_sentence(CALL._replace(code=487)) == "the caller cancelled"
 
@@ -200,14 +218,14 @@ def test_each_event_message_includes_its_details():
         format_event_sentence(event._replace(source=b"", phrase=b""), ALICE)
         == "registered from here"
     )
-    often = event._replace(at_ms=86_400_000, times=2, until_s=NOW)
+    often = event._replace(at_ms=86_400_000, occurrences=2, repeat_span_s=NOW)
     assert format_event_sentence(often, ALICE).endswith(
         f", 2 times since {format_clock_time(86_400)}"
     )
 
 
-def test_unknown_event_kind_is_shown_by_number(child, keeper):
-    keeper.record_event(CALL._replace(kind=99))
+def test_unknown_event_kind_is_shown_by_number(child, timekeeper):
+    timekeeper.record_event(CALL._replace(kind=99))
     (event,) = CommandRegistry(child).call("history", [ALICE.decode(), 9, True])["events"]
     assert (event["event"], event["kind"]) == ("event 99", "")
 
@@ -220,12 +238,12 @@ def test_calls_are_described_from_view_of_queried_party():
     assert format_event_sentence(event, b"4930222") == f"{alice} called, {talked}"
     assert format_event_sentence(event, b"c1@x") == f"{alice} called {bob}, {talked}"
     assert (
-        format_event_sentence(event._replace(who=b"@a", other=b"@b"), b"")
+        format_event_sentence(event._replace(user=b"@a", callee_aor=b"@b"), b"")
         == f"@a called @b, {talked}"
     )
 
 
-def test_transferred_call_names_transferor(keeper, child):
+def test_transferred_call_names_transferor(timekeeper, child):
     record = DialogRecord(b"c1@x\0a", from_uri=b"sip:" + ALICE, to_uri=b"sip:" + BOB, end_code=486)
     record.created_ms, record.rejected_by, record.transferred_by = (
         NOW * 1_000,
@@ -233,27 +251,27 @@ def test_transferred_call_names_transferor(keeper, child):
         b"carl@x.org",
     )
     record.rejection_phrase = b"Busy Here"
-    keeper.record_event(call_history_event(decode(record.key, encode(record))))
+    timekeeper.record_event(call_history_event(decode(record.key, encode(record))))
     said = ', transferred by carl@x.org: the callee responded 486 "Busy Here"'
-    assert told(child, "4930111") == [f"called {BOB.decode()}{said}"]
-    assert told(child, "4930222") == [f"{ALICE.decode()} called{said}"]
+    assert history_texts(child, "4930111") == [f"called {BOB.decode()}{said}"]
+    assert history_texts(child, "4930222") == [f"{ALICE.decode()} called{said}"]
     moved = CALL._replace(code=200, duration_ms=5_000, transferred_by=b"b2b_bridge")
     assert format_event_sentence(moved, BOB).endswith(
         " called, by the command b2b_bridge, talked for 5 s"
     )
 
 
-def test_transferor_history_shows_transfer_result(keeper, child):
-    keeper.record_event(
-        CALL._replace(code=486, refuser=b"phone", transferred_by=b"+4930333@example.com")
+def test_transferor_history_shows_transfer_result(timekeeper, child):
+    timekeeper.record_event(
+        CALL._replace(code=486, rejected_by=b"phone", transferred_by=b"+4930333@example.com")
     )
     said = f"transferred {ALICE.decode()} to {BOB.decode()}: the callee responded 486"
     for about in ("4930333", "+4930333@example.com", "030 333"):
-        assert told(child, about) == [said]
-    assert not told(child, "203.0.113.8")  # an event is indexed under four names at most
+        assert history_texts(child, about) == [said]
+    assert not history_texts(child, "203.0.113.8")  # an event is indexed under four names at most
 
 
-def test_an_ended_call_is_counted_once_however_long_it_stays(keeper, child):
+def test_an_ended_call_is_counted_once_however_long_it_stays(timekeeper, child):
     # BYES_PENDING: not finished yet; CDR_STARTED: already recorded
     for number, flags in enumerate((0, 0, 0, BYES_PENDING, CDR_STARTED)):
         record = DialogRecord(b"c%d\0a" % number, from_uri=b"sip:" + ALICE, to_uri=b"sip:" + BOB)
@@ -261,32 +279,32 @@ def test_an_ended_call_is_counted_once_however_long_it_stays(keeper, child):
         record.created_ms, record.end_code = NOW * 1_000 + number, 486
         record.state = DialogState.DELETED
         for _ in range(4):  # as when a media relay does not respond
-            keeper.record_ended_call(record.key, encode(record))
-    (one,) = told(child, ALICE.decode())
+            timekeeper.record_ended_call(record.key, encode(record))
+    (one,) = history_texts(child, ALICE.decode())
     assert ", 3 times since " in one
 
 
-def test_ended_calls_are_sent_to_peers_and_dedup_set_is_limited(keeper, child, monkeypatch):
+def test_ended_calls_are_sent_to_peers_and_dedup_set_is_limited(timekeeper, child, monkeypatch):
     monkeypatch.setattr("workers.timekeeper.history.MAX_REMEMBERED_CALLS", 2)
     mailbox = child.clusterer_mailbox = Mailbox.open(4_096)
     record = DialogRecord(b"", from_uri=b"sip:" + ALICE, to_uri=b"sip:" + BOB, state=5)
     record.created_ms = record.ended_ms = NOW * 1_000
     for name in b"abacbcadde":
         record.answered_ms = NOW * 1_000 * (name in b"de")
-        keeper.record_ended_call(b"%c\0a" % name, encode(record))
-    heard = [HistoryEvent.decode(each[1:]) for each in mailbox.pop_messages(9)]
-    keeper.replicate_calls()
+        timekeeper.record_ended_call(b"%c\0a" % name, encode(record))
+    history_events = [HistoryEvent.decode(each[1:]) for each in mailbox.pop_messages(9)]
+    timekeeper.replicate_calls()
     (answered,) = mailbox.pop_messages(9)
-    heard += map(HistoryEvent.decode, split_events(answered[1:]))
-    assert [(each.call_id, each.node) for each in heard] == [
+    history_events += map(HistoryEvent.decode, split_events(answered[1:]))
+    assert [(each.call_id, each.node) for each in history_events] == [
         (b"%c" % name, 7) for name in b"abcade"
     ]
     record.created_ms, record.answered_ms = record.created_ms + 1, 0  # the same phone tries again
-    keeper.record_ended_call(b"a\0a", encode(record))
+    timekeeper.record_ended_call(b"a\0a", encode(record))
     assert len(mailbox.pop_messages(9)) == 1
 
 
-def test_queued_events_wait_for_history_file_while_space_remains(child, keeper, pauses, lines):
+def test_queued_events_wait_for_history_file_while_space_remains(child, timekeeper, pauses, lines):
     """An undecodable event does not block the queue."""
     events, later = child.tables.events, EventHistoryWriter(child)
     events.push(0, b"", 0, b"of another version")
@@ -294,29 +312,33 @@ def test_queued_events_wait_for_history_file_while_space_remains(child, keeper, 
         child.log.add_to_history(CALL._replace(code=200, call_id=b"c%d@x" % number))
     later.tick(0.0, NOW * 1_000)
     assert "cannot write history reason=" in lines[-1]
-    keeper.tick(1.0, NOW * 1_000)
-    assert (events.is_empty, len(told(child, "c199@x")), len(pauses) > 2) == (True, 1, True)
+    timekeeper.tick(1.0, NOW * 1_000)
+    assert (events.is_empty, len(history_texts(child, "c199@x")), len(pauses) > 2) == (
+        True,
+        1,
+        True,
+    )
     while events.used_bytes < events.size // 2:
         events.push(0, b"", 0, CALL._replace(kind=99).encode().ljust(9_000))
     later.tick(1.0, NOW * 1_000)
     assert (events.is_empty, len(lines)) == (True, 1)
 
 
-def test_repeated_events_are_merged_into_one_entry(child, keeper):
+def test_repeated_events_are_merged_into_one_entry(child, timekeeper):
     wrong = HistoryEvent(EventKind.REFUSED, NOW * 1_000, ALICE, source=b"203.0.113.8:1", code=401)
     for number in range(212):
         again = wrong._replace(
-            at_ms=wrong.at_ms + number * 30_000, refuser=rejection_sources.PASSWORD
+            at_ms=wrong.at_ms + number * 30_000, rejected_by=rejection_sources.PASSWORD
         )
-        keeper.record_event(again)
-    (one,) = told(child, "203.0.113.8")
+        timekeeper.record_event(again)
+    (one,) = history_texts(child, "203.0.113.8")
     assert ", 212 times since " in one
     assert one.startswith("4930111@example.com: registration rejected locally: wrong password")
     for number in range(2):
-        keeper.record_event(
-            wrong._replace(who=BOB, source=b"203.0.113.9:1", at_ms=wrong.at_ms + number)
+        timekeeper.record_event(
+            wrong._replace(user=BOB, source=b"203.0.113.9:1", at_ms=wrong.at_ms + number)
         )
-    assert ", 2 times since " in told(child, "203.0.113.9")[0]
+    assert ", 2 times since " in history_texts(child, "203.0.113.9")[0]
 
 
 def test_time_on_another_day_includes_date():
@@ -331,31 +353,31 @@ def test_time_on_another_day_includes_date():
 
 def test_history_file_size_is_configured_or_automatic(child):
     path = child.config.node.runtime_dir / HISTORY_FILE
-    for wanted, size in ((0, MIN_FILE_BYTES), (3 << 20, 3 << 20)):
-        control = child.config.control.model_copy(update={"history_bytes": wanted})
+    for expected, size in ((0, MIN_FILE_BYTES), (3 << 20, 3 << 20)):
+        control = child.config.control.model_copy(update={"history_bytes": expected})
         child.config = child.config.model_copy(update={"control": control})
-        keeper = EventHistoryWriter(child)
-        keeper.tick(0.0, NOW * 1_000)
+        timekeeper = EventHistoryWriter(child)
+        timekeeper.tick(0.0, NOW * 1_000)
         assert path.stat().st_size == size
-        keeper.close()
+        timekeeper.close()
 
 
 def test_events_expire_after_history_hours(child):
     control = child.config.control.model_copy(update={"history_hours": 2})
     child.config = child.config.model_copy(update={"control": control})
-    keeper, ends_ms = EventHistoryWriter(child), (NOW + 2 * 3_600) * 1_000
-    keeper.tick(0.0, NOW * 1_000)
-    keeper.record_event(CALL._replace(who=BOB, call_id=b"c0@x")), keeper.record_event(CALL)
-    keeper.tick(1.0, ends_ms - 1)
-    assert told(child, "c1@x")
-    keeper.tick(2.0, ends_ms + 1)
-    assert not told(child, "c1@x")
+    timekeeper, ends_ms = EventHistoryWriter(child), (NOW + 2 * 3_600) * 1_000
+    timekeeper.tick(0.0, NOW * 1_000)
+    timekeeper.record_event(CALL._replace(user=BOB, call_id=b"c0@x")), timekeeper.record_event(CALL)
+    timekeeper.tick(1.0, ends_ms - 1)
+    assert history_texts(child, "c1@x")
+    timekeeper.tick(2.0, ends_ms + 1)
+    assert not history_texts(child, "c1@x")
 
 
-def test_resized_history_file_keeps_events(child, keeper, lines):
-    keeper.record_event(CALL)
+def test_resized_history_file_keeps_events(child, timekeeper, lines):
+    timekeeper.record_event(CALL)
     path = child.config.node.runtime_dir / HISTORY_FILE
-    keeper.close()
+    timekeeper.close()
     path.with_suffix(".new").write_bytes(b"of one that died in the midst of this")
     larger = open_event_file(History, path, 2 << 20, pytest.fail)
     assert larger.file_bytes == 2 << 20 == path.stat().st_size
@@ -377,14 +399,14 @@ def test_zero_history_hours_disables_history(child):
     child.config = child.config.model_copy(update={"control": control})
     path = child.config.node.runtime_dir / HISTORY_FILE
     path.write_bytes(b"of before")
-    keeper = EventHistoryWriter(child)
-    child.log.add_to_history(CALL), child.log.add_to_history(CALL._replace(code=503, times=3))
-    keeper.tick(0.0, NOW * 1_000)
-    assert keeper.daily_metrics.failures == 3
+    timekeeper = EventHistoryWriter(child)
+    child.log.add_to_history(CALL), child.log.add_to_history(CALL._replace(code=503, occurrences=3))
+    timekeeper.tick(0.0, NOW * 1_000)
+    assert timekeeper.daily_metrics.failures == 3
     assert [since for since, *_ in load_metric_samples(path.with_name(DAILY_STATS_FILE))] == [NOW]
     assert not path.exists()
     with pytest.raises(CommandError, match="history_hours is 0"):
-        told(child, "4930111")
+        history_texts(child, "4930111")
     assert CommandRegistry(child).call("phone_list", [])["Phones"] == []
 
 
@@ -405,25 +427,25 @@ def test_fast_path_for_answered_calls_stores_same_event(host):
         assert history.search(about, 9) == [call_history_event(record)._replace(node=7)]
 
 
-def test_flood_of_invented_names_evicts_no_real_events(child, keeper):
-    keeper.tick(1e6, NOW * 1_000)  # idle days do not increase the budget for rejections
+def test_flood_of_invented_names_evicts_no_real_events(child, timekeeper):
+    timekeeper.tick(1e6, NOW * 1_000)  # idle days do not increase the budget for rejections
     wrong = HistoryEvent(EventKind.REFUSED, CALL.at_ms, b"dave@x", code=401)
     for number in range(2_000):  # successful calls and repeats use none of the budget
-        keeper.record_event(CALL._replace(code=200, who=b"carol@x", call_id=b"c%d" % number))
-        keeper.record_event(wrong._replace(at_ms=wrong.at_ms + number))
-    keeper.record_event(CALL._replace(code=200))
+        timekeeper.record_event(CALL._replace(code=200, user=b"carol@x", call_id=b"c%d" % number))
+        timekeeper.record_event(wrong._replace(at_ms=wrong.at_ms + number))
+    timekeeper.record_event(CALL._replace(code=200))
     for number in range(20_000):
         name = b"%d@example.com" % number
-        keeper.record_event(
-            CALL._replace(at_ms=CALL.at_ms + number, who=name, code=403, call_id=name)
+        timekeeper.record_event(
+            CALL._replace(at_ms=CALL.at_ms + number, user=name, code=403, call_id=name)
         )
-    keeper.record_event(CALL._replace(code=200, call_id=b"c2@x"))
-    keeper.record_event(HistoryEvent(EventKind.MOVED, CALL.at_ms, ALICE))
-    assert len(told(child, "4930111")) == 3
-    assert told(child, "7") != []
-    assert told(child, "19999") == []
-    keeper.tick(1e6 + 600, NOW * 1_000)  # ten minutes' worth of budget is available again
-    late = [CALL._replace(who=b"late%d@x" % number, code=403) for number in range(30)]
+    timekeeper.record_event(CALL._replace(code=200, call_id=b"c2@x"))
+    timekeeper.record_event(HistoryEvent(EventKind.MOVED, CALL.at_ms, ALICE))
+    assert len(history_texts(child, "4930111")) == 3
+    assert history_texts(child, "7") != []
+    assert history_texts(child, "19999") == []
+    timekeeper.tick(1e6 + 600, NOW * 1_000)  # ten minutes' worth of budget is available again
+    late = [CALL._replace(user=b"late%d@x" % number, code=403) for number in range(30)]
     for event in late:
-        keeper.record_event(event)
-    assert 0 < sum(told(child, f"late{number}") != [] for number in range(30)) < 20
+        timekeeper.record_event(event)
+    assert 0 < sum(history_texts(child, f"late{number}") != [] for number in range(30)) < 20

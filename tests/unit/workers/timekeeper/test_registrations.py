@@ -45,7 +45,7 @@ def described(**member: object) -> GatewaySetsByName:
     )
 
 
-class Keeper:
+class RegistrationHarness:
     """The timekeeper's trunk registration logic, with the requests it sent to workers."""
 
     def __init__(self, child: ChildProcessContext) -> None:
@@ -71,16 +71,18 @@ class Keeper:
 
 
 @pytest.fixture
-def make(child: ChildProcessContext, monkeypatch: pytest.MonkeyPatch) -> Callable[[], Keeper]:
-    keepers: list[Keeper] = []
+def make(
+    child: ChildProcessContext, monkeypatch: pytest.MonkeyPatch
+) -> Callable[[], RegistrationHarness]:
+    keepers: list[RegistrationHarness] = []
 
     def send(_child: ChildProcessContext, _call_id: bytes, _message: int, data: bytes) -> bool:
         if keepers[-1].is_heard:
             keepers[-1].said.append(GatewayRegistration.decode(data))
         return keepers[-1].is_heard
 
-    def made() -> Keeper:
-        keepers.append(Keeper(child))
+    def made() -> RegistrationHarness:
+        keepers.append(RegistrationHarness(child))
         return keepers[-1]
 
     monkeypatch.setattr(registrations, "send_to_call_owner", send)
@@ -88,199 +90,215 @@ def make(child: ChildProcessContext, monkeypatch: pytest.MonkeyPatch) -> Callabl
 
 
 @pytest.fixture
-def keeper(make: Callable[[], Keeper]) -> Keeper:
+def timekeeper(make: Callable[[], RegistrationHarness]) -> RegistrationHarness:
     """Return a keeper whose trunk is registered for 300 seconds."""
-    keeper = make()
-    assert keeper.look(described()) == [("sip:us@192.0.2.50", 300)]
-    assert keeper.said[0].entry.registrar == "sip:192.0.2.50"
-    assert keeper.table.read_u32(keeper.row, REGISTRATION_STATE) == REGISTERING
-    keeper.registered(300)
-    return keeper
+    timekeeper = make()
+    assert timekeeper.look(described()) == [("sip:us@192.0.2.50", 300)]
+    assert timekeeper.said[0].entry.registrar == "sip:192.0.2.50"
+    assert timekeeper.table.read_u32(timekeeper.row, REGISTRATION_STATE) == REGISTERING
+    timekeeper.registered(300)
+    return timekeeper
 
 
-def test_registration_is_refreshed_before_expiry(keeper: Keeper) -> None:
-    first = keeper.said[0]
-    assert keeper.look(described(), 260) == []
-    assert keeper.look(described(), 20) == [("sip:us@192.0.2.50", 300)]
-    assert keeper.said[0].cseq == first.cseq + CSEQ_STEP, "each may be asked for a password"
-    assert keeper.said[0].attempt == 1, "nothing has failed"
-    keeper.registered(2)
-    assert keeper.look(described(), 0) == [], "half its time is left"
+def test_registration_is_refreshed_before_expiry(timekeeper: RegistrationHarness) -> None:
+    first = timekeeper.said[0]
+    assert timekeeper.look(described(), 260) == []
+    assert timekeeper.look(described(), 20) == [("sip:us@192.0.2.50", 300)]
+    assert timekeeper.said[0].cseq == first.cseq + CSEQ_STEP, "each may be asked for a password"
+    assert timekeeper.said[0].attempt == 1, "nothing has failed"
+    timekeeper.registered(2)
+    assert timekeeper.look(described(), 0) == [], "half its time is left"
 
 
-def test_registration_is_optional_and_uses_configured_registrar(make: Callable[[], Keeper]) -> None:
-    keeper = make()
-    assert keeper.look(described(register_seconds=0)) == []
-    keeper.look(described(registrar="sip:192.0.2.60"))
-    entry = keeper.said[0].entry
+def test_registration_is_optional_and_uses_configured_registrar(
+    make: Callable[[], RegistrationHarness],
+) -> None:
+    timekeeper = make()
+    assert timekeeper.look(described(register_seconds=0)) == []
+    timekeeper.look(described(registrar="sip:192.0.2.60"))
+    entry = timekeeper.said[0].entry
     assert (entry.registrar, entry.uri) == ("sip:192.0.2.60", "sip:192.0.2.50")
 
 
-def test_short_registration_is_refreshed_two_seconds_before_expiry(keeper: Keeper) -> None:
-    keeper.look(described(), 270)
-    keeper.registered(10)
-    assert keeper.look(described(), 7) == []
-    assert keeper.look(described(), 1) == [("sip:us@192.0.2.50", 300)]
+def test_short_registration_is_refreshed_two_seconds_before_expiry(
+    timekeeper: RegistrationHarness,
+) -> None:
+    timekeeper.look(described(), 270)
+    timekeeper.registered(10)
+    assert timekeeper.look(described(), 7) == []
+    assert timekeeper.look(described(), 1) == [("sip:us@192.0.2.50", 300)]
 
 
-def test_failed_registration_is_retried_with_attempt_count(keeper: Keeper) -> None:
+def test_failed_registration_is_retried_with_attempt_count(timekeeper: RegistrationHarness) -> None:
     for attempt in (2, 3):
-        keeper.table.write_u32(keeper.row, REGISTRATION_STATE, REGISTRAR_ERROR)
-        assert keeper.look(described(), 59) == []
-        assert keeper.look(described()) == [("sip:us@192.0.2.50", 300)]
-        assert keeper.said[0].attempt == attempt
-    keeper.table.write_u32(keeper.row, REGISTRATION_STATE, REGISTRAR_ERROR)
-    keeper.look(described(password="y"))
-    assert keeper.said[0].attempt == 1, "of another account"
+        timekeeper.table.write_u32(timekeeper.row, REGISTRATION_STATE, REGISTRAR_ERROR)
+        assert timekeeper.look(described(), 59) == []
+        assert timekeeper.look(described()) == [("sip:us@192.0.2.50", 300)]
+        assert timekeeper.said[0].attempt == attempt
+    timekeeper.table.write_u32(timekeeper.row, REGISTRATION_STATE, REGISTRAR_ERROR)
+    timekeeper.look(described(password="y"))
+    assert timekeeper.said[0].attempt == 1, "of another account"
 
 
-def test_registration_without_result_is_retried_after_timeout(make: Callable[[], Keeper]) -> None:
-    keeper = make()
-    assert len(keeper.look(described())) == 1
-    keeper.table.write_u64(keeper.row, REGISTERED_AT, keeper.wall)
-    assert keeper.look(described(), 79) == []
-    assert len(keeper.look(described())) == 1
+def test_registration_without_result_is_retried_after_timeout(
+    make: Callable[[], RegistrationHarness],
+) -> None:
+    timekeeper = make()
+    assert len(timekeeper.look(described())) == 1
+    timekeeper.table.write_u64(timekeeper.row, REGISTERED_AT, timekeeper.wall)
+    assert timekeeper.look(described(), 79) == []
+    assert len(timekeeper.look(described())) == 1
 
 
-def test_request_is_repeated_if_worker_did_not_accept_it(make: Callable[[], Keeper]) -> None:
-    keeper = make()
-    keeper.is_heard = False
-    assert keeper.look(described()) == []
-    assert keeper.table.read_u32(keeper.row, REGISTRATION_STATE) == NOT_REGISTERED
-    keeper.is_heard = True
-    assert keeper.look(described()) == [("sip:us@192.0.2.50", 300)]
+def test_request_is_repeated_if_worker_did_not_accept_it(
+    make: Callable[[], RegistrationHarness],
+) -> None:
+    timekeeper = make()
+    timekeeper.is_heard = False
+    assert timekeeper.look(described()) == []
+    assert timekeeper.table.read_u32(timekeeper.row, REGISTRATION_STATE) == NOT_REGISTERED
+    timekeeper.is_heard = True
+    assert timekeeper.look(described()) == [("sip:us@192.0.2.50", 300)]
 
 
-def test_backup_node_neither_registers_nor_unregisters(keeper: Keeper) -> None:
-    assert keeper.look(described(), acts=False) == []
-    assert keeper.table.read_u32(keeper.row, REGISTRATION_STATE) == NOT_REGISTERED
-    assert keeper.look(described(gone=True), acts=False) == []
+def test_backup_node_neither_registers_nor_unregisters(timekeeper: RegistrationHarness) -> None:
+    assert timekeeper.look(described(), acts=False) == []
+    assert timekeeper.table.read_u32(timekeeper.row, REGISTRATION_STATE) == NOT_REGISTERED
+    assert timekeeper.look(described(gone=True), acts=False) == []
 
 
 def test_trunk_sharing_tag_selects_registering_node(
-    child: ChildProcessContext, make: Callable[[], Keeper]
+    child: ChildProcessContext, make: Callable[[], RegistrationHarness]
 ) -> None:
     page = child.tables.cluster = SharedClusterState.create(None, 1, ("trunks",))
-    keeper, groups = make(), described()
+    timekeeper, groups = make(), described()
     members = groups["trunk"].members
-    members[:] = [each._replace(tag="elsewhere") for each in members]
-    assert len(keeper.look(groups, acts=True)) == 1, "that tag says nothing"
-    members[:] = [each._replace(tag="trunks") for each in members]
-    assert keeper.look(groups, acts=True) == []
+    members[:] = [member._replace(tag="elsewhere") for member in members]
+    assert len(timekeeper.look(groups, acts=True)) == 1, "that tag says nothing"
+    members[:] = [member._replace(tag="trunks") for member in members]
+    assert timekeeper.look(groups, acts=True) == []
     page.set_sharing_tag_state(b"trunks", 1, active=True)
-    assert len(keeper.look(groups, acts=False)) == 1
-    assert len(keeper.look(described(uri="sip:192.0.2.51"), acts=True)) == 2, "without a tag"
+    assert len(timekeeper.look(groups, acts=False)) == 1
+    assert len(timekeeper.look(described(uri="sip:192.0.2.51"), acts=True)) == 2, "without a tag"
 
 
-def test_many_trunks_are_registered_in_batches(make: Callable[[], Keeper]) -> None:
-    keeper = make()
+def test_many_trunks_are_registered_in_batches(make: Callable[[], RegistrationHarness]) -> None:
+    timekeeper = make()
     members = {f"g{number}": NORTH for number in range(60)}
     many = build_gateway_set_definitions(
         {"trunk": GatewaySetSettings.model_validate({"members": members})}, {}
     )
     for name in [*members][1:]:  # the first has no row yet
-        keeper.table.claim_row(name.encode(), WALL)
-    assert [len(keeper.look(many)) for _ in range(3)] == [50, 9, 0]
-    for row in (keeper.table.find_row(name.encode()) for name in [*members][1:]):
+        timekeeper.table.claim_row(name.encode(), WALL)
+    assert [len(timekeeper.look(many)) for _ in range(3)] == [50, 9, 0]
+    for row in (timekeeper.table.find_row(name.encode()) for name in [*members][1:]):
         (
-            keeper.table.write_u32(row, REGISTRATION_STATE, REGISTERED),
-            keeper.table.write_u32(row, DISABLED, 1),
+            timekeeper.table.write_u32(row, REGISTRATION_STATE, REGISTERED),
+            timekeeper.table.write_u32(row, DISABLED, 1),
         )
-    assert [len(keeper.look(many)) for _ in range(3)] == [50, 9, 0], "and so unregistered"
-    assert len(keeper.look(described(gone=True))) == 59, "all that a reload takes away"
+    assert [len(timekeeper.look(many)) for _ in range(3)] == [50, 9, 0], "and so unregistered"
+    assert len(timekeeper.look(described(gone=True))) == 59, "all that a reload takes away"
 
 
-def test_changed_provider_unregisters_old_and_registers_new(keeper: Keeper) -> None:
-    other, before = described(uri="sip:198.51.100.7"), keeper.said[0].cseq
-    assert keeper.look(other) == [("sip:us@192.0.2.50", 0), ("sip:us@198.51.100.7", 300)]
-    assert keeper.said[0].entry.uri == "sip:192.0.2.50"
-    assert before < keeper.said[0].cseq < keeper.said[1].cseq
-    assert keeper.look(other) == []
+def test_changed_provider_unregisters_old_and_registers_new(
+    timekeeper: RegistrationHarness,
+) -> None:
+    other, before = described(uri="sip:198.51.100.7"), timekeeper.said[0].cseq
+    assert timekeeper.look(other) == [("sip:us@192.0.2.50", 0), ("sip:us@198.51.100.7", 300)]
+    assert timekeeper.said[0].entry.uri == "sip:192.0.2.50"
+    assert before < timekeeper.said[0].cseq < timekeeper.said[1].cseq
+    assert timekeeper.look(other) == []
 
 
-def test_unchanged_account_stays_registered(keeper: Keeper) -> None:
-    assert keeper.look(described(calls=7, weight=2)) == []
+def test_unchanged_account_stays_registered(timekeeper: RegistrationHarness) -> None:
+    assert timekeeper.look(described(calls=7, weight=2)) == []
 
 
-def test_new_password_is_tried_as_soon_as_worker_accepts_request(keeper: Keeper) -> None:
-    keeper.is_heard = False
-    keeper.look(described(password="y"))
-    keeper.is_heard = True
-    assert keeper.look(described(password="y")) == [("sip:us@192.0.2.50", 300)]
+def test_new_password_is_tried_as_soon_as_worker_accepts_request(
+    timekeeper: RegistrationHarness,
+) -> None:
+    timekeeper.is_heard = False
+    timekeeper.look(described(password="y"))
+    timekeeper.is_heard = True
+    assert timekeeper.look(described(password="y")) == [("sip:us@192.0.2.50", 300)]
 
 
 def test_changed_provider_is_detected_after_restart(
-    child: ChildProcessContext, keeper: Keeper, make: Callable[[], Keeper]
+    child: ChildProcessContext,
+    timekeeper: RegistrationHarness,
+    make: Callable[[], RegistrationHarness],
 ) -> None:
     """A new Call-ID is used, because the CSeq numbers may have been lost."""
-    keeper.registered(300)
-    child.tables.slots.claim_row(0, 1, "supervisor", 2_000)
+    timekeeper.registered(300)
+    child.tables.process_table.claim_row(0, 1, "supervisor", 2_000)
     assert make().look(described()) == []
     later = make()
     assert later.look(described(uri="sip:198.51.100.7")) == [("sip:us@198.51.100.7", 300)]
-    assert later.said[0].call_id != keeper.said[0].call_id
+    assert later.said[0].call_id != timekeeper.said[0].call_id
 
 
-def test_disabled_trunk_is_unregistered_and_registered_when_enabled(keeper: Keeper) -> None:
-    keeper.table.write_u32(keeper.row, DISABLED, 1)
-    assert keeper.look(described()) == [("sip:us@192.0.2.50", 0)]
-    keeper.table.write_u32(keeper.row, DISABLED, 0)
-    assert keeper.look(described()) == [("sip:us@192.0.2.50", 300)], "though it is just leaving"
-    keeper.registered(300)
-    keeper.table.write_u32(keeper.row, DISABLED, 1)
-    assert keeper.look(described()) == [("sip:us@192.0.2.50", 0)]
-    assert keeper.look(described()) == []
-    keeper.table.write_u32(keeper.row, REGISTRATION_STATE, NOT_REGISTERED)
-    assert keeper.look(described(), 1_000) == []
-    keeper.table.write_u32(keeper.row, DISABLED, 0)
-    assert keeper.look(described()) == [("sip:us@192.0.2.50", 300)]
+def test_disabled_trunk_is_unregistered_and_registered_when_enabled(
+    timekeeper: RegistrationHarness,
+) -> None:
+    timekeeper.table.write_u32(timekeeper.row, DISABLED, 1)
+    assert timekeeper.look(described()) == [("sip:us@192.0.2.50", 0)]
+    timekeeper.table.write_u32(timekeeper.row, DISABLED, 0)
+    assert timekeeper.look(described()) == [("sip:us@192.0.2.50", 300)], "though it is just leaving"
+    timekeeper.registered(300)
+    timekeeper.table.write_u32(timekeeper.row, DISABLED, 1)
+    assert timekeeper.look(described()) == [("sip:us@192.0.2.50", 0)]
+    assert timekeeper.look(described()) == []
+    timekeeper.table.write_u32(timekeeper.row, REGISTRATION_STATE, NOT_REGISTERED)
+    assert timekeeper.look(described(), 1_000) == []
+    timekeeper.table.write_u32(timekeeper.row, DISABLED, 0)
+    assert timekeeper.look(described()) == [("sip:us@192.0.2.50", 300)]
 
 
 def test_unregistering_stops_once_registration_has_expired(
-    keeper: Keeper, make: Callable[[], Keeper]
+    timekeeper: RegistrationHarness, make: Callable[[], RegistrationHarness]
 ) -> None:
-    keeper.table.write_u32(keeper.row, DISABLED, 1)
+    timekeeper.table.write_u32(timekeeper.row, DISABLED, 1)
     later = make()  # after a crash
-    later.wall = keeper.wall
+    later.wall = timekeeper.wall
     said = [later.look(described(), 100) for _ in range(4)]
     assert said == [[("sip:us@192.0.2.50", 0)]] * 2 + [[]] * 2
-    assert keeper.table.read_u32(keeper.row, REGISTRATION_STATE) == NOT_REGISTERED
+    assert timekeeper.table.read_u32(timekeeper.row, REGISTRATION_STATE) == NOT_REGISTERED
 
 
-def test_failed_unregister_is_retried(keeper: Keeper) -> None:
+def test_failed_unregister_is_retried(timekeeper: RegistrationHarness) -> None:
     """Whatever the current settings, it is retried after a minute, or later without a result."""
-    keeper.table.write_u32(keeper.row, DISABLED, 1)
+    timekeeper.table.write_u32(timekeeper.row, DISABLED, 1)
     other, left = described(uri="sip:198.51.100.7"), [("sip:us@192.0.2.50", 0)]
-    assert [keeper.look(other, seconds) for seconds in (1, 79, 1)] == [left, [], left]
-    keeper.table.write_u32(keeper.row, REGISTRATION_STATE, REGISTRAR_ERROR)
-    assert [keeper.look(other, seconds) for seconds in (59, 1)] == [[], left]
-    keeper.table.write_u32(keeper.row, REGISTRATION_STATE, NOT_REGISTERED)
-    assert keeper.look(other, 80) == [], "it has worked"
+    assert [timekeeper.look(other, seconds) for seconds in (1, 79, 1)] == [left, [], left]
+    timekeeper.table.write_u32(timekeeper.row, REGISTRATION_STATE, REGISTRAR_ERROR)
+    assert [timekeeper.look(other, seconds) for seconds in (59, 1)] == [[], left]
+    timekeeper.table.write_u32(timekeeper.row, REGISTRATION_STATE, NOT_REGISTERED)
+    assert timekeeper.look(other, 80) == [], "it has worked"
 
 
-def test_removed_trunk_is_unregistered(keeper: Keeper) -> None:
-    assert keeper.look(described(gone=True)) == [("sip:us@192.0.2.50", 0)]
-    assert keeper.look(described(gone=True)) == []
-    assert keeper.look(described()) == [("sip:us@192.0.2.50", 300)]
+def test_removed_trunk_is_unregistered(timekeeper: RegistrationHarness) -> None:
+    assert timekeeper.look(described(gone=True)) == [("sip:us@192.0.2.50", 0)]
+    assert timekeeper.look(described(gone=True)) == []
+    assert timekeeper.look(described()) == [("sip:us@192.0.2.50", 300)]
 
 
 def test_first_table_row_works_and_each_node_has_own_call_id(
-    child: ChildProcessContext, make: Callable[[], Keeper]
+    child: ChildProcessContext, make: Callable[[], RegistrationHarness]
 ) -> None:
     call_ids = set()
     for node in (1, 2):
         child.config = with_setting(child.config, "node", "id", node)
         child.tables = replace(child.tables, gateways=GatewayTable.create(None, 1))
-        keeper = make()
-        said = [keeper.look(described(**how)) for how in ({}, {"gone": True}, {})]
+        timekeeper = make()
+        said = [timekeeper.look(described(**how)) for how in ({}, {"gone": True}, {})]
         assert [seconds for ((_, seconds),) in said] == [300, 0, 300]
-        call_ids.add(keeper.said[0].call_id)
+        call_ids.add(timekeeper.said[0].call_id)
     assert len(call_ids) == 2
 
 
 def test_aor_and_registrar_follow_from_gateway_settings() -> None:
     said = {"registrar": "sip:reg.example", "contact": "sip:us@192.0.2.100", "aor": "sip:us@a.b"}
-    for given, wanted in (
+    for given, expected in (
         (said, said),
         ({"aor": "sip:us@a.b;user=phone"}, {"registrar": "sip:a.b"}),
         ({"username": "us@a.b"}, {"aor": "sip:us@a.b", "registrar": "sip:a.b"}),
@@ -288,6 +306,6 @@ def test_aor_and_registrar_follow_from_gateway_settings() -> None:
         ({}, {"aor": "sip:us@192.0.2.50", "registrar": ""}),
     ):
         (entry,) = described(**given)["trunk"].members
-        assert {name: getattr(entry, name) for name in wanted} == wanted
+        assert {name: getattr(entry, name) for name in expected} == expected
     (entry,) = described(username="")["trunk"].members
     assert gateway_account_fields(entry) == {}, "what a table says of it holds"

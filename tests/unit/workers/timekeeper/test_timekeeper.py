@@ -69,8 +69,8 @@ def test_sweep_removes_only_expired_bindings(child):
     assert TableSweeper(child).remove_expired_bindings(NOW) == 3
     location = child.tables.location
     assert (location.count, location.gauge_total) == (3, 3)
-    assert location.read_with_stamp(b"gone@x") == (None, 0)
-    assert child.tables.slots.counter_total(counters.USRLOC_LOCATION_EXPIRES) == 3
+    assert location.read_with_commit_stamp(b"gone@x") == (None, 0)
+    assert child.tables.process_table.counter_total(counters.USRLOC_LOCATION_EXPIRES) == 3
 
 
 def test_large_sweep_sends_heartbeats(child, pauses, monkeypatch):
@@ -84,7 +84,7 @@ def test_large_sweep_sends_heartbeats(child, pauses, monkeypatch):
     assert TableSweeper(child).remove_expired_bindings(NOW) == 900
     assert len(pauses) >= 900 // process.SWEEP_BATCH
     assert child.tables.location.count == 0
-    assert child.tables.slots.read_row(child.slot).last_heartbeat_at > 0
+    assert child.tables.process_table.read_row(child.process_row).last_heartbeat_at > 0
 
 
 def test_sweep_runs_once_a_second(child):
@@ -103,7 +103,7 @@ def test_a_repair_is_counted_once(child):
     assert child.tables.location.recovered_lock_count == 2
     for second in (10.0, 11.0):
         sweeper.tick(second, NOW)
-        assert child.tables.slots.counter_total(counters.REPAIRS) == 2
+        assert child.tables.process_table.counter_total(counters.REPAIRS) == 2
 
 
 def a_gateway(child: ChildProcessContext, now_ms: int) -> None:
@@ -139,16 +139,16 @@ def test_loop_runs_each_second_or_more_often_when_needed(child, monkeypatch, rea
     pause_ms = turns[0](now, 1_000 * NOW)
     assert pause_ms == 200 if is_often else 500_000 < pause_ms <= 601_000
     assert [key for key, _ in child.tables.location.scan(0, 100)[0]] == [b"live@x"]
-    assert child.tables.slots.counter_total(counters.SHMEM_MAX_USED_SIZE) > 0
+    assert child.tables.process_table.counter_total(counters.SHMEM_MAX_USED_SIZE) > 0
     kinds = [
-        each.kind
-        for each in History.open_shared(str(child.config.node.runtime_dir / HISTORY_FILE)).events()
+        event.kind
+        for event in History.open_shared(str(child.config.node.runtime_dir / HISTORY_FILE)).events()
     ]
     assert kinds == [EventKind.GATEWAY_DOWN] * (reason is a_gateway) + [EventKind.EXPIRED]
 
 
 def test_full_table_is_logged_once_a_minute_per_node(child, lines):
-    workers = [child.tables.slots.counters(row) for row in (3, 4)]
+    workers = [child.tables.process_table.counters(row) for row in (3, 4)]
     workers[0].add(counters.TABLE_FULL, 7)  # before this timekeeper started
     alarms = ErrorCounterLogger(child)
     alarms.tick(10.0)
@@ -168,10 +168,10 @@ def test_full_table_is_logged_once_a_minute_per_node(child, lines):
 
 
 def test_alarms_survive_statistics_reset(child, lines):
-    worker, alarms = child.tables.slots.counters(3), ErrorCounterLogger(child)
+    worker, alarms = child.tables.process_table.counters(3), ErrorCounterLogger(child)
     worker.add(counters.INBOX_FULL, 9)
     alarms.tick(10.0)
-    child.tables.slots.reset_counter(counters.INBOX_FULL)
+    child.tables.process_table.reset_counter(counters.INBOX_FULL)
     for second in (20.0, 80.0):
         worker.add(counters.INBOX_FULL, 6)
         alarms.tick(second)
@@ -179,7 +179,7 @@ def test_alarms_survive_statistics_reset(child, lines):
 
 
 def test_each_exceeded_limit_has_its_log_line(child, lines):
-    worker, alarms = child.tables.slots.counters(3), ErrorCounterLogger(child)
+    worker, alarms = child.tables.process_table.counters(3), ErrorCounterLogger(child)
     said = {
         counters.TRANSACTIONS_REFUSED: "too many transactions refused=1",
         counters.INBOX_FULL: "inbox full lost=2",
@@ -247,7 +247,7 @@ def test_a_tombstone_stays_until_the_database_and_every_node_have_it(child, monk
     gone = make_binding_tombstone(Binding(b"sip:a@192.0.2.1"), NOW - 900, 7)
     gone.version = (NOW - 900) * 1_000 << 16
     commit_bindings(child.tables.location, b"gone@x", 0, [gone])
-    sweeper, page = TableSweeper(child), child.tables.storage
+    sweeper, page = TableSweeper(child), child.tables.storage_status
     late = gone.version + 1
     for stored, known, left in ((gone.version, late, 1), (late, gone.version, 1), (late, late, 0)):
         page.write(orjson.dumps({PERSISTED_REMOVALS_KEY: {str(LOCATION): stored}}))
@@ -261,10 +261,12 @@ def test_tombstone_is_removed_once_every_node_has_it(child, tmp_path, monkeypatc
     """Otherwise a node that was offline would restore the entry."""
     monkeypatch.setattr(Config, "is_content_replicated", lambda self, content: content == shared)
     records = ScriptRecordStore.create(str(tmp_path / "a.table"), 100, seed=7)
-    child.tables.scripts = {"a": records}
+    child.tables.script_tables = {"a": records}
     page = child.tables.cluster = SharedClusterState.create(None, 7, [], [1], 5)
     long_ago = time.time_ns() // 1_000_000 - 700_000
-    writer = ScriptTableContext(7, HybridClock(), lambda: long_ago, child.tables.slots.counters(3))
+    writer = ScriptTableContext(
+        7, HybridClock(), lambda: long_ago, child.tables.process_table.counters(3)
+    )
     table = ScriptTable("a", records, 60, writer)
     table.set("key", 1, seconds=0), table.remove("key")
     gateways = GatewayStateStore(child.tables.destinations, 7, HybridClock())
@@ -285,7 +287,7 @@ def test_tombstone_is_removed_once_every_node_has_it(child, tmp_path, monkeypatc
             table.arena.unlock(table.stripe_lock_offset(number))
         left.append(tuple(table.count for table in tables))
     assert left == [*[(shared == TABLES, shared == DESTINATIONS)] * 3, (0, 0)]
-    assert child.tables.slots.counter_total(counters.LOCK_TIMEOUTS) == 1
+    assert child.tables.process_table.counter_total(counters.LOCK_TIMEOUTS) == 1
 
 
 def test_tombstones_are_evicted_to_make_space_for_bindings(child, lines, monkeypatch, pauses):
@@ -301,8 +303,8 @@ def test_tombstones_are_evicted_to_make_space_for_bindings(child, lines, monkeyp
     sweeper = TableSweeper(child)
     for seconds in (10, 20, 30, 40):
         sweeper.tick(float(seconds), NOW)
-    assert child.tables.slots.counter_total(counters.REMOVALS_FORGOTTEN) == 5
-    child.tables.slots.counters(3).add(counters.TABLE_FULL)
+    assert child.tables.process_table.counter_total(counters.REMOVALS_FORGOTTEN) == 5
+    child.tables.process_table.counters(3).add(counters.TABLE_FULL)
     sweeper.tick(50.0, NOW)
     assert any("refused=1 registered=9 removed=250 capacity=1000" in line for line in lines)
     for number in range(99):
@@ -315,9 +317,11 @@ def test_tombstones_are_evicted_to_make_space_for_bindings(child, lines, monkeyp
 def test_policy_entry_is_kept_while_peers_may_renew_it(child, tmp_path, pauses):
     records = ScriptRecordStore.create(str(tmp_path / "a.table"), 100, seed=7)
     empty = ScriptRecordStore.create(str(tmp_path / "b.table"), 100, seed=7)
-    child.tables.scripts, left = {"b": empty, "a": records}, []
+    child.tables.script_tables, left = {"b": empty, "a": records}, []
     long_ago = time.time_ns() // 1_000_000 - 700_000
-    writer = ScriptTableContext(8, HybridClock(), lambda: long_ago, child.tables.slots.counters(3))
+    writer = ScriptTableContext(
+        8, HybridClock(), lambda: long_ago, child.tables.process_table.counters(3)
+    )
     ScriptTable("a", records, 60, writer).set("key", 1)
     for grace_s in (9_000, 5):
         child.tables.cluster = SharedClusterState.create(None, 7, [], [1], grace_s)
@@ -336,8 +340,8 @@ def test_locked_binding_is_counted_and_expired_in_next_sweep(child, monkeypatch)
     with monkeypatch.context() as patched:
         patched.setattr(process, "expire_bindings", busy)
         assert sweeper.remove_expired_bindings(NOW) == 0
-    assert child.tables.slots.counter_total(counters.LOCK_TIMEOUTS) == 1
-    assert child.tables.slots.counter_total(counters.USRLOC_LOCATION_EXPIRES) == 0
+    assert child.tables.process_table.counter_total(counters.LOCK_TIMEOUTS) == 1
+    assert child.tables.process_table.counter_total(counters.USRLOC_LOCATION_EXPIRES) == 0
     assert sweeper.remove_expired_bindings(NOW) == 1
 
 
@@ -441,10 +445,10 @@ def test_new_calls_are_polled_each_iteration_and_rest_each_second(child, monkeyp
         return [turn(clock[0], NOW * 1_000) for clock[0] in (100.5, 101.0, 101.75, 102.0)]
 
     clock, followed, swept = [100.0], [], []
-    keeper = SimpleNamespace(reports_answered_calls=is_followed)
-    keeper.report_answered_calls = lambda now, _: followed.append(now)
-    keeper.tick = lambda now, wall_ms: swept.append((now, wall_ms))
-    monkeypatch.setattr(process, "DialogMaintenance", lambda _child, _history: keeper)
+    timekeeper = SimpleNamespace(reports_answered_calls=is_followed)
+    timekeeper.report_answered_calls = lambda now, _: followed.append(now)
+    timekeeper.tick = lambda now, wall_ms: swept.append((now, wall_ms))
+    monkeypatch.setattr(process, "DialogMaintenance", lambda _child, _history: timekeeper)
     monkeypatch.setattr(process, "run_periodic_loop", turns)
     monkeypatch.setattr(time, "monotonic", lambda: clock[0])
     often = [int(QUEUE_SAMPLE_INTERVAL_S * 1_000)] * 4
@@ -473,7 +477,7 @@ def test_cpu_time_of_process_is_read():
 
 
 def test_cpu_load_of_workers_and_of_all_processes(child):
-    slots = child.tables.slots
+    slots = child.tables.process_table
     for each in slots.occupied_rows():
         slots.release_row(each.row)
     for row, pid, role in ((16, 1_001, "udp worker 1"), (17, 1_002, "udp worker 2")):
@@ -518,7 +522,11 @@ def test_cpu_load_of_workers_and_of_all_processes(child):
 
 
 def test_peak_memory_usage_is_retained(child):
-    load, most, found = ProcessCpuSampler(child), child.tables.slots.counters(child.slot), []
+    load, most, found = (
+        ProcessCpuSampler(child),
+        child.tables.process_table.counters(child.process_row),
+        [],
+    )
     for second, before in enumerate((0, 1 << 40), 10):
         most.set(counters.SHMEM_MAX_USED_SIZE, before)
         load.tick(float(second))

@@ -42,26 +42,26 @@ PAGE = Path(__file__).parents[4] / "docs" / "webhook.md"
 
 
 @pytest.fixture
-def keeper(child):
+def timekeeper(child):
     settings = WebhookSettings(url="http://127.0.0.1:1/", queue_bytes=MIN_FILE_BYTES)
     child.config = child.config.model_copy(update={"webhook": settings})
-    keeper = EventHistoryWriter(child)
-    keeper.tick(0.0, NOW_MS)
-    return keeper
+    timekeeper = EventHistoryWriter(child)
+    timekeeper.tick(0.0, NOW_MS)
+    return timekeeper
 
 
-def told(keeper: EventHistoryWriter) -> list[dict[str, Any]]:
-    outbox = keeper.webhook.outbox
+def webhook_events(timekeeper: EventHistoryWriter) -> list[dict[str, Any]]:
+    outbox = timekeeper.webhook.outbox
     assert outbox is not None
-    return [json.loads(each.text) for each in outbox.pending_events(9_999)]
+    return [json.loads(event.text) for event in outbox.pending_events(9_999)]
 
 
-def test_each_kind_has_the_fields_that_the_manual_names(keeper):
+def test_each_kind_has_the_fields_that_the_manual_names(timekeeper):
     for kind in EventKind:
-        keeper.record_event(
+        timekeeper.record_event(
             HistoryEvent(kind, NOW_MS + kind, ALICE, BOB, b"203.0.113.8:5060", phrase=b"\xff<b>")
         )
-    found = {each["type"]: each for each in told(keeper)}
+    found = {each["type"]: each for each in webhook_events(timekeeper)}
     assert {*found, "call_started", "call_ended"} == {*EVENTS}
     rows = [line for line in PAGE.read_text().splitlines() if line.startswith("| `")]
     for name, event in found.items():
@@ -77,78 +77,83 @@ def test_each_kind_has_the_fields_that_the_manual_names(keeper):
     assert found["call_failed"]["data"]["callee"] == "sip:" + BOB.decode()
 
 
-def test_duplicate_event_is_queued_once_and_peer_event_not_at_all(child, keeper):
+def test_duplicate_event_is_queued_once_and_peer_event_not_at_all(child, timekeeper):
     event = HistoryEvent(EventKind.REGISTERED, NOW_MS, ALICE)
-    keeper.record_event(event)
-    keeper.record_event(event)  # repeated by a process that was killed before acknowledging it
-    keeper.record_event(event._replace(who=BOB, node=9))
+    timekeeper.record_event(event)
+    timekeeper.record_event(event)  # repeated by a process that was killed before acknowledging it
+    timekeeper.record_event(event._replace(user=BOB, node=9))
     for later in (5, 6):
         child.log.add_to_history(event._replace(at_ms=NOW_MS + later))
-    keeper.tick(1.0, NOW_MS)
-    assert [each["time"] * 1_000 - NOW_MS for each in told(keeper)] == [0, 5, 6]
+    timekeeper.tick(1.0, NOW_MS)
+    assert [each["time"] * 1_000 - NOW_MS for each in webhook_events(timekeeper)] == [0, 5, 6]
 
 
 @pytest.mark.parametrize(
     ("failures", "types"), [(MAX_OPEN_FAILURES, ["moved"]), (MAX_OPEN_FAILURES + 1, [])]
 )
-def test_events_wait_limited_time_for_outbox_file(child, keeper, lines, failures, types):
-    before, keeper = keeper, EventHistoryWriter(child)  # a previous version still holds the file
+def test_events_wait_limited_time_for_outbox_file(child, timekeeper, lines, failures, types):
+    # a previous version still holds the file
+    before, timekeeper = timekeeper, EventHistoryWriter(child)
     child.log.add_to_history(HistoryEvent(EventKind.MOVED, NOW_MS, ALICE))
     for number in range(failures):
         (
-            keeper.tick(REOPEN_DELAY_S * number, NOW_MS),
-            keeper.tick(REOPEN_DELAY_S * number + 1, NOW_MS),
+            timekeeper.tick(REOPEN_DELAY_S * number, NOW_MS),
+            timekeeper.tick(REOPEN_DELAY_S * number + 1, NOW_MS),
         )
         before.close()  # the history file is free now
     before.webhook.outbox.close()
-    keeper.tick(REOPEN_DELAY_S * failures, NOW_MS)
-    assert [each["type"] for each in told(keeper)] == types
+    timekeeper.tick(REOPEN_DELAY_S * failures, NOW_MS)
+    assert [each["type"] for each in webhook_events(timekeeper)] == types
     assert sum("cannot queue webhook events reason=" in line for line in lines) == failures
 
 
-def test_unavailable_history_delays_webhook_for_at_most_a_minute(child, keeper):
-    keeper.webhook.outbox.close()
+def test_unavailable_history_delays_webhook_for_at_most_a_minute(child, timekeeper):
+    timekeeper.webhook.outbox.close()
     later, found = EventHistoryWriter(child), []
     child.log.add_to_history(HistoryEvent(EventKind.REFUSED, NOW_MS, ALICE, code=403))
     for second in range(62):
         later.tick(float(second), NOW_MS)
-        found.append(len(told(later)))
+        found.append(len(webhook_events(later)))
     assert found == [0] * 60 + [1] * 2
 
 
-def test_events_before_files_are_open_are_kept(child, keeper):
+def test_events_before_files_are_open_are_kept(child, timekeeper):
     """This happens in the timekeeper's first second, or while a previous version holds them."""
-    keeper.close(), keeper.webhook.outbox.close()
-    keeper = EventHistoryWriter(child)
-    keeper.record_event(HistoryEvent(EventKind.GATEWAY_DOWN, NOW_MS, b"north"))
-    keeper.tick(1.0, NOW_MS)
-    assert [each["type"] for each in told(keeper)] == ["gateway_down"]
+    timekeeper.close(), timekeeper.webhook.outbox.close()
+    timekeeper = EventHistoryWriter(child)
+    timekeeper.record_event(HistoryEvent(EventKind.GATEWAY_DOWN, NOW_MS, b"north"))
+    timekeeper.tick(1.0, NOW_MS)
+    assert [each["type"] for each in webhook_events(timekeeper)] == ["gateway_down"]
 
 
-def test_expiry_seen_by_several_nodes_is_reported_once(child, keeper):
+def test_expiry_seen_by_several_nodes_is_reported_once(child, timekeeper):
     for number in (7, 9):
         node = child.config.node.model_copy(update={"id": number})
         child.config = child.config.model_copy(update={"node": node})
         for kind in (EventKind.EXPIRED, EventKind.UNREGISTERED):
-            keeper.record_event(HistoryEvent(kind, NOW_MS, ALICE))
-    assert [each["type"] for each in told(keeper)] == ["expired", "unregistered", "unregistered"]
+            timekeeper.record_event(HistoryEvent(kind, NOW_MS, ALICE))
+    assert [each["type"] for each in webhook_events(timekeeper)] == [
+        "expired",
+        "unregistered",
+        "unregistered",
+    ]
 
 
-def test_flood_of_rejections_evicts_no_other_events(child, keeper):
+def test_flood_of_rejections_evicts_no_other_events(child, timekeeper):
     refusal = HistoryEvent(EventKind.REFUSED, NOW_MS, ALICE, source=b"203.0.113.8:5060", code=401)
     for number in range(MAX_REJECTIONS_PER_TICK):
-        keeper.record_event(HistoryEvent(EventKind.MOVED, NOW_MS, b"%d@x" % number))
+        timekeeper.record_event(HistoryEvent(EventKind.MOVED, NOW_MS, b"%d@x" % number))
     for number in range(50):
-        keeper.record_event(refusal._replace(at_ms=NOW_MS + number))
-    assert len(told(keeper)) == MAX_REJECTIONS_PER_TICK + 1
+        timekeeper.record_event(refusal._replace(at_ms=NOW_MS + number))
+    assert len(webhook_events(timekeeper)) == MAX_REJECTIONS_PER_TICK + 1
     for number in range(2 * MAX_REJECTIONS_PER_TICK):
-        keeper.record_event(refusal._replace(who=b"%d@x" % number))
-    keeper.record_event(HistoryEvent(EventKind.MOVED, NOW_MS, BOB))
-    assert len(told(keeper)) == 2 * MAX_REJECTIONS_PER_TICK + 1
-    assert child.tables.slots.counter_total(WEBHOOK_DROPPED) == MAX_REJECTIONS_PER_TICK + 1
-    keeper.tick(1.0, NOW_MS)
-    keeper.record_event(refusal._replace(who=b"late@x"))
-    assert len(told(keeper)) == 2 * MAX_REJECTIONS_PER_TICK + 2
+        timekeeper.record_event(refusal._replace(user=b"%d@x" % number))
+    timekeeper.record_event(HistoryEvent(EventKind.MOVED, NOW_MS, BOB))
+    assert len(webhook_events(timekeeper)) == 2 * MAX_REJECTIONS_PER_TICK + 1
+    assert child.tables.process_table.counter_total(WEBHOOK_DROPPED) == MAX_REJECTIONS_PER_TICK + 1
+    timekeeper.tick(1.0, NOW_MS)
+    timekeeper.record_event(refusal._replace(user=b"late@x"))
+    assert len(webhook_events(timekeeper)) == 2 * MAX_REJECTIONS_PER_TICK + 2
 
 
 NOTED = {"colour": "green", "size": "small"}
@@ -157,12 +162,12 @@ NOTED = {"colour": "green", "size": "small"}
 @pytest.fixture
 def calls(child, config, log, tmp_path):
     """Yield a server that tracks dialogs and writes two variables into each CDR."""
-    (folder := tmp_path / "calls").mkdir()
-    dialog = {"enabled": True, "cdr_file": str(folder / "cdr"), "cdr_variables": [*NOTED]}
+    (directory := tmp_path / "calls").mkdir()
+    dialog = {"enabled": True, "cdr_file": str(directory / "cdr"), "cdr_variables": [*NOTED]}
     dialog["capacity"] = 100
     child.config = Config.model_validate(
         {
-            "node": config.node.model_copy(update={"runtime_dir": folder}).model_dump(),
+            "node": config.node.model_copy(update={"runtime_dir": directory}).model_dump(),
             "dialog": dialog,
             "webhook": {"url": "http://127.0.0.1:1/", "queue_bytes": MIN_FILE_BYTES},
         }
@@ -181,7 +186,7 @@ class Node:
             create_dialog_tracker(child, HybridClock()),
         )
         self.tracker.store.set_time(NOW_MS)
-        self.keeper = DialogMaintenance(child, self.history)
+        self.timekeeper = DialogMaintenance(child, self.history)
 
     def call(self, is_answered=True, number=1):
         call = self.tracker.create(invite(number), b"s:1")
@@ -191,7 +196,10 @@ class Node:
 
     def told(self):
         """Return the type and time offset of each queued event."""
-        return [(each["type"], each["time"] * 1_000 - NOW_MS) for each in told(self.history)]
+        return [
+            (event["type"], event["time"] * 1_000 - NOW_MS)
+            for event in webhook_events(self.history)
+        ]
 
 
 @pytest.fixture
@@ -202,26 +210,26 @@ def node(calls):
 
 
 def test_answered_call_is_reported_once_and_cdr_is_written(calls, node):
-    node.keeper.report_answered_calls(0.0, NOW_MS)
+    node.timekeeper.report_answered_calls(0.0, NOW_MS)
     call = node.call(is_answered=False)
     call.set_variable(b"colour", b"green")
     call.set_variable(b"size", b"small")
     call.set_variable(b"shape", b"round")
-    node.keeper.report_answered_calls(1.0, NOW_MS + 1_000)
+    node.timekeeper.report_answered_calls(1.0, NOW_MS + 1_000)
     assert node.told() == []
     call.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     for turn in range(2, 5):
-        node.keeper.report_answered_calls(float(turn), NOW_MS + 1_000 * turn)
+        node.timekeeper.report_answered_calls(float(turn), NOW_MS + 1_000 * turn)
         call.on_in_dialog_request(in_dialog_request(b"INFO", turn))
-    (started,) = told(node.history)
+    (started,) = webhook_events(node.history)
     assert started["type"] == "call_started"
     assert started["data"]["variables"] == NOTED
     node.tracker.store.set_time(NOW_MS + 9_000)
     call.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
-    node.keeper.tick(100.0, NOW_MS + 100_000)
-    node.keeper.report_answered_calls(101.0, NOW_MS + 101_000)
+    node.timekeeper.tick(100.0, NOW_MS + 100_000)
+    node.timekeeper.report_answered_calls(101.0, NOW_MS + 101_000)
     assert node.told() == [("call_started", 0), ("call_ended", 9_000)]
-    assert told(node.history)[1]["data"]["variables"] == NOTED
+    assert webhook_events(node.history)[1]["data"]["variables"] == NOTED
     record = json.loads(calls.config.dialog.cdr_file.read_text())
     assert (record["call_id"], record["variables"]) == ("call-1", NOTED)
 
@@ -253,11 +261,11 @@ def test_short_call_is_kept_until_its_events_are_queued(
     call = node.call(is_answered)
     node.tracker.store.set_time(NOW_MS + 500)
     call.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
-    node.keeper.tick(6.0, NOW_MS + 6_000)
+    node.timekeeper.tick(6.0, NOW_MS + 6_000)
     node.history.tick(7.0, NOW_MS)
     # it may be noted after that
     node.history.webhook.outbox.processed_until_ms = NOW_MS + looked_ms
-    node.keeper.tick(20.0, NOW_MS + 20_000)
+    node.timekeeper.tick(20.0, NOW_MS + 20_000)
     assert (node.told(), node.tracker.store.table.count) == (events, 0)
 
 
@@ -274,16 +282,16 @@ def test_call_answered_between_timekeepers_is_reported_by_next_one(
 ):
     calls.config = with_setting(calls.config, "webhook", "events", wanted)
     if looked:
-        node.keeper.report_answered_calls(0.0, NOW_MS)
+        node.timekeeper.report_answered_calls(0.0, NOW_MS)
     node.call()
     DialogMaintenance(calls, node.history).report_answered_calls(60.0, NOW_MS + 60_000)
-    assert (node.told(), node.keeper.reports_answered_calls) == (events, wanted == EVENTS)
+    assert (node.told(), node.timekeeper.reports_answered_calls) == (events, wanted == EVENTS)
 
 
 @pytest.mark.parametrize("fell_behind", [False, True])
 def test_call_is_reported_even_if_change_notification_was_lost(calls, node, fell_behind):
     """Either the writer crashed before notifying, or the change ring was overrun."""
-    node.keeper.report_answered_calls(0.0, NOW_MS)
+    node.timekeeper.report_answered_calls(0.0, NOW_MS)
     node.tracker.store.table.enable_change_log(ChangeRing.create(None, 4_096), DIALOGS)
     node.call()
     if fell_behind:
@@ -291,7 +299,7 @@ def test_call_is_reported_even_if_change_notification_was_lost(calls, node, fell
             calls.tables.changes.append_change(LOCATION, b"somebody")
     else:
         calls.tables.changes.append_stripe_change(DIALOGS, 0)
-    node.keeper.report_answered_calls(1.0, NOW_MS + 1_000)
+    node.timekeeper.report_answered_calls(1.0, NOW_MS + 1_000)
     assert node.told() == [("call_started", 0)]
 
 
@@ -300,25 +308,25 @@ def test_calls_that_start_or_end_together_are_all_reported(node):
     made, found = [], []
     for turn in range(2):
         made += [node.call(number=number) for number in (2 * turn, 2 * turn + 1)]
-        node.keeper.report_answered_calls(float(turn), NOW_MS)
+        node.timekeeper.report_answered_calls(float(turn), NOW_MS)
         found.append(len(node.told()))
     for call in made:
         assert call.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
-    node.keeper.tick(9.0, NOW_MS + 9_000)
+    node.timekeeper.tick(9.0, NOW_MS + 9_000)
     assert (found, node.told()[4:]) == ([2, 4], [("call_ended", 0)] * 4)
 
 
 def test_corrupt_record_does_not_block_other_calls(node):
     assert node.tracker.store.table.commit(b"damaged\0a", 0, b"no record", 2**31, 0)
     node.call()
-    node.keeper.report_answered_calls(0.0, NOW_MS)
+    node.timekeeper.report_answered_calls(0.0, NOW_MS)
     assert node.told() == [("call_started", 0)]
 
 
 def test_reported_ended_call_does_not_start_again(node):
     """Its record is kept for the other nodes."""
     assert node.call().end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0, CDR_WRITTEN)
-    node.keeper.report_answered_calls(0.0, NOW_MS)
+    node.timekeeper.report_answered_calls(0.0, NOW_MS)
     assert node.told() == []
 
 
@@ -331,34 +339,36 @@ def test_only_active_node_reports_call(calls):
     for turn in range(1, 5):
         if turn == 3:
             page.set_sharing_tag_state(b"vip", 1, active=True)
-        node.keeper.report_answered_calls(float(turn), NOW_MS + 1_000 * turn)
+        node.timekeeper.report_answered_calls(float(turn), NOW_MS + 1_000 * turn)
         found.append(len(node.told()))
     assert found == [0, 0, 1, 1]
 
 
-def test_only_configured_event_types_are_queued(child, keeper):
+def test_only_configured_event_types_are_queued(child, timekeeper):
     settings = child.config.webhook.model_copy(update={"events": ("gateway_down",)})
     child.config = child.config.model_copy(update={"webhook": settings})
     for kind in EventKind:
-        keeper.record_event(HistoryEvent(kind, NOW_MS, b"north", phrase=b"no answer"))
-    assert [each["data"] for each in told(keeper)] == [{"gateway": "north", "reason": "no answer"}]
+        timekeeper.record_event(HistoryEvent(kind, NOW_MS, b"north", phrase=b"no answer"))
+    assert [each["data"] for each in webhook_events(timekeeper)] == [
+        {"gateway": "north", "reason": "no answer"}
+    ]
 
 
-def test_outbox_size_follows_queue_bytes(child, keeper):
+def test_outbox_size_follows_queue_bytes(child, timekeeper):
     path = child.config.node.runtime_dir / WEBHOOK_FILE
     assert MIN_FILE_BYTES <= path.stat().st_size < 2 * MIN_FILE_BYTES
-    keeper.webhook.outbox.close()
+    timekeeper.webhook.outbox.close()
     child.config = with_setting(child.config, "webhook", "queue_bytes", 3 * MIN_FILE_BYTES)
     EventHistoryWriter(child).webhook.tick(0.0)
     assert 3 * MIN_FILE_BYTES <= path.stat().st_size < 4 * MIN_FILE_BYTES
 
 
-def test_no_outbox_file_without_webhook_url(child, keeper):
+def test_no_outbox_file_without_webhook_url(child, timekeeper):
     child.config = child.config.model_copy(update={"webhook": WebhookSettings()})
-    keeper = EventHistoryWriter(child)
-    keeper.tick(0.0, NOW_MS)
+    timekeeper = EventHistoryWriter(child)
+    timekeeper.tick(0.0, NOW_MS)
     assert not (child.config.node.runtime_dir / "webhook.ring").exists()
-    assert keeper.webhook.is_ready, "nobody waits for it"
+    assert timekeeper.webhook.is_ready, "nobody waits for it"
 
 
 @pytest.mark.parametrize(
@@ -370,10 +380,10 @@ def test_invalid_secret_is_rejected(secret):
 
 
 def test_the_timekeeper_follows_a_reload(calls):
-    keeper = DialogMaintenance(calls)
+    timekeeper = DialogMaintenance(calls)
     dialog = {**calls.config.dialog.model_dump(), "race_condition_timeout": 9, "delete_delay": 8}
     dialog = DialogSettings.model_validate(dialog)
     calls.config = calls.config.model_copy(update={"dialog": dialog})
     calls.prepare(calls)()
-    intervals = keeper._tracker.store.rules.intervals
+    intervals = timekeeper._tracker.store.rules.intervals
     assert (intervals.race_condition_timeout_s, intervals.delete_delay) == (9, 8)

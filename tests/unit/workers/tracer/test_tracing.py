@@ -55,11 +55,11 @@ BYE = b"BYE sip:a SIP/2.0\r\nCall-ID: 1\r\n\r\n"
 
 def tap_of(child, ring: Inbox) -> TraceTap:
     selection = TraceSelector([Trace(2, "all", "udp:127.0.0.1:9")])
-    return TraceTap(ring, selection, (SERVER.sockaddr,), child.tables.slots.counters(3))
+    return TraceTap(ring, selection, (SERVER.sockaddr,), child.tables.process_table.counters(3))
 
 
 def test_received_and_sent_messages_are_copied_in_order(child):
-    ring = child.tables.traced
+    ring = child.tables.traced_messages
     tap = tap_of(child, ring)
     phone = PHONE.sockaddr
     tap.trace_received(
@@ -77,7 +77,7 @@ def test_received_and_sent_messages_are_copied_in_order(child):
     ways = [(4, SERVER.sockaddr + phone)] * 2 + [
         (4 | OUTGOING_FLAG, SERVER.sockaddr + BY_TLS.sockaddr)
     ]
-    assert [(wanted, way) for wanted, way, _, _ in copies] == ways
+    assert [(expected, way) for expected, way, _, _ in copies] == ways
     times = [moment for _, _, moment, _ in copies]
     assert times[:2] == [MOMENT_NS, MOMENT_NS + 1_000]
     # a response timestamped before its request
@@ -88,15 +88,18 @@ def test_received_and_sent_messages_are_copied_in_order(child):
 
 
 def test_unmatched_message_does_not_hide_later_ones_in_batch(child):
-    ring, traffic = child.tables.traced, TrafficStats(child.tables.slots.counters(3))
+    ring, traffic = (
+        child.tables.traced_messages,
+        TrafficStats(child.tables.process_table.counters(3)),
+    )
     selection = TraceSelector([Trace(2, "one", STATUS_PAGE_COLLECTOR, caller="alice")])
     traffic.tap = TraceTap(ring, selection, (PHONE.sockaddr, SERVER.sockaddr), traffic.counters)
-    wanted = invite().data
-    others = wanted.replace(b"alice", b"carol").replace(b"call-1", b"call-2")
-    traffic.count_received([(1, PHONE.sockaddr, MOMENT_NS, data) for data in (others, wanted)])
-    traffic.count_sent([(data, PHONE, 1, None) for data in (others, wanted)])
+    expected = invite().data
+    others = expected.replace(b"alice", b"carol").replace(b"call-1", b"call-2")
+    traffic.count_received([(1, PHONE.sockaddr, MOMENT_NS, data) for data in (others, expected)])
+    traffic.count_sent([(data, PHONE, 1, None) for data in (others, expected)])
     way = SERVER.sockaddr + PHONE.sockaddr
-    assert [(each[1], each[3]) for each in ring.pop_batch(9)] == [(way, wanted)] * 2
+    assert [(each[1], each[3]) for each in ring.pop_batch(9)] == [(way, expected)] * 2
 
 
 def test_full_ring_drops_copies_without_blocking(child):
@@ -114,7 +117,7 @@ def test_worker_follows_current_traces(child):
     """A call that matched earlier is still traced after another trace is added."""
     traces, seen = child.tables.traces, []
     worker: Any = SimpleNamespace(internal_messages={})
-    traffic = TrafficStats(child.tables.slots.counters(3))
+    traffic = TrafficStats(child.tables.process_table.counters(3))
     worker.identity = SimpleNamespace(listeners=[SERVER])
     follower = TraceTapInstaller(child, worker, traffic)
     first = (
@@ -125,15 +128,15 @@ def test_worker_follows_current_traces(child):
         Trace(1, "alice", STATUS_PAGE_COLLECTOR, caller="alice"),
         Trace(2, "all", STATUS_PAGE_COLLECTOR),
     )
-    for wanted, data in (([], first), ([alice], first), ([alice, all_of_it], BYE), ([], BYE)):
-        traces.write(encode_traces(wanted))
-        worker.internal_messages[InternalMessage.TRACES](b"")
+    for expected, data in (([], first), ([alice], first), ([alice, all_of_it], BYE), ([], BYE)):
+        traces.write(encode_traces(expected))
+        worker.internal_messages[InternalMessage.TRACES_CHANGED](b"")
         traffic.count_received([(0, PHONE.sockaddr, MOMENT_NS, data)])
-        seen.append([copy[0] for copy in child.tables.traced.pop_batch(9)])
+        seen.append([copy[0] for copy in child.tables.traced_messages.pop_batch(9)])
     assert seen == [[], [1 << 1], [1 << 1 | 1 << 2], []]
     traces.write(encode_traces([all_of_it]))
     v6 = parse_address(b"2001:db8::1", 5060)
-    for listener, shown in (
+    for listener, address in (
         (SERVER, SERVER),
         (v6, v6),
         (address_with_transport(SERVER, TLS), SERVER),
@@ -144,8 +147,8 @@ def test_worker_follows_current_traces(child):
         follower.update_tap()
         assert traffic.tap is tap, "nothing has changed since"
         traffic.count_received([(1, PHONE.sockaddr, MOMENT_NS, BYE)])
-        ((_, way, _, _),) = child.tables.traced.pop_batch(9)
-        assert way == shown.sockaddr + PHONE.sockaddr
+        ((_, way, _, _),) = child.tables.traced_messages.pop_batch(9)
+        assert way == address.sockaddr + PHONE.sockaddr
 
 
 class World:
@@ -160,19 +163,22 @@ class World:
         return self
 
     def __exit__(self, *_: object) -> None:
-        for each in self.tracer._collectors.values():
-            each.close()
+        for collector in self.tracer._collectors.values():
+            collector.close()
 
     def order(self, order: bytes) -> list[Trace]:
-        ring = self.child.tables.traced
+        ring = self.child.tables.traced_messages
         ring.push(INTERNAL_LISTENER, b"", 0, order)
         self.tracer.run_iteration(self.now, 1_000_000)
         return decode_traces(self.child.tables.traces.read())
 
     def tap(self, own: Address) -> TraceTap:
         """Return a worker's tap for the current traces."""
-        traces, counters = decode_traces(self.child.tables.traces.read()), self.child.tables.slots
-        ring = self.child.tables.traced
+        traces, counters = (
+            decode_traces(self.child.tables.traces.read()),
+            self.child.tables.process_table,
+        )
+        ring = self.child.tables.traced_messages
         return TraceTap(ring, TraceSelector(traces), (own.sockaddr,), counters.counters(3))
 
     def begin(self, name: str, collector: str, ends_at: int = 2_000) -> list[Trace]:
@@ -184,16 +190,16 @@ class World:
 def test_traces_begin_and_end(child, lines, where):
     with World(child) as world:
         child.tables.inbox(0).pop_batch(9)
-        assert [each.number for each in world.begin("one", where)] == [1]
+        assert [trace.number for trace in world.begin("one", where)] == [1]
         told = [data for *_, data in child.tables.inbox(0).pop_batch(9)]
-        assert told == [bytes((InternalMessage.TRACES,))], "a worker does so at once"
+        assert told == [bytes((InternalMessage.TRACES_CHANGED,))], "a worker does so at once"
         for number in range(bounds.MAX_TRACES + 3):
-            found = world.begin(f"more {number}", where)
-        assert len(found) == bounds.MAX_TRACES
+            traces = world.begin(f"more {number}", where)
+        assert len(traces) == bounds.MAX_TRACES
         assert len(world.order(b'{"end":"one"}')) == bounds.MAX_TRACES - 1
         # a restarted tracer continues the traces that need no connection
         with World(child) as successor:
-            assert decode_traces(child.tables.traces.read()) == found[1:]
+            assert decode_traces(child.tables.traces.read()) == traces[1:]
             successor.tracer.run_iteration(0.0, 2_000_000)
         assert decode_traces(child.tables.traces.read()) == []
     assert "time limit reached" in lines[-1]
@@ -208,7 +214,7 @@ def test_traces_begin_and_end(child, lines, where):
     ],
 )
 def test_copy_has_source_and_destination_but_no_credentials(child, own, phone, protocol):
-    login = BYE.replace(b"\r\n\r\n", b"\r\nAuthorization: Digest a\r\n\r\n")
+    credentials = BYE.replace(b"\r\n\r\n", b"\r\nAuthorization: Digest a\r\n\r\n")
     ends = [phone.hostport, own.hostport]
     child.config = with_setting(child.config, "node", "id", 12)
     with hep.Collector("udp", 5.0) as collector, World(child) as world:
@@ -219,22 +225,22 @@ def test_copy_has_source_and_destination_but_no_credentials(child, own, phone, p
         ):
             world.begin(name, where)
         tap = world.tap(own)
-        tap.trace_received([(0, phone.sockaddr, MOMENT_NS, login)])
+        tap.trace_received([(0, phone.sockaddr, MOMENT_NS, credentials)])
         tap.trace_sent([(BYE, phone, 0, None)])
         assert world.tracer.run_iteration(0.0, 1_000_000) == BATCH_INTERVAL_MS
         there, back = collector.wait_for_line("BYE", 2)
     source, to = (each.decode().replace("[", "").replace("]", "") for each in ends)
-    shown = login.replace(b"Digest a", b"left out")
+    shown = credentials.replace(b"Digest a", b"left out")
     assert there == hep.CapturedMessage(
         f"{source} -> {to}", protocol, 1_766_300_000.123456, 12, "1", shown
     )
     assert back.way == f"{to} -> {source}"
-    kept = TracedMessageStore.open_shared(
+    traced_messages = TracedMessageStore.open_shared(
         str(child.config.node.runtime_dir / TRACED_MESSAGES_FILE)
     ).messages_for_call(b"1", 9)
-    assert kept[0] == (MOMENT_NS // 1_000, *ends, b"1", shown)
-    assert [each[1:3] for each in kept] == [(*ends,), (*ends[::-1],)]
-    assert child.tables.slots.counters(child.slot).get(TRACED) == 2
+    assert traced_messages[0] == (MOMENT_NS // 1_000, *ends, b"1", shown)
+    assert [each[1:3] for each in traced_messages] == [(*ends,), (*ends[::-1],)]
+    assert child.tables.process_table.counters(child.process_row).get(TRACED) == 2
 
 
 def test_configured_trace_never_expires(child):
@@ -243,8 +249,8 @@ def test_configured_trace_never_expires(child):
         world.begin("for ever", f"udp:127.0.0.1:{free_port()}", ends_at=0)
         world.tap(SERVER).trace_received([(0, PHONE.sockaddr, MOMENT_NS, BYE)] * 3)
         world.tracer.run_iteration(0.0, 9_000_000), world.tracer.run_iteration(0.0, 9_000_000)
-        assert [each.name for each in decode_traces(child.tables.traces.read())] == ["for ever"]
-        assert child.tables.slots.counter_total(TRACE_DROPS) == 2
+        assert [trace.name for trace in decode_traces(child.tables.traces.read())] == ["for ever"]
+        assert child.tables.process_table.counter_total(TRACE_DROPS) == 2
         world.tap(SERVER).trace_received([(0, PHONE.sockaddr, MOMENT_NS, BYE)] * MESSAGES_PER_BATCH)
         turns = [world.tracer.run_iteration(0.0, 9_000_000) for _ in range(2)]
         assert turns == [0, BATCH_INTERVAL_MS], "there may be more"
@@ -301,21 +307,25 @@ def test_unavailable_message_file_is_retried(child, lines, is_held, kept, told):
 
 def test_reload_changes_collector_of_configured_trace(child):
     def traced() -> list[tuple[str, str]]:
-        return [(each.name, each.collector) for each in decode_traces(child.tables.traces.read())]
+        return [
+            (trace.name, trace.collector) for trace in decode_traces(child.tables.traces.read())
+        ]
 
     with World(child) as world:
-        for wanted in ("udp:127.0.0.1:9", "udp:127.0.0.1:10", None, "udp:127.0.0.1:9"):
+        for expected in ("udp:127.0.0.1:9", "udp:127.0.0.1:10", None, "udp:127.0.0.1:9"):
             candidate = copy.copy(child)
-            candidate.config = child.config.model_copy(update={"trace": TraceSettings(hep=wanted)})
-            commit, child.config = child.prepare(candidate), candidate.config
+            candidate.config = child.config.model_copy(
+                update={"trace": TraceSettings(hep=expected)}
+            )
+            commit, child.config = child.prepare_reload(candidate), candidate.config
             commit()
-            assert traced() == ([(CONFIGURED_TRACE_NAME, wanted)] if wanted else [])
+            assert traced() == ([(CONFIGURED_TRACE_NAME, expected)] if expected else [])
         world.order(b'{"on":false}')
         assert traced() == []
         world.order(b'{"on":true}')
         assert len(traced()) == 1
         world.order(b'{"on":false}')
-        child.prepare(child)()
+        child.prepare_reload(child)()
         assert len(traced()) == 1, "the file says so"
 
 
@@ -339,7 +349,8 @@ def test_disabled_trace_stays_disabled_after_tracer_crash(child, orders, reloads
         child.revision_board.commit_or_withdraw(should_commit=reloads),
     )
     for _ in range(2):
-        ConfigReloadFollower(child.revision_board, child.slot)  # as at the start of every process
+        # as at the start of every process
+        ConfigReloadFollower(child.revision_board, child.process_row)
         with World(child):
             assert len(decode_traces(child.tables.traces.read())) == is_on
 
@@ -353,7 +364,7 @@ def test_collector_connection_is_closed_when_trace_ends(child, is_asked_for):
             world.begin("one", url if is_asked_for else STATUS_PAGE_COLLECTOR)
             collector, *_ = world.tracer._collectors.values()
             with listener.accept()[0] as there:
-                child.prepare(child)()  # a reload leaves it connected
+                child.prepare_reload(child)()  # a reload leaves it connected
                 world.order(b'{"end":"one"}' if is_asked_for else b'{"on":false}')
                 assert (collector.sock, there.recv(9)) == (None, b"")
 
@@ -380,14 +391,16 @@ def test_copy_goes_to_matching_traces_and_expires(child, lines):
         world.begin("one", STATUS_PAGE_COLLECTOR), world.begin("two", there)
         assert f"trace started name=two collector={there}" in lines[-1]
         for bit in (1, 3):
-            child.tables.traced.push(1 << bit, way, 1_000_000_000_000, BYE)
+            child.tables.traced_messages.push(1 << bit, way, 1_000_000_000_000, BYE)
         with listener.accept()[0] as two:
             world.order(b'{"end":"someone"}')
             with World(child):  # a restarted tracer does not have this connection
-                assert [each.name for each in decode_traces(child.tables.traces.read())] == ["one"]
+                assert [trace.name for trace in decode_traces(child.tables.traces.read())] == [
+                    "one"
+                ]
             world.order(b'{"end":"two"}')
             assert 'trace ended name=two reason="stopped by command"' in lines[-1]
-            assert (two.recv(9), child.tables.slots.counter_total(TRACED)) == (b"", 1)
+            assert (two.recv(9), child.tables.process_table.counter_total(TRACED)) == (b"", 1)
         for wall_ms, kept in ((1_100_000, 1), (9_000_000_000, 0)):
             wait_ms = world.tracer.run_iteration(time.monotonic() + wall_ms, wall_ms)
             assert len(TracedMessageStore.open_shared(str(path)).messages_for_call(b"1", 9)) == kept
@@ -510,22 +523,22 @@ def test_initially_unreachable_collector_gets_later_packets():
 def test_requested_trace_allows_five_seconds_for_collector_to_listen():
     """The collector ends the trace by closing the connection."""
     port = free_port()
-    asker = create_trace_collector(Trace(1, "x", f"tcp:127.0.0.1:{port}", ends_at=9), 0.0)
+    requester = create_trace_collector(Trace(1, "x", f"tcp:127.0.0.1:{port}", ends_at=9), 0.0)
     for now, ended in ((0.0, ""), (4.9, ""), (5.0, "Connection refused")):
-        while asker.next_connect_at <= now:
-            asker.poll(now)
-        assert asker.end_reason == ended
-    asker.end_reason = ""
+        while requester.next_connect_at <= now:
+            requester.poll(now)
+        assert requester.end_reason == ended
+    requester.end_reason = ""
     with socket.create_server(("127.0.0.1", port)) as listener:
-        asker.poll(5.09)
-        assert asker.sock is None, "it is called ten times a second"
-        while not asker.is_up:
-            asker.poll(5.1)
+        requester.poll(5.09)
+        assert requester.sock is None, "it is called ten times a second"
+        while not requester.is_up:
+            requester.poll(5.1)
         with listener.accept()[0] as panel:
-            panel.send(b"it may speak"), asker.poll(5.2)
-            assert not asker.end_reason
-        asker.poll(5.3)
-        assert asker.end_reason == "the collector closed the connection"
+            panel.send(b"it may speak"), requester.poll(5.2)
+            assert not requester.end_reason
+        requester.poll(5.3)
+        assert requester.end_reason == "the collector closed the connection"
 
 
 def test_trace_without_listener_ends_after_five_seconds(child, lines):

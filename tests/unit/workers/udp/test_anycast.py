@@ -38,8 +38,8 @@ def siblings_at(world: World, mailbox: Mailbox, number: int = 2) -> AnycastRoute
 class Node:
     """Node 2 of two, which has a replica of a call that node 1 is setting up."""
 
-    def __init__(self, folder: Path, options: str = "") -> None:
-        self.flow = Flow(folder)
+    def __init__(self, directory: Path, options: str = "") -> None:
+        self.flow = Flow(directory)
         self.flow.run(
             [
                 f"world dialogs=100 {options}",
@@ -50,18 +50,18 @@ class Node:
             ]
         )
         self.world = self.flow.world
-        self.world.worker.trying_after = 0.2
+        self.world.worker.trying_delay_s = 0.2
         self.mailbox = Mailbox.open(1 << 16)
         self.anycast_router = siblings_at(self.world, self.mailbox)
 
     def gets(self, data: bytes) -> int:
         """Receive `data` and return the node it is forwarded to, or 0 if it is handled here."""
         taken = self.anycast_router.divert_if_not_local(0, PHONE, data)
-        node = self.told(data)
+        node = self.target_node(data)
         assert taken == bool(node)
         return node
 
-    def told(self, data: bytes = b"") -> int:
+    def target_node(self, data: bytes = b"") -> int:
         """Return the node to which the clusterer was asked to send a datagram, or 0 if none."""
         told = self.mailbox.pop_messages(9)
         if not told:
@@ -114,7 +114,9 @@ def test_multi_digit_node_id_in_via_is_recognized(node, own):
 
 
 def test_via_contains_node_id(node):
-    assert node.world.worker.identity.vias == (b"Via: SIP/2.0/UDP 192.0.2.100:5060;node=2;branch=",)
+    assert node.world.worker.identity.via_prefixes == (
+        b"Via: SIP/2.0/UDP 192.0.2.100:5060;node=2;branch=",
+    )
 
 
 def test_invite_retransmission_and_cancel_go_to_node_setting_up_call(node):
@@ -172,10 +174,10 @@ def test_cancel_waits_for_dialog_replication(node):
     invite = alice.request("INVITE", "sip:bob@example.com")
     cancel = alice.cancel()
     assert node.anycast_router.divert_if_not_local(0, PHONE, cancel)
-    assert node.told() == 0
+    assert node.target_node() == 0
     node.flow.deliver(alice, invite)
     node.flow.run(["wait 0.1"])
-    assert node.told() == 1
+    assert node.target_node() == 1
     assert node.anycast_router.held_request_count == 0
 
 
@@ -192,15 +194,15 @@ def test_reinvite_waits_for_dialog_replication(node):
     again = alice.in_dialog("INVITE")
     store = node.world.worker.dialogs.store
     call = node.world.worker.dialogs.match_dialog(parse(again))
-    assert store.remove_record(call.key, call.stamp)
+    assert store.remove_record(call.key, call.commit_stamp)
     assert node.gets(again.replace(b"INVITE", b"ACK")) == 0, "it says itself where it goes"
     assert node.gets(again.replace(DIALOG_ID_PARAM, b"")) == 0, "of such a call there is no news"
     assert node.gets(again.replace(b";tag=" + parse(again).to_tag, b"")) == 0, "it begins a call"
     assert node.anycast_router.divert_if_not_local(0, PHONE, again)
-    assert node.told() == 0
+    assert node.target_node() == 0
     store.commit_record(call.key, 0, call.encoded_record)
     node.flow.run(["wait 1"])
-    assert node.told(again) == 1
+    assert node.target_node(again) == 1
 
 
 @pytest.mark.parametrize("policy", ["hides", "hides_by_users", "stands_between"])
@@ -226,10 +228,10 @@ def test_request_in_topology_hidden_call_waits_for_replication(tmp_path, policy,
     assert node.gets(request) == 0, "who hides no calls hears of none"
     node.world.worker.features[TopologyHiding].used_by_policy = True
     assert node.anycast_router.divert_if_not_local(0, PHONE, request)
-    assert node.told() == 0
+    assert node.target_node() == 0
     store.commit_record(key, 0, call)
     node.flow.run(["wait 1"])
-    assert node.told(request) == 2
+    assert node.target_node(request) == 2
     assert node.anycast_router.held_request_count == 0
 
 
@@ -239,7 +241,7 @@ def test_cancel_of_unknown_call_is_handled_locally_after_timeout(node):
     told = []
     for pause in (0.49, 0.02, 1):
         node.flow.run([f"wait {pause}"])
-        told.append(node.told())
+        told.append(node.target_node())
     assert told == [0, 2, 0]
 
 
@@ -251,7 +253,7 @@ def test_cancel_waits_long_enough_for_announcement_of_pending_invite(node):
     node.flow.run(["wait 0.49"])
     node.anycast_router.on_copy_from_peer(b"\1\0" + invite)
     node.flow.run(["wait 0.02"])
-    assert node.told(cancel) == 1
+    assert node.target_node(cancel) == 1
 
 
 def test_node_without_dialog_tracking_handles_all_calls(tmp_path):
@@ -298,7 +300,7 @@ def test_oldest_announced_invites_are_evicted(node, monkeypatch):
 def test_invite_is_announced_while_policy_waits(tmp_path):
     flow, told = Flow(tmp_path), []
     flow.run(["world policy=thoughtful", "phone alice 192.0.2.1:5060"])
-    flow.world.worker.trying_after = 0.2
+    flow.world.worker.trying_delay_s = 0.2
     flow.world.worker.send_to_anycast_peers = told.append
     assert flow.run(["invite alice bob", "wait 0.9"]) == []
     assert told == [flow.phones["alice"].sent_before("INVITE")]
@@ -330,7 +332,7 @@ def test_branch_on_other_node_is_cancelled_when_call_setup_ends(tmp_path, ending
     """Both nodes have forwarded the INVITE, and each gets responses from one of two phones."""
     flows, told = [Flow(tmp_path / name) for name in ("one", "two")], []
     for flow, phone in zip(flows, ("desk", "bob"), strict=True):
-        flow.folder.mkdir()
+        flow.directory.mkdir()
         flow.run(["world dialogs=100", "phone alice 192.0.2.1:5060"])
         flow.run(["registered bob 192.0.2.2:5060", "registered desk 192.0.2.3:5060 user=bob"])
         flow.run(["invite alice bob", f"reply {phone} 180"])

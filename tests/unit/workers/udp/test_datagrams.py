@@ -62,13 +62,13 @@ def ours() -> Iterator[DatagramSocket]:
 
 @pytest.fixture
 def peers() -> Iterator[list[socket.socket]]:
-    made = [socket.socket(socket.AF_INET, socket.SOCK_DGRAM) for _ in range(PEERS)]
-    for peer in made:
+    socks = [socket.socket(socket.AF_INET, socket.SOCK_DGRAM) for _ in range(PEERS)]
+    for peer in socks:
         peer.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 << 20)
         peer.bind(("127.0.0.1", 0))
         peer.settimeout(20)
-    yield made
-    for peer in made:
+    yield socks
+    for peer in socks:
         peer.close()
 
 
@@ -186,7 +186,7 @@ def dispatch(inboxes: list[Inbox]) -> CallDispatcher:
     """Return the dispatcher of worker 0 of two. Worker 1 never sleeps, so it needs no eventfd."""
     from workers.udp.dispatch import CallDispatcher
 
-    counters = ProcessTable.create(None, 1, ids.COUNT).counters(0)
+    counters = ProcessTable.create(None, 1, ids.COUNTER_COUNT).counters(0)
     shards = ShardTable.create(None, 2)
     return CallDispatcher(0, shards, list(inboxes), [-1, -1], counters)
 
@@ -233,9 +233,9 @@ def test_redirected_or_banned_datagram_does_not_block_later_ones(ours, peers, di
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as banned:
         banned.bind((stranger, 0))
         banned.sendto(b"REGISTER banned", port_of(ours))
-    kept, before = DrainingCalls.create(None), of_the_other(b"REGISTER sip:a")
-    kept.add(datagram_call_id_hash(before))
-    dispatch.set_draining_workers([DrainingWorker(1, kept, dispatch.inboxes[1], (0,))])
+    draining_calls, before = DrainingCalls.create(None), of_the_other(b"REGISTER sip:a")
+    draining_calls.add(datagram_call_id_hash(before))
+    dispatch.set_draining_workers([DrainingWorker(1, draining_calls, dispatch.inboxes[1], (0,))])
     for data in (b"REGISTER theirs", before, b"REGISTER ours"):
         peers[0].sendto(data, port_of(ours))
     assert received(ours, dispatch, dispatch.inboxes) == ([b"REGISTER ours"], [before])
@@ -348,10 +348,10 @@ def test_nat_ping_responses_are_collected_separately(ours, peers, dispatch, inbo
     head = b"SIP/2.0 404 Not Found\r\nVia: SIP/2.0/UDP 192.0.2.1:5060;branch=z9hG4bK"
     tail = b";rport=5060\r\nCall-ID: a@b\r\nCSeq: 1 OPTIONS\r\n\r\n"
     pong, other = head + b"nat0000cafe" + tail, head + b"nat0000cafe1" + tail
-    for wanted in (None, []):
-        dispatch.keepalive_responses = wanted
+    for expected in (None, []):
+        dispatch.keepalive_responses = expected
         for data in (pong, other, pong[:79]):
             peers[0].sendto(data, port_of(ours))
         here, there = received(ours, dispatch, inboxes)
-        assert len(here + there) == (3 if wanted is None else 2)
+        assert len(here + there) == (3 if expected is None else 2)
     assert dispatch.keepalive_responses == [404 << 32 | 0xCAFE]

@@ -39,7 +39,7 @@ class Post:
 
     def __init__(self) -> None:
         self.inboxes = [Inbox.create(None, 65_536), Inbox.create(None, 65_536), None]
-        self.slots = ProcessTable.create(None, 1, ids.COUNT)
+        self.slots = ProcessTable.create(None, 1, ids.COUNTER_COUNT)
         shards = ShardTable.create(None, 2)
         self.dispatch = CallDispatcher(0, shards, self.inboxes, [-1] * 6, self.slots.counters(0))
         self.kept = DrainingCalls.create()
@@ -88,7 +88,7 @@ def test_draining_call_goes_to_old_worker_with_its_listener_number(owner):
     assert post.gets(data) == owner
     post.kept.add(call)
     post.dispatch.set_draining_workers([])
-    assert post.dispatch.predecessors is None
+    assert post.dispatch.draining_workers is None
     assert post.gets(data) == owner
 
 
@@ -152,8 +152,8 @@ def test_full_inbox_rejects_message(child):
 
 def test_broadcast_reaches_all_workers(child):
     for place in (0, 1):
-        child.tables.places.init_slot(place, 2, WorkerCommand.DRAIN)
-    child.tables.places.announce_change()
+        child.tables.worker_table.init_slot(place, 2, WorkerCommand.DRAIN)
+    child.tables.worker_table.announce_change()
     broadcast_to_workers(child, 1, b"news")
     assert [child.tables.inbox(place).pop_batch(9)[0][-1] for place in (0, 1)] == [b"\1news"] * 2
     while send_internal_message(child, 0, 1, bytes(60_000)):
@@ -164,32 +164,34 @@ def test_broadcast_reaches_all_workers(child):
 
 def test_worker_started_after_sender_receives_messages(child):
     """The worker's files are mapped on demand."""
-    place, folder, tables = 5, child.config.node.runtime_dir, child.tables
-    inbox = Inbox.create(str(folder / inbox_file_name(place)), 65_536)
-    kept = DrainingCalls.create(str(folder / draining_calls_file_name(place)))
+    place, directory, tables = 5, child.config.node.runtime_dir, child.tables
+    inbox = Inbox.create(str(directory / inbox_file_name(place)), 65_536)
+    draining_calls = DrainingCalls.create(str(directory / draining_calls_file_name(place)))
     for each in (0, place):  # the first has no draining calls
-        tables.places.init_slot(each, 2, WorkerCommand.DRAIN)
-    tables.places.announce_change()
-    kept.add(hash_call_id(b"old"))
-    assert [tables.inboxes[place], tables.kept[place]] == [None, None]
+        tables.worker_table.init_slot(each, 2, WorkerCommand.DRAIN)
+    tables.worker_table.announce_change()
+    draining_calls.add(hash_call_id(b"old"))
+    assert [tables.inboxes[place], tables.draining_calls[place]] == [None, None]
     for number in (1, 2):
         assert send_internal_message(child, place, number, b"errand")
         assert send_to_call_owner(child, b"old", number, b"call")
     told = [data for *_, data in inbox.pop_batch(9)]
     assert told == [b"\1errand", b"\1call", b"\2errand", b"\2call"]
-    assert None not in (tables.inboxes[place], tables.kept[place]), "each is mapped once"
+    assert None not in (tables.inboxes[place], tables.draining_calls[place]), "each is mapped once"
     assert not send_internal_message(child, CLUSTERER, 1, b"there is none")
     streams = WorkerDispatcher(child)
     streams.refresh_draining_workers()
     phone = parse_address(b"192.0.2.1", 5060)
     streams.dispatch(hash_call_id(b"old"), FIRST_STREAM_LISTENER, phone, 9, b"BYE")
     assert inbox.pop_batch(9) == [(FIRST_STREAM_LISTENER, phone.sockaddr, 9, b"BYE")]
-    assert tables.slots.counter_total(ids.HANDED_OFF) == 1
+    assert tables.process_table.counter_total(ids.HANDED_OFF) == 1
     for _ in range(9):
         streams.dispatch(hash_call_id(b"old"), FIRST_STREAM_LISTENER, phone, 9, bytes(20_000))
     lost = 9 - len(inbox.pop_batch(9))
     assert lost
-    counted = [tables.slots.counter_total(each) for each in (ids.HANDED_OFF, ids.INBOX_FULL)]
+    counted = [
+        tables.process_table.counter_total(each) for each in (ids.HANDED_OFF, ids.INBOX_FULL)
+    ]
     assert counted == [10 - lost, lost]
 
 
@@ -229,9 +231,9 @@ def test_expired_messages_are_not_retried(child):
 
 
 def test_draining_worker_keeps_calls_it_sent_requests_in():
-    kept, live = DrainingCalls.create(), {5, 6}
+    draining_calls, live = DrainingCalls.create(), {5, 6}
     layer: Any = SimpleNamespace(call_id_hashes=lambda: set(live))
-    publisher = DrainingCallPublisher(kept, layer)
+    publisher = DrainingCallPublisher(draining_calls, layer)
     texts = [b"BYE sip:a SIP/2.0\r\nCall-ID: %b\r\n\r\n" % name for name in (b"x", b"y")]
     sent = [(texts[0], 7), (texts[0], 0)]
     publisher.publish_outgoing_calls(
@@ -239,9 +241,15 @@ def test_draining_worker_keeps_calls_it_sent_requests_in():
     )
     publisher.publish_outgoing_calls([(texts[1], None, 0, None)])
     calls = 5, 7, *map(datagram_call_id_hash, texts)
-    assert [kept.contains_call(call) for call in (6, *calls)] == [True, True, True, True, False]
+    assert [draining_calls.contains_call(call) for call in (6, *calls)] == [
+        True,
+        True,
+        True,
+        True,
+        False,
+    ]
     live.symmetric_difference_update({5, 7})
     publisher.unpublish_finished_calls()
-    assert [kept.contains_call(call) for call in calls] == [False, True, False, False]
+    assert [draining_calls.contains_call(call) for call in calls] == [False, True, False, False]
     publisher.publish_call(5)
-    assert kept.contains_call(5), "another call of the same name"
+    assert draining_calls.contains_call(5), "another call of the same name"

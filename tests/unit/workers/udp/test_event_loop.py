@@ -87,7 +87,7 @@ def test_send_failure_is_logged_with_reason(loop, world):
         loop.socket_by_listener[0] = sender
         everybody = parse_address(b"127.255.255.255", 5060)
         gone = address_with_transport(PEER, TLS, 7)
-        loop.layer.outbox = [(OPTIONS_REQUEST, everybody, 0, None)] * 2
+        loop.transaction_layer.outbox = [(OPTIONS_REQUEST, everybody, 0, None)] * 2
         loop.send_outbox()
         assert (loop.counters.get(ids.SEND_ERRORS), loop.counters.get(ids.SENT_DATAGRAMS)) == (2, 0)
         del world.log.events[1:]
@@ -146,14 +146,14 @@ def test_only_readable_sockets_are_read(loop):
 
 def test_neighbour_sockets_are_read_when_epoll_reports_them(loop):
     fds = [loop.wake_fd + n for n in (1, 2, 3)]
-    loop.neighbours = {fds[0]: Queued(1_000, 3), fds[1]: Queued(1_000, 4)}
+    loop.neighbour_sockets = {fds[0]: Queued(1_000, 3), fds[1]: Queued(1_000, 4)}
     loop.by_descriptor = {fds[2]: Queued(1_000, 1)}
     loop.run_iteration()
     assert loop.wait_for_events(lambda timeout, most: [(fd, select.EPOLLIN) for fd in fds]) == []
     loop.run_iteration(), loop.run_iteration()
     columns = ids.NEIGHBOUR_DATAGRAMS, ids.RECEIVED_DATAGRAMS, ids.TURNS
-    assert [loop.counters.get(each) for each in columns] == [7, 8, 1]
-    assert loop.neighbours[fds[0]].most_ns == loop.by_descriptor[fds[2]].most_ns > 0
+    assert [loop.counters.get(column) for column in columns] == [7, 8, 1]
+    assert loop.neighbour_sockets[fds[0]].most_ns == loop.by_descriptor[fds[2]].most_ns > 0
 
 
 def test_replacement_worker_detects_stall_since_predecessor_last_read(loop, world):
@@ -185,7 +185,7 @@ class Waiting:
 
 def test_datagrams_queued_during_stall_are_dropped(loop, world):
     loop.sockets_being_read.append(Waiting())  # type: ignore[arg-type]
-    loop.neighbours[9] = neighbour = Waiting()  # type: ignore[assignment]
+    loop.neighbour_sockets[9] = neighbour = Waiting()  # type: ignore[assignment]
     loop.run_iteration()
     loop.run_iteration()
     assert loop.sockets_being_read[0].waits == 3
@@ -280,23 +280,23 @@ def test_batch_size_halves_after_slow_iteration_and_doubles_after_fast(loop, mon
 
 
 def test_standing_queue_activates_load_shedder(loop, world):
-    shedder = world.worker.shedder
+    shedder = world.worker.load_shedder
     loop.sockets_being_read.append(Queued(40_000_000, BATCH - 1))  # type: ignore[arg-type]
     assert not loop.run_iteration()
     assert (loop.waited_ns, loop.backlog_ns) == (40_000_000, 0)
-    assert not shedder.active
+    assert not shedder.is_shedding
     loop.sockets_being_read += [Queued(30_000_000), Queued(20_000_000)]  # type: ignore[list-item]
     assert loop.run_iteration()
     assert (loop.waited_ns, loop.backlog_ns) == (40_000_000, 30_000_000)
-    assert shedder.active
+    assert shedder.is_shedding
     assert shedder.reject_cutoff_ns == 0
 
 
 def test_lateness_is_judged_by_receive_timestamp(loop, world):
-    shedder = world.worker.shedder
+    shedder = world.worker.load_shedder
     loop.sockets_being_read.append(Queued(600_000_000, 1))  # type: ignore[arg-type]
     loop.run_iteration()
-    assert shedder.active
+    assert shedder.is_shedding
     assert shedder.is_too_old_to_reject
     loop.inbox.push(0, PEER.sockaddr, came_ns := time.time_ns() - 900_000_000, b"\r\n")
     loop.inbox.push(0, PEER.sockaddr, came_ns + 200_000_000, b"\r\n")
@@ -312,7 +312,7 @@ def test_lateness_is_judged_by_receive_timestamp(loop, world):
     loop.inbox.push(0xFFFF, b"", 0, b"\0")  # internal messages have no timestamp
     loop.run_iteration()
     assert loop.waited_ns == 0
-    assert not shedder.active
+    assert not shedder.is_shedding
     assert not shedder.is_too_old_to_reject
 
 
@@ -350,7 +350,7 @@ def test_nat_ping_responses_are_batched_while_otherwise_idle(loop, monkeypatch):
     sock, now, naps, found = Answered(1_000, 0), [1_000.0], [], []
     monkeypatch.setattr(time, "monotonic", lambda: now[-1])
     monkeypatch.setattr(time, "sleep", naps.append)
-    loop.dispatch.keepalive_responses, loop.sockets_being_read, loop.by_descriptor = (
+    loop.dispatcher.keepalive_responses, loop.sockets_being_read, loop.by_descriptor = (
         [],
         [sock],
         {5: sock},
@@ -394,7 +394,7 @@ def test_loop_does_not_sleep_while_inbox_has_messages(loop):
 def test_all_sockets_use_current_flood_guard(loop):
     own, others = Waiting(), Waiting()
     loop.sockets.append(own)  # type: ignore[arg-type]
-    loop.neighbours[5] = others  # type: ignore[assignment]
+    loop.neighbour_sockets[5] = others  # type: ignore[assignment]
     sources = FloodSourceTable.create(None, 64, unit=1_000, density=5, seed=7)
     columns = ids.FLOOD_STOPPED, ids.FLOOD_DISPLACED
     for guard in (FloodGuard(sources, loop.counters, *columns, lambda *_: None), None):
@@ -432,11 +432,15 @@ def test_messages_are_sent_from_their_listeners_socket(loop, world):
     loop.socket_by_listener.update(senders)
     loop.sockets.extend(senders.values())
     caller, nobody = Caller(), parse_address(b"192.0.2.9", 5060)
-    loop.layer.outbox = [(b"to 0", PEER, 0, None), (b"to 3", PEER, 3, None)]
+    loop.transaction_layer.outbox = [(b"to 0", PEER, 0, None), (b"to 3", PEER, 3, None)]
     senders[3].last_send_errno = errno.EMSGSIZE
-    loop.layer.send_stateless(b"x" * 999, nobody, 3)
-    loop.layer.send_request(b"z9hG4bKw", "OPTIONS", OPTIONS_REQUEST % 2, nobody, 0, Clumsy(), 0.0)
-    loop.layer.send_request(b"z9hG4bKx", "OPTIONS", OPTIONS_REQUEST % 1, nobody, 3, caller, 0.0)
+    loop.transaction_layer.send_stateless(b"x" * 999, nobody, 3)
+    loop.transaction_layer.send_request(
+        b"z9hG4bKw", "OPTIONS", OPTIONS_REQUEST % 2, nobody, 0, Clumsy(), 0.0
+    )
+    loop.transaction_layer.send_request(
+        b"z9hG4bKx", "OPTIONS", OPTIONS_REQUEST % 1, nobody, 3, caller, 0.0
+    )
     loop.send_outbox()
     assert [each.sent for each in senders.values()] == [[b"to 0"], [b"to 3"]]
     assert (caller.failures, loop.counters.get(ids.INTERNAL_ERRORS)) == (1, 1)
@@ -453,7 +457,7 @@ def test_listen_handles_internal_messages_and_returns_sip_messages(loop):
     loop.once_per_second_tasks.append(lambda: heard.append(b"a second"))
     before = time.monotonic()
     assert [data for *_, data in loop.process_internal_messages()] == [OPTIONS_REQUEST % 1]
-    assert (heard, loop.layer.outbox) == ([b"news", b"a second"], [])
+    assert (heard, loop.transaction_layer.outbox) == ([b"news", b"a second"], [])
     assert before <= loop.worker.now <= time.monotonic()
 
 
@@ -469,12 +473,12 @@ def test_loop_sleeps_until_next_timer(loop, monkeypatch):
     for loop.max_sleep_s in (0.5, 0.2):
         loop.wait_for_events(sleep)
     for seconds in (9.0, 0.05, 0.001):
-        loop.layer.timers.start(now, seconds, TimerOwner(), 0)
+        loop.transaction_layer.timers.start(now, seconds, TimerOwner(), 0)
         loop.wait_for_events(sleep)
-    loop.layer.outbox = [(b"", PEER, 0, None)]
+    loop.transaction_layer.outbox = [(b"", PEER, 0, None)]
     loop.wait_for_events(sleep)
     assert slept == [0.3, 0.2, IDLE_SECONDS, 0.05, BRIEF, 0], "each second something is looked at"
-    loop.layer.outbox, loop.max_sleep_s, now = [], 0.5, now + 0.4
+    loop.transaction_layer.outbox, loop.max_sleep_s, now = [], 0.5, now + 0.4
     assert loop.poll_timeout_s() == 0.0, "to epoll less would be for ever"
 
 

@@ -17,7 +17,7 @@ from tests.support.workers.changed_settings import with_setting
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage
 from workers.settings.registrar_rules import build_registrar_rules
-from workers.udp.nat_pinger import PONGS_PER_MESSAGE, NatPinger
+from workers.udp.nat_pinger import RESPONSES_PER_MESSAGE, NatPinger
 from workers.udp.revision import build_server_identity
 from workers.udp.tap import TraceTap
 from workers.udp.traffic import TrafficStats
@@ -31,19 +31,19 @@ REGISTER = (
 )
 
 
-class Office:
+class Harness:
     """Phones behind one NAT and the pinger of worker 0 of two."""
 
     def __init__(self, child: ChildProcessContext, world: World) -> None:
-        child.index, child.slot = 0, 3
+        child.index, child.process_row = 0, 3
         self.child, self.world = child, world
         for n in range(PHONES):
             self.world.deliver(REGISTER % (n, n, n, n, n), address("198.51.100.7:5060"))
         self.traffic = TrafficStats(world.counters)
         loop: Any = SimpleNamespace(
-            dispatch=SimpleNamespace(keepalive_responses=None), traffic=self.traffic
+            dispatcher=SimpleNamespace(keepalive_responses=None), traffic=self.traffic
         )
-        self.dispatch = loop.dispatch
+        self.dispatch = loop.dispatcher
         self.pinger = NatPinger(child, world.worker, loop)
 
     def pinged(self, seconds: int = INTERVAL) -> int:
@@ -61,119 +61,123 @@ class Office:
 
 
 @pytest.fixture
-def office(child: ChildProcessContext, tmp_path_factory: pytest.TempPathFactory) -> Office:
-    return Office(child, World(tmp_path_factory.mktemp("world")))
+def harness(child: ChildProcessContext, tmp_path_factory: pytest.TempPathFactory) -> Harness:
+    return Harness(child, World(tmp_path_factory.mktemp("world")))
 
 
-def test_worker_pings_its_share_until_it_has_handed_over(office):
-    places = office.child.tables.places
-    office.pinged()
-    assert 0 < office.pinged() < PHONES
-    places.set_command(1, WorkerCommand.GONE)
+def test_worker_pings_its_share_until_it_has_handed_over(harness):
+    places = harness.child.tables.worker_table
+    harness.pinged()
+    assert 0 < harness.pinged() < PHONES
+    places.set_command(1, WorkerCommand.NO_WORKER)
     places.announce_change()
-    office.pinged()  # in this round the other worker's phones may be pinged twice
-    assert office.pinged() == PHONES
-    places.set_command(0, WorkerCommand.GONE)
+    harness.pinged()  # in this round the other worker's phones may be pinged twice
+    assert harness.pinged() == PHONES
+    places.set_command(0, WorkerCommand.NO_WORKER)
     places.announce_change()
-    assert office.pinged() == 0
+    assert harness.pinged() == 0
 
 
-def test_two_workers_ping_each_phone_once_between_them(office):
+def test_two_workers_ping_each_phone_once_between_them(harness):
     found = []
-    for office.child.index in (0, 1):
-        office.pinged()
-        found.append(office.pinged())
+    for harness.child.index in (0, 1):
+        harness.pinged()
+        found.append(harness.pinged())
     assert (sum(found), 0 in found) == (PHONES, False)
 
 
-def test_sole_worker_pings_all_phones_with_current_listeners_and_rules(office):
-    tables, worker, office.child.index = office.child.tables, office.world.worker, 1
-    tables.places.set_command(0, WorkerCommand.GONE)
-    tables.places.announce_change(), tables.shards.distribute_shards([1])
-    worker.identity = ServerIdentity([address("192.0.2.200:5060"), *office.world.listeners], ())
-    office.child.listeners = office.world.listeners
-    worker.registrar.rules = build_registrar_rules(office.child)
-    office.pinged()
-    assert (office.pinged(), office.listeners) == (PHONES, {1})
-    assert office.pinger.pings.editor.rules is worker.registrar.rules
+def test_sole_worker_pings_all_phones_with_current_listeners_and_rules(harness):
+    tables, worker, harness.child.index = harness.child.tables, harness.world.worker, 1
+    tables.worker_table.set_command(0, WorkerCommand.NO_WORKER)
+    tables.worker_table.announce_change(), tables.shards.distribute_shards([1])
+    worker.identity = ServerIdentity([address("192.0.2.200:5060"), *harness.world.listeners], ())
+    harness.child.listeners = harness.world.listeners
+    worker.registrar.rules = build_registrar_rules(harness.child)
+    harness.pinged()
+    assert (harness.pinged(), harness.listeners) == (PHONES, {1})
+    assert harness.pinger.pings.editor.rules is worker.registrar.rules
 
 
-def test_ping_response_over_connection_is_not_counted_as_dropped(office):
-    office.pinged(2 * INTERVAL)
-    assert office.world.deliver(office.answers[0], address("198.51.100.7:5060")) == []
-    assert [office.world.count(f"core:{what}_replies") for what in ("rcv", "drop")] == [1, 0]
+def test_ping_response_over_connection_is_not_counted_as_dropped(harness):
+    harness.pinged(2 * INTERVAL)
+    assert harness.world.deliver(harness.answers[0], address("198.51.100.7:5060")) == []
+    assert [harness.world.count(f"core:{what}_replies") for what in ("rcv", "drop")] == [1, 0]
 
 
-def test_worker_without_shards_sends_no_pings(office):
+def test_worker_without_shards_sends_no_pings(harness):
     """Neither does a worker that lacks the listener on which the phones registered."""
-    assert office.pinged(2 * INTERVAL)
-    worker, identity = office.world.worker, office.world.worker.identity
+    assert harness.pinged(2 * INTERVAL)
+    worker, identity = harness.world.worker, harness.world.worker.identity
     worker.identity = ServerIdentity([address("192.0.2.200:5060")], ())  # as after a reload
-    assert office.pinged() == 0
+    assert harness.pinged() == 0
     worker.identity = identity
-    office.child.tables.shards.distribute_shards([1])
-    assert office.pinged() == 0
+    harness.child.tables.shards.distribute_shards([1])
+    assert harness.pinged() == 0
 
 
 @pytest.mark.parametrize(("interval", "rounds"), [(15, 4), (60, 1), (0, 0)])
-def test_ping_interval_follows_settings(office, interval, rounds):
-    office.child.config = with_setting(office.child.config, "nat", "ping", interval)
-    office.child.tables.places.set_command(1, WorkerCommand.GONE)
-    office.child.tables.places.announce_change()
-    office.pinged(60)
-    assert office.pinged(60) == rounds * PHONES
-    assert (office.dispatch.keepalive_responses is None) == (interval == 0), (
+def test_ping_interval_follows_settings(harness, interval, rounds):
+    harness.child.config = with_setting(harness.child.config, "nat", "ping", interval)
+    harness.child.tables.worker_table.set_command(1, WorkerCommand.NO_WORKER)
+    harness.child.tables.worker_table.announce_change()
+    harness.pinged(60)
+    assert harness.pinged(60) == rounds * PHONES
+    assert (harness.dispatch.keepalive_responses is None) == (interval == 0), (
         "else nobody looks for answers"
     )
 
 
 @pytest.mark.parametrize(("anycast", "named"), [(False, b""), (True, b";node=17")])
-def test_anycast_nodes_mark_their_pings(office, anycast, named):
-    cluster = office.child.config.cluster.model_copy(update={"anycast": anycast})
-    config = with_setting(office.child.config, "node", "id", 17)
-    office.child.config = config.model_copy(update={"cluster": cluster})
-    office.pinged(1)
-    office.child.listeners = [address("192.0.2.1:5060")]
-    (via,) = build_server_identity(office.child).vias
-    assert (office.pinger.pings.node_parameter, b";node=17" in via) == (named, anycast)
+def test_anycast_nodes_mark_their_pings(harness, anycast, named):
+    cluster = harness.child.config.cluster.model_copy(update={"anycast": anycast})
+    config = with_setting(harness.child.config, "node", "id", 17)
+    harness.child.config = config.model_copy(update={"cluster": cluster})
+    harness.pinged(1)
+    harness.child.listeners = [address("192.0.2.1:5060")]
+    (via,) = build_server_identity(harness.child).via_prefixes
+    assert (harness.pinger.pings.node_parameter, b";node=17" in via) == (named, anycast)
 
 
-def test_response_to_other_workers_ping_is_forwarded(office):
-    assert office.pinged(2 * INTERVAL) == office.world.count("sipherd:nat_pings")
-    office.dispatch.keepalive_responses = [*office.keepalive_responses[-3:], 481 << 32 | 7]
-    office.pinged(1)
-    own, other = (office.child.tables.inbox(place).pop_batch(9) for place in (0, 1))
+def test_response_to_other_workers_ping_is_forwarded(harness):
+    assert harness.pinged(2 * INTERVAL) == harness.world.count("sipherd:nat_pings")
+    harness.dispatch.keepalive_responses = [*harness.keepalive_responses[-3:], 481 << 32 | 7]
+    harness.pinged(1)
+    own, other = (harness.child.tables.inbox(place).pop_batch(9) for place in (0, 1))
     assert own == []
-    assert [data for *_, data in other] == [bytes((InternalMessage.PONGS, 7, 0, 0, 0))]
-    assert office.world.count("core:rcv_replies") == 4
+    assert [data for *_, data in other] == [bytes((InternalMessage.NAT_PING_RESPONSES, 7, 0, 0, 0))]
+    assert harness.world.count("core:rcv_replies") == 4
     codes = [
-        office.world.counters.get(RECEIVED_BY_STATUS_COLUMN + code - FIRST_STATUS_CODE)
+        harness.world.counters.get(RECEIVED_BY_STATUS_COLUMN + code - FIRST_STATUS_CODE)
         for code in (200, 481)
     ]
     assert codes == [3, 1]
-    office.dispatch.keepalive_responses, office.child.index = (
-        list(range(1 << 20, (1 << 20) + PONGS_PER_MESSAGE + 9)),
+    harness.dispatch.keepalive_responses, harness.child.index = (
+        list(range(1 << 20, (1 << 20) + RESPONSES_PER_MESSAGE + 9)),
         1,
     )
-    office.pinged(1)
-    told = [data[1:] for *_, data in office.child.tables.inbox(0).pop_batch(9)]
+    harness.pinged(1)
+    told = [data[1:] for *_, data in harness.child.tables.inbox(0).pop_batch(9)]
     assert array("I", b"".join(told)).tolist() == list(
-        range(1 << 20, (1 << 20) + PONGS_PER_MESSAGE + 9)
+        range(1 << 20, (1 << 20) + RESPONSES_PER_MESSAGE + 9)
     )
 
 
-def test_ping_response_received_by_other_worker_is_recorded(office):
-    assert office.pinged(2 * INTERVAL)
-    one, other = [each & 0xFFFFFFFF for each in office.keepalive_responses[-2:]]
-    office.world.worker.internal_messages[InternalMessage.PONGS](array("I", [one]).tobytes())
-    assert office.pinger.pings.record_ping_responses([one, other], office.world.worker.wall_ms) == [
-        one
+def test_ping_response_received_by_other_worker_is_recorded(harness):
+    assert harness.pinged(2 * INTERVAL)
+    one, other = [
+        keepalive_response & 0xFFFFFFFF for keepalive_response in harness.keepalive_responses[-2:]
     ]
+    harness.world.worker.internal_messages[InternalMessage.NAT_PING_RESPONSES](
+        array("I", [one]).tobytes()
+    )
+    assert harness.pinger.pings.record_ping_responses(
+        [one, other], harness.world.worker.wall_ms
+    ) == [one]
 
 
-def test_tracing_also_sees_ping_responses(office):
-    office.pinged(1)
-    assert office.dispatch.keepalive_responses == []
-    office.traffic.tap = TraceTap.__new__(TraceTap)  # a tap that copies nothing
-    office.pinged(1)
-    assert office.dispatch.keepalive_responses is None
+def test_tracing_also_sees_ping_responses(harness):
+    harness.pinged(1)
+    assert harness.dispatch.keepalive_responses == []
+    harness.traffic.tap = TraceTap.__new__(TraceTap)  # a tap that copies nothing
+    harness.pinged(1)
+    assert harness.dispatch.keepalive_responses is None

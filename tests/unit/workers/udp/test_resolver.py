@@ -16,7 +16,7 @@ import pytest
 from pycares import Channel
 
 from proxy.constants import TCP, UDP
-from proxy.core.next_hop.dns_cache import DnsAnswer, DnsCache, Naptr, Srv
+from proxy.core.next_hop.dns_cache import DnsCache, DnsResult, Naptr, Srv
 from proxy.core.next_hop.locate import NextHopResult
 from proxy.errors import ConfigError
 from tests.support.workers.child_fixtures import is_readable
@@ -24,7 +24,7 @@ from tests.support.workers.dns_server import DnsServer
 from workers.udp.resolver import (
     DnsResolver,
     WatchedFile,
-    make_dns_answer,
+    make_dns_result,
     parse_nameservers,
     read_hosts_file,
     read_search_list,
@@ -60,7 +60,7 @@ class Loop:
             named,
             on_socket=self.on_socket,
             clock=self.clock,
-            uniform=lambda: 0.0,
+            random_float=lambda: 0.0,
             cache=DnsCache(negative_ttl=30, failure_ttl=2),
             **settings,
         )
@@ -122,14 +122,14 @@ MakeLoop = Callable[..., Loop]
 @pytest.fixture
 def make_loop(server: DnsServer) -> Iterator[MakeLoop]:
     """Yield a factory for loops with custom settings, and close them afterwards."""
-    made: list[Loop] = []
+    loops: list[Loop] = []
 
     def make(**settings: Any) -> Loop:
-        made.append(Loop(server, **settings))
-        return made[-1]
+        loops.append(Loop(server, **settings))
+        return loops[-1]
 
     yield make
-    for loop in made:
+    for loop in loops:
         loop.close()
 
 
@@ -290,20 +290,22 @@ def test_truncated_response_is_retried_over_tcp(make_loop, server):
 
 
 def test_answer_ttl_is_minimum_of_record_ttls():
-    for ttls, wanted in (((70, 5, 60), 5), ((70, -1), 60), ((0, 9), 0)):  # -1: unknown to c-ares
+    for ttls, expected in (((70, 5, 60), 5), ((70, -1), 60), ((0, 9), 0)):  # -1: unknown to c-ares
         found = [SimpleNamespace(host="192.0.2.1", ttl=ttl) for ttl in ttls]
-        assert make_dns_answer("A", found, None).ttl == wanted
+        assert make_dns_result("A", found, None).ttl == expected
 
 
 def test_all_fields_of_each_record_type_are_converted():
     hosts = [SimpleNamespace(host=f"192.0.2.{n}", ttl=7) for n in range(3)]
-    assert make_dns_answer("A", hosts, None).records == (b"192.0.2.0", b"192.0.2.1", b"192.0.2.2")
-    assert make_dns_answer("A", [], None) == DnsAnswer(failed=False)
+    assert make_dns_result("A", hosts, None).records == (b"192.0.2.0", b"192.0.2.1", b"192.0.2.2")
+    assert make_dns_result("A", [], None) == DnsResult(failed=False)
     place = SimpleNamespace(priority=1, weight=2, port=3, host="Gw.Example.", ttl=7)
-    assert make_dns_answer("SRV", [place], None) == DnsAnswer((Srv(1, 2, 3, b"gw.example"),), 7)
+    assert make_dns_result("SRV", [place], None) == DnsResult((Srv(1, 2, 3, b"gw.example"),), 7)
     texts = {"flags": "s", "service": "sip+d2t", "regex": "!a!B!", "replacement": "_Sip.Example."}
-    found = make_dns_answer("NAPTR", [SimpleNamespace(order=1, preference=2, ttl=7, **texts)], None)
-    assert found == DnsAnswer((Naptr(1, 2, b"S", b"SIP+D2T", b"!a!B!", b"_sip.example"),), 7)
+    dns_answer = make_dns_result(
+        "NAPTR", [SimpleNamespace(order=1, preference=2, ttl=7, **texts)], None
+    )
+    assert dns_answer == DnsResult((Naptr(1, 2, b"S", b"SIP+D2T", b"!a!B!", b"_sip.example"),), 7)
 
 
 def test_search_list_is_limited_and_invalid_options_are_ignored(tmp_path):

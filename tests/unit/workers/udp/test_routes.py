@@ -25,7 +25,11 @@ LISTENERS = [
     Address.parse(host, 5060) for host in (b"10.0.0.5", b"203.0.113.5", b"10.0.0.6", b"2001:db8::5")
 ]
 INTERFACES = {"10.0.0.5": 2, "10.0.0.6": 2, "203.0.113.5": 3, "2001:db8::5": 3}
-WAYS = {b"10.0.0.9": KernelRoute(2), b"198.51.100.1": KernelRoute(3), b"127.0.0.9": KernelRoute(1)}
+ROUTES_BY_HOST = {
+    b"10.0.0.9": KernelRoute(2),
+    b"198.51.100.1": KernelRoute(3),
+    b"127.0.0.9": KernelRoute(1),
+}
 
 
 def machine(interfaces: dict[str, int], prefix: int = 24) -> LocalAddressTable:
@@ -47,7 +51,7 @@ class Ruler:
 
     def to(self, host: bytes) -> KernelRoute:
         self.asked.append(host)
-        return WAYS.get(host, KernelRoute())
+        return ROUTES_BY_HOST.get(host, KernelRoute())
 
     def bits(self, host: bytes) -> int:
         return self.ways(Address.parse(host, 5060))

@@ -118,21 +118,23 @@ def test_every_tally_has_a_counter_of_its_own():
 
 
 def test_differences_are_added_and_gauges_set(child):
-    slots = child.tables.slots
+    slots = child.tables.process_table
     layer, faults = TransactionLayer(TimerConfig(), 100), LocationErrorCounts()
     resolver = DnsResolver(hosts_file="/dev/null")
     tallies = WorkerCounterPublisher(slots.counters(3), layer, resolver, faults, [])
     layer.send_request(b"z9hG4bKx", "MESSAGE", b"MESSAGE", SOMEWHERE, 0, TransactionUser(), 0.0)
     layer.create_server_transaction(invite(), SOMEWHERE, 0, TransactionUser())
     layer.timers.fire_due(0.5)
-    faults.full = 3
+    faults.table_full = 3
     tallies.publish_counts()
-    faults.full, faults.lock_timeouts, faults.corrupt, faults.conflicts = 5, 6, 7, 8
+    faults.table_full, faults.lock_timeouts, faults.corrupt, faults.conflicts = 5, 6, 7, 8
     resolver.queries, resolver.slow_query_count, resolver.failures = 13, 11, 12
     tallies.publish_counts()
     tallies.publish_counts()
     found = {
-        name: n for name, n in zip(ids.NAMES, slots.counter_totals(ids.COUNT), strict=True) if n
+        name: n
+        for name, n in zip(ids.COUNTER_NAMES, slots.counter_totals(ids.COUNTER_COUNT), strict=True)
+        if n
     }
     assert found == {
         "tm:inuse_transactions": 2,
@@ -169,13 +171,13 @@ def test_receive_drops_are_read_from_socket(child):
         ours.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
         layer = TransactionLayer(TimerConfig(), 100)
         tallies = WorkerCounterPublisher(
-            child.tables.slots.counters(3),
+            child.tables.process_table.counters(3),
             layer,
             DnsResolver(hosts_file="/dev/null"),
             LocationErrorCounts(),
             [DatagramSocket(ours.fileno(), 0)],
         )
-        slots, row = child.tables.slots, child.tables.slots.counters(3)
+        slots, row = child.tables.process_table, child.tables.process_table.counters(3)
         row.set(ids.RECEIVE_DROPS, 7)  # from the sockets of a previous worker in this row
         assert tallies.start_counting_drops(None) == -7
         for _ in range(50):

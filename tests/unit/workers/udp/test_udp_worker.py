@@ -64,10 +64,10 @@ from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
 from proxy.sip.uri import parse_uri
 from proxy.storage.queries import QueryKind, QueryStatus, decode_storage_query
 from proxy.transaction.states import TransactionState
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.telephone import ScriptedPhone
 from tests.support.workers.changed_settings import with_setting
 from tests.support.workers.dns_server import DnsServer
-from tests.support.workers.udp_worker import Office
+from tests.support.workers.udp_worker import Harness
 from workers.control.commands import CommandRegistry
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import gateway_snapshot_path
@@ -178,8 +178,8 @@ def test_reload_applies_media_relays_and_names_with_unchanged_gateways(child, tm
         )
 
     configure("192.0.2.7:2223")
-    folder, calls = tmp_path_factory.mktemp("worker"), DialogSettings(enabled=True)
-    worker = FakeWorker(folder, RoutingScript(nobody), dialogs=calls).worker
+    directory, calls = tmp_path_factory.mktemp("worker"), DialogSettings(enabled=True)
+    worker = FakeWorker(directory, RoutingScript(empty_policy), dialogs=calls).worker
     engines = MediaRelayUpdater(child, worker, MediaRelaySockets(lambda fd, reads, writes: None))
     follower = GatewayUpdater(child, worker, engines)
     gateways = worker.features.get(Gateways)
@@ -191,13 +191,13 @@ def test_reload_applies_media_relays_and_names_with_unchanged_gateways(child, tm
     follower.tick()
     assert worker.features.get(Gateways) is gateways
     assert worker.identity.names == {(b"sbc.example.com", 5061): b"sbc.example.com:5061"}
-    assert [each.name for each in worker.features[MediaAnchor].relay_client.sets[0].members] == [
-        "192.0.2.8:2223"
-    ]
-    assert worker.features[MediaAnchor].music == "/192.0.2.8:2223.wav"
+    assert [
+        member.name for member in worker.features[MediaAnchor].relay_client.sets[0].members
+    ] == ["192.0.2.8:2223"]
+    assert worker.features[MediaAnchor].music_file == "/192.0.2.8:2223.wav"
 
 
-async def nobody(request: object) -> None:
+async def empty_policy(request: object) -> None:
     """Do nothing; a placeholder policy."""
 
 
@@ -241,7 +241,7 @@ def learnt(
     )
     places = SimpleNamespace(get_command=lambda _: next(ordered))
     worker.lifecycle = SimpleNamespace(
-        places=places, worker_index=0, wait_for_supervisor=lambda _: is_supervised
+        worker_table=places, worker_index=0, wait_for_supervisor=lambda _: is_supervised
     )
     UdpWorker.wait_for_initial_data(worker)
     return taken, said
@@ -264,13 +264,13 @@ def test_replacement_worker_waits_only_briefly_for_lists(monkeypatch):
     said = learnt(list, (Lists(), Lists()), beaten_at=5.0)
     assert said == ([], ["serving before the database is fully loaded"])
     monkeypatch.setattr("workers.udp.process.RESTART_LOAD_TIMEOUT_S", -1.0)
-    assert learnt(list, (Lists(), Lists()), orders=(None, WorkerCommand.LEAVE)) == ([], [])
+    assert learnt(list, (Lists(), Lists()), orders=(None, WorkerCommand.EXIT)) == ([], [])
 
 
 def test_starting_worker_queues_limited_datagrams_and_obeys_leave():
     waiting, orders = (
         [b"x"] * (MAX_DEFERRED_DATAGRAMS // 2),
-        (None, None, None, WorkerCommand.LEAVE),
+        (None, None, None, WorkerCommand.EXIT),
     )
     found = learnt(waiting.copy, (Lists(), Lists()), orders=orders)
     assert found == ([], [(INBOX_FULL, MAX_DEFERRED_DATAGRAMS // 2)] * 2), "from the third time on"
@@ -298,17 +298,17 @@ def test_first_worker_rejects_policy_with_missing_await(child, tmp_path):
     child.policy_bytecode = compile_script(file)
     with pytest.raises(ConfigError, match="await"):
         load_initial_policy(child)
-    for child.first, child.previous_heartbeat_at in ((False, 0.0), (True, 5.0)):
+    for child.is_first_of_role, child.previous_heartbeat_at in ((False, 0.0), (True, 5.0)):
         assert load_initial_policy(child).on_request
 
 
 @pytest.mark.parametrize(
     ("command", "serves"),
-    [(WorkerCommand.SERVE, True), (WorkerCommand.REFUSE, True), (WorkerCommand.LEAVE, False)],
+    [(WorkerCommand.SERVE, True), (WorkerCommand.REJECT_NEW, True), (WorkerCommand.EXIT, False)],
 )
 def test_ready_worker_stands_by_until_next_command(child, tmp_path, command, serves):
-    with office_with(child, tmp_path / "own") as office:
-        places, lifecycle, told = office.places, office.worker.lifecycle, []
+    with worker_with_settings(child, tmp_path / "own") as harness:
+        places, lifecycle, told = harness.places, harness.worker.lifecycle, []
         places.set_command(0, command)
         child._report_ready = lambda: told.append("up")
         assert (lifecycle.wait_until_started(), told) == (serves, ["up"])
@@ -329,16 +329,19 @@ def stopping(states: list[TransactionState]) -> tuple[WorkerLifecycle, Any]:
     invites = [SimpleNamespace(state=state) for state in states]
     servers = SimpleNamespace(list_by_method=lambda method: invites)
     layer = SimpleNamespace(
-        servers=servers,
+        server_transactions=servers,
         count_pending_transactions=lambda: sum(
-            each.state < TransactionState.COMPLETED for each in invites
+            invite.state < TransactionState.COMPLETED for invite in invites
         ),
     )
     worker = SimpleNamespace(
-        now=100.0, layer=layer, features=Features(), pendings=SimpleNamespace(count=0)
+        now=100.0,
+        transaction_layer=layer,
+        features=Features(),
+        pending_operations=SimpleNamespace(count=0),
     )
     lifecycle = WorkerLifecycle.__new__(WorkerLifecycle)
-    lifecycle.worker, lifecycle.places = worker, SimpleNamespace(is_stopping=True)  # type: ignore[assignment]
+    lifecycle.worker, lifecycle.worker_table = worker, SimpleNamespace(is_stopping=True)  # type: ignore[assignment]
     lifecycle.rejecting_since, lifecycle.last_invite_final_at, lifecycle.open_invite_count = (
         100.0,
         0.0,
@@ -353,11 +356,15 @@ def test_newer_worker_at_predecessor_position_is_not_a_predecessor():
         places.init_slot(place, place + 1, WorkerCommand.DRAIN)
     dispatch = SimpleNamespace(set_draining_workers=lambda them: found.append(len(them)))
     lifecycle = WorkerLifecycle.__new__(WorkerLifecycle)
-    lifecycle.places, lifecycle.worker_index, lifecycle.command = places, 1, WorkerCommand.SERVE
-    lifecycle.predecessors = [SimpleNamespace(worker_index=0)]  # type: ignore[list-item]
-    lifecycle.loop = SimpleNamespace(dispatch=dispatch)  # type: ignore[assignment]
+    lifecycle.worker_table, lifecycle.worker_index, lifecycle.command = (
+        places,
+        1,
+        WorkerCommand.SERVE,
+    )
+    lifecycle.draining_workers = [SimpleNamespace(worker_index=0)]  # type: ignore[list-item]
+    lifecycle.loop = SimpleNamespace(dispatcher=dispatch)  # type: ignore[assignment]
     lifecycle.on_worker_table_change()
-    for order in (WorkerCommand.CLOSE, WorkerCommand.GONE):
+    for order in (WorkerCommand.CLOSE, WorkerCommand.NO_WORKER):
         places.set_command(0, order)
         lifecycle.on_worker_table_change()
     for generation in (2, 3):
@@ -372,7 +379,7 @@ def test_answered_calls_are_no_unfinished_work():
     assert (lifecycle.count_unfinished_requests(), lifecycle.expects_more_messages()) == (0, False)
     lifecycle.worker.features[DelayedRegisterResponses] = SimpleNamespace(queue=["phone"])  # type: ignore[assignment]
     assert lifecycle.count_unfinished_requests() == 1, "who waits for the database is"
-    lifecycle.worker.pendings.count = 2
+    lifecycle.worker.pending_operations.count = 2
     assert lifecycle.count_unfinished_requests() == 3, "and what a policy has asked for"
 
 
@@ -380,11 +387,11 @@ def test_answered_calls_are_no_unfinished_work():
 def test_the_ack_of_a_call_that_was_just_answered_is_waited_for(state):
     lifecycle, invites = stopping([TransactionState.PROCEEDING])
     assert not lifecycle.expects_more_messages()
-    lifecycle.worker.now, lifecycle.places.is_stopping = 200.0, False
+    lifecycle.worker.now, lifecycle.worker_table.is_stopping = 200.0, False
     assert lifecycle.count_unfinished_requests() == 1, (
         "who has handed over waits for as long as it rings"
     )
-    lifecycle.places.is_stopping = True
+    lifecycle.worker_table.is_stopping = True
     invites[0].state = state
     assert lifecycle.expects_more_messages()
     assert lifecycle.count_unfinished_requests() == 0
@@ -424,8 +431,8 @@ class Counted(dict[int, int]):
 def pair() -> Iterator[tuple[socket.socket, socket.socket]]:
     ends = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
     yield ends
-    for each in ends:
-        each.close()
+    for end in ends:
+        end.close()
 
 
 def wakes_only_one(poller: select.epoll, fd: int) -> bool:
@@ -440,7 +447,11 @@ def test_neighbour_socket_is_polled_only_while_watched(pair):
     counters = Counted()
     own = SimpleNamespace(anycast_router="siblings")
     turn: Any = SimpleNamespace(
-        counters=counters, neighbours={}, ready_neighbour_sockets=[], guard="guard", sockets=[own]
+        counters=counters,
+        neighbour_sockets={},
+        ready_neighbour_sockets=[],
+        flood_guard="guard",
+        sockets=[own],
     )
     quiet, borrowed = (SimpleNamespace(fd=each.fileno(), guard=None) for each in (theirs, ours))
     with select.epoll() as poller:
@@ -449,17 +460,17 @@ def test_neighbour_socket_is_polled_only_while_watched(pair):
         assert poller.poll(0) == []
         neighbours.update_watch(is_serving=True)
         assert [fd for fd, _ in poller.poll(0)] == [borrowed.fd]
-        assert turn.neighbours == {quiet.fd: quiet, borrowed.fd: borrowed}
+        assert turn.neighbour_sockets == {quiet.fd: quiet, borrowed.fd: borrowed}
         assert wakes_only_one(poller, borrowed.fd)
         assert (borrowed.guard, borrowed.anycast_router) == ("guard", "siblings")
 
         counters |= {TURNS: 10, RECEIVED_DATAGRAMS: 1_000}
         neighbours.update_watch(is_serving=True)
         assert poller.poll(0) == []
-        assert turn.neighbours == {}
+        assert turn.neighbour_sockets == {}
 
         neighbours.update_watch(is_serving=True)  # nothing came since
-        assert turn.neighbours
+        assert turn.neighbour_sockets
         # Phones register one by one, then all at once; then they make calls.
         steps = (50, 13, True), (13, 25, True), (9, 25, False), (13, 25, False), (50, 0, False)
         for turns, alone, is_helping in steps:
@@ -470,11 +481,11 @@ def test_neighbour_socket_is_polled_only_while_watched(pair):
             for each, more in came.items():
                 counters[each] = counters.get(each) + more
             neighbours.update_watch(is_serving=True)
-            assert bool(turn.neighbours) == is_helping
+            assert bool(turn.neighbour_sockets) == is_helping
         neighbours.update_watch(is_serving=True)
         turn.ready_neighbour_sockets = [borrowed]
         neighbours.update_watch(is_serving=False), neighbours.update_watch(is_serving=False)
-        assert (turn.neighbours, turn.ready_neighbour_sockets) == ({}, [])
+        assert (turn.neighbour_sockets, turn.ready_neighbour_sockets) == ({}, [])
         assert poller.poll(0) == []
 
 
@@ -486,7 +497,7 @@ def test_stored_request_is_orphaned_when_its_worker_or_node_is_gone():
     acts = {(b"vip", 7), (b"vip", 8)}
     heir = StoredRequestRecovery.__new__(StoredRequestRecovery)
     heir.child = SimpleNamespace(config=SimpleNamespace(node=SimpleNamespace(id=7)))
-    heir.sharing_tag, heir.request_store = b"vip", SimpleNamespace(process=os.getppid())
+    heir.sharing_tag, heir.request_store = b"vip", SimpleNamespace(pid=os.getppid())
     found = []
     for heir.cluster in (
         None,
@@ -503,40 +514,40 @@ def test_stored_request_is_orphaned_when_its_worker_or_node_is_gone():
 
 def test_replacement_worker_answers_stored_requests(child, tmp_path):
     """Requests that have a live worker, belong to another worker or have expired are left alone."""
-    with office_with(child, tmp_path / "own") as office:
-        own, core, kept = (
-            office.phone.getsockname(),
-            office.worker.loop.core,
-            office.worker.stored_requests,
+    with worker_with_settings(child, tmp_path / "own") as harness:
+        own, core, request_store = (
+            harness.phone.getsockname(),
+            harness.worker.loop.core,
+            harness.worker.stored_requests,
         )
         phone, now = Address.parse(b"127.0.0.1", own[1]), int(time.time())
         requests = [build_register(f"u{n}", own[1], domain="example.com") for n in range(20)]
         ours = [
-            each
-            for each in requests
-            if find_call_owner(child, datagram_call_id_hash(each)) == child.index
+            request
+            for request in requests
+            if find_call_owner(child, datagram_call_id_hash(request)) == child.index
         ]
-        others = [each for each in requests if each not in ours]
+        others = [request for request in requests if request not in ours]
         dead = 2**31 - 1
         rows = [(ours[0], dead, 60), (ours[1], os.getppid(), 60), (others[0], dead, 60)]
         for number, (data, process, left) in enumerate([*rows, (ours[2], dead, -1)]):
             row = StoredRequest(now + left, 7, process, 0, phone.sockaddr, data)
-            assert kept._write(b"%016d" % number, row.to_binding())
-        heir = StoredRequestRecovery(child, core, kept)
+            assert request_store._write(b"%016d" % number, row.to_binding())
+        heir = StoredRequestRecovery(child, core, request_store)
         # the other traffic was stale
-        core.worker.shedder.observe_queue_delay(9.0, 0.0, core.worker.now)
-        core.worker.shedder.set_age_cutoffs(9.0, 0.0, time.time_ns())
+        core.worker.load_shedder.observe_queue_delay(9.0, 0.0, core.worker.now)
+        core.worker.load_shedder.set_age_cutoffs(9.0, 0.0, time.time_ns())
         heir.resume_orphaned_requests()
-        office.worker.loop.send_outbox()
-        (answer,) = (parse(office.phone.recv(4_096)),)
+        harness.worker.loop.send_outbox()
+        (answer,) = (parse(harness.phone.recv(4_096)),)
         assert (answer.status, answer.call_id) == (200, parse(ours[0]).call_id)
         with pytest.raises(BlockingIOError):
-            office.phone.recv(4_096)
+            harness.phone.recv(4_096)
         heir.swept_at = core.worker.now
         counts = []
         for _ in range(2):
             heir.tick()
-            counts.append(kept.table.count)
+            counts.append(request_store.table.count)
             core.worker.set_time(core.worker.now + EXPIRY_SWEEP_INTERVAL_S, core.worker.wall_ms)
         assert counts == [4, 3]
         assert (heir.swept_at + EXPIRY_SWEEP_INTERVAL_S, heir._expiry_cutoffs()[0]) == (
@@ -547,16 +558,16 @@ def test_replacement_worker_answers_stored_requests(child, tmp_path):
 
 def test_worker_resumes_orphaned_requests_of_any_listener_at_start(child, tmp_path):
     """It does so after loading its lists, and later removes the expired ones."""
-    with office_with(child, tmp_path / "own", 2, nat={"ping": 0}) as office:
-        worker, own, slept = office.worker, office.phone.getsockname()[1], []
+    with worker_with_settings(child, tmp_path / "own", 2, nat={"ping": 0}) as harness:
+        worker, own, slept = harness.worker, harness.phone.getsockname()[1], []
         child.tables.shards.distribute_shards([0])
-        office.phone.connect(("127.0.0.1", child.listeners[1].port))
+        harness.phone.connect(("127.0.0.1", child.listeners[1].port))
         phone = Address.parse(b"127.0.0.1", own)
         for number, left in enumerate((60, 60, -1)):
             request = build_register(f"u{number}", own, domain="example.com")
             row = StoredRequest(int(time.time()) + left, 7, 2**31 - 1, 1, phone.sockaddr, request)
             assert worker.stored_requests._write(b"%016d" % number, row.to_binding())
-        worker.wait_for_initial_data = lambda: slept.append(worker.layer.outbox.copy())
+        worker.wait_for_initial_data = lambda: slept.append(worker.transaction_layer.outbox.copy())
 
         def poll(seconds: float, most: int) -> list[tuple[int, int]]:
             slept.append(seconds)
@@ -565,58 +576,60 @@ def test_worker_resumes_orphaned_requests_of_any_listener_at_start(child, tmp_pa
         worker.poller = SimpleNamespace(register=lambda *_: None, poll=poll)
         worker.max_sleep_s = lambda: 0.005
         assert (worker.serve(), slept) == (0, [[], 0.005])
-        answers = [parse(office.phone.recv(4_096)).status for _ in range(2)]
+        answers = [parse(harness.phone.recv(4_096)).status for _ in range(2)]
         assert (answers, worker.stored_requests.table.count) == ([200, 200], 2)
 
 
 def test_stored_requests_of_peer_expire_by_location_sharing_tag(child, tmp_path):
-    with office_with(child, tmp_path / "own") as office:
+    with worker_with_settings(child, tmp_path / "own") as harness:
         page = child.tables.cluster = SharedClusterState.create(None, 7, ["vip"])
         page.set_expiry_cutoffs(77, 88, 5)
         child.config = with_setting(child.config, "location", "sharing_tag", "vip")
         before = int(time.time())
         node, now, *rest = StoredRequestRecovery(
-            child, office.worker.loop.core, None
+            child, harness.worker.loop.core, None
         )._expiry_cutoffs()
         assert (node, before <= now <= time.time(), rest) == (0, True, [5, 77])
 
 
 def test_ringing_leg_of_crashed_worker_is_marked_lost(child, tmp_path):
     """Otherwise an anycast peer would leave the answer to the crashed worker."""
-    with office_with(child, tmp_path / "own", dialog={"enabled": True}) as office:
-        ann = Telephone("ann", Address.parse(b"127.0.0.1", office.phone.getsockname()[1]))
-        office.ask(ann.register())
+    with worker_with_settings(child, tmp_path / "own", dialog={"enabled": True}) as harness:
+        ann = ScriptedPhone("ann", Address.parse(b"127.0.0.1", harness.phone.getsockname()[1]))
+        harness.ask(ann.register())
         names = (f"call-{n}" for n in range(99))
         ours = (n for n in names if find_call_owner(child, hash_call_id(n.encode())) == child.index)
         invites = []
         for number in range(2):
-            ann.received += office.ask(ann.request("INVITE", ann.aor, call_id=next(ours)))
-            office.ask(ann.reply(180, "INVITE"))
+            ann.received += harness.ask(ann.request("INVITE", ann.aor, call_id=next(ours)))
+            harness.ask(ann.reply(180, "INVITE"))
             row = StoredRequest(
                 int(time.time()) + 60, 7, 2**31 - 1, 0, ann.at.sockaddr, ann.invite.data
             )
-            assert office.worker.stored_requests._write(b"%016d" % number, row.to_binding())
+            assert harness.worker.stored_requests._write(b"%016d" % number, row.to_binding())
             invites.append(ann.invite)
         StoredRequestRecovery(
-            child, office.worker.loop.core, office.worker.stored_requests
+            child, harness.worker.loop.core, harness.worker.stored_requests
         ).resume_orphaned_requests()
         for invite in invites:
-            dialog = office.worker.worker.dialogs.match_invite(invite, invite.branch)
+            dialog = harness.worker.worker.dialogs.match_invite(invite, invite.branch)
             assert [leg.flags & LEG_LOST for leg in dialog.record().callees] == [LEG_LOST]
-        bridges = office.worker.worker.features[CallTracker].bridges
+        bridges = harness.worker.worker.features[CallTracker].bridge_manager
         assert bridges.resume_transfer.func is resume_transfer, "transfers are resumed too"
 
 
 def test_tag_takeover_resumes_stored_requests_at_once(child, tmp_path, monkeypatch):
     resumed: list[int] = []
-    with office_with(child, tmp_path / "own") as office:
+    with worker_with_settings(child, tmp_path / "own") as harness:
         page = child.tables.cluster = SharedClusterState.create(None, 7, ["vip"])
         monkeypatch.setattr(
             StoredRequestRecovery,
             "_on_tag_change",
             lambda _: resumed.append(page.tag_epoch(b"vip")),
         )
-        heir = StoredRequestRecovery(child, office.worker.loop.core, office.worker.stored_requests)
+        heir = StoredRequestRecovery(
+            child, harness.worker.loop.core, harness.worker.stored_requests
+        )
         heir.tick()
         page.set_sharing_tag_state(b"vip", 5, True)
         heir.tick()
@@ -628,48 +641,50 @@ def test_tag_takeover_resumes_stored_requests_at_once(child, tmp_path, monkeypat
 
 
 @contextmanager
-def office_with(
-    child: ChildProcessContext, folder: Path, listeners: int = 1, **sections: Any
-) -> Iterator[Office]:
+def worker_with_settings(
+    child: ChildProcessContext, directory: Path, listeners: int = 1, **sections: Any
+) -> Iterator[Harness]:
     """Yield a serving UDP worker built from these configuration sections."""
-    folder.mkdir()
-    node = child.config.node.model_copy(update={"runtime_dir": folder}).model_dump()
+    directory.mkdir()
+    node = child.config.node.model_copy(update={"runtime_dir": directory}).model_dump()
     child.config = Config.model_validate({"node": node, **sections})
     child.tables = open_shared_tables(child.config, child.log)
     child.reader_eventfds = [-1] * MAX_READERS  # no reader needs a wakeup
     with ExitStack() as opened:
-        office = Office(child, opened, listeners)
+        harness = Harness(child, opened, listeners)
         opened.callback(child.tables.close, clean=True)
-        assert office.order(WorkerCommand.SERVE)
-        yield office
+        assert harness.order(WorkerCommand.SERVE)
+        yield harness
 
 
 def test_register_gets_503_when_database_write_times_out(child, tmp_path):
     storage = {"mode": "single-instance-sql-write-through", "wait_seconds": 0.1, "parked": 77}
     sections = {"storage": storage, "nat": {"ping": 0}, "registrar": {"retry_after": 0}}
-    with office_with(child, tmp_path / "own", **sections) as office:
-        worker = office.worker.worker
+    with worker_with_settings(child, tmp_path / "own", **sections) as harness:
+        worker = harness.worker.worker
         assert (
-            worker.internal_messages[InternalMessage.DURABLE]
+            worker.internal_messages[InternalMessage.WRITES_COMMITTED]
             == worker.features[DelayedRegisterResponses].send_responses_once_stored
         )
         parked = worker.features.get(DelayedRegisterResponses)
         assert (parked.reader, parked.wait_s, parked.limit) == (READER_STORAGE, 0.1, 77)
         parked.counters.add(INBOX_FULL, 1)
         assert worker.counters.get(INBOX_FULL) == 1, "in its own row"
-        assert office.ask() == []
-        office.worker.worker.set_time(time.monotonic() + 2.0, time.time_ns() // 1_000_000)
-        assert office.worker.max_sleep_s() == IDLE_SECONDS
-        (answer,) = wait_for(lambda: office.ask(b"\r\n\r\n"))
+        assert harness.ask() == []
+        harness.worker.worker.set_time(time.monotonic() + 2.0, time.time_ns() // 1_000_000)
+        assert harness.worker.max_sleep_s() == IDLE_SECONDS
+        (answer,) = wait_for(lambda: harness.ask(b"\r\n\r\n"))
     assert answer.status == 503
     assert answer.named(b"Retry-After")[0] == b"1", "not at once"
 
 
 def test_a_worker_has_the_parts_that_its_settings_ask_for(child, tmp_path):
     push, storage = {"url": "http://127.0.0.1:1/"}, {"mode": "sql-only", "urls": ["sqlite:///x.db"]}
-    with office_with(child, tmp_path / "one", push=push, limits={"timer_c_seconds": 500}) as office:
-        first = office.worker.worker
-        assert (first.features[RequestStore].process, PolicySqlClient in first.features) == (
+    with worker_with_settings(
+        child, tmp_path / "one", push=push, limits={"timer_c_seconds": 500}
+    ) as harness:
+        first = harness.worker.worker
+        assert (first.features[RequestStore].pid, PolicySqlClient in first.features) == (
             os.getpid(),
             True,
         )
@@ -679,19 +694,23 @@ def test_a_worker_has_the_parts_that_its_settings_ask_for(child, tmp_path):
             Signer(child.secret).key0,
         )
     sections = {"storage": storage, "nat": {"ping": 0}, "registrar": {"retry_after": 12}}
-    with office_with(child, tmp_path / "two", **sections) as office:
-        worker = office.worker.worker
+    with worker_with_settings(child, tmp_path / "two", **sections) as harness:
+        worker = harness.worker.worker
         assert (
             worker.features.get(PushNotifier),
             worker.features[SqlOnlyClient].expire_fetched_records
-            in office.worker.loop.timeout_checks,
+            in harness.worker.loop.timeout_checks,
         ) == (None, True)
         worker.set_time(time.monotonic() + 2.0, worker.wall_ms)
-        assert office.worker.max_sleep_s() == IDLE_SECONDS
+        assert harness.worker.max_sleep_s() == IDLE_SECONDS
         assert worker.registrar.table is not child.tables.location
         assert worker.features[SqlOnlyClient].retry_after == b"Retry-After: 12\r\n"
-        assert office.worker.storage_client.number >> 16 == os.getpid(), "no predecessor's answers"
-        assert worker.shedder.salt != first.shedder.salt, "what one refuses another may take"
+        assert harness.worker.storage_client.last_query_id >> 16 == os.getpid(), (
+            "no predecessor's answers"
+        )
+        assert worker.load_shedder.salt != first.load_shedder.salt, (
+            "what one refuses another may take"
+        )
 
 
 def test_cluster_worker_knows_home_nodes_and_anycast_peers(child, tmp_path):
@@ -700,9 +719,14 @@ def test_cluster_worker_knows_home_nodes_and_anycast_peers(child, tmp_path):
     far = {"id": 2, "contents": [], "homes": {"10.2.0.10": [4, 5], "10.3.0.10": [6]}}
     cluster["further"] = [far | {"peers": {n: f"tcp://127.0.0.{n}" for n in (4, 5, 6)}}]
     others = {node: b"10.%d.0.10:5060" % site for node, site in ((3, 1), (4, 2), (5, 2), (6, 3))}
-    with office_with(child, tmp_path / "own", 2, cluster=cluster, tables={"kept": {}}) as office:
-        worker, sockets = office.worker.worker, office.worker.loop.sockets
-        assert (worker.features[HomeNodeRouter].own, worker.features[HomeNodeRouter].others) == (
+    with worker_with_settings(
+        child, tmp_path / "own", 2, cluster=cluster, tables={"kept": {}}
+    ) as harness:
+        worker, sockets = harness.worker.worker, harness.worker.loop.sockets
+        assert (
+            worker.features[HomeNodeRouter].own_address,
+            worker.features[HomeNodeRouter].peer_addresses,
+        ) == (
             b"10.0.0.10:5060",
             others,
         )
@@ -710,13 +734,13 @@ def test_cluster_worker_knows_home_nodes_and_anycast_peers(child, tmp_path):
         assert worker.features[PolicyServices].tables["kept"]._context.node == 7, (
             "other nodes know who wrote it"
         )
-        assert [each.anycast_router.broadcast_copy_to_peers for each in sockets] == [
+        assert [socket.anycast_router.broadcast_copy_to_peers for socket in sockets] == [
             worker.send_to_anycast_peers
         ] * 2
-        assert wakes_only_one(office.worker.poller, sockets[1].fd)
+        assert wakes_only_one(harness.worker.poller, sockets[1].fd)
         assert worker.nat_pings.cluster is child.tables.cluster is not None
         siblings = sockets[0].anycast_router
-        child.prepare(child)()
+        child.prepare_reload(child)()
         assert sockets[1].anycast_router is siblings, (
             "a reload forgets nothing that others have told"
         )
@@ -732,16 +756,16 @@ def test_cluster_worker_knows_home_nodes_and_anycast_peers(child, tmp_path):
 
 
 def test_worker_uses_inbox_eventfd_and_shards_of_its_position(child, tmp_path):
-    with office_with(child, tmp_path / "own", 2) as office:
-        child.index, child.predecessors = 1, {0: (0, 1), 1: (1, 0)}
+    with worker_with_settings(child, tmp_path / "own", 2) as harness:
+        child.index, child.draining_listener_maps = 1, {0: (0, 1), 1: (1, 0)}
         child.inbox_eventfds[1] = 99_999
         child.tables.shards.distribute_shards([1])
         child.tables.inbox(1).push(0, V4.sockaddr, 0, b"\r\n")
         second = UdpWorker(child)
         assert (second.loop.wake_fd, second.loop.inbox.is_empty) == (99_999, False)
-        assert second.loop.dispatch.owns_call_id(b"any")
-        assert [each.listeners for each in second.lifecycle.predecessors] == [(0, 1), (1, 0)]
-        one, other = (each.fd for each in office.worker.loop.sockets)
+        assert second.loop.dispatcher.owns_call_id(b"any")
+        assert [each.listeners for each in second.lifecycle.draining_workers] == [(0, 1), (1, 0)]
+        one, other = (each.fd for each in harness.worker.loop.sockets)
         both = [(each.fd, each.listener) for each in wrap_datagram_sockets([[], [one, other]])]
         assert both == [(one, 1), (other, 1)], "as when there are fewer workers than before"
 
@@ -749,8 +773,8 @@ def test_worker_uses_inbox_eventfd_and_shards_of_its_position(child, tmp_path):
 def test_http_lookup_carries_worker_position_and_unique_number(child, tmp_path):
     """The number includes the PID, so results for a previous worker do not match."""
     child.lookups_mailbox = Mailbox.open(1 << 16)
-    with office_with(child, tmp_path / "own") as office:
-        worker, child.index = office.worker.worker, 1
+    with worker_with_settings(child, tmp_path / "own") as harness:
+        worker, child.index = harness.worker.worker, 1
         assert (
             worker.internal_messages[InternalMessage.HTTP_RESULT]
             == worker.features[HttpLookupClient].on_result
@@ -765,8 +789,8 @@ def test_http_lookup_carries_worker_position_and_unique_number(child, tmp_path):
 def test_user_lookups_query_database_and_are_shared_with_other_workers(child, tmp_path):
     sections, asked = {"storage": {"urls": ["sqlite:///x.db"]}, "workers": {"udp": 3}}, []
     auth = {"enabled": True, "nonce_lifetime": 77}
-    with office_with(child, tmp_path / "own", auth=auth, **sections) as office:
-        worker, child.index = office.worker.worker, 1
+    with worker_with_settings(child, tmp_path / "own", auth=auth, **sections) as harness:
+        worker, child.index = harness.worker.worker, 1
         child.tables.access_tables.row_lists.publish_rows(
             DOMAINS_LIST, [[b"new.example", None, b"0"]]
         )
@@ -783,25 +807,27 @@ def test_user_lookups_query_database_and_are_shared_with_other_workers(child, tm
             (QueryKind.URIS, [URIS_QUERY_KIND]),
         ]
         worker.features[UserLookup].notify_workers(b"news")
-        assert [len(child.tables.inbox(place).pop_batch(9)) for place in range(3)] == [1, 0, 1]
+        assert [len(child.tables.inbox(index).pop_batch(9)) for index in range(3)] == [1, 0, 1]
 
 
 def test_response_to_other_workers_ping_is_broadcast(child, tmp_path):
-    with office_with(child, tmp_path / "own", workers={"udp": 3}) as office:
-        office.worker.loop.dispatch.keepalive_responses = [200 << 32 | 7]
-        office.worker.loop.run_iteration()
-        assert [len(child.tables.inbox(place).pop_batch(9)) for place in range(3)] == [0, 1, 1]
+    with worker_with_settings(child, tmp_path / "own", workers={"udp": 3}) as harness:
+        harness.worker.loop.dispatcher.keepalive_responses = [200 << 32 | 7]
+        harness.worker.loop.run_iteration()
+        assert [len(child.tables.inbox(index).pop_batch(9)) for index in range(3)] == [0, 1, 1]
 
 
 def test_reload_keeps_domains_from_database(child, tmp_path):
     storage = {"urls": ["sqlite:///x.db"]}
-    with office_with(child, tmp_path / "own", storage=storage, auth={"enabled": True}) as office:
-        worker = office.worker.worker
+    with worker_with_settings(
+        child, tmp_path / "own", storage=storage, auth={"enabled": True}
+    ) as harness:
+        worker = harness.worker.worker
         child.tables.access_tables.row_lists.publish_rows(
             DOMAINS_LIST, [[b"new.example", None, b"0"]]
         )
-        office.worker.loop.run_timers(worker.now + 1.0)
-        child.prepare(child)()
+        harness.worker.loop.run_timers(worker.now + 1.0)
+        child.prepare_reload(child)()
         assert worker.identity.domains.is_local_host(b"new.example")
         assert worker.registrar.rules.domains.is_local_host(b"new.example")
         queries = child.tables.storage_queries
@@ -810,26 +836,28 @@ def test_reload_keeps_domains_from_database(child, tmp_path):
         ((*_, asked),) = queries.pop_batch(99)
         assert decode_storage_query(asked).kind == QueryKind.ADDRESSES
         assert (
-            worker.internal_messages[InternalMessage.CREDENTIALS]
+            worker.internal_messages[InternalMessage.CREDENTIALS_RESULT]
             == worker.features[UserLookup].on_worker_notification
         )
         assert worker.features.get(Authentication) is not None
         child.tables.access_tables.row_lists.publish_rows(DOMAINS_LIST, [])
-        office.worker.loop.run_timers(worker.now + 2.0)
+        harness.worker.loop.run_timers(worker.now + 2.0)
         assert not worker.identity.domains.is_local_host(b"new.example"), "it looks each second"
 
 
 def test_address_is_untrusted_after_last_table_row_is_removed(child, tmp_path):
     """This holds even though the dialplan list has been empty all along."""
     storage, groups = {"urls": ["sqlite:///x.db"]}, []
-    with office_with(child, tmp_path / "own", storage=storage, auth={"enabled": True}) as office:
+    with worker_with_settings(
+        child, tmp_path / "own", storage=storage, auth={"enabled": True}
+    ) as harness:
         page, place = child.tables.access_tables.locate_row_list(DIALPLAN_LIST)
         page.publish_rows(place, [])
         for rows in ([[b"4", b"192.0.2.9", b"32", b"0", b"any", None, None]], []):
             child.tables.access_tables.row_lists.publish_rows(ADDRESSES_LIST, rows)
-            office.worker.database_lists.apply_published_lists()
+            harness.worker.database_lists.apply_published_lists()
             groups.append(
-                office.worker.worker.features[AddressGroups].group_of(
+                harness.worker.worker.features[AddressGroups].group_of(
                     parse_address(b"192.0.2.9", 5060)
                 )
             )
@@ -839,13 +867,15 @@ def test_address_is_untrusted_after_last_table_row_is_removed(child, tmp_path):
 def test_reload_keeps_offered_digest_algorithms(child, tmp_path):
     """The database may be slow or unreachable when asked again."""
     storage = {"urls": ["sqlite:///x.db"]}
-    with office_with(child, tmp_path / "own", storage=storage, auth={"enabled": True}) as office:
+    with worker_with_settings(
+        child, tmp_path / "own", storage=storage, auth={"enabled": True}
+    ) as harness:
         answer = SimpleNamespace(status=QueryStatus.ANSWERED, rows=[[b"0", b"0"]])
-        office.worker.database_lists.on_digest_algorithms(SimpleNamespace(result=answer))
-        nonces = office.worker.worker.features[Authentication].nonces
-        child.prepare(child)()
-        assert office.worker.worker.features[Authentication].offered_algorithms == (MD5,)
-        assert office.worker.worker.features[Authentication].nonces is nonces, (
+        harness.worker.database_lists.on_digest_algorithms(SimpleNamespace(result=answer))
+        nonces = harness.worker.worker.features[Authentication].nonces
+        child.prepare_reload(child)()
+        assert harness.worker.worker.features[Authentication].offered_algorithms == (MD5,)
+        assert harness.worker.worker.features[Authentication].nonces is nonces, (
             "nor gives a nonce twice"
         )
 
@@ -853,15 +883,17 @@ def test_reload_keeps_offered_digest_algorithms(child, tmp_path):
 def test_later_of_two_list_loads_wins(child, tmp_path):
     """This holds even if the first list is longer and is published incrementally."""
     storage = {"urls": ["sqlite:///x.db"]}
-    with office_with(child, tmp_path / "own", storage=storage, auth={"enabled": True}) as office:
-        worker, lists = office.worker.worker, office.worker.database_lists
+    with worker_with_settings(
+        child, tmp_path / "own", storage=storage, auth={"enabled": True}
+    ) as harness:
+        worker, lists = harness.worker.worker, harness.worker.database_lists
         lists.tick()
         for rows in ([[b"old.example", None, b"0"]] * (ROWS_PER_STEP + 1), []):
             lists.on_list_loaded(
                 DOMAINS_LIST, SimpleNamespace(status=QueryStatus.ANSWERED, rows=rows)
             )
         for step in range(1, 4):
-            worker.layer.timers.fire_due(worker.now + step)
+            worker.transaction_layer.timers.fire_due(worker.now + step)
         assert child.tables.access_tables.row_lists.read_rows(DOMAINS_LIST)[1] == []
         rows = [[b"%d.example" % n, None, b"0"] for n in range(ROWS_PER_STEP + 1)]
         steps = lists.publish_list(DOMAINS_LIST, rows)
@@ -882,7 +914,7 @@ def test_tagged_periodic_task_runs_on_active_node_only(child):
 
 def test_periodic_task_run_blocks_next_while_its_process_lives(child):
     found = []
-    for child.slot in (5, 3, 0):  # the first row has no process
+    for child.process_row in (5, 3, 0):  # the first row has no process
         works = create_task_scheduler(child, None)  # type: ignore[arg-type]
         found.append(
             works._runs.try_begin_run(b"work", 1, 1_000 + len(found), works._is_process_alive)
@@ -897,10 +929,12 @@ def test_worker_waits_for_first_load_of_gateway_and_relay_tables(child, tmp_path
     found = []
     for n, sections in enumerate((named, gateways, engines)):
         storage = {"urls": ["sqlite:///x.db"]}
-        with office_with(child, tmp_path / f"own{n}", storage=storage, **sections) as office:
-            found.append(office.worker.gateways.is_initial_load_done)
+        with worker_with_settings(
+            child, tmp_path / f"own{n}", storage=storage, **sections
+        ) as harness:
+            found.append(harness.worker.gateways.is_initial_load_done)
             child.tables.gateways.count_db_load_attempt()
-            found.append(office.worker.gateways.is_initial_load_done)
+            found.append(harness.worker.gateways.is_initial_load_done)
     assert found == [True, True, False, True, False, True]
 
 
@@ -910,16 +944,16 @@ def test_worker_waits_for_first_load_of_gateway_and_relay_tables(child, tmp_path
 def test_gateways_and_relays_from_tables_are_used_within_a_second(child, tmp_path):
     sections = {"gateways": {"out": {"table": "dispatcher"}}, "media": {"table": "rtpengine"}}
     sections |= {"dialog": {"enabled": True}, "storage": {"urls": ["sqlite:///x.db"]}}
-    with office_with(child, tmp_path / "own", **sections) as office:
-        worker = office.worker.worker
+    with worker_with_settings(child, tmp_path / "own", **sections) as harness:
+        worker = harness.worker.worker
         read = {"groups": {"out": {"1": [["a", "sip:192.0.2.1"]]}}, "engines": ["192.0.2.7:2223"]}
         book = RouteTable.create_table_file(
             str(gateway_snapshot_path(tmp_path / "own", 1)), {}, 0, orjson.dumps(read)
         )
         child.tables.gateways.publish_generation(1)
-        office.worker.loop.run_timers(worker.now + 1.0)
+        harness.worker.loop.run_timers(worker.now + 1.0)
         assert (
-            office.worker.gateways.is_initial_load_done,
+            harness.worker.gateways.is_initial_load_done,
             child.tables.gateways.db_load_attempts,
         ) == (
             True,
@@ -928,14 +962,14 @@ def test_gateways_and_relays_from_tables_are_used_within_a_second(child, tmp_pat
         config, groups = child.config, child.config.gateways
         for more, is_complete in (({}, True), ({**groups, "new": groups["out"]}, False)):
             child.config = config.model_copy(update={"gateways": more})
-            assert office.worker.gateways.is_initial_load_done == is_complete, (
+            assert harness.worker.gateways.is_initial_load_done == is_complete, (
                 "the book is of before"
             )
         child.config = config
         assert [*worker.features[Gateways].sources.addresses_by_name()] == ["a"]
         assert [*worker.features[MediaAnchor].relay_client.members] == ["192.0.2.7:2223"]
         worker.features[MediaAnchor].playback_failed.add("192.0.2.7:2223")
-        office.worker.gateways.tick()
+        harness.worker.gateways.tick()
         assert worker.features[MediaAnchor].playback_failed, (
             "of which the log does not tell each second"
         )
@@ -943,35 +977,37 @@ def test_gateways_and_relays_from_tables_are_used_within_a_second(child, tmp_pat
 
 
 def test_reload_applies_gateways_and_worker_registers_trunk_on_request(child, tmp_path):
-    with office_with(child, tmp_path / "own") as office:
-        worker, uri = office.worker.worker, f"sip:127.0.0.1:{office.phone.getsockname()[1]}"
+    with worker_with_settings(child, tmp_path / "own") as harness:
+        worker, uri = harness.worker.worker, f"sip:127.0.0.1:{harness.phone.getsockname()[1]}"
         gateways = {"out": {"members": {"a": {"uri": uri}}}}
         child.config = Config.model_validate({"node": child.config.node, "gateways": gateways})
-        child.prepare(child)()
+        child.prepare_reload(child)()
         assert [*worker.features[Gateways].sets] == ["out"]
         entry = GatewayEntry("a", uri, register=60, registrar=uri, aor="sip:we@example.com")
-        worker.internal_messages[InternalMessage.REGISTER](
+        worker.internal_messages[InternalMessage.REGISTER_TRUNK](
             GatewayRegistration("c", 1, 0, entry).encoded_message
         )
-        assert office.ask(b"\r\n")[0].method == "REGISTER"
+        assert harness.ask(b"\r\n")[0].method == "REGISTER"
 
 
 def test_disabled_media_relay_is_unused_within_a_second(child, tmp_path):
     media = {"rtpengine": ["192.0.2.7", "192.0.2.8", "3 == 192.0.2.7"]}
-    with office_with(child, tmp_path / "own", dialog={"enabled": True}, media=media) as office:
-        worker = office.worker.worker
+    with worker_with_settings(
+        child, tmp_path / "own", dialog={"enabled": True}, media=media
+    ) as harness:
+        worker = harness.worker.worker
         assert CommandRegistry(child).call("rtpengine_enable", ["192.0.2.7:2223", "0", "0"]) == "OK"
-        office.worker.loop.run_timers(worker.now + 1.0)
+        harness.worker.loop.run_timers(worker.now + 1.0)
         used = {
-            n: [e.name for e in each.members]
-            for n, each in worker.features[MediaAnchor].relay_client.sets.items()
+            n: [e.name for e in gateway_set.members]
+            for n, gateway_set in worker.features[MediaAnchor].relay_client.sets.items()
         }
         table, off = child.tables.gateways, []
         # disabled by another node
         known = GatewayStateStore(child.tables.destinations, 9, worker.clock)
         for entry in build_media_relay_sets(child.config.media, {})[0]:
             set_relay_enabled(0, entry, False, known, worker.wall_ms)
-            office.worker.engines.tick()
+            harness.worker.engines.tick()
             off.append(table.is_disabled(table.find_row(entry.name.encode())))
     assert used == {0: ["192.0.2.8:2223"], 3: ["192.0.2.7:2223"]}
     assert off == [False, True], "one that no set uses any more"
@@ -985,31 +1021,31 @@ def test_media_relay_that_is_down_is_pinged(child, tmp_path, host):
         engine.settimeout(5)
         name, heard = f"{host}:{engine.getsockname()[1]}", []
         sections = {"dialog": {"enabled": True}, "media": {"rtpengine": [name]}}
-        with office_with(child, tmp_path / "own", **sections) as office:
-            worker = office.worker.worker
+        with worker_with_settings(child, tmp_path / "own", **sections) as harness:
+            worker = harness.worker.worker
             child.tables.gateways.write_u32(
                 worker.features[MediaAnchor].relay_client.members[name].row, DOWN, 1
             )
-            office.worker.loop.run_timers(worker.now + 1.0)
+            harness.worker.loop.run_timers(worker.now + 1.0)
             ping, source = engine.recvfrom(999)
             assert b"ping" in ping
-            office.worker.resolver.process_ready_socket = lambda *how: heard.append(how)
-            office.worker.on_socket_event(99_999, select.EPOLLIN)
+            harness.worker.resolver.process_ready_socket = lambda *how: heard.append(how)
+            harness.worker.on_socket_event(99_999, select.EPOLLIN)
             assert heard == [(99_999, True, False)], "a name server is heard beside it"
             engine.sendto(ping.split()[0] + b" d6:result4:ponge", source)
-            for fd, events in office.worker.poller.poll(20):
-                office.worker.on_socket_event(fd, events)
+            for fd, events in harness.worker.poller.poll(20):
+                harness.worker.on_socket_event(fd, events)
             assert not child.tables.gateways.read_u32(
                 worker.features[MediaAnchor].relay_client.members[name].row, DOWN
             )
-            for opened in office.worker.media_relay_sockets.by_descriptor.values():
+            for opened in harness.worker.media_relay_sockets.by_descriptor.values():
                 opened.close()
 
 
 def test_foreign_sockets_are_watched_for_requested_events(child, tmp_path, pair):
     ours, theirs = pair
-    with office_with(child, tmp_path / "own") as office:
-        worker, found = office.worker, []
+    with worker_with_settings(child, tmp_path / "own") as harness:
+        worker, found = harness.worker, []
         theirs.send(b"an answer")
         for readable, writable in ((False, True), (True, False), (True, True), (False, False)):
             worker.watch_socket(ours.fileno(), readable, writable)
@@ -1028,24 +1064,24 @@ def test_foreign_sockets_are_watched_for_requested_events(child, tmp_path, pair)
     ],
 )
 def test_worker_sleeps_longer_while_no_timer_is_pending(child, tmp_path, settings, seconds):
-    with office_with(child, tmp_path / "own", **settings) as office:
-        office.worker.loop.run_iteration()
-        assert office.worker.max_sleep_s() > IDLE_SECONDS, "there is no phone to ping"
-        assert office.worker.loop.dispatch.keepalive_responses == (
+    with worker_with_settings(child, tmp_path / "own", **settings) as harness:
+        harness.worker.loop.run_iteration()
+        assert harness.worker.max_sleep_s() > IDLE_SECONDS, "there is no phone to ping"
+        assert harness.worker.loop.dispatcher.keepalive_responses == (
             [] if settings["nat"]["ping"] else None
         )
-        assert office.ask(), "a phone, which may be behind a NAT"
-        worker, rests = office.worker.worker, [office.worker.max_sleep_s()]
+        assert harness.ask(), "a phone, which may be behind a NAT"
+        worker, rests = harness.worker.worker, [harness.worker.max_sleep_s()]
         for later in (0.9, 0.2):
             worker.set_time(worker.now + later, worker.wall_ms)
-            rests.append(office.worker.max_sleep_s())
+            rests.append(harness.worker.max_sleep_s())
         query = Pending()
-        worker.pendings.start_operation(query, 1.0, worker.now)
-        rests.append(office.worker.max_sleep_s())
+        worker.pending_operations.start_operation(query, 1.0, worker.now)
+        rests.append(harness.worker.max_sleep_s())
         query.finish(None)
-        office.worker.resolver.active_lookups[b"gw"] = query
-        rests.append(office.worker.max_sleep_s())
-        office.worker.resolver.active_lookups.clear()
-        office.order(WorkerCommand.DRAIN)
-        rests.append(office.worker.max_sleep_s())
+        harness.worker.resolver.active_lookups[b"gw"] = query
+        rests.append(harness.worker.max_sleep_s())
+        harness.worker.resolver.active_lookups.clear()
+        harness.order(WorkerCommand.DRAIN)
+        rests.append(harness.worker.max_sleep_s())
     assert rests == [IDLE_SECONDS, IDLE_SECONDS, seconds, *[IDLE_SECONDS] * 3]
