@@ -26,7 +26,7 @@ from loadtests.phones.sip_user import (
     on_phone_loop,
     parse_server_address,
 )
-from loadtests.results.picture import Timeline, draw_timeline
+from loadtests.results.charts import Timeline, draw_timeline
 
 STORM_INTERVAL_S = 15.0
 STORM_EXPIRES_S = 60

@@ -74,7 +74,7 @@ PACKET_PATH = (
     "workers.udp.datagrams",
     "workers.settings.policy_script",
     "workers.udp.resolver",
-    "workers.udp.tallies",
+    "workers.udp.counter_publisher",
     "workers.udp.event_loop",
     "workers.udp.process",
 )

@@ -17,7 +17,7 @@ import pytest
 from proxy.features.policy_tools.ratelimit import RateLimitPipeConfig
 from proxy.limits import counters
 from proxy.sip.message import Message
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address, policy_from
 from tests.support.markdown import anchors
 from tests.support.streams.pki import certificate

@@ -12,9 +12,9 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Final
 
+from loadtests.comparison.cases import ALL_CASES, E164_PREFIX
 from loadtests.comparison.deployment import Deployment, Services, SipherdDeployment
 from loadtests.comparison.rounds import WARMUP_S, count_failures, require_success
-from loadtests.comparison.rows import ALL_CASES, E164_PREFIX
 from loadtests.nodes.servers import DOMAIN
 from loadtests.nodes.setups.settings import SUBSCRIBER_PREFIX
 from proxy.shm.history import EventKind, History, HistoryEvent

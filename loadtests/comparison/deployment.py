@@ -14,7 +14,7 @@ from hashlib import md5
 from pathlib import Path
 from typing import Any, Final
 
-from loadtests.comparison.rows import E164_PREFIX, NATIONAL_PREFIX, BenchmarkCase
+from loadtests.comparison.cases import E164_PREFIX, NATIONAL_PREFIX, BenchmarkCase
 from loadtests.databases.mariadb import MariaDb
 from loadtests.databases.subscribers import PASSWORD, run_subscriber_database
 from loadtests.machine import processes
@@ -35,7 +35,7 @@ from loadtests.nodes.servers import (
 )
 from loadtests.nodes.setups import settings
 from loadtests.nodes.setups.settings import PBX_ADDRESSES, SUBSCRIBER_PREFIX, replace_once
-from loadtests.phones.generating import run_load_generator
+from loadtests.phones.load_generator import run_load_generator
 from loadtests.phones.streaming import run_stream_benchmark
 from workers.storage.setup import create_tables
 from workers.timekeeper.history import HISTORY_BYTES_PER_PHONE

@@ -11,7 +11,7 @@ from typing import Any, Final
 import zmq
 
 from loadtests.machine import processes
-from loadtests.machine.bad_links import LossyNodeLinks, link_address
+from loadtests.machine.lossy_links import LossyNodeLinks, link_address
 from loadtests.machine.namespaces import node_static_address
 from loadtests.nodes.servers import DOMAIN, ServerFailed, Sipherd, wait_until
 from proxy.errors import SipherdError

@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from loadtests.machine.bad_links import CUT_LINK, PERFECT_LINK, LinkQuality, LossyNodeLinks
+from loadtests.machine.lossy_links import CUT_LINK, PERFECT_LINK, LinkQuality, LossyNodeLinks
 from loadtests.nodes.fault_nodes import FaultInjectionNode
 
 Fault = Callable[[LossyNodeLinks, list[FaultInjectionNode], float], None]

@@ -16,7 +16,7 @@ from typing import Any
 
 from loadtests.nodes.servers import Sipherd
 from loadtests.phones.agents import Callee, OutgoingCall, Registrant, TrafficCounters
-from loadtests.phones.generating import run_load_generator
+from loadtests.phones.load_generator import run_load_generator
 from loadtests.phones.wire import TRANSACTION_TIMEOUT_S, SharedPhoneSocket
 
 SOCKET_COUNT = 8

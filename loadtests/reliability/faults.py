@@ -3,7 +3,7 @@
     python -m loadtests.reliability.faults [SCENARIO ...] [--seconds 10] [--seed N] [--list]
 
 Nodes in network namespaces (requires root) replicate registrations over lossy links
-(loadtests/machine/bad_links.py). Phones register, refresh and unregister at all nodes during and
+(loadtests/machine/lossy_links.py). Phones register, refresh and unregister at all nodes during and
 after the fault. Within five seconds of its end, all nodes must have exactly the registrations that
 got a 200.
 
@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from loadtests.machine.bad_links import LossyNodeLinks
+from loadtests.machine.lossy_links import LossyNodeLinks
 from loadtests.machine.namespaces import (
     EXIT_NOT_PERMITTED,
     PHONES_IP,

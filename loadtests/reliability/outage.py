@@ -33,7 +33,7 @@ from loadtests.databases.sql_server import USER
 from loadtests.databases.subscribers import PASSWORD, SubscriberDatabase, run_subscriber_database
 from loadtests.machine.small_disk import fill_disk, free_disk_space, may_mount
 from loadtests.nodes.servers import DOMAIN, Sipherd, wait_until
-from loadtests.phones.generating import run_load_generator
+from loadtests.phones.load_generator import run_load_generator
 from loadtests.reliability.guessing import PasswordGuesser
 from loadtests.results.command import build_option_parser
 

@@ -25,7 +25,7 @@ from typing import Any
 
 from loadtests.machine import processes
 from loadtests.nodes.servers import PROJECT_ROOT, Sipherd
-from loadtests.phones.generating import run_load_generator
+from loadtests.phones.load_generator import run_load_generator
 from loadtests.phones.traffic import (
     BackgroundTraffic,
     TrafficProfile,

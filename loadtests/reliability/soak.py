@@ -36,8 +36,8 @@ from loadtests.phones.traffic import (
     traffic_report,
 )
 from loadtests.reliability.mutate import FuzzMessageSender
+from loadtests.results.charts import ChartPanel
 from loadtests.results.command import build_option_parser, run_and_report
-from loadtests.results.picture import ChartPanel
 from loadtests.results.samples import (
     MEGABYTE,
     ResourceSample,

@@ -25,7 +25,7 @@ from statistics import median
 from typing import Any
 
 from loadtests.nodes.servers import Sipherd
-from loadtests.phones.generating import generator_first_port, run_load_generator
+from loadtests.phones.load_generator import generator_first_port, run_load_generator
 from loadtests.results.command import build_option_parser, run_and_report
 
 SYSTEMD_RESTART_DELAY_S = 0.1

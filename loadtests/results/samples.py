@@ -8,7 +8,7 @@ from pathlib import Path
 
 from loadtests.machine import processes
 from loadtests.nodes.servers import Sipherd
-from loadtests.results.picture import ChartPanel, draw_panels
+from loadtests.results.charts import ChartPanel, draw_panels
 from workers.control.client import send_command
 
 MEGABYTE = 1 << 20

@@ -24,9 +24,9 @@ from loadtests.databases.subscribers import PASSWORD, create_sqlite_subscribers
 from loadtests.machine import processes
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd, parse_last_json_line
-from loadtests.phones.generating import compile_load_generator
+from loadtests.phones.load_generator import compile_load_generator
+from loadtests.results.charts import SecondStats, Timeline, draw_timeline
 from loadtests.results.command import build_option_parser, run_and_report
-from loadtests.results.picture import SecondStats, Timeline, draw_timeline
 
 CHARTED_EVENT_NAMES = ("challenged", "resent", "told_to_wait", "timed_out")
 SETTINGS = """

@@ -28,8 +28,8 @@ from loadtests.nodes.servers import DOMAIN, Sipherd
 from loadtests.phones.agents import Callee, IncomingCall, OutgoingCall, Registrant, TrafficCounters
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.wire import Packet, SharedPhoneSocket, build_request, build_response
+from loadtests.results.charts import percentile
 from loadtests.results.command import Report, build_option_parser, run_and_report
-from loadtests.results.picture import percentile
 from proxy.subscriptions.notifier import MIN_NOTIFY_INTERVAL_S
 
 MAX_LATENCY_MS: Final = 1_000.0

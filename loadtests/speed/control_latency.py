@@ -21,7 +21,7 @@ from typing import Final
 
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd
-from loadtests.phones.generating import run_load_generator
+from loadtests.phones.load_generator import run_load_generator
 from loadtests.results.command import Report, build_option_parser, run_and_report
 from proxy.shm.event_ring import bucket_for_name
 from proxy.shm.history import EventKind, History, HistoryEvent

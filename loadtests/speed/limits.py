@@ -23,9 +23,9 @@ from proxy.limits import algorithms
 from proxy.limits.feedback import PidControllerState, PidGains, run_pid_step
 from proxy.limits.source import parse_source_key
 from proxy.shm import pipe_view
+from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.pipe_layout import PipeTiming
 from proxy.shm.pipes import ADMITTED, RateLimitTable
-from proxy.shm.sources import FloodSourceTable
 
 LOAD_FACTORS = (1, 2, 10)
 INTERVAL_MS = 1_000

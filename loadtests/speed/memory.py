@@ -21,7 +21,7 @@ from typing import Any
 
 from loadtests.machine import processes
 from loadtests.nodes.servers import Kamailio, Server, Sipherd
-from loadtests.phones.generating import run_load_generator
+from loadtests.phones.load_generator import run_load_generator
 from loadtests.results.command import build_option_parser
 
 MAX_BYTES_PER_PHONE = 600.0

@@ -30,7 +30,7 @@ from typing import Any, Final
 
 from loadtests.machine import processes
 from loadtests.nodes.servers import Server, Sipherd
-from loadtests.phones.generating import run_load_generator
+from loadtests.phones.load_generator import run_load_generator
 from loadtests.results.command import build_option_parser
 
 USER_COUNT: Final = 1_000

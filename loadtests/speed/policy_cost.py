@@ -16,7 +16,7 @@ import time
 from pathlib import Path
 
 from loadtests.results.command import build_option_parser
-from tests.support.calls.telephone import Telephone
+from tests.support.calls.scripted_phone import Telephone
 from workers.settings.policy_script import RoutingScript, load_policy
 from workers.testing.fake_worker import FakeWorker, address
 

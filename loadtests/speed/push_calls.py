@@ -27,7 +27,7 @@ from loadtests.machine import processes
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd, wait_for
 from loadtests.phones.agents import Callee, OutgoingCall, TrafficCounters
-from loadtests.phones.generating import compile_load_generator, run_load_generator
+from loadtests.phones.load_generator import compile_load_generator, run_load_generator
 from loadtests.phones.streaming import StreamPhone
 from loadtests.phones.wire import (
     HasLocalAddress,

@@ -32,7 +32,7 @@ from typing import Any
 from loadtests.machine import processes
 from loadtests.nodes.pair import ClusterNode, make_cluster_pair
 from loadtests.nodes.servers import DOMAIN, Server, ServerFailed, Sipherd, wait_until
-from loadtests.phones.generating import (
+from loadtests.phones.load_generator import (
     compile_load_generator,
     generator_first_port,
     run_load_generator,

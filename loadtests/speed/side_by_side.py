@@ -41,6 +41,7 @@ from pathlib import Path
 from typing import Final
 
 from loadtests.comparison import capacity, report
+from loadtests.comparison.cases import ALL_CASES, MINIMAL_CASES, PROVIDER_CASES, STREAM_CASES
 from loadtests.comparison.deployment import (
     Deployment,
     KamailioDeployment,
@@ -50,7 +51,6 @@ from loadtests.comparison.deployment import (
 )
 from loadtests.comparison.report import ComparisonResult
 from loadtests.comparison.rounds import LoadFailed, compare_costs, run_alternating_rounds
-from loadtests.comparison.rows import ALL_CASES, MINIMAL_CASES, PROVIDER_CASES, STREAM_CASES
 from loadtests.machine.isolation import enter_private_network
 from loadtests.machine.namespaces import EXIT_NOT_PERMITTED
 from loadtests.results.command import build_option_parser

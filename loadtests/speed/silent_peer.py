@@ -22,10 +22,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from loadtests.machine import processes
-from loadtests.machine.bad_links import CUT_LINK, PERFECT_LINK, LossyNodeLinks
+from loadtests.machine.lossy_links import CUT_LINK, PERFECT_LINK, LossyNodeLinks
 from loadtests.machine.namespaces import EXIT_NOT_PERMITTED, NamespacesNotPermitted
 from loadtests.nodes.fault_nodes import FaultInjectionNode, make_nodes, wait_for_convergence
-from loadtests.phones.generating import run_load_generator
+from loadtests.phones.load_generator import run_load_generator
 from loadtests.reliability.faults import wait_until_nodes_agree
 from loadtests.results.command import build_option_parser
 

@@ -31,7 +31,7 @@ from loadtests.machine.ports import free_port
 from loadtests.machine.processes import tree_cpu_seconds
 from loadtests.nodes.servers import wait_for
 from loadtests.nodes.stored_node import StorageNode
-from loadtests.phones.generating import compile_load_generator
+from loadtests.phones.load_generator import compile_load_generator
 from loadtests.results.command import build_option_parser
 from workers.storage.database import make_engine
 from workers.storage.setup import create_tables

@@ -20,9 +20,9 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
+from loadtests.comparison.cases import ALL_CASES, BenchmarkCase
 from loadtests.comparison.deployment import Services, SipherdDeployment
 from loadtests.comparison.rounds import CpuCostMeter
-from loadtests.comparison.rows import ALL_CASES, BenchmarkCase
 from loadtests.machine.isolation import enter_private_network
 from loadtests.machine.namespaces import NamespacesNotPermitted
 from loadtests.results.command import build_option_parser, run_and_report

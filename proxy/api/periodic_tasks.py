@@ -10,7 +10,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.pending import Pending
 from proxy.limits.bounds import MAX_TIMER_STEPS
 from proxy.limits.counters import TIMED_RUNS
-from proxy.shm.timed_runs import PeriodicTaskRuns
+from proxy.shm.periodic_task_runs import PeriodicTaskRuns
 
 
 class PeriodicJobs:

@@ -22,6 +22,7 @@ nodes join.
 
 from __future__ import annotations
 
+from proxy.cluster.cluster_outbox import ClusterOutbox
 from proxy.cluster.frames import Frame, decode_records
 from proxy.cluster.link import LinkEvent, LinkState, PeerLink
 from proxy.cluster.membership import Membership
@@ -37,7 +38,6 @@ from proxy.cluster.messages import (
 from proxy.cluster.replication import Replication
 from proxy.cluster.settings import ClusterProtocolSettings
 from proxy.cluster.sync import IncomingSnapshot, OutgoingSnapshot, choose_snapshot_source
-from proxy.cluster.wire import ClusterOutbox
 
 
 class AntiEntropy:

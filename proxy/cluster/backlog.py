@@ -13,10 +13,10 @@ from collections import deque
 
 import cython
 
-from proxy.sip.draft import BytesBuilder
+from proxy.sip.bytes_builder import BytesBuilder
 
 if not cython.compiled:
-    from proxy.shm.words import get_u16, put_u16
+    from proxy.shm.little_endian import get_u16, put_u16
 
 BacklogEntry = tuple[int, bytes]  # table, key
 

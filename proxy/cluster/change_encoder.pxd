@@ -5,7 +5,7 @@ from proxy.cluster.digests cimport AntiEntropyDigests, hash_bytes
 from proxy.versions.record_codec cimport RecordCodec
 from proxy.cluster.frames cimport append_frame_record
 from proxy.shm.packed cimport put_u32, put_u64
-from proxy.sip.draft cimport BytesBuilder
+from proxy.sip.bytes_builder cimport BytesBuilder
 
 cdef Py_ssize_t _RECORD_COUNT_OFFSET, _MAX_BATCH_RECORDS, _BATCH_BYTES
 cdef int _SAME_STATIC_PART

@@ -15,11 +15,11 @@ from proxy.cluster.backlog import append_backlog_entry
 from proxy.cluster.digests import SAME_STATIC_PART, AntiEntropyDigests, hash_bytes
 from proxy.cluster.frames import append_frame_record
 from proxy.limits import bounds
-from proxy.sip.draft import BytesBuilder
+from proxy.sip.bytes_builder import BytesBuilder
 from proxy.versions.record_codec import RecordCodec
 
 if not cython.compiled:
-    from proxy.shm.words import put_u32, put_u64
+    from proxy.shm.little_endian import put_u32, put_u64
 
 # end position, body, CRC-32, record count, delta record count
 Batch = tuple[int, bytes, int, int, int]

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from proxy.cluster.anti_entropy import AntiEntropy
+from proxy.cluster.cluster_outbox import ClusterOutbox
 from proxy.cluster.counts import ClusterWideCounts
 from proxy.cluster.frames import Frame, decode
 from proxy.cluster.link import LinkEvent, LinkState, PeerLink
@@ -26,7 +27,6 @@ from proxy.cluster.replication import Replication
 from proxy.cluster.settings import ClusterProtocolSettings
 from proxy.cluster.store import ReplicatedTables
 from proxy.cluster.tags import SharingTags
-from proxy.cluster.wire import ClusterOutbox
 from proxy.errors import BadFrame
 from proxy.limits import bounds
 from proxy.versions.hlc import HybridClock

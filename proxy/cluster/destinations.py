@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 from proxy.cluster import merge
 from proxy.errors import LockTimeout
 from proxy.limits import bounds
+from proxy.shm.batch_scan import iter_batches
 from proxy.shm.destination_table import DestinationTable
-from proxy.shm.in_parts import iter_batches
 from proxy.versions.hlc import HybridClock
 
 # Kinds of state records.

@@ -2,7 +2,7 @@ cimport cython
 
 from proxy.versions.record_codec cimport RecordCodec
 from proxy.cluster.fingerprints cimport FingerprintTable
-from proxy.shm.mixing cimport fnv1a, mix64
+from proxy.shm.hash_functions cimport fnv1a, mix64
 from proxy.shm.packed cimport get_u64, put_u64
 
 cdef unsigned int _BUCKET_MASK

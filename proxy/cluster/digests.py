@@ -37,11 +37,11 @@ import cython
 
 from proxy.cluster.fingerprints import FingerprintTable
 from proxy.cluster.frames import Record
-from proxy.shm.mixing import fnv1a, mix64
+from proxy.shm.hash_functions import fnv1a, mix64
 from proxy.versions.record_codec import RecordCodec
 
 if not cython.compiled:
-    from proxy.shm.words import get_u64, put_u64
+    from proxy.shm.little_endian import get_u64, put_u64
 
 BUCKET_COUNT = 4096
 CHECKSUMS_BYTES = 8 * BUCKET_COUNT

@@ -10,7 +10,7 @@ from __future__ import annotations
 import cython
 
 if not cython.compiled:
-    from proxy.shm.words import get_u64, prefetch, put_u64
+    from proxy.shm.little_endian import get_u64, prefetch, put_u64
 
 ENTRY_BYTES = 24
 INITIAL_CAPACITY = 64  # initial number of cells

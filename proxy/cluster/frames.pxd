@@ -1,7 +1,7 @@
 cimport cython
 
 from proxy.shm.packed cimport get_u32, put_u16, put_u32
-from proxy.sip.draft cimport BytesBuilder
+from proxy.sip.bytes_builder cimport BytesBuilder
 
 cdef int RECORD_HEADER_BYTES
 cdef bytes _EMPTY_RECORD_HEADER

@@ -51,10 +51,10 @@ import cython
 
 from proxy.errors import BadFrame
 from proxy.limits import bounds
-from proxy.sip.draft import BytesBuilder
+from proxy.sip.bytes_builder import BytesBuilder
 
 if not cython.compiled:
-    from proxy.shm.words import get_u32, put_u16, put_u32
+    from proxy.shm.little_endian import get_u32, put_u16, put_u32
 
 MAGIC = 0x5053  # "SP"
 VERSION = 1

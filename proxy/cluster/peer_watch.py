@@ -15,7 +15,7 @@ from proxy.cluster.cluster import Cluster
 from proxy.cluster.link import LinkState, PeerLink
 from proxy.cluster.membership import NEVER
 from proxy.cluster.messages import MAX_STEADY_CLOCK_MS
-from proxy.shm.cluster_page import PEERS_AWAITED, PEERS_IN_SYNC, PEERS_UNREACHABLE_ISOLATED
+from proxy.shm.shared_cluster_state import PEERS_AWAITED, PEERS_IN_SYNC, PEERS_UNREACHABLE_ISOLATED
 
 # A peer confirms that its changes have reached every node. With another node down it cannot, and
 # its backlog is assumed to have arrived after this time.

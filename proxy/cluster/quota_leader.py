@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from proxy.cluster.cluster_outbox import ClusterOutbox
 from proxy.cluster.link import PeerLink
 from proxy.cluster.messages import FrameKind
 from proxy.cluster.quota_division import ChannelDemand, compute_grantable_quotas
@@ -20,7 +21,6 @@ from proxy.cluster.quota_messages import (
     QuotaAssignmentMessage,
     QuotaReportMessage,
 )
-from proxy.cluster.wire import ClusterOutbox
 from proxy.limits import bounds
 
 NO_LEADER = 0

@@ -26,6 +26,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Protocol
 
+from proxy.cluster.cluster_outbox import ClusterOutbox
 from proxy.cluster.frames import Frame
 from proxy.cluster.link import PeerLink
 from proxy.cluster.messages import FrameKind
@@ -39,7 +40,6 @@ from proxy.cluster.quota_leader import (
 )
 from proxy.cluster.quota_messages import QuotaAssignmentMessage, QuotaReportMessage
 from proxy.cluster.settings import ClusterProtocolSettings
-from proxy.cluster.wire import ClusterOutbox
 from proxy.limits import bounds
 
 # up to this many gateways, poll faster: a call may be waiting for a channel

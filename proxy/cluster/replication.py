@@ -12,6 +12,7 @@ from zlib import crc32
 
 from proxy.cluster.backlog import BacklogEntry, ReplicationBacklog
 from proxy.cluster.change_encoder import Batch, ChangeEncoder
+from proxy.cluster.cluster_outbox import ClusterOutbox
 from proxy.cluster.digests import AntiEntropyDigests
 from proxy.cluster.frames import Frame, Record, decode_records, encode_records
 from proxy.cluster.link import REJECT_LOG_INTERVAL_MS, LinkEvent, LinkState, PeerLink
@@ -26,7 +27,6 @@ from proxy.cluster.messages import (
 )
 from proxy.cluster.settings import ClusterProtocolSettings
 from proxy.cluster.store import CHANGES_LOST, ExpiryCutoffs, ReplicatedTables
-from proxy.cluster.wire import ClusterOutbox
 from proxy.errors import BadFrame, DeltaBaseMissing, LockTimeout, TableFull
 from proxy.limits import bounds
 from proxy.versions.hlc import HybridClock

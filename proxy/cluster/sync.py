@@ -39,7 +39,7 @@ from proxy.cluster.frames import Record, encode_records
 from proxy.cluster.messages import SNAPSHOT_HEADER_STRUCT, SnapshotEnd
 from proxy.cluster.store import ReplicatedTables
 from proxy.limits import bounds
-from proxy.shm.mixing import hash_words, mix64
+from proxy.shm.hash_functions import hash_words, mix64
 
 # Kept small because this work delays other processes that wait for the CPU.
 SCAN_BATCH_SIZE = 64

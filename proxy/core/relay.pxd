@@ -16,7 +16,7 @@ from proxy.core.privacy cimport withholds_identity
 from proxy.core.local_names cimport ServerIdentity
 from proxy.core.context cimport WorkerContext
 from proxy.sip.address cimport Address, address_from_uri_target
-from proxy.sip.draft cimport BytesBuilder
+from proxy.sip.bytes_builder cimport BytesBuilder
 from proxy.sip.grammar cimport contains_text
 from proxy.sip.headers cimport Via, contact_uri
 from proxy.sip.message cimport Message

@@ -33,7 +33,7 @@ from proxy.errors import BadMessage
 from proxy.limits import bounds
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address, address_from_uri_target
-from proxy.sip.draft import BytesBuilder
+from proxy.sip.bytes_builder import BytesBuilder
 from proxy.sip.header_ids import CONTACT, FROM, MAX_BREADTH, ROUTE, TO
 from proxy.sip.headers import contact_uri, parse_name_addr, split_commas
 from proxy.sip.message import Message

@@ -16,8 +16,8 @@ from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.fields import read_extension
 from proxy.dialog.layout import FLAGS_OFFSET, HAS_BRIDGE_STATE
 from proxy.dialog.states import DialogState
+from proxy.shm.little_endian import get_u32
 from proxy.shm.named_values import decode_pairs, encode_pairs
-from proxy.shm.words import get_u32
 
 CALLER: Final = b"caller"
 CALLEE: Final = b"callee"

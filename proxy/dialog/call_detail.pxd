@@ -5,7 +5,7 @@ from proxy.dialog.fields cimport read_extension
 from proxy.dialog.record cimport read_dialog_string, read_leg_string
 from proxy.shm.named_values cimport decode_pairs, find_pair_value
 from proxy.shm.packed cimport get_u16, get_u32, get_u64
-from proxy.sip.draft cimport BytesBuilder
+from proxy.sip.bytes_builder cimport BytesBuilder
 from proxy.sip.grammar cimport find_byte
 
 cdef int ANSWERED_MS_OFFSET, CREATED_MS_OFFSET, DID_OFFSET, END_CODE_OFFSET, END_REASON_OFFSET, ENDED_MS_OFFSET, EPOCH_OFFSET, FLAGS_OFFSET

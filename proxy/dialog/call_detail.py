@@ -45,10 +45,10 @@ from proxy.dialog.record import read_dialog_string, read_leg_string
 from proxy.dialog.rejection_sources import REMOTE_SOURCES
 from proxy.dialog.states import END_REASON_TEXTS, EndReason
 from proxy.shm.named_values import decode_pairs, find_pair_value
-from proxy.sip.draft import BytesBuilder
+from proxy.sip.bytes_builder import BytesBuilder
 
 if not cython.compiled:
-    from proxy.shm.words import get_u16, get_u32, get_u64
+    from proxy.shm.little_endian import get_u16, get_u32, get_u64
     from proxy.sip.grammar import find_byte
 
 ENDING_PARTY_BY_REASON = {

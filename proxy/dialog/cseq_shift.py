@@ -27,7 +27,7 @@ from proxy.dialog.layout import (
 from proxy.limits.bounds import MAX_CSEQ
 
 if not cython.compiled:
-    from proxy.shm.words import get_u32
+    from proxy.shm.little_endian import get_u32
 
 
 def forwarded_cseq(payload: bytes, leg: int, to_caller: bool, number: int) -> int:

@@ -17,9 +17,9 @@ from proxy.dialog import layout as at
 from proxy.dialog.record import is_record_well_formed, read_dialog_string, read_leg_string
 from proxy.dialog.states import END_REASON_TEXTS, DialogState, EndReason
 from proxy.errors import CorruptRecord
+from proxy.shm.little_endian import put_u16, put_u32
 from proxy.shm.named_values import NameValuePairs, decode_pairs, encode_pairs
 from proxy.shm.opensips_hash import opensips_hash
-from proxy.shm.words import put_u16, put_u32
 
 
 def _int_field(offset: int, size: int, default: int = 0) -> Any:

@@ -85,12 +85,19 @@ from proxy.limits.counters import (
     PROFILE_REFUSALS,
     PROFILES_FULL,
 )
-from proxy.shm.cluster_page import PEERS_UNREACHABLE_ISOLATED
 from proxy.shm.named_values import decode_pairs, encode_pairs, find_pair_value
+from proxy.shm.shared_cluster_state import PEERS_UNREACHABLE_ISOLATED
 from proxy.sip.message import Message
 
 if not cython.compiled:
-    from proxy.shm.words import frozen_copy, get_u32, get_u64, mutable_copy, put_u16, put_u32
+    from proxy.shm.little_endian import (
+        frozen_copy,
+        get_u32,
+        get_u64,
+        mutable_copy,
+        put_u16,
+        put_u32,
+    )
 
 TRANSITION_TABLE = flatten_transitions()
 EARLY = int(DialogState.EARLY)

@@ -24,7 +24,7 @@ from proxy.shm.history import MAX_TEXT_BYTES, EventKind, HistoryEvent
 from proxy.shm.history_codec import encode_event
 
 if not cython.compiled:
-    from proxy.shm.words import get_u16, get_u32, get_u64
+    from proxy.shm.little_endian import get_u16, get_u32, get_u64
 
 CALL_EVENT_KIND = int(EventKind.CALL)
 MAX_EVENT_TEXT_BYTES = MAX_TEXT_BYTES

@@ -1,7 +1,7 @@
 cimport cython
 
 from proxy.shm.packed cimport frozen_copy, get_u16, get_u32, put_u16, put_u32, zeroed_buffer
-from proxy.sip.draft cimport put_bytes
+from proxy.sip.bytes_builder cimport put_bytes
 from proxy.sip.grammar cimport slice_equals
 
 cdef int LEG_COUNT_OFFSET, RECORD_LENGTH_OFFSET, STRING_LENGTHS_OFFSET, EXTENSIONS, HEADER_BYTES, LEG_STRINGS_OFFSET, LEG_BYTES

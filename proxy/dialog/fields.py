@@ -22,8 +22,15 @@ from proxy.dialog.layout import (
 from proxy.errors import CorruptRecord
 
 if not cython.compiled:
-    from proxy.shm.words import frozen_copy, get_u16, get_u32, put_u16, put_u32, zeroed_buffer
-    from proxy.sip.draft import put_bytes
+    from proxy.shm.little_endian import (
+        frozen_copy,
+        get_u16,
+        get_u32,
+        put_u16,
+        put_u32,
+        zeroed_buffer,
+    )
+    from proxy.sip.bytes_builder import put_bytes
     from proxy.sip.grammar import slice_equals
 
 EMPTY_BYTES = b""

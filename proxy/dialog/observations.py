@@ -56,8 +56,8 @@ from proxy.dialog.transitions import (
 )
 from proxy.errors import ShmError
 from proxy.limits.bounds import MAX_DIALOG_LEGS
-from proxy.shm.cluster_page import PEERS_IN_SYNC
-from proxy.shm.words import get_u32, get_u64, put_u16, put_u32, put_u64
+from proxy.shm.little_endian import get_u32, get_u64, put_u16, put_u32, put_u64
+from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 
 OBSERVATION_RETRY_MS: Final = 30_000
 MAX_TABLE_FRACTION: Final = 0.9  # of the dialog table; the rest is left for calls

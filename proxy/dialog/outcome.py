@@ -24,7 +24,7 @@ from proxy.dialog.layout import (
 from proxy.dialog.states import DialogState, EndReason
 
 if not cython.compiled:
-    from proxy.shm.words import get_u16, get_u32, get_u64
+    from proxy.shm.little_endian import get_u16, get_u32, get_u64
 
 DELETED = int(DialogState.DELETED)
 REQUEST_TIMEOUT = 408

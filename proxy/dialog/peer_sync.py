@@ -15,7 +15,7 @@ from proxy.dialog.states import DialogState
 from proxy.shm import layout
 from proxy.shm.continuity import complete_since_ms
 from proxy.shm.dialog_table import DialogTable
-from proxy.shm.words import get_u16, get_u32, get_u64, put_u32
+from proxy.shm.little_endian import get_u16, get_u32, get_u64, put_u32
 
 # Header words of the dialog table.
 _SYNCED_AT_OFFSET: Final = layout.CUSTOM_HEADER_OFFSET + 144

@@ -3,7 +3,7 @@ cimport cython
 from proxy.shm.packed cimport (
     zeroed_buffer, frozen_copy, get_u16, get_u32, get_u64, put_u16, put_u32, put_u64,
 )
-from proxy.sip.draft cimport put_bytes
+from proxy.sip.bytes_builder cimport put_bytes
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from libc.string cimport memcpy

@@ -48,7 +48,7 @@ from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord
 
 if not cython.compiled:
-    from proxy.shm.words import (
+    from proxy.shm.little_endian import (
         frozen_copy,
         get_u16,
         get_u32,
@@ -58,7 +58,7 @@ if not cython.compiled:
         put_u64,
         zeroed_buffer,
     )
-    from proxy.sip.draft import put_bytes
+    from proxy.sip.bytes_builder import put_bytes
 
     def _join_with_nul(one: bytes, other: bytes) -> bytes:
         """Concatenate two byte strings with a NUL between them."""

@@ -54,8 +54,8 @@ from proxy.limits.bounds import (
 )
 
 if not cython.compiled:
+    from proxy.shm.little_endian import get_u16, get_u32, get_u64
     from proxy.shm.named_values import count_valid_pairs
-    from proxy.shm.words import get_u16, get_u32, get_u64
     from proxy.sip.grammar import find_byte
 
 MAX_END_REASON = int(max(EndReason))

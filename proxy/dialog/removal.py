@@ -20,7 +20,7 @@ from proxy.dialog.states import DialogState
 from proxy.dialog.store import dialog_record_version
 
 if not cython.compiled:
-    from proxy.shm.words import get_u32, get_u64, mutable_copy, put_u32
+    from proxy.shm.little_endian import get_u32, get_u64, mutable_copy, put_u32
 
 DELETED = int(DialogState.DELETED)
 

@@ -11,7 +11,7 @@ from proxy.dialog.record cimport (
     copy_with_leg_string,
 )
 from proxy.dialog.record_checks cimport is_valid_dialog_key, is_valid_dialog_record
-from proxy.shm.mixing cimport mix64
+from proxy.shm.hash_functions cimport mix64
 from proxy.shm.packed cimport (
     mutable_copy, frozen_copy, get_u16, get_u32, get_u64, put_u16, put_u32, put_u64,
 )

@@ -96,11 +96,11 @@ from proxy.dialog.record import (
 from proxy.dialog.record_checks import is_valid_dialog_key, is_valid_dialog_record
 from proxy.dialog.states import DialogState
 from proxy.limits.bounds import MAX_DIALOG_LEGS
-from proxy.shm.mixing import mix64
+from proxy.shm.hash_functions import mix64
 from proxy.versions.record_codec import RecordCodec
 
 if not cython.compiled:
-    from proxy.shm.words import (
+    from proxy.shm.little_endian import (
         frozen_copy,
         get_u16,
         get_u32,

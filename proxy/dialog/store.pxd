@@ -4,7 +4,7 @@ from proxy.versions.hlc cimport HybridClock
 from proxy.dialog.profiles cimport DialogProfiles
 from proxy.dialog.record cimport is_record_well_formed, read_dialog_string, dialog_gauge_weight
 from proxy.dialog.rules cimport DialogTrackingSettings
-from proxy.shm.cluster_page cimport SharedClusterState
+from proxy.shm.shared_cluster_state cimport SharedClusterState
 from proxy.shm.dialog_table cimport DialogTable
 from proxy.shm.process_table cimport Counters
 from proxy.shm.packed cimport (

@@ -36,13 +36,13 @@ from proxy.limits.counters import (
     DIALOG_COMMITS_REFUSED,
     LOCK_TIMEOUTS,
 )
-from proxy.shm.cluster_page import PEERS_IN_SYNC, SharedClusterState
 from proxy.shm.dialog_table import DIALOG_IDS_PER_BLOCK, DialogTable
 from proxy.shm.process_table import Counters
+from proxy.shm.shared_cluster_state import PEERS_IN_SYNC, SharedClusterState
 from proxy.versions.hlc import HybridClock
 
 if not cython.compiled:
-    from proxy.shm.words import (
+    from proxy.shm.little_endian import (
         frozen_copy,
         get_u16,
         get_u32,

@@ -33,10 +33,10 @@ from proxy.dialog.store import dialog_record_version
 from proxy.dialog.tracker import DialogTracker
 from proxy.errors import LockTimeout
 from proxy.limits.counters import DIALOGS_FORGOTTEN, LOCK_TIMEOUTS, PROFILE_MEMBERS_SWEPT
-from proxy.shm.cluster_page import PEERS_IN_SYNC
+from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 
 if not cython.compiled:
-    from proxy.shm.words import get_u32
+    from proxy.shm.little_endian import get_u32
 
 EARLY = int(DialogState.EARLY)
 DELETED = int(DialogState.DELETED)

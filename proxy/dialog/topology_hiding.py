@@ -27,7 +27,7 @@ from proxy.sip.headers import split_commas
 from proxy.sip.uri import parse_uri
 
 if not cython.compiled:
-    from proxy.shm.words import get_u32
+    from proxy.shm.little_endian import get_u32
     from proxy.sip.grammar import (
         PARAM,
         contains_text,

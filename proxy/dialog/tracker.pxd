@@ -13,7 +13,7 @@ from proxy.dialog.route_set cimport routes_to_caller, remote_target
 from proxy.dialog.rules cimport DialogTrackingSettings
 from proxy.dialog.transitions cimport storable_sdp
 from proxy.dialog.store cimport DialogStore, dialog_record_version
-from proxy.shm.mixing cimport fnv1a, mix64
+from proxy.shm.hash_functions cimport fnv1a, mix64
 from proxy.shm.opensips_hash cimport shared_dialog_id
 from proxy.shm.packed cimport get_u32, get_u64
 from proxy.sip.grammar cimport slice_bytes

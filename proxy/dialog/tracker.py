@@ -54,14 +54,14 @@ from proxy.dialog.unreplicated import placeholder_dialog
 from proxy.errors import PolicyAborted
 from proxy.limits.bounds import DIALOG_URI_BYTES
 from proxy.limits.counters import DIALOGS_UNTRACKED, PROCESSED_DIALOGS
-from proxy.shm.cluster_page import PEERS_IN_SYNC
-from proxy.shm.mixing import fnv1a, mix64
+from proxy.shm.hash_functions import fnv1a, mix64
 from proxy.shm.named_values import encode_pairs
 from proxy.shm.opensips_hash import shared_dialog_id
+from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 from proxy.sip.message import Message
 
 if not cython.compiled:
-    from proxy.shm.words import get_u32, get_u64
+    from proxy.shm.little_endian import get_u32, get_u64
     from proxy.sip.grammar import slice_bytes
 
 CONFIRMED = int(DialogState.CONFIRMED)

@@ -85,7 +85,7 @@ from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp
 
 if not cython.compiled:
-    from proxy.shm.words import (
+    from proxy.shm.little_endian import (
         frozen_copy,
         get_u16,
         get_u32,

@@ -22,7 +22,7 @@ from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
 
 if not cython.compiled:
-    from proxy.shm.words import get_u32
+    from proxy.shm.little_endian import get_u32
 
 
 class Validity(IntEnum):

@@ -4,7 +4,7 @@ from libc.stdint cimport uint64_t
 
 from proxy.gateways.gateway cimport Gateway, GatewaySet
 from proxy.shm.gateway_table cimport GatewayTable
-from proxy.shm.mixing cimport fnv1a, mix64
+from proxy.shm.hash_functions cimport fnv1a, mix64
 
 cdef int _ORDER_BY_WEIGHT, _ORDER_AS_LISTED, _ORDER_BY_KEY, _NO_PRIORITY, _MAX_FULL_COMPARISON
 cdef double _HASH_TO_UNIT_INTERVAL

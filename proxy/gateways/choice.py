@@ -13,7 +13,7 @@ import cython
 
 from proxy.gateways.gateway import Gateway, GatewaySet
 from proxy.shm.gateway_table import GatewayTable
-from proxy.shm.mixing import fnv1a, mix64
+from proxy.shm.hash_functions import fnv1a, mix64
 
 if not cython.compiled:
     from math import log

@@ -2,7 +2,7 @@ cimport cython
 from libc.stdint cimport uint64_t
 
 from proxy.registrar.lookup cimport Target, target_for
-from proxy.shm.mixing cimport fnv1a, mix64
+from proxy.shm.hash_functions cimport fnv1a, mix64
 
 
 @cython.final

@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 import cython
 
 from proxy.registrar.lookup import Target, target_for
-from proxy.shm.mixing import fnv1a, mix64
+from proxy.shm.hash_functions import fnv1a, mix64
 
 # When a gateway from a database table is health-checked, according to its probe_mode.
 PROBE_ALWAYS: Final = 0

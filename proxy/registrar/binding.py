@@ -42,8 +42,8 @@ from proxy.registrar.record import (
 from proxy.shm.named_values import decode_pairs, encode_pairs
 
 if not cython.compiled:
+    from proxy.shm.little_endian import get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
     from proxy.shm.named_values import count_valid_pairs
-    from proxy.shm.words import get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
 
 MAX_BINDINGS = 255  # the count is stored in one byte
 MAX_STRING_BYTES = 0xFFFF

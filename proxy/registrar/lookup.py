@@ -38,8 +38,8 @@ from proxy.shm.named_values import decode_pairs
 from proxy.shm.table import SharedHashTable
 
 if not cython.compiled:
+    from proxy.shm.little_endian import get_u16, get_u32, get_u64
     from proxy.shm.named_values import count_valid_pairs
-    from proxy.shm.words import get_u16, get_u32, get_u64
 
 DEFAULT_Q = 1000  # RFC 3261 §20.10 gives no default, but §16.6 needs an order
 MIN_REGISTERED_FROM_BYTES = len(REGISTERED_FROM) + 4  # as a later field, with its lengths

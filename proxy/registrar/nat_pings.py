@@ -30,14 +30,14 @@ from proxy.registrar.layout import (
 )
 from proxy.registrar.push import PUSH_MARKER as WAKES
 from proxy.registrar.record import binding_count, is_binding_live, read_binding_string
-from proxy.shm.cluster_page import SharedClusterState
+from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.shm.table import SharedHashTable
 from proxy.sip.address import Address, parse_address
-from proxy.sip.draft import BytesBuilder
+from proxy.sip.bytes_builder import BytesBuilder
 from proxy.sip.scanner import hash_call_id
 
 if not cython.compiled:
-    from proxy.shm.words import get_u16, get_u32
+    from proxy.shm.little_endian import get_u16, get_u32
     from proxy.sip.grammar import find_byte, slice_equals
 
 BRANCH_PREFIX = b"z9hG4bKnat"

@@ -1,7 +1,7 @@
 cimport cython
 
 from proxy.shm.packed cimport get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
-from proxy.sip.draft cimport BytesBuilder
+from proxy.sip.bytes_builder cimport BytesBuilder
 from proxy.sip.grammar cimport slice_equals
 
 cdef int CSEQ_OFFSET, EXPIRES_OFFSET, FLAGS_OFFSET, STRING_LENGTHS_OFFSET, METHODS_OFFSET, MODIFIED_OFFSET, ORIGIN_NODE_OFFSET, Q_VALUE_OFFSET

@@ -33,10 +33,10 @@ from proxy.registrar.layout import (
     VERSION_OFFSET,
 )
 from proxy.shm.layout import TOMBSTONE_UNITS
-from proxy.sip.draft import BytesBuilder
+from proxy.sip.bytes_builder import BytesBuilder
 
 if not cython.compiled:
-    from proxy.shm.words import get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
+    from proxy.shm.little_endian import get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
     from proxy.sip.grammar import slice_equals
 
 _record_buffer = BytesBuilder()

@@ -8,9 +8,9 @@ from proxy.registrar.record cimport (
     read_binding_string,
     binding_string_offset,
 )
-from proxy.shm.mixing cimport fnv1a, fnv1a_slice, hash_words, mix64
+from proxy.shm.hash_functions cimport fnv1a, fnv1a_slice, hash_words, mix64
 from proxy.shm.packed cimport get_u16, get_u32, get_u64, put_u32, put_u64
-from proxy.sip.draft cimport BytesBuilder
+from proxy.sip.bytes_builder cimport BytesBuilder
 
 cdef int CSEQ_OFFSET, EXPIRES_OFFSET, FLAGS_OFFSET, STRING_LENGTHS_OFFSET, ORIGIN_NODE_OFFSET, REG_ID_OFFSET, STRINGS_START_OFFSET, BINDING_BYTES
 cdef int CONTACT, FORMAT, HEADER_BYTES, INSTANCE, REMOVED, STRING_COUNT

@@ -51,13 +51,13 @@ from proxy.registrar.record import (
     binding_strings_end_offset,
     read_binding_string,
 )
-from proxy.shm.mixing import fnv1a, fnv1a_slice, hash_words, mix64
-from proxy.sip.draft import BytesBuilder
+from proxy.shm.hash_functions import fnv1a, fnv1a_slice, hash_words, mix64
+from proxy.sip.bytes_builder import BytesBuilder
 from proxy.versions.record_codec import RecordCodec
 
 if not cython.compiled:
+    from proxy.shm.little_endian import get_u16, get_u32, get_u64, put_u32, put_u64
     from proxy.shm.named_values import count_valid_pairs
-    from proxy.shm.words import get_u16, get_u32, get_u64, put_u32, put_u64
 
 # A delta record has the header, the binding headers and a hash of the strings. Most changes are
 # refreshes, which leave the strings unchanged.

@@ -26,7 +26,7 @@ from proxy.registrar.rows import KV_STORE_PREFIX, DatetimeConverter
 from proxy.shm.table import SharedHashTable
 
 if not cython.compiled:
-    from proxy.shm.words import get_u16, get_u32, get_u64, put_u32, put_u64
+    from proxy.shm.little_endian import get_u16, get_u32, get_u64, put_u32, put_u64
 
 # Parameters of the UPDATE. "known" and "now" are the old and new versions with their prefix.
 REFRESH_PARAMETERS = ("identity", "known", "expires", "cseq", "modified", "now")

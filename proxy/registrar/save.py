@@ -48,7 +48,7 @@ from proxy.versions.hlc import HybridClock
 
 if not cython.compiled:
     from proxy.registrar.fast_refresh_pure import FastRefresh
-    from proxy.shm.words import get_u32
+    from proxy.shm.little_endian import get_u32
 
 MAX_COMMIT_ATTEMPTS = 8  # commit conflicts in a row before replying 503
 REG_ID_PARAM = b";reg-id="  # in a Contact line of the response, if that binding is a flow

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from proxy.limits.source import TrustedNetworks, parse_source_key
 from proxy.script_tables.table import decode_or_empty
-from proxy.shm.sources import FloodSourceTable
+from proxy.shm.flood_sources import FloodSourceTable
 
 
 def apply_ban_record(

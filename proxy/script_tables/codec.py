@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from proxy.errors import CorruptRecord
 from proxy.script_tables.record import NEVER_EXPIRES, decode, encode
-from proxy.shm.mixing import hash_words
+from proxy.shm.hash_functions import hash_words
 from proxy.versions.record_codec import RecordCodec
 
 

@@ -2,7 +2,7 @@ cimport cython
 from proxy.shm.packed cimport (
     frozen_copy, get_u16, get_u32, get_u64, put_u16, put_u32, put_u64, zeroed_buffer,
 )
-from proxy.sip.draft cimport put_bytes
+from proxy.sip.bytes_builder cimport put_bytes
 from proxy.sip.grammar cimport slice_bytes
 
 cdef Py_ssize_t _RECORD_HEADER_BYTES, _PART_HEADER_BYTES, _NUMBER_BYTES, _NUMBER_LENGTH_MARKER

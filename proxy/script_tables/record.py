@@ -26,7 +26,7 @@ from proxy.errors import CorruptRecord
 from proxy.limits.bounds import MAX_SCRIPT_NUMBER, MAX_SCRIPT_RECORD_PARTS, SCRIPT_VALUE_BYTES
 
 if not cython.compiled:
-    from proxy.shm.words import (
+    from proxy.shm.little_endian import (
         frozen_copy,
         get_u16,
         get_u32,
@@ -36,7 +36,7 @@ if not cython.compiled:
         put_u64,
         zeroed_buffer,
     )
-    from proxy.sip.draft import put_bytes
+    from proxy.sip.bytes_builder import put_bytes
     from proxy.sip.grammar import slice_bytes
 
 Value = bytes | int

@@ -20,7 +20,7 @@ from proxy.script_tables.record import (
     decode,
     encode,
 )
-from proxy.shm.in_parts import iter_batches
+from proxy.shm.batch_scan import iter_batches
 from proxy.shm.process_table import Counters
 from proxy.shm.script_records import ScriptRecordStore
 from proxy.sip.grammar import as_bytes

@@ -2,7 +2,7 @@ cimport cython
 from libc.stdint cimport uint16_t, uint32_t, uint64_t
 
 from proxy.shm.arena cimport Arena
-from proxy.shm.mixing cimport mix64
+from proxy.shm.hash_functions cimport mix64
 from proxy.shm.packed cimport zeroed_buffer, frozen_copy, put_u16, put_u32
 
 cdef size_t _INDEX_BUCKETS_OFFSET, _RING_DATA_OFFSET, _RING_HEAD_OFFSET, _OLDEST_POSITION_OFFSET

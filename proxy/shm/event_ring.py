@@ -25,10 +25,10 @@ import cython
 from proxy.constants import FNV_OFFSET, FNV_PRIME
 from proxy.shm import layout
 from proxy.shm.arena import Arena
-from proxy.shm.mixing import mix64
+from proxy.shm.hash_functions import mix64
 
 if not cython.compiled:
-    from proxy.shm.words import frozen_copy, put_u16, put_u32, zeroed_buffer
+    from proxy.shm.little_endian import frozen_copy, put_u16, put_u32, zeroed_buffer
 
 KIND = b"events"
 LAYOUT = "head floor last | buckets | size 0 buckets*4 before*4 body"

@@ -2,7 +2,7 @@ cimport cython
 from libc.stdint cimport uint64_t
 
 from proxy.shm.process_table cimport Counters
-from proxy.shm.sources cimport FloodSourceTable
+from proxy.shm.flood_sources cimport FloodSourceTable
 
 cdef int _OVER_LIMIT, _BANNED, _EVICTED_OTHER_SOURCE, EMERGENCY_CHECKS_PER_MS
 cdef int EMERGENCY_EXEMPTIONS_PER_S

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from proxy.shm import sources as answers
+from proxy.shm import flood_sources as answers
+from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.process_table import Counters
-from proxy.shm.sources import FloodSourceTable
 
 _OVER_LIMIT = answers.OVER_LIMIT
 _BANNED = answers.BANNED

@@ -2,7 +2,7 @@ cimport cython
 from libc.stdint cimport int64_t, uint32_t, uint64_t
 
 from proxy.shm.arena cimport Arena
-from proxy.shm.mixing cimport fnv1a, mix64
+from proxy.shm.hash_functions cimport fnv1a, mix64
 
 cdef uint64_t _MASK32
 cdef size_t _SNAPSHOT_GENERATION_OFFSET, _DB_LOAD_ATTEMPTS_OFFSET

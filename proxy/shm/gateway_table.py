@@ -10,7 +10,7 @@ from proxy.errors import LockTimeout, ShmError, TableFull
 from proxy.limits import bounds
 from proxy.shm import layout
 from proxy.shm.arena import Arena
-from proxy.shm.mixing import fnv1a, mix64
+from proxy.shm.hash_functions import fnv1a, mix64
 
 KIND = b"gateways"
 LAYOUT = (

@@ -42,7 +42,7 @@ from proxy.shm.profile_table import (
 )
 
 if not cython.compiled:
-    from proxy.shm.words import get_u32, put_u32
+    from proxy.shm.little_endian import get_u32, put_u32
 
 _GROUP_INDEX_OFFSET = GROUP_INDEX_OFFSET
 _GROUP_BYTES = GROUP_BYTES

@@ -5,7 +5,7 @@ from proxy.shm.event_ring cimport EventRing, bucket_for_name_slice
 from proxy.shm.packed cimport (
     frozen_copy, get_u16, get_u64, put_u16, put_u32, put_u64, zeroed_buffer,
 )
-from proxy.sip.draft cimport put_bytes
+from proxy.sip.bytes_builder cimport put_bytes
 from proxy.sip.grammar cimport find_byte, ranges_equal
 
 cdef Py_ssize_t _MAX_TEXT_BYTES, _MAX_DETAILS_BYTES, _STATUS_CODE_OFFSET, _NODE_ID_OFFSET

@@ -19,7 +19,7 @@ from proxy.shm.event_ring import EVENT_HEADER_BYTES, EventRing, bucket_for_name_
 from proxy.shm.layout import CUSTOM_HEADER_OFFSET
 
 if not cython.compiled:
-    from proxy.shm.words import (
+    from proxy.shm.little_endian import (
         frozen_copy,
         get_u16,
         get_u64,
@@ -28,7 +28,7 @@ if not cython.compiled:
         put_u64,
         zeroed_buffer,
     )
-    from proxy.sip.draft import put_bytes
+    from proxy.sip.bytes_builder import put_bytes
     from proxy.sip.grammar import find_byte, ranges_equal
 
 MAX_TEXT_BYTES = 120  # maximum size of each text field

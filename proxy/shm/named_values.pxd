@@ -1,7 +1,7 @@
 cimport cython
 
 from proxy.shm.packed cimport get_u16
-from proxy.sip.draft cimport BytesBuilder
+from proxy.sip.bytes_builder cimport BytesBuilder
 from proxy.sip.grammar cimport slice_equals
 
 cdef bytes ALL_BYTE_VALUES

@@ -9,10 +9,10 @@ from __future__ import annotations
 import cython
 
 from proxy.errors import CorruptRecord
-from proxy.sip.draft import BytesBuilder
+from proxy.sip.bytes_builder import BytesBuilder
 
 if not cython.compiled:
-    from proxy.shm.words import get_u16
+    from proxy.shm.little_endian import get_u16
     from proxy.sip.grammar import slice_equals
 
 NameValuePairs = list[tuple[bytes, bytes]]

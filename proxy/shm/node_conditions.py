@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from proxy.shm.named_words import NamedSharedIntegers
+from proxy.shm.named_integers import NamedSharedIntegers
 
 # No job can have these names.
 USES_SUBSCRIBER_DB_KEY: Final = b"@subscribers"  # 1 if workers take passwords from the database

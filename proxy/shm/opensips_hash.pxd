@@ -1,6 +1,6 @@
 cimport cython
 
-from proxy.shm.mixing cimport fnv1a_slice
+from proxy.shm.hash_functions cimport fnv1a_slice
 from proxy.shm.packed cimport frozen_copy, get_u64, put_u32
 
 cdef unsigned int MASK32, MASK31, TOP_BIT

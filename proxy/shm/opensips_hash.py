@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import cython
 
-from proxy.shm.mixing import fnv1a_slice
+from proxy.shm.hash_functions import fnv1a_slice
 
 if not cython.compiled:
-    from proxy.shm.words import frozen_copy, get_u64, put_u32
+    from proxy.shm.little_endian import frozen_copy, get_u64, put_u32
 
 MASK32 = 0xFFFFFFFF
 MASK31 = 0x7FFFFFFF

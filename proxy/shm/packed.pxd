@@ -1,4 +1,4 @@
-"""Inline C versions of the integer accessors in words.py, for compiled modules.
+"""Inline C versions of the integer accessors in little_endian.py, for compiled modules.
 
 Each is a single load or store, which assumes that the machine has the byte order of the files and
 frames.

@@ -14,8 +14,8 @@ from proxy.limits import algorithms, bounds
 from proxy.limits.rates import is_sampled, sliding_window_count
 from proxy.shm import layout, pipe_layout
 from proxy.shm.arena import Arena, hash64
+from proxy.shm.pipe_hash_index import PipeHashIndex
 from proxy.shm.pipe_layout import PipeTiming
-from proxy.shm.pipe_tags import PipeHashIndex
 
 REJECTED = 0
 ADMITTED = 1

@@ -16,7 +16,7 @@ from proxy.shm import layout
 from proxy.shm.arena import Arena, hash64
 
 if not cython.compiled:
-    from proxy.shm.words import get_u32
+    from proxy.shm.little_endian import get_u32
 
 KIND = b"profiles"
 LAYOUT = "stripe 64: lock op group member before; index 4; group 256: count key remotes; member 32"

@@ -57,7 +57,7 @@ from proxy.shm.arena import Arena
 from proxy.shm.chains import HashChains
 
 if not cython.compiled:
-    from proxy.shm.words import get_u32
+    from proxy.shm.little_endian import get_u32
 
 _MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
 _SLOT_LIVE = layout.SLOT_LIVE

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from proxy.shm.named_words import NamedSharedIntegers
+from proxy.shm.named_integers import NamedSharedIntegers
 
 # The events of the webhook and of `on_event`. Append only: each has a bit in the shared word.
 EVENT_NAMES: Final = (

@@ -3,7 +3,7 @@
 cimport cython
 
 from proxy.sip.credentials cimport Credentials
-from proxy.sip.draft cimport BytesBuilder
+from proxy.sip.bytes_builder cimport BytesBuilder
 
 cdef int _MAX_CACHED_TEXT_BYTES, _AUTH_INT, _HA2_CACHE_SIZE
 cdef tuple _HASH_BY_ALGORITHM

@@ -7,6 +7,7 @@ from functools import partial
 from hmac import compare_digest
 
 from proxy.limits import bounds
+from proxy.sip.bytes_builder import BytesBuilder
 from proxy.sip.credentials import Credentials
 from proxy.sip.digest_algorithms import (
     DIGEST_NAMES,
@@ -16,7 +17,6 @@ from proxy.sip.digest_algorithms import (
     SHA_256_SESS,
     SHA_512_256_SESS,
 )
-from proxy.sip.draft import BytesBuilder
 
 _MAX_CACHED_TEXT_BYTES = bounds.MAX_CACHED_TEXT_BYTES
 _AUTH_INT = 2

@@ -3,7 +3,7 @@
 cimport cython
 
 from proxy.sip.address cimport Address, parse_address
-from proxy.sip.draft cimport BytesBuilder
+from proxy.sip.bytes_builder cimport BytesBuilder
 from proxy.sip.grammar cimport (
     Bytes,
     slice_bytes,

@@ -7,7 +7,7 @@ import cython
 from proxy.constants import TRANSPORT_SPECS, UDP
 from proxy.errors import BadMessage
 from proxy.sip.address import Address, address_with_transport, parse_address
-from proxy.sip.draft import BytesBuilder
+from proxy.sip.bytes_builder import BytesBuilder
 from proxy.sip.header_ids import (
     CALL_ID,
     CSEQ,

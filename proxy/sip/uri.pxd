@@ -2,7 +2,7 @@
 
 cimport cython
 
-from proxy.sip.draft cimport BytesBuilder
+from proxy.sip.bytes_builder cimport BytesBuilder
 from proxy.sip.grammar cimport (
     slice_bytes,
     find_byte,

@@ -8,7 +8,7 @@ import cython
 
 from proxy.errors import BadMessage, BadUri
 from proxy.limits import bounds
-from proxy.sip.draft import BytesBuilder
+from proxy.sip.bytes_builder import BytesBuilder
 
 if not cython.compiled:
     from proxy.sip.grammar import (

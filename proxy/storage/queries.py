@@ -16,8 +16,15 @@ from typing import Final, NamedTuple
 import cython
 
 if not cython.compiled:
-    from proxy.shm.words import frozen_copy, get_u16, get_u32, put_u16, put_u32, zeroed_buffer
-    from proxy.sip.draft import put_bytes
+    from proxy.shm.little_endian import (
+        frozen_copy,
+        get_u16,
+        get_u32,
+        put_u16,
+        put_u32,
+        zeroed_buffer,
+    )
+    from proxy.sip.bytes_builder import put_bytes
 
 Fields = list[bytes | None]
 

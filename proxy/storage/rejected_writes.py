@@ -17,7 +17,7 @@ from collections.abc import Iterable
 from hashlib import blake2b
 from typing import Final
 
-from proxy.shm.page import SharedByteString
+from proxy.shm.shared_byte_string import SharedByteString
 
 MAX_REJECTED_WRITES: Final = 3_000
 

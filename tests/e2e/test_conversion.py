@@ -15,8 +15,8 @@ from tests.support.convert.oracle.cases import Case
 from tests.support.convert.oracle.original import fill_database, is_installed
 from workers.convert import comparison
 from workers.convert.command import run
+from workers.convert.isolated_network import run_isolated
 from workers.convert.scenarios import Scenario
-from workers.convert.stage import run_isolated
 
 SCRIPT = Path("/etc/kamailio/kamailio.cfg")
 PASSWORDS = ("WITH_MYSQL", "WITH_AUTH", "WITH_IPAUTH", "WITH_ALIASDB", "WITH_NAT")

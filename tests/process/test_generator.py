@@ -10,7 +10,7 @@ import subprocess
 from collections import Counter
 
 from loadtests.machine.ports import free_port
-from loadtests.phones.generating import compile_load_generator
+from loadtests.phones.load_generator import compile_load_generator
 
 USERS = 10
 COPIED = re.compile(rb"^(Via|From|To|Call-ID|CSeq):.*\r\n", re.MULTILINE | re.IGNORECASE)

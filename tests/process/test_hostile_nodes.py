@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from proxy.cluster.cluster_outbox import DATA_CHANNEL, HEARTBEAT_CHANNEL
 from proxy.cluster.frames import Frame, encode
 from proxy.cluster.messages import ClusterHeartbeat, FrameKind, Hello
-from proxy.cluster.wire import DATA_CHANNEL, HEARTBEAT_CHANNEL
 from tests.process.cluster_harness import (
     are_equal,
     has_binding,

@@ -12,7 +12,7 @@ import pytest
 from proxy.api.request import Request
 from proxy.registrar.lookup import target_for
 from proxy.sip.message import parse
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
 from workers.settings.storage import DialogSettings
 

@@ -19,7 +19,7 @@ from tests.support.calls.reference_cycles import leaked_cycle_types
 from tests.support.calls.world import World
 from tests.support.recorded import recorded_row
 from workers.testing.policy_kit import PolicyKit
-from workers.udp.tallies import TRANSACTION_COUNTERS
+from workers.udp.counter_publisher import TRANSACTION_COUNTERS
 
 FILES = sorted(Path(__file__).parent.glob("*.txt"))
 STATISTICS = Path(__file__).parent / "statistics"

@@ -30,7 +30,7 @@ from proxy.sip.headers import contact_uri
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
 from tests.support.calls.flow import Flow
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 
 HERE = b"192.0.2.100"
 

@@ -9,7 +9,7 @@ import pytest
 
 from proxy.errors import ShmError
 from proxy.shm import layout
-from proxy.shm.in_parts import iter_batches
+from proxy.shm.batch_scan import iter_batches
 from proxy.shm.location_table import LocationTable
 from proxy.shm.repair import check_table, check_table_file, reclaim_leaked_slots
 from tests.support.shm.processes import colliding_keys, run

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from proxy.errors import ShmError, TableFull
+from proxy.shm.batch_scan import iter_batches
 from proxy.shm.gateway_table import GatewayTable
-from proxy.shm.in_parts import iter_batches
 from proxy.shm.inbox import Inbox
 from proxy.shm.location_table import LocationTable
 from proxy.shm.repair import check_table, check_table_file, reclaim_leaked_slots

@@ -14,9 +14,9 @@ import pytest
 from proxy.limits.algorithms import FEEDBACK, RED, SBT, TAILDROP
 from proxy.limits.source import parse_source_key
 from proxy.shm import pipe_view
+from proxy.shm.flood_sources import ALLOWED, BANNED, OVER_LIMIT, FloodSourceTable
 from proxy.shm.pipe_layout import PipeTiming
 from proxy.shm.pipes import ADMITTED, PIPE_TABLE_FULL, RateLimitTable
-from proxy.shm.sources import ALLOWED, BANNED, OVER_LIMIT, FloodSourceTable
 from tests.support.shm.processes import crash_points, killed_at, spawn, sum_in_parallel, wait
 
 TIMING = PipeTiming(

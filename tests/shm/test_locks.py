@@ -13,7 +13,7 @@ from proxy.shm.inbox import FULL, QUEUED, Inbox
 from proxy.shm.location_table import LocationTable
 from proxy.shm.nonce_table import NonceTable
 from proxy.shm.repair import check_table, reclaim_leaked_slots, recover_abandoned_locks
-from proxy.shm.row_page import SharedRowLists
+from proxy.shm.shared_row_lists import SharedRowLists
 from tests.support.shm.processes import colliding_keys, end, run, spawn_stopped
 
 AT = 4096

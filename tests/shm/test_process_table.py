@@ -9,12 +9,12 @@ from proxy.errors import ShmError
 from proxy.limits.bounds import MAX_CLUSTERS, MAX_SHARING_TAGS
 from proxy.shm import layout
 from proxy.shm.arena import Arena
-from proxy.shm.cluster_page import SharedClusterState
 from proxy.shm.gateway_table import CALLS_ATTEMPTED, REGISTRATION_HASH, GatewayTable
-from proxy.shm.named_words import NamedSharedIntegers
+from proxy.shm.named_integers import NamedSharedIntegers
+from proxy.shm.periodic_task_runs import PeriodicTaskRuns
 from proxy.shm.process_table import ProcessRow, ProcessTable
 from proxy.shm.shards import ShardTable
-from proxy.shm.timed_runs import PeriodicTaskRuns
+from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase, WorkerTable
 from tests.support.shm.processes import crash_points, run
 

@@ -8,11 +8,11 @@ import pytest
 
 from proxy.errors import ShmError, TableFull
 from proxy.shm import layout
-from proxy.shm.answer_table import QueryCacheTable
 from proxy.shm.attach import FileTable
 from proxy.shm.destination_table import DestinationTable
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.location_table import LocationTable
+from proxy.shm.query_cache_table import QueryCacheTable
 from proxy.shm.repair import check_table, check_table_file, reclaim_leaked_slots
 from proxy.shm.script_records import ScriptRecordStore
 from proxy.shm.shards import ShardTable

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.errors import ShmError
-from proxy.shm.row_page import SharedRowLists, pack_rows, unpack_rows
+from proxy.shm.shared_row_lists import SharedRowLists, pack_rows, unpack_rows
 from tests.support.shm.processes import crash_points
 
 OLD: list[list[bytes | None]] = [[b"example.com", None, b"0"]]

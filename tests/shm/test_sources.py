@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from proxy.errors import ShmError
 from proxy.limits.source import parse_source_key
-from proxy.shm.sources import ALLOWED, BANNED, EVICTED_OTHER, OVER_LIMIT, FloodSourceTable
+from proxy.shm.flood_sources import ALLOWED, BANNED, EVICTED_OTHER, OVER_LIMIT, FloodSourceTable
 
 START = 1_000_000
 

@@ -13,14 +13,14 @@ import pytest
 from proxy.errors import ShmError, TableFull
 from proxy.shm import layout
 from proxy.shm.arena import Arena
+from proxy.shm.batch_scan import iter_batches
 from proxy.shm.change_reader import ChangeReader, make_table_change
 from proxy.shm.changes import ChangeRing
 from proxy.shm.dialog_table import DialogTable
-from proxy.shm.earliest import earliest_expiry
-from proxy.shm.in_parts import iter_batches
+from proxy.shm.earliest_expiry import earliest_expiry
 from proxy.shm.location_table import LocationTable
-from proxy.shm.page import SharedByteString
 from proxy.shm.repair import check_table, check_table_file, reclaim_leaked_slots
+from proxy.shm.shared_byte_string import SharedByteString
 from tests.support.shm.processes import colliding_keys, crash_points
 from tests.support.shm.table_records import fill, put, restarted, slot_of
 

@@ -12,7 +12,7 @@ from proxy.dialog.record import read_dialog_id
 from proxy.dialog.replica import cdr_progress_rank, is_dialog_tombstone
 from proxy.registrar.binding import Binding, decode
 from proxy.registrar.layout import ALL_CONTACTS, REMOVED
-from proxy.shm.words import get_u16, get_u64
+from proxy.shm.little_endian import get_u16, get_u64
 from tests.support.cluster.simulated_store import CONTACTS, DIALOGS, LOCATION
 
 Part = tuple[int, bytes, bytes]  # table, key, name within the record

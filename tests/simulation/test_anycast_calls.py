@@ -21,11 +21,11 @@ from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.registrar.lookup import target_for
-from proxy.shm.words import get_u32
+from proxy.shm.little_endian import get_u32
 from proxy.sip.message import Message, parse
 from proxy.versions.record_codec import merge_peer_record
 from tests.support.calls.flow import dialog_settings
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import DEFAULT_POLICY, Sent, World, address, policy_from
 
 ALICE, BOB = address("192.0.2.1:5060"), address("192.0.2.2:5060")

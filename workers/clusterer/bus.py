@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 import zmq
 from zmq.utils import z85
 
+from proxy.cluster.cluster_outbox import DATA_CHANNEL, HEARTBEAT_CHANNEL
 from proxy.cluster.frames import HEADER_BYTES
-from proxy.cluster.wire import DATA_CHANNEL, HEARTBEAT_CHANNEL
 from proxy.errors import SipherdError
 from proxy.limits import bounds
 from workers.clusterer.keys import derive_public_key

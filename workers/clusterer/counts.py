@@ -18,11 +18,11 @@ from proxy.dialog.record import is_record_well_formed, read_dialog_id, read_dial
 from proxy.errors import ShmError
 from proxy.limits.counters import CLUSTER_COUNTS_REFUSED
 from proxy.shm import pipe_view
-from proxy.shm.cluster_page import SharedClusterState
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.group_counts import ProfileCountTracker
+from proxy.shm.little_endian import get_u16
 from proxy.shm.profile_table import ProfileTable
-from proxy.shm.words import get_u16
+from proxy.shm.shared_cluster_state import SharedClusterState
 from workers.runtime.child import ChildProcessContext
 from workers.settings.cluster_rules import clusters_sharing_profile_counts
 from workers.settings.contents import DIALOGS, LIMITS

@@ -39,7 +39,7 @@ from workers.clusterer.adapter import ReplicationAdapter
 from workers.system.clocks import wall_ms
 
 if not cython.compiled:
-    from proxy.shm.words import get_u32, get_u64, put_u16, put_u64
+    from proxy.shm.little_endian import get_u32, get_u64, put_u16, put_u64
     from proxy.sip.grammar import find_byte
 
 DELETED = int(DialogState.DELETED)

@@ -12,7 +12,7 @@ from proxy.cluster.peer_watch import PeerWatch
 from proxy.dialog.clock_steps import SteadyClock
 from proxy.dialog.peer_sync import PeerSyncTimes
 from proxy.limits.counters import RCV_REPLIES, RCV_REQUESTS
-from proxy.shm.cluster_page import PEERS_HEARTBEAT_LATE, PEERS_IN_SYNC
+from proxy.shm.shared_cluster_state import PEERS_HEARTBEAT_LATE, PEERS_IN_SYNC
 from proxy.shm.table_ids import DIALOGS
 from proxy.versions.hlc import version_milliseconds
 from workers.clusterer.dialog_adapter import DialogAdapter

@@ -16,8 +16,8 @@ from proxy.dialog.profiles import GATEWAY, QUOTA_BASE, QUOTA_KEY_PREFIX, gateway
 from proxy.errors import ShmError
 from proxy.limits.counters import LOCK_TIMEOUTS
 from proxy.shm.gateway_table import CALL_LIMIT_OVERRIDE, OVER_CALL_LIMIT, GatewayTable
+from proxy.shm.little_endian import get_u16
 from proxy.shm.profile_table import ProfileTable
-from proxy.shm.words import get_u16
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import GatewayDefinitionSource, unique_gateway_entries
 

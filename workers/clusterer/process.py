@@ -19,7 +19,7 @@ from workers.clusterer.counts import ClusterCountExchange
 from workers.clusterer.credential_sync import CredentialCacheInvalidator
 from workers.clusterer.database_nodes import NodeListLoader
 from workers.clusterer.dialog_peers import DialogPeerPublisher
-from workers.clusterer.messengers import HistoryEventRelay, ProvisioningSyncRelay
+from workers.clusterer.message_relays import HistoryEventRelay, ProvisioningSyncRelay
 from workers.clusterer.nodes import configured_nodes
 from workers.clusterer.operator_commands import ClusterCommandExecutor
 from workers.clusterer.poller import ZmqEpollPoller

@@ -15,7 +15,7 @@ from proxy.cluster.cluster import Cluster
 from proxy.cluster.membership import NEVER
 from proxy.cluster.tags import NODE_MASK, SharingTagState
 from proxy.registrar.tombstone_collection import has_excess_tombstones
-from proxy.shm.cluster_page import SharedClusterState
+from proxy.shm.shared_cluster_state import SharedClusterState
 from workers.runtime.child import ChildProcessContext
 from workers.system.kernel_addresses import Address, NetlinkAddressWatcher
 from workers.tables.dialogs import opensips_hash_size

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from proxy.errors import ShmError
 from proxy.shm.arena import Arena
-from proxy.shm.named_words import NamedSharedIntegers
-from proxy.shm.page import SharedByteString
+from proxy.shm.named_integers import NamedSharedIntegers
 from proxy.shm.process_table import ProcessRow, ProcessTable
+from proxy.shm.shared_byte_string import SharedByteString
 from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase, WorkerTable
 from workers.runtime.impairments import HANDOVER_KEY, Impairment, list_impairments
 from workers.system.clocks import monotonic_ms, wall_ms

@@ -10,7 +10,7 @@ from typing import Final
 
 from proxy.errors import ShmError, SipherdError
 from proxy.shm.arena import Arena
-from proxy.shm.page import SharedByteString
+from proxy.shm.shared_byte_string import SharedByteString
 from workers.control.client import ControlAccessDenied, ServerNotResponding, ServerNotRunning
 from workers.runtime.reload_outcome import RELOAD_STATE_FILE, ReloadOutcome
 from workers.tables.runtime_dir import is_runtime_dir_in_use, supervisor_pid

@@ -15,7 +15,7 @@ from typing import Final
 import orjson
 
 from proxy.limits import counters, measures
-from proxy.shm.figures import PolicyCounters
+from proxy.shm.policy_counters import PolicyCounters
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import get_worker_inbox
 from workers.system.kernel_sockets import read_proc_file

@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 from proxy.errors import SipherdError
 from workers.convert.conversion import ConversionResult, convert_script
 from workers.convert.differences import describe_message, find_differences
+from workers.convert.isolated_network import SocketNetwork, run_isolated, running_server
 from workers.convert.preprocessor import Preprocessor
 from workers.convert.reading import SourceLine, read_script_text
 from workers.convert.scenarios import (
@@ -29,7 +30,6 @@ from workers.convert.scenarios import (
     standard_scenarios,
 )
 from workers.convert.settings import format_toml
-from workers.convert.stage import SocketNetwork, run_isolated, running_server
 
 SERVER_COMMAND_ARGUMENTS: Final = {
     "kamailio": "-f {file} -DD -E -M 8 -m 64 -Y {folder} -P {folder}/pid -w {folder}",

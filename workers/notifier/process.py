@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Final
 from proxy.errors import LockTimeout
 from proxy.limits.counters import LOCK_TIMEOUTS
 from proxy.registrar.expire import BindingExpiryCutoffs, standalone_expiry_cutoffs
+from proxy.shm.batch_scan import iter_batches
 from proxy.shm.change_reader import ChangeReader
 from proxy.shm.changes import ENTRY_OVERWRITTEN, ENTRY_RECORD_CHANGED, NO_ENTRY_YET
-from proxy.shm.in_parts import iter_batches
 from proxy.shm.named_values import encode_pairs
 from proxy.shm.table_ids import DIALOGS, LOCATION, READER_NOTIFIER, SUBSCRIPTIONS
 from proxy.sip.address import address_from_uri_target

@@ -22,7 +22,7 @@ from proxy.features.auth.address_groups import AddressRow, parse_address_row
 from proxy.gateways.routes import BY_WEIGHT, WeightedNames
 from proxy.limits.bounds import MAX_GATEWAYS
 from proxy.registrar.domains import normalize_domain
-from proxy.shm.row_page import pack_rows
+from proxy.shm.shared_row_lists import pack_rows
 from proxy.storage import schema
 from proxy.storage.queries import column_to_field
 from workers.provisioning.models import (

@@ -7,9 +7,9 @@ from typing import Final
 from proxy.limits import counters as ids
 from proxy.limits.source import TrustedNetworks, format_source_key, parse_source_key
 from proxy.script_tables.table import ScriptTable, ScriptTableContext
+from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.process_table import Counters
-from proxy.shm.sources import FloodSourceTable
 from proxy.versions.hlc import HybridClock
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.logs import Log

@@ -11,7 +11,7 @@ import os
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
-from proxy.shm.named_words import NamedSharedIntegers
+from proxy.shm.named_integers import NamedSharedIntegers
 from proxy.shm.node_conditions import CDR_FILE_ERRNO, read_condition
 
 IMPAIRMENTS_KEY: Final = "impairments"  # in the storage process's status: the reasons, by name

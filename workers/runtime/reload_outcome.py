@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import Final, NamedTuple
 
-from proxy.shm.page import SharedByteString
+from proxy.shm.shared_byte_string import SharedByteString
 
 RELOAD_STATE_FILE: Final = "reloads.state"
 

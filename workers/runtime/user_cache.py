@@ -9,7 +9,7 @@ import orjson
 from proxy.features.auth.result_cache import RESULT_NOT_FOUND, UserCache
 from proxy.features.auth.user_queries import AliasQuery, UrisQuery, subscriber_cache_key
 from proxy.registrar.domains import normalize_domain
-from proxy.shm.in_parts import iter_batches
+from proxy.shm.batch_scan import iter_batches
 from proxy.storage.queries import QueryKind, StorageQuery, encode_storage_query
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import DR_GATEWAYS_TABLE

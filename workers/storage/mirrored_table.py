@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from typing import ClassVar, Final, Generic, TypeVar
 
 from proxy.limits import counters as ids
-from proxy.shm.in_parts import iter_batches
+from proxy.shm.batch_scan import iter_batches
 from proxy.shm.table import SharedHashTable
 from workers.runtime.child import ChildProcessContext
 from workers.storage.circuit_breaker import MonitoredDatabase

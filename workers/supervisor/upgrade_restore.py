@@ -33,8 +33,8 @@ from workers.supervisor.upgrade_state import (
     SavedGeneration,
     UpgradeState,
 )
+from workers.tables.file_specs import SharedFileOpenContext
 from workers.tables.inherited import inherit_tables, mapped_files
-from workers.tables.opening import SharedFileOpenContext
 from workers.tables.runtime_dir import load_or_create_node_secret
 from workers.tables.streams import STREAMS_ROLE, StreamTables
 

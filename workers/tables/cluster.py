@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Final
 
 from proxy.shm.arena import Arena
-from proxy.shm.cluster_page import SharedClusterState
-from proxy.shm.page import SharedByteString
+from proxy.shm.shared_byte_string import SharedByteString
+from proxy.shm.shared_cluster_state import SharedClusterState
 from workers.settings.cluster import DEFAULT_TIMING
 from workers.settings.sections import Config
-from workers.tables.opening import (
+from workers.tables.file_specs import (
     SharedFileOpenContext,
     SharedFileSpec,
     make_inherited_table_wrapper,

@@ -20,13 +20,13 @@ from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord, TableFull
 from proxy.limits.bounds import MAX_DIALOG_PROFILES, MAX_GATEWAYS
 from proxy.shm import table_ids
+from proxy.shm.batch_scan import iter_batches
 from proxy.shm.dialog_table import DialogTable
-from proxy.shm.in_parts import iter_batches
 from proxy.shm.profile_table import ProfileTable
 from workers.settings.cluster_rules import clusters_sharing_profile_counts, gateway_quota_cluster_id
 from workers.settings.storage import DialogSettings
 from workers.system.clocks import monotonic_ms, wall_ms
-from workers.tables.opening import (
+from workers.tables.file_specs import (
     SharedFileOpenContext,
     SharedFileSpec,
     make_inherited_table_wrapper,

@@ -9,7 +9,7 @@ from proxy.limits import bounds
 from proxy.shm import table_ids
 from proxy.shm.destination_table import DestinationTable
 from proxy.shm.gateway_table import GatewayTable
-from workers.tables.opening import declare_transient_file
+from workers.tables.file_specs import declare_transient_file
 from workers.tables.persistent import declare_persistent_file
 
 

@@ -17,7 +17,7 @@ from proxy.shm.draining_calls import DrainingCalls
 from proxy.shm.inbox import Inbox
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.worker_table import MAX_WORKER_SLOTS
-from workers.tables.opening import SharedFileOpenContext, SharedFileSpec
+from workers.tables.file_specs import SharedFileOpenContext, SharedFileSpec
 from workers.tables.script_tables import script_table_file_name
 from workers.tables.shared_files import (
     FILES,

@@ -8,12 +8,12 @@ from typing import Final
 from proxy.limits.algorithms import rate_limit_algorithm_id
 from proxy.limits.feedback import PidGains
 from proxy.shm import pipe_view
+from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.pipe_layout import PipeTiming
 from proxy.shm.pipes import RateLimitTable
-from proxy.shm.sources import FloodSourceTable
 from workers.settings.limits import RatelimitSettings
 from workers.settings.sections import Config
-from workers.tables.opening import (
+from workers.tables.file_specs import (
     SharedFileOpenContext,
     SharedFileSpec,
     make_inherited_table_wrapper,

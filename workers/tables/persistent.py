@@ -11,10 +11,10 @@ from typing import Final, TypeVar
 
 from proxy.errors import ShmError, ShmUnavailable, TableFull
 from proxy.shm.attach import FileTable
+from proxy.shm.batch_scan import iter_batches
 from proxy.shm.continuity import copy_completeness_state, init_complete_since
-from proxy.shm.in_parts import iter_batches
 from workers.settings.sections import Config
-from workers.tables.opening import (
+from workers.tables.file_specs import (
     SharedFileOpenContext,
     SharedFileSpec,
     make_inherited_table_wrapper,

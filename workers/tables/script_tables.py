@@ -13,11 +13,11 @@ from proxy.limits.source import TrustedNetworks
 from proxy.script_tables.bans import apply_ban_record
 from proxy.script_tables.table import decode_or_empty
 from proxy.shm import table_ids
-from proxy.shm.in_parts import iter_batches
+from proxy.shm.batch_scan import iter_batches
+from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.script_records import ScriptRecordStore
-from proxy.shm.sources import FloodSourceTable
 from workers.settings.sections import Config
-from workers.tables.opening import SharedFileSpec
+from workers.tables.file_specs import SharedFileSpec
 from workers.tables.persistent import declare_persistent_file
 
 BANS_TABLE_NAME: Final = ""  # name of the flood guard's ban table

@@ -19,25 +19,25 @@ from typing import Any, Final
 from proxy.errors import ShmError
 from proxy.limits import measures
 from proxy.limits.bounds import MAX_POLICY_METRICS, MAX_SCRIPT_TIMERS
-from proxy.shm.answer_table import QueryCacheTable
 from proxy.shm.changes import ChangeRing
-from proxy.shm.cluster_page import SharedClusterState
 from proxy.shm.destination_table import DestinationTable
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.draining_calls import DrainingCalls
+from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.gateway_table import GatewayTable
 from proxy.shm.inbox import Inbox
 from proxy.shm.location_table import LocationTable
-from proxy.shm.named_words import NamedSharedIntegers
+from proxy.shm.named_integers import NamedSharedIntegers
 from proxy.shm.nonce_table import NonceTable
-from proxy.shm.page import SharedByteString
 from proxy.shm.pipes import RateLimitTable
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
-from proxy.shm.row_page import SharedRowLists
+from proxy.shm.query_cache_table import QueryCacheTable
 from proxy.shm.script_records import ScriptRecordStore
 from proxy.shm.shards import ShardTable
-from proxy.shm.sources import FloodSourceTable
+from proxy.shm.shared_byte_string import SharedByteString
+from proxy.shm.shared_cluster_state import SharedClusterState
+from proxy.shm.shared_row_lists import SharedRowLists
 from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerTable
 from workers.runtime.log_levels import MAX_PROCESS_ROWS
 from workers.runtime.logs import Log
@@ -51,7 +51,7 @@ from workers.tables import (
     location,
     users,
 )
-from workers.tables.opening import (
+from workers.tables.file_specs import (
     SharedFileOpenContext,
     SharedFileSpec,
     declare_transient_file,

@@ -12,11 +12,11 @@ from functools import partial
 from typing import Final, TypeVar
 
 from proxy.features.auth.result_cache import UserCache
-from proxy.shm.answer_table import QueryCacheTable
 from proxy.shm.nonce_table import NonceTable
-from proxy.shm.row_page import SharedRowLists
+from proxy.shm.query_cache_table import QueryCacheTable
+from proxy.shm.shared_row_lists import SharedRowLists
 from workers.settings.phones import AuthSettings
-from workers.tables.opening import (
+from workers.tables.file_specs import (
     SharedFileOpenContext,
     SharedFileSpec,
     make_inherited_table_wrapper,

@@ -25,10 +25,10 @@ from proxy.limits.bounds import MAX_SCRIPT_TIMERS
 from proxy.script_tables.table import ScriptTable
 from proxy.shm.gateway_table import GatewayTable
 from proxy.shm.location_table import LocationTable
-from proxy.shm.named_words import NamedSharedIntegers
+from proxy.shm.named_integers import NamedSharedIntegers
+from proxy.shm.periodic_task_runs import PeriodicTaskRuns
 from proxy.shm.pipes import RateLimitTable
 from proxy.shm.script_records import ScriptRecordStore
-from proxy.shm.timed_runs import PeriodicTaskRuns
 from proxy.transaction.timers import TimerOwner
 from workers.runtime.media_relays import build_media_relay_sets, build_relay_gateways
 from workers.settings.media import MediaSettings

@@ -29,7 +29,6 @@ from proxy.features.policy_tools.ratelimit import Ratelimit, RateLimitPipeConfig
 from proxy.limits import counters as ids
 from proxy.limits import measures
 from proxy.registrar.rules import RegistrarRules
-from proxy.shm.cluster_page import SharedClusterState
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.history import HistoryEvent
 from proxy.shm.location_table import LocationTable
@@ -37,6 +36,7 @@ from proxy.shm.pipe_layout import PipeTiming
 from proxy.shm.pipes import RateLimitTable
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
+from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.sip.address import Address, address_from_uri_target, address_with_transport
 from proxy.sip.message import Message, parse
 from proxy.subscriptions.subscriptions import Subscriptions

@@ -54,8 +54,8 @@ from proxy.features.lookups.sql_query import PolicySqlClient, decode_sql_query
 from proxy.features.lookups.typed_columns import column_to_typed_field
 from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.limits.bounds import MAX_SQL_ROWS
-from proxy.shm.answer_table import QueryCacheTable
 from proxy.shm.nonce_table import NonceTable
+from proxy.shm.query_cache_table import QueryCacheTable
 from proxy.sip.address import Address
 from proxy.sip.grammar import as_bytes
 from proxy.sip.header_ids import CONTACT, FROM, RECORD_ROUTE, TO, VIA

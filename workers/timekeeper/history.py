@@ -22,12 +22,12 @@ from proxy.shm.history_codec import NODE_ID_OFFSET, add_answered_call, is_answer
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage
 from workers.tables.runtime_dir import HISTORY_FILE
-from workers.timekeeper.day import DailyMetricsSampler
+from workers.timekeeper.daily_metrics import DailyMetricsSampler
 from workers.timekeeper.event_files import open_event_file
 from workers.timekeeper.webhook import MAX_OPEN_FAILURES, WebhookOutboxWriter
 
 if not cython.compiled:
-    from proxy.shm.words import get_u16, get_u32, get_u64
+    from proxy.shm.little_endian import get_u16, get_u32, get_u64
 
 REOPEN_DELAY_S: Final = 5.0  # retry delay if the file cannot be opened
 EXPIRE_BATCH: Final = 1_000

@@ -23,9 +23,9 @@ from proxy.limits import counters
 from proxy.registrar.expire import BindingExpiryCutoffs, expire_bindings, standalone_expiry_cutoffs
 from proxy.registrar.tombstone_collection import TombstoneCollector
 from proxy.script_tables import table as script_table
-from proxy.shm.answer_table import QueryCacheTable
-from proxy.shm.in_parts import iter_batches
+from proxy.shm.batch_scan import iter_batches
 from proxy.shm.location_table import LocationTable
+from proxy.shm.query_cache_table import QueryCacheTable
 from proxy.shm.repair import reclaim_leaked_slots
 from proxy.shm.table_ids import LOCATION
 from proxy.storage.modes import MIRRORED_MODES

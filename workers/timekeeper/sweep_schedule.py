@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from proxy.shm.earliest import NEVER, earliest_expiry
+from proxy.shm.earliest_expiry import NEVER, earliest_expiry
 
 if TYPE_CHECKING:
     from proxy.shm.table import SharedHashTable

@@ -21,14 +21,14 @@ from proxy.dialog.replica import is_dialog_tombstone
 from proxy.dialog.store import DialogStore
 from proxy.errors import ShmError
 from proxy.limits.counters import WEBHOOK_DROPPED
+from proxy.shm.batch_scan import iter_batches
 from proxy.shm.change_reader import ChangeReader
 from proxy.shm.changes import ENTRY_OVERWRITTEN, ENTRY_RECORD_CHANGED, NO_ENTRY_YET
 from proxy.shm.history import EventKind, HistoryEvent
-from proxy.shm.in_parts import iter_batches
+from proxy.shm.little_endian import get_u64
 from proxy.shm.outbox import ID_BYTES, EventOutbox
 from proxy.shm.table_ids import DIALOGS
 from proxy.shm.wanted_events import read_wanted_events
-from proxy.shm.words import get_u64
 from workers.runtime.internal_messages import InternalMessage, send_to_call_owner
 from workers.tables.runtime_dir import WEBHOOK_FILE
 from workers.timekeeper.event_files import open_event_file

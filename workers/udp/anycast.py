@@ -29,7 +29,7 @@ from proxy.features.topology_hiding.b2bua_tags import decode_b2bua_tag
 from proxy.features.topology_hiding.filter import TopologyHiding
 from proxy.features.topology_hiding.requests import unhide_request
 from proxy.limits.counters import INBOX_FULL
-from proxy.shm.words import get_u16, get_u32
+from proxy.shm.little_endian import get_u16, get_u32
 from proxy.sip.message import Message, parse
 from proxy.sip.patching import reason_header_lines
 from proxy.transaction.timers import TimerOwner

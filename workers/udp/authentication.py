@@ -30,7 +30,7 @@ from proxy.features.auth.user_queries import (
 )
 from proxy.features.policy_tools.dialplan import Dialplan
 from proxy.features.policy_tools.toolbox import PolicyServices
-from proxy.shm.row_page import Row, pack_row_chunk, unpack_rows
+from proxy.shm.shared_row_lists import Row, pack_row_chunk, unpack_rows
 from proxy.storage.queries import QueryKind, QueryStatus
 from proxy.transaction.timers import TimerOwner
 from workers.runtime.child import ChildProcessContext

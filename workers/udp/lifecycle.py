@@ -27,9 +27,9 @@ if TYPE_CHECKING:
     from proxy.api.request import Policy
     from proxy.shm.process_table import Counters
     from workers.runtime.child import ChildProcessContext
+    from workers.udp.counter_publisher import WorkerCounterPublisher
     from workers.udp.dispatch import DrainingWorker
     from workers.udp.event_loop import WorkerEventLoop
-    from workers.udp.tallies import WorkerCounterPublisher
 
 HEARTBEAT_INTERVAL_MS: Final = 100
 # wait for responses at shutdown; calls still ringing continue elsewhere

@@ -33,9 +33,9 @@ from proxy.features.stored_requests.request_store import RequestStore
 from proxy.limits.counters import INBOX_FULL
 from proxy.shm.location_table import LocationTable
 from proxy.shm.node_conditions import USES_SUBSCRIBER_DB_KEY, publish_condition
+from proxy.shm.periodic_task_runs import PeriodicTaskRuns
 from proxy.shm.process_table import Counters
 from proxy.shm.table_ids import READER_STORAGE
-from proxy.shm.timed_runs import PeriodicTaskRuns
 from proxy.shm.wanted_events import publish_wanted_events
 from proxy.shm.worker_table import WorkerCommand
 from proxy.storage.modes import SQL_ONLY, SYNCHRONOUS_MODES
@@ -52,6 +52,7 @@ from workers.system import memory, priority
 from workers.system.memory import MemoryTrimmer
 from workers.tables.location import create_private_location
 from workers.udp.authentication import setup_database_access
+from workers.udp.counter_publisher import WorkerCounterPublisher
 from workers.udp.datagrams import DatagramSocket
 from workers.udp.dispatch import CallDispatcher, DrainingWorker
 from workers.udp.event_loop import IDLE_SECONDS, WorkerEventLoop
@@ -66,7 +67,6 @@ from workers.udp.resolver import DnsResolver, SocketWatcher
 from workers.udp.revision import WorkerConfigRevision
 from workers.udp.socket_filter import LoadSheddingSocketFilter
 from workers.udp.stream_sender import StreamSender, on_request_unsent
-from workers.udp.tallies import WorkerCounterPublisher
 from workers.udp.tracing import TraceTapInstaller
 
 MAX_FINAL_ITERATIONS = 1_000

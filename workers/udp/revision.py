@@ -10,8 +10,8 @@ from proxy.features.policy_tools.ratelimit import Ratelimit
 from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.features.toll_fraud.protected import ProtectedAddresses
 from proxy.limits.counters import FLOOD_DISPLACED, FLOOD_STOPPED
-from proxy.shm.figures import PolicyCounters
 from proxy.shm.flood_guard import FloodGuard
+from proxy.shm.policy_counters import PolicyCounters
 from workers.runtime.bans import SourceBanManager, create_ban_manager
 from workers.runtime.dialogs import dialog_rules_from_config
 from workers.settings.registrar_rules import (

@@ -2,7 +2,7 @@ cimport cython
 
 from proxy.core.signing.signer cimport Signer
 from proxy.shm.packed cimport frozen_copy, mutable_copy, zeroed_buffer
-from proxy.sip.draft cimport BytesBuilder
+from proxy.sip.bytes_builder cimport BytesBuilder
 from proxy.sip.grammar cimport slice_equals
 
 cdef int TOKEN_CACHE_SIZE, MAC_BYTES

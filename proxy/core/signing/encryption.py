@@ -12,10 +12,10 @@ from typing import Any
 import cython
 
 from proxy.core.signing.signer import Signer
-from proxy.sip.draft import BytesBuilder
+from proxy.sip.bytes_builder import BytesBuilder
 
 if not cython.compiled:
-    from proxy.shm.words import frozen_copy, mutable_copy, zeroed_buffer
+    from proxy.shm.little_endian import frozen_copy, mutable_copy, zeroed_buffer
     from proxy.sip.grammar import slice_equals
 
 MAC_BYTES = 8

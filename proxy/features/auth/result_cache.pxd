@@ -1,6 +1,6 @@
 cimport cython
 
-from proxy.shm.answer_table cimport QueryCacheTable
+from proxy.shm.query_cache_table cimport QueryCacheTable
 from proxy.shm.packed cimport get_u32
 
 cdef int _RESULT_FOUND, _RESULT_NOT_FOUND, _RESULT_UNKNOWN, _HEADER_BYTES

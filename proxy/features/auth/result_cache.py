@@ -14,10 +14,10 @@ from __future__ import annotations
 import cython
 
 from proxy.errors import LockTimeout, ShmError, TableFull
-from proxy.shm.answer_table import QueryCacheTable
+from proxy.shm.query_cache_table import QueryCacheTable
 
 if not cython.compiled:
-    from proxy.shm.words import get_u32
+    from proxy.shm.little_endian import get_u32
 
 RESULT_FOUND = 1
 RESULT_NOT_FOUND = 2

@@ -68,7 +68,7 @@ from proxy.features.uac.dialog_requests import (
     mark_byes_pending,
     via_branch_seed,
 )
-from proxy.shm.words import get_u32
+from proxy.shm.little_endian import get_u32
 from proxy.sip.header_ids import CALL_ID, CSEQ, FROM, REASON, TO
 from proxy.sip.message import Message, parse
 from proxy.sip.sdp import extract_sdp

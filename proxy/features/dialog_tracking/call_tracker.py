@@ -88,9 +88,9 @@ from proxy.features.dialog_tracking.unreplicated import (
 )
 from proxy.features.toll_fraud.protected import ProtectedAddresses
 from proxy.features.topology_hiding.glare import reply_locally_if_needed
-from proxy.shm.cluster_page import PEERS_IN_SYNC
+from proxy.shm.little_endian import put_u32
 from proxy.shm.named_values import encode_pairs
-from proxy.shm.words import put_u32
+from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 from proxy.sip.address import Address
 from proxy.sip.header_ids import (
     DIVERSION,
@@ -105,7 +105,7 @@ from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
 
 if not cython.compiled:
-    from proxy.shm.words import get_u16, get_u32, get_u64
+    from proxy.shm.little_endian import get_u16, get_u32, get_u64
 
 STATE_UNCONFIRMED = int(DialogState.UNCONFIRMED)
 STATE_ANSWERED = int(DialogState.CONFIRMED_NA)

@@ -34,7 +34,7 @@ from proxy.sip.message import Message
 from proxy.sip.references import SAME_DIRECTION_METHODS, shift_cseq_references
 
 if not cython.compiled:
-    from proxy.shm.words import get_u32, put_u32
+    from proxy.shm.little_endian import get_u32, put_u32
 
 UNVERIFIED_CSEQ_GAP = 1_000  # more than the pings of several hours
 

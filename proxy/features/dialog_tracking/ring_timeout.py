@@ -17,7 +17,7 @@ from proxy.core.request import EARLY_TIMEOUT_MS
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import SHARING_TAG
 from proxy.dialog.record import read_dialog_string
-from proxy.shm.cluster_page import PEERS_IN_SYNC
+from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 from proxy.transaction.states import TransactionState
 from proxy.transaction.timers import TimerOwner
 

@@ -10,7 +10,7 @@ from proxy.dialog.fields cimport read_extension
 from proxy.registrar.lookup cimport Target, target_for
 from proxy.shm.packed cimport get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
 from proxy.sip.address cimport Address
-from proxy.sip.draft cimport put_bytes
+from proxy.sip.bytes_builder cimport put_bytes
 
 cdef bytes SETUP_STATE_FIELD, EMPTY_BYTES
 cdef Py_ssize_t MAX_SETUP_BYTES, CALL_HEADER_BYTES, BRANCH_HEADER_BYTES

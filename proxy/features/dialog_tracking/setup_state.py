@@ -33,8 +33,8 @@ from proxy.sip.address import Address, address_from_sockaddr
 from proxy.sip.message import parse
 
 if not cython.compiled:
-    from proxy.shm.words import get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
-    from proxy.sip.draft import put_bytes
+    from proxy.shm.little_endian import get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
+    from proxy.sip.bytes_builder import put_bytes
 
 SETUP_STATE_FIELD = b"branches"  # the name of the dialog record's extension field
 MAX_SETUP_BYTES = 16_384  # a call with a larger state is not resumed

@@ -53,9 +53,13 @@ from proxy.features.dialog_tracking.setup_state import (
 )
 from proxy.features.dialog_tracking.unreplicated import UnknownCallFilter
 from proxy.features.dialog_tracking.virtual_ip import VirtualIpWatcher, drop_request
-from proxy.shm.cluster_page import PEERS_HEARTBEAT_LATE, PEERS_IN_SYNC, PEERS_UNREACHABLE_ISOLATED
-from proxy.shm.in_parts import iter_batches
-from proxy.shm.words import get_u32, get_u64
+from proxy.shm.batch_scan import iter_batches
+from proxy.shm.little_endian import get_u32, get_u64
+from proxy.shm.shared_cluster_state import (
+    PEERS_HEARTBEAT_LATE,
+    PEERS_IN_SYNC,
+    PEERS_UNREACHABLE_ISOLATED,
+)
 from proxy.sip.address import Address
 from proxy.sip.message import Message, parse
 from proxy.sip.scanner import hash_call_id

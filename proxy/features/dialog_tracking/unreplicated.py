@@ -24,7 +24,7 @@ from proxy.features.dialog_tracking.cseq import record_initial_cseq_shift, shift
 from proxy.features.dialog_tracking.setup_state import load_setup_state
 from proxy.limits.bounds import MAX_CSEQ, MAX_DIALOG_LEGS
 from proxy.limits.counters import DROP_REPLIES, DROP_REQUESTS
-from proxy.shm.cluster_page import PEERS_IN_SYNC
+from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 from proxy.sip.header_ids import RECORD_ROUTE
 from proxy.sip.uri import parse_uri
 

@@ -12,7 +12,7 @@ from proxy.dialog.layout import (
 )
 from proxy.dialog.record import read_dialog_string
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.shm.cluster_page import SharedClusterState
+from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.sip.message import parse
 from proxy.transaction.states import TransactionState
 

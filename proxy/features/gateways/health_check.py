@@ -16,7 +16,7 @@ from proxy.features.gateways.results import (
 )
 from proxy.gateways import health
 from proxy.gateways.gateway import Gateway
-from proxy.shm.cluster_page import PEERS_UNREACHABLE_ISOLATED
+from proxy.shm.shared_cluster_state import PEERS_UNREACHABLE_ISOLATED
 from proxy.sip.address import Address
 from proxy.transaction.timers import TimerOwner
 

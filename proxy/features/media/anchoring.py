@@ -39,7 +39,7 @@ from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp, with_sdp
 
 if not cython.compiled:
-    from proxy.shm.words import get_u32, get_u64, mutable_copy, put_u32
+    from proxy.shm.little_endian import get_u32, get_u64, mutable_copy, put_u32
 
 # called with None if no media relay accepted the SDP
 SdpRewriteCallback = Callable[[Message | None], None]

@@ -1,5 +1,5 @@
 cimport cython
-from proxy.sip.draft cimport BytesBuilder
+from proxy.sip.bytes_builder cimport BytesBuilder
 
 cdef BytesBuilder _encode_buffer
 

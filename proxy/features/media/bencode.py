@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from proxy.sip.draft import BytesBuilder
+from proxy.sip.bytes_builder import BytesBuilder
 
 BencodeValue = int | str | bytes | Sequence["BencodeValue"] | dict[str, "BencodeValue"]
 MAX_DEPTH = 32  # of nested lists and dictionaries; rtpengine's statistics have eight levels

@@ -18,7 +18,7 @@ from proxy.sip.address import Address
 from proxy.sip.message import Message
 
 if not cython.compiled:
-    from proxy.shm.words import get_u32
+    from proxy.shm.little_endian import get_u32
 
 
 class MediaHooks(Feature):

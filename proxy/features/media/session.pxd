@@ -2,7 +2,7 @@ cimport cython
 from proxy.shm.named_values cimport decode_pairs, encode_pairs
 from proxy.shm.packed cimport frozen_copy, put_u16, zeroed_buffer
 from proxy.sip.address cimport Address
-from proxy.sip.draft cimport put_bytes
+from proxy.sip.bytes_builder cimport put_bytes
 from proxy.sip.message cimport Message
 
 cdef Py_ssize_t ZLIB_STORED_BLOCK_HEADER_BYTES, CHECKSUM_BYTES, ADLER_MODULUS

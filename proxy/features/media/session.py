@@ -19,8 +19,8 @@ from proxy.sip.address import Address
 from proxy.sip.message import Message
 
 if not cython.compiled:
-    from proxy.shm.words import frozen_copy, put_u16, zeroed_buffer
-    from proxy.sip.draft import put_bytes
+    from proxy.shm.little_endian import frozen_copy, put_u16, zeroed_buffer
+    from proxy.sip.bytes_builder import put_bytes
 
 # Attributes of `MediaSession`, by their names in the record.
 TEXT_FIELDS: Final = {

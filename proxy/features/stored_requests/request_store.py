@@ -17,7 +17,7 @@ from proxy.registrar.binding import Binding, decode
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.expire import BindingExpiryCutoffs, expire_bindings
 from proxy.registrar.record import binding_count
-from proxy.shm.in_parts import iter_batches
+from proxy.shm.batch_scan import iter_batches
 from proxy.shm.location_table import LocationTable
 
 if TYPE_CHECKING:

@@ -56,7 +56,7 @@ from proxy.sip.headers import parse_name_addr, split_commas
 from proxy.sip.uri import parse_uri, unescape_user
 
 if not cython.compiled:
-    from proxy.shm.words import get_u32
+    from proxy.shm.little_endian import get_u32
     from proxy.sip.grammar import contains_text
 
 STATUS_FORBIDDEN: Final = 403

@@ -16,7 +16,7 @@ from proxy.dialog.tracker import DialogTracker
 from proxy.errors import BadMessage
 from proxy.features.toll_fraud.destinations import is_dialling_protected, is_dialog_record_missing
 from proxy.limits.counters import DROP_REQUESTS
-from proxy.shm.cluster_page import PEERS_IN_SYNC
+from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 
 
 def needs_record_from_peer(relay: Relay) -> bool:

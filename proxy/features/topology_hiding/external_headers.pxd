@@ -3,7 +3,7 @@ cimport cython
 from proxy.dialog.topology_hiding cimport TopologyHidingState, build_hiding_contact
 from proxy.core.signing.encryption cimport encrypt_token
 from proxy.core.signing.signer cimport Signer
-from proxy.sip.draft cimport BytesBuilder
+from proxy.sip.bytes_builder cimport BytesBuilder
 from proxy.sip.headers cimport contact_uri
 from proxy.sip.message cimport Message
 

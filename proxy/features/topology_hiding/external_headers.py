@@ -7,7 +7,7 @@ import re
 from proxy.core.signing.encryption import encrypt_token
 from proxy.core.signing.signer import Signer
 from proxy.dialog.topology_hiding import TopologyHidingState, build_hiding_contact
-from proxy.sip.draft import BytesBuilder
+from proxy.sip.bytes_builder import BytesBuilder
 from proxy.sip.header_ids import CONTACT
 from proxy.sip.headers import contact_uri
 from proxy.sip.message import Message

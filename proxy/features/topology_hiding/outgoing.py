@@ -41,7 +41,7 @@ from proxy.sip.header_ids import RECORD_ROUTE, VIA
 from proxy.sip.message import Message, parse
 
 if not cython.compiled:
-    from proxy.shm.words import get_u32
+    from proxy.shm.little_endian import get_u32
     from proxy.sip.grammar import contains_text
 
 if TYPE_CHECKING:

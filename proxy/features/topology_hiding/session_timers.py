@@ -27,7 +27,7 @@ from proxy.dialog.topology_hiding import TopologyHidingState, is_b2bua_record
 from proxy.errors import RequestRejected
 from proxy.features.topology_hiding.external_headers import HeaderLineChanges, header_line_indexes
 from proxy.limits.bounds import DIALOG_SDP_BYTES
-from proxy.shm.words import get_u32
+from proxy.shm.little_endian import get_u32
 from proxy.sip.header_ids import (
     ALLOW,
     MIN_SE,

@@ -66,8 +66,8 @@ from proxy.features.topology_hiding.b2bua_tags import (
 )
 from proxy.features.topology_hiding.external_headers import rewrite_message
 from proxy.limits.counters import DIALOG_BYES, DIALOG_PINGS
-from proxy.shm.cluster_page import PEERS_IN_SYNC
-from proxy.shm.words import get_u16, get_u32
+from proxy.shm.little_endian import get_u16, get_u32
+from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 from proxy.sip.address import Address
 from proxy.sip.digest_client import AUTH_HEADERS_BY_STATUS, DigestClient
 from proxy.sip.message import Message, parse

@@ -25,7 +25,7 @@ from workers.clusterer import process as clusterer
 from workers.clusterer import tag_watch
 from workers.tables import dialogs as dialog_files
 from workers.tables import persistent, shared_files
-from workers.tables.opening import declare_transient_file
+from workers.tables.file_specs import declare_transient_file
 from workers.timekeeper import process as timekeeper
 from workers.udp import process as udp
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from proxy.dialog.decoded import DialogRecord, decode
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit
 

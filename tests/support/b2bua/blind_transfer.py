@@ -9,7 +9,7 @@ from proxy.sip.sdp import extract_sdp
 from tests.support.b2bua.transferor_phone import SDP, Phone
 from tests.support.b2bua.transferred_dialog import transferred_call_key
 from tests.support.calls.policies import holds, renegotiates, with_registrar
-from tests.support.features.office import Harness
+from tests.support.features.blf_harness import Harness
 
 
 def build_sdp(port: int, codecs: str = "0 8", more: str = "", host: str = "198.51.100.7") -> str:

@@ -6,7 +6,7 @@ from proxy.dialog.profiles import GATEWAY
 from tests.support.b2bua.blind_transfer import CARRIER, build_sdp
 from tests.support.b2bua.transferor_phone import SDP, Phone
 from tests.support.calls.policies import parks, with_registrar
-from tests.support.features.office import DeskPhone, Harness
+from tests.support.features.blf_harness import DeskPhone, Harness
 
 POLICY = with_registrar(parks)
 OWN = build_sdp(5000, host="192.0.2.1")

@@ -12,8 +12,8 @@ from tests.support.b2bua.blind_transfer import CARRIER, THIRD, BlindTransfer, bu
 from tests.support.b2bua.dialog_sweep import NotifyingSweep
 from tests.support.b2bua.transferor_phone import SDP
 from tests.support.calls import policies
+from tests.support.features.blf_harness import DeskPhone, Harness
 from tests.support.features.fake_media_relay import FakeRelaySet
-from tests.support.features.office import DeskPhone, Harness
 
 PORT = re.compile(r"m=audio (\d+)")
 SDP_BY_PARTY = {

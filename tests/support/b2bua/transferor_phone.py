@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from proxy.sip.header_ids import EVENT
 from proxy.sip.message import Message
-from tests.support.features.office import DeskPhone
+from tests.support.features.blf_harness import DeskPhone
 
 SDP = "Content-Type: application/sdp"
 

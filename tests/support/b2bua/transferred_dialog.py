@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from proxy.dialog.bridge import read_transfer_state
-from tests.support.features.office import Harness
+from tests.support.features.blf_harness import Harness
 
 
 def transferred_call_key(harness: Harness) -> bytes:

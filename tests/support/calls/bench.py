@@ -15,7 +15,7 @@ from proxy.limits.bounds import MAX_PENDING_LOOKUPS
 from proxy.limits.overload import INVITE, OPTIONS, OTHER, REFRESH, REGISTER, OverloadRules
 from proxy.registrar.lookup import Target, lookup
 from proxy.sip.message import Message, parse
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
 from workers.testing.policy_kit import PolicyKit
 

@@ -73,15 +73,15 @@ from proxy.dialog.sweep import DialogSweep
 from proxy.dialog.tracker import DialogTracker
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.uac.dialog_requests import InDialogSender
-from proxy.shm.cluster_page import SharedClusterState
 from proxy.shm.flows import FlowTable, FlowTables
+from proxy.shm.little_endian import get_u32
 from proxy.shm.named_values import decode_pairs
-from proxy.shm.words import get_u32
+from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.sip.address import Address, address_with_transport
 from proxy.sip.header_ids import RECORD_ROUTE, VIA
 from proxy.sip.message import Message
 from tests.support.calls import policies
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import Sent, World, address
 from workers.control.commands.dialog_base import mark_for_termination
 from workers.settings import storage as settings

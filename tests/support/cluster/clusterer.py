@@ -11,7 +11,7 @@ import pytest
 
 from proxy.cluster.frames import decode
 from proxy.cluster.messages import FrameKind
-from workers.clusterer import messengers, saved_state
+from workers.clusterer import message_relays, saved_state
 from workers.clusterer.nodes import configured_nodes
 from workers.clusterer.operator_commands import ClusterCommandExecutor
 from workers.clusterer.topology import ClusterTopology
@@ -53,8 +53,8 @@ class Clusterer:
         )
         memory = saved_state.load_saved_state(child, WALL)
         self.topology = ClusterTopology(child, self.bus, memory, lambda: None)
-        self.rows = messengers.ProvisioningSyncRelay(self.topology)
-        self.events = messengers.HistoryEventRelay(self.topology)
+        self.rows = message_relays.ProvisioningSyncRelay(self.topology)
+        self.events = message_relays.HistoryEventRelay(self.topology)
         self.activated: list[tuple[Any, str]] = []
         self.orders = ClusterCommandExecutor(
             self.topology, lambda *tag: self.activated.append(tag), lambda: None

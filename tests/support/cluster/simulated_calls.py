@@ -17,7 +17,7 @@ from proxy.dialog.layout import (
 from proxy.dialog.record import mutable_copy_with_added_leg, new_dialog_record
 from proxy.dialog.replica import is_dialog_tombstone, make_dialog_tombstone
 from proxy.dialog.states import DialogState
-from proxy.shm.words import get_u32, get_u64, put_u16, put_u32, put_u64
+from proxy.shm.little_endian import get_u32, get_u64, put_u16, put_u32, put_u64
 
 HERE = b"192.0.2.9:5060"
 TEXTS = (

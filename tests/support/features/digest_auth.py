@@ -17,8 +17,8 @@ from proxy.features.auth.user_queries import (
     SUBSCRIBER_QUERY_KIND,
     URIS_QUERY_KIND,
 )
-from proxy.shm.answer_table import QueryCacheTable
 from proxy.shm.nonce_table import NonceTable
+from proxy.shm.query_cache_table import QueryCacheTable
 from proxy.sip.digest_algorithms import MD5, SHA_256
 from proxy.sip.message import Message
 from tests.support.calls.world import World, address

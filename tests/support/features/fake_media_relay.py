@@ -15,7 +15,7 @@ from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.shm.gateway_table import GatewayTable
 from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import Sent, World, address
 from workers.settings.storage import DialogSettings
 

@@ -6,7 +6,7 @@ from proxy.dialog.call_detail import build_cdr
 from proxy.dialog.decoded import decode
 from proxy.features.uac.dialog_requests import InDialogSender
 from tests.support.calls.flow import CollectingSweep
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.features.fake_media_relay import Stage, port_in, sdp
 
 TYPE = "Content-Type: application/sdp"

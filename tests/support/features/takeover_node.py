@@ -11,7 +11,7 @@ from proxy.features.auth.authentication import Authentication
 from proxy.features.dialog_tracking.takeover import CallTakeover
 from proxy.features.dialog_tracking.virtual_ip import VirtualIpWatcher
 from proxy.features.gateways.failover import Gateways
-from proxy.shm.cluster_page import SharedClusterState
+from proxy.shm.shared_cluster_state import SharedClusterState
 from tests.support.features.gateway_calls import TRUNK, requests
 from workers.testing.fake_worker import Sent
 from workers.testing.policy_kit import PolicyKit

@@ -7,7 +7,7 @@ import os
 from types import SimpleNamespace
 from typing import Any
 
-from proxy.shm.page import SharedByteString
+from proxy.shm.shared_byte_string import SharedByteString
 from workers.runtime.child import ConfigReloadFollower
 from workers.runtime.revision import ConfigRevision, ConfigRevisionBoard
 from workers.settings.sections import Config

@@ -7,8 +7,8 @@ import pytest
 from proxy.api.periodic_tasks import PeriodicJobs
 from proxy.errors import ConfigError
 from proxy.features.policy_tools.toolbox import PolicyServices
-from proxy.shm.named_words import NamedSharedIntegers
-from proxy.shm.timed_runs import PeriodicTaskRuns
+from proxy.shm.named_integers import NamedSharedIntegers
+from proxy.shm.periodic_task_runs import PeriodicTaskRuns
 from tests.support.shm.processes import killed_at
 from workers.settings.policy_script import load_policy
 from workers.testing.policy_kit import PolicyKit

@@ -12,10 +12,10 @@ from proxy.api.server import Server, Task, every
 from proxy.core.pending import Pending
 from proxy.features.lookups.http_lookup import HttpLookupClient, HttpResult
 from proxy.features.policy_tools.toolbox import PolicyServices
-from proxy.shm.named_words import NamedSharedIntegers
-from proxy.shm.timed_runs import PeriodicTaskRuns
+from proxy.shm.named_integers import NamedSharedIntegers
+from proxy.shm.periodic_task_runs import PeriodicTaskRuns
 from tests.support.calls import policies
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from workers.testing.fake_worker import address
 from workers.testing.policy_kit import PolicyKit
 

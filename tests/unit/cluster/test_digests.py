@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from proxy.cluster import digests
 from proxy.cluster.digests import BUCKET_COUNT, AntiEntropyDigests
 from proxy.cluster.fingerprints import FingerprintTable
-from proxy.shm.mixing import fnv1a, fnv1a_slice, mix64
+from proxy.shm.hash_functions import fnv1a, fnv1a_slice, mix64
 
 STAMPS = st.integers(0, 2**64 - 1)
 CHANGES = st.lists(

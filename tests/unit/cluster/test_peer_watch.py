@@ -6,7 +6,7 @@ import pytest
 
 from proxy.cluster.messages import FrameKind
 from proxy.cluster.peer_watch import PeerWatch
-from proxy.shm.cluster_page import PEERS_AWAITED, PEERS_IN_SYNC, PEERS_UNREACHABLE_ISOLATED
+from proxy.shm.shared_cluster_state import PEERS_AWAITED, PEERS_IN_SYNC, PEERS_UNREACHABLE_ISOLATED
 from tests.support.cluster.manual_cluster import WALL, ManualCluster, deliver_all
 
 WAIT_S = 20

@@ -11,7 +11,7 @@ import pytest
 
 from proxy.errors import SipherdError
 from tests.support.convert.oracle.converted import KitNetwork
-from workers.convert import stage
+from workers.convert import isolated_network
 from workers.convert.comparison import (
     ComparisonPlan,
     _example_number,
@@ -240,7 +240,7 @@ def test_compare_requires_a_known_server_and_unshare(tmp_path, monkeypatch):
     ],
 )
 def test_startup_failure_is_summarized_from_the_log(tmp_path, log, said):
-    server = stage.running_server(["printf", "%s", log], tmp_path / "log", lambda: False)
+    server = isolated_network.running_server(["printf", "%s", log], tmp_path / "log", lambda: False)
     with pytest.raises(SipherdError, match=f"^{said}$"), server:
         pass
 
@@ -258,5 +258,5 @@ def test_job_does_not_run_without_its_namespace(tmp_path, monkeypatch, setpriv, 
     (tmp_path / "setpriv").chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     with pytest.raises(SipherdError, match=said):
-        stage.run_isolated(os.mkdir, tmp_path / "ran", timeout_s=seconds)
+        isolated_network.run_isolated(os.mkdir, tmp_path / "ran", timeout_s=seconds)
     assert not (tmp_path / "ran").exists()

@@ -17,7 +17,7 @@ from proxy.dialog.layout import BYE_TO_CALLEE, BYE_TO_CALLER, BYES_PENDING
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.gateways.health_check import build_options_ping
 from proxy.features.uac.dialog_requests import mark_bye_done, mark_byes_pending
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import Sent, World, address
 
 LONG = 400

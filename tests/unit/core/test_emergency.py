@@ -6,7 +6,7 @@ from proxy.core.emergency import DEFAULT_EMERGENCY_NAMES, RAW_SCAN_BYTES, Emerge
 from proxy.sip.message import parse
 from proxy.sip.uri import parse_uri
 from tests.support.calls.bench import press, with_policy
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
 from workers.policy_kit import PolicyKit
 

@@ -12,7 +12,7 @@ from proxy.registrar.lookup import target_for
 from proxy.sip.address import address_with_transport
 from proxy.sip.patching import build_response
 from tests.support.calls.bench import request
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import Sent, World, address
 
 ALICE, BOB, CARRIER = (address(f"192.0.2.{host}:5060") for host in (1, 2, 50))

@@ -18,7 +18,7 @@ from proxy.limits.overload import (
 )
 from proxy.sip.message import parse
 from tests.support.calls.bench import press
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
 from tests.support.features.digest_auth import PHONE, AuthWorld, Phone
 

@@ -23,7 +23,7 @@ from proxy.features.policy_tools.ratelimit import Ratelimit
 from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.limits.bounds import MAX_POLICY_ERROR_KINDS
 from proxy.registrar.lookup import target_for
-from proxy.shm.cluster_page import SharedClusterState
+from proxy.shm.shared_cluster_state import SharedClusterState
 from tests.support.calls.bench import raises, with_policy
 from tests.support.calls.world import World, address
 from workers.settings.storage import DialogSettings

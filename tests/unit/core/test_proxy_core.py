@@ -14,7 +14,7 @@ from proxy.sip.address import address_with_transport
 from proxy.sip.header_ids import RECORD_ROUTE
 from proxy.sip.patching import build_response
 from tests.support.calls.bench import CALLER, registered, request, with_policy, world
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
 from workers.testing.policy_kit import PolicyKit
 

@@ -16,7 +16,7 @@ from proxy.limits.counters import COLUMN_BY_NAME
 from proxy.registrar.lookup import target_for
 from proxy.shm.history import EventKind, HistoryEvent
 from tests.support.calls.bench import fill_pending_slots, with_policy
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
 from workers.settings.storage import DialogSettings
 from workers.testing.policy_kit import PolicyKit

@@ -15,7 +15,7 @@ from proxy.registrar.lookup import target_for
 from proxy.sip.message import parse
 from proxy.sip.patching import build_forwarded_request
 from tests.support.calls.bench import relay_of, request
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
 from workers.settings.storage import DialogSettings
 

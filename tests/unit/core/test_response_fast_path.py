@@ -14,7 +14,7 @@ from proxy.core.local_names import ServerIdentity
 from proxy.limits import counters
 from proxy.sip.address import address_with_transport
 from proxy.sip.message import Message, parse
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
 from workers.settings.storage import DialogSettings
 

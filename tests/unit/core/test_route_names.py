@@ -8,7 +8,7 @@ import pytest
 
 from proxy.core.next_hop.locate import NextHopResult
 from proxy.core.next_hop.route_names import MAX_PENDING_LOOKUPS, RouteNameLookup
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
 
 ALICE, BOB = address("192.0.2.1:5060"), address("192.0.2.2:5060")

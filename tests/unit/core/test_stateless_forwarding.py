@@ -11,7 +11,7 @@ from proxy.limits.bounds import MAX_SPIRALS
 from proxy.sip.address import Address
 from tests.support.calls.bench import CALLER, records, registered, request, with_policy, world
 from tests.support.calls.flow import Flow
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.features.gateway_calls import callee_sends
 from workers.testing.fake_worker import WALL_MS, address
 from workers.testing.policy_kit import PolicyKit

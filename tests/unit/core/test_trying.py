@@ -9,7 +9,7 @@ import pytest
 
 from proxy.api.request import Request
 from proxy.registrar.lookup import target_for
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
 
 ALICE = address("192.0.2.1:5060")

@@ -27,11 +27,11 @@ from proxy.dialog.sweep import DialogSweep
 from proxy.dialog.tracker import DialogTracker
 from proxy.limits import bounds
 from proxy.limits import counters as ids
-from proxy.shm.cluster_page import SharedClusterState
 from proxy.shm.dialog_table import DialogTable
+from proxy.shm.little_endian import put_u32
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
-from proxy.shm.words import put_u32
+from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.versions.hlc import HybridClock
 from proxy.versions.record_codec import merge_peer_record
 from tests.support.calls.call_messages import WALL_MS, invite, response

@@ -22,13 +22,13 @@ from proxy.dialog.supersession import cdr_rank
 from proxy.dialog.sweep import DialogSweep
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.unreplicated import placeholder_dialog
-from proxy.shm.cluster_page import (
+from proxy.shm.continuity import mark_table_complete
+from proxy.shm.shared_cluster_state import (
     PEERS_AWAITED,
     PEERS_IN_SYNC,
     PEERS_UNREACHABLE_ISOLATED,
     SharedClusterState,
 )
-from proxy.shm.continuity import mark_table_complete
 from proxy.versions.hlc import HybridClock
 from tests.support.calls.call_messages import in_dialog_request, invite, response
 from tests.support.cluster.dialog_node import KEY, WALL_MS, Node

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from workers.testing.fake_worker import address
 from workers.testing.policy_kit import PolicyKit
 

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from loadtests.comparison import capacity, report, rounds
+from loadtests.comparison.cases import ALL_CASES
 from loadtests.comparison.rounds import LoadFailed, compare_costs, run_alternating_rounds
-from loadtests.comparison.rows import ALL_CASES
 from loadtests.nodes.setups import settings
 
 RATE = 1_000

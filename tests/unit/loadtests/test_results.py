@@ -6,7 +6,7 @@ from importlib.util import find_spec
 
 import pytest
 
-from loadtests.results.picture import SecondStats, Timeline, draw_timeline, percentile
+from loadtests.results.charts import SecondStats, Timeline, draw_timeline, percentile
 from loadtests.results.samples import ResourceSample, fitted_growth, second_half_growth_by_key
 
 

@@ -12,7 +12,7 @@ from proxy.registrar.layout import BEHIND_NAT
 from proxy.registrar.lookup import lookup
 from proxy.registrar.nat_pings import NatPing, NatPingScheduler, parse_ping_response
 from proxy.registrar.push import PushRules
-from proxy.shm.cluster_page import SharedClusterState
+from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.sip.address import Address, address_with_transport
 from proxy.sip.message import parse
 from tests.unit.registrar.conftest import AOR, LISTENER, NOW, Registrar

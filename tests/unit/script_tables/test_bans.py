@@ -7,7 +7,7 @@ from ipaddress import ip_network
 from proxy.limits.source import TrustedNetworks, parse_source_key
 from proxy.script_tables.bans import apply_ban_record
 from proxy.script_tables.record import RecordPart, ScriptRecord, encode
-from proxy.shm.sources import FloodSourceTable
+from proxy.shm.flood_sources import FloodSourceTable
 
 WALL, NOW = 1_700_000_000_000, 50_000
 

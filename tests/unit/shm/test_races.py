@@ -25,24 +25,24 @@ from proxy.shm.change_reader import PUBLISH_TIMEOUT_MS, ChangeReader, make_table
 from proxy.shm.changes import ChangeRing
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.event_ring import EventRing
+from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.flows import FlowTable
 from proxy.shm.gateway_table import GatewayTable
 from proxy.shm.group_counts import ProfileCountTracker
 from proxy.shm.history import EventCategory, EventKind, History, HistoryEvent
 from proxy.shm.inbox import FULL, QUEUED, QUEUED_NEEDS_WAKEUP, Inbox
 from proxy.shm.location_table import LocationTable
-from proxy.shm.named_words import NamedSharedIntegers
+from proxy.shm.named_integers import NamedSharedIntegers
 from proxy.shm.nonce_table import ACCEPTED, REPLAYED, NonceTable
 from proxy.shm.outbox import EventOutbox, PendingEvent
-from proxy.shm.page import SharedByteString
+from proxy.shm.periodic_task_runs import PeriodicTaskRuns
 from proxy.shm.pipe_layout import PipeTiming
 from proxy.shm.pipes import ADMITTED, REJECTED, RateLimitTable
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
 from proxy.shm.repair import check_table, reclaim_leaked_slots
-from proxy.shm.row_page import SharedRowLists
-from proxy.shm.sources import FloodSourceTable
-from proxy.shm.timed_runs import PeriodicTaskRuns
+from proxy.shm.shared_byte_string import SharedByteString
+from proxy.shm.shared_row_lists import SharedRowLists
 from proxy.shm.worker_table import WorkerCommand, WorkerTable
 from tests.support.shm.processes import run, spawn, wait
 from tests.support.shm.table_records import fill

@@ -8,7 +8,7 @@ from proxy.constants import TCP, TLS, UDP, WSS
 from proxy.errors import BadMessage
 from proxy.sip import header_ids as h
 from proxy.sip.address import Address, address_with_transport
-from proxy.sip.draft import BytesBuilder
+from proxy.sip.bytes_builder import BytesBuilder
 from proxy.sip.headers import parse_via
 from proxy.sip.message import parse
 from proxy.sip.patching import (

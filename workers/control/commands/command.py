@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from types import UnionType
 from typing import Any, Final, TypeVar, get_args
 
-from proxy.shm.in_parts import iter_batches
+from proxy.shm.batch_scan import iter_batches
 from proxy.shm.table import SharedHashTable
 from workers.runtime.child import ChildProcessContext
 

@@ -18,8 +18,8 @@ from workers.convert.comparison import (
     find_opensips_modules,
     find_peer_addresses,
 )
+from workers.convert.isolated_network import SocketNetwork, run_isolated, running_server
 from workers.convert.scenarios import PHONE_HOSTS, CapturedMessage, ScenarioPlayer, Step
-from workers.convert.stage import SocketNetwork, run_isolated, running_server
 
 ROOTS = (Path("/"), Path(sys.prefix) / "debian")  # ./test unpacks the database modules
 SCHEMAS = "standard auth_db alias_db permissions dialplan dispatcher domain group usrloc acc"

@@ -12,7 +12,7 @@ from proxy.features.auth.result_cache import (
     RESULT_UNKNOWN,
     UserCache,
 )
-from proxy.shm.answer_table import QueryCacheTable
+from proxy.shm.query_cache_table import QueryCacheTable
 
 CAPACITY = 400
 NOW = 1_700_000_000

@@ -5,7 +5,7 @@ import pytest
 from tests.support.b2bua.transferor_phone import SDP, Phone
 from tests.support.calls.policies import parks, with_registrar
 from tests.support.features.blf_calls import answer, ring
-from tests.support.features.office import DeskPhone, Harness
+from tests.support.features.blf_harness import DeskPhone, Harness
 
 
 @pytest.mark.parametrize("calls", [False, True])

@@ -20,7 +20,7 @@ from tests.support.b2bua.parked_call import ParkRetrieval
 from tests.support.b2bua.transferor_phone import SDP
 from tests.support.b2bua.transferred_dialog import transferred_call_key
 from tests.support.calls.policies import plays_music_to_an_offer, with_registrar
-from tests.support.features.office import DeskPhone, Harness
+from tests.support.features.blf_harness import DeskPhone, Harness
 from workers.control.commands.b2b import B2bEntity, create_originated_call
 
 MUSIC = build_sdp(7000, "0", host="192.0.2.9")

@@ -17,7 +17,7 @@ from tests.support.b2bua.blind_transfer import (
     media_of,
 )
 from tests.support.b2bua.transferor_phone import SDP
-from tests.support.features.office import Harness
+from tests.support.features.blf_harness import Harness
 
 
 def test_target_gets_offer_in_invite_and_ack_without_sdp(tmp_path):

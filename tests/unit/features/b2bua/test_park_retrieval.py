@@ -18,7 +18,7 @@ from tests.support.b2bua.transferor_phone import SDP
 from tests.support.calls.flow import Flow
 from tests.support.calls.policies import parks, parks_with_music, with_registrar
 from tests.support.calls.world import World
-from tests.support.features.office import DeskPhone, Harness
+from tests.support.features.blf_harness import DeskPhone, Harness
 from workers.settings.storage import DialogSettings
 
 OPUS = "a=rtpmap:%d opus/48000/2\r\n"

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.support.b2bua.answered_call import OUTSIDE, Call
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from workers.testing.fake_worker import address
 from workers.testing.policy_kit import PolicyKit, credentials
 

@@ -17,7 +17,7 @@ from proxy.dialog.record import find_leg_offset
 from proxy.features.b2bua.remote_party import OtherSide
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from tests.support.b2bua.answered_call import Call
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from workers.testing.policy_kit import PolicyKit, address
 
 POLICY = """

@@ -29,7 +29,7 @@ from tests.support.calls.policies import (
     watched,
     with_registrar,
 )
-from tests.support.features.office import Harness
+from tests.support.features.blf_harness import Harness
 
 
 def test_each_cdr_names_the_call_it_was_bridged_to(tmp_path):

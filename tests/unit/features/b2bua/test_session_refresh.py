@@ -14,8 +14,8 @@ from tests.support.b2bua.random_transfer import SDP_BY_PARTY, Mixture, elsewhere
 from tests.support.b2bua.transferor_phone import SDP
 from tests.support.b2bua.transferred_dialog import transferred_call_key
 from tests.support.calls import policies
+from tests.support.features.blf_harness import Harness
 from tests.support.features.fake_media_relay import FakeRelaySet
-from tests.support.features.office import Harness
 
 TIMER = "Supported: timer|Session-Expires: 90;refresher=uas"
 

@@ -10,7 +10,7 @@ from tests.support.b2bua.blind_transfer import media_of
 from tests.support.b2bua.transferor_phone import SDP, Phone
 from tests.support.b2bua.transferred_dialog import transferred_call_key
 from tests.support.features.blf_calls import answer, ring
-from tests.support.features.office import DeskPhone, Harness
+from tests.support.features.blf_harness import DeskPhone, Harness
 from workers.control.commands.b2b import B2bEntity, create_originated_call
 
 OFFER_SDP = "v=0\r\nc=IN IP4 192.0.2.1\r\nm=audio 4000 RTP/AVP 0\r\n"

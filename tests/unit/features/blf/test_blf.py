@@ -16,7 +16,7 @@ from proxy.subscriptions.notifier import CALL_PROBES_PER_TICK, USERS_PER_TICK, N
 from proxy.subscriptions.subscriptions import WATCHER_AOR_FIELD
 from tests.support.calls.policies import record_all, with_registrar
 from tests.support.features.blf_calls import answer, ring, subscribe_with_password
-from tests.support.features.office import DeskPhone, Harness
+from tests.support.features.blf_harness import DeskPhone, Harness
 from workers.settings.sections import Config
 from workers.testing.policy_kit import FakeUsers, credentials, enable_authentication
 

@@ -11,7 +11,7 @@ from proxy.subscriptions import notifier
 from tests.support.calls.flow import Flow
 from tests.support.calls.world import World, address
 from tests.support.features.blf_calls import answer, ring, subscribe_with_password
-from tests.support.features.office import DeskPhone, Harness
+from tests.support.features.blf_harness import DeskPhone, Harness
 from workers.settings.sections import Config
 from workers.testing.policy_kit import FakeUsers, credentials, enable_authentication
 

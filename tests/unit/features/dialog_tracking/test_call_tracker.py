@@ -17,11 +17,11 @@ from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.uac.dialog_requests import BYE_HEADERS_VARIABLE
-from proxy.shm.cluster_page import SharedClusterState
+from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.sip.message import parse
 from tests.support.calls.bench import records, with_policy
 from tests.support.calls.flow import Flow
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
 from workers.settings.storage import DialogSettings
 

@@ -14,7 +14,7 @@ from proxy.dialog.states import EndReason
 from proxy.dialog.validation import Validity
 from proxy.features.uac.dialog_requests import InDialogSender
 from proxy.registrar.lookup import target_for
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import Sent, World, address, script_of
 from workers.settings.storage import DialogSettings
 

@@ -13,7 +13,7 @@ from proxy.dialog.replica import DialogCodec
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
 from proxy.limits.bounds import MAX_DIALOG_LEGS
-from proxy.shm.words import get_u32
+from proxy.shm.little_endian import get_u32
 from proxy.sip.headers import split_commas
 from tests.support.calls.flow import Flow
 

@@ -18,7 +18,7 @@ from proxy.features.dialog_tracking.setup_state import (
     load_setup_state,
 )
 from proxy.features.uac.dialog_requests import InDialogSender
-from proxy.shm.cluster_page import PEERS_AWAITED, PEERS_IN_SYNC, PEERS_UNREACHABLE_ISOLATED
+from proxy.shm.shared_cluster_state import PEERS_AWAITED, PEERS_IN_SYNC, PEERS_UNREACHABLE_ISOLATED
 from tests.support.features.gateway_calls import calls_on, challenge, requests, responses
 from tests.support.features.takeover_node import (
     BOB,

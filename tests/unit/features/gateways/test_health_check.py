@@ -9,8 +9,12 @@ import pytest
 from proxy.features.gateways.failover import Gateways
 from proxy.features.gateways.health_check import GatewayProber
 from proxy.gateways import health
-from proxy.shm.cluster_page import PEERS_IN_SYNC, PEERS_UNREACHABLE_ISOLATED, SharedClusterState
 from proxy.shm.gateway_table import CONSECUTIVE_TIMEOUTS, DOWN, LAST_RESPONSE_AT
+from proxy.shm.shared_cluster_state import (
+    PEERS_IN_SYNC,
+    PEERS_UNREACHABLE_ISOLATED,
+    SharedClusterState,
+)
 from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit
 

@@ -23,7 +23,7 @@ from proxy.shm.location_table import LocationTable
 from proxy.sip.message import Message, parse
 from proxy.sip.patching import build_response
 from tests.support.calls.bench import CALLER, request
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
 from workers.settings.storage import DialogSettings
 

@@ -18,7 +18,7 @@ from proxy.features.media.quality import (
 )
 from proxy.features.topology_hiding.b2bua_tags import external_tag
 from proxy.features.topology_hiding.call_ids import external_call_id
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
 from workers.settings.storage import DialogSettings
 

@@ -10,7 +10,7 @@ import pytest
 from proxy.features.pickup import call_pickup
 from proxy.sip.header_ids import RECORD_ROUTE
 from proxy.sip.message import Message
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit, credentials
 

@@ -13,7 +13,7 @@ from proxy.limits import counters as ids
 from proxy.limits.algorithms import SBT, rate_limit_algorithm_id
 from proxy.limits.bounds import MAX_PIPE_LIMIT
 from proxy.shm import pipe_view
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
 
 

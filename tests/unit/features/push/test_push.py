@@ -17,7 +17,7 @@ from proxy.registrar.push import PushClient, PushRules
 from proxy.registrar.rules import RegistrarRules
 from proxy.sip.header_ids import FROM
 from tests.support.calls.bench import relay_of, request
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World
 from tests.support.features.push_phones import TOKEN, Phones, statuses
 from workers.testing.fake_worker import address

@@ -10,7 +10,7 @@ from proxy.constants import reason_phrase
 from proxy.features.sql_location.delayed_responses import DelayedRegisterResponses
 from proxy.limits.counters import STORAGE_PARKED, STORAGE_PARKED_LATE, STORAGE_PARKED_REFUSED
 from proxy.registrar.binding import Binding, encode
-from proxy.shm.page import SharedByteString
+from proxy.shm.shared_byte_string import SharedByteString
 from proxy.storage.rejected_writes import (
     MAX_REJECTED_WRITES,
     RejectedWriteLog,

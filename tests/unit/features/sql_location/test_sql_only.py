@@ -13,7 +13,7 @@ from proxy.features.sql_location.sql_only import SqlOnlyClient
 from proxy.registrar.binding import Binding, encode
 from proxy.storage.queries import Fields, QueryKind, QueryStatus
 from tests.support.calls.policies import mute
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import Sent, World, address
 from workers.runtime.storage_client import StorageResult
 

@@ -11,7 +11,7 @@ import pytest
 
 from proxy.sip.header_ids import CONTACT
 from proxy.sip.headers import contact_uri
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from workers.testing.fake_worker import address
 from workers.testing.policy_kit import CALLER, PolicyKit, credentials
 

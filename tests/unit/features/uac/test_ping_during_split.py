@@ -10,7 +10,7 @@ from proxy.api.request import Request
 from proxy.dialog.call_detail import build_cdr
 from proxy.dialog.peer_sync import PeerSyncTimes
 from proxy.dialog.rules import DialogTrackingSettings
-from proxy.shm.cluster_page import PEERS_AWAITED, PEERS_IN_SYNC, SharedClusterState
+from proxy.shm.shared_cluster_state import PEERS_AWAITED, PEERS_IN_SYNC, SharedClusterState
 from tests.support.calls.bench import records
 from tests.support.calls.flow import Flow
 from tests.support.calls.world import World

@@ -14,7 +14,7 @@ from proxy.limits.bounds import LOCAL_REQUEST_BYTES
 from proxy.registrar.lookup import lookup
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.sip.address import address_with_transport
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
 from workers.testing.policy_kit import PolicyKit
 

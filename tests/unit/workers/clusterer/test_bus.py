@@ -16,9 +16,9 @@ import pytest
 import zmq
 from zmq.utils import z85
 
+from proxy.cluster.cluster_outbox import DATA_CHANNEL, HEARTBEAT_CHANNEL
 from proxy.cluster.frames import Frame, encode
 from proxy.cluster.messages import FrameKind
-from proxy.cluster.wire import DATA_CHANNEL, HEARTBEAT_CHANNEL
 from proxy.errors import SipherdError
 from proxy.limits import bounds
 from workers.clusterer.bus import (

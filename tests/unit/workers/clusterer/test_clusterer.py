@@ -14,6 +14,7 @@ import orjson
 import pytest
 
 from proxy.cluster.change_encoder import ChangeEncoder
+from proxy.cluster.cluster_outbox import DATA_CHANNEL
 from proxy.cluster.counts import PROFILE_COUNT, RATE_LIMIT_COUNT
 from proxy.cluster.digests import AntiEntropyDigests
 from proxy.cluster.frames import Frame, decode, encode
@@ -21,7 +22,6 @@ from proxy.cluster.link import LinkState
 from proxy.cluster.messages import ClusterHeartbeat, CountsReport, FrameKind, Hello
 from proxy.cluster.settings import make_secret_fingerprint
 from proxy.cluster.store import ExpiryCutoffs
-from proxy.cluster.wire import DATA_CHANNEL
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.decoded import encode as encode_dialog
 from proxy.dialog.profiles import GATEWAY, QUOTA_BASE, gateway_quota_key
@@ -33,11 +33,11 @@ from proxy.limits.counters import EVENTS_LOST
 from proxy.script_tables.record import NEVER_EXPIRES, ScriptRecord
 from proxy.script_tables.record import encode as encode_record
 from proxy.shm import layout
+from proxy.shm.batch_scan import iter_batches
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.gateway_table import CALL_LIMIT_OVERRIDE, OVER_CALL_LIMIT, GatewayTable
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.history_codec import join_events
-from proxy.shm.in_parts import iter_batches
 from proxy.shm.profile_table import ProfileTable
 from proxy.shm.script_records import ScriptRecordStore
 from proxy.shm.table_ids import DIALOGS, GATEWAY_STATES, LOCATION, SCRIPT_TABLES
@@ -46,7 +46,7 @@ from proxy.versions.hlc import HybridClock
 from tests.support.cluster.clusterer import WALL, Clusterer, config
 from tests.support.cluster.gateway_sets import SETS
 from tests.support.cluster.gateway_sets import did as call_of
-from workers.clusterer import messengers, saved_state
+from workers.clusterer import message_relays, saved_state
 from workers.clusterer.bus import QUEUE_SIZES
 from workers.clusterer.gateway_quotas import UNLIMITED, GatewayCallScan, SharedChannelCounters
 from workers.clusterer.nodes import configured_nodes
@@ -96,8 +96,8 @@ def test_rows_are_sent_once_to_each_recipient(to, reached, told, clusterer):
 
 
 def test_events_are_queued_until_peer_is_reachable(clusterer, child, monkeypatch):
-    monkeypatch.setattr(messengers, "MAX_QUEUED_EVENTS", 3)
-    events = messengers.HistoryEventRelay(clusterer.topology)
+    monkeypatch.setattr(message_relays, "MAX_QUEUED_EVENTS", 3)
+    events = message_relays.HistoryEventRelay(clusterer.topology)
     clusterer.reach()
     for number in range(5):
         assert events.send(bytes((InternalMessage.HISTORY_EVENT, number)))

@@ -15,12 +15,12 @@ from proxy.dialog.states import DialogState
 from proxy.limits import counters as ids
 from proxy.limits.algorithms import RED, SBT, TAILDROP
 from proxy.shm import layout
-from proxy.shm.cluster_page import SharedClusterState
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.pipe_layout import PipeTiming
 from proxy.shm.pipes import ADMITTED, RateLimitTable
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
+from proxy.shm.shared_cluster_state import SharedClusterState
 from tests.support.cluster.manual_cluster import WALL, ManualCluster
 from workers.clusterer.counts import ClusterCountExchange
 from workers.runtime.child import ChildProcessContext

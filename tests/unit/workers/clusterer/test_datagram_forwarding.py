@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
+from proxy.cluster.cluster_outbox import ClusterOutbox
 from proxy.cluster.frames import decode
 from proxy.cluster.link import PeerLink
 from proxy.cluster.settings import ClusterProtocolSettings
-from proxy.cluster.wire import ClusterOutbox
 from proxy.constants import INTERNAL_LISTENER
 from proxy.limits import counters as ids
 from proxy.shm.inbox import Inbox

@@ -22,8 +22,8 @@ from proxy.limits import counters as ids
 from proxy.registrar.binding import Binding
 from proxy.registrar.binding import encode as encode_bindings
 from proxy.shm import layout
+from proxy.shm.batch_scan import iter_batches
 from proxy.shm.changes import ChangeRing
-from proxy.shm.in_parts import iter_batches
 from proxy.shm.location_table import LocationTable
 from proxy.shm.table_ids import DIALOGS, LOCATION
 from tests.support.calls.call_messages import in_dialog_request, invite, response

@@ -21,7 +21,6 @@ from proxy.gateways import health
 from proxy.gateways.gateway import PROBE_NEVER, PROBE_WHILE_DOWN, GatewayEntry
 from proxy.limits.counters import LOCK_TIMEOUTS
 from proxy.shm import layout
-from proxy.shm.cluster_page import SharedClusterState
 from proxy.shm.flows import OPEN
 from proxy.shm.gateway_table import (
     CALL_LIMIT_OVERRIDE,
@@ -36,8 +35,9 @@ from proxy.shm.gateway_table import (
     GatewayTable,
 )
 from proxy.shm.history import EventKind, History
-from proxy.shm.page import SharedByteString
 from proxy.shm.profile_table import ProfileTable
+from proxy.shm.shared_byte_string import SharedByteString
+from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.versions.hlc import HybridClock
 from tests.support.cluster.gateway_sets import ME, MEMBERS, SETS, did
 from tests.support.workers.changed_settings import with_setting

@@ -11,7 +11,7 @@ from proxy.cluster.store import CHANGES_LOST, ExpiryCutoffs
 from proxy.errors import LockTimeout, TableFull
 from proxy.registrar.binding import Binding, encode
 from proxy.registrar.layout import REMOVED
-from proxy.shm.in_parts import iter_batches
+from proxy.shm.batch_scan import iter_batches
 from proxy.shm.location_table import LocationTable
 from proxy.shm.table_ids import LOCATION
 from tests.unit.workers.clusterer.two_nodes import Pair

@@ -12,7 +12,7 @@ from proxy.cluster.cluster import Cluster
 from proxy.cluster.settings import ClusterTimers
 from proxy.cluster.tags import SharingTagState
 from proxy.shm import layout
-from proxy.shm.cluster_page import SharedClusterState
+from proxy.shm.shared_cluster_state import SharedClusterState
 from tests.support.cluster.manual_cluster import WALL, ManualCluster
 from tests.support.cluster.virtual_ip import VIP, Kernel
 from workers.clusterer import tag_watch as module

@@ -14,8 +14,8 @@ from proxy.registrar.expire import BindingExpiryCutoffs, expire_bindings
 from proxy.registrar.lookup import lookup
 from proxy.registrar.rules import RegistrarRules
 from proxy.registrar.save import RegisterResult, Registrar
+from proxy.shm.batch_scan import iter_batches
 from proxy.shm.changes import ChangeRing
-from proxy.shm.in_parts import iter_batches
 from proxy.shm.location_table import LocationTable
 from proxy.shm.table_ids import LOCATION
 from proxy.sip.address import Address

@@ -19,7 +19,7 @@ from proxy.limits import counters, measures
 from proxy.limits.algorithms import FEEDBACK
 from proxy.registrar.binding import Binding, decode, encode
 from proxy.shm.history import HistoryEvent
-from proxy.shm.page import SharedByteString
+from proxy.shm.shared_byte_string import SharedByteString
 from proxy.shm.worker_table import WorkerCommand
 from proxy.versions.hlc import version_milliseconds
 from tests.support.workers.changed_settings import with_setting

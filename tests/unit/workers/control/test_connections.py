@@ -18,8 +18,8 @@ import pytest
 from proxy.constants import TCP
 from proxy.errors import SipherdError
 from proxy.limits.source import parse_source_key
+from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.flows import PROCESS_STOPPED
-from proxy.shm.sources import FloodSourceTable
 from tests.support.streams.loop_harness import harness
 from tests.support.workers.changed_settings import with_setting
 from workers.control.client import ServerNotResponding, send_command

@@ -27,9 +27,9 @@ from proxy.dialog.states import DialogState
 from proxy.errors import ExitStatus, SipherdError
 from proxy.limits import counters, measures
 from proxy.limits.source import parse_source_key
-from proxy.shm.figures import PolicyCounters
 from proxy.shm.gateway_table import CALL_LIMIT_OVERRIDE, DISABLED
-from proxy.shm.page import SharedByteString
+from proxy.shm.policy_counters import PolicyCounters
+from proxy.shm.shared_byte_string import SharedByteString
 from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase
 from tests.support.workers.changed_settings import with_setting
 from tests.support.workers.child_fixtures import without_root_privileges

@@ -49,10 +49,10 @@ from proxy.registrar.tombstones import make_binding_tombstone
 from proxy.script_tables import record as script_record
 from proxy.shm import gateway_table, pipe_view, table_ids
 from proxy.shm.changes import ENTRY_RECORD_CHANGED, MAX_READERS
-from proxy.shm.figures import PolicyCounters
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.shm.history import EventKind, HistoryEvent
-from proxy.shm.page import SharedByteString
+from proxy.shm.policy_counters import PolicyCounters
+from proxy.shm.shared_byte_string import SharedByteString
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase
 from proxy.sip.address import parse_address
 from proxy.sip.digest import compute_all_ha1s

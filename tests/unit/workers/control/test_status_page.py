@@ -37,7 +37,7 @@ from workers.control.status_page import StatusPage, run_button_action
 from workers.runtime.day_samples import DAY_S, SAMPLE_INTERVAL_S, load_metric_samples
 from workers.settings.sections import Config
 from workers.tables.runtime_dir import TRACED_MESSAGES_FILE
-from workers.timekeeper.day import DailyMetricsSampler
+from workers.timekeeper.daily_metrics import DailyMetricsSampler
 from workers.timekeeper.history import EventHistoryWriter
 
 NOW = int(time.time())

@@ -11,8 +11,8 @@ from proxy.limits.counters import LOCK_TIMEOUTS
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
 from proxy.shm.changes import MAX_READERS, ChangeRing
-from proxy.shm.cluster_page import SharedClusterState
-from proxy.shm.row_page import SharedRowLists
+from proxy.shm.shared_cluster_state import SharedClusterState
+from proxy.shm.shared_row_lists import SharedRowLists
 from proxy.shm.table_ids import DIALOGS, LOCATION, READER_NOTIFIER, SCRIPT_TABLES
 from proxy.sip.message import parse
 from proxy.sip.scanner import hash_call_id

@@ -14,13 +14,13 @@ from proxy.limits import counters as ids
 from proxy.limits.algorithms import SBT
 from proxy.limits.source import TrustedNetworks, format_source_key, parse_source_key
 from proxy.script_tables.table import ScriptTable, ScriptTableContext
+from proxy.shm.batch_scan import iter_batches
 from proxy.shm.flood_guard import FloodGuard
+from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.history import EventKind, HistoryEvent
-from proxy.shm.in_parts import iter_batches
 from proxy.shm.inbox import Inbox
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.script_records import ScriptRecordStore
-from proxy.shm.sources import FloodSourceTable
 from proxy.sip.address import Address
 from proxy.versions.hlc import HybridClock
 from workers.clusterer.replicated import create_script_table_adapter

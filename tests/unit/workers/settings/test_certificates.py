@@ -19,9 +19,9 @@ from proxy.constants import FIRST_STREAM_LISTENER, TCP, TLS
 from proxy.limits.counters import CERTIFICATE_DAYS_LEFT, STREAMS_OPENED
 from proxy.limits.source import parse_source_key
 from proxy.shm.draining_calls import DrainingCalls
+from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.flows import OPEN, PROCESS_STOPPED, FlowTable, FlowTables
 from proxy.shm.inbox import Inbox
-from proxy.shm.sources import FloodSourceTable
 from proxy.shm.worker_table import WorkerCommand
 from proxy.sip.address import parse_address
 from tests.support.streams.loop_harness import UNSENT, harness

@@ -10,8 +10,8 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, Final
 
-from proxy.shm.page import SharedByteString
 from proxy.shm.shards import ShardTable
+from proxy.shm.shared_byte_string import SharedByteString
 from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase, WorkerTable
 from workers.runtime.child import ChildSpec, ExitCode
 from workers.runtime.revision import ConfigRevision, ConfigRevisionBoard

@@ -28,12 +28,12 @@ from workers.supervisor.upgrade_restore import (
 )
 from workers.supervisor.upgrade_state import build_rollback_state
 from workers.tables import shared_files
-from workers.tables.inherited import inherit_tables
-from workers.tables.opening import (
+from workers.tables.file_specs import (
     SharedFileOpenContext,
     SharedFileSpec,
     make_inherited_table_wrapper,
 )
+from workers.tables.inherited import inherit_tables
 
 pytestmark = pytest.mark.compiled
 

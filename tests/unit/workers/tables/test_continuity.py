@@ -13,7 +13,7 @@ from proxy.shm.continuity import (
 )
 from proxy.shm.location_table import LocationTable
 from workers.settings.sections import Config
-from workers.tables.opening import SharedFileOpenContext
+from workers.tables.file_specs import SharedFileOpenContext
 from workers.tables.persistent import open_and_resize_table
 
 BOOT = b"this boot"

@@ -8,8 +8,8 @@ from typing import Any
 from loadtests.machine.ports import free_port
 from proxy.registrar.binding import Binding, encode
 from workers.settings.sections import Config
+from workers.tables.file_specs import SharedFileOpenContext
 from workers.tables.inherited import inherit_tables, mapped_files
-from workers.tables.opening import SharedFileOpenContext
 from workers.tables.shared_files import open_shared_tables
 from workers.tables.streams import MAX_STREAMS_SLOTS, StreamTables
 

@@ -35,9 +35,9 @@ from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
 from workers.system.clocks import wall_ms
 from workers.tables import runtime_dir as module
+from workers.tables.file_specs import SharedFileOpenContext
 from workers.tables.inherited import inherit_tables, mapped_files
 from workers.tables.location import FILES, create_private_location
-from workers.tables.opening import SharedFileOpenContext
 from workers.tables.persistent import quarantine_file
 from workers.tables.runtime_dir import (
     LOCK_FILE,

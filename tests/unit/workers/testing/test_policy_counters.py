@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from proxy.limits.bounds import MAX_POLICY_METRICS
-from proxy.shm.figures import PolicyCounters
-from proxy.shm.named_words import NamedSharedIntegers
+from proxy.shm.named_integers import NamedSharedIntegers
+from proxy.shm.policy_counters import PolicyCounters
 from tests.support.shm.processes import spawn, wait
 from workers.testing.policy_kit import PolicyKit
 

@@ -15,7 +15,6 @@ from proxy.features.gateways.registration import (
     REGISTRAR_ERROR,
     GatewayRegistration,
 )
-from proxy.shm.cluster_page import SharedClusterState
 from proxy.shm.gateway_table import (
     DISABLED,
     REGISTERED_AT,
@@ -23,6 +22,7 @@ from proxy.shm.gateway_table import (
     REGISTRATION_STATE,
     GatewayTable,
 )
+from proxy.shm.shared_cluster_state import SharedClusterState
 from tests.support.workers.changed_settings import with_setting
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import (

@@ -21,12 +21,12 @@ from proxy.registrar.commit import commit_bindings
 from proxy.registrar.tombstones import make_binding_tombstone
 from proxy.script_tables.table import ScriptTable, ScriptTableContext
 from proxy.shm import pipe_view
-from proxy.shm.cluster_page import SharedClusterState
 from proxy.shm.gateway_table import CHANGED_AT, DOWN
 from proxy.shm.history import EventKind, History
 from proxy.shm.layout import CUSTOM_HEADER_OFFSET
 from proxy.shm.pipes import ADMITTED, REJECTED
 from proxy.shm.script_records import ScriptRecordStore
+from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.shm.table_ids import LOCATION
 from proxy.storage.status import PERSISTED_REMOVALS_KEY
 from proxy.versions.hlc import HybridClock

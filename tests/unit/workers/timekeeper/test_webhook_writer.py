@@ -12,9 +12,9 @@ from proxy.dialog.layout import CDR_WRITTEN
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.limits.counters import WEBHOOK_DROPPED
 from proxy.shm.changes import ChangeRing
-from proxy.shm.cluster_page import SharedClusterState
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.history import EventKind, HistoryEvent
+from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.shm.table_ids import DIALOGS, LOCATION
 from proxy.versions.hlc import HybridClock
 from tests.support.calls.call_messages import in_dialog_request, invite, response

@@ -18,10 +18,10 @@ from proxy.limits import counters as ids
 from proxy.limits.source import parse_source_key
 from proxy.shm.draining_calls import DrainingCalls
 from proxy.shm.flood_guard import FloodGuard
+from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.inbox import Inbox
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.shards import ShardTable
-from proxy.shm.sources import FloodSourceTable
 from proxy.sip.address import Address, parse_address
 from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
 from proxy.transaction.layer import Transaction

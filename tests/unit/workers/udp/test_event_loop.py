@@ -17,9 +17,9 @@ from proxy.limits import counters as ids
 from proxy.limits import measures
 from proxy.shm.changes import ChangeRing
 from proxy.shm.flood_guard import FloodGuard
+from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.inbox import Inbox
 from proxy.shm.shards import ShardTable
-from proxy.shm.sources import FloodSourceTable
 from proxy.sip.address import address_with_transport, parse_address
 from proxy.transaction.layer import Transaction, TransactionUser
 from proxy.transaction.timers import TimerOwner

@@ -18,9 +18,13 @@ from proxy.transaction.layer import TransactionLayer, TransactionUser
 from proxy.transaction.states import TransactionStat
 from proxy.transaction.timers import TimerConfig
 from tests.support.calls.call_messages import invite
+from workers.udp.counter_publisher import (
+    PUBLISHED_COUNTERS,
+    TRANSACTION_COUNTERS,
+    WorkerCounterPublisher,
+)
 from workers.udp.datagrams import DatagramSocket
 from workers.udp.resolver import DnsResolver
-from workers.udp.tallies import PUBLISHED_COUNTERS, TRANSACTION_COUNTERS, WorkerCounterPublisher
 from workers.udp.traffic import TrafficStats, histogram_bucket, method_index, status_code_of
 
 PEER = parse_address(b"192.0.2.1", 5060)

@@ -53,8 +53,8 @@ from proxy.gateways.gateway import GatewayEntry
 from proxy.gateways.route_table import RouteTable
 from proxy.limits.counters import INBOX_FULL, RECEIVED_DATAGRAMS, TURNS
 from proxy.shm.changes import MAX_READERS
-from proxy.shm.cluster_page import SharedClusterState
 from proxy.shm.gateway_table import DOWN
+from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.shm.table_ids import READER_STORAGE
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase, WorkerTable
 from proxy.sip.address import Address, address_with_transport, parse_address
@@ -64,7 +64,7 @@ from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
 from proxy.sip.uri import parse_uri
 from proxy.storage.queries import QueryKind, QueryStatus, decode_storage_query
 from proxy.transaction.states import TransactionState
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.workers.changed_settings import with_setting
 from tests.support.workers.dns_server import DnsServer
 from tests.support.workers.udp_worker import Harness

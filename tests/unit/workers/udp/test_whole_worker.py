@@ -31,7 +31,7 @@ from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
 from proxy.tracing.traces import STATUS_PAGE_COLLECTOR, Trace, encode_traces
 from proxy.transaction.layer import TransactionUser
 from tests.support.calls.call_messages import invite, response
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.workers.changed_settings import with_setting
 from tests.support.workers.forked_process import process
 from tests.support.workers.udp_worker import Harness

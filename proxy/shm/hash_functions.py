@@ -5,7 +5,7 @@ from __future__ import annotations
 import cython
 
 if not cython.compiled:
-    from proxy.shm.words import get_u64
+    from proxy.shm.little_endian import get_u64
 
 # Cython would compile a literal over 31 bits to a Python int.
 _MASK64 = 0xFFFFFFFFFFFFFFFF

@@ -19,7 +19,7 @@ from proxy.subscriptions.notification import Notification
 from proxy.subscriptions.notifier import Notifier
 from proxy.subscriptions.subscriptions import watched_aor
 from proxy.subscriptions.user_calls import UserCalls
-from tests.support.calls.telephone import ScriptedPhone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import Sent, World, address
 from workers.settings.storage import DialogSettings
 

@@ -1,12 +1,12 @@
-"""Golden transcripts of the frames that nodes exchange, stored in talks.txt.
+"""Golden transcripts of the frames that nodes exchange, stored in transcripts.txt.
 
 A transcript has a title, a node count and steps. Each step is a line of commands followed by its
 outcome: every frame with its time in milliseconds and its direction, marked (lost) if dropped; the
 number of heartbeats per node; and any change in the status that nodes report. The counters come
 last.
 
-`.venv/bin/pytest tests/unit/cluster/test_talks.py --rewrite` regenerates the file. Review the diff
-to decide whether it is correct.
+`.venv/bin/pytest tests/unit/cluster/test_transcripts.py --rewrite` regenerates the file. Review the
+diff to decide whether it is correct.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from tests.support.cluster.simulated_store import DESTINATIONS
 from tests.support.cluster.simulated_trunk import SimulatedQuotas
 from tests.support.recorded import recorded, sections
 
-TRANSCRIPTS = Path(__file__).parent / "talks.txt"
+TRANSCRIPTS = Path(__file__).parent / "transcripts.txt"
 SECTIONS = sections(TRANSCRIPTS)
 WIDTH = 120
 SYNCED_MS = 7_000

@@ -11,7 +11,7 @@ from typing import Final
 
 from proxy.shm import layout
 from proxy.shm.arena import Arena
-from proxy.shm.mixing import fnv1a, mix64
+from proxy.shm.hash_functions import fnv1a, mix64
 
 KIND: Final = b"words"
 LAYOUT: Final = "places of name u64, word u64"

@@ -8,7 +8,7 @@ from proxy.shm import layout
 from proxy.shm.table import SharedHashTable
 
 if not cython.compiled:
-    from proxy.shm.words import get_u32
+    from proxy.shm.little_endian import get_u32
 
 NEVER = 0xFFFF_FFFF_FFFF_FFFF
 _NEVER = NEVER

@@ -21,10 +21,10 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import BYES_PENDING, MEDIA, OPENSIPS_DID_BIT
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.limits import counters
-from proxy.shm.cluster_page import SharedClusterState
 from proxy.shm.history import HistoryEvent
 from proxy.shm.history_codec import split_events
 from proxy.shm.script_records import ScriptRecordStore
+from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.shm.table_ids import DIALOGS
 from proxy.storage.status import PERSISTED_REMOVALS_KEY
 from proxy.versions.hlc import HybridClock
@@ -44,7 +44,7 @@ from workers.settings.node import NodeSettings
 from workers.settings.sections import Config
 from workers.tables.runtime_dir import DAILY_STATS_FILE
 from workers.timekeeper.cdr_file import CdrFile
-from workers.timekeeper.day import DailyMetricsSampler
+from workers.timekeeper.daily_metrics import DailyMetricsSampler
 from workers.timekeeper.dialog_sweep import DialogExpirySweep
 from workers.timekeeper.dialogs import DialogMaintenance
 from workers.timekeeper.history import EventHistoryWriter

@@ -8,8 +8,8 @@ import pytest
 
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.sip.message import Message
-from tests.support.calls.telephone import ScriptedPhone
-from tests.support.features.office import DeskPhone, Harness
+from tests.support.calls.scripted_phone import ScriptedPhone
+from tests.support.features.blf_harness import DeskPhone, Harness
 
 NAMES = ("yealink", "snom", "polycom", "grandstream", "cisco")
 
