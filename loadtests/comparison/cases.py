@@ -1,4 +1,4 @@
-"""The rows of the comparison: a set-up, its load, and the goal for the ratio of CPU time."""
+"""The benchmark cases: each has a set-up, a load, and the highest acceptable CPU time ratio."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ E164_PREFIX: Final = "+4989123"
 
 @dataclass(frozen=True)
 class BenchmarkCase:
-    """One benchmark case, which is a row of the comparison table: a server set-up and its load."""
+    """One benchmark case: a server set-up and its load."""
 
     title: str
     setup: str  # see `Deployment`

@@ -93,7 +93,7 @@ class Services:
 
 
 class Deployment:
-    """The nodes of one server in the set-up of a row. The first node gets the load.
+    """The nodes of one server, set up for one benchmark case. The first node gets the load.
 
     The set-ups are "provider", "trunk" and "lookup" from `loadtests/nodes/setups`; "debian",
     Debian's kamailio.cfg, converted for sipherd; and "plain" and "minimal", the default policy

@@ -147,7 +147,7 @@ def run_alternating_rounds(
 def compare_costs(
     sipherd_meter: CpuCostMeter, other_meter: CpuCostMeter, title: str, max_ratio: float
 ) -> dict[str, Any]:
-    """Return one line of the result: both servers' figures, and the ratio of adjacent rounds."""
+    """Return one row of the result table: both servers' CPU times, and their ratio."""
     ratios = [a / b for a, b in zip(sipherd_meter.costs_us, other_meter.costs_us, strict=True)]
     return {
         "title": title,

@@ -221,7 +221,7 @@ class NodeBenchmark(WorkerBenchmark):
         )
 
     def run_counted_iteration(self) -> None:
-        """Run the worker until the database and the media relay have nothing left to answer."""
+        """Run the worker until no query or rtpengine command is pending."""
         super().run_counted_iteration()
         while self._respond_to_queries() or self._respond_to_http_lookups():
             super().run_counted_iteration()
@@ -270,7 +270,7 @@ class NodeBenchmark(WorkerBenchmark):
         process.time = event_loop.time  # type: ignore[attr-defined]
 
     def expire_calls(self) -> None:
-        """Let the transactions expire, and the timekeeper write the CDRs and the history."""
+        """Advance time until the transactions expire and the CDRs and the history are written."""
         super().expire_calls()
         if not self.child.config.dialog.enabled:
             return

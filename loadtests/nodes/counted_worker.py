@@ -236,7 +236,9 @@ class WorkerBenchmark:
     def register_as_vendor(
         self, vendor: str, cseq: int, authorization: Callable[[int], str] = lambda i: ""
     ) -> list[str]:
-        """Send a wave of REGISTERs from behind NAT in one vendor's format; return the responses."""
+        """Send a batch of REGISTERs from behind NAT in one vendor's format; return the
+        responses.
+        """
         sent = []
         for i in range(self.batch_size):
             known = {

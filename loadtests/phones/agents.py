@@ -165,7 +165,7 @@ class IncomingCall:
 
 
 class Callee:
-    """A UAS that handles every call on its line and follows the server transaction timers."""
+    """A UAS that handles every call on its socket and follows the server transaction timers."""
 
     accepted_bye_statuses: tuple[int, ...] = (200,)  # acceptable statuses for the callee's BYE
 
@@ -312,7 +312,7 @@ class OutgoingCall:
         self.counters.failures.append(f"call {self.call_id}: {description}")
 
     async def run(self) -> None:
-        """Run the whole call and record failures in the tally."""
+        """Run the whole call and record failures in the counters."""
         self.in_setup = True
         try:
             await self.place_call()

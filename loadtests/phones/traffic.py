@@ -1,4 +1,4 @@
-"""Normal traffic that runs during fault injection, and its bookkeeping.
+"""Normal traffic that runs during fault injection, and its counters.
 
 Asyncio phones register, refresh, unregister and call each other using the RFC 3261 timers, while
 generator.c keeps the workers busy. A fault may cause retransmissions but no other visible effect.

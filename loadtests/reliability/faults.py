@@ -136,7 +136,7 @@ class RegistrationLoad:
             )
 
     async def run(self) -> None:
-        """Run each busy phone at its own pace, in waves, until stopped."""
+        """Run each busy phone at its own pace, in bursts, until stopped."""
         busy = [item for item in self.phones if item.user.startswith("busy")]
         await asyncio.gather(*(self._run_phone(item) for item in busy))
 

@@ -255,7 +255,7 @@ class Phones:
         return refused | waiting
 
     def next_response(self) -> tuple[int, str] | None:
-        """Return the status and user of the next response to the current wave, or None."""
+        """Return the status and user of the next response to the current batch, or None."""
         sockets = {phone.sock: phone for phone in self.sockets}
         while ready := select.select(list(sockets), [], [], 0.05)[0]:
             packet = Packet(sockets[ready[0]].receive_raw() or b"")
@@ -282,7 +282,7 @@ class Phones:
 
 
 def run_one_round(phones: Phones) -> list[str]:
-    """Run waves with faults, restore everything, and return the inconsistencies."""
+    """Run batches with faults, restore everything, and return the inconsistencies."""
     site = phones.site
     for _ in range(BATCHES_PER_ROUND):
         phones.send_register_batch()

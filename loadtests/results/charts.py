@@ -10,7 +10,7 @@ QUANTILES = (0.5, 0.95, 0.99)
 
 
 def percentile(sorted_values: list[float], quantile: float) -> float:
-    """Return the `quantile` quantile of a sorted list, or 0 if the list is empty."""
+    """Return the given quantile of a sorted list, or 0 if the list is empty."""
     if not sorted_values:
         return 0.0
     return sorted_values[min(len(sorted_values) - 1, int(quantile * len(sorted_values)))]

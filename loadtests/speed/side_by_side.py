@@ -78,7 +78,7 @@ class Comparison:
         self.pending: dict[str, Future[ComparisonResult]] = {}
 
     def measure(self, name: str) -> None:
-        """Run the load of one row. Its result, or its failure, appears in `pending`."""
+        """Run the load of one benchmark case. Its result, or its failure, appears in `pending`."""
         directory = self.directory / name
         directory.mkdir()
         outcome: Future[ComparisonResult] = Future()
@@ -158,7 +158,7 @@ class Comparison:
 def _finish_case(
     waits: Sequence[Future[None]], result: Callable[[], ComparisonResult], cleanup: ExitStack
 ) -> ComparisonResult:
-    """Wait for both servers' deferred work, stop the row's services and return its result."""
+    """Wait for both servers' deferred work, stop the case's services and return its result."""
     with cleanup:
         for failure in [wait.exception() for wait in waits]:
             if failure is not None:

@@ -97,7 +97,7 @@ def encode_backlog_entry(table: int, key: bytes) -> bytes:
 
 
 def append_backlog_entry(buffer: BytesBuilder, table: int, key: bytes) -> int:
-    """Append an encoded backlog entry to the buffer `buffer`."""
+    """Append an encoded backlog entry to `buffer`."""
     offset = buffer.length
     buffer.add(_EMPTY_ENTRY_HEADER)
     p = buffer.buffer

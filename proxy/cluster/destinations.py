@@ -129,7 +129,7 @@ def commit_state_record(
 ) -> bool:
     """Replace a gateway state record with `body`, or delete it if `body` is None.
 
-    `change_stamp` is the change stamp obtained when the record was read. Return False without
+    `change_stamp` is the commit stamp obtained when the record was read. Return False without
     writing if another process has changed the record since (see `SharedHashTable.commit`).
     """
     if body is None:

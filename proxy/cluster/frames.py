@@ -165,7 +165,7 @@ def encode_records(head: bytes, records: list[Record]) -> bytes:
 
 
 def append_frame_record(buffer: BytesBuilder, table: int, key: bytes, body: bytes) -> int:
-    """Append one encoded record to the buffer `buffer`."""
+    """Append one encoded record to `buffer`."""
     offset = buffer.length
     buffer.add(_EMPTY_RECORD_HEADER)
     p = buffer.buffer

@@ -58,7 +58,7 @@ def compute_grantable_quotas(channels: int, demands: Sequence[ChannelDemand]) ->
 
 
 def _needs_more_quota(demand: ChannelDemand, quota: int) -> bool:
-    """Return True if the quota `quota` would give the node significantly more free channels."""
+    """Return True if `quota` would give the node significantly more free channels."""
     free = quota - demand.active_calls
     return free > demand.free_channels and (
         demand.rejected_calls > demand.free_channels or free > 2 * demand.free_channels

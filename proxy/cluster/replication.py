@@ -344,7 +344,7 @@ class Replication:
         return ""
 
     def _reject_hello(self, link: PeerLink, now: int) -> None:
-        """Refuse to replicate with a peer whose tables or secret differ from this node's.
+        """Reject the HELLO of a peer whose tables or secret differ from this node's.
 
         The peer's HELLO frame gets no response. The peer detects the same mismatch, so both nodes
         stay unsynced.

@@ -472,7 +472,7 @@ class Fork(ResponseContext):
         """Continue after the last open branch has failed.
 
         The targets with the next lower q value are tried. If there are none, the fork's owner is
-        told that all branches have failed.
+        notified that all branches have failed.
         """
         if self.untried_groups and not self.cancelled:
             self._start_next_group(now)

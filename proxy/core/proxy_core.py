@@ -319,5 +319,5 @@ def _parse_datagram(listener: int, data: bytes) -> object:
         return None
     try:
         return parse(data)
-    except Exception as error:  # noqa: BLE001 - answered when its turn comes
+    except Exception as error:  # noqa: BLE001 - handled later, in order
         return error

@@ -99,7 +99,7 @@ class Bridge(StoredFields):
 
     @property
     def partner(self) -> CallEnd | None:
-        """The end that a party has left in the other, bridged call; None if no call is bridged."""
+        """The vacated end of the other, bridged call; None if no call is bridged."""
         if not self.partner_key:
             return None
         return CallEnd(

@@ -1,4 +1,4 @@
-"""Call durations that a step of the wall clock does not change.
+"""Keeps call durations correct when the system clock is adjusted (stepped) during a call.
 
 The *steady clock* is the monotonic clock plus a base that is stored in the dialog table. It starts
 equal to the wall clock, and the nodes of a cluster keep their steady clocks aligned. The *clock

@@ -23,7 +23,7 @@ from proxy.shm.opensips_hash import opensips_hash
 
 
 def _int_field(offset: int, size: int, default: int = 0) -> Any:
-    """Declare an integer field of `size` bytes at offset `offset` in the record header."""
+    """Declare an integer field of `size` bytes at `offset` in the record header."""
     return field(default=default, metadata={"number": slice(offset, offset + size)})
 
 

@@ -110,7 +110,7 @@ REASON_FAILED = int(EndReason.FAILED)
 REASON_CANCELLED = int(EndReason.CANCELLED)
 EMPTY_BYTES = b""
 MAX_COMMIT_ATTEMPTS = 8  # maximum consecutive commits lost to other processes
-# special stamp: the record has not yet been replicated from another node
+# special commit stamp: the record has not yet been replicated from another node
 UNREPLICATED_COMMIT_STAMP = 0xFFFFFFFFFFFFFFFF
 UNREPLICATED = UNREPLICATED_COMMIT_STAMP  # C constant for compiled code
 TIMEOUT_REASONS = frozenset(
@@ -417,7 +417,7 @@ class Dialog:
                 return
 
     def stage_extension(self, name: bytes, value: bytes) -> None:
-        """Have an extension field written together with the next change of the record."""
+        """Keep an extension field, to be written with the next change of the record."""
         if self.pending_extensions is None:
             self.pending_extensions = {}
         self.pending_extensions[name] = value

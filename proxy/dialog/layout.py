@@ -168,4 +168,4 @@ GAUGE_WEIGHT_ACTIVE: Final = 1 << 16
 
 NEVER: Final = 0xFFFF_FFFF  # as a deadline: no check is needed
 
-WRITE_FAILED: Final = 1  # special stamp: the write to the table failed
+WRITE_FAILED: Final = 1  # special commit stamp: the write to the table failed

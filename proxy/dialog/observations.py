@@ -1,4 +1,4 @@
-"""Messages of a call whose record, or whose answer, is only on another node.
+"""Stores ACKs, BYEs and failure responses of calls whose record or 2xx only another node has.
 
 An ACK proves that a call was answered, a 2xx tells where the callee is, and a BYE or a failure
 response proves that the call has ended. A node that cannot apply such an *observation* to a record

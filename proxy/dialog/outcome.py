@@ -1,7 +1,7 @@
 """Ranking of what two nodes know about one call: an observation outranks an inference.
 
 A message that a node has received is an observation. An inference is what a node concludes from
-silence: that a call has failed because no response came, or that it was answered because a BYE
+a missing one: that a call has failed for lack of a response, or that it was answered because a BYE
 came. The peer may have received the missing message. The functions here read only a record's
 header, so they work on tombstones too.
 """

@@ -36,12 +36,12 @@ class RecentMessages:
 
 
 class RecordWait:
-    """The messages that one worker has made to wait."""
+    """The messages that one worker delays until their dialog record has been replicated."""
 
     def __init__(self) -> None:
         self._waiting = RecentMessages()
 
     def must_wait(self, message: Message, now: float) -> bool:
-        """Return True for a message and its retransmissions until the wait is over."""
+        """Return True while a message, or a retransmission of it, must still be delayed."""
         first_seen = self._waiting.add((message.call_id, message.branch), now)
         return first_seen is not None and now - first_seen < MAX_WAIT_S

@@ -20,7 +20,7 @@ def sliding_window_count(previous: int, current: int, elapsed: int, period: int)
 
 
 def is_sampled(sequence_number: int, numerator: int, denominator: int) -> bool:
-    """Return True if the event with the sequence number `sequence_number` falls into a sample.
+    """Return True if the event with `sequence_number` falls into a sample.
 
     Of any long run of consecutive numbers, the fraction `numerator`/`denominator` is selected,
     evenly spread. Multiples of the golden ratio achieve this for any fraction, even while the

@@ -12,7 +12,7 @@ def commit_location_record(
 ) -> bool:
     """Replace an AoR's location record, or delete it if `record` is None.
 
-    `commit_stamp` is the change stamp obtained when the record was read. Return False without
+    `commit_stamp` is the commit stamp obtained when the record was read. Return False without
     writing if another process has changed the record since (see `SharedHashTable.commit`).
     """
     if record is None:

@@ -58,8 +58,8 @@ class Target:
         headers: Extra header lines for this target only.
         removed_headers: The names of headers that this target does not get, or None.
         origin: The node on which the contact registered.
-        silence: Response timeout in seconds; 0 uses the default.
-        sleeper: The phone's push notification data, or None.
+        response_timeout: Response timeout in seconds; 0 uses the default.
+        push_client: The phone's push notification data, or None.
     """
 
     uri: bytes

@@ -232,7 +232,7 @@ class NatPingScheduler:
         received = read_binding_string(payload, offset, RECEIVED)
         is_overdue = expires != 0 and now > modified + (expires - modified) * OVERDUE_FRACTION
         with suppress(ShmError):  # the record is locked; the next ping retries
-            # a push client may be asleep
+            # a push client may be suspended
             if missed >= MAX_MISSED_PINGS and is_overdue and not contact.endswith(WAKES):
                 self.editor.remove_contact(aor, contact, now, now * 1_000, received)
                 return True
@@ -241,7 +241,7 @@ class NatPingScheduler:
         return False
 
     def _build_options(self, contact: bytes, socket: bytes, ping_id: int, call_id: bytes) -> bytes:
-        """Build an OPTIONS ping whose branch carries the ping ID `ping_id`."""
+        """Build an OPTIONS ping whose branch carries `ping_id`."""
         name = b"%08x" % ping_id
         draft = _ping_buffer
         draft.reset()

@@ -215,7 +215,7 @@ def commit_with_eviction(
 ) -> bool:
     """Write a script table record, or delete it if `body` is None, evicting others if necessary.
 
-    Return False if another process has changed the record since it was read with the change stamp
+    Return False if another process has changed the record since it was read with the commit stamp
     `commit_stamp` (see `SharedHashTable.commit`). If the table is full, the nearby record that
     expires soonest is evicted and the eviction is counted.
     """

@@ -96,8 +96,8 @@ class SharedHashTable(HashChains):
         super().__init__(arena, geometry, seed)
         self.recovery_result: layout.RecoveryResult | None = None
         self.scavenge_cursor = 0
-        self.last_commit_stamp = 0  # stamp of the record written by the last commit
-        self.last_read_commit_stamp = 0  # stamp of the record returned by the last `read`
+        self.last_commit_stamp = 0  # commit stamp of the record written by the last commit
+        self.last_read_commit_stamp = 0  # commit stamp of the record returned by the last `read`
 
     # -- records ---------------------------------------------------------------------------------
 

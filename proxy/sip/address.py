@@ -19,7 +19,7 @@ _FAMILY_V6 = 10
 _TRANSPORT_SUFFIX_STRUCT = struct.Struct("<BQ")
 _SOCKADDR_IN = struct.Struct("=H6B8x")
 _IPV6_GROUPS_STRUCT = struct.Struct("!8H")
-# With more peers than the caches hold, most addresses are converted anew, and ipaddress is slow.
+# With more peers than the caches hold, most addresses are converted again, and ipaddress is slow.
 _OCTET_TEXTS = tuple(b"%d" % number for number in range(256))
 _OCTET_BY_TEXT = {text: number for number, text in enumerate(_OCTET_TEXTS)}
 _IPV6_ZERO_RUNS = tuple(b":0" * length + b":" for length in range(8, 1, -1))

@@ -165,7 +165,7 @@ class Subscriptions:
     ) -> tuple[bytes, bytes | None, int] | None:
         """Find the table record in which to store a subscription to the user `aor`.
 
-        Return its key, content and change stamp, or None if the user has too many watchers.
+        Return its key, content and commit stamp, or None if the user has too many watchers.
         """
         found, watching = None, 0
         size = RECORD_BYTES - len(encode([watcher]))

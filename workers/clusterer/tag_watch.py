@@ -245,7 +245,7 @@ def decide_tag_state(
 
 
 def is_successor_node(cluster: Cluster, departed_node: int, now: int) -> bool:
-    """Return True if this node takes over the sharing tags of the departed node `departed_node`.
+    """Return True if this node takes over the sharing tags of `departed_node`.
 
     That is the case if `departed_node` shut down cleanly and this node has the lowest remaining
     node ID.

@@ -33,7 +33,7 @@ WORKER_HUNG_MS: Final = 2_000  # time without a heartbeat from one worker while 
 # time without a supervisor heartbeat; an upgrade takes seconds to load
 SUPERVISOR_HUNG_MS: Final = 10_000
 CLUSTER_STATUS_STALE_MS: Final = 5_000  # time without a status update from the clusterer
-PEER_LEFT_AGE_MS: Final = 10**11  # a "last heard" age this large means that the peer left cleanly
+PEER_LEFT_AGE_MS: Final = 10**11  # a heartbeat age this large means that the peer left cleanly
 # A process that is being replaced or was suspended must reappear within this many checks. The
 # checks take longer on a machine that is too busy to schedule this process in time.
 MAX_CHECK_ATTEMPTS: Final = 15

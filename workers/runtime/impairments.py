@@ -19,7 +19,7 @@ HANDOVER_KEY: Final = "hand_over_to"  # in the clusterer's status: a healthier n
 
 
 class Severity(enum.IntEnum):
-    """How badly a node is impaired. Nodes exchange these numbers in HEALTH frames."""
+    """The degree to which a node is impaired. Nodes exchange these numbers in HEALTH frames."""
 
     NONE = 0  # nothing that a failover would improve
     PARTIAL = 1  # calls work, but with outdated data or without CDRs

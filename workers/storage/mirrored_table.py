@@ -131,7 +131,7 @@ class MirroredTable(Generic[StoredState]):
         self.discard_known_state()
 
     def record_written_until_time(self, unix_time: int) -> None:
-        """Record that all changes up to the Unix time `unix_time` have been written."""
+        """Record that all changes up to `unix_time` have been written."""
         self.written_until_time = unix_time
 
     def continue_rescan(self) -> bool:

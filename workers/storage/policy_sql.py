@@ -29,7 +29,8 @@ StatusAndRows = tuple[int, list[Fields]]  # a `QueryStatus`; the column names, t
 
 
 class PolicySqlSession:
-    """One thread's connection for the queries of policies or, unless `reading`, for their writes.
+    """One thread's connection for the queries of policies or, unless `is_read_only`, for their
+    writes.
 
     The methods raise only `DatabaseUnavailable` or `SqlStatementRejected`, whatever the driver
     raises.

@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 
 IDLE_CHECK_INTERVAL_S: Final = 20.0  # interval between idle checks of a connection
 CONNECT_TIMEOUT_S: Final = 4.0
-# silence after which a handshake stops counting; a distant phone can still finish
+# idle time after which a handshake stops counting; a distant phone can still finish
 HANDSHAKE_STALL_S: Final = 0.05
 IDLE_CHECK_TIMER: Final = 0  # connection timer IDs
 PARTIAL_MESSAGE_TIMER: Final = 1

@@ -72,7 +72,7 @@ def wake_inbox_owners(idle_inboxes: dict[int, Inbox], eventfds: list[int]) -> No
 
 def signal_eventfd(eventfd: int) -> None:
     """Signal an eventfd to wake the process that waits on it."""
-    try:  # noqa: SIM105 - a context manager costs as much as the rest of a turn
+    try:  # noqa: SIM105 - a context manager costs as much as the rest of an iteration
         os.eventfd_write(eventfd, 1)
     except BlockingIOError:
         pass  # the counter is at its maximum, so a wake-up is already pending

@@ -63,7 +63,7 @@ class DialogExpirySweep(DialogSweep):
         send_to_call_owner(self._child, dialog.call_id, InternalMessage.DIALOG_DUE, dialog.key)
 
     def on_cleanup_due(self, dialog: Dialog) -> None:
-        """Have the call's worker send pending BYEs, release its media and end a bridged call."""
+        """Tell the call's worker to send pending BYEs, release its media and end a bridged call."""
         self.on_live_dialog_due(dialog)
 
     def on_ended_dialog_due(self, dialog: Dialog) -> None:

@@ -71,7 +71,7 @@ class WorkerLifecycle:
         # times of the shutdown command and the last final INVITE response
         self.rejecting_since = self.last_invite_final_at = 0.0
         self.open_invite_count = 0  # INVITEs without a final response
-        self.reinstall_policy = reinstall_policy  # called when refuses() has changed
+        self.reinstall_policy = reinstall_policy  # called when rejecting starts or stops
 
     # -- before serving ----------------------------------------------------------------------------
 

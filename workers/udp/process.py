@@ -191,7 +191,7 @@ class UdpWorker:
             self.loop.once_per_second_tasks.append(self.engines.tick)
 
     def _setup_contact_reachability(self) -> None:
-        """Set up the features that reach phones behind NAT, on other nodes or asleep.
+        """Set up the features that reach phones behind NAT, on other nodes or by push.
 
         These are NAT keepalives, routing via a contact's home node, push notifications, and sending
         over TCP, TLS and WebSocket connections.

@@ -81,5 +81,5 @@ def _dialog_settings(profile: str, capacity: int) -> str:
     return (
         f'[dialog]\nenabled = true\ncapacity = {capacity}\nprofiles = ["{profile}"]\n'
         'cdr_file = "cdr.jsonl"\n'
-        "options_ping_interval = 3_600\n"  # nobody answers pings for the calls that are left up
+        "options_ping_interval = 3_600\n"  # the calls that are left up get no responses to pings
     )

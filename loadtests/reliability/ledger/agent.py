@@ -1,4 +1,4 @@
-"""An RFC 3261 user agent without I/O, which notes what happens to each of its call legs."""
+"""An RFC 3261 user agent without I/O, which records what happens to each of its call legs."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class Leg:
         return self.status == 200 and not self.ended_at
 
     def end(self, cause: str) -> None:
-        """Note the end of the leg, unless it has already ended."""
+        """Record the end of the leg, unless it has already ended."""
         if not self.ended_at:
             self.ended_at, self.ended_by = self.agent.scheduler.now, cause
             self.on_event("ended")

@@ -71,7 +71,7 @@ class Call:
     caller: Leg | None = None  # None until it is dialled, and for a transfer's new call
     callees: list[Leg] = field(default_factory=list)
     transfer: Call | None = None  # the call to the transfer target
-    original: Call | None = None  # the reverse
+    original: Call | None = None  # the call that was transferred
     cancelled_at: float = 0.0
     hung_up_at: float = 0.0  # when a party ended the call on purpose, or lost power
     problems: list[str] = field(default_factory=list)

@@ -68,7 +68,7 @@ def encrypt_token(
 def decrypt_token(
     signer: Signer, context: bytes, text: bytes, compressed: bool = False
 ) -> list[bytes]:
-    """Decrypt a token into its texts; return [] unless it is valid for the context `context`."""
+    """Decrypt a token into its texts; return [] unless it is valid for `context`."""
     known = signer.token_cache.get(text)
     if known is not None and known[0] == context:
         return known[1]
@@ -89,7 +89,7 @@ def decrypt_token(
 
 
 def put_in_bounded_cache(cache: dict[bytes, Any], key: bytes, value: Any) -> int:
-    """Store `value` under the key `key` in the size-limited cache `cache`.
+    """Store `value` under `key` in the size-limited cache `cache`.
 
     A full cache is cleared first. The cache saves work for later messages of the same call.
     """

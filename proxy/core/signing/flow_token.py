@@ -130,7 +130,7 @@ def callee_contact_token(signer: Signer, message: Message, contact: bytes, host:
 
 
 def contact_with_address(contact: bytes, real_address: bytes) -> bytes:
-    """Return a Contact value whose host and port are replaced by the real address `real_address`.
+    """Return a Contact value whose host and port are replaced by `real_address`.
 
     This is used for a party whose NAT mapping has changed.
     """

@@ -354,7 +354,7 @@ class BridgeManager(BridgedCalls):
         """Store the new Contact of a party whose re-INVITE or UPDATE was forwarded to the other
         leg.
 
-        `dialog` is that other leg. The Contact and the real address `real_address` are stored in
+        `dialog` is that other leg. The Contact and `real_address` are stored in
         the party's own dialog.
         """
         partner = self.find_bridged_dialog(dialog)

@@ -134,7 +134,7 @@ class TransfereeOfferRequest(Reinvite):
         self.is_answered = False
 
     def send_answer(self, sdp: bytes, on_done: Callable[[], None]) -> bool:
-        """Send the ACK that answers the transferee's SDP offer with the SDP `sdp`.
+        """Send the ACK that answers the transferee's SDP offer with `sdp`.
 
         Return False if no offer is waiting for an answer or the call is gone.
         """

@@ -1,5 +1,4 @@
-"""Call parking and retrieval: the implementation of `request.park()` and
-`request.retrieve_parked_call()`.
+"""Call parking and retrieval: the implementation of `request.park()` and `request.unpark()`.
 
 The parked party has called the server or was transferred to it (`LocalCallee`). The retrieving
 party calls the server too. The two calls are then bridged as in an attended transfer with the

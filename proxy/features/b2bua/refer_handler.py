@@ -363,7 +363,7 @@ def _fill_state_from_refer(
     user: User | None,
     call_end: CallEnd | None,
 ) -> None:
-    """Copy the details of a REFER into the transfer state `transfer_state`, which has the policy's
+    """Copy the details of a REFER into `transfer_state`, which has the policy's
     options.
     """
     refer = request.message

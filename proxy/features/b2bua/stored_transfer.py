@@ -31,7 +31,7 @@ class StoredTransfer(TimerOwner):
         self.worker = bridge_manager.worker
         self.sender = bridge_manager.sender
         self.key = key
-        self.is_retired = False  # if True, a plan in the dialog belongs to a later transfer
+        self.is_retired = False  # if True, a stored state in the dialog belongs to a later transfer
 
     def load_dialog(self) -> Dialog | None:
         """Return the current state of the dialog in which the transfer was requested."""

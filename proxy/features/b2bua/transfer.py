@@ -96,7 +96,7 @@ class Transfer(TransferorDialog):
     def __init__(self, bridge_manager: BridgedCalls, key: bytes) -> None:
         super().__init__(bridge_manager, key)
         self.target_request: ServerRequest | None = None  # the INVITE to the transfer target
-        # that INVITE as injected; its responses can outlive the plan
+        # that INVITE as injected; its responses can outlive the stored state
         self.target_invite: Message | None = None
         # the last 18x with SDP; some UAs send SDP only there
         self.early_sdp_response: Message | None = None

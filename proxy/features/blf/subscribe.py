@@ -1,5 +1,5 @@
-"""BLF and presence subscriptions (RFC 6665, RFC 4235, RFC 3856):
-`request.handle_blf_subscribe()`.
+"""BLF and presence subscriptions (RFC 6665, RFC 4235, RFC 3856), which
+`request.accept_subscription()` handles.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Replay: rebuilds an unanswered call's fork after a takeover, by running the policy again (R22).
+"""Rebuilds an unanswered call's fork after a takeover, by running the policy again (R22).
 
 Each `relay()` call of that run gets the branches that the dialog record has stored for it. A branch
 that had failed fails again at once, with the same response. A pending branch gets a client

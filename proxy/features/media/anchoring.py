@@ -443,7 +443,7 @@ def relay_call_id(dialog: Dialog, session_number: str) -> bytes:
 def _offer_command(
     session_id: bytes, offerer_tag: bytes, answerer_tag: bytes, sdp: bytes
 ) -> dict[str, BencodeValue]:
-    """Build the rtpengine `offer` command for the SDP `sdp` in the session `session_id`.
+    """Build the rtpengine `offer` command for `sdp` in the session `session_id`.
 
     `offerer_tag` is the offerer's tag, and `answerer_tag` the receiver's tag, which may still be
     empty.
@@ -454,7 +454,7 @@ def _offer_command(
 def _answer_command(
     session_id: bytes, offerer_tag: bytes, answerer_tag: bytes, sdp: bytes
 ) -> dict[str, BencodeValue]:
-    """Build the rtpengine `answer` command for the SDP `sdp` in the session `session_id`.
+    """Build the rtpengine `answer` command for `sdp` in the session `session_id`.
 
     `answerer_tag` is the answering party's tag, and `offerer_tag` the tag of the party that made
     the offer.

@@ -175,7 +175,7 @@ class MediaSession:
     def cached_answer(self, message: Message, sdp: bytes) -> bytes:
         """Return the relay's rewritten SDP for an SDP answer that it has already processed.
 
-        The result is empty if the SDP `sdp` is new or is not an answer.
+        The result is empty if `sdp` is new or is not an answer.
         """
         by, _ = sender_receiver_tags(message)
         side = self.sdp_by_tag.get(by)

@@ -76,7 +76,7 @@ class BranchAwaitingPush(TimerOwner):
         self.waiting_since = now
         self.deadline = 0.0
         self.key = b""
-        self.location_version = 0  # stamp of the user's location record at the last poll
+        self.location_version = 0  # commit stamp of the user's location record at the last poll
         self.caller: dict[str, str] = {}
 
     def on_timer(self, timer: int, now: float) -> None:

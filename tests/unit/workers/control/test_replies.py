@@ -661,7 +661,7 @@ def test_command_results_match_transcript(
             child.tables.cluster_status.write(b"")
         if "rows" in title:
             others.find_rows(child)
-        if "nobody answers" in title:
+        if "do not respond" in title:
             fall_silent(child, monkeypatch)
         [*changes_and_messages(child, child.tables.changes.head_position)]
     found = "\n".join(played(child, text)).strip("\n")
