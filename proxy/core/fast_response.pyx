@@ -144,7 +144,7 @@ cdef bint may_use_response_fast_path(WorkerContext worker, bytes data, int liste
     cdef TransactionTable clients
     if at == 0:
         return False
-    clients = worker.layer.client_transactions
+    clients = worker.transaction_layer.client_transactions
     prefetch_bucket(clients.buckets, hash_random_bytes(p + at, COOKIE_BYTES) & clients.mask)
     return True
 
@@ -184,7 +184,7 @@ cpdef bint forward_response_fast(WorkerContext worker, bytes data, int listener)
     status = 100 * (p[8] - 48) + 10 * (p[9] - 48) + p[10] - 48
     if not 100 <= status < 300 or p[9] > c"9" or p[10] > c"9" or p[9] < c"0" or p[10] < c"0":
         return False
-    layer = worker.layer
+    layer = worker.transaction_layer
     client = client_of(layer.client_transactions, p + at)
     if client is None or type(client.transaction_user) is not Branch:
         return False

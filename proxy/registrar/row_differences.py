@@ -165,12 +165,12 @@ def merge_loaded_bindings(
     for row in loaded:
         if row.version <= removed:
             continue
-        offset = next((i for i, binding in enumerate(merged) if is_same_binding(binding, row)), -1)
-        if offset < 0:
+        index = next((i for i, binding in enumerate(merged) if is_same_binding(binding, row)), -1)
+        if index < 0:
             if row.is_live(now):
                 merged.append(row)
                 changed = True
-        elif row.version > merged[offset].version:
-            merged[offset] = row
+        elif row.version > merged[index].version:
+            merged[index] = row
             changed = True
     return merged if changed else None

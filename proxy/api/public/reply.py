@@ -92,7 +92,9 @@ class Response:
         It is None if the response's transaction and branch are no longer known.
         """
         message = self._received
-        client = self._worker.layer.find_client_transaction(message.branch, message.cseq_method)
+        client = self._worker.transaction_layer.find_client_transaction(
+            message.branch, message.cseq_method
+        )
         fork = self._fork
         if client is None and fork is not None:  # over TCP, a failure ends its transaction at once
             for branch in fork.branches:

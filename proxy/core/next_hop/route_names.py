@@ -62,7 +62,7 @@ def _pop_route_if_local(request: ServerRequest, dns_result: Any) -> bool:
     """Remove the top Route and return True if it resolved to one of our listeners."""
     identity = request.worker.identity
     if not dns_result or not any(
-        identity.is_listening_address(offset.host, offset.port) for offset in dns_result.targets
+        identity.is_listening_address(hop.host, hop.port) for hop in dns_result.targets
     ):
         return False
     relay = request.relay_state

@@ -158,7 +158,7 @@ def to_sql_result(result: Any) -> SqlResult:
         return SqlResult(failure=FAILURE_TEXTS[result.status])
     columns = [(name or b"").decode() for name in result.rows[0]]
     rows = [
-        {columns[offset]: row[offset] for offset in range(len(columns))} for row in result.rows[1:]
+        {columns[index]: row[index] for index in range(len(columns))} for row in result.rows[1:]
     ]
     return SqlResult(rows, "")
 
@@ -235,8 +235,8 @@ def decode_sql_query(fields: Fields) -> tuple[float, str, dict[str, SqlParameter
     if len(fields) < 2 or len(fields) % 2 or fields[0] is None or fields[1] is None:
         raise ValueError("truncated query")
     found = {}
-    for offset in range(2, len(fields), 2):
-        found[(fields[offset] or b"").decode()] = _decode_value(fields[offset + 1])
+    for index in range(2, len(fields), 2):
+        found[(fields[index] or b"").decode()] = _decode_value(fields[index + 1])
     return int(fields[0]) / 1_000, fields[1].decode(), found
 
 

@@ -40,16 +40,16 @@ def _check_reinvite_glare(relay: Relay, dialog: Dialog) -> None:
     that transaction is gone, and the parties resolve glare themselves.
     """
     worker = relay.worker
-    layer = worker.layer
+    layer = worker.transaction_layer
     own = layer.find_cancelled_invite(relay.message)
     other = layer.server_transactions.find(
         "INVITE", read_extension_field(dialog.encoded_record, b"asked")
     )
     if other is not None and other is not own and other.state < TransactionState.COMPLETED:
-        status = 500 if other.user.relay_state.from_caller == relay.from_caller else 491
+        status = 500 if other.transaction_user.relay_state.from_caller == relay.from_caller else 491
         raise RequestRejected(
             reason_phrase(status).decode(), status, RETRY_AFTER_HEADER if status == 500 else b""
         )
     if own is not None:
-        layer.timers.start(worker.now, 0.0, own.user, 0)
+        layer.timers.start(worker.now, 0.0, own.transaction_user, 0)
         dialog.update_extensions(lambda payload: {b"asked": own.key})

@@ -32,8 +32,8 @@ class ViaToken:
 
 def read_via_token(signer: Signer, response: Message) -> ViaToken | None:
     """Decrypt the token in a response's top Via; return None if there is no valid one."""
-    offset = response.via_offsets
-    text = find_parameter_value(slice_bytes(response.data, offset[12], offset[13]), b";th=")
+    offsets = response.via_offsets
+    text = find_parameter_value(slice_bytes(response.data, offsets[12], offsets[13]), b";th=")
     if not text:
         return None
     texts = decrypt_token(signer, response.branch, text, True)
