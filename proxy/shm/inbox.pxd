@@ -6,7 +6,7 @@ from proxy.shm.arena cimport Arena
 cdef size_t _LOCK_OFFSET, _RING_HEAD_OFFSET, _RING_TAIL_OFFSET, _WAKEUP_REQUEST_OFFSET
 cdef size_t _RING_DATA_OFFSET, _MESSAGE_HEADER_BYTES, _REWIND_THRESHOLD_BYTES
 cdef uint32_t _WRAP_MARKER, _CLEAR_LOW_BIT_MASK
-cdef int _FULL, _QUEUED, _QUEUED_NEEDS_WAKEUP, _LOCK_BUSY, _LOCK_OWNER_DIED
+cdef int _LOCK_BUSY, _LOCK_OWNER_DIED
 
 
 @cython.final
@@ -18,10 +18,12 @@ cdef class Inbox:
     cdef readonly bytes sockaddr
     cdef readonly uint64_t received_ns
     cdef uint64_t next_position
+    cdef bint is_lock_stuck
 
-    @cython.locals(need="size_t", queued="bint")
-    cpdef int push(self, uint16_t listener, bytes sockaddr, uint64_t received_ns,
-                   bytes data) except -1
+    @cython.locals(need="size_t", is_queued="bint")
+    cpdef bint push(self, uint16_t listener, bytes sockaddr, uint64_t received_ns,
+                    bytes data) except -1
+    cdef bint _lock(self) except -1
     @cython.locals(head="uint64_t", tail="uint64_t", offset="size_t", left="size_t", skip="size_t",
                    first="uint64_t", length="size_t")
     cdef bint _append(self, size_t total_bytes, uint16_t listener, bytes sockaddr,

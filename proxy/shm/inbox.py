@@ -36,11 +36,8 @@ from proxy.shm.arena import BUSY, OWNER_DIED, Arena
 
 KIND = b"inbox"
 LAYOUT = "lock head | tail sleeping | ring: need listener address_length length 0 received_ns bytes"
-FULL = 0
-QUEUED = 1
-QUEUED_NEEDS_WAKEUP = 2
-SHORT_LOCK_TIMEOUT_NS = 500_000  # lock timeout for messages that the sender retransmits
 LONG_LOCK_TIMEOUT_NS = 200_000_000  # allows for a lock holder that has been descheduled
+SHORT_LOCK_TIMEOUT_NS = 500_000  # applies once the long timeout has expired
 
 _LOCK_OFFSET = layout.HEADER_BYTES
 _RING_HEAD_OFFSET = _LOCK_OFFSET + layout.LOCK_BYTES
@@ -51,9 +48,6 @@ _MESSAGE_HEADER_BYTES = 24
 _WRAP_MARKER = 0xFFFFFFFF  # wrap marker: the next message did not fit at the end
 _CLEAR_LOW_BIT_MASK = 0xFFFFFFFE
 _REWIND_THRESHOLD_BYTES = 1 << 17  # larger than any message
-_FULL = FULL
-_QUEUED = QUEUED
-_QUEUED_NEEDS_WAKEUP = QUEUED_NEEDS_WAKEUP
 _LOCK_BUSY = BUSY
 _LOCK_OWNER_DIED = OWNER_DIED
 
@@ -72,7 +66,8 @@ class Inbox:
         self.sockaddr = b""
         self.received_ns = 0
         self.next_position = 0  # position after that message
-        arena.lock_wait_ns = SHORT_LOCK_TIMEOUT_NS
+        self.is_lock_stuck = False  # the last push timed out waiting for the lock
+        arena.lock_wait_ns = LONG_LOCK_TIMEOUT_NS
 
     @staticmethod
     def create(path: str | None = None, size: int = 4 * 1024 * 1024) -> Inbox:
@@ -108,42 +103,38 @@ class Inbox:
         """Discard all queued messages. The inbox must have no consumer."""
         self.arena.put_u64(_RING_TAIL_OFFSET, self.arena.u64(_RING_HEAD_OFFSET))
 
-    def push(self, listener: int, sockaddr: bytes, received_ns: int, data: bytes) -> int:
-        """Append a message to a worker's inbox and return a result code.
+    def push(self, listener: int, sockaddr: bytes, received_ns: int, data: bytes) -> bool:
+        """Append a message; return False if there is no space, or if the lock is stuck.
 
-        `QUEUED` means success. `QUEUED_NEEDS_WAKEUP` also means success, but the worker is asleep
-        and must be woken. `FULL` means that the message was not queued, for lack of space or after
-        a lock timeout.
+        Afterwards the caller wakes the owner, with `workers.system.wakeups.wake_inbox_owner`.
         """
         need = (_MESSAGE_HEADER_BYTES + len(sockaddr) + len(data) + 7) & ~7
+        if not self._lock():
+            return False
+        try:
+            is_queued = self._append(need, listener, sockaddr, received_ns, data)
+        finally:
+            self.arena.unlock(_LOCK_OFFSET)
+        # The owner stores its flag and then reads the head. We stored the head and will read the
+        # flag. With a fence on both sides, at least one sees the other's store.
+        self.arena.fence()
+        return is_queued
+
+    def _lock(self) -> bool:
+        """Acquire the producers' lock; return False after a timeout.
+
+        A holder that is merely descheduled is waited for, because few senders can retry. One that
+        is frozen delays each other process only once.
+        """
         try:
             if self.arena.lock(_LOCK_OFFSET):
                 self.arena.mark_consistent(_LOCK_OFFSET)
         except LockTimeout:
-            return _FULL
-        try:
-            queued = self._append(need, listener, sockaddr, received_ns, data)
-        finally:
-            self.arena.unlock(_LOCK_OFFSET)
-        if not queued:
-            return _FULL
-        # The owner stores its flag and then reads the head. We stored the head and now read the
-        # flag. With a fence on both sides, at least one sees the other's store.
-        self.arena.fence()
-        return _QUEUED_NEEDS_WAKEUP if self.arena.u32(_WAKEUP_REQUEST_OFFSET) & 1 else _QUEUED
-
-    def push_with_long_timeout(
-        self, listener: int, sockaddr: bytes, received_ns: int, data: bytes
-    ) -> int:
-        """Append a message to the inbox like `push`, but wait longer for the lock.
-
-        Use this for a message that its sender will not retransmit.
-        """
-        self.arena.lock_wait_ns = LONG_LOCK_TIMEOUT_NS
-        try:
-            return self.push(listener, sockaddr, received_ns, data)
-        finally:
-            self.arena.lock_wait_ns = SHORT_LOCK_TIMEOUT_NS
+            self.is_lock_stuck, self.arena.lock_wait_ns = True, SHORT_LOCK_TIMEOUT_NS
+            return False
+        if self.is_lock_stuck:
+            self.is_lock_stuck, self.arena.lock_wait_ns = False, LONG_LOCK_TIMEOUT_NS
+        return True
 
     def _append(
         self, total_bytes: int, listener: int, sockaddr: bytes, received_ns: int, data: bytes

@@ -11,8 +11,9 @@ import pytest
 from proxy.errors import ShmError
 from proxy.shm import inbox as rings
 from proxy.shm import layout
-from proxy.shm.inbox import FULL, QUEUED, QUEUED_NEEDS_WAKEUP, Inbox
+from proxy.shm.inbox import Inbox
 from tests.support.shm.processes import crash_points, spawn, wait
+from workers.system.wakeups import wake_inbox_owner
 
 Message = tuple[int, bytes, int, bytes]
 
@@ -25,7 +26,7 @@ def test_messages_round_trip_in_order():
         (65_535, b"x" * 28, (1 << 64) - 1, b"d" * 40_000),
     ]
     for message in sent:
-        assert inbox.push(*message) == QUEUED
+        assert inbox.push(*message)
     assert inbox.pop_batch(2) == sent[:2]
     assert inbox.pop_batch(2) == sent[2:]
     assert inbox.pop_batch(2) == []
@@ -59,13 +60,13 @@ def test_full_ring_rejects_messages_and_keeps_its_contents():
     while inbox.push(1, b"a", count, b"x" * 100):
         count += 1
     assert count == 4096 // 128
-    assert inbox.push(1, b"a", 0, b"x" * 100) == FULL
+    assert not inbox.push(1, b"a", 0, b"x" * 100)
     assert [message[2] for message in inbox.pop_batch(1000)] == list(range(count))
-    for size, outcome in ((4096 - 23, FULL), (4096 - 24, QUEUED)):
+    for size, outcome in ((4096 - 23, False), (4096 - 24, True)):
         assert inbox.push(1, b"", 0, bytes(size)) == outcome, "more than it can ever hold"
 
 
-def test_message_that_is_never_resent_waits_for_a_preempted_producer(monkeypatch):
+def test_push_waits_for_a_preempted_producer(monkeypatch):
     monkeypatch.setattr(rings, "LONG_LOCK_TIMEOUT_NS", 30_000_000_000)
     inbox = Inbox.create(size=4096)
     held, holds = os.pipe()
@@ -78,8 +79,7 @@ def test_message_that_is_never_resent_waits_for_a_preempted_producer(monkeypatch
 
     child = spawn(hold)
     os.read(held, 1)
-    assert inbox.push_with_long_timeout(1, b"a", 0, b"ACK") == QUEUED
-    assert inbox.arena.lock_wait_ns == rings.SHORT_LOCK_TIMEOUT_NS
+    assert inbox.push(1, b"a", 0, b"ACK")
     assert wait(child) == 0
     os.close(held)
     os.close(holds)
@@ -90,7 +90,7 @@ def test_consumer_that_keeps_up_uses_only_the_start_of_the_ring():
     for number in range(400):
         messages = [(1, b"a", number, bytes([number & 255]) * 2_000) for _ in range(3)]
         for message in messages:
-            assert inbox.push(*message) == QUEUED
+            assert inbox.push(*message)
         assert inbox.pop_batch(9) == messages
         assert inbox.is_empty
     assert inbox.arena.is_zero(2 * layout.HEADER_BYTES + (1 << 18), 1 << 19)
@@ -99,10 +99,10 @@ def test_consumer_that_keeps_up_uses_only_the_start_of_the_ring():
 def test_stalled_consumer_has_the_full_ring_capacity():
     inbox, data = Inbox.create(size=1 << 20), bytes(2_000)
     for _ in range(100):  # enough messages that the next one restarts at the beginning of the ring
-        assert inbox.push(1, b"a", 0, data) == QUEUED
+        assert inbox.push(1, b"a", 0, data)
     assert len(inbox.pop_batch(101)) == 100
     count = 0
-    while inbox.push(1, b"a", count, data) != FULL:
+    while inbox.push(1, b"a", count, data):
         count += 1
     assert count * len(data) > (1 << 20) * 9 // 10
     assert [number for _, _, number, _ in inbox.pop_batch(count + 1)] == list(range(count))
@@ -114,14 +114,14 @@ def test_crash_while_rewinding_leaves_a_consistent_ring(dies):
     for kill in crash_points(4):
         inbox = Inbox.create(size=1 << 20)
         for _ in range(100):
-            assert inbox.push(1, b"a", 0, data) == QUEUED
+            assert inbox.push(1, b"a", 0, data)
         assert len(inbox.pop_batch(100)) == 100
         if dies == "its owner":
             kill(inbox.pop_batch, 1)
         else:
             kill(inbox.push, 1, b"a", 0, data)
             inbox.pop_batch(1)
-        assert inbox.push(1, b"a", 7, data) == QUEUED
+        assert inbox.push(1, b"a", 7, data)
         assert inbox.pop_batch(2) == [(1, b"a", 7, data)]
         assert inbox.is_empty
 
@@ -135,29 +135,32 @@ def test_corrupt_ring_is_emptied_and_counted():
         inbox.pop_batch(10)
         assert inbox.is_empty
     assert inbox.corruption_count == 6
-    assert inbox.push(1, b"a", 1, b"x") == QUEUED
+    assert inbox.push(1, b"a", 1, b"x")
     assert len(inbox.pop_batch(10)) == 1
 
 
 def test_consumer_is_woken_only_once_per_sleep():
     inbox = Inbox.create(size=4096)
-    assert (inbox.wakeup_request_id(), inbox.arena.lock_wait_ns) == (0, rings.SHORT_LOCK_TIMEOUT_NS)
+    assert inbox.wakeup_request_id() == 0
     assert inbox.request_wakeup()
     dead = inbox.wakeup_request_id()
     assert inbox.request_wakeup(), "as its successor does"
     inbox.mark_wakeup_sent(dead)
     first = inbox.wakeup_request_id()
-    assert inbox.push(1, b"a", 1, b"x") == QUEUED_NEEDS_WAKEUP
+    assert inbox.push(1, b"a", 1, b"x")
+    assert inbox.wakeup_request_id()
     inbox.mark_wakeup_sent(first)
     assert inbox.wakeup_request_id() == 0
-    assert inbox.push(1, b"a", 2, b"x") == QUEUED  # the consumer will find both messages
+    assert inbox.push(1, b"a", 2, b"x")
+    assert inbox.wakeup_request_id() == 0, "the consumer will find both messages"
     inbox.cancel_wakeup_request()
     assert (inbox.request_wakeup(), inbox.wakeup_request_id()) == (False, 0)
     inbox.pop_batch(2)
     assert inbox.request_wakeup()
     assert inbox.wakeup_request_id() not in (0, dead, first)
     inbox.mark_wakeup_sent(first)  # from a delayed producer; refers to an earlier sleep
-    assert inbox.push(1, b"a", 3, b"x") == QUEUED_NEEDS_WAKEUP
+    assert inbox.push(1, b"a", 3, b"x")
+    assert inbox.wakeup_request_id()
 
 
 def test_sleep_sequence_number_wraps_around():
@@ -189,23 +192,20 @@ def test_file_backed_ring_can_be_reattached(tmp_path):
     cut = shutil.copy(path, tmp_path / "cut")  # as a power cut leaves it
     inbox.arena.unlock(layout.HEADER_BYTES)
     again = Inbox.attach(str(cut))
-    assert (again.pop_batch(5), again.push(1, b"a", 2, b"y")) == ([(1, b"a", 1, b"x")], QUEUED)
+    assert (again.pop_batch(5), again.push(1, b"a", 2, b"y")) == ([(1, b"a", 1, b"x")], True)
 
 
 def test_no_wake_up_is_lost_between_processes():
-    """Producers write the eventfd only on WAKE, so a lost wake-up would hang the poll."""
+    """Producers write the eventfd only on request, so a lost wake-up would hang the poll."""
     inbox = Inbox.create(size=65_536)
     wake = os.eventfd(0, os.EFD_NONBLOCK)
     producers, each = 3, 3000
 
     def produce(who: int) -> None:
         for number in range(each):
-            while not (result := inbox.push(who, b"address", number, b"x" * (number % 500))):
+            while not inbox.push(who, b"address", number, b"x" * (number % 500)):
                 os.sched_yield()
-            sleep = inbox.wakeup_request_id() if result == QUEUED_NEEDS_WAKEUP else 0
-            if sleep:
-                os.eventfd_write(wake, 1)
-                inbox.mark_wakeup_sent(sleep)
+            wake_inbox_owner(inbox, wake)
 
     pids = [spawn(lambda who=who: produce(who)) for who in range(producers)]
     poll = select.poll()

@@ -9,7 +9,7 @@ import pytest
 from proxy.errors import LockTimeout, ShmError, ShmUnavailable
 from proxy.shm import layout
 from proxy.shm.arena import LOCKED, OWNER_DIED, Arena
-from proxy.shm.inbox import FULL, QUEUED, Inbox
+from proxy.shm.inbox import LONG_LOCK_TIMEOUT_NS, SHORT_LOCK_TIMEOUT_NS, Inbox
 from proxy.shm.location_table import LocationTable
 from proxy.shm.nonce_table import NonceTable
 from proxy.shm.repair import check_table, reclaim_leaked_slots, recover_abandoned_locks
@@ -168,9 +168,11 @@ def test_writer_stopped_in_the_allocator_blocks_no_other_writer(table):
 def test_stopped_producer_blocks_the_inbox_but_a_dead_one_does_not():
     inbox = Inbox.create(size=4096)
     pid = spawn_stopped(lambda: inbox.arena.lock(layout.HEADER_BYTES))
-    assert inbox.push(1, b"a", 1, b"x") == FULL
+    assert not inbox.push(1, b"a", 1, b"x")
+    assert inbox.arena.lock_wait_ns == SHORT_LOCK_TIMEOUT_NS, "further pushes fail quickly"
     end(pid)
-    assert inbox.push(1, b"a", 1, b"x") == QUEUED
+    assert inbox.push(1, b"a", 1, b"x")
+    assert inbox.arena.lock_wait_ns == LONG_LOCK_TIMEOUT_NS
 
 
 def test_atomic_word_operations(arena):

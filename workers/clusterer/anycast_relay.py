@@ -7,12 +7,11 @@ from typing import TYPE_CHECKING
 from proxy.cluster.messages import FrameKind
 from proxy.constants import INTERNAL_LISTENER
 from proxy.limits.counters import INBOX_FULL
-from proxy.shm.inbox import FULL, QUEUED_NEEDS_WAKEUP
 from proxy.sip.scanner import datagram_call_id_hash
 from workers.clusterer.nodes import reachable_links
 from workers.runtime.anycast_messages import ANYCAST_COPY, ANYCAST_DATAGRAM, AnycastDatagram
 from workers.runtime.internal_messages import find_call_owner, get_worker_inbox
-from workers.system.wakeups import signal_eventfd
+from workers.system.wakeups import wake_inbox_owner
 
 if TYPE_CHECKING:
     from proxy.cluster.cluster import Cluster
@@ -75,8 +74,8 @@ class AnycastRelay:
         self, worker_index: int, listener: int, sockaddr: bytes, data: bytes
     ) -> None:
         """Put a message into a worker's inbox; if that is full, drop it as a full socket would."""
-        outcome = get_worker_inbox(self._child, worker_index).push(listener, sockaddr, 0, data)
-        if outcome == FULL:
+        inbox = get_worker_inbox(self._child, worker_index)
+        if inbox.push(listener, sockaddr, 0, data):
+            wake_inbox_owner(inbox, self._child.inbox_eventfds[worker_index])
+        else:
             self._counters.add(INBOX_FULL)
-        elif outcome == QUEUED_NEEDS_WAKEUP:
-            signal_eventfd(self._child.inbox_eventfds[worker_index])

@@ -9,8 +9,10 @@ import json
 import os
 import socket
 import time
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from proxy.errors import ExitStatus, SipherdError
 from workers.tables.runtime_dir import CONTROL_SOCKET, is_runtime_dir_in_use
@@ -21,6 +23,8 @@ LIVENESS_CHECK_S: Final = 0.5  # interval between liveness checks while waiting 
 STARTUP_GRACE_S: Final = 10.0
 CONNECT_RETRY_S: Final = 0.02
 READ_BYTES: Final = 1 << 20
+
+ResultT = TypeVar("ResultT")
 
 
 class ServerNotRunning(SipherdError):
@@ -95,27 +99,28 @@ def _send_request(server: socket.socket, request: bytes, directory: Path, deadli
     """Send the whole request. Raise TimeoutError at the deadline or if the server is frozen."""
     unsent = memoryview(request)
     while unsent:
-        try:
-            unsent = unsent[server.send(unsent) :]
-        except TimeoutError:
-            if time.monotonic() >= deadline or _is_frozen(directory):
-                raise
+        unsent = unsent[_retry_on_timeout(partial(server.send, unsent), directory, deadline) :]
 
 
 def _read_line(server: socket.socket, directory: Path, deadline: float) -> bytes:
     """Read one line. Raise TimeoutError at the deadline or if the server is frozen."""
     found = bytearray()
     while not found.endswith(b"\n"):
-        try:
-            piece = server.recv(READ_BYTES)
-        except TimeoutError:
-            if time.monotonic() >= deadline or _is_frozen(directory):
-                raise
-            continue
+        piece = _retry_on_timeout(partial(server.recv, READ_BYTES), directory, deadline)
         if not piece:
             break
         found += piece
     return bytes(found)
+
+
+def _retry_on_timeout(call: Callable[[], ResultT], directory: Path, deadline: float) -> ResultT:
+    """Repeat a socket call that times out, until the deadline or until the server is frozen."""
+    while True:
+        try:
+            return call()
+        except TimeoutError:
+            if time.monotonic() >= deadline or _is_frozen(directory):
+                raise
 
 
 def _is_frozen(directory: Path) -> bool:

@@ -13,7 +13,6 @@ import time
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
-from urllib.parse import urlsplit
 
 import orjson
 
@@ -26,6 +25,7 @@ from proxy.features.lookups.http_lookup import (
     RESPONSE_TOO_LARGE,
     TOO_MANY_LOOKUPS,
     HttpLookupRequest,
+    describe_server,
     encode_http_result,
 )
 from proxy.features.stir_shaken.certificates import CERTIFICATE_LOOKUP, CertificateResult
@@ -189,7 +189,7 @@ class HttpLookupService:
             self.send_result(query, 0, RESPONSE_TOO_LARGE)
             self.child.log.warning(
                 "HTTP response exceeds [lookups] answer_bytes",
-                host=_host_of(query.url),
+                host=describe_server(query.url),
                 limit=self.settings.answer_bytes,
             )
         else:
@@ -231,15 +231,13 @@ class HttpLookupService:
             return
         self.send_result(query, 0, LOOKUP_UNREACHABLE)
         self.child.log.debug(
-            "HTTP lookup failed", host=_host_of(query.url), error=type(error).__name__
+            "HTTP request failed", host=describe_server(query.url), error=type(error).__name__
         )
 
     def send_result(
         self, query: HttpLookupRequest, status: int, failure: int, body: bytes = b""
     ) -> None:
-        """Send a query's result to its worker, retrying for a while if the inbox is full or
-        locked.
-        """
+        """Send a query's result to its worker, retrying for a while if the inbox is full."""
         if query.url == PUSH_URL and not 200 <= status < 300:
             self._log_push_failure(query, status, FAILURE_TEXTS[failure])
         data = encode_http_result(query.lookup_id, status, failure, body)
@@ -262,11 +260,3 @@ class HttpLookupService:
         self.is_retry_scheduled = len(self.deliveries.pending) > 0
         if self.is_retry_scheduled:
             asyncio.get_running_loop().call_later(DELIVERY_RETRY_S, self._retry_deliveries)
-
-
-def _host_of(url: str) -> str | None:
-    """Return only the host of a URL, since the rest may be confidential; None if invalid."""
-    try:
-        return urlsplit(url).hostname
-    except ValueError:  # not a valid URL, which may be why the lookup failed
-        return None

@@ -1,7 +1,7 @@
 """Messages that other processes of a node send to a worker through its inbox.
 
 A message is a type byte followed by a payload. A full inbox drops messages, as it drops datagrams,
-so the sender must tolerate the loss or retry.
+so the sender must tolerate the loss or retry. Every loss is logged and counted.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from collections import deque
 from typing import Final
 
 from proxy.constants import DIALOG_DUE_MESSAGE, PICKUP_MESSAGE
+from proxy.limits.counters import INBOX_FULL
 from proxy.shm.draining_calls import DrainingCalls
 from proxy.shm.inbox import Inbox
 from proxy.shm.wanted_events import POLICY_EVENT_MESSAGE
@@ -70,10 +71,26 @@ def send_internal_message(
 
     `worker` is the index of a SIP worker, or `CLUSTERER` for the clusterer process.
     """
+    if worker == CLUSTERER and child.clusterer_mailbox is None:
+        return False
+    is_queued = _push_message(child, worker, message, data)
+    if not is_queued:
+        _report_lost_message(child, worker, message)
+    return is_queued
+
+
+def _push_message(child: ChildProcessContext, worker: int, message: int, data: bytes) -> bool:
     data = message.to_bytes(1, "little") + data
     if worker == CLUSTERER:
         return child.clusterer_mailbox is not None and child.clusterer_mailbox.put(data)
     return push_and_wake(get_worker_inbox(child, worker), child.inbox_eventfds[worker], data)
+
+
+def _report_lost_message(child: ChildProcessContext, worker: int, message: int) -> None:
+    """Log and count an internal message that its recipient's inbox did not accept."""
+    child.tables.process_table.counters(child.process_row).add(INBOX_FULL, 1)
+    recipient = "clusterer" if worker == CLUSTERER else f"worker-{worker + 1}"
+    child.log.warning("inbox full", recipient=recipient, message_type=int(message))
 
 
 def get_worker_inbox(child: ChildProcessContext, worker_index: int) -> Inbox:
@@ -128,22 +145,23 @@ def broadcast_to_workers(child: ChildProcessContext, message: int, data: bytes) 
 
 
 class RetryingInboxSender:
-    """Sends internal messages, retrying while a worker's inbox is full or locked.
+    """Sends internal messages, retrying for a while if a worker's inbox is full.
 
-    An inbox stays locked while the lock holder is descheduled; on an overloaded machine that can
-    last longer than a push to the inbox may wait. Several threads may use one sender.
+    Several threads may use one sender.
     """
 
     def __init__(self, child: ChildProcessContext) -> None:
         self.child = child
-        self.pending: deque[tuple[float, int, int, bytes]] = deque(maxlen=MAX_QUEUED_MESSAGES)
+        self.pending: deque[tuple[float, int, int, bytes]] = deque()
         self._lock = threading.Lock()
 
     def send(self, worker: int, message: int, data: bytes) -> None:
         """Send a message to a worker, or queue it if that fails or older messages are queued."""
         with self._lock:
-            if self.pending or not send_internal_message(self.child, worker, message, data):
+            if self.pending or not _push_message(self.child, worker, message, data):
                 self.pending.append((time.monotonic() + MESSAGE_TTL_S, worker, message, data))
+                if len(self.pending) > MAX_QUEUED_MESSAGES:
+                    _report_lost_message(self.child, *self.pending.popleft()[1:3])
 
     def retry_pending(self, now: float) -> None:
         """Retry the queued messages, preserving the order per worker."""
@@ -152,7 +170,7 @@ class RetryingInboxSender:
             for _ in range(len(self.pending)):
                 until, worker, message, data = self.pending.popleft()
                 if until <= now:
-                    continue
-                if worker in stuck or not send_internal_message(self.child, worker, message, data):
+                    _report_lost_message(self.child, worker, message)
+                elif worker in stuck or not _push_message(self.child, worker, message, data):
                     stuck.add(worker)
                     self.pending.append((until, worker, message, data))

@@ -111,12 +111,8 @@ class Log:
 
     def add_to_history(self, event: HistoryEvent) -> None:
         """Queue an event for the history and for webhook delivery."""
-        if self._history_inbox is None:
-            return
-        message = (0, b"", 0, event.encode())
-        if not self._history_inbox.push(
-            *message
-        ) and not self._history_inbox.push_with_long_timeout(*message):
+        inbox = self._history_inbox
+        if inbox is not None and not inbox.push(0, b"", 0, event.encode()):
             self._count_lost_event()
 
     # -- lines ------------------------------------------------------------------------------------

@@ -1,7 +1,4 @@
-cimport cython
-from libc.stdint cimport uint32_t
-
 from proxy.shm.inbox cimport Inbox
+from workers.system.wakeups cimport wake_inbox_owner
 
-@cython.locals(request_id=uint32_t)
 cpdef bint push_and_wake(Inbox inbox, object eventfd, bytes data) except -1

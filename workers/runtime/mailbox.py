@@ -8,21 +8,15 @@ from dataclasses import dataclass
 
 from proxy.constants import INTERNAL_LISTENER
 from proxy.shm.arena import Arena
-from proxy.shm.inbox import FULL, Inbox
-from workers.system.wakeups import signal_eventfd
+from proxy.shm.inbox import Inbox
+from workers.system.wakeups import wake_inbox_owner
 
 
 def push_and_wake(inbox: Inbox, eventfd: int, data: bytes) -> bool:
-    """Append an internal message to a ring; return False if the ring is full.
-
-    A sleeping reader is woken once, however many messages arrive before it runs.
-    """
-    if inbox.push(INTERNAL_LISTENER, b"", 0, data) == FULL:
+    """Append an internal message to a ring and wake its reader; False if the ring is full."""
+    if not inbox.push(INTERNAL_LISTENER, b"", 0, data):
         return False
-    request_id = inbox.wakeup_request_id()
-    if request_id:
-        signal_eventfd(eventfd)
-        inbox.mark_wakeup_sent(request_id)
+    wake_inbox_owner(inbox, eventfd)
     return True
 
 

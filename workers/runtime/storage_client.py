@@ -149,7 +149,7 @@ class StorageClient:
         self.enqueue_query(message, pending)
 
     def enqueue_query(self, message: bytes, pending: Pending) -> None:
-        """Put a query into the storage mailbox; retry shortly if it is full or locked."""
+        """Put a query into the storage mailbox; retry shortly if it is full."""
         wake_fd = self.child.reader_eventfds[READER_STORAGE]
         if not push_and_wake(self.child.tables.storage_queries, wake_fd, message):
             again = StorageQueryRetryTimer(self, message, pending)

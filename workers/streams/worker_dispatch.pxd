@@ -9,7 +9,7 @@ from proxy.sip.address cimport Address
 from proxy.sip.scanner cimport datagram_call_id_hash
 from workers.system.wakeups cimport wake_inbox_owners
 
-cdef int INTERNAL_LISTENER, HANDED_OFF, INBOX_FULL, FULL, QUEUED_NEEDS_WAKEUP
+cdef int INTERNAL_LISTENER, HANDED_OFF, INBOX_FULL
 cdef bytes RESPONSE_PREFIX, UNSENT_REQUEST_MARKER
 
 
@@ -26,7 +26,7 @@ cdef class WorkerDispatcher:
     cpdef dispatch(self, uint32_t call_id_hash, int listener, Address source, long long received_ns,
                   bytes data)
     cpdef report_unsent_request(self, bytes data)
-    @cython.locals(worker_index=int, inbox=Inbox, outcome=int)
+    @cython.locals(worker_index=int, inbox=Inbox)
     cdef _push_to_worker_inbox(self, uint32_t call_id_hash, int listener, bytes sockaddr,
         long long received_ns, bytes data)
     @cython.locals(draining_calls=int, kept=DrainingCalls)

@@ -7,7 +7,7 @@ from typing import Final
 from proxy.constants import INTERNAL_LISTENER
 from proxy.limits.counters import HANDED_OFF, INBOX_FULL
 from proxy.shm.draining_calls import DrainingCalls
-from proxy.shm.inbox import FULL, QUEUED_NEEDS_WAKEUP, Inbox
+from proxy.shm.inbox import Inbox
 from proxy.sip.address import Address
 from proxy.sip.scanner import datagram_call_id_hash
 from workers.runtime.child import ChildProcessContext
@@ -62,12 +62,11 @@ class WorkerDispatcher:
     ) -> None:
         worker_index = self._find_owning_worker(call_id_hash)
         inbox = self.inboxes[worker_index] or get_worker_inbox(self.child, worker_index)
-        outcome = inbox.push(listener, sockaddr, received_ns, data)
-        if outcome == FULL:
-            outcome = inbox.push_with_long_timeout(listener, sockaddr, received_ns, data)
-        self.counters.add(INBOX_FULL if outcome == FULL else HANDED_OFF, 1)
-        if outcome == QUEUED_NEEDS_WAKEUP:
+        if inbox.push(listener, sockaddr, received_ns, data):
+            self.counters.add(HANDED_OFF, 1)
             self.inboxes_to_wake[worker_index] = inbox
+        else:
+            self.counters.add(INBOX_FULL, 1)
 
     def _find_owning_worker(self, call_id_hash: int) -> int:
         for draining_calls, kept in self.draining:
@@ -76,5 +75,5 @@ class WorkerDispatcher:
         return self.shards.owning_worker(call_id_hash)
 
     def wake_workers(self) -> None:
-        """Wake the workers that were asleep when a message was pushed to their inbox."""
+        """Wake the workers whose inboxes have received messages, if they are asleep."""
         wake_inbox_owners(self.inboxes_to_wake, self.child.inbox_eventfds)

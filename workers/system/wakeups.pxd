@@ -12,6 +12,8 @@ cdef class ChangeRingReaders:
     @cython.locals(reader=Py_ssize_t)
     cpdef wake(self)
 
-@cython.locals(inbox=Inbox, sleep=uint32_t)
-cpdef wake_inbox_owners(dict idle_inboxes, list eventfds)
+@cython.locals(request_id=uint32_t)
+cpdef wake_inbox_owner(Inbox inbox, object eventfd)
+@cython.locals(inbox=Inbox)
+cpdef wake_inbox_owners(dict inboxes, list eventfds)
 cpdef signal_eventfd(object eventfd)

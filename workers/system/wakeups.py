@@ -57,17 +57,25 @@ class WakeupListener:
         self._poll.poll(0)
 
 
-def wake_inbox_owners(idle_inboxes: dict[int, Inbox], eventfds: list[int]) -> None:
-    """Wake the idle processes for which messages have been queued.
+def wake_inbox_owner(inbox: Inbox, eventfd: int) -> None:
+    """Wake the process that reads an inbox, if it is asleep; call this after `Inbox.push`.
 
-    `idle_inboxes` maps the index of each such process to its inbox, and is cleared afterwards.
+    The process is woken once, however many messages arrive before it runs.
     """
-    for worker_index, inbox in idle_inboxes.items():
-        sleep = inbox.wakeup_request_id()
-        if sleep:
-            signal_eventfd(eventfds[worker_index])
-            inbox.mark_wakeup_sent(sleep)
-    idle_inboxes.clear()
+    request_id = inbox.wakeup_request_id()
+    if request_id:
+        signal_eventfd(eventfd)
+        inbox.mark_wakeup_sent(request_id)
+
+
+def wake_inbox_owners(inboxes: dict[int, Inbox], eventfds: list[int]) -> None:
+    """Wake the processes to which a batch of messages has been pushed.
+
+    `inboxes` maps the index of each such process to its inbox, and is cleared afterwards.
+    """
+    for index, inbox in inboxes.items():
+        wake_inbox_owner(inbox, eventfds[index])
+    inboxes.clear()
 
 
 def signal_eventfd(eventfd: int) -> None:

@@ -345,7 +345,9 @@ class PolicyKit:
         worker = self.world.worker
         self.web = worker.features[HttpLookupClient] = FakeWebServers()
         self.database = FakeDatabase()
-        worker.features[PolicySqlClient] = PolicySqlClient(self.database.ask, worker.counters)
+        worker.features[PolicySqlClient] = PolicySqlClient(
+            self.database.ask, worker.counters, worker.log
+        )
         services = worker.features[PolicyServices]
         self.banned = services.bans = FakeBans()
         self._policy_counters = services.custom_counters = FakePolicyCounters(counters)

@@ -28,7 +28,6 @@ from proxy.features.stored_requests.request_store import stored_request_key
 from proxy.features.topology_hiding.b2bua_tags import decode_b2bua_tag
 from proxy.features.topology_hiding.filter import TopologyHiding
 from proxy.features.topology_hiding.requests import unhide_request
-from proxy.limits.counters import INBOX_FULL
 from proxy.shm.little_endian import get_u16, get_u32
 from proxy.sip.message import Message, parse
 from proxy.sip.patching import reason_header_lines
@@ -113,8 +112,7 @@ class AnycastRouter:
 
         This is done for a request that is waiting on this node, and for a duplicate response.
         """
-        if not send_internal_message(self.child, CLUSTERER, ANYCAST_COPY, data):
-            self.worker.counters.add(INBOX_FULL, 1)
+        send_internal_message(self.child, CLUSTERER, ANYCAST_COPY, data)
 
     def on_copy_from_peer(self, node_and_message: bytes) -> None:
         """Handle a copy of a SIP message that another anycast node has sent to all nodes.

@@ -8,7 +8,7 @@ from proxy.shm.process_table cimport Counters
 from proxy.sip.scanner cimport datagram_call_id_hash
 from workers.system.wakeups cimport wake_inbox_owners
 
-cdef int FIRST_STREAM_LISTENER, HANDED_OFF, INBOX_FULL, FULL, QUEUED_NEEDS_WAKEUP
+cdef int FIRST_STREAM_LISTENER, HANDED_OFF, INBOX_FULL
 
 
 @cython.final
@@ -38,7 +38,6 @@ cdef class CallDispatcher:
     cpdef bint pass_to_draining_worker(
         self, uint32_t call_id_hash, int listener, bytes sockaddr, uint64_t received_ns, bytes data
     ) except *
-    @cython.locals(outcome=int)
     cdef push_to_inbox(
         self, int worker_index, Inbox inbox, int listener, bytes sockaddr, uint64_t received_ns,
         bytes data

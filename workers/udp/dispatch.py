@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from proxy import constants
 from proxy.limits import counters as ids
-from proxy.shm import inbox as rings
 from proxy.shm.draining_calls import DrainingCalls
 from proxy.shm.inbox import Inbox
 from proxy.shm.process_table import Counters
@@ -20,9 +19,7 @@ from workers.system.wakeups import wake_inbox_owners
 
 HANDED_OFF = ids.HANDED_OFF
 INBOX_FULL = ids.INBOX_FULL
-FULL = rings.FULL
 FIRST_STREAM_LISTENER = constants.FIRST_STREAM_LISTENER
-QUEUED_NEEDS_WAKEUP = rings.QUEUED_NEEDS_WAKEUP
 
 
 class DrainingWorker:
@@ -124,14 +121,12 @@ class CallDispatcher:
         data: bytes,
     ) -> None:
         """Put a datagram into another worker's inbox; drop and count it if the inbox is full."""
-        outcome = inbox.push(listener, sockaddr, received_ns, data)
-        if outcome == FULL:
-            self.counters.add(INBOX_FULL, 1)
-            return
-        self.counters.add(HANDED_OFF, 1)
-        if outcome == QUEUED_NEEDS_WAKEUP:
+        if inbox.push(listener, sockaddr, received_ns, data):
+            self.counters.add(HANDED_OFF, 1)
             self.workers_to_wake[worker_index] = inbox
+        else:
+            self.counters.add(INBOX_FULL, 1)
 
     def wake_sleeping_workers(self) -> None:
-        """Wake the workers that were asleep when a datagram was put into their inbox."""
+        """Wake the workers whose inboxes have received datagrams, if they are asleep."""
         wake_inbox_owners(self.workers_to_wake, self.eventfds)

@@ -218,7 +218,7 @@ class UdpWorker:
         child, worker, loop = self.child, self.worker, self.loop
         self.storage_client = StorageClient(child, worker, os.getpid() << 16)
         worker.features[PolicySqlClient] = PolicySqlClient(
-            self.storage_client.query, worker.counters
+            self.storage_client.query, worker.counters, worker.log
         )
         remote = _setup_sql_only_client(child, worker, self.storage_client)
         if remote is not None:
@@ -540,7 +540,7 @@ def create_http_lookups(
     """Create the client for HTTP lookups through the lookups process."""
     first = os.getpid() << 32
     lookups = HttpLookupClient(
-        child.index, first, mailbox.put, worker.pending_operations, worker.counters
+        child.index, first, mailbox.put, worker.pending_operations, worker.counters, worker.log
     )
     worker.internal_messages[int(InternalMessage.HTTP_RESULT)] = lookups.on_result
     return lookups

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING
 
 from proxy.core.context import WorkerContext
 from proxy.shm import flows as states
-from proxy.shm import inbox as rings
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.shm.inbox import Inbox
 from proxy.sip.address import Address
@@ -20,8 +19,6 @@ from workers.system.wakeups import wake_inbox_owners
 if TYPE_CHECKING:
     from workers.tables.streams import StreamTables
 
-FULL = rings.FULL
-QUEUED_NEEDS_WAKEUP = rings.QUEUED_NEEDS_WAKEUP
 OPEN = states.OPEN
 TRANSPORT_ERROR = int(Stimulus.TRANSPORT_ERROR)
 
@@ -86,13 +83,10 @@ class StreamSender:
             failed.append(entry)
             return
         inbox: Inbox = self.inboxes[process_index]
-        outcome = inbox.push(entry[2], address.sockaddr, 0, entry[0])
-        if outcome == FULL:
-            outcome = inbox.push_with_long_timeout(entry[2], address.sockaddr, 0, entry[0])
-        if outcome == FULL:
-            failed.append(entry)
-        elif outcome == QUEUED_NEEDS_WAKEUP:
+        if inbox.push(entry[2], address.sockaddr, 0, entry[0]):
             self.processes_to_wake[process_index] = inbox
+        else:
+            failed.append(entry)
 
     def _fallback_destination(self, data: bytes, closed_address: Address) -> Address | None:
         """Return where to send a SIP message whose connection has closed, or None to fail it.

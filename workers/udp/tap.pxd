@@ -5,7 +5,7 @@ from proxy.shm.process_table cimport Counters
 from proxy.sip.address cimport Address
 from proxy.tracing.selection cimport TraceSelector
 
-cdef int MIN_SIP_FIRST_BYTE, FULL, INTERNAL_LISTENER, OUTGOING_FLAG, TRACE_DROPS
+cdef int MIN_SIP_FIRST_BYTE, INTERNAL_LISTENER, OUTGOING_FLAG, TRACE_DROPS
 cdef long long SECOND_NS, TIMESTAMP_STEP_NS
 
 @cython.final

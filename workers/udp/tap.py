@@ -6,7 +6,6 @@ import time
 
 from proxy.constants import INTERNAL_LISTENER
 from proxy.limits import counters as ids
-from proxy.shm import inbox as rings
 from proxy.shm.inbox import Inbox
 from proxy.shm.process_table import Counters
 from proxy.sip.address import Address
@@ -14,7 +13,6 @@ from proxy.tracing import traces
 from proxy.tracing.selection import TraceSelector
 from proxy.transaction.layer import Transaction
 
-FULL = rings.FULL
 OUTGOING_FLAG = traces.OUTGOING_FLAG
 TRACE_DROPS = ids.TRACE_DROPS
 MIN_SIP_FIRST_BYTE = ord("A")  # below it: keep-alives, STUN
@@ -87,9 +85,6 @@ class TraceTap:
         if 0 <= self.last_timestamp_ns - timestamp_ns < SECOND_NS:
             timestamp_ns = self.last_timestamp_ns + TIMESTAMP_STEP_NS
         self.last_timestamp_ns = timestamp_ns
-        return (
-            self.ring.push(
-                trace_mask, self.listener_sockaddrs[listener] + remote_sockaddr, timestamp_ns, data
-            )
-            != FULL
+        return self.ring.push(
+            trace_mask, self.listener_sockaddrs[listener] + remote_sockaddr, timestamp_ns, data
         )

@@ -3,12 +3,12 @@ from proxy.core.pending cimport Pending, PendingOperations
 
 cdef class HttpLookup(Pending):
     cdef HttpLookupClient client
-    cdef object lookup_id
+    cdef object lookup_id, url
     cpdef object outcome(self)
     cpdef on_timer(self, int timer, double now)
 
 cdef class HttpLookupClient:
-    cdef public object worker, last_id, send, counters
+    cdef public object worker, last_id, send, counters, log
     cdef PendingOperations pending_operations
     cdef readonly dict lookups_by_id
     @cython.locals(lookup=HttpLookup)
@@ -17,4 +17,5 @@ cdef class HttpLookupClient:
     @cython.locals(lookup=HttpLookup)
     cpdef on_result(self, bytes data)
     cdef _complete_lookup(self, HttpLookup lookup, object result)
-    cdef on_timeout(self, object lookup_id)
+    cdef on_timeout(self, HttpLookup lookup)
+    cdef _report_failure(self, HttpLookup lookup, object reason)

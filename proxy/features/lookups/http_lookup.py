@@ -11,7 +11,8 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from struct import Struct
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from urllib.parse import urlsplit
 
 import orjson
 
@@ -19,6 +20,9 @@ from proxy.core.pending import TIMED_OUT, Pending, PendingOperations
 from proxy.limits.bounds import HTTP_REQUEST_BODY_BYTES, URI_BYTES
 from proxy.limits.counters import LOOKUP_FAILURES, LOOKUPS
 from proxy.shm.process_table import Counters
+
+if TYPE_CHECKING:
+    from proxy.core.context import EventLog
 
 FAILURE_TEXTS: Final = (
     "",
@@ -104,10 +108,13 @@ def encode_http_result(lookup_id: int, status: int, failure: int, body: bytes = 
 class HttpLookup(Pending):
     """A pending HTTP lookup that a policy awaits."""
 
-    def __init__(self, client: HttpLookupClient | None = None, lookup_id: int = 0) -> None:
+    def __init__(
+        self, client: HttpLookupClient | None = None, lookup_id: int = 0, url: str = ""
+    ) -> None:
         self.init_state()
         self.client = client
         self.lookup_id = lookup_id
+        self.url = url
 
     def outcome(self) -> HttpResult:
         """Return the lookup's `HttpResult`, with a failure text if it timed out."""
@@ -117,7 +124,7 @@ class HttpLookup(Pending):
     def on_timer(self, timer: int, now: float) -> None:
         """Fail the lookup because its deadline has passed."""
         if self.client is not None and not self.is_done:
-            self.client.on_timeout(self.lookup_id)
+            self.client.on_timeout(self)
         Pending.on_timer(self, timer, now)
 
 
@@ -135,6 +142,7 @@ class HttpLookupClient:
         send: Callable[[bytes], bool],
         pending_operations: PendingOperations,
         counters: Counters,
+        log: EventLog,
     ) -> None:
         """Initialise the client; lookup IDs count up from `initial_id`.
 
@@ -145,6 +153,7 @@ class HttpLookupClient:
         self.send = send
         self.pending_operations = pending_operations
         self.counters = counters
+        self.log = log
         self.lookups_by_id: dict[int, HttpLookup] = {}
 
     def start_lookup(
@@ -152,7 +161,7 @@ class HttpLookupClient:
     ) -> HttpLookup:
         """Start an HTTP lookup; the returned object completes within `seconds`."""
         self.last_id += 1
-        lookup = HttpLookup(self, self.last_id)
+        lookup = HttpLookup(self, self.last_id, url)
         request = HttpLookupRequest(
             self.last_id, self.worker, max(1, round(seconds * 1_000)), url, content_type, body
         )
@@ -175,17 +184,34 @@ class HttpLookupClient:
             )
 
     def _complete_lookup(self, lookup: HttpLookup, result: HttpResult) -> None:
-        """Complete a lookup with its result, counting a failure."""
+        """Complete a lookup with its result, reporting a failure."""
         if result.failure:
-            self.counters.add(LOOKUP_FAILURES, 1)
-        if lookup.is_done:  # rejected: replace LATE with the more specific failure
+            self._report_failure(lookup, result.failure)
+        if lookup.is_done:  # rejected: replace TIMED_OUT with the more specific failure
             lookup.result = result
         lookup.finish(result)
 
-    def on_timeout(self, lookup_id: int) -> None:
-        """Remove a lookup that has timed out, and count the failure."""
+    def on_timeout(self, lookup: HttpLookup) -> None:
+        """Remove a lookup that has timed out, and report the failure."""
+        self.lookups_by_id.pop(lookup.lookup_id, None)
+        self._report_failure(lookup, FAILURE_TEXTS[LOOKUP_TIMED_OUT])
+
+    def _report_failure(self, lookup: HttpLookup, reason: str) -> None:
+        """Log and count a lookup that got no HTTP response."""
         self.counters.add(LOOKUP_FAILURES, 1)
-        self.lookups_by_id.pop(lookup_id, None)
+        self.log.warning("HTTP lookup failed", server=describe_server(lookup.url), reason=reason)
+
+
+def describe_server(url: str) -> str:
+    """Return a lookup's host for the log, because the rest of its URL may be confidential.
+
+    For a push notification or a certificate, return "push" or "certificate".
+    """
+    try:
+        parts = urlsplit(url)
+        return parts.hostname or parts.scheme
+    except ValueError:  # not a valid URL, which may be why the lookup failed
+        return ""
 
 
 def failed_http_result(failure: int) -> HttpResult:

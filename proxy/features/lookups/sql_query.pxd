@@ -2,17 +2,18 @@ cimport cython
 from proxy.core.pending cimport Pending
 
 cdef class PendingSqlChange(Pending):
-    cdef object counters
+    cdef PolicySqlClient client
     cpdef finish(self, object result)
     cpdef object outcome(self)
 
 cdef class PendingSqlQuery(Pending):
-    cdef object counters
+    cdef PolicySqlClient client
     cpdef object outcome(self)
 
 @cython.final
 cdef class PolicySqlClient:
-    cdef public object send_request, counters
+    cdef public object send_request, counters, log
+    cdef report_failure(self, object reason)
 
 cpdef object to_sql_result(object result)
 @cython.locals(fields=list)

@@ -11,7 +11,7 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from proxy.core.pending import TIMED_OUT, Pending
 from proxy.limits.bounds import (
@@ -23,6 +23,9 @@ from proxy.limits.bounds import (
 from proxy.limits.counters import SQL_QUERIES, SQL_QUERY_FAILURES
 from proxy.shm.process_table import Counters
 from proxy.storage.queries import Fields, QueryKind, QueryStatus
+
+if TYPE_CHECKING:
+    from proxy.core.context import EventLog
 
 SqlParameterValue = str | bytes | int | float | None
 SendToStorage = Callable[[int, Fields, Pending, float], None]
@@ -85,14 +88,14 @@ class SqlChange:
 class PendingSqlChange(Pending):
     """A pending SQL write, which is executed whether or not it is awaited."""
 
-    def __init__(self, counters: Counters) -> None:
+    def __init__(self, client: PolicySqlClient) -> None:
         self.init_state()
-        self.counters = counters
+        self.client = client
 
     def finish(self, result: Any) -> None:
-        """Complete with the storage process's result or a timeout, counting a failure."""
-        if not self.is_done and to_sql_result(result).failure:
-            self.counters.add(SQL_QUERY_FAILURES, 1)
+        """Complete with the storage process's result or a timeout, reporting a failure."""
+        if not self.is_done and (failure := to_sql_result(result).failure):
+            self.client.report_failure(failure)
         Pending.finish(self, result)
 
     def outcome(self) -> SqlChange:
@@ -104,15 +107,15 @@ class PendingSqlChange(Pending):
 class PendingSqlQuery(Pending):
     """A pending SQL query that a policy awaits."""
 
-    def __init__(self, counters: Counters) -> None:
+    def __init__(self, client: PolicySqlClient) -> None:
         self.init_state()
-        self.counters = counters
+        self.client = client
 
     def outcome(self) -> SqlResult:
-        """Return the query's result as an `SqlResult`, counting a failure."""
+        """Return the query's result as an `SqlResult`, reporting a failure."""
         answer = to_sql_result(self.result)
         if answer.failure:
-            self.counters.add(SQL_QUERY_FAILURES, 1)
+            self.client.report_failure(answer.failure)
         return answer
 
 
@@ -121,9 +124,15 @@ class PolicySqlClient:
     process.
     """
 
-    def __init__(self, send_request: SendToStorage, counters: Counters) -> None:
+    def __init__(self, send_request: SendToStorage, counters: Counters, log: EventLog) -> None:
         self.send_request = send_request
         self.counters = counters
+        self.log = log
+
+    def report_failure(self, reason: str) -> None:
+        """Log and count a statement that failed or got no result."""
+        self.counters.add(SQL_QUERY_FAILURES, 1)
+        self.log.warning("SQL query failed", reason=reason)
 
     def start_query(
         self,
@@ -135,7 +144,7 @@ class PolicySqlClient:
         """Start a read-only query; the returned object completes within `seconds`."""
         fields = encode_sql_query(statement, values, seconds)
         self.counters.add(SQL_QUERIES, 1)
-        pending = PendingSqlQuery(self.counters)
+        pending = PendingSqlQuery(self)
         self.send_request(TYPED_QUERY if is_typed else QUERY_KIND_PLAIN, fields, pending, seconds)
         return pending
 
@@ -145,7 +154,7 @@ class PolicySqlClient:
         """Start an SQL write; the returned object completes within `seconds`."""
         fields = encode_sql_write(statement, values, seconds)
         self.counters.add(SQL_QUERIES, 1)
-        pending = PendingSqlChange(self.counters)
+        pending = PendingSqlChange(self)
         self.send_request(int(QueryKind.CHANGE), fields, pending, seconds)
         return pending
 

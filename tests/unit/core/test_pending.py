@@ -197,7 +197,7 @@ class HttpGetScenario:
         self.world = World(directory, policy=self.policy)
         worker = self.world.worker
         self.lookups = HttpLookupClient(
-            3, 7 << 32, self.take, worker.pending_operations, worker.counters
+            3, 7 << 32, self.take, worker.pending_operations, worker.counters, worker.log
         )
         worker.features[HttpLookupClient] = self.lookups
         self.has_room = has_room
@@ -257,6 +257,8 @@ def test_timed_out_lookup_is_discarded(tmp_path):
     assert asking.answers == [HttpResult(failure="no answer in time")]
     assert asking.lookups.lookups_by_id == {}
     assert asking.world.count("sipherd:lookup_failures") == 1
+    logged = {"server": "192.0.2.80", "reason": "no answer in time"}
+    assert ("warning", "HTTP lookup failed", logged) in asking.world.log.events
     asking.lookups.on_result(encode_http_result(asking.queries[0].lookup_id, 200, LOOKUP_OK))
 
 
@@ -271,6 +273,8 @@ def test_lookup_fails_immediately_when_queue_is_full(tmp_path, what_is_full):
     assert asking.answers == [HttpResult(failure="too many lookups are pending")]
     assert (asking.lookups.lookups_by_id, pendings.count) == ({}, before)
     assert asking.world.count("sipherd:pendings_refused") == asking.has_room
+    logged = {"server": "192.0.2.80", "reason": "too many lookups are pending"}
+    assert ("warning", "HTTP lookup failed", logged) in asking.world.log.events
     assert asking.world.count("sipherd:lookup_failures") == 1
 
 
@@ -380,7 +384,7 @@ def test_policy_timeout_is_passed_to_database(kit):
         harness.database.ask(*query)
 
     harness.world.worker.features[PolicySqlClient] = PolicySqlClient(
-        ask, harness.world.worker.counters
+        ask, harness.world.worker.counters, harness.world.worker.log
     )
     for harness.database.away, line in (
         (False, "299 3 "),
@@ -465,11 +469,12 @@ def test_insert_replace_update_and_delete_are_accepted(verb):
 
 def test_write_that_fails_after_timeout_counts_as_one_failure(tmp_path):
     world = World(tmp_path)
-    change = PendingSqlChange(world.worker.counters)
+    change = PendingSqlChange(PolicySqlClient(print, world.worker.counters, world.worker.log))
     world.worker.pending_operations.start_operation(change, 1, world.now)
     world.wait(2)
     change.finish(StorageResult(QueryStatus.FAILED, []))
     assert change.outcome().failure == "no answer in time"
+    assert world.log.events == [("warning", "SQL query failed", {"reason": "no answer in time"})]
     assert world.count("sipherd:sql_query_failures") == 1
 
 

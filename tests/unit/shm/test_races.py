@@ -30,7 +30,7 @@ from proxy.shm.flows import FlowTable
 from proxy.shm.gateway_table import GatewayTable
 from proxy.shm.group_counts import ProfileCountTracker
 from proxy.shm.history import EventCategory, EventKind, History, HistoryEvent
-from proxy.shm.inbox import FULL, QUEUED, QUEUED_NEEDS_WAKEUP, Inbox
+from proxy.shm.inbox import Inbox
 from proxy.shm.location_table import LocationTable
 from proxy.shm.named_integers import NamedSharedIntegers
 from proxy.shm.nonce_table import ACCEPTED, REPLAYED, NonceTable
@@ -321,11 +321,12 @@ def test_message_pushed_at_any_moment_is_found_or_wakes_the_consumer():
     def rest(inbox: Inbox) -> tuple[list[Any], bool]:
         return inbox.pop_batch(9), inbox.request_wakeup()
 
-    for inbox, (found, sleeps), sent in interleavings(
-        make, rest, lambda box: box.push(1, b"", 7, b"")
-    ):
-        assert not sleeps or found or sent in (FULL, QUEUED_NEEDS_WAKEUP)
-        assert len([*found, *inbox.pop_batch(9)]) == (sent in (QUEUED, QUEUED_NEEDS_WAKEUP))
+    def push(inbox: Inbox) -> tuple[bool, int]:
+        return inbox.push(1, b"", 7, b""), inbox.wakeup_request_id()
+
+    for inbox, (found, sleeps), (is_queued, wakes) in interleavings(make, rest, push):
+        assert not sleeps or found or not is_queued or wakes
+        assert len([*found, *inbox.pop_batch(9)]) == is_queued
 
 
 def test_change_at_any_moment_is_seen_or_wakes_the_reader():

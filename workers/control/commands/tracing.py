@@ -11,7 +11,6 @@ import orjson
 
 from proxy.constants import INTERNAL_LISTENER
 from proxy.limits import bounds
-from proxy.shm.inbox import FULL
 from proxy.tracing.traces import CONFIGURED_TRACE_NAME, STATUS_PAGE_COLLECTOR, Trace, decode_traces
 from workers.control.commands.command import (
     INVALID_PARAMS,
@@ -120,12 +119,9 @@ class TraceCommands(CommandGroup):
         CommandError is raised on timeout.
         """
         ring = self._child.tables.traced_messages
-        is_left = (
-            ring.push_with_long_timeout(INTERNAL_LISTENER, b"", 0, orjson.dumps(tracer_command))
-            != FULL
-        )
+        is_queued = ring.push(INTERNAL_LISTENER, b"", 0, orjson.dumps(tracer_command))
         signal_eventfd(self._child.wakeup_fd)
-        if not is_left or not self._poll_until(lambda: is_done() or None, TRACER_TIMEOUT_S):
+        if not is_queued or not self._poll_until(lambda: is_done() or None, TRACER_TIMEOUT_S):
             raise CommandError(REJECTED_ERROR_CODE, "The tracer is busy: try again")
 
 

@@ -217,9 +217,9 @@ def test_worker_receives_status_and_failure_of_each_lookup(play, lines):
         requester.start_query(odd)
 
     assert [said[1:] for said in play(ask)] == [*expected.values(), (0, LOOKUP_UNREACHABLE)]
-    assert sum("HTTP lookup failed" in line for line in lines) == 2
+    assert sum("HTTP request failed" in line for line in lines) == 2
     assert "http:" not in "".join(lines), "a URL may hold a password"
-    assert "HTTP lookup failed host=127.0.0.1 error=ValueError" in lines[-1]
+    assert "HTTP request failed host=127.0.0.1 error=ValueError" in lines[-1]
 
 
 def test_push_response_status_is_mapped_for_worker(play):

@@ -19,7 +19,6 @@ from proxy.constants import INTERNAL_LISTENER
 from proxy.core.pending import TIMED_OUT, Pending
 from proxy.features.auth.result_cache import RESULT_FOUND, RESULT_UNKNOWN
 from proxy.features.auth.user_queries import SubscriberQuery
-from proxy.shm.inbox import FULL
 from proxy.shm.table_ids import LOCATION
 from proxy.storage.queries import (
     Fields,
@@ -299,7 +298,7 @@ def test_replacement_worker_does_not_wait_for_storage(child):
 
 def fill(ring):
     for size in (1_000, 1):
-        while ring.push(INTERNAL_LISTENER, b"", 0, bytes(size)) != FULL:
+        while ring.push(INTERNAL_LISTENER, b"", 0, bytes(size)):
             pass
 
 

@@ -28,7 +28,9 @@ def siblings_at(world: World, mailbox: Mailbox, number: int = 2) -> AnycastRoute
     """Create the anycast forwarder for a worker of node `number`."""
     cluster = SimpleNamespace(anycast=True)
     config = SimpleNamespace(node=SimpleNamespace(id=number), cluster=cluster)
-    child: Any = SimpleNamespace(config=config, clusterer_mailbox=mailbox)
+    child: Any = SimpleNamespace(config=config, clusterer_mailbox=mailbox, log=world.log)
+    process_table = SimpleNamespace(counters=lambda _row: world.counters)
+    child.tables, child.process_row = SimpleNamespace(process_table=process_table), 0
     world.worker.identity = ServerIdentity(world.listeners, (b"example.com",), node=number)
     siblings = setup_anycast_router(child, world.worker)
     assert world.worker.internal_messages[ANYCAST_COPY] == siblings.on_copy_from_peer
@@ -385,7 +387,7 @@ def test_message_stays_local_if_mailbox_is_full(node):
             pass
     assert not node.anycast_router.divert_if_not_local(0, PHONE, cancel)
     node.anycast_router.broadcast_copy_to_peers(cancel)
-    assert node.world.count("sipherd:inbox_full") == 1
+    assert node.world.count("sipherd:inbox_full") == 2
 
 
 @pytest.mark.parametrize("body", [b"", b"\0", b"\0\x10", bytes(18), b"\0\x10" + bytes(16)])

@@ -11,6 +11,7 @@ import pytest
 
 from proxy.constants import FIRST_STREAM_LISTENER, INTERNAL_LISTENER
 from proxy.limits import counters as ids
+from proxy.shm import layout
 from proxy.shm.draining_calls import DrainingCalls
 from proxy.shm.inbox import Inbox
 from proxy.shm.process_table import ProcessTable
@@ -18,6 +19,7 @@ from proxy.shm.shards import ShardTable
 from proxy.shm.worker_table import WorkerCommand
 from proxy.sip.address import parse_address
 from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
+from tests.support.shm.processes import spawn, wait
 from workers.runtime.internal_messages import (
     CLUSTERER,
     MAX_QUEUED_MESSAGES,
@@ -26,6 +28,7 @@ from workers.runtime.internal_messages import (
     send_internal_message,
     send_to_call_owner,
 )
+from workers.runtime.mailbox import Mailbox
 from workers.streams.worker_dispatch import WorkerDispatcher
 from workers.tables.shared_files import draining_calls_file_name, inbox_file_name
 from workers.udp.dispatch import CallDispatcher, DrainingWorker
@@ -148,6 +151,7 @@ def test_full_inbox_rejects_message(child):
     while send_internal_message(child, 0, 1, b"x" * 60_000):
         sent += 1
     assert 60 < sent < 80
+    assert child.tables.process_table.counter_total(ids.INBOX_FULL) == 1
 
 
 def test_broadcast_reaches_all_workers(child):
@@ -228,6 +232,8 @@ def test_expired_messages_are_not_retried(child):
     deliveries.retry_pending(time.monotonic() + 3)
     assert not deliveries.pending
     assert [data for *_, data in child.tables.inbox(0).pop_batch(9)] == [b"\3later"]
+    lost = child.tables.process_table.counter_total(ids.INBOX_FULL)
+    assert lost == 1 + MAX_QUEUED_MESSAGES + 1
 
 
 def test_draining_worker_keeps_calls_it_sent_requests_in():
@@ -253,3 +259,30 @@ def test_draining_worker_keeps_calls_it_sent_requests_in():
     assert [draining_calls.contains_call(call) for call in calls] == [False, True, False, False]
     publisher.publish_call(5)
     assert draining_calls.contains_call(5), "another call of the same name"
+
+
+@pytest.mark.parametrize("message_kind", ["lookup", "internal message", "datagram"])
+def test_message_survives_a_descheduled_lock_holder(child, monkeypatch, message_kind):
+    def hold_lock() -> None:
+        inbox.arena.lock(layout.HEADER_BYTES)
+        os.eventfd_write(is_held, 1)
+        time.sleep(0.02)
+        inbox.arena.unlock(layout.HEADER_BYTES)
+
+    monkeypatch.setattr("proxy.shm.inbox.LONG_LOCK_TIMEOUT_NS", 30_000_000_000)
+    inbox = child.tables.inboxes[1] = Inbox.create(None, 4_096)
+    is_held = os.eventfd(0)
+    holder = spawn(hold_lock)
+    os.eventfd_read(is_held)
+    if message_kind == "lookup":
+        Mailbox(inbox, is_held).put(b"query")
+    elif message_kind == "internal message":
+        send_internal_message(child, 1, 3, b"result")
+    else:
+        counters = child.tables.process_table.counters(0)
+        dispatcher = CallDispatcher(0, ShardTable.create(None, 2), [None, inbox], [], counters)
+        for number in range(20):
+            if dispatcher.pass_to_owner(0, b"", 0, b"ACK x SIP/2.0\r\nCall-ID: %d\r\n" % number):
+                break
+    assert (wait(holder), len(inbox.pop_batch(9))) == (0, 1)
+    os.close(is_held)
