@@ -38,6 +38,7 @@ from workers.settings.value_types import Endpoint
 from workers.streams import event_loop
 from workers.streams.handshake import ConnectionHandshaker
 from workers.streams.worker_dispatch import WorkerDispatcher
+from workers.system import allocator
 from workers.system.stream_listeners import StreamListener, open_listening_socket
 from workers.testing.fake_worker import address
 from workers.udp import event_loop as worker_loop
@@ -198,6 +199,7 @@ def run_batches(benchmark: StreamBenchmark, mode: str, batch_count: int) -> None
 def count_instructions(operation: str, batch_size: int, batch_count: int) -> None:
     """Set up one operation and count its instructions."""
     gc.disable()  # as in every worker
+    allocator.install()
     transport, _, mode = operation.partition("-")
     with tempfile.TemporaryDirectory() as name:
         if transport not in ("tcp", "tls"):

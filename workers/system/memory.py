@@ -11,11 +11,13 @@ import resource
 from collections.abc import Callable
 from typing import Final
 
+from workers.system import allocator
+
 MIB: Final = 1 << 20
 FLOOD_TRANSACTIONS: Final = 5_000  # transactions, about 2 kB each
 FLOOD_END_DIVISOR: Final = 4  # a flood is over when usage drops below a quarter of the peak
 
-_trim: Final[Callable[[int], int]] = getattr(ctypes.CDLL(None), "malloc_trim", int)  # glibc's
+_malloc_trim: Final[Callable[[int], int]] = getattr(ctypes.CDLL(None), "malloc_trim", int)  # glibc
 
 
 def set_memory_limit(megabytes: int) -> None:
@@ -26,10 +28,16 @@ def set_memory_limit(megabytes: int) -> None:
     resource.setrlimit(resource.RLIMIT_DATA, (soft, hard))
 
 
+def _trim(padding: int) -> int:
+    """Return the free memory of both allocators to the system; the result is `malloc_trim`'s."""
+    allocator.release_unused_pages()
+    return _malloc_trim(padding)
+
+
 class MemoryTrimmer:
     """Returns free heap memory to the system after a traffic flood.
 
-    It tracks the number of transactions and calls `malloc_trim` once when a flood is over.
+    It tracks the number of transactions and trims the heap once when a flood is over.
     """
 
     def __init__(self, trim: Callable[[int], int] = _trim) -> None:

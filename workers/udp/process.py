@@ -48,7 +48,7 @@ from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.mailbox import Mailbox
 from workers.runtime.storage_client import StorageClient, wait_for_storage_ready
 from workers.settings.policy_script import RoutingScript, run_script
-from workers.system import memory, priority
+from workers.system import allocator, memory, priority
 from workers.system.memory import MemoryTrimmer
 from workers.tables.location import create_private_location
 from workers.udp.authentication import setup_database_access
@@ -562,6 +562,7 @@ def create_resolver(child: ChildProcessContext, watch: SocketWatcher) -> DnsReso
 def run(child: ChildProcessContext) -> int:
     """Run a UDP worker process and return its exit code."""
     memory.set_memory_limit(child.config.workers.memory_mb)
+    allocator.install()
     worker = UdpWorker(child)
     gc.freeze()
     gc.disable()  # the core's objects form reference cycles only while a transaction exists

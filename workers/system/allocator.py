@@ -1,0 +1,9 @@
+"""Stands in for allocator.pyx in a server that runs as plain Python, with Python's allocator."""
+
+
+def install() -> None:
+    """Do nothing; the compiled module replaces the allocator for Python objects."""
+
+
+def release_unused_pages() -> None:
+    """Do nothing; the compiled module returns its unused memory to the system."""
