@@ -181,7 +181,7 @@ def test_reinvite_refreshes_sessions_of_both_bridged_legs(
 
 @pytest.mark.parametrize("death", [[], ["forget"]])
 @pytest.mark.parametrize(
-    ("called", "asker", "other"), [("carol", "carrier", "carol"), ("bob", "carol", "carrier")]
+    ("called", "requester", "other"), [("carol", "carrier", "carol"), ("bob", "carol", "carrier")]
 )
 def test_reinvite_from_leg_without_timer_refreshes_other_leg(
     tmp_path: Path, called: str, requester: str, other: str, death: list[str]
