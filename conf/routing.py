@@ -19,14 +19,14 @@ async def register(request: sipherd.Request) -> None:
 
 @sipherd.on_request("SUBSCRIBE")
 async def subscribe(request: sipherd.Request) -> None:
-    """Accept BLF subscriptions (requires [dialog]), and route the others."""
+    """Accept a BLF subscription (requires [dialog]), and route any other SUBSCRIBE."""
     if not await request.accept_subscription():
         await route(request)
 
 
 @sipherd.on_request()
 async def route(request: sipherd.Request) -> None:
-    """Route any other initial request."""
+    """Route an initial request that has no handler of its own, such as an INVITE or MESSAGE."""
     # Do not act as an open relay: the caller or the callee must be local.
     for_us = request.is_for_us
     if not for_us and not request.is_from_us:

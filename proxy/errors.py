@@ -80,7 +80,9 @@ class BadFrame(SipherdError):
 
 
 class DeltaBaseMissing(SipherdError):
-    """A peer sent a record delta, but the local record is not the delta's base version."""
+    """A peer sent only the changes to a record, but this node lacks the version that they apply
+    to.
+    """
 
 
 class SocketError(SipherdError):

@@ -47,7 +47,7 @@ async def register(request: sipherd.Request) -> None:
 
 @sipherd.on_request()
 async def route(request: sipherd.Request) -> None:
-    """Identify the sender of any other initial request, and route it."""
+    """Identify the sender of an initial request other than REGISTER, and route the request."""
     method = request.method
     if method == "SUBSCRIBE" and await request.accept_subscription():  # BLF
         return

@@ -104,7 +104,7 @@ def start_with_full_tables(phones: int, directory: Path, cleanup: ExitStack) -> 
 
 
 def _write_full_history(path: Path, phones: int) -> None:
-    """Write a history of answered calls that has begun to overwrite its oldest events.
+    """Write a call history file that is so full that it already overwrites its oldest events.
 
     Real calls would take minutes to fill it.
     """

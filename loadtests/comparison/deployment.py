@@ -336,7 +336,7 @@ class KamailioDeployment(Deployment):
 
 
 class OpenSipsDeployment(Deployment):
-    """OpenSIPS in the minimal set-up."""
+    """OpenSIPS as a plain registrar and proxy, configured for one benchmark case."""
 
     title = "OpenSIPS"
     deferred_work_s = 10.0
@@ -346,7 +346,9 @@ class OpenSipsDeployment(Deployment):
         return [OpenSips(self.directory, self.program)]
 
     def wait_until_ready(self) -> None:
-        """Warm the server up, because it pays for each new page of shared memory."""
+        """Run a warm-up load, because first use of each shared memory page costs OpenSIPS CPU
+        time.
+        """
         run_load_generator(self.nodes[0], "call", "-w", 64, "-u", 1_000, "-d", 15, strict=False)
 
 

@@ -56,7 +56,9 @@ class CpuCostMeter:
         self.runs.append(run)
 
     def add_deferred_work(self) -> None:
-        """Wait until the server is idle and count what it did outside its rounds; then stop it."""
+        """Wait until the server is idle, record the CPU time used outside its load rounds, and stop
+        it.
+        """
         deployment = self.deployment
         if not deployment.case.uses_streams:
             time.sleep(max(0.0, self._last_run_at + deployment.deferred_work_s - time.monotonic()))
@@ -78,7 +80,9 @@ class CpuCostMeter:
         return (self.deployment.cpu_seconds() - before) / (time.monotonic() - began)
 
     def _require_cdrs(self, call_count: int) -> None:
-        """Raise `LoadFailed` if the server saved work by leaving calls without a CDR."""
+        """Raise `LoadFailed` if the server has written fewer CDRs than it should have for its
+        calls.
+        """
         row = self.deployment.case
         if row.load_mode == "call" and row.setup in ("provider", "trunk"):
             written = self.deployment.count_cdrs() - self._cdrs_at_start

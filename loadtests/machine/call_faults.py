@@ -100,7 +100,7 @@ class SyscallFaultInjector:
         )
 
     def target_pids(self, pid_range: PidRange) -> None:
-        """Select the range of PIDs in which calls fail."""
+        """Set the range of PIDs of the processes whose system calls are made to fail."""
         _PID_RANGE.pack_into(self._control_mmap, 0, *pid_range)
 
     def stop(self) -> None:
@@ -109,7 +109,9 @@ class SyscallFaultInjector:
 
     @property
     def call_counts(self) -> dict[str, int]:
-        """The number of calls of each kind that the targeted processes made since `inject`."""
+        """The number of system calls of each kind that the targeted processes made since
+        `inject`.
+        """
         counts = _CALL_COUNTS_STRUCT.unpack_from(
             self._control_mmap, _PID_RANGE.size + _FAULT_STRUCT.size
         )
@@ -117,7 +119,7 @@ class SyscallFaultInjector:
 
     @property
     def failed_call_count(self) -> int:
-        """The number of calls that were made to fail."""
+        """The number of system calls that were made to fail."""
         return int(_FAULT_STRUCT.unpack_from(self._control_mmap, _PID_RANGE.size)[4])
 
 

@@ -64,7 +64,7 @@ def encode_provider_code(code: str) -> x509.UnrecognizedExtension:
 
 
 def key_usage(signs_certificates: bool) -> x509.KeyUsage:
-    """Return the key usage of an authority or of a signer."""
+    """Return the X.509 KeyUsage extension for a CA or for a PASSporT signer."""
     unused = (False,) * 4
     return x509.KeyUsage(not signs_certificates, *unused, *(signs_certificates,) * 2, False, False)
 
@@ -76,7 +76,9 @@ def issue_certificate(
     days: tuple[float, float] = (-1, 30),
     curve: ec.EllipticCurve | None = None,
 ) -> CertificateWithKey:
-    """Issue a certificate that is valid between `days` from now; self-signed without `issuer`."""
+    """Issue a certificate, self-signed if `issuer` is None. `days` gives the start and end of its
+    validity, in days from now.
+    """
     key = ec.generate_private_key(curve or ec.SECP256R1())
     subject = x509.Name.from_rfc4514_string(f"CN={name},O=Example,C=US")
     start, end = (datetime.now(UTC) + timedelta(days=day) for day in days)

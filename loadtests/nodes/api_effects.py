@@ -54,7 +54,9 @@ def routing_settings(directory: Path) -> str:
 
 
 class ApiEffectsScenario:
-    """The scenario. `api` belongs to the first of the nodes with the given SIP addresses."""
+    """Writes through the provisioning API of the first node and checks the effect on all nodes with
+    SIP requests.
+    """
 
     def __init__(self, api: ApiClient, nodes: Sequence[Address]) -> None:
         self.api, self.nodes = api, nodes
@@ -182,7 +184,9 @@ class ApiEffectsScenario:
         return response.status
 
     def _call(self, node: Address, number: str) -> str:
-        """Call a number. Return who received it with which user part, or else the final status."""
+        """Call a number. Return the receiving phone and the Request-URI user, or the final status
+        if no phone got the call.
+        """
         caller = self.phones["caller"]
         caller.server = node
         invite, outcome = caller.invite(number), ""

@@ -68,7 +68,9 @@ CALL_KINDS_BY_OPERATION: Final = {
 
 
 class NodeBenchmark(WorkerBenchmark):
-    """Benchmark setup with a complete worker and the timekeeper's work on calls."""
+    """An instruction count benchmark for whole calls. It runs a fully configured worker and the
+    timekeeper process, which writes CDRs and history.
+    """
 
     hosts = ("127.0.0.1", "127.0.0.1", "127.0.0.2")  # a gateway is recognized by its IP address
 

@@ -267,7 +267,7 @@ class FaultBench:
         ]
 
     def are_expected_processes(self, titles: set[str]) -> bool:
-        """Return True if these titles are exactly those of the expected child processes."""
+        """Return True if `titles` are exactly the process titles of a healthy server's children."""
         others = {title for title in titles if not title.startswith("udp worker")}
         expected = {"timekeeper", "control", "notifier", "tracer"} | (
             {"storage"} if self.uses_database else set()

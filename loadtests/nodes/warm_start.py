@@ -95,7 +95,7 @@ def run_in_child(request: dict[str, Any]) -> None:
 
 
 def run_python_command(argv: list[str]) -> int:
-    """Run the equivalent of `python WORD…`; `-m workers` uses the preloaded modules."""
+    """Run a Python command line in this process; `-m workers` uses the preloaded modules."""
     sys.orig_argv = [sys.executable, *argv]
     if argv[:2] == ["-m", "workers"]:
         from workers import cli
@@ -181,7 +181,9 @@ class ForkServerClient:
         environment: Mapping[str, str] | None = None,
         fault_target: str = "",
     ) -> ForkServerProcess:
-        """Start `python WORD…` with output to `log`; by default it inherits the environment."""
+        """Start Python with the arguments `argv` and its output going to `log`. By default the
+        program inherits the environment.
+        """
         request = {
             "words": [*argv],
             "log": str(log),

@@ -96,7 +96,7 @@ class Registrant:
         return f"sip:{self.user}@{self.phone_socket.address}"
 
     async def register(self, expires: int) -> None:
-        """Register, retrying as needed, and set `is_bound` to the state that the 200 confirms.
+        """Register, retrying as needed, and record in `is_bound` whether a binding now exists.
 
         A server that cannot store the binding at the moment sends 503 with Retry-After (§20.33).
         """
@@ -329,7 +329,7 @@ class OutgoingCall:
         return self.transaction.retransmissions + self.earlier_retransmissions > 0
 
     async def place_call(self) -> None:
-        """Send the INVITE and continue according to the call's kind."""
+        """Send the INVITE, then complete or cancel the call as its scenario (`kind`) prescribes."""
         self.transaction.send()
         if self.kind == "cancel" and not await self.cancel():
             return

@@ -163,7 +163,7 @@ class Party:
     """A user agent that responds to every request with `response_status`.
 
     The default is 200; "" means no response. Without a user it acts as a carrier and accepts every
-    number. With `credentials` credentials it challenges every request except OPTIONS. The callbacks
+    number. With `credentials`, it challenges every request except OPTIONS. The callbacks
     `before_response` and `after_response` are called for each new request.
     """
 
@@ -395,7 +395,9 @@ class Party:
         assert answer.status == 200, (self.user, method, answer)
 
     def wait_until_bridged(self, call: Dialog, remote_party: Party) -> None:
-        """Send INFO until `remote_party` gets one. The server responds itself while bridging."""
+        """Send INFO requests until one reaches `remote_party`, which shows that the server has
+        finished bridging the two legs.
+        """
         info_count = len(remote_party.received_requests("INFO"))
 
         def is_heard() -> bool:

@@ -68,7 +68,7 @@ class Packet:
 
     @property
     def target(self) -> str:
-        """The URI in Contact."""
+        """The URI in the Contact header, or "" if there is none."""
         match = re.search(r"<([^>]+)>", self.get("contact"))
         return match[1] if match else ""
 

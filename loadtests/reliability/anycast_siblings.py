@@ -310,7 +310,9 @@ class ScenarioRound:
         hang_up(self.alice, self.alice, self.resumed_app, (text, packet, answer))
 
     def cancel_during_policy(self) -> None:
-        """Cancel a call while its policy is still waiting, with the CANCEL sent to other nodes."""
+        """Cancel a call while the routing policy is still running for its INVITE. The CANCEL goes
+        to other nodes than the INVITE did.
+        """
         alice, text = self.alice, self.alice.invite(self.callee, SLOW_POLICY_HEADER)
         call = Packet(text.encode()).get("call-id")
         alice.send(text)
@@ -381,7 +383,8 @@ def count_bindings(node: anycast.AnycastNode, user: str) -> int:
 
 
 def late_retransmissions(rounds: list[ScenarioRound]) -> list[str]:
-    """Return what is still being retransmitted to phones that have responded to everything.
+    """Return the messages that the nodes still retransmit although the phones have responded to
+    them.
 
     Earlier retransmissions may be due to a busy machine and are ignored. Any further one arrives
     within T2.

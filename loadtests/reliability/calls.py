@@ -136,7 +136,7 @@ class ScriptedCallee(Callee):
 
 
 class Caller(OutgoingCall):
-    """An outgoing call whose `kind` selects how it ends."""
+    """An outgoing call whose scenario name (`kind`) selects how it ends."""
 
     expected_status_by_kind: ClassVar = {
         kind: ending.final_status for kind, ending in ENDINGS.items()

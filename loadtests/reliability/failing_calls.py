@@ -102,7 +102,7 @@ class SyscallFaultScenario:
     uses_database: bool = False
 
     def run_with_fault(self, bench: FaultBench, syscall: str, occurrence: int) -> FaultOutcome:
-        """Run the scenario with one failing call and check that the server recovers."""
+        """Run the scenario with one failing system call and check that the server recovers."""
         bench.ensure_running(self.uses_database)
         self._perform_action_with_fault(bench, syscall, occurrence, outcome := FaultOutcome())
         bench.check_recovery(outcome)
@@ -223,7 +223,7 @@ class StartScenario(SyscallFaultScenario):
     is_restart_after_kill: bool = False
 
     def run_with_fault(self, bench: FaultBench, syscall: str, occurrence: int) -> FaultOutcome:
-        """Make one call fail during startup; if the start fails, try once more."""
+        """Make one system call fail during startup; if the start fails, try once more."""
         outcome = FaultOutcome()
         server = bench.new_server(
             self.uses_database, bench.killed_server_files() if self.is_restart_after_kill else None
@@ -278,7 +278,7 @@ class StopScenario(SyscallFaultScenario):
     """A shutdown with faults, after which a restarted server must have all the data."""
 
     def run_with_fault(self, bench: FaultBench, syscall: str, occurrence: int) -> FaultOutcome:
-        """Make one call fail during shutdown, restart the server and check its data."""
+        """Make one system call fail during shutdown, restart the server and check its data."""
         server = bench.ensure_running(self.uses_database)
         self._perform_action_with_fault(bench, syscall, occurrence, outcome := FaultOutcome())
         problems = outcome.problems
@@ -368,7 +368,7 @@ class FaultInjectionRun:
     def inject_one_fault(
         self, scenario: SyscallFaultScenario, syscall: str, occurrence: int
     ) -> bool:
-        """Inject one fault and return True if the call was reached."""
+        """Run a scenario with one failing system call; return True if that system call was made."""
         outcome = scenario.run_with_fault(self.bench, syscall, occurrence)
         self.injected_count[scenario.name] += 1
         self.reached_count[scenario.name] += outcome.syscall_failed
@@ -430,7 +430,7 @@ class FaultInjectionRun:
     def run_all_series(
         self, call_counts: dict[tuple[SyscallFaultScenario, str], int], args: argparse.Namespace
     ) -> None:
-        """Run all selected series and print a line for each."""
+        """Make each occurrence of each selected system call fail in turn, and print progress."""
         for (scenario, syscall), seen in call_counts.items():
             began, before = time.monotonic(), self.injected_count[scenario.name]
             self.fail_each_occurrence(scenario, syscall, seen, args)

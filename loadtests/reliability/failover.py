@@ -154,7 +154,9 @@ class FailoverNode(Sipherd):
         return states == {"Ok"} and all(node["link_state"] == "Up" for node in nodes)
 
     def is_active(self) -> bool:
-        """Return True if the node's sharing tag for the virtual IP is active."""
+        """Return True if this node considers itself the holder of the virtual IP (its sharing tag
+        is active).
+        """
         tags = self.ctl("clusterer_list_shtags")
         return any(tag["Tag"].startswith("vip") and tag["State"] == "active" for tag in tags)
 
@@ -251,7 +253,7 @@ class FailoverRun:
             line.close()
 
     async def compare_dialog_counts(self, nodes: list[FailoverNode]) -> None:
-        """Record the live calls and the nodes' counts, waiting until they agree."""
+        """Wait until the nodes' dialog counts match the calls that are up, and record both."""
         for _ in range(20):
             await asyncio.sleep(0.25)
             live = sum(call.is_up and not call.hung_up.is_set() for call in self.calls)
@@ -265,7 +267,7 @@ class FailoverRun:
         return {node.node_number: node.dialog_counts() for node in nodes}
 
     def end_calls_by_command(self) -> None:
-        """End the "operator" calls with a control command on the standby node."""
+        """End the calls of the kind "operator" by running `dlg_end_dlg` on the second node."""
         for call in self.calls:
             if call.kind == "operator":
                 self.nodes[1].ctl("dlg_end_dlg", dialog_id=call.call_id)

@@ -98,7 +98,10 @@ class RecordingRegistrant(Registrant):
             self.unanswered.append(operation)
 
     def classify_binding(self, cseq: int | None) -> str:
-        """Classify a node's stored CSeq (None: no binding) as "well", "lost" or "resurrected"."""
+        """Compare the CSeq that a node stores for this phone (None: no binding) with what was
+        confirmed. Return "well" if they agree, "lost" for a missing binding, or "resurrected" for a
+        removed one that is back.
+        """
         sure = self.confirmed
         if sure is None:
             return "well"
@@ -136,7 +139,7 @@ class RegistrationLoad:
             )
 
     async def run(self) -> None:
-        """Run each busy phone at its own pace, in bursts, until stopped."""
+        """Send bursts of REGISTERs from each active phone until the load is stopped."""
         busy = [item for item in self.phones if item.user.startswith("busy")]
         await asyncio.gather(*(self._run_phone(item) for item in busy))
 

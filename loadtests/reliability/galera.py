@@ -260,7 +260,7 @@ class ConflictingRegistrants:
         self.longest_outage_s = max(self.longest_outage_s, self.last_response_at)
 
     def run(self, seconds: float) -> int:
-        """Run rounds for `seconds` and return their number."""
+        """Re-register all users repeatedly for `seconds`, and return the number of repetitions."""
         ends, before = time.monotonic() + seconds, self.cseq
         while time.monotonic() < ends:
             self.register_all_once()

@@ -122,7 +122,9 @@ class FuzzMessageSender:
             self.callee.send(answer)
 
     def wait_until_batch_read(self, timeout_s: float = 8.0) -> None:
-        """Send valid OPTIONS on several Call-IDs and wait, to confirm the batch has been read."""
+        """Send valid OPTIONS requests and wait for the responses, which confirm that the server has
+        read the preceding mutated messages.
+        """
         names = []
         for _ in range(4):
             self.message_number += 1

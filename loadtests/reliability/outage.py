@@ -149,7 +149,9 @@ class OutageRun:
         return row
 
     def wait_for_drain(self) -> bool:
-        """Wait for the backlog to be written; return False on timeout."""
+        """Wait until the server has written its queued changes to the database; return False on
+        timeout.
+        """
         return wait_until(self.has_drained, BACKLOG_DRAIN_TIMEOUT_S, 0.2)
 
     def has_drained(self) -> bool:

@@ -146,7 +146,7 @@ class ReloadTestRun:
 
 
 def half_of_capacity(server: Sipherd) -> float:
-    """Return half of the refresh rate that a closed-loop run achieves."""
+    """Measure the server's maximum rate of REGISTER refreshes, and return half of it."""
     found = run_load_generator(server, "refresh", "-u", 5_000, "-d", 2)
     return float(found["per_second"]) / 2
 

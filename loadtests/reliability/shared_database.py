@@ -282,7 +282,9 @@ class Phones:
 
 
 def run_one_round(phones: Phones) -> list[str]:
-    """Run batches with faults, restore everything, and return the inconsistencies."""
+    """Send batches of REGISTERs while injecting faults, undo the faults, and return the
+    inconsistencies in the database.
+    """
     site = phones.site
     for _ in range(BATCHES_PER_ROUND):
         phones.send_register_batch()

@@ -1,4 +1,4 @@
-"""Many seeds of the whole-node simulation, in parallel.
+"""Runs the simulation of a two-node cluster with many random seeds, in parallel.
 
     python -m loadtests.reliability.simulated_nodes [--first 0] [--seeds 5000] [--jobs 2]
 
@@ -30,7 +30,9 @@ SEEDS_PER_PROCESS: Final = 100
 
 
 def run_seeds(seeds: range) -> dict[str, int]:
-    """Run seeds in a process of their own, print their violations, and return their totals."""
+    """Run the simulation for these seeds in a subprocess, print the failed checks, and return the
+    summed counts.
+    """
     command = [sys.executable, "-m", "tests.simulation.nodes", f"{seeds[0]}-{seeds[-1]}"]
     done = subprocess.run(command, cwd=PROJECT_ROOT, capture_output=True, text=True, check=False)
     if done.stderr:

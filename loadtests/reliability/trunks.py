@@ -244,7 +244,9 @@ class TrunkLimitRun:
         await self.run_round("node 2 back", self.nodes)
 
     async def alternate_nodes(self) -> None:
-        """Make single calls at alternating nodes, so that the quota has to follow them."""
+        """Make single calls at alternating nodes, so that the gateway's call quota has to move
+        between them.
+        """
         for node in 5 * self.nodes:
             await asyncio.to_thread(
                 self.wait_for_condition,
@@ -279,7 +281,9 @@ class TrunkLimitRun:
         nodes: tuple[ClusterNode, ...],
         concurrent_action: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        """Wait until the quotas add up, run a burst, and wait until all counts are zero."""
+        """Wait until the nodes' quotas add up to the gateway's call limit, run a burst of calls,
+        and wait until all call counts are zero.
+        """
         counted = time.monotonic()
         await asyncio.to_thread(
             self.wait_for_condition,

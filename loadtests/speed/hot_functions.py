@@ -57,7 +57,8 @@ def count_definitions() -> collections.Counter[str]:
 def find_modules(
     symbol: str, callers: Callers, definitions: collections.Counter[str], seen: Collection[str] = ()
 ) -> set[str]:
-    """Return the modules whose copy of a function has run.
+    """Return the compiled modules whose copy of the C function `symbol` was executed in the
+    profile.
 
     Each module has its own copy of Cython's helper functions, and calls only that copy.
     """
@@ -71,7 +72,9 @@ def find_modules(
 
 
 def linker_pattern(module: str, symbol: str) -> str:
-    """Return a pattern for a symbol, without the module's name and Cython's running numbers."""
+    """Return a linker glob pattern for a symbol, without the module's name and Cython's serial
+    numbers.
+    """
     pattern = symbol.replace(mangle_module_name(module), "*")
     if re.match(r"__pyx_(?:pw|pf|gb|specialmethod)_", symbol) or "scope_struct" in symbol:
         pattern = re.sub(r"(?<=[_*])\d+|(?<=generator)\d*", "*", pattern)

@@ -121,7 +121,9 @@ def module_of_symbol(symbol: str) -> str:
 def iter_profile_line_costs(
     profile: Path, inclusive: bool
 ) -> Iterator[tuple[ProfiledFunction, int]]:
-    """Yield each line's cost with its function; the cost of its calls only if `inclusive`."""
+    """Yield the instruction count of each line of a Callgrind profile, with its function. The cost
+    of callees is included only if `inclusive` is set.
+    """
     function: ProfiledFunction = ("", "")
     library, is_call = "", False
     for text in profile.open():
@@ -150,7 +152,9 @@ def cost_by_function(profile: Path, inclusive: bool = False) -> Costs:
 
 
 class PythonCallCounter(ValgrindCounter):
-    """Counts the calls of our interpreted functions in the sections that Valgrind would count."""
+    """Counts calls of sipherd's uncompiled Python functions during the measured parts of a
+    benchmark.
+    """
 
     def __init__(self) -> None:
         self.call_counts: collections.Counter[str] = collections.Counter()

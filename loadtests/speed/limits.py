@@ -55,7 +55,9 @@ def offer_load_to_pipe(
 
 
 def simulate_timekeeper(pipes: RateLimitTable, load_factor: int, until_ms: int) -> None:
-    """Feed the rate limiter load samples five times per second, as the timekeeper does."""
+    """Feed the rate limiter load samples five times per second, as the server's timekeeper process
+    does.
+    """
     state = PidControllerState()
     while (now := now_ms()) < until_ms:
         admitted = sum(pipe.admitted_count for pipe in pipe_view.list_pipes(pipes, now))

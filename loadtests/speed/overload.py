@@ -203,7 +203,7 @@ def offer_fixed_rate_load(
 def offer_load_until_enough_done(
     server: Server, window: int, args: argparse.Namespace
 ) -> dict[str, Any]:
-    """Repeat the load until enough operations have completed, and return the summed counts."""
+    """Repeat the load until `--least` operations have completed, and return the summed counts."""
     found = dict.fromkeys(SUMMED_COUNTERS, 0)
     for _ in range(MAX_UNTIMED_RUNS):
         last = offer_fixed_rate_load(server, window, args.rate, args.seconds)

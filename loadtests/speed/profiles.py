@@ -45,7 +45,9 @@ def attempt_profile_joins(
 
 
 def race_for_profile_limit(workers: int, rounds: int, cap: int) -> bool:
-    """Race the processes and return True if every round admitted exactly `cap`."""
+    """Let several processes join a dialog profile concurrently; return True if every round admitted
+    exactly `cap` calls.
+    """
     table = ProfileTable.create(None, 2 * rounds, 4 * rounds * cap)
     item = 10 * cap // workers
     children = []

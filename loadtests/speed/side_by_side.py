@@ -118,7 +118,9 @@ class Comparison:
     def _run_rounds(
         self, deployments: Sequence[Deployment], title: str, max_ratio: float, cleanup: ExitStack
     ) -> Future[ComparisonResult]:
-        """Load the servers in alternating rounds; other threads then wait until they are idle."""
+        """Load the servers in alternating rounds, then wait in background threads for their
+        deferred work.
+        """
         ours, theirs = run_alternating_rounds(deployments, self.args.rounds, self.args.seconds)
         waits = [self.executor.submit(meter.add_deferred_work) for meter in (ours, theirs)]
         result = partial(compare_costs, ours, theirs, title, max_ratio)

@@ -20,7 +20,9 @@ from loadtests.results.command import Report, build_option_parser, run_and_repor
 
 
 def timed(config: Path, *words: str) -> tuple[Report, str]:
-    """Run `sipherd db`; return its elapsed and CPU time, without the database's, and its output."""
+    """Run a `sipherd db` command; return its elapsed and CPU time, and its output. The database
+    server's CPU time is not included.
+    """
     before, started = resource.getrusage(resource.RUSAGE_CHILDREN), time.monotonic()
     command = [sys.executable, "-m", "workers", "db", *words, "-c", str(config)]
     output = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout

@@ -13,7 +13,7 @@ BranchHandler = Callable[[Any, Target, str | None], None]
 
 
 class BranchHook(Feature):
-    """The feature that is installed while the policy has an `on_branch` handler."""
+    """A feature that calls the policy's `on_branch` handler for each target of a request."""
 
     def __init__(self, handler: BranchHandler) -> None:
         self._handler = handler

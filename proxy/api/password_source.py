@@ -40,7 +40,7 @@ class PasswordResult:
 
 
 class PolicyPasswords:
-    """Query router: subscriber queries go to `find_password` if defined, others to storage."""
+    """Sends password queries to the policy's `find_password`, and all others to the database."""
 
     def __init__(self, worker: WorkerContext, query_storage: SendQuery) -> None:
         self._worker = worker

@@ -51,7 +51,7 @@ class PeriodicJobs:
 
 
 class PeriodicJobRun(Task):
-    """One run of a periodic job, which can await like a request's policy."""
+    """One run of a policy's periodic (`@every`) function, as a coroutine that may await."""
 
     def __init__(
         self, worker: WorkerContext, work: PolicyJob, on_finished: Callable[[], None]
@@ -64,7 +64,9 @@ class PeriodicJobRun(Task):
         self._handler = work.__globals__.get("on_request")
 
     def resume(self, pending: Pending) -> None:
-        """Resume the job if `pending` is what it is waiting for, and renew its allowance."""
+        """Resume the job once the awaited operation `pending` has completed. The count of
+        operations that the job may start without waiting begins again.
+        """
         if pending is self.awaited:
             self._count_at_resume = self.operation_count
         super().resume(pending)

@@ -24,7 +24,7 @@ class PolicyTasks:
     def set_handlers(
         self, on_start: Sequence[TaskHandler], on_event: Mapping[str, Sequence[TaskHandler]]
     ) -> None:
-        """Replace the handlers; those that are running continue."""
+        """Install a policy's `on_start` and `on_event` handlers; running ones are not stopped."""
         self._on_start, self._on_event = on_start, on_event
 
     def run_start_handlers(self) -> None:
@@ -34,7 +34,7 @@ class PolicyTasks:
             HandlerRun(self._worker, handler.__name__).start(handler)
 
     def on_event(self, message: bytes) -> None:
-        """Start the handlers for an event, which is in the webhook's JSON format."""
+        """Start the policy's `on_event` handlers for an event, given as the webhook's JSON."""
         for handler in self._on_event.get(orjson.loads(message)["type"], ()):
             run = HandlerRun(self._worker, handler.__name__)
             run.start_with(handler, orjson.loads(message))  # each handler may change its copy
@@ -48,7 +48,7 @@ class HandlerRun(Task):
         self._name = name
 
     def start_with(self, handler: TaskHandler, argument: object) -> None:
-        """Run a handler that takes a second argument."""
+        """Start the coroutine `handler(server, argument)`, such as an `on_event` handler."""
         self.start(lambda task: handler(task, argument))
 
     def log_context(self) -> dict[str, object]:

@@ -340,7 +340,7 @@ class Request(ProxyRequest, Server):
 
     @property
     def other_side(self) -> OtherSide:
-        """The other party of this in-dialog request."""
+        """The recipient of this in-dialog request, that is, the other party of the call."""
         return OtherSide(self.worker, self._dialog(), self.relay_state)
 
     @property
@@ -628,7 +628,9 @@ class AuthorizeAwaitable:
 def follow_if_redirected(
     request: Request, outcome: Outcome | GatewayResult, max_redirects: int
 ) -> Pending | Coroutine[Any, Any, Outcome | GatewayResult]:
-    """Return an awaitable that follows a 3xx; after a 2xx it is complete, to spare a coroutine."""
+    """Return an awaitable that follows the redirect if `outcome` is a 3xx response. After a 2xx the
+    awaitable is already complete, which avoids creating a coroutine.
+    """
     if not 200 <= getattr(outcome, "status", 0) < 300:  # a wrong argument fails when awaited
         return follow_redirect(request, outcome, max_redirects)
     answered = Pending()
@@ -646,7 +648,7 @@ def has_identity_headers(message: Message) -> bool:
 
 
 def authenticate_at_once(request: Request, realm: bytes | None, www: bool | None, own: bool) -> Any:
-    """Mark `authorize` as awaited, and return its result if that needs no coroutine.
+    """Try to authenticate a request synchronously, for a policy that awaits `authorize`.
 
     The result is the user if the digest fast path accepts the request, None if the request had no
     credentials and was challenged, and `NotImplemented` if `authenticate` must decide.

@@ -244,4 +244,4 @@ class Server(_Runner):
 
 
 class Task(Server, PolicyRunner):
-    """A run of a policy function that has no request, such as a timer or a password lookup."""
+    """One run of a policy function that has no request, such as a periodic job."""

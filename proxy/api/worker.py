@@ -31,7 +31,9 @@ def create_worker_context(
     resolve: Resolve,
     timer_c: float,
 ) -> WorkerContext:
-    """Return a context whose policies receive `Request`; the caller adds configured features."""
+    """Create a worker's `WorkerContext` with only the features that are always enabled. The calling
+    code then adds the configured ones.
+    """
     worker = WorkerContext(
         layer, signer, identity, location, rules, counters, log, resolve, timer_c, Request
     )

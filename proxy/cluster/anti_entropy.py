@@ -102,7 +102,9 @@ class AntiEntropy:
 
     @property
     def is_transferring_snapshot(self) -> bool:
-        """True while a snapshot is being sent or received, so that a peer waits for this node."""
+        """True while this node is sending a data snapshot to a peer or receiving one from a
+        peer.
+        """
         return self.incoming_snapshot is not None or self.outgoing_snapshot is not None
 
     @property
@@ -132,7 +134,8 @@ class AntiEntropy:
         return f"synced: {self.unsynced_reason}" if self.unsynced_reason else "synced"
 
     def declare_baseline(self, reason: str) -> None:
-        """Declare this node's data a complete copy of the cluster's data, and log `reason`.
+        """Mark this node's replicated data as a complete copy of the cluster's data, and log
+        `reason`.
 
         Called after a complete snapshot, on a seed node that found no peer to copy from, and on an
         operator's command.

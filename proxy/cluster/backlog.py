@@ -1,4 +1,5 @@
-"""Replication backlog: the keys of recent local changes, in order (R10).
+"""Replication backlog: the keys of recently changed local records, in the order of the changes
+(R10).
 
 It stores keys rather than values, so a frequently changed record is sent only once.
 

@@ -137,7 +137,9 @@ class Cluster:
             handler(link, frame, now, wall)
 
     def _relay(self, frame: Frame, now: int) -> None:
-        """Relay a frame between two other nodes, over at most one hop."""
+        """Forward a cluster frame from one peer to another peer that it cannot reach directly. A
+        frame is relayed at most once.
+        """
         known = frame.destination in self.links and frame.kind not in (
             FrameKind.BEAT,
             FrameKind.BYE,
@@ -425,7 +427,9 @@ class Cluster:
         self.settings = self.anti_entropy.settings = replace(self.settings, seed=seed)
 
     def set_table_replication(self, table: int, enabled: bool, now: int) -> None:
-        """Enable or disable replication of a table, both ways (clusterer_set_cap_status)."""
+        """Enable or disable sending and receiving a table's changes
+        (`clusterer_set_cap_status`).
+        """
         disabled = self.replication.disabled_tables
         if enabled and table in disabled:
             disabled.discard(table)

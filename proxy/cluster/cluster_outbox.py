@@ -29,7 +29,7 @@ class ClusterOutbox:
     def send_frame(
         self, link: PeerLink, kind: FrameKind, sequence: int, body: bytes, body_crc: int = -1
     ) -> None:
-        """Queue a frame for a peer through its current next hop; drop it if there is none."""
+        """Queue a cluster frame for a peer; drop the frame if there is no route to that peer."""
         if link.next_hop:
             self._queue_frame(
                 link.next_hop, DATA_CHANNEL, kind, link.peer, sequence, body, body_crc

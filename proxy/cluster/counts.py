@@ -128,12 +128,16 @@ class ClusterWideCounts:
             self._drop_peer_counts(node, [key for key in peer_counts.counts if key[0] == kind])
 
     def drop_node_counts(self, node: int) -> None:
-        """Discard a node's counts because it has left or another node now handles its calls."""
+        """Discard a peer's dialog profile and rate-limit counts, because the peer has left the
+        cluster or another node now handles its calls.
+        """
         if node in self._counts_by_peer:
             self._drop_peer_counts(node, list(self._counts_by_peer[node].counts))
 
     def expire_peer_counts(self, now: int) -> None:
-        """Discard the peer counts that were not refreshed in time."""
+        """Discard the dialog profile and rate-limit counts that peers have not refreshed in
+        time.
+        """
         for node, peer_counts in self._counts_by_peer.items():
             expired = [
                 n for n, entry in peer_counts.counts.items() if now - entry[2] >= self.expire_ms
@@ -147,7 +151,8 @@ class ClusterWideCounts:
             self._changed_peer_counts[node, kind, name] = None
 
     def drain_peer_updates(self, limit: int, now: int) -> list[tuple[int, int, bytes, int]]:
-        """Return up to `limit` counts received from peers that have not been returned yet.
+        """Return up to `limit` dialog profile and rate-limit counts that have arrived from peers
+        since the previous call.
 
         Each entry is (node, kind, name, count). Counts whose value changed come before those that
         were only refreshed.

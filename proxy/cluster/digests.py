@@ -76,7 +76,9 @@ def digest_bucket_index(table: int, key: bytes) -> int:
 
 
 def _record_checksum(key_hash: int, live_hash: int, tombstone_hash: int) -> int:
-    """Return a record's contribution to its bucket's checksum, or 0 for an absent record."""
+    """Return the checksum of one replicated record, or 0 if the record does not exist. The checksum
+    of a bucket of records is the sum of these values.
+    """
     return mix64(key_hash ^ live_hash ^ mix64(tombstone_hash)) if live_hash or tombstone_hash else 0
 
 
@@ -108,7 +110,7 @@ class AntiEntropyDigests:
         return self.update_by_hash(hash_bytes(key, table), live_hash, tombstone_hash, static_hash)
 
     def prefetch(self, name: int) -> int:
-        """Prefetch a record's content hash into the CPU cache; `name` is its key hash."""
+        """Prefetch the stored content hash of the record with this key hash into the CPU cache."""
         self._live_fingerprints.prefetch(name)
         return 0
 
@@ -183,7 +185,9 @@ class AntiEntropyDigests:
 
     @property
     def bucket_checksums(self) -> bytes:
-        """The checksums of all buckets, as little-endian 64-bit integers."""
+        """The checksum of each bucket (group) of replicated records, packed as little-endian 64-bit
+        integers.
+        """
         return bytes(self._bucket_checksums)
 
     @property
@@ -193,7 +197,7 @@ class AntiEntropyDigests:
 
     @property
     def tombstone_record_count(self) -> int:
-        """The number of records that contain a tombstone."""
+        """The number of replicated records that contain a tombstone (deletion marker)."""
         return len(self._tombstone_fingerprints)
 
     def differing_buckets(self, peer_checksums: bytes) -> bytes:

@@ -91,7 +91,9 @@ class FingerprintTable:
         return 0
 
     def _delete_entry(self, offset: int) -> None:
-        """Delete the entry at `offset`, shifting later ones back so lookups find them."""
+        """Delete the hash table entry at `offset`, and move colliding entries into the gap so that
+        lookups still find them.
+        """
         p = self._entries
         hole = offset // ENTRY_BYTES
         index = hole

@@ -155,7 +155,9 @@ def decode(data: bytes) -> Frame:
 
 
 def encode_records(head: bytes, records: list[Record]) -> bytes:
-    """Return a frame body made of `head`, the record count and each (table, key, body)."""
+    """Encode replicated records, each given as (table, key, body), into a cluster frame body that
+    starts with `body_prefix`.
+    """
     draft = BytesBuilder()
     draft.add(head)
     draft.add(len(records).to_bytes(4, "little"))
@@ -165,7 +167,7 @@ def encode_records(head: bytes, records: list[Record]) -> bytes:
 
 
 def append_frame_record(buffer: BytesBuilder, table: int, key: bytes, body: bytes) -> int:
-    """Append one encoded record to `buffer`."""
+    """Append one replicated record (table ID, key and body) to the frame body in `buffer`."""
     offset = buffer.length
     buffer.add(_EMPTY_RECORD_HEADER)
     p = buffer.buffer

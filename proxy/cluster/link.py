@@ -1,4 +1,4 @@
-"""Replication link to one peer: the progress of the change stream in each direction.
+"""Replication link to one peer: which record changes have been sent to it and received from it.
 
 The receiving direction is a state machine with these states:
 
@@ -22,7 +22,7 @@ MAX_UNANSWERED_REQUESTS = 8
 
 
 class LinkState(IntEnum):
-    """State of receiving a peer's change stream."""
+    """The state in which this node is receiving a peer's replicated record changes."""
 
     DOWN = 0
     GREETING = 1
@@ -55,7 +55,9 @@ LINK_TRANSITIONS = {
 
 
 class LinkReceiver:
-    """Receive side of a link: this node's state and position in a peer's change stream."""
+    """The receiving side of replication with one peer: how many of the peer's record changes this
+    node has applied.
+    """
 
     def __init__(self) -> None:
         self.state = LinkState.DOWN
@@ -69,7 +71,7 @@ class LinkReceiver:
         self.quarantined_version = 0  # version that was too far ahead of the local clock, or 0
 
     def handle_event(self, event: LinkEvent) -> LinkState:
-        """Apply an event to the state machine and return the new state."""
+        """Update the state of replication from the peer for an event, and return the new state."""
         self.state = LINK_TRANSITIONS[self.state][event]
         self.has_missed_changes |= event == LinkEvent.CHANGES_MISSED
         if self.state == LinkState.FOLLOWING:
@@ -96,7 +98,9 @@ class LinkReceiver:
 
 
 class LinkSender:
-    """Send side of a link: the peer's acknowledged position and the frames in flight."""
+    """The sending side of replication with one peer: which record changes were sent and which the
+    peer has acknowledged.
+    """
 
     def __init__(self, timers: ClusterTimers, window: int) -> None:
         self.timers = timers
@@ -129,7 +133,9 @@ class LinkSender:
         self._in_flight_end_positions.clear()
 
     def may_send(self, backlog_head: int) -> bool:
-        """Return True if there are unsent changes and the send window has room."""
+        """Return True if there are record changes to send to the peer and the limit on
+        unacknowledged frames allows another frame.
+        """
         return (
             self.is_started
             and self.sent_position < backlog_head
@@ -239,7 +245,7 @@ class PeerLink:
 
     @property
     def is_idle(self) -> bool:
-        """True if replication with this peer has nothing to do.
+        """True if no replication work is pending for this peer.
 
         That lasts until a cluster frame arrives or the route to the peer changes.
         """

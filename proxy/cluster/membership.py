@@ -40,7 +40,9 @@ class Membership:
         self.set_peers(peers, {})
 
     def set_peers(self, peers: tuple[int, ...], priorities: dict[int, int]) -> None:
-        """Replace the list of peers. Among equal routes, the lower priority value is preferred."""
+        """Replace the list of cluster peers. If several peers can relay frames to a node, the one
+        with the lowest value in `priorities` is chosen.
+        """
         known = self.peers
         order = sorted(peers, key=lambda peer: (priorities.get(peer, DEFAULT_NODE_PRIORITY), peer))
         self.peers = {peer: known.get(peer) or Peer(peer) for peer in order}
@@ -102,7 +104,7 @@ class Membership:
         return last_heartbeat is None or last_heartbeat.is_node_enabled
 
     def allowed_clock_lead_ms(self, node: int, max_lead_ms: int) -> int:
-        """Return how many milliseconds the timestamp of a peer's record may be in the future.
+        """Return how many milliseconds ahead of the local clock a peer's record timestamp may be.
 
         The normal limit is `max_lead_ms`. If the peer's clock is correct now, the limit is raised
         to accept records that it wrote while its clock was ahead. Their timestamps will never

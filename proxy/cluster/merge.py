@@ -82,7 +82,7 @@ class WholeRecordCodec(RecordCodec):
         """Return the record `body` unchanged, or None if the record can be deleted.
 
         It can be deleted if it has expired, or if it is a tombstone with a version below
-        `tombstone_cutoff`. A record written by another node is kept for `replica_expiry_grace_s`
+        `tombstone_cutoff`. A record written by another node is kept for `grace_s`
         extra seconds.
         """
         version, origin, flags, _, expires = RECORD_HEADER_STRUCT.unpack_from(body)

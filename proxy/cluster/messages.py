@@ -410,7 +410,9 @@ class ClusterHeartbeat(NamedTuple):
 
     @classmethod
     def _decode_tags(cls, body: bytes, offset: int) -> tuple[tuple[tuple[str, int, int], ...], int]:
-        """Return the sharing tags at `offset`, and the offset after them."""
+        """Decode the sharing tags at `offset` in a heartbeat body; return them and the next
+        offset.
+        """
         count = int.from_bytes(read_bytes(body, offset, 2), "little")
         if count > bounds.MAX_SHARING_TAGS:
             raise BadFrame(f"a node with {count} sharing tags")

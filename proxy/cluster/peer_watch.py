@@ -45,7 +45,7 @@ class PeerWatch:
 
     @property
     def peers_hash(self) -> int:
-        """A number that changes with the set of peers."""
+        """A hash of the peers' node IDs, used to detect a change in the cluster's membership."""
         return crc32(repr(sorted(self.cluster.links)).encode())
 
     @property
@@ -55,7 +55,9 @@ class PeerWatch:
         return len(links) > 0 and all(map(self._is_caught_up, links))
 
     def is_heartbeat_late(self, now: int) -> bool:
-        """Return True if a peer that still counts as up has missed its last heartbeats."""
+        """Return True if a peer's heartbeats are overdue although it has not been declared down
+        yet.
+        """
         cluster = self.cluster
         due = now - LATE_HEARTBEATS * cluster.settings.timers.heartbeat_ms
         return self.wait_ms > 0 and any(

@@ -20,7 +20,8 @@ class ChannelDemand(NamedTuple):
 
     @property
     def reserved_channels(self) -> int:
-        """The number of a gateway's channels that this node holds: its quota, or its calls if more.
+        """The number of gateway channels that this node holds: the larger of its quota and its
+        active calls.
 
         These channels cannot be assigned to other nodes.
         """
@@ -58,7 +59,9 @@ def compute_grantable_quotas(channels: int, demands: Sequence[ChannelDemand]) ->
 
 
 def _needs_more_quota(demand: ChannelDemand, quota: int) -> bool:
-    """Return True if `quota` would give the node significantly more free channels."""
+    """Return True if a new gateway channel quota of `quota` would give a node significantly more
+    free channels than it has now.
+    """
     free = quota - demand.active_calls
     return free > demand.free_channels and (
         demand.rejected_calls > demand.free_channels or free > 2 * demand.free_channels

@@ -77,7 +77,7 @@ class PeerQuotaState:
     assignments: dict[bytes, QuotaAssignment] = field(default_factory=dict)
 
     def on_report(self, message: QuotaReportMessage) -> None:
-        """Store a quota report from the peer, ignoring entries with an older serial number."""
+        """Store the gateway channel usage that the peer has reported, ignoring outdated entries."""
         self.leader, self.leader_epoch = message.leader, message.leader_epoch
         self.gateway_count = max(self.gateway_count, message.gateway_count)
         for gateway in message.gateways:
@@ -97,7 +97,9 @@ class PeerQuotaState:
         return is_led and len(self.reports) >= min(self.gateway_count, bounds.MAX_GATEWAYS)
 
     def has_pending_assignment(self, gateway_name: bytes) -> bool:
-        """Return True if the peer has not yet confirmed its last assignment for a gateway."""
+        """Return True if the peer has not yet confirmed the channel quota last assigned to it for a
+        gateway.
+        """
         assignment = self.assignments.get(gateway_name)
         return (
             assignment is not None
@@ -129,7 +131,9 @@ class PeersByReachability(NamedTuple):
 
 
 class QuotaAllocator:
-    """The leader's allocator, which divides gateway channels among the nodes."""
+    """Divides each gateway's concurrent call limit among the cluster nodes; runs on the leader
+    node.
+    """
 
     def __init__(self, node: int, outbox: ClusterOutbox, links: dict[int, PeerLink]) -> None:
         self.node = node

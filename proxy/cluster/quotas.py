@@ -216,7 +216,9 @@ class QuotaCoordinator:
         )
 
     def _assign_quotas(self, gateway_names: Iterable[bytes], now: int) -> None:
-        """Assign quotas for the named gateways, provided that every node's quota is known."""
+        """Divide the call limits of the named gateways among the cluster nodes. Do nothing while
+        any node's current quota is unknown.
+        """
         peer_groups = PeersByReachability([], [], [])
         for number, link in self.links.items():
             peer = self._peers.get(number)

@@ -113,7 +113,7 @@ class Replication:
         self.scan_cursor = cursor if cursor else -1
 
     def negotiate_optional_tables(self, now: int) -> None:
-        """Exclude from replication the optional tables that a reachable node does not support."""
+        """Stop replicating the tables that a reachable peer's software version does not support."""
         known = [link.optional_tables for link in self.links.values() if link.next_hop]
         hidden = {
             table
@@ -155,7 +155,9 @@ class Replication:
         return taken >= CHANGE_BATCH_SIZE
 
     def _send_batches(self, link: PeerLink, now: int) -> bool:
-        """Send the batches that a peer's window allows; return True if more are ready to send."""
+        """Send pending record changes to a peer, up to its limit of unacknowledged frames. Return
+        True if more can be sent at once.
+        """
         sending = link.sender
         if sending.check_retransmit_timeout(now) and link.next_hop:
             sending.rewind_for_retransmit(sending.acked_position, now)
@@ -332,7 +334,9 @@ class Replication:
         self.outbox.send_frame(link, FrameKind.WELCOME, 0, welcome.encode())
 
     def _incompatibility_reason(self, hello: Hello) -> str:
-        """Return why a HELLO's sender cannot replicate with this node, or "" if it can."""
+        """Return why the peer that sent this HELLO frame cannot replicate with this node, or "" if
+        it can.
+        """
         tables = tuple(sorted(self.settings.tables))
         if hello.replicated_tables != tables:
             return f"it keeps the tables {hello.replicated_tables} and we {tables}"
@@ -410,7 +414,9 @@ class Replication:
         link.is_ack_pending = True
 
     def validate_records(self, records: list[Record]) -> None:
-        """Validate all records before any is applied; raise `BadFrame` if one is malformed."""
+        """Validate the records received from a peer before any is stored; raise `BadFrame` if one
+        is malformed.
+        """
         forms = self.store.codecs
         for table, key, body in records:
             form = forms.get(table)

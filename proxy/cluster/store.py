@@ -58,7 +58,8 @@ class ReplicatedTables(Protocol):
         """
 
     def scan_records(self, cursor: int, limit: int) -> tuple[list[Record], int]:
-        """Return about `limit` records from `cursor` on, and the next cursor.
+        """Return the next batch of about `limit` records in a scan of all replicated tables, and
+        the cursor at which to continue.
 
         Cursor 0 marks both the start and the end. A record that changes during the scan may be
         missed, but the change ring reports it.

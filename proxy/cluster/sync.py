@@ -74,7 +74,7 @@ def _filter_by_bucket(records: list[Record], bucket_mask: bytes) -> list[Record]
 
 
 def count_records_fitting_frame(records: list[Record]) -> int:
-    """Return the number of leading records that fit into one snapshot frame."""
+    """Return how many records from the start of `records` fit into one snapshot frame."""
     size = 0
     taken = 0
     for _, key, body in records:

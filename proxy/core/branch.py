@@ -95,7 +95,9 @@ class Branch(TransactionUser):
     """One branch of a fork: a target, its resolved addresses and the client transaction."""
 
     def init_branch(self, fork: BranchOwner, target: Target, breadth: int) -> None:
-        """Initialise the branch; this is cheaper than passing arguments to `__init__`."""
+        """Initialise a new branch to `target`; this is faster than passing arguments to
+        `__init__`.
+        """
         self.target = target
         self.status = 0
         self.outgoing_cseq = 0  # the outgoing CSeq if it differs from the incoming one, else 0
@@ -151,7 +153,7 @@ class Branch(TransactionUser):
             context.on_unusable_response(self, response, error, now)
 
     def on_resolved(self, dns_result: NextHopResult) -> None:
-        """Pass the DNS result to the fork."""
+        """Pass the result of the DNS lookup for this branch's target to the fork."""
         context = self.fork  # local reference: the call below may release it
         if context is not None and self.state == LOCATING:
             context.on_branch_resolved(self, dns_result)
@@ -276,7 +278,7 @@ def merge_challenge_headers(chosen: Message, other_responses: Sequence[Message])
 
 
 def responder_nat_address(response: Message, target: Target, destination: Address) -> bytes:
-    """Return the address behind which a responding phone is reached, for NAT traversal.
+    """Return the real (NAT) address of the user agent that sent a response.
 
     `destination` is the address that the request was sent to. The result is empty if the Contact of
     the response is reachable as it is.
@@ -317,6 +319,6 @@ def _uri_matches_address(uri: bytes, address: Address) -> bool:
 
 
 def suppress_challenge(branch: Branch) -> None:
-    """Replace a branch's 401 or 407 with a local 503, so that the caller is not challenged."""
+    """Replace a branch's 401, 407 or 3xx with a local 503, so that it never reaches the caller."""
     branch.response = None
     branch.status = 503

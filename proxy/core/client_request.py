@@ -72,7 +72,7 @@ class ClientRequest(TransactionUser):
 
     @property
     def is_in_flight(self) -> bool:
-        """True if a client transaction with this branch and method already exists."""
+        """True if this request has already been sent, and its client transaction still exists."""
         return (
             self.worker.transaction_layer.find_client_transaction(self.branch, self.method)
             is not None

@@ -1,4 +1,4 @@
-"""Requests that are forwarded with another CSeq number than they arrived with."""
+"""Changes the CSeq number of a forwarded request, and restores it in the responses."""
 
 from __future__ import annotations
 

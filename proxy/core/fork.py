@@ -73,7 +73,7 @@ class ForkOwner(TransactionUser):
         """Handle the success of the fork, after its first 2xx was forwarded."""
 
     def on_peer_takeover(self) -> None:
-        """Handle the takeover of the request by another node."""
+        """Stop handling the request, because another cluster node has taken over its call."""
 
 
 class Fork(ResponseContext):
@@ -130,7 +130,7 @@ class Fork(ResponseContext):
         self._start_next_group(now)
 
     def start_single_target(self, target: Target, now: float) -> None:
-        """Start a branch to a single target; a shortcut for `start` in the common case."""
+        """Forward the request to a single target; a fast path for `start`."""
         breadth = self.relay.max_breadth()
         self.open_branches += 1
         if breadth < self.open_branches:
@@ -139,7 +139,8 @@ class Fork(ResponseContext):
             self.start_branch(target, breadth, now)
 
     def _start_next_group(self, now: float) -> None:
-        """Start the branches of the next q group, each with an equal share of Max-Breadth.
+        """Start the branches to the untried targets with the highest q, sharing Max-Breadth
+        equally.
 
         If the request has spiralled, the serial groups share the breadth too, because bindings that
         point at each other multiply requests in serial forking just as in parallel forking.
@@ -158,7 +159,9 @@ class Fork(ResponseContext):
             self.start_branch(target, breadth // len(group), now)
 
     def _fail_max_breadth(self, target: Target, now: float) -> None:
-        """Fail a target with 440 because Max-Breadth is used up (RFC 5393 §5.3.3.3)."""
+        """Fail a target with 440 because Max-Breadth allows no further branch (RFC 5393
+        §5.3.3.3).
+        """
         branch = self.add_branch(target, 0)
         self.close_branch(branch, 440, None, now)
 
@@ -406,7 +409,9 @@ class Fork(ResponseContext):
             self.close_branch(branch, status, None, now)
 
     def _try_next_address(self, branch: Branch, now: float) -> bool:
-        """Fail over to the next address as a new transaction (RFC 3263 §4.3); False if none."""
+        """Retry a branch at its target's next DNS address (RFC 3263 §4.3); False if there is
+        none.
+        """
         if branch.attempt + 1 >= len(branch.addresses) or branch.is_abandoned or self.final_status:
             return False
         branch.attempt += 1
@@ -464,7 +469,7 @@ class Fork(ResponseContext):
         self._report_branch_ended(branch, message)
 
     def _report_branch_ended(self, branch: Branch, message: Message | None) -> None:
-        """Report an ended INVITE branch to dialog tracking (for BLF) while the fork continues."""
+        """Tell dialog tracking that one INVITE branch has ended while others go on, for BLF."""
         if self.dialog_observer is not None and self.is_invite and not self.final_status:
             self.dialog_observer.on_branch_ended(self, branch, message)
 
@@ -547,7 +552,7 @@ class Fork(ResponseContext):
             self._cancel_open_branches(now)
 
     def drop_if_taken_over(self) -> bool:
-        """Drop the fork and return True if another worker or node has taken over its call."""
+        """Discard this fork and return True if another worker or node has taken over its call."""
         if (
             self.dialog_observer is None
             or self.final_status
@@ -640,7 +645,9 @@ class Fork(ResponseContext):
             user.on_peer_takeover()
 
     def time_out_open_branches(self, now: float) -> None:
-        """Handle the expiry of the policy's timeout."""
+        """Give up all unanswered branches, because the timeout that the policy gave `relay`
+        expired.
+        """
         if self.final_status or (
             self.dialog_observer is not None and self.dialog_observer.delay_ring_timeout(self)
         ):
@@ -649,7 +656,7 @@ class Fork(ResponseContext):
             self.expire_open_branches(now, False)
 
     def expire_open_branches(self, now: float, awaits_487: bool) -> None:
-        """Give up all open branches with 408, and cancel those of an INVITE.
+        """Fail all unanswered branches with 408, and send CANCEL on those of an INVITE.
 
         With `awaits_487`, a branch that has had a provisional response is only cancelled. It stays
         open until its final response.
@@ -698,7 +705,9 @@ class Fork(ResponseContext):
             self._cancel_branch(branch, now)
 
     def abandon_branch(self, branch: Branch, now: float) -> None:
-        """Abandon a branch that CANCEL did not end (§9.1); a late 2xx is forwarded statelessly."""
+        """Stop waiting for a branch that sent no final response after CANCEL (RFC 3261 §9.1). A
+        late 2xx is then forwarded statelessly.
+        """
         if self.drop_if_taken_over():
             return
         client = branch.client_transaction

@@ -141,7 +141,7 @@ class HeaderChanges:
         return found
 
     def adds(self, header: int) -> bool:
-        """Return True if a line with this header ID has been added."""
+        """Return True if the changes add a line of the header with the ID `header`."""
         for line in self.lines:  # noqa: SIM110 - no closures in cpdef
             if _line_header_id(line) == header:
                 return True

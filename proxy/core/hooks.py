@@ -36,9 +36,7 @@ class StoredInviteReplay(Protocol):
     """
 
     def next_branch(self) -> Any:
-        """Return the first stored branch of the policy's next `relay()` call, when resuming an
-        INVITE.
-        """
+        """Return the first stored branch that the policy's next `relay()` call will restore."""
 
     def restore_relay(self, targets: list[Target] | None) -> None:
         """Restore the stored branches of the policy's next `relay()` call, without sending them
@@ -53,7 +51,7 @@ class StoredInviteReplay(Protocol):
         """
 
     def cancel_later(self, reason: bytes) -> None:
-        """Cancel the request once its branches are restored."""
+        """Remember a CANCEL for a resumed INVITE, and apply it once the branches are restored."""
 
 
 class Feature:
@@ -63,7 +61,9 @@ class Feature:
     """
 
     def attach_hooks(self, features: Features) -> None:
-        """Subscribe this feature to each hook that its class overrides."""
+        """Add this feature to the worker's subscriber list of each hook method that it
+        overrides.
+        """
         for name in HOOKS:
             if getattr(type(self), name) is not getattr(Feature, name):
                 setattr(features, name, (*getattr(features, name), self))
@@ -71,9 +71,7 @@ class Feature:
     # -- a request is received --------------------------------------------------------------------
 
     def on_foreign_route(self, request: Any) -> None:
-        """Hook for a request whose Route header lacks the signature that this server adds for a
-        dialog.
-        """
+        """Handle a request whose Route header lacks this server's signature for a dialog."""
 
     def on_in_dialog_request(self, relay: Relay, policy: Handler) -> Handler:
         """Choose the coroutine function that routes an in-dialog request.
@@ -94,7 +92,9 @@ class Feature:
     # -- a REGISTER is saved ----------------------------------------------------------------------
 
     def save_registration(self, request: Any) -> bool:
-        """Return True if the feature stores the bindings and responds, instead of the registrar."""
+        """Handle a REGISTER in place of the registrar; return False to leave it to the
+        registrar.
+        """
         return False
 
     def delay_register_response(self, request: Any, result: RegisterResult) -> bool:
@@ -113,7 +113,9 @@ class Feature:
         return False
 
     def is_challenge_response(self, request: Message, source: Address, now_ms: int) -> bool:
-        """Return True if a REGISTER responds to a recent challenge; overload control favours it."""
+        """Return True if a REGISTER carries credentials for a recent digest challenge. Such a
+        request has priority under overload.
+        """
         return False
 
     def is_trusted(self, address: Address) -> bool:
@@ -142,7 +144,7 @@ class Feature:
         return False
 
     def find_target(self, relay: Relay) -> Target | None:
-        """Return the target that this feature has encoded in this server's Route entry.
+        """Return the target that this feature encoded as a token in this server's own Route entry.
 
         This applies to an initial request. Return None if the entry has no token of this feature.
         """
@@ -163,7 +165,7 @@ class Feature:
     # -- a fork starts and ends -------------------------------------------------------------------
 
     def before_relay(self, request: Any, targets: list[Target] | None) -> None:
-        """Hook that runs just before the policy forwards a request to `targets`.
+        """Inspect or change a request just before the policy forwards it to `targets`.
 
         If the feature sends a final response here, the request is not forwarded.
         """
@@ -173,8 +175,7 @@ class Feature:
         return None
 
     def on_long_wait(self, relay: Relay, deadline: int) -> bytes:
-        """Hook for an INVITE that has been ringing for a second and whose timeout expires at
-        `deadline`.
+        """Handle an INVITE that has been ringing for a second and will time out at `deadline`.
 
         A feature can use it to store the request for crash recovery. To be notified when the
         ringing is over, return a key; `on_wait_ended` is then called with that key. Otherwise
@@ -183,13 +184,13 @@ class Feature:
         return b""
 
     def on_wait_ended(self, key: bytes) -> None:
-        """Hook that runs when an INVITE reported to `on_long_wait` is no longer waiting.
+        """Handle the end of ringing for an INVITE that was reported to `on_long_wait`.
 
         `key` is the value that `on_long_wait` returned for that INVITE.
         """
 
     def on_fork_failed(self, request: Any, fork: Any, now: float) -> bool:
-        """Hook that runs when all branches of a forwarded request have failed.
+        """Handle the failure of all branches of a forwarded request.
 
         Return True if the feature has started a new attempt, for example with credentials.
         """
@@ -201,7 +202,9 @@ class Feature:
     # -- a branch to a contact with push parameters starts and ends -------------------------------
 
     def delay_branch(self, branch: Branch, now: float) -> bool:
-        """Return True to keep the branch from being sent; the feature then starts or closes it."""
+        """Return True to hold back a branch, for example until a push notification has woken the
+        phone. The feature must then start or close the branch itself.
+        """
         return False
 
     def on_branch_unreachable(self, branch: Branch, status: int, now: float) -> None:
@@ -223,7 +226,7 @@ class DialogObserver:
     """Base class of the feature that tracks dialogs; `relay.dialog` is the dialog of a request."""
 
     def attach_hooks(self, features: Features) -> None:
-        """Become the dialog observer of a worker."""
+        """Install this object as the worker's only dialog observer."""
         features.dialogs = self
 
     def find_dialog(self, relay: Relay) -> Dialog | None:
@@ -245,7 +248,7 @@ class DialogObserver:
         """
 
     def on_branches_changed(self, fork: BranchOwner) -> None:
-        """Handle a fork that has got a new branch or was cancelled by the caller.
+        """Handle a new branch of a forwarded INVITE, or the caller's CANCEL of that INVITE.
 
         This is called before the new INVITE or the CANCEL is sent.
         """
@@ -259,22 +262,26 @@ class DialogObserver:
         return False
 
     def delay_ring_timeout(self, fork: Any) -> bool:
-        """Return True if the observer handles an expired ring timeout in place of the fork."""
+        """Return True to handle an INVITE's expired ring timeout here, so that the fork does
+        nothing.
+        """
         return False
 
     def on_request_terminated(self, fork: Any, branch: Branch) -> bool:
-        """Handle a 487 on an open branch; return True if it stands for the ring timeout."""
+        """Handle a 487 on a branch; return True if it must count as a ring timeout (408)."""
         return False
 
     def guess_cancelled_branches(self, relay: Relay) -> list[tuple[Any, int]]:
-        """Return where an unreachable peer may have sent the INVITE of an unknown CANCEL.
+        """Guess where to send a CANCEL whose INVITE an unreachable cluster node has forwarded.
 
         Each item is a target, and the number of digest challenges that preceded the INVITE.
         """
         return []
 
     def may_miss_calls(self) -> bool:
-        """Return True while a peer node may have calls that have not been replicated here."""
+        """Return True while another cluster node may have calls that this node does not know
+        yet.
+        """
         return False
 
     def resume_call(self, message: Message, data: bytes, source: Address, listener: int) -> bool:
@@ -289,13 +296,15 @@ class DialogObserver:
     def on_response(
         self, fork: BranchOwner, status: int, message: Message | None, branch: Branch
     ) -> None:
-        """Handle a 1xx or 2xx response that was forwarded; the fast path may pass no `message`."""
+        """Handle a 1xx or 2xx response that was forwarded upstream. `message` is None if the fast
+        path forwarded the response without parsing it.
+        """
 
     def on_branch_ended(self, fork: BranchOwner, branch: Branch, message: Message | None) -> None:
         """Handle an INVITE branch that has ended while the caller has no final response yet."""
 
     def on_fork_succeeded(self, fork: BranchOwner) -> None:
-        """Handle the first 2xx response, just before the fork releases its request."""
+        """Handle the first 2xx response of a fork, just before the fork frees its request."""
 
     def on_fork_failed(self, fork: BranchOwner, best_branch: Branch | None) -> None:
         """Handle a fork that has ended without a 2xx response; `best_branch` is its best
@@ -341,7 +350,7 @@ class TopologyFilter:
     """
 
     def attach_hooks(self, features: Features) -> None:
-        """Become the topology filter of a worker."""
+        """Install this object as the worker's only topology hiding filter."""
         features.topology = self
 
     def restore_request(
@@ -375,7 +384,7 @@ class TopologyFilter:
         """Build the request for one branch as `Relay.build_branch_request` does, with the topology
         hidden.
 
-        This is called for a request that has `relay.hiding` set.
+        This is called for a request that has `relay.topology_hiding` set.
         """
         raise NotImplementedError("only a topology filter sets relay.hiding")
 
@@ -399,6 +408,6 @@ _NO_FILTER = TopologyFilter()
 
 
 def get_topology_filter(worker: WorkerContext) -> TopologyFilter:
-    """Return the topology filter of a worker, or one that changes nothing."""
+    """Return the worker's topology hiding filter, or a no-op filter if none is installed."""
     installed = worker.features.topology
     return _NO_FILTER if installed is None else installed

@@ -138,7 +138,7 @@ class ServerIdentity:
             self._uri_cache[uri.raw] = uri
 
     def is_local_user_uri(self, uri: Uri) -> bool:
-        """Return True if a URI's host is local, so that its sender claims to be a local user."""
+        """Return True if a URI has a local domain or address, and so names a local user."""
         return self.domains.is_local_host(uri.host) or self.is_ours(uri)
 
     def listener_of_route(self, uri: Uri, fallback: int) -> int:
@@ -151,7 +151,7 @@ class ServerIdentity:
         return found
 
     def contact_address(self, listener: int, name: bytes) -> bytes:
-        """Return the address that stands for a listener in a Contact, as a URI without `sip:`.
+        """Return a listener's advertised address for a Contact header, as a URI without `sip:`.
 
         If the host name `name` is given, it replaces the listener's advertised host and port.
         """
@@ -196,7 +196,9 @@ class ServerIdentity:
         return self.find_listener_with_route(address, inbound_listener)
 
     def find_listener_with_route(self, address: Address, preferred: int) -> int:
-        """Return a listener with a route to `address`, `preferred` if possible; -1 if none."""
+        """Return the index of a listener with an IP route to `address`, or -1 if none fits. The
+        listener `preferred` is used if possible.
+        """
         found = self.find_compatible_listener(address, preferred)
         if self.routable_listeners is None or found < 0:
             return found

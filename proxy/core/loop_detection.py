@@ -40,7 +40,7 @@ def has_looped(relay: Relay, source: Address) -> bool:
 
 
 def _is_same_sender(earlier_via: Via, current_via: Via, source: Address) -> bool:
-    """Return True if a looping request came from the same sender as on its earlier pass.
+    """Return True if a request that returns to this server has the same sender as before.
 
     `earlier_via` is the sender's Via on that pass, and `current_via` its Via on this one.
     """

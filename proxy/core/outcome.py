@@ -33,7 +33,7 @@ class Outcome(Pending):
         self.stored_key = b""  # key of the stored request, for recovery by another worker
 
     def outcome(self) -> Outcome:
-        """Return the outcome itself as the value of `await`."""
+        """Return this object, which is the value of `await request.relay()`."""
         return self
 
     def end(self, status: int) -> None:

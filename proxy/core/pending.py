@@ -58,11 +58,13 @@ class Pending(TimerOwner):
         return self.outcome()
 
     def outcome(self) -> Any:
-        """Return the value of the `await` expression."""
+        """Return the operation's result, which is the value of awaiting this object."""
         return self.result
 
     def finish(self, result: Any) -> None:
-        """Set the result and resume the waiter; later calls are ignored."""
+        """Complete the operation with `result`, and resume the coroutine that awaits it. Later
+        calls are ignored.
+        """
         if self.is_done:
             return
         self.is_done = True
@@ -124,7 +126,7 @@ class PendingOperations:
 
 
 def round_timeout(seconds: float) -> float:
-    """Round a timeout to tenths of a second below FINE_TIMER_SECONDS, else to whole seconds."""
+    """Round a timeout to tenths of a second if it is short, and to whole seconds otherwise."""
     if seconds >= MAX_LOOKUP_SECONDS:
         return float(MAX_LOOKUP_SECONDS)
     if seconds >= 1 and seconds == cython.cast(cython.int, seconds):  # `round` is slow

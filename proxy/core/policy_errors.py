@@ -14,7 +14,7 @@ MAX_TRACEBACK_CHARACTERS = 2_500
 
 
 class PolicyErrors:
-    """Counts of each distinct policy error in this worker."""
+    """A counter of the exceptions that the policy has raised in this worker, by type and origin."""
 
     def __init__(self) -> None:
         self.counts: dict[tuple[object, ...], int] = {}

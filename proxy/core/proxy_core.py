@@ -77,7 +77,7 @@ class ProxyCore:
     """The entry point for all datagrams that one worker receives.
 
     It parses them and passes them to their transaction or to the policy. Messages to send are
-    queued in `worker.layer.outbox`.
+    queued in the transaction layer's `outbox`.
     """
 
     def __init__(self, worker: WorkerContext, policy: Handler) -> None:
@@ -120,7 +120,7 @@ class ProxyCore:
     def _handle_masked_datagrams(
         self, datagrams: list[tuple[int, bytes, int, bytes]], parsed: list[object], mask: int
     ) -> None:
-        """Handle those datagrams of a parsed group whose bit is set in `mask`.
+        """Handle each datagram of a batch whose bit is set in `mask`.
 
         This lets the responses of a group be handled before its requests.
         """

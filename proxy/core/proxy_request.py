@@ -49,7 +49,7 @@ class ProxyRequest(ServerRequest):
         return self._is_for_us()
 
     def _is_for_us(self) -> bool:
-        """Return `is_for_us`; faster in compiled code than the property."""
+        """Return True if the Request-URI is local; a faster form of the property `is_for_us`."""
         identity = self.worker.identity
         text = self.relay_state.request_uri
         plain = not contains_text(text, b"@")  # typical of keepalives, which reuse a few URIs
@@ -144,7 +144,7 @@ class ProxyRequest(ServerRequest):
 
     @property
     def came_by_our_route(self) -> bool:
-        """True if the request has this server's Route with a valid cookie for its dialog."""
+        """True if the request has the Route entry that this server signed for its dialog."""
         return self.own_route
 
     def lookup(self, uri: Text | None = None) -> list[Target]:
@@ -275,7 +275,9 @@ def make_request(
 def make_billed_request(
     worker: WorkerContext, invite: Message, source: Address, listener: int, user: User | None
 ) -> ProxyRequest:
-    """Create a `Request` for a server-generated INVITE that is billed to `user`."""
+    """Create the request object for an INVITE that this server generates on behalf of `user`. The
+    call is billed to that user.
+    """
     proxy_request = make_request(worker, invite, source, listener)
     proxy_request.forwarded_by = user
     return proxy_request

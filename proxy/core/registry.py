@@ -11,7 +11,8 @@ T = TypeVar("T")
 
 
 class Features:
-    """The installed features by class; each attribute lists the subscribers of one hook.
+    """The optional features that are installed in a worker, and the hooks that they subscribe to.
+    Each attribute that is named after a hook lists the features that implement it.
 
     The core reads only the hook attributes. The policy API and other features look a feature up
     by its class each time they need it, because a reload replaces some of them.

@@ -72,7 +72,7 @@ def record_branch_failure(relay: Relay, branch: Branch) -> CdrFields:
 
 
 def is_ordinary_challenge(relay: Relay, branch: Branch) -> bool:
-    """Return True if a branch ended with a 401 or 407 that the caller can respond to.
+    """Return True if a branch ended with a 401 or 407 for which the caller may have credentials.
 
     Such a challenge is not a call failure. A caller that has authenticated to this server has no
     credentials for the next hop, however. For that caller a challenge is a failure, usually of a
@@ -96,7 +96,7 @@ def _failure_details(branch: Branch) -> bytes:
 
 
 def _failure_source(relay: Relay, branch: Branch) -> bytes:
-    """Return the cause of a branch's failure: a gateway, phone, server, media or no response."""
+    """Return the CDR's `refused_by` value for a failed branch, such as "phone" or "no answer"."""
     target, client = branch.target, branch.client_transaction
     if target.provenance & PROVENANCE_DENIED:
         return FORBIDDEN_TARGET
@@ -129,5 +129,5 @@ def route_cdr_fields(relay: Relay, target: Target) -> CdrFields:
 
 
 def _truncate_cdr_field(text: bytes) -> bytes:
-    """Return as much of a value from the network as a CDR field keeps."""
+    """Truncate a value from the network to the maximum length of a CDR field."""
     return text if len(text) <= MAX_FIELD_BYTES else text[:MAX_FIELD_BYTES]

@@ -104,7 +104,9 @@ class Relay:
         self.topology_hiding: TopologyHidingState | None = None  # topology hiding state
 
     def top_via_with_received(self) -> bytes:
-        """Return the request's top Via with received and rport filled in (§18.2.1, RFC 3581)."""
+        """Return the request's top Via with the `received` and `rport` parameters filled in. See
+        RFC 3261 §18.2.1 and RFC 3581.
+        """
         if not self.top_via:
             self.top_via = top_via_with_received(self.message, self.source)
         return self.top_via
@@ -125,7 +127,7 @@ class Relay:
         self.header_changes().set_line_value(index, value)
 
     def set_request_uri(self, uri: bytes) -> None:
-        """Change the Request-URI; the loop hash stays that of the received request (R4)."""
+        """Change the Request-URI; loop detection keeps using the one that was received."""
         self.get_loop_hash()
         self.request_uri = uri
 
@@ -152,7 +154,9 @@ class Relay:
         )
 
     def fix_contact_after_nat_change(self) -> None:
-        """Rewrite the Contact of a sender whose address no longer matches its flow token."""
+        """Put the sender's real address into its Contact if its NAT mapping has changed
+        mid-dialog.
+        """
         message = self.message
         index = message.first_header_index(CONTACT)
         if index < 0 or message.method not in TARGET_REFRESH_METHODS:
@@ -407,7 +411,9 @@ class Relay:
         insert.add(b"\r\n")
 
     def add_path(self, insert: BytesBuilder, listener: int, target: Target) -> None:
-        """Add our Path; two entries if phone and registrar use different listeners."""
+        """Append this server's Path header (RFC 3327) to the header lines being built. It has two
+        entries if the phone and the registrar use different listeners.
+        """
         insert.add(b"Path: " + self.worker.identity.record_route_prefix(listener, target.our_name))
         insert.add(self.path_flow_tokens)
         if listener != self.listener:
@@ -425,7 +431,7 @@ class Relay:
         return name
 
     def _replaces_contact(self, target: Target) -> bool:
-        """Return True if the Contact sent to `target` gets this server's host name.
+        """Return True if the caller's Contact must be replaced by this server's name for `target`.
 
         The caller's real Contact must then travel in this server's Route entry, so that it can be
         restored in in-dialog requests.
@@ -537,7 +543,9 @@ class Relay:
 def _add_route_header(
     insert: BytesBuilder, routes: list[bytes], request_uri: bytes, is_strict: bool
 ) -> bytes:
-    """Write a new Route header for `routes`, and return the Request-URI to go with it."""
+    """Append a Route header with `routes` to the header lines being built. Return the Request-URI
+    to send, which changes if the next hop is a strict router.
+    """
     if is_strict:  # §16.6 step 6: a strict router expects its own URI as the Request-URI
         request_uri, routes = parse_name_addr(routes[0]).uri, [*routes[1:], b"<%b>" % request_uri]
     if routes:

@@ -178,7 +178,7 @@ class ServerRequest(PolicyRunner):
         self._fail(error.status, error.reason, headers)
 
     def _fail(self, status: int, reason: str, headers: bytes = b"") -> None:
-        """Send an error response on behalf of a failed policy, and end any fork."""
+        """Send an error response because the policy has failed, and cancel any open branches."""
         if self.replay is not None:
             self.replay.continue_without_policy()
             return
@@ -382,7 +382,7 @@ class ServerRequest(PolicyRunner):
         return outcome
 
     def start_outcome(self) -> Outcome:
-        """Return the outcome of the running `relay()`, or a new one if none is running."""
+        """Return the result object of the `relay()` in progress, or create one if there is none."""
         outcome = self.outcome
         if outcome is None or outcome.status:
             outcome = self.outcome = Outcome.__new__(Outcome)
@@ -406,7 +406,8 @@ class ServerRequest(PolicyRunner):
         return True
 
     def _reuse_fork(self) -> bool:
-        """Prepare the existing fork for another `relay()`; return False if the call is rejected.
+        """Prepare the request's existing fork for a further `relay()` call. Return False if dialog
+        tracking rejects the call.
 
         The policy's new changes are applied to the dialog, and earlier 3xx responses are no longer
         forwarded.
@@ -446,7 +447,9 @@ class ServerRequest(PolicyRunner):
         return ReplyRewriter(relay, worker.identity, self._call_on_reply)
 
     def _call_on_reply(self, reply: Reply) -> bool:
-        """Call the policy's `on_reply` for a response; return False if it raised."""
+        """Call the policy's `on_reply` handler for a response; return False if it raised an
+        exception.
+        """
         handler = self.worker.on_reply
         if handler is None:  # removed by a reload
             return True
@@ -515,7 +518,7 @@ class ServerRequest(PolicyRunner):
             self.worker.transaction_layer.abandon_transaction(self.server_transaction)
 
     def on_all_branches_failed(self, fork: Fork, now: float) -> None:
-        """Handle a failed fork: resume a waiting policy, else forward the best failure."""
+        """Resume the policy after all branches have failed, or else forward the best failure."""
         if self.is_resumed and _was_cancelled_elsewhere(fork):
             self.cancelled = fork.cancelled = True
             if self.relay_state.dialog is not None:
@@ -559,7 +562,9 @@ class ServerRequest(PolicyRunner):
             outcome.end(fork.final_status)
 
     def on_peer_takeover(self) -> None:
-        """Stop the policy and the relay, because another node has taken over the call."""
+        """Stop running the policy for this request, because another node has taken over the
+        call.
+        """
         self.dropped = self.is_handed_over = True
         self.coroutine = self.awaited = self.fork = self.replay = None
         outcome = self.outcome
@@ -687,7 +692,7 @@ class ServerRequest(PolicyRunner):
 
 
 def _was_cancelled_elsewhere(fork: Fork) -> bool:
-    """Return True if a resumed fork's callee has received the caller's CANCEL from another node.
+    """Return True if the callee of a resumed INVITE got the caller's CANCEL through another node.
 
     That is the only cause of a 487 before the ring timeout if this worker has sent no CANCEL.
     """
@@ -701,7 +706,9 @@ def _was_cancelled_elsewhere(fork: Fork) -> bool:
 
 
 def _missing_capability_headers(headers: bytes) -> bytes:
-    """Return the capability headers for a 200 to OPTIONS (RFC 3261 §11.2) not in `headers`."""
+    """Return the Allow, Accept and Supported lines that `headers` lacks, for a 200 to OPTIONS. See
+    RFC 3261 §11.2.
+    """
     if not headers:
         return CAPABILITY_HEADERS
     present = {line.partition(b":")[0].strip().lower() for line in headers.split(b"\r\n")}

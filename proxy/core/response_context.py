@@ -126,7 +126,9 @@ class ResponseContext(BranchOwner):
         self.worker.counters.add(TM_RELAYED_REPLIES, 1)
 
     def free_failure_responses(self) -> None:
-        """Free the stored failure responses, because timer C keeps branches for minutes."""
+        """Free the branches' failure responses, which would otherwise stay in memory until timer
+        C.
+        """
         for branch in self.branches:
             branch.response = None
             branch.datagram = branch.failure_response = EMPTY_BYTES

@@ -1,4 +1,6 @@
-"""Route preprocessing (RFC 3261 §16.4): removes our Route entries and verifies their cookie."""
+"""Route preprocessing (RFC 3261 §16.4): removes our Route entries and verifies their signature. The
+signature is the `k` parameter, which the code calls the cookie.
+"""
 
 from __future__ import annotations
 
@@ -114,7 +116,7 @@ def _is_own_record_route(identity: ServerIdentity, uri: Uri) -> bool:
 
 
 def _has_cookie(relay: Relay, uri: Uri) -> bool:
-    """Return True if our Route URI has a valid cookie for this dialog, in either direction."""
+    """Return True if this server's Route URI has a valid signature for the request's dialog."""
     cookie = uri.param(b"k")
     if cookie is None or len(cookie) != COOKIE_BYTES:
         return False
@@ -126,7 +128,7 @@ def _has_cookie(relay: Relay, uri: Uri) -> bool:
 
 
 def _matches_tracked_dialog(relay: Relay, did: bytes) -> bool:
-    """Return True if our Route entry has no valid cookie but belongs to a tracked dialog.
+    """Return True if a request with an unsigned Route entry still belongs to a tracked dialog.
 
     Such a dialog was created by OpenSIPS, which has no cookies, or under another secret. Knowing
     the Call-ID, both tags and the dialog ID proves membership; a dialog from OpenSIPS may have no
@@ -144,7 +146,9 @@ def _matches_tracked_dialog(relay: Relay, did: bytes) -> bool:
 
 
 def _verify_route_cookie(relay: Relay, data: bytes, offset: int, did: bytes) -> bool:
-    """Return True if the cookie at `offset` is valid for this dialog, in either direction."""
+    """Return True if the Route signature at `offset` in `data` is valid for the request's dialog.
+    The request may come from either the caller or the callee.
+    """
     message = relay.message
     signer = relay.worker.signer
     call_id = message.call_id

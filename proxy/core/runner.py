@@ -132,7 +132,7 @@ class PolicyRunner(ForkOwner):
         return True
 
     def resume(self, pending: Pending) -> None:
-        """Resume the policy if `pending` is what it is waiting for."""
+        """Resume the policy coroutine if it is waiting for the completed operation `pending`."""
         if pending is self.awaited:
             self.awaited = None
             self.resume_policy()
@@ -166,20 +166,22 @@ class PolicyRunner(ForkOwner):
         """Handle the normal return of the policy."""
 
     def on_handed_to_other_worker(self) -> None:
-        """Clean up after the policy run was handed to another worker."""
+        """Clean up after the request was passed to another worker, which runs the policy again."""
 
     def on_bad_message(self, error: BadMessage) -> None:
         """Handle a BadMessage from the policy: malformed SIP or an exceeded limit."""
         self.on_policy_error(error)
 
     def on_policy_error(self, error: BaseException) -> None:
-        """Log an exception in the policy, and clear any record of missing awaits."""
+        """Log an exception that the policy raised, and reset the check for a missing `await`."""
         self.log_policy_error(error)
         self.auth_unawaited = False
         UNAWAITED_CALLS.clear()
 
     def missing_await_error(self) -> MissingAwaitError:
-        """Return the exception that names the calls which the policy has not awaited."""
+        """Return a `MissingAwaitError` that names the API calls which the policy has not
+        awaited.
+        """
         names = ["authorize"] if self.auth_unawaited else UNAWAITED_CALLS
         return MissingAwaitError("missing await for " + ", ".join([f"{name}()" for name in names]))
 

@@ -118,9 +118,10 @@ def handle_unmatched_response(
 def _with_signed_cseq(
     worker: WorkerContext, response: Message, next_branch: bytes, origin: bytes
 ) -> Message:
-    """Undo a CSeq increase after trunk authentication that only an unreachable peer has recorded.
+    """Return a response with the caller's original CSeq, found by testing the Via branch signature.
+    This undoes the increase that an unreachable node made when it authenticated to a trunk.
 
-    The signature of our Via branch covers the caller's CSeq, so it tells which number is right.
+    The signature covers the caller's CSeq, so only the right number verifies.
     """
     for shift in range(min(MAX_CSEQ_SHIFT, response.cseq) + 1):
         restored = response_with_cseq(response, response.cseq - shift) if shift else response
@@ -157,7 +158,8 @@ def _forward_stateless_response(
 def _with_callee_contact_token(
     worker: WorkerContext, answer: Message, source: Address, listener: int
 ) -> Message:
-    """Sign a gateway's Contact into our Record-Route, because no node may have it in a record.
+    """Add a signed token for a gateway's Contact to this server's Record-Route in a 2xx. This is
+    needed if no reachable node has a dialog record with that Contact.
 
     Toll fraud protection then admits the caller's re-INVITEs to that Contact.
     """
@@ -174,7 +176,7 @@ def _with_callee_contact_token(
 
 
 def _is_forwardable_status(response: Message) -> bool:
-    """Return False for a non-INVITE 408 or 1xx other than 100 (RFC 4320 §4), else True."""
+    """Return False for a 408 or a 101 to 199 response to a non-INVITE request (RFC 4320 §4)."""
     status = response.status
     return response.cseq_method == "INVITE" or status == 100 or (status >= 200 and status != 408)
 
@@ -196,7 +198,7 @@ def _is_abandoned_branch(worker: WorkerContext, response: Message) -> bool:
 def _responder_nat_edits(
     worker: WorkerContext, response: Message, source: Address, listener: int
 ) -> tuple[tuple[int, bytes | None], ...]:
-    """Return the edits that give the caller the real address of a responder behind NAT."""
+    """Return the header edits that tell the caller the real address of a callee behind NAT."""
     if response.status >= 300 or response.cseq_method not in ("INVITE", "UPDATE"):
         return ()
     contact = remote_target(response)
@@ -337,9 +339,9 @@ def forward_stateless_request(request: ProxyRequest, rewrites_caller: bool) -> b
 
 
 def _cancel_guessed_branches(cancel: ProxyRequest, calls: DialogObserver) -> None:
-    """Send an initial INVITE's CANCEL wherever an unreachable peer may have sent the INVITE.
+    """Send a CANCEL to each target to which an unreachable node may have forwarded its INVITE.
 
-    Only a registered phone or a trusted host can cause that.
+    This is done only for a CANCEL from a registered phone or a trusted host.
     """
     if cancel.in_dialog or not cancel.is_for_us or not cancel.passes_loop_checks():
         return

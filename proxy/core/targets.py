@@ -101,7 +101,9 @@ def _addressed_aor(relay: Relay) -> bytes:
 
 
 def _local_name_from_route(relay: Relay) -> bytes:
-    """Return the host name by which the other party knows this server, from our Route."""
+    """Return the host name by which a request's recipient knows this server, read from our
+    Route.
+    """
     routes = relay.message.values(ROUTE)[: relay.drop_routes]
     uri = parse_uri(parse_name_addr(routes[-1]).uri) if routes else None
     names: dict[tuple[bytes, int], bytes] = relay.worker.identity.names
@@ -128,7 +130,7 @@ def _out_of_dialog_target(worker: WorkerContext, request: Message, request_uri: 
 
 
 def target_from_source(contact: bytes, real_address: bytes, socket: bytes) -> Target:
-    """Build a target for a phone from the address that its call came from, not its registration.
+    """Return a target for a phone at its known real address, without a location lookup.
 
     `contact` is the phone's Contact URI, `real_address` its real address, and `socket` the listener
     to send from.

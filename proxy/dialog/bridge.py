@@ -99,7 +99,9 @@ class Bridge(StoredFields):
 
     @property
     def partner(self) -> CallEnd | None:
-        """The vacated end of the other, bridged call; None if no call is bridged."""
+        """The departed party's end of the other call that is bridged to this one; None if there is
+        none.
+        """
         if not self.partner_key:
             return None
         return CallEnd(
@@ -209,7 +211,7 @@ class TransferState(StoredFields):
 
     @property
     def target_end(self) -> CallEnd:
-        """The transfer target's end of its call."""
+        """A reference to the transfer target's end of the call that was placed to that target."""
         return CallEnd(self.target_call_key, b"", self.target_call_tag, bool(self.target_is_caller))
 
     @property
@@ -279,7 +281,9 @@ STEP_FAILED: Final = b"failed"
 
 
 def has_bridge_state(payload: bytes) -> bool:
-    """Return True if an encoded record has bridge, transfer or parking state."""
+    """Return True if an encoded dialog record has state for a bridged, transferred or parked
+    call.
+    """
     return get_u32(payload, FLAGS_OFFSET) & HAS_BRIDGE_STATE != 0
 
 
@@ -307,7 +311,7 @@ def read_parking_state(payload: bytes) -> ParkingState | None:
 
 
 def is_leg_answered_by_server(record: DialogRecord, leg: Leg) -> bool:
-    """Return True if this server itself is the callee of `leg`."""
+    """Return True if this server itself answered the callee leg, as it does for a parked call."""
     return (
         bool(record.parking_state)
         and ParkingState.decode(record.parking_state).local_tag == leg.tag
@@ -325,7 +329,9 @@ def is_caller_end_vacant(record: DialogRecord) -> bool | None:
 
 
 def is_party_present(record: DialogRecord, to_caller: bool) -> bool:
-    """Return True if the caller (`to_caller`) or else the callee is still in the call."""
+    """Return True if a party has neither hung up nor been transferred away. `to_caller` selects the
+    caller if True, and the callee if False.
+    """
     return is_caller_end_vacant(record) is not to_caller
 
 

@@ -149,7 +149,7 @@ def _add_times(payload: bytes) -> int:
 
 
 def _add_outcome(payload: bytes) -> int:
-    """Add the fields that say how the call ended and where it was routed."""
+    """Append the CDR fields that say how the call ended and where it was routed."""
     p = payload
     is_answered, reason = get_u64(p, ANSWERED_MS_OFFSET) > 0, get_u16(p, END_REASON_OFFSET)
     rejected_by = read_extension(payload, b"refuser")
@@ -169,7 +169,9 @@ def _add_outcome(payload: bytes) -> int:
 
 
 def _add_profiles_and_variables(payload: bytes, variables: tuple[bytes, ...]) -> int:
-    """Add the call's profiles, and those of its variables that `variables` names."""
+    """Append the call's dialog profiles to the CDR, and the dialog variables named in
+    `variables`.
+    """
     line = _cdr_buffer
     line.add(b',"profiles":[')
     separator = b"["
@@ -245,7 +247,9 @@ def _add_forks(payload: bytes, first: int) -> int:
 
 
 def _answering_leg(payload: bytes) -> int:
-    """Return the offset of the callee leg that answered first, else of the last one, else 0."""
+    """Return the offset in a dialog record of the callee leg that answered first. If none answered,
+    return that of the last leg, or 0 if there are no legs.
+    """
     p = payload
     found = last = 0
     leg = HEADER_BYTES
@@ -271,7 +275,7 @@ def _host_of(source: bytes) -> bytes:
 
 
 def _add_json_string(prefix: bytes, text: bytes) -> int:
-    """Add `prefix`, and then `text` as a JSON string."""
+    """Append `prefix`, and then `text` as a JSON string, to the CDR being built."""
     p, plain, line = text, IS_PLAIN_JSON_BYTE, _cdr_buffer
     line.add(prefix)
     for index in range(len(text)):
@@ -283,7 +287,7 @@ def _add_json_string(prefix: bytes, text: bytes) -> int:
 
 
 def _add_seconds(prefix: bytes, milliseconds: int) -> int:
-    """Add `prefix`, and then a number of seconds with one to three decimals."""
+    """Append `prefix`, and then `milliseconds` as decimal seconds, to the CDR being built."""
     line = _cdr_buffer
     line.add(prefix)
     line.add_number(milliseconds // 1000)

@@ -56,11 +56,13 @@ class SteadyClock:
 
     @property
     def base_ms(self) -> int:
-        """The steady clock minus the monotonic clock, or 0 if the steady clock has not started."""
+        """The offset in ms of this clock from the monotonic clock; 0 if it has not been started."""
         return self._read(STEADY_BASE_OFFSET)
 
     def start(self, wall: int, monotonic: int) -> None:
-        """Continue the steady clock at a server start, possibly after a reboot."""
+        """Set this clock's base at server start, so that call durations stay right after a
+        reboot.
+        """
         self._write(STEADY_BASE_OFFSET, max(1, wall - monotonic - self._read(_LAST_STEP_OFFSET)))
 
     def tick(self, wall: int, monotonic: int) -> None:
@@ -75,13 +77,17 @@ class SteadyClock:
             self.start(wall, monotonic)
 
     def step(self, wall: int, monotonic: int) -> int:
-        """Return by how much the wall clock is ahead of the steady clock."""
+        """Return the total adjustment of the system clock in ms: the wall clock minus this
+        clock.
+        """
         base = self._read(STEADY_BASE_OFFSET)
         step = wall - monotonic - base
         return step if base and abs(step) >= MIN_STEP_MS else 0
 
     def advance(self, difference: int) -> None:
-        """Move the steady clock, to align it with that of a peer."""
+        """Move this clock forward by `difference` ms, to align it with that of another cluster
+        node.
+        """
         if base := self._read(STEADY_BASE_OFFSET):
             self._write(STEADY_BASE_OFFSET, max(1, base + difference))
 

@@ -57,7 +57,7 @@ class DialogPing:
 
 
 def due_end_reason(record: DialogRecord, now: int, intervals: DialogTimerSettings) -> EndReason:
-    """Return the reason why a live dialog must end now, or `EndReason.NONE`."""
+    """Return the reason for which a call must be ended now, or `EndReason.NONE` if it may go on."""
     if record.state == DialogState.DELETED:
         return EndReason.NONE
     if record.flags & at.END_REQUESTED:
@@ -141,7 +141,7 @@ def pings_due(record: DialogRecord, now: int, intervals: DialogTimerSettings) ->
 
 
 def is_parked_call_check_due(record: DialogRecord, now: int) -> bool:
-    """Return True if it is time to recall a parked call or to check for its missing ACK."""
+    """Return True if it is time to ring back a parked call, or to check whether its ACK arrived."""
     return bool(record.parking_state) and _parking_deadline(record) <= now
 
 

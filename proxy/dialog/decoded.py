@@ -23,12 +23,14 @@ from proxy.shm.opensips_hash import opensips_hash
 
 
 def _int_field(offset: int, size: int, default: int = 0) -> Any:
-    """Declare an integer field of `size` bytes at `offset` in the record header."""
+    """Declare a dataclass field that is stored as a `size`-byte integer at `offset` in the
+    header.
+    """
     return field(default=default, metadata={"number": slice(offset, offset + size)})
 
 
 def _string_field(index: int) -> Any:
-    """Declare a string field by its index in the record's list of strings."""
+    """Declare a dataclass field that is stored as string number `index` of the encoded record."""
     return field(default=b"", metadata={"text": index})
 
 
@@ -191,7 +193,7 @@ class DialogRecord:
 
     @property
     def end_reason_text(self) -> str:
-        """The reason why the dialog ended, as OpenSIPS words it."""
+        """The reason why the dialog ended, in the wording that OpenSIPS uses."""
         return END_REASON_TEXTS[EndReason(self.end_reason)]
 
     def find_callee(self, tag: bytes) -> Leg | None:

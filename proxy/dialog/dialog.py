@@ -164,11 +164,15 @@ class Dialog:
         return self.key.split(b"\0", 2)[0]
 
     def record(self) -> DialogRecord:
-        """Decode and return the copy of the record that was read last."""
+        """Return the dialog record as a `DialogRecord`, decoded from the copy that was read
+        last.
+        """
         return decode(self.key, self.encoded_record)
 
     def extension(self, name: bytes) -> bytes:
-        """Return an extension field of the record that was read last, or empty bytes."""
+        """Return the optional named field `name` of the dialog record, or empty bytes if it is
+        absent.
+        """
         return read_extension(self.encoded_record, name)
 
     def variable(self, name: bytes) -> bytes | None:
@@ -336,7 +340,9 @@ class Dialog:
                 return
 
     def on_failure(self, status: int) -> bool:
-        """End the dialog after a final response of 300 or more; return True if it ended now."""
+        """End the dialog after a final response of 300 or more; return False if it had already
+        ended.
+        """
         reason = REASON_CANCELLED if self.cancelled else REASON_FAILED
         return self.end(FAILURE, reason, status)
 
@@ -409,7 +415,7 @@ class Dialog:
                 return
 
     def set_extension(self, name: bytes, value: bytes) -> None:
-        """Store one extension field, unless it already has this value; empty removes it."""
+        """Store the optional named field `name` in the dialog record; an empty value removes it."""
         for _ in range(MAX_COMMIT_ATTEMPTS):
             payload = self.encoded_record
             draft = mutable_copy_with_extension(payload, len(payload), name, value)
@@ -417,7 +423,9 @@ class Dialog:
                 return
 
     def stage_extension(self, name: bytes, value: bytes) -> None:
-        """Keep an extension field, to be written with the next change of the record."""
+        """Queue the optional named field `name`, to be stored with the next change of the dialog
+        record.
+        """
         if self.pending_extensions is None:
             self.pending_extensions = {}
         self.pending_extensions[name] = value
@@ -553,7 +561,9 @@ class Dialog:
         return not self._reload()
 
     def _reload(self) -> bool:
-        """Read the record again; return False, keeping the old copy, if the call or leg is gone."""
+        """Read the dialog record from shared memory again. Return False, and keep the old copy, if
+        the call or its callee leg no longer exists.
+        """
         found, commit_stamp = self.store.read_record(self.key)
         if found is None or format_dialog_id(found) != self.did:
             return False
@@ -595,8 +605,7 @@ class Dialog:
         )
 
     def _with_clock_step(self, draft: bytearray) -> bytearray:
-        """Return the record `draft` with the current system clock adjustment (clock_steps.py)
-        added.
+        """Return the dialog record `draft` with the current adjustment of the system clock added.
 
         The adjustment is stored beside a changed answer or end time, unless `draft` already has a
         new one for that time.

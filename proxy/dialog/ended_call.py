@@ -39,7 +39,9 @@ MAX_STEP_MS = 0xFFFF_FFFF_FFFF  # a peer may send any value
 
 
 def encode_call_event(key: bytes, payload: bytes, node: int) -> bytes:
-    """Return the encoded history event of a call. An anonymous caller is listed by account."""
+    """Return the serialized call history event for an ended call's dialog record. An anonymous
+    caller is listed under its authenticated account.
+    """
     p, k = payload, key
     is_answered, is_anonymous = (
         get_u64(p, ANSWERED_MS_OFFSET) > 0,
@@ -109,7 +111,7 @@ def user_at_host(uri: bytes) -> bytes:
 
 
 def _index_of(p: bytes, offset: int, end: int, byte: int) -> int:
-    """Return the index of `byte` in `p[at:end]`, or `end` if it is absent."""
+    """Return the index of `byte` in `p[offset:end]`, or `end` if it is absent."""
     while offset < end and p[offset] != byte:
         offset += 1
     return offset

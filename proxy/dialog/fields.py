@@ -40,7 +40,7 @@ MAX_LIST_BYTES = 0xFFFF
 
 
 def read_extension(payload: bytes, name: bytes) -> bytes:
-    """Return the value of an extension field, or empty bytes if the record has none."""
+    """Return the optional named field `name` of an encoded dialog record, or empty bytes."""
     p = payload
     start = string_offset(p, EXTENSIONS)
     end = _list_end(p, len(payload), start)
@@ -99,7 +99,9 @@ def mutable_copy_with_profile(payload: bytes, name: bytes, value: bytes) -> byte
 
 
 def list_profile_keys(payload: bytes) -> list[bytes]:
-    """Return the profile table key (name, a zero byte, value) of each profile of a record."""
+    """Return the keys in the profile table of all dialog profiles that a call belongs to. Each key
+    consists of the profile's name, a zero byte and the value.
+    """
     p = payload
     offset = string_offset(p, PROFILES)
     end = offset + get_u16(p, STRING_LENGTHS_OFFSET + 2 * PROFILES)
@@ -120,7 +122,7 @@ def _splice_pair(
 ) -> bytearray:
     """Return a copy of a dialog record with one name-value pair replaced, inserted or removed.
 
-    The record `p` has `size` bytes. `p[at:old_end]`, within the list `field`, is replaced by
+    The record `p` has `size` bytes. `p[offset:old_end]`, within the list `field`, is replaced by
     `name` and `value`, or removed if `value` is None.
     """
     new_end = offset if value is None else offset + PAIR_OVERHEAD + len(name) + len(value)
@@ -155,7 +157,9 @@ def string_offset(p: bytes, field: int) -> int:
 
 
 def find_pair(p: bytes, offset: int, end: int, name: bytes) -> int:
-    """Return the offset of the pair `name` in the name-value list `p[at:end]`, or else `end`."""
+    """Return the offset of the pair `name` in the name-value list `p[offset:end]`, or else
+    `end`.
+    """
     while offset < end:
         following = _pair_end(p, offset, end)
         if slice_equals(p, offset + 1, offset + 1 + p[offset], name):
@@ -165,7 +169,9 @@ def find_pair(p: bytes, offset: int, end: int, name: bytes) -> int:
 
 
 def _pair_end(p: bytes, offset: int, end: int) -> int:
-    """Return the offset after the pair at `offset`; raise `CorruptRecord` if it is beyond `end`."""
+    """Return the offset just after the name-value pair at `offset` in a dialog record. Raise
+    `CorruptRecord` if the pair extends beyond `end`.
+    """
     value_at = offset + p[offset] + PAIR_OVERHEAD
     following = value_at + get_u16(p, value_at - 2) if value_at <= end else value_at
     if following > end:
@@ -174,6 +180,8 @@ def _pair_end(p: bytes, offset: int, end: int) -> int:
 
 
 def _list_end(p: bytes, size: int, start: int) -> int:
-    """Return the offset after the extension fields that begin at `start`, in `size` bytes."""
+    """Return the offset at which a dialog record's list of extension fields ends. The list begins
+    at `start`, and the record has `size` bytes.
+    """
     end = start + get_u16(p, STRING_LENGTHS_OFFSET + 2 * EXTENSIONS)
     return end if end <= size else start  # a tombstone of 0.1.0 has the length but no data

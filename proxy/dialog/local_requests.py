@@ -106,7 +106,10 @@ def _name_addr_line(uri: bytes, tag: bytes) -> bytes:
 
 
 def _contact_line(record: DialogRecord, callee: Leg, to_caller: bool, method: str) -> bytes:
-    """Return the Contact line, which must not change the remote target (RFC 3261 §12.2.1.1)."""
+    """Return the Contact line for an in-dialog request that this server sends for a party. It
+    repeats the Contact that the recipient knows, so that the remote target does not change (RFC
+    3261 §12.2.1.1).
+    """
     contact = callee.contact if to_caller else record.caller.contact
     hidden = hiding_state_of_leg(record, callee) if record.topology_hiding else None
     if hidden is not None:

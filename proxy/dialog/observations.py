@@ -96,7 +96,7 @@ class Observation(NamedTuple):
 
     @property
     def key(self) -> bytes:
-        """The key under which the observation is stored."""
+        """The dialog table key under which this observed message is stored."""
         name = b"%d %d %b %b" % (self.event, self.from_caller, self.did, self.callee_tag)
         name = b" ".join((name, *(self.callee or ())))
         return dialog_key(self.call_id, self.caller_tag) + _OBSERVATION_KEY_SEPARATOR + name
@@ -108,7 +108,9 @@ def is_observation(payload: bytes) -> bool:
 
 
 def read_observation(key: bytes, payload: bytes) -> Observation | None:
-    """Decode a stored observation; return None if it is not one that this version knows."""
+    """Decode an ACK, BYE or response that is stored in the dialog table for a later merge. Return
+    None if its format is unknown to this version.
+    """
     record, (call, _, name) = decode(key, payload), key.partition(_OBSERVATION_KEY_SEPARATOR)
     try:
         call_id, caller_tag = call.split(b"\0")
@@ -169,7 +171,9 @@ def apply_observation(store: DialogStore, observation: Observation) -> tuple[boo
 
 
 def _store_observation(store: DialogStore, observation: Observation) -> bool:
-    """Write an observation to the dialog table; return False if it cannot be stored now."""
+    """Store an ACK, BYE or response in the dialog table, so that the node with the call applies it.
+    Return False if it cannot be stored now.
+    """
     table = store.table
     if (
         not is_valid_dialog_key(observation.key)
@@ -237,7 +241,7 @@ def _is_about_call(observation: Observation, payload: bytes) -> bool:
 
 
 def _is_finally_applied(payload: bytes, observation: Observation) -> bool:
-    """Return True if a dialog record already accounts for an observed message, for good.
+    """Return True if a dialog record permanently reflects an observed ACK, BYE or response.
 
     That requires that no peer's copy of the record can still replace it.
     """
@@ -253,7 +257,7 @@ def _is_finally_applied(payload: bytes, observation: Observation) -> bool:
 def _record_after_observation(
     store: DialogStore, observation: Observation, payload: bytes
 ) -> bytes | None:
-    """Return a record with an observation applied, or None if nothing changes."""
+    """Return a dialog record updated for an observed ACK, BYE or response; None if unchanged."""
     if get_u32(payload, at.FLAGS_OFFSET) & at.CDR_STARTED:
         return None
     if observation.callee is not None:
@@ -282,7 +286,9 @@ def _record_after_observation(
 def _record_after_answer(
     answer: Observation, address: CalleeAddress, payload: bytes
 ) -> bytearray | None:
-    """Return a record with the callee's address from a 2xx, and its time if that is earlier."""
+    """Return a dialog record updated for a 2xx that another node has seen; None if unchanged. The
+    record gets the callee's address, and the time of the 2xx if that is earlier.
+    """
     changed = _with_callee_address(payload, answer, address) or payload
     leg = find_leg_offset(changed, answer.callee_tag)
     is_answered = leg >= 0 and get_u64(changed, leg + at.LEG_ANSWERED) > 0
@@ -296,7 +302,8 @@ def _record_after_answer(
 def _with_callee_address(
     payload: bytes, answer: Observation, address: CalleeAddress
 ) -> bytes | None:
-    """Return a live call's record with the callee of a 2xx; None if it knows that callee's address.
+    """Return a dialog record with the callee's address from a 2xx added. The result is None if the
+    call has ended or the record already has that address.
 
     The leg counts as answered only once its ACK is applied.
     """
@@ -318,7 +325,9 @@ def _with_callee_address(
 def _record_after_failure(
     store: DialogStore, observation: Observation, payload: bytes
 ) -> bytearray | None:
-    """Return an unanswered call's record, ended by the response that a peer has forwarded."""
+    """Return a dialog record that is ended by a failure response which another node forwarded. The
+    result is None if the call was answered or is already known to have ended.
+    """
     flags = get_u32(payload, at.FLAGS_OFFSET)
     is_open = payload[at.STATE_OFFSET] != DialogState.DELETED or flags & at.END_INFERRED
     if get_u64(payload, at.ANSWERED_MS_OFFSET) or not is_open:
@@ -337,7 +346,7 @@ def _record_after_failure(
 def _record_after_request(
     store: DialogStore, observation: Observation, payload: bytes
 ) -> bytearray | None:
-    """Return a record updated for an ACK or a BYE."""
+    """Return a dialog record updated for an observed ACK or BYE; None if nothing changes."""
     is_ack, is_over = (
         observation.event == DialogEvent.ACK,
         payload[at.STATE_OFFSET] == DialogState.DELETED,
@@ -380,7 +389,7 @@ def _record_after_request(
 
 
 def _proves_missed_answer(payload: bytes, observation: Observation) -> bool:
-    """Return True if an ACK or BYE proves that an ended call had an unrecorded 2xx."""
+    """Return True if an ACK or BYE proves that an ended call was answered by an unrecorded 2xx."""
     if observation.event == DialogEvent.BYE and observation.from_caller:
         return False  # it may have ended an early dialog
     if get_u64(payload, at.ANSWERED_MS_OFFSET):  # by voicemail, for example
@@ -409,7 +418,9 @@ def _with_missed_answer(
 def _is_observed_before(
     observation: Observation, payload: bytes, time_offset: int, step_name: bytes
 ) -> bool:
-    """Return True if an observation is earlier than the time at `time_offset` of a record."""
+    """Return True if an observed SIP message is older than a timestamp in a dialog record.
+    `time_offset` is the timestamp's offset in the record.
+    """
     return observation.time_ms - observation.clock_step_ms < steady_time(
         payload, time_offset, step_name
     )

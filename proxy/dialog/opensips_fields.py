@@ -123,7 +123,9 @@ def integer_variable_names(opensips_data: bytes) -> frozenset[bytes]:
 
 
 def contact_variables(opensips_data: bytes) -> list[tuple[bytes, bytes]]:
-    """Return the Contact variables that OpenSIPS requires in every row."""
+    """Return the dialog variables with both Contacts, which OpenSIPS requires in each `dialog`
+    row.
+    """
     found = dict(parse_opensips_list(opensips_data)) if opensips_data else {}
     return [(name, found.get(name, b"")) for name in CONTACT_VARIABLES]
 

@@ -1,4 +1,4 @@
-"""Ranking of what two nodes know about one call: an observation outranks an inference.
+"""Decides which of two cluster nodes knows a call's answer and end more reliably.
 
 A message that a node has received is an observation. An inference is what a node concludes from
 a missing one: that a call has failed for lack of a response, or that it was answered because a BYE

@@ -27,14 +27,17 @@ OUTAGE_DETECTION_MS: Final = 5_000  # replication may have gone on this long aft
 
 
 class PeerSyncTimes:
-    """The times in the dialog table's header that describe its replication, in wall clock ms."""
+    """Timestamps in the dialog table's header that say how far it is replicated from other nodes.
+    All of them are wall clock times in ms.
+    """
 
     def __init__(self, table: DialogTable) -> None:
         self._table = table
         self._header_memory = table.arena
 
     def on_synced(self, wall: int, complete_before: int, peer_set_hash: int) -> None:
-        """Record that the table has received every call that was created before a time.
+        """Record that this node has received all calls that its peers created before
+        `complete_before`.
 
         `peer_set_hash` is a hash of the set of peers for which that is true.
         """
@@ -61,7 +64,7 @@ class PeerSyncTimes:
         return get_u64(payload, at.CREATED_MS_OFFSET) < synced_at + OUTAGE_DETECTION_MS
 
     def may_fail_again_on_peer(self, payload: bytes, node: int) -> bool:
-        """Return True if a failed call that `node` has set up may still be ringing for a peer.
+        """Return True if another node may still consider a call ringing that has failed on `node`.
 
         A peer that takes it over gets the callee's failure response again, and writes a CDR with a
         later end. That CDR is not delayed, because it is the only one if `node` has died.
@@ -73,12 +76,16 @@ class PeerSyncTimes:
         return get_u64(payload, at.CREATED_MS_OFFSET) < synced_at < ended_at + OUTAGE_DETECTION_MS
 
     def is_long_outage(self, wall: int) -> bool:
-        """Return True if the last synchronisation is older than at an ordinary failover."""
+        """Return True if this node has been out of sync with its peers for longer than a failover
+        takes.
+        """
         synced_at: int = self._header_memory.u64(_SYNCED_AT_OFFSET)
         return synced_at + OUTAGE_DETECTION_MS < wall
 
     def on_foreign_setup(self, wall: int) -> None:
-        """Record that an unreachable peer has set up a call, or has forwarded its answer."""
+        """Record evidence that an unreachable node is still setting up calls, to detect split
+        brain.
+        """
         self._header_memory.put_u64(_FOREIGN_SETUP_OFFSET, wall)
 
     def is_split(self, wall: int) -> bool:
@@ -96,7 +103,9 @@ def is_stale_peer_call(key: bytes, payload: bytes, complete_before_ms: int) -> b
 
 
 def make_stale_call_tombstone(payload: bytes) -> bytearray:
-    """Return a tombstone, still without its version, that wins over a peer's stale record."""
+    """Return a deletion marker (tombstone) that replaces a peer's record of a call that has ended.
+    The calling code assigns its version.
+    """
     draft = make_dialog_tombstone(payload)
     draft[at.STATE_OFFSET] = DialogState.DELETED
     put_u32(draft, at.FLAGS_OFFSET, get_u32(draft, at.FLAGS_OFFSET) & ~at.END_INFERENCE_FLAGS)

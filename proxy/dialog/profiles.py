@@ -58,7 +58,7 @@ class DialogProfiles:
         return name + b"\0" + value
 
     def add_member(self, key: bytes, did: bytes, dialog_hash: int, limit: int, now: int) -> bool:
-        """Add a local dialog to a profile group; return False if the group is at its limit.
+        """Add a dialog to the profile and value given by `key`; return False if `limit` is reached.
 
         A `limit` of 0 means unlimited.
         """
@@ -81,7 +81,9 @@ class DialogProfiles:
         return entered
 
     def remove_member(self, key: bytes, did: bytes, now: int) -> bool:
-        """Remove any node's dialog from a profile group; return False if it was not a member."""
+        """Remove a dialog from the profile and value given by `key`; return False if it was not in
+        it.
+        """
         if self.uses_quotas and key.startswith(_GATEWAY_KEY_PREFIX):
             self.table.remove_member(_QUOTA_KEY_PREFIX + key, did, now)
         return self.table.remove_member(key, did, now)
@@ -120,7 +122,7 @@ def gateway_quota_key(gateway: bytes) -> bytes:
 
 
 def gateway_quota(table: ProfileTable, gateway: bytes, now: int) -> int | None:
-    """Return this node's call quota for a gateway, or None if only the shared limit applies."""
+    """Return this node's share of a gateway's call limit, or None if the limit is not divided."""
     profile_key = gateway_quota_key(gateway)
     if not table.has_group(profile_key):
         return None

@@ -172,7 +172,9 @@ def _put_hex(p: bytearray, end: int, value: int) -> int:
 
 
 def read_dialog_string(payload: bytes, field: int) -> bytes:
-    """Return the dialog-level string with index `field` from an encoded record."""
+    """Return one of a dialog record's own strings, such as the From URI, by its index in
+    layout.py.
+    """
     p = payload
     start = HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES
     for before in range(field):
@@ -182,7 +184,9 @@ def read_dialog_string(payload: bytes, field: int) -> bytes:
 
 
 def read_leg_string(payload: bytes, leg: int, field: int) -> bytes:
-    """Return the string with index `field` of the leg whose header is at offset `leg`."""
+    """Return one of a callee leg's strings, such as its Contact, from an encoded dialog record.
+    `leg` is the offset of the leg's header, and `field` the string's index in layout.py.
+    """
     p = payload
     start = HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES + get_u32(p, leg + LEG_STRINGS_OFFSET)
     for before in range(field):

@@ -16,19 +16,23 @@ TRANSACTION_TIMEOUT_S: Final = 32.0
 
 
 class RecentMessages:
-    """When each of a limited number of messages was first seen, for a transaction's lifetime."""
+    """A bounded map of the times at which recent SIP messages were first seen. An entry expires
+    after the transaction timeout of 32 seconds.
+    """
 
     def __init__(self) -> None:
         self._first_seen: dict[int, float] = {}  # by the hash of a message's key, oldest first
 
     def add(self, key: tuple[bytes, bytes], now: float) -> float | None:
-        """Note a message, and return when it was first seen; None if there is no room for it."""
+        """Remember a message, and return the time at which it was first seen; None if the map is
+        full.
+        """
         if not self.contains(key, now) and len(self._first_seen) >= MAX_MESSAGES:
             return None
         return self._first_seen.setdefault(hash(key), now)
 
     def contains(self, key: tuple[bytes, bytes], now: float) -> bool:
-        """Return True if a message has been noted and has not expired."""
+        """Return True if a message was added within the last 32 seconds."""
         seen = self._first_seen
         while seen and now - seen[oldest := next(iter(seen))] > TRANSACTION_TIMEOUT_S:
             del seen[oldest]
@@ -42,6 +46,6 @@ class RecordWait:
         self._waiting = RecentMessages()
 
     def must_wait(self, message: Message, now: float) -> bool:
-        """Return True while a message, or a retransmission of it, must still be delayed."""
+        """Return True if a message must still wait for its dialog record to be replicated here."""
         first_seen = self._waiting.add((message.call_id, message.branch), now)
         return first_seen is not None and now - first_seen < MAX_WAIT_S

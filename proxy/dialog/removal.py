@@ -43,7 +43,7 @@ def is_dialog_removable(payload: bytes, now: int, delete_delay: int) -> bool:
 def finalize_ended_dialogs(dialogs: list[Dialog]) -> list[Dialog]:
     """Mark ended dialogs as final, so that no late 2xx revives them while their CDRs are written.
 
-    Return those that are sealed, without any that have changed or passed to another node meanwhile.
+    Return the marked dialogs, without any that have changed or passed to another node meanwhile.
     """
     sealed = []
     for dialog in dialogs:

@@ -143,7 +143,7 @@ def make_dialog_tombstone(payload: bytes) -> bytearray:
 
 
 def is_dialog_tombstone(payload: bytes) -> bool:
-    """Return True if a record is a tombstone: the dialog has ended and its CDR is written."""
+    """Return True if a dialog record only marks a deleted call, whose CDR has been written."""
     p = payload
     return p[STATE_OFFSET] == DELETED and get_u32(p, FLAGS_OFFSET) & CDR_WRITTEN != 0
 
@@ -185,7 +185,7 @@ def is_peer_record_newer(remote: bytes, local: bytes) -> bool:
 
 
 def _is_bridged(payload: bytes) -> bool:
-    """Return True if a transfer or parking has replaced a party of a call, for good."""
+    """Return True if a transfer or parking has permanently replaced one party of a call."""
     return len(read_extension(payload, b"joined")) > 0
 
 
@@ -198,7 +198,7 @@ def _is_same_call(remote: bytes, local: bytes) -> bool:
 
 
 def _is_answer_of_same_invite(answered: bytes, other: bytes) -> bool:
-    """Return True if two nodes have each routed a copy of one INVITE, and one saw it answered."""
+    """Return True if two nodes' records are for the same INVITE, and only `answered` has a 2xx."""
     p, q = answered, other
     if (
         not get_u64(p, ANSWERED_MS_OFFSET)
@@ -425,7 +425,9 @@ def _has_later_leg_state(winner: bytes, leg: int, loser: bytes, loser_leg: int) 
 
 
 def _copy_leg_progress(draft: bytearray, leg: int, loser: bytes, loser_leg: int) -> int:
-    """Copy a leg's state, BYE flag, end time and end reason from record `loser` into `draft`."""
+    """Copy a leg's state, BYE flag, end time and end reason into a merged dialog record. They come
+    from `loser`, the replica that the merge discards.
+    """
     state = loser[loser_leg + LEG_STATE]
     if draft[leg + LEG_STATE] != EARLY:  # an early leg still waits for its 2xx
         draft[leg + LEG_STATE] = DELETED if state == EARLY else state

@@ -86,7 +86,9 @@ COLUMN_WIDTHS: Final = {
 
 
 def _main_leg(record: DialogRecord) -> Leg:
-    """Return the callee leg that a row describes: the first confirmed one, else the first."""
+    """Return the one callee leg that goes into the call's row of the `dialog` table. That is the
+    first confirmed leg, or else the first leg.
+    """
     up = (leg for leg in record.callees if leg.is_confirmed)
     return next(up, record.callees[0] if record.callees else Leg())
 
@@ -371,7 +373,7 @@ def _trimmed_copy(record: DialogRecord, payload: bytes) -> DialogRecord:
 
 
 def _encode_validated(record: DialogRecord) -> bytes:
-    """Encode a record read from a row; raise `CorruptRecord` if it is invalid."""
+    """Encode a dialog record that was read from the database; raise `CorruptRecord` if invalid."""
     try:
         payload = encode(record)
         possible = record.key.count(b"\0") == 1 and is_valid_dialog_entry(record.key, payload)

@@ -18,7 +18,9 @@ EXPIRY_MARGIN_S: Final = 32  # an unrefreshed session is ended this long before 
 
 
 class SessionTimer(NamedTuple):
-    """Session timer of one leg: interval, time of the last refresh and our refresh method."""
+    """The session timer (RFC 4028) of one call leg: its interval and the time of its last refresh.
+    `refresh_method` is the method with which this server refreshes, or empty if the party does.
+    """
 
     interval_s: int
     refreshed_at: int = 0

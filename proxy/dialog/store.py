@@ -99,7 +99,9 @@ class DialogStore:
         self.next_retry_at = 0.0
 
     def set_time(self, wall_ms: int, monotonic: float = 0.0) -> None:
-        """Set the time for the current loop iteration; `monotonic` is needed to end a call."""
+        """Set the current time, once per event loop iteration. `monotonic` may be omitted by a
+        process that never ends a call.
+        """
         self.wall_ms = wall_ms
         self.wall = wall_ms // 1000
         self.monotonic = monotonic
@@ -130,7 +132,9 @@ class DialogStore:
         return frozen_copy(dialog_id)
 
     def read_record(self, key: bytes) -> tuple[bytes | None, int]:
-        """Return a key's encoded record and commit stamp, or (None, 0) if absent or corrupt."""
+        """Return the encoded dialog record for `key`, and the stamp that a later write must
+        present. The result is (None, 0) if the record is absent or corrupt.
+        """
         payload = self.table.read(key)
         if payload is not None and not is_record_well_formed(payload):
             self.counters.add(CORRUPT_RECORDS, 1)
@@ -171,7 +175,9 @@ class DialogStore:
         )
 
     def peer_state(self) -> int:
-        """Return `PEERS_IN_SYNC`, or else why a peer may know more about a call than this node."""
+        """Return the replication state of the cluster, which is `PEERS_IN_SYNC` if nothing is
+        missing. Any other value says why another node may know more about a call than this one.
+        """
         return PEERS_IN_SYNC if self.cluster is None else self.cluster.peer_state()
 
     def is_split(self) -> bool:
@@ -246,11 +252,15 @@ class DialogStore:
         return True
 
     def queue_retry(self, change: Callable[[], object]) -> None:
-        """Queue a change whose commit failed, to be retried later."""
+        """Queue a function that changes a dialog, to be called again because its write has
+        failed.
+        """
         self.retry_queue.append(change)
 
     def retry_until_replicated(self, change: Callable[[], object]) -> None:
-        """Queue a change to be retried until its dialog has been replicated to this node."""
+        """Queue a function that changes a dialog, to be retried until the dialog reaches this
+        node.
+        """
         self.replication_waiters.append(change)
 
     def retry_failed_commits(self, now: float) -> None:

@@ -89,13 +89,15 @@ class DialogSweep:
         )
 
     def on_cleanup_due(self, dialog: Dialog) -> None:
-        """Handle an ended call that may need BYEs or a media release; does nothing by default."""
+        """Handle an ended call that may still need BYEs or its media relay released; a no-op
+        here.
+        """
 
     def on_batch_done(self) -> None:
-        """Hook called after each batch of dialogs; does nothing by default."""
+        """Run after each batch of due dialogs has been handled; subclasses may override this."""
 
     def on_sweep_done(self) -> None:
-        """Hook called after the last batch of a sweep; does nothing by default."""
+        """Run after all due dialogs have been handled; subclasses may override this."""
 
     def process_due_dialogs(self) -> int:
         """Handle every dialog whose next-check time has passed, and return how many there were."""
@@ -172,7 +174,8 @@ class DialogSweep:
         return not self.is_table_nearly_full
 
     def _must_wait_for_peer(self, payload: bytes) -> bool:
-        """Return True if an ended call's CDR must wait, because a peer may contradict it.
+        """Return True if an ended call's CDR must wait, because another node may know more about
+        it.
 
         That applies to an inferred answer or end, to a failure that the peer may see again, and to
         all calls if the peer is known to be handling calls too.

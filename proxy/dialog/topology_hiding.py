@@ -94,7 +94,9 @@ class TopologyHidingState:
         return find_parameter_value(self.own_routes, b";did=")
 
     def needs_callee_cseq_offset(self) -> bool:
-        """Return True if the callee's CSeq offset still has to be set by its first request."""
+        """Return True if the callee of a B2BUA call has sent no request yet to set its CSeq
+        offset.
+        """
         return self.has_timers and not contains_text(self.flags, b"/")
 
     def cseq_offset(self, to_callee: bool) -> int:
@@ -162,7 +164,7 @@ def hiding_state_for_bridge(hiding: TopologyHidingState) -> TopologyHidingState:
 
 
 def stores_own_routes(payload: bytes, tag: bytes, hiding: TopologyHidingState) -> bool:
-    """Return True if an encoded record already has this hiding state for the callee `tag`."""
+    """Return True if a dialog record already stores this server's Route values for callee `tag`."""
     return find_pair_value(_read_hiding_field(payload), tag) == hiding.own_routes
 
 

@@ -180,9 +180,9 @@ class DialogTracker:
         return make_dialog(self.store, key, payload, commit_stamp)
 
     def on_unknown_failure(self, response: Message, branch: bytes) -> None:
-        """Record a failure response to an INVITE that only an unreachable peer may know.
+        """Record a failure response to an INVITE whose dialog only an unreachable node may have.
 
-        `branch` is that of the caller's Via.
+        `branch` is the branch parameter of the caller's Via.
         """
         store = self.store
         if store.peer_state() != PEERS_IN_SYNC and self.match_dialog(response) is None:
@@ -319,7 +319,7 @@ class DialogTracker:
 
 
 def _is_retransmitted_invite(payload: bytes, cseq: int, branch: int) -> bool:
-    """Return True if an INVITE with this CSeq and branch retransmits the record's INVITE.
+    """Return True if an INVITE is a retransmission of the one that created a dialog record.
 
     A caller that has sent the ACK does not retransmit. An ended record that was answered, or whose
     CDR is being written, is a finished call and does not match.

@@ -348,7 +348,7 @@ def record_after_ack(
 
 
 def is_bye_successful(status: int) -> bool:
-    """Return True if a BYE's final response ends its dialog."""
+    """Return True if this final response to a BYE ends the dialog, as 2xx, 408 and 481 do."""
     return status < 300 or status in DIALOG_ENDING_STATUSES
 
 
@@ -430,7 +430,7 @@ def copy_with_implied_answer(
     """Return a copy of a dialog record with one callee leg marked as answered at `wall_ms`.
 
     This is for a leg whose 2xx passed through another node, so that this node never saw it. The
-    ACK follows the 2xx at once. A time that is taken from the BYE instead `is_inferred`.
+    ACK follows the 2xx at once. Set `is_inferred` if the time is that of the BYE instead.
     """
     p = payload
     draft = mutable_copy(payload)

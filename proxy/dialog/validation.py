@@ -36,14 +36,16 @@ class Validity(IntEnum):
 
 
 def recipient_contact(dialog: Dialog) -> bytes:
-    """Return the Contact of the recipient of the request that `dialog` was matched for."""
+    """Return the stored Contact of the party to which the current in-dialog request is going."""
     if dialog.from_caller:
         return read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_CONTACT)
     return read_dialog_string(dialog.encoded_record, CONTACT)
 
 
 def recipient_target_and_routes(dialog: Dialog) -> tuple[bytes, list[bytes]]:
-    """Return the remote target and route set of the matched request's recipient."""
+    """Return the remote target and route set of the party to which an in-dialog request is
+    going.
+    """
     if dialog.from_caller:
         routes = read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_ROUTES)
     else:

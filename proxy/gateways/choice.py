@@ -116,7 +116,7 @@ class GatewaySelector:
         return chosen
 
     def _pick_first_choice(self) -> Gateway:
-        """Return the first-choice gateway, assuming that all gateways are available."""
+        """Return the gateway to try first, without checking whether it is up or enabled."""
         first = self.first_choices
         last = len(first) - 1
         if last == 0 or self.order == _ORDER_AS_LISTED:
@@ -207,7 +207,9 @@ class GatewaySelector:
 
 
 def _rendezvous_score(hash_value: int, weight: int) -> float:
-    """Return the weighted rendezvous score of a hash; twice the weight wins twice as often."""
+    """Return a gateway's score for weighted rendezvous hashing; the highest score is selected. A
+    gateway with twice the weight has the highest score twice as often.
+    """
     if weight < 1:
         return -1.0
     return -weight / log(((hash_value >> 11) + 0.5) * _HASH_TO_UNIT_INTERVAL)

@@ -78,7 +78,9 @@ class GatewayEntry(NamedTuple):
 
     @property
     def registration_values(self) -> tuple[Any, ...]:
-        """The registration fields; a change in any of them requires a new REGISTER."""
+        """The values of the settings for registering at this gateway; any change needs a new
+        REGISTER.
+        """
         return tuple(
             getattr(self, registration_field) for registration_field in REGISTRATION_FIELDS
         )
@@ -130,7 +132,7 @@ class Gateway:
         return f"<Gateway {self.name} {self.uri.decode('ascii', 'replace')}>"
 
     def target_with_uri(self, request_uri: bytes) -> Target:
-        """Return the target for a request to this gateway that keeps its Request-URI."""
+        """Return a target that sends a request to this gateway without changing its Request-URI."""
         target: Target = target_for(request_uri)
         target.received = self.address
         target.socket = self.socket
@@ -197,7 +199,9 @@ class GatewaySet:
         self.cumulative_weights: list[int] = []  # cumulative weights of those members
 
     def compute_first_choices(self) -> list[Gateway]:
-        """Compute and return the members that are tried first when all are up."""
+        """Compute and return the gateways from which the first attempt is chosen when all are
+        up.
+        """
         lowest = min((item.priority for item in self.members), default=0)
         self.first_choices = [
             item for item in self.members if self.first_ignores_priority or item.priority == lowest

@@ -95,7 +95,7 @@ class RouteTable:
                     yield number[:length], found
 
     def lookup_prefix(self, group: int, prefix: bytes) -> bytes | None:
-        """Return the value stored for exactly this group and prefix, or None."""
+        """Return the encoded routing rules for exactly this group and number prefix, or None."""
         key = _prefix_key(group, prefix)
         hashed = hash64(key, _HASH_SEED)
         index = hashed % self._bucket_count

@@ -99,7 +99,9 @@ class DynamicRouter:
         return self.find_rule(number.lstrip("+"), group) if digits.startswith(b"+") else None
 
     def select_gateways(self, number: str, group: int, random_float: UniformRandom) -> Routes:
-        """Return the gateways for a number, skipping names that are not defined."""
+        """Return the gateways for a dialled number in failover order, skipping undefined gateway
+        names.
+        """
         found = self.find_rule(number, group)
         if found is None:
             return Routes([])
@@ -128,7 +130,7 @@ class DynamicRouter:
 def order_destinations(
     destinations: WeightedNames, order: str, random_float: UniformRandom
 ) -> list[str]:
-    """Return the names in listed order, or in weighted random order if `order` is "W"."""
+    """Return gateway and carrier names in listed order, or weighted at random if `order` is "W"."""
     if order != BY_WEIGHT:
         return [name for name, _ in destinations]
     left = list(destinations)

@@ -127,6 +127,8 @@ class GatewaySources:
 
 
 def _source_keys(gateway: Gateway, address: Address) -> tuple[SourceKey, ...]:
-    """Return all (listener, port) keys under which a gateway's address is indexed."""
+    """Return the (listener, port) keys, with wildcards, under which a gateway's address is
+    indexed.
+    """
     own, port = gateway.socket, address.port
     return (own, port), (own, WILDCARD), (WILDCARD, port), (WILDCARD, WILDCARD)

@@ -24,7 +24,7 @@ def column_of(index: int) -> int:
 
 
 def counter(name: str) -> int:
-    """Register a counter and return its shared memory column."""
+    """Declare a statistics counter, and return its column in the shared memory table."""
     _counter_names.append(name)
     return column_of(len(_counter_names) - 1)
 

@@ -1,4 +1,6 @@
-"""The PID controller of FEEDBACK pipes, which sets the drop rate to reach a target CPU load."""
+"""The PID controller of FEEDBACK rate limits, which sets the drop rate to reach a target CPU
+load.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,7 @@ class PidGains(NamedTuple):
 
 
 class PidControllerState(NamedTuple):
-    """The controller state between two steps: the integral and the last error."""
+    """The state that a PID controller keeps between two steps: the integral and the last error."""
 
     error_integral: float = 0.0
     last_error: float = 0.0

@@ -60,9 +60,10 @@ _MASK32 = MASK32
 
 
 def shedding_hash(data: bytes, salt: int) -> int:
-    """Return a 32-bit hash of a request's first bytes, the same for each retransmission.
+    """Return the 32-bit hash that decides whether a request is rejected under overload. It covers
+    the request's first bytes, so each retransmission gets the same hash.
 
-    The upper 16 bits decide whether the request is shed.
+    Only the upper 16 bits are compared with the threshold.
     """
     p = data
     size = min(len(data), _HASHED_BYTES) & ~3
@@ -188,7 +189,9 @@ class LoadShedder:
         self._update_thresholds()
 
     def _update_drop_fraction(self, elapsed: float) -> None:
-        """Compute the fraction of shed requests to drop silently to stay within the 503 rate."""
+        """Compute the fraction of rejected requests that get no 503, to respect the maximum 503
+        rate.
+        """
         granted = self.max_reject_rate * elapsed
         drop_fraction = 1.0 - granted / self.shed_count if self.shed_count > granted else 0.0
         self.silent_drop_fraction = (
@@ -248,5 +251,7 @@ class LoadShedder:
         return self.thresholds[kind]
 
     def count_kernel_drops(self, count: int) -> None:
-        """Count requests that the kernel's socket filter dropped during overload as shed."""
+        """Add the requests that the kernel's socket filter dropped to the count of shed
+        requests.
+        """
         self.shed_count += count

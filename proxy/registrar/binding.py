@@ -50,7 +50,7 @@ MAX_STRING_BYTES = 0xFFFF
 
 
 class LocationErrorCounts:
-    """Counts of location table errors, which the owner periodically adds to its counters."""
+    """Counts of location table errors, which the process periodically adds to its statistics."""
 
     def __init__(self) -> None:
         self.corrupt = 0  # corrupt records, treated as absent

@@ -118,7 +118,9 @@ def _apply_contact(
 
 
 def _identity_binding(contact: ContactValue) -> Binding:
-    """Return a binding with only the fields that identify a contact, for its tombstone."""
+    """Return a binding that has only a contact's URI, instance and reg-id, to record its
+    removal.
+    """
     binding = Binding(contact.uri)
     binding.instance = contact.instance
     binding.reg_id = contact_reg_id(contact)
@@ -132,7 +134,7 @@ def _remove_binding(update: BindingUpdate, binding: Binding) -> None:
 
 
 def _has_moved(binding: Binding, uri: Uri, registration: Registration) -> bool:
-    """Return True if a REGISTER removes an old Contact of a flow that already has a new one.
+    """Return True if a REGISTER removes an outdated Contact of an outbound flow that has a new one.
 
     The binding must then be kept. A phone whose address changes binds the new contact and removes
     the old one, in one request or two. Both contacts identify the same flow.
@@ -264,7 +266,8 @@ def _update_binding(binding: Binding, contact: ContactValue, registration: Regis
 
 
 def _evict_bindings(update: BindingUpdate, registration: Registration) -> None:
-    """Evict the oldest bindings that this REGISTER does not mention, or reject it with 503.
+    """Remove the oldest bindings of an AoR that has too many, or reject the REGISTER with 503.
+    Bindings that this REGISTER has added or refreshed are never removed.
 
     Bindings with the same Call-ID belong to the same phone (RFC 3261 §10.2). They are evicted
     first, even if evicting other phones' bindings is not allowed.

@@ -41,6 +41,6 @@ def contact_ids(aor: bytes, contacts: Iterable[tuple[bytes, bytes]]) -> list[int
 
 
 def legacy_contact_id(aor: bytes, contact: bytes, call_id: bytes = b"") -> int:
-    """Return the contact ID used by version 0.1.0, which old removal records still carry."""
+    """Return the `contact_id` as sipherd 0.1.0 computed it, to delete rows that it has written."""
     digest = blake2b(b"%d:%b%b\0%b" % (len(aor), aor, contact, call_id), digest_size=8).digest()
     return int.from_bytes(digest, "big") & INT63_MASK or 1

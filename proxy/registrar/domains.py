@@ -104,7 +104,9 @@ class Domains:
         return aor_key(uri, self.local_domain_for_host(uri.host) or b"")
 
     def fallback_aors(self, uri: Uri) -> list[bytes]:
-        """Return the other AoR keys to try for a user who has no binding under the main key."""
+        """Return the further AoRs to look up if a user has no binding, such as in other local
+        domains.
+        """
         found: list[bytes] = []
         if not uri.is_sip or not uri.user or self.local_domain_for_host(uri.host) is None:
             return found

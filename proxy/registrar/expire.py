@@ -1,4 +1,4 @@
-"""Removal of expired bindings from the location table, one AoR at a time, by the timekeeper."""
+"""Removal of expired bindings from the location table, by the `timekeeper` process."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class BindingExpiryCutoffs(NamedTuple):
 
 
 def standalone_expiry_cutoffs(node: int, now: int) -> BindingExpiryCutoffs:
-    """Return the expiry cutoffs for a standalone server, which needs no tombstones."""
+    """Return the times at which bindings expire on a server that is not part of a cluster."""
     return BindingExpiryCutoffs(node, now, 0, LAST_VERSION)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 class FastRefresh:
-    """Stub fast path that leaves every REGISTER to the general code."""
+    """The pure Python stand-in for the compiled REGISTER refresh fast path; it handles nothing."""
 
     aor = b""
     conflicts = 0

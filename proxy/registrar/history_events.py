@@ -12,7 +12,7 @@ EVENT_KINDS = (0, EventKind.REGISTERED, EventKind.MOVED, EventKind.UNREGISTERED)
 
 
 class RegistrationEventLogger:
-    """Reports registration changes to the process's log, which passes them to the history."""
+    """Writes added, moved and removed registrations to the event history, through the logger."""
 
     def __init__(self, log: Any) -> None:
         self.log = log

@@ -181,7 +181,7 @@ def _target_at(payload: bytes, offset: int, methods: int) -> Target:
 
 
 def registered_from(payload: bytes, offset: int) -> bytes:
-    """Return the hosts that the REGISTER of a stored binding passed through.
+    """Return the source and Via hosts of the REGISTER that created a stored binding.
 
     `offset` is the binding's offset in the location record. The hosts are not stored, and the
     result is empty, if requests for the binding go to the host that sent the REGISTER.

@@ -195,7 +195,9 @@ class NatPingScheduler:
         call_id: bytes,
         pings: list[NatPing],
     ) -> None:
-        """Queue a ping from the socket that the contact registered on, as its NAT requires."""
+        """Queue an OPTIONS ping to a contact, from the socket on which it registered. Its NAT would
+        drop a ping from any other socket.
+        """
         socket = read_binding_string(payload, offset, SOCKET)
         listener = self.listeners.get(socket, -1)
         contact, received = (
@@ -280,7 +282,8 @@ class NatPingScheduler:
         return True
 
     def record_ping_responses(self, ping_ids: list[int], wall_ms: int) -> list[int]:
-        """Record responses by ping ID and return the IDs of pings that this worker did not send.
+        """Record the responses to the NAT pings `ping_ids`; return the IDs that other workers have
+        sent.
 
         Bits above the low 32 of each number are ignored.
         """

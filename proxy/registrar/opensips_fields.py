@@ -17,7 +17,7 @@ OWN_KV_KEYS: Final = frozenset({"_v", "_rc", "_q", "_ri", "_on", "_st", "_la", O
 
 
 class OpensipsContactData(NamedTuple):
-    """OpenSIPS-only data of a contact: attr, branch flag names, flags and foreign kv_store keys."""
+    """The data in a `location` row that only OpenSIPS uses, and that sipherd must preserve."""
 
     attr: str | None
     branch_flags: tuple[str, ...]
@@ -77,14 +77,14 @@ class OpensipsDataCache:
             self._data_by_aor[aor].pop(str(row["contact"]), None)
 
     def restore_rows(self, aor: bytes, rows: list[Row]) -> None:
-        """Add the preserved data to an AoR's rows before they are written."""
+        """Add the cached OpenSIPS-only data to an AoR's `location` rows before they are written."""
         parts = self._data_by_aor.get(aor, {})
         for row in rows:
             if row["contact"] in parts:
                 _restore_opensips_data(row, parts[row["contact"]])
 
     def discard_aor(self, aor: bytes) -> None:
-        """Discard the preserved data of an AoR that has no contacts left."""
+        """Discard the cached OpenSIPS-only data of an AoR that has no contacts left."""
         self._data_by_aor.pop(aor, None)
 
 

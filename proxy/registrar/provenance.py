@@ -1,4 +1,4 @@
-"""The source hosts of a REGISTER, stored for bindings that do not lead back to their source.
+"""The source hosts of a REGISTER, stored if its Contact or Path points to another host.
 
 The proxy needs this to decide whether a Contact or a Path may lead to a gateway
 (proxy/features/toll_fraud). Most bindings are reached at the source of their REGISTER and store
@@ -19,7 +19,9 @@ MAX_HOST_BYTES = 45  # of the longest IPv6 address
 
 
 def register_via_hosts(request: Message, source: Address) -> bytes:
-    """Return the source host of a REGISTER and the hosts of its further Vias, space-separated."""
+    """Return a REGISTER's source host and the hosts in its lower Via headers, separated by
+    spaces.
+    """
     if request.via_count == 1:
         return source.host
     hosts = [source.host]

@@ -96,7 +96,9 @@ class PushClient(NamedTuple):
         return blake2b(self.token, digest_size=8).hexdigest().encode()
 
     def push_parameters(self, event: str) -> dict[str, str]:
-        """Return the provider, param and prid for a push notification about `event`."""
+        """Return the RFC 8599 `pn-provider`, `pn-param` and `pn-prid` to use for a call or a
+        message.
+        """
         parts = (unquote(part.decode("utf-8", "replace")) for part in self.token.split(b" "))
         provider, param, prid = parts
         if provider.startswith("apns"):
@@ -105,7 +107,8 @@ class PushClient(NamedTuple):
 
 
 def _apple_destination(provider: str, param: str, prid: str, event: str) -> tuple[str, str, str]:
-    """Return the APNs provider, topic and token for an event, falling back to any token.
+    """Return the provider, topic and device token for an Apple push notification about `event`. If
+    the phone has no token of the right type, another of its tokens is used.
 
     Linphone registers one or two tokens, `AAAA:remote&BBBB:voip`, and appends their types to the
     app name, `TEAM.org.example.remote&voip`. A token without a type gets the first one in the

@@ -79,7 +79,9 @@ def binding_strings_end_offset(payload: bytes, offset: int) -> int:
 
 
 def binding_string_offset(p: bytes, offset: int, field: int) -> int:
-    """Return the start offset of string `field` of the binding at `offset`."""
+    """Return the offset in a location record at which one of a binding's strings starts. `offset`
+    is the binding's offset, and `field` the string's index in layout.py.
+    """
     start = get_u32(p, offset + STRINGS_START_OFFSET)
     for before in range(field):
         start += get_u16(p, offset + STRING_LENGTHS_OFFSET + 2 * before)
@@ -87,21 +89,23 @@ def binding_string_offset(p: bytes, offset: int, field: int) -> int:
 
 
 def read_binding_string(payload: bytes, offset: int, field: int) -> bytes:
-    """Return string `field` of the binding at `offset` in a valid record."""
+    """Return one string of a binding, such as its Contact, from an encoded location record.
+    `offset` is the binding's offset, and `field` the string's index in layout.py.
+    """
     p = payload
     start = binding_string_offset(p, offset, field)
     return p[start : start + get_u16(p, offset + STRING_LENGTHS_OFFSET + 2 * field)]
 
 
 def _append_binding_string(draft: BytesBuilder, payload: bytes, offset: int, field: int) -> None:
-    """Append string `field` of the binding at `offset` to `draft`."""
+    """Append one string of the binding at `offset`, selected by `field`, to the buffer `draft`."""
     p = payload
     start = binding_string_offset(p, offset, field)
     draft.add_slice(payload, start, start + get_u16(p, offset + STRING_LENGTHS_OFFSET + 2 * field))
 
 
 def binding_string_equals(payload: bytes, offset: int, field: int, value: bytes) -> bool:
-    """Return True if string `field` of the binding at `offset` equals `value`."""
+    """Return True if one string of the binding at `offset`, selected by `field`, equals `value`."""
     p = payload
     length = get_u16(p, offset + STRING_LENGTHS_OFFSET + 2 * field)
     if length != len(value):
@@ -149,7 +153,7 @@ def next_expiry(payload: bytes, count: int) -> int:
 
 
 def _is_tombstone(payload: bytes, offset: int) -> bool:
-    """Return True if the binding at `offset` is a tombstone."""
+    """Return True if the entry at `offset` only marks a removed binding for other cluster nodes."""
     return get_u16(payload, offset + FLAGS_OFFSET) & REMOVED != 0
 
 

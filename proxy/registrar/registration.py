@@ -61,7 +61,7 @@ class Registration:
     request: Message
 
     def source_hosts_to_store(self, contact: ContactValue) -> bytes:
-        """Return the hosts that this REGISTER passed, for storing with the binding of `contact`.
+        """Return the REGISTER's source and Via hosts, to be stored with the binding of `contact`.
 
         Toll fraud protection uses them. The result is empty if the binding leads back to the
         REGISTER's source.

@@ -69,7 +69,9 @@ U64_MASK = 0xFFFF_FFFF_FFFF_FFFF  # a literal this large would be compiled to a 
 
 
 def binding_identity(payload: bytes, offset: int) -> bytes:
-    """Return the identity of a binding: its flow (RFC 5626 §6), else its contact URI."""
+    """Return the key that identifies a binding: its instance and reg-id (RFC 5626 §6), or its
+    URI.
+    """
     reg_id = get_u32(payload, offset + REG_ID_OFFSET)
     if reg_id == 0:
         return read_binding_string(payload, offset, CONTACT)
@@ -217,7 +219,9 @@ def _build_merged_record(newest_bindings: dict[bytes, tuple[bytes, int]]) -> byt
 
 
 def _count_fitting(newest_bindings: dict[bytes, tuple[bytes, int]], names: list[bytes]) -> int:
-    """Return the number of leading bindings that fit into one record, at least 1."""
+    """Return how many of the bindings, in the given order, fit into one location record (at least
+    1).
+    """
     size = HEADER_BYTES
     for number, name in enumerate(names):
         payload, offset = newest_bindings[name]
@@ -329,7 +333,9 @@ class BindingsCodec(RecordCodec):
         return 0
 
     def hash_static_part(self, body: bytes) -> int:
-        """Return the hash of the record's strings, which a refresh does not change."""
+        """Return the hash of a location record's strings, which a registration refresh does not
+        change.
+        """
         p = body
         return hash_words(body, HEADER_BYTES + p[1] * BINDING_BYTES)
 

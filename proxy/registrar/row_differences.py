@@ -127,7 +127,7 @@ def compute_row_changes(
 
 
 def is_removed_by(tombstone: Binding, binding: Binding) -> bool:
-    """Return True if a tombstone removes `binding`."""
+    """Return True if the removal marker `tombstone` applies to `binding` and is newer than it."""
     if binding.version >= tombstone.version:
         return False
     return is_wildcard_tombstone(tombstone) or binding_key(tombstone) == binding_key(binding)

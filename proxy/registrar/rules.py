@@ -20,7 +20,7 @@ ALLOW_CACHE_SIZE = 1024
 
 
 def _no_jitter() -> float:
-    """Return 0.0; the random source for a registrar without expiry jitter."""
+    """Return 0.0, as the default random source, so that registration expiries get no jitter."""
     return 0.0
 
 

@@ -23,7 +23,9 @@ def has_excess_tombstones(table: SharedHashTable) -> bool:
 
 
 def _excess_tombstones(table: SharedHashTable) -> int:
-    """Return how many tombstone-only records must be deleted; 0 or less means none."""
+    """Return how many location records that hold only removal markers must be deleted. The result
+    is 0 or negative if there are not too many.
+    """
     tombstone_count = table.gauge_total // TOMBSTONE_UNITS
     max_tombstones = table.capacity // MAX_TOMBSTONE_DIVISOR
     free_records = table.capacity - table.capacity // RESERVE_DIVISOR - table.count
@@ -84,7 +86,8 @@ class TombstoneCollector:
             return False
 
     def _cutoff_version(self, count: int) -> int:
-        """Return the version below which the `count` oldest tombstones of the last scan lie.
+        """Return a version number that is just above the `count` oldest tombstones of the last
+        scan.
 
         The result is 0 if no tombstone is to be deleted.
         """

@@ -63,17 +63,17 @@ def make_binding_tombstone(binding: Binding, now: int, node: int) -> Binding:
 
 
 def wildcard_bindings() -> list[Binding]:
-    """Return the `*` binding that represents all of an AoR's bindings on every node."""
+    """Return a list with one `Contact: *` binding, which stands for all of an AoR's bindings."""
     return [Binding(ALL_CONTACTS)]
 
 
 def is_wildcard_tombstone(binding: Binding) -> bool:
-    """Return True if `binding` is a `*` tombstone, which removes all older bindings."""
+    """Return True if `binding` is the marker that `Contact: *` has removed all older bindings."""
     return binding.flags & REMOVED != 0 and binding.contact == ALL_CONTACTS
 
 
 def make_binding_tombstones(bindings: list[Binding], now: int, node: int) -> list[Binding]:
-    """Return tombstones for live bindings. Call it before the bindings are modified."""
+    """Return a removal marker (tombstone) for each binding; call this before modifying them."""
     return [make_binding_tombstone(binding, now, node) for binding in bindings]
 
 

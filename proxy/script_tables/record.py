@@ -130,7 +130,9 @@ class ScriptRecord:
         return self.latest_expiry_ms(self.invalidation_expires_at_ms)
 
     def latest_expiry_ms(self, at_least_ms: int) -> int:
-        """Return the time at which the last part expires, or `at_least_ms` if that is later."""
+        """Return the time in ms at which the record's last value expires, but at least
+        `at_least_ms`.
+        """
         for part in self.parts:
             at_least_ms = max(at_least_ms, part.expires_at_ms)
         return at_least_ms
@@ -222,9 +224,9 @@ class ScriptRecord:
         )
 
     def _with_part(self, new: RecordPart, live: list[RecordPart]) -> ScriptRecord:
-        """Return a copy of the record with the part `new` added or updated.
+        """Return a copy of the record in which one node's value, `new`, is added or updated.
 
-        Expired parts that precede `live` are dropped.
+        Expired values that are older than all of the unexpired ones, `live`, are dropped.
         """
         first, cut = new.created_version, self.invalid_up_to_version
         for part in live:

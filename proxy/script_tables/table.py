@@ -153,7 +153,7 @@ class ScriptTable:
         return self._prefix + name
 
     def _update_record(self, key: Text, change: RecordUpdate) -> ScriptRecord:
-        """Replace the record of `key` with the result of `change`, and return the new record.
+        """Replace the record of `key` with what the callback `change` returns, and return that.
 
         On a lock timeout the update is lost and counted.
         """
@@ -232,7 +232,9 @@ def _commit(
     body: bytes,
     counters: Counters,
 ) -> bool:
-    """Implement `commit_with_eviction` for a `record` whose encoded form is `body`."""
+    """Write a script table record, evicting others if the table is full; False on a write conflict.
+    `body` is the encoded form of `record`.
+    """
     due_ms = record.latest_expiry_ms(record.invalidation_expires_at_ms)
     if due_ms == NEVER_EXPIRES:
         asked_ms = version_milliseconds(record.newest_version) + TOMBSTONE_CHECK_MS

@@ -71,11 +71,15 @@ class HashChains:
         return hash64(key, self.seed) & _MASK32
 
     def stripe_lock_offset(self, hash32: int) -> int:
-        """Return the offset of the lock that protects the bucket of a key hash."""
+        """Return the shared memory offset of the lock that protects the hash bucket for
+        `hash32`.
+        """
         return self.stripes_offset + (hash32 & self.stripe_mask) * _CACHE_LINE_BYTES
 
     def bucket_head_offset(self, hash32: int) -> int:
-        """Return the offset of the link to the first record in the bucket of a key hash."""
+        """Return the shared memory offset of the head of the hash chain for the key hash
+        `hash32`.
+        """
         return self.buckets_offset + (hash32 & self.bucket_mask) * 4
 
     def next_used_bucket(self, start: int, end: int) -> int:

@@ -99,7 +99,9 @@ class ChangeRing:
 
     @staticmethod
     def create(path: str | None = None, units: int = 65_536) -> ChangeRing:
-        """Create an empty ring of `units` (a power of two); anonymous if `path` is None."""
+        """Create an empty change ring with room for `units` 64-byte units, a power of two. It is in
+        anonymous shared memory if `path` is None.
+        """
         if units < 64 or units & (units - 1):
             raise ShmError(f"a change ring of {units} units is not possible: a power of two >= 64")
         total = _RING_DATA_OFFSET + units * _RING_UNIT_BYTES
@@ -273,7 +275,9 @@ class ChangeRing:
         return False
 
     def cancel_reader_wakeup(self, reader: int) -> int:
-        """Cancel a reader's request to be woken."""
+        """Cancel the request of the reader with the index `reader` to be woken by the next table
+        write.
+        """
         self.arena.put_u32(self._reader_state_offset(reader), 0)
         return 0
 
@@ -290,7 +294,9 @@ class ChangeRing:
         return 0
 
     def processed_position(self, reader: int) -> int:
-        """Return the position up to which a reader has processed the changes."""
+        """Return the ring position up to which the reading process `reader` has stored or sent the
+        logged changes.
+        """
         return self.arena.u64(self._reader_state_offset(reader) + _PROCESSED_POSITION_OFFSET)
 
     def _reader_state_offset(self, reader: int) -> int:

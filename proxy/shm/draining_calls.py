@@ -109,7 +109,9 @@ class DrainingCalls:
 
 
 def _stored_hash(call_id_hash: int) -> int:
-    """Map a Call-ID hash to a value other than the free and removed markers."""
+    """Return the value to store for a Call-ID hash. The values 0 and 1 are avoided, because they
+    mark free and removed slots.
+    """
     return call_id_hash if call_id_hash > _SLOT_REMOVED else call_id_hash + 2
 
 

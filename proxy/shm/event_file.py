@@ -13,7 +13,9 @@ MIN_FILE_BYTES: Final = 1 << 20
 
 
 def split_text_fields(body: bytes, offset: int, sizes: Iterable[int]) -> list[bytes]:
-    """Split consecutive fields of the given sizes out of an event; ShmError if truncated."""
+    """Return consecutive text fields with the given `sizes` from an encoded event, starting at
+    `offset`. Raise ShmError if the event is truncated.
+    """
     texts = []
     for size in sizes:
         texts.append(body[offset : offset + size])

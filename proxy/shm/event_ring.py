@@ -72,7 +72,9 @@ class EventRing:
         return EventRing(arena)
 
     def relink_last_event(self) -> None:
-        """Index the last event again, in case its writer died before indexing it."""
+        """Add the newest event to the search index again, in case its writer crashed before doing
+        so.
+        """
         last = self.arena.u64(_NEWEST_POSITION_OFFSET)
         if self.has_event(last):
             self._add_to_index(last)
@@ -199,7 +201,7 @@ def bucket_for_name(name: bytes) -> int:
 
 
 def bucket_for_name_slice(p: bytes, offset: int, end: int) -> int:
-    """Return the index bucket for the user, number, host or Call-ID in `p[at:end]`.
+    """Return the search index bucket for the user, number, host or Call-ID in `data[offset:end]`.
 
     Letter case, the domain and a leading "+" are ignored, as in `normalize_search_name`.
     """

@@ -44,7 +44,8 @@ _BAN_EVICTION_COST = 1 << 32
 
 
 class FloodSourceTable:
-    """The shared table of datagram counts and bans per source address.
+    """The shared table of datagram counts and bans per source address. Times are in monotonic
+    milliseconds.
 
     Times are monotonic ms. A source may send `max_datagrams_per_interval` datagrams per
     `sampling_interval_s` ms.

@@ -180,7 +180,9 @@ class FlowTable:
         )
 
     def list_open_flows(self) -> list[Flow]:
-        """Return all open connections. One that changes during the call may be inconsistent."""
+        """Return all open connections. No lock is taken, so the data of a connection that changes
+        meanwhile may be inconsistent.
+        """
         top = self.arena.u32(_SLOT_HIGH_WATER_OFFSET) if self.state != PROCESS_STOPPED else 0
         return [flow for slot in range(top) if (flow := self._read_flow(slot)) is not None]
 

@@ -228,11 +228,11 @@ class GatewayTable:
     # -- fields -------------------------------------------------------------------------------
 
     def read_u32(self, row: int, field: int) -> int:
-        """Read a 32-bit field of a row."""
+        """Read the 32-bit value at the byte offset `field` in a gateway's row."""
         return self.arena.u32(self._row_offset(row) + field)
 
     def write_u32(self, row: int, field: int, value: int) -> int:
-        """Write a 32-bit field of a row."""
+        """Write the 32-bit value at the byte offset `field` in a gateway's row."""
         self.arena.put_u32(self._row_offset(row) + field, value)
         return 0
 
@@ -241,11 +241,11 @@ class GatewayTable:
         return self.arena.compare_swap_u32(self._row_offset(row) + field, expected, new_value)
 
     def read_u64(self, row: int, field: int) -> int:
-        """Read a 64-bit field of a row."""
+        """Read the 64-bit value at the byte offset `field` in a gateway's row."""
         return self.arena.u64(self._row_offset(row) + field)
 
     def write_u64(self, row: int, field: int, value: int) -> int:
-        """Write a 64-bit field of a row."""
+        """Write the 64-bit value at the byte offset `field` in a gateway's row."""
         self.arena.put_u64(self._row_offset(row) + field, value)
         return 0
 

@@ -30,7 +30,9 @@ def fnv1a(data: bytes, start: int) -> int:
 
 
 def fnv1a_slice(p: bytes, offset: int, end: int, start: int) -> int:
-    """Return the 64-bit FNV-1a hash of `p[at:end]`, with `start` XORed into the offset basis."""
+    """Return the 64-bit FNV-1a hash of `data[offset:end]`, with `seed` XORed into the offset
+    basis.
+    """
     value = _FNV_OFFSET_BASIS ^ start
     while offset < end:
         value = (value ^ p[offset]) * _FNV_PRIME & _MASK64
@@ -39,7 +41,7 @@ def fnv1a_slice(p: bytes, offset: int, end: int, start: int) -> int:
 
 
 def hash_words(data: bytes, offset: int) -> int:
-    """Hash `data[at:]` eight bytes at a time, which is faster than FNV for long input."""
+    """Hash `data[offset:]` eight bytes at a time, which is faster than FNV for long input."""
     p = data
     end = len(data)
     value = _FNV_OFFSET_BASIS ^ (end - offset)

@@ -213,7 +213,7 @@ class HistoryEvent(NamedTuple):
 
 
 def _last_occurrence_ms(body: bytes) -> int:
-    """Return `HistoryEvent.last_ms` for an encoded event."""
+    """Return the wall-clock time in ms at which an encoded history event last occurred."""
     at_ms, until_s = TIME_STRUCT.unpack_from(body.ljust(TIME_STRUCT.size, b"\0"))
     return int(at_ms + until_s * 1_000)
 

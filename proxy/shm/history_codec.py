@@ -2,8 +2,8 @@
 
     0   u8  kind            1   u8  length of the account           2   u16 status code
     4   u16 node            6   u8  length of the transferor        7   u8  length of the details
-    8   u64 time in ms      16  u32 duration in ms      20  u32 times       24  u32 until, in s
-    28  u8  lengths of: who, other, source, Call-ID, refuser, phrase, gateways, number
+    8   u64 time in ms      16  u32 duration in ms      20  u32 occurrences 24  u32 repeat span in s
+    28  u8  lengths of: user, callee, source, Call-ID, rejecter, phrase, gateways, number
     36  those eight texts, and then account, transferor and details, which 0.1.0 does not know
 
 Some events are also linked into a list per category. The second u32 of the ring's event header is
@@ -254,7 +254,7 @@ def _bucket_of_name(p: bytes, field: int) -> int:
 
 
 def _bucket_of_source(p: bytes) -> int:
-    """Return the index bucket of the source address without its port (`strip_port`)."""
+    """Return the search index bucket for the source host of an encoded history event."""
     offset, end = _text_offset(p, _SOURCE_FIELD), _text_offset(p, _SOURCE_FIELD + 1)
     colon = end - 1
     while colon > offset and p[colon] != _COLON:

@@ -255,7 +255,9 @@ class Inbox:
         return False
 
     def cancel_wakeup_request(self) -> int:
-        """Cancel the owner's request to be woken."""
+        """Cancel the request of the process that reads this inbox to be woken by the next
+        message.
+        """
         self.arena.put_u32(
             _WAKEUP_REQUEST_OFFSET,
             (self.arena.u32(_WAKEUP_REQUEST_OFFSET) + 1) & _CLEAR_LOW_BIT_MASK,

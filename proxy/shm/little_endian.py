@@ -60,4 +60,4 @@ def put_u64(p: bytearray, offset: int, value: int) -> None:
 
 
 def prefetch(p: bytes | bytearray, offset: int) -> None:
-    """Prefetch `p[at]` into the CPU cache. Does nothing in pure Python."""
+    """Prefetch `p[offset]` into the CPU cache. Does nothing in pure Python."""

@@ -304,7 +304,9 @@ class NonceTable:
                 self.arena.put_u64(offset, 0)
 
     def _free_or_oldest_slot(self, set_at: int) -> int:
-        """Return the offset of a free slot in the set, or else of its oldest nonce."""
+        """Return the offset of a free slot in one set (hash bucket) of the nonce table. If the set
+        is full, return the slot of its oldest nonce.
+        """
         found = offset = set_at + _SET_SLOTS_OFFSET
         for _ in range(_SLOTS_PER_SET):
             if self.arena.u64(offset) == 0:

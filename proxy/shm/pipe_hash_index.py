@@ -14,7 +14,9 @@ _NAME_OFFSET = pipe_layout.NAME_OFFSET
 
 
 class PipeHashIndex:
-    """The hash index of a pipe table. The caller must hold the table's lock."""
+    """The hash index by which rate limit pipes are found by name. The calling code must hold the
+    lock of the pipe table.
+    """
 
     def __init__(self, arena: Arena, tags: int, entries_at: int, stride: int, seed: int) -> None:
         self._arena = arena

@@ -59,7 +59,9 @@ def _read_pipe_snapshot(pipes: RateLimitTable, entry: int, now_ms: int) -> PipeS
 def declare_pipe(
     pipes: RateLimitTable, name: bytes, limit: int, algorithm: int, now_ms: int
 ) -> bool:
-    """Create a preconfigured pipe that never expires; return False if the table is full."""
+    """Create a rate limit pipe from the configuration, which never expires. Return False if the
+    table is full.
+    """
     entry = pipes.find_or_create_pipe(name, limit, algorithm, now_ms)
     if entry:
         pipes.arena.put_u32(entry + at.IS_PRECONFIGURED_OFFSET, 1)
@@ -137,13 +139,15 @@ def store_load_sample(pipes: RateLimitTable, load: float, queued_bytes: int, now
 
 
 def get_pid_gains(pipes: RateLimitTable) -> PidGains:
-    """Return the gains of the FEEDBACK controller."""
+    """Return the gains of the PID controller that the FEEDBACK rate limit algorithm uses."""
     words = (pipes.arena.u64(at.PID_GAINS_OFFSET + 8 * index) for index in range(3))
     return PidGains(*((word - (word >> 63 << 64)) / _MILLION for word in words))
 
 
 def set_pid_gains(pipes: RateLimitTable, gains: PidGains) -> None:
-    """Set the gains of the FEEDBACK controller for all processes."""
+    """Set, for all processes, the gains of the PID controller that the FEEDBACK rate limit
+    algorithm uses.
+    """
     for index, gain in enumerate(gains):
         pipes.arena.put_u64(at.PID_GAINS_OFFSET + 8 * index, round(gain * _MILLION) & _MASK64)
 

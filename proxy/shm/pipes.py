@@ -446,7 +446,9 @@ class RateLimitTable:
         return 0
 
     def remove_idle_pipes(self, now_ms: int) -> int:
-        """Remove pipes unused for `expire_time` and return their number. Run by the timekeeper."""
+        """Remove the rate limit pipes that have been unused for `expire_time`, and return how many
+        were removed. The timekeeper process calls this.
+        """
         removed = 0
         if not self._lock():  # also repairs the table if the last holder died
             return 0

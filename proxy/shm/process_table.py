@@ -90,7 +90,7 @@ class Counters:
         return word if word < 0x8000000000000000 else word - 0x10000000000000000
 
     def set(self, counter: int, value: int) -> int:
-        """Set the value of a gauge."""
+        """Set a statistics counter to `value`. This is meant for gauges."""
         if counter >= self.count:
             return self._extension_for(counter).set(counter - self.count, value)
         self._arena.put_u64(self.offset + 8 * counter, value & _MASK64)
@@ -182,7 +182,7 @@ class ProcessTable:
         self.arena.put(self._row_offset(row) + _VERSION_OFFSET, text + directory_bytes)
 
     def release_row(self, row: int) -> None:
-        """Mark a row as free after its process has exited."""
+        """Mark a row of the process table as free after its process has exited."""
         self.arena.put_u32(self._row_offset(row) + _PID_OFFSET, 0)
 
     def record_heartbeat(self, row: int, now: int) -> int:

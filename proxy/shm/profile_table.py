@@ -241,7 +241,9 @@ class ProfileTable:
         ]
 
     def list_dialog_hashes(self, key: bytes) -> list[int]:
-        """Return the dialog table hashes of the local dialogs in one profile value (`key`)."""
+        """Return the hashes of the dialog keys of this node's dialogs in a dialog profile with one
+        value (`key`). They locate the records in the dialog table.
+        """
         return [
             self.arena.u32(offset + _DIALOG_HASH_OFFSET) for offset in self._member_offsets(key)
         ]
@@ -445,7 +447,9 @@ class ProfileTable:
         return NO_GROUP
 
     def _is_group(self, group: int, key: bytes, hash32: int) -> bool:
-        """Return True if the entry at the index `group` is that of `key`."""
+        """Return True if the table entry at the index `group` belongs to the dialog profile name
+        and value `key`.
+        """
         offset = self.groups_offset + group * _GROUP_BYTES
         return (
             self.arena.u32(_GROUP_INDEX_OFFSET + 4 * group) == hash32

@@ -66,5 +66,5 @@ class ShardTable:
 
     @property
     def count(self) -> int:
-        """The number of shards."""
+        """The number of shards, the fixed subsets into which the Call-ID hashes are divided."""
         return SHARDS

@@ -103,7 +103,9 @@ class SlabAllocator:
         self.size_class_lookup = _SIZE_CLASS_LOOKUP
 
     def page_size_class(self, page: int) -> int:
-        """Return the size class of a page, or -1 if the page is unassigned."""
+        """Return the size class (the index of the slot size) that a memory page is assigned to; -1
+        if the page is unassigned.
+        """
         entry = self.arena.u32(self.page_table_offset + 4 * page)
         size_class = (entry & 0xFF) - 1
         free_list = entry >> 8 & 0xFF
@@ -112,7 +114,9 @@ class SlabAllocator:
         return size_class if entry == _encode_page_table_entry(size_class, free_list) else -1
 
     def class_slot_size(self, size_class: int) -> int:
-        """Return the slot size of a size class, computed rather than read from SLOT_SIZES."""
+        """Return the size in bytes of the slots of a size class. The result equals
+        `SLOT_SIZES[size_class]`.
+        """
         size = 5 + ((size_class - 1) & 3)
         return size << (5 + ((size_class - 1) >> 2))
 

@@ -22,7 +22,7 @@ The steps of a write, and the recovery if the writer is killed after each:
 3. Lock a free list; store hash, generation and state = claimed. The list is rebuilt from the slot
 states, and the scavenger frees the slot.
 4. Advance the list head and unlock the list. The scavenger frees the slot.
-5. Store lengths, units, expiry, key, payload, checksum, next and state = live. The record is still
+5. Store lengths, gauge, expiry, key, payload, checksum, next and state = live. The record is still
 invisible, and the scavenger frees the slot.
 6. Point the bucket head or the predecessor at the new slot. This is the commit.
 7. Update the counts. The stripe repair recounts them.
@@ -154,7 +154,8 @@ class SharedHashTable(HashChains):
         return 0
 
     def prefetch_buckets(self, bucket: int, end: int, size: int) -> bytes:
-        """Return the u32 heads of the next buckets before `end`, for a scan; 0 means empty.
+        """Prefetch the next hash buckets of a table scan into the CPU cache, from `bucket` up to at
+        most `end`. Return their chain heads as packed u32 values, where 0 means an empty bucket.
 
         `size` bytes of each bucket's first record, usually the only one, are prefetched. A scan
         would otherwise wait for one cache miss per record.
@@ -166,7 +167,9 @@ class SharedHashTable(HashChains):
         return heads
 
     def _prefetch_record(self, reference: int, size: int) -> int:
-        """Prefetch the header of the slot that a link refers to, if any, and `size` more bytes."""
+        """Prefetch the header and the first `record_bytes` bytes of a record into the CPU cache.
+        `reference` is the link to the record's slot, or 0 for none.
+        """
         offset = reference << 5
         if offset != 0 and offset + _SLOT_EXPIRY_OFFSET + size <= self.arena.size:
             self.arena.prefetch(offset, 1)
@@ -302,7 +305,9 @@ class SharedHashTable(HashChains):
         return 0
 
     def close(self, clean: bool = False) -> None:
-        """Unmap the table. Pass `clean` if all other processes have already closed it."""
+        """Unmap the table. `clean` marks the file as cleanly closed, and may be True only if all
+        other processes have already closed it.
+        """
         if clean:
             layout.set_clean_shutdown_flag(self.arena, True)
         self.arena.close()

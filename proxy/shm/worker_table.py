@@ -204,7 +204,9 @@ class WorkerTable:
         return self.arena.u32(_slot_offset(worker_slot) + _ACTIVE_CALLS_OFFSET)
 
     def retained_listeners(self, worker_slot: int) -> int:
-        """Return the bit mask of listeners that a draining worker still reads."""
+        """Return the bit mask of the listening sockets that a draining worker must continue to
+        read.
+        """
         return self.arena.u64(_slot_offset(worker_slot) + _LISTENER_MASK_OFFSET)
 
     def generation(self, worker_slot: int) -> int:

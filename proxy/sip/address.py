@@ -160,7 +160,9 @@ def sockaddr_with_transport(address: Address, transport: int, flow: int = 0) -> 
 
 
 def address_from_uri_target(uri_target: bytes) -> Address | None:
-    """Parse "host:port;transport=...[;flow=...]" into an address; None for any other text."""
+    """Parse "host:port;transport=NAME[;flow=ID]" into an address; return None for any other
+    text.
+    """
     hostport, _, params = uri_target.partition(b";transport=")
     transport, _, flow = params.partition(b";flow=")
     if transport not in TRANSPORT_NAMES:

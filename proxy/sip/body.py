@@ -16,7 +16,7 @@ def with_body(message: Message, body: bytes, content_type: bytes = b"") -> Messa
 
 
 def _head_with_value(message: Message, header_id: int, name: bytes, value: bytes) -> bytes:
-    """Return a message up to its body, with a header's value replaced or the header appended."""
+    """Return a message's start line and headers, with one header's value replaced or added."""
     data, index = message.data, message.first_header_index(header_id)
     if index < 0:
         head = data[message.start : message.body_start].rstrip(b"\r\n")

@@ -11,7 +11,7 @@ import cython
 if not cython.compiled:
 
     def put_bytes(room: bytearray, offset: int, p: bytes, start: int, size: int) -> None:
-        """Copy p[start:start + size] to room[at:]."""
+        """Copy p[start:start + size] to room[offset:]."""
         room[offset : offset + size] = p[start : start + size]
 
 

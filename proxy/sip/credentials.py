@@ -138,7 +138,9 @@ def _param_index(p: bytes, start: int, end: int) -> int:
 
 
 def _unquote_value(value: bytes, p: bytes, start: int, end: int) -> bytes:
-    """Return a parameter value without quotes. Reject quoted-pairs, which parsers disagree on."""
+    """Return a digest parameter's value without its quotes. Raise BadMessage for a backslash
+    escape, because parsers interpret those differently.
+    """
     if p[start] == ord('"'):
         text = slice_bytes(value, start + 1, end - 1)
         if find_byte(p, start + 1, end - 1, ord("\\")) >= 0:

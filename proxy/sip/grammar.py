@@ -1,9 +1,9 @@
 """Scanners for the RFC 3261 §25.1 grammar that locate the parts of a value without copying.
 
 Every scanner takes the bytes and a start and end index within a header value or URI. The caller has
-checked that CR and LF occur only in line folds, so both count as white space. When compiled, `p` is
-a raw pointer, and each read is guarded by `end` or by the NUL that terminates every bytes object.
-In pure Python the caller appends a NUL, and an over-read raises IndexError.
+checked that CR and LF occur only in line folds, so both count as white space. When compiled, `data`
+is a raw pointer, and each read is guarded by `end` or by the NUL that terminates every bytes
+object. In pure Python the caller appends a NUL, and an over-read raises IndexError.
 """
 
 from __future__ import annotations
@@ -108,7 +108,7 @@ if not cython.compiled:
         return p[start:end] == text
 
     def ranges_equal(p: bytes, i: int, other: bytes, offset: int, length: int) -> bool:
-        """Return True if p[i:i + length] equals other[at:at + length]."""
+        """Return True if p[i:i + length] equals other[offset:offset + length]."""
         return p[i : i + length] == other[offset : offset + length]
 
     def find_text(text: bytes, part: bytes) -> int:
@@ -164,7 +164,7 @@ def slice_bytes(data: bytes, start: int, end: int) -> bytes:
 
 
 def scan_number(p: bytes, start: int, end: int, limit: int) -> int:
-    """Parse p[start:end] as 1 to 10 decimal digits; return -1 if invalid or above `limit`."""
+    """Parse `p[start:end]` as 1 to 10 decimal digits; return -1 if invalid or above `limit`."""
     if start == end or end - start > 10:
         return -1
     value = 0
@@ -219,7 +219,7 @@ def scan_param(p: bytes, i: int, end: int, offsets: list[int]) -> int:
 
 
 def equals_ignore_case(p: bytes, start: int, end: int, name: bytes) -> bool:
-    """Return True if p[start:end] equals the lower-case `name`, ignoring case."""
+    """Return True if `p[start:end]` equals the lower-case `name`, ignoring case."""
     if end - start != len(name):
         return False
     other = name
@@ -230,7 +230,7 @@ def equals_ignore_case(p: bytes, start: int, end: int, name: bytes) -> bool:
 
 
 def _is_valid_ipv4(p: bytes, start: int, end: int) -> bool:
-    """Return True if p[start:end] is a dotted-decimal IPv4 address without leading zeros.
+    """Return True if `p[start:end]` is a dotted-decimal IPv4 address without leading zeros.
 
     Leading zeros are rejected because some parsers read 010 as eight and others as ten.
     """
@@ -251,7 +251,7 @@ def _is_valid_ipv4(p: bytes, start: int, end: int) -> bool:
 
 
 def _is_valid_ipv6(p: bytes, start: int, end: int) -> bool:
-    """Return True if p[start:end] is an IPv6 address without brackets (RFC 4291 §2.2).
+    """Return True if `p[start:end]` is an IPv6 address without brackets (RFC 4291 §2.2).
 
     A zone ID is rejected because it is meaningless on another host. A third colon before an
     embedded IPv4 address is tolerated (RFC 5118 §4.10).
@@ -302,14 +302,14 @@ def scan_host(p: bytes, i: int, end: int) -> int:
 
 
 def skip_digits(p: bytes, i: int, end: int) -> int:
-    """Return the first index from `i` that is not a digit."""
+    """Return the index of the first byte at or after `i` that is not a digit."""
     while i < end and DIGIT[p[i]]:
         i += 1
     return i
 
 
 def parse_port(p: bytes, start: int, end: int) -> int:
-    """Parse the port in p[start:end]; return 0 if it is empty, or raise BadMessage."""
+    """Parse the port in `p[start:end]`; return 0 if it is empty, or raise BadMessage."""
     port = 0 if start == end else scan_number(p, start, end, 65535)
     if port < 0:
         raise BadMessage("A bad port")

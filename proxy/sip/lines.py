@@ -165,7 +165,7 @@ def skip_status_line(p: bytes, start: int, end: int) -> int:
 
 
 def method_name(p: bytes, start: int, end: int, data: bytes) -> str:
-    """Return the method in p[start:end], as a shared string object if it is a known one."""
+    """Return the method in `p[start:end]`, as a shared string object if it is a known one."""
     length = end - start
     number = METHOD_BY_HASH[(length * 10 + p[start]) & 127]
     offset = number * 16
@@ -180,7 +180,7 @@ def method_name(p: bytes, start: int, end: int, data: bytes) -> str:
 
 
 def skip_header_name(p: bytes, start: int, end: int) -> int:
-    """Return the index of the colon after an unknown or long header name.
+    """Scan a header name that the fast lookup did not recognise; return the index of its colon.
 
     Return -1 if the message must be normalised with `normalize_message`.
     """

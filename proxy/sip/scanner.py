@@ -114,7 +114,9 @@ def find_call_id_offsets(data: bytes) -> int:
 
 
 def _value_span(p: bytes, start: int, end: int) -> int:
-    """Return start << 16 | end for the word after any white space and folds, or -1."""
+    """Return the offsets of a Call-ID value as `start << 16 | end`, or -1 if it is empty. White
+    space and line folds before the value are skipped.
+    """
     while start < end and LWS[p[start]]:
         start += 1
     offset = span_call_id(p, start, end, CALL_ID_CHARS)

@@ -114,7 +114,7 @@ def parse_sdp(text: bytes) -> SessionDescription:
 
 
 def _name_codecs(stream: MediaStream | None, names: dict[str, str]) -> None:
-    """Replace a stream's payload type numbers with codec names, after its last line is read."""
+    """Replace the payload type numbers in an SDP media stream's `codecs` with codec names."""
     if stream is not None:
         known = STATIC_PAYLOAD_TYPES | names
         stream.codecs = [known.get(codec, codec) for codec in stream.codecs]

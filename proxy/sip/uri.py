@@ -146,7 +146,7 @@ def uri_has_host(value: bytes, host: bytes) -> bool:
 
 
 def uri_slice_has_host(p: bytes, start: int, end: int, host: bytes) -> bool:
-    """Return True if the URI p[start:end] has this host or a subdomain of it."""
+    """Return True if the URI `p[start:end]` has this host or a subdomain of it."""
     size = len(host)
     offset = find_byte(p, start, end, ord("@")) + 1
     if offset == 0:
@@ -226,7 +226,9 @@ def _lower(raw: bytes, p: bytes, start: int, end: int) -> bytes:
 
 
 def _read_params(uri: Uri, p: bytes, i: int, end: int) -> int:
-    """Scan the URI parameters from `i`, storing lr, transport and maddr; return their end."""
+    """Parse the URI parameters from index `i` into `uri`; return the index at which they end. Only
+    `lr`, `transport` and `maddr` are stored.
+    """
     count = 0
     while True:
         count += 1

@@ -1,6 +1,6 @@
 """Scanners that locate the parts of Via, name-addr and CSeq values (RFC 3261 §20).
 
-They follow the conventions of `grammar` and copy nothing. `out` is an array of 24 offsets; the last
+They follow the conventions of `grammar` and copy nothing. `offsets` is an array of 24; the last
 four describe the current parameter.
 """
 
@@ -359,7 +359,9 @@ def _scan_address_params(p: bytes, i: int, end: int, offsets: list[int]) -> int:
 
 
 def _is_duplicate_tag(p: bytes, offsets: list[int]) -> bool:
-    """Return True if a second tag equals the first. Some UAs, such as SIPp, repeat the tag."""
+    """Return True if a second `tag` parameter equals the first; some UAs, such as SIPp, repeat
+    it.
+    """
     length = offsets[7] - offsets[6]
     if offsets[23] - offsets[22] != length:
         return False
@@ -370,7 +372,9 @@ def _is_duplicate_tag(p: bytes, offsets: list[int]) -> bool:
 
 
 def scan_cseq(p: bytes, start: int, end: int, offsets: list[int]) -> int:
-    """Scan a CSeq value (RFC 3261 §20.16): out[0] is the number, out[1:3] the method's span."""
+    """Scan a CSeq value (RFC 3261 §20.16) into `offsets`. Index 0 gets the sequence number, and
+    indexes 1 and 2 the start and end of the method.
+    """
     after = start
     number = 0
     while after < end and 48 <= p[after] <= 57 and after - start < 10:

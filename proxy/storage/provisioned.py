@@ -66,7 +66,9 @@ def record_id_for_key(table: str, key: Sequence[object]) -> int:
 
 
 def row_checksum(column_names: Sequence[str], row: Sequence[Any]) -> int:
-    """Return a row's checksum, ignoring empty columns because newer schemas have more."""
+    """Return the checksum of a database row. Empty columns are ignored, so that it is the same
+    under a newer schema with additional columns.
+    """
     assignments = [
         f"{n}={v}" for n, v in zip(column_names, row, strict=True) if v is not None and v != ""
     ]
@@ -190,5 +192,5 @@ def record_bucket_index(record_id: int) -> int:
 
 
 def bucket_id_range(bucket: int) -> tuple[int, int]:
-    """Return the lowest and highest record id of a bucket."""
+    """Return the lowest and the highest provisioned record ID that belong to a checksum bucket."""
     return bucket << _BUCKET_SHIFT, (bucket + 1 << _BUCKET_SHIFT) - 1

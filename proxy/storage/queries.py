@@ -147,7 +147,9 @@ def _encode_rows(header: bytes, rows: list[Fields]) -> bytes:
 
 
 def encoded_fields_size(fields: Fields) -> int:
-    """Return the bytes that the fields and their lengths take in a message."""
+    """Return the encoded size in bytes of a list of query fields, including their length
+    prefixes.
+    """
     size = 0
     for field in fields:
         size += 4 if field is None else 4 + len(field)

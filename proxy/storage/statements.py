@@ -49,7 +49,7 @@ class VersionColumn(NamedTuple):
 
     @property
     def marker_length(self) -> int:
-        """The length of the marker that precedes the version."""
+        """The length of the prefix that marks a column value as a sipherd row version."""
         return len(self.marker)
 
     def sql_literal(self, text: str, dialect: str, with_marker: bool = False) -> str:
@@ -232,7 +232,9 @@ def delete_expired_contact() -> Delete:
 
 
 def upsert_tombstone(dialect: str) -> Insert:
-    """Build an upsert for a contact's tombstone that replaces only an older tombstone."""
+    """Build an upsert for the tombstone (deletion marker) of a removed contact. An existing
+    tombstone is replaced only if it is older.
+    """
     table = schema.removed_contacts
     names = ("record", "noted_at", "version")  # the version decides, so it must be assigned last
     if dialect in ON_CONFLICT_INSERTS:

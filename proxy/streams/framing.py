@@ -64,7 +64,9 @@ class SipStreamFramer:
         return message
 
     def feed(self, data: bytes) -> list[bytes]:
-        """Add received bytes and return the messages and PINGs that they complete."""
+        """Add received bytes, and return the SIP messages and CRLF keepalive pings that are now
+        complete.
+        """
         rest = self.partial
         if rest is not None:
             rest += data
@@ -133,12 +135,16 @@ class SipStreamFramer:
         return size
 
     def _set_error(self, reason: str, status: int) -> int:
-        """Record a framing error, after which message boundaries are unknown; return 0."""
+        """Record a framing error, after which the stream cannot be split into messages any more.
+        The result is always 0.
+        """
         self.error = BadMessage(reason, status)
         return 0
 
     def _buffer_partial(self, data: bytes, i: int, end: int, size: int) -> None:
-        """Buffer data[i:end] as the start of a message of `size` bytes (0: size unknown)."""
+        """Buffer `data[start:end]` as the beginning of a message of `size` bytes; a `size` of 0
+        means unknown.
+        """
         self.partial = bytearray(slice_bytes(data, i, end))
         self.expected_size = size
         self.search_offset = max(end - i - 3, 0)

@@ -289,7 +289,9 @@ def _parse_content_length(p: bytes, i: int, end: int) -> int:
 
 
 def _find_branch_value(p: bytes, i: int, end: int) -> int:
-    """Return the offset of the branch of the first Via value in p[i:end], or 0 if none."""
+    """Return the offset of the branch parameter's value in the first Via value of
+    `data[position:end]`; 0 if it has none.
+    """
     comma = find_byte(p, i, end, ord(","))
     if comma >= 0:
         end = comma
@@ -309,7 +311,9 @@ def _find_branch_value(p: bytes, i: int, end: int) -> int:
 
 
 def _classify_method(p: bytes, i: int, end: int) -> int:
-    """Classify the method in p[i:end]: ord("A") for ACK, ord("C") for CANCEL, else 1."""
+    """Classify the SIP method in `data[position:end]`. Return ord("A") for ACK, ord("C") for
+    CANCEL, and 1 for any other method.
+    """
     while i < end and not (65 <= p[i] <= 90):
         i += 1
     if i + 2 < end and p[i] == ord("A") and p[i + 1] == ord("C"):

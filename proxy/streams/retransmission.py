@@ -215,7 +215,7 @@ class StreamRetransmitter:
 
 
 def _hash_branch(p: bytes, start: int, end: int) -> int:
-    """Return a per-process keyed hash of the branch in p[start:end]."""
+    """Return a hash of the Via branch in `data[start:end]`. Each process uses its own hash seed."""
     branch_hash = _BRANCH_HASH_SEED ^ (end - start)
     while start + 8 <= end:
         branch_hash = ((branch_hash ^ word_at(p, start)) * _HASH_MULTIPLIER) & _MASK64

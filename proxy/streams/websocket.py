@@ -36,7 +36,9 @@ def build_frame(opcode: int, payload: bytes) -> bytes:
 
 
 def choose_frame_opcode(message: bytes) -> int:
-    """Return TEXT if the message is valid UTF-8, which browser scripts prefer, else BINARY."""
+    """Return the WebSocket opcode with which to send a SIP message. It is text, which browser
+    scripts prefer, if the message is valid UTF-8, and otherwise binary.
+    """
     if not message.isascii():
         try:
             message.decode()
@@ -157,7 +159,9 @@ class WebSocketFrameReader:
             self.fragments = []
 
     def _fail(self, close_code: int) -> int:
-        """Stop reading and record the close code to send; return 0."""
+        """Stop parsing after an error, and record the WebSocket close code to send. The result is
+        always 0.
+        """
         self.close_code = close_code
         return 0
 

@@ -71,7 +71,9 @@ def presence_document(watched: bytes, state: str) -> bytes:
 
 
 def presence_state(phones: list[Target], calls: list[CallRole]) -> str:
-    """Return the PIDF content for a user: open, closed, or on the phone once answered."""
+    """Return the PIDF content for a user's presence: open, closed, or "on the phone" if the user is
+    in an answered call.
+    """
     if any(not part.is_ringing for part in calls):
         return (
             PIDF_TUPLE_TEMPLATE.format("open", "<note>On the phone</note>") + ON_THE_PHONE_ACTIVITY
@@ -82,7 +84,9 @@ def presence_state(phones: list[Target], calls: list[CallRole]) -> str:
 
 
 def party_elements(uri: bytes) -> str:
-    """Return a party's identity and target elements; some phones show only the display name."""
+    """Return the dialog-info `<identity>` and `<target>` elements for a party's URI. A display name
+    is included, because some phones show nothing else.
+    """
     try:
         user = parse_uri(uri).user
     except BadMessage:  # possibly truncated

@@ -63,7 +63,9 @@ class NotifiedState(NamedTuple):
 
 
 class WatchedUser:
-    """Cached state of a watched user, as of the last check."""
+    """The cached BLF and presence data of one watched user: phones, watchers and the state last
+    sent to each watcher.
+    """
 
     def __init__(self) -> None:
         self.notified: dict[bytes, NotifiedState] = {}  # by subscription ID

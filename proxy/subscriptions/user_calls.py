@@ -112,7 +112,9 @@ class UserCalls:
         self._calls_by_party.clear()
 
     def update_call(self, key: bytes, payload: bytes | None) -> frozenset[bytes]:
-        """Update the index from a call's current record and return the affected parties."""
+        """Update the index from a call's current dialog record. Return the users and phones whose
+        BLF state may have changed.
+        """
         is_known = payload is not None and is_record_well_formed(payload)
         now = frozenset(self._parties_of(payload)) if is_known and payload else NO_PARTIES
         is_live = (

@@ -64,7 +64,7 @@ class TracedMessageStore(EventFile):
         return traced_messages[:max_messages][::-1]
 
     def initial_invites(self) -> list[tuple[TracedMessage, Message]]:
-        """Return the first INVITE of each traced call, stored and parsed, newest first."""
+        """Return the first INVITE of each traced call, newest first, as (stored, parsed) pairs."""
         found: dict[bytes, tuple[TracedMessage, Message]] = {}
         position = self.ring.oldest_position()
         while position and (body := self.ring.read_body(position)):

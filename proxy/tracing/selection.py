@@ -29,7 +29,9 @@ MAX_FOLLOWED_CALLS = bounds.MAX_TRACED_CALLS
 
 
 class TraceParty:
-    """A caller or callee in a trace filter: a user with an optional domain, ignoring a "+"."""
+    """The caller or callee that a SIP trace filters on: a user and, optionally, a domain. A leading
+    "+" in the user is ignored.
+    """
 
     def __init__(self, name: str) -> None:
         user, _, host = name.encode().partition(b"@")

@@ -110,7 +110,7 @@ class TransactionUser(TimerOwner):
     """Base class of the transaction user (TU, RFC 3261 §5); override the callbacks needed."""
 
     def on_response_received(self, client: Transaction, response: Message, now: float) -> None:
-        """Handle a response that a client transaction passes up."""
+        """Handle a response that a client transaction passes to its transaction user."""
 
     def on_transaction_timeout(self, transaction: Transaction, now: float) -> None:
         """Handle the expiry of timer B, F or H."""
@@ -119,10 +119,14 @@ class TransactionUser(TimerOwner):
         """Handle a failure to send one of the transaction's messages."""
 
     def on_slow_response(self, client: Transaction, now: float) -> None:
-        """Handle a slow response: an INVITE is being retransmitted, or timer E has reached T2."""
+        """Handle a request that has had no response for some time, but has not timed out. This is
+        called when an INVITE is retransmitted, and when timer E reaches T2.
+        """
 
     def on_transaction_released(self, transaction: Transaction) -> None:
-        """Drop references to a finished transaction; cycles are not garbage-collected."""
+        """Drop any reference to a finished transaction, because reference cycles are never
+        collected.
+        """
 
 
 class Transaction(TransactionEntry):
@@ -155,7 +159,9 @@ class Transaction(TransactionEntry):
         self.slots_used = 0  # share of the layer's capacity
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Handle an expired timer: a `Stimulus` for the state machine, or a timer of the user."""
+        """Handle an expired timer of the transaction's state machine, or of its transaction
+        user.
+        """
         if timer >= STIMULUS_COUNT:
             if self.transaction_user is not None:
                 self.transaction_user.on_timer(timer - STIMULUS_COUNT, now)
@@ -226,7 +232,9 @@ class TransactionLayer:
         return self.slots_used >= self.capacity
 
     def is_nearly_full(self) -> bool:
-        """Return True if a server transaction plus its first branch would exceed the capacity."""
+        """Return True if there is no room for both a server transaction and one client
+        transaction.
+        """
         return self.slots_used + 1 >= self.capacity
 
     def reserve_capacity(self, transaction: Transaction, size: int) -> None:
@@ -240,7 +248,9 @@ class TransactionLayer:
             transaction.slots_used = slots
 
     def prefetch(self, message: Message) -> None:
-        """Prefetch the hash bucket in which this message will be looked up."""
+        """Load the hash bucket of a message's transaction into the CPU cache, ahead of the
+        lookup.
+        """
         if not message.is_request:
             self.client_transactions.prefetch(message.branch)
         elif self.server_transactions.count and has_magic_cookie(message.branch):
@@ -387,7 +397,9 @@ class TransactionLayer:
             self.outbox.append((datagram, address, listener, None))
 
     def _deliver_locally(self, datagram: bytes) -> None:
-        """Deliver a response to a request that this worker generated for itself."""
+        """Pass a response to `on_local_response`, because this worker itself originated the
+        request.
+        """
         if datagram and self.on_local_response is not None:
             self.on_local_response(datagram)
 
@@ -474,7 +486,9 @@ class TransactionLayer:
         self.timers.start(now, interval, transaction, RETRANSMIT)
 
     def _retransmit_stat_index(self, interval: float) -> int:
-        """Return the index of the statistic that counts requests retransmitted after `interval`."""
+        """Return the index of the counter for requests that are retransmitted after `interval`
+        seconds.
+        """
         if interval >= 8 * self.t1:
             return STAT_RESENT_T2
         return STAT_RESENT_T1 + (interval >= 2 * self.t1) + (interval >= 4 * self.t1)

@@ -59,13 +59,15 @@ class TransactionTable:
         self.has_own_branches = has_own_branches
 
     def hash_key(self, key: bytes) -> int:
-        """Return the hash of a key, taken from its random part if it is one of our branches."""
+        """Return the hash of a transaction key; this server's own Via branches are already
+        random.
+        """
         if self.has_own_branches and len(key) == BRANCH_BYTES:
             return hash_random_bytes(key, MAGIC_COOKIE_BYTES)
         return hash(key)
 
     def prefetch(self, key: bytes) -> None:
-        """Prefetch the bucket of a key that is about to be looked up."""
+        """Load the hash bucket of `key` into the CPU cache, ahead of the lookup."""
         prefetch_bucket(self.buckets, self.hash_key(key) & self.mask)
 
     def find(self, method: str, key: bytes) -> Any:

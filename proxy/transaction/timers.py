@@ -131,7 +131,8 @@ class Timers:
         return None if earliest == NEVER else earliest
 
     def next_batch_at(self) -> float:
-        """Return the time at which an event loop should call `fire_due`; NEVER without timers.
+        """Return the time at which the event loop should next call `fire_due`; infinity without
+        timers.
 
         That is the earliest deadline, delayed by the slack of a queue that has just fired. So a
         dense series of timers costs few wake-ups, and a single timer is on time.

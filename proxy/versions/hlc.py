@@ -29,7 +29,9 @@ class HybridClock:
         self.last_version = 0
 
     def next_version(self, now_ms: int, floor: int = 0) -> int:
-        """Return a new version that is higher than `floor` and all issued or observed so far."""
+        """Return a new version that is higher than `floor` and than any issued or received so
+        far.
+        """
         wall = (now_ms & MILLISECONDS_MASK) << COUNTER_BITS
         last = self.last_version if self.last_version > floor else floor
         if wall > last:

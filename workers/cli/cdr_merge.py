@@ -34,7 +34,7 @@ SELECT_BEST_CDRS_SQL: Final = """
 
 
 class CdrMerger:
-    """Collects CDRs from files and writes the best one of each call."""
+    """Collects CDRs from files and writes one per call, dropping duplicate and superseded ones."""
 
     def __init__(self, encoding: str | None, messages: TextIO) -> None:
         self._encoding = encoding

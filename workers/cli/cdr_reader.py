@@ -116,7 +116,9 @@ class CdrReader:
         return dict(value)
 
     def _skip_separators(self) -> bool:
-        """Advance to the next text, with a whole CDR buffered; return False at the end."""
+        """Skip whitespace and other separators, and buffer enough text for a whole CDR. Return
+        False at the end of the file.
+        """
         while True:
             while not self._is_at_end and len(self._text) - self._read_position < MAX_CDR_CHARS:
                 chunk = next(self._chunks, None)
@@ -155,7 +157,7 @@ class CdrReader:
             )
 
     def _decompress(self, file: io.BufferedReader) -> io.BufferedReader | None:
-        """Return the uncompressed stream, or None if the file has a format that is not read."""
+        """Return the decompressed stream, or None if the file's format is not supported."""
         head = file.peek(8)
         opener = next(
             (decompress for magic, decompress in DECOMPRESSORS.items() if head.startswith(magic)),

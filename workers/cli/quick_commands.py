@@ -302,7 +302,9 @@ def format_result_lines(value: Any, indent: str = "") -> Iterator[str]:
 
 
 def _lines_of_fields(fields: dict[str, Any], indent: str) -> Iterator[str]:
-    """Yield one-line fields as two columns, then each nested field below its name."""
+    """Yield the lines for a dict: single-line values as two columns, then each nested value below
+    its name.
+    """
     plain = [(name, value) for name, value in fields.items() if _is_single_line(value)]
     width = max((len(_format_table_cell(name)) for name, _ in plain), default=0)
     for name, value in plain:

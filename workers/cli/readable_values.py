@@ -25,7 +25,9 @@ _DIALOG_STATES: Final[dict[int, str]] = {
 
 
 def make_readable(value: Any) -> Any:
-    """Return a copy of a JSON result in which people can read the numbers."""
+    """Return a copy of a command's JSON result with Unix times, method masks and dialog states as
+    readable text.
+    """
     if isinstance(value, list):
         return [make_readable(item) for item in value]
     if not isinstance(value, dict):

@@ -26,7 +26,9 @@ class ReplicationAdapter:
         return self.table.scan(cursor, limit)
 
     def body_to_replicate(self, key: bytes, payload: bytes) -> bytes | None:
-        """Return the replicated form of a stored record, or None if it is not replicated."""
+        """Return a stored record in the form in which it is sent to peers, or None if it must not
+        be sent.
+        """
         return payload
 
     def commit(self, key: bytes, commit_stamp: int, payload: bytes | None, body: bytes) -> bool:

@@ -73,7 +73,7 @@ class AnycastRelay:
     def _push_to_worker(
         self, worker_index: int, listener: int, sockaddr: bytes, data: bytes
     ) -> None:
-        """Put a message into a worker's inbox; if that is full, drop it as a full socket would."""
+        """Put a SIP message into a worker's inbox, or drop the message if the inbox is full."""
         inbox = get_worker_inbox(self._child, worker_index)
         if inbox.push(listener, sockaddr, 0, data):
             wake_inbox_owner(inbox, self._child.inbox_eventfds[worker_index])

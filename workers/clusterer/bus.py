@@ -296,7 +296,9 @@ class ClusterBus:
         return True
 
     def receive(self, limit: int, ready: Container[object]) -> list[bytes]:
-        """Return the received frames, heartbeats first, at most `limit` per ready channel."""
+        """Read and return the frames waiting on the readable cluster sockets, at most `limit` per
+        socket. Heartbeats come first.
+        """
         found: list[bytes] = []
         for channel in CHANNELS:
             socket = self._routers[channel]
@@ -349,7 +351,7 @@ class ClusterBus:
                 self._rejected_by.add(node)
 
     def drain_rejecting_peers(self) -> set[int]:
-        """Return and clear the IDs of the peers that have rejected this node."""
+        """Return and clear the IDs of the peers that have rejected this node's authentication."""
         closed, self._rejected_by = self._rejected_by, set()
         return closed
 
@@ -368,7 +370,7 @@ def _receive_nowait(socket: Socket) -> list[bytes]:
 
 
 def _zap_user_id(part: zmq.Frame) -> bytes:
-    """Return the ZAP user ID of a message's sender."""
+    """Return the user ID that ZeroMQ authentication (ZAP) has assigned to a message's sender."""
     user = part.get("User-Id")
     return user.encode() if isinstance(user, str) else b""
 

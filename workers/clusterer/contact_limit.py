@@ -24,8 +24,8 @@ class MergedContactLimit:
         self._editor = LocationEditor(child.tables.location, rules, HybridClock())
 
     def enforce(self, aor: bytes, local_record: bytes, peer_record: bytes) -> None:
-        """Apply the limit to an AoR after the records `local_record` and `peer_record` have been
-        merged.
+        """Remove an AoR's bindings in excess of `max_contacts` after its local record was merged
+        with a peer's.
         """
         limit = self._child.config.registrar.max_contacts
         # a delta record (-1) only refreshes the bindings that are already here

@@ -64,7 +64,9 @@ class ClusterCountExchange:
         self._profile_names = {*BUILTIN_PROFILES, *(name.encode() for name in declared)}
 
     def publish_local_counts(self, now: int) -> None:
-        """Pass the local pipe and profile counts to the clusters; called five times a second."""
+        """Pass this node's rate-limit and dialog profile counts to the clusters, which send them to
+        the peers. Called five times a second.
+        """
         if self._pipe_clusters:
             self._publish_pipes(now)
         if self._local_profile_counts is not None:

@@ -81,7 +81,9 @@ class CredentialCacheInvalidator:
                 sent += self._transmit(FrameKind.AUTH_DROP, body, pending.peers)
 
     def _transmit(self, kind: FrameKind, body: bytes, peers: set[int]) -> int:
-        """Send a frame to those of `peers` that are reachable, and return their number."""
+        """Send a cluster frame to each reachable node in `peers`, and return how many were
+        reachable.
+        """
         routes = [
             item
             for item in reachable_links(self._topology.clusters.values())

@@ -61,7 +61,9 @@ class NodeListLoader:
             storage_mailbox(self._topology.child).put(encode_storage_query(query))
 
     def reload(self, command_id: int) -> None:
-        """Handle `clusterer_reload`; the command completes when the query result arrives."""
+        """Start rereading the node list from the database for the `clusterer_reload` command, which
+        completes when the rows arrive.
+        """
         if not self._nodes_from_database:
             words = "The nodes are defined in the configuration file: use `sipherd reload`"
             self._commands.publish_command_result(command_id, words)

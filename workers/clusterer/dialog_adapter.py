@@ -100,7 +100,9 @@ class DialogAdapter(ReplicationAdapter):
         return is_done
 
     def _is_stale(self, key: bytes, body: bytes) -> bool:
-        """Return True if a dialog that a peer sent, and this node lacks, has already ended."""
+        """Return True if a dialog received from a peer is unknown here because the call has already
+        ended.
+        """
         is_new = get_u64(body, CREATED_MS_OFFSET) + MIN_STALE_CALL_AGE_MS > wall_ms()
         return not is_new and is_stale_peer_call(key, body, self.complete_before_ms())
 
@@ -158,7 +160,9 @@ class DialogAdapter(ReplicationAdapter):
 
 
 def _membership_state(payload: bytes) -> bytes:
-    """Return bytes that are equal for two records if they have the same profile memberships."""
+    """Return a byte string that identifies a dialog record's profile memberships, so that two
+    records can be compared cheaply.
+    """
     if not payload or payload[STATE_OFFSET] == DELETED or not payload[PROFILE_COUNT_OFFSET]:
         return EMPTY_RECORD
     return read_dialog_id(payload) + read_dialog_string(payload, PROFILES)

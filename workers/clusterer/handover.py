@@ -26,7 +26,9 @@ HANDOVER_RETRY_MS: Final = 600_000  # delay after a handover that no peer accept
 
 
 def local_severity(child: ChildProcessContext) -> Severity:
-    """Return how badly this node is impaired, for comparison with its peers."""
+    """Return the severity of this node's worst fault, which is compared with the peers' to decide
+    on a failover.
+    """
     tables, config = child.tables, child.config
     storage = (
         orjson.loads(tables.storage_status.read() or b"{}") if config.needs_storage_process else {}
@@ -39,7 +41,9 @@ def local_severity(child: ChildProcessContext) -> Severity:
 
 
 class HandoverDecision:
-    """The decision to give way to a healthier peer, which is withdrawn if no peer takes over."""
+    """Decides when this impaired node should fail over to a healthier peer. The decision is
+    withdrawn if no peer takes over.
+    """
 
     def __init__(self) -> None:
         self._handover_start_at: int | None = None  # None while no peer is healthier

@@ -41,7 +41,9 @@ class ProvisioningSyncRelay:
             cluster.register_frame_handler(FrameKind.ROWS, self._on_rows_frame)
 
     def _on_rows_frame(self, link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
-        """Pass a ROWS frame to the storage process; if it is dropped, it is requested again."""
+        """Pass a peer's provisioning replication message (a ROWS frame) to the storage process. A
+        message that is dropped here is requested again later.
+        """
         query = StorageQuery(QueryKind.ROWS, CLUSTERER, link.peer, [frame.body])
         storage_mailbox(self._topology.child).put(encode_storage_query(query))
 
@@ -121,7 +123,9 @@ class HistoryEventRelay:
         self.tick(len(bodies))
 
     def tick(self, limit: int = EVENT_BATCH_SIZE) -> None:
-        """Send up to `limit` of the oldest queued events, if any peer is reachable."""
+        """Send up to `limit` of the oldest queued history events to the peers, if any is
+        reachable.
+        """
         links = reachable_links(self._topology.clusters.values())
         self.has_backlog = len(links) > 0 and len(self._queued_events) > limit
         for _ in range(min(limit, len(self._queued_events)) if links else 0):

@@ -93,7 +93,9 @@ class ClusterCommandExecutor:
                     self._handlers[name](**arguments)
 
     def clear_node_removals(self) -> None:
-        """Discard the saved remove_node commands, because the node list has been reloaded."""
+        """Discard the saved `clusterer_remove_node` commands after the node list has been reloaded,
+        so that they are not replayed.
+        """
         saved_state = self._topology.saved_state
         left = [
             persistent_command

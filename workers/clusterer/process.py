@@ -149,8 +149,8 @@ class ClustererProcess:
         child.prepare_reload = self.prepare
 
     def prepare(self, child: ChildProcessContext) -> CommitReload:
-        """Prepare a configuration reload of the node list and keys; return the function that
-        applies it.
+        """Prepare to reload the cluster's node list and keys. Return the function that applies the
+        new settings.
         """
         cluster = child.config.cluster
         nodes = None if cluster.from_database else configured_nodes(child.config)
@@ -269,7 +269,9 @@ class ClustererProcess:
 
     @property
     def is_idle(self) -> bool:
-        """True if the clusterer has no activity, so its status report can wait."""
+        """True if nothing has happened in the clusterer, so that its next status report can be
+        postponed.
+        """
         return (
             self.record_count == self.reported_record_count
             and not self.child.config.cluster.from_database
@@ -301,7 +303,9 @@ class ClustererProcess:
                 return has_frames
 
     def tick(self, now: int) -> None:
-        """Exchange counts with the clusters and run their timers and replication."""
+        """Run each cluster's timers and replication, and exchange dialog profile and rate-limit
+        counts with the peers.
+        """
         self.topology.ticked_at = now
         self.pacing.on_tick(now)
         wall = wall_ms()
@@ -341,7 +345,9 @@ class ClustererProcess:
         self.next_tick_at = 0
 
     def _check_tags(self, now: int) -> None:
-        """Update the sharing tags from the virtual IP addresses, before any other work."""
+        """Activate or release sharing tags according to which virtual IP addresses this node has.
+        This runs before any other work.
+        """
         self.dialog_peers.tick(now, wall_ms())
         if self.tags.tick(now, wall_ms()):
             self.next_tick_at = 0
@@ -362,7 +368,9 @@ class ClustererProcess:
     # -- shutdown ----------------------------------------------------------------------------------
 
     def shut_down(self) -> int:
-        """Shut down: replicate the workers' last changes, wait for ACKs and send BYE."""
+        """Send the workers' last table changes to the peers, wait for their acknowledgement, and
+        announce this node's shutdown.
+        """
         for fd in (self.child.stop_fd, self.child.parent_fd):
             self.bus.poller.unregister(fd)
         until = time.monotonic() + SHUTDOWN_DRAIN_S

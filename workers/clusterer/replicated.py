@@ -58,7 +58,9 @@ class RegistrationAdapter(LocationAdapter):
         self._limit = MergedContactLimit(child)
 
     def on_combined(self, key: bytes, local: bytes, remote: bytes) -> None:
-        """Remove the bindings by which the merge has exceeded `max_contacts`."""
+        """Remove an AoR's bindings in excess of `max_contacts` after a peer's bindings were merged
+        in.
+        """
         self._limit.enforce(key, local, remote)
 
 
@@ -93,7 +95,9 @@ class ScriptTableAdapter(ReplicationAdapter):
         return self._by_name.get(key.partition(b"\0")[0])
 
     def scan(self, cursor: int, limit: int) -> tuple[list[tuple[bytes, bytes]], int]:
-        """Scan all script tables one after another, with a single cursor."""
+        """Return the next batch of records in a scan of all script tables, and the cursor at which
+        to continue.
+        """
         number, bucket = divmod(cursor, CURSOR_TABLE_STRIDE)
         rows, next_bucket = self._tables[number].scan(bucket, limit)
         if next_bucket:
@@ -108,7 +112,9 @@ class ScriptTableAdapter(ReplicationAdapter):
         return payload if self.codec.is_valid_body(payload) else None
 
     def commit(self, key: bytes, commit_stamp: int, payload: bytes | None, body: bytes) -> bool:
-        """Commit a script table record, and apply it at once if it is a flood ban."""
+        """Write a peer's record to a script table; return False on a write conflict. A flood ban
+        takes effect at once.
+        """
         table = self.table_for_key(key)
         done = table is not None and commit_script(table, key, commit_stamp, body, self._counters)
         sources = self._child.tables.flood_sources

@@ -126,7 +126,9 @@ class ClusterStatusReporter:
             saved_state.write()
 
     def _log_peer_changes(self, now: int, wall: int) -> None:
-        """Add a history event when a peer is lost or returns, even across a restart."""
+        """Add a history event for each peer that has become unreachable or reachable again,
+        including changes during a restart of this node.
+        """
         saved_state = self._topology.saved_state
         links = [
             link for cluster in self._topology.clusters.values() for link in cluster.links.values()

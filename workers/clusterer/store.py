@@ -54,12 +54,14 @@ class ReplicatedTableStore:
 
     @property
     def change_ring_position(self) -> int:
-        """The read position in the change ring."""
+        """This store's read position in the change ring, the shared log of table writes."""
         return self._change_reader.position
 
     @property
     def at_end(self) -> bool:
-        """True if the change ring has no unread entries."""
+        """True if all entries of the change ring, the shared log of table writes, have been
+        read.
+        """
         return self._change_reader.position == self._change_reader.ring.head_position
 
     def read_changes(self, limit: int, now: int, encoder: ChangeEncoder) -> int:
@@ -162,7 +164,8 @@ class ReplicatedTableStore:
         )
 
     def scan_records(self, cursor: int, limit: int) -> tuple[list[Record], int]:
-        """Return about `limit` records from `cursor` on, and the next cursor.
+        """Return the next batch of about `limit` records in a scan of all replicated tables, and
+        the cursor at which to continue.
 
         Cursor 0 marks both the start and the end. The bits above `CURSOR_BITS` select the table.
         """

@@ -62,7 +62,9 @@ class SharingTagManager:
 
     @property
     def address_watch_fd(self) -> int:
-        """A descriptor that is readable when addresses change, or -1 if none are watched."""
+        """A file descriptor that becomes readable when this machine's IP addresses change, or -1 if
+        they are not monitored.
+        """
         return -1 if self._address_watcher is None else self._address_watcher.fd
 
     def tick(self, now: int, wall: int) -> bool:

@@ -80,7 +80,9 @@ def send_command(
 
 
 def _connect_and_send(directory: Path, request: bytes, deadline: float) -> socket.socket:
-    """Connect and send `request`, retrying if the control process exits before taking it."""
+    """Connect to the control socket and send `request`. Retry if the control process exits before
+    it has received the request.
+    """
     while True:
         server = _connect(directory, min(deadline, time.monotonic() + STARTUP_GRACE_S))
         try:

@@ -71,7 +71,9 @@ class HealthCheckResult(NamedTuple):
 
     @property
     def is_ready(self) -> bool:
-        """True if a load balancer should use this node: it is serving and has its tables."""
+        """True if a load balancer should use this node: it is serving, and none of its required
+        database tables is missing or unreadable.
+        """
         return self.is_serving and all(
             impairment.name != "tables" for impairment in self.impairments
         )
@@ -124,12 +126,14 @@ def evaluate_health(sources: HealthSources, now_ms: int, wall_ms: int) -> Health
 
 
 def current_health(sources: HealthSources) -> HealthCheckResult:
-    """Evaluate a server's health from its shared memory at the current time."""
+    """Evaluate the server's health now, from its shared memory."""
     return evaluate_health(sources, monotonic_ms(), wall_ms())
 
 
 def check_health(directory: Path) -> HealthCheckResult:
-    """Check the health of the server in a runtime directory, retrying briefly on failure."""
+    """Check the health of the server that uses this runtime directory, retrying briefly on
+    failure.
+    """
     until = time.monotonic() + CHECK_TIMEOUT_S
     try:
         if not is_runtime_dir_in_use(directory):
@@ -170,7 +174,8 @@ def _check_once(directory: Path) -> HealthCheckResult:
 
 
 def is_server_frozen(directory: Path) -> bool:
-    """Return True if the server is frozen, including the supervisor that would recover it.
+    """Return True if all server processes are unresponsive, including the supervisor that would
+    restart the others.
 
     Missing heartbeats alone prove nothing: workers may have just crashed or be running a slow
     policy, and on a busy machine all processes may be waiting for a CPU.

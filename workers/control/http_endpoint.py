@@ -104,7 +104,7 @@ class HttpWrongPassword(HttpRejection):
 
 
 def own_host_names(config: Config) -> tuple[str, ...]:
-    """Return this server's host name and SIP domains, which a reload may change."""
+    """Return this server's host name and the SIP domains in the current configuration."""
     return socket.gethostname().lower(), *config.node.domains
 
 

@@ -142,7 +142,7 @@ def render_button_form(label: str, method: str = "post", **fields: str) -> str:
 
 
 def render_charts(samples: Sequence[Sample], now: int) -> str:
-    """Render the last 24 hours as small charts, with captions that give the key numbers."""
+    """Render the metric samples of the last 24 hours as small HTML charts with summary captions."""
     fresh = [item for item in samples if now - DAY_S <= item[0] <= now]
     if not fresh:
         return ""

@@ -27,7 +27,7 @@ def normalize_phone_number(text: str) -> str:
 
 
 def matches_phone_number(name: bytes, digits: str) -> bool:
-    """Return True if the user part of user@domain matches the digits searched for."""
+    """Return True if the user part of `name` (user@domain) matches the phone number `digits`."""
     user = normalize_search_name(name)
     if not user.isdigit():
         return False

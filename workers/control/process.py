@@ -116,7 +116,9 @@ def _serve_http(
 
 
 def _listen(directory: Path) -> socket.socket:
-    """Create the control socket, binding through /proc to avoid the path length limit."""
+    """Create the control socket. It is bound via a /proc path, because Unix socket paths are
+    limited in length.
+    """
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
     directory_fd = -1
     try:

@@ -62,7 +62,9 @@ def read_route_parameter(scope: TranslationScope, variable: ParsedVariable) -> P
 
 
 def _emit_call(scope: TranslationScope, text: str, summary: RouteSummary) -> None:
-    """Emit the call of a route whose result is ignored, and pass on its `exit`."""
+    """Emit a call of a route whose return code is ignored. If that route executes `exit`, the
+    generated caller exits too.
+    """
     if "exit" not in summary.jump_kinds:
         scope.skip("the route does nothing that sipherd needs")
         if summary.has_effect:
@@ -80,7 +82,9 @@ def _emit_call(scope: TranslationScope, text: str, summary: RouteSummary) -> Non
 def _emit_call_with_result(
     scope: TranslationScope, code: PythonExpression, summary: RouteSummary
 ) -> PythonExpression:
-    """Return the code for a route's result. At run time, None means that the route has exited."""
+    """Emit a call of a route, and return the Python expression for its return code. At run time,
+    None means that the route has executed `exit`.
+    """
     if "exit" in summary.jump_kinds:
         scope.emit_line(f"result = {code.text}")
         has_exited = PythonExpression("result is None", BOOL, COMPARISON_PRECEDENCE)

@@ -122,7 +122,9 @@ def find_peer_addresses(text: str) -> list[tuple[str, int]]:
 
 
 def build_comparison_plan(conversion: ConversionResult, lines: list[SourceLine]) -> ComparisonPlan:
-    """Plan scenarios for the numbers, methods and addresses in a script and its side files."""
+    """Plan call scenarios for the numbers, methods and addresses in a script and in the files that
+    it references.
+    """
     listeners = " ".join(tomllib.loads(conversion.files["sipherd.toml"])["listen"]["udp"])
     host, port = [*_IPV4_ADDRESS_PATTERN.findall(listeners), ("127.0.0.1", "")][0]
     text = "\n".join(line.text for line in lines)
@@ -172,7 +174,9 @@ def prepare_original_script(
     plan: ComparisonPlan,
     program: str,
 ) -> list[SourceLine]:
-    """Return the original script with the test's listeners, db_text tables and side files."""
+    """Return the original script, changed to use the test's listeners, db_text tables and copies of
+    referenced files.
+    """
     tables = directory / "tables"
     if Path(DBTEXT_TABLES.format(program)).is_dir():
         shutil.copytree(DBTEXT_TABLES.format(program), tables)

@@ -135,7 +135,7 @@ def _address_test(scope: TranslationScope, value: BinaryOperation, text: str) ->
 def _compare_operands(
     scope: TranslationScope, value: BinaryOperation, comparator: str
 ) -> PythonExpression:
-    """Translate `left <sign> right` for two ordinary expressions."""
+    """Translate a comparison of two ordinary expressions with the operator `comparator`."""
     constant = script_constant_value(scope, value.right)
     if isinstance(value, CaseTest) and comparator == "=~":  # unlike the operator, it observes case
         pattern = translate_pattern(scope, scope.translate_as_value(value.right))
@@ -179,7 +179,9 @@ def _translate_operand(scope: TranslationScope, value: Expression) -> PythonExpr
 
 
 def translate_number(scope: TranslationScope, value: Expression) -> PythonExpression:
-    """Translate an expression where Kamailio needs an integer, so that `+` adds even strings."""
+    """Translate an expression in a place where Kamailio needs an integer. There, `+` is numeric
+    addition even for strings.
+    """
     if not scope.is_kamailio:
         code = scope.translate_as_value(value)
         if code.kind in (STR, OPTIONAL):
@@ -201,7 +203,9 @@ def translate_number(scope: TranslationScope, value: Expression) -> PythonExpres
 
 
 def note_mixed_types(scope: TranslationScope, value: Expression) -> None:
-    """Report an OpenSIPS expression that fails at run time, and so never had an effect."""
+    """Report an expression that mixes strings and numbers, which fails at run time in OpenSIPS and
+    so never had an effect.
+    """
     reason = "OpenSIPS logs an error here, because it does not convert a string to a number"
     scope.add_report_note(f"{format_expression(value)}: {reason}", SEVERITY_SECURITY)
 
@@ -218,7 +222,9 @@ def build_null_test(code: PythonExpression) -> PythonExpression:
 
 
 def _build_kamailio_equality(left: PythonExpression, right: PythonExpression) -> PythonExpression:
-    """Return Kamailio's `left == right`, without the helper if the types are known."""
+    """Return the Python code for Kamailio's `left == right`. The run-time helper `equals()` is used
+    only if the operand types are unknown.
+    """
     if left.kind in (OPTIONAL_INT, NONE) and right.kind in (INT, OPTIONAL_INT):
         return build_integer_comparison("==", as_int(left), as_int(right))
     if left.kind == OPTIONAL and (constant_value(right) or constant_number(right)):
@@ -231,7 +237,9 @@ def _build_kamailio_equality(left: PythonExpression, right: PythonExpression) ->
 def _compare_as_opensips(
     comparator: str, left: PythonExpression, right: PythonExpression
 ) -> PythonExpression:
-    """Return OpenSIPS' `left <sign> right`, without the helper if the types are known."""
+    """Return the Python code for a comparison by OpenSIPS' rules. The run-time helper `compare()`
+    is used only if the operand types are unknown.
+    """
     text = constant_value(right)
     if left.kind == right.kind == INT:
         return build_integer_comparison(comparator, left, right)

@@ -89,7 +89,9 @@ def read_return_code(scope: TranslationScope, variable: ParsedVariable) -> Pytho
 
 
 def report_inexact_return_code(scope: TranslationScope) -> None:
-    """Report that the script tells error codes apart, which sipherd cannot do."""
+    """Report that the script distinguishes between a function's error return codes, which sipherd
+    does not provide.
+    """
     scope.add_report_note(f"{scope.inexact_rc_function}() returns 1 or -1 here, and no other codes")
 
 
@@ -145,7 +147,9 @@ def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
 
 
 def _variables_read(scope: TranslationScope) -> dict[str, int]:
-    """Return the variables that the current route has read so far, with their `reading_kinds`."""
+    """Return the script variables that the current route has read so far, each with the bit mask of
+    the request kinds for which it is read.
+    """
     usages = scope.function.variable_usage.items()
     return {name: usage.reading_kinds for name, usage in usages if usage.reading_routes}
 
@@ -153,7 +157,9 @@ def _variables_read(scope: TranslationScope) -> dict[str, int]:
 def _skip_unused_nat_test(
     scope: TranslationScope, code: PythonExpression, body: Nodes
 ) -> PythonExpression:
-    """Limit a NAT test that only sets flags to the methods for which those flags are read."""
+    """Restrict a NAT test whose only effect is to set flags, so that it runs only for the SIP
+    methods for which the script reads those flags.
+    """
     flags = [_FLAG_ASSIGNMENT.fullmatch(getattr(each, "text", "")) for each in body]
     if "nat_test(" not in code.text or not all(flags) or not is_side_effect_free(code):
         return code
@@ -195,7 +201,7 @@ def _reads_return_code(test: Expression) -> bool:
 
 
 def _report_lost_branch(scope: TranslationScope, statement: IfStatement, result: bool) -> None:
-    """Report what the script does when a function has a result that it never has in sipherd.
+    """Report script actions that can never run because their `if` condition is constant in sipherd.
 
     An example is the failover in `if (!t_relay()) { ... }`, or in `if (t_relay()) exit; ...`.
     """

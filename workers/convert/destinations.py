@@ -82,7 +82,9 @@ def _note_dynamic_routing(scope: TranslationScope) -> None:
 
 
 def report_ack_destination(scope: TranslationScope) -> None:
-    """Report a change of the destination that the original also applies to the ACK for a 2xx."""
+    """Report a destination change that the original server would also apply to the ACK for a 2xx,
+    whereas sipherd does not.
+    """
     if scope.context == REQUEST_CONTEXT and scope.may_hold(Fact.ACK_FOLLOWS):
         scope.add_report_note(NOTE_ACK_DESTINATION)
 
@@ -290,7 +292,9 @@ def _convert_append_branch(scope: TranslationScope, call: Call) -> PythonExpress
 def emit_next_hop(
     scope: TranslationScope, code: PythonExpression, template: str = SET_DESTINATION
 ) -> None:
-    """Emit `$du = code`, which also replaces a contact or gateway; null clears it."""
+    """Emit the code for the assignment `$du = code`. The value replaces any selected contact or
+    gateway, and null clears the next hop.
+    """
     is_null = code.kind == NONE or constant_value(code) == ""
     if is_null:
         _stop_following_route(scope)

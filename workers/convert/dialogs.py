@@ -280,7 +280,9 @@ def _assign_cdr_field(
 
 
 def emit_cdr_fields(scope: TranslationScope) -> None:
-    """Emit the code that stores acc's extra fields with a call that is about to be relayed."""
+    """Emit code that stores the acc module's extra CDR fields in the dialog before the INVITE is
+    relayed.
+    """
     if CDR_FIELDS not in scope.constants or not scope.flow_state.has_initial_invite:
         return
     lines: Nodes = []

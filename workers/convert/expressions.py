@@ -105,7 +105,9 @@ def _is_condition(value: Expression) -> bool:
 
 
 def _translate_operand(scope: TranslationScope, value: Expression) -> PythonExpression:
-    """Translate an operand of `!`, `&&` or `||`, where Kamailio takes -1 as true, unlike `if`."""
+    """Translate an operand of `!`, `&&` or `||`. Kamailio treats -1 as true there, although it is
+    false directly in an `if`.
+    """
     if _is_condition(value) or not scope.is_kamailio:
         return translate_condition(scope, value)
     return negate_expression(build_integer_comparison("==", translate_number(scope, value), ZERO))

@@ -124,7 +124,9 @@ def convert_sql_query(scope: TranslationScope, call: Call) -> PythonExpression:
 
 
 def _assigned_statement(scope: TranslationScope, text: str) -> str:
-    """Return the SQL that the previous statement has put into the variable `text`, else `text`."""
+    """If `text` names the variable that the preceding script statement assigned, return the
+    assigned SQL. Otherwise return `text`.
+    """
     last = scope.preceding_statements[-1] if scope.preceding_statements else None
     if not isinstance(last, AssignStatement) or format_expression(last.target) != text:
         return text
@@ -192,7 +194,9 @@ def emit_push_column(
 
 
 def _bind_values(scope: TranslationScope, text: str) -> tuple[str, dict[str, str]]:
-    """Replace a statement's strings and variables with `:name`; return it and their code."""
+    """Replace the string literals and script variables in an SQL statement with `:name` parameters.
+    Return the new statement and the Python code for each parameter.
+    """
     parts = list(split_format_string(text))
     masked = "".join(
         item if isinstance(item, str) else f"\x01{at}\x02" for at, item in enumerate(parts)
@@ -230,7 +234,7 @@ def _bind_values(scope: TranslationScope, text: str) -> tuple[str, dict[str, str
 
 
 def _can_bind_parameter(before: str, after: str, is_quoted: bool) -> bool:
-    """Return True if a bound parameter can stand between two parts of a statement."""
+    """Return True if SQL allows a bound parameter between the texts `before` and `after`."""
     if re.match("[\\w.'\x01]", after):
         return False
     if re.search(rf"(?i)(?:{_SQL_OPERATOR_REGEX}|\bbetween \S+ and)$", before):
@@ -259,7 +263,9 @@ def _strip_sql_escaping(variable: str) -> str:
 
 
 def _quoted_variable(scope: TranslationScope, variable: str) -> str:
-    """Return a variable inside quotes, undoing any escaping that an assignment may have done."""
+    """Rewrite a script variable that occurs inside an SQL string literal so that its value is not
+    SQL-escaped, because it becomes a bound parameter.
+    """
     plain = _strip_sql_escaping(variable)
     is_own = parse_variable(variable).base in SCRIPT_VARIABLE_CLASSES
     is_undone = (
@@ -284,7 +290,9 @@ def _assigns_sql_escaped_value(script: str) -> bool:
 
 
 def _unquoted_value(scope: TranslationScope, variable: str) -> str:
-    """Return the code for a variable outside quotes: a number, unless `{sql.val}` quotes it."""
+    """Return the Python code for a script variable that occurs unquoted in SQL. The value must be a
+    number, unless `{sql.val}` quotes it.
+    """
     code = translate_variable(scope, _strip_sql_escaping(variable))
     last = variable.rpartition("{")[2]
     if last.startswith("sql.val"):
@@ -294,7 +302,9 @@ def _unquoted_value(scope: TranslationScope, variable: str) -> str:
 
 
 def _with_distinct_columns(statement: str) -> str:
-    """Name the columns of a SELECT that might share a name, because a row is a dict."""
+    """Add aliases to the columns of a SELECT that might have the same name, because result rows are
+    dicts.
+    """
     if not re.match(r"(?i)select\b", statement):
         return statement
     head, *rest = split_outside_brackets(statement, (" FROM ", " from ", " From "))

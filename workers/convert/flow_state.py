@@ -31,7 +31,8 @@ IN_DIALOG_MASK: Final = sum(2 << 2 * at for at in range(len(METHODS)))
 
 
 class Fact(StrEnum):
-    """What may hold on a path through the script.
+    """Something that may be true of a request at a point of the script, as tracked by the flow
+    analysis.
 
     An armed route is a fact too, by its key, such as "failure_route[X]".
     """
@@ -128,7 +129,9 @@ class FlowState:
         return sum(kinds for facts, kinds in self.request_kinds_by_facts.items() if fact in facts)
 
     def facts_with_prefix(self, prefix: str) -> list[str]:
-        """Return the facts that may hold and start with `prefix`, such as "failure_route["."""
+        """Return the facts that may be true at this point of the script and start with `prefix`,
+        such as "failure_route[".
+        """
         return sorted(
             {
                 fact

@@ -72,7 +72,9 @@ def _convert_authorize(scope: TranslationScope, call: Call) -> PythonExpression:
 
 
 def report_ignored_changes(scope: TranslationScope, call: Call) -> None:
-    """Report earlier statements that a response which sipherd builds itself does not reflect."""
+    """Report that sipherd's replacement for this call ignores earlier `append_to_reply()` and
+    `msg_apply_changes()` calls.
+    """
     if scope.may_hold(Fact.REPLY_HEADERS_ADDED):
         text = f"{call.name}() responds without the headers from append_to_reply()"
         scope.add_report_note(text)
@@ -93,7 +95,7 @@ def _challenge_arguments(scope: TranslationScope, call: Call) -> list[str]:
 
 
 def report_rejected_request(scope: TranslationScope) -> None:
-    """Report a script that goes on after a failed authentication, without having challenged."""
+    """Report a script that continues after a failed authentication without sending a challenge."""
     if scope.may_hold(Fact.AUTH_REJECTED):
         text = "the original continues after a failed authentication; authorize() has rejected it"
         scope.add_report_note(text, SEVERITY_SECURITY)
@@ -218,7 +220,9 @@ def _convert_flood_check(scope: TranslationScope, call: Call) -> PythonExpressio
 
 
 def _may_exempt_sources(scope: TranslationScope) -> bool:
-    """Return True if a condition, an earlier `return` or a calling route may skip the statement."""
+    """Return True if some requests may bypass the current script statement, through a condition, an
+    earlier `return` or a conditional route call.
+    """
     tests = [format_expression(item) for item in scope.enclosing_tests]
     if scope.state_at_returns or any(item != "src_ip != myself" for item in tests):
         return True

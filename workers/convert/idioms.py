@@ -55,13 +55,17 @@ Routes = Mapping[tuple[str, str], RouteBlock]
 
 
 def conversion_modes(value: Expression) -> set[str]:
-    """Return the modes in mappings.py of the functions that an expression calls."""
+    """Return the conversion mode (see mappings.py) of each script function that an expression
+    calls.
+    """
     calls = (each.name for each in walk_expression(value) if isinstance(each, Call))
     return {FUNCTION_MAP[name].conversion_mode for name in calls if name in FUNCTION_MAP}
 
 
 def _tested_methods(test: Expression) -> set[str] | None:
-    """Return the methods for which a condition can hold; None if it does not limit them."""
+    """Return the SIP methods for which a condition can be true; None if it can be true for any
+    method.
+    """
     if isinstance(test, BinaryOperation) and test.operator in ("&&", "||"):
         left, right = _tested_methods(test.left), _tested_methods(test.right)
         return left | right if left and right else left or right
@@ -102,7 +106,9 @@ def walk_statements(
 def find_unconverted_actions(
     statements: list[Statement], routes: Routes, for_ack_or_cancel: bool = False
 ) -> Iterator[str]:
-    """Yield the text of each action that is lost if these statements do not run."""
+    """Yield the script text of each action in these statements that would be missing if they were
+    not converted.
+    """
     for statement in walk_statements(statements, routes, for_ack_or_cancel):
         if isinstance(statement, AssignStatement):
             target = format_expression(statement.target)
@@ -114,7 +120,9 @@ def find_unconverted_actions(
 
 
 def severity_of_unconverted_route(block: RouteBlock, routes: Routes) -> str:
-    """Return what is at stake if a route block, such as an event route, never runs."""
+    """Return the report severity for a route block that is not converted, such as an event
+    route.
+    """
     statements = [*walk_statements(block.body, routes)]
     names = {call.name for each in statements for call in called_functions(each)}
     tests = " ".join(format_expression(each.test) for each in statements if hasattr(each, "test"))
@@ -135,7 +143,9 @@ def _first_argument(call: Call) -> str:
 
 
 def is_called_conditionally(name: str, routes: Routes) -> bool:
-    """Return True unless the main route reaches route[name] by calls that are in no `if`."""
+    """Return True unless the main route always calls route[name], directly or through other routes,
+    outside any `if`.
+    """
     reached = [""]
     for caller in reached:  # the list grows by the routes that are called
         for statement in routes["route", caller].body if ("route", caller) in routes else ():

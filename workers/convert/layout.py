@@ -35,7 +35,7 @@ class CodeNode:
 
 @dataclass(slots=True)
 class LineNode(CodeNode):
-    """A generated simple statement; `note` becomes its trailing comment."""
+    """A generated simple statement, with an optional trailing comment."""
 
     text: str
     trailing_comment: str = ""
@@ -330,7 +330,9 @@ def flatten_code(nodes: Nodes) -> str:
 
 
 def simplify_nodes(nodes: Nodes) -> Nodes:
-    """Simplify a block whose inner blocks are simple: remove dead code and `else` after a jump."""
+    """Simplify a block of generated code by removing dead code and `else` after a jump. Its nested
+    blocks must already be simplified.
+    """
     code_nodes: Nodes = []
     for node in nodes:
         if isinstance(node, IfNode):

@@ -108,7 +108,9 @@ def _convert_fix_nated_sdp(scope: TranslationScope, call: Call) -> PythonExpress
 
 
 def _convert_anchor_media(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `rtpengine_manage()` and similar. sipherd needs only the first offer of a call."""
+    """Translate `rtpengine_manage()` and similar into `anchor_media()`, which is needed only for a
+    call's first SDP offer.
+    """
     context, is_recording = scope.context, "recording" in call.name
     is_end = context == FAILURE_CONTEXT and call.name.endswith("manage")
     is_offer = (

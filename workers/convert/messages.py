@@ -180,7 +180,9 @@ def _build_header_addition(
 
 @lru_cache(1)
 def _inserted_names(script: str) -> frozenset[str]:
-    """Return the headers that `insert_hf()` adds; "*" if a call is not one line with a name."""
+    """Return the lower-case names of the headers that the script adds with `insert_hf()`; "*"
+    stands for a name that cannot be determined.
+    """
     calls = re.findall(r'insert_hf\s*\(\s*(?:"([\w.-]+) *:(?:[^"\\]|\\")*(?:\\r\\n)?")?', script)
     return frozenset(call.lower() or "*" for call in calls)
 
@@ -191,7 +193,9 @@ def _removed_header_names(script: str) -> frozenset[str]:
 
 
 def _convert_remove_header(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `remove_hf("Name")` and `remove_hf_re("^X-")`, which keep added lines."""
+    """Translate `remove_hf("Name")` and `remove_hf_re("^X-")`, which remove received headers but
+    not those that the script has added.
+    """
     name, message = argument_text(scope, call), message_object_name(scope)
     if call.name != "remove_hf":
         pattern = "^" + fnmatch.translate(name) if "glob" in call.name else python_regex(name)
@@ -259,7 +263,9 @@ def _display_name(code: PythonExpression) -> str:
 
 
 def _convert_replace_address(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `uac_replace_from(name, uri)`. An empty name removes it; an empty URI stays."""
+    """Translate `uac_replace_from(name, uri)`. An empty name removes the display name; an empty URI
+    leaves the URI unchanged.
+    """
     arguments, last = [], len(call.arguments) - 1
     if last and call.arguments[0] is not OMITTED_ARGUMENT:
         arguments.append(f"name={_display_name(translate_argument(scope, call.arguments[0]))}")

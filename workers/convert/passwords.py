@@ -1,4 +1,6 @@
-"""The password for `authorize()` if a script does not use the standard `subscriber` table."""
+"""Generates the password argument of `authorize()` for scripts that do not use the standard
+`subscriber` table.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +66,9 @@ def _load_credentials_columns(scope: TranslationScope) -> dict[str, str]:
 
 
 def _query_subscriber(scope: TranslationScope, call: Call) -> str | None:
-    """Emit the query that auth_db would run, unless `authorize()` runs the same one."""
+    """Emit the SQL query that the auth_db module would run, unless `authorize()` already runs the
+    same query.
+    """
     is_plain, loaded = scope.is_enabled("auth_db.calculate_ha1"), _load_credentials_columns(scope)
     secret, user, domain = (
         (scope.modparam(f"auth_db.{name}_column") or default)

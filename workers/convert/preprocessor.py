@@ -51,7 +51,9 @@ _KAMAILIO_SCRIPT_PATTERN: Final = re.compile(
 
 
 class SubstdefRule(NamedTuple):
-    """A `#!subst` or `#!substdef` replacement; `limit` is 0 for the flag `g`, and 1 without it."""
+    """A `#!subst` or `#!substdef` replacement rule. `max_replacements` is 0 (unlimited) with the
+    flag `g`, and otherwise 1.
+    """
 
     pattern: re.Pattern[str]
     replacement: str
@@ -176,7 +178,9 @@ class Preprocessor:
         self.lines.append(line._replace(text=text))
 
     def _fill_placeholder(self, line: SourceLine, is_code: bool, match: re.Match[str]) -> str:
-        """Return the value of a template's `{{ NAME }}`, or else its name, which is reported."""
+        """Return the value given with `-A` for a template placeholder such as `{{ NAME }}`. Without
+        a value, report the placeholder and return its name.
+        """
         name = (
             "_".join(_IDENTIFIER_PATTERN.findall(next(filter(None, match.groups()), ""))) or "PLACE"
         )

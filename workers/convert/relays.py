@@ -133,7 +133,8 @@ def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
 
 
 def _ignore_preloaded_route(scope: TranslationScope) -> None:
-    """Emit code that keeps a relay from following a Route that the script has not looked at.
+    """Emit code that removes a preloaded Route before a relay if the script has not checked it on
+    this path.
 
     If no path of the script looks at it, the main route rejects such requests instead.
     """
@@ -214,7 +215,9 @@ def _report_differences(scope: TranslationScope, has_failure_route: bool) -> Non
 
 
 def default_relay_options(scope: TranslationScope) -> dict[str, float]:
-    """Return the arguments of every relay: tm's `fr_timer`, if it is shorter than usual."""
+    """Return the keyword arguments for every generated relay: a response timeout, if tm's
+    `fr_timer` is below 30 s.
+    """
     text = scope.modparam("tm.fr_timer") or scope.modparam("tm.fr_timeout")
     seconds = float(text) if text.isdigit() else 0
     seconds /= 1000 if seconds > 120 else 1  # Kamailio takes small values for seconds
@@ -222,7 +225,9 @@ def default_relay_options(scope: TranslationScope) -> dict[str, float]:
 
 
 def _emit_address_argument(scope: TranslationScope, call: Call) -> bool:
-    """Set the next hop, as for `forward("10.0.0.1", 5060)`; False if the form is unknown."""
+    """Emit code that sets the next hop from a call's arguments, as in `forward("10.0.0.1", 5060)`.
+    Return False if the arguments are not understood.
+    """
     arguments = [argument_text(scope, call, at) for at in range(len(call.arguments))]
     if (
         len(arguments) == 2

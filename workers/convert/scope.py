@@ -260,7 +260,9 @@ class TranslationScope:
         return statements[at + 1 : limit and at + 1 + limit]
 
     def may_hold(self, *facts: str) -> bool:
-        """Return True if any of the facts may hold for a request that gets here."""
+        """Return True if any of the flow analysis facts, such as "relayed", may be true for a
+        request at the current script statement.
+        """
         return any(map(self.flow_state.kinds_with_fact, facts))
 
     @property
@@ -270,7 +272,9 @@ class TranslationScope:
 
     @property
     def hides_topology(self) -> bool:
-        """True if the script loads Kamailio's topoh or topos, which need no function call."""
+        """True if the script loads Kamailio's topoh or topos module, which hides the topology of
+        every call automatically.
+        """
         return bool(re.search(r"loadmodule[^\n]*\btopo[hs]\b", self.script_text))
 
     @property
@@ -280,12 +284,16 @@ class TranslationScope:
 
     @property
     def can_await(self) -> bool:
-        """False in a reply route, because on_reply handlers are synchronous."""
+        """True if the generated code may use `await` here. False in a reply route, because on_reply
+        handlers are synchronous.
+        """
         return self.function.context != REPLY_CONTEXT
 
     @property
     def is_logging(self) -> bool:
-        """True while a statement is translated that only writes to the log."""
+        """True if the script statement that is being translated is a logging call, such as
+        `xlog()`.
+        """
         return (
             isinstance(self.call_with_ignored_result, Call)
             and self.call_with_ignored_result.name in LOG_FUNCTIONS
@@ -474,7 +482,9 @@ class TranslationScope:
         return not self.previous_variables or (usage is not None and bool(usage.reading_routes))
 
     def kinds_that_read(self, flag: str) -> int:
-        """Return the mask of the request kinds for which a flag is read; -1 if not known yet."""
+        """Return the bit mask of the request kinds (method, initial or in-dialog) for which the
+        script reads a flag; -1 if not known yet.
+        """
         usage = self.previous_variables.get(flag)
         return usage.reading_kinds if usage else 0 if self.previous_variables else -1
 
@@ -491,7 +501,9 @@ class TranslationScope:
         )
 
     def read_variable(self, name: str, kind: str = BOOL) -> PythonExpression:
-        """Return the code that reads a flag, or a route's argument if `kind` is `ANY`."""
+        """Return the Python code that reads a script flag or, if `kind` is `ANY`, a route's
+        argument.
+        """
         self.get_variable_usage(name).reading_routes.add(self.function.name)
         self.get_variable_usage(name).reading_kinds |= self.flow_state.request_kinds_mask
         is_assigned = name in self.function.assigned_variables

@@ -294,7 +294,9 @@ def _convert_boolean(builder: SettingsBuilder, mapping: NameMapping, name: str, 
 def _convert_use_domain(
     builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
 ) -> None:
-    """Convert `use_domain`, which sipherd has once for both users and their registrations."""
+    """Convert a module's `use_domain`. sipherd has a single such setting for both subscribers and
+    registrations.
+    """
     if name.startswith("usrloc") and builder.values.get("usrloc.db_url"):
         builder.set_setting("[storage] use_domain", value != "0", name)
     if builder.values.get("usrloc.use_domain", value) != builder.values.get(
@@ -556,7 +558,9 @@ def as_flag(value: str) -> str:
 def _report_htable_options(
     builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
 ) -> None:
-    """Report the options of an htable, such as `a=>size=8;dbtable=x`, that the policy lacks."""
+    """Report the options of an htable definition, such as `a=>size=8;dbtable=x`, that are not
+    converted.
+    """
     table, _, rest = value.partition("=>")
     options = dict(re.findall(r"(\w+)\s*=\s*([^;\s]*)", rest))
     if "dbtable" in options:
@@ -574,7 +578,9 @@ def _ignore_setting(builder: SettingsBuilder, mapping: NameMapping, name: str, v
 def _convert_connection_lifetime(
     builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
 ) -> None:
-    """Report the fixed idle timeout. It is minor for a registrar, whose phones are exempt."""
+    """Report that the TCP connection lifetime cannot be configured in sipherd. The severity is
+    minor for a registrar, because connections of registered phones are kept open.
+    """
     is_short = value.isdecimal() and int(value) <= 120
     is_minor = is_short or re.search(r"save\s*\(", builder.route_blocks_source)
     builder.record_verdict(

@@ -23,7 +23,9 @@ from workers.convert.translator import RouteTranslator
 
 
 class PeriodicRoute(NamedTuple):
-    """A route that needs no message, its interval (0 at start-up) and its modparam lines."""
+    """A timer or start-up route of the script, with its interval (0 for a start-up route) and the
+    modparam lines that declare it.
+    """
 
     block: RouteBlock
     interval_seconds: int

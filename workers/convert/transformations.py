@@ -294,7 +294,9 @@ def _protect_dollar(escape: re.Match[str]) -> str:
 
 
 def _replacement_escape(escape: re.Match[str]) -> str:
-    """Convert an escape of the replacement text; a group number has only one digit there."""
+    """Convert a backslash escape in a sed-style replacement to Python's syntax. Group references
+    have only one digit.
+    """
     if escape[1].isdigit():
         return rf"\g<{escape[1]}>"
     return escape[0] if escape[1] in "\\nrt" else escape[1]

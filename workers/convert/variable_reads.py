@@ -195,7 +195,9 @@ def _has_ipv6(script: str) -> bool:
 
 @cache
 def _has_percent_escapes(script: str) -> bool:
-    """Return True if a script contains a percent-escape that `Uri.user` would respell."""
+    """Return True if a script contains a percent-escape that `Uri.user` would normalize to a
+    different form.
+    """
     escapes = re.findall(r"%[2-7][0-9a-fA-F]", script)
     return any(escape_user(bytes.fromhex(escape[1:])) != escape.encode() for escape in escapes)
 

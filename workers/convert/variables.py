@@ -172,16 +172,19 @@ def split_format_string(text: str) -> Iterator[str | Variable]:
 
 
 def as_text(value: Expression) -> Expression:
-    """Return the code for a value that is inserted into a string.
+    """Rewrite a script variable that ends in `{s.int}` so that it keeps its original digits when
+    inserted into a string.
 
-    A value converted by `{s.int}` keeps its original digits there.
+    Any other expression is returned unchanged.
     """
     is_number = isinstance(value, Variable) and value.text.endswith("{s.int})")
     return Variable(format_expression(value)[:-2] + ".text})") if is_number else value
 
 
 def translate_format_part(scope: TranslationScope, part: str | Variable) -> PythonExpression:
-    """Translate one part of a format string; it is nullable if it may print as "<null>"."""
+    """Translate one literal or variable of a format string. The result has a nullable type if the
+    original could print it as "<null>".
+    """
     if isinstance(part, str):
         return str_literal(part)
     code = scope.translate_as_value(as_text(part))
@@ -219,7 +222,9 @@ def translate_text(scope: TranslationScope, text: str) -> PythonExpression:
 
 
 def translate_format_string(scope: TranslationScope, text: str) -> PythonExpression:
-    """Translate a function's argument: a single variable keeps its type and may be null."""
+    """Translate a string argument of a script function. If it is a single variable, the result
+    keeps that variable's type and may be null.
+    """
     parts = list(split_format_string(text))
     if len(parts) == 1 and isinstance(parts[0], Variable):
         return scope.translate_as_value(parts[0])

@@ -38,7 +38,7 @@ ResponseCallback = Callable[[int, bytes, Exception | None], None]
 
 
 class Origin(NamedTuple):
-    """A web server, and the headers that every request to it has."""
+    """A web server's host and port, and the headers that are sent with every request to it."""
 
     host: str
     port: int
@@ -219,7 +219,9 @@ class HttpClient:
     def finish(
         self, exchange: HttpExchange, status: int, body: bytes, error: Exception | None
     ) -> None:
-        """Pass a response or an error to the request's callback, unless it has been called."""
+        """Complete an HTTP request by passing its response or error to its callback. Do nothing if
+        it is already complete.
+        """
         if exchange in self._exchanges:
             self._exchanges.remove(exchange)
             exchange.connect_task = exchange.connection = None

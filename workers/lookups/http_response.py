@@ -48,11 +48,15 @@ class HttpResponseParser:
 
     @property
     def ends_with_connection(self) -> bool:
-        """True if the response is complete when the server closes the connection now."""
+        """True if the body being read has no declared length, and so ends when the server closes
+        the connection.
+        """
         return self._parser_state == BODY_UNTIL_CLOSE
 
     def _parse_next_part(self) -> bool:
-        """Parse what is expected next; return False if more bytes are needed."""
+        """Parse the next part of the response (headers, body bytes or a chunk line); return False
+        if more bytes are needed.
+        """
         if self._parser_state == HEAD:
             end = _END_OF_HEAD.search(self._unparsed)
             if end is not None:

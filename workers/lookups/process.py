@@ -196,7 +196,7 @@ class HttpLookupService:
             self.send_result(query, status, LOOKUP_OK, body)
 
     async def run_push(self, query: HttpLookupRequest) -> None:
-        """Send a push notification, and its outcome to the worker."""
+        """Send a push notification, and report the result to the worker that requested it."""
         try:
             async with asyncio.timeout(query.timeout_ms / 1_000):
                 status = await self.send_push(query)

@@ -45,7 +45,9 @@ class Problem(Exception):
 
 
 def invalid(path: FieldPath, reason: str) -> Problem:
-    """Return a 422 for a value that is wrong whatever the database contains."""
+    """Return a 422 error for a request value that is invalid regardless of the database's
+    contents.
+    """
     return Problem(HTTPStatus.UNPROCESSABLE_ENTITY, errors=[(path, reason)])
 
 

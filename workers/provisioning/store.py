@@ -18,7 +18,9 @@ BodyT = TypeVar("BodyT", bound=Body)
 
 
 class Entry(NamedTuple, Generic[BodyT]):
-    """A record to write. `path` locates it in a batch, and is empty for a PUT."""
+    """A record to write. `path` is its position in a PATCH batch, for error messages, and is empty
+    for a PUT.
+    """
 
     id: str
     body: BodyT

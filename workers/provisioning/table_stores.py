@@ -78,11 +78,11 @@ class TableStore(Store[BodyT]):
 
     @abstractmethod
     def render(self, rows: list[Row]) -> Document:
-        """Convert the rows of a record to its fields."""
+        """Convert the database rows of one record to the fields of its API response."""
 
     @abstractmethod
     def rows_for(self, entry: Entry[BodyT]) -> list[Row]:
-        """Convert a record to rows."""
+        """Convert an API record to the database rows that store it."""
 
     def pop_record_rows(self, record_id: str) -> list[Row]:
         """Return a record's database rows, to be overwritten or deleted, and drop it from the
@@ -93,7 +93,7 @@ class TableStore(Store[BodyT]):
         )
 
     def get(self, record_id: str) -> Document | None:
-        """Return a record."""
+        """Return the record with this id, or None if it does not exist."""
         if record_id not in self._rows_by_record_id:
             return None
         rows = sorted(
@@ -130,14 +130,14 @@ class TableStore(Store[BodyT]):
         return created
 
     def delete(self, record_id: str, path: FieldPath) -> bool:
-        """Delete a record."""
+        """Delete a record's rows; return False if it does not exist."""
         exists = record_id in self._rows_by_record_id
         self._delete(self.pop_record_rows(record_id))
         self.changes.table = self.table_name
         return exists
 
     def _update(self, changes: list[tuple[Row, Row]]) -> None:
-        """Give each row its new values, which must have the same columns for all rows."""
+        """Apply (row, new values) pairs in the database. All pairs must set the same columns."""
         if changes:
             is_row = self._table.c[self.primary_key_column] == bindparam("row_id")
             values = [new | {"row_id": old[self.primary_key_column]} for old, new in changes]
@@ -151,7 +151,9 @@ class TableStore(Store[BodyT]):
             self.connection.execute(delete(self._table).where(is_listed))
 
     def _fit_to_table(self, row: Row, path: FieldPath) -> Row:
-        """Drop default values for columns that this schema version lacks; reject other values."""
+        """Remove from a row the columns that the table's schema version lacks. Reject the write if
+        one of them has a non-default value.
+        """
         for name in row.keys() - self._columns:
             default = getattr(
                 schema.METADATA.tables[self.table_name].c[name].server_default, "arg", ""
@@ -169,7 +171,7 @@ class TableStore(Store[BodyT]):
 
 
 class DomainStore(TableStore[Domain]):
-    """The table `domain`."""
+    """Reads and writes SIP domains in the database table `domain`."""
 
     table_name = "domain"
     list_columns = DOMAIN_COLUMNS
@@ -199,7 +201,7 @@ class DomainStore(TableStore[Domain]):
 
 
 class AddressStore(TableStore[AddressGroup]):
-    """The table `address`."""
+    """Reads and writes groups of trusted addresses in the database table `address`."""
 
     table_name = "address"
     opensips_only_column = "ip"
@@ -248,7 +250,7 @@ def _parse_address(row: Row) -> AddressRow:
 
 
 class GatewayStore(TableStore[Gateway]):
-    """The table `dr_gateways`."""
+    """Reads and writes gateways in the database table `dr_gateways`."""
 
     table_name = "dr_gateways"
     opensips_only_column = "state"
@@ -287,7 +289,7 @@ class GatewayStore(TableStore[Gateway]):
         ]
 
     def put(self, entries: Sequence[Entry[Gateway]]) -> int:
-        """Write gateways, unless the server could not load all of them."""
+        """Write gateways; reject the request if the server could then no longer load the table."""
         added = {entry.id for entry in entries} - self._rows_by_record_id.keys()
         if added:
             names = {*added, *self._rows_by_record_id, *_carrier_names(self.connection)}
@@ -320,7 +322,9 @@ class GatewayStore(TableStore[Gateway]):
 
 
 class RouteStore(TableStore[Route]):
-    """The table `dr_rules`. One of its rows can belong to several groups."""
+    """Reads and writes routes in the database table `dr_rules`, where one row can belong to several
+    routing groups.
+    """
 
     table_name = "dr_rules"
     opensips_only_column = "sort_alg"
@@ -391,7 +395,7 @@ class RouteStore(TableStore[Route]):
 
     @cached_property
     def _destinations(self) -> set[str]:
-        """The names that a rule may refer to."""
+        """The names of all gateways and carriers that a routing rule may refer to."""
         gateways = _read_rows(self.connection, "dr_gateways")
         return {read_text_column(row, "gwid") for row in gateways} | _carrier_names(self.connection)
 

@@ -258,7 +258,9 @@ def export_users(url: str, config: Config) -> str:
 
 
 def _exported_cells(row: Mapping[Any, Any], calculate_ha1: bool) -> dict[str, str]:
-    """Return a user's cells. A plaintext password is exported only if it is needed."""
+    """Return a user's CSV cells by column. The plaintext password is exported only with
+    `calculate_ha1` or if the user has no hash.
+    """
     hashes = {
         column: value
         for column in HASH_LENGTHS

@@ -66,7 +66,7 @@ def _read_page(
 
 
 class UserStore(Store[User]):
-    """The table `subscriber`."""
+    """Reads and writes users in the database table `subscriber`."""
 
     table_name = "subscriber"
     canonical_id = staticmethod(_canonical_user)
@@ -136,7 +136,7 @@ class UserStore(Store[User]):
 
 
 class AliasStore(Store[Alias]):
-    """The table `dbaliases`."""
+    """Reads and writes aliases in the database table `dbaliases`."""
 
     table_name = "dbaliases"
     canonical_id = staticmethod(_canonical_user)

@@ -5,7 +5,7 @@ it into the inbox of the worker that owns the call, as if it had arrived directl
 u8 listener, u8 length of the sender's sockaddr, the sockaddr, the datagram. The node number is
 omitted between nodes.
 
-A `ANYCAST_COPY` goes to all other nodes. The worker that owns the call receives u16 node and the
+An `ANYCAST_COPY` goes to all other nodes. The worker that owns the call receives u16 node and the
 datagram; the copy of an INVITE goes to all workers.
 """
 

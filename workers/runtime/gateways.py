@@ -83,7 +83,9 @@ class GatewayDefinitionSource:
         self.groups: GatewaySetsByName = {}
 
     def reload_if_changed(self, sets: Mapping[str, settings.GatewaySetSettings]) -> bool:
-        """Reload `groups` if the configuration or the snapshot changed; return True if so."""
+        """Rebuild the gateway sets if the configuration or the database snapshot has changed, and
+        return True if so.
+        """
         generation = self._table.snapshot_generation
         if _has_same_gateways(sets, self._configured_sets):
             self._configured_sets = sets
@@ -263,7 +265,9 @@ def build_dynamic_router(
     members: list[Gateway],
     table: GatewayTable,
 ) -> DynamicRouter:
-    """Build the router that applies the dr_rules rules to the dr_gateways gateways."""
+    """Build the dynamic router, which selects gateways from `dr_gateways` by the rules in
+    `dr_rules`.
+    """
     carriers = {name: Carrier(*item) for name, item in table_data["carriers"].items()}
     now, rows = int(time.time()), {}
     for name in carriers:
@@ -288,7 +292,9 @@ def build_carrier_entry(name: str, enabled: bool) -> GatewayEntry:
 
 
 def decode_routing_rules(value: bytes) -> list[DynamicRoutingRule]:
-    """Decode the routing rules of one group and prefix from the snapshot."""
+    """Decode the routing rules that the routing snapshot stores for one rule group and number
+    prefix.
+    """
     return [DynamicRoutingRule(*load) for load in orjson.loads(value)]
 
 
@@ -307,7 +313,9 @@ def register_advertised_hostnames(worker: WorkerContext, groups: GatewaySetsByNa
 def sync_gateway_disabled_flags(
     source: GatewayDefinitionSource, table: GatewayTable, state_store: GatewayStateStore | None
 ) -> None:
-    """Update the disabled flag of every gateway and carrier in the shared table."""
+    """Update the disabled flag of every gateway and carrier in shared memory from its definition
+    and from operator commands.
+    """
     for entry in (*unique_gateway_entries(source.groups), *source.carriers):
         row = table.find_row(entry.name.encode())
         if row >= 0:
@@ -333,8 +341,8 @@ def find_superseded_overrides(
     previous: set[GatewayStateRecord],
     now_ms: int,
 ) -> set[GatewayStateRecord]:
-    """Return the operator's enable/disable overrides that a later change of a gateway has
-    superseded.
+    """Return the operator's enable/disable overrides that no longer apply because the gateway's
+    definition has changed since.
 
     `previous` is the result of the last call. An override in it is deleted once the gateway's
     definition changes back, so that it does not take effect again. It is not deleted earlier

@@ -38,7 +38,7 @@ SEVERITIES: Final = {
 
 
 class Impairment(NamedTuple):
-    """One fault of a node: its name in `SEVERITIES`, and a sentence for the operator."""
+    """A fault that impairs this node, with its name and an explanation for the operator."""
 
     name: str
     reason: str

@@ -109,7 +109,9 @@ def get_worker_inbox(child: ChildProcessContext, worker_index: int) -> Inbox:
 
 
 def get_draining_calls(child: ChildProcessContext, worker_index: int) -> DrainingCalls:
-    """Return the set of calls that a draining worker still owns, mapping it on first use."""
+    """Return the shared-memory set of calls that a draining worker still owns. The file is mapped
+    on first use.
+    """
     calls = child.tables.draining_calls[worker_index]
     if calls is None:
         path = child.config.node.runtime_dir / draining_calls_file_name(worker_index)

@@ -28,12 +28,16 @@ class SharedLogLevels:
             self.set_level(LEVELS[level])
 
     def set_level(self, level: int, row: int | None = None) -> None:
-        """Set the log level of process `row`, or of all processes if `row` is None."""
+        """Set the log level of the process in this process table row, or of all processes if `row`
+        is None.
+        """
         for item in range(MAX_PROCESS_ROWS) if row is None else (row,):
             self.levels[item] = level + _LEVEL_BYTE_OFFSET
 
     def get_level(self, row: int) -> int:
-        """The log level of process `row`, as OpenSIPS numbers them."""
+        """Return the numeric log level (OpenSIPS numbering) of the process in this process table
+        row.
+        """
         return self.levels[row] - _LEVEL_BYTE_OFFSET
 
 

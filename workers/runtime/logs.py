@@ -70,7 +70,9 @@ class LogRateLimiter:
 
 @dataclass(frozen=True, slots=True)
 class LogStyle:
-    """Process name, log level row and output format of a logger."""
+    """A logger's settings: its process name, its row in the shared table of log levels, and whether
+    it writes JSON.
+    """
 
     process_name: str
     log_level_row: int

@@ -44,7 +44,9 @@ def iter_media_relays(sets: MediaRelaySets) -> Iterator[GatewayEntry]:
 
 
 def build_relay_gateways(sets: MediaRelaySets, table: GatewayTable) -> dict[int, list[Gateway]]:
-    """Build a `Gateway` for each media relay, by set, with its row in the shared table."""
+    """Build a `Gateway` object for each media relay and return them by relay set. Each object
+    refers to the relay's state in shared memory.
+    """
     members: dict[int, list[Gateway]] = {}
     for number, entries in sets.items():
         for entry in entries:

@@ -73,7 +73,9 @@ _DATETIME_PATTERN: Final = re.compile(r"\d{8}(T\d{6}Z?)?", re.IGNORECASE)
 
 
 class TimerecSource(Protocol):
-    """Provider of the routing rule snapshot and its time recurrences."""
+    """Interface to the current snapshot of the routing rules and their time conditions
+    (`timerec`).
+    """
 
     snapshot: RouteTable | None
     table_data: dict[str, list[str]]
@@ -90,7 +92,9 @@ class TimerecFlagUpdater:
         self._predicates: list[TimePredicate] = []
 
     def update_active_flags(self, source: TimerecSource, wall: int) -> None:
-        """Update the active flag of each time recurrence; call once a second."""
+        """Recompute which time conditions (`timerec`) of the routing rules apply now. Call this
+        once a second.
+        """
         if source.snapshot is None:
             return
         if source.snapshot is not self._route_snapshot:

@@ -81,7 +81,7 @@ class ConfigRevisionBoard:
         self._mmap[_REVISION_DATA_OFFSET : _REVISION_DATA_OFFSET + len(text)] = text
 
     def offer_revision(self) -> None:
-        """Ask every process to prepare for the revision stored by `store_revision()`."""
+        """Ask every process to prepare for the new configuration written by `store_revision()`."""
         self._header_u32s[_OFFERED_REVISION_INDEX] += 1
 
     def commit_or_withdraw(self, should_commit: bool) -> None:
@@ -98,7 +98,9 @@ class ConfigRevisionBoard:
         self.set_active_revision(SUPERVISOR_ROW, revision_number)
 
     def get_vote(self, row: int) -> bool | None:
-        """Return whether a process can apply the offered revision, or None if it has not voted."""
+        """Return whether the process in this process table row can apply the new configuration, or
+        None if it has not responded yet.
+        """
         revision_number, ready = divmod(self._header_u32s[_FIRST_VOTE_INDEX + row], 2)
         return bool(ready) if revision_number == self.offered_revision_number else None
 
@@ -129,11 +131,13 @@ class ConfigRevisionBoard:
         return self._header_u32s[_COMMITTED_REVISION_INDEX]
 
     def get_active_revision(self, row: int) -> int:
-        """Return the number of the revision that the process in `row` is running."""
+        """Return the number of the configuration revision that the process in this process table
+        row is running.
+        """
         return self._header_u32s[_FIRST_ACTIVE_REVISION_INDEX + row]
 
     def set_active_revision(self, row: int, revision_number: int) -> None:
-        """Record that the process in `row` is running revision `revision_number`."""
+        """Record which configuration revision the process in this process table row is running."""
         self._header_u32s[_FIRST_ACTIVE_REVISION_INDEX + row] = revision_number
 
     def cast_vote(self, row: int, revision_number: int, ready: bool) -> None:

@@ -96,7 +96,9 @@ def storage_mailbox(child: ChildProcessContext) -> Mailbox:
 
 
 class StorageQueryRetryTimer(TimerOwner):
-    """Timer that retries a query the storage mailbox did not accept, until it times out."""
+    """Timer that resends a database query which the storage process's mailbox could not accept,
+    until the query times out.
+    """
 
     def __init__(self, client: StorageClient, message: bytes, pending: Pending) -> None:
         self.client = client
@@ -126,7 +128,8 @@ class StorageClient:
         worker.internal_messages[int(InternalMessage.STORAGE_RESULT)] = self.on_result_part
 
     def query(self, kind: int, fields: Fields, pending: Pending, seconds: float = 0.0) -> None:
-        """Send a query; `pending` finishes with a `StorageResult`, or as `TIMED_OUT`.
+        """Send a database query to the storage process. The future `pending` receives a
+        `StorageResult`, or `TIMED_OUT`.
 
         `seconds` is the time limit; 0 means the configured timeout. The result is `UNAVAILABLE` if
         storage is not in use.

@@ -316,7 +316,9 @@ class TlsContexts:
         self.client = _client_context(settings, self.pairs)
 
     def _pairs_for_names(self, *names: str) -> list[CertificateKeyPair]:
-        """Return the key pairs that cover any of these names, such as one RSA and one ECDSA."""
+        """Return the key pairs whose certificates cover any of the given host names, such as one
+        RSA and one ECDSA pair.
+        """
         shown = zip(self.pairs, self.infos, strict=True)
         return [pair for pair, facts in shown if not {*names}.isdisjoint(facts.host_names)]
 

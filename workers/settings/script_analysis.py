@@ -312,7 +312,9 @@ class ScriptAnalysis:
         return function if has_changed else None
 
     def _is_bound(self, called: ast.expr, function: FunctionNode) -> bool:
-        """Return True if the call passes `self` or `cls` implicitly."""
+        """Return True if calling the expression `called` passes `self` or `cls` implicitly to
+        `function`.
+        """
         decorators = set(map(ast.unparse, function.decorator_list))
         is_method = (
             isinstance(self._parents[function], ast.ClassDef) and "staticmethod" not in decorators
@@ -329,7 +331,9 @@ def _definition_location(function: Callable[..., object]) -> tuple[str, int]:
 
 
 def _public_parameter_types(function: FunctionNode, decorator: str) -> dict[str, type]:
-    """Return a function's `sipherd` parameter types, by its decorator or by annotation."""
+    """Return the policy API classes of a function's parameters, as given by its `sipherd` decorator
+    or its annotations.
+    """
     arguments = [*function.args.posonlyargs, *function.args.args]
     if decorator:
         pairs = zip(arguments, HANDLER_PARAMETERS[decorator].values(), strict=False)
@@ -348,7 +352,9 @@ def _is_every_decorator(decorator: ast.expr) -> bool:
 
 
 def _declared_parameter_types(function: FunctionNode, is_top_level: bool) -> dict[str, type]:
-    """Return a function's API parameter types, by position in a handler or by annotation."""
+    """Return the policy API classes of a function's parameters, as given by their positions in a
+    handler or by annotations.
+    """
     arguments = [*function.args.posonlyargs, *function.args.args]
     if is_top_level and function.name in HANDLER_PARAMETER_TYPES:
         kinds = HANDLER_PARAMETER_TYPES[function.name]

@@ -96,7 +96,9 @@ class _RelayPathTracer:
         self.open_relays: dict[ast.Call, None] = {}
 
     def returned_by(self, function: FunctionNode) -> list[object]:
-        """Trace a function once and return its possible results; none if it always raises."""
+        """Trace a policy function once and return its possible return values; the list is empty if
+        it always raises.
+        """
         if function not in self._returns_by_function:
             self._returns_by_function[function] = [_UNKNOWN_VALUE]  # for recursive calls
             self._return_value_stack.append([])

@@ -111,7 +111,9 @@ def _static_values(analysis: ScriptAnalysis, node: ast.expr) -> list[object]:
 
 
 def _is_only_read(analysis: ScriptAnalysis, node: ast.expr) -> bool:
-    """Return True if a name's collection is only searched and indexed, so it cannot change."""
+    """Return True if the collection in a variable is only searched, iterated and indexed, and so
+    cannot change.
+    """
     if not isinstance(node, ast.Name):
         return False
     for use in analysis.variable_reads.get((analysis.defining_scope(node), node.id), ()):
@@ -206,6 +208,8 @@ def _describe_type(node: ast.expr, kind: type) -> str:
 
 
 def _literal_as(string_type: type, literal: object) -> str:
-    """Return the literal that expresses a string as type `string_type`, for a suggested fix."""
+    """Format a string value as a Python literal of type `string_type`, for a suggested fix in a
+    lint warning.
+    """
     text = literal.decode(errors="replace") if isinstance(literal, bytes) else str(literal)
     return text if string_type is int else repr(text.encode() if string_type is bytes else text)

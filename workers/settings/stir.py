@@ -85,7 +85,9 @@ class StirSettings(Section):
 
     @property
     def trust_id(self) -> str:
-        """A hash of everything that decides whether a certificate is accepted."""
+        """A hash of the trusted authorities, revocation lists and repositories, which changes
+        whenever any of them does.
+        """
         contents = self.file_contents
         trust = contents.get("authorities"), contents.get("revoked"), self.repositories
         return sha256(repr(trust).encode()).hexdigest()

@@ -34,7 +34,9 @@ class CdrRow(NamedTuple):
 def select_new_rows(
     connection: Connection, tables: Mapping[str, Table], rows: list[CdrRow]
 ) -> list[CdrRow]:
-    """Return the rows that must be inserted, and delete the stored rows that they supersede."""
+    """Return the CDR rows that must be inserted, and delete the stored rows of the same calls that
+    they replace.
+    """
     best: dict[int, CdrRow] = {}
     for row in rows:
         call = _call_identity_hash(row.cdr)

@@ -68,7 +68,8 @@ class CdrFileReader:
     def _open_files(
         self, stack: ExitStack, includes_compressed: bool
     ) -> list[tuple[CdrFilePosition, Path, BufferedIOBase]]:
-        """Open the files that have a CDR, oldest first, each with the position of its start.
+        """Open the current and rotated CDR files that are not empty, oldest first. Return each with
+        its start position.
 
         A copy of a file comes right after its original, because otherwise the reader would loop
         back to it.
@@ -112,7 +113,9 @@ def _open(path: Path) -> BufferedIOBase:
 
 
 def _start_position(file: BufferedIOBase) -> CdrFilePosition | None:
-    """Return the position of a file's start; None if its first line is not a CDR."""
+    """Return the `CdrFilePosition` of a CDR file's first line, or None if that line is not a
+    CDR.
+    """
     first = parse_cdr_line(next(_read_lines(file, 0), b""))
     if not first:
         return None

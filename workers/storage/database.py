@@ -85,7 +85,7 @@ EXCEPTION_BY_ERROR_KIND: Final = {
 class Database(MonitoredDatabase):
     """An SQL database with one connection, and a circuit breaker that suspends use during outages.
 
-    If `reading` is True, the connection is read-only. If `reading` or `runs_policy_sql` is True,
+    With `is_read_only`, the connection is read-only. With `is_read_only` or `runs_policy_sql`,
     statements come from a policy and may be invalid in any way.
 
     The heartbeat callback is called before each statement, so that many slow statements do not get
@@ -420,7 +420,9 @@ def _prepare_sqlite_reader(connection: Any, _record: Any) -> None:
 
 
 def _clear_sqlite_deadline(connection: Connection) -> None:
-    """Clear the previous query's deadline, which may have passed and would abort BEGIN."""
+    """Remove the previous SQLite query's time limit, which may have expired and would then abort
+    the next BEGIN.
+    """
     driver: Any = connection.connection.driver_connection
     driver.set_progress_handler(None, 0)
 
@@ -445,7 +447,9 @@ def redact_url(url: URL) -> str:
 
 
 def count_statement(counters: Counters, started_at: float) -> None:
-    """Count a finished statement that bypassed SQLAlchemy and its event hooks."""
+    """Add a finished SQL statement to the statistics. This is for statements run directly on the
+    driver, which SQLAlchemy's event hooks do not count.
+    """
     counters.add(SQL_TOTAL_QUERIES)
     if time.monotonic() - started_at > SLOW_QUERY_S:
         counters.add(SQL_SLOW_QUERIES)

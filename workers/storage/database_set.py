@@ -284,7 +284,9 @@ class DatabaseSet:
 
     @property
     def pending_write_count(self) -> int:
-        """The number of records that have yet to be written."""
+        """The number of changed in-memory records that have not been written to the databases
+        yet.
+        """
         return max([store.pending_write_count for store in self.stores], default=0)
 
     def status_per_database(self) -> list[dict[str, Any]]:

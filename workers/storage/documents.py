@@ -66,7 +66,9 @@ def has_newer_contact(version: bytes, known_version: bytes) -> bool:
 
 
 def read_document_version(document: bytes) -> bytes:
-    """Return the bytes at the version's position in a document, without validating it."""
+    """Return the version string of an AoR's JSON document, without parsing or validating the
+    document.
+    """
     return document[len(DOCUMENT_PREFIX) : len(DOCUMENT_PREFIX) + VERSION_DIGITS]
 
 

@@ -27,7 +27,7 @@ CountStatement = Callable[[float], None]  # called after each statement, with it
 def query_sqlite(
     connection: Connection, statement: str, parameters: Sequence[Values], count: CountStatement
 ) -> ResultSets:
-    """Run a query once per set of values, and yield each result."""
+    """Run an SQL query on SQLite once for each set of parameter values, and yield each result."""
     driver: Any = connection.connection.dbapi_connection
     positional, names = _sqlite_template(statement)
     with closing(driver.cursor()) as cursor:
@@ -100,20 +100,26 @@ def _bind_values(driver: Any, statement: str, parameters: Sequence[Values]) -> l
 
 @lru_cache(maxsize=1_000)
 def _mysql_template(statement: str, encoding: str) -> tuple[bytes, list[str]]:
-    """Replace each `:name` by `%b`; return the encoded result and the names in order."""
+    """Replace each `:name` placeholder in an SQL statement with `%b`. Return the encoded statement
+    and the parameter names in order.
+    """
     template = PLACEHOLDER_PATTERN.sub("%b", statement.replace("%", "%%"))
     return template.encode(encoding), PLACEHOLDER_PATTERN.findall(statement)
 
 
 @lru_cache(maxsize=1_000)
 def _sqlite_template(statement: str) -> tuple[str, list[str]]:
-    """Replace each `:name` by a question mark; return the result and the names in order."""
+    """Replace each `:name` placeholder in an SQL statement with `?`. Return the statement and the
+    parameter names in order.
+    """
     return PLACEHOLDER_PATTERN.sub("?", statement), PLACEHOLDER_PATTERN.findall(statement)
 
 
 @contextmanager
 def translating_driver_errors(connection: Connection) -> Iterator[None]:
-    """Raise a driver's errors as SQLAlchemy would, so that they are classified alike."""
+    """Convert database driver errors raised in the `with` block to SQLAlchemy exceptions, so that
+    the same error handling applies.
+    """
     dialect: Any = connection.dialect
     driver: Any = connection.connection.dbapi_connection
     try:

@@ -224,7 +224,8 @@ class GatewayRowParser:
     def _known_gateways(
         self, table: str, row: Row, listed: tuple[WeightedNames, list[str]]
     ) -> WeightedNames:
-        """Return the known gateways of a gwlist, reporting the unknown ones.
+        """Return the gateways in a row's `gwlist` column that are defined, and record a warning for
+        the others.
 
         Raise ValueError if all of them are unknown.
         """
@@ -302,7 +303,9 @@ def _parse_load_balancer_row(row: Row) -> tuple[GroupId, GatewayEntry]:
 
 
 def _parse_dr_gateways_row(row: Row) -> tuple[GroupId, GatewayEntry]:
-    """Parse a `dr_gateways` row into (0, gateway)."""
+    """Parse a `dr_gateways` row into (set id, gateway). The set id is always 0, because the table
+    has no sets.
+    """
     return 0, GatewayEntry(
         _validate_gateway_name(read_text_column(row, "gwid")),
         _uri_column(row, "address"),

@@ -242,7 +242,9 @@ class GatewayTableLoader:
 
 
 def _uses_new_table(new_set: GatewaySetSettings, old_set: GatewaySetSettings | None) -> bool:
-    """Return True if a gateway set uses a table that it did not use before."""
+    """Return True if a gateway set's new settings name a database table that its old settings did
+    not.
+    """
     return bool(new_set.table) and (old_set is None or old_set.table != new_set.table)
 
 
@@ -285,7 +287,9 @@ class _TableSource:
 
     @cached_property
     def lcr(self) -> kamailio_lcr.LcrTables | None:
-        """Kamailio's `lcr_*` tables, if they replace a missing or empty `dr_gateways` table."""
+        """Kamailio's `lcr_*` tables if they are used in place of a missing or empty `dr_gateways`
+        table; otherwise None.
+        """
         if self._has_rows(DR_GATEWAYS_TABLE) or not self._has_rows("lcr_gw"):
             return None
         gateways, rules, targets = (

@@ -300,7 +300,8 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         self.is_standby = True
 
     def discard_known_state(self) -> None:
-        """Forget the recorded document versions and pending writes, and take the store off standby.
+        """Discard what this node knows about the key-value store's contents, and the pending
+        writes. The store also leaves standby.
 
         Its next use then starts with a full load.
         """
@@ -308,7 +309,9 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         self.is_standby = False
 
     def start_rescan(self) -> None:
-        """Start an incremental rescan of the store."""
+        """Start rereading the whole key-value store in small steps, to bring it in sync with the
+        in-memory table.
+        """
         self.feed_position = ""
         self.rescan_steps = self._rescan()
 

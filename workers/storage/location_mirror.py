@@ -127,7 +127,9 @@ class ContactTombstoneTable:
             )
 
     def write(self, connection: Connection, removed: list[Tombstone]) -> None:
-        """Write tombstones in the transaction that deletes their `location` rows."""
+        """Record removed contacts in the tombstone table, within the transaction that deletes their
+        `location` rows.
+        """
         if removed and self.is_usable:
             try:
                 self._write(connection, removed)
@@ -388,7 +390,8 @@ class LocationSqlMirror(SqlMirror):
         return ascii_only_row(row)
 
     def reconcile_with_database(self) -> int:
-        """Compare the in-memory registrations with the `location` table; return the changed count.
+        """Synchronize the in-memory registrations with the `location` table, and return the number
+        of AoRs that changed in memory.
 
         The table's format is inspected and the tombstone table is prepared first. If the table is
         Kamailio's, its contacts are only imported.
@@ -449,7 +452,9 @@ class LocationSqlMirror(SqlMirror):
         return changed
 
     def flush(self) -> None:
-        """Write all pending changes, or discard them if the table is Kamailio's."""
+        """Write the pending registration changes to the `location` table. If the table is
+        Kamailio's, which is never written to, discard them.
+        """
         if self.is_kamailio_table:
             self.pending.clear()
         super().flush()
@@ -486,7 +491,9 @@ class LocationSqlMirror(SqlMirror):
         return any(index["column_names"][:1] == ["username"] for index in indexes)
 
     def poll_remote_changes(self) -> None:
-        """Remove contacts that other nodes have removed, unless they re-registered since."""
+        """Remove from memory the contacts that other nodes have removed, unless a contact has
+        registered again since.
+        """
         if self.is_kamailio_table:
             return
         latest = record_version_for_time(int(time.time()) + MAX_TOMBSTONE_LEAD_S)
@@ -505,7 +512,9 @@ class LocationSqlMirror(SqlMirror):
                 return
 
     def load_rows(self, rows: list[Row]) -> int:
-        """Merge loaded rows into each AoR's record. Return the number of changed records."""
+        """Merge `location` rows from the database into the in-memory registrations. Return the
+        number of AoRs that changed.
+        """
         if rows and isinstance(rows[0]["expires"], datetime):  # OpenSIPS 2.2, version 1011
             raise self.on_bad_schema(
                 SqlSchemaMismatch("location.expires is a date column: run `sipherd db check`")

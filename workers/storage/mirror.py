@@ -164,12 +164,15 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
     def load_rows(self, rows: list[Row]) -> int:
         """Load rows into the in-memory table and return the number of changed records.
 
-        Loaded rows are recorded in `known`. Rows that the table cannot hold are left alone.
+        Loaded rows are recorded in `db_state_by_key`. Rows that the table cannot hold are left
+        alone.
         """
         raise NotImplementedError
 
     def map_deleted_to_new_rows(self, group: WriteBatch) -> dict[int, Row]:
-        """Map the id of each of a record's deleted rows to the new row that replaces it."""
+        """Return, for each row that a write batch deletes, the new row that replaces it, keyed by
+        the deleted row's ID.
+        """
         return {item["identity"]: row for item in group.deleted for row in group.rows}
 
     def on_bad_schema(self, error: SqlSchemaMismatch) -> DatabaseUnavailable:
@@ -178,7 +181,9 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         return DatabaseUnavailable(str(error))
 
     def start_rescan(self) -> None:
-        """Start an incremental rescan, which does not hold up pending writes."""
+        """Start rereading the database table in small steps, so that pending writes are not
+        delayed.
+        """
         self.rescan_steps = _rescan_database(self, wall_ms() << VERSION_COUNTER_BITS)
 
     # -- Writing to the database -----------------------------------------------------------------
@@ -197,7 +202,9 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         self.shutdown_version = 0
 
     def _write_records(self, keys: list[bytes]) -> None:
-        """Write records in one transaction. If it is rejected, bisect to find the bad record."""
+        """Write these records to the database in one transaction. If the database rejects it, split
+        the records in half and retry, to isolate the bad one.
+        """
         group = self.build_write_batch(keys)
         if not group.known_rows_after:
             return
@@ -294,7 +301,8 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
     # -- Reading from the database ---------------------------------------------------------------
 
     def reconcile_with_database(self) -> int:
-        """Load the records that only the database has, and queue every other difference.
+        """Synchronize the in-memory table with the database: load the records that only the
+        database has, and queue all other differences for writing.
 
         Return the number of in-memory records that changed.
         """
@@ -341,7 +349,9 @@ def record_version_for_time(seconds: int) -> int:
 
 
 def default_domain(child: ChildProcessContext) -> bytes:
-    """Return the domain for rows without one: the first local domain or listener address."""
+    """Return the SIP domain to assume for database rows that have none: the first local domain, or
+    else the first listener's address.
+    """
     config = child.config
     host = config.listen.udp[0].host
     return next(iter(config.node.domains), f"[{host}]" if ":" in host else host).encode()

@@ -1,4 +1,4 @@
-"""Base class for mirroring a shared table to a database: known state and pending writes."""
+"""Base class for keeping a database's copy of a shared-memory table up to date."""
 
 from __future__ import annotations
 
@@ -57,7 +57,8 @@ class MirroredTable(Generic[StoredState]):
         raise NotImplementedError
 
     def reconcile_with_database(self) -> int:
-        """Load the records that only the database has, and queue every other difference.
+        """Synchronize the in-memory table with the database: load the records that only the
+        database has, and queue all other differences for writing.
 
         Return the number of in-memory records that changed.
         """
@@ -81,7 +82,9 @@ class MirroredTable(Generic[StoredState]):
             self._prune_pending()
 
     def _prune_pending(self) -> None:
-        """Drop the pending keys of records that were deleted before ever being written."""
+        """Remove from the write queue the records that were deleted from memory before they ever
+        reached the database.
+        """
         table = self.table
         self.pending = {
             key: None

@@ -29,8 +29,8 @@ StatusAndRows = tuple[int, list[Fields]]  # a `QueryStatus`; the column names, t
 
 
 class PolicySqlSession:
-    """One thread's connection for the queries of policies or, unless `is_read_only`, for their
-    writes.
+    """One thread's database connection for the routing policy's SQL statements. It allows writes
+    unless `is_read_only` is set.
 
     The methods raise only `DatabaseUnavailable` or `SqlStatementRejected`, whatever the driver
     raises.
@@ -69,7 +69,8 @@ class PolicySqlSession:
         is_typed: bool,
         results: list[StatusAndRows],
     ) -> None:
-        """Run a query for the next sets of values in `parameters` that have no entry in `results`.
+        """Run an SQL query for the next sets of values in `parameters`, and append their results to
+        `results`. Sets that already have a result there are skipped.
 
         At least one result is appended, unless an exception is raised. The exception concerns the
         first set of values that is still without a result. Columns are encoded as text, or with

@@ -62,7 +62,9 @@ Batch = list[PolicySqlJob]  # executions of one statement with one time limit
 
 @dataclass(slots=True)
 class StatementState:
-    """The batching state of one query."""
+    """Tracks whether executions of one SQL query may be batched, and whether a batch of them is
+    running.
+    """
 
     batching_allowed_at: float
     running: threading.Lock = field(default_factory=threading.Lock)  # held while a batch runs
@@ -119,7 +121,9 @@ class PolicySqlPool:
             thread.start()
 
     def _batching_state(self, statement: str, now: float) -> StatementState | None:
-        """Return the state of a query that may be batched now, else None."""
+        """Return the batching state of an SQL statement, or None if the statement must not be
+        batched at present.
+        """
         state = self._statements.get(statement)
         return state if state is not None and now >= state.batching_allowed_at else None
 
@@ -246,12 +250,16 @@ class PolicySqlPool:
         return QueryStatus.UNAVAILABLE, []
 
     def _log_rejection(self, error: SqlStatementRejected) -> StatusAndRows:
-        """Log that the database rejected or aborted a statement, and return the result."""
+        """Log that the database rejected or aborted a policy's SQL statement, and return the error
+        result for the worker.
+        """
         self.child.log.error("query refused", kind="policy", error=error)
         is_late = isinstance(error, StatementTimeout)
         return QueryStatus.TOO_LATE if is_late else QueryStatus.FAILED, []
 
 
 def _pad_results(results: list[StatusAndRows], count: int, status: int) -> list[StatusAndRows]:
-    """Return exactly `count` results, with `status` for the jobs that have none."""
+    """Return the SQL results cut or padded to `count` entries; each added entry has the given
+    status and no rows.
+    """
     return results[:count] + [(status, [])] * (count - len(results))

@@ -87,7 +87,7 @@ class PostgresqlStatements:
         parameters: Sequence[dict[str, SqlParameterValue]],
         is_typed: bool,
     ) -> ResultSets:
-        """Run a query once per set of values, and yield each result."""
+        """Run an SQL query once for each set of parameter values, and yield each result."""
         for values in parameters:
             with closing(self._stream_rows(connection, statement, values, is_typed)) as rows:
                 yield next(rows), rows

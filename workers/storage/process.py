@@ -1,4 +1,5 @@
-"""The storage process: follows the change ring, writes in batches and serves queries.
+"""The storage process, which writes in-memory table changes to the databases in batches and runs
+the workers' queries.
 
 Each iteration writes the accumulated changes in one transaction and then notifies all waiting
 workers. The ring is also read while a database is down, so changes are delayed but not lost.
@@ -451,7 +452,9 @@ class StorageProcess:
         )
 
     def _describe_impairments(self) -> dict[str, str]:
-        """Return the current database faults for the health check, as reasons by name."""
+        """Return the current database faults for the health check, as a mapping from fault name to
+        explanation.
+        """
         found = {}
         if missing := ", ".join(self.table_check.missing):
             found["tables"] = f"the database lacks the table {missing}: run `sipherd db create`"

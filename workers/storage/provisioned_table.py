@@ -202,7 +202,9 @@ class ProvisionedTable:
     def fetch_records(
         self, connection: Connection, keys: Sequence[list[str]]
     ) -> dict[int, list[ProvisionedRow]]:
-        """Return the rows of the records with these keys, by record id."""
+        """Read the database rows of the provisioned records with these keys, and return them
+        grouped by record ID.
+        """
         record_ids = {record_id_for_key(self.name, key) for key in keys}
         first = self._table.c[self.key_columns[0]]
         query = self._select_rows.where(first.in_(sorted({key[0] for key in keys})))

@@ -430,7 +430,9 @@ class ProvisioningSyncState:
             self.log.error("row not replicated", table=table, reason=reason)
 
     def clear_record_errors(self) -> None:
-        """Discard the errors of single records, because a peer has exactly the same records."""
+        """Discard the replication errors of individual records. Called when a peer is found to have
+        exactly the same records.
+        """
         self.errors = {key: reason for key, reason in self.errors.items() if not key[1]}
 
     def close(self) -> None:

@@ -107,7 +107,9 @@ class KeyValueLocationStore(MonitoredDatabase, ABC):
 
     @abstractmethod
     def last_write_time(self) -> int:
-        """Return the time of the last write by the store's clock, or 0 if there was none."""
+        """Return the time of the last registration write, by the key-value server's clock, or 0 if
+        there was none.
+        """
 
     @abstractmethod
     def read_change_feed(self, feed_position: str) -> ChangeFeedBatch:

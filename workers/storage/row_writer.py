@@ -64,7 +64,7 @@ def split_into_write_chunks(
 
 
 def dialect_family(dialect: Dialect) -> str:
-    """Return the statement family of a dialect: "sqlite", "postgresql" or "mysql"."""
+    """Return which SQL syntax an SQLAlchemy dialect uses: "sqlite", "postgresql" or "mysql"."""
     return dialect.name if dialect.name in statements.ON_CONFLICT_INSERTS else "mysql"
 
 

@@ -38,7 +38,9 @@ class MirroredDatabase:
 
     @property
     def is_unusable(self) -> bool:
-        """True if the database is down, or is read-only although tables are mirrored to it."""
+        """True if the database is down, or if it is read-only although in-memory tables must be
+        written to it.
+        """
         database = self.database
         return bool(database.breaker.failures or (database.is_read_only and self.mirrors))
 
@@ -68,7 +70,7 @@ class DatabaseGroup:
         self.active_databases: list[MirroredDatabase] = []
 
     def mirrors_any_table(self, tables: set[int]) -> bool:
-        """Return True if any of these tables is mirrored to this group."""
+        """Return True if any of these in-memory tables is stored in this group's databases."""
         return any(mirror.table_id in tables for store in self.stores for mirror in store.mirrors)
 
     @property
@@ -97,7 +99,9 @@ class DatabaseGroup:
             self._load_from_read_only()
 
     def _load_from_read_only(self) -> None:
-        """Load the tables from a read-only database if the server starts without a primary."""
+        """Load the in-memory tables from a read-only database if no writable one is available at
+        startup.
+        """
         for store in self.stores:
             if not store.database.is_read_only or not store.database.is_available():
                 continue

@@ -23,7 +23,7 @@ from workers.storage.database_set import DatabaseSet
 from workers.storage.query_handlers import SELECT_SUBSCRIBERS, row_to_fields
 from workers.tables.users import build_query_cache
 
-BURST_THRESHOLD: Final = 500  # individual lookups within PERIOD_S that trigger a preload
+BURST_THRESHOLD: Final = 500  # individual lookups within BURST_WINDOW_S that trigger a preload
 BURST_WINDOW_S: Final = 10.0
 ROWS_PER_PAGE: Final = 1_000
 # share of the cache for users; the rest is for aliases and negative entries

@@ -26,7 +26,9 @@ TABLES_BY_QUERY: Final[dict[int, Table]] = {
 
 
 class RequiredTableCheck:
-    """Finds out periodically which of the required tables are missing or may not be read."""
+    """Periodically checks which of the database tables that this node needs are missing or
+    unreadable.
+    """
 
     def __init__(self, child: ChildProcessContext, databases: DatabaseSet) -> None:
         self._child, self._databases = child, databases
@@ -35,7 +37,8 @@ class RequiredTableCheck:
         self.missing: list[str] = []
 
     def tick(self, now: float, failed_queries: set[int]) -> bool:
-        """Check the tables if that is due, and return True if `missing` has changed.
+        """Check the required database tables if a check is due. Return True if the list of missing
+        tables has changed.
 
         `failed_queries` holds the kinds of query that have hit a missing table. A kind is removed
         from it once its table can be read.

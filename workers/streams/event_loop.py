@@ -184,7 +184,7 @@ class StreamLoop(OpenConnections):
                     self._on_readable(connection)
 
     def _on_readable(self, connection: StreamConnection) -> bool:
-        """Read from a connection; return True if there is data for `_process_input`."""
+        """Read from a connection's socket; return True if there is received data to process."""
         if connection.state == CLOSED:
             return False
         try:

@@ -308,7 +308,9 @@ class OpenConnections(ConnectionCallbacks):
                 del self.by_address[destination]
 
     def fail_pending_requests(self, connection: StreamConnection) -> None:
-        """Report the unanswered requests sent on this connection to their workers as failed."""
+        """Report a transport failure to the workers for each request sent on this connection that
+        has no response yet.
+        """
         if self.awaits_response(connection, self.now):
             for data in self.outbound_requests.drop_connection(connection):
                 self.dispatcher.report_unsent_request(data)

@@ -1,4 +1,6 @@
-"""The streams process: it owns connections and does TLS and framing, but no routing (R15)."""
+"""The streams process: it owns the TCP, TLS and WebSocket connections and does TLS and framing, but
+no routing (design rule R15).
+"""
 
 from __future__ import annotations
 

@@ -73,7 +73,9 @@ class WorkerGenerations:
 
     @property
     def all_generations(self) -> list[WorkerGeneration]:
-        """All generations: draining, serving and incoming."""
+        """All generations of worker processes: those draining, the one serving and any that is
+        starting up.
+        """
         return [*self.draining, self.serving, *([self.incoming] if self.incoming else [])]
 
     @property
@@ -96,7 +98,7 @@ class WorkerGenerations:
 
     @property
     def is_new_generation_ready(self) -> bool:
-        """True if every worker of the incoming generation is ready to take over."""
+        """True if all newly started workers are ready to take over from the serving ones."""
         slots = self.incoming.slots if self.incoming is not None else []
         return bool(slots) and all(
             slot.pid and self._worker_table.phase(slot.index) for slot in slots
@@ -108,7 +110,9 @@ class WorkerGenerations:
 
     @property
     def is_drained(self) -> bool:
-        """True if all workers have seen the shutdown command and have nothing in progress."""
+        """True if all workers have received the shutdown command and have no requests in
+        progress.
+        """
         worker_table = self._worker_table
         return all(
             worker_table.phase(slot.index) is WorkerPhase.EMPTY

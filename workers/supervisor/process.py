@@ -1,4 +1,4 @@
-"""The supervisor: forks, monitors, restarts and stops the child processes, nothing else.
+"""The supervisor process, which forks, monitors, restarts and stops the child processes.
 
 It has a lifecycle stage with a deadline, and one loop: wait for the next event, read signals, reap
 children, check heartbeats, run timers. Nothing sleeps elsewhere and no exception leaves the loop: a
@@ -112,7 +112,7 @@ class ReloadUpgradeScheduler:
         )
 
     def tick(self, now: float) -> None:
-        """Advance the worker generations and the running reload or upgrade."""
+        """Move any running worker replacement, reload or upgrade on to its next step."""
         self._generations.tick(now)
         if self._running_procedure is None:
             self._resume(None, now)

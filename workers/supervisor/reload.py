@@ -236,7 +236,9 @@ def target_worker_count(config: Config, current_count: int) -> int:
 
 
 def is_same_policy_bytecode(first: bytes, second: bytes) -> bool:
-    """Return True if two compiled policies are equal; their marshalled bytes may differ."""
+    """Return True if two compiled policies contain the same code, even if their marshalled bytes
+    differ.
+    """
     return bool(marshal.loads(first) == marshal.loads(second))
 
 

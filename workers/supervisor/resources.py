@@ -73,7 +73,9 @@ class LogOutput:
 
     @classmethod
     def open(cls, config: Config) -> LogOutput:
-        """Open the log levels, pipe and sink as configured in `[log]`."""
+        """Set up logging as configured in `[log]`: the shared log levels, the children's pipe and
+        the output destination.
+        """
         settings = config.log
         page, sink = SharedLogLevels(settings.level), LogSink(settings.file)
         return cls(page, LogPipe(), sink, settings.format == "json")
@@ -176,7 +178,9 @@ class SupervisorResources:
         )
 
     def open_stop_eventfd(self, slot: ChildSlot) -> None:
-        """Give a slot a new eventfd through which its child is told to stop."""
+        """Create the eventfd through which the supervisor tells a child process to stop, and store
+        it in `slot`.
+        """
         old, slot.stop_fd = slot.stop_fd, -1
         if old >= 0:
             os.close(old)

@@ -85,7 +85,9 @@ def _undelayed_restart_limit(exit: ProcessExit, slot: ChildSlot) -> int:
 
 
 def record_child_failure(exit: ProcessExit, slot: ChildSlot, now: float) -> None:
-    """Record an unexpected exit in the slot's failure history, for later restart decisions."""
+    """Record a child process's unexpected exit in its failure history, for later restart
+    decisions.
+    """
     if slot.ready_at is None or not _was_killed_externally(exit, slot):
         slot.failures.append(now)
 

@@ -74,7 +74,9 @@ def _signal_fd(signal_numbers: Iterable[int]) -> int:
 
 
 class SupervisorPoller:
-    """The supervisor's only wait point: polls for signals and readable files, with a timeout."""
+    """Waits for signals and readable file descriptors, with a timeout. The supervisor blocks
+    nowhere else.
+    """
 
     def __init__(self) -> None:
         self.signal_fd = _signal_fd(SUPERVISOR_SIGNALS)
@@ -85,7 +87,9 @@ class SupervisorPoller:
         self._poll.register(self.signal_fd, select.POLLIN)
 
     def watch_fd(self, fd: int, reader: Callable[[], None] | None = None) -> None:
-        """Wake up, and call `reader`, whenever `fd` is readable."""
+        """Add `fd` to the poll set. The optional callback `on_readable` is called whenever it is
+        readable.
+        """
         if reader is not None:
             self._read_callbacks[fd] = reader
         self._poll.register(fd, select.POLLIN)

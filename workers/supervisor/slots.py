@@ -39,12 +39,12 @@ class ChildSlot:
 
     @property
     def role(self) -> str:
-        """The role of the process in this slot, such as "udp worker"."""
+        """The role of this child process, such as "udp worker"."""
         return self.spec.role
 
     @property
     def is_in_restart_backoff(self) -> bool:
-        """True if the slot's last process failed and its restart is being delayed."""
+        """True if this child process has failed and its restart is being delayed."""
         failed = len(self.failures) > 0 and self.failures[-1] >= self.started_at
         return failed and self.respawn_at is not None
 
@@ -106,7 +106,9 @@ class WorkerGeneration:
 
     @property
     def running_slots(self) -> list[ChildSlot]:
-        """The slots that currently have a running process."""
+        """The supervisor's records (`ChildSlot`) of this generation's workers that are currently
+        running.
+        """
         return [slot for slot in self.slots if slot.pid]
 
 

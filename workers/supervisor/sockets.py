@@ -24,7 +24,7 @@ SO_RCVBUFFORCE: Final = 33
 
 @dataclass(slots=True)
 class ReuseportSocketGroup:
-    """The SO_REUSEPORT sockets of one listener and the receive buffer size granted.
+    """The UDP sockets that share one listening address through SO_REUSEPORT.
 
     There is at least one per worker. Only the first `bound_socket_count` are bound: a bound socket
     gets its share of the datagrams, so the others are bound when a worker starts reading them.
@@ -120,7 +120,9 @@ def has_listening_address(endpoints: Sequence[Endpoint]) -> bool:
 
 
 def is_local_address(host: str) -> bool:
-    """Return True if this machine has an address or may bind to it (`ip_nonlocal_bind`)."""
+    """Return True if the IP address `host` is on this machine or can be bound anyway
+    (`ip_nonlocal_bind`).
+    """
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:

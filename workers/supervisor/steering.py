@@ -54,7 +54,9 @@ CALL_ID_PREFIX_WORDS: Final = tuple(
 def build_steering_program(
     workers: int, limits: BpfSearchLimits = SEARCH_LIMITS[0]
 ) -> list[bpf.Instruction]:
-    """Build the BPF program that returns the index of the worker that owns the call."""
+    """Build the BPF program that hashes a datagram's Call-ID and returns the index of the worker
+    that owns the call.
+    """
     if workers == 1:
         return [RETURN_KERNEL_CHOICE]  # only one worker to choose from
     code: list[InstructionOrLabel] = [

@@ -1,4 +1,6 @@
-"""Reloads and upgrades are generators that yield the conditions they wait for."""
+"""Support for writing reloads and upgrades as generators, which yield each condition that they wait
+for.
+"""
 
 from __future__ import annotations
 

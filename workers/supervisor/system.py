@@ -31,10 +31,10 @@ class SystemCalls(Protocol):
         """Fork a process that runs `child` and exits with its result; return the PID."""
 
     def kill(self, pid: int, signal_number: int) -> None:
-        """Send a signal; a process that is gone already is no error."""
+        """Send a signal to a process; do nothing if the process has already exited."""
 
     def restore_normal_priority(self, pid: int) -> None:
-        """Return a child that runs at idle priority to normal scheduling."""
+        """Switch a child process from idle priority back to normal scheduling."""
 
     def reap_children(self, exits: deque[ProcessExit]) -> None:
         """Collect the child processes that have exited, and append their exit statuses to
@@ -78,7 +78,7 @@ class RealSystemCalls:
         return pid
 
     def kill(self, pid: int, signal_number: int) -> None:
-        """Send a signal; a process that is gone already is no error."""
+        """Send a signal to a process; do nothing if the process has already exited."""
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal_number)
 

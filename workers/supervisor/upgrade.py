@@ -203,7 +203,9 @@ class LiveUpgradeProcedure:
             raise SipherdError(f"{slot.process_title} could not start")
 
     def _roll_back(self, received_state: UpgradeState, reason: str) -> Steps[None]:
-        """Roll back by executing the previous version; returns only if that is impossible."""
+        """Undo a failed live upgrade by exec'ing the previous program version. Return only if that
+        is impossible.
+        """
         log, before = self.resources.log, received_state.rollback_target
         failure = f"version {VERSION}: {reason}"
         try:
@@ -234,15 +236,17 @@ class LiveUpgradeProcedure:
 
 
 def _exec_dry_run(program: ProgramCommand, state: UpgradeState, report_fd: int) -> NoReturn:
-    """Exec `program` in dry-run mode, with its output redirected to the report pipe."""
+    """Exec another program version to test whether it could take over, with its output redirected
+    to `report_fd`.
+    """
     os.dup2(report_fd, 1)
     os.dup2(report_fd, 2)
     exec_with_state(program, state, {DRY_RUN_ENV_VAR: "1"})
 
 
 def parse_dry_run_result(exit: ProcessExit, lines: list[str]) -> str:
-    """Return the version reported by a dry run; raise `SipherdError` with its error if it
-    failed.
+    """Return the program version that an upgrade's dry run reported; raise `SipherdError` if the
+    dry run failed.
     """
     last = lines[-1] if lines else "no output"
     if exit.code != 0:

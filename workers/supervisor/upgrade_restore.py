@@ -1,4 +1,6 @@
-"""Converts the supervisor's resources to and from `UpgradeState`, reopening nothing."""
+"""Saves the supervisor's open sockets, files and child processes for a live upgrade, and restores
+them in the new program.
+"""
 
 from __future__ import annotations
 
@@ -151,7 +153,8 @@ def adopt_inherited_resources(
 def _adopt_revision(
     config: Config, upgrade_state: UpgradeState
 ) -> tuple[ConfigRevisionBoard, bytes]:
-    """Return the reload coordination memory and the compiled policy after an upgrade or rollback.
+    """Return the shared memory that coordinates reloads, and the compiled policy, after an upgrade
+    or rollback.
 
     Each program version has its own `ConfigRevisionBoard`, so a reload does not affect the children
     that still run the other version.

@@ -166,7 +166,9 @@ class UpgradeState(UpgradeStateModel):
     streams: dict[str, int] = Field(default_factory=dict)  # stream listeners' descriptors
 
     def to_json(self) -> str:
-        """Serialize the state with the field names that every version knows."""
+        """Serialize the upgrade state to JSON, using the field names that all released versions
+        understand.
+        """
         return self.model_dump_json(by_alias=True)
 
     def fds_to_keep_open(self) -> dict[str, list[int]]:

@@ -50,7 +50,9 @@ def format_proc_net_address(address: Endpoint) -> str:
 
 
 def receive_queue_bytes(text: str, names: Iterable[str]) -> int:
-    """Return the bytes queued on the sockets bound to `names`, given /proc/net/udp's text."""
+    """Return the total bytes in the receive queues of the UDP sockets bound to `hex_addresses`,
+    given the text of /proc/net/udp.
+    """
     name_set = set(names)
     total = 0
     for line in text.splitlines()[1:]:

@@ -35,7 +35,9 @@ def declare_persistent_file(
     count_record: RecordCountFunction,
     change_table_id: int,
 ) -> SharedFileSpec:
-    """Declare a shared table that survives a restart; a `table_capacity` of 0 disables it."""
+    """Return the declaration of a shared table file that survives a restart. The table is not
+    opened if its capacity is 0.
+    """
 
     def opened(context: SharedFileOpenContext) -> TableType | None:
         table_capacity = capacity if isinstance(capacity, int) else capacity(context.config)

@@ -112,7 +112,9 @@ SECRET_FILE: Final = "secret"
 
 
 def load_or_create_node_secret(config: Config) -> bytes:
-    """Return the key for computing Via branches: configured, or generated once and stored."""
+    """Return the node's secret key, from which Via branches are computed. If none is configured,
+    one is generated once and stored in a file.
+    """
     from hashlib import blake2b  # imported late, so that control clients start faster
 
     if config.node.secret is not None:

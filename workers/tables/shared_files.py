@@ -171,7 +171,9 @@ class SharedTables:
 
     @property
     def access_tables(self) -> AccessTables | None:
-        """The tables of users, domains and addresses; None if no database is used."""
+        """The shared copies of database data on users, domains and addresses; None if no database
+        is used.
+        """
         if self.query_cache is None or self.row_lists is None or self.extra_row_lists is None:
             return None
         return AccessTables(self.query_cache, self.row_lists, self.extra_row_lists, self.nonces)
@@ -202,7 +204,9 @@ class SharedTables:
         return inbox
 
     def close(self, clean: bool) -> None:
-        """Close the persistent tables. Pass `clean` if no process was killed while using one."""
+        """Close the persistent tables. `clean` must be False if a process was killed while it was
+        using one of them.
+        """
         lasting = (
             *(self.location, self.dialogs, self.subscriptions, self.destinations),
             *(self.query_cache, self.waking, *self.script_tables.values()),

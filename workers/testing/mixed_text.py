@@ -53,7 +53,9 @@ class MixedTextChecker:
         return _COMPARISON_OPERATORS[name](left, right)
 
     def formatted(self, line: int, value: object) -> object:
-        """Return a value that is about to be formatted into a str, and report it if it is bytes."""
+        """Report `value` if it is bytes that the policy is about to format into a str, and return
+        it unchanged.
+        """
         if isinstance(value, bytes):
             self._report_once(line, "bytes are formatted into a str as b'...'")
         return value

@@ -1,4 +1,6 @@
-"""Tells the health check whether CDRs can be written, even on a standby that writes none."""
+"""Checks for the health check whether the CDR file is writable, even on a standby node that writes
+no CDRs.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,9 @@ WRITE_FAILURE_HOLD_S: Final = 60.0
 
 
 def predict_write_error(path: Path) -> int:
-    """Return the errno with which appending to a file would fail, or 0, without writing to it."""
+    """Check without writing whether appending to a file would fail. Return the expected errno, or 0
+    if it would succeed.
+    """
     try:
         existing = path if path.exists() else path.parent
         disk = os.statvfs(existing)

@@ -63,11 +63,15 @@ class DialogExpirySweep(DialogSweep):
         send_to_call_owner(self._child, dialog.call_id, InternalMessage.DIALOG_DUE, dialog.key)
 
     def on_cleanup_due(self, dialog: Dialog) -> None:
-        """Tell the call's worker to send pending BYEs, release its media and end a bridged call."""
+        """Tell the worker that owns an ended call to send any pending BYEs, release the media
+        session and end the call bridged to it.
+        """
         self.on_live_dialog_due(dialog)
 
     def on_ended_dialog_due(self, dialog: Dialog) -> None:
-        """Queue an ended dialog for its CDR and removal, or notify its worker if work is left."""
+        """Queue an ended dialog so that its CDR is written and it is removed. If its worker still
+        has cleanup to do, notify the worker instead.
+        """
         payload, store = dialog.encoded_record, self._store
         if self._history is not None:
             self._history.record_ended_call(dialog.key, payload)
@@ -78,7 +82,9 @@ class DialogExpirySweep(DialogSweep):
             self.on_cleanup_due(dialog)
 
     def on_batch_done(self) -> None:
-        """Write the queued CDRs if there are enough for one sync of the file, and yield the CPU."""
+        """Write the queued CDRs once enough have accumulated to justify a disk sync, then yield the
+        CPU. Called after each batch of the dialog scan.
+        """
         if self._history is not None:
             self._history.replicate_calls()
         if self._ended_bytes >= RECORD_BYTES_PER_WRITE:
@@ -86,7 +92,7 @@ class DialogExpirySweep(DialogSweep):
         self._child.heartbeat_and_yield()
 
     def on_sweep_done(self) -> None:
-        """Write the CDRs of the queued dialogs and remove them."""
+        """Write the CDRs of the ended dialogs that the scan has found, and remove those dialogs."""
         ended, self._ended_dialogs, self._ended_bytes = self._ended_dialogs, [], 0
         now = self._store.wall
         is_waiting = now < self._cdr_retry_at <= now + CDR_RETRY_S

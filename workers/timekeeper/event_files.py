@@ -15,7 +15,9 @@ FileT = TypeVar("FileT", bound=EventFile)
 def open_event_file(
     kind: type[FileT], path: Path, size: int, log_error: Callable[..., None]
 ) -> FileT:
-    """Open an event file, recreating it with its old events if its size differs from `size`."""
+    """Open a history or webhook event file. If its size differs from `size`, recreate it with the
+    new size and copy the events over.
+    """
     before = attach_existing_file(path, kind.open_exclusive, log_error)
     if before is not None and before.file_bytes == size:
         return before

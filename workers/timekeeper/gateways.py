@@ -224,7 +224,9 @@ class GatewayHealthMonitor:
             self._child.log.notice(state, gateway=name, reason=reason, found_by=by)
 
     def _should_ping_for_site(self) -> bool:
-        """Return True if this node sends the OPTIONS pings for its site."""
+        """Return True if this node is the one in its site (data centre) that sends OPTIONS pings to
+        the gateways.
+        """
         page, tag = self._child.tables.cluster, self._child.config.dialog.sharing_tag.encode()
         if page is None:
             return True

@@ -157,7 +157,9 @@ class EventHistoryWriter:
         self._store_event(event)
 
     def _is_not_repeated(self, event: HistoryEvent) -> bool:
-        """Return True unless the event is a repeat of a rejected request already in the history."""
+        """Return False if the event repeats a rejected request that the history already contains,
+        otherwise True.
+        """
         is_refusal = event.code not in (0, STATUS_OK)
         return (
             not is_refusal
@@ -201,7 +203,7 @@ class EventHistoryWriter:
                 self._store_event(event._replace(node=0))
 
     def replicate_calls(self) -> None:
-        """Send the answered calls that were recorded since the last time to the other nodes."""
+        """Send the newly recorded history events of answered calls to the other cluster nodes."""
         calls, self._unsent_calls = self._unsent_calls, []
         mailbox = self._child.clusterer_mailbox
         if mailbox is None:
@@ -214,7 +216,8 @@ class EventHistoryWriter:
                 )
 
     def _is_call_unrecorded(self, call: tuple[bytes, int]) -> bool:
-        """Return True the first time that an unanswered call is seen.
+        """Return True if an unanswered call is not in the event history yet, and mark it as
+        recorded.
 
         The sweep reports the same call repeatedly until its dialog is removed.
         """

@@ -130,7 +130,9 @@ class TableSweeper:
             self.sweep_script_tables()
 
     def sweep_tombstones(self, now_wall: int) -> None:
-        """Purge records of deleted registrations (tombstones) if they crowd the location table."""
+        """Purge the deletion markers (tombstones) of removed registrations if they take up too much
+        of the location table.
+        """
         before = self._expiry_cutoffs(now_wall).tombstone_cutoff
         for _ in range(SWEEP_RECORDS_PER_SECOND // TOMBSTONE_BATCH):
             self._tombstone_collector.scan_next_batch(before, TOMBSTONE_BATCH)

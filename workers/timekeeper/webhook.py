@@ -1,4 +1,5 @@
-"""Writes webhook events as JSON to the outbox file, from which `lookups` sends them.
+"""Writes webhook events as JSON to the outbox file, from which the lookups process sends them over
+HTTP.
 
 An event written twice has the same ID and is stored once, so work interrupted by a crash can safely
 be repeated. Events that the policy handles with `on_event` also go to a worker.
@@ -95,7 +96,9 @@ class WebhookOutboxWriter:
         self._processed_until_ms = 0  # without an outbox, which would store it
 
     def tick(self, now: float) -> None:
-        """Open the outbox file if a webhook URL is configured, or delete it if not."""
+        """Open the webhook's outbox file if a webhook URL is configured; otherwise delete the
+        file.
+        """
         settings = self._child.config.webhook
         self._rejections_this_tick = 0
         self._policy_events = read_wanted_events(self._child.tables.periodic_task_runs)
@@ -149,7 +152,9 @@ class WebhookOutboxWriter:
         return any(map(self.is_subscribed_to_event, CALL_EVENTS))
 
     def queue_event(self, event: HistoryEvent) -> None:
-        """Queue a local history event for the webhook, if it subscribes to that type."""
+        """Queue one of this node's history events for the webhook, if the webhook subscribes to
+        that event type.
+        """
         name, fields = EVENT_FORMATS.get(event.kind, ("", {}))
         if not self.is_subscribed_to_event(name):
             return

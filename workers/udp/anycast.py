@@ -176,7 +176,9 @@ class AnycastRouter:
         return node or _nonce_issuer(request)
 
     def _awaits_topology_hiding_dialog(self, request: bytes) -> bool:
-        """Return True if a request needs a topology-hidden dialog that has not replicated yet."""
+        """Return True if a request belongs to a topology hiding dialog that has not been replicated
+        to this node yet.
+        """
         message = parse(request)
         if not message.to_tag:
             return False
@@ -211,7 +213,9 @@ class AnycastRouter:
         return get_u16(found.encoded_record, OWNER_NODE_OFFSET if by_owner else NODE_OFFSET)
 
     def _awaits_dialog(self, message: Message) -> bool:
-        """Return True if a CANCEL or re-INVITE must belong to a call that is not known here yet."""
+        """Return True if a CANCEL or re-INVITE belongs to a dialog that has not been replicated to
+        this node yet.
+        """
         if message.method == "CANCEL":
             return self.worker.transaction_layer.find_cancelled_invite(message) is None
         return (
@@ -233,7 +237,9 @@ class RequestAwaitingDialog(TimerOwner):
             self.max_polls += round(router.worker.trying_delay_s / OWNER_POLL_S)
 
     def start_waiting(self) -> bool:
-        """Start holding the request; return False if too many are already held."""
+        """Hold the request until its dialog has been replicated. Return False if too many requests
+        are already held.
+        """
         if self.router.held_request_count >= MAX_HELD_REQUESTS:
             return False
         self.router.held_request_count += 1

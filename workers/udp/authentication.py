@@ -132,7 +132,8 @@ class DatabaseListLoader:
         return has_looked and all(seen) and status["loaded"]
 
     def query_digest_algorithms(self) -> None:
-        """Ask the database for which digest algorithms the subscribers have stored password hashes.
+        """Query the database for the digest algorithms for which subscribers have stored password
+        hashes.
 
         Only those algorithms are offered in challenges. The query is skipped if the policy supplies
         the passwords, because the `subscriber` table need not exist then.
@@ -218,14 +219,18 @@ class DatabaseListLoader:
         self.apply_published_lists()
 
     def query_list(self, list_id: int) -> None:
-        """Query the database for a list, and schedule a retry in case no result arrives."""
+        """Query the database for the domain, address or dialplan list, and schedule a retry in case
+        no result arrives.
+        """
         self.next_query_at[list_id] = self.worker.now + QUERY_RETRY_S
         self.send_query(
             QUERY_KIND_BY_LIST[list_id], [], PendingListQuery(partial(self.on_list_loaded, list_id))
         )
 
     def on_list_loaded(self, list_id: int, result: Any) -> None:
-        """Handle the result of a list query: rows, a failure or a timeout."""
+        """Handle the result of a query for the domain, address or dialplan list: rows, a failure or
+        a timeout.
+        """
         if isinstance(result, TimedOut):
             self.next_query_at[list_id] = self.worker.now + RETRY_AFTER_TIMEOUT_S
         if result and result.status == QueryStatus.FAILED:
@@ -309,7 +314,9 @@ class StepwiseTask(TimerOwner):
 
 
 class PendingListQuery(Pending):
-    """Pending query for a database list, which also accepts a late result."""
+    """A pending database query for the domain, address or dialplan list, whose result is used even
+    if it arrives after the timeout.
+    """
 
     def __init__(self, callback: Callable[[Any], None]) -> None:
         super().__init__()
@@ -324,7 +331,7 @@ class PendingListQuery(Pending):
 
 
 class CallbackWaiter:
-    """Adapter that passes a finished `Pending` to a callback."""
+    """Adapter that calls a callback when a `Pending` (the worker's future) finishes."""
 
     def __init__(self, callback: Callable[[Pending], None]) -> None:
         self.callback = callback
@@ -386,7 +393,9 @@ def apply_auth_settings(child: ChildProcessContext, worker: WorkerContext) -> No
 
 
 def create_nonces(child: ChildProcessContext, settings: AuthSettings) -> DigestNonceIssuer:
-    """Create a worker's nonce generator, whose nonces differ from all other workers'."""
+    """Create a worker's digest nonce generator. Its nonces never collide with those of another
+    worker.
+    """
     return DigestNonceIssuer(
         child.secret,
         child.config.node.id * WORKERS_PER_NODE + child.index,

@@ -112,7 +112,9 @@ class WorkerCounterPublisher:
         return drop_baseline
 
     def stop_counting_drops(self) -> None:
-        """Stop counting the sockets' drops, because another worker reads them now."""
+        """Stop counting the datagrams that the kernel drops on this worker's sockets, because
+        another worker now reads them.
+        """
         self.publish_counts()
         self._drop_baseline = None
 

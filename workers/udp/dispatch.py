@@ -43,7 +43,9 @@ class DrainingWorker:
 
 
 class CallDispatcher:
-    """Passes datagrams to the inbox of the worker that owns their Call-ID, and wakes it."""
+    """Passes each datagram to the inbox of the worker that owns its Call-ID, and wakes that
+    worker.
+    """
 
     def __init__(
         self,
@@ -68,7 +70,9 @@ class CallDispatcher:
         return self.shards.owning_worker(hash_call_id(call_id)) == self.index
 
     def set_draining_workers(self, draining_workers: list[DrainingWorker]) -> None:
-        """Set the draining workers, whose remaining calls are still routed to them."""
+        """Set the old workers that are still finishing calls, so that the messages of those calls
+        are passed to them.
+        """
         self.draining_workers = draining_workers or None
 
     def hand_over_stateful_request(self, listener: int, sockaddr: bytes, data: bytes) -> bool:

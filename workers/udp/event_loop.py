@@ -122,10 +122,10 @@ class WorkerEventLoop:
         self.cpu_time_at_full_batch = 0.0  # CPU time after the last full batch
 
     def run_until_event(self, poll: Poll, checked_at: float) -> list[Event]:
-        """Sleep and run iterations until the process has something else to do.
+        """Run the event loop until an unrelated epoll event arrives or a heartbeat is due.
 
         Return the events that this loop does not handle; the caller must run an iteration after
-        handling them. Return no events once IDLE_SECONDS have passed since `checked_at`.
+        handling them. Return no events once a heartbeat interval has passed since `checked_at`.
         """
         while True:
             ready = [] if self.has_backlog else self.wait_for_events(poll)
@@ -142,7 +142,9 @@ class WorkerEventLoop:
                 return ready
 
     def run_iteration(self) -> bool:
-        """Run one iteration: receive, route, fire timers, send. Return True if a batch was full."""
+        """Run one loop iteration: receive and route messages, fire timers and send. Return True if
+        a receive batch was full, so more messages may be waiting.
+        """
         received_ns = self._update_clocks()
         stalled_s = self.worker.now - self.last_iteration_at
         if stalled_s > STALE_AFTER_STALL_S and self.last_iteration_at > 0:
@@ -271,14 +273,15 @@ class WorkerEventLoop:
             self.backlog_ns = max(self.backlog_ns, waited_ns, 1)
 
     def _report_queue_delay(self, now_ns: int) -> None:
-        """Report the current queueing times to overload control."""
+        """Tell overload control how long messages are currently waiting in this worker's queues."""
         shedder = self.worker.load_shedder
         waited, standing = self.waited_ns / 1e9, self.backlog_ns / 1e9
         shedder.observe_queue_delay(waited, standing, self.worker.now)
         shedder.set_age_cutoffs(waited, standing, now_ns)
 
     def _read_neighbour_sockets(self, now_ns: int, max_wait_ns: int, batch: list[Incoming]) -> int:
-        """Read datagrams from the sockets of the next worker, which this one helps when idle.
+        """Read datagrams from the next worker's sockets, which this worker also watches while it is
+        idle.
 
         Append those for this worker to `batch`, and return the number read.
         """
@@ -336,7 +339,7 @@ class WorkerEventLoop:
                 act()
 
     def send_outbox(self) -> None:
-        """Send the outbox, each message through its listener's socket."""
+        """Send all queued outgoing messages, each through the socket of its listener."""
         outbox = self.transaction_layer.outbox
         self.transaction_layer.outbox = []
         if self.draining_publisher is not None:

@@ -106,7 +106,9 @@ class WorkerLifecycle:
     # -- commands ----------------------------------------------------------------------------------
 
     def poll_command(self) -> bool:
-        """Execute and acknowledge the supervisor's current command; return False to exit."""
+        """Execute and acknowledge the supervisor's current command. Return False if the worker must
+        exit.
+        """
         version, order = self.worker_table.version, self.worker_table.get_command(self.worker_index)
         if order is not self.command:
             before, self.command = self.command, order
@@ -146,7 +148,7 @@ class WorkerLifecycle:
         self.worker_table.report_phase(self.worker_index, WorkerPhase.SERVING)
 
     def _set_read_sockets(self, sockets: list[Any]) -> None:
-        """Register exactly these sockets with epoll for reading."""
+        """Make the worker read from these sockets and no others, by updating the epoll set."""
         wanted_fds = {socket.fd: socket for socket in sockets}
         before = self.loop.by_descriptor
         for fd in before.keys() - wanted_fds.keys():
@@ -157,7 +159,9 @@ class WorkerLifecycle:
         self.loop.sockets_being_read, self.loop.by_descriptor = sockets, wanted_fds
 
     def _drain(self) -> None:
-        """Start draining: new workers read the sockets, and calls in progress stay here."""
+        """Start draining: hand this worker's sockets to the new workers and keep handling only the
+        calls in progress.
+        """
         self.counter_publisher.stop_counting_drops()
         dispatch = self.loop.dispatcher
         # keep the old mapping; the shared one now belongs to the new workers

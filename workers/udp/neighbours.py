@@ -1,4 +1,4 @@
-"""Lets an idle worker read datagrams that the next worker has not woken up for yet.
+"""Lets an idle worker also read the next worker's sockets, to reduce latency at low traffic.
 
 At low traffic each datagram wakes a worker and waits until the kernel runs that worker, which takes
 milliseconds if its CPU is busy. So every worker also watches the next worker's sockets, and the

@@ -86,7 +86,9 @@ class StoredRequestRecovery:
         self._on_tag_change()
 
     def _on_tag_change(self) -> None:
-        """Resume the orphaned requests, but after a restart only once the records are current."""
+        """Resume the requests left by a failed node after a sharing tag has changed. After a
+        restart, wait until this node's replicated data is in sync.
+        """
         page = self.cluster
         is_synced = page is None or all(
             page.is_synced(cluster.id) for cluster in self.child.config.cluster.clusters
@@ -111,7 +113,9 @@ class StoredRequestRecovery:
         return find_call_owner(self.child, call_id_hash) == self.child.index
 
     def _is_orphaned(self, row: StoredRequest) -> bool:
-        """Return True if this node is responsible for a request that no other worker here has."""
+        """Return True if this node is responsible for a stored request and no other running worker
+        of this node is handling it.
+        """
         is_own_node = row.owner_node == self.child.config.node.id
         if self.cluster is None:
             is_responsible = is_own_node
@@ -129,7 +133,9 @@ class StoredRequestRecovery:
 
 
 def _virtual_ips(child: ChildProcessContext) -> dict[bytes, bytes]:
-    """Return the virtual IP of each sharing tag that follows one, spelled as a listener's host."""
+    """Return the virtual IP address of each sharing tag that is tied to one, in the same notation
+    as a listener's host.
+    """
     return {
         name.encode(): parse_address(tag.address.encode(), SIP_PORT).host
         for cluster in child.config.cluster.clusters

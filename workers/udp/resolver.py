@@ -256,8 +256,8 @@ class DnsResolver:
     def _advance_lookup(
         self, lookup: _ActiveLookup, results: tuple[DnsResult, ...] | None, may_query: bool = True
     ) -> None:
-        """Advance a lookup until it needs a DNS response or finishes, using the cache if
-        possible.
+        """Continue an RFC 3263 lookup, using cached DNS results where possible, until it finishes
+        or must wait for a DNS response.
         """
         while True:
             try:

@@ -1,4 +1,6 @@
-"""The worker objects that depend on the configuration: built first, then swapped in."""
+"""Builds a worker's configuration-dependent objects for a reload, and then installs them all at
+once.
+"""
 
 from __future__ import annotations
 

@@ -68,7 +68,9 @@ class StreamSender:
         wake_inbox_owners(self.processes_to_wake, self.eventfds)
 
     def queue_for_streams_process(self, entry: Outgoing, failed: list[Outgoing]) -> None:
-        """Queue a message for the streams process that has, or will open, its connection."""
+        """Queue an outgoing SIP message for the TCP/TLS/WebSocket process that has, or will open,
+        the connection to its destination.
+        """
         address: Address = entry[1]
         flow = address.flow
         if flow and not self.flows.is_open(flow):

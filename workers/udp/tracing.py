@@ -1,4 +1,6 @@
-"""Keeps a worker's trace tap in sync with the tracer's list of active traces."""
+"""Turns the copying of a worker's SIP messages to the tracer on and off as traces start and
+stop.
+"""
 
 from __future__ import annotations
 

@@ -97,7 +97,9 @@ class TrafficStats:
             self.received_per_class[kind] = 0
 
     def count_received(self, batch: list[tuple[int, bytes, int, bytes]]) -> None:
-        """Count a batch of received messages and pass it to the trace tap."""
+        """Count a batch of received SIP messages, and copy them to the tracer if a trace is
+        active.
+        """
         for listener, _, _, data in batch:
             code = status_code_of(data)
             if code:
@@ -116,7 +118,7 @@ class TrafficStats:
             self.counters.add(RECEIVED_STATUS_COLUMN_BASE + (pong >> 32), 1)
 
     def count_sent(self, outbox: list[tuple[bytes, Address, int, Transaction | None]]) -> None:
-        """Count the outgoing messages and pass them to the trace tap."""
+        """Count the outgoing SIP messages, and copy them to the tracer if a trace is active."""
         for data, _, _, _ in outbox:
             code = status_code_of(data)
             if code:

@@ -49,5 +49,5 @@ def is_spoofable(request: sipherd.Request) -> bool:
 
 
 def is_transfer(request: sipherd.Request) -> bool:
-    """Return True for the INVITE of a transfer, which is tracked before its handler runs."""
+    """Return True for the INVITE of a call transfer, the only kind that already has a dialog."""
     return request.dialog is not None

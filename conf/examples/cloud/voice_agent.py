@@ -29,7 +29,7 @@ async def call(request: sipherd.Request) -> None:
 
 @sipherd.on_in_dialog("REFER")
 async def refer(request: sipherd.Request) -> None:
-    """Accept a REFER only from the agent. The INVITE to the transfer target enters `call`."""
+    """Accept a REFER only from the voice agent; the handler `call` then routes the transfer."""
     if request.gateway and request.gateway.name == "agent":
         await request.transfer()
     else:
@@ -37,5 +37,5 @@ async def refer(request: sipherd.Request) -> None:
 
 
 def is_transfer(request: sipherd.Request) -> bool:
-    """Return True for the INVITE of a transfer, which is tracked before its handler runs."""
+    """Return True for the INVITE of a call transfer, the only kind that already has a dialog."""
     return request.dialog is not None

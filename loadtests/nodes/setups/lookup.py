@@ -1,4 +1,6 @@
-"""Each call needs one lookup before it is relayed: SQL, HTTP, or a counter in a shared table."""
+"""Benchmark policy that makes one lookup per call before relaying it: SQL, HTTP or a shared table
+counter.
+"""
 
 import sipherd
 

@@ -1,4 +1,5 @@
-"""The ledger test: what the phones and carriers saw, compared with what the nodes recorded.
+"""The ledger test: compares the ledger (what the simulated phones and carriers saw of each call)
+with the nodes' CDRs and dialogs.
 
 `agent.py`, `traffic.py` and `audit.py` do no I/O, so the simulation of whole nodes uses them too.
 """

@@ -46,7 +46,7 @@ MAX_FAULT_S: Final = 30.0  # beyond its planned duration, to estimate the number
 
 
 class AgentNetwork:
-    """Connects the ledger's user agents to real sockets and to the real clock."""
+    """Connects the test's simulated user agents to real sockets and to the real clock."""
 
     def __init__(self, seed: int) -> None:
         self.scheduler = Scheduler()
@@ -118,7 +118,7 @@ def find_leftovers(pair: ProviderPair) -> Iterator[str]:
 
 
 def audit_calls(network: AgentNetwork, pair: ProviderPair) -> audit.AuditResult:
-    """Compare the ledger with the CDR files of both nodes."""
+    """Compare the calls that the user agents observed with the CDR files of both nodes."""
 
     def was_unreplicated(call: Call) -> bool:
         times = [at for at, _ in network.messages[call]]
@@ -147,7 +147,7 @@ def inject_faults(pair: ProviderPair, names: list[str], seconds: float) -> None:
 
 
 def place_calls(network: AgentNetwork, pair: ProviderPair, args: argparse.Namespace) -> None:
-    """Place calls for as long as the faults last, and wait until they are over and billed."""
+    """Place calls for as long as the faults last, and wait until all have ended and have CDRs."""
     pauses = random.Random(args.seed)
 
     def place_call() -> None:

@@ -219,7 +219,9 @@ class Agent:
         on_timeout: Callable[..., object],
         *arguments: object,
     ) -> None:
-        """Send a message, and retransmit it until that is stopped or times out (RFC 3261 §17)."""
+        """Send a message, and retransmit it until the transaction stops retransmitting or times out
+        (RFC 3261 §17).
+        """
         deadline = self.scheduler.now + TRANSACTION_TIMEOUT_S
 
         def transmit(interval_s: float) -> None:

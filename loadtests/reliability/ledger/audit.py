@@ -1,4 +1,6 @@
-"""Compares a call as its parties saw it with its plan and with the nodes' CDRs."""
+"""Compares what the parties of each test call observed with the planned outcome and with the nodes'
+CDRs.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,9 @@ Cdr = Mapping[str, Any]
 
 
 class Violation(NamedTuple):
-    """A disagreement between the ledger and the nodes."""
+    """A mismatch between what the user agents observed and what was planned or what the nodes
+    recorded.
+    """
 
     text: str
     call: Call | None = None
@@ -37,7 +41,7 @@ class Violation(NamedTuple):
 
 
 class AuditResult(NamedTuple):
-    """The result of an audit."""
+    """The result of comparing the test calls with their planned outcomes and their CDRs."""
 
     violations: list[Violation]
     excused_calls: int  # calls that went wrong in a way that the manual allows
@@ -140,7 +144,8 @@ def _find_ringing_faults(call: Call) -> Iterator[str]:
 def find_cdr_faults(
     call: Call, cdrs: Sequence[Cdr], has_failed: bool, is_split: bool = False
 ) -> Iterator[str]:
-    """Yield the ways in which a call's CDRs, merged from all nodes, differ from the ledger.
+    """Yield the ways in which a call's CDRs, merged from all nodes, differ from what its parties
+    observed.
 
     Of a call that `has_failed`, the parties may have different views, so only the number of its
     CDRs is checked.
@@ -182,6 +187,6 @@ def _summarize(cdr: Cdr) -> str:
 
 
 def read_cdrs(paths: Iterable[Path]) -> list[Cdr]:
-    """Read CDR files. A line that several nodes have written alike is returned once."""
+    """Read CDR files. Identical lines from several nodes are returned only once."""
     lines = {line for path in paths if path.is_file() for line in path.read_text().splitlines()}
     return [json.loads(line) for line in sorted(lines)]

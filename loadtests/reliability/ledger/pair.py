@@ -26,7 +26,7 @@ WAIT_TIMEOUT_S: Final = 60.0
 
 
 class ProviderNode(Sipherd):
-    """One of the two servers, with the programs that manage its virtual IP."""
+    """One server of the active/standby pair, with the programs that manage its virtual IP."""
 
     def __init__(self, network: NamespaceNetwork, directory: Path, node_number: int) -> None:
         directory.mkdir()
@@ -49,7 +49,7 @@ class ProviderNode(Sipherd):
         create_tables(self.database_url)
 
     def add_users(self, count: int) -> None:
-        """Add the users with the first `count` numbers of the ledger."""
+        """Add subscribers for the first `count` phone numbers that the test calls use."""
         names = [f"{OUR_PREFIX}{serial:05}" for serial in range(1, count + 1)]
         users = [with_password(name, DOMAIN, DOMAIN, PASSWORD, False) for name in names]
         run_in_db_transaction(
@@ -153,7 +153,7 @@ class ProviderNode(Sipherd):
 
 
 class ProviderPair:
-    """Both servers, and the faults that the ledger test injects into them."""
+    """An active/standby pair of servers, with a method for each fault that can be injected."""
 
     def __init__(self, network: NamespaceNetwork, directory: Path, uses_keepalived: bool) -> None:
         # otherwise the bridge takes the address of a port, and changes it when that is unplugged
@@ -228,7 +228,7 @@ class ProviderPair:
     # -- Faults; each lasts about `seconds` --------------------------------------------------------
 
     def inject_calm(self, seconds: float) -> None:
-        """Do nothing."""
+        """Wait for `seconds` without injecting a fault, as a baseline."""
         time.sleep(seconds)
 
     def inject_move(self, seconds: float) -> None:
@@ -260,7 +260,7 @@ class ProviderPair:
         self._boot(self.active)
 
     def inject_wipe(self, seconds: float) -> None:
-        """Replace the disk of the standby."""
+        """Erase the standby's disk, as if it had been replaced."""
         self._power_off(self.standby, self.active)
         self.standby.erase_disk()
         time.sleep(seconds)
@@ -277,7 +277,9 @@ class ProviderPair:
         self._act_as_keepalived(self.active, 0.3)
 
     def inject_split(self, seconds: float) -> None:
-        """Cut the link between the nodes. The router alternates between them."""
+        """Cause a split brain: cut the link between the nodes while the router sends traffic to
+        each in turn.
+        """
         began_at = time.monotonic()
         self.replication_cuts.append(began_at)
         for node in self.nodes:

@@ -1,4 +1,4 @@
-"""Timers for the ledger's user agents, driven by a real or a simulated clock."""
+"""Timers for the simulated user agents, driven by a real or a simulated clock."""
 
 from __future__ import annotations
 

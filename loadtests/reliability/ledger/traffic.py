@@ -83,7 +83,7 @@ class Call:
 
     @property
     def has_ended(self) -> bool:
-        """True once no party has anything left to do."""
+        """True once all legs of the call have ended and no BYE is still awaiting its response."""
         legs = [*self.callees, *filter(None, [self.caller])]
         has_begun = self.caller is not None or self.original is not None or bool(self.problems)
         return has_begun and all(
@@ -92,7 +92,7 @@ class Call:
 
 
 class Traffic:
-    """The phones, the two carriers and the voicemail server, and the ledger of their calls."""
+    """The simulated phones, two carriers and voicemail server, and a record of all their calls."""
 
     def __init__(
         self, scheduler: Scheduler, send: Callable[[Agent, bytes], object], seed: int
@@ -213,7 +213,9 @@ class Traffic:
             self.scheduler.call_later(5.0, leg.end, "CANCEL")
 
     def _act_in_call(self, call: Call, caller: Leg) -> None:
-        """Do what is planned for the middle of the call, and schedule its end."""
+        """Perform a call's planned mid-call action, such as hold or transfer, and schedule its
+        end.
+        """
         callee = next((leg for leg in call.answered_legs if leg.is_up), None)
         if not caller.is_up or callee is None:
             self._hang_up(call, caller)

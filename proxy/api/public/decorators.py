@@ -50,7 +50,9 @@ PasswordSource = TypeVar(
 
 
 class HandlerRegistration(NamedTuple):
-    """One use of a decorator: its name, the function, the methods or events, and its options."""
+    """A policy function that a decorator such as `@on_request` has registered as a handler. `kind`
+    is the decorator's name, and `keys` are the SIP methods or event names to handle.
+    """
 
     kind: str
     function: Callable[..., Any]

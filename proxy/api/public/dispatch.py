@@ -22,7 +22,7 @@ ANY_METHOD = "*"  # the key of a handler for all methods that have none of their
 
 
 class InitialHandler:
-    """An `on_request` handler, with its options as they apply to one method."""
+    """An `on_request` handler for one SIP method, with its Record-Route and Route options."""
 
     def __init__(
         self, method: str, function: Callable[..., Any], record_route: bool, preloaded_route: bool
@@ -36,7 +36,8 @@ class InitialHandler:
 @cython.freelist(8)
 @cython.cclass
 class DefaultAction:
-    """A stand-in for a handler's coroutine that replies with `status`, or relays if that is 0.
+    """The awaitable that handles a request for which the policy has no handler. It replies with
+    `status`, or relays the request if that is 0.
 
     It acts when it is run and not when it is created, so that the runner handles its exceptions.
     """
@@ -58,7 +59,7 @@ class DefaultAction:
 
 
 class Dispatcher:
-    """The request and reply handlers of one policy. `route` is the policy that the core runs."""
+    """The table of one policy's handlers, which selects the handler for each request."""
 
     def __init__(
         self,
@@ -76,7 +77,7 @@ class Dispatcher:
         self._allow_header = allow_header(initial)
 
     def route(self, request: InternalRequest) -> Any:
-        """Return the coroutine, or its stand-in, that handles a request."""
+        """Choose the policy's handler for a request, and return the awaitable that runs it."""
         try:
             if request.last_hop and not _needs_no_further_hop(request):
                 return _make_default_action(request, 483)
@@ -119,7 +120,7 @@ class Dispatcher:
 
 
 class SingleHandler:
-    """An `on_every_request` handler. `route` is the policy that the core runs."""
+    """The dispatcher of a policy that passes all requests to its `on_every_request` handler."""
 
     def __init__(self, function: Callable[..., Any]) -> None:
         self._function = function
@@ -137,12 +138,16 @@ def allow_header(methods: Collection[str]) -> bytes:
 
 
 def _needs_no_further_hop(request: InternalRequest) -> bool:
-    """Return True if a request needs no further hop (RFC 3261 §16.3 step 3)."""
+    """Return True for a REGISTER or OPTIONS to this server, which may have Max-Forwards 0. See RFC
+    3261 §16.3 step 3.
+    """
     return request.method in ("REGISTER", "OPTIONS") and request.is_for_us
 
 
 def _default_in_dialog(request: InternalRequest) -> Any:
-    """Carry out a REFER that must not be passed on, and relay any other in-dialog request."""
+    """Return the awaitable that handles an in-dialog request by default. The server performs the
+    transfer for a REFER that the other party cannot handle. Any other request is relayed.
+    """
     may_be_refer = request.message.data[request.message.start] == ord("R")  # cheaper than a str
     if may_be_refer and request.method == "REFER" and not request.other_side.takes("REFER"):
         return transfer_call(request)
@@ -150,7 +155,7 @@ def _default_in_dialog(request: InternalRequest) -> Any:
 
 
 async def _run_in_dialog(handler: Callable[..., Any], request: InternalRequest) -> None:
-    """Run an `on_in_dialog` handler, then the default unless the handler has decided."""
+    """Run an `on_in_dialog` handler; apply the default if it did not reply, relay or drop."""
     await handler(wrap_request(request))
     is_decided = request.final_status or request.dropped or request.fallback_status
     if not is_decided and request.outcome is None:
@@ -166,7 +171,9 @@ async def _handle_unrouted(request: InternalRequest, accepts_quality_reports: bo
 
 
 async def _raise_in_runner(errors: list[BadMessage]) -> None:
-    """Raise an error where the runner responds to it. The list avoids a reference cycle."""
+    """Raise a parse error when awaited, so that the policy runner replies with its status. The
+    error is passed in a list to avoid a reference cycle.
+    """
     raise errors.pop()
 
 

@@ -10,7 +10,7 @@ from proxy.gateways.routes import Routes
 
 
 def has_free_gateway(request: ProxyRequest, gateways: str | Routes, resource: str) -> bool:
-    """Return True if a member of a set is enabled, up and below its call limit."""
+    """Return True if any gateway of a set is enabled, up and below its call limit."""
     members = _set_members(request.worker.features[Gateways], gateways, resource).members
     return any(has_free_channel(request, member, resource) for member in members)
 
@@ -18,7 +18,7 @@ def has_free_gateway(request: ProxyRequest, gateways: str | Routes, resource: st
 def select_gateways(
     request: ProxyRequest, gateways: str | Routes, key: bytes | None, resource: str
 ) -> list[Routes]:
-    """Return the usable members of a set in failover order, each as a set of its own."""
+    """Return the usable gateways of a set in failover order, each in its own `Routes` object."""
     worker = request.worker
     installed = worker.features[Gateways]
     members = _set_members(installed, gateways, resource)
@@ -46,8 +46,8 @@ def find_gateway(worker: WorkerContext, host: bytes, port: int, set_name: str) -
 
 
 def _matches_set_name(name: str, requested_name: str) -> bool:
-    """Return True if `requested_name` names this set, or the table that it comes from ("lb" for
-    "lb:1").
+    """Return True if `requested_name` selects the gateway set `name`. A set from a database table,
+    such as "lb:1", is also selected by its prefix "lb".
     """
     return requested_name in (name, name.partition(":")[0])
 

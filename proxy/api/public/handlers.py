@@ -1,4 +1,4 @@
-"""Turns the registrations of a policy into the functions that a worker calls."""
+"""Turns a policy's decorated functions into the callbacks that a worker calls."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ class Handlers:
 
 
 def _reject_duplicates(registrations: Sequence[HandlerRegistration]) -> None:
-    """Raise ConfigError if two handlers compete for the same messages or the same timer."""
+    """Raise ConfigError if two handlers claim the same messages, or two jobs share a name."""
     first: dict[tuple[str, str], HandlerRegistration] = {}
     every = next(
         (registration for registration in registrations if registration.kind == "on_every_request"),
@@ -133,7 +133,9 @@ def _adapt_task_handler(
     namespace: dict[str, object],
     convert: Callable[..., Sequence[object]] = lambda: (),
 ) -> Any:
-    """Adapt a handler whose first parameter is a `Server`; `convert` returns the other ones."""
+    """Wrap a policy handler that takes a `Server` instead of a request, for the internal runner.
+    `convert` turns the runner's further arguments into those that the handler gets.
+    """
 
     @wraps(handler)
     async def run(runner: Any, *arguments: Any) -> Any:

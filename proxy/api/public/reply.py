@@ -274,7 +274,7 @@ class RelayResult:
 
 
 def wrap_reply(request: ServerRequest, reply: InternalReply) -> Reply:
-    """Return the public view of a response in transit."""
+    """Return the `sipherd.Reply` for a response that is about to be forwarded."""
     view = Reply.__new__(Reply)
     view._received = reply.message
     view._reply = reply
@@ -293,7 +293,7 @@ def _wrap_response(result: RelayResult, message: Message) -> Response:
 
 
 def wrap_result(runner: PolicyRunner, outcome: Any) -> RelayResult:
-    """Return the public view of an `Outcome`, a `GatewayResult` or a `SendResult`."""
+    """Return the `sipherd.RelayResult` for the internal result of a relay or a sent request."""
     view = RelayResult.__new__(RelayResult)
     view._outcome = outcome
     view._worker = runner.worker
@@ -305,7 +305,7 @@ def wrap_result(runner: PolicyRunner, outcome: Any) -> RelayResult:
 
 
 def unwrap_result(result: RelayResult) -> Any:
-    """Return the internal object behind a result."""
+    """Return the internal result object that a `sipherd.RelayResult` wraps."""
     return result._outcome
 
 

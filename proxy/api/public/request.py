@@ -738,7 +738,9 @@ def _set_next_hop_and_socket(
     next_hop: str | Uri | None,
     socket: str | None,
 ) -> list[InternalTarget]:
-    """Set the next hop and socket of the targets; None stands for the default target."""
+    """Set the next hop and the sending socket on each target, and return the targets. If `targets`
+    is None, the target comes from the request's Route or Request-URI.
+    """
     if targets is None:
         # As in `forward`, the toll-fraud check of a REFER must precede the choice of the target.
         for feature in request.worker.features.before_relay:
@@ -756,7 +758,9 @@ def _set_next_hop_and_socket(
 
 
 def _fail_without_targets(request: InternalRequest) -> Outcome:
-    """Return the outcome 480, which the caller gets only if the handler does nothing else."""
+    """Return a failed result (480) for a `relay` with an empty list of targets. The caller gets the
+    480 only if the handler does not reply or relay again.
+    """
     request.count_policy_operation()
     request.fallback_status = 480
     request.rejected_by = NO_PHONE

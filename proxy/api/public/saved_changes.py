@@ -96,7 +96,7 @@ def _restore_headers(
 
 
 def _move_to_target(changes: HeaderChanges, saved: SavedChanges, target: Target) -> None:
-    """Give `target` the present lines of each header that has changed since `saved`."""
+    """Apply the header changes made since `saved` to the request for `target` only."""
     changed_lines = {*changes.lines} ^ {*saved._lines}
     names = [line.partition(b":")[0] for line in sorted(changed_lines)]
     names += [

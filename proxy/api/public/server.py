@@ -33,7 +33,7 @@ _DIRECTLY_LOGGED_TYPES = (str, bytes, int, float, type(None), list, tuple, dict)
 
 
 class ConvertingAwaitable:
-    """An awaitable that converts the result of another, which still reports a missing `await`."""
+    """An awaitable that wraps another one and passes its result through a conversion function."""
 
     def __init__(self, awaitable: Awaitable[Any], convert: Callable[[Any], Any]) -> None:
         self._awaitable = awaitable
@@ -387,7 +387,7 @@ def _sql_result(result: Any) -> SqlResult:
 
 
 def wrap_server(runner: InternalServer) -> Server:
-    """Return the public view of a task that has no request."""
+    """Return the `sipherd.Server` object for a handler that runs without a request."""
     view = Server.__new__(Server)
     view._runner = runner
     return view

@@ -14,7 +14,9 @@ _TRUSTED_TABLE_QUERY: Final = (
 
 
 async def find_trusted_peer(request: Any) -> AddressRow | None:
-    """Return the first row that matches a `sipherd.Request`; None also if the query fails."""
+    """Return the first row of the `trusted` table that matches a request's sender. The result is
+    None if no row matches or the SQL query fails.
+    """
     if request.transferred_by is not None:  # its source address is that of another party
         return None
     host, transport = request.source.host, request.transport

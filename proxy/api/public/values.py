@@ -460,7 +460,7 @@ def wrap_address(address: InternalAddress) -> Address:
 
 
 def wrap_user(user: InternalUser | None) -> User | None:
-    """Return the public view of a user; None for None."""
+    """Return the `sipherd.User` for an authenticated user, or None if `user` is None."""
     if user is None:
         return None
     view = User.__new__(User)
@@ -477,14 +477,14 @@ def wrap_gateway(gateway: Any) -> Gateway:
 
 
 def wrap_selected_gateway(routes: Any) -> Gateway:
-    """Return the public view of the only member of a `Routes` object."""
+    """Return the `sipherd.Gateway` for a `Routes` object that holds a single gateway."""
     view = wrap_gateway(routes.members[0])
     view._single_gateway_routes = routes
     return view
 
 
 def unwrap_selected_gateway(gateway: Gateway) -> Any:
-    """Return the `Routes` behind a gateway from `select_gateways`."""
+    """Return the single-gateway `Routes` object of a gateway that `select_gateways` returned."""
     if gateway._single_gateway_routes is None:
         raise ValueError("relay_to() takes only a gateway that select_gateways() has returned")
     return gateway._single_gateway_routes
@@ -546,7 +546,7 @@ def checked_next_hop(uri: Uri | str | None) -> bytes:
 
 
 def header_line(name: str, value: str) -> bytes:
-    """Return one header line; raise ValueError if the name or the value could break out of it."""
+    """Format one header line; raise ValueError for an invalid name or a control character."""
     changes = HeaderChanges(None)  # type: ignore[arg-type]  # adding a line reads no message
     changes.add(encode_text(name), encode_text(value))
     return changes.added_lines()

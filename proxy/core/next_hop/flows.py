@@ -26,7 +26,7 @@ def filter_reachable_targets(worker: WorkerContext, targets: list[Target]) -> li
 
 
 def is_reachable(worker: WorkerContext, target: Target) -> bool:
-    """Return True unless a target depends on a connection that has closed."""
+    """Return False if a target needs a TCP, TLS or WebSocket connection that has closed."""
     flows: FlowTables | None = worker.flows
     if flows is None or not target.received:
         return True
@@ -91,7 +91,7 @@ def current_phone_address(
 
 
 def format_connection_id(source: Address) -> bytes:
-    """Return the name of a connection, as used in the `i` parameter of our Via."""
+    """Return the ID of a request's connection, for the `i` parameter of this server's Via."""
     if not source.via_flow_text:
         transport_suffix = source.uri_target[len(source.hostport) + len(b";transport=") :]
         source.via_flow_text = transport_suffix.replace(b";flow=", b"-")

@@ -20,7 +20,7 @@ NO_TCP_CACHE_SIZE: Final = 4_096
 
 
 class LargeRequestTcpSelector:
-    """Selector of TCP instead of UDP for requests larger than `limit` bytes; one per worker."""
+    """Decides whether a request larger than `limit` bytes is sent over TCP instead of UDP."""
 
     def __init__(self, limit: int) -> None:
         self.limit = limit

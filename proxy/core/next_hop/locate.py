@@ -72,7 +72,7 @@ class NextHopLookupError(LocateError):
 
 
 def with_default_transport(uri: Uri, transport: bytes) -> Uri:
-    """Return a URI with `transport` added if it has none; b"" leaves it unchanged."""
+    """Return `uri` with a transport parameter added, unless it has one or `transport` is empty."""
     if not transport or uri.transport:
         return uri
     return parse_uri(uri.raw + b";transport=" + transport)
@@ -107,7 +107,7 @@ def literal_hop_address(hop: NextHop) -> Address | None:
 
 
 def static_addresses(hop: NextHop, hosts: Sequence[bytes]) -> tuple[Address, ...]:
-    """Return a next hop's addresses from a static list of hosts, without DNS."""
+    """Return a next hop's addresses from the configured IP addresses `hosts`, without DNS."""
     transport = TRANSPORT_NAMES.index(hop.transport) if hop.transport else UDP
     port = hop.port or TRANSPORT_SPECS[transport].default_port
     found = [_with_transport(literal_address(host, port), transport, hop.host) for host in hosts]

@@ -1,7 +1,7 @@
 """Removal of Route entries whose host name resolves to this server (outbound proxy by name).
 
 Phones put such an entry first, also in in-dialog requests. It is removed like our own Route before
-the policy runs. Names in the configuration need no DNS lookup (`Identity`).
+the policy runs. Names in the configuration need no DNS lookup (`ServerIdentity`).
 """
 
 from __future__ import annotations

@@ -46,8 +46,7 @@ _token_buffer = BytesBuilder()
 def encrypt_token(
     signer: Signer, context: bytes, texts: list[bytes], compressed: bool = False
 ) -> bytes:
-    """Encrypt a list of strings into a token that can travel in a URI and that only the cluster
-    reads.
+    """Encrypt a list of strings into a URI-safe token that only this cluster can decrypt.
 
     Every node produces the same token. `texts` must not contain NUL bytes. `context` is the context
     that the token is valid for, such as a Call-ID. With `compressed` the texts are compressed
@@ -68,7 +67,7 @@ def encrypt_token(
 def decrypt_token(
     signer: Signer, context: bytes, text: bytes, compressed: bool = False
 ) -> list[bytes]:
-    """Decrypt a token into its texts; return [] unless it is valid for `context`."""
+    """Decrypt a token into its strings; return [] if it is forged or made for another `context`."""
     known = signer.token_cache.get(text)
     if known is not None and known[0] == context:
         return known[1]

@@ -62,7 +62,9 @@ def flow_token(
 def flow_token_address(
     signer: Signer, tokens: bytes, param_prefix: bytes, call_id: bytes, contact: bytes
 ) -> bytes:
-    """Return a Contact's real address from a Route's flow tokens; empty if none is valid."""
+    """Return a party's real (NAT) address from the flow tokens in a Route entry. The result is
+    empty if no token is validly signed for this Call-ID and Contact.
+    """
     offset = find_text(tokens, param_prefix)
     while offset >= 0:
         start = offset + len(param_prefix)
@@ -121,7 +123,7 @@ def callee_token_edits(
 
 
 def callee_contact_token(signer: Signer, message: Message, contact: bytes, host: bytes) -> bytes:
-    """Return the Record-Route parameter which proves that `host` has answered with a Contact.
+    """Return a signed Record-Route parameter that records which Contact `host` answered with.
 
     `message` is that 2xx, or a later request of the caller. Only the Contact's user is signed.
     """

@@ -155,7 +155,9 @@ class Signer:
     def verify_route_cookie(
         self, data: bytes, offset: int, call_id: bytes, caller_tag: bytes, did: bytes
     ) -> bool:
-        """Return True if the sixteen characters at `offset` are the dialog's Route cookie."""
+        """Return True if the 16 characters at `offset` are this server's Route signature for a
+        dialog.
+        """
         return matches_hex16(data, offset, self._route_cookie_mac(call_id, caller_tag, did))
 
     def _route_cookie_mac(self, call_id: bytes, caller_tag: bytes, did: bytes) -> int:

@@ -102,7 +102,9 @@ class AddressGroups(Feature):
         return _first_match(entries, group, source.port, proto, pattern)
 
     def group_of(self, address: Address) -> int:
-        """Return the group of the longest-prefix entry that matches host and port, or -1."""
+        """Return the group ID of the most specific entry that matches an address's host and port;
+        -1 if no entry matches.
+        """
         return _first_group(self.entries_for_host(address), address.port)
 
     def entries_for_host(self, address: Address) -> list[AddressRow]:
@@ -152,7 +154,9 @@ def _first_match(
 
 
 def _first_group(entries: list[AddressRow], port: int) -> int:
-    """Return the group of the first entry that matches a port, or -1."""
+    """Return the group ID of the first `address` table entry that matches a port; -1 if none
+    does.
+    """
     for entry in entries:
         if entry.port in (ANY_PORT, port):
             return entry.group
@@ -160,7 +164,9 @@ def _first_group(entries: list[AddressRow], port: int) -> int:
 
 
 def _parse_ip(text: str) -> tuple[int, int, int]:
-    """Return an address's IP version, integer value and bit length. IPv4-mapped is IPv4."""
+    """Parse an IP address into its IP version, its integer value and its length in bits. An
+    IPv4-mapped IPv6 address counts as IPv4.
+    """
     address = ip_address(text)
     if not isinstance(address, IPv4Address) and address.ipv4_mapped is not None:
         address = address.ipv4_mapped

@@ -102,7 +102,7 @@ class Authentication(Feature):
         self.offered_algorithms = rules.algorithms
 
     def serves_realm(self, realm: bytes) -> bool:
-        """Return True for the configured realm."""
+        """Return True if `realm` is the digest realm that is set in the configuration."""
         return self.rules.realm == realm
 
     def is_challenge_response(self, request: Message, source: Address, now_ms: int) -> bool:
@@ -141,7 +141,9 @@ class Authentication(Feature):
     def find_credentials(
         self, request: ServerRequest, header: int, realm: bytes, uri: Uri
     ) -> Credentials | None:
-        """Return the request's credentials for `realm`, or for the legacy 0.1.0 realm, or None."""
+        """Return the request's digest credentials for `realm`; None if it has none. Credentials for
+        the realm that sipherd 0.1.0 used instead are accepted too.
+        """
         found = self._credentials_for_realm(request, header, realm)
         if found is None and uri.host != realm and self._is_legacy_realm(request, uri, realm):
             found = self._credentials_for_realm(request, header, uri.host)
@@ -161,7 +163,7 @@ class Authentication(Feature):
     def realm_for_request(self, request: ServerRequest, www: bool) -> bytes:
         """Return the digest realm in which a request is authenticated.
 
-        With `www` (401, as a registrar) it is the realm of the To URI, otherwise that of the
+        With `as_registrar` (401) it is the realm of the To URI, otherwise that of the
         caller's URI.
         """
         return self.realm_for_uri(request, _claimed_uri(request, www))
@@ -215,7 +217,9 @@ class Authentication(Feature):
 
     @property
     def uses_policy_passwords(self) -> bool:
-        """True if the policy's `find_password` supplies passwords, so all HA1 types exist."""
+        """True if passwords come from the policy's `find_password` function instead of the
+        database. The HA1 can then be computed for every digest algorithm.
+        """
         return self.user_lookup.worker.features[PolicyServices].find_password is not None
 
     def set_available_hashes(self, hashes: tuple[bool, bool, bool]) -> None:
@@ -319,7 +323,9 @@ class Authentication(Feature):
     def verify_response(
         self, request: ServerRequest, credentials: Credentials, cached_result: CachedResult
     ) -> bool:
-        """Return True if the digest response is correct. Unknown users take the same time."""
+        """Return True if the digest response in the credentials is correct. The check takes equally
+        long for an unknown user, so its timing does not reveal which users exist.
+        """
         kind = HASH_BY_ALGORITHM[credentials.algorithm]
         record = cached_result.body if cached_result.state == RESULT_FOUND else b""
         method = request.method.encode()
@@ -499,7 +505,9 @@ def _user_part_equals(user: bytes, name: bytes) -> bool:
 
 
 def _claimed_uri(request: ServerRequest, www: bool) -> Uri:
-    """Return the URI that the user must own: To for a registrar, the caller's for a proxy."""
+    """Return the URI that the authenticating user must own. That is the To URI if the server acts
+    as a registrar, and otherwise the caller's URI.
+    """
     message = request.message
     if www:
         return parse_uri(message.to_uri)
@@ -586,7 +594,9 @@ def _is_request_handled(request: ServerRequest) -> bool:
 async def _verify_stored_password(
     request: ServerRequest, auth: Authentication, credentials: Credentials, domain: bytes
 ) -> User | None:
-    """Return the subscriber whose password matches the credentials; else report the failure."""
+    """Verify digest credentials against the subscriber database and return the user. On failure,
+    report it and return None.
+    """
     user = await _authenticate_user(request, auth, credentials, domain, False)
     if user is not None or _is_request_handled(request):
         return user
@@ -604,7 +614,9 @@ def _verify_policy_password(
     domain: bytes,
     password: bytes,
 ) -> User | None:
-    """Return the user of the credentials if they match `password`; else report the failure."""
+    """Verify digest credentials against a `password` that the policy supplies, and return the user.
+    On failure, report it and return None.
+    """
     subscriber = subscriber_with_password(credentials.username, credentials.realm, password)
     if auth.verify_response(request, credentials, subscriber):
         return User(credentials.username.removesuffix(b"@" + domain), credentials.realm, domain)

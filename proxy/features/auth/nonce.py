@@ -62,7 +62,8 @@ class DigestNonceIssuer:
         return head + hex_digits(self._mac(head, realm, algorithm, source), 16)
 
     def _new_serial(self, now_ms: int) -> int:
-        """Return a pseudorandom serial number.
+        """Return a pseudorandom serial number for a new nonce. Its low bits select where the nonce
+        is stored in the replay protection table.
 
         Its low bits select a set of the nonce table. A few consecutive nonces share the bits that
         select the memory page, because writing to a page that is not dirty yet costs a page fault.

@@ -99,7 +99,9 @@ class UserCache:
         )
 
     def needs_refresh(self, cached_result: CachedResult, now: int) -> bool:
-        """Return True if a positive result is in the last quarter of its TTL and due a refresh."""
+        """Return True if a cached "found" result should be refreshed, because it is in the last
+        quarter of its TTL.
+        """
         if (
             cached_result.state != _RESULT_FOUND
             or now < cached_result.fetched_at + self.ttl - self.ttl // 4

@@ -143,7 +143,8 @@ class UserLookup:
         return self.refresh_count <= MAX_REFRESH_RATE and not self.is_db_down
 
     async def lookup(self, query: UserQuery, refresh: bool = False) -> CachedResult | None:
-        """Return a query's result, waiting if needed; None if uncached and the database is down.
+        """Return the result of a user query, from the cache or else from the database. Return None
+        if it is not cached and the database is down.
 
         With `refresh`, a cached result that is more than a few seconds old is not accepted.
         """
@@ -288,14 +289,16 @@ class UserLookup:
         self.last_result_at = self.worker.now
 
     def _resume_waiters(self, key: bytes, cached_result: CachedResult | None) -> None:
-        """Resume all requests that wait for a key."""
+        """Resume all SIP requests that wait for the user query with the cache key `key`."""
         self.own_query_keys.discard(key)
         for pending in self.waiters.pop(key, ()):
             pending.finish(cached_result)
 
 
 async def resolve_alias(user_lookup: UserLookup, uri: Uri) -> bytes | None:
-    """Return the URI of the user who owns an alias; None if not an alias or on failure."""
+    """Return the URI of the user who owns the alias `uri`. Return None if `uri` is not an alias or
+    the database lookup fails.
+    """
     if not uri.is_sip or not uri.user:
         return None
     cached_result = await user_lookup.lookup(AliasQuery(unescape_user(uri.user), uri.host))

@@ -342,7 +342,8 @@ def _release_target(bridge_manager: BridgedCalls, dialog: Dialog) -> None:
 
 
 def continues_hold(offer: bytes) -> bool:
-    """Return True if an offer sends no audio, as from a party that is still on hold.
+    """Return True if an SDP offer sends no audio, which indicates that its sender still considers
+    itself on hold.
 
     RFC 6337 §5.3 wants such a party to offer sendrecv, but many repeat their last direction.
     """

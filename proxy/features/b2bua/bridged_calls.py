@@ -87,7 +87,9 @@ class BridgedCalls:
         return True
 
     def final_status_line(self, key: bytes) -> bytes:
-        """Return the final status and reason phrase of an ended call; empty if live or unknown."""
+        """Return the final status and reason phrase of the ended call with the dialog key `key`.
+        The result is empty if the call is still live or unknown.
+        """
         dialog = self.load_dialog(key)
         if dialog is None or dialog.is_live:
             return b""

@@ -221,7 +221,8 @@ class BridgeManager(BridgedCalls):
     def _mark_other_leg_ended(
         self, dialog: Dialog, reason: EndReason | None = None, headers: bytes = b""
     ) -> Dialog | None:
-        """Mark the other leg for termination and return it; the default reason is a BYE.
+        """Mark the call that is bridged with `dialog` for termination, and return its dialog.
+        Without a `reason`, the recorded end reason is a BYE.
 
         `headers` are extra header lines for that leg's BYE.
         """
@@ -570,7 +571,9 @@ class BridgeManager(BridgedCalls):
         return is_waiting and 200 <= response.status < 300
 
     def is_transfer_active(self, key: bytes, transfer_call_key: bytes) -> bool:
-        """Return True if the transfer for which the call `key` was made is still in progress."""
+        """Return True if the dialog `transfer_call_key` has a transfer in progress, and the call
+        `key` takes part in it.
+        """
         dialog = self.load_dialog(transfer_call_key) if transfer_call_key else None
         transfer_state = (
             None

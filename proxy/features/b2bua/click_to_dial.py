@@ -156,7 +156,9 @@ class ClickToCall(Transfer):
 
 
 def start_click_to_call(core: ProxyCore, dialog: Dialog, transfer_state: TransferState) -> None:
-    """Call the first party, billing the call to whichever party is a local user."""
+    """Start a click-to-call by calling the first of its two parties. The call is billed to
+    whichever party is a local user.
+    """
     worker = core.worker
     bridge_manager: BridgeManager = worker.features[CallTracker].bridge_manager
     message, here = (

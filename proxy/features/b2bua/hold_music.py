@@ -221,7 +221,9 @@ class MusicOnHold(TimerOwner):
         self._reinvite_transferee("moh_reinvite_cseq", offer, note)
 
     def refresh_session(self, transfer_state: TransferState, sdp: bytes) -> None:
-        """Refresh the transferee's session, unless another re-INVITE is pending."""
+        """Send a session refresh re-INVITE (RFC 4028) to the transferee, unless another re-INVITE
+        is pending.
+        """
         if not self.is_reinvite_pending:
             SessionRefreshReinvite(
                 self.transfer,

@@ -191,7 +191,9 @@ class LocalCallee:
         self.start_music_or_retrieval(dialog)
 
     def has_missed_ack(self, dialog: Dialog, parked: ParkingState) -> bool:
-        """Return True if a call's ACK was lost in a worker crash and no 2xx is being resent."""
+        """Return True if the ACK for this server's 2xx was lost in a worker crash, and no worker is
+        retransmitting that 2xx.
+        """
         record = dialog.record()
         name = b"%b %b %d" % (record.call_id, dialog_caller_tag(dialog), record.invite_cseq)
         since_s = (self.worker.wall_ms - record.answered_ms) / 1000
@@ -289,7 +291,7 @@ def _is_audio_or_no_offer(message: Message) -> bool:
 
 
 def _invite_key(message: Message) -> bytes:
-    """Return the key that an INVITE shares with its response and its ACK."""
+    """Return a lookup key that is the same for an INVITE, its response and its ACK."""
     return b"%b %b %d" % (message.call_id, message.from_tag, message.cseq)
 
 

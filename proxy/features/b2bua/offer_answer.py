@@ -205,7 +205,9 @@ class TransfereeReinvite(Reinvite):
         )
 
     def on_final_status(self, status: int) -> None:
-        """Handle the final status: continue, fail the transfer, or back off after glare."""
+        """Handle the final status of the re-INVITE to the transferee. The transfer continues,
+        fails, or retries later after glare (491).
+        """
         reply = self.final_response
         if status == REQUEST_PENDING:
             self.transfer.back_off_after_glare()
@@ -240,7 +242,9 @@ class TargetReinvite(Reinvite):
         )
 
     def on_final_status(self, status: int) -> None:
-        """Handle the final status; after glare, back off and retry."""
+        """Handle the final status of the re-INVITE to the transfer target; after glare (491), retry
+        later.
+        """
         _, transfer_state = self.transfer.load_dialog_and_state()
         if transfer_state is None or transfer_state.step != STEP_UPDATING_TARGET:
             return

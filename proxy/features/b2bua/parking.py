@@ -185,7 +185,7 @@ def _find_parked_call(bridge_manager: BridgeManager, slot: bytes) -> Dialog | No
 
 
 def _is_parking_in_progress(bridge_manager: BridgeManager, dialog: Dialog) -> bool:
-    """Return True while the transfer that parks a call is still in progress."""
+    """Return True if a call is being parked by a transfer that has not completed yet."""
     transfer_state, bridge = (
         read_transfer_state(dialog.encoded_record),
         read_bridge(dialog.encoded_record),

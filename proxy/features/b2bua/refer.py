@@ -129,7 +129,8 @@ def diversion_line(diverter: bytes, is_private: bool = False) -> bytes:
 
 
 def new_call_key(key: bytes, token: bytes) -> bytes:
-    """Return the dialog key for a call that the server places for the dialog `key`.
+    """Return the dialog key for a new call that the server places on behalf of the existing dialog
+    `key`, such as the call to a transfer target.
 
     The call has its own Call-ID, because a trunk that has seen the old one rejects it with 482.
     """

@@ -155,7 +155,9 @@ class AcceptedTransfer:
             )
 
     def _start_music_on_hold(self, request_class: type[ServerRequest]) -> None:
-        """Call the music-on-hold server for the transferee, unless that call is already over."""
+        """Call the music-on-hold server on behalf of the transferee. Nothing happens if this
+        transfer's call to that server has already ended.
+        """
         bridge_manager, transfer_state, worker = (
             self.transfer.bridge_manager,
             self.transfer_state,
@@ -557,7 +559,7 @@ def _track_transfer_call(
 
 
 def _dialog_transfer_state(dialog: Dialog | None) -> TransferState | None:
-    """Return the stored state of the transfer in progress in a dialog, or None."""
+    """Return the transfer state stored in a dialog record; None if no transfer is in progress."""
     return None if dialog is None else read_transfer_state(dialog.encoded_record)
 
 
@@ -576,7 +578,9 @@ class PolicyHandover(Pending):
         worker.transaction_layer.timers.start(worker.now, 0.0, self, 0)
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Move the suspended coroutine to the INVITE and resume it there."""
+        """Resume the policy coroutine that handled the REFER, now with the resulting INVITE as its
+        request.
+        """
         refer, call = self.refer, self.invite
         self.refer = self.invite = self.waiter = None
         if refer is None or call is None or refer.coroutine is None:

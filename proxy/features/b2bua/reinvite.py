@@ -70,13 +70,17 @@ class Reinvite(TimerOwner):
 
     @property
     def received_sdp(self) -> bytes:
-        """The SDP of the 2xx; empty for a failure, whose SDP is no offer (RFC 3261 §21.4.26)."""
+        """The SDP in the 2xx to this re-INVITE. It is empty after a failure response, because SDP
+        in a failure is not an offer (RFC 3261 §21.4.26).
+        """
         reply = self.final_response
         return b"" if reply is None or reply.status >= 300 else extract_sdp(reply)
 
     @property
     def is_offer_withheld(self) -> bool:
-        """True if the party is still in the call, but has responded without the requested offer."""
+        """True if this re-INVITE asked for an SDP offer, and the party responded without one but is
+        still in the call.
+        """
         reply = self.final_response
         if reply is None or self.offer or self.received_sdp:
             return False
@@ -138,7 +142,9 @@ class Reinvite(TimerOwner):
         )
 
     def on_response(self, response: Message) -> bool:
-        """Handle a final response; return True if this object sends the ACK itself."""
+        """Handle the final response to this re-INVITE. Return True if this object sends the ACK
+        itself, so that the transaction must not.
+        """
         is_new = self.final_response is None or self.final_response.status >= 300
         self.final_response = response
         # it was resent with credentials

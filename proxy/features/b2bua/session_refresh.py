@@ -76,7 +76,9 @@ class SessionRefreshReinvite(Reinvite):
         )
 
     def on_final_status(self, status: int) -> None:
-        """Handle the final status; after glare, schedule a retry without blocking the transfer."""
+        """Handle the final status of the session refresh re-INVITE. After glare (491 or 500), a
+        retry is scheduled, and the transfer continues meanwhile.
+        """
         transfer = self.transfer
 
         def note(record: DialogRecord, transfer_state: TransferState) -> bool:

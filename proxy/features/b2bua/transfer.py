@@ -213,7 +213,9 @@ class Transfer(TransferorDialog):
             self._reinvite_transferee()
 
     def continue_attended_transfer(self) -> None:
-        """Continue an attended transfer: request the target's SDP offer, or act on the result."""
+        """Take the next step of an attended transfer. Ask the transfer target for an SDP offer or,
+        if it was already asked, continue with its offer or its failure.
+        """
         dialog, transfer_state = self.load_dialog_and_state()
         if dialog is None or transfer_state is None:
             return
@@ -511,7 +513,9 @@ class Transfer(TransferorDialog):
             self.notify_transferor(status, self.clean_up_after_failure)
 
     def _log_failure(self, status: bytes) -> None:
-        """Log a failed transfer; as a warning if the call was challenged or forbidden."""
+        """Log a failed transfer. The level is warning if the call to the transfer target was
+        challenged or forbidden.
+        """
         _, transfer_state = self.load_dialog_and_state()
         log = self.worker.log
         write = log.warning if status[:3] in (b"401", b"403", b"407") else log.info

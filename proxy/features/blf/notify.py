@@ -14,7 +14,7 @@ from proxy.subscriptions.notification import Notification
 from proxy.subscriptions.subscriptions import WATCHER_URI_FIELD, Subscriptions
 
 TERMINATING_STATUSES = (408, 481)  # these end the subscription; any other response keeps it
-LAST_INITIAL_NOTIFY_NUMBER = 30  # highest notice number within a subscription's first three seconds
+LAST_INITIAL_NOTIFY_NUMBER = 30  # highest CSeq within a subscription's first three seconds
 # those are retransmitted only this long: the subscriber may not exist
 INITIAL_NOTIFY_TIMEOUT_S = 10.0
 
@@ -89,7 +89,9 @@ class NotifySender:
 
 
 class NotifyRequest(ClientRequest):
-    """A NOTIFY request; the first ones of a subscription time out sooner than usual."""
+    """An outgoing BLF or presence NOTIFY. The first NOTIFYs of a subscription have a shorter
+    response timeout than later ones.
+    """
 
     def on_timer(self, timer: int, now: float) -> None:
         """Abandon an initial NOTIFY that got no response, and report 408."""

@@ -172,7 +172,9 @@ def event_package(message: Message) -> bytes:
 
 
 def _matches_subscription(message: Message, existing: Binding, now: int) -> bool:
-    """Return True if a request belongs to a live subscription or is a retransmission."""
+    """Return True if a SUBSCRIBE belongs to the stored subscription `existing`, and either that
+    subscription is still live or the SUBSCRIBE is a retransmission.
+    """
     is_last = message.cseq <= existing.cseq
     return existing.extensions.get(fields.LOCAL_TAG_FIELD) == message.to_tag and (
         is_last or existing.is_live(now)

@@ -142,7 +142,9 @@ class CallTracker(DialogObserver):
     # -- requests ---------------------------------------------------------------------------------
 
     def on_initial_invite(self, request: Any) -> None:
-        """Restore the stored branches of an INVITE that another worker or node has forwarded."""
+        """Check whether another worker or node has already forwarded this INVITE. If so, arrange to
+        restore its branches from the dialog record instead of creating new ones.
+        """
         if self.takeover is not None:
             invite = request
             message = invite.message
@@ -284,7 +286,9 @@ class CallTracker(DialogObserver):
     # -- fork events ------------------------------------------------------------------------------
 
     def on_branches_changed(self, fork: BranchOwner) -> None:
-        """Store the setup state of an unanswered call, and extend its setup timeout."""
+        """Store an unanswered INVITE's current branches in its dialog record, so that another
+        worker can take the call over. The call's setup timeout is extended too.
+        """
         dialog = fork.relay.dialog
         if dialog is not None and dialog.callee_leg_offset < 0:
             dialog.extend_setup_deadline()
@@ -316,17 +320,24 @@ class CallTracker(DialogObserver):
         )
 
     def delay_ring_timeout(self, fork: Any) -> bool:
-        """Return True if a ring timeout must first be confirmed by the callees, or is void."""
+        """Return True if a fork's ring timeout must not take effect now, because another cluster
+        node may have seen the call answered or cancelled.
+        """
         return self.takeover is not None and self.takeover.delay_ring_timeout(fork)
 
     def on_request_terminated(self, fork: Any, branch: Branch) -> bool:
-        """Handle a 487 on an open branch; return True if it stands for the ring timeout."""
+        """Handle a 487 for a branch that has no final status yet. Return True if the 487 results
+        from a ring timeout on this node or a peer, and so must be treated as that timeout.
+        """
         if fork.cancelled or not self.tracker.store.rules.replicated:
             return False
         return on_unrequested_487(fork, branch, self.may_miss_calls())
 
     def guess_cancelled_branches(self, relay: Relay) -> list[tuple[Any, int]]:
-        """Return where an unreachable peer may have sent the INVITE of an unknown CANCEL."""
+        """Return the gateway branches to which to send a CANCEL whose INVITE is unknown here. An
+        unreachable cluster peer may have forwarded that INVITE. The list is empty while all peers
+        are in sync.
+        """
         if not self.may_miss_calls():
             return []
         return guess_gateway_branches(self.tracker, self.protected_addresses.gateways, relay)
@@ -336,7 +347,9 @@ class CallTracker(DialogObserver):
         return self.tracker.store.peer_state() != PEERS_IN_SYNC
 
     def resume_call(self, message: Message, data: bytes, source: Address, listener: int) -> bool:
-        """Take over the call in setup that a message belongs to; return False if there is none."""
+        """Take over the unanswered call that a message belongs to from another worker or node.
+        Return False if there is no such call.
+        """
         return self.takeover is not None and self.takeover.resume_for_message(
             message, data, source, listener
         )
@@ -490,7 +503,9 @@ class CallTracker(DialogObserver):
             fork.dialog_key, fork.dialog_id = dialog.key, dialog.did
 
     def reopen_dialog(self, fork: BranchOwner) -> Dialog | None:
-        """Return the dialog for a further 2xx to its INVITE; None if its record is gone."""
+        """Look up a fork's dialog again when another 2xx to its INVITE arrives. Return None if the
+        dialog record is gone.
+        """
         dialog = self.tracker.get_dialog(fork.dialog_key) if fork.dialog_key else None
         if dialog is None or dialog.did != fork.dialog_id:
             return None
@@ -584,7 +599,9 @@ class CallTracker(DialogObserver):
         return restored
 
     def on_unmatched_response(self, response: Message) -> bool:
-        """Pass an unmatched response on to the other bridged leg; return True if that was done."""
+        """Handle a response that matches no transaction, in case it belongs to a bridged call.
+        Return True if it was consumed.
+        """
         return self.bridge_manager is not None and self.bridge_manager.on_unmatched_response(
             response
         )
@@ -621,13 +638,17 @@ class CallTracker(DialogObserver):
 
 
 def _stop_retransmissions(fork: Any) -> None:
-    """Send 100 Trying at once, because a peer without the record would route the INVITE again."""
+    """Send 100 Trying at once to stop the caller's INVITE retransmissions. A retransmission could
+    reach a cluster peer that lacks the dialog record and would route the INVITE again.
+    """
     if fork.owner is not None and not fork.server_transaction.datagram:
         fork.owner.send_response(100, b"Trying", b"", b"")
 
 
 def _with_dialog_options(flags: int, lifetime: int, tag: bytes, record: bytes) -> bytearray | None:
-    """Return a dialog record with flags added, and a lifetime and tag set; None if unchanged."""
+    """Return a copy of a dialog record with `flags` added and its lifetime and sharing tag set.
+    Return None if that changes nothing.
+    """
     draft = bytearray(copy_with_dialog_string(record, SHARING_TAG, tag) if tag else record)
     put_u32(draft, FLAGS_OFFSET, get_u32(record, FLAGS_OFFSET) | flags)
     put_u32(draft, LIFETIME_OFFSET, lifetime or get_u32(record, LIFETIME_OFFSET))

@@ -22,7 +22,9 @@ def stage_callee_fields(
     callee_address: Address,
     flags: int,
 ) -> None:
-    """Stage the CDR fields that say where an answered call went, and which user answered."""
+    """Set the CDR fields that say where an answered call went and which user answered. They are
+    saved with the next write of the dialog record.
+    """
     if _is_route_stored(dialog, relay, target):
         return
     # Billing needs the number also if the caller named the gateway in the Request-URI.

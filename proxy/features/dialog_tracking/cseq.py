@@ -63,7 +63,8 @@ def shift_request_cseq(relay: Relay, dialog: Dialog) -> None:
 
 
 def _store_shift_from_route(relay: Relay, dialog: Dialog) -> None:
-    """Store the CSeq shift that our Route carries, unless the dialog has one.
+    """Copy the CSeq offset from this server's Route entry into the dialog record, unless the record
+    already has one.
 
     It has none if the 2xx passed a node that lacked the record, as in a split brain.
     """
@@ -86,7 +87,8 @@ def raise_cseq_of_unverified_bye(relay: Relay, dialog: Dialog) -> None:
 
 
 def record_initial_cseq_shift(dialog: Dialog, tag: bytes, received: int, sent: int) -> None:
-    """Record that the callee with this tag got the INVITE with a higher CSeq than the caller's.
+    """Record in the dialog that the callee with the To tag `tag` received the INVITE with a higher
+    CSeq than the caller sent.
 
     That happens after trunk authentication. Later requests get the same shift.
     """
@@ -96,7 +98,10 @@ def record_initial_cseq_shift(dialog: Dialog, tag: bytes, received: int, sent: i
 def _with_initial_cseq_shift(
     tag: bytes, received: int, sent: int, record: bytes
 ) -> bytearray | None:
-    """Return a record with the shift set; None if the leg is unknown or already shifted."""
+    """Return a copy of a dialog record that stores the offset between the caller's INVITE CSeq and
+    the one sent to the callee. Return None if the callee leg `tag` is unknown or already has an
+    offset.
+    """
     leg = find_leg_offset(record, tag)
     if leg < 0 or get_u32(record, leg + LEG_GENERATED_CSEQ):
         return None

@@ -66,7 +66,9 @@ def header_line(name: bytes, value: bytes) -> bytes:
 
 
 def _privacy_line(changes: HeaderChanges) -> bytes:
-    """Return the Privacy line of a message that withholds its sender's identity, else nothing."""
+    """Return a message's Privacy header line if it asks to withhold the sender's identity, and
+    otherwise empty bytes.
+    """
     if not withholds_identity(changes.message, changes):
         return b""
     values = [value for value in changes.final_values(b"Privacy") if value.lower() != b"none"]

@@ -25,7 +25,9 @@ MAX_PINGED_CALLS: Final = 100
 
 
 class LimitRecheck:
-    """One worker's checks of full dialog profiles."""
+    """One worker's check, during a split brain, of whether the calls that count against a reached
+    call limit are still up.
+    """
 
     def __init__(self, calls: CallTracker) -> None:
         self.calls = calls
@@ -34,7 +36,9 @@ class LimitRecheck:
         self.next_check_at = 0.0
 
     def on_limit_reached(self, request: ProxyRequest, name: bytes, value: bytes) -> None:
-        """Ping the calls in a full profile and drop the INVITE, if the caller will retransmit it.
+        """Ping the calls of a dialog profile that has reached its limit, to find those that have
+        ended. This happens only in a split brain. The new INVITE is dropped meanwhile, so that its
+        retransmission sees the corrected count.
 
         A full gateway is not checked, because the call can use the next one.
         """
@@ -64,7 +68,9 @@ class LimitRecheck:
 
 
 def _is_retransmitted(invite: ProxyRequest) -> bool:
-    """Return True if the caller sends over UDP and has had no response to its INVITE."""
+    """Return True if the caller will retransmit its INVITE, because it uses UDP and has had no
+    response yet.
+    """
     if invite.source.transport or invite.fork is not None or invite.is_resumed:
         return False
     server = invite.server_transaction

@@ -1,4 +1,6 @@
-"""Starts to track a call on behalf of its request, and counts the call in dialog profiles."""
+"""Starts dialog tracking for a request's call, and adds the call to or removes it from dialog
+profiles.
+"""
 
 from __future__ import annotations
 

@@ -79,7 +79,9 @@ class CallReplay(TimerOwner):
             self.held_messages.append(process_message)
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Release the held messages once all branches are restored."""
+        """Process the postponed responses and CANCELs once all of the INVITE's stored branches are
+        restored.
+        """
         request = self.request
         if request.replay is self and now >= self.give_up_at:
             self.continue_without_policy()
@@ -93,7 +95,9 @@ class CallReplay(TimerOwner):
             process_message()
 
     def _waits_for_media(self) -> bool:
-        """Return True if a restored branch has no transaction yet, pending the media relay."""
+        """Return True if a restored branch has no client transaction yet, because it is waiting for
+        the media relay to rewrite its SDP.
+        """
         fork = self.request.fork
         return fork is not None and any(branch.resume is not None for branch in fork.branches)
 
@@ -172,13 +176,17 @@ class CallReplay(TimerOwner):
             fork.on_no_open_branches(worker.now)
 
     def _confirms_timeout_now(self, deadline_ms: int) -> bool:
-        """Return True if a ring timeout has expired and the callees will be asked to confirm it."""
+        """Return True if the ring timeout at `deadline_ms` has expired, but an unreachable peer may
+        have seen the call answered or cancelled. The callees must then confirm with a 487 that they
+        were still ringing.
+        """
         store = self.dialog.store
         is_due = 0 < deadline_ms <= store.wall_ms + EARLY_TIMEOUT_MS
         return is_due and needs_confirmation(self.dialog)
 
     def _may_have_stopped_ringing(self, branch: Branch) -> bool:
-        """Return True if an unreachable peer may have finished a branch that is stored as ringing.
+        """Return True if a branch is stored as ringing, but may have got its final response through
+        a cluster peer that is unreachable.
 
         Its callee would take a retransmitted INVITE for a new call, or repeat a 487 that then looks
         like the confirmation of a ring timeout.
@@ -260,7 +268,7 @@ def _restore_failure(fork: Fork, branch: Branch, stored_branch: StoredBranch) ->
 
 
 def _find_target(targets: list[Target], stored_branch: StoredBranch) -> Target | None:
-    """Return the one of the policy's targets that a stored branch went to, or None."""
+    """Return the target in `targets` to which a stored branch was sent; None if there is none."""
     stored_target = stored_branch.target
     if stored_branch.gateway and len(targets) == 1 and not targets[0].methods:
         copy_route(targets[0], stored_target)

@@ -1,4 +1,5 @@
-"""Ring timeouts while a peer is unreachable: the callee confirms them first (R23).
+"""Ring timeouts while a cluster peer is unreachable: the callee must confirm with a 487 that it was
+still ringing (R23).
 
 The peer may have forwarded the answer or the caller's CANCEL, and voicemail must not be called
 then. So the timeout only sends CANCEL, which has no effect on a callee that has stopped ringing.
@@ -25,7 +26,8 @@ CONFIRMATION_TIMEOUT_S: Final = 8.0  # covers the retransmission after 7.5 s (RF
 
 
 def needs_confirmation(dialog: Dialog) -> bool:
-    """Return True if an unreachable peer may have received messages of a call in setup.
+    """Return True if an unreachable cluster peer may have received messages of this unanswered
+    call, so that a ring timeout needs the callee's confirmation.
 
     A call without a sharing tag uses this node's own address. Anycast nodes have their own rules.
     """
@@ -36,7 +38,7 @@ def needs_confirmation(dialog: Dialog) -> bool:
 
 
 def ringing_branches(fork: Fork) -> list[Branch]:
-    """Return the open branches that have had a provisional response."""
+    """Return a fork's branches that have had a provisional response but no final one."""
     return [each for each in fork.branches if each.state == PROCEEDING and not each.is_expired]
 
 
@@ -54,12 +56,16 @@ class RingTimeoutConfirmation(TimerOwner):
         self.must_wait = must_wait
 
     def start(self, now: float) -> None:
-        """Cancel the ringing branches, and give up the other open ones."""
+        """Send CANCEL on the ringing branches, abandon the other pending ones, and start waiting
+        for the 487 responses.
+        """
         self.fork.worker.transaction_layer.timers.start(now, CONFIRMATION_TIMEOUT_S, self, 0)
         self.fork.expire_open_branches(now, True)
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Drop the fork or continue the policy, unless every callee has responded meanwhile."""
+        """Handle the end of the wait for 487 responses. If one is missing, either drop the fork
+        silently, leaving the call to the peer node, or let the policy continue with a ring timeout.
+        """
         fork = self.fork
         unconfirmed = [each for each in self.branches if each.state != FINAL]
         if fork.final_status or fork.cancelled or not unconfirmed:
@@ -77,7 +83,8 @@ class RingTimeoutConfirmation(TimerOwner):
 
 
 def on_unrequested_487(fork: Any, branch: Branch, is_peer_unreachable: bool) -> bool:
-    """Handle a 487 although the caller's CANCEL has not arrived here; True for a ring timeout.
+    """Handle a 487 for an INVITE whose caller has sent no CANCEL to this node. Return True if the
+    487 results from a ring timeout.
 
     After the branch's deadline, it responds to the CANCEL of this node's or the peer's ring
     timeout. Before, an unreachable peer has forwarded the caller's CANCEL, so the call is

@@ -45,7 +45,7 @@ _encode_buffer = bytearray(MAX_SETUP_BYTES + BRANCH_HEADER_BYTES)
 
 
 class StoredBranch:
-    """One decoded branch of a call in setup."""
+    """One branch of an unanswered INVITE, as decoded from the dialog record."""
 
     def __init__(self, block: bytes) -> None:
         texts = _read_strings(block, BRANCH_HEADER_BYTES, 9)
@@ -64,7 +64,9 @@ class StoredBranch:
 
 
 class SetupState:
-    """The decoded state of a call in setup; raises ValueError if `encoded` is malformed."""
+    """An unanswered INVITE with its branches and its owning worker, as decoded from the dialog
+    record. The constructor raises ValueError if `encoded` is malformed.
+    """
 
     def __init__(self, encoded: bytes) -> None:
         call, *branches = _split_blocks(encoded)
@@ -111,12 +113,14 @@ def discard_setup_state(dialog: Dialog) -> None:
 
 
 def remove_setup_state(dialog: Dialog) -> None:
-    """Remove the setup state of a dialog now, if it has one."""
+    """Remove the stored INVITE and branches from a dialog record at once, if it has any."""
     dialog.set_extension(SETUP_STATE_FIELD, EMPTY_BYTES)
 
 
 def claim_setup_state(dialog: Dialog, node: int, pid: int) -> None:
-    """Make a worker the owner of a call in setup; the former owner then drops its fork."""
+    """Record in the dialog that the worker `pid` on the node `node` now handles this unanswered
+    call. The previous worker drops its fork when it sees that.
+    """
 
     def with_new_owner(record: bytes) -> dict[bytes, bytes]:
         draft = bytearray(read_extension(record, SETUP_STATE_FIELD))
@@ -131,7 +135,9 @@ def claim_setup_state(dialog: Dialog, node: int, pid: int) -> None:
 
 
 def load_setup_state(record: bytes) -> SetupState | None:
-    """Return the setup state in an encoded dialog record; None if it has none that is usable."""
+    """Decode the unanswered INVITE and its branches from an encoded dialog record. Return None if
+    they are absent or unusable.
+    """
     encoded = read_extension(record, SETUP_STATE_FIELD)
     try:
         return SetupState(encoded) if encoded else None
@@ -171,7 +177,9 @@ def copy_route(target: Target, stored: Target) -> None:
 
 
 def _encode_setup_state(request: ServerRequest, fork: Any, pid: int) -> bytes:
-    """Return the encoded state of a fork; empty if it has no branch yet or is too large."""
+    """Encode an unanswered INVITE and its branches for the dialog record. The result is empty if
+    there is no branch yet or the encoding is too large.
+    """
     p = _encode_buffer
     put_u16(p, 2, request.worker.dialogs.store.rules.node)  # type: ignore[union-attr]
     put_u32(p, 4, pid)
@@ -243,7 +251,9 @@ def _gateway_name(relay: Relay, target: Target) -> bytes:
 
 
 def _split_blocks(encoded: bytes) -> list[bytes]:
-    """Return the blocks of an encoded state; raise ValueError if one is cut off."""
+    """Split an encoded call setup state into its length-prefixed blocks, one for the call and one
+    per branch. Raise ValueError if a block is truncated.
+    """
     blocks, offset = [], 0
     while offset < len(encoded):
         size = get_u16(encoded, offset) if offset + 2 <= len(encoded) else 0

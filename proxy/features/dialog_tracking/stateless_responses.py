@@ -94,7 +94,9 @@ def track_stateless_response(
 
 
 def _record_route(calls: CallTracker, dialog: Dialog, branch: StoredBranch, source: Address) -> int:
-    """Store the CDR fields of a branch that another worker sent; return its leg's flags."""
+    """Store the routing CDR fields, such as the gateway, for a branch that another worker sent.
+    Return the flags for the callee leg in the dialog record.
+    """
     relay = restore_relay_state(calls.worker, dialog)
     flags = LEG_NOT_REGISTERED if is_external_target(relay, branch.target) else 0
     for target, _ in relay.gateways_tried or ():
@@ -109,7 +111,8 @@ def _record_route(calls: CallTracker, dialog: Dialog, branch: StoredBranch, sour
 def _record_unknown_route(
     calls: CallTracker, dialog: Dialog, response: Message, source: Address
 ) -> int:
-    """Store the CDR fields of a branch that only a peer has recorded; return its leg's flags.
+    """Infer and store the routing CDR fields for a response whose branch only a cluster peer knows.
+    Return the flags for the callee leg in the dialog record.
 
     The response's source identifies the gateway. The number is known only if the Via branch shows
     that the policy has not changed it.
@@ -158,7 +161,8 @@ def _dialog_ids(response: Message) -> list[bytes]:
 
 
 def _store_unknown_answer(store: DialogStore, response: Message, source: Address) -> None:
-    """Keep the callee's address from a 2xx to an INVITE that only an unreachable peer knows.
+    """Store the callee's address from a 2xx whose INVITE is known only to an unreachable cluster
+    peer.
 
     That peer needs it for its own requests to the callee, and to admit re-INVITEs to a gateway.
     """

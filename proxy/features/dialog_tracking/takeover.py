@@ -155,7 +155,8 @@ class CallTakeover:
         return True
 
     def delay_ring_timeout(self, fork: Fork) -> bool:
-        """Have the callees confirm a ring timeout if a peer may have handled the call meanwhile.
+        """Postpone a ring timeout until the callees confirm with a 487 that they were still
+        ringing. This is needed if an unreachable peer may have seen the call answered or cancelled.
 
         Return False if no confirmation is needed or possible.
         """
@@ -170,7 +171,9 @@ class CallTakeover:
         return True
 
     def _must_leave_unconfirmed_call(self, fork: Fork, dialog: Dialog, is_callee_up: bool) -> bool:
-        """Return True if a call whose callee has sent no 487 may have been finished by the peer."""
+        """Return True if this worker should drop a call after its ring timeout, because the callee
+        has sent no 487 and a cluster peer may have finished the call.
+        """
         if self._has_lost_call(fork, dialog):
             return True
         return self.call_tracker.may_miss_calls() and (
@@ -178,7 +181,8 @@ class CallTakeover:
         )
 
     def _exclusive_dialog(self, fork: Fork) -> Dialog | None:
-        """Return the dialog of a fork's initial INVITE, unless the call has no single owner.
+        """Return the dialog that a fork's initial INVITE creates. Return None for an in-dialog
+        request, and in an anycast cluster, where a call has no single owner.
 
         Anycast nodes share a call by which of them receives its responses.
         """
@@ -227,7 +231,9 @@ class CallTakeover:
             self._resume_calls(keys)
 
     def _follow_peer_state(self) -> None:
-        """Note the end of an outage, and catch up with what a returned peer has seen."""
+        """Check whether the cluster peers are reachable, and record when this node's isolation
+        ends. Once the peers are in sync again, apply the dialog events that they have seen.
+        """
         before, state = self.peer_state, self.store.peer_state()
         # A late heartbeat is no outage, and must not cost a scan of the table.
         self.peer_state = PEERS_IN_SYNC if state == PEERS_HEARTBEAT_LATE else state
@@ -244,7 +250,8 @@ class CallTakeover:
             self.peer_resync_deadline, self.rescan_at = 0.0, now
 
     def _apply_peer_observations(self) -> None:
-        """Apply the stored observations of this worker's calls, before any timeout can fire.
+        """Apply to this worker's calls the dialog events, such as a BYE, that a node saw while it
+        lacked the dialog record. This must happen before any timeout can fire.
 
         That also frees the limits of ended calls. The timekeeper applies and removes all
         observations, but only some seconds later.

@@ -1,4 +1,5 @@
-"""Messages of calls that another node has not replicated yet, or whose answer it has not.
+"""Handling of messages for calls whose dialog record, or whose answered state, has not yet been
+replicated from another node.
 
 An ACK for a 2xx or a BYE proves that the call was answered. It carries a Route that we signed for
 this call, so its sender is a party to the call. If the call is entirely unknown, its events are
@@ -42,7 +43,9 @@ MAX_GUESSED_GATEWAYS: Final = 16  # with more, a CANCEL waits for the node that 
 
 
 class UnknownCallFilter(Feature):
-    """Holds back the messages that would fail a call which only an unreachable peer knows."""
+    """A filter that drops messages of calls that only an unreachable cluster peer knows, if
+    handling them here would make the call fail.
+    """
 
     def __init__(self, worker: WorkerContext, store: DialogStore) -> None:
         self.worker = worker
@@ -51,7 +54,9 @@ class UnknownCallFilter(Feature):
         self.cancelled_calls = RecentMessages()
 
     def on_foreign_route(self, request: Any) -> None:
-        """Drop a request of an unknown topology-hidden call for now, because it has no route."""
+        """Drop an in-dialog request for a topology-hidden call whose record has not been replicated
+        here yet. It cannot be routed without the record, and its sender will retransmit it.
+        """
         if self.store.peer_state() == PEERS_IN_SYNC or request.source.transport:
             return
         message = request.message
@@ -65,7 +70,9 @@ class UnknownCallFilter(Feature):
             request.dropped = True
 
     def must_drop(self, message: Message, source: Address) -> bool:
-        """Return True if a response on an unknown branch is dropped; note an unknown CANCEL.
+        """Return True if a response that matches no known branch must be dropped, because an
+        unreachable peer handles its call. A CANCEL for an unknown call is only remembered, and
+        gives False.
 
         After a failure, the peer may authenticate, fail over or call voicemail instead of passing
         it on. It would do none of that after the caller's CANCEL. A 481 to a CANCEL may come from
@@ -91,7 +98,8 @@ class UnknownCallFilter(Feature):
 def guess_gateway_branches(
     tracker: DialogTracker, gateways: Any, cancel: Relay
 ) -> list[tuple[Target, int]]:
-    """Return the branches that a call without a record may have, as (target, challenges).
+    """Return the gateway branches on which an unreachable peer may have sent the INVITE that
+    `cancel` refers to. Each item is (target, number of digest challenges responded to).
 
     Via branches are computed (R4), so the gateway that has the INVITE recognises its CANCEL, and
     the others respond 481. That fails if the policy has changed the number.
@@ -164,7 +172,9 @@ def read_cseq_shift_of_response(response: Message) -> int:
 
 
 def _restore_cseq_shift(dialog: Dialog, tag: bytes, shift: int) -> None:
-    """Give a new leg the CSeq shift from its Route, or else that of the call's only open branch."""
+    """Store the CSeq offset for a callee leg that was missing from the dialog record. It is
+    `shift`, from the request's Route, or else the offset of the INVITE's only pending branch.
+    """
     state = load_setup_state(dialog.encoded_record)
     sent = [branch.cseq for branch in state.branches if not branch.failure_status] if state else []
     received = dialog.record().invite_cseq

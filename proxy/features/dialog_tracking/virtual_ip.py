@@ -1,4 +1,6 @@
-"""Stops a worker's calls in setup and its transfers when their virtual IP moves away (R23)."""
+"""Stops a worker's unanswered calls and running transfers when their virtual IP fails over to
+another node (R23).
+"""
 
 from __future__ import annotations
 

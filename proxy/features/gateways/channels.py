@@ -90,7 +90,8 @@ def acquire_channel(
     resource: str,
     enforces_limits: bool,
 ) -> bool:
-    """Reserve a channel on a gateway; return False if its call or CPS limit is reached.
+    """Reserve a channel (one concurrent call) on a gateway. Return False if its concurrent call
+    limit or CPS limit is reached.
 
     Emergency calls ignore both limits, and so does every call unless `enforces_limits` is set.
     """

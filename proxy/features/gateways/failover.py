@@ -256,7 +256,9 @@ class GatewayFailover:
         )
 
     def _acquire_channel(self, gateway: Gateway, enforces_limits: bool) -> bool:
-        """Reserve a channel, and count it in the gateway's load; return False if none is free."""
+        """Reserve a channel on a gateway and add the call to its estimated load. Return False if no
+        channel is free.
+        """
         gateways = self.gateways
         if not acquire_channel(
             self.request, gateways.table, gateway, self.resource, enforces_limits
@@ -338,7 +340,10 @@ class GatewayFailover:
         return outcome
 
     def on_awaited(self) -> Pending | None:
-        """Continue after the result of a gateway, or after waiting for quota."""
+        """Continue the failover once the current gateway's final result has arrived, or the wait
+        for call quota from peer nodes has ended. Return the next operation to await, or None when
+        finished.
+        """
         outcome, fork, gateway, result = self.outcome, self.fork, self.gateway, self.result
         if outcome is None:
             self._start_selection()
@@ -373,7 +378,9 @@ class GatewayFailover:
         return self.try_next_gateway() if may_fail_over else None
 
     def _prepare_credentials(self, gateway: Gateway, target: Target, branch: Branch) -> bool:
-        """Add the trunk's credentials after a challenge; return False if they were rejected."""
+        """Add the trunk's credentials to the request after a digest challenge. Return False if the
+        gateway has already rejected them.
+        """
         if self.authentication is None:
             self.authentication = TrunkAuthentication(
                 self.gateways, self.request.relay_state, gateway, target

@@ -168,7 +168,9 @@ class Gateways(Feature):
 
 
 def sending_gateway(request: ProxyRequest) -> Gateway | None:
-    """Return the gateway that sent a request; None if none did, or if a user forwards it."""
+    """Return the gateway that sent a request. Return None if it did not come from a gateway, or if
+    it is now a call that a local user has forwarded.
+    """
     gateways = request.worker.features.get(Gateways)
     if gateways is None or request.forwarded_by is not None:
         return None

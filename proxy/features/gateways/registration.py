@@ -102,7 +102,8 @@ class TrunkRegistration:
         self.digest_client = DigestClient(entry.username.encode(), entry.password.encode())
 
     def send_register(self, addresses: tuple[Address, ...] = ()) -> None:
-        """Send the REGISTER; each new attempt uses the gateway's next address.
+        """Send the REGISTER. Each new registration attempt goes to the next of the gateway's
+        addresses.
 
         A retry keeps the addresses of the first REGISTER, because a nonce is valid only at the
         server that issued it.
@@ -220,7 +221,9 @@ class RegisterRequest(ClientRequest):
     response: Message | None = None
 
     def on_response_received(self, client: Transaction, response: Message, now: float) -> None:
-        """Store the response for `report_final_status`."""
+        """Keep the response to the REGISTER, so that `report_final_status` can pass it to the
+        `TrunkRegistration`.
+        """
         self.response = response
         super().on_response_received(client, response, now)
 

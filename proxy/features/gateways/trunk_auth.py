@@ -133,7 +133,9 @@ class InDialogAuthRetry(ForkOwner):
 
 
 def retry_with_trunk_auth(gateways: Any, fork_owner: ForkOwner, fork: Fork, now: float) -> bool:
-    """Handle a gateway's challenge to an in-dialog request; False if that does not apply."""
+    """Resend an in-dialog request with trunk credentials after a gateway has challenged it. Return
+    False if the failure is not such a challenge.
+    """
     branch: Branch = fork.branches[-1]
     worker, client = fork.worker, branch.client_transaction
     if branch.status not in AUTH_HEADERS_BY_STATUS or branch.response is None:

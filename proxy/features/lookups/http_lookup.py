@@ -82,7 +82,7 @@ class HttpLookupRequest(NamedTuple):
     body: bytes | None = None
 
     def encode(self) -> bytes:
-        """Encode the request for the ring buffer."""
+        """Encode the HTTP request for the ring buffer that the `lookups` process reads."""
         url, kind = self.url.encode(), self.content_type.encode()
         has_body = self.body is not None
         head = _REQUEST_HEADER.pack(
@@ -92,7 +92,9 @@ class HttpLookupRequest(NamedTuple):
 
     @classmethod
     def decode(cls, data: bytes) -> HttpLookupRequest:
-        """Decode a request from the ring buffer."""
+        """Decode an HTTP request that a worker has put into the ring buffer of the `lookups`
+        process.
+        """
         number, worker, milliseconds, url, kind, has_body = _REQUEST_HEADER.unpack_from(data)
         rest = data[_REQUEST_HEADER.size :]
         body = rest[url + kind :] if has_body else None

@@ -93,7 +93,9 @@ class PendingSqlChange(Pending):
         self.client = client
 
     def finish(self, result: Any) -> None:
-        """Complete with the storage process's result or a timeout, reporting a failure."""
+        """Complete the SQL write with the storage process's result or with a timeout. A failure
+        increments the failure counter.
+        """
         if not self.is_done and (failure := to_sql_result(result).failure):
             self.client.report_failure(failure)
         Pending.finish(self, result)
@@ -112,7 +114,7 @@ class PendingSqlQuery(Pending):
         self.client = client
 
     def outcome(self) -> SqlResult:
-        """Return the query's result as an `SqlResult`, reporting a failure."""
+        """Return the query's result as an `SqlResult`. A failure increments the failure counter."""
         answer = to_sql_result(self.result)
         if answer.failure:
             self.client.report_failure(answer.failure)

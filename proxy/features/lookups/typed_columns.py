@@ -42,7 +42,9 @@ def typed_field_to_column(field: bytes | None) -> object:
 def encode_result_rows(
     names: Sequence[str], rows: Iterable[Sequence[object]], is_typed: bool
 ) -> list[Fields] | None:
-    """Return the encoded column names and rows of a result; None as soon as it is too large."""
+    """Encode the column names and rows of an SQL result for the worker that sent the query. Return
+    None if the result exceeds the size limit.
+    """
     encoded: list[Fields] = [[column_to_field(name) for name in names]]
     size = encoded_fields_size(encoded[0])
     for row in rows:

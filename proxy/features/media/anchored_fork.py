@@ -25,7 +25,9 @@ from proxy.sip.message import Message
 
 
 def create_anchored_fork(relay: Relay, dialog: Dialog) -> Fork:
-    """Create the fork for a request of an anchored call; a plain one if it needs no relay."""
+    """Create the fork for a request in a call whose media is anchored. It is a plain `Fork` if no
+    SDP needs rewriting.
+    """
     media = get_sdp_rewriter(relay.worker, dialog) if relay.message.method in SDP_METHODS else None
     if media is None:
         return Fork.__new__(Fork)
@@ -91,7 +93,9 @@ class AnchoredFork(Fork):
         return self.relay.make_via_branch(branch.target, attempt)
 
     def _on_offer_rewritten(self, offer_key: bytes, offer: Message | None) -> None:
-        """Send the branches that waited for a rewritten offer; with None, fail them with 503."""
+        """Send the branches that were waiting for the media relay to rewrite their SDP offer. If
+        `offer` is None, the relay has failed, and those branches fail with 503.
+        """
         now = self.worker.now
         self.offers[offer_key] = offer
         for branch in self.waiting_branches.pop(offer_key):

@@ -497,7 +497,9 @@ def _store_media_session(dialog: Dialog, session: MediaSession) -> None:
 
 
 def _copy_with_anchor(session: bytes, record: bytes) -> bytearray:
-    """Return a dialog record that is marked as anchored and has this encoded media session."""
+    """Return a copy of a dialog record with the media anchoring flag set and the encoded media
+    `session` stored in it.
+    """
     draft = mutable_copy(copy_with_extension(record, SESSION_FIELD, session))
     put_u32(draft, FLAGS_OFFSET, get_u32(record, FLAGS_OFFSET) | MEDIA)
     return draft

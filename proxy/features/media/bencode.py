@@ -54,14 +54,16 @@ def bencode_loads(data: bytes) -> Any:
 
 
 class BencodeReader:
-    """A position in bencoded data."""
+    """A bencode parser, which holds the data and the current read offset."""
 
     def __init__(self, data: bytes) -> None:
         self.data = data
         self.offset = 0
 
     def read_value(self, depth: int) -> Any:
-        """Decode the value at the position, which is inside `depth` lists and dictionaries."""
+        """Decode the value at the current offset. `depth` is the number of lists and dictionaries
+        that enclose it.
+        """
         kind = self._peek()
         if kind == ord("i"):
             return self._read_integer()

@@ -1,4 +1,4 @@
-"""Attaches media anchoring to the core."""
+"""The routing hooks through which the proxy core calls media anchoring."""
 
 from __future__ import annotations
 
@@ -22,7 +22,9 @@ if not cython.compiled:
 
 
 class MediaHooks(Feature):
-    """Passes the SDP of anchored calls through their relay, and in-dialog SDP to the B2BUA."""
+    """The routing hooks that have SDP rewritten before a message is forwarded. SDP of an anchored
+    call goes to its media relay, and in-dialog SDP goes to the B2BUA.
+    """
 
     def __init__(self, worker: WorkerContext) -> None:
         self.worker = worker

@@ -63,7 +63,9 @@ def _rtcp_averages(report: Any) -> QualityStats:
 
 
 def add_earlier_packet_counts(stored_json: bytes, new_stats: QualityStats) -> QualityStats:
-    """Return a relay's statistics with the packet counts stored from earlier relays added."""
+    """Return a media relay's call statistics `new_stats`, increased by the packet counts of the
+    relays that the call used before.
+    """
     known = decode_quality_stats(stored_json)
     return {
         side: {**stats, "packets": stats["packets"] + known.get(side, {}).get("packets", 0)}

@@ -108,7 +108,9 @@ class MediaRelayClient:
             self.sets[number] = GatewaySet(used, ORDER_BY_WEIGHT)
 
     def select_relays(self, key: bytes, set_number: int = 0) -> GatewaySelector:
-        """Return the order in which a call tries a set's relays; it is the same on all nodes."""
+        """Return the selector that gives the order in which a call tries the media relays of a set.
+        For the same `key`, the order is the same on all nodes.
+        """
         wall_ms = self.worker.wall_ms
         relay_set = self.sets.get(set_number) or GatewaySet([], ORDER_BY_WEIGHT)
         return GatewaySelector(relay_set, self.table, _return_zero, _return_zero, wall_ms, key)
@@ -133,7 +135,9 @@ class MediaRelayClient:
     def _create_command(
         self, relay_name: str, fields: dict[str, BencodeValue], on_response: NgCallback
     ) -> NgCommand | None:
-        """Return a new pending command; if there are too many, fail it and return None."""
+        """Create an ng command and register it as pending. If too many are pending, call
+        `on_response` with None and return None.
+        """
         if len(self.pending) >= MAX_PENDING_MEDIA_REQUESTS:
             self.worker.counters.add(MEDIA_QUESTIONS_REFUSED, 1)
             on_response(None)
@@ -171,7 +175,7 @@ class MediaRelayClient:
         self._finish(command, None)
 
     def _finish(self, command: NgCommand, response: NgResponse | None) -> None:
-        """Call the callback of a command that was sent and is no longer pending."""
+        """Pass the response to the callback of an ng command that has completed or timed out."""
         # The retransmission timer keeps the command, but should not keep the call's messages.
         callback, command.callback = command.callback, ignore_response
         try:

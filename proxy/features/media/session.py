@@ -250,7 +250,7 @@ def _compress(text: bytes) -> bytes:
 
 
 def _stored_block(text: bytes) -> bytes:
-    """Return a short text in zlib format, uncompressed, with its Adler-32 checksum (RFC 1950)."""
+    """Wrap a short text in the zlib format (RFC 1950) without compressing it."""
     size = len(text)
     end = ZLIB_STORED_BLOCK_HEADER_BYTES + size
     block = zeroed_buffer(end + CHECKSUM_BYTES)

@@ -80,7 +80,8 @@ class EdgeProxy(Feature):
         self._registrar: tuple[RegistrarRules, Registrar] | None = None
 
     def find_target(self, relay: Relay) -> Target | None:
-        """Return the phone that our Path token names, on its current connection.
+        """Return the target for the phone that the flow token in this server's Path entry
+        identifies, using the phone's current connection.
 
         Raises:
             RequestRejected: With 430 Flow Failed (RFC 5626 §5.3), if the phone has no open
@@ -170,7 +171,9 @@ def _restored_contacts(relay: Relay) -> list[bytes]:
 
 
 def _endpoint_param(name: bytes, uri: Uri) -> bytes:
-    """Return a Path parameter with a URI's host, port and transport; empty if they do not fit."""
+    """Build the Path URI parameter `name` that holds the host, port and transport of `uri`. The
+    result is empty if they cannot be written as a parameter.
+    """
     value = uri.hostport + (b"~" + uri.transport if uri.transport else b"")
     return name + value if re.fullmatch(HOSTPORT_TRANSPORT_PATTERN, value) else b""
 

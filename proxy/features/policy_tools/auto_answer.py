@@ -17,7 +17,9 @@ AUTO_ANSWER_PATTERN = re.compile(rb"answer|intercom", re.IGNORECASE)
 
 
 def remove_auto_answer(changes: HeaderChanges) -> int:
-    """Remove auto-answer hints, keeping icons and ring tones; return the lines changed."""
+    """Remove the header values that ask a phone to answer automatically, but keep icons and ring
+    tones. Return the number of header lines changed.
+    """
     removed = sum(changes.remove(name) for name in AUTO_ANSWER_HEADERS)
     edits = dict(changes.edits)
     for name in AUTO_ANSWER_HINT_HEADERS:

@@ -129,7 +129,9 @@ class PushNotifier(Feature):
         return not is_awake
 
     def on_branch_unreachable(self, branch: Branch, status: int, now: float) -> None:
-        """Retry a failed branch with a push, because its phone only appeared to be reachable."""
+        """Send a push notification and retry a branch that failed although its phone had appeared
+        to be reachable.
+        """
         context = cast("Fork", branch.fork)
         target = branch.target
         push_client = target.push_client

@@ -29,7 +29,9 @@ class CommittedTable(Protocol):
     last_change_position: int
 
     def read_with_commit_stamp(self, key: bytes) -> tuple[bytes | None, int]:
-        """Return an AoR's record and its stamp."""
+        """Return an AoR's record and its commit stamp, a number that changes with every write of
+        the record.
+        """
 
 
 class DelayedRegisterResponses(Feature):

@@ -103,7 +103,9 @@ class StirShakenCallState(TimerOwner):
         self.stored_fields: dict[bytes, bytes] = {}
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Drop the state if the INVITE has its final response; `timer` counts the checks."""
+        """Discard this state if the INVITE has had its final response, and otherwise check again
+        later. `timer` is the number of checks so far.
+        """
         request = self.request
         fork = request.fork
         is_finished = request.final_status or request.dropped or (fork and fork.final_status)

@@ -100,7 +100,9 @@ def follow_diversions(
 
 
 def _is_call_to(relay: Relay, numbers: list[str]) -> bool:
-    """Return True if the called number, as received or as changed by the policy, is listed."""
+    """Return True if the request's called number is in `numbers`, either as received or as changed
+    by the policy.
+    """
     message = relay.message
     received = number_in_uri(message.to_uri) or number_in_uri(message.request_uri)
     return received in numbers or called_number(relay) in numbers

@@ -1,4 +1,5 @@
-"""Shared storage of requests that wait for a phone, so that they survive a crash.
+"""Shared storage of requests that wait for a phone to ring, answer or wake up, so that they survive
+a worker crash.
 
 A caller stops retransmitting after any response, so the policy's no-answer handling would be lost
 with the worker. The worker or node that takes over injects the stored requests again and computes
@@ -80,12 +81,14 @@ class RequestStore(Feature):
         self.pid = pid
 
     def on_long_wait(self, relay: Relay, deadline: int) -> bytes:
-        """Store a ringing INVITE, so that its policy resumes elsewhere after a crash (R22)."""
+        """Store a ringing INVITE, so that another worker can resume its policy after a crash (R22).
+        Return its table key, or empty bytes if it could not be stored.
+        """
         key = stored_request_key(relay.message)
         return key if self.store(key, relay, deadline) else b""
 
     def on_wait_ended(self, key: bytes) -> None:
-        """Remove a stored INVITE whose relay has ended."""
+        """Remove a stored INVITE once the policy is no longer waiting for its branches."""
         self.remove(key)
 
     def stored_until(self, key: bytes) -> int:
@@ -138,6 +141,8 @@ class RequestStore(Feature):
 
 
 def stored_request_key(request: Message, phone: bytes = b"") -> bytes:
-    """Return the table key for a request and the phone it waits for; equal on all workers."""
+    """Return the table key under which a request that waits for `phone` is stored. All workers
+    compute the same key.
+    """
     key_parts = (request.branch, request.call_id, request.from_tag, phone)
     return blake2b(b"\0".join(key_parts), digest_size=16).digest()

@@ -107,7 +107,9 @@ def denial_status(target: Target) -> int:
 
 
 def is_protected_address(worker: WorkerContext, address: Address) -> bool:
-    """Return True if `address` is a gateway, a trusted address, this node or a cluster peer."""
+    """Return True if toll fraud protection guards `address`, because it is a gateway, a trusted
+    address, this node or a cluster peer.
+    """
     protected: ProtectedAddresses = worker.features[ProtectedAddresses]
     return protected.contains(worker.identity, address)
 
@@ -275,7 +277,9 @@ def _dialog_may_reach(relay: Relay, target: Target, address: Address) -> bool:
 
 
 def _dials_unproven_number(relay: Relay, request_uri: bytes, address: Address) -> bool:
-    """Return True if a Request-URI has a number, and the Route does not show it as the callee's."""
+    """Return True if an in-dialog Request-URI contains a phone number that is not proven to be the
+    callee's Contact. The proof is a signed parameter in this server's Route entry.
+    """
     if not _dials_new_number(request_uri, b"", b""):
         return False
     token = callee_contact_token(relay.worker.signer, relay.message, request_uri, address.host)
@@ -314,7 +318,7 @@ def is_dialog_record_missing(relay: Relay) -> bool:
 
 
 def is_dialling_protected(relay: Relay, target: Target) -> bool:
-    """Return True if a target has a number, and its next hop names a gateway or trusted host."""
+    """Return True if a request would dial a phone number at a gateway or another trusted host."""
     worker, hop = relay.worker, relay.next_hop(target).raw
     address = address_in_uri(hop)
     if address is None:
@@ -409,7 +413,9 @@ def own_request_may_reach(
     method: str,
     address: Address,
 ) -> bool:
-    """Return True if the server's own in-dialog request may go to `address`; log a denial."""
+    """Return True if toll fraud protection lets a server-generated in-dialog request go to
+    `address`. A denial is logged.
+    """
     if not is_protected_address(worker, address):
         return True
     if not record.source or (to_caller and record.flags & CALLER_TLS_VERIFIED):
@@ -422,7 +428,9 @@ def own_request_may_reach(
 def own_request_may_reach_binding(
     worker: WorkerContext, binding: Target, method: str, address: Address
 ) -> bool:
-    """Return True if the server's own request to a binding may go to `address`; log a denial."""
+    """Return True if toll fraud protection lets a server-generated request for a registered contact
+    go to `address`. A denial is logged.
+    """
     if not binding.provenance or not is_protected_address(worker, address):
         return True
     return _binding_may_reach(worker, binding, address) or _deny_own_request(
@@ -431,7 +439,9 @@ def own_request_may_reach_binding(
 
 
 def _deny_own_request(worker: WorkerContext, method: str, address: Address) -> bool:
-    """Log and count a request that the server does not send; return False."""
+    """Log and count a server-generated request that toll fraud protection has denied. The result is
+    always False.
+    """
     worker.counters.add(FORBIDDEN_TARGETS, 1)
     worker.log.warning("forbidden target", method=method, destination=address.hostport)
     return False

@@ -40,7 +40,9 @@ class TollFraudGuard(Feature):
         self.record_wait = RecordWait()
 
     def on_in_dialog_request(self, relay: Relay, policy: Handler) -> Handler:
-        """Identify the sender of a REFER, and drop a request that must wait for its record."""
+        """Identify the sender of an in-dialog REFER before the policy runs. A request whose dialog
+        record has not yet been replicated from a peer is dropped, so that it is retransmitted.
+        """
         is_refer = _is_refer(relay.message)
         lacks_record = (relay.is_invite or is_refer) and needs_record_from_peer(relay)
         if lacks_record and self.record_wait.must_wait(relay.message, relay.worker.now):
@@ -65,7 +67,8 @@ class TollFraudGuard(Feature):
     def check_destination(
         self, relay: Relay, target: Target, address: Address, by_dns: bool
     ) -> int:
-        """Return 0 if a request may go to `address`. A denial is logged and counted.
+        """Return 0 if toll fraud protection lets a request go to `address`, and otherwise the
+        status with which its branch fails. A denial is logged and counted.
 
         An address from DNS is always examined, because the host name may be that of a gateway.
         """
@@ -83,5 +86,5 @@ class TollFraudGuard(Feature):
 
 
 def _is_refer(request: Message) -> bool:
-    """Return True for a REFER; the first letter rules out most requests cheaply."""
+    """Return True if a request is a REFER. The first letter is compared first, for speed."""
     return request.data[request.start] == ord("R") and request.method == "REFER"

@@ -93,7 +93,7 @@ def _binding_at(
 
 
 def get_live_bindings(worker: WorkerContext, aor: bytes) -> list[Target]:
-    """Return the live bindings of an AoR; none for an empty one."""
+    """Return the unexpired bindings of an AoR; an empty list if `aor` is empty."""
     registrar = worker.registrar
     return lookup(registrar.table, aor, "", worker.wall, registrar.error_counts) if aor else []
 
@@ -130,7 +130,9 @@ def _is_reached_at(worker: WorkerContext, binding: Target, host: bytes) -> bool:
 
 
 def local_aor(worker: WorkerContext, uri: bytes) -> bytes:
-    """Return the AoR that a URI claims; empty unless it has a user part and one of our domains."""
+    """Return the AoR for a URI that has a user part and a local domain; empty bytes for any other
+    URI.
+    """
     domains = worker.registrar.rules.domains
     try:
         parsed = parse_uri(uri)
@@ -144,6 +146,8 @@ def local_aor(worker: WorkerContext, uri: bytes) -> bytes:
 
 
 def are_in_same_tenant(worker: WorkerContext, aor: bytes, other_aor: bytes) -> bool:
-    """Return True if two AoRs are in the same domain, or domains do not separate users."""
+    """Return True if two AoRs are in the same domain, or if the server is configured to ignore the
+    domain of users.
+    """
     same = aor.rpartition(b"@")[2] == other_aor.rpartition(b"@")[2]
     return same or not worker.registrar.rules.domains.has_separate_users

@@ -85,7 +85,7 @@ def canonical_address_host(address: Address) -> bytes:
 
 
 def canonical_host(host: bytes) -> bytes:
-    """Return the spelling by which an IP address or a host name is compared."""
+    """Return the normalized form of an IP address or host name, for comparisons."""
     try:
         return canonical_address_host(parse_address(host, 0))
     except ValueError:

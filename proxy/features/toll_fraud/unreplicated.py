@@ -20,7 +20,9 @@ from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 
 
 def needs_record_from_peer(relay: Relay) -> bool:
-    """Return True if a re-INVITE or REFER over UDP would be denied for lack of a peer's record."""
+    """Return True if a re-INVITE or REFER over UDP would be denied only because its dialog record
+    has not yet been replicated from a cluster peer.
+    """
     message, tracker = relay.message, relay.worker.dialogs
     if tracker is None or not tracker.store.rules.replicated or relay.source.transport:
         return False
@@ -49,6 +51,8 @@ def _is_receiver_known(tracker: DialogTracker, relay: Relay) -> bool:
 
 
 async def drop_until_retransmitted(request: Any) -> None:
-    """Drop a request in place of the policy, and count it."""
+    """Drop a request and count the drop. This runs instead of the routing policy, and the sender
+    will retransmit the request.
+    """
     request.worker.counters.add(DROP_REQUESTS, 1)
     request.drop()

@@ -108,7 +108,9 @@ def external_id_changes(
 def _b2bua_id_changes(
     signer: Signer, hiding_state: TopologyHidingState, to_callee: bool, message: Message
 ) -> HeaderLineChanges:
-    """Return the tag and CSeq changes for B2BUA mode; none in other modes."""
+    """Return the header changes that replace the tag and shift the CSeq in B2BUA mode. There are no
+    changes in other topology hiding modes.
+    """
     if not hiding_state.is_b2bua:
         return {}
     speaker = TO_CALLER if to_callee else TO_CALLEE

@@ -1,4 +1,4 @@
-"""Attaches topology hiding to the core."""
+"""The routing hooks through which the proxy core calls topology hiding."""
 
 from __future__ import annotations
 
@@ -68,7 +68,9 @@ class TopologyHiding(TopologyFilter):
     def build_request(
         self, relay: Relay, target: Target, branch: bytes, listener: int, breadth: int
     ) -> bytes:
-        """Return the datagram of a branch that shows only this server's Via and Contact."""
+        """Build the outgoing request for a branch with the topology hidden, so that it shows only
+        this server's Via and Contact.
+        """
         return build_hidden_request(relay, target, branch, listener, breadth)
 
     def rewrite_response(self, response: Message, datagram: bytes, dialog: Dialog | None) -> bytes:

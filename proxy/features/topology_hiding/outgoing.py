@@ -133,7 +133,9 @@ def _outgoing_leg_hiding(dialog: Dialog, hiding_state: TopologyHidingState) -> T
 def _hiding_from_request(
     request: Message, hiding_state: TopologyHidingState, relay: Relay
 ) -> TopologyHidingState:
-    """Build the hiding state from an initial request that has our Record-Route on top."""
+    """Build the topology hiding state for an initial request whose top Record-Route is this
+    server's.
+    """
     routes, flags = request.values(RECORD_ROUTE), hiding_state.flags
     own = 2 if routes and contains_text(routes[0], b";r2=on") else 1
     if relay.dialog is not None:
@@ -160,7 +162,9 @@ def _sender_target(relay: Relay) -> bytes:
 
 
 def find_invite_hiding_state(worker: WorkerContext, request: Message) -> TopologyHidingState | None:
-    """Return the hiding state of the INVITE behind an ACK or CANCEL; None if not hidden."""
+    """Return the topology hiding state of the INVITE that an ACK or CANCEL belongs to. Return None
+    if that call does not use topology hiding.
+    """
     key = dialog_key(request.call_id, request.from_tag)
     dialog = None if worker.dialogs is None else worker.dialogs.get_dialog(key)
     known = None

@@ -153,7 +153,9 @@ def _restore_target_and_route(
 def _state_from_contact(
     worker: WorkerContext, uri: Uri
 ) -> tuple[bytes, TopologyHidingState] | None:
-    """Decrypt the real Contact and hiding state from a URI's `thinfo` parameter, or None."""
+    """Decrypt a party's real Contact and the topology hiding state from a URI's `thinfo` parameter.
+    Return None if the parameter is missing or invalid.
+    """
     text = uri.param(b"thinfo")
     if not text:
         return None

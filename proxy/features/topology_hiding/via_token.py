@@ -1,4 +1,6 @@
-"""The encrypted `th` parameter of our Via, which brings a request's hidden data back to us."""
+"""The `th` parameter of this server's Via, which holds the encrypted data that topology hiding
+removed from a request. The response brings it back.
+"""
 
 from __future__ import annotations
 

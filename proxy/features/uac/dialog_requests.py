@@ -147,7 +147,8 @@ class InDialogSender:
             self.probe_dialog(key)  # requested by `LimitRecheck`
 
     def _has_lost_bridged_call(self, dialog: Dialog) -> bool:
-        """Return True if the call that `dialog` is bridged with has ended without ending it.
+        """Return True if `dialog` is still live although the call that it is bridged with has
+        ended.
 
         That happens if a node saw the BYE before it learned of the transfer.
         """
@@ -160,7 +161,8 @@ class InDialogSender:
         return partner is None or not partner.is_live
 
     def _is_peer_still_acting(self, dialog: Dialog) -> bool:
-        """Return True if a returning peer has just changed a call although this node is active.
+        """Return True if a cluster peer has changed this call in the last few seconds, after this
+        node became active for it. That happens at the end of a split brain.
 
         Both nodes then have the virtual IP, and the peer is the one that gets the call's messages.
         It stops once it learns of this node's activation.
@@ -345,7 +347,9 @@ class InDialogSender:
     def _on_refresh_result(
         self, key: bytes, to_caller: bool, on_status: Callable[[int], None], status: int
     ) -> None:
-        """Handle a session refresh's result: after glare (491 or 500), schedule a retry."""
+        """Handle the final status of a session refresh. After glare (491 or 500), a retry is
+        scheduled.
+        """
         dialog = self._load_owned_dialog(key) if status in GLARE_STATUSES else None
 
         def again(record: DialogRecord) -> bool:
@@ -388,7 +392,8 @@ class InDialogSender:
             self.end_call(dialog, reason)
 
     def _on_481_without_peer(self, dialog: Dialog, to_caller: bool) -> bool:
-        """Handle a ping's 481 while a peer is unreachable; return True if it may end the call.
+        """Handle a 481 to an in-dialog keepalive ping while a cluster peer is unreachable. Return
+        True if the call may be ended because of it.
 
         In a split brain, the peer may have seen the BYE and recorded the true end time, so the call
         only stops counting against limits. If the policy transfers calls, the peer may have

@@ -213,7 +213,9 @@ class PolicyRequestBranch(ClientRequest):
         self.response: Message | None = None
 
     def on_response_received(self, client: Transaction, response: Message, now: float) -> None:
-        """Store the final response, then handle it as usual."""
+        """Keep the response for the policy's result, then pass it to the base class for normal
+        processing.
+        """
         if response.status >= 200 and not self.is_finished:
             self.response = response
         super().on_response_received(client, response, now)

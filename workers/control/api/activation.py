@@ -38,7 +38,9 @@ class Activator(CommandGroup):
         self._commands = commands
 
     def activate(self, changes: Changes) -> None:
-        """Return once every worker of this node uses the changes; else raise ActivationFailed."""
+        """Apply committed provisioning changes and wait until every worker of this node uses them.
+        Raise ActivationFailed if that fails.
+        """
         try:
             if changes.table:
                 self._reload_table(changes.table)

@@ -43,7 +43,9 @@ MAX_OPEN_REQUESTS: Final = 32  # half of the endpoint's connections; the rest is
 
 
 class ApiEndpoint(HttpCommandEndpoint):
-    """Serves `/api/v1`, and passes other paths to the endpoint for commands."""
+    """The HTTP endpoint that serves the provisioning API at `/api/v1` in addition to the management
+    commands.
+    """
 
     def __init__(
         self,
@@ -65,7 +67,9 @@ class ApiEndpoint(HttpCommandEndpoint):
             make_engine(make_url(url)).dispose()
 
     def check_request(self, request: h11.Request) -> None:
-        """Reject an API request from a browser, without the token, or with a wrong path."""
+        """Reject an API request that comes from a browser, lacks the bearer token or has an unknown
+        path.
+        """
         if not _is_api_request(request):
             super().check_request(request)
             return

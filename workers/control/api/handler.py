@@ -55,7 +55,9 @@ class WriteResult(NamedTuple):
 
 
 class RequestHandler:
-    """Executes one authenticated request whose path and method are known to be valid."""
+    """Executes one provisioning API request whose token, path and method have already been
+    checked.
+    """
 
     def __init__(
         self, child: ChildProcessContext, commands: CommandRegistry, lock_fd: int, target: ApiTarget
@@ -67,7 +69,9 @@ class RequestHandler:
         self._databases = [Database(url, child.log) for url in self._config.storage.sql_urls]
 
     def handle(self, request: h11.Request, body: bytes) -> Response:
-        """Return the status and body of the response, also if the request fails."""
+        """Execute a provisioning API request and return the HTTP status and body. A failure is
+        returned as an error response.
+        """
         try:
             return self._dispatch(request, body)
         except Problem as problem:

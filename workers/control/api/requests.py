@@ -53,7 +53,9 @@ class WriteRequest:
 
 
 def find_target(path: str) -> ApiTarget | None:
-    """Return what a path below `BASE_PATH` refers to, or None."""
+    """Return the collection or record that a provisioning API path refers to, or None if the path
+    is unknown.
+    """
     name, *segments = path.removeprefix(f"{BASE_PATH}/").split("/")
     resource = RESOURCES.get(name)
     if resource is None or len(segments) not in (0, len(resource.parameters)):
@@ -97,7 +99,7 @@ def parse_paging(query: str) -> tuple[str, int]:
 def parse_put(
     resource: Resource, record_id: str, body: bytes, headers: dict[bytes, bytes]
 ) -> WriteRequest:
-    """Validate a PUT request."""
+    """Parse and validate a provisioning PUT request, and return the write that it asks for."""
     condition = headers.get(b"if-none-match")
     if condition not in (None, b"*"):
         raise invalid(("If-None-Match",), "must be *, because records have no entity tags")
@@ -109,7 +111,9 @@ def parse_put(
 
 
 def parse_batch(resource: Resource, body: bytes, config: Config) -> WriteRequest:
-    """Validate a PATCH request."""
+    """Parse and validate a provisioning PATCH request, and return the writes and deletions that it
+    asks for.
+    """
     batch: Any = _validate(resource.batch, _load_json(body))
     if len(batch.put) + len(batch.delete) > MAX_BATCH_ENTRIES:
         raise invalid((), f"put and delete may have {MAX_BATCH_ENTRIES:,} entries in total")

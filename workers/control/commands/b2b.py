@@ -62,7 +62,7 @@ class SessionParty(NamedTuple):
 
 
 class B2bEntity(NamedTuple):
-    """A party that the B2BUA is to call."""
+    """A party to be called in a click-to-dial call, with its URI and the caller name to display."""
 
     uri: bytes
     display_name: bytes  # caller name shown to this party
@@ -156,7 +156,9 @@ class B2bCommands(DialogCommandBase):
     # -- Internals ----------------------------------------------------------------------------
 
     def _find_session(self, name: str) -> Dialog:
-        """Return the live dialog for a dialog id or for callid;from-tag;to-tag of either leg."""
+        """Return the live dialog identified by `name`, which is a dialog ID or the
+        callid;from-tag;to-tag of either leg.
+        """
         call_id, *tags = name.encode().split(b";")
         if len(tags) != 2:
             found = self._find_dialog(name)

@@ -63,7 +63,9 @@ def runs_inline(function: FunctionT) -> FunctionT:
 
 
 class CommandGroup:
-    """Base class for related commands. `child` is the process that runs them."""
+    """Base class for a group of related management commands. `child` is the context of the process
+    that runs them.
+    """
 
     def __init__(self, child: ChildProcessContext) -> None:
         self._child = child

@@ -316,7 +316,9 @@ class DialogCommands(DialogCommandBase):
         return {"count": early + active if counter else seen, "Dialogs": shapes}
 
     def _profile_members(self, profile: str, value: str) -> list[Dialog]:
-        """Return the live dialogs in a profile. An empty `value` matches all values."""
+        """Return the live dialogs that are in a dialog profile with the given value, or with any
+        value if `value` is empty.
+        """
         profiles = self._tracker().store.profiles
         name = profile.encode()
         if name not in profiles.names:

@@ -165,7 +165,9 @@ class HistoryCommands(CommandGroup):
                 }
 
     def resolve_search_term(self, search_term: str) -> list[bytes]:
-        """Return the AoRs and numbers that match a search term: none, one or several."""
+        """Return the AoRs and phone numbers that match an operator's search term; there may be none
+        or several.
+        """
         history, text = self.open_history_or_empty(), search_term.strip()
         digits = normalize_phone_number(text)
         if not digits or history.search(text.encode(), 1):

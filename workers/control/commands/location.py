@@ -161,7 +161,7 @@ class LocationCommands(CommandGroup):
 
 
 def live_bindings(payload: bytes) -> list[Binding] | None:
-    """Return the bindings of a location record, without the removed ones.
+    """Return the bindings of an AoR's location record, without those marked as removed.
 
     Return None if all bindings are removed, and an empty list if the record is corrupt.
     """
