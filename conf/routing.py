@@ -7,7 +7,7 @@ routes, OPTIONS pings and transfers: see docs/policy.md. Edit this file, or copy
 
 import sipherd
 
-FROM_ANYBODY = ("INVITE", "MESSAGE", "OPTIONS", "PUBLISH", "SUBSCRIBE")
+METHODS_OPEN_TO_ANY_SENDER = ("INVITE", "MESSAGE", "OPTIONS", "PUBLISH", "SUBSCRIBE")
 
 
 @sipherd.on_request("REGISTER")
@@ -50,7 +50,7 @@ async def route(request: sipherd.Request) -> None:
     # place a call or auto-answer.
     method = request.method
     if not request.is_same_domain and request.source_group is None:
-        if method not in FROM_ANYBODY:
+        if method not in METHODS_OPEN_TO_ANY_SENDER:
             request.reply(403, f"{method.title()} Forbidden")
             return
         request.remove_auto_answer()

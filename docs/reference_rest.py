@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from reference_markdown import code_list, page, paragraph, table
 
-from workers.control.api.openapi import ERROR_DESCRIPTIONS, Json, build_document
+from workers.control.api.openapi import ERROR_DESCRIPTIONS, JsonObject, build_document
 from workers.provisioning.resources import RESOURCES
 
 INTRODUCTION = """\
@@ -44,7 +44,7 @@ def render_rest_api() -> str:
     return page("REST API reference", blocks)
 
 
-def _operation(operation: Json, path_parameters: list[Json]) -> Iterator[str]:
+def _operation(operation: JsonObject, path_parameters: list[JsonObject]) -> Iterator[str]:
     """Yield the blocks that describe one operation."""
     yield f"{operation['summary']}. The operation ID is `{operation['operationId']}`."
     rows = (
@@ -64,12 +64,12 @@ def _operation(operation: Json, path_parameters: list[Json]) -> Iterator[str]:
     yield "\n".join(paragraph(fact, "- ") for fact in facts)
 
 
-def _body(message: Json) -> str:
+def _body(message: JsonObject) -> str:
     (content,) = message["content"].values()
     return _describe(content["schema"])
 
 
-def _schema(name: str, schema: Json) -> Iterator[str]:
+def _schema(name: str, schema: JsonObject) -> Iterator[str]:
     """Yield the blocks that describe a named schema."""
     yield f"### {name}"
     yield paragraph(schema.get("description", ""))
@@ -86,7 +86,7 @@ def _schema(name: str, schema: Json) -> Iterator[str]:
     yield table(("Field", "Type", "Required", "Meaning"), rows)
 
 
-def _describe(schema: Json) -> str:
+def _describe(schema: JsonObject) -> str:
     """Describe a schema's type, limits and default."""
     notes = [text.format(schema[key]) for key, text in CONSTRAINTS.items() if key in schema]
     if schema.get("default") is not None:
@@ -94,7 +94,7 @@ def _describe(schema: Json) -> str:
     return _type(schema) + (f" ({', '.join(notes)})" if notes else "")
 
 
-def _type(schema: Json) -> str:
+def _type(schema: JsonObject) -> str:
     if "$ref" in schema:
         name = schema["$ref"].rpartition("/")[2]
         return f"[{name}](#{name.lower()})"

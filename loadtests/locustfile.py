@@ -31,7 +31,7 @@ from loadtests.results.charts import Timeline, draw_timeline
 STORM_INTERVAL_S = 15.0
 STORM_EXPIRES_S = 60
 FAILOVER_TIMEOUT_S = 3.0  # response timeout before failing over to the other server
-MAX_ATTEMPTS = 4
+MAX_REGISTER_ATTEMPTS = 4
 
 
 class SteadyRegistrar(SipUser):
@@ -122,7 +122,7 @@ class FailoverPair(SipUser):
     async def refresh(self) -> None:
         tally = TrafficCounters()
         with self.measure_operation("REGISTER", "at either of two", tally):
-            for _ in range(MAX_ATTEMPTS):
+            for _ in range(MAX_REGISTER_ATTEMPTS):
                 answer = await self.phone.send_register(REGISTER_EXPIRES_S, FAILOVER_TIMEOUT_S)
                 if answer is not None and answer.status != 503:
                     break

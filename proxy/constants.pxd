@@ -1,3 +1,3 @@
-cdef tuple _PHRASES
+cdef tuple _PHRASE_BY_STATUS
 
 cpdef bytes reason_phrase(int status)

@@ -39,14 +39,14 @@ DIALOG_DUE_MESSAGE: Final = 32  # type of the worker-to-worker message that a di
 BRANCH_COOKIE: Final = b"z9hG4bK"  # §8.1.1.7
 # length of our own Via branch, see signing/signer.py
 BRANCH_BYTES: Final = len(BRANCH_COOKIE) + 32
-OWN_TAG_BYTES: Final = 16  # length of the To tag in our stateless responses
+LOCAL_TO_TAG_BYTES: Final = 16  # length of the To tag in our stateless responses
 
 # REFER is omitted: a UA that sees it would expect us to place the new call of a transfer, which a
 # proxy cannot do.
-ALLOW: Final = (
+ALLOW_HEADER_LINE: Final = (
     b"Allow: INVITE, ACK, CANCEL, BYE, OPTIONS, UPDATE, PRACK, INFO, NOTIFY, MESSAGE, REGISTER\r\n"
 )
-CAPABILITY_HEADERS: Final = ALLOW + b"Accept: application/sdp\r\nSupported: path\r\n"
+CAPABILITY_HEADERS: Final = ALLOW_HEADER_LINE + b"Accept: application/sdp\r\nSupported: path\r\n"
 
 REASON_PHRASES: Final[dict[int, bytes]] = {
     100: b"Trying",
@@ -106,9 +106,9 @@ REASON_PHRASES: Final[dict[int, bytes]] = {
 }
 
 
-_PHRASES = tuple(REASON_PHRASES.get(status, b"Unknown") for status in range(700))
+_PHRASE_BY_STATUS = tuple(REASON_PHRASES.get(status, b"Unknown") for status in range(700))
 
 
 def reason_phrase(status: int) -> bytes:
     """Return the standard reason phrase for a status code, or b"Unknown"."""
-    return _PHRASES[status] if 0 <= status < 700 else b"Unknown"
+    return _PHRASE_BY_STATUS[status] if 0 <= status < 700 else b"Unknown"

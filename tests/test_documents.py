@@ -126,7 +126,7 @@ def test_every_policy_snippet_runs(page, text, tmp_path):
 
 def test_every_signal_is_documented():
     table = OPERATE.partition("## Signals")[2].partition("## ")[0]
-    for number in signals.STOP | signals.QUIT | signals.UPGRADE:
+    for number in signals.STOP_SIGNALS | signals.QUIT_SIGNALS | signals.UPGRADE_SIGNALS:
         assert re.search(rf"\b{number.name.removeprefix('SIG')}\b", table), number.name
 
 

@@ -5,7 +5,7 @@ All calls to a conference room use the room name as their key, so they reach the
 
 import sipherd
 
-ROOMS = "room-"
+CONFERENCE_ROOM_PREFIX = "room-"
 
 
 @sipherd.on_request("INVITE")
@@ -13,7 +13,9 @@ async def call(request: sipherd.Request) -> None:
     """Send a call to a media server."""
     if request.is_for_us:
         user = request.uri.user
-        await request.relay_to("media", key=user if user.startswith(ROOMS) else None)
+        await request.relay_to(
+            "media", key=user if user.startswith(CONFERENCE_ROOM_PREFIX) else None
+        )
     else:
         request.reply(403, "Relay Forbidden")
 

@@ -11,9 +11,9 @@ import json
 
 import sipherd
 
-MISSED = "http://127.0.0.1:8080/missed"
+MISSED_CALL_URL = "http://127.0.0.1:8080/missed"
 RING_SECONDS = 45  # includes the time an app needs to react to a push
-UNREACHABLE = {404, 408, 480}
+UNREACHABLE_STATUSES = {404, 408, 480}
 
 
 @sipherd.on_request("REGISTER")
@@ -35,7 +35,7 @@ async def route_to_phones(request: sipherd.Request) -> None:
     if not request.is_same_domain:
         request.remove_auto_answer()
     result = await request.relay(request.lookup(), timeout=RING_SECONDS)
-    if (await request.follow_redirect(result)).status not in UNREACHABLE:
+    if (await request.follow_redirect(result)).status not in UNREACHABLE_STATUSES:
         return
     missed = {
         "method": request.method,
@@ -43,5 +43,5 @@ async def route_to_phones(request: sipherd.Request) -> None:
         "to": str(request.original_uri),
         "text": request.body.decode("utf-8", "replace"),
     }
-    stored = await request.http_post(MISSED, json.dumps(missed))
+    stored = await request.http_post(MISSED_CALL_URL, json.dumps(missed))
     request.reply(202 if stored.ok and request.method == "MESSAGE" else 480)

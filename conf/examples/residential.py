@@ -27,15 +27,15 @@ import re
 
 import sipherd
 
-GATEWAYS = 1  # the gateway's group in the `address` table
+GATEWAY_GROUP = 1  # the gateway's group in the `address` table
 GATEWAY = "192.0.2.50:5060"
 VOICEMAIL = "192.0.2.20:5060"
 RING_SECONDS = 25
-IDENTITY = ("P-Asserted-Identity", "P-Preferred-Identity", "Remote-Party-ID")
-NO_ANSWER = {408, 480, 486}
+IDENTITY_HEADERS = ("P-Asserted-Identity", "P-Preferred-Identity", "Remote-Party-ID")
+NO_ANSWER_STATUSES = {408, 480, 486}
 # Dialled numbers: 030123456, +49-30-123456, 110, *21#. A URI escapes # as %23.
-NUMBER = re.compile(r"(?:[+*(]|%23)*\d(?:[\d*.()-]|%23)*(?:;.*)?", re.ASCII)
-EMERGENCY = "112"  # number sent to the gateway for urn:service:sos
+NUMBER_PATTERN = re.compile(r"(?:[+*(]|%23)*\d(?:[\d*.()-]|%23)*(?:;.*)?", re.ASCII)
+EMERGENCY_NUMBER = "112"  # number sent to the gateway for urn:service:sos
 
 
 @sipherd.on_request("REGISTER")
@@ -58,7 +58,7 @@ async def route(request: sipherd.Request) -> None:
         return
 
     # The sender is a local user, the gateway, or an outside caller of a local user.
-    from_gateway = request.check_source_address(GATEWAYS) is not None
+    from_gateway = request.check_source_address(GATEWAY_GROUP) is not None
     user = None
     to_number = request.is_emergency or is_number(request.uri.user)
     for_us = request.is_for_us or request.uri.scheme == "tel"
@@ -115,7 +115,7 @@ async def route_to_user(request: sipherd.Request, from_user: bool) -> None:
     else:
         if request.transferred_by is not None:  # carriers reject identities they do not serve
             assert_identity(request, request.transferred_by)
-        number = EMERGENCY if request.uri.scheme == "urn" else request.uri.user
+        number = EMERGENCY_NUMBER if request.uri.scheme == "urn" else request.uri.user
         request.relay(f"sip:{number}@{GATEWAY}")
 
 
@@ -139,7 +139,7 @@ async def ring_phones(request: sipherd.Request, phones: list[sipherd.Target]) ->
             request.reply(404)
         return
     result = await request.follow_redirect(await request.relay(phones, timeout=RING_SECONDS))
-    if result.status in NO_ANSWER:
+    if result.status in NO_ANSWER_STATUSES:
         reason = "user-busy" if result.status == 486 else "no-answer"
         request.headers.add("Diversion", f"<{request.original_uri}>;reason={reason}")
         request.relay(voicemail_uri(request))
@@ -150,7 +150,7 @@ async def check_in_dialog(request: sipherd.Request) -> None:
     """Validate an in-dialog request. The server then relays it, or carries out a REFER."""
     if request.dialog is not None and request.validate_dialog() == sipherd.Validity.BAD_CSEQ:
         request.reply(403, "Out of order")
-    elif request.check_source_address(GATEWAYS) is None:
+    elif request.check_source_address(GATEWAY_GROUP) is None:
         request.remove_identity()
 
 
@@ -158,7 +158,7 @@ async def check_in_dialog(request: sipherd.Request) -> None:
 def remove_identity(request: sipherd.Request, reply: sipherd.Reply) -> None:
     """Remove identity headers from responses, unless they come from the gateway."""
     if reply.source is None or reply.source.host != GATEWAY.partition(":")[0]:
-        for name in IDENTITY:
+        for name in IDENTITY_HEADERS:
             del reply.headers[name]
 
 
@@ -174,4 +174,4 @@ def voicemail_uri(request: sipherd.Request) -> str:
 
 def is_number(user: str) -> bool:
     """Return True if the user part of a URI is a dialled number."""
-    return NUMBER.fullmatch(user) is not None
+    return NUMBER_PATTERN.fullmatch(user) is not None

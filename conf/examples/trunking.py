@@ -20,19 +20,19 @@ limit in `context_info`, and gateways in group 2: see trunking.toml.
 
 import sipherd
 
-TRUNKS = 1
+TRUNK_GROUP = 1
 GATEWAY_GROUP = 2
 GATEWAYS = ("192.0.2.50:5060", "192.0.2.51:5060", "192.0.2.52:5060")
-EMERGENCY = "112"  # number sent to the gateways for urn:service:sos
-DEFAULT_CAP = 10  # call limit if a trunk's context_info is not a number
-FAILOVER_ON = {408, 500, 502, 503, 504}
+EMERGENCY_NUMBER = "112"  # number sent to the gateways for urn:service:sos
+DEFAULT_CALL_LIMIT = 10  # call limit if a trunk's context_info is not a number
+FAILOVER_STATUSES = {408, 500, 502, 503, 504}
 RESPONSE_TIMEOUT = 6.0  # seconds to wait for a gateway's first response
 
 
 @sipherd.on_request("INVITE")
 async def call(request: sipherd.Request) -> None:
     """Accept a call from a trunk, up to the trunk's limit."""
-    trunk = request.check_source_address(TRUNKS)
+    trunk = request.check_source_address(TRUNK_GROUP)
     if trunk is None:
         request.reply(403, "Not from trunk" if is_gateway(request) else "Forbidden")
         return
@@ -40,7 +40,7 @@ async def call(request: sipherd.Request) -> None:
         request.reply(484, "Address Incomplete")
         return
     name = request.source.host
-    cap = int(trunk.context_info) if trunk.context_info.isdecimal() else DEFAULT_CAP
+    cap = int(trunk.context_info) if trunk.context_info.isdecimal() else DEFAULT_CALL_LIMIT
     if not request.join_profile("trunk", name, limit=cap):  # emergency calls ignore the limit
         request.reply(503, "Trunk Full", headers={"Retry-After": "5"})
         return
@@ -51,7 +51,7 @@ async def call(request: sipherd.Request) -> None:
 @sipherd.on_in_dialog()
 async def check_sender(request: sipherd.Request) -> None:
     """Accept in-dialog requests only from trunks and gateways."""
-    if request.check_source_address(TRUNKS) is None and not is_gateway(request):
+    if request.check_source_address(TRUNK_GROUP) is None and not is_gateway(request):
         request.reply(403, "Forbidden")
 
 
@@ -64,10 +64,10 @@ def note_ringing(request: sipherd.Request, reply: sipherd.Reply) -> None:
 
 async def relay_to_gateways(request: sipherd.Request) -> None:
     """Try the gateways in order until one accepts the call."""
-    number = request.uri.user if request.uri.scheme in ("sip", "sips") else EMERGENCY
+    number = request.uri.user if request.uri.scheme in ("sip", "sips") else EMERGENCY_NUMBER
     for gateway in GATEWAYS:
         result = await request.relay(f"sip:{number}@{gateway}", response_timeout=RESPONSE_TIMEOUT)
-        if result.status not in FAILOVER_ON or "rang" in request.values or request.cancelled:
+        if result.status not in FAILOVER_STATUSES or "rang" in request.values or request.cancelled:
             return
     request.reply(500, "All gateways are down")
 

@@ -13,7 +13,7 @@ from statistics import median
 from typing import Any, Final
 
 from loadtests.comparison.cases import ALL_CASES, E164_PREFIX
-from loadtests.comparison.deployment import Deployment, Services, SipherdDeployment
+from loadtests.comparison.deployment import Deployment, SharedServices, SipherdDeployment
 from loadtests.comparison.rounds import WARMUP_S, count_failures, require_success
 from loadtests.nodes.servers import DOMAIN
 from loadtests.nodes.setups.settings import SUBSCRIBER_PREFIX
@@ -21,7 +21,7 @@ from proxy.shm.history import EventKind, History, HistoryEvent
 from workers.tables.runtime_dir import HISTORY_FILE
 from workers.timekeeper.history import HISTORY_BYTES_PER_PHONE
 
-TRIAL_ROUNDS: Final = 4  # a trial lasts as long as this many rounds, to include deferred work
+ROUNDS_PER_TRIAL: Final = 4  # a trial lasts as long as this many rounds, to include deferred work
 MAX_TRIALS: Final = 7
 RATE_STEP_FACTOR: Final = 1.25  # between trials, until one rate has been sustained and one has not
 RATE_RESOLUTION_FACTOR: Final = 1.07  # the search ends when those two rates are this close
@@ -46,7 +46,7 @@ def find_sustained_rate(start_server: Callable[[], Deployment], seconds: float) 
             deployment.stop()
             deployment = start_server()
             deployment.run_load(WARMUP_S)
-        run = deployment.run_load(TRIAL_ROUNDS * seconds, "-r", rate, "-H", CALL_DURATION_S)
+        run = deployment.run_load(ROUNDS_PER_TRIAL * seconds, "-r", rate, "-H", CALL_DURATION_S)
         is_sustained = (
             not count_failures(run) and run["resent"] <= MAX_RETRANSMITTED_FRACTION * run["done"]
         )
@@ -95,7 +95,9 @@ def start_with_full_tables(phones: int, directory: Path, cleanup: ExitStack) -> 
     It gets one routing prefix per phone, one established call per two phones, and a full history.
     """
     row = replace(ALL_CASES["provider-carrier"], feature="lcr", phone_count=phones)
-    deployment = SipherdDeployment(row, Services(row, directory, cleanup), directory / str(phones))
+    deployment = SipherdDeployment(
+        row, SharedServices(row, directory, cleanup), directory / str(phones)
+    )
     deployment.title = f"{phones:,} phones"
     _write_full_history(deployment.directory / "var" / HISTORY_FILE, phones)
     deployment.start(cleanup)

@@ -24,7 +24,7 @@ class BenchmarkCase:
     feature: str  # a variant of the set-up, or ""
     load_mode: str  # of the load generator, or of `run_stream_benchmark`
     generator_options: GeneratorOptions
-    goal: float  # the highest acceptable ratio to Kamailio
+    max_cpu_ratio: float  # the highest acceptable ratio to Kamailio
     phone_count: int = PHONE_COUNT
 
     @property

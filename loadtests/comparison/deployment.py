@@ -25,7 +25,7 @@ from loadtests.nodes.pair import make_cluster_pair
 from loadtests.nodes.rtpengine import Rtpengine
 from loadtests.nodes.servers import (
     DOMAIN,
-    NO_LOAD_SHEDDING,
+    NO_LOAD_SHEDDING_TOML,
     PROJECT_ROOT,
     Kamailio,
     Server,
@@ -40,7 +40,7 @@ from loadtests.phones.streaming import run_stream_benchmark
 from workers.storage.setup import create_tables
 from workers.timekeeper.history import HISTORY_BYTES_PER_PHONE
 
-DEBIAN_SCRIPT: Final = Path("/etc/kamailio/kamailio.cfg")
+DEBIAN_KAMAILIO_SCRIPT: Final = Path("/etc/kamailio/kamailio.cfg")
 DIALOG_CAPACITY: Final = 100_000  # ended calls stay in the table for some seconds
 TRANSACTION_LIMIT_TOML: Final = "[limits]\ntransactions = 2_000_000\n"
 NO_KEEPALIVES_TOML: Final = "[nat]\nping = 0\n"  # their cost depends on the phones, not on the load
@@ -51,15 +51,15 @@ MINIMAL_SETTINGS: Final = {
 }
 
 
-class Services:
+class SharedServices:
     """The media relay, database or web service, and the gateway, that compared servers share."""
 
     def __init__(self, row: BenchmarkCase, directory: Path, cleanup: ExitStack) -> None:
         self.generator_port = free_port(2)
-        self.gateway = f"127.0.0.2:{self.generator_port + 1}"
-        self.relay = self.database = self.web_service = self.auth_settings = ""
+        self.gateway_address = f"127.0.0.2:{self.generator_port + 1}"
+        self.media_relay_address = self.database = self.web_service = self.auth_settings = ""
         if row.feature in ("media", "nat"):
-            self.relay = cleanup.enter_context(Rtpengine(directory)).address
+            self.media_relay_address = cleanup.enter_context(Rtpengine(directory)).address
         elif row.feature == "sql":
             self._start_database(row.phone_count, directory, cleanup)
         elif row.feature == "http":
@@ -73,7 +73,9 @@ class Services:
         cleanup.callback(server.stop)
         server.start()
         server.prepare_empty_database("routing")
-        rows = ",".join(f"('{NATIONAL_PREFIX}{n}', '{self.gateway}')" for n in range(number_count))
+        rows = ",".join(
+            f"('{NATIONAL_PREFIX}{n}', '{self.gateway_address}')" for n in range(number_count)
+        )
         server.sql(
             "CREATE TABLE numbers (number VARCHAR(32) PRIMARY KEY, gateway VARCHAR(64));"
             f"INSERT INTO numbers VALUES {rows};"
@@ -86,7 +88,7 @@ class Services:
     def _start_web_service(self, cleanup: ExitStack) -> None:
         port = free_port()
         program = Path(__file__).with_name("web_service.py")
-        process = subprocess.Popen([sys.executable, "-I", program, str(port), self.gateway])
+        process = subprocess.Popen([sys.executable, "-I", program, str(port), self.gateway_address])
         cleanup.callback(process.wait)
         cleanup.callback(process.kill)
         self.web_service = f"127.0.0.1:{port}"
@@ -104,7 +106,7 @@ class Deployment:
     # Seconds after the last request until all timers have fired and all state is freed.
     deferred_work_s = 0.0
 
-    def __init__(self, case: BenchmarkCase, services: Services, directory: Path) -> None:
+    def __init__(self, case: BenchmarkCase, services: SharedServices, directory: Path) -> None:
         self.case, self.services, self.directory = case, services, directory
         self.nodes: list[Server] = []
         directory.mkdir()
@@ -165,8 +167,8 @@ class Deployment:
 
     def _write_debian_script(self) -> Path:
         """Write Debian's kamailio.cfg with the changes that every installation needs."""
-        text = replace_once(DEBIAN_SCRIPT.read_text(), "^children=8$", "children=2")
-        text = text.replace("udp:127.0.0.1:2223", f"udp:{self.services.relay}")
+        text = replace_once(DEBIAN_KAMAILIO_SCRIPT.read_text(), "^children=8$", "children=2")
+        text = text.replace("udp:127.0.0.1:2223", f"udp:{self.services.media_relay_address}")
         defines = "#!define WITH_NAT\n#!define WITH_RTPENGINE\n" if self.case.feature else ""
         local = (
             f'#LISTEN#\nalias="{DOMAIN}"\nauto_aliases=no\ndisable_tcp=yes\nshm_force_alloc=yes\n'
@@ -188,7 +190,7 @@ class SipherdDeployment(Deployment):
         capacity = 2 * self.case.phone_count
         if self.case.feature == "cluster":
             directories = [self.directory / f"node-{number}" for number in (1, 2)]
-            sections = [self._settings(item) for item in directories]
+            sections = [self._build_settings_toml(item) for item in directories]
             nodes = [
                 *make_cluster_pair(self.directory, capacity, sections, ("dialogs", "profiles"))
             ]
@@ -200,7 +202,7 @@ class SipherdDeployment(Deployment):
             node = Sipherd(
                 self.directory,
                 capacity=capacity,
-                settings=self._settings(self.directory),
+                settings=self._build_settings_toml(self.directory),
                 streams=listen if port else None,
             )
             node.streams_port = port
@@ -215,7 +217,7 @@ class SipherdDeployment(Deployment):
             assert isinstance(node, Sipherd)
             wait_for(lambda node=node: "has everything" in str(node.ctl("cluster_status")))  # type: ignore[misc]
 
-    def _settings(self, directory: Path) -> str:
+    def _build_settings_toml(self, directory: Path) -> str:
         """Return the TOML sections that this benchmark case adds to the default test settings."""
         row, services = self.case, self.services
         if row.setup in ("plain", "minimal"):
@@ -233,21 +235,23 @@ class SipherdDeployment(Deployment):
             }[row.feature]  # fmt: skip
         sections += f'[storage]\nurls = ["sqlite:///{directory}/sipherd.db"]\n'
         if row.setup == "trunk":
-            return sections + settings.trunk_settings(services.gateway, DIALOG_CAPACITY)
+            return sections + settings.trunk_settings(services.gateway_address, DIALOG_CAPACITY)
         if row.feature == "media":
-            sections += f'[media]\nrtpengine = ["{services.relay}"]\n'
+            sections += f'[media]\nrtpengine = ["{services.media_relay_address}"]\n'
         if row.feature == "lcr":
             sections += '[gateways.lcr]\ntable = "dr_gateways"\nprobe = 0\n'
             sections += f"[control]\nhistory_bytes = {HISTORY_BYTES_PER_PHONE * row.phone_count}\n"
         auth = f"nonces = 2_000_000\ncache = {2 * row.phone_count}\n"
         return sections + settings.provider_settings(
-            services.gateway, DIALOG_CAPACITY + row.phone_count, auth
+            services.gateway_address, DIALOG_CAPACITY + row.phone_count, auth
         )
 
     def _write_policy_and_database(self, directory: Path) -> None:
         row, services = self.case, self.services
         if row.setup == "lookup":
-            policy = settings.lookup_policy(row.feature, services.web_service, services.gateway)
+            policy = settings.lookup_policy(
+                row.feature, services.web_service, services.gateway_address
+            )
         elif row.setup == "trunk":
             policy = settings.trunk_policy()
             accounts = [(1, ip, 32, f"pbx{n}") for n, ip in enumerate(PBX_ADDRESSES)]
@@ -266,7 +270,9 @@ class SipherdDeployment(Deployment):
         users = [(n, DOMAIN, md5(f"{n}:{DOMAIN}:{PASSWORD}".encode()).hexdigest()) for n in names]
         _insert_rows(directory, "subscriber (username, domain, ha1)", users)
         if self.case.feature == "lcr":
-            gateways = [(f"gw{n}", f"sip:{self.services.gateway};trunk={n}") for n in (1, 2)]
+            gateways = [
+                (f"gw{n}", f"sip:{self.services.gateway_address};trunk={n}") for n in (1, 2)
+            ]
             _insert_rows(directory, "dr_gateways (gwid, address)", gateways)
             rules = [("0", f"{E164_PREFIX}{number}", "gw1,gw2") for number in numbers]
             _insert_rows(directory, "dr_rules (groupid, prefix, gwlist)", rules)
@@ -285,7 +291,7 @@ class SipherdDeployment(Deployment):
         text = node.config_path.read_text()
         text = replace_once(text, r"^\[node\]$", f'[node]\nruntime_dir = "{node.runtime_dir}"')
         text = text.replace("\n[dialog]\n", f"\n[dialog]\ncapacity = {DIALOG_CAPACITY}\n")
-        node.config_path.write_text(text + TRANSACTION_LIMIT_TOML + NO_LOAD_SHEDDING)
+        node.config_path.write_text(text + TRANSACTION_LIMIT_TOML + NO_LOAD_SHEDDING_TOML)
         return node
 
 
@@ -313,8 +319,8 @@ class KamailioDeployment(Deployment):
                 "PEER": f"{peer.host}:{peer.port}",
                 "DIRECTORY": str(node.directory),
                 "PASSWORD": PASSWORD,
-                "GATEWAY": self.services.gateway,
-                "RELAY": self.services.relay,
+                "GATEWAY": self.services.gateway_address,
+                "RELAY": self.services.media_relay_address,
                 "DATABASE": self.services.database,
                 "WEB_SERVICE": self.services.web_service,
             }
@@ -327,7 +333,7 @@ class KamailioDeployment(Deployment):
         return [*nodes]
 
     def _write_lookup_tables(self, directory: Path) -> None:
-        north = f"sip:{self.services.gateway}"
+        north = f"sip:{self.services.gateway_address}"
         south = f"{north};trunk=2"
         sets = f"1 {north}\n1 {south}\n2 {south}\n3 sip:127.0.9.250\n"
         (directory / "gateways.list").write_text(sets)

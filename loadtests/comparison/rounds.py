@@ -18,7 +18,7 @@ from typing import Any, Final
 from loadtests.comparison.deployment import Deployment
 
 WARMUP_S: Final = 0.5
-IDLE_SAMPLES: Final = 3  # the lowest counts, so that late work is not taken for the idle load
+IDLE_SAMPLE_COUNT: Final = 3  # the lowest counts, so that late work is not taken for the idle load
 MAX_TIMEOUT_FRACTION: Final = 0.001  # share of operations
 
 
@@ -31,7 +31,7 @@ class CpuCostMeter:
     """Measures one server's CPU time during and between its rounds of load."""
 
     deployment: Deployment
-    runs: list[dict[str, Any]] = field(default_factory=list)  # the first is the warm-up
+    load_results: list[dict[str, Any]] = field(default_factory=list)  # the first is the warm-up
     deferred_cpu_us: float = 0.0  # per operation
     idle_cpu_fraction: float = 0.0  # of one core
 
@@ -53,7 +53,7 @@ class CpuCostMeter:
         if not deployment.case.uses_streams:  # that benchmark leaves out its own set-up
             require_success(deployment, run)
             run["server_cpu_us"] = 1e6 * cpu_s / run["done"]
-        self.runs.append(run)
+        self.load_results.append(run)
 
     def add_deferred_work(self) -> None:
         """Wait until the server is idle, record the CPU time used outside its load rounds, and stop
@@ -62,13 +62,15 @@ class CpuCostMeter:
         deployment = self.deployment
         if not deployment.case.uses_streams:
             time.sleep(max(0.0, self._last_run_at + deployment.deferred_work_s - time.monotonic()))
-            self.idle_cpu_fraction = min(self._sample_cpu_fraction() for _ in range(IDLE_SAMPLES))
+            self.idle_cpu_fraction = min(
+                self._sample_cpu_fraction() for _ in range(IDLE_SAMPLE_COUNT)
+            )
             ended_at, cpu_s = time.monotonic(), deployment.cpu_seconds()
             idle_cpu_s = self.idle_cpu_fraction * (
                 ended_at - self._started_at - self._seconds_under_load
             )
             deferred_s = cpu_s - self._cpu_at_start - self._cpu_seconds_under_load - idle_cpu_s
-            done = sum(run["done"] for run in self.runs)
+            done = sum(run["done"] for run in self.load_results)
             self.deferred_cpu_us = 1e6 * max(0.0, deferred_s) / done
             self._require_cdrs(done)
         deployment.stop()
@@ -94,7 +96,7 @@ class CpuCostMeter:
     @property
     def costs_us(self) -> list[float]:
         """The CPU time per operation of each round, including the deferred work."""
-        return [run["server_cpu_us"] + self.deferred_cpu_us for run in self.runs[1:]]
+        return [run["server_cpu_us"] + self.deferred_cpu_us for run in self.load_results[1:]]
 
     def summarize(self) -> dict[str, Any]:
         """Return the medians, the number of failed operations and the raw results."""
@@ -104,9 +106,9 @@ class CpuCostMeter:
             "us_range": [min(self.costs_us), max(self.costs_us)],
             "deferred_us": self.deferred_cpu_us,
             "idle_share": self.idle_cpu_fraction,
-            "per_second": median(run.get("per_second", 0) for run in self.runs[1:]),
-            "failed": sum(map(count_failures, self.runs)),
-            "runs": self.runs,
+            "per_second": median(run.get("per_second", 0) for run in self.load_results[1:]),
+            "failed": sum(map(count_failures, self.load_results)),
+            "runs": self.load_results,
         }
 
 

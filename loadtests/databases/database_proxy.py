@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from loadtests.machine.ports import free_port
 
 COM_QUERY = 3  # COM_QUERY, the first byte of a statement
-HEADER_BYTES = 4  # packet header: length and sequence number
+MYSQL_HEADER_BYTES = 4  # packet header: length and sequence number
 START_TIMEOUT_S = 10.0
 LINK_DOWN_POLL_INTERVAL_S = 0.05
 
@@ -219,7 +219,7 @@ def build_mysql_packet(sequence_number: int, payload: bytes) -> bytes:
 
 async def read_mysql_packet(reader: asyncio.StreamReader) -> tuple[int, bytes]:
     """Read the next MySQL packet and return its sequence number and payload."""
-    head = await reader.readexactly(HEADER_BYTES)
+    head = await reader.readexactly(MYSQL_HEADER_BYTES)
     return head[3], await reader.readexactly(int.from_bytes(head[:3], "little"))
 
 

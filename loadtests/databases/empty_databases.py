@@ -12,7 +12,7 @@ from loadtests.databases.mariadb import MariaDb
 from loadtests.databases.postgresql import PostgreSql
 from workers.storage.setup import create_tables
 
-SERVERS: Final = {"mariadb": MariaDb, "postgresql": PostgreSql}
+SERVER_CLASS_BY_KIND: Final = {"mariadb": MariaDb, "postgresql": PostgreSql}
 
 
 @contextmanager
@@ -27,7 +27,7 @@ def empty_databases(kind: str, directory: Path) -> Iterator[Callable[[str], str]
         yield create_file
         return
     with tempfile.TemporaryDirectory(prefix="sipherd-sql-") as data:
-        server = SERVERS[kind](Path(data))
+        server = SERVER_CLASS_BY_KIND[kind](Path(data))
         try:
             server.start()
             yield server.prepare_empty_database

@@ -79,7 +79,7 @@ class MariaDb(SqlServer):
             stderr=log,
         )
 
-    def _seems_ready(self) -> bool:
+    def _passes_quick_ready_check(self) -> bool:
         with socket.socket(socket.AF_UNIX) as probe:
             return probe.connect_ex(str(self.socket)) == 0
 

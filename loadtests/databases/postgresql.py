@@ -71,7 +71,7 @@ class PostgreSql(SqlServer):
             **self.os_account,
         )
 
-    def _seems_ready(self) -> bool:
+    def _passes_quick_ready_check(self) -> bool:
         """Check postmaster.pid as pg_ctl does, ignoring a stale file from a killed server."""
         assert self.process is not None
         with suppress(FileNotFoundError):

@@ -15,7 +15,7 @@ from loadtests.databases.server_process import DatabaseServerProcess
 from loadtests.databases.sql_server import PASSWORD
 from loadtests.machine.ports import free_port
 from proxy.registrar.binding import Binding, decode
-from proxy.registrar.layout import REMOVED
+from proxy.registrar.layout import TOMBSTONE_FLAG
 from workers.storage.documents import decode_location_document
 
 START_TIMEOUT_S = 60.0
@@ -90,7 +90,7 @@ class RedisServer(DatabaseServerProcess):
         """Return the highest CSeq of each user that has a binding."""
         found: dict[str, int] = {}
         for user, binding in self.iter_stored_bindings():
-            if not binding.flags & REMOVED:
+            if not binding.flags & TOMBSTONE_FLAG:
                 found[user] = max(found.get(user, 0), binding.cseq)
         return found
 

@@ -35,7 +35,7 @@ class SqlServer(DatabaseServerProcess):
         with (self.directory / "log").open("ab") as log:
             self.process = self._launch(log)
         deadline = time.monotonic() + self.start_timeout_s
-        while not (self._seems_ready() and self._accepts_queries()):
+        while not (self._passes_quick_ready_check() and self._accepts_queries()):
             if self.process.poll() is not None or time.monotonic() > deadline:
                 raise RuntimeError((self.directory / "log").read_text()[-2_000:])
             time.sleep(0.05)
@@ -44,7 +44,7 @@ class SqlServer(DatabaseServerProcess):
     def _launch(self, log: IO[bytes]) -> subprocess.Popen[bytes]:
         raise NotImplementedError
 
-    def _seems_ready(self) -> bool:
+    def _passes_quick_ready_check(self) -> bool:
         """Return True if a cheap check suggests that the server is ready for a test query."""
         return True
 

@@ -35,12 +35,12 @@ class SubscriberDatabase:
 
 @contextmanager
 def run_subscriber_database(
-    count: int, disk_mib: int = 0, idle_s: float = 0.0
+    count: int, disk_mib: int = 0, idle_timeout_s: float = 0.0
 ) -> Iterator[SubscriberDatabase]:
     """Run a database with callers u0, u1, … and callees b0, b1, …, all with `PASSWORD`.
 
-    `disk_mib` limits the size of the database's disk, if the process may mount. With `idle_s`, a
-    proxy closes connections that are idle for that long.
+    `disk_mib` limits the size of the database's disk, if the process may mount. With
+    `idle_timeout_s`, a proxy closes connections that are idle for that long.
     """
     from workers.storage.setup import create_tables
 
@@ -49,7 +49,7 @@ def run_subscriber_database(
         if disk_mib and may_mount():
             stack.enter_context(small_disk(Path(directory), disk_mib))
         database = MariaDb(Path(directory))
-        database.idle_timeout_s = idle_s
+        database.idle_timeout_s = idle_timeout_s
         try:
             database.start()
             url = database.url("sipherd")
@@ -60,10 +60,12 @@ def run_subscriber_database(
             database.stop()
 
 
-def insert_users(database: MariaDb, count: int, name: str = "sipherd") -> None:
+def insert_users(database: MariaDb, count: int, database_name: str = "sipherd") -> None:
     """Insert the test users into the `subscriber` table."""
     rows = ",".join(f"('{user}', '{DOMAIN}', '{ha1}')" for user, ha1 in iter_users_with_ha1(count))
-    database.sql(f"INSERT INTO {name}.subscriber (username, domain, ha1_sha256) VALUES {rows}")
+    database.sql(
+        f"INSERT INTO {database_name}.subscriber (username, domain, ha1_sha256) VALUES {rows}"
+    )
 
 
 def iter_users_with_ha1(count: int, prefixes: str = "ub") -> Iterator[tuple[str, str]]:

@@ -99,7 +99,7 @@ class SyscallFaultInjector:
             *bytes(len(ERRNO_BY_SYSCALL) + 2),
         )
 
-    def target_pids(self, pid_range: PidRange) -> None:
+    def set_target_pids(self, pid_range: PidRange) -> None:
         """Set the range of PIDs of the processes whose system calls are made to fail."""
         _PID_RANGE.pack_into(self._control_mmap, 0, *pid_range)
 
@@ -123,7 +123,7 @@ class SyscallFaultInjector:
         return int(_FAULT_STRUCT.unpack_from(self._control_mmap, _PID_RANGE.size)[4])
 
 
-def target_pids(path: str, pid_range: PidRange) -> None:
+def write_target_pids(path: str, pid_range: PidRange) -> None:
     """Select the range of PIDs to which the faults in a control file apply."""
     file = os.open(path, os.O_RDWR)
     try:

@@ -54,28 +54,28 @@ class SimulatedHost:
     def __init__(
         self, network: NamespaceNetwork, node_number: int, directory: Path, services: str
     ) -> None:
-        self.network, self.node_number, self.disk = (
+        self.network, self.node_number, self.disk_dir = (
             network,
             node_number,
             directory / f"node{node_number}",
         )
         self.process: subprocess.Popen[bytes] | None = None
-        self.disk.mkdir()
+        self.disk_dir.mkdir()
         names = [f"{node_static_address(node)} node{node}" for node in network.nodes]
-        (self.disk / "hosts").write_text("\n".join(["127.0.0.1 localhost", *names, ""]))
-        (self.disk / "services").write_text(services)
+        (self.disk_dir / "hosts").write_text("\n".join(["127.0.0.1 localhost", *names, ""]))
+        (self.disk_dir / "services").write_text(services)
         boot = BOOT_SCRIPT.replace("{folders}", " ".join(PRIVATE_DIRECTORIES))
-        (self.disk / "boot").write_text(boot)
+        (self.disk_dir / "boot").write_text(boot)
 
     def start(self) -> None:
         """Boot the host and wait until its services have been started."""
-        up = self.disk / "up"
+        up = self.disk_dir / "up"
         up.unlink(missing_ok=True)
         spaces = ["--pid", "--mount", "--uts", "--ipc", "--propagation", "private"]
         agents = PROJECT_ROOT / "conf" / "failover" / "ocf"
-        script = ["bash", self.disk / "boot", self.disk, f"node{self.node_number}", agents]
+        script = ["bash", self.disk_dir / "boot", self.disk_dir, f"node{self.node_number}", agents]
         command = ["unshare", "--fork", "--kill-child", *spaces, *map(str, script)]
-        with (self.disk / "console").open("ab") as console:
+        with (self.disk_dir / "console").open("ab") as console:
             self.process = subprocess.Popen(
                 self.network.command_in_namespace(self.node_number, command),
                 stdin=subprocess.DEVNULL,
@@ -85,7 +85,7 @@ class SimulatedHost:
         deadline = time.monotonic() + 60
         while not up.exists():
             if self.process.poll() is not None or time.monotonic() > deadline:
-                raise ServerFailed((self.disk / "console").read_text()[-2_000:])
+                raise ServerFailed((self.disk_dir / "console").read_text()[-2_000:])
             time.sleep(0.05)
 
     def run(self, *words: str, check: bool = False) -> str:

@@ -55,7 +55,7 @@ class LossyNodeLinks(NamespaceNetwork):
     def __init__(self, nodes: int, seed: int) -> None:
         super().__init__(nodes)
         self.directions = list(itertools.permutations(self.nodes, 2))
-        self.quality: dict[LinkDirection, LinkQuality] = dict.fromkeys(
+        self.quality_by_direction: dict[LinkDirection, LinkQuality] = dict.fromkeys(
             self.directions, PERFECT_LINK
         )
         self.forwarded_packets = self.dropped_packets = 0
@@ -64,30 +64,30 @@ class LossyNodeLinks(NamespaceNetwork):
         self._delayed_packets: list[tuple[float, int, int, bytes]] = []
         self._packet_sequence = itertools.count()
         self._stop_event = threading.Event()
-        self._forwarder = threading.Thread(target=self._forward_packets, name="links")
+        self._forwarding_thread = threading.Thread(target=self._forward_packets, name="links")
 
     def __enter__(self) -> Self:
         super().__enter__()
         try:
             for node in self.nodes:
-                self._tun_fd_by_node[node] = self._open(node)
+                self._tun_fd_by_node[node] = self._open_tun_device(node)
         except OSError as error:
             self._close()
             raise NamespacesNotPermitted(f"no TUN devices here: {error.strerror}") from None
-        self._forwarder.start()
+        self._forwarding_thread.start()
         return self
 
     def __exit__(self, *_: object) -> None:
         self._stop_event.set()
-        self._forwarder.join()
+        self._forwarding_thread.join()
         self._close()
 
     def _close(self) -> None:
         for device in self._tun_fd_by_node.values():
             os.close(device)
-        self._remove()
+        self._remove_namespaces()
 
-    def _open(self, node: int) -> int:
+    def _open_tun_device(self, node: int) -> int:
         with self.in_namespace(node):
             device = os.open(Path("/dev/net/tun"), os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
             ifreq = struct.pack("16sH22x", TUN_DEVICE_NAME.encode(), IFF_TUN | IFF_NO_PI)
@@ -100,15 +100,19 @@ class LossyNodeLinks(NamespaceNetwork):
 
     def set_quality_of_all_links(self, quality: LinkQuality) -> None:
         """Set the quality of all links in both directions."""
-        self.quality = dict.fromkeys(self.directions, quality)
+        self.quality_by_direction = dict.fromkeys(self.directions, quality)
 
     def set_quality_between_nodes(self, node_a: int, node_b: int, quality: LinkQuality) -> None:
         """Set the quality of both directions between two nodes."""
-        self.quality = {**self.quality, (node_a, node_b): quality, (node_b, node_a): quality}
+        self.quality_by_direction = {
+            **self.quality_by_direction,
+            (node_a, node_b): quality,
+            (node_b, node_a): quality,
+        }
 
     def set_one_way_quality(self, source: int, target: int, quality: LinkQuality) -> None:
         """Set the quality of one direction between two nodes."""
-        self.quality = {**self.quality, (source, target): quality}
+        self.quality_by_direction = {**self.quality_by_direction, (source, target): quality}
 
     # -- packet forwarding -------------------------------------------------------------------------
 
@@ -119,7 +123,7 @@ class LossyNodeLinks(NamespaceNetwork):
         for device in source_of:
             poller.register(device, select.POLLIN)
         while not self._stop_event.is_set():
-            for device, _ in poller.poll(self._wait_ms()):
+            for device, _ in poller.poll(self._poll_timeout_ms()):
                 with suppress(OSError):
                     while packet := os.read(device, MAX_PACKET_BYTES):
                         target = target_of.get(packet[IPV4_DESTINATION_SLICE])
@@ -129,13 +133,13 @@ class LossyNodeLinks(NamespaceNetwork):
                 _, _, target, packet = heapq.heappop(self._delayed_packets)
                 self._deliver(target, packet)
 
-    def _wait_ms(self) -> int:
+    def _poll_timeout_ms(self) -> int:
         if not self._delayed_packets:
             return int(POLL_INTERVAL_S * 1_000)
         return max(0, min(int((self._delayed_packets[0][0] - time.monotonic()) * 1_000), 50))
 
     def _on_packet(self, direction: LinkDirection, packet: bytes) -> None:
-        quality = self.quality.get(direction, CUT_LINK)
+        quality = self.quality_by_direction.get(direction, CUT_LINK)
         if self._random.random() < quality.loss_fraction:
             self.dropped_packets += 1
         elif quality.delay_ms:

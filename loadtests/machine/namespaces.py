@@ -39,20 +39,20 @@ class NamespaceNetwork:
     """Context manager that creates one network namespace for the phones and one per node."""
 
     def __init__(self, nodes: int = 2) -> None:
-        self.prefix = f"sipherd{os.getpid()}"
+        self.namespace_prefix = f"sipherd{os.getpid()}"
         self.nodes = range(1, nodes + 1)
         self.virtual_ip_holder = 0  # the node that holds the virtual IP
 
     def namespace_name(self, namespace: int | str) -> str:
         """Return the namespace name of a node or of the phones."""
-        return f"{self.prefix}-{namespace}"
+        return f"{self.namespace_prefix}-{namespace}"
 
     def __enter__(self) -> Self:
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # so that cleanup runs
         try:
-            self._build()
+            self._create_namespaces()
         except subprocess.CalledProcessError as error:
-            self._remove()
+            self._remove_namespaces()
             raise NamespacesNotPermitted(
                 f"no network namespaces here: {error.stderr.strip()}"
             ) from None
@@ -63,9 +63,9 @@ class NamespaceNetwork:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._remove()
+        self._remove_namespaces()
 
-    def _build(self) -> None:
+    def _create_namespaces(self) -> None:
         for namespace in (PHONES_NAMESPACE, *self.nodes):
             run_ip_command("netns", "add", self.namespace_name(namespace))
             self.run_ip_command(namespace, "link", "set", "lo", "up")
@@ -82,7 +82,7 @@ class NamespaceNetwork:
             )
             self.run_ip_command(node, "link", "set", "eth0", "up")
 
-    def _remove(self) -> None:
+    def _remove_namespaces(self) -> None:
         for namespace in (PHONES_NAMESPACE, *self.nodes):
             with suppress(subprocess.CalledProcessError, FileNotFoundError):
                 run_ip_command("netns", "del", self.namespace_name(namespace))

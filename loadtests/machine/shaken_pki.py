@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 TN_AUTH_LIST = x509.ObjectIdentifier("1.3.6.1.5.5.7.1.26")
-SHAKEN_POLICY = x509.ObjectIdentifier("2.16.840.1.114569.1.1.1")
+SHAKEN_POLICY_OID = x509.ObjectIdentifier("2.16.840.1.114569.1.1.1")
 ORIGID = "123e4567-e89b-42d3-a456-426614174000"
 
 
@@ -63,7 +63,7 @@ def encode_provider_code(code: str) -> x509.UnrecognizedExtension:
     return x509.UnrecognizedExtension(TN_AUTH_LIST, der)
 
 
-def key_usage(signs_certificates: bool) -> x509.KeyUsage:
+def build_key_usage(signs_certificates: bool) -> x509.KeyUsage:
     """Return the X.509 KeyUsage extension for a CA or for a PASSporT signer."""
     unused = (False,) * 4
     return x509.KeyUsage(not signs_certificates, *unused, *(signs_certificates,) * 2, False, False)
@@ -99,7 +99,7 @@ def issue_ca_certificate(
 ) -> CertificateWithKey:
     """Issue a root or an intermediate certificate."""
     return issue_certificate(
-        name, issuer, x509.BasicConstraints(True, None), key_usage(True), **options
+        name, issuer, x509.BasicConstraints(True, None), build_key_usage(True), **options
     )
 
 
@@ -107,14 +107,14 @@ def issue_signer_certificate(
     code: str, issuer: CertificateWithKey, **options: Any
 ) -> CertificateWithKey:
     """Issue a service provider's certificate."""
-    policies = x509.CertificatePolicies([x509.PolicyInformation(SHAKEN_POLICY, None)])
-    extensions = (x509.BasicConstraints(False, None), key_usage(False), policies)
+    policies = x509.CertificatePolicies([x509.PolicyInformation(SHAKEN_POLICY_OID, None)])
+    extensions = (x509.BasicConstraints(False, None), build_key_usage(False), policies)
     return issue_certificate(
         f"SHAKEN {code}", issuer, *extensions, encode_provider_code(code), **options
     )
 
 
-def revocation_list(
+def build_revocation_list(
     issuer: CertificateWithKey,
     *revoked: CertificateWithKey,
     days: float = 1,
@@ -135,7 +135,7 @@ def revocation_list(
 
 
 class _RepositoryHandler(BaseHTTPRequestHandler):
-    server: Repository
+    server: CertificateRepository
 
     def do_GET(self) -> None:
         self.server.requests.append((self.headers["Host"], self.path))
@@ -154,7 +154,7 @@ class _RepositoryHandler(BaseHTTPRequestHandler):
         pass
 
 
-class Repository(ThreadingHTTPServer):
+class CertificateRepository(ThreadingHTTPServer):
     """A web server on 127.0.0.1; `files` maps each path to a body, or to a redirect as str."""
 
     def __init__(self, tls: ssl.SSLContext | None = None) -> None:

@@ -60,14 +60,16 @@ class ApiEffectsScenario:
 
     def __init__(self, api: ApiClient, nodes: Sequence[Address]) -> None:
         self.api, self.nodes = api, nodes
-        self.peer_delays: list[float] = []  # seconds from each response to its effect on a peer
-        self._stack = ExitStack()
+        self.peer_delays_s: list[float] = []  # seconds from each response to its effect on a peer
+        self._exit_stack = ExitStack()
         names = ("caller", "alice", "bob", "north", "south")
-        self.phones = {name: self._stack.enter_context(Phone(name, nodes[0])) for name in names}
+        self.phones = {
+            name: self._exit_stack.enter_context(Phone(name, nodes[0])) for name in names
+        }
 
     def run(self) -> None:
         """Run all steps; raise AssertionError if one has no effect."""
-        with self._stack:
+        with self._exit_stack:
             self._check_users()
             self._check_domains()
             self._check_addresses()
@@ -76,50 +78,51 @@ class ApiEffectsScenario:
             self._check_deleted_user()
 
     def _check_users(self) -> None:
-        self._expect(False, self._can_register, ALICE, "first")  # caches "no such user"
+        # caches "no such user"
+        self._expect_on_all_nodes(False, self._can_register, ALICE, "first")
         self.api.expect(201, "PUT", f"users/{ALICE}", {"password": "first"})
-        self._expect(True, self._can_register, ALICE, "first")
+        self._expect_on_all_nodes(True, self._can_register, ALICE, "first")
         self.api.expect(200, "PUT", f"users/{ALICE}", {"password": "second"})
-        self._expect(False, self._can_register, ALICE, "first")
-        self._expect(True, self._can_register, ALICE, "second")
+        self._expect_on_all_nodes(False, self._can_register, ALICE, "first")
+        self._expect_on_all_nodes(True, self._can_register, ALICE, "second")
         self.api.expect(200, "PUT", f"users/{ALICE}", {})
-        self._expect(True, self._can_register, ALICE, "second")
+        self._expect_on_all_nodes(True, self._can_register, ALICE, "second")
         ha1 = hashlib.md5(b"alice:example.com:third").hexdigest()
         users = [{"id": ALICE, "ha1": ha1}, {"id": "bob@example.com", "password": "bob's"}]
         self.api.expect(200, "PATCH", "users", {"put": users})
-        self._expect(False, self._can_register, ALICE, "second")
-        self._expect(True, self._can_register, ALICE, "third")
-        self._expect(True, self._can_register, "bob@example.com", "bob's")
+        self._expect_on_all_nodes(False, self._can_register, ALICE, "second")
+        self._expect_on_all_nodes(True, self._can_register, ALICE, "third")
+        self._expect_on_all_nodes(True, self._can_register, "bob@example.com", "bob's")
 
     def _check_domains(self) -> None:
         self.api.expect(201, "PUT", "users/bob@example.net", {"password": "tenant"})
-        self._expect(421, self._register, "bob@example.net", "tenant")
+        self._expect_on_all_nodes(421, self._register, "bob@example.net", "tenant")
         self.api.expect(201, "PUT", "domains/example.net", {})
-        self._expect(200, self._register, "bob@example.net", "tenant")
+        self._expect_on_all_nodes(200, self._register, "bob@example.net", "tenant")
         self.api.expect(204, "DELETE", "domains/example.net")
-        self._expect(421, self._register, "bob@example.net", "tenant")
+        self._expect_on_all_nodes(421, self._register, "bob@example.net", "tenant")
 
     def _check_addresses(self) -> None:
-        self._expect("403", self._call, "nobody")
+        self._expect_on_all_nodes("403", self._call, "nobody")
         self.api.expect(201, "PUT", "addresses/7", {"addresses": [{"ip": "127.0.0.0/8"}]})
-        self._expect("404", self._call, "nobody")
+        self._expect_on_all_nodes("404", self._call, "nobody")
         self.api.expect(204, "DELETE", "addresses/7")
-        self._expect("403", self._call, "nobody")
+        self._expect_on_all_nodes("403", self._call, "nobody")
         group = {"id": "7", "addresses": [{"ip": "127.0.0.1"}]}
         self.api.expect(200, "PATCH", "addresses", {"put": [group]})
-        self._expect("404", self._call, "nobody")
+        self._expect_on_all_nodes("404", self._call, "nobody")
 
     def _check_aliases(self) -> None:
         path = f"aliases/{DID}@example.com"
-        self._expect("404", self._call, DID)
+        self._expect_on_all_nodes("404", self._call, DID)
         self.api.expect(201, "PUT", path, {"user": "bob@example.com"})
-        self._expect("bob got bob", self._call, DID)
+        self._expect_on_all_nodes("bob got bob", self._call, DID)
         self.api.expect(204, "DELETE", path)
-        self._expect("404", self._call, DID)
+        self._expect_on_all_nodes("404", self._call, DID)
         self.api.expect(201, "PUT", path, {"user": "bob@example.com"})
-        self._expect("bob got bob", self._call, DID)
+        self._expect_on_all_nodes("bob got bob", self._call, DID)
         self.api.expect(200, "PUT", path, {"user": ALICE})
-        self._expect("alice got alice", self._call, DID)
+        self._expect_on_all_nodes("alice got alice", self._call, DID)
 
     def _check_routes(self) -> None:
         north, south = (f"sip:{self.phones[name].address}" for name in ("north", "south"))
@@ -127,29 +130,31 @@ class ApiEffectsScenario:
         self.api.expect(200, "PATCH", "gateways", {"put": gateways})
         rule = {"gateways": [{"name": "north"}, {"name": "south"}]}
         self.api.expect(201, "PUT", "routes/0/49", {"rules": [rule]})
-        self._expect("north got 4930123", self._call, "4930123")
+        self._expect_on_all_nodes("north got 4930123", self._call, "4930123")
         self.api.expect(200, "PUT", "gateways/north", {"address": north, "strip": 2, "prefix": "0"})
-        self._expect("north got 030123", self._call, "4930123")
+        self._expect_on_all_nodes("north got 030123", self._call, "4930123")
         self.api.expect(200, "PUT", "gateways/north", {"address": north, "enabled": False})
-        self._expect("south got 4930123", self._call, "4930123")
+        self._expect_on_all_nodes("south got 4930123", self._call, "4930123")
         self.api.expect(409, "DELETE", "gateways/north")
         self.api.expect(204, "DELETE", "routes/0/49")
-        self._expect("404", self._call, "4930123")
+        self._expect_on_all_nodes("404", self._call, "4930123")
         self.api.expect(204, "DELETE", "gateways/north")
 
     def _check_deleted_user(self) -> None:
         self.api.expect(201, "PUT", "domains/example.net", {})
-        self._expect("bob got bob", self._call, "sip:bob@example.net")
+        self._expect_on_all_nodes("bob got bob", self._call, "sip:bob@example.net")
         self.api.expect(204, "DELETE", "users/bob@example.net")
-        self._expect("404", self._call, "sip:bob@example.net")
-        self._expect("bob got bob", self._call, "bob")
-        self._expect("alice got alice", self._call, "alice")
+        self._expect_on_all_nodes("404", self._call, "sip:bob@example.net")
+        self._expect_on_all_nodes("bob got bob", self._call, "bob")
+        self._expect_on_all_nodes("alice got alice", self._call, "alice")
         self.api.expect(204, "DELETE", f"users/{ALICE}")
-        self._expect(False, self._can_register, ALICE, "third")
-        self._expect("404", self._call, "alice")
-        self._expect("404", self._call, DID)
+        self._expect_on_all_nodes(False, self._can_register, ALICE, "third")
+        self._expect_on_all_nodes("404", self._call, "alice")
+        self._expect_on_all_nodes("404", self._call, DID)
 
-    def _expect(self, expected: object, probe: Callable[..., object], *values: str) -> None:
+    def _expect_on_all_nodes(
+        self, expected: object, probe: Callable[..., object], *values: str
+    ) -> None:
         started = time.monotonic()
         first, *peers = self.nodes
         found = probe(first, *values)
@@ -162,7 +167,7 @@ class ApiEffectsScenario:
                 values,
                 expected,
             )
-            self.peer_delays.append(time.monotonic() - started)
+            self.peer_delays_s.append(time.monotonic() - started)
 
     def _can_register(self, node: Address, aor: str, password: str) -> bool:
         status = self._register(node, aor, password)

@@ -44,8 +44,8 @@ from workers.udp import event_loop, process
 # a small table, because a real server scans it once for thousands of calls
 DIALOG_CAPACITY: Final = 256
 AUTH_SETTINGS: Final = "cache_ttl = 86_400\nstale_seconds = 86_400\n"  # outlasts all waves
-UNUSED_CARRIER: Final = "127.0.9.251:5060"  # for calls to phones
-WORKER_ROW, TIMEKEEPER_ROW = 1, 2  # in the process table
+UNUSED_CARRIER_ADDRESS: Final = "127.0.9.251:5060"  # for calls to phones
+WORKER_PROCESS_ROW, TIMEKEEPER_PROCESS_ROW = 1, 2  # in the process table
 
 
 class CallKind(NamedTuple):
@@ -111,9 +111,9 @@ class NodeBenchmark(WorkerBenchmark):
             "revision_board": ConfigRevisionBoard(),
             "policy_bytecode": compile_script(config.routing.script),
         }
-        self.child = ChildProcessContext(lambda: None, process_row=WORKER_ROW, **shared)
+        self.child = ChildProcessContext(lambda: None, process_row=WORKER_PROCESS_ROW, **shared)
         self.udp = process.UdpWorker(self.child)
-        timekeeper = ChildProcessContext(lambda: None, process_row=TIMEKEEPER_ROW, **shared)
+        timekeeper = ChildProcessContext(lambda: None, process_row=TIMEKEEPER_PROCESS_ROW, **shared)
         self.history = EventHistoryWriter(timekeeper)
         self.dialogs = DialogMaintenance(timekeeper, self.history)
         self.udp.loop.sockets_being_read = self.udp.loop.sockets
@@ -123,7 +123,7 @@ class NodeBenchmark(WorkerBenchmark):
         if self.kind.setup == "provider":
             policy = settings.provider_policy(self.kind.policy_statement)
             carrier = (
-                UNUSED_CARRIER
+                UNUSED_CARRIER_ADDRESS
                 if self.kind.dialled_prefix == SUBSCRIBER_PREFIX
                 else self.callee_hostport
             )
@@ -187,7 +187,7 @@ class NodeBenchmark(WorkerBenchmark):
         """Send a batch of INVITEs, respond to digest challenges, and return what the callee
         receives.
         """
-        invites = [self._invite(f"{batch_number}.{i}", 1) for i in range(self.batch_size)]
+        invites = [self._build_invite(f"{batch_number}.{i}", 1) for i in range(self.batch_size)]
         challenges, arrived = self.exchange_datagrams(invites, self.phone)
         if self.kind.setup != "provider":
             return arrived
@@ -198,7 +198,10 @@ class NodeBenchmark(WorkerBenchmark):
             to = counted_worker.header_value(challenge, "To")
             ack = self.build_request("ACK", uri, call, to, user=user)
             line = credentials(parse(challenge.encode()), "INVITE", uri, user, PASSWORD)
-            again += [ack.replace("z9hG4bKA", "z9hG4bKI"), self._invite(call, 2, line + "\r\n")]
+            again += [
+                ack.replace("z9hG4bKA", "z9hG4bKI"),
+                self._build_invite(call, 2, line + "\r\n"),
+            ]
         return self.exchange_datagrams(again, self.phone)[1]
 
     def _request_uri_and_caller(self, call: str) -> tuple[str, str]:
@@ -210,7 +213,7 @@ class NodeBenchmark(WorkerBenchmark):
         caller = f"{SUBSCRIBER_PREFIX}{self.batch_size + index}"
         return f"sip:{self.kind.dialled_prefix}{index}@example.com", caller
 
-    def _invite(self, call: str, cseq: int, authorization: str = "") -> str:
+    def _build_invite(self, call: str, cseq: int, authorization: str = "") -> str:
         uri, user = self._request_uri_and_caller(call)
         headers = (
             f"Contact: <sip:{user}@{self.caller_hostport}>\r\n"
@@ -229,7 +232,7 @@ class NodeBenchmark(WorkerBenchmark):
             super().run_counted_iteration()
         while self._respond_to_rtpengine():
             self.counter.send_client_request(ValgrindCounter.TOGGLE)
-            for fd in self.udp.media_relay_sockets.by_descriptor:
+            for fd in self.udp.media_relay_sockets.socket_by_fd:
                 self.udp.on_socket_event(fd, select.EPOLLIN)
             self.loop.run_iteration()
             self.counter.send_client_request(ValgrindCounter.TOGGLE)

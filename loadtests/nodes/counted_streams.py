@@ -51,8 +51,8 @@ LARGE_LIMIT: Final = 1 << 20
 class LoopDrivingSocket:
     """A phone's socket that runs the server's event loops while there is nothing to read."""
 
-    def __init__(self, sock: socket.socket, tick: Any) -> None:
-        self.sock, self.tick = sock, tick
+    def __init__(self, sock: socket.socket, run_event_loops_once: Any) -> None:
+        self.sock, self.run_event_loops_once = sock, run_event_loops_once
         self.sendall, self.close = sock.sendall, sock.close
 
     def recv(self, max_bytes: int) -> bytes:
@@ -62,7 +62,7 @@ class LoopDrivingSocket:
             try:
                 return self.sock.recv(max_bytes)
             except (BlockingIOError, ssl.SSLWantReadError):
-                self.tick()
+                self.run_event_loops_once()
             finally:
                 self.sock.setblocking(True)
 
@@ -73,7 +73,7 @@ class StreamBenchmark(WorkerBenchmark):
     def __init__(self, directory: Path, transport: int, batch_size: int) -> None:
         super().__init__(directory, "register", batch_size)
         self.transport = transport
-        self.context = insecure_tls_context() if transport == TLS else None
+        self.tls_context = insecure_tls_context() if transport == TLS else None
         sock = open_listening_socket(transport, Endpoint("127.0.0.1", 0))
         self.port = sock.getsockname()[1]
         endpoint = Endpoint("127.0.0.1", self.port)
@@ -86,7 +86,7 @@ class StreamBenchmark(WorkerBenchmark):
         )
         worker.flows = FlowTables([flows])
         streams: Any = SimpleNamespace(flow_tables=worker.flows, mailboxes=[self.mailbox])
-        self.loop.streams = StreamSender(streams)
+        self.loop.stream_sender = StreamSender(streams)
         self.streams = self._create_streams_loop(directory, flows)
         self.streams.set_accepting(True)
         self.streams.poller.register(self.mailbox.eventfd, select.EPOLLIN)
@@ -100,7 +100,7 @@ class StreamBenchmark(WorkerBenchmark):
         tables = SimpleNamespace(
             worker_table=None,
             inboxes=[self.loop.inbox],
-            shards=self.loop.dispatcher.shards,
+            shards=self.loop.dispatcher.shard_table,
             process_table=SimpleNamespace(counters=lambda slot: counters),
         )
         child: Any = SimpleNamespace(
@@ -133,7 +133,7 @@ class StreamBenchmark(WorkerBenchmark):
         super().advance_clocks(seconds)
         event_loop.time = worker_loop.time  # type: ignore[attr-defined]
 
-    def tick(self) -> None:
+    def run_event_loops_once(self) -> None:
         """Run one counted iteration of each event loop."""
         self.counter.send_client_request(ValgrindCounter.TOGGLE)
         self.streams.run_iteration(self.streams.wait_for_events(0.0))
@@ -150,23 +150,23 @@ class StreamBenchmark(WorkerBenchmark):
                 plain = socket.create_connection(("127.0.0.1", self.port))
                 plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 sock = plain
-                if self.context is not None:
-                    sock = self.context.wrap_socket(plain, do_handshake_on_connect=False)
+                if self.tls_context is not None:
+                    sock = self.tls_context.wrap_socket(plain, do_handshake_on_connect=False)
                     sock.setblocking(False)
                     while True:
                         try:
                             sock.do_handshake()
                             break
                         except ssl.SSLWantReadError:
-                            benchmark.tick()
+                            benchmark.run_event_loops_once()
                     sock.setblocking(True)
-                benchmark.tick()
-                self.sock: Any = LoopDrivingSocket(sock, benchmark.tick)
+                benchmark.run_event_loops_once()
+                self.sock: Any = LoopDrivingSocket(sock, benchmark.run_event_loops_once)
                 self.address = "{}:{}".format(*sock.getsockname())
                 kind = self.transport.lower()
                 self.contact = f"<sip:{self.user}@{self.address};transport={kind}>"
 
-        return Telephone(self.port, self.context)
+        return Telephone(self.port, self.tls_context)
 
     def close(self) -> None:
         """Close all sockets."""
@@ -189,7 +189,7 @@ def run_batches(benchmark: StreamBenchmark, mode: str, batch_count: int) -> None
         OPERATION_BY_MODE[mode](phones)
         for _ in range(3):  # same as in `WorkerBenchmark.run_call_batch`
             benchmark.advance_clocks(STATE_EXPIRY_S if mode == "call" else 0.6)
-            benchmark.tick()
+            benchmark.run_event_loops_once()
     benchmark.counter.send_client_request(ValgrindCounter.DUMP)
     benchmark.counter.send_client_request(ValgrindCounter.STOP)
     for phone in phones:

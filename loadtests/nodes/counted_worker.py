@@ -37,20 +37,26 @@ SDP: Final = (
     "m=audio 49170 RTP/AVP 0 8 101\r\na=rtpmap:0 PCMU/8000\r\na=rtpmap:8 PCMA/8000\r\n"
     "a=rtpmap:101 telephone-event/8000\r\na=sendrecv\r\n"
 )
-VENDOR_REGISTERS: Final = {  # REGISTER template per phone vendor
+REGISTER_TEMPLATE_BY_VENDOR: Final = {  # REGISTER template per phone vendor
     path.stem: path.read_text().replace("\n", "\r\n")
     for path in sorted((Path(__file__).parents[1] / "phones" / "makes").glob("*.txt"))
 }
 PRIVATE_ADDRESS: Final = "192.168.1.17:5062"  # the phone's private address behind NAT
 # headers copied into a response
-COPIED_HEADERS: Final = re.compile("Via|Record-Route|From|To|Call-ID|CSeq")
+COPIED_HEADERS_PATTERN: Final = re.compile("Via|Record-Route|From|To|Call-ID|CSeq")
 
 
 TOPOLOGY_HIDING_ACTIONS: Final = {  # call type -> what the policy does before routing
     "hidden": lambda request: request.hide(call_id=True),
     "between": lambda request: request.stand_between(),
 }
-NON_CALL_OPERATIONS: Final = ("options", "register", "restarted", "digest", *VENDOR_REGISTERS)
+NON_CALL_OPERATIONS: Final = (
+    "options",
+    "register",
+    "restarted",
+    "digest",
+    *REGISTER_TEMPLATE_BY_VENDOR,
+)
 
 
 class ValgrindCounter:
@@ -65,7 +71,7 @@ class ValgrindCounter:
         )
         self._executable_memory.write(bytes.fromhex(self._CLIENT_REQUEST_MACHINE_CODE))
         at = ctypes.addressof(ctypes.c_char.from_buffer(self._executable_memory))
-        self._call = ctypes.CFUNCTYPE(ctypes.c_long, ctypes.c_void_p)(at)
+        self._client_request_function = ctypes.CFUNCTYPE(ctypes.c_long, ctypes.c_void_p)(at)
         self._dump_name = ctypes.create_string_buffer(b"")  # dump name
         requests = (self.TOGGLE, self.DUMP, self.START, self.STOP)
         # Built in advance, because everything after the call that starts counting is counted.
@@ -79,7 +85,7 @@ class ValgrindCounter:
 
     def send_client_request(self, request: int) -> None:
         """Send a client request to Valgrind: toggle, dump, start or stop counting."""
-        self._call(self._argument_addresses[request])
+        self._client_request_function(self._argument_addresses[request])
 
 
 class UnusedResolver:
@@ -121,7 +127,7 @@ class WorkerBenchmark:
             dialogs=dialogs,
             max_expires=EXPIRES_S,
         )
-        if operation == "digest" or operation in VENDOR_REGISTERS:
+        if operation == "digest" or operation in REGISTER_TEMPLATE_BY_VENDOR:
             users = policy_kit.FakeUsers({f"u{i}": "secret" for i in range(self.batch_size)})
             policy_kit.enable_authentication(worker, users, Config(), directory)
         ring, inbox = ChangeRing.create(), Inbox.create()
@@ -210,9 +216,9 @@ class WorkerBenchmark:
     def send_register_batch(
         self,
         cseq: int,
-        at: str = "",
+        contact_hostport: str = "",
         authorization: Callable[[int], str] = lambda i: "",
-        call: str = "r",
+        call_id_prefix: str = "r",
     ) -> list[str]:
         """Send a batch of REGISTERs that refresh the previous batch; return the responses."""
         sent = [
@@ -220,13 +226,14 @@ class WorkerBenchmark:
                 *(
                     "REGISTER",
                     "sip:example.com",
-                    f"{call}{i}",
+                    f"{call_id_prefix}{i}",
                     f'"User {i}" <sip:u{i}@example.com>',
                 ),
                 cseq=cseq,
                 user=f"u{i}",
                 headers="Contact: "
-                f"<sip:u{i}@{at or self.caller_hostport};transport=udp>;expires={EXPIRES_S}\r\n"
+                f"<sip:u{i}@{contact_hostport or self.caller_hostport};transport=udp>"
+                f";expires={EXPIRES_S}\r\n"
                 f"Allow: INVITE, ACK, BYE, CANCEL, OPTIONS, NOTIFY\r\n{authorization(i)}",
             )
             for i in range(self.batch_size)
@@ -250,7 +257,7 @@ class WorkerBenchmark:
                 "CALL": f"c17f3{i}",
                 "BRANCH": f"z9hG4bK{i}.{cseq}",
             }
-            text = VENDOR_REGISTERS[vendor].replace("@AUTH@\r\n", authorization(i))
+            text = REGISTER_TEMPLATE_BY_VENDOR[vendor].replace("@AUTH@\r\n", authorization(i))
             for name, value in known.items():
                 text = text.replace(f"@{name}@", value)
             sent.append(text)
@@ -294,7 +301,7 @@ class WorkerBenchmark:
             if " 200 OK" in invite
         ]
         for method in ("ACK", "BYE"):
-            later = [self._in_dialog_request(invite, method) for invite in taken]
+            later = [self._build_in_dialog_request(invite, method) for invite in taken]
             arrived = self.exchange_datagrams(later, self.phone)[1]
         confirmed = [_build_response(invite, "200 OK") for invite in arrived]
         ended = self.exchange_datagrams(confirmed, self.callee)[0]
@@ -306,7 +313,7 @@ class WorkerBenchmark:
         for _ in range(3):  # 64*T1, plus the timers started at that point
             self.advance_clocks(STATE_EXPIRY_S)
 
-    def _in_dialog_request(self, answer: str, method: str) -> str:
+    def _build_in_dialog_request(self, answer: str, method: str) -> str:
         call = re.findall("c17f3-([^@]+)", answer)[0]
         uri, to = header_value(answer, "Contact")[1:-1], header_value(answer, "To")
         user = re.findall("sip:([^@]+)", header_value(answer, "From"))[0]
@@ -351,7 +358,7 @@ def header_value(message: str, name: str) -> str:
 
 def _build_response(request: str, status: str, to_tag_param: str = "", body: str = "") -> str:
     """Build the callee's response; `to_tag_param` is appended to the To header."""
-    lines = [line for line in request.split("\r\n") if COPIED_HEADERS.match(line)]
+    lines = [line for line in request.split("\r\n") if COPIED_HEADERS_PATTERN.match(line)]
     copied_lines = [line + (to_tag_param if line.startswith("To:") else "") for line in lines]
     copied_lines += ["Content-Type: application/sdp"] if body else []
     return "\r\n".join(
@@ -360,13 +367,13 @@ def _build_response(request: str, status: str, to_tag_param: str = "", body: str
 
 
 def run_batches(
-    benchmark: WorkerBenchmark, operation: str, batch_count: int, begun: int = 2
+    benchmark: WorkerBenchmark, operation: str, batch_count: int, warmup_batch_count: int = 2
 ) -> None:
     """Send the warm-up batches of operations, then the batches whose instructions are counted."""
     calls = operation not in NON_CALL_OPERATIONS
     uri, register = "sip:example.com", benchmark.send_register_batch
-    if operation in VENDOR_REGISTERS:
-        uri = VENDOR_REGISTERS[operation].split()[1].replace("@DOMAIN@", "example.com")
+    if operation in REGISTER_TEMPLATE_BY_VENDOR:
+        uri = REGISTER_TEMPLATE_BY_VENDOR[operation].split()[1].replace("@DOMAIN@", "example.com")
         register = partial(benchmark.register_as_vendor, operation)
     if calls:
         benchmark.prepare_calls()
@@ -383,18 +390,19 @@ def run_batches(
             + "\r\n"
         )
 
-    for batch_number in range(batch_count + begun):
-        if batch_number == begun:
+    for batch_number in range(batch_count + warmup_batch_count):
+        if batch_number == warmup_batch_count:
             benchmark.counter.send_client_request(ValgrindCounter.START)
         if calls:
             completed = benchmark.run_call_batch(batch_number)
         elif operation == "options":
             completed = benchmark.send_options_batch(batch_number)
-        elif operation == "digest" or operation in VENDOR_REGISTERS:
-            completed = register(batch_number + 2, proof=authorization(batch_number))
+        elif operation == "digest" or operation in REGISTER_TEMPLATE_BY_VENDOR:
+            completed = register(batch_number + 2, authorization=authorization(batch_number))
         else:  # a phone uses a new Call-ID after a power cycle
             completed = benchmark.send_register_batch(
-                batch_number + 2, call=f"{batch_number}" if operation == "restarted" else "r"
+                batch_number + 2,
+                call_id_prefix=f"{batch_number}" if operation == "restarted" else "r",
             )
         done = sum(text.startswith("SIP/2.0 200") for text in completed)
         if done != benchmark.batch_size:

@@ -68,7 +68,7 @@ class FaultInjectionNode(Sipherd):
             clock_shift_library,
         )
         self.host = node_static_address(node_number)
-        self.clock = directory / "clock"
+        self.clock_shift_file = directory / "clock"
         self.shift_clock(0)
 
     def configure(
@@ -94,7 +94,10 @@ class FaultInjectionNode(Sipherd):
         self.config_path.write_text(settings)
 
     def command(self) -> list[str]:
-        clock = [f"LD_PRELOAD={self.clock_shift_library}", f"CLOCK_SHIFT_FILE={self.clock}"]
+        clock = [
+            f"LD_PRELOAD={self.clock_shift_library}",
+            f"CLOCK_SHIFT_FILE={self.clock_shift_file}",
+        ]
         return self.links.command_in_namespace(
             self.node_number, ["env", *clock, *super().command()]
         )
@@ -138,9 +141,9 @@ class FaultInjectionNode(Sipherd):
 
     def shift_clock(self, milliseconds: int) -> None:
         """Set the wall clock offset of all the node's processes."""
-        if not self.clock.exists():
-            self.clock.write_bytes(bytes(8))
-        with self.clock.open("r+b") as file:
+        if not self.clock_shift_file.exists():
+            self.clock_shift_file.write_bytes(bytes(8))
+        with self.clock_shift_file.open("r+b") as file:
             file.write(struct.pack("<q", milliseconds))
 
     def pids_by_role(self) -> dict[str, list[int]]:

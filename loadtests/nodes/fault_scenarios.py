@@ -16,8 +16,8 @@ from loadtests.nodes.fault_nodes import FaultInjectionNode
 
 Fault = Callable[[LossyNodeLinks, list[FaultInjectionNode], float], None]
 CLOCK_SKEW_MS: Final = 300_000
-WORKER_REPLACED_S: Final = 13.0  # hang_seconds plus a margin
-BETWEEN_KILLS_S: Final = 0.7
+WORKER_REPLACEMENT_WAIT_S: Final = 13.0  # hang_seconds plus a margin
+KILL_INTERVAL_S: Final = 0.7
 
 
 @dataclass(frozen=True)
@@ -106,23 +106,25 @@ def freeze_worker(_links: LossyNodeLinks, nodes: list[FaultInjectionNode], secon
     """Freeze a worker of the last node with SIGSTOP until it is replaced."""
     pid = nodes[-1].pids_by_role()["udp worker"][0]
     os.kill(pid, signal.SIGSTOP)
-    time.sleep(max(seconds, WORKER_REPLACED_S))
+    time.sleep(max(seconds, WORKER_REPLACEMENT_WAIT_S))
 
 
-def make_repeated_kill_fault(kind: str) -> Fault:
+def make_repeated_kill_fault(process_role: str) -> Fault:
     """Return a fault that repeatedly kills processes of one role on each node, on lossy links."""
 
     def fault(links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float) -> None:
-        chance = random.Random(kind)
+        chance = random.Random(process_role)
         links.set_quality_of_all_links(LinkQuality(0.05))
         until = time.monotonic() + seconds
         while time.monotonic() < until:
             for node in nodes:
-                pids = node.pids_by_role().get(kind, [])
-                assert pids or node.process is None, f"node {node.node_number} has no {kind}"
+                pids = node.pids_by_role().get(process_role, [])
+                assert pids or node.process is None, (
+                    f"node {node.node_number} has no {process_role}"
+                )
                 with suppress(ProcessLookupError):
                     os.kill(chance.choice(pids), signal.SIGKILL)
-                time.sleep(BETWEEN_KILLS_S)
+                time.sleep(KILL_INTERVAL_S)
         links.set_quality_of_all_links(PERFECT_LINK)
 
     return fault
@@ -208,7 +210,7 @@ def inject_mixed_faults(
 
 
 KILLED_ROLES: Final = ("udp worker", "clusterer", "timekeeper", "control")
-LARGE_CLOCK_LEAD: Final = "max_clock_lead_seconds = 600"
+LARGE_CLOCK_LEAD_TOML: Final = "max_clock_lead_seconds = 600"
 ALL_SCENARIOS: Final = (
     ClusterFaultScenario(
         "loss-10", 2, "links lose a tenth of their packets", make_packet_loss_fault(0.1)
@@ -293,7 +295,7 @@ ALL_SCENARIOS: Final = (
         "300 s ahead for good, 600 s allowed, and a partition",
         make_clock_skew_fault(CLOCK_SKEW_MS),
         False,
-        LARGE_CLOCK_LEAD,
+        LARGE_CLOCK_LEAD_TOML,
     ),
     ClusterFaultScenario(
         "skew-behind",
@@ -301,8 +303,8 @@ ALL_SCENARIOS: Final = (
         "300 s behind for good, 600 s allowed, and a partition",
         make_clock_skew_fault(-CLOCK_SKEW_MS),
         False,
-        LARGE_CLOCK_LEAD,
+        LARGE_CLOCK_LEAD_TOML,
     ),
     ClusterFaultScenario("everything", 3, "loss, cuts, kills, frozen nodes", inject_mixed_faults),
 )
-SCENARIOS: Final = {each.name: each for each in ALL_SCENARIOS}
+SCENARIO_BY_NAME: Final = {each.name: each for each in ALL_SCENARIOS}

@@ -33,8 +33,8 @@ from workers.tables.location import LOCATION_FILE
 # retransmitted every 100 ms.
 
 
-RETRANSMIT_S: Final = 0.1
-TIMEOUT_S: Final = 8.0
+RETRANSMIT_INTERVAL_S: Final = 0.1
+RESPONSE_TIMEOUT_S: Final = 8.0
 _unique_ids = itertools.count(1)
 
 
@@ -43,20 +43,21 @@ class PhonePair:
 
     def __init__(self, server: tuple[str, int]) -> None:
         self.caller, self.callee = Phone("caller", server), Phone("callee", server)
-        self.registered: dict[str, bool] = {}  # per user, the state confirmed by the last 200
+        # per user, the state confirmed by the last 200
+        self.is_registered_by_user: dict[str, bool] = {}
 
     def close(self) -> None:
         """Close both sockets."""
         self.caller.sock.close()
         self.callee.sock.close()
 
-    def send_request(self, text: str, timeout_s: float = TIMEOUT_S) -> Packet | None:
+    def send_request(self, text: str, timeout_s: float = RESPONSE_TIMEOUT_S) -> Packet | None:
         """Retransmit a request until its final response arrives; return None on timeout."""
         request = Packet(text.encode())
         deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline:
             self.caller.send(text)
-            again_at = time.monotonic() + RETRANSMIT_S
+            again_at = time.monotonic() + RETRANSMIT_INTERVAL_S
             while (left := again_at - time.monotonic()) > 0:
                 for packet in self._receive_for_caller(left):
                     if packet.status >= 200 and packet.get("cseq") == request.get("cseq"):
@@ -86,9 +87,9 @@ class PhonePair:
         text = build_request(self.caller, "REGISTER", f"sip:{DOMAIN}", *call, *names, contact)
         status = self._send_and_get_status(text)
         if status != 200:
-            self.registered.pop(user, None)  # state unknown
+            self.is_registered_by_user.pop(user, None)  # state unknown
         else:
-            self.registered[user] = expires > 0
+            self.is_registered_by_user[user] = expires > 0
         return status
 
     def send_options(self) -> int:
@@ -116,7 +117,7 @@ class PhonePair:
 # -- the run --------------------------------------------------------------------------------------
 
 
-WORKERS: Final = 2
+WORKER_COUNT: Final = 2
 RECOVERY_TIMEOUT_S: Final = 45.0  # 32 s timers may have to expire before an old worker exits
 START_TIMEOUT_S: Final = 20.0
 MAX_CRASHES: Final = 3  # crashes per server; with more in quick succession, respawning is throttled
@@ -138,8 +139,8 @@ urls = ["sqlite:///{folder}/sipherd.db"]
 mode = "single-instance-sql-write-through"
 wait_seconds = 2
 """
-_PROBLEM_LINE: Final = re.compile(r"^\S+Z (error|warning) ", re.MULTILINE)
-_CRASH_LINE: Final = re.compile(r": process (replaced|ended) ")
+_ERROR_OR_WARNING_PATTERN: Final = re.compile(r"^\S+Z (error|warning) ", re.MULTILINE)
+_CRASH_LINE_PATTERN: Final = re.compile(r": process (replaced|ended) ")
 _TRACEBACK_HEADER: Final = "Traceback (most recent call last)"
 _INTERPRETER_TRACEBACKS: Final = (
     "Exception ignored in",  # printed by the interpreter at a fork, which then continues
@@ -162,9 +163,13 @@ class FaultBench:
     """A test bench that runs fault scenarios and reuses the server while it stays healthy."""
 
     def __init__(
-        self, faults: SyscallFaultInjector, fork_server: ForkServerClient, directory: Path
+        self, fault_injector: SyscallFaultInjector, fork_server: ForkServerClient, directory: Path
     ) -> None:
-        self.faults, self._fork_server, self._directory = faults, fork_server, directory
+        self.fault_injector, self._fork_server, self._directory = (
+            fault_injector,
+            fork_server,
+            directory,
+        )
         self.port = free_port()
         self.server: PreloadedSipherd | None = None
         self.phone_pair = PhonePair(("127.0.0.1", self.port))
@@ -191,7 +196,7 @@ class FaultBench:
         if old_runtime_dir is not None:
             shutil.copytree(old_runtime_dir, self.server.runtime_dir, dirs_exist_ok=True)
         self.uses_database, self._crash_count, self._log_offset = uses_database, 0, 0
-        self.phone_pair.registered = (
+        self.phone_pair.is_registered_by_user = (
             dict.fromkeys(INITIAL_USERS, True) if old_runtime_dir is not None else {}
         )
         return self.server
@@ -211,7 +216,7 @@ class FaultBench:
             assert self.phone_pair.register(user) == 200, server.log
         return server
 
-    def killed_server_files(self) -> Path:
+    def killed_server_runtime_dir(self) -> Path:
         """Return the runtime directory of a server that was killed with users registered."""
         if self._killed_runtime_dir is None:
             server = self.ensure_running(uses_database=False)
@@ -227,7 +232,7 @@ class FaultBench:
 
     def discard_server(self) -> None:
         """Kill the current server and delete its directory."""
-        self.faults.stop()
+        self.fault_injector.stop()
         server, self.server = self.server, None
         if server is not None:
             if not server.has_ended():
@@ -272,7 +277,7 @@ class FaultBench:
         expected = {"timekeeper", "control", "notifier", "tracer"} | (
             {"storage"} if self.uses_database else set()
         )
-        return others == expected and len(titles - others) == WORKERS
+        return others == expected and len(titles - others) == WORKER_COUNT
 
     def has_all_processes(self) -> bool:
         """Return True if exactly the expected children run and the control process responds."""
@@ -290,7 +295,7 @@ class FaultBench:
     def check_recovery(self, outcome: FaultOutcome) -> None:
         """Check that the server has recovered from a fault, and record problems in `outcome`."""
         text = self.log_since_mark()
-        crashes = len(_CRASH_LINE.findall(text))
+        crashes = len(_CRASH_LINE_PATTERN.findall(text))
         if has_traceback(text):
             outcome.problems.append("the log has a traceback")
         if self.current_server.has_ended():
@@ -298,16 +303,18 @@ class FaultBench:
                 f"the server ended with status {self.current_server.exit_status}"
             )
         else:
-            outcome.problems += self._service_problems()
-            crashes = len(_CRASH_LINE.findall(self.log_since_mark()))
+            outcome.problems += self._find_service_problems()
+            crashes = len(_CRASH_LINE_PATTERN.findall(self.log_since_mark()))
         # Log messages are rate-limited per cause, so an earlier line also counts.
-        if outcome.operation_rejected and not _PROBLEM_LINE.search(self.current_server.log):
+        if outcome.operation_rejected and not _ERROR_OR_WARNING_PATTERN.search(
+            self.current_server.log
+        ):
             outcome.problems.append("something was not done, and no line says why")
         outcome.crashes = crashes
         self._crash_count += crashes
         outcome.log = self.log_since_mark().splitlines()
 
-    def _service_problems(self) -> list[str]:
+    def _find_service_problems(self) -> list[str]:
         deadline = time.monotonic() + RECOVERY_TIMEOUT_S
         while not self.has_all_processes():
             if time.monotonic() > deadline:
@@ -322,16 +329,16 @@ class FaultBench:
         while (status := self.phone_pair.register("probe")) != 200:
             if time.monotonic() > deadline:
                 return [*problems, f"REGISTER was answered {status}"]
-        return problems + self._table_problems(deadline)
+        return problems + self._find_table_problems(deadline)
 
-    def _table_problems(self, deadline: float) -> list[str]:
+    def _find_table_problems(self, deadline: float) -> list[str]:
         """Check that the tables contain all confirmed registrations; return the problems."""
         problems = []
         table = self.current_server.runtime_dir / LOCATION_FILE
         if faults := check_table_file(str(table)).errors:
             problems.append(f"{table.name}: {faults}")
         bad = [path.name for path in table.parent.glob("*.bad-*")]
-        if bad and self.phone_pair.registered.keys() >= {*INITIAL_USERS}:
+        if bad and self.phone_pair.is_registered_by_user.keys() >= {*INITIAL_USERS}:
             problems.append(f"put aside: {bad}")
         # the control process may crash late
         while (answer := self.run_control_command("ul_dump", {})) is None:
@@ -339,7 +346,7 @@ class FaultBench:
                 return [*problems, "ul_dump is not answered"]
         dump = answer["Domains"][0]["AORs"]
         shown = {row["AOR"].partition("@")[0] for row in dump if row["Contacts"]}
-        for user, is_registered in self.phone_pair.registered.items():
+        for user, is_registered in self.phone_pair.is_registered_by_user.items():
             if is_registered != (user in shown):
                 problems.append(f"{user}@{DOMAIN} should be {'there' if is_registered else 'gone'}")
         return problems

@@ -8,7 +8,7 @@ from typing import Final
 
 from loadtests.nodes.servers import Server, ServerFailed
 
-MARKER_MODULE: Final = "tm.so"
+REQUIRED_MODULE_FILE: Final = "tm.so"
 # Relative to the binary: the source tree, distribution packages and `make install`.
 MODULE_DIRECTORIES: Final = ("modules", "../lib*/opensips/modules", "../lib/*/opensips/modules")
 
@@ -30,7 +30,7 @@ class OpenSips(Server):
         """The directory of the OpenSIPS modules."""
         for candidate in MODULE_DIRECTORIES:
             for directory in sorted(self.program.parent.glob(candidate)):
-                if next(directory.rglob(MARKER_MODULE), None):
+                if next(directory.rglob(REQUIRED_MODULE_FILE), None):
                     return directory.resolve()
         raise ServerFailed(f"no modules were found for {self.program}")
 

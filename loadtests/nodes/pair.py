@@ -13,7 +13,7 @@ from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd
 from workers.control.client import send_command
 
-Status = dict[str, Any]
+ClusterStatus = dict[str, Any]
 
 
 class ClusterNode(Sipherd):
@@ -42,7 +42,9 @@ class ClusterNode(Sipherd):
         others = [number for number in keys if number != self.node_number]
         peers = ", ".join(f'{n} = "tcp://127.0.0.{n}:{port}"' for n in others)
         known = ", ".join(f'{n} = "{keys[n][0]}"' for n in others)
-        text = self._config(capacity).replace("id = 1\n", f"id = {self.node_number}\n", 1)
+        text = self._build_config_toml(capacity).replace(
+            "id = 1\n", f"id = {self.node_number}\n", 1
+        )
         self.config_path.write_text(
             f"{text}[cluster]\nid = 1\nseed = {json.dumps(self.node_number == 1)}\n"
             f'bind = "tcp://127.0.0.{self.node_number}:{port}"\npeers = {{ {peers} }}\n'
@@ -50,10 +52,10 @@ class ClusterNode(Sipherd):
             f"contents = {json.dumps(contents)}\n{settings}"
         )
 
-    def cluster_status(self) -> Status:
+    def cluster_status(self) -> ClusterStatus:
         """Return the node's cluster status, or {} if it is unavailable."""
         answer = send_command(self.runtime_dir, "cluster_status", {})
-        found: list[Status] = answer.get("result", {}).get("Clusters", [])
+        found: list[ClusterStatus] = answer.get("result", {}).get("Clusters", [])
         return found[0] if found else {}
 
     def registered_user_count(self) -> int:

@@ -13,11 +13,13 @@ SourceEdits = dict[str, tuple[str, str]]
 
 
 class InstalledVersions:
-    """A directory of sipherd versions. A start or upgrade runs the one `current` points to."""
+    """A directory of sipherd versions. A start or upgrade runs the one `current_symlink` points
+    to.
+    """
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.current = directory / "current"
+        self.current_symlink = directory / "current"
 
     def install(self, version: str, edits: SourceEdits | None = None) -> Path:
         """Install and select a copy of the source; `edits` replaces text in modules of workers/."""
@@ -47,10 +49,10 @@ class InstalledVersions:
         self.select_version(version)
 
     def select_version(self, version: str) -> None:
-        """Atomically point `current` to a version."""
+        """Atomically point `current_symlink` to a version."""
         link = self.directory / "link"
         link.symlink_to(version)
-        os.replace(link, self.current)
+        os.replace(link, self.current_symlink)
 
 
 def _ignore_generated_c_files(_: str, names: list[str]) -> set[str]:

@@ -15,9 +15,9 @@ from loadtests.nodes.servers import wait_until
 from proxy.features.media.bencode import bencode_dumps, bencode_loads
 
 # two relays on one address would use the same RTP ports
-HOST, OTHER_HOST = unique_loopback_address(1), unique_loopback_address(2)
+HOST, SECOND_RELAY_HOST = unique_loopback_address(1), unique_loopback_address(2)
 RTP_PORTS = (30_000, 45_000)
-_cookies = count(1)
+_ng_cookie_counter = count(1)
 
 
 class Rtpengine:
@@ -29,8 +29,8 @@ class Rtpengine:
         self.host, self.port = host, free_port()
         interface_specs = (f"{name}/{address}" for name, address in (networks or {}).items())
         self.interfaces = list(interface_specs) or [host]
-        self.recordings = directory / "recordings"
-        self.recordings.mkdir(exist_ok=True)
+        self.recordings_dir = directory / "recordings"
+        self.recordings_dir.mkdir(exist_ok=True)
         self.log_path = directory / f"rtpengine-{self.port}.log"
         self.process: subprocess.Popen[bytes] | None = None
 
@@ -49,7 +49,7 @@ class Rtpengine:
             *("rtpengine", "--config-file=none", "--table=-1", "--foreground", "--log-stderr"),
             *(f"--interface={interface}" for interface in self.interfaces),
             *(f"--listen-ng={self.address}", "--delete-delay=0"),
-            *(f"--recording-dir={self.recordings}", "--recording-method=pcap"),
+            *(f"--recording-dir={self.recordings_dir}", "--recording-method=pcap"),
             *(f"--port-min={RTP_PORTS[0]}", f"--port-max={RTP_PORTS[1]}"),
         ]
         with self.log_path.open("wb") as log:
@@ -73,7 +73,7 @@ class Rtpengine:
         self, command: str, timeout: float = 5.0, **options: Any
     ) -> dict[bytes, Any] | None:
         """Send an ng command and return the response, or None if there is none."""
-        cookie = f"test{os.getpid()}-{next(_cookies)}".encode()
+        cookie = f"test{os.getpid()}-{next(_ng_cookie_counter)}".encode()
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
             sock.settimeout(timeout)
             sock.connect((self.host, self.port))

@@ -23,7 +23,7 @@ from workers.control.client import send_command
 
 PROJECT_ROOT = Path(__file__).resolve().parents[2]
 DOMAIN = "example.com"
-NO_LOAD_SHEDDING = "[overload]\ntarget_ms = 1_000\nstale_ms = 32_000\n"
+NO_LOAD_SHEDDING_TOML = "[overload]\ntarget_ms = 1_000\nstale_ms = 32_000\n"
 DRAIN_S = 1  # do not wait for transactions left over from a run
 RUNNING_LOG_MARKER = " running udp="
 ALL_PROCESSES_UP_TIMEOUT_S = 5.0  # counted from the first worker's response
@@ -199,9 +199,9 @@ class Sipherd(Server):
         self.config_path = directory / "sipherd.toml"
         self.runtime_dir = directory / "var"
         self.runtime_dir.mkdir(exist_ok=True)
-        self.config_path.write_text(self._config(capacity) + settings)
+        self.config_path.write_text(self._build_config_toml(capacity) + settings)
 
-    def _config(self, capacity: int) -> str:
+    def _build_config_toml(self, capacity: int) -> str:
         listen = [f"{self.host}:{self.port}"] + ([f"[::1]:{self.port}"] if self.ipv6 else [])
         streams = "".join(f"{name} = {json.dumps(at)}\n" for name, at in self.streams.items())
         return (
@@ -210,7 +210,7 @@ class Sipherd(Server):
             f"[listen]\nudp = {json.dumps(listen)}\n{streams}[workers]\nudp = {self.workers}\n"
             f"drain_seconds = {DRAIN_S}\n"
             f"[location]\ncapacity = {capacity}\n"
-        ) + ("" if self.sheds_load else NO_LOAD_SHEDDING)
+        ) + ("" if self.sheds_load else NO_LOAD_SHEDDING_TOML)
 
     def command(self) -> list[str]:
         return [sys.executable, "-m", "workers", "run", "-c", str(self.config_path)]
@@ -341,13 +341,13 @@ def wait_for(check: Callable[[], Any], timeout_s: float = 30.0) -> Any:
     return value
 
 
-def wait_until(condition: Any, timeout_s: float = 5.0, step: float = 0.02) -> bool:
+def wait_until(condition: Any, timeout_s: float = 5.0, poll_interval_s: float = 0.02) -> bool:
     """Poll `condition()`; return True once it holds, or False after `timeout_s` seconds."""
     deadline = time.monotonic() + timeout_s
     while not condition():
         if time.monotonic() > deadline:
             return False
-        time.sleep(step)
+        time.sleep(poll_interval_s)
     return True
 
 

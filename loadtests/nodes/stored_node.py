@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from loadtests.nodes.servers import NO_LOAD_SHEDDING
+from loadtests.nodes.servers import NO_LOAD_SHEDDING_TOML
 from loadtests.nodes.warm_start import PreloadedServer
 from workers.control.client import send_command
 
@@ -23,10 +23,10 @@ class StorageNode(PreloadedServer):
             "[workers]\nudp = 2\ndrain_seconds = 1\ninbox_bytes = 262144\n"
             "[location]\ncapacity = 2000\n"
             f"[registrar]\nexpires_jitter = 0\n[storage]\n{storage}\n"
-            f"{extra_settings}\n{NO_LOAD_SHEDDING}"
+            f"{extra_settings}\n{NO_LOAD_SHEDDING_TOML}"
         )
 
-    def count(self, name: str) -> int:
+    def read_statistic(self, name: str) -> int:
         return int(self.ctl("get_statistics", statistics=[name]).get(name, 0))
 
     def storage_pid(self) -> int:

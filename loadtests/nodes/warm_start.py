@@ -37,7 +37,7 @@ from workers.control.client import send_command
 from workers.system.pure_python import select_compiled_or_source
 
 WAIT_TIMEOUT_S = 30.0  # generous, because the machine may be busy
-START_S = 90.0  # a program may have to be compiled first
+START_TIMEOUT_S = 90.0  # a program may have to be compiled first
 
 
 def main() -> None:
@@ -113,7 +113,7 @@ def select_fault_targets(fault_target: str) -> None:
     pid = os.getpid()
     chosen = {"itself": (pid, pid), "children": (pid + 1, call_faults.MAX_PID)}
     if fault_target:
-        call_faults.target_pids(os.environ["FAILING_CALLS_FILE"], chosen[fault_target])
+        call_faults.write_target_pids(os.environ["FAILING_CALLS_FILE"], chosen[fault_target])
 
 
 class ForkServerProcess:
@@ -253,7 +253,7 @@ class PreloadedServer:
         before = self.log.count(" running ")
         self.launch()
         up = lambda: self.log.count(" running ") > before or self.poll_exit_status() is not None  # noqa: E731
-        wait_for(up, START_S)
+        wait_for(up, START_TIMEOUT_S)
         assert self.poll_exit_status() is None, self.log
         return self
 

@@ -29,7 +29,7 @@ from loadtests.phones.wire import (
     build_response,
 )
 
-MAX_RETRIES = 20  # consecutive REGISTER retries, for example after 503
+MAX_REGISTER_RETRIES = 20  # consecutive REGISTER retries, for example after 503
 _unique_ids = itertools.count(1)
 
 
@@ -43,7 +43,7 @@ class TrafficCounters:
     busy: int = 0
     cancelled: int = 0
     retries_after_503: int = 0
-    unanswered: int = 0
+    register_timeouts: int = 0
     retransmissions: int = 0
     calls_with_retransmission: int = 0
     merged_requests: int = 0
@@ -101,12 +101,12 @@ class Registrant:
         A server that cannot store the binding at the moment sends 503 with Retry-After (§20.33).
         """
         answer = await self.send_register(expires)
-        for _ in range(MAX_RETRIES):
+        for _ in range(MAX_REGISTER_RETRIES):
             if answer is not None and answer.status == 503:
                 self.counters.retries_after_503 += 1
                 await asyncio.sleep(float(answer.get("retry-after") or T2))
             elif answer is None and self.retries_on_timeout:
-                self.counters.unanswered += 1
+                self.counters.register_timeouts += 1
             else:
                 break
             answer = await self.send_register(expires)
@@ -282,8 +282,8 @@ class OutgoingCall:
             f"<sip:{self.credentials.user}@{domain}>;tag=c{next(_unique_ids)}",
         )
         self.dialog = Dialog(self.call_id, us, f"<{uri}>", uri)
-        self.in_setup = self.has_ended = False
-        self.hung_up = asyncio.Event()  # by the remote party
+        self.is_in_setup = self.has_ended = False
+        self.remote_hang_up_event = asyncio.Event()  # by the remote party
         self.ack = ""
         self.transaction = self.create_invite_transaction()
         self.earlier_retransmissions = 0  # retransmissions of all requests except the latest INVITE
@@ -304,7 +304,7 @@ class OutgoingCall:
         """Handle a request from the remote party or a retransmitted response."""
         respond_in_dialog(self.phone_socket, packet, not self.has_ended)
         if packet.method == "BYE" and not packet.status:
-            self.hung_up.set()
+            self.remote_hang_up_event.set()
         elif packet.method == "INVITE" and packet.status >= 200 and self.ack:
             self.phone_socket.send(self.ack)
 
@@ -313,11 +313,11 @@ class OutgoingCall:
 
     async def run(self) -> None:
         """Run the whole call and record failures in the counters."""
-        self.in_setup = True
+        self.is_in_setup = True
         try:
             await self.place_call()
         finally:
-            self.in_setup = False
+            self.is_in_setup = False
             self.counters.retransmissions += (
                 self.transaction.retransmissions + self.earlier_retransmissions
             )
@@ -353,11 +353,11 @@ class OutgoingCall:
             answer = await self.transaction.next_response(min_status, timeout_s)
         return answer
 
-    async def connect(self, rings: Callable[[], None] = lambda: None) -> int:
+    async def connect(self, on_ringing: Callable[[], None] = lambda: None) -> int:
         """Send the INVITE, ACK the final response and return its status, or 0 on timeout."""
         self.transaction.send()
         answer = await self.next_response(180)
-        rings()
+        on_ringing()
         if answer is not None and answer.status < 200:
             answer = await self.next_response()
         if answer is None:
@@ -433,7 +433,7 @@ class OutgoingCall:
         self.dialog.confirm(answer)
         self.ack = self.dialog.request(self.phone_socket, "ACK")
         self.phone_socket.send(self.ack)
-        self.in_setup = False
+        self.is_in_setup = False
 
     async def ack_talk_and_hang_up(self, final: Packet) -> None:
         """ACK the 2xx, stay in the call briefly, and send BYE."""

@@ -7,8 +7,8 @@ import re
 
 from loadtests.phones.wire import Packet
 
-HASHES = {"MD5": hashlib.md5, "SHA-256": hashlib.sha256}
-_PARAMETER = re.compile(r'(\w+)\s*=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s,]+))')
+HASH_FUNCTION_BY_ALGORITHM = {"MD5": hashlib.md5, "SHA-256": hashlib.sha256}
+_DIGEST_PARAM_PATTERN = re.compile(r'(\w+)\s*=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s,]+))')
 
 
 class Credentials:
@@ -20,7 +20,7 @@ class Credentials:
         self.nonce_count = 0
         self.header_name = "Authorization"
 
-    def store_challenge(self, response: Packet, choice: int = 0) -> bool:
+    def store_challenge(self, response: Packet, challenge_index: int = 0) -> bool:
         """Store a supported challenge from a 401 or 407; return False if there is none."""
         if response.status not in (401, 407):
             return False
@@ -29,11 +29,17 @@ class Credentials:
         known = []
         for value in response.all("proxy-authenticate" if proxy else "www-authenticate"):
             scheme, _, rest = value.partition(" ")
-            found = {key.lower(): quoted or bare for key, quoted, bare in _PARAMETER.findall(rest)}
-            if scheme.lower() == "digest" and found.get("algorithm", "MD5") in HASHES:
+            found = {
+                key.lower(): quoted or bare
+                for key, quoted, bare in _DIGEST_PARAM_PATTERN.findall(rest)
+            }
+            if (
+                scheme.lower() == "digest"
+                and found.get("algorithm", "MD5") in HASH_FUNCTION_BY_ALGORITHM
+            ):
                 known.append(found)
         if known:
-            self.challenge, self.nonce_count = known[choice % len(known)], 0
+            self.challenge, self.nonce_count = known[challenge_index % len(known)], 0
         return bool(known)
 
     def authorization_header(self, method: str, uri: str, cnonce: str) -> str:
@@ -45,7 +51,7 @@ class Credentials:
         algorithm = self.challenge.get("algorithm", "MD5")
 
         def hashed(*parts: str) -> str:
-            return HASHES[algorithm](":".join(parts).encode()).hexdigest()
+            return HASH_FUNCTION_BY_ALGORITHM[algorithm](":".join(parts).encode()).hexdigest()
 
         secret, ha2 = hashed(self.user, realm, self.password), hashed(method, uri)
         text = (

@@ -41,7 +41,7 @@ class FailoverEvents:
     def __init__(self) -> None:
         self.about_to_fail = asyncio.Event()  # the node is about to fail
         self.virtual_ip_moved = asyncio.Event()
-        self.release = asyncio.Event()
+        self.calls_may_end = asyncio.Event()
 
 
 class CseqChecker:
@@ -107,7 +107,7 @@ class FailoverCallee(Callee):
             return
         await self.send_final_response(call)
         if call.kind == "callee":
-            await self.failover_events.release.wait()
+            await self.failover_events.calls_may_end.wait()
             await asyncio.sleep(self.rng.uniform(0.0, 0.5))
             await self.hang_up(call)
 
@@ -162,7 +162,7 @@ class FailoverCall(OutgoingCall):
         await (
             self.failover_events.about_to_fail
             if self.kind in KINDS_ENDING_AT_FAILOVER
-            else self.failover_events.release
+            else self.failover_events.calls_may_end
         ).wait()
         await asyncio.sleep(
             self.rng.uniform(0.0, 0.1 if self.kind in KINDS_ENDING_AT_FAILOVER else 0.5)
@@ -178,7 +178,7 @@ class FailoverCall(OutgoingCall):
     async def wait_for_bye(self) -> None:
         """Wait for a BYE from the callee, or for the server's BYE to both parties."""
         try:
-            await asyncio.wait_for(self.hung_up.wait(), 60.0)
+            await asyncio.wait_for(self.remote_hang_up_event.wait(), 60.0)
         except TimeoutError:
             self.record_failure("nobody has hung up")
             return

@@ -179,7 +179,7 @@ class SipMessageFuzzer:
             self.add_space_before_colon,
             self.fold_line,
             self.use_bare_line_endings,
-            self.grow,
+            self.insert_long_filler,
         ]
 
     def mutate(self, data: bytes, other: bytes) -> bytes:
@@ -194,9 +194,9 @@ class SipMessageFuzzer:
                 found = chance.choice(self.mutations)(bytearray(found))
         return bytes(found[:65_507])
 
-    def random_span(self, data: bytearray, longest: int = 60) -> tuple[int, int]:
+    def random_span(self, data: bytearray, max_length: int = 60) -> tuple[int, int]:
         start = self.rng.randrange(len(data))
-        return start, min(len(data), start + self.rng.randint(1, longest))
+        return start, min(len(data), start + self.rng.randint(1, max_length))
 
     def flip_bits(self, data: bytearray) -> bytearray:
         for _ in range(self.rng.randint(1, 4)):
@@ -271,7 +271,7 @@ class SipMessageFuzzer:
         end = self.rng.choice((b"\n", b"\r"))
         return bytes(data).replace(b"\r\n", end, self.rng.randint(1, 20))
 
-    def grow(self, data: bytearray) -> bytearray:
+    def insert_long_filler(self, data: bytearray) -> bytearray:
         at = self.rng.randrange(len(data) + 1)
         size = self.rng.choice((300, 1_500, 5_000, 20_000, 60_000))
         piece = self.rng.choice((b"A", b"%41", b";a=b", b"X: y\r\n", b"\r\n ", b"<"))

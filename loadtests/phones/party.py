@@ -40,9 +40,9 @@ class SharedUdpTransport:
         self.host, self.port = host, port or free_port()
         self.address = f"{host}:{self.port}"
         self.send_to_peer: SendFunction = lambda data: self.sock.sendto(data, server)
-        self.parties: dict[str, Party] = {}
+        self.party_by_user: dict[str, Party] = {}
         # messages being retransmitted
-        self.retransmitting: dict[tuple[str, ...], tuple[str, SendFunction]] = {}
+        self.pending_retransmissions: dict[tuple[str, ...], tuple[str, SendFunction]] = {}
         self.start()
 
     def start(self) -> None:
@@ -65,9 +65,9 @@ class SharedUdpTransport:
         with suppress(OSError):
             (send_function or self.send_to_peer)(text.encode())
 
-    def send_reliably(self, name: tuple[str, ...], text: str) -> None:
+    def send_reliably(self, transaction_key: tuple[str, ...], text: str) -> None:
         """Send a message and retransmit it until its response or ACK arrives."""
-        self.retransmitting[name] = text, self.send_to_peer
+        self.pending_retransmissions[transaction_key] = text, self.send_to_peer
         self.send(text)
 
     def serve(self) -> None:
@@ -79,13 +79,13 @@ class SharedUdpTransport:
                 self.dispatch(data, lambda answer, to=source: self.sock.sendto(answer, to))
             if time.monotonic() > again:
                 again = time.monotonic() + T1
-                for text, send_function in list(self.retransmitting.values()):
+                for text, send_function in list(self.pending_retransmissions.values()):
                     self.send(text, send_function)
 
     def dispatch(self, data: bytes, send_back: SendFunction) -> None:
         """Deliver a message to the party that it is addressed to."""
         self.send_to_peer, got = send_back, Packet(data)
-        if party := self.parties.get(addressed_user(got)) or self.parties.get(""):
+        if party := self.party_by_user.get(addressed_user(got)) or self.party_by_user.get(""):
             party.on_message(got)
 
 
@@ -193,13 +193,13 @@ class Party:
         self.message_arrived = threading.Condition()
         self.before_response: PacketCallback = lambda asked: None
         self.after_response: PacketCallback = lambda asked: None
-        self.sequence_number = 0
+        self.cseq_number = 0
         self.sdp = SDP
-        self.acks: dict[tuple[str, ...], str] = {}
+        self.ack_by_transaction: dict[tuple[str, ...], str] = {}
         # transactions that were challenged
         self.challenged_transactions: set[tuple[str, ...]] = set()
         self.remote_targets: dict[str, str] = {}  # current remote target by Call-ID
-        shared_transport.parties[user] = self
+        shared_transport.party_by_user[user] = self
 
     def transaction_key(self, message: Packet) -> tuple[str, ...]:
         """Return a message's transaction key. An ACK has the key of its INVITE."""
@@ -212,13 +212,13 @@ class Party:
         if (
             message.status or message.method == "ACK"
         ):  # a provisional response also stops retransmission
-            self.shared_transport.retransmitting.pop(name, None)
+            self.shared_transport.pending_retransmissions.pop(name, None)
         if 0 < message.status < 200 or self.challenge_if_needed(message, name):
             return
         is_new = self.record_message(message)
         if message.status:
-            if name in self.acks:  # the ACK was lost
-                self.shared_transport.send(self.acks[name])
+            if name in self.ack_by_transaction:  # the ACK was lost
+                self.shared_transport.send(self.ack_by_transaction[name])
             return
         if is_new:
             self.before_response(message)
@@ -240,14 +240,14 @@ class Party:
         if is_new:
             self.after_response(message)
 
-    def challenge_if_needed(self, request: Packet, name: tuple[str, ...]) -> bool:
+    def challenge_if_needed(self, request: Packet, transaction_key: tuple[str, ...]) -> bool:
         """Send a digest challenge for an unauthenticated request.
 
         Return True if the message has been dealt with: it was challenged, or is the ACK for a
         challenge.
         """
         if request.method == "ACK":
-            return name in self.challenged_transactions
+            return transaction_key in self.challenged_transactions
         if (
             request.status
             or not self.credentials
@@ -255,7 +255,7 @@ class Party:
             or has_valid_credentials(self.credentials, request)
         ):
             return False
-        self.challenged_transactions.add(name)
+        self.challenged_transactions.add(transaction_key)
         status, field = "407 Who?", "Proxy-Authenticate"
         if request.method == "REGISTER":
             status, field = "401 Who?", "WWW-Authenticate"
@@ -292,22 +292,22 @@ class Party:
         self, method: str, dialog: Dialog | None = None, uri: str = "", extra: str = ""
     ) -> str:
         """Send a request with retransmissions and return its text, to pass to `await_response`."""
-        self.sequence_number += method != "ACK"  # an ACK has the CSeq of its INVITE
-        branch = f"z9hG4bK-{self.sequence_number}{method}~{self.user}"
+        self.cseq_number += method != "ACK"  # an ACK has the CSeq of its INVITE
+        branch = f"z9hG4bK-{self.cseq_number}{method}~{self.user}"
         via = f"SIP/2.0/{self.shared_transport.transport} {self.address};branch={branch};rport"
         extra = f"Contact: {self.contact}\r\n{extra}"
         if dialog is not None:
             dialog.target = self.remote_targets.get(dialog.call_id, dialog.target)
-            text = dialog.request(self, method, self.sequence_number, extra, via=via)
+            text = dialog.request(self, method, self.cseq_number, extra, via=via)
         else:
             to = self.from_address if method == "REGISTER" else f"<{uri}>"
             names = f"{self.from_address};tag=f{self.user}", to
-            call = f"{self.user}-{self.sequence_number}-{self.address}", self.sequence_number
+            call = f"{self.user}-{self.cseq_number}-{self.address}", self.cseq_number
             body = self.sdp if method == "INVITE" else ""
             text = wire.build_request(self, method, uri, *call, *names, extra, body, via)
         name = self.transaction_key(Packet(text.encode()))
         if method == "ACK":
-            self.acks[name] = text
+            self.ack_by_transaction[name] = text
             self.shared_transport.send(text)
         else:
             self.shared_transport.send_reliably(name, text)

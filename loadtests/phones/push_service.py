@@ -25,7 +25,7 @@ class FakePushService:
             def log_message(self, *_: object) -> None:
                 pass
 
-        self.pushes = pushes
+        self.received_pushes = pushes
         self.server = ThreadingHTTPServer((host, 0), Handler)
         self.url = f"http://{host}:{self.server.server_port}/push"
         self.thread = threading.Thread(target=self.server.serve_forever, args=(0.01,))

@@ -28,7 +28,7 @@ from loadtests.phones.wire import TRANSACTION_TIMEOUT_S, SharedPhoneSocket
 KEEP_ALIVE_S = 25.0
 CALLEE_HANGUP_RATIO = 0.25  # fraction of calls that the callee ends
 MAX_CALL_DURATION_S = 60.0
-LINGER_S = 40.0  # keep the socket open for late retransmissions
+SOCKET_LINGER_S = 40.0  # keep the socket open for late retransmissions
 REGISTER_EXPIRES_S = 600
 BYE_GLARE_STATUSES = (481, 487, 408)  # acceptable statuses when a request crosses the peer's BYE
 RUN_ID = f"{os.getpid():x}{time.time_ns() // 1_000_000 & 0xFFFFFF:x}"
@@ -62,12 +62,12 @@ class Stopwatch:
 
     def __init__(self) -> None:
         self.started_at = time.perf_counter()
-        self.milliseconds: float | None = None
+        self.elapsed_ms: float | None = None
 
     def stop(self) -> None:
         """Record the elapsed time. Later calls have no effect."""
-        if self.milliseconds is None:
-            self.milliseconds = (time.perf_counter() - self.started_at) * 1_000
+        if self.elapsed_ms is None:
+            self.elapsed_ms = (time.perf_counter() - self.started_at) * 1_000
 
 
 class LocustCallee(Callee):
@@ -151,7 +151,7 @@ class SipUser(User):
         self.environment.events.request.fire(
             request_type=method,
             name=name,
-            response_time=watch.milliseconds,
+            response_time=watch.elapsed_ms,
             response_length=0,
             response=None,
             context={},
@@ -172,7 +172,7 @@ class SipUser(User):
 
     def close_socket_later(self) -> None:
         """Close the socket after a delay, because the peer may still retransmit."""
-        phone_event_loop().call_later(LINGER_S, self.phone_socket.close)
+        phone_event_loop().call_later(SOCKET_LINGER_S, self.phone_socket.close)
 
     async def change_port(self) -> None:
         """Move the phone to a new local port."""
@@ -191,9 +191,11 @@ class SipUser(User):
         call = self.create_call(user)
         if await self.connect(call, 486) != 200:
             return
-        if with_reinvite and not await wait_for_event(call.hung_up, talk_s / 2):
+        if with_reinvite and not await wait_for_event(call.remote_hang_up_event, talk_s / 2):
             await self.send_request(call, "INVITE", "in the call")
-        if not await wait_for_event(call.hung_up, talk_s / 2 if with_reinvite else talk_s):
+        if not await wait_for_event(
+            call.remote_hang_up_event, talk_s / 2 if with_reinvite else talk_s
+        ):
             await self.send_request(call, "BYE", "call")
 
     async def call_then_cancel(self, user: str, timeout_s: float) -> None:
@@ -206,9 +208,9 @@ class SipUser(User):
             await self.send_request(call, "CANCEL", "given up")
 
         rings = lambda: cancels.append(asyncio.create_task(give_up()))  # noqa: E731
-        status = await self.connect(call, 486, 487, rings=rings)
+        status = await self.connect(call, 486, 487, on_ringing=rings)
         await asyncio.gather(*cancels)
-        if status == 200 and not call.hung_up.is_set():
+        if status == 200 and not call.remote_hang_up_event.is_set():
             await self.send_request(call, "BYE", "call")
 
     def create_call(self, user: str) -> OutgoingCall:
@@ -231,14 +233,14 @@ class SipUser(User):
         return call
 
     async def connect(
-        self, call: OutgoingCall, *others: int, rings: Callable[[], None] = lambda: None
+        self, call: OutgoingCall, *others: int, on_ringing: Callable[[], None] = lambda: None
     ) -> int:
         """Send the INVITE and return the final status, which must be 200 or one of `others`."""
         with self.measure_operation("INVITE", "until it rings", call.counters) as watch:
 
             def heard() -> None:
                 watch.stop()
-                rings()
+                on_ringing()
 
             status = await call.connect(heard)
             if call.user not in self.callable_users:  # the callee has unregistered in the meantime
@@ -253,7 +255,7 @@ class SipUser(User):
             status = await call.send_request(
                 method, *(BYE_GLARE_STATUSES if method != "CANCEL" else (481,))
             )
-            if status != 200 and method != "CANCEL" and not call.hung_up.is_set():
+            if status != 200 and method != "CANCEL" and not call.remote_hang_up_event.is_set():
                 call.record_failure(f"{status}")
 
 

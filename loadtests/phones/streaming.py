@@ -31,11 +31,11 @@ def insecure_tls_context() -> ssl.SSLContext:
 class StreamPhone:
     """A phone with one TCP or TLS connection. It assumes that messages have no body."""
 
-    session: ssl.SSLSession | None = None  # TLS session to resume
+    tls_session: ssl.SSLSession | None = None  # TLS session to resume
 
-    def __init__(self, port: int, context: ssl.SSLContext | None) -> None:
-        self.user, self.port, self.context = f"c{next(_unique_ids)}", port, context
-        self.transport = "TCP" if context is None else "TLS"
+    def __init__(self, port: int, tls_context: ssl.SSLContext | None) -> None:
+        self.user, self.port, self.tls_context = f"c{next(_unique_ids)}", port, tls_context
+        self.transport = "TCP" if tls_context is None else "TLS"
         self.cseq = 0
         self.buffer = b""
         self.connect()
@@ -44,8 +44,8 @@ class StreamPhone:
         plain = socket.create_connection(("127.0.0.1", self.port), timeout=WAIT_TIMEOUT_S)
         plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.sock = plain
-        if self.context:
-            self.sock = self.context.wrap_socket(plain, session=self.session)
+        if self.tls_context:
+            self.sock = self.tls_context.wrap_socket(plain, session=self.tls_session)
         self.address = "{}:{}".format(*self.sock.getsockname()[:2])
         self.contact = f"<sip:{self.user}@{self.address};transport={self.transport.lower()}>"
 
@@ -142,13 +142,13 @@ def reconnect_all_phones(phones: list[StreamPhone]) -> int:
 def resume_tls_sessions(phones: list[StreamPhone]) -> int:
     """Reconnect every phone as desk phones do: TLS 1.2 with a session ticket."""
     for phone in phones:
-        if phone.session is None:
-            assert phone.context is not None
-            phone.context.maximum_version = ssl.TLSVersion.TLSv1_2
+        if phone.tls_session is None:
+            assert phone.tls_context is not None
+            phone.tls_context.maximum_version = ssl.TLSVersion.TLSv1_2
             phone.sock.close()
             phone.connect()
         assert isinstance(phone.sock, ssl.SSLSocket)
-        phone.session = phone.sock.session
+        phone.tls_session = phone.sock.session
     return reconnect_all_phones(phones)
 
 

@@ -32,14 +32,14 @@ class TrafficProfile:
     generator_rate: float = 3_000.0  # operations per second by generator.c; 0: none
     generator_user_count: int = 9_000
     generator_run_s: float = 4.0  # alternate between refreshes and calls at this interval
-    may_wait: bool = False  # a REGISTER may get 503 or time out
+    tolerates_register_delays: bool = False  # a REGISTER may get 503 or time out
 
 
 class BackgroundTraffic:
     """The phones that register and call for the duration of a run."""
 
-    def __init__(self, server: Sipherd, load: TrafficProfile, rng: random.Random) -> None:
-        self.server, self.load, self.rng = server, load, rng
+    def __init__(self, server: Sipherd, profile: TrafficProfile, rng: random.Random) -> None:
+        self.server, self.profile, self.rng = server, profile, rng
         self.counters = TrafficCounters()
         self.phone_sockets: list[SharedPhoneSocket] = []
         self.callee_sockets: list[SharedPhoneSocket] = []
@@ -49,7 +49,7 @@ class BackgroundTraffic:
         self.ended_call_ids: list[str] = []  # Call-IDs of finished calls
         self.generator_results: list[dict[str, Any]] = []
         self.failed_generator_starts = 0  # runs of generator.c that failed to start
-        self.stopping = False
+        self.is_stopping = False
         self.tasks: set[asyncio.Task[None]] = set()
 
     async def prepare(self) -> None:
@@ -67,9 +67,12 @@ class BackgroundTraffic:
             raise RuntimeError(f"nothing works even in peace: {self.counters.failures[:3]}")
         self.phones = called + [
             Registrant(
-                f"phone{i}", self.phone_sockets[i % SOCKET_COUNT], self.counters, self.load.may_wait
+                f"phone{i}",
+                self.phone_sockets[i % SOCKET_COUNT],
+                self.counters,
+                self.profile.tolerates_register_delays,
             )
-            for i in range(self.load.phones)
+            for i in range(self.profile.phones)
         ]
 
     def start(self) -> None:
@@ -77,19 +80,19 @@ class BackgroundTraffic:
         for phone in self.phones[SOCKET_COUNT:]:
             self.spawn(self._keep_registering(phone))
         self.spawn(self._keep_calling())
-        if rate := self.load.generator_rate:
-            refreshes = ("refresh", "-u", self.load.generator_user_count, "-r", rate)
+        if rate := self.profile.generator_rate:
+            refreshes = ("refresh", "-u", self.profile.generator_user_count, "-r", rate)
             self.spawn(
                 self.run_generator_until_stopped([refreshes, ("call", "-u", 100, "-r", rate / 20)])
             )
 
     async def finish(self, timeout_s: float = 150.0) -> None:
         """Stop starting new operations, wait for those in progress, and close the sockets."""
-        self.stopping = True
+        self.is_stopping = True
         deadline = time.monotonic() + timeout_s
-        while (pending := self._pending()) and time.monotonic() < deadline:
+        while (pending := self._pending_tasks()) and time.monotonic() < deadline:
             await asyncio.wait(pending, timeout=1)
-        for task in self._pending():
+        for task in self._pending_tasks():
             task.cancel()
         for line in self.phone_sockets + self.callee_sockets:
             line.close()
@@ -97,7 +100,7 @@ class BackgroundTraffic:
     @property
     def calls_in_setup_count(self) -> int:
         """The number of calls being set up."""
-        return sum(call.in_setup for call in self.calls)
+        return sum(call.is_in_setup for call in self.calls)
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """Start a task that `finish` will wait for."""
@@ -105,27 +108,27 @@ class BackgroundTraffic:
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
 
-    def _pending(self) -> set[asyncio.Task[None]]:
+    def _pending_tasks(self) -> set[asyncio.Task[None]]:
         return self.tasks | {task for callee in self.callees for task in callee.tasks}
 
     async def _keep_registering(self, phone: Registrant) -> None:
         """Register and refresh in a loop, occasionally unregistering."""
-        while not self.stopping and phone.is_bound is not None:
+        while not self.is_stopping and phone.is_bound is not None:
             await asyncio.sleep(self.rng.uniform(0.2, 2.8))
             await phone.register(0 if phone.is_bound and self.rng.random() < 0.2 else 3600)
 
     async def _keep_calling(self) -> None:
-        pause = 1.0 / self.load.calls_per_second
-        while not self.stopping:
+        pause = 1.0 / self.profile.calls_per_second
+        while not self.is_stopping:
             await asyncio.sleep(self.rng.expovariate(1.0) * pause)
             kind = self.rng.choices(("answer", "busy", "cancel"), (8, 1, 1))[0]
             user = f"callee{self.rng.randrange(SOCKET_COUNT)}"
             call = OutgoingCall(
                 self.rng.choice(self.phone_sockets), user, kind, self.counters, self.rng
             )
-            self.spawn(self._finish(call))
+            self.spawn(self._run_call(call))
 
-    async def _finish(self, call: OutgoingCall) -> None:
+    async def _run_call(self, call: OutgoingCall) -> None:
         self.calls.add(call)
         try:
             await call.run()
@@ -145,21 +148,23 @@ class BackgroundTraffic:
     async def run_generator_until_stopped(self, loads: Sequence[tuple[object, ...]]) -> None:
         """Run generator.c with each load in turn until the traffic stops."""
         for number, (mode, *options) in enumerate(itertools.cycle(loads)):
-            if self.stopping:
+            if self.is_stopping:
                 return
-            words = (str(mode), *options, "-d", self.load.generator_run_s)
+            words = (str(mode), *options, "-d", self.profile.generator_run_s)
             try:
                 found = await asyncio.to_thread(
                     run_load_generator, self.server, *words, strict=False
                 )
             except RuntimeError as error:  # the generator could not even register its phones
                 self.failed_generator_starts += 1
-                if not self.load.may_wait:
+                if not self.profile.tolerates_register_delays:
                     self.counters.failures.append(f"background run {number}: {error}")
                 continue
             self.generator_results.append(found)
-            rejected = found["statuses"].get("503", 0) if self.load.may_wait else 0
-            gave_up = 0 if self.load.may_wait else found["gave_up"]
+            rejected = (
+                found["statuses"].get("503", 0) if self.profile.tolerates_register_delays else 0
+            )
+            gave_up = 0 if self.profile.tolerates_register_delays else found["gave_up"]
             if gave_up or found["refused"] > rejected:
                 self.counters.failures.append(f"background run {number}: {found}")
 
@@ -175,7 +180,7 @@ def traffic_report(traffic: BackgroundTraffic) -> dict[str, Any]:
         "registrations": tally.registered,
         "unregistrations": tally.unregistered,
         "told_to_wait": tally.retries_after_503,
-        "unanswered": tally.unanswered,
+        "unanswered": tally.register_timeouts,
         "calls_answered": tally.answered,
         "calls_busy": tally.busy,
         "calls_cancelled": tally.cancelled,

@@ -154,7 +154,7 @@ class RetransmissionTimers:
     started_at: float
     is_invite: bool = False
     timeout_s: float = TRANSACTION_TIMEOUT_S
-    interval: float = T1
+    interval_s: float = T1
     # next retransmission; None if there is none
     next_retransmit_at: float | None = field(init=False)
     deadline: float = field(init=False)
@@ -177,7 +177,7 @@ class RetransmissionTimers:
         if self.is_invite:
             self.next_retransmit_at, self.deadline = None, now + RINGING_TIMEOUT_S
         else:
-            self.interval = T2
+            self.interval_s = T2
 
     def advance_if_retransmit_due(self, now: float) -> bool:
         """Return True and advance the timer if a retransmission is due."""
@@ -187,9 +187,9 @@ class RetransmissionTimers:
             or now < self.next_retransmit_at
         ):
             return False
-        doubled = self.interval * 2
-        self.interval = doubled if self.is_invite else min(doubled, T2)
-        self.next_retransmit_at += self.interval
+        doubled = self.interval_s * 2
+        self.interval_s = doubled if self.is_invite else min(doubled, T2)
+        self.next_retransmit_at += self.interval_s
         self.retransmission_count += 1
         return True
 
@@ -213,20 +213,22 @@ class UacTransaction:
             destination,
         )
         sent = Packet(request_text.encode())
-        self.name = sent.branch, sent.method
+        self.branch_and_method = sent.branch, sent.method
         self.responses: asyncio.Queue[Packet] = asyncio.Queue()
         self.retransmissions = 0
 
     def send(self) -> None:
         """Send the request, or force a retransmission."""
-        self.phone_socket.transactions[self.name] = self.responses.put_nowait
+        self.phone_socket.transactions[self.branch_and_method] = self.responses.put_nowait
         self.phone_socket.send(self.request_text, self.destination)
 
     async def next_response(
         self, min_status: int = 200, timeout_s: float = TRANSACTION_TIMEOUT_S
     ) -> Packet | None:
         """Return the next response with status >= `min_status`, or None on timeout."""
-        timers = RetransmissionTimers(time.monotonic(), self.name[1] == "INVITE", timeout_s)
+        timers = RetransmissionTimers(
+            time.monotonic(), self.branch_and_method[1] == "INVITE", timeout_s
+        )
         deadline = timers.deadline
         while not timers.has_timed_out(now := time.monotonic()):
             try:
@@ -238,12 +240,12 @@ class UacTransaction:
                     self.phone_socket.send(self.request_text, self.destination)
                 continue
             if packet.status >= 200:
-                self.phone_socket.transactions.pop(self.name, None)
+                self.phone_socket.transactions.pop(self.branch_and_method, None)
             if packet.status >= min_status:
                 return packet
             timers.on_provisional_response(time.monotonic())
             timers.deadline = deadline  # ringing does not extend the deadline
-        self.phone_socket.transactions.pop(self.name, None)
+        self.phone_socket.transactions.pop(self.branch_and_method, None)
         return None
 
     async def send_and_await_final(self, timeout_s: float = TRANSACTION_TIMEOUT_S) -> Packet | None:

@@ -87,8 +87,8 @@ seed_fallback_interval = 1
 class AnycastNetwork(NamespaceNetwork):
     """A network where all nodes have the virtual IP and a packet's fwmark selects the node."""
 
-    def _build(self) -> None:
-        super()._build()
+    def _create_namespaces(self) -> None:
+        super()._create_namespaces()
         for node in self.nodes:
             self.run_ip_command(node, "addr", "add", f"{VIRTUAL_IP}/32", "dev", "lo")
             table = str(ROUTING_TABLE_BASE + node)
@@ -230,7 +230,7 @@ class AnycastRun:
             await asyncio.to_thread(lost.kill_all_processes)
             self.router.reachable_nodes.remove(lost.node_number)  # the router withdraws the route
         self.failover_events.virtual_ip_moved.set()
-        self.failover_events.release.set()
+        self.failover_events.calls_may_end.set()
         answering = {task for phone in phones for task in phone.tasks}
         await asyncio.wait([*tasks, *answering], timeout=120)
         for task in (*tasks, *answering):

@@ -171,7 +171,7 @@ class ScenarioRound:
     """One pass through all call scenarios, with its own phones."""
 
     def __init__(self, router: Router, around: AnycastServers, number: int) -> None:
-        self.nodes, self.pushes = around.nodes, around.pushes
+        self.nodes, self.received_pushes = around.nodes, around.received_pushes
         self.callee = f"bob{number}"
         self.alice = AnycastPhone(f"alice{number}", router)
         self.bob, self.bob_desk_phone = (AnycastPhone(self.callee, router) for _ in range(2))
@@ -300,7 +300,7 @@ class ScenarioRound:
         self.wait_for_bindings_replicated(self.suspended_app.user, 1)
         self.suspended_app.sock.close()
         text = self.alice.call(self.suspended_app.user)
-        assert self.pushes.get(timeout=WAIT_TIMEOUT_S)["event"] == "call"
+        assert self.received_pushes.get(timeout=WAIT_TIMEOUT_S)["event"] == "call"
         self.resumed_app.register_with_digest()
         packet = self.resumed_app.expect(method="INVITE")
         self.expected_cdrs[packet.get("call-id")] = ("Downstream BYE", 200)
@@ -427,7 +427,7 @@ class AnycastServers:
             self.rtpengine = None
             if shutil.which("rtpengine"):
                 self.rtpengine = stack.enter_context(Rtpengine(directory, PHONES_IP))
-        self.pushes = service.pushes
+        self.received_pushes = service.received_pushes
         engines = [self.rtpengine.address] if self.rtpengine else []
         self.settings = SETTINGS.format(push=service.url, engines=json.dumps(engines))
         self.policy = POLICY.replace("MEDIA", "request.anchor_media()" if engines else "pass")

@@ -50,11 +50,15 @@ class CumulativeBlfTracker(blf.BlfTracker):
         self.stale_phones[phone] = (state, since)
         self.check_phone(phone)
 
-    def longest_stale_time_s(self, first: int) -> float:
-        """Return the longest stale time from sample `first` on, including ongoing ones."""
+    def longest_stale_time_s(self, first_sample_index: int) -> float:
+        """Return the longest stale time from sample `first_sample_index` on, including ongoing
+        ones.
+        """
         now = time.monotonic()
         lasting = [now - since for _, since in self.stale_phones.values()]
-        return max([ms / 1_000 for ms in self.latencies_ms[first:]] + lasting, default=0.0)
+        return max(
+            [ms / 1_000 for ms in self.latencies_ms[first_sample_index:]] + lasting, default=0.0
+        )
 
 
 class BlfFaultRun(blf.BlfRun):
@@ -146,7 +150,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[Report, bo
     failures = run.counters.failures
     report = {
         "calls": run.counters.answered,
-        "notified": run.blf.notified,
+        "notified": run.blf.notify_count,
         "longest_s": run.longest_stale_s,
         "lit": lit,
         "wrong": len(run.blf.stale_phones),

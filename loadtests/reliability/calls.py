@@ -80,7 +80,7 @@ class ExpectedCallEnding:
     weight: int
 
 
-ENDINGS = {
+ENDING_BY_CALL_KIND = {
     "caller": ExpectedCallEnding(200, "Downstream BYE", 200, 8),
     "callee": ExpectedCallEnding(200, "Upstream BYE", 200, 8),
     "forever": ExpectedCallEnding(200, "Lifetime Timeout", 200, 2),
@@ -92,7 +92,11 @@ ENDINGS = {
     "cancel": ExpectedCallEnding(487, "Cancelled", 487, 1),
     "silent": ExpectedCallEnding(408, "Failed", 408, 1),
 }
-FAILURES = {"busy": "486 Busy Here", "decline": "603 Decline", "gone": "480 Gone"}
+FAILURE_STATUS_BY_CALL_KIND = {
+    "busy": "486 Busy Here",
+    "decline": "603 Decline",
+    "gone": "480 Gone",
+}
 
 
 class ScriptedCallee(Callee):
@@ -106,10 +110,10 @@ class ScriptedCallee(Callee):
         counters: TrafficCounters,
         rng: random.Random,
         hang_up_event: asyncio.Event,
-        spread: float,
+        max_hang_up_delay_s: float,
     ) -> None:
         super().__init__(phone_socket, counters, rng)
-        self.hang_up_event, self.spread = hang_up_event, spread
+        self.hang_up_event, self.max_hang_up_delay_s = hang_up_event, max_hang_up_delay_s
 
     def handle(self, packet: Packet) -> None:
         call = self.calls.get(packet.get("call-id"))
@@ -128,10 +132,10 @@ class ScriptedCallee(Callee):
                 await asyncio.sleep(T1)
             await self.hang_up(call)
             return
-        await self.send_final_response(call, FAILURES.get(call.kind, "200 OK"))
+        await self.send_final_response(call, FAILURE_STATUS_BY_CALL_KIND.get(call.kind, "200 OK"))
         if call.kind == "callee":
             await self.hang_up_event.wait()
-            await asyncio.sleep(self.rng.uniform(0.0, self.spread))
+            await asyncio.sleep(self.rng.uniform(0.0, self.max_hang_up_delay_s))
             await self.hang_up(call)
 
 
@@ -139,14 +143,17 @@ class Caller(OutgoingCall):
     """An outgoing call whose scenario name (`kind`) selects how it ends."""
 
     expected_status_by_kind: ClassVar = {
-        kind: ending.final_status for kind, ending in ENDINGS.items()
+        kind: ending.final_status for kind, ending in ENDING_BY_CALL_KIND.items()
     }
 
     def __init__(
         self, phone_socket: SharedPhoneSocket, user: str, kind: str, callee: ScriptedCallee
     ) -> None:
         super().__init__(phone_socket, user, kind, callee.counters, callee.rng)
-        self.hang_up_event, self.spread = callee.hang_up_event, callee.spread
+        self.hang_up_event, self.max_hang_up_delay_s = (
+            callee.hang_up_event,
+            callee.max_hang_up_delay_s,
+        )
 
     async def await_final_response(self, timeout_s: float = 100.0) -> None:
         await super().await_final_response(timeout_s)
@@ -158,14 +165,16 @@ class Caller(OutgoingCall):
         if self.kind != "noack":
             self.acknowledge(final)
         try:
-            await asyncio.wait_for(self.hung_up.wait(), 60.0 if self.kind == "noack" else 400.0)
+            await asyncio.wait_for(
+                self.remote_hang_up_event.wait(), 60.0 if self.kind == "noack" else 400.0
+            )
             self.counters.answered += 1
         except TimeoutError:
             self.record_failure("nobody has hung up")
 
     async def wait_call_duration(self) -> None:
         await self.hang_up_event.wait()
-        await asyncio.sleep(self.rng.uniform(0.0, self.spread))
+        await asyncio.sleep(self.rng.uniform(0.0, self.max_hang_up_delay_s))
 
 
 class CallEndingsRun:
@@ -199,7 +208,7 @@ class CallEndingsRun:
         ]
         await asyncio.gather(*(user.register(3600) for user in users))
         kinds = self.args.endings.split(",")
-        weights = [ENDINGS[kind].weight for kind in kinds]
+        weights = [ENDING_BY_CALL_KIND[kind].weight for kind in kinds]
         killer = asyncio.ensure_future(self.kill_workers_in_turn())
         tasks = []
         for number in range(self.args.calls):
@@ -258,7 +267,7 @@ def final_accounting(
     reasons = {line["call_id"]: (line["reason"], line["code"]) for line in lines}
     wrong = []
     for call in run.calls:
-        ending = ENDINGS[call.kind]
+        ending = ENDING_BY_CALL_KIND[call.kind]
         found = reasons.get(call.call_id)
         if by_call[call.call_id] != 1 or found != (ending.cdr_reason, ending.cdr_code):
             wrong.append((call.call_id, by_call[call.call_id], found))
@@ -335,7 +344,9 @@ def parse_arguments(*words: str) -> argparse.Namespace:
         seed=int(time.time()),
     )
     parser.add_argument("--media", action="store_true", help="by way of an rtpengine")
-    parser.add_argument("--endings", default=",".join(ENDINGS), help="which kinds of call")
+    parser.add_argument(
+        "--endings", default=",".join(ENDING_BY_CALL_KIND), help="which kinds of call"
+    )
     args = parser.parse_args(words)
     if (
         args.kills

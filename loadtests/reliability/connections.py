@@ -59,12 +59,13 @@ trusted = ["127.0.0.0/8"]
 WAIT_TIMEOUT_S = 120.0
 CONCURRENT_HANDSHAKES = 60  # concurrent handshakes, except in the storm
 RELOADS_PER_CERTIFICATE = 100  # reloads between certificate renewals
-MAX_MEMORY_GROWTH = 1.1
+MAX_MEMORY_GROWTH_FACTOR = 1.1
 LATENCY_ALLOWANCE_S = 0.005  # allowance for other load on the machine at the 99th percentile
-STORM_PROCESSES = 2  # processes for the storm's phones; one cannot open enough connections
-STORM_HANDSHAKES = 100  # concurrent handshakes per process; real phones each have their own CPU
+STORM_PROCESS_COUNT = 2  # processes for the storm's phones; one cannot open enough connections
+# concurrent handshakes per process; real phones each have their own CPU
+STORM_HANDSHAKES_PER_PROCESS = 100
 SILENT_TRUNK_COUNT = 25
-ROUNDS = 3_000  # each has one REGISTER over TLS and one over UDP
+LATENCY_SAMPLE_COUNT = 3_000  # each has one REGISTER over TLS and one over UDP
 _storm_phones: list[TlsPhone] = []  # this process's phones, connected until it exits
 
 
@@ -78,7 +79,7 @@ class TlsPhone:
         self.reader: asyncio.StreamReader | None = None
         self.writer: asyncio.StreamWriter | None = None
         self.cseq = 0
-        self.resets = 0
+        self.connection_reset_count = 0
 
     async def connect(self, context: ssl.SSLContext | None) -> None:
         self.reader, self.writer = await asyncio.open_connection(
@@ -113,7 +114,7 @@ class TlsPhone:
                 await self.register()
                 return
             except ConnectionResetError:
-                self.resets += 1
+                self.connection_reset_count += 1
             except (OSError, asyncio.IncompleteReadError, TimeoutError):
                 pass
             await asyncio.sleep(retry_interval_s)
@@ -144,11 +145,11 @@ def streams_memory_bytes(server: Sipherd) -> int:
     return sum(map(processes.pss_bytes, processes.child_pids_by_role(server.pid)["streams"]))
 
 
-async def wait_for_count(server: Sipherd, count: Callable[[], int], times: int) -> None:
+async def wait_for_count(server: Sipherd, read_count: Callable[[], int], min_count: int) -> None:
     deadline = time.monotonic() + WAIT_TIMEOUT_S
-    while (found := count()) < times:
+    while (found := read_count()) < min_count:
         if time.monotonic() > deadline:
-            raise AssertionError(f"{found} came, not {times}:\n{server.log[-2_000:]}")
+            raise AssertionError(f"{found} came, not {min_count}:\n{server.log[-2_000:]}")
         await asyncio.sleep(0.02)
 
 
@@ -186,23 +187,23 @@ async def run_reload_test(server: Sipherd, port: int, args: argparse.Namespace) 
         "answered_after_upgrade": len(answered),
         "bytes_per_phone": idle // args.phones,
         "memory_grew": round(after / max(before, 1), 3),
-        "ok": closed == 0 and after <= before * MAX_MEMORY_GROWTH,
+        "ok": closed == 0 and after <= before * MAX_MEMORY_GROWTH_FACTOR,
     }
 
 
-def run_storm_phones(port: int, first: int, count: int) -> int:
+def run_storm_phones(port: int, first_phone_number: int, count: int) -> int:
     """Run some of the storm's phones in this process; return the number of resets."""
     waits = itertools.cycle((0.5, 5.0))
 
     async def come() -> None:
-        context, turn = insecure_tls_context(), asyncio.Semaphore(STORM_HANDSHAKES)
+        context, turn = insecure_tls_context(), asyncio.Semaphore(STORM_HANDSHAKES_PER_PROCESS)
         await asyncio.gather(
             *(phone.register_with_retries(context, next(waits), turn) for phone in _storm_phones)
         )
 
-    _storm_phones.extend(TlsPhone(first + number, port) for number in range(count))
+    _storm_phones.extend(TlsPhone(first_phone_number + number, port) for number in range(count))
     asyncio.run(come())
-    return sum(phone.resets for phone in _storm_phones)
+    return sum(phone.connection_reset_count for phone in _storm_phones)
 
 
 async def run_connection_storm_test(server: Sipherd, port: int, args: argparse.Namespace) -> Report:
@@ -210,20 +211,20 @@ async def run_connection_storm_test(server: Sipherd, port: int, args: argparse.N
     started_at = time.monotonic()
     await connect_and_register(trial)
     rate = len(trial) / (time.monotonic() - started_at)
-    share, loop = args.phones // STORM_PROCESSES, asyncio.get_running_loop()
-    with ProcessPoolExecutor(STORM_PROCESSES, multiprocessing.get_context("spawn")) as pool:
+    share, loop = args.phones // STORM_PROCESS_COUNT, asyncio.get_running_loop()
+    with ProcessPoolExecutor(STORM_PROCESS_COUNT, multiprocessing.get_context("spawn")) as pool:
         started_at = time.monotonic()
         resets = sum(
             await asyncio.gather(
                 *(
                     loop.run_in_executor(pool, run_storm_phones, port, share * number, share)
-                    for number in range(STORM_PROCESSES)
+                    for number in range(STORM_PROCESS_COUNT)
                 )
             )
         )
         took = time.monotonic() - started_at
     return {
-        "phones": share * STORM_PROCESSES,
+        "phones": share * STORM_PROCESS_COUNT,
         "seconds": round(took, 1),
         "handshakes_per_second_before": round(rate),
         "resets": resets,
@@ -307,7 +308,7 @@ async def measure_register_latency(
         sock.connect((server.host, server.port))
         sock.setblocking(False)
         loop, own = asyncio.get_running_loop(), sock.getsockname()[1]
-        for number in range(ROUNDS):
+        for number in range(LATENCY_SAMPLE_COUNT):
             times[0].append(await phones[number % len(phones)].register())
             started_at = time.perf_counter()
             sock.send(build_register("by-udp", own, cseq=number + 1))
@@ -316,8 +317,8 @@ async def measure_register_latency(
             times[1].append(time.perf_counter() - started_at)
             await asyncio.sleep(0.001)
     tls, udp = map(sorted, times)
-    at = ROUNDS * 99 // 100
-    return tls[ROUNDS // 2], tls[at], udp[ROUNDS // 2], udp[at]
+    at = LATENCY_SAMPLE_COUNT * 99 // 100
+    return tls[LATENCY_SAMPLE_COUNT // 2], tls[at], udp[LATENCY_SAMPLE_COUNT // 2], udp[at]
 
 
 TEST_BY_NAME = {

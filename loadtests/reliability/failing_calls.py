@@ -41,7 +41,7 @@ from loadtests.machine.call_faults import (
 )
 from loadtests.nodes.faulty_server import (
     START_TIMEOUT_S,
-    WORKERS,
+    WORKER_COUNT,
     FaultBench,
     FaultOutcome,
     has_traceback,
@@ -55,7 +55,7 @@ from proxy.errors import ExitStatus
 
 
 UNREACHABLE_OCCURRENCE: Final = 1 << 60  # a call number that is never reached
-DEADLINE_S: Final = 15.0
+WAIT_TIMEOUT_S: Final = 15.0
 NEW_WORKERS_TIMEOUT_S: Final = 60.0  # includes 30 s for a worker that never starts
 USER_COUNT: Final = 6
 
@@ -112,17 +112,17 @@ class SyscallFaultScenario:
         """Run the scenario without faults and return the count of each system call."""
         bench.ensure_running(self.uses_database)
         self._perform_action_with_fault(bench, "", UNREACHABLE_OCCURRENCE, FaultOutcome())
-        return bench.faults.call_counts
+        return bench.fault_injector.call_counts
 
     def _perform_action_with_fault(
         self, bench: FaultBench, syscall: str, occurrence: int, outcome: FaultOutcome
     ) -> None:
         bench.mark_log_position()
-        bench.faults.inject(syscall, occurrence)
-        bench.faults.target_pids(self.target_pids(bench))
+        bench.fault_injector.inject(syscall, occurrence)
+        bench.fault_injector.set_target_pids(self.target_pids(bench))
         outcome.operation_rejected = not self.perform_action(bench)
-        bench.faults.stop()
-        outcome.syscall_failed = bool(bench.faults.failed_call_count)
+        bench.fault_injector.stop()
+        outcome.syscall_failed = bool(bench.fault_injector.failed_call_count)
 
 
 def reload_server(bench: FaultBench) -> bool:
@@ -132,7 +132,7 @@ def reload_server(bench: FaultBench) -> bool:
     """
     before = read_reload_counters(bench)
     bench.current_server.signal(signal.SIGHUP)
-    deadline = time.monotonic() + DEADLINE_S
+    deadline = time.monotonic() + WAIT_TIMEOUT_S
     while time.monotonic() < deadline and not bench.current_server.has_ended():
         if (now := read_reload_counters(bench)) != before:
             return now["sipherd:reloads"] > before["sipherd:reloads"]
@@ -152,7 +152,7 @@ def read_reload_counters(bench: FaultBench) -> dict[str, int]:
 def kill_and_replace_worker(bench: FaultBench) -> bool:
     """Kill a worker and return True if it is replaced and the server responds."""
     victim = bench.kill_worker()
-    deadline = time.monotonic() + DEADLINE_S
+    deadline = time.monotonic() + WAIT_TIMEOUT_S
     while time.monotonic() < deadline and not bench.current_server.has_ended():
         if (
             bench.are_expected_processes(set(bench.child_pids_by_title()))
@@ -167,7 +167,7 @@ def add_and_remove_worker(bench: FaultBench) -> bool:
     """Add a worker with SIGTTIN, then remove it again with faults disabled."""
     if not signal_and_await_new_workers(bench, signal.SIGTTIN):
         return False
-    bench.faults.stop()
+    bench.fault_injector.stop()
     return signal_and_await_new_workers(bench, signal.SIGTTOU)
 
 
@@ -175,7 +175,7 @@ def signal_and_await_new_workers(bench: FaultBench, signal_number: int) -> bool:
     """Send a signal and return True if the new generation of workers starts."""
     before = set(bench.worker_pids())
     # not len(before), because a worker may be restarting
-    expected = WORKERS + (signal_number == signal.SIGTTIN)
+    expected = WORKER_COUNT + (signal_number == signal.SIGTTIN)
     bench.current_server.signal(signal_number)
     deadline = time.monotonic() + NEW_WORKERS_TIMEOUT_S
     while time.monotonic() < deadline and not bench.current_server.has_ended():
@@ -226,14 +226,15 @@ class StartScenario(SyscallFaultScenario):
         """Make one system call fail during startup; if the start fails, try once more."""
         outcome = FaultOutcome()
         server = bench.new_server(
-            self.uses_database, bench.killed_server_files() if self.is_restart_after_kill else None
+            self.uses_database,
+            bench.killed_server_runtime_dir() if self.is_restart_after_kill else None,
         )
-        bench.faults.inject(syscall, occurrence)
+        bench.fault_injector.inject(syscall, occurrence)
         server.start_without_waiting(self.fault_target)
         up = server.wait_until_running(START_TIMEOUT_S)
-        bench.faults.stop()
+        bench.fault_injector.stop()
         outcome.syscall_failed, outcome.operation_rejected = (
-            bool(bench.faults.failed_call_count),
+            bool(bench.fault_injector.failed_call_count),
             not up,
         )
         if not up:
@@ -264,13 +265,14 @@ class StartScenario(SyscallFaultScenario):
     def count_system_calls(self, bench: FaultBench) -> dict[str, int]:
         """Return the count of each system call made until the server is up."""
         server = bench.new_server(
-            self.uses_database, bench.killed_server_files() if self.is_restart_after_kill else None
+            self.uses_database,
+            bench.killed_server_runtime_dir() if self.is_restart_after_kill else None,
         )
-        bench.faults.inject("", UNREACHABLE_OCCURRENCE)
+        bench.fault_injector.inject("", UNREACHABLE_OCCURRENCE)
         server.start_without_waiting(self.fault_target)
         server.wait_until_running(START_TIMEOUT_S)
         bench.discard_server()
-        return bench.faults.call_counts
+        return bench.fault_injector.call_counts
 
 
 @dataclass(frozen=True)
@@ -359,9 +361,9 @@ class FaultInjectionRun:
 
     def __init__(self, bench: FaultBench, rng: random.Random) -> None:
         self.bench, self.rng = bench, rng
-        self.injected_count: Counter[str] = Counter()
-        self.reached_count: Counter[str] = Counter()
-        self.rejected_count: Counter[str] = Counter()
+        self.injected_fault_counts: Counter[str] = Counter()
+        self.failed_syscall_counts: Counter[str] = Counter()
+        self.rejected_operation_counts: Counter[str] = Counter()
         self.crashes: Counter[str] = Counter()
         self.failures: list[dict[str, Any]] = []
 
@@ -370,9 +372,9 @@ class FaultInjectionRun:
     ) -> bool:
         """Run a scenario with one failing system call; return True if that system call was made."""
         outcome = scenario.run_with_fault(self.bench, syscall, occurrence)
-        self.injected_count[scenario.name] += 1
-        self.reached_count[scenario.name] += outcome.syscall_failed
-        self.rejected_count[scenario.name] += outcome.operation_rejected
+        self.injected_fault_counts[scenario.name] += 1
+        self.failed_syscall_counts[scenario.name] += outcome.syscall_failed
+        self.rejected_operation_counts[scenario.name] += outcome.operation_rejected
         self.crashes[scenario.name] += outcome.crashes
         if outcome.problems:
             fault = {"scenario": scenario.name, "call": syscall, "number": occurrence}
@@ -427,14 +429,14 @@ class FaultInjectionRun:
                 scenario, syscall, self.rng.randint(1, min(call_counts[scenario, syscall], 2_000))
             )
 
-    def run_all_series(
+    def fail_each_syscall_in_turn(
         self, call_counts: dict[tuple[SyscallFaultScenario, str], int], args: argparse.Namespace
     ) -> None:
         """Make each occurrence of each selected system call fail in turn, and print progress."""
         for (scenario, syscall), seen in call_counts.items():
-            began, before = time.monotonic(), self.injected_count[scenario.name]
+            began, before = time.monotonic(), self.injected_fault_counts[scenario.name]
             self.fail_each_occurrence(scenario, syscall, seen, args)
-            tried = self.injected_count[scenario.name] - before
+            tried = self.injected_fault_counts[scenario.name] - before
             print(
                 f"{scenario.name}: {syscall} ({seen} seen): {tried} tried in "
                 f"{time.monotonic() - began:.1f} s; {len(self.failures)} failures so far",
@@ -455,23 +457,23 @@ def run(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
     run = FaultInjectionRun(bench, random.Random(args.seed))
     try:
         found = run.count_syscalls_per_scenario(args.words)
-        (run.inject_random_faults if args.sample else run.run_all_series)(found, args)
+        (run.inject_random_faults if args.sample else run.fail_each_syscall_in_turn)(found, args)
     finally:
         bench.discard_server()
         starter.close()
     return {
         "seed": args.seed,
         "seconds": round(time.monotonic() - began, 1),
-        "tried": sum(run.injected_count.values()),
-        "failed_calls": sum(run.reached_count.values()),
+        "tried": sum(run.injected_fault_counts.values()),
+        "failed_calls": sum(run.failed_syscall_counts.values()),
         "by_scenario": {
             name: {
-                "tried": run.injected_count[name],
-                "failed_calls": run.reached_count[name],
-                "refused": run.rejected_count[name],
+                "tried": run.injected_fault_counts[name],
+                "failed_calls": run.failed_syscall_counts[name],
+                "refused": run.rejected_operation_counts[name],
                 "replaced": run.crashes[name],
             }
-            for name in run.injected_count
+            for name in run.injected_fault_counts
         },
         "failure_count": len(run.failures),
         "failures": run.failures[:20],

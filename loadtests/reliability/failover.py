@@ -193,7 +193,7 @@ class FailoverRun:
         self.rng = random.Random(args.seed)
         self.counters = TrafficCounters()
         self.calls: list[FailoverCall] = []
-        self.observations: dict[str, Any] = {}
+        self.report_fields: dict[str, Any] = {}
         self.failover_events = FailoverEvents()
 
     async def run_calls(self) -> None:
@@ -224,7 +224,7 @@ class FailoverRun:
         ready = [asyncio.ensure_future(call.ready_for_failover.wait()) for call in self.calls]
         await asyncio.wait(ready, timeout=TRANSACTION_TIMEOUT_S)
         await asyncio.sleep(self.args.pause)
-        self.observations["before"] = await asyncio.to_thread(self.counts_by_node, self.nodes)
+        self.report_fields["before"] = await asyncio.to_thread(self.counts_by_node, self.nodes)
         self.failover_events.about_to_fail.set()
         await asyncio.to_thread(self.end_calls_by_command)
         await asyncio.sleep(0.3)
@@ -244,7 +244,7 @@ class FailoverRun:
         await self.compare_dialog_counts(
             self.nodes if self.args.how == "return" else self.nodes[1:]
         )
-        self.failover_events.release.set()
+        self.failover_events.calls_may_end.set()
         answering = {task for phone in phones for task in phone.tasks}
         await asyncio.wait([*tasks, *answering], timeout=self.args.lifetime + 90)
         for task in [*tasks, *ready, *answering]:
@@ -256,9 +256,9 @@ class FailoverRun:
         """Wait until the nodes' dialog counts match the calls that are up, and record both."""
         for _ in range(20):
             await asyncio.sleep(0.25)
-            live = sum(call.is_up and not call.hung_up.is_set() for call in self.calls)
+            live = sum(call.is_up and not call.remote_hang_up_event.is_set() for call in self.calls)
             after = await asyncio.to_thread(self.counts_by_node, nodes)
-            self.observations |= {"live": live, "after": after}
+            self.report_fields |= {"live": live, "after": after}
             if all(counts["dialogs"] == counts["profile"] == live for counts in after.values()):
                 return
 
@@ -281,7 +281,7 @@ class FailoverRun:
         self.network.move_virtual_ip(2)
         if not wait_until(second.is_active, 10.0):
             self.counters.failures.append("the second node does not act for the address")
-        self.observations["seconds_to_active"] = round(time.monotonic() - began, 2)
+        self.report_fields["seconds_to_active"] = round(time.monotonic() - began, 2)
 
     def fail_back(self) -> None:
         """Restart the first node with its old tables and move the virtual IP back to it."""
@@ -344,13 +344,13 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
             found = check_call_endings(run)
             check = second.run_table_check()
             logs = first.log + second.log
-    before = run.observations["before"]
+    before = run.report_fields["before"]
     report = {
         "seed": args.seed,
         "how": args.how,
         "calls": args.calls,
         "seconds": round(time.monotonic() - began, 1),
-        **run.observations,
+        **run.report_fields,
         **found,
         "answered": run.counters.answered,
         "cancelled": run.counters.cancelled,
@@ -362,8 +362,8 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
     }
     same = before[1] == before[2] and before[1]["profile"] == args.calls
     counted = all(
-        counts["profile"] == counts["dialogs"] == counts["active"] == run.observations["live"]
-        for counts in run.observations["after"].values()
+        counts["profile"] == counts["dialogs"] == counts["active"] == run.report_fields["live"]
+        for counts in run.report_fields["after"].values()
     )
     left = found["left"]
     nothing_left = not (left["dialogs"] or left["active"] or left["early"] or left["profile"])

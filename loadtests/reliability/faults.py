@@ -36,7 +36,7 @@ from loadtests.nodes.fault_nodes import (
     make_nodes,
     wait_for_convergence,
 )
-from loadtests.nodes.fault_scenarios import SCENARIOS, ClusterFaultScenario
+from loadtests.nodes.fault_scenarios import SCENARIO_BY_NAME, ClusterFaultScenario
 from loadtests.phones.agents import Registrant, TrafficCounters
 from loadtests.phones.wire import SharedPhoneSocket
 from loadtests.results.command import build_option_parser
@@ -52,7 +52,7 @@ SIP_PORT: Final = 5060
 BURST_PERIOD_S: Final = 1.2
 BURST_DURATION_S: Final = 0.6  # active part of each wave
 WAIT_TIMEOUT_S: Final = 5.0  # allows three retransmissions
-EXPIRES: Final = 3_600
+REGISTER_EXPIRES_S: Final = 3_600
 BATCH_SIZE: Final = 50
 NodeAddress = tuple[str, int]
 
@@ -73,14 +73,17 @@ class RecordingRegistrant(Registrant):
     def __init__(self, user: str, phone_socket: SharedPhoneSocket, home_node: int) -> None:
         super().__init__(user, phone_socket, TrafficCounters())
         self.home_node = home_node
-        self.confirmed: RegisterOperation | None = None
-        self.unanswered: list[RegisterOperation] = []  # timed out since the last confirmed one
+        self.last_confirmed_operation: RegisterOperation | None = None
+        # timed out since the last confirmed one
+        self.timed_out_operations: list[RegisterOperation] = []
         self.history: list[str] = []
 
     async def register_at_node(self, adds_binding: bool, node: int, address: NodeAddress) -> bool:
         """Register or unregister at a node and return True if the response is 200."""
         operation = RegisterOperation(self.cseq + 1, adds_binding, node, time.time())
-        answer = await self.send_register(EXPIRES if adds_binding else 0, WAIT_TIMEOUT_S, address)
+        answer = await self.send_register(
+            REGISTER_EXPIRES_S if adds_binding else 0, WAIT_TIMEOUT_S, address
+        )
         status = answer.status if answer else 0
         self._record_outcome(operation, status)
         return status == 200
@@ -92,20 +95,23 @@ class RecordingRegistrant(Registrant):
             f" at {operation.node}: {status}"
         )
         if status == 200:
-            self.confirmed = operation
-            self.unanswered.clear()
+            self.last_confirmed_operation = operation
+            self.timed_out_operations.clear()
         elif not status:
-            self.unanswered.append(operation)
+            self.timed_out_operations.append(operation)
 
     def classify_binding(self, cseq: int | None) -> str:
         """Compare the CSeq that a node stores for this phone (None: no binding) with what was
         confirmed. Return "well" if they agree, "lost" for a missing binding, or "resurrected" for a
         removed one that is back.
         """
-        sure = self.confirmed
+        sure = self.last_confirmed_operation
         if sure is None:
             return "well"
-        allowed = {(item.cseq if item.adds_binding else None) for item in (sure, *self.unanswered)}
+        allowed = {
+            (item.cseq if item.adds_binding else None)
+            for item in (sure, *self.timed_out_operations)
+        }
         if cseq in allowed:
             return "well"
         return "lost" if sure.adds_binding else "resurrected"
@@ -118,18 +124,18 @@ class RegistrationLoad:
         self.node_addresses, self.phones_use_any_node = places, roaming
         self.rng = random.Random(seed)
         self.phones: list[RecordingRegistrant] = []
-        self.acknowledged = self.rejected = self.unanswered = 0
-        self.stopped = asyncio.Event()
+        self.confirmed_count = self.rejected_count = self.timeout_count = 0
+        self.stop_event = asyncio.Event()
 
-    async def create_and_register_phones(self, quiet: int, busy: int) -> None:
-        """Create and register all phones. The `quiet` ones send nothing afterwards."""
+    async def create_and_register_phones(self, quiet_count: int, busy_count: int) -> None:
+        """Create and register all phones. The `quiet_count` ones send nothing afterwards."""
         lines = [
             await SharedPhoneSocket.open(next(iter(self.node_addresses.values())), PHONES_IP)
             for _ in range(8)
         ]
         nodes = list(self.node_addresses)
-        for number in range(quiet + busy):
-            kind = "quiet" if number < quiet else "busy"
+        for number in range(quiet_count + busy_count):
+            kind = "quiet" if number < quiet_count else "busy"
             home = nodes[number % len(nodes)]
             self.phones.append(RecordingRegistrant(f"{kind}{number}", lines[number % 8], home))
         for start in range(0, len(self.phones), BATCH_SIZE):
@@ -145,11 +151,11 @@ class RegistrationLoad:
 
     async def _run_phone(self, phone: RecordingRegistrant) -> None:
         avoided = 0
-        while not self.stopped.is_set():
+        while not self.stop_event.is_set():
             await asyncio.sleep(self.rng.uniform(0.1, 0.9))
             if (phase := time.monotonic() % BURST_PERIOD_S) > BURST_DURATION_S:
                 await asyncio.sleep(BURST_PERIOD_S - phase + self.rng.uniform(0, BURST_DURATION_S))
-            if self.stopped.is_set():
+            if self.stop_event.is_set():
                 return
             node = phone.home_node
             if self.phones_use_any_node:
@@ -165,11 +171,11 @@ class RegistrationLoad:
 
     async def _register_and_count(self, phone: RecordingRegistrant, binds: bool, node: int) -> bool:
         done = await phone.register_at_node(binds, node, self.node_addresses[node])
-        self.acknowledged += done
-        if phone.unanswered:
-            self.unanswered += 1
+        self.confirmed_count += done
+        if phone.timed_out_operations:
+            self.timeout_count += 1
         elif not done:
-            self.rejected += 1
+            self.rejected_count += 1
         return done
 
     def classify_bindings(self, contacts: dict[str, int]) -> dict[str, list[str]]:
@@ -205,22 +211,22 @@ class ScenarioRun:
     ) -> None:
         self.scenario, self.links, self.nodes = scenario, links, nodes
         addresses = {node.node_number: (node.host, SIP_PORT) for node in nodes}
-        self.load = RegistrationLoad(addresses, seed, scenario.phones_use_any_node)
+        self.registration_load = RegistrationLoad(addresses, seed, scenario.phones_use_any_node)
 
     async def run_scenario(self, seconds: float) -> ScenarioResult:
         """Run the scenario under load and return the results."""
-        await self.load.create_and_register_phones(QUIET_PHONE_COUNT, BUSY_PHONE_COUNT)
+        await self.registration_load.create_and_register_phones(QUIET_PHONE_COUNT, BUSY_PHONE_COUNT)
         await asyncio.to_thread(wait_for_convergence, self.nodes)
-        running = asyncio.create_task(self.load.run())
+        running = asyncio.create_task(self.registration_load.run())
         await asyncio.sleep(1.5)
         if self.scenario.phones_stop_early:
             wait_s = max(1.0, seconds - WAIT_TIMEOUT_S - 1.0)
-            asyncio.get_running_loop().call_later(wait_s, self.load.stopped.set)
+            asyncio.get_running_loop().call_later(wait_s, self.registration_load.stop_event.set)
         await asyncio.to_thread(self.scenario.fault, self.links, self.nodes, seconds)
         healed = time.monotonic()
         first = await asyncio.to_thread(wait_until_nodes_agree, self.nodes, healed)
         await asyncio.sleep(max(0.0, healed + LOAD_AFTER_FAULT_S - time.monotonic()))
-        self.load.stopped.set()
+        self.registration_load.stop_event.set()
         await running
         stopped = time.monotonic()
         last = await asyncio.to_thread(wait_until_nodes_agree, self.nodes, stopped)
@@ -229,14 +235,17 @@ class ScenarioRun:
 
     def check_bindings(self) -> ScenarioResult:
         """Compare the nodes' bindings with what was confirmed to the phones."""
-        verdicts = [self.load.classify_bindings(node.contact_cseq_by_user()) for node in self.nodes]
+        verdicts = [
+            self.registration_load.classify_bindings(node.contact_cseq_by_user())
+            for node in self.nodes
+        ]
         lost = {description for verdict in verdicts for description in verdict["lost"]}
         back = {description for verdict in verdicts for description in verdict["resurrected"]}
         logs = "".join(node.log for node in self.nodes)
         return {
-            "acknowledged": self.load.acknowledged,
-            "unanswered": self.load.unanswered,
-            "refused": self.load.rejected,
+            "acknowledged": self.registration_load.confirmed_count,
+            "unanswered": self.registration_load.timeout_count,
+            "refused": self.registration_load.rejected_count,
             "lost": len(lost),
             "resurrected": len(back),
             "tales": sorted(lost | back)[:8],
@@ -303,7 +312,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--keep", help="beginning of the names under which logs are kept")
     parser.add_argument("--list", action="store_true", help="only say which scenarios there are")
     args = parser.parse_args()
-    unknown = set(args.scenarios) - set(SCENARIOS)
+    unknown = set(args.scenarios) - set(SCENARIO_BY_NAME)
     if unknown:
         parser.error(f"no such scenario: {', '.join(sorted(unknown))}; see --list")
     return args
@@ -312,14 +321,16 @@ def parse_arguments() -> argparse.Namespace:
 def main() -> int:
     args = parse_arguments()
     if args.list:
-        for scenario in SCENARIOS.values():
+        for scenario in SCENARIO_BY_NAME.values():
             print(f"{scenario.name:22} {scenario.node_count} nodes: {scenario.description}")
         return 0
     results: dict[str, ScenarioResult] = {}
-    for name in args.scenarios or SCENARIOS:
+    for name in args.scenarios or SCENARIO_BY_NAME:
         with tempfile.TemporaryDirectory(prefix="faults-") as directory:
             try:
-                results[name] = found = run_fault_scenario(SCENARIOS[name], args, Path(directory))
+                results[name] = found = run_fault_scenario(
+                    SCENARIO_BY_NAME[name], args, Path(directory)
+                )
             except NamespacesNotPermitted as error:
                 print(error, file=sys.stderr)
                 return EXIT_NOT_PERMITTED

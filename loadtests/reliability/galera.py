@@ -42,9 +42,9 @@ from workers.storage.setup import create_tables
 
 GALERA_LIBRARY_PATHS = ("/usr/lib/galera/libgalera_smm.so", "/usr/lib/libgalera_smm.so")
 HAPROXY_START_TIMEOUT_S, SYNC_TIMEOUT_S = 10.0, 60.0
-SYNC_WAIT = "SET%20SESSION%20wsrep_sync_wait=3"  # wait for commits made on other nodes
+WSREP_SYNC_WAIT_SQL = "SET%20SESSION%20wsrep_sync_wait=3"  # wait for commits made on other nodes
 # Faster failure detection than Galera's default of about five seconds.
-FAST_TIMEOUTS = (
+FAST_FAILURE_DETECTION_OPTIONS = (
     "evs.keepalive_period=PT0.3S;evs.suspect_timeout=PT1.5S;evs.inactive_check_period=PT0.3S;"
     "evs.inactive_timeout=PT3S;evs.install_timeout=PT3S"
 )
@@ -97,7 +97,7 @@ class GaleraNode(MariaDb):
             "--wsrep-sst-method=rsync",
             f"--wsrep-sst-receive-address={self.sst_address}",
             f"--wsrep-provider-options=gmcast.listen_addr=tcp://{self.replication_address};"
-            f"ist.recv_addr={self.ist_address};{FAST_TIMEOUTS}",
+            f"ist.recv_addr={self.ist_address};{FAST_FAILURE_DETECTION_OPTIONS}",
             "--binlog-format=ROW",
             "--innodb-autoinc-lock-mode=2",
             *(() if peers else ("--wsrep-new-cluster",)),
@@ -175,7 +175,11 @@ class GaleraCluster:
         """Return a database URL via HAProxy that waits for commits made on other nodes."""
         node = self.nodes[0]
         direct = node.url(database)
-        return direct.replace(f":{node.port}/", f":{self.port}/") + "?init_command=" + SYNC_WAIT
+        return (
+            direct.replace(f":{node.port}/", f":{self.port}/")
+            + "?init_command="
+            + WSREP_SYNC_WAIT_SQL
+        )
 
     def count_conflicts(self) -> int:
         """Return the number of certification failures and aborted transactions on all nodes."""
@@ -199,7 +203,8 @@ class GaleraCluster:
             node.stop()
 
 
-SYNC_WAIT = "SET%20SESSION%20wsrep_sync_wait=3"  # reads and writes wait for earlier commits
+# reads and writes wait for earlier commits
+WSREP_SYNC_WAIT_SQL = "SET%20SESSION%20wsrep_sync_wait=3"
 
 
 def is_installed() -> bool:
@@ -213,7 +218,7 @@ def is_installed() -> bool:
 RESPONSE_PATTERN = re.compile(r"SIP/2.0 (\d+).*Call-ID: (\w+)-(\w+)\r.*CSeq: (\d+)", re.DOTALL)
 STORAGE_MODES = ("single-instance-sql-write-through", "sql-only")
 WAIT_TIMEOUT_S = 3.0  # response timeout of a round; longer than wait_seconds
-RECOVERY_S = 60.0
+RECOVERY_TIMEOUT_S = 60.0
 
 
 def create_phone_for_node(node: StorageNode) -> Phone:
@@ -230,7 +235,7 @@ class ConflictingRegistrants:
         self.cseq = 0
         self.status_counts: Counter[int] = Counter()
         # (user, server) -> last CSeq that got a 200
-        self.confirmed: dict[tuple[str, str], int] = {}
+        self.confirmed_cseqs: dict[tuple[str, str], int] = {}
         self.last_response_at = self.longest_outage_s = 0.0
 
     def register_all_once(self) -> None:
@@ -252,7 +257,7 @@ class ConflictingRegistrants:
                 waiting -= int(cseq) == self.cseq
                 if status == "200":
                     good = True
-                    self.confirmed[user, server] = int(cseq)
+                    self.confirmed_cseqs[user, server] = int(cseq)
         if waiting:
             self.status_counts[0] += waiting
         took = time.monotonic() - began
@@ -273,7 +278,7 @@ class ConflictingRegistrants:
         lines = cluster.nodes[live_node].sql(query, "sipherd").splitlines()
         rows = {user: (call_id, int(cseq)) for user, call_id, cseq in map(str.split, lines)}
         wrong = []
-        for (user, server), cseq in self.confirmed.items():
+        for (user, server), cseq in self.confirmed_cseqs.items():
             call_id, stored = rows.get(user, ("", 0))
             by_another = call_id != f"{server}-{user}" and call_id
             if not by_another and stored < cseq:
@@ -354,7 +359,7 @@ def check_storage_mode(
             )
             failures.extend(f"{mode}, {name}: {item}" for item in broken)
 
-        wait_for(lambda: writers.run(0.01) and writers.status_counts[200], RECOVERY_S)
+        wait_for(lambda: writers.run(0.01) and writers.status_counts[200], RECOVERY_TIMEOUT_S)
         part("both write", args.seconds, 0)
         if set(writers.status_counts) != {200}:
             failures.append(f"{mode}: conflicts are answered {dict(writers.status_counts)}")
@@ -373,7 +378,7 @@ def check_storage_mode(
         cluster.restart_node(0)
         cluster.restart_node(1)
         writers.status_counts.clear()
-        wait_for(lambda: writers.run(0.01) and writers.status_counts[200], RECOVERY_S)
+        wait_for(lambda: writers.run(0.01) and writers.status_counts[200], RECOVERY_TIMEOUT_S)
         part("all back", args.seconds / 2, 0)
         writers.close()
     return failures

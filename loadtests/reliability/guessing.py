@@ -60,37 +60,38 @@ class PasswordGuesser(Phone):
         )
 
 
-def run(tries: int, users: int, lines: int) -> dict[str, object]:
+def run(guess_count: int, user_count: int, phone_count: int) -> dict[str, object]:
     """Run the guesses against a new server and return the report."""
     with tempfile.TemporaryDirectory() as directory:
         server = Sipherd(Path(directory), settings=SETTINGS)
         config = ("-c", str(server.config_path))
         server.run_command("db", "create", *config)
-        for number in range(users // 2):
+        for number in range(user_count // 2):
             server.run_command("db", "add-user", f"user{number}@{DOMAIN}", *config, text=PASSWORD)
         with server:
             address = (server.host, server.port)
             right = [PasswordGuesser(address, "user0").guess(PASSWORD, 0)]
             guessers = [
-                PasswordGuesser(address, f"user{number % users}") for number in range(lines)
+                PasswordGuesser(address, f"user{number % user_count}")
+                for number in range(phone_count)
             ]
             started = time.monotonic()
             statuses: dict[int, int] = {}
-            for number in range(tries):
-                status = guessers[number % lines].guess(f"guess {number}", number)
+            for number in range(guess_count):
+                status = guessers[number % phone_count].guess(f"guess {number}", number)
                 statuses[status] = statuses.get(status, 0) + 1
             seconds = time.monotonic() - started
             right.append(PasswordGuesser(address, "user0").guess(PASSWORD, 1))
             counted = server.statistics("sipherd:")
             return {
-                "tries": tries,
+                "tries": guess_count,
                 "statuses": statuses,
                 "right_password": right,
                 "registered": sorted(server.bindings()),
                 "auth_accepted": counted["sipherd:auth_accepted"],
                 "auth_wrong": counted["sipherd:auth_wrong"],
                 "database_questions": counted["sipherd:auth_fetches"],
-                "per_second": round(tries / seconds),
+                "per_second": round(guess_count / seconds),
             }
 
 

@@ -55,13 +55,13 @@ from loadtests.results.command import build_option_parser, run_and_report
 from loadtests.speed.replication import are_in_sync
 from proxy.shm import layout
 from workers.storage.setup import create_tables
-from workers.tables.shared_files import PROCESSES_FILE
+from workers.tables.shared_files import PROCESS_TABLE_FILE
 
 # -- Kills a server's processes by role and measures how fast they are replaced -------------------
 
 
-POLL_S = 0.002
-SLOW_POLL_S = 0.02  # poll interval for several roles; faster polling would use half a CPU
+POLL_INTERVAL_S = 0.002
+SLOW_POLL_INTERVAL_S = 0.02  # poll interval for several roles; faster polling would use half a CPU
 WAIT_TIMEOUT_S = 5.0  # timeout for the replacement process to exist
 FIRST_HEARTBEAT_TIMEOUT_S = 20.0  # timeout for its first heartbeat
 EARLY_KILL_RATIO = 0.2  # fraction killed before their first heartbeat; the rest make progress
@@ -73,18 +73,18 @@ PROCESS_ROW_STRUCT = struct.Struct(
 class ProcessKiller:
     """Kills the processes of each role one at a time, with all roles in parallel."""
 
-    def __init__(self, server: Sipherd, rng: random.Random, pause_s: float) -> None:
-        self.server, self.rng, self.pause_s = server, rng, pause_s
-        self.expected_counts = {
+    def __init__(self, server: Sipherd, rng: random.Random, pause_between_kills_s: float) -> None:
+        self.server, self.rng, self.pause_between_kills_s = server, rng, pause_between_kills_s
+        self.process_count_by_role = {
             role: len(pids) for role, pids in processes.child_pids_by_role(server.pid).items()
         }
         self.replacement_times_ms: dict[str, list[float]] = defaultdict(list)  # milliseconds
         self.heartbeat_delays_ms: dict[str, list[float]] = defaultdict(
             list
         )  # milliseconds to the first heartbeat
-        self.not_replaced = 0
-        self.kills = 0
-        self.poll_s = POLL_S
+        self.not_replaced_count = 0
+        self.kill_count = 0
+        self.poll_interval_s = POLL_INTERVAL_S
         self._kills_left = 0
         self._cached_children: dict[str, list[int]] = {}
         self._children_cached_at = 0.0
@@ -92,7 +92,7 @@ class ProcessKiller:
     async def kill(self, roles: list[str], kills: int, on_kill: Callable[[str], object]) -> None:
         """Kill processes of the given roles, `kills` times in total."""
         self._kills_left = kills
-        self.poll_s = POLL_S if len(roles) == 1 else SLOW_POLL_S
+        self.poll_interval_s = POLL_INTERVAL_S if len(roles) == 1 else SLOW_POLL_INTERVAL_S
         await asyncio.gather(*(self._keep_killing(role, on_kill) for role in roles))
 
     async def _keep_killing(self, role: str, on_kill: Callable[[str], object]) -> None:
@@ -100,7 +100,7 @@ class ProcessKiller:
 
         A process that is slow to start is given a correspondingly long time to live.
         """
-        pause_s = self.pause_s
+        pause_s = self.pause_between_kills_s
         while True:
             await asyncio.sleep(self.rng.uniform(0.0, 2 * pause_s))
             if self._kills_left <= 0:
@@ -112,34 +112,36 @@ class ProcessKiller:
             self._kills_left -= 1
             os.kill(victim, signal.SIGKILL)
             killed_at = time.monotonic()
-            self.kills += 1
+            self.kill_count += 1
             on_kill(role)
             await self._await_replacement(role, victim, killed_at)
             if self.rng.random() > EARLY_KILL_RATIO:
                 await self._await_heartbeat(role, killed_at)
-            pause_s = max(self.pause_s, time.monotonic() - killed_at)
+            pause_s = max(self.pause_between_kills_s, time.monotonic() - killed_at)
 
     async def _await_replacement(self, role: str, victim: int, killed_at: float) -> None:
         while time.monotonic() < killed_at + WAIT_TIMEOUT_S:
             pids = self._children_by_role().get(role, [])
-            if victim not in pids and len(pids) == self.expected_counts[role]:
+            if victim not in pids and len(pids) == self.process_count_by_role[role]:
                 self.replacement_times_ms[role].append(1e3 * (time.monotonic() - killed_at))
                 return
-            await asyncio.sleep(self.poll_s)
-        self.not_replaced += 1
+            await asyncio.sleep(self.poll_interval_s)
+        self.not_replaced_count += 1
 
     async def _await_heartbeat(self, role: str, killed_at: float) -> None:
         while time.monotonic() < killed_at + FIRST_HEARTBEAT_TIMEOUT_S:
             pids = set(self._children_by_role().get(role, []))
-            if len(pids) == self.expected_counts[role] and pids <= pids_with_heartbeat(self.server):
+            if len(pids) == self.process_count_by_role[role] and pids <= pids_with_heartbeat(
+                self.server
+            ):
                 self.heartbeat_delays_ms[role].append(1e3 * (time.monotonic() - killed_at))
                 return
-            await asyncio.sleep(2 * self.poll_s)
-        self.not_replaced += 1
+            await asyncio.sleep(2 * self.poll_interval_s)
+        self.not_replaced_count += 1
 
     def _children_by_role(self) -> dict[str, list[int]]:
         """Return the children by role, cached briefly for concurrent callers."""
-        if time.monotonic() > self._children_cached_at + self.poll_s / 2:
+        if time.monotonic() > self._children_cached_at + self.poll_interval_s / 2:
             self._cached_children = processes.child_pids_by_role(self.server.pid)
             self._children_cached_at = time.monotonic()
         return self._cached_children
@@ -150,7 +152,7 @@ def pids_with_heartbeat(server: Sipherd) -> set[int]:
 
     The table is read directly because the control process may be down.
     """
-    with (server.runtime_dir / PROCESSES_FILE).open("rb") as file:
+    with (server.runtime_dir / PROCESS_TABLE_FILE).open("rb") as file:
         file.seek(layout.HEADER_BYTES)
         rows = file.read(64 * PROCESS_ROW_STRUCT.size)
     found = PROCESS_ROW_STRUCT.iter_unpack(
@@ -162,10 +164,10 @@ def pids_with_heartbeat(server: Sipherd) -> set[int]:
 # -- the run --------------------------------------------------------------------------------------
 
 
-REPLACED_P99_MS = 100.0
+MAX_REPLACEMENT_P99_MS = 100.0
 MIN_KILLS_FOR_P99 = 100  # kills needed for a 99th percentile
 WORKER_ROLE = "udp worker"
-ROLES = (
+KILLABLE_ROLES = (
     *(
         WORKER_ROLE,
         "storage",
@@ -178,8 +180,8 @@ ROLES = (
     ),
 )
 OPTIONS_PROBE_COUNT = 12
-CAPACITY = 20_000
-DATABASE = "storm.db"
+LOCATION_CAPACITY = 20_000
+DATABASE_FILE_NAME = "storm.db"
 DIALOG_SETTINGS = (
     '[dialog]\nenabled = true\ncapacity = 20_000\ndelete_delay = 2\ncdr_file = "cdr.jsonl"\n'
 )
@@ -207,7 +209,7 @@ class KillStormRun:
             generator_rate=args.background,
             generator_user_count=max(3_000, int(3 * args.background)),
             generator_run_s=4 if args.kills > 50 else 1.5,
-            may_wait="storage" in args.roles,
+            tolerates_register_delays="storage" in args.roles,
         )
         self.traffic = BackgroundTraffic(server, load, chance)
         self.killer = ProcessKiller(server, chance, args.pause)
@@ -219,8 +221,10 @@ class KillStormRun:
         self.calls_in_setup_at_kills += self.traffic.calls_in_setup_count
         if role == WORKER_ROLE:
             self.traffic.spawn(self.measure_recovery_time(time.monotonic()))
-        if self.killer.kills % 50 == 0:
-            summary = f"{self.killer.kills} kills, {len(self.traffic.counters.failures)} failures"
+        if self.killer.kill_count % 50 == 0:
+            summary = (
+                f"{self.killer.kill_count} kills, {len(self.traffic.counters.failures)} failures"
+            )
             print(summary, file=sys.stderr, flush=True)
 
     async def measure_recovery_time(self, killed_at: float) -> None:
@@ -270,14 +274,15 @@ def latency_summary_ms(values: list[float]) -> dict[str, float]:
 def make_servers(args: argparse.Namespace, directory: Path) -> tuple[Sipherd, ClusterNode | None]:
     """Create the server under test and its cluster peer, if the roles need one."""
     if args.roles == [WORKER_ROLE]:
-        return Sipherd(directory, capacity=CAPACITY), None
+        return Sipherd(directory, capacity=LOCATION_CAPACITY), None
     lookups = json.dumps("lookups" in args.roles)
     settings = (
-        ALL_ROLES_SETTINGS.format(database=directory / DATABASE, lookups=lookups) + DIALOG_SETTINGS
+        ALL_ROLES_SETTINGS.format(database=directory / DATABASE_FILE_NAME, lookups=lookups)
+        + DIALOG_SETTINGS
     )
-    create_tables(f"sqlite:///{directory / DATABASE}")
+    create_tables(f"sqlite:///{directory / DATABASE_FILE_NAME}")
     return make_cluster_pair(
-        directory, CAPACITY, (settings, DIALOG_SETTINGS), ("location", "dialogs")
+        directory, LOCATION_CAPACITY, (settings, DIALOG_SETTINGS), ("location", "dialogs")
     )
 
 
@@ -298,7 +303,9 @@ def final_accounting(
     found: dict[str, Any] = {"bindings": compare_bindings(traffic, read_contacts_by_user(server))}
     if peer_node is None:
         return found
-    found["in_database"] = compare_bindings(traffic, read_database_contacts(directory / DATABASE))
+    found["in_database"] = compare_bindings(
+        traffic, read_database_contacts(directory / DATABASE_FILE_NAME)
+    )
     assert isinstance(server, ClusterNode)
     found["nodes_equal"] = wait_until(lambda: are_in_sync(server, peer_node), 30)
     found["on_other_node"] = compare_bindings(traffic, read_contacts_by_user(peer_node))
@@ -353,7 +360,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
     }
     report = {
         "seed": args.seed,
-        "kills": storm.killer.kills,
+        "kills": storm.killer.kill_count,
         "kills_by_role": {
             role: len(times) for role, times in storm.killer.replacement_times_ms.items()
         },
@@ -364,7 +371,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
             for role, values in storm.killer.heartbeat_delays_ms.items()
         },
         "serving": latency_summary_ms(storm.recovery_times_ms),
-        "not_replaced": storm.killer.not_replaced,
+        "not_replaced": storm.killer.not_replaced_count,
         "lost_probes": storm.lost_probes,
         **found,
         "in_setup_at_kills": storm.calls_in_setup_at_kills,
@@ -381,18 +388,18 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         and check.returncode == 0
         and not storm.traffic.counters.failures
         and not storm.traffic.counters.merged_requests
-        and not storm.killer.not_replaced
+        and not storm.killer.not_replaced_count
         and is_accounting_correct(found)
-        and (not is_timed or replaced[WORKER_ROLE]["p99_ms"] <= REPLACED_P99_MS)
+        and (not is_timed or replaced[WORKER_ROLE]["p99_ms"] <= MAX_REPLACEMENT_P99_MS)
     )
     return report, good
 
 
 def parse_roles_option(text: str) -> list[str]:
     """Parse the `--roles` option."""
-    roles = list(ROLES) if text == "all" else text.split(",")
-    if unknown := set(roles) - set(ROLES):
-        raise argparse.ArgumentTypeError(f"{unknown} is none of {ROLES}")
+    roles = list(KILLABLE_ROLES) if text == "all" else text.split(",")
+    if unknown := set(roles) - set(KILLABLE_ROLES):
+        raise argparse.ArgumentTypeError(f"{unknown} is none of {KILLABLE_ROLES}")
     if text == "all" and find_spec("aiohttp") is None:
         roles.remove("lookups")  # requires aiohttp
     return roles

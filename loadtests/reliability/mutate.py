@@ -54,12 +54,12 @@ class FuzzMessageSender:
     def __init__(self, server: Sipherd, seed: int, is_isolated: bool) -> None:
         self.server, self.is_isolated = server, is_isolated
         self.mutator = SipMessageFuzzer(seed)
-        self.sock, self.local = self.open()
+        self.sock, self.local_address = self.open()
         self.callee, self.callee_address = self.open()
-        self.templates = build_template_corpus(self.local, f"{server.host}:{server.port}")
-        self.options = build_request_template("OPTIONS", "x", self.local)
-        self.message_number = self.sent_count = self.skipped_count = self.unanswered = (
-            self.received
+        self.templates = build_template_corpus(self.local_address, f"{server.host}:{server.port}")
+        self.options_template = build_request_template("OPTIONS", "x", self.local_address)
+        self.message_number = self.sent_count = self.skipped_count = self.unanswered_ping_count = (
+            self.received_count
         ) = 0
         self.slowest_response_s = 0.0
 
@@ -77,7 +77,8 @@ class FuzzMessageSender:
         self.message_number += 1
         self.sock.send(
             instantiate_template(
-                build_request_template("REGISTER", "callee", self.local, line), self.message_number
+                build_request_template("REGISTER", "callee", self.local_address, line),
+                self.message_number,
             )
         )
 
@@ -106,7 +107,7 @@ class FuzzMessageSender:
         with suppress(BlockingIOError, ConnectionRefusedError):
             while True:
                 self.respond_as_callee(self.callee.recv(65_535))
-        self.received += len(found)
+        self.received_count += len(found)
         return found
 
     def respond_as_callee(self, data: bytes) -> None:
@@ -128,7 +129,7 @@ class FuzzMessageSender:
         names = []
         for _ in range(4):
             self.message_number += 1
-            text = instantiate_template(self.options, self.message_number)
+            text = instantiate_template(self.options_template, self.message_number)
             names.append((b"mutant-%d@" % (10_000_000 + self.message_number), text))
         began, resend = time.monotonic(), 0.0
         while names and time.monotonic() < began + timeout_s:
@@ -141,7 +142,7 @@ class FuzzMessageSender:
                 if answer.startswith(b"SIP/2.0 200"):
                     names = [pair for pair in names if pair[0] not in answer]
             time.sleep(0.0002)
-        self.unanswered += len(names)
+        self.unanswered_ping_count += len(names)
         self.slowest_response_s = max(self.slowest_response_s, time.monotonic() - began)
 
     def run(self, count: int) -> None:
@@ -150,7 +151,7 @@ class FuzzMessageSender:
         Stop early if the server no longer responds.
         """
         goal, started_at = self.sent_count + count, time.monotonic()
-        while self.sent_count < goal and not self.unanswered:
+        while self.sent_count < goal and not self.unanswered_ping_count:
             self.send_batch()
             self.wait_until_batch_read()
             if time.monotonic() > started_at + 20:
@@ -194,11 +195,11 @@ def run(
     report = {
         "seed": args.seed,
         "sent": sender.sent_count,
-        "heard": sender.received,
+        "heard": sender.received_count,
         "seconds": round(time.monotonic() - began, 1),
         "private_network": is_isolated,
         "left_out": sender.skipped_count,
-        "good_unanswered": sender.unanswered,
+        "good_unanswered": sender.unanswered_ping_count,
         "slowest_good_s": round(sender.slowest_response_s, 3),
         "exited": len(exited),
         "tracebacks": server.count_tracebacks(),
@@ -207,7 +208,7 @@ def run(
         "memory_after": after,
         "slope_per_million": round(slope),
     }
-    good = not (exited or sender.unanswered or report["tracebacks"])
+    good = not (exited or sender.unanswered_ping_count or report["tracebacks"])
     judged = args.rest and args.count >= MIN_COUNT_FOR_MEMORY
     return report, good and (not judged or slope < MAX_GROWTH_BYTES_PER_MILLION)
 

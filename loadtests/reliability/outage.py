@@ -87,14 +87,19 @@ class OutageRun:
     """A server with its databases, and the results of the outages."""
 
     def __init__(
-        self, directory: Path, database: MariaDb, urls: list[str], users: int, name: str = "sipherd"
+        self,
+        directory: Path,
+        database: MariaDb,
+        urls: list[str],
+        user_count: int,
+        database_name: str = "sipherd",
     ) -> None:
-        self.database, self.users, self.name = database, users, name
+        self.database, self.user_count, self.database_name = database, user_count, database_name
         self.server = Sipherd(directory, settings=SETTINGS.format(urls=json.dumps(urls)))
         (directory / "policy.py").write_text(POLICY)
         self.results: dict[str, Any] = {}
         self.failures: list[str] = []
-        self.unknown_users = 0
+        self.unknown_user_count = 0
 
     def measure_traffic_latency(self, name: str, seconds: float) -> dict[str, Any]:
         """Register and then call as known users for `seconds`, and return the latencies."""
@@ -104,7 +109,7 @@ class OutageRun:
             ("refresh", REGISTERS_PER_S, ("-a", PASSWORD)),
             ("call", CALLS_PER_S, ("-a", PASSWORD)),
         ):
-            options = ("-u", self.users, "-d", item, "-r", rate, *load_options)
+            options = ("-u", self.user_count, "-d", item, "-r", rate, *load_options)
             report = run_load_generator(
                 self.server, mode, *options, strict=False, timeout=item + 120
             )
@@ -161,8 +166,8 @@ class OutageRun:
 
     def check_unknown_user(self, name: str) -> None:
         """Check that an uncached user gets 503 while the database is down."""
-        self.unknown_users += 1
-        user = f"stranger{self.unknown_users}"
+        self.unknown_user_count += 1
+        user = f"stranger{self.unknown_user_count}"
         with PasswordGuesser((self.server.host, self.server.port), user) as guesser:
             status = guesser.guess(PASSWORD, 0)
         if status != 503 and self.first_database_status()["state"] == "down":
@@ -172,7 +177,7 @@ class OutageRun:
         """Check that the server's bindings and dialogs match the database."""
         self.server.ctl("ul_flush")
         rows = self.database.sql(
-            "SELECT CONCAT(username, '@', domain), contact, cseq FROM location", self.name
+            "SELECT CONCAT(username, '@', domain), contact, cseq FROM location", self.database_name
         )
         stored = {tuple(line.split("\t")) for line in rows.splitlines()}
         shown = {
@@ -185,8 +190,8 @@ class OutageRun:
             self.failures.append(f"rows differ: {sorted(stored ^ shown)[:4]}")
         wait_until(lambda: not self.server.ctl("dlg_list")["Dialogs"], 10)
         count = "SELECT COUNT(*) FROM dialog"
-        if not wait_until(lambda: self.database.sql(count, self.name) == "0\n", 5):
-            self.failures.append(f"calls left: {self.database.sql(count, self.name)}")
+        if not wait_until(lambda: self.database.sql(count, self.database_name) == "0\n", 5):
+            self.failures.append(f"calls left: {self.database.sql(count, self.database_name)}")
 
 
 @contextmanager
@@ -243,7 +248,7 @@ def measure_all_outages(args: argparse.Namespace) -> tuple[dict[str, Any], list[
     from workers.storage.setup import create_tables
 
     with (
-        run_subscriber_database(args.users, disk_mib=DISK_MIB, idle_s=args.idle) as users,
+        run_subscriber_database(args.users, disk_mib=DISK_MIB, idle_timeout_s=args.idle) as users,
         tempfile.TemporaryDirectory() as directory,
     ):
         run = OutageRun(Path(directory), users.database, [users.url], args.users)

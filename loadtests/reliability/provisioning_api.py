@@ -55,10 +55,10 @@ class GeneratedClient(ApiClient):
     ) -> ApiResponse:
         name, *segments = path.split("/")
         resource = RESOURCES[name]
-        operation, model = f"{method.lower()}_{resource.singular}", resource.body
+        operation, model = f"{method.lower()}_{resource.singular_name}", resource.body_model
         if not segments:
             operation = f"change_{name}" if method == "PATCH" else f"list_{name}"
-            model = resource.batch
+            model = resource.batch_model
         package = importlib.import_module(CLIENT_PACKAGE)
         models = importlib.import_module(f"{CLIENT_PACKAGE}.models")
         module = importlib.import_module(f"{CLIENT_PACKAGE}.api.{name}.{operation}")
@@ -97,7 +97,7 @@ def generate_client(api: ApiClient, directory: Path) -> None:
     sys.path.append(str(directory))
 
 
-def fuzz(api: ApiClient, directory: Path, args: argparse.Namespace) -> tuple[int, bool]:
+def run_schemathesis(api: ApiClient, directory: Path, args: argparse.Namespace) -> tuple[int, bool]:
     """Run schemathesis with all its checks; return the number of requests and whether it passed."""
     (directory / "schemathesis.toml").write_text(SCHEMATHESIS_SETTINGS)
     done = run_tool(
@@ -113,7 +113,9 @@ def fuzz(api: ApiClient, directory: Path, args: argparse.Namespace) -> tuple[int
 
 
 @contextmanager
-def cluster(directory: Path, urls: list[str]) -> Iterator[tuple[ApiClient, list[ClusterNode]]]:
+def run_two_node_cluster(
+    directory: Path, urls: list[str]
+) -> Iterator[tuple[ApiClient, list[ClusterNode]]]:
     """Run two nodes, which replicate their rows unless they share a database."""
     directory.mkdir()
     api = ApiClient(free_port())
@@ -137,16 +139,16 @@ def check_database_kind(
     with empty_databases(kind, directory) as create:
         layouts = {"shared": [create("shared")] * 2, "replicated": [create("one"), create("two")]}
         for layout, urls in layouts.items():
-            with cluster(directory / f"{kind}-{layout}", urls) as (api, nodes):
+            with run_two_node_cluster(directory / f"{kind}-{layout}", urls) as (api, nodes):
                 if not (directory / CLIENT_PACKAGE).exists():
                     generate_client(api, directory)
                 client = GeneratedClient(api.port)
                 effects = ApiEffectsScenario(client, [(node.host, node.port) for node in nodes])
                 effects.run()
                 assert client.expect(200, "GET", "users") == api.expect(200, "GET", "users")
-                report[f"{layout}_peer_delay_max_s"] = round(max(effects.peer_delays), 2)
+                report[f"{layout}_peer_delay_max_s"] = round(max(effects.peer_delays_s), 2)
                 if layout == "shared":
-                    report["requests"], is_conforming = fuzz(api, directory, args)
+                    report["requests"], is_conforming = run_schemathesis(api, directory, args)
                     checked = nodes[0].run_command("db", "check", "-c", str(nodes[0].config_path))
                     report["unusable_rows"] = re.findall(
                         r".*\b(?:dr_\w+|address) \d+ [^:]+:.*", checked.stdout

@@ -43,14 +43,14 @@ from loadtests.results.samples import (
     take_sample,
 )
 
-CAPACITY = 20_000
+LOCATION_CAPACITY = 20_000
 ROUTING_SETTINGS = '[routing]\nscript = "policy.py"\n'
 BROKEN_SETTINGS = (  # (old text, new text)
     ("[node]", "this is no TOML\n[node]"),
     ("[workers]", "[registrar]\nnonsense = 1\n[workers]"),
     ("[workers]", "[registrar]\nmin_expires = 7000\nmax_expires = 60\n[workers]"),
     ("policy.py", "nowhere.py"),
-    (f"capacity = {CAPACITY}", "capacity = 77"),  # requires a restart
+    (f"capacity = {LOCATION_CAPACITY}", "capacity = 77"),  # requires a restart
 )
 BROKEN_POLICIES = (
     "def on_request(",
@@ -62,7 +62,7 @@ BROKEN_POLICIES = (
 BROKEN_RELOAD_INTERVAL = 3  # every nth reload is broken
 RELOAD_COUNTER_NAMES = ("sipherd:reloads", "sipherd:reloads_refused")
 WAIT_TIMEOUT_S = 20.0
-POLL_S = 0.01
+POLL_INTERVAL_S = 0.01
 MAX_GROWTH_BYTES = 1 << 20
 MAX_OPEN_FILE_GROWTH = 5  # allowance for control commands in progress
 SAMPLE_COUNT = 100
@@ -78,7 +78,7 @@ class ReloadTestRun:
         slice_s = 4.0 if args.times > 50 else 1.5
         load = TrafficProfile(args.phones, args.calls_per_second, rate, 5_000, slice_s)
         self.traffic = BackgroundTraffic(server, load, random.Random(args.seed))
-        self.broken_variants = itertools.cycle(
+        self.broken_config_variants = itertools.cycle(
             [
                 *((self.settings.replace(*pair), "") for pair in BROKEN_SETTINGS),
                 *(("", text) for text in BROKEN_POLICIES),
@@ -87,7 +87,7 @@ class ReloadTestRun:
         self.revision = 1
         self.problems: list[str] = []
         self.durations_s: list[float] = []
-        self.samples: list[ResourceSample] = []
+        self.resource_samples: list[ResourceSample] = []
 
     def write_config_files(self, reload_number: int, settings: str = "", policy: str = "") -> None:
         """Write slightly changed settings and policy for a reload, or the given broken ones."""
@@ -99,7 +99,9 @@ class ReloadTestRun:
     async def reload(self, reload_number: int) -> None:
         """Send SIGHUP and wait until the reload is rejected or applied in every process."""
         broken = reload_number % BROKEN_RELOAD_INTERVAL == BROKEN_RELOAD_INTERVAL - 1
-        self.write_config_files(reload_number, *(next(self.broken_variants) if broken else ()))
+        self.write_config_files(
+            reload_number, *(next(self.broken_config_variants) if broken else ())
+        )
         before = self.reload_counts()
         began = time.monotonic()
         os.kill(self.server.pid, signal.SIGHUP)
@@ -107,7 +109,7 @@ class ReloadTestRun:
             if time.monotonic() > began + WAIT_TIMEOUT_S:
                 self.problems.append(f"reload {reload_number}: neither taken nor refused")
                 return
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
         self.durations_s.append(time.monotonic() - began)
         taken, refused = (now - then for now, then in zip(after, before, strict=True))
         if (taken, refused) != ((0, 1) if broken else (1, 0)):
@@ -119,7 +121,7 @@ class ReloadTestRun:
                     f"reload {reload_number}: editions {config_revisions(self.server)}"
                 )
                 return
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     def reload_counts(self) -> tuple[int, int]:
         """Return the numbers of applied and rejected reloads."""
@@ -135,7 +137,7 @@ class ReloadTestRun:
         for reload_number in range(self.args.times):
             await self.reload(reload_number)
             if reload_number % every == 0:
-                self.samples.append(take_sample(self.server, float(reload_number)))
+                self.resource_samples.append(take_sample(self.server, float(reload_number)))
             if reload_number % 50 == 49:
                 summary = f"{reload_number + 1} reloads, {len(self.problems)} went wrong"
                 print(summary, file=sys.stderr, flush=True)
@@ -145,7 +147,7 @@ class ReloadTestRun:
         await self.traffic.finish()
 
 
-def half_of_capacity(server: Sipherd) -> float:
+def measure_half_max_rate(server: Sipherd) -> float:
     """Measure the server's maximum rate of REGISTER refreshes, and return half of it."""
     found = run_load_generator(server, "refresh", "-u", 5_000, "-d", 2)
     return float(found["per_second"]) / 2
@@ -159,18 +161,20 @@ def count_retransmissions(report: dict[str, Any]) -> int:
 def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
     (directory / "policy.py").write_text((PROJECT_ROOT / "conf" / "routing.py").read_text())
-    server = Sipherd(directory, capacity=CAPACITY, settings=ROUTING_SETTINGS)
+    server = Sipherd(directory, capacity=LOCATION_CAPACITY, settings=ROUTING_SETTINGS)
     began = time.monotonic()
     with server:
-        rate = args.rate or half_of_capacity(server)
+        rate = args.rate or measure_half_max_rate(server)
         reloads = ReloadTestRun(server, args, rate)
         asyncio.run(reloads.run())
         bindings = compare_bindings(reloads.traffic, read_contacts_by_user(server))
         restarts = read_statistics(server, "sipherd:restarts", "sipherd:receive_drops")
         alive = processes.is_process_alive(server.pid)
         tracebacks = server.count_tracebacks()
-    grew = second_half_growth_by_key(reloads.samples, lambda item: item.memory_by_process)
-    files = second_half_growth_by_key(reloads.samples, lambda item: item.open_fds_by_process)
+    grew = second_half_growth_by_key(reloads.resource_samples, lambda item: item.memory_by_process)
+    files = second_half_growth_by_key(
+        reloads.resource_samples, lambda item: item.open_fds_by_process
+    )
     ordered = sorted(reloads.durations_s)
     report = {
         "times": args.times,
@@ -189,7 +193,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         "alive": alive,
     }
     if args.picture:
-        draw_samples(reloads.samples, args.picture, f"{args.times} reloads")
+        draw_samples(reloads.resource_samples, args.picture, f"{args.times} reloads")
     good = (
         alive
         and not reloads.problems

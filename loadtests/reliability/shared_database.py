@@ -84,8 +84,8 @@ class RedisPair:
 
 
 Database = MariaDb | RedisServer | RedisPair
-STORES: Final = {"mariadb": MariaDb, "redis": RedisServer, "redis-pair": RedisPair}
-MODES: Final = ("write-through", "write-back")
+DATABASE_CLASS_BY_NAME: Final = {"mariadb": MariaDb, "redis": RedisServer, "redis-pair": RedisPair}
+STORAGE_MODES: Final = ("write-through", "write-back")
 SETTINGS: Final = """urls = {urls}
 mode = "single-instance-sql-{mode}"
 interval_seconds = 0.3
@@ -101,19 +101,21 @@ class SharedDatabaseSite:
     """A database and two servers, with a proxy between each server and each database host."""
 
     def __init__(self, directory: Path, database: Database, mode: str) -> None:
-        self.database, self.name = database, mode.replace("-", "_")
+        self.database, self.database_name = database, mode.replace("-", "_")
         members = database.cluster_members
-        urls = {member.port: member.prepare_empty_database(self.name) for member in members}
-        self.running = ExitStack()
+        urls = {
+            member.port: member.prepare_empty_database(self.database_name) for member in members
+        }
+        self.exit_stack = ExitStack()
         self.proxies = [[member.make_proxy() for member in members] for _ in range(2)]
         self.nodes: list[StorageNode] = []
-        self.events: Counter[str] = Counter()
+        self.fault_event_counts: Counter[str] = Counter()
         for number, cables in enumerate(self.proxies, 1):
             path = directory / f"{mode}{number}"
             path.mkdir()
             by_cable = [
                 urls[cable.server_port].replace(f":{cable.server_port}/", f":{cable.port}/")
-                for cable in map(self.running.enter_context, map(run_proxy_in_thread, cables))
+                for cable in map(self.exit_stack.enter_context, map(run_proxy_in_thread, cables))
             ]
             node = StorageNode(path, SETTINGS.format(urls=json.dumps(by_cable), mode=mode))
             node.config_path.write_text(
@@ -131,7 +133,7 @@ class SharedDatabaseSite:
         at = rng.randrange(2)
         node = self.nodes[at]
         event = rng.choice(("cut", "mend", "storage", "server", "database"))
-        self.events[event] += 1
+        self.fault_event_counts[event] += 1
         if event in {"cut", "mend"}:
             self.set_database_link_cut(at, event == "cut")
         elif event == "server":
@@ -161,7 +163,7 @@ class SharedDatabaseSite:
 
     def stored_cseq_by_user(self) -> dict[str, int]:
         """Return the CSeq of each user in the database."""
-        return self.database.registered_cseq_by_user(self.name)
+        return self.database.registered_cseq_by_user(self.database_name)
 
     def stop(self) -> None:
         """Stop the servers and the proxies."""
@@ -169,7 +171,7 @@ class SharedDatabaseSite:
             node.cleanup()
         for at in range(2):
             self.set_database_link_cut(at, False)
-        self.running.close()
+        self.exit_stack.close()
 
 
 def storage_pid_of(node: StorageNode) -> int:
@@ -209,8 +211,8 @@ class Phones:
         self.cseq = 0
         self.status_counts: Counter[int] = Counter()
         # Per user: the possible registration states, and the last CSeq that got a 200.
-        self.possible_states = {user: {False} for user in self.users}
-        self.acknowledged = dict.fromkeys(self.users, 0)
+        self.possible_registration_states = {user: {False} for user in self.users}
+        self.confirmed_cseq_by_user = dict.fromkeys(self.users, 0)
 
     def send_register_batch(self) -> None:
         """Register or unregister half of the users at once; retry failures at the other server."""
@@ -234,15 +236,15 @@ class Phones:
             expires = 3_600 if registers_by_user[user] else 0
             port = self.sockets[0].port
             self.sockets[at].send(build_register(user, port, cseq=self.cseq, expires=expires))
-            self.possible_states[user].add(registers_by_user[user])
+            self.possible_registration_states[user].add(registers_by_user[user])
         waiting, refused = set(server_by_user), set[str]()
         ends = time.monotonic() + RESPONSE_TIMEOUT_S
         while waiting and time.monotonic() < ends:
             while answer := self.next_response():
                 status, user = answer
                 if status == 200:
-                    self.possible_states[user] = {registers_by_user[user]}
-                    self.acknowledged[user] = self.cseq if registers_by_user[user] else 0
+                    self.possible_registration_states[user] = {registers_by_user[user]}
+                    self.confirmed_cseq_by_user[user] = self.cseq if registers_by_user[user] else 0
                 else:
                     refused.add(user)
                 waiting.discard(user)
@@ -269,9 +271,9 @@ class Phones:
         """Return a message for each user whose row contradicts a 200 response."""
         rows, wrong = self.site.stored_cseq_by_user(), []
         for user in self.users:
-            if (user in rows) not in self.possible_states[user]:
+            if (user in rows) not in self.possible_registration_states[user]:
                 wrong.append(f"{user} is {'back' if user in rows else 'missing'}")
-            elif rows.get(user, self.cseq) < self.acknowledged[user]:
+            elif rows.get(user, self.cseq) < self.confirmed_cseq_by_user[user]:
                 wrong.append(f"{user} has an old row")
         return wrong
 
@@ -311,7 +313,10 @@ def run(
         for number in range(1, rounds + 1):
             if wrong := run_one_round(phones):
                 return [f"{mode}, round {number}: {item}" for item in wrong]
-        print(f"{mode}: {rounds} rounds, {dict(site.events)}, answers {dict(phones.status_counts)}")
+        print(
+            f"{mode}: {rounds} rounds, {dict(site.fault_event_counts)}, "
+            f"answers {dict(phones.status_counts)}"
+        )
         return []
     finally:
         phones.close()
@@ -321,16 +326,16 @@ def run(
 def main() -> int:
     """Run the test, print the failures and return the exit status."""
     parser = build_option_parser(__doc__, rounds=50, users=200, seed=1)
-    parser.add_argument("--mode", choices=MODES, action="append")
-    parser.add_argument("--store", choices=STORES, default="mariadb")
+    parser.add_argument("--mode", choices=STORAGE_MODES, action="append")
+    parser.add_argument("--store", choices=DATABASE_CLASS_BY_NAME, default="mariadb")
     parser.add_argument("--keep", action="store_true", help="keep logs and tables")
     args = parser.parse_args()
     directory = Path(tempfile.mkdtemp(prefix="sipherd-shared-"))
-    database = STORES[args.store](directory)
+    database = DATABASE_CLASS_BY_NAME[args.store](directory)
     wrong: list[str] = []
     try:
         database.start()
-        for mode in args.mode or MODES:
+        for mode in args.mode or STORAGE_MODES:
             wrong += run(directory, database, mode, args.rounds, args.users, args.seed)
     finally:
         database.stop()

@@ -43,7 +43,7 @@ def run_seeds(seeds: range) -> dict[str, int]:
     return dict(json.loads(totals))
 
 
-def measure(args: argparse.Namespace, _directory: Path) -> tuple[Report, bool]:
+def run_all_seeds(args: argparse.Namespace, _directory: Path) -> tuple[Report, bool]:
     seeds = range(args.first, args.first + args.seeds)
     parts = [seeds[at : at + SEEDS_PER_PROCESS] for at in range(0, len(seeds), SEEDS_PER_PROCESS)]
     totals: Counter[str] = Counter()
@@ -55,7 +55,7 @@ def measure(args: argparse.Namespace, _directory: Path) -> tuple[Report, bool]:
 
 def main() -> int:
     parser = build_option_parser(__doc__, first=0, seeds=5_000, jobs=os.cpu_count() or 1)
-    return run_and_report(measure, parser.parse_args())
+    return run_and_report(run_all_seeds, parser.parse_args())
 
 
 if __name__ == "__main__":

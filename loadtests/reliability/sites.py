@@ -195,15 +195,17 @@ class Sites:
                     keepalived.build_boot_script(sipherd_binary_path()),
                 )
                 self.hosts[node_number] = machine
-                machine.disk.joinpath("sipherd.toml").write_text(
+                machine.disk_dir.joinpath("sipherd.toml").write_text(
                     build_node_config(site, node_number)
                 )
-                machine.disk.joinpath("policy.py").write_text(POLICY.replace("LIMIT", str(limit)))
+                machine.disk_dir.joinpath("policy.py").write_text(
+                    POLICY.replace("LIMIT", str(limit))
+                )
                 text = keepalived.build_keepalived_config(
                     virtual=SITE_VIRTUAL_IPS[site], router=site + 1
                 )
-                machine.disk.joinpath("keepalived.conf").write_text(text)
-                copy(path, machine.disk)
+                machine.disk_dir.joinpath("keepalived.conf").write_text(text)
+                copy(path, machine.disk_dir)
 
     def start(self) -> None:
         """Boot all hosts and wait until both sites are serving."""
@@ -252,7 +254,7 @@ class Sites:
         """Return the number of CDRs for each Call-ID."""
         found: Counter[str] = Counter()
         for machine in self.hosts.values():
-            path = machine.disk / "cdr.jsonl"
+            path = machine.disk_dir / "cdr.jsonl"
             if path.exists():
                 found.update(json.loads(row)["call_id"] for row in path.read_text().splitlines())
         return found

@@ -54,7 +54,7 @@ enabled = true
 capacity = 50_000
 cdr_file = "cdr.jsonl"
 """
-METRICS = {
+LABEL_BY_METRIC = {
     "usrloc:registered_users": "phones",
     "dialog:active_dialogs": "calls",
     "tm:inuse_transactions": "transactions",
@@ -75,14 +75,14 @@ class SoakTestRun:
         users = 5_000
         load = TrafficProfile(args.phones, args.calls_per_second, args.rate, users, args.slice)
         self.traffic = BackgroundTraffic(server, load, chance)
-        self.sender = FuzzMessageSender(server, args.seed, private)
-        self.samples: list[ResourceSample] = []
+        self.fuzz_sender = FuzzMessageSender(server, args.seed, private)
+        self.resource_samples: list[ResourceSample] = []
         self.cpu_seconds: list[float] = []  # the server's CPU time at each sample
         self.abandoned_bindings = 0
 
     async def run(self) -> None:
         """Run all traffic concurrently and take samples for the requested time."""
-        self.sender.register_callee()
+        self.fuzz_sender.register_callee()
         await self.traffic.prepare()
         self.traffic.start()
         began = time.monotonic()
@@ -95,16 +95,18 @@ class SoakTestRun:
             )
         )
         while (at := time.monotonic() - began) < 60 * self.args.minutes:
-            self.samples.append(take_sample(self.server, at, tuple(METRICS)))
+            self.resource_samples.append(take_sample(self.server, at, tuple(LABEL_BY_METRIC)))
             self.cpu_seconds.append(processes.tree_cpu_seconds(self.server.pid))
             self._print_progress(at)
             await asyncio.sleep(self.args.every)
         await self.traffic.finish()
 
     def _print_progress(self, at: float) -> None:
-        last = self.samples[-1]
+        last = self.resource_samples[-1]
         memory = sum(last.memory_by_process.values()) / MEGABYTE
-        summary = ", ".join(f"{last.metrics.get(name, 0)} {word}" for name, word in METRICS.items())
+        summary = ", ".join(
+            f"{last.metrics.get(name, 0)} {word}" for name, word in LABEL_BY_METRIC.items()
+        )
         failures = len(self.traffic.counters.failures)
         line = f"{at:6.0f} s: {memory:.1f} MB, {summary}, {failures} failures"
         print(line, file=sys.stderr, flush=True)
@@ -112,7 +114,7 @@ class SoakTestRun:
     async def _abandon_bindings(self) -> None:
         """Keep registering new phones with a short expiry that never refresh."""
         traffic = self.traffic
-        while not traffic.stopping:
+        while not traffic.is_stopping:
             await asyncio.sleep(1 / ABANDONED_PER_SECOND)
             self.abandoned_bindings += 1
             line = traffic.phone_sockets[self.abandoned_bindings % SOCKET_COUNT]
@@ -121,9 +123,9 @@ class SoakTestRun:
 
     async def _send_mutated_messages(self) -> None:
         """Send 50 mutated messages per second, each batch followed by valid requests."""
-        while not self.traffic.stopping:
-            await asyncio.to_thread(self.sender.send_batch)
-            await asyncio.to_thread(self.sender.wait_until_batch_read)
+        while not self.traffic.is_stopping:
+            await asyncio.to_thread(self.fuzz_sender.send_batch)
+            await asyncio.to_thread(self.fuzz_sender.wait_until_batch_read)
             await asyncio.sleep(1.0)
 
 
@@ -136,7 +138,7 @@ def check_growth(samples: list[ResourceSample]) -> tuple[dict[str, Any], bool]:
     metric_growth = second_half_growth_by_key(samples, lambda item: item.metrics)
     usual = {
         name: sum(item.metrics.get(name, 0) for item in half) / max(1, len(half))
-        for name in METRICS
+        for name in LABEL_BY_METRIC
     }
     flat = {
         "memory": max(memory.values(), default=0)
@@ -170,16 +172,16 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
             processes.is_process_alive(server.pid) and len(server.worker_pids()) == server.workers
         )
         tracebacks = server.count_tracebacks()
-    found, flat = check_growth(soak.samples)
+    found, flat = check_growth(soak.resource_samples)
     report = {
         "date": datetime.now(UTC).date().isoformat(),
         "minutes": args.minutes,
-        "samples": len(soak.samples),
+        "samples": len(soak.resource_samples),
         **found,
         **traffic_report(soak.traffic),
         "forgotten": soak.abandoned_bindings,
-        "spoilt": soak.sender.sent_count,
-        "good_unanswered": soak.sender.unanswered,
+        "spoilt": soak.fuzz_sender.sent_count,
+        "good_unanswered": soak.fuzz_sender.unanswered_ping_count,
         **counted,
         "bindings": bindings,
         "table_clean": check.returncode == 0,
@@ -188,13 +190,18 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
     }
     if args.picture:
         draw_samples(
-            soak.samples, args.picture, f"{args.minutes:g} minutes", build_cpu_usage_panel(soak)
+            soak.resource_samples,
+            args.picture,
+            f"{args.minutes:g} minutes",
+            build_cpu_usage_panel(soak),
         )
     good = (
         (flat or args.minutes < args.judge_from)
         and alive
         and check.returncode == 0
-        and not (soak.traffic.counters.failures or soak.sender.unanswered or tracebacks)
+        and not (
+            soak.traffic.counters.failures or soak.fuzz_sender.unanswered_ping_count or tracebacks
+        )
         and not counted["sipherd:restarts"]
         and not (bindings["missing"] or bindings["surplus"])
     )
@@ -203,7 +210,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
 
 def build_cpu_usage_panel(soak: SoakTestRun) -> ChartPanel:
     """Return a chart panel of the CPU usage between consecutive samples."""
-    samples, busy = soak.samples, soak.cpu_seconds
+    samples, busy = soak.resource_samples, soak.cpu_seconds
     spans = list(zip(samples, samples[1:], busy, busy[1:], strict=False))
     used = [max(0.0, (b - a) / (late.elapsed_s - early.elapsed_s)) for early, late, a, b in spans]
     return ChartPanel("processors", {"": used}, [late.elapsed_s for _, late, _, _ in spans])
@@ -216,7 +223,7 @@ def print_table(soak: dict[str, Any]) -> None:
     for name, grew in sorted(soak["memory_growth_bytes"].items()):
         files = soak["descriptor_growth"].get(name, 0)
         print(f"{name.removeprefix('sipherd: '):24} {grew / 1024:28.0f} {files:12}")
-    for name, word in METRICS.items():
+    for name, word in LABEL_BY_METRIC.items():
         average, grew = soak["in_use_on_average"][name], soak["in_use_growth"].get(name, 0)
         print(f"{word:24} {grew:28} of {average}")
 

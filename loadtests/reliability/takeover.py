@@ -49,7 +49,12 @@ from loadtests.machine.namespaces import (
 )
 from loadtests.nodes import keepalived
 from loadtests.nodes.servers import DOMAIN, PROJECT_ROOT, ServerFailed
-from loadtests.phones.agents import MAX_RETRIES, Registrant, TrafficCounters, respond_in_dialog
+from loadtests.phones.agents import (
+    MAX_REGISTER_RETRIES,
+    Registrant,
+    TrafficCounters,
+    respond_in_dialog,
+)
 from loadtests.phones.failover_calls import FailoverCall, FailoverCallee, FailoverEvents
 from loadtests.phones.wire import Packet, SharedPhoneSocket, UacTransaction, build_request
 from loadtests.results.command import build_option_parser
@@ -64,7 +69,7 @@ CALL_KINDS: Final = ("caller", "callee", "reinvite", "unacked", "answered", "can
 SOCKET_COUNT: Final = 4
 PING_INTERVAL_S: Final = 0.02
 REGISTER_INTERVAL_S: Final = 0.1
-RECOVERED_AFTER_S: Final = 3.0  # time without a gap after which the outage is over
+STABLE_PERIOD_S: Final = 3.0  # time without a gap after which the outage is over
 WAIT_TIMEOUT_S: Final = 60.0
 
 
@@ -72,12 +77,12 @@ class PhoneGroup:
     """All phones that use one virtual IP."""
 
     def __init__(self, server: tuple[str, int], host: str, calls: int) -> None:
-        self.server, self.host, self.count = server, host, calls
+        self.server, self.host, self.call_count = server, host, calls
         self.counters, self.failover_events = TrafficCounters(), FailoverEvents()
         self.calls: list[FailoverCall] = []
         self.tasks: list[asyncio.Task[Any]] = []
         self.new_users: list[Registrant] = []
-        self.answered_at = self.gap_ended_at = time.monotonic()
+        self.last_response_at = self.last_outage_ended_at = time.monotonic()
         self.longest_outage_s = 0.0
         self.rejected_count: dict[int, int] = {}
 
@@ -95,7 +100,7 @@ class PhoneGroup:
             for n, phone in enumerate(phones)
         ]
         await asyncio.gather(*(user.register(3600) for user in users))
-        for node_number in range(self.count):
+        for node_number in range(self.call_count):
             at, kind = node_number % SOCKET_COUNT, CALL_KINDS[node_number % len(CALL_KINDS)]
             call = FailoverCall(callers[at], users[at].user, kind, phones[at])
             self.calls.append(call)
@@ -113,8 +118,12 @@ class PhoneGroup:
 
     def reset_measurements(self) -> None:
         """Reset the outage measurements."""
-        self.longest_outage_s, self.answered_at, self.rejected_count = 0.0, time.monotonic(), {}
-        self.gap_ended_at = self.answered_at
+        self.longest_outage_s, self.last_response_at, self.rejected_count = (
+            0.0,
+            time.monotonic(),
+            {},
+        )
+        self.last_outage_ended_at = self.last_response_at
 
     async def keep_pinging(self, phone_socket: SharedPhoneSocket) -> None:
         """Send OPTIONS pings continuously."""
@@ -128,10 +137,10 @@ class PhoneGroup:
             self.rejected_count[response.status] = self.rejected_count.get(response.status, 0) + 1
             return
         now = time.monotonic()
-        gap, self.answered_at = now - self.answered_at, now
+        gap, self.last_response_at = now - self.last_response_at, now
         self.longest_outage_s = max(self.longest_outage_s, gap)
         if gap > 0.3:
-            self.gap_ended_at = now
+            self.last_outage_ended_at = now
 
     async def register_new_users(self, phone_socket: SharedPhoneSocket) -> None:
         """Register new users continuously."""
@@ -152,16 +161,16 @@ class PhoneGroup:
         while time.monotonic() < began + WAIT_TIMEOUT_S:
             now = time.monotonic()
             if (
-                now - max(self.gap_ended_at, began) > RECOVERED_AFTER_S
-                and now - self.answered_at < 0.3
+                now - max(self.last_outage_ended_at, began) > STABLE_PERIOD_S
+                and now - self.last_response_at < 0.3
             ):
                 break
             await asyncio.sleep(0.05)
-        outage_s = max(self.longest_outage_s, time.monotonic() - self.answered_at)
+        outage_s = max(self.longest_outage_s, time.monotonic() - self.last_response_at)
         self.failover_events.about_to_fail.set()
         self.failover_events.virtual_ip_moved.set()
         await asyncio.sleep(1.0)
-        self.failover_events.release.set()
+        self.failover_events.calls_may_end.set()
         probe, grow = self.tasks[-2:]
         await asyncio.wait([*self.tasks[:-2], grow], timeout=70)
         probe.cancel()
@@ -170,8 +179,8 @@ class PhoneGroup:
         reached = await asyncio.gather(*(self.is_reachable(line, user.user) for user in registered))
         return {
             "silence_s": round(outage_s, 2),
-            "calls": self.count,
-            "calls_lost": self.count - self.counters.answered - self.counters.cancelled,
+            "calls": self.call_count,
+            "calls_lost": self.call_count - self.counters.answered - self.counters.cancelled,
             "registrations": len(registered),
             "registrations_lost": reached.count(False),
             "refused": self.rejected_count,
@@ -181,7 +190,7 @@ class PhoneGroup:
     async def is_reachable(self, phone_socket: SharedPhoneSocket, user: str) -> bool:
         """Return True if a MESSAGE reaches a registered user, retrying after 503."""
         uri, from_header = f"sip:{user}@{DOMAIN}", f"<sip:probe@{DOMAIN}>;tag=m"
-        for node_number in range(MAX_RETRIES):
+        for node_number in range(MAX_REGISTER_RETRIES):
             text = build_request(
                 phone_socket, "MESSAGE", uri, f"m{node_number}-{user}", 1, from_header, f"<{uri}>"
             )
@@ -197,9 +206,9 @@ class PhoneGroup:
 
 HOME_NAMESPACE: Final = "home"
 HOME_IP, NAT_ROUTER_IP = "10.99.0.2", "10.99.0.1"
-KEEPALIVED: Final = "keepalived"
-LAYOUTS: Final = ("address", KEEPALIVED, "database", "service")
-LAYOUTS_WITHOUT_DATABASE: Final = ("address", KEEPALIVED)
+KEEPALIVED_LAYOUT: Final = "keepalived"
+LAYOUTS: Final = ("address", KEEPALIVED_LAYOUT, "database", "service")
+LAYOUTS_WITHOUT_DATABASE: Final = ("address", KEEPALIVED_LAYOUT)
 SETTINGS: Final = """
 [node]
 id = {number}
@@ -292,12 +301,12 @@ class HighAvailabilityPair:
         self, layout: str, network: NamespaceNetwork, directory: Path, args: Any, database: str
     ):
         self.layout, self.network, self.args = layout, network, args
-        # `moves_service`: Pacemaker moves sipherd itself
-        self.moves_service, self.has_database = layout == "service", bool(database)
-        self.keepalived = layout == KEEPALIVED
+        # `pacemaker_moves_sipherd`: Pacemaker moves sipherd itself
+        self.pacemaker_moves_sipherd, self.has_database = layout == "service", bool(database)
+        self.uses_keepalived = layout == KEEPALIVED_LAYOUT
         services = (
             keepalived.build_boot_script(sipherd_binary_path())
-            if self.keepalived
+            if self.uses_keepalived
             else PACEMAKER_BOOT_SCRIPT
         )
         self.hosts = {
@@ -309,7 +318,7 @@ class HighAvailabilityPair:
             text = (
                 SETTINGS
                 + (SHARED_DATABASE_SETTINGS if database else "")
-                + ("" if self.moves_service else CLUSTER_SETTINGS)
+                + ("" if self.pacemaker_moves_sipherd else CLUSTER_SETTINGS)
             )
             known = {
                 "number": node_number,
@@ -320,9 +329,9 @@ class HighAvailabilityPair:
                 "domain": DOMAIN,
                 "database": database,
             }
-            (machine.disk / "sipherd.toml").write_text(text.format(**known))
-            (machine.disk / "keepalived.conf").write_text(keepalived.build_keepalived_config())
-            corosync = machine.disk / "etc" / "corosync"
+            (machine.disk_dir / "sipherd.toml").write_text(text.format(**known))
+            (machine.disk_dir / "keepalived.conf").write_text(keepalived.build_keepalived_config())
+            corosync = machine.disk_dir / "etc" / "corosync"
             corosync.mkdir(parents=True)
             (corosync / "corosync.conf").write_text(
                 COROSYNC_CONFIG.format(
@@ -337,7 +346,7 @@ class HighAvailabilityPair:
         """Boot both hosts and wait until the service is up."""
         for machine in self.hosts.values():
             machine.start()
-        if self.keepalived:
+        if self.uses_keepalived:
             self.wait_for_condition(240, self.is_serving, "one address, and sipherd well")
             return
         self.wait_for_condition(
@@ -347,16 +356,16 @@ class HighAvailabilityPair:
         # Mount each node's own directory at the same path.
         for machine in self.hosts.values():
             machine.run("mkdir", "-p", "/run/sipherd", check=True)
-            machine.run("mount", "--bind", str(machine.disk), "/run/sipherd", check=True)
+            machine.run("mount", "--bind", str(machine.disk_dir), "/run/sipherd", check=True)
         if self.has_database:
             file = "/run/sipherd/sipherd.toml"
             first.run(str(sipherd_binary_path()), "db", "create", "-c", file, check=True)
-        (first.disk / "crm").write_text(build_pacemaker_resources(self.moves_service))
+        (first.disk_dir / "crm").write_text(build_pacemaker_resources(self.pacemaker_moves_sipherd))
         first.run("crm", "-F", "configure", "load", "replace", "/run/sipherd/crm", check=True)
         self.wait_for_condition(240, self.is_serving, "one address, and sipherd well")
 
     def status(self) -> str:
-        if self.keepalived:
+        if self.uses_keepalived:
             return "\n".join(map(self.health, self.hosts))
         return self.hosts[1].run("crm_mon", "-1")
 
@@ -386,7 +395,7 @@ class HighAvailabilityPair:
 
     def is_serving(self) -> bool:
         holders = self.virtual_ip_holders()
-        where = holders if self.moves_service else self.hosts
+        where = holders if self.pacemaker_moves_sipherd else self.hosts
         return len(holders) == 1 and all(
             self.health(node_number) == "serving" for node_number in where
         )
@@ -400,10 +409,10 @@ class HighAvailabilityPair:
             machine.cut_power()
 
 
-def build_pacemaker_resources(moves_service: bool) -> str:
+def build_pacemaker_resources(moves_sipherd: bool) -> str:
     """Return the shipped Pacemaker resources with the test's IP, paths and longer timeouts."""
     text = (
-        SHIPPED_CONFIG_DIR / ("pacemaker-moving.crm" if moves_service else "pacemaker.crm")
+        SHIPPED_CONFIG_DIR / ("pacemaker-moving.crm" if moves_sipherd else "pacemaker.crm")
     ).read_text()
     server = (
         f"params binary={sipherd_binary_path()} config=/run/sipherd/sipherd.toml user=root "
@@ -426,7 +435,7 @@ def sipherd_binary_path() -> Path:
 
 
 def move_virtual_ip(pair: HighAvailabilityPair, active_node: int) -> None:
-    if pair.keepalived:
+    if pair.uses_keepalived:
         pair.hosts[active_node].run("pkill", "-TERM", "-x", "keepalived", check=True)
         return
     words = ["--resource", "vip", "--node", f"node{3 - active_node}"]
@@ -451,7 +460,7 @@ def freeze_active_server(pair: HighAvailabilityPair, active_node: int) -> None:
 
 
 def break_config_and_kill(pair: HighAvailabilityPair, active_node: int) -> None:
-    file = pair.hosts[active_node].disk / "sipherd.toml"
+    file = pair.hosts[active_node].disk_dir / "sipherd.toml"
     file.write_text("nonsense\n" + file.read_text())
     pair.signal(active_node, "KILL")
 
@@ -608,7 +617,9 @@ def main() -> int:
     lost = 0
     for layout in args.layouts or LAYOUTS:
         for event in FAILOVER_EVENTS:
-            if args.only not in event or (layout == KEEPALIVED and event in PACEMAKER_ONLY_EVENTS):
+            if args.only not in event or (
+                layout == KEEPALIVED_LAYOUT and event in PACEMAKER_ONLY_EVENTS
+            ):
                 continue
             try:
                 seen = run_failover_event(layout, event, args)

@@ -111,7 +111,7 @@ class TransferTestRun:
         }
         self.transports["carrier"] = SharedUdpTransport(at, CARRIER_IP, carrier)
         self.transports["media"] = SharedUdpTransport(at, MEDIA_SERVER_IP, carrier)
-        self.completed: dict[int, str] = {}  # completed scenarios, by number
+        self.completed_scenarios: dict[int, str] = {}  # completed scenarios, by number
         self.failures: list[str] = []
 
     def create_party(
@@ -140,7 +140,7 @@ class TransferTestRun:
         self.pause()
         return (caller, ours), (bob, dialog)
 
-    def blind(self, scenario_number: int) -> None:
+    def run_blind_transfer(self, scenario_number: int) -> None:
         """Run a blind transfer of the caller to a carrier number."""
         caller, (bob, call) = self.establish_initial_call(scenario_number)
         party = self.create_party("carrier", f"far{scenario_number}")
@@ -148,7 +148,7 @@ class TransferTestRun:
         self.expect_transfer_done(bob, call)
         self.check_connection_and_hang_up(caller, (party, party.incoming_dialog()))
 
-    def busy(self, scenario_number: int) -> None:
+    def run_transfer_to_busy_target(self, scenario_number: int) -> None:
         """Run a blind transfer to a busy number, after which the original call continues."""
         caller, (bob, call) = self.establish_initial_call(scenario_number)
         party = self.create_party("carrier", f"far{scenario_number}", "486 Busy Here")
@@ -156,7 +156,7 @@ class TransferTestRun:
         bob.expect("NOTIFY", "SIP/2.0 486")
         self.check_connection_and_hang_up(caller, (bob, call))
 
-    def consulted(self, scenario_number: int) -> None:
+    def run_attended_transfer(self, scenario_number: int) -> None:
         """Run an attended transfer of the caller to a carrier number."""
         caller, (bob, call) = self.establish_initial_call(scenario_number)
         party = self.create_party("carrier", f"far{scenario_number}")
@@ -167,7 +167,7 @@ class TransferTestRun:
         self.expect_transfer_done(bob, call)
         self.check_connection_and_hang_up(caller, (party, party.incoming_dialog()))
 
-    def parked(self, scenario_number: int) -> None:
+    def run_park_and_retrieve(self, scenario_number: int) -> None:
         """Run a scenario in which Bob parks the caller and Carol retrieves the call."""
         (caller, ours), (bob, call) = self.establish_initial_call(scenario_number)
         bob.refer(call, f"park{scenario_number}@{DOMAIN}")
@@ -195,9 +195,15 @@ class TransferTestRun:
 
     def run_scenario(self, kind: str, scenario_number: int) -> None:
         """Run one scenario and record its success or failure."""
+        scenarios = {
+            "blind": self.run_blind_transfer,
+            "busy": self.run_transfer_to_busy_target,
+            "consulted": self.run_attended_transfer,
+            "parked": self.run_park_and_retrieve,
+        }
         try:
-            getattr(self, kind)(scenario_number)
-            self.completed[scenario_number] = kind
+            scenarios[kind](scenario_number)
+            self.completed_scenarios[scenario_number] = kind
         except AssertionError as error:
             self.failures.append(f"{kind} {scenario_number}: {error}")
 
@@ -218,7 +224,7 @@ class TransferTestRun:
         killing.cancel()
         for switch in self.transports.values():
             switch.close()
-        return killer.kills
+        return killer.kill_count
 
 
 def cdrs_without_music(server: Sipherd) -> list[dict[str, Any]]:
@@ -270,14 +276,14 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
     with Sipherd(directory, settings=settings) as server:
         test_run = TransferTestRun(args, server, carrier)
         kills = asyncio.run(test_run.run_scenarios())
-        found, right = final_accounting(server, test_run.completed)
+        found, right = final_accounting(server, test_run.completed_scenarios)
         tracebacks = server.count_tracebacks()
     report = {
         "seed": args.seed,
         "calls": args.calls,
         "kills": kills,
         "seconds": round(time.monotonic() - began, 1),
-        "told": Counter(test_run.completed.values()),
+        "told": Counter(test_run.completed_scenarios.values()),
         **found,
         "tracebacks": tracebacks,
         "failures": test_run.failures[:20],

@@ -106,7 +106,7 @@ class CallBurst:
         rng: random.Random,
     ):
         self.pending_attempts = attempts
-        self.answered = asyncio.Event()
+        self.all_responded_event = asyncio.Event()
         self.attempts = [
             BurstAttempt(self, lines[number % len(lines)], counters, rng)
             for number in range(attempts)
@@ -121,7 +121,7 @@ class CallBurst:
         """Count one attempt that has received its final response."""
         self.pending_attempts -= 1
         if self.pending_attempts == 0:
-            self.answered.set()
+            self.all_responded_event.set()
 
 
 class BurstAttempt(CallAttempt):
@@ -139,7 +139,7 @@ class BurstAttempt(CallAttempt):
 
     async def wait_call_duration(self) -> None:
         self.burst.count_response()
-        await self.burst.answered.wait()
+        await self.burst.all_responded_event.wait()
 
     def ack_failure(self, final: Packet) -> None:
         super().ack_failure(final)
@@ -147,7 +147,7 @@ class BurstAttempt(CallAttempt):
 
     def record_failure(self, description: str) -> None:
         super().record_failure(description)
-        self.burst.answered.set()
+        self.burst.all_responded_event.set()
 
 
 async def keep_dialling(
@@ -200,7 +200,7 @@ class TrunkLimitRun:
         self.args = args
         self.rng = random.Random(args.seed)
         self.counters = TrafficCounters()
-        self.rounds: dict[str, Report] = {}
+        self.report_by_round: dict[str, Report] = {}
         self.nodes: tuple[ClusterNode, ...] = ()
         self.rejected_while_idle = 0  # rejections while the carrier had no call
 
@@ -234,7 +234,7 @@ class TrunkLimitRun:
         first, second = self.nodes
         await self.run_round("both", self.nodes)
         await self.run_round("worker killed", self.nodes, self.kill_worker)
-        await self.alternate_nodes()
+        await self.call_at_alternating_nodes()
         if self.args.brief:
             return
         await self.run_round("node killed", self.nodes, self.kill_node)
@@ -243,7 +243,7 @@ class TrunkLimitRun:
         await asyncio.to_thread(second.start)
         await self.run_round("node 2 back", self.nodes)
 
-    async def alternate_nodes(self) -> None:
+    async def call_at_alternating_nodes(self) -> None:
         """Make single calls at alternating nodes, so that the gateway's call quota has to move
         between them.
         """
@@ -316,7 +316,7 @@ class TrunkLimitRun:
         await asyncio.to_thread(
             self.wait_for_condition, STILL_COUNTED_MESSAGE, lambda: not self.total_call_count(nodes)
         )
-        self.rounds[name] = {
+        self.report_by_round[name] = {
             "most": self.carrier.peak_calls,
             "taken": self.carrier.total_calls,
             "refused": refused,
@@ -352,13 +352,13 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[Report, bo
         "seed": args.seed,
         "attempts": args.attempts,
         "limit": args.limit,
-        "rounds": run.rounds,
+        "rounds": run.report_by_round,
         "refused_in_turn": run.rejected_while_idle,
         "too_many": len(run.carrier.limit_violations),
         "left_at_carrier": len(run.carrier.active_calls),
         "failures": run.counters.failures[:20],
     }
-    full = all(item["most"] == args.limit for item in run.rounds.values())
+    full = all(item["most"] == args.limit for item in run.report_by_round.values())
     return report, full and not (
         run.carrier.limit_violations or run.counters.failures or run.carrier.active_calls
     )

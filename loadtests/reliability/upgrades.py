@@ -51,11 +51,11 @@ from loadtests.results.samples import (
 from proxy.errors import SipherdError
 from workers.control.client import send_command
 
-CAPACITY = 20_000
+LOCATION_CAPACITY = 20_000
 WAIT_TIMEOUT_S = 90.0
 PING_INTERVAL_S = 0.004
 PING_TIMEOUT_S = 3.0
-POLL_S = 0.02
+POLL_INTERVAL_S = 0.02
 MAX_GROWTH_BYTES = 1 << 20
 FAILING_VERSION_EDITS: SourceEdits = {"control/process": ("asyncio.run(_serve(child))", "1 / 0")}
 MAX_OPEN_FILE_GROWTH = 20  # allowance for workers still draining at the end of a short run
@@ -65,7 +65,7 @@ class UpgradableServer(Sipherd):
     """A server that runs the version that the `current` symlink points to."""
 
     def __init__(self, directory: Path, settings: str = "") -> None:
-        super().__init__(directory, capacity=CAPACITY, settings=settings)
+        super().__init__(directory, capacity=LOCATION_CAPACITY, settings=settings)
         path = directory / "programs"
         path.mkdir()
         self.installed_versions = InstalledVersions(path)
@@ -76,7 +76,7 @@ class UpgradableServer(Sipherd):
             self.process = subprocess.Popen(
                 self.command(),
                 cwd=self.directory,
-                env=dict(os.environ, PYTHONPATH=str(self.installed_versions.current)),
+                env=dict(os.environ, PYTHONPATH=str(self.installed_versions.current_symlink)),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -98,31 +98,33 @@ class OptionsPinger:
         self.sockets: list[SharedPhoneSocket] = []
         self.sent_at_by_call_id: dict[str, float] = {}
         self.response_times: list[tuple[float, float]] = []  # (send time, response time)
-        self.ended = False
+        self.is_stopped = False
 
     async def run(self, address: tuple[str, int]) -> None:
-        """Send pings until `ended` is set."""
+        """Send pings until `is_stopped` is set."""
         self.sockets = [await SharedPhoneSocket.open(address) for _ in range(16)]
         upgrade_number = 0
-        while not self.ended:
-            self.probe(self.sockets[upgrade_number % len(self.sockets)], f"gap-{upgrade_number}")
+        while not self.is_stopped:
+            self.send_ping(
+                self.sockets[upgrade_number % len(self.sockets)], f"gap-{upgrade_number}"
+            )
             upgrade_number += 1
             await asyncio.sleep(PING_INTERVAL_S)
         await asyncio.sleep(PING_TIMEOUT_S)
         for line in self.sockets:
             line.close()
 
-    def probe(self, phone_socket: SharedPhoneSocket, name: str) -> None:
+    def send_ping(self, phone_socket: SharedPhoneSocket, call_id: str) -> None:
         """Send one ping and record its response time when the response arrives."""
-        self.sent_at_by_call_id[name] = time.monotonic()
+        self.sent_at_by_call_id[call_id] = time.monotonic()
 
         def answered(_: Packet) -> None:
-            phone_socket.handlers_by_call_id.pop(name, None)
-            began = self.sent_at_by_call_id.pop(name)
+            phone_socket.handlers_by_call_id.pop(call_id, None)
+            began = self.sent_at_by_call_id.pop(call_id)
             self.response_times.append((began, time.monotonic() - began))
 
-        phone_socket.handlers_by_call_id[name] = answered
-        phone_socket.send_options_ping(name)
+        phone_socket.handlers_by_call_id[call_id] = answered
+        phone_socket.send_options_ping(call_id)
 
     def longest_response_time(self, since: float) -> float:
         """Return the longest response time of pings sent since `since`, including pending ones."""
@@ -145,7 +147,7 @@ class UpgradeTestRun:
         self.problems: list[str] = []
         self.durations_s: list[float] = []
         self.longest_response_times_s: list[float] = []
-        self.samples: list[ResourceSample] = []
+        self.resource_samples: list[ResourceSample] = []
 
     async def install_and_upgrade(self, version: str, edits: SourceEdits, outcome: str) -> float:
         """Install a version, send SIGUSR2, and return the seconds until `outcome` is logged."""
@@ -157,7 +159,7 @@ class UpgradeTestRun:
             if time.monotonic() > began + WAIT_TIMEOUT_S:
                 self.problems.append(f"upgrade to {version}: {self.server.log[-600:]}")
                 break
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
         return time.monotonic() - began
 
     async def run_failing_upgrade(self, upgrade_number: int) -> None:
@@ -171,7 +173,7 @@ class UpgradeTestRun:
             if time.monotonic() > until:
                 self.problems.append(f"not undone: {self.server.versions_by_pid()}")
                 return
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     async def upgrade(self, upgrade_number: int) -> None:
         """Upgrade once and check that all serving processes run the new version."""
@@ -202,14 +204,14 @@ class UpgradeTestRun:
         await asyncio.sleep(1.0)
         for upgrade_number in range(self.args.times):
             await self.upgrade(upgrade_number)
-            self.samples.append(take_sample(self.server, float(upgrade_number)))
+            self.resource_samples.append(take_sample(self.server, float(upgrade_number)))
             print(
                 f"{upgrade_number + 1} upgrades, {len(self.problems)} went wrong", file=sys.stderr
             )
             await asyncio.sleep(self.args.pause)
         if reloading is not None:
             reloading.cancel()
-        self.pinger.ended = True
+        self.pinger.is_stopped = True
         await prober
         await self.traffic.finish()
 
@@ -230,8 +232,10 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         statistics = read_statistics(server, *(f"sipherd:{name}" for name in counted))
         alive = processes.is_process_alive(server.pid)
         tracebacks = server.count_tracebacks()
-    grew = second_half_growth_by_key(upgrades.samples, lambda item: item.memory_by_process)
-    files = second_half_growth_by_key(upgrades.samples, lambda item: item.open_fds_by_process)
+    grew = second_half_growth_by_key(upgrades.resource_samples, lambda item: item.memory_by_process)
+    files = second_half_growth_by_key(
+        upgrades.resource_samples, lambda item: item.open_fds_by_process
+    )
     gaps, taken = sorted(upgrades.longest_response_times_s), sorted(upgrades.durations_s)
     report = {
         "times": args.times,
@@ -252,7 +256,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         "alive": alive,
     }
     if args.picture:
-        draw_samples(upgrades.samples, args.picture, f"{args.times} upgrades")
+        draw_samples(upgrades.resource_samples, args.picture, f"{args.times} upgrades")
     supervisor = "sipherd: supervisor"
     good = (
         alive

@@ -31,28 +31,28 @@ class SecondStats:
 class Timeline:
     """The per-second statistics of a run. Raw samples are kept only for the current second."""
 
-    seconds: list[SecondStats] = field(default_factory=list)
+    stats_per_second: list[SecondStats] = field(default_factory=list)
     _current_second: int = -1
-    _latencies: list[float] = field(default_factory=list)
-    _failed: int = 0
+    _latencies_ms: list[float] = field(default_factory=list)
+    _failure_count: int = 0
 
-    def record_operation(self, at: float, milliseconds: float, failed: bool) -> None:
-        """Record an operation that finished `at` seconds into the run."""
-        if int(at) > self._current_second:
+    def record_operation(self, elapsed_s: float, latency_ms: float, failed: bool) -> None:
+        """Record an operation that finished `elapsed_s` seconds into the run."""
+        if int(elapsed_s) > self._current_second:
             self.finish_current_second()
-            self._current_second = int(at)
-        self._latencies.append(milliseconds)
-        self._failed += failed
+            self._current_second = int(elapsed_s)
+        self._latencies_ms.append(latency_ms)
+        self._failure_count += failed
 
     def finish_current_second(self) -> None:
-        """Summarise the current second and append it to `seconds`."""
-        if self._latencies:
-            ordered = sorted(self._latencies)
+        """Summarise the current second and append it to `stats_per_second`."""
+        if self._latencies_ms:
+            ordered = sorted(self._latencies_ms)
             shown = tuple(percentile(ordered, share) for share in QUANTILES)
-            self.seconds.append(
-                SecondStats(self._current_second, len(ordered), self._failed, shown)
+            self.stats_per_second.append(
+                SecondStats(self._current_second, len(ordered), self._failure_count, shown)
             )
-        self._latencies, self._failed = [], 0
+        self._latencies_ms, self._failure_count = [], 0
 
 
 @dataclass(frozen=True)
@@ -68,29 +68,32 @@ class ChartPanel:
 
 def draw_timeline(timeline: Timeline, path: Path, title: str) -> None:
     """Draw rate, latency, failures and other events over time as a PNG file."""
-    at = [second.elapsed_s for second in timeline.seconds]
+    at = [second.elapsed_s for second in timeline.stats_per_second]
     latencies = {
         f"p{share * 100:.0f}": [
-            second.latency_percentiles_ms[number] for second in timeline.seconds
+            second.latency_percentiles_ms[number] for second in timeline.stats_per_second
         ]
         for number, share in enumerate(QUANTILES)
     }
     panels = [
         ChartPanel(
-            "operations / s", {"": [second.operation_count for second in timeline.seconds]}, at
+            "operations / s",
+            {"": [second.operation_count for second in timeline.stats_per_second]},
+            at,
         ),
         ChartPanel("ms", latencies, at, is_logarithmic=True),
         ChartPanel(
             "failures / s",
-            {"": [second.failure_count for second in timeline.seconds]},
+            {"": [second.failure_count for second in timeline.stats_per_second]},
             at,
             is_bar_chart=True,
         ),
     ]
-    names = sorted({name for second in timeline.seconds for name in second.events})
+    names = sorted({name for second in timeline.stats_per_second for name in second.events})
     if names:
         events = {
-            name: [second.events.get(name, 0) for second in timeline.seconds] for name in names
+            name: [second.events.get(name, 0) for second in timeline.stats_per_second]
+            for name in names
         }
         panels.insert(2, ChartPanel("events / s", events, at, is_logarithmic=True))
     draw_panels(panels, path, title)

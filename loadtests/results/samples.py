@@ -24,13 +24,15 @@ class ResourceSample:
     metrics: dict[str, int]
 
 
-def take_sample(server: Sipherd, at: float, names: Sequence[str] = ()) -> ResourceSample:
+def take_sample(
+    server: Sipherd, elapsed_s: float, statistic_names: Sequence[str] = ()
+) -> ResourceSample:
     """Sample all of the server's processes and the named statistics."""
     titles = {pid: processes.process_title(pid) for pid in processes.process_tree_pids(server.pid)}
     ours = {pid: title for pid, title in titles.items() if title.startswith("sipherd: ")}
-    statistics = read_statistics(server, *names) if names else {}
+    statistics = read_statistics(server, *statistic_names) if statistic_names else {}
     return ResourceSample(
-        at,
+        elapsed_s,
         {title: processes.private_memory_bytes(pid) for pid, title in ours.items()},
         {title: processes.count_open_fds(pid) for pid, title in ours.items()},
         statistics,

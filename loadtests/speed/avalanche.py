@@ -87,7 +87,7 @@ def read_progress(progress_file: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in lines if line.endswith("}")]
 
 
-def to_timeline(seconds: list[dict[str, Any]]) -> Timeline:
+def to_timeline(per_second_records: list[dict[str, Any]]) -> Timeline:
     """Convert the per-second records for charting, counting registrations as operations."""
     return Timeline(
         [
@@ -98,7 +98,7 @@ def to_timeline(seconds: list[dict[str, Any]]) -> Timeline:
                 (second["p50_ms"], second["p95_ms"], second["p99_ms"]),
                 {name.replace("_", " "): second[name] for name in CHARTED_EVENT_NAMES},
             )
-            for second in seconds
+            for second in per_second_records
         ]
     )
 

@@ -36,7 +36,7 @@ MAX_LATENCY_MS: Final = 1_000.0
 WATCHER_SOCKET_COUNT: Final = 64  # sockets shared by all watchers
 REGISTER_BATCH_SIZE, SUBSCRIBE_BATCH_SIZE = 100, 1_000  # batch sizes
 SUBSCRIBE_RETRY_S: Final = 2.0
-SETTLE_S: Final = 10.0
+SETTLE_TIMEOUT_S: Final = 10.0
 RUN_TIMEOUT_S: Final = 110.0  # timeout of the whole run
 IDLE_STATE: Final = "terminated"
 DIALOG_STATE_PATTERN: Final = re.compile(r"<state>(\w+)<")
@@ -58,7 +58,7 @@ class BlfTracker:
         self.stale_phones: dict[int, tuple[str, float]] = {}
         self.latencies_ms: list[float] = []
         self.superseded_count = 0  # still stale when the call changed again
-        self.notified = 0
+        self.notify_count = 0
 
     def set_expected_state(self, phone: int, state: str) -> None:
         """Record the state that a phone's watchers must show from now on."""
@@ -68,7 +68,7 @@ class BlfTracker:
 
     def record_notified_state(self, watcher: int, state: str) -> None:
         """Record the state that a watcher received in a NOTIFY."""
-        self.notified += 1
+        self.notify_count += 1
         self.state_by_watcher[watcher] = state
         self.check_phone(watcher // self.watchers_per_phone)
 
@@ -103,20 +103,20 @@ class BlfRun:
         self.blf = BlfTracker(args.phones, 0)
         self.counters = TrafficCounters()
         self.rng = random.Random(1)
-        self.pairs = args.phones // 2
-        self.idle_pairs = deque(range(self.pairs))
-        self.cost_ms: dict[str, dict[str, float]] = {}
+        self.phone_pair_count = args.phones // 2
+        self.idle_pairs = deque(range(self.phone_pair_count))
+        self.cpu_ms_per_call: dict[str, dict[str, float]] = {}
         self.subscribe_duration_s = 0.0
 
     async def run_phases(self) -> None:
         """Run the calls without watchers and then with watchers."""
         await self.register()
-        self.cost_ms["unwatched"] = await self.measure_call_cpu_time()
+        self.cpu_ms_per_call["unwatched"] = await self.measure_call_cpu_time()
         began = time.monotonic()
         await self.subscribe()
         self.subscribe_duration_s = time.monotonic() - began
         await asyncio.sleep(MIN_NOTIFY_INTERVAL_S)
-        self.cost_ms["watched"] = await self.measure_call_cpu_time()
+        self.cpu_ms_per_call["watched"] = await self.measure_call_cpu_time()
 
     async def register(self) -> None:
         """Register all phones, with one socket for the callers and one for the callees."""
@@ -126,8 +126,8 @@ class BlfRun:
         )
         lines = (self.phone_socket, self.callee.phone_socket)
         phones = [
-            Registrant(f"u{number}", lines[number >= self.pairs], self.counters)
-            for number in range(2 * self.pairs)
+            Registrant(f"u{number}", lines[number >= self.phone_pair_count], self.counters)
+            for number in range(2 * self.phone_pair_count)
         ]
         for first in range(0, len(phones), REGISTER_BATCH_SIZE):
             registrants = phones[first : first + REGISTER_BATCH_SIZE]
@@ -135,7 +135,7 @@ class BlfRun:
 
     async def subscribe(self) -> None:
         """Subscribe all watchers, retransmitting until each has received a NOTIFY."""
-        self.blf = self.tracker_class(2 * self.pairs, self.args.watchers)
+        self.blf = self.tracker_class(2 * self.phone_pair_count, self.args.watchers)
         shown = self.blf.state_by_watcher
         lines = [
             await SharedPhoneSocket.open(self.address, self.local_host)
@@ -178,10 +178,10 @@ class BlfRun:
         began = time.monotonic()
         while should_continue(len(tasks)):
             await asyncio.sleep(began + len(tasks) / self.args.rate - time.monotonic())
-            await wait_for_condition(lambda: self.idle_pairs, SETTLE_S)
+            await wait_for_condition(lambda: self.idle_pairs, SETTLE_TIMEOUT_S)
             tasks.append(asyncio.create_task(self.make_one_call(self.idle_pairs.popleft())))
         await asyncio.gather(*tasks)
-        await wait_for_condition(lambda: not self.blf.stale_phones, SETTLE_S)
+        await wait_for_condition(lambda: not self.blf.stale_phones, SETTLE_TIMEOUT_S)
 
     async def make_one_call(self, pair: int) -> None:
         """Make one call between a pair of idle phones."""
@@ -218,9 +218,9 @@ class WatchedCall(OutgoingCall):
     """A call from a phone in the first half to its partner, ended by the caller."""
 
     def __init__(self, run: BlfRun, phone: int) -> None:
-        self.blf, self.phones = run.blf, (phone, phone + run.pairs)
+        self.blf, self.phones = run.blf, (phone, phone + run.phone_pair_count)
         self.talk_s = run.talk_s
-        user, credentials = f"u{phone + run.pairs}", Credentials(f"u{phone}", "")
+        user, credentials = f"u{phone + run.phone_pair_count}", Credentials(f"u{phone}", "")
         super().__init__(run.phone_socket, user, "answer", run.counters, run.rng, credentials)
 
     async def place_call(self) -> None:
@@ -253,11 +253,11 @@ def run_benchmark(args: argparse.Namespace, directory: Path) -> tuple[Report, bo
         "subscribed_s": round(run.subscribe_duration_s, 1),
         "calls": round(args.rate * args.seconds),
         "changes": len(blf_tracker.latencies_ms),
-        "notified": blf_tracker.notified,
+        "notified": blf_tracker.notify_count,
         "right_p50_ms": round(percentile(took, 0.5), 1),
         "right_p99_ms": round(percentile(took, 0.99), 1),
         "right_most_ms": round(took[-1], 1),
-        "call_ms": run.cost_ms,
+        "call_ms": run.cpu_ms_per_call,
         "overtaken": blf_tracker.superseded_count,
         "lit": lit,
         "failures": failures[:10],

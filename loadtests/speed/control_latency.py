@@ -31,7 +31,7 @@ MAX_HEALTH_MS: Final = 100.0
 MAX_HISTORY_MS: Final = 50.0
 HISTORY_BYTES: Final = 64 << 20
 HISTORY_EVENT_COUNT: Final = 450_000  # more than the history can hold
-HISTORY_QUERIES: Final = 20
+HISTORY_QUERY_COUNT: Final = 20
 UL_DUMP_REQUEST: Final = json.dumps({"jsonrpc": "2.0", "id": 1, "method": "ul_dump"})
 
 
@@ -89,7 +89,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
         times = [item for item, _ in health.result()]
         opened = [item for page in pages for item, _ in page.result()]
         past = []
-        for number in range(HISTORY_QUERIES):
+        for number in range(HISTORY_QUERY_COUNT):
             began = time.perf_counter()
             assert server.ctl("history", about=f"u{number}")["events"]
             past.append((time.perf_counter() - began) * 1_000)

@@ -20,23 +20,23 @@ from loadtests.nodes.servers import PROJECT_ROOT
 from loadtests.results.command import build_option_parser
 from loadtests.speed.instructions import mangle_module_name, module_of_symbol, run_profiler
 
-LIST = PROJECT_ROOT / "proxy/hot_functions.txt"
-HEADING = (
+HOT_FUNCTIONS_FILE = PROJECT_ROOT / "proxy/hot_functions.txt"
+FILE_HEADER = (
     "# Module and linker pattern of each hot function. Written by loadtests.speed.hot_functions.\n"
 )
 # Each operation adds the functions that the earlier ones have not used.
-OPERATIONS = (
+PROFILED_OPERATIONS = (
     *("register", "call@2", "yealink", "digest", "tracked", "trunk", "provider-carrier"),
     *("provider-phone", "media", "hidden", "tcp-call"),
 )
 # Modules of which the profiled operations run only a part of what a real worker runs.
-WHOLE_MODULES = ("workers.udp.event_loop", "workers.udp.datagrams")
-Callers = dict[str, set[str]]  # the symbols that have called each symbol
+ENTIRELY_HOT_MODULES = ("workers.udp.event_loop", "workers.udp.datagrams")
+CallersBySymbol = dict[str, set[str]]  # the symbols that have called each symbol
 
 
-def read_callers(profile: Path) -> Callers:
+def read_callers(profile: Path) -> CallersBySymbol:
     """Return the call graph of a Callgrind profile."""
-    callers: Callers = collections.defaultdict(set)
+    callers: CallersBySymbol = collections.defaultdict(set)
     caller = ""
     for line in profile.open():
         key, _, value = line.rstrip().partition("=")
@@ -54,8 +54,11 @@ def count_definitions() -> collections.Counter[str]:
     return collections.Counter(re.findall(r"(?m) [tT] (\S+)$", symbols))
 
 
-def find_modules(
-    symbol: str, callers: Callers, definitions: collections.Counter[str], seen: Collection[str] = ()
+def find_modules_running_symbol(
+    symbol: str,
+    callers: CallersBySymbol,
+    definitions: collections.Counter[str],
+    seen: Collection[str] = (),
 ) -> set[str]:
     """Return the compiled modules whose copy of the C function `symbol` was executed in the
     profile.
@@ -67,7 +70,10 @@ def find_modules(
     module = module_of_symbol(symbol)
     if module and definitions[symbol] == 1:
         return {module}
-    found = [find_modules(each, callers, definitions, {*seen, symbol}) for each in callers[symbol]]
+    found = [
+        find_modules_running_symbol(each, callers, definitions, {*seen, symbol})
+        for each in callers[symbol]
+    ]
     return set().union(*found) or {"proxy.shared_code"}
 
 
@@ -84,17 +90,17 @@ def linker_pattern(module: str, symbol: str) -> str:
 def main() -> None:
     build_option_parser(__doc__).parse_args()
     definitions = count_definitions()
-    lines = dict.fromkeys(f"{module} __pyx_f_*\n" for module in WHOLE_MODULES)
+    lines = dict.fromkeys(f"{module} __pyx_f_*\n" for module in ENTIRELY_HOT_MODULES)
     with tempfile.TemporaryDirectory() as directory:
-        for profile in run_profiler(OPERATIONS, 1, Path(directory)).values():
+        for profile in run_profiler(PROFILED_OPERATIONS, 1, Path(directory)).values():
             callers = read_callers(profile)
             found = [
                 f"{module} {linker_pattern(module, symbol)}\n"
                 for symbol in list(callers)
-                for module in find_modules(symbol, callers, definitions)
+                for module in find_modules_running_symbol(symbol, callers, definitions)
             ]
             lines |= dict.fromkeys(sorted(found))
-    LIST.write_text(HEADING + "".join(lines))
+    HOT_FUNCTIONS_FILE.write_text(FILE_HEADER + "".join(lines))
     print(f"{len(lines)} functions")
 
 

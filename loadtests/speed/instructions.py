@@ -30,7 +30,7 @@ from types import FrameType
 
 from loadtests.nodes.counted_node import CALL_KINDS_BY_OPERATION, NodeBenchmark
 from loadtests.nodes.counted_worker import (
-    VENDOR_REGISTERS,
+    REGISTER_TEMPLATE_BY_VENDOR,
     ValgrindCounter,
     WorkerBenchmark,
     run_batches,
@@ -38,7 +38,15 @@ from loadtests.nodes.counted_worker import (
 from loadtests.nodes.servers import PROJECT_ROOT
 from loadtests.results.command import build_option_parser
 
-OPERATIONS = ("options", "register", "restarted", "digest", "call", "tracked", *VENDOR_REGISTERS)
+OPERATIONS = (
+    "options",
+    "register",
+    "restarted",
+    "digest",
+    "call",
+    "tracked",
+    *REGISTER_TEMPLATE_BY_VENDOR,
+)
 TOPOLOGY_HIDING_OPERATIONS = ("hidden", "between")  # calls with topology hiding and in B2BUA mode
 SMALL_BATCH_OPERATIONS = ("call@8", "call@2")  # smaller batches, as on a lightly loaded server
 TCP_TLS_OPERATIONS = ("tcp-refresh", "tls-refresh", "tcp-call", "tls-call", "tls-connect")
@@ -51,11 +59,11 @@ VALGRIND_COMMAND = (
 SIPHERD_PACKAGES = ("proxy", "workers")
 CYTHON_PREFIX = re.compile(r"^__pyx_(?:f|pf|gb)_\d+(?:proxy|workers)_")
 ProfiledFunction = tuple[str, str]  # module, name
-Costs = collections.Counter[ProfiledFunction]
+CostByFunction = collections.Counter[ProfiledFunction]
 
 
 def run_profiler(
-    operations: Sequence[str], batch_count: int, directory: Path, padding: int = 0
+    operations: Sequence[str], batch_count: int, directory: Path, env_padding_bytes: int = 0
 ) -> dict[str, Path]:
     """Run Valgrind once and return the profile file of each operation."""
     command = [*VALGRIND_COMMAND, f"--callgrind-out-file={directory}/%p", sys.executable]
@@ -68,7 +76,7 @@ def run_profiler(
     ]
     ended = subprocess.run(
         [*command, *words],
-        env={**os.environ, "PYTHONHASHSEED": "0", "PADDING": "." * padding},
+        env={**os.environ, "PYTHONHASHSEED": "0", "PADDING": "." * env_padding_bytes},
         capture_output=True,
         text=True,
         check=False,
@@ -79,7 +87,9 @@ def run_profiler(
     return {item: directory / f"{pid}.1" for item, pid in zip(operations, processes, strict=True)}
 
 
-def best_profiles(operations: Sequence[str], runs: int, directory: Path) -> dict[str, Path]:
+def collect_lowest_cost_profiles(
+    operations: Sequence[str], runs: int, directory: Path
+) -> dict[str, Path]:
     """Return the profile with the lowest count for each operation over several runs."""
     found = [
         run_profiler(operations, COUNTED_BATCHES, directory, 1_000 * run) for run in range(runs)
@@ -140,9 +150,9 @@ def iter_profile_line_costs(
             is_call = False
 
 
-def cost_by_function(profile: Path, inclusive: bool = False) -> Costs:
+def cost_by_function(profile: Path, inclusive: bool = False) -> CostByFunction:
     """Return each function's cost per operation: its self cost, or with its callees."""
-    costs: Costs = collections.Counter()
+    costs: CostByFunction = collections.Counter()
     for function, cost in iter_profile_line_costs(profile, inclusive):
         if not inclusive or function[0].startswith(SIPHERD_PACKAGES):
             costs[function] += cost
@@ -189,7 +199,7 @@ def count_interpreted_calls(operation: str, directory: Path, batch_size: int) ->
 
 
 def sum_costs_by_label(
-    costs: Costs, label: Callable[[ProfiledFunction], str]
+    costs: CostByFunction, label: Callable[[ProfiledFunction], str]
 ) -> collections.Counter[str]:
     """Sum the costs by label."""
     found: collections.Counter[str] = collections.Counter()
@@ -235,7 +245,7 @@ def main() -> None:
         raise SystemExit("valgrind is missing: apt-get install valgrind")
     result = {}
     with tempfile.TemporaryDirectory() as directory:
-        profiles = best_profiles(args.only.split(","), args.runs, Path(directory))
+        profiles = collect_lowest_cost_profiles(args.only.split(","), args.runs, Path(directory))
         for operation, profile in profiles.items():
             result[operation] = instructions_per_operation(profile)
             print(f"{operation}: {result[operation]:,} instructions")

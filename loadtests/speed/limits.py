@@ -28,8 +28,10 @@ from proxy.shm.pipe_layout import PipeTiming
 from proxy.shm.pipes import ADMITTED, RateLimitTable
 
 LOAD_FACTORS = (1, 2, 10)
-INTERVAL_MS = 1_000
-TIMING = PipeTiming(INTERVAL_MS, INTERVAL_MS, 20, limit_per_interval=True)
+RATE_LIMIT_INTERVAL_MS = 1_000
+RATE_LIMIT_TIMING = PipeTiming(
+    RATE_LIMIT_INTERVAL_MS, RATE_LIMIT_INTERVAL_MS, 20, limit_per_interval=True
+)
 TIMED_CHECK_COUNT = 200_000
 
 
@@ -70,10 +72,10 @@ def simulate_timekeeper(pipes: RateLimitTable, load_factor: int, until_ms: int) 
 
 def run(algorithm: int, load_factor: int, arguments: argparse.Namespace, directory: Path) -> bool:
     """Print one row of the table and return True if the limit held in every interval."""
-    pipes = RateLimitTable.create(None, 16, TIMING, seed=7)
+    pipes = RateLimitTable.create(None, 16, RATE_LIMIT_TIMING, seed=7)
     limit = {algorithms.NETWORK: 5_000, algorithms.FEEDBACK: 10}.get(algorithm, arguments.limit)
     until_ms = now_ms() + arguments.seconds * 1_000
-    rate = arguments.limit * load_factor / INTERVAL_MS / arguments.workers
+    rate = arguments.limit * load_factor / RATE_LIMIT_INTERVAL_MS / arguments.workers
     logs = [
         directory / f"{algorithm}-{load_factor}-{number}" for number in range(arguments.workers)
     ]
@@ -88,7 +90,7 @@ def run(algorithm: int, load_factor: int, arguments: argparse.Namespace, directo
         os.waitpid(pid, 0)
     moments = sorted(m for log in logs for (m,) in struct.iter_unpack("=Q", log.read_bytes()))
     offered = arguments.limit * load_factor * arguments.seconds
-    peak = max(Counter(moment // INTERVAL_MS for moment in moments).values(), default=0)
+    peak = max(Counter(moment // RATE_LIMIT_INTERVAL_MS for moment in moments).values(), default=0)
     print(
         f"{algorithms.ALGORITHM_NAMES[algorithm]:9} {load_factor:3}x offered {offered:7} admitted "
         f"{len(moments):6} "
@@ -100,7 +102,7 @@ def run(algorithm: int, load_factor: int, arguments: argparse.Namespace, directo
 
 def describe_check_cost(algorithm: int) -> str:
     """Describe the cost in nanoseconds of an admitting and of a rejecting check."""
-    pipes = RateLimitTable.create(None, 16, TIMING, seed=7)
+    pipes = RateLimitTable.create(None, 16, RATE_LIMIT_TIMING, seed=7)
     descriptions = []
     for limit in (2**31 - 1, 0):
         begin = time.perf_counter_ns()
@@ -115,7 +117,9 @@ def describe_check_cost(algorithm: int) -> str:
 
 def describe_flood_guard_cost() -> str:
     """Describe the flood guard's cost per datagram for one, many and banned sources."""
-    sources = FloodSourceTable.create(None, 65_536, unit=2_000, density=2**31, seed=7)
+    sources = FloodSourceTable.create(
+        None, 65_536, sampling_interval_ms=2_000, max_datagrams_per_interval=2**31, seed=7
+    )
     first, descriptions = parse_source_key("10.0.0.1"), []
     for spread, banned in ((1, False), (10_000, False), (1, True)):
         if banned:

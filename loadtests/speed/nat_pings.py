@@ -45,8 +45,8 @@ class PhonesBehindNat:
         # microsecond timeouts; epoll would batch the responses
         self.selector = selectors.SelectSelector()
         self.selector.register(self.socket, selectors.EVENT_READ)
-        self.registered = 0
-        self.pings: Counter[int] = Counter()  # by second
+        self.registered_count = 0
+        self.ping_count_by_second: Counter[int] = Counter()  # by second
         self.scheduled_responses: list[tuple[float, bytes]] = []  # heap of (send time, response)
 
     def register(self, phones: int) -> None:
@@ -56,14 +56,14 @@ class PhonesBehindNat:
             inside = b"192.168.%d.%d:5060" % (number >> 8 & 0xFF, number & 0xFF)
             datagram = build_register(f"u{number}", port, expires=7200)
             self.socket.send(re.sub(rb"(Contact: <sip:\w+@)[^>]+", rb"\g<1>" + inside, datagram))
-            while number - self.registered > MAX_REGISTERS_IN_FLIGHT:
+            while number - self.registered_count > MAX_REGISTERS_IN_FLIGHT:
                 self.respond_to_due_pings(0.05)
-        self.respond_to_pings_until(lambda: self.registered >= phones, 30)
+        self.respond_to_pings_until(lambda: self.registered_count >= phones, 30)
 
-    def respond_to_pings_until(self, ended: Callable[[], bool], seconds: float) -> None:
+    def respond_to_pings_until(self, is_done: Callable[[], bool], seconds: float) -> None:
         """Respond to pings until `ended()` is true or `seconds` have passed."""
         deadline = time.monotonic() + seconds
-        while not ended() and time.monotonic() < deadline:
+        while not is_done() and time.monotonic() < deadline:
             self.respond_to_due_pings(0.05)
 
     def respond_to_due_pings(self, seconds: float) -> None:
@@ -77,14 +77,14 @@ class PhonesBehindNat:
             return
         for data in self.iter_received_datagrams():
             if data.startswith(b"OPTIONS"):
-                self.pings[int(now)] += 1
+                self.ping_count_by_second[int(now)] += 1
                 lines = b"".join(COPIED_HEADERS_PATTERN.findall(data))
                 answer = b"SIP/2.0 200 OK\r\n" + lines + b"Content-Length: 0\r\n\r\n"
                 heapq.heappush(
                     self.scheduled_responses, (now + random.uniform(*ROUND_TRIP_S), answer)
                 )
             elif data.startswith(b"SIP/2.0 200"):
-                self.registered += 1
+                self.registered_count += 1
 
     def iter_received_datagrams(self) -> Iterator[bytes]:
         """Yield the datagrams waiting in the socket."""
@@ -106,7 +106,7 @@ def measure_cpu_percent(server: Sipherd, phones: PhonesBehindNat, seconds: float
 
 def pings_per_second(phones: PhonesBehindNat, begin: int, end: int) -> list[int]:
     """Return the number of pings received in each whole second."""
-    return [phones.pings[second] for second in range(begin, end)]
+    return [phones.ping_count_by_second[second] for second in range(begin, end)]
 
 
 def run(phone_count: int, interval: int, directory: Path) -> dict[str, object]:
@@ -130,7 +130,7 @@ def run(phone_count: int, interval: int, directory: Path) -> dict[str, object]:
         phones.respond_to_pings_until(lambda: False, 5)
         idle = measure_cpu_percent(server, phones, interval)
     return {
-        "phones": phones.registered,
+        "phones": phones.registered_count,
         "pings_per_round": sum(baseline),
         "most_in_a_second": max(baseline),
         "most_after_a_death": max(after),

@@ -38,12 +38,12 @@ OPERATIONS_PER_CALL: Final = 5
 CALL_DURATION_S: Final = 2
 # operations in flight: enough to saturate, too few for a standing queue
 OPERATIONS_IN_FLIGHT: Final = 128
-SLOW_POLICY_WINDOW: Final = 16  # window with a slow policy
+IN_FLIGHT_WITH_SLOW_POLICY: Final = 16  # window with a slow policy
 MIN_GOODPUT_RATIO: Final = 0.9
 MAX_P99_MS: Final = 100.0
 MAX_RECOVERY_S: Final = 5.0
 MAX_GROWTH_BYTES: Final = 32 << 20
-SAMPLE_S: Final = 1.0
+MEMORY_SAMPLE_INTERVAL_S: Final = 1.0
 MAX_UNTIMED_RUNS: Final = 20  # maximum number of untimed runs
 SUMMED_COUNTERS: Final = (
     "calls",
@@ -103,7 +103,7 @@ class MemorySampler:
 
     def keep_sampling(self) -> None:
         """Take samples until the context exits."""
-        while not self._stop_event.wait(SAMPLE_S):
+        while not self._stop_event.wait(MEMORY_SAMPLE_INTERVAL_S):
             pids = self.server.worker_pids()
             self.samples.append(sum(map(processes.private_memory_bytes, pids)))
 
@@ -133,20 +133,20 @@ def create_server(directory: Path, policy_us: int) -> Sipherd:
     return Sipherd(directory, capacity=20_000, settings=settings, sheds_load=True)
 
 
-def measure_capacity(server: Server, window: int, seconds: float) -> dict[str, float]:
+def measure_capacity(server: Server, max_in_flight: int, seconds: float) -> dict[str, float]:
     """Measure the server's maximum throughput for the mix of REGISTER refreshes and calls.
 
     Also measure the cost of one call, expressed as a number of refreshes.
     """
-    mix: tuple[object, ...] = ("-u", USER_COUNT, "-w", window, "-c", OPERATIONS_PER_CALL)
+    mix: tuple[object, ...] = ("-u", USER_COUNT, "-w", max_in_flight, "-c", OPERATIONS_PER_CALL)
     # warm up caches and branch predictors
     run_load_generator(server, "mix", *mix, "-d", 1, strict=False)
     done = run_load_generator(server, "mix", *mix, "-d", seconds, strict=False)
     refresh = run_load_generator(
-        server, "refresh", "-u", USER_COUNT, "-w", window, "-d", 2, strict=False
+        server, "refresh", "-u", USER_COUNT, "-w", max_in_flight, "-d", 2, strict=False
     )
     call = run_load_generator(
-        server, "call", "-u", USER_COUNT, "-w", window // 2, "-d", 2, strict=False
+        server, "call", "-u", USER_COUNT, "-w", max_in_flight // 2, "-d", 2, strict=False
     )
     weight = call["server_cpu_us"] / refresh["server_cpu_us"]
     return {
@@ -183,14 +183,14 @@ def evaluate_pass_criteria(results: dict[str, Any], untimed: bool) -> dict[str, 
 
 
 def offer_fixed_rate_load(
-    server: Server, window: int, rate: float, seconds: float, *options: object
+    server: Server, max_in_flight: int, rate: float, seconds: float, *options: object
 ) -> dict[str, Any]:
     """Offer the mix at a fixed rate in an open loop and return the generator's result."""
     mix: tuple[object, ...] = (
         "-u",
         USER_COUNT,
         "-w",
-        window,
+        max_in_flight,
         "-c",
         OPERATIONS_PER_CALL,
         "-H",
@@ -201,12 +201,12 @@ def offer_fixed_rate_load(
 
 
 def offer_load_until_enough_done(
-    server: Server, window: int, args: argparse.Namespace
+    server: Server, max_in_flight: int, args: argparse.Namespace
 ) -> dict[str, Any]:
     """Repeat the load until `--least` operations have completed, and return the summed counts."""
     found = dict.fromkeys(SUMMED_COUNTERS, 0)
     for _ in range(MAX_UNTIMED_RUNS):
-        last = offer_fixed_rate_load(server, window, args.rate, args.seconds)
+        last = offer_fixed_rate_load(server, max_in_flight, args.rate, args.seconds)
         found = {name: found[name] + last[name] for name in SUMMED_COUNTERS}
         if min(found["byes"], found["refreshes"]) > args.least:
             break
@@ -214,15 +214,15 @@ def offer_load_until_enough_done(
 
 
 def measure_overload_phases(
-    server: Sipherd, window: int, args: argparse.Namespace, memory: MemorySampler
+    server: Sipherd, max_in_flight: int, args: argparse.Namespace, memory: MemorySampler
 ) -> dict[str, Any]:
     """Measure the capacity, then run the overload and recovery phases."""
-    capacity = measure_capacity(server, window, min(args.seconds / 4, 5))
+    capacity = measure_capacity(server, max_in_flight, min(args.seconds / 4, 5))
     rate = args.rate or args.factor * capacity["operations"]
     print(f"capacity {capacity}, offering {rate:.0f}/s", file=sys.stderr, flush=True)
     memory.samples.clear()
     half = round(capacity["operations"] / 2)
-    found = offer_fixed_rate_load(server, window, rate, args.seconds, "-A", half)
+    found = offer_fixed_rate_load(server, max_in_flight, rate, args.seconds, "-A", half)
     # Exclude the work done in the ten seconds at half capacity.
     calm = 10 * capacity["work"] / 2
     work = (found["refreshes"] + capacity["weight"] * found["calls"] - calm) / args.seconds
@@ -232,7 +232,7 @@ def measure_overload_phases(
 def run(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
     """Start a server, overload it, and return the results."""
     theirs, ours = split_cpus()
-    window = SLOW_POLICY_WINDOW if args.policy_us else OPERATIONS_IN_FLIGHT
+    window = IN_FLIGHT_WITH_SLOW_POLICY if args.policy_us else OPERATIONS_IN_FLIGHT
     with pin_to_cpus(theirs):
         server = create_server(directory, args.policy_us)
         server.start()

@@ -22,8 +22,8 @@ from workers.testing.fake_worker import FakeWorker, address
 
 MAX_COST_US = 2.5
 MESSAGES_PER_ROUND = 5_000
-ROUNDS = 15
-SCRIPT = Path(__file__).resolve().parents[2] / "conf" / "routing.py"
+ROUND_COUNT = 15
+DEFAULT_POLICY_PATH = Path(__file__).resolve().parents[2] / "conf" / "routing.py"
 
 
 # Substitute for a finished coroutine; resuming it runs no Python code.
@@ -33,12 +33,14 @@ FINISHED_COROUTINE = iter(())
 class PolicyBenchmark:
     """A worker that handles one kind of request, with the policy or with only its final action."""
 
-    KINDS = ("OPTIONS", "REGISTER", "INVITE")
+    SIP_METHODS = ("OPTIONS", "REGISTER", "INVITE")
 
     def __init__(self, directory: Path, kind: str, with_policy: bool) -> None:
         self.kind = kind
         script = (
-            load_policy(SCRIPT) if with_policy else RoutingScript(self.perform_final_action_only)
+            load_policy(DEFAULT_POLICY_PATH)
+            if with_policy
+            else RoutingScript(self.perform_final_action_only)
         )  # type: ignore[arg-type]
         self.worker = FakeWorker(directory, script, capacity=10 * MESSAGES_PER_ROUND)
         self.phone = Telephone("alice", address("192.0.2.1:5060"))
@@ -74,7 +76,7 @@ class PolicyBenchmark:
         for item in data:
             receive(item, source, 0)
         took = time.process_time() - began
-        self.worker.layer.outbox.clear()
+        self.worker.transaction_layer.outbox.clear()
         self.worker.wait(400)
         return took / MESSAGES_PER_ROUND * 1e6
 
@@ -89,7 +91,7 @@ def measure_policy_cost(kind: str) -> tuple[float, float]:
             pair.append(PolicyBenchmark(path, kind, with_policy))
         gc.disable()
         best = [float("inf"), float("inf")]
-        for _ in range(ROUNDS):
+        for _ in range(ROUND_COUNT):
             for number, bare in enumerate(pair):
                 best[number] = min(best[number], bare.measure_us_per_message())
         gc.enable()
@@ -101,7 +103,7 @@ def main() -> int:
     build_option_parser(__doc__).parse_args()
     worst = 0.0
     print(f"{'request':10} {'without':>9} {'with':>9} {'policy':>9}   µs per message")
-    for kind in PolicyBenchmark.KINDS:
+    for kind in PolicyBenchmark.SIP_METHODS:
         without, with_policy = measure_policy_cost(kind)
         share = with_policy - without
         worst = max(worst, share)

@@ -24,7 +24,7 @@ from loadtests.nodes.servers import PROJECT_ROOT, Sipherd
 from loadtests.results.command import build_option_parser
 from loadtests.speed.replication import wait_for_sync
 
-CAPACITY = 50_000
+LOCATION_CAPACITY = 50_000
 LOCUST_CLASS_BY_SCENARIO = {
     "steady": "SteadyRegistrar",
     "storm": "MorningStorm",
@@ -37,10 +37,10 @@ LOCUST_CLASS_BY_SCENARIO = {
 def run_scenario_servers(scenario: str, directory: Path) -> Iterator[list[Sipherd]]:
     """Run the scenario's servers: a single one, or a replicating pair."""
     if scenario != "failover":
-        with Sipherd(directory, capacity=CAPACITY) as server:
+        with Sipherd(directory, capacity=LOCATION_CAPACITY) as server:
             yield [server]
         return
-    pair = make_cluster_pair(directory, CAPACITY)
+    pair = make_cluster_pair(directory, LOCATION_CAPACITY)
     with pair[0], pair[1]:
         wait_for_sync(*pair)
         yield list(pair)

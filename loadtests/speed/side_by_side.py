@@ -46,7 +46,7 @@ from loadtests.comparison.deployment import (
     Deployment,
     KamailioDeployment,
     OpenSipsDeployment,
-    Services,
+    SharedServices,
     SipherdDeployment,
 )
 from loadtests.comparison.report import ComparisonResult
@@ -59,7 +59,7 @@ CASE_GROUPS: Final = {"provider": PROVIDER_CASES, "minimal": MINIMAL_CASES, "str
 RATE_CASES: Final = {f"{name}-rate": ALL_CASES[name] for name in ("trunk", "call", "refresh")}
 FULL_TABLES_CASE: Final = "full-tables"
 DEFAULT_CASES: Final = f"trunk-rate,provider,{FULL_TABLES_CASE}"
-SETTLE_S: Final = 1.5  # for the history entries of the phones' first registrations
+WAIT_AFTER_REGISTRATION_S: Final = 1.5  # for the history entries of the phones' first registrations
 
 
 class Comparison:
@@ -74,11 +74,13 @@ class Comparison:
     ) -> None:
         self.args, self.directory, self.executor = args, directory, executor
         peer = OpenSipsDeployment if args.opensips else KamailioDeployment
-        self.kinds: tuple[type[Deployment], ...] = (SipherdDeployment, peer)
-        self.pending: dict[str, Future[ComparisonResult]] = {}
+        self.deployment_classes: tuple[type[Deployment], ...] = (SipherdDeployment, peer)
+        self.result_futures: dict[str, Future[ComparisonResult]] = {}
 
     def measure(self, name: str) -> None:
-        """Run the load of one benchmark case. Its result, or its failure, appears in `pending`."""
+        """Run the load of one benchmark case. Its result, or its failure, appears in
+        `result_futures`.
+        """
         directory = self.directory / name
         directory.mkdir()
         outcome: Future[ComparisonResult] = Future()
@@ -93,18 +95,20 @@ class Comparison:
         except Exception as error:  # noqa: BLE001 - the other rows are still worth measuring
             print(f"{name} FAILED: {_describe_error(error)}", file=sys.stderr, flush=True)
             outcome.set_exception(error)
-        self.pending[name] = outcome
+        self.result_futures[name] = outcome
 
     def _measure_cost(
         self, name: str, directory: Path, cleanup: ExitStack
     ) -> Future[ComparisonResult]:
         row = ALL_CASES[name]
-        services = Services(row, directory, cleanup)
-        deployments = [kind(row, services, directory / kind.title) for kind in self.kinds]
+        services = SharedServices(row, directory, cleanup)
+        deployments = [
+            kind(row, services, directory / kind.title) for kind in self.deployment_classes
+        ]
         for deployment in deployments:
             deployment.start(cleanup)
-        time.sleep(SETTLE_S if row.needs_registrations else 0)
-        max_ratio = 1.0 if self.args.opensips else row.goal
+        time.sleep(WAIT_AFTER_REGISTRATION_S if row.needs_registrations else 0)
+        max_ratio = 1.0 if self.args.opensips else row.max_cpu_ratio
         return self._run_rounds(deployments, row.title, max_ratio, cleanup)
 
     def _measure_full_tables(self, directory: Path, cleanup: ExitStack) -> Future[ComparisonResult]:
@@ -128,10 +132,10 @@ class Comparison:
 
     def _measure_rate(self, name: str, directory: Path, cleanup: ExitStack) -> ComparisonResult:
         """Measure one server at a time, because another's deferred work would slow it down."""
-        for earlier in self.pending.values():
+        for earlier in self.result_futures.values():
             earlier.exception()
         row, args = RATE_CASES[name], self.args
-        services = Services(row, directory, cleanup)
+        services = SharedServices(row, directory, cleanup)
         starts = count(1)
 
         def start_server(kind: type[Deployment]) -> Deployment:
@@ -141,12 +145,12 @@ class Comparison:
 
         highest = [
             capacity.find_sustained_rate(partial(start_server, kind), args.seconds)
-            for kind in self.kinds
+            for kind in self.deployment_classes
         ]
         servers = []
         if not min(highest):
             raise LoadFailed(f"a server sustained none of the rates that were tried: {highest}")
-        for kind, rate in zip(self.kinds, highest, strict=True):
+        for kind, rate in zip(self.deployment_classes, highest, strict=True):
             deployment = start_server(kind)
             latency = capacity.measure_latency(
                 deployment, min(highest) // 2, args.rounds, 1.5 * args.seconds
@@ -225,7 +229,7 @@ def main() -> int:
         comparison = Comparison(args, Path(directory), executor)
         for name in args.rows:
             comparison.measure(name)
-    outcomes = comparison.pending.items()
+    outcomes = comparison.result_futures.items()
     failures = {
         name: _describe_error(error) for name, item in outcomes if (error := item.exception())
     }

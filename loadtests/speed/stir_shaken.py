@@ -22,7 +22,7 @@ from pathlib import Path
 
 from loadtests.machine import processes
 from loadtests.machine.shaken_pki import (
-    Repository,
+    CertificateRepository,
     issue_ca_certificate,
     issue_signer_certificate,
     shaken_claims,
@@ -33,7 +33,7 @@ from loadtests.results.command import Report, build_option_parser, run_and_repor
 CALLER, CALLEE = "12155551212", "12125551213"
 CALLS_IN_FLIGHT = 16
 WARM_UP_CALLS = 200
-SETTLE_S = 1.5  # includes the first cleanup timers that follow the final response
+CLEANUP_WAIT_S = 1.5  # includes the first cleanup timers that follow the final response
 OPERATIONS = ("plain", "sign", "verify", "verify_chain")
 
 POLICY = """
@@ -45,7 +45,7 @@ async def on_request(request):
     else:
         request.reply(500)
 """
-POLICY_CHECKS = {
+POLICY_CODE_BY_OPERATION = {
     "plain": "True",
     "sign": 'request.attest("A")',
     "verify": "await request.verify_caller()",
@@ -72,7 +72,7 @@ request_route {{
     if ({check}) t_relay(); else sl_send_reply("500", "Failed");
 }}
 """
-KAMAILIO_CHECKS = {
+KAMAILIO_CODE_BY_OPERATION = {
     "plain": "1",
     "sign": 'secsipid_add_identity("$fU", "$tU", "A", "", "{url}", "{files}/shaken.key")',
     "verify": 'secsipid_check_identity("")',
@@ -87,7 +87,7 @@ class SecsipidKamailio(Server):
 
     def __init__(self, directory: Path, files: Path, url: str, operation: str) -> None:
         super().__init__(directory)
-        check = KAMAILIO_CHECKS[operation].format(url=url, files=files)
+        check = KAMAILIO_CODE_BY_OPERATION[operation].format(url=url, files=files)
         chain_check = 5 if operation == "verify_chain" else 0  # validity period and own authorities
         self.config = directory / "kamailio.cfg"
         self.config.write_text(
@@ -103,7 +103,7 @@ class SecsipidKamailio(Server):
 
 def create_sipherd(directory: Path, files: Path, url: str, operation: str) -> Server:
     """Return a sipherd with a policy that performs one operation."""
-    (directory / "policy.py").write_text(POLICY.format(check=POLICY_CHECKS[operation]))
+    (directory / "policy.py").write_text(POLICY.format(check=POLICY_CODE_BY_OPERATION[operation]))
     settings = (
         f'[routing]\nscript = "policy.py"\n[stir]\nkey = "{files}/shaken.key"\n'
         f'certificate_url = "{url}"\nauthorities = "{files}/ca.pem"\nrepositories = ["127.0.0.1"]\n'
@@ -120,7 +120,7 @@ class CallDriver:
         sock.connect((server.host, server.port))
         sock.settimeout(10)
         self.address = f"127.0.0.1:{sock.getsockname()[1]}"
-        self.started = 0
+        self.started_call_count = 0
 
     def invite(self, call_number: int, header: str) -> bytes:
         """Return the INVITE of a call."""
@@ -137,9 +137,9 @@ class CallDriver:
         unsent, open_calls = list(headers), set()
         while unsent or open_calls:
             while unsent and len(open_calls) < CALLS_IN_FLIGHT:
-                self.started += 1
-                open_calls.add(self.started)
-                self.sock.send(self.invite(self.started, unsent.pop()))
+                self.started_call_count += 1
+                open_calls.add(self.started_call_count)
+                self.sock.send(self.invite(self.started_call_count, unsent.pop()))
             data = self.sock.recv(65_536)
             if data.startswith(b"INVITE ") and (b"\nIdentity: " in data) == self.expects_identity:
                 copied = b"".join(
@@ -159,7 +159,7 @@ def cpu_seconds(server: Server) -> float:
     return sum(map(processes.process_cpu_seconds, processes.process_tree_pids(server.pid)))
 
 
-def microseconds_per_call(server: Server, operation: str, headers: list[str]) -> float:
+def measure_cpu_us_per_call(server: Server, operation: str, headers: list[str]) -> float:
     """Start a server, fill its caches, and return its CPU time for each further call."""
     with server, socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         driver = CallDriver(sock, server, operation != "plain")
@@ -167,7 +167,7 @@ def microseconds_per_call(server: Server, operation: str, headers: list[str]) ->
         driver.place_calls(headers[1:WARM_UP_CALLS])
         before = cpu_seconds(server)
         driver.place_calls(headers[WARM_UP_CALLS:])
-        time.sleep(SETTLE_S)
+        time.sleep(CLEANUP_WAIT_S)
         return (cpu_seconds(server) - before) / (len(headers) - WARM_UP_CALLS) * 1e6
 
 
@@ -179,11 +179,11 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
     (directory / "shaken.key").write_bytes(provider.key_pem)
     servers = [("sipherd", create_sipherd), ("kamailio", SecsipidKamailio)]
     samples: dict[str, list[float]] = {}
-    with Repository() as repository:
+    with CertificateRepository() as repository:
         url = repository.publish("/1234.pem", provider.chain_pem)
         for number, operation in ((n, item) for n in range(args.rounds) for item in OPERATIONS):
             for name, create in servers[:: -1 if number % 2 else 1]:
-                if name == "sipherd" and operation not in POLICY_CHECKS:
+                if name == "sipherd" and operation not in POLICY_CODE_BY_OPERATION:
                     continue
                 headers = [""] * (WARM_UP_CALLS + args.calls)
                 if operation.startswith("verify"):
@@ -195,12 +195,12 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
                 server_directory = directory / f"{name}-{operation}-{number}"
                 server_directory.mkdir()
                 server = create(server_directory, directory, url, operation)
-                cost = microseconds_per_call(server, operation, headers)
+                cost = measure_cpu_us_per_call(server, operation, headers)
                 samples.setdefault(f"{name}_{operation}", []).append(round(cost, 1))
     medians = {name: statistics.median(item) for name, item in samples.items()}
     ratios = {
         operation: round(medians[f"sipherd_{operation}"] / medians[f"kamailio_{operation}"], 2)
-        for operation in POLICY_CHECKS
+        for operation in POLICY_CODE_BY_OPERATION
     }
     report = {"median_us": medians, "ratios": ratios, "samples_us": samples}
     return report, ratios["sign"] <= 1 and ratios["verify"] <= 1

@@ -92,7 +92,9 @@ def measure_commits(directory: Path, server: MariaDb, args: argparse.Namespace) 
         spent = {name: tree_cpu_seconds(pid) - before[name] for name, pid in pids.items()}
         rate = float(result["per_second"])
         again = measure_single_commit_rate(url, 3.0)
-        rows = node.count("storage:rows_written") / max(1, node.count("storage:transactions"))
+        rows = node.read_statistic("storage:rows_written") / max(
+            1, node.read_statistic("storage:transactions")
+        )
     finally:
         node.cleanup()
     best_rate, bar = max(single, again), args.bar or MIN_COMMIT_RATIO

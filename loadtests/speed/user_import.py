@@ -19,7 +19,7 @@ from loadtests.databases.empty_databases import empty_databases
 from loadtests.results.command import Report, build_option_parser, run_and_report
 
 
-def timed(config: Path, *words: str) -> tuple[Report, str]:
+def time_db_command(config: Path, *words: str) -> tuple[Report, str]:
     """Run a `sipherd db` command; return its elapsed and CPU time, and its output. The database
     server's CPU time is not included.
     """
@@ -43,10 +43,10 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
             for step in ("add", "change"):
                 rows = (f"user{n},example.com,{step}-{n}\n" for n in range(args.users))
                 file.write_text("username,domain,password\n" + "".join(rows))
-                times[step], _ = timed(config, "import", str(file))
-            times["export"], exported = timed(config, "export")
+                times[step], _ = time_db_command(config, "import", str(file))
+            times["export"], exported = time_db_command(config, "export")
             file.write_text(exported)
-            times["unchanged"], summary = timed(config, "import", str(file))
+            times["unchanged"], summary = time_db_command(config, "import", str(file))
             is_unchanged &= f"0 added, 0 changed, {args.users} unchanged" in summary
     return report, is_unchanged
 

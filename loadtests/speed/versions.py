@@ -21,7 +21,7 @@ from statistics import median
 from typing import Any
 
 from loadtests.comparison.cases import ALL_CASES, BenchmarkCase
-from loadtests.comparison.deployment import Services, SipherdDeployment
+from loadtests.comparison.deployment import SharedServices, SipherdDeployment
 from loadtests.comparison.rounds import CpuCostMeter
 from loadtests.machine.isolation import enter_private_network
 from loadtests.machine.namespaces import NamespacesNotPermitted
@@ -34,7 +34,7 @@ def measure_cost_pairs(
     """Start both versions, and return the costs (this version, other version) of adjacent runs."""
     directory.mkdir()
     with ExitStack() as cleanup:
-        services = Services(row, directory, cleanup)
+        services = SharedServices(row, directory, cleanup)
         ours, theirs = (SipherdDeployment(row, services, directory / item) for item in ("a", "b"))
         theirs.source_root = other_root
         meters = []

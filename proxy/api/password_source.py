@@ -42,9 +42,9 @@ class PasswordResult:
 class PolicyPasswords:
     """Sends password queries to the policy's `find_password`, and all others to the database."""
 
-    def __init__(self, worker: WorkerContext, query_storage: SendQuery) -> None:
+    def __init__(self, worker: WorkerContext, send_storage_query: SendQuery) -> None:
         self._worker = worker
-        self._query_storage = query_storage
+        self._send_storage_query = send_storage_query
 
     def send_query(self, kind: bytes, fields: list[ColumnValue], pending: Pending) -> None:
         """Send a user query to `find_password` or to storage (callback for `UserLookup`)."""
@@ -54,11 +54,11 @@ class PolicyPasswords:
             or kind != SUBSCRIBER_QUERY_KIND
             or not isinstance(pending, PendingUserQuery)
         ):
-            self._query_storage(kind, fields, pending)
+            self._send_storage_query(kind, fields, pending)
         elif self._worker.pending_operations.start_operation(
             pending, USER_FETCH_TIMEOUT_SECONDS, self._worker.now
         ):
-            PasswordLookup(self._worker, find, pending).begin()
+            PasswordLookup(self._worker, find, pending).start_lookup()
 
 
 class PasswordLookup(Task):
@@ -71,19 +71,19 @@ class PasswordLookup(Task):
         self._find_password = find_password
         self._pending_query = pending_query
         # keeps the script alive across a reload (see `PeriodicJobRun`)
-        self._handler = find_password.__globals__.get("on_request")
+        self._policy_keepalive_ref = find_password.__globals__.get("on_request")
         assert isinstance(pending_query.query, SubscriberQuery)
-        self._query = pending_query.query
+        self._subscriber_query = pending_query.query
 
-    def begin(self) -> None:
+    def start_lookup(self) -> None:
         """Start the `find_password` coroutine."""
         self.start(PasswordLookup._run)
 
     async def _run(self) -> None:
-        query = self._query
+        query = self._subscriber_query
         password = await self._find_password(self, query.username, query.realm)
         self._pending_query.finish(
-            PasswordResult(QueryStatus.ANSWERED, subscriber_rows(query, password))
+            PasswordResult(QueryStatus.ANSWERED, build_subscriber_rows(query, password))
         )
 
     def on_policy_error(self, error: BaseException) -> None:
@@ -99,7 +99,7 @@ class PasswordLookup(Task):
         return {"work": "find_password"}
 
 
-def subscriber_rows(query: SubscriberQuery, password: str | bytes | None) -> ResultRows:
+def build_subscriber_rows(query: SubscriberQuery, password: str | bytes | None) -> ResultRows:
     """Build `subscriber` rows from a password, or from "0x" plus an HA1; no rows for None."""
     if password is None:
         return []

@@ -8,7 +8,7 @@ from functools import partial
 from proxy.api.server import PolicyJob, Task
 from proxy.core.context import WorkerContext
 from proxy.core.pending import Pending
-from proxy.limits.bounds import MAX_TIMER_STEPS
+from proxy.limits.bounds import MAX_PERIODIC_JOB_OPERATIONS
 from proxy.limits.counters import TIMED_RUNS
 from proxy.shm.periodic_task_runs import PeriodicTaskRuns
 
@@ -28,7 +28,7 @@ class PeriodicJobs:
         is_active_for_tag: Callable[[str], bool],
     ) -> None:
         self._worker = worker
-        self._runs = runs
+        self._shared_run_table = runs
         self._is_process_alive = is_process_alive
         self._is_active_for_tag = is_active_for_tag
         self._jobs: Iterable[PolicyJob] = ()
@@ -40,35 +40,37 @@ class PeriodicJobs:
     def run_due_jobs(self) -> None:
         """Start the periodic jobs that are due."""
         now_ms = int(1_000 * self._worker.now)
-        for work in self._jobs:
-            seconds, tag = work.every  # type: ignore[attr-defined]
-            name, every_ms = work.__name__.encode(), int(1_000 * seconds)
+        for job in self._jobs:
+            seconds, tag = job.every  # type: ignore[attr-defined]
+            name, every_ms = job.__name__.encode(), int(1_000 * seconds)
             if tag and not self._is_active_for_tag(tag):
                 continue
-            if self._runs.try_begin_run(name, every_ms, now_ms, self._is_process_alive):
+            if self._shared_run_table.try_begin_run(name, every_ms, now_ms, self._is_process_alive):
                 self._worker.counters.add(TIMED_RUNS, 1)
-                PeriodicJobRun(self._worker, work, partial(self._runs.end_run, name)).start(work)
+                PeriodicJobRun(
+                    self._worker, job, partial(self._shared_run_table.end_run, name)
+                ).start(job)
 
 
 class PeriodicJobRun(Task):
     """One run of a policy's periodic (`@every`) function, as a coroutine that may await."""
 
     def __init__(
-        self, worker: WorkerContext, work: PolicyJob, on_finished: Callable[[], None]
+        self, worker: WorkerContext, job: PolicyJob, on_finished: Callable[[], None]
     ) -> None:
         super().__init__(worker)
-        self._name = work.__name__
+        self._job_name = job.__name__
         self._on_finished = on_finished
-        self._count_at_resume = 0
+        self._operations_at_resume = 0
         # Holding the handler keeps the script alive if a reload replaces it meanwhile.
-        self._handler = work.__globals__.get("on_request")
+        self._policy_keepalive_ref = job.__globals__.get("on_request")
 
     def resume(self, pending: Pending) -> None:
         """Resume the job once the awaited operation `pending` has completed. The count of
         operations that the job may start without waiting begins again.
         """
         if pending is self.awaited:
-            self._count_at_resume = self.operation_count
+            self._operations_at_resume = self.operation_count
         super().resume(pending)
 
     def count_policy_operation(self) -> None:
@@ -78,9 +80,10 @@ class PeriodicJobRun(Task):
         that would block the worker.
         """
         self.operation_count += 1
-        if self.operation_count - self._count_at_resume > MAX_TIMER_STEPS:
+        if self.operation_count - self._operations_at_resume > MAX_PERIODIC_JOB_OPERATIONS:
             raise RuntimeError(
-                f"the job started {MAX_TIMER_STEPS} requests and lookups without waiting for any"
+                f"the job started {MAX_PERIODIC_JOB_OPERATIONS} requests "
+                "and lookups without waiting for any"
             )
 
     def on_policy_returned(self) -> None:
@@ -94,4 +97,4 @@ class PeriodicJobRun(Task):
 
     def log_context(self) -> dict[str, object]:
         """Return the job's name as a context field for log lines."""
-        return {"work": self._name}
+        return {"work": self._job_name}

@@ -18,26 +18,27 @@ class PolicyTasks:
 
     def __init__(self, worker: WorkerContext) -> None:
         self._worker = worker
-        self._on_start: Sequence[TaskHandler] = ()
-        self._on_event: Mapping[str, Sequence[TaskHandler]] = {}
+        self._start_handlers: Sequence[TaskHandler] = ()
+        self._handlers_by_event: Mapping[str, Sequence[TaskHandler]] = {}
 
     def set_handlers(
         self, on_start: Sequence[TaskHandler], on_event: Mapping[str, Sequence[TaskHandler]]
     ) -> None:
         """Install a policy's `on_start` and `on_event` handlers; running ones are not stopped."""
-        self._on_start, self._on_event = on_start, on_event
+        self._start_handlers, self._handlers_by_event = on_start, on_event
 
     def run_start_handlers(self) -> None:
         """Start the `on_start` handlers, unless they have run since they were set."""
-        handlers, self._on_start = self._on_start, ()
+        handlers, self._start_handlers = self._start_handlers, ()
         for handler in handlers:
             HandlerRun(self._worker, handler.__name__).start(handler)
 
     def on_event(self, message: bytes) -> None:
         """Start the policy's `on_event` handlers for an event, given as the webhook's JSON."""
-        for handler in self._on_event.get(orjson.loads(message)["type"], ()):
+        for handler in self._handlers_by_event.get(orjson.loads(message)["type"], ()):
             run = HandlerRun(self._worker, handler.__name__)
-            run.start_with(handler, orjson.loads(message))  # each handler may change its copy
+            # each handler may change its copy
+            run.start_with_argument(handler, orjson.loads(message))
 
 
 class HandlerRun(Task):
@@ -45,12 +46,12 @@ class HandlerRun(Task):
 
     def __init__(self, worker: WorkerContext, name: str) -> None:
         super().__init__(worker)
-        self._name = name
+        self._handler_name = name
 
-    def start_with(self, handler: TaskHandler, argument: object) -> None:
+    def start_with_argument(self, handler: TaskHandler, argument: object) -> None:
         """Start the coroutine `handler(server, argument)`, such as an `on_event` handler."""
         self.start(lambda task: handler(task, argument))
 
     def log_context(self) -> dict[str, object]:
         """Return the handler's name as a context field for log lines."""
-        return {"work": self._name}
+        return {"work": self._handler_name}

@@ -61,5 +61,5 @@ cdef AuthorizeAwaitable _make_authorize_awaitable(
     Request request, bytes realm, object www, bint check_user
 )
 @cython.locals(is_register=bint, as_registrar=bint, user=User)
-cpdef object authenticate_at_once(Request request, bytes realm, object www, bint own)
+cpdef object try_authenticate_fast(Request request, bytes realm, object www, bint check_user)
 cpdef bint has_identity_headers(Message message) except -1

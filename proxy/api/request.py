@@ -20,13 +20,13 @@ from proxy.constants import TRANSPORT_NAMES
 from proxy.core.header_changes import change_body, validate_header_value
 from proxy.core.outcome import Outcome
 from proxy.core.pending import Pending
-from proxy.core.policy_usage import UNAWAITED_CALLS, CheckedAwaitable, accepting_str
+from proxy.core.policy_usage import UNAWAITED_CALLS, CheckedAwaitable, wrap_to_accept_str
 from proxy.core.privacy import IDENTITY_HEADERS, is_anonymous_uri
 from proxy.core.proxy_request import ProxyRequest, make_billed_request
 from proxy.core.runner import Text
 from proxy.core.user import User
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import MEDIA
+from proxy.dialog.layout import USES_MEDIA_RELAY
 from proxy.dialog.rejection_sources import RATE_LIMIT, REQUEST
 from proxy.dialog.topology_hiding import (
     FLAG_B2BUA,
@@ -61,7 +61,7 @@ from proxy.features.policy_tools.auto_answer import remove_auto_answer
 from proxy.features.redirect.call_forwarding import follow_redirect
 from proxy.features.stir_shaken.feature import attest, verify_caller
 from proxy.features.stir_shaken.verdict import Verdict
-from proxy.features.topology_hiding.b2bua_tags import PREFIX
+from proxy.features.topology_hiding.b2bua_tags import B2BUA_PREFIX
 from proxy.features.topology_hiding.external_headers import CALL_ID_PREFIX, is_token_or_empty
 from proxy.features.topology_hiding.session_timers import check_session_interval
 from proxy.gateways.gateway import Gateway
@@ -112,7 +112,7 @@ for owner, name in (
     (NameAddr, "param"),
     (Uri, "param"),
 ):
-    put_method(owner, name, accepting_str(getattr(owner, name)))
+    put_method(owner, name, wrap_to_accept_str(getattr(owner, name)))
 
 
 class Request(ProxyRequest, Server):
@@ -194,9 +194,9 @@ class Request(ProxyRequest, Server):
     @property
     def values(self) -> dict[Any, Any]:
         """A dictionary for the policy's own data, kept while this request is processed."""
-        if self._values is None:
-            self._values = {}
-        return self._values
+        if self._policy_values is None:
+            self._policy_values = {}
+        return self._policy_values
 
     def validate_dialog(self) -> Validity:
         """Check an in-dialog request's CSeq, Request-URI and Route against its dialog."""
@@ -245,7 +245,7 @@ class Request(ProxyRequest, Server):
         Each party gets a server-generated Call-ID, tags, CSeq numbers and session timers.
         """
         check_session_interval(self.message)
-        self.hide(PREFIX, user)
+        self.hide(B2BUA_PREFIX, user)
         hiding = self.relay_state.topology_hiding
         if hiding is not None and not hiding.is_b2bua:
             self.relay_state.topology_hiding = TopologyHidingState(
@@ -277,7 +277,7 @@ class Request(ProxyRequest, Server):
         # decided before the redirect
         if self.forwarded_by is not None and self.visited_aors is not None:
             dialog = self._dialog()
-            return dialog is not None and dialog.record().flags & MEDIA > 0
+            return dialog is not None and dialog.record().flags & USES_MEDIA_RELAY > 0
         return anchor_request_media(self, caller, callee, networks, record, engines, codecs)
 
     def join_profile(self, name: Text, value: Text = "", limit: int | None = None) -> bool:
@@ -619,7 +619,7 @@ class AuthorizeAwaitable:
 
     def __await__(self) -> Generator[Any, Any, User | None]:
         request = self.request
-        user = authenticate_at_once(request, self.realm, self.www, self.check_user)
+        user = try_authenticate_fast(request, self.realm, self.www, self.check_user)
         if user is not NotImplemented:
             return known(user)
         return authenticate(request, self.realm, self.www, self.check_user).__await__()
@@ -647,7 +647,9 @@ def has_identity_headers(message: Message) -> bool:
     )
 
 
-def authenticate_at_once(request: Request, realm: bytes | None, www: bool | None, own: bool) -> Any:
+def try_authenticate_fast(
+    request: Request, realm: bytes | None, www: bool | None, check_user: bool
+) -> Any:
     """Try to authenticate a request synchronously, for a policy that awaits `authorize`.
 
     The result is the user if the digest fast path accepts the request, None if the request had no
@@ -660,9 +662,9 @@ def authenticate_at_once(request: Request, realm: bytes | None, www: bool | None
     is_register = request.method == "REGISTER"
     as_registrar = is_register if www is None else bool(www)
     if not request.message.has(AUTHORIZATION if as_registrar else PROXY_AUTHORIZATION):
-        request_credentials(request, auth, realm, as_registrar, own)
+        request_credentials(request, auth, realm, as_registrar, check_user)
         return None
-    if not own or realm is not None or as_registrar != is_register:
+    if not check_user or realm is not None or as_registrar != is_register:
         return NotImplemented
     user = authenticate_fast(request, auth, is_register)
     if user is None:

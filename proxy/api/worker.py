@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from proxy.api.branch_hook import BranchHandler, BranchHook
 from proxy.api.request import Request
-from proxy.core.context import EventLog, ReplyHandler, Resolve, WorkerContext
+from proxy.core.context import EventLog, ReplyHandler, ResolveNextHop, WorkerContext
 from proxy.core.local_names import ServerIdentity
 from proxy.core.signing.signer import Signer
 from proxy.features.auth.address_groups import AddressGroups
@@ -28,7 +28,7 @@ def create_worker_context(
     rules: RegistrarRules,
     counters: Counters,
     log: EventLog,
-    resolve: Resolve,
+    resolve: ResolveNextHop,
     timer_c: float,
 ) -> WorkerContext:
     """Create a worker's `WorkerContext` with only the features that are always enabled. The calling
@@ -46,7 +46,7 @@ def create_worker_context(
     return worker
 
 
-def apply_policy_traits(
+def configure_for_policy(
     worker: WorkerContext,
     on_reply: ReplyHandler | None,
     on_branch: BranchHandler | None,

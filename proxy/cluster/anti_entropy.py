@@ -66,14 +66,14 @@ class AntiEntropy:
         self.incoming_snapshot: IncomingSnapshot | None = None
         self.outgoing_snapshot: OutgoingSnapshot | None = None
         # peer that got SYNC_LATER -> time until which it counts as load
-        self.deferred_peers: dict[int, int] = {}
+        self.deferred_until_by_peer: dict[int, int] = {}
         # the peer to serve next, and its request
-        self._queued_request: tuple[int, SyncRequest] | None = None
+        self._queued_snapshot_request: tuple[int, SyncRequest] | None = None
         self._last_completed_request = (0, 0)  # donor and request ID of the last complete snapshot
         # summary of the last snapshot received: node, records, new, at
-        self.last_snapshot: dict[str, int] = {}
+        self.last_snapshot_summary: dict[str, int] = {}
         self.started_at = -1
-        self._request_count = 0
+        self._snapshot_request_count = 0
         self._retry_time_by_source: dict[int, int] = {}  # donor -> earliest time to ask it again
 
     # -- sync state --------------------------------------------------------------------------------
@@ -95,7 +95,8 @@ class AntiEntropy:
             and (
                 link.receiver.state in (LinkState.GREETING, LinkState.CATCHING_UP)
                 or (
-                    link.receiver.state == LinkState.FOLLOWING and link.receiver.quarantined_version
+                    link.receiver.state == LinkState.FOLLOWING
+                    and link.receiver.rejected_future_version
                 )
             )
         ]
@@ -114,7 +115,9 @@ class AntiEntropy:
         This node already has a complete copy of the data, and no snapshot is running or requested.
         """
         return (
-            self.has_baseline and self._queued_request is None and not self.is_transferring_snapshot
+            self.has_baseline
+            and self._queued_snapshot_request is None
+            and not self.is_transferring_snapshot
         )
 
     def describe_sync_state(self) -> str:
@@ -149,7 +152,7 @@ class AntiEntropy:
             return
         if not self.links:
             self.declare_baseline("the only node")
-        elif self._synced_peers():
+        elif self._peers_with_complete_data():
             if (
                 not self._retry_time_by_source
             ):  # otherwise keep the reason why the last attempt failed
@@ -161,7 +164,7 @@ class AntiEntropy:
         else:
             self.unsynced_reason = "a seed, waiting for a donor"
 
-    def _synced_peers(self) -> set[int]:
+    def _peers_with_complete_data(self) -> set[int]:
         found = set()
         for peer, link in self.links.items():
             last_heartbeat = self.membership.peers[peer].last_heartbeat
@@ -223,7 +226,9 @@ class AntiEntropy:
             if link.receiver.accepts_changes and now >= link.receiver.resync_at
         ]
         synced = {
-            peer for peer in self._synced_peers() if now >= self._retry_time_by_source.get(peer, 0)
+            peer
+            for peer in self._peers_with_complete_data()
+            if now >= self._retry_time_by_source.get(peer, 0)
         }
         needy = [peer for peer in needy if now >= self._retry_time_by_source.get(peer, 0)]
         load = {}
@@ -235,8 +240,8 @@ class AntiEntropy:
             return
         last_heartbeat = self.membership.peers[donor].last_heartbeat
         donor_synced = last_heartbeat is not None and last_heartbeat.has_baseline
-        self._request_count += 1
-        request_id = now << 16 | self._request_count & 0xFFFF
+        self._snapshot_request_count += 1
+        request_id = now << 16 | self._snapshot_request_count & 0xFFFF
         self.links[donor].receiver.has_missed_changes = False
         self.incoming_snapshot = IncomingSnapshot(donor, request_id, donor_synced, now, now)
         self._send_snapshot_request(self.incoming_snapshot, now)
@@ -282,7 +287,7 @@ class AntiEntropy:
                 self._abort_incoming_snapshot(now, link.stall_reason)
                 link.receiver.resync_at = now + self.settings.timers.first_resync_ms
                 return
-            pull.changed_records += done - 1
+            pull.changed_record_count += done - 1
             pull.accept_frame(frame.sequence, records, now)
         pull.is_ack_pending = True
         pull.has_missing_frames |= frame.sequence > pull.next_frame_number
@@ -348,18 +353,18 @@ class AntiEntropy:
         # a change missed during the snapshot may not have been included in it
         if not link.receiver.has_missed_changes:
             link.stall_reason = ""
-            link.receiver.quarantined_version = 0
+            link.receiver.rejected_future_version = 0
             link.receiver.handle_event(LinkEvent.SNAPSHOT_COMPLETED)
             link.receiver.resync_at = now + self.settings.timers.resync_interval_ms
         link.is_ack_pending = True
-        self.last_snapshot = {
+        self.last_snapshot_summary = {
             "node": snapshot.source_node,
             "records": snapshot.record_count,
-            "new": snapshot.changed_records,
+            "new": snapshot.changed_record_count,
             "at": now,
         }
         self.outbox.counters["snapshots"] += 1
-        self.outbox.counters["repaired"] += snapshot.changed_records
+        self.outbox.counters["repaired"] += snapshot.changed_record_count
         if snapshot.is_source_synced and not self.has_baseline:
             self.declare_baseline(
                 f"by a snapshot of node {snapshot.source_node}, {snapshot.record_count} records"
@@ -377,8 +382,8 @@ class AntiEntropy:
             and root_digest == self.replication.digests.root_digest
         ):
             link.digests_matched_at = now
-            if link.receiver.quarantined_version:
-                link.receiver.quarantined_version = 0
+            if link.receiver.rejected_future_version:
+                link.receiver.rejected_future_version = 0
                 link.stall_reason = ""
             if link.receiver.state == LinkState.FOLLOWING:
                 link.receiver.resync_at = now + self.settings.timers.resync_interval_ms
@@ -399,14 +404,17 @@ class AntiEntropy:
                 return
             if ask.request_id > serving.request_id:
                 self.outgoing_snapshot = None  # the peer abandoned its previous request
-        busy = self._queued_request is not None and self._queued_request[0] != link.peer
+        busy = (
+            self._queued_snapshot_request is not None
+            and self._queued_snapshot_request[0] != link.peer
+        )
         if self.outgoing_snapshot is not None or busy or not self.replication.are_digests_complete:
-            self.deferred_peers[link.peer] = now + 2 * self.settings.timers.hello_retry_ms
+            self.deferred_until_by_peer[link.peer] = now + 2 * self.settings.timers.hello_retry_ms
             body = SNAPSHOT_HEADER_STRUCT.pack(ask.request_id)
             self.outbox.send_frame(link, FrameKind.SYNC_LATER, 0, body)
             return
-        self.deferred_peers.pop(link.peer, None)
-        self._queued_request = (link.peer, ask)
+        self.deferred_until_by_peer.pop(link.peer, None)
+        self._queued_snapshot_request = (link.peer, ask)
 
     def _start_outgoing_snapshot(self, now: int) -> None:
         """Start sending the snapshot that a peer has requested.
@@ -414,10 +422,10 @@ class AntiEntropy:
         The start is delayed until this node's record checksums include all local changes, because
         the checksums decide which records are sent.
         """
-        if self._queued_request is None or not self.replication.are_digests_current:
+        if self._queued_snapshot_request is None or not self.replication.are_digests_current:
             return
-        peer, ask = self._queued_request
-        self._queued_request = None
+        peer, ask = self._queued_snapshot_request
+        self._queued_snapshot_request = None
         bucket_mask = self.replication.digests.differing_buckets(ask.bucket_checksums)
         self.outgoing_snapshot = OutgoingSnapshot(
             peer, ask.request_id, bucket_mask, self.replication.disabled_tables, now
@@ -459,7 +467,7 @@ class AntiEntropy:
         ):
             self.outgoing_snapshot = None
             return False
-        frames = serving.next_frames(self.replication.store, self.settings.snapshot_window)
+        frames = serving.next_frames(self.replication.store, self.settings.snapshot_window_frames)
         is_searching = serving.end_message is None and not serving.frames_in_flight
         if (
             is_searching
@@ -481,7 +489,7 @@ class AntiEntropy:
             self._retransmit(link, serving)
         return (
             serving.end_message is None
-            and len(serving.frames_in_flight) < self.settings.snapshot_window
+            and len(serving.frames_in_flight) < self.settings.snapshot_window_frames
         )
 
     def _retransmit(self, link: PeerLink, snapshot: OutgoingSnapshot) -> None:
@@ -501,15 +509,15 @@ class AntiEntropy:
 
         A node that joins the cluster requests its snapshot from the peer with the lowest number.
         """
-        waiting = sum(until > now for until in self.deferred_peers.values())
+        waiting = sum(until > now for until in self.deferred_until_by_peer.values())
         return waiting + (self.outgoing_snapshot is not None)
 
     def abort_snapshots_with_peer(self, peer: int) -> None:
         """Abort any snapshot exchange with a peer that has restarted or is gone."""
         if self.outgoing_snapshot is not None and self.outgoing_snapshot.peer == peer:
             self.outgoing_snapshot = None
-        if self._queued_request is not None and self._queued_request[0] == peer:
-            self._queued_request = None
+        if self._queued_snapshot_request is not None and self._queued_snapshot_request[0] == peer:
+            self._queued_snapshot_request = None
         if self.incoming_snapshot is not None and self.incoming_snapshot.source_node == peer:
             self.incoming_snapshot = None
             self._set_unsynced_reason(f"node {peer} went down while sending its snapshot")

@@ -7,7 +7,7 @@ from proxy.cluster.frames cimport append_frame_record
 from proxy.shm.packed cimport put_u32, put_u64
 from proxy.sip.bytes_builder cimport BytesBuilder
 
-cdef Py_ssize_t _RECORD_COUNT_OFFSET, _MAX_BATCH_RECORDS, _BATCH_BYTES
+cdef Py_ssize_t _RECORD_COUNT_OFFSET, _MAX_BATCH_RECORDS, _MAX_BATCH_BYTES
 cdef int _SAME_STATIC_PART
 cdef bytes _EMPTY_BATCH_HEADER
 
@@ -21,9 +21,9 @@ cdef class ChangeEncoder:
     cdef set disabled_tables
     cdef BytesBuilder _backlog_entries, _batch
     cdef long long _batch_start_position
-    cdef unsigned int _batch_record_count, _delta_count, _table
+    cdef unsigned int _batch_record_count, _delta_record_count, _selected_table
     cdef RecordCodec _codec
-    cdef bytes _key
+    cdef bytes _selected_key
     cdef unsigned long long _key_hash
 
     cpdef begin_iteration(self, long long backlog_position)

@@ -22,13 +22,13 @@ if not cython.compiled:
     from proxy.shm.little_endian import put_u32, put_u64
 
 # end position, body, CRC-32, record count, delta record count
-Batch = tuple[int, bytes, int, int, int]
+EncodedChangeBatch = tuple[int, bytes, int, int, int]
 
 _EMPTY_BATCH_HEADER = bytes(12)  # batch header: the preceding position and the record count
 _RECORD_COUNT_OFFSET = 8
 _SAME_STATIC_PART = SAME_STATIC_PART
 _MAX_BATCH_RECORDS = bounds.MAX_BATCH_RECORDS
-_BATCH_BYTES = bounds.BATCH_BYTES
+_MAX_BATCH_BYTES = bounds.MAX_REPLICATION_BATCH_BYTES
 
 
 class ChangeEncoder:
@@ -47,17 +47,17 @@ class ChangeEncoder:
         self.digests = digests
         self.codecs = codecs
         self.disabled_tables = disabled_tables  # tables that are not replicated
-        self.batches: dict[int, Batch] = {}
+        self.batches: dict[int, EncodedChangeBatch] = {}
         self.change_count = 0  # number of changes
         self.start_position = 0  # backlog position of the first change
         self._backlog_entries = BytesBuilder()
         self._batch = BytesBuilder()
-        self._batch_start_position = self._batch_record_count = self._delta_count = (
+        self._batch_start_position = self._batch_record_count = self._delta_record_count = (
             0  # state of the open batch
         )
         self._codec: RecordCodec | None = None
-        self._table = 0
-        self._key = b""
+        self._selected_table = 0
+        self._selected_key = b""
         self._key_hash = 0
 
     def begin_iteration(self, backlog_position: int) -> None:
@@ -78,10 +78,10 @@ class ChangeEncoder:
         The record's digest entry is prefetched into the CPU cache while the calling code reads the
         record's body.
         """
-        if self._codec is None or table != self._table:
+        if self._codec is None or table != self._selected_table:
             self._codec = self.codecs[table]
-            self._table = table
-        self._key = key
+            self._selected_table = table
+        self._selected_key = key
         self._key_hash = hash_bytes(key, table)
         self.digests.prefetch(self._key_hash)
         return 0
@@ -105,22 +105,22 @@ class ChangeEncoder:
         )
         if change_kind == _SAME_STATIC_PART:
             # count it before the batch can be closed
-            self._delta_count += self._table not in self.disabled_tables
+            self._delta_record_count += self._selected_table not in self.disabled_tables
             self._append_change(codec.encode_delta(body, static_hash))
         elif change_kind:
             self._append_change(body)
         return 0
 
     def _append_change(self, body: bytes) -> int:
-        append_backlog_entry(self._backlog_entries, self._table, self._key)
+        append_backlog_entry(self._backlog_entries, self._selected_table, self._selected_key)
         self.change_count += 1
-        if self._table not in self.disabled_tables:
-            append_frame_record(self._batch, self._table, self._key, body)
+        if self._selected_table not in self.disabled_tables:
+            append_frame_record(self._batch, self._selected_table, self._selected_key, body)
             self._batch_record_count += 1
         if (
             self.start_position + self.change_count - self._batch_start_position
             == _MAX_BATCH_RECORDS
-            or self._batch.length >= _BATCH_BYTES
+            or self._batch.length >= _MAX_BATCH_BYTES
         ):
             self._close_batch()
         return 0
@@ -136,7 +136,7 @@ class ChangeEncoder:
 
     def _open_batch(self) -> int:
         self._batch_start_position = self.start_position + self.change_count
-        self._batch_record_count = self._delta_count = 0
+        self._batch_record_count = self._delta_record_count = 0
         self._batch.reset()
         self._batch.add(_EMPTY_BATCH_HEADER)
         return 0
@@ -153,7 +153,7 @@ class ChangeEncoder:
             body,
             crc32(body),
             self._batch_record_count,
-            self._delta_count,
+            self._delta_record_count,
         )
         self._open_batch()
         return 0

@@ -34,7 +34,9 @@ from proxy.versions.hlc import HybridClock
 FrameHandler = Callable[[PeerLink, Frame, int, int], None]
 SWEEP_INTERVAL_MS = 1_000
 # the heartbeat fields that describe the node's state
-HEARTBEAT_STATE_FIELDS = slice(*map(ClusterHeartbeat._fields.index, ("has_baseline", "steady_ms")))
+HEARTBEAT_STATE_FIELDS = slice(
+    *map(ClusterHeartbeat._fields.index, ("has_baseline", "steady_clock_ms"))
+)
 LINK_CHECK_INTERVAL_MS = 50  # interval for checking links and snapshots while there is activity
 # The most common frames, which trigger no link check. The heartbeat handler schedules one if
 # needed.
@@ -63,7 +65,9 @@ class Cluster:
         self.membership = Membership(
             settings.node, settings.peers, timers.failure_timeout_ms, settings.rerouting
         )
-        self.links = {p: PeerLink(p, timers, settings.send_window) for p in sorted(settings.peers)}
+        self.links = {
+            p: PeerLink(p, timers, settings.send_window_frames) for p in sorted(settings.peers)
+        }
         self.tags = SharingTags(settings.node, settings.tags, settings.max_clock_lead_ms)
         self.counts = ClusterWideCounts(timers.counts_expiry_ms)
         self.replication = Replication(
@@ -79,14 +83,14 @@ class Cluster:
         self.is_idle = False  # at the last check, only heartbeats were due
         self._heartbeat_sequence = 0
         self._counts_sequence = 0
-        self._link_check_at = self._next_heartbeat_at = -1
+        self._next_link_check_at = self._next_heartbeat_at = -1
         # Heartbeat interval while idle. At least four heartbeats fit into the failure timeout.
         self._idle_heartbeat_ms = max(
             timers.heartbeat_ms, min(3 * timers.heartbeat_ms // 2, timers.failure_timeout_ms // 4)
         )
         self._heartbeat_delay_ms = 0  # extra delay of the next heartbeat, to coincide with a peer's
         self._next_counts_report_at = self._next_counts_refresh_at = self._next_sweep_at = -1
-        self._handlers: dict[int, FrameHandler] = {
+        self._frame_handlers: dict[int, FrameHandler] = {
             FrameKind.HELLO: self.replication.on_hello,
             FrameKind.WELCOME: self.replication.on_welcome,
             FrameKind.DATA: self.replication.on_data,
@@ -105,7 +109,7 @@ class Cluster:
 
     def register_frame_handler(self, kind: FrameKind, handler: FrameHandler) -> None:
         """Register a handler for the frames of one kind."""
-        self._handlers[kind] = handler
+        self._frame_handlers[kind] = handler
 
     # -- frames in, frames out ---------------------------------------------------------------------
 
@@ -123,9 +127,9 @@ class Cluster:
         if frame.cluster != self.settings.cluster or link is None:
             raise BadFrame(f"a frame of node {frame.sender} in cluster {frame.cluster}")
         if frame.destination != self.settings.node:
-            self._relay(frame, now)
+            self._relay_frame(frame, now)
             return
-        handler = self._handlers.get(frame.kind)
+        handler = self._frame_handlers.get(frame.kind)
         if handler is None:
             self.outbox.counters["unknown_frames"] += 1
         elif not self._check_epoch(link, frame):
@@ -133,10 +137,10 @@ class Cluster:
         elif self.enabled or frame.kind == FrameKind.BEAT:
             link.unanswered_requests = 0
             if frame.kind not in ROUTINE_FRAME_KINDS:
-                self._link_check_at = -1
+                self._next_link_check_at = -1
             handler(link, frame, now, wall)
 
-    def _relay(self, frame: Frame, now: int) -> None:
+    def _relay_frame(self, frame: Frame, now: int) -> None:
         """Forward a cluster frame from one peer to another peer that it cannot reach directly. A
         frame is relayed at most once.
         """
@@ -154,21 +158,21 @@ class Cluster:
 
         A frame with a higher epoch resets the link, because the peer has restarted.
         """
-        if frame.epoch < link.receiver.epoch:
+        if frame.epoch < link.receiver.peer_epoch:
             return False
-        if frame.epoch > link.receiver.epoch:
+        if frame.epoch > link.receiver.peer_epoch:
             self._on_peer_restart(link, frame.epoch)
         return True
 
     def _on_peer_restart(self, link: PeerLink, epoch: int) -> None:
         receiver = link.receiver
-        receiver.epoch = epoch
+        receiver.peer_epoch = epoch
         receiver.position = 0
         receiver.hello_retry_at = 0
-        receiver.quarantined_version = 0
+        receiver.rejected_future_version = 0
         receiver.handle_event(LinkEvent.PEER_RESTARTED)
         link.sender.stop_sending()
-        link.is_ack_pending = link.has_gap = False
+        link.is_ack_pending = link.has_missing_changes = False
         self.anti_entropy.abort_snapshots_with_peer(link.peer)
         self.quotas.on_peer_restart(link.peer)
         self._next_counts_report_at = (
@@ -185,14 +189,14 @@ class Cluster:
 
     def drain_log_events(self) -> list[tuple[str, str]]:
         """Return and clear the pending log events."""
-        events, self.outbox.events = self.outbox.events, []
+        events, self.outbox.log_events = self.outbox.log_events, []
         return events
 
     # -- timers ------------------------------------------------------------------------------------
 
     def tick(self, now: int, wall: int) -> int:
         """Run the timers that are due and return the latest time to call this method again."""
-        is_link_check_due = now >= self._link_check_at
+        is_link_check_due = now >= self._next_link_check_at
         if is_link_check_due:
             for link in self.links.values():
                 self._check_link(link, now, wall)
@@ -200,7 +204,7 @@ class Cluster:
         has_more = self.replication.process_local_changes(now, wall)
         if is_link_check_due:
             has_snapshot_work = self.enabled and self.anti_entropy.tick(now)
-            self._link_check_at = now if has_snapshot_work else self._next_link_check(now)
+            self._next_link_check_at = now if has_snapshot_work else self._next_link_check_time(now)
             has_more |= has_snapshot_work
         if now >= self._next_heartbeat_at:
             self._send_heartbeat(now, wall)
@@ -210,12 +214,12 @@ class Cluster:
             self.quotas.tick(now)
         return now if has_more else self.next_deadline()
 
-    def _next_link_check(self, now: int) -> int:
+    def _next_link_check_time(self, now: int) -> int:
         """Return the time at which the peer links and snapshot transfers must be checked next.
 
         A received frame can trigger an earlier check.
         """
-        self.is_idle = self._has_nothing_to_do()
+        self.is_idle = self._is_replication_idle()
         if not self.is_idle:
             return now + LINK_CHECK_INTERVAL_MS
         silences = [
@@ -226,7 +230,7 @@ class Cluster:
         deadlines += [link.receiver.resync_at for link in self.links.values() if link.next_hop]
         return max(now + LINK_CHECK_INTERVAL_MS, min(deadlines, default=now + SWEEP_INTERVAL_MS))
 
-    def _has_nothing_to_do(self) -> bool:
+    def _is_replication_idle(self) -> bool:
         """Return True if replication is idle, so that only heartbeats must be sent for now."""
         return (
             self.anti_entropy.is_idle
@@ -243,7 +247,7 @@ class Cluster:
         if self.replication.has_sendable_changes():
             return -1
         # quotas are processed together with counts
-        return min(self._link_check_at, self._next_heartbeat_at, self._next_counts_report_at)
+        return min(self._next_link_check_at, self._next_heartbeat_at, self._next_counts_report_at)
 
     def _check_link(self, link: PeerLink, now: int, wall: int) -> None:
         """Update the route to a peer, which is direct or through another node.
@@ -256,7 +260,7 @@ class Cluster:
             self.outbox.log_event(
                 "next hop", f"node {link.peer} is reached via {hop or 'no route'}"
             )
-            link.hello_wait_since = now
+            link.hello_wait_started_at = now
         link.next_hop = hop
         receiver = link.receiver
         if hop and receiver.state == LinkState.DOWN:
@@ -286,7 +290,7 @@ class Cluster:
             wall,
             self.replication.replicated_until_ms,
             self.replication.digests.root_digest,
-            self.replication.backlog.head,
+            self.replication.backlog.head_position,
             self.anti_entropy.has_baseline,
             self.settings.seed,
             self.anti_entropy.count_snapshots_to_serve(now),
@@ -301,10 +305,10 @@ class Cluster:
         heartbeat = ClusterHeartbeat.decode(frame.body)
         before = self.membership.peers[link.peer].last_heartbeat
         if before is None or heartbeat[HEARTBEAT_STATE_FIELDS] != before[HEARTBEAT_STATE_FIELDS]:
-            self._link_check_at = -1
+            self._next_link_check_at = -1
         if not self.membership.is_peer_alive(link.peer, now):
             # the peer may not have noticed the outage, so its state can be unchanged
-            self._link_check_at = -1
+            self._next_link_check_at = -1
             self._next_heartbeat_at = now  # confirm two-way connectivity at once
         elif (
             self.is_idle
@@ -317,8 +321,9 @@ class Cluster:
         self.membership.on_heartbeat(link.peer, frame.epoch, heartbeat, now, wall)
         if self.enabled:
             self.anti_entropy.on_peer_root_digest(link, heartbeat.root_digest, now)
-        if self.is_idle and self._link_check_at > now:
-            self._link_check_at = self._next_link_check(now)  # restart the failure timeout
+        if self.is_idle and self._next_link_check_at > now:
+            # restart the failure timeout
+            self._next_link_check_at = self._next_link_check_time(now)
         lead_ms = self.membership.allowed_clock_lead_ms(link.peer, self.settings.max_clock_lead_ms)
         for name, epoch, holder in heartbeat.sharing_tags:
             if self.tags.on_peer_tag(name, epoch, holder, wall, lead_ms):
@@ -344,7 +349,7 @@ class Cluster:
     def activate_tag(self, name: str, now: int, wall: int) -> int:
         """Make this node active for a sharing tag (clusterer_shtag_set_active)."""
         epoch = self.tags.activate(name, wall)
-        self._announce_tags(now, f"{name} is active here since {epoch}")
+        self._announce_tag_change(now, f"{name} is active here since {epoch}")
         return epoch
 
     def deactivate_tag(self, name: str, now: int, wall: int) -> int:
@@ -353,11 +358,11 @@ class Cluster:
         Return the tag's epoch, a number that increases with every change of the tag's state.
         """
         epoch = self.tags.step_down(name, wall)
-        self._announce_tags(now, f"{name} is backup here since {epoch}")
+        self._announce_tag_change(now, f"{name} is backup here since {epoch}")
         return epoch
 
-    def _announce_tags(self, now: int, text: str) -> None:
-        self.outbox.log_event("sharing tag changed", text)
+    def _announce_tag_change(self, now: int, log_text: str) -> None:
+        self.outbox.log_event("sharing tag changed", log_text)
         self._next_heartbeat_at = now  # announce it at the next tick
 
     def _send_counts(self, now: int) -> None:
@@ -376,8 +381,10 @@ class Cluster:
         else:
             all_counts = self.counts.drain_changed_counts()
         self._counts_sequence += 1
-        for start in range(0, len(all_counts), bounds.COUNTS_PER_FRAME):
-            body = CountsReport(tuple(all_counts[start : start + bounds.COUNTS_PER_FRAME])).encode()
+        for start in range(0, len(all_counts), bounds.MAX_SHARED_COUNTS_PER_FRAME):
+            body = CountsReport(
+                tuple(all_counts[start : start + bounds.MAX_SHARED_COUNTS_PER_FRAME])
+            ).encode()
             for link in self.links.values():
                 self.outbox.send_frame(link, FrameKind.COUNTS, self._counts_sequence, body)
 
@@ -399,8 +406,10 @@ class Cluster:
         self.membership.set_peers(peers, priorities)
         for peer in peers:
             if peer not in self.links:
-                self.links[peer] = PeerLink(peer, self.settings.timers, self.settings.send_window)
-        self._link_check_at = self._next_heartbeat_at = -1
+                self.links[peer] = PeerLink(
+                    peer, self.settings.timers, self.settings.send_window_frames
+                )
+        self._next_link_check_at = self._next_heartbeat_at = -1
 
     def resync_now(self, now: int) -> bool:
         """Resynchronize with all reachable peers (ul_cluster_sync); return False if none."""
@@ -410,13 +419,13 @@ class Cluster:
                 link.receiver.handle_event(LinkEvent.CHANGES_MISSED)
                 link.receiver.resync_at = now
                 reached = True
-        self._link_check_at = -1
+        self._next_link_check_at = -1
         return reached
 
     def set_enabled(self, enabled: bool) -> None:
         """Enable or disable this node's participation in the cluster (clusterer_set_status)."""
         self.enabled = enabled
-        self._link_check_at = self._next_heartbeat_at = -1
+        self._next_link_check_at = self._next_heartbeat_at = -1
 
     def set_seed(self, seed: bool) -> None:
         """Set whether this node is a seed, which may declare its own data complete at startup.

@@ -13,7 +13,7 @@ from proxy.cluster.settings import ClusterProtocolSettings
 # channels: the data socket, and a separate one so that heartbeats are never delayed
 DATA_CHANNEL = 0
 HEARTBEAT_CHANNEL = 1
-MAX_QUEUED_EVENTS = 256
+MAX_QUEUED_LOG_EVENTS = 256
 
 
 class ClusterOutbox:
@@ -23,7 +23,7 @@ class ClusterOutbox:
         self.settings = settings
         self.epoch = epoch
         self.frames: list[tuple[int, int, bytes]] = []  # next hop, channel, frame
-        self.events: list[tuple[str, str]] = []
+        self.log_events: list[tuple[str, str]] = []
         self.counters: Counter[str] = Counter()
 
     def send_frame(
@@ -56,7 +56,7 @@ class ClusterOutbox:
 
     def _queue_frame(
         self,
-        hop: int,
+        next_hop: int,
         channel: int,
         kind: FrameKind,
         peer: int,
@@ -66,9 +66,9 @@ class ClusterOutbox:
     ) -> None:
         settings = self.settings
         frame = Frame(kind, settings.cluster, settings.node, peer, self.epoch, sequence, body)
-        self.frames.append((hop, channel, encode(frame, body_crc)))
+        self.frames.append((next_hop, channel, encode(frame, body_crc)))
 
     def log_event(self, event: str, detail: str) -> None:
         """Queue an event for the log, unless the event queue is full."""
-        if len(self.events) < MAX_QUEUED_EVENTS:
-            self.events.append((event, detail))
+        if len(self.log_events) < MAX_QUEUED_LOG_EVENTS:
+            self.log_events.append((event, detail))

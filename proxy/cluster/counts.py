@@ -34,8 +34,8 @@ class _PeerCounts:
 class ClusterWideCounts:
     """Dialog profile and rate-limit counts of this node, and the latest ones of each peer."""
 
-    def __init__(self, expire_ms: int) -> None:
-        self.expire_ms = expire_ms
+    def __init__(self, peer_count_ttl_ms: int) -> None:
+        self.peer_count_ttl_ms = peer_count_ttl_ms
         self.local_counts: dict[CountKey, int] = {}
         self.disabled_kinds: set[int] = set()  # kinds disabled by an operator
         self._changed_local_counts: dict[CountKey, int] = {}
@@ -103,7 +103,7 @@ class ClusterWideCounts:
             old = peer_counts.counts.get((kind, name))
             if old is not None and old[1] >= sequence:
                 continue
-            if old is None and len(peer_counts.counts) >= bounds.COUNTS_PER_NODE:
+            if old is None and len(peer_counts.counts) >= bounds.MAX_SHARED_COUNTS_PER_NODE:
                 refused += 1
                 continue
             peer_counts.counts[kind, name] = (count, sequence, now)
@@ -140,13 +140,15 @@ class ClusterWideCounts:
         """
         for node, peer_counts in self._counts_by_peer.items():
             expired = [
-                n for n, entry in peer_counts.counts.items() if now - entry[2] >= self.expire_ms
+                n
+                for n, entry in peer_counts.counts.items()
+                if now - entry[2] >= self.peer_count_ttl_ms
             ]
             self._drop_peer_counts(node, expired)
 
-    def _drop_peer_counts(self, node: int, names: list[CountKey]) -> None:
+    def _drop_peer_counts(self, node: int, count_keys: list[CountKey]) -> None:
         counts = self._counts_by_peer[node].counts
-        for kind, name in names:
+        for kind, name in count_keys:
             del counts[kind, name]
             self._changed_peer_counts[node, kind, name] = None
 
@@ -168,7 +170,7 @@ class ClusterWideCounts:
         """Return a peer's dialog profile or rate-limit count; 0 if unknown or expired."""
         peer_counts = self._counts_by_peer.get(node)
         entry = peer_counts.counts.get((kind, name)) if peer_counts is not None else None
-        return entry[0] if entry is not None and now - entry[2] < self.expire_ms else 0
+        return entry[0] if entry is not None and now - entry[2] < self.peer_count_ttl_ms else 0
 
     def cluster_total(self, kind: int, name: bytes, now: int) -> int:
         """Return the sum of a dialog profile or rate-limit count over this node and all peers."""

@@ -23,12 +23,12 @@ from proxy.versions.hlc import HybridClock
 HEALTH_RECORD: Final = b"found"
 # per gateway: whether the operator enabled it, and the earlier setting
 ADMIN_STATE_RECORD: Final = b"wanted"
-SITE_RECORD: Final = b"site"  # per node: the name of its site
+NODE_SITE_RECORD: Final = b"site"  # per node: the name of its site
 
 MAX_COMMIT_ATTEMPTS: Final = 64
 SCAN_BATCH_SIZE: Final = 500
 MIN_TOMBSTONE_AGE_S: Final = 600  # minimum age of a tombstone before it is considered for removal
-NEVER: Final = 0xFFFF_FFFF_FFFF_FFFF
+NEVER_EXPIRES: Final = 0xFFFF_FFFF_FFFF_FFFF
 CODEC: Final = merge.WholeRecordCodec()
 
 
@@ -49,10 +49,10 @@ class GatewayStateRecord(NamedTuple):
 class GatewayStateStore:
     """One process's access to the shared, replicated table of gateway state."""
 
-    def __init__(self, table: DestinationTable, node: int, clock: HybridClock) -> None:
+    def __init__(self, table: DestinationTable, node: int, version_clock: HybridClock) -> None:
         self.table = table
         self.node = node
-        self.clock = clock
+        self.version_clock = version_clock
 
     def write_state(self, kind: bytes, subject: bytes, payload: bytes, now_ms: int) -> bool:
         """Write a piece of replicated gateway state, such as a gateway's health.
@@ -62,7 +62,7 @@ class GatewayStateStore:
         changed.
         """
         return self._write(
-            state_record_key(kind, subject), payload[: bounds.DESTINATION_REASON_BYTES], now_ms
+            state_record_key(kind, subject), payload[: bounds.MAX_GATEWAY_DOWN_REASON_BYTES], now_ms
         )
 
     def remove_state(self, kind: bytes, subject: bytes, now_ms: int) -> bool:
@@ -100,7 +100,7 @@ class GatewayStateStore:
             floor = (
                 CODEC.highest_version(body) if body is not None and CODEC.is_valid_body(body) else 0
             )
-            version = self.clock.next_version(now_ms, floor)
+            version = self.version_clock.next_version(now_ms, floor)
             if payload is None:
                 tombstone = merge.encode_tombstone(version, self.node)
             else:
@@ -112,7 +112,7 @@ class GatewayStateStore:
 
 def state_record_key(kind: bytes, subject: bytes) -> bytes:
     """Return the table key of a gateway state record."""
-    return kind + b"\0" + subject[: bounds.DESTINATION_URI_BYTES]
+    return kind + b"\0" + subject[: bounds.MAX_GATEWAY_URI_BYTES]
 
 
 def decode_state_record(key: bytes, body: bytes) -> GatewayStateRecord | None:
@@ -125,19 +125,19 @@ def decode_state_record(key: bytes, body: bytes) -> GatewayStateRecord | None:
 
 
 def commit_state_record(
-    table: DestinationTable, key: bytes, change_stamp: int, body: bytes | None
+    table: DestinationTable, key: bytes, commit_stamp: int, body: bytes | None
 ) -> bool:
     """Replace a gateway state record with `body`, or delete it if `body` is None.
 
-    `change_stamp` is the commit stamp obtained when the record was read. Return False without
+    `commit_stamp` is the commit stamp obtained when the record was read. Return False without
     writing if another process has changed the record since (see `SharedHashTable.commit`).
     """
     if body is None:
-        return table.commit(key, change_stamp, None, 0, 0)
+        return table.commit(key, commit_stamp, None, 0, 0)
     if merge.extract_record_payload(body) is not None:
-        return table.commit(key, change_stamp, body, NEVER, 1)
+        return table.commit(key, commit_stamp, body, NEVER_EXPIRES, 1)
     due = (CODEC.highest_version(body) >> 16) // 1_000 + MIN_TOMBSTONE_AGE_S
-    return table.commit(key, change_stamp, body, due, 0)
+    return table.commit(key, commit_stamp, body, due, 0)
 
 
 def sweep_tombstones(table: DestinationTable, now_s: int, cutoff_version: int) -> int:

@@ -31,7 +31,7 @@ cdef class AntiEntropyDigests:
         unsigned long long tombstone_hash,
         unsigned long long static_hash=*
     ) except -1
-    cpdef int prefetch(self, unsigned long long name) except -1
+    cpdef int prefetch(self, unsigned long long key_hash) except -1
     @cython.locals(record=tuple, table="unsigned int", key=bytes)
     cpdef int prefetch_records(self, list records) except -1
     @cython.locals(old_live="unsigned long long", stamps=FingerprintTable,

@@ -44,7 +44,7 @@ if not cython.compiled:
     from proxy.shm.little_endian import get_u64, put_u64
 
 BUCKET_COUNT = 4096
-CHECKSUMS_BYTES = 8 * BUCKET_COUNT
+ALL_CHECKSUMS_BYTES = 8 * BUCKET_COUNT
 CHANGED = 1  # result of `AntiEntropyDigests.update_record`: the record has changed
 SAME_STATIC_PART = 2  # it has changed, but its static part is the same as when it was last sent
 _CHANGED = CHANGED
@@ -90,7 +90,7 @@ class AntiEntropyDigests:
     """
 
     def __init__(self) -> None:
-        self._bucket_checksums = bytearray(CHECKSUMS_BYTES)  # little-endian
+        self._bucket_checksums = bytearray(ALL_CHECKSUMS_BYTES)  # little-endian
         self.root_digest = 0
         self._live_fingerprints = FingerprintTable()
         self._tombstone_fingerprints: dict[int, int] = {}  # only of records with tombstones
@@ -109,9 +109,9 @@ class AntiEntropyDigests:
         """
         return self.update_by_hash(hash_bytes(key, table), live_hash, tombstone_hash, static_hash)
 
-    def prefetch(self, name: int) -> int:
+    def prefetch(self, key_hash: int) -> int:
         """Prefetch the stored content hash of the record with this key hash into the CPU cache."""
-        self._live_fingerprints.prefetch(name)
+        self._live_fingerprints.prefetch(key_hash)
         return 0
 
     def prefetch_records(self, records: Sequence[Record]) -> int:
@@ -206,7 +206,7 @@ class AntiEntropyDigests:
 
         Return one byte per bucket of records: 1 if the checksums differ, otherwise 0.
         """
-        if len(peer_checksums) != CHECKSUMS_BYTES:
+        if len(peer_checksums) != ALL_CHECKSUMS_BYTES:
             raise ValueError(f"invalid checksum list of {len(peer_checksums)} bytes")
         p = self._bucket_checksums
         q = peer_checksums
@@ -218,7 +218,7 @@ class AntiEntropyDigests:
 
     def clear(self) -> None:
         """Discard all record hashes and bucket checksums before a full table rescan."""
-        self._bucket_checksums = bytearray(CHECKSUMS_BYTES)
+        self._bucket_checksums = bytearray(ALL_CHECKSUMS_BYTES)
         self.root_digest = 0
         self._live_fingerprints = FingerprintTable()
         self._tombstone_fingerprints.clear()

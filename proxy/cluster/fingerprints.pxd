@@ -25,7 +25,7 @@ cdef class FingerprintTable:
     @cython.locals(p="const unsigned char *", index="unsigned long long", offset=Py_ssize_t)
     cpdef Py_ssize_t find_entry_offset(self, unsigned long long key_hash) except -1
     @cython.locals(offset=Py_ssize_t)
-    cdef int prefetch(self, unsigned long long name) except -1
+    cdef int prefetch(self, unsigned long long key_hash) except -1
     @cython.locals(p="unsigned char *", hole="unsigned long long", index="unsigned long long",
                    name="unsigned long long")
     cdef _delete_entry(self, Py_ssize_t offset)

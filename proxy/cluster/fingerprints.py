@@ -83,9 +83,9 @@ class FingerprintTable:
             offset = ENTRY_BYTES * index
         return offset
 
-    def prefetch(self, name: int) -> int:
+    def prefetch(self, key_hash: int) -> int:
         """Prefetch the table entry for a record's key hash into the CPU cache."""
-        offset = ENTRY_BYTES * (name & self._index_mask)
+        offset = ENTRY_BYTES * (key_hash & self._index_mask)
         prefetch(self._entries, offset)
         prefetch(self._entries, offset + ENTRY_BYTES - 1)  # some cells span two cache lines
         return 0

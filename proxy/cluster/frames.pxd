@@ -7,8 +7,8 @@ cdef int RECORD_HEADER_BYTES
 cdef bytes _EMPTY_RECORD_HEADER
 cdef unsigned int MAX_FRAME_RECORDS, MAX_KEY_BYTES, MAX_BODY_BYTES
 
-@cython.locals(draft=BytesBuilder, key=bytes, body=bytes, table="unsigned int")
-cpdef bytes encode_records(bytes head, list records)
+@cython.locals(builder=BytesBuilder, key=bytes, body=bytes, table="unsigned int")
+cpdef bytes encode_records(bytes body_prefix, list records)
 @cython.locals(offset=Py_ssize_t, p="unsigned char *")
 cpdef int append_frame_record(BytesBuilder buffer, unsigned int table, bytes key,
     bytes body) except -1

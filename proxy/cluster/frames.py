@@ -57,7 +57,7 @@ if not cython.compiled:
     from proxy.shm.little_endian import get_u32, put_u16, put_u32
 
 MAGIC = 0x5053  # "SP"
-VERSION = 1
+PROTOCOL_VERSION = 1
 HEADER_BYTES = 44
 RECORD_HEADER_BYTES = 12
 _EMPTY_RECORD_HEADER = bytes(RECORD_HEADER_BYTES)
@@ -67,8 +67,8 @@ FRAME_HEADER_STRUCT = Struct("<HBBHHHHBBHIQQII")
 
 # Cython compiles these to C constants.
 MAX_FRAME_RECORDS = bounds.MAX_FRAME_RECORDS
-MAX_KEY_BYTES = bounds.REPLICA_KEY_BYTES
-MAX_BODY_BYTES = bounds.REPLICA_BODY_BYTES
+MAX_KEY_BYTES = bounds.MAX_REPLICATED_KEY_BYTES
+MAX_BODY_BYTES = bounds.MAX_REPLICATED_RECORD_BYTES
 
 
 class Frame:
@@ -114,7 +114,7 @@ def encode(frame: Frame, body_crc: int = -1) -> bytes:
     """Serialize a cluster frame. Pass `body_crc` if the body's CRC-32 is already known."""
     head = FRAME_HEADER_STRUCT.pack(
         MAGIC,
-        VERSION,
+        PROTOCOL_VERSION,
         frame.kind,
         HEADER_BYTES,
         frame.cluster,
@@ -135,14 +135,14 @@ def encode(frame: Frame, body_crc: int = -1) -> bytes:
 def decode(data: bytes) -> Frame:
     """Parse and validate a cluster frame; raise `BadFrame` if it is malformed."""
     size = len(data)
-    if not HEADER_BYTES <= size <= bounds.FRAME_BYTES:
+    if not HEADER_BYTES <= size <= bounds.MAX_CLUSTER_FRAME_BYTES:
         raise BadFrame(f"a frame of {size} bytes")
     fields = FRAME_HEADER_STRUCT.unpack_from(data)
     magic, version, kind, header, cluster, sender, destination, hops, _, _ = fields[:10]
     length, epoch, sequence, body_sum, head_sum = fields[10:]
     if magic != MAGIC:
         raise BadFrame("not a frame of this protocol")
-    if version < VERSION or not HEADER_BYTES <= header <= size or header + length != size:
+    if version < PROTOCOL_VERSION or not HEADER_BYTES <= header <= size or header + length != size:
         raise BadFrame(f"a frame of version {version}, {header} and {length} bytes")
     if crc32(data[: HEADER_BYTES - 4]) != head_sum:
         raise BadFrame("the checksum of a frame's header is wrong")
@@ -154,16 +154,16 @@ def decode(data: bytes) -> Frame:
     return Frame(kind, cluster, sender, destination, epoch, sequence, body, hops)
 
 
-def encode_records(head: bytes, records: list[Record]) -> bytes:
+def encode_records(body_prefix: bytes, records: list[Record]) -> bytes:
     """Encode replicated records, each given as (table, key, body), into a cluster frame body that
     starts with `body_prefix`.
     """
-    draft = BytesBuilder()
-    draft.add(head)
-    draft.add(len(records).to_bytes(4, "little"))
+    builder = BytesBuilder()
+    builder.add(body_prefix)
+    builder.add(len(records).to_bytes(4, "little"))
     for table, key, body in records:
-        append_frame_record(draft, table, key, body)
-    return draft.to_bytes()
+        append_frame_record(builder, table, key, body)
+    return builder.to_bytes()
 
 
 def append_frame_record(buffer: BytesBuilder, table: int, key: bytes, body: bytes) -> int:

@@ -61,14 +61,14 @@ class LinkReceiver:
 
     def __init__(self) -> None:
         self.state = LinkState.DOWN
-        self.epoch = 0  # the peer's latest known epoch
+        self.peer_epoch = 0  # the peer's latest known epoch
         self.position = 0
         self.can_resume = False  # True if resuming from `position` would miss nothing
         self.hello_id = 0  # ID of the last HELLO sent
         self.hello_retry_at = 0  # when to resend HELLO; 0 means that a new one is due
         self.resync_at = 0
         self.has_missed_changes = False  # a change was missed since the last snapshot request
-        self.quarantined_version = 0  # version that was too far ahead of the local clock, or 0
+        self.rejected_future_version = 0  # version that was too far ahead of the local clock, or 0
 
     def handle_event(self, event: LinkEvent) -> LinkState:
         """Update the state of replication from the peer for an event, and return the new state."""
@@ -102,9 +102,9 @@ class LinkSender:
     peer has acknowledged.
     """
 
-    def __init__(self, timers: ClusterTimers, window: int) -> None:
+    def __init__(self, timers: ClusterTimers, max_frames_in_flight: int) -> None:
         self.timers = timers
-        self.window = window
+        self.max_frames_in_flight = max_frames_in_flight
         self.is_started = False
         self.sent_position = 0
         self.acked_position = 0
@@ -139,7 +139,7 @@ class LinkSender:
         return (
             self.is_started
             and self.sent_position < backlog_head
-            and len(self._in_flight_end_positions) < self.window
+            and len(self._in_flight_end_positions) < self.max_frames_in_flight
         )
 
     @property
@@ -156,13 +156,13 @@ class LinkSender:
         self._in_flight_end_positions.append(end_position)
         self.sent_position = end_position
 
-    def on_ack(self, position: int, credit: int, is_peer_synced: bool, now: int) -> None:
+    def on_ack(self, position: int, send_window: int, is_peer_synced: bool, now: int) -> None:
         """Handle a peer's acknowledgement of all replicated changes up to `position`.
 
-        `credit` becomes the new send window, in frames. `is_peer_synced` is True if the peer
+        `send_window` becomes the new send window, in frames. `is_peer_synced` is True if the peer
         confirms that it lacks no older changes.
         """
-        self.window = credit
+        self.max_frames_in_flight = send_window
         # otherwise the peer does not yet know that changes were skipped
         if position >= self.acked_position:
             self.is_peer_synced = is_peer_synced
@@ -223,9 +223,9 @@ class PeerLink:
         self.receiver = LinkReceiver()
         self.sender = LinkSender(timers, window)
         self.next_hop = 0
-        self.hello_wait_since = 0  # start of the wait for the peer's HELLO
+        self.hello_wait_started_at = 0  # start of the wait for the peer's HELLO
         self.is_ack_pending = False
-        self.has_gap = False  # the pending ACK requests a retransmission
+        self.has_missing_changes = False  # the pending ACK requests a retransmission
         # when the rejection of its HELLO was last logged
         self.reject_logged_at = -REJECT_LOG_INTERVAL_MS
         # supports dialog IDs in OpenSIPS' format; version 0.1.0 does not
@@ -252,6 +252,6 @@ class PeerLink:
         if not self.next_hop:
             return self.receiver.state == LinkState.DOWN
         is_following = (
-            self.receiver.state == LinkState.FOLLOWING and not self.receiver.quarantined_version
+            self.receiver.state == LinkState.FOLLOWING and not self.receiver.rejected_future_version
         )
         return is_following and self.sender.is_peer_synced and not self.sender.frames_in_flight

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from proxy.cluster.messages import ClusterHeartbeat
 
 UNREACHABLE = 0
-NEVER = -(10**12)
-CORRECTED_CLOCK_LEAD_MS = 3_600_000  # how far ahead a clock may have been before it was corrected
+NEVER_SEEN = -(10**12)
+MAX_PAST_CLOCK_LEAD_MS = 3_600_000  # how far ahead a clock may have been before it was corrected
 DEFAULT_NODE_PRIORITY = 50  # default node priority, as in OpenSIPS' clusterer table
 
 
@@ -22,7 +22,7 @@ class Peer:
 
     node: int
     epoch: int = 0
-    last_seen_at: int = NEVER
+    last_seen_at: int = NEVER_SEEN
     last_heartbeat: ClusterHeartbeat | None = None
     clock_offset_ms: int = 0  # its clock minus ours, including the network delay
 
@@ -59,7 +59,7 @@ class Membership:
 
     def mark_down(self, node: int) -> None:
         """Mark a peer as down because it has announced its shutdown (a cluster BYE frame)."""
-        self.peers[node].last_seen_at = NEVER
+        self.peers[node].last_seen_at = NEVER_SEEN
 
     def is_peer_alive(self, node: int, now: int) -> bool:
         """Return True if a peer's heartbeat arrived within the failure timeout."""
@@ -112,7 +112,7 @@ class Membership:
         """
         peer = self.peers[node]
         is_right = peer.last_heartbeat is not None and peer.clock_offset_ms <= max_lead_ms
-        return max(max_lead_ms, CORRECTED_CLOCK_LEAD_MS) if is_right else max_lead_ms
+        return max(max_lead_ms, MAX_PAST_CLOCK_LEAD_MS) if is_right else max_lead_ms
 
     def worst_clock_offset_ms(self, node: int) -> int:
         """Return how far the clock of `node` is from the local clock, in milliseconds.

@@ -18,7 +18,7 @@ from proxy.versions.record_codec import RecordCodec
 
 RECORD_HEADER_STRUCT = Struct("<QHBBI")
 RECORD_HEADER_BYTES = 16
-TOMBSTONE = 1
+TOMBSTONE_FLAG = 1
 
 
 def encode_live_record(version: int, origin: int, payload: bytes, expires: int = 0) -> bytes:
@@ -28,12 +28,12 @@ def encode_live_record(version: int, origin: int, payload: bytes, expires: int =
 
 def encode_tombstone(version: int, origin: int) -> bytes:
     """Return the tombstone body for a removed record."""
-    return RECORD_HEADER_STRUCT.pack(version, origin, TOMBSTONE, 0, 0)
+    return RECORD_HEADER_STRUCT.pack(version, origin, TOMBSTONE_FLAG, 0, 0)
 
 
 def extract_record_payload(body: bytes) -> bytes | None:
     """Return the payload of a record body, or None if it is a tombstone."""
-    return None if body[10] & TOMBSTONE else body[RECORD_HEADER_BYTES:]
+    return None if body[10] & TOMBSTONE_FLAG else body[RECORD_HEADER_BYTES:]
 
 
 class WholeRecordCodec(RecordCodec):
@@ -47,7 +47,7 @@ class WholeRecordCodec(RecordCodec):
         return (
             version > 0
             and origin > 0
-            and (not flags & TOMBSTONE or len(body) == RECORD_HEADER_BYTES)
+            and (not flags & TOMBSTONE_FLAG or len(body) == RECORD_HEADER_BYTES)
         )
 
     def highest_version(self, body: bytes) -> int:
@@ -64,7 +64,7 @@ class WholeRecordCodec(RecordCodec):
         version, origin, flags, _, _ = RECORD_HEADER_STRUCT.unpack_from(body)
         commit_stamp = part_fingerprint(crc32(body), version, origin)
         self.live_fingerprint, self.tombstone_fingerprint = (
-            (0, commit_stamp) if flags & TOMBSTONE else (commit_stamp, 0)
+            (0, commit_stamp) if flags & TOMBSTONE_FLAG else (commit_stamp, 0)
         )
         return 0
 
@@ -74,7 +74,7 @@ class WholeRecordCodec(RecordCodec):
         The higher version wins. Ties go to the higher origin node, then to a tombstone, then to the
         higher bytes. If the bodies are equal, the `local` object is returned.
         """
-        return remote if _merge_precedence(remote) > _merge_precedence(local) else local
+        return remote if _merge_sort_key(remote) > _merge_sort_key(local) else local
 
     def remove_expired_parts(
         self, body: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int
@@ -86,13 +86,13 @@ class WholeRecordCodec(RecordCodec):
         extra seconds.
         """
         version, origin, flags, _, expires = RECORD_HEADER_STRUCT.unpack_from(body)
-        if flags & TOMBSTONE:
+        if flags & TOMBSTONE_FLAG:
             return None if version < tombstone_cutoff else body
         if expires and expires + (0 if origin == local_node_id else grace_s) <= now_s:
             return None
         return body
 
 
-def _merge_precedence(body: bytes) -> tuple[int, int, int, bytes]:
+def _merge_sort_key(body: bytes) -> tuple[int, int, int, bytes]:
     version, origin, flags, _, _ = RECORD_HEADER_STRUCT.unpack_from(body)
-    return version, origin, flags & TOMBSTONE, body
+    return version, origin, flags & TOMBSTONE_FLAG, body

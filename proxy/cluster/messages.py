@@ -122,7 +122,7 @@ from enum import IntEnum
 from struct import Struct, error
 from typing import NamedTuple
 
-from proxy.cluster.digests import BUCKET_COUNT, CHECKSUMS_BYTES
+from proxy.cluster.digests import ALL_CHECKSUMS_BYTES, BUCKET_COUNT
 from proxy.cluster.settings import SECRET_FINGERPRINT_BYTES
 from proxy.errors import BadFrame
 from proxy.limits import bounds
@@ -295,7 +295,7 @@ class SyncRequest(NamedTuple):
         request_id, buckets = unpack(_SYNC_REQUEST_STRUCT, body, 0)
         if buckets != BUCKET_COUNT:
             raise BadFrame(f"checksums for {buckets} buckets instead of {BUCKET_COUNT}")
-        return cls(request_id, read_bytes(body, _SYNC_REQUEST_STRUCT.size, CHECKSUMS_BYTES))
+        return cls(request_id, read_bytes(body, _SYNC_REQUEST_STRUCT.size, ALL_CHECKSUMS_BYTES))
 
 
 class SnapshotEnd(NamedTuple):
@@ -351,7 +351,7 @@ class ClusterHeartbeat(NamedTuple):
     is_node_enabled: bool
     live_peers: tuple[tuple[int, bool], ...]  # live peers, and whether each link is two-way
     sharing_tags: tuple[tuple[str, int, int], ...]  # name, epoch, holder
-    steady_ms: int = 0
+    steady_clock_ms: int = 0
 
     def encode(self) -> bytes:
         """Serialize the message to a frame body."""
@@ -373,7 +373,7 @@ class ClusterHeartbeat(NamedTuple):
         for name, epoch, holder in self.sharing_tags:
             text = name.encode()
             pieces += [_HEARTBEAT_TAG_STRUCT.pack(epoch, holder, len(text)), text]
-        pieces.append(self.steady_ms.to_bytes(8, "little"))
+        pieces.append(self.steady_clock_ms.to_bytes(8, "little"))
         return b"".join(pieces)
 
     @classmethod
@@ -446,7 +446,7 @@ class CountsReport(NamedTuple):
     def decode(cls, body: bytes) -> CountsReport:
         """Parse a COUNTS frame body."""
         number = int.from_bytes(read_bytes(body, 0, 2), "little")
-        if number > bounds.COUNTS_PER_FRAME:
+        if number > bounds.MAX_SHARED_COUNTS_PER_FRAME:
             raise BadFrame(f"a frame of {number} counts")
         offset = 2
         found = []
@@ -481,7 +481,7 @@ def read_bytes(body: bytes, offset: int, length: int) -> bytes:
 
 def _decode_tag_name(name: bytes) -> str:
     """Decode a sharing tag name; raise `BadFrame` if it is invalid."""
-    if not 0 < len(name) <= bounds.TAG_NAME_BYTES:
+    if not 0 < len(name) <= bounds.MAX_SHARING_TAG_BYTES:
         raise BadFrame(f"a sharing tag name of {len(name)} bytes")
     try:
         return name.decode()

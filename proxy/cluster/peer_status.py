@@ -8,14 +8,14 @@ from typing import Final
 from proxy.cluster.backlog import ReplicationBacklog
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.link import PeerLink
-from proxy.cluster.membership import NEVER
+from proxy.cluster.membership import NEVER_SEEN
 from proxy.shm import table_ids
 
 UP_TO_DATE_TEXT: Final = "has everything"
 LAGGING_AFTER_MS: Final = 1_000  # below this delay a change counts as in flight, not late
 STALLED_AFTER_MS: Final = 5_000
 MAX_ITEMIZED_CHANGES: Final = 1_000  # up to this many missing changes are broken down by table
-RECORD_NOUNS: Final = {
+RECORD_NOUN_BY_TABLE: Final = {
     table_ids.LOCATION: "contact",
     table_ids.DIALOGS: "call",
     table_ids.GATEWAY_STATES: "gateway",
@@ -38,7 +38,7 @@ def describe_peer_status(cluster: Cluster, link: PeerLink, now: int) -> str:
     if link.stall_reason:
         return link.stall_reason
     quiet_ms = sending.ack_wait_ms(now)
-    if quiet_ms >= LAGGING_AFTER_MS or sending.frames_in_flight >= sending.window:
+    if quiet_ms >= LAGGING_AFTER_MS or sending.frames_in_flight >= sending.max_frames_in_flight:
         lacks = describe_missing_changes(cluster.replication.backlog, sending.acked_position)
         if quiet_ms < STALLED_AFTER_MS:
             return f"{lacks} behind, catching up"
@@ -54,7 +54,9 @@ def describe_peer_status(cluster: Cluster, link: PeerLink, now: int) -> str:
 def _describe_unreachable(last_seen_at: int, is_alive: bool, now: int) -> str:
     if is_alive:
         return "does not receive this node's heartbeats"
-    return "silent" if last_seen_at == NEVER else f"silent for {(now - last_seen_at) // 1_000} s"
+    return (
+        "silent" if last_seen_at == NEVER_SEEN else f"silent for {(now - last_seen_at) // 1_000} s"
+    )
 
 
 def describe_missing_changes(backlog: ReplicationBacklog, position: int) -> str:
@@ -63,11 +65,11 @@ def describe_missing_changes(backlog: ReplicationBacklog, position: int) -> str:
     `position` is how far the peer has got in the replication backlog. The text gives counts per
     table, such as "2 contacts, 1 call", or only a total if there are many changes.
     """
-    count = backlog.head - position
-    if count > MAX_ITEMIZED_CHANGES or position < backlog.tail:
+    count = backlog.head_position - position
+    if count > MAX_ITEMIZED_CHANGES or position < backlog.oldest_position:
         return f"{count} changes"
     kinds = Counter(table for table, _ in {*backlog.changes_since(position, count)})
     return ", ".join(
-        f"{number} {RECORD_NOUNS.get(table, 'record')}{'s' if number > 1 else ''}"
+        f"{number} {RECORD_NOUN_BY_TABLE.get(table, 'record')}{'s' if number > 1 else ''}"
         for table, number in sorted(kinds.items())
     )

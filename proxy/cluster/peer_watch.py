@@ -13,15 +13,20 @@ from zlib import crc32
 
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.link import LinkState, PeerLink
-from proxy.cluster.membership import NEVER
+from proxy.cluster.membership import NEVER_SEEN
 from proxy.cluster.messages import MAX_STEADY_CLOCK_MS
-from proxy.shm.shared_cluster_state import PEERS_AWAITED, PEERS_IN_SYNC, PEERS_UNREACHABLE_ISOLATED
+from proxy.shm.shared_cluster_state import (
+    PEERS_IN_SYNC,
+    PEERS_RESYNC_PENDING,
+    PEERS_UNREACHABLE_ISOLATED,
+)
 
 # A peer confirms that its changes have reached every node. With another node down it cannot, and
 # its backlog is assumed to have arrived after this time.
 MAX_CATCH_UP_MS: Final = 10_000
-LATE_HEARTBEATS: Final = 2.5  # intervals; the virtual IP may move before the peer counts as down
-CLOCK_SAMPLES: Final = 3  # consecutive heartbeats that must show the same difference
+# intervals; the virtual IP may move before the peer counts as down
+LATE_AFTER_HEARTBEAT_INTERVALS: Final = 2.5
+REQUIRED_CLOCK_SAMPLES: Final = 3  # consecutive heartbeats that must show the same difference
 CLOCK_JITTER_MS: Final = 50
 MIN_CLOCK_DIFFERENCE_MS: Final = 250
 
@@ -29,9 +34,9 @@ MIN_CLOCK_DIFFERENCE_MS: Final = 250
 class PeerWatch:
     """Tracker of whether a peer node may have dialog updates that this node has not received."""
 
-    def __init__(self, cluster: Cluster, wait_ms: int) -> None:
+    def __init__(self, cluster: Cluster, lost_peer_wait_ms: int) -> None:
         self.cluster = cluster
-        self.wait_ms = wait_ms
+        self.lost_peer_wait_ms = lost_peer_wait_ms
         self._caught_up_epoch_by_peer: dict[
             int, int
         ] = {}  # by peer: the epoch of which we have all changes
@@ -39,9 +44,9 @@ class PeerWatch:
             int, tuple[int, int]
         ] = {}  # by peer: when, by our clock and by its
         self._awaited_peers: tuple[list[int], list[int]] = [], []  # unreachable and returning peers
-        self._wait_ends_at = 0
+        self._lost_peer_wait_ends_at = 0
         self._sip_count_at_peer_loss: int | None = None  # while no SIP message has arrived since
-        self._clock_samples: deque[tuple[int, int]] = deque(maxlen=CLOCK_SAMPLES)
+        self._clock_samples: deque[tuple[int, int]] = deque(maxlen=REQUIRED_CLOCK_SAMPLES)
 
     @property
     def peers_hash(self) -> int:
@@ -59,20 +64,20 @@ class PeerWatch:
         yet.
         """
         cluster = self.cluster
-        due = now - LATE_HEARTBEATS * cluster.settings.timers.heartbeat_ms
-        return self.wait_ms > 0 and any(
+        due = now - LATE_AFTER_HEARTBEAT_INTERVALS * cluster.settings.timers.heartbeat_ms
+        return self.lost_peer_wait_ms > 0 and any(
             link.next_hop == link.peer
-            and NEVER < cluster.membership.peers[link.peer].last_seen_at < due
+            and NEVER_SEEN < cluster.membership.peers[link.peer].last_seen_at < due
             for link in cluster.links.values()
         )
 
     def update(self, now: int, sip_messages: int) -> int:
         """Return whether a peer may have dialog updates that this node lacks; call every second.
 
-        `PEERS_IN_SYNC` means no, or that the wait for them has timed out. `PEERS_AWAITED` means
-        that a peer is unreachable or still catching up. `PEERS_UNREACHABLE_ISOLATED` means that
-        this node may be isolated: it reaches no peer, and `sip_messages`, its total of received SIP
-        messages, has not increased since.
+        `PEERS_IN_SYNC` means no, or that the wait for them has timed out. `PEERS_RESYNC_PENDING`
+        means that a peer is unreachable or still catching up. `PEERS_UNREACHABLE_ISOLATED` means
+        that this node may be isolated: it reaches no peer, and `sip_messages`, its total of
+        received SIP messages, has not increased since.
         """
         links = self.cluster.links.values()
         for link in links:
@@ -86,24 +91,27 @@ class PeerWatch:
         if (missing, returning) != self._awaited_peers:
             is_alone = not any(link.next_hop for link in links)
             self._awaited_peers = missing, returning
-            self._wait_ends_at = now + self.wait_ms
+            self._lost_peer_wait_ends_at = now + self.lost_peer_wait_ms
             self._sip_count_at_peer_loss = sip_messages if is_alone and missing else None
-        if not (missing or returning) or not self.wait_ms:
+        if not (missing or returning) or not self.lost_peer_wait_ms:
             return PEERS_IN_SYNC
         if self._sip_count_at_peer_loss == sip_messages:
-            self._wait_ends_at = now + self.wait_ms
+            self._lost_peer_wait_ends_at = now + self.lost_peer_wait_ms
             return PEERS_UNREACHABLE_ISOLATED
         self._sip_count_at_peer_loss = None
-        return PEERS_AWAITED if now < self._wait_ends_at else PEERS_IN_SYNC
+        return PEERS_RESYNC_PENDING if now < self._lost_peer_wait_ends_at else PEERS_IN_SYNC
 
     def _is_caught_up(self, link: PeerLink) -> bool:
         is_following = link.receiver.state == LinkState.FOLLOWING
-        return is_following and self._caught_up_epoch_by_peer.get(link.peer) == link.receiver.epoch
+        return (
+            is_following
+            and self._caught_up_epoch_by_peer.get(link.peer) == link.receiver.peer_epoch
+        )
 
     def _has_shut_down_cleanly(self, link: PeerLink) -> bool:
         """Return True if a peer has shut down cleanly, after sending all its changes."""
         peer = self.cluster.membership.peers[link.peer]
-        return peer.last_heartbeat is not None and peer.last_seen_at == NEVER
+        return peer.last_heartbeat is not None and peer.last_seen_at == NEVER_SEEN
 
     def _update_catch_up_state(self, link: PeerLink, now: int) -> None:
         """Mark a reconnected peer as caught up once its changes from the outage have all arrived.
@@ -127,7 +135,7 @@ class PeerWatch:
             and last_heartbeat.replicated_until_ms >= peer_since
         )
         if is_confirmed or now - since >= MAX_CATCH_UP_MS:
-            self._caught_up_epoch_by_peer[link.peer] = link.receiver.epoch
+            self._caught_up_epoch_by_peer[link.peer] = link.receiver.peer_epoch
             del self._reconnect_times_by_peer[link.peer]
 
     def steady_clock_lag_ms(self, tag: str, now: int) -> int:
@@ -146,14 +154,14 @@ class PeerWatch:
         if peer is None or peer.last_heartbeat is None or not cluster.steady_clock_base_ms:
             self._clock_samples.clear()
             return 0
-        theirs = peer.last_heartbeat.steady_ms or min(
+        theirs = peer.last_heartbeat.steady_clock_ms or min(
             peer.last_heartbeat.wall_ms, MAX_STEADY_CLOCK_MS
         )
         sample = peer.last_seen_at, theirs - peer.last_seen_at - cluster.steady_clock_base_ms
         if sample not in self._clock_samples:
             self._clock_samples.append(sample)
         lags = [lag for _, lag in self._clock_samples]
-        is_stable = len(lags) == CLOCK_SAMPLES and max(lags) - min(lags) <= CLOCK_JITTER_MS
+        is_stable = len(lags) == REQUIRED_CLOCK_SAMPLES and max(lags) - min(lags) <= CLOCK_JITTER_MS
         if not is_stable or abs(max(lags)) < MIN_CLOCK_DIFFERENCE_MS:
             return 0
         self._clock_samples.clear()

@@ -139,7 +139,7 @@ class QuotaAllocator:
         self.node = node
         self.outbox = outbox
         self.links = links
-        self.peers: dict[int, PeerQuotaState] = {}
+        self.peer_states: dict[int, PeerQuotaState] = {}
 
     def assign_quotas(
         self,
@@ -158,8 +158,8 @@ class QuotaAllocator:
             for peer, share in self._changed_quotas(
                 name, peer_groups, local_quotas.get(name), apply_local_quota
             ).items():
-                serial = self.peers[peer].reports[name].assignment_serial + 1
-                assignment = self.peers[peer].assignments[name] = QuotaAssignment(
+                serial = self.peer_states[peer].reports[name].assignment_serial + 1
+                assignment = self.peer_states[peer].assignments[name] = QuotaAssignment(
                     name, serial, share
                 )
                 assignments_by_peer.setdefault(peer, []).append(assignment)
@@ -178,11 +178,13 @@ class QuotaAllocator:
         A change to this node's own quota is applied at once with `apply_local_quota`.
         """
         peer_reports = {
-            p: self.peers[p].reports[gateway_name]
+            p: self.peer_states[p].reports[gateway_name]
             for p in peer_groups.reachable_peers
-            if gateway_name in self.peers[p].reports
+            if gateway_name in self.peer_states[p].reports
         }
-        if any(self.peers[peer].has_pending_assignment(gateway_name) for peer in peer_reports):
+        if any(
+            self.peer_states[peer].has_pending_assignment(gateway_name) for peer in peer_reports
+        ):
             return {}
         reports = (
             peer_reports
@@ -194,10 +196,12 @@ class QuotaAllocator:
         limit = min(report.max_calls for report in reports.values())
         channels = limit - max(report.orphaned_calls for report in reports.values())
         channels -= sum(
-            self.peers[peer].reserved_channels(gateway_name)
+            self.peer_states[peer].reserved_channels(gateway_name)
             for peer in peer_groups.unreachable_peers
         )
-        channels -= sum(self._even_quota(limit, peer) for peer in peer_groups.never_seen_peers)
+        channels -= sum(
+            self._evenly_split_quota(limit, peer) for peer in peer_groups.never_seen_peers
+        )
         quotas = compute_grantable_quotas(
             max(0, channels), [report.demand for report in reports.values()]
         )
@@ -216,23 +220,23 @@ class QuotaAllocator:
             else changed
         )
 
-    def _even_quota(self, limit: int, peer: int) -> int:
+    def _evenly_split_quota(self, limit: int, peer: int) -> int:
         """Return the quota that `peer` gets if `limit` is split evenly among all nodes."""
         nodes = sorted([self.node, *self.links])
         return len(range(nodes.index(peer), limit, len(nodes)))
 
     def resend_unconfirmed_quotas(self) -> None:
         """Send again the gateway channel quotas that peers have not confirmed yet."""
-        for number, peer in self.peers.items():
+        for number, peer in self.peer_states.items():
             if number in self.links and (
                 waiting := [*filter(peer.has_pending_assignment, peer.assignments)]
             ):
                 self._send_assignments(number, [peer.assignments[name] for name in waiting])
 
     def _send_assignments(self, peer: int, assignments: list[QuotaAssignment]) -> None:
-        session = self.peers[peer].quota_session_id
-        for start in range(0, len(assignments), bounds.COUNTS_PER_FRAME):
+        session = self.peer_states[peer].quota_session_id
+        for start in range(0, len(assignments), bounds.MAX_SHARED_COUNTS_PER_FRAME):
             body = QuotaAssignmentMessage(
-                session, tuple(assignments[start : start + bounds.COUNTS_PER_FRAME])
+                session, tuple(assignments[start : start + bounds.MAX_SHARED_COUNTS_PER_FRAME])
             )
             self.outbox.send_frame(self.links[peer], FrameKind.ALLOT, 0, body.encode())

@@ -71,7 +71,7 @@ class QuotaReportMessage(NamedTuple):
     def decode(cls, body: bytes) -> QuotaReportMessage:
         """Parse the body of a gateway quota report (a PLACES frame)."""
         leader, leader_epoch, session, total, number = unpack(_QUOTA_REPORT_HEADER, body, 0)
-        if number > bounds.COUNTS_PER_FRAME:
+        if number > bounds.MAX_SHARED_COUNTS_PER_FRAME:
             raise BadFrame(f"a quota frame for {number} gateways")
         offset = _QUOTA_REPORT_HEADER.size
         found = []
@@ -119,7 +119,7 @@ class QuotaAssignmentMessage(NamedTuple):
     def decode(cls, body: bytes) -> QuotaAssignmentMessage:
         """Parse the body of a gateway quota assignment (an ALLOT frame)."""
         session, number = unpack(_QUOTA_ASSIGNMENT_HEADER, body, 0)
-        if number > bounds.COUNTS_PER_FRAME:
+        if number > bounds.MAX_SHARED_COUNTS_PER_FRAME:
             raise BadFrame(f"a frame of {number} quota assignments")
         offset = _QUOTA_ASSIGNMENT_HEADER.size
         found = []

@@ -44,7 +44,7 @@ from proxy.limits import bounds
 
 # up to this many gateways, poll faster: a call may be waiting for a channel
 FAST_POLL_MAX_GATEWAYS = 100
-FAST_POLL_MS = 50
+FAST_POLL_INTERVAL_MS = 50
 
 
 class ChannelCounters(Protocol):
@@ -72,21 +72,21 @@ class QuotaCoordinator:
         settings: ClusterProtocolSettings,
         outbox: ClusterOutbox,
         links: dict[int, PeerLink],
-        counters: ChannelCounters | None,
+        channel_counters: ChannelCounters | None,
     ) -> None:
         self.settings = settings
         self.outbox = outbox
         self.links = links
-        self.counters = counters
+        self.channel_counters = channel_counters
         self.leader = NO_LEADER
         self.local_quotas: dict[bytes, LocalQuota] = {}
         self.next_tick_at = -1
         self.allocator = QuotaAllocator(settings.node, outbox, links)
-        self._peers = self.allocator.peers
+        self._peer_states = self.allocator.peer_states
         self._leader_epoch = 0  # the leader's epoch
         self._quota_session_id = 0
         self._started_at = -1
-        self._full_report_at = -1  # when the next full report is due
+        self._next_full_report_at = -1  # when the next full report is due
         self._last_reachable_by_peer: dict[int, int] = {}  # when each peer was last reachable
         self._stopped_peers: set[int] = set()  # peers that announced that they accept no more calls
 
@@ -97,11 +97,11 @@ class QuotaCoordinator:
         leader, it also assigns the quotas.
         """
         self.next_tick_at = now + (
-            FAST_POLL_MS
+            FAST_POLL_INTERVAL_MS
             if len(self.local_quotas) <= FAST_POLL_MAX_GATEWAYS
             else self.settings.timers.counts_interval_ms
         )
-        if self.counters is None:
+        if self.channel_counters is None:
             return
         if self._started_at < 0:
             self._started_at = now
@@ -109,14 +109,17 @@ class QuotaCoordinator:
             (peer, now) for peer, link in self.links.items() if link.next_hop
         )
         self._elect_leader(now)
-        if not self._poll_usage(self.counters, now):
+        if not self._poll_usage(self.channel_counters, now):
             return
-        is_full_report = now >= self._full_report_at
+        is_full_report = now >= self._next_full_report_at
         if is_full_report:
-            self._full_report_at = now + self.settings.timers.quota_refresh_ms
+            self._next_full_report_at = now + self.settings.timers.quota_refresh_ms
         if self.leader == self.settings.node:
             self._assign_quotas(
-                {*self.local_quotas, *(name for p in self._peers.values() for name in p.reports)},
+                {
+                    *self.local_quotas,
+                    *(name for p in self._peer_states.values() for name in p.reports),
+                },
                 now,
             )
             if is_full_report:
@@ -146,10 +149,10 @@ class QuotaCoordinator:
 
     def _apply_quota(self, gateway_name: bytes, local_quota: LocalQuota, quota: int) -> None:
         """Apply a new quota for one gateway on this node."""
-        assert self.counters is not None
+        assert self.channel_counters is not None
         local_quota.quota = quota
         local_quota.usage = local_quota.usage._replace(
-            active_calls=self.counters.set_quota(gateway_name, quota), rejected_calls=0
+            active_calls=self.channel_counters.set_quota(gateway_name, quota), rejected_calls=0
         )
         local_quota.needs_report = True
 
@@ -161,7 +164,7 @@ class QuotaCoordinator:
             peer: link for peer, link in self.links.items() if peer not in self._stopped_peers
         }
         near = [peer for peer, link in reachable.items() if link.next_hop and link.supports_quotas]
-        leaders = [p for p in near if p in self._peers and self._peers[p].leader == p]
+        leaders = [p for p in near if p in self._peer_states and self._peer_states[p].leader == p]
         leading = min(leaders, default=NO_LEADER)
         if self.leader not in (NO_LEADER, me) and self._has_lost_leader(now):
             self.leader = NO_LEADER
@@ -178,9 +181,11 @@ class QuotaCoordinator:
         link = self.links.get(self.leader)
         if link is None or self._can_reclaim_peer_quota(self.leader, now):
             return True
-        if link.receiver.epoch != self._leader_epoch:  # the leader has restarted and lost our state
+        # the leader has restarted and lost our state
+        if link.receiver.peer_epoch != self._leader_epoch:
             return True
-        leader_state = self._peers.get(self.leader)  # None if it was disabled and enabled again
+        # None if it was disabled and enabled again
+        leader_state = self._peer_states.get(self.leader)
         return link.next_hop > 0 and leader_state is not None and leader_state.leader != self.leader
 
     def _is_discovery_done(self, now: int) -> bool:
@@ -195,9 +200,9 @@ class QuotaCoordinator:
     def _set_leader(self, leader: int) -> None:
         is_me = leader == self.settings.node
         self.leader = leader
-        self._leader_epoch = self.outbox.epoch if is_me else self.links[leader].receiver.epoch
+        self._leader_epoch = self.outbox.epoch if is_me else self.links[leader].receiver.peer_epoch
         self._quota_session_id += 1
-        self._full_report_at = -1
+        self._next_full_report_at = -1
         for local_quota in self.local_quotas.values():
             local_quota.assignment_serial = 0
         self.outbox.log_event("gateway quota leader changed", f"node {leader} assigns the quotas")
@@ -221,7 +226,7 @@ class QuotaCoordinator:
         """
         peer_groups = PeersByReachability([], [], [])
         for number, link in self.links.items():
-            peer = self._peers.get(number)
+            peer = self._peer_states.get(number)
             if link.supports_quotas is False or self._can_reclaim_peer_quota(number, now):
                 continue
             if peer is not None and peer.follows_leader(self.leader, self._leader_epoch):
@@ -251,8 +256,12 @@ class QuotaCoordinator:
         ]
         for peer, link in self.links.items():
             if peer == self.leader and (gateway_names or is_full_report):
-                for start in range(0, max(1, len(gateway_names)), bounds.COUNTS_PER_FRAME):
-                    self._send_report(link, gateway_names[start : start + bounds.COUNTS_PER_FRAME])
+                for start in range(
+                    0, max(1, len(gateway_names)), bounds.MAX_SHARED_COUNTS_PER_FRAME
+                ):
+                    self._send_report(
+                        link, gateway_names[start : start + bounds.MAX_SHARED_COUNTS_PER_FRAME]
+                    )
             elif is_full_report:
                 self._send_report(link, [])
         for name in gateway_names:
@@ -272,11 +281,11 @@ class QuotaCoordinator:
         If this node is the leader, it then recomputes the quotas of the reported gateways.
         """
         message = QuotaReportMessage.decode(frame.body)
-        known = self._peers.get(link.peer)
+        known = self._peer_states.get(link.peer)
         if known is not None and message.quota_session_id < known.quota_session_id:
             return
         if known is None or message.quota_session_id > known.quota_session_id:
-            known = self._peers[link.peer] = PeerQuotaState(message.quota_session_id)
+            known = self._peer_states[link.peer] = PeerQuotaState(message.quota_session_id)
         known.on_report(message)
         if self.leader == message.leader == self.settings.node:
             self._assign_quotas([gateway.gateway_name for gateway in message.gateways], now)
@@ -296,7 +305,7 @@ class QuotaCoordinator:
 
     def on_peer_restart(self, peer: int) -> None:
         """Discard the quota state of a peer that has restarted."""
-        self._peers.pop(peer, None)
+        self._peer_states.pop(peer, None)
         self._stopped_peers.discard(peer)
 
     def on_peer_stopped(self, peer: int) -> None:

@@ -6,14 +6,14 @@ from proxy.cluster.frames cimport encode_records
 from proxy.versions.hlc cimport HybridClock
 from proxy.cluster.change_encoder cimport ChangeEncoder
 
-cdef Py_ssize_t CHANGE_BATCH_SIZE, SCAN_BATCH_SIZE, MAX_BATCH_RECORDS, BATCH_BYTES
+cdef Py_ssize_t CHANGE_BATCH_SIZE, SCAN_BATCH_SIZE, MAX_BATCH_RECORDS, MAX_BATCH_BYTES
 cdef Py_ssize_t FULL_RECORD_NEEDED
 
 
 @cython.final
 cdef class Replication:
     cdef readonly object settings, store, outbox, membership, backlog
-    cdef readonly HybridClock clock
+    cdef readonly HybridClock version_clock
     cdef readonly dict links
     cdef readonly AntiEntropyDigests digests
     cdef readonly ChangeEncoder encoder
@@ -21,7 +21,7 @@ cdef class Replication:
     cdef readonly long long scan_cursor, replicated_until_ms
     cdef readonly bint are_digests_current
     cdef public bint is_low_on_space, supports_quotas
-    cdef object _checkpoints
+    cdef object _backlog_timestamps
     cdef dict _batch_cache
     cdef long long _hello_count
 
@@ -30,9 +30,9 @@ cdef class Replication:
     @cython.locals(telling=ChangeEncoder, taken=Py_ssize_t)
     cdef bint _read_changes(self, long long now) except *
     cdef tuple _get_batch(self, long long start_position, bint allow_deltas)
-    @cython.locals(limit="long long", records=dict, full_records=list, note=tuple, size=Py_ssize_t,
-                   upto="long long", key=bytes, body=bytes, data=bytes, table=int)
-    cdef tuple _build_full_batch(self, long long start_position, bint up_to_now)
+    @cython.locals(limit="long long", records=dict, full_records=list, entry=tuple, size=Py_ssize_t,
+                   end_position="long long", key=bytes, body=bytes, data=bytes, table=int)
+    cdef tuple _build_full_batch(self, long long start_position, bint stop_at_encoded_batches)
     @cython.locals(forms=dict, key=bytes, body=bytes, table=int, form=RecordCodec)
     cpdef validate_records(self, list records)
     @cython.locals(forms=dict, form=RecordCodec, newest="unsigned long long", table=int, key=bytes,

@@ -11,7 +11,7 @@ from collections import deque
 from zlib import crc32
 
 from proxy.cluster.backlog import BacklogEntry, ReplicationBacklog
-from proxy.cluster.change_encoder import Batch, ChangeEncoder
+from proxy.cluster.change_encoder import ChangeEncoder, EncodedChangeBatch
 from proxy.cluster.cluster_outbox import ClusterOutbox
 from proxy.cluster.digests import AntiEntropyDigests
 from proxy.cluster.frames import Frame, Record, decode_records, encode_records
@@ -34,12 +34,12 @@ from proxy.versions.record_codec import RecordCodec
 
 CHANGE_BATCH_SIZE = 4_096
 SCAN_BATCH_SIZE = 1_024
-MAX_CHECKPOINTS = 4_096
+MAX_BACKLOG_TIMESTAMPS = 4_096
 # result of `Replication.apply_records` for a delta record whose static part is missing
 FULL_RECORD_NEEDED = -1
 # Cython compiles these to C constants.
 MAX_BATCH_RECORDS = bounds.MAX_BATCH_RECORDS
-BATCH_BYTES = bounds.BATCH_BYTES
+MAX_BATCH_BYTES = bounds.MAX_REPLICATION_BATCH_BYTES
 
 
 class Replication:
@@ -53,19 +53,19 @@ class Replication:
         self,
         settings: ClusterProtocolSettings,
         store: ReplicatedTables,
-        clock: HybridClock,
+        version_clock: HybridClock,
         outbox: ClusterOutbox,
         membership: Membership,
         links: dict[int, PeerLink],
     ) -> None:
         self.settings = settings
         self.store = store
-        self.clock = clock
+        self.version_clock = version_clock
         self.outbox = outbox
         self.membership = membership
         self.links = links
         self.digests = AntiEntropyDigests()
-        self.backlog = ReplicationBacklog(settings.backlog)
+        self.backlog = ReplicationBacklog(settings.backlog_capacity)
         self.disabled_tables: set[int] = set()  # tables disabled by an operator
         # optional tables that a reachable node does not support
         self.unsupported_tables: set[int] = set()
@@ -75,9 +75,9 @@ class Replication:
         self.are_digests_current = False  # True if the digests include every local change
         self.replicated_until_ms = 0
         # (backlog position, wall clock time)
-        self._checkpoints: deque[tuple[int, int]] = deque(maxlen=MAX_CHECKPOINTS)
+        self._backlog_timestamps: deque[tuple[int, int]] = deque(maxlen=MAX_BACKLOG_TIMESTAMPS)
         self.encoder = ChangeEncoder(self.digests, store.codecs, self.disabled_tables)
-        self._batch_cache: dict[tuple[int, bool], Batch] = {}
+        self._batch_cache: dict[tuple[int, bool], EncodedChangeBatch] = {}
         self.supports_quotas = False  # takes part in gateway channel quotas
         self._hello_count = 0
 
@@ -124,7 +124,7 @@ class Replication:
             return
         self.unsupported_tables = hidden
         self.store.exclude_tables(hidden)
-        self._restart_scan()
+        self._restart_digest_scan()
         self.schedule_resync(now)
 
     def schedule_resync(self, now: int) -> None:
@@ -133,22 +133,22 @@ class Replication:
             link.receiver.handle_event(LinkEvent.CHANGES_MISSED)
             link.receiver.resync_at = now
 
-    def _restart_scan(self) -> None:
+    def _restart_digest_scan(self) -> None:
         self.digests.clear()
         self.scan_cursor = 0
         self.backlog.mark_changes_lost()
 
     def _read_changes(self, now: int) -> bool:
         telling = self.encoder
-        telling.begin_iteration(self.backlog.head)
+        telling.begin_iteration(self.backlog.head_position)
         taken = self.store.read_changes(CHANGE_BATCH_SIZE, now, telling)
         if taken == CHANGES_LOST:
             self.outbox.log_event(
                 "changes lost", "the change ring was overrun: comparing everything"
             )
             self.outbox.counters["overruns"] += 1
-            self._restart_scan()
-            telling.begin_iteration(self.backlog.head)
+            self._restart_digest_scan()
+            telling.begin_iteration(self.backlog.head_position)
             return True
         if telling.change_count:
             self.backlog.extend(telling.finish_iteration(), telling.change_count)
@@ -163,8 +163,8 @@ class Replication:
             sending.rewind_for_retransmit(sending.acked_position, now)
             self.outbox.counters["resends"] += 1
         frames = 0
-        while link.next_hop and sending.may_send(self.backlog.head):
-            if sending.sent_position < self.backlog.tail:
+        while link.next_hop and sending.may_send(self.backlog.head_position):
+            if sending.sent_position < self.backlog.oldest_position:
                 self._skip_to_newest_change(link, now)
                 return True
             if frames == 8:
@@ -179,7 +179,7 @@ class Replication:
 
     def has_sendable_changes(self) -> bool:
         """Return True if any peer has unsent changes and room in its send window."""
-        head = self.backlog.head
+        head = self.backlog.head_position
         return any(link.next_hop and link.sender.may_send(head) for link in self.links.values())
 
     def _skip_to_newest_change(self, link: PeerLink, now: int) -> None:
@@ -188,13 +188,13 @@ class Replication:
         The peer is told the new position with an unsolicited WELCOME frame. If it was behind, it
         must fetch the skipped changes with a snapshot.
         """
-        link.sender.start_sending(self.backlog.head, now)
+        link.sender.start_sending(self.backlog.head_position, now)
         self.outbox.send_frame(
-            link, FrameKind.WELCOME, 0, Welcome(0, self.backlog.head, False).encode()
+            link, FrameKind.WELCOME, 0, Welcome(0, self.backlog.head_position, False).encode()
         )
         self.outbox.counters["skips"] += 1
 
-    def _get_batch(self, start_position: int, allow_deltas: bool) -> Batch:
+    def _get_batch(self, start_position: int, allow_deltas: bool) -> EncodedChangeBatch:
         """Return a batch of the local changes that follow the backlog position `start_position`.
 
         If `allow_deltas` is True, the batch may hold only the changed part of a record. That is
@@ -211,44 +211,46 @@ class Replication:
             self.outbox.counters["briefs"] += batch[4]
         return batch
 
-    def _build_full_batch(self, start_position: int, up_to_now: bool) -> Batch:
+    def _build_full_batch(
+        self, start_position: int, stop_at_encoded_batches: bool
+    ) -> EncodedChangeBatch:
         """Build a batch of full records from the backlog.
 
         A record that changed several times appears once, in its current state.
         """
         limit = MAX_BATCH_RECORDS
-        if up_to_now and start_position < self.encoder.start_position:
+        if stop_at_encoded_batches and start_position < self.encoder.start_position:
             limit = min(
                 limit, self.encoder.start_position - start_position
             )  # this iteration's batches start there
         records: dict[BacklogEntry, bytes] = {}
-        upto = start_position
+        end_position = start_position
         size = 0
-        for note in self.backlog.changes_since(start_position, limit):
-            upto += 1
-            table, key = note
+        for entry in self.backlog.changes_since(start_position, limit):
+            end_position += 1
+            table, key = entry
             body = (
                 None
-                if note in records or table in self.disabled_tables
-                else self.store.read_record(*note)
+                if entry in records or table in self.disabled_tables
+                else self.store.read_record(*entry)
             )
             if body is not None:
-                records[note] = body
+                records[entry] = body
                 size += len(key) + len(body)
-                if size >= BATCH_BYTES:
+                if size >= MAX_BATCH_BYTES:
                     break
         full_records = [(table, key, body) for (table, key), body in records.items()]
         data = encode_records(DATA_HEADER_STRUCT.pack(start_position), full_records)
-        return upto, data, crc32(data), len(full_records), 0
+        return end_position, data, crc32(data), len(full_records), 0
 
     def _update_replicated_until(self, wall: int) -> None:
         """Update the wall-clock time up to which all local changes have reached every peer."""
         # ACKs do not cover the changes of a disabled table
         if not self.are_digests_current or self.disabled_tables:
             return
-        head = self.backlog.head
-        if not self._checkpoints or self._checkpoints[-1][0] < head:
-            self._checkpoints.append((head, wall))
+        head = self.backlog.head_position
+        if not self._backlog_timestamps or self._backlog_timestamps[-1][0] < head:
+            self._backlog_timestamps.append((head, wall))
         links = self.links.values()
         if not all(link.sender.is_started and link.sender.is_peer_synced for link in links):
             return
@@ -256,10 +258,10 @@ class Replication:
         if least >= head:
             self.replicated_until_ms = max(self.replicated_until_ms, wall)
             return
-        while len(self._checkpoints) > 1 and self._checkpoints[1][0] <= least:
-            self._checkpoints.popleft()
-        if self._checkpoints[0][0] <= least:
-            self.replicated_until_ms = max(self.replicated_until_ms, self._checkpoints[0][1])
+        while len(self._backlog_timestamps) > 1 and self._backlog_timestamps[1][0] <= least:
+            self._backlog_timestamps.popleft()
+        if self._backlog_timestamps[0][0] <= least:
+            self.replicated_until_ms = max(self.replicated_until_ms, self._backlog_timestamps[0][1])
 
     # -- handshake ---------------------------------------------------------------------------------
 
@@ -274,7 +276,7 @@ class Replication:
             receiver.hello_id = self._hello_count
         link.unanswered_requests += 1
         receiver.hello_retry_at = now + self.settings.timers.hello_retry_ms
-        epoch = receiver.epoch if receiver.can_resume else 0
+        epoch = receiver.peer_epoch if receiver.can_resume else 0
         tables, mark = tuple(sorted(self.settings.tables)), self.settings.secret_fingerprint
         where = (receiver.hello_id, epoch, receiver.position, wall)
         optional_tables = self.settings.optional_tables
@@ -296,12 +298,12 @@ class Replication:
         """
         sending = link.sender
         if sending.is_started and (
-            sending.is_peer_synced or sending.acked_position < self.backlog.head
+            sending.is_peer_synced or sending.acked_position < self.backlog.head_position
         ):
             return
-        since = sending.last_progress_at if sending.is_started else link.hello_wait_since
+        since = sending.last_progress_at if sending.is_started else link.hello_wait_started_at
         if now - since >= 2 * self.settings.timers.hello_retry_ms:
-            link.hello_wait_since = now
+            link.hello_wait_started_at = now
             self._skip_to_newest_change(link, now)
             self.outbox.counters["reminders"] += 1
 
@@ -312,7 +314,7 @@ class Replication:
         the newest change. A WELCOME frame tells the peer which.
         """
         hello = Hello.decode(frame.body)
-        link.hello_wait_since = now
+        link.hello_wait_started_at = now
         link.supports_opensips_dids, link.supports_quotas = (
             hello.supports_opensips_dids,
             hello.supports_quotas,
@@ -326,9 +328,9 @@ class Replication:
         backlog = self.backlog
         resumed = (
             hello.epoch == self.outbox.epoch
-            and backlog.tail <= hello.stream_position <= backlog.head
+            and backlog.oldest_position <= hello.stream_position <= backlog.head_position
         )
-        start = hello.stream_position if resumed else backlog.head
+        start = hello.stream_position if resumed else backlog.head_position
         link.sender.start_sending(start, now)
         welcome = Welcome(hello.hello_id, start, resumed)
         self.outbox.send_frame(link, FrameKind.WELCOME, 0, welcome.encode())
@@ -402,11 +404,11 @@ class Replication:
         verdict = receiver.classify_batch(after, frame.sequence)
         done = self.apply_records(link, records, wall) if verdict > 0 else 0
         if verdict < 0 or done == FULL_RECORD_NEEDED:
-            link.has_gap = True
+            link.has_missing_changes = True
             self.outbox.counters["gaps" if verdict < 0 else "incomplete"] += 1
         elif verdict > 0:
             if not done:
-                if receiver.quarantined_version:
+                if receiver.rejected_future_version:
                     return  # no ACK, so the peer retransmits it
                 receiver.handle_event(LinkEvent.CHANGES_MISSED)
                 receiver.resync_at = now + self.settings.timers.first_resync_ms
@@ -434,13 +436,13 @@ class Replication:
         for table, _, body in records:
             form = forms[table]
             newest = form.highest_version(body)
-            if not self.clock.observe_peer_version(
+            if not self.version_clock.observe_peer_version(
                 newest, wall
             ) and not self._is_clock_lead_allowed(link, newest, wall):
-                self._quarantine_future_version(link, newest, wall)
+                self._reject_future_version(link, newest, wall)
                 return 0
-        if link.receiver.quarantined_version:
-            link.receiver.quarantined_version = 0
+        if link.receiver.rejected_future_version:
+            link.receiver.rejected_future_version = 0
             link.stall_reason = ""
         if self.unsupported_tables:
             records = [record for record in records if record[0] not in self.unsupported_tables]
@@ -480,7 +482,7 @@ class Replication:
         If the local record had a change that was not yet sent to the peers, queue it now. The
         normal change detection would skip it later, because the checksums then already include it.
         """
-        if codec.was_combined and old is not None:
+        if codec.last_merge_combined_both and old is not None:
             codec.compute_fingerprints(old)
             if not self.digests.is_record_unchanged(
                 table, key, codec.live_fingerprint, codec.tombstone_fingerprint
@@ -500,12 +502,12 @@ class Replication:
             max_lead_ms = self.membership.allowed_clock_lead_ms(link.peer, max_lead_ms)
         return (version >> 16) <= wall + max_lead_ms
 
-    def _quarantine_future_version(self, link: PeerLink, version: int, wall: int) -> None:
+    def _reject_future_version(self, link: PeerLink, version: int, wall: int) -> None:
         lead = (version >> 16) - wall
-        if not link.receiver.quarantined_version:
+        if not link.receiver.rejected_future_version:
             text = f"node {link.peer} sends versions {lead} ms ahead of our clock"
             self.outbox.log_event("clock leads", text)
-        link.receiver.quarantined_version = version
+        link.receiver.rejected_future_version = version
         link.stall_reason = f"its versions lead our clock by {lead} ms"
         self.outbox.counters["clock_leads"] += 1
 
@@ -518,12 +520,16 @@ class Replication:
         ack = ReplicationAck.decode(frame.body)
         sending = link.sender
         position = frame.sequence
-        if ack.epoch != self.outbox.epoch or not sending.is_started or position > self.backlog.head:
+        if (
+            ack.epoch != self.outbox.epoch
+            or not sending.is_started
+            or position > self.backlog.head_position
+        ):
             return
-        credit = min(ack.max_frames_in_flight, self.settings.send_window)
+        credit = min(ack.max_frames_in_flight, self.settings.send_window_frames)
         if not ack.has_missing_changes:
             sending.on_ack(position, credit, ack.is_synced, now)
-        elif position >= self.backlog.tail:
+        elif position >= self.backlog.oldest_position:
             sending.is_peer_synced = False  # send no delta records until it is synced again
             sending.rewind_for_retransmit(position, now)
         else:
@@ -538,11 +544,15 @@ class Replication:
             return
         receiver = link.receiver
         whole = (
-            receiver.state == LinkState.FOLLOWING and not link.has_gap and not self.disabled_tables
+            receiver.state == LinkState.FOLLOWING
+            and not link.has_missing_changes
+            and not self.disabled_tables
         )
-        ack = ReplicationAck(receiver.epoch, self.settings.send_window, link.has_gap, whole)
+        ack = ReplicationAck(
+            receiver.peer_epoch, self.settings.send_window_frames, link.has_missing_changes, whole
+        )
         self.outbox.send_frame(link, FrameKind.ACK, receiver.position, ack.encode())
-        link.is_ack_pending = link.has_gap = False
+        link.is_ack_pending = link.has_missing_changes = False
 
     # -- expiry of records and tombstones ----------------------------------------------------------
 

@@ -55,9 +55,10 @@ class ClusterProtocolSettings:
     # relay through a third node if the direct link is down (enable_rerouting)
     rerouting: bool = True
     max_clock_lead_ms: int = 60_000  # how far a peer's clock may be ahead
-    send_window: int = 32  # maximum DATA frames in flight per peer
-    snapshot_window: int = 16  # maximum snapshot frames in flight; live changes have priority
-    backlog: int = bounds.MAX_BACKLOG_CHANGES
+    send_window_frames: int = 32  # maximum DATA frames in flight per peer
+    # maximum snapshot frames in flight; live changes have priority
+    snapshot_window_frames: int = 16
+    backlog_capacity: int = bounds.MAX_BACKLOG_CHANGES
     # result of `make_secret_fingerprint`; if empty, the peers' secrets are not checked
     secret_fingerprint: bytes = b""
     # table names shown by clusterer_list_cap
@@ -83,7 +84,7 @@ class ClusterProtocolSettings:
             wrong.append(
                 f"cluster {self.cluster}: more than {bounds.MAX_SHARING_TAGS} sharing tags"
             )
-        if any(not 0 < len(tag.encode()) <= bounds.TAG_NAME_BYTES for tag in self.tags):
+        if any(not 0 < len(tag.encode()) <= bounds.MAX_SHARING_TAG_BYTES for tag in self.tags):
             wrong.append(f"cluster {self.cluster}: a sharing tag's name is too long or empty")
         return wrong
 

@@ -91,7 +91,7 @@ def cluster_status(cluster: Cluster, now: int) -> StatusDict:
     was received.
     """
     replication, links = cluster.replication, cluster.links
-    last = dict(cluster.anti_entropy.last_snapshot)
+    last = dict(cluster.anti_entropy.last_snapshot_summary)
     if last:
         last["seconds_ago"] = (now - last.pop("at")) // 1000
     return {
@@ -127,7 +127,7 @@ def _peer_status(cluster: Cluster, link: PeerLink, now: int) -> StatusDict:
         "behind": max(0, peer_position - receiver.position)
         if receiver.state > LinkState.DOWN
         else None,
-        "it_is_behind": cluster.replication.backlog.head - sending.acked_position
+        "it_is_behind": cluster.replication.backlog.head_position - sending.acked_position
         if sending.is_started
         else None,
         "lag_ms": sending.ack_wait_ms(now),

@@ -46,7 +46,7 @@ SCAN_BATCH_SIZE = 64
 SCANS_PER_ITERATION = 8
 FRAMES_PER_ITERATION = 1
 _MAX_BATCH_RECORDS = bounds.MAX_BATCH_RECORDS
-_SNAPSHOT_BYTES = bounds.SNAPSHOT_BYTES
+_MAX_SNAPSHOT_FRAME_BYTES = bounds.MAX_SNAPSHOT_FRAME_BYTES
 _U64_MASK = 0xFFFF_FFFF_FFFF_FFFF  # a literal this large would be compiled to a Python int
 
 
@@ -80,7 +80,7 @@ def count_records_fitting_frame(records: list[Record]) -> int:
     for _, key, body in records:
         size += len(key) + len(body)
         taken += 1
-        if size >= _SNAPSHOT_BYTES or taken == _MAX_BATCH_RECORDS:
+        if size >= _MAX_SNAPSHOT_FRAME_BYTES or taken == _MAX_BATCH_RECORDS:
             break
     return taken
 
@@ -97,7 +97,7 @@ class IncomingSnapshot:
     next_frame_number: int = 0  # the number of the next frame
     record_count: int = 0
     digest: int = 0
-    changed_records: int = 0  # number of records that changed local data
+    changed_record_count: int = 0  # number of records that changed local data
     has_response: bool = False
     is_ack_pending: bool = False
     has_missing_frames: bool = False  # the pending SYNC_ACK requests a retransmission
@@ -166,7 +166,7 @@ class OutgoingSnapshot:
             if not self.is_scan_finished and count_records_fitting_frame(
                 self.unsent_records
             ) == len(self.unsent_records):
-                self._scan(store)
+                self._scan_next_records(store)
                 scans += 1
             elif self.unsent_records:
                 fresh.append(self.build_frame())
@@ -174,7 +174,7 @@ class OutgoingSnapshot:
                 self.end_message = SnapshotEnd(self.request_id, self.record_count, self.digest)
         return fresh
 
-    def _scan(self, store: ReplicatedTables) -> None:
+    def _scan_next_records(self, store: ReplicatedTables) -> None:
         records, self.scan_cursor = store.scan_records(self.scan_cursor, SCAN_BATCH_SIZE)
         self.is_scan_finished = self.scan_cursor == 0
         if self.excluded_tables:
@@ -214,7 +214,7 @@ def choose_snapshot_source(
     node: int,
     peers_due_for_sync: list[int],
     synced_peers: set[int],
-    load: dict[int, int],
+    snapshot_count_by_peer: dict[int, int],
     has_baseline: bool,
 ) -> int:
     """Return the peer from which to request the next data snapshot, or 0 if there is none.
@@ -231,4 +231,4 @@ def choose_snapshot_source(
         return 0
     start = node % len(donors)
     order = donors[start:] + donors[:start]
-    return min(order, key=lambda peer: load.get(peer, 0))
+    return min(order, key=lambda peer: snapshot_count_by_peer.get(peer, 0))

@@ -15,8 +15,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-NODE_BITS = 16
-NODE_MASK = 0xFFFF
+NODE_ID_BITS = 16
+NODE_ID_MASK = 0xFFFF
 ACTIVE = "active"
 BACKUP = "backup"
 
@@ -85,8 +85,8 @@ class SharingTags:
         )
 
     def _set_active_node(self, name: str, wall: int, active_node: int) -> int:
-        commit_stamp = max(wall, (self._tags[name].epoch >> NODE_BITS) + 1)
-        self._tags[name] = SharingTagState(commit_stamp << NODE_BITS | self.node, active_node)
+        commit_stamp = max(wall, (self._tags[name].epoch >> NODE_ID_BITS) + 1)
+        self._tags[name] = SharingTagState(commit_stamp << NODE_ID_BITS | self.node, active_node)
         return self._tags[name].epoch
 
     def on_peer_tag(
@@ -101,7 +101,7 @@ class SharingTags:
         if tag is None or not self.is_newer_epoch(epoch, tag.epoch):
             return False
         latest = wall + max(self.max_clock_lead_ms, lead_ms)
-        if epoch >> NODE_BITS > latest or active_node not in (0, epoch & NODE_MASK):
+        if epoch >> NODE_ID_BITS > latest or active_node not in (0, epoch & NODE_ID_MASK):
             return False
         self._tags[name] = SharingTagState(epoch, active_node)
         if active_node == self.node:

@@ -11,7 +11,7 @@ from proxy.sip.message cimport Message
 from proxy.sip.uri cimport uri_has_host, parse_uri
 from proxy.transaction.layer cimport Transaction, TransactionLayer, TransactionUser
 
-cdef int MAX_BRANCHES, CALLING, CANCEL_TIMEOUT, CONTACT, FINAL, LOCATING, PROXY_AUTHENTICATE
+cdef int MAX_BRANCHES, CALLING, CANCEL_TIMEOUT, CONTACT, FINAL, RESOLVING_DNS, PROXY_AUTHENTICATE
 cdef int RESPONSE_TIMEOUT, SIP_PORT, TIMER_C, TIMER_C_FIRED, TM_TIMEOUT_FINALRESPONSE_INV
 cdef int WWW_AUTHENTICATE
 
@@ -19,10 +19,10 @@ cdef class BranchOwner:
     cdef readonly WorkerContext worker
     cdef readonly Relay relay
     cdef public int final_status
-    cdef public int ignored_ring_status
+    cdef public int non_ringing_18x_status
     cdef public bint cancelled
     cdef public unsigned int original_cseq
-    cdef public int relay_number
+    cdef public int relay_call_number
     cdef public long long deadline_ms
     cdef bytes dialog_key, dialog_id
     cdef public ReplyRewriter response_rewriter
@@ -41,9 +41,9 @@ cdef class Branch(TransactionUser):
     cdef public int status
     cdef public unsigned int outgoing_cseq
     cdef public Message response
-    cdef public bytes datagram
+    cdef public bytes forwarded_response
     cdef public bytes responder_address
-    cdef public tuple edits
+    cdef public tuple response_header_edits
     cdef public bint has_provisional
     cdef public double ringing_since
     cdef public BranchOwner fork
@@ -51,19 +51,19 @@ cdef class Branch(TransactionUser):
     cdef public int state
     cdef public Transaction client_transaction
     cdef public bint cancel_pending
-    cdef public bint is_abandoned
-    cdef public bint is_expired
-    cdef public double timer_c_at
+    cdef public bint is_failover_stopped
+    cdef public bint is_timed_out
+    cdef public double timer_c_deadline
     cdef public double response_deadline
     cdef public Address address
-    cdef public tuple addresses
-    cdef public int attempt
-    cdef public int relay_number, listener, failure_status
+    cdef public tuple resolved_addresses
+    cdef public int address_index
+    cdef public int relay_call_number, listener, failure_status
     cdef public long long deadline_ms, sent_ms
     cdef public bytes via_branch, failure_response
     cdef public Address destination
-    cdef public object resume
-    cdef init_branch(self, BranchOwner fork, Target target, int breadth)
+    cdef public object resume_callback
+    cdef init_branch(self, BranchOwner fork, Target target, int max_breadth)
     @cython.locals(context=BranchOwner)
     cdef int record_provisional(self, int status, double now) except -1
     @cython.locals(left=double, layer=TransactionLayer)
@@ -73,4 +73,4 @@ cdef class Branch(TransactionUser):
 cpdef list group_by_q(list targets)
 @cython.locals(value=bytes)
 cpdef bytes responder_nat_address(Message response, Target target, Address destination)
-cpdef bytes address_after_rebinding(Message response, Target target, Address destination)
+cpdef bytes address_after_nat_rebinding(Message response, Target target, Address destination)

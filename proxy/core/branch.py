@@ -12,7 +12,7 @@ from proxy.core.branch_states import (
     CALLING,
     CANCEL_TIMEOUT,
     FINAL,
-    LOCATING,
+    RESOLVING_DNS,
     RESPONSE_TIMEOUT,
     TIMER_C,
 )
@@ -34,7 +34,7 @@ from proxy.sip.uri import parse_uri, uri_has_host
 from proxy.transaction.layer import Transaction, TransactionUser
 
 # Preferred 4xx responses: they tell the caller how to resubmit (§16.7 step 6).
-PREFERRED_4XX = (401, 407, 415, 420, 484)
+PREFERRED_4XX_STATUSES = (401, 407, 415, 420, 484)
 CHALLENGE_STATUSES = (401, 407)
 FLOW_FAILED = 430  # RFC 5626 §11.6
 UNREACHABLE_STATUSES = (408, FLOW_FAILED)
@@ -50,12 +50,12 @@ class BranchOwner:
     relay: Relay
     final_status: int  # the final status sent upstream, 0 if none yet
     cancelled: bool
-    ignored_ring_status: int  # an 18x status that does not count as ringing, 0 for none
+    non_ringing_18x_status: int  # an 18x status that does not count as ringing, 0 for none
     original_cseq: int  # the original CSeq if the request was forwarded with another, else 0
     dialog_key: bytes  # key of the tracked dialog, set after the first 2xx
     dialog_id: bytes
     response_rewriter: ReplyRewriter | None  # optional rewriter for forwarded responses
-    relay_number: int  # counts the `relay()` calls that have used this fork
+    relay_call_number: int  # counts the `relay()` calls that have used this fork
     deadline_ms: int  # wall-clock time at which the latest `relay()` times out; 0 for never
 
     def on_branch_response(self, branch: Branch, message: Message, now: float) -> None:
@@ -94,7 +94,7 @@ class BranchOwner:
 class Branch(TransactionUser):
     """One branch of a fork: a target, its resolved addresses and the client transaction."""
 
-    def init_branch(self, fork: BranchOwner, target: Target, breadth: int) -> None:
+    def init_branch(self, fork: BranchOwner, target: Target, max_breadth: int) -> None:
         """Initialise a new branch to `target`; this is faster than passing arguments to
         `__init__`.
         """
@@ -102,25 +102,26 @@ class Branch(TransactionUser):
         self.status = 0
         self.outgoing_cseq = 0  # the outgoing CSeq if it differs from the incoming one, else 0
         self.response: Message | None = None  # the failure response, kept until the best is chosen
-        self.datagram = b""  # the response as it will be forwarded upstream
+        self.forwarded_response = b""  # the response as it will be forwarded upstream
         self.responder_address = b""  # the responder's real address if its Contact is not reachable
-        self.edits: tuple[tuple[int, bytes | None], ...] = ()  # header edits that pass it on
+        # header edits that pass it on
+        self.response_header_edits: tuple[tuple[int, bytes | None], ...] = ()
         self.has_provisional = False  # a provisional response was received
         self.ringing_since = 0.0  # time of the first 18x that counts as ringing
         self.fork: BranchOwner | None = fork
-        self.max_breadth = breadth
-        self.state = LOCATING
+        self.max_breadth = max_breadth
+        self.state = RESOLVING_DNS
         self.client_transaction: Transaction | None = None
         self.cancel_pending = False
-        self.is_abandoned = False  # no further address or flow is tried
-        self.is_expired = False  # timed out: no longer counted as open
-        self.timer_c_at = 0.0
+        self.is_failover_stopped = False  # no further address or flow is tried
+        self.is_timed_out = False  # timed out: no longer counted as open
+        self.timer_c_deadline = 0.0
         self.response_deadline = 0.0  # deadline for the first response
         self.address: Address | None = None  # the destination if no DNS lookup was needed
-        self.addresses: tuple[Address, ...] = ()
-        self.attempt = 0
+        self.resolved_addresses: tuple[Address, ...] = ()
+        self.address_index = 0
         # What another worker needs to continue the branch after a takeover:
-        self.relay_number = fork.relay_number
+        self.relay_call_number = fork.relay_call_number
         self.deadline_ms = fork.deadline_ms
         self.via_branch = b""  # set once the request is sent, like the next three
         self.destination: Address | None = None
@@ -129,7 +130,7 @@ class Branch(TransactionUser):
         self.failure_status = 0  # as received, whereas `status` and `response` may be replaced
         self.failure_response = b""
         # for a branch that another worker has sent: called instead of sending a new request
-        self.resume: Callable[[Branch, float], None] | None = None
+        self.resume_callback: Callable[[Branch, float], None] | None = None
 
     def record_provisional(self, status: int, now: float) -> int:
         """Note that the branch has received a provisional response, and when it began to ring.
@@ -139,7 +140,7 @@ class Branch(TransactionUser):
         self.has_provisional = True
         context = self.fork
         if self.ringing_since == 0 and 180 <= status < 190 and context is not None:
-            self.ringing_since = 0.0 if status == context.ignored_ring_status else now
+            self.ringing_since = 0.0 if status == context.non_ringing_18x_status else now
         return status
 
     def on_response_received(self, client: Transaction, response: Message, now: float) -> None:
@@ -155,7 +156,7 @@ class Branch(TransactionUser):
     def on_resolved(self, dns_result: NextHopResult) -> None:
         """Pass the result of the DNS lookup for this branch's target to the fork."""
         context = self.fork  # local reference: the call below may release it
-        if context is not None and self.state == LOCATING:
+        if context is not None and self.state == RESOLVING_DNS:
             context.on_branch_resolved(self, dns_result)
 
     def on_slow_response(self, client: Transaction, now: float) -> None:
@@ -190,11 +191,12 @@ class Branch(TransactionUser):
         if self.state == FINAL or context is None:
             return
         if timer == RESPONSE_TIMEOUT:
-            if self.state <= CALLING and not self.is_expired and now >= self.response_deadline:
+            if self.state <= CALLING and not self.is_timed_out and now >= self.response_deadline:
                 context.on_response_timeout(self, now)
         elif timer == CANCEL_TIMEOUT:
             context.abandon_branch(self, now)
-        elif now + 0.002 < self.timer_c_at:  # a shorter rest would restart a 0 s timer repeatedly
+        # a shorter rest would restart a 0 s timer repeatedly
+        elif now + 0.002 < self.timer_c_deadline:
             self.schedule_timer_c(context.worker, now)
         else:
             context.worker.counters.add(TIMER_C_FIRED, 1)
@@ -207,7 +209,7 @@ class Branch(TransactionUser):
         Timers cannot be cancelled, and a short call should not stay in memory for the three minutes
         of timer C. Whole seconds keep the number of timer queues small.
         """
-        left = float(int(self.timer_c_at - now + 0.999))
+        left = float(int(self.timer_c_deadline - now + 0.999))
         layer = worker.transaction_layer
         if left > layer.transaction_timeout:
             left = layer.transaction_timeout
@@ -245,8 +247,8 @@ def _response_rank(status: int) -> tuple[int, int]:
         return (0, status)
     if status >= 600:
         return (1, status)
-    if status in PREFERRED_4XX:
-        return (status // 100 + 1, PREFERRED_4XX.index(status))
+    if status in PREFERRED_4XX_STATUSES:
+        return (status // 100 + 1, PREFERRED_4XX_STATUSES.index(status))
     if status in UNREACHABLE_STATUSES:
         return (5, 999)  # only a timeout: any other 4xx is more informative
     if status == 503:
@@ -259,16 +261,16 @@ def best_response_index(statuses: Sequence[int]) -> int:
     return min(range(len(statuses)), key=lambda index: _response_rank(statuses[index]))
 
 
-def merge_challenge_headers(chosen: Message, other_responses: Sequence[Message]) -> bytes:
+def merge_challenge_headers(best_response: Message, other_responses: Sequence[Message]) -> bytes:
     """Return the extra challenge header lines to add to the 401 or 407 that goes upstream.
 
     They are collected from the 401 and 407 responses of the other branches (§16.7 step 7).
     """
-    if chosen.status not in CHALLENGE_STATUSES:
+    if best_response.status not in CHALLENGE_STATUSES:
         return b""
     lines: list[bytes] = []
     for response in other_responses:
-        if response is chosen or response.status not in CHALLENGE_STATUSES:
+        if response is best_response or response.status not in CHALLENGE_STATUSES:
             continue
         for value in response.headers(WWW_AUTHENTICATE):
             lines.append(b"WWW-Authenticate: " + value + b"\r\n")
@@ -295,7 +297,7 @@ def responder_nat_address(response: Message, target: Target, destination: Addres
     )
 
 
-def address_after_rebinding(response: Message, target: Target, destination: Address) -> bytes:
+def address_after_nat_rebinding(response: Message, target: Target, destination: Address) -> bytes:
     """Detect that a callee's NAT mapping has changed, and return its real address.
 
     This is the case if the response's Contact has the host that was called but another port: the

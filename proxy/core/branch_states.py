@@ -2,7 +2,7 @@
 
 from typing import Final
 
-LOCATING: Final = 0  # no address yet
+RESOLVING_DNS: Final = 0  # no address yet
 CALLING: Final = 1  # sent, no response yet
 PROCEEDING: Final = 2  # provisional response received
 FINAL: Final = 3

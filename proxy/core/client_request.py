@@ -21,9 +21,9 @@ from proxy.transaction.states import TransactionState
 
 STATUS_TIMEOUT = 408
 STATUS_UNREACHABLE = 503
-FORBIDDEN = 403
+STATUS_FORBIDDEN = 403
 NULL_TRANSACTION_USER = TransactionUser()
-CANCEL_TIMEOUT = 1  # timer ID
+CANCEL_TIMER_ID = 1  # timer ID
 
 # Builds a request from (method, Via line, our Contact URI without `sip:`).
 BuildRequest = Callable[[str, bytes, bytes], bytes]
@@ -37,7 +37,7 @@ class ClientRequest(TransactionUser):
     """A request that this server originates as a UAC, with its client transaction.
 
     The callback `on_final_status` is called once with the final status code, or with 0 if that is
-    unknown. `name` identifies the request and determines its Via branch. The callback
+    unknown. `branch_seed` identifies the request and determines its Via branch. The callback
     `build_request` builds the request and its ACK.
     """
 
@@ -45,17 +45,17 @@ class ClientRequest(TransactionUser):
         self,
         worker: WorkerContext,
         method: str,
-        name: bytes,
+        branch_seed: bytes,
         build_request: BuildRequest,
         on_final_status: Callable[[int], None],
     ) -> None:
         self.worker = worker
         self.method = method
-        self.name = name
+        self.branch_seed = branch_seed
         self.build_request = build_request
         self.on_final_status = on_final_status
         self.preferred_listener = -1
-        self.our_name = b""
+        self.advertised_name = b""
         # next-hop addresses; if preset, no DNS lookup is made
         self.addresses: tuple[Address, ...] = ()
         self.address_index = 0  # index of the address to use
@@ -67,8 +67,8 @@ class ClientRequest(TransactionUser):
 
     @property
     def branch(self) -> bytes:
-        """The request's Via branch, derived from `name`."""
-        return self.worker.signer.via_branch_for_own_request(self.name)
+        """The request's Via branch, derived from `branch_seed`."""
+        return self.worker.signer.via_branch_for_own_request(self.branch_seed)
 
     @property
     def is_in_flight(self) -> bool:
@@ -78,15 +78,15 @@ class ClientRequest(TransactionUser):
             is not None
         )
 
-    def send_to(self, uri: bytes, socket: bytes, our_name: bytes = b"") -> None:
+    def send_to(self, uri: bytes, socket: bytes, advertised_name: bytes = b"") -> None:
         """Send the request to the next hop `uri`, preferably from the listener `socket`.
 
         The flow named in `uri` is used if there is one. If `uri` has no transport, the listener's
-        applies. `our_name` replaces the local address in Via and Contact.
+        applies. `advertised_name` replaces the local address in Via and Contact.
         """
         identity = self.worker.identity
-        self.our_name = our_name
-        self.preferred_listener = identity.sockets.get(socket, -1)
+        self.advertised_name = advertised_name
+        self.preferred_listener = identity.listener_by_socket.get(socket, -1)
         if self.addresses:
             self._on_resolved(NextHopResult(self.addresses))
             return
@@ -115,7 +115,7 @@ class ClientRequest(TransactionUser):
         worker = self.worker
         layer = worker.transaction_layer
         if self.is_destination_allowed is not None and not self.is_destination_allowed(address):
-            self.report_final_status(FORBIDDEN)
+            self.report_final_status(STATUS_FORBIDDEN)
             return
         listener = worker.identity.select_listener(address, self.preferred_listener, 0)
         if layer.is_full():
@@ -123,22 +123,26 @@ class ClientRequest(TransactionUser):
         if listener < 0 or layer.is_full():
             self.report_final_status(STATUS_UNREACHABLE)
             return
-        local_hostport = worker.identity.contact_address(listener, self.our_name)
-        datagram = self.build_request(self.method, self._via(listener, b""), local_hostport)
+        local_hostport = worker.identity.contact_address(listener, self.advertised_name)
+        datagram = self.build_request(
+            self.method, self._build_via_line(listener, b""), local_hostport
+        )
         self.client_transaction = layer.send_request(
             self.branch, self.method, datagram, address, listener, self, worker.now
         )
         worker.counters.add(TM_UAC_TRANSACTIONS, 1)
         if self.method == "INVITE":
             self.ack_datagram = self.build_request(
-                "ACK", self._via(listener, b"ACK"), local_hostport
+                "ACK", self._build_via_line(listener, b"ACK"), local_hostport
             )
             layer.timers.start(worker.now, layer.transaction_timeout, self, 0)
 
-    def _via(self, listener: int, suffix: bytes) -> bytes:
-        """Build the Via line; `suffix` gives the ACK for a 2xx its own branch (§17.1.1.3)."""
-        via = self.worker.identity.via_prefix(listener, self.our_name)
-        return via + self.branch + suffix + b"\r\n"
+    def _build_via_line(self, listener: int, branch_suffix: bytes) -> bytes:
+        """Build the Via line; `branch_suffix` gives the ACK for a 2xx its own branch
+        (§17.1.1.3).
+        """
+        via = self.worker.identity.via_prefix(listener, self.advertised_name)
+        return via + self.branch + branch_suffix + b"\r\n"
 
     # -- transaction events -------------------------------------------------------------------
 
@@ -169,7 +173,7 @@ class ClientRequest(TransactionUser):
         client, layer = self.client_transaction, self.worker.transaction_layer
         if (
             client is not None
-            and timer == CANCEL_TIMEOUT
+            and timer == CANCEL_TIMER_ID
             and client.state == TransactionState.PROCEEDING
         ):
             layer.abandon_transaction(client)  # no transaction timer would ever end it (§9.1)
@@ -187,7 +191,7 @@ class ClientRequest(TransactionUser):
             now,
             client.call_id_hash,
         )
-        layer.timers.start(now, layer.transaction_timeout, self, CANCEL_TIMEOUT)
+        layer.timers.start(now, layer.transaction_timeout, self, CANCEL_TIMER_ID)
 
     def report_final_status(self, status: int) -> None:
         """Call `on_final_status` with the final status, at most once."""

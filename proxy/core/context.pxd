@@ -24,7 +24,7 @@ cdef class WorkerContext:
     cdef readonly type request_class
     cdef readonly Features features
     cdef public double timer_c
-    cdef public double dns_failover_s
+    cdef public double dns_failover_timeout_s
     cdef public double trying_delay_s
     cdef public double invite_timeout_s
     cdef public EmergencyMatcher emergency
@@ -33,11 +33,11 @@ cdef class WorkerContext:
     cdef readonly LoadShedder load_shedder
     cdef public object on_reply
     cdef readonly dict internal_messages
-    cdef public object hand_over, send_to_anycast_peers
+    cdef public object hand_over_to_owner, send_to_anycast_peers
     cdef public object nat_pings
     cdef public DialogTracker dialogs
     cdef public FlowTables flows
-    cdef public object large_requests
+    cdef public object large_request_selector
     cdef readonly HybridClock clock
     cdef readonly dict address_cache
     cdef readonly double now

@@ -58,7 +58,7 @@ class EventLog(Protocol):
 
 ReplyHandler = Callable[[Any, Any], None]  # (request, reply)
 # resolve(host, port, transport, callback): callback gets one `NextHopResult`, possibly at once
-Resolve = Callable[[bytes, int, bytes, Callable[[Any], None]], None]
+ResolveNextHop = Callable[[bytes, int, bytes, Callable[[Any], None]], None]
 
 
 class WorkerContext:
@@ -77,7 +77,7 @@ class WorkerContext:
         rules: RegistrarRules,
         counters: Counters,
         log: EventLog,
-        resolve: Resolve,
+        resolve: ResolveNextHop,
         timer_c: float,
         request_class: Any,
     ) -> None:
@@ -93,15 +93,15 @@ class WorkerContext:
         self.address_cache: dict[bytes, Address] = {}  # cache of IP literal targets
         # handlers for messages from this node's other processes, by first byte
         self.internal_messages: dict[int, Callable[[bytes], None]] = {}
-        # hand_over(listener, sockaddr, data): True if it was passed to its owning worker
-        self.hand_over: Callable[[int, bytes, bytes], bool] | None = None
+        # called with (listener, sockaddr, data): True if it was passed to its owning worker
+        self.hand_over_to_owner: Callable[[int, bytes, bytes], bool] | None = None
         # sends a message to anycast peers
         self.send_to_anycast_peers: Callable[[bytes], None] | None = None
         # the time of this loop iteration, and timeouts
         self.now, self.wall, self.wall_ms, self.timer_c = 0.0, 0, 0, timer_c
         self.invite_timeout_s = 0.0  # default INVITE timeout in seconds; 0: none
         self.trying_delay_s = 0.2  # seconds until 100 Trying (§17.2.1)
-        self.dns_failover_s = 4.0  # seconds without a response until DNS failover
+        self.dns_failover_timeout_s = 4.0  # seconds without a response until DNS failover
         # admission control
         self.emergency = EmergencyMatcher(DEFAULT_EMERGENCY_NAMES)
         self.load_shedder = LoadShedder(OverloadRules())
@@ -120,7 +120,8 @@ class WorkerContext:
         )
         self.nat_pings: NatPingScheduler | None = None  # set if NAT keepalives are sent
         self.flows: FlowTables | None = None  # open connections; None: UDP only
-        self.large_requests: LargeRequestTcpSelector | None = None  # switches large requests to TCP
+        # switches large requests to TCP
+        self.large_request_selector: LargeRequestTcpSelector | None = None
         self.dialogs: DialogTracker | None = None  # None: dialog tracking is off
 
     def set_time(self, monotonic: float, wall_ms: int) -> None:

@@ -24,7 +24,7 @@ def increase_cseq(relay: Relay, increment: int) -> None:
     value = b"%d %b" % (message.cseq + increment, message.method.encode())
     relay.header_changes().set_line_value(message.first_header_index(CSEQ), value)
     if relay.is_invite and relay.dialog is not None and not message.to_tag:
-        relay.party_tokens = b"%b%d" % (CSEQ_SHIFT_PARAM, increment) if increment > 0 else b""
+        relay.extra_route_params = b"%b%d" % (CSEQ_SHIFT_PARAM, increment) if increment > 0 else b""
 
 
 def read_cseq_shift(route: bytes) -> int:
@@ -39,9 +39,9 @@ def outgoing_cseq(relay: Relay) -> int:
     return int(relay.header_changes().changed_value(CSEQ).split()[0])
 
 
-def response_with_cseq(message: Message, number: int) -> Message:
-    """Return a copy of a response with its CSeq number set to `number`."""
+def response_with_cseq(message: Message, cseq: int) -> Message:
+    """Return a copy of a response with its CSeq number set to `cseq`."""
     index = message.first_header_index(CSEQ)
     start, end = message.value_start[index], message.value_end[index]
-    value = b"%d %b" % (number, message.cseq_method.encode())
+    value = b"%d %b" % (cseq, message.cseq_method.encode())
     return parse(message.data[:start] + value + message.data[end:])

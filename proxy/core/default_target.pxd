@@ -6,4 +6,4 @@ from proxy.core.targets cimport target_for_request_uri
 from proxy.registrar.lookup cimport Target
 
 @cython.locals(target=Target, feature=Feature)
-cpdef Target default_target(Relay relay, bint own_route)
+cpdef Target default_target(Relay relay, bint has_own_route)

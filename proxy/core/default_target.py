@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from proxy.core.next_hop.locate import literal_hop_address, next_hop
+from proxy.core.next_hop.locate import hop_address_if_ip_literal, next_hop
 from proxy.core.privacy import IDENTITY_HEADERS, has_privacy_header, is_trusted, withholds_identity
 from proxy.core.relay import Relay
 from proxy.core.targets import target_for_request_uri
@@ -10,7 +10,7 @@ from proxy.errors import BadMessage, LocateError
 from proxy.registrar.lookup import Target
 
 
-def default_target(relay: Relay, own_route: bool) -> Target:
+def default_target(relay: Relay, has_own_route: bool) -> Target:
     """Return the target of a request for which the policy has named none.
 
     The request follows its Route or Request-URI. A withheld identity is removed from an in-dialog
@@ -18,7 +18,7 @@ def default_target(relay: Relay, own_route: bool) -> Target:
     """
     target = target_for_request_uri(relay)
     for feature in relay.worker.features.on_default_target:
-        feature.on_default_target(relay, target, own_route)
+        feature.on_default_target(relay, target, has_own_route)
     if has_privacy_header(relay.message) and len(relay.message.to_tag) > 0:
         _strip_identity_if_untrusted(relay, target)
     return target
@@ -30,7 +30,9 @@ def _strip_identity_if_untrusted(relay: Relay, target: Target) -> None:
         return
     worker = relay.worker
     try:
-        address = literal_hop_address(next_hop(relay.next_hop(target), worker.identity.transports))
+        address = hop_address_if_ip_literal(
+            next_hop(relay.next_hop(target), worker.identity.transports)
+        )
     except (BadMessage, LocateError):
         return
     if address is None or not is_trusted(worker, address):

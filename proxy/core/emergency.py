@@ -19,7 +19,7 @@ if not cython.compiled:
 
 DEFAULT_EMERGENCY_NAMES = (b"112", b"911", b"urn:service:sos", b"esnet")  # default
 SOS_URN_PATTERN = re.compile(rb"urn:service:sos(?![\w-])", re.IGNORECASE)  # RFC 5031
-RAW_SCAN_BYTES = 2_048  # bytes searched in an unparsed datagram
+DATAGRAM_SCAN_BYTES = 2_048  # bytes searched in an unparsed datagram
 
 
 class EmergencyMatcher:
@@ -28,14 +28,16 @@ class EmergencyMatcher:
     def __init__(self, names: Sequence[bytes]) -> None:
         words = [name.lower() for name in names]
         self.numbers = [word for word in words if word.isdigit()]
-        self._longest_number = max(map(len, self.numbers), default=0)
+        self._max_number_length = max(map(len, self.numbers), default=0)
         urns = [word for word in words if word.startswith(b"urn:")]
         spaces = [word for word in words if word not in self.numbers and word not in urns]
         called = [rb"(?:sips?|tel):\+?%b(?=[@;>\s]|$)" % number for number in self.numbers]
         called += [rb"%b(?=[.;>\s]|$)" % re.escape(urn) for urn in urns]  # and its subservices
         self._uri_pattern = re.compile(b"|".join(called) or b"(?!)", re.IGNORECASE)
         marked = b"|".join(re.escape(space) for space in spaces) or b"(?!)"
-        self._namespace_pattern = re.compile(rb"(?:^|[\s,])(?:%b)\." % marked, re.IGNORECASE)
+        self._resource_priority_pattern = re.compile(
+            rb"(?:^|[\s,])(?:%b)\." % marked, re.IGNORECASE
+        )
         line = rb"\nResource-Priority[ \t]*:[^\r\n]*?(?:%b)\." % marked
         to = rb"\n(?:To|t)[ \t]*:[^\r\n]*?(?:%b)" % (b"|".join(called) or b"(?!)")
         first = rb"^\S+ (?:%b)" % (b"|".join(called) or b"(?!)")
@@ -48,7 +50,7 @@ class EmergencyMatcher:
         if self._matches_uri(request.data, request.to_offsets[2], request.to_offsets[3]):
             return True
         for value in request.named(b"Resource-Priority"):
-            if self._namespace_pattern.search(value):
+            if self._resource_priority_pattern.search(value):
                 return True
         return False
 
@@ -62,7 +64,7 @@ class EmergencyMatcher:
             offset = max(find_byte(data, start, end, ord(":")) + 1, start)
             if offset < end and data[offset] == ord("+"):
                 offset += 1
-            if not 0 < skip_digits(data, offset, end) - offset <= self._longest_number:
+            if not 0 < skip_digits(data, offset, end) - offset <= self._max_number_length:
                 return False
         return self._uri_pattern.match(data, start, end) is not None
 
@@ -82,7 +84,7 @@ class EmergencyMatcher:
         end = find_byte(user, 0, len(user), ord(";"))
         if end < 0:
             end = len(user)
-        return end <= self._longest_number + 1 and user[:end].removeprefix(b"+") in self.numbers
+        return end <= self._max_number_length + 1 and user[:end].removeprefix(b"+") in self.numbers
 
     def emergency_number_uris(self, domain: bytes) -> list[bytes]:
         """Return a SIP URI in `domain` for each emergency number."""
@@ -90,4 +92,4 @@ class EmergencyMatcher:
 
     def matches_datagram(self, datagram: bytes) -> bool:
         """Return True if an unparsed datagram appears to belong to an emergency call."""
-        return self._datagram_pattern.search(datagram[:RAW_SCAN_BYTES]) is not None
+        return self._datagram_pattern.search(datagram[:DATAGRAM_SCAN_BYTES]) is not None

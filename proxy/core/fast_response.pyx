@@ -64,8 +64,8 @@ cdef int PRIVACY = header_ids.PRIVACY
 cdef int REMOTE_PARTY_ID = header_ids.REMOTE_PARTY_ID
 cdef int TO = header_ids.TO
 cdef int VIA = header_ids.VIA
-cdef unsigned long long SINGLETON_BITS = header_ids.SINGLETON_BITS
-cdef unsigned long long REQUIRED_BITS = header_ids.REQUIRED_BITS
+cdef unsigned long long SINGLETON_BITS = header_ids.SINGLE_VALUE_HEADER_BITS
+cdef unsigned long long REQUIRED_BITS = header_ids.REQUIRED_HEADER_BITS
 cdef int RCV_REPLIES = counters.RCV_REPLIES
 cdef int TM_RECEIVED_REPLIES = counters.TM_RECEIVED_REPLIES
 cdef int PROVISIONAL = states.Stimulus.PROVISIONAL
@@ -145,14 +145,14 @@ cdef bint may_use_response_fast_path(WorkerContext worker, bytes data, int liste
     if at == 0:
         return False
     clients = worker.transaction_layer.client_transactions
-    prefetch_bucket(clients.buckets, hash_random_bytes(p + at, COOKIE_BYTES) & clients.mask)
+    prefetch_bucket(clients.buckets, hash_random_bytes(p + at, COOKIE_BYTES) & clients.bucket_mask)
     return True
 
 
 cdef Transaction client_of(TransactionTable clients, Bytes branch):
     """Return the latest client transaction with this branch, or None."""
     cdef Py_hash_t mark = hash_random_bytes(branch, COOKIE_BYTES)
-    cdef TransactionEntry one = clients.buckets[mark & clients.mask]
+    cdef TransactionEntry one = clients.buckets[mark & clients.bucket_mask]
     while one is not None:
         if (
             one.key_hash == mark
@@ -223,8 +223,8 @@ cpdef bint forward_response_fast(WorkerContext worker, bytes data, int listener)
         memcpy(room, p, line)
         memcpy(room + line, p + after, found.body_end - after)
     if layer.run_transition(client, PROVISIONAL if status < 200 else SUCCESS, None, worker.now):
-        branch.datagram = datagram
-        branch.edits = ()
+        branch.forwarded_response = datagram
+        branch.response_header_edits = ()
         if message is None or (found.contact and not branch.target.received):
             branch.responder_address = b""  # already checked by `is_contact_reachable`
         elif found.contact:
@@ -276,7 +276,9 @@ cdef int complete_message(Message made, int status, Message sent, bytes branch) 
     made.via_count = sent.via_count + 1
     scan_via(p, made.value_start[0], made.value_end[0], made.via_offsets)
     copy_shifted_offsets(
-        made.from_offsets, sent.from_offsets, made.value_start[at] - sent.value_start[sent._first_line_by_id[FROM] - 1]
+        made.from_offsets,
+        sent.from_offsets,
+        made.value_start[at] - sent.value_start[sent._first_line_by_id[FROM] - 1],
     )
     copy_shifted_offsets(made.to_offsets, sent.to_offsets,
         made.value_start[to] - sent.value_start[sent._first_line_by_id[TO] - 1])

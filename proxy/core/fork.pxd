@@ -16,10 +16,10 @@ from proxy.sip.message cimport Message, parse
 from proxy.sip.patching cimport build_cancel, build_forwarded_response, build_response
 from proxy.transaction.layer cimport Transaction, TransactionLayer, TransactionUser
 
-cdef Relay RELEASED_RELAY
+cdef Relay NO_RELAY_STATE
 cdef bytes REASON_COMPLETED_ELSEWHERE, REASON_REJECTED
 cdef int MAX_BRANCHES, CALLING, CANCEL_TIMEOUT, CONTACT, DROP_REPLIES, FINAL, FLOW_FAILED
-cdef int FWD_REQUESTS, MAX_RESOLVED_TARGETS, LOCATING, MAX_FORWARDS, PROCEEDING
+cdef int FWD_REQUESTS, MAX_RESOLVED_TARGETS, RESOLVING_DNS, MAX_FORWARDS, PROCEEDING
 cdef int RESPONSE_TIMEOUT
 cdef int TM_UAC_TRANSACTIONS, TRANSACTIONS_REFUSED
 cdef bytes EMPTY_BYTES
@@ -32,24 +32,26 @@ cdef class ForkOwner(TransactionUser):
 cdef class Fork(ResponseContext):
     cdef public bytes cancel_reason
     cdef public ForkOwner owner
-    cdef public list untried_groups
-    cdef public int breadth_divisor
-    cdef public int open_branches
+    cdef public list untried_q_groups
+    cdef public int max_breadth_divisor
+    cdef public int open_branch_count
     cdef public double response_timeout
     cdef public bint continues_after_6xx
-    cdef init_fork(self, ForkOwner owner, WorkerContext worker, Relay relay, Transaction server)
+    cdef init_fork(
+        self, ForkOwner owner, WorkerContext worker, Relay relay, Transaction server_transaction
+    )
     @cython.locals(groups=list)
     cpdef start(self, list targets, double now)
     @cython.locals(breadth=int)
     cpdef start_single_target(self, Target target, double now)
     @cython.locals(breadth=int, group=list)
-    cpdef _start_next_group(self, double now)
+    cpdef _start_next_q_group(self, double now)
     @cython.locals(branch=Branch)
     cpdef _fail_max_breadth(self, Target target, double now)
     @cython.locals(branch=Branch)
-    cpdef Branch add_branch(self, Target target, int breadth)
+    cpdef Branch add_branch(self, Target target, int max_breadth)
     @cython.locals(branch=Branch, address=Address, feature=Feature)
-    cpdef start_branch(self, Target target, int breadth, double now)
+    cpdef start_branch(self, Target target, int max_breadth, double now)
     cpdef on_branch_resolved(self, Branch branch, object dns_result)
     @cython.locals(worker=WorkerContext, relay=Relay, address=Address, listener=int, name=bytes,
                    datagram=bytes, attempt=int, denied=int, call="unsigned int")
@@ -104,4 +106,6 @@ cdef class Fork(ResponseContext):
     cpdef on_slow_response(self, double now)
     @cython.locals(layer=TransactionLayer, datagram=bytes, key=bytes, listener=int)
     cpdef _send_cancel(
-        self, Transaction client, Message request, Address address, object owner, double now)
+        self, Transaction invite_transaction, Message request, Address address, object timer_owner,
+        double now,
+    )

@@ -19,8 +19,8 @@ from proxy.core.branch_states import (
     CALLING,
     CANCEL_TIMEOUT,
     FINAL,
-    LOCATING,
     PROCEEDING,
+    RESOLVING_DNS,
     RESPONSE_TIMEOUT,
 )
 from proxy.core.context import WorkerContext
@@ -60,7 +60,7 @@ REASON_COMPLETED_ELSEWHERE = b'Reason: SIP;cause=200;text="Call completed elsewh
 REASON_REJECTED = b'Reason: SIP;cause=%d;text="%b"\r\n'
 
 # Replaces the request after its 2xx: kept for 64*T1, it would be most of a call's memory.
-RELEASED_RELAY = cast("Relay", None)
+NO_RELAY_STATE = cast("Relay", None)
 
 
 class ForkOwner(TransactionUser):
@@ -80,12 +80,12 @@ class Fork(ResponseContext):
     """All branches of one forwarded request, and the server transaction for their responses."""
 
     def init_fork(
-        self, owner: ForkOwner, worker: WorkerContext, relay: Relay, server: Transaction
+        self, owner: ForkOwner, worker: WorkerContext, relay: Relay, server_transaction: Transaction
     ) -> None:
         """Initialise the fork; this is cheaper than passing arguments to `__init__`."""
         self.worker = worker
         self.relay = relay
-        self.server_transaction = server
+        self.server_transaction = server_transaction
         self.branches = []
         self.final_status = 0
         self.cancelled = False
@@ -98,15 +98,15 @@ class Fork(ResponseContext):
         self.response_rewriter = None
         self.owner: ForkOwner | None = owner
         # untried groups of equal q, the best last
-        self.untried_groups: list[list[Target]] | None = None
-        self.breadth_divisor = 1  # number of serial groups that share Max-Breadth
-        self.open_branches = 0
-        self.ignored_ring_status = 0
+        self.untried_q_groups: list[list[Target]] | None = None
+        self.max_breadth_divisor = 1  # number of serial groups that share Max-Breadth
+        self.open_branch_count = 0
+        self.non_ringing_18x_status = 0
         self.discarded_branch_count = 0  # the failures of this many first branches do not count
         self.continues_after_6xx = False  # if True, a 6xx does not cancel the other branches
         self.hides_topology = relay.topology_hiding is not None  # topology hiding is on
         self.response_timeout = 0.0  # per-address response timeout in seconds, set by the policy
-        self.relay_number = 0
+        self.relay_call_number = 0
         self.deadline_ms = 0
 
     # -- starting ---------------------------------------------------------------------------
@@ -124,37 +124,37 @@ class Fork(ResponseContext):
             self.worker.log.warning(
                 "too many targets", to=self.relay.request_uri, tried=MAX_BRANCHES, left_out=left_out
             )
-        self.untried_groups = self.untried_groups + groups if self.untried_groups else groups
+        self.untried_q_groups = self.untried_q_groups + groups if self.untried_q_groups else groups
         if len(groups) > 1 and spiral_count(self.relay):
-            self.breadth_divisor = len(groups)
-        self._start_next_group(now)
+            self.max_breadth_divisor = len(groups)
+        self._start_next_q_group(now)
 
     def start_single_target(self, target: Target, now: float) -> None:
         """Forward the request to a single target; a fast path for `start`."""
         breadth = self.relay.max_breadth()
-        self.open_branches += 1
-        if breadth < self.open_branches:
+        self.open_branch_count += 1
+        if breadth < self.open_branch_count:
             self._fail_max_breadth(target, now)
         else:
             self.start_branch(target, breadth, now)
 
-    def _start_next_group(self, now: float) -> None:
+    def _start_next_q_group(self, now: float) -> None:
         """Start the branches to the untried targets with the highest q, sharing Max-Breadth
         equally.
 
         If the request has spiralled, the serial groups share the breadth too, because bindings that
         point at each other multiply requests in serial forking just as in parallel forking.
         """
-        breadth = self.relay.max_breadth() // self.breadth_divisor
-        if not self.untried_groups:
+        breadth = self.relay.max_breadth() // self.max_breadth_divisor
+        if not self.untried_q_groups:
             return
-        group = self.untried_groups.pop()
-        if breadth < self.open_branches + len(group):
-            self.untried_groups = None
-            self.open_branches += 1
+        group = self.untried_q_groups.pop()
+        if breadth < self.open_branch_count + len(group):
+            self.untried_q_groups = None
+            self.open_branch_count += 1
             self._fail_max_breadth(group[0], now)
             return
-        self.open_branches += len(group)
+        self.open_branch_count += len(group)
         for target in group:
             self.start_branch(target, breadth // len(group), now)
 
@@ -165,10 +165,10 @@ class Fork(ResponseContext):
         branch = self.add_branch(target, 0)
         self.close_branch(branch, 440, None, now)
 
-    def add_branch(self, target: Target, breadth: int) -> Branch:
+    def add_branch(self, target: Target, max_breadth: int) -> Branch:
         """Create a branch for a target and add it to the fork, without sending it."""
         branch = Branch.__new__(Branch)
-        branch.init_branch(self, target, breadth)
+        branch.init_branch(self, target, max_breadth)
         self.branches.append(branch)
         return branch
 
@@ -191,9 +191,9 @@ class Fork(ResponseContext):
                 times += 1
         return times
 
-    def start_branch(self, target: Target, breadth: int, now: float) -> None:
+    def start_branch(self, target: Target, max_breadth: int, now: float) -> None:
         """Add a branch and resolve its target; send at once if no DNS lookup is needed."""
-        branch = self.add_branch(target, breadth)
+        branch = self.add_branch(target, max_breadth)
         if target.push_client is not None:
             for feature in self.worker.features.delay_branch:
                 if feature.delay_branch(branch, now):
@@ -208,7 +208,7 @@ class Fork(ResponseContext):
         if address is not None:
             branch.address = address
             self.send_branch(branch, now)
-        elif branch.state == LOCATING:
+        elif branch.state == RESOLVING_DNS:
             self.start_response_timer(branch, self.response_timeout, now)
 
     def start_response_timer(self, branch: Branch, seconds: float, now: float) -> None:
@@ -221,10 +221,11 @@ class Fork(ResponseContext):
     def on_branch_resolved(self, branch: Branch, dns_result: NextHopResult) -> None:
         """Send a branch once its DNS lookup completes, or fail it with 503."""
         now = self.worker.now
-        if self.final_status or branch.is_abandoned:  # an INVITE branch would already be closed
+        # an INVITE branch would already be closed
+        if self.final_status or branch.is_failover_stopped:
             self.close_branch(branch, 487, None, now)
         elif dns_result.targets:
-            branch.addresses = dns_result.targets
+            branch.resolved_addresses = dns_result.targets
             self.send_branch(branch, now)
         else:
             self.worker.log.debug("host name not resolved", failure=dns_result.failure_reason)
@@ -234,12 +235,12 @@ class Fork(ResponseContext):
         """Send a branch's request to its current address."""
         worker = self.worker
         relay = self.relay
-        if branch.resume is not None:
-            branch.resume(branch, now)
+        if branch.resume_callback is not None:
+            branch.resume_callback(branch, now)
             return
         address = branch.address
         if address is None:
-            address = branch.addresses[branch.attempt]
+            address = branch.resolved_addresses[branch.address_index]
         denied = check_destination_allowed(relay, branch.target, address, branch.address is None)
         if denied:
             self.close_branch(branch, denied, None, now)
@@ -255,17 +256,20 @@ class Fork(ResponseContext):
         self.original_cseq = relay.original_cseq
         if self.original_cseq:
             branch.outgoing_cseq = outgoing_cseq(relay)
-        attempt = branch.attempt
+        attempt = branch.address_index
         if len(self.branches) > 1:
             attempt += MAX_RESOLVED_TARGETS * self.count_earlier_attempts(branch)
         name = relay.make_via_branch(branch.target, attempt)
         worker.transaction_layer.client_transactions.prefetch(name)
         datagram = relay.build_branch_request(branch.target, name, listener, branch.max_breadth)
-        large = worker.large_requests
-        if large is not None and len(datagram) > large.limit:
-            if branch.attempt == 1 and branch.addresses[0].transport != address.transport:
+        large = worker.large_request_selector
+        if large is not None and len(datagram) > large.max_udp_bytes:
+            if (
+                branch.address_index == 1
+                and branch.resolved_addresses[0].transport != address.transport
+            ):
                 large.mark_tcp_unavailable(address, now)
-            elif branch.attempt == 0 and self._try_tcp_first(branch, address, now):
+            elif branch.address_index == 0 and self._try_tcp_first(branch, address, now):
                 return
         branch.state = CALLING
         method = relay.message.method
@@ -286,26 +290,29 @@ class Fork(ResponseContext):
         """Start timer C and the response timeout of a branch that has been sent."""
         worker = self.worker
         if self.is_invite:
-            branch.timer_c_at = now + worker.timer_c
+            branch.timer_c_deadline = now + worker.timer_c
             branch.schedule_timer_c(worker, now)
         if self.response_timeout > 0:
             self.start_response_timer(branch, self.response_timeout, now)
         elif self.is_invite and branch.target.response_timeout > 0:
             self.start_response_timer(branch, branch.target.response_timeout, now)
-        elif branch.attempt + 1 < len(branch.addresses) or branch.target.other_flow is not None:
-            self.start_response_timer(branch, worker.dns_failover_s, now)
+        elif (
+            branch.address_index + 1 < len(branch.resolved_addresses)
+            or branch.target.other_flow is not None
+        ):
+            self.start_response_timer(branch, worker.dns_failover_timeout_s, now)
 
     def _try_tcp_first(self, branch: Branch, address: Address, now: float) -> bool:
         """Send a request that is large for UDP over TCP first, with UDP as the fallback.
 
         Return False, without sending anything, if TCP is not to be tried for this destination.
         """
-        large_requests = self.worker.large_requests
+        large_requests = self.worker.large_request_selector
         assert large_requests is not None
         tcp_address = large_requests.tcp_address(self.relay.message, branch.target, address, now)
         if tcp_address is None:
             return False
-        branch.addresses = (tcp_address, *(branch.addresses or (address,)))
+        branch.resolved_addresses = (tcp_address, *(branch.resolved_addresses or (address,)))
         branch.address = None
         self.send_branch(branch, now)
         return True
@@ -325,15 +332,18 @@ class Fork(ResponseContext):
             message = response_with_cseq(message, self.original_cseq)
         if status > 100:
             client = branch.client_transaction
-            branch.edits = ()  # earlier edits refer to the previous response's lines
+            # earlier edits refer to the previous response's lines
+            branch.response_header_edits = ()
             if status < 300 and client is not None and message.has(CONTACT):
                 self.record_callee_address(message, branch, client)
             if has_privacy_header(message):
                 hidden = identity_removal_edits(
                     self.worker, message, self.server_transaction.address
                 )
-                branch.edits = (*branch.edits, *hidden)
-            branch.datagram = build_forwarded_response(message, branch.edits)
+                branch.response_header_edits = (*branch.response_header_edits, *hidden)
+            branch.forwarded_response = build_forwarded_response(
+                message, branch.response_header_edits
+            )
         if status < 200:
             self.on_provisional(branch, status, message, now)
         elif status < 300:
@@ -342,7 +352,7 @@ class Fork(ResponseContext):
             if status == 503 and self._try_next_address(branch, now):
                 return
             calls = self.dialog_observer
-            if status == 487 and calls is not None and calls.on_request_terminated(self, branch):
+            if status == 487 and calls is not None and calls.on_487_response(self, branch):
                 self._report_branch_ended(branch, message)
                 self.close_branch(branch, 408, None, now)
             else:
@@ -366,8 +376,9 @@ class Fork(ResponseContext):
         branch.state = PROCEEDING
         branch.record_provisional(status, now)
         if status > 100:
-            branch.timer_c_at = now + self.worker.timer_c
-            if self.is_invite and not self.final_status and not branch.is_expired:  # RFC 4320 §4.1
+            branch.timer_c_deadline = now + self.worker.timer_c
+            # RFC 4320 §4.1
+            if self.is_invite and not self.final_status and not branch.is_timed_out:
                 self._forward_response(status, message, branch, now)
                 if self.dialog_observer is not None:
                     self.dialog_observer.on_response(self, status, message, branch)
@@ -384,11 +395,11 @@ class Fork(ResponseContext):
         if branch.state != FINAL:
             branch.state = FINAL
             branch.status = status
-            if not branch.is_expired:
-                self.open_branches -= 1
+            if not branch.is_timed_out:
+                self.open_branch_count -= 1
         if first:
-            self.untried_groups = None
-            if self.open_branches:
+            self.untried_q_groups = None
+            if self.open_branch_count:
                 self.cancel_reason = REASON_COMPLETED_ELSEWHERE
                 self._cancel_open_branches(now)
             user = self.owner
@@ -397,7 +408,7 @@ class Fork(ResponseContext):
                 user.on_fork_succeeded(self, now)
             if self.dialog_observer is not None:
                 self.dialog_observer.on_fork_succeeded(self)
-            self.relay = RELEASED_RELAY
+            self.relay = NO_RELAY_STATE
 
     def on_branch_failed(self, branch: Branch, status: int, now: float) -> None:
         """Handle a timeout or transport error: try the next address, or close the branch."""
@@ -412,9 +423,13 @@ class Fork(ResponseContext):
         """Retry a branch at its target's next DNS address (RFC 3263 §4.3); False if there is
         none.
         """
-        if branch.attempt + 1 >= len(branch.addresses) or branch.is_abandoned or self.final_status:
+        if (
+            branch.address_index + 1 >= len(branch.resolved_addresses)
+            or branch.is_failover_stopped
+            or self.final_status
+        ):
             return False
-        branch.attempt += 1
+        branch.address_index += 1
         branch.response_deadline = float("inf")  # the previous address's timeout no longer applies
         self.send_branch(branch, now)
         return True
@@ -425,7 +440,7 @@ class Fork(ResponseContext):
         if other is not None and not self.final_status:
             other.headers = branch.target.headers
             other.removed_headers = branch.target.removed_headers
-            self.open_branches += 1
+            self.open_branch_count += 1
             self.start_branch(other, branch.max_breadth, now)
 
     def close_branch(
@@ -434,27 +449,27 @@ class Fork(ResponseContext):
         """Close a branch that failed with `status`; `message` is None for a local failure."""
         branch.state = FINAL
         if branch.client_transaction is None:
-            branch.fork = branch.resume = None
-        if branch.is_expired:
+            branch.fork = branch.resume_callback = None
+        if branch.is_timed_out:
             self._report_branch_ended(branch, message)
             return
         branch.status = branch.failure_status = status
         if not self.final_status:
             branch.response = message
             branch.failure_response = EMPTY_BYTES if message is None else message.data
-        if (message is None or status == FLOW_FAILED) and not branch.is_abandoned:
+        if (message is None or status == FLOW_FAILED) and not branch.is_failover_stopped:
             if branch.target.other_flow is not None:
                 self._try_other_flow(branch, now)
             elif branch.target.push_client is not None:
                 for feature in self.worker.features.on_branch_unreachable:
                     feature.on_branch_unreachable(branch, status, now)
-        self.open_branches -= 1
+        self.open_branch_count -= 1
         if status >= 600 and not self.continues_after_6xx and not self.final_status:
-            self.untried_groups = None
-            if self.open_branches > 0:
+            self.untried_q_groups = None
+            if self.open_branch_count > 0:
                 self.cancel_reason = REASON_REJECTED % (status, reason_phrase(status))
                 self._cancel_open_branches(now)
-        if self.open_branches == 0 and not self.final_status:
+        if self.open_branch_count == 0 and not self.final_status:
             if self.dialog_observer is not None and self.dialog_observer.is_finished_elsewhere(
                 self
             ):
@@ -479,8 +494,8 @@ class Fork(ResponseContext):
         The targets with the next lower q value are tried. If there are none, the fork's owner is
         notified that all branches have failed.
         """
-        if self.untried_groups and not self.cancelled:
-            self._start_next_group(now)
+        if self.untried_q_groups and not self.cancelled:
+            self._start_next_q_group(now)
             return
         user = self.owner
         if user is not None:
@@ -528,7 +543,7 @@ class Fork(ResponseContext):
             return
         self.cancelled = True
         self.cancel_reason = reason
-        self.untried_groups = None
+        self.untried_q_groups = None
         if self.dialog_observer is not None:
             self.dialog_observer.on_branches_changed(self)
         self._cancel_open_branches(now)
@@ -548,7 +563,7 @@ class Fork(ResponseContext):
                     self, self.best_failed_branch() if self.branches else None
                 )
             self.free_failure_responses()
-            self.untried_groups = None
+            self.untried_q_groups = None
             self._cancel_open_branches(now)
 
     def drop_if_taken_over(self) -> bool:
@@ -570,12 +585,12 @@ class Fork(ResponseContext):
         if self.final_status:
             return
         user, layer = self.owner, self.worker.transaction_layer
-        self.owner = self.dialog_observer = self.response_rewriter = self.untried_groups = None
+        self.owner = self.dialog_observer = self.response_rewriter = self.untried_q_groups = None
         self.final_status = TAKEN_OVER_STATUS
         self.free_failure_responses()
         for branch in self.branches:
             branch.state = FINAL
-            branch.fork = branch.resume = None
+            branch.fork = branch.resume_callback = None
             for method in ("INVITE", "CANCEL") if branch.via_branch else ():
                 client = layer.find_client_transaction(branch.via_branch, method)
                 if client is not None:
@@ -661,13 +676,13 @@ class Fork(ResponseContext):
         With `awaits_487`, a branch that has had a provisional response is only cancelled. It stays
         open until its final response.
         """
-        self.untried_groups = None
+        self.untried_q_groups = None
         for branch in list(self.branches):
             if awaits_487 and branch.state == PROCEEDING:
                 self._cancel_branch(branch, now)
-            elif branch.state != FINAL and not branch.is_expired:
+            elif branch.state != FINAL and not branch.is_timed_out:
                 self._expire_branch(branch, now)
-        if self.open_branches == 0:
+        if self.open_branch_count == 0:
             self.on_no_open_branches(now)
 
     def on_response_timeout(self, branch: Branch, now: float) -> None:
@@ -677,8 +692,10 @@ class Fork(ResponseContext):
         """
         if self.final_status or self._end_if_handled_elsewhere(now):
             return
-        is_wanted = not branch.is_abandoned  # no CANCEL or 6xx has arrived meanwhile
-        has_next_address = branch.state == CALLING and branch.attempt + 1 < len(branch.addresses)
+        is_wanted = not branch.is_failover_stopped  # no CANCEL or 6xx has arrived meanwhile
+        has_next_address = branch.state == CALLING and branch.address_index + 1 < len(
+            branch.resolved_addresses
+        )
         self._expire_branch(branch, now)
         if is_wanted and has_next_address:
             client = branch.client_transaction
@@ -686,22 +703,22 @@ class Fork(ResponseContext):
                 branch.state = FINAL
                 # otherwise both addresses would get the request once this one is up again
                 self.worker.transaction_layer.abandon_transaction(client)
-            self.open_branches += 1
+            self.open_branch_count += 1
             successor = self.add_branch(branch.target, branch.max_breadth)
-            successor.addresses = branch.addresses
-            successor.attempt = branch.attempt + 1
+            successor.resolved_addresses = branch.resolved_addresses
+            successor.address_index = branch.address_index + 1
             self.send_branch(successor, now)
         elif is_wanted:
             self._try_other_flow(branch, now)
-        if self.open_branches == 0:
+        if self.open_branch_count == 0:
             self.on_no_open_branches(now)
 
     def _expire_branch(self, branch: Branch, now: float) -> None:
         """Stop waiting for a branch and cancel it if it is an INVITE; a 2xx is still forwarded."""
-        branch.is_expired = branch.is_abandoned = True
+        branch.is_timed_out = branch.is_failover_stopped = True
         branch.status = branch.failure_status = 408
-        self.open_branches -= 1
-        if self.is_invite or branch.state == LOCATING:
+        self.open_branch_count -= 1
+        if self.is_invite or branch.state == RESOLVING_DNS:
             self._cancel_branch(branch, now)
 
     def abandon_branch(self, branch: Branch, now: float) -> None:
@@ -733,7 +750,7 @@ class Fork(ResponseContext):
                 self.worker.send_to_anycast_peers(cancel)
         else:
             for branch in self.branches:
-                branch.is_abandoned = True
+                branch.is_failover_stopped = True
 
     def on_timer_c(self, branch: Branch, now: float) -> None:
         """Handle timer C (§16.8): cancel a ringing branch, or fail it with 408."""
@@ -746,8 +763,8 @@ class Fork(ResponseContext):
 
     def _cancel_branch(self, branch: Branch, now: float) -> None:
         """Cancel one branch, now or after its first provisional response (§9.1)."""
-        branch.is_abandoned = True
-        if branch.state == LOCATING:
+        branch.is_failover_stopped = True
+        if branch.state == RESOLVING_DNS:
             self.close_branch(branch, 487, None, now)
             return
         branch.cancel_pending = branch.state == CALLING
@@ -765,17 +782,24 @@ class Fork(ResponseContext):
             self.abandon_branch(branch, now)
 
     def _send_cancel(
-        self, client: Transaction, request: Message, address: Address, owner: TimerOwner, now: float
+        self,
+        invite_transaction: Transaction,
+        request: Message,
+        address: Address,
+        timer_owner: TimerOwner,
+        now: float,
     ) -> None:
         """Send a CANCEL for a client transaction, unless one was already sent (§9.1).
 
-        A timer notifies `owner` after 64*T1, in case the INVITE gets no final response.
+        A timer notifies `timer_owner` after 64*T1, in case the INVITE gets no final response.
         """
         layer = self.worker.transaction_layer
-        key = client.key
+        key = invite_transaction.key
         if layer.find_client_transaction(key, "CANCEL") is None:
             datagram = build_cancel(request, MAX_FORWARDS, self.cancel_reason)
-            listener = self.worker.identity.find_compatible_listener(address, client.listener)
+            listener = self.worker.identity.find_compatible_listener(
+                address, invite_transaction.listener
+            )
             layer.send_request(
                 key,
                 "CANCEL",
@@ -784,6 +808,6 @@ class Fork(ResponseContext):
                 listener,
                 NULL_TRANSACTION_USER,
                 now,
-                client.call_id_hash,
+                invite_transaction.call_id_hash,
             )
-            layer.timers.start(now, layer.transaction_timeout, owner, CANCEL_TIMEOUT)
+            layer.timers.start(now, layer.transaction_timeout, timer_owner, CANCEL_TIMEOUT)

@@ -7,7 +7,7 @@ from proxy.sip.uri cimport parse_uri
 
 cdef frozenset PROTECTED_HEADERS
 cdef int CONTACT
-cdef Py_ssize_t ADDED_HEADERS_BYTES, DIALOG_CONTACT_BYTES, MAX_ADDED_HEADERS, MAX_NAME_BYTES
+cdef Py_ssize_t ADDED_HEADERS_BYTES, DIALOG_CONTACT_BYTES, MAX_ADDED_HEADERS, MAX_HEADER_NAME_BYTES
 
 @cython.final
 cdef class HeaderChanges:
@@ -28,18 +28,18 @@ cdef class HeaderChanges:
 
     @cython.locals(found=list, line=bytes)
     cpdef list final_values(self, bytes name)
-    cpdef bint adds(self, int header) except -1
+    cpdef bint has_added_header(self, int header) except -1
     @cython.locals(first=int, index=int, value=bytes, line=bytes)
     cpdef bytes changed_value(self, int header)
 
 @cython.locals(value=bytes, uri=bytes, ours=bint)
 cpdef bytes contact_set_by_policy(HeaderChanges changes, ServerIdentity identity)
 cpdef object header_name_key(bytes name)
-cdef int _name_header_id(bytes name) except -1
-cdef int _line_header_id(bytes line) except -1
+cdef int _header_id_of_name(bytes name) except -1
+cdef int _header_id_of_line(bytes line) except -1
 @cython.locals(header=int, end=int)
-cdef bint _has_name(bytes line, bytes name) except -1
+cdef bint _line_has_header_name(bytes line, bytes name) except -1
 @cython.locals(p=Bytes, end=Py_ssize_t)
-cdef _check_name(bytes name)
+cdef _validate_header_name(bytes name)
 @cython.locals(p=Bytes, offset=Py_ssize_t)
 cpdef validate_header_value(bytes value)

@@ -53,7 +53,7 @@ PROTECTED_HEADERS = frozenset(
         VIA,
     }
 )
-MAX_NAME_BYTES = 128
+MAX_HEADER_NAME_BYTES = 128
 
 
 class HeaderChanges:
@@ -73,7 +73,7 @@ class HeaderChanges:
 
     def add(self, name: bytes, value: bytes) -> None:
         """Add a header line above the existing lines of that header."""
-        _check_name(name)
+        _validate_header_name(name)
         validate_header_value(value)
         line = b"".join((name, b": ", value, b"\r\n"))
         size = len(line)
@@ -88,10 +88,10 @@ class HeaderChanges:
 
     def remove(self, name: bytes) -> int:
         """Remove all lines of a header, including added ones; return how many were removed."""
-        _check_name(name)
+        _validate_header_name(name)
         removed = 0
         if self.lines:
-            remaining = [line for line in self.lines if not _has_name(line, name)]
+            remaining = [line for line in self.lines if not _line_has_header_name(line, name)]
             removed = len(self.lines) - len(remaining)
             self.lines = remaining
         for index in self.message.header_indexes_by_name(name):
@@ -136,14 +136,14 @@ class HeaderChanges:
             if value is not None:
                 found.append(value)
         for line in self.lines:
-            if _has_name(line, name):
+            if _line_has_header_name(line, name):
                 found.append(line.partition(b":")[2].strip())
         return found
 
-    def adds(self, header: int) -> bool:
+    def has_added_header(self, header: int) -> bool:
         """Return True if the changes add a line of the header with the ID `header`."""
         for line in self.lines:  # noqa: SIM110 - no closures in cpdef
-            if _line_header_id(line) == header:
+            if _header_id_of_line(line) == header:
                 return True
         return False
 
@@ -154,7 +154,7 @@ class HeaderChanges:
             if index == first and value is not None:
                 return value
         for line in self.lines:
-            if _line_header_id(line) == header:
+            if _header_id_of_line(line) == header:
                 return line.partition(b":")[2].strip()
         return b""
 
@@ -199,37 +199,37 @@ def contact_set_by_policy(changes: HeaderChanges | None, identity: ServerIdentit
 
 def header_name_key(name: bytes) -> object:
     """Return a key that is equal for a header's full and compact names, ignoring case."""
-    return _name_header_id(name) or name.lower()
+    return _header_id_of_name(name) or name.lower()
 
 
-def _name_header_id(name: bytes) -> int:
+def _header_id_of_name(name: bytes) -> int:
     """Return the ID of a full or compact header name; 0 if it has none."""
     return header_id_at(name, 0, len(name), len(name)) if name else 0
 
 
-def _line_header_id(line: bytes) -> int:
+def _header_id_of_line(line: bytes) -> int:
     """Return the header ID of an added line; 0 if its name has none."""
     return header_id_at(line, 0, find_byte(line, 0, len(line), ord(":")), len(line))
 
 
-def _has_name(line: bytes, name: bytes) -> bool:
+def _line_has_header_name(line: bytes, name: bytes) -> bool:
     """Return True if an added line belongs to the header `name`, in any of its spellings."""
-    header = _name_header_id(name)
+    header = _header_id_of_name(name)
     if header:
-        return _line_header_id(line) == header
+        return _header_id_of_line(line) == header
     end = find_byte(line, 0, len(line), ord(":"))
     return end == len(name) and equals_ignore_case(line, 0, end, name.lower())
 
 
-def _check_name(name: bytes) -> None:
+def _validate_header_name(name: bytes) -> None:
     """Raise ValueError if a header name is invalid or the header is protected."""
     p = name
     end = 0
     while end < len(name) and TOKEN[p[end]]:
         end += 1
-    if not 0 < end <= MAX_NAME_BYTES or end < len(name):
+    if not 0 < end <= MAX_HEADER_NAME_BYTES or end < len(name):
         raise ValueError(f"{name!r} is not a valid header name")
-    if _name_header_id(name) in PROTECTED_HEADERS:
+    if _header_id_of_name(name) in PROTECTED_HEADERS:
         raise ValueError(
             f"{name.decode()} is a protected header that a policy cannot change directly"
         )

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from proxy.core.privacy import is_anonymous_uri
 from proxy.core.reject_reasons import CdrFields, is_ordinary_challenge, record_branch_failure
-from proxy.dialog.ended_call import FAILURE_DETAILS, user_at_host
+from proxy.dialog.ended_call import FAILURE_DETAILS_FIELD, user_at_host
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.sip.uri import parse_uri
 
@@ -44,7 +44,7 @@ def add_rejection_event(request: ServerRequest, cdr_fields: CdrFields, status: i
             cdr_fields.get(b"gateways", b""),
             cdr_fields.get(b"number", b""),
             status,
-            details=cdr_fields.get(FAILURE_DETAILS, b""),
+            details=cdr_fields.get(FAILURE_DETAILS_FIELD, b""),
         )
     )
 

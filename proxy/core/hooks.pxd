@@ -18,12 +18,12 @@ cdef class Feature:
         self, Message request, Address source, long long now_ms) except -1
     cpdef bint is_trusted(self, Address address) except -1
     cpdef bytes local_name_for(self, Address source, bytes socket)
-    cpdef list select_contacts(self, object request, bytes called, list contacts)
+    cpdef list select_contacts(self, object request, bytes called_uri, list contacts)
     cpdef bint triggers_push(self, str method) except -1
     cpdef Target find_target(self, Relay relay)
-    cpdef on_default_target(self, Relay relay, Target target, bint own_route)
+    cpdef on_default_target(self, Relay relay, Target target, bint has_own_route)
     cpdef int check_destination(
-        self, Relay relay, Target target, Address address, bint by_dns) except -1
+        self, Relay relay, Target target, Address address, bint is_from_dns) except -1
     cpdef before_relay(self, object request, list targets)
     cpdef object create_fork(self, Relay relay)
     cpdef bytes on_long_wait(self, Relay relay, long long deadline)
@@ -46,7 +46,9 @@ cdef class DialogObserver:
     cdef on_branch_ended(self, BranchOwner fork, Branch branch, Message message)
     cdef on_fork_succeeded(self, BranchOwner fork)
     cdef on_fork_failed(self, BranchOwner fork, Branch best_branch)
-    cdef bint is_handled_elsewhere(self, Relay relay, bint has_response, list unresponsive_branches) except *
+    cdef bint is_handled_elsewhere(
+        self, Relay relay, bint has_response, list unresponsive_branches
+    ) except *
     cdef bint before_stateless_request(self, Relay relay) except -1
     cpdef on_ack_sent(self, Relay relay)
     cdef Message restore_response(self, Message response)
@@ -57,13 +59,13 @@ cdef class TopologyFilter:
     cpdef tuple restore_request(self, Message request)
     cpdef Message restore_response(self, Message response)
     cpdef bytes restore_replaces(self, bytes value)
-    cpdef object state_of_invite(self, Message request)
+    cpdef object hiding_state_of_invite(self, Message request)
     cpdef bytes build_request(
         self, Relay relay, Target target, bytes branch, int listener, int breadth)
     cpdef bytes rewrite_response(self, Message response, bytes datagram, Dialog dialog)
     cpdef bytes rewrite_local_response(self, Relay relay, bytes datagram)
     cpdef on_stateless_response(self, Message response)
 
-cdef TopologyFilter _NO_FILTER
+cdef TopologyFilter _NULL_TOPOLOGY_FILTER
 
 cpdef TopologyFilter get_topology_filter(WorkerContext worker)

@@ -16,7 +16,7 @@ from typing import Any, Protocol
 
 from proxy.core.branch import Branch, BranchOwner
 from proxy.core.context import WorkerContext
-from proxy.core.registry import HOOKS, Features
+from proxy.core.registry import HOOK_NAMES, Features
 from proxy.core.relay import Relay
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.topology_hiding import TopologyHidingState
@@ -25,7 +25,7 @@ from proxy.registrar.save import RegisterResult
 from proxy.sip.address import Address
 from proxy.sip.message import Message
 
-Handler = Callable[[Any], Coroutine[Any, Any, None]]
+PolicyHandler = Callable[[Any], Coroutine[Any, Any, None]]
 
 
 class StoredInviteReplay(Protocol):
@@ -35,10 +35,10 @@ class StoredInviteReplay(Protocol):
     restore the stored branches instead of sending new requests.
     """
 
-    def next_branch(self) -> Any:
+    def peek_next_stored_branch(self) -> Any:
         """Return the first stored branch that the policy's next `relay()` call will restore."""
 
-    def restore_relay(self, targets: list[Target] | None) -> None:
+    def restore_next_relay_call(self, targets: list[Target] | None) -> None:
         """Restore the stored branches of the policy's next `relay()` call, without sending them
         again.
         """
@@ -50,7 +50,7 @@ class StoredInviteReplay(Protocol):
         failover.
         """
 
-    def cancel_later(self, reason: bytes) -> None:
+    def cancel_after_restore(self, reason: bytes) -> None:
         """Remember a CANCEL for a resumed INVITE, and apply it once the branches are restored."""
 
 
@@ -64,7 +64,7 @@ class Feature:
         """Add this feature to the worker's subscriber list of each hook method that it
         overrides.
         """
-        for name in HOOKS:
+        for name in HOOK_NAMES:
             if getattr(type(self), name) is not getattr(Feature, name):
                 setattr(features, name, (*getattr(features, name), self))
 
@@ -73,7 +73,7 @@ class Feature:
     def on_foreign_route(self, request: Any) -> None:
         """Handle a request whose Route header lacks this server's signature for a dialog."""
 
-    def on_in_dialog_request(self, relay: Relay, policy: Handler) -> Handler:
+    def on_in_dialog_request(self, relay: Relay, policy: PolicyHandler) -> PolicyHandler:
         """Choose the coroutine function that routes an in-dialog request.
 
         This hook runs after the Route header is processed. Return `policy`, the handler chosen so
@@ -81,7 +81,7 @@ class Feature:
         """
         return policy
 
-    def on_request(self, request: Any, policy: Handler) -> Handler | None:
+    def on_request(self, request: Any, policy: PolicyHandler) -> PolicyHandler | None:
         """Choose the coroutine function that routes a new request.
 
         Return `policy`, the handler chosen so far, to leave the routing unchanged. Return None if
@@ -128,8 +128,10 @@ class Feature:
 
     # -- targets are selected ---------------------------------------------------------------------
 
-    def select_contacts(self, request: Any, called: bytes, contacts: list[Target]) -> list[Target]:
-        """Filter or replace the registered contacts of the user `called` before the request is
+    def select_contacts(
+        self, request: Any, called_uri: bytes, contacts: list[Target]
+    ) -> list[Target]:
+        """Filter or replace the registered contacts of the user `called_uri` before the request is
         forked.
 
         Return the targets to use.
@@ -150,14 +152,14 @@ class Feature:
         """
         return None
 
-    def on_default_target(self, relay: Relay, target: Target, own_route: bool) -> None:
+    def on_default_target(self, relay: Relay, target: Target, has_own_route: bool) -> None:
         """Inspect or adjust the target when the policy calls `relay()` without targets.
 
         Such a request is forwarded along its own Route header or to its Request-URI.
         """
 
     def check_destination(
-        self, relay: Relay, target: Target, address: Address, by_dns: bool
+        self, relay: Relay, target: Target, address: Address, is_from_dns: bool
     ) -> int:
         """Return 0 if a request may be sent to a resolved address, else a failure status."""
         return 0
@@ -267,18 +269,18 @@ class DialogObserver:
         """
         return False
 
-    def on_request_terminated(self, fork: Any, branch: Branch) -> bool:
+    def on_487_response(self, fork: Any, branch: Branch) -> bool:
         """Handle a 487 on a branch; return True if it must count as a ring timeout (408)."""
         return False
 
-    def guess_cancelled_branches(self, relay: Relay) -> list[tuple[Any, int]]:
+    def guess_cancel_targets(self, relay: Relay) -> list[tuple[Any, int]]:
         """Guess where to send a CANCEL whose INVITE an unreachable cluster node has forwarded.
 
         Each item is a target, and the number of digest challenges that preceded the INVITE.
         """
         return []
 
-    def may_miss_calls(self) -> bool:
+    def may_lack_peer_calls(self) -> bool:
         """Return True while another cluster node may have calls that this node does not know
         yet.
         """
@@ -371,7 +373,7 @@ class TopologyFilter:
         """Return a Replaces header value with topology hiding undone."""
         return value
 
-    def state_of_invite(self, request: Message) -> TopologyHidingState | None:
+    def hiding_state_of_invite(self, request: Message) -> TopologyHidingState | None:
         """Return the topology hiding state of the INVITE that an ACK or CANCEL belongs to.
 
         The result is None if there is no such state.
@@ -386,7 +388,7 @@ class TopologyFilter:
 
         This is called for a request that has `relay.topology_hiding` set.
         """
-        raise NotImplementedError("only a topology filter sets relay.hiding")
+        raise NotImplementedError("only a topology filter sets relay.topology_hiding")
 
     def rewrite_response(self, response: Message, datagram: bytes, dialog: Dialog | None) -> bytes:
         """Apply topology hiding to a response that is about to be forwarded.
@@ -404,10 +406,10 @@ class TopologyFilter:
         """Handle a response that is forwarded statelessly, after topology hiding was undone."""
 
 
-_NO_FILTER = TopologyFilter()
+_NULL_TOPOLOGY_FILTER = TopologyFilter()
 
 
 def get_topology_filter(worker: WorkerContext) -> TopologyFilter:
     """Return the worker's topology hiding filter, or a no-op filter if none is installed."""
     installed = worker.features.topology
-    return _NO_FILTER if installed is None else installed
+    return _NULL_TOPOLOGY_FILTER if installed is None else installed

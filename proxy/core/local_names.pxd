@@ -3,26 +3,26 @@ from proxy.registrar.domains cimport Domains
 from proxy.sip.address cimport Address
 from proxy.sip.uri cimport Uri, parse_uri
 
-cdef int URI_CACHE_SIZE, URI_CACHE_ENTRY_BYTES, SIP_PORT, FIRST_STREAM_LISTENER, UDP
+cdef int URI_CACHE_SIZE, MAX_CACHED_URI_BYTES, SIP_PORT, FIRST_STREAM_LISTENER, UDP
 
 @cython.final
 cdef class ServerIdentity:
     cdef readonly tuple listeners
     cdef readonly tuple advertised_addresses
     cdef readonly Domains domains
-    cdef readonly object routable_listeners
-    cdef readonly set hosts
+    cdef readonly object get_routable_listener_mask
+    cdef readonly set local_host_ports
     cdef readonly dict listener_by_endpoint
-    cdef readonly set ports
-    cdef readonly dict names
+    cdef readonly set listening_ports
+    cdef readonly dict advertised_names
     cdef readonly bytes default_host
-    cdef readonly dict sockets
+    cdef readonly dict listener_by_socket
     cdef readonly tuple via_prefixes
     cdef readonly tuple record_route_prefixes
-    cdef readonly tuple streams
+    cdef readonly tuple stream_listeners
     cdef readonly tuple transports
     cdef dict _uri_cache
-    cdef frozenset _cached_for_domains
+    cdef frozenset _uri_cache_domains
     cdef readonly int ipv4_listener
     cdef readonly int ipv6_listener
     cpdef bint is_listening_address(self, bytes host, int port) except *
@@ -31,19 +31,21 @@ cdef class ServerIdentity:
     cpdef Uri get_cached_local_uri(self, bytes text)
     cpdef cache_local_uri(self, Uri uri)
     cpdef bint is_local_user_uri(self, Uri uri) except *
-    cpdef int listener_of_route(self, Uri uri, int fallback) except -2
+    cpdef int listener_of_route(self, Uri uri, int fallback_listener) except -2
     cpdef add_host_names(self, names)
-    cdef _add_name(self, bytes name, Uri uri)
+    cdef _add_host_name(self, bytes name, Uri uri)
     @cython.locals(address=Address)
-    cpdef bytes contact_address(self, int listener, bytes name)
+    cpdef bytes contact_address(self, int listener, bytes advertised_name)
     @cython.locals(route=bytes)
-    cpdef bytes record_route_prefix(self, int listener, bytes name)
+    cpdef bytes record_route_prefix(self, int listener, bytes advertised_name)
     @cython.locals(via=bytes)
-    cpdef bytes via_prefix(self, int listener, bytes name)
+    cpdef bytes via_prefix(self, int listener, bytes advertised_name)
     @cython.locals(address=Address)
     cpdef bytes outbound_transport(self, int listener)
-    cpdef int select_listener(self, Address address, int preferred, int inbound_listener) except -2
+    cpdef int select_listener(
+        self, Address address, int preferred_listener, int inbound_listener
+    ) except -2
     @cython.locals(found=int, able=int, number=int, listener_address=Address, listener=Address)
-    cpdef int find_listener_with_route(self, Address address, int preferred) except -2
+    cpdef int find_listener_with_route(self, Address address, int preferred_listener) except -2
     @cython.locals(listener=Address, other=Address, index=int)
-    cpdef int find_compatible_listener(self, Address address, int preferred) except -2
+    cpdef int find_compatible_listener(self, Address address, int preferred_listener) except -2

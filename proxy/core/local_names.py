@@ -10,58 +10,59 @@ from proxy.sip.address import Address
 from proxy.sip.uri import Uri, parse_uri
 
 URI_CACHE_SIZE = 64  # maximum number of cached local URIs
-URI_CACHE_ENTRY_BYTES = 128  # maximum length of a cached URI
+MAX_CACHED_URI_BYTES = 128  # maximum length of a cached URI
 
 
 class ServerIdentity:
     """The server's listening addresses and served domains.
 
-    `listeners` are the UDP addresses in index order; `streams`, those of other transports, have the
-    indexes from FIRST_STREAM_LISTENER on. `domains` are in lower case. `advertised` has the public
-    addresses of all listeners if they differ, and `hosts` the machine's own names.
-    `routable_listeners(address)` returns a bitmask of the listeners that have a route to an
-    address, or 0 if unknown. `names` maps host and port to the names by which gateways know this
-    server. `node` is the node ID if other nodes share the addresses (anycast).
+    `listeners` are the UDP addresses in index order; `stream_listeners`, those of other transports,
+    have the indexes from FIRST_STREAM_LISTENER on. `domains` are in lower case. `advertised` has
+    the public addresses of all listeners if they differ, and `local_host_ports` the machine's own
+    names. `get_routable_listener_mask(address)` returns a bitmask of the listeners that have a
+    route to an address, or 0 if unknown. `advertised_names` maps host and port to the names by
+    which gateways know this server. `node` is the node ID if other nodes share the addresses
+    (anycast).
     """
 
     def __init__(
         self,
         listeners: list[Address],
         domains: tuple[bytes, ...],
-        streams: tuple[Address, ...] = (),
+        stream_listeners: tuple[Address, ...] = (),
         advertised: Sequence[Address] = (),
-        routable_listeners: object = None,
-        hosts: Sequence[bytes] = (),
+        get_routable_listener_mask: object = None,
+        local_host_ports: Sequence[bytes] = (),
         node: int = 0,
     ) -> None:
         shown = [*(advertised or listeners)]
-        shown_streams = shown[len(listeners) :] or [*streams]
+        shown_streams = shown[len(listeners) :] or [*stream_listeners]
         shown = shown[: len(listeners)]
         known = [
             *enumerate(shown),
             *enumerate(shown_streams, FIRST_STREAM_LISTENER),
             *enumerate(listeners),
-            *enumerate(streams, FIRST_STREAM_LISTENER),
+            *enumerate(stream_listeners, FIRST_STREAM_LISTENER),
         ]
-        if streams:
+        if stream_listeners:
             fill = FIRST_STREAM_LISTENER - len(listeners)
-            listeners = [*listeners, *listeners[:1] * fill, *streams]
+            listeners = [*listeners, *listeners[:1] * fill, *stream_listeners]
             shown = [*shown, *shown[:1] * fill, *shown_streams]
         self.listeners = tuple(listeners)
         self.advertised_addresses = tuple(shown)
-        self.streams = streams
-        self.domains = Domains(domains, hosts=hosts)
-        self.routable_listeners = routable_listeners
-        self.hosts = {(address.host, address.port) for _, address in known}
+        self.stream_listeners = stream_listeners
+        self.domains = Domains(domains, machine_host_names=local_host_ports)
+        self.get_routable_listener_mask = get_routable_listener_mask
+        self.local_host_ports = {(address.host, address.port) for _, address in known}
         # for users without a domain
         self.default_host = domains[0] if domains else self.listeners[0].host
         self.listener_by_endpoint = {
             (address.host, address.port, TRANSPORT_NAMES[address.transport]): i
             for i, address in known
         }
-        self.names: dict[tuple[bytes, int], bytes] = {}
-        self.ports = {address.port for _, address in known}
-        self.sockets = {address.uri_target: i for i, address in known}
+        self.advertised_names: dict[tuple[bytes, int], bytes] = {}
+        self.listening_ports = {address.port for _, address in known}
+        self.listener_by_socket = {address.uri_target: i for i, address in known}
         self.via_prefixes = tuple(
             b"Via: SIP/2.0/%b %b%b;branch="
             % (
@@ -75,10 +76,10 @@ class ServerIdentity:
             b"<sip:" + address.uri_target + b";lr" for address in shown
         )
         self._uri_cache: dict[bytes, Uri] = {}
-        self._cached_for_domains = self.domains.served
+        self._uri_cache_domains = self.domains.served
         self.transports = (
             TRANSPORT_NAMES[UDP],
-            *{TRANSPORT_NAMES[address.transport] for address in streams},
+            *{TRANSPORT_NAMES[address.transport] for address in stream_listeners},
         )
         self.ipv4_listener = next(
             (i for i, address in enumerate(listeners) if not address.is_v6), -1
@@ -91,26 +92,26 @@ class ServerIdentity:
         Names are never removed, because established calls may still use them.
         """
         for name in names:
-            self._add_name(name, parse_uri(b"sip:" + name))
-        self.domains.add_hosts([host for host, _ in self.names])
+            self._add_host_name(name, parse_uri(b"sip:" + name))
+        self.domains.add_hosts([host for host, _ in self.advertised_names])
 
-    def _add_name(self, name: bytes, uri: Uri) -> None:
+    def _add_host_name(self, name: bytes, uri: Uri) -> None:
         """Register a host name of this server, so that Route entries with it count as local.
 
         This applies to every transport. For UDP the name is tied to no listener; the network route
         to the destination selects one.
         """
-        self.names[uri.host, uri.port] = name
-        self.ports.add(uri.port)
+        self.advertised_names[uri.host, uri.port] = name
+        self.listening_ports.add(uri.port)
         endpoint = (uri.host, uri.port or SIP_PORT)
-        self.hosts.add(endpoint)
+        self.local_host_ports.add(endpoint)
         self.listener_by_endpoint[(*endpoint, TRANSPORT_NAMES[UDP])] = -1
-        for index, address in reversed([*enumerate(self.streams, FIRST_STREAM_LISTENER)]):
+        for index, address in reversed([*enumerate(self.stream_listeners, FIRST_STREAM_LISTENER)]):
             self.listener_by_endpoint[(*endpoint, TRANSPORT_NAMES[address.transport])] = index
 
     def is_listening_address(self, host: bytes, port: int) -> bool:
         """Return True if host and port (0: the default port) belong to a local listener."""
-        return (host, port or SIP_PORT) in self.hosts
+        return (host, port or SIP_PORT) in self.local_host_ports
 
     def serves_domain(self, host: bytes) -> bool:
         """Return True if a URI's host is one of the served domains."""
@@ -120,19 +121,19 @@ class ServerIdentity:
     def is_ours(self, uri: Uri) -> bool:
         """Return True if a URI names one of this server's domains or listeners."""
         if self.domains.is_local_host(uri.host):
-            return uri.port == 0 or uri.port == SIP_PORT or uri.port in self.ports
+            return uri.port == 0 or uri.port == SIP_PORT or uri.port in self.listening_ports
         return self.is_listening_address(uri.host, uri.port)
 
     def get_cached_local_uri(self, text: bytes) -> Uri | None:
         """Return a cached local URI, or None; the cache is cleared when the domains change."""
-        if self.domains.served is not self._cached_for_domains:
-            self._cached_for_domains = self.domains.served
+        if self.domains.served is not self._uri_cache_domains:
+            self._uri_cache_domains = self.domains.served
             self._uri_cache.clear()
         return self._uri_cache.get(text)
 
     def cache_local_uri(self, uri: Uri) -> None:
         """Cache a local URI that has no user part; a full cache is cleared first."""
-        if len(uri.raw) <= URI_CACHE_ENTRY_BYTES:
+        if len(uri.raw) <= MAX_CACHED_URI_BYTES:
             if len(self._uri_cache) >= URI_CACHE_SIZE:
                 self._uri_cache.clear()
             self._uri_cache[uri.raw] = uri
@@ -141,34 +142,47 @@ class ServerIdentity:
         """Return True if a URI has a local domain or address, and so names a local user."""
         return self.domains.is_local_host(uri.host) or self.is_ours(uri)
 
-    def listener_of_route(self, uri: Uri, fallback: int) -> int:
+    def listener_of_route(self, uri: Uri, fallback_listener: int) -> int:
         """Return the index of the listener named by one of this server's Route entries.
 
-        If the URI names no listener, return the fallback index `fallback`.
+        If the URI names no listener, return the fallback index `fallback_listener`.
         """
         key = (uri.host, uri.port or SIP_PORT, uri.transport or TRANSPORT_NAMES[UDP])
-        found: int = self.listener_by_endpoint.get(key, fallback)
+        found: int = self.listener_by_endpoint.get(key, fallback_listener)
         return found
 
-    def contact_address(self, listener: int, name: bytes) -> bytes:
+    def contact_address(self, listener: int, advertised_name: bytes) -> bytes:
         """Return a listener's advertised address for a Contact header, as a URI without `sip:`.
 
-        If the host name `name` is given, it replaces the listener's advertised host and port.
+        If the host name `advertised_name` is given, it replaces the listener's advertised host and
+        port.
         """
         address: Address = self.advertised_addresses[listener]
-        return name + address.uri_target[len(address.hostport) :] if name else address.uri_target
+        return (
+            advertised_name + address.uri_target[len(address.hostport) :]
+            if advertised_name
+            else address.uri_target
+        )
 
-    def record_route_prefix(self, listener: int, name: bytes) -> bytes:
-        """Return the start of a listener's Record-Route entry, using the host `name` if given."""
+    def record_route_prefix(self, listener: int, advertised_name: bytes) -> bytes:
+        """Return the start of a listener's Record-Route entry, using the host `advertised_name` if
+        given.
+        """
         route: bytes = self.record_route_prefixes[listener]
-        return b"<sip:" + self.contact_address(listener, name) + b";lr" if name else route
+        return (
+            b"<sip:" + self.contact_address(listener, advertised_name) + b";lr"
+            if advertised_name
+            else route
+        )
 
-    def via_prefix(self, listener: int, name: bytes) -> bytes:
-        """Return the start of a listener's Via line; `name` is used only for stream transports."""
+    def via_prefix(self, listener: int, advertised_name: bytes) -> bytes:
+        """Return the start of a listener's Via line; `advertised_name` is used only for stream
+        transports.
+        """
         via: bytes = self.via_prefixes[listener]
-        if not name or listener < FIRST_STREAM_LISTENER:
+        if not advertised_name or listener < FIRST_STREAM_LISTENER:
             return via
-        return via[: via.rindex(b" ") + 1] + name + b";branch="
+        return via[: via.rindex(b" ") + 1] + advertised_name + b";branch="
 
     def outbound_transport(self, listener: int) -> bytes:
         """Return the transport for new requests from a listener; empty for UDP and WebSocket.
@@ -184,25 +198,27 @@ class ServerIdentity:
             else TRANSPORT_NAMES[address.transport]
         )
 
-    def select_listener(self, address: Address, preferred: int, inbound_listener: int) -> int:
+    def select_listener(
+        self, address: Address, preferred_listener: int, inbound_listener: int
+    ) -> int:
         """Return the index of the listener from which to send to `address`, or -1 if none fits.
 
-        The listener `preferred` is preferred unless it is negative. Otherwise a listener with a
-        network route to `address` is used, preferably `inbound_listener`, on which the request
-        arrived.
+        The listener `preferred_listener` is preferred unless it is negative. Otherwise a listener
+        with a network route to `address` is used, preferably `inbound_listener`, on which the
+        request arrived.
         """
-        if preferred >= 0:
-            return self.find_compatible_listener(address, preferred)
+        if preferred_listener >= 0:
+            return self.find_compatible_listener(address, preferred_listener)
         return self.find_listener_with_route(address, inbound_listener)
 
-    def find_listener_with_route(self, address: Address, preferred: int) -> int:
+    def find_listener_with_route(self, address: Address, preferred_listener: int) -> int:
         """Return the index of a listener with an IP route to `address`, or -1 if none fits. The
-        listener `preferred` is used if possible.
+        listener `preferred_listener` is used if possible.
         """
-        found = self.find_compatible_listener(address, preferred)
-        if self.routable_listeners is None or found < 0:
+        found = self.find_compatible_listener(address, preferred_listener)
+        if self.get_routable_listener_mask is None or found < 0:
             return found
-        leading = self.routable_listeners(address)  # type: ignore[operator]
+        leading = self.get_routable_listener_mask(address)  # type: ignore[operator]
         if not leading or leading >> found & 1:
             return found
         able = -1
@@ -216,17 +232,17 @@ class ServerIdentity:
                 able = number if able < 0 else able
         return found if able < 0 else able
 
-    def find_compatible_listener(self, address: Address, preferred: int) -> int:
+    def find_compatible_listener(self, address: Address, preferred_listener: int) -> int:
         """Return the index of a listener with the same transport and IP version as `address`.
 
-        The listener `preferred` is tried first. The result is -1 if none matches.
+        The listener `preferred_listener` is tried first. The result is -1 if none matches.
         """
-        listener: Address = self.listeners[preferred]
+        listener: Address = self.listeners[preferred_listener]
         if listener.is_v6 == address.is_v6 and listener.transport == address.transport:
-            return preferred
+            return preferred_listener
         if address.transport == UDP:
             return self.ipv6_listener if address.is_v6 else self.ipv4_listener
-        for index, other in enumerate(self.streams, FIRST_STREAM_LISTENER):
+        for index, other in enumerate(self.stream_listeners, FIRST_STREAM_LISTENER):
             if other.is_v6 == address.is_v6 and other.transport == address.transport:
                 return index
         return -1

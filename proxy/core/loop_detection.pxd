@@ -18,4 +18,4 @@ cdef bint _is_same_sender(Via earlier_via, Via current_via, Address source) exce
 cpdef int spiral_count(Relay relay) except -1
 @cython.locals(worker=WorkerContext, values=list, via=Via, below=Via, origin=bytes,
                index=Py_ssize_t)
-cpdef bytes first_pass_branch(Relay relay)
+cpdef bytes via_branch_before_spiral(Relay relay)

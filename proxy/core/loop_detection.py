@@ -63,7 +63,7 @@ def spiral_count(relay: Relay) -> int:
     return count
 
 
-def first_pass_branch(relay: Relay) -> bytes:
+def via_branch_before_spiral(relay: Relay) -> bytes:
     """Return the Via branch that a spiralling request had when it first arrived here.
 
     The result is empty if the request has not passed this server before. This server's earlier Via

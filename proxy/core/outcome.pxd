@@ -4,18 +4,18 @@ from proxy.core.pending cimport Pending, round_timeout
 from proxy.sip.message cimport Message
 from proxy.transaction.timers cimport Timers
 
-cdef int TIMEOUT_TIMER, STORE_TIMER
-cdef double STORE_AFTER_S
+cdef int RELAY_TIMEOUT_TIMER, RECOVERY_STORE_TIMER
+cdef double RECOVERY_STORE_DELAY_S
 
 @cython.final
 cdef class Outcome(Pending):
     cdef public int status
     cdef public Message response
-    cdef public Fork context
+    cdef public Fork fork
     cdef public double timeout
-    cdef public bytes stored_key
+    cdef public bytes recovery_key
     cdef init_outcome(self)
-    @cython.locals(context=Fork)
+    @cython.locals(fork=Fork)
     cpdef end(self, int status)
     @cython.locals(timers=Timers)
-    cpdef set_timeout(self, Fork context, double timeout, double now)
+    cpdef set_timeout(self, Fork fork, double timeout, double now)

@@ -8,9 +8,9 @@ from proxy.core.fork import Fork
 from proxy.core.pending import Pending, round_timeout
 from proxy.sip.message import Message
 
-TIMEOUT_TIMER = 0  # timer IDs of an `Outcome`
-STORE_TIMER = 1
-STORE_AFTER_S = 1.0  # seconds; calls answered sooner are never stored
+RELAY_TIMEOUT_TIMER = 0  # timer IDs of an `Outcome`
+RECOVERY_STORE_TIMER = 1
+RECOVERY_STORE_DELAY_S = 1.0  # seconds; calls answered sooner are never stored
 
 
 class Outcome(Pending):
@@ -28,9 +28,9 @@ class Outcome(Pending):
         self.status = 0
         self.in_progress = True
         self.response: Message | None = None
-        self.context: Fork | None = None  # set if the relay has a timeout
+        self.fork: Fork | None = None  # set if the relay has a timeout
         self.timeout = 0.0
-        self.stored_key = b""  # key of the stored request, for recovery by another worker
+        self.recovery_key = b""  # key of the stored request, for recovery by another worker
 
     def outcome(self) -> Outcome:
         """Return this object, which is the value of `await request.relay()`."""
@@ -41,27 +41,27 @@ class Outcome(Pending):
 
         If the request was stored for recovery after a worker crash, the stored copy is removed.
         """
-        context = self.context
-        if self.stored_key and context is not None:
-            for feature in context.worker.features.on_wait_ended:
-                feature.on_wait_ended(self.stored_key)
+        fork = self.fork
+        if self.recovery_key and fork is not None:
+            for feature in fork.worker.features.on_wait_ended:
+                feature.on_wait_ended(self.recovery_key)
         self.status = status
-        self.context = None
+        self.fork = None
         self.finish(None)
 
-    def set_timeout(self, context: Fork, timeout: float, now: float) -> None:
+    def set_timeout(self, fork: Fork, timeout: float, now: float) -> None:
         """Start the timer that ends this `relay()` after `timeout` seconds.
 
         For an initial INVITE, also start the timer after which the ringing request is stored, so
         that another worker can recover it after a crash.
         """
-        self.context = context
+        self.fork = fork
         self.timeout = round_timeout(timeout)
-        context.deadline_ms = context.worker.wall_ms + cython.cast(cython.int, self.timeout * 1_000)
-        timers = context.worker.transaction_layer.timers
-        timers.start(now, self.timeout, self, TIMEOUT_TIMER)
-        if context.is_invite and not context.is_in_dialog:
-            timers.start(now, STORE_AFTER_S, self, STORE_TIMER)
+        fork.deadline_ms = fork.worker.wall_ms + cython.cast(cython.int, self.timeout * 1_000)
+        timers = fork.worker.transaction_layer.timers
+        timers.start(now, self.timeout, self, RELAY_TIMEOUT_TIMER)
+        if fork.is_invite and not fork.is_in_dialog:
+            timers.start(now, RECOVERY_STORE_DELAY_S, self, RECOVERY_STORE_TIMER)
 
     def on_timer(self, timer: int, now: float) -> None:
         """Handle a timer of a running `relay()`.
@@ -69,19 +69,19 @@ class Outcome(Pending):
         Either its timeout has expired and the open branches are given up, or the INVITE has rung
         long enough to be stored for crash recovery.
         """
-        context = self.context
-        if context is not None and timer == STORE_TIMER:
-            self._store_request(context)
-        elif context is not None:
-            context.time_out_open_branches(now)
+        fork = self.fork
+        if fork is not None and timer == RECOVERY_STORE_TIMER:
+            self._store_for_recovery(fork)
+        elif fork is not None:
+            fork.time_out_open_branches(now)
 
-    def _store_request(self, context: Fork) -> None:
+    def _store_for_recovery(self, fork: Fork) -> None:
         """Offer a ringing INVITE to the features that store it for crash recovery (R20).
 
         Another worker can then run the policy for it again if this worker crashes.
         """
-        worker, relay = context.worker, context.relay
+        worker, relay = fork.worker, fork.relay
         if self.waiter is not None:
-            until = (context.deadline_ms + 999) // 1_000
+            until = (fork.deadline_ms + 999) // 1_000
             for feature in worker.features.on_long_wait:
-                self.stored_key = feature.on_long_wait(relay, until) or self.stored_key
+                self.recovery_key = feature.on_long_wait(relay, until) or self.recovery_key

@@ -8,9 +8,9 @@ from proxy.core.proxy_request cimport make_request
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport parse_uri
 
-cdef int ADMIT, REJECT, ESTABLISHED, REGISTER, REFRESH, OTHER, JITTER_MASK
+cdef int ADMIT, REJECT, ESTABLISHED, REGISTER, REFRESH, OTHER, RETRY_AFTER_JITTER_MASK
 cdef int SHED_ANSWERED, SHED_LATE
-cdef dict CLASS_BY_METHOD, SHED_COUNTERS
+cdef dict SHEDDING_CLASS_BY_METHOD, SHED_COUNTER_BY_CLASS
 
 @cython.locals(shedder=LoadShedder, kind=int, drawn="unsigned int", verdict=int)
 cpdef bint reject_if_overloaded(

@@ -30,10 +30,10 @@ ESTABLISHED = overload.ESTABLISHED
 REGISTER = overload.REGISTER
 REFRESH = overload.REFRESH
 OTHER = overload.OTHER
-JITTER_MASK = 0xFFFF  # low half of the hash; the high half decided on admission
+RETRY_AFTER_JITTER_MASK = 0xFFFF  # low half of the hash; the high half decided on admission
 
 # BYE and similar methods without a To tag are not new work: the policy rejects them.
-CLASS_BY_METHOD = {
+SHEDDING_CLASS_BY_METHOD = {
     "ACK": overload.ESTABLISHED,
     "BYE": overload.ESTABLISHED,
     "CANCEL": overload.ESTABLISHED,
@@ -43,7 +43,7 @@ CLASS_BY_METHOD = {
     "REGISTER": overload.REGISTER,
     "UPDATE": overload.ESTABLISHED,
 }
-SHED_COUNTERS = {
+SHED_COUNTER_BY_CLASS = {
     overload.INVITE: SHED_INVITES,
     overload.OPTIONS: SHED_OPTIONS,
     overload.OTHER: SHED_OTHERS,
@@ -61,11 +61,13 @@ def reject_if_overloaded(
     """
     shedder = worker.load_shedder
     kind = classify_for_load_shedding(worker, message, source)
-    drawn = shedding_hash(message.data, shedder.salt)
+    drawn = shedding_hash(message.data, shedder.hash_salt)
     verdict = shedder.decide_admission(kind, drawn)
     if verdict == ADMIT or worker.emergency.matches_request(message):
         return False
-    worker.counters.add(SHED_LATE if shedder.is_too_old_to_reject else SHED_COUNTERS[kind], 1)
+    worker.counters.add(
+        SHED_LATE if shedder.is_too_old_to_reject else SHED_COUNTER_BY_CLASS[kind], 1
+    )
     if verdict == REJECT:
         worker.counters.add(SHED_ANSWERED, 1)
         make_request(worker, message, source, listener).reject(
@@ -81,7 +83,9 @@ def retry_after_header(shedder: LoadShedder, random_bits: int) -> bytes:
     once.
     """
     earliest = shedder.retry_after
-    return b"Retry-After: %d\r\n" % (earliest + (random_bits & JITTER_MASK) % (earliest + 1))
+    return b"Retry-After: %d\r\n" % (
+        earliest + (random_bits & RETRY_AFTER_JITTER_MASK) % (earliest + 1)
+    )
 
 
 def classify_for_load_shedding(worker: WorkerContext, message: Message, source: Address) -> int:
@@ -90,7 +94,7 @@ def classify_for_load_shedding(worker: WorkerContext, message: Message, source: 
     The class follows from the method and the To tag. For a REGISTER, the location table is
     consulted to tell a refresh from a new registration.
     """
-    kind: int = CLASS_BY_METHOD.get(message.method, OTHER)
+    kind: int = SHEDDING_CLASS_BY_METHOD.get(message.method, OTHER)
     if kind == REGISTER:
         return REFRESH if _is_known_registrant(worker, message, source) else REGISTER
     return ESTABLISHED if message.to_tag else kind

@@ -25,7 +25,7 @@ class TimedOut:
 
 
 TIMED_OUT = TimedOut()
-FINE_TIMER_SECONDS = 10.0  # shorter deadlines are rounded to tenths of a second
+FINE_ROUNDING_LIMIT_S = 10.0  # shorter deadlines are rounded to tenths of a second
 
 
 class PendingResultWaiter(Protocol):
@@ -50,7 +50,7 @@ class Pending(TimerOwner):
         self.is_done = False
         self.result: Any = None
         self.waiter: PendingResultWaiter | None = None
-        self.queue: PendingOperations | None = None
+        self.owner_operations: PendingOperations | None = None
 
     def __await__(self) -> Generator[Pending, None, Any]:
         if not self.is_done:
@@ -70,8 +70,8 @@ class Pending(TimerOwner):
         self.is_done = True
         self.in_progress = False
         self.result = result
-        queue = self.queue
-        self.queue = None
+        queue = self.owner_operations
+        self.owner_operations = None
         if queue is not None:
             queue.on_finished()
         waiter = self.waiter
@@ -82,7 +82,7 @@ class Pending(TimerOwner):
     def on_timer(self, timer: int, now: float) -> None:
         """Complete the operation with the result `TIMED_OUT`, because its deadline has passed."""
         if not self.is_done:
-            queue = self.queue
+            queue = self.owner_operations
             if queue is not None:
                 queue.on_timed_out()
             self.finish(TIMED_OUT)
@@ -99,8 +99,8 @@ class PendingOperations:
         self.counters = counters
         self.count = 0
 
-    def start_operation(self, pending: Pending, seconds: float, now: float) -> bool:
-        """Register an asynchronous operation and give it a timeout of `seconds`.
+    def start_operation(self, pending: Pending, timeout_s: float, now: float) -> bool:
+        """Register an asynchronous operation and give it a timeout of `timeout_s`.
 
         If too many operations are pending already, complete this one at once as timed out and
         return False. The timeout is rounded, because the timers keep one queue per distinct
@@ -112,8 +112,8 @@ class PendingOperations:
             return False
         self.count += 1
         pending.in_progress = True
-        pending.queue = self
-        self.timers.start(now, round_timeout(seconds), pending, 0)
+        pending.owner_operations = self
+        self.timers.start(now, round_timeout(timeout_s), pending, 0)
         return True
 
     def on_finished(self) -> None:
@@ -131,6 +131,6 @@ def round_timeout(seconds: float) -> float:
         return float(MAX_LOOKUP_SECONDS)
     if seconds >= 1 and seconds == cython.cast(cython.int, seconds):  # `round` is slow
         return float(seconds)
-    if seconds < FINE_TIMER_SECONDS:
+    if seconds < FINE_ROUNDING_LIMIT_S:
         return max(1, round(seconds * 10)) / 10
     return float(round(seconds))

@@ -8,8 +8,8 @@ from types import FrameType, TracebackType
 
 from proxy.limits.bounds import MAX_POLICY_ERROR_KINDS
 
-POLICY_MODULE = "sipherd_routing"  # the `__name__` of a loaded policy
-SIGNATURE_FRAMES = 8  # innermost frames that identify an error
+POLICY_MODULE_NAME = "sipherd_routing"  # the `__name__` of a loaded policy
+ERROR_SIGNATURE_FRAMES = 8  # innermost frames that identify an error
 MAX_TRACEBACK_CHARACTERS = 2_500
 
 
@@ -17,7 +17,7 @@ class PolicyErrors:
     """A counter of the exceptions that the policy has raised in this worker, by type and origin."""
 
     def __init__(self) -> None:
-        self.counts: dict[tuple[object, ...], int] = {}
+        self.count_by_signature: dict[tuple[object, ...], int] = {}
 
     def record_error(self, error: BaseException) -> tuple[int, str]:
         """Count an exception; return its count and, only the first time, its traceback.
@@ -26,9 +26,12 @@ class PolicyErrors:
         """
         clear_frames(error.__traceback__)  # frees memory for logging after a MemoryError
         key = _error_signature(error)
-        if key not in self.counts and len(self.counts) >= MAX_POLICY_ERROR_KINDS:
+        if (
+            key not in self.count_by_signature
+            and len(self.count_by_signature) >= MAX_POLICY_ERROR_KINDS
+        ):
             key = ()
-        times = self.counts[key] = self.counts.get(key, 0) + 1
+        times = self.count_by_signature[key] = self.count_by_signature.get(key, 0) + 1
         trace = (
             "".join(format_tb(error.__traceback__))[-MAX_TRACEBACK_CHARACTERS:]
             if times == 1
@@ -44,7 +47,7 @@ def _error_signature(error: BaseException) -> tuple[object, ...]:
     while trace is not None:
         lines.append((trace.tb_frame.f_code.co_filename, trace.tb_lineno))
         trace = trace.tb_next
-    return (type(error).__name__, *lines[-SIGNATURE_FRAMES:])
+    return (type(error).__name__, *lines[-ERROR_SIGNATURE_FRAMES:])
 
 
 def policy_error_location(error: BaseException) -> str:
@@ -62,7 +65,7 @@ def policy_error_location(error: BaseException) -> str:
 def _is_policy_frame(frame: FrameType) -> bool:
     """Return False for a frame of sipherd, the standard library or an installed package."""
     module, file = str(frame.f_globals.get("__name__")), frame.f_code.co_filename
-    if module == POLICY_MODULE:
+    if module == POLICY_MODULE_NAME:
         return True
     package = module.partition(".")[0]
     if package in ("proxy", "workers") or package in sys.stdlib_module_names:

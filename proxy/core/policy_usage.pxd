@@ -3,5 +3,5 @@ from proxy.sip.grammar cimport as_bytes
 
 @cython.final
 cdef class CheckedAwaitable:
-    cdef object _awaitable, _code, _name
+    cdef object _awaitable, _caller_code, _method_name
     cdef bint _is_awaited

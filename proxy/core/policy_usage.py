@@ -23,7 +23,7 @@ from proxy.sip.grammar import as_bytes
 if TYPE_CHECKING:
     from proxy.core.pending import Pending
 
-MAX_UNAWAITED: Final = 16
+MAX_UNAWAITED_CALLS: Final = 16
 UNAWAITED_CALLS: Final[list[str]] = []  # discarded by the currently running policy
 
 
@@ -34,16 +34,16 @@ class MissingAwaitError(RuntimeError):
 class CheckedAwaitable:
     """Wrapper for an awaitable of the policy API that reports if it is never awaited."""
 
-    __slots__ = ("_awaitable", "_code", "_is_awaited", "_name")
+    __slots__ = ("_awaitable", "_caller_code", "_is_awaited", "_method_name")
 
     def __init__(self, name: str, awaitable: Pending | Coroutine[Any, Any, Any]) -> None:
         frame = sys._getframe(0)  # compiled functions have no frame
         if not cython.compiled:
             while frame.f_back and str(frame.f_globals.get("__name__")).startswith("proxy."):
                 frame = frame.f_back
-        self._code = frame.f_code
+        self._caller_code = frame.f_code
         self._is_awaited = False
-        self._name = name
+        self._method_name = name
         self._awaitable = awaitable
 
     def __await__(self) -> Generator[Any, Any, Any]:
@@ -52,19 +52,21 @@ class CheckedAwaitable:
 
     def __bool__(self) -> bool:
         self._is_awaited = True  # the exception below reports it
-        raise MissingAwaitError(f"missing await for {self._name}()")
+        raise MissingAwaitError(f"missing await for {self._method_name}()")
 
     def __getattr__(self, name: str) -> Any:
         self._is_awaited = True
-        raise AttributeError(f"missing await for {self._name}(), so `{name}` is not available")
+        raise AttributeError(
+            f"missing await for {self._method_name}(), so `{name}` is not available"
+        )
 
     def __del__(self) -> None:
         if self._is_awaited:
             return
         if isinstance(self._awaitable, Coroutine):
             self._awaitable.close()
-        if not _awaits_variable(self._code) and len(UNAWAITED_CALLS) < MAX_UNAWAITED:
-            UNAWAITED_CALLS.append(self._name)
+        if not _awaits_variable(self._caller_code) and len(UNAWAITED_CALLS) < MAX_UNAWAITED_CALLS:
+            UNAWAITED_CALLS.append(self._method_name)
 
 
 @lru_cache(256)
@@ -82,7 +84,7 @@ def _awaits_variable(code: CodeType) -> bool:
 
 def _record_unawaited_coroutine(coroutine: Coroutine[Any, Any, Any]) -> None:
     """Record a coroutine that Python reports as never awaited."""
-    if len(UNAWAITED_CALLS) < MAX_UNAWAITED:
+    if len(UNAWAITED_CALLS) < MAX_UNAWAITED_CALLS:
         UNAWAITED_CALLS.append(getattr(coroutine, "__qualname__", "a coroutine"))
 
 
@@ -90,7 +92,7 @@ def _record_unawaited_coroutine(coroutine: Coroutine[Any, Any, Any]) -> None:
 warnings._warn_unawaited_coroutine = _record_unawaited_coroutine  # type: ignore[attr-defined]
 
 
-def accepting_str(method: Callable[..., Any]) -> Callable[..., Any]:
+def wrap_to_accept_str(method: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a method that takes bytes arguments so that it also accepts str."""
 
     @cython.binding(True)  # type: ignore[untyped-decorator]

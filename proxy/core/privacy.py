@@ -32,7 +32,8 @@ if TYPE_CHECKING:
     from proxy.core.context import WorkerContext
 
 IDENTITY_HEADERS = (b"P-Asserted-Identity", b"P-Preferred-Identity", b"Remote-Party-ID")
-PRIVACY_VALUES = (b"id", b"user", b"header", b"full")  # Privacy values; "full" predates RFC 3323
+# Privacy values; "full" predates RFC 3323
+IDENTITY_HIDING_PRIVACY_VALUES = (b"id", b"user", b"header", b"full")
 # in Remote-Party-ID
 RPID_PRIVACY_PATTERN = re.compile(rb"""; *privacy *= *"?(?!off\b)[a-z]""", re.IGNORECASE)
 ANONYMOUS_USERS = (b"", b"anonymous", b"restricted", b"unavailable", b"unknown")
@@ -45,7 +46,9 @@ def has_privacy_header(message: Message) -> bool:
 
 def withholds_identity(message: Message, changes: HeaderChanges | None) -> bool:
     """Return True if a message, with `changes` applied, asks for identity privacy."""
-    is_added = changes is not None and (changes.adds(PRIVACY) or changes.adds(REMOTE_PARTY_ID))
+    is_added = changes is not None and (
+        changes.has_added_header(PRIVACY) or changes.has_added_header(REMOTE_PARTY_ID)
+    )
     if not is_added and not has_privacy_header(message):
         return False
     if changes is None:
@@ -53,7 +56,7 @@ def withholds_identity(message: Message, changes: HeaderChanges | None) -> bool:
     else:
         lines, parties = changes.final_values(b"Privacy"), changes.final_values(b"Remote-Party-ID")
     privacy_values = {part.strip().lower() for line in lines for part in re.split(b"[;,]", line)}
-    return not privacy_values.isdisjoint(PRIVACY_VALUES) or any(
+    return not privacy_values.isdisjoint(IDENTITY_HIDING_PRIVACY_VALUES) or any(
         map(RPID_PRIVACY_PATTERN.search, parties)
     )
 

@@ -17,10 +17,11 @@ from proxy.sip.patching cimport reason_header_lines
 from proxy.sip.scanner cimport classify_datagram
 from proxy.transaction.layer cimport Transaction, TransactionLayer
 
-cdef object UNPARSED
+cdef object UNPARSED_RESPONSE
 cdef int ABSORBED, BAD_MSG_HDR, BAD_URIS_RCVD, DROPPED_MALFORMED, DROP_REQUESTS, ERR_REPLIES
 cdef int ERR_REQUESTS, INTERNAL_ERRORS, INTERNAL_LISTENER, INTERNAL_MESSAGES, KEEPALIVES
-cdef int KIND_SIP, KIND_STUN, NEW_REQUEST, RCV_REPLIES, RCV_REQUESTS, RETRANSMISSIONS_ABSORBED
+cdef int DATAGRAM_KIND_SIP, DATAGRAM_KIND_STUN, NEW_REQUEST, RCV_REPLIES, RCV_REQUESTS
+cdef int RETRANSMISSIONS_ABSORBED
 cdef int SL_CLASS_REPLIES, SL_SENT_ERR_REPLIES, SL_SENT_REPLIES, RESPONSE_AFTER_FINAL
 cdef int PARSE_GROUP_SIZE
 cdef int STRAY_ACK
@@ -36,10 +37,10 @@ cdef class ProxyCore:
                    layer=TransactionLayer)
     cpdef receive_batch(self, list batch)
     @cython.locals(listener=int, sockaddr=bytes, data=bytes, shedder=LoadShedder, index=Py_ssize_t)
-    cdef _handle_masked_datagrams(self, list datagrams, list parsed, unsigned int mask)
+    cdef _handle_selected_datagrams(self, list datagrams, list parsed, unsigned int selection_mask)
     cdef _handle_datagram(self, object parsed, bytes data, bytes sockaddr, int listener)
     cdef _on_internal_error(self, object error, bytes data, bytes sockaddr, int listener)
-    cpdef _run_internal_message(self, bytes data)
+    cpdef _dispatch_internal_message(self, bytes data)
     cpdef receive(self, bytes data, Address source, int listener)
     @cython.locals(message=Message)
     cdef _dispatch_parsed(self, object parsed, bytes data, Address source, int listener)

@@ -12,7 +12,7 @@ import cython
 
 from proxy.constants import INTERNAL_LISTENER
 from proxy.core.context import WorkerContext
-from proxy.core.hooks import Handler, get_topology_filter
+from proxy.core.hooks import PolicyHandler, get_topology_filter
 from proxy.core.overload import reject_if_overloaded
 from proxy.core.proxy_request import ProxyRequest, make_request
 from proxy.core.stateless import (
@@ -66,10 +66,11 @@ NEW_REQUEST = int(MatchResult.NEW_REQUEST)
 RESPONSE_AFTER_FINAL = int(MatchResult.RESPONSE_AFTER_FINAL)
 STRAY_ACK = int(MatchResult.STRAY_ACK)
 STRAY_RESPONSE = int(MatchResult.STRAY_RESPONSE)
-KIND_SIP = scanner.SIP
-KIND_STUN = scanner.STUN
+DATAGRAM_KIND_SIP = scanner.SIP
+DATAGRAM_KIND_STUN = scanner.STUN
 MAX_TRACEBACK_CHARACTERS = 2_500
-UNPARSED = object()  # placeholder for a response that the fast path may forward without parsing
+# placeholder for a response that the fast path may forward without parsing
+UNPARSED_RESPONSE = object()
 PARSE_GROUP_SIZE = 32  # messages parsed together before any is handled (see ARCHITECTURE.md)
 
 
@@ -80,7 +81,7 @@ class ProxyCore:
     queued in the transaction layer's `outbox`.
     """
 
-    def __init__(self, worker: WorkerContext, policy: Handler) -> None:
+    def __init__(self, worker: WorkerContext, policy: PolicyHandler) -> None:
         self.worker = worker
         self.policy = policy
         self.rewrites_caller = False  # whether the policy ever rewrites the caller's identity
@@ -97,7 +98,7 @@ class ProxyCore:
         while start < len(batch):
             part = batch[start : start + PARSE_GROUP_SIZE]
             found = [
-                UNPARSED
+                UNPARSED_RESPONSE
                 if may_use_response_fast_path(self.worker, data, listener)
                 else _parse_datagram(listener, data)
                 for listener, _, _, data in part
@@ -105,7 +106,7 @@ class ProxyCore:
             response_mask = 0  # bitmask of the datagrams that are responses
             for index in range(len(found)):
                 parsed = found[index]
-                if parsed is UNPARSED:
+                if parsed is UNPARSED_RESPONSE:
                     response_mask |= 1 << index
                 elif isinstance(parsed, Message):
                     message = parsed
@@ -113,20 +114,23 @@ class ProxyCore:
                         response_mask |= 1 << index
                     layer.prefetch(message)
             if response_mask:
-                self._handle_masked_datagrams(part, found, response_mask)
-            self._handle_masked_datagrams(part, found, ~response_mask)
+                self._handle_selected_datagrams(part, found, response_mask)
+            self._handle_selected_datagrams(part, found, ~response_mask)
             start += PARSE_GROUP_SIZE
 
-    def _handle_masked_datagrams(
-        self, datagrams: list[tuple[int, bytes, int, bytes]], parsed: list[object], mask: int
+    def _handle_selected_datagrams(
+        self,
+        datagrams: list[tuple[int, bytes, int, bytes]],
+        parsed: list[object],
+        selection_mask: int,
     ) -> None:
-        """Handle each datagram of a batch whose bit is set in `mask`.
+        """Handle each datagram of a batch whose bit is set in `selection_mask`.
 
         This lets the responses of a group be handled before its requests.
         """
         shedder = self.worker.load_shedder
         for index in range(len(datagrams)):
-            if not mask >> index & 1:
+            if not selection_mask >> index & 1:
                 continue
             listener, sockaddr, received_ns, data = datagrams[index]
             if shedder.serve_cutoff_ns:
@@ -140,8 +144,8 @@ class ProxyCore:
         """
         try:
             if listener == INTERNAL_LISTENER:
-                self._run_internal_message(data)
-            elif parsed is UNPARSED:
+                self._dispatch_internal_message(data)
+            elif parsed is UNPARSED_RESPONSE:
                 self.receive(data, address_from_sockaddr(sockaddr), listener)
             else:
                 self._dispatch_parsed(parsed, data, address_from_sockaddr(sockaddr), listener)
@@ -163,7 +167,7 @@ class ProxyCore:
         trace = "".join(format_tb(error.__traceback__))[-MAX_TRACEBACK_CHARACTERS:]
         self.worker.log.error("internal error", error=repr(error), message=message, trace=trace)
 
-    def _run_internal_message(self, data: bytes) -> None:
+    def _dispatch_internal_message(self, data: bytes) -> None:
         """Dispatch a message from another process of this node to its handler."""
         self.worker.counters.add(INTERNAL_MESSAGES, 1)
         handler = self.worker.internal_messages.get(data[0]) if data else None
@@ -199,7 +203,7 @@ class ProxyCore:
             self._reject_malformed(data, parsed, source, listener)
         elif isinstance(parsed, Exception):
             self._on_internal_error(parsed, data, source.sockaddr, listener)
-        elif classify_datagram(data) == KIND_STUN:
+        elif classify_datagram(data) == DATAGRAM_KIND_STUN:
             self.worker.counters.add(STUN, 1)
             answer = stun_binding_response(data, source)
             if answer:
@@ -285,7 +289,9 @@ class ProxyCore:
         if (
             isinstance(invite, ProxyRequest)
             and not _cancel_matches_invite(message, invite.message)
-            and not _cancel_matches_invite(_unhide_cancel(worker, message), invite.message)
+            and not _cancel_matches_invite(
+                _undo_topology_hiding_in_cancel(worker, message), invite.message
+            )
         ):
             worker.counters.add(DROP_REQUESTS, 1)  # forged CANCEL with a guessed branch
             return
@@ -294,7 +300,7 @@ class ProxyCore:
             invite.cancel(reason_header_lines(request.message), worker.now)
 
 
-def _unhide_cancel(worker: WorkerContext, cancel: Message) -> Message:
+def _undo_topology_hiding_in_cancel(worker: WorkerContext, cancel: Message) -> Message:
     """Return a CANCEL with topology hiding undone."""
     found = get_topology_filter(worker).restore_request(cancel)
     return cancel if found is None else found[0]
@@ -315,7 +321,7 @@ def _cancel_matches_invite(cancel: Message, invite: Message) -> bool:
 
 def _parse_datagram(listener: int, data: bytes) -> object:
     """Parse a datagram. Return the message, the parse exception, or None if it is not SIP."""
-    if listener == INTERNAL_LISTENER or classify_datagram(data) != KIND_SIP:
+    if listener == INTERNAL_LISTENER or classify_datagram(data) != DATAGRAM_KIND_SIP:
         return None
     try:
         return parse(data)

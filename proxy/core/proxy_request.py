@@ -242,8 +242,12 @@ def _check_targets(worker: WorkerContext, targets: list[Target]) -> None:
     for target in targets:
         if not isinstance(target, Target):
             raise TypeError(f"relay() takes targets from lookup() or target_for(), not {target!r}")
-        if target.socket and not target.methods and target.socket not in worker.identity.sockets:
-            names = b", ".join(sorted(worker.identity.sockets)).decode()
+        if (
+            target.socket
+            and not target.methods
+            and target.socket not in worker.identity.listener_by_socket
+        ):
+            names = b", ".join(sorted(worker.identity.listener_by_socket)).decode()
             raise ValueError(f"{target.socket!r} is not one of the listeners: {names}")
 
 

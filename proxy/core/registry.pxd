@@ -2,7 +2,7 @@ cimport cython
 
 @cython.final
 cdef class Features:
-    cdef dict _installed
+    cdef dict _feature_by_class
     cdef public object dialogs, topology  # hooks.pxd cimports this file through the context
     cdef public tuple on_foreign_route
     cdef public tuple on_in_dialog_request
@@ -27,4 +27,4 @@ cdef class Features:
     cdef public tuple delay_branch
     cdef public tuple on_branch_unreachable
     cdef public tuple delay_stateless
-    cpdef object get(self, object kind)
+    cpdef object get(self, object feature_class)

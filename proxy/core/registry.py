@@ -45,40 +45,40 @@ class Features:
     delay_stateless: tuple[Feature, ...]
 
     def __init__(self) -> None:
-        self._installed: dict[Any, Any] = {}
-        self._attach_all()
+        self._feature_by_class: dict[Any, Any] = {}
+        self._rebuild_hook_lists()
 
-    def get(self, kind: type[T]) -> T | None:
+    def get(self, feature_class: type[T]) -> T | None:
         """Return the installed feature of a class; None if the feature is off."""
-        found: T | None = self._installed.get(kind)
+        found: T | None = self._feature_by_class.get(feature_class)
         return found
 
     def __contains__(self, kind: type) -> bool:
-        return kind in self._installed
+        return kind in self._feature_by_class
 
-    def __getitem__(self, kind: type[T]) -> T:
+    def __getitem__(self, feature_class: type[T]) -> T:
         """Return the installed feature of a class; raise KeyError if the feature is off."""
-        found: T = self._installed[kind]
+        found: T = self._feature_by_class[feature_class]
         return found
 
-    def __setitem__(self, kind: type[T], feature: T | None) -> None:
+    def __setitem__(self, feature_class: type[T], feature: T | None) -> None:
         """Install or replace the feature of a class; None turns it off."""
         if feature is None:
-            self._installed.pop(kind, None)
+            self._feature_by_class.pop(feature_class, None)
         else:
-            self._installed[kind] = feature
-        self._attach_all()
+            self._feature_by_class[feature_class] = feature
+        self._rebuild_hook_lists()
 
-    def _attach_all(self) -> None:
+    def _rebuild_hook_lists(self) -> None:
         self.dialogs = self.topology = None
-        for name in HOOKS:
+        for name in HOOK_NAMES:
             setattr(self, name, ())
-        for feature in self._installed.values():
+        for feature in self._feature_by_class.values():
             if hasattr(feature, "attach_hooks"):
                 feature.attach_hooks(self)
 
 
-HOOKS = (
+HOOK_NAMES = (
     "on_foreign_route",
     "on_in_dialog_request",
     "on_request",

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from proxy.core.branch import Branch
 from proxy.core.relay import Relay
-from proxy.dialog.ended_call import FAILURE_DETAILS
+from proxy.dialog.ended_call import FAILURE_DETAILS_FIELD
 from proxy.dialog.rejection_sources import (
     FORBIDDEN_TARGET,
     GATEWAY,
@@ -30,7 +30,7 @@ from proxy.sip.uri import parse_uri
 # only these statuses are attributed to an empty lookup
 NO_CONTACT_STATUSES = frozenset({404, 410, 480, 604})
 CHALLENGE_STATUSES = frozenset({401, 407})
-MAX_FIELD_BYTES = 200  # maximum bytes kept of values from the network
+MAX_CDR_FIELD_BYTES = 200  # maximum bytes kept of values from the network
 REJECTION_COUNTERS = {
     kind.strip(): COLUMN_BY_NAME["sipherd:refusals_" + kind.decode().strip().replace(" ", "_")]
     for kind in REJECTION_SOURCES
@@ -55,7 +55,7 @@ def record_rejection(
     kind = rejected_by if rejected_by in REJECTION_COUNTERS else rejected_by.partition(b" ")[0]
     relay.worker.counters.add(REJECTION_COUNTERS[kind])
     if branch is not None and branch.status == status and (details := _failure_details(branch)):
-        fields[FAILURE_DETAILS] = details
+        fields[FAILURE_DETAILS_FIELD] = details
     fields[b"refuser"], fields[b"phrase"] = (
         _truncate_cdr_field(rejected_by),
         _truncate_cdr_field(phrase),
@@ -101,7 +101,7 @@ def _failure_source(relay: Relay, branch: Branch) -> bytes:
     if target.provenance & PROVENANCE_DENIED:
         return FORBIDDEN_TARGET
     if branch.response is None or client is None:
-        return NO_ANSWER if relay.has_media or branch.status != 503 else MEDIA
+        return NO_ANSWER if relay.is_media_available or branch.status != 503 else MEDIA
     for other, name in relay.gateways_tried or ():
         if other is target:
             return GATEWAY + name
@@ -130,4 +130,4 @@ def route_cdr_fields(relay: Relay, target: Target) -> CdrFields:
 
 def _truncate_cdr_field(text: bytes) -> bytes:
     """Truncate a value from the network to the maximum length of a CDR field."""
-    return text if len(text) <= MAX_FIELD_BYTES else text[:MAX_FIELD_BYTES]
+    return text if len(text) <= MAX_CDR_FIELD_BYTES else text[:MAX_CDR_FIELD_BYTES]

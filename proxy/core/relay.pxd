@@ -8,7 +8,7 @@ from proxy.core.next_hop.flows cimport format_connection_id
 from proxy.core.header_changes cimport HeaderChanges
 from proxy.core.next_hop.locate cimport (
     NextHop,
-    literal_hop_address,
+    hop_address_if_ip_literal,
     next_hop,
     with_default_transport,
 )
@@ -25,17 +25,17 @@ from proxy.sip.uri cimport Uri, parse_uri
 from proxy.sip.fast_request cimport fast_forwarded_request
 
 cdef int DEFAULT_MAX_FORWARDS
-cdef int DEFAULT_BREADTH
+cdef int DEFAULT_MAX_BREADTH
 cdef Py_ssize_t MAX_CACHED_TEXT_BYTES
-cdef int LITERAL_CACHE_SIZE
+cdef int ADDRESS_CACHE_SIZE
 cdef int FIRST_STREAM_LISTENER
-cdef bytes FULL_BREADTH
+cdef bytes DEFAULT_MAX_BREADTH_LINE
 cdef dict NO_ORIGINAL_HEADERS
 cdef list NO_ROUTES
 cdef BytesBuilder _request_buffer
 cdef int CONTACT, FROM, MAX_BREADTH, ROUTE, TO
 cdef tuple IDENTITY_HEADERS, TARGET_REFRESH_METHODS
-cdef bytes CALLEE_PARAM, CALLER_PARAM, CALLER_CONTACT_PARAM, NAMES_PARAM
+cdef bytes CALLEE_PARAM, CALLER_PARAM, CALLER_CONTACT_PARAM, FROM_TO_PARAM
 
 @cython.final
 cdef class Relay:
@@ -45,9 +45,9 @@ cdef class Relay:
     cdef readonly bint is_invite
     cdef public bytes request_uri
     cdef public bytes top_via
-    cdef public bytes origin
+    cdef public bytes source_identity
     cdef readonly Address source
-    cdef public int drop_routes
+    cdef public int own_route_count
     cdef public bint drop_last_route
     cdef public bint record_route
     cdef public HeaderChanges pending_header_changes
@@ -60,13 +60,13 @@ cdef class Relay:
     cdef public unsigned int original_cseq
     cdef public bytes flow_tokens
     cdef public bint from_caller
-    cdef bytes caller_token
+    cdef bytes caller_route_params
     cdef public list gateways_tried
-    cdef public bint has_media
+    cdef public bint is_media_available
     cdef public bytes account
-    cdef public bytes party_tokens, referred_uri
+    cdef public bytes extra_route_params, referred_uri
     cdef public bytes path_flow_tokens
-    cdef public bint hides_path
+    cdef public bint strips_path_from_response
     cdef public object topology_hiding
     cpdef init_relay(self, WorkerContext worker, Message message, Address source, int listener)
     @cython.locals(source=Address)
@@ -74,7 +74,7 @@ cdef class Relay:
     cpdef HeaderChanges header_changes(self)
     cpdef rewrite_dialog_header(self, int header, bytes value)
     cpdef set_request_uri(self, bytes uri)
-    cdef consume_single_own_route(self, bytes did, bytes tokens)
+    cdef consume_single_own_route(self, bytes did, bytes flow_tokens)
     cpdef bytes other_party_address(self, bytes contact)
     @cython.locals(message=Message, index=int, reach=bytes, contact=bytes)
     cpdef fix_contact_after_nat_change(self)
@@ -83,7 +83,7 @@ cdef class Relay:
     @cython.locals(routes=list, joined=bytes)
     cpdef long long get_loop_hash(self) except *
     @cython.locals(address=Address, hop=NextHop)
-    cpdef Address resolve_target(self, Target target, object receiver)
+    cpdef Address resolve_target(self, Target target, object dns_result_receiver)
     @cython.locals(found=Address)
     cpdef Address get_cached_target_address(self, Target target)
     @cython.locals(text=bytes)
@@ -100,26 +100,29 @@ cdef class Relay:
                    drop=int, edits=tuple, message=Message, hops=int, routes=list, strict=bint,
                    own_lines=bytes, via=bytes, top_via=bytes, lines=bytes, datagram=bytes,
                    local_hostport=bytes, contact=bytes)
-    cpdef bytes build_branch_request(self, Target target, bytes branch, int listener, int breadth)
+    cpdef bytes build_branch_request(
+        self, Target target, bytes branch, int listener, int max_breadth
+    )
     @cython.locals(index=int)
-    cdef tuple _limit_breadth(self, tuple edits, BytesBuilder insert, int breadth)
+    cdef tuple _set_max_breadth(self, tuple edits, BytesBuilder header_buffer, int breadth)
     @cython.locals(value=bytes)
     cpdef int max_breadth(self) except -1
     @cython.locals(identity=ServerIdentity, message=Message, cookie=bytes, tokens=bytes,
                    called=bytes,
                    route=bytes)
-    cdef add_path(self, BytesBuilder insert, int listener, Target target)
-    cdef _add_record_routes(self, BytesBuilder insert, int listener, Target target)
+    cdef add_path(self, BytesBuilder header_buffer, int listener, Target target)
+    cdef _add_record_routes(self, BytesBuilder header_buffer, int listener, Target target)
     @cython.locals(uri=Uri, name=bytes)
     cdef bytes _local_name_for_sender(self)
     @cython.locals(message=Message)
-    cdef bint _replaces_contact(self, Target target) except -1
+    cdef bint _must_replace_contact(self, Target target) except -1
     @cython.locals(uri=Uri)
     cdef restore_caller_contact(self)
     @cython.locals(signer=Signer, call_id=bytes, reach=bytes, contact=bytes, tokens=bytes)
-    cdef bytes _flow_tokens(self, Target target)
+    cdef bytes _build_route_params(self, Target target)
     @cython.locals(message=Message, names=list)
     cpdef translate_from_to(self)
     cdef _add_own_route(
-        self, BytesBuilder insert, bytes route, bytes double, bytes tokens, bytes cookie
+        self, BytesBuilder header_buffer, bytes route_prefix, bytes r2_param, bytes tokens,
+        bytes cookie,
     )

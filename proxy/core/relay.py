@@ -10,7 +10,7 @@ from proxy.constants import FIRST_STREAM_LISTENER
 from proxy.core.context import WorkerContext
 from proxy.core.header_changes import HeaderChanges
 from proxy.core.next_hop.flows import format_connection_id
-from proxy.core.next_hop.locate import literal_hop_address, next_hop, with_default_transport
+from proxy.core.next_hop.locate import hop_address_if_ip_literal, next_hop, with_default_transport
 from proxy.core.privacy import IDENTITY_HEADERS, strip_identity_headers, withholds_identity
 from proxy.core.signing.flow_token import (
     CALLEE_PARAM,
@@ -21,7 +21,7 @@ from proxy.core.signing.flow_token import (
 )
 from proxy.core.signing.name_token import (
     CALLER_CONTACT_PARAM,
-    NAMES_PARAM,
+    FROM_TO_PARAM,
     contact_with_host,
     decode_from_to_token,
     encode_from_to_token,
@@ -45,15 +45,15 @@ if not cython.compiled:
     from proxy.sip.grammar import contains_text
 
 DEFAULT_MAX_FORWARDS = 70
-LITERAL_CACHE_SIZE = 65_536
-DEFAULT_BREADTH = bounds.MAX_BREADTH
+ADDRESS_CACHE_SIZE = 65_536
+DEFAULT_MAX_BREADTH = bounds.MAX_BREADTH
 MAX_CACHED_TEXT_BYTES = bounds.MAX_CACHED_TEXT_BYTES
 NO_ORIGINAL_HEADERS: dict[int, bytes] = {}
 NO_ROUTES: list[bytes] = []
 ANONYMOUS_FROM = b'"Anonymous" <sip:anonymous@anonymous.invalid>'  # RFC 3323 §4.1.1.3
 # target refresh methods: RFC 3261 §12.2, RFC 6665
 TARGET_REFRESH_METHODS = ("INVITE", "UPDATE", "NOTIFY", "REFER", "SUBSCRIBE")
-FULL_BREADTH = b"Max-Breadth: %d\r\n" % DEFAULT_BREADTH
+DEFAULT_MAX_BREADTH_LINE = b"Max-Breadth: %d\r\n" % DEFAULT_MAX_BREADTH
 _request_buffer = BytesBuilder()
 
 
@@ -62,9 +62,10 @@ _request_buffer = BytesBuilder()
 class Relay:
     """The data that all branches of one forwarded request share and are built from.
 
-    The first `drop_routes` Route values are this server's and are removed. With `drop_last_route`
-    so is the last one, where a strict router put the Request-URI. `pending_header_changes` has the
-    policy's header changes, and `original_headers` the received values of a rewritten From or To.
+    The first `own_route_count` Route values are this server's and are removed. With
+    `drop_last_route` so is the last one, where a strict router put the Request-URI.
+    `pending_header_changes` has the policy's header changes, and `original_headers` the received
+    values of a rewritten From or To.
     """
 
     def init_relay(
@@ -78,8 +79,8 @@ class Relay:
         self.is_invite = message.data[message.start] == ord("I") and message.method == "INVITE"
         self.request_uri = message.request_uri
         self.top_via = b""
-        self.origin = b""  # source host and connection, set when the first branch is built
-        self.drop_routes = 0
+        self.source_identity = b""  # source host and connection, set when the first branch is built
+        self.own_route_count = 0
         self.drop_last_route = False
         self.record_route = False
         self.pending_header_changes: HeaderChanges | None = None
@@ -92,15 +93,16 @@ class Relay:
         self.original_cseq = 0  # the received CSeq if it is forwarded with another, else 0
         self.flow_tokens = b""  # flow tokens from our Route, with both parties' real addresses
         self.from_caller = True  # whether the caller sent the request
-        self.caller_token: bytes | None = None
+        self.caller_route_params: bytes | None = None
         # gateway targets tried, with their names
         self.gateways_tried: list[tuple[Target, bytes]] | None = None
-        self.has_media = True  # False if no media relay accepted the call
+        self.is_media_available = True  # False if no media relay accepted the call
         self.account = b""  # the authenticated caller as user@domain
-        self.party_tokens = b""  # for the Record-Route of the next branch (toll_fraud/guard.py)
+        # for the Record-Route of the next branch (toll_fraud/guard.py)
+        self.extra_route_params = b""
         self.referred_uri = b""  # the 3xx Contact or Refer-To that the policy is routing
         self.path_flow_tokens = b""  # flow tokens for a Path header to another registrar
-        self.hides_path = False  # remove Path from the response
+        self.strips_path_from_response = False  # remove Path from the response
         self.topology_hiding: TopologyHidingState | None = None  # topology hiding state
 
     def top_via_with_received(self) -> bytes:
@@ -123,7 +125,7 @@ class Relay:
         if not self.original_headers:
             self.original_headers = {}
         self.original_headers[header] = self.message.value(index)
-        self.caller_token = None  # the token includes From and To
+        self.caller_route_params = None  # the token includes From and To
         self.header_changes().set_line_value(index, value)
 
     def set_request_uri(self, uri: bytes) -> None:
@@ -131,16 +133,16 @@ class Relay:
         self.get_loop_hash()
         self.request_uri = uri
 
-    def consume_single_own_route(self, did: bytes, tokens: bytes) -> None:
+    def consume_single_own_route(self, did: bytes, flow_tokens: bytes) -> None:
         """Mark the request's only Route value for removal, because it is this server's own.
 
-        `did` and `tokens` are the dialog ID and the flow tokens that the entry carries.
+        `did` and `flow_tokens` are the dialog ID and the flow tokens that the entry carries.
         """
-        self.drop_routes = 1
+        self.own_route_count = 1
         self.outgoing_listener = self.listener
         self.remaining_routes = NO_ROUTES
         self.did = did
-        self.flow_tokens = tokens
+        self.flow_tokens = flow_tokens
 
     def other_party_address(self, contact: bytes) -> bytes:
         """Return the real (NAT) address of the party to which an in-dialog request is going.
@@ -183,7 +185,7 @@ class Relay:
                 values = self.message.values(ROUTE)
                 if self.drop_last_route:
                     values.pop()
-                self.remaining_routes = values[self.drop_routes :]
+                self.remaining_routes = values[self.own_route_count :]
         return self.remaining_routes
 
     def get_loop_hash(self) -> int:
@@ -204,18 +206,20 @@ class Relay:
         options = [option for line in lines for option in split_commas(line)]
         return b", ".join(option for option in options if option.lower() != b"privacy")
 
-    def resolve_target(self, target: Target, receiver: Any) -> Address | None:
+    def resolve_target(self, target: Target, dns_result_receiver: Any) -> Address | None:
         """Return a target's address, or None if a DNS lookup was started for it.
 
-        The lookup's result goes to `receiver`. Raises BadMessage or LocateError if the target is
-        unusable.
+        The lookup's result goes to `dns_result_receiver`. Raises BadMessage or LocateError if the
+        target is unusable.
         """
         address = self.get_cached_target_address(target)
         if address is None:
             hop = next_hop(self.next_hop(target), self.worker.identity.transports)
-            address = literal_hop_address(hop)
+            address = hop_address_if_ip_literal(hop)
             if address is None:
-                self.worker.resolve(hop.host, hop.port, hop.transport, receiver.on_resolved)
+                self.worker.resolve(
+                    hop.host, hop.port, hop.transport, dns_result_receiver.on_resolved
+                )
             else:
                 self.cache_target_address(target, address)
         return address
@@ -245,7 +249,7 @@ class Relay:
             and not self.get_remaining_routes()
             and len(text) <= MAX_CACHED_TEXT_BYTES
         ):
-            if len(self.worker.address_cache) >= LITERAL_CACHE_SIZE:
+            if len(self.worker.address_cache) >= ADDRESS_CACHE_SIZE:
                 self.worker.address_cache.clear()
             self.worker.address_cache[text] = address
 
@@ -296,7 +300,7 @@ class Relay:
         identity = self.worker.identity
         chosen = self.outgoing_listener
         if target.socket:
-            chosen = identity.sockets.get(target.socket, chosen)
+            chosen = identity.listener_by_socket.get(target.socket, chosen)
         return identity.select_listener(address, chosen, self.listener)
 
     def make_via_branch(self, target: Target, attempt: int) -> bytes:
@@ -306,19 +310,25 @@ class Relay:
         transaction.
         """
         signer, source = self.worker.signer, self.source
-        if not self.origin:
-            self.origin = source.host + format_connection_id(source) if source.flow else source.host
+        if not self.source_identity:
+            self.source_identity = (
+                source.host + format_connection_id(source) if source.flow else source.host
+            )
         target_hash = signer.target_hash(target.uri, target.received, target.path, attempt)
-        return signer.make_via_branch(self.message, self.origin, self.get_loop_hash(), target_hash)
+        return signer.make_via_branch(
+            self.message, self.source_identity, self.get_loop_hash(), target_hash
+        )
 
     def build_branch_request(
-        self, target: Target, branch: bytes, listener: int, breadth: int
+        self, target: Target, branch: bytes, listener: int, max_breadth: int
     ) -> bytes:
-        """Build the request to send to `target` from `listener`; `breadth` 0 omits Max-Breadth."""
+        """Build the request to send to `target` from `listener`; `max_breadth` 0 omits
+        Max-Breadth.
+        """
         if self.topology_hiding is not None:
             topology = self.worker.features.topology
             assert topology is not None
-            return topology.build_request(self, target, branch, listener, breadth)
+            return topology.build_request(self, target, branch, listener, max_breadth)
         message, identity = self.message, self.worker.identity
         changes, own_lines = self.pending_header_changes, target.headers
         if target.methods and withholds_identity(message, changes):  # phones are not trusted
@@ -338,7 +348,7 @@ class Relay:
         if self.path_flow_tokens:
             self.add_path(insert, listener, target)
         request_uri = target.uri
-        drop = self.drop_routes
+        drop = self.own_route_count
         edits: tuple[tuple[int, bytes | None], ...] = () if changes is None else changes.edits
         if target.path:
             insert.add(b"Route: " + target.path + b"\r\n")
@@ -348,15 +358,17 @@ class Relay:
             if strict or self.drop_last_route:
                 request_uri = _add_route_header(insert, routes, request_uri, strict)
                 drop = len(message.values(ROUTE))
-        if breadth and (breadth < DEFAULT_BREADTH or self.is_invite or message.has(MAX_BREADTH)):
-            edits = self._limit_breadth(edits, insert, breadth)
+        if max_breadth and (
+            max_breadth < DEFAULT_MAX_BREADTH or self.is_invite or message.has(MAX_BREADTH)
+        ):
+            edits = self._set_max_breadth(edits, insert, max_breadth)
         hops = message.max_forwards - 1 if message.max_forwards >= 0 else DEFAULT_MAX_FORWARDS
         if self.source.flow:
             branch += b";i=" + format_connection_id(self.source)
         via, top_via, lines = identity.via_prefixes[listener], self.top_via, insert.to_bytes()
         if target.our_name:
             via = identity.via_prefix(listener, target.our_name)
-            if self._replaces_contact(target):
+            if self._must_replace_contact(target):
                 local_hostport = identity.contact_address(listener, target.our_name)
                 contact = contact_with_host(message.header(CONTACT) or b"", local_hostport)
                 edits = (*edits, (message.first_header_index(CONTACT), contact))
@@ -370,67 +382,77 @@ class Relay:
             message, request_uri, via, top_via, hops, drop, lines, edits, branch
         )
 
-    def _limit_breadth(
-        self, edits: tuple[tuple[int, bytes | None], ...], insert: BytesBuilder, breadth: int
+    def _set_max_breadth(
+        self, edits: tuple[tuple[int, bytes | None], ...], header_buffer: BytesBuilder, breadth: int
     ) -> tuple[tuple[int, bytes | None], ...]:
         """Set Max-Breadth for downstream proxies (RFC 5393 §5.3.3); return the updated edits."""
         index = self.message.first_header_index(MAX_BREADTH)
         if index >= 0:
             return (*edits, (index, b"%d" % breadth))
-        insert.add(FULL_BREADTH if breadth == DEFAULT_BREADTH else b"Max-Breadth: %d\r\n" % breadth)
+        header_buffer.add(
+            DEFAULT_MAX_BREADTH_LINE
+            if breadth == DEFAULT_MAX_BREADTH
+            else b"Max-Breadth: %d\r\n" % breadth
+        )
         return edits
 
     def max_breadth(self) -> int:
         """Return the request's Max-Breadth, capped at the default."""
         value = self.message.header(MAX_BREADTH)
         if value is None:
-            return DEFAULT_BREADTH
+            return DEFAULT_MAX_BREADTH
         if not value.isdigit() or len(value) > 5:
             raise BadMessage("Max-Breadth is not a number")
-        return min(int(value), DEFAULT_BREADTH)
+        return min(int(value), DEFAULT_MAX_BREADTH)
 
-    def _add_record_routes(self, insert: BytesBuilder, listener: int, target: Target) -> None:
+    def _add_record_routes(
+        self, header_buffer: BytesBuilder, listener: int, target: Target
+    ) -> None:
         """Add this server's Record-Route header to the outgoing request.
 
         It has two entries if caller and callee reach this server at different addresses (RFC 5658).
         """
         message = self.message
         cookie = self.worker.signer.route_cookie(message.call_id, message.from_tag, self.did)
-        tokens = self._flow_tokens(target)
-        insert.add(b"Record-Route: ")
+        tokens = self._build_route_params(target)
+        header_buffer.add(b"Record-Route: ")
         identity = self.worker.identity
-        called = self._local_name_for_sender() if identity.names else b""
+        called = self._local_name_for_sender() if identity.advertised_names else b""
         route = identity.record_route_prefix(listener, target.our_name)
         if listener != self.listener or target.our_name != called:
-            self._add_own_route(insert, route, b";r2=on", tokens, cookie)
-            insert.add(b", ")
+            self._add_own_route(header_buffer, route, b";r2=on", tokens, cookie)
+            header_buffer.add(b", ")
             route = identity.record_route_prefix(self.listener, called)
-            self._add_own_route(insert, route, b";r2=on", b"", cookie)
+            self._add_own_route(header_buffer, route, b";r2=on", b"", cookie)
         else:
-            self._add_own_route(insert, route, b"", tokens, cookie)
-        insert.add(b"\r\n")
+            self._add_own_route(header_buffer, route, b"", tokens, cookie)
+        header_buffer.add(b"\r\n")
 
-    def add_path(self, insert: BytesBuilder, listener: int, target: Target) -> None:
+    def add_path(self, header_buffer: BytesBuilder, listener: int, target: Target) -> None:
         """Append this server's Path header (RFC 3327) to the header lines being built. It has two
         entries if the phone and the registrar use different listeners.
         """
-        insert.add(b"Path: " + self.worker.identity.record_route_prefix(listener, target.our_name))
-        insert.add(self.path_flow_tokens)
+        header_buffer.add(
+            b"Path: " + self.worker.identity.record_route_prefix(listener, target.our_name)
+        )
+        header_buffer.add(self.path_flow_tokens)
         if listener != self.listener:
-            insert.add(b">, " + self.worker.identity.record_route_prefixes[self.listener])
-        insert.add(b">\r\n")
+            header_buffer.add(b">, " + self.worker.identity.record_route_prefixes[self.listener])
+        header_buffer.add(b">\r\n")
 
     def _local_name_for_sender(self) -> bytes:
         """Return the host name by which the sending gateway knows this server, or empty bytes."""
         worker = self.worker
         uri = parse_uri(self.message.request_uri)
-        name: bytes = worker.identity.names.get((uri.host, uri.port), b"") if uri.port else b""
+        name: bytes = (
+            worker.identity.advertised_names.get((uri.host, uri.port), b"") if uri.port else b""
+        )
         listener: Address = worker.identity.listeners[self.listener]
         for feature in worker.features.local_name_for:
             name = name or feature.local_name_for(self.source, listener.hostport)
         return name
 
-    def _replaces_contact(self, target: Target) -> bool:
+    def _must_replace_contact(self, target: Target) -> bool:
         """Return True if the caller's Contact must be replaced by this server's name for `target`.
 
         The caller's real Contact must then travel in this server's Route entry, so that it can be
@@ -456,14 +478,14 @@ class Relay:
         This is needed if the callee was given a Contact with this server's host name instead.
         """
         uri = parse_uri(self.request_uri)
-        if (uri.host, uri.port) in self.worker.identity.names:
+        if (uri.host, uri.port) in self.worker.identity.advertised_names:
             signer, call_id = self.worker.signer, self.message.call_id
             for contact in decode_from_to_token(
                 signer, call_id, self.flow_tokens, CALLER_CONTACT_PARAM
             ):
                 self.request_uri = contact
 
-    def _flow_tokens(self, target: Target) -> bytes:
+    def _build_route_params(self, target: Target) -> bytes:
         """Return the Record-Route parameters that carry the real addresses of parties behind NAT.
 
         Besides these flow tokens, they include the original and rewritten From and To, if the
@@ -471,25 +493,29 @@ class Relay:
         """
         signer = self.worker.signer
         call_id = self.message.call_id
-        if self.caller_token is None:
-            self.caller_token = b""
+        if self.caller_route_params is None:
+            self.caller_route_params = b""
             if self.original_headers:
-                self.caller_token = encode_from_to_token(signer, call_id, self._from_to_pairs())
+                self.caller_route_params = encode_from_to_token(
+                    signer, call_id, self._old_and_new_from_to()
+                )
             reach = caller_real_address(self.message, self.source)
             if reach:
                 contact = contact_uri(self.message.header(CONTACT) or b"")
-                self.caller_token += flow_token(signer, CALLER_PARAM, call_id, contact, reach)
-        tokens = self.caller_token
-        if self.party_tokens:
-            tokens += self.party_tokens
+                self.caller_route_params += flow_token(
+                    signer, CALLER_PARAM, call_id, contact, reach
+                )
+        tokens = self.caller_route_params
+        if self.extra_route_params:
+            tokens += self.extra_route_params
         if target.received and not target.path:
             tokens += flow_token(signer, CALLEE_PARAM, call_id, target.uri, target.received)
-        if target.our_name and self._replaces_contact(target):
+        if target.our_name and self._must_replace_contact(target):
             contact = contact_uri(self.message.header(CONTACT) or b"")
             tokens += encode_from_to_token(signer, call_id, [contact], CALLER_CONTACT_PARAM)
         return tokens
 
-    def _from_to_pairs(self) -> list[bytes]:
+    def _old_and_new_from_to(self) -> list[bytes]:
         """Return [original From, new From, original To, new To]; unchanged ones are empty."""
         found = [b"", b"", b"", b""]
         for offset, header in ((0, FROM), (2, TO)):
@@ -503,7 +529,7 @@ class Relay:
 
     def translate_from_to(self) -> None:
         """Rewrite an in-dialog request's From and To to the values that its receiver knows."""
-        if not contains_text(self.flow_tokens, NAMES_PARAM):
+        if not contains_text(self.flow_tokens, FROM_TO_PARAM):
             return
         message = self.message
         names = decode_from_to_token(self.worker.signer, message.call_id, self.flow_tokens)
@@ -526,22 +552,27 @@ class Relay:
         self.rewrite_dialog_header(FROM, ANONYMOUS_FROM + (b";" + params if params else b""))
 
     def _add_own_route(
-        self, insert: BytesBuilder, route: bytes, double: bytes, tokens: bytes, cookie: bytes
+        self,
+        header_buffer: BytesBuilder,
+        route_prefix: bytes,
+        r2_param: bytes,
+        tokens: bytes,
+        cookie: bytes,
     ) -> None:
         """Append one Record-Route entry with this dialog's ID, flow tokens and cookie."""
-        insert.add(route)
-        insert.add(double)
+        header_buffer.add(route_prefix)
+        header_buffer.add(r2_param)
         if self.did:
-            insert.add(b";did=")
-            insert.add(self.did)
-        insert.add(tokens)
-        insert.add(b";k=")
-        insert.add(cookie)
-        insert.add(b">")
+            header_buffer.add(b";did=")
+            header_buffer.add(self.did)
+        header_buffer.add(tokens)
+        header_buffer.add(b";k=")
+        header_buffer.add(cookie)
+        header_buffer.add(b">")
 
 
 def _add_route_header(
-    insert: BytesBuilder, routes: list[bytes], request_uri: bytes, is_strict: bool
+    header_buffer: BytesBuilder, routes: list[bytes], request_uri: bytes, is_strict: bool
 ) -> bytes:
     """Append a Route header with `routes` to the header lines being built. Return the Request-URI
     to send, which changes if the next hop is a strict router.
@@ -549,7 +580,7 @@ def _add_route_header(
     if is_strict:  # §16.6 step 6: a strict router expects its own URI as the Request-URI
         request_uri, routes = parse_name_addr(routes[0]).uri, [*routes[1:], b"<%b>" % request_uri]
     if routes:
-        insert.add(b"Route: " + b", ".join(routes) + b"\r\n")
+        header_buffer.add(b"Route: " + b", ".join(routes) + b"\r\n")
     return request_uri
 
 

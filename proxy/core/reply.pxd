@@ -25,8 +25,10 @@ cdef class ReplyRewriter:
     cdef readonly Relay relay
     cdef readonly ServerIdentity identity
     cdef readonly object on_reply
-    cdef readonly bytes contact
+    cdef readonly bytes contact_set_by_policy
     @cython.locals(reply=Reply, changes=HeaderChanges)
-    cpdef bytes rewrite_response(self, Message message, Target target, bytes lines, tuple edits)
+    cpdef bytes rewrite_response(
+        self, Message message, Target target, bytes added_lines, tuple edits
+    )
     @cython.locals(message=Message, originals=dict, to=bytes)
     cpdef _restore_headers(self, Reply reply)

@@ -85,16 +85,16 @@ class ReplyRewriter:
         self.relay = relay
         self.identity = identity
         self.on_reply = on_reply
-        self.contact = b""  # the Contact that the policy set in the last response
+        self.contact_set_by_policy = b""  # the Contact that the policy set in the last response
 
     def rewrite_response(
         self,
         message: Message,
         target: Target,
-        lines: bytes,
+        added_lines: bytes,
         edits: tuple[tuple[int, bytes | None], ...],
     ) -> bytes:
-        """Return the response to forward, with `lines` added; b"" if the policy dropped it.
+        """Return the response to forward, with `added_lines` added; b"" if the policy dropped it.
 
         `edits` are applied too, unless the policy changed the same header.
         """
@@ -104,12 +104,12 @@ class ReplyRewriter:
             reply = Reply(message, target)
             reply.changes.edits = edits
         changes = reply.changes
-        self.contact = contact_set_by_policy(changes, self.identity)
+        self.contact_set_by_policy = contact_set_by_policy(changes, self.identity)
         if reply.dropped:
             return b""
         self._restore_headers(reply)
         return build_forwarded_response(
-            reply.outgoing_message, changes.edits, changes.added_lines() + lines
+            reply.outgoing_message, changes.edits, changes.added_lines() + added_lines
         )
 
     def _restore_headers(self, reply: Reply) -> None:
@@ -119,7 +119,7 @@ class ReplyRewriter:
         removed if the sender does not support it.
         """
         message = reply.message
-        if self.relay.hides_path:
+        if self.relay.strips_path_from_response:
             reply.changes.remove(b"Path")
         originals = self.relay.original_headers
         if CALL_ID in originals:  # a bridged call

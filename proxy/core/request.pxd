@@ -10,7 +10,7 @@ from proxy.core.relay cimport Relay
 from proxy.core.reply cimport ReplyRewriter
 from proxy.core.fork cimport Fork
 from proxy.core.branch cimport Branch
-from proxy.core.route cimport is_masked_contact, remove_own_routes
+from proxy.core.route cimport is_topology_hiding_contact, remove_own_routes
 from proxy.core.runner cimport PolicyRunner
 from proxy.core.loop_detection cimport has_looped
 from proxy.core.context cimport WorkerContext
@@ -21,7 +21,7 @@ from proxy.sip.scanner cimport is_stateless_request
 from proxy.sip.uri cimport Uri
 from proxy.transaction.layer cimport Transaction, TransactionLayer
 
-cdef int MAX_TRYING_DELAYS
+cdef int MAX_100_TRYING_DEFERRALS
 cdef int LOOPS_DETECTED, PROXY_REQUIRE, REPLACES, MAX_RELAYED_HEADER_LINES, ROUTE, SIP_PORT
 cdef int SL_1XX_REPLIES, SL_SENT_REPLIES, TM_UAS_TRANSACTIONS, TOO_MANY_HOPS
 cdef int TRANSACTIONS_REFUSED, TRYING_TIMER
@@ -55,7 +55,7 @@ cdef class ServerRequest(PolicyRunner):
     cdef public object forwarded_by
     cdef public list visited_aors
     cdef Uri _uri
-    cdef dict _values
+    cdef dict _policy_values
     cdef object _parsed_sdp
     cdef init_request(self, WorkerContext worker, Message message, Address source, int listener)
     cpdef set_request_uri(self, bytes uri)
@@ -64,7 +64,7 @@ cdef class ServerRequest(PolicyRunner):
     cpdef bint undo_topology_hiding(self) except *
     cpdef bint passes_loop_checks(self) except *
     @cython.locals(message=Message)
-    cpdef bint _may_be_relayed(self) except *
+    cpdef bint _passes_forwarding_checks(self) except *
     @cython.locals(worker=WorkerContext, layer=TransactionLayer)
     cpdef bint ensure_transaction(self) except *
     @cython.locals(worker=WorkerContext, relay=Relay, calls=DialogObserver, fork=Fork)
@@ -81,7 +81,7 @@ cdef class ServerRequest(PolicyRunner):
     cpdef reject(self, int status, bytes headers=*)
     cdef _reject_no_capacity(self, int status)
     @cython.locals(status=int)
-    cdef bint _is_admitted(self, DialogObserver dialog_observer) except *
+    cdef bint _is_admitted_by_tracking(self, DialogObserver dialog_observer) except *
     @cython.locals(fork=Fork, dialog=Dialog)
     cpdef cancel(self, bytes reason, double now)
     @cython.locals(message=Message, feature=Feature, calls=DialogObserver)
@@ -90,11 +90,13 @@ cdef class ServerRequest(PolicyRunner):
     cdef bint prepare_to_suspend(self) except *
     cdef on_bad_message(self, object error)
     @cython.locals(calls=DialogObserver)
-    cpdef _fail(self, int status, str reason, bytes headers=*)
+    cpdef _reply_with_error(self, int status, str reason, bytes headers=*)
     cpdef on_policy_error(self, object error)
     cpdef dict log_context(self)
     @cython.locals(outcome=Outcome, fork=Fork, now=double, feature=Feature)
-    cdef Outcome forward(self, list targets, object timeout, object response_timeout, bint continue_on_6xx=*)
+    cdef Outcome forward(
+        self, list targets, object timeout, object response_timeout, bint continue_on_6xx=*
+    )
     @cython.locals(outcome=Outcome)
     cpdef Outcome start_outcome(self)
     @cython.locals(fork=Fork, relay=Relay, calls=DialogObserver, branch=Branch)

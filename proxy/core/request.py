@@ -24,7 +24,7 @@ from proxy.core.pending import Pending
 from proxy.core.reject_reasons import record_rejection
 from proxy.core.relay import Relay
 from proxy.core.reply import Reply, ReplyRewriter
-from proxy.core.route import is_masked_contact, remove_own_routes
+from proxy.core.route import is_topology_hiding_contact, remove_own_routes
 from proxy.core.runner import PolicyRunner
 from proxy.dialog.rejection_sources import INTERNAL_ERROR, OVERLOAD, REQUEST
 from proxy.errors import BadMessage, BadUri, PolicyAborted, RequestRejected
@@ -51,11 +51,12 @@ if TYPE_CHECKING:
     from proxy.core.user import User
     from proxy.sip.sdp import SessionDescription
 
-EARLY_TIMEOUT_MS = 1_000  # a peer's ring timeout may fire early, by rounding and clock skew
+# a peer's ring timeout may fire early, by rounding and clock skew
+RING_TIMEOUT_TOLERANCE_MS = 1_000
 EMPTY_BYTES = b""
 TRYING_TIMER = 0
 # postponements of 100 Trying: after three seconds peers may consider us down
-MAX_TRYING_DELAYS = 15
+MAX_100_TRYING_DEFERRALS = 15
 # leaves room for lines that the core and the policy add
 MAX_RELAYED_HEADER_LINES = bounds.MAX_HEADER_LINES - 16
 
@@ -116,7 +117,7 @@ class ServerRequest(PolicyRunner):
         self.visited_aors: list[bytes] | None = None  # AoRs already tried while following redirects
         # created on first use
         self._uri: Uri | None = None
-        self._values: dict[Any, Any] | None = None
+        self._policy_values: dict[Any, Any] | None = None
         self._parsed_sdp: SessionDescription | None = None
 
     # -- running the policy ---------------------------------------------------------------------
@@ -133,7 +134,7 @@ class ServerRequest(PolicyRunner):
             message.has(ROUTE)
             or self.in_dialog
             or message.has(REPLACES)
-            or is_masked_contact(message.request_uri)
+            or is_topology_hiding_contact(message.request_uri)
         ):
             self.preprocess_route()
             if self.in_dialog:
@@ -175,9 +176,9 @@ class ServerRequest(PolicyRunner):
         if isinstance(error, BadUri):
             self.worker.counters.add(ids.BAD_URIS_RCVD, 1)
         headers = error.headers if isinstance(error, RequestRejected) else b""
-        self._fail(error.status, error.reason, headers)
+        self._reply_with_error(error.status, error.reason, headers)
 
-    def _fail(self, status: int, reason: str, headers: bytes = b"") -> None:
+    def _reply_with_error(self, status: int, reason: str, headers: bytes = b"") -> None:
         """Send an error response because the policy has failed, and cancel any open branches."""
         if self.replay is not None:
             self.replay.continue_without_policy()
@@ -193,7 +194,7 @@ class ServerRequest(PolicyRunner):
     def on_policy_error(self, error: BaseException) -> None:
         """Log an exception in the policy and reply 500."""
         PolicyRunner.on_policy_error(self, error)
-        self._fail(500, "")
+        self._reply_with_error(500, "")
 
     def pause(self, seconds: float) -> Pending:
         """Return an awaitable that finishes after `seconds`.
@@ -249,11 +250,19 @@ class ServerRequest(PolicyRunner):
         self.message, hidden = found
         relay = self.relay_state
         # A transfer's INVITE already has its Via and dialog record.
-        previous_state = relay.top_via, relay.origin, relay.record_route, relay.did, relay.dialog
+        previous_state = (
+            relay.top_via,
+            relay.source_identity,
+            relay.record_route,
+            relay.did,
+            relay.dialog,
+        )
         if hidden is None:
             hidden = relay.topology_hiding
         relay.init_relay(self.worker, self.message, self.source, self.listener)
-        relay.top_via, relay.origin, relay.record_route, relay.did, relay.dialog = previous_state
+        relay.top_via, relay.source_identity, relay.record_route, relay.did, relay.dialog = (
+            previous_state
+        )
         relay.topology_hiding = hidden
         return True
 
@@ -261,7 +270,7 @@ class ServerRequest(PolicyRunner):
         """Return True if Max-Forwards and loop detection allow forwarding; sends no response."""
         return self.message.max_forwards != 0 and not has_looped(self.relay_state, self.source)
 
-    def _may_be_relayed(self) -> bool:
+    def _passes_forwarding_checks(self) -> bool:
         """Return True if the request passes the checks for forwarding (RFC 3261 §16.3).
 
         These cover Max-Forwards, loops, Proxy-Require and size. If one fails, the request is
@@ -316,7 +325,7 @@ class ServerRequest(PolicyRunner):
 
     def _hand_over_to_owner(self) -> bool:
         """Hand the request to the worker that owns its Call-ID; False if that is this worker."""
-        hand_over = self.worker.hand_over
+        hand_over = self.worker.hand_over_to_owner
         if hand_over is None:
             return False
         self.is_handed_over = hand_over(self.listener, self.source.sockaddr, self.message.data)
@@ -345,7 +354,7 @@ class ServerRequest(PolicyRunner):
         if (
             self.final_status
             or self.dropped
-            or not self._may_be_relayed()
+            or not self._passes_forwarding_checks()
             or not self.ensure_transaction()
         ):
             if self.is_handed_over:
@@ -362,9 +371,9 @@ class ServerRequest(PolicyRunner):
         fork.response_timeout = 0.0 if response_timeout is None else response_timeout
         fork.continues_after_6xx = continue_on_6xx
         if self.replay is not None:
-            self.replay.restore_relay(targets)
+            self.replay.restore_next_relay_call(targets)
             return outcome
-        fork.relay_number += 1
+        fork.relay_call_number += 1
         fork.deadline_ms = 0
         if timeout is None and self.worker.invite_timeout_s > 0 and self.relay_state.is_invite:
             timeout = self.worker.invite_timeout_s
@@ -376,7 +385,7 @@ class ServerRequest(PolicyRunner):
             fork.start_single_target(targets[0], now)
         elif targets:
             fork.start(targets, now)
-        elif not fork.open_branches:
+        elif not fork.open_branch_count:
             self.reject(480)
             outcome.end(480)
         return outcome
@@ -393,7 +402,11 @@ class ServerRequest(PolicyRunner):
         """Create the request's `Fork`; return False if dialog tracking rejects the request."""
         worker, relay = self.worker, self.relay_state
         calls = worker.features.dialogs
-        if calls is not None and not self.is_from_peer_node and not self._is_admitted(calls):
+        if (
+            calls is not None
+            and not self.is_from_peer_node
+            and not self._is_admitted_by_tracking(calls)
+        ):
             return False
         if self.own_route and relay.dialog is None:
             relay.fix_contact_after_nat_change()
@@ -414,7 +427,7 @@ class ServerRequest(PolicyRunner):
         """
         fork, relay, calls = self.fork, self.relay_state, self.worker.features.dialogs
         assert fork is not None
-        if not fork.open_branches:  # otherwise this relay joins the running one
+        if not fork.open_branch_count:  # otherwise this relay joins the running one
             self.earlier_branch_count = len(fork.branches)
             fork.cancel_reason = b""  # the Reason for cancelling the earlier branches
             for branch in fork.branches:
@@ -422,13 +435,13 @@ class ServerRequest(PolicyRunner):
                     suppress_challenge(branch)
         if calls is None or not relay.is_invite or self.is_from_peer_node or self.in_dialog:
             return True
-        if not self._is_admitted(calls):
+        if not self._is_admitted_by_tracking(calls):
             return False
         if relay.dialog is not None:
             fork.dialog_observer = calls
         return True
 
-    def _is_admitted(self, dialog_observer: DialogObserver) -> bool:
+    def _is_admitted_by_tracking(self, dialog_observer: DialogObserver) -> bool:
         """Ask dialog tracking whether the request may be forwarded.
 
         If not, send the error response and return False.
@@ -442,7 +455,7 @@ class ServerRequest(PolicyRunner):
         """Return the rewriter for this request's responses, or None if none is needed."""
         worker, relay = self.worker, self.relay_state
         if worker.on_reply is None:
-            changes = relay.original_headers or relay.hides_path
+            changes = relay.original_headers or relay.strips_path_from_response
             return ReplyRewriter(relay, worker.identity, None) if changes else None
         return ReplyRewriter(relay, worker.identity, self._call_on_reply)
 
@@ -463,7 +476,7 @@ class ServerRequest(PolicyRunner):
     def cancel(self, reason: bytes, now: float) -> None:
         """Handle a CANCEL for this INVITE (§9.2, §16.10); `reason` has Reason lines to pass on."""
         if self.replay is not None:
-            self.replay.cancel_later(reason)
+            self.replay.cancel_after_restore(reason)
             return
         self.cancelled = True
         dialog = self.relay_state.dialog
@@ -472,7 +485,7 @@ class ServerRequest(PolicyRunner):
         fork = self.fork
         if fork is not None:
             fork.cancel(reason, now)
-            if fork.open_branches == 0 and not fork.final_status and not self.final_status:
+            if fork.open_branch_count == 0 and not fork.final_status and not self.final_status:
                 self.reject(487)  # no branch is open, and the policy awaits something else
                 self._end_fork(fork, 487)
         elif not self.final_status:
@@ -501,7 +514,7 @@ class ServerRequest(PolicyRunner):
             self._end_fork(fork, 500)
             if self.server_transaction is not None:
                 self.worker.transaction_layer.abandon_transaction(self.server_transaction)
-        elif fork.open_branches == 0 and not fork.final_status:
+        elif fork.open_branch_count == 0 and not fork.final_status:
             self._forward_best_failure(fork)
 
     def _end_fork(self, fork: Fork, status: int) -> None:
@@ -569,7 +582,7 @@ class ServerRequest(PolicyRunner):
         self.coroutine = self.awaited = self.fork = self.replay = None
         outcome = self.outcome
         if outcome is not None:
-            outcome.context = outcome.waiter = None
+            outcome.fork = outcome.waiter = None
 
     # -- responses ------------------------------------------------------------------------------
 
@@ -582,7 +595,7 @@ class ServerRequest(PolicyRunner):
         server = self.server_transaction
         if server is None or server.datagram or self.final_status or self.dropped:
             return
-        if timer < MAX_TRYING_DELAYS and self._is_unrecoverable():
+        if timer < MAX_100_TRYING_DEFERRALS and self._is_unrecoverable():
             worker = self.worker
             if timer == TRYING_TIMER and worker.send_to_anycast_peers is not None:
                 worker.send_to_anycast_peers(self.message.data)
@@ -699,8 +712,8 @@ def _was_cancelled_elsewhere(fork: Fork) -> bool:
     return any(
         branch.status == 487
         and branch.client_transaction is not None
-        and not branch.is_abandoned
-        and not 0 < branch.deadline_ms <= fork.worker.wall_ms + EARLY_TIMEOUT_MS
+        and not branch.is_failover_stopped
+        and not 0 < branch.deadline_ms <= fork.worker.wall_ms + RING_TIMEOUT_TOLERANCE_MS
         for branch in fork.branches
     )
 

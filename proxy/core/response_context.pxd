@@ -1,5 +1,7 @@
 cimport cython
-from proxy.core.branch cimport Branch, BranchOwner, address_after_rebinding, responder_nat_address
+from proxy.core.branch cimport (
+    Branch, BranchOwner, address_after_nat_rebinding, responder_nat_address,
+)
 from proxy.core.hooks cimport DialogObserver, get_topology_filter
 from proxy.core.relay cimport Relay
 from proxy.core.signing.flow_token cimport callee_token_edits, contact_with_address
@@ -21,7 +23,9 @@ cdef class ResponseContext(BranchOwner):
     cdef public DialogObserver dialog_observer
     cdef public bint hides_topology
     @cython.locals(target=Target, real_address=bytes, contact=bytes, route=bytes)
-    cpdef record_callee_address(self, Message message, Branch branch, Transaction client)
+    cpdef record_callee_address(
+        self, Message message, Branch branch, Transaction client_transaction
+    )
     @cython.locals(datagram=bytes, sent=bint)
     cpdef _forward_response(self, int status, Message message, Branch branch, double now)
     @cython.locals(message=Message, datagram=bytes)
@@ -32,6 +36,6 @@ cdef class ResponseContext(BranchOwner):
     cpdef Branch best_failed_branch(self, int first_index=*)
     @cython.locals(chosen=Branch)
     cpdef int best_failure_status(self, int first_index=*) except -1
-    cpdef int _local_status(self, int status) except -1
+    cpdef int _upstream_status_for_failure(self, int status) except -1
     @cython.locals(relay=Relay)
     cpdef _send_local_failure(self, int status, double now)

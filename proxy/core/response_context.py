@@ -10,7 +10,7 @@ from proxy.core.branch import (
     FLOW_FAILED,
     Branch,
     BranchOwner,
-    address_after_rebinding,
+    address_after_nat_rebinding,
     best_response_index,
     merge_challenge_headers,
     responder_nat_address,
@@ -42,26 +42,30 @@ class ResponseContext(BranchOwner):
     hides_topology: bool
     discarded_branch_count: int
 
-    def record_callee_address(self, message: Message, branch: Branch, client: Transaction) -> None:
+    def record_callee_address(
+        self, message: Message, branch: Branch, client_transaction: Transaction
+    ) -> None:
         """Record the address that a callee's response really came from, for NAT traversal.
 
         The header edits that pass this address on to the caller are prepared too.
         """
         target = branch.target
-        real_address = responder_nat_address(message, target, client.address)
+        real_address = responder_nat_address(message, target, client_transaction.address)
         if not real_address and self.is_in_dialog and self.dialog_observer is None:
-            real_address = address_after_rebinding(message, target, client.address)
+            real_address = address_after_nat_rebinding(message, target, client_transaction.address)
         branch.responder_address = real_address
         if not real_address or (target.received and has_contact_uri(message, target.uri)):
             return  # its Contact is reachable, or the caller already has the address
         contact = remote_target(message)
         if not self.is_in_dialog:
-            route = self.worker.identity.record_route_prefix(client.listener, target.our_name)
-            branch.edits = callee_token_edits(
+            route = self.worker.identity.record_route_prefix(
+                client_transaction.listener, target.our_name
+            )
+            branch.response_header_edits = callee_token_edits(
                 self.worker.signer, route, message, contact, real_address
             )
         elif self.dialog_observer is None and contact:
-            branch.edits = (
+            branch.response_header_edits = (
                 (message.first_header_index(CONTACT), contact_with_address(contact, real_address)),
             )
 
@@ -69,11 +73,11 @@ class ResponseContext(BranchOwner):
         self, status: int, message: Message | None, branch: Branch, now: float
     ) -> None:
         """Forward a branch's response upstream without our Via (§16.7 steps 3 and 9)."""
-        datagram = branch.datagram
-        branch.datagram = b""
+        datagram = branch.forwarded_response
+        branch.forwarded_response = b""
         if self.response_rewriter is not None and message is not None:
             datagram = self.response_rewriter.rewrite_response(
-                message, branch.target, b"", branch.edits
+                message, branch.target, b"", branch.response_header_edits
             )
             if not datagram:
                 return
@@ -104,7 +108,7 @@ class ResponseContext(BranchOwner):
             or (message.status == 408 and not self.is_invite)
         ):
             # a downstream 503 must not be forwarded (§16.7 step 6)
-            self._send_local_failure(self._local_status(best_branch.status), now)
+            self._send_local_failure(self._upstream_status_for_failure(best_branch.status), now)
             return
         counted = self.branches[self.discarded_branch_count :]
         others = [one.response for one in counted if one.response is not None]
@@ -115,10 +119,12 @@ class ResponseContext(BranchOwner):
         self.final_status = message.status
         if self.response_rewriter is not None:
             datagram = self.response_rewriter.rewrite_response(
-                message, best_branch.target, challenges, best_branch.edits
+                message, best_branch.target, challenges, best_branch.response_header_edits
             )
         else:
-            datagram = build_forwarded_response(message, best_branch.edits, challenges)
+            datagram = build_forwarded_response(
+                message, best_branch.response_header_edits, challenges
+            )
         if self.hides_topology:
             datagram = get_topology_filter(self.worker).rewrite_response(message, datagram, None)
         self.server_transaction.send_response(message.status, datagram, now)
@@ -131,7 +137,7 @@ class ResponseContext(BranchOwner):
         """
         for branch in self.branches:
             branch.response = None
-            branch.datagram = branch.failure_response = EMPTY_BYTES
+            branch.forwarded_response = branch.failure_response = EMPTY_BYTES
 
     def best_failed_branch(self, first_index: int = 0) -> Branch:
         """Return the branch with the best failure response; prefer 487 if the caller cancelled.
@@ -158,10 +164,10 @@ class ResponseContext(BranchOwner):
         """
         chosen = self.best_failed_branch(first_index)
         if chosen.response is None or chosen.status == 503:
-            return self._local_status(chosen.status)
+            return self._upstream_status_for_failure(chosen.status)
         return chosen.status
 
-    def _local_status(self, status: int) -> int:
+    def _upstream_status_for_failure(self, status: int) -> int:
         """Map a locally generated failure status to the status that is sent upstream."""
         if self.cancelled:
             return 487

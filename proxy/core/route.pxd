@@ -7,7 +7,7 @@ from proxy.sip.headers cimport NameAddr
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri
 
-cdef int COOKIE_BYTES, ROUTE, SIP_PORT
+cdef int ROUTE_COOKIE_BYTES, ROUTE, SIP_PORT
 cdef bytes CALLER_CONTACT_PARAM
 
 @cython.locals(routes=list, identity=ServerIdentity, request_uri=Uri, uri=Uri, route=NameAddr,
@@ -18,9 +18,9 @@ cpdef bint remove_own_routes(Relay relay) except *
                did_end=Py_ssize_t, tokens=bytes)
 cdef bint consume_route_fast(Relay relay) except -1
 @cython.locals(p=Bytes, end=Py_ssize_t)
-cpdef bint is_masked_contact(bytes uri) except *
+cpdef bint is_topology_hiding_contact(bytes uri) except *
 cdef bint _is_own_record_route(ServerIdentity identity, Uri uri) except *
 @cython.locals(cookie=bytes, did=bytes)
-cdef bint _has_cookie(Relay relay, Uri uri) except *
+cdef bint _has_valid_route_cookie(Relay relay, Uri uri) except *
 @cython.locals(message=Message, signer=Signer, call_id=bytes)
 cdef bint _verify_route_cookie(Relay relay, bytes data, Py_ssize_t offset, bytes did) except -1

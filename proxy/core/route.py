@@ -16,7 +16,7 @@ from proxy.sip.uri import Uri, parse_uri
 if not cython.compiled:
     from proxy.sip.grammar import contains_text, find_byte, slice_bytes, slice_equals
 
-COOKIE_BYTES = 16
+ROUTE_COOKIE_BYTES = 16
 
 
 def remove_own_routes(relay: Relay) -> bool:
@@ -35,16 +35,16 @@ def remove_own_routes(relay: Relay) -> bool:
     request_uri = parse_uri(relay.request_uri)
     if routes and _is_own_record_route(identity, request_uri):
         # a strict router put our Record-Route into the Request-URI and the target last
-        cookie_seen = _has_cookie(relay, request_uri)
+        cookie_seen = _has_valid_route_cookie(relay, request_uri)
         relay.request_uri = routes.pop().uri
         relay.drop_last_route = True
-    for route in routes[relay.drop_routes :]:
+    for route in routes[relay.own_route_count :]:
         uri = parse_uri(route.uri)
         if uri.user or not identity.is_ours(uri):
             break
-        relay.drop_routes += 1
+        relay.own_route_count += 1
         if not cookie_seen:
-            cookie_seen = _has_cookie(relay, uri)
+            cookie_seen = _has_valid_route_cookie(relay, uri)
             did = did or uri.param(b"did")
         if cookie_seen:
             # the second of our two Record-Routes names the outgoing listener (RFC 5658)
@@ -60,7 +60,7 @@ def remove_own_routes(relay: Relay) -> bool:
             relay.outgoing_listener = identity.listener_of_route(uri, relay.listener)
     if cookie_seen and contains_text(relay.flow_tokens, CALLER_CONTACT_PARAM):
         relay.restore_caller_contact()
-    return cookie_seen or (relay.drop_routes > 0 and _matches_tracked_dialog(relay, did or b""))
+    return cookie_seen or (relay.own_route_count > 0 and _matches_tracked_dialog(relay, did or b""))
 
 
 def consume_route_fast(relay: Relay) -> bool:
@@ -98,7 +98,7 @@ def consume_route_fast(relay: Relay) -> bool:
     return True
 
 
-def is_masked_contact(uri: bytes) -> bool:
+def is_topology_hiding_contact(uri: bytes) -> bool:
     """Return True if a Request-URI looks like a Contact masked by topology hiding."""
     p = uri
     end = len(uri) - 1
@@ -115,10 +115,10 @@ def _is_own_record_route(identity: ServerIdentity, uri: Uri) -> bool:
     )
 
 
-def _has_cookie(relay: Relay, uri: Uri) -> bool:
+def _has_valid_route_cookie(relay: Relay, uri: Uri) -> bool:
     """Return True if this server's Route URI has a valid signature for the request's dialog."""
     cookie = uri.param(b"k")
-    if cookie is None or len(cookie) != COOKIE_BYTES:
+    if cookie is None or len(cookie) != ROUTE_COOKIE_BYTES:
         return False
     did = uri.param(b"did") or b""
     if not _verify_route_cookie(relay, cookie, 0, did):

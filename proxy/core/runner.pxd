@@ -18,7 +18,7 @@ cdef inline object _advance(object coroutine, object ended):
     Py_XDECREF(given)
     return result
 
-cdef int POLICY_ERRORS, MAX_POLICY_STEPS
+cdef int POLICY_ERRORS, MAX_POLICY_OPERATIONS
 
 @cython.final
 cdef class Sleep(Pending):

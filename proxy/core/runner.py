@@ -17,7 +17,7 @@ from proxy.core.pending import Pending
 from proxy.core.policy_errors import policy_error_location, should_log_occurrence
 from proxy.core.policy_usage import UNAWAITED_CALLS, MissingAwaitError
 from proxy.errors import BadMessage, PolicyAborted, RequestRejected
-from proxy.limits.bounds import MAX_POLICY_STEPS
+from proxy.limits.bounds import MAX_POLICY_OPERATIONS
 from proxy.limits.counters import POLICY_ERRORS
 
 Text = str | bytes  # policies may pass names and values as either
@@ -143,9 +143,9 @@ class PolicyRunner(ForkOwner):
         Raise RuntimeError if one policy invocation exceeds the limit on such operations.
         """
         self.operation_count += 1
-        if self.operation_count > MAX_POLICY_STEPS:
+        if self.operation_count > MAX_POLICY_OPERATIONS:
             raise RuntimeError(
-                f"the policy reached the limit of {MAX_POLICY_STEPS} relays, lookups and waits"
+                f"the policy reached the limit of {MAX_POLICY_OPERATIONS} relays, lookups and waits"
             )
 
     def pause(self, seconds: float) -> Pending:

@@ -17,7 +17,7 @@ from proxy.sip.patching cimport build_forwarded_response
 from proxy.sip.uri cimport parse_uri
 
 cdef int CONTACT, DROP_REPLIES, DROP_REQUESTS, FWD_REPLIES, FWD_REQUESTS, MAX_BREADTH
-cdef int OWN_TAG_BYTES, RECORD_ROUTE, ROUTE, SL_RECEIVED_ACKS, STATELESS_REQUESTS
+cdef int LOCAL_TO_TAG_BYTES, RECORD_ROUTE, ROUTE, SL_RECEIVED_ACKS, STATELESS_REQUESTS
 cdef int STATELESS_RESPONSES, VIA
 
 @cython.locals(calls=DialogObserver, top=Via, below=Via, address=Address, out_listener=int,
@@ -50,7 +50,7 @@ cpdef list _stateless_targets(ProxyRequest request)
 @cython.locals(worker=WorkerContext, host=bytes, phones=list, phone=Target, where=bytes)
 cpdef bint _is_from_registered_host(ProxyRequest request) except *
 @cython.locals(address=Address)
-cpdef _send_to_target(ProxyRequest request, Target target, int breadth, int challenges)
+cpdef _send_to_target(ProxyRequest request, Target target, int max_breadth, int challenge_count)
 @cython.locals(worker=WorkerContext, relay=Relay, listener=int, branch=bytes)
-cpdef _send_to_address(ProxyRequest request, Target target, Address address, int breadth,
-                       int challenges)
+cpdef _send_to_address(ProxyRequest request, Target target, Address address, int max_breadth,
+                       int challenge_count)

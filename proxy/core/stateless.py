@@ -12,7 +12,7 @@ from functools import partial
 
 import cython
 
-from proxy.constants import OWN_TAG_BYTES
+from proxy.constants import LOCAL_TO_TAG_BYTES
 from proxy.core.context import WorkerContext
 from proxy.core.cseq import MAX_CSEQ_SHIFT, increase_cseq, response_with_cseq
 from proxy.core.hooks import DialogObserver, get_topology_filter
@@ -53,7 +53,7 @@ if not cython.compiled:
     from proxy.core.route import consume_route_fast
 
 
-def _is_delayed(
+def _is_delayed_by_feature(
     worker: WorkerContext,
     message: Message,
     resume: Callable[[Message], None],
@@ -95,8 +95,8 @@ def handle_unmatched_response(
             message = calls.restore_response(message)
             # With topology hiding, the ACK for a 2xx could not be routed without the record.
             is_usable = message.cseq_method == "INVITE" and (message.status >= 300 or not is_hidden)
-            if (is_usable or message.cseq_method == "CANCEL") and calls.may_miss_calls():
-                message = _with_signed_cseq(worker, message, below.branch, origin)
+            if (is_usable or message.cseq_method == "CANCEL") and calls.may_lack_peer_calls():
+                message = _restore_signed_cseq(worker, message, below.branch, origin)
         if address is not None and worker.signer.verify_via_branch(
             message.branch, below.branch, origin, message
         ):
@@ -107,7 +107,7 @@ def handle_unmatched_response(
                 resume = partial(
                     _forward_stateless_response, worker, address, out_listener, source, listener
                 )
-                if not _is_delayed(worker, message, resume, address):
+                if not _is_delayed_by_feature(worker, message, resume, address):
                     resume(message)
                 return
     elif len(vias) == 1 and calls is not None and calls.on_unmatched_response(message):
@@ -115,7 +115,7 @@ def handle_unmatched_response(
     worker.counters.add(DROP_REPLIES, 1)
 
 
-def _with_signed_cseq(
+def _restore_signed_cseq(
     worker: WorkerContext, response: Message, next_branch: bytes, origin: bytes
 ) -> Message:
     """Return a response with the caller's original CSeq, found by testing the Via branch signature.
@@ -143,7 +143,11 @@ def _forward_stateless_response(
     if calls is not None:
         calls.on_stateless_response(message, source, listener)
         get_topology_filter(worker).on_stateless_response(message)
-        if 200 <= message.status < 300 and calls.may_miss_calls() and is_trusted(worker, source):
+        if (
+            200 <= message.status < 300
+            and calls.may_lack_peer_calls()
+            and is_trusted(worker, source)
+        ):
             message = _with_callee_contact_token(worker, message, source, listener)
     edits = _responder_nat_edits(worker, message, source, listener) + identity_removal_edits(
         worker, message, address
@@ -228,7 +232,7 @@ def forward_ack_fast(worker: WorkerContext, ack: Message, source: Address, liste
     if ack.body_end > ack.body_start and worker.features.delay_stateless:
         return False
     # may be for a locally generated response
-    if not ack.to_tag or len(ack.to_tag) == OWN_TAG_BYTES:
+    if not ack.to_tag or len(ack.to_tag) == LOCAL_TO_TAG_BYTES:
         return False
     hidden = None
     if not ack.has(ROUTE):
@@ -276,11 +280,11 @@ def handle_unmatched_ack(request: ProxyRequest, rewrites_caller: bool) -> None:
     worker = request.worker
     request.undo_topology_hiding()
     tag = request.message.to_tag
-    if len(tag) == OWN_TAG_BYTES and tag == worker.signer.local_to_tag(request.message):
+    if len(tag) == LOCAL_TO_TAG_BYTES and tag == worker.signer.local_to_tag(request.message):
         worker.counters.add(SL_RECEIVED_ACKS, 1)  # for our own stateless rejection
         return
     resume = partial(_forward_rewritten_ack, request, rewrites_caller)
-    if not _is_delayed(worker, request.message, resume, None):
+    if not _is_delayed_by_feature(worker, request.message, resume, None):
         _forward_ack(request, rewrites_caller)
 
 
@@ -312,9 +316,9 @@ def forward_stateless_request(request: ProxyRequest, rewrites_caller: bool) -> b
         if not request.own_route and len(request.relay_state.get_remaining_routes()) > 0:
             pop_cached_local_routes(request)
     if not request.own_route:
-        request.relay_state.topology_hiding = get_topology_filter(request.worker).state_of_invite(
-            request.message
-        )
+        request.relay_state.topology_hiding = get_topology_filter(
+            request.worker
+        ).hiding_state_of_invite(request.message)
     if (
         calls is not None
         and len(request.message.to_tag) > 0
@@ -332,13 +336,13 @@ def forward_stateless_request(request: ProxyRequest, rewrites_caller: bool) -> b
             _send_to_target(request, target, breadth, 0)
     else:
         request.worker.counters.add(DROP_REQUESTS, 1)
-    if request.method != "CANCEL" or calls is None or not calls.may_miss_calls():
+    if request.method != "CANCEL" or calls is None or not calls.may_lack_peer_calls():
         return is_forwarded
     _cancel_guessed_branches(request, calls)
     return True  # without a 481, the caller retransmits until the call's record may be here
 
 
-def _cancel_guessed_branches(cancel: ProxyRequest, calls: DialogObserver) -> None:
+def _cancel_guessed_branches(cancel: ProxyRequest, dialog_observer: DialogObserver) -> None:
     """Send a CANCEL to each target to which an unreachable node may have forwarded its INVITE.
 
     This is done only for a CANCEL from a registered phone or a trusted host.
@@ -346,7 +350,7 @@ def _cancel_guessed_branches(cancel: ProxyRequest, calls: DialogObserver) -> Non
     if cancel.in_dialog or not cancel.is_for_us or not cancel.passes_loop_checks():
         return
     if is_trusted(cancel.worker, cancel.source) or _is_from_registered_host(cancel):
-        for target, challenges in calls.guess_cancelled_branches(cancel.relay_state):
+        for target, challenges in dialog_observer.guess_cancel_targets(cancel.relay_state):
             _send_to_target(cancel, target, 1, challenges)
 
 
@@ -380,24 +384,26 @@ def _is_from_registered_host(request: ProxyRequest) -> bool:
     return False
 
 
-def _send_to_target(request: ProxyRequest, target: Target, breadth: int, challenges: int) -> None:
+def _send_to_target(
+    request: ProxyRequest, target: Target, max_breadth: int, challenge_count: int
+) -> None:
     """Forward an ACK or CANCEL to one target, resolving a host name first.
 
-    `challenges` is how often the INVITE was sent again with credentials and a higher CSeq.
+    `challenge_count` is how often the INVITE was sent again with credentials and a higher CSeq.
     """
     try:
         address = request.relay_state.resolve_target(
-            target, PendingStatelessSend(request, target, breadth, challenges)
+            target, PendingStatelessSend(request, target, max_breadth, challenge_count)
         )
     except LocateError:
         request.worker.counters.add(DROP_REQUESTS, 1)
         return
     if address is not None:
-        _send_to_address(request, target, address, breadth, challenges)
+        _send_to_address(request, target, address, max_breadth, challenge_count)
 
 
 def _send_to_address(
-    request: ProxyRequest, target: Target, address: Address, breadth: int, challenges: int
+    request: ProxyRequest, target: Target, address: Address, max_breadth: int, challenge_count: int
 ) -> None:
     """Send an ACK or CANCEL statelessly to a resolved address (RFC 3261 §16.11).
 
@@ -410,13 +416,13 @@ def _send_to_address(
         worker.counters.add(DROP_REQUESTS, 1)
         return
     relay.top_via_with_received()
-    branch = relay.make_via_branch(target, MAX_RESOLVED_TARGETS * challenges)
-    if challenges:
-        increase_cseq(relay, challenges)
+    branch = relay.make_via_branch(target, MAX_RESOLVED_TARGETS * challenge_count)
+    if challenge_count:
+        increase_cseq(relay, challenge_count)
     worker.transaction_layer.send_stateless(
-        relay.build_branch_request(target, branch, listener, breadth), address, listener
+        relay.build_branch_request(target, branch, listener, max_breadth), address, listener
     )
-    if challenges:
+    if challenge_count:
         increase_cseq(relay, 0)
     worker.counters.add(STATELESS_REQUESTS, 1)
     worker.counters.add(FWD_REQUESTS, 1)
@@ -426,16 +432,20 @@ class PendingStatelessSend:
     """An ACK or CANCEL that is waiting for the DNS lookup of its target."""
 
     def __init__(
-        self, request: ProxyRequest, target: Target, breadth: int, challenges: int
+        self, request: ProxyRequest, target: Target, max_breadth: int, challenge_count: int
     ) -> None:
         self.request = request
         self.target = target
-        self.breadth = breadth
-        self.challenges = challenges
+        self.max_breadth = max_breadth
+        self.challenge_count = challenge_count
 
     def on_resolved(self, dns_result: NextHopResult) -> None:
         """Send the request to the first resolved address, if any."""
         if dns_result.targets:
             _send_to_address(
-                self.request, self.target, dns_result.targets[0], self.breadth, self.challenges
+                self.request,
+                self.target,
+                dns_result.targets[0],
+                self.max_breadth,
+                self.challenge_count,
             )

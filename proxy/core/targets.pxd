@@ -19,7 +19,8 @@ from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri, aor_key, parse_uri, uri_with
 
 cdef int PROVENANCE_IN_DIALOG
-cdef int CONTACT, FROM_URI, LEG_CONTACT, LEG_REAL_ADDRESS, REAL_ADDRESS, REPLACES, SIP_PORT, TO_URI
+cdef int CALLER_CONTACT_INDEX, FROM_URI_INDEX, LEG_CONTACT_INDEX, LEG_REAL_ADDRESS_INDEX
+cdef int CALLER_REAL_ADDRESS_INDEX, REPLACES, SIP_PORT, TO_URI_INDEX
 
 @cython.locals(target=Target, found=Target, dialog=Dialog, feature=Feature)
 cpdef Target target_for_request_uri(Relay relay)
@@ -29,8 +30,8 @@ cpdef Target _out_of_dialog_target(WorkerContext worker, Message request, bytes 
 @cython.locals(dialog=Dialog, leg=Py_ssize_t, contact=bytes, reached=bytes, target=Target)
 cdef Target _target_from_replaces(WorkerContext worker, bytes replaces, bytes request_uri)
 @cython.locals(phone=Target, target=Target, feature=Feature)
-cpdef list reachable_targets(WorkerContext worker, object request, bytes called, list phones)
+cpdef list reachable_targets(WorkerContext worker, object request, bytes called_uri, list phones)
 @cython.locals(feature=Feature, status=int)
 cpdef int check_destination_allowed(
-    Relay relay, Target target, Address address, bint by_dns
+    Relay relay, Target target, Address address, bint is_from_dns
 ) except -1

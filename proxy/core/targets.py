@@ -21,12 +21,12 @@ from proxy.core.next_hop.flows import (
 from proxy.core.relay import Relay
 from proxy.dialog.bridge import has_bridge_state
 from proxy.dialog.layout import (
-    CONTACT,
-    FROM_URI,
-    LEG_CONTACT,
-    LEG_REAL_ADDRESS,
-    REAL_ADDRESS,
-    TO_URI,
+    CALLER_CONTACT_INDEX,
+    CALLER_REAL_ADDRESS_INDEX,
+    FROM_URI_INDEX,
+    LEG_CONTACT_INDEX,
+    LEG_REAL_ADDRESS_INDEX,
+    TO_URI_INDEX,
 )
 from proxy.dialog.nat import is_private_address
 from proxy.dialog.record import dialog_key, find_leg_offset, read_dialog_string, read_leg_string
@@ -60,7 +60,7 @@ def target_for_request_uri(relay: Relay) -> Target:
     target = target_for(relay.request_uri)
     if relay.message.to_tag:
         target.provenance = PROVENANCE_IN_DIALOG
-    if relay.worker.identity.names and relay.message.to_tag:
+    if relay.worker.identity.advertised_names and relay.message.to_tag:
         target.our_name = _local_name_from_route(relay)
     if relay.get_remaining_routes():
         return target
@@ -72,10 +72,10 @@ def target_for_request_uri(relay: Relay) -> Target:
     ):
         if dialog.from_caller:
             target.received = read_leg_string(
-                dialog.encoded_record, dialog.callee_leg_offset, LEG_REAL_ADDRESS
+                dialog.encoded_record, dialog.callee_leg_offset, LEG_REAL_ADDRESS_INDEX
             )
         else:
-            target.received = read_dialog_string(dialog.encoded_record, REAL_ADDRESS)
+            target.received = read_dialog_string(dialog.encoded_record, CALLER_REAL_ADDRESS_INDEX)
     if not target.received and relay.flow_tokens:
         target.received = relay.other_party_address(target.uri)
     retarget_if_flow_closed(relay, target)
@@ -85,10 +85,10 @@ def target_for_request_uri(relay: Relay) -> Target:
 def retarget_if_flow_closed(relay: Relay, target: Target) -> None:
     """If the target's connection has closed, switch to the phone's current connection."""
     if not is_reachable(relay.worker, target):
-        switch_to_current_flow(relay.worker, _addressed_aor(relay), target)
+        switch_to_current_flow(relay.worker, _recipient_aor(relay), target)
 
 
-def _addressed_aor(relay: Relay) -> bytes:
+def _recipient_aor(relay: Relay) -> bytes:
     """Return the address of record of the party to which a request is going.
 
     This is normally the To URI. After a transfer To still names the former party, so the dialog
@@ -97,16 +97,18 @@ def _addressed_aor(relay: Relay) -> bytes:
     dialog = relay.dialog
     if dialog is None or not relay.message.to_tag or not has_bridge_state(dialog.encoded_record):
         return relay.message.to_addr.uri
-    return read_dialog_string(dialog.encoded_record, TO_URI if dialog.from_caller else FROM_URI)
+    return read_dialog_string(
+        dialog.encoded_record, TO_URI_INDEX if dialog.from_caller else FROM_URI_INDEX
+    )
 
 
 def _local_name_from_route(relay: Relay) -> bytes:
     """Return the host name by which a request's recipient knows this server, read from our
     Route.
     """
-    routes = relay.message.values(ROUTE)[: relay.drop_routes]
+    routes = relay.message.values(ROUTE)[: relay.own_route_count]
     uri = parse_uri(parse_name_addr(routes[-1]).uri) if routes else None
-    names: dict[tuple[bytes, int], bytes] = relay.worker.identity.names
+    names: dict[tuple[bytes, int], bytes] = relay.worker.identity.advertised_names
     return b"" if uri is None else names.get((uri.host, uri.port), b"")
 
 
@@ -129,7 +131,7 @@ def _out_of_dialog_target(worker: WorkerContext, request: Message, request_uri: 
     return target_for(request_uri)
 
 
-def target_from_source(contact: bytes, real_address: bytes, socket: bytes) -> Target:
+def target_at_real_address(contact: bytes, real_address: bytes, socket: bytes) -> Target:
     """Return a target for a phone at its known real address, without a location lookup.
 
     `contact` is the phone's Contact URI, `real_address` its real address, and `socket` the listener
@@ -162,15 +164,15 @@ def _target_from_replaces(
         if leg < 0:
             continue
         if callee_tag == own:
-            contact = read_leg_string(dialog.encoded_record, leg, LEG_CONTACT)
-            reached = read_leg_string(dialog.encoded_record, leg, LEG_REAL_ADDRESS)
-            aor = read_dialog_string(dialog.encoded_record, TO_URI)
+            contact = read_leg_string(dialog.encoded_record, leg, LEG_CONTACT_INDEX)
+            reached = read_leg_string(dialog.encoded_record, leg, LEG_REAL_ADDRESS_INDEX)
+            aor = read_dialog_string(dialog.encoded_record, TO_URI_INDEX)
         else:
             contact, reached = (
-                read_dialog_string(dialog.encoded_record, CONTACT),
-                read_dialog_string(dialog.encoded_record, REAL_ADDRESS),
+                read_dialog_string(dialog.encoded_record, CALLER_CONTACT_INDEX),
+                read_dialog_string(dialog.encoded_record, CALLER_REAL_ADDRESS_INDEX),
             )
-            aor = read_dialog_string(dialog.encoded_record, FROM_URI)
+            aor = read_dialog_string(dialog.encoded_record, FROM_URI_INDEX)
         if is_same_user_and_host(contact, request_uri):
             target = target_for(request_uri)
             target.methods = ALL_METHODS  # it is a phone
@@ -180,17 +182,17 @@ def _target_from_replaces(
 
 
 def reachable_targets(
-    worker: WorkerContext, request: Any, called: bytes, phones: list[Target]
+    worker: WorkerContext, request: Any, called_uri: bytes, phones: list[Target]
 ) -> list[Target]:
     """Return the targets through which the registered contacts `phones` can be reached.
 
     A contact that only another node can reach is routed via that node. For a sips: URI, only
     contacts with TLS are used.
     """
-    if is_sips(called):
+    if is_sips(called_uri):
         phones = [phone for phone in phones if is_secure_target(phone)]
     for feature in worker.features.select_contacts:
-        phones = feature.select_contacts(request, called, phones)
+        phones = feature.select_contacts(request, called_uri, phones)
     for feature in worker.features.triggers_push:
         if feature.triggers_push(request.method):
             return [
@@ -204,10 +206,12 @@ def is_secure_target(phone: Target) -> bool:
     return has_tls_transport(phone.received) or (is_sips(phone.uri) and not phone.received)
 
 
-def check_destination_allowed(relay: Relay, target: Target, address: Address, by_dns: bool) -> int:
+def check_destination_allowed(
+    relay: Relay, target: Target, address: Address, is_from_dns: bool
+) -> int:
     """Return 0 if all features allow a request to go to an address, else a failure status."""
     for feature in relay.worker.features.check_destination:
-        status = feature.check_destination(relay, target, address, by_dns)
+        status = feature.check_destination(relay, target, address, is_from_dns)
         if status:
             return status
     return 0

@@ -35,7 +35,7 @@ class CallEnd(NamedTuple):
     is_caller: bool
 
     @property
-    def opposite(self) -> CallEnd:
+    def other_party_end(self) -> CallEnd:
         """The other party's end of the same dialog."""
         return self._replace(is_caller=not self.is_caller)
 
@@ -219,23 +219,24 @@ class TransferState(StoredFields):
         """True if neither the transferor nor the transferee has hung up."""
         return not self.transferor_left and not self.bye_pending
 
-    def is_caller_replaced(self, key: bytes) -> bool:
-        """Return True if this transfer has replaced the caller of the consultation call `key`.
+    def is_caller_replaced(self, consultation_call_key: bytes) -> bool:
+        """Return True if this transfer has replaced the caller of the consultation call
+        `consultation_call_key`.
 
         The consultation call is the one to the transfer target. Once the transfer is bridged, the
         replaced caller only has to leave that call.
         """
         return (
             self.step == STEP_BRIDGED
-            and self.target_call_key == key
+            and self.target_call_key == consultation_call_key
             and bool(self.transferor_is_caller)
         )
 
-    def transferor_end(self, key: bytes) -> CallEnd:
-        """Return a reference to the transferor's end of the call `key`, in which it sent the
+    def transferor_end(self, dialog_key: bytes) -> CallEnd:
+        """Return a reference to the transferor's end of the call `dialog_key`, in which it sent the
         REFER.
         """
-        return CallEnd(key, b"", self.callee_tag, bool(self.transferor_is_caller))
+        return CallEnd(dialog_key, b"", self.callee_tag, bool(self.transferor_is_caller))
 
 
 @dataclass(slots=True)
@@ -318,7 +319,7 @@ def is_leg_answered_by_server(record: DialogRecord, leg: Leg) -> bool:
     )
 
 
-def is_caller_end_vacant(record: DialogRecord) -> bool | None:
+def is_departed_party_caller(record: DialogRecord) -> bool | None:
     """Return which party has left the call or has been transferred away.
 
     The result is True for the caller, False for the callee, and None if both are still present.
@@ -332,7 +333,7 @@ def is_party_present(record: DialogRecord, to_caller: bool) -> bool:
     """Return True if a party has neither hung up nor been transferred away. `to_caller` selects the
     caller if True, and the callee if False.
     """
-    return is_caller_end_vacant(record) is not to_caller
+    return is_departed_party_caller(record) is not to_caller
 
 
 def store_transfer_state(record: DialogRecord, transfer: TransferState | None) -> None:
@@ -341,22 +342,22 @@ def store_transfer_state(record: DialogRecord, transfer: TransferState | None) -
     update_bridge_flag(record)
 
 
-def vacate_end(
+def record_party_left(
     record: DialogRecord,
-    end: CallEnd,
+    departed_end: CallEnd,
     partner: CallEnd | None = None,
     partner_unique_did: bytes = b"",
     transfer_call_key: bytes = b"",
 ) -> None:
     """Record that one party has left a call, and optionally bridge the call to another.
 
-    `end` is the departed party's end of the call. `partner`, if given, is the end of the other call
-    whose party has left too. `partner_unique_did` is the CDR ID of that call, or of the call that
-    was bridged last.
+    `departed_end` is the departed party's end of the call. `partner`, if given, is the end of the
+    other call whose party has left too. `partner_unique_did` is the CDR ID of that call, or of the
+    call that was bridged last.
     """
     bridge = Bridge(
-        end.tag,
-        int(end.is_caller),
+        departed_end.tag,
+        int(departed_end.is_caller),
         partner_unique_did=partner_unique_did,
         transfer_call_key=transfer_call_key,
     )
@@ -420,17 +421,17 @@ def last_sent_cseq(leg: Leg, to_caller: bool) -> int:
     return generated + max(last - since, 0) if generated else last
 
 
-def rebase_cseq(leg: Leg, to_caller: bool, last_sent: int, peer_cseq: int) -> None:
+def rebase_cseq(leg: Leg, to_caller: bool, last_sent_cseq: int, peer_cseq: int) -> None:
     """Adjust the CSeq offset of requests to one party, after a transfer has replaced its peer.
 
     The new peer's requests must continue the CSeq sequence that the party knows. `peer_cseq` is the
-    new peer's last CSeq, and `last_sent` the highest CSeq that the party has received. Numbers may
-    be skipped but are never lowered, because the record stores the offset unsigned.
+    new peer's last CSeq, and `last_sent_cseq` the highest CSeq that the party has received. Numbers
+    may be skipped but are never lowered, because the record stores the offset unsigned.
     """
-    last_sent = max(last_sent, peer_cseq)
+    last_sent_cseq = max(last_sent_cseq, peer_cseq)
     if to_caller:
         leg.cseq = leg.caller_offset_base_cseq = peer_cseq
-        leg.caller_generated_cseq, leg.caller_previous_cseq_offset = last_sent, 0
+        leg.caller_generated_cseq, leg.caller_previous_cseq_offset = last_sent_cseq, 0
     else:
         leg.caller_cseq = leg.offset_base_cseq = peer_cseq
-        leg.generated_cseq, leg.previous_cseq_offset = last_sent, 0
+        leg.generated_cseq, leg.previous_cseq_offset = last_sent_cseq, 0

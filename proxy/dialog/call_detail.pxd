@@ -1,6 +1,6 @@
 cimport cython
 
-from proxy.dialog.ended_call cimport read_caller_account, steady_time
+from proxy.dialog.ended_call cimport read_caller_account, read_time_without_clock_step
 from proxy.dialog.fields cimport read_extension
 from proxy.dialog.record cimport read_dialog_string, read_leg_string
 from proxy.shm.named_values cimport decode_pairs, find_pair_value
@@ -8,14 +8,18 @@ from proxy.shm.packed cimport get_u16, get_u32, get_u64
 from proxy.sip.bytes_builder cimport BytesBuilder
 from proxy.sip.grammar cimport find_byte
 
-cdef int ANSWERED_MS_OFFSET, CREATED_MS_OFFSET, DID_OFFSET, END_CODE_OFFSET, END_REASON_OFFSET, ENDED_MS_OFFSET, EPOCH_OFFSET, FLAGS_OFFSET
-cdef int LEG_COUNT_OFFSET, NODE_OFFSET, FROM_URI, HEADER_BYTES, PROFILES, SOURCE, TO_URI, VARIABLES
-cdef int LEG_ANSWERED, LEG_BYTES, LEG_DESTINATION, LEG_ENDED, LEG_TAG
-cdef int BRACKET, COLON, SEMICOLON
-cdef unsigned int ANSWER_INFERRED, END_INFERRED, FAILED, SUCCESS
-cdef bytes ANSWER_STEP_FIELD, END_STEP_FIELD, START_STEP_FIELD, HEX_DIGITS, EMPTY_BYTES
+cdef int ANSWERED_MS_OFFSET, CREATED_MS_OFFSET, DID_OFFSET, END_CODE_OFFSET, END_REASON_OFFSET
+cdef int ENDED_MS_OFFSET, EPOCH_OFFSET, FLAGS_OFFSET
+cdef int LEG_COUNT_OFFSET, NODE_OFFSET, FROM_URI_INDEX, HEADER_BYTES, PROFILES_INDEX
+cdef int SOURCE_ADDRESS_INDEX, TO_URI_INDEX, VARIABLES_INDEX
+cdef int LEG_ANSWERED_MS_OFFSET, LEG_BYTES, LEG_DESTINATION_INDEX, LEG_ENDED_MS_OFFSET
+cdef int LEG_TAG_INDEX
+cdef int OPENING_BRACKET, COLON, SEMICOLON
+cdef unsigned int ANSWER_INFERRED, END_INFERRED, END_REASON_FAILED, STATUS_OK
+cdef bytes ANSWER_CLOCK_STEP_FIELD, END_CLOCK_STEP_FIELD, START_CLOCK_STEP_FIELD, HEX_DIGITS
+cdef bytes EMPTY_BYTES
 cdef bytes IS_PLAIN_JSON_BYTE
-cdef tuple ENDING_PARTIES, REASON_TEXTS, REMOTE_SOURCES
+cdef tuple ENDING_PARTY_BY_REASON_ID, ENCODED_END_REASON_TEXTS, REMOTE_SOURCES
 cdef BytesBuilder _cdr_buffer
 
 @cython.locals(line=BytesBuilder, leg=Py_ssize_t)
@@ -23,31 +27,33 @@ cpdef bytes format_cdr(bytes key, bytes payload, tuple variables)
 @cython.locals(p="const unsigned char *", k="const unsigned char *", line=BytesBuilder,
                tag_at=Py_ssize_t, tag_end=Py_ssize_t, account=bytes, forwarder=bytes, source=bytes,
                bridge=bytes, destination=bytes)
-cdef int _add_parties(bytes key, bytes payload, Py_ssize_t leg) except -1
+cdef int _add_party_fields(bytes key, bytes payload, Py_ssize_t leg_offset) except -1
 @cython.locals(p="const unsigned char *", answered="unsigned long long", start="long long",
                answer="long long", end="long long")
-cdef int _add_times(bytes payload) except -1
-@cython.locals(p="const unsigned char *", is_answered=bint, reason="unsigned int", rejected_by=bytes,
-               is_local=bint)
-cdef int _add_outcome(bytes payload) except -1
+cdef int _add_time_fields(bytes payload) except -1
+@cython.locals(
+    p="const unsigned char *", is_answered=bint, reason="unsigned int", rejected_by=bytes,
+    is_local=bint,
+)
+cdef int _add_outcome_fields(bytes payload) except -1
 @cython.locals(line=BytesBuilder, separator=bytes, name=bytes, value=bytes, found=bytes,
                index=Py_ssize_t)
 cdef int _add_profiles_and_variables(bytes payload, tuple variables) except -1
 @cython.locals(p="const unsigned char *", line=BytesBuilder, statistics=bytes, attest=bytes,
                verstat=bytes, flags="unsigned int")
-cdef int _add_optional_fields(bytes payload, Py_ssize_t leg) except -1
+cdef int _add_optional_fields(bytes payload, Py_ssize_t leg_offset) except -1
 cdef bytes _media_field(bytes statistics)
 @cython.locals(p="const unsigned char *", line=BytesBuilder, has_forks=bint, leg=Py_ssize_t)
-cdef int _add_forks(bytes payload, Py_ssize_t first) except -1
+cdef int _add_other_answered_legs(bytes payload, Py_ssize_t main_leg_offset) except -1
 @cython.locals(p="const unsigned char *", found=Py_ssize_t, last=Py_ssize_t, leg=Py_ssize_t,
                answered="unsigned long long")
-cdef Py_ssize_t _answering_leg(bytes payload) except -1
+cdef Py_ssize_t _find_answering_leg_offset(bytes payload) except -1
 @cython.locals(p="const unsigned char *", end=Py_ssize_t)
-cdef bytes _host_of(bytes source)
+cdef bytes _host_of_address(bytes source)
 @cython.locals(p="const unsigned char *", plain="const unsigned char *", line=BytesBuilder,
                index=Py_ssize_t)
 cdef int _add_json_string(bytes prefix, bytes text) except -1
 @cython.locals(line=BytesBuilder, rest="unsigned int", unit="unsigned int")
 cdef int _add_seconds(bytes prefix, unsigned long long milliseconds) except -1
 cdef int _add_time_or_null(bytes prefix, unsigned long long milliseconds) except -1
-cdef int _add_hex(unsigned long long number) except -1
+cdef int _add_hex_number(unsigned long long number) except -1

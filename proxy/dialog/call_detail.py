@@ -12,9 +12,13 @@ import orjson
 
 from proxy.dialog.bridge import Bridge
 from proxy.dialog.cdr_fields import CallDetailRecord
-from proxy.dialog.clock_steps import ANSWER_STEP_FIELD, END_STEP_FIELD, START_STEP_FIELD
+from proxy.dialog.clock_steps import (
+    ANSWER_CLOCK_STEP_FIELD,
+    END_CLOCK_STEP_FIELD,
+    START_CLOCK_STEP_FIELD,
+)
 from proxy.dialog.decoded import DialogRecord, encode
-from proxy.dialog.ended_call import read_caller_account, steady_time
+from proxy.dialog.ended_call import read_caller_account, read_time_without_clock_step
 from proxy.dialog.fields import read_extension
 from proxy.dialog.layout import (
     ANSWER_INFERRED,
@@ -27,19 +31,19 @@ from proxy.dialog.layout import (
     ENDED_MS_OFFSET,
     EPOCH_OFFSET,
     FLAGS_OFFSET,
-    FROM_URI,
+    FROM_URI_INDEX,
     HEADER_BYTES,
-    LEG_ANSWERED,
+    LEG_ANSWERED_MS_OFFSET,
     LEG_BYTES,
     LEG_COUNT_OFFSET,
-    LEG_DESTINATION,
-    LEG_ENDED,
-    LEG_TAG,
+    LEG_DESTINATION_INDEX,
+    LEG_ENDED_MS_OFFSET,
+    LEG_TAG_INDEX,
     NODE_OFFSET,
-    PROFILES,
-    SOURCE,
-    TO_URI,
-    VARIABLES,
+    PROFILES_INDEX,
+    SOURCE_ADDRESS_INDEX,
+    TO_URI_INDEX,
+    VARIABLES_INDEX,
 )
 from proxy.dialog.record import read_dialog_string, read_leg_string
 from proxy.dialog.rejection_sources import REMOTE_SOURCES
@@ -57,17 +61,19 @@ ENDING_PARTY_BY_REASON = {
     EndReason.CANCELLED: b"caller",
     EndReason.FAILED: b"callee",
 }
-REASON_TEXTS = tuple(END_REASON_TEXTS[reason].encode() for reason in EndReason)
-ENDING_PARTIES = tuple(ENDING_PARTY_BY_REASON.get(reason, b"proxy") for reason in EndReason)
-FAILED = int(EndReason.FAILED)
-SUCCESS = 200
+ENCODED_END_REASON_TEXTS = tuple(END_REASON_TEXTS[reason].encode() for reason in EndReason)
+ENDING_PARTY_BY_REASON_ID = tuple(
+    ENDING_PARTY_BY_REASON.get(reason, b"proxy") for reason in EndReason
+)
+END_REASON_FAILED = int(EndReason.FAILED)
+STATUS_OK = 200
 EMPTY_BYTES = b""
 HEX_DIGITS = b"0123456789abcdef"
 # 1 for each byte that stands for itself in a JSON string
 IS_PLAIN_JSON_BYTE = bytes(0x20 <= byte < 0x7F and byte not in b'"\\' for byte in range(256))
 COLON = ord(":")
 SEMICOLON = ord(";")
-BRACKET = ord("[")
+OPENING_BRACKET = ord("[")
 _cdr_buffer = BytesBuilder()
 
 
@@ -81,25 +87,25 @@ def format_cdr(key: bytes, payload: bytes, variables: tuple[bytes, ...]) -> byte
     """Return the CDR of a call as one line of JSON, with its line feed."""
     line = _cdr_buffer
     line.reset()
-    leg = _answering_leg(payload)
-    _add_parties(key, payload, leg)
-    _add_times(payload)
-    _add_outcome(payload)
+    leg = _find_answering_leg_offset(payload)
+    _add_party_fields(key, payload, leg)
+    _add_time_fields(payload)
+    _add_outcome_fields(payload)
     _add_profiles_and_variables(payload, variables)
     _add_optional_fields(payload, leg)
     line.add(b"}\n")
     return line.to_bytes()
 
 
-def _add_parties(key: bytes, payload: bytes, leg: int) -> int:
+def _add_party_fields(key: bytes, payload: bytes, leg_offset: int) -> int:
     """Append the CDR fields that identify the call, its caller and callee, and the billed user."""
     p, k, line = payload, key, _cdr_buffer
     line.add(b'{"did":"')
-    _add_hex(get_u16(p, NODE_OFFSET))
+    _add_hex_number(get_u16(p, NODE_OFFSET))
     line.add(b".")
-    _add_hex(get_u32(p, EPOCH_OFFSET))
+    _add_hex_number(get_u32(p, EPOCH_OFFSET))
     line.add(b".")
-    _add_hex(get_u64(p, DID_OFFSET))
+    _add_hex_number(get_u64(p, DID_OFFSET))
     line.add(b'","node":')
     line.add_number(get_u16(p, NODE_OFFSET))
     tag_at = find_byte(k, 0, len(key), 0) + 1
@@ -110,25 +116,31 @@ def _add_parties(key: bytes, payload: bytes, leg: int) -> int:
         k[tag_at : tag_end if tag_end >= 0 else len(key)] if tag_at else EMPTY_BYTES,
     )
     _add_json_string(
-        b',"callee_tag":', read_leg_string(payload, leg, LEG_TAG) if leg else EMPTY_BYTES
+        b',"callee_tag":',
+        read_leg_string(payload, leg_offset, LEG_TAG_INDEX) if leg_offset else EMPTY_BYTES,
     )
-    _add_json_string(b',"caller":', read_dialog_string(payload, FROM_URI))
-    _add_json_string(b',"callee":', read_dialog_string(payload, TO_URI))
+    _add_json_string(b',"caller":', read_dialog_string(payload, FROM_URI_INDEX))
+    _add_json_string(b',"callee":', read_dialog_string(payload, TO_URI_INDEX))
     account, forwarder = read_caller_account(payload), read_extension(payload, b"forwarded_by")
-    source, bridge = read_dialog_string(payload, SOURCE), read_extension(payload, b"joined")
+    source, bridge = (
+        read_dialog_string(payload, SOURCE_ADDRESS_INDEX),
+        read_extension(payload, b"joined"),
+    )
     _add_json_string(b',"account":', account)
     _add_json_string(b',"forwarded_by":', forwarder)
     _add_json_string(b',"transferred_by":', read_extension(payload, b"transferred_by"))
-    _add_json_string(b',"billed_to":', forwarder or account or _host_of(source))
+    _add_json_string(b',"billed_to":', forwarder or account or _host_of_address(source))
     _add_json_string(
         b',"joined":', Bridge.decode(bridge).partner_unique_did if bridge else EMPTY_BYTES
     )
     _add_json_string(b',"source":', source)
-    destination = read_leg_string(payload, leg, LEG_DESTINATION) if leg else EMPTY_BYTES
+    destination = (
+        read_leg_string(payload, leg_offset, LEG_DESTINATION_INDEX) if leg_offset else EMPTY_BYTES
+    )
     return _add_json_string(b',"destination":', destination)
 
 
-def _add_times(payload: bytes) -> int:
+def _add_time_fields(payload: bytes) -> int:
     """Append the call's timestamps and durations to the CDR being built.
 
     Timestamps are wall-clock times. Durations are unaffected by changes of the system clock
@@ -140,26 +152,32 @@ def _add_times(payload: bytes) -> int:
     _add_time_or_null(b',"answer":', answered)
     _add_seconds(b',"end":', get_u64(p, ENDED_MS_OFFSET))
     start, end = (
-        steady_time(payload, CREATED_MS_OFFSET, START_STEP_FIELD),
-        steady_time(payload, ENDED_MS_OFFSET, END_STEP_FIELD),
+        read_time_without_clock_step(payload, CREATED_MS_OFFSET, START_CLOCK_STEP_FIELD),
+        read_time_without_clock_step(payload, ENDED_MS_OFFSET, END_CLOCK_STEP_FIELD),
     )
-    answer = steady_time(payload, ANSWERED_MS_OFFSET, ANSWER_STEP_FIELD) if answered else end
+    answer = (
+        read_time_without_clock_step(payload, ANSWERED_MS_OFFSET, ANSWER_CLOCK_STEP_FIELD)
+        if answered
+        else end
+    )
     _add_seconds(b',"setup_time":', answer - start if answer > start else 0)
     return _add_seconds(b',"duration":', end - answer if end > answer else 0)
 
 
-def _add_outcome(payload: bytes) -> int:
+def _add_outcome_fields(payload: bytes) -> int:
     """Append the CDR fields that say how the call ended and where it was routed."""
     p = payload
     is_answered, reason = get_u64(p, ANSWERED_MS_OFFSET) > 0, get_u16(p, END_REASON_OFFSET)
     rejected_by = read_extension(payload, b"refuser")
     is_local = (
-        reason == FAILED and len(rejected_by) > 0 and not rejected_by.startswith(REMOTE_SOURCES)
+        reason == END_REASON_FAILED
+        and len(rejected_by) > 0
+        and not rejected_by.startswith(REMOTE_SOURCES)
     )
     _cdr_buffer.add(b',"code":')
-    _cdr_buffer.add_number(SUCCESS if is_answered else get_u16(p, END_CODE_OFFSET))
-    _add_json_string(b',"reason":', REASON_TEXTS[reason])
-    _add_json_string(b',"hung_up":', b"proxy" if is_local else ENDING_PARTIES[reason])
+    _cdr_buffer.add_number(STATUS_OK if is_answered else get_u16(p, END_CODE_OFFSET))
+    _add_json_string(b',"reason":', ENCODED_END_REASON_TEXTS[reason])
+    _add_json_string(b',"hung_up":', b"proxy" if is_local else ENDING_PARTY_BY_REASON_ID[reason])
     _add_json_string(b',"refused_by":', EMPTY_BYTES if is_answered else rejected_by)
     _add_json_string(
         b',"phrase":', EMPTY_BYTES if is_answered else read_extension(payload, b"phrase")
@@ -175,7 +193,7 @@ def _add_profiles_and_variables(payload: bytes, variables: tuple[bytes, ...]) ->
     line = _cdr_buffer
     line.add(b',"profiles":[')
     separator = b"["
-    for name, value in decode_pairs(read_dialog_string(payload, PROFILES)):
+    for name, value in decode_pairs(read_dialog_string(payload, PROFILES_INDEX)):
         _add_json_string(separator, name)
         _add_json_string(b",", value)
         line.add(b"]")
@@ -184,7 +202,7 @@ def _add_profiles_and_variables(payload: bytes, variables: tuple[bytes, ...]) ->
     separator = EMPTY_BYTES
     for index in range(len(variables)):
         name = variables[index]
-        found = find_pair_value(read_dialog_string(payload, VARIABLES), name)
+        found = find_pair_value(read_dialog_string(payload, VARIABLES_INDEX), name)
         if found is not None and variables.index(name) == index:
             _add_json_string(separator, name)
             _add_json_string(b":", found)
@@ -192,13 +210,13 @@ def _add_profiles_and_variables(payload: bytes, variables: tuple[bytes, ...]) ->
     return line.add(b"}")
 
 
-def _add_optional_fields(payload: bytes, leg: int) -> int:
+def _add_optional_fields(payload: bytes, leg_offset: int) -> int:
     """Append the CDR fields that are omitted when they do not apply to the call."""
     p, line = payload, _cdr_buffer
     statistics = read_extension(payload, b"heard")
     if statistics:
         line.add(_media_field(statistics))
-    _add_forks(payload, leg)
+    _add_other_answered_legs(payload, leg_offset)
     attest, verstat = read_extension(payload, b"attest"), read_extension(payload, b"verstat")
     if attest or verstat:
         _add_json_string(b',"attest":', attest)
@@ -225,28 +243,30 @@ def _media_field(statistics: bytes) -> bytes:
         return EMPTY_BYTES
 
 
-def _add_forks(payload: bytes, first: int) -> int:
+def _add_other_answered_legs(payload: bytes, main_leg_offset: int) -> int:
     """Append to the CDR the additional callees that answered a forked INVITE.
 
-    `first` is the offset of the leg that the CDR already names as the callee.
+    `main_leg_offset` is the offset of the leg that the CDR already names as the callee.
     """
     p, line = payload, _cdr_buffer
     has_forks = False
     leg = HEADER_BYTES
     while leg < HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES:
-        if leg != first and get_u64(p, leg + LEG_ANSWERED):
+        if leg != main_leg_offset and get_u64(p, leg + LEG_ANSWERED_MS_OFFSET):
             line.add(b"," if has_forks else b',"forks":[')
             has_forks = True
-            _add_json_string(b'{"callee_tag":', read_leg_string(payload, leg, LEG_TAG))
-            _add_json_string(b',"destination":', read_leg_string(payload, leg, LEG_DESTINATION))
-            _add_seconds(b',"answer":', get_u64(p, leg + LEG_ANSWERED))
-            _add_time_or_null(b',"end":', get_u64(p, leg + LEG_ENDED))
+            _add_json_string(b'{"callee_tag":', read_leg_string(payload, leg, LEG_TAG_INDEX))
+            _add_json_string(
+                b',"destination":', read_leg_string(payload, leg, LEG_DESTINATION_INDEX)
+            )
+            _add_seconds(b',"answer":', get_u64(p, leg + LEG_ANSWERED_MS_OFFSET))
+            _add_time_or_null(b',"end":', get_u64(p, leg + LEG_ENDED_MS_OFFSET))
             line.add(b"}")
         leg += LEG_BYTES
     return line.add(b"]") if has_forks else 0
 
 
-def _answering_leg(payload: bytes) -> int:
+def _find_answering_leg_offset(payload: bytes) -> int:
     """Return the offset in a dialog record of the callee leg that answered first. If none answered,
     return that of the last leg, or 0 if there are no legs.
     """
@@ -254,15 +274,15 @@ def _answering_leg(payload: bytes) -> int:
     found = last = 0
     leg = HEADER_BYTES
     while leg < HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES:
-        answered = get_u64(p, leg + LEG_ANSWERED)
-        if answered and (not found or answered < get_u64(p, found + LEG_ANSWERED)):
+        answered = get_u64(p, leg + LEG_ANSWERED_MS_OFFSET)
+        if answered and (not found or answered < get_u64(p, found + LEG_ANSWERED_MS_OFFSET)):
             found = leg
         last = leg
         leg += LEG_BYTES
     return found or last
 
 
-def _host_of(source: bytes) -> bytes:
+def _host_of_address(source: bytes) -> bytes:
     """Return the IP address in `host:port;parameters`, without the brackets of IPv6."""
     p = source
     end = find_byte(p, 0, len(source), SEMICOLON)
@@ -271,7 +291,7 @@ def _host_of(source: bytes) -> bytes:
         end -= 1
     if end <= 0:
         return EMPTY_BYTES
-    return p[1 : end - 1] if p[0] == BRACKET and end > 1 else p[:end]
+    return p[1 : end - 1] if p[0] == OPENING_BRACKET and end > 1 else p[:end]
 
 
 def _add_json_string(prefix: bytes, text: bytes) -> int:
@@ -308,9 +328,9 @@ def _add_time_or_null(prefix: bytes, milliseconds: int) -> int:
     return _cdr_buffer.add(b"null")
 
 
-def _add_hex(number: int) -> int:
+def _add_hex_number(number: int) -> int:
     if number > 15:
-        _add_hex(number >> 4)
+        _add_hex_number(number >> 4)
     return _cdr_buffer.add_slice(HEX_DIGITS, number & 15, (number & 15) + 1)
 
 

@@ -18,14 +18,14 @@ from proxy.shm import layout
 from proxy.shm.dialog_table import DialogTable
 
 # extension fields
-START_STEP_FIELD: Final = b"start_step"
-ANSWER_STEP_FIELD: Final = b"answer_step"
-END_STEP_FIELD: Final = b"end_step"
+START_CLOCK_STEP_FIELD: Final = b"start_step"
+ANSWER_CLOCK_STEP_FIELD: Final = b"answer_step"
+END_CLOCK_STEP_FIELD: Final = b"end_step"
 
 # Header words of the dialog table: the base, or 0 if it is not set; the last clock step.
-STEADY_BASE_OFFSET: Final = layout.CUSTOM_HEADER_OFFSET + 128
-_LAST_STEP_OFFSET: Final = layout.CUSTOM_HEADER_OFFSET + 136
-MIN_STEP_MS: Final = 100  # a smaller difference may come from reading the clocks one by one
+STEADY_CLOCK_BASE_OFFSET: Final = layout.CUSTOM_HEADER_OFFSET + 128
+_LAST_CLOCK_STEP_OFFSET: Final = layout.CUSTOM_HEADER_OFFSET + 136
+MIN_CLOCK_STEP_MS: Final = 100  # a smaller difference may come from reading the clocks one by one
 _U64_MODULUS: Final = 1 << 64
 
 
@@ -40,9 +40,11 @@ def decode_clock_step(value: bytes) -> int:
     return int.from_bytes(value[:8], "little", signed=True)
 
 
-def read_clock_step(payload: bytes, name: bytes) -> int:
-    """Return the system clock adjustment in ms that a dialog record stores in the field `name`."""
-    return decode_clock_step(read_extension(payload, name))
+def read_clock_step(payload: bytes, field_name: bytes) -> int:
+    """Return the system clock adjustment in ms that a dialog record stores in the field
+    `field_name`.
+    """
+    return decode_clock_step(read_extension(payload, field_name))
 
 
 class SteadyClock:
@@ -57,44 +59,49 @@ class SteadyClock:
     @property
     def base_ms(self) -> int:
         """The offset in ms of this clock from the monotonic clock; 0 if it has not been started."""
-        return self._read(STEADY_BASE_OFFSET)
+        return self._read_header_word(STEADY_CLOCK_BASE_OFFSET)
 
-    def start(self, wall: int, monotonic: int) -> None:
+    def start(self, wall_ms: int, monotonic_ms: int) -> None:
         """Set this clock's base at server start, so that call durations stay right after a
         reboot.
         """
-        self._write(STEADY_BASE_OFFSET, max(1, wall - monotonic - self._read(_LAST_STEP_OFFSET)))
+        self._write_header_word(
+            STEADY_CLOCK_BASE_OFFSET,
+            max(1, wall_ms - monotonic_ms - self._read_header_word(_LAST_CLOCK_STEP_OFFSET)),
+        )
 
-    def tick(self, wall: int, monotonic: int) -> None:
+    def save_clock_step(self, wall_ms: int, monotonic_ms: int) -> None:
         """Store the current difference between wall clock and steady clock, for the next server
         start.
 
         After an in-place upgrade the steady clock may not be running yet; it is then started.
         """
-        if self._read(STEADY_BASE_OFFSET):
-            self._write(_LAST_STEP_OFFSET, self.step(wall, monotonic))
+        if self._read_header_word(STEADY_CLOCK_BASE_OFFSET):
+            self._write_header_word(
+                _LAST_CLOCK_STEP_OFFSET, self.clock_step_ms(wall_ms, monotonic_ms)
+            )
         else:
-            self.start(wall, monotonic)
+            self.start(wall_ms, monotonic_ms)
 
-    def step(self, wall: int, monotonic: int) -> int:
+    def clock_step_ms(self, wall_ms: int, monotonic_ms: int) -> int:
         """Return the total adjustment of the system clock in ms: the wall clock minus this
         clock.
         """
-        base = self._read(STEADY_BASE_OFFSET)
-        step = wall - monotonic - base
-        return step if base and abs(step) >= MIN_STEP_MS else 0
+        base = self._read_header_word(STEADY_CLOCK_BASE_OFFSET)
+        step = wall_ms - monotonic_ms - base
+        return step if base and abs(step) >= MIN_CLOCK_STEP_MS else 0
 
-    def advance(self, difference: int) -> None:
-        """Move this clock forward by `difference` ms, to align it with that of another cluster
+    def advance(self, difference_ms: int) -> None:
+        """Move this clock forward by `difference_ms` ms, to align it with that of another cluster
         node.
         """
-        if base := self._read(STEADY_BASE_OFFSET):
-            self._write(STEADY_BASE_OFFSET, max(1, base + difference))
+        if base := self._read_header_word(STEADY_CLOCK_BASE_OFFSET):
+            self._write_header_word(STEADY_CLOCK_BASE_OFFSET, max(1, base + difference_ms))
 
-    def _read(self, offset: int) -> int:
+    def _read_header_word(self, offset: int) -> int:
         word: int = self._header_memory.u64(offset)
         return word - _U64_MODULUS if word >= _U64_MODULUS // 2 else word
 
-    def _write(self, offset: int, value: int) -> None:
-        if value != self._read(offset):  # an idle server does not dirty the page
+    def _write_header_word(self, offset: int, value: int) -> None:
+        if value != self._read_header_word(offset):  # an idle server does not dirty the page
             self._header_memory.put_u64(offset, value % _U64_MODULUS)

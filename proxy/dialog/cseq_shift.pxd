@@ -2,14 +2,14 @@ cimport cython
 
 from proxy.shm.packed cimport get_u32
 
-cdef int LEG_PREV_CSEQ_SHIFT, LEG_CALLER_PREV_SHIFT, LEG_CALLER_GENERATED_CSEQ
-cdef int LEG_CALLER_SHIFT_BASE
+cdef int LEG_PREV_CSEQ_SHIFT, LEG_CALLER_PREV_CSEQ_SHIFT, LEG_CALLER_GENERATED_CSEQ
+cdef int LEG_CALLER_CSEQ_SHIFT_BASE
 cdef int LEG_GENERATED_CSEQ
 cdef int LEG_CSEQ_SHIFT_BASE
 
 @cython.locals(generated="unsigned int", since="unsigned int")
 cpdef unsigned int forwarded_cseq(
-    bytes payload, Py_ssize_t leg, bint to_caller, unsigned int number) except? 0
+    bytes payload, Py_ssize_t leg_offset, bint to_caller, unsigned int received_cseq) except? 0
 @cython.locals(generated="unsigned int", since="unsigned int")
 cpdef unsigned int original_cseq(
-    bytes payload, Py_ssize_t leg, bint to_caller, unsigned int number) except? 0
+    bytes payload, Py_ssize_t leg_offset, bint to_caller, unsigned int sent_cseq) except? 0

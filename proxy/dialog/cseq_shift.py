@@ -17,9 +17,9 @@ import cython
 
 from proxy.dialog.decoded import Leg
 from proxy.dialog.layout import (
+    LEG_CALLER_CSEQ_SHIFT_BASE,
     LEG_CALLER_GENERATED_CSEQ,
-    LEG_CALLER_PREV_SHIFT,
-    LEG_CALLER_SHIFT_BASE,
+    LEG_CALLER_PREV_CSEQ_SHIFT,
     LEG_CSEQ_SHIFT_BASE,
     LEG_GENERATED_CSEQ,
     LEG_PREV_CSEQ_SHIFT,
@@ -30,64 +30,68 @@ if not cython.compiled:
     from proxy.shm.little_endian import get_u32
 
 
-def forwarded_cseq(payload: bytes, leg: int, to_caller: bool, number: int) -> int:
-    """Return the CSeq with which to forward a request that was received with CSeq `number`."""
+def forwarded_cseq(payload: bytes, leg_offset: int, to_caller: bool, received_cseq: int) -> int:
+    """Return the CSeq with which to forward a request that was received with CSeq
+    `received_cseq`.
+    """
     generated = get_u32(
-        payload, leg + (LEG_CALLER_GENERATED_CSEQ if to_caller else LEG_GENERATED_CSEQ)
+        payload, leg_offset + (LEG_CALLER_GENERATED_CSEQ if to_caller else LEG_GENERATED_CSEQ)
     )
     if generated == 0:
-        return number
-    since = get_u32(payload, leg + (LEG_CALLER_SHIFT_BASE if to_caller else LEG_CSEQ_SHIFT_BASE))
-    if number > since:
-        return number + generated - since
-    return number + get_u32(
-        payload, leg + (LEG_CALLER_PREV_SHIFT if to_caller else LEG_PREV_CSEQ_SHIFT)
+        return received_cseq
+    since = get_u32(
+        payload, leg_offset + (LEG_CALLER_CSEQ_SHIFT_BASE if to_caller else LEG_CSEQ_SHIFT_BASE)
+    )
+    if received_cseq > since:
+        return received_cseq + generated - since
+    return received_cseq + get_u32(
+        payload, leg_offset + (LEG_CALLER_PREV_CSEQ_SHIFT if to_caller else LEG_PREV_CSEQ_SHIFT)
     )
 
 
-def original_cseq(payload: bytes, leg: int, to_caller: bool, number: int) -> int:
-    """Return the original CSeq of a request that was forwarded with CSeq `number`."""
+def original_cseq(payload: bytes, leg_offset: int, to_caller: bool, sent_cseq: int) -> int:
+    """Return the original CSeq of a request that was forwarded with CSeq `sent_cseq`."""
     generated = get_u32(
-        payload, leg + (LEG_CALLER_GENERATED_CSEQ if to_caller else LEG_GENERATED_CSEQ)
+        payload, leg_offset + (LEG_CALLER_GENERATED_CSEQ if to_caller else LEG_GENERATED_CSEQ)
     )
     if generated == 0:
-        return number
-    if number > generated:
+        return sent_cseq
+    if sent_cseq > generated:
         since = get_u32(
-            payload, leg + (LEG_CALLER_SHIFT_BASE if to_caller else LEG_CSEQ_SHIFT_BASE)
+            payload, leg_offset + (LEG_CALLER_CSEQ_SHIFT_BASE if to_caller else LEG_CSEQ_SHIFT_BASE)
         )
-        return number - generated + since
-    return number - get_u32(
-        payload, leg + (LEG_CALLER_PREV_SHIFT if to_caller else LEG_PREV_CSEQ_SHIFT)
+        return sent_cseq - generated + since
+    return sent_cseq - get_u32(
+        payload, leg_offset + (LEG_CALLER_PREV_CSEQ_SHIFT if to_caller else LEG_PREV_CSEQ_SHIFT)
     )
 
 
-def allocate_cseq(leg: Leg, to_caller: bool, number: int = 0) -> int:
+def allocate_cseq(leg: Leg, to_caller: bool, resent_cseq: int = 0) -> int:
     """Return the next CSeq number for a request that this server sends within a dialog.
 
     The leg is updated so that later forwarded requests get higher numbers. The result is 0 if no
-    number is left. Pass `number` to resend a request that was received with that CSeq; its ACK is
-    then renumbered by the same amount.
+    number is left. Pass `resent_cseq` to resend a request that was received with that CSeq; its ACK
+    is then renumbered by the same amount.
     """
     if to_caller:
-        last = max(leg.cseq, number)
-        taken = _next_shift_state(
+        last = max(leg.cseq, resent_cseq)
+        taken = _next_cseq_shift_state(
             last,
             leg.caller_generated_cseq,
             leg.caller_offset_base_cseq,
             leg.caller_previous_cseq_offset,
         )
     else:
-        taken = _next_shift_state(
-            max(leg.caller_cseq, number),
+        taken = _next_cseq_shift_state(
+            max(leg.caller_cseq, resent_cseq),
             leg.generated_cseq,
             leg.offset_base_cseq,
             leg.previous_cseq_offset,
         )
     if taken[0] > MAX_CSEQ:
         return 0
-    if number:
-        taken = (*taken[:2], taken[0] - number)
+    if resent_cseq:
+        taken = (*taken[:2], taken[0] - resent_cseq)
     if to_caller:
         leg.caller_generated_cseq, leg.caller_offset_base_cseq, leg.caller_previous_cseq_offset = (
             taken
@@ -97,7 +101,7 @@ def allocate_cseq(leg: Leg, to_caller: bool, number: int = 0) -> int:
     return taken[0]
 
 
-def _next_shift_state(
+def _next_cseq_shift_state(
     last_received: int, generated_cseq: int, base_cseq: int, previous_offset: int
 ) -> tuple[int, int, int]:
     """Return a leg's CSeq renumbering state after one more locally generated request.

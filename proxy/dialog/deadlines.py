@@ -16,21 +16,22 @@ from proxy.dialog.session_timers import active_session_timers
 from proxy.dialog.states import DialogState, EndReason
 
 BYE_TIMEOUT_S = 40  # how long an ended dialog waits for BYE responses: a little over 64*T1
-BYE_RECHECK_S = 3  # interval for checking that our BYEs are still in progress
+BYE_RECHECK_INTERVAL_S = 3  # interval for checking that our BYEs are still in progress
 MEDIA_RELEASE_TIMEOUT_S = 300  # how long an ended dialog waits for an unresponsive media relay
 BRIDGE_NOTIFY_TIMEOUT_S = 5  # how long an ended dialog waits for its bridged call to be notified
 ACK_TIMEOUT_S = 60  # an answered call without an ACK is ended after this time, as in Kamailio
-TRANSFER_RECHECK_S = 2  # interval for checking that a transfer is still in progress
-ANYCAST_TAKEOVER_S = 10  # delay before another node with the same anycast address handles a call
+TRANSFER_RECHECK_INTERVAL_S = 2  # interval for checking that a transfer is still in progress
+# delay before another node with the same anycast address handles a call
+ANYCAST_TAKEOVER_DELAY_S = 10
 ABANDONED_DIALOG_S = 600  # a dialog overdue for this long is assumed to be abandoned by its node
-OPTIONS_PING = at.PING_CALLER | at.PING_CALLEE
-REINVITE_PING = at.REINVITE_PING_CALLER | at.REINVITE_PING_CALLEE
+OPTIONS_PING_FLAGS = at.PING_CALLER | at.PING_CALLEE
+REINVITE_PING_FLAGS = at.REINVITE_PING_CALLER | at.REINVITE_PING_CALLEE
 # these flags may require us to send a re-INVITE
-NEEDS_SDP_FLAGS = REINVITE_PING | at.HAS_SESSION_TIMER
+NEEDS_SDP_FLAGS = REINVITE_PING_FLAGS | at.HAS_SESSION_TIMER
 # Flags that require a check of the dialog before its lifetime expires.
-NEEDS_CHECK_FLAGS = (
-    OPTIONS_PING
-    | REINVITE_PING
+EARLY_TIMER_FLAGS = (
+    OPTIONS_PING_FLAGS
+    | REINVITE_PING_FLAGS
     | at.END_ON_CANCEL_RACE
     | at.END_REQUESTED
     | at.HAS_BRIDGE_STATE
@@ -56,7 +57,7 @@ class DialogPing:
     method: str
 
 
-def due_end_reason(record: DialogRecord, now: int, intervals: DialogTimerSettings) -> EndReason:
+def reason_to_end_now(record: DialogRecord, now: int, intervals: DialogTimerSettings) -> EndReason:
     """Return the reason for which a call must be ended now, or `EndReason.NONE` if it may go on."""
     if record.state == DialogState.DELETED:
         return EndReason.NONE
@@ -154,7 +155,7 @@ def _parking_deadline(record: DialogRecord) -> int:
     parked = ParkingState.decode(record.parking_state)
     if not is_parked_call_unacked(record, parked):
         return parked.expires_at
-    return min(parked.expires_at, record.answered_ms // 1000 + TRANSFER_RECHECK_S)
+    return min(parked.expires_at, record.answered_ms // 1000 + TRANSFER_RECHECK_INTERVAL_S)
 
 
 def is_parked_call_unacked(record: DialogRecord, parked: ParkingState) -> bool:
@@ -169,14 +170,14 @@ def next_check_time(record: DialogRecord, now: int, intervals: DialogTimerSettin
     The periodic sweep then looks at the dialog, for example to ping, end or remove it.
     """
     if record.state == DialogState.DELETED:
-        if record.flags & at.CLEANUP_PENDING:
-            return now + BYE_RECHECK_S
+        if record.flags & at.CLEANUP_PENDING_FLAGS:
+            return now + BYE_RECHECK_INTERVAL_S
         return record.ended_ms // 1000 + intervals.delete_delay
     if record.flags & at.END_REQUESTED:
         return now
     moments = [record.timeout_at] if record.timeout_at else []
     if record.transfer_state:
-        moments.append(now + TRANSFER_RECHECK_S)
+        moments.append(now + TRANSFER_RECHECK_INTERVAL_S)
     elif record.parking_state:
         moments.append(_parking_deadline(record))
     moments += [timer.deadline for timer in active_session_timers(record).values()]
@@ -186,8 +187,8 @@ def next_check_time(record: DialogRecord, now: int, intervals: DialogTimerSettin
     if _ack_deadline(record):
         moments.append(_ack_deadline(record))
     for bits, interval in (
-        (OPTIONS_PING, intervals.options_ping_interval_s),
-        (REINVITE_PING, intervals.reinvite_ping_interval_s),
+        (OPTIONS_PING_FLAGS, intervals.options_ping_interval_s),
+        (REINVITE_PING_FLAGS, intervals.reinvite_ping_interval_s),
     ):
         if record.flags & bits:
             moments.append(answered + ((now - answered) // interval + 1) * interval)

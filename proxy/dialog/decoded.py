@@ -50,36 +50,36 @@ class Leg:
     The leg of a callee also holds the CSeq numbers that the caller uses towards that callee.
     """
 
-    tag: bytes = _string_field(at.LEG_TAG)
-    contact: bytes = _string_field(at.LEG_CONTACT)  # remote target (RFC 3261 §12.1)
+    tag: bytes = _string_field(at.LEG_TAG_INDEX)
+    contact: bytes = _string_field(at.LEG_CONTACT_INDEX)  # remote target (RFC 3261 §12.1)
     # route set to this party, in sending order, without our own entry
-    route_set: bytes = _string_field(at.LEG_ROUTES)
-    socket: bytes = _string_field(at.LEG_SOCKET)  # our listening socket facing this party
-    state: int = _int_field(at.LEG_STATE, 1, DialogState.UNCONFIRMED)
-    flags: int = _int_field(at.LEG_FLAGS, 1)
-    cseq: int = _int_field(at.LEG_CSEQ, 4)  # last CSeq that this party sent, or 0
+    route_set: bytes = _string_field(at.LEG_ROUTES_INDEX)
+    socket: bytes = _string_field(at.LEG_SOCKET_INDEX)  # our listening socket facing this party
+    state: int = _int_field(at.LEG_STATE_OFFSET, 1, DialogState.UNCONFIRMED)
+    flags: int = _int_field(at.LEG_FLAGS_OFFSET, 1)
+    cseq: int = _int_field(at.LEG_CSEQ_OFFSET, 4)  # last CSeq that this party sent, or 0
     # last CSeq that the caller sent to this callee
-    caller_cseq: int = _int_field(at.LEG_CALLER_CSEQ, 4)
+    caller_cseq: int = _int_field(at.LEG_CALLER_CSEQ_OFFSET, 4)
     # CSeq of our last own request to this callee
     generated_cseq: int = _int_field(at.LEG_GENERATED_CSEQ, 4)
     # CSeq of our last own request to the caller on this callee's behalf
     caller_generated_cseq: int = _int_field(at.LEG_CALLER_GENERATED_CSEQ, 4)
-    answered_at_ms: int = _int_field(at.LEG_ANSWERED, 8)
-    ended_at_ms: int = _int_field(at.LEG_ENDED, 8)
-    end_reason: int = _int_field(at.LEG_END_REASON, 2, EndReason.NONE)
-    end_code: int = _int_field(at.LEG_END_CODE, 2)
+    answered_at_ms: int = _int_field(at.LEG_ANSWERED_MS_OFFSET, 8)
+    ended_at_ms: int = _int_field(at.LEG_ENDED_MS_OFFSET, 8)
+    end_reason: int = _int_field(at.LEG_END_REASON_OFFSET, 2, EndReason.NONE)
+    end_code: int = _int_field(at.LEG_END_CODE_OFFSET, 2)
     # value of `caller_cseq` when `generated_cseq` was assigned
     offset_base_cseq: int = _int_field(at.LEG_CSEQ_SHIFT_BASE, 4)
     # offset added to the caller's CSeqs up to `offset_base_cseq`
     previous_cseq_offset: int = _int_field(at.LEG_PREV_CSEQ_SHIFT, 4)
     # value of `cseq` when `caller_generated_cseq` was assigned
-    caller_offset_base_cseq: int = _int_field(at.LEG_CALLER_SHIFT_BASE, 4)
-    caller_previous_cseq_offset: int = _int_field(at.LEG_CALLER_PREV_SHIFT, 4)
+    caller_offset_base_cseq: int = _int_field(at.LEG_CALLER_CSEQ_SHIFT_BASE, 4)
+    caller_previous_cseq_offset: int = _int_field(at.LEG_CALLER_PREV_CSEQ_SHIFT, 4)
     # the address to which the INVITE was sent
-    destination: bytes = _string_field(at.LEG_DESTINATION)
+    destination: bytes = _string_field(at.LEG_DESTINATION_INDEX)
     # its real address, if it differs from its Contact (NAT)
-    real_address: bytes = _string_field(at.LEG_REAL_ADDRESS)
-    sdp: bytes = _string_field(at.LEG_SDP)  # its latest SDP, stored only if it may be needed
+    real_address: bytes = _string_field(at.LEG_REAL_ADDRESS_INDEX)
+    sdp: bytes = _string_field(at.LEG_SDP_INDEX)  # its latest SDP, stored only if it may be needed
     # extension fields of later versions
     unknown_extensions: NameValuePairs = field(default_factory=list)
 
@@ -113,13 +113,13 @@ class DialogRecord:
     invite_cseq: int = _int_field(at.INVITE_CSEQ_OFFSET, 4)
     end_reason: int = _int_field(at.END_REASON_OFFSET, 2, EndReason.NONE)
     end_code: int = _int_field(at.END_CODE_OFFSET, 2)
-    from_uri: bytes = _string_field(at.FROM_URI)
-    to_uri: bytes = _string_field(at.TO_URI)
-    sharing_tag: bytes = _string_field(at.SHARING_TAG)
-    source: bytes = _string_field(at.SOURCE)  # source address of the INVITE
+    from_uri: bytes = _string_field(at.FROM_URI_INDEX)
+    to_uri: bytes = _string_field(at.TO_URI_INDEX)
+    sharing_tag: bytes = _string_field(at.SHARING_TAG_INDEX)
+    source: bytes = _string_field(at.SOURCE_ADDRESS_INDEX)  # source address of the INVITE
     # From and To URIs as forwarded, if they were rewritten
-    mangled_from_uri: bytes = _string_field(at.MANGLED_FROM)
-    mangled_to_uri: bytes = _string_field(at.MANGLED_TO)
+    mangled_from_uri: bytes = _string_field(at.REWRITTEN_FROM_INDEX)
+    mangled_to_uri: bytes = _string_field(at.REWRITTEN_TO_INDEX)
     # media relay state of the call (proxy/features/media)
     media_relay_state: bytes = extension_field(b"media")
     # JSON: RTP statistics per party, set when the call has ended
@@ -223,24 +223,28 @@ class RecordLayout:
         self.string_fields: dict[str, int] = {
             n: metadata["text"] for n, metadata in declarations if "text" in metadata
         }
-        self.extensions: dict[bytes, str] = {
+        self.field_by_extension_name: dict[bytes, str] = {
             metadata["later"]: n for n, metadata in declarations if "later" in metadata
         }
         self.string_count = string_count  # the last string holds the extension fields
 
-    def decode_fields(self, header: bytes, text_at: Callable[[int], bytes]) -> dict[str, Any]:
-        """Decode the fields into a dict by name; `text_at` returns the string at an index."""
+    def decode_fields(self, header: bytes, read_string: Callable[[int], bytes]) -> dict[str, Any]:
+        """Decode the fields into a dict by name; `read_string` returns the string at an index."""
         found: dict[str, Any] = {
             name: int.from_bytes(header[where], "little")
             for name, where in self.integer_fields.items()
         }
         for name, index in self.string_fields.items():
-            found[name] = text_at(index)
-        if rest := decode_pairs(text_at(self.string_count - 1)):
+            found[name] = read_string(index)
+        if rest := decode_pairs(read_string(self.string_count - 1)):
             found["unknown_extensions"] = [
-                (key, value) for key, value in rest if key not in self.extensions
+                (key, value) for key, value in rest if key not in self.field_by_extension_name
             ]
-            found |= {self.extensions[key]: value for key, value in rest if key in self.extensions}
+            found |= {
+                self.field_by_extension_name[key]: value
+                for key, value in rest
+                if key in self.field_by_extension_name
+            }
         return found
 
     def encode_fields(self, header: bytearray, record: Any) -> list[bytes]:
@@ -250,7 +254,7 @@ class RecordLayout:
         strings = [b""] * self.string_count
         for name, index in self.string_fields.items():
             strings[index] = getattr(record, name)
-        known = [(key, getattr(record, name)) for key, name in self.extensions.items()]
+        known = [(key, getattr(record, name)) for key, name in self.field_by_extension_name.items()]
         strings[-1] = encode_pairs(
             [(key, value) for key, value in known if value] + record.unknown_extensions
         )
@@ -260,11 +264,11 @@ class RecordLayout:
 DIALOG_LAYOUT: Final = RecordLayout(DialogRecord, at.STRING_COUNT)
 LEG_LAYOUT: Final = RecordLayout(Leg, at.LEG_STRING_COUNT)
 CALLER_STRING_INDEXES: Final = {  # the caller's strings are stored among those of the dialog
-    "contact": at.CONTACT,
-    "route_set": at.ROUTES,
-    "socket": at.SOCKET,
-    "sdp": at.SDP,
-    "real_address": at.REAL_ADDRESS,
+    "contact": at.CALLER_CONTACT_INDEX,
+    "route_set": at.CALLER_ROUTES_INDEX,
+    "socket": at.CALLER_SOCKET_INDEX,
+    "sdp": at.CALLER_SDP_INDEX,
+    "real_address": at.CALLER_REAL_ADDRESS_INDEX,
 }
 
 
@@ -278,8 +282,8 @@ def decode(key: bytes, payload: bytes) -> DialogRecord:
         setattr(caller, name, read_dialog_string(p, index))
     return DialogRecord(
         key=key,
-        variables=dict(decode_pairs(read_dialog_string(p, at.VARIABLES))),
-        profiles=decode_pairs(read_dialog_string(p, at.PROFILES)),
+        variables=dict(decode_pairs(read_dialog_string(p, at.VARIABLES_INDEX))),
+        profiles=decode_pairs(read_dialog_string(p, at.PROFILES_INDEX)),
         caller=caller,
         callees=[
             _decode_leg(p, at.HEADER_BYTES + index * at.LEG_BYTES)
@@ -289,10 +293,11 @@ def decode(key: bytes, payload: bytes) -> DialogRecord:
     )
 
 
-def _decode_leg(p: bytes, leg: int) -> Leg:
+def _decode_leg(record: bytes, leg_offset: int) -> Leg:
     return Leg(
         **LEG_LAYOUT.decode_fields(
-            p[leg : leg + at.LEG_BYTES], lambda index: read_leg_string(p, leg, index)
+            record[leg_offset : leg_offset + at.LEG_BYTES],
+            lambda index: read_leg_string(record, leg_offset, index),
         )
     )
 
@@ -305,18 +310,18 @@ def encode(record: DialogRecord) -> bytes:
     strings = DIALOG_LAYOUT.encode_fields(head, record)
     for name, index in CALLER_STRING_INDEXES.items():
         strings[index] = getattr(record.caller, name)
-    strings[at.VARIABLES] = encode_pairs(list(record.variables.items()))
-    strings[at.PROFILES] = encode_pairs(record.profiles)
-    head[0] = at.FORMAT
+    strings[at.VARIABLES_INDEX] = encode_pairs(list(record.variables.items()))
+    strings[at.PROFILES_INDEX] = encode_pairs(record.profiles)
+    head[0] = at.FORMAT_VERSION
     head[at.LEG_COUNT_OFFSET] = len(record.callees)
     head[at.PROFILE_COUNT_OFFSET] = len(record.profiles)
-    _put_lengths(head, at.STRING_LENGTHS_OFFSET, strings)
+    _write_string_lengths(head, at.STRING_LENGTHS_OFFSET, strings)
     legs = []
     for callee in record.callees:
         leg = bytearray(at.LEG_BYTES)
         put_u32(leg, at.LEG_STRINGS_OFFSET, sum(map(len, strings)))
         texts = LEG_LAYOUT.encode_fields(leg, callee)
-        _put_lengths(leg, at.LEG_LENGTHS, texts)
+        _write_string_lengths(leg, at.LEG_STRING_LENGTHS_OFFSET, texts)
         legs.append(leg)
         strings += texts
     put_u32(
@@ -327,8 +332,8 @@ def encode(record: DialogRecord) -> bytes:
     return b"".join([head, *legs, *strings])
 
 
-def _put_lengths(head: bytearray, offset: int, strings: list[bytes]) -> None:
+def _write_string_lengths(header: bytearray, offset: int, strings: list[bytes]) -> None:
     for index, text in enumerate(strings):
         if len(text) > 0xFFFF:
             raise CorruptRecord("a string of a dialog is longer than 65535 bytes")
-        put_u16(head, offset + 2 * index, len(text))
+        put_u16(header, offset + 2 * index, len(text))

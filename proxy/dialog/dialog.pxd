@@ -11,7 +11,7 @@ from proxy.dialog.record cimport (
 from proxy.dialog.transitions cimport (
     CalleeResponse, record_after_bye_response, record_after_1xx, record_after_2xx, record_after_ack,
     copy_with_implied_answer, copy_with_rewritten_uris, mark_dialog_ended, is_bye_successful,
-    is_setup_deadline_fresh, copy_with_remote_target,
+    is_setup_timeout_recently_reset, copy_with_remote_target,
 )
 from proxy.dialog.store cimport DialogStore, dialog_record_version
 from proxy.shm.packed cimport frozen_copy, mutable_copy, get_u32, get_u64, put_u16, put_u32
@@ -19,12 +19,14 @@ from proxy.sip.message cimport Message
 from proxy.shm.named_values cimport encode_pairs, decode_pairs, find_pair_value
 
 cdef bytes TRANSITION_TABLE
-cdef int EVENT_COUNT, EARLY, DELETED, ACK, BYE, FAILURE, TIMEOUT, REASON_FAILED, REASON_CANCELLED
+cdef int EVENT_COUNT, EARLY, DELETED, ACK, BYE, FAILURE, TIMEOUT, END_REASON_FAILED
+cdef int END_REASON_CANCELLED
 cdef int MAX_COMMIT_ATTEMPTS
 cdef int NEXT_CHECK_OFFSET, END_CODE_OFFSET, FLAGS_OFFSET, PROFILE_COUNT_OFFSET, STATE_OFFSET
-cdef int LEG_ANSWERED, LEG_CALLER_CSEQ, LEG_CSEQ, LEG_STATE, LEG_TAG, PROFILES, VARIABLES
+cdef int LEG_ANSWERED_MS_OFFSET, LEG_CALLER_CSEQ_OFFSET, LEG_CSEQ_OFFSET, LEG_STATE_OFFSET
+cdef int LEG_TAG_INDEX, PROFILES_INDEX, VARIABLES_INDEX
 cdef bytes EMPTY_BYTES
-cdef unsigned long long UNREPLICATED, WRITE_FAILED
+cdef unsigned long long _UNREPLICATED_STAMP, WRITE_FAILED_STAMP
 cdef int MAX_DIALOG_PROFILES, MAX_VARIABLES_BYTES
 cdef int EXPIRED_DIALOGS, FAILED_DIALOGS, PROFILE_REFUSALS, PROFILES_FULL
 
@@ -84,7 +86,7 @@ cdef class Dialog:
     cdef unsigned int _inferred_end_flags(self, int reason) except? 1
     @cython.locals(payload=bytes, before=bytes, offset=int)
     cdef bytearray _with_clock_step(self, bytearray draft)
-    cdef _count_end(self, int event, int state)
+    cdef _count_ended_dialog(self, int event, int state)
     @cython.locals(store=DialogStore, did=bytes, hash32="unsigned int")
     cdef bint _add_profile_member(self, bytes key, unsigned int limit) except *
     cdef _remove_profile_member(self, bytes key)
@@ -93,4 +95,6 @@ cdef class Dialog:
 
 
 @cython.locals(dialog=Dialog)
-cpdef Dialog make_dialog(DialogStore store, bytes key, bytes payload, unsigned long long commit_stamp)
+cpdef Dialog make_dialog(
+    DialogStore store, bytes key, bytes payload, unsigned long long commit_stamp
+)

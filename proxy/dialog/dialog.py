@@ -12,7 +12,11 @@ from functools import partial
 
 import cython
 
-from proxy.dialog.clock_steps import ANSWER_STEP_FIELD, END_STEP_FIELD, encode_clock_step
+from proxy.dialog.clock_steps import (
+    ANSWER_CLOCK_STEP_FIELD,
+    END_CLOCK_STEP_FIELD,
+    encode_clock_step,
+)
 from proxy.dialog.decoded import DialogRecord, decode, encode
 from proxy.dialog.fields import (
     copy_with_extension,
@@ -30,17 +34,17 @@ from proxy.dialog.layout import (
     END_INFERRED,
     ENDED_MS_OFFSET,
     FLAGS_OFFSET,
-    LEG_ANSWERED,
-    LEG_CALLER_CSEQ,
-    LEG_CSEQ,
-    LEG_STATE,
-    LEG_TAG,
+    LEG_ANSWERED_MS_OFFSET,
+    LEG_CALLER_CSEQ_OFFSET,
+    LEG_CSEQ_OFFSET,
+    LEG_STATE_OFFSET,
+    LEG_TAG_INDEX,
     NEXT_CHECK_OFFSET,
     PROFILE_COUNT_OFFSET,
-    PROFILES,
+    PROFILES_INDEX,
     STATE_OFFSET,
-    VARIABLES,
-    WRITE_FAILED,
+    VARIABLES_INDEX,
+    WRITE_FAILED_STAMP,
 )
 from proxy.dialog.record import (
     copy_with_dialog_string,
@@ -66,7 +70,7 @@ from proxy.dialog.transitions import (
     copy_with_remote_target,
     copy_with_rewritten_uris,
     is_bye_successful,
-    is_setup_deadline_fresh,
+    is_setup_timeout_recently_reset,
     mark_dialog_ended,
     record_after_1xx,
     record_after_2xx,
@@ -106,14 +110,14 @@ ACK = int(DialogEvent.ACK)
 BYE = int(DialogEvent.BYE)
 FAILURE = int(DialogEvent.FAILURE)
 TIMEOUT = int(DialogEvent.TIMEOUT)
-REASON_FAILED = int(EndReason.FAILED)
-REASON_CANCELLED = int(EndReason.CANCELLED)
+END_REASON_FAILED = int(EndReason.FAILED)
+END_REASON_CANCELLED = int(EndReason.CANCELLED)
 EMPTY_BYTES = b""
 MAX_COMMIT_ATTEMPTS = 8  # maximum consecutive commits lost to other processes
 # special commit stamp: the record has not yet been replicated from another node
 UNREPLICATED_COMMIT_STAMP = 0xFFFFFFFFFFFFFFFF
-UNREPLICATED = UNREPLICATED_COMMIT_STAMP  # C constant for compiled code
-TIMEOUT_REASONS = frozenset(
+_UNREPLICATED_STAMP = UNREPLICATED_COMMIT_STAMP  # C constant for compiled code
+TIMEOUT_END_REASONS = frozenset(
     {
         EndReason.LIFETIME_TIMEOUT,
         EndReason.PING_TIMEOUT,
@@ -121,7 +125,7 @@ TIMEOUT_REASONS = frozenset(
         EndReason.SETUP_TIMEOUT,
     }
 )
-MIN_TIMEOUT_MS = 1_000  # a call that this server rejects sooner has not waited for a response
+MIN_RESPONSE_WAIT_MS = 1_000  # a call that this server rejects sooner has not waited for a response
 
 
 @cython.freelist(64)
@@ -177,11 +181,11 @@ class Dialog:
 
     def variable(self, name: bytes) -> bytes | None:
         """Return the value of a dialog variable, or None if it is not set."""
-        return find_pair_value(read_dialog_string(self.encoded_record, VARIABLES), name)
+        return find_pair_value(read_dialog_string(self.encoded_record, VARIABLES_INDEX), name)
 
     def profiles(self) -> list[tuple[bytes, bytes]]:
         """Return the (name, value) pairs of the profiles that the dialog belongs to."""
-        return decode_pairs(read_dialog_string(self.encoded_record, PROFILES))
+        return decode_pairs(read_dialog_string(self.encoded_record, PROFILES_INDEX))
 
     # -- changes caused by SIP messages -------------------------------------------------------
 
@@ -245,12 +249,12 @@ class Dialog:
             if leg < 0:
                 return
             payload = self.encoded_record
-            has_missed_2xx = to_success and not get_u64(payload, leg + LEG_ANSWERED)
+            has_missed_2xx = to_success and not get_u64(payload, leg + LEG_ANSWERED_MS_OFFSET)
             if has_missed_2xx and self._may_have_missed_2xx():
                 self.store.on_unmatched_ack_or_bye(self, ACK, 0, 0)
                 self._reload()
                 return
-            if has_missed_2xx and payload[leg + LEG_STATE] == EARLY:
+            if has_missed_2xx and payload[leg + LEG_STATE_OFFSET] == EARLY:
                 payload = copy_with_implied_answer(
                     payload, self.store, leg, self.store.wall_ms, False
                 )
@@ -302,7 +306,7 @@ class Dialog:
             leg = self.callee_leg_offset
             if leg < 0:
                 return
-            offset = leg + (LEG_CALLER_CSEQ if self.from_caller else LEG_CSEQ)
+            offset = leg + (LEG_CALLER_CSEQ_OFFSET if self.from_caller else LEG_CSEQ_OFFSET)
             if request.cseq <= get_u32(self.encoded_record, offset):
                 return
             draft = mutable_copy(self.encoded_record)
@@ -343,7 +347,7 @@ class Dialog:
         """End the dialog after a final response of 300 or more; return False if it had already
         ended.
         """
-        reason = REASON_CANCELLED if self.cancelled else REASON_FAILED
+        reason = END_REASON_CANCELLED if self.cancelled else END_REASON_FAILED
         return self.end(FAILURE, reason, status)
 
     def extend_setup_deadline(self) -> None:
@@ -354,10 +358,12 @@ class Dialog:
         """
         for _ in range(MAX_COMMIT_ATTEMPTS):
             p = self.encoded_record
-            if p[STATE_OFFSET] > EARLY or is_setup_deadline_fresh(self.encoded_record, self.store):
+            if p[STATE_OFFSET] > EARLY or is_setup_timeout_recently_reset(
+                self.encoded_record, self.store
+            ):
                 return
             draft = mutable_copy(self.encoded_record)
-            put_u32(draft, NEXT_CHECK_OFFSET, self.store.wall + self.store.rules.setup_seconds)
+            put_u32(draft, NEXT_CHECK_OFFSET, self.store.wall + self.store.rules.setup_timeout_s)
             if self._commit(draft):
                 return
 
@@ -385,7 +391,7 @@ class Dialog:
                     self.store.queue_retry(partial(self.end, event, reason, code, flags))
                 if self.encoded_record[STATE_OFFSET] != DELETED:
                     return False
-                self._count_end(event, state)
+                self._count_ended_dialog(event, state)
                 self._leave_all_profiles()
                 return True
         return False
@@ -455,7 +461,7 @@ class Dialog:
         Return False if the value does not fit or the dialog is gone.
         """
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            variables = dict(decode_pairs(read_dialog_string(self.encoded_record, VARIABLES)))
+            variables = dict(decode_pairs(read_dialog_string(self.encoded_record, VARIABLES_INDEX)))
             if value is None:
                 variables.pop(name, None)
             else:
@@ -469,7 +475,7 @@ class Dialog:
             if len(blob) > DIALOG_VARS_ENCODED_BYTES:
                 return False
             if self._commit(
-                bytearray(copy_with_dialog_string(self.encoded_record, VARIABLES, blob))
+                bytearray(copy_with_dialog_string(self.encoded_record, VARIABLES_INDEX, blob))
             ):
                 return value == self.variable(name)
         return False
@@ -512,7 +518,7 @@ class Dialog:
                 return False
             mine.remove((name, value))
             draft = bytearray(
-                copy_with_dialog_string(self.encoded_record, PROFILES, encode_pairs(mine))
+                copy_with_dialog_string(self.encoded_record, PROFILES_INDEX, encode_pairs(mine))
             )
             draft[PROFILE_COUNT_OFFSET] = len(mine)
             if self._commit(draft):
@@ -531,7 +537,7 @@ class Dialog:
         """
         store = self.store
         self.commit_failed = False
-        if self.commit_stamp == UNREPLICATED:
+        if self.commit_stamp == _UNREPLICATED_STAMP:
             return True
         if self.encoded_record[STATE_OFFSET] == DELETED and is_dialog_tombstone(
             self.encoded_record
@@ -545,7 +551,7 @@ class Dialog:
             draft = self._with_clock_step(draft)
         payload = store.with_new_version(draft, dialog_record_version(self.encoded_record))
         commit_stamp = store.commit_record(self.key, self.commit_stamp, payload)
-        if commit_stamp > WRITE_FAILED:
+        if commit_stamp > WRITE_FAILED_STAMP:
             if (
                 store.on_state_change is not None
                 and payload[STATE_OFFSET] != self.encoded_record[STATE_OFFSET]
@@ -569,7 +575,7 @@ class Dialog:
             return False
         # the leg may have moved, or be gone if the record is a tombstone
         if self.callee_leg_offset >= 0:
-            tag = read_leg_string(self.encoded_record, self.callee_leg_offset, LEG_TAG)
+            tag = read_leg_string(self.encoded_record, self.callee_leg_offset, LEG_TAG_INDEX)
             leg = find_leg_offset(found, tag)
             if leg < 0:
                 return False
@@ -581,9 +587,9 @@ class Dialog:
     def _may_have_missed_2xx(self) -> bool:
         """Return True if no 2xx is recorded for this leg, but a peer node may have seen one."""
         leg = self.callee_leg_offset
-        if leg < 0 or get_u64(self.encoded_record, leg + LEG_ANSWERED):
+        if leg < 0 or get_u64(self.encoded_record, leg + LEG_ANSWERED_MS_OFFSET):
             return False
-        return self.store.rules.replicated or self.commit_stamp == UNREPLICATED
+        return self.store.rules.replicated or self.commit_stamp == _UNREPLICATED_STAMP
 
     def _inferred_end_flags(self, reason: int) -> int:
         """Return the record flags that mark a call's end as inferred from a timeout.
@@ -591,12 +597,12 @@ class Dialog:
         The result is 0 if the end was not inferred, for example because a party sent BYE or a
         failure response.
         """
-        if reason == REASON_FAILED:
+        if reason == END_REASON_FAILED:
             source = (self.pending_extensions or {}).get(b"refuser", EMPTY_BYTES)
             rang_ms = self.store.wall_ms - get_u64(self.encoded_record, CREATED_MS_OFFSET)
-            if not source or source.startswith(REMOTE_SOURCES) or rang_ms < MIN_TIMEOUT_MS:
+            if not source or source.startswith(REMOTE_SOURCES) or rang_ms < MIN_RESPONSE_WAIT_MS:
                 return 0
-        elif reason not in TIMEOUT_REASONS:
+        elif reason not in TIMEOUT_END_REASONS:
             return 0
         return (
             END_INFERENCE_FLAGS
@@ -615,14 +621,14 @@ class Dialog:
             if get_u64(draft, offset) != get_u64(before, offset):
                 payload, name = (
                     frozen_copy(draft),
-                    END_STEP_FIELD if offset == ENDED_MS_OFFSET else ANSWER_STEP_FIELD,
+                    END_CLOCK_STEP_FIELD if offset == ENDED_MS_OFFSET else ANSWER_CLOCK_STEP_FIELD,
                 )
                 if read_extension(payload, name) == read_extension(before, name):
                     step = encode_clock_step(self.store.clock_step_ms())
                     draft = mutable_copy(copy_with_extension(payload, name, step))
         return draft
 
-    def _count_end(self, event: int, state: int) -> None:
+    def _count_ended_dialog(self, event: int, state: int) -> None:
         if event == TIMEOUT:
             self.store.counters.add(EXPIRED_DIALOGS, 1)
         elif state <= EARLY:

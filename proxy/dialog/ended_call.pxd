@@ -5,23 +5,30 @@ from proxy.dialog.record cimport read_dialog_string
 from proxy.shm.history_codec cimport encode_event
 from proxy.shm.packed cimport get_u16, get_u32, get_u64
 
-cdef int ANSWERED_MS_OFFSET, CREATED_MS_OFFSET, END_CODE_OFFSET, ENDED_MS_OFFSET, FLAGS_OFFSET, FROM_URI, SOURCE, TO_URI
-cdef unsigned int ANONYMOUS_FROM, AUTHENTICATED_FROM, SUCCESS
-cdef bytes ANSWER_STEP_FIELD, END_STEP_FIELD, EMPTY_BYTES
+cdef int ANSWERED_MS_OFFSET, CREATED_MS_OFFSET, END_CODE_OFFSET, ENDED_MS_OFFSET, FLAGS_OFFSET
+cdef int FROM_URI_INDEX, SOURCE_ADDRESS_INDEX, TO_URI_INDEX
+cdef unsigned int ANONYMOUS_FROM, AUTHENTICATED_FROM, STATUS_OK
+cdef bytes ANSWER_CLOCK_STEP_FIELD, END_CLOCK_STEP_FIELD, EMPTY_BYTES
 cdef int CALL_EVENT_KIND, COLON, QUESTION_MARK, SEMICOLON
-cdef Py_ssize_t MAX_EVENT_TEXT_BYTES, MAX_STEP_MS
+cdef Py_ssize_t MAX_EVENT_TEXT_BYTES, MAX_CLOCK_STEP_MS
 
 @cython.locals(p="const unsigned char *", k="const unsigned char *", is_answered=bint,
                is_anonymous="unsigned int", account=bytes, texts=tuple, talk_ms="long long",
                duration_ms="long long", code="unsigned int")
 cpdef bytes encode_call_event(bytes key, bytes payload, unsigned int node)
 @cython.locals(step=bytes, wall_ms=Py_ssize_t, step_ms=Py_ssize_t)
-cpdef Py_ssize_t steady_time(bytes payload, int offset, bytes step_name) except? -1
+cpdef Py_ssize_t read_time_without_clock_step(
+    bytes payload, int offset, bytes clock_step_field
+) except? -1
 @cython.locals(account=bytes)
 cpdef bytes read_caller_account(bytes payload)
 @cython.locals(p="const unsigned char *", offset=Py_ssize_t)
 cpdef bytes user_at_host(bytes uri)
-cdef Py_ssize_t _index_of(const unsigned char *p, Py_ssize_t offset, Py_ssize_t end, int byte) noexcept
-cdef Py_ssize_t _user_host_start(const unsigned char *p, Py_ssize_t end) noexcept
+cdef Py_ssize_t _index_of(
+    const unsigned char *data, Py_ssize_t offset, Py_ssize_t end, int byte
+) noexcept
+cdef Py_ssize_t _user_host_start(const unsigned char *data, Py_ssize_t end) noexcept
 @cython.locals(stop=Py_ssize_t, port=Py_ssize_t)
-cdef Py_ssize_t _user_host_end(const unsigned char *p, Py_ssize_t offset, Py_ssize_t end) noexcept
+cdef Py_ssize_t _user_host_end(
+    const unsigned char *data, Py_ssize_t offset, Py_ssize_t end
+) noexcept

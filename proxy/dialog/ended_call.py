@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import cython
 
-from proxy.dialog.clock_steps import ANSWER_STEP_FIELD, END_STEP_FIELD, decode_clock_step
+from proxy.dialog.clock_steps import (
+    ANSWER_CLOCK_STEP_FIELD,
+    END_CLOCK_STEP_FIELD,
+    decode_clock_step,
+)
 from proxy.dialog.decoded import DialogRecord, encode
 from proxy.dialog.fields import read_extension
 from proxy.dialog.layout import (
@@ -15,9 +19,9 @@ from proxy.dialog.layout import (
     END_CODE_OFFSET,
     ENDED_MS_OFFSET,
     FLAGS_OFFSET,
-    FROM_URI,
-    SOURCE,
-    TO_URI,
+    FROM_URI_INDEX,
+    SOURCE_ADDRESS_INDEX,
+    TO_URI_INDEX,
 )
 from proxy.dialog.record import read_dialog_string
 from proxy.shm.history import MAX_TEXT_BYTES, EventKind, HistoryEvent
@@ -28,14 +32,14 @@ if not cython.compiled:
 
 CALL_EVENT_KIND = int(EventKind.CALL)
 MAX_EVENT_TEXT_BYTES = MAX_TEXT_BYTES
-SUCCESS = 200
+STATUS_OK = 200
 # extension field of a failed call: the Reason and Warning headers of the response
-FAILURE_DETAILS = b"details"
+FAILURE_DETAILS_FIELD = b"details"
 EMPTY_BYTES = b""
 COLON = ord(":")
 SEMICOLON = ord(";")
 QUESTION_MARK = ord("?")
-MAX_STEP_MS = 0xFFFF_FFFF_FFFF  # a peer may send any value
+MAX_CLOCK_STEP_MS = 0xFFFF_FFFF_FFFF  # a peer may send any value
 
 
 def encode_call_event(key: bytes, payload: bytes, node: int) -> bytes:
@@ -49,9 +53,9 @@ def encode_call_event(key: bytes, payload: bytes, node: int) -> bytes:
     )
     account = read_extension(payload, b"account")
     texts = (
-        account if is_anonymous else user_at_host(read_dialog_string(payload, FROM_URI)),
-        user_at_host(read_dialog_string(payload, TO_URI)),
-        read_dialog_string(payload, SOURCE),
+        account if is_anonymous else user_at_host(read_dialog_string(payload, FROM_URI_INDEX)),
+        user_at_host(read_dialog_string(payload, TO_URI_INDEX)),
+        read_dialog_string(payload, SOURCE_ADDRESS_INDEX),
         k[: _index_of(k, 0, len(key), 0)],
         EMPTY_BYTES if is_answered else read_extension(payload, b"refuser"),
         EMPTY_BYTES if is_answered else read_extension(payload, b"phrase"),
@@ -59,13 +63,13 @@ def encode_call_event(key: bytes, payload: bytes, node: int) -> bytes:
         read_extension(payload, b"number"),
         EMPTY_BYTES if is_anonymous else account,
         read_extension(payload, b"transferred_by"),
-        EMPTY_BYTES if is_answered else read_extension(payload, FAILURE_DETAILS),
+        EMPTY_BYTES if is_answered else read_extension(payload, FAILURE_DETAILS_FIELD),
     )
-    talk_ms = steady_time(payload, ENDED_MS_OFFSET, END_STEP_FIELD) - steady_time(
-        payload, ANSWERED_MS_OFFSET, ANSWER_STEP_FIELD
-    )
+    talk_ms = read_time_without_clock_step(
+        payload, ENDED_MS_OFFSET, END_CLOCK_STEP_FIELD
+    ) - read_time_without_clock_step(payload, ANSWERED_MS_OFFSET, ANSWER_CLOCK_STEP_FIELD)
     duration_ms = talk_ms if is_answered and talk_ms > 0 else 0
-    code = SUCCESS if is_answered else get_u16(p, END_CODE_OFFSET)
+    code = STATUS_OK if is_answered else get_u16(p, END_CODE_OFFSET)
     return encode_event(
         CALL_EVENT_KIND, get_u64(p, CREATED_MS_OFFSET), texts, code, duration_ms, 1, 0, node
     )
@@ -76,16 +80,16 @@ def call_history_event(record: DialogRecord) -> HistoryEvent:
     return HistoryEvent.decode(encode_call_event(record.key, encode(record), 0))
 
 
-def steady_time(payload: bytes, offset: int, step_name: bytes) -> int:
+def read_time_without_clock_step(payload: bytes, offset: int, clock_step_field: bytes) -> int:
     """Return the timestamp at `offset` of a dialog record, minus any system clock adjustment.
 
-    `step_name` is the extension field that stores the adjustment (clock_steps.py).
+    `clock_step_field` is the extension field that stores the adjustment (clock_steps.py).
     """
-    step, wall_ms = read_extension(payload, step_name), get_u64(payload, offset)
+    step, wall_ms = read_extension(payload, clock_step_field), get_u64(payload, offset)
     if len(step) < 8:
         return wall_ms
     step_ms = get_u64(step, 0) if cython.compiled else decode_clock_step(step)  # signed in C
-    return wall_ms - step_ms if -MAX_STEP_MS < step_ms < MAX_STEP_MS else wall_ms
+    return wall_ms - step_ms if -MAX_CLOCK_STEP_MS < step_ms < MAX_CLOCK_STEP_MS else wall_ms
 
 
 def read_caller_account(payload: bytes) -> bytes:
@@ -93,7 +97,7 @@ def read_caller_account(payload: bytes) -> bytes:
     account = read_extension(payload, b"account")
     if account or not get_u32(payload, FLAGS_OFFSET) & AUTHENTICATED_FROM:
         return account
-    return user_at_host(read_dialog_string(payload, FROM_URI))
+    return user_at_host(read_dialog_string(payload, FROM_URI_INDEX))
 
 
 def caller_account(record: DialogRecord) -> bytes:
@@ -110,25 +114,25 @@ def user_at_host(uri: bytes) -> bytes:
     return p[offset : min(_user_host_end(p, offset, len(uri)), offset + MAX_EVENT_TEXT_BYTES)]
 
 
-def _index_of(p: bytes, offset: int, end: int, byte: int) -> int:
-    """Return the index of `byte` in `p[offset:end]`, or `end` if it is absent."""
-    while offset < end and p[offset] != byte:
+def _index_of(data: bytes, offset: int, end: int, byte: int) -> int:
+    """Return the index of `byte` in `data[offset:end]`, or `end` if it is absent."""
+    while offset < end and data[offset] != byte:
         offset += 1
     return offset
 
 
-def _user_host_start(p: bytes, end: int) -> int:
+def _user_host_start(data: bytes, end: int) -> int:
     """Return the offset at which user@host starts in a URI."""
-    offset = _index_of(p, 0, end, COLON)
+    offset = _index_of(data, 0, end, COLON)
     return offset + 1 if offset < end else 0
 
 
-def _user_host_end(p: bytes, offset: int, end: int) -> int:
+def _user_host_end(data: bytes, offset: int, end: int) -> int:
     """Return the offset at which user@host ends, before any port, parameters or headers."""
     stop = offset
-    while stop < end and p[stop] != SEMICOLON and p[stop] != QUESTION_MARK:
+    while stop < end and data[stop] != SEMICOLON and data[stop] != QUESTION_MARK:
         stop += 1
     port = stop
-    while port > offset and 48 <= p[port - 1] <= 57:
+    while port > offset and 48 <= data[port - 1] <= 57:
         port -= 1
-    return port - 1 if port > offset and p[port - 1] == COLON else stop
+    return port - 1 if port > offset and data[port - 1] == COLON else stop

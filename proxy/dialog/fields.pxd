@@ -4,9 +4,10 @@ from proxy.shm.packed cimport frozen_copy, get_u16, get_u32, put_u16, put_u32, z
 from proxy.sip.bytes_builder cimport put_bytes
 from proxy.sip.grammar cimport slice_equals
 
-cdef int LEG_COUNT_OFFSET, RECORD_LENGTH_OFFSET, STRING_LENGTHS_OFFSET, EXTENSIONS, HEADER_BYTES, LEG_STRINGS_OFFSET, LEG_BYTES
-cdef int PROFILE_COUNT_OFFSET, PROFILES
-cdef Py_ssize_t PAIR_OVERHEAD, MAX_NAME_BYTES, MAX_LIST_BYTES
+cdef int LEG_COUNT_OFFSET, RECORD_LENGTH_OFFSET, STRING_LENGTHS_OFFSET, EXTENSIONS_INDEX
+cdef int HEADER_BYTES, LEG_STRINGS_OFFSET, LEG_BYTES
+cdef int PROFILE_COUNT_OFFSET, PROFILES_INDEX
+cdef Py_ssize_t PAIR_LENGTH_BYTES, MAX_PAIR_NAME_BYTES, MAX_PAIR_LIST_BYTES
 cdef bytes EMPTY_BYTES
 
 @cython.locals(p="const unsigned char *", start=Py_ssize_t, end=Py_ssize_t, offset=Py_ssize_t)
@@ -16,7 +17,7 @@ cpdef bytes copy_with_extension(bytes payload, bytes name, bytes value)
 @cython.locals(start=Py_ssize_t, end=Py_ssize_t, offset=Py_ssize_t, old_end=Py_ssize_t,
                old_value_at=Py_ssize_t)
 cpdef bytearray mutable_copy_with_extension(
-    const unsigned char *p, Py_ssize_t size, bytes name, bytes value
+    const unsigned char *record, Py_ssize_t size, bytes name, bytes value
 )
 @cython.locals(p="const unsigned char *", offset=Py_ssize_t, end=Py_ssize_t, following=Py_ssize_t)
 cpdef bint has_profile(bytes payload, bytes name, bytes value) except -1
@@ -28,16 +29,19 @@ cpdef list list_profile_keys(bytes payload)
 @cython.locals(q="unsigned char *", draft=bytearray, new_end=Py_ssize_t, growth=Py_ssize_t,
                length=Py_ssize_t, leg=Py_ssize_t)
 cdef bytearray _splice_pair(
-    const unsigned char *p, Py_ssize_t size, int field, Py_ssize_t offset, Py_ssize_t old_end,
+    const unsigned char *record, Py_ssize_t size, int string_index, Py_ssize_t offset,
+    Py_ssize_t old_end,
     bytes name, bytes value
 )
 @cython.locals(start=Py_ssize_t, before=int)
-cdef Py_ssize_t string_offset(const unsigned char *p, int field) noexcept
+cdef Py_ssize_t dialog_string_offset(const unsigned char *record, int string_index) noexcept
 @cython.locals(following=Py_ssize_t)
 cdef Py_ssize_t find_pair(
-    const unsigned char *p, Py_ssize_t offset, Py_ssize_t end, bytes name
+    const unsigned char *record, Py_ssize_t offset, Py_ssize_t end, bytes name
 ) except -1
 @cython.locals(value_at=Py_ssize_t, following=Py_ssize_t)
-cdef Py_ssize_t _pair_end(const unsigned char *p, Py_ssize_t offset, Py_ssize_t end) except -1
+cdef Py_ssize_t _pair_end(const unsigned char *record, Py_ssize_t offset, Py_ssize_t end) except -1
 @cython.locals(end=Py_ssize_t)
-cdef Py_ssize_t _list_end(const unsigned char *p, Py_ssize_t size, Py_ssize_t start) noexcept
+cdef Py_ssize_t _extension_list_end(
+    const unsigned char *record, Py_ssize_t size, Py_ssize_t start
+) noexcept

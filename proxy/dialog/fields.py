@@ -9,13 +9,13 @@ from __future__ import annotations
 import cython
 
 from proxy.dialog.layout import (
-    EXTENSIONS,
+    EXTENSIONS_INDEX,
     HEADER_BYTES,
     LEG_BYTES,
     LEG_COUNT_OFFSET,
     LEG_STRINGS_OFFSET,
     PROFILE_COUNT_OFFSET,
-    PROFILES,
+    PROFILES_INDEX,
     RECORD_LENGTH_OFFSET,
     STRING_LENGTHS_OFFSET,
 )
@@ -34,20 +34,20 @@ if not cython.compiled:
     from proxy.sip.grammar import slice_equals
 
 EMPTY_BYTES = b""
-PAIR_OVERHEAD = 3  # the lengths of the name and of the value
-MAX_NAME_BYTES = 0xFF
-MAX_LIST_BYTES = 0xFFFF
+PAIR_LENGTH_BYTES = 3  # the lengths of the name and of the value
+MAX_PAIR_NAME_BYTES = 0xFF
+MAX_PAIR_LIST_BYTES = 0xFFFF
 
 
 def read_extension(payload: bytes, name: bytes) -> bytes:
     """Return the optional named field `name` of an encoded dialog record, or empty bytes."""
     p = payload
-    start = string_offset(p, EXTENSIONS)
-    end = _list_end(p, len(payload), start)
+    start = dialog_string_offset(p, EXTENSIONS_INDEX)
+    end = _extension_list_end(p, len(payload), start)
     offset = find_pair(p, start, end, name)
     if offset == end:
         return EMPTY_BYTES
-    offset += p[offset] + PAIR_OVERHEAD
+    offset += p[offset] + PAIR_LENGTH_BYTES
     return p[offset : offset + get_u16(p, offset - 2)]
 
 
@@ -60,31 +60,35 @@ def copy_with_extension(payload: bytes, name: bytes, value: bytes) -> bytes:
     return payload if draft is None else frozen_copy(draft)
 
 
-def mutable_copy_with_extension(p: bytes, size: int, name: bytes, value: bytes) -> bytearray | None:
-    """Return a mutable copy of the record `p` of `size` bytes with one extension field set.
+def mutable_copy_with_extension(
+    record: bytes, size: int, name: bytes, value: bytes
+) -> bytearray | None:
+    """Return a mutable copy of the record `record` of `size` bytes with one extension field set.
 
-    `p` may also be a bytearray. An empty value removes the field. Return None if the field already
-    has this value.
+    `record` may also be a bytearray. An empty value removes the field. Return None if the field
+    already has this value.
     """
-    start = string_offset(p, EXTENSIONS)
-    end = _list_end(p, size, start)
-    offset = find_pair(p, start, end, name)
-    old_end = offset if offset == end else _pair_end(p, offset, end)
-    old_value_at = offset if offset == end else offset + p[offset] + PAIR_OVERHEAD
-    if slice_equals(p, old_value_at, old_end, value):
+    start = dialog_string_offset(record, EXTENSIONS_INDEX)
+    end = _extension_list_end(record, size, start)
+    offset = find_pair(record, start, end, name)
+    old_end = offset if offset == end else _pair_end(record, offset, end)
+    old_value_at = offset if offset == end else offset + record[offset] + PAIR_LENGTH_BYTES
+    if slice_equals(record, old_value_at, old_end, value):
         return None
-    return _splice_pair(p, size, EXTENSIONS, offset, old_end, name, value if value else None)
+    return _splice_pair(
+        record, size, EXTENSIONS_INDEX, offset, old_end, name, value if value else None
+    )
 
 
 def has_profile(payload: bytes, name: bytes, value: bytes) -> bool:
     """Return True if a record lists the dialog profile `name` with this value."""
     p = payload
-    offset = string_offset(p, PROFILES)
-    end = offset + get_u16(p, STRING_LENGTHS_OFFSET + 2 * PROFILES)
+    offset = dialog_string_offset(p, PROFILES_INDEX)
+    end = offset + get_u16(p, STRING_LENGTHS_OFFSET + 2 * PROFILES_INDEX)
     offset = find_pair(p, offset, end, name)
     while offset < end:
         following = _pair_end(p, offset, end)
-        if slice_equals(p, offset + p[offset] + PAIR_OVERHEAD, following, value):
+        if slice_equals(p, offset + p[offset] + PAIR_LENGTH_BYTES, following, value):
             return True
         offset = find_pair(p, following, end, name)
     return False
@@ -92,8 +96,8 @@ def has_profile(payload: bytes, name: bytes, value: bytes) -> bool:
 
 def mutable_copy_with_profile(payload: bytes, name: bytes, value: bytes) -> bytearray:
     """Return a mutable copy of a record with one more dialog profile."""
-    end = string_offset(payload, PROFILES + 1)
-    draft = _splice_pair(payload, len(payload), PROFILES, end, end, name, value)
+    end = dialog_string_offset(payload, PROFILES_INDEX + 1)
+    draft = _splice_pair(payload, len(payload), PROFILES_INDEX, end, end, name, value)
     draft[PROFILE_COUNT_OFFSET] += 1
     return draft
 
@@ -103,12 +107,12 @@ def list_profile_keys(payload: bytes) -> list[bytes]:
     consists of the profile's name, a zero byte and the value.
     """
     p = payload
-    offset = string_offset(p, PROFILES)
-    end = offset + get_u16(p, STRING_LENGTHS_OFFSET + 2 * PROFILES)
+    offset = dialog_string_offset(p, PROFILES_INDEX)
+    end = offset + get_u16(p, STRING_LENGTHS_OFFSET + 2 * PROFILES_INDEX)
     keys = []
     while offset < end:
         following = _pair_end(p, offset, end)
-        value_at = offset + p[offset] + PAIR_OVERHEAD
+        value_at = offset + p[offset] + PAIR_LENGTH_BYTES
         key = zeroed_buffer(p[offset] + 1 + following - value_at)
         put_bytes(key, 0, payload, offset + 1, p[offset])
         put_bytes(key, p[offset] + 1, payload, value_at, following - value_at)
@@ -118,70 +122,76 @@ def list_profile_keys(payload: bytes) -> list[bytes]:
 
 
 def _splice_pair(
-    p: bytes, size: int, field: int, offset: int, old_end: int, name: bytes, value: bytes | None
+    record: bytes,
+    size: int,
+    string_index: int,
+    offset: int,
+    old_end: int,
+    name: bytes,
+    value: bytes | None,
 ) -> bytearray:
     """Return a copy of a dialog record with one name-value pair replaced, inserted or removed.
 
-    The record `p` has `size` bytes. `p[offset:old_end]`, within the list `field`, is replaced by
-    `name` and `value`, or removed if `value` is None.
+    The record `record` has `size` bytes. `record[offset:old_end]`, within the list `string_index`,
+    is replaced by `name` and `value`, or removed if `value` is None.
     """
-    new_end = offset if value is None else offset + PAIR_OVERHEAD + len(name) + len(value)
+    new_end = offset if value is None else offset + PAIR_LENGTH_BYTES + len(name) + len(value)
     growth = new_end - old_end
-    length = get_u16(p, STRING_LENGTHS_OFFSET + 2 * field) if size > HEADER_BYTES else 0
-    if len(name) > MAX_NAME_BYTES or length + growth > MAX_LIST_BYTES:
+    length = get_u16(record, STRING_LENGTHS_OFFSET + 2 * string_index) if size > HEADER_BYTES else 0
+    if len(name) > MAX_PAIR_NAME_BYTES or length + growth > MAX_PAIR_LIST_BYTES:
         raise CorruptRecord("a list in a dialog record is longer than 65535 bytes")
     draft = zeroed_buffer(size + growth)
     q = draft
-    put_bytes(q, 0, p, 0, offset)
+    put_bytes(q, 0, record, 0, offset)
     if value is not None:
         q[offset] = len(name)
         put_bytes(q, offset + 1, name, 0, len(name))
         put_u16(q, offset + 1 + len(name), len(value))
         put_bytes(q, new_end - len(value), value, 0, len(value))
-    put_bytes(q, new_end, p, old_end, size - old_end)
-    put_u16(q, STRING_LENGTHS_OFFSET + 2 * field, length + growth)
+    put_bytes(q, new_end, record, old_end, size - old_end)
+    put_u16(q, STRING_LENGTHS_OFFSET + 2 * string_index, length + growth)
     put_u32(q, RECORD_LENGTH_OFFSET, size + growth)
     leg = HEADER_BYTES
-    while leg < HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES:
-        put_u32(q, leg + LEG_STRINGS_OFFSET, get_u32(p, leg + LEG_STRINGS_OFFSET) + growth)
+    while leg < HEADER_BYTES + record[LEG_COUNT_OFFSET] * LEG_BYTES:
+        put_u32(q, leg + LEG_STRINGS_OFFSET, get_u32(record, leg + LEG_STRINGS_OFFSET) + growth)
         leg += LEG_BYTES
     return draft
 
 
-def string_offset(p: bytes, field: int) -> int:
-    """Return the offset of the dialog-level string with index `field`."""
-    start = HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES
-    for before in range(field):
-        start += get_u16(p, STRING_LENGTHS_OFFSET + 2 * before)
+def dialog_string_offset(record: bytes, string_index: int) -> int:
+    """Return the offset of the dialog-level string with index `string_index`."""
+    start = HEADER_BYTES + record[LEG_COUNT_OFFSET] * LEG_BYTES
+    for before in range(string_index):
+        start += get_u16(record, STRING_LENGTHS_OFFSET + 2 * before)
     return start
 
 
-def find_pair(p: bytes, offset: int, end: int, name: bytes) -> int:
-    """Return the offset of the pair `name` in the name-value list `p[offset:end]`, or else
+def find_pair(record: bytes, offset: int, end: int, name: bytes) -> int:
+    """Return the offset of the pair `name` in the name-value list `record[offset:end]`, or else
     `end`.
     """
     while offset < end:
-        following = _pair_end(p, offset, end)
-        if slice_equals(p, offset + 1, offset + 1 + p[offset], name):
+        following = _pair_end(record, offset, end)
+        if slice_equals(record, offset + 1, offset + 1 + record[offset], name):
             return offset
         offset = following
     return end
 
 
-def _pair_end(p: bytes, offset: int, end: int) -> int:
+def _pair_end(record: bytes, offset: int, end: int) -> int:
     """Return the offset just after the name-value pair at `offset` in a dialog record. Raise
     `CorruptRecord` if the pair extends beyond `end`.
     """
-    value_at = offset + p[offset] + PAIR_OVERHEAD
-    following = value_at + get_u16(p, value_at - 2) if value_at <= end else value_at
+    value_at = offset + record[offset] + PAIR_LENGTH_BYTES
+    following = value_at + get_u16(record, value_at - 2) if value_at <= end else value_at
     if following > end:
         raise CorruptRecord("a list in a record is cut off")
     return following
 
 
-def _list_end(p: bytes, size: int, start: int) -> int:
+def _extension_list_end(record: bytes, size: int, start: int) -> int:
     """Return the offset at which a dialog record's list of extension fields ends. The list begins
     at `start`, and the record has `size` bytes.
     """
-    end = start + get_u16(p, STRING_LENGTHS_OFFSET + 2 * EXTENSIONS)
+    end = start + get_u16(record, STRING_LENGTHS_OFFSET + 2 * EXTENSIONS_INDEX)
     return end if end <= size else start  # a tombstone of 0.1.0 has the length but no data

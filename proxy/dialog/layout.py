@@ -44,7 +44,7 @@ tombstone.
 
 from typing import Final
 
-FORMAT: Final = 2
+FORMAT_VERSION: Final = 2
 HEADER_BYTES: Final = 120
 LEG_BYTES: Final = 80
 
@@ -56,7 +56,7 @@ VERSION_OFFSET: Final = 8
 DID_OFFSET: Final = 16
 EPOCH_OFFSET: Final = 24
 NODE_OFFSET: Final = 28
-DID_END: Final = 32
+DID_END_OFFSET: Final = 32
 OPENSIPS_DID_BIT: Final = 1 << 63  # bit in a dialog ID's number that marks OpenSIPS' format
 CREATED_MS_OFFSET: Final = 32
 ANSWERED_MS_OFFSET: Final = 40
@@ -73,47 +73,47 @@ OWNER_NODE_OFFSET: Final = 84
 STRING_LENGTHS_OFFSET: Final = 88
 BRANCH_HASH_OFFSET: Final = 116
 
-FROM_URI: Final = 0
-TO_URI: Final = 1
-CONTACT: Final = 2
-ROUTES: Final = 3
-SOCKET: Final = 4
-SHARING_TAG: Final = 5
-VARIABLES: Final = 6
-PROFILES: Final = 7
-SOURCE: Final = 8
-SDP: Final = 9
-REAL_ADDRESS: Final = 10
-MANGLED_FROM: Final = 11
-MANGLED_TO: Final = 12
-EXTENSIONS: Final = 13
+FROM_URI_INDEX: Final = 0
+TO_URI_INDEX: Final = 1
+CALLER_CONTACT_INDEX: Final = 2
+CALLER_ROUTES_INDEX: Final = 3
+CALLER_SOCKET_INDEX: Final = 4
+SHARING_TAG_INDEX: Final = 5
+VARIABLES_INDEX: Final = 6
+PROFILES_INDEX: Final = 7
+SOURCE_ADDRESS_INDEX: Final = 8
+CALLER_SDP_INDEX: Final = 9
+CALLER_REAL_ADDRESS_INDEX: Final = 10
+REWRITTEN_FROM_INDEX: Final = 11
+REWRITTEN_TO_INDEX: Final = 12
+EXTENSIONS_INDEX: Final = 13
 STRING_COUNT: Final = 14
 
-LEG_STATE: Final = 0
-LEG_FLAGS: Final = 1
-LEG_END_CODE: Final = 2
-LEG_END_REASON: Final = 4
-LEG_CSEQ: Final = 8
-LEG_CALLER_CSEQ: Final = 12
+LEG_STATE_OFFSET: Final = 0
+LEG_FLAGS_OFFSET: Final = 1
+LEG_END_CODE_OFFSET: Final = 2
+LEG_END_REASON_OFFSET: Final = 4
+LEG_CSEQ_OFFSET: Final = 8
+LEG_CALLER_CSEQ_OFFSET: Final = 12
 LEG_GENERATED_CSEQ: Final = 16
 LEG_CALLER_GENERATED_CSEQ: Final = 20
-LEG_ANSWERED: Final = 24
-LEG_ENDED: Final = 32
+LEG_ANSWERED_MS_OFFSET: Final = 24
+LEG_ENDED_MS_OFFSET: Final = 32
 LEG_STRINGS_OFFSET: Final = 40
-LEG_LENGTHS: Final = 44
+LEG_STRING_LENGTHS_OFFSET: Final = 44
 LEG_CSEQ_SHIFT_BASE: Final = 60
 LEG_PREV_CSEQ_SHIFT: Final = 64
-LEG_CALLER_SHIFT_BASE: Final = 68
-LEG_CALLER_PREV_SHIFT: Final = 72
+LEG_CALLER_CSEQ_SHIFT_BASE: Final = 68
+LEG_CALLER_PREV_CSEQ_SHIFT: Final = 72
 
-LEG_TAG: Final = 0
-LEG_CONTACT: Final = 1
-LEG_ROUTES: Final = 2
-LEG_SOCKET: Final = 3
-LEG_DESTINATION: Final = 4
-LEG_SDP: Final = 5
-LEG_REAL_ADDRESS: Final = 6
-LEG_EXTENSIONS: Final = 7
+LEG_TAG_INDEX: Final = 0
+LEG_CONTACT_INDEX: Final = 1
+LEG_ROUTES_INDEX: Final = 2
+LEG_SOCKET_INDEX: Final = 3
+LEG_DESTINATION_INDEX: Final = 4
+LEG_SDP_INDEX: Final = 5
+LEG_REAL_ADDRESS_INDEX: Final = 6
+LEG_EXTENSIONS_INDEX: Final = 7
 LEG_STRING_COUNT: Final = 8
 
 # Dialog flags. The first six are OpenSIPS' create_dialog flags B, P, p, R, r and E.
@@ -137,7 +137,7 @@ END_REQUESTED: Final = 2048  # termination was requested, with the stored end re
 BYES_PENDING: Final = 4096  # this server ended the call, and one of its BYEs may still be pending
 CDR_STARTED: Final = 8192  # the CDR is being written, so the dialog cannot be revived
 CDR_WRITTEN: Final = 32768  # the CDR has been written; the record is only a tombstone for peers
-MEDIA: Final = 65536  # a media relay has streams for the call
+USES_MEDIA_RELAY: Final = 65536  # a media relay has streams for the call
 AUTHENTICATED_FROM: Final = 1 << 17  # the user in From has passed digest authentication
 ANONYMOUS_FROM: Final = 1 << 18  # From is anonymous
 HAS_BRIDGE_STATE: Final = 1 << 19  # the record has bridge, transfer or parking state
@@ -147,18 +147,20 @@ CALLER_TLS_VERIFIED: Final = 1 << 22  # the caller is a gateway, known by its TL
 ANSWER_INFERRED: Final = 1 << 23  # no 2xx or ACK was seen; the answer has the time of the BYE
 END_INFERRED: Final = 1 << 24  # a timeout ended the call, and no party has confirmed that
 ENDED_WHILE_ISOLATED: Final = 1 << 25  # that node received nothing from peers or user agents then
-RESTARTED: Final = 1 << 26  # the INVITE had failed, and its retransmission was routed again
-OBSERVATION: Final = 1 << 27  # not a call, but a message of one (observations.py)
+# the INVITE had failed, and its retransmission was routed again
+INVITE_ROUTED_AGAIN: Final = 1 << 26
+IS_OBSERVATION_RECORD: Final = 1 << 27  # not a call, but a message of one (observations.py)
 END_INFERENCE_FLAGS: Final = END_INFERRED | ENDED_WHILE_ISOLATED
-CLEANUP_PENDING: Final = BYES_PENDING | MEDIA  # cleanup that an ended call must wait for
+# cleanup that an ended call must wait for
+CLEANUP_PENDING_FLAGS: Final = BYES_PENDING | USES_MEDIA_RELAY
 
 # Leg flags.
 LEG_HAS_BYE: Final = 1  # a BYE was seen, possibly before the answer
-BYE_TO_CALLEE: Final = 2  # our own BYE has no final response yet
-BYE_TO_CALLER: Final = 4
+BYE_TO_CALLEE_PENDING: Final = 2  # our own BYE has no final response yet
+BYE_TO_CALLER_PENDING: Final = 4
 LEG_NOT_REGISTERED: Final = 8  # the callee is not a registered phone (voicemail, gateway)
 LEG_STORE_SDP: Final = 16  # the callee's SDP is stored, starting with its answer
-LEG_LOST: Final = 32  # the leg was ringing when its worker or node died
+LEG_LOST_IN_CRASH: Final = 32  # the leg was ringing when its worker or node died
 LEG_WITHOUT_2XX: Final = 128  # an ACK or BYE has shown the answer, but no 2xx is recorded
 
 # A record's weight in the table's gauge: early dialogs in the low half, active ones in the high
@@ -166,6 +168,6 @@ LEG_WITHOUT_2XX: Final = 128  # an ACK or BYE has shown the answer, but no 2xx i
 GAUGE_WEIGHT_EARLY: Final = 1
 GAUGE_WEIGHT_ACTIVE: Final = 1 << 16
 
-NEVER: Final = 0xFFFF_FFFF  # as a deadline: no check is needed
+NO_DEADLINE: Final = 0xFFFF_FFFF  # as a deadline: no check is needed
 
-WRITE_FAILED: Final = 1  # special commit stamp: the write to the table failed
+WRITE_FAILED_STAMP: Final = 1  # special commit stamp: the write to the table failed

@@ -11,7 +11,7 @@ cdef tuple PRIVATE_IPV6_PREFIXES
 @cython.locals(private=Uri)
 cpdef bytes real_address_for_contact(bytes contact, bytes known_private_uri, Address source)
 @cython.locals(uri=Uri, port=int, is_source_host=bint, is_behind_nat=bint)
-cdef bytes _real_address(bytes contact, bytes private_host, int private_port, Address source)
+cdef bytes _choose_real_address(bytes contact, bytes private_host, int private_port, Address source)
 @cython.locals(value=bytes, port=int)
 cpdef bytes caller_real_address(Message request, Address source)
 @cython.locals(via=Via, port=int, host=bytes, is_via_wrong=bint)

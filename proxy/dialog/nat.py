@@ -31,15 +31,17 @@ def real_address_for_contact(contact: bytes, known_private_uri: bytes, source: A
     Without a connection, a sips: Contact is always used as it is, over TLS.
     """
     if source.flow or not contact or not known_private_uri:
-        return _real_address(contact, b"", 0, source)
+        return _choose_real_address(contact, b"", 0, source)
     try:
         private = parse_uri(known_private_uri)
     except BadMessage:
         return b""
-    return _real_address(contact, private.host, private.port or SIP_PORT, source)
+    return _choose_real_address(contact, private.host, private.port or SIP_PORT, source)
 
 
-def _real_address(contact: bytes, private_host: bytes, private_port: int, source: Address) -> bytes:
+def _choose_real_address(
+    contact: bytes, private_host: bytes, private_port: int, source: Address
+) -> bytes:
     """Return the address to use instead of `contact`, or empty bytes if `contact` is usable.
 
     `private_host` and `private_port` are an address known to be wrong; the host may be empty.
@@ -90,7 +92,7 @@ def sender_real_address(contact: bytes, request: Message, source: Address) -> by
     elif host != source.host:
         host = host.lower()
     is_via_wrong = host != source.host or (request.wants_rport() and port != source.port)
-    return _real_address(contact, host if is_via_wrong else b"", port, source)
+    return _choose_real_address(contact, host if is_via_wrong else b"", port, source)
 
 
 def is_private_address(host: bytes) -> bool:

@@ -7,7 +7,7 @@ observation in the dialog table. From there it is replicated, and every node tha
 record applies it, however late that is.
 
 A stored observation has the form of a tombstone, so all other code and earlier versions ignore it.
-Its flags include `OBSERVATION`, and its key is
+Its flags include `IS_OBSERVATION_RECORD`, and its key is
 
     Call-ID, 0, caller's tag, 0, "!<event> <1 if sent by the caller> <dialog ID> <callee's tag>"
 
@@ -26,15 +26,15 @@ from typing import Final, NamedTuple
 
 from proxy.dialog import layout as at
 from proxy.dialog.clock_steps import (
-    ANSWER_STEP_FIELD,
-    END_STEP_FIELD,
+    ANSWER_CLOCK_STEP_FIELD,
+    END_CLOCK_STEP_FIELD,
     decode_clock_step,
     encode_clock_step,
     read_clock_step,
 )
 from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
 from proxy.dialog.dialog import Dialog, make_dialog
-from proxy.dialog.ended_call import steady_time
+from proxy.dialog.ended_call import read_time_without_clock_step
 from proxy.dialog.fields import copy_with_extension
 from proxy.dialog.outcome import is_outcome_inferred
 from proxy.dialog.peer_sync import PeerSyncTimes
@@ -60,7 +60,7 @@ from proxy.shm.little_endian import get_u32, get_u64, put_u16, put_u32, put_u64
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 
 OBSERVATION_RETRY_MS: Final = 30_000
-MAX_TABLE_FRACTION: Final = 0.9  # of the dialog table; the rest is left for calls
+MAX_TABLE_FILL_FRACTION: Final = 0.9  # of the dialog table; the rest is left for calls
 REQUEST_TERMINATED: Final = 487
 _OBSERVATION_KEY_SEPARATOR: Final = b"\0!"
 
@@ -104,7 +104,7 @@ class Observation(NamedTuple):
 
 def is_observation(payload: bytes) -> bool:
     """Return True if a dialog table entry holds a stored SIP event (`Observation`), not a call."""
-    return get_u32(payload, at.FLAGS_OFFSET) & at.OBSERVATION != 0
+    return get_u32(payload, at.FLAGS_OFFSET) & at.IS_OBSERVATION_RECORD != 0
 
 
 def read_observation(key: bytes, payload: bytes) -> Observation | None:
@@ -128,11 +128,12 @@ def on_unmatched_ack_or_bye(dialog: Dialog, event: int, cseq: int, status: int) 
     """Handle an ACK or BYE that matches no answered leg; return True if it has ended a call."""
     store = dialog.store
     call_id, caller_tag = dialog.key.split(b"\0")[:2]
-    callee_tag = read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, at.LEG_TAG)
+    callee_tag = read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, at.LEG_TAG_INDEX)
     parties = call_id, caller_tag, callee_tag, dialog.from_caller, dialog.did
     time = dialog.request_received_ms or store.wall_ms, store.clock_step_ms()
     if event == DialogEvent.ACK and store.peer_state() != PEERS_IN_SYNC:
-        PeerSyncTimes(store.table).on_foreign_setup(store.wall_ms)  # the 2xx has passed the peer
+        # the 2xx has passed the peer
+        PeerSyncTimes(store.table).on_unreachable_peer_call(store.wall_ms)
     ended = apply_or_defer_observation(store, Observation(event, *parties, *time, cseq, status))
     return ended is not None
 
@@ -158,7 +159,7 @@ def apply_observation(store: DialogStore, observation: Observation) -> tuple[boo
     Return a pair: whether the observation can be discarded, and the call's dialog if this has ended
     the call.
     """
-    found = _find_call(store, observation)
+    found = _find_observed_call(store, observation)
     if found is None:
         return False, None
     dialog, observation = found
@@ -177,7 +178,7 @@ def _store_observation(store: DialogStore, observation: Observation) -> bool:
     table = store.table
     if (
         not is_valid_dialog_key(observation.key)
-        or table.count >= MAX_TABLE_FRACTION * table.capacity
+        or table.count >= MAX_TABLE_FILL_FRACTION * table.capacity
     ):
         return False
     record = DialogRecord(
@@ -185,8 +186,8 @@ def _store_observation(store: DialogStore, observation: Observation) -> bool:
         node=store.rules.node,
         state=DialogState.DELETED,
         created_ms=observation.time_ms,
-        next_check_at=at.NEVER,
-        flags=at.CDR_STARTED | at.CDR_WRITTEN | at.OBSERVATION,
+        next_check_at=at.NO_DEADLINE,
+        flags=at.CDR_STARTED | at.CDR_WRITTEN | at.IS_OBSERVATION_RECORD,
         invite_cseq=observation.cseq,
         invite_branch_hash=observation.branch_hash,
         end_code=observation.status,
@@ -197,12 +198,14 @@ def _store_observation(store: DialogStore, observation: Observation) -> bool:
         # It is due at once. If the key exists, the first of several retransmissions is kept.
         table.commit(observation.key, 0, store.with_new_version(draft, 0), 0, 0)
         if observation.event != DialogEvent.BYE:
-            PeerSyncTimes(table).on_foreign_setup(store.wall_ms)
+            PeerSyncTimes(table).on_unreachable_peer_call(store.wall_ms)
         return True
     return False
 
 
-def _find_call(store: DialogStore, observation: Observation) -> tuple[Dialog, Observation] | None:
+def _find_observed_call(
+    store: DialogStore, observation: Observation
+) -> tuple[Dialog, Observation] | None:
     """Find the call that an observed message belongs to.
 
     Return the call and the observation, whose caller and callee tags are swapped if necessary to
@@ -220,12 +223,12 @@ def _find_call(store: DialogStore, observation: Observation) -> tuple[Dialog, Ob
         candidates.append((dialog_key(observation.call_id, observation.callee_tag), swapped))
     for key, item in candidates:
         payload, commit_stamp = store.read_record(key)
-        if payload is not None and _is_about_call(item, payload):
+        if payload is not None and _belongs_to_call(item, payload):
             return make_dialog(store, key, payload, commit_stamp), item
     return None
 
 
-def _is_about_call(observation: Observation, payload: bytes) -> bool:
+def _belongs_to_call(observation: Observation, payload: bytes) -> bool:
     """Return True if an observed message belongs to the call in the dialog record `payload`.
 
     The Call-ID and tag are already known to match.
@@ -237,7 +240,7 @@ def _is_about_call(observation: Observation, payload: bytes) -> bool:
         return True
     # If two nodes have forwarded the INVITE, the parties may use the ID of the other record.
     leg = find_leg_offset(payload, observation.callee_tag)
-    return leg >= 0 and get_u64(payload, leg + at.LEG_ANSWERED) > 0
+    return leg >= 0 and get_u64(payload, leg + at.LEG_ANSWERED_MS_OFFSET) > 0
 
 
 def _is_finally_applied(payload: bytes, observation: Observation) -> bool:
@@ -250,7 +253,7 @@ def _is_finally_applied(payload: bytes, observation: Observation) -> bool:
     flags, leg = get_u32(payload, at.FLAGS_OFFSET), find_leg_offset(payload, observation.callee_tag)
     if flags & at.CDR_STARTED:
         return get_u64(payload, at.ANSWERED_MS_OFFSET) > 0 and not is_outcome_inferred(payload)
-    is_answered = leg >= 0 and get_u64(payload, leg + at.LEG_ANSWERED) > 0
+    is_answered = leg >= 0 and get_u64(payload, leg + at.LEG_ANSWERED_MS_OFFSET) > 0
     return is_answered and not flags & at.ANSWER_INFERRED
 
 
@@ -265,13 +268,13 @@ def _record_after_observation(
     elif observation.event == DialogEvent.FAILURE:
         draft = _record_after_failure(store, observation, payload)
     else:
-        draft = _record_after_request(store, observation, payload)
+        draft = _record_after_ack_or_bye(store, observation, payload)
     if draft is None:
         return None
     changed = bytes(draft)
     for name, where in (
-        (ANSWER_STEP_FIELD, at.ANSWERED_MS_OFFSET),
-        (END_STEP_FIELD, at.ENDED_MS_OFFSET),
+        (ANSWER_CLOCK_STEP_FIELD, at.ANSWERED_MS_OFFSET),
+        (END_CLOCK_STEP_FIELD, at.ENDED_MS_OFFSET),
     ):
         is_stepped = (
             observation.clock_step_ms or store.clock_step_ms() or read_clock_step(payload, name)
@@ -291,9 +294,9 @@ def _record_after_answer(
     """
     changed = _with_callee_address(payload, answer, address) or payload
     leg = find_leg_offset(changed, answer.callee_tag)
-    is_answered = leg >= 0 and get_u64(changed, leg + at.LEG_ANSWERED) > 0
+    is_answered = leg >= 0 and get_u64(changed, leg + at.LEG_ANSWERED_MS_OFFSET) > 0
     if is_answered and _is_observed_before(
-        answer, changed, leg + at.LEG_ANSWERED, ANSWER_STEP_FIELD
+        answer, changed, leg + at.LEG_ANSWERED_MS_OFFSET, ANSWER_CLOCK_STEP_FIELD
     ):
         changed = _with_answer_time(changed, leg, answer.time_ms)
     return None if changed is payload else bytearray(changed)
@@ -343,7 +346,7 @@ def _record_after_failure(
     return draft
 
 
-def _record_after_request(
+def _record_after_ack_or_bye(
     store: DialogStore, observation: Observation, payload: bytes
 ) -> bytearray | None:
     """Return a dialog record updated for an observed ACK or BYE; None if nothing changes."""
@@ -352,11 +355,13 @@ def _record_after_request(
         payload[at.STATE_OFFSET] == DialogState.DELETED,
     )
     leg = find_leg_offset(payload, observation.callee_tag)
-    is_answered = leg >= 0 and get_u64(payload, leg + at.LEG_ANSWERED) > 0
+    is_answered = leg >= 0 and get_u64(payload, leg + at.LEG_ANSWERED_MS_OFFSET) > 0
     if (
         is_answered
         and is_ack
-        and _is_observed_before(observation, payload, leg + at.LEG_ANSWERED, ANSWER_STEP_FIELD)
+        and _is_observed_before(
+            observation, payload, leg + at.LEG_ANSWERED_MS_OFFSET, ANSWER_CLOCK_STEP_FIELD
+        )
     ):
         payload = _with_answer_time(payload, leg, observation.time_ms)
         return record_after_ack(payload, store, leg, False, False) or bytearray(payload)
@@ -394,67 +399,76 @@ def _proves_missed_answer(payload: bytes, observation: Observation) -> bool:
         return False  # it may have ended an early dialog
     if get_u64(payload, at.ANSWERED_MS_OFFSET):  # by voicemail, for example
         return observation.event == DialogEvent.ACK and _is_observed_before(
-            observation, payload, at.ANSWERED_MS_OFFSET, ANSWER_STEP_FIELD
+            observation, payload, at.ANSWERED_MS_OFFSET, ANSWER_CLOCK_STEP_FIELD
         )
     return is_outcome_inferred(payload)
 
 
 def _with_missed_answer(
-    store: DialogStore, observation: Observation, payload: bytes, leg: int
+    store: DialogStore, observation: Observation, payload: bytes, leg_offset: int
 ) -> bytes:
     """Return a dialog record with a callee leg marked as answered, although its 2xx was not seen.
 
     This applies even if this node has already ended that leg.
     """
     draft, answered_ms = bytearray(payload), get_u64(payload, at.ANSWERED_MS_OFFSET)
-    if payload[leg + at.LEG_STATE] == DialogState.DELETED:  # its BYE is applied again
-        draft[leg + at.LEG_FLAGS] &= ~at.LEG_HAS_BYE
+    if payload[leg_offset + at.LEG_STATE_OFFSET] == DialogState.DELETED:  # its BYE is applied again
+        draft[leg_offset + at.LEG_FLAGS_OFFSET] &= ~at.LEG_HAS_BYE
     is_ack = observation.event == DialogEvent.ACK
     if is_ack and observation.time_ms < answered_ms:
         put_u64(draft, at.ANSWERED_MS_OFFSET, observation.time_ms)
-    return copy_with_implied_answer(bytes(draft), store, leg, observation.time_ms, not is_ack)
+    return copy_with_implied_answer(
+        bytes(draft), store, leg_offset, observation.time_ms, not is_ack
+    )
 
 
 def _is_observed_before(
-    observation: Observation, payload: bytes, time_offset: int, step_name: bytes
+    observation: Observation, payload: bytes, time_offset: int, clock_step_field: bytes
 ) -> bool:
     """Return True if an observed SIP message is older than a timestamp in a dialog record.
     `time_offset` is the timestamp's offset in the record.
     """
-    return observation.time_ms - observation.clock_step_ms < steady_time(
-        payload, time_offset, step_name
+    return observation.time_ms - observation.clock_step_ms < read_time_without_clock_step(
+        payload, time_offset, clock_step_field
     )
 
 
-def _with_answer_time(payload: bytes, leg: int, time_ms: int) -> bytes:
+def _with_answer_time(payload: bytes, leg_offset: int, time_ms: int) -> bytes:
     """Return a dialog record with a leg's answer time corrected to that of its 2xx or ACK.
 
     The old value was taken from a BYE or a retransmitted 2xx.
     """
     draft = bytearray(payload)
-    if get_u64(payload, at.ANSWERED_MS_OFFSET) == get_u64(payload, leg + at.LEG_ANSWERED):
+    if get_u64(payload, at.ANSWERED_MS_OFFSET) == get_u64(
+        payload, leg_offset + at.LEG_ANSWERED_MS_OFFSET
+    ):
         put_u64(draft, at.ANSWERED_MS_OFFSET, time_ms)
-    put_u64(draft, leg + at.LEG_ANSWERED, time_ms)
+    put_u64(draft, leg_offset + at.LEG_ANSWERED_MS_OFFSET, time_ms)
     put_u32(draft, at.FLAGS_OFFSET, get_u32(payload, at.FLAGS_OFFSET) & ~at.ANSWER_INFERRED)
     return bytes(draft)
 
 
-def _with_observed_end(payload: bytes, leg: int, observation: Observation) -> bytearray | None:
+def _with_observed_end(
+    payload: bytes, leg_offset: int, observation: Observation
+) -> bytearray | None:
     """Return a dialog record whose end is corrected to an earlier BYE that a node has observed.
 
     The result is None unless the observation is such a BYE, on the call's last leg.
     """
     flags = get_u32(payload, at.FLAGS_OFFSET)
-    is_last = get_u64(payload, leg + at.LEG_ENDED) == get_u64(payload, at.ENDED_MS_OFFSET)
+    is_last = get_u64(payload, leg_offset + at.LEG_ENDED_MS_OFFSET) == get_u64(
+        payload, at.ENDED_MS_OFFSET
+    )
     if observation.event != DialogEvent.BYE or not (
-        is_last and _is_observed_before(observation, payload, at.ENDED_MS_OFFSET, END_STEP_FIELD)
+        is_last
+        and _is_observed_before(observation, payload, at.ENDED_MS_OFFSET, END_CLOCK_STEP_FIELD)
     ):
         return None
     reason = EndReason.DOWNSTREAM_BYE if observation.from_caller else EndReason.UPSTREAM_BYE
     draft = bytearray(payload)
     put_u64(draft, at.ENDED_MS_OFFSET, observation.time_ms)
     put_u16(draft, at.END_REASON_OFFSET, reason)
-    put_u64(draft, leg + at.LEG_ENDED, observation.time_ms)
-    put_u16(draft, leg + at.LEG_END_REASON, reason)
+    put_u64(draft, leg_offset + at.LEG_ENDED_MS_OFFSET, observation.time_ms)
+    put_u16(draft, leg_offset + at.LEG_END_REASON_OFFSET, reason)
     put_u32(draft, at.FLAGS_OFFSET, flags & ~at.END_INFERENCE_FLAGS)
     return draft

@@ -24,7 +24,7 @@ OPENSIPS_ONLY_COLUMNS: Final = (
     "rt_on_timeout",
     "rt_on_hangup",
 )
-INTEGER_NAMES_KEY: Final = b"numbers"
+INTEGER_VARIABLES_KEY: Final = b"numbers"
 PROFILES_KEY: Final = b"profiles"
 FLAGS_KEY: Final = b"flags"
 # transient flags, meaningless in a row
@@ -37,7 +37,7 @@ TYPE_STRING: Final = b"1"
 TYPE_INTEGER: Final = b"2"
 _LIST_FIELD_PATTERN: Final = re.compile(rb"([^\\#|]*+(?:\\.[^\\#|]*+)*+)([#|])", re.DOTALL)
 _ESCAPE_PATTERN: Final = re.compile(rb"\\(.)", re.DOTALL)
-_SPECIAL_CHARACTER: Final = re.compile(rb"[\\#|]")
+_SEPARATOR_PATTERN: Final = re.compile(rb"[\\#|]")
 _INTEGER_PATTERN: Final = re.compile(rb"-?[0-9]{1,10}")
 
 
@@ -57,7 +57,7 @@ def encode_opensips_list(
             if name in integer_names and _INTEGER_PATTERN.fullmatch(value)
             else TYPE_STRING
         )
-        pieces.append(b"%b#%b#%b|" % (_escaped(name), kind, _escaped(value)))
+        pieces.append(b"%b#%b#%b|" % (_escape_separators(name), kind, _escape_separators(value)))
     return b"".join(pieces)
 
 
@@ -82,8 +82,8 @@ def parse_opensips_typed_list(blob: bytes) -> Iterator[tuple[bytes, bytes, bytes
             fields.clear()
 
 
-def _escaped(text: bytes) -> bytes:
-    return _SPECIAL_CHARACTER.sub(rb"\\\g<0>", text)
+def _escape_separators(text: bytes) -> bytes:
+    return _SEPARATOR_PATTERN.sub(rb"\\\g<0>", text)
 
 
 def _unescape(text: bytes) -> bytes:
@@ -104,7 +104,7 @@ def extract_opensips_data(
         found.append((FLAGS_KEY, b"%d" % flags))
     numbers = sorted(name for name, kind, _ in variables if kind == TYPE_INTEGER)
     if numbers:
-        found.append((INTEGER_NAMES_KEY, encode_opensips_list((name, b"") for name in numbers)))
+        found.append((INTEGER_VARIABLES_KEY, encode_opensips_list((name, b"") for name in numbers)))
     shared = dict(name.split(b"/", 1) for name, _ in parse_opensips_list(profiles) if b"/" in name)
     if shared:
         found.append((PROFILES_KEY, encode_opensips_list(sorted(shared.items()))))
@@ -117,7 +117,7 @@ def integer_variable_names(opensips_data: bytes) -> frozenset[bytes]:
     return frozenset(
         name
         for name, _ in parse_opensips_list(
-            dict(parse_opensips_list(opensips_data)).get(INTEGER_NAMES_KEY, b"")
+            dict(parse_opensips_list(opensips_data)).get(INTEGER_VARIABLES_KEY, b"")
         )
     )
 

@@ -18,7 +18,7 @@ from proxy.dialog.layout import (
     END_REASON_OFFSET,
     ENDED_WHILE_ISOLATED,
     FLAGS_OFFSET,
-    RESTARTED,
+    INVITE_ROUTED_AGAIN,
     STATE_OFFSET,
 )
 from proxy.dialog.states import DialogState, EndReason
@@ -28,14 +28,14 @@ if not cython.compiled:
 
 DELETED = int(DialogState.DELETED)
 REQUEST_TIMEOUT = 408
-BYE_REASONS = (EndReason.UPSTREAM_BYE, EndReason.DOWNSTREAM_BYE)
+BYE_END_REASONS = (EndReason.UPSTREAM_BYE, EndReason.DOWNSTREAM_BYE)
 # ranks of an answer or an end
 RANK_UNKNOWN = 0  # no answer; an end that a node concluded while it received nothing at all
 RANK_INFERRED = 1  # also the rank of a call that has not ended
 RANK_OBSERVED = 2
 
 
-def answer_rank(payload: bytes) -> int:
+def answer_certainty_rank(payload: bytes) -> int:
     """Return how certain it is that a call was answered.
 
     The result is `RANK_OBSERVED` if a node saw the 2xx or ACK, `RANK_INFERRED` if the answer was
@@ -47,7 +47,7 @@ def answer_rank(payload: bytes) -> int:
     return RANK_INFERRED if get_u32(p, FLAGS_OFFSET) & ANSWER_INFERRED else RANK_OBSERVED
 
 
-def end_rank(payload: bytes) -> int:
+def end_certainty_rank(payload: bytes) -> int:
     """Return how certain a call's recorded end is, for choosing between two nodes' records.
 
     An end that a SIP message proves ranks above one inferred from a timeout. A call that has not
@@ -71,7 +71,10 @@ def is_outcome_inferred(payload: bytes) -> bool:
 
     A peer node may then have more accurate data.
     """
-    return answer_rank(payload) == RANK_INFERRED or end_rank(payload) != RANK_OBSERVED
+    return (
+        answer_certainty_rank(payload) == RANK_INFERRED
+        or end_certainty_rank(payload) != RANK_OBSERVED
+    )
 
 
 def compare_outcomes(first: bytes, second: bytes) -> int:
@@ -81,13 +84,13 @@ def compare_outcomes(first: bytes, second: bytes) -> int:
     answer is compared before the end. An answered call that has ended in only one of the records
     gives 0, because the merge then ends it leg by leg.
     """
-    answer = answer_rank(first)
-    if answer != answer_rank(second):
-        return answer - answer_rank(second)
-    ours, theirs = end_rank(first), end_rank(second)
+    answer = answer_certainty_rank(first)
+    if answer != answer_certainty_rank(second):
+        return answer - answer_certainty_rank(second)
+    ours, theirs = end_certainty_rank(first), end_certainty_rank(second)
     if answer == RANK_UNKNOWN:
-        restarted = get_u32(first, FLAGS_OFFSET) & RESTARTED
-        if restarted != get_u32(second, FLAGS_OFFSET) & RESTARTED:
+        restarted = get_u32(first, FLAGS_OFFSET) & INVITE_ROUTED_AGAIN
+        if restarted != get_u32(second, FLAGS_OFFSET) & INVITE_ROUTED_AGAIN:
             return 1 if restarted else -1
     elif (
         first[STATE_OFFSET] != second[STATE_OFFSET]
@@ -105,4 +108,4 @@ def _is_ended_by_party(payload: bytes) -> bool:
 
     A node that has missed that BYE generates its own later.
     """
-    return get_u16(payload, END_REASON_OFFSET) in BYE_REASONS
+    return get_u16(payload, END_REASON_OFFSET) in BYE_END_REASONS

@@ -19,10 +19,10 @@ from proxy.shm.little_endian import get_u16, get_u32, get_u64, put_u32
 
 # Header words of the dialog table.
 _SYNCED_AT_OFFSET: Final = layout.CUSTOM_HEADER_OFFSET + 144
-_COMPLETE_BEFORE_OFFSET: Final = layout.CUSTOM_HEADER_OFFSET + 152
+_REPLICATED_UNTIL_OFFSET: Final = layout.CUSTOM_HEADER_OFFSET + 152
 _PEER_SET_HASH_OFFSET: Final = layout.CUSTOM_HEADER_OFFSET + 160
-_FOREIGN_SETUP_OFFSET: Final = layout.CUSTOM_HEADER_OFFSET + 168
-SPLIT_EVIDENCE_MS: Final = 30_000  # a dead peer leaves a few such calls, but no new ones
+_PEER_CALL_SEEN_AT_OFFSET: Final = layout.CUSTOM_HEADER_OFFSET + 168
+SPLIT_BRAIN_WINDOW_MS: Final = 30_000  # a dead peer leaves a few such calls, but no new ones
 OUTAGE_DETECTION_MS: Final = 5_000  # replication may have gone on this long after the last check
 
 
@@ -35,17 +35,17 @@ class PeerSyncTimes:
         self._table = table
         self._header_memory = table.arena
 
-    def on_synced(self, wall: int, complete_before: int, peer_set_hash: int) -> None:
+    def on_synced(self, wall_ms: int, replicated_until_ms: int, peer_set_hash: int) -> None:
         """Record that this node has received all calls that its peers created before
-        `complete_before`.
+        `replicated_until_ms`.
 
         `peer_set_hash` is a hash of the set of peers for which that is true.
         """
-        self._header_memory.put_u64(_COMPLETE_BEFORE_OFFSET, complete_before)
+        self._header_memory.put_u64(_REPLICATED_UNTIL_OFFSET, replicated_until_ms)
         self._header_memory.put_u64(_PEER_SET_HASH_OFFSET, peer_set_hash)
-        self._header_memory.put_u64(_SYNCED_AT_OFFSET, wall)
+        self._header_memory.put_u64(_SYNCED_AT_OFFSET, wall_ms)
 
-    def complete_before_ms(self, peer_set_hash: int) -> int:
+    def replicated_until_ms(self, peer_set_hash: int) -> int:
         """Return the time in ms up to which this node has received all calls of its peers, or 0.
 
         A call that was created earlier and has no record here is known to have ended.
@@ -55,7 +55,7 @@ class PeerSyncTimes:
         )
         if has_lost_records or peer_set_hash != self._header_memory.u64(_PEER_SET_HASH_OFFSET):
             return 0
-        before: int = self._header_memory.u64(_COMPLETE_BEFORE_OFFSET)
+        before: int = self._header_memory.u64(_REPLICATED_UNTIL_OFFSET)
         return before
 
     def is_known_to_peers(self, payload: bytes) -> bool:
@@ -75,28 +75,32 @@ class PeerSyncTimes:
         ended_at = get_u64(payload, at.ENDED_MS_OFFSET)
         return get_u64(payload, at.CREATED_MS_OFFSET) < synced_at < ended_at + OUTAGE_DETECTION_MS
 
-    def is_long_outage(self, wall: int) -> bool:
+    def is_long_outage(self, wall_ms: int) -> bool:
         """Return True if this node has been out of sync with its peers for longer than a failover
         takes.
         """
         synced_at: int = self._header_memory.u64(_SYNCED_AT_OFFSET)
-        return synced_at + OUTAGE_DETECTION_MS < wall
+        return synced_at + OUTAGE_DETECTION_MS < wall_ms
 
-    def on_foreign_setup(self, wall: int) -> None:
+    def on_unreachable_peer_call(self, wall_ms: int) -> None:
         """Record evidence that an unreachable node is still setting up calls, to detect split
         brain.
         """
-        self._header_memory.put_u64(_FOREIGN_SETUP_OFFSET, wall)
+        self._header_memory.put_u64(_PEER_CALL_SEEN_AT_OFFSET, wall_ms)
 
-    def is_split(self, wall: int) -> bool:
+    def is_split_brain(self, wall_ms: int) -> bool:
         """Return True if an unreachable peer seems to be setting up calls too (split brain)."""
-        at_ms: int = self._header_memory.u64(_FOREIGN_SETUP_OFFSET)
-        return at_ms > max(self._header_memory.u64(_SYNCED_AT_OFFSET), wall - SPLIT_EVIDENCE_MS)
+        at_ms: int = self._header_memory.u64(_PEER_CALL_SEEN_AT_OFFSET)
+        return at_ms > max(
+            self._header_memory.u64(_SYNCED_AT_OFFSET), wall_ms - SPLIT_BRAIN_WINDOW_MS
+        )
 
 
-def is_stale_peer_call(key: bytes, payload: bytes, complete_before_ms: int) -> bool:
+def is_stale_peer_call(key: bytes, payload: bytes, replicated_until_ms: int) -> bool:
     """Return True if a peer's dialog record is stale: the call has ended and was deleted here."""
-    if get_u64(payload, at.CREATED_MS_OFFSET) >= complete_before_ms or is_dialog_tombstone(payload):
+    if get_u64(payload, at.CREATED_MS_OFFSET) >= replicated_until_ms or is_dialog_tombstone(
+        payload
+    ):
         return False
     # An ended call moves to a new key when its INVITE is sent again.
     return payload[at.STATE_OFFSET] != DialogState.DELETED or key.count(b"\0") == 1

@@ -11,8 +11,8 @@ cdef uint32_t _QUOTA_BASE
 @cython.final
 cdef class DialogProfiles:
     cdef readonly ProfileTable table
-    cdef readonly tuple with_value
-    cdef readonly dict names
+    cdef readonly tuple names_with_value
+    cdef readonly dict takes_value_by_name
     cdef readonly bint uses_quotas
 
     cpdef bytes make_table_key(self, bytes name, bytes value)

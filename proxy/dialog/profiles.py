@@ -10,16 +10,16 @@ from proxy.errors import ProfileUnknown
 from proxy.limits.bounds import PROFILE_VALUE_BYTES
 from proxy.shm.profile_table import ProfileTable
 
-GATEWAY = b"gateway"  # built-in profile of the calls on each gateway
+GATEWAY_PROFILE = b"gateway"  # built-in profile of the calls on each gateway
 PARKED_PROFILE = b"parked"  # built-in profile of the calls in each parking slot
-BUILTIN_PROFILES = (GATEWAY, PARKED_PROFILE)
+BUILTIN_PROFILES = (GATEWAY_PROFILE, PARKED_PROFILE)
 # Key prefix for the group of calls that this node has routed to a gateway. With cluster quotas, the
 # group is limited to this node's quota, which is stored as `QUOTA_BASE` minus the channels
 # attributed to other nodes.
 QUOTA_KEY_PREFIX = b"@"
 QUOTA_BASE = 1 << 30
 
-_GATEWAY_KEY_PREFIX = GATEWAY + b"\0"
+_GATEWAY_KEY_PREFIX = GATEWAY_PROFILE + b"\0"
 _QUOTA_KEY_PREFIX = QUOTA_KEY_PREFIX  # C constant for compiled code
 _QUOTA_BASE = QUOTA_BASE
 
@@ -33,21 +33,21 @@ class DialogProfiles:
     def __init__(
         self,
         table: ProfileTable,
-        with_value: tuple[str, ...],
+        names_with_value: tuple[str, ...],
         no_value: tuple[str, ...],
         uses_quotas: bool = False,
     ) -> None:
         self.table = table
         self.uses_quotas = uses_quotas  # gateway channels are divided among the nodes
-        self.with_value = tuple(name.encode() for name in with_value)
-        self.names = {name.encode(): True for name in with_value}
-        self.names.update({name.encode(): False for name in no_value})
+        self.names_with_value = tuple(name.encode() for name in names_with_value)
+        self.takes_value_by_name = {name.encode(): True for name in names_with_value}
+        self.takes_value_by_name.update({name.encode(): False for name in no_value})
         for name in BUILTIN_PROFILES:
-            self.names.setdefault(name, True)
+            self.takes_value_by_name.setdefault(name, True)
 
     def make_table_key(self, name: bytes, value: bytes) -> bytes:
         """Return the table key for a profile and value; raise `ProfileUnknown` if invalid."""
-        takes_value = self.names.get(name)
+        takes_value = self.takes_value_by_name.get(name)
         if takes_value is None:
             raise ProfileUnknown(f"[dialog] declares no profile {name.decode('ascii', 'replace')}")
         if takes_value != (len(value) > 0):
@@ -90,7 +90,7 @@ class DialogProfiles:
 
     def count_dialogs(self, name: bytes, value: bytes | None, now: int) -> int:
         """Return the number of dialogs in a profile; without `value`, the total of all values."""
-        if not value and self.names.get(name):
+        if not value and self.takes_value_by_name.get(name):
             return sum(
                 own + others for _, own, others in self.table.counts_by_prefix(name + b"\0", now)
             )
@@ -101,7 +101,7 @@ class DialogProfiles:
 
         A profile that is declared without values gives one pair, whose value is empty.
         """
-        if name not in self.names:
+        if name not in self.takes_value_by_name:
             raise ProfileUnknown(f"[dialog] declares no profile {name.decode('ascii', 'replace')}")
         return [
             (key[len(name) + 1 :], own + others)

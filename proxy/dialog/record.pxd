@@ -19,13 +19,17 @@ cdef inline bytes _join_with_nul(bytes one, bytes other):
     return made
 
 cdef int BRANCH_HASH_OFFSET
-cdef int CREATED_MS_OFFSET, DID_OFFSET, NEXT_CHECK_OFFSET, EPOCH_OFFSET, FLAGS_OFFSET, INVITE_CSEQ_OFFSET, LEG_COUNT_OFFSET, RECORD_LENGTH_OFFSET
-cdef int STRING_LENGTHS_OFFSET, LIFETIME_OFFSET, NODE_OFFSET, OWNER_NODE_OFFSET, STATE_OFFSET, VERSION_OFFSET, DID_END, FORMAT
-cdef int HEADER_BYTES, LEG_BYTES, LEG_ANSWERED, LEG_STRINGS_OFFSET, LEG_CALLER_CSEQ, LEG_LENGTHS
-cdef int LEG_STATE, LEG_STRING_COUNT, LEG_TAG, EXTENSIONS
+cdef int CREATED_MS_OFFSET, DID_OFFSET, NEXT_CHECK_OFFSET, EPOCH_OFFSET, FLAGS_OFFSET
+cdef int INVITE_CSEQ_OFFSET, LEG_COUNT_OFFSET, RECORD_LENGTH_OFFSET
+cdef int STRING_LENGTHS_OFFSET, LIFETIME_OFFSET, NODE_OFFSET, OWNER_NODE_OFFSET, STATE_OFFSET
+cdef int VERSION_OFFSET, DID_END_OFFSET, FORMAT_VERSION
+cdef int HEADER_BYTES, LEG_BYTES, LEG_ANSWERED_MS_OFFSET, LEG_STRINGS_OFFSET, LEG_CALLER_CSEQ_OFFSET
+cdef int LEG_STRING_LENGTHS_OFFSET
+cdef int LEG_STATE_OFFSET, LEG_STRING_COUNT, LEG_TAG_INDEX, EXTENSIONS_INDEX
 cdef int GAUGE_WEIGHT_ACTIVE, GAUGE_WEIGHT_EARLY
-cdef int END_REASON_OFFSET, ENDED_MS_OFFSET, LEG_END_REASON, LEG_ENDED, LEG_FLAGS, LEG_HAS_BYE
-cdef int EARLY, CONFIRMED_NA, CONFIRMED, DELETED, LAST_STATE
+cdef int END_REASON_OFFSET, ENDED_MS_OFFSET, LEG_END_REASON_OFFSET, LEG_ENDED_MS_OFFSET
+cdef int LEG_FLAGS_OFFSET, LEG_HAS_BYE
+cdef int EARLY, CONFIRMED_NA, CONFIRMED, DELETED, MAX_DIALOG_STATE
 cdef Py_ssize_t MAX_STRING_BYTES
 cdef bytes HEX_DIGITS, NO_SDP
 cdef Py_ssize_t MAX_DID_TEXT_BYTES
@@ -40,21 +44,24 @@ cpdef bytes read_dialog_id(bytes payload)
 @cython.locals(p="const unsigned char *", out="unsigned char[32]", offset=Py_ssize_t, text=bytes)
 cpdef bytes format_dialog_id(bytes payload)
 @cython.locals(digits="const unsigned char *")
-cdef Py_ssize_t _put_hex(unsigned char *p, Py_ssize_t end, unsigned long long value) noexcept
+cdef Py_ssize_t _put_hex(unsigned char *data, Py_ssize_t end, unsigned long long value) noexcept
 @cython.locals(p="const unsigned char *", start=Py_ssize_t, end=Py_ssize_t, before=int)
-cpdef bytes read_dialog_string(bytes payload, int field)
+cpdef bytes read_dialog_string(bytes payload, int string_index)
 @cython.locals(p="const unsigned char *", start=Py_ssize_t, before=int)
-cpdef bytes read_leg_string(bytes payload, Py_ssize_t leg, int field)
+cpdef bytes read_leg_string(bytes payload, Py_ssize_t leg_offset, int string_index)
 @cython.locals(p="const unsigned char *", t="const unsigned char *", length=Py_ssize_t,
                strings=Py_ssize_t, offset=Py_ssize_t, start=Py_ssize_t, index=Py_ssize_t)
 cpdef Py_ssize_t find_leg_offset(bytes payload, bytes tag) except -2
-@cython.locals(record=bytearray, p="unsigned char *", size=Py_ssize_t, offset=Py_ssize_t, text=bytes,
-               end=Py_ssize_t, length=Py_ssize_t)
-cpdef bytes new_dialog_record(bytes did, unsigned long long version, unsigned int owner,
-                  unsigned long long now_ms, unsigned int next_check_at, unsigned int lifetime,
-                  unsigned int flags, unsigned int cseq, unsigned int branch, tuple strings)
+@cython.locals(
+    record=bytearray, p="unsigned char *", size=Py_ssize_t, offset=Py_ssize_t, text=bytes,
+    end=Py_ssize_t, length=Py_ssize_t,
+)
+cpdef bytes new_dialog_record(bytes did, unsigned long long version, unsigned int owner_node,
+                  unsigned long long now_ms, unsigned int next_check_at, unsigned int lifetime_s,
+                  unsigned int flags, unsigned int cseq, unsigned int branch_hash, tuple strings)
 @cython.locals(p="const unsigned char *", q="unsigned char *", grown=bytearray, legs=int,
-               leg=Py_ssize_t, size=Py_ssize_t, end=Py_ssize_t, offset=Py_ssize_t, length=Py_ssize_t,
+               leg=Py_ssize_t, size=Py_ssize_t, end=Py_ssize_t, offset=Py_ssize_t,
+               length=Py_ssize_t,
                strings=tuple, text=bytes)
 cpdef bytearray mutable_copy_with_added_leg(bytes payload, int state, unsigned int cseq,
                              unsigned long long answered_ms, bytes tag, bytes contact,
@@ -65,15 +72,17 @@ cpdef bytes copy_with_added_leg(bytes payload, int state, unsigned int cseq,
                      bytes tag, bytes contact, bytes routes, bytes socket,
                      bytes destination, bytes real_address)
 @cython.locals(p="const unsigned char *", start=Py_ssize_t, before=int)
-cpdef bytes copy_with_dialog_string(bytes payload, int field, bytes value)
+cpdef bytes copy_with_dialog_string(bytes payload, int string_index, bytes value)
 @cython.locals(p="const unsigned char *", start=Py_ssize_t, before=int)
-cpdef bytes copy_with_leg_string(bytes payload, Py_ssize_t leg, int field, bytes value)
+cpdef bytes copy_with_leg_string(
+    bytes payload, Py_ssize_t leg_offset, int string_index, bytes value
+)
 @cython.locals(p="const unsigned char *", q="unsigned char *", grown=bytearray, old=Py_ssize_t,
                strings=Py_ssize_t, position=Py_ssize_t, offset="unsigned int", size=Py_ssize_t,
                length=Py_ssize_t)
-cdef bytes _replace_string(bytes payload, Py_ssize_t length_at, Py_ssize_t start, bytes value)
+cdef bytes _replace_string(bytes payload, Py_ssize_t length_offset, Py_ssize_t start, bytes value)
 @cython.locals(size=Py_ssize_t, text=bytes)
-cdef Py_ssize_t _checked_lengths(tuple strings) except -1
+cdef Py_ssize_t _checked_total_length(tuple strings) except -1
 cdef Py_ssize_t _checked_length(bytes text) except -1
 @cython.locals(p="unsigned char *", offset=Py_ssize_t)
 cpdef end_all_legs(bytearray draft, int reason, unsigned long long ended_ms)

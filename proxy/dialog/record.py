@@ -10,31 +10,31 @@ import cython
 from proxy.dialog.layout import (
     BRANCH_HASH_OFFSET,
     CREATED_MS_OFFSET,
-    DID_END,
+    DID_END_OFFSET,
     DID_OFFSET,
     END_REASON_OFFSET,
     ENDED_MS_OFFSET,
     EPOCH_OFFSET,
-    EXTENSIONS,
+    EXTENSIONS_INDEX,
     FLAGS_OFFSET,
-    FORMAT,
+    FORMAT_VERSION,
     GAUGE_WEIGHT_ACTIVE,
     GAUGE_WEIGHT_EARLY,
     HEADER_BYTES,
     INVITE_CSEQ_OFFSET,
-    LEG_ANSWERED,
+    LEG_ANSWERED_MS_OFFSET,
     LEG_BYTES,
-    LEG_CALLER_CSEQ,
+    LEG_CALLER_CSEQ_OFFSET,
     LEG_COUNT_OFFSET,
-    LEG_END_REASON,
-    LEG_ENDED,
-    LEG_FLAGS,
+    LEG_END_REASON_OFFSET,
+    LEG_ENDED_MS_OFFSET,
+    LEG_FLAGS_OFFSET,
     LEG_HAS_BYE,
-    LEG_LENGTHS,
-    LEG_STATE,
+    LEG_STATE_OFFSET,
     LEG_STRING_COUNT,
+    LEG_STRING_LENGTHS_OFFSET,
     LEG_STRINGS_OFFSET,
-    LEG_TAG,
+    LEG_TAG_INDEX,
     LIFETIME_OFFSET,
     NEXT_CHECK_OFFSET,
     NODE_OFFSET,
@@ -69,7 +69,7 @@ EARLY = int(DialogState.EARLY)
 CONFIRMED_NA = int(DialogState.CONFIRMED_NA)
 CONFIRMED = int(DialogState.CONFIRMED)
 DELETED = int(DialogState.DELETED)
-LAST_STATE = int(max(DialogState))
+MAX_DIALOG_STATE = int(max(DialogState))
 MAX_STRING_BYTES = 0xFFFF
 HEX_DIGITS = b"0123456789abcdef"
 NO_SDP = b""
@@ -95,23 +95,26 @@ def is_record_well_formed(payload: bytes) -> bool:
     """Return True if all lengths and offsets in an encoded dialog record are within it."""
     p = payload
     size = len(payload)
-    if size < HEADER_BYTES or p[0] != FORMAT or get_u32(p, RECORD_LENGTH_OFFSET) != size:
+    if size < HEADER_BYTES or p[0] != FORMAT_VERSION or get_u32(p, RECORD_LENGTH_OFFSET) != size:
         return False
     strings = HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES
-    if strings > size or not 0 < p[STATE_OFFSET] <= LAST_STATE:
+    if strings > size or not 0 < p[STATE_OFFSET] <= MAX_DIALOG_STATE:
         return False
     end = strings
-    for field in range(EXTENSIONS):
+    for field in range(EXTENSIONS_INDEX):
         end += get_u16(p, STRING_LENGTHS_OFFSET + 2 * field)
     # a tombstone from 0.1.0 keeps this length without the data
-    if end > size or end + get_u16(p, STRING_LENGTHS_OFFSET + 2 * EXTENSIONS) > size > HEADER_BYTES:
+    if (
+        end > size
+        or end + get_u16(p, STRING_LENGTHS_OFFSET + 2 * EXTENSIONS_INDEX) > size > HEADER_BYTES
+    ):
         return False
     offset = HEADER_BYTES
     while offset < strings:
         end = strings + get_u32(p, offset + LEG_STRINGS_OFFSET)
         for field in range(LEG_STRING_COUNT):
-            end += get_u16(p, offset + LEG_LENGTHS + 2 * field)
-        if end > size or not 0 < p[offset + LEG_STATE] <= LAST_STATE:
+            end += get_u16(p, offset + LEG_STRING_LENGTHS_OFFSET + 2 * field)
+        if end > size or not 0 < p[offset + LEG_STATE_OFFSET] <= MAX_DIALOG_STATE:
             return False
         offset += LEG_BYTES
     return True
@@ -120,7 +123,7 @@ def is_record_well_formed(payload: bytes) -> bool:
 def read_dialog_id(payload: bytes) -> bytes:
     """Return the 16-byte, globally unique dialog ID of an encoded record."""
     p = payload
-    return p[DID_OFFSET:DID_END]
+    return p[DID_OFFSET:DID_END_OFFSET]
 
 
 def format_dialog_id(payload: bytes) -> bytes:
@@ -160,38 +163,41 @@ def format_dialog_id(payload: bytes) -> bytes:
     return text if cython.compiled else bytes(text)  # type: ignore[return-value]
 
 
-def _put_hex(p: bytearray, end: int, value: int) -> int:
+def _put_hex(data: bytearray, end: int, value: int) -> int:
     """Write `value` in hex so that it ends before offset `end`; return its start offset."""
     digits = HEX_DIGITS
     while True:
         end -= 1
-        p[end] = digits[value & 15]
+        data[end] = digits[value & 15]
         value >>= 4
         if value == 0:
             return end
 
 
-def read_dialog_string(payload: bytes, field: int) -> bytes:
+def read_dialog_string(payload: bytes, string_index: int) -> bytes:
     """Return one of a dialog record's own strings, such as the From URI, by its index in
     layout.py.
     """
     p = payload
     start = HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES
-    for before in range(field):
+    for before in range(string_index):
         start += get_u16(p, STRING_LENGTHS_OFFSET + 2 * before)
-    end = start + get_u16(p, STRING_LENGTHS_OFFSET + 2 * field)
+    end = start + get_u16(p, STRING_LENGTHS_OFFSET + 2 * string_index)
     return p[start:end] if end <= len(payload) else b""
 
 
-def read_leg_string(payload: bytes, leg: int, field: int) -> bytes:
+def read_leg_string(payload: bytes, leg_offset: int, string_index: int) -> bytes:
     """Return one of a callee leg's strings, such as its Contact, from an encoded dialog record.
-    `leg` is the offset of the leg's header, and `field` the string's index in layout.py.
+    `leg_offset` is the offset of the leg's header, and `string_index` the string's index in
+    layout.py.
     """
     p = payload
-    start = HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES + get_u32(p, leg + LEG_STRINGS_OFFSET)
-    for before in range(field):
-        start += get_u16(p, leg + LEG_LENGTHS + 2 * before)
-    return p[start : start + get_u16(p, leg + LEG_LENGTHS + 2 * field)]
+    start = (
+        HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES + get_u32(p, leg_offset + LEG_STRINGS_OFFSET)
+    )
+    for before in range(string_index):
+        start += get_u16(p, leg_offset + LEG_STRING_LENGTHS_OFFSET + 2 * before)
+    return p[start : start + get_u16(p, leg_offset + LEG_STRING_LENGTHS_OFFSET + 2 * string_index)]
 
 
 def find_leg_offset(payload: bytes, tag: bytes) -> int:
@@ -202,7 +208,7 @@ def find_leg_offset(payload: bytes, tag: bytes) -> int:
     strings = HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES
     offset = HEADER_BYTES
     while offset < strings:
-        if get_u16(p, offset + LEG_LENGTHS + 2 * LEG_TAG) == length:
+        if get_u16(p, offset + LEG_STRING_LENGTHS_OFFSET + 2 * LEG_TAG_INDEX) == length:
             start = strings + get_u32(p, offset + LEG_STRINGS_OFFSET)
             index = 0
             while index < length and p[start + index] == t[index]:
@@ -216,30 +222,30 @@ def find_leg_offset(payload: bytes, tag: bytes) -> int:
 def new_dialog_record(
     did: bytes,
     version: int,
-    owner: int,
+    owner_node: int,
     now_ms: int,
     next_check_at: int,
-    lifetime: int,
+    lifetime_s: int,
     flags: int,
     cseq: int,
-    branch: int,
+    branch_hash: int,
     strings: tuple[bytes, ...],
 ) -> bytes:
     """Return a new encoded record for an INVITE; `strings` must be in layout order."""
-    size = HEADER_BYTES + _checked_lengths(strings)
+    size = HEADER_BYTES + _checked_total_length(strings)
     record = zeroed_buffer(size)
     p = record
-    p[0] = FORMAT
+    p[0] = FORMAT_VERSION
     p[STATE_OFFSET] = 1
-    put_bytes(p, DID_OFFSET, did, 0, DID_END - DID_OFFSET)
+    put_bytes(p, DID_OFFSET, did, 0, DID_END_OFFSET - DID_OFFSET)
     put_u64(p, VERSION_OFFSET, version)
     put_u64(p, CREATED_MS_OFFSET, now_ms)
-    put_u32(p, LIFETIME_OFFSET, lifetime)
+    put_u32(p, LIFETIME_OFFSET, lifetime_s)
     put_u32(p, NEXT_CHECK_OFFSET, next_check_at)
     put_u32(p, FLAGS_OFFSET, flags)
     put_u32(p, INVITE_CSEQ_OFFSET, cseq)
-    put_u32(p, BRANCH_HASH_OFFSET, branch)
-    put_u16(p, OWNER_NODE_OFFSET, owner)
+    put_u32(p, BRANCH_HASH_OFFSET, branch_hash)
+    put_u16(p, OWNER_NODE_OFFSET, owner_node)
     put_u32(p, RECORD_LENGTH_OFFSET, size)
     offset = STRING_LENGTHS_OFFSET
     end = HEADER_BYTES
@@ -289,18 +295,18 @@ def mutable_copy_with_added_leg(
     leg = HEADER_BYTES + legs * LEG_BYTES
     size = len(payload)
     strings = (tag, contact, routes, socket, destination, NO_SDP, real_address)
-    end = size + LEG_BYTES + _checked_lengths(strings)
+    end = size + LEG_BYTES + _checked_total_length(strings)
     grown = zeroed_buffer(end)
     q = grown
     put_bytes(q, 0, payload, 0, leg)
     put_bytes(q, leg + LEG_BYTES, payload, leg, size - leg)
     q[LEG_COUNT_OFFSET] = legs + 1
     put_u32(q, RECORD_LENGTH_OFFSET, end)
-    q[leg + LEG_STATE] = state
-    put_u32(q, leg + LEG_CALLER_CSEQ, cseq)
-    put_u64(q, leg + LEG_ANSWERED, answered_ms)
+    q[leg + LEG_STATE_OFFSET] = state
+    put_u32(q, leg + LEG_CALLER_CSEQ_OFFSET, cseq)
+    put_u64(q, leg + LEG_ANSWERED_MS_OFFSET, answered_ms)
     put_u32(q, leg + LEG_STRINGS_OFFSET, size - leg)
-    offset = leg + LEG_LENGTHS
+    offset = leg + LEG_STRING_LENGTHS_OFFSET
     end = size + LEG_BYTES
     for text in strings:
         length = len(text)
@@ -311,28 +317,32 @@ def mutable_copy_with_added_leg(
     return grown
 
 
-def copy_with_dialog_string(payload: bytes, field: int, value: bytes) -> bytes:
+def copy_with_dialog_string(payload: bytes, string_index: int, value: bytes) -> bytes:
     """Return a copy of an encoded record with one dialog-level string replaced."""
     p = payload
     start = HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES
-    for before in range(field):
+    for before in range(string_index):
         start += get_u16(p, STRING_LENGTHS_OFFSET + 2 * before)
-    return _replace_string(payload, STRING_LENGTHS_OFFSET + 2 * field, start, value)
+    return _replace_string(payload, STRING_LENGTHS_OFFSET + 2 * string_index, start, value)
 
 
-def copy_with_leg_string(payload: bytes, leg: int, field: int, value: bytes) -> bytes:
+def copy_with_leg_string(payload: bytes, leg_offset: int, string_index: int, value: bytes) -> bytes:
     """Return a copy of an encoded record with one string of a leg replaced."""
     p = payload
-    start = HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES + get_u32(p, leg + LEG_STRINGS_OFFSET)
-    for before in range(field):
-        start += get_u16(p, leg + LEG_LENGTHS + 2 * before)
-    return _replace_string(payload, leg + LEG_LENGTHS + 2 * field, start, value)
+    start = (
+        HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES + get_u32(p, leg_offset + LEG_STRINGS_OFFSET)
+    )
+    for before in range(string_index):
+        start += get_u16(p, leg_offset + LEG_STRING_LENGTHS_OFFSET + 2 * before)
+    return _replace_string(
+        payload, leg_offset + LEG_STRING_LENGTHS_OFFSET + 2 * string_index, start, value
+    )
 
 
-def _replace_string(payload: bytes, length_at: int, start: int, value: bytes) -> bytes:
+def _replace_string(payload: bytes, length_offset: int, start: int, value: bytes) -> bytes:
     """Return a copy of a record with one string replaced and later leg offsets adjusted."""
     p = payload
-    old = get_u16(p, length_at)
+    old = get_u16(p, length_offset)
     size = len(payload)
     length = _checked_length(value)
     grown = zeroed_buffer(size + length - old)
@@ -340,19 +350,19 @@ def _replace_string(payload: bytes, length_at: int, start: int, value: bytes) ->
     put_bytes(q, 0, payload, 0, start)
     put_bytes(q, start, value, 0, length)
     put_bytes(q, start + length, payload, start + old, size - start - old)
-    put_u16(q, length_at, length)
+    put_u16(q, length_offset, length)
     put_u32(q, RECORD_LENGTH_OFFSET, size + length - old)
     strings = HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES
     position = HEADER_BYTES
     while position < strings:
-        if length_at < position:  # strings are stored in the same order as their length fields
+        if length_offset < position:  # strings are stored in the same order as their length fields
             offset = get_u32(p, position + LEG_STRINGS_OFFSET)
             put_u32(q, position + LEG_STRINGS_OFFSET, offset + length - old)
         position += LEG_BYTES
     return frozen_copy(grown)
 
 
-def _checked_lengths(strings: tuple[bytes, ...]) -> int:
+def _checked_total_length(strings: tuple[bytes, ...]) -> int:
     """Return the total length of `strings`; raise `CorruptRecord` if one is too long."""
     size = 0
     for text in strings:
@@ -376,11 +386,12 @@ def end_all_legs(draft: bytearray, reason: int, ended_ms: int) -> None:
     p = draft
     offset = HEADER_BYTES
     while offset < HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES:
-        if p[offset + LEG_STATE] != DELETED:
-            draft[offset + LEG_STATE] = DELETED
-            if not p[offset + LEG_FLAGS] & LEG_HAS_BYE:  # a peer with the 2xx needs the BYE's time
-                put_u64(p, offset + LEG_ENDED, ended_ms)
-                put_u16(p, offset + LEG_END_REASON, reason)
+        if p[offset + LEG_STATE_OFFSET] != DELETED:
+            draft[offset + LEG_STATE_OFFSET] = DELETED
+            # a peer with the 2xx needs the BYE's time
+            if not p[offset + LEG_FLAGS_OFFSET] & LEG_HAS_BYE:
+                put_u64(p, offset + LEG_ENDED_MS_OFFSET, ended_ms)
+                put_u16(p, offset + LEG_END_REASON_OFFSET, reason)
         offset += LEG_BYTES
     draft[STATE_OFFSET] = DELETED
     put_u64(p, ENDED_MS_OFFSET, ended_ms)

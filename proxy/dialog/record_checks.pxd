@@ -5,13 +5,16 @@ from proxy.shm.packed cimport get_u16, get_u32, get_u64
 from proxy.shm.named_values cimport count_valid_pairs
 from proxy.sip.grammar cimport find_byte
 
-cdef int CREATED_MS_OFFSET, END_REASON_OFFSET, INVITE_CSEQ_OFFSET, LEG_COUNT_OFFSET, STRING_LENGTHS_OFFSET
-cdef int PROFILE_COUNT_OFFSET, HEADER_BYTES, LEG_BYTES, LEG_ANSWERED, LEG_STRINGS_OFFSET, LEG_END_REASON
-cdef int EXTENSIONS, LEG_EXTENSIONS, LEG_LENGTHS, LEG_SDP, PROFILES, SDP, VARIABLES
+cdef int CREATED_MS_OFFSET, END_REASON_OFFSET, INVITE_CSEQ_OFFSET, LEG_COUNT_OFFSET
+cdef int STRING_LENGTHS_OFFSET
+cdef int PROFILE_COUNT_OFFSET, HEADER_BYTES, LEG_BYTES, LEG_ANSWERED_MS_OFFSET, LEG_STRINGS_OFFSET
+cdef int LEG_END_REASON_OFFSET
+cdef int EXTENSIONS_INDEX, LEG_EXTENSIONS_INDEX, LEG_STRING_LENGTHS_OFFSET, LEG_SDP_INDEX
+cdef int PROFILES_INDEX, CALLER_SDP_INDEX, VARIABLES_INDEX
 cdef int CALL_ID_BYTES, MAX_EXTENSION_BYTES, TAG_BYTES
 cdef int MAX_DIALOG_LEGS, MAX_DIALOG_PROFILES, PROFILE_NAME_BYTES, PROFILE_VALUE_BYTES
 cdef unsigned int MAX_END_REASON
-cdef int MAX_NAME_BYTES, MAX_VARIABLES_BYTES, TAB, SPACE, ASCII_DEL
+cdef int MAX_PAIR_NAME_BYTES, MAX_VARIABLES_BYTES, TAB, SPACE, ASCII_DEL
 cdef unsigned long long MAX_TIMESTAMP_MS
 cdef unsigned int HIGHEST_CSEQ
 cdef tuple MAX_STRING_LENGTHS, MAX_LEG_STRING_LENGTHS, LEG_CSEQ_OFFSETS
@@ -23,7 +26,7 @@ cpdef bint is_valid_dialog_key(bytes key) except -1
                leg=Py_ssize_t)
 cpdef bint is_valid_dialog_record(bytes payload) except -1
 @cython.locals(p="const unsigned char *", start=Py_ssize_t, end=Py_ssize_t, field=int, offset=int)
-cdef bint _is_plausible_leg(bytes payload, Py_ssize_t leg) except -1
+cdef bint _is_plausible_leg(bytes payload, Py_ssize_t leg_offset) except -1
 cdef bint _are_valid_timestamps(bytes payload, Py_ssize_t offset, int count) except -1
 @cython.locals(p="const unsigned char *", index=Py_ssize_t)
 cpdef bint _is_header_safe(bytes payload, Py_ssize_t start, Py_ssize_t end) except -1

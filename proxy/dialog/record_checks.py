@@ -10,30 +10,30 @@ from __future__ import annotations
 import cython
 
 from proxy.dialog.layout import (
+    CALLER_SDP_INDEX,
     CREATED_MS_OFFSET,
     END_REASON_OFFSET,
-    EXTENSIONS,
+    EXTENSIONS_INDEX,
     HEADER_BYTES,
     INVITE_CSEQ_OFFSET,
-    LEG_ANSWERED,
+    LEG_ANSWERED_MS_OFFSET,
     LEG_BYTES,
-    LEG_CALLER_CSEQ,
+    LEG_CALLER_CSEQ_OFFSET,
+    LEG_CALLER_CSEQ_SHIFT_BASE,
     LEG_CALLER_GENERATED_CSEQ,
-    LEG_CALLER_SHIFT_BASE,
     LEG_COUNT_OFFSET,
-    LEG_CSEQ,
+    LEG_CSEQ_OFFSET,
     LEG_CSEQ_SHIFT_BASE,
-    LEG_END_REASON,
-    LEG_EXTENSIONS,
+    LEG_END_REASON_OFFSET,
+    LEG_EXTENSIONS_INDEX,
     LEG_GENERATED_CSEQ,
-    LEG_LENGTHS,
-    LEG_SDP,
+    LEG_SDP_INDEX,
+    LEG_STRING_LENGTHS_OFFSET,
     LEG_STRINGS_OFFSET,
     PROFILE_COUNT_OFFSET,
-    PROFILES,
-    SDP,
+    PROFILES_INDEX,
     STRING_LENGTHS_OFFSET,
-    VARIABLES,
+    VARIABLES_INDEX,
 )
 from proxy.dialog.record import is_record_well_formed
 from proxy.dialog.states import EndReason
@@ -47,10 +47,10 @@ from proxy.limits.bounds import (
     MAX_CSEQ,
     MAX_DIALOG_LEGS,
     MAX_DIALOG_PROFILES,
+    MAX_SHARING_TAG_BYTES,
     PROFILE_NAME_BYTES,
     PROFILE_VALUE_BYTES,
     TAG_BYTES,
-    TAG_NAME_BYTES,
 )
 
 if not cython.compiled:
@@ -61,10 +61,10 @@ if not cython.compiled:
 MAX_END_REASON = int(max(EndReason))
 MAX_TIMESTAMP_MS = 0xFFFFFFFF * 1000  # the latest time whose seconds fit into 32 bits
 MAX_HOST_PORT_BYTES = 64
-PAIR_OVERHEAD = 3  # bytes per list entry in addition to the name and value
+PAIR_LENGTH_BYTES = 3  # bytes per list entry in addition to the name and value
 MAX_VARIABLES_BYTES = DIALOG_VARS_ENCODED_BYTES
 MAX_PROFILES_BYTES = MAX_DIALOG_PROFILES * (
-    PAIR_OVERHEAD + PROFILE_NAME_BYTES + PROFILE_VALUE_BYTES
+    PAIR_LENGTH_BYTES + PROFILE_NAME_BYTES + PROFILE_VALUE_BYTES
 )
 # Maximum length of each string, in layout order.
 MAX_STRING_LENGTHS = (
@@ -73,7 +73,7 @@ MAX_STRING_LENGTHS = (
     DIALOG_CONTACT_BYTES,
     DIALOG_ROUTES_BYTES,
     MAX_HOST_PORT_BYTES,
-    TAG_NAME_BYTES,
+    MAX_SHARING_TAG_BYTES,
     MAX_VARIABLES_BYTES,
     MAX_PROFILES_BYTES,
     MAX_HOST_PORT_BYTES,
@@ -93,15 +93,15 @@ MAX_LEG_STRING_LENGTHS = (
 )
 
 HIGHEST_CSEQ = MAX_CSEQ
-MAX_NAME_BYTES = 0xFF
+MAX_PAIR_NAME_BYTES = 0xFF
 MAX_EXTENSION_BYTES = 0xFFFF  # the content of extension fields is not validated
 LEG_CSEQ_OFFSETS = (
-    LEG_CSEQ,
-    LEG_CALLER_CSEQ,
+    LEG_CSEQ_OFFSET,
+    LEG_CALLER_CSEQ_OFFSET,
     LEG_GENERATED_CSEQ,
     LEG_CALLER_GENERATED_CSEQ,
     LEG_CSEQ_SHIFT_BASE,
-    LEG_CALLER_SHIFT_BASE,
+    LEG_CALLER_CSEQ_SHIFT_BASE,
 )
 TAB = 0x09
 SPACE = 0x20
@@ -145,25 +145,25 @@ def is_valid_dialog_record(payload: bytes) -> bool:
     ):
         return False
     start = HEADER_BYTES + legs * LEG_BYTES
-    for field in range(EXTENSIONS):
+    for field in range(EXTENSIONS_INDEX):
         end = start + get_u16(p, STRING_LENGTHS_OFFSET + 2 * field)
         if end - start > MAX_STRING_LENGTHS[field]:
             return False
-        if field == VARIABLES:
-            if count_valid_pairs(payload, start, end, MAX_NAME_BYTES, MAX_VARIABLES_BYTES) < 0:
+        if field == VARIABLES_INDEX:
+            if count_valid_pairs(payload, start, end, MAX_PAIR_NAME_BYTES, MAX_VARIABLES_BYTES) < 0:
                 return False
-        elif field == PROFILES:
+        elif field == PROFILES_INDEX:
             if p[PROFILE_COUNT_OFFSET] > MAX_DIALOG_PROFILES or p[
                 PROFILE_COUNT_OFFSET
             ] != count_valid_pairs(payload, start, end, PROFILE_NAME_BYTES, PROFILE_VALUE_BYTES):
                 return False
-        elif field != SDP and not _is_header_safe(payload, start, end):
+        elif field != CALLER_SDP_INDEX and not _is_header_safe(payload, start, end):
             return False
         start = end
-    end = start + get_u16(p, STRING_LENGTHS_OFFSET + 2 * EXTENSIONS)
+    end = start + get_u16(p, STRING_LENGTHS_OFFSET + 2 * EXTENSIONS_INDEX)
     if (
         end <= len(payload)
-        and count_valid_pairs(payload, start, end, MAX_NAME_BYTES, MAX_EXTENSION_BYTES) < 0
+        and count_valid_pairs(payload, start, end, MAX_PAIR_NAME_BYTES, MAX_EXTENSION_BYTES) < 0
     ):
         return False
     leg = HEADER_BYTES
@@ -172,31 +172,33 @@ def is_valid_dialog_record(payload: bytes) -> bool:
         if start < end:  # overlapping strings would be corrupted by a later change
             return False
         end = start
-        for field in range(LEG_EXTENSIONS + 1):
-            end += get_u16(p, leg + LEG_LENGTHS + 2 * field)
+        for field in range(LEG_EXTENSIONS_INDEX + 1):
+            end += get_u16(p, leg + LEG_STRING_LENGTHS_OFFSET + 2 * field)
         leg += LEG_BYTES
     return leg == HEADER_BYTES + legs * LEG_BYTES
 
 
-def _is_plausible_leg(payload: bytes, leg: int) -> bool:
+def _is_plausible_leg(payload: bytes, leg_offset: int) -> bool:
     p = payload
-    if get_u16(p, leg + LEG_END_REASON) > MAX_END_REASON or not _are_valid_timestamps(
-        payload, leg + LEG_ANSWERED, 2
+    if get_u16(p, leg_offset + LEG_END_REASON_OFFSET) > MAX_END_REASON or not _are_valid_timestamps(
+        payload, leg_offset + LEG_ANSWERED_MS_OFFSET, 2
     ):
         return False
     for offset in LEG_CSEQ_OFFSETS:
-        if get_u32(p, leg + offset) > HIGHEST_CSEQ:
+        if get_u32(p, leg_offset + offset) > HIGHEST_CSEQ:
             return False
-    start = HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES + get_u32(p, leg + LEG_STRINGS_OFFSET)
-    for field in range(LEG_EXTENSIONS):
-        end = start + get_u16(p, leg + LEG_LENGTHS + 2 * field)
+    start = (
+        HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES + get_u32(p, leg_offset + LEG_STRINGS_OFFSET)
+    )
+    for field in range(LEG_EXTENSIONS_INDEX):
+        end = start + get_u16(p, leg_offset + LEG_STRING_LENGTHS_OFFSET + 2 * field)
         if end - start > MAX_LEG_STRING_LENGTHS[field]:
             return False
-        if field != LEG_SDP and not _is_header_safe(payload, start, end):
+        if field != LEG_SDP_INDEX and not _is_header_safe(payload, start, end):
             return False
         start = end
-    end = start + get_u16(p, leg + LEG_LENGTHS + 2 * LEG_EXTENSIONS)
-    return count_valid_pairs(payload, start, end, MAX_NAME_BYTES, MAX_EXTENSION_BYTES) >= 0
+    end = start + get_u16(p, leg_offset + LEG_STRING_LENGTHS_OFFSET + 2 * LEG_EXTENSIONS_INDEX)
+    return count_valid_pairs(payload, start, end, MAX_PAIR_NAME_BYTES, MAX_EXTENSION_BYTES) >= 0
 
 
 def _are_valid_timestamps(payload: bytes, offset: int, count: int) -> bool:

@@ -11,7 +11,7 @@ from proxy.sip.message import Message
 
 # UDP retransmissions arrive after 0.5, 1.5, 3.5 and 7.5 seconds (RFC 3261 §17.1.1.2, §17.2.1).
 MAX_WAIT_S: Final = 7.0
-MAX_MESSAGES: Final = 1_000  # further messages are not noted, and do not wait
+MAX_WAITING_MESSAGES: Final = 1_000  # further messages are not noted, and do not wait
 TRANSACTION_TIMEOUT_S: Final = 32.0
 
 
@@ -27,7 +27,7 @@ class RecentMessages:
         """Remember a message, and return the time at which it was first seen; None if the map is
         full.
         """
-        if not self.contains(key, now) and len(self._first_seen) >= MAX_MESSAGES:
+        if not self.contains(key, now) and len(self._first_seen) >= MAX_WAITING_MESSAGES:
             return None
         return self._first_seen.setdefault(hash(key), now)
 
@@ -43,9 +43,9 @@ class RecordWait:
     """The messages that one worker delays until their dialog record has been replicated."""
 
     def __init__(self) -> None:
-        self._waiting = RecentMessages()
+        self._waiting_messages = RecentMessages()
 
     def must_wait(self, message: Message, now: float) -> bool:
         """Return True if a message must still wait for its dialog record to be replicated here."""
-        first_seen = self._waiting.add((message.call_id, message.branch), now)
+        first_seen = self._waiting_messages.add((message.call_id, message.branch), now)
         return first_seen is not None and now - first_seen < MAX_WAIT_S

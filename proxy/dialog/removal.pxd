@@ -5,13 +5,15 @@ from proxy.dialog.store cimport dialog_record_version
 from proxy.shm.packed cimport get_u32, get_u64, mutable_copy, put_u32
 
 cdef int ENDED_MS_OFFSET, FLAGS_OFFSET, STATE_OFFSET, DELETED
-cdef unsigned int BYES_PENDING, CDR_STARTED, HAS_BRIDGE_STATE, MEDIA
+cdef unsigned int BYES_PENDING, CDR_STARTED, HAS_BRIDGE_STATE, USES_MEDIA_RELAY
 cdef long long BRIDGE_NOTIFY_TIMEOUT_S, BYE_TIMEOUT_S, MEDIA_RELEASE_TIMEOUT_S
-cdef unsigned long long WRITE_FAILED
+cdef unsigned long long WRITE_FAILED_STAMP
 
 @cython.locals(p="const unsigned char *", ended="long long", flags="unsigned int")
-cpdef bint is_dialog_removable(bytes payload, long long now, long long delete_delay) except -1
+cpdef bint is_dialog_removable(bytes payload, long long now, long long delete_delay_s) except -1
 @cython.locals(sealed=list, dialog=Dialog)
 cpdef list finalize_ended_dialogs(list dialogs)
-@cython.locals(flags="unsigned int", draft=bytearray, payload=bytes, commit_stamp="unsigned long long")
+@cython.locals(
+    flags="unsigned int", draft=bytearray, payload=bytes, commit_stamp="unsigned long long"
+)
 cdef bint _finalize_dialog(Dialog dialog) except -1

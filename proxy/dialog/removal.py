@@ -12,9 +12,9 @@ from proxy.dialog.layout import (
     ENDED_MS_OFFSET,
     FLAGS_OFFSET,
     HAS_BRIDGE_STATE,
-    MEDIA,
     STATE_OFFSET,
-    WRITE_FAILED,
+    USES_MEDIA_RELAY,
+    WRITE_FAILED_STAMP,
 )
 from proxy.dialog.states import DialogState
 from proxy.dialog.store import dialog_record_version
@@ -25,7 +25,7 @@ if not cython.compiled:
 DELETED = int(DialogState.DELETED)
 
 
-def is_dialog_removable(payload: bytes, now: int, delete_delay: int) -> bool:
+def is_dialog_removable(payload: bytes, now: int, delete_delay_s: int) -> bool:
     """Return True if an ended dialog has been kept long enough to be deleted."""
     p = payload
     if p[STATE_OFFSET] != DELETED:
@@ -33,11 +33,11 @@ def is_dialog_removable(payload: bytes, now: int, delete_delay: int) -> bool:
     ended, flags = get_u64(p, ENDED_MS_OFFSET) // 1000, get_u32(p, FLAGS_OFFSET)
     if flags & BYES_PENDING and now < ended + BYE_TIMEOUT_S:
         return False
-    if flags & MEDIA and now < ended + MEDIA_RELEASE_TIMEOUT_S:
+    if flags & USES_MEDIA_RELAY and now < ended + MEDIA_RELEASE_TIMEOUT_S:
         return False
     if flags & HAS_BRIDGE_STATE and now < ended + BRIDGE_NOTIFY_TIMEOUT_S:
         return False
-    return now >= ended + delete_delay
+    return now >= ended + delete_delay_s
 
 
 def finalize_ended_dialogs(dialogs: list[Dialog]) -> list[Dialog]:
@@ -60,7 +60,7 @@ def _finalize_dialog(dialog: Dialog) -> bool:
     put_u32(draft, FLAGS_OFFSET, flags | CDR_STARTED)
     payload = dialog.store.with_new_version(draft, dialog_record_version(dialog.encoded_record))
     commit_stamp = dialog.store.commit_record(dialog.key, dialog.commit_stamp, payload)
-    if commit_stamp <= WRITE_FAILED:
+    if commit_stamp <= WRITE_FAILED_STAMP:
         return False
     dialog.encoded_record, dialog.commit_stamp = payload, commit_stamp
     return True

@@ -16,12 +16,17 @@ from proxy.shm.packed cimport (
     mutable_copy, frozen_copy, get_u16, get_u32, get_u64, put_u16, put_u32, put_u64,
 )
 
-cdef int ANSWERED_MS_OFFSET, CREATED_MS_OFFSET, DID_OFFSET, NEXT_CHECK_OFFSET, FLAGS_OFFSET, LEG_COUNT_OFFSET, RECORD_LENGTH_OFFSET, STRING_LENGTHS_OFFSET
-cdef int NODE_OFFSET, OWNER_NODE_OFFSET, PROFILE_COUNT_OFFSET, STATE_OFFSET, VERSION_OFFSET, HEADER_BYTES, STRING_COUNT
-cdef int MAX_DIALOG_LEGS, LEG_BYTES, LEG_ANSWERED, LEG_CALLER_CSEQ, LEG_CONTACT, LEG_DESTINATION
-cdef int LEG_END_REASON, LEG_ENDED, LEG_FLAGS, LEG_HAS_BYE, LEG_REAL_ADDRESS, LEG_ROUTES, LEG_SOCKET
-cdef int LEG_STATE, LEG_TAG, UNCONFIRMED, EARLY, CONFIRMED_NA, CONFIRMED, DELETED
-cdef int BRANCH_HASH_OFFSET, INVITE_CSEQ_OFFSET, LEG_CSEQ, LEG_CALLER_GENERATED_CSEQ, MERGED_END_LINGER_S
+cdef int ANSWERED_MS_OFFSET, CREATED_MS_OFFSET, DID_OFFSET, NEXT_CHECK_OFFSET, FLAGS_OFFSET
+cdef int LEG_COUNT_OFFSET, RECORD_LENGTH_OFFSET, STRING_LENGTHS_OFFSET
+cdef int NODE_OFFSET, OWNER_NODE_OFFSET, PROFILE_COUNT_OFFSET, STATE_OFFSET, VERSION_OFFSET
+cdef int HEADER_BYTES, STRING_COUNT
+cdef int MAX_DIALOG_LEGS, LEG_BYTES, LEG_ANSWERED_MS_OFFSET, LEG_CALLER_CSEQ_OFFSET
+cdef int LEG_CONTACT_INDEX, LEG_DESTINATION_INDEX
+cdef int LEG_END_REASON_OFFSET, LEG_ENDED_MS_OFFSET, LEG_FLAGS_OFFSET, LEG_HAS_BYE
+cdef int LEG_REAL_ADDRESS_INDEX, LEG_ROUTES_INDEX, LEG_SOCKET_INDEX
+cdef int LEG_STATE_OFFSET, LEG_TAG_INDEX, UNCONFIRMED, EARLY, CONFIRMED_NA, CONFIRMED, DELETED
+cdef int BRANCH_HASH_OFFSET, INVITE_CSEQ_OFFSET, LEG_CSEQ_OFFSET, LEG_CALLER_GENERATED_CSEQ
+cdef int KEEP_AFTER_MERGED_END_S
 cdef int LEG_WITHOUT_2XX
 cdef unsigned int END_INFERRED, ENDED_WHILE_ISOLATED
 cdef unsigned int CDR_STARTED, CDR_WRITTEN, TOMBSTONE_FLAGS, NO_NEXT_CHECK
@@ -39,32 +44,39 @@ cpdef bint _is_same_call(bytes remote, bytes local) except -1
 cdef bint _is_answer_of_same_invite(bytes answered, bytes other) except -1
 @cython.locals(flags="unsigned int")
 cpdef int cdr_progress_rank(bytes payload) except -1
-@cython.locals(w="const unsigned char *", p="const unsigned char *", offset=Py_ssize_t, leg=Py_ssize_t)
+@cython.locals(
+    w="const unsigned char *", p="const unsigned char *", offset=Py_ssize_t, leg=Py_ssize_t
+)
 cdef bytes _add_answer_details(bytes winner, bytes loser)
 @cython.locals(draft=bytearray)
-cdef bytes _with_earlier_answer(bytes winner, Py_ssize_t leg, bytes loser, Py_ssize_t loser_leg)
+cdef bytes _with_earlier_answer(
+    bytes winner, Py_ssize_t leg_offset, bytes loser, Py_ssize_t loser_leg_offset
+)
 @cython.locals(field=int, draft=bytearray)
-cdef bytes _copy_answer_details(bytes winner, Py_ssize_t leg, bytes loser, Py_ssize_t loser_leg)
+cdef bytes _copy_answer_details(
+    bytes winner, Py_ssize_t leg_offset, bytes loser, Py_ssize_t loser_leg_offset
+)
 @cython.locals(w="const unsigned char *", p="const unsigned char *", draft=bytearray,
                offset=Py_ssize_t, leg=Py_ssize_t, is_further=bint)
 cpdef bytes _merge_leg_progress(bytes winner, bytes loser)
 @cython.locals(field=int)
 cdef bint _has_higher_cseq(
-    const unsigned char *winner, Py_ssize_t leg, const unsigned char *loser, Py_ssize_t loser_leg
+    const unsigned char *winner, Py_ssize_t leg_offset, const unsigned char *loser,
+    Py_ssize_t loser_leg_offset,
 ) except -1
 @cython.locals(last=int, generated=int, base=int, previous=int, field=int, local="long long",
                remote="long long")
 cdef int _copy_higher_cseqs(
-    bytearray draft, Py_ssize_t leg, const unsigned char *loser, Py_ssize_t loser_leg
+    bytearray draft, Py_ssize_t leg_offset, const unsigned char *loser, Py_ssize_t loser_leg_offset
 ) except -1
 @cython.locals(p="const unsigned char *", offset=Py_ssize_t, tag=bytes)
-cdef bytes _add_hung_up_legs(bytes winner, bytes loser)
+cdef bytes _add_legs_with_bye(bytes winner, bytes loser)
 @cython.locals(state=int, answered="unsigned long long")
-cdef bint _has_later_leg_state(const unsigned char *winner, Py_ssize_t leg,
-                      const unsigned char *loser, Py_ssize_t loser_leg) except -1
+cdef bint _has_later_leg_state(const unsigned char *winner, Py_ssize_t leg_offset,
+                      const unsigned char *loser, Py_ssize_t loser_leg_offset) except -1
 @cython.locals(state=int)
 cdef int _copy_leg_progress(
-    bytearray draft, Py_ssize_t leg, const unsigned char *loser, Py_ssize_t loser_leg
+    bytearray draft, Py_ssize_t leg_offset, const unsigned char *loser, Py_ssize_t loser_leg_offset
 ) except -1
 @cython.locals(p="unsigned char *", most=int, last=Py_ssize_t, offset=Py_ssize_t, state=int,
                ended_ms="unsigned long long", reason=int, is_later=bint)
@@ -77,8 +89,10 @@ cdef class DialogCodec(RecordCodec):
     cpdef bint is_valid_body(self, bytes body) except -1
     cpdef unsigned long long highest_version(self, bytes body) except? 0
     @cython.locals(checksum="unsigned long long", version="unsigned long long",
-                   commit_stamp="unsigned long long", ended=bint)
+                   fingerprint="unsigned long long", ended=bint)
     cpdef int compute_fingerprints(self, bytes body) except -1
     cpdef bytes merge(self, bytes local, bytes remote)
-    cpdef bytes remove_expired_parts(self, bytes body, unsigned int local_node_id, unsigned long long now_s,
-                      unsigned long long grace_s, unsigned long long tombstone_cutoff)
+    cpdef bytes remove_expired_parts(
+        self, bytes body, unsigned int local_node_id, unsigned long long now_s,
+        unsigned long long grace_s, unsigned long long tombstone_cutoff,
+    )

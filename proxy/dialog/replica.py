@@ -32,8 +32,8 @@ from zlib import crc32
 
 import cython
 
-from proxy.dialog.clock_steps import ANSWER_STEP_FIELD, END_STEP_FIELD
-from proxy.dialog.ended_call import steady_time
+from proxy.dialog.clock_steps import ANSWER_CLOCK_STEP_FIELD, END_CLOCK_STEP_FIELD
+from proxy.dialog.ended_call import read_time_without_clock_step
 from proxy.dialog.fields import copy_with_extension, read_extension
 from proxy.dialog.layout import (
     ANSWERED_MS_OFFSET,
@@ -47,34 +47,34 @@ from proxy.dialog.layout import (
     FLAGS_OFFSET,
     HEADER_BYTES,
     INVITE_CSEQ_OFFSET,
-    LEG_ANSWERED,
+    LEG_ANSWERED_MS_OFFSET,
     LEG_BYTES,
-    LEG_CALLER_CSEQ,
+    LEG_CALLER_CSEQ_OFFSET,
+    LEG_CALLER_CSEQ_SHIFT_BASE,
     LEG_CALLER_GENERATED_CSEQ,
-    LEG_CALLER_PREV_SHIFT,
-    LEG_CALLER_SHIFT_BASE,
-    LEG_CONTACT,
+    LEG_CALLER_PREV_CSEQ_SHIFT,
+    LEG_CONTACT_INDEX,
     LEG_COUNT_OFFSET,
-    LEG_CSEQ,
+    LEG_CSEQ_OFFSET,
     LEG_CSEQ_SHIFT_BASE,
-    LEG_DESTINATION,
-    LEG_END_REASON,
-    LEG_ENDED,
-    LEG_FLAGS,
+    LEG_DESTINATION_INDEX,
+    LEG_END_REASON_OFFSET,
+    LEG_ENDED_MS_OFFSET,
+    LEG_FLAGS_OFFSET,
     LEG_GENERATED_CSEQ,
     LEG_HAS_BYE,
     LEG_NOT_REGISTERED,
     LEG_PREV_CSEQ_SHIFT,
-    LEG_REAL_ADDRESS,
-    LEG_ROUTES,
-    LEG_SDP,
-    LEG_SOCKET,
-    LEG_STATE,
+    LEG_REAL_ADDRESS_INDEX,
+    LEG_ROUTES_INDEX,
+    LEG_SDP_INDEX,
+    LEG_SOCKET_INDEX,
+    LEG_STATE_OFFSET,
     LEG_STORE_SDP,
-    LEG_TAG,
+    LEG_TAG_INDEX,
     LEG_WITHOUT_2XX,
-    NEVER,
     NEXT_CHECK_OFFSET,
+    NO_DEADLINE,
     NODE_OFFSET,
     OWNER_NODE_OFFSET,
     PROFILE_COUNT_OFFSET,
@@ -116,15 +116,21 @@ EARLY = int(DialogState.EARLY)
 CONFIRMED_NA = int(DialogState.CONFIRMED_NA)
 CONFIRMED = int(DialogState.CONFIRMED)
 DELETED = int(DialogState.DELETED)
-MERGED_END_LINGER_S = 5  # how long a call that ends through a merge is kept, for late messages
-NO_NEXT_CHECK = NEVER
+KEEP_AFTER_MERGED_END_S = 5  # how long a call that ends through a merge is kept, for late messages
+NO_NEXT_CHECK = NO_DEADLINE
 RETRANSMISSION_WINDOW_MS = 32_000  # 64*T1
 # for each direction: the party's last CSeq, and the three fields of the shift (cseq_shift.py)
-CSEQ_FIELDS = (
-    (LEG_CALLER_CSEQ, LEG_GENERATED_CSEQ, LEG_CSEQ_SHIFT_BASE, LEG_PREV_CSEQ_SHIFT),
-    (LEG_CSEQ, LEG_CALLER_GENERATED_CSEQ, LEG_CALLER_SHIFT_BASE, LEG_CALLER_PREV_SHIFT),
+CSEQ_OFFSETS_BY_DIRECTION = (
+    (LEG_CALLER_CSEQ_OFFSET, LEG_GENERATED_CSEQ, LEG_CSEQ_SHIFT_BASE, LEG_PREV_CSEQ_SHIFT),
+    (
+        LEG_CSEQ_OFFSET,
+        LEG_CALLER_GENERATED_CSEQ,
+        LEG_CALLER_CSEQ_SHIFT_BASE,
+        LEG_CALLER_PREV_CSEQ_SHIFT,
+    ),
 )
-ANSWER_FIELDS = (b"gateways", b"number", b"answered_by", b"branches")  # written with the 2xx
+# written with the 2xx
+ANSWER_EXTENSION_FIELDS = (b"gateways", b"number", b"answered_by", b"branches")
 TOMBSTONE_FLAGS = CDR_STARTED | CDR_WRITTEN
 
 
@@ -238,57 +244,86 @@ def _add_answer_details(winner: bytes, loser: bytes) -> bytes:
         return winner
     offset = HEADER_BYTES
     while offset < HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES:
-        if get_u64(p, offset + LEG_ANSWERED):
-            leg = find_leg_offset(winner, read_leg_string(loser, offset, LEG_TAG))
-            if leg >= 0 and winner[leg + LEG_FLAGS] & ~p[offset + LEG_FLAGS] & LEG_WITHOUT_2XX:
+        if get_u64(p, offset + LEG_ANSWERED_MS_OFFSET):
+            leg = find_leg_offset(winner, read_leg_string(loser, offset, LEG_TAG_INDEX))
+            if (
+                leg >= 0
+                and winner[leg + LEG_FLAGS_OFFSET] & ~p[offset + LEG_FLAGS_OFFSET] & LEG_WITHOUT_2XX
+            ):
                 winner = _copy_answer_details(winner, leg, loser, offset)
-            if leg >= 0 and get_u64(winner, leg + LEG_ANSWERED) not in (
+            if leg >= 0 and get_u64(winner, leg + LEG_ANSWERED_MS_OFFSET) not in (
                 0,
-                get_u64(p, offset + LEG_ANSWERED),
+                get_u64(p, offset + LEG_ANSWERED_MS_OFFSET),
             ):
                 winner = _with_earlier_answer(winner, leg, loser, offset)
         offset += LEG_BYTES
     return winner
 
 
-def _with_earlier_answer(winner: bytes, leg: int, loser: bytes, loser_leg: int) -> bytes:
+def _with_earlier_answer(
+    winner: bytes, leg_offset: int, loser: bytes, loser_leg_offset: int
+) -> bytes:
     """Return the merged record `winner` with the earlier of two replicas' answer times for a leg.
 
-    `leg` and `loser_leg` are the leg's offsets in `winner` and in the discarded replica `loser`.
+    `leg_offset` and `loser_leg_offset` are the leg's offsets in `winner` and in the discarded
+    replica `loser`.
     """
-    remote = steady_time(loser, loser_leg + LEG_ANSWERED, ANSWER_STEP_FIELD)
-    if remote >= steady_time(winner, leg + LEG_ANSWERED, ANSWER_STEP_FIELD):
+    remote = read_time_without_clock_step(
+        loser, loser_leg_offset + LEG_ANSWERED_MS_OFFSET, ANSWER_CLOCK_STEP_FIELD
+    )
+    if remote >= read_time_without_clock_step(
+        winner, leg_offset + LEG_ANSWERED_MS_OFFSET, ANSWER_CLOCK_STEP_FIELD
+    ):
         return winner
     is_given_up = (
-        loser[loser_leg + LEG_STATE] == DELETED and not loser[loser_leg + LEG_FLAGS] & LEG_HAS_BYE
+        loser[loser_leg_offset + LEG_STATE_OFFSET] == DELETED
+        and not loser[loser_leg_offset + LEG_FLAGS_OFFSET] & LEG_HAS_BYE
     )
-    if is_given_up and get_u64(loser, loser_leg + LEG_ENDED) < get_u64(winner, leg + LEG_ANSWERED):
+    if is_given_up and get_u64(loser, loser_leg_offset + LEG_ENDED_MS_OFFSET) < get_u64(
+        winner, leg_offset + LEG_ANSWERED_MS_OFFSET
+    ):
         return winner  # a new answer has revived the call
     draft = mutable_copy(winner)
-    put_u64(draft, leg + LEG_ANSWERED, get_u64(loser, loser_leg + LEG_ANSWERED))
-    if get_u64(winner, ANSWERED_MS_OFFSET) != get_u64(winner, leg + LEG_ANSWERED):
+    put_u64(
+        draft,
+        leg_offset + LEG_ANSWERED_MS_OFFSET,
+        get_u64(loser, loser_leg_offset + LEG_ANSWERED_MS_OFFSET),
+    )
+    if get_u64(winner, ANSWERED_MS_OFFSET) != get_u64(winner, leg_offset + LEG_ANSWERED_MS_OFFSET):
         return frozen_copy(draft)
-    put_u64(draft, ANSWERED_MS_OFFSET, get_u64(loser, loser_leg + LEG_ANSWERED))
+    put_u64(draft, ANSWERED_MS_OFFSET, get_u64(loser, loser_leg_offset + LEG_ANSWERED_MS_OFFSET))
     return copy_with_extension(
-        frozen_copy(draft), ANSWER_STEP_FIELD, read_extension(loser, ANSWER_STEP_FIELD)
+        frozen_copy(draft), ANSWER_CLOCK_STEP_FIELD, read_extension(loser, ANSWER_CLOCK_STEP_FIELD)
     )
 
 
-def _copy_answer_details(winner: bytes, leg: int, loser: bytes, loser_leg: int) -> bytes:
+def _copy_answer_details(
+    winner: bytes, leg_offset: int, loser: bytes, loser_leg_offset: int
+) -> bytes:
     """Return the merged record `winner` with a leg's 2xx details from the discarded replica.
 
-    `leg` and `loser_leg` are the leg's offsets in `winner` and in the discarded replica `loser`.
+    `leg_offset` and `loser_leg_offset` are the leg's offsets in `winner` and in the discarded
+    replica `loser`.
     """
-    for field in (LEG_CONTACT, LEG_ROUTES, LEG_SOCKET, LEG_DESTINATION, LEG_REAL_ADDRESS, LEG_SDP):
-        if field == LEG_ROUTES or not read_leg_string(winner, leg, field):
+    for field in (
+        LEG_CONTACT_INDEX,
+        LEG_ROUTES_INDEX,
+        LEG_SOCKET_INDEX,
+        LEG_DESTINATION_INDEX,
+        LEG_REAL_ADDRESS_INDEX,
+        LEG_SDP_INDEX,
+    ):
+        if field == LEG_ROUTES_INDEX or not read_leg_string(winner, leg_offset, field):
             winner = copy_with_leg_string(
-                winner, leg, field, read_leg_string(loser, loser_leg, field)
+                winner, leg_offset, field, read_leg_string(loser, loser_leg_offset, field)
             )
-    for name in ANSWER_FIELDS:
+    for name in ANSWER_EXTENSION_FIELDS:
         winner = copy_with_extension(winner, name, read_extension(loser, name))
     draft = mutable_copy(winner)
-    draft[leg + LEG_FLAGS] &= ~LEG_WITHOUT_2XX
-    draft[leg + LEG_FLAGS] |= loser[loser_leg + LEG_FLAGS] & (LEG_NOT_REGISTERED | LEG_STORE_SDP)
+    draft[leg_offset + LEG_FLAGS_OFFSET] &= ~LEG_WITHOUT_2XX
+    draft[leg_offset + LEG_FLAGS_OFFSET] |= loser[loser_leg_offset + LEG_FLAGS_OFFSET] & (
+        LEG_NOT_REGISTERED | LEG_STORE_SDP
+    )
     return frozen_copy(draft)
 
 
@@ -308,15 +343,16 @@ def _merge_leg_progress(winner: bytes, loser: bytes) -> bytes:
         return winner
     if get_u32(p, FLAGS_OFFSET) & ENDED_WHILE_ISOLATED:
         return winner
-    winner = _add_hung_up_legs(winner, loser)
+    winner = _add_legs_with_bye(winner, loser)
     w = winner
     draft = None
     offset = HEADER_BYTES
     while offset < HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES:
-        leg = find_leg_offset(winner, read_leg_string(loser, offset, LEG_TAG))
+        leg = find_leg_offset(winner, read_leg_string(loser, offset, LEG_TAG_INDEX))
         if leg >= 0:
             is_further = (
-                p[offset + LEG_STATE] >= CONFIRMED or p[offset + LEG_FLAGS] & LEG_HAS_BYE != 0
+                p[offset + LEG_STATE_OFFSET] >= CONFIRMED
+                or p[offset + LEG_FLAGS_OFFSET] & LEG_HAS_BYE != 0
             ) and _has_later_leg_state(w, leg, p, offset)
             if is_further or _has_higher_cseq(w, leg, p, offset):
                 if draft is None:
@@ -335,42 +371,53 @@ def _merge_leg_progress(winner: bytes, loser: bytes) -> bytes:
             draft, FLAGS_OFFSET, get_u32(w, FLAGS_OFFSET) | get_u32(p, FLAGS_OFFSET) & END_INFERRED
         )
     return copy_with_extension(
-        frozen_copy(draft), END_STEP_FIELD, read_extension(loser, END_STEP_FIELD)
+        frozen_copy(draft), END_CLOCK_STEP_FIELD, read_extension(loser, END_CLOCK_STEP_FIELD)
     )
 
 
-def _has_higher_cseq(winner: bytes, leg: int, loser: bytes, loser_leg: int) -> bool:
+def _has_higher_cseq(winner: bytes, leg_offset: int, loser: bytes, loser_leg_offset: int) -> bool:
     """Return True if a leg has a higher CSeq in the discarded replica than in the one that is kept.
 
-    `leg` is the leg's offset in the kept record `winner`, and `loser_leg` its offset in `loser`.
+    `leg_offset` is the leg's offset in the kept record `winner`, and `loser_leg_offset` its offset
+    in `loser`.
     """
-    field = LEG_CSEQ
+    field = LEG_CSEQ_OFFSET
     while field <= LEG_CALLER_GENERATED_CSEQ:
-        if get_u32(loser, loser_leg + field) > get_u32(winner, leg + field):
+        if get_u32(loser, loser_leg_offset + field) > get_u32(winner, leg_offset + field):
             return True
         field += 4
     return False
 
 
-def _copy_higher_cseqs(draft: bytearray, leg: int, loser: bytes, loser_leg: int) -> int:
+def _copy_higher_cseqs(
+    draft: bytearray, leg_offset: int, loser: bytes, loser_leg_offset: int
+) -> int:
     """Raise a leg's CSeq numbers to those in another node's replica, so that none is used twice.
 
     During a network partition both nodes send pings, and each request from a party reaches only one
     node.
     """
-    for last, generated, base, previous in CSEQ_FIELDS:
+    for last, generated, base, previous in CSEQ_OFFSETS_BY_DIRECTION:
         put_u32(
-            draft, leg + last, max(get_u32(draft, leg + last), get_u32(loser, loser_leg + last))
+            draft,
+            leg_offset + last,
+            max(get_u32(draft, leg_offset + last), get_u32(loser, loser_leg_offset + last)),
         )
-        local, remote = get_u32(draft, leg + generated), get_u32(loser, loser_leg + generated)
-        shifts = local - get_u32(draft, leg + base), remote - get_u32(loser, loser_leg + base)
+        local, remote = (
+            get_u32(draft, leg_offset + generated),
+            get_u32(loser, loser_leg_offset + generated),
+        )
+        shifts = (
+            local - get_u32(draft, leg_offset + base),
+            remote - get_u32(loser, loser_leg_offset + base),
+        )
         if (shifts[1], remote) > (shifts[0], local):
             for field in (generated, base, previous):
-                put_u32(draft, leg + field, get_u32(loser, loser_leg + field))
+                put_u32(draft, leg_offset + field, get_u32(loser, loser_leg_offset + field))
     return 0
 
 
-def _add_hung_up_legs(winner: bytes, loser: bytes) -> bytes:
+def _add_legs_with_bye(winner: bytes, loser: bytes) -> bytes:
     """Add to a dialog record the legs that have seen a BYE but exist only in another node's copy.
 
     `winner` is the copy that replication keeps, and `loser` the one that it discards. The 2xx of
@@ -379,61 +426,80 @@ def _add_hung_up_legs(winner: bytes, loser: bytes) -> bytes:
     p = loser
     offset = HEADER_BYTES
     while offset < HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES:
-        tag = read_leg_string(loser, offset, LEG_TAG)
+        tag = read_leg_string(loser, offset, LEG_TAG_INDEX)
         if (
-            p[offset + LEG_FLAGS] & LEG_HAS_BYE
+            p[offset + LEG_FLAGS_OFFSET] & LEG_HAS_BYE
             and winner[LEG_COUNT_OFFSET] < MAX_DIALOG_LEGS
             and find_leg_offset(winner, tag) < 0
         ):
             winner = copy_with_added_leg(
                 winner,
                 EARLY,
-                get_u32(p, offset + LEG_CALLER_CSEQ),
+                get_u32(p, offset + LEG_CALLER_CSEQ_OFFSET),
                 0,
                 tag,
-                read_leg_string(loser, offset, LEG_CONTACT),
-                read_leg_string(loser, offset, LEG_ROUTES),
-                read_leg_string(loser, offset, LEG_SOCKET),
-                read_leg_string(loser, offset, LEG_DESTINATION),
-                read_leg_string(loser, offset, LEG_REAL_ADDRESS),
+                read_leg_string(loser, offset, LEG_CONTACT_INDEX),
+                read_leg_string(loser, offset, LEG_ROUTES_INDEX),
+                read_leg_string(loser, offset, LEG_SOCKET_INDEX),
+                read_leg_string(loser, offset, LEG_DESTINATION_INDEX),
+                read_leg_string(loser, offset, LEG_REAL_ADDRESS_INDEX),
             )
         offset += LEG_BYTES
     return winner
 
 
-def _has_later_leg_state(winner: bytes, leg: int, loser: bytes, loser_leg: int) -> bool:
+def _has_later_leg_state(
+    winner: bytes, leg_offset: int, loser: bytes, loser_leg_offset: int
+) -> bool:
     """Return True if another copy of a dialog record has a later state for a callee leg.
 
-    `winner` is the record that wins the merge and `loser` the other copy; `leg` and `loser_leg` are
-    the leg's offsets in them. A leg that has seen a BYE stays ended. Otherwise the state after the
-    later answer wins.
+    `winner` is the record that wins the merge and `loser` the other copy; `leg_offset` and
+    `loser_leg_offset` are the leg's offsets in them. A leg that has seen a BYE stays ended.
+    Otherwise the state after the later answer wins.
     """
-    state = winner[leg + LEG_STATE]
+    state = winner[leg_offset + LEG_STATE_OFFSET]
     if state == EARLY:
-        return (loser[loser_leg + LEG_FLAGS] & ~winner[leg + LEG_FLAGS] & LEG_HAS_BYE) != 0
+        return (
+            loser[loser_leg_offset + LEG_FLAGS_OFFSET]
+            & ~winner[leg_offset + LEG_FLAGS_OFFSET]
+            & LEG_HAS_BYE
+        ) != 0
     if state not in (CONFIRMED_NA, CONFIRMED):
         return False
-    if loser[loser_leg + LEG_FLAGS] & LEG_HAS_BYE and loser[loser_leg + LEG_STATE] in (
+    if loser[loser_leg_offset + LEG_FLAGS_OFFSET] & LEG_HAS_BYE and loser[
+        loser_leg_offset + LEG_STATE_OFFSET
+    ] in (
         EARLY,
         DELETED,
     ):
         return True  # if the leg is early, that node saw the BYE but not the 2xx
-    answered = get_u64(loser, loser_leg + LEG_ANSWERED)
+    answered = get_u64(loser, loser_leg_offset + LEG_ANSWERED_MS_OFFSET)
     return (
-        loser[loser_leg + LEG_STATE] > state and 0 < get_u64(winner, leg + LEG_ANSWERED) <= answered
+        loser[loser_leg_offset + LEG_STATE_OFFSET] > state
+        and 0 < get_u64(winner, leg_offset + LEG_ANSWERED_MS_OFFSET) <= answered
     )
 
 
-def _copy_leg_progress(draft: bytearray, leg: int, loser: bytes, loser_leg: int) -> int:
+def _copy_leg_progress(
+    draft: bytearray, leg_offset: int, loser: bytes, loser_leg_offset: int
+) -> int:
     """Copy a leg's state, BYE flag, end time and end reason into a merged dialog record. They come
     from `loser`, the replica that the merge discards.
     """
-    state = loser[loser_leg + LEG_STATE]
-    if draft[leg + LEG_STATE] != EARLY:  # an early leg still waits for its 2xx
-        draft[leg + LEG_STATE] = DELETED if state == EARLY else state
-    draft[leg + LEG_FLAGS] |= loser[loser_leg + LEG_FLAGS] & LEG_HAS_BYE
-    put_u64(draft, leg + LEG_ENDED, get_u64(loser, loser_leg + LEG_ENDED))
-    put_u16(draft, leg + LEG_END_REASON, get_u16(loser, loser_leg + LEG_END_REASON))
+    state = loser[loser_leg_offset + LEG_STATE_OFFSET]
+    if draft[leg_offset + LEG_STATE_OFFSET] != EARLY:  # an early leg still waits for its 2xx
+        draft[leg_offset + LEG_STATE_OFFSET] = DELETED if state == EARLY else state
+    draft[leg_offset + LEG_FLAGS_OFFSET] |= loser[loser_leg_offset + LEG_FLAGS_OFFSET] & LEG_HAS_BYE
+    put_u64(
+        draft,
+        leg_offset + LEG_ENDED_MS_OFFSET,
+        get_u64(loser, loser_leg_offset + LEG_ENDED_MS_OFFSET),
+    )
+    put_u16(
+        draft,
+        leg_offset + LEG_END_REASON_OFFSET,
+        get_u16(loser, loser_leg_offset + LEG_END_REASON_OFFSET),
+    )
     return 0
 
 
@@ -448,19 +514,24 @@ def _derive_state_from_legs(draft: bytearray) -> int:
     most, last = 0, HEADER_BYTES
     offset = HEADER_BYTES
     while offset < HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES:
-        state = p[offset + LEG_STATE]
+        state = p[offset + LEG_STATE_OFFSET]
         if state in (CONFIRMED_NA, CONFIRMED):
             most = max(most, state)
-        is_later = get_u64(p, offset + LEG_ENDED) > get_u64(p, last + LEG_ENDED)
-        if get_u64(p, offset + LEG_ANSWERED) and (is_later or not get_u64(p, last + LEG_ANSWERED)):
+        is_later = get_u64(p, offset + LEG_ENDED_MS_OFFSET) > get_u64(p, last + LEG_ENDED_MS_OFFSET)
+        if get_u64(p, offset + LEG_ANSWERED_MS_OFFSET) and (
+            is_later or not get_u64(p, last + LEG_ANSWERED_MS_OFFSET)
+        ):
             last = offset
         offset += LEG_BYTES
     if most:
         draft[STATE_OFFSET] = most
         return 0
-    ended_ms, reason = get_u64(p, last + LEG_ENDED), get_u16(p, last + LEG_END_REASON)
+    ended_ms, reason = (
+        get_u64(p, last + LEG_ENDED_MS_OFFSET),
+        get_u16(p, last + LEG_END_REASON_OFFSET),
+    )
     end_all_legs(draft, reason, ended_ms)
-    put_u32(draft, NEXT_CHECK_OFFSET, ended_ms // 1000 + MERGED_END_LINGER_S)
+    put_u32(draft, NEXT_CHECK_OFFSET, ended_ms // 1000 + KEEP_AFTER_MERGED_END_S)
     return 0
 
 
@@ -496,12 +567,10 @@ class DialogCodec(RecordCodec):
         """
         checksum = crc32(body)
         version = get_u64(body, VERSION_OFFSET)
-        commit_stamp = mix64(
-            mix64(version ^ checksum) ^ get_u16(body, OWNER_NODE_OFFSET) ^ checksum
-        )
+        fingerprint = mix64(mix64(version ^ checksum) ^ get_u16(body, OWNER_NODE_OFFSET) ^ checksum)
         ended = body[STATE_OFFSET] == DELETED
-        self.live_fingerprint = 0 if ended else commit_stamp
-        self.tombstone_fingerprint = commit_stamp if ended else 0
+        self.live_fingerprint = 0 if ended else fingerprint
+        self.tombstone_fingerprint = fingerprint if ended else 0
         return 0
 
     def merge(self, local: bytes, remote: bytes) -> bytes:

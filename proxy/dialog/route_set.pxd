@@ -16,6 +16,6 @@ cpdef bytes routes_to_caller(Message request)
 @cython.locals(first=int, ours=bytes, above=list, value=bytes)
 cpdef bytes routes_to_callee(Message response, bytes did)
 @cython.locals(data=bytes, start=Py_ssize_t, offset=Py_ssize_t, end=Py_ssize_t)
-cdef bint _is_own_record_route(Message response, int first, bytes did) except -1
+cdef bint _is_own_record_route(Message response, int first_header_index, bytes did) except -1
 @cython.locals(line=bytes)
 cdef bytes _join_route_values(list values)

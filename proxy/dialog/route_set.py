@@ -75,14 +75,17 @@ def routes_to_callee(response: Message, did: bytes) -> bytes:
     return b""
 
 
-def _is_own_record_route(response: Message, first: int, did: bytes) -> bool:
+def _is_own_record_route(response: Message, first_header_index: int, did: bytes) -> bool:
     """Return True if a response's top Record-Route value is this server's entry for dialog `did`.
 
-    `first` is the index of the first Record-Route header line.
+    `first_header_index` is the index of the first Record-Route header line.
     """
     data = response.data
-    start = response.value_start[first]
-    end = find_byte(data, start, response.value_end[first], ord(">")) - COOKIE_PARAM_BYTES
+    start = response.value_start[first_header_index]
+    end = (
+        find_byte(data, start, response.value_end[first_header_index], ord(">"))
+        - COOKIE_PARAM_BYTES
+    )
     offset = start + 1  # flow tokens may stand between the dialog ID and the cookie
     return offset < end and data[start] == ord("<") and DID_PARAMETER + did in data[offset:end]
 

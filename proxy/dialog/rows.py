@@ -28,7 +28,7 @@ from proxy.dialog.opensips_fields import (
     parse_opensips_typed_list,
     restore_opensips_data,
 )
-from proxy.dialog.record_checks import PAIR_OVERHEAD, is_valid_dialog_entry
+from proxy.dialog.record_checks import PAIR_LENGTH_BYTES, is_valid_dialog_entry
 from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord
 from proxy.limits import bounds
@@ -42,13 +42,13 @@ VERSION_VARIABLE: Final = b"_v"
 HEX_DIGITS: Final = b"0123456789abcdefABCDEF"
 RECORD_VARIABLE: Final = b"_sipherd"
 # extra headers for a BYE; not accepted from the database, which others can write
-END_HEADERS: Final = b"end_headers"
+BYE_HEADERS_VARIABLE: Final = b"end_headers"
 RESERVED_VARIABLES: Final = OPENSIPS_VARIABLES | {
     VERSION_VARIABLE,
     RECORD_VARIABLE,
     OPENSIPS_DATA_VARIABLE,
 }
-NOT_IMPORTED_VARIABLES: Final = RESERVED_VARIABLES | {END_HEADERS}
+NOT_IMPORTED_VARIABLES: Final = RESERVED_VARIABLES | {BYE_HEADERS_VARIABLE}
 MAX_VARS_COLUMN_BYTES: Final = 65_535  # capacity of a BLOB column
 U32_MAX: Final = 0xFFFF_FFFF
 STORED_STATES: Final = (DialogState.CONFIRMED_NA, DialogState.CONFIRMED)
@@ -62,7 +62,7 @@ FLAG_BY_OPENSIPS_BIT: Final = {  # OpenSIPS' bit in the `flags` column -> our fl
     1 << 16: at.CANCELLED,
     1 << 17: at.CANCEL_RACE,
 }
-ALL_FLAGS: Final = sum(FLAG_BY_OPENSIPS_BIT.values())
+FLAGS_STORED_IN_COLUMN: Final = sum(FLAG_BY_OPENSIPS_BIT.values())
 # OpenSIPS' flags for "started" and "SDP seen". Without them it looks for SDP in the response to a
 # BYE, for a call that it has just deleted.
 OPENSIPS_REQUIRED_FLAGS: Final = 1 << 4 | 1 << 13 | 1 << 14
@@ -85,7 +85,7 @@ COLUMN_WIDTHS: Final = {
 }
 
 
-def _main_leg(record: DialogRecord) -> Leg:
+def _main_callee_leg(record: DialogRecord) -> Leg:
     """Return the one callee leg that goes into the call's row of the `dialog` table. That is the
     first confirmed leg, or else the first leg.
     """
@@ -95,7 +95,7 @@ def _main_leg(record: DialogRecord) -> Leg:
 
 def dialog_row(record: DialogRecord) -> Row:
     """Return the database row for an answered dialog; raise `CorruptRecord` if too large."""
-    leg = _main_leg(record)
+    leg = _main_callee_leg(record)
     row = {
         "dlg_id": record.db_id,
         "callid": _truncate_to_column("callid", record.call_id),
@@ -120,7 +120,7 @@ def dialog_row(record: DialogRecord) -> Row:
         "state": int(record.state),
         "start_time": (record.answered_ms or record.created_ms) // 1_000 & U32_MAX,
         "timeout": record.timeout_at,
-        "vars": _encode_vars(record),
+        "vars": _encode_vars_column(record),
         "profiles": _truncate_to_column("profiles", encode_opensips_list(record.profiles)) or None,
         "script_flags": None,
         "module_flags": 0,
@@ -188,7 +188,7 @@ def dialog_record_from_row(
     expected_row: Mapping[str, Any] = dialog_row(record) if wrote or local_record else {}
     before = encode(record) if wrote else b""
     is_emptied = record is local_record and not listed
-    leg = _main_leg(record)
+    leg = _main_callee_leg(record)
     for column, take in _COLUMN_READERS.items():
         value, expected = row[column], expected_row.get(column, "\0")
         if is_emptied and column == "profiles":
@@ -221,7 +221,9 @@ def _decode_embedded_record(text: bytes) -> DialogRecord | None:
         return None
 
 
-def _record_from_opensips_row(row: Mapping[str, Any], texts: Mapping[bytes, bytes]) -> DialogRecord:
+def _record_from_opensips_row(
+    row: Mapping[str, Any], variables: Mapping[bytes, bytes]
+) -> DialogRecord:
     call_id, tag, to_tag = (_column_bytes(row[name]) for name in ("callid", "from_tag", "to_tag"))
     if not call_id or not tag or not to_tag:
         raise CorruptRecord("a row of dialog has no Call-ID or tag")
@@ -245,8 +247,8 @@ def _record_from_opensips_row(row: Mapping[str, Any], texts: Mapping[bytes, byte
     if _column_int(row["flags"]) & OPENSIPS_REINVITE_PING:
         for side, name in zip((record.caller, leg), SDP_VARIABLES, strict=True):
             side.sdp = (
-                texts.get(name, b"")
-                if len(texts.get(name, b"")) <= bounds.DIALOG_SDP_BYTES
+                variables.get(name, b"")
+                if len(variables.get(name, b"")) <= bounds.DIALOG_SDP_BYTES
                 else b""
             )
     record.callees.append(leg)
@@ -308,7 +310,7 @@ def _read_profiles(record: DialogRecord, _leg: Leg, value: Any) -> None:
 
 def _read_flags(record: DialogRecord, _leg: Leg, value: Any) -> None:
     theirs = _column_int(value)
-    record.flags &= ~ALL_FLAGS
+    record.flags &= ~FLAGS_STORED_IN_COLUMN
     record.flags |= sum(ours for bit, ours in FLAG_BY_OPENSIPS_BIT.items() if theirs & bit)
 
 
@@ -331,7 +333,7 @@ _COLUMN_READERS: Final[dict[str, Callable[[DialogRecord, Leg, Any], None]]] = {
 # -- the `vars` column -----------------------------------------------------------------------------
 
 
-def _encode_vars(record: DialogRecord) -> bytes:
+def _encode_vars_column(record: DialogRecord) -> bytes:
     """Return the `vars` column: version, encoded record and variables, trimmed to fit."""
     mark = b"%b%016x|" % (VARS_PREFIX, record.version)
     opensips_data = record.variables.get(OPENSIPS_DATA_VARIABLE, b"")
@@ -339,7 +341,7 @@ def _encode_vars(record: DialogRecord) -> bytes:
         (name, value) for name, value in record.variables.items() if name not in RESERVED_VARIABLES
     ]
     if record.flags & REINVITE_PING_FLAGS:
-        sdps = zip(SDP_VARIABLES, (record.caller.sdp, _main_leg(record).sdp), strict=True)
+        sdps = zip(SDP_VARIABLES, (record.caller.sdp, _main_callee_leg(record).sdp), strict=True)
         pairs += [(name, sdp) for name, sdp in sdps if sdp]
     variables = encode_opensips_list(
         contact_variables(opensips_data) + pairs,
@@ -351,14 +353,14 @@ def _encode_vars(record: DialogRecord) -> bytes:
         MAX_VARS_COLUMN_BYTES - len(mark) - len(variables) - len(RECORD_VARIABLE) - 16
     ) // 4 * 3 - len(record.key)
     if len(payload) > room:
-        payload = encode(_trimmed_copy(record, payload))
+        payload = encode(_copy_without_sdp_and_early_legs(record, payload))
     if len(payload) > room:
         raise CorruptRecord(f"a dialog of {len(payload)} bytes is too large for a row")
     blob = len(record.key).to_bytes(2, "big") + record.key + payload
     return b"%b%b#1#%b|%b" % (mark, RECORD_VARIABLE, b64encode(blob), variables)
 
 
-def _trimmed_copy(record: DialogRecord, payload: bytes) -> DialogRecord:
+def _copy_without_sdp_and_early_legs(record: DialogRecord, payload: bytes) -> DialogRecord:
     """Return a copy of a record without SDP and without unconfirmed callee legs."""
     dialog_record = decode(record.key, payload)
     dialog_record.callees = [
@@ -390,7 +392,7 @@ def _limit_variables(pairs: Iterable[tuple[bytes, bytes]]) -> dict[bytes, bytes]
     size = 0
     for name, value in pairs:
         grown = size + len(name) + len(value)
-        fits = grown + PAIR_OVERHEAD * (len(limited) + 1) <= bounds.DIALOG_VARS_ENCODED_BYTES
+        fits = grown + PAIR_LENGTH_BYTES * (len(limited) + 1) <= bounds.DIALOG_VARS_ENCODED_BYTES
         if fits and grown <= bounds.DIALOG_VARIABLES_BYTES and len(name) <= 0xFF:
             limited[name], size = value, grown
     return limited

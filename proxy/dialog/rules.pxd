@@ -4,9 +4,9 @@ cdef dict FLAGS_BY_LETTER
 
 @cython.final
 cdef class DialogTrackingSettings:
-    cdef readonly unsigned int node, default_timeout, delete_delay, setup_seconds
+    cdef readonly unsigned int node, default_timeout, delete_delay, setup_timeout_s
     cdef readonly bint tracks_all_calls, refuse_when_full, refuse_late, replicated, anycast
-    cdef readonly object intervals
+    cdef readonly object timer_settings
     cdef readonly bytes tag
 
 @cython.locals(letter=str)

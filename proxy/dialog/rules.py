@@ -7,10 +7,10 @@ from proxy.dialog.layout import FLAGS_BY_LETTER
 
 
 class DialogTrackingSettings:
-    """The `[dialog]` settings used by dialog tracking, plus `node` and `setup_seconds`.
+    """The `[dialog]` settings used by dialog tracking, plus `node` and `setup_timeout_s`.
 
-    `setup_seconds` is how long an INVITE may show no activity before its worker is assumed dead. It
-    is longer than timer C plus the timeout after a CANCEL.
+    `setup_timeout_s` is how long an INVITE may show no activity before its worker is assumed dead.
+    It is longer than timer C plus the timeout after a CANCEL.
     """
 
     def __init__(
@@ -20,9 +20,9 @@ class DialogTrackingSettings:
         tracks_all_calls: bool = True,
         refuse_when_full: bool = False,
         default_timeout: int = 43_200,
-        intervals: DialogTimerSettings | None = None,
+        timer_settings: DialogTimerSettings | None = None,
         refuse_late: bool = True,
-        setup_seconds: int = 301,
+        setup_timeout_s: int = 301,
         tag: bytes = b"",
         replicated: bool = False,
         anycast: bool = False,
@@ -31,10 +31,10 @@ class DialogTrackingSettings:
         self.tracks_all_calls = tracks_all_calls
         self.refuse_when_full = refuse_when_full
         self.default_timeout = default_timeout
-        self.intervals = intervals or DialogTimerSettings()
+        self.timer_settings = timer_settings or DialogTimerSettings()
         self.refuse_late = refuse_late
-        self.delete_delay = self.intervals.delete_delay
-        self.setup_seconds = setup_seconds
+        self.delete_delay = self.timer_settings.delete_delay
+        self.setup_timeout_s = setup_timeout_s
         self.tag = tag
         self.replicated = replicated  # other nodes must learn that a dialog has ended
         self.anycast = anycast  # any node may change a dialog at any time

@@ -11,14 +11,15 @@ from proxy.shm.packed cimport (
     zeroed_buffer, frozen_copy, get_u16, get_u32, get_u64, put_u16, put_u32, put_u64,
 )
 
-cdef int NEXT_CHECK_OFFSET, FLAGS_OFFSET, NODE_OFFSET, OWNER_NODE_OFFSET, STATE_OFFSET, TIMEOUT_OFFSET, VERSION_OFFSET
-cdef int SHARING_TAG
-cdef int CLEANUP_PENDING, END_REQUESTED, CDR_STARTED
+cdef int NEXT_CHECK_OFFSET, FLAGS_OFFSET, NODE_OFFSET, OWNER_NODE_OFFSET, STATE_OFFSET
+cdef int TIMEOUT_OFFSET, VERSION_OFFSET
+cdef int SHARING_TAG_INDEX
+cdef int CLEANUP_PENDING_FLAGS, END_REQUESTED, CDR_STARTED
 cdef int CONFIRMED_NA, CONFIRMED, DELETED
-cdef size_t STEADY_BASE_OFFSET
-cdef long long ABANDONED_AFTER_S, ANYCAST_TAKEOVER_S, MIN_STEP_MS
+cdef size_t STEADY_CLOCK_BASE_OFFSET
+cdef long long ABANDONED_AFTER_S, ANYCAST_TAKEOVER_DELAY_S, MIN_CLOCK_STEP_MS
 cdef int CORRUPT_RECORDS, DIALOG_COMMITS_REFUSED, LOCK_TIMEOUTS
-cdef unsigned long long DIALOG_ID_BLOCK_SIZE, WRITE_FAILED
+cdef unsigned long long DIALOG_ID_BLOCK_SIZE, WRITE_FAILED_STAMP
 
 
 @cython.final
@@ -32,7 +33,7 @@ cdef class DialogStore:
     cdef public object on_state_change, on_unmatched_ack_or_bye
     cdef double monotonic
     cdef readonly long long wall, wall_ms
-    cdef unsigned long long next_id, id_block_end
+    cdef unsigned long long next_dialog_id, id_block_end
     cdef readonly object retry_queue, replication_waiters
     cdef public double next_retry_at
 
@@ -57,12 +58,12 @@ cdef class DialogStore:
     cpdef bint remove_record(self, bytes key, unsigned long long commit_stamp) except *
     @cython.locals(payload=bytes, commit_stamp="unsigned long long")
     cpdef bint release_if_finished(self, bytes key) except *
-    cpdef queue_retry(self, object change)
-    cpdef retry_until_replicated(self, object change)
+    cpdef queue_retry(self, object apply_change)
+    cpdef retry_until_replicated(self, object apply_change)
     cpdef retry_failed_commits(self, double now)
     cpdef count_commit_error(self, object error)
 
 
 @cython.locals(p="const unsigned char *", due="long long", answered=bint)
-cpdef bint is_dialog_long_overdue(bytes payload, long long wall) except *
+cpdef bint is_dialog_long_overdue(bytes payload, long long now_s) except *
 cpdef unsigned long long dialog_record_version(bytes payload) except? 0

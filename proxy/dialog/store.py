@@ -8,21 +8,21 @@ from typing import Any
 
 import cython
 
-from proxy.dialog.clock_steps import MIN_STEP_MS, STEADY_BASE_OFFSET
-from proxy.dialog.deadlines import ABANDONED_DIALOG_S, ANYCAST_TAKEOVER_S
+from proxy.dialog.clock_steps import MIN_CLOCK_STEP_MS, STEADY_CLOCK_BASE_OFFSET
+from proxy.dialog.deadlines import ABANDONED_DIALOG_S, ANYCAST_TAKEOVER_DELAY_S
 from proxy.dialog.layout import (
     CDR_STARTED,
-    CLEANUP_PENDING,
+    CLEANUP_PENDING_FLAGS,
     END_REQUESTED,
     FLAGS_OFFSET,
     NEXT_CHECK_OFFSET,
     NODE_OFFSET,
     OWNER_NODE_OFFSET,
-    SHARING_TAG,
+    SHARING_TAG_INDEX,
     STATE_OFFSET,
     TIMEOUT_OFFSET,
     VERSION_OFFSET,
-    WRITE_FAILED,
+    WRITE_FAILED_STAMP,
 )
 from proxy.dialog.peer_sync import PeerSyncTimes
 from proxy.dialog.profiles import DialogProfiles
@@ -92,7 +92,7 @@ class DialogStore:
         self.monotonic = 0.0
         self.wall = 0
         self.wall_ms = 0
-        self.next_id = 0
+        self.next_dialog_id = 0
         self.id_block_end = 0
         self.retry_queue: deque[Callable[[], object]] = deque(maxlen=MAX_QUEUED_RETRIES)
         self.replication_waiters: deque[Callable[[], object]] = deque(maxlen=MAX_QUEUED_RETRIES)
@@ -111,24 +111,24 @@ class DialogStore:
 
         It is the wall clock minus the steady clock (clock_steps.py).
         """
-        base = self.table.arena.u64(STEADY_BASE_OFFSET)
+        base = self.table.arena.u64(STEADY_CLOCK_BASE_OFFSET)
         if base == 0 or self.monotonic == 0.0:
             return 0
         monotonic_ms = int(self.monotonic * 1000)
         step = self.wall_ms - monotonic_ms - base
-        return 0 if -MIN_STEP_MS < step < MIN_STEP_MS else step
+        return 0 if -MIN_CLOCK_STEP_MS < step < MIN_CLOCK_STEP_MS else step
 
     def new_dialog_id(self) -> bytes:
         """Return a new unique dialog ID, as the 16 bytes stored in a record."""
-        if self.next_id == self.id_block_end:
-            self.next_id = self.table.reserve_id_block()
-            self.id_block_end = self.next_id + DIALOG_ID_BLOCK_SIZE
+        if self.next_dialog_id == self.id_block_end:
+            self.next_dialog_id = self.table.reserve_id_block()
+            self.id_block_end = self.next_dialog_id + DIALOG_ID_BLOCK_SIZE
         dialog_id = zeroed_buffer(16)
         p = dialog_id
-        put_u64(p, 0, self.next_id)
+        put_u64(p, 0, self.next_dialog_id)
         put_u32(p, 8, self.table.id_epoch())
         put_u16(p, 12, self.rules.node)
-        self.next_id += 1
+        self.next_dialog_id += 1
         return frozen_copy(dialog_id)
 
     def read_record(self, key: bytes) -> tuple[bytes | None, int]:
@@ -153,11 +153,11 @@ class DialogStore:
         """
         if self.cluster is None:
             return True
-        tag = read_dialog_string(payload, SHARING_TAG)
+        tag = read_dialog_string(payload, SHARING_TAG_INDEX)
         p = payload
         owner = get_u16(p, OWNER_NODE_OFFSET)
         is_open = self.rules.anycast and not get_u32(p, FLAGS_OFFSET) & CDR_STARTED
-        if is_open and get_u32(p, NEXT_CHECK_OFFSET) > self.wall - ANYCAST_TAKEOVER_S:
+        if is_open and get_u32(p, NEXT_CHECK_OFFSET) > self.wall - ANYCAST_TAKEOVER_DELAY_S:
             owner = get_u16(p, NODE_OFFSET)
         if self.cluster.is_responsible_for(tag, owner):
             return True
@@ -171,7 +171,7 @@ class DialogStore:
         return (
             0
             if self.cluster is None
-            else self.cluster.tag_epoch(read_dialog_string(payload, SHARING_TAG))
+            else self.cluster.tag_epoch(read_dialog_string(payload, SHARING_TAG_INDEX))
         )
 
     def peer_state(self) -> int:
@@ -180,10 +180,10 @@ class DialogStore:
         """
         return PEERS_IN_SYNC if self.cluster is None else self.cluster.peer_state()
 
-    def is_split(self) -> bool:
+    def is_split_brain(self) -> bool:
         """Return True during a split brain: an unreachable peer seems to be handling calls too."""
         is_waiting = self.peer_state() != PEERS_IN_SYNC
-        return is_waiting and PeerSyncTimes(self.table).is_split(self.wall_ms)
+        return is_waiting and PeerSyncTimes(self.table).is_split_brain(self.wall_ms)
 
     def with_new_version(self, draft: bytearray, previous_version: int) -> bytes:
         """Return the final bytes of a modified dialog record, marked as this node's change.
@@ -201,7 +201,7 @@ class DialogStore:
         `commit_stamp`.
 
         Return the record's new stamp, 0 if another process changed the record first, or
-        `WRITE_FAILED` on a shared memory error.
+        `WRITE_FAILED_STAMP` on a shared memory error.
         """
         p = payload
         try:
@@ -215,7 +215,7 @@ class DialogStore:
                 return 0
         except ShmError as error:
             self.count_commit_error(error)
-            return WRITE_FAILED
+            return WRITE_FAILED_STAMP
         return self.table.last_commit_stamp
 
     def release_ended_dialog(self, key: bytes, commit_stamp: int, payload: bytes) -> bool:
@@ -234,7 +234,7 @@ class DialogStore:
                     make_dialog_tombstone(payload), dialog_record_version(payload)
                 ),
             )
-            > WRITE_FAILED
+            > WRITE_FAILED_STAMP
         )
 
     def release_if_finished(self, key: bytes) -> bool:
@@ -246,22 +246,24 @@ class DialogStore:
         payload, commit_stamp = self.read_record(key)
         if payload is None or payload[STATE_OFFSET] != DELETED:
             return False
-        if get_u32(payload, FLAGS_OFFSET) & CLEANUP_PENDING or not self.is_responsible_for(payload):
+        if get_u32(payload, FLAGS_OFFSET) & CLEANUP_PENDING_FLAGS or not self.is_responsible_for(
+            payload
+        ):
             return False
         self.release_ended_dialog(key, commit_stamp, payload)
         return True
 
-    def queue_retry(self, change: Callable[[], object]) -> None:
+    def queue_retry(self, apply_change: Callable[[], object]) -> None:
         """Queue a function that changes a dialog, to be called again because its write has
         failed.
         """
-        self.retry_queue.append(change)
+        self.retry_queue.append(apply_change)
 
-    def retry_until_replicated(self, change: Callable[[], object]) -> None:
+    def retry_until_replicated(self, apply_change: Callable[[], object]) -> None:
         """Queue a function that changes a dialog, to be retried until the dialog reaches this
         node.
         """
-        self.replication_waiters.append(change)
+        self.replication_waiters.append(apply_change)
 
     def retry_failed_commits(self, now: float) -> None:
         """Retry the dialog changes whose commit failed earlier.
@@ -299,7 +301,7 @@ def dialog_record_version(payload: bytes) -> int:
     return get_u64(payload, VERSION_OFFSET)
 
 
-def is_dialog_long_overdue(payload: bytes, wall: int) -> bool:
+def is_dialog_long_overdue(payload: bytes, now_s: int) -> bool:
     """Return True if a dialog should have been ended or removed at least ten minutes ago.
 
     Its node is then assumed to have abandoned it. Overdue keepalive pings do not count.
@@ -309,4 +311,4 @@ def is_dialog_long_overdue(payload: bytes, wall: int) -> bool:
     answered = p[STATE_OFFSET] == CONFIRMED or p[STATE_OFFSET] == CONFIRMED_NA
     if answered and not get_u32(p, FLAGS_OFFSET) & END_REQUESTED:
         due = get_u32(p, TIMEOUT_OFFSET)
-    return 0 < due <= wall - ABANDONED_AFTER_S
+    return 0 < due <= now_s - ABANDONED_AFTER_S

@@ -33,7 +33,7 @@ def is_cdr(value: object) -> bool:
     return is_time and isinstance(value.get("inferred") or [], list)
 
 
-def cdr_identity(cdr: CdrFields) -> str:
+def call_identity_of_cdr(cdr: CdrFields) -> str:
     """Return a text that is equal for all CDRs of one call, and for no others.
 
     Anycast nodes that have both routed an INVITE agree only in the last part of the `did`.
@@ -42,7 +42,7 @@ def cdr_identity(cdr: CdrFields) -> str:
     return f"{number} {cdr.get('caller_tag', '')} {cdr.get('call_id', cdr['did'])}"
 
 
-def _certainty(cdr: CdrFields) -> int:
+def _outcome_certainty(cdr: CdrFields) -> int:
     """Return a score from 0 to 7 for how reliably a CDR's answer and end are known."""
     inferred = cdr.get("inferred") or ()
     is_answered = cdr.get("answer") is not None
@@ -58,4 +58,4 @@ def cdr_rank(cdr: CdrFields) -> int:
     The CDR with the more certain outcome ranks higher, and then the one with the earlier end.
     """
     end_ms = round(float(cdr.get("end") or 0) * 1_000)
-    return _certainty(cdr) << 48 | MAX_END_MS - end_ms
+    return _outcome_certainty(cdr) << 48 | MAX_END_MS - end_ms

@@ -8,16 +8,16 @@ from proxy.dialog.store cimport DialogStore, dialog_record_version
 from proxy.dialog.tracker cimport DialogTracker
 from proxy.shm.packed cimport get_u32
 
-cdef int FLAGS_OFFSET, STATE_OFFSET, DELETED, EARLY, SETTLING_SWEEPS
-cdef unsigned int CDR_STARTED, CLEANUP_PENDING, OBSERVATION
+cdef int FLAGS_OFFSET, STATE_OFFSET, DELETED, EARLY, SWEEPS_AFTER_PEER_RESYNC
+cdef unsigned int CDR_STARTED, CLEANUP_PENDING_FLAGS, IS_OBSERVATION_RECORD
 
 
 cdef class DialogSweep:
     cdef readonly DialogTracker tracker
-    cdef public object member_cursor, tombstone_cursor, group_cursor
+    cdef public object profile_member_cursor, tombstone_cursor, profile_group_cursor
     cdef object _peer_sync
-    cdef long long _sweeps_in_sync
-    cdef bint _has_seen_split
+    cdef long long _sweeps_since_peer_sync
+    cdef bint _has_seen_split_brain
     cdef set _unapplied_observations
 
     @cython.locals(dialog=Dialog, payload=bytes, state=int)

@@ -11,15 +11,15 @@ from proxy.dialog.bridge import read_transfer_state
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import (
     CDR_STARTED,
-    CLEANUP_PENDING,
+    CLEANUP_PENDING_FLAGS,
     END_REQUESTED,
     FLAGS_OFFSET,
     HAS_BRIDGE_STATE,
-    OBSERVATION,
+    IS_OBSERVATION_RECORD,
     STATE_OFFSET,
 )
 from proxy.dialog.observations import (
-    MAX_TABLE_FRACTION,
+    MAX_TABLE_FILL_FRACTION,
     apply_observation,
     is_observation,
     read_observation,
@@ -41,16 +41,17 @@ if not cython.compiled:
 EARLY = int(DialogState.EARLY)
 DELETED = int(DialogState.DELETED)
 KEY_BATCH_SIZE = 64
-MEMBER_BATCH_SIZE = 200
-GROUP_BATCH_SIZE = 5_000
+PROFILE_MEMBER_BATCH_SIZE = 200
+PROFILE_GROUP_BATCH_SIZE = 5_000
 TOMBSTONE_BATCH_SIZE = 200
-MIN_FREE_DIVISOR = 4  # the table is nearly full when less than 1/4 of it is free
+MIN_FREE_SPACE_DIVISOR = 4  # the table is nearly full when less than 1/4 of it is free
 MIN_TOMBSTONE_AGE_S = 1  # minimum tombstone age, to give reachable nodes time to receive it
 VERSIONS_PER_SECOND = 1000 << 16
-NEW_MEMBER_GRACE_S = 5  # newer members are skipped, because their dialog may not be stored yet
+# newer members are skipped, because their dialog may not be stored yet
+NEW_PROFILE_MEMBER_GRACE_S = 5
 REQUEST_TIMEOUT = 408
 # After a wait for peers, two sweeps apply their ACKs and BYEs in any order. The third concludes.
-SETTLING_SWEEPS = 3
+SWEEPS_AFTER_PEER_RESYNC = 3
 
 
 class DialogSweep:
@@ -63,12 +64,13 @@ class DialogSweep:
 
     def __init__(self, tracker: DialogTracker) -> None:
         self.tracker = tracker
-        self.member_cursor = 0
+        self.profile_member_cursor = 0
         self.tombstone_cursor = 0
-        self.group_cursor = 0
+        self.profile_group_cursor = 0
         self._peer_sync = PeerSyncTimes(tracker.store.table)
-        self._sweeps_in_sync = SETTLING_SWEEPS  # sweeps begun since this node waited for a peer
-        self._has_seen_split = False
+        # sweeps begun since this node waited for a peer
+        self._sweeps_since_peer_sync = SWEEPS_AFTER_PEER_RESYNC
+        self._has_seen_split_brain = False
         self._unapplied_observations: set[bytes] = (
             set()
         )  # observations that the last sweep could not apply
@@ -104,9 +106,9 @@ class DialogSweep:
         store = self.tracker.store
         seen = 0
         is_in_sync = store.peer_state() == PEERS_IN_SYNC
-        self._sweeps_in_sync = self._sweeps_in_sync + 1 if is_in_sync else 0
-        if not is_in_sync or self._sweeps_in_sync >= SETTLING_SWEEPS:
-            self._has_seen_split = store.is_split()
+        self._sweeps_since_peer_sync = self._sweeps_since_peer_sync + 1 if is_in_sync else 0
+        if not is_in_sync or self._sweeps_since_peer_sync >= SWEEPS_AFTER_PEER_RESYNC:
+            self._has_seen_split_brain = store.is_split_brain()
         cursor = -1
         while cursor:
             keys, cursor = store.table.scan_expired(store.wall, max(cursor, 0), KEY_BATCH_SIZE)
@@ -129,37 +131,38 @@ class DialogSweep:
             return
         payload = dialog.encoded_record
         state = payload[STATE_OFFSET]
-        if get_u32(payload, FLAGS_OFFSET) & OBSERVATION:
+        if get_u32(payload, FLAGS_OFFSET) & IS_OBSERVATION_RECORD:
             self._apply_observation(dialog)
         elif not self.tracker.store.is_responsible_for(payload):
             return  # the responsible node advances its deadline
-        elif state <= EARLY and not _needs_worker(dialog):
+        elif state <= EARLY and not _needs_sip_requests(dialog):
             if not self.is_waiting_for_peers:
                 dialog.end(DialogEvent.GONE, EndReason.SETUP_TIMEOUT, REQUEST_TIMEOUT)
         elif state != DELETED:
             self.on_live_dialog_due(dialog)
         elif not self._must_wait_for_peer(payload):
             self.on_ended_dialog_due(dialog)
-        elif get_u32(payload, FLAGS_OFFSET) & CLEANUP_PENDING:
+        elif get_u32(payload, FLAGS_OFFSET) & CLEANUP_PENDING_FLAGS:
             self.on_cleanup_due(dialog)
 
-    def _apply_observation(self, stored: Dialog) -> None:
+    def _apply_observation(self, observation_entry: Dialog) -> None:
         """Apply a stored ACK, BYE or failure (observations.py) to the record of its call.
 
         Later sweeps retry it until it has been applied or no node can need it.
         """
-        store, key = self.tracker.store, stored.key
-        seen = read_observation(key, stored.encoded_record)
+        store, key = self.tracker.store, observation_entry.key
+        seen = read_observation(key, observation_entry.encoded_record)
         is_settled, ended = (True, None) if seen is None else apply_observation(store, seen)
         if ended is not None:
             self.on_cleanup_due(ended)
         if not is_settled and (
-            self._sweeps_in_sync < SETTLING_SWEEPS or key not in self._unapplied_observations
+            self._sweeps_since_peer_sync < SWEEPS_AFTER_PEER_RESYNC
+            or key not in self._unapplied_observations
         ):
             self._unapplied_observations.add(key)
             return
         self._unapplied_observations.discard(key)
-        store.commit_record(key, stored.commit_stamp, stored.encoded_record)
+        store.commit_record(key, observation_entry.commit_stamp, observation_entry.encoded_record)
 
     @property
     def is_waiting_for_peers(self) -> bool:
@@ -168,7 +171,7 @@ class DialogSweep:
 
         The wait ends early if the dialog table is nearly full.
         """
-        is_settled = self._sweeps_in_sync >= SETTLING_SWEEPS
+        is_settled = self._sweeps_since_peer_sync >= SWEEPS_AFTER_PEER_RESYNC
         if is_settled and self.tracker.store.peer_state() == PEERS_IN_SYNC:
             return False
         return not self.is_table_nearly_full
@@ -180,10 +183,14 @@ class DialogSweep:
         That applies to an inferred answer or end, to a failure that the peer may see again, and to
         all calls if the peer is known to be handling calls too.
         """
-        is_doubtful = self._has_seen_split or is_outcome_inferred(payload)
+        is_doubtful = self._has_seen_split_brain or is_outcome_inferred(payload)
         rules = self.tracker.store.rules
         # An anycast node takes over no ringing call.
-        if not is_doubtful and self._sweeps_in_sync < SETTLING_SWEEPS and not rules.anycast:
+        if (
+            not is_doubtful
+            and self._sweeps_since_peer_sync < SWEEPS_AFTER_PEER_RESYNC
+            and not rules.anycast
+        ):
             is_doubtful = self._peer_sync.may_fail_again_on_peer(payload, rules.node)
         is_sealed = get_u32(payload, FLAGS_OFFSET) & CDR_STARTED
         return is_doubtful and not is_sealed and self.is_waiting_for_peers
@@ -192,7 +199,7 @@ class DialogSweep:
     def is_table_nearly_full(self) -> bool:
         """True if more than three quarters of the dialog table is in use."""
         table = self.tracker.store.table
-        return MIN_FREE_DIVISOR * table.count > (MIN_FREE_DIVISOR - 1) * table.capacity
+        return MIN_FREE_SPACE_DIVISOR * table.count > (MIN_FREE_SPACE_DIVISOR - 1) * table.capacity
 
     def sweep_tombstones(self, cutoff_version: int, replicated_version: int = 0) -> int:
         """Delete a batch of dialog tombstones with versions below `cutoff_version`; return the
@@ -207,7 +214,7 @@ class DialogSweep:
         early = cutoff_version
         if self.is_table_nearly_full:
             early = max(cutoff_version, (store.wall - MIN_TOMBSTONE_AGE_S) * VERSIONS_PER_SECOND)
-        has_room = table.count < MAX_TABLE_FRACTION * table.capacity
+        has_room = table.count < MAX_TABLE_FILL_FRACTION * table.capacity
         rows, self.tombstone_cursor = table.scan(self.tombstone_cursor, TOMBSTONE_BATCH_SIZE)
         removed = 0
         for key, seen in rows:
@@ -235,19 +242,21 @@ class DialogSweep:
         """Remove profile members whose dialog has ended and return their number."""
         store = self.tracker.store
         table = store.profiles.table
-        rows, self.member_cursor = table.scan_members(self.member_cursor, MEMBER_BATCH_SIZE)
+        rows, self.profile_member_cursor = table.scan_members(
+            self.profile_member_cursor, PROFILE_MEMBER_BATCH_SIZE
+        )
         removed = 0
         try:
             for member, key, did, dialog_hash, joined_at in rows:
                 if not key:
                     table.free_abandoned_slot(member)
                 elif (
-                    joined_at + NEW_MEMBER_GRACE_S <= store.wall
+                    joined_at + NEW_PROFILE_MEMBER_GRACE_S <= store.wall
                     and not self.tracker.is_dialog_live(did, dialog_hash)
                 ):
                     removed += table.remove_member(key, did, store.wall)
-            self.group_cursor = table.free_empty_groups(
-                self.group_cursor, GROUP_BATCH_SIZE, store.wall
+            self.profile_group_cursor = table.free_empty_groups(
+                self.profile_group_cursor, PROFILE_GROUP_BATCH_SIZE, store.wall
             )
         except LockTimeout:  # the next sweep retries
             store.counters.add(LOCK_TIMEOUTS, 1)
@@ -256,7 +265,7 @@ class DialogSweep:
         return removed
 
 
-def _needs_worker(dialog: Dialog) -> bool:
+def _needs_sip_requests(dialog: Dialog) -> bool:
     """Return True if a dialog must be passed to a worker because SIP requests have to be sent.
 
     That is so if its termination was requested or a transfer is in progress.

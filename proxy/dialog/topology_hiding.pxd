@@ -10,13 +10,13 @@ from proxy.sip.grammar cimport (
 from proxy.sip.headers cimport split_commas
 from proxy.sip.uri cimport parse_uri
 
-cdef int LEG_CALLER_GENERATED_CSEQ, LEG_ROUTES, LEG_TAG, ROUTES
+cdef int LEG_CALLER_GENERATED_CSEQ, LEG_ROUTES_INDEX, LEG_TAG_INDEX, CALLER_ROUTES_INDEX
 
 
 @cython.final
 cdef class TopologyHidingState:
     cdef readonly bytes flags, call_id_prefix, own_routes, routes_to_caller, routes_to_callee
-    cdef readonly bint is_tracked, is_b2bua, has_timers
+    cdef readonly bint is_tracked, is_b2bua, has_session_timers
     cpdef list to_fields(self)
     cpdef bytes dialog_id(self)
     cpdef bint needs_callee_cseq_offset(self) except -1
@@ -24,20 +24,20 @@ cdef class TopologyHidingState:
 
 
 @cython.locals(hiding_field=bytes)
-cpdef TopologyHidingState read_hiding_state(bytes payload, Py_ssize_t leg)
+cpdef TopologyHidingState read_hiding_state(bytes payload, Py_ssize_t leg_offset)
 cpdef bytes _read_hiding_field(bytes payload)
 @cython.locals(ours=bytes, flags=bytes, prefix=bytes, used=bytes, common=bytes, space=int)
 cdef TopologyHidingState _parse_hiding_state(
     bytes hiding_field, bytes tag, bytes to_caller, bytes to_callee
 )
-cpdef bint stores_own_routes(bytes payload, bytes tag, TopologyHidingState hiding) except -1
+cpdef bint record_has_own_routes(bytes payload, bytes tag, TopologyHidingState hiding) except -1
 @cython.locals(known=dict, fields=dict)
 cpdef dict hiding_state_extension_fields(
     bytes tag, TopologyHidingState hiding, bytes call_id, bytes payload
 )
 @cython.locals(route=bytes, hostport=bytes, user=bytes, user_suffix=bytes, end=int)
 cpdef bytes build_hiding_contact(
-    TopologyHidingState hiding, bytes direction, bytes contact, bytes info=*
+    TopologyHidingState hiding, bytes direction, bytes contact, bytes call_info_param=*
 )
 @cython.locals(start=int)
 cpdef bytes find_parameter_value(bytes text, bytes name)

@@ -15,10 +15,10 @@ import cython
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.fields import read_extension
 from proxy.dialog.layout import (
+    CALLER_ROUTES_INDEX,
     LEG_CALLER_GENERATED_CSEQ,
-    LEG_ROUTES,
-    LEG_TAG,
-    ROUTES,
+    LEG_ROUTES_INDEX,
+    LEG_TAG_INDEX,
 )
 from proxy.dialog.record import find_leg_offset, read_dialog_string, read_leg_string
 from proxy.limits.bounds import MAX_DIALOG_LEGS
@@ -77,7 +77,7 @@ class TopologyHidingState:
         self.is_tracked = contains_text(flags, FLAG_TRACKED)
         self.is_b2bua = contains_text(flags, FLAG_B2BUA)  # we use our own tags and CSeq numbers
         # Each leg has its own session timer, which needs a dialog record to store the refresher.
-        self.has_timers = self.is_b2bua and self.is_tracked
+        self.has_session_timers = self.is_b2bua and self.is_tracked
 
     def to_fields(self) -> list[bytes]:
         """Return the constructor arguments, for serialization."""
@@ -97,7 +97,7 @@ class TopologyHidingState:
         """Return True if the callee of a B2BUA call has sent no request yet to set its CSeq
         offset.
         """
-        return self.has_timers and not contains_text(self.flags, b"/")
+        return self.has_session_timers and not contains_text(self.flags, b"/")
 
     def cseq_offset(self, to_callee: bool) -> int:
         """Return the offset subtracted from CSeq numbers sent to the callee or the caller."""
@@ -114,14 +114,20 @@ def hiding_state_of_leg(record: DialogRecord, callee: Leg) -> TopologyHidingStat
     )
 
 
-def read_hiding_state(payload: bytes, leg: int) -> TopologyHidingState | None:
+def read_hiding_state(payload: bytes, leg_offset: int) -> TopologyHidingState | None:
     """Return a leg's topology hiding state from an encoded record, or None if not used."""
     hiding_field = _read_hiding_field(payload)
     if not hiding_field:
         return None
-    route_sets = read_dialog_string(payload, ROUTES), read_leg_string(payload, leg, LEG_ROUTES)
+    route_sets = (
+        read_dialog_string(payload, CALLER_ROUTES_INDEX),
+        read_leg_string(payload, leg_offset, LEG_ROUTES_INDEX),
+    )
     return _parse_hiding_state(
-        hiding_field, read_leg_string(payload, leg, LEG_TAG), route_sets[0], route_sets[1]
+        hiding_field,
+        read_leg_string(payload, leg_offset, LEG_TAG_INDEX),
+        route_sets[0],
+        route_sets[1],
     )
 
 
@@ -163,7 +169,7 @@ def hiding_state_for_bridge(hiding: TopologyHidingState) -> TopologyHidingState:
     )
 
 
-def stores_own_routes(payload: bytes, tag: bytes, hiding: TopologyHidingState) -> bool:
+def record_has_own_routes(payload: bytes, tag: bytes, hiding: TopologyHidingState) -> bool:
     """Return True if a dialog record already stores this server's Route values for callee `tag`."""
     return find_pair_value(_read_hiding_field(payload), tag) == hiding.own_routes
 
@@ -176,7 +182,7 @@ def hiding_state_extension_fields(
     They include the Call-ID that the callee sees. The dict is empty if the record already contains
     them.
     """
-    if stores_own_routes(payload, tag, hiding):
+    if record_has_own_routes(payload, tag, hiding):
         return {}
     known = {name: value for name, value in decode_pairs(_read_hiding_field(payload))}  # noqa: C416
     # drop untracked early dialogs so that they cannot fill the record
@@ -191,29 +197,33 @@ def hiding_state_extension_fields(
     return fields
 
 
-def cseq_offset_extension_fields(payload: bytes, leg: int, number: int) -> dict[bytes, bytes]:
+def cseq_offset_extension_fields(
+    payload: bytes, leg_offset: int, first_cseq: int
+) -> dict[bytes, bytes]:
     """Return the dialog record fields that store how a callee's CSeq numbers are renumbered.
 
-    The offset makes the callee's first request, with CSeq `number`, reach the caller as CSeq 1. If
-    this server has already sent a request on the callee's behalf, the offset is 0.
+    The offset makes the callee's first request, with CSeq `first_cseq`, reach the caller as CSeq 1.
+    If this server has already sent a request on the callee's behalf, the offset is 0.
     """
     known = dict(decode_pairs(_read_hiding_field(payload)))
-    name = read_leg_string(payload, leg, LEG_TAG) + CSEQ_OFFSET_SUFFIX
+    name = read_leg_string(payload, leg_offset, LEG_TAG_INDEX) + CSEQ_OFFSET_SUFFIX
     if name in known:
         return {}
-    is_first = get_u32(payload, leg + LEG_CALLER_GENERATED_CSEQ) == 0
+    is_first = get_u32(payload, leg_offset + LEG_CALLER_GENERATED_CSEQ) == 0
     return {
-        b"hidden": encode_pairs([*known.items(), (name, b"/%d" % (number - 1 if is_first else 0))])
+        b"hidden": encode_pairs(
+            [*known.items(), (name, b"/%d" % (first_cseq - 1 if is_first else 0))]
+        )
     }
 
 
 def build_hiding_contact(
-    hiding: TopologyHidingState, direction: bytes, contact: bytes, info: bytes = b""
+    hiding: TopologyHidingState, direction: bytes, contact: bytes, call_info_param: bytes = b""
 ) -> bytes:
     """Build the Contact value that hides a party's real Contact behind this server's address.
 
     `direction` says whether the party is the caller or the callee, and `contact` is its real URI.
-    `info` is the URI parameter that identifies the call if there is no dialog record.
+    `call_info_param` is the URI parameter that identifies the call if there is no dialog record.
     """
     route = hiding.own_routes
     if contains_text(route, b","):  # use the address that the recipient knows us by
@@ -227,12 +237,12 @@ def build_hiding_contact(
     user = (
         parse_uri(contact).user if contact and contains_text(hiding.flags, FLAG_KEEP_USER) else b""
     )
-    if info or not hiding.is_b2bua:
-        info = (info or b";did=" + hiding.dialog_id()) + b";th=" + direction
+    if call_info_param or not hiding.is_b2bua:
+        call_info_param = (call_info_param or b";did=" + hiding.dialog_id()) + b";th=" + direction
     if contains_text(hiding.flags, FLAG_PARAMS_IN_USER):
-        user_suffix = info.replace(b";", b".").replace(b"=", b".")
-        user, info = (user + user_suffix).removeprefix(b"."), b""
-    return b"<sip:" + (user + b"@" if user else b"") + hostport + info + b">"
+        user_suffix = call_info_param.replace(b";", b".").replace(b"=", b".")
+        user, call_info_param = (user + user_suffix).removeprefix(b"."), b""
+    return b"<sip:" + (user + b"@" if user else b"") + hostport + call_info_param + b">"
 
 
 def find_parameter_value(text: bytes, name: bytes) -> bytes:

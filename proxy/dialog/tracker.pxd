@@ -19,12 +19,13 @@ from proxy.shm.packed cimport get_u32, get_u64
 from proxy.sip.grammar cimport slice_bytes
 from proxy.sip.message cimport Message
 
-cdef int ANSWERED_MS_OFFSET, BRANCH_HASH_OFFSET, CREATED_MS_OFFSET, FLAGS_OFFSET, INVITE_CSEQ_OFFSET, STATE_OFFSET, CONFIRMED
+cdef int ANSWERED_MS_OFFSET, BRANCH_HASH_OFFSET, CREATED_MS_OFFSET, FLAGS_OFFSET, INVITE_CSEQ_OFFSET
+cdef int STATE_OFFSET, CONFIRMED
 cdef int DELETED
 cdef int MAX_URI_BYTES, MAX_COMMIT_ATTEMPTS
 cdef unsigned int STORE_CALLER_SDP, CDR_STARTED, CDR_WRITTEN, U32_MASK
 cdef int PROCESSED_DIALOGS, DIALOGS_UNTRACKED
-cdef unsigned long long WRITE_FAILED
+cdef unsigned long long WRITE_FAILED_STAMP
 cdef bytes EMPTY_BYTES, MAGIC_COOKIE
 
 
@@ -49,19 +50,25 @@ cdef class DialogTracker:
     @cython.locals(payload=bytes, commit_stamp="unsigned long long")
     cpdef bint delete_record_if_corrupt(self, bytes key) except *
     @cython.locals(payload=bytes)
-    cpdef bint is_dialog_live(self, bytes did, unsigned int hash32) except *
+    cpdef bint is_dialog_live(self, bytes did, unsigned int key_hash) except *
     @cython.locals(store=DialogStore, rules=DialogTrackingSettings, floor="unsigned long long",
                    created="unsigned long long")
-    cdef bytes _build_record(self, Message invite, bytes did, bytes old_record, unsigned int branch,
-                      bytes socket, unsigned int flags, unsigned int lifetime, bytes source,
-                      bytes real_address, bytes tag, bytes extensions)
+    cdef bytes _build_record(
+        self, Message invite, bytes did, bytes old_record, unsigned int branch_hash, bytes socket,
+        unsigned int flags, unsigned int lifetime, bytes source, bytes real_address,
+        bytes sharing_tag, bytes extensions,
+    )
     @cython.locals(key=bytes, leg=Py_ssize_t, found=Dialog)
     cdef Dialog _match_leg(self, Message message, bytes caller_tag, bytes callee_tag,
         bint from_caller,
                         bytes did)
     @cython.locals(store=DialogStore, is_stored="unsigned long long")
-    cdef bint _move_ended_dialog(self, bytes key, bytes payload, unsigned long long commit_stamp) except *
+    cdef bint _move_ended_dialog(
+        self, bytes key, bytes payload, unsigned long long commit_stamp
+    ) except *
 
 @cython.locals(p="const unsigned char *")
-cdef bint _is_retransmitted_invite(bytes payload, unsigned int cseq, unsigned int branch) except -1
+cdef bint _is_retransmitted_invite(
+    bytes payload, unsigned int cseq, unsigned int branch_hash
+) except -1
 cdef bytes _truncate_uri(bytes uri)

@@ -15,7 +15,7 @@ from typing import Any
 
 import cython
 
-from proxy.dialog.clock_steps import START_STEP_FIELD, encode_clock_step
+from proxy.dialog.clock_steps import START_CLOCK_STEP_FIELD, encode_clock_step
 from proxy.dialog.dialog import Dialog, make_dialog
 from proxy.dialog.layout import (
     ANSWERED_MS_OFFSET,
@@ -28,10 +28,10 @@ from proxy.dialog.layout import (
     FLAGS_OFFSET,
     HAS_BRIDGE_STATE,
     INVITE_CSEQ_OFFSET,
-    RESTARTED,
+    INVITE_ROUTED_AGAIN,
     STATE_OFFSET,
     STORE_CALLER_SDP,
-    WRITE_FAILED,
+    WRITE_FAILED_STAMP,
 )
 from proxy.dialog.observations import (
     Observation,
@@ -121,7 +121,7 @@ class DialogTracker:
                 if _is_retransmitted_invite(payload, invite.cseq, branch):
                     if payload[STATE_OFFSET] != DELETED:
                         return make_dialog(store, key, payload, commit_stamp)
-                    did, flags = read_dialog_id(payload), flags | RESTARTED
+                    did, flags = read_dialog_id(payload), flags | INVITE_ROUTED_AGAIN
                 elif payload[STATE_OFFSET] != DELETED:
                     is_moved_aside, commit_stamp = True, 0  # a live call must never be overwritten
                 elif get_u32(payload, FLAGS_OFFSET) & CDR_WRITTEN:
@@ -136,7 +136,7 @@ class DialogTracker:
             )  # fmt: skip
             record_key = key + b"\0" + format_dialog_id(record) if is_moved_aside else key
             commit_stamp = store.commit_record(record_key, commit_stamp, record)
-            if commit_stamp > WRITE_FAILED:
+            if commit_stamp > WRITE_FAILED_STAMP:
                 store.counters.add(PROCESSED_DIALOGS, 1)
                 return make_dialog(store, record_key, record, commit_stamp)
             if commit_stamp:
@@ -179,7 +179,7 @@ class DialogTracker:
             return None
         return make_dialog(self.store, key, payload, commit_stamp)
 
-    def on_unknown_failure(self, response: Message, branch: bytes) -> None:
+    def on_failure_of_unknown_call(self, response: Message, branch: bytes) -> None:
         """Record a failure response to an INVITE whose dialog only an unreachable node may have.
 
         `branch` is the branch parameter of the caller's Via.
@@ -215,9 +215,9 @@ class DialogTracker:
             return False
         return self.store.remove_record(key, commit_stamp)
 
-    def is_dialog_live(self, did: bytes, hash32: int) -> bool:
+    def is_dialog_live(self, did: bytes, key_hash: int) -> bool:
         """Return True if the dialog with this 16-byte ID and key hash exists and has not ended."""
-        for _, payload, _ in self.store.table.bucket_records(hash32):
+        for _, payload, _ in self.store.table.bucket_records(key_hash):
             if read_dialog_id(payload) == did and payload[STATE_OFFSET] != DELETED:
                 return True
         return False
@@ -227,13 +227,13 @@ class DialogTracker:
         invite: Message,
         did: bytes,
         old_record: bytes | None,
-        branch: int,
+        branch_hash: int,
         socket: bytes,
         flags: int,
         lifetime: int,
         source: bytes,
         real_address: bytes,
-        tag: bytes,
+        sharing_tag: bytes,
         extensions: bytes,
     ) -> bytes:
         """Return a new encoded dialog record for an INVITE.
@@ -254,17 +254,17 @@ class DialogTracker:
                 created = get_u64(old_record, CREATED_MS_OFFSET) + 1
         if store.clock_step_ms():
             step = encode_clock_step(store.clock_step_ms())
-            extensions += encode_pairs([(START_STEP_FIELD, step)])
+            extensions += encode_pairs([(START_CLOCK_STEP_FIELD, step)])
         return new_dialog_record(
             did,
             store.clock.next_version(store.wall_ms, floor),
             rules.node,
             created,
-            store.wall + rules.setup_seconds,
+            store.wall + rules.setup_timeout_s,
             lifetime or rules.default_timeout,
             flags,
             invite.cseq,
-            branch,
+            branch_hash,
             (
                 _truncate_uri(
                     slice_bytes(invite.data, invite.from_offsets[2], invite.from_offsets[3])
@@ -273,7 +273,7 @@ class DialogTracker:
                 remote_target(invite),
                 routes_to_caller(invite),
                 socket,
-                tag or rules.tag,
+                sharing_tag or rules.tag,
                 EMPTY_BYTES,
                 EMPTY_BYTES,
                 source,
@@ -315,17 +315,17 @@ class DialogTracker:
         """
         store = self.store
         is_stored = store.commit_record(key + b"\0" + format_dialog_id(payload), 0, payload)
-        return is_stored != WRITE_FAILED and store.remove_record(key, commit_stamp)
+        return is_stored != WRITE_FAILED_STAMP and store.remove_record(key, commit_stamp)
 
 
-def _is_retransmitted_invite(payload: bytes, cseq: int, branch: int) -> bool:
+def _is_retransmitted_invite(payload: bytes, cseq: int, branch_hash: int) -> bool:
     """Return True if an INVITE is a retransmission of the one that created a dialog record.
 
     A caller that has sent the ACK does not retransmit. An ended record that was answered, or whose
     CDR is being written, is a finished call and does not match.
     """
     p = payload
-    if get_u32(p, BRANCH_HASH_OFFSET) != branch or get_u32(p, INVITE_CSEQ_OFFSET) != cseq:
+    if get_u32(p, BRANCH_HASH_OFFSET) != branch_hash or get_u32(p, INVITE_CSEQ_OFFSET) != cseq:
         return False
     if p[STATE_OFFSET] == CONFIRMED:
         return False
@@ -334,13 +334,13 @@ def _is_retransmitted_invite(payload: bytes, cseq: int, branch: int) -> bool:
     return get_u64(p, ANSWERED_MS_OFFSET) == 0 and not get_u32(p, FLAGS_OFFSET) & CDR_STARTED
 
 
-def _is_late_retransmission(payload: bytes, cseq: int, branch: int, now_ms: int) -> bool:
+def _is_late_retransmission(payload: bytes, cseq: int, branch_hash: int, now_ms: int) -> bool:
     """Return True for a late INVITE retransmission of a recently answered or cancelled call.
 
     The worker or node that saw the response would absorb it (RFC 6026 §7.1), but may have died.
     """
     p = payload
-    if get_u32(p, BRANCH_HASH_OFFSET) != branch or get_u32(p, INVITE_CSEQ_OFFSET) != cseq:
+    if get_u32(p, BRANCH_HASH_OFFSET) != branch_hash or get_u32(p, INVITE_CSEQ_OFFSET) != cseq:
         return False
     since = get_u64(p, ANSWERED_MS_OFFSET)
     if p[STATE_OFFSET] == DELETED and get_u32(p, FLAGS_OFFSET) & CANCELLED:

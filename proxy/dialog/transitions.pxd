@@ -15,19 +15,23 @@ from proxy.sip.message cimport Message
 cdef bytes TRANSITION_TABLE
 cdef int EVENT_COUNT, EARLY, CONFIRMED_NA, CONFIRMED, DELETED
 cdef int PROVISIONAL, SUCCESS, SUCCESS_AFTER_BYE, ACK, BYE, UPSTREAM_BYE, DOWNSTREAM_BYE
-cdef int ANSWERED_MS_OFFSET, NEXT_CHECK_OFFSET, END_CODE_OFFSET, END_REASON_OFFSET, ENDED_MS_OFFSET, FLAGS_OFFSET, INVITE_CSEQ_OFFSET
-cdef int LEG_COUNT_OFFSET, LIFETIME_OFFSET, OWNER_NODE_OFFSET, STATE_OFFSET, TIMEOUT_OFFSET, CONTACT, HEADER_BYTES, LEG_BYTES
-cdef int LEG_ANSWERED, LEG_CALLER_CSEQ, LEG_CONTACT, LEG_CSEQ, LEG_END_REASON, LEG_ENDED
-cdef int LEG_FLAGS, LEG_HAS_BYE, LEG_ROUTES, LEG_STATE
-cdef int LEG_REAL_ADDRESS, REAL_ADDRESS, LEG_DESTINATION, LEG_SOCKET, LEG_TAG
-cdef unsigned int CANCEL_RACE, CANCELLED, CLEANUP_PENDING, END_REQUESTED, CDR_STARTED
-cdef unsigned int NEEDS_CHECK_FLAGS
-cdef unsigned int ANSWER_INFERRED, END_INFERENCE_FLAGS, END_INFERRED, OPTIONS_PING
+cdef int ANSWERED_MS_OFFSET, NEXT_CHECK_OFFSET, END_CODE_OFFSET, END_REASON_OFFSET, ENDED_MS_OFFSET
+cdef int FLAGS_OFFSET, INVITE_CSEQ_OFFSET
+cdef int LEG_COUNT_OFFSET, LIFETIME_OFFSET, OWNER_NODE_OFFSET, STATE_OFFSET, TIMEOUT_OFFSET
+cdef int CALLER_CONTACT_INDEX, HEADER_BYTES, LEG_BYTES
+cdef int LEG_ANSWERED_MS_OFFSET, LEG_CALLER_CSEQ_OFFSET, LEG_CONTACT_INDEX, LEG_CSEQ_OFFSET
+cdef int LEG_END_REASON_OFFSET, LEG_ENDED_MS_OFFSET
+cdef int LEG_FLAGS_OFFSET, LEG_HAS_BYE, LEG_ROUTES_INDEX, LEG_STATE_OFFSET
+cdef int LEG_REAL_ADDRESS_INDEX, CALLER_REAL_ADDRESS_INDEX, LEG_DESTINATION_INDEX, LEG_SOCKET_INDEX
+cdef int LEG_TAG_INDEX
+cdef unsigned int CANCEL_RACE, CANCELLED, CLEANUP_PENDING_FLAGS, END_REQUESTED, CDR_STARTED
+cdef unsigned int EARLY_TIMER_FLAGS
+cdef unsigned int ANSWER_INFERRED, END_INFERENCE_FLAGS, END_INFERRED, OPTIONS_PING_FLAGS
 cdef int REQUEST_TIMEOUT
-cdef int MANGLED_FROM, MANGLED_TO, DIALOG_URI_BYTES
+cdef int REWRITTEN_FROM_INDEX, REWRITTEN_TO_INDEX, DIALOG_URI_BYTES
 cdef bytes EMPTY_BYTES
-cdef int SDP_FIRST_BYTE, DIALOG_SDP_BYTES, LEG_STORE_SDP, LEG_SDP
-cdef int OK, MAX_DIALOG_LEGS, SETUP_REFRESH_INTERVAL_S, BYE_RECHECK_S, ACK_TIMEOUT_S
+cdef int SDP_FIRST_BYTE, DIALOG_SDP_BYTES, LEG_STORE_SDP, LEG_SDP_INDEX
+cdef int STATUS_OK, MAX_DIALOG_LEGS, SETUP_REFRESH_INTERVAL_S, BYE_RECHECK_INTERVAL_S, ACK_TIMEOUT_S
 
 @cython.final
 cdef class CalleeResponse:
@@ -38,7 +42,7 @@ cdef class CalleeResponse:
 @cython.locals(data=bytes, text=bytes, start=int, end=int, is_whole=bint)
 cpdef bytes storable_sdp(Message message)
 @cython.locals(rest="long long")
-cpdef bint is_setup_deadline_fresh(bytes payload, DialogStore store) except *
+cpdef bint is_setup_timeout_recently_reset(bytes payload, DialogStore store) except *
 @cython.locals(p="const unsigned char *", state=int, to=int, tag=bytes, leg=Py_ssize_t,
                draft=bytearray, response=Message)
 cpdef bytearray record_after_1xx(
@@ -49,37 +53,37 @@ cpdef bytearray record_after_1xx(
                reached=bytes, socket=bytes, destination=bytes)
 cpdef bytearray record_after_2xx(bytes payload, DialogStore store, bytes did, CalleeResponse callee,
                               bint cancelled)
-cdef bytes _leg_contact(bytes payload, Py_ssize_t leg)
+cdef bytes _leg_contact(bytes payload, Py_ssize_t leg_offset)
 @cython.locals(p="const unsigned char *", offset=Py_ssize_t)
 cdef Py_ssize_t _find_reusable_leg(bytes payload) except -2
 @cython.locals(p="unsigned char *", until="long long", flags="unsigned int")
 cdef _mark_answered(bytearray draft, DialogStore store, int status, bint cancelled)
 @cython.locals(p="const unsigned char *", q="unsigned char *", offset=Py_ssize_t, ends=bint,
                draft=bytearray, reason=int, rises=bint, over=bint, ended_ms="unsigned long long")
-cpdef bytearray record_after_bye_response(bytes payload, DialogStore store, Py_ssize_t leg,
+cpdef bytearray record_after_bye_response(bytes payload, DialogStore store, Py_ssize_t leg_offset,
     bint from_caller,
                           unsigned int cseq, int status, unsigned long long bye_received_ms,
                           bint cancelled)
 @cython.locals(p="const unsigned char *", draft=bytearray, bye_ms="unsigned long long")
 cpdef bytearray record_after_ack(
-    bytes payload, DialogStore store, Py_ssize_t leg, bint has_missed_2xx, bint cancelled
+    bytes payload, DialogStore store, Py_ssize_t leg_offset, bint has_missed_2xx, bint cancelled
 )
 cpdef bint is_bye_successful(int status) except -1
 @cython.locals(p="unsigned char *", flags="unsigned int", due="long long", answered="long long",
                interval="long long")
-cpdef schedule_early_check(bytearray draft, DialogStore store)
+cpdef advance_next_check_time(bytearray draft, DialogStore store)
 @cython.locals(p="const unsigned char *")
 cdef bint _has_missed_answer(
-    bytes payload, DialogStore store, Py_ssize_t leg, bint from_caller
+    bytes payload, DialogStore store, Py_ssize_t leg_offset, bint from_caller
 ) except *
 @cython.locals(p="const unsigned char *", draft=bytearray)
-cpdef bytes copy_with_implied_answer(bytes payload, DialogStore store, Py_ssize_t leg,
+cpdef bytes copy_with_implied_answer(bytes payload, DialogStore store, Py_ssize_t leg_offset,
                              unsigned long long wall_ms, bint is_inferred)
 @cython.locals(p="unsigned char *", unanswered="unsigned int")
 cpdef mark_dialog_ended(bytearray draft, DialogStore store, int reason, unsigned long long ended_ms,
             bint cancelled)
 cpdef bytes copy_with_remote_target(
-    bytes payload, Py_ssize_t leg, bint caller, bytes contact, bytes real_address
+    bytes payload, Py_ssize_t leg_offset, bint is_caller, bytes contact, bytes real_address
 )
 @cython.locals(field=int, value=bytes)
 cpdef bytes copy_with_rewritten_uris(bytes payload, bytes contact, bytes from_uri, bytes to_uri)

@@ -7,23 +7,24 @@ from __future__ import annotations
 
 import cython
 
-from proxy.dialog.clock_steps import ANSWER_STEP_FIELD, read_clock_step
+from proxy.dialog.clock_steps import ANSWER_CLOCK_STEP_FIELD, read_clock_step
 from proxy.dialog.deadlines import (
     ACK_TIMEOUT_S,
-    BYE_RECHECK_S,
-    NEEDS_CHECK_FLAGS,
-    OPTIONS_PING,
+    BYE_RECHECK_INTERVAL_S,
+    EARLY_TIMER_FLAGS,
+    OPTIONS_PING_FLAGS,
     next_check_time,
 )
 from proxy.dialog.decoded import decode
 from proxy.dialog.layout import (
     ANSWER_INFERRED,
     ANSWERED_MS_OFFSET,
+    CALLER_CONTACT_INDEX,
+    CALLER_REAL_ADDRESS_INDEX,
     CANCEL_RACE,
     CANCELLED,
     CDR_STARTED,
-    CLEANUP_PENDING,
-    CONTACT,
+    CLEANUP_PENDING_FLAGS,
     END_CODE_OFFSET,
     END_INFERENCE_FLAGS,
     END_INFERRED,
@@ -33,31 +34,30 @@ from proxy.dialog.layout import (
     FLAGS_OFFSET,
     HEADER_BYTES,
     INVITE_CSEQ_OFFSET,
-    LEG_ANSWERED,
+    LEG_ANSWERED_MS_OFFSET,
     LEG_BYTES,
-    LEG_CALLER_CSEQ,
-    LEG_CONTACT,
+    LEG_CALLER_CSEQ_OFFSET,
+    LEG_CONTACT_INDEX,
     LEG_COUNT_OFFSET,
-    LEG_CSEQ,
-    LEG_DESTINATION,
-    LEG_END_REASON,
-    LEG_ENDED,
-    LEG_FLAGS,
+    LEG_CSEQ_OFFSET,
+    LEG_DESTINATION_INDEX,
+    LEG_END_REASON_OFFSET,
+    LEG_ENDED_MS_OFFSET,
+    LEG_FLAGS_OFFSET,
     LEG_HAS_BYE,
-    LEG_REAL_ADDRESS,
-    LEG_ROUTES,
-    LEG_SDP,
-    LEG_SOCKET,
-    LEG_STATE,
+    LEG_REAL_ADDRESS_INDEX,
+    LEG_ROUTES_INDEX,
+    LEG_SDP_INDEX,
+    LEG_SOCKET_INDEX,
+    LEG_STATE_OFFSET,
     LEG_STORE_SDP,
-    LEG_TAG,
+    LEG_TAG_INDEX,
     LEG_WITHOUT_2XX,
     LIFETIME_OFFSET,
-    MANGLED_FROM,
-    MANGLED_TO,
     NEXT_CHECK_OFFSET,
     OWNER_NODE_OFFSET,
-    REAL_ADDRESS,
+    REWRITTEN_FROM_INDEX,
+    REWRITTEN_TO_INDEX,
     STATE_OFFSET,
     TIMEOUT_OFFSET,
 )
@@ -113,7 +113,7 @@ DOWNSTREAM_BYE = int(EndReason.DOWNSTREAM_BYE)
 DIALOG_ENDING_STATUSES = frozenset(
     {403, 404, 405, 408, 410, 416, 480, 481, 482, 483, 484, 485, 501, 502, 604}
 )
-OK = 200
+STATUS_OK = 200
 REQUEST_TIMEOUT = 408
 SDP_FIRST_BYTE = ord("v")  # every SDP starts with the v= line (RFC 4566 §5.1)
 EMPTY_BYTES = b""
@@ -156,12 +156,12 @@ def storable_sdp(message: Message) -> bytes:
     return text if len(text) <= DIALOG_SDP_BYTES else EMPTY_BYTES
 
 
-def is_setup_deadline_fresh(payload: bytes, store: DialogStore) -> bool:
+def is_setup_timeout_recently_reset(payload: bytes, store: DialogStore) -> bool:
     """Return True if an unanswered call's setup timeout was renewed recently enough.
 
     The record then needs no write just to show that the call is still being handled.
     """
-    rest = store.rules.setup_seconds - SETUP_REFRESH_INTERVAL_S
+    rest = store.rules.setup_timeout_s - SETUP_REFRESH_INTERVAL_S
     return get_u32(payload, NEXT_CHECK_OFFSET) > store.wall + rest
 
 
@@ -190,17 +190,17 @@ def record_after_1xx(
             callee.destination,
             callee.real_address,
         )
-        draft[HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES + LEG_FLAGS] = callee.flags
+        draft[HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES + LEG_FLAGS_OFFSET] = callee.flags
     # the callee had rejected the call and is called again
-    elif leg >= 0 and p[leg + LEG_STATE] == DELETED:
+    elif leg >= 0 and p[leg + LEG_STATE_OFFSET] == DELETED:
         draft = mutable_copy(payload)
-        draft[leg + LEG_STATE] = EARLY
-    elif to == state and is_setup_deadline_fresh(payload, store):
+        draft[leg + LEG_STATE_OFFSET] = EARLY
+    elif to == state and is_setup_timeout_recently_reset(payload, store):
         return None
     else:
         draft = mutable_copy(payload)
     draft[STATE_OFFSET] = to
-    put_u32(draft, NEXT_CHECK_OFFSET, store.wall + store.rules.setup_seconds)
+    put_u32(draft, NEXT_CHECK_OFFSET, store.wall + store.rules.setup_timeout_s)
     return draft
 
 
@@ -219,18 +219,18 @@ def record_after_2xx(
     if get_u32(p, FLAGS_OFFSET) & CDR_STARTED:  # the dialog can no longer be revived
         return None
     if leg >= 0:
-        if p[leg + LEG_FLAGS] & LEG_HAS_BYE:
+        if p[leg + LEG_FLAGS_OFFSET] & LEG_HAS_BYE:
             event = SUCCESS_AFTER_BYE
-        if get_u64(p, leg + LEG_ANSWERED):
+        if get_u64(p, leg + LEG_ANSWERED_MS_OFFSET):
             return None  # a retransmission, possibly crossing the BYE
-        if not TRANSITION_TABLE[p[leg + LEG_STATE] * EVENT_COUNT + event]:
+        if not TRANSITION_TABLE[p[leg + LEG_STATE_OFFSET] * EVENT_COUNT + event]:
             return None
         if contact and _leg_contact(payload, leg) != contact:
-            payload = copy_with_leg_string(payload, leg, LEG_CONTACT, contact)
-        if read_leg_string(payload, leg, LEG_ROUTES) != routes:
-            payload = copy_with_leg_string(payload, leg, LEG_ROUTES, routes)
-        if reached and read_leg_string(payload, leg, LEG_REAL_ADDRESS) != reached:
-            payload = copy_with_leg_string(payload, leg, LEG_REAL_ADDRESS, reached)
+            payload = copy_with_leg_string(payload, leg, LEG_CONTACT_INDEX, contact)
+        if read_leg_string(payload, leg, LEG_ROUTES_INDEX) != routes:
+            payload = copy_with_leg_string(payload, leg, LEG_ROUTES_INDEX, routes)
+        if reached and read_leg_string(payload, leg, LEG_REAL_ADDRESS_INDEX) != reached:
+            payload = copy_with_leg_string(payload, leg, LEG_REAL_ADDRESS_INDEX, reached)
     elif p[LEG_COUNT_OFFSET] < MAX_DIALOG_LEGS:
         leg = HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES
         cseq, tag = get_u32(p, INVITE_CSEQ_OFFSET), response.to_tag
@@ -242,33 +242,33 @@ def record_after_2xx(
         if leg < 0:
             return None
         for field, text in (
-            (LEG_TAG, response.to_tag),
-            (LEG_CONTACT, contact),
-            (LEG_ROUTES, routes),
-            (LEG_SOCKET, socket),
-            (LEG_DESTINATION, destination),
-            (LEG_REAL_ADDRESS, reached),
+            (LEG_TAG_INDEX, response.to_tag),
+            (LEG_CONTACT_INDEX, contact),
+            (LEG_ROUTES_INDEX, routes),
+            (LEG_SOCKET_INDEX, socket),
+            (LEG_DESTINATION_INDEX, destination),
+            (LEG_REAL_ADDRESS_INDEX, reached),
         ):
             payload = copy_with_leg_string(payload, leg, field, text)
     if callee.flags & LEG_STORE_SDP:
-        payload = copy_with_leg_string(payload, leg, LEG_SDP, storable_sdp(response))
+        payload = copy_with_leg_string(payload, leg, LEG_SDP_INDEX, storable_sdp(response))
     draft = mutable_copy(payload)
-    draft[leg + LEG_STATE] = CONFIRMED_NA
-    draft[leg + LEG_FLAGS] |= callee.flags
-    put_u64(draft, leg + LEG_ANSWERED, store.wall_ms)
+    draft[leg + LEG_STATE_OFFSET] = CONFIRMED_NA
+    draft[leg + LEG_FLAGS_OFFSET] |= callee.flags
+    put_u64(draft, leg + LEG_ANSWERED_MS_OFFSET, store.wall_ms)
     if TRANSITION_TABLE[p[STATE_OFFSET] * EVENT_COUNT + event]:
         _mark_answered(draft, store, response.status, cancelled)
     if event == SUCCESS_AFTER_BYE and store.rules.replicated:
         # Another node may have seen the first 2xx and its ACK. If not, the caller sends BYE again.
         return record_after_bye_response(
-            frozen_copy(draft), store, leg, True, 0, OK, store.wall_ms, cancelled
+            frozen_copy(draft), store, leg, True, 0, STATUS_OK, store.wall_ms, cancelled
         )
     return draft
 
 
-def _leg_contact(payload: bytes, leg: int) -> bytes:
+def _leg_contact(payload: bytes, leg_offset: int) -> bytes:
     """Return the stored remote target of a callee leg."""
-    return read_leg_string(payload, leg, LEG_CONTACT)
+    return read_leg_string(payload, leg_offset, LEG_CONTACT_INDEX)
 
 
 def _find_reusable_leg(payload: bytes) -> int:
@@ -279,7 +279,7 @@ def _find_reusable_leg(payload: bytes) -> int:
     """
     p = payload
     offset = HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES - LEG_BYTES
-    while offset >= HEADER_BYTES and get_u64(p, offset + LEG_ANSWERED):
+    while offset >= HEADER_BYTES and get_u64(p, offset + LEG_ANSWERED_MS_OFFSET):
         offset -= LEG_BYTES
     return offset if offset >= HEADER_BYTES else -1
 
@@ -298,21 +298,21 @@ def _mark_answered(draft: bytearray, store: DialogStore, status: int, cancelled:
     put_u16(p, END_CODE_OFFSET, status)
     flags = get_u32(p, FLAGS_OFFSET) & ~(END_INFERENCE_FLAGS | ANSWER_INFERRED)
     put_u32(p, FLAGS_OFFSET, flags | CANCEL_RACE | CANCELLED if cancelled else flags)
-    schedule_early_check(draft, store)
+    advance_next_check_time(draft, store)
 
 
-def schedule_early_check(draft: bytearray, store: DialogStore) -> None:
+def advance_next_check_time(draft: bytearray, store: DialogStore) -> None:
     """Bring forward the time at which the periodic sweep next looks at a dialog, if necessary.
 
     This applies to a dialog that needs keepalive pings, must be ended if a CANCEL crosses its 2xx,
     or has another timer before its lifetime expires.
     """
     p = draft
-    flags = get_u32(p, FLAGS_OFFSET) & NEEDS_CHECK_FLAGS
+    flags = get_u32(p, FLAGS_OFFSET) & EARLY_TIMER_FLAGS
     if not flags:
         return
-    intervals = store.rules.intervals
-    if flags & ~OPTIONS_PING:
+    intervals = store.rules.timer_settings
+    if flags & ~OPTIONS_PING_FLAGS:
         due = next_check_time(decode(b"", bytes(draft)), store.wall, intervals)
     else:
         answered, interval = (
@@ -326,24 +326,27 @@ def schedule_early_check(draft: bytearray, store: DialogStore) -> None:
 
 
 def record_after_ack(
-    payload: bytes, store: DialogStore, leg: int, has_missed_2xx: bool, cancelled: bool
+    payload: bytes, store: DialogStore, leg_offset: int, has_missed_2xx: bool, cancelled: bool
 ) -> bytearray | None:
     """Return the record updated for the ACK of a 2xx, or None if nothing changes.
 
     `has_missed_2xx` is True if the leg counts as answered only because of this ACK.
     """
     p = payload
-    if not TRANSITION_TABLE[p[leg + LEG_STATE] * EVENT_COUNT + ACK]:
+    if not TRANSITION_TABLE[p[leg_offset + LEG_STATE_OFFSET] * EVENT_COUNT + ACK]:
         return None
-    if has_missed_2xx and p[leg + LEG_FLAGS] & LEG_HAS_BYE:  # the BYE was applied first
-        bye_ms = get_u64(p, leg + LEG_ENDED) or store.wall_ms
-        return record_after_bye_response(payload, store, leg, True, 0, OK, bye_ms, cancelled)
+    # the BYE was applied first
+    if has_missed_2xx and p[leg_offset + LEG_FLAGS_OFFSET] & LEG_HAS_BYE:
+        bye_ms = get_u64(p, leg_offset + LEG_ENDED_MS_OFFSET) or store.wall_ms
+        return record_after_bye_response(
+            payload, store, leg_offset, True, 0, STATUS_OK, bye_ms, cancelled
+        )
     draft = mutable_copy(payload)
-    draft[leg + LEG_STATE] = CONFIRMED
+    draft[leg_offset + LEG_STATE_OFFSET] = CONFIRMED
     if TRANSITION_TABLE[p[STATE_OFFSET] * EVENT_COUNT + ACK]:
         draft[STATE_OFFSET] = CONFIRMED
         put_u32(draft, NEXT_CHECK_OFFSET, get_u32(p, TIMEOUT_OFFSET))
-        schedule_early_check(draft, store)
+        advance_next_check_time(draft, store)
     return draft
 
 
@@ -355,7 +358,7 @@ def is_bye_successful(status: int) -> bool:
 def record_after_bye_response(
     payload: bytes,
     store: DialogStore,
-    leg: int,
+    leg_offset: int,
     from_caller: bool,
     cseq: int,
     status: int,
@@ -369,37 +372,37 @@ def record_after_bye_response(
     3261 §15.1.1). Any other failure leaves the leg up, because the sender may have been challenged
     or used a stale CSeq.
     """
-    if leg < 0:
+    if leg_offset < 0:
         return None
     over = is_bye_successful(status)
-    if over and _has_missed_answer(payload, store, leg, from_caller):
-        payload = copy_with_implied_answer(payload, store, leg, bye_received_ms, True)
+    if over and _has_missed_answer(payload, store, leg_offset, from_caller):
+        payload = copy_with_implied_answer(payload, store, leg_offset, bye_received_ms, True)
     p = payload
-    offset = leg + (LEG_CALLER_CSEQ if from_caller else LEG_CSEQ)
+    offset = leg_offset + (LEG_CALLER_CSEQ_OFFSET if from_caller else LEG_CSEQ_OFFSET)
     rises = cseq > get_u32(p, offset)
-    ends = over and TRANSITION_TABLE[p[leg + LEG_STATE] * EVENT_COUNT + BYE] != 0
-    if not ends and not rises and (not over or p[leg + LEG_FLAGS] & LEG_HAS_BYE):
+    ends = over and TRANSITION_TABLE[p[leg_offset + LEG_STATE_OFFSET] * EVENT_COUNT + BYE] != 0
+    if not ends and not rises and (not over or p[leg_offset + LEG_FLAGS_OFFSET] & LEG_HAS_BYE):
         return None
     draft = mutable_copy(payload)
     q = draft
     if rises:
         put_u32(q, offset, cseq)
     if over:
-        draft[leg + LEG_FLAGS] |= LEG_HAS_BYE
+        draft[leg_offset + LEG_FLAGS_OFFSET] |= LEG_HAS_BYE
         # needed when merging with a node that saw the 2xx (replica.py)
-        if p[leg + LEG_STATE] == EARLY:
-            put_u64(q, leg + LEG_ENDED, bye_received_ms)
-            put_u16(q, leg + LEG_END_REASON, DOWNSTREAM_BYE)
+        if p[leg_offset + LEG_STATE_OFFSET] == EARLY:
+            put_u64(q, leg_offset + LEG_ENDED_MS_OFFSET, bye_received_ms)
+            put_u16(q, leg_offset + LEG_END_REASON_OFFSET, DOWNSTREAM_BYE)
     if ends:
         reason = DOWNSTREAM_BYE if from_caller else UPSTREAM_BYE
-        ended_ms = max(bye_received_ms, get_u64(p, leg + LEG_ANSWERED))
+        ended_ms = max(bye_received_ms, get_u64(p, leg_offset + LEG_ANSWERED_MS_OFFSET))
         if ended_ms > bye_received_ms and store.clock_step_ms() != read_clock_step(
-            payload, ANSWER_STEP_FIELD
+            payload, ANSWER_CLOCK_STEP_FIELD
         ):
             ended_ms = bye_received_ms  # the clock was set back, which the duration allows for
-        draft[leg + LEG_STATE] = DELETED
-        put_u64(q, leg + LEG_ENDED, ended_ms)
-        put_u16(q, leg + LEG_END_REASON, reason)
+        draft[leg_offset + LEG_STATE_OFFSET] = DELETED
+        put_u64(q, leg_offset + LEG_ENDED_MS_OFFSET, ended_ms)
+        put_u16(q, leg_offset + LEG_END_REASON_OFFSET, reason)
         if not _count_confirmed_legs(draft):
             mark_dialog_ended(draft, store, reason, ended_ms, cancelled)
             if status == REQUEST_TIMEOUT and store.rules.replicated:  # a peer may have the response
@@ -411,7 +414,9 @@ def record_after_bye_response(
     return draft
 
 
-def _has_missed_answer(payload: bytes, store: DialogStore, leg: int, from_caller: bool) -> bool:
+def _has_missed_answer(
+    payload: bytes, store: DialogStore, leg_offset: int, from_caller: bool
+) -> bool:
     """Return True if a BYE shows that the call was answered although no 2xx is recorded.
 
     The 2xx then passed through another node and has not been replicated yet. A callee sends BYE
@@ -419,13 +424,13 @@ def _has_missed_answer(payload: bytes, store: DialogStore, leg: int, from_caller
     is the one that saw it ring.
     """
     p = payload
-    if p[leg + LEG_STATE] != EARLY:
+    if p[leg_offset + LEG_STATE_OFFSET] != EARLY:
         return False
     return not from_caller or get_u16(p, OWNER_NODE_OFFSET) != store.rules.node
 
 
 def copy_with_implied_answer(
-    payload: bytes, store: DialogStore, leg: int, wall_ms: int, is_inferred: bool
+    payload: bytes, store: DialogStore, leg_offset: int, wall_ms: int, is_inferred: bool
 ) -> bytes:
     """Return a copy of a dialog record with one callee leg marked as answered at `wall_ms`.
 
@@ -434,12 +439,12 @@ def copy_with_implied_answer(
     """
     p = payload
     draft = mutable_copy(payload)
-    draft[leg + LEG_STATE] = CONFIRMED_NA
+    draft[leg_offset + LEG_STATE_OFFSET] = CONFIRMED_NA
     if store.rules.replicated:
-        draft[leg + LEG_FLAGS] |= LEG_WITHOUT_2XX
-    put_u64(draft, leg + LEG_ANSWERED, wall_ms)
+        draft[leg_offset + LEG_FLAGS_OFFSET] |= LEG_WITHOUT_2XX
+    put_u64(draft, leg_offset + LEG_ANSWERED_MS_OFFSET, wall_ms)
     if TRANSITION_TABLE[p[STATE_OFFSET] * EVENT_COUNT + SUCCESS]:
-        _mark_answered(draft, store, OK, False)
+        _mark_answered(draft, store, STATUS_OK, False)
         put_u64(draft, ANSWERED_MS_OFFSET, wall_ms)
         if is_inferred:
             put_u32(draft, FLAGS_OFFSET, get_u32(draft, FLAGS_OFFSET) | ANSWER_INFERRED)
@@ -452,32 +457,32 @@ def mark_dialog_ended(
     """End a call and all its legs, keeping the record for a while for late messages."""
     p = draft
     end_all_legs(draft, reason, ended_ms)
-    unanswered = get_u32(p, FLAGS_OFFSET) & CLEANUP_PENDING
+    unanswered = get_u32(p, FLAGS_OFFSET) & CLEANUP_PENDING_FLAGS
     put_u32(
         p,
         NEXT_CHECK_OFFSET,
-        store.wall + (BYE_RECHECK_S if unanswered else store.rules.delete_delay),
+        store.wall + (BYE_RECHECK_INTERVAL_S if unanswered else store.rules.delete_delay),
     )
     if cancelled:
         put_u32(p, FLAGS_OFFSET, get_u32(p, FLAGS_OFFSET) | CANCELLED)
 
 
 def copy_with_remote_target(
-    payload: bytes, leg: int, caller: bool, contact: bytes, real_address: bytes
+    payload: bytes, leg_offset: int, is_caller: bool, contact: bytes, real_address: bytes
 ) -> bytes:
     """Return the record with a new remote target and real address for one party."""
     if not contact:
         return payload
-    if caller:
-        if read_dialog_string(payload, CONTACT) != contact:
-            payload = copy_with_dialog_string(payload, CONTACT, contact)
-        if read_dialog_string(payload, REAL_ADDRESS) != real_address:
-            payload = copy_with_dialog_string(payload, REAL_ADDRESS, real_address)
+    if is_caller:
+        if read_dialog_string(payload, CALLER_CONTACT_INDEX) != contact:
+            payload = copy_with_dialog_string(payload, CALLER_CONTACT_INDEX, contact)
+        if read_dialog_string(payload, CALLER_REAL_ADDRESS_INDEX) != real_address:
+            payload = copy_with_dialog_string(payload, CALLER_REAL_ADDRESS_INDEX, real_address)
         return payload
-    if read_leg_string(payload, leg, LEG_CONTACT) != contact:
-        payload = copy_with_leg_string(payload, leg, LEG_CONTACT, contact)
-    if read_leg_string(payload, leg, LEG_REAL_ADDRESS) != real_address:
-        payload = copy_with_leg_string(payload, leg, LEG_REAL_ADDRESS, real_address)
+    if read_leg_string(payload, leg_offset, LEG_CONTACT_INDEX) != contact:
+        payload = copy_with_leg_string(payload, leg_offset, LEG_CONTACT_INDEX, contact)
+    if read_leg_string(payload, leg_offset, LEG_REAL_ADDRESS_INDEX) != real_address:
+        payload = copy_with_leg_string(payload, leg_offset, LEG_REAL_ADDRESS_INDEX, real_address)
     return payload
 
 
@@ -485,7 +490,11 @@ def copy_with_rewritten_uris(
     payload: bytes, contact: bytes, from_uri: bytes, to_uri: bytes
 ) -> bytes:
     """Return the record with the INVITE's rewritten Contact, From and To URIs, if not empty."""
-    for field, value in ((CONTACT, contact), (MANGLED_FROM, from_uri), (MANGLED_TO, to_uri)):
+    for field, value in (
+        (CALLER_CONTACT_INDEX, contact),
+        (REWRITTEN_FROM_INDEX, from_uri),
+        (REWRITTEN_TO_INDEX, to_uri),
+    ):
         if value and len(value) <= DIALOG_URI_BYTES and read_dialog_string(payload, field) != value:
             payload = copy_with_dialog_string(payload, field, value)
     return payload
@@ -497,7 +506,10 @@ def _count_confirmed_legs(payload: bytearray) -> int:
     count = 0
     offset = HEADER_BYTES
     while offset < HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES:
-        if p[offset + LEG_STATE] == CONFIRMED or p[offset + LEG_STATE] == CONFIRMED_NA:
+        if (
+            p[offset + LEG_STATE_OFFSET] == CONFIRMED
+            or p[offset + LEG_STATE_OFFSET] == CONFIRMED_NA
+        ):
             count += 1
         offset += LEG_BYTES
     return count

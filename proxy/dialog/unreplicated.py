@@ -13,8 +13,8 @@ from proxy.dialog.store import DialogStore
 def placeholder_dialog(
     store: DialogStore,
     call_id: bytes,
-    caller: bytes,
-    callee: bytes,
+    caller_tag: bytes,
+    callee_tag: bytes,
     from_caller: bool = True,
     did: bytes = b"",
     cseq_shift: int = 0,
@@ -25,8 +25,8 @@ def placeholder_dialog(
     (observations.py); other changes are ignored. Without a dialog ID, the caller's and the callee's
     tags may be given in either order.
     """
-    key = dialog_key(call_id, caller)
-    ringing = Leg(callee, state=DialogState.EARLY, generated_cseq=cseq_shift)
+    key = dialog_key(call_id, caller_tag)
+    ringing = Leg(callee_tag, state=DialogState.EARLY, generated_cseq=cseq_shift)
     payload = encode(DialogRecord(key, state=DialogState.EARLY, callees=[ringing]))
     call = make_dialog(store, key, payload, UNREPLICATED_COMMIT_STAMP)
     call.did, call.callee_leg_offset, call.from_caller = did, HEADER_BYTES, from_caller

@@ -7,7 +7,8 @@ from proxy.sip.headers cimport parse_name_addr, split_commas
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri, parse_uri
 
-cdef int CONTACT, LEG_CALLER_CSEQ, LEG_CONTACT, LEG_CSEQ, LEG_ROUTES, ROUTES
+cdef int CALLER_CONTACT_INDEX, LEG_CALLER_CSEQ_OFFSET, LEG_CONTACT_INDEX, LEG_CSEQ_OFFSET
+cdef int LEG_ROUTES_INDEX, CALLER_ROUTES_INDEX
 
 cpdef bytes recipient_contact(Dialog dialog)
 cpdef tuple recipient_target_and_routes(Dialog dialog)

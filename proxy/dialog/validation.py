@@ -8,12 +8,12 @@ import cython
 
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import (
-    CONTACT,
-    LEG_CALLER_CSEQ,
-    LEG_CONTACT,
-    LEG_CSEQ,
-    LEG_ROUTES,
-    ROUTES,
+    CALLER_CONTACT_INDEX,
+    CALLER_ROUTES_INDEX,
+    LEG_CALLER_CSEQ_OFFSET,
+    LEG_CONTACT_INDEX,
+    LEG_CSEQ_OFFSET,
+    LEG_ROUTES_INDEX,
 )
 from proxy.dialog.record import read_dialog_string, read_leg_string
 from proxy.errors import BadMessage
@@ -38,8 +38,8 @@ class Validity(IntEnum):
 def recipient_contact(dialog: Dialog) -> bytes:
     """Return the stored Contact of the party to which the current in-dialog request is going."""
     if dialog.from_caller:
-        return read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_CONTACT)
-    return read_dialog_string(dialog.encoded_record, CONTACT)
+        return read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_CONTACT_INDEX)
+    return read_dialog_string(dialog.encoded_record, CALLER_CONTACT_INDEX)
 
 
 def recipient_target_and_routes(dialog: Dialog) -> tuple[bytes, list[bytes]]:
@@ -47,9 +47,9 @@ def recipient_target_and_routes(dialog: Dialog) -> tuple[bytes, list[bytes]]:
     going.
     """
     if dialog.from_caller:
-        routes = read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_ROUTES)
+        routes = read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_ROUTES_INDEX)
     else:
-        routes = read_dialog_string(dialog.encoded_record, ROUTES)
+        routes = read_dialog_string(dialog.encoded_record, CALLER_ROUTES_INDEX)
     return recipient_contact(dialog), split_commas(routes)
 
 
@@ -59,7 +59,7 @@ def validate_in_dialog_request(
     """Check an in-dialog request's CSeq, Request-URI and remaining Route headers."""
     if dialog.callee_leg_offset < 0:
         return Validity.NO_DIALOG
-    offset = LEG_CALLER_CSEQ if dialog.from_caller else LEG_CSEQ
+    offset = LEG_CALLER_CSEQ_OFFSET if dialog.from_caller else LEG_CSEQ_OFFSET
     # An equal CSeq is the same request, which may spiral back through another proxy.
     last = get_u32(dialog.encoded_record, dialog.callee_leg_offset + offset)
     if request.method != "ACK" and (request.cseq < last or request.cseq == 0):

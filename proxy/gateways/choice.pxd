@@ -6,19 +6,19 @@ from proxy.gateways.gateway cimport Gateway, GatewaySet
 from proxy.shm.gateway_table cimport GatewayTable
 from proxy.shm.hash_functions cimport fnv1a, mix64
 
-cdef int _ORDER_BY_WEIGHT, _ORDER_AS_LISTED, _ORDER_BY_KEY, _NO_PRIORITY, _MAX_FULL_COMPARISON
+cdef int _ORDER_BY_WEIGHT, _ORDER_AS_LISTED, _ORDER_BY_KEY, _NO_PRIORITY, _MAX_GATEWAYS_COMPARED
 cdef double _HASH_TO_UNIT_INTERVAL
 
 
 @cython.final
 cdef class GatewaySelector:
     cdef readonly list members, first_choices, cumulative_weights
-    cdef readonly int order
+    cdef readonly int selection_order
     cdef readonly bint first_ignores_priority
     cdef readonly GatewayTable table
     cdef readonly object random_float, get_load
     cdef readonly uint64_t key_hash
-    cdef readonly list tried
+    cdef readonly list tried_gateways
     cdef readonly bint ignores_health
 
     @cython.locals(gateway=Gateway)

@@ -21,7 +21,11 @@ if not cython.compiled:
 ORDER_BY_WEIGHT = 0  # random, in proportion to weight
 ORDER_BY_FREE_CAPACITY = 1  # largest fraction of free capacity
 ORDER_AS_LISTED = 2  # configuration order
-ORDERS = {"weight": ORDER_BY_WEIGHT, "free": ORDER_BY_FREE_CAPACITY, "listed": ORDER_AS_LISTED}
+ORDER_BY_NAME = {
+    "weight": ORDER_BY_WEIGHT,
+    "free": ORDER_BY_FREE_CAPACITY,
+    "listed": ORDER_AS_LISTED,
+}
 ORDER_BY_KEY = 3  # the same key always selects the same gateway
 
 _ORDER_BY_WEIGHT, _ORDER_AS_LISTED, _ORDER_BY_KEY = (
@@ -31,7 +35,7 @@ _ORDER_BY_WEIGHT, _ORDER_AS_LISTED, _ORDER_BY_KEY = (
 )  # C constants for compiled code
 _HASH_TO_UNIT_INTERVAL = 1.0 / (1 << 53)
 _NO_PRIORITY = 1 << 30  # a value above every real priority
-_MAX_FULL_COMPARISON = 4  # up to this many gateways, all are compared by free capacity
+_MAX_GATEWAYS_COMPARED = 4  # up to this many gateways, all are compared by free capacity
 
 UniformRandom = Callable[[], float]
 GatewayLoadFunction = Callable[[Gateway], int]
@@ -59,13 +63,13 @@ class GatewaySelector:
         self.first_choices = group.first_choices or group.compute_first_choices()
         self.cumulative_weights = group.cumulative_weights
         self.members = group.members
-        self.order = group.order if key is None else _ORDER_BY_KEY
+        self.selection_order = group.order if key is None else _ORDER_BY_KEY
         self.first_ignores_priority = group.first_ignores_priority
         self.table = table
         self.random_float = random_float
         self.get_load = get_load
         self.key_hash = 0 if key is None else mix64(fnv1a(key, 0))
-        self.tried: list[Gateway] = []
+        self.tried_gateways: list[Gateway] = []
         # if all seem down, try them anyway: the health checks are more likely wrong
         self.ignores_health = not self._has_available_gateway(wall_ms)
 
@@ -80,18 +84,20 @@ class GatewaySelector:
 
     def next_gateway(self, wall_ms: int) -> Gateway | None:
         """Return the next gateway to try, or None when all have been tried or are unavailable."""
-        if not self.tried and self.first_choices:
+        if not self.tried_gateways and self.first_choices:
             first_choice = self._pick_first_choice()
             if not self.table.is_disabled(first_choice.row) and (
                 self.ignores_health or self.table.is_gateway_available(first_choice.row, wall_ms)
             ):
-                self.tried.append(first_choice)
+                self.tried_gateways.append(first_choice)
                 return first_choice
         best: list[Gateway] = []
         priority = _NO_PRIORITY
         for gateway in self.members:
-            level = 0 if self.first_ignores_priority and not self.tried else gateway.priority
-            if level > priority or gateway in self.tried:
+            level = (
+                0 if self.first_ignores_priority and not self.tried_gateways else gateway.priority
+            )
+            if level > priority or gateway in self.tried_gateways:
                 continue
             if self.table.is_disabled(gateway.row):
                 continue
@@ -106,22 +112,22 @@ class GatewaySelector:
         if not best:
             return None
         chosen = best[0]
-        if len(best) > 1 and self.order != _ORDER_AS_LISTED:
+        if len(best) > 1 and self.selection_order != _ORDER_AS_LISTED:
             chosen = (
                 self._pick_by_weight(best)
-                if self.order == _ORDER_BY_WEIGHT
+                if self.selection_order == _ORDER_BY_WEIGHT
                 else self._pick_best_score(best)
             )
-        self.tried.append(chosen)
+        self.tried_gateways.append(chosen)
         return chosen
 
     def _pick_first_choice(self) -> Gateway:
         """Return the gateway to try first, without checking whether it is up or enabled."""
         first = self.first_choices
         last = len(first) - 1
-        if last == 0 or self.order == _ORDER_AS_LISTED:
+        if last == 0 or self.selection_order == _ORDER_AS_LISTED:
             return first[0]
-        if self.order != _ORDER_BY_WEIGHT:
+        if self.selection_order != _ORDER_BY_WEIGHT:
             return self._pick_best_score(first)
         mark = self.random_float() * self.cumulative_weights[last]
         low, high = 0, last
@@ -152,9 +158,9 @@ class GatewaySelector:
         Ties in capacity are broken at random. In a large set only two random gateways are compared,
         which is faster and still balances a hundred gateways about evenly.
         """
-        if self.order == _ORDER_BY_KEY:
+        if self.selection_order == _ORDER_BY_KEY:
             return self._pick_by_key(candidates)
-        if len(candidates) > _MAX_FULL_COMPARISON:
+        if len(candidates) > _MAX_GATEWAYS_COMPARED:
             candidates = self.pick_two_random_gateways(candidates)
         chosen = candidates[0]
         highest = -1.0e300

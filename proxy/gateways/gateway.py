@@ -126,7 +126,7 @@ class Gateway:
         self.our_name = entry.our_name.encode()
         self.user = entry.user.encode()
         self.hash = mix64(fnv1a(self.encoded_name, 0))
-        self.address = _address_of_uri(self.uri)
+        self.address = _uri_host_port_params(self.uri)
 
     def __repr__(self) -> str:
         return f"<Gateway {self.name} {self.uri.decode('ascii', 'replace')}>"
@@ -167,7 +167,7 @@ def gateway_profile_value(name: str, resource: str) -> str:
     return f"{name} {resource}" if resource else name
 
 
-def _address_of_uri(uri: bytes) -> bytes:
+def _uri_host_port_params(uri: bytes) -> bytes:
     """Return a URI's host, port and parameters, adding transport=tls for a sips: URI.
 
     See RFC 3261 §26.2.2.

@@ -3,8 +3,8 @@ from libc.stdint cimport uint32_t, uint64_t
 
 from proxy.shm.gateway_table cimport GatewayTable
 
-cdef size_t CONSECUTIVE_TIMEOUTS, DOWN, LAST_RESPONSE_AT
+cdef size_t CONSECUTIVE_TIMEOUTS, IS_DOWN_FIELD, LAST_RESPONSE_AT
 
 cpdef bint record_gateway_success(
-    GatewayTable table, uint32_t row, uint64_t now_ms, uint64_t wall_ms, bint probed=*) except -1
+    GatewayTable table, uint32_t row, uint64_t now_ms, uint64_t wall_ms, bint is_ping=*) except -1
 cpdef record_trial_call(GatewayTable table, uint32_t row, uint64_t wall_ms)

@@ -7,45 +7,45 @@ except 503, by which the gateway says that it is unavailable.
 from __future__ import annotations
 
 from proxy.shm.gateway_table import (
-    CHANGED_AT,
     CONSECUTIVE_RESPONSES,
     CONSECUTIVE_TIMEOUTS,
-    DOWN,
+    IS_DOWN_FIELD,
     LAST_RESPONSE_AT,
-    PAUSED_UNTIL,
+    PAUSED_UNTIL_FIELD,
     RESPONDS_TO_OPTIONS,
-    RETRY_AT,
+    RETRY_AT_FIELD,
+    STATE_CHANGED_AT_FIELD,
     GatewayTable,
 )
 
 FAILURES_FOR_FAST_PING = 2  # consecutive failures after which it is pinged every second
-FAILURES_FOR_DOWN = 3  # consecutive failures after which it is down
-SUCCESSES_FOR_UP = 2  # successes after which it is up again
+FAILURES_TO_MARK_DOWN = 3  # consecutive failures after which it is down
+SUCCESSES_TO_MARK_UP = 2  # successes after which it is up again
 TRIAL_CALL_INTERVAL_MS = 30_000  # interval at which one real call may test a gateway that is down
 MAX_RETRY_AFTER_S = 300  # maximum Retry-After that is honoured
 
 
 def record_gateway_success(
-    table: GatewayTable, row: int, now_ms: int, wall_ms: int, probed: bool = False
+    table: GatewayTable, row: int, now_ms: int, wall_ms: int, is_ping: bool = False
 ) -> bool:
     """Record a gateway's response to a ping or call; return True if it is now up again."""
     table.write_u64(row, LAST_RESPONSE_AT, now_ms)
-    if probed:
+    if is_ping:
         table.write_u32(row, RESPONDS_TO_OPTIONS, 1)
     if table.read_u32(row, CONSECUTIVE_TIMEOUTS):
         table.write_u32(row, CONSECUTIVE_TIMEOUTS, 0)
-    if not table.read_u32(row, DOWN):
+    if not table.read_u32(row, IS_DOWN_FIELD):
         return False
     responses = table.read_u32(row, CONSECUTIVE_RESPONSES) + 1
     table.write_u32(row, CONSECUTIVE_RESPONSES, responses)
-    if responses < SUCCESSES_FOR_UP:
-        table.write_u64(row, RETRY_AT, wall_ms)
+    if responses < SUCCESSES_TO_MARK_UP:
+        table.write_u64(row, RETRY_AT_FIELD, wall_ms)
         return False
     return set_gateway_health(table, row, False, b"", wall_ms)
 
 
 def record_gateway_failure(
-    table: GatewayTable, row: int, reason: bytes, wall_ms: int, probed: bool = False
+    table: GatewayTable, row: int, reason: bytes, wall_ms: int, is_ping: bool = False
 ) -> bool:
     """Record a failed call or ping; return True if the gateway has now gone down.
 
@@ -53,17 +53,17 @@ def record_gateway_failure(
     that has responded to a call but never to a ping.
     """
     if (
-        probed
+        is_ping
         and table.read_u64(row, LAST_RESPONSE_AT)
         and not table.read_u32(row, RESPONDS_TO_OPTIONS)
     ):
         return False
     misses = table.read_u32(row, CONSECUTIVE_TIMEOUTS) + 1
     table.write_u32(row, CONSECUTIVE_TIMEOUTS, misses)
-    if table.read_u32(row, DOWN):
+    if table.read_u32(row, IS_DOWN_FIELD):
         table.write_u32(row, CONSECUTIVE_RESPONSES, 0)
         return False
-    return misses >= FAILURES_FOR_DOWN and set_gateway_health(table, row, True, reason, wall_ms)
+    return misses >= FAILURES_TO_MARK_DOWN and set_gateway_health(table, row, True, reason, wall_ms)
 
 
 def set_gateway_health(
@@ -74,17 +74,17 @@ def set_gateway_health(
     If several processes report the same change, only one of them gets True.
     """
     table.write_u32(row, CONSECUTIVE_RESPONSES, 0)
-    table.write_u64(row, RETRY_AT, wall_ms + TRIAL_CALL_INTERVAL_MS)
-    if not table.compare_swap_u32(row, DOWN, not is_down, is_down):
+    table.write_u64(row, RETRY_AT_FIELD, wall_ms + TRIAL_CALL_INTERVAL_MS)
+    if not table.compare_swap_u32(row, IS_DOWN_FIELD, not is_down, is_down):
         return False
     table.set_down_reason(row, reason)
-    table.write_u64(row, CHANGED_AT, wall_ms // 1_000)
+    table.write_u64(row, STATE_CHANGED_AT_FIELD, wall_ms // 1_000)
     return True
 
 
 def suspend_gateway(table: GatewayTable, row: int, seconds: int, wall_ms: int) -> None:
     """Suspend a gateway for the time that its Retry-After requests (RFC 3261 §21.5.4)."""
-    table.write_u64(row, PAUSED_UNTIL, wall_ms + 1_000 * min(seconds, MAX_RETRY_AFTER_S))
+    table.write_u64(row, PAUSED_UNTIL_FIELD, wall_ms + 1_000 * min(seconds, MAX_RETRY_AFTER_S))
 
 
 def record_trial_call(table: GatewayTable, row: int, wall_ms: int) -> None:
@@ -93,8 +93,8 @@ def record_trial_call(table: GatewayTable, row: int, wall_ms: int) -> None:
     A gateway that is down gets one real call per interval as a test, so the next such call is
     postponed.
     """
-    if table.read_u32(row, DOWN):
-        table.write_u64(row, RETRY_AT, wall_ms + TRIAL_CALL_INTERVAL_MS)
+    if table.read_u32(row, IS_DOWN_FIELD):
+        table.write_u64(row, RETRY_AT_FIELD, wall_ms + TRIAL_CALL_INTERVAL_MS)
 
 
 def parse_retry_after(value: bytes) -> int:

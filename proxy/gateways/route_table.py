@@ -14,8 +14,8 @@ from proxy.errors import ShmError
 from proxy.shm import layout
 from proxy.shm.arena import Arena, hash64
 
-KIND = b"routes"
-LAYOUT = (
+SHM_FILE_KIND = b"routes"
+LAYOUT_DESCRIPTION = (
     "u32 holds for each time; u64 slots: hash at bit 32, place / 8 + 1; "
     "records: u32 key, u32 value, both padded to 8; text"
 )
@@ -30,10 +30,10 @@ class RouteTable:
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
-        words = layout.read_header(arena, KIND, LAYOUT).geometry
+        words = layout.read_header(arena, SHM_FILE_KIND, LAYOUT_DESCRIPTION).geometry
         _, self._bucket_count, self._buckets_offset, self._records_offset = words[:4]
-        self._text_offset, self._text_bytes, self._prefix_length_mask = words[4:7]
-        if self._text_offset + self._text_bytes > arena.size:
+        self._extra_data_offset, self._extra_data_bytes, self._prefix_length_mask = words[4:7]
+        if self._extra_data_offset + self._extra_data_bytes > arena.size:
             raise ShmError(f"{arena.path} has an inconsistent header")
 
     @staticmethod
@@ -41,13 +41,13 @@ class RouteTable:
         path: str | None,
         rules: Mapping[tuple[int, bytes], bytes],
         recurrence_count: int,
-        text: bytes,
+        extra_data: bytes,
     ) -> RouteTable:
         """Create the shared file with the prefix routing `rules`, which are keyed by (group,
         prefix).
 
-        `text` is additional data to store in the file. `recurrence_count` is the number of time
-        windows (recurrences) that the rules refer to; all start as active.
+        `extra_data` is additional data to store in the file. `recurrence_count` is the number of
+        time windows (recurrences) that the rules refer to; all start as active.
         """
         count = 8
         while count < 2 * len(rules):
@@ -57,7 +57,7 @@ class RouteTable:
         text_at = records_at + sum(
             _record_size(len(_prefix_key(*key)) + len(value)) for key, value in rules.items()
         )
-        size = text_at + len(text) + 8
+        size = text_at + len(extra_data) + 8
         arena = Arena.anonymous(size) if path is None else Arena.create(path, size)
         for number in range(recurrence_count):
             arena.put_u32(_RECURRENCE_FLAGS_OFFSET + 4 * number, 1)
@@ -76,15 +76,15 @@ class RouteTable:
             offset += _record_size(len(key) + len(value))
             lengths |= 1 << len(prefix)
         arena.put(slots_at, slots.tobytes())
-        arena.put(text_at, text)
-        words = (recurrence_count, count, slots_at, records_at, text_at, len(text), lengths)
-        layout.write_header(arena, KIND, LAYOUT, words)
+        arena.put(text_at, extra_data)
+        words = (recurrence_count, count, slots_at, records_at, text_at, len(extra_data), lengths)
+        layout.write_header(arena, SHM_FILE_KIND, LAYOUT_DESCRIPTION, words)
         return RouteTable(arena)
 
     @property
-    def accompanying_text(self) -> bytes:
+    def extra_data(self) -> bytes:
         """The additional data that was stored with the routing rules when the file was created."""
-        return self.arena.copy(self._text_offset, self._text_bytes)
+        return self.arena.copy(self._extra_data_offset, self._extra_data_bytes)
 
     def matching_prefixes(self, group: int, number: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield (prefix, value) for each prefix of `number` in a group, longest first."""

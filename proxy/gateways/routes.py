@@ -13,8 +13,8 @@ from proxy.gateways.choice import ORDER_AS_LISTED
 from proxy.gateways.gateway import Gateway, GatewaySet
 from proxy.gateways.route_table import RouteTable
 
-BY_WEIGHT = "W"
-ALWAYS_ACTIVE = -1
+WEIGHTED_ORDER_LETTER = "W"
+NO_TIME_RECURRENCE = -1
 
 UniformRandom = Callable[[], float]
 WeightedNames = list[tuple[str, int]]  # (name, weight) pairs; a carrier's name starts with #
@@ -25,7 +25,7 @@ class DynamicRoutingRule(NamedTuple):
 
     id: int
     priority: int
-    recurrence_index: int  # index of its time recurrence, or `ALWAYS_ACTIVE`
+    recurrence_index: int  # index of its time recurrence, or `NO_TIME_RECURRENCE`
     order: str  # "W" = by weight; otherwise in listed order
     destinations: WeightedNames
     attrs: str = ""
@@ -69,21 +69,21 @@ class DynamicRouter:
         route_table: RouteTable,
         gateways: dict[str, Gateway],
         carriers: dict[str, Carrier],
-        groups: dict[str, int],
+        group_id_by_user: dict[str, int],
         decode: Callable[[bytes], list[DynamicRoutingRule]],
         is_enabled: Callable[[str], bool] | None = None,
     ) -> None:
         self.route_table = route_table
         self.gateways = gateways
         self.carriers = carriers
-        self.groups = groups  # group ID by user@domain or by user name
-        self._decode = decode
-        self._is_enabled = is_enabled or (lambda name: carriers[name].enabled)
+        self.group_id_by_user = group_id_by_user  # group ID by user@domain or by user name
+        self._decode_rules = decode
+        self._is_carrier_enabled = is_enabled or (lambda name: carriers[name].enabled)
 
     def find_caller_group(self, user: str, domain: str) -> int:
         """Return a caller's routing group, or 0 if the caller has none."""
-        found = self.groups.get(f"{user}@{domain.removesuffix('.')}")
-        return self.groups.get(user, 0) if found is None else found
+        found = self.group_id_by_user.get(f"{user}@{domain.removesuffix('.')}")
+        return self.group_id_by_user.get(user, 0) if found is None else found
 
     def find_rule(self, number: str, group: int) -> tuple[str, DynamicRoutingRule] | None:
         """Return (matched prefix, rule) for a number, or None if no rule applies."""
@@ -91,9 +91,10 @@ class DynamicRouter:
         for prefix, value in self.route_table.matching_prefixes(group, digits):
             if not prefix and digits.startswith(b"+"):
                 break  # no rule matched with the +, so retry without it
-            for rule in self._decode(value):  # in order of decreasing priority
-                if rule.recurrence_index == ALWAYS_ACTIVE or self.route_table.is_recurrence_active(
-                    rule.recurrence_index
+            for rule in self._decode_rules(value):  # in order of decreasing priority
+                if (
+                    rule.recurrence_index == NO_TIME_RECURRENCE
+                    or self.route_table.is_recurrence_active(rule.recurrence_index)
                 ):
                     return prefix.decode(), rule
         return self.find_rule(number.lstrip("+"), group) if digits.startswith(b"+") else None
@@ -119,7 +120,7 @@ class DynamicRouter:
                 yield self.gateways[name]
             return
         carrier = self.carriers.get(name[1:])
-        if carrier is None or not self._is_enabled(name[1:]):
+        if carrier is None or not self._is_carrier_enabled(name[1:]):
             return
         names = order_destinations(carrier.gateway_names, carrier.order, random_float)
         for item in names[:1] if carrier.use_only_first_gateway else names:
@@ -131,7 +132,7 @@ def order_destinations(
     destinations: WeightedNames, order: str, random_float: UniformRandom
 ) -> list[str]:
     """Return gateway and carrier names in listed order, or weighted at random if `order` is "W"."""
-    if order != BY_WEIGHT:
+    if order != WEIGHTED_ORDER_LETTER:
         return [name for name, _ in destinations]
     left = list(destinations)
     drawn: list[str] = []

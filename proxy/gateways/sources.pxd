@@ -4,7 +4,7 @@ from proxy.gateways.gateway cimport Gateway
 from proxy.sip.address cimport Address
 
 cdef class GatewaySources:
-    cdef dict _by_host, _addresses
+    cdef dict _gateways_by_host, _addresses_by_gateway
     cdef object _networks
     cdef bint _has_networks
     cdef readonly object hosts

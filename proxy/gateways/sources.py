@@ -23,30 +23,34 @@ class SourceNetworks:
     """
 
     def __init__(self, gateways: Iterable[Gateway], hosts: Container[bytes]) -> None:
-        self.entries: list[tuple[Network, Gateway]] = [
+        self.network_gateway_pairs: list[tuple[Network, Gateway]] = [
             (ipaddress.ip_network(text), item) for item in gateways for text in item.entry.sources
         ]
-        self.entries.sort(key=lambda item: -item[0].prefixlen)
-        self._hosts = hosts
-        self._cache: dict[bytes, tuple[Gateway, ...]] = {}
+        self.network_gateway_pairs.sort(key=lambda item: -item[0].prefixlen)
+        self._gateway_hosts = hosts
+        self._gateways_by_host_cache: dict[bytes, tuple[Gateway, ...]] = {}
 
     def __contains__(self, host: object) -> bool:
-        return isinstance(host, bytes) and (host in self._hosts or bool(self.gateways_at(host)))
+        return isinstance(host, bytes) and (
+            host in self._gateway_hosts or bool(self.gateways_at(host))
+        )
 
     def gateways_at(self, host: bytes) -> tuple[Gateway, ...]:
         """Return the gateways whose networks contain a host, the smallest network first."""
-        if not self.entries:
+        if not self.network_gateway_pairs:
             return ()
-        found = self._cache.get(host)
+        found = self._gateways_by_host_cache.get(host)
         if found is None:
             try:
                 address = ipaddress.ip_address(host.strip(b"[]").decode())
             except ValueError:  # a host name
                 return ()
-            if len(self._cache) >= MAX_CACHED_HOSTS:
-                self._cache.clear()
-            found = tuple(gateway for network, gateway in self.entries if address in network)
-            self._cache[host] = found
+            if len(self._gateways_by_host_cache) >= MAX_CACHED_HOSTS:
+                self._gateways_by_host_cache.clear()
+            found = tuple(
+                gateway for network, gateway in self.network_gateway_pairs if address in network
+            )
+            self._gateways_by_host_cache[host] = found
         return found
 
     def find_gateway(self, host: bytes, socket: bytes) -> Gateway | None:
@@ -64,47 +68,51 @@ class GatewaySources:
 
     def __init__(self, gateways: Iterable[Gateway] = ()) -> None:
         # host -> (our listener, the gateway's port) -> gateways, in the order of the sets
-        self._by_host: dict[bytes, dict[SourceKey, dict[Gateway, None]]] = {}
-        self._addresses: dict[Gateway, tuple[Address, ...]] = {}
-        self._networks = SourceNetworks(gateways, self._by_host.keys())
-        self._has_networks = len(self._networks.entries) > 0
+        self._gateways_by_host: dict[bytes, dict[SourceKey, dict[Gateway, None]]] = {}
+        self._addresses_by_gateway: dict[Gateway, tuple[Address, ...]] = {}
+        self._networks = SourceNetworks(gateways, self._gateways_by_host.keys())
+        self._has_networks = len(self._networks.network_gateway_pairs) > 0
         # a live view of the IP addresses of all gateways; without networks, a plain dict lookup
         self.hosts: Container[bytes] = (
-            self._networks if self._networks.entries else self._by_host.keys()
+            self._networks
+            if self._networks.network_gateway_pairs
+            else self._gateways_by_host.keys()
         )
 
     def set_addresses(self, gateway: Gateway, addresses: Iterable[Address]) -> None:
         """Set a gateway's addresses, replacing any earlier ones."""
         found = tuple(addresses)
-        before = self._addresses.get(gateway, ())
+        before = self._addresses_by_gateway.get(gateway, ())
         if found == before:
             return
         for address in before:
-            gateways_by_key = self._by_host.get(address.host, {})
+            gateways_by_key = self._gateways_by_host.get(address.host, {})
             for key in _source_keys(gateway, address):
                 gateways_by_key.get(key, {}).pop(gateway, None)
             if not gateways_by_key.get(WILDCARD_KEY):
-                self._by_host.pop(address.host, None)
-        self._addresses[gateway] = found
+                self._gateways_by_host.pop(address.host, None)
+        self._addresses_by_gateway[gateway] = found
         for address in found:
-            gateways_by_key = self._by_host.setdefault(address.host, {})
+            gateways_by_key = self._gateways_by_host.setdefault(address.host, {})
             for key in _source_keys(gateway, address):
                 gateways_by_key.setdefault(key, {})[gateway] = None
 
     def addresses_by_name(self) -> dict[str, tuple[Address, ...]]:
         """Return the addresses of each gateway, by gateway name."""
-        return {gateway.name: addresses for gateway, addresses in self._addresses.items()}
+        return {
+            gateway.name: addresses for gateway, addresses in self._addresses_by_gateway.items()
+        }
 
     def gateways_at_host(self, host: bytes) -> set[Gateway]:
         """Return the gateways at an IP address."""
         return {
-            *self._by_host.get(host, {}).get(WILDCARD_KEY, ()),
+            *self._gateways_by_host.get(host, {}).get(WILDCARD_KEY, ()),
             *self._networks.gateways_at(host),
         }
 
-    def has_port(self, gateway: Gateway, host: bytes, port: int) -> bool:
+    def has_host_and_port(self, gateway: Gateway, host: bytes, port: int) -> bool:
         """Return True if one of a gateway's resolved addresses has this host and port."""
-        return gateway in self._by_host.get(host, {}).get((WILDCARD, port), ())
+        return gateway in self._gateways_by_host.get(host, {}).get((WILDCARD, port), ())
 
     def find_gateway(self, source: Address, socket: bytes) -> Gateway | None:
         """Return the gateway at `source` for a request received on listener `socket`, or None.
@@ -112,7 +120,7 @@ class GatewaySources:
         If several gateways share the host, a matching listener is preferred, then a matching port.
         The `sources` networks count only for a host that is no gateway's own address.
         """
-        gateways_by_key = self._by_host.get(source.host)
+        gateways_by_key = self._gateways_by_host.get(source.host)
         if gateways_by_key is None:
             return self._networks.find_gateway(source.host, socket) if self._has_networks else None
         found = gateways_by_key.get(WILDCARD_KEY, {})

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-DROP_ALL: Final = 10_000  # drop rates are in hundredths of a percent
+FULL_DROP_RATE: Final = 10_000  # drop rates are in hundredths of a percent
 
 
 class PidGains(NamedTuple):
@@ -29,17 +29,17 @@ class PidControllerState(NamedTuple):
 
 
 def run_pid_step(
-    gains: PidGains, target: float, load: float, state: PidControllerState
+    gains: PidGains, target_load: float, load: float, state: PidControllerState
 ) -> tuple[int, PidControllerState]:
     """Run one step of the PID controller that drops requests to hold a target CPU load.
 
-    Return the new drop rate and controller state. `target` and `load` are CPU fractions from 0 to
-    1.
+    Return the new drop rate and controller state. `target_load` and `load` are CPU fractions from 0
+    to 1.
 
     The integral is clamped to prevent windup: it stays at or below zero, so that idle time earns no
     credit, and above the value that drops everything, so that the controller recovers at once.
     """
-    error = target - load
+    error = target_load - load
     total = (
         min(0.0, state.error_integral + error)
         if state.error_integral < 0 or error < 0
@@ -48,7 +48,9 @@ def run_pid_step(
     if gains.ki < 0:
         total = max(total, 100.0 / gains.ki)
     percent = gains.kp * error + gains.ki * total + gains.kd * (error - state.last_error)
-    return round(min(max(percent, 0.0), 100.0) * DROP_ALL / 100), PidControllerState(total, error)
+    return round(min(max(percent, 0.0), 100.0) * FULL_DROP_RATE / 100), PidControllerState(
+        total, error
+    )
 
 
 def pid_state_from_drop_rate(gains: PidGains, drop_rate: int) -> PidControllerState:
@@ -56,5 +58,5 @@ def pid_state_from_drop_rate(gains: PidGains, drop_rate: int) -> PidControllerSt
 
     The controller uses it to continue smoothly after a process restart.
     """
-    percent = drop_rate * 100 / DROP_ALL
+    percent = drop_rate * 100 / FULL_DROP_RATE
     return PidControllerState(percent / gains.ki if gains.ki < 0 else 0.0)

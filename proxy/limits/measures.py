@@ -56,6 +56,8 @@ QUEUE_TIME_COLUMN: Final = (
 )  # first column of the queue time histogram
 # first column of the histograms, one per message class
 PROCESSING_TIME_COLUMN: Final = QUEUE_TIME_COLUMN + HISTOGRAM_COLUMNS
-END_COLUMN: Final = PROCESSING_TIME_COLUMN + MESSAGE_CLASS_COUNT * HISTOGRAM_COLUMNS
+MEASURES_END_COLUMN: Final = PROCESSING_TIME_COLUMN + MESSAGE_CLASS_COUNT * HISTOGRAM_COLUMNS
 # total, including the counters
-TOTAL_COLUMNS: Final = max(END_COLUMN, *(column + 1 for column in counters.COLUMN_BY_NAME.values()))
+TOTAL_COLUMNS: Final = max(
+    MEASURES_END_COLUMN, *(column + 1 for column in counters.COLUMN_BY_NAME.values())
+)

@@ -3,31 +3,34 @@ cimport cython
 ctypedef const unsigned char *Bytes
 
 cdef int _ADMIT, _REJECT, _DROP
-cdef int AGED_DELAY_FACTOR
-cdef double UPDATE_INTERVAL_S, INTEGRAL_GAIN, PROPORTIONAL_GAIN, SHED_FRACTION_DECAY, MAX_INTERVAL_S
+cdef int TOO_OLD_DELAY_FACTOR
+cdef double UPDATE_INTERVAL_S, INTEGRAL_GAIN, PROPORTIONAL_GAIN, SHED_FRACTION_DECAY
+cdef double MAX_UPDATE_INTERVAL_S
 cdef double INFINITE_DELAY_S
 cdef tuple _SHED_ORDER, _PRIORITY_GROUPS
 cdef dict _COST_BY_REQUEST_KIND
 cdef int _REQUEST_KIND_COUNT, _HASH_RANGE
-cdef Py_ssize_t _HASHED_BYTES
+cdef Py_ssize_t _HASHED_PREFIX_BYTES
 cdef unsigned int _HASH_MULTIPLIER, _MASK32
 
-@cython.locals(p=Bytes, size=Py_ssize_t, offset=Py_ssize_t, value="unsigned int", word="unsigned int")
+@cython.locals(
+    p=Bytes, size=Py_ssize_t, offset=Py_ssize_t, value="unsigned int", word="unsigned int"
+)
 cpdef unsigned int shedding_hash(bytes data, unsigned int salt) except? 0
 
 @cython.final
 cdef class LoadShedder:
-    cdef public unsigned int salt
+    cdef public unsigned int hash_salt
     cdef readonly double target_delay, stale_after, max_reject_rate
     cdef readonly unsigned int retry_after
-    cdef public double pressure, silent_drop_fraction
+    cdef public double shed_fraction, silent_drop_fraction
     cdef public bint is_shedding
     cdef public bint is_too_old_to_serve, is_too_old_to_reject
     cdef public long long serve_cutoff_ns, reject_cutoff_ns
-    cdef readonly double standing_delay_s
+    cdef readonly double standing_queue_delay_s
     cdef public long long shed_count
-    cdef double _min_delay, _previous_min_delay, _updated_at
-    cdef int thresholds[6]
+    cdef double _min_queue_delay_s, _previous_min_queue_delay_s, _updated_at
+    cdef int shed_thresholds_by_kind[6]
     cdef long long request_counts_by_kind[6]
     cdef double smoothed_loads[6]
     cpdef apply_settings(self, object rules)
@@ -35,12 +38,12 @@ cdef class LoadShedder:
     cpdef set_age_cutoffs(self, double oldest_age_s, double standing_delay_s, long long now_ns)
     cpdef classify_message_age(self, long long received_ns)
     @cython.locals(elapsed=double, delay=double, change=double)
-    cpdef _update_pressure(self, double now)
+    cpdef _update_shed_fraction(self, double now)
     @cython.locals(granted=double, drop_fraction=double)
-    cdef _update_drop_fraction(self, double elapsed)
+    cdef _update_drop_fraction(self, double elapsed_s)
     @cython.locals(total=double, left=double, load=double, part=double, kind=int)
     cdef _update_thresholds(self)
     @cython.locals(high_bits=int, threshold=int)
-    cpdef int decide_admission(self, int kind, unsigned int request_hash) except -1
-    cpdef int shedding_threshold(self, int kind) except -1
+    cpdef int decide_admission(self, int request_kind, unsigned int request_hash) except -1
+    cpdef int shedding_threshold(self, int request_kind) except -1
     cpdef count_kernel_drops(self, long long count)

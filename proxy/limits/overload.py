@@ -28,7 +28,7 @@ OTHER: Final = 4
 REFRESH: Final = 5  # REGISTER from a registered phone, or with credentials
 REQUEST_KIND_COUNT: Final = 6
 
-AGED_DELAY_FACTOR: Final = 5  # requests older than this multiple of the target are shed first
+TOO_OLD_DELAY_FACTOR: Final = 5  # requests older than this multiple of the target are shed first
 
 ADMIT: Final = 0
 REJECT: Final = 1  # with a 503
@@ -38,9 +38,9 @@ UPDATE_INTERVAL_S: Final = 0.05  # seconds between controller updates
 INTEGRAL_GAIN: Final = 12.5  # pressure change per second, per second of excess delay
 PROPORTIONAL_GAIN: Final = 5.0  # critically damped with the integral gain; time constant 0.2 s
 SHED_FRACTION_DECAY: Final = 0.93  # pressure factor after an interval without a queue, as in PIE
-MAX_INTERVAL_S: Final = 0.2  # cap on the elapsed time used in an update
+MAX_UPDATE_INTERVAL_S: Final = 0.2  # cap on the elapsed time used in an update
 HASH_RANGE: Final = 65_536  # exclusive upper bound of the 16-bit hash value
-HASHED_BYTES: Final = 256  # the first line and the topmost Via, with its branch
+HASHED_PREFIX_BYTES: Final = 256  # the first line and the topmost Via, with its branch
 INFINITE_DELAY_S: Final = 1_000.0  # seconds; longer than any real queueing delay
 HASH_MULTIPLIER: Final = 0x9E3779B1
 MASK32: Final = 0xFFFFFFFF
@@ -54,7 +54,7 @@ _REJECT = REJECT
 _DROP = DROP
 _REQUEST_KIND_COUNT = REQUEST_KIND_COUNT
 _HASH_RANGE = HASH_RANGE
-_HASHED_BYTES = HASHED_BYTES
+_HASHED_PREFIX_BYTES = HASHED_PREFIX_BYTES
 _HASH_MULTIPLIER = HASH_MULTIPLIER
 _MASK32 = MASK32
 
@@ -66,7 +66,7 @@ def shedding_hash(data: bytes, salt: int) -> int:
     Only the upper 16 bits are compared with the threshold.
     """
     p = data
-    size = min(len(data), _HASHED_BYTES) & ~3
+    size = min(len(data), _HASHED_PREFIX_BYTES) & ~3
     value = salt
     offset = 0
     while offset < size:
@@ -98,24 +98,24 @@ class LoadShedder:
     old to get any response. Both are 0 while no message is that old.
     """
 
-    def __init__(self, rules: OverloadRules, salt: int = 0) -> None:
-        self.salt = salt & MASK32
-        self.pressure = 0.0
+    def __init__(self, rules: OverloadRules, hash_salt: int = 0) -> None:
+        self.hash_salt = hash_salt & MASK32
+        self.shed_fraction = 0.0
         self.silent_drop_fraction = 0.0  # fraction of shed requests that get no response
         self.is_shedding = False  # True if requests may be shed now
         self.is_too_old_to_serve = self.is_too_old_to_reject = False  # for the current message
         self.serve_cutoff_ns = self.reject_cutoff_ns = 0
-        self.standing_delay_s = 0.0  # standing queue delay in seconds
+        self.standing_queue_delay_s = 0.0  # standing queue delay in seconds
         self.shed_count = 0  # since the last controller update
-        self._min_delay = INFINITE_DELAY_S
-        self._previous_min_delay = 0.0
+        self._min_queue_delay_s = INFINITE_DELAY_S
+        self._previous_min_queue_delay_s = 0.0
         self._updated_at = 0.0
         if not cython.compiled:
-            self.thresholds = [0] * REQUEST_KIND_COUNT
+            self.shed_thresholds_by_kind = [0] * REQUEST_KIND_COUNT
             self.request_counts_by_kind = [0] * REQUEST_KIND_COUNT
             self.smoothed_loads = [0.0] * REQUEST_KIND_COUNT
         for kind in range(REQUEST_KIND_COUNT):
-            self.thresholds[kind] = 0
+            self.shed_thresholds_by_kind[kind] = 0
             self.request_counts_by_kind[kind] = 0
             self.smoothed_loads[kind] = 0.0
         self.apply_settings(rules)
@@ -131,15 +131,15 @@ class LoadShedder:
         """Report the queueing delays of one event loop iteration to the overload controller.
 
         The controller periodically recomputes from them how much load to shed. `oldest_age_s` is
-        the age of the oldest message, and `standing_delay_s` is the age of the oldest message in a
-        queue that was not drained.
+        the age of the oldest message, and `standing_queue_delay_s` is the age of the oldest message
+        in a queue that was not drained.
         """
-        if standing_delay_s < self._min_delay:
-            self._min_delay = standing_delay_s
+        if standing_delay_s < self._min_queue_delay_s:
+            self._min_queue_delay_s = standing_delay_s
         if now >= self._updated_at + UPDATE_INTERVAL_S:
-            self._update_pressure(now)
+            self._update_shed_fraction(now)
         self.is_shedding = (
-            self.pressure > 0
+            self.shed_fraction > 0
             or standing_delay_s > self.target_delay
             or oldest_age_s > self.stale_after
         )
@@ -148,16 +148,16 @@ class LoadShedder:
         """Compute the arrival times before which queued messages count as too old to be served.
 
         The cutoffs apply to the current event loop iteration. `oldest_age_s` is the age of the
-        oldest message, and `standing_delay_s` is the age of the oldest message in a queue that
-        could not be drained.
+        oldest message, and `standing_queue_delay_s` is the age of the oldest message in a queue
+        that could not be drained.
         """
         self.is_too_old_to_serve = self.is_too_old_to_reject = False
         self.reject_cutoff_ns = (
             now_ns - int(self.stale_after * 1e9) if oldest_age_s > self.stale_after else 0
         )
         self.serve_cutoff_ns = self.reject_cutoff_ns
-        if self.pressure > 0 and standing_delay_s > AGED_DELAY_FACTOR * self.target_delay:
-            self.serve_cutoff_ns = now_ns - int(AGED_DELAY_FACTOR * self.target_delay * 1e9)
+        if self.shed_fraction > 0 and standing_delay_s > TOO_OLD_DELAY_FACTOR * self.target_delay:
+            self.serve_cutoff_ns = now_ns - int(TOO_OLD_DELAY_FACTOR * self.target_delay * 1e9)
 
     def classify_message_age(self, received_ns: int) -> None:
         """Record whether the current message has been queued for too long to be served.
@@ -167,32 +167,32 @@ class LoadShedder:
         self.is_too_old_to_serve = 0 < received_ns < self.serve_cutoff_ns
         self.is_too_old_to_reject = 0 < received_ns < self.reject_cutoff_ns
 
-    def _update_pressure(self, now: float) -> None:
+    def _update_shed_fraction(self, now: float) -> None:
         """Recompute the fraction of new requests to shed from the recent queueing delay.
 
         This is one step of a PI controller. The share of silent drops and the threshold of each
         request class are then updated to match.
         """
-        elapsed = min(now - self._updated_at, MAX_INTERVAL_S)
-        delay = min(self._min_delay, self._previous_min_delay)
-        if self.pressure > 0 or delay > self.target_delay:
+        elapsed = min(now - self._updated_at, MAX_UPDATE_INTERVAL_S)
+        delay = min(self._min_queue_delay_s, self._previous_min_queue_delay_s)
+        if self.shed_fraction > 0 or delay > self.target_delay:
             change = INTEGRAL_GAIN * elapsed * (delay - self.target_delay)
-            change += PROPORTIONAL_GAIN * (delay - self.standing_delay_s)
-            if delay <= 0 and self.standing_delay_s <= 0:
-                self.pressure *= SHED_FRACTION_DECAY
-            self.pressure = min(max(self.pressure + change, 0.0), 1.0)
-        self.standing_delay_s = delay
-        self._previous_min_delay = self._min_delay
-        self._min_delay = INFINITE_DELAY_S
+            change += PROPORTIONAL_GAIN * (delay - self.standing_queue_delay_s)
+            if delay <= 0 and self.standing_queue_delay_s <= 0:
+                self.shed_fraction *= SHED_FRACTION_DECAY
+            self.shed_fraction = min(max(self.shed_fraction + change, 0.0), 1.0)
+        self.standing_queue_delay_s = delay
+        self._previous_min_queue_delay_s = self._min_queue_delay_s
+        self._min_queue_delay_s = INFINITE_DELAY_S
         self._updated_at = now
         self._update_drop_fraction(elapsed)
         self._update_thresholds()
 
-    def _update_drop_fraction(self, elapsed: float) -> None:
+    def _update_drop_fraction(self, elapsed_s: float) -> None:
         """Compute the fraction of rejected requests that get no 503, to respect the maximum 503
         rate.
         """
-        granted = self.max_reject_rate * elapsed
+        granted = self.max_reject_rate * elapsed_s
         drop_fraction = 1.0 - granted / self.shed_count if self.shed_count > granted else 0.0
         self.silent_drop_fraction = (
             (self.silent_drop_fraction + drop_fraction) / 2 if drop_fraction else 0.0
@@ -213,7 +213,7 @@ class LoadShedder:
             ) / 2
             self.request_counts_by_kind[kind] = 0
             total += self.smoothed_loads[kind]
-        left = self.pressure * total
+        left = self.shed_fraction * total
         for rank in _PRIORITY_GROUPS:
             load = 0.0
             for kind in rank:
@@ -222,33 +222,35 @@ class LoadShedder:
             if left > 0:
                 part = 1.0 if left >= load else left / load
             for kind in rank:
-                self.thresholds[kind] = int(part * _HASH_RANGE)
+                self.shed_thresholds_by_kind[kind] = int(part * _HASH_RANGE)
             left -= load
 
-    def decide_admission(self, kind: int, request_hash: int) -> int:
+    def decide_admission(self, request_kind: int, request_hash: int) -> int:
         """Decide whether a new request is processed, rejected with 503 or silently dropped.
 
-        `kind` is the request's class for load shedding, such as `INVITE`, and `request_hash` is its
-        `shedding_hash`. Return `ADMIT`, `REJECT` or `DROP`.
+        `request_kind` is the request's class for load shedding, such as `INVITE`, and
+        `request_hash` is its `shedding_hash`. Return `ADMIT`, `REJECT` or `DROP`.
         """
-        if kind <= 0 or kind >= _REQUEST_KIND_COUNT:
+        if request_kind <= 0 or request_kind >= _REQUEST_KIND_COUNT:
             return _ADMIT
-        self.request_counts_by_kind[kind] += 1
+        self.request_counts_by_kind[request_kind] += 1
         if self.is_too_old_to_reject:
             return _DROP
         high_bits = request_hash >> 16
-        threshold = _HASH_RANGE if self.is_too_old_to_serve else self.thresholds[kind]
+        threshold = (
+            _HASH_RANGE if self.is_too_old_to_serve else self.shed_thresholds_by_kind[request_kind]
+        )
         if high_bits >= threshold:
             return _ADMIT
         self.shed_count += 1
         return _DROP if high_bits < threshold * self.silent_drop_fraction else _REJECT
 
-    def shedding_threshold(self, kind: int) -> int:
+    def shedding_threshold(self, request_kind: int) -> int:
         """Return the threshold that decides how many requests of one class are shed under overload.
 
         A request is shed if its 16-bit hash is below the threshold, so 0 means that none is.
         """
-        return self.thresholds[kind]
+        return self.shed_thresholds_by_kind[request_kind]
 
     def count_kernel_drops(self, count: int) -> None:
         """Add the requests that the kernel's socket filter dropped to the count of shed

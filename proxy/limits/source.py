@@ -11,10 +11,10 @@ import sys
 from collections.abc import Iterable
 from typing import Final
 
-V4_MARKER: Final = 0xFFFF << 32
+IPV4_KEY_PREFIX: Final = 0xFFFF << 32
 AF_INET6: Final = 10  # Linux
 V4_MAPPED_PREFIX: Final = b"\0\0\xff\xff"  # prefix of an IPv4-mapped IPv6 address
-ZERO_PREFIX_KEY: Final = 1  # key of ::/64, because 0 marks an empty slot
+KEY_OF_ZERO_IPV6_PREFIX: Final = 1  # key of ::/64, because 0 marks an empty slot
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
@@ -27,26 +27,26 @@ def parse_source_key(text: str) -> int:
     address = ipaddress.ip_address(text.removesuffix("/64").strip("[]"))
     if isinstance(address, ipaddress.IPv6Address):
         if address.ipv4_mapped is None:
-            return int(address) >> 64 or ZERO_PREFIX_KEY
+            return int(address) >> 64 or KEY_OF_ZERO_IPV6_PREFIX
         address = address.ipv4_mapped
-    return V4_MARKER | int(address)
+    return IPV4_KEY_PREFIX | int(address)
 
 
 def source_key_from_sockaddr(sockaddr: bytes) -> int:
     """Convert a raw sockaddr_in or sockaddr_in6 to the integer key used by flood protection."""
     if int.from_bytes(sockaddr[:2], sys.byteorder) != AF_INET6:
-        return V4_MARKER | int.from_bytes(sockaddr[4:8], "big")
+        return IPV4_KEY_PREFIX | int.from_bytes(sockaddr[4:8], "big")
     prefix = int.from_bytes(sockaddr[8:16], "big")
     if prefix == 0 and sockaddr[16:20] == V4_MAPPED_PREFIX:
-        return V4_MARKER | int.from_bytes(sockaddr[20:24], "big")
-    return prefix or ZERO_PREFIX_KEY
+        return IPV4_KEY_PREFIX | int.from_bytes(sockaddr[20:24], "big")
+    return prefix or KEY_OF_ZERO_IPV6_PREFIX
 
 
-def format_source_key(source: int) -> str:
+def format_source_key(source_key: int) -> str:
     """Format a source key as "192.0.2.1" or "2001:db8:1:2::/64"."""
-    if source >> 32 == 0xFFFF:
-        return str(ipaddress.IPv4Address(source & 0xFFFFFFFF))
-    prefix = 0 if source == ZERO_PREFIX_KEY else source << 64
+    if source_key >> 32 == 0xFFFF:
+        return str(ipaddress.IPv4Address(source_key & 0xFFFFFFFF))
+    prefix = 0 if source_key == KEY_OF_ZERO_IPV6_PREFIX else source_key << 64
     return f"{ipaddress.IPv6Address(prefix)}/64"
 
 
@@ -54,15 +54,15 @@ class TrustedNetworks:
     """Networks whose addresses are never banned."""
 
     def __init__(self, networks: Iterable[Network]) -> None:
-        self._ranges = [_source_key_range(network) for network in networks]
+        self._source_key_ranges = [_source_key_range(network) for network in networks]
 
     def __contains__(self, source: int) -> bool:
-        return any(first <= source <= last for first, last in self._ranges)
+        return any(first <= source <= last for first, last in self._source_key_ranges)
 
 
 def _source_key_range(network: Network) -> tuple[int, int]:
     """Return the first and last source key of a network, widened to a whole /64 for IPv6."""
     first, last = int(network[0]), int(network[-1])
     if isinstance(network, ipaddress.IPv4Network) or first >> 32 == 0xFFFF:  # or IPv4-mapped
-        return V4_MARKER | first, V4_MARKER | last
-    return first >> 64 or ZERO_PREFIX_KEY, last >> 64 or ZERO_PREFIX_KEY
+        return IPV4_KEY_PREFIX | first, IPV4_KEY_PREFIX | last
+    return first >> 64 or KEY_OF_ZERO_IPV6_PREFIX, last >> 64 or KEY_OF_ZERO_IPV6_PREFIX

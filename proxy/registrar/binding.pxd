@@ -9,19 +9,22 @@ from proxy.registrar.record cimport (
 from proxy.shm.packed cimport get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
 from proxy.shm.named_values cimport encode_pairs, decode_pairs, count_valid_pairs
 
-cdef int CSEQ_OFFSET, EXPIRES_OFFSET, FLAGS_OFFSET, STRING_LENGTHS_OFFSET, METHODS_OFFSET, MODIFIED_OFFSET, ORIGIN_NODE_OFFSET, Q_VALUE_OFFSET
-cdef int REG_ID_OFFSET, UNRESPONSIVE_OFFSET, STRINGS_START_OFFSET, VERSION_OFFSET, BINDING_BYTES, FORMAT, HEADER_BYTES
-cdef int CALL_ID, CONTACT, INSTANCE, PATH, RECEIVED, SOCKET, STRING_COUNT, TAG, USER_AGENT
-cdef unsigned int NO_Q
-cdef unsigned long long LAST_VERSION
+cdef int CSEQ_OFFSET, EXPIRES_OFFSET, FLAGS_OFFSET, STRING_LENGTHS_OFFSET, METHODS_OFFSET
+cdef int MODIFIED_OFFSET, ORIGIN_NODE_OFFSET, Q_VALUE_OFFSET
+cdef int REG_ID_OFFSET, UNRESPONSIVE_OFFSET, STRINGS_START_OFFSET, VERSION_OFFSET, BINDING_BYTES
+cdef int FORMAT_VERSION, HEADER_BYTES
+cdef int CALL_ID_INDEX, CONTACT_INDEX, INSTANCE_INDEX, PATH_INDEX, RECEIVED_INDEX, SOCKET_INDEX
+cdef int STRING_COUNT, SHARING_TAG_INDEX, USER_AGENT_INDEX
+cdef unsigned int NO_Q_VALUE
+cdef unsigned long long MAX_VERSION
 
 cdef int MAX_BINDINGS, MAX_STRING_BYTES
 
 
 @cython.final
 cdef class LocationErrorCounts:
-    cdef public unsigned long long corrupt
-    cdef public unsigned long long conflicts
+    cdef public unsigned long long corrupt_records
+    cdef public unsigned long long commit_conflicts
     cdef public unsigned long long table_full
     cdef public unsigned long long lock_timeouts
 
@@ -49,5 +52,6 @@ cdef Binding _decode_binding(bytes payload, Py_ssize_t offset)
 cpdef bytes encode(list bindings)
 @cython.locals(p="unsigned char *", field=Py_ssize_t, length=Py_ssize_t, text=bytes,
                later=bytes)
-cdef Py_ssize_t _encode_binding(bytearray head, list pieces, Py_ssize_t offset, Py_ssize_t size,
-                            Binding binding) except -1
+cdef Py_ssize_t _encode_binding(
+    bytearray header, list string_parts, Py_ssize_t offset, Py_ssize_t record_size, Binding binding
+) except -1

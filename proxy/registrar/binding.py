@@ -7,30 +7,30 @@ import cython
 from proxy.errors import CorruptRecord
 from proxy.registrar.layout import (
     BINDING_BYTES,
-    CALL_ID,
-    CONTACT,
+    CALL_ID_INDEX,
+    CONTACT_INDEX,
     CSEQ_OFFSET,
     EXPIRES_OFFSET,
     FLAGS_OFFSET,
-    FORMAT,
+    FORMAT_VERSION,
     HEADER_BYTES,
-    INSTANCE,
-    LAST_VERSION,
+    INSTANCE_INDEX,
+    MAX_VERSION,
     METHODS_OFFSET,
     MODIFIED_OFFSET,
-    NO_Q,
+    NO_Q_VALUE,
     ORIGIN_NODE_OFFSET,
-    PATH,
+    PATH_INDEX,
     Q_VALUE_OFFSET,
-    RECEIVED,
+    RECEIVED_INDEX,
     REG_ID_OFFSET,
-    SOCKET,
+    SHARING_TAG_INDEX,
+    SOCKET_INDEX,
     STRING_COUNT,
     STRING_LENGTHS_OFFSET,
     STRINGS_START_OFFSET,
-    TAG,
     UNRESPONSIVE_OFFSET,
-    USER_AGENT,
+    USER_AGENT_INDEX,
     VERSION_OFFSET,
 )
 from proxy.registrar.record import (
@@ -53,8 +53,8 @@ class LocationErrorCounts:
     """Counts of location table errors, which the process periodically adds to its statistics."""
 
     def __init__(self) -> None:
-        self.corrupt = 0  # corrupt records, treated as absent
-        self.conflicts = 0  # commits lost to another process
+        self.corrupt_records = 0  # corrupt records, treated as absent
+        self.commit_conflicts = 0  # commits lost to another process
         self.table_full = 0
         self.lock_timeouts = 0
 
@@ -120,18 +120,18 @@ def _decode_binding(payload: bytes, offset: int) -> Binding:
     binding.modified = get_u32(p, offset + MODIFIED_OFFSET)
     binding.reg_id = get_u32(p, offset + REG_ID_OFFSET)
     q = get_u16(p, offset + Q_VALUE_OFFSET)
-    binding.q = -1 if q == NO_Q else q
+    binding.q = -1 if q == NO_Q_VALUE else q
     binding.flags = get_u16(p, offset + FLAGS_OFFSET)
     binding.origin = get_u16(p, offset + ORIGIN_NODE_OFFSET)
     binding.is_unresponsive = get_u16(p, offset + UNRESPONSIVE_OFFSET) != 0
-    binding.contact = read_binding_string(payload, offset, CONTACT)
-    binding.received = read_binding_string(payload, offset, RECEIVED)
-    binding.path = read_binding_string(payload, offset, PATH)
-    binding.socket = read_binding_string(payload, offset, SOCKET)
-    binding.call_id = read_binding_string(payload, offset, CALL_ID)
-    binding.instance = read_binding_string(payload, offset, INSTANCE)
-    binding.user_agent = read_binding_string(payload, offset, USER_AGENT)
-    binding.tag = read_binding_string(payload, offset, TAG)
+    binding.contact = read_binding_string(payload, offset, CONTACT_INDEX)
+    binding.received = read_binding_string(payload, offset, RECEIVED_INDEX)
+    binding.path = read_binding_string(payload, offset, PATH_INDEX)
+    binding.socket = read_binding_string(payload, offset, SOCKET_INDEX)
+    binding.call_id = read_binding_string(payload, offset, CALL_ID_INDEX)
+    binding.instance = read_binding_string(payload, offset, INSTANCE_INDEX)
+    binding.user_agent = read_binding_string(payload, offset, USER_AGENT_INDEX)
+    binding.tag = read_binding_string(payload, offset, SHARING_TAG_INDEX)
     start = binding_string_offset(p, offset, STRING_COUNT)
     end = binding_strings_end_offset(payload, offset)
     if end > start and count_valid_pairs(payload, start, end, 0xFF, 0xFFFF) >= 0:
@@ -151,7 +151,7 @@ def encode(bindings: list[Binding]) -> bytes:
     for binding in bindings:
         size = _encode_binding(head, pieces, offset, size, binding)
         offset += BINDING_BYTES
-    head[0] = FORMAT
+    head[0] = FORMAT_VERSION
     head[1] = count
     put_u32(head, 4, size)
     pieces[0] = bytes(head)
@@ -159,19 +159,19 @@ def encode(bindings: list[Binding]) -> bytes:
 
 
 def _encode_binding(
-    head: bytearray, pieces: list[bytes], offset: int, size: int, binding: Binding
+    header: bytearray, string_parts: list[bytes], offset: int, record_size: int, binding: Binding
 ) -> int:
-    if binding.version >= LAST_VERSION:
+    if binding.version >= MAX_VERSION:
         raise CorruptRecord("a binding has the reserved maximum version")
-    p = head
+    p = header
     put_u64(p, offset + VERSION_OFFSET, binding.version)
     put_u32(p, offset + EXPIRES_OFFSET, binding.expires)
     put_u32(p, offset + CSEQ_OFFSET, binding.cseq)
     put_u32(p, offset + METHODS_OFFSET, binding.methods)
     put_u32(p, offset + MODIFIED_OFFSET, binding.modified)
     put_u32(p, offset + REG_ID_OFFSET, binding.reg_id)
-    put_u32(p, offset + STRINGS_START_OFFSET, size)
-    put_u16(p, offset + Q_VALUE_OFFSET, NO_Q if binding.q < 0 else binding.q)
+    put_u32(p, offset + STRINGS_START_OFFSET, record_size)
+    put_u16(p, offset + Q_VALUE_OFFSET, NO_Q_VALUE if binding.q < 0 else binding.q)
     put_u16(p, offset + FLAGS_OFFSET, binding.flags)
     put_u16(p, offset + ORIGIN_NODE_OFFSET, binding.origin)
     put_u16(p, offset + UNRESPONSIVE_OFFSET, binding.is_unresponsive)
@@ -190,11 +190,11 @@ def _encode_binding(
         if length > MAX_STRING_BYTES:
             raise CorruptRecord("a string of a binding is longer than 65535 bytes")
         put_u16(p, field, length)
-        pieces.append(text)
+        string_parts.append(text)
         field += 2
-        size += length
+        record_size += length
     if binding.extensions:
         later = encode_pairs(sorted(binding.extensions.items()))
-        pieces.append(later)
-        size += len(later)
-    return size
+        string_parts.append(later)
+        record_size += len(later)
+    return record_size

@@ -5,7 +5,12 @@ from __future__ import annotations
 from proxy.constants import SIP_PORT
 from proxy.errors import BadMessage, RequestRejected
 from proxy.registrar.binding import Binding
-from proxy.registrar.layout import BEHIND_NAT, PUSH_TOKEN, REGISTERED_FROM, REGISTERED_SINCE
+from proxy.registrar.layout import (
+    BEHIND_NAT,
+    PUSH_TOKEN_FIELD,
+    REGISTERED_FROM_FIELD,
+    REGISTERED_SINCE_FIELD,
+)
 from proxy.registrar.push import find_push_binding, set_push_token
 from proxy.registrar.registration import Registration, contact_reg_id, validate_contact
 from proxy.registrar.tombstones import wildcard_bindings
@@ -18,13 +23,14 @@ class BindingUpdate:
 
     def __init__(self, bindings: list[Binding]) -> None:
         self.bindings = bindings
-        self.changed: list[Binding] = []
-        self.retransmitted = 0  # contacts that this same request has already bound (retransmission)
-        self.removed = 0
-        self.added = 0
-        self.moved = 0  # bindings whose address has changed
+        self.changed_bindings: list[Binding] = []
+        # contacts that this same request has already bound (retransmission)
+        self.retransmitted_count = 0
+        self.removed_count = 0
+        self.added_count = 0
+        self.moved_count = 0  # bindings whose address has changed
         # contacts to remove that only other nodes may know
-        self.unknown_removals: list[Binding] = []
+        self.removals_of_unknown_contacts: list[Binding] = []
 
     @property
     def needs_write(self) -> bool:
@@ -33,12 +39,14 @@ class BindingUpdate:
         A retransmitted REGISTER needs no write for its removals, because their tombstones already
         exist.
         """
-        return self.has_changes or (len(self.unknown_removals) > 0 and not self.retransmitted)
+        return self.has_changes or (
+            len(self.removals_of_unknown_contacts) > 0 and not self.retransmitted_count
+        )
 
     @property
     def has_changes(self) -> bool:
         """True if any binding is added, changed or removed."""
-        return bool(self.changed) or self.removed > 0
+        return bool(self.changed_bindings) or self.removed_count > 0
 
     @property
     def history_event_kind(self) -> int:
@@ -47,36 +55,38 @@ class BindingUpdate:
         It is 1 if a contact was added, 2 if one changed its address, 3 if one was removed, and 0
         for no event.
         """
-        if self.moved or (self.added and self.removed):
+        if self.moved_count or (self.added_count and self.removed_count):
             return 2
-        return 1 if self.added else 3 if self.removed else 0
+        return 1 if self.added_count else 3 if self.removed_count else 0
 
     def is_binding_updated(self, binding: Binding) -> bool:
         """Return True if this request has already added or updated `binding`."""
-        for other in self.changed:  # noqa: SIM110 - a closure cannot be compiled here
+        for other in self.changed_bindings:  # noqa: SIM110 - a closure cannot be compiled here
             if other is binding:
                 return True
         return False
 
 
-def compute_binding_update(live: list[Binding], registration: Registration) -> BindingUpdate:
+def compute_binding_update(
+    live_bindings: list[Binding], registration: Registration
+) -> BindingUpdate:
     """Apply a REGISTER to the live bindings; raise `BadMessage` if it must be rejected."""
-    update = BindingUpdate(live)
+    update = BindingUpdate(live_bindings)
     if registration.has_wildcard_contact:
-        for binding in live:
+        for binding in live_bindings:
             if binding.call_id == registration.call_id and registration.cseq <= binding.cseq:
                 raise _cseq_out_of_order_error()
-        update.removed = len(live)
+        update.removed_count = len(live_bindings)
         update.bindings = []
         if registration.rules.replicated:
-            update.unknown_removals = wildcard_bindings()
+            update.removals_of_unknown_contacts = wildcard_bindings()
         return update
     for contact in registration.contacts:
         _apply_contact(update, contact, registration)
-    if update.retransmitted and update.has_changes:
+    if update.retransmitted_count and update.has_changes:
         # Only some contacts are known with this CSeq, so it is out of order, not a retransmission.
         raise _cseq_out_of_order_error()
-    if update.added:
+    if update.added_count:
         _remove_old_addresses(update, registration)
         if len(update.bindings) > registration.rules.max_contacts:
             _evict_bindings(update, registration)
@@ -89,35 +99,39 @@ def _apply_contact(
     uri = validate_contact(contact)
     seconds = registration.requested_expires(contact)
     binding = _find_binding(update.bindings, contact, uri, registration)
-    if binding is not None and seconds == 0 and _has_moved(binding, uri, registration):
+    if (
+        binding is not None
+        and seconds == 0
+        and _is_removal_of_old_contact(binding, uri, registration)
+    ):
         return
     if (
         binding is not None
         and not update.is_binding_updated(binding)
         and _is_retransmission(binding, contact, seconds, registration)
     ):
-        update.retransmitted += 1
+        update.retransmitted_count += 1
         return
     if seconds == 0:
         # Removing a contact that is not bound succeeds.
         if binding is not None:
             _remove_binding(update, binding)
         elif registration.rules.replicated:
-            update.unknown_removals.append(_identity_binding(contact))
+            update.removals_of_unknown_contacts.append(_binding_with_key_fields(contact))
         return
     if binding is None:
         binding = Binding(contact.uri)
-        binding.extensions[REGISTERED_SINCE] = b"%d" % registration.now
+        binding.extensions[REGISTERED_SINCE_FIELD] = b"%d" % registration.now
         update.bindings.append(binding)
-        update.added += 1
+        update.added_count += 1
     elif binding.received != registration.received or binding.contact != contact.uri:
-        update.moved += 1
+        update.moved_count += 1
     if not update.is_binding_updated(binding):
-        update.changed.append(binding)
+        update.changed_bindings.append(binding)
     _update_binding(binding, contact, registration)
 
 
-def _identity_binding(contact: ContactValue) -> Binding:
+def _binding_with_key_fields(contact: ContactValue) -> Binding:
     """Return a binding that has only a contact's URI, instance and reg-id, to record its
     removal.
     """
@@ -129,11 +143,11 @@ def _identity_binding(contact: ContactValue) -> Binding:
 
 def _remove_binding(update: BindingUpdate, binding: Binding) -> None:
     update.bindings = [other for other in update.bindings if other is not binding]
-    update.changed = [other for other in update.changed if other is not binding]
-    update.removed += 1
+    update.changed_bindings = [other for other in update.changed_bindings if other is not binding]
+    update.removed_count += 1
 
 
-def _has_moved(binding: Binding, uri: Uri, registration: Registration) -> bool:
+def _is_removal_of_old_contact(binding: Binding, uri: Uri, registration: Registration) -> bool:
     """Return True if a REGISTER removes an outdated Contact of an outbound flow that has a new one.
 
     The binding must then be kept. A phone whose address changes binds the new contact and removes
@@ -161,7 +175,7 @@ def _remove_old_addresses(update: BindingUpdate, registration: Registration) -> 
 
     Bindings with a reg-id are flows, which may coexist and are matched separately.
     """
-    for new in list(update.changed):
+    for new in list(update.changed_bindings):
         if not new.instance or new.reg_id:
             continue
         for old in list(update.bindings):
@@ -178,7 +192,7 @@ def _remove_old_addresses(update: BindingUpdate, registration: Registration) -> 
 
 
 def _is_retransmission(
-    binding: Binding, contact: ContactValue, seconds: int, registration: Registration
+    binding: Binding, contact: ContactValue, requested_expires: int, registration: Registration
 ) -> bool:
     """Return True if a REGISTER is a retransmission of the one that last updated `binding`.
 
@@ -188,7 +202,7 @@ def _is_retransmission(
         return False
     if (
         registration.cseq < binding.cseq
-        or seconds == 0
+        or requested_expires == 0
         or binding.contact != contact.uri
         or registration.now - binding.modified > registration.rules.cseq_delay
     ):
@@ -228,9 +242,9 @@ def _find_binding(
     return None
 
 
-def _is_same_contact_uri(stored: bytes, uri: Uri) -> bool:
+def _is_same_contact_uri(stored_uri: bytes, uri: Uri) -> bool:
     try:
-        return uri_equal(parse_uri(stored), uri)
+        return uri_equal(parse_uri(stored_uri), uri)
     except BadMessage:
         return False  # added manually, without validation
 
@@ -254,10 +268,10 @@ def _update_binding(binding: Binding, contact: ContactValue, registration: Regis
     binding.is_unresponsive = False
     binding.tag = rules.tag
     if hosts := registration.source_hosts_to_store(contact):
-        binding.extensions[REGISTERED_FROM] = hosts
+        binding.extensions[REGISTERED_FROM_FIELD] = hosts
     else:
-        binding.extensions.pop(REGISTERED_FROM, None)
-    if registration.push_tokens or PUSH_TOKEN in binding.extensions:
+        binding.extensions.pop(REGISTERED_FROM_FIELD, None)
+    if registration.push_tokens or PUSH_TOKEN_FIELD in binding.extensions:
         set_push_token(binding, registration.push_tokens.get(contact.uri, b""))
     if registration.received:
         binding.flags |= BEHIND_NAT

@@ -5,16 +5,16 @@ from proxy.sip.uri cimport Uri, aor_key, canonical_ipv6, legacy_aor_key
 
 @cython.final
 cdef class Domains:
-    cdef readonly list configured_domains, hosts, fallback_domains
+    cdef readonly list configured_domains, machine_host_names, fallback_domains
     cdef readonly dict domain_by_host
     cdef readonly frozenset wildcard_domains, served
     cdef readonly bytes default_domain
     cdef readonly bint has_separate_users
-    cdef readonly object rows
+    cdef readonly object domain_table_rows
 
     cpdef bint is_local_host(self, bytes host) except *
     cpdef bytes local_domain_for_host(self, bytes host)
-    cdef bytes _resolve_variant(self, bytes host)
+    cdef bytes _find_domain_for_variant(self, bytes host)
     cpdef bint _is_local_subdomain(self, bytes host) except *
     cpdef bytes aor_key_for_uri(self, Uri uri)
     cpdef list fallback_aors(self, Uri uri)

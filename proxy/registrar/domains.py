@@ -18,33 +18,33 @@ class Domains:
 
     `load_rows` loads the rows of the `domain` table at runtime. `configured_domains` may include
     our IP addresses. If `has_separate_users` is set, alice in one domain and alice in another are
-    different users. `hosts` are names of this machine, treated like its addresses.
+    different users. `machine_host_names` are names of this machine, treated like its addresses.
     """
 
     def __init__(
         self,
         configured_domains: Iterable[bytes],
         has_separate_users: bool = True,
-        hosts: Iterable[bytes] = (),
+        machine_host_names: Iterable[bytes] = (),
     ) -> None:
         self.configured_domains = [normalize_domain(domain) for domain in configured_domains]
-        self.hosts: list[bytes] = []
+        self.machine_host_names: list[bytes] = []
         self.default_domain = next(
             (name for name in self.configured_domains if not is_ip_address(name)), b""
         )
         self.has_separate_users = has_separate_users
-        self.rows: Sequence[Sequence[bytes | None]] = ()
-        self.add_hosts(hosts)
+        self.domain_table_rows: Sequence[Sequence[bytes | None]] = ()
+        self.add_hosts(machine_host_names)
 
     def add_hosts(self, hosts: Iterable[bytes]) -> None:
         """Add host names of this machine."""
-        known = (*self.configured_domains, *self.hosts)
-        self.hosts += [host for host in dict.fromkeys(hosts) if host not in known]
-        self.load_rows(self.rows)
+        known = (*self.configured_domains, *self.machine_host_names)
+        self.machine_host_names += [host for host in dict.fromkeys(hosts) if host not in known]
+        self.load_rows(self.domain_table_rows)
 
     def load_rows(self, rows: Sequence[Sequence[bytes | None]]) -> None:
         """Replace the database domains with rows of (domain, attrs, accept_subdomain)."""
-        self.rows = rows
+        self.domain_table_rows = rows
         parents = set()
         listed = []
         for row in rows:
@@ -55,7 +55,7 @@ class Domains:
                     parents.add(name)
         self.wildcard_domains = frozenset(parents)  # domains whose subdomains are local too
         homes = dict.fromkeys(
-            self.hosts, self.default_domain or b"".join(self.configured_domains[:1])
+            self.machine_host_names, self.default_domain or b"".join(self.configured_domains[:1])
         )
         for name in (*self.configured_domains, *listed):
             homes[name] = (
@@ -77,9 +77,9 @@ class Domains:
     def local_domain_for_host(self, host: bytes) -> bytes | None:
         """Return the local domain that a URI's host maps to, or None if the host is not local."""
         home = self.domain_by_host.get(host)
-        return self._resolve_variant(host) if home is None else home
+        return self._find_domain_for_variant(host) if home is None else home
 
-    def _resolve_variant(self, host: bytes) -> bytes | None:
+    def _find_domain_for_variant(self, host: bytes) -> bytes | None:
         """Return the local domain for a subdomain or a non-canonical spelling, or None."""
         if b":" in host:
             return self.domain_by_host.get(canonical_ipv6(host))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from proxy.errors import CorruptRecord, LockTimeout
 from proxy.registrar.binding import Binding, decode
 from proxy.registrar.commit import commit_bindings
-from proxy.registrar.layout import PUSH_TOKEN, REMOVED
+from proxy.registrar.layout import PUSH_TOKEN_FIELD, TOMBSTONE_FLAG
 from proxy.registrar.push import set_push_token
 from proxy.registrar.rules import RegistrarRules
 from proxy.registrar.tombstones import (
@@ -77,7 +77,10 @@ class LocationEditor:
             version = self._next_version(stored, now_ms)
             found = False
             for binding in stored:
-                if _matches_contact(binding, contact, received) and not binding.flags & REMOVED:
+                if (
+                    _matches_contact(binding, contact, received)
+                    and not binding.flags & TOMBSTONE_FLAG
+                ):
                     binding.is_unresponsive, binding.version, found = unresponsive, version, True
             if not found:
                 return False
@@ -90,7 +93,7 @@ class LocationEditor:
         latest = now_ms // 1_000 + self.rules.max_expires
         for _ in range(MAX_COMMIT_ATTEMPTS):
             stored, commit_stamp = self._read_bindings(aor)
-            bindings = [item for item in stored if item.extensions.get(PUSH_TOKEN) == token]
+            bindings = [item for item in stored if item.extensions.get(PUSH_TOKEN_FIELD) == token]
             version = self._next_version(stored, now_ms)
             for item in bindings:
                 set_push_token(item, b"")
@@ -103,7 +106,7 @@ class LocationEditor:
         """Remove all bindings of an AoR; return False if it has none on this node."""
         for _ in range(MAX_COMMIT_ATTEMPTS):
             stored, commit_stamp = self._read_bindings(aor)
-            bindings = [binding for binding in stored if not binding.flags & REMOVED]
+            bindings = [binding for binding in stored if not binding.flags & TOMBSTONE_FLAG]
             if commit_stamp == 0 or (stored and not bindings):
                 return False
             version = self._next_version(stored, now_ms)
@@ -112,23 +115,23 @@ class LocationEditor:
         raise LockTimeout(f"the record of {aor!r} is changing too fast to be removed")
 
     def trim_after_merge(
-        self, aor: bytes, limit: int, sources: tuple[bytes, bytes], now_ms: int
+        self, aor: bytes, max_bindings: int, merged_records: tuple[bytes, bytes], now_ms: int
     ) -> int:
-        """Remove an AoR's bindings in excess of `limit` after a replication merge; return the
-        count.
+        """Remove an AoR's bindings in excess of `max_bindings` after a replication merge; return
+        the count.
 
-        `sources` are the records that were merged. If one of them already had more bindings, as
-        `ul_add` and an edge proxy allow, that number is the limit. Permanent and recently
+        `merged_records` are the records that were merged. If one of them already had more bindings,
+        as `ul_add` and an edge proxy allow, that number is the limit. Permanent and recently
         registered bindings are kept. Every node ranks the bindings alike, so all nodes remove the
         same ones.
         """
         now = now_ms // 1_000
-        for source in sources:
-            limit = max(limit, sum(item.is_live(now) for item in decode(source)))
+        for source in merged_records:
+            max_bindings = max(max_bindings, sum(item.is_live(now) for item in decode(source)))
         for _ in range(MAX_COMMIT_ATTEMPTS):
             stored, commit_stamp = self._read_bindings(aor)
             live = [binding for binding in stored if binding.is_live(now)]
-            bindings = sorted(live, key=_retention_rank, reverse=True)[limit:]
+            bindings = sorted(live, key=_retention_rank, reverse=True)[max_bindings:]
             remaining = [binding for binding in live if binding not in bindings]
             if not bindings or self._commit(
                 aor, commit_stamp, stored, remaining, bindings, self._next_version(stored, now_ms)
@@ -151,8 +154,10 @@ class LocationEditor:
         except CorruptRecord:
             return [], commit_stamp  # a corrupt record is overwritten
 
-    def _next_version(self, stored: list[Binding], now_ms: int) -> int:
-        return self.clock.next_version(now_ms, max([old.version for old in stored], default=0))
+    def _next_version(self, stored_bindings: list[Binding], now_ms: int) -> int:
+        return self.clock.next_version(
+            now_ms, max([old.version for old in stored_bindings], default=0)
+        )
 
     def _commit(
         self,

@@ -6,14 +6,14 @@ from typing import NamedTuple
 
 from proxy.registrar.binding import LocationErrorCounts
 from proxy.registrar.commit import commit_location_record
-from proxy.registrar.layout import LAST_VERSION
+from proxy.registrar.layout import MAX_VERSION
 from proxy.registrar.record import binding_count, location_gauge_weight
 from proxy.registrar.replica import BindingsCodec
-from proxy.shm.layout import TOMBSTONE_UNITS
+from proxy.shm.layout import TOMBSTONE_GAUGE_VALUE
 from proxy.shm.table import SharedHashTable
 
 MAX_COMMIT_ATTEMPTS = 8  # a record that changes this often is being refreshed, not expiring
-CODEC = BindingsCodec()
+BINDINGS_CODEC = BindingsCodec()
 
 
 class BindingExpiryCutoffs(NamedTuple):
@@ -35,7 +35,7 @@ class BindingExpiryCutoffs(NamedTuple):
 
 def standalone_expiry_cutoffs(node: int, now: int) -> BindingExpiryCutoffs:
     """Return the times at which bindings expire on a server that is not part of a cluster."""
-    return BindingExpiryCutoffs(node, now, 0, LAST_VERSION)
+    return BindingExpiryCutoffs(node, now, 0, MAX_VERSION)
 
 
 def expire_bindings(
@@ -51,18 +51,18 @@ def expire_bindings(
             return 0
         if binding_count(payload) < 0:
             if error_counts is not None:
-                error_counts.corrupt += 1
+                error_counts.corrupt_records += 1
             # Delete a corrupt record, which would otherwise stay due forever.
             if table.commit(key, commit_stamp, None, 0, 0):
                 return 0
             continue
-        remaining = CODEC.remove_expired_parts(payload, *cutoffs)
+        remaining = BINDINGS_CODEC.remove_expired_parts(payload, *cutoffs)
         if remaining is payload:
             return 0
         if commit_location_record(table, key, commit_stamp, remaining):
             return _count_bindings(payload) - _count_bindings(remaining)
         if error_counts is not None:
-            error_counts.conflicts += 1
+            error_counts.commit_conflicts += 1
     return 0
 
 
@@ -70,5 +70,5 @@ def _count_bindings(record: bytes | None) -> int:
     return (
         0
         if record is None
-        else location_gauge_weight(record, binding_count(record)) % TOMBSTONE_UNITS
+        else location_gauge_weight(record, binding_count(record)) % TOMBSTONE_GAUGE_VALUE
     )

@@ -42,9 +42,9 @@ cdef int AT_REG_ID = layout.REG_ID_OFFSET
 cdef int AT_STRINGS = layout.STRINGS_START_OFFSET
 cdef int AT_FLAGS = layout.FLAGS_OFFSET
 cdef int AT_LENGTHS = layout.STRING_LENGTHS_OFFSET
-cdef int CALL_ID = layout.CALL_ID
-cdef int FORMAT = layout.FORMAT
-cdef int REMOVED = layout.REMOVED
+cdef int CALL_ID = layout.CALL_ID_INDEX
+cdef int FORMAT = layout.FORMAT_VERSION
+cdef int REMOVED = layout.TOMBSTONE_FLAG
 cdef int STRING_COUNT = layout.STRING_COUNT
 cdef int AGENT_BYTES = bounds.USER_AGENT_BYTES
 cdef unsigned int ALL_METHODS = 0xFFFFFFFF
@@ -296,7 +296,8 @@ cdef class FastRefresh:
         cdef int instance_size = 0
         cdef long long reg_id = 0
         cdef int field
-        if message._first_line_by_id[ALLOW] and message._next_line_by_line[message._first_line_by_id[ALLOW] - 1]:
+        cdef int allow_line = message._first_line_by_id[ALLOW]
+        if allow_line and message._next_line_by_line[allow_line - 1]:
             return False
         if index >= 0:
             agent = message.value_start[index]

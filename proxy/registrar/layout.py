@@ -17,7 +17,7 @@ All integers are little-endian.
 
 from typing import Final
 
-FORMAT: Final = 1
+FORMAT_VERSION: Final = 1
 DELTA_FORMAT: Final = 2  # format of a delta record between nodes, without strings (replica.py)
 HEADER_BYTES: Final = 8
 BINDING_BYTES: Final = 56
@@ -35,32 +35,33 @@ ORIGIN_NODE_OFFSET: Final = 36
 STRING_LENGTHS_OFFSET: Final = 38
 UNRESPONSIVE_OFFSET: Final = 54
 
-CONTACT: Final = 0
-RECEIVED: Final = 1
-PATH: Final = 2
-SOCKET: Final = 3
-CALL_ID: Final = 4
-INSTANCE: Final = 5
-USER_AGENT: Final = 6
-TAG: Final = 7
+CONTACT_INDEX: Final = 0
+RECEIVED_INDEX: Final = 1
+PATH_INDEX: Final = 2
+SOCKET_INDEX: Final = 3
+CALL_ID_INDEX: Final = 4
+INSTANCE_INDEX: Final = 5
+USER_AGENT_INDEX: Final = 6
+SHARING_TAG_INDEX: Final = 7
 STRING_COUNT: Final = 8
 
-NO_Q: Final = 0xFFFF
-NEVER: Final = 0xFFFF_FFFF  # due time of a record that never expires
-LAST_VERSION: Final = 0xFFFF_FFFF_FFFF_FFFF
+NO_Q_VALUE: Final = 0xFFFF
+NEVER_EXPIRES: Final = 0xFFFF_FFFF  # due time of a record that never expires
+MAX_VERSION: Final = 0xFFFF_FFFF_FFFF_FFFF
 
 BEHIND_NAT = 1  # flag: send requests to the source address of the REGISTER
-OPERATOR_FLAG_SHIFT: Final = 1  # the bits from here up to `REMOVED` are for the operator's flags
-REMOVED: Final = 0x8000  # flag: the binding is a tombstone (replica.py)
-ALL_CONTACTS: Final = b"*"  # contact of a tombstone for all older bindings (`Contact: *`)
+# the bits from here up to `TOMBSTONE_FLAG` are for the operator's flags
+OPERATOR_FLAG_SHIFT: Final = 1
+TOMBSTONE_FLAG: Final = 0x8000  # flag: the binding is a tombstone (replica.py)
+WILDCARD_CONTACT: Final = b"*"  # contact of a tombstone for all older bindings (`Contact: *`)
 TOMBSTONE_EXPIRES: Final = 1  # expiry time of a tombstone, so that it never looks live
 MIN_TOMBSTONE_AGE_S: Final = 600  # minimum age of a tombstone before it is considered for removal
 
 # Extension fields. A new one needs only a name here and code that sets it.
 # Unix time since which the contact has been continuously registered
-REGISTERED_SINCE: Final = b"since"
-PUSH_TOKEN: Final = b"push"  # push token: provider, param and prid (push.py)
-REGISTERED_FROM: Final = b"registered_from"  # hosts that the REGISTER passed (provenance.py)
+REGISTERED_SINCE_FIELD: Final = b"since"
+PUSH_TOKEN_FIELD: Final = b"push"  # push token: provider, param and prid (push.py)
+REGISTERED_FROM_FIELD: Final = b"registered_from"  # hosts that the REGISTER passed (provenance.py)
 
 # Values of `Target.provenance`: who supplied a target's URI. 0: the policy or the operator, or it
 # leads to where the user agent was seen. All others are checked by proxy/features/toll_fraud.

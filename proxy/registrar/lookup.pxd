@@ -12,15 +12,17 @@ from proxy.registrar.record cimport (
     binding_string_offset,
 )
 
-cdef int FLAGS_OFFSET, METHODS_OFFSET, ORIGIN_NODE_OFFSET, Q_VALUE_OFFSET, REG_ID_OFFSET, UNRESPONSIVE_OFFSET, VERSION_OFFSET
-cdef int BINDING_BYTES, CONTACT, HEADER_BYTES, INSTANCE, PATH, RECEIVED, SOCKET, STRING_COUNT
+cdef int FLAGS_OFFSET, METHODS_OFFSET, ORIGIN_NODE_OFFSET, Q_VALUE_OFFSET, REG_ID_OFFSET
+cdef int UNRESPONSIVE_OFFSET, VERSION_OFFSET
+cdef int BINDING_BYTES, CONTACT_INDEX, HEADER_BYTES, INSTANCE_INDEX, PATH_INDEX, RECEIVED_INDEX
+cdef int SOCKET_INDEX, STRING_COUNT
 cdef int PROVENANCE_BINDING, MIN_REGISTERED_FROM_BYTES
-cdef unsigned int NO_Q
+cdef unsigned int NO_Q_VALUE
 
-cdef bytes PUSH_MARKER
+cdef bytes PUSH_URI_MARKER
 cdef int DEFAULT_Q, UNRESPONSIVE_Q
 cdef dict METHOD_BITS
-cdef unsigned int OTHER_METHOD
+cdef unsigned int OTHER_METHOD_BIT
 
 
 @cython.final
@@ -45,14 +47,15 @@ cdef class Target:
                flows=int, method_bit="unsigned int", methods="unsigned int", target=Target,
                q="unsigned int")
 cpdef list lookup(
-    SharedHashTable table, bytes aor_key, str method, unsigned int now, LocationErrorCounts error_counts=*
+    SharedHashTable table, bytes aor_key, str method, unsigned int now,
+    LocationErrorCounts error_counts=*,
 )
 @cython.locals(last=dict, others=list, target=Target, newer=Target)
 cdef list _one_flow_per_phone(list targets)
 @cython.locals(target=Target, q="unsigned int")
-cdef Target _target_at(bytes payload, Py_ssize_t offset, unsigned int methods)
+cdef Target _target_from_binding(bytes payload, Py_ssize_t offset, unsigned int methods)
 @cython.locals(start=Py_ssize_t, end=Py_ssize_t)
-cpdef bytes registered_from(bytes payload, Py_ssize_t offset)
+cpdef bytes read_register_source_hosts(bytes payload, Py_ssize_t offset)
 @cython.locals(p="const unsigned char *")
 cpdef bint is_sips(bytes uri) except -1
 cpdef bint has_tls_transport(bytes address) except -1

@@ -7,26 +7,26 @@ import cython
 from proxy.registrar.binding import LocationErrorCounts
 from proxy.registrar.layout import (
     BINDING_BYTES,
-    CONTACT,
+    CONTACT_INDEX,
     FLAGS_OFFSET,
     HEADER_BYTES,
-    INSTANCE,
+    INSTANCE_INDEX,
     METHODS_OFFSET,
-    NO_Q,
+    NO_Q_VALUE,
     ORIGIN_NODE_OFFSET,
-    PATH,
+    PATH_INDEX,
     PROVENANCE_BINDING,
     Q_VALUE_OFFSET,
-    RECEIVED,
+    RECEIVED_INDEX,
     REG_ID_OFFSET,
-    REGISTERED_FROM,
-    SOCKET,
+    REGISTERED_FROM_FIELD,
+    SOCKET_INDEX,
     STRING_COUNT,
     UNRESPONSIVE_OFFSET,
     VERSION_OFFSET,
 )
-from proxy.registrar.methods import METHOD_BITS, OTHER_METHOD
-from proxy.registrar.push import PUSH_MARKER, PushClient, read_push_client
+from proxy.registrar.methods import METHOD_BITS, OTHER_METHOD_BIT
+from proxy.registrar.push import PUSH_URI_MARKER, PushClient, read_push_client
 from proxy.registrar.record import (
     binding_count,
     binding_string_offset,
@@ -42,7 +42,7 @@ if not cython.compiled:
     from proxy.shm.named_values import count_valid_pairs
 
 DEFAULT_Q = 1000  # RFC 3261 §20.10 gives no default, but §16.6 needs an order
-MIN_REGISTERED_FROM_BYTES = len(REGISTERED_FROM) + 4  # as a later field, with its lengths
+MIN_REGISTERED_FROM_BYTES = len(REGISTERED_FROM_FIELD) + 4  # as a later field, with its lengths
 UNRESPONSIVE_Q = -1  # a contact that fails its NAT pings is tried last
 
 
@@ -105,28 +105,30 @@ def lookup(
     count = binding_count(payload)
     if count < 0:
         if error_counts is not None:
-            error_counts.corrupt += 1
+            error_counts.corrupt_records += 1
         return targets
     # Many phones accept an MWI NOTIFY without listing NOTIFY in Allow.
-    method_bit = METHOD_BITS.get(method, OTHER_METHOD) if method and method != "NOTIFY" else 0
+    method_bit = METHOD_BITS.get(method, OTHER_METHOD_BIT) if method and method != "NOTIFY" else 0
     flows = 0
     offset = HEADER_BYTES
     for _ in range(count):
         if is_binding_live(payload, offset, now):
             methods = get_u32(payload, offset + METHODS_OFFSET)
             if method_bit == 0 or methods & method_bit:
-                target = _target_at(payload, offset, methods)
+                target = _target_from_binding(payload, offset, methods)
                 target.aor = aor_key
                 if get_u32(payload, offset + REG_ID_OFFSET):
-                    target.instance_id = read_binding_string(payload, offset, INSTANCE).lower()
+                    target.instance_id = read_binding_string(
+                        payload, offset, INSTANCE_INDEX
+                    ).lower()
                     target.version = get_u64(payload, offset + VERSION_OFFSET)
                     flows += 1
-                if target.uri.endswith(PUSH_MARKER):
+                if target.uri.endswith(PUSH_URI_MARKER):
                     target.push_client = read_push_client(payload, offset, aor_key)
                     # a push client may ignore pings, so it keeps its q
                     if target.q == UNRESPONSIVE_Q:
                         q = get_u16(payload, offset + Q_VALUE_OFFSET)
-                        target.q = DEFAULT_Q if q == NO_Q else q
+                        target.q = DEFAULT_Q if q == NO_Q_VALUE else q
                 targets.append(target)
         offset += BINDING_BYTES
     if flows > 1:
@@ -153,17 +155,17 @@ def _one_flow_per_phone(targets: list[Target]) -> list[Target]:
     return [target for target in targets if target not in others]
 
 
-def _target_at(payload: bytes, offset: int, methods: int) -> Target:
+def _target_from_binding(payload: bytes, offset: int, methods: int) -> Target:
     """Return the target for the binding at `offset` of a valid location record."""
     target = Target.__new__(Target)
-    target.uri = read_binding_string(payload, offset, CONTACT)
-    target.received = read_binding_string(payload, offset, RECEIVED)
+    target.uri = read_binding_string(payload, offset, CONTACT_INDEX)
+    target.received = read_binding_string(payload, offset, RECEIVED_INDEX)
     if is_sips(target.uri) and b";flow=" not in target.received:
         target.received = b""  # use TLS to the contact, unless the phone has opened a connection
-    target.path = read_binding_string(payload, offset, PATH)
-    target.socket = read_binding_string(payload, offset, SOCKET)
+    target.path = read_binding_string(payload, offset, PATH_INDEX)
+    target.socket = read_binding_string(payload, offset, SOCKET_INDEX)
     q = get_u16(payload, offset + Q_VALUE_OFFSET)
-    target.q = DEFAULT_Q if q == NO_Q else q
+    target.q = DEFAULT_Q if q == NO_Q_VALUE else q
     if get_u16(payload, offset + UNRESPONSIVE_OFFSET):
         target.q = UNRESPONSIVE_Q
     target.methods = methods
@@ -175,12 +177,12 @@ def _target_at(payload: bytes, offset: int, methods: int) -> Target:
     target.other_flow = None
     target.push_client = target.removed_headers = None
     target.headers = target.next_hop = target.our_name = target.aor = b""
-    target.registered_from = registered_from(payload, offset)
+    target.registered_from = read_register_source_hosts(payload, offset)
     target.provenance = PROVENANCE_BINDING if target.registered_from else 0
     return target
 
 
-def registered_from(payload: bytes, offset: int) -> bytes:
+def read_register_source_hosts(payload: bytes, offset: int) -> bytes:
     """Return the source and Via hosts of the REGISTER that created a stored binding.
 
     `offset` is the binding's offset in the location record. The hosts are not stored, and the
@@ -195,7 +197,7 @@ def registered_from(payload: bytes, offset: int) -> bytes:
         or count_valid_pairs(payload, start, end, 0xFF, 0xFFFF) < 0
     ):
         return b""
-    return dict(decode_pairs(payload[start:end])).get(REGISTERED_FROM, b"")
+    return dict(decode_pairs(payload[start:end])).get(REGISTERED_FROM_FIELD, b"")
 
 
 def is_sips(uri: bytes) -> bool:

@@ -18,7 +18,7 @@ METHOD_BITS: Final = {
     "REFER": 4096,
     "PUBLISH": 8192,
 }
-OTHER_METHOD: Final = 16384  # any method not in the table
+OTHER_METHOD_BIT: Final = 16384  # any method not in the table
 ALL_METHODS: Final = 0xFFFF_FFFF  # no Allow header: all methods are allowed
 
 _BIT_BY_METHOD_NAME: Final = {name.encode(): bit for name, bit in METHOD_BITS.items()}
@@ -33,5 +33,5 @@ def methods_mask(allow: bytes) -> int:
     for name in allow.split(b","):
         method = name.strip()
         if method:
-            mask |= _BIT_BY_METHOD_NAME.get(method, OTHER_METHOD)
+            mask |= _BIT_BY_METHOD_NAME.get(method, OTHER_METHOD_BIT)
     return mask or ALL_METHODS

@@ -9,11 +9,12 @@ from proxy.sip.bytes_builder cimport BytesBuilder
 from proxy.sip.grammar cimport find_byte, slice_equals
 from proxy.sip.scanner cimport hash_call_id
 
-cdef int EXPIRES_OFFSET, FLAGS_OFFSET, MODIFIED_OFFSET, ORIGIN_NODE_OFFSET, UNRESPONSIVE_OFFSET, BEHIND_NAT, BINDING_BYTES
-cdef int CONTACT
-cdef int HEADER_BYTES, RECEIVED, SOCKET, TAG
+cdef int EXPIRES_OFFSET, FLAGS_OFFSET, MODIFIED_OFFSET, ORIGIN_NODE_OFFSET, UNRESPONSIVE_OFFSET
+cdef int BEHIND_NAT, BINDING_BYTES
+cdef int CONTACT_INDEX
+cdef int HEADER_BYTES, RECEIVED_INDEX, SOCKET_INDEX, SHARING_TAG_INDEX
 cdef int BRANCH_BYTES, MIN_RESPONSE_BYTES, MAX_MISSED_PINGS, MAX_CATCH_UP_MS
-cdef double OVERDUE_FRACTION
+cdef double REFRESH_OVERDUE_FRACTION
 cdef BytesBuilder _ping_buffer
 cdef bytes BRANCH_PARAMETER
 
@@ -24,31 +25,34 @@ cpdef long long parse_ping_response(bytes data) except -2
 @cython.final
 cdef class NatPingScheduler:
     cdef readonly SharedHashTable table
-    cdef readonly object editor
+    cdef readonly object location_editor
     cdef public dict listeners
-    cdef public bytes node_parameter
+    cdef public bytes via_node_parameter
     cdef readonly SharedClusterState cluster
-    cdef readonly long long bucket, last_run_ms, round
-    cdef readonly dict unanswered, previous_unanswered, unresponsive, previous_unresponsive
+    cdef readonly long long next_bucket, last_run_ms, ping_cycle
+    cdef readonly dict missed_ping_counts, previous_missed_ping_counts, unresponsive_contacts
+    cdef readonly dict previous_unresponsive_contacts
 
     @cython.locals(buckets="long long", first="long long", last="long long", round_ms="long long",
                    now_at="long long", pings=list)
     cpdef list due_pings(self, long long wall_ms, long long interval, int worker_index,
         int worker_count,
                    bytes call_id)
-    cdef int _begin_round(self, long long round_number) except -1
+    cdef int _begin_ping_cycle(self, long long cycle_number) except -1
     @cython.locals(aor=bytes, payload=bytes, offset=Py_ssize_t, _=Py_ssize_t)
-    cdef int _ping_until(self, long long end, long long now, long long interval, bytes call_id,
-                         list pings) except -1
+    cdef int _queue_pings_up_to_bucket(
+        self, long long end_bucket, long long now, long long interval, bytes call_id, list pings
+    ) except -1
     cdef bint _needs_ping(self, bytes payload, Py_ssize_t offset, long long now,
                           long long interval) except *
     @cython.locals(socket=bytes, contact=bytes, received=bytes, host=bytes, port=bytes,
                    address=Address, number="unsigned int", missed=int, listener=int)
-    cdef _ping(self, bytes aor, bytes payload, Py_ssize_t offset, long long now, bytes call_id,
-                   list pings)
+    cdef _queue_ping(
+        self, bytes aor, bytes payload, Py_ssize_t offset, long long now, bytes call_id, list pings
+    )
     @cython.locals(modified="long long", expires="long long")
     cdef bint _on_unresponsive(self, bytes aor, bytes contact, bytes payload, Py_ssize_t offset,
-        int missed,
+        int missed_pings,
                           long long now) except *
     @cython.locals(name=bytes, draft=BytesBuilder)
     cdef bytes _build_options(self, bytes contact, bytes socket, unsigned int ping_id,

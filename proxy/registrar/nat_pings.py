@@ -17,18 +17,18 @@ from proxy.registrar.edit import LocationEditor
 from proxy.registrar.layout import (
     BEHIND_NAT,
     BINDING_BYTES,
-    CONTACT,
+    CONTACT_INDEX,
     EXPIRES_OFFSET,
     FLAGS_OFFSET,
     HEADER_BYTES,
     MODIFIED_OFFSET,
     ORIGIN_NODE_OFFSET,
-    RECEIVED,
-    SOCKET,
-    TAG,
+    RECEIVED_INDEX,
+    SHARING_TAG_INDEX,
+    SOCKET_INDEX,
     UNRESPONSIVE_OFFSET,
 )
-from proxy.registrar.push import PUSH_MARKER as WAKES
+from proxy.registrar.push import PUSH_URI_MARKER
 from proxy.registrar.record import binding_count, is_binding_live, read_binding_string
 from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.shm.table import SharedHashTable
@@ -46,7 +46,7 @@ MIN_RESPONSE_BYTES = 80  # minimum response size, and search limit for the statu
 BRANCH_BYTES = len(BRANCH_PREFIX) + 8
 MAX_MISSED_PINGS = 3  # consecutive missed pings after which a contact is tried last
 # fraction of the granted expiry; some phones refresh only 30 s before it ends
-OVERDUE_FRACTION = 0.99
+REFRESH_OVERDUE_FRACTION = 0.99
 MAX_CATCH_UP_MS = 1_000  # after a longer pause, skipped pings wait for the next round
 _ping_buffer = BytesBuilder()
 
@@ -100,24 +100,25 @@ class NatPingScheduler:
     def __init__(
         self,
         table: SharedHashTable,
-        editor: LocationEditor,
+        location_editor: LocationEditor,
         listeners: dict[bytes, int],
         cluster: SharedClusterState | None = None,
     ) -> None:
         self.table = table
-        self.editor = editor
+        self.location_editor = location_editor
         self.listeners = listeners
         self.cluster = cluster
-        self.node_parameter = b""  # `;node=` and this node's ID, if other nodes share our addresses
-        self.bucket = 0  # the next table bucket to ping
+        # `;node=` and this node's ID, if other nodes share our addresses
+        self.via_node_parameter = b""
+        self.next_bucket = 0  # the next table bucket to ping
         self.last_run_ms = 0
-        self.round = 0
+        self.ping_cycle = 0
         # Consecutive unanswered pings by ping ID, for this round and the previous one.
-        self.unanswered: dict[int, int] = {}
-        self.previous_unanswered: dict[int, int] = {}
+        self.missed_ping_counts: dict[int, int] = {}
+        self.previous_missed_ping_counts: dict[int, int] = {}
         # Unresponsive contacts by ping ID, to be restored if a response arrives.
-        self.unresponsive: dict[int, tuple[bytes, bytes, bytes]] = {}
-        self.previous_unresponsive: dict[int, tuple[bytes, bytes, bytes]] = {}
+        self.unresponsive_contacts: dict[int, tuple[bytes, bytes, bytes]] = {}
+        self.previous_unresponsive_contacts: dict[int, tuple[bytes, bytes, bytes]] = {}
 
     def due_pings(
         self, wall_ms: int, interval: int, worker_index: int, worker_count: int, call_id: bytes
@@ -133,34 +134,37 @@ class NatPingScheduler:
         round_ms = interval * 1_000
         now_at = first + (last - first) * (wall_ms % round_ms) // round_ms
         pings: list[NatPing] = []
-        if wall_ms - self.last_run_ms > MAX_CATCH_UP_MS or not first <= self.bucket <= last:
-            self.bucket = now_at
-        elif wall_ms // round_ms != self.round:
-            self._ping_until(last, wall_ms // 1_000, interval, call_id, pings)
-            self.bucket = first
-        if wall_ms // round_ms != self.round:
-            self._begin_round(wall_ms // round_ms)
+        if wall_ms - self.last_run_ms > MAX_CATCH_UP_MS or not first <= self.next_bucket <= last:
+            self.next_bucket = now_at
+        elif wall_ms // round_ms != self.ping_cycle:
+            self._queue_pings_up_to_bucket(last, wall_ms // 1_000, interval, call_id, pings)
+            self.next_bucket = first
+        if wall_ms // round_ms != self.ping_cycle:
+            self._begin_ping_cycle(wall_ms // round_ms)
         self.last_run_ms = wall_ms
-        self._ping_until(now_at, wall_ms // 1_000, interval, call_id, pings)
+        self._queue_pings_up_to_bucket(now_at, wall_ms // 1_000, interval, call_id, pings)
         return pings
 
-    def _begin_round(self, round_number: int) -> None:
-        self.round = round_number
-        self.previous_unanswered, self.unanswered = self.unanswered, {}
-        self.previous_unresponsive, self.unresponsive = self.unresponsive, {}
+    def _begin_ping_cycle(self, cycle_number: int) -> None:
+        self.ping_cycle = cycle_number
+        self.previous_missed_ping_counts, self.missed_ping_counts = self.missed_ping_counts, {}
+        self.previous_unresponsive_contacts, self.unresponsive_contacts = (
+            self.unresponsive_contacts,
+            {},
+        )
 
-    def _ping_until(
-        self, end: int, now: int, interval: int, call_id: bytes, pings: list[NatPing]
+    def _queue_pings_up_to_bucket(
+        self, end_bucket: int, now: int, interval: int, call_id: bytes, pings: list[NatPing]
     ) -> None:
-        self.bucket = self.table.next_used_bucket(self.bucket, end)
-        while self.bucket < end:
-            for aor, payload in self.table.scan_bucket(self.bucket):
+        self.next_bucket = self.table.next_used_bucket(self.next_bucket, end_bucket)
+        while self.next_bucket < end_bucket:
+            for aor, payload in self.table.scan_bucket(self.next_bucket):
                 offset = HEADER_BYTES
                 for _ in range(binding_count(payload)):
                     if self._needs_ping(payload, offset, now, interval):
-                        self._ping(aor, payload, offset, now, call_id, pings)
+                        self._queue_ping(aor, payload, offset, now, call_id, pings)
                     offset += BINDING_BYTES
-            self.bucket = self.table.next_used_bucket(self.bucket + 1, end)
+            self.next_bucket = self.table.next_used_bucket(self.next_bucket + 1, end_bucket)
 
     def _needs_ping(self, payload: bytes, offset: int, now: int, interval: int) -> bool:
         """Return True if this node must send NAT keepalive pings to the binding at `offset`.
@@ -180,13 +184,14 @@ class NatPingScheduler:
                 self.cluster is None
                 or self.cluster.is_responsible_for(
                     # a binding has no tag if it was saved before one was configured
-                    read_binding_string(payload, offset, TAG) or self.editor.rules.tag,
+                    read_binding_string(payload, offset, SHARING_TAG_INDEX)
+                    or self.location_editor.rules.tag,
                     get_u16(payload, offset + ORIGIN_NODE_OFFSET),
                 )
             )
         )
 
-    def _ping(
+    def _queue_ping(
         self,
         aor: bytes,
         payload: bytes,
@@ -198,11 +203,11 @@ class NatPingScheduler:
         """Queue an OPTIONS ping to a contact, from the socket on which it registered. Its NAT would
         drop a ping from any other socket.
         """
-        socket = read_binding_string(payload, offset, SOCKET)
+        socket = read_binding_string(payload, offset, SOCKET_INDEX)
         listener = self.listeners.get(socket, -1)
         contact, received = (
-            read_binding_string(payload, offset, CONTACT),
-            read_binding_string(payload, offset, RECEIVED),
+            read_binding_string(payload, offset, CONTACT_INDEX),
+            read_binding_string(payload, offset, RECEIVED_INDEX),
         )
         host, _, port = received.rpartition(b":")
         if listener < 0 or not port.isdigit():  # connections have their own keepalive
@@ -212,16 +217,16 @@ class NatPingScheduler:
         except (ValueError, OverflowError):  # a database row may hold an invalid address
             return
         number = hash_call_id(aor + received + contact)
-        missed = self.previous_unanswered.pop(number, 0)
-        self.unanswered[number] = missed + 1
+        missed = self.previous_missed_ping_counts.pop(number, 0)
+        self.missed_ping_counts[number] = missed + 1
         if missed >= MAX_MISSED_PINGS or get_u16(payload, offset + UNRESPONSIVE_OFFSET):
-            self.unresponsive[number] = (aor, contact, received)
+            self.unresponsive_contacts[number] = (aor, contact, received)
             if self._on_unresponsive(aor, contact, payload, offset, missed, now):
                 return
         pings.append((self._build_options(contact, socket, number, call_id), address, listener))
 
     def _on_unresponsive(
-        self, aor: bytes, contact: bytes, payload: bytes, offset: int, missed: int, now: int
+        self, aor: bytes, contact: bytes, payload: bytes, offset: int, missed_pings: int, now: int
     ) -> bool:
         """Mark a contact as unresponsive, or remove it if its re-registration is overdue too.
 
@@ -231,15 +236,21 @@ class NatPingScheduler:
             get_u32(payload, offset + MODIFIED_OFFSET),
             get_u32(payload, offset + EXPIRES_OFFSET),
         )
-        received = read_binding_string(payload, offset, RECEIVED)
-        is_overdue = expires != 0 and now > modified + (expires - modified) * OVERDUE_FRACTION
+        received = read_binding_string(payload, offset, RECEIVED_INDEX)
+        is_overdue = (
+            expires != 0 and now > modified + (expires - modified) * REFRESH_OVERDUE_FRACTION
+        )
         with suppress(ShmError):  # the record is locked; the next ping retries
             # a push client may be suspended
-            if missed >= MAX_MISSED_PINGS and is_overdue and not contact.endswith(WAKES):
-                self.editor.remove_contact(aor, contact, now, now * 1_000, received)
+            if (
+                missed_pings >= MAX_MISSED_PINGS
+                and is_overdue
+                and not contact.endswith(PUSH_URI_MARKER)
+            ):
+                self.location_editor.remove_contact(aor, contact, now, now * 1_000, received)
                 return True
             if not get_u16(payload, offset + UNRESPONSIVE_OFFSET):
-                self.editor.set_unresponsive(aor, contact, True, now * 1_000, received)
+                self.location_editor.set_unresponsive(aor, contact, True, now * 1_000, received)
         return False
 
     def _build_options(self, contact: bytes, socket: bytes, ping_id: int, call_id: bytes) -> bytes:
@@ -251,7 +262,7 @@ class NatPingScheduler:
         draft.add(contact)
         draft.add(b" SIP/2.0\r\nVia: SIP/2.0/UDP ")
         draft.add(socket)
-        draft.add(self.node_parameter)
+        draft.add(self.via_node_parameter)
         draft.add(b";branch=z9hG4bKnat")
         draft.add(name)
         draft.add(b";rport\r\nMax-Forwards: 70\r\nFrom: <sip:")
@@ -263,7 +274,7 @@ class NatPingScheduler:
         draft.add(b">\r\nCall-ID: ")
         draft.add(call_id)
         draft.add(b"\r\nCSeq: ")
-        draft.add_number(self.round)
+        draft.add_number(self.ping_cycle)
         draft.add(b" OPTIONS\r\nContent-Length: 0\r\n\r\n")
         return draft.to_bytes()
 
@@ -290,14 +301,18 @@ class NatPingScheduler:
         others: list[int] = []
         for ping_id in ping_ids:
             number = ping_id & 0xFFFFFFFF
-            if self.unanswered.pop(number, 0) + self.previous_unanswered.pop(number, 0) == 0:
+            if (
+                self.missed_ping_counts.pop(number, 0)
+                + self.previous_missed_ping_counts.pop(number, 0)
+                == 0
+            ):
                 others.append(number)
                 continue
-            found = self.unresponsive.pop(number, None) or self.previous_unresponsive.pop(
+            found = self.unresponsive_contacts.pop(
                 number, None
-            )
+            ) or self.previous_unresponsive_contacts.pop(number, None)
             if found is not None:
                 aor, contact, received = found
                 with suppress(ShmError):  # retried on the next response
-                    self.editor.set_unresponsive(aor, contact, False, wall_ms, received)
+                    self.location_editor.set_unresponsive(aor, contact, False, wall_ms, received)
         return others

@@ -11,9 +11,11 @@ import orjson
 Row = dict[str, Any]
 
 NAT_FLAG_NAME: Final = "NAT"
-OWN_FLAGS_KEY: Final = "_fl"
+SIPHERD_FLAGS_KV_KEY: Final = "_fl"
 # The kv_store keys that rows.py writes, apart from those for text too long for its column.
-OWN_KV_KEYS: Final = frozenset({"_v", "_rc", "_q", "_ri", "_on", "_st", "_la", OWN_FLAGS_KEY})
+SIPHERD_KV_STORE_KEYS: Final = frozenset(
+    {"_v", "_rc", "_q", "_ri", "_on", "_st", "_la", SIPHERD_FLAGS_KV_KEY}
+)
 
 
 class OpensipsContactData(NamedTuple):
@@ -34,11 +36,11 @@ def extract_opensips_data(row: Mapping[str, Any]) -> OpensipsContactData:
     keys = {
         name: value
         for name, value in texts.items()
-        if name not in OWN_KV_KEYS and not (name[:1] == "_" and name[1:] in row)
+        if name not in SIPHERD_KV_STORE_KEYS and not (name[:1] == "_" and name[1:] in row)
     }
     names = tuple(name for name in str(row["cflags"] or "").split() if name != NAT_FLAG_NAME)
     flags = row["flags"] if isinstance(row["flags"], int) else 0
-    if "_v" in texts and OWN_FLAGS_KEY not in texts:
+    if "_v" in texts and SIPHERD_FLAGS_KV_KEY not in texts:
         flags = 0  # version 0.1.0 stored its own flags in this column
     return OpensipsContactData(row["attr"] or None, names, flags, keys)
 
@@ -51,8 +53,8 @@ def _restore_opensips_data(row: Row, opensips_data: OpensipsContactData) -> None
     keys = dict(opensips_data.kv_items)
     if opensips_data.flags:
         row["flags"] = opensips_data.flags
-        if f'"{OWN_FLAGS_KEY}"' not in row["kv_store"]:
-            keys[OWN_FLAGS_KEY] = "0"
+        if f'"{SIPHERD_FLAGS_KV_KEY}"' not in row["kv_store"]:
+            keys[SIPHERD_FLAGS_KV_KEY] = "0"
     if keys:
         # escapes non-ASCII characters, which the column may reject
         encoded_keys = json.dumps(keys, separators=(",", ":"))

@@ -20,9 +20,11 @@ def require_outbound_line(request: Message, accepts_path: bool) -> bytes:
     It applies if the phone supports it and registers a flow, and the first hop keeps that flow:
     either this server, or an edge proxy whose Path has the `ob` parameter.
     """
-    if not _lists_outbound(request, SUPPORTED) and not _lists_outbound(request, REQUIRE):
+    if not _has_outbound_option_tag(request, SUPPORTED) and not _has_outbound_option_tag(
+        request, REQUIRE
+    ):
         return b""
-    if request.via_count > 1 and not (accepts_path and _has_outbound_edge(request)):
+    if request.via_count > 1 and not (accepts_path and _has_path_with_ob_param(request)):
         return b""
     for contact in parse_contacts(request.headers(CONTACT)):
         if contact_reg_id(contact):
@@ -30,7 +32,7 @@ def require_outbound_line(request: Message, accepts_path: bool) -> bytes:
     return b""
 
 
-def _lists_outbound(request: Message, header: int) -> bool:
+def _has_outbound_option_tag(request: Message, header: int) -> bool:
     """Return True if a Supported or Require header has the option tag `outbound`."""
     for line in request.headers(header):
         options = line.lower()
@@ -39,7 +41,7 @@ def _lists_outbound(request: Message, header: int) -> bool:
     return False
 
 
-def _has_outbound_edge(request: Message) -> bool:
+def _has_path_with_ob_param(request: Message) -> bool:
     """Return True if an entry of a REGISTER's Path has the `ob` parameter."""
     try:
         hops = [parse_uri(route.uri) for route in parse_routes(request.values(PATH))]

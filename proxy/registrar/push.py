@@ -2,7 +2,7 @@
 
 The token is enough to wake the phone, so it is removed from the widely visible contact URI and
 stored in an extension field of the binding, as provider, param and prid separated by spaces. The
-URI ends in `PUSH_MARKER` instead, which shows a lookup that there is a token.
+URI ends in `PUSH_URI_MARKER` instead, which shows a lookup that there is a token.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from urllib.parse import unquote, unquote_to_bytes
 from proxy.errors import BadMessage, RequestRejected
 from proxy.limits.bounds import PUSH_PARAMS_BYTES
 from proxy.registrar.layout import (
-    CALL_ID,
+    CALL_ID_INDEX,
     CSEQ_OFFSET,
     MODIFIED_OFFSET,
-    PUSH_TOKEN,
-    RECEIVED,
+    PUSH_TOKEN_FIELD,
+    RECEIVED_INDEX,
     STRING_COUNT,
     UNRESPONSIVE_OFFSET,
 )
@@ -34,9 +34,11 @@ if TYPE_CHECKING:
     from proxy.registrar.binding import Binding
     from proxy.sip.headers import ContactValue
 
-PUSH_MARKER: Final = b";wakes"  # phones never send this, so their refreshes bypass the fast path
-REFRESH_LEAD_S: Final = 130  # how long before expiry a phone refreshes; RFC 8599 requires over 120
-MIN_PUSH_EXPIRES_S: Final = 2 * REFRESH_LEAD_S  # minimum registration expiry (§5.6.1)
+# phones never send this, so their refreshes bypass the fast path
+PUSH_URI_MARKER: Final = b";wakes"
+# how long before expiry a phone refreshes; RFC 8599 requires over 120
+REFRESH_BEFORE_EXPIRY_S: Final = 130
+MIN_PUSH_EXPIRES_S: Final = 2 * REFRESH_BEFORE_EXPIRY_S  # minimum registration expiry (§5.6.1)
 
 # Parameter names from RFC 8599, and the parameter and service names that Linphone used before it.
 TOKEN_PARAMETERS: Final = {
@@ -57,8 +59,9 @@ LEGACY_PROVIDERS: Final = {
 
 # Characters allowed in provider, param and prid after unescaping, because they go into URLs and
 # headers.
-_TOKEN_CHARACTERS: Final = re.compile(rb"[A-Za-z0-9._~:/?&=+,;@!$*-]*")
-_APPLE_TEAM_ID: Final = re.compile(r"[A-Z0-9]{10}\.")  # Apple team ID, which precedes the bundle ID
+_TOKEN_CHARACTERS_PATTERN: Final = re.compile(rb"[A-Za-z0-9._~:/?&=+,;@!$*-]*")
+# Apple team ID, which precedes the bundle ID
+_APPLE_TEAM_ID_PATTERN: Final = re.compile(r"[A-Z0-9]{10}\.")
 _APPLE_TOKEN_TYPES: Final = frozenset({"remote", "voip"})  # types of Apple push tokens
 
 
@@ -102,11 +105,13 @@ class PushClient(NamedTuple):
         parts = (unquote(part.decode("utf-8", "replace")) for part in self.token.split(b" "))
         provider, param, prid = parts
         if provider.startswith("apns"):
-            provider, param, prid = _apple_destination(provider, param, prid, event)
+            provider, param, prid = _select_apns_destination(provider, param, prid, event)
         return {"provider": provider, "param": param, "prid": prid}
 
 
-def _apple_destination(provider: str, param: str, prid: str, event: str) -> tuple[str, str, str]:
+def _select_apns_destination(
+    provider: str, param: str, prid: str, event: str
+) -> tuple[str, str, str]:
     """Return the provider, topic and device token for an Apple push notification about `event`. If
     the phone has no token of the right type, another of its tokens is used.
 
@@ -116,7 +121,7 @@ def _apple_destination(provider: str, param: str, prid: str, event: str) -> tupl
     environment last: `org.example.voip.dev`.
     """
     app, _, last = param.rpartition(".")
-    if last in ("prod", "dev") and not _APPLE_TEAM_ID.match(param):
+    if last in ("prod", "dev") and not _APPLE_TEAM_ID_PATTERN.match(param):
         provider = "apns.dev" if last == "dev" else "apns"
         param = app
         app, _, last = param.rpartition(".")
@@ -136,9 +141,9 @@ def _apple_destination(provider: str, param: str, prid: str, event: str) -> tupl
 
 
 def parse_push_contact(
-    contact: ContactValue, seconds: int, rejects_too_brief: bool, rules: PushRules
+    contact: ContactValue, requested_expires: int, rejects_too_brief: bool, rules: PushRules
 ) -> PushContact:
-    """Extract the push parameters from a contact that requests an expiry of `seconds`.
+    """Extract the push parameters from a contact that requests an expiry of `requested_expires`.
 
     Raise 555 for an unsupported provider and 400 for an invalid token. If `rejects_too_brief` is
     set, raise 423 for an expiry too short for push.
@@ -156,7 +161,7 @@ def parse_push_contact(
     plain = b";".join(uri_parts)
     param_name = found[0].lower()
     param_name = found[0] = LEGACY_PROVIDERS.get(param_name, param_name)
-    if not seconds:
+    if not requested_expires:
         return PushContact(plain, b" ".join(found) if found[2] else b"", b"")
     if param_name and param_name not in rules.providers:
         raise RequestRejected("Push Notification Service Not Supported", 555)
@@ -168,18 +173,18 @@ def parse_push_contact(
     token = b" ".join(found)
     if len(token) > PUSH_PARAMS_BYTES:
         raise BadMessage("Push parameters too long", 400)
-    if not all(_TOKEN_CHARACTERS.fullmatch(unquote_to_bytes(part)) for part in found):
+    if not all(_TOKEN_CHARACTERS_PATTERN.fullmatch(unquote_to_bytes(part)) for part in found):
         raise BadMessage("Invalid characters in push parameters", 400)
-    if rejects_too_brief and seconds < MIN_PUSH_EXPIRES_S:
+    if rejects_too_brief and requested_expires < MIN_PUSH_EXPIRES_S:
         raise RequestRejected(
             "Interval Too Brief", 423, b"Min-Expires: %d\r\n" % MIN_PUSH_EXPIRES_S
         )
-    return PushContact(plain + PUSH_MARKER, token, features)
+    return PushContact(plain + PUSH_URI_MARKER, token, features)
 
 
 def _feature_caps_lines(providers: tuple[bytes, ...], with_pnsreg: bool) -> bytes:
     """Return Feature-Caps lines (RFC 6809) for providers, with `sip.pnsreg` if `with_pnsreg`."""
-    when = b';+sip.pnsreg="%d"' % REFRESH_LEAD_S if with_pnsreg else b""
+    when = b';+sip.pnsreg="%d"' % REFRESH_BEFORE_EXPIRY_S if with_pnsreg else b""
     return b"".join(
         b'Feature-Caps: *;+sip.pns="%b"%b\r\n' % (provider, when) for provider in providers
     )
@@ -194,7 +199,7 @@ def find_push_binding(
     `contact`.
     """
     for binding in bindings:
-        known = binding.extensions.get(PUSH_TOKEN)
+        known = binding.extensions.get(PUSH_TOKEN_FIELD)
         if known and (
             known == token
             or (not token and contact.instance.lower() == binding.instance.lower() != b"")
@@ -214,15 +219,15 @@ def read_push_client(payload: bytes, offset: int, aor: bytes) -> PushClient | No
             ]
         )
     )
-    token = later.get(PUSH_TOKEN)
+    token = later.get(PUSH_TOKEN_FIELD)
     if token is None:
         return None
     cseq, modified = payload[offset + CSEQ_OFFSET :][:4], payload[offset + MODIFIED_OFFSET :][:4]
     last = (
         cseq
         + modified
-        + read_binding_string(payload, offset, RECEIVED)
-        + read_binding_string(payload, offset, CALL_ID)
+        + read_binding_string(payload, offset, RECEIVED_INDEX)
+        + read_binding_string(payload, offset, CALL_ID_INDEX)
     )
     return PushClient(aor, token, last, payload[offset + UNRESPONSIVE_OFFSET] != 0)
 
@@ -230,6 +235,6 @@ def read_push_client(payload: bytes, offset: int, aor: bytes) -> PushClient | No
 def set_push_token(binding: Binding, token: bytes) -> None:
     """Store a push token in a binding, or remove it if `token` is empty."""
     if token:
-        binding.extensions[PUSH_TOKEN] = token
+        binding.extensions[PUSH_TOKEN_FIELD] = token
     else:
-        binding.extensions.pop(PUSH_TOKEN, None)
+        binding.extensions.pop(PUSH_TOKEN_FIELD, None)

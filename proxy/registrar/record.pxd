@@ -4,11 +4,14 @@ from proxy.shm.packed cimport get_u16, get_u32, get_u64, put_u16, put_u32, put_u
 from proxy.sip.bytes_builder cimport BytesBuilder
 from proxy.sip.grammar cimport slice_equals
 
-cdef int CSEQ_OFFSET, EXPIRES_OFFSET, FLAGS_OFFSET, STRING_LENGTHS_OFFSET, METHODS_OFFSET, MODIFIED_OFFSET, ORIGIN_NODE_OFFSET, Q_VALUE_OFFSET
-cdef int REG_ID_OFFSET, UNRESPONSIVE_OFFSET, STRINGS_START_OFFSET, VERSION_OFFSET, BINDING_BYTES, CONTACT, FORMAT
-cdef int HEADER_BYTES, INSTANCE, STRING_COUNT
-cdef unsigned int NEVER, NO_Q, TOMBSTONE_UNITS, REMOVED, MIN_TOMBSTONE_AGE_S
-cdef unsigned long long LAST_VERSION
+cdef int CSEQ_OFFSET, EXPIRES_OFFSET, FLAGS_OFFSET, STRING_LENGTHS_OFFSET, METHODS_OFFSET
+cdef int MODIFIED_OFFSET, ORIGIN_NODE_OFFSET, Q_VALUE_OFFSET
+cdef int REG_ID_OFFSET, UNRESPONSIVE_OFFSET, STRINGS_START_OFFSET, VERSION_OFFSET, BINDING_BYTES
+cdef int CONTACT_INDEX, FORMAT_VERSION
+cdef int HEADER_BYTES, INSTANCE_INDEX, STRING_COUNT
+cdef unsigned int NEVER_EXPIRES, NO_Q_VALUE, TOMBSTONE_GAUGE_VALUE, TOMBSTONE_FLAG
+cdef unsigned int MIN_TOMBSTONE_AGE_S
+cdef unsigned long long MAX_VERSION
 cdef BytesBuilder _record_buffer
 
 @cython.locals(p="const unsigned char *", size=Py_ssize_t, count=Py_ssize_t, strings=Py_ssize_t,
@@ -17,17 +20,23 @@ cpdef Py_ssize_t binding_count(bytes payload) except -2
 @cython.locals(p="const unsigned char *")
 cpdef Py_ssize_t binding_strings_end_offset(bytes payload, Py_ssize_t offset) except -1
 @cython.locals(start=Py_ssize_t, before=int)
-cpdef Py_ssize_t binding_string_offset(const unsigned char *p, Py_ssize_t offset, int field) noexcept
+cpdef Py_ssize_t binding_string_offset(
+    const unsigned char *record, Py_ssize_t offset, int string_index
+) noexcept
 @cython.locals(p="const unsigned char *", start=Py_ssize_t)
 cdef int _append_binding_string(
-    BytesBuilder draft, bytes payload, Py_ssize_t offset, int field
+    BytesBuilder draft, bytes payload, Py_ssize_t offset, int string_index
 ) except -1
 @cython.locals(p="const unsigned char *", start=Py_ssize_t)
-cpdef bytes read_binding_string(bytes payload, Py_ssize_t offset, int field)
+cpdef bytes read_binding_string(bytes payload, Py_ssize_t offset, int string_index)
 @cython.locals(p="const unsigned char *", length=Py_ssize_t, start=Py_ssize_t)
-cpdef bint binding_string_equals(bytes payload, Py_ssize_t offset, int field, bytes value) except -1
+cpdef bint binding_string_equals(
+    bytes payload, Py_ssize_t offset, int string_index, bytes value
+) except -1
 @cython.locals(expires="unsigned int")
-cpdef bint is_binding_live(const unsigned char *payload, Py_ssize_t offset, unsigned int now) noexcept
+cpdef bint is_binding_live(
+    const unsigned char *payload, Py_ssize_t offset, unsigned int now
+) noexcept
 @cython.locals(offset=Py_ssize_t, _=Py_ssize_t)
 cpdef Py_ssize_t find_contact_offset(bytes payload, Py_ssize_t count, bytes contact) except -2
 @cython.locals(p="const unsigned char *", offset=Py_ssize_t, earliest="unsigned int",
@@ -37,10 +46,10 @@ cpdef bint _is_tombstone(const unsigned char *payload, Py_ssize_t offset) noexce
 @cython.locals(p="const unsigned char *", units="unsigned int", offset=Py_ssize_t, _=Py_ssize_t)
 cpdef unsigned int location_gauge_weight(bytes payload, Py_ssize_t count) except? 0
 @cython.locals(p="unsigned char *", draft=BytesBuilder)
-cpdef bytes copy_with_refreshed_binding(bytes payload, Py_ssize_t offset, unsigned long long version,
-    unsigned int expires,
-                    unsigned int cseq, unsigned int modified, unsigned int methods, int q,
-                    unsigned int origin)
+cpdef bytes copy_with_refreshed_binding(
+    bytes payload, Py_ssize_t offset, unsigned long long version, unsigned int expires,
+    unsigned int cseq, unsigned int modified, unsigned int methods, int q, unsigned int origin,
+)
 @cython.locals(p="const unsigned char *", offset=Py_ssize_t, highest="unsigned long long",
                version="unsigned long long", _=Py_ssize_t)
 cpdef unsigned long long highest_version(bytes payload, Py_ssize_t count) except? 0

@@ -9,30 +9,30 @@ import cython
 
 from proxy.registrar.layout import (
     BINDING_BYTES,
-    CONTACT,
+    CONTACT_INDEX,
     CSEQ_OFFSET,
     EXPIRES_OFFSET,
     FLAGS_OFFSET,
-    FORMAT,
+    FORMAT_VERSION,
     HEADER_BYTES,
-    INSTANCE,
-    LAST_VERSION,
+    INSTANCE_INDEX,
+    MAX_VERSION,
     METHODS_OFFSET,
     MIN_TOMBSTONE_AGE_S,
     MODIFIED_OFFSET,
-    NEVER,
-    NO_Q,
+    NEVER_EXPIRES,
+    NO_Q_VALUE,
     ORIGIN_NODE_OFFSET,
     Q_VALUE_OFFSET,
     REG_ID_OFFSET,
-    REMOVED,
     STRING_COUNT,
     STRING_LENGTHS_OFFSET,
     STRINGS_START_OFFSET,
+    TOMBSTONE_FLAG,
     UNRESPONSIVE_OFFSET,
     VERSION_OFFSET,
 )
-from proxy.shm.layout import TOMBSTONE_UNITS
+from proxy.shm.layout import TOMBSTONE_GAUGE_VALUE
 from proxy.sip.bytes_builder import BytesBuilder
 
 if not cython.compiled:
@@ -46,7 +46,7 @@ def binding_count(payload: bytes) -> int:
     """Return the number of bindings in a location record, or -1 if it is malformed."""
     p = payload
     size = len(payload)
-    if size < HEADER_BYTES or p[0] != FORMAT or get_u32(p, 4) != size:
+    if size < HEADER_BYTES or p[0] != FORMAT_VERSION or get_u32(p, 4) != size:
         return -1
     count = p[1]
     strings = HEADER_BYTES + count * BINDING_BYTES
@@ -61,7 +61,7 @@ def binding_count(payload: bytes) -> int:
         end = start
         for field in range(STRING_COUNT):
             end += get_u16(p, offset + STRING_LENGTHS_OFFSET + 2 * field)
-        if end > size or get_u64(p, offset) == LAST_VERSION:
+        if end > size or get_u64(p, offset) == MAX_VERSION:
             return -1
         offset += BINDING_BYTES
     return count
@@ -78,41 +78,49 @@ def binding_strings_end_offset(payload: bytes, offset: int) -> int:
     )
 
 
-def binding_string_offset(p: bytes, offset: int, field: int) -> int:
+def binding_string_offset(record: bytes, offset: int, string_index: int) -> int:
     """Return the offset in a location record at which one of a binding's strings starts. `offset`
-    is the binding's offset, and `field` the string's index in layout.py.
+    is the binding's offset, and `string_index` the string's index in layout.py.
     """
-    start = get_u32(p, offset + STRINGS_START_OFFSET)
-    for before in range(field):
-        start += get_u16(p, offset + STRING_LENGTHS_OFFSET + 2 * before)
+    start = get_u32(record, offset + STRINGS_START_OFFSET)
+    for before in range(string_index):
+        start += get_u16(record, offset + STRING_LENGTHS_OFFSET + 2 * before)
     return start
 
 
-def read_binding_string(payload: bytes, offset: int, field: int) -> bytes:
+def read_binding_string(payload: bytes, offset: int, string_index: int) -> bytes:
     """Return one string of a binding, such as its Contact, from an encoded location record.
-    `offset` is the binding's offset, and `field` the string's index in layout.py.
+    `offset` is the binding's offset, and `string_index` the string's index in layout.py.
     """
     p = payload
-    start = binding_string_offset(p, offset, field)
-    return p[start : start + get_u16(p, offset + STRING_LENGTHS_OFFSET + 2 * field)]
+    start = binding_string_offset(p, offset, string_index)
+    return p[start : start + get_u16(p, offset + STRING_LENGTHS_OFFSET + 2 * string_index)]
 
 
-def _append_binding_string(draft: BytesBuilder, payload: bytes, offset: int, field: int) -> None:
-    """Append one string of the binding at `offset`, selected by `field`, to the buffer `draft`."""
+def _append_binding_string(
+    draft: BytesBuilder, payload: bytes, offset: int, string_index: int
+) -> None:
+    """Append one string of the binding at `offset`, selected by `string_index`, to the buffer
+    `draft`.
+    """
     p = payload
-    start = binding_string_offset(p, offset, field)
-    draft.add_slice(payload, start, start + get_u16(p, offset + STRING_LENGTHS_OFFSET + 2 * field))
+    start = binding_string_offset(p, offset, string_index)
+    draft.add_slice(
+        payload, start, start + get_u16(p, offset + STRING_LENGTHS_OFFSET + 2 * string_index)
+    )
 
 
-def binding_string_equals(payload: bytes, offset: int, field: int, value: bytes) -> bool:
-    """Return True if one string of the binding at `offset`, selected by `field`, equals `value`."""
+def binding_string_equals(payload: bytes, offset: int, string_index: int, value: bytes) -> bool:
+    """Return True if one string of the binding at `offset`, selected by `string_index`, equals
+    `value`.
+    """
     p = payload
-    length = get_u16(p, offset + STRING_LENGTHS_OFFSET + 2 * field)
+    length = get_u16(p, offset + STRING_LENGTHS_OFFSET + 2 * string_index)
     if length != len(value):
         return False
     if length == 0:
         return True
-    start = binding_string_offset(p, offset, field)
+    start = binding_string_offset(p, offset, string_index)
     return slice_equals(p, start, start + length, value)
 
 
@@ -126,26 +134,26 @@ def find_contact_offset(payload: bytes, count: int, contact: bytes) -> int:
     """Return the offset of the binding with exactly this contact, or -1."""
     offset = HEADER_BYTES
     for _ in range(count):
-        if binding_string_equals(payload, offset, CONTACT, contact):
+        if binding_string_equals(payload, offset, CONTACT_INDEX, contact):
             return offset
         offset += BINDING_BYTES
     return -1
 
 
 def next_expiry(payload: bytes, count: int) -> int:
-    """Return the Unix time at which a location record next needs cleaning up, or `NEVER`.
+    """Return the Unix time at which a location record next needs cleaning up, or `NEVER_EXPIRES`.
 
     That is when its first binding expires, or when the tombstone of a removed binding may be
     dropped.
     """
     p = payload
-    earliest = NEVER
+    earliest = NEVER_EXPIRES
     offset = HEADER_BYTES
     for _ in range(count):
         expires = get_u32(p, offset + EXPIRES_OFFSET)
-        if get_u16(p, offset + FLAGS_OFFSET) & REMOVED:
+        if get_u16(p, offset + FLAGS_OFFSET) & TOMBSTONE_FLAG:
             removed = (get_u64(p, offset + VERSION_OFFSET) >> 16) // 1000 + MIN_TOMBSTONE_AGE_S
-            expires = removed if removed < NEVER else NEVER
+            expires = removed if removed < NEVER_EXPIRES else NEVER_EXPIRES
         if expires != 0 and expires < earliest:
             earliest = expires
         offset += BINDING_BYTES
@@ -154,21 +162,21 @@ def next_expiry(payload: bytes, count: int) -> int:
 
 def _is_tombstone(payload: bytes, offset: int) -> bool:
     """Return True if the entry at `offset` only marks a removed binding for other cluster nodes."""
-    return get_u16(payload, offset + FLAGS_OFFSET) & REMOVED != 0
+    return get_u16(payload, offset + FLAGS_OFFSET) & TOMBSTONE_FLAG != 0
 
 
 def location_gauge_weight(payload: bytes, count: int) -> int:
     """Return the amount that a location record adds to the table's statistics gauge.
 
     That is its number of bindings. A record in which all bindings are removed adds
-    `TOMBSTONE_UNITS` instead, so that one gauge counts both.
+    `TOMBSTONE_GAUGE_VALUE` instead, so that one gauge counts both.
     """
     units = 0
     offset = HEADER_BYTES
     for _ in range(count):
         units += not _is_tombstone(payload, offset)
         offset += BINDING_BYTES
-    return units if units else TOMBSTONE_UNITS
+    return units if units else TOMBSTONE_GAUGE_VALUE
 
 
 def copy_with_refreshed_binding(
@@ -192,7 +200,7 @@ def copy_with_refreshed_binding(
     put_u32(p, offset + CSEQ_OFFSET, cseq)
     put_u32(p, offset + METHODS_OFFSET, methods)
     put_u32(p, offset + MODIFIED_OFFSET, modified)
-    put_u16(p, offset + Q_VALUE_OFFSET, NO_Q if q < 0 else q)
+    put_u16(p, offset + Q_VALUE_OFFSET, NO_Q_VALUE if q < 0 else q)
     put_u16(p, offset + ORIGIN_NODE_OFFSET, origin)
     put_u16(p, offset + UNRESPONSIVE_OFFSET, 0)
     return draft.to_bytes()
@@ -236,9 +244,9 @@ def _add_contact_line(draft: BytesBuilder, payload: bytes, offset: int, now: int
     p = payload
     expires = get_u32(p, offset + EXPIRES_OFFSET)
     draft.add(b"Contact: <")
-    _append_binding_string(draft, payload, offset, CONTACT)
+    _append_binding_string(draft, payload, offset, CONTACT_INDEX)
     q = get_u16(p, offset + Q_VALUE_OFFSET)
-    if q == NO_Q:
+    if q == NO_Q_VALUE:
         draft.add(b">;expires=")
     else:
         draft.add(b">;q=")
@@ -247,9 +255,9 @@ def _add_contact_line(draft: BytesBuilder, payload: bytes, offset: int, now: int
     # A permanent binding has no expiry, but RFC 3261 §10.3, step 8, requires one.
     left = 3600 if expires == 0 else expires - now
     draft.add_number(left)
-    if get_u16(p, offset + STRING_LENGTHS_OFFSET + 2 * INSTANCE):
+    if get_u16(p, offset + STRING_LENGTHS_OFFSET + 2 * INSTANCE_INDEX):
         draft.add(b';+sip.instance="')
-        _append_binding_string(draft, payload, offset, INSTANCE)
+        _append_binding_string(draft, payload, offset, INSTANCE_INDEX)
         draft.add(b'"')
         reg_id = get_u32(p, offset + REG_ID_OFFSET)
         if reg_id:

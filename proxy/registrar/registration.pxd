@@ -14,9 +14,9 @@ from proxy.sip.uri cimport Uri, aor_key, legacy_aor_key, uri_has_host, parse_uri
 
 cdef int ALLOW, CONTACT, EXPIRES, PATH, REQUIRE, SUPPORTED, USER_AGENT, VIA, SIP_PORT
 cdef dict NO_PUSH_TOKENS
-cdef int CONTACT_BYTES, INSTANCE_BYTES, PATH_BYTES
+cdef int CONTACT_BYTES, MAX_SIP_INSTANCE_BYTES, PATH_BYTES
 cdef int USER_AGENT_BYTES
-cdef int TO_URI
+cdef int TO_URI_OFFSET_INDEX
 cdef long long MAX_CSEQ, MAX_EXPIRY_TIME
 cdef unsigned int ALL_METHODS
 
@@ -45,7 +45,7 @@ cpdef Registration parse_register_request(Message request, Address source, bytes
                                      long long now, long long now_ms, RegistrarRules rules)
 @cython.locals(home=bytes, former=bytes)
 cdef int _read_aor(Registration registration, Uri to_uri) except -1
-cdef int _check_registrar(Uri request_uri, bytes domain, RegistrarRules rules) except -1
+cdef int _check_request_uri_domain(Uri request_uri, bytes domain, RegistrarRules rules) except -1
 @cython.locals(contact=ContactValue, uri=Uri)
 cpdef bint is_behind_nat(Message request, Address source, list contacts) except *
 cdef int _read_path(Registration registration, Message request) except -1
@@ -53,7 +53,7 @@ cdef int _read_path(Registration registration, Message request) except -1
                allow=bytes, agent=bytes)
 cdef int _read_contacts(Registration registration, Message request) except -1
 @cython.locals(rules=RegistrarRules)
-cdef _read_push(Registration registration, ContactValue contact)
+cdef _read_push_parameters(Registration registration, ContactValue contact)
 @cython.locals(instance=bytes, uri=Uri)
 cpdef Uri validate_contact(ContactValue contact)
 cpdef long long contact_reg_id(ContactValue contact)

@@ -8,8 +8,8 @@ from proxy.constants import SIP_PORT
 from proxy.errors import BadMessage, RequestRejected
 from proxy.limits.bounds import (
     CONTACT_BYTES,
-    INSTANCE_BYTES,
     MAX_CSEQ,
+    MAX_SIP_INSTANCE_BYTES,
     PATH_BYTES,
     USER_AGENT_BYTES,
 )
@@ -31,7 +31,7 @@ if not cython.compiled:
 MAX_EXPIRY_TIME = 0xFFFF_FFFF  # the latest expiry time that a record can store
 NO_PUSH_TOKENS: dict[bytes, bytes] = {}
 
-TO_URI = 2  # index into `Message.to_offsets`, as defined in proxy/sip/values.py
+TO_URI_OFFSET_INDEX = 2  # index into `Message.to_offsets`, as defined in proxy/sip/values.py
 
 
 @cython.freelist(16)
@@ -115,14 +115,18 @@ def parse_register_request(
     registration.user_agent = registration.feature_caps = b""
     registration.push_tokens = NO_PUSH_TOKENS
     if request.has(REQUIRE):
-        _check_required(request.values(REQUIRE), rules)
+        _check_require_options(request.values(REQUIRE), rules)
     if request.has(PATH) and rules.accepts_path:
         _read_path(registration, request)
-    to_uri = slice_bytes(request.data, request.to_offsets[TO_URI], request.to_offsets[TO_URI + 1])
+    to_uri = slice_bytes(
+        request.data,
+        request.to_offsets[TO_URI_OFFSET_INDEX],
+        request.to_offsets[TO_URI_OFFSET_INDEX + 1],
+    )
     to = parse_uri(to_uri)
     _read_aor(registration, to)
     if not uri_has_host(request.request_uri, to.host):
-        _check_registrar(request.uri, to.host, rules)
+        _check_request_uri_domain(request.uri, to.host, rules)
     if request.has(CONTACT):
         _read_contacts(registration, request)
         if not registration.path and (
@@ -145,7 +149,7 @@ def _read_aor(registration: Registration, to_uri: Uri) -> None:
         registration.legacy_aor = b"" if former == registration.aor else former
 
 
-def _check_registrar(request_uri: Uri, domain: bytes, rules: RegistrarRules) -> None:
+def _check_request_uri_domain(request_uri: Uri, domain: bytes, rules: RegistrarRules) -> None:
     """Check that a REGISTER's Request-URI names a local domain (RFC 3261 §10.3, step 1).
 
     Many phones use the server's host name instead, some in upper case.
@@ -186,7 +190,7 @@ def is_behind_nat(request: Message, source: Address, contacts: list[ContactValue
     return False
 
 
-def _check_required(options: list[bytes], rules: RegistrarRules) -> None:
+def _check_require_options(options: list[bytes], rules: RegistrarRules) -> None:
     known = (b"outbound", b"path") if rules.accepts_path else (b"outbound",)
     unknown = [option for option in options if option.lower() not in known]
     if unknown:
@@ -222,7 +226,7 @@ def _read_contacts(registration: Registration, request: Message) -> None:
     registration.contacts = contacts
     for contact in contacts:
         if rules.push is not None and contains_text(contact.uri, b";pn-"):
-            _read_push(registration, contact)
+            _read_push_parameters(registration, contact)
         if contact.star:
             # `*` may only remove all bindings (§10.3, step 6). The parser has checked that it is
             # alone.
@@ -244,7 +248,7 @@ def _read_contacts(registration: Registration, request: Message) -> None:
         )
 
 
-def _read_push(registration: Registration, contact: ContactValue) -> None:
+def _read_push_parameters(registration: Registration, contact: ContactValue) -> None:
     """Separate the push parameters (RFC 8599) from a contact's URI."""
     rules = registration.rules
     assert rules.push is not None
@@ -263,7 +267,7 @@ def validate_contact(contact: ContactValue) -> Uri:
     if len(contact.uri) > CONTACT_BYTES:
         raise BadMessage("Contact too long", 400)
     instance = contact.instance
-    if len(instance) > INSTANCE_BYTES or b'"' in instance or b"\\" in instance:
+    if len(instance) > MAX_SIP_INSTANCE_BYTES or b'"' in instance or b"\\" in instance:
         raise BadMessage("Bad +sip.instance", 400)
     uri = parse_uri(contact.uri)
     if not uri.is_sip:

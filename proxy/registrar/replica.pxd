@@ -12,9 +12,10 @@ from proxy.shm.hash_functions cimport fnv1a, fnv1a_slice, hash_words, mix64
 from proxy.shm.packed cimport get_u16, get_u32, get_u64, put_u32, put_u64
 from proxy.sip.bytes_builder cimport BytesBuilder
 
-cdef int CSEQ_OFFSET, EXPIRES_OFFSET, FLAGS_OFFSET, STRING_LENGTHS_OFFSET, ORIGIN_NODE_OFFSET, REG_ID_OFFSET, STRINGS_START_OFFSET, BINDING_BYTES
-cdef int CONTACT, FORMAT, HEADER_BYTES, INSTANCE, REMOVED, STRING_COUNT
-cdef int DELTA_FORMAT, HASH_BYTES, MAX_BINDINGS, MAX_RECORD_BYTES
+cdef int CSEQ_OFFSET, EXPIRES_OFFSET, FLAGS_OFFSET, STRING_LENGTHS_OFFSET, ORIGIN_NODE_OFFSET
+cdef int REG_ID_OFFSET, STRINGS_START_OFFSET, BINDING_BYTES
+cdef int CONTACT_INDEX, FORMAT_VERSION, HEADER_BYTES, INSTANCE_INDEX, TOMBSTONE_FLAG, STRING_COUNT
+cdef int DELTA_FORMAT, DELTA_HASH_BYTES, MAX_BINDINGS, MAX_RECORD_BYTES
 cdef unsigned long long U64_MASK
 cdef BytesBuilder _record_buffer
 
@@ -28,12 +29,12 @@ cpdef unsigned long long _binding_fingerprint(bytes payload, Py_ssize_t offset) 
 cpdef bint is_peer_binding_newer(
     bytes remote, Py_ssize_t offset, bytes local, Py_ssize_t local_offset
 ) except *
-cdef tuple _tie_breaker(bytes payload, Py_ssize_t offset)
+cdef tuple _tie_break_key(bytes payload, Py_ssize_t offset)
 cdef bytes _binding_strings(bytes payload, Py_ssize_t offset)
 @cython.locals(count=Py_ssize_t, index=Py_ssize_t, news=Py_ssize_t, chosen=dict)
 cpdef bytes merge(bytes local, bytes remote)
 @cython.locals(name=bytes, held=tuple)
-cdef bint _keep_newer(dict newest_bindings, bytes payload, Py_ssize_t offset) except *
+cdef bint _keep_newer_binding(dict newest_bindings, bytes payload, Py_ssize_t offset) except *
 @cython.locals(wildcard_record=bytes, everything_at=Py_ssize_t, payload=bytes, offset=Py_ssize_t,
                from_ours=Py_ssize_t)
 cdef bytes _apply_wildcard_removal(dict newest_bindings, bytes local, bytes remote)
@@ -71,6 +72,10 @@ cdef class BindingsCodec(RecordCodec):
     @cython.locals(end=Py_ssize_t, draft=BytesBuilder, q="unsigned char *", whole=bytes)
     cpdef bytes expand_delta(self, bytes body, bytes local)
     cpdef bytes merge(self, bytes local, bytes remote)
-    @cython.locals(count=Py_ssize_t, index=Py_ssize_t, over=Py_ssize_t, offset=Py_ssize_t, selected=list)
-    cpdef bytes remove_expired_parts(self, bytes body, unsigned int local_node_id, unsigned long long now_s,
-                      unsigned long long grace_s, unsigned long long tombstone_cutoff)
+    @cython.locals(
+        count=Py_ssize_t, index=Py_ssize_t, over=Py_ssize_t, offset=Py_ssize_t, selected=list
+    )
+    cpdef bytes remove_expired_parts(
+        self, bytes body, unsigned int local_node_id, unsigned long long now_s,
+        unsigned long long grace_s, unsigned long long tombstone_cutoff,
+    )

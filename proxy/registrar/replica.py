@@ -4,10 +4,10 @@ A location record (table 1) is replicated as it is stored (`proxy/registrar/layo
 bindings are the same if they have the same nonzero reg-id and the same instance, ignoring case;
 otherwise if their contacts are byte for byte equal.
 
-A removed binding stays as a tombstone. It has the flag `REMOVED` (0x8000), expiry 1 so that it
-never looks live, only the strings that identify it, and the version of the removal. A tombstone is
-also created for a contact that the node does not know. The newest 64 per AoR are kept. `Contact: *`
-and `ul_rm` create a tombstone with the contact `*`, which removes all bindings with a lower
+A removed binding stays as a tombstone. It has the flag `TOMBSTONE_FLAG` (0x8000), expiry 1 so that
+it never looks live, only the strings that identify it, and the version of the removal. A tombstone
+is also created for a contact that the node does not know. The newest 64 per AoR are kept. `Contact:
+*` and `ul_rm` create a tombstone with the contact `*`, which removes all bindings with a lower
 version, including those known only to other nodes.
 
 Most REGISTERs are refreshes, so most location records in DATA frames are *delta records*: format 2,
@@ -28,22 +28,22 @@ from __future__ import annotations
 import cython
 
 from proxy.registrar.layout import (
-    ALL_CONTACTS,
     BINDING_BYTES,
-    CONTACT,
+    CONTACT_INDEX,
     CSEQ_OFFSET,
     DELTA_FORMAT,
     EXPIRES_OFFSET,
     FLAGS_OFFSET,
-    FORMAT,
+    FORMAT_VERSION,
     HEADER_BYTES,
-    INSTANCE,
+    INSTANCE_INDEX,
     ORIGIN_NODE_OFFSET,
     REG_ID_OFFSET,
-    REMOVED,
     STRING_COUNT,
     STRING_LENGTHS_OFFSET,
     STRINGS_START_OFFSET,
+    TOMBSTONE_FLAG,
+    WILDCARD_CONTACT,
 )
 from proxy.registrar.record import (
     binding_count,
@@ -61,7 +61,7 @@ if not cython.compiled:
 
 # A delta record has the header, the binding headers and a hash of the strings. Most changes are
 # refreshes, which leave the strings unchanged.
-HASH_BYTES = 8
+DELTA_HASH_BYTES = 8
 MAX_BINDINGS = 255
 MAX_RECORD_BYTES = 60_000  # slightly less than a table slot can hold
 _record_buffer = BytesBuilder()
@@ -74,8 +74,8 @@ def binding_identity(payload: bytes, offset: int) -> bytes:
     """
     reg_id = get_u32(payload, offset + REG_ID_OFFSET)
     if reg_id == 0:
-        return read_binding_string(payload, offset, CONTACT)
-    return read_binding_string(payload, offset, INSTANCE).lower() + b"\0%d" % reg_id
+        return read_binding_string(payload, offset, CONTACT_INDEX)
+    return read_binding_string(payload, offset, INSTANCE_INDEX).lower() + b"\0%d" % reg_id
 
 
 def _binding_fingerprint(payload: bytes, offset: int) -> int:
@@ -114,15 +114,15 @@ def is_peer_binding_newer(remote: bytes, offset: int, local: bytes, local_offset
     our_origin = get_u16(local, local_offset + ORIGIN_NODE_OFFSET)
     if origin != our_origin:
         return origin > our_origin
-    return _tie_breaker(remote, offset) > _tie_breaker(local, local_offset)
+    return _tie_break_key(remote, offset) > _tie_break_key(local, local_offset)
 
 
-def _tie_breaker(payload: bytes, offset: int) -> tuple[bool, bytes, bytes]:
+def _tie_break_key(payload: bytes, offset: int) -> tuple[bool, bytes, bytes]:
     """Return the sort key that decides between two copies of a binding with the same version.
 
     Such copies differ only as the result of an error.
     """
-    removed = get_u16(payload, offset + FLAGS_OFFSET) & REMOVED != 0
+    removed = get_u16(payload, offset + FLAGS_OFFSET) & TOMBSTONE_FLAG != 0
     head = (
         payload[offset : offset + STRINGS_START_OFFSET]
         + payload[offset + STRINGS_START_OFFSET + 4 : offset + BINDING_BYTES]
@@ -147,13 +147,13 @@ def merge(local: bytes, remote: bytes) -> bytes:
         return local
     chosen: dict[bytes, tuple[bytes, int]] = {}
     for index in range(binding_count(local)):
-        _keep_newer(chosen, local, HEADER_BYTES + index * BINDING_BYTES)
+        _keep_newer_binding(chosen, local, HEADER_BYTES + index * BINDING_BYTES)
     news = 0
     for index in range(count):
-        news += _keep_newer(chosen, remote, HEADER_BYTES + index * BINDING_BYTES)
+        news += _keep_newer_binding(chosen, remote, HEADER_BYTES + index * BINDING_BYTES)
     if news == 0:
         return local
-    if ALL_CONTACTS in chosen:
+    if WILDCARD_CONTACT in chosen:
         return _apply_wildcard_removal(chosen, local, remote)
     if news == count == len(chosen):
         return remote
@@ -168,8 +168,8 @@ def _apply_wildcard_removal(
     `newest_bindings` holds the newer copy of each binding from the local record `local` and the
     peer's `remote`.
     """
-    wildcard_record, everything_at = newest_bindings[ALL_CONTACTS]
-    if get_u16(wildcard_record, everything_at + FLAGS_OFFSET) & REMOVED:
+    wildcard_record, everything_at = newest_bindings[WILDCARD_CONTACT]
+    if get_u16(wildcard_record, everything_at + FLAGS_OFFSET) & TOMBSTONE_FLAG:
         for name in list(newest_bindings):
             payload, offset = newest_bindings[name]
             if is_binding_older(payload, offset, wildcard_record, everything_at):
@@ -195,7 +195,7 @@ def is_binding_older(payload: bytes, offset: int, other: bytes, other_offset: in
     )
 
 
-def _keep_newer(
+def _keep_newer_binding(
     newest_bindings: dict[bytes, tuple[bytes, int]], payload: bytes, offset: int
 ) -> bool:
     name = binding_identity(payload, offset)
@@ -212,29 +212,31 @@ def _build_merged_record(newest_bindings: dict[bytes, tuple[bytes, int]]) -> byt
     If not all of them fit, live and newer bindings are preferred.
     """
     names = sorted(newest_bindings)
-    if _count_fitting(newest_bindings, names) < len(names):
+    if _count_bindings_that_fit(newest_bindings, names) < len(names):
         names.sort(key=lambda name: _retention_rank(*newest_bindings[name]), reverse=True)
-        names = sorted(names[: _count_fitting(newest_bindings, names)])
+        names = sorted(names[: _count_bindings_that_fit(newest_bindings, names)])
     return _build_location_record([newest_bindings[name] for name in names])
 
 
-def _count_fitting(newest_bindings: dict[bytes, tuple[bytes, int]], names: list[bytes]) -> int:
+def _count_bindings_that_fit(
+    newest_bindings: dict[bytes, tuple[bytes, int]], binding_keys: list[bytes]
+) -> int:
     """Return how many of the bindings, in the given order, fit into one location record (at least
     1).
     """
     size = HEADER_BYTES
-    for number, name in enumerate(names):
+    for number, name in enumerate(binding_keys):
         payload, offset = newest_bindings[name]
         size += BINDING_BYTES + len(_binding_strings(payload, offset))
         if number == MAX_BINDINGS or (number and size > MAX_RECORD_BYTES):
             return number
-    return len(names)
+    return len(binding_keys)
 
 
 def _retention_rank(payload: bytes, offset: int) -> tuple[bool, int, int]:
     live = (
-        get_u16(payload, offset + FLAGS_OFFSET) & REMOVED == 0
-        or binding_identity(payload, offset) == ALL_CONTACTS
+        get_u16(payload, offset + FLAGS_OFFSET) & TOMBSTONE_FLAG == 0
+        or binding_identity(payload, offset) == WILDCARD_CONTACT
     )
     return live, get_u64(payload, offset), get_u16(payload, offset + ORIGIN_NODE_OFFSET)
 
@@ -253,7 +255,7 @@ def _build_location_record(bindings: list[tuple[bytes, int]]) -> bytes:
         pieces.append(text)
         size += len(text)
         to += BINDING_BYTES
-    head[0] = FORMAT
+    head[0] = FORMAT_VERSION
     head[1] = count
     put_u32(head, 4, size)
     pieces[0] = bytes(head)
@@ -263,9 +265,9 @@ def _build_location_record(bindings: list[tuple[bytes, int]]) -> bytes:
 def _is_valid_delta(body: bytes) -> bool:
     p = body
     size = len(body)
-    if size < HEADER_BYTES + BINDING_BYTES + HASH_BYTES or get_u32(p, 4) != size:
+    if size < HEADER_BYTES + BINDING_BYTES + DELTA_HASH_BYTES or get_u32(p, 4) != size:
         return False
-    if size != HEADER_BYTES + p[1] * BINDING_BYTES + HASH_BYTES:
+    if size != HEADER_BYTES + p[1] * BINDING_BYTES + DELTA_HASH_BYTES:
         return False
     for index in range(p[1]):
         version = get_u64(p, HEADER_BYTES + index * BINDING_BYTES)
@@ -324,7 +326,7 @@ class BindingsCodec(RecordCodec):
         dead = 0
         for index in range(binding_count(body)):
             offset = HEADER_BYTES + index * BINDING_BYTES
-            if get_u16(body, offset + FLAGS_OFFSET) & REMOVED:
+            if get_u16(body, offset + FLAGS_OFFSET) & TOMBSTONE_FLAG:
                 dead = (dead + _binding_fingerprint(body, offset)) & U64_MASK
             else:
                 live = (live + _binding_fingerprint(body, offset)) & U64_MASK
@@ -349,10 +351,10 @@ class BindingsCodec(RecordCodec):
         draft = _record_buffer
         draft.reset()
         draft.add_slice(body, 0, end)
-        draft.add_slice(body, 0, HASH_BYTES)  # placeholder for the hash
+        draft.add_slice(body, 0, DELTA_HASH_BYTES)  # placeholder for the hash
         q = draft.buffer
         q[0] = DELTA_FORMAT
-        put_u32(q, 4, end + HASH_BYTES)
+        put_u32(q, 4, end + DELTA_HASH_BYTES)
         put_u64(q, end, static_hash)
         return draft.to_bytes()
 
@@ -364,7 +366,7 @@ class BindingsCodec(RecordCodec):
         """
         if body[0] != DELTA_FORMAT:
             return body
-        end = len(body) - HASH_BYTES
+        end = len(body) - DELTA_HASH_BYTES
         if local is None or binding_count(local) != body[1]:
             return None
         if get_u64(body, end) != hash_words(local, end):
@@ -374,7 +376,7 @@ class BindingsCodec(RecordCodec):
         draft.add_slice(body, 0, end)
         draft.add_slice(local, end, len(local))
         q = draft.buffer
-        q[0] = FORMAT
+        q[0] = FORMAT_VERSION
         put_u32(q, 4, len(local))
         whole = draft.to_bytes()
         return whole if self.is_valid_body(whole) else None
@@ -419,7 +421,7 @@ class BindingsCodec(RecordCodec):
 def _is_expired(
     payload: bytes, offset: int, local_node: int, now_s: int, grace_s: int, tombstone_cutoff: int
 ) -> bool:
-    if get_u16(payload, offset + FLAGS_OFFSET) & REMOVED:
+    if get_u16(payload, offset + FLAGS_OFFSET) & TOMBSTONE_FLAG:
         return get_u64(payload, offset) < tombstone_cutoff
     expires = get_u32(payload, offset + EXPIRES_OFFSET)
     if expires == 0:

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from proxy.registrar.binding import Binding
 from proxy.registrar.contact_id import contact_id, legacy_contact_id
-from proxy.registrar.layout import REMOVED
+from proxy.registrar.layout import TOMBSTONE_FLAG
 from proxy.registrar.rows import (
     DatetimeConverter,
     Row,
@@ -21,19 +21,19 @@ from proxy.registrar.rows import (
 )
 from proxy.registrar.tombstones import binding_key, is_wildcard_tombstone
 
-DIGEST_COMMIT_UNKNOWN: Final = -1  # special digest: the outcome of the last transaction is unknown
+UNKNOWN_OUTCOME_DIGEST: Final = -1  # special digest: the outcome of the last transaction is unknown
 
 
 class KnownDatabaseRows(NamedTuple):
     """The database rows of one AoR, as far as this node has read or written them.
 
     `rows` alternates row IDs and versions, in one flat tuple to save memory per phone.
-    `static_digest` is the digest (`static_fields_digest`) of a single row's other columns, or 0 if
-    unknown. `removal_version` is the version of the last removal written to the database.
+    `static_fields_digest` is the digest (`static_fields_digest`) of a single row's other columns,
+    or 0 if unknown. `removal_version` is the version of the last removal written to the database.
     """
 
     row_ids_and_versions: tuple[int, ...]
-    static_digest: int = 0
+    static_fields_digest: int = 0
     removal_version: int = 0
 
     @property
@@ -62,11 +62,11 @@ NO_ROWS: Final = KnownDatabaseRows(())
 
 
 def make_known_rows(
-    versions: Iterable[tuple[int, int]], static_digest: int = 0, removal_version: int = 0
+    versions: Iterable[tuple[int, int]], static_fields_digest: int = 0, removal_version: int = 0
 ) -> KnownDatabaseRows:
     """Return a `KnownDatabaseRows` for (row ID, version) pairs."""
     return KnownDatabaseRows(
-        tuple(item for pair in versions for item in pair), static_digest, removal_version
+        tuple(item for pair in versions for item in pair), static_fields_digest, removal_version
     )
 
 
@@ -87,11 +87,11 @@ def compute_row_changes(
     """
     before = known_rows or NO_ROWS
     versions = before.versions_by_row_id
-    live = [binding for binding in bindings if not binding.flags & REMOVED]
-    tombstones = [binding for binding in bindings if binding.flags & REMOVED]
+    live = [binding for binding in bindings if not binding.flags & TOMBSTONE_FLAG]
+    tombstones = [binding for binding in bindings if binding.flags & TOMBSTONE_FLAG]
     removed = [tombstone for tombstone in tombstones if tombstone.version > before.removal_version]
     is_equal = sorted(versions.values()) == sorted(binding.version for binding in live)
-    if is_equal and not removed and before.static_digest != DIGEST_COMMIT_UNKNOWN:
+    if is_equal and not removed and before.static_fields_digest != UNKNOWN_OUTCOME_DIGEST:
         return None  # even if OpenSIPS has changed a row's ID
     user, domain = split_aor(key)
     name = user if default_domain else key
@@ -100,7 +100,7 @@ def compute_row_changes(
         location_row(key, binding, identity, to_db_time)
         for identity, binding in now.items()
         if binding.version != versions.get(identity)
-        or before.static_digest == DIGEST_COMMIT_UNKNOWN
+        or before.static_fields_digest == UNKNOWN_OUTCOME_DIGEST
     ]
     if default_domain and domain == default_domain:
         for row in rows:
@@ -144,7 +144,7 @@ def union_of_known_rows(
     rows = old.versions_by_row_id
     for identity, version in new.versions_by_row_id.items():
         rows[identity] = max(version, rows.get(identity, 0))
-    return make_known_rows(rows.items(), DIGEST_COMMIT_UNKNOWN, old.removal_version)
+    return make_known_rows(rows.items(), UNKNOWN_OUTCOME_DIGEST, old.removal_version)
 
 
 def merge_loaded_bindings(

@@ -4,7 +4,8 @@ from proxy.registrar.record cimport binding_count
 from proxy.shm.table cimport SharedHashTable
 from proxy.shm.packed cimport get_u16, get_u32, get_u64, put_u32, put_u64
 
-cdef int CSEQ_OFFSET, EXPIRES_OFFSET, MODIFIED_OFFSET, ORIGIN_NODE_OFFSET, VERSION_OFFSET, HEADER_BYTES
+cdef int CSEQ_OFFSET, EXPIRES_OFFSET, MODIFIED_OFFSET, ORIGIN_NODE_OFFSET, VERSION_OFFSET
+cdef int HEADER_BYTES
 cdef unsigned int MAX_DB_CSEQ
 cdef str VERSION_PREFIX
 

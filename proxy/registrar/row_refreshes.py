@@ -29,7 +29,7 @@ if not cython.compiled:
     from proxy.shm.little_endian import get_u16, get_u32, get_u64, put_u32, put_u64
 
 # Parameters of the UPDATE. "known" and "now" are the old and new versions with their prefix.
-REFRESH_PARAMETERS = ("identity", "known", "expires", "cseq", "modified", "now")
+REFRESH_UPDATE_PARAMETERS = ("identity", "known", "expires", "cseq", "modified", "now")
 RefreshValues = tuple[int, str, int, int, str, str]
 
 VERSION_PREFIX = KV_STORE_PREFIX
@@ -87,7 +87,7 @@ def classify_changes(
         if payload is None or previous_rows is None:
             others.append((key, payload))
             continue
-        rest = previous_rows.static_digest
+        rest = previous_rows.static_fields_digest
         if not rest or rest != static_fields_digest(payload):
             others.append((key, payload))
             continue

@@ -21,8 +21,8 @@ from proxy.errors import CorruptRecord
 from proxy.registrar.binding import Binding
 from proxy.registrar.contact_id import contact_ids
 from proxy.registrar.domains import normalize_domain
-from proxy.registrar.layout import BEHIND_NAT, OPERATOR_FLAG_SHIFT, REMOVED
-from proxy.registrar.opensips_fields import NAT_FLAG_NAME, OWN_FLAGS_KEY
+from proxy.registrar.layout import BEHIND_NAT, OPERATOR_FLAG_SHIFT, TOMBSTONE_FLAG
+from proxy.registrar.opensips_fields import NAT_FLAG_NAME, SIPHERD_FLAGS_KV_KEY
 from proxy.shm.named_values import decode_pairs
 from proxy.sip.socket_names import from_opensips_socket, to_opensips_socket
 
@@ -49,7 +49,7 @@ COLUMN_WIDTHS: Final = {
 NUL_PLACEHOLDER: Final = "\u2400"  # replaces a zero byte, which OpenSIPS treats as an error
 NUL_ESCAPED: Final = "\\u2400"
 # kv_store key for each column's full value
-FULL_VALUE_KEYS: Final = {column: f"_{column}" for column in COLUMN_WIDTHS}
+KV_STORE_KEY_BY_COLUMN: Final = {column: f"_{column}" for column in COLUMN_WIDTHS}
 
 
 def split_aor(key: bytes) -> tuple[bytes, bytes]:
@@ -74,7 +74,7 @@ def location_row(key: bytes, binding: Binding, row_id: int, to_db_time: Datetime
     # always set: OpenSIPS moves it first, which `read_kv_store_version` detects
     kv_items["_on"] = str(binding.origin)
     if binding.flags >> OPERATOR_FLAG_SHIFT:
-        kv_items[OWN_FLAGS_KEY] = str(binding.flags)
+        kv_items[SIPHERD_FLAGS_KV_KEY] = str(binding.flags)
     row: Row = {
         "contact_id": row_id,
         "username": fit_to_column("username", user, kv_items),
@@ -180,18 +180,21 @@ class LocationRowReader:
     """Converter from `location` rows of sipherd or OpenSIPS to bindings; tolerates bad values."""
 
     def __init__(
-        self, default_domain: bytes, as_seconds: Callable[[Any], int], stores_domains: bool = True
+        self,
+        default_domain: bytes,
+        db_time_to_seconds: Callable[[Any], int],
+        stores_domains: bool = True,
     ) -> None:
         self.default_domain = default_domain
         # an empty domain in a row written by sipherd means no domain
         self.stores_domains = stores_domains
-        self.as_seconds = as_seconds
+        self.db_time_to_seconds = db_time_to_seconds
 
     def read_aor(self, row: Mapping[str, Any]) -> bytes:
         """Return a row's AoR key. OpenSIPS leaves `domain` empty when it does not use domains."""
-        return self._aor(row, parse_kv_store(row["kv_store"]))
+        return self._build_aor_key(row, parse_kv_store(row["kv_store"]))
 
-    def _aor(self, row: Mapping[str, Any], kv_items: dict[str, str]) -> bytes:
+    def _build_aor_key(self, row: Mapping[str, Any], kv_items: dict[str, str]) -> bytes:
         user = _column_bytes("username", row, kv_items)
         domain = normalize_domain(_column_bytes("domain", row, kv_items))
         if not domain and not ("_v" in kv_items and self.stores_domains):
@@ -212,19 +215,21 @@ class LocationRowReader:
         binding.methods = ALL_METHODS if row["methods"] is None else _column_int(row["methods"])
         binding.version = read_kv_store_version(row["kv_store"])
         # Prefer the version's timestamp: a DATETIME has no time zone and is affected by DST.
-        changed = binding.version // VERSIONS_PER_SECOND or self.as_seconds(row["last_modified"])
+        changed = binding.version // VERSIONS_PER_SECOND or self.db_time_to_seconds(
+            row["last_modified"]
+        )
         binding.modified = min(max(changed, 0), MAX_TIMESTAMP)
         binding.tag = kv_items.get("_st", "").encode("latin-1", "ignore")
         binding.extensions = _parse_extensions(kv_items.get("_la", ""))
         binding.reg_id = _column_int(kv_items.get("_ri"), MAX_TIMESTAMP)
         binding.origin = _column_int(kv_items.get("_on"), 0xFFFF)
         binding.q = _parse_q(row["q"], kv_items)
-        binding.flags = _column_int(kv_items.get(OWN_FLAGS_KEY), 0xFFFF)
+        binding.flags = _column_int(kv_items.get(SIPHERD_FLAGS_KV_KEY), 0xFFFF)
         if (
-            "_v" in kv_items and OWN_FLAGS_KEY not in kv_items
+            "_v" in kv_items and SIPHERD_FLAGS_KV_KEY not in kv_items
         ):  # 0.1.0 stored them in OpenSIPS' column
             binding.flags = _column_int(row["flags"], 0x7FFF) << OPERATOR_FLAG_SHIFT
-        binding.flags &= ~REMOVED  # a contact row is never a tombstone
+        binding.flags &= ~TOMBSTONE_FLAG  # a contact row is never a tombstone
         received = _column_bytes("received", row, kv_items)
         if received or NAT_FLAG_NAME in str(row["cflags"] or "").split():
             binding.flags |= BEHIND_NAT
@@ -232,12 +237,12 @@ class LocationRowReader:
         # no other program has rewritten the row
         if not received and str(row["kv_store"]).startswith(KV_STORE_PREFIX):
             binding.received = kv_items.get("_rc", "").encode("latin-1", "ignore")
-        return self._aor(row, kv_items), binding
+        return self._build_aor_key(row, kv_items), binding
 
 
 def _column_bytes(column: str, row: Mapping[str, Any], kv_items: dict[str, str]) -> bytes:
     value = row[column]
-    whole = kv_items.get(FULL_VALUE_KEYS[column])
+    whole = kv_items.get(KV_STORE_KEY_BY_COLUMN[column])
     if whole is not None:
         encoded = whole.encode("latin-1", "ignore")
         text = fit_to_column(column, encoded, {}).rstrip(" ")

@@ -8,14 +8,14 @@ from proxy.limits.bounds import (
     CONTACTS_PER_REGISTER,
     MAX_CACHED_TEXT_BYTES,
     MAX_EXPIRES_SECONDS,
-    TAG_NAME_BYTES,
+    MAX_SHARING_TAG_BYTES,
 )
 from proxy.registrar.domains import Domains
 from proxy.registrar.methods import methods_mask
 from proxy.registrar.push import PushRules
 
 PATH_MODES = ("none", "off", "lazy", "strict")
-TOO_BRIEF_LIMIT_S = 3600  # RFC 3261 §10.3, step 7: an hour or more is never "too brief"
+NEVER_TOO_BRIEF_EXPIRES_S = 3600  # RFC 3261 §10.3, step 7: an hour or more is never "too brief"
 ALLOW_CACHE_SIZE = 1024
 
 
@@ -74,11 +74,13 @@ class RegistrarRules:
         self.tag = tag
         self.push = push  # None disables push; contacts are then stored unchanged
         self._allow_mask_cache: dict[bytes, int] = {}
-        self._check(when_full, short_expires, path_mode, retry_after)
+        self._validate_settings(when_full, short_expires, path_mode, retry_after)
 
-    def _check(self, when_full: str, short_expires: str, path_mode: str, retry_after: int) -> None:
+    def _validate_settings(
+        self, when_full: str, short_expires: str, path_mode: str, retry_after: int
+    ) -> None:
         longest = self.max_expires
-        for is_invalid, sentence in (
+        for is_valid, sentence in (
             (0 <= self.min_expires <= longest, "min_expires must be between 0 and max_expires"),
             (longest <= MAX_EXPIRES_SECONDS, f"max_expires must be at most {MAX_EXPIRES_SECONDS}"),
             (
@@ -97,9 +99,12 @@ class RegistrarRules:
             (retry_after >= 0, "retry_after must not be negative"),
             (self.cseq_delay >= 0, "cseq_delay must not be negative"),
             (0 < self.node <= 0xFFFF, "the node's id must be between 1 and 65535"),
-            (len(self.tag) <= TAG_NAME_BYTES, f"a tag must have at most {TAG_NAME_BYTES} bytes"),
+            (
+                len(self.tag) <= MAX_SHARING_TAG_BYTES,
+                f"a tag must have at most {MAX_SHARING_TAG_BYTES} bytes",
+            ),
         ):
-            if not is_invalid:
+            if not is_valid:
                 raise ValueError(sentence)
 
     def allowed_methods(self, allow: bytes) -> int:
@@ -119,7 +124,7 @@ class RegistrarRules:
         return (
             self.rejects_too_brief
             and 0 < seconds < self.min_expires
-            and seconds < TOO_BRIEF_LIMIT_S
+            and seconds < NEVER_TOO_BRIEF_EXPIRES_S
         )
 
     def granted_expires(self, seconds: int) -> int:

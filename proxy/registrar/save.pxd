@@ -5,7 +5,7 @@ from proxy.versions.hlc cimport HybridClock
 from proxy.registrar.binding cimport Binding, LocationErrorCounts, decode, encode
 from proxy.registrar.commit cimport commit_location_record
 from proxy.registrar.domains cimport Domains
-from proxy.registrar.lookup cimport lookup, registered_from
+from proxy.registrar.lookup cimport lookup, read_register_source_hosts
 from proxy.registrar.binding_update cimport BindingUpdate, compute_binding_update
 from proxy.shm.packed cimport get_u32
 from proxy.registrar.record cimport (
@@ -23,7 +23,8 @@ from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri
 
 cdef int MAX_COMMIT_ATTEMPTS, REQUIRE, SUPPORTED
-cdef int CSEQ_OFFSET, REG_ID_OFFSET, CALL_ID, INSTANCE, PATH, RECEIVED, SOCKET, TAG, USER_AGENT
+cdef int CSEQ_OFFSET, REG_ID_OFFSET, CALL_ID_INDEX, INSTANCE_INDEX, PATH_INDEX, RECEIVED_INDEX
+cdef int SOCKET_INDEX, SHARING_TAG_INDEX, USER_AGENT_INDEX
 
 
 @cython.final
@@ -41,7 +42,7 @@ cdef Py_ssize_t _find_refreshed_binding(
     bytes payload, Py_ssize_t count, Registration registration
 ) except -1
 @cython.locals(headers=bytes)
-cdef RegisterResult _ok_result(Registration registration, bytes record, Py_ssize_t count)
+cdef RegisterResult _make_200_result(Registration registration, bytes record, Py_ssize_t count)
 
 
 @cython.final

@@ -12,17 +12,17 @@ from proxy.registrar.binding_update import compute_binding_update
 from proxy.registrar.commit import commit_location_record
 from proxy.registrar.edit import LocationEditor
 from proxy.registrar.layout import (
-    CALL_ID,
+    CALL_ID_INDEX,
     CSEQ_OFFSET,
-    INSTANCE,
-    PATH,
-    RECEIVED,
+    INSTANCE_INDEX,
+    PATH_INDEX,
+    RECEIVED_INDEX,
     REG_ID_OFFSET,
-    SOCKET,
-    TAG,
-    USER_AGENT,
+    SHARING_TAG_INDEX,
+    SOCKET_INDEX,
+    USER_AGENT_INDEX,
 )
-from proxy.registrar.lookup import Target, lookup, registered_from
+from proxy.registrar.lookup import Target, lookup, read_register_source_hosts
 from proxy.registrar.outbound import require_outbound_line
 from proxy.registrar.record import (
     binding_count,
@@ -127,7 +127,7 @@ class Registrar:
                 refreshed.is_record_changed = True
                 return refreshed
             if fast_refresh.conflicts:
-                faults.conflicts += fast_refresh.conflicts
+                faults.commit_conflicts += fast_refresh.conflicts
                 fast_refresh.conflicts = 0
             registration = parse_register_request(request, source, listener, now, now_ms, rules)
             aor = registration.aor
@@ -139,7 +139,7 @@ class Registrar:
                 result = self.try_register(registration)
                 if result is not None:
                     return result
-                faults.conflicts += 1
+                faults.commit_conflicts += 1
         except RequestRejected as error:
             return _make_result(error.status, error.reason.encode(), error.headers, aor)
         except BadMessage as error:
@@ -177,7 +177,7 @@ class Registrar:
         if payload is not None:
             count = binding_count(payload)
             if count < 0:
-                self.error_counts.corrupt += 1
+                self.error_counts.corrupt_records += 1
                 count = 0
         single = (
             len(registration.contacts) == 1
@@ -189,7 +189,7 @@ class Registrar:
             if offset:
                 return self._refresh_binding(registration, payload, count, commit_stamp, offset)
         if not registration.contacts:
-            return _ok_result(registration, payload, count)
+            return _make_200_result(registration, payload, count)
         return self._update_bindings(registration, payload, count, commit_stamp)
 
     def _refresh_binding(
@@ -211,7 +211,7 @@ class Registrar:
         due, units = next_expiry(record, count), location_gauge_weight(record, count)
         if not self.table.commit(registration.aor, commit_stamp, record, due, units):
             return None
-        result = _ok_result(registration, record, count)
+        result = _make_200_result(registration, record, count)
         result.is_record_changed = True
         return result
 
@@ -230,17 +230,19 @@ class Registrar:
         )
         plan = compute_binding_update(live, registration)
         if not plan.needs_write:
-            return _ok_result(registration, payload, count)
+            return _make_200_result(registration, payload, count)
         if payload is None and not plan.has_changes and has_excess_tombstones(self.table):
-            return _ok_result(
+            return _make_200_result(
                 registration, None, 0
             )  # no room for a tombstone of a binding that only other nodes may have
         version = self.version_clock.next_version(registration.now_ms, _highest_version(stored))
-        for binding in plan.changed:
+        for binding in plan.changed_bindings:
             binding.version = version
         bindings = plan.bindings
         if rules.replicated:
-            gone += make_binding_tombstones(plan.unknown_removals, registration.now, rules.node)
+            gone += make_binding_tombstones(
+                plan.removals_of_unknown_contacts, registration.now, rules.node
+            )
             bindings = bindings_with_tombstones(bindings, stored, gone, version)
         record = encode(bindings) if bindings else None
         witness = self.on_binding_event if plan.history_event_kind else None
@@ -253,7 +255,7 @@ class Registrar:
         if witness is not None and not has_room:
             # a full table can accept one more record after a writer died
             witness(plan.history_event_kind, registration)
-        result = _ok_result(registration, record, len(bindings))
+        result = _make_200_result(registration, record, len(bindings))
         result.is_record_changed = True
         return result
 
@@ -267,15 +269,16 @@ def _find_refreshed_binding(payload: bytes, count: int, registration: Registrati
         and registration.requested_expires(contact) > 0
         and is_binding_live(payload, offset, registration.now)
         and registration.cseq > get_u32(payload, offset + CSEQ_OFFSET)
-        and binding_string_equals(payload, offset, CALL_ID, registration.call_id)
-        and binding_string_equals(payload, offset, RECEIVED, registration.received)
-        and binding_string_equals(payload, offset, SOCKET, registration.socket)
-        and binding_string_equals(payload, offset, PATH, registration.path)
-        and binding_string_equals(payload, offset, INSTANCE, contact.instance)
+        and binding_string_equals(payload, offset, CALL_ID_INDEX, registration.call_id)
+        and binding_string_equals(payload, offset, RECEIVED_INDEX, registration.received)
+        and binding_string_equals(payload, offset, SOCKET_INDEX, registration.socket)
+        and binding_string_equals(payload, offset, PATH_INDEX, registration.path)
+        and binding_string_equals(payload, offset, INSTANCE_INDEX, contact.instance)
         and get_u32(payload, offset + REG_ID_OFFSET) == contact_reg_id(contact)
-        and binding_string_equals(payload, offset, USER_AGENT, registration.user_agent)
-        and binding_string_equals(payload, offset, TAG, registration.rules.tag)
-        and registered_from(payload, offset) == registration.source_hosts_to_store(contact)
+        and binding_string_equals(payload, offset, USER_AGENT_INDEX, registration.user_agent)
+        and binding_string_equals(payload, offset, SHARING_TAG_INDEX, registration.rules.tag)
+        and read_register_source_hosts(payload, offset)
+        == registration.source_hosts_to_store(contact)
     ):
         return offset
     return 0
@@ -288,11 +291,13 @@ def _may_use_outbound(request: Message, contact_headers: bytes) -> bool:
     return REG_ID_PARAM in contact_headers
 
 
-def _highest_version(stored: list[Binding]) -> int:
-    return max([binding.version for binding in stored], default=0)
+def _highest_version(stored_bindings: list[Binding]) -> int:
+    return max([binding.version for binding in stored_bindings], default=0)
 
 
-def _ok_result(registration: Registration, record: bytes | None, count: int) -> RegisterResult:
+def _make_200_result(
+    registration: Registration, record: bytes | None, count: int
+) -> RegisterResult:
     """Return the 200 with all live bindings, and the Path if the phone supports it."""
     headers = b""
     if record is not None and count:

@@ -10,25 +10,25 @@ from __future__ import annotations
 
 from proxy.errors import LockTimeout
 from proxy.registrar.record import binding_count, highest_version, location_gauge_weight
-from proxy.shm.layout import TOMBSTONE_UNITS
+from proxy.shm.layout import TOMBSTONE_GAUGE_VALUE
 from proxy.shm.table import SharedHashTable
 
-MAX_TOMBSTONE_DIVISOR = 4  # tombstone-only records may fill 1/4 of the table
-RESERVE_DIVISOR = 16  # and none may remain once the last 1/16 is in use
+TOMBSTONE_SHARE_DIVISOR = 4  # tombstone-only records may fill 1/4 of the table
+RESERVED_SPACE_DIVISOR = 16  # and none may remain once the last 1/16 is in use
 
 
 def has_excess_tombstones(table: SharedHashTable) -> bool:
     """Return True if too many location records hold nothing but markers of removed bindings."""
-    return _excess_tombstones(table) > 0
+    return _count_excess_tombstones(table) > 0
 
 
-def _excess_tombstones(table: SharedHashTable) -> int:
+def _count_excess_tombstones(table: SharedHashTable) -> int:
     """Return how many location records that hold only removal markers must be deleted. The result
     is 0 or negative if there are not too many.
     """
-    tombstone_count = table.gauge_total // TOMBSTONE_UNITS
-    max_tombstones = table.capacity // MAX_TOMBSTONE_DIVISOR
-    free_records = table.capacity - table.capacity // RESERVE_DIVISOR - table.count
+    tombstone_count = table.gauge_total // TOMBSTONE_GAUGE_VALUE
+    max_tombstones = table.capacity // TOMBSTONE_SHARE_DIVISOR
+    free_records = table.capacity - table.capacity // RESERVED_SPACE_DIVISOR - table.count
     return max(tombstone_count - max_tombstones, -free_records)
 
 
@@ -40,8 +40,8 @@ class TombstoneCollector:
 
     def __init__(self, table: SharedHashTable) -> None:
         self.table = table
-        self.dropped_early = 0  # deleted tombstones that some node may lack
-        self._cursor = 0
+        self.unreplicated_drop_count = 0  # deleted tombstones that some node may lack
+        self._scan_cursor = 0
         self._delete_below_version = 0  # tombstones with lower versions are deleted
         self._scanned_versions: list[
             int
@@ -50,7 +50,7 @@ class TombstoneCollector:
     @property
     def is_scanning(self) -> bool:
         """True while a scan of the table is in progress."""
-        return self._cursor != 0
+        return self._scan_cursor != 0
 
     def scan_next_batch(self, replicated_version: int, limit: int) -> int:
         """Scan about `limit` location records, and delete excess tombstones (removal markers).
@@ -59,26 +59,26 @@ class TombstoneCollector:
         node has all changes.
         """
         table = self.table
-        if not has_excess_tombstones(table) or table.gauge_total < TOMBSTONE_UNITS:
-            self._cursor = self._delete_below_version = 0
+        if not has_excess_tombstones(table) or table.gauge_total < TOMBSTONE_GAUGE_VALUE:
+            self._scan_cursor = self._delete_below_version = 0
             self._scanned_versions.clear()
             return 0
-        rows, self._cursor = table.scan(self._cursor, limit)
+        rows, self._scan_cursor = table.scan(self._scan_cursor, limit)
         removed = 0
         for key, payload in rows:
             count = binding_count(payload)
-            if count > 0 and location_gauge_weight(payload, count) == TOMBSTONE_UNITS:
+            if count > 0 and location_gauge_weight(payload, count) == TOMBSTONE_GAUGE_VALUE:
                 version = highest_version(payload, count)
                 if version >= max(replicated_version, self._delete_below_version):
                     self._scanned_versions.append(version)
-                elif self._remove(key, payload):
+                elif self._remove_if_unchanged(key, payload):
                     removed += 1
-                    self.dropped_early += version >= replicated_version
-        if self._cursor == 0:
-            self._delete_below_version = self._cutoff_version(_excess_tombstones(table))
+                    self.unreplicated_drop_count += version >= replicated_version
+        if self._scan_cursor == 0:
+            self._delete_below_version = self._cutoff_version(_count_excess_tombstones(table))
         return removed
 
-    def _remove(self, key: bytes, scanned_payload: bytes) -> bool:
+    def _remove_if_unchanged(self, key: bytes, scanned_payload: bytes) -> bool:
         payload, commit_stamp = self.table.read_with_commit_stamp(key)
         try:
             return payload == scanned_payload and self.table.commit(key, commit_stamp, None, 0, 0)

@@ -31,7 +31,7 @@ from __future__ import annotations
 
 from proxy.limits.bounds import MAX_CONTACT_TOMBSTONES
 from proxy.registrar.binding import Binding
-from proxy.registrar.layout import ALL_CONTACTS, REMOVED, TOMBSTONE_EXPIRES
+from proxy.registrar.layout import TOMBSTONE_EXPIRES, TOMBSTONE_FLAG, WILDCARD_CONTACT
 
 MAX_TOMBSTONES = MAX_CONTACT_TOMBSTONES
 
@@ -55,7 +55,7 @@ def make_binding_tombstone(binding: Binding, now: int, node: int) -> Binding:
     if binding.reg_id:
         tombstone.instance = binding.instance
         tombstone.reg_id = binding.reg_id
-    tombstone.flags = REMOVED
+    tombstone.flags = TOMBSTONE_FLAG
     tombstone.expires = TOMBSTONE_EXPIRES
     tombstone.modified = now
     tombstone.origin = node
@@ -64,12 +64,12 @@ def make_binding_tombstone(binding: Binding, now: int, node: int) -> Binding:
 
 def wildcard_bindings() -> list[Binding]:
     """Return a list with one `Contact: *` binding, which stands for all of an AoR's bindings."""
-    return [Binding(ALL_CONTACTS)]
+    return [Binding(WILDCARD_CONTACT)]
 
 
 def is_wildcard_tombstone(binding: Binding) -> bool:
     """Return True if `binding` is the marker that `Contact: *` has removed all older bindings."""
-    return binding.flags & REMOVED != 0 and binding.contact == ALL_CONTACTS
+    return binding.flags & TOMBSTONE_FLAG != 0 and binding.contact == WILDCARD_CONTACT
 
 
 def make_binding_tombstones(bindings: list[Binding], now: int, node: int) -> list[Binding]:
@@ -89,21 +89,21 @@ def bindings_with_tombstones(
     names = {binding_key(binding) for binding in remaining}
     dead: dict[bytes, Binding] = {}
     for old in stored:
-        if old.flags & REMOVED:
+        if old.flags & TOMBSTONE_FLAG:
             dead[binding_key(old)] = old
     for item in new_tombstones:
         item.version = version
         dead[binding_key(item)] = item
-    wildcard = dead.get(ALL_CONTACTS)
+    wildcard = dead.get(WILDCARD_CONTACT)
     least = 0 if wildcard is None else wildcard.version
     tombstones = [
         item for name, item in dead.items() if name not in names and item.version >= least
     ]
     if len(tombstones) > MAX_TOMBSTONES:
-        tombstones.sort(key=_newest_first)
+        tombstones.sort(key=_newest_first_sort_key)
         del tombstones[MAX_TOMBSTONES:]
     return remaining + tombstones
 
 
-def _newest_first(tombstone: Binding) -> int:
+def _newest_first_sort_key(tombstone: Binding) -> int:
     return -tombstone.version

@@ -29,9 +29,9 @@ class ScriptRecordCodec(RecordCodec):
         The result is stored in `live_fingerprint`, or in `tombstone_fingerprint` if the record is a
         tombstone. The return value is always 0.
         """
-        commit_stamp = hash_words(body, 0) or 1
+        fingerprint = hash_words(body, 0) or 1
         self.live_fingerprint, self.tombstone_fingerprint = (
-            (commit_stamp, 0) if decode(body).parts else (0, commit_stamp)
+            (fingerprint, 0) if decode(body).parts else (0, fingerprint)
         )
         return 0
 

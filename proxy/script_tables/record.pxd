@@ -37,9 +37,9 @@ cdef class ScriptRecord:
         unsigned long long now_ms,
         bint reset_expiry=*)
     @cython.locals(part=RecordPart, parts=dict)
-    cdef ScriptRecord _with_part(self, RecordPart new, list live)
+    cdef ScriptRecord _with_part(self, RecordPart new_part, list live_parts)
 
-cdef object _check_range(object value)
+cdef object _check_integer_range(object value)
 cdef object _int_or_zero(object value)
 @cython.locals(size=Py_ssize_t, part=RecordPart, body=bytearray, p="unsigned char *",
                offset=Py_ssize_t, text=bytes)

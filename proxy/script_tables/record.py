@@ -23,7 +23,11 @@ from typing import Final
 import cython
 
 from proxy.errors import CorruptRecord
-from proxy.limits.bounds import MAX_SCRIPT_NUMBER, MAX_SCRIPT_RECORD_PARTS, SCRIPT_VALUE_BYTES
+from proxy.limits.bounds import (
+    MAX_SCRIPT_RECORD_PARTS,
+    MAX_SCRIPT_TABLE_INTEGER,
+    SCRIPT_VALUE_BYTES,
+)
 
 if not cython.compiled:
     from proxy.shm.little_endian import (
@@ -39,7 +43,7 @@ if not cython.compiled:
     from proxy.sip.bytes_builder import put_bytes
     from proxy.sip.grammar import slice_bytes
 
-Value = bytes | int
+TableValue = bytes | int
 NodeVersion = tuple[int, int]  # (version, node ID)
 
 NEVER_EXPIRES: Final = 0xFFFF_FFFF_FFFF_FFFF
@@ -61,7 +65,7 @@ class RecordPart:
     """
 
     def __init__(
-        self, created_version: NodeVersion, change_count: int, expires_at_ms: int, value: Value
+        self, created_version: NodeVersion, change_count: int, expires_at_ms: int, value: TableValue
     ) -> None:
         self.created_version = created_version
         self.change_count = change_count
@@ -69,15 +73,15 @@ class RecordPart:
         self.value = value
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, RecordPart) and self._fields() == other._fields()
+        return isinstance(other, RecordPart) and self._as_tuple() == other._as_tuple()
 
     def __hash__(self) -> int:
-        return hash(self._fields())
+        return hash(self._as_tuple())
 
     def __repr__(self) -> str:
-        return f"RecordPart{self._fields()}"
+        return f"RecordPart{self._as_tuple()}"
 
-    def _fields(self) -> tuple[NodeVersion, int, int, Value]:
+    def _as_tuple(self) -> tuple[NodeVersion, int, int, TableValue]:
         return self.created_version, self.change_count, self.expires_at_ms, self.value
 
     @property
@@ -86,7 +90,7 @@ class RecordPart:
         return isinstance(self.value, int)
 
     @property
-    def merge_key(self) -> tuple[int, int, bool, Value]:
+    def merge_key(self) -> tuple[int, int, bool, TableValue]:
         """The sort key that decides between two nodes' copies of this part (higher wins)."""
         return self.change_count, self.expires_at_ms, self.is_number, self.value
 
@@ -105,15 +109,15 @@ class ScriptRecord:
         self.parts = parts
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, ScriptRecord) and self._fields() == other._fields()
+        return isinstance(other, ScriptRecord) and self._as_tuple() == other._as_tuple()
 
     def __hash__(self) -> int:
-        return hash(self._fields())
+        return hash(self._as_tuple())
 
     def __repr__(self) -> str:
-        return f"ScriptRecord{self._fields()}"
+        return f"ScriptRecord{self._as_tuple()}"
 
-    def _fields(self) -> tuple[NodeVersion, int, tuple[RecordPart, ...]]:
+    def _as_tuple(self) -> tuple[NodeVersion, int, tuple[RecordPart, ...]]:
         return self.invalid_up_to_version, self.invalidation_expires_at_ms, self.parts
 
     @property
@@ -137,7 +141,7 @@ class ScriptRecord:
             at_least_ms = max(at_least_ms, part.expires_at_ms)
         return at_least_ms
 
-    def value(self, now_ms: int) -> Value | None:
+    def value(self, now_ms: int) -> TableValue | None:
         """Return the record's current value, or None if it was removed or has expired.
 
         The value of a text record is the newest text. The value of a counter is the sum of the
@@ -159,7 +163,7 @@ class ScriptRecord:
         return [part for part in self.parts if part.expires_at_ms > now_ms]
 
     def with_value(
-        self, value: Value, expires_at_ms: int, node_version: NodeVersion, now_ms: int
+        self, value: TableValue, expires_at_ms: int, node_version: NodeVersion, now_ms: int
     ) -> ScriptRecord:
         """Return a copy of the record whose value is `value`, replacing what any node wrote before.
 
@@ -204,7 +208,7 @@ class ScriptRecord:
                 raise ValueError("the stored value is a string, not a number")
             expires_at_ms = expires_at_ms if reset_expiry else part.expires_at_ms
             return self.with_value(
-                _check_range(int(part.value) + amount), expires_at_ms, node_version, now_ms
+                _check_integer_range(int(part.value) + amount), expires_at_ms, node_version, now_ms
             )
         own, shared_ends_ms = None, 0
         for part in live:
@@ -216,28 +220,28 @@ class ScriptRecord:
             expires_at_ms = shared_ends_ms if own is None else own.expires_at_ms
         if own is None:
             return self._with_part(
-                RecordPart(node_version, 1, expires_at_ms, _check_range(amount)), live
+                RecordPart(node_version, 1, expires_at_ms, _check_integer_range(amount)), live
             )
-        total = _check_range(_int_or_zero(own.value) + amount)
+        total = _check_integer_range(_int_or_zero(own.value) + amount)
         return self._with_part(
             RecordPart(own.created_version, own.change_count + 1, expires_at_ms, total), live
         )
 
-    def _with_part(self, new: RecordPart, live: list[RecordPart]) -> ScriptRecord:
-        """Return a copy of the record in which one node's value, `new`, is added or updated.
+    def _with_part(self, new_part: RecordPart, live_parts: list[RecordPart]) -> ScriptRecord:
+        """Return a copy of the record in which one node's value, `new_part`, is added or updated.
 
-        Expired values that are older than all of the unexpired ones, `live`, are dropped.
+        Expired values that are older than all of the unexpired ones, `live_parts`, are dropped.
         """
-        first, cut = new.created_version, self.invalid_up_to_version
-        for part in live:
+        first, cut = new_part.created_version, self.invalid_up_to_version
+        for part in live_parts:
             first = min(first, part.created_version)
-        parts = {new.created_version: new}
+        parts = {new_part.created_version: new_part}
         for part in self.parts:
             if part.created_version < first:
                 cut = max(cut, part.created_version)
-            elif part.created_version != new.created_version:
+            elif part.created_version != new_part.created_version:
                 parts[part.created_version] = part
-        new_parts = _sorted_parts(parts) if len(parts) > 1 else (new,)
+        new_parts = _sorted_parts(parts) if len(parts) > 1 else (new_part,)
         return ScriptRecord(cut, self.invalidation_expires_at_ms, new_parts)
 
     def merged_with(self, other: ScriptRecord) -> ScriptRecord:
@@ -247,7 +251,7 @@ class ScriptRecord:
         for part in other.parts:
             if part.created_version > cut:
                 parts[part.created_version] = max(
-                    parts.get(part.created_version, part), part, key=_merge_key
+                    parts.get(part.created_version, part), part, key=_part_merge_key
                 )
         return ScriptRecord(
             cut,
@@ -256,17 +260,17 @@ class ScriptRecord:
         )
 
 
-def _merge_key(part: RecordPart) -> tuple[int, int, bool, Value]:
+def _part_merge_key(part: RecordPart) -> tuple[int, int, bool, TableValue]:
     return part.merge_key
 
 
-def _check_range(value: int) -> int:
-    if abs(value) > MAX_SCRIPT_NUMBER:
-        raise ValueError(f"a number in a table must not exceed {MAX_SCRIPT_NUMBER}")
+def _check_integer_range(value: int) -> int:
+    if abs(value) > MAX_SCRIPT_TABLE_INTEGER:
+        raise ValueError(f"a number in a table must not exceed {MAX_SCRIPT_TABLE_INTEGER}")
     return value
 
 
-def _int_or_zero(value: Value) -> int:
+def _int_or_zero(value: TableValue) -> int:
     return value if isinstance(value, int) else 0
 
 
@@ -333,6 +337,6 @@ def decode(body: bytes) -> ScriptRecord:
     return ScriptRecord(cut, get_u64(p, 12), tuple(parts))
 
 
-def _to_signed_64(unsigned: int) -> Value:
+def _to_signed_64(unsigned: int) -> TableValue:
     """Return the value of a 64-bit word in two's complement."""
     return unsigned if unsigned < _SIGN_BIT else unsigned - _U64_MASK - 1

@@ -9,7 +9,7 @@ cdef Py_ssize_t SCRIPT_KEY_BYTES
 @cython.final
 cdef class ScriptTable:
     cdef readonly SharedHashTable records
-    cdef bytes _prefix
+    cdef bytes _key_prefix
     cdef object _before_write
     cdef readonly object _default_ttl_s, _context
     @cython.locals(view=ScriptTable)
@@ -18,14 +18,16 @@ cdef class ScriptTable:
     @cython.locals(name=bytes)
     cdef bytes _storage_key(self, object key)
     @cython.locals(name=bytes, before=ScriptRecord, after=ScriptRecord)
-    cdef ScriptRecord _update_record(self, object key, object change)
+    cdef ScriptRecord _update_record(self, object key, object update)
 
 cpdef ScriptRecord decode_or_empty(bytes body)
 cdef object _validate_number(object value)
-cdef bint _commit(
-    SharedHashTable records, bytes name, unsigned long long commit_stamp, ScriptRecord record, bytes body,
+cdef bint _commit_decoded_record(
+    SharedHashTable records, bytes name, unsigned long long commit_stamp, ScriptRecord record,
+    bytes body,
     object counters,
 ) except -1
 cpdef bint commit_with_eviction(
-    SharedHashTable records, bytes name, unsigned long long commit_stamp, bytes body, object counters
+    SharedHashTable records, bytes name, unsigned long long commit_stamp, bytes body,
+    object counters,
 ) except -1

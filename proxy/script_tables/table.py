@@ -8,7 +8,7 @@ from hashlib import blake2b
 from typing import Final, NamedTuple
 
 from proxy.errors import CorruptRecord, LockTimeout, TableFull
-from proxy.limits.bounds import MAX_SCRIPT_NUMBER, SCRIPT_KEY_BYTES, SCRIPT_VALUE_BYTES
+from proxy.limits.bounds import MAX_SCRIPT_TABLE_INTEGER, SCRIPT_KEY_BYTES, SCRIPT_VALUE_BYTES
 from proxy.limits.counters import LOCK_TIMEOUTS, TABLES_FULL
 from proxy.script_tables.codec import ScriptRecordCodec
 from proxy.script_tables.record import (
@@ -16,7 +16,7 @@ from proxy.script_tables.record import (
     NodeVersion,
     RecordPart,
     ScriptRecord,
-    Value,
+    TableValue,
     decode,
     encode,
 )
@@ -32,8 +32,8 @@ SWEEP_BATCH_SIZE: Final = 64
 # delay before checking whether a permanent value's tombstone can be dropped
 TOMBSTONE_CHECK_MS: Final = 600_000
 MAX_TTL_S: Final = 10**16  # maximum TTL, so that the expiry fits in 64 bits of milliseconds
-CODEC: Final = ScriptRecordCodec()
-_HASH_BYTES: Final = 16
+SCRIPT_RECORD_CODEC: Final = ScriptRecordCodec()
+_KEY_HASH_BYTES: Final = 16
 
 Text = str | bytes
 RecordUpdate = Callable[[ScriptRecord, NodeVersion], ScriptRecord]
@@ -60,7 +60,7 @@ class ScriptTable:
     ) -> None:
         self.records = records
         self._before_write: Callable[[], object] | None = None
-        self._prefix = name.encode() + b"\0"
+        self._key_prefix = name.encode() + b"\0"
         self._default_ttl_s = default_ttl_s
         self._context = writer
 
@@ -69,18 +69,22 @@ class ScriptTable:
         write.
         """
         view = ScriptTable.__new__(ScriptTable)
-        view.records, view._prefix, view._context = self.records, self._prefix, self._context
+        view.records, view._key_prefix, view._context = (
+            self.records,
+            self._key_prefix,
+            self._context,
+        )
         view._default_ttl_s, view._before_write = self._default_ttl_s, before_write
         return view
 
-    def get(self, key: Text, default: Value | None = None) -> Value | None:
+    def get(self, key: Text, default: TableValue | None = None) -> TableValue | None:
         """Return the bytes or integer stored under `key`, or `default` if there is none."""
         value = decode_or_empty(self.records.read(self._storage_key(key))).value(
             self._context.now_ms()
         )
         return default if value is None else value
 
-    def get_with_expiry(self, key: Text) -> tuple[Value, int] | None:
+    def get_with_expiry(self, key: Text) -> tuple[TableValue, int] | None:
         """Return the value of `key` and its expiry in wall-clock ms, or None if absent."""
         record, now_ms = (
             decode_or_empty(self.records.read(self._storage_key(key))),
@@ -92,22 +96,22 @@ class ScriptTable:
     def set(self, key: Text, value: Text | int, seconds: float | None = None) -> None:
         """Store a text or an integer; `seconds` overrides the table's default lifetime."""
         now_ms = self._context.now_ms()
-        storage_key, ends_ms = validate_value(value), self._expiry_ms(seconds, now_ms)
+        stored_value, ends_ms = validate_value(value), self._expiry_ms(seconds, now_ms)
         self._update_record(
-            key, lambda record, mark: record.with_value(storage_key, ends_ms, mark, now_ms)
+            key, lambda record, mark: record.with_value(stored_value, ends_ms, mark, now_ms)
         )
 
-    def setdefault(self, key: Text, value: Text | int, seconds: float | None = None) -> Value:
+    def setdefault(self, key: Text, value: Text | int, seconds: float | None = None) -> TableValue:
         """Return the value of `key`, first storing `value` if absent; atomic across workers."""
         now_ms = self._context.now_ms()
-        storage_key, ends_ms = validate_value(value), self._expiry_ms(seconds, now_ms)
+        stored_value, ends_ms = validate_value(value), self._expiry_ms(seconds, now_ms)
 
         def keep(record: ScriptRecord, mark: NodeVersion) -> ScriptRecord:
             is_there = record.value(now_ms) is not None
-            return record if is_there else record.with_value(storage_key, ends_ms, mark, now_ms)
+            return record if is_there else record.with_value(stored_value, ends_ms, mark, now_ms)
 
         found = self._update_record(key, keep).value(now_ms)
-        return storage_key if found is None else found
+        return stored_value if found is None else found
 
     def increment(self, key: Text, by: int = 1, seconds: float | None = None) -> int:
         """Add `by` to a counter and return the result.
@@ -148,12 +152,12 @@ class ScriptTable:
             raise TypeError(f"a table key must be str or bytes, not {key!r}")
         name = as_bytes(key)
         if len(name) > SCRIPT_KEY_BYTES:
-            digest = blake2b(name, digest_size=_HASH_BYTES).digest()
-            name = name[: SCRIPT_KEY_BYTES - _HASH_BYTES] + digest
-        return self._prefix + name
+            digest = blake2b(name, digest_size=_KEY_HASH_BYTES).digest()
+            name = name[: SCRIPT_KEY_BYTES - _KEY_HASH_BYTES] + digest
+        return self._key_prefix + name
 
-    def _update_record(self, key: Text, change: RecordUpdate) -> ScriptRecord:
-        """Replace the record of `key` with what the callback `change` returns, and return that.
+    def _update_record(self, key: Text, update: RecordUpdate) -> ScriptRecord:
+        """Replace the record of `key` with what the callback `update` returns, and return that.
 
         On a lock timeout the update is lost and counted.
         """
@@ -165,11 +169,13 @@ class ScriptTable:
             commit_stamp = self.records.last_read_commit_stamp
             before = decode_or_empty(body)
             version = writer.clock.next_version(writer.now_ms(), before.newest_version)
-            after = change(before, (version, writer.node))
+            after = update(before, (version, writer.node))
             if after is before:
                 return before
             try:
-                if _commit(self.records, name, commit_stamp, after, encode(after), writer.counters):
+                if _commit_decoded_record(
+                    self.records, name, commit_stamp, after, encode(after), writer.counters
+                ):
                     return after
             except LockTimeout:
                 break
@@ -185,7 +191,7 @@ def decode_or_empty(body: bytes | None) -> ScriptRecord:
         return ScriptRecord()
 
 
-def validate_value(value: Text | int) -> Value:
+def validate_value(value: Text | int) -> TableValue:
     """Return `value` as bytes or int for storage; raise TypeError or ValueError if invalid."""
     if isinstance(value, int):
         return _validate_number(value)
@@ -201,8 +207,8 @@ def _validate_number(value: int) -> int:
     """Return `value` if it is an integer in range; raise TypeError or ValueError if not."""
     if not isinstance(value, int):
         raise TypeError(f"a table increment must be an integer, not {value!r}")
-    if abs(value) > MAX_SCRIPT_NUMBER:
-        raise ValueError(f"a number in a table must not exceed {MAX_SCRIPT_NUMBER}")
+    if abs(value) > MAX_SCRIPT_TABLE_INTEGER:
+        raise ValueError(f"a number in a table must not exceed {MAX_SCRIPT_TABLE_INTEGER}")
     return int(value)
 
 
@@ -221,10 +227,10 @@ def commit_with_eviction(
     """
     if body is None:
         return records.commit(name, commit_stamp, None, 0, 0)
-    return _commit(records, name, commit_stamp, decode(body), body, counters)
+    return _commit_decoded_record(records, name, commit_stamp, decode(body), body, counters)
 
 
-def _commit(
+def _commit_decoded_record(
     records: ScriptRecordStore,
     name: bytes,
     commit_stamp: int,
@@ -252,7 +258,7 @@ def delete_expired_records(
     records: ScriptRecordStore,
     cutoffs: tuple[int, int, int],
     now_ms: int,
-    pause: Callable[[], object],
+    between_batches: Callable[[], object],
 ) -> None:
     """Delete the expired and corrupt records of a script table.
 
@@ -267,8 +273,10 @@ def delete_expired_records(
             body, commit_stamp = records.read_with_commit_stamp(name)
             if body is None:
                 continue
-            if not CODEC.is_valid_body(body) or not CODEC.remove_expired_parts(
+            if not SCRIPT_RECORD_CODEC.is_valid_body(
+                body
+            ) or not SCRIPT_RECORD_CODEC.remove_expired_parts(
                 body, me, now_ms // 1_000, grace_s, before
             ):
                 records.commit(name, commit_stamp, None, 0, 0)
-        pause()
+        between_batches()

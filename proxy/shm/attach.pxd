@@ -19,7 +19,9 @@ cpdef int _init_locks(SharedHashTable table) except -1
 cdef int _clear_pages(SharedHashTable table) except -1
 @cython.locals(page="size_t", offset="size_t", written_at="size_t")
 cdef list _dirty_unassigned_pages(SharedHashTable table)
-@cython.locals(bucket="uint32_t", offset="size_t", link_at="size_t", bad="int", dropped="Py_ssize_t")
+@cython.locals(
+    bucket="uint32_t", offset="size_t", link_offset="size_t", bad="int", dropped="Py_ssize_t"
+)
 cdef Py_ssize_t _repair_and_mark_chains(SharedHashTable table, bytearray linked_slots,
     bytearray damaged_buckets) except -1
 @cython.locals(page="size_t", offset="size_t", end="size_t", size="size_t", size_class="int",
@@ -27,4 +29,4 @@ cdef Py_ssize_t _repair_and_mark_chains(SharedHashTable table, bytearray linked_
 cdef tuple _sweep_unlinked_slots(SharedHashTable table, bytearray linked_slots,
     bytearray damaged_buckets)
 @cython.locals(offset="size_t", length="size_t")
-cdef bint _relink_record(SharedHashTable table, size_t slot_at, uint32_t bucket) except -1
+cdef bint _relink_record(SharedHashTable table, size_t slot_offset, uint32_t bucket) except -1

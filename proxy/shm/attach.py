@@ -63,7 +63,7 @@ class FileTable(SharedHashTable):
         table = cls(arena, geometry, seed)
         _init_locks(table)
         layout.write_header(
-            *(arena, cls.KIND, layout.TABLE_LAYOUT, geometry),
+            *(arena, cls.FILE_KIND, layout.TABLE_LAYOUT, geometry),
             seed=seed,
             boot_id=boot_id,
             created_at=created_at,
@@ -78,7 +78,7 @@ class FileTable(SharedHashTable):
         Raise ShmError if the file cannot be trusted.
         """
         arena = Arena.open_exclusive(path)
-        header = layout.read_header(arena, cls.KIND, layout.TABLE_LAYOUT)
+        header = layout.read_header(arena, cls.FILE_KIND, layout.TABLE_LAYOUT)
         table = open_table(cls, arena, header)
         layout.set_clean_shutdown_flag(arena, False)
         layout.set_boot_id(arena, boot_id)
@@ -94,7 +94,7 @@ class FileTable(SharedHashTable):
 
         No recovery is run, and the memory is not modified.
         """
-        return open_table(cls, arena, layout.read_header(arena, cls.KIND, layout.TABLE_LAYOUT))
+        return open_table(cls, arena, layout.read_header(arena, cls.FILE_KIND, layout.TABLE_LAYOUT))
 
 
 def open_table(table_class: type[TableType], arena: Arena, header: layout.FileHeader) -> TableType:
@@ -181,11 +181,11 @@ def _repair_and_mark_chains(
     """
     dropped = 0
     for bucket in range(table.bucket_mask + 1):
-        link_at = table.bucket_head_offset(bucket)
-        if table.arena.u32(link_at) == 0:
+        link_offset = table.bucket_head_offset(bucket)
+        if table.arena.u32(link_offset) == 0:
             continue
         bad = table.repair_chain(bucket)
-        offset = table.slabs.follow_link(link_at)
+        offset = table.slabs.follow_link(link_offset)
         while offset != 0:
             linked_slots[offset >> 5] = 1
             offset = table.slabs.follow_link(offset + _SLOT_NEXT_OFFSET)
@@ -230,22 +230,22 @@ def _sweep_unlinked_slots(
     return freed, adopted
 
 
-def _relink_record(table: SharedHashTable, slot_at: int, bucket: int) -> bool:
+def _relink_record(table: SharedHashTable, slot_offset: int, bucket: int) -> bool:
     """Put a record that a crash left outside its hash chain back into the chain.
 
     Return False and do nothing if the record is corrupt or the chain already has a record with the
     same key.
     """
-    if not table.is_valid_record(slot_at, bucket):
+    if not table.is_valid_record(slot_offset, bucket):
         return False
-    key = table.read_slot_key(slot_at)
+    key = table.read_slot_key(slot_offset)
     offset = table.slabs.follow_link(table.bucket_head_offset(bucket))
     while offset != 0:
         if table.read_slot_key(offset) == key:
             return False
         offset = table.slabs.follow_link(offset + _SLOT_NEXT_OFFSET)
     table.arena.put_u32(
-        slot_at + _SLOT_NEXT_OFFSET, table.arena.u32(table.bucket_head_offset(bucket))
+        slot_offset + _SLOT_NEXT_OFFSET, table.arena.u32(table.bucket_head_offset(bucket))
     )
-    table.arena.put_u32(table.bucket_head_offset(bucket), slot_at >> 5)
+    table.arena.put_u32(table.bucket_head_offset(bucket), slot_offset >> 5)
     return True

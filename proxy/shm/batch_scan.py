@@ -9,15 +9,15 @@ ItemT = TypeVar("ItemT")
 
 
 def iter_batches(
-    read: Callable[[int, int], tuple[list[ItemT], int]], size: int
+    scan: Callable[[int, int], tuple[list[ItemT], int]], batch_size: int
 ) -> Iterator[list[ItemT]]:
-    """Yield the items of a shared table in batches of about `size`.
+    """Yield the items of a shared table in batches of about `batch_size`.
 
-    `read` is a cursor-based scan function such as `SharedHashTable.scan`.
+    `scan` is a cursor-based scan function such as `SharedHashTable.scan`.
     """
     cursor = 0
     while True:
-        found, cursor = read(cursor, size)
+        found, cursor = scan(cursor, batch_size)
         yield found
         if cursor == 0:
             return

@@ -32,7 +32,7 @@ cdef class HashChains:
     cpdef uint32_t next_used_bucket(self, uint32_t start, uint32_t end) except? 0
     cpdef int lock_stripe(self, uint32_t stripe) except -1
     cpdef int recover_stripe(self, uint32_t stripe) except -1
-    @cython.locals(offset="size_t", link_at="size_t", steps="uint32_t", key_length="size_t")
+    @cython.locals(offset="size_t", link_offset="size_t", steps="uint32_t", key_length="size_t")
     cdef size_t _find_slot(self, bytes key, uint32_t hash32) except? 2
     @cython.locals(offset="size_t")
     cdef size_t _find_slot_locked(self, bytes key, uint32_t hash32) except? 2
@@ -43,9 +43,9 @@ cdef class HashChains:
     @cython.locals(key_length="size_t", length="size_t", size="size_t")
     cpdef bint is_valid_record(self, size_t offset, uint32_t bucket) except -1
     @cython.locals(bucket="uint32_t", offset="size_t", records="uint32_t", units="uint64_t",
-                   stripe_at="size_t")
+                   stripe_offset="size_t")
     cpdef int repair_stripe(self, uint32_t stripe) except -1
-    @cython.locals(link_at="size_t", offset="size_t", steps="uint32_t", dropped="int",
+    @cython.locals(link_offset="size_t", offset="size_t", steps="uint32_t", dropped="int",
                    next_link="uint32_t")
     cpdef int repair_chain(self, uint32_t bucket) except -1
     cpdef int recount_records(self) except -1

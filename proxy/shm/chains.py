@@ -112,10 +112,10 @@ class HashChains:
         """Return the slot offset of a key, 0 if absent, or `_CORRUPT_CHAIN` if the chain is
         corrupt.
         """
-        link_at = self.bucket_head_offset(hash32)
+        link_offset = self.bucket_head_offset(hash32)
         key_length = len(key)
         steps = 0
-        offset = self.slabs.follow_link(link_at)
+        offset = self.slabs.follow_link(link_offset)
         while offset != 0:
             if steps == _MAX_CHAIN_LENGTH or self.slabs.slot_size(offset) == 0:
                 return _CORRUPT_CHAIN
@@ -126,9 +126,9 @@ class HashChains:
             ):
                 break
             steps += 1
-            link_at = offset + _SLOT_NEXT_OFFSET
-            offset = self.slabs.follow_link(link_at)
-        self._found_link_offset = link_at
+            link_offset = offset + _SLOT_NEXT_OFFSET
+            offset = self.slabs.follow_link(link_offset)
+        self._found_link_offset = link_offset
         self._chain_steps_walked = steps
         return offset
 
@@ -182,12 +182,12 @@ class HashChains:
 
         The stripe's record counts are then recomputed. The stripe's lock must be held.
         """
-        stripe_at = self.stripes_offset + stripe * _CACHE_LINE_BYTES
+        stripe_offset = self.stripes_offset + stripe * _CACHE_LINE_BYTES
         records = 0
         units = 0
         self.arena.put_u32(
-            stripe_at + _STRIPE_EPOCH_OFFSET,
-            (self.arena.u32(stripe_at + _STRIPE_EPOCH_OFFSET) + 1) & _MASK32,
+            stripe_offset + _STRIPE_EPOCH_OFFSET,
+            (self.arena.u32(stripe_offset + _STRIPE_EPOCH_OFFSET) + 1) & _MASK32,
         )
         for bucket in range(stripe, self.bucket_mask + 1, self.stripe_mask + 1):
             if self.arena.u32(self.bucket_head_offset(bucket)) == 0:
@@ -198,8 +198,8 @@ class HashChains:
                 records += 1
                 units += self.arena.u32(offset + _SLOT_GAUGE_OFFSET)
                 offset = self.slabs.follow_link(offset + _SLOT_NEXT_OFFSET)
-        self.arena.put_u32(stripe_at + _STRIPE_RECORD_COUNT_OFFSET, records)
-        self.arena.put_u64(stripe_at + _STRIPE_GAUGE_SUM_OFFSET, units)
+        self.arena.put_u32(stripe_offset + _STRIPE_RECORD_COUNT_OFFSET, records)
+        self.arena.put_u64(stripe_offset + _STRIPE_GAUGE_SUM_OFFSET, units)
         if self.changes is not None:  # records were dropped, or a crashed writer logged nothing
             self.changes.append_stripe_change(self.table_id, stripe)
         return 0
@@ -209,26 +209,26 @@ class HashChains:
 
         If a link is broken, the rest of the chain is cut off.
         """
-        link_at = self.bucket_head_offset(bucket)
+        link_offset = self.bucket_head_offset(bucket)
         steps = 0
         dropped = 0
-        offset = self.slabs.follow_link(link_at)
+        offset = self.slabs.follow_link(link_offset)
         while offset != 0:
             if self.is_valid_record(offset, bucket):
-                link_at = offset + _SLOT_NEXT_OFFSET
+                link_offset = offset + _SLOT_NEXT_OFFSET
             else:
                 next_link = (
                     self.arena.u32(offset + _SLOT_NEXT_OFFSET)
                     if self.slabs.slot_size(offset)
                     else 0
                 )
-                self.arena.put_u32(link_at, next_link)
+                self.arena.put_u32(link_offset, next_link)
                 dropped += 1
             steps += 1
             if steps > 2 * _MAX_CHAIN_LENGTH:
                 self.arena.put_u32(self.bucket_head_offset(bucket), 0)
                 return dropped + 1
-            offset = self.slabs.follow_link(link_at)
+            offset = self.slabs.follow_link(link_offset)
         return dropped
 
     def recount_records(self) -> int:

@@ -26,7 +26,7 @@ cdef class ChangeReader:
     cdef readonly uint64_t position
     cdef readonly bint overrun
     cdef uint64_t _last_lost_change_count
-    cdef long long _waiting_since_ms
+    cdef long long _unpublished_since_ms
 
     cpdef skip_to_ring_head(self)
     @cython.locals(table_changes=list, ring=ChangeRing, state=int)

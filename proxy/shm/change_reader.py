@@ -72,7 +72,7 @@ class ChangeReader:
         self.position = ring.head_position
         self.overrun = False
         self._last_lost_change_count = ring.lost_change_count
-        self._waiting_since_ms = -1
+        self._unpublished_since_ms = -1
 
     def skip_to_ring_head(self) -> None:
         """Discard all unread entries of the change log and clear the `overrun` flag.
@@ -83,7 +83,7 @@ class ChangeReader:
         self._last_lost_change_count = self.ring.lost_change_count
         self.position = self.ring.head_position
         self.overrun = False
-        self._waiting_since_ms = -1
+        self._unpublished_since_ms = -1
 
     def read_changes(self, limit: int, now_ms: int) -> list[TableChange]:
         """Return the next unread table changes from the shared change log, at most `limit`.
@@ -127,7 +127,7 @@ class ChangeReader:
                 ring.skip_unpublished_entry(self.position)
             else:
                 self.position = ring.next_position
-                self._waiting_since_ms = -1
+                self._unpublished_since_ms = -1
                 if state != _ENTRY_SKIPPED:
                     return state
         return _ENTRY_OVERWRITTEN
@@ -144,6 +144,6 @@ class ChangeReader:
         return True
 
     def _has_publish_timed_out(self, now_ms: int) -> bool:
-        if self._waiting_since_ms < 0:
-            self._waiting_since_ms = now_ms
-        return now_ms - self._waiting_since_ms >= _PUBLISH_TIMEOUT_MS
+        if self._unpublished_since_ms < 0:
+            self._unpublished_since_ms = now_ms
+        return now_ms - self._unpublished_since_ms >= _PUBLISH_TIMEOUT_MS

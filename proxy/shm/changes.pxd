@@ -11,23 +11,25 @@ cdef size_t _ENTRY_KEY_OFFSET, _FIRST_UNIT_KEY_BYTES, _NEXT_UNIT_KEY_BYTES
 cdef uint64_t _UNIT_STATE_PUBLISHED, _UNIT_STATE_CONTINUATION, _UNIT_STATE_SKIPPED
 cdef uint32_t _STRIPE_KEY_LENGTH_MARKER, _MAX_READERS
 cdef size_t _MAX_KEY_BYTES
-cdef int _MAX_APPEND_ATTEMPTS, _STATE_BITS, _NO_ENTRY_YET, _ENTRY_RECORD_CHANGED
+cdef int _MAX_APPEND_ATTEMPTS, _UNIT_STATE_BITS, _NO_ENTRY_YET, _ENTRY_RECORD_CHANGED
 cdef int _ENTRY_STRIPE_CHANGED, _ENTRY_SKIPPED, _ENTRY_OVERWRITTEN
 
 
 @cython.final
 cdef class ChangeRing:
     cdef readonly Arena arena
-    cdef readonly uint64_t units, next_position, last_appended_position
+    cdef readonly uint64_t unit_count, next_position, last_appended_position
     cdef readonly uint32_t table
     cdef readonly bytes key
     cdef uint64_t _cached_head
 
-    cpdef uint64_t append_change(self, uint32_t table, bytes key) except? 0
-    cpdef uint64_t append_stripe_change(self, uint32_t table, uint32_t stripe) except? 0
-    @cython.locals(size="size_t", units="uint64_t", attempt="int", position="uint64_t", offset="size_t",
-                   held="uint64_t")
-    cdef uint64_t _append(self, uint32_t table, uint32_t length, bytes key) except? 0
+    cpdef uint64_t append_change(self, uint32_t table_id, bytes key) except? 0
+    cpdef uint64_t append_stripe_change(self, uint32_t table_id, uint32_t stripe) except? 0
+    @cython.locals(
+        size="size_t", units="uint64_t", attempt="int", position="uint64_t", offset="size_t",
+        held="uint64_t",
+    )
+    cdef uint64_t _append(self, uint32_t table_id, uint32_t key_length, bytes key) except? 0
     @cython.locals(done="Py_ssize_t", offset="size_t")
     cdef int _write_long_key(self, uint64_t position, bytes key) except -1
     cdef uint64_t _record_lost_change(self) except? 0
@@ -39,7 +41,7 @@ cdef class ChangeRing:
     @cython.locals(key="bytes", done="size_t")
     cdef bytes _read_key(self, uint64_t position, size_t size)
     cdef size_t _unit_offset(self, uint64_t position)
-    cdef uint32_t _checksum(self, uint64_t position, uint32_t table, uint32_t length,
+    cdef uint32_t _checksum(self, uint64_t position, uint32_t table_id, uint32_t key_length,
                          bytes key) except? 0
     @cython.locals(offset="size_t")
     cpdef bint request_reader_wakeup(self, uint32_t reader, uint64_t cursor) except -1

@@ -37,8 +37,8 @@ from proxy.shm import layout
 from proxy.shm.arena import Arena, hash64
 
 _MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
-KIND = b"changes"
-LAYOUT = (
+FILE_KIND = b"changes"
+FILE_LAYOUT = (
     "head | lost | readers: sleeping done | units of 64: "
     "u64 position << 2 + state, u32 check, u16 table, u16 key length, 48 of the key, or "
     "u64 position << 2 + state, 56 of the key"
@@ -78,7 +78,7 @@ _ENTRY_STRIPE_CHANGED = ENTRY_STRIPE_CHANGED
 _ENTRY_SKIPPED = ENTRY_SKIPPED
 _ENTRY_OVERWRITTEN = ENTRY_OVERWRITTEN
 _MAX_APPEND_ATTEMPTS = 8
-_STATE_BITS = 2
+_UNIT_STATE_BITS = 2
 
 
 class ChangeRing:
@@ -95,7 +95,7 @@ class ChangeRing:
         self.next_position = 0
         self.last_appended_position = 0  # position after this process's last entry
         self._cached_head = 0  # cached head, to avoid reading a contended cache line
-        self.units = (arena.size - _RING_DATA_OFFSET) // _RING_UNIT_BYTES
+        self.unit_count = (arena.size - _RING_DATA_OFFSET) // _RING_UNIT_BYTES
 
     @staticmethod
     def create(path: str | None = None, units: int = 65_536) -> ChangeRing:
@@ -108,13 +108,13 @@ class ChangeRing:
         arena = layout.allocate_shared_file(path, total)
         arena.cache_as_single_pages()
         arena.put_u64(_RING_HEAD_OFFSET, units)  # puts never-written units before every position
-        layout.write_header(arena, KIND, LAYOUT, (units,))
+        layout.write_header(arena, FILE_KIND, FILE_LAYOUT, (units,))
         return ChangeRing(arena)
 
     @staticmethod
     def from_arena(arena: Arena) -> ChangeRing:
         """Return the change ring in an existing mapping, without modifying it."""
-        header = layout.read_header(arena, KIND, LAYOUT)
+        header = layout.read_header(arena, FILE_KIND, FILE_LAYOUT)
         layout.raise_if_header_mismatch(
             arena, _RING_DATA_OFFSET + header.geometry[0] * _RING_UNIT_BYTES != arena.size
         )
@@ -122,18 +122,18 @@ class ChangeRing:
 
     # -- writers ---------------------------------------------------------------------------------
 
-    def append_change(self, table: int, key: bytes) -> int:
+    def append_change(self, table_id: int, key: bytes) -> int:
         """Log that the record of `key` changed; return the position after the entry."""
-        return self._append(table, len(key), key)
+        return self._append(table_id, len(key), key)
 
-    def append_stripe_change(self, table: int, stripe: int) -> int:
+    def append_stripe_change(self, table_id: int, stripe: int) -> int:
         """Log that any record in a stripe (the buckets that share one lock) may have changed.
 
         Return the ring position after the new entry.
         """
-        return self._append(table, _STRIPE_KEY_LENGTH_MARKER, stripe.to_bytes(4, "little"))
+        return self._append(table_id, _STRIPE_KEY_LENGTH_MARKER, stripe.to_bytes(4, "little"))
 
-    def _append(self, table: int, length: int, key: bytes) -> int:
+    def _append(self, table_id: int, key_length: int, key: bytes) -> int:
         size = len(key)
         if size > _MAX_KEY_BYTES:
             return self._record_lost_change()
@@ -143,20 +143,20 @@ class ChangeRing:
             offset = self._unit_offset(position)
             held = self.arena.u64(offset)
             self.arena.put_u32(
-                offset + _ENTRY_CHECKSUM_OFFSET, self._checksum(position, table, length, key)
+                offset + _ENTRY_CHECKSUM_OFFSET, self._checksum(position, table_id, key_length, key)
             )
-            self.arena.put_u16(offset + _ENTRY_TABLE_ID_OFFSET, table)
-            self.arena.put_u16(offset + _ENTRY_KEY_LENGTH_OFFSET, length)
+            self.arena.put_u16(offset + _ENTRY_TABLE_ID_OFFSET, table_id)
+            self.arena.put_u16(offset + _ENTRY_KEY_LENGTH_OFFSET, key_length)
             if units == 1:
                 self.arena.put(offset + _ENTRY_KEY_OFFSET, key)
             else:
                 self._write_long_key(position, key)
-            if held >> _STATE_BITS < position and self.arena.compare_swap_u64(
-                offset, held, position << _STATE_BITS | _UNIT_STATE_PUBLISHED
+            if held >> _UNIT_STATE_BITS < position and self.arena.compare_swap_u64(
+                offset, held, position << _UNIT_STATE_BITS | _UNIT_STATE_PUBLISHED
             ):  # commit point
                 self.last_appended_position = position + units
                 return position + units
-            if self.arena.u64(_RING_HEAD_OFFSET) > position + self.units:
+            if self.arena.u64(_RING_HEAD_OFFSET) > position + self.unit_count:
                 break  # stalled for a whole lap; may have overwritten other entries
         return self._record_lost_change()
 
@@ -167,7 +167,7 @@ class ChangeRing:
             position += 1
             offset = self._unit_offset(position)
             self.arena.put(offset + 8, key[done : done + _NEXT_UNIT_KEY_BYTES])
-            self.arena.put_u64(offset, position << _STATE_BITS | _UNIT_STATE_CONTINUATION)
+            self.arena.put_u64(offset, position << _UNIT_STATE_BITS | _UNIT_STATE_CONTINUATION)
             done += _NEXT_UNIT_KEY_BYTES
         return 0
 
@@ -203,8 +203,8 @@ class ChangeRing:
                 return _NO_ENTRY_YET
         offset = self._unit_offset(position)
         word = self.arena.u64(offset)
-        if word >> _STATE_BITS != position:
-            return _ENTRY_OVERWRITTEN if word >> _STATE_BITS > position else _NO_ENTRY_YET
+        if word >> _UNIT_STATE_BITS != position:
+            return _ENTRY_OVERWRITTEN if word >> _UNIT_STATE_BITS > position else _NO_ENTRY_YET
         self.next_position = position + 1
         if word & 3 != _UNIT_STATE_PUBLISHED:
             return _ENTRY_SKIPPED
@@ -233,10 +233,10 @@ class ChangeRing:
         """
         offset = self._unit_offset(position)
         held = self.arena.u64(offset)
-        if held >> _STATE_BITS >= position:
+        if held >> _UNIT_STATE_BITS >= position:
             return False
         return self.arena.compare_swap_u64(
-            offset, held, position << _STATE_BITS | _UNIT_STATE_SKIPPED
+            offset, held, position << _UNIT_STATE_BITS | _UNIT_STATE_SKIPPED
         )
 
     def _read_key(self, position: int, size: int) -> bytes:
@@ -253,10 +253,10 @@ class ChangeRing:
         return key
 
     def _unit_offset(self, position: int) -> int:
-        return _RING_DATA_OFFSET + (position & (self.units - 1)) * _RING_UNIT_BYTES
+        return _RING_DATA_OFFSET + (position & (self.unit_count - 1)) * _RING_UNIT_BYTES
 
-    def _checksum(self, position: int, table: int, length: int, key: bytes) -> int:
-        return hash64(key, position << 32 | table << 16 | length) & _MASK32
+    def _checksum(self, position: int, table_id: int, key_length: int, key: bytes) -> int:
+        return hash64(key, position << 32 | table_id << 16 | key_length) & _MASK32
 
     # -- reader wake-up and progress -------------------------------------------------------------
 

@@ -12,4 +12,4 @@ class DestinationTable(FileTable):
     dropped.
     """
 
-    KIND = b"destinations"
+    FILE_KIND = b"destinations"

@@ -19,7 +19,7 @@ DIALOG_IDS_PER_BLOCK = 4_096  # dialog IDs that a process reserves at a time
 class DialogTable(FileTable):
     """The shared memory table of tracked dialogs; it also counts the early and active ones."""
 
-    KIND = b"dialog"
+    FILE_KIND = b"dialog"
     BYTES_PER_RECORD = 1_500
 
     def begin_id_epoch(self, now: int) -> int:

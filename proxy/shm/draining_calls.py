@@ -12,8 +12,8 @@ from __future__ import annotations
 from proxy.shm import layout
 from proxy.shm.arena import Arena
 
-KIND = b"kept"
-LAYOUT = "2^18 x u32 hash of a Call-ID, 0 free, 1 removed"
+FILE_KIND = b"kept"
+FILE_LAYOUT = "2^18 x u32 hash of a Call-ID, 0 free, 1 removed"
 HASH_SLOT_COUNT = 1 << 18
 MAX_ENTRIES = 3 * HASH_SLOT_COUNT // 4  # a fuller set makes failed lookups slow
 
@@ -43,7 +43,7 @@ class DrainingCalls:
         """Create an empty set; anonymous shared memory if `path` is None."""
         size = _HASH_SLOTS_OFFSET + _HASH_SLOTS_BYTES
         arena = layout.allocate_shared_file(path, size)
-        layout.write_header(arena, KIND, LAYOUT, (HASH_SLOT_COUNT,))
+        layout.write_header(arena, FILE_KIND, FILE_LAYOUT, (HASH_SLOT_COUNT,))
         return DrainingCalls(arena)
 
     @staticmethod
@@ -54,7 +54,7 @@ class DrainingCalls:
     @staticmethod
     def from_arena(arena: Arena) -> DrainingCalls:
         """Return the set of draining calls in an existing memory mapping, without modifying it."""
-        header = layout.read_header(arena, KIND, LAYOUT)
+        header = layout.read_header(arena, FILE_KIND, FILE_LAYOUT)
         layout.raise_if_header_mismatch(
             arena,
             header.geometry[0] != HASH_SLOT_COUNT

@@ -8,7 +8,7 @@ from proxy.shm.packed cimport zeroed_buffer, frozen_copy, put_u16, put_u32
 cdef size_t _INDEX_BUCKETS_OFFSET, _RING_DATA_OFFSET, _RING_HEAD_OFFSET, _OLDEST_POSITION_OFFSET
 cdef size_t _NEWEST_POSITION_OFFSET, _EVENT_HEADER_BYTES
 cdef uint64_t _BUCKET_INDEX_MASK, _MASK64, _FNV_OFFSET_BASIS, _FNV_PRIME
-cdef int _PLUS, _AT_SIGN
+cdef int _PLUS_SIGN, _AT_SIGN
 
 
 @cython.final
@@ -19,12 +19,14 @@ cdef class EventRing:
     cpdef relink_last_event(self)
     @cython.locals(arena=Arena, head=uint64_t, size=size_t, left=uint64_t, position=uint64_t,
                    header=bytearray, p="unsigned char *")
-    cpdef append(self, bytes body, unsigned int user_bucket, unsigned int peer_bucket, unsigned int source_bucket,
-                 unsigned int call_id_bucket)
+    cpdef append(
+        self, bytes body, unsigned int user_bucket, unsigned int peer_bucket,
+        unsigned int source_bucket, unsigned int call_id_bucket,
+    )
     @cython.locals(floor=uint64_t)
     cpdef discard_before(self, uint64_t min_position)
     @cython.locals(before=uint64_t)
-    cdef unsigned int _distance_to_previous(
+    cdef unsigned int _distance_to_previous_event(
         self, unsigned int bucket, uint64_t position
     ) except? 4294967295
     @cython.locals(field=int, bucket=size_t)
@@ -46,7 +48,7 @@ cdef class EventRing:
 cpdef unsigned int bucket_for_name(bytes name) except? 4294967295
 @cython.locals(value=uint64_t, byte=int)
 cpdef unsigned int bucket_for_name_slice(
-    const unsigned char *p, Py_ssize_t offset, Py_ssize_t end
+    const unsigned char *data, Py_ssize_t offset, Py_ssize_t end
 ) noexcept
 cpdef bytes normalize_search_name(bytes name)
 cpdef bytes strip_port(bytes source)

@@ -30,8 +30,8 @@ from proxy.shm.hash_functions import mix64
 if not cython.compiled:
     from proxy.shm.little_endian import frozen_copy, put_u16, put_u32, zeroed_buffer
 
-KIND = b"events"
-LAYOUT = "head floor last | buckets | size 0 buckets*4 before*4 body"
+FILE_KIND = b"events"
+FILE_LAYOUT = "head floor last | buckets | size 0 buckets*4 before*4 body"
 EVENT_HEADER_BYTES = 32
 INDEX_BUCKET_COUNT = 65_536
 _INDEX_BUCKETS_OFFSET = layout.HEADER_BYTES
@@ -44,7 +44,7 @@ _BUCKET_INDEX_MASK = INDEX_BUCKET_COUNT - 1
 _MASK64 = 0xFFFFFFFFFFFFFFFF
 _FNV_OFFSET_BASIS = FNV_OFFSET
 _FNV_PRIME = FNV_PRIME
-_PLUS = ord("+")
+_PLUS_SIGN = ord("+")
 _AT_SIGN = ord("@")
 
 
@@ -62,13 +62,13 @@ class EventRing:
         ring.arena.cache_as_single_pages()
         ring.arena.put_u64(_RING_HEAD_OFFSET, ring.size)  # position 0 is reserved to mean "none"
         ring.arena.put_u64(_OLDEST_POSITION_OFFSET, ring.size)
-        layout.write_header(ring.arena, KIND, LAYOUT, ())
+        layout.write_header(ring.arena, FILE_KIND, FILE_LAYOUT, ())
         return ring
 
     @staticmethod
     def from_arena(arena: Arena) -> EventRing:
         """Return the event ring in an existing mapping."""
-        layout.read_header(arena, KIND, LAYOUT)
+        layout.read_header(arena, FILE_KIND, FILE_LAYOUT)
         return EventRing(arena)
 
     def relink_last_event(self) -> None:
@@ -110,10 +110,10 @@ class EventRing:
         put_u16(p, 10, peer_bucket)
         put_u16(p, 12, source_bucket)
         put_u16(p, 14, call_id_bucket)
-        put_u32(p, 16, self._distance_to_previous(user_bucket, position))
-        put_u32(p, 20, self._distance_to_previous(peer_bucket, position))
-        put_u32(p, 24, self._distance_to_previous(source_bucket, position))
-        put_u32(p, 28, self._distance_to_previous(call_id_bucket, position))
+        put_u32(p, 16, self._distance_to_previous_event(user_bucket, position))
+        put_u32(p, 20, self._distance_to_previous_event(peer_bucket, position))
+        put_u32(p, 24, self._distance_to_previous_event(source_bucket, position))
+        put_u32(p, 28, self._distance_to_previous_event(call_id_bucket, position))
         arena.put(self.file_offset(position), frozen_copy(header) + body)
         arena.put_u64(_NEWEST_POSITION_OFFSET, position)
         arena.put_u64(_RING_HEAD_OFFSET, position + size)  # commit point
@@ -126,7 +126,7 @@ class EventRing:
             floor += self.event_size(floor)
         self.arena.put_u64(_OLDEST_POSITION_OFFSET, floor)
 
-    def _distance_to_previous(self, bucket: int, position: int) -> int:
+    def _distance_to_previous_event(self, bucket: int, position: int) -> int:
         before = self.newest_in_bucket(bucket)
         return (position - before) // 8 if self.has_event(before) else 0
 
@@ -200,16 +200,16 @@ def bucket_for_name(name: bytes) -> int:
     return bucket_for_name_slice(name, 0, len(name))
 
 
-def bucket_for_name_slice(p: bytes, offset: int, end: int) -> int:
+def bucket_for_name_slice(data: bytes, offset: int, end: int) -> int:
     """Return the search index bucket for the user, number, host or Call-ID in `data[offset:end]`.
 
     Letter case, the domain and a leading "+" are ignored, as in `normalize_search_name`.
     """
     value = _FNV_OFFSET_BASIS
-    if offset < end and p[offset] == _PLUS:
+    if offset < end and data[offset] == _PLUS_SIGN:
         offset += 1
-    while offset < end and p[offset] != _AT_SIGN:
-        byte = p[offset] | 32 if 65 <= p[offset] <= 90 else p[offset]
+    while offset < end and data[offset] != _AT_SIGN:
+        byte = data[offset] | 32 if 65 <= data[offset] <= 90 else data[offset]
         value = (value ^ byte) * _FNV_PRIME & _MASK64
         offset += 1
     return mix64(value) & _BUCKET_INDEX_MASK

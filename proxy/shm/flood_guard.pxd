@@ -16,7 +16,7 @@ cdef class FloodGuard:
     cdef readonly int evicted_counter_id
     cdef readonly object on_limit_exceeded
     cdef readonly object is_emergency
-    cdef uint64_t emergency_check_ms, emergency_exemption_s
+    cdef uint64_t emergency_check_window_ms, emergency_exemption_window_s
     cdef int emergency_check_count, emergency_exemption_count
     cdef public uint64_t now_ms
 

@@ -10,7 +10,7 @@ from proxy.shm.process_table import Counters
 
 _OVER_LIMIT = answers.OVER_LIMIT
 _BANNED = answers.BANNED
-_EVICTED_OTHER_SOURCE = answers.EVICTED_OTHER
+_EVICTED_OTHER_SOURCE = answers.EVICTED_OTHER_SOURCE
 EMERGENCY_CHECKS_PER_MS = 4
 EMERGENCY_EXEMPTIONS_PER_S = 50  # per worker: enough for a few calls, but not for a flood
 
@@ -42,7 +42,7 @@ class FloodGuard:
         self.evicted_counter_id = evicted_column
         self.on_limit_exceeded = on_limit_exceeded
         self.is_emergency = is_emergency
-        self.emergency_check_ms = self.emergency_exemption_s = 0
+        self.emergency_check_window_ms = self.emergency_exemption_window_s = 0
         # counts for that millisecond and that second
         self.emergency_check_count = self.emergency_exemption_count = 0
         self.now_ms = 0
@@ -66,8 +66,8 @@ class FloodGuard:
         """
         if self.is_emergency is None:
             return False
-        if self.emergency_check_ms != self.now_ms:
-            self.emergency_check_ms = self.now_ms
+        if self.emergency_check_window_ms != self.now_ms:
+            self.emergency_check_window_ms = self.now_ms
             self.emergency_check_count = 0
         self.emergency_check_count += 1
         return self.emergency_check_count <= EMERGENCY_CHECKS_PER_MS
@@ -77,8 +77,8 @@ class FloodGuard:
         if self.is_emergency is None or not self.is_emergency(datagram):
             return False
         second = self.now_ms // 1000
-        if self.emergency_exemption_s != second:
-            self.emergency_exemption_s = second
+        if self.emergency_exemption_window_s != second:
+            self.emergency_exemption_window_s = second
             self.emergency_exemption_count = 0
         self.emergency_exemption_count += 1
         return self.emergency_exemption_count <= EMERGENCY_EXEMPTIONS_PER_S

@@ -3,17 +3,17 @@ from libc.stdint cimport uint32_t, uint64_t
 
 from proxy.shm.arena cimport Arena
 
-cdef int _ALLOWED, _OVER_LIMIT, _BANNED, _EVICTED_OTHER, _SLOTS_PER_SET, _MAX_CAS_ATTEMPTS
-cdef size_t _SLOT_BYTES, _SET_BYTES, _SETS_OFFSET, _DATAGRAM_COUNT_OFFSET, _BAN_OFFSET
+cdef int _ALLOWED, _OVER_LIMIT, _BANNED, _EVICTED_OTHER_SOURCE, _SLOTS_PER_SET, _MAX_CAS_ATTEMPTS
+cdef size_t _SLOT_BYTES, _SET_BYTES, _SETS_OFFSET, _DATAGRAM_COUNT_OFFSET, _BAN_EXPIRY_OFFSET
 cdef uint64_t _MASK32, _SOURCE_HASH_MASK, _HASH_MULTIPLIER, _MASK64, _BAN_EVICTION_COST
 
 
 @cython.final
 cdef class FloodSourceTable:
     cdef readonly Arena arena
-    cdef readonly size_t sets
+    cdef readonly size_t set_count
     cdef readonly uint64_t seed
-    cdef readonly uint64_t sampling_interval_s
+    cdef readonly uint64_t sampling_interval_ms
     cdef readonly uint64_t max_datagrams_per_interval
 
     @cython.locals(first="size_t", offset="size_t", _=int)

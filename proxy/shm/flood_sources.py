@@ -17,24 +17,24 @@ from proxy.errors import ShmError
 from proxy.shm import layout
 from proxy.shm.arena import Arena
 
-KIND = b"sources"
-LAYOUT = "sets of 4: source u64, unit u32 count u32, ban u48 ms and u16 of its source, u64 0"
+FILE_KIND = b"sources"
+FILE_LAYOUT = "sets of 4: source u64, unit u32 count u32, ban u48 ms and u16 of its source, u64 0"
 
 ALLOWED = 0
 OVER_LIMIT = 1  # the source has just exceeded the limit; the caller decides on a ban
 BANNED = 2
-EVICTED_OTHER = 4  # flag: another active source was evicted
+EVICTED_OTHER_SOURCE = 4  # flag: another active source was evicted
 
 _ALLOWED = ALLOWED
 _OVER_LIMIT = OVER_LIMIT
 _BANNED = BANNED
-_EVICTED_OTHER = EVICTED_OTHER
+_EVICTED_OTHER_SOURCE = EVICTED_OTHER_SOURCE
 _SLOTS_PER_SET = 4
 _SLOT_BYTES = 32
 _SET_BYTES = _SLOTS_PER_SET * _SLOT_BYTES
 _SETS_OFFSET = layout.HEADER_BYTES
 _DATAGRAM_COUNT_OFFSET = 8
-_BAN_OFFSET = 16
+_BAN_EXPIRY_OFFSET = 16
 _MASK32 = 0xFFFFFFFF
 _SOURCE_HASH_MASK = 0xFFFF
 _MAX_CAS_ATTEMPTS = 16
@@ -48,42 +48,53 @@ class FloodSourceTable:
     milliseconds.
 
     Times are monotonic ms. A source may send `max_datagrams_per_interval` datagrams per
-    `sampling_interval_s` ms.
+    `sampling_interval_ms` ms.
     """
 
     def __init__(
         self,
         arena: Arena,
-        sets: int,
+        set_count: int,
         seed: int,
-        sampling_interval_s: int,
+        sampling_interval_ms: int,
         max_datagrams_per_interval: int,
     ) -> None:
         self.arena = arena
-        self.sets = sets
+        self.set_count = set_count
         self.seed = seed
-        self.sampling_interval_s = sampling_interval_s
+        self.sampling_interval_ms = sampling_interval_ms
         self.max_datagrams_per_interval = max_datagrams_per_interval
 
     @staticmethod
     def create(
-        path: str | None, capacity: int, *, unit: int, density: int, seed: int = 0
+        path: str | None,
+        capacity: int,
+        *,
+        sampling_interval_ms: int,
+        max_datagrams_per_interval: int,
+        seed: int = 0,
     ) -> FloodSourceTable:
         """Create an empty table for `capacity` sources, rounded up to a power of two."""
-        if capacity < 1 or unit < 1 or density < 1:
+        if capacity < 1 or sampling_interval_ms < 1 or max_datagrams_per_interval < 1:
             raise ShmError("a table of sources needs room for one, a unit and a density")
         sets = 16
         while sets * _SLOTS_PER_SET < capacity:
             sets *= 2
         size = _SETS_OFFSET + sets * _SET_BYTES
         arena = layout.allocate_shared_file(path, size)
-        layout.write_header(arena, KIND, LAYOUT, (sets, unit, density), seed=seed)
-        return FloodSourceTable(arena, sets, seed, unit, density)
+        layout.write_header(
+            arena,
+            FILE_KIND,
+            FILE_LAYOUT,
+            (sets, sampling_interval_ms, max_datagrams_per_interval),
+            seed=seed,
+        )
+        return FloodSourceTable(arena, sets, seed, sampling_interval_ms, max_datagrams_per_interval)
 
     @staticmethod
     def from_arena(arena: Arena) -> FloodSourceTable:
         """Return the source table in an existing mapping, without modifying it."""
-        header = layout.read_header(arena, KIND, LAYOUT)
+        header = layout.read_header(arena, FILE_KIND, FILE_LAYOUT)
         sets, unit, density = header.geometry[:3]
         layout.raise_if_header_mismatch(
             arena,
@@ -95,7 +106,7 @@ class FloodSourceTable:
         """Count a datagram from `source` and return the flood guard's verdict.
 
         The source is within its rate (`ALLOWED`), has exceeded it (`OVER_LIMIT`) or is banned. The
-        flag `EVICTED_OTHER` is added if another source had to be evicted from the table.
+        flag `EVICTED_OTHER_SOURCE` is added if another source had to be evicted from the table.
         """
         first = self._set_offset_for_source(source)
         offset = first
@@ -105,7 +116,7 @@ class FloodSourceTable:
                     return _BANNED
                 return (
                     _OVER_LIMIT
-                    if self._increment_datagram_count(offset, now_ms // self.sampling_interval_s)
+                    if self._increment_datagram_count(offset, now_ms // self.sampling_interval_ms)
                     == self.max_datagrams_per_interval + 1
                     else _ALLOWED
                 )
@@ -113,7 +124,7 @@ class FloodSourceTable:
         return self._insert_source(first, source, now_ms)
 
     def _insert_source(self, set_offset: int, source: int, now_ms: int) -> int:
-        unit = (now_ms // self.sampling_interval_s) & _MASK32
+        unit = (now_ms // self.sampling_interval_ms) & _MASK32
         least = _MASK64
         offset = chosen = set_offset
         for _ in range(_SLOTS_PER_SET):
@@ -122,14 +133,14 @@ class FloodSourceTable:
                 least = cost
                 chosen = offset
             offset += _SLOT_BYTES
-        ban = self.arena.u64(chosen + _BAN_OFFSET)
+        ban = self.arena.u64(chosen + _BAN_EXPIRY_OFFSET)
         old = self.arena.u64(chosen)
         if old != source:  # otherwise another process just added it and may have banned it
-            self.arena.compare_swap_u64(chosen + _BAN_OFFSET, ban, 0)  # keeps a newer ban
+            self.arena.compare_swap_u64(chosen + _BAN_EXPIRY_OFFSET, ban, 0)  # keeps a newer ban
             self.arena.put_u64(chosen + _DATAGRAM_COUNT_OFFSET, 0)
         if self.arena.compare_swap_u64(chosen, old, source):
             self._increment_datagram_count(chosen, unit)
-        return _ALLOWED if least == 0 else _EVICTED_OTHER
+        return _ALLOWED if least == 0 else _EVICTED_OTHER_SOURCE
 
     def _eviction_cost(self, offset: int, interval_number: int, now_ms: int) -> int:
         """Return a score for keeping a source address in the flood table; the lowest is evicted.
@@ -141,7 +152,7 @@ class FloodSourceTable:
         if source == 0:
             return 0
         if self._is_banned(offset, source, now_ms):
-            return _BAN_EVICTION_COST + (self.arena.u64(offset + _BAN_OFFSET) >> 16)
+            return _BAN_EVICTION_COST + (self.arena.u64(offset + _BAN_EXPIRY_OFFSET) >> 16)
         word = self.arena.u64(offset + _DATAGRAM_COUNT_OFFSET)
         return word & _MASK32 if word >> 32 == interval_number else 0
 
@@ -160,7 +171,7 @@ class FloodSourceTable:
         return 0
 
     def _is_banned(self, offset: int, source: int, now_ms: int) -> bool:
-        ban = self.arena.u64(offset + _BAN_OFFSET)
+        ban = self.arena.u64(offset + _BAN_EXPIRY_OFFSET)
         return (
             ban != 0
             and ban & _SOURCE_HASH_MASK == self._source_hash16(source)
@@ -169,7 +180,7 @@ class FloodSourceTable:
 
     def _set_offset_for_source(self, source: int) -> int:
         mixed = ((source ^ self.seed) * _HASH_MULTIPLIER) & _MASK64
-        return _SETS_OFFSET + ((mixed >> 32) & (self.sets - 1)) * _SET_BYTES
+        return _SETS_OFFSET + ((mixed >> 32) & (self.set_count - 1)) * _SET_BYTES
 
     def _source_hash16(self, source: int) -> int:
         """Return a 16-bit hash of a source address, which is stored with its ban.
@@ -191,7 +202,9 @@ class FloodSourceTable:
         """Ban a source address until `until_ms`; return False if it is not in the flood table."""
         offset = self._find_slot(source)
         if offset:
-            self.arena.put_u64(offset + _BAN_OFFSET, until_ms << 16 | self._source_hash16(source))
+            self.arena.put_u64(
+                offset + _BAN_EXPIRY_OFFSET, until_ms << 16 | self._source_hash16(source)
+            )
             self.arena.put_u64(
                 offset + _DATAGRAM_COUNT_OFFSET, 0
             )  # so the limit can trigger again in this time unit
@@ -212,14 +225,14 @@ class FloodSourceTable:
         if offset == 0 or not self._is_banned(offset, source, now_ms):
             return False
         self.arena.put_u64(offset + _DATAGRAM_COUNT_OFFSET, 0)
-        self.arena.put_u64(offset + _BAN_OFFSET, 0)
+        self.arena.put_u64(offset + _BAN_EXPIRY_OFFSET, 0)
         return True
 
     def list_bans(self, now_ms: int) -> list[tuple[int, int]]:
         """Return (source, remaining ms) for every banned source."""
         found = []
-        for offset in range(_SETS_OFFSET, _SETS_OFFSET + self.sets * _SET_BYTES, _SLOT_BYTES):
+        for offset in range(_SETS_OFFSET, _SETS_OFFSET + self.set_count * _SET_BYTES, _SLOT_BYTES):
             source = self.arena.u64(offset)
             if source != 0 and self._is_banned(offset, source, now_ms):
-                found.append((source, (self.arena.u64(offset + _BAN_OFFSET) >> 16) - now_ms))
+                found.append((source, (self.arena.u64(offset + _BAN_EXPIRY_OFFSET) >> 16) - now_ms))
         return found

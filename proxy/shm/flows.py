@@ -12,14 +12,14 @@ from typing import Final, NamedTuple
 from proxy.shm import layout
 from proxy.shm.arena import Arena
 
-KIND: Final = b"flows"
-LAYOUT: Final = (
+FILE_KIND: Final = b"flows"
+FILE_LAYOUT: Final = (
     "u32 serial state top | slots of 64: u32 serial bound opened, u16 listener, u8 transport ours, "
     "u16 length, sockaddr"
 )
 MAX_FLOWS_PER_PROCESS: Final = 1 << 17  # per process
 PROCESS_STOPPED: Final = 0  # process state: not running
-OPEN: Final = 1
+PROCESS_ACCEPTING: Final = 1
 
 _LAST_SERIAL_OFFSET = layout.HEADER_BYTES
 _PROCESS_STATE_OFFSET = layout.HEADER_BYTES + 4
@@ -68,14 +68,14 @@ class FlowTable:
         start value of the serial numbers in its flow IDs.
         """
         arena = Arena.anonymous(_FLOW_SLOTS_OFFSET + MAX_FLOWS_PER_PROCESS * _FLOW_SLOT_BYTES)
-        layout.write_header(arena, KIND, LAYOUT, (MAX_FLOWS_PER_PROCESS, process_index))
+        layout.write_header(arena, FILE_KIND, FILE_LAYOUT, (MAX_FLOWS_PER_PROCESS, process_index))
         arena.put_u32(_LAST_SERIAL_OFFSET, serial & _MASK32)
         return FlowTable(arena, process_index)
 
     @staticmethod
     def from_arena(arena: Arena) -> FlowTable:
         """Return the flow table in an existing mapping, without modifying it."""
-        slots, process_index = layout.read_header(arena, KIND, LAYOUT).geometry[:2]
+        slots, process_index = layout.read_header(arena, FILE_KIND, FILE_LAYOUT).geometry[:2]
         layout.raise_if_header_mismatch(
             arena,
             slots != MAX_FLOWS_PER_PROCESS
@@ -92,13 +92,13 @@ class FlowTable:
             _FLOW_SLOTS_OFFSET, self.arena.u32(_SLOT_HIGH_WATER_OFFSET) * _FLOW_SLOT_BYTES
         )
         self.arena.put_u32(_SLOT_HIGH_WATER_OFFSET, 0)
-        self.set_process_state(OPEN)
+        self.set_process_state(PROCESS_ACCEPTING)
 
     def set_process_state(self, state: int) -> None:
         """Set the state of the streams process that owns this table.
 
-        In state `OPEN` it accepts connections. `PROCESS_STOPPED` marks all its connections as
-        closed.
+        In state `PROCESS_ACCEPTING` it accepts connections. `PROCESS_STOPPED` marks all its
+        connections as closed.
         """
         self.arena.put_u32(_PROCESS_STATE_OFFSET, state)
 
@@ -139,7 +139,9 @@ class FlowTable:
 
     @property
     def state(self) -> int:
-        """The state of the streams process that owns this table: `OPEN` or `PROCESS_STOPPED`."""
+        """The state of the streams process that owns this table: `PROCESS_ACCEPTING` or
+        `PROCESS_STOPPED`.
+        """
         return self.arena.u32(_PROCESS_STATE_OFFSET)
 
     def is_open(self, flow_id: int) -> bool:

@@ -13,13 +13,13 @@ cdef size_t _MAX_STATUS_COUNTERS
 cdef int _STATUS_CODE_SHIFT, _MAX_LOCK_ATTEMPTS
 cdef size_t _IS_DISABLED_OFFSET, _IS_DOWN_OFFSET, _PAUSED_UNTIL_OFFSET, _RETRY_TIME_OFFSET
 cdef size_t _OTHER_STATUS_FAILURES
-cdef Py_ssize_t _NAME_BYTES, _REASON_BYTES
+cdef Py_ssize_t _MAX_NAME_BYTES, _DOWN_REASON_BYTES
 
 
 @cython.final
 cdef class GatewayTable:
     cdef readonly Arena arena
-    cdef readonly uint32_t rows
+    cdef readonly uint32_t row_count
 
     @cython.locals(hash32=uint32_t, length=uint32_t, step=uint32_t, row=uint32_t, offset=size_t)
     cpdef int64_t find_row(self, bytes name) except -2
@@ -43,7 +43,9 @@ cdef class GatewayTable:
     cpdef bint is_gateway_available(self, uint32_t row, uint64_t wall_ms) except -1
     cpdef bytes down_reason(self, uint32_t row)
     cpdef int set_down_reason(self, uint32_t row, bytes reason) except -1
-    cpdef int increment_counter(self, uint32_t row, size_t counter_index, int64_t n=*) except -1
+    cpdef int increment_counter(
+        self, uint32_t row, size_t counter_index, int64_t amount=*
+    ) except -1
     cpdef uint64_t read_counter(self, uint32_t row,
         size_t counter_index) except? 18446744073709551615
     @cython.locals(start=size_t, offset=size_t, word=uint64_t)

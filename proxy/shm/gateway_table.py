@@ -12,8 +12,8 @@ from proxy.shm import layout
 from proxy.shm.arena import Arena
 from proxy.shm.hash_functions import fnv1a, mix64
 
-KIND = b"gateways"
-LAYOUT = (
+FILE_KIND = b"gateways"
+FILE_LAYOUT = (
     "lock rows | row 512: length hash disabled down misses answers probed resized u32; "
     "rests retry changed heard u64; name 64; reason 48; 8 x u64 counts; "
     "28 x u64 code at bit 48, count; registration cseq u32, sent until u64"
@@ -30,8 +30,8 @@ _LOCK_OFFSET = layout.HEADER_BYTES
 _MAX_LOCK_ATTEMPTS = 50
 _ROWS_OFFSET = layout.HEADER_BYTES + layout.CACHE_LINE_BYTES
 _ROW_BYTES = 512
-_NAME_BYTES = bounds.GATEWAY_NAME_BYTES
-_REASON_BYTES = 48
+_MAX_NAME_BYTES = bounds.GATEWAY_NAME_BYTES
+_DOWN_REASON_BYTES = 48
 _NAME_LENGTH_OFFSET = 0
 _NAME_HASH_OFFSET = 4
 _LAST_USE_TIME_OFFSET = 8
@@ -43,16 +43,16 @@ _MAX_STATUS_COUNTERS = 28
 _STATUS_CODE_SHIFT = 48
 
 # Field offsets within a row. 32-bit fields:
-DISABLED = 12  # 1: disabled by the operator
-DOWN = 16  # 1: the gateway does not respond
+IS_DISABLED_FIELD = 12  # 1: disabled by the operator
+IS_DOWN_FIELD = 16  # 1: the gateway does not respond
 CONSECUTIVE_TIMEOUTS = 20  # consecutive attempts without a response
 CONSECUTIVE_RESPONSES = 24  # consecutive responses since it went down
 RESPONDS_TO_OPTIONS = 28  # 1: it has responded to an OPTIONS ping
 CALL_LIMIT_OVERRIDE = 32  # call limit set by the operator, plus one; 0: as configured
 # 64-bit fields:
-PAUSED_UNTIL = 40  # wall-clock ms; from Retry-After
-RETRY_AT = 48  # wall-clock ms from which one call may test whether it is up again
-CHANGED_AT = 56  # wall-clock seconds of the last up/down change
+PAUSED_UNTIL_FIELD = 40  # wall-clock ms; from Retry-After
+RETRY_AT_FIELD = 48  # wall-clock ms from which one call may test whether it is up again
+STATE_CHANGED_AT_FIELD = 56  # wall-clock seconds of the last up/down change
 LAST_RESPONSE_AT = 64  # monotonic ms of the last response
 # Fields for outbound registration at the gateway:
 REGISTRATION_STATE = 480  # 32 bits: registration state
@@ -72,10 +72,10 @@ OTHER_STATUS_FAILURES = 7  # failures whose status code got no counter cell
 
 # C-level copies for the compiled module; these are not visible to other modules.
 _IS_DISABLED_OFFSET, _IS_DOWN_OFFSET, _PAUSED_UNTIL_OFFSET, _RETRY_TIME_OFFSET = (
-    DISABLED,
-    DOWN,
-    PAUSED_UNTIL,
-    RETRY_AT,
+    IS_DISABLED_FIELD,
+    IS_DOWN_FIELD,
+    PAUSED_UNTIL_FIELD,
+    RETRY_AT_FIELD,
 )
 _OTHER_STATUS_FAILURES = OTHER_STATUS_FAILURES
 
@@ -83,9 +83,9 @@ _OTHER_STATUS_FAILURES = OTHER_STATUS_FAILURES
 class GatewayTable:
     """The shared table of gateway states and counters, with one row per gateway."""
 
-    def __init__(self, arena: Arena, rows: int) -> None:
+    def __init__(self, arena: Arena, row_count: int) -> None:
         self.arena = arena
-        self.rows = rows
+        self.row_count = row_count
 
     @staticmethod
     def create(path: str | None, rows: int) -> GatewayTable:
@@ -93,13 +93,13 @@ class GatewayTable:
         size = _ROWS_OFFSET + rows * _ROW_BYTES
         arena = layout.allocate_shared_file(path, size)
         arena.init_lock(_LOCK_OFFSET)
-        layout.write_header(arena, KIND, LAYOUT, (rows,))
+        layout.write_header(arena, FILE_KIND, FILE_LAYOUT, (rows,))
         return GatewayTable(arena, rows)
 
     @staticmethod
     def from_arena(arena: Arena) -> GatewayTable:
         """Return the gateway table in an existing mapping, without modifying it."""
-        rows = layout.read_header(arena, KIND, LAYOUT).geometry[0]
+        rows = layout.read_header(arena, FILE_KIND, FILE_LAYOUT).geometry[0]
         layout.raise_if_header_mismatch(arena, _ROWS_OFFSET + rows * _ROW_BYTES != arena.size)
         return GatewayTable(arena, rows)
 
@@ -142,8 +142,8 @@ class GatewayTable:
         """Return the row of the named gateway, or -1 if it has none."""
         hash32 = _hash_gateway_name(name)
         length = len(name)
-        for step in range(self.rows):
-            row = (hash32 + step) % self.rows
+        for step in range(self.row_count):
+            row = (hash32 + step) % self.row_count
             offset = _ROWS_OFFSET + row * _ROW_BYTES
             if self.arena.u32(offset + _NAME_HASH_OFFSET) == 0:
                 return -1
@@ -160,8 +160,8 @@ class GatewayTable:
 
         If no row is free, the one that was least recently requested is reused. May raise TableFull.
         """
-        if not 0 < len(name) <= _NAME_BYTES:
-            raise ShmError(f"the name of a gateway has 1 to {_NAME_BYTES} bytes")
+        if not 0 < len(name) <= _MAX_NAME_BYTES:
+            raise ShmError(f"the name of a gateway has 1 to {_MAX_NAME_BYTES} bytes")
         row = self.find_row(name)  # lock-free first: every process looks up thousands at once
         if row < 0:
             self._lock_with_retries()
@@ -195,8 +195,8 @@ class GatewayTable:
         hash32 = _hash_gateway_name(name)
         oldest = -1
         since = now_s
-        for step in range(self.rows):
-            row = (hash32 + step) % self.rows
+        for step in range(self.row_count):
+            row = (hash32 + step) % self.row_count
             offset = _ROWS_OFFSET + row * _ROW_BYTES
             if (
                 self.arena.u32(offset + _NAME_HASH_OFFSET) == 0
@@ -209,7 +209,7 @@ class GatewayTable:
                 since = used_at
                 oldest = row
         if oldest < 0:
-            raise TableFull(f"{self.arena.path} has room for {self.rows} gateways")
+            raise TableFull(f"{self.arena.path} has room for {self.row_count} gateways")
         offset = _ROWS_OFFSET + oldest * _ROW_BYTES
         self.arena.put_u32(offset + _NAME_LENGTH_OFFSET, 0)
         self.arena.put_u32(offset + _NAME_HASH_OFFSET, hash32)
@@ -266,21 +266,21 @@ class GatewayTable:
 
     def down_reason(self, row: int) -> bytes:
         """Return a short text that says why the gateway is down."""
-        return self.arena.copy(self._row_offset(row) + _DOWN_REASON_OFFSET, _REASON_BYTES).rstrip(
-            b"\0"
-        )
+        return self.arena.copy(
+            self._row_offset(row) + _DOWN_REASON_OFFSET, _DOWN_REASON_BYTES
+        ).rstrip(b"\0")
 
     def set_down_reason(self, row: int, reason: bytes) -> int:
         """Store a short text that says why the gateway is down."""
-        text = reason[:_REASON_BYTES].ljust(_REASON_BYTES, b"\0")
+        text = reason[:_DOWN_REASON_BYTES].ljust(_DOWN_REASON_BYTES, b"\0")
         self.arena.put(self._row_offset(row) + _DOWN_REASON_OFFSET, text)
         return 0
 
     # -- counts -------------------------------------------------------------------------------
 
-    def increment_counter(self, row: int, counter_index: int, n: int = 1) -> int:
-        """Add `n` to one of the gateway's counters."""
-        self.arena.add_u64(self._row_offset(row) + _COUNTERS_OFFSET + 8 * counter_index, n)
+    def increment_counter(self, row: int, counter_index: int, amount: int = 1) -> int:
+        """Add `amount` to one of the gateway's counters."""
+        self.arena.add_u64(self._row_offset(row) + _COUNTERS_OFFSET + 8 * counter_index, amount)
         return 0
 
     def read_counter(self, row: int, counter_index: int) -> int:
@@ -313,7 +313,7 @@ class GatewayTable:
         }
 
     def _row_offset(self, row: int) -> int:
-        if row >= self.rows:
+        if row >= self.row_count:
             raise ShmError(f"there is no row {row} for a gateway")
         return _ROWS_OFFSET + row * _ROW_BYTES
 

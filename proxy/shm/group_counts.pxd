@@ -11,7 +11,7 @@ cdef size_t _GROUP_INDEX_OFFSET, _GROUP_BYTES, _GROUP_GENERATION_OFFSET, _DIALOG
 cdef class ProfileCountTracker:
     cdef readonly ProfileTable table
     cdef readonly bytearray last_counts
-    cdef readonly dict keys
+    cdef readonly dict profile_key_by_group
     cdef readonly uint32_t groups_in_use
 
     @cython.locals(table=ProfileTable, p="unsigned char *", found=dict, gone=list, used=uint32_t,

@@ -58,8 +58,8 @@ class ProfileCountTracker:
 
     def __init__(self, table: ProfileTable) -> None:
         self.table = table
-        self.last_counts = bytearray(8 * table.groups)  # generation, count
-        self.keys: dict[int, bytes] = {}  # keys of the groups that had members
+        self.last_counts = bytearray(8 * table.group_capacity)  # generation, count
+        self.profile_key_by_group: dict[int, bytes] = {}  # keys of the groups that had members
         self.groups_in_use = 0  # groups in use, with local or remote members
 
     def changed_counts(self) -> dict[bytes, int]:
@@ -72,7 +72,7 @@ class ProfileCountTracker:
         found: dict[bytes, int] = {}
         gone: list[bytes] = []
         used = 0
-        for group in range(table.groups):
+        for group in range(table.group_capacity):
             generation = count = 0
             if table.arena.u32(_GROUP_INDEX_OFFSET + 4 * group):
                 used += 1
@@ -83,13 +83,13 @@ class ProfileCountTracker:
             if count == before and (count == 0 or generation == get_u32(p, 8 * group)):
                 continue
             if before:
-                gone.append(self.keys.pop(group))
+                gone.append(self.profile_key_by_group.pop(group))
             if count:
                 key = table.read_group_key(group)
                 if not key or table.arena.u32(offset + _GROUP_GENERATION_OFFSET) != generation:
                     count = 0  # the group is being reassigned; check it next time
                 else:
-                    self.keys[group] = key
+                    self.profile_key_by_group[group] = key
                     found[key] = count
             put_u32(p, 8 * group, generation)
             put_u32(p, 8 * group + 4, count)

@@ -24,18 +24,18 @@ def mix64(value: int) -> int:
     return value ^ value >> 33
 
 
-def fnv1a(data: bytes, start: int) -> int:
-    """Return the 64-bit FNV-1a hash of `data`, with `start` XORed into the offset basis."""
-    return fnv1a_slice(data, 0, len(data), start)
+def fnv1a(data: bytes, seed: int) -> int:
+    """Return the 64-bit FNV-1a hash of `data`, with `seed` XORed into the offset basis."""
+    return fnv1a_slice(data, 0, len(data), seed)
 
 
-def fnv1a_slice(p: bytes, offset: int, end: int, start: int) -> int:
+def fnv1a_slice(data: bytes, offset: int, end: int, seed: int) -> int:
     """Return the 64-bit FNV-1a hash of `data[offset:end]`, with `seed` XORed into the offset
     basis.
     """
-    value = _FNV_OFFSET_BASIS ^ start
+    value = _FNV_OFFSET_BASIS ^ seed
     while offset < end:
-        value = (value ^ p[offset]) * _FNV_PRIME & _MASK64
+        value = (value ^ data[offset]) * _FNV_PRIME & _MASK64
         offset += 1
     return value
 

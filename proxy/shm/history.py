@@ -41,8 +41,8 @@ DUPLICATE_SEARCH_DEPTH: Final = 16  # recent events of a user that are checked f
 MERGE_WINDOW_MS: Final = 4 * 3_600_000  # repeats within this time are merged into one event
 # A repeated call replaces the stored event, so that this has the newest Call-ID. After this many
 # repeats, calls that follow each other within FLOOD_GAP_MS only increase the count.
-MAX_QUICK_REPEATS: Final = 10
-FLOOD_GAP_MS: Final = 2_000
+MAX_REPEATS_BEFORE_FLOOD: Final = 10
+FLOOD_REPEAT_INTERVAL_MS: Final = 2_000
 
 
 class EventKind(IntEnum):
@@ -208,7 +208,7 @@ class HistoryEvent(NamedTuple):
         """
         gap_ms = self.at_ms - earlier.last_ms
         return self.call_id not in (b"", earlier.call_id) and gap_ms >= (
-            0 if earlier.occurrences < MAX_QUICK_REPEATS else FLOOD_GAP_MS
+            0 if earlier.occurrences < MAX_REPEATS_BEFORE_FLOOD else FLOOD_REPEAT_INTERVAL_MS
         )
 
 

@@ -13,10 +13,10 @@ cdef Py_ssize_t _TIMESTAMP_OFFSET, _TEXT_FIELDS_OFFSET
 cdef size_t EVENT_HEADER_BYTES
 cdef int _USER_FIELD, _OTHER_PARTY_FIELD, _SOURCE_FIELD, _CALL_ID_FIELD, _GATEWAYS_FIELD
 cdef int _TRANSFEROR_FIELD, _DETAILS_FIELD, _TEXT_FIELD_COUNT
-cdef int _DUPLICATE_SEARCH_DEPTH, _COLON, _OPENING_BRACKET, _CLOSING_BRACKET, _PLUS, _AT_SIGN
+cdef int _DUPLICATE_SEARCH_DEPTH, _COLON, _OPENING_BRACKET, _CLOSING_BRACKET, _PLUS_SIGN, _AT_SIGN
 cdef unsigned int _STATUS_OK
 cdef uint64_t _MAX_U32
-cdef bytes _LENGTH_OFFSETS
+cdef bytes _TEXT_LENGTH_OFFSETS
 
 @cython.locals(offsets="const unsigned char *", size=Py_ssize_t, field=int, body=bytearray,
                p="unsigned char *", offset=Py_ssize_t, text=bytes)
@@ -27,9 +27,9 @@ cpdef bytes encode_event(int kind, uint64_t at_ms, tuple texts, unsigned int cod
 cpdef bytes join_events(list bodies)
 @cython.locals(p="const unsigned char *", bodies=list, offset=Py_ssize_t)
 cpdef list split_events(bytes batch)
-cdef Py_ssize_t _stored_length(bytes text, int field) except -1
+cdef Py_ssize_t _stored_length(bytes text, int field_index) except -1
 @cython.locals(offsets="const unsigned char *", offset=Py_ssize_t, before=int)
-cdef Py_ssize_t _text_offset(const unsigned char *p, int field) except -1
+cdef Py_ssize_t _text_offset(const unsigned char *event, int field_index) except -1
 @cython.locals(p="const unsigned char *")
 cpdef bint is_answered_call(bytes body) except -1
 @cython.locals(p="const unsigned char *", bucket="unsigned int", position=uint64_t, _=int,
@@ -41,11 +41,13 @@ cpdef list list_similar_events(EventRing ring, bytes body, int depth)
 cdef bint _have_same_parties(bytes body, bytes other_body) except -1
 @cython.locals(p="const unsigned char *", q="const unsigned char *",
                offsets="const unsigned char *", size=int, offset=Py_ssize_t)
-cdef bint _have_same_text(bytes body, bytes other_body, int field) except -1
-@cython.locals(p="const unsigned char *", by_user=bint, source="unsigned int", user_bucket="unsigned int",
-               position=uint64_t, head=size_t, before=uint64_t, link_at=size_t)
+cdef bint _have_same_text(bytes body, bytes other_body, int field_index) except -1
+@cython.locals(
+    p="const unsigned char *", by_user=bint, source="unsigned int", user_bucket="unsigned int",
+    position=uint64_t, head=size_t, before=uint64_t, link_offset=size_t,
+)
 cpdef append_event(EventRing ring, bytes body, int category)
 @cython.locals(offset=Py_ssize_t, end=Py_ssize_t)
-cdef unsigned int _bucket_of_name(const unsigned char *p, int field) except? 4294967295
+cdef unsigned int _bucket_of_name(const unsigned char *event, int field_index) except? 4294967295
 @cython.locals(offset=Py_ssize_t, end=Py_ssize_t, colon=Py_ssize_t)
-cdef unsigned int _bucket_of_source(const unsigned char *p) except? 4294967295
+cdef unsigned int _bucket_of_source(const unsigned char *event) except? 4294967295

@@ -46,7 +46,7 @@ _STATUS_CODE_OFFSET = 2
 _NODE_ID_OFFSET = NODE_ID_OFFSET
 _TIMESTAMP_OFFSET = 8
 _TEXT_FIELDS_OFFSET = 36
-_LENGTH_OFFSETS = bytes((*range(28, 36), 1, 6, 7))  # in the order of the texts
+_TEXT_LENGTH_OFFSETS = bytes((*range(28, 36), 1, 6, 7))  # in the order of the texts
 (
     _USER_FIELD,
     _OTHER_PARTY_FIELD,
@@ -60,7 +60,7 @@ _LENGTH_OFFSETS = bytes((*range(28, 36), 1, 6, 7))  # in the order of the texts
 _MAX_U32 = 0xFFFFFFFF
 _STATUS_OK = 200
 _DUPLICATE_SEARCH_DEPTH = 4  # events of a Call-ID's bucket that are checked for a duplicate
-_COLON, _OPENING_BRACKET, _CLOSING_BRACKET, _PLUS, _AT_SIGN = list(b":[]+@")
+_COLON, _OPENING_BRACKET, _CLOSING_BRACKET, _PLUS_SIGN, _AT_SIGN = list(b":[]+@")
 
 
 def encode_event(
@@ -78,7 +78,7 @@ def encode_event(
     `texts` holds the event's eleven text fields, such as the user and the Call-ID, in the order
     given in the module docstring. A text that is too long is truncated.
     """
-    offsets = _LENGTH_OFFSETS
+    offsets = _TEXT_LENGTH_OFFSETS
     size = _TEXT_FIELDS_OFFSET
     for field in range(_TEXT_FIELD_COUNT):
         size += _stored_length(texts[field], field)
@@ -126,19 +126,20 @@ def split_events(batch: bytes) -> list[bytes]:
     return bodies
 
 
-def _stored_length(text: bytes, field: int) -> int:
-    return min(len(text), _MAX_DETAILS_BYTES if field == _DETAILS_FIELD else _MAX_TEXT_BYTES)
+def _stored_length(text: bytes, field_index: int) -> int:
+    return min(len(text), _MAX_DETAILS_BYTES if field_index == _DETAILS_FIELD else _MAX_TEXT_BYTES)
 
 
-def _text_offset(p: bytes, field: int) -> int:
-    """Return the offset of the text field with the index `field` in the encoded event `p`.
+def _text_offset(event: bytes, field_index: int) -> int:
+    """Return the offset of the text field with the index `field_index` in the encoded event
+    `event`.
 
     For `_TEXT_FIELD_COUNT`, the index after the last field, the result is the event's size.
     """
-    offsets = _LENGTH_OFFSETS
+    offsets = _TEXT_LENGTH_OFFSETS
     offset = _TEXT_FIELDS_OFFSET
-    for before in range(field):
-        offset += p[offsets[before]]
+    for before in range(field_index):
+        offset += event[offsets[before]]
     return offset
 
 
@@ -204,12 +205,12 @@ def _have_same_parties(body: bytes, other_body: bytes) -> bool:
     )
 
 
-def _have_same_text(body: bytes, other_body: bytes, field: int) -> bool:
-    p, q, offsets = body, other_body, _LENGTH_OFFSETS
-    size, offset = p[offsets[field]], _text_offset(q, field)
-    if size != q[offsets[field]] or offset + size > len(other_body):
+def _have_same_text(body: bytes, other_body: bytes, field_index: int) -> bool:
+    p, q, offsets = body, other_body, _TEXT_LENGTH_OFFSETS
+    size, offset = p[offsets[field_index]], _text_offset(q, field_index)
+    if size != q[offsets[field_index]] or offset + size > len(other_body):
         return False
-    return ranges_equal(p, _text_offset(p, field), q, offset, size)
+    return ranges_equal(p, _text_offset(p, field_index), q, offset, size)
 
 
 def append_event(ring: EventRing, body: bytes, category: int) -> None:
@@ -237,31 +238,31 @@ def append_event(ring: EventRing, body: bytes, category: int) -> None:
         position, head = ring.newest_in_bucket(user_bucket), CATEGORY_HEADS_OFFSET + 8 * category
         before = ring.arena.u64(head)
         if ring.has_event(before):
-            link_at = ring.file_offset(position) + CATEGORY_LINK_OFFSET
-            ring.arena.put_u32(link_at, (position - before) // 8)
+            link_offset = ring.file_offset(position) + CATEGORY_LINK_OFFSET
+            ring.arena.put_u32(link_offset, (position - before) // 8)
         ring.arena.put_u64(head, position)
 
 
-def _bucket_of_name(p: bytes, field: int) -> int:
+def _bucket_of_name(event: bytes, field_index: int) -> int:
     """Return the search index bucket for one text field, such as the user, of an encoded event.
 
     The text is normalized as in `normalize_search_name`.
     """
-    offset, end = _text_offset(p, field), _text_offset(p, field + 1)
+    offset, end = _text_offset(event, field_index), _text_offset(event, field_index + 1)
     return bucket_for_name_slice(
-        p, offset + 1 if offset < end and p[offset] == _PLUS else offset, end
+        event, offset + 1 if offset < end and event[offset] == _PLUS_SIGN else offset, end
     )
 
 
-def _bucket_of_source(p: bytes) -> int:
+def _bucket_of_source(event: bytes) -> int:
     """Return the search index bucket for the source host of an encoded history event."""
-    offset, end = _text_offset(p, _SOURCE_FIELD), _text_offset(p, _SOURCE_FIELD + 1)
+    offset, end = _text_offset(event, _SOURCE_FIELD), _text_offset(event, _SOURCE_FIELD + 1)
     colon = end - 1
-    while colon > offset and p[colon] != _COLON:
+    while colon > offset and event[colon] != _COLON:
         colon -= 1
     end = colon if colon > offset else end
-    if offset < end and p[offset] == _OPENING_BRACKET:
+    if offset < end and event[offset] == _OPENING_BRACKET:
         offset += 1
     return bucket_for_name_slice(
-        p, offset, end - 1 if offset < end and p[end - 1] == _CLOSING_BRACKET else end
+        event, offset, end - 1 if offset < end and event[end - 1] == _CLOSING_BRACKET else end
     )

@@ -34,8 +34,10 @@ from proxy.errors import LockTimeout, ShmError
 from proxy.shm import layout
 from proxy.shm.arena import BUSY, OWNER_DIED, Arena
 
-KIND = b"inbox"
-LAYOUT = "lock head | tail sleeping | ring: need listener address_length length 0 received_ns bytes"
+FILE_KIND = b"inbox"
+FILE_LAYOUT = (
+    "lock head | tail sleeping | ring: need listener address_length length 0 received_ns bytes"
+)
 LONG_LOCK_TIMEOUT_NS = 200_000_000  # allows for a lock holder that has been descheduled
 SHORT_LOCK_TIMEOUT_NS = 500_000  # applies once the long timeout has expired
 
@@ -77,7 +79,7 @@ class Inbox:
         total = _RING_DATA_OFFSET + size
         arena = layout.allocate_shared_file(path, total)
         arena.init_lock(_LOCK_OFFSET)
-        layout.write_header(arena, KIND, LAYOUT, (size,))
+        layout.write_header(arena, FILE_KIND, FILE_LAYOUT, (size,))
         return Inbox(arena)
 
     @staticmethod
@@ -90,7 +92,7 @@ class Inbox:
     @staticmethod
     def from_arena(arena: Arena) -> Inbox:
         """Return the inbox in an existing mapping, without modifying it."""
-        header = layout.read_header(arena, KIND, LAYOUT)
+        header = layout.read_header(arena, FILE_KIND, FILE_LAYOUT)
         layout.raise_if_header_mismatch(arena, header.geometry[0] + _RING_DATA_OFFSET != arena.size)
         return Inbox(arena)
 

@@ -33,7 +33,7 @@ from proxy.errors import ShmError
 from proxy.shm.arena import Arena, hash64
 
 MAGIC: Final = b"SIPHERD\x00"
-VERSION: Final = 1
+HEADER_VERSION: Final = 1
 HEADER_BYTES: Final = 4096
 CACHE_LINE_BYTES: Final = 64
 
@@ -72,7 +72,7 @@ SLOT_FREE: Final = 0  # zero, so that the slots of a new page are free
 SLOT_CLAIMED: Final = 0x434C4149
 SLOT_LIVE: Final = 0x4C495645
 
-TOMBSTONE_UNITS: Final = 1 << 24  # units of a location record that has only tombstones
+TOMBSTONE_GAUGE_VALUE: Final = 1 << 24  # units of a location record that has only tombstones
 
 SLOT_REFERENCE_SHIFT: Final = 5  # a reference is a file offset in units of 32 bytes
 PAGE_BYTES: Final = 65_536
@@ -121,7 +121,7 @@ class TableCheckReport(NamedTuple):
 
     kind: str
     records: int
-    units: int
+    gauge_total: int
     free_slots: int
     leaked_slots: int
     total_slots: int
@@ -139,7 +139,7 @@ class TableCheckReport(NamedTuple):
         """Return the table's statistics with labels for the operator."""
         found = {"records": self.records}
         if self.kind == "location":
-            removed, contacts = divmod(self.units, TOMBSTONE_UNITS)
+            removed, contacts = divmod(self.gauge_total, TOMBSTONE_GAUGE_VALUE)
             found = {
                 "users": self.records - removed,
                 "contacts": contacts,
@@ -198,9 +198,9 @@ def write_header(
     created_at: int = 0,
 ) -> None:
     """Write a new file's header. The magic comes last, so an incomplete file is rejected."""
-    arena.put_u32(8, VERSION)
+    arena.put_u32(8, HEADER_VERSION)
     arena.put(_FILE_KIND_OFFSET, kind.ljust(16, b"\0"))
-    arena.put_u64(_LAYOUT_HASH_OFFSET, hash64(layout.encode(), VERSION))
+    arena.put_u64(_LAYOUT_HASH_OFFSET, hash64(layout.encode(), HEADER_VERSION))
     arena.put_u64(_FILE_SIZE_OFFSET, arena.size)
     arena.put_u64(_CREATION_TIME_OFFSET, created_at)
     arena.put_u64(_HASH_SEED_OFFSET, seed)
@@ -208,7 +208,9 @@ def write_header(
         arena.put_u64(_GEOMETRY_OFFSET + 8 * index, word)
     set_boot_id(arena, boot_id)
     arena.put(0, MAGIC)
-    arena.put_u64(_HEADER_CHECKSUM_OFFSET, arena.hash_range(0, _HEADER_CHECKSUM_OFFSET, VERSION))
+    arena.put_u64(
+        _HEADER_CHECKSUM_OFFSET, arena.hash_range(0, _HEADER_CHECKSUM_OFFSET, HEADER_VERSION)
+    )
 
 
 def read_header(arena: Arena, kind: bytes, layout: str) -> FileHeader:
@@ -216,13 +218,17 @@ def read_header(arena: Arena, kind: bytes, layout: str) -> FileHeader:
     path = arena.path
     if arena.size < HEADER_BYTES or arena.copy(0, 8) != MAGIC:
         raise ShmError(f"{path} is not a sipherd shared file")
-    if arena.u32(8) != VERSION:
-        raise ShmError(f"{path} has layout version {arena.u32(8)}, this program needs {VERSION}")
-    if arena.u64(_HEADER_CHECKSUM_OFFSET) != arena.hash_range(0, _HEADER_CHECKSUM_OFFSET, VERSION):
+    if arena.u32(8) != HEADER_VERSION:
+        raise ShmError(
+            f"{path} has layout version {arena.u32(8)}, this program needs {HEADER_VERSION}"
+        )
+    if arena.u64(_HEADER_CHECKSUM_OFFSET) != arena.hash_range(
+        0, _HEADER_CHECKSUM_OFFSET, HEADER_VERSION
+    ):
         raise ShmError(f"{path} has a damaged header: its checksum is wrong")
     if arena.copy(_FILE_KIND_OFFSET, 16).rstrip(b"\0") != kind:
         raise ShmError(f"{path} is not a {kind.decode()} file")
-    if arena.u64(_LAYOUT_HASH_OFFSET) != hash64(layout.encode(), VERSION):
+    if arena.u64(_LAYOUT_HASH_OFFSET) != hash64(layout.encode(), HEADER_VERSION):
         raise ShmError(f"{path} was written by a program with another record layout")
     if arena.u64(_FILE_SIZE_OFFSET) != arena.size:
         raise ShmError(f"{path} has {arena.size} bytes instead of {arena.u64(_FILE_SIZE_OFFSET)}")

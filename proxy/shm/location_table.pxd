@@ -4,7 +4,7 @@ from libc.stdint cimport uint64_t
 from proxy.shm.attach cimport FileTable
 
 cdef size_t _CACHE_LINE_BYTES, _STRIPE_GAUGE_SUM_OFFSET
-cdef uint64_t _TOMBSTONE_UNITS
+cdef uint64_t _TOMBSTONE_GAUGE_VALUE
 
 
 @cython.final

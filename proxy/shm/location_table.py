@@ -7,7 +7,7 @@ from proxy.shm.attach import FileTable
 
 _CACHE_LINE_BYTES = layout.CACHE_LINE_BYTES
 _STRIPE_GAUGE_SUM_OFFSET = layout.LOCK_BYTES + 8
-_TOMBSTONE_UNITS = layout.TOMBSTONE_UNITS
+_TOMBSTONE_GAUGE_VALUE = layout.TOMBSTONE_GAUGE_VALUE
 
 
 class LocationTable(FileTable):
@@ -17,7 +17,7 @@ class LocationTable(FileTable):
     `layout.TOMBSTONE_UNITS` if all its bindings were removed.
     """
 
-    KIND = b"location"
+    FILE_KIND = b"location"
     BYTES_PER_RECORD = 600
 
     def count_aors_and_bindings(self) -> tuple[int, int]:
@@ -30,6 +30,6 @@ class LocationTable(FileTable):
             _CACHE_LINE_BYTES,
         ):
             units = self.arena.u64(line + _STRIPE_GAUGE_SUM_OFFSET)
-            users -= units // _TOMBSTONE_UNITS
-            contacts += units % _TOMBSTONE_UNITS
+            users -= units // _TOMBSTONE_GAUGE_VALUE
+            contacts += units % _TOMBSTONE_GAUGE_VALUE
         return users, contacts

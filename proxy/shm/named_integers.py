@@ -13,8 +13,8 @@ from proxy.shm import layout
 from proxy.shm.arena import Arena
 from proxy.shm.hash_functions import fnv1a, mix64
 
-KIND: Final = b"words"
-LAYOUT: Final = "places of name u64, word u64"
+FILE_KIND: Final = b"words"
+FILE_LAYOUT: Final = "places of name u64, word u64"
 _SLOTS_OFFSET: Final = layout.HEADER_BYTES
 _SLOT_BYTES: Final = 16
 
@@ -30,13 +30,13 @@ class NamedSharedIntegers:
     def create(path: str | None, capacity: int) -> NamedSharedIntegers:
         """Create an empty table with room for `capacity` named integers."""
         arena = layout.allocate_shared_file(path, _SLOTS_OFFSET + capacity * _SLOT_BYTES)
-        layout.write_header(arena, KIND, LAYOUT, (capacity,))
+        layout.write_header(arena, FILE_KIND, FILE_LAYOUT, (capacity,))
         return NamedSharedIntegers(arena, capacity)
 
     @staticmethod
     def from_arena(arena: Arena) -> NamedSharedIntegers:
         """Return the table in an existing mapping, without modifying it."""
-        capacity = layout.read_header(arena, KIND, LAYOUT).geometry[0]
+        capacity = layout.read_header(arena, FILE_KIND, FILE_LAYOUT).geometry[0]
         layout.raise_if_header_mismatch(arena, arena.size < _SLOTS_OFFSET + capacity * _SLOT_BYTES)
         return NamedSharedIntegers(arena, capacity)
 

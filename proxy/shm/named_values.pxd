@@ -16,5 +16,5 @@ cpdef bytes find_pair_value(bytes blob, bytes name)
 @cython.locals(draft=BytesBuilder, name=bytes, value=bytes, low=Py_ssize_t, high=Py_ssize_t)
 cpdef bytes encode_pairs(list items)
 @cython.locals(p="const unsigned char *", name_end=Py_ssize_t, size=Py_ssize_t, count=int)
-cpdef int count_valid_pairs(bytes payload, Py_ssize_t offset, Py_ssize_t end, int name_bytes,
-                   int value_bytes) except -2
+cpdef int count_valid_pairs(bytes payload, Py_ssize_t offset, Py_ssize_t end, int max_name_bytes,
+                   int max_value_bytes) except -2

@@ -70,18 +70,18 @@ def encode_pairs(items: NameValuePairs) -> bytes:
 
 
 def count_valid_pairs(
-    payload: bytes, offset: int, end: int, name_bytes: int, value_bytes: int
+    payload: bytes, offset: int, end: int, max_name_bytes: int, max_value_bytes: int
 ) -> int:
     """Count the pairs in an encoded list; return -1 if it is malformed or a field is too long."""
     p = payload
     count = 0
     while offset < end:
         name_end = offset + 1 + p[offset]
-        if p[offset] > name_bytes or name_end + 2 > end:
+        if p[offset] > max_name_bytes or name_end + 2 > end:
             return -1
         size = get_u16(p, name_end)
         offset = name_end + 2 + size
-        if size > value_bytes or offset > end:
+        if size > max_value_bytes or offset > end:
             return -1
         count += 1
     return count

@@ -29,14 +29,16 @@ from typing import NamedTuple
 from proxy.shm import layout
 from proxy.shm.arena import Arena
 
-KIND = b"nonces"
-LAYOUT = "set 512: lock forgotten_ms evicted; 10 places 40: serial issued_ms nc used_s window twin"
+FILE_KIND = b"nonces"
+FILE_LAYOUT = (
+    "set 512: lock forgotten_ms evicted; 10 places 40: serial issued_ms nc used_s window twin"
+)
 SLOTS_PER_SET = 10
 ACCEPTED = 0
 REPLAYED = 1
 NONCE_TOO_OLD = 2
 ACCEPTED_WITH_EVICTION = 3  # accepted, and a valid nonce of the same set was evicted
-RETRANSMISSION_SECONDS = 32  # RFC 3261 §17: no request is retransmitted for longer than 64*T1
+RETRANSMISSION_WINDOW_S = 32  # RFC 3261 §17: no request is retransmitted for longer than 64*T1
 
 _NONCE_SETS_OFFSET = layout.HEADER_BYTES
 _NONCE_SET_BYTES = 512
@@ -56,8 +58,8 @@ _MASK64 = 0xFFFFFFFFFFFFFFFF
 _MASK32 = 0xFFFFFFFF
 _U64_ONE = 1
 _MAX_CLOCK_SKEW_S = 12  # a nonce that a peer node has issued further ahead is rejected as stale
-_NONCE_USE_DELAY_S = 2  # a nonce is usually used within this time after it was issued
-_RETRANSMISSION_SECONDS = RETRANSMISSION_SECONDS
+_TYPICAL_NONCE_USE_DELAY_S = 2  # a nonce is usually used within this time after it was issued
+_RETRANSMISSION_WINDOW_S = RETRANSMISSION_WINDOW_S
 _ACCEPTED = ACCEPTED
 _REPLAYED = REPLAYED
 _NONCE_TOO_OLD = NONCE_TOO_OLD
@@ -78,7 +80,7 @@ class NonceTable:
 
     def __init__(self, arena: Arena, sets: int, lifetime_ms: int) -> None:
         self.arena = arena
-        self.set_mask = sets - 1
+        self.set_index_mask = sets - 1
         self.lifetime_ms = lifetime_ms
         self.created_ms = arena.u64(_CREATION_TIME_OFFSET)
         arena.lock_wait_ns = 2_000_000
@@ -99,21 +101,23 @@ class NonceTable:
         arena.put_u64(_CREATION_TIME_OFFSET, now_ms)
         for index in range(sets):
             arena.init_lock(_NONCE_SETS_OFFSET + index * _NONCE_SET_BYTES)
-        layout.write_header(arena, KIND, LAYOUT, (sets, lifetime_ms), created_at=now_ms // 1000)
+        layout.write_header(
+            arena, FILE_KIND, FILE_LAYOUT, (sets, lifetime_ms), created_at=now_ms // 1000
+        )
         return NonceTable(arena, sets, lifetime_ms)
 
     @staticmethod
     def open_and_recover(path: str) -> NonceTable:
         """Open an existing nonce table exclusively and reinitialise its locks."""
         table = NonceTable.from_arena(Arena.open_exclusive(path))
-        for index in range(table.set_mask + 1):
+        for index in range(table.set_index_mask + 1):
             table.arena.init_lock(_NONCE_SETS_OFFSET + index * _NONCE_SET_BYTES)
         return table
 
     @staticmethod
     def from_arena(arena: Arena) -> NonceTable:
         """Return the nonce table in an existing mapping, without modifying it."""
-        header = layout.read_header(arena, KIND, LAYOUT)
+        header = layout.read_header(arena, FILE_KIND, FILE_LAYOUT)
         sets = header.geometry[0]
         layout.raise_if_header_mismatch(
             arena,
@@ -135,23 +139,27 @@ class NonceTable:
         """
         if issued_ms < self.created_ms and issued_ms < self._checked_created_ms(now_s):
             return _NONCE_TOO_OLD
-        set_at = self._nonce_set_offset(serial)
-        self._lock_nonce_set(set_at)
+        set_offset = self._nonce_set_offset(serial)
+        self._lock_nonce_set(set_offset)
         try:
-            verdict = self._record_use_locked(set_at, serial, issued_ms, nc, request_hash, now_s)
+            verdict = self._record_use_locked(
+                set_offset, serial, issued_ms, nc, request_hash, now_s
+            )
             if verdict == _NONCE_TOO_OLD:
-                self._drop_future_entries(set_at, now_s)
-                return self._record_use_locked(set_at, serial, issued_ms, nc, request_hash, now_s)
+                self._drop_future_entries(set_offset, now_s)
+                return self._record_use_locked(
+                    set_offset, serial, issued_ms, nc, request_hash, now_s
+                )
             return verdict
         finally:
-            self.arena.unlock(set_at)
+            self.arena.unlock(set_offset)
 
     def get_usage(self, serial: int) -> NonceUsage | None:
         """Return the usage state of a nonce, or None if it is not in the table."""
-        set_at = self._nonce_set_offset(serial)
-        self._lock_nonce_set(set_at)
+        set_offset = self._nonce_set_offset(serial)
+        self._lock_nonce_set(set_offset)
         try:
-            offset = self._find_nonce_slot(set_at, serial)
+            offset = self._find_nonce_slot(set_offset, serial)
             if offset == 0:
                 return None
             issued_ms, window = (
@@ -162,18 +170,18 @@ class NonceTable:
                 serial, issued_ms, self.arena.u32(offset + _HIGHEST_NC_OFFSET), window
             )
         finally:
-            self.arena.unlock(set_at)
+            self.arena.unlock(set_offset)
 
     @property
     def capacity(self) -> int:
         """The maximum number of nonces that the table can hold."""
-        return (self.set_mask + 1) * SLOTS_PER_SET
+        return (self.set_index_mask + 1) * SLOTS_PER_SET
 
     @property
     def occupied_slot_count(self) -> int:
         """The number of occupied slots, including those of expired nonces."""
         taken = 0
-        for index in range(self.set_mask + 1):
+        for index in range(self.set_index_mask + 1):
             first = _NONCE_SETS_OFFSET + index * _NONCE_SET_BYTES + _SET_SLOTS_OFFSET
             slot_offsets = range(first, first + SLOTS_PER_SET * _SLOT_BYTES, _SLOT_BYTES)
             taken += sum(self.arena.u64(offset) != 0 for offset in slot_offsets)
@@ -184,7 +192,7 @@ class NonceTable:
         """The number of nonces that were evicted while still valid."""
         ends = range(
             _NONCE_SETS_OFFSET,
-            _NONCE_SETS_OFFSET + (self.set_mask + 1) * _NONCE_SET_BYTES,
+            _NONCE_SETS_OFFSET + (self.set_index_mask + 1) * _NONCE_SET_BYTES,
             _NONCE_SET_BYTES,
         )
         return sum(self.arena.u64(offset + _EVICTION_COUNT_OFFSET) for offset in ends)
@@ -200,22 +208,23 @@ class NonceTable:
         now. Otherwise all new nonces would look older than the table and be rejected.
         """
         if self.arena.u64(_CREATION_TIME_OFFSET) >= (now_s + 1) * 1000:
-            self.arena.put_u64(_CREATION_TIME_OFFSET, (now_s - _NONCE_USE_DELAY_S) * 1000)
+            self.arena.put_u64(_CREATION_TIME_OFFSET, (now_s - _TYPICAL_NONCE_USE_DELAY_S) * 1000)
         self.created_ms = self.arena.u64(_CREATION_TIME_OFFSET)
         return self.created_ms
 
     # -- internals, called with the set's lock held ------------------------------------------------
 
     def _nonce_set_offset(self, serial: int) -> int:
-        return _NONCE_SETS_OFFSET + (serial & self.set_mask) * _NONCE_SET_BYTES
+        return _NONCE_SETS_OFFSET + (serial & self.set_index_mask) * _NONCE_SET_BYTES
 
-    def _lock_nonce_set(self, set_at: int) -> int:
-        if self.arena.lock(set_at):
-            self.arena.mark_consistent(set_at)  # no repair needed: a crash can only overcount uses
+    def _lock_nonce_set(self, set_offset: int) -> int:
+        if self.arena.lock(set_offset):
+            # no repair needed: a crash can only overcount uses
+            self.arena.mark_consistent(set_offset)
         return 0
 
-    def _find_nonce_slot(self, set_at: int, serial: int) -> int:
-        offset = set_at + _SET_SLOTS_OFFSET
+    def _find_nonce_slot(self, set_offset: int, serial: int) -> int:
+        offset = set_offset + _SET_SLOTS_OFFSET
         for _ in range(_SLOTS_PER_SET):
             if self.arena.u64(offset) == serial:
                 return offset
@@ -223,18 +232,18 @@ class NonceTable:
         return 0
 
     def _record_use_locked(
-        self, set_at: int, serial: int, issued_ms: int, nc: int, request_hash: int, now_s: int
+        self, set_offset: int, serial: int, issued_ms: int, nc: int, request_hash: int, now_s: int
     ) -> int:
-        offset = self._find_nonce_slot(set_at, serial)
+        offset = self._find_nonce_slot(set_offset, serial)
         if offset == 0:
-            return self._record_first_use(set_at, serial, issued_ms, nc, request_hash, now_s)
+            return self._record_first_use(set_offset, serial, issued_ms, nc, request_hash, now_s)
         last = self.arena.u32(offset + _HIGHEST_NC_OFFSET)
         if nc > last:
             self._advance_nc(offset, last, nc)
         elif nc == last:
             same = self.arena.u64(offset + _REQUEST_HASH_OFFSET) == request_hash
             in_time = (
-                now_s <= self.arena.u32(offset + _LAST_USE_TIME_OFFSET) + _RETRANSMISSION_SECONDS
+                now_s <= self.arena.u32(offset + _LAST_USE_TIME_OFFSET) + _RETRANSMISSION_WINDOW_S
             )
             return _ACCEPTED if same and in_time else _REPLAYED
         else:
@@ -266,25 +275,25 @@ class NonceTable:
         return 0
 
     def _record_first_use(
-        self, set_at: int, serial: int, issued_ms: int, nc: int, request_hash: int, now_s: int
+        self, set_offset: int, serial: int, issued_ms: int, nc: int, request_hash: int, now_s: int
     ) -> int:
-        if issued_ms <= self.arena.u64(set_at + _EVICTED_ISSUE_TIME_OFFSET):
+        if issued_ms <= self.arena.u64(set_offset + _EVICTED_ISSUE_TIME_OFFSET):
             return _NONCE_TOO_OLD
-        offset = self._free_or_oldest_slot(set_at)
+        offset = self._free_or_oldest_slot(set_offset)
         evicting = self.arena.u64(offset) != 0
         if evicting:
             issued = self.arena.u64(offset + _ISSUE_TIME_OFFSET)
             if issued >= issued_ms:  # the new nonce would be the one evicted
                 return _NONCE_TOO_OLD
             self.arena.put_u64(
-                set_at + _EVICTED_ISSUE_TIME_OFFSET, issued
+                set_offset + _EVICTED_ISSUE_TIME_OFFSET, issued
             )  # always later than the previous value
             self.arena.put_u64(offset, 0)  # evicts the old nonce
             evicting = issued + self.lifetime_ms > now_s * 1000  # an expired nonce does not count
             if evicting:
                 self.arena.put_u64(
-                    set_at + _EVICTION_COUNT_OFFSET,
-                    self.arena.u64(set_at + _EVICTION_COUNT_OFFSET) + 1,
+                    set_offset + _EVICTION_COUNT_OFFSET,
+                    self.arena.u64(set_offset + _EVICTION_COUNT_OFFSET) + 1,
                 )
         self.arena.put_u64(offset + _ISSUE_TIME_OFFSET, issued_ms)
         self.arena.put_u32(offset + _HIGHEST_NC_OFFSET, nc)
@@ -294,20 +303,20 @@ class NonceTable:
         self.arena.put_u64(offset, serial)  # commit point
         return _ACCEPTED_WITH_EVICTION if evicting else _ACCEPTED
 
-    def _drop_future_entries(self, set_at: int, now_s: int) -> None:
+    def _drop_future_entries(self, set_offset: int, now_s: int) -> None:
         latest_ms = (now_s + _MAX_CLOCK_SKEW_S) * 1000
-        if self.arena.u64(set_at + _EVICTED_ISSUE_TIME_OFFSET) > latest_ms:
-            self.arena.put_u64(set_at + _EVICTED_ISSUE_TIME_OFFSET, 0)
+        if self.arena.u64(set_offset + _EVICTED_ISSUE_TIME_OFFSET) > latest_ms:
+            self.arena.put_u64(set_offset + _EVICTED_ISSUE_TIME_OFFSET, 0)
         for index in range(_SLOTS_PER_SET):
-            offset = set_at + _SET_SLOTS_OFFSET + index * _SLOT_BYTES
+            offset = set_offset + _SET_SLOTS_OFFSET + index * _SLOT_BYTES
             if self.arena.u64(offset + _ISSUE_TIME_OFFSET) > latest_ms:
                 self.arena.put_u64(offset, 0)
 
-    def _free_or_oldest_slot(self, set_at: int) -> int:
+    def _free_or_oldest_slot(self, set_offset: int) -> int:
         """Return the offset of a free slot in one set (hash bucket) of the nonce table. If the set
         is full, return the slot of its oldest nonce.
         """
-        found = offset = set_at + _SET_SLOTS_OFFSET
+        found = offset = set_offset + _SET_SLOTS_OFFSET
         for _ in range(_SLOTS_PER_SET):
             if self.arena.u64(offset) == 0:
                 return offset

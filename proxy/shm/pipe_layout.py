@@ -35,7 +35,7 @@ from proxy.errors import ShmError
 from proxy.limits import bounds
 from proxy.shm import layout
 
-KIND: Final = b"pipes"
+FILE_KIND: Final = b"pipes"
 
 # Header words.
 CPU_LOAD_OFFSET: Final = layout.CUSTOM_HEADER_OFFSET  # u64 CPU load, in hundredths of a percent
@@ -67,7 +67,7 @@ PEER_COUNT_BYTES: Final = 24  # u32 node, u64 incarnation, u32 received at in 0.
 TIME_SLOT_COUNTS_OFFSET: Final = PEER_COUNTS_OFFSET + bounds.MAX_PIPE_NODES * PEER_COUNT_BYTES
 
 SPARE_TIME_SLOTS: Final = 14
-LAYOUT: Final = (
+FILE_LAYOUT: Final = (
     f"entry: in_use name_length algorithm drop_rate limit used_at declared remotes name "
     f"offered {OFFERED_COUNTS_OFFSET} admitted {ADMITTED_COUNTS_OFFSET} remote "
     f"{bounds.MAX_PIPE_NODES} x {PEER_COUNT_BYTES} "

@@ -4,11 +4,12 @@ from libc.stdint cimport int64_t, uint32_t, uint64_t
 from proxy.limits.rates cimport sliding_window_count, is_sampled
 from proxy.shm.arena cimport Arena, hash64
 
-cdef uint32_t _TAILDROP, _RED, _SBT, _NETWORK_ALGORITHM, _SECOND_ALGORITHM, _EVICTION_SCAN_ENTRIES
+cdef uint32_t _TAILDROP_ALGORITHM, _RED_ALGORITHM, _SBT_ALGORITHM, _NETWORK_ALGORITHM
+cdef uint32_t _PER_SECOND_ALGORITHM, _EVICTION_SCAN_ENTRIES
 cdef Py_ssize_t _NAME_BYTES
 cdef int _MAX_CAS_ATTEMPTS
 cdef size_t _MAX_PEERS_PER_PIPE
-cdef uint64_t _MAX_LIMIT, _MASK32, _MAX_EPOCH_SKEW, _MAX_SAMPLE_AGE_MS, _LAST_USE_RESOLUTION_MS
+cdef uint64_t _MAX_RATE_LIMIT, _MASK32, _MAX_EPOCH_SKEW, _MAX_SAMPLE_AGE_MS, _LAST_USE_RESOLUTION_MS
 cdef uint64_t _PEER_COUNT_TTL_TENTHS
 cdef uint64_t _DELETED_INDEX_MARKER
 cdef size_t _LOCK_OFFSET, _HASH_INDEX_OFFSET, _QUEUED_BYTES_OFFSET, _SAMPLE_TIME_OFFSET
@@ -84,7 +85,9 @@ cdef class RateLimitTable:
     @cython.locals(offset="size_t", number="int64_t")
     cpdef size_t find_or_create_pipe(self, bytes name, uint64_t limit, uint32_t algorithm,
                       uint64_t now_ms) except? 0
-    @cython.locals(offset="size_t", hashed="uint64_t", index="size_t", word="uint64_t", tag="uint64_t")
+    @cython.locals(
+        offset="size_t", hashed="uint64_t", index="size_t", word="uint64_t", tag="uint64_t"
+    )
     cdef size_t _init_entry(self, size_t entry_index, bytes name, uint64_t limit,
         uint32_t algorithm,
                       uint64_t now_ms) except? 0

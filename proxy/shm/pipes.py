@@ -21,14 +21,14 @@ REJECTED = 0
 ADMITTED = 1
 PIPE_TABLE_FULL = 2
 
-_TAILDROP = algorithms.TAILDROP
-_RED = algorithms.RED
-_SBT = algorithms.SBT
+_TAILDROP_ALGORITHM = algorithms.TAILDROP
+_RED_ALGORITHM = algorithms.RED
+_SBT_ALGORITHM = algorithms.SBT
 _NETWORK_ALGORITHM = algorithms.NETWORK
-_SECOND_ALGORITHM = algorithms.SECOND
+_PER_SECOND_ALGORITHM = algorithms.SECOND
 _NAME_BYTES = bounds.PIPE_NAME_BYTES
 _MAX_PEERS_PER_PIPE = bounds.MAX_PIPE_NODES
-_MAX_LIMIT = 0xFFFFFFFF
+_MAX_RATE_LIMIT = 0xFFFFFFFF
 _MASK32 = 0xFFFFFFFF
 _MAX_EPOCH_SKEW = 1_024  # epochs by which another process's clock may be ahead
 # compare-and-swap attempts; each failure means another process succeeded
@@ -36,7 +36,7 @@ _MAX_CAS_ATTEMPTS = 10_000
 _MAX_SAMPLE_AGE_MS = 5_000  # older load and queue samples are ignored
 _LAST_USE_RESOLUTION_MS = 1_000  # resolution of a pipe's last-use time
 _PEER_COUNT_TTL_TENTHS = 100  # lifetime of a peer's count unless it is refreshed
-_SECOND_ALGORITHM_SLOT_MS = 200  # maximum slot length for the SECOND algorithm
+_PER_SECOND_MAX_SLOT_MS = 200  # maximum slot length for the SECOND algorithm
 _EVICTION_SCAN_ENTRIES = 64  # entries examined when searching for one to evict
 _LOCK_TIMEOUT_NS = 500_000
 
@@ -93,13 +93,13 @@ class RateLimitTable:
         arena = layout.allocate_shared_file(path, plan.file_bytes)
         arena.init_lock(_LOCK_OFFSET)
         words = (capacity, *map(int, timing))
-        layout.write_header(arena, pipe_layout.KIND, pipe_layout.LAYOUT, words, seed=seed)
+        layout.write_header(arena, pipe_layout.FILE_KIND, pipe_layout.FILE_LAYOUT, words, seed=seed)
         return RateLimitTable(arena, capacity, timing, seed)
 
     @staticmethod
     def from_arena(arena: Arena) -> RateLimitTable:
         """Return the pipe table in an existing mapping, without modifying it."""
-        header = layout.read_header(arena, pipe_layout.KIND, pipe_layout.LAYOUT)
+        header = layout.read_header(arena, pipe_layout.FILE_KIND, pipe_layout.FILE_LAYOUT)
         words = header.geometry
         timing = PipeTiming(words[1], words[2], words[3], bool(words[4]), words[5])
         layout.raise_if_header_mismatch(
@@ -121,17 +121,17 @@ class RateLimitTable:
             if offset == 0:
                 return PIPE_TABLE_FULL
         self._update_pipe_on_use(offset, limit, algorithm, now_ms)
-        if algorithm in (_SBT, _SECOND_ALGORITHM):
+        if algorithm in (_SBT_ALGORITHM, _PER_SECOND_ALGORITHM):
             return self._check_sliding_window(
                 offset, self._remaining_quota(offset, limit, now_ms), algorithm, now_ms
             )
-        if algorithm == _TAILDROP:
+        if algorithm == _TAILDROP_ALGORITHM:
             return self._check_taildrop(
                 offset,
                 self._remaining_quota(offset, self.limit_for_interval(limit), now_ms),
                 now_ms,
             )
-        if algorithm == _RED:
+        if algorithm == _RED_ALGORITHM:
             return self._check_red(
                 offset,
                 self._remaining_quota(offset, self.limit_for_interval(limit), now_ms),
@@ -155,13 +155,13 @@ class RateLimitTable:
         already.
         """
         allowed = limit if self._is_limit_per_interval else limit * self._timer_interval_ms // 1_000
-        return allowed if allowed < _MAX_LIMIT else _MAX_LIMIT
+        return allowed if allowed < _MAX_RATE_LIMIT else _MAX_RATE_LIMIT
 
     def _check_sliding_window(self, offset: int, limit: int, algorithm: int, now_ms: int) -> int:
         if self.recently_admitted_count(offset, algorithm, now_ms) >= limit:
             return REJECTED
-        if algorithm == _SECOND_ALGORITHM:
-            epoch = (now_ms // min(self._slot_period_ms, _SECOND_ALGORITHM_SLOT_MS)) & _MASK32
+        if algorithm == _PER_SECOND_ALGORITHM:
+            epoch = (now_ms // min(self._slot_period_ms, _PER_SECOND_MAX_SLOT_MS)) & _MASK32
         else:
             epoch = (now_ms // self._slot_period_ms) & _MASK32
         counter_offset = offset + _TIME_SLOT_COUNTS_OFFSET + 8 * (epoch % self._stored_slot_count)
@@ -176,7 +176,7 @@ class RateLimitTable:
 
         The oldest time slot lies only partly within that second, so it is counted in proportion.
         """
-        period = min(self._slot_period_ms, _SECOND_ALGORITHM_SLOT_MS)
+        period = min(self._slot_period_ms, _PER_SECOND_MAX_SLOT_MS)
         slots = (999 + period) // period
         epoch = now_ms // period
         oldest = (epoch - slots) & _MASK32
@@ -225,13 +225,13 @@ class RateLimitTable:
         """Return the number of requests this node recently admitted through the pipe at
         `offset`.
         """
-        if algorithm == _SBT:
+        if algorithm == _SBT_ALGORITHM:
             oldest = (now_ms // self._slot_period_ms - self._window_slot_count + 1) & _MASK32
             span = self._window_slot_count - 1 + _MAX_EPOCH_SKEW
             return self.arena.sum_recent_counts(
                 offset + _TIME_SLOT_COUNTS_OFFSET, self._stored_slot_count, oldest, span
             )
-        if algorithm == _SECOND_ALGORITHM:
+        if algorithm == _PER_SECOND_ALGORITHM:
             return self._count_last_second(offset, now_ms)
         return self._sliding_count(offset + _ADMITTED_COUNTS_OFFSET, now_ms)
 

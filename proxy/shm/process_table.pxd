@@ -20,7 +20,7 @@ cdef class Counters:
     cdef readonly uint32_t count
     cdef Counters _extension
 
-    cpdef int add(self, uint32_t counter, int64_t n=*) except -1
+    cpdef int add(self, uint32_t counter, int64_t amount=*) except -1
     @cython.locals(word="uint64_t")
     cpdef int64_t get(self, uint32_t counter) except? -1
     cpdef int set(self, uint32_t counter, int64_t value) except -1
@@ -30,7 +30,7 @@ cdef class Counters:
 @cython.final
 cdef class ProcessTable:
     cdef readonly Arena arena
-    cdef readonly uint32_t rows
+    cdef readonly uint32_t row_count
     cdef readonly uint32_t counter_count
     cdef readonly size_t counter_arrays_offset
     cdef readonly size_t counter_row_bytes

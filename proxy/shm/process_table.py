@@ -27,8 +27,8 @@ if not cython.compiled:
 
 
 _MASK64 = 0xFFFFFFFFFFFFFFFF  # Cython would compile a literal this large to a Python int
-KIND = b"slots"
-LAYOUT = (
+FILE_KIND = b"slots"
+FILE_LAYOUT = (
     "row 128: pid starts started_at heartbeat role[24] version[32]; "
     "base row and rows of u64 counters"
 )
@@ -75,11 +75,11 @@ class Counters:
         self.count = count
         self._extension = extension
 
-    def add(self, counter: int, n: int = 1) -> int:
-        """Add `n`, which may be negative, to a counter."""
+    def add(self, counter: int, amount: int = 1) -> int:
+        """Add `amount`, which may be negative, to a counter."""
         if counter >= self.count:
-            return self._extension_for(counter).add(counter - self.count, n)
-        _add_to_counter(self._arena, self.offset + 8 * counter, n)
+            return self._extension_for(counter).add(counter - self.count, amount)
+        _add_to_counter(self._arena, self.offset + 8 * counter, amount)
         return 0
 
     def get(self, counter: int) -> int:
@@ -105,16 +105,16 @@ class Counters:
 class ProcessTable:
     """The shared table with each process's PID, role, heartbeat and counters."""
 
-    def __init__(self, arena: Arena, rows: int, counters: int) -> None:
+    def __init__(self, arena: Arena, row_count: int, counters: int) -> None:
         self.arena = arena
-        self.rows = rows
+        self.row_count = row_count
         self.counter_count = counters
         self.counter_row_bytes = (
             (8 * counters + layout.CACHE_LINE_BYTES - 1)
             // layout.CACHE_LINE_BYTES
             * layout.CACHE_LINE_BYTES
         )
-        self.counter_arrays_offset = _ROWS_OFFSET + rows * _ROW_BYTES
+        self.counter_arrays_offset = _ROWS_OFFSET + row_count * _ROW_BYTES
         # holds the counters that do not fit in this file
         self.extension: ProcessTable | None = None
 
@@ -130,7 +130,7 @@ class ProcessTable:
         )
         size = _ROWS_OFFSET + rows * _ROW_BYTES + (rows + 1) * stride
         arena = layout.allocate_shared_file(path, size)
-        layout.write_header(arena, KIND, LAYOUT, (rows, counters), boot_id=boot_id)
+        layout.write_header(arena, FILE_KIND, FILE_LAYOUT, (rows, counters), boot_id=boot_id)
         return ProcessTable(arena, rows, counters)
 
     @staticmethod
@@ -141,11 +141,12 @@ class ProcessTable:
     @staticmethod
     def from_arena(arena: Arena) -> ProcessTable:
         """Return the process table in an existing mapping, without modifying it."""
-        header = layout.read_header(arena, KIND, LAYOUT)
+        header = layout.read_header(arena, FILE_KIND, FILE_LAYOUT)
         slots = ProcessTable(arena, header.geometry[0], header.geometry[1])
         layout.raise_if_header_mismatch(
             arena,
-            slots.counter_arrays_offset + (slots.rows + 1) * slots.counter_row_bytes != arena.size,
+            slots.counter_arrays_offset + (slots.row_count + 1) * slots.counter_row_bytes
+            != arena.size,
         )
         return slots
 
@@ -210,12 +211,13 @@ class ProcessTable:
 
     def occupied_rows(self) -> list[ProcessRow]:
         """Return the rows that are held by a process."""
-        return [row for row in map(self.read_row, range(self.rows)) if row.pid != 0]
+        return [row for row in map(self.read_row, range(self.row_count)) if row.pid != 0]
 
     def pids(self) -> dict[int, int]:
         """Return the PID of each occupied row. Cheap enough to call every second."""
         held = {
-            row: self.arena.u32(self._row_offset(row) + _PID_OFFSET) for row in range(self.rows)
+            row: self.arena.u32(self._row_offset(row) + _PID_OFFSET)
+            for row in range(self.row_count)
         }
         return {row: pid for row, pid in held.items() if pid}
 
@@ -240,7 +242,7 @@ class ProcessTable:
             return self._extension_for(counter).counter_total(counter - self.counter_count)
         offset = self.counter_arrays_offset + 8 * counter
         summed = 0
-        for row in range(self.rows):
+        for row in range(self.row_count):
             word = self.arena.u64(offset + (row + 1) * self.counter_row_bytes)
             summed += word
         summed = (summed - self.arena.u64(offset)) & _MASK64
@@ -268,6 +270,6 @@ class ProcessTable:
         return self.extension
 
     def _row_offset(self, row: int) -> int:
-        if row >= self.rows:
+        if row >= self.row_count:
             raise ShmError(f"there is no process row {row}")
         return _ROWS_OFFSET + row * _ROW_BYTES

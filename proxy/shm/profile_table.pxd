@@ -20,52 +20,54 @@ cdef uint64_t _SCAN_SLOTS_PER_MEMBER
 @cython.final
 cdef class ProfileTable:
     cdef readonly Arena arena
-    cdef readonly uint32_t groups, members
+    cdef readonly uint32_t group_capacity, member_capacity
     cdef readonly uint64_t seed
     cdef readonly size_t groups_offset, members_offset
 
-    @cython.locals(hash32=uint32_t, stripe_at=size_t, group=int64_t, group_at=size_t,
+    @cython.locals(hash32=uint32_t, stripe_offset=size_t, group=int64_t, group_offset=size_t,
                    count=uint32_t, member=int64_t, member_at=size_t)
-    cpdef bint join(self, bytes key, bytes did, uint32_t dialog_hash, uint32_t limit,
+    cpdef bint join(self, bytes key, bytes dialog_id, uint32_t dialog_hash, uint32_t limit,
                     uint64_t now, bint may_be_member=*) except -1
-    @cython.locals(hash32=uint32_t, stripe_at=size_t, group=int64_t, member=int64_t)
-    cpdef bint remove_member(self, bytes key, bytes did, uint64_t now) except -1
-    @cython.locals(hash32=uint32_t, stripe_at=size_t, group=int64_t, offset=size_t)
+    @cython.locals(hash32=uint32_t, stripe_offset=size_t, group=int64_t, member=int64_t)
+    cpdef bint remove_member(self, bytes key, bytes dialog_id, uint64_t now) except -1
+    @cython.locals(hash32=uint32_t, stripe_offset=size_t, group=int64_t, offset=size_t)
     cpdef bint store_peer_count(self, bytes key, uint32_t node, uint32_t incarnation,
         uint32_t count,
                       uint32_t expires_at, uint64_t now) except -1
-    @cython.locals(hash32=uint32_t, group=int64_t, group_at=size_t, generation=uint32_t,
+    @cython.locals(hash32=uint32_t, group=int64_t, group_offset=size_t, generation=uint32_t,
                    size=uint32_t)
     cpdef uint32_t member_count(self, bytes key, uint64_t now) except? 0
     cpdef bint has_group(self, bytes key) except *
     @cython.locals(stripe=size_t)
     cpdef _finish_interrupted_ops(self)
     cpdef bytes read_group_key(self, uint32_t group)
-    @cython.locals(found=list, group=uint32_t, group_at=size_t, key=bytes, count=uint32_t)
+    @cython.locals(found=list, group=uint32_t, group_offset=size_t, key=bytes, count=uint32_t)
     cpdef list counts_by_prefix(self, bytes prefix, uint64_t now)
     @cython.locals(offset=size_t)
     cpdef list list_members(self, bytes key)
     @cython.locals(offset=size_t)
     cpdef list list_dialog_hashes(self, bytes key)
-    @cython.locals(found=list, member=uint32_t, end=uint64_t, offset=size_t, owner=uint32_t, key=bytes,
-                   did=bytes, dialog_hash=uint32_t)
+    @cython.locals(
+        found=list, member=uint32_t, end=uint64_t, offset=size_t, owner=uint32_t, key=bytes,
+        dialog_id=bytes, dialog_hash=uint32_t,
+    )
     cpdef tuple scan_members(self, uint32_t cursor, Py_ssize_t limit)
     @cython.locals(group=uint32_t, end=uint32_t, offset=size_t)
     cpdef uint32_t free_empty_groups(self, uint32_t cursor, uint32_t limit, uint64_t now) except? 1
-    @cython.locals(offset=size_t, owner=uint32_t, group=uint32_t, stripe_at=size_t)
+    @cython.locals(offset=size_t, owner=uint32_t, group=uint32_t, stripe_offset=size_t)
     cpdef bint free_abandoned_slot(self, uint32_t member) except -1
-    @cython.locals(hash32=uint32_t, stripe_at=size_t)
+    @cython.locals(hash32=uint32_t, stripe_offset=size_t)
     cpdef bint _free_group_if_empty(self, uint32_t group, uint64_t now) except -1
     cpdef uint32_t hash_group_key(self, bytes key) except 0
     @cython.locals(offset=size_t)
     cdef size_t _lock_stripe(self, uint32_t hash32) except 0
     @cython.locals(op=uint32_t, group=uint32_t, before=uint32_t, offset=size_t, owner=uint32_t,
                    is_member=bint, count=uint32_t)
-    cdef int _repair_stripe(self, size_t stripe_at) except -1
-    cdef int _write_intent(self, size_t stripe_at, uint32_t op, uint32_t group, uint32_t member,
+    cdef int _repair_stripe(self, size_t stripe_offset) except -1
+    cdef int _write_intent(self, size_t stripe_offset, uint32_t op, uint32_t group, uint32_t member,
                    uint32_t old_count) except -1
-    @cython.locals(group_at=size_t, count=uint32_t)
-    cdef int _remove_member_locked(self, size_t stripe_at, uint32_t group, uint32_t member,
+    @cython.locals(group_offset=size_t, count=uint32_t)
+    cdef int _remove_member_locked(self, size_t stripe_offset, uint32_t group, uint32_t member,
                      uint64_t now) except -1
     @cython.locals(group=int64_t, found=list, member=uint32_t, offset=size_t)
     cdef list _member_offsets(self, bytes key)
@@ -73,21 +75,21 @@ cdef class ProfileTable:
                    p="const unsigned char *", step=uint32_t)
     cdef int64_t _find_group(self, bytes key, uint32_t hash32) except -2
     @cython.locals(offset=size_t)
-    cdef bint _is_group(self, uint32_t group, bytes key, uint32_t hash32) except -1
+    cdef bint _group_has_key(self, uint32_t group, bytes key, uint32_t hash32) except -1
     @cython.locals(mask=uint32_t, step=uint32_t, group=uint32_t, offset=size_t)
     cdef int64_t _create_group(self, bytes key, uint32_t hash32) except -1
     @cython.locals(offset=size_t)
     cdef bint _release_if_empty(self, uint32_t group, uint64_t now) except -1
     @cython.locals(mask=uint32_t, step=uint32_t, member=uint32_t, first=uint64_t, offset=size_t)
-    cdef int64_t _claim_member_slot(self, uint32_t group, bytes did) except -1
+    cdef int64_t _claim_member_slot(self, uint32_t group, bytes dialog_id) except -1
     @cython.locals(mask=uint32_t, step=uint32_t, member=uint32_t, first=uint64_t, offset=size_t)
-    cdef int64_t _find_member(self, uint32_t group, bytes did) except -2
+    cdef int64_t _find_member(self, uint32_t group, bytes dialog_id) except -2
     @cython.locals(total=uint32_t, offset=size_t)
-    cdef uint32_t _peer_count(self, size_t group_at, uint64_t now) except? 0
+    cdef uint32_t _peer_count(self, size_t group_offset, uint64_t now) except? 0
     @cython.locals(free=size_t, offset=size_t)
-    cdef size_t _find_peer_slot(self, size_t group_at, uint32_t node, uint64_t now) except? 0
+    cdef size_t _find_peer_slot(self, size_t group_offset, uint32_t node, uint64_t now) except? 0
     @cython.locals(length=Py_ssize_t)
-    cdef bytes _read_profile_key(self, size_t group_at)
+    cdef bytes _read_profile_key(self, size_t group_offset)
 
 
 cdef uint32_t _round_up_to_power_of_two(long long minimum) except 0

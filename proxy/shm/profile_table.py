@@ -18,8 +18,10 @@ from proxy.shm.arena import Arena, hash64
 if not cython.compiled:
     from proxy.shm.little_endian import get_u32
 
-KIND = b"profiles"
-LAYOUT = "stripe 64: lock op group member before; index 4; group 256: count key remotes; member 32"
+FILE_KIND = b"profiles"
+FILE_LAYOUT = (
+    "stripe 64: lock op group member before; index 4; group 256: count key remotes; member 32"
+)
 _MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
 _CACHE_LINE_BYTES = layout.CACHE_LINE_BYTES
 _LOCK_STRIPE_COUNT = 256
@@ -64,13 +66,13 @@ class ProfileTable:
     Group keys and dialog IDs are bytes.
     """
 
-    def __init__(self, arena: Arena, groups: int, members: int, seed: int) -> None:
+    def __init__(self, arena: Arena, group_capacity: int, member_capacity: int, seed: int) -> None:
         self.arena = arena
-        self.groups = groups
-        self.members = members
+        self.group_capacity = group_capacity
+        self.member_capacity = member_capacity
         self.seed = seed
-        self.groups_offset = _GROUP_INDEX_OFFSET + 4 * groups
-        self.members_offset = self.groups_offset + _GROUP_BYTES * groups
+        self.groups_offset = _GROUP_INDEX_OFFSET + 4 * group_capacity
+        self.members_offset = self.groups_offset + _GROUP_BYTES * group_capacity
 
     @staticmethod
     def create(path: str | None, groups: int, members: int, *, seed: int = 0) -> ProfileTable:
@@ -81,13 +83,13 @@ class ProfileTable:
         arena = layout.allocate_shared_file(path, size)
         for stripe in range(_LOCK_STRIPE_COUNT):
             arena.init_lock(_LOCK_STRIPES_OFFSET + stripe * _CACHE_LINE_BYTES)
-        layout.write_header(arena, KIND, LAYOUT, (groups, members), seed=seed)
+        layout.write_header(arena, FILE_KIND, FILE_LAYOUT, (groups, members), seed=seed)
         return ProfileTable(arena, groups, members, seed)
 
     @staticmethod
     def from_arena(arena: Arena) -> ProfileTable:
         """Return the profile table in an existing mapping, without modifying it."""
-        header = layout.read_header(arena, KIND, LAYOUT)
+        header = layout.read_header(arena, FILE_KIND, FILE_LAYOUT)
         groups, members = header.geometry[:2]
         layout.raise_if_header_mismatch(
             arena,
@@ -101,7 +103,7 @@ class ProfileTable:
     def join(
         self,
         key: bytes,
-        did: bytes,
+        dialog_id: bytes,
         dialog_hash: int,
         limit: int,
         now: int,
@@ -114,45 +116,45 @@ class ProfileTable:
         TableFull and LockTimeout leave the table unchanged.
         """
         hash32 = self.hash_group_key(key)
-        stripe_at = self._lock_stripe(hash32)
+        stripe_offset = self._lock_stripe(hash32)
         try:
             group = self._find_group(key, hash32)
             if group < 0:
                 group = self._create_group(key, hash32)
-            elif may_be_member and self._find_member(group, did) >= 0:
+            elif may_be_member and self._find_member(group, dialog_id) >= 0:
                 return True
-            group_at = self.groups_offset + group * _GROUP_BYTES
-            count = self.arena.u32(group_at + _DIALOG_COUNT_OFFSET)
-            if 0 < limit <= count + self._peer_count(group_at, now):
+            group_offset = self.groups_offset + group * _GROUP_BYTES
+            count = self.arena.u32(group_offset + _DIALOG_COUNT_OFFSET)
+            if 0 < limit <= count + self._peer_count(group_offset, now):
                 return False
-            member = self._claim_member_slot(group, did)
+            member = self._claim_member_slot(group, dialog_id)
             member_at = self.members_offset + member * _MEMBER_SLOT_BYTES
-            self._write_intent(stripe_at, _OP_ADD_DIALOG, group, member, count)
+            self._write_intent(stripe_offset, _OP_ADD_DIALOG, group, member, count)
             self.arena.put_u32(member_at + _JOIN_TIME_OFFSET, now & _MASK32)
             self.arena.put_u32(member_at + _DIALOG_HASH_OFFSET, dialog_hash)
-            self.arena.put(member_at + _DIALOG_ID_OFFSET, did)
+            self.arena.put(member_at + _DIALOG_ID_OFFSET, dialog_id)
             self.arena.put_u32(member_at + _MEMBER_GROUP_OFFSET, group + 1)  # commit point
-            self.arena.put_u32(group_at + _DIALOG_COUNT_OFFSET, count + 1)
-            self.arena.put_u32(stripe_at + _INTENT_OP_OFFSET, 0)
+            self.arena.put_u32(group_offset + _DIALOG_COUNT_OFFSET, count + 1)
+            self.arena.put_u32(stripe_offset + _INTENT_OP_OFFSET, 0)
             return True
         finally:
-            self.arena.unlock(stripe_at)
+            self.arena.unlock(stripe_offset)
 
-    def remove_member(self, key: bytes, did: bytes, now: int) -> bool:
+    def remove_member(self, key: bytes, dialog_id: bytes, now: int) -> bool:
         """Remove a dialog from one profile value (`key`); return False if it was not in it."""
         hash32 = self.hash_group_key(key)
-        stripe_at = self._lock_stripe(hash32)
+        stripe_offset = self._lock_stripe(hash32)
         try:
             group = self._find_group(key, hash32)
             if group < 0:
                 return False
-            member = self._find_member(group, did)
+            member = self._find_member(group, dialog_id)
             if member < 0:
                 return False
-            self._remove_member_locked(stripe_at, group, member, now)
+            self._remove_member_locked(stripe_offset, group, member, now)
             return True
         finally:
-            self.arena.unlock(stripe_at)
+            self.arena.unlock(stripe_offset)
 
     def store_peer_count(
         self, key: bytes, node: int, incarnation: int, count: int, expires_at: int, now: int
@@ -163,7 +165,7 @@ class ProfileTable:
         another peer's count.
         """
         hash32 = self.hash_group_key(key)
-        stripe_at = self._lock_stripe(hash32)
+        stripe_offset = self._lock_stripe(hash32)
         try:
             group = self._find_group(key, hash32)
             if group < 0:
@@ -185,7 +187,7 @@ class ProfileTable:
                 self._release_if_empty(group, now)
             return True
         finally:
-            self.arena.unlock(stripe_at)
+            self.arena.unlock(stripe_offset)
 
     # -- lock-free queries --------------------------------------------------------------------
 
@@ -196,11 +198,13 @@ class ProfileTable:
             group = self._find_group(key, hash32)
             if group < 0:
                 return 0
-            group_at = self.groups_offset + group * _GROUP_BYTES
-            generation = self.arena.u32(group_at + _GROUP_GENERATION_OFFSET)
-            size = self.arena.u32(group_at + _DIALOG_COUNT_OFFSET) + self._peer_count(group_at, now)
+            group_offset = self.groups_offset + group * _GROUP_BYTES
+            generation = self.arena.u32(group_offset + _GROUP_GENERATION_OFFSET)
+            size = self.arena.u32(group_offset + _DIALOG_COUNT_OFFSET) + self._peer_count(
+                group_offset, now
+            )
             if self._find_group(key, hash32) == group and self.arena.is_unchanged(
-                group_at + _GROUP_GENERATION_OFFSET, generation
+                group_offset + _GROUP_GENERATION_OFFSET, generation
             ):
                 return size
 
@@ -224,14 +228,14 @@ class ProfileTable:
         Each item is (key, number of dialogs on this node, number on peer nodes).
         """
         found: list[tuple[bytes, int, int]] = []
-        for group in range(self.groups):
+        for group in range(self.group_capacity):
             if self.arena.u32(_GROUP_INDEX_OFFSET + 4 * group) == 0:
                 continue
-            group_at = self.groups_offset + group * _GROUP_BYTES
-            key = self._read_profile_key(group_at)
+            group_offset = self.groups_offset + group * _GROUP_BYTES
+            key = self._read_profile_key(group_offset)
             if key and key.startswith(prefix):
-                count = self.arena.u32(group_at + _DIALOG_COUNT_OFFSET)
-                found.append((key, count, self._peer_count(group_at, now)))
+                count = self.arena.u32(group_offset + _DIALOG_COUNT_OFFSET)
+                found.append((key, count, self._peer_count(group_offset, now)))
         return found
 
     def list_members(self, key: bytes) -> list[bytes]:
@@ -259,21 +263,27 @@ class ProfileTable:
         """
         found: list[tuple[int, bytes, bytes, int, int]] = []
         member = cursor
-        end = min(cursor + limit * _SCAN_SLOTS_PER_MEMBER, self.members)
+        end = min(cursor + limit * _SCAN_SLOTS_PER_MEMBER, self.member_capacity)
         while member < end and len(found) < limit:
             offset = self.members_offset + member * _MEMBER_SLOT_BYTES
             owner = self.arena.u32(offset + _MEMBER_GROUP_OFFSET)
             if owner & _SLOT_RESERVED_BIT:
                 found.append((member, b"", b"", 0, 0))
-            elif 0 < owner <= self.groups:
+            elif 0 < owner <= self.group_capacity:
                 key = self._read_profile_key(self.groups_offset + (owner - 1) * _GROUP_BYTES)
-                did = self.arena.copy(offset + _DIALOG_ID_OFFSET, 16)
+                dialog_id = self.arena.copy(offset + _DIALOG_ID_OFFSET, 16)
                 dialog_hash = self.arena.u32(offset + _DIALOG_HASH_OFFSET)
                 found.append(
-                    (member, key, did, dialog_hash, self.arena.u32(offset + _JOIN_TIME_OFFSET))
+                    (
+                        member,
+                        key,
+                        dialog_id,
+                        dialog_hash,
+                        self.arena.u32(offset + _JOIN_TIME_OFFSET),
+                    )
                 )
             member += 1
-        return found, member if member < self.members else 0
+        return found, member if member < self.member_capacity else 0
 
     def free_empty_groups(self, cursor: int, limit: int, now: int) -> int:
         """Free the entries of dialog profile values that no longer have any dialog.
@@ -286,7 +296,7 @@ class ProfileTable:
         if cursor == 0:
             self._finish_interrupted_ops()
         group = cursor
-        end = min(cursor + limit, self.groups)
+        end = min(cursor + limit, self.group_capacity)
         while group < end:
             if self.arena.u32(_GROUP_INDEX_OFFSET + 4 * group):
                 offset = self.groups_offset + group * _GROUP_BYTES
@@ -296,7 +306,7 @@ class ProfileTable:
                 ):
                     self._free_group_if_empty(group, now)
             group += 1
-        return group if group < self.groups else 0
+        return group if group < self.group_capacity else 0
 
     # -- crash recovery -----------------------------------------------------------------------
 
@@ -321,9 +331,9 @@ class ProfileTable:
         if owner & _SLOT_RESERVED_BIT == 0:
             return False
         group = (owner & ~_SLOT_RESERVED_BIT) - 1
-        if group >= self.groups:
+        if group >= self.group_capacity:
             return False
-        stripe_at = self._lock_stripe(self.arena.u32(_GROUP_INDEX_OFFSET + 4 * group))
+        stripe_offset = self._lock_stripe(self.arena.u32(_GROUP_INDEX_OFFSET + 4 * group))
         try:
             # A live claimer would hold this lock. If the group was reassigned, the claimer is dead
             # too.
@@ -332,7 +342,7 @@ class ProfileTable:
                 return True
             return False
         finally:
-            self.arena.unlock(stripe_at)
+            self.arena.unlock(stripe_offset)
 
     def _free_group_if_empty(self, group: int, now: int) -> bool:
         """Free a dialog profile value's entry if it is empty or a crash left it incomplete.
@@ -342,13 +352,13 @@ class ProfileTable:
         hash32 = self.arena.u32(_GROUP_INDEX_OFFSET + 4 * group)
         if hash32 == 0:
             return False
-        stripe_at = self._lock_stripe(hash32)
+        stripe_offset = self._lock_stripe(hash32)
         try:
             if self.arena.u32(_GROUP_INDEX_OFFSET + 4 * group) != hash32:
                 return False
             return self._release_if_empty(group, now)
         finally:
-            self.arena.unlock(stripe_at)
+            self.arena.unlock(stripe_offset)
 
     # -- internals ----------------------------------------------------------------------------
 
@@ -367,15 +377,15 @@ class ProfileTable:
             self.arena.mark_consistent(offset)
         return offset
 
-    def _repair_stripe(self, stripe_at: int) -> int:
-        op = self.arena.u32(stripe_at + _INTENT_OP_OFFSET)
+    def _repair_stripe(self, stripe_offset: int) -> int:
+        op = self.arena.u32(stripe_offset + _INTENT_OP_OFFSET)
         if op == 0:
             return 0
-        group = self.arena.u32(stripe_at + _INTENT_GROUP_OFFSET)
-        before = self.arena.u32(stripe_at + _INTENT_OLD_COUNT_OFFSET)
+        group = self.arena.u32(stripe_offset + _INTENT_GROUP_OFFSET)
+        before = self.arena.u32(stripe_offset + _INTENT_OLD_COUNT_OFFSET)
         offset = (
             self.members_offset
-            + self.arena.u32(stripe_at + _INTENT_MEMBER_OFFSET) * _MEMBER_SLOT_BYTES
+            + self.arena.u32(stripe_offset + _INTENT_MEMBER_OFFSET) * _MEMBER_SLOT_BYTES
         )
         owner = self.arena.u32(offset + _MEMBER_GROUP_OFFSET)
         is_member = owner == group + 1
@@ -386,33 +396,33 @@ class ProfileTable:
         else:
             count = before - (not is_member)
         self.arena.put_u32(self.groups_offset + group * _GROUP_BYTES + _DIALOG_COUNT_OFFSET, count)
-        self.arena.put_u32(stripe_at + _INTENT_OP_OFFSET, 0)
+        self.arena.put_u32(stripe_offset + _INTENT_OP_OFFSET, 0)
         return 0
 
     def _write_intent(
-        self, stripe_at: int, op: int, group: int, member: int, old_count: int
+        self, stripe_offset: int, op: int, group: int, member: int, old_count: int
     ) -> int:
         """Record that a dialog is about to be added to or removed from a profile group.
 
         If this process crashes midway, the next holder of the lock uses the record to correct the
         group's count. The operation code is written last, because it marks the record as valid.
         """
-        self.arena.put_u32(stripe_at + _INTENT_GROUP_OFFSET, group)
-        self.arena.put_u32(stripe_at + _INTENT_MEMBER_OFFSET, member)
-        self.arena.put_u32(stripe_at + _INTENT_OLD_COUNT_OFFSET, old_count)
-        self.arena.put_u32(stripe_at + _INTENT_OP_OFFSET, op)
+        self.arena.put_u32(stripe_offset + _INTENT_GROUP_OFFSET, group)
+        self.arena.put_u32(stripe_offset + _INTENT_MEMBER_OFFSET, member)
+        self.arena.put_u32(stripe_offset + _INTENT_OLD_COUNT_OFFSET, old_count)
+        self.arena.put_u32(stripe_offset + _INTENT_OP_OFFSET, op)
         return 0
 
-    def _remove_member_locked(self, stripe_at: int, group: int, member: int, now: int) -> int:
-        group_at = self.groups_offset + group * _GROUP_BYTES
+    def _remove_member_locked(self, stripe_offset: int, group: int, member: int, now: int) -> int:
+        group_offset = self.groups_offset + group * _GROUP_BYTES
         # at least 1, even if the count is corrupt
-        count = max(self.arena.u32(group_at + _DIALOG_COUNT_OFFSET), 1)
-        self._write_intent(stripe_at, _OP_REMOVE_DIALOG, group, member, count)
+        count = max(self.arena.u32(group_offset + _DIALOG_COUNT_OFFSET), 1)
+        self._write_intent(stripe_offset, _OP_REMOVE_DIALOG, group, member, count)
         self.arena.put_u32(
             self.members_offset + member * _MEMBER_SLOT_BYTES + _MEMBER_GROUP_OFFSET, 0
         )  # commit point
-        self.arena.put_u32(group_at + _DIALOG_COUNT_OFFSET, count - 1)
-        self.arena.put_u32(stripe_at + _INTENT_OP_OFFSET, 0)
+        self.arena.put_u32(group_offset + _DIALOG_COUNT_OFFSET, count - 1)
+        self.arena.put_u32(stripe_offset + _INTENT_OP_OFFSET, 0)
         if count == 1:
             self._release_if_empty(group, now)
         return 0
@@ -423,7 +433,7 @@ class ProfileTable:
         found: list[int] = []
         if group < 0:
             return found
-        for member in range(self.members):
+        for member in range(self.member_capacity):
             offset = self.members_offset + member * _MEMBER_SLOT_BYTES
             if self.arena.u32(offset + _MEMBER_GROUP_OFFSET) == group + 1:
                 found.append(offset)
@@ -431,22 +441,24 @@ class ProfileTable:
 
     def _find_group(self, key: bytes, hash32: int) -> int:
         """Return the table index of a dialog profile with one value, or `NO_GROUP` if absent."""
-        mask = self.groups - 1
+        mask = self.group_capacity - 1
         first = hash32 & mask
-        if self._is_group(first, key, hash32):
+        if self._group_has_key(first, key, hash32):
             return first
         # Freed entries leave no tombstones, so an absent key needs all probes. Copy them at once.
-        before_wrap = min(_MAX_GROUP_PROBES, self.groups - first)
+        before_wrap = min(_MAX_GROUP_PROBES, self.group_capacity - first)
         hashes = self.arena.copy(_GROUP_INDEX_OFFSET + 4 * first, 4 * before_wrap)
         if before_wrap < _MAX_GROUP_PROBES:
             hashes += self.arena.copy(_GROUP_INDEX_OFFSET, 4 * (_MAX_GROUP_PROBES - before_wrap))
         p = hashes
         for step in range(_MAX_GROUP_PROBES):
-            if get_u32(p, 4 * step) == hash32 and self._is_group(first + step & mask, key, hash32):
+            if get_u32(p, 4 * step) == hash32 and self._group_has_key(
+                first + step & mask, key, hash32
+            ):
                 return first + step & mask
         return NO_GROUP
 
-    def _is_group(self, group: int, key: bytes, hash32: int) -> bool:
+    def _group_has_key(self, group: int, key: bytes, hash32: int) -> bool:
         """Return True if the table entry at the index `group` belongs to the dialog profile name
         and value `key`.
         """
@@ -464,7 +476,7 @@ class ProfileTable:
         """
         if not 0 < len(key) <= _KEY_BYTES:
             raise ShmError(f"a profile with its value has 1 to {_KEY_BYTES} bytes")
-        mask = self.groups - 1
+        mask = self.group_capacity - 1
         for step in range(_MAX_GROUP_PROBES):
             group = (hash32 + step) & mask
             if self.arena.compare_swap_u32(_GROUP_INDEX_OFFSET + 4 * group, 0, hash32):
@@ -493,15 +505,16 @@ class ProfileTable:
         self.arena.put_u32(_GROUP_INDEX_OFFSET + 4 * group, 0)
         return True
 
-    def _claim_member_slot(self, group: int, did: bytes) -> int:
-        """Reserve a slot for adding the dialog `did` to a profile value, and return its index.
+    def _claim_member_slot(self, group: int, dialog_id: bytes) -> int:
+        """Reserve a slot for adding the dialog `dialog_id` to a profile value, and return its
+        index.
 
         Raise TableFull if no slot is free.
         """
-        if len(did) != 16:
+        if len(dialog_id) != 16:
             raise ShmError("the id of a dialog has 16 bytes")
-        mask = self.members - 1
-        first = hash64(did, self.seed ^ group)
+        mask = self.member_capacity - 1
+        first = hash64(dialog_id, self.seed ^ group)
         for step in range(_MAX_MEMBER_PROBES):
             member = (first + step) & mask
             offset = self.members_offset + member * _MEMBER_SLOT_BYTES + _MEMBER_GROUP_OFFSET
@@ -512,41 +525,41 @@ class ProfileTable:
                 return member
         raise TableFull(f"{self.arena.path} has no room for one more member")
 
-    def _find_member(self, group: int, did: bytes) -> int:
+    def _find_member(self, group: int, dialog_id: bytes) -> int:
         """Return the slot that records a dialog's membership in a profile value; -1 if none."""
-        mask = self.members - 1
-        first = hash64(did, self.seed ^ group)
+        mask = self.member_capacity - 1
+        first = hash64(dialog_id, self.seed ^ group)
         for step in range(_MAX_MEMBER_PROBES):
             member = (first + step) & mask
             offset = self.members_offset + member * _MEMBER_SLOT_BYTES
             if self.arena.u32(offset + _MEMBER_GROUP_OFFSET) == group + 1 and self.arena.equals(
-                offset + _DIALOG_ID_OFFSET, did
+                offset + _DIALOG_ID_OFFSET, dialog_id
             ):
                 return member
         return -1
 
-    def _peer_count(self, group_at: int, now: int) -> int:
+    def _peer_count(self, group_offset: int, now: int) -> int:
         """Return how many dialogs the peer nodes have reported for a profile value.
 
         Expired reports are ignored.
         """
         total = 0
-        offset = group_at + _PEER_COUNTS_OFFSET
+        offset = group_offset + _PEER_COUNTS_OFFSET
         # a range with a variable step would not be compiled
-        while offset < group_at + _GROUP_BYTES:
+        while offset < group_offset + _GROUP_BYTES:
             if self.arena.u32(offset + 12) > now:
                 total += self.arena.u32(offset + 8)
             offset += _PEER_COUNT_BYTES
         return total
 
-    def _find_peer_slot(self, group_at: int, node: int, now: int) -> int:
+    def _find_peer_slot(self, group_offset: int, node: int, now: int) -> int:
         """Return the offset of the slot for a peer node's dialog count in a profile entry.
 
         Return 0 if all seven slots hold unexpired counts of other nodes.
         """
         free = 0
         for offset in range(
-            group_at + _PEER_COUNTS_OFFSET, group_at + _GROUP_BYTES, _PEER_COUNT_BYTES
+            group_offset + _PEER_COUNTS_OFFSET, group_offset + _GROUP_BYTES, _PEER_COUNT_BYTES
         ):
             if self.arena.u32(offset) == node:
                 return offset
@@ -554,10 +567,12 @@ class ProfileTable:
                 free = offset
         return free
 
-    def _read_profile_key(self, group_at: int) -> bytes:
-        length = self.arena.u32(group_at + _KEY_LENGTH_OFFSET)
+    def _read_profile_key(self, group_offset: int) -> bytes:
+        length = self.arena.u32(group_offset + _KEY_LENGTH_OFFSET)
         return (
-            self.arena.copy(group_at + _PROFILE_KEY_OFFSET, length) if length <= _KEY_BYTES else b""
+            self.arena.copy(group_offset + _PROFILE_KEY_OFFSET, length)
+            if length <= _KEY_BYTES
+            else b""
         )
 
 

@@ -11,4 +11,4 @@ class QueryCacheTable(FileTable):
     Expiry times are in Unix seconds. `gauge_total` is the number of cached "not found" results.
     """
 
-    KIND = b"answers"
+    FILE_KIND = b"answers"

@@ -31,21 +31,21 @@ _FILE_KIND_OFFSET = 16  # offset of the kind in the file header
 _CHECK_LOCK_WAIT_NS = 2_000_000_000  # a check can afford to wait for locks
 
 
-def reclaim_leaked_slots(table: SharedHashTable, budget: int = 1000) -> int:
+def reclaim_leaked_slots(table: SharedHashTable, max_scanned_slots: int = 1000) -> int:
     """Free the table slots that crashed writers have leaked, and return their number.
 
-    One call scans about `budget` slots and also recovers abandoned locks. If the table has no free
-    page left, pages that have become empty are released too.
+    One call scans about `max_scanned_slots` slots and also recovers abandoned locks. If the table
+    has no free page left, pages that have become empty are released too.
     """
     recover_abandoned_locks(table)
     table.slabs.release_empty_pages()
     slabs = table.slabs
     arena = table.arena
-    page = table.scavenge_cursor
+    page = table.leak_scan_cursor
     found = 0
     seen = 0
     visited = 0
-    while seen < budget and visited < slabs.page_count:
+    while seen < max_scanned_slots and visited < slabs.page_count:
         visited += 1
         size_class = slabs.page_size_class(page)
         if size_class >= 0:
@@ -63,7 +63,7 @@ def reclaim_leaked_slots(table: SharedHashTable, budget: int = 1000) -> int:
         if page == slabs.page_count:
             page = 0
             table.recount_records()
-    table.scavenge_cursor = page
+    table.leak_scan_cursor = page
     if found:
         arena.add_u64(_RECOVERED_SLOTS_OFFSET, found)
     return found
@@ -177,7 +177,7 @@ def _build_report(
     return TableCheckReport(
         kind=table.arena.copy(_FILE_KIND_OFFSET, 16).rstrip(b"\0").decode(),
         records=records,
-        units=units,
+        gauge_total=units,
         free_slots=free,
         leaked_slots=leaked,
         total_slots=slots,
@@ -198,7 +198,7 @@ def _check_stripes(
     all_records = 0
     all_units = 0
     for stripe in range(table.stripe_mask + 1):
-        stripe_at = table.stripes_offset + stripe * _CACHE_LINE_BYTES
+        stripe_offset = table.stripes_offset + stripe * _CACHE_LINE_BYTES
         if take_locks:
             table.lock_stripe(stripe)
         try:
@@ -209,13 +209,13 @@ def _check_stripes(
                 records += in_chain[0]
                 units += in_chain[1]
             if verify_counts and (
-                table.arena.u32(stripe_at + _STRIPE_RECORD_COUNT_OFFSET) != records
-                or table.arena.u64(stripe_at + _STRIPE_GAUGE_SUM_OFFSET) != units
+                table.arena.u32(stripe_offset + _STRIPE_RECORD_COUNT_OFFSET) != records
+                or table.arena.u64(stripe_offset + _STRIPE_GAUGE_SUM_OFFSET) != units
             ):
                 errors.append(f"stripe {stripe} has a wrong record count")
         finally:
             if take_locks:
-                table.arena.unlock(stripe_at)
+                table.arena.unlock(stripe_offset)
         all_records += records
         all_units += units
     return all_records, all_units

@@ -17,7 +17,7 @@ class ScriptRecordStore(FileTable):
     have a value.
     """
 
-    KIND = b"script"
+    FILE_KIND = b"script"
     BYTES_PER_RECORD = 300  # larger records reduce the capacity
 
     def evict_soonest_expiring(self, key: bytes) -> bool:

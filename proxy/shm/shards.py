@@ -10,12 +10,12 @@ from proxy.errors import ShmError
 from proxy.shm import layout
 from proxy.shm.arena import Arena
 
-KIND = b"shards"
-LAYOUT = "1024 x u16 worker"
-SHARDS = 1024
+FILE_KIND = b"shards"
+FILE_LAYOUT = "1024 x u16 worker"
+SHARD_COUNT = 1024
 
 _SHARDS_OFFSET = layout.HEADER_BYTES
-_SHARD_INDEX_MASK = SHARDS - 1
+_SHARD_INDEX_MASK = SHARD_COUNT - 1
 
 
 class ShardTable:
@@ -27,9 +27,9 @@ class ShardTable:
     @staticmethod
     def create(path: str | None, workers: int) -> ShardTable:
         """Create a table that distributes the shards over workers 0 to `workers` - 1."""
-        size = _SHARDS_OFFSET + 2 * SHARDS
+        size = _SHARDS_OFFSET + 2 * SHARD_COUNT
         arena = layout.allocate_shared_file(path, size)
-        layout.write_header(arena, KIND, LAYOUT, (SHARDS,))
+        layout.write_header(arena, FILE_KIND, FILE_LAYOUT, (SHARD_COUNT,))
         shards = ShardTable(arena)
         shards.distribute_shards(list(range(workers)))
         return shards
@@ -37,9 +37,10 @@ class ShardTable:
     @staticmethod
     def from_arena(arena: Arena) -> ShardTable:
         """Return the shard table in an existing mapping, without modifying it."""
-        header = layout.read_header(arena, KIND, LAYOUT)
+        header = layout.read_header(arena, FILE_KIND, FILE_LAYOUT)
         layout.raise_if_header_mismatch(
-            arena, header.geometry[0] != SHARDS or arena.size < _SHARDS_OFFSET + 2 * SHARDS
+            arena,
+            header.geometry[0] != SHARD_COUNT or arena.size < _SHARDS_OFFSET + 2 * SHARD_COUNT,
         )
         return ShardTable(arena)
 
@@ -49,22 +50,22 @@ class ShardTable:
 
     def assign_shard(self, shard: int, worker: int) -> None:
         """Make a worker responsible for one shard, a fixed subset of all Call-ID hashes."""
-        if not 0 <= shard < SHARDS:
+        if not 0 <= shard < SHARD_COUNT:
             raise ShmError(f"there is no shard {shard}")
         self.arena.put_u16(_SHARDS_OFFSET + 2 * shard, worker)
 
     def distribute_shards(self, workers: list[int]) -> None:
         """Divide the Call-ID hash space (its shards) evenly among these workers, round-robin."""
-        for shard in range(SHARDS):
+        for shard in range(SHARD_COUNT):
             self.assign_shard(shard, workers[shard % len(workers)])
 
     def copy(self) -> ShardTable:
         """Return a private copy of the current table."""
         copied = ShardTable.create(None, 1)
-        copied.distribute_shards([self.owning_worker(shard) for shard in range(SHARDS)])
+        copied.distribute_shards([self.owning_worker(shard) for shard in range(SHARD_COUNT)])
         return copied
 
     @property
     def count(self) -> int:
         """The number of shards, the fixed subsets into which the Call-ID hashes are divided."""
-        return SHARDS
+        return SHARD_COUNT

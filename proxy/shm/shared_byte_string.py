@@ -8,8 +8,10 @@ from proxy.errors import ShmError
 from proxy.shm import layout
 from proxy.shm.arena import Arena, hash64
 
-KIND: Final = b"page"
-LAYOUT: Final = "u32 turn, u32 length, u64 check | two halves, the text of turn n in half n mod 2"
+FILE_KIND: Final = b"page"
+FILE_LAYOUT: Final = (
+    "u32 turn, u32 length, u64 check | two halves, the text of turn n in half n mod 2"
+)
 DEFAULT_FILE_BYTES: Final = 65_536
 
 _CHANGE_SERIAL_OFFSET: Final = layout.HEADER_BYTES
@@ -34,14 +36,14 @@ class SharedByteString:
         It is in anonymous shared memory if `path` is None.
         """
         arena = layout.allocate_shared_file(path, size)
-        layout.write_header(arena, KIND, LAYOUT, (size,))
+        layout.write_header(arena, FILE_KIND, FILE_LAYOUT, (size,))
         return SharedByteString(arena)
 
     @staticmethod
     def from_arena(arena: Arena) -> SharedByteString:
         """Return the shared byte string in an existing memory mapping, without modifying it."""
         layout.raise_if_header_mismatch(
-            arena, layout.read_header(arena, KIND, LAYOUT).geometry[0] != arena.size
+            arena, layout.read_header(arena, FILE_KIND, FILE_LAYOUT).geometry[0] != arena.size
         )
         return SharedByteString(arena)
 

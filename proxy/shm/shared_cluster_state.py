@@ -9,7 +9,7 @@ Layout, by byte offset:
 
 - 4096: five u64: the clusterer's incarnation, the version below which tombstones can be dropped,
   the version below which all nodes have everything, grace seconds, tag change count
-- 4136: u64: what the peers may know about calls, such as `PEERS_AWAITED`
+- 4136: u64: what the peers may know about calls, such as `PEERS_RESYNC_PENDING`
 - 4160: 8 clusters, u64 each: cluster ID, with bit 32 set if synced
 - 4224: 64 tags, u64 each: epoch, with bit 63 set if this node is active
 
@@ -26,8 +26,8 @@ from proxy.limits.bounds import MAX_CLUSTERS, MAX_SHARING_TAGS
 from proxy.shm import layout
 from proxy.shm.arena import Arena
 
-KIND = b"cluster"
-LAYOUT = (
+FILE_KIND = b"cluster"
+FILE_LAYOUT = (
     "u64 incarnation, before, settled, grace s, tag changes | 8 x u64 cluster, synced at bit 32"
     " | 64 x u64 tag: active at bit 63, epoch"
 )
@@ -39,7 +39,7 @@ _EXPIRY_GRACE_OFFSET = layout.HEADER_BYTES + 24
 _TAG_CHANGE_COUNT_OFFSET = layout.HEADER_BYTES + 32
 _PEER_STATE_OFFSET = (
     layout.HEADER_BYTES + 40
-)  # not in `LAYOUT`, because earlier versions share the file
+)  # not in `FILE_LAYOUT`, because earlier versions share the file
 _CLUSTER_STATES_OFFSET = layout.HEADER_BYTES + layout.CACHE_LINE_BYTES
 _SHARING_TAGS_OFFSET = _CLUSTER_STATES_OFFSET + layout.CACHE_LINE_BYTES
 _FILE_BYTES = _SHARING_TAGS_OFFSET + 8 * MAX_SHARING_TAGS
@@ -50,7 +50,7 @@ _TAG_ACTIVE_BIT = 1 << 63
 _TAG_EPOCH_MASK = _TAG_ACTIVE_BIT - 1
 
 PEERS_IN_SYNC = 0  # this node knows what its peers know about calls, or has given up waiting
-PEERS_AWAITED = 1  # a peer is unreachable or has just returned, and may know more
+PEERS_RESYNC_PENDING = 1  # a peer is unreachable or has just returned, and may know more
 PEERS_UNREACHABLE_ISOLATED = 2  # a peer is unreachable, and no SIP message has arrived since
 PEERS_HEARTBEAT_LATE = 3  # a peer has missed heartbeats, but does not count as unreachable yet
 
@@ -91,7 +91,7 @@ class SharedClusterState:
         yet.
         """
         arena = layout.allocate_shared_file(path, _FILE_BYTES)
-        layout.write_header(arena, KIND, LAYOUT, (_MAX_SHARING_TAGS, _MAX_CLUSTERS))
+        layout.write_header(arena, FILE_KIND, FILE_LAYOUT, (_MAX_SHARING_TAGS, _MAX_CLUSTERS))
         page = SharedClusterState(arena, node, tags, clusters)
         page.set_expiry_cutoffs(0, 0, grace_s)
         return page
@@ -101,7 +101,7 @@ class SharedClusterState:
         arena: Arena, node: int, tags: Sequence[str] = (), clusters: Sequence[int] = (1,)
     ) -> SharedClusterState:
         """Return the shared cluster state in an existing memory mapping, without modifying it."""
-        header = layout.read_header(arena, KIND, LAYOUT)
+        header = layout.read_header(arena, FILE_KIND, FILE_LAYOUT)
         layout.raise_if_header_mismatch(
             arena,
             header.geometry[:2] != (_MAX_SHARING_TAGS, _MAX_CLUSTERS) or arena.size != _FILE_BYTES,
@@ -217,9 +217,10 @@ class SharedClusterState:
     def peer_state(self) -> int:
         """Return whether a peer node may have dialog updates that this node has not received.
 
-        `PEERS_IN_SYNC` means no, or that the wait for them has timed out. `PEERS_AWAITED` means
-        that a peer is unreachable or has just reconnected. `PEERS_UNREACHABLE_ISOLATED` means that
-        no peer is reachable and no SIP message has arrived since, so this node may be isolated.
+        `PEERS_IN_SYNC` means no, or that the wait for them has timed out. `PEERS_RESYNC_PENDING`
+        means that a peer is unreachable or has just reconnected. `PEERS_UNREACHABLE_ISOLATED` means
+        that no peer is reachable and no SIP message has arrived since, so this node may be
+        isolated.
         """
         state: int = self.arena.u64(_PEER_STATE_OFFSET)
         return state

@@ -13,8 +13,10 @@ from proxy.errors import ShmError
 from proxy.shm import layout
 from proxy.shm.arena import Arena, hash64
 
-KIND = b"rows"
-LAYOUT = "list: lock generation | 2 halves: length checksum bytes; rows: count, then length + bytes"
+FILE_KIND = b"rows"
+FILE_LAYOUT = (
+    "list: lock generation | 2 halves: length checksum bytes; rows: count, then length + bytes"
+)
 NULL_LENGTH = 0xFFFFFFFF  # length value that encodes NULL
 
 _ROW_LISTS_OFFSET = layout.HEADER_BYTES
@@ -47,7 +49,7 @@ class SharedRowLists:
         arena = layout.allocate_shared_file(path, size)
         page = SharedRowLists(arena, lists, max_list_bytes)
         page._init_locks()
-        layout.write_header(arena, KIND, LAYOUT, (lists, max_list_bytes))
+        layout.write_header(arena, FILE_KIND, FILE_LAYOUT, (lists, max_list_bytes))
         return page
 
     @staticmethod
@@ -60,7 +62,7 @@ class SharedRowLists:
     @staticmethod
     def from_arena(arena: Arena) -> SharedRowLists:
         """Return the row lists in an existing mapping, without modifying it."""
-        geometry = layout.read_header(arena, KIND, LAYOUT).geometry
+        geometry = layout.read_header(arena, FILE_KIND, FILE_LAYOUT).geometry
         page = SharedRowLists(arena, geometry[0], geometry[1])
         layout.raise_if_header_mismatch(arena, page._list_offset(page.list_count) != arena.size)
         return page

@@ -7,7 +7,7 @@ cdef unsigned long long _MASK32
 cdef uint32_t _SLOT_NEXT_OFFSET, _SLOT_STATE_OFFSET, _SLOT_HASH_OFFSET, _SLOT_GENERATION_OFFSET
 cdef uint32_t _SLOT_FREE, _SLOT_CLAIMED
 cdef int _FREE_LISTS_PER_CLASS, _SIZE_CLASS_COUNT, _LOCK_ACQUIRED, _LOCK_OWNER_DIED, _LOCK_BUSY
-cdef int _FREE_LOCK_ATTEMPTS, _ALLOC_WAIT_FOR_LOCK, _ALLOC_MAY_ADD_PAGE
+cdef int _MAX_FREE_LIST_LOCK_ATTEMPTS, _ALLOC_WAIT_FOR_LOCK, _ALLOC_MAY_ADD_PAGE
 cdef int _ALLOC_MAY_TAKE_LAST_SLOT
 cdef size_t _PAGE_BYTES, _CACHE_LINE_BYTES, _LOCK_BYTES, _MAX_SLOT_32B_UNITS, _FREE_LIST_BUSY
 
@@ -32,7 +32,7 @@ cdef class SlabAllocator:
     @cython.locals(page="size_t", size="size_t", offset="size_t", size_class="int")
     cpdef size_t slot_size(self, size_t position) except? 0
     @cython.locals(offset="size_t")
-    cpdef size_t follow_link(self, size_t link_at) except? 1
+    cpdef size_t follow_link(self, size_t link_offset) except? 1
     @cython.locals(units="size_t", size_class="int", how="int", offset="size_t")
     cpdef size_t allocate_slot(self, size_t size, uint32_t hash32,
         size_t replaced_slot_size) except 0

@@ -66,7 +66,7 @@ _CACHE_LINE_BYTES = layout.CACHE_LINE_BYTES
 _LOCK_BYTES = layout.LOCK_BYTES
 _SIZE_CLASS_COUNT = len(layout.SLOT_SIZES)
 _MAX_SLOT_32B_UNITS = _PAGE_BYTES >> 5
-_FREE_LOCK_ATTEMPTS = 200
+_MAX_FREE_LIST_LOCK_ATTEMPTS = 200
 _FREE_LIST_BUSY = 2  # sentinel: never a valid slot offset
 _ALLOC_WAIT_FOR_LOCK = 1
 _ALLOC_MAY_ADD_PAGE = 2
@@ -136,11 +136,11 @@ class SlabAllocator:
             return 0
         return size
 
-    def follow_link(self, link_at: int) -> int:
-        """Read the link to a slot that is stored at `link_at`; return the slot's offset, or 0 if
-        none.
+    def follow_link(self, link_offset: int) -> int:
+        """Read the link to a slot that is stored at `link_offset`; return the slot's offset, or 0
+        if none.
         """
-        offset = self.arena.u32(link_at)
+        offset = self.arena.u32(link_offset)
         return offset << 5
 
     def allocate_slot(self, size: int, hash32: int, replaced_slot_size: int) -> int:
@@ -358,7 +358,7 @@ class SlabAllocator:
         got = self.arena.try_lock(lock_at)
         tries = 0
         while got == _LOCK_BUSY:
-            if tries == _FREE_LOCK_ATTEMPTS:
+            if tries == _MAX_FREE_LIST_LOCK_ATTEMPTS:
                 return False
             tries += 1
             got = self.arena.try_lock(lock_at)

@@ -19,7 +19,7 @@ cdef int _MAX_LOCK_FREE_READS
 
 cdef class SharedHashTable(HashChains):
     cdef public object recovery_result
-    cdef public size_t scavenge_cursor
+    cdef public size_t leak_scan_cursor
     cdef readonly uint64_t last_commit_stamp, last_read_commit_stamp
 
     cpdef tuple read_with_commit_stamp(self, bytes key)
@@ -29,12 +29,12 @@ cdef class SharedHashTable(HashChains):
     @cython.locals(key="bytes", hash32="uint32_t", head="uint32_t")
     cpdef int prefetch(self, list keys) except -1
     @cython.locals(count="Py_ssize_t", heads="bytes", index="Py_ssize_t")
-    cpdef bytes prefetch_buckets(self, Py_ssize_t bucket, Py_ssize_t end, size_t size)
+    cpdef bytes prefetch_buckets(self, Py_ssize_t bucket, Py_ssize_t end, size_t record_bytes)
     @cython.locals(offset="size_t")
-    cdef int _prefetch_record(self, size_t reference, size_t size) except -1
-    @cython.locals(hash32="uint32_t", stripe_at="size_t")
+    cdef int _prefetch_record(self, size_t reference, size_t record_bytes) except -1
+    @cython.locals(hash32="uint32_t", stripe_offset="size_t")
     cpdef bint commit(self, bytes key, uint64_t commit_stamp, bytes payload, uint64_t expires_at,
-                      uint32_t units) except -1
+                      uint32_t gauge_value) except -1
     cpdef int set_legacy_timestamp(self, uint64_t now) except -1
     cpdef uint64_t expires_at(self, bytes key) except? 0
     @cython.locals(bucket="Py_ssize_t", end="Py_ssize_t", heads="bytes", offset="Py_ssize_t")
@@ -44,18 +44,18 @@ cdef class SharedHashTable(HashChains):
     cpdef list scan_stripe(self, uint32_t stripe)
     @cython.locals(bucket="Py_ssize_t", end="Py_ssize_t", heads="bytes", offset="Py_ssize_t")
     cpdef tuple scan_expired(self, uint64_t now, Py_ssize_t cursor, Py_ssize_t limit)
-    @cython.locals(offset="size_t", stripe_at="size_t")
+    @cython.locals(offset="size_t", stripe_offset="size_t")
     cdef bytes _read_locked(self, bytes key, uint32_t hash32)
-    @cython.locals(offset="size_t", fresh="size_t", link_at="size_t", next_link="uint32_t",
+    @cython.locals(offset="size_t", fresh="size_t", link_offset="size_t", next_link="uint32_t",
                    old_units="int64_t", stripe_at="size_t", old_size="size_t")
     cdef bint _commit_locked(self, bytes key, uint32_t hash32, uint64_t commit_stamp, bytes payload,
-                             uint64_t expires_at, uint32_t units) except -1
+                             uint64_t expires_at, uint32_t gauge_value) except -1
     cdef int _check_capacity(self) except -1
     @cython.locals(offset="size_t", key_length="size_t", length="size_t")
     cdef size_t _write_slot(self, bytes key, uint32_t hash32, bytes payload, uint64_t expires_at,
-                       uint32_t units, size_t replaced_slot_size) except 0
-    @cython.locals(stripe_at="size_t", count="uint32_t")
-    cdef int _update_counts(self, uint32_t hash32, int records, int64_t units) except -1
+                       uint32_t gauge_value, size_t replaced_slot_size) except 0
+    @cython.locals(stripe_offset="size_t", count="uint32_t")
+    cdef int _update_counts(self, uint32_t hash32, int record_delta, int64_t gauge_delta) except -1
     @cython.locals(epoch_at="size_t")
     cpdef bint free_unlinked_slot(self, size_t offset, uint32_t hash32) except -1
     @cython.locals(epoch_at="size_t", epoch="uint32_t", attempt="int", rows="list")

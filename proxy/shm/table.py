@@ -90,12 +90,12 @@ _PREFETCH_BUCKETS = 96  # buckets prefetched together
 class SharedHashTable(HashChains):
     """A crash-safe hash table in shared memory that maps byte keys to byte payloads."""
 
-    KIND = b"table"
+    FILE_KIND = b"table"
 
     def __init__(self, arena: Arena, geometry: tuple[int, ...], seed: int) -> None:
         super().__init__(arena, geometry, seed)
         self.recovery_result: layout.RecoveryResult | None = None
-        self.scavenge_cursor = 0
+        self.leak_scan_cursor = 0
         self.last_commit_stamp = 0  # commit stamp of the record written by the last commit
         self.last_read_commit_stamp = 0  # commit stamp of the record returned by the last `read`
 
@@ -153,31 +153,36 @@ class SharedHashTable(HashChains):
             self._prefetch_record(head, _PREFETCH_BYTES)
         return 0
 
-    def prefetch_buckets(self, bucket: int, end: int, size: int) -> bytes:
+    def prefetch_buckets(self, bucket: int, end: int, record_bytes: int) -> bytes:
         """Prefetch the next hash buckets of a table scan into the CPU cache, from `bucket` up to at
         most `end`. Return their chain heads as packed u32 values, where 0 means an empty bucket.
 
-        `size` bytes of each bucket's first record, usually the only one, are prefetched. A scan
-        would otherwise wait for one cache miss per record.
+        `record_bytes` bytes of each bucket's first record, usually the only one, are prefetched. A
+        scan would otherwise wait for one cache miss per record.
         """
         count = min(end - bucket, _PREFETCH_BUCKETS)
         heads = self.arena.copy(self.bucket_head_offset(bucket), 4 * count)
         for index in range(count):
-            self._prefetch_record(get_u32(heads, 4 * index), size)
+            self._prefetch_record(get_u32(heads, 4 * index), record_bytes)
         return heads
 
-    def _prefetch_record(self, reference: int, size: int) -> int:
+    def _prefetch_record(self, reference: int, record_bytes: int) -> int:
         """Prefetch the header and the first `record_bytes` bytes of a record into the CPU cache.
         `reference` is the link to the record's slot, or 0 for none.
         """
         offset = reference << 5
-        if offset != 0 and offset + _SLOT_EXPIRY_OFFSET + size <= self.arena.size:
+        if offset != 0 and offset + _SLOT_EXPIRY_OFFSET + record_bytes <= self.arena.size:
             self.arena.prefetch(offset, 1)
-            self.arena.prefetch(offset + _SLOT_EXPIRY_OFFSET, size)
+            self.arena.prefetch(offset + _SLOT_EXPIRY_OFFSET, record_bytes)
         return 0
 
     def commit(
-        self, key: bytes, commit_stamp: int, payload: bytes | None, expires_at: int, units: int
+        self,
+        key: bytes,
+        commit_stamp: int,
+        payload: bytes | None,
+        expires_at: int,
+        gauge_value: int,
     ) -> bool:
         """Write a record, provided that no other process has changed it since it was read.
 
@@ -186,12 +191,12 @@ class SharedHashTable(HashChains):
         record. TableFull and LockTimeout leave the table unchanged.
         """
         hash32 = self.hash_key(key)
-        stripe_at = self.stripe_lock_offset(hash32)
+        stripe_offset = self.stripe_lock_offset(hash32)
         self.lock_stripe(hash32 & self.stripe_mask)
         try:
-            return self._commit_locked(key, hash32, commit_stamp, payload, expires_at, units)
+            return self._commit_locked(key, hash32, commit_stamp, payload, expires_at, gauge_value)
         finally:
-            self.arena.unlock(stripe_at)
+            self.arena.unlock(stripe_offset)
 
     def expires_at(self, key: bytes) -> int:
         """Return a record's expiry time in the unit its writer uses, or 0 if it is absent."""
@@ -320,7 +325,7 @@ class SharedHashTable(HashChains):
         This is the fallback when lock-free reads keep conflicting with writers or find corrupt
         data.
         """
-        stripe_at = self.stripe_lock_offset(hash32)
+        stripe_offset = self.stripe_lock_offset(hash32)
         self.lock_stripe(hash32 & self.stripe_mask)
         try:
             offset = self._find_slot_locked(key, hash32)
@@ -335,7 +340,7 @@ class SharedHashTable(HashChains):
                 self.arena.u32(offset + _PAYLOAD_LENGTH_OFFSET),
             )
         finally:
-            self.arena.unlock(stripe_at)
+            self.arena.unlock(stripe_offset)
 
     def _commit_locked(
         self,
@@ -344,46 +349,46 @@ class SharedHashTable(HashChains):
         commit_stamp: int,
         payload: bytes | None,
         expires_at: int,
-        units: int,
+        gauge_value: int,
     ) -> bool:
         offset = self._find_slot_locked(key, hash32)
-        link_at = self._found_link_offset
+        link_offset = self._found_link_offset
         if offset == 0:
             if commit_stamp != 0:
                 return False
             if payload is None:
                 return True
             self._check_capacity()
-            fresh = self._write_slot(key, hash32, payload, expires_at, units, 0)
-            link_at = self.bucket_head_offset(hash32)
-            self.arena.put_u32(fresh + _SLOT_NEXT_OFFSET, self.arena.u32(link_at))
+            fresh = self._write_slot(key, hash32, payload, expires_at, gauge_value, 0)
+            link_offset = self.bucket_head_offset(hash32)
+            self.arena.put_u32(fresh + _SLOT_NEXT_OFFSET, self.arena.u32(link_offset))
             self.arena.put_u32(fresh + _SLOT_STATE_OFFSET, _SLOT_LIVE)
-            self.arena.put_u32(link_at, fresh >> 5)  # commit point of an insert
+            self.arena.put_u32(link_offset, fresh >> 5)  # commit point of an insert
             self.last_commit_stamp = self._record_commit_stamp(fresh)
             if self.changes is not None:
                 self.last_change_position = self.changes.append_change(self.table_id, key)
-            self._update_counts(hash32, 1, units)
+            self._update_counts(hash32, 1, gauge_value)
             return True
         if self._record_commit_stamp(offset) != commit_stamp:
             return False
         old_units = self.arena.u32(offset + _SLOT_GAUGE_OFFSET)
         next_link = self.arena.u32(offset + _SLOT_NEXT_OFFSET)
         if payload is None:
-            self.arena.put_u32(link_at, next_link)  # commit point of a delete
+            self.arena.put_u32(link_offset, next_link)  # commit point of a delete
             if self.changes is not None:
                 self.last_change_position = self.changes.append_change(self.table_id, key)
             self._update_counts(hash32, -1, -old_units)
         else:
             old_size = self.slabs.slot_size(offset)
-            fresh = self._write_slot(key, hash32, payload, expires_at, units, old_size)
+            fresh = self._write_slot(key, hash32, payload, expires_at, gauge_value, old_size)
             self.arena.put_u32(fresh + _SLOT_NEXT_OFFSET, next_link)
             self.arena.put_u32(fresh + _SLOT_STATE_OFFSET, _SLOT_LIVE)
-            self.arena.put_u32(link_at, fresh >> 5)  # commit point of a replacement
+            self.arena.put_u32(link_offset, fresh >> 5)  # commit point of a replacement
             self.last_commit_stamp = self._record_commit_stamp(fresh)
             if self.changes is not None:
                 self.last_change_position = self.changes.append_change(self.table_id, key)
-            if units != old_units:
-                self._update_counts(hash32, 0, units - old_units)
+            if gauge_value != old_units:
+                self._update_counts(hash32, 0, gauge_value - old_units)
         self.free_unlinked_slot(offset, hash32)
         return True
 
@@ -407,7 +412,7 @@ class SharedHashTable(HashChains):
         hash32: int,
         payload: bytes,
         expires_at: int,
-        units: int,
+        gauge_value: int,
         replaced_slot_size: int,
     ) -> int:
         """Write a record into a newly allocated slot and return the slot's offset.
@@ -420,7 +425,7 @@ class SharedHashTable(HashChains):
             _SLOT_HEADER_BYTES + key_length + length, hash32, replaced_slot_size
         )
         self.arena.put_u32(offset + _PAYLOAD_LENGTH_OFFSET, length)
-        self.arena.put_u32(offset + _SLOT_GAUGE_OFFSET, units)
+        self.arena.put_u32(offset + _SLOT_GAUGE_OFFSET, gauge_value)
         self.arena.put_u32(offset + _KEY_LENGTH_OFFSET, key_length)
         self.arena.put_u64(offset + _SLOT_EXPIRY_OFFSET, expires_at)
         self.arena.put(offset + _SLOT_HEADER_BYTES, key)
@@ -430,14 +435,14 @@ class SharedHashTable(HashChains):
         )
         return offset
 
-    def _update_counts(self, hash32: int, records: int, units: int) -> int:
-        stripe_at = self.stripe_lock_offset(hash32)
-        if records != 0:
-            count = self.arena.u32(stripe_at + _STRIPE_RECORD_COUNT_OFFSET) + records
+    def _update_counts(self, hash32: int, record_delta: int, gauge_delta: int) -> int:
+        stripe_offset = self.stripe_lock_offset(hash32)
+        if record_delta != 0:
+            count = self.arena.u32(stripe_offset + _STRIPE_RECORD_COUNT_OFFSET) + record_delta
             # negative only after corruption
-            self.arena.put_u32(stripe_at + _STRIPE_RECORD_COUNT_OFFSET, count & _MASK32)
-            self.arena.add_u64(_RECORD_COUNT_OFFSET, records)
-        self.arena.add_unshared_u64(stripe_at + _STRIPE_GAUGE_SUM_OFFSET, units)
+            self.arena.put_u32(stripe_offset + _STRIPE_RECORD_COUNT_OFFSET, count & _MASK32)
+            self.arena.add_u64(_RECORD_COUNT_OFFSET, record_delta)
+        self.arena.add_unshared_u64(stripe_offset + _STRIPE_GAUGE_SUM_OFFSET, gauge_delta)
         return 0
 
     def free_unlinked_slot(self, offset: int, hash32: int) -> bool:

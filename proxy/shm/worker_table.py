@@ -24,8 +24,8 @@ from proxy.errors import ShmError
 from proxy.shm import layout
 from proxy.shm.arena import Arena
 
-KIND: Final = b"places"
-LAYOUT: Final = "u32 version stopping | 64 each: u32 generation order phase seen live, u64 x 2"
+FILE_KIND: Final = b"places"
+FILE_LAYOUT: Final = "u32 version stopping | 64 each: u32 generation order phase seen live, u64 x 2"
 MAX_WORKER_SLOTS: Final = 192  # three generations of the maximum number of workers
 
 _TABLE_VERSION_OFFSET: Final = layout.HEADER_BYTES
@@ -86,13 +86,13 @@ class WorkerTable:
         """Create a table without workers; anonymous shared memory if `path` is None."""
         size = _WORKER_SLOTS_OFFSET + MAX_WORKER_SLOTS * _SLOT_BYTES
         arena = layout.allocate_shared_file(path, size)
-        layout.write_header(arena, KIND, LAYOUT, (MAX_WORKER_SLOTS,))
+        layout.write_header(arena, FILE_KIND, FILE_LAYOUT, (MAX_WORKER_SLOTS,))
         return WorkerTable(arena)
 
     @staticmethod
     def from_arena(arena: Arena) -> WorkerTable:
         """Return the worker table in an existing mapping, without modifying it."""
-        header = layout.read_header(arena, KIND, LAYOUT)
+        header = layout.read_header(arena, FILE_KIND, FILE_LAYOUT)
         layout.raise_if_header_mismatch(
             arena,
             header.geometry[0] != MAX_WORKER_SLOTS

@@ -14,16 +14,16 @@ import cython
 
 from proxy.constants import TRANSPORT_NAMES, UDP
 
-_FAMILY_V4 = 2  # Linux AF_INET, AF_INET6
-_FAMILY_V6 = 10
+_AF_INET = 2  # Linux AF_INET, AF_INET6
+_AF_INET6 = 10
 _TRANSPORT_SUFFIX_STRUCT = struct.Struct("<BQ")
-_SOCKADDR_IN = struct.Struct("=H6B8x")
+_SOCKADDR_IN_STRUCT = struct.Struct("=H6B8x")
 _IPV6_GROUPS_STRUCT = struct.Struct("!8H")
 # With more peers than the caches hold, most addresses are converted again, and ipaddress is slow.
 _OCTET_TEXTS = tuple(b"%d" % number for number in range(256))
 _OCTET_BY_TEXT = {text: number for number, text in enumerate(_OCTET_TEXTS)}
 _IPV6_ZERO_RUNS = tuple(b":0" * length + b":" for length in range(8, 1, -1))
-_IPV4_MAPPED = bytes(10) + b"\xff\xff"
+_IPV4_MAPPED_PREFIX = bytes(10) + b"\xff\xff"
 _MAX_CACHED_ADDRESSES = 65_536  # cache size; it is cleared when full, so a flood cannot grow it
 
 _cache_by_text: dict[tuple[bytes, int], Address] = {}
@@ -179,7 +179,7 @@ def address_from_uri_target(uri_target: bytes) -> Address | None:
 
 def _ipv6_sockaddr(text: str, port: int) -> bytes:
     """Return the sockaddr_in6 of an IPv6 address."""
-    return struct.pack("=H", _FAMILY_V6) + struct.pack(
+    return struct.pack("=H", _AF_INET6) + struct.pack(
         "!HI16sI", port, 0, IPv6Address(text).packed, 0
     )
 
@@ -189,12 +189,12 @@ def _ipv4_sockaddr(text: bytes, port: int) -> bytes:
     octets = [_OCTET_BY_TEXT.get(part) for part in text.split(b".")]
     if len(octets) != 4 or None in octets:
         raise AddressValueError("not four octets")
-    return _SOCKADDR_IN.pack(_FAMILY_V4, port >> 8, port & 0xFF, *octets)
+    return _SOCKADDR_IN_STRUCT.pack(_AF_INET, port >> 8, port & 0xFF, *octets)
 
 
 def _format_ipv6(packed: bytes) -> bytes:
     """Return the canonical text of an IPv6 address (RFC 5952 §4)."""
-    if packed.startswith(_IPV4_MAPPED):  # its form depends on the Python version, as in URIs
+    if packed.startswith(_IPV4_MAPPED_PREFIX):  # its form depends on the Python version, as in URIs
         return IPv6Address(packed).compressed.encode("ascii")
     text = b":%x:%x:%x:%x:%x:%x:%x:%x:" % _IPV6_GROUPS_STRUCT.unpack(packed)
     for zeros in _IPV6_ZERO_RUNS:
@@ -207,7 +207,7 @@ def _format_ipv6(packed: bytes) -> bytes:
 def _build_address(raw: bytes) -> Address:
     family = raw[0] | raw[1] << 8 if len(raw) >= 2 else 0  # in host order, little-endian
     address = Address.__new__(Address)
-    if family == _FAMILY_V4 and len(raw) >= 16:
+    if family == _AF_INET and len(raw) >= 16:
         address.is_v6 = False
         texts = _OCTET_TEXTS
         address.host = b".".join((texts[raw[4]], texts[raw[5]], texts[raw[6]], texts[raw[7]]))
@@ -215,7 +215,7 @@ def _build_address(raw: bytes) -> Address:
         tail = raw[16:]
         address.is_unicast = 0 < raw[4] < 224 or (raw[4] >= 240 and raw[4:8] != b"\xff\xff\xff\xff")
         bracketed = address.host
-    elif family == _FAMILY_V6 and len(raw) >= 28:
+    elif family == _AF_INET6 and len(raw) >= 28:
         address.is_v6 = True
         address.host = _format_ipv6(raw[8:24])
         # The flow label is not part of the address's identity, but a link-local scope is.

@@ -9,13 +9,13 @@ from proxy.sip.message import Message, parse
 def with_body(message: Message, body: bytes, content_type: bytes = b"") -> Message:
     """Return a copy of the message with a new body and, if given, a new Content-Type."""
     length = b"%d" % len(body)
-    changed = parse(_head_with_value(message, CONTENT_LENGTH, b"Content-Length", length) + body)
+    changed = parse(_headers_with_value(message, CONTENT_LENGTH, b"Content-Length", length) + body)
     if not content_type:
         return changed
-    return parse(_head_with_value(changed, CONTENT_TYPE, b"Content-Type", content_type) + body)
+    return parse(_headers_with_value(changed, CONTENT_TYPE, b"Content-Type", content_type) + body)
 
 
-def _head_with_value(message: Message, header_id: int, name: bytes, value: bytes) -> bytes:
+def _headers_with_value(message: Message, header_id: int, name: bytes, value: bytes) -> bytes:
     """Return a message's start line and headers, with one header's value replaced or added."""
     data, index = message.data, message.first_header_index(header_id)
     if index < 0:

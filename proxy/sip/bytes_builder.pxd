@@ -4,7 +4,8 @@ from libc.string cimport memcpy
 cdef Py_ssize_t _INITIAL_CAPACITY
 
 cdef inline void put_bytes(
-    unsigned char *room, Py_ssize_t offset, const unsigned char *p, Py_ssize_t start, Py_ssize_t size
+    unsigned char *room, Py_ssize_t offset, const unsigned char *p, Py_ssize_t start,
+    Py_ssize_t size,
 ) noexcept:
     """Copy p[start:start + size] to room[offset:]."""
     memcpy(room + offset, p + start, size)

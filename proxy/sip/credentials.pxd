@@ -19,7 +19,7 @@ cdef int _CNONCE_INDEX, _OPAQUE_INDEX, _QOP_INDEX, _NC_INDEX, _USERNAME_STAR_IND
 cdef dict _ALGORITHM_IDS
 cdef tuple _RESPONSE_HEX_LENGTHS
 cdef tuple _PARAM_NAMES
-cdef dict _QOPS
+cdef dict _QOP_IDS
 
 
 @cython.final
@@ -40,9 +40,9 @@ cdef class Credentials:
 @cython.locals(p=Bytes, out="int[24]", end=int, i=int, count=int, slot=int, param_values=list)
 cpdef Credentials parse_credentials(bytes value)
 @cython.locals(length=int, slot=int, first=int)
-cdef int _param_index(Bytes p, int start, int end) except -2
+cdef int _param_index(Bytes data, int start, int end) except -2
 @cython.locals(text=bytes)
-cdef bytes _unquote_value(bytes value, Bytes p, int start, int end)
+cdef bytes _unquote_value(bytes value, Bytes data, int start, int end)
 @cython.locals(credentials=Credentials, algorithm=bytes)
 cdef Credentials _build_credentials(list param_values)
 @cython.locals(text=bytes)

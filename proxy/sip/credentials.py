@@ -30,7 +30,7 @@ _MAX_URI_BYTES = bounds.URI_BYTES
 _MAX_PARAMS = bounds.MAX_PARAMS
 _ALGORITHM_IDS = {name.lower(): number for number, name in DIGEST_NAMES.items()}
 _RESPONSE_HEX_LENGTHS = RESPONSE_HEX_LENGTHS
-_QOPS = {b"auth": 1, b"auth-int": 2}
+_QOP_IDS = {b"auth": 1, b"auth-int": 2}
 
 # Indexes in `found` of the parameters that are read.
 _USERNAME_INDEX, _REALM_INDEX, _NONCE_INDEX, _URI_INDEX, _RESPONSE_INDEX, _ALGORITHM_INDEX = (
@@ -114,13 +114,13 @@ def parse_credentials(value: bytes) -> Credentials | None:
     return _build_credentials(param_values)
 
 
-def _param_index(p: bytes, start: int, end: int) -> int:
-    """Return the index in `_PARAM_NAMES` of the Digest parameter named by `p[start:end]`.
+def _param_index(data: bytes, start: int, end: int) -> int:
+    """Return the index in `_PARAM_NAMES` of the Digest parameter named by `data[start:end]`.
 
     Return -1 for a parameter that is ignored.
     """
     length = end - start
-    first = p[start] | 32
+    first = data[start] | 32
     slot = -1
     if length == 8:
         slot = _USERNAME_INDEX if first == ord("u") else _RESPONSE_INDEX
@@ -134,16 +134,16 @@ def _param_index(p: bytes, start: int, end: int) -> int:
         slot = _ALGORITHM_INDEX if first == ord("a") else _USERNAME_STAR_INDEX
     elif length == 2:
         slot = _NC_INDEX
-    return slot if slot >= 0 and equals_ignore_case(p, start, end, _PARAM_NAMES[slot]) else -1
+    return slot if slot >= 0 and equals_ignore_case(data, start, end, _PARAM_NAMES[slot]) else -1
 
 
-def _unquote_value(value: bytes, p: bytes, start: int, end: int) -> bytes:
+def _unquote_value(value: bytes, data: bytes, start: int, end: int) -> bytes:
     """Return a digest parameter's value without its quotes. Raise BadMessage for a backslash
     escape, because parsers interpret those differently.
     """
-    if p[start] == ord('"'):
+    if data[start] == ord('"'):
         text = slice_bytes(value, start + 1, end - 1)
-        if find_byte(p, start + 1, end - 1, ord("\\")) >= 0:
+        if find_byte(data, start + 1, end - 1, ord("\\")) >= 0:
             raise BadMessage("Credentials with a backslash")
         return text
     return slice_bytes(value, start, end)
@@ -216,7 +216,7 @@ def _read_qop(credentials: Credentials, param_values: list[bytes | None]) -> int
     if qop is None:
         return 0
     credentials.qop_text = qop
-    credentials.qop = _QOPS.get(qop.lower(), 0)
+    credentials.qop = _QOP_IDS.get(qop.lower(), 0)
     if credentials.qop == 0:
         raise BadMessage("Credentials with a qop that is neither auth nor auth-int")
     credentials.cnonce = _required_param(param_values, _CNONCE_INDEX, "cnonce", _MAX_NONCE_BYTES)

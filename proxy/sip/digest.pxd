@@ -5,7 +5,7 @@ cimport cython
 from proxy.sip.credentials cimport Credentials
 from proxy.sip.bytes_builder cimport BytesBuilder
 
-cdef int _MAX_CACHED_TEXT_BYTES, _AUTH_INT, _HA2_CACHE_SIZE
+cdef int _MAX_CACHED_TEXT_BYTES, _QOP_AUTH_INT, _HA2_CACHE_SIZE
 cdef tuple _HASH_BY_ALGORITHM
 cdef tuple _HASH_FUNCTIONS
 cdef object _SESS_ALGORITHMS
@@ -29,4 +29,4 @@ cdef class DigestVerifier:
         self, Credentials credentials, bytes method, bytes body, bytes ha1
     ) except *
     @cython.locals(text=bytes, known=dict, a2=bytes)
-    cdef bytes _ha2(self, Credentials credentials, int hash_index, bytes method, bytes body)
+    cdef bytes _compute_ha2(self, Credentials credentials, int hash_index, bytes method, bytes body)

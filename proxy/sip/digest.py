@@ -19,7 +19,7 @@ from proxy.sip.digest_algorithms import (
 )
 
 _MAX_CACHED_TEXT_BYTES = bounds.MAX_CACHED_TEXT_BYTES
-_AUTH_INT = 2
+_QOP_AUTH_INT = 2
 _HASH_BY_ALGORITHM = HASH_BY_ALGORITHM
 _HA2_CACHE_SIZE = 1_024
 _SESS_ALGORITHMS = frozenset({MD5_SESS, SHA_256_SESS, SHA_512_256_SESS})
@@ -90,7 +90,7 @@ class DigestVerifier:
             ha1 = (
                 hashed(b":".join((ha1, credentials.nonce, credentials.cnonce))).hexdigest().encode()
             )
-        a2 = self._ha2(credentials, kind, method, body)
+        a2 = self._compute_ha2(credentials, kind, method, body)
         if credentials.qop:
             text = b":".join(
                 (
@@ -115,10 +115,12 @@ class DigestVerifier:
             self.expected_response(credentials, method, body, ha1), credentials.response
         )
 
-    def _ha2(self, credentials: Credentials, hash_index: int, method: bytes, body: bytes) -> bytes:
+    def _compute_ha2(
+        self, credentials: Credentials, hash_index: int, method: bytes, body: bytes
+    ) -> bytes:
         """Return H(A2), cached because all phones that register at one domain share it."""
         text = method + b":" + credentials.uri
-        if credentials.qop == _AUTH_INT:
+        if credentials.qop == _QOP_AUTH_INT:
             text += b":" + _HASH_FUNCTIONS[hash_index](body).hexdigest().encode()
             return _HASH_FUNCTIONS[hash_index](text).hexdigest().encode()
         known = self._ha2_caches[hash_index]

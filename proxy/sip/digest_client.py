@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 from proxy.sip.digest import compute_ha1
 from proxy.sip.digest_algorithms import (
+    ALGORITHMS_STRONGEST_FIRST,
     DIGEST_NAMES,
     HASH_BY_ALGORITHM,
     HASH_NAMES,
@@ -16,7 +17,6 @@ from proxy.sip.digest_algorithms import (
     RESPONSE_HEX_LENGTHS,
     SHA_256_SESS,
     SHA_512_256_SESS,
-    STRONGEST_FIRST,
 )
 from proxy.sip.headers import quote_string
 from proxy.sip.message import Message
@@ -97,7 +97,9 @@ class DigestClient:
                 continue
             if stored is None or len(stored[1]) == RESPONSE_HEX_LENGTHS[number]:
                 known.setdefault(number, DigestChallenge(number, qop, params))
-        return next((known[number] for number in STRONGEST_FIRST if number in known), None)
+        return next(
+            (known[number] for number in ALGORITHMS_STRONGEST_FIRST if number in known), None
+        )
 
     def _build_credentials(
         self, challenge: DigestChallenge, method: bytes, uri: bytes, cnonce: bytes, body: bytes

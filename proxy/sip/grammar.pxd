@@ -37,7 +37,7 @@ cdef Bytes HEADER_NAME_LENGTHS
 cdef Bytes HEADER_NAME_TEXTS
 cdef Bytes HEADER_NAME_CASE_BITS
 cdef Bytes HEADER_ID_BY_COMPACT
-cdef unsigned long long _LOWERCASE_BITS, _SIP, _SIP_CASE_BITS, _SIP_BYTES
+cdef unsigned long long _LOWERCASE_BITS, _SIP_SCHEME_WORD, _SIP_SCHEME_CASE_BITS, _SIP_SCHEME_MASK
 
 cdef extern from "proxy/sip/spans.h":
     int span_printable(Bytes p, int i, int end, Bytes members) noexcept
@@ -127,20 +127,20 @@ cdef inline int skip_lws(Bytes p, int i, int end) noexcept:
 cdef bytes slice_bytes(bytes data, Py_ssize_t start, Py_ssize_t end)
 cpdef object as_bytes(object text)
 cpdef object as_text(object text)
-cdef int skip_digits(Bytes p, int i, int end) noexcept
+cdef int skip_digits(Bytes data, int pos, int end) noexcept
 @cython.locals(i=int, digit=int, value="long long")
-cdef long long scan_number(Bytes p, int start, int end, long long limit) noexcept
-cdef int skip_quoted(Bytes p, int i, int end) except -1
+cdef long long scan_number(Bytes data, int start, int end, long long limit) noexcept
+cdef int skip_quoted(Bytes data, int pos, int end) except -1
 @cython.locals(start=int, quoted=bint)
-cdef int scan_param(Bytes p, int i, int end, int *offsets) except -1
+cdef int scan_param(Bytes data, int pos, int end, int *offsets) except -1
 @cython.locals(index=int, other=Bytes)
-cdef bint equals_ignore_case(Bytes p, int start, int end, bytes name) noexcept
+cdef bint equals_ignore_case(Bytes data, int start, int end, bytes name) noexcept
 @cython.locals(i=int, octet=int, first=int, value=int)
-cdef bint _is_valid_ipv4(Bytes p, int start, int end) noexcept
+cdef bint _is_valid_ipv4(Bytes data, int start, int end) noexcept
 @cython.locals(i=int, groups=int, first=int, compressed=bint)
-cdef bint _is_valid_ipv6(Bytes p, int start, int end) noexcept
+cdef bint _is_valid_ipv6(Bytes data, int start, int end) noexcept
 @cython.locals(first=int)
-cdef int scan_host(Bytes p, int i, int end) except -1
-cdef int parse_port(Bytes p, int start, int end) except -1
+cdef int scan_host(Bytes data, int pos, int end) except -1
+cdef int parse_port(Bytes data, int start, int end) except -1
 @cython.locals(i=int)
-cdef int skip_scheme(Bytes p, int start, int end) except -1
+cdef int skip_scheme(Bytes data, int start, int end) except -1

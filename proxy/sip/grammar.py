@@ -11,15 +11,15 @@ from __future__ import annotations
 import cython
 
 from proxy.errors import BadMessage, BadUri
-from proxy.sip.header_ids import COMPACT, NAMES, header_id
+from proxy.sip.header_ids import HEADER_NAMES, ID_BY_COMPACT_NAME, header_id
 
 _ALNUM = b"0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ"
 _PRINTABLE = bytes(range(0x21, 0x7F))
 
 
-def _byte_class_table(members: bytes) -> bytes:
-    """Build a 256-byte lookup table with 1 for each byte in `members`."""
-    return bytes(1 if value in members else 0 for value in range(256))
+def _byte_class_table(member_bytes: bytes) -> bytes:
+    """Build a 256-byte lookup table with 1 for each byte in `member_bytes`."""
+    return bytes(1 if value in member_bytes else 0 for value in range(256))
 
 
 def _bytes_without(members: bytes, excluded: bytes) -> bytes:
@@ -60,9 +60,9 @@ LOWER = _LOWER_TABLE
 
 # Cython would compile a literal over 31 bits to a Python int.
 _LOWERCASE_BITS = 0x2020202020202020
-_SIP = int.from_bytes(b"sip:", "little")
-_SIP_CASE_BITS = 0x202020  # case bits of the letters in "sip:"
-_SIP_BYTES = 0xFFFFFFFF
+_SIP_SCHEME_WORD = int.from_bytes(b"sip:", "little")
+_SIP_SCHEME_CASE_BITS = 0x202020  # case bits of the letters in "sip:"
+_SIP_SCHEME_MASK = 0xFFFFFFFF
 
 # Header names: a perfect hash over length, first and last letter (a test proves it perfect).
 _HEADER_NAME_STRIDE = 32
@@ -71,14 +71,14 @@ _HEADER_NAME_STRIDE = 32
 def _build_header_name_tables() -> tuple[bytes, bytes, bytes, bytes, bytes]:
     slots, compact, lengths = bytearray(256), bytearray(256), bytearray(64)
     texts, cases = bytearray(64 * _HEADER_NAME_STRIDE), bytearray(64 * _HEADER_NAME_STRIDE)
-    for number, name in NAMES.items():
+    for number, name in HEADER_NAMES.items():
         lower = name.lower()
         slots[(len(lower) * 2 + lower[0] * 43 + lower[-1] * 62) & 255] = number
         lengths[number] = len(lower)
         offset = number * _HEADER_NAME_STRIDE
         texts[offset : offset + len(lower)] = lower
         cases[offset : offset + len(lower)] = bytes(32 if letter > 64 else 0 for letter in lower)
-    for letter, number in COMPACT.items():
+    for letter, number in ID_BY_COMPACT_NAME.items():
         compact[letter[0]] = compact[letter.upper()[0]] = number
     return bytes(slots), bytes(lengths), bytes(texts), bytes(cases), bytes(compact)
 
@@ -163,95 +163,95 @@ def slice_bytes(data: bytes, start: int, end: int) -> bytes:
     return p[start:end] if start < end else b""
 
 
-def scan_number(p: bytes, start: int, end: int, limit: int) -> int:
-    """Parse `p[start:end]` as 1 to 10 decimal digits; return -1 if invalid or above `limit`."""
+def scan_number(data: bytes, start: int, end: int, limit: int) -> int:
+    """Parse `data[start:end]` as 1 to 10 decimal digits; return -1 if invalid or above `limit`."""
     if start == end or end - start > 10:
         return -1
     value = 0
     for i in range(start, end):
-        digit = p[i] - 48
+        digit = data[i] - 48
         if not 0 <= digit <= 9:
             return -1
         value = value * 10 + digit
     return value if value <= limit else -1
 
 
-def skip_quoted(p: bytes, i: int, end: int) -> int:
-    """Return the index after the quoted-string that starts at `i` (RFC 3261 §25.1)."""
-    i += 1
-    if find_byte(p, i, end, ord("\\")) < 0:  # fast path: no escapes up to `end`
-        i = find_byte(p, i, end, ord('"'))
-        if i >= 0:
-            return i + 1
-        i = end
-    while i < end:
-        if p[i] == ord('"'):
-            return i + 1
-        i += 2 if p[i] == ord("\\") else 1
+def skip_quoted(data: bytes, pos: int, end: int) -> int:
+    """Return the index after the quoted-string that starts at `pos` (RFC 3261 §25.1)."""
+    pos += 1
+    if find_byte(data, pos, end, ord("\\")) < 0:  # fast path: no escapes up to `end`
+        pos = find_byte(data, pos, end, ord('"'))
+        if pos >= 0:
+            return pos + 1
+        pos = end
+    while pos < end:
+        if data[pos] == ord('"'):
+            return pos + 1
+        pos += 2 if data[pos] == ord("\\") else 1
     raise BadMessage("Unterminated quoted string")
 
 
-def scan_param(p: bytes, i: int, end: int, offsets: list[int]) -> int:
+def scan_param(data: bytes, pos: int, end: int, offsets: list[int]) -> int:
     """Scan the header parameter that follows a ';' and return the index after it.
 
     Trailing white space is skipped too. `offsets[20:24]` receives the offsets of the name start,
     name end, value start (-1 if there is no value) and value end. The name is empty if nothing
     follows the ';', because some devices send an extra one.
     """
-    start = i = skip_lws(p, i, end)
-    while TOKEN[p[i]]:  # stops at the terminating NUL at the latest
-        i += 1
-    i = min(i, end)
-    if i == start and i < end and p[i] != ord(";") and p[i] != ord(","):
+    start = pos = skip_lws(data, pos, end)
+    while TOKEN[data[pos]]:  # stops at the terminating NUL at the latest
+        pos += 1
+    pos = min(pos, end)
+    if pos == start and pos < end and data[pos] != ord(";") and data[pos] != ord(","):
         raise BadMessage("A parameter without a name")
     offsets[20] = start
-    offsets[21] = i
+    offsets[21] = pos
     offsets[22] = offsets[23] = -1
-    i = skip_lws(p, i, end)
-    if i < end and p[i] == ord("="):
-        i = skip_lws(p, i + 1, end)
-        offsets[22] = i
-        quoted = i < end and p[i] == ord('"')
-        i = skip_quoted(p, i, end) if quoted else span_param(p, i, end, PARAM)
-        offsets[23] = i
-        i = skip_lws(p, i, end)
-    return i
+    pos = skip_lws(data, pos, end)
+    if pos < end and data[pos] == ord("="):
+        pos = skip_lws(data, pos + 1, end)
+        offsets[22] = pos
+        quoted = pos < end and data[pos] == ord('"')
+        pos = skip_quoted(data, pos, end) if quoted else span_param(data, pos, end, PARAM)
+        offsets[23] = pos
+        pos = skip_lws(data, pos, end)
+    return pos
 
 
-def equals_ignore_case(p: bytes, start: int, end: int, name: bytes) -> bool:
-    """Return True if `p[start:end]` equals the lower-case `name`, ignoring case."""
+def equals_ignore_case(data: bytes, start: int, end: int, name: bytes) -> bool:
+    """Return True if `data[start:end]` equals the lower-case `name`, ignoring case."""
     if end - start != len(name):
         return False
     other = name
     index = 0
-    while start + index < end and LOWER[p[start + index]] == other[index]:
+    while start + index < end and LOWER[data[start + index]] == other[index]:
         index += 1
     return start + index == end
 
 
-def _is_valid_ipv4(p: bytes, start: int, end: int) -> bool:
-    """Return True if `p[start:end]` is a dotted-decimal IPv4 address without leading zeros.
+def _is_valid_ipv4(data: bytes, start: int, end: int) -> bool:
+    """Return True if `data[start:end]` is a dotted-decimal IPv4 address without leading zeros.
 
     Leading zeros are rejected because some parsers read 010 as eight and others as ten.
     """
     i = start
     for octet in range(4):
         if octet:
-            if i >= end or p[i] != ord("."):
+            if i >= end or data[i] != ord("."):
                 return False
             i += 1
         first = i
         value = 0
-        while i < end and i - first < 3 and DIGIT[p[i]]:
-            value = value * 10 + (p[i] - 48)
+        while i < end and i - first < 3 and DIGIT[data[i]]:
+            value = value * 10 + (data[i] - 48)
             i += 1
-        if i == first or value > 255 or (p[first] == ord("0") and i - first > 1):
+        if i == first or value > 255 or (data[first] == ord("0") and i - first > 1):
             return False
     return i == end
 
 
-def _is_valid_ipv6(p: bytes, start: int, end: int) -> bool:
-    """Return True if `p[start:end]` is an IPv6 address without brackets (RFC 4291 §2.2).
+def _is_valid_ipv6(data: bytes, start: int, end: int) -> bool:
+    """Return True if `data[start:end]` is an IPv6 address without brackets (RFC 4291 §2.2).
 
     A zone ID is rejected because it is meaningless on another host. A third colon before an
     embedded IPv4 address is tolerated (RFC 5118 §4.10).
@@ -259,26 +259,26 @@ def _is_valid_ipv6(p: bytes, start: int, end: int) -> bool:
     groups = 0
     compressed = False
     i = start
-    if end - start >= 2 and p[i] == ord(":") and p[i + 1] == ord(":"):
+    if end - start >= 2 and data[i] == ord(":") and data[i + 1] == ord(":"):
         compressed = True
         i += 2
     while i < end:
-        if compressed and p[i] == ord(":") and p[i - 1] == ord(":"):
-            return groups < 6 and _is_valid_ipv4(p, i + 1, end)
+        if compressed and data[i] == ord(":") and data[i - 1] == ord(":"):
+            return groups < 6 and _is_valid_ipv4(data, i + 1, end)
         first = i
-        while i < end and HEX[p[i]]:
+        while i < end and HEX[data[i]]:
             i += 1
-        if i < end and p[i] == ord("."):
-            return _is_valid_ipv4(p, first, end) and (groups < 6 if compressed else groups == 6)
+        if i < end and data[i] == ord("."):
+            return _is_valid_ipv4(data, first, end) and (groups < 6 if compressed else groups == 6)
         if i == first or i - first > 4:
             return False
         groups += 1
         if i == end:
             break
-        if p[i] != ord(":") or i + 1 == end:
+        if data[i] != ord(":") or i + 1 == end:
             return False
         i += 1
-        if p[i] == ord(":"):
+        if data[i] == ord(":"):
             if compressed:
                 return False
             compressed = True
@@ -286,44 +286,47 @@ def _is_valid_ipv6(p: bytes, start: int, end: int) -> bool:
     return groups < 8 if compressed else groups == 8
 
 
-def scan_host(p: bytes, i: int, end: int) -> int:
+def scan_host(data: bytes, pos: int, end: int) -> int:
     """Return the index after a host name, IPv4 address or [IPv6 address] (RFC 3261 §25.1)."""
-    first = i
-    if i < end and p[i] == ord("["):
-        while i < end and p[i] != ord("]"):
-            i += 1
-        if i == end or not _is_valid_ipv6(p, first + 1, i):
+    first = pos
+    if pos < end and data[pos] == ord("["):
+        while pos < end and data[pos] != ord("]"):
+            pos += 1
+        if pos == end or not _is_valid_ipv6(data, first + 1, pos):
             raise BadMessage("A bad IPv6 address")
-        return i + 1
-    i = span_host(p, i, end, HOST)
-    if i == first:
+        return pos + 1
+    pos = span_host(data, pos, end, HOST)
+    if pos == first:
         raise BadMessage("A host is missing")
-    return i
+    return pos
 
 
-def skip_digits(p: bytes, i: int, end: int) -> int:
-    """Return the index of the first byte at or after `i` that is not a digit."""
-    while i < end and DIGIT[p[i]]:
-        i += 1
-    return i
+def skip_digits(data: bytes, pos: int, end: int) -> int:
+    """Return the index of the first byte at or after `pos` that is not a digit."""
+    while pos < end and DIGIT[data[pos]]:
+        pos += 1
+    return pos
 
 
-def parse_port(p: bytes, start: int, end: int) -> int:
-    """Parse the port in `p[start:end]`; return 0 if it is empty, or raise BadMessage."""
-    port = 0 if start == end else scan_number(p, start, end, 65535)
+def parse_port(data: bytes, start: int, end: int) -> int:
+    """Parse the port in `data[start:end]`; return 0 if it is empty, or raise BadMessage."""
+    port = 0 if start == end else scan_number(data, start, end, 65535)
     if port < 0:
         raise BadMessage("A bad port")
     return port
 
 
-def skip_scheme(p: bytes, start: int, end: int) -> int:
+def skip_scheme(data: bytes, start: int, end: int) -> int:
     """Return the index after a URI's `scheme:`; raise BadUri if there is no scheme."""
     i = start
-    if start + 8 <= end and (word_at(p, start) | _SIP_CASE_BITS) & _SIP_BYTES == _SIP:
+    if (
+        start + 8 <= end
+        and (word_at(data, start) | _SIP_SCHEME_CASE_BITS) & _SIP_SCHEME_MASK == _SIP_SCHEME_WORD
+    ):
         return start + 4
-    while i < end and TOKEN[p[i]]:
+    while i < end and TOKEN[data[i]]:
         i += 1
-    if i == start or i + 1 >= end or p[i] != ord(":"):
+    if i == start or i + 1 >= end or data[i] != ord(":"):
         raise BadUri("A URI without a scheme")
     return i + 1
 

@@ -63,7 +63,7 @@ MIME_VERSION: Final = 57
 HISTORY_INFO: Final = 58
 REMOTE_PARTY_ID: Final = 59
 
-NAMES: Final[dict[int, bytes]] = {
+HEADER_NAMES: Final[dict[int, bytes]] = {
     VIA: b"Via",
     FROM: b"From",
     TO: b"To",
@@ -126,7 +126,7 @@ NAMES: Final[dict[int, bytes]] = {
 }
 
 # The IANA registry's compact forms; `d`, `j` and `a` come from RFC 3841, `y` from RFC 8224.
-COMPACT: Final[dict[bytes, int]] = {
+ID_BY_COMPACT_NAME: Final[dict[bytes, int]] = {
     b"v": VIA,
     b"f": FROM,
     b"t": TO,
@@ -150,7 +150,7 @@ COMPACT: Final[dict[bytes, int]] = {
 
 # Single-valued headers that affect routing. Two different values could be read differently by two
 # parsers. Repetition of other headers is not checked (RFC 3261 §16.3 step 1).
-SINGLETONS: Final = frozenset(
+SINGLE_VALUE_HEADERS: Final = frozenset(
     {
         FROM,
         TO,
@@ -166,11 +166,14 @@ SINGLETONS: Final = frozenset(
         REFER_TO,
     }
 )
-REQUIRED: Final = (VIA, FROM, TO, CALL_ID, CSEQ)  # RFC 3261 §8.1.1; a missing Max-Forwards is added
-SINGLETON_BITS: Final = sum(1 << number for number in SINGLETONS)
-REQUIRED_BITS: Final = sum(1 << number for number in REQUIRED)
+# RFC 3261 §8.1.1; a missing Max-Forwards is added
+REQUIRED_HEADERS: Final = (VIA, FROM, TO, CALL_ID, CSEQ)
+SINGLE_VALUE_HEADER_BITS: Final = sum(1 << number for number in SINGLE_VALUE_HEADERS)
+REQUIRED_HEADER_BITS: Final = sum(1 << number for number in REQUIRED_HEADERS)
 
-_ID_BY_NAME: Final = {name.lower(): number for number, name in NAMES.items()} | COMPACT
+_ID_BY_NAME: Final = {
+    name.lower(): number for number, name in HEADER_NAMES.items()
+} | ID_BY_COMPACT_NAME
 
 
 def header_id(name: bytes) -> int:

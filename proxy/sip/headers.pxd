@@ -71,19 +71,23 @@ cdef bytes _normalize_address(bytes text)
 cdef int _fill_name_addr(NameAddr name_addr, bytes data, int *offsets) except -1
 @cython.locals(p=Bytes, offsets="int[24]", name_addr=NameAddr)
 cpdef NameAddr parse_name_addr(bytes value)
-@cython.locals(p=Bytes, offsets="int[24]", name_addr=NameAddr, value=bytes, name_addrs=list, i=int, end=int)
+@cython.locals(
+    p=Bytes, offsets="int[24]", name_addr=NameAddr, value=bytes, name_addrs=list, i=int, end=int
+)
 cpdef list parse_routes(list values)
-@cython.locals(p=Bytes, offsets="int[24]", value=bytes, contact_values=list, star=bint, i=int, end=int)
+@cython.locals(
+    p=Bytes, offsets="int[24]", value=bytes, contact_values=list, star=bint, i=int, end=int
+)
 cpdef list parse_contacts(list values)
 @cython.locals(p=Bytes, offsets="int[24]")
 cpdef bytes contact_uri(bytes value)
 @cython.locals(contact_value=ContactValue)
 cdef ContactValue _wildcard_contact()
 @cython.locals(contact_value=ContactValue)
-cdef ContactValue _contact_from_offsets(bytes data, Bytes p, int *offsets)
-cdef long long _parse_quoted_number(Bytes p, int start, int end, long long limit) noexcept
+cdef ContactValue _contact_from_offsets(bytes data, Bytes buffer, int *offsets)
+cdef long long _parse_quoted_number(Bytes data, int start, int end, long long limit) noexcept
 @cython.locals(whole=bytes, part=bytes, q=int)
-cdef int _q_value(bytes text) except -2
+cdef int _parse_q_value(bytes text) except -2
 @cython.locals(p=Bytes, number="long long")
 cpdef long long parse_expires(bytes value) except -1
 @cython.locals(p=Bytes, end=int, start=int, i=int, in_brackets=bint, found=list)

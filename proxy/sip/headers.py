@@ -362,16 +362,16 @@ def _wildcard_contact() -> ContactValue:
     return contact_value
 
 
-def _contact_from_offsets(data: bytes, p: bytes, offsets: list[int]) -> ContactValue:
+def _contact_from_offsets(data: bytes, buffer: bytes, offsets: list[int]) -> ContactValue:
     contact_value = ContactValue.__new__(ContactValue)
     _fill_name_addr(contact_value, data, offsets)
     contact_value.star = False
     contact_value.q = (
-        _q_value(slice_bytes(data, offsets[10], offsets[11])) if offsets[10] >= 0 else -1
+        _parse_q_value(slice_bytes(data, offsets[10], offsets[11])) if offsets[10] >= 0 else -1
     )
     contact_value.expires = -1
     if offsets[12] >= 0:
-        contact_value.expires = _parse_quoted_number(p, offsets[12], offsets[13], _MAX_EXPIRES)
+        contact_value.expires = _parse_quoted_number(buffer, offsets[12], offsets[13], _MAX_EXPIRES)
         if contact_value.expires < 0:
             contact_value.expires = EXPIRES_IF_MALFORMED
     contact_value.instance = (
@@ -379,19 +379,21 @@ def _contact_from_offsets(data: bytes, p: bytes, offsets: list[int]) -> ContactV
     )
     # RFC 5626 §9: 1 to 2^31-1; any other value does not identify a flow.
     contact_value.reg_id = (
-        _parse_quoted_number(p, offsets[16], offsets[17], 2147483647) if offsets[16] >= 0 else -1
+        _parse_quoted_number(buffer, offsets[16], offsets[17], 2147483647)
+        if offsets[16] >= 0
+        else -1
     )
     return contact_value
 
 
-def _parse_quoted_number(p: bytes, start: int, end: int, limit: int) -> int:
+def _parse_quoted_number(data: bytes, start: int, end: int, limit: int) -> int:
     """Parse a numeric parameter value, which some phones quote; return -1 if invalid."""
-    if end - start > 2 and p[start] == ord('"'):
-        return scan_number(p, start + 1, end - 1, limit)
-    return scan_number(p, start, end, limit)
+    if end - start > 2 and data[start] == ord('"'):
+        return scan_number(data, start + 1, end - 1, limit)
+    return scan_number(data, start, end, limit)
 
 
-def _q_value(text: bytes) -> int:
+def _parse_q_value(text: bytes) -> int:
     """Parse a qvalue (§25.1) into thousandths, tolerating `.5` and `"0.5"`; -1 if invalid."""
     whole, _, part = text.strip(b'"').partition(b".")
     if not (whole + part).isdigit() or len(text) > 16:

@@ -24,7 +24,7 @@ cdef bytes _METHOD_HASH_TABLE
 cdef bytes _METHOD_TEXT_TABLE
 cdef Bytes METHOD_BY_HASH
 cdef Bytes METHOD_TEXT
-cdef unsigned long long _SIP_VERSION_SPACE, _SIP_VERSION_CR
+cdef unsigned long long _SIP_VERSION_AND_SPACE, _SIP_VERSION_AND_CR
 cdef int _MAX_CALL_ID_BYTES
 cdef int _MAX_URI_BYTES
 cdef int _MAX_HEADER_NAME_BYTES
@@ -32,23 +32,23 @@ cdef int _MAX_REQUEST_LINE_BYTES
 
 @cython.locals(normalized=list, first_values=dict, line=bytes, name=bytes, colon=bytes, value=bytes)
 cdef bytes normalize_message(bytes data, int start)
-cdef int skip_version(Bytes p, int i, int end) except -1
+cdef int skip_version(Bytes data, int pos, int end) except -1
 @cython.locals(i=int)
-cdef int skip_request_uri(Bytes p, int start, int end) except -1
+cdef int skip_request_uri(Bytes data, int start, int end) except -1
 @cython.locals(i=int, status=int)
-cdef int skip_status_line(Bytes p, int start, int end) except -2
+cdef int skip_status_line(Bytes data, int start, int end) except -2
 @cython.locals(i=int, offset=int, after=int)
-cdef int request_uri_end(Bytes p, int start, int end) except -1
+cdef int request_uri_end(Bytes data, int start, int end) except -1
 @cython.locals(length=int, number=int, offset=int)
-cdef str method_name(Bytes p, int start, int end, bytes data)
+cdef str method_name(Bytes buffer, int start, int end, bytes data)
 @cython.locals(i=int)
-cdef int skip_header_name(Bytes p, int start, int end) except -2
+cdef int skip_header_name(Bytes data, int start, int end) except -2
 @cython.locals(offset=int)
-cdef int _check_irregular_name(Bytes p, int start, int i, int end) except -2
+cdef int _check_irregular_name(Bytes data, int start, int pos, int end) except -2
 @cython.locals(byte="unsigned char", after="unsigned char")
-cdef int skip_special_byte(Bytes p, int start, int i, int end) except -2
+cdef int skip_special_byte(Bytes data, int start, int pos, int end) except -2
 @cython.locals(offset=int)
-cdef int _skip_fold(Bytes p, int i) except -1
+cdef int _skip_fold(Bytes data, int pos) except -1
 @cython.locals(quoted=bint, i=int, byte="unsigned char", escaped="unsigned char")
-cdef int _skip_quoted_pairs(Bytes p, int start, int end) except -2
-cdef int check_call_id(Bytes p, int start, int end) except -1
+cdef int _skip_quoted_pairs(Bytes data, int start, int end) except -2
+cdef int check_call_id(Bytes data, int start, int end) except -1

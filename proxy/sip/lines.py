@@ -8,7 +8,7 @@ import cython
 
 from proxy.errors import BadMessage
 from proxy.limits import bounds
-from proxy.sip.header_ids import NAMES, SINGLETONS, header_id
+from proxy.sip.header_ids import HEADER_NAMES, SINGLE_VALUE_HEADERS, header_id
 
 if not cython.compiled:
     from proxy.sip.grammar import (
@@ -46,7 +46,7 @@ _METHODS = (
 )
 
 
-def _method_tables() -> tuple[bytes, bytes]:
+def _build_method_tables() -> tuple[bytes, bytes]:
     slots, texts = bytearray(128), bytearray(16 * len(_METHODS))
     for number, method in enumerate(_METHODS[1:], 1):
         slots[(len(method) * 10 + ord(method[0])) & 127] = number
@@ -54,18 +54,18 @@ def _method_tables() -> tuple[bytes, bytes]:
     return bytes(slots), bytes(texts)
 
 
-_METHOD_HASH_TABLE, _METHOD_TEXT_TABLE = _method_tables()
+_METHOD_HASH_TABLE, _METHOD_TEXT_TABLE = _build_method_tables()
 METHOD_BY_HASH = _METHOD_HASH_TABLE
 METHOD_TEXT = _METHOD_TEXT_TABLE
 _MAX_CALL_ID_BYTES = bounds.CALL_ID_BYTES
 _MAX_URI_BYTES = bounds.URI_BYTES
 _MAX_HEADER_NAME_BYTES = bounds.HEADER_NAME_BYTES
 _MAX_REQUEST_LINE_BYTES = bounds.REQUEST_LINE_BYTES
-_SIP_VERSION_SPACE = int.from_bytes(b"SIP/2.0 ", "little")
-_SIP_VERSION_CR = int.from_bytes(b"SIP/2.0\r", "little")
+_SIP_VERSION_AND_SPACE = int.from_bytes(b"SIP/2.0 ", "little")
+_SIP_VERSION_AND_CR = int.from_bytes(b"SIP/2.0\r", "little")
 _HEADERS_END_PATTERN = re.compile(rb"\r?\n\r?\n")
-_LINE_END = re.compile(rb"\r?\n(?![ \t])")
-_BARE_LF = re.compile(rb"(?<!\r)\n")
+_LINE_END_PATTERN = re.compile(rb"\r?\n(?![ \t])")
+_BARE_LF_PATTERN = re.compile(rb"(?<!\r)\n")
 
 
 def normalize_message(data: bytes, start: int) -> bytes:
@@ -81,150 +81,160 @@ def normalize_message(data: bytes, start: int) -> bytes:
         raise BadMessage("The header fields do not end in a blank line")
     if end[0] != b"\r\n\r\n" and data.find(b"\r\n\r\n", start) >= 0:
         raise BadMessage("Ambiguous blank line")
-    first, *lines = _LINE_END.split(data[start : end.start()])
+    first, *lines = _LINE_END_PATTERN.split(data[start : end.start()])
     normalized = [first.rstrip(b" \t")]
     first_values: dict[int, bytes] = {}
     for line in lines:
         name, colon, value = line.partition(b":")
         number = header_id(name.rstrip(b" \t"))
-        if number in SINGLETONS:
+        if number in SINGLE_VALUE_HEADERS:
             value = value.strip()
             if number in first_values:
                 if first_values[number] != value:
-                    raise BadMessage(f"Conflicting {NAMES[number].decode('ascii')} headers")
+                    raise BadMessage(f"Conflicting {HEADER_NAMES[number].decode('ascii')} headers")
                 continue
             first_values[number] = value
             value = b" " + value
-        normalized.append(name.rstrip(b" \t") + colon + _BARE_LF.sub(b"\r\n", value))
+        normalized.append(name.rstrip(b" \t") + colon + _BARE_LF_PATTERN.sub(b"\r\n", value))
     plain = b"\r\n".join([*normalized, b"", data[end.end() :]])
     if plain == data:
         raise BadMessage("Malformed header line")
     return plain
 
 
-def skip_version(p: bytes, i: int, end: int) -> int:
+def skip_version(data: bytes, pos: int, end: int) -> int:
     """Return the index after `SIP/2.0` in any case (§7.1); reject other versions with 505."""
-    if i + 8 <= end and (word_at(p, i) == _SIP_VERSION_SPACE or word_at(p, i) == _SIP_VERSION_CR):
-        return i + 7
-    if (
-        equals_ignore_case(p, i, min(i + 7, end), b"sip/2.0")
-        and not DIGIT[p[i + 7]]
-        and p[i + 7] != 46
+    if pos + 8 <= end and (
+        word_at(data, pos) == _SIP_VERSION_AND_SPACE or word_at(data, pos) == _SIP_VERSION_AND_CR
     ):
-        return i + 7
-    if equals_ignore_case(p, i, min(i + 4, end), b"sip/") and i + 4 < end and DIGIT[p[i + 4]]:
+        return pos + 7
+    if (
+        equals_ignore_case(data, pos, min(pos + 7, end), b"sip/2.0")
+        and not DIGIT[data[pos + 7]]
+        and data[pos + 7] != 46
+    ):
+        return pos + 7
+    if (
+        equals_ignore_case(data, pos, min(pos + 4, end), b"sip/")
+        and pos + 4 < end
+        and DIGIT[data[pos + 4]]
+    ):
         raise BadMessage("Version Not Supported", 505)
     raise BadMessage("The first line does not end in SIP/2.0")
 
 
-def skip_request_uri(p: bytes, start: int, end: int) -> int:
+def skip_request_uri(data: bytes, start: int, end: int) -> int:
     """Return the index of the space after the Request-URI, including any URI headers."""
-    i = span_uri(p, start, end, URI)
-    if i == start or p[i] != ord(" "):
+    i = span_uri(data, start, end, URI)
+    if i == start or data[i] != ord(" "):
         raise BadMessage("The Request-URI has a character that must be escaped")
     if i - start > _MAX_URI_BYTES:
         raise BadMessage("The Request-URI is too long", 414)
     return i
 
 
-def request_uri_end(p: bytes, start: int, end: int) -> int:
+def request_uri_end(data: bytes, start: int, end: int) -> int:
     """Return the end of a Request-URI, excluding URI headers (forbidden by RFC 3261 §19.1.1)."""
-    i = skip_scheme(p, start, end)
-    if p[start] | 32 != ord("s") or p[start + 1] | 32 != ord("i") or p[start + 2] | 32 != ord("p"):
+    i = skip_scheme(data, start, end)
+    if (
+        data[start] | 32 != ord("s")
+        or data[start + 1] | 32 != ord("i")
+        or data[start + 2] | 32 != ord("p")
+    ):
         return end
-    offset = find_byte(p, i, end, ord("?"))
+    offset = find_byte(data, i, end, ord("?"))
     while offset >= 0:
-        after = find_byte(p, offset, end, ord("@"))
+        after = find_byte(data, offset, end, ord("@"))
         if after < 0:
             return offset
-        offset = find_byte(p, after, end, ord("?"))  # the previous "?" was in the user part
+        offset = find_byte(data, after, end, ord("?"))  # the previous "?" was in the user part
     return end
 
 
-def skip_status_line(p: bytes, start: int, end: int) -> int:
+def skip_status_line(data: bytes, start: int, end: int) -> int:
     """Validate a status line (§7.2) and return the index after it; -1 if it ends in a bare LF.
 
     The space after the status code may be missing.
     """
-    i = skip_version(p, start, end)
-    if p[i] != ord(" "):
+    i = skip_version(data, start, end)
+    if data[i] != ord(" "):
         raise BadMessage("The status line has no status")
-    status = scan_number(p, i + 1, min(i + 4, end), 699)
+    status = scan_number(data, i + 1, min(i + 4, end), 699)
     i += 4
-    if status < 100 or i >= end or not LWS[p[i]]:
+    if status < 100 or i >= end or not LWS[data[i]]:
         raise BadMessage("The status is not 100 to 699")
-    while p[i] >= 32 or p[i] == 9:
+    while data[i] >= 32 or data[i] == 9:
         i += 1
-    if p[i] == ord("\n"):
+    if data[i] == ord("\n"):
         return -1
-    if p[i] != ord("\r") or p[i + 1] != ord("\n"):
+    if data[i] != ord("\r") or data[i + 1] != ord("\n"):
         raise BadMessage("The status line does not end in CRLF")
     if i - start > _MAX_REQUEST_LINE_BYTES:
         raise BadMessage("The status line is too long")
     return i + 2
 
 
-def method_name(p: bytes, start: int, end: int, data: bytes) -> str:
-    """Return the method in `p[start:end]`, as a shared string object if it is a known one."""
+def method_name(buffer: bytes, start: int, end: int, data: bytes) -> str:
+    """Return the method in `buffer[start:end]`, as a shared string object if it is a known one."""
     length = end - start
-    number = METHOD_BY_HASH[(length * 10 + p[start]) & 127]
+    number = METHOD_BY_HASH[(length * 10 + buffer[start]) & 127]
     offset = number * 16
     if (
         number
         and length < 16
         and METHOD_TEXT[offset + length] == 0
-        and ranges_equal(p, start, METHOD_TEXT, offset, length)
+        and ranges_equal(buffer, start, METHOD_TEXT, offset, length)
     ):
         return _METHODS[number]
     return data[start:end].decode("ascii")
 
 
-def skip_header_name(p: bytes, start: int, end: int) -> int:
+def skip_header_name(data: bytes, start: int, end: int) -> int:
     """Scan a header name that the fast lookup did not recognise; return the index of its colon.
 
     Return -1 if the message must be normalised with `normalize_message`.
     """
     i = start
-    while TOKEN[p[i]]:
+    while TOKEN[data[i]]:
         i += 1
-    if p[i] != ord(":") or i == start:
-        return _check_irregular_name(p, start, i, end)
+    if data[i] != ord(":") or i == start:
+        return _check_irregular_name(data, start, i, end)
     if i - start > _MAX_HEADER_NAME_BYTES:
         raise BadMessage("A header name is too long")
     return i
 
 
-def _check_irregular_name(p: bytes, start: int, i: int, end: int) -> int:
+def _check_irregular_name(data: bytes, start: int, pos: int, end: int) -> int:
     """Examine a header name that is not directly followed by a colon.
 
     Return -1 if the message can be normalised: there is white space before the colon, or a blank
     line with a bare LF. Otherwise raise BadMessage.
     """
-    if i >= end:
+    if pos >= end:
         raise BadMessage("The header fields do not end in a blank line")
-    offset = i
-    while p[offset] == 32 or p[offset] == 9:
+    offset = pos
+    while data[offset] == 32 or data[offset] == 9:
         offset += 1
-    if p[start] == ord("\n") or (i > start and p[offset] == ord(":")):
+    if data[start] == ord("\n") or (pos > start and data[offset] == ord(":")):
         return -1
     raise BadMessage("A header line without a name and a colon")
 
 
-def skip_special_byte(p: bytes, start: int, i: int, end: int) -> int:
+def skip_special_byte(data: bytes, start: int, pos: int, end: int) -> int:
     """Validate a non-printable or non-ASCII byte in a header value and return the next index.
 
     Return -1 for an LF without a CR, which means that the message must be normalised first.
     """
-    byte = p[i]
+    byte = data[pos]
     if byte == ord("\r"):
-        return _skip_fold(p, i)
-    if i >= end:
+        return _skip_fold(data, pos)
+    if pos >= end:
         raise BadMessage("The header fields do not end in a blank line")
     if byte == ord("\n"):
         return -1
     if byte >= 0x80:
         # Overlong UTF-8 can hide ASCII characters from byte comparisons (RFC 3629 §10).
-        after = p[i + 1]
+        after = data[pos + 1]
         if 0x80 <= after < 0xC0 and (
             byte == 0xC0
             or byte == 0xC1
@@ -233,24 +243,24 @@ def skip_special_byte(p: bytes, start: int, i: int, end: int) -> int:
         ):
             raise BadMessage("Overlong UTF-8")
     elif byte != 9:
-        return _skip_quoted_pairs(p, start, end)
-    return i + 1
+        return _skip_quoted_pairs(data, start, end)
+    return pos + 1
 
 
-def _skip_fold(p: bytes, i: int) -> int:
+def _skip_fold(data: bytes, pos: int) -> int:
     """Return the index of the text after a line fold (RFC 3261 §7.3.1)."""
-    if p[i + 1] != ord("\n"):
+    if data[pos + 1] != ord("\n"):
         raise BadMessage("A CR without LF")
-    offset = i + 2
-    while p[offset] == 32 or p[offset] == 9:
+    offset = pos + 2
+    while data[offset] == 32 or data[offset] == 9:
         offset += 1
     # Some parsers treat a continuation line of only white space as the end of the headers.
-    if p[offset] == ord("\r") or p[offset] == ord("\n"):
+    if data[offset] == ord("\r") or data[offset] == ord("\n"):
         raise BadMessage("A folded line without text")
     return offset
 
 
-def _skip_quoted_pairs(p: bytes, start: int, end: int) -> int:
+def _skip_quoted_pairs(data: bytes, start: int, end: int) -> int:
     """Validate a header line that contains control characters and return the index of its end.
 
     Control characters are allowed only when escaped in a quoted-pair (RFC 3261 §25.1). Return -1 if
@@ -258,17 +268,17 @@ def _skip_quoted_pairs(p: bytes, start: int, end: int) -> int:
     """
     quoted = False
     i = start
-    while p[i] != ord("\r") or p[i + 1] != ord("\n") or p[i + 2] == 32 or p[i + 2] == 9:
-        byte = p[i]
+    while data[i] != ord("\r") or data[i + 1] != ord("\n") or data[i + 2] == 32 or data[i + 2] == 9:
+        byte = data[i]
         if i >= end or byte >= 0x80 or byte == ord("\r") or byte == ord("\n"):
-            i = skip_special_byte(p, start, i, end)
+            i = skip_special_byte(data, start, i, end)
             if i < 0:
                 return -1
             continue
         if byte == ord('"'):
             quoted = not quoted
         elif byte == ord("\\") and quoted:
-            escaped = p[i + 1]
+            escaped = data[i + 1]
             i += escaped < 0x80 and escaped != ord("\r") and escaped != ord("\n") and i + 1 < end
         elif byte == 0x7F or (byte < 32 and byte != 9):
             raise BadMessage("A control character")
@@ -276,10 +286,10 @@ def _skip_quoted_pairs(p: bytes, start: int, end: int) -> int:
     return i
 
 
-def check_call_id(p: bytes, start: int, end: int) -> int:
+def check_call_id(data: bytes, start: int, end: int) -> int:
     """Raise BadMessage unless the Call-ID is one word of valid length (§25.1, lenient)."""
     if start == end or end - start > _MAX_CALL_ID_BYTES:
         raise BadMessage("Call-ID: empty or too long")
-    if span_call_id(p, start, end, CALL_ID_CHARS) < end:
+    if span_call_id(data, start, end, CALL_ID_CHARS) < end:
         raise BadMessage("Call-ID: invalid character")
     return 0

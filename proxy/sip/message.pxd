@@ -30,8 +30,8 @@ from proxy.sip.lines cimport (
 from proxy.sip.uri cimport Uri, parse_uri
 from proxy.sip.values cimport scan_cseq, scan_from_and_to, scan_via
 
-cdef unsigned long long SINGLETON_BITS
-cdef unsigned long long REQUIRED_BITS
+cdef unsigned long long SINGLE_VALUE_HEADER_BITS
+cdef unsigned long long REQUIRED_HEADER_BITS
 cdef int _MAX_DATAGRAM_BYTES
 cdef int _MAX_HEADER_LINES
 cdef int _MAX_HEADER_LINE_BYTES
@@ -113,19 +113,19 @@ cdef class Message:
 cpdef Message parse(bytes data)
 @cython.locals(plain=bytes)
 @cython.locals(i=int, uri_start=int)
-cdef int _read_request_line(Message message, Bytes p, int start, int end) except -2
+cdef int _read_request_line(Message message, Bytes data, int start, int end) except -2
 @cython.locals(
     count=int, start=int, offset=int, number=int, value=int, length=int,
     seen="unsigned long long", bit="unsigned long long",
 )
-cdef int _read_headers(Message message, Bytes p, int i, int end) except -2
+cdef int _read_headers(Message message, Bytes data, int pos, int end) except -2
 @cython.locals(
     start="unsigned short *", end="unsigned short *", index=int, offset=int, to=int
 )
-cdef int _read_required_headers(Message message, Bytes p) except -1
+cdef int _read_required_headers(Message message, Bytes data) except -1
 @cython.locals(index=int, out="int[24]", end=int, i=int, count=int)
-cdef int _read_vias(Message message, Bytes p) except -1
+cdef int _read_vias(Message message, Bytes data) except -1
 @cython.locals(index=int, out="int[24]")
-cdef int _read_cseq(Message message, Bytes p) except -1
+cdef int _read_cseq(Message message, Bytes data) except -1
 @cython.locals(index=int, number="long long")
-cdef int _read_numeric_headers(Message message, Bytes p) except -1
+cdef int _read_numeric_headers(Message message, Bytes data) except -1

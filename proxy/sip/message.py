@@ -13,11 +13,11 @@ from proxy.sip.header_ids import (
     CONTENT_LENGTH,
     CSEQ,
     FROM,
+    HEADER_NAMES,
     MAX_FORWARDS,
-    NAMES,
-    REQUIRED,
-    REQUIRED_BITS,
-    SINGLETON_BITS,
+    REQUIRED_HEADER_BITS,
+    REQUIRED_HEADERS,
+    SINGLE_VALUE_HEADER_BITS,
     TO,
     VIA,
 )
@@ -305,77 +305,82 @@ def parse(data: bytes) -> Message:
     return message
 
 
-def _read_request_line(message: Message, p: bytes, start: int, end: int) -> int:
+def _read_request_line(message: Message, data: bytes, start: int, end: int) -> int:
     """Parse the request line (RFC 3261 §7.1) and return the index after it.
 
     Return -1 if the message must first be rewritten by `normalize_message`.
     """
     i = start
-    while TOKEN[p[i]]:
+    while TOKEN[data[i]]:
         i += 1
-    if i == start or i - start > _MAX_METHOD_BYTES or p[i] != ord(" "):
+    if i == start or i - start > _MAX_METHOD_BYTES or data[i] != ord(" "):
         raise BadMessage("The first line has no method")
     message.is_request = True
-    message.method = method_name(p, start, i, message.data)
+    message.method = method_name(data, start, i, message.data)
     i += 1
     uri_start = i
-    i = skip_request_uri(p, i, end)
-    message.request_uri = slice_bytes(message.data, uri_start, request_uri_end(p, uri_start, i))
-    i = skip_version(p, i + 1, end)
-    if p[i] == ord("\n") or p[i] == ord(" "):
+    i = skip_request_uri(data, i, end)
+    message.request_uri = slice_bytes(message.data, uri_start, request_uri_end(data, uri_start, i))
+    i = skip_version(data, i + 1, end)
+    if data[i] == ord("\n") or data[i] == ord(" "):
         return -1
-    if p[i] != ord("\r") or p[i + 1] != ord("\n"):
+    if data[i] != ord("\r") or data[i + 1] != ord("\n"):
         raise BadMessage("The first line does not end in SIP/2.0 CRLF")
     return i + 2
 
 
-def _read_headers(message: Message, p: bytes, i: int, end: int) -> int:
+def _read_headers(message: Message, data: bytes, pos: int, end: int) -> int:
     """Record the offsets of all header lines and return the offset of the blank line.
 
     Return -1 if the message must first be rewritten by `normalize_message`.
     """
     count = seen = 0
     bit = 1  # a 64-bit 1 when compiled
-    while p[i] != ord("\r"):
-        start = i
-        length = name_length(p, i, end)
-        number = header_id_at(p, i, i + length, end) if length else 0
-        i += length
+    while data[pos] != ord("\r"):
+        start = pos
+        length = name_length(data, pos, end)
+        number = header_id_at(data, pos, pos + length, end) if length else 0
+        pos += length
         if number == 0:
-            i = skip_header_name(p, start, end)
-            if i < 0:
+            pos = skip_header_name(data, start, end)
+            if pos < 0:
                 return -1
-            number = header_id_at(p, start, i, end)
+            number = header_id_at(data, start, pos, end)
         if count == _MAX_HEADER_LINES:
             raise BadMessage("Too many header lines")
-        i += 1
-        while p[i] == 32 or p[i] == 9:
-            i += 1
-        value = i
+        pos += 1
+        while data[pos] == 32 or data[pos] == 9:
+            pos += 1
+        value = pos
         while True:
-            i = span_printable(p, i, end, PRINTABLE)
-            if p[i] == ord("\r") and p[i + 1] == ord("\n") and p[i + 2] != 32 and p[i + 2] != 9:
+            pos = span_printable(data, pos, end, PRINTABLE)
+            if (
+                data[pos] == ord("\r")
+                and data[pos + 1] == ord("\n")
+                and data[pos + 2] != 32
+                and data[pos + 2] != 9
+            ):
                 break
-            offset = i
-            i = skip_special_byte(p, value, offset, end)
-            if i < 0:
+            offset = pos
+            pos = skip_special_byte(data, value, offset, end)
+            if pos < 0:
                 return -1
-            if offset == value and p[offset] == ord("\r"):
-                value = i
-        offset = i
-        while p[offset - 1] == 32 or p[offset - 1] == 9:
+            if offset == value and data[offset] == ord("\r"):
+                value = pos
+        offset = pos
+        while data[offset - 1] == 32 or data[offset - 1] == 9:
             offset -= 1
-        i += 2
+        pos += 2
         message.header_id[count] = number
         message.name_start[count] = start
         message.value_start[count] = value
         message.value_end[count] = max(offset, value)
-        if i - start > _MAX_HEADER_LINE_BYTES:
+        if pos - start > _MAX_HEADER_LINE_BYTES:
             raise BadMessage("A header line is too long")
         count += 1
         if number:
             if message._first_line_by_id[number]:
-                if (SINGLETON_BITS >> number) & 1:
+                if (SINGLE_VALUE_HEADER_BITS >> number) & 1:
                     return -1  # normalisation drops identical duplicates
                 # link from its previous line
                 message._next_line_by_line[message._last_line_by_id[number] - 1] = count
@@ -384,35 +389,41 @@ def _read_headers(message: Message, p: bytes, i: int, end: int) -> int:
                 seen |= bit << number
             message._last_line_by_id[number] = count
     message.header_count = count
-    message.name_start[count] = i  # a line ends where the next one starts
+    message.name_start[count] = pos  # a line ends where the next one starts
     message._header_bits = seen
-    if p[i + 1] != ord("\n"):
+    if data[pos + 1] != ord("\n"):
         raise BadMessage("A CR without LF")
-    return i
+    return pos
 
 
-def _read_required_headers(message: Message, p: bytes) -> int:
+def _read_required_headers(message: Message, data: bytes) -> int:
     """Validate and parse Via, From, To, Call-ID and CSeq (RFC 3261 §8.1.1)."""
-    if message._header_bits & REQUIRED_BITS != REQUIRED_BITS:
-        for number in REQUIRED:
+    if message._header_bits & REQUIRED_HEADER_BITS != REQUIRED_HEADER_BITS:
+        for number in REQUIRED_HEADERS:
             if message._first_line_by_id[number] == 0:
-                raise BadMessage(f"{NAMES[number].decode('ascii')} is missing")
+                raise BadMessage(f"{HEADER_NAMES[number].decode('ascii')} is missing")
     start, end = message.value_start, message.value_end
     index = message._first_line_by_id[CALL_ID] - 1
     message.call_id = slice_bytes(message.data, start[index], end[index])
-    check_call_id(p, start[index], end[index])
-    _read_vias(message, p)
+    check_call_id(data, start[index], end[index])
+    _read_vias(message, data)
     offset = message._first_line_by_id[FROM] - 1
     to = message._first_line_by_id[TO] - 1
     scan_from_and_to(
-        p, start[offset], end[offset], message.from_offsets, start[to], end[to], message.to_offsets
+        data,
+        start[offset],
+        end[offset],
+        message.from_offsets,
+        start[to],
+        end[to],
+        message.to_offsets,
     )
     message.from_tag = slice_bytes(message.data, message.from_offsets[6], message.from_offsets[7])
     message.to_tag = slice_bytes(message.data, message.to_offsets[6], message.to_offsets[7])
-    return _read_cseq(message, p)
+    return _read_cseq(message, data)
 
 
-def _read_vias(message: Message, p: bytes) -> int:
+def _read_vias(message: Message, data: bytes) -> int:
     """Parse the topmost Via of a message, and validate and count its other Via values.
 
     The offsets of the topmost Via's parts are stored in `Message.via_offsets`.
@@ -421,13 +432,13 @@ def _read_vias(message: Message, p: bytes) -> int:
         out = [0] * 24
     index = message._first_line_by_id[VIA] - 1
     end = message.value_end[index]
-    i = scan_via(p, message.value_start[index], end, message.via_offsets)
+    i = scan_via(data, message.value_start[index], end, message.via_offsets)
     if message.via_offsets[5] >= 0:
         message.branch = slice_bytes(message.data, message.via_offsets[5], message.via_offsets[6])
     count = 1
     while True:
         while i < end:
-            i = scan_via(p, i + 1, end, out)
+            i = scan_via(data, i + 1, end, out)
             count += 1
         index = message._next_line_by_line[index] - 1
         if index < 0:
@@ -441,15 +452,15 @@ def _read_vias(message: Message, p: bytes) -> int:
     return 0
 
 
-def _read_cseq(message: Message, p: bytes) -> int:
+def _read_cseq(message: Message, data: bytes) -> int:
     index = message._first_line_by_id[CSEQ] - 1
     if not cython.compiled:
         out = [0] * 24
-    scan_cseq(p, message.value_start[index], message.value_end[index], out)
+    scan_cseq(data, message.value_start[index], message.value_end[index], out)
     message.cseq = out[0]
     if out[2] - out[1] > _MAX_METHOD_BYTES:
         raise BadMessage("CSeq: the method is too long")
-    message.cseq_method = method_name(p, out[1], out[2], message.data)
+    message.cseq_method = method_name(data, out[1], out[2], message.data)
     if not message.is_request:
         message.method = message.cseq_method
     elif message.method != message.cseq_method:  # §8.1.1.5
@@ -457,17 +468,19 @@ def _read_cseq(message: Message, p: bytes) -> int:
     return 0
 
 
-def _read_numeric_headers(message: Message, p: bytes) -> int:
+def _read_numeric_headers(message: Message, data: bytes) -> int:
     index = message._first_line_by_id[MAX_FORWARDS] - 1
     if index >= 0:
-        number = scan_number(p, message.value_start[index], message.value_end[index], _MAX_FORWARDS)
+        number = scan_number(
+            data, message.value_start[index], message.value_end[index], _MAX_FORWARDS
+        )
         if number < 0:
             raise BadMessage("Max-Forwards: not 0 to 255")
         message.max_forwards = number
     index = message._first_line_by_id[CONTENT_LENGTH] - 1
     if index >= 0:
         number = scan_number(
-            p, message.value_start[index], message.value_end[index], _MAX_DATAGRAM_BYTES
+            data, message.value_start[index], message.value_end[index], _MAX_DATAGRAM_BYTES
         )
         # §18.3: if the body is shorter than declared, reject a request and drop a response.
         if number < 0 or number > message.body_end - message.body_start:

@@ -47,7 +47,7 @@ def _extract_headers(data: bytes, start: int) -> tuple[list[bytes], dict[int, by
     return vias, others
 
 
-def _top_via(value: bytes, source: Address | None) -> bytes:
+def _top_via_for_response(value: bytes, source: Address | None) -> bytes:
     """Return the top Via for the response to a malformed request, with received and rport set.
 
     A Via that cannot be parsed is copied unchanged if it at least starts with a protocol and a
@@ -90,7 +90,7 @@ def build_parse_error_response(
     try:
         if not vias:
             return None
-        vias[0] = _top_via(vias[0], source)
+        vias[0] = _top_via_for_response(vias[0], source)
     except (BadMessage, ValueError):
         return None
     lines = [b"SIP/2.0 %d %b" % (error.status, error.reason.encode("ascii", "replace"))]

@@ -24,7 +24,7 @@ cdef int REASON
 cdef int ROUTE
 cdef int MAX_FORWARDS
 cdef list _DECIMAL_TEXTS
-cdef bytes _NO_BODY
+cdef bytes _EMPTY_BODY_TRAILER
 cdef BytesBuilder _message_buffer
 cdef MessageEdits _shared_edits
 cdef int _MAX_EDITS
@@ -33,8 +33,8 @@ cdef unsigned long long _RECORD_ROUTE_BIT
 cdef unsigned long long _TIMESTAMP_BIT
 
 @cython.locals(
-    data=bytes, draft=BytesBuilder, copied_bits="unsigned long long", start=int, index=int, number=int,
-    first_via=bint, fills=bint, via_offsets="int *",
+    data=bytes, draft=BytesBuilder, copied_bits="unsigned long long", start=int, index=int,
+    number=int, first_via=bint, fills=bint, via_offsets="int *",
 )
 cpdef bytes build_response(
     Message request, int status, bytes reason, bytes to_tag=*, bytes headers=*, bytes body=*,
@@ -51,18 +51,18 @@ cpdef Address response_address(Via via)
 
 @cython.final
 cdef class MessageEdits:
-    cdef int starts[160]
-    cdef int ends[160]
-    cdef list texts
+    cdef int start_offsets[160]
+    cdef int end_offsets[160]
+    cdef list replacements
     cdef int count
     cdef int clear(self) except -1
-    @cython.locals(via_offsets=int)
+    @cython.locals(position=int)
     cdef int add(self, int start, int end, bytes text) except -1
     @cython.locals(p=Bytes, out="int[24]", index=int, end=int, i=int)
     cdef int remove_routes(self, Message request, int count) except -1
     @cython.locals(index=int, value=bytes)
     cdef int add_header_edits(self, Message message, tuple edits) except -1
-    @cython.locals(data=bytes, via_offsets=int, index=int, text=bytes)
+    @cython.locals(data=bytes, copied_end=int, index=int, text=bytes)
     cdef bytes apply(self, BytesBuilder draft, Message message)
 
 @cython.locals(index=int, number=bytes, draft=BytesBuilder, cuts=MessageEdits)

@@ -35,7 +35,7 @@ if not cython.compiled:
 
 _DECIMAL_TEXTS = [b"%d" % number for number in range(256)]
 _MAX_EDITS = 160  # more than the maximum number of header lines
-_NO_BODY = b"Content-Length: 0\r\n\r\n"
+_EMPTY_BODY_TRAILER = b"Content-Length: 0\r\n\r\n"
 _message_buffer = BytesBuilder()
 _COPIED_HEADER_BITS = 1 << VIA | 1 << FROM | 1 << TO | 1 << CALL_ID | 1 << CSEQ
 _RECORD_ROUTE_BIT = 1 << RECORD_ROUTE
@@ -119,7 +119,7 @@ def _finish_response(headers: bytes, body: bytes) -> bytes:
         _message_buffer.add(b"\r\n\r\n")
         _message_buffer.add(body)
     else:
-        _message_buffer.add(_NO_BODY)
+        _message_buffer.add(_EMPTY_BODY_TRAILER)
     return _message_buffer.to_bytes()
 
 
@@ -228,8 +228,8 @@ class MessageEdits:
 
     def __init__(self) -> None:
         if not cython.compiled:
-            self.starts, self.ends = [0] * _MAX_EDITS, [0] * _MAX_EDITS
-        self.texts: list[bytes] = [b""] * _MAX_EDITS
+            self.start_offsets, self.end_offsets = [0] * _MAX_EDITS, [0] * _MAX_EDITS
+        self.replacements: list[bytes] = [b""] * _MAX_EDITS
         self.count = 0
 
     def clear(self) -> int:
@@ -239,17 +239,17 @@ class MessageEdits:
 
     def add(self, start: int, end: int, text: bytes) -> int:
         """Add an edit that replaces the bytes from `start` to `end` with `text`."""
-        via_offsets = self.count
-        if via_offsets == _MAX_EDITS:
+        position = self.count
+        if position == _MAX_EDITS:
             raise BadMessage("more edits than a message has lines")
-        while via_offsets > 0 and self.starts[via_offsets - 1] > start:
-            self.starts[via_offsets] = self.starts[via_offsets - 1]
-            self.ends[via_offsets] = self.ends[via_offsets - 1]
-            self.texts[via_offsets] = self.texts[via_offsets - 1]
-            via_offsets -= 1
-        self.starts[via_offsets] = start
-        self.ends[via_offsets] = end
-        self.texts[via_offsets] = text
+        while position > 0 and self.start_offsets[position - 1] > start:
+            self.start_offsets[position] = self.start_offsets[position - 1]
+            self.end_offsets[position] = self.end_offsets[position - 1]
+            self.replacements[position] = self.replacements[position - 1]
+            position -= 1
+        self.start_offsets[position] = start
+        self.end_offsets[position] = end
+        self.replacements[position] = text
         self.count += 1
         return 0
 
@@ -289,14 +289,14 @@ class MessageEdits:
     def apply(self, draft: BytesBuilder, message: Message) -> bytes:
         """Append the message's edited headers and body to `draft`, and return the result."""
         data = message.data
-        via_offsets = message.first_line_end
+        copied_end = message.first_line_end
         for index in range(self.count):
-            if self.starts[index] < via_offsets:
+            if self.start_offsets[index] < copied_end:
                 raise ValueError("two edits of the same header line")
-            draft.add_slice(data, via_offsets, self.starts[index])
-            draft.add(self.texts[index])
-            via_offsets = self.ends[index]
-        draft.add_slice(data, via_offsets, message.body_end)
+            draft.add_slice(data, copied_end, self.start_offsets[index])
+            draft.add(self.replacements[index])
+            copied_end = self.end_offsets[index]
+        draft.add_slice(data, copied_end, message.body_end)
         return draft.to_bytes()
 
 

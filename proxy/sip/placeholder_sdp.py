@@ -12,7 +12,7 @@ from proxy.sip.address import Address
 from proxy.sip.sdp import parse_sdp
 
 DISCARD_PORT: Final = 9  # the discard port (RFC 863): nothing sends or listens there
-MEDIA_SECTION_START: Final = re.compile(rb"(?m)^(?=m=)")
+MEDIA_SECTION_PATTERN: Final = re.compile(rb"(?m)^(?=m=)")
 COPIED_ATTRIBUTES: Final = (b"a=rtpmap:", b"a=fmtp:", b"a=mid:")
 DEFAULT_AUDIO_SECTION: Final = (
     b"m=audio 9 RTP/AVP 8 0 9 101\r\na=rtpmap:101 telephone-event/8000\r\na=fmtp:101 0-15\r\n"
@@ -28,7 +28,7 @@ def build_placeholder_sdp(
     audio, such as music on hold, will be played on that party's behalf. Return b"" if the offer has
     no audio stream.
     """
-    sections = MEDIA_SECTION_START.split(offer)
+    sections = MEDIA_SECTION_PATTERN.split(offer)
     said = (
         [DEFAULT_AUDIO_SECTION]
         if not offer

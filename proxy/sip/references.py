@@ -24,17 +24,17 @@ CSEQ_REFERENCE_BY_METHOD: Final = {
     "SUBSCRIBE": _REFER_EVENT_CSEQ_REFERENCE,
     "NOTIFY": _REFER_EVENT_CSEQ_REFERENCE,
 }
-DIALOG_TAG_PARAM = re.compile(rb"(?i)\b(from|to|local|remote)(-tag\s*=\s*)([^;\s]+)")
+DIALOG_TAG_PARAM_PATTERN = re.compile(rb"(?i)\b(from|to|local|remote)(-tag\s*=\s*)([^;\s]+)")
 # these refer to a request sent in the same direction
 SAME_DIRECTION_METHODS: Final = ("PRACK", "SUBSCRIBE")
 
 
-def shift_cseq_references(request: Message, shift: Callable[[int], int]) -> dict[int, bytes]:
+def shift_cseq_references(request: Message, map_cseq: Callable[[int], int]) -> dict[int, bytes]:
     """Renumber the CSeq that a request's RAck or `Event: refer;id=` header refers to.
 
-    This is needed when the proxy has changed the CSeq of the earlier request. `shift` maps the old
-    number to the new one. Return the new header values by header index, omitting lines without a
-    valid CSeq number.
+    This is needed when the proxy has changed the CSeq of the earlier request. `map_cseq` maps the
+    old number to the new one. Return the new header values by header index, omitting lines without
+    a valid CSeq number.
     """
     name, pattern = CSEQ_REFERENCE_BY_METHOD[request.method]
     values = {}
@@ -44,14 +44,14 @@ def shift_cseq_references(request: Message, shift: Callable[[int], int]) -> dict
         if (
             match
             and int(match[1]) <= MAX_CSEQ
-            and 0 <= (number := shift(int(match[1]))) <= MAX_CSEQ
+            and 0 <= (number := map_cseq(int(match[1]))) <= MAX_CSEQ
         ):
             values[index] = b"%b%d%b" % (value[: match.start(1)], number, value[match.end(1) :])
     return values
 
 
-def split_replaces_value(dialog_ref: bytes) -> tuple[bytes, bytes, bytes]:
+def split_replaces_value(replaces_value: bytes) -> tuple[bytes, bytes, bytes]:
     """Split a Replaces value into its Call-ID, to-tag and from-tag (RFC 3891 §6.1)."""
-    call_id, _, params = dialog_ref.partition(b";")
-    tags = {match[1].lower(): match[3] for match in DIALOG_TAG_PARAM.finditer(params)}
+    call_id, _, params = replaces_value.partition(b";")
+    tags = {match[1].lower(): match[3] for match in DIALOG_TAG_PARAM_PATTERN.finditer(params)}
     return call_id, tags.get(b"to", b""), tags.get(b"from", b"")

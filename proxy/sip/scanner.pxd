@@ -14,7 +14,7 @@ from proxy.sip.grammar cimport (
 
 cdef unsigned int _FNV_OFFSET
 cdef unsigned int _FNV_PRIME
-cdef unsigned int _32_BITS
+cdef unsigned int _U32_MASK
 cdef unsigned long long _CALL_ID_CASE_BITS, _CALL_ID_PREFIX
 
 @cython.locals(p=Bytes, end=int, i=int)
@@ -24,11 +24,11 @@ cpdef bint is_stateless_request(bytes data) except -1
 @cython.locals(p=Bytes, end=int, i=int, offset=int)
 cpdef long long find_call_id_offsets(bytes data) except -2
 @cython.locals(offset=int)
-cdef long long _value_span(Bytes p, long long start, int end) noexcept
+cdef long long _call_id_value_span(Bytes data, long long start, int end) noexcept
 @cython.locals(found="long long")
 cpdef unsigned int datagram_call_id_hash(bytes data) except? 0
 @cython.locals(found="long long")
-cdef unsigned int hash_call_id_in_header(Bytes p, int start, int end) noexcept
+cdef unsigned int hash_call_id_in_header(Bytes data, int start, int end) noexcept
 cpdef unsigned int hash_call_id(bytes call_id) except? 0
 @cython.locals(i=int, value="unsigned int")
-cdef unsigned int _fnv1a(Bytes p, int start, int end) noexcept
+cdef unsigned int _fnv1a(Bytes data, int start, int end) noexcept

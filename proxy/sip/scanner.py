@@ -23,7 +23,7 @@ STUN: Final = 1
 SIP: Final = 2
 _FNV_OFFSET = FNV_OFFSET
 _FNV_PRIME = FNV_PRIME
-_32_BITS = 0xFFFFFFFF
+_U32_MASK = 0xFFFFFFFF
 # bits that lower-case the letters of "Call-ID:"
 _CALL_ID_CASE_BITS = int.from_bytes(b"    \0  \0", "little")
 _CALL_ID_PREFIX = int.from_bytes(b"call-id:", "little")
@@ -99,7 +99,7 @@ def find_call_id_offsets(data: bytes) -> int:
             if p[i + 1] | 32 != ord("a"):  # Contact, CSeq
                 continue
             if i + 8 <= end and word_at(p, i) | _CALL_ID_CASE_BITS == _CALL_ID_PREFIX:
-                return _value_span(p, i + 8, end)
+                return _call_id_value_span(p, i + 8, end)
             if not equals_ignore_case(p, i, min(i + 7, end), b"call-id"):
                 continue
             offset = i + 7
@@ -110,17 +110,17 @@ def find_call_id_offsets(data: bytes) -> int:
         while p[offset] == 32 or p[offset] == 9:
             offset += 1
         if p[offset] == ord(":"):
-            return _value_span(p, offset + 1, end)
+            return _call_id_value_span(p, offset + 1, end)
 
 
-def _value_span(p: bytes, start: int, end: int) -> int:
+def _call_id_value_span(data: bytes, start: int, end: int) -> int:
     """Return the offsets of a Call-ID value as `start << 16 | end`, or -1 if it is empty. White
     space and line folds before the value are skipped.
     """
-    while start < end and LWS[p[start]]:
+    while start < end and LWS[data[start]]:
         start += 1
-    offset = span_call_id(p, start, end, CALL_ID_CHARS)
-    while p[offset] > 32:  # stops at the terminating NUL at the latest
+    offset = span_call_id(data, start, end, CALL_ID_CHARS)
+    while data[offset] > 32:  # stops at the terminating NUL at the latest
         offset += 1
     if start == offset or offset > 0xFFFF:
         return -1
@@ -135,15 +135,15 @@ def datagram_call_id_hash(data: bytes) -> int:
     return _fnv1a(data, found >> 16, found & 0xFFFF)
 
 
-def hash_call_id_in_header(p: bytes, start: int, end: int) -> int:
+def hash_call_id_in_header(data: bytes, start: int, end: int) -> int:
     """Return the FNV-1a hash of the value of a Call-ID header, or 0 if it has no value.
 
     `start` is the index just after the header's colon.
     """
     if not cython.compiled:
-        p += b"\0"
-    found = _value_span(p, start, end)
-    return 0 if found < 0 else _fnv1a(p, found >> 16, found & 0xFFFF)
+        data += b"\0"
+    found = _call_id_value_span(data, start, end)
+    return 0 if found < 0 else _fnv1a(data, found >> 16, found & 0xFFFF)
 
 
 def hash_call_id(call_id: bytes) -> int:
@@ -151,16 +151,16 @@ def hash_call_id(call_id: bytes) -> int:
     return _fnv1a(call_id, 0, len(call_id))
 
 
-def _fnv1a(p: bytes, start: int, end: int) -> int:
+def _fnv1a(data: bytes, start: int, end: int) -> int:
     value = _FNV_OFFSET
     i = start
     while i + 4 <= end:  # unrolled: more than twice as fast
-        value = ((value ^ p[i]) * _FNV_PRIME) & _32_BITS
-        value = ((value ^ p[i + 1]) * _FNV_PRIME) & _32_BITS
-        value = ((value ^ p[i + 2]) * _FNV_PRIME) & _32_BITS
-        value = ((value ^ p[i + 3]) * _FNV_PRIME) & _32_BITS
+        value = ((value ^ data[i]) * _FNV_PRIME) & _U32_MASK
+        value = ((value ^ data[i + 1]) * _FNV_PRIME) & _U32_MASK
+        value = ((value ^ data[i + 2]) * _FNV_PRIME) & _U32_MASK
+        value = ((value ^ data[i + 3]) * _FNV_PRIME) & _U32_MASK
         i += 4
     while i < end:
-        value = ((value ^ p[i]) * _FNV_PRIME) & _32_BITS
+        value = ((value ^ data[i]) * _FNV_PRIME) & _U32_MASK
         i += 1
     return value

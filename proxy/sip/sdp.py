@@ -91,7 +91,7 @@ def parse_sdp(text: bytes) -> SessionDescription:
         if kind == "m" and len(words) > 3:
             port = words[1].partition("/")[0]
             number = int(port) if port.isdecimal() and len(port) < 6 else 0
-            _name_codecs(stream, names)
+            _resolve_codec_names(stream, names)
             names = {}
             media_stream = MediaStream(words[0], number, words[2], words[3:], "", "")
             media_stream.address, media_stream.direction = address, direction
@@ -109,11 +109,11 @@ def parse_sdp(text: bytes) -> SessionDescription:
                 stream.direction = value
         elif kind == "a" and value.startswith("rtpmap:") and len(words) == 2:
             names[words[0][7:]] = words[1].partition("/")[0].upper()
-    _name_codecs(found.streams[-1] if found.streams else None, names)
+    _resolve_codec_names(found.streams[-1] if found.streams else None, names)
     return found
 
 
-def _name_codecs(stream: MediaStream | None, names: dict[str, str]) -> None:
+def _resolve_codec_names(stream: MediaStream | None, names: dict[str, str]) -> None:
     """Replace the payload type numbers in an SDP media stream's `codecs` with codec names."""
     if stream is not None:
         known = STATIC_PAYLOAD_TYPES | names

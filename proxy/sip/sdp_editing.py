@@ -10,11 +10,11 @@ from proxy.sip.sdp import STATIC_PAYLOAD_TYPES
 
 # Payload formats that accompany a codec; a stream with only these carries no media.
 AUXILIARY_FORMATS: Final = frozenset({"TELEPHONE-EVENT", "CN", "RTX", "RED", "ULPFEC"})
-_SECTION_START: Final = re.compile(r"(?m)^(?=m=)")
-_MEDIA_LINE: Final = re.compile(r"m=(\S+) +(\S+) +(\S+)([^\r\n]*)")
-_RTPMAP: Final = re.compile(r"(?m)^a=rtpmap:(\d+) +([^/\s]+)")
+_SECTION_START_PATTERN: Final = re.compile(r"(?m)^(?=m=)")
+_MEDIA_LINE_PATTERN: Final = re.compile(r"m=(\S+) +(\S+) +(\S+)([^\r\n]*)")
+_RTPMAP_PATTERN: Final = re.compile(r"(?m)^a=rtpmap:(\d+) +([^/\s]+)")
 _RTX_FMTP_PATTERN: Final = re.compile(r"(?m)^a=fmtp:(\d+) [^\r\n]*\bapt=(\d+)")  # RFC 4588 §8.1
-_FORMAT_ATTRIBUTE: Final = re.compile(r"(?m)^a=(?:rtpmap|fmtp|rtcp-fb):(\d+)\b[^\n]*\n?")
+_FORMAT_ATTRIBUTE_PATTERN: Final = re.compile(r"(?m)^a=(?:rtpmap|fmtp|rtcp-fb):(\d+)\b[^\n]*\n?")
 
 
 def filter_codecs(sdp: str, media: str, is_wanted: Callable[[str], bool]) -> str | None:
@@ -23,9 +23,9 @@ def filter_codecs(sdp: str, media: str, is_wanted: Callable[[str], bool]) -> str
     `is_wanted` gets each codec name in upper case. An empty `media` selects all streams. The
     result is None if a stream would be left without a codec.
     """
-    sections = _SECTION_START.split(sdp)
+    sections = _SECTION_START_PATTERN.split(sdp)
     for index, section in enumerate(sections):
-        line = _MEDIA_LINE.match(section)
+        line = _MEDIA_LINE_PATTERN.match(section)
         if line is None or media not in ("", line[1]) or line[2] == "0" or "RTP" not in line[3]:
             continue
         filtered = _filter_section(section, line, is_wanted)
@@ -38,7 +38,9 @@ def filter_codecs(sdp: str, media: str, is_wanted: Callable[[str], bool]) -> str
 def _filter_section(
     section: str, line: re.Match[str], is_wanted: Callable[[str], bool]
 ) -> str | None:
-    names = STATIC_PAYLOAD_TYPES | {key: name.upper() for key, name in _RTPMAP.findall(section)}
+    names = STATIC_PAYLOAD_TYPES | {
+        key: name.upper() for key, name in _RTPMAP_PATTERN.findall(section)
+    }
     formats = line[4].split()
     removed = {item for item in formats if not is_wanted(names.get(item, item))}
     removed |= {rtx for rtx, original in _RTX_FMTP_PATTERN.findall(section) if original in removed}
@@ -47,7 +49,7 @@ def _filter_section(
     remaining = [item for item in formats if item not in removed]
     if all(names.get(item) in AUXILIARY_FORMATS for item in remaining):
         return None
-    attributes = _FORMAT_ATTRIBUTE.sub(
+    attributes = _FORMAT_ATTRIBUTE_PATTERN.sub(
         lambda attribute: "" if attribute[1] in removed else attribute[0], section[line.end() :]
     )
     return " ".join([section[: line.end(3)], *remaining]) + attributes

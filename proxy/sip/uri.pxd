@@ -45,7 +45,9 @@ cdef class Uri:
     cdef readonly bytes maddr
     cdef readonly bint lr
 
-    @cython.locals(text=bytes, p=Bytes, lower_name=bytes, start=int, end=int, stop=int, name_end=int)
+    @cython.locals(
+        text=bytes, p=Bytes, lower_name=bytes, start=int, end=int, stop=int, name_end=int
+    )
     cpdef param(self, bytes name)
 
 
@@ -54,21 +56,21 @@ cpdef Uri parse_uri(bytes raw)
 @cython.locals(p=Bytes)
 cpdef bint uri_has_host(bytes value, bytes host) except -1
 @cython.locals(size=int, offset=int, stop=int)
-cdef bint uri_slice_has_host(Bytes p, int start, int end, bytes host) noexcept
+cdef bint uri_slice_has_host(Bytes data, int start, int end, bytes host) noexcept
 @cython.locals(at_sign=int, i=int)
-cdef int _check_characters(Bytes p, int end) except -2
+cdef int _check_characters(Bytes data, int end) except -2
 @cython.locals(i=int)
-cdef int _read_userinfo(Uri uri, Bytes p, int start, int at_sign) except -1
+cdef int _read_userinfo(Uri uri, Bytes data, int start, int at_sign) except -1
 @cython.locals(i=int, first=int)
-cdef int _read_host_and_params(Uri uri, Bytes p, int start, int end) except -1
+cdef int _read_host_and_params(Uri uri, Bytes data, int start, int end) except -1
 @cython.locals(i=int)
-cdef bytes _lower(bytes raw, Bytes p, int start, int end)
+cdef bytes _lowercase_slice(bytes raw, Bytes data, int start, int end)
 @cython.locals(count=int, offset=int, name_end=int, value=int)
-cdef int _read_params(Uri uri, Bytes p, int i, int end) except -1
-cdef bytes _check_single_value(bytes earlier_value, bytes value, str name)
+cdef int _read_params(Uri uri, Bytes data, int pos, int end) except -1
+cdef bytes _check_repeated_param(bytes earlier_value, bytes value, str name)
 cpdef bytes unescape_user(bytes user)
 @cython.locals(pieces=list, part=bytes, value=int)
-cdef bytes _unescaped(bytes text, frozenset keep_escaped)
+cdef bytes _decode_percent_escapes(bytes text, frozenset keep_escaped)
 cpdef bytes canonical_ipv6(bytes host)
 cpdef bytes uri_with(Uri uri, bytes user, bytes host, object port)
 cdef bytes _canonical_host(Uri uri)
@@ -77,6 +79,6 @@ cdef bint _is_canonical_aor(Uri uri) noexcept
 @cython.locals(key=bytes, draft=BytesBuilder)
 cpdef bytes aor_key(Uri uri, bytes domain=*)
 cpdef bytes legacy_aor_key(Uri uri)
-cdef dict _param_map(bytes text, bytes separator)
+cdef dict _parse_params_to_dict(bytes text, bytes separator)
 @cython.locals(ours=dict, theirs=dict)
-cpdef bint uri_equal(Uri a, Uri b)
+cpdef bint uri_equal(Uri first, Uri second)

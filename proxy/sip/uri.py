@@ -145,46 +145,50 @@ def uri_has_host(value: bytes, host: bytes) -> bool:
     return uri_slice_has_host(p, 1 if value and p[0] == ord("<") else 0, len(value), host)
 
 
-def uri_slice_has_host(p: bytes, start: int, end: int, host: bytes) -> bool:
-    """Return True if the URI `p[start:end]` has this host or a subdomain of it."""
+def uri_slice_has_host(data: bytes, start: int, end: int, host: bytes) -> bool:
+    """Return True if the URI `data[start:end]` has this host or a subdomain of it."""
     size = len(host)
-    offset = find_byte(p, start, end, ord("@")) + 1
+    offset = find_byte(data, start, end, ord("@")) + 1
     if offset == 0:
         offset = start + 4  # skip "sip:"
-    if offset < end and p[offset] == ord("["):
+    if offset < end and data[offset] == ord("["):
         offset += 1
     stop = offset + size
-    if stop <= end and slice_equals(p, offset, stop, host) and (stop == end or p[stop] in b":;>]"):
+    if (
+        stop <= end
+        and slice_equals(data, offset, stop, host)
+        and (stop == end or data[stop] in b":;>]")
+    ):
         return True
     stop = offset
-    while stop < end and p[stop] not in b":;>]":
+    while stop < end and data[stop] not in b":;>]":
         stop += 1
     return (
         stop - offset > size
-        and p[stop - size - 1] == ord(".")
-        and slice_equals(p, stop - size, stop, host)
+        and data[stop - size - 1] == ord(".")
+        and slice_equals(data, stop - size, stop, host)
     )
 
 
-def _check_characters(p: bytes, end: int) -> int:
+def _check_characters(data: bytes, end: int) -> int:
     """Validate a URI's characters and escapes; return the index of its '@', or -1."""
-    if span_uri(p, 0, end, URI) < end:
+    if span_uri(data, 0, end, URI) < end:
         raise BadUri("A URI with a character that must be escaped")
-    i = find_byte(p, 0, end, ord("%"))
+    i = find_byte(data, 0, end, ord("%"))
     while i >= 0:
-        if i + 2 >= end or not HEX[p[i + 1]] or not HEX[p[i + 2]]:
+        if i + 2 >= end or not HEX[data[i + 1]] or not HEX[data[i + 2]]:
             raise BadUri("A URI with a bad escape")
-        i = find_byte(p, i + 1, end, ord("%"))
-    at_sign = find_byte(p, 0, end, ord("@"))
+        i = find_byte(data, i + 1, end, ord("%"))
+    at_sign = find_byte(data, 0, end, ord("@"))
     # Any other "@" must be escaped (§25.1); with two, parsers could disagree on the host.
-    if at_sign >= 0 and find_byte(p, at_sign + 1, end, ord("@")) >= 0:
+    if at_sign >= 0 and find_byte(data, at_sign + 1, end, ord("@")) >= 0:
         raise BadUri("A URI with two @")
     return at_sign
 
 
-def _read_userinfo(uri: Uri, p: bytes, start: int, at_sign: int) -> int:
+def _read_userinfo(uri: Uri, data: bytes, start: int, at_sign: int) -> int:
     i = start
-    while i < at_sign and p[i] != ord(":"):
+    while i < at_sign and data[i] != ord(":"):
         i += 1
     if i == start and i < at_sign:
         raise BadUri("A URI with a password and no user")
@@ -196,71 +200,75 @@ def _read_userinfo(uri: Uri, p: bytes, start: int, at_sign: int) -> int:
     return 0
 
 
-def _read_host_and_params(uri: Uri, p: bytes, start: int, end: int) -> int:
-    i = scan_host(p, start, end)
-    if p[start] == ord("["):
+def _read_host_and_params(uri: Uri, data: bytes, start: int, end: int) -> int:
+    i = scan_host(data, start, end)
+    if data[start] == ord("["):
         uri.host_is_v6 = True
-        uri.host = _lower(uri.raw, p, start + 1, i - 1).replace(b":::", b"::")
+        uri.host = _lowercase_slice(uri.raw, data, start + 1, i - 1).replace(b":::", b"::")
     else:
-        uri.host = _lower(uri.raw, p, start, i)
-    if i < end and p[i] == ord(":"):
+        uri.host = _lowercase_slice(uri.raw, data, start, i)
+    if i < end and data[i] == ord(":"):
         first = i + 1
-        i = skip_digits(p, first, end)
-        uri.port = parse_port(p, first, i)
-    if i < end and p[i] == ord(";"):
+        i = skip_digits(data, first, end)
+        uri.port = parse_port(data, first, i)
+    if i < end and data[i] == ord(";"):
         first = i + 1
-        i = _read_params(uri, p, first, end)
+        i = _read_params(uri, data, first, end)
         uri.params = slice_bytes(uri.raw, first, i)
-    if i < end and p[i] == ord("?"):
+    if i < end and data[i] == ord("?"):
         uri.headers = slice_bytes(uri.raw, i + 1, end)
     elif i < end:
         raise BadUri("A URI with a bad host or port")
     return 0
 
 
-def _lower(raw: bytes, p: bytes, start: int, end: int) -> bytes:
+def _lowercase_slice(raw: bytes, data: bytes, start: int, end: int) -> bytes:
     for i in range(start, end):
-        if LOWER[p[i]] != p[i]:
+        if LOWER[data[i]] != data[i]:
             return slice_bytes(raw, start, end).lower()
     return slice_bytes(raw, start, end)
 
 
-def _read_params(uri: Uri, p: bytes, i: int, end: int) -> int:
-    """Parse the URI parameters from index `i` into `uri`; return the index at which they end. Only
-    `lr`, `transport` and `maddr` are stored.
+def _read_params(uri: Uri, data: bytes, pos: int, end: int) -> int:
+    """Parse the URI parameters from index `pos` into `uri`; return the index at which they end.
+    Only `lr`, `transport` and `maddr` are stored.
     """
     count = 0
     while True:
         count += 1
         if count > _MAX_PARAMS:
             raise BadUri("A URI with too many parameters")
-        offset = i
-        while i < end and p[i] != ord("=") and p[i] != ord(";") and p[i] != ord("?"):
-            i += 1
-        name_end = i
-        if i < end and p[i] == ord("="):
-            i += 1
-        value = i
-        while i < end and p[i] != ord(";") and p[i] != ord("?"):
-            i += 1
+        offset = pos
+        while (
+            pos < end and data[pos] != ord("=") and data[pos] != ord(";") and data[pos] != ord("?")
+        ):
+            pos += 1
+        name_end = pos
+        if pos < end and data[pos] == ord("="):
+            pos += 1
+        value = pos
+        while pos < end and data[pos] != ord(";") and data[pos] != ord("?"):
+            pos += 1
         if offset == name_end:
-            if i > offset:
+            if pos > offset:
                 raise BadUri("A URI with a parameter that has no name")
             # tolerate ";;", which some phones send
-        elif equals_ignore_case(p, offset, name_end, b"lr"):
+        elif equals_ignore_case(data, offset, name_end, b"lr"):
             uri.lr = True
-        elif equals_ignore_case(p, offset, name_end, b"transport"):
-            uri.transport = _check_single_value(
-                uri.transport, _lower(uri.raw, p, value, i), "transport"
+        elif equals_ignore_case(data, offset, name_end, b"transport"):
+            uri.transport = _check_repeated_param(
+                uri.transport, _lowercase_slice(uri.raw, data, value, pos), "transport"
             )
-        elif equals_ignore_case(p, offset, name_end, b"maddr"):
-            uri.maddr = _check_single_value(uri.maddr, _lower(uri.raw, p, value, i), "maddr")
-        if i == end or p[i] == ord("?"):
-            return i
-        i += 1
+        elif equals_ignore_case(data, offset, name_end, b"maddr"):
+            uri.maddr = _check_repeated_param(
+                uri.maddr, _lowercase_slice(uri.raw, data, value, pos), "maddr"
+            )
+        if pos == end or data[pos] == ord("?"):
+            return pos
+        pos += 1
 
 
-def _check_single_value(earlier_value: bytes, value: bytes, name: str) -> bytes:
+def _check_repeated_param(earlier_value: bytes, value: bytes, name: str) -> bytes:
     """Return the value of the URI parameter `name`, checking that a repeat does not contradict it.
 
     `earlier_value` is the value of an earlier occurrence in the same URI, if any. Raise BadUri if
@@ -273,10 +281,10 @@ def _check_single_value(earlier_value: bytes, value: bytes, name: str) -> bytes:
 
 def unescape_user(user: bytes) -> bytes:
     """Return the canonical form of a user part: %2B49 becomes +49 (RFC 3261 §10.3 step 5)."""
-    return _unescaped(user, _ESCAPED_IN_USER) if contains_text(user, b"%") else user
+    return _decode_percent_escapes(user, _ESCAPED_IN_USER) if contains_text(user, b"%") else user
 
 
-def _unescaped(text: bytes, keep_escaped: frozenset[int]) -> bytes:
+def _decode_percent_escapes(text: bytes, keep_escaped: frozenset[int]) -> bytes:
     """Decode the percent-escapes of printable characters, except those in `keep_escaped`."""
     first, *rest = text.split(b"%")
     pieces = [first]
@@ -376,37 +384,41 @@ def aor_key(uri: Uri, domain: bytes = b"") -> bytes:
 
 def legacy_aor_key(uri: Uri) -> bytes:
     """Return the AoR key that version 0.1.0 used, which kept the host, port and escapes."""
-    user = _unescaped(uri.user, _RESERVED_CHARACTERS) if contains_text(uri.user, b"%") else uri.user
+    user = (
+        _decode_percent_escapes(uri.user, _RESERVED_CHARACTERS)
+        if contains_text(uri.user, b"%")
+        else uri.user
+    )
     key = user + b"@" + _canonical_host(uri)
     if uri.port and uri.port != _DEFAULT_PORTS[uri.scheme]:
         key += b":%d" % uri.port
     return key
 
 
-def _param_map(text: bytes, separator: bytes) -> dict[bytes, bytes]:
+def _parse_params_to_dict(text: bytes, separator: bytes) -> dict[bytes, bytes]:
     found = {}
     for part in text.split(separator) if text else ():
-        name, _, value = _unescaped(part, _RESERVED_CHARACTERS).partition(b"=")
+        name, _, value = _decode_percent_escapes(part, _RESERVED_CHARACTERS).partition(b"=")
         found[name.lower()] = value.lower()
     return found
 
 
-def uri_equal(a: Uri, b: Uri) -> bool:
+def uri_equal(first: Uri, second: Uri) -> bool:
     """Return True if two URIs are equivalent (RFC 3261 §19.1.4)."""
-    if a.raw == b.raw:
+    if first.raw == second.raw:
         return True
-    if a.scheme != b.scheme or a.port != b.port or a.is_sip != b.is_sip:
+    if first.scheme != second.scheme or first.port != second.port or first.is_sip != second.is_sip:
         return False
-    if unescape_user(a.user) != unescape_user(b.user):
+    if unescape_user(first.user) != unescape_user(second.user):
         return False
-    if unescape_user(a.password) != unescape_user(b.password):
+    if unescape_user(first.password) != unescape_user(second.password):
         return False
-    if not a.is_sip:
+    if not first.is_sip:
         return True
-    if _canonical_host(a) != _canonical_host(b):
+    if _canonical_host(first) != _canonical_host(second):
         return False
-    ours = _param_map(a.params, b";")
-    theirs = _param_map(b.params, b";")
+    ours = _parse_params_to_dict(first.params, b";")
+    theirs = _parse_params_to_dict(second.params, b";")
     for name in _MUST_MATCH_PARAMS:
         if (name in ours) != (name in theirs):
             return False
@@ -414,4 +426,4 @@ def uri_equal(a: Uri, b: Uri) -> bool:
         if name in theirs and theirs[name] != value:
             return False
     # "any present header component MUST be present in both": never ignored.
-    return _param_map(a.headers, b"&") == _param_map(b.headers, b"&")
+    return _parse_params_to_dict(first.headers, b"&") == _parse_params_to_dict(second.headers, b"&")

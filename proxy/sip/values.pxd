@@ -28,36 +28,38 @@ cdef int _MAX_TAG_BYTES
 cdef unsigned long long _VIA_PROTOCOL_PREFIX
 cdef unsigned long long _BRANCH_PARAM, _RPORT_PARAM, _RECEIVED_PARAM, _MADDR_PARAM, _TTL_PARAM
 cdef unsigned long long _TAG_PARAM, _Q_PARAM, _EXPIRES_PARAM, _REG_ID_PARAM
-cdef unsigned long long _BRANCH_PREFIX, _RPORT_PREFIX, _RECEIVED_PREFIX, _TAG_PREFIX, _SIP_URI
+cdef unsigned long long _BRANCH_PREFIX, _RPORT_PREFIX, _RECEIVED_PREFIX, _TAG_PREFIX
+cdef unsigned long long _BRACKETED_SIP_PREFIX
 cdef unsigned long long _FIVE_BYTE_MASK
 
-cdef int _scan_protocol(Bytes p, int i, int end) except -1
+cdef int _scan_protocol(Bytes data, int pos, int end) except -1
 @cython.locals(offset=int, port=int)
-cdef int _scan_via_fast(Bytes p, int i, int end, int *offsets) noexcept
+cdef int _scan_via_fast(Bytes data, int pos, int end, int *offsets) noexcept
 @cython.locals(slot=int, offset=int, after=int)
-cdef int _scan_via_param_fast(Bytes p, int i, int end, int *offsets) noexcept
+cdef int _scan_via_param_fast(Bytes data, int pos, int end, int *offsets) noexcept
 @cython.locals(i=int, offset=int, last=int, port="long long", after=int)
-cdef int scan_via(Bytes p, int start, int end, int *offsets) except -1
+cdef int scan_via(Bytes data, int start, int end, int *offsets) except -1
 @cython.locals(name="unsigned long long", slot=int)
-cdef int _scan_via_params(Bytes p, int i, int end, int *offsets) except -1
+cdef int _scan_via_params(Bytes data, int pos, int end, int *offsets) except -1
 @cython.locals(offset=int)
-cdef int _scan_display(Bytes p, int i, int end, int *offsets) except -1
+cdef int _scan_display_name(Bytes data, int pos, int end, int *offsets) except -1
 @cython.locals(offset=int)
-cdef bint _scan_name_addr_fast(Bytes p, int i, int end, int *offsets) noexcept
+cdef bint _scan_name_addr_fast(Bytes data, int pos, int end, int *offsets) noexcept
 @cython.locals(i=int)
-cdef int scan_name_addr(Bytes p, int start, int end, int *offsets) except -1
+cdef int scan_name_addr(Bytes data, int start, int end, int *offsets) except -1
 @cython.locals(offset=int, name="unsigned long long", slot=int)
-cdef int _scan_address_params(Bytes p, int i, int end, int *offsets) except -1
+cdef int _scan_address_params(Bytes data, int pos, int end, int *offsets) except -1
 @cython.locals(i=int, length=int)
-cdef bint _is_duplicate_tag(Bytes p, int *offsets) noexcept
+cdef bint _is_duplicate_tag(Bytes data, int *offsets) noexcept
 @cython.locals(i=int, after=int, method=int, number="long long")
-cdef int scan_cseq(Bytes p, int start, int end, int *offsets) except -1
-cdef int scan_single_address(Bytes p, int start, int end, int *offsets) except -1
+cdef int scan_cseq(Bytes data, int start, int end, int *offsets) except -1
+cdef int scan_single_address(Bytes data, int start, int end, int *offsets) except -1
 @cython.locals(i=int)
-cdef bint _scan_comma_display_name(Bytes p, int start, int end, int *offsets) except *
-cdef int _scan_from_or_to(Bytes p, int start, int end, int *offsets) except -1
-cdef int _check_tag(int *offsets) except -1
-cdef int _scan_from_or_to_lenient(Bytes p, int start, int end, int *offsets, str name) except -1
+cdef bint _scan_comma_display_name(Bytes data, int start, int end, int *offsets) except *
+cdef int _scan_from_or_to(Bytes data, int start, int end, int *offsets) except -1
+cdef int _check_tag_length(int *offsets) except -1
+cdef int _scan_from_or_to_lenient(Bytes data, int start, int end, int *offsets, str name) except -1
 cdef int scan_from_and_to(
-    Bytes p, int from_start, int from_end, int *from_offsets, int to_start, int to_end, int *to_offsets
+    Bytes data, int from_start, int from_end, int *from_offsets, int to_start, int to_end,
+    int *to_offsets,
 ) except -1

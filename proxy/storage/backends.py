@@ -10,7 +10,7 @@ class KeyValueBackend(NamedTuple):
 
     module: str
     package: str  # import name
-    extra: str  # the sipherd extra that installs the package
+    pip_extra: str  # the sipherd extra that installs the package
 
 
 _REDIS: Final = KeyValueBackend("workers.storage.redis_store", "redis", "redis")

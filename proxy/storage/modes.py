@@ -12,7 +12,7 @@ SQL_ONLY: Final = "sql-only"
 # written before the response to a REGISTER is sent
 SYNCHRONOUS_MODES: Final = frozenset({WRITE_THROUGH, FULL_SHARING})
 # the table is in memory and mirrored to a database
-MIRRORED_MODES: Final = SYNCHRONOUS_MODES | {WRITE_BACK}
+MIRRORED_TO_DB_MODES: Final = SYNCHRONOUS_MODES | {WRITE_BACK}
 
 LocationMode = Literal[
     "single-instance-no-db",
@@ -23,10 +23,10 @@ LocationMode = Literal[
 ]
 
 # Values of `db_mode` in the OpenSIPS dialog module.
-REALTIME: Final = "realtime"
-DELAYED: Final = "delayed"
-SHUTDOWN: Final = "shutdown"
-NONE: Final = "none"
+DIALOG_MODE_REALTIME: Final = "realtime"
+DIALOG_MODE_DELAYED: Final = "delayed"
+DIALOG_MODE_SHUTDOWN: Final = "shutdown"
+DIALOG_MODE_NONE: Final = "none"
 
 DialogMode = Literal["none", "realtime", "delayed", "shutdown"]
 DatabaseSelection = Literal["failover", "parallel", "round-robin"]

@@ -120,11 +120,11 @@ class ProvisionedRecordIndex:
         """Store the new state of a record and update its bucket's checksum."""
         former = self.tables[table].get(record_id)
         if former is not None:
-            self._toggle_in_bucket(record_id, former.origin_checksum)
-        self._toggle_in_bucket(record_id, state.origin_checksum)
+            self._xor_into_bucket_checksum(record_id, former.origin_checksum)
+        self._xor_into_bucket_checksum(record_id, state.origin_checksum)
         self.tables[table][record_id] = state
 
-    def _toggle_in_bucket(self, record_id: int, checksum: int) -> None:
+    def _xor_into_bucket_checksum(self, record_id: int, checksum: int) -> None:
         """Add a record's checksum to the checksum of its bucket, or remove it if already included.
 
         Both are the same XOR operation.

@@ -4,7 +4,9 @@ from proxy.sip.bytes_builder cimport put_bytes
 
 cdef Py_ssize_t _NULL_FIELD_LENGTH, _MAX_FIELDS
 
-@cython.locals(size=Py_ssize_t, offset=Py_ssize_t, field=bytes, buffer=bytearray, p="unsigned char *")
+@cython.locals(
+    size=Py_ssize_t, offset=Py_ssize_t, field=bytes, buffer=bytearray, p="unsigned char *"
+)
 cdef bytes _encode_rows(bytes header, object rows)
 @cython.locals(size=Py_ssize_t, field=bytes)
 cpdef Py_ssize_t encoded_fields_size(object fields) except -1

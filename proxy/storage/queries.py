@@ -28,8 +28,8 @@ if not cython.compiled:
 
 Fields = list[bytes | None]
 
-_QUERY_HEADER: Final = struct.Struct("<BHI")
-_RESULT_HEADER: Final = struct.Struct("<IBB")
+_QUERY_HEADER_STRUCT: Final = struct.Struct("<BHI")
+_RESULT_HEADER_STRUCT: Final = struct.Struct("<IBB")
 _NULL_FIELD_LENGTH: Final = 0xFFFF_FFFF
 _MAX_FIELDS: Final = 0xFFFF
 
@@ -91,14 +91,14 @@ class QueryResultPart(NamedTuple):
 def encode_storage_query(query: StorageQuery) -> bytes:
     """Serialize a storage query."""
     kind, sender, number, fields = query
-    return _encode_rows(_QUERY_HEADER.pack(kind, sender, number), [fields])
+    return _encode_rows(_QUERY_HEADER_STRUCT.pack(kind, sender, number), [fields])
 
 
 def decode_storage_query(data: bytes) -> StorageQuery:
     """Parse a storage query. Raise ValueError if the message is truncated."""
     try:
-        fields, _ = _decode_fields(data, _QUERY_HEADER.size)
-        kind, sender, number = _QUERY_HEADER.unpack_from(data)
+        fields, _ = _decode_fields(data, _QUERY_HEADER_STRUCT.size)
+        kind, sender, number = _QUERY_HEADER_STRUCT.unpack_from(data)
     except struct.error:
         raise ValueError("truncated query") from None
     return StorageQuery(kind, sender, number, fields)
@@ -107,15 +107,15 @@ def decode_storage_query(data: bytes) -> StorageQuery:
 def encode_result_part(part: QueryResultPart) -> bytes:
     """Serialize one part of a query result."""
     number, status, has_more, rows = part
-    return _encode_rows(_RESULT_HEADER.pack(number, status, has_more), rows)
+    return _encode_rows(_RESULT_HEADER_STRUCT.pack(number, status, has_more), rows)
 
 
 def decode_result_part(data: bytes) -> QueryResultPart:
     """Parse one part of a query result. Raise ValueError if the message is truncated."""
     try:
-        number, status, has_more = _RESULT_HEADER.unpack_from(data)
+        number, status, has_more = _RESULT_HEADER_STRUCT.unpack_from(data)
         rows: list[Fields] = []
-        offset = _RESULT_HEADER.size
+        offset = _RESULT_HEADER_STRUCT.size
         while offset < len(data):
             fields, offset = _decode_fields(data, offset)
             rows.append(fields)

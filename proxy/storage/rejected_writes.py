@@ -34,9 +34,9 @@ class RejectedWrites:
     The storage process publishes the list in shared memory.
     """
 
-    def __init__(self, page: SharedByteString) -> None:
-        self.page = page
-        self.uncertain_before = 0
+    def __init__(self, shared_list: SharedByteString) -> None:
+        self.shared_list = shared_list
+        self.incomplete_before_position = 0
         self.change_hashes: frozenset[int] = frozenset()
         self._loaded_change_serial = 0
 
@@ -45,10 +45,12 @@ class RejectedWrites:
 
         Return True if the storage process has ever published a rejected write.
         """
-        serial = self.page.change_serial
+        serial = self.shared_list.change_serial
         if serial != self._loaded_change_serial:
             self._loaded_change_serial = serial
-            self.uncertain_before, *change_hashes = array("Q", self.page.read() or bytes(8))
+            self.incomplete_before_position, *change_hashes = array(
+                "Q", self.shared_list.read() or bytes(8)
+            )
             self.change_hashes = frozenset(change_hashes)
         return serial != 0
 
@@ -59,9 +61,9 @@ class RejectedWriteLog:
     There is only one writer. After a restart it keeps the entries of the previous process.
     """
 
-    def __init__(self, page: SharedByteString) -> None:
-        self.page = page
-        self.uncertain_before, *change_hashes = array("Q", page.read() or bytes(8))
+    def __init__(self, shared_list: SharedByteString) -> None:
+        self.shared_list = shared_list
+        self.incomplete_before_position, *change_hashes = array("Q", shared_list.read() or bytes(8))
         self.change_hashes = deque(change_hashes, MAX_REJECTED_WRITES)
 
     def add(self, change_hashes: Iterable[int], position: int) -> None:
@@ -73,6 +75,8 @@ class RejectedWriteLog:
         new = list(change_hashes)
         if new:
             if len(new) > MAX_REJECTED_WRITES:
-                self.uncertain_before = position
+                self.incomplete_before_position = position
             self.change_hashes.extend(new)
-            self.page.write(array("Q", [self.uncertain_before, *self.change_hashes]).tobytes())
+            self.shared_list.write(
+                array("Q", [self.incomplete_before_position, *self.change_hashes]).tobytes()
+            )

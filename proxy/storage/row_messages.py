@@ -32,7 +32,7 @@ ROOT_ANNOUNCEMENT: Final = 1
 SYNC_REQUEST: Final = 2
 SYNC_RESPONSE: Final = 3
 # record bytes after which a response is sent; a single record may exceed this
-MESSAGE_BYTES: Final = 65_536
+SYNC_RESPONSE_TARGET_BYTES: Final = 65_536
 _MESSAGE_HEADER_STRUCT: Final = Struct("<BQ")
 _ROOT_HASH_STRUCT: Final = Struct("<Q")
 _BUCKET_INDEX_STRUCT: Final = Struct("<H")

@@ -30,26 +30,26 @@ from sqlalchemy.sql import quoted_name
 from sqlalchemy.types import UserDefinedType
 
 METADATA: Final = MetaData()
-NEVER_MODIFIED: Final = "1900-01-01 00:00:01"
+NEVER_MODIFIED_TIMESTAMP: Final = "1900-01-01 00:00:01"
 MYSQL: Final = ("mysql", "mariadb")
 POSTGRESQL: Final = "postgresql"
 # OpenSIPS does not quote this name, so PostgreSQL folds it to lower case.
-BINDING_URI: Final = quoted_name("binding_URI", quote=False)
+BINDING_URI_COLUMN_NAME: Final = quoted_name("binding_URI", quote=False)
 TABLE_OPTIONS: Final[dict[str, Any]] = {
     f"{dialect}_{option}": value
     for dialect in MYSQL
     for option, value in (("engine", "InnoDB"), ("charset", "utf8mb4"))
 }
 
-UNSIGNED: Final = Integer().with_variant(mysql.INTEGER(unsigned=True), *MYSQL)
+UNSIGNED_INT: Final = Integer().with_variant(mysql.INTEGER(unsigned=True), *MYSQL)
 # In PostgreSQL, the SMALLINT that OpenSIPS uses is signed and cannot hold ports above 32,767.
-UNSIGNED_SMALL: Final = (
+UNSIGNED_SMALLINT: Final = (
     SmallInteger()
     .with_variant(mysql.SMALLINT(unsigned=True), *MYSQL)
     .with_variant(Integer(), POSTGRESQL)
 )
 # SQLite auto-increments only columns declared INTEGER, which hold 63 bits.
-UNSIGNED_BIG: Final = (
+UNSIGNED_BIGINT: Final = (
     BigInteger().with_variant(mysql.BIGINT(unsigned=True), *MYSQL).with_variant(Integer(), "sqlite")
 )
 
@@ -63,12 +63,12 @@ class _RawSqliteDateTime(UserDefinedType[Any]):
         return "DATETIME"
 
 
-TIME: Final = DateTime().with_variant(_RawSqliteDateTime(), "sqlite")
+DATETIME_TYPE: Final = DateTime().with_variant(_RawSqliteDateTime(), "sqlite")
 FLOAT_2_DECIMALS: Final = Float().with_variant(mysql.FLOAT(10, 2), *MYSQL)
 
 
 def _id_column() -> Column[Any]:
-    return Column("id", UNSIGNED, primary_key=True, autoincrement=True)
+    return Column("id", UNSIGNED_INT, primary_key=True, autoincrement=True)
 
 
 def _char_type(width: int) -> CHAR:
@@ -85,13 +85,15 @@ def _nullable_text_column(name: str, width: int) -> Column[Any]:
     return Column(name, _char_type(width), nullable=True)
 
 
-def _number_column(name: str, default: int | None, kind: Any = UNSIGNED) -> Column[Any]:
+def _number_column(name: str, default: int | None, column_type: Any = UNSIGNED_INT) -> Column[Any]:
     server_default = None if default is None else str(default)
-    return Column(name, kind, nullable=False, server_default=server_default)
+    return Column(name, column_type, nullable=False, server_default=server_default)
 
 
 def _last_modified_column() -> Column[Any]:
-    return Column("last_modified", TIME, nullable=False, server_default=NEVER_MODIFIED)
+    return Column(
+        "last_modified", DATETIME_TYPE, nullable=False, server_default=NEVER_MODIFIED_TIMESTAMP
+    )
 
 
 def _table(name: str, *parts: Any, **options: Any) -> Table:
@@ -105,7 +107,7 @@ version = _table(
 )
 location = _table(
     "location",
-    Column("contact_id", UNSIGNED_BIG, primary_key=True, autoincrement=True),
+    Column("contact_id", UNSIGNED_BIGINT, primary_key=True, autoincrement=True),
     _text_column("username", 64),
     _nullable_text_column("domain", 64),
     Column("contact", Text, nullable=False),
@@ -129,7 +131,7 @@ location = _table(
 )
 dialog = _table(
     "dialog",
-    Column("dlg_id", UNSIGNED_BIG, primary_key=True, autoincrement=False),
+    Column("dlg_id", UNSIGNED_BIGINT, primary_key=True, autoincrement=False),
     _text_column("callid", 255, None),
     _text_column("from_uri", 255, None),
     _text_column("from_tag", 64, None),
@@ -203,10 +205,10 @@ domain = _table(
 address = _table(
     "address",
     _id_column(),
-    _number_column("grp", 0, UNSIGNED_SMALL),
+    _number_column("grp", 0, UNSIGNED_SMALLINT),
     _text_column("ip", 50, None),
-    _number_column("mask", 32, UNSIGNED_SMALL),
-    _number_column("port", 0, UNSIGNED_SMALL),
+    _number_column("mask", 32, UNSIGNED_SMALLINT),
+    _number_column("port", 0, UNSIGNED_SMALLINT),
     _text_column("proto", 4, "any"),
     _nullable_text_column("pattern", 64),
     _nullable_text_column("context_info", 32),
@@ -249,7 +251,7 @@ load_balancer = _table(
     _text_column("description", 128),
     Index("dsturi_idx", "dst_uri"),
 )
-OPTIONAL: Final = {"optional": True}  # the table may be missing from a database
+OPTIONAL_TABLE_INFO: Final = {"optional": True}  # the table may be missing from a database
 dr_gateways = _table(
     "dr_gateways",
     _id_column(),
@@ -264,11 +266,11 @@ dr_gateways = _table(
     _nullable_text_column("socket", 128),
     _nullable_text_column("description", 128),
     UniqueConstraint("gwid", name="dr_gw_idx"),
-    info=OPTIONAL,
+    info=OPTIONAL_TABLE_INFO,
 )
 dr_rules = _table(
     "dr_rules",
-    Column("ruleid", UNSIGNED, primary_key=True, autoincrement=True),
+    Column("ruleid", UNSIGNED_INT, primary_key=True, autoincrement=True),
     _text_column("groupid", 255, None),
     _text_column("prefix", 64, None),
     _nullable_text_column("timerec", 255),
@@ -276,10 +278,10 @@ dr_rules = _table(
     _nullable_text_column("routeid", 255),
     _nullable_text_column("gwlist", 255),
     _text_column("sort_alg", 1, "N"),
-    Column("sort_profile", UNSIGNED, nullable=True),
+    Column("sort_profile", UNSIGNED_INT, nullable=True),
     _nullable_text_column("attrs", 255),
     _nullable_text_column("description", 128),
-    info=OPTIONAL,
+    info=OPTIONAL_TABLE_INFO,
 )
 dr_carriers = _table(
     "dr_carriers",
@@ -292,7 +294,7 @@ dr_carriers = _table(
     _nullable_text_column("attrs", 255),
     _nullable_text_column("description", 128),
     UniqueConstraint("carrierid", name="dr_carrier_idx"),
-    info=OPTIONAL,
+    info=OPTIONAL_TABLE_INFO,
 )
 dr_groups = _table(
     "dr_groups",
@@ -301,7 +303,7 @@ dr_groups = _table(
     _nullable_text_column("domain", 128),
     _number_column("groupid", 0),
     _nullable_text_column("description", 128),
-    info=OPTIONAL,
+    info=OPTIONAL_TABLE_INFO,
 )
 registrant = _table(
     "registrant",
@@ -312,21 +314,21 @@ registrant = _table(
     _nullable_text_column("third_party_registrant", 255),
     _nullable_text_column("username", 64),
     _nullable_text_column("password", 64),
-    _text_column(BINDING_URI, 255),
+    _text_column(BINDING_URI_COLUMN_NAME, 255),
     _nullable_text_column("binding_params", 64),
-    Column("expiry", UNSIGNED, nullable=True),
+    Column("expiry", UNSIGNED_INT, nullable=True),
     _nullable_text_column("forced_socket", 64),
     _nullable_text_column("cluster_shtag", 64),
     _number_column("state", 0, Integer),
-    UniqueConstraint("aor", BINDING_URI, "registrar", name="registrant_idx"),
-    info=OPTIONAL,
+    UniqueConstraint("aor", BINDING_URI_COLUMN_NAME, "registrar", name="registrant_idx"),
+    info=OPTIONAL_TABLE_INFO,
 )
 rtpengine = _table(
     "rtpengine",
     _id_column(),
     Column("socket", Text, nullable=False),
     _number_column("set_id", None),
-    info=OPTIONAL,
+    info=OPTIONAL_TABLE_INFO,
 )
 
 
@@ -343,7 +345,7 @@ dialplan = _table(
     _nullable_text_column("timerec", 255),
     _number_column("disabled", 0, Integer),
     _nullable_text_column("attrs", 255),
-    info=OPTIONAL,
+    info=OPTIONAL_TABLE_INFO,
 )
 
 
@@ -357,10 +359,10 @@ def _accounting_table(name: str, *extra_columns: Column[Any]) -> Table:
         _text_column("callid", 64),
         _text_column("sip_code", 3),
         _text_column("sip_reason", 32),
-        Column("time", TIME, nullable=False),
+        Column("time", DATETIME_TYPE, nullable=False),
         *extra_columns,
         _number_column("setuptime", 0),
-        Column("created", TIME, nullable=True),
+        Column("created", DATETIME_TYPE, nullable=True),
         Index("callid_idx" if name == "acc" else "missed_callid_idx", "callid"),
     )
 
@@ -368,37 +370,37 @@ def _accounting_table(name: str, *extra_columns: Column[Any]) -> Table:
 # Not in OpenSIPS: tombstones of removed contacts, for nodes on this database that were down.
 removed_contacts = _table(
     "sipherd_removed",
-    Column("id", UNSIGNED_BIG, primary_key=True, autoincrement=False),
+    Column("id", UNSIGNED_BIGINT, primary_key=True, autoincrement=False),
     Column("aor", LargeBinary, nullable=False),
     Column("record", LargeBinary, nullable=False),
-    _number_column("version", None, UNSIGNED_BIG),
+    _number_column("version", None, UNSIGNED_BIGINT),
     _number_column("noted_at", None),
     Index("noted_at_idx", "noted_at"),
 )
 # Not in OpenSIPS: versions and checksums of the rows replicated between per-node databases.
 provisioned = _table(
     "sipherd_provisioned",
-    Column("id", UNSIGNED_BIG, primary_key=True, autoincrement=False),
+    Column("id", UNSIGNED_BIGINT, primary_key=True, autoincrement=False),
     _text_column("table_name", 64, None),
     Column("row_key", Text, nullable=False),
-    _number_column("version", None, UNSIGNED_BIG),
-    _number_column("told", None, UNSIGNED_BIG),
-    _number_column("here", None, UNSIGNED_BIG),
+    _number_column("version", None, UNSIGNED_BIGINT),
+    _number_column("told", None, UNSIGNED_BIGINT),
+    _number_column("here", None, UNSIGNED_BIGINT),
 )
 
 # Not in OpenSIPS: how far each node's CDRs are written to `acc` and `missed_calls`. There are two
 # rows per node.
 accounted = _table(
     "sipherd_accounted",
-    Column("id", UNSIGNED, primary_key=True, autoincrement=False),
+    Column("id", UNSIGNED_INT, primary_key=True, autoincrement=False),
     _text_column("first", 64, None),
-    _number_column("position", None, UNSIGNED_BIG),
+    _number_column("position", None, UNSIGNED_BIGINT),
 )
 # Not in OpenSIPS: the recent calls in `acc` and `missed_calls`, so that nodes add each once.
 cdr_index = _table(
     "sipherd_cdr_index",
-    Column("id", UNSIGNED_BIG, primary_key=True, autoincrement=False),
-    _number_column("cdr_rank", None, UNSIGNED_BIG),
+    Column("id", UNSIGNED_BIGINT, primary_key=True, autoincrement=False),
+    _number_column("cdr_rank", None, UNSIGNED_BIGINT),
     Column("row_key", Text, nullable=False),
     _number_column("ended_at", None),
     Index("ended_at_idx", "ended_at"),
@@ -407,7 +409,7 @@ cdr_index = _table(
 acc = _accounting_table("acc", _number_column("duration", 0), _number_column("ms_duration", 0))
 missed_calls = _accounting_table("missed_calls")
 
-VERSIONS: Final = {
+TABLE_VERSIONS: Final = {
     location: 1013,
     dialog: 12,
     subscriber: 8,

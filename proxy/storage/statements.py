@@ -78,11 +78,11 @@ class VersionColumn(NamedTuple):
         return found
 
 
-LOCATION: Final = VersionColumn(schema.location, "kv_store", KV_STORE_PREFIX)
-DIALOG: Final = VersionColumn(schema.dialog, "vars", VARS_PREFIX)
+LOCATION_VERSION_COLUMN: Final = VersionColumn(schema.location, "kv_store", KV_STORE_PREFIX)
+DIALOG_VERSION_COLUMN: Final = VersionColumn(schema.dialog, "vars", VARS_PREFIX)
 ROWS_PER_PAGE: Final = 10_000
 # Dialects that support INSERT ... ON CONFLICT DO UPDATE.
-ON_CONFLICT_INSERTS: Final[dict[str, Callable[[Table], sqlite.Insert | postgresql.Insert]]] = {
+UPSERT_INSERT_BY_DIALECT: Final[dict[str, Callable[[Table], sqlite.Insert | postgresql.Insert]]] = {
     "sqlite": sqlite.insert,
     POSTGRESQL: postgresql.insert,
 }
@@ -97,8 +97,8 @@ def upsert_unless_older(version_column: VersionColumn, dialect: str) -> Insert:
     )
     (key,) = table.primary_key.columns
     names = [item.name for item in table.columns if item is not key]
-    if dialect in ON_CONFLICT_INSERTS:
-        insert = ON_CONFLICT_INSERTS[dialect](table)
+    if dialect in UPSERT_INSERT_BY_DIALECT:
+        insert = UPSERT_INSERT_BY_DIALECT[dialect](table)
         new, old = insert.excluded, f"{table.name}."
         differs = "IS DISTINCT FROM" if dialect == POSTGRESQL else "IS NOT"
         newer = text(
@@ -138,8 +138,8 @@ def update_refreshed_contact(dialect: str) -> TextClause:
     each updated row as two and each missing row as one; if a row was missing, the transaction must
     not be committed. The other dialects count each row as one.
     """
-    end = LOCATION.marker_length + 16
-    if dialect in ON_CONFLICT_INSERTS:
+    end = LOCATION_VERSION_COLUMN.marker_length + 16
+    if dialect in UPSERT_INSERT_BY_DIALECT:
         return text(
             "UPDATE location SET expires = :expires, cseq = :cseq, last_modified = :modified, "
             f"kv_store = :now || substr(kv_store, {end + 1}) "
@@ -214,7 +214,7 @@ def select_any_opensips_contact() -> Select[Any]:
         table.kv_store.is_(None),
         ~table.kv_store.startswith(KV_STORE_PREFIX, autoescape=True),
     )
-    had_time = table.last_modified > literal(schema.NEVER_MODIFIED, schema.TIME)
+    had_time = table.last_modified > literal(schema.NEVER_MODIFIED_TIMESTAMP, schema.DATETIME_TYPE)
     return select(table.contact_id).where(or_(*theirs), had_time).limit(1)
 
 
@@ -237,8 +237,8 @@ def upsert_tombstone(dialect: str) -> Insert:
     """
     table = schema.removed_contacts
     names = ("record", "noted_at", "version")  # the version decides, so it must be assigned last
-    if dialect in ON_CONFLICT_INSERTS:
-        insert = ON_CONFLICT_INSERTS[dialect](table)
+    if dialect in UPSERT_INSERT_BY_DIALECT:
+        insert = UPSERT_INSERT_BY_DIALECT[dialect](table)
         new = insert.excluded
         return insert.on_conflict_do_update(
             index_elements=[table.c.id],
@@ -269,8 +269,8 @@ def delete_old_tombstones() -> Delete:
 def upsert_provisioned_state(dialect: str) -> Insert | TextClause:
     """Build an upsert for the version and checksums of a provisioned record."""
     table = schema.provisioned
-    if dialect in ON_CONFLICT_INSERTS:
-        insert = ON_CONFLICT_INSERTS[dialect](table)
+    if dialect in UPSERT_INSERT_BY_DIALECT:
+        insert = UPSERT_INSERT_BY_DIALECT[dialect](table)
         names = [column.name for column in table.columns if not column.primary_key]
         return insert.on_conflict_do_update(
             index_elements=[table.c.id], set_={name: insert.excluded[name] for name in names}

@@ -31,9 +31,9 @@ class ConnectionAdmission:
     def __init__(self, limits: StreamLimits) -> None:
         self.limits = limits
         self.open_count = 0
-        self.handshakes = 0
-        self.by_source: dict[int, int] = {}
-        self.banned: frozenset[int] = frozenset()  # sources banned by the flood guard
+        self.pending_handshake_count = 0
+        self.open_count_by_source: dict[int, int] = {}
+        self.banned_sources: frozenset[int] = frozenset()  # sources banned by the flood guard
 
     @property
     def is_full(self) -> bool:
@@ -43,24 +43,24 @@ class ConnectionAdmission:
     @property
     def is_at_handshake_limit(self) -> bool:
         """True if new connections must wait because too many handshakes are in progress."""
-        return self.handshakes >= self.limits.max_pending_handshakes
+        return self.pending_handshake_count >= self.limits.max_pending_handshakes
 
     def try_admit(self, source: int) -> bool:
         """Count a new connection; return False if its source is banned or at its limit."""
-        if source in self.banned:
+        if source in self.banned_sources:
             return False
-        count = self.by_source.get(source, 0)
+        count = self.open_count_by_source.get(source, 0)
         if count >= self.limits.max_connections_per_source and not self.limits.is_source_exempt(
             source
         ):
             return False
-        self.by_source[source] = count + 1
+        self.open_count_by_source[source] = count + 1
         self.open_count += 1
         return True
 
     def release_connection(self, source: int) -> None:
         """Count a connection from `source` as closed."""
         self.open_count -= 1
-        count = self.by_source.pop(source) - 1
+        count = self.open_count_by_source.pop(source) - 1
         if count:
-            self.by_source[source] = count
+            self.open_count_by_source[source] = count

@@ -10,7 +10,7 @@ cdef bytes HEADERS_END
 
 @cython.final
 cdef class SipStreamFramer:
-    cdef readonly bytearray partial
+    cdef readonly bytearray partial_message
     cdef Py_ssize_t expected_size
     cdef Py_ssize_t search_offset
     cdef int crlf_count
@@ -24,6 +24,6 @@ cdef class SipStreamFramer:
     @cython.locals(p=Bytes, end=int, found=list, i=int, size=int)
     cdef list _split_messages(self, bytes data)
     @cython.locals(p=Bytes, size=int)
-    cdef int _message_size_at(self, bytes data, int i, int end) except -1
+    cdef int _message_size_at(self, bytes data, int start, int end) except -1
     cdef int _set_error(self, str reason, int status) except -1
-    cdef _buffer_partial(self, bytes data, int i, int end, int size)
+    cdef _buffer_partial(self, bytes data, int start, int end, int size)

@@ -23,7 +23,7 @@ from proxy.streams.header_scan import (
 if not cython.compiled:
     from proxy.sip.grammar import slice_bytes
 
-PING: Final = b"\r\n\r\n"  # the CRLF keepalive ping, returned like a message
+KEEPALIVE_PING: Final = b"\r\n\r\n"  # the CRLF keepalive ping, returned like a message
 STUN_HEADER_BYTES = 20  # not included in the STUN length field
 MAX_MESSAGE_BYTES = DATAGRAM_BYTES
 _CONTENT_LENGTH_MISSING = CONTENT_LENGTH_MISSING
@@ -36,11 +36,11 @@ class SipStreamFramer:
     """A framer that splits the incoming bytes of one connection into SIP messages.
 
     `feed` returns the complete messages. After a framing error, `error` is set, nothing more can be
-    read, and `partial` holds the offending message.
+    read, and `partial_message` holds the offending message.
     """
 
     def __init__(self) -> None:
-        self.partial: bytearray | None = None  # an incomplete message
+        self.partial_message: bytearray | None = None  # an incomplete message
         self.expected_size = 0  # its total size, once its headers are complete
         self.search_offset = 0  # offset searched so far for the end of the headers
         self.crlf_count = 0  # consecutive CRLFs between messages
@@ -53,7 +53,7 @@ class SipStreamFramer:
         """
         p = data
         end = len(data)
-        if self.partial is not None or self.error is not None or p[offset] <= 32:
+        if self.partial_message is not None or self.error is not None or p[offset] <= 32:
             return None
         size = message_size(data, offset, end)
         if size <= 0 or size > end - offset or size > MAX_MESSAGE_BYTES:
@@ -67,13 +67,13 @@ class SipStreamFramer:
         """Add received bytes, and return the SIP messages and CRLF keepalive pings that are now
         complete.
         """
-        rest = self.partial
+        rest = self.partial_message
         if rest is not None:
             rest += data
             if not self._may_be_complete(rest):
                 return []
             data = bytes(rest)
-            self.partial = None
+            self.partial_message = None
         return self._split_messages(data)
 
     def _may_be_complete(self, buffered: bytearray) -> bool:
@@ -96,7 +96,7 @@ class SipStreamFramer:
                 self.crlf_count += 1
                 if self.crlf_count == 2:
                     self.crlf_count = 0
-                    found.append(PING)
+                    found.append(KEEPALIVE_PING)
                 continue
             size = self._message_size_at(data, i, end)
             if size == 0 or size > end - i:
@@ -110,20 +110,22 @@ class SipStreamFramer:
             i += size
         return found
 
-    def _message_size_at(self, data: bytes, i: int, end: int) -> int:
-        """Return the size of the message at index `i`, or 0 if it is not known yet or invalid."""
+    def _message_size_at(self, data: bytes, start: int, end: int) -> int:
+        """Return the size of the message at index `start`, or 0 if it is not known yet or
+        invalid.
+        """
         p = data
-        if p[i] < 2:  # STUN; a SIP message never starts like this (RFC 5389 §6)
-            return STUN_HEADER_BYTES + p[i + 2] * 256 + p[i + 3] if end - i >= 4 else 0
-        if p[i] < 32:
-            if p[i] == ord("\r") and i + 1 == end:
+        if p[start] < 2:  # STUN; a SIP message never starts like this (RFC 5389 §6)
+            return STUN_HEADER_BYTES + p[start + 2] * 256 + p[start + 3] if end - start >= 4 else 0
+        if p[start] < 32:
+            if p[start] == ord("\r") and start + 1 == end:
                 return 0
             return self._set_error("Invalid start of message", 400)
-        size = message_size(data, i, end)
+        size = message_size(data, start, end)
         if size == 0:
             return (
                 self._set_error("The headers are too long", 513)
-                if end - i > MAX_MESSAGE_BYTES
+                if end - start > MAX_MESSAGE_BYTES
                 else 0
             )
         if size == _CONTENT_LENGTH_MISSING:
@@ -141,15 +143,15 @@ class SipStreamFramer:
         self.error = BadMessage(reason, status)
         return 0
 
-    def _buffer_partial(self, data: bytes, i: int, end: int, size: int) -> None:
+    def _buffer_partial(self, data: bytes, start: int, end: int, size: int) -> None:
         """Buffer `data[start:end]` as the beginning of a message of `size` bytes; a `size` of 0
         means unknown.
         """
-        self.partial = bytearray(slice_bytes(data, i, end))
+        self.partial_message = bytearray(slice_bytes(data, start, end))
         self.expected_size = size
-        self.search_offset = max(end - i - 3, 0)
+        self.search_offset = max(end - start - 3, 0)
 
     @property
     def buffered_bytes(self) -> int:
         """The number of buffered bytes of an incomplete message."""
-        return 0 if self.partial is None else len(self.partial)
+        return 0 if self.partial_message is None else len(self.partial_message)

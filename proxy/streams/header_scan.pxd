@@ -15,7 +15,8 @@ from proxy.sip.scanner cimport hash_call_id_in_header
 
 cdef int _MAX_MESSAGE_BYTES, _CONTENT_LENGTH_MISSING, _CONTENT_LENGTH_INVALID
 cdef int _CONTENT_LENGTH_TOO_LARGE
-cdef unsigned long long _BRANCH_PREFIX, _CALL_ID_PREFIX, _CONTENT_PREFIX, _LENGTH_SUFFIX
+cdef unsigned long long _BRANCH_PREFIX, _CALL_ID_PREFIX, _CONTENT_LENGTH_PREFIX
+cdef unsigned long long _CONTENT_LENGTH_SUFFIX
 cdef unsigned long long _CSEQ_PREFIX, _VIA_PREFIX
 cdef unsigned long long _FIVE_BYTE_MASK, _SIX_BYTE_MASK
 cdef bytes _ZERO_CONTENT_LENGTH_LINE
@@ -33,10 +34,10 @@ cdef class HeaderScan:
     cdef int scan_message(self, bytes data, int start, int end) except? -1
     @cython.locals(p=Bytes, end=int, i=int)
     cdef scan_transaction_id(self, bytes data, bint with_method)
-    cdef int reset(self, Bytes p, int start, int end) noexcept
-    cdef bint _read_cseq_method(self, Bytes p, int i, int end) noexcept
+    cdef int reset(self, Bytes data, int start, int end) noexcept
+    cdef bint _read_cseq_method(self, Bytes data, int position, int end) noexcept
     @cython.locals(offset=int, stop=int)
-    cdef int _find_branch(self, Bytes p, int i, int end) noexcept
+    cdef int _find_branch(self, Bytes data, int position, int end) noexcept
 
 
 cdef HeaderScan _last_scan
@@ -50,10 +51,10 @@ cpdef bytes ensure_content_length(bytes message)
 @cython.locals(p=Bytes)
 cpdef bint is_response(bytes data) except *
 @cython.locals(offset=int)
-cdef int _skip_header_name(Bytes p, int i, int end, bytes name) noexcept
-cdef int _next_header_offset(Bytes p, int i, int end) noexcept
+cdef int _skip_header_name(Bytes data, int position, int end, bytes name) noexcept
+cdef int _next_header_offset(Bytes data, int position, int end) noexcept
 @cython.locals(offset=int, number="long long")
-cdef int _parse_content_length(Bytes p, int i, int end) noexcept
+cdef int _parse_content_length(Bytes data, int position, int end) noexcept
 @cython.locals(comma=int, start=int)
-cdef int _find_branch_value(Bytes p, int i, int end) noexcept
-cdef int _classify_method(Bytes p, int i, int end) noexcept
+cdef int _find_branch_value(Bytes data, int position, int end) noexcept
+cdef int _classify_method(Bytes data, int position, int end) noexcept

@@ -35,8 +35,8 @@ _CONTENT_LENGTH_TOO_LARGE = CONTENT_LENGTH_TOO_LARGE
 # Common spellings of header names, with the space after the colon if it fits in the word.
 _BRANCH_PREFIX = int.from_bytes(b";branch=", "little")
 _CALL_ID_PREFIX = int.from_bytes(b"Call-ID:", "little")
-_CONTENT_PREFIX = int.from_bytes(b"Content-", "little")
-_LENGTH_SUFFIX = int.from_bytes(b"-Length:", "little")
+_CONTENT_LENGTH_PREFIX = int.from_bytes(b"Content-", "little")
+_CONTENT_LENGTH_SUFFIX = int.from_bytes(b"-Length:", "little")
 _CSEQ_PREFIX = int.from_bytes(b"CSeq: ", "little")
 _VIA_PREFIX = int.from_bytes(b"Via: ", "little")
 _ZERO_CONTENT_LENGTH_LINE = b"Content-Length: 0\r\n\r\n"
@@ -87,8 +87,8 @@ class HeaderScan:
                 if p[i + 1] == 10 and i - 2 > start and p[i - 2] == ord("\r"):
                     return i + 2 - start + length if length >= 0 else length
             elif first == ord("c"):
-                if i + 16 <= end and word_at(p, i) == _CONTENT_PREFIX:
-                    if word_at(p, i + 7) == _LENGTH_SUFFIX:
+                if i + 16 <= end and word_at(p, i) == _CONTENT_LENGTH_PREFIX:
+                    if word_at(p, i + 7) == _CONTENT_LENGTH_SUFFIX:
                         offset = i + 15
                     elif p[i + 8] | 32 == ord("l"):
                         offset = _skip_header_name(p, i, end, b"content-length")
@@ -137,41 +137,47 @@ class HeaderScan:
                 return
             i = find_byte(p, i, end, 10) + 1
 
-    def reset(self, p: bytes, start: int, end: int) -> int:
+    def reset(self, data: bytes, start: int, end: int) -> int:
         """Reset the scan result, and set `method_kind` from the request line if there is one."""
         self.branch_start = self.branch_end = 0
         self.call_id_hash = 0
         self.method_kind = (
-            0 if end - start > 3 and p[start + 3] == ord("/") else _classify_method(p, start, end)
+            0
+            if end - start > 3 and data[start + 3] == ord("/")
+            else _classify_method(data, start, end)
         )
         return 0
 
-    def _read_cseq_method(self, p: bytes, i: int, end: int) -> bool:
-        """If the line at `i` is the CSeq, set `method_kind` from its method and return True."""
-        if i + 8 <= end and word_at(p, i) & _SIX_BYTE_MASK == _CSEQ_PREFIX:
-            i += 6
+    def _read_cseq_method(self, data: bytes, position: int, end: int) -> bool:
+        """If the line at `position` is the CSeq, set `method_kind` from its method and return
+        True.
+        """
+        if position + 8 <= end and word_at(data, position) & _SIX_BYTE_MASK == _CSEQ_PREFIX:
+            position += 6
         else:
-            i = _skip_header_name(p, i, end, b"cseq")
-            if i < 0:
+            position = _skip_header_name(data, position, end, b"cseq")
+            if position < 0:
                 return False
-        self.method_kind = _classify_method(p, i, _next_header_offset(p, i, end))
+        self.method_kind = _classify_method(
+            data, position, _next_header_offset(data, position, end)
+        )
         return True
 
-    def _find_branch(self, p: bytes, i: int, end: int) -> int:
-        """If the line at `i` is a Via, store the offsets of its first value's branch."""
-        if i + 8 <= end and word_at(p, i) & _FIVE_BYTE_MASK == _VIA_PREFIX:
-            offset = i + 5
+    def _find_branch(self, data: bytes, position: int, end: int) -> int:
+        """If the line at `position` is a Via, store the offsets of its first value's branch."""
+        if position + 8 <= end and word_at(data, position) & _FIVE_BYTE_MASK == _VIA_PREFIX:
+            offset = position + 5
         else:
-            offset = _skip_header_name(p, i, end, b"via")
+            offset = _skip_header_name(data, position, end, b"via")
             if offset < 0:
-                offset = _skip_header_name(p, i, end, b"v")
+                offset = _skip_header_name(data, position, end, b"v")
             if offset < 0:
                 return 0
-        stop = _next_header_offset(p, offset, end)
-        offset = _find_branch_value(p, offset, stop)
+        stop = _next_header_offset(data, offset, end)
+        offset = _find_branch_value(data, offset, stop)
         if offset > 0:
             self.branch_start = offset
-            self.branch_end = span_param(p, offset, stop, PARAM)
+            self.branch_end = span_param(data, offset, stop, PARAM)
         return 0
 
 
@@ -227,8 +233,8 @@ def ensure_content_length(message: bytes) -> bytes:
     offset = end - len(_ZERO_CONTENT_LENGTH_LINE)
     if (
         offset > 0
-        and word_at(p, offset) == _CONTENT_PREFIX
-        and word_at(p, offset + 7) == _LENGTH_SUFFIX
+        and word_at(p, offset) == _CONTENT_LENGTH_PREFIX
+        and word_at(p, offset + 7) == _CONTENT_LENGTH_SUFFIX
     ):
         return message
     i = find_byte(p, 0, end, 10) + 1
@@ -251,71 +257,75 @@ def is_response(data: bytes) -> bool:
     return len(data) > 3 and p[3] == ord("/")
 
 
-def _skip_header_name(p: bytes, i: int, end: int, name: bytes) -> int:
-    """Return the index after the colon if the line at `i` has this header name, else -1."""
-    offset = i + len(name)
+def _skip_header_name(data: bytes, position: int, end: int, name: bytes) -> int:
+    """Return the index after the colon if the line at `position` has this header name, else -1."""
+    offset = position + len(name)
     if (
         offset >= end
-        or (p[offset] != ord(":") and p[offset] > 32)
-        or not equals_ignore_case(p, i, offset, name)
+        or (data[offset] != ord(":") and data[offset] > 32)
+        or not equals_ignore_case(data, position, offset, name)
     ):
         return -1
-    while offset < end and (p[offset] == 32 or p[offset] == 9):
+    while offset < end and (data[offset] == 32 or data[offset] == 9):
         offset += 1
-    return offset + 1 if offset < end and p[offset] == ord(":") else -1
+    return offset + 1 if offset < end and data[offset] == ord(":") else -1
 
 
-def _next_header_offset(p: bytes, i: int, end: int) -> int:
+def _next_header_offset(data: bytes, position: int, end: int) -> int:
     """Return the offset of the next header, skipping continuation lines."""
     while True:
-        i = find_byte(p, i, end, 10) + 1
-        if i == 0:
+        position = find_byte(data, position, end, 10) + 1
+        if position == 0:
             return end
-        if i >= end or (p[i] != 32 and p[i] != 9):
-            return i
+        if position >= end or (data[position] != 32 and data[position] != 9):
+            return position
 
 
-def _parse_content_length(p: bytes, i: int, end: int) -> int:
-    i = skip_lws(p, i, end)
-    offset = i
-    while offset < end and 48 <= p[offset] <= 57:
+def _parse_content_length(data: bytes, position: int, end: int) -> int:
+    position = skip_lws(data, position, end)
+    offset = position
+    while offset < end and 48 <= data[offset] <= 57:
         offset += 1
-    if offset == i or skip_lws(p, offset, end) != end:
+    if offset == position or skip_lws(data, offset, end) != end:
         return _CONTENT_LENGTH_INVALID
-    while i < offset - 1 and p[i] == 48:
-        i += 1
-    number = scan_number(p, i, offset, _MAX_MESSAGE_BYTES)
+    while position < offset - 1 and data[position] == 48:
+        position += 1
+    number = scan_number(data, position, offset, _MAX_MESSAGE_BYTES)
     return number if number >= 0 else _CONTENT_LENGTH_TOO_LARGE
 
 
-def _find_branch_value(p: bytes, i: int, end: int) -> int:
+def _find_branch_value(data: bytes, position: int, end: int) -> int:
     """Return the offset of the branch parameter's value in the first Via value of
     `data[position:end]`; 0 if it has none.
     """
-    comma = find_byte(p, i, end, ord(","))
+    comma = find_byte(data, position, end, ord(","))
     if comma >= 0:
         end = comma
-    i = find_byte(p, i, end, ord(";"))
-    while i >= 0:
-        if i + 8 <= end and word_at(p, i) == _BRANCH_PREFIX:
-            return i + 8
-        start = i = skip_lws(p, i + 1, end)
-        while i < end and TOKEN[p[i]]:
-            i += 1
-        if equals_ignore_case(p, start, i, b"branch"):
-            i = skip_lws(p, i, end)
-            if i < end and p[i] == ord("="):
-                return skip_lws(p, i + 1, end)
-        i = find_byte(p, i, end, ord(";"))
+    position = find_byte(data, position, end, ord(";"))
+    while position >= 0:
+        if position + 8 <= end and word_at(data, position) == _BRANCH_PREFIX:
+            return position + 8
+        start = position = skip_lws(data, position + 1, end)
+        while position < end and TOKEN[data[position]]:
+            position += 1
+        if equals_ignore_case(data, start, position, b"branch"):
+            position = skip_lws(data, position, end)
+            if position < end and data[position] == ord("="):
+                return skip_lws(data, position + 1, end)
+        position = find_byte(data, position, end, ord(";"))
     return 0
 
 
-def _classify_method(p: bytes, i: int, end: int) -> int:
+def _classify_method(data: bytes, position: int, end: int) -> int:
     """Classify the SIP method in `data[position:end]`. Return ord("A") for ACK, ord("C") for
     CANCEL, and 1 for any other method.
     """
-    while i < end and not (65 <= p[i] <= 90):
-        i += 1
-    if i + 2 < end and p[i] == ord("A") and p[i + 1] == ord("C"):
+    while position < end and not (65 <= data[position] <= 90):
+        position += 1
+    if position + 2 < end and data[position] == ord("A") and data[position + 1] == ord("C"):
         return ord("A")
-    return ord("C") if i + 2 < end and p[i] == ord("C") and p[i + 1] == ord("A") else 1
+    return (
+        ord("C")
+        if position + 2 < end and data[position] == ord("C") and data[position + 1] == ord("A")
+        else 1
+    )

@@ -5,7 +5,7 @@ from proxy.streams.header_scan cimport HeaderScan
 from proxy.transaction.timers cimport TimerQueue, TimerOwner, Timers
 
 cdef double FIRST_INTERVAL_S, MAX_INTERVAL_S, _GIVE_UP_AFTER_S
-cdef int CANCEL_METHOD_KIND, HASH_BUCKETS, MAX_POOLED_REQUESTS
+cdef int CANCEL_METHOD_KIND, HASH_BUCKET_COUNT, MAX_POOLED_REQUESTS
 cdef unsigned long long _BUCKET_INDEX_MASK, _HASH_MULTIPLIER, _MASK64, _BRANCH_HASH_SEED
 
 
@@ -19,7 +19,7 @@ cdef class PendingStreamRequest(TimerOwner):
     cdef int method_kind
     cdef unsigned long long branch_hash
     cdef PendingStreamRequest next_in_bucket
-    cdef double interval
+    cdef double retransmit_interval_s
     cdef double waited_s
     cdef init_request(self, StreamRetransmitter retransmitter, object connection,
         HeaderScan header_scan, bytes data,
@@ -33,9 +33,9 @@ cdef class StreamRetransmitter:
     cdef TimerQueue first_timer_queue
     cdef readonly Py_ssize_t max_bytes
     cdef readonly object resend
-    cdef list buckets
-    cdef list pool
-    cdef readonly Py_ssize_t count
+    cdef list hash_buckets
+    cdef list reusable_requests
+    cdef readonly Py_ssize_t pending_count
     cdef readonly Py_ssize_t cancel_count
     cdef readonly Py_ssize_t pending_bytes
     cdef readonly unsigned long long retransmission_count
@@ -47,7 +47,7 @@ cdef class StreamRetransmitter:
     cdef PendingStreamRequest _find_request(
         self, HeaderScan header_scan, bytes data, unsigned long long branch_hash
     )
-    @cython.locals(offset=Py_ssize_t, other=PendingStreamRequest)
+    @cython.locals(bucket_index=Py_ssize_t, other=PendingStreamRequest)
     cdef stop_tracking_request(self, PendingStreamRequest request)
     cdef retransmit(self, PendingStreamRequest request, double now)
     @cython.locals(request=PendingStreamRequest)
@@ -57,4 +57,4 @@ cdef class StreamRetransmitter:
 
 
 @cython.locals(branch_hash="unsigned long long")
-cdef unsigned long long _hash_branch(Bytes p, int start, int end) noexcept
+cdef unsigned long long _hash_branch(Bytes data, int start, int end) noexcept

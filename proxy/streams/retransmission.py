@@ -22,10 +22,10 @@ FIRST_INTERVAL_S: Final = 0.5
 MAX_INTERVAL_S: Final = 4.0
 GIVE_UP_AFTER_S: Final = 32.0  # 64*T1: the sender has timed out by then
 CANCEL_METHOD_KIND: Final = ord("C")  # the `HeaderScan.method_kind` of a CANCEL
-HASH_BUCKETS: Final = 4_096
+HASH_BUCKET_COUNT: Final = 4_096
 MAX_POOLED_REQUESTS: Final = 65_536  # maximum size of the pool of reusable objects
 _GIVE_UP_AFTER_S = GIVE_UP_AFTER_S
-_BUCKET_INDEX_MASK = HASH_BUCKETS - 1
+_BUCKET_INDEX_MASK = HASH_BUCKET_COUNT - 1
 _HASH_MULTIPLIER = 0x9E3779B97F4A7C15
 _MASK64 = 0xFFFFFFFFFFFFFFFF
 # Differs per process, so a sender cannot choose branches that collide in the hash table.
@@ -59,7 +59,7 @@ class PendingStreamRequest(TimerOwner):
         self.branch_size = header_scan.branch_end - header_scan.branch_start
         self.method_kind = header_scan.method_kind
         self.branch_hash = branch_hash
-        self.interval = retransmitter.first_interval_s
+        self.retransmit_interval_s = retransmitter.first_interval_s
         self.waited_s = 0.0
 
     def on_timer(self, timer: int, now: float) -> None:
@@ -89,9 +89,9 @@ class StreamRetransmitter:
         self.max_bytes = max_bytes
         self.resend = resend
         # hash chains, keyed by branch
-        self.buckets: list[PendingStreamRequest | None] = [None] * HASH_BUCKETS
-        self.pool: list[PendingStreamRequest] = []
-        self.count = 0
+        self.hash_buckets: list[PendingStreamRequest | None] = [None] * HASH_BUCKET_COUNT
+        self.reusable_requests: list[PendingStreamRequest] = []
+        self.pending_count = 0
         self.cancel_count = 0  # while there are none, the branch alone identifies a request
         self.pending_bytes = 0
         self.retransmission_count = 0
@@ -112,12 +112,14 @@ class StreamRetransmitter:
         if self.pending_bytes + len(data) > self.max_bytes:
             return
         request = (
-            self.pool.pop() if self.pool else PendingStreamRequest.__new__(PendingStreamRequest)
+            self.reusable_requests.pop()
+            if self.reusable_requests
+            else PendingStreamRequest.__new__(PendingStreamRequest)
         )
         request.init_request(self, connection, header_scan, data, branch_hash)
-        request.next_in_bucket = self.buckets[branch_hash & _BUCKET_INDEX_MASK]
-        self.buckets[branch_hash & _BUCKET_INDEX_MASK] = request
-        self.count += 1
+        request.next_in_bucket = self.hash_buckets[branch_hash & _BUCKET_INDEX_MASK]
+        self.hash_buckets[branch_hash & _BUCKET_INDEX_MASK] = request
+        self.pending_count += 1
         self.cancel_count += header_scan.method_kind == CANCEL_METHOD_KIND
         self.pending_bytes += len(data)
         self.first_timer_queue.start(now + self.first_interval_s, request, 0)
@@ -138,7 +140,7 @@ class StreamRetransmitter:
         The method must be compared because a CANCEL has the same branch as its INVITE.
         """
         size = header_scan.branch_end - header_scan.branch_start
-        request = self.buckets[branch_hash & _BUCKET_INDEX_MASK]
+        request = self.hash_buckets[branch_hash & _BUCKET_INDEX_MASK]
         while request is not None:
             if (
                 request.branch_hash == branch_hash
@@ -154,16 +156,16 @@ class StreamRetransmitter:
 
     def stop_tracking_request(self, request: PendingStreamRequest) -> None:
         """Remove a request that has had a response or has been abandoned."""
-        offset = request.branch_hash & _BUCKET_INDEX_MASK
-        other = self.buckets[offset]
+        bucket_index = request.branch_hash & _BUCKET_INDEX_MASK
+        other = self.hash_buckets[bucket_index]
         if other is request:
-            self.buckets[offset] = request.next_in_bucket
+            self.hash_buckets[bucket_index] = request.next_in_bucket
         else:
             while other is not None and other.next_in_bucket is not request:
                 other = other.next_in_bucket
             if other is not None:
                 other.next_in_bucket = request.next_in_bucket
-        self.count -= 1
+        self.pending_count -= 1
         self.cancel_count -= request.method_kind == CANCEL_METHOD_KIND
         self.pending_bytes -= len(request.data)
         request.data = b""
@@ -176,23 +178,25 @@ class StreamRetransmitter:
         returned to the pool instead.
         """
         if request.data:
-            request.waited_s += request.interval
+            request.waited_s += request.retransmit_interval_s
             if request.waited_s < _GIVE_UP_AFTER_S and self.resend(
                 request.connection, request.data
             ):
                 self.retransmission_count += 1
-                request.interval = min(2 * request.interval, MAX_INTERVAL_S)
-                self.timers.start(now, request.interval, request, 0)
+                request.retransmit_interval_s = min(
+                    2 * request.retransmit_interval_s, MAX_INTERVAL_S
+                )
+                self.timers.start(now, request.retransmit_interval_s, request, 0)
                 return
             self.stop_tracking_request(request)
-        if len(self.pool) < MAX_POOLED_REQUESTS:
-            self.pool.append(request)
+        if len(self.reusable_requests) < MAX_POOLED_REQUESTS:
+            self.reusable_requests.append(request)
 
     def has_pending_request(self, connection: Any) -> bool:
         """Return True if a request from this connection awaits a response."""
-        if self.count == 0:
+        if self.pending_count == 0:
             return False
-        for request in self.buckets:
+        for request in self.hash_buckets:
             while request is not None:
                 if request.connection is connection:
                     return True
@@ -202,9 +206,9 @@ class StreamRetransmitter:
     def drop_connection(self, connection: Any) -> list[bytes]:
         """Remove and return the pending requests of a closing connection, unordered."""
         found: list[bytes] = []
-        if self.count == 0:
+        if self.pending_count == 0:
             return found
-        for request in self.buckets:
+        for request in self.hash_buckets:
             while request is not None:
                 next_request = request.next_in_bucket
                 if request.connection is connection:
@@ -214,15 +218,15 @@ class StreamRetransmitter:
         return found
 
 
-def _hash_branch(p: bytes, start: int, end: int) -> int:
+def _hash_branch(data: bytes, start: int, end: int) -> int:
     """Return a hash of the Via branch in `data[start:end]`. Each process uses its own hash seed."""
     branch_hash = _BRANCH_HASH_SEED ^ (end - start)
     while start + 8 <= end:
-        branch_hash = ((branch_hash ^ word_at(p, start)) * _HASH_MULTIPLIER) & _MASK64
+        branch_hash = ((branch_hash ^ word_at(data, start)) * _HASH_MULTIPLIER) & _MASK64
         branch_hash ^= branch_hash >> 32
         start += 8
     while start < end:
-        branch_hash = ((branch_hash ^ p[start]) * _HASH_MULTIPLIER) & _MASK64
+        branch_hash = ((branch_hash ^ data[start]) * _HASH_MULTIPLIER) & _MASK64
         branch_hash ^= branch_hash >> 32
         start += 1
     return branch_hash

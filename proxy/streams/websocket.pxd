@@ -12,17 +12,17 @@ cpdef bytes _unmask_payload(bytes payload, bytes mask)
 
 @cython.final
 cdef class WebSocketFrameReader:
-    cdef bytearray partial
+    cdef bytearray partial_frame
     cdef Py_ssize_t needed_bytes
     cdef int opcode
     cdef list fragments
-    cdef Py_ssize_t size
+    cdef Py_ssize_t fragment_bytes
     cdef readonly int close_code
     @cython.locals(found=list, i=Py_ssize_t, end=Py_ssize_t, used=Py_ssize_t)
     cpdef list feed(self, bytes data)
     @cython.locals(p=Bytes, left=Py_ssize_t, size=Py_ssize_t, head=Py_ssize_t, payload=bytes)
     cdef Py_ssize_t _parse_frame(
-        self, bytes data, Py_ssize_t i, Py_ssize_t end, list results
+        self, bytes data, Py_ssize_t start, Py_ssize_t end, list results
     ) except -1
     cdef _on_frame(self, int opcode, bint is_final, bytes payload, list results)
     cdef int _fail(self, int close_code) except -1

@@ -10,11 +10,11 @@ from typing import Final
 
 from proxy.limits.bounds import DATAGRAM_BYTES
 
-TEXT: Final = 1
-BINARY: Final = 2
-CLOSE: Final = 8
-PING: Final = 9
-PONG: Final = 10
+OPCODE_TEXT: Final = 1
+OPCODE_BINARY: Final = 2
+OPCODE_CLOSE: Final = 8
+OPCODE_PING: Final = 9
+OPCODE_PONG: Final = 10
 _FIN_BIT = 128
 _MASKED_BIT = 128
 _CONTROL_OPCODE_BIT = 8  # opcode bit of control frames, which may interrupt a message
@@ -22,7 +22,7 @@ MAX_MESSAGE_BYTES = DATAGRAM_BYTES
 NORMAL_CLOSURE: Final = 1000  # close codes (RFC 6455 §7.4.1)
 GOING_AWAY: Final = 1001
 PROTOCOL_ERROR: Final = 1002
-TOO_BIG: Final = 1009
+MESSAGE_TOO_BIG: Final = 1009
 
 
 def build_frame(opcode: int, payload: bytes) -> bytes:
@@ -43,8 +43,8 @@ def choose_frame_opcode(message: bytes) -> int:
         try:
             message.decode()
         except UnicodeDecodeError:
-            return BINARY
-    return TEXT
+            return OPCODE_BINARY
+    return OPCODE_TEXT
 
 
 def _unmask_payload(payload: bytes, mask: bytes) -> bytes:
@@ -65,64 +65,70 @@ class WebSocketFrameReader:
     """
 
     def __init__(self) -> None:
-        self.partial = bytearray()
+        self.partial_frame = bytearray()
         self.needed_bytes = 2  # buffered bytes needed before parsing again
         self.opcode = 0  # opcode of the fragmented message in progress
         self.fragments: list[bytes] = []
-        self.size = 0  # total size of the fragments
+        self.fragment_bytes = 0  # total size of the fragments
         self.close_code = 0
 
     def feed(self, data: bytes) -> list[tuple[int, bytes]]:
         """Add received bytes; return (opcode, payload) per complete message or control frame."""
         found: list[tuple[int, bytes]] = []
-        if self.partial:
-            self.partial += data
-            if len(self.partial) < self.needed_bytes:
+        if self.partial_frame:
+            self.partial_frame += data
+            if len(self.partial_frame) < self.needed_bytes:
                 return found
-            data = bytes(self.partial)
-            self.partial.clear()
+            data = bytes(self.partial_frame)
+            self.partial_frame.clear()
         i = 0
         end = len(data)
         while i < end and not self.close_code:
             used = self._parse_frame(data, i, end, found)
             if used == 0:
-                self.partial += data[i:]
+                self.partial_frame += data[i:]
                 break
             i += used
         return found
 
-    def _parse_frame(self, data: bytes, i: int, end: int, results: list[tuple[int, bytes]]) -> int:
-        """Parse the frame at index `i` and return its size, or 0 if it is incomplete or invalid."""
+    def _parse_frame(
+        self, data: bytes, start: int, end: int, results: list[tuple[int, bytes]]
+    ) -> int:
+        """Parse the frame at index `start` and return its size, or 0 if it is incomplete or
+        invalid.
+        """
         p = data
-        left = end - i
+        left = end - start
         self.needed_bytes = 2
         if left < 2:
             return 0
-        size = p[i + 1] & 127
+        size = p[start + 1] & 127
         head = 6
         if size == 126:
             head = 8
         elif size == 127:
             head = 14
         # Reserved bits need an extension, and none was negotiated (§5.2). Clients must mask (§5.1).
-        if p[i] & 0x70 or not p[i + 1] & _MASKED_BIT:
+        if p[start] & 0x70 or not p[start + 1] & _MASKED_BIT:
             return self._fail(PROTOCOL_ERROR)
         if left < head:
             self.needed_bytes = head
             return 0
         if size == 126:
-            size = p[i + 2] << 8 | p[i + 3]
+            size = p[start + 2] << 8 | p[start + 3]
         elif size == 127:
-            if p[i + 2] or p[i + 3] or p[i + 4] or p[i + 5] or p[i + 6]:
-                return self._fail(TOO_BIG)
-            size = p[i + 7] << 16 | p[i + 8] << 8 | p[i + 9]
+            if p[start + 2] or p[start + 3] or p[start + 4] or p[start + 5] or p[start + 6]:
+                return self._fail(MESSAGE_TOO_BIG)
+            size = p[start + 7] << 16 | p[start + 8] << 8 | p[start + 9]
         if size > MAX_MESSAGE_BYTES:
-            return self._fail(TOO_BIG)
+            return self._fail(MESSAGE_TOO_BIG)
         if left < head + size:
             self.needed_bytes = head + size
             return 0
-        payload = _unmask_payload(data[i + head : i + head + size], data[i + head - 4 : i + head])
-        self._on_frame(p[i] & 15, p[i] & _FIN_BIT != 0, payload, results)
+        payload = _unmask_payload(
+            data[start + head : start + head + size], data[start + head - 4 : start + head]
+        )
+        self._on_frame(p[start] & 15, p[start] & _FIN_BIT != 0, payload, results)
         return head + size
 
     def _on_frame(
@@ -133,16 +139,16 @@ class WebSocketFrameReader:
             if (
                 not is_final
                 or len(payload) > 125
-                or opcode > PONG
-                or ((opcode == CLOSE) and len(payload) == 1)
+                or opcode > OPCODE_PONG
+                or ((opcode == OPCODE_CLOSE) and len(payload) == 1)
             ):
                 self._fail(PROTOCOL_ERROR)
                 return
-            if opcode == CLOSE:
+            if opcode == OPCODE_CLOSE:
                 self._fail(NORMAL_CLOSURE)
             results.append((opcode, payload))
             return
-        if opcode > BINARY or (opcode == 0) != (self.opcode != 0):
+        if opcode > OPCODE_BINARY or (opcode == 0) != (self.opcode != 0):
             self._fail(PROTOCOL_ERROR)
             return
         if is_final and opcode:
@@ -150,12 +156,12 @@ class WebSocketFrameReader:
             return
         self.opcode = self.opcode or opcode
         self.fragments.append(payload)
-        self.size += len(payload)
-        if self.size > MAX_MESSAGE_BYTES or len(self.fragments) > MAX_MESSAGE_BYTES:
-            self._fail(TOO_BIG)
+        self.fragment_bytes += len(payload)
+        if self.fragment_bytes > MAX_MESSAGE_BYTES or len(self.fragments) > MAX_MESSAGE_BYTES:
+            self._fail(MESSAGE_TOO_BIG)
         elif is_final:
             results.append((self.opcode, b"".join(self.fragments)))
-            self.opcode = self.size = 0
+            self.opcode = self.fragment_bytes = 0
             self.fragments = []
 
     def _fail(self, close_code: int) -> int:
@@ -168,4 +174,4 @@ class WebSocketFrameReader:
     @property
     def buffered_bytes(self) -> int:
         """The number of buffered bytes of an incomplete frame or message."""
-        return len(self.partial) + self.size
+        return len(self.partial_frame) + self.fragment_bytes

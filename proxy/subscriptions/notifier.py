@@ -68,8 +68,8 @@ class WatchedUser:
     """
 
     def __init__(self) -> None:
-        self.notified: dict[bytes, NotifiedState] = {}  # by subscription ID
-        self.phones: frozenset[bytes] = frozenset()  # the user's phones, as identified in calls
+        self.notified_states: dict[bytes, NotifiedState] = {}  # by subscription ID
+        self.phone_ids: frozenset[bytes] = frozenset()  # the user's phones, as identified in calls
         # the watchers' accounts; None if stored by an older version
         self.watchers: list[bytes | None] = []
 
@@ -117,14 +117,14 @@ class Notifier:
         self._next_check_by_aor: dict[bytes, float] = {}
         self._calls_to_probe: list[bytes] = []  # calls that may have ended
 
-    def on_user_scanned(self, aor: bytes, now: float, wall: int) -> None:
+    def on_user_scanned(self, aor: bytes, now: float, wall_s: int) -> None:
         """Schedule a BLF update for a watched user that a full scan of the subscriptions has found.
 
         Unless a subscription is recent, the watchers were notified before, so these updates are
         spread over `FULL_CHECK_INTERVAL_S`.
         """
         is_new = any(
-            subscription.modified >= wall - MAX_NOTIFY_DELIVERY_S
+            subscription.modified >= wall_s - MAX_NOTIFY_DELIVERY_S
             for subscription in self._subscriptions.list_subscriptions(aor)
         )
         spread = 0 if is_new or aor in self._watched_users else crc32(aor) % 1_000 / 1_000
@@ -135,13 +135,13 @@ class Notifier:
         self._watched_users.setdefault(aor, WatchedUser())
         self._schedule_check(aor, now)
 
-    def on_registration_change(self, aor: bytes, now: float, wall: int) -> None:
+    def on_registration_change(self, aor: bytes, now: float, wall_s: int) -> None:
         """Schedule a BLF and presence update if a REGISTER has changed a watched user's phones."""
         watched = self._watched_users.get(aor)
         if watched is None:
             return
-        phones = self.user_calls.registered_phones(aor, wall)
-        if watched.phones != phones.keys():
+        phones = self.user_calls.registered_phones(aor, wall_s)
+        if watched.phone_ids != phones.keys():
             self._schedule_check(aor, now)
         elif aor in self._connected_phones_by_aor:  # the same phone may have a new connection
             self._connected_phones_by_aor[aor] = (
@@ -175,13 +175,13 @@ class Notifier:
         for aor, watched in self._watched_users.items():
             is_recent = any(
                 notified.sent_at >= now - MAX_NOTIFY_DELIVERY_S
-                for notified in watched.notified.values()
+                for notified in watched.notified_states.values()
             )
             if is_recent:
                 self._schedule_check(aor, now)
             if is_recent or include_older:
-                for name, notified in watched.notified.items():
-                    watched.notified[name] = notified._replace(state=None)
+                for name, notified in watched.notified_states.items():
+                    watched.notified_states[name] = notified._replace(state=None)
 
     def probe_watched_calls(self) -> None:
         """Queue a check of whether each call of a watched user is still up.
@@ -239,7 +239,7 @@ class Notifier:
         state_by_package = self._state_by_event_package(
             aor, phones_by_id, PRESENCE_PACKAGE in packages
         )
-        after = self._watched_users[aor].notified
+        after = self._watched_users[aor].notified_states
         settled = True
         for watcher, package in zip(watchers, packages, strict=True):
             notified, state_xml = before.get(watcher.instance), state_by_package[package]
@@ -264,18 +264,18 @@ class Notifier:
             self._subscriptions.remove_expired(aor, self._get_expiry_cutoffs(wall))
 
     def _update_indexes(
-        self, aor: bytes, watchers: list[Binding], phones: frozenset[bytes], wall: int
+        self, aor: bytes, watchers: list[Binding], phones: frozenset[bytes], wall_s: int
     ) -> dict[bytes, NotifiedState]:
         """Update the indexes of a user's watchers and phones; return the states last sent."""
         old, new = self._watched_users.pop(aor, None) or WatchedUser(), WatchedUser()
-        new.phones = phones
+        new.phone_ids = phones
         new.watchers = [
             binding.extensions.get(WATCHER_AOR_FIELD)
             for binding in watchers
-            if binding.is_live(wall)
+            if binding.is_live(wall_s)
         ]
-        if phones != old.phones:
-            for phone in old.phones - phones:
+        if phones != old.phone_ids:
+            for phone in old.phone_ids - phones:
                 if (
                     self._aor_by_phone_id.get(phone) == aor
                 ):  # unless the phone now belongs to another user
@@ -289,7 +289,7 @@ class Notifier:
                     del self._subscription_counts[watcher]
         if watchers:
             self._watched_users[aor] = new
-        return old.notified
+        return old.notified_states
 
     def _state_by_event_package(
         self, aor: bytes, phones_by_id: dict[bytes, Target], with_presence: bool

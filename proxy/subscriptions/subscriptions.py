@@ -39,8 +39,8 @@ PRESENCE_PACKAGE: Final = b"presence"
 
 MAX_COMMIT_ATTEMPTS: Final = 64
 # key suffixes of a user's records
-KEY_SUFFIXES: Final = (b"", *(b"\0%d" % number for number in range(1, 12)))
-RECORD_BYTES: Final = 60_000  # slightly less than a table page can hold
+RECORD_KEY_SUFFIXES: Final = (b"", *(b"\0%d" % number for number in range(1, 12)))
+MAX_RECORD_BYTES: Final = 60_000  # slightly less than a table page can hold
 
 
 def subscription_id(call_id: bytes, tag: bytes) -> bytes:
@@ -65,7 +65,7 @@ def parse_event_package(header: bytes) -> bytes:
 
 def subscription_keys(aor: bytes) -> list[bytes]:
     """Return all table keys under which a user's subscriptions may be stored."""
-    return [aor + number for number in KEY_SUFFIXES]
+    return [aor + number for number in RECORD_KEY_SUFFIXES]
 
 
 def watched_aor(key: bytes) -> bytes:
@@ -92,12 +92,16 @@ class Subscriptions:
     """One process's interface to the shared subscription table."""
 
     def __init__(
-        self, table: SharedHashTable, clock: HybridClock, node: int = 1, tag: bytes = b""
+        self,
+        table: SharedHashTable,
+        version_clock: HybridClock,
+        node: int = 1,
+        sharing_tag: bytes = b"",
     ) -> None:
         self.table = table
-        self.clock = clock
+        self.version_clock = version_clock
         self.node = node
-        self.tag = tag  # sharing tag; its active node sends the NOTIFYs (R13)
+        self.sharing_tag = sharing_tag  # sharing tag; its active node sends the NOTIFYs (R13)
         # watchers that have reached the subscription limit
         self.watchers_at_limit: frozenset[bytes] = frozenset()
 
@@ -145,7 +149,7 @@ class Subscriptions:
         `TableFull` and `LockTimeout` leave the table unchanged.
         """
         watcher.reg_id = 1  # identify it by its instance field, not by its contact
-        watcher.origin, watcher.tag, watcher.modified = self.node, self.tag, now_ms // 1_000
+        watcher.origin, watcher.tag, watcher.modified = self.node, self.sharing_tag, now_ms // 1_000
         for _ in range(MAX_COMMIT_ATTEMPTS):
             record_slot = self._find_record(aor, watcher, now_ms // 1_000)
             if record_slot is None:
@@ -153,7 +157,7 @@ class Subscriptions:
             key, payload, commit_stamp = record_slot
             stored = decode_watchers(payload)
             bindings = [old for old in stored if old.instance != watcher.instance]
-            watcher.version = self.clock.next_version(
+            watcher.version = self.version_clock.next_version(
                 now_ms, max([w.version for w in stored], default=0)
             )
             if commit_bindings(self.table, key, commit_stamp, [*bindings, watcher]):
@@ -168,7 +172,7 @@ class Subscriptions:
         Return its key, content and commit stamp, or None if the user has too many watchers.
         """
         found, watching = None, 0
-        size = RECORD_BYTES - len(encode([watcher]))
+        size = MAX_RECORD_BYTES - len(encode([watcher]))
         for key in subscription_keys(aor):
             payload, commit_stamp = self.table.read_with_commit_stamp(key)
             if _has_subscription(payload, watcher.instance):

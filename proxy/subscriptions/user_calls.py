@@ -27,8 +27,18 @@ from proxy.shm.table import SharedHashTable
 from proxy.sip.uri import parse_uri
 
 NO_PARTIES: Final[frozenset[bytes]] = frozenset()
-CALLER_FIELDS: Final = (at.CONTACT, at.REAL_ADDRESS, at.ROUTES, at.SOURCE)
-CALLEE_FIELDS: Final = (at.LEG_CONTACT, at.LEG_REAL_ADDRESS, at.LEG_ROUTES, at.LEG_DESTINATION)
+CALLER_ADDRESS_FIELDS: Final = (
+    at.CALLER_CONTACT_INDEX,
+    at.CALLER_REAL_ADDRESS_INDEX,
+    at.CALLER_ROUTES_INDEX,
+    at.SOURCE_ADDRESS_INDEX,
+)
+CALLEE_ADDRESS_FIELDS: Final = (
+    at.LEG_CONTACT_INDEX,
+    at.LEG_REAL_ADDRESS_INDEX,
+    at.LEG_ROUTES_INDEX,
+    at.LEG_DESTINATION_INDEX,
+)
 
 
 def normalize_contact(uri: bytes) -> bytes:
@@ -160,16 +170,18 @@ class UserCalls:
         )
 
     def _parties_of(self, payload: bytes) -> Iterator[bytes]:
-        yield self._aor_for_uri(read_dialog_string(payload, at.FROM_URI))
-        yield self._aor_for_uri(read_dialog_string(payload, at.TO_URI))
-        yield dict(decode_pairs(read_dialog_string(payload, at.EXTENSIONS))).get(b"account", b"")
+        yield self._aor_for_uri(read_dialog_string(payload, at.FROM_URI_INDEX))
+        yield self._aor_for_uri(read_dialog_string(payload, at.TO_URI_INDEX))
+        yield dict(decode_pairs(read_dialog_string(payload, at.EXTENSIONS_INDEX))).get(
+            b"account", b""
+        )
         yield from possible_phone_ids(
-            *(read_dialog_string(payload, field) for field in CALLER_FIELDS)
+            *(read_dialog_string(payload, field) for field in CALLER_ADDRESS_FIELDS)
         )
         for leg in range(payload[at.LEG_COUNT_OFFSET]):
             leg_offset = at.HEADER_BYTES + leg * at.LEG_BYTES
             yield from possible_phone_ids(
-                *(read_leg_string(payload, leg_offset, field) for field in CALLEE_FIELDS)
+                *(read_leg_string(payload, leg_offset, field) for field in CALLEE_ADDRESS_FIELDS)
             )
 
     def _aor_for_uri(self, uri: bytes) -> bytes:

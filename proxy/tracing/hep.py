@@ -14,7 +14,7 @@ from proxy.limits.bounds import CALL_ID_BYTES
 from proxy.sip.scanner import find_call_id_offsets
 
 MAX_PACKET_BYTES: Final = 65_507  # maximum UDP payload
-_MAGIC: Final = b"HEP3"
+_HEP3_MAGIC: Final = b"HEP3"
 _CHUNK_HEADER_STRUCT: Final = struct.Struct(">HHH")
 _U16_STRUCT: Final = struct.Struct(">H")
 _U32_STRUCT: Final = struct.Struct(">I")
@@ -107,9 +107,9 @@ def encode_hep(
             ),
         )
     )
-    before = len(_MAGIC) + _U16_STRUCT.size + len(chunks) + _CHUNK_HEADER_STRUCT.size
+    before = len(_HEP3_MAGIC) + _U16_STRUCT.size + len(chunks) + _CHUNK_HEADER_STRUCT.size
     payload = message[: MAX_PACKET_BYTES - before]
     length = _U16_STRUCT.pack(before + len(payload))
     return b"".join(
-        (_MAGIC, length, chunks, _chunk_header(_PAYLOAD_CHUNK_TYPE, len(payload)), payload)
+        (_HEP3_MAGIC, length, chunks, _chunk_header(_PAYLOAD_CHUNK_TYPE, len(payload)), payload)
     )

@@ -15,7 +15,7 @@ from proxy.sip.message import Message, parse
 RECORD_STRUCT: Final = Struct("<QBBHI")
 MAX_CALL_ID_BYTES: Final = 255
 MAX_MESSAGE_BYTES: Final = 8_192  # longer messages are truncated
-MAX_SEARCH_DEPTH: Final = 10_000  # maximum entries searched per bucket
+MAX_ENTRIES_SEARCHED: Final = 10_000  # maximum entries searched per bucket
 
 
 class TracedMessage(NamedTuple):
@@ -58,7 +58,7 @@ class TracedMessageStore(EventFile):
         """Return the last `max_messages` messages with this Call-ID, oldest first."""
         traced_messages = [
             message
-            for message in self._bucket_messages(call_id)
+            for message in self._messages_in_hash_bucket(call_id)
             if message.call_id == call_id[:MAX_CALL_ID_BYTES]
         ]
         return traced_messages[:max_messages][::-1]
@@ -77,11 +77,11 @@ class TracedMessageStore(EventFile):
                     found[traced.call_id] = traced, parse(traced.data)
         return [*reversed(found.values())]
 
-    def _bucket_messages(self, call_id: bytes) -> list[TracedMessage]:
+    def _messages_in_hash_bucket(self, call_id: bytes) -> list[TracedMessage]:
         bucket = bucket_for_name(normalize_search_name(call_id))
         return [
             TracedMessage.decode(body)
-            for _, body in islice(self.bucket_events(bucket), MAX_SEARCH_DEPTH)
+            for _, body in islice(self.bucket_events(bucket), MAX_ENTRIES_SEARCHED)
         ]
 
     def delete_older_than(self, before_us: int, max_messages: int) -> None:

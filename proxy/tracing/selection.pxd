@@ -21,7 +21,7 @@ cdef class TraceParty:
 
 @cython.final
 cdef class TraceFilter:
-    cdef readonly int bit
+    cdef readonly int trace_mask_bit
     cdef readonly TraceParty caller
     cdef readonly TraceParty callee
     cdef readonly bytes host
@@ -30,9 +30,9 @@ cdef class TraceFilter:
 
 @cython.final
 cdef class TraceSelector:
-    cdef readonly int unfiltered_mask
+    cdef readonly int unfiltered_trace_mask
     cdef readonly list filters
-    cdef readonly dict mask_by_call
+    cdef readonly dict trace_mask_by_call_id_hash
     @cython.locals(found=int, known=int, message=Message, trace_filter=TraceFilter)
     cpdef int matching_trace_mask(self, bytes data, bytes sockaddr) except -1
     cpdef _follow_call(self, unsigned int call_id_hash, int trace_mask)

@@ -74,7 +74,7 @@ class TraceFilter:
     """The conditions of one trace (caller, callee, IP address), all of which must match."""
 
     def __init__(self, trace: Trace) -> None:
-        self.bit = 1 << trace.number
+        self.trace_mask_bit = 1 << trace.number
         self.caller = TraceParty(trace.caller) if trace.caller else None
         self.callee = TraceParty(trace.callee) if trace.callee else None
         self.host = parse_address(trace.ip.encode(), 0).host if trace.ip else b""
@@ -105,24 +105,28 @@ class TraceSelector:
     """
 
     def __init__(self, traces: Iterable[Trace]) -> None:
-        self.unfiltered_mask = 0  # mask of the traces without a filter
+        self.unfiltered_trace_mask = 0  # mask of the traces without a filter
         self.filters: list[TraceFilter] = []
-        self.mask_by_call: dict[int, int] = {}  # trace mask by Call-ID hash
+        self.trace_mask_by_call_id_hash: dict[int, int] = {}  # trace mask by Call-ID hash
         for trace in traces:
             if trace.caller or trace.callee or trace.ip:
                 self.filters.append(TraceFilter(trace))
             else:
-                self.unfiltered_mask |= 1 << trace.number
+                self.unfiltered_trace_mask |= 1 << trace.number
 
     def matching_trace_mask(self, data: bytes, sockaddr: bytes) -> int:
         """Return the mask of the traces that match a message from or to `sockaddr`."""
         if not self.filters:
-            return self.unfiltered_mask
-        known = self.mask_by_call.get(datagram_call_id_hash(data), 0) if self.mask_by_call else 0
+            return self.unfiltered_trace_mask
+        known = (
+            self.trace_mask_by_call_id_hash.get(datagram_call_id_hash(data), 0)
+            if self.trace_mask_by_call_id_hash
+            else 0
+        )
         found = known
         message: Message | None = None
         for trace_filter in self.filters:
-            if known & trace_filter.bit or not trace_filter.may_match(
+            if known & trace_filter.trace_mask_bit or not trace_filter.may_match(
                 data, address_from_sockaddr(sockaddr).host
             ):
                 continue
@@ -132,10 +136,10 @@ class TraceSelector:
                 except BadMessage:
                     break
             if trace_filter.matches(message):
-                found |= trace_filter.bit
+                found |= trace_filter.trace_mask_bit
         if message is not None and found != known and message.cseq_method != "OPTIONS":
             self._follow_call(datagram_call_id_hash(data), found)
-        return self.unfiltered_mask | found
+        return self.unfiltered_trace_mask | found
 
     def _follow_call(self, call_id_hash: int, trace_mask: int) -> None:
         """Capture all further messages of a call for the traces in the bit mask `trace_mask`.
@@ -143,9 +147,9 @@ class TraceSelector:
         `call_id_hash` is the hash of the Call-ID. If too many calls are being traced, the oldest is
         dropped.
         """
-        if len(self.mask_by_call) >= MAX_FOLLOWED_CALLS:
-            del self.mask_by_call[next(iter(self.mask_by_call))]
-        self.mask_by_call[call_id_hash] = trace_mask
+        if len(self.trace_mask_by_call_id_hash) >= MAX_FOLLOWED_CALLS:
+            del self.trace_mask_by_call_id_hash[next(iter(self.trace_mask_by_call_id_hash))]
+        self.trace_mask_by_call_id_hash[call_id_hash] = trace_mask
 
     def inherit_followed_calls(self, old_selector: TraceSelector) -> None:
         """Keep tracing the calls that were being traced before the list of traces changed.
@@ -155,7 +159,7 @@ class TraceSelector:
         """
         bits = 0
         for trace_filter in self.filters:
-            bits |= trace_filter.bit
-        for call, trace_mask in old_selector.mask_by_call.items():
+            bits |= trace_filter.trace_mask_bit
+        for call, trace_mask in old_selector.trace_mask_by_call_id_hash.items():
             if trace_mask & bits:
-                self.mask_by_call[call] = trace_mask & bits
+                self.trace_mask_by_call_id_hash[call] = trace_mask & bits

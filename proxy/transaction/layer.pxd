@@ -19,13 +19,13 @@ cdef int REPORT_TIMEOUT, REPORT_TRANSPORT_ERROR, START_RETRANSMIT, START_RETRANS
 cdef int START_TIMEOUT, START_LINGER, START_LINGER_T4
 cdef int CLIENT_INVITE, CLIENT_NON_INVITE, SERVER_INVITE, SERVER_NON_INVITE
 cdef int STAT_COMPLETED_BY_CLASS, STAT_RESENT_T1, STAT_RESENT_T2, STAT_RESPONSE_RESENT, STAT_COUNT
-cdef int UNANSWERED
-cdef int STATE_COUNT, IGNORED, NO_ACTION, MAX_ACTIONS_PER_STEP
+cdef int STAT_UNANSWERED
+cdef int STATE_COUNT, STIMULUS_IGNORED, NO_ACTION, MAX_ACTIONS_PER_STEP
 cdef int NEXT_STATE[336]
 cdef int ACTIONS[1008]
 cdef tuple INITIAL_STATES
 cdef tuple INITIAL_ACTIONS
-cdef Py_ssize_t TRANSACTION_SLOT_BYTES
+cdef Py_ssize_t BYTES_PER_TRANSACTION_SLOT
 cdef int LOCAL_LISTENER
 
 cdef class TransactionUser(TimerOwner):
@@ -44,11 +44,12 @@ cdef class Transaction(TransactionEntry):
     cdef readonly Address address
     cdef readonly int listener
     cdef public int state
-    cdef public double interval
+    cdef public double retransmit_interval_s
     cdef public bytes datagram
     cdef public Py_ssize_t slots_used
     cdef initialize(
-        self, TransactionLayer layer, int machine, TransactionUser user, Address address,
+        self, TransactionLayer layer, int machine, TransactionUser transaction_user,
+        Address address,
         int listener,
         unsigned int call_id_hash)
     cpdef start_user_timer(self, double now, double duration, int timer)
@@ -106,11 +107,11 @@ cdef class TransactionLayer:
     cdef _send_ack(self, Transaction client, Message response)
     @cython.locals(user=TransactionUser)
     cdef _report_slow_response(self, Transaction client, double now)
-    cdef _pass_to_user(self, Transaction transaction, Message message, double now)
+    cdef _pass_to_transaction_user(self, Transaction transaction, Message message, double now)
     @cython.locals(user=TransactionUser)
     cdef _report_failure(self, Transaction transaction, int action, double now)
     cpdef abandon_transaction(self, Transaction transaction)
     @cython.locals(machine=int, matching=TransactionTable)
     cdef _clean_up(self, Transaction transaction)
     @cython.locals(user=TransactionUser)
-    cdef _detach_user(self, Transaction transaction)
+    cdef _detach_transaction_user(self, Transaction transaction)

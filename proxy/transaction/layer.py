@@ -13,7 +13,7 @@ import cython
 
 from proxy.constants import LOCAL_LISTENER
 from proxy.errors import BadMessage
-from proxy.limits.bounds import TRANSACTION_SLOT_BYTES
+from proxy.limits.bounds import BYTES_PER_TRANSACTION_SLOT
 from proxy.sip.address import Address
 from proxy.sip.message import Message, parse
 from proxy.sip.patching import build_ack
@@ -59,7 +59,7 @@ TIMEOUT = int(Stimulus.TIMEOUT)
 LINGER = int(Stimulus.LINGER)
 STIMULUS_COUNT = len(Stimulus)
 STATE_COUNT = len(TransactionState)
-IGNORED = -1  # next-state value for an ignored stimulus
+STIMULUS_IGNORED = -1  # next-state value for an ignored stimulus
 NO_ACTION = -1  # marks an unused action slot
 SEND_RESPONSE = int(TransactionAction.SEND_RESPONSE)
 RESEND_RESPONSE = int(TransactionAction.RESEND_RESPONSE)
@@ -87,7 +87,7 @@ if not cython.compiled:
 for row, entry in enumerate(
     step for machine in TransactionMachine for step in flatten_transition_table(machine)
 ):
-    NEXT_STATE[row] = IGNORED if entry is None else entry[0]
+    NEXT_STATE[row] = STIMULUS_IGNORED if entry is None else entry[0]
     for column in range(MAX_ACTIONS_PER_STEP):
         done = () if entry is None else entry[1]
         ACTIONS[row * MAX_ACTIONS_PER_STEP + column] = (
@@ -102,7 +102,7 @@ STAT_COMPLETED_BY_CLASS = int(TransactionStat.COMPLETED_BY_CLASS)
 STAT_RESENT_T1 = int(TransactionStat.RESENT_T1)
 STAT_RESENT_T2 = int(TransactionStat.RESENT_T2)
 STAT_RESPONSE_RESENT = int(TransactionStat.RESPONSE_RESENT)
-UNANSWERED = int(TransactionStat.UNANSWERED)
+STAT_UNANSWERED = int(TransactionStat.UNANSWERED)
 STAT_COUNT = 1 + max(TransactionStat)
 
 
@@ -141,7 +141,7 @@ class Transaction(TransactionEntry):
         self,
         layer: TransactionLayer,
         machine: int,
-        user: TransactionUser,
+        transaction_user: TransactionUser,
         address: Address,
         listener: int,
         call_id_hash: int,
@@ -150,11 +150,11 @@ class Transaction(TransactionEntry):
         self.layer = layer
         self.machine = machine
         self.call_id_hash = call_id_hash
-        self.transaction_user: TransactionUser | None = user
+        self.transaction_user: TransactionUser | None = transaction_user
         self.address = address
         self.listener = listener
         self.state: int = INITIAL_STATES[machine]
-        self.interval = 0.0
+        self.retransmit_interval_s = 0.0
         self.datagram = b""
         self.slots_used = 0  # share of the layer's capacity
 
@@ -186,7 +186,7 @@ class Transaction(TransactionEntry):
             stimulus = SEND_SUCCESS
         if (
             NEXT_STATE[(self.machine * STATE_COUNT + self.state) * STIMULUS_COUNT + stimulus]
-            == IGNORED
+            == STIMULUS_IGNORED
         ):
             return False
         self.datagram = datagram
@@ -216,8 +216,8 @@ class TransactionLayer:
         self.t4_timers = self.timers.get_queue_for_duration(self.t4)
         self.timeout_timers = self.timers.get_queue_for_duration(self.transaction_timeout)
         self.server_transactions = TransactionTable(capacity)
-        self.client_transactions = TransactionTable(capacity, has_own_branches=True)
-        self.outbox: list[Outgoing] = []
+        self.client_transactions = TransactionTable(capacity, keys_are_own_via_branches=True)
+        self.outbox: list[OutboxEntry] = []
         # receives responses to locally generated requests
         self.on_local_response: Callable[[bytes], None] | None = None
         if not cython.compiled:
@@ -242,7 +242,7 @@ class TransactionLayer:
 
         A large message makes its transaction occupy several slots.
         """
-        slots = 1 + size // TRANSACTION_SLOT_BYTES
+        slots = 1 + size // BYTES_PER_TRANSACTION_SLOT
         if slots > transaction.slots_used:
             self.slots_used += slots - transaction.slots_used
             transaction.slots_used = slots
@@ -409,7 +409,7 @@ class TransactionLayer:
         """Run one state machine transition; return False if the stimulus is ignored."""
         row = (transaction.machine * STATE_COUNT + transaction.state) * STIMULUS_COUNT + stimulus
         state = NEXT_STATE[row]
-        if state == IGNORED:
+        if state == STIMULUS_IGNORED:
             return False
         transaction.state = state
         for column in range(
@@ -427,7 +427,7 @@ class TransactionLayer:
     ) -> None:
         """Perform one `TransactionAction` of a state machine transition."""
         if action == PASS:
-            self._pass_to_user(transaction, message, now)
+            self._pass_to_transaction_user(transaction, message, now)
         elif action == SEND_RESPONSE:
             self._queue_datagram(transaction)
         elif action == START_LINGER:
@@ -437,23 +437,23 @@ class TransactionLayer:
         elif action == START_RETRANSMIT:
             self._start_retransmit(transaction, now)
         elif action == START_RETRANSMIT_T2:
-            if transaction.interval >= self.t2:
+            if transaction.retransmit_interval_s >= self.t2:
                 self._report_slow_response(transaction, now)
-            transaction.interval = self.t2
+            transaction.retransmit_interval_s = self.t2
             self.timers.start(now, self.t2, transaction, RETRANSMIT)
         elif action == START_TIMEOUT:
             self.timeout_timers.start(now + self.transaction_timeout, transaction, TIMEOUT)
         elif action == RESEND_RESPONSE:
             self._queue_datagram(transaction)
         elif action == SEND_REQUEST:
-            if transaction.interval > 0:
+            if transaction.retransmit_interval_s > 0:
                 if transaction.address.transport:
                     return
                 if transaction.machine == CLIENT_INVITE:
                     self._report_slow_response(transaction, now)
                     if transaction.state == TERMINATED:
                         return
-                self.stats[self._retransmit_stat_index(transaction.interval)] += 1
+                self.stats[self._retransmit_stat_index(transaction.retransmit_interval_s)] += 1
             self._queue_datagram(transaction)
         elif action == SEND_ACK:
             self._send_ack(transaction, message)
@@ -473,16 +473,16 @@ class TransactionLayer:
         """Start timer A, E or G: T1, then doubling; E and G stop at T2 (§17.1.2.2, §17.2.1)."""
         if transaction.address.transport and transaction.machine != CLIENT_NON_INVITE:
             return  # reliable transport; timer E still runs, to detect slow responses
-        if not transaction.interval:
-            transaction.interval = self.t1
+        if not transaction.retransmit_interval_s:
+            transaction.retransmit_interval_s = self.t1
             self.t1_timers.start(now + self.t1, transaction, RETRANSMIT)
             return
-        interval = transaction.interval * 2
+        interval = transaction.retransmit_interval_s * 2
         if interval >= self.t2 and transaction.machine != CLIENT_INVITE:
             interval = self.t2
             if transaction.machine == CLIENT_NON_INVITE:
                 self._report_slow_response(transaction, now)
-        transaction.interval = interval
+        transaction.retransmit_interval_s = interval
         self.timers.start(now, interval, transaction, RETRANSMIT)
 
     def _retransmit_stat_index(self, interval: float) -> int:
@@ -509,7 +509,9 @@ class TransactionLayer:
         if user is not None:
             user.on_slow_response(client, now)
 
-    def _pass_to_user(self, transaction: Transaction, message: Message | None, now: float) -> None:
+    def _pass_to_transaction_user(
+        self, transaction: Transaction, message: Message | None, now: float
+    ) -> None:
         """Pass a response to the transaction user.
 
         An ACK is not passed on here; `match_received_message` reports it through its result.
@@ -522,7 +524,7 @@ class TransactionLayer:
         """Report a timeout or transport error to the transaction user."""
         user = transaction.transaction_user
         if action == REPORT_TIMEOUT and transaction.machine < SERVER_INVITE:
-            self.stats[UNANSWERED] += 1
+            self.stats[STAT_UNANSWERED] += 1
         if user is None:
             return
         if action == REPORT_TIMEOUT:
@@ -545,18 +547,18 @@ class TransactionLayer:
             matching.remove(transaction)
             self.slots_used -= transaction.slots_used
             transaction.slots_used = 0
-            self._detach_user(transaction)
+            self._detach_transaction_user(transaction)
             transaction.datagram = b""
         elif transaction.state == ACCEPTED:
             transaction.datagram = b""  # no more retransmissions
             if machine == SERVER_INVITE:
-                self._detach_user(transaction)
+                self._detach_transaction_user(transaction)
         else:
-            self._detach_user(transaction)
+            self._detach_transaction_user(transaction)
             if machine == CLIENT_NON_INVITE:
                 transaction.datagram = b""
 
-    def _detach_user(self, transaction: Transaction) -> None:
+    def _detach_transaction_user(self, transaction: Transaction) -> None:
         """Detach a transaction from its transaction user, and notify the user."""
         user = transaction.transaction_user
         if user is not None:
@@ -564,4 +566,4 @@ class TransactionLayer:
             user.on_transaction_released(transaction)
 
 
-Outgoing = tuple[bytes, Address, int, Transaction | None]  # an entry of the outbox
+OutboxEntry = tuple[bytes, Address, int, Transaction | None]  # an entry of the outbox

@@ -38,16 +38,16 @@ cdef class TransactionEntry(TimerOwner):
 @cython.final
 cdef class TransactionTable:
     cdef list buckets
-    cdef Py_hash_t mask
+    cdef Py_hash_t bucket_mask
     cdef readonly Py_ssize_t count
-    cdef bint has_own_branches
+    cdef bint keys_are_own_via_branches
     cpdef Py_hash_t hash_key(self, bytes key) except? -1
     cpdef prefetch(self, bytes key)
     @cython.locals(mark=Py_hash_t, entry=TransactionEntry)
     cpdef TransactionEntry find(self, str method, bytes key)
     @cython.locals(mark=Py_hash_t)
     cpdef add(self, str method, bytes key, TransactionEntry entry)
-    @cython.locals(offset=Py_hash_t, other=TransactionEntry)
+    @cython.locals(bucket_index=Py_hash_t, other=TransactionEntry)
     cpdef remove(self, TransactionEntry entry)
     @cython.locals(entry=TransactionEntry, found=list)
     cpdef list all_entries(self)
@@ -56,4 +56,4 @@ cdef class TransactionTable:
 
 cpdef bytes server_transaction_key(Message request)
 cpdef bint has_magic_cookie(bytes branch) except -1
-cdef bytes _server_key(Message request)
+cdef bytes _build_server_transaction_key(Message request)

@@ -1,7 +1,7 @@
 cimport cython
 
 cdef double NEVER
-cdef int BLOCK_TIMERS
+cdef int TIMERS_PER_BLOCK
 
 cdef class TimerOwner:
     cpdef on_timer(self, int timer, double now)
@@ -9,18 +9,18 @@ cdef class TimerOwner:
 @cython.final
 cdef class TimerBlock:
     cdef list owners
-    cdef int start, end
+    cdef int first_pending_index, next_free_index
     cdef double deadlines[128]
     cdef int timer_ids[128]
 
 @cython.final
 cdef class TimerQueue:
-    cdef double duration, first_deadline, fired_at, slack
-    cdef TimerBlock oldest, newest
+    cdef double duration, first_deadline, last_fired_at, batching_delay_s
+    cdef TimerBlock oldest_block, newest_block
     cdef object later_blocks
     @cython.locals(block=TimerBlock)
     cdef int start(self, double deadline, TimerOwner owner, int timer) except -1
-    @cython.locals(fired=int, block=TimerBlock, offset=int, owner=TimerOwner, timer=int)
+    @cython.locals(fired=int, block=TimerBlock, index=int, owner=TimerOwner, timer=int)
     cdef int fire_due(self, double now) except -1
     @cython.locals(block=TimerBlock)
     cdef _remove_first(self)
@@ -34,6 +34,6 @@ cdef class Timers:
     @cython.locals(queue=TimerQueue, earliest=double)
     cpdef object next_deadline(self)
     @cython.locals(queue=TimerQueue, earliest=double)
-    cpdef double next_batch_at(self) except? -1
+    cpdef double next_wakeup_time(self) except? -1
     @cython.locals(queue=TimerQueue, fired=int)
     cpdef int fire_due(self, double now) except -1

@@ -12,10 +12,10 @@ from dataclasses import dataclass
 import cython
 
 NEVER = float("inf")
-BLOCK_TIMERS = 128
+TIMERS_PER_BLOCK = 128
 # A queue that has just fired may wait this share of its duration, to fire its next timers together.
-SLACK_FRACTION = 0.02
-MAX_SLACK_S = 0.2
+BATCHING_DELAY_FRACTION = 0.02
+MAX_BATCHING_DELAY_S = 0.2
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,10 +39,11 @@ class TimerBlock:
     """Storage for consecutive timers of one queue, so that starting a timer allocates nothing."""
 
     def __init__(self) -> None:
-        self.owners: list[TimerOwner | None] = [None] * BLOCK_TIMERS
+        self.owners: list[TimerOwner | None] = [None] * TIMERS_PER_BLOCK
         if not cython.compiled:
-            self.deadlines, self.timer_ids = [0.0] * BLOCK_TIMERS, [0] * BLOCK_TIMERS
-        self.start = self.end = 0  # the range of the timers that have not fired yet
+            self.deadlines, self.timer_ids = [0.0] * TIMERS_PER_BLOCK, [0] * TIMERS_PER_BLOCK
+        # the range of the timers that have not fired yet
+        self.first_pending_index = self.next_free_index = 0
 
 
 class TimerQueue:
@@ -50,23 +51,23 @@ class TimerQueue:
 
     def __init__(self, duration: float) -> None:
         self.duration = duration
-        self.oldest = self.newest = TimerBlock()
-        self.later_blocks: deque[TimerBlock] = deque()  # those after `oldest`
+        self.oldest_block = self.newest_block = TimerBlock()
+        self.later_blocks: deque[TimerBlock] = deque()  # those after `oldest_block`
         self.first_deadline = NEVER
-        self.slack = min(duration * SLACK_FRACTION, MAX_SLACK_S)
-        self.fired_at = -NEVER
+        self.batching_delay_s = min(duration * BATCHING_DELAY_FRACTION, MAX_BATCHING_DELAY_S)
+        self.last_fired_at = -NEVER
 
     def start(self, deadline: float, owner: TimerOwner, timer: int) -> int:
         """Schedule `owner.on_timer(timer, now)` for `deadline`."""
-        block = self.newest
-        if block.end == BLOCK_TIMERS:
+        block = self.newest_block
+        if block.next_free_index == TIMERS_PER_BLOCK:
             block = TimerBlock()
             self.later_blocks.append(block)
-            self.newest = block
-        block.owners[block.end] = owner
-        block.deadlines[block.end] = deadline
-        block.timer_ids[block.end] = timer
-        block.end += 1
+            self.newest_block = block
+        block.owners[block.next_free_index] = owner
+        block.deadlines[block.next_free_index] = deadline
+        block.timer_ids[block.next_free_index] = timer
+        block.next_free_index += 1
         if self.first_deadline == NEVER:
             self.first_deadline = deadline
         return 0
@@ -78,30 +79,34 @@ class TimerQueue:
         """
         fired = 0
         while self.first_deadline <= now:
-            block = self.oldest
-            offset = block.start
-            owner, timer = block.owners[offset], block.timer_ids[offset]
+            block = self.oldest_block
+            index = block.first_pending_index
+            owner, timer = block.owners[index], block.timer_ids[index]
             self._remove_first()
             assert owner is not None
             owner.on_timer(timer, now)
             fired += 1
-        self.fired_at = now
+        self.last_fired_at = now
         return fired
 
     def _remove_first(self) -> None:
-        block = self.oldest
-        block.owners[block.start] = None
-        block.start += 1
-        if block.start == block.end:
-            if block is self.newest:
-                block.start = block.end = 0
+        block = self.oldest_block
+        block.owners[block.first_pending_index] = None
+        block.first_pending_index += 1
+        if block.first_pending_index == block.next_free_index:
+            if block is self.newest_block:
+                block.first_pending_index = block.next_free_index = 0
                 self.first_deadline = NEVER
                 return
-            block = self.oldest = self.later_blocks.popleft()
-        self.first_deadline = block.deadlines[block.start]
+            block = self.oldest_block = self.later_blocks.popleft()
+        self.first_deadline = block.deadlines[block.first_pending_index]
 
     def __len__(self) -> int:
-        return len(self.later_blocks) * BLOCK_TIMERS + self.newest.end - self.oldest.start
+        return (
+            len(self.later_blocks) * TIMERS_PER_BLOCK
+            + self.newest_block.next_free_index
+            - self.oldest_block.first_pending_index
+        )
 
 
 class Timers:
@@ -130,7 +135,7 @@ class Timers:
             earliest = min(earliest, queue.first_deadline)
         return None if earliest == NEVER else earliest
 
-    def next_batch_at(self) -> float:
+    def next_wakeup_time(self) -> float:
         """Return the time at which the event loop should next call `fire_due`; infinity without
         timers.
 
@@ -139,7 +144,9 @@ class Timers:
         """
         earliest = NEVER
         for queue in self._queues:
-            earliest = min(earliest, max(queue.first_deadline, queue.fired_at + queue.slack))
+            earliest = min(
+                earliest, max(queue.first_deadline, queue.last_fired_at + queue.batching_delay_s)
+            )
         return earliest
 
     def fire_due(self, now: float) -> int:

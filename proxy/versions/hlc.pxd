@@ -3,7 +3,7 @@ cimport cython
 cdef int COUNTER_BITS
 cdef unsigned long long COUNTER_MASK
 cdef unsigned long long MILLISECONDS_MASK
-cdef unsigned long long LAST_VERSION
+cdef unsigned long long MAX_VERSION
 
 
 @cython.final
@@ -13,7 +13,7 @@ cdef class HybridClock:
 
     @cython.locals(wall="unsigned long long", last="unsigned long long")
     cpdef unsigned long long next_version(
-        self, unsigned long long now_ms, unsigned long long floor=*
+        self, unsigned long long now_ms, unsigned long long previous_version=*
     ) except? 0
     cpdef bint observe_peer_version(self, unsigned long long version, unsigned long long now_ms)
 

@@ -12,7 +12,7 @@ from proxy.errors import ClockExhausted
 COUNTER_BITS = 16
 COUNTER_MASK = 0xFFFF
 MILLISECONDS_MASK = 0xFFFF_FFFF_FFFF
-LAST_VERSION = 0xFFFF_FFFF_FFFF_FFFF
+MAX_VERSION = 0xFFFF_FFFF_FFFF_FFFF
 
 
 class HybridClock:
@@ -28,15 +28,15 @@ class HybridClock:
         self.max_clock_lead_ms = max_clock_lead_ms
         self.last_version = 0
 
-    def next_version(self, now_ms: int, floor: int = 0) -> int:
-        """Return a new version that is higher than `floor` and than any issued or received so
-        far.
+    def next_version(self, now_ms: int, previous_version: int = 0) -> int:
+        """Return a new version that is higher than `previous_version` and than any issued or
+        received so far.
         """
         wall = (now_ms & MILLISECONDS_MASK) << COUNTER_BITS
-        last = self.last_version if self.last_version > floor else floor
+        last = self.last_version if self.last_version > previous_version else previous_version
         if wall > last:
             self.last_version = wall
-        elif last == LAST_VERSION:
+        elif last == MAX_VERSION:
             raise ClockExhausted("the hybrid clock has reached its last version")
         else:
             # A counter overflow carries into the milliseconds, so the version still increases.

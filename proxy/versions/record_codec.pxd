@@ -3,7 +3,7 @@ cimport cython
 
 cdef class RecordCodec:
     cdef public unsigned long long live_fingerprint, tombstone_fingerprint
-    cdef public bint was_combined
+    cdef public bint last_merge_combined_both
 
     cpdef bint is_valid_key(self, bytes key) except -1
     cpdef bint is_valid_body(self, bytes body) except -1
@@ -14,8 +14,10 @@ cdef class RecordCodec:
     cpdef bytes encode_delta(self, bytes body, unsigned long long static_hash)
     cpdef bytes expand_delta(self, bytes body, bytes local)
     cpdef bytes merge(self, bytes local, bytes remote)
-    cpdef bytes remove_expired_parts(self, bytes body, unsigned int local_node_id, unsigned long long now_s,
-                      unsigned long long grace_s, unsigned long long tombstone_cutoff)
+    cpdef bytes remove_expired_parts(
+        self, bytes body, unsigned int local_node_id, unsigned long long now_s,
+        unsigned long long grace_s, unsigned long long tombstone_cutoff,
+    )
 
 
 @cython.locals(whole=bytes, merged=bytes, local_node_id="unsigned int", now_s="unsigned long long",

@@ -12,7 +12,7 @@ class RecordCodec:
         self.live_fingerprint = 0  # results of `RecordCodec.compute_fingerprints`
         self.tombstone_fingerprint = 0
         # the last result of `merge_peer_record` has parts of both records
-        self.was_combined = False
+        self.last_merge_combined_both = False
 
     def is_valid_key(self, key: bytes) -> bool:
         """Return True if `key` is a valid record key. Called for every record from a peer."""
@@ -95,12 +95,12 @@ def merge_peer_record(
     whole = codec.expand_delta(remote, local)
     if whole is None:
         raise DeltaBaseMissing("a peer sent a partial update of a record that is missing here")
-    codec.was_combined = False
+    codec.last_merge_combined_both = False
     if local is None:
         local_node_id, now_s, grace_s, tombstone_cutoff = cutoffs
         return codec.remove_expired_parts(whole, local_node_id, now_s, grace_s, tombstone_cutoff)
     merged = codec.merge(local, whole)
     if merged is local:
         return None
-    codec.was_combined = merged is not whole
+    codec.last_merge_combined_both = merged is not whole
     return merged

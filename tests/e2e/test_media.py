@@ -25,7 +25,7 @@ from loadtests.machine.namespaces import (
     run_ip_command,
 )
 from loadtests.machine.ports import free_port
-from loadtests.nodes.rtpengine import HOST, OTHER_HOST, Rtpengine
+from loadtests.nodes.rtpengine import HOST, SECOND_RELAY_HOST, Rtpengine
 from loadtests.nodes.servers import PROJECT_ROOT, Sipherd, wait_until
 from loadtests.phones.phone import SDP, Phone, establish_call, hang_up
 from loadtests.phones.wire import Dialog
@@ -58,7 +58,7 @@ MASQUERADE = (
 class Homes(NamespaceNetwork):
     """Two home networks with the same private addresses, each behind its own NAT."""
 
-    def _build(self) -> None:
+    def _create_namespaces(self) -> None:
         if not shutil.which("nft"):
             raise NamespacesNotPermitted("nft is missing (nftables)")
         for who in (PHONES_NAMESPACE, *self.nodes):
@@ -95,8 +95,8 @@ class Homes(NamespaceNetwork):
         before, after = map(int, stdout.split())
         return after - before > 10
 
-    def _remove(self) -> None:
-        super()._remove()
+    def _remove_namespaces(self) -> None:
+        super()._remove_namespaces()
         for node in self.nodes:
             subprocess.run(
                 ["ip", "netns", "del", self.namespace_name(f"router{node}")], capture_output=True
@@ -211,7 +211,7 @@ def near(tmp_path: Path) -> Iterator[tuple[Sipherd, list[Rtpengine]]]:
     (tmp_path / "policy.py").write_text(POLICY)
     with (
         Rtpengine(tmp_path) as one,
-        Rtpengine(tmp_path, OTHER_HOST) as other,
+        Rtpengine(tmp_path, SECOND_RELAY_HOST) as other,
         Sipherd(tmp_path, settings=relay_settings(one, other)) as server,
     ):
         yield server, [one, other]
@@ -447,7 +447,7 @@ def test_relays_are_loaded_from_database(tmp_path):
         with closing(sqlite3.connect(tmp_path / "engines.db")) as database, database:
             database.execute(statement)
 
-    with Rtpengine(tmp_path) as one, Rtpengine(tmp_path, OTHER_HOST) as other:
+    with Rtpengine(tmp_path) as one, Rtpengine(tmp_path, SECOND_RELAY_HOST) as other:
         say(f"INSERT INTO rtpengine (socket, set_id) VALUES ('udp:{one.address}', 3)")
         with Sipherd(tmp_path, settings=settings) as server:
             at = (server.host, server.port)
@@ -472,7 +472,7 @@ def test_relays_are_loaded_from_database(tmp_path):
             assert wait_until(lambda: are_relays_idle([one, other]), 20, 0.1)
 
 
-OUTSIDE = OTHER_HOST
+OUTSIDE = SECOND_RELAY_HOST
 CALLEES = """
         if request.uri.user == b"safe":
             request.anchor_media("rtp", "srtp")

@@ -63,7 +63,7 @@ def wake(app: App) -> None:
 
 def expect_push(app: App, service: FakePushService) -> None:
     """Assert that the next push notification announces a call to this app."""
-    told = service.pushes.get(timeout=WAIT_TIMEOUT_S)
+    told = service.received_pushes.get(timeout=WAIT_TIMEOUT_S)
     assert (told["event"], told["provider"], told["param"]) == ("call", "apns", TOPIC)
     assert told["prid"] == f"00fc13ad-{app.user}"
 
@@ -126,4 +126,4 @@ def test_app_rings_once_despite_crash_or_reload_after_push(server, port, service
         caller.acknowledge(invite)
         app.expect(method="ACK")
         app.expect_nothing()
-        assert service.pushes.empty()
+        assert service.received_pushes.empty()

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from loadtests.nodes.rtpengine import OTHER_HOST, Rtpengine
+from loadtests.nodes.rtpengine import SECOND_RELAY_HOST, Rtpengine
 from loadtests.nodes.servers import Sipherd, wait_until
 from loadtests.phones.party import Party, SharedUdpTransport
 from loadtests.phones.phone import Phone
@@ -198,7 +198,7 @@ def anchored(tmp_path: Path) -> Iterator[tuple[Sipherd, list[Rtpengine]]]:
     write_tone(tmp_path / "music.wav", 600.0, 2)
     with (
         Rtpengine(tmp_path) as one,
-        Rtpengine(tmp_path, OTHER_HOST) as other,
+        Rtpengine(tmp_path, SECOND_RELAY_HOST) as other,
         Sipherd(
             tmp_path, settings=f'{relay_settings(one, other)}music = "{tmp_path}/music.wav"\n'
         ) as server,

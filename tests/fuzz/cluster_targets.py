@@ -9,7 +9,12 @@ from proxy.cluster.cluster import Cluster
 from proxy.cluster.messages import FrameKind
 from proxy.cluster.settings import ClusterProtocolSettings
 from proxy.dialog.call_detail import build_cdr
-from proxy.dialog.deadlines import DialogTimerSettings, due_end_reason, next_check_time, pings_due
+from proxy.dialog.deadlines import (
+    DialogTimerSettings,
+    next_check_time,
+    pings_due,
+    reason_to_end_now,
+)
 from proxy.dialog.decoded import decode, encode
 from proxy.dialog.local_requests import build_in_dialog_request, routing_to_party
 from proxy.dialog.replica import DialogCodec
@@ -71,7 +76,7 @@ def dialog_records(data: bytes) -> None:
     record = decode(b"call\0tag", data)
     json.dumps(build_cdr(record, record.variables))
     for now in (0, record.next_check_at, 2**32 - 1):
-        due_end_reason(record, now, DialogTimerSettings())
+        reason_to_end_now(record, now, DialogTimerSettings())
         pings_due(record, now, DialogTimerSettings())
         record.next_check_at = min(next_check_time(record, now, DialogTimerSettings()), 2**32 - 1)
     mark_byes_pending(record, EndReason.LIFETIME_TIMEOUT, 0)
@@ -120,7 +125,7 @@ def check(cluster: Cluster) -> None:
     assert isinstance(store, MemoryStore)
     for (table, _), body in store.records.items():
         assert store.codecs[table].is_valid_body(body)
-    assert cluster.replication.backlog.head == 0, "what came from a peer is never sent on"
+    assert cluster.replication.backlog.head_position == 0, "what came from a peer is never sent on"
     assert not cluster.tags.is_active("vip")
     assert not cluster.anti_entropy.has_baseline
     assert set(cluster.links) == {2}

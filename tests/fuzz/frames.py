@@ -26,7 +26,7 @@ from proxy.dialog.layout import END_REQUESTED, PING_CALLEE, REINVITE_PING_CALLER
 from proxy.dialog.states import DialogState, EndReason
 from proxy.registrar.binding import Binding
 from proxy.registrar.binding import encode as encode_bindings
-from proxy.registrar.layout import REMOVED
+from proxy.registrar.layout import TOMBSTONE_FLAG
 
 WALL = 1_700_000_000_000
 
@@ -35,7 +35,7 @@ def location() -> bytes:
     """Return a location record with a binding and a tombstone."""
     live, gone = Binding(b"sip:a@192.0.2.1", b"call", 7), Binding(b"sip:b@192.0.2.1")
     live.version, live.origin, live.instance, live.reg_id = WALL << 16, 1, b"<urn:uuid:1>", 1
-    gone.version, gone.origin, gone.flags, gone.expires = WALL << 16 | 1, 1, REMOVED, 1
+    gone.version, gone.origin, gone.flags, gone.expires = WALL << 16 | 1, 1, TOMBSTONE_FLAG, 1
     return encode_bindings([live, gone])
 
 

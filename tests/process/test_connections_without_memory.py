@@ -119,7 +119,7 @@ class Echo:
         process, client = self.conversation() if connected else (self.ready(), self.client())
         with client:
             self.faults.inject("malloc", number)
-            self.faults.target_pids((process.pid, process.pid))
+            self.faults.set_target_pids((process.pid, process.pid))
             came = self.echo_line(client, connect=not connected)
             self.faults.stop()
         assert came in {b"", LINE}

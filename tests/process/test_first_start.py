@@ -18,7 +18,13 @@ from loadtests.nodes.servers import DOMAIN
 from loadtests.nodes.warm_start import ForkServerClient
 from tests.process.exchange import Exchange
 from tests.process.sip_phone import options
-from tests.support.servers.process_harness import SETTINGS, SOURCES, START_S, Server, wait_for
+from tests.support.servers.process_harness import (
+    SETTINGS,
+    SOURCES,
+    START_TIMEOUT_S,
+    Server,
+    wait_for,
+)
 from workers.storage.setup import create_tables
 from workers.system.pure_python import LAST_COMPILED_MODULE, PURE_PYTHON_ENV_VAR
 
@@ -140,7 +146,7 @@ def first_answer(server: Server) -> bytes:
     asked = options("x", "first", 5060).replace(b"sip:x@127.0.0.1", b"sip:x@example.net")
     with server.client() as client:
         client.settimeout(0.01)
-        deadline = time.monotonic() + START_S
+        deadline = time.monotonic() + START_TIMEOUT_S
         while time.monotonic() < deadline:
             try:
                 client.send(asked)

@@ -148,7 +148,7 @@ def test_app_rings_at_whichever_node_it_reconnects_to(make_server, ports, servic
             wait_for(lambda: has_binding(one, "app"))
         invite = caller.invite("app")
         caller.send(invite)
-        assert service.pushes.get(timeout=WAIT_TIMEOUT_S)["event"] == "call"
+        assert service.received_pushes.get(timeout=WAIT_TIMEOUT_S)["event"] == "call"
         with App("app", ("127.0.0.1", ports[wakes_at])) as app:
             app.wake_up()
             packet = app.expect_invite()
@@ -158,7 +158,7 @@ def test_app_rings_at_whichever_node_it_reconnects_to(make_server, ports, servic
             caller.acknowledge(invite)
             app.expect(method="ACK")
             app.expect_nothing()
-        assert service.pushes.empty()
+        assert service.received_pushes.empty()
 
 
 def is_synced_with_all_nodes(server: Server) -> bool:

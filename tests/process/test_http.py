@@ -25,7 +25,7 @@ from loadtests.machine.ports import free_port
 from loadtests.phones.phone import Phone, establish_call
 from tests.process.cluster_harness import Pair, start_both
 from tests.support.servers.process_harness import SETTINGS, WAIT_TIMEOUT_S, Make, Server, wait_for
-from workers.control.http_endpoint import MAX_AUTH_DELAYS, MAX_BODY_CHUNKS
+from workers.control.http_endpoint import MAX_AUTH_DELAYS_PER_SOURCE, MAX_BODY_CHUNKS
 from workers.storage.setup import create_tables
 
 JSON = {"Content-Type": "application/json"}
@@ -99,8 +99,11 @@ def test_password_guesser_is_logged_and_delays_only_itself(make):
         return client
 
     with contextlib.ExitStack() as opened:
-        guesses = [opened.enter_context(begin("127.0.0.2", str(n))) for n in range(MAX_AUTH_DELAYS)]
-        wait_for(lambda: asked.server.log.count("login refused") == MAX_AUTH_DELAYS)
+        guesses = [
+            opened.enter_context(begin("127.0.0.2", str(n)))
+            for n in range(MAX_AUTH_DELAYS_PER_SOURCE)
+        ]
+        wait_for(lambda: asked.server.log.count("login refused") == MAX_AUTH_DELAYS_PER_SOURCE)
         assert 'login refused source=127.0.0.2 user=noc reason="wrong password"' in asked.server.log
         late = opened.enter_context(begin("127.0.0.2", "night"))
         assert late.recv(100).startswith(b"HTTP/1.1 429 "), "not even the right one, for now"

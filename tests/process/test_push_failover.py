@@ -36,7 +36,7 @@ def test_call_waiting_for_push_survives_failover(make_server: Make) -> None:
             app.sock.close()
             invite = caller.invite("app")
             caller.send(invite)
-            assert service.pushes.get(timeout=WAIT_TIMEOUT_S)["event"] == "call"
+            assert service.received_pushes.get(timeout=WAIT_TIMEOUT_S)["event"] == "call"
             # the app's binding and the waiting request
             wait_for(lambda: status(two)["records"] == 2)
             one.kill()
@@ -54,4 +54,4 @@ def test_call_waiting_for_push_survives_failover(make_server: Make) -> None:
             )
             app.expect(method="ACK")
             app.expect_nothing()
-        assert service.pushes.empty()
+        assert service.received_pushes.empty()

@@ -12,7 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from loadtests.machine.shaken_pki import ORIGID, Repository, revocation_list, shaken_claims
+from loadtests.machine.shaken_pki import (
+    ORIGID,
+    CertificateRepository,
+    build_revocation_list,
+    shaken_claims,
+)
 from loadtests.phones.phone import Phone
 from tests.support.features.stir_shaken import (
     CALLEE,
@@ -55,7 +60,7 @@ repositories = ["127.0.0.1"]
 class Node:
     """A running server, its certificate repository, and a phone that is caller and callee."""
 
-    def __init__(self, make_server, repository: Repository) -> None:
+    def __init__(self, make_server, repository: CertificateRepository) -> None:
         self.repository = repository
         self.our_url = repository.publish("/ours.pem", OURS.chain_pem)
         self.their_url = repository.publish("/theirs.pem", THEIRS.chain_pem)
@@ -63,7 +68,7 @@ class Node:
         self.directory: Path = self.server.directory
         (self.directory / "shaken.key").write_bytes(OURS.key_pem)
         (self.directory / "sti-ca.pem").write_bytes(ROOT.chain_pem)
-        (self.directory / "sti-pa.crl").write_bytes(revocation_list(ROOT))
+        (self.directory / "sti-pa.crl").write_bytes(build_revocation_list(ROOT))
         self.server.start()
         self.phone = Phone(f"+{CALLER}", ("127.0.0.1", self.server.port))
 
@@ -103,7 +108,7 @@ class Node:
 
 @pytest.fixture
 def node(make_server) -> Iterator[Node]:
-    with Repository() as repository:
+    with CertificateRepository() as repository:
         node = Node(make_server, repository)
         with node.phone:
             yield node
@@ -145,7 +150,7 @@ def test_reload_applies_a_new_key_and_revocation_list(node):
     assert claims_of(node.sign(), OURS)["attest"] == "A"
 
     (node.directory / "shaken.key").write_bytes(THEIRS.key_pem)
-    (node.directory / "sti-pa.crl").write_bytes(revocation_list(INTERMEDIATE, THEIRS))
+    (node.directory / "sti-pa.crl").write_bytes(build_revocation_list(INTERMEDIATE, THEIRS))
     node.server.signal(signal.SIGHUP)
     wait_for(lambda: "changed=stir.key,stir.revoked" in node.server.log)
     wait_for(lambda: {row["Edition"] for row in node.server.ctl("ps")["Processes"]} == {2})

@@ -13,7 +13,7 @@ import pytest
 
 from loadtests.machine.ports import free_port
 from tests.support.features.toll_fraud_agents import ALICE, BOB, DAVE, PASSWORD, PREMIUM, Agent
-from tests.support.servers.process_harness import START_S, wait_for
+from tests.support.servers.process_harness import START_TIMEOUT_S, wait_for
 from tests.support.servers.provider import SOUTH, VOICEMAIL, Machine
 
 MOBILE = "+491702222222"  # the tutorial sends these numbers to the carrier "south"
@@ -44,7 +44,7 @@ class Provider:
 
     def until(self, found: Callable[[], Any]) -> Any:
         """Deliver messages until `found` returns something."""
-        deadline = time.monotonic() + START_S
+        deadline = time.monotonic() + START_TIMEOUT_S
         while True:
             ready = select.select([*self.sockets.values()], [], [], 0.02)[0]
             for agent, sock in self.sockets.items():

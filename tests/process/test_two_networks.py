@@ -15,7 +15,7 @@ from loadtests.machine.namespaces import (
     NamespacesNotPermitted,
     run_ip_command,
 )
-from loadtests.nodes.servers import NO_LOAD_SHEDDING
+from loadtests.nodes.servers import NO_LOAD_SHEDDING_TOML
 from loadtests.phones.phone import Phone, make_two_calls
 from loadtests.phones.wire import Packet
 from tests.support.servers.process_harness import SOURCES, wait_for
@@ -38,7 +38,7 @@ members.north = { uri = "sip:10.78.2.2" }
 class TwoNetworks(NamespaceNetwork):
     """The server's network namespace, plus one behind each of its interfaces."""
 
-    def _build(self) -> None:
+    def _create_namespaces(self) -> None:
         for who in (PHONES_NAMESPACE, *self.nodes):
             run_ip_command("netns", "add", self.namespace_name(who))
             self.run_ip_command(who, "link", "set", "lo", "up")
@@ -64,7 +64,7 @@ def phone(network: TwoNetworks, node: int, user: str, port: int = 0) -> Phone:
 @pytest.fixture
 def network(tmp_path: Path) -> Iterator[TwoNetworks]:
     """Two networks with a running server between them."""
-    (tmp_path / "s.toml").write_text(SETTINGS + NO_LOAD_SHEDDING)
+    (tmp_path / "s.toml").write_text(SETTINGS + NO_LOAD_SHEDDING_TOML)
     command = [sys.executable, "-m", "workers", "run", "-c", str(tmp_path / "s.toml")]
     try:
         with TwoNetworks() as two_networks, (tmp_path / "log").open("wb") as log:

@@ -47,7 +47,7 @@ def running(make_server: Make, programs: InstalledVersions) -> Iterator[Server]:
     """A server of version 1."""
     server = make_server(SETTINGS, "sip")
     programs.install("1")
-    server.program = programs.current
+    server.program = programs.current_symlink
     server.start()
     yield server
     assert server.stop() == 0
@@ -113,7 +113,7 @@ def test_reload_does_not_wait_for_old_streams_process(make_server, programs):
     listen = f'[listen]\ntcp = ["127.0.0.1:{free_port()}"]'
     server = make_server(SETTINGS.replace("[listen]", listen), "sip")
     programs.install("1")
-    server.program = programs.current
+    server.program = programs.current_symlink
     server.start()
     programs.install("2")
     upgrade(server, " upgraded version=2 before=1")
@@ -258,7 +258,7 @@ def stored(pair: Pair, programs: InstalledVersions, tmp_path: Path) -> tuple[Ser
     settings = STORED.replace("DATABASE", f"{tmp_path}/node.db")
     node.config_path.write_text(node.config_path.read_text() + settings)
     programs.install("1")
-    node.program = programs.current
+    node.program = programs.current_symlink
     return start_both(node, other)
 
 

@@ -57,7 +57,7 @@ def test_each_commit_is_logged_with_its_ring_position(make_table, ring):
     table.commit(b"alice", table.read_with_commit_stamp(b"alice")[1], None, 0, 0)
     assert everything(reader) == [make_table_change(TABLE, b"alice")] * 3
     assert (
-        ring.units
+        ring.unit_count
         < inserted_at
         < table.last_change_position
         == reader.position

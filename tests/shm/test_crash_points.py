@@ -79,7 +79,11 @@ def verify_after(
     report = check_table(table)
     units = expected_units(records) + (0 if now is None else now[1])
     assert report.errors == []
-    assert (report.records, report.units) == (table.count, table.gauge_total) == (len(whole), units)
+    assert (
+        (report.records, report.gauge_total)
+        == (table.count, table.gauge_total)
+        == (len(whole), units)
+    )
     assert report.free_slots + report.records + report.leaked_slots == report.total_slots
     assert report.leaked_slots <= 2
     assert reclaim_leaked_slots(table, 1_000_000) == report.leaked_slots

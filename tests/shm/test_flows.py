@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from proxy.shm.flows import OPEN, PROCESS_STOPPED, Flow, FlowTable, FlowTables
+from proxy.shm.flows import PROCESS_ACCEPTING, PROCESS_STOPPED, Flow, FlowTable, FlowTables
 
 SENDER = b"203.0.113.9"
 
@@ -43,7 +43,7 @@ def test_restarted_process_has_no_connections():
     flows = FlowTables([table])
     assert table.state == PROCESS_STOPPED
     table.reset()
-    assert table.state == OPEN
+    assert table.state == PROCESS_ACCEPTING
     numbers = [table.add_connection(slot, 0, 0, False, 0, SENDER) for slot in range(3)]
     table.mark_half_closed(2)
     assert [flows.accepts_responses(number) for number in numbers] == [True] * 3

@@ -58,7 +58,9 @@ KINDS: dict[str, tuple[Callable[[str], Any], Callable[[Arena], Any]]] = {
     "shards": (lambda path: ShardTable.create(path, 3), ShardTable.from_arena),
     "slots": (lambda path: ProcessTable.create(path, 4, 3), ProcessTable.from_arena),
     "sources": (
-        lambda path: FloodSourceTable.create(path, 64, unit=2_000, density=9),
+        lambda path: FloodSourceTable.create(
+            path, 64, sampling_interval_ms=2_000, max_datagrams_per_interval=9
+        ),
         FloodSourceTable.from_arena,
     ),
     "words": (lambda path: NamedSharedIntegers.create(path, 8), NamedSharedIntegers.from_arena),

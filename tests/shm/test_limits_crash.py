@@ -112,7 +112,9 @@ def test_crash_while_storing_a_peer_count_leaves_a_reported_value():
 def test_crash_in_flood_detection_bans_no_other_source():
     flooder, other = parse_source_key("192.0.2.1"), parse_source_key("192.0.2.2")
     for kill in crash_points(5):
-        sources = FloodSourceTable.create(None, 16, unit=1_000, density=3, seed=7)
+        sources = FloodSourceTable.create(
+            None, 16, sampling_interval_ms=1_000, max_datagrams_per_interval=3, seed=7
+        )
 
         def flood(sources: FloodSourceTable = sources) -> None:
             for _ in range(4):
@@ -202,7 +204,9 @@ def test_limit_applies_across_all_workers(algorithm, load, tmp_path):
 
 
 def test_flooding_source_is_reported_once_across_all_workers():
-    sources = FloodSourceTable.create(None, 64, unit=3_600_000, density=5_000, seed=7)
+    sources = FloodSourceTable.create(
+        None, 64, sampling_interval_ms=3_600_000, max_datagrams_per_interval=5_000, seed=7
+    )
     source = parse_source_key("192.0.2.1")
     sent = [BEGIN] * 5_000
     assert (

@@ -14,7 +14,7 @@ from proxy.shm.nonce_table import (
     ACCEPTED_WITH_EVICTION,
     NONCE_TOO_OLD,
     REPLAYED,
-    RETRANSMISSION_SECONDS,
+    RETRANSMISSION_WINDOW_S,
     SLOTS_PER_SET,
     NonceTable,
 )
@@ -32,11 +32,11 @@ def fresh(nonces: int = 100) -> NonceTable:
 def test_retransmission_is_accepted_for_a_limited_time():
     table = fresh()
     assert table.record_use(7, NOW_MS, 1, 11, NOW) == ACCEPTED
-    assert RETRANSMISSION_SECONDS == 32, "a phone says it again for so long"
-    assert table.record_use(7, NOW_MS, 1, 11, NOW + RETRANSMISSION_SECONDS) == ACCEPTED
-    assert table.record_use(7, NOW_MS, 1, 11, NOW + RETRANSMISSION_SECONDS + 1) == REPLAYED
+    assert RETRANSMISSION_WINDOW_S == 32, "a phone says it again for so long"
+    assert table.record_use(7, NOW_MS, 1, 11, NOW + RETRANSMISSION_WINDOW_S) == ACCEPTED
+    assert table.record_use(7, NOW_MS, 1, 11, NOW + RETRANSMISSION_WINDOW_S + 1) == REPLAYED
     for _ in range(2):
-        assert table.record_use(7, NOW_MS, 2, 12, NOW + RETRANSMISSION_SECONDS + 1) == ACCEPTED
+        assert table.record_use(7, NOW_MS, 2, 12, NOW + RETRANSMISSION_WINDOW_S + 1) == ACCEPTED
 
 
 def test_every_slot_of_a_set_detects_replays():

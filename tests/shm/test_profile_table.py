@@ -52,7 +52,7 @@ def run_sweep(table: ProfileTable) -> list[bytes]:
                 keys.append(key)
             else:
                 table.free_abandoned_slot(member)
-    table.free_empty_groups(0, table.groups, NOW)
+    table.free_empty_groups(0, table.group_capacity, NOW)
     return keys
 
 
@@ -144,7 +144,7 @@ def test_counts_of_other_nodes():
     assert table.store_peer_count(KEY, 10, 1, 1, NOW + 11, NOW + 10), (
         "what others have said has run out"
     )
-    table.free_empty_groups(0, table.groups, NOW + 11)
+    table.free_empty_groups(0, table.group_capacity, NOW + 11)
     assert groups(table) == []
 
 
@@ -162,7 +162,7 @@ def test_full_table_rejects_additions_and_keeps_its_contents():
 
 def test_colliding_keys_are_distinct_and_keys_have_1_to_128_bytes():
     table = ProfileTable.create(None, 256, 128, seed=7)
-    assert (table.groups, table.members) == (256, 128)
+    assert (table.group_capacity, table.member_capacity) == (256, 128)
     keys = [b"p\x00026765", b"p\x00047747", b"x" * 128]
     assert table.hash_group_key(keys[0]) == table.hash_group_key(keys[1])
     for key in keys:
@@ -270,9 +270,9 @@ def test_crash_at_any_store_leaves_members_and_counts_consistent(operation, swep
         sizes.append(len(table.list_members(KEY)))
         for member in table.list_members(KEY):
             assert table.remove_member(KEY, member, NOW)
-        table.free_empty_groups(0, table.groups, NOW + 100)
+        table.free_empty_groups(0, table.group_capacity, NOW + 100)
         assert groups(table) == []
-        owners = range(table.members_offset, table.members_offset + 32 * table.members, 32)
+        owners = range(table.members_offset, table.members_offset + 32 * table.member_capacity, 32)
         assert not any(map(table.arena.u32, owners)), "a place is lost"
     assert sizes[0] == before
     assert sizes in (sorted(sizes), sorted(sizes, reverse=True)), "a change was undone"
@@ -341,12 +341,12 @@ def test_only_changed_counts_are_reported():
 
 def test_changes_in_first_and_last_group_slot_are_reported():
     table, keys = ProfileTable.create(None, 16, 256), [b"p\0%d" % n for n in range(4_000)]
-    by_place = {table.hash_group_key(key) % table.groups: key for key in keys}
-    for place in (0, table.groups - 1):
+    by_place = {table.hash_group_key(key) % table.group_capacity: key for key in keys}
+    for place in (0, table.group_capacity - 1):
         assert table.join(by_place[place], numbered(place), 1, 0, BEGAN)
     assert ProfileCountTracker(table).changed_counts() == {
         by_place[0]: 1,
-        by_place[table.groups - 1]: 1,
+        by_place[table.group_capacity - 1]: 1,
     }
 
 

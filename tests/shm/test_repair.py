@@ -31,7 +31,7 @@ def test_every_kind_of_table_can_be_checked(tmp_path, kind):
     table = kind.create(str(tmp_path / "table"), 64)
     assert table.commit(b"key", 0, b"payload", 1, 1)
     report = check_table_file(table.arena.path)
-    assert (report.kind, report.records, report.errors) == (kind.KIND.decode(), 1, [])
+    assert (report.kind, report.records, report.errors) == (kind.FILE_KIND.decode(), 1, [])
     table.close()
 
 

@@ -10,13 +10,21 @@ from hypothesis import strategies as st
 
 from proxy.errors import ShmError
 from proxy.limits.source import parse_source_key
-from proxy.shm.flood_sources import ALLOWED, BANNED, EVICTED_OTHER, OVER_LIMIT, FloodSourceTable
+from proxy.shm.flood_sources import (
+    ALLOWED,
+    BANNED,
+    EVICTED_OTHER_SOURCE,
+    OVER_LIMIT,
+    FloodSourceTable,
+)
 
 START = 1_000_000
 
 
 def make(capacity: int = 64, density: int = 5) -> FloodSourceTable:
-    return FloodSourceTable.create(None, capacity, unit=1_000, density=density, seed=7)
+    return FloodSourceTable.create(
+        None, capacity, sampling_interval_ms=1_000, max_datagrams_per_interval=density, seed=7
+    )
 
 
 def colliding(sources: FloodSourceTable, count: int) -> list[int]:
@@ -31,7 +39,7 @@ def colliding(sources: FloodSourceTable, count: int) -> list[int]:
 
 def place(sources: FloodSourceTable, source: int) -> int:
     mixed = ((source ^ sources.seed) * 0x9E3779B97F4A7C15) & (2**64 - 1)
-    return (mixed >> 32) & (sources.sets - 1)
+    return (mixed >> 32) & (sources.set_count - 1)
 
 
 @given(
@@ -52,7 +60,9 @@ def test_source_exceeding_the_density_is_reported_once(steps):
 @pytest.mark.parametrize("unit", [1_000, 60_000])
 def test_ban_expires_and_resets_the_count(unit):
     """This holds even if the ban ends within the same time unit."""
-    sources = FloodSourceTable.create(None, 64, unit=unit, density=5)
+    sources = FloodSourceTable.create(
+        None, 64, sampling_interval_ms=unit, max_datagrams_per_interval=5
+    )
     source = parse_source_key("192.0.2.1")
     assert [sources.count_datagram(source, START) for _ in range(6)] == [ALLOWED] * 5 + [OVER_LIMIT]
     assert sources.ban(source, START + 2_500)
@@ -89,7 +99,9 @@ def test_full_set_evicts_the_least_active_source():
     sources.ban(banned, START + 60_000)
     # A source from an earlier time unit is evicted first, at no loss; then always the least active.
     assert sources.count_datagram(others[0], START) == ALLOWED
-    assert [sources.count_datagram(each, START) for each in others[1:]] == [EVICTED_OTHER] * 7
+    assert [sources.count_datagram(each, START) for each in others[1:]] == [
+        EVICTED_OTHER_SOURCE
+    ] * 7
     assert sources.count_datagram(banned, START) == BANNED
     assert sources.count_datagram(busy, START) == ALLOWED
     assert sources.count_datagram(busy, START) == ALLOWED
@@ -102,11 +114,11 @@ def test_ban_that_expires_first_is_evicted():
     for number, source in enumerate(four):
         sources.count_datagram(source, START)
         sources.ban(source, START + 10_000 - number)
-    assert sources.count_datagram(fifth, START) == EVICTED_OTHER
+    assert sources.count_datagram(fifth, START) == EVICTED_OTHER_SOURCE
     assert {source for source, _ in sources.list_bans(START)} == set(four[:3])
     assert sources.count_datagram(fifth, START) == ALLOWED  # it has not inherited the ban
-    assert sources.count_datagram(sixth, START) == EVICTED_OTHER
-    assert sources.count_datagram(four[3], START) == EVICTED_OTHER
+    assert sources.count_datagram(sixth, START) == EVICTED_OTHER_SOURCE
+    assert sources.count_datagram(four[3], START) == EVICTED_OTHER_SOURCE
 
 
 def test_spoofed_flood_does_not_hide_a_real_flooder():
@@ -126,11 +138,17 @@ def test_invalid_table_parameters_are_rejected():
         with pytest.raises(ShmError):
             FloodSourceTable.create(None, 64, **wrong)
     with pytest.raises(ShmError):
-        FloodSourceTable.create(None, 0, unit=1, density=1)
+        FloodSourceTable.create(None, 0, sampling_interval_ms=1, max_datagrams_per_interval=1)
 
 
 def test_inherited_table_keeps_its_counts():
-    sources = FloodSourceTable.create(None, 4_096, unit=1_000, density=300, seed=0x1234_5678_9ABC)
+    sources = FloodSourceTable.create(
+        None,
+        4_096,
+        sampling_interval_ms=1_000,
+        max_datagrams_per_interval=300,
+        seed=0x1234_5678_9ABC,
+    )
     source = parse_source_key("192.0.2.1")
     assert {sources.count_datagram(source, START) for _ in range(300)} == {ALLOWED}
     assert FloodSourceTable.from_arena(sources.arena).count_datagram(source, START) == OVER_LIMIT

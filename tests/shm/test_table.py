@@ -249,7 +249,7 @@ def test_table_survives_close_and_attach(tmp_path):
         assert (again.count, again.gauge_total) == (500, 1000)
         assert again.read_with_commit_stamp(b"k77")[0] == b"v77"
         assert again.expires_at(b"k77") == 177
-        header = layout.read_header(again.arena, again.KIND, layout.TABLE_LAYOUT)
+        header = layout.read_header(again.arena, again.FILE_KIND, layout.TABLE_LAYOUT)
         assert header[1:5] == (3, 5, boot, False)
         again.close()
     assert header.open_count == 5, "how often it was opened"
@@ -373,7 +373,7 @@ def test_check_works_on_live_and_closed_tables(table):
     for number in range(30):
         put(table, b"k%d" % number, b"v", units=2)
     live = check_table_file(path)
-    assert (live.in_use, live.records, live.units, live.errors) == (True, 30, 60, [])
+    assert (live.in_use, live.records, live.gauge_total, live.errors) == (True, 30, 60, [])
     table.close()
     before = Path(path).read_bytes()
     idle = check_table_file(path)
@@ -549,7 +549,7 @@ def test_link_corrupted_at_run_time_is_cut(make_table, reads, leads, left):
 
 
 def test_gauges_and_report_count_users_and_contacts(table):
-    for key, units in ((b"alice", 2), (b"bob", 1), (b"gone", layout.TOMBSTONE_UNITS)):
+    for key, units in ((b"alice", 2), (b"bob", 1), (b"gone", layout.TOMBSTONE_GAUGE_VALUE)):
         put(table, key, b"record", units)
     assert table.count_aors_and_bindings() == (2, 3)
     report = check_table(table)._replace(leaked_slots=4)

@@ -218,10 +218,10 @@ class Invariants:
             if tag is not known:
                 self._tag_changed(node, place, tag, known.epoch if known is not None else 0)
         backlog = cluster.replication.backlog
-        if backlog.head - backlog.tail > cluster.settings.backlog:
+        if backlog.head_position - backlog.oldest_position > cluster.settings.backlog_capacity:
             raise Violation("I11 the backlog is longer than it may be")
         for link in cluster.links.values():
-            if link.sender.frames_in_flight > cluster.settings.send_window:
+            if link.sender.frames_in_flight > cluster.settings.send_window_frames:
                 raise Violation("I11 more frames are under way than the window allows")
 
     def _tag_changed(

@@ -16,7 +16,7 @@ from proxy.cluster.tags import SharingTags
 from proxy.dialog.replica import is_dialog_tombstone
 from proxy.errors import DeltaBaseMissing
 from proxy.registrar.binding import Binding, encode
-from proxy.registrar.layout import REMOVED
+from proxy.registrar.layout import TOMBSTONE_FLAG
 from tests.simulation.node import Node
 from tests.support.cluster.simulated_store import DESTINATIONS, DIALOGS, LOCATION, MemoryStore
 
@@ -24,7 +24,7 @@ Patch = tuple[type, str, Callable[..., object]]
 
 
 def _forget_binding(self: Node, aor: bytes, others: list[Binding], fresh: Binding) -> None:
-    bindings = others if fresh.flags & REMOVED else [*others, fresh]
+    bindings = others if fresh.flags & TOMBSTONE_FLAG else [*others, fresh]
     self.store.commit(LOCATION, aor, encode(bindings) if bindings else None, "edge")
 
 
@@ -42,7 +42,7 @@ def _any_order(self: LinkReceiver, after: int, upto: int) -> int:
 
 
 def _any_epoch(self: Cluster, link: PeerLink, frame: Frame) -> bool:
-    if frame.epoch > link.receiver.epoch:
+    if frame.epoch > link.receiver.peer_epoch:
         self._on_peer_restart(link, frame.epoch)
     return True
 
@@ -56,7 +56,7 @@ def _last_arrival(
 ) -> bytes | None:
     form, ours = self.codecs[table], self.records.get((table, key))
     whole = form.expand_delta(body, ours)
-    form.was_combined = False
+    form.last_merge_combined_both = False
     self.body_before_merge = ours
     if whole is None:
         raise DeltaBaseMissing("a brief record")

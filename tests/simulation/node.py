@@ -9,7 +9,7 @@ from proxy.cluster import merge
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.settings import ClusterProtocolSettings
 from proxy.registrar.binding import Binding, decode, encode
-from proxy.registrar.layout import ALL_CONTACTS, REMOVED
+from proxy.registrar.layout import TOMBSTONE_FLAG, WILDCARD_CONTACT
 from proxy.versions.hlc import HybridClock
 from tests.support.cluster.simulated_calls import next_record
 from tests.support.cluster.simulated_store import (
@@ -78,11 +78,11 @@ class Node:
 
     def unregister(self, aor: bytes, contact: bytes, cseq: int, now: int) -> int:
         """Remove a contact, which may be known only on another node; return the version."""
-        return self._bind(aor, contact, cseq, 1, REMOVED, now)
+        return self._bind(aor, contact, cseq, 1, TOMBSTONE_FLAG, now)
 
     def unregister_all(self, aor: bytes, now: int) -> int:
         """Remove all of an AoR's bindings on any node, like `Contact: *`; return the version."""
-        return self._bind(aor, ALL_CONTACTS, 0, 1, REMOVED, now)
+        return self._bind(aor, WILDCARD_CONTACT, 0, 1, TOMBSTONE_FLAG, now)
 
     def _bindings(self, aor: bytes) -> list[Binding]:
         body = self.store.read_record(LOCATION, aor)
@@ -98,7 +98,7 @@ class Node:
         fresh.origin = self.number
         fresh.expires = expires
         fresh.flags = flags
-        others = [] if contact == ALL_CONTACTS else stored
+        others = [] if contact == WILDCARD_CONTACT else stored
         self.write_bindings(aor, [one for one in others if one.contact != contact], fresh)
         return fresh.version
 

@@ -5,13 +5,14 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import NamedTuple
 
-from proxy.cluster.merge import RECORD_HEADER_STRUCT, TOMBSTONE
+from proxy.cluster.merge import RECORD_HEADER_STRUCT, TOMBSTONE_FLAG
 from proxy.dialog.layout import CREATED_MS_OFFSET, OWNER_NODE_OFFSET, VERSION_OFFSET
-from proxy.dialog.outcome import answer_rank, end_rank
+from proxy.dialog.outcome import answer_certainty_rank, end_certainty_rank
 from proxy.dialog.record import read_dialog_id
 from proxy.dialog.replica import cdr_progress_rank, is_dialog_tombstone
 from proxy.registrar.binding import Binding, decode
-from proxy.registrar.layout import ALL_CONTACTS, REMOVED
+from proxy.registrar.layout import TOMBSTONE_FLAG as BINDING_TOMBSTONE_FLAG
+from proxy.registrar.layout import WILDCARD_CONTACT
 from proxy.shm.little_endian import get_u16, get_u64
 from tests.support.cluster.simulated_store import CONTACTS, DIALOGS, LOCATION
 
@@ -42,7 +43,7 @@ def parts_of(table: int, key: bytes, body: bytes | None) -> dict[Part, State]:
 def _bindings(key: bytes, bindings: list[Binding]) -> dict[Part, State]:
     """Return a location record's parts. A wildcard tombstone covers every absent contact."""
     found = {(LOCATION, key, binding.contact): _binding(binding) for binding in bindings}
-    everything = found.get((LOCATION, key, ALL_CONTACTS))
+    everything = found.get((LOCATION, key, WILDCARD_CONTACT))
     if everything is not None:
         for contact in CONTACTS:
             found.setdefault((LOCATION, key, contact), everything)
@@ -50,7 +51,7 @@ def _bindings(key: bytes, bindings: list[Binding]) -> dict[Part, State]:
 
 
 def _binding(one: Binding) -> State:
-    removed = one.flags & REMOVED != 0
+    removed = one.flags & BINDING_TOMBSTONE_FLAG != 0
     rank = (one.version, one.origin)
     return State(rank, removed, 0 if removed else one.expires, one.version, one.origin)
 
@@ -60,8 +61,9 @@ def _dialog(body: bytes) -> State:
     rank = (
         get_u64(body, CREATED_MS_OFFSET),
         read_dialog_id(body),
-        answer_rank(body),
-        0 if answer_rank(body) else end_rank(body),  # an answered call ends leg by leg
+        answer_certainty_rank(body),
+        # an answered call ends leg by leg
+        0 if answer_certainty_rank(body) else end_certainty_rank(body),
         cdr_progress_rank(body),
         version,
         owner,
@@ -71,4 +73,4 @@ def _dialog(body: bytes) -> State:
 
 def _whole(body: bytes) -> State:
     version, origin, flags, _, expires = RECORD_HEADER_STRUCT.unpack_from(body)
-    return State((version, origin), flags & TOMBSTONE != 0, expires, version, origin)
+    return State((version, origin), flags & TOMBSTONE_FLAG != 0, expires, version, origin)

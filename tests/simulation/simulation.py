@@ -79,8 +79,8 @@ class Simulation:
                 tags=("vip", "vip2"),
                 timers=pace,
                 max_clock_lead_ms=self.shape.ms(3_000),
-                send_window=chance.choice((2, 8, 32)),
-                backlog=chance.choice((24, 256)),
+                send_window_frames=chance.choice((2, 8, 32)),
+                backlog_capacity=chance.choice((24, 256)),
                 secret_fingerprint=b"of one secret...",
             )
             self.nodes[number] = Node(settings, Random(f"node {seed} {number}"))
@@ -156,8 +156,8 @@ class Simulation:
 
         replication.backlog.extend = noted  # type: ignore[method-assign]
         replication.backlog.mark_changes_lost = skipped  # type: ignore[method-assign]
-        for kind, handler in list(cluster._handlers.items()):
-            cluster._handlers[kind] = self._checked(node, kind, handler)
+        for kind, handler in list(cluster._frame_handlers.items()):
+            cluster._frame_handlers[kind] = self._checked(node, kind, handler)
 
     def _checked(
         self, node: Node, kind: int, handler: Callable[[PeerLink, Frame, int, int], None]
@@ -175,7 +175,7 @@ class Simulation:
             call(link, frame, now, wall)
             if following.position > before:
                 checks.on_position_advanced(
-                    node, link.peer, following.epoch, before, following.position
+                    node, link.peer, following.peer_epoch, before, following.position
                 )
 
         def call_end(link: PeerLink, frame: Frame, now: int, wall: int) -> None:

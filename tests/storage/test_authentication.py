@@ -89,7 +89,7 @@ def test_collation_equal_or_injected_usernames_are_rejected(
         assert refused(line(node, "alice"), hostile) == 401
     assert refused(line(node, "alice"), "alice\\' OR 1=1 -- ") == 400
     assert line(node, "alice").guess(PASSWORD, 0) == 200
-    assert node.count("sipherd:internal_errors") == 0
+    assert node.read_statistic("sipherd:internal_errors") == 0
 
 
 def refused(guesser: PasswordGuesser, username: str) -> int:
@@ -165,14 +165,17 @@ def test_cached_users_authenticate_during_mariadb_outage(
         # The first query detects the outage, and after that cached users do not wait.
         assert wait_for(lambda: line(node, f"zoe{time.time_ns()}").guess("x", 0) == 503)
         assert known.guess(PASSWORD, 0) == 200
-        waits, asked = node.count("sipherd:auth_waits"), node.count("sipherd:auth_fetches")
+        waits, asked = (
+            node.read_statistic("sipherd:auth_waits"),
+            node.read_statistic("sipherd:auth_fetches"),
+        )
 
         def goes_on_asking(asked: int = asked) -> bool:
             assert known.guess(PASSWORD, 0) == 200
-            return node.count("sipherd:auth_fetches") > asked
+            return node.read_statistic("sipherd:auth_fetches") > asked
 
         wait_for(goes_on_asking)  # once the cache entry has expired
-        assert node.count("sipherd:auth_waits") == waits, "nobody who is known waits"
+        assert node.read_statistic("sipherd:auth_waits") == waits, "nobody who is known waits"
         if number == signal.SIGSTOP:
             mariadb.signal(signal.SIGCONT)
         else:
@@ -180,7 +183,7 @@ def test_cached_users_authenticate_during_mariadb_outage(
         wait_for(lambda: line(node, "bob").guess(PASSWORD, 0) == 200, 25)
         assert line(node, "alice").guess("wrong", 0) == 401
         wait_for(lambda: known.guess(PASSWORD, 0) == 200)
-    assert node.count("sipherd:internal_errors") == 0
+    assert node.read_statistic("sipherd:internal_errors") == 0
 
 
 @only_on("mariadb")
@@ -338,4 +341,4 @@ def test_policy_find_password_is_used_for_authentication(
     assert line(node, "bob").guess(PASSWORD, 0) == 401
     assert node.ctl("table_set", "passwords", "carol", "another") == "OK"
     assert line(node, "carol").guess("another", 0) == 200
-    assert node.count("sipherd:policy_errors") == 0
+    assert node.read_statistic("sipherd:policy_errors") == 0

@@ -82,7 +82,7 @@ def test_long_idle_connection_is_replaced(make_database, monkeypatch):
     number = text("SELECT CONNECTION_ID()")
     first = database.fetch_rows(number)
     assert database.fetch_rows(number) == first
-    monkeypatch.setattr("workers.storage.database.MAX_IDLE_S", 0.0)
+    monkeypatch.setattr("workers.storage.database.MAX_CONNECTION_IDLE_S", 0.0)
     assert database.fetch_rows(number) != first
 
 

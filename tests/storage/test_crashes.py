@@ -76,7 +76,7 @@ def test_hung_database_causes_only_503(sql_server, make_node, make_phone):
     wait_for(lambda: phone.try_register("carol") == 200, 30)
     wait_for(lambda: {"alice", "bob", "carol", "u19"} <= usernames(url))
     assert node.storage_pid() == before, "a silent server costs no process"
-    assert node.count("storage:parked_late") >= 20
+    assert node.read_statistic("storage:parked_late") >= 20
 
 
 def test_rejected_database_login_is_outage_and_hides_password(mariadb, make_node, make_phone):

@@ -20,7 +20,12 @@ from proxy.shm.process_table import ProcessTable
 from proxy.storage.queries import QueryKind, QueryStatus, StorageQuery
 from workers.storage import database, driver_statements, policy_sql_pool
 from workers.storage.policy_sql import PolicySqlSession
-from workers.storage.policy_sql_pool import MAX_BATCH, SLOW_BATCH_S, PolicySqlJob, PolicySqlPool
+from workers.storage.policy_sql_pool import (
+    MAX_JOBS_PER_BATCH,
+    SLOW_BATCH_S,
+    PolicySqlJob,
+    PolicySqlPool,
+)
 from workers.testing.fake_worker import RecordingLog
 
 FAILED = QueryStatus.FAILED
@@ -94,8 +99,8 @@ def test_a_long_batch_is_sent_in_several_parts(mariadb, run_batch, monkeypatch):
 
 def test_a_batch_ends_at_its_time_limit_and_the_connection_recovers(mariadb, run_batch):
     urls = [mariadb.url("batches")]
-    found = run_batch(urls, "SELECT sleep(:v)", [0.15] * MAX_BATCH, 0.2)
-    assert found[2:] == [QueryStatus.TOO_LATE] * (MAX_BATCH - 2)
+    found = run_batch(urls, "SELECT sleep(:v)", [0.15] * MAX_JOBS_PER_BATCH, 0.2)
+    assert found[2:] == [QueryStatus.TOO_LATE] * (MAX_JOBS_PER_BATCH - 2)
     assert run_batch(urls, "SELECT :v", [7, 8]) == [b"7", b"8"]
 
 
@@ -125,7 +130,7 @@ def test_only_queries_that_are_known_to_be_fast_are_batched(monkeypatch):
     def batch_sizes(kind: int, fields: Any, count: int) -> list[int]:
         for _ in range(count):
             pool.submit(StorageQuery(kind, 0, 0, fields))
-        batches = [pool.wait_for_next_batch([]) for _ in range(pool.batches.qsize())]
+        batches = [pool.wait_for_next_batch([]) for _ in range(pool.batch_queue.qsize())]
         for batch in batches:
             pool.close_batch(batch)
         return [len(batch) for batch in batches]
@@ -134,7 +139,7 @@ def test_only_queries_that_are_known_to_be_fast_are_batched(monkeypatch):
     assert batch_sizes(*query, 2) == [1, 1]
     for statement in (select, delete):
         pool._record_duration(statement, time.monotonic() + 60)
-    assert batch_sizes(*query, MAX_BATCH + 2) == [MAX_BATCH, 2]
+    assert batch_sizes(*query, MAX_JOBS_PER_BATCH + 2) == [MAX_JOBS_PER_BATCH, 2]
     assert batch_sizes(*query, 1) == [1], "a batch that a thread has taken is closed"
     assert batch_sizes(QueryKind.CHANGE, encode_sql_write(delete, {}, 1.0), 2) == [1, 1]
     pool._record_duration(select, time.monotonic() - 2 * SLOW_BATCH_S)
@@ -143,7 +148,7 @@ def test_only_queries_that_are_known_to_be_fast_are_batched(monkeypatch):
 
 @pytest.mark.parametrize(("collect_s", "is_first_stuck"), [(600.0, False), (0.001, True)])
 def test_a_batch_waits_briefly_for_the_previous_one(collect_s, is_first_stuck, monkeypatch):
-    monkeypatch.setattr(policy_sql_pool, "MAX_COLLECT_S", collect_s)
+    monkeypatch.setattr(policy_sql_pool, "MAX_BATCH_WAIT_S", collect_s)
     pool, may_finish = make_pool([]), threading.Event()
     sizes: queue.SimpleQueue[int] = queue.SimpleQueue()
     monkeypatch.setattr(
@@ -157,7 +162,7 @@ def test_a_batch_waits_briefly_for_the_previous_one(collect_s, is_first_stuck, m
     if is_first_stuck:
         assert sizes.get() == 1
     else:
-        while not pool.batches.empty():  # until another thread has the second batch
+        while not pool.batch_queue.empty():  # until another thread has the second batch
             time.sleep(0.001)
         pool.submit(query)
     may_finish.set()

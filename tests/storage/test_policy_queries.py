@@ -98,7 +98,7 @@ def test_sql_query_returns_rows_and_failures(url, engine, make_node, make_phone)
         connection.execute(text("INSERT INTO routes VALUES ('one more', NULL, 0)"))
     assert reason(phone, "many") == "the answer is too large"
     wait_for(lambda: "query refused" in node.log)
-    assert node.count("sipherd:sql_query_failures") == 3
+    assert node.read_statistic("sipherd:sql_query_failures") == 3
 
 
 def test_read_only_connection_rejects_writes(url, engine, rows):
@@ -172,7 +172,7 @@ def test_sql_execute_changes_rows(url, engine, rows, make_node, make_phone):
     assert reason(phone, "delete.x") == "3 True"
     assert reason(phone, "wrong") == "the database has refused the statement"
     assert len(rows("SELECT * FROM routes")) == 198
-    assert node.count("sipherd:sql_query_failures") == 1
+    assert node.read_statistic("sipherd:sql_query_failures") == 1
 
 
 TRANSLATING = """

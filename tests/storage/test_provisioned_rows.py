@@ -58,7 +58,7 @@ class Node:
         first = 0
         while True:
             told = encode_sync_response(
-                1, other.rows.build_sync_response(first, self.rows.known.bucket_checksums)
+                1, other.rows.build_sync_response(first, self.rows.record_index.bucket_checksums)
             )
             answer: Any = decode(told)[2]
             self.rows.apply_sync_response(answer)
@@ -76,7 +76,7 @@ def sync_all(*nodes: Node) -> None:
             for other in nodes:
                 if node is not other:
                     node.pull_from(other)
-    assert len({node.rows.known.root_hash for node in nodes}) == 1
+    assert len({node.rows.record_index.root_hash for node in nodes}) == 1
     assert not any(node.scan_tables() for node in nodes), (
         "what came from others counts as written here"
     )

@@ -31,7 +31,7 @@ def test_writes_continue_without_privilege_on_removals_table(mariadb, tmp_path):
     for comes in (True, False, True):
         network.register(node, "alice", comes, "<sip:a@192.0.2.7>")
         assert network.acceptable_states["alice"] == {comes}
-    assert not node.mirror.tombstones.is_usable
+    assert not node.mirror.tombstone_table.is_usable
     assert mariadb.sql("SELECT username FROM location", "few_rights") == "alice\n"
 
 

@@ -141,7 +141,7 @@ def test_dialogs_are_loaded_from_opensips_database(url, engine, rows, make_node,
     assert stored[1]["dlg_id"] == (77 << 32) + 1, "the caller's Route names it"
     assert bytes(stored[1]["vars"]).startswith(VARS_PREFIX), "it is ours now"  # type: ignore[arg-type]
     assert stored[4]["dlg_id"] == (77 << 32) + 4, "what makes no sense is left alone"
-    assert node.count("storage:rows_refused") == 3
+    assert node.read_statistic("storage:rows_refused") == 3
     insert(engine, opensips_row(8, node.port))
     assert node.ctl("dlg_db_sync") == "OK"
     assert sizes(node) == [2, 2], "OK says that they are there"

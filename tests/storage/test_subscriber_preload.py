@@ -6,7 +6,11 @@ from sqlalchemy import text
 
 from tests.support.storage.sharing import LOG
 from workers.storage.database import Database
-from workers.storage.subscriber_preload import _SELECT_OVERFLOW_ROW, _SELECT_PAGE, ROWS_PER_PAGE
+from workers.storage.subscriber_preload import (
+    _SELECT_PAGE,
+    _SELECT_ROW_BEYOND_CAPACITY,
+    ROWS_PER_PAGE,
+)
 
 
 def test_subscribers_are_paged_in_row_order(url, engine):
@@ -15,7 +19,8 @@ def test_subscribers_are_paged_in_row_order(url, engine):
         connection.execute(insert, [{"name": f"u{number}"} for number in range(ROWS_PER_PAGE + 1)])
     database = Database(url, LOG)
     assert [
-        len(database.fetch_rows(_SELECT_OVERFLOW_ROW, room=ROWS_PER_PAGE + more)) for more in (0, 1)
+        len(database.fetch_rows(_SELECT_ROW_BEYOND_CAPACITY, room=ROWS_PER_PAGE + more))
+        for more in (0, 1)
     ] == [1, 0]
     first = database.fetch_rows(_SELECT_PAGE, after=0)
     assert [row.username for row in database.fetch_rows(_SELECT_PAGE, after=first[-1].id)] == [

@@ -14,7 +14,7 @@ from loadtests.nodes.stored_node import StorageNode
 from loadtests.phones.phone import WAIT_TIMEOUT_S, Phone
 from loadtests.phones.wire import Packet, build_register
 from tests.storage.conftest import Rows, only_on
-from workers.storage.row_writer import REFRESH_PARAMETERS, BulkContactRefresher
+from workers.storage.row_writer import REFRESH_UPDATE_PARAMETERS, BulkContactRefresher
 
 THROUGH = "single-instance-sql-write-through"
 BACK = "single-instance-sql-write-back"
@@ -250,7 +250,9 @@ def test_one_missing_row_in_a_batch_is_detected(engine, rows):
     insert = "INSERT INTO location (contact_id, contact, expires, kv_store) VALUES "
     change(engine, insert + ",".join(f"({n}, 'sip:{n}', 1, '{old}\"}}')" for n in range(1, 1_001)))
     refresher = BulkContactRefresher(engine.dialect)
-    values = dict(zip(REFRESH_PARAMETERS, (0, old, 7, 8, "2026-01-02 03:04:05", new), strict=True))
+    values = dict(
+        zip(REFRESH_UPDATE_PARAMETERS, (0, old, 7, 8, "2026-01-02 03:04:05", new), strict=True)
+    )
     good = [(n, *list(values.values())[1:]) for n in range(1, 1_001)]
     with engine.connect() as connection:
         assert not refresher.refresh_rows(

@@ -110,9 +110,9 @@ def test_frames_and_storage_queries_keep_their_encoding() -> None:
 def test_shared_files_keep_their_layouts() -> None:
     released = dict(part.split("=") for part in LAYOUTS.split())
     modules = {name: import_module(f"proxy.shm.{name}") for name in released}
-    found = {name: str(crc32(module.LAYOUT.encode())) for name, module in modules.items()}
+    found = {name: str(crc32(module.FILE_LAYOUT.encode())) for name, module in modules.items()}
     assert found == released
-    assert " ".join(module.KIND.decode() for module in modules.values()) == KINDS
+    assert " ".join(module.FILE_KIND.decode() for module in modules.values()) == KINDS
 
 
 def test_statistics_keep_their_names_and_columns() -> None:
@@ -141,4 +141,7 @@ def test_statistics_keep_their_names_and_columns() -> None:
         "OTHER_STATUS_FAILURES",
     ]
     assert [getattr(gateway_table, name) for name in counts] == list(range(8))
-    assert (measures.PROCESSING_TIME_COLUMN - first, measures.END_COLUMN - first) == (1_245, 1_320)
+    assert (measures.PROCESSING_TIME_COLUMN - first, measures.MEASURES_END_COLUMN - first) == (
+        1_245,
+        1_320,
+    )

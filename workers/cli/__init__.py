@@ -25,26 +25,30 @@ def main() -> None:
             print(end="", flush=True)
     except ConfigError as error:
         _roll_back_upgrade(" ".join(error.errors))
-        _fail(*error.errors, status=error.exit_status)
+        _exit_with_error(*error.errors, status=error.exit_status)
     except SipherdError as error:
         _roll_back_upgrade(str(error))
-        _fail(f"sipherd: {str(error).removesuffix('.')}.", status=error.exit_status)
+        _exit_with_error(f"sipherd: {str(error).removesuffix('.')}.", status=error.exit_status)
     except BrokenPipeError:  # such as `| head`, which has read enough
         _roll_back_upgrade("its output pipe was closed")
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     except OSError as error:
         _roll_back_upgrade(str(error))
-        _fail(f"sipherd: {error.filename or 'the system'}: {os.strerror(error.errno or 0)}.")
+        _exit_with_error(
+            f"sipherd: {error.filename or 'the system'}: {os.strerror(error.errno or 0)}."
+        )
     except MemoryError:
         _roll_back_upgrade("out of memory")
-        _fail("sipherd: out of memory.")
+        _exit_with_error("sipherd: out of memory.")
     except KeyboardInterrupt:  # the normal way to end `health --watch`
         _roll_back_upgrade("it was interrupted")
-        _fail(status=EXIT_INTERRUPTED)
+        _exit_with_error(status=EXIT_INTERRUPTED)
     except BaseException as error:
         _roll_back_upgrade(repr(error))
         if isinstance(error, SystemError) or type(error).__name__ == RUST_PANIC_EXCEPTION_NAME:
-            _fail(f"sipherd: the Python interpreter failed, probably out of memory: {error}.")
+            _exit_with_error(
+                f"sipherd: the Python interpreter failed, probably out of memory: {error}."
+            )
         raise
 
 
@@ -56,7 +60,7 @@ def _roll_back_upgrade(reason: str) -> None:
         roll_back_upgrade(reason)
 
 
-def _fail(*sentences: str, status: int = ExitStatus.FAILED) -> None:
+def _exit_with_error(*sentences: str, status: int = ExitStatus.FAILED) -> None:
     for sentence in sentences:
         print(sentence, file=sys.stderr)
     raise SystemExit(status)

@@ -16,7 +16,7 @@ from typing import BinaryIO, Final, TextIO
 
 import orjson
 
-from proxy.dialog.supersession import cdr_identity, cdr_rank
+from proxy.dialog.supersession import call_identity_of_cdr, cdr_rank
 from proxy.errors import SipherdError
 from workers.cli.cdr_reader import PROBLEM_DAMAGED_DATA, PROBLEM_NON_CDR_TEXT, CdrReader, Problem
 from workers.system.terminal_json import terminal_safe_json
@@ -38,11 +38,11 @@ class CdrMerger:
 
     def __init__(self, encoding: str | None, messages: TextIO) -> None:
         self._encoding = encoding
-        self._messages = messages
+        self._diagnostics_stream = messages
         self._cdrs_read = 0
         self._problem_count = 0  # in the current file
         self._has_non_cdr_text = False
-        self.is_complete = True  # False if a CDR may have been skipped
+        self.has_read_all_cdrs = True  # False if a CDR may have been skipped
 
     def merge(self, files: list[str], output: BinaryIO) -> None:
         """Write one line per call to `output`, ordered by the time at which the calls ended."""
@@ -59,11 +59,11 @@ class CdrMerger:
         output.flush()
         duplicates = self._cdrs_read - calls - superseded
         counts = f"{calls} calls, {duplicates} duplicate and {superseded} superseded CDRs"
-        print(f"{self._cdrs_read} CDRs read: {counts}.", file=self._messages)
+        print(f"{self._cdrs_read} CDRs read: {counts}.", file=self._diagnostics_stream)
 
     def _read_rows(self, name: str) -> Iterator[tuple[str, int, float, bytes]]:
         self._problem_count, self._has_non_cdr_text, before = 0, False, self._cdrs_read
-        report = partial(self._report, name)
+        report = partial(self._report_problem, name)
         try:
             with open(os.dup(0) if name == STANDARD_INPUT else name, "rb") as file:
                 for cdr in CdrReader(file, self._encoding, report):
@@ -75,21 +75,21 @@ class CdrMerger:
                         )
                         continue
                     self._cdrs_read += 1
-                    yield cdr_identity(cdr), cdr_rank(cdr), float(cdr.get("end") or 0), line
+                    yield call_identity_of_cdr(cdr), cdr_rank(cdr), float(cdr.get("end") or 0), line
         except OSError as error:
             raise SipherdError(f"{name}: {error.strerror}") from None
         if self._cdrs_read == before and self._has_non_cdr_text:
             report(Problem(0, "no CDR found; each CDR must be a JSON object", PROBLEM_DAMAGED_DATA))
 
-    def _report(self, name: str, problem: Problem) -> None:
-        self.is_complete &= problem.kind != PROBLEM_DAMAGED_DATA
+    def _report_problem(self, name: str, problem: Problem) -> None:
+        self.has_read_all_cdrs &= problem.kind != PROBLEM_DAMAGED_DATA
         self._has_non_cdr_text |= problem.kind == PROBLEM_NON_CDR_TEXT
         self._problem_count += 1
         where = f"{name}:{problem.line}" if problem.line else name
         if self._problem_count <= MAX_PROBLEMS_SHOWN:
-            print(f"{where}: {problem.text}.", file=self._messages)
+            print(f"{where}: {problem.text}.", file=self._diagnostics_stream)
         elif self._problem_count == MAX_PROBLEMS_SHOWN + 1:
-            print(f"{name}: further problems are not shown.", file=self._messages)
+            print(f"{name}: further problems are not shown.", file=self._diagnostics_stream)
 
 
 def merge_files(files: list[str], encoding: str | None) -> int:
@@ -103,4 +103,4 @@ def merge_files(files: list[str], encoding: str | None) -> int:
         merger.merge(files, sys.stdout.buffer)
     except sqlite3.Error as error:
         raise SipherdError(f"cannot sort the CDRs in a temporary file: {error}") from None
-    return 0 if merger.is_complete else 1
+    return 0 if merger.has_read_all_cdrs else 1

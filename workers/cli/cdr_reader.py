@@ -29,9 +29,9 @@ UNSUPPORTED_FORMAT_MAGIC: Final = {
 TAR_MAGIC_OFFSET: Final = 257
 # between CDRs: white space, the punctuation of a JSON array, BOMs of joined files, the zeros that a
 # power failure leaves, and the end-of-file character of DOS
-_SEPARATORS: Final = re.compile("[\\s,\\[\\]\ufeff\0\x1a]*")
-_UNDECODABLE: Final = re.compile("[\udc80-\udcff]")
-_DECODER: Final = json.JSONDecoder(parse_constant=int)  # `int` rejects NaN and Infinity
+_CDR_SEPARATOR_PATTERN: Final = re.compile("[\\s,\\[\\]\ufeff\0\x1a]*")
+_UNDECODABLE_BYTE_PATTERN: Final = re.compile("[\udc80-\udcff]")
+_JSON_DECODER: Final = json.JSONDecoder(parse_constant=int)  # `int` rejects NaN and Infinity
 
 
 # kinds of problem
@@ -50,7 +50,7 @@ class Problem(NamedTuple):
 
 def _is_json(text: str) -> bool:
     try:
-        _DECODER.raw_decode(text)
+        _JSON_DECODER.raw_decode(text)
     except (ValueError, RecursionError):
         return False
     return True
@@ -63,10 +63,10 @@ class CdrReader:
         self, file: io.BufferedReader, encoding: str | None, report: Callable[[Problem], None]
     ) -> None:
         self._chunks = self._read_text(file, encoding)
-        self._report = report
-        self._text = ""
+        self._report_problem = report
+        self._buffered_text = ""
         self._read_position = 0
-        self._line = 1  # of the start of `_text`
+        self._buffer_first_line = 1  # of the start of `_buffered_text`
         self._is_at_end = False
 
     def __iter__(self) -> Iterator[CdrFields]:
@@ -74,40 +74,50 @@ class CdrReader:
         while self._skip_separators():
             start, cdr = self._read_position, self._decode_object()
             if cdr is None:
-                skipped_line = skipped_line if skipped else self._line_at(start)
-                following = self._text.find("{", start + 1)
-                self._read_position = len(self._text) if following < 0 else following
-                skipped = (skipped + self._text[start : self._read_position])[:MAX_CDR_CHARS]
+                skipped_line = skipped_line if skipped else self._line_number_at(start)
+                following = self._buffered_text.find("{", start + 1)
+                self._read_position = len(self._buffered_text) if following < 0 else following
+                skipped = (skipped + self._buffered_text[start : self._read_position])[
+                    :MAX_CDR_CHARS
+                ]
                 continue
             if skipped:
-                self._on_skipped(skipped_line, skipped, False)
+                self._report_skipped_text(skipped_line, skipped, False)
                 skipped = ""
-            if self._text.isascii() or not _UNDECODABLE.search(
-                self._text, start, self._read_position
+            if self._buffered_text.isascii() or not _UNDECODABLE_BYTE_PATTERN.search(
+                self._buffered_text, start, self._read_position
             ):
                 yield cdr
             else:
-                self._report(
-                    Problem(self._line_at(start), "not UTF-8; use --encoding", PROBLEM_DAMAGED_DATA)
+                self._report_problem(
+                    Problem(
+                        self._line_number_at(start),
+                        "not UTF-8; use --encoding",
+                        PROBLEM_DAMAGED_DATA,
+                    )
                 )
         if skipped:
-            self._on_skipped(skipped_line, skipped, True)
+            self._report_skipped_text(skipped_line, skipped, True)
 
-    def _on_skipped(self, line: int, text: str, is_last: bool) -> None:
+    def _report_skipped_text(self, line: int, text: str, is_last: bool) -> None:
         shown = ascii(text.splitlines()[0][:40])
         if is_last and text.startswith("{") and "\n" not in text and not _is_json(text):
             # The server writes that CDR again, and removes the line unless the file was rotated.
-            self._report(Problem(line, "incomplete last line skipped", PROBLEM_TRUNCATED_LINE))
+            self._report_problem(
+                Problem(line, "incomplete last line skipped", PROBLEM_TRUNCATED_LINE)
+            )
         elif '"' in text or "{" in text:
             reason = "no did, or an end that is no number" if _is_json(text) else "invalid JSON"
-            self._report(Problem(line, f"not a CDR ({reason}): {shown}", PROBLEM_DAMAGED_DATA))
+            self._report_problem(
+                Problem(line, f"not a CDR ({reason}): {shown}", PROBLEM_DAMAGED_DATA)
+            )
         else:
-            self._report(Problem(line, f"text skipped: {shown}", PROBLEM_NON_CDR_TEXT))
+            self._report_problem(Problem(line, f"text skipped: {shown}", PROBLEM_NON_CDR_TEXT))
 
     def _decode_object(self) -> CdrFields | None:
         """Return the CDR at the read position and advance past it; None if there is none."""
         try:
-            value, end = _DECODER.raw_decode(self._text, self._read_position)
+            value, end = _JSON_DECODER.raw_decode(self._buffered_text, self._read_position)
         except (ValueError, RecursionError):
             return None
         if not is_cdr(value):
@@ -120,21 +130,24 @@ class CdrReader:
         False at the end of the file.
         """
         while True:
-            while not self._is_at_end and len(self._text) - self._read_position < MAX_CDR_CHARS:
+            while (
+                not self._is_at_end
+                and len(self._buffered_text) - self._read_position < MAX_CDR_CHARS
+            ):
                 chunk = next(self._chunks, None)
-                self._line = self._line_at(self._read_position)
-                self._text, self._read_position = (
-                    self._text[self._read_position :] + (chunk or ""),
+                self._buffer_first_line = self._line_number_at(self._read_position)
+                self._buffered_text, self._read_position = (
+                    self._buffered_text[self._read_position :] + (chunk or ""),
                     0,
                 )
                 self._is_at_end = chunk is None
-            match = _SEPARATORS.match(self._text, self._read_position)
+            match = _CDR_SEPARATOR_PATTERN.match(self._buffered_text, self._read_position)
             if match is None or match.end() == self._read_position:
-                return self._read_position < len(self._text)
+                return self._read_position < len(self._buffered_text)
             self._read_position = match.end()
 
-    def _line_at(self, position: int) -> int:
-        return self._line + self._text.count("\n", 0, position)
+    def _line_number_at(self, position: int) -> int:
+        return self._buffer_first_line + self._buffered_text.count("\n", 0, position)
 
     def _read_text(self, file: io.BufferedReader, encoding: str | None) -> Iterator[str]:
         """Yield the file's text in chunks, decompressed and with normalized line ends."""
@@ -148,9 +161,9 @@ class CdrReader:
                 yield decoder.decode(data)
         except (OSError, EOFError, UnicodeError, zlib.error, lzma.LZMAError) as error:
             reason = getattr(error, "strerror", None) or error
-            self._report(
+            self._report_problem(
                 Problem(
-                    self._line_at(len(self._text)),
+                    self._line_number_at(len(self._buffered_text)),
                     f"unreadable from here: {reason}",
                     PROBLEM_DAMAGED_DATA,
                 )
@@ -169,7 +182,7 @@ class CdrReader:
             (name for magic, name in UNSUPPORTED_FORMAT_MAGIC.items() if head.startswith(magic)), ""
         )
         if name or head.startswith(b"ustar", TAR_MAGIC_OFFSET):
-            self._report(
+            self._report_problem(
                 Problem(1, f"a {name or 'tar'} file; unpack it first", PROBLEM_DAMAGED_DATA)
             )
             return None

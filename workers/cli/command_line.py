@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from proxy.errors import ConfigError, SipherdError
 from workers.cli import quick_commands
-from workers.cli.quick_commands import DEFAULT_FILE
+from workers.cli.quick_commands import DEFAULT_CONFIG_PATH
 from workers.settings.text_files import read_text
 from workers.settings.toml_file import runtime_dir
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 CommandFunction = TypeVar("CommandFunction", bound=Callable[..., int | None])
 EXIT_USAGE: Final = 2  # same exit status as argparse
-MAX_SINGLE_DROPS: Final = 20  # an import of more users clears the whole credential cache
+MAX_PER_USER_INVALIDATIONS: Final = 20  # an import of more users clears the whole credential cache
 HELP_WIDTH: Final = 78  # help width; querying the terminal needs a module that is slow to import
 COMMAND_GROUP_HELP: Final = {
     "table": "Inspect shared table files.",
@@ -74,7 +74,7 @@ CONFIG_ARGUMENT: Final = declare_argument(
     *("-c", "--config"),
     type=Path,
     metavar="FILE",
-    default=DEFAULT_FILE,
+    default=DEFAULT_CONFIG_PATH,
     help="configuration file (default: %(default)s)",
 )
 USER_ARGUMENT: Final = declare_argument("user", help="USER@DOMAIN, or USER in the first domain")
@@ -95,7 +95,7 @@ def run_command(argv: list[str]) -> int | None:
     """Parse the command line, run the subcommand and return its exit status."""
     # a parser for one command is faster to build
     subcommands = [command for command in COMMANDS if [command.name] == argv[:1]]
-    args, rest = _parser(subcommands or COMMANDS).parse_known_args(argv)
+    args, rest = _build_main_parser(subcommands or COMMANDS).parse_known_args(argv)
     values = vars(args)
     parser: ArgumentParser = values.pop("parser")
     work: Callable[..., int | None] | None = values.pop("work", None)
@@ -114,7 +114,7 @@ def run_command(argv: list[str]) -> int | None:
     return work(**values)
 
 
-def _parser(commands: list[Subcommand]) -> ArgumentParser:
+def _build_main_parser(commands: list[Subcommand]) -> ArgumentParser:
     top = _make_parser(ArgumentParser, "A SIP registrar and stateful proxy.", prog="sipherd")
     top.add_argument(
         "--version",
@@ -368,7 +368,7 @@ def db_add_user(user: str, config: Path) -> None:
     from workers.storage import subscribers
 
     settings = _load_config_file(config)
-    name, domain = subscribers.parse_user_at_domain(user, subscribers.own_domains(settings))
+    name, domain = subscribers.parse_user_at_domain(user, subscribers.local_domains(settings))
     password = _read_password()
     realm = settings.auth.realm or domain
     _first_sql_url(settings)
@@ -389,7 +389,7 @@ def db_remove_user(user: str, config: Path) -> None:
     from workers.storage import subscribers
 
     settings = _load_config_file(config)
-    name, domain = subscribers.parse_user_at_domain(user, subscribers.own_domains(settings))
+    name, domain = subscribers.parse_user_at_domain(user, subscribers.local_domains(settings))
     _first_sql_url(settings)
     is_found = False
     try:
@@ -455,7 +455,7 @@ def db_import(file: str, encoding: str | None, config: Path) -> None:
             print(f"{database}: {', '.join(counts)}.")
     finally:  # even if a later database is unreachable
         drops = [{"user": name, "realm": domain} for name, domain in written]
-        for params in drops if len(drops) <= MAX_SINGLE_DROPS else [{}]:
+        for params in drops if len(drops) <= MAX_PER_USER_INVALIDATIONS else [{}]:
             _notify_server(config, "auth_drop", params)
 
 

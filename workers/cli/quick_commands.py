@@ -18,7 +18,9 @@ from workers.system.priority import raise_priority
 from workers.system.terminal_json import terminal_safe_json
 
 DEFAULT_CONFIG_FILES: Final = (Path("conf/sipherd.toml"), Path("/etc/sipherd/sipherd.toml"))
-DEFAULT_FILE: Final = next(filter(os.path.exists, DEFAULT_CONFIG_FILES), DEFAULT_CONFIG_FILES[-1])
+DEFAULT_CONFIG_PATH: Final = next(
+    filter(os.path.exists, DEFAULT_CONFIG_FILES), DEFAULT_CONFIG_FILES[-1]
+)
 
 
 def run(config: Path) -> NoReturn:
@@ -102,7 +104,7 @@ def pid(config: Path) -> int:
 def ctl(config: Path, method: str, params: list[str]) -> int:
     """Send a control command and print the result: tables on a terminal, otherwise JSON."""
     if method == "help":
-        return _help(" ".join(params).removeprefix("mi_cmd="))
+        return _print_ctl_help(" ".join(params).removeprefix("mi_cmd="))
     from workers.control.client import send_command
 
     try:
@@ -129,7 +131,7 @@ def ctl(config: Path, method: str, params: list[str]) -> int:
     return 0
 
 
-def _help(subject: str) -> int:
+def _print_ctl_help(subject: str) -> int:
     """Print help on control commands and statistics; works without a running server."""
     from workers.control.commands import command_help
     from workers.control.commands.command import CommandError
@@ -284,7 +286,7 @@ def format_result_lines(value: Any, indent: str = "") -> Iterator[str]:
     if value in ({}, []):
         yield f"{indent}none"
     elif isinstance(value, dict):
-        yield from _lines_of_fields(value, indent)
+        yield from _format_field_lines(value, indent)
     elif not isinstance(value, list):
         yield indent + _format_table_cell(value)
     elif not all(isinstance(item, dict) for item in value):
@@ -298,10 +300,10 @@ def format_result_lines(value: Any, indent: str = "") -> Iterator[str]:
         for number, item in enumerate(value):
             if number:
                 yield ""
-            yield from _lines_of_fields(item, indent)
+            yield from _format_field_lines(item, indent)
 
 
-def _lines_of_fields(fields: dict[str, Any], indent: str) -> Iterator[str]:
+def _format_field_lines(fields: dict[str, Any], indent: str) -> Iterator[str]:
     """Yield the lines for a dict: single-line values as two columns, then each nested value below
     its name.
     """

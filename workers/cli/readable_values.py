@@ -6,7 +6,7 @@ import time
 from typing import Any, Final
 
 from proxy.dialog.states import DialogState
-from proxy.registrar.methods import ALL_METHODS, METHOD_BITS, OTHER_METHOD
+from proxy.registrar.methods import ALL_METHODS, METHOD_BITS, OTHER_METHOD_BIT
 
 _TIME_FIELDS: Final = frozenset({"Started", "lifetime", "opened", "since", "until"})
 # The result already has these as local time too.
@@ -43,14 +43,14 @@ def _readable_number(name: str, number: int, fields: dict[str, Any]) -> Any:
     if name in _TIME_FIELDS:
         return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(number)) if number else None
     if name == "Methods":
-        return _method_names(number)
+        return _format_method_mask(number)
     if name == "state" and "callid" in fields:
         return f"{number} ({_DIALOG_STATES[number]})"
     return number
 
 
-def _method_names(mask: int) -> str:
+def _format_method_mask(mask: int) -> str:
     if mask == ALL_METHODS:
         return "all"
-    bits = {**METHOD_BITS, "others": OTHER_METHOD}
+    bits = {**METHOD_BITS, "others": OTHER_METHOD_BIT}
     return ", ".join(name for name, bit in bits.items() if mask & bit)

@@ -65,7 +65,7 @@ def serve(config: Config, specs: list[ChildSpec]) -> int:
         )
     for spec in specs:
         # import now, while a failure can still roll back to the previous version
-        spec.import_target()
+        spec.load_entry_point()
     state = upgrade_state.read_upgrade_state(os.environ)
     if DRY_RUN_ENV_VAR in os.environ:
         return _dry_run_upgrade(config, specs, state)

@@ -40,7 +40,7 @@ class ReplicationAdapter:
         """
         raise NotImplementedError
 
-    def on_combined(self, key: bytes, local: bytes, remote: bytes) -> None:
+    def on_records_merged(self, key: bytes, local: bytes, remote: bytes) -> None:
         """Hook called after a peer's record was merged with the local one and stored.
 
         It is only called if the result contains parts of both records.

@@ -42,7 +42,7 @@ class AnycastRelay:
         if frame.body.startswith(b"INVITE "):
             worker_indexes = self._child.tables.worker_table.active_slots()
         else:
-            worker_indexes = [self._call_owner_index(frame.body)]
+            worker_indexes = [self._find_owning_worker(frame.body)]
         for worker_index in worker_indexes:
             self._push_to_worker(worker_index, INTERNAL_LISTENER, b"", message)
 
@@ -65,9 +65,9 @@ class AnycastRelay:
     def _deliver_to_local_worker(self, datagram: AnycastDatagram) -> None:
         # otherwise the nodes have different listeners
         if datagram.listener < len(self._child.listeners):
-            self._push_to_worker(self._call_owner_index(datagram.data), *datagram)
+            self._push_to_worker(self._find_owning_worker(datagram.data), *datagram)
 
-    def _call_owner_index(self, data: bytes) -> int:
+    def _find_owning_worker(self, data: bytes) -> int:
         return find_call_owner(self._child, datagram_call_id_hash(data))
 
     def _push_to_worker(

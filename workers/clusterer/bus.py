@@ -26,9 +26,9 @@ CHANNELS: Final = (HEARTBEAT_CHANNEL, DATA_CHANNEL)  # in the order in which the
 # Queue sizes per peer. The data queue holds a full send window plus a busy second of history
 # events, because a lost change delays all later ones. A queued heartbeat is obsolete once the next
 # one is due.
-QUEUE_SIZES: Final = {DATA_CHANNEL: 400, HEARTBEAT_CHANNEL: 4}
-RECONNECT_MS: Final = 100
-MAX_RECONNECT_MS: Final = 200  # short, so that a returning node is connected at once
+QUEUE_SIZE_BY_CHANNEL: Final = {DATA_CHANNEL: 400, HEARTBEAT_CHANNEL: 4}
+RECONNECT_INTERVAL_MS: Final = 100
+MAX_RECONNECT_INTERVAL_MS: Final = 200  # short, so that a returning node is connected at once
 # Connect timeout. TCP's own backoff doubles up to minutes, which would hide that a link has
 # recovered.
 CONNECT_TIMEOUT_MS: Final = 1_000
@@ -137,15 +137,15 @@ def channel_url(endpoint: Endpoint, channel: int) -> str:
 class ClusterBus:
     """All ZeroMQ connections between this node and its cluster peers."""
 
-    def __init__(self, node: int, bind: Endpoint, secret_key: str | None) -> None:
+    def __init__(self, node: int, bind_endpoint: Endpoint, secret_key: str | None) -> None:
         self.node = node
-        self.bind = bind
+        self.bind_endpoint = bind_endpoint
         self.counters: Counter[str] = Counter()
         self._rejected_addresses: list[str] = []
         self._secret_key = secret_key
         self._public_key = derive_public_key(secret_key) if secret_key is not None else ""
         self._peers: dict[int, PeerAddress] = {}
-        self._dealers: dict[tuple[int, int], Socket] = {}
+        self._dealer_sockets: dict[tuple[int, int], Socket] = {}
         # time at which `ClusterBus.reopen_failed_connections` first saw the failure
         self._send_failing_since: dict[tuple[int, int], int] = {}
         self._authenticator = ZapAuthenticator(secret_key is not None)
@@ -155,11 +155,11 @@ class ClusterBus:
         self._zap_socket.linger = 0
         self._zap_socket.bind(ZAP_ENDPOINT)
         self.poller.register(self._zap_socket)
-        self._routers: dict[int, Socket] = {}
-        self._monitors: list[Socket] = []
+        self._router_sockets: dict[int, Socket] = {}
+        self._socket_monitors: list[Socket] = []
         # monitors that report which peer rejected our authentication
         self._auth_monitors: dict[Socket, int] = {}
-        self._rejected_by: set[int] = set()
+        self._rejecting_peers: set[int] = set()
         self._monitor_serial = 0
         try:
             for channel in CHANNELS:
@@ -167,7 +167,8 @@ class ClusterBus:
         except zmq.ZMQError as error:
             self._context.destroy(linger=0)
             raise SipherdError(
-                f"[cluster] cannot bind {channel_url(bind, DATA_CHANNEL)} and the next port: "
+                f"[cluster] cannot bind {channel_url(bind_endpoint, DATA_CHANNEL)} "
+                "and the next port: "
                 f"{error.strerror}."
             ) from None
 
@@ -175,8 +176,10 @@ class ClusterBus:
 
     def _open_router(self, channel: int) -> None:
         socket = self._context.socket(zmq.ROUTER)
-        self._routers[channel] = socket
-        _set_common_options(socket, receive_queue_size=QUEUE_SIZES[DATA_CHANNEL], send_queue_size=1)
+        self._router_sockets[channel] = socket
+        _set_common_options(
+            socket, receive_queue_size=QUEUE_SIZE_BY_CHANNEL[DATA_CHANNEL], send_queue_size=1
+        )
         socket.setsockopt(zmq.ROUTER_HANDOVER, 1)  # a reconnecting node replaces its old connection
         socket.setsockopt(zmq.BACKLOG, LISTEN_BACKLOG)
         socket.setsockopt_string(zmq.ZAP_DOMAIN, ZAP_DOMAIN)
@@ -184,18 +187,20 @@ class ClusterBus:
             socket.curve_server = True
             socket.curve_secretkey = self._secret_key.encode()
         monitor = socket.get_monitor_socket(MONITORED_EVENTS)
-        self._monitors.append(monitor)
+        self._socket_monitors.append(monitor)
         self.poller.register(monitor)
-        socket.bind(channel_url(self.bind, channel))
+        socket.bind(channel_url(self.bind_endpoint, channel))
         self.poller.register(socket)
 
     def _open_dealer(self, peer: PeerAddress, channel: int) -> Socket:
         socket = self._context.socket(zmq.DEALER)
-        _set_common_options(socket, receive_queue_size=1, send_queue_size=QUEUE_SIZES[channel])
+        _set_common_options(
+            socket, receive_queue_size=1, send_queue_size=QUEUE_SIZE_BY_CHANNEL[channel]
+        )
         socket.setsockopt(zmq.ROUTING_ID, str(self.node).encode())
         socket.setsockopt(zmq.IMMEDIATE, 1)  # queue nothing for a disconnected node
-        socket.setsockopt(zmq.RECONNECT_IVL, RECONNECT_MS)
-        socket.setsockopt(zmq.RECONNECT_IVL_MAX, MAX_RECONNECT_MS)
+        socket.setsockopt(zmq.RECONNECT_IVL, RECONNECT_INTERVAL_MS)
+        socket.setsockopt(zmq.RECONNECT_IVL_MAX, MAX_RECONNECT_INTERVAL_MS)
         socket.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_TIMEOUT_MS)
         if self._secret_key is not None and peer.public_key is not None:
             socket.curve_serverkey = peer.public_key.encode()
@@ -208,12 +213,12 @@ class ClusterBus:
         monitor = socket.get_monitor_socket(zmq.EVENT_HANDSHAKE_FAILED_AUTH, name)
         self._auth_monitors[monitor] = peer.node
         self.poller.register(monitor)
-        source = Endpoint(self.bind.host, 0)
+        source = Endpoint(self.bind_endpoint.host, 0)
         socket.connect(f"tcp://{source};{channel_url(peer.url, channel).removeprefix('tcp://')}")
         return socket
 
     def _close_dealer(self, node_and_channel: tuple[int, int], linger_ms: int) -> None:
-        socket = self._dealers.pop(node_and_channel)
+        socket = self._dealer_sockets.pop(node_and_channel)
         monitor = socket.get_monitor_socket()
         del self._auth_monitors[monitor]
         self.poller.unregister(monitor)
@@ -235,7 +240,7 @@ class ClusterBus:
         for node, peer in peers.items():
             if self._peers.get(node) != peer:
                 for channel in CHANNELS:
-                    self._dealers[node, channel] = self._open_dealer(peer, channel)
+                    self._dealer_sockets[node, channel] = self._open_dealer(peer, channel)
         self._peers = peers
 
     @property
@@ -258,15 +263,17 @@ class ClusterBus:
             elif now - since >= REOPEN_AFTER_MS:
                 del self._send_failing_since[node_and_channel]
                 self._close_dealer(node_and_channel, 0)
-                self._dealers[node_and_channel] = self._open_dealer(self._peers[node], channel)
+                self._dealer_sockets[node_and_channel] = self._open_dealer(
+                    self._peers[node], channel
+                )
 
     def close(self) -> None:
         """Close all sockets, allowing a short time for the last frames to be sent."""
-        for monitor in self._monitors:
+        for monitor in self._socket_monitors:
             monitor.close(linger=0)
-        for socket in self._routers.values():
+        for socket in self._router_sockets.values():
             socket.close(linger=0)
-        for node_and_channel in list(self._dealers):
+        for node_and_channel in list(self._dealer_sockets):
             self._close_dealer(node_and_channel, CLOSE_LINGER_MS)
         self._zap_socket.close(linger=0)
         self._context.term()
@@ -278,7 +285,7 @@ class ClusterBus:
         queue).
         """
         node_and_channel = node, channel
-        socket = self._dealers.get(node_and_channel)
+        socket = self._dealer_sockets.get(node_and_channel)
         try:
             if socket is None:
                 raise zmq.Again
@@ -295,14 +302,14 @@ class ClusterBus:
         self.counters["sent_bytes"] += len(frame)
         return True
 
-    def receive(self, limit: int, ready: Container[object]) -> list[bytes]:
+    def receive(self, limit: int, ready_sockets: Container[object]) -> list[bytes]:
         """Read and return the frames waiting on the readable cluster sockets, at most `limit` per
         socket. Heartbeats come first.
         """
         found: list[bytes] = []
         for channel in CHANNELS:
-            socket = self._routers[channel]
-            if socket not in ready:
+            socket = self._router_sockets[channel]
+            if socket not in ready_sockets:
                 continue
             for _ in range(limit):
                 if not has_message(socket):
@@ -314,7 +321,7 @@ class ClusterBus:
                 self._accept_frame(parts, found)
         return found
 
-    def _accept_frame(self, parts: list[zmq.Frame], accepted: list[bytes]) -> None:
+    def _accept_frame(self, parts: list[zmq.Frame], accepted_frames: list[bytes]) -> None:
         frame = parts[-1].bytes
         self.counters["received"] += 1
         self.counters["received_bytes"] += len(frame)
@@ -327,32 +334,32 @@ class ClusterBus:
         if not speaks_for or (not hops and sender not in speaks_for):
             self.counters["impostors"] += 1
             return
-        accepted.append(frame)
+        accepted_frames.append(frame)
 
     # -- authentication ----------------------------------------------------------------------------
 
-    def authenticate_peers(self, ready: Container[object]) -> None:
+    def authenticate_peers(self, ready_sockets: Container[object]) -> None:
         """Accept or reject the clients that are connecting to the cluster bus.
 
         Pending ZeroMQ authentication (ZAP) requests get their replies, and rejections are counted.
         """
-        while self._zap_socket in ready and (request := _receive_nowait(self._zap_socket)):
+        while self._zap_socket in ready_sockets and (request := _receive_nowait(self._zap_socket)):
             reply, refused = self._authenticator.handle_zap_request(request)
             if reply:
                 self._zap_socket.send_multipart(reply, zmq.NOBLOCK)
             if refused and len(self._rejected_addresses) < MAX_LOGGED_REJECTIONS:
                 self._rejected_addresses.append(refused)
-        for monitor in self._monitors:
-            while monitor in ready and _receive_nowait(monitor):
+        for monitor in self._socket_monitors:
+            while monitor in ready_sockets and _receive_nowait(monitor):
                 self.counters["refused_connections"] += 1
 
         for monitor, node in self._auth_monitors.items():
-            while monitor in ready and _receive_nowait(monitor):
-                self._rejected_by.add(node)
+            while monitor in ready_sockets and _receive_nowait(monitor):
+                self._rejecting_peers.add(node)
 
     def drain_rejecting_peers(self) -> set[int]:
         """Return and clear the IDs of the peers that have rejected this node's authentication."""
-        closed, self._rejected_by = self._rejected_by, set()
+        closed, self._rejecting_peers = self._rejecting_peers, set()
         return closed
 
     def drain_rejected_addresses(self) -> list[str]:
@@ -369,9 +376,9 @@ def _receive_nowait(socket: Socket) -> list[bytes]:
         return []
 
 
-def _zap_user_id(part: zmq.Frame) -> bytes:
+def _zap_user_id(message_part: zmq.Frame) -> bytes:
     """Return the user ID that ZeroMQ authentication (ZAP) has assigned to a message's sender."""
-    user = part.get("User-Id")
+    user = message_part.get("User-Id")
     return user.encode() if isinstance(user, str) else b""
 
 
@@ -383,7 +390,7 @@ def _set_common_options(socket: Socket, receive_queue_size: int, send_queue_size
         (zmq.LINGER, 0),
         (zmq.RCVHWM, receive_queue_size),
         (zmq.SNDHWM, send_queue_size),
-        (zmq.MAXMSGSIZE, bounds.FRAME_BYTES),
+        (zmq.MAXMSGSIZE, bounds.MAX_CLUSTER_FRAME_BYTES),
         (zmq.HANDSHAKE_IVL, HANDSHAKE_TIMEOUT_MS),
         (zmq.TCP_MAXRT, TCP_ACK_TIMEOUT_MS),
         (zmq.TCP_KEEPALIVE, 1),

@@ -21,7 +21,7 @@ class MergedContactLimit:
     def __init__(self, child: ChildProcessContext) -> None:
         self._child = child
         rules = RegistrarRules((), node=child.config.node.id, replicated=True)
-        self._editor = LocationEditor(child.tables.location, rules, HybridClock())
+        self._location_editor = LocationEditor(child.tables.location, rules, HybridClock())
 
     def enforce(self, aor: bytes, local_record: bytes, peer_record: bytes) -> None:
         """Remove an AoR's bindings in excess of `max_contacts` after its local record was merged
@@ -35,7 +35,7 @@ class MergedContactLimit:
         ):
             return
         try:
-            removed = self._editor.trim_after_merge(
+            removed = self._location_editor.trim_after_merge(
                 aor, limit, (local_record, peer_record), wall_ms()
             )
         except ShmError:  # the peer applies the same limit

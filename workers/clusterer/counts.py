@@ -12,7 +12,7 @@ from typing import Final
 
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.counts import PROFILE_COUNT, RATE_LIMIT_COUNT
-from proxy.dialog.layout import OWNER_NODE_OFFSET, SHARING_TAG
+from proxy.dialog.layout import OWNER_NODE_OFFSET, SHARING_TAG_INDEX
 from proxy.dialog.profiles import BUILTIN_PROFILES, QUOTA_KEY_PREFIX
 from proxy.dialog.record import is_record_well_formed, read_dialog_id, read_dialog_string
 from proxy.errors import ShmError
@@ -28,7 +28,7 @@ from workers.settings.cluster_rules import clusters_sharing_profile_counts
 from workers.settings.contents import DIALOGS, LIMITS
 
 UPDATE_BATCH_SIZE: Final = 500  # peer counts applied per iteration, about 2 ms of work
-MEMBER_BATCH_SIZE: Final = 2_000
+PROFILE_MEMBERS_PER_SCAN: Final = 2_000
 # fraction of the groups available to peers; the rest is for local calls
 PEER_PROFILE_TABLE_FRACTION: Final = 0.7
 FIXED_PEER_EPOCH: Final = 1  # constant epoch for the tables; the cluster handles peer restarts
@@ -45,17 +45,19 @@ class ClusterCountExchange:
         tables, config = child.tables, child.config
         contents = {item.id: config.replicated_contents(item) for item in config.cluster.clusters}
         self._clusters = clusters
-        self._pipes = tables.pipes
+        self._rate_limit_table = tables.pipes
         self._counters = tables.process_table.counters(child.process_row)
-        self._pipe_clusters = [number for number, item in contents.items() if LIMITS in item]
-        self._dialog_clusters = [number for number, item in contents.items() if DIALOGS in item]
-        self._profile_clusters = clusters_sharing_profile_counts(config)
+        self._rate_limit_cluster_ids = [
+            number for number, item in contents.items() if LIMITS in item
+        ]
+        self._dialog_cluster_ids = [number for number, item in contents.items() if DIALOGS in item]
+        self._profile_cluster_ids = clusters_sharing_profile_counts(config)
         self._nonzero_pipes: set[bytes] = set()  # pipes that had a nonzero count
-        self._published_to: dict[int, tuple[Cluster, bool]] = {}
+        self._publish_state_by_cluster: dict[int, tuple[Cluster, bool]] = {}
         self._local_profile_counts: LocalProfileCounts | None = None
-        if self._profile_clusters and tables.profiles is not None and tables.dialogs is not None:
+        if self._profile_cluster_ids and tables.profiles is not None and tables.dialogs is not None:
             active_call_counter = None
-            if self._dialog_clusters and tables.cluster is not None:
+            if self._dialog_cluster_ids and tables.cluster is not None:
                 active_call_counter = ActiveCallCounter(
                     tables.cluster, tables.dialogs, bool(config.dialog.sharing_tag)
                 )
@@ -67,10 +69,10 @@ class ClusterCountExchange:
         """Pass this node's rate-limit and dialog profile counts to the clusters, which send them to
         the peers. Called five times a second.
         """
-        if self._pipe_clusters:
-            self._publish_pipes(now)
+        if self._rate_limit_cluster_ids:
+            self._publish_pipe_counts(now)
         if self._local_profile_counts is not None:
-            self._publish_profiles(self._local_profile_counts)
+            self._publish_profile_counts(self._local_profile_counts)
 
     def apply_peer_counts(self, now: int, wall: int) -> bool:
         """Store the peers' dialog profile and rate-limit counts where the workers can read them.
@@ -89,10 +91,12 @@ class ClusterCountExchange:
         self, cluster: Cluster, updates: list[tuple[int, int, bytes, int]], now: int, wall: int
     ) -> None:
         dialog_peers = self._dialog_peers()
-        expires_at = (wall + cluster.counts.expire_ms) // 1000
+        expires_at = (wall + cluster.counts.peer_count_ttl_ms) // 1000
         for node, kind, name, count in updates:
             if kind == RATE_LIMIT_COUNT:
-                pipe_view.store_peer_count(self._pipes, name, node, FIXED_PEER_EPOCH, count, now)
+                pipe_view.store_peer_count(
+                    self._rate_limit_table, name, node, FIXED_PEER_EPOCH, count, now
+                )
             elif (
                 kind == PROFILE_COUNT
                 and self._local_profile_counts is not None
@@ -102,9 +106,9 @@ class ClusterCountExchange:
                     self._local_profile_counts, name, node, count, expires_at, wall // 1000
                 )
 
-    def _publish_pipes(self, now: int) -> None:
-        counts = dict(pipe_view.local_pipe_counts(self._pipes, now))
-        for number in self._pipe_clusters:
+    def _publish_pipe_counts(self, now: int) -> None:
+        counts = dict(pipe_view.local_pipe_counts(self._rate_limit_table, now))
+        for number in self._rate_limit_cluster_ids:
             cluster = self._clusters.get(number)
             if cluster is None:
                 continue
@@ -123,18 +127,22 @@ class ClusterCountExchange:
         """
         for node in cluster.links:
             if count := cluster.counts.peer_count(node, RATE_LIMIT_COUNT, name, now):
-                pipe_view.store_peer_count(self._pipes, name, node, FIXED_PEER_EPOCH, count, now)
+                pipe_view.store_peer_count(
+                    self._rate_limit_table, name, node, FIXED_PEER_EPOCH, count, now
+                )
 
-    def _publish_profiles(self, members: LocalProfileCounts) -> None:
-        changed = members.poll_changed_counts()
-        for number in self._profile_clusters:
+    def _publish_profile_counts(self, profile_counts: LocalProfileCounts) -> None:
+        changed = profile_counts.poll_changed_counts()
+        for number in self._profile_cluster_ids:
             cluster = self._clusters.get(number)
             if cluster is None:
                 continue
             listener = (cluster, PROFILE_COUNT in cluster.counts.disabled_kinds)
-            is_published = self._published_to.get(number) == listener
-            self._published_to[number] = listener
-            for key, count in (changed if is_published else members.published_counts).items():
+            is_published = self._publish_state_by_cluster.get(number) == listener
+            self._publish_state_by_cluster[number] = listener
+            for key, count in (
+                changed if is_published else profile_counts.published_counts
+            ).items():
                 cluster.counts.set_local_count(PROFILE_COUNT, key, count)
 
     def _dialog_peers(self) -> set[int]:
@@ -144,14 +152,14 @@ class ClusterCountExchange:
         not be added again.
         """
         found: set[int] = set()
-        for number in self._dialog_clusters:
+        for number in self._dialog_cluster_ids:
             if number in self._clusters:
                 found.update(self._clusters[number].links)
         return found
 
     def _store_profile_count(
         self,
-        members: LocalProfileCounts,
+        profile_counts: LocalProfileCounts,
         key: bytes,
         node: int,
         count: int,
@@ -162,7 +170,9 @@ class ClusterCountExchange:
         if key.partition(b"\0")[0] not in self._profile_names:
             return
         try:
-            taken = members.can_store_peer_count(key) and members.table.store_peer_count(
+            taken = profile_counts.can_store_peer_count(
+                key
+            ) and profile_counts.table.store_peer_count(
                 key, node, FIXED_PEER_EPOCH, count, expires_at, now_s
             )
         except ShmError:  # the peer sends the count again
@@ -181,7 +191,7 @@ class LocalProfileCounts:
         self._count_tracker = ProfileCountTracker(table)
         self._table_counts: dict[bytes, int] = {}
         self._new_peer_group_count = 0  # groups created for peers since the last count
-        self._published_all_calls = (
+        self._has_published_all_calls = (
             active_call_counter is None
         )  # the published counts covered all calls at the last poll
 
@@ -194,7 +204,7 @@ class LocalProfileCounts:
             return True
         if (
             self._count_tracker.groups_in_use + self._new_peer_group_count
-            >= PEER_PROFILE_TABLE_FRACTION * self.table.groups
+            >= PEER_PROFILE_TABLE_FRACTION * self.table.group_capacity
         ):
             return False
         self._new_peer_group_count += 1
@@ -213,10 +223,10 @@ class LocalProfileCounts:
             if self._active_call_counter is None
             else self._active_call_counter.is_active_for_all_calls()
         )
-        if for_all and self._published_all_calls:
+        if for_all and self._has_published_all_calls:
             _apply_count_changes(self.published_counts, updates)
             return updates
-        self._published_all_calls = bool(for_all)
+        self._has_published_all_calls = bool(for_all)
         if for_all is None and self._active_call_counter is not None:
             counted = self._active_call_counter.count_next_batch(self.table)
             return {} if counted is None else self._replace_counts(counted)
@@ -242,7 +252,7 @@ class ActiveCallCounter:
         self._cluster_state = page
         self._dialogs = dialogs
         self._all_calls_have_tags = all_have_tags
-        self._cursor = 0
+        self._scan_cursor = 0
         self._partial_counts: Counter[bytes] = Counter()
 
     def is_active_for_all_calls(self) -> bool | None:
@@ -264,7 +274,7 @@ class ActiveCallCounter:
         Each step scans one batch of the profile table. Return the counts by profile key when the
         scan is complete, and None before that.
         """
-        rows, self._cursor = table.scan_members(self._cursor, MEMBER_BATCH_SIZE)
+        rows, self._scan_cursor = table.scan_members(self._scan_cursor, PROFILE_MEMBERS_PER_SCAN)
         for _, key, did, dialog_hash, _ in rows:
             if (
                 key
@@ -272,7 +282,7 @@ class ActiveCallCounter:
                 and self._is_active_for_call(did, dialog_hash)
             ):
                 self._partial_counts[key] += 1
-        if self._cursor:
+        if self._scan_cursor:
             return None
         counted, self._partial_counts = self._partial_counts, Counter()
         return dict(counted)
@@ -280,7 +290,7 @@ class ActiveCallCounter:
     def _is_active_for_call(self, did: bytes, dialog_hash: int) -> bool:
         for _, payload, _ in self._dialogs.bucket_records(dialog_hash):
             if is_record_well_formed(payload) and read_dialog_id(payload) == did:
-                tag = read_dialog_string(payload, SHARING_TAG)
+                tag = read_dialog_string(payload, SHARING_TAG_INDEX)
                 return self._cluster_state.is_responsible_for(
                     tag, get_u16(payload, OWNER_NODE_OFFSET)
                 )

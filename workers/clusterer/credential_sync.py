@@ -24,7 +24,7 @@ from workers.runtime.user_cache import CredentialInvalidation, apply_credential_
 from workers.system.clocks import monotonic_ms
 
 _AUTH_DROP_PREFIX: Final = bytes((InternalMessage.AUTH_DROP,))
-_MAX_PENDING: Final = 10_000
+_MAX_PENDING_INVALIDATIONS: Final = 10_000
 # per retransmission round: the bus drops what its queue cannot hold
 _RETRANSMIT_BATCH_SIZE: Final = 100
 
@@ -33,7 +33,7 @@ class _PendingInvalidation(NamedTuple):
     """A credential cache invalidation that some peers have not acknowledged yet."""
 
     peers: set[int]
-    expires_ms: int
+    expires_at_ms: int
 
 
 class CredentialCacheInvalidator:
@@ -45,7 +45,7 @@ class CredentialCacheInvalidator:
 
     def __init__(self, topology: ClusterTopology) -> None:
         self._topology = topology
-        self._pending: dict[bytes, _PendingInvalidation] = {}
+        self._pending_invalidations: dict[bytes, _PendingInvalidation] = {}
         self._recently_applied: deque[bytes] = deque(
             maxlen=_RETRANSMIT_BATCH_SIZE
         )  # to recognise retransmissions
@@ -64,19 +64,19 @@ class CredentialCacheInvalidator:
             return False
         body, topology = message[1:], self._topology
         peers = {peer for cluster in topology.clusters.values() for peer in cluster.links}
-        if len(self._pending) >= _MAX_PENDING:
-            del self._pending[next(iter(self._pending))]
+        if len(self._pending_invalidations) >= _MAX_PENDING_INVALIDATIONS:
+            del self._pending_invalidations[next(iter(self._pending_invalidations))]
         expires_ms = monotonic_ms() + 1_000 * topology.child.config.auth.cache_ttl
-        self._pending[body] = _PendingInvalidation(peers, expires_ms)
+        self._pending_invalidations[body] = _PendingInvalidation(peers, expires_ms)
         self._transmit(FrameKind.AUTH_DROP, body, peers)
         return True
 
     def retransmit_unacknowledged(self, now_ms: int) -> None:
         """Retransmit the oldest unacknowledged cache invalidations to the reachable peers."""
         sent = 0
-        for body, pending in list(self._pending.items()):
-            if not pending.peers or now_ms >= pending.expires_ms:
-                del self._pending[body]
+        for body, pending in list(self._pending_invalidations.items()):
+            if not pending.peers or now_ms >= pending.expires_at_ms:
+                del self._pending_invalidations[body]
             elif sent < _RETRANSMIT_BATCH_SIZE:
                 sent += self._transmit(FrameKind.AUTH_DROP, body, pending.peers)
 
@@ -100,7 +100,7 @@ class CredentialCacheInvalidator:
         self._transmit(FrameKind.AUTH_DROP_ACK, frame.body, {link.peer})
 
     def _on_ack(self, link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
-        if pending := self._pending.get(frame.body):
+        if pending := self._pending_invalidations.get(frame.body):
             pending.peers.discard(link.peer)
 
 

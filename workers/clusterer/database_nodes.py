@@ -15,7 +15,7 @@ from proxy.storage.queries import (
 from workers.clusterer.nodes import parse_node_rows
 from workers.clusterer.operator_commands import ClusterCommandExecutor
 from workers.clusterer.topology import ClusterTopology
-from workers.runtime.internal_messages import CLUSTERER, InternalMessage
+from workers.runtime.internal_messages import CLUSTERER_RECIPIENT, InternalMessage
 from workers.runtime.storage_client import storage_mailbox
 
 QUERY_TIMEOUT_MS: Final = 2_000  # query timeout before a retry
@@ -28,45 +28,45 @@ class NodeListLoader:
 
     def __init__(self, topology: ClusterTopology, commands: ClusterCommandExecutor) -> None:
         self._topology = topology
-        self._commands = commands
-        self._nodes_from_database = topology.child.config.cluster.from_database
+        self._command_executor = commands
+        self._uses_database = topology.child.config.cluster.from_database
         self._query_id = 0
         self._query_sent_at = 0
-        self._poll_at = 0
-        self._needs_query = self._nodes_from_database
-        self._rows: list[Fields] = []
+        self._next_poll_at = 0
+        self._needs_query = self._uses_database
+        self._received_rows: list[Fields] = []
         # the rows last applied by this process
         self._applied_rows: list[list[str | None]] | None = None
         self._waiting_command_ids: list[int] = []  # commands that wait for the query result
-        self._has_started = False
+        self._has_replayed_commands = False
 
     def tick(self, now: int) -> None:
         """Query the `clusterer` database table for the node list when a poll or a retry is due."""
-        if not self._nodes_from_database:
+        if not self._uses_database:
             return
-        if not self._has_started:
-            self._has_started = True
+        if not self._has_replayed_commands:
+            self._has_replayed_commands = True
             remembered = self._topology.saved_state.node_rows
             if remembered is not None:
                 self._topology.set_nodes(parse_node_rows(remembered)[0])
-                self._commands.replay_saved_commands()
-        if now >= self._poll_at:
-            self._poll_at = now + POLL_INTERVAL_MS
+                self._command_executor.replay_saved_commands()
+        if now >= self._next_poll_at:
+            self._next_poll_at = now + POLL_INTERVAL_MS
             self._needs_query = True
         if self._needs_query and now >= self._query_sent_at + QUERY_TIMEOUT_MS:
             self._query_sent_at = now
             self._query_id = self._query_id + 1 & QUERY_ID_MASK
-            self._rows = []
-            query = StorageQuery(QueryKind.NODES, CLUSTERER, self._query_id, [])
+            self._received_rows = []
+            query = StorageQuery(QueryKind.NODES, CLUSTERER_RECIPIENT, self._query_id, [])
             storage_mailbox(self._topology.child).put(encode_storage_query(query))
 
     def reload(self, command_id: int) -> None:
         """Start rereading the node list from the database for the `clusterer_reload` command, which
         completes when the rows arrive.
         """
-        if not self._nodes_from_database:
+        if not self._uses_database:
             words = "The nodes are defined in the configuration file: use `sipherd reload`"
-            self._commands.publish_command_result(command_id, words)
+            self._command_executor.publish_command_result(command_id, words)
             return
         self._waiting_command_ids.append(command_id)
         self._needs_query = True
@@ -88,7 +88,7 @@ class NodeListLoader:
             return True
         if part.query_id != self._query_id or not self._needs_query:
             return True
-        self._rows += part.rows
+        self._received_rows += part.rows
         if part.status != QueryStatus.ANSWERED:
             self._complete_waiting_commands(
                 "The database is not responding: the node list is unchanged"
@@ -101,7 +101,7 @@ class NodeListLoader:
         topology = self._topology
         rows = [
             [None if item is None else item.decode("utf-8", "replace") for item in row]
-            for row in self._rows
+            for row in self._received_rows
         ]
         self._needs_query = False
         if not self._waiting_command_ids and (
@@ -116,9 +116,9 @@ class NodeListLoader:
             topology.saved_state.node_rows = rows
             topology.saved_state.write()
         if self._waiting_command_ids:  # an operator's reload, not the startup
-            self._commands.clear_node_removals()
+            self._command_executor.clear_node_removals()
         topology.set_nodes(nodes)
-        self._commands.replay_saved_commands()
+        self._command_executor.replay_saved_commands()
         me = topology.child.config.node.id
         for cluster in topology.clusters:
             if topology.find_node(cluster, me) is None:
@@ -129,7 +129,7 @@ class NodeListLoader:
 
     def _complete_waiting_commands(self, failure: str) -> None:
         for command_id in self._waiting_command_ids:
-            self._commands.publish_command_result(command_id, failure)
+            self._command_executor.publish_command_result(command_id, failure)
         if self._waiting_command_ids and failure:
             self._needs_query = self._topology.saved_state.node_rows is None
         self._waiting_command_ids = []

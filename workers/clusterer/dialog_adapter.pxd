@@ -9,14 +9,15 @@ from proxy.shm.packed cimport get_u32, get_u64, put_u16, put_u64
 from proxy.sip.grammar cimport find_byte
 from workers.clusterer.adapter cimport ReplicationAdapter
 
-cdef int CREATED_MS_OFFSET, NEXT_CHECK_OFFSET, FLAGS_OFFSET, OWNER_NODE_OFFSET, PROFILE_COUNT_OFFSET, STATE_OFFSET, VERSION_OFFSET
-cdef int DELETED, PROFILES
-cdef unsigned int MIN_STALE_CALL_AGE_MS, OBSERVATION
+cdef int CREATED_MS_OFFSET, NEXT_CHECK_OFFSET, FLAGS_OFFSET, OWNER_NODE_OFFSET, PROFILE_COUNT_OFFSET
+cdef int STATE_OFFSET, VERSION_OFFSET
+cdef int STATE_DELETED, PROFILES_INDEX
+cdef unsigned int MIN_STALE_CALL_AGE_MS, IS_OBSERVATION_RECORD
 cdef bytes EMPTY_RECORD
 
 
 cdef class DialogAdapter(ReplicationAdapter):
-    cdef public object complete_before_ms
+    cdef public object get_stale_call_cutoff_ms
     cdef unsigned int _node
     cdef DialogProfiles _profiles
     cdef object _counters
@@ -25,7 +26,7 @@ cdef class DialogAdapter(ReplicationAdapter):
     @cython.locals(due="unsigned int", units="unsigned int", before=list, after=list, is_done=bint)
     cpdef bint commit(self, bytes key, unsigned long long commit_stamp, bytes payload,
                       bytes body) except -1
-    cdef bint _is_stale(self, bytes key, bytes body) except -1
+    cdef bint _is_stale_call(self, bytes key, bytes body) except -1
     @cython.locals(tombstone=bytearray)
     cdef _end_stale_call(self, bytes key, bytes body)
     @cython.locals(found=list, profile=bytes, p="const unsigned char *", name_end=Py_ssize_t)
@@ -37,4 +38,4 @@ cdef class DialogAdapter(ReplicationAdapter):
     cdef _leave_profiles(self, list old_memberships, list new_memberships, unsigned long long now)
 
 
-cdef bytes _membership_state(bytes payload)
+cdef bytes _profile_membership_key(bytes payload)

@@ -10,12 +10,12 @@ from proxy.dialog.fields import list_profile_keys
 from proxy.dialog.layout import (
     CREATED_MS_OFFSET,
     FLAGS_OFFSET,
-    NEVER,
+    IS_OBSERVATION_RECORD,
     NEXT_CHECK_OFFSET,
-    OBSERVATION,
+    NO_DEADLINE,
     OWNER_NODE_OFFSET,
     PROFILE_COUNT_OFFSET,
-    PROFILES,
+    PROFILES_INDEX,
     STATE_OFFSET,
     VERSION_OFFSET,
 )
@@ -42,7 +42,7 @@ if not cython.compiled:
     from proxy.shm.little_endian import get_u32, get_u64, put_u16, put_u64
     from proxy.sip.grammar import find_byte
 
-DELETED = int(DialogState.DELETED)
+STATE_DELETED = int(DialogState.DELETED)
 MIN_STALE_CALL_AGE_MS = 1_000  # a younger call cannot have ended and been forgotten
 EMPTY_RECORD = b""
 
@@ -60,7 +60,7 @@ class DialogAdapter(ReplicationAdapter):
     ) -> None:
         super().__init__(DIALOGS, table, DialogCodec())
         # returns the creation time before which a call that is missing here has ended
-        self.complete_before_ms: Callable[[], int] = int
+        self.get_stale_call_cutoff_ms: Callable[[], int] = int
         self._node = node
         self._profiles = profiles
         self._counters = counters
@@ -83,14 +83,14 @@ class DialogAdapter(ReplicationAdapter):
         one.
         """
         due, units = get_u32(body, NEXT_CHECK_OFFSET), dialog_gauge_weight(body[STATE_OFFSET])
-        if payload is None and get_u32(body, FLAGS_OFFSET) & OBSERVATION:
+        if payload is None and get_u32(body, FLAGS_OFFSET) & IS_OBSERVATION_RECORD:
             due = 0  # the timekeeper applies it
-        elif payload is None and self._is_stale(key, body):
+        elif payload is None and self._is_stale_call(key, body):
             self._end_stale_call(key, body)
             return False  # the tombstone counts as a local change, and is sent to the peer
         if payload is None or not is_record_well_formed(payload):
             payload = EMPTY_RECORD
-        if _membership_state(payload) == _membership_state(body):
+        if _profile_membership_key(payload) == _profile_membership_key(body):
             return self.table.commit(key, commit_stamp, body, due, units)
         before, after = self._memberships(payload), self._memberships(body)
         now = wall_ms() // 1_000
@@ -99,19 +99,19 @@ class DialogAdapter(ReplicationAdapter):
         self._leave_profiles(before if is_done else after, after if is_done else before, now)
         return is_done
 
-    def _is_stale(self, key: bytes, body: bytes) -> bool:
+    def _is_stale_call(self, key: bytes, body: bytes) -> bool:
         """Return True if a dialog received from a peer is unknown here because the call has already
         ended.
         """
         is_new = get_u64(body, CREATED_MS_OFFSET) + MIN_STALE_CALL_AGE_MS > wall_ms()
-        return not is_new and is_stale_peer_call(key, body, self.complete_before_ms())
+        return not is_new and is_stale_peer_call(key, body, self.get_stale_call_cutoff_ms())
 
     def _end_stale_call(self, key: bytes, body: bytes) -> None:
         tombstone = make_stale_call_tombstone(body)
         put_u16(tombstone, OWNER_NODE_OFFSET, self._node)
         version = HybridClock().next_version(wall_ms(), get_u64(body, VERSION_OFFSET))
         put_u64(tombstone, VERSION_OFFSET, version)
-        self.table.commit(key, 0, bytes(tombstone), NEVER, 0)
+        self.table.commit(key, 0, bytes(tombstone), NO_DEADLINE, 0)
 
     def _memberships(self, payload: bytes) -> list[tuple[bytes, bytes]]:
         """Return (profile key, dialog ID) for each dialog profile that a live call belongs to.
@@ -119,11 +119,13 @@ class DialogAdapter(ReplicationAdapter):
         Profiles that are not configured on this node are omitted.
         """
         found: list[tuple[bytes, bytes]] = []
-        if payload and payload[STATE_OFFSET] != DELETED:
+        if payload and payload[STATE_OFFSET] != STATE_DELETED:
             for profile in list_profile_keys(payload):
                 p = profile
                 name_end = find_byte(p, 0, len(profile), 0)
-                if self._profiles.names.get(p[:name_end]) == (name_end + 1 < len(profile)):
+                if self._profiles.takes_value_by_name.get(p[:name_end]) == (
+                    name_end + 1 < len(profile)
+                ):
                     found.append((profile, read_dialog_id(payload)))
         return found
 
@@ -159,10 +161,10 @@ class DialogAdapter(ReplicationAdapter):
                 self._counters.add(LOCK_TIMEOUTS, 1)
 
 
-def _membership_state(payload: bytes) -> bytes:
+def _profile_membership_key(payload: bytes) -> bytes:
     """Return a byte string that identifies a dialog record's profile memberships, so that two
     records can be compared cheaply.
     """
-    if not payload or payload[STATE_OFFSET] == DELETED or not payload[PROFILE_COUNT_OFFSET]:
+    if not payload or payload[STATE_OFFSET] == STATE_DELETED or not payload[PROFILE_COUNT_OFFSET]:
         return EMPTY_RECORD
-    return read_dialog_id(payload) + read_dialog_string(payload, PROFILES)
+    return read_dialog_id(payload) + read_dialog_string(payload, PROFILES_INDEX)

@@ -20,7 +20,7 @@ from workers.clusterer.store import ReplicatedTableStore
 from workers.clusterer.topology import ClusterTopology
 
 UPDATE_INTERVAL_MS: Final = 500
-HEARTBEAT_CHECK_MS: Final = 50
+HEARTBEAT_CHECK_INTERVAL_MS: Final = 50
 
 
 class DialogPeerPublisher:
@@ -28,8 +28,8 @@ class DialogPeerPublisher:
 
     def __init__(self, topology: ClusterTopology) -> None:
         self._child = topology.child
-        self._watches: list[PeerWatch] = []
-        self._update_at = self._check_at = 0
+        self._peer_watches: list[PeerWatch] = []
+        self._next_update_at = self._next_heartbeat_check_at = 0
         topology.on_cluster_created.append(self._watch_cluster)
 
     def _watch_cluster(self, cluster: Cluster) -> None:
@@ -37,9 +37,9 @@ class DialogPeerPublisher:
         adapter = store.adapters.get(DIALOGS) if isinstance(store, ReplicatedTableStore) else None
         if isinstance(adapter, DialogAdapter):
             wait_ms = self._child.config.cluster.peer_wait_seconds * 1_000
-            self._watches.append(PeerWatch(cluster, wait_ms))
-            adapter.complete_before_ms = self._complete_before_ms
-            self._update_at = self._check_at = 0
+            self._peer_watches.append(PeerWatch(cluster, wait_ms))
+            adapter.get_stale_call_cutoff_ms = self._stale_call_cutoff_ms
+            self._next_update_at = self._next_heartbeat_check_at = 0
 
     def tick(self, now: int, wall: int) -> None:
         """Publish whether the peers' dialogs are in sync, at most twice a second.
@@ -47,37 +47,39 @@ class DialogPeerPublisher:
         Also align the clock for call durations (`SteadyClock`) with the peers.
         """
         tables = self._child.tables
-        if now < self._check_at or not self._watches:
+        if now < self._next_heartbeat_check_at or not self._peer_watches:
             return
-        self._check_at = now + HEARTBEAT_CHECK_MS
+        self._next_heartbeat_check_at = now + HEARTBEAT_CHECK_INTERVAL_MS
         assert tables.cluster is not None
         before = tables.cluster.peer_state()
-        is_late = any(watch.is_heartbeat_late(now) for watch in self._watches)
-        if now < self._update_at and not (is_late and before == PEERS_IN_SYNC):
+        is_late = any(watch.is_heartbeat_late(now) for watch in self._peer_watches)
+        if now < self._next_update_at and not (is_late and before == PEERS_IN_SYNC):
             return
         assert tables.dialogs is not None
-        self._update_at = now + UPDATE_INTERVAL_MS
+        self._next_update_at = now + UPDATE_INTERVAL_MS
         messages = sum(map(tables.process_table.counter_total, (RCV_REQUESTS, RCV_REPLIES)))
-        state = max(watch.update(now, messages) for watch in self._watches)
+        state = max(watch.update(now, messages) for watch in self._peer_watches)
         if (state == PEERS_IN_SYNC) != (before in (PEERS_IN_SYNC, PEERS_HEARTBEAT_LATE)):
             is_over = state == PEERS_IN_SYNC
             self._child.log.info("wait for peers over" if is_over else "waiting for peers")
         tables.cluster.set_peer_state(
             PEERS_HEARTBEAT_LATE if is_late and state == PEERS_IN_SYNC else state
         )
-        if all(watch.has_all_peer_changes for watch in self._watches):
-            before = min(self._replicated_until_ms(watch.cluster, wall) for watch in self._watches)
+        if all(watch.has_all_peer_changes for watch in self._peer_watches):
+            before = min(
+                self._replicated_until_ms(watch.cluster, wall) for watch in self._peer_watches
+            )
             PeerSyncTimes(tables.dialogs).on_synced(wall, before, self._peers_hash)
         clock = SteadyClock(tables.dialogs)
         clock.advance(
-            self._watches[0].steady_clock_lag_ms(self._child.config.dialog.sharing_tag, now)
+            self._peer_watches[0].steady_clock_lag_ms(self._child.config.dialog.sharing_tag, now)
         )
-        for watch in self._watches:
+        for watch in self._peer_watches:
             watch.cluster.steady_clock_base_ms = clock.base_ms
 
     @property
     def _peers_hash(self) -> int:
-        return sum(watch.peers_hash for watch in self._watches)
+        return sum(watch.peers_hash for watch in self._peer_watches)
 
     @staticmethod
     def _replicated_until_ms(cluster: Cluster, wall: int) -> int:
@@ -88,7 +90,7 @@ class DialogPeerPublisher:
         settled = version_milliseconds(cluster.replication.fully_replicated_version())
         return max(0, min(settled, wall - cluster.settings.max_clock_lead_ms))
 
-    def _complete_before_ms(self) -> int:
+    def _stale_call_cutoff_ms(self) -> int:
         """Return the cutoff time for rejecting dialogs from a peer as already ended, or 0 for none.
 
         A dialog that was created before the cutoff and is unknown here has ended. Only a peer that
@@ -96,7 +98,9 @@ class DialogPeerPublisher:
         that is set back cannot make new calls look old.
         """
         table = self._child.tables.dialogs
-        if table is None or all(watch.has_all_peer_changes for watch in self._watches):
+        if table is None or all(watch.has_all_peer_changes for watch in self._peer_watches):
             return 0
-        offset = max(watch.cluster.membership.worst_clock_offset_ms(0) for watch in self._watches)
-        return max(0, PeerSyncTimes(table).complete_before_ms(self._peers_hash) - offset)
+        offset = max(
+            watch.cluster.membership.worst_clock_offset_ms(0) for watch in self._peer_watches
+        )
+        return max(0, PeerSyncTimes(table).replicated_until_ms(self._peers_hash) - offset)

@@ -12,7 +12,7 @@ from collections import Counter
 from typing import Final
 
 from proxy.cluster.quota_leader import GatewayUsage
-from proxy.dialog.profiles import GATEWAY, QUOTA_BASE, QUOTA_KEY_PREFIX, gateway_quota_key
+from proxy.dialog.profiles import GATEWAY_PROFILE, QUOTA_BASE, QUOTA_KEY_PREFIX, gateway_quota_key
 from proxy.errors import ShmError
 from proxy.limits.counters import LOCK_TIMEOUTS
 from proxy.shm.gateway_table import CALL_LIMIT_OVERRIDE, OVER_CALL_LIMIT, GatewayTable
@@ -21,11 +21,11 @@ from proxy.shm.profile_table import ProfileTable
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import GatewayDefinitionSource, unique_gateway_entries
 
-OTHER_NODES_ID: Final = 1  # pseudo node ID that holds all channels outside our quota
+OTHER_NODES_PSEUDO_ID: Final = 1  # pseudo node ID that holds all channels outside our quota
 NEVER_EXPIRES: Final = 0xFFFF_FFFF
-UNLIMITED: Final = QUOTA_BASE - 1
-GATEWAY_KEY_PREFIX: Final = GATEWAY + b"\0"
-DID_NODE_OFFSET: Final = 12
+UNLIMITED_QUOTA: Final = QUOTA_BASE - 1
+GATEWAY_KEY_PREFIX: Final = GATEWAY_PROFILE + b"\0"
+DIALOG_ID_NODE_OFFSET: Final = 12
 
 
 class SharedChannelCounters:
@@ -38,8 +38,10 @@ class SharedChannelCounters:
     def __init__(self, child: ChildProcessContext, profile_table: ProfileTable) -> None:
         self._child = child
         self._profile_table = profile_table
-        self._gateways: GatewayTable = child.tables.gateways
-        self._definitions = GatewayDefinitionSource(child.config.node.runtime_dir, self._gateways)
+        self._gateway_table: GatewayTable = child.tables.gateways
+        self._gateway_definitions = GatewayDefinitionSource(
+            child.config.node.runtime_dir, self._gateway_table
+        )
         self._configured_limits: dict[bytes, int] = {}  # call limit of each gateway; 0 = unlimited
         self._last_rejection_counts: dict[bytes, int] = {}
         self._quotas: dict[bytes, int] = {}  # quotas as stored for the workers
@@ -48,8 +50,8 @@ class SharedChannelCounters:
 
     def gateway_usage(self, departed_nodes: frozenset[int]) -> dict[bytes, GatewayUsage] | None:
         """Return the usage of each gateway with a call limit, or None while it is unknown."""
-        if self._definitions.reload_if_changed(self._child.config.gateways):
-            gateway_entries = list(unique_gateway_entries(self._definitions.groups))
+        if self._gateway_definitions.reload_if_changed(self._child.config.gateways):
+            gateway_entries = list(unique_gateway_entries(self._gateway_definitions.gateway_sets))
             self._configured_limits = {item.name.encode(): item.calls for item in gateway_entries}
             for item in gateway_entries:
                 self._configured_limits |= item.resource_limits
@@ -57,7 +59,9 @@ class SharedChannelCounters:
             name: self._cluster_call_limit(name)
             for name in self._configured_limits.keys() | self._quotas.keys()
         }
-        limits = {n: limit for n, limit in limits.items() if limit < UNLIMITED or n in self._quotas}
+        limits = {
+            n: limit for n, limit in limits.items() if limit < UNLIMITED_QUOTA or n in self._quotas
+        }
         if not self._call_scan.tick(frozenset(limits), departed_nodes, time.monotonic()):
             return None
         for name, share in list(self._pending_quotas.items()):
@@ -74,18 +78,18 @@ class SharedChannelCounters:
 
     def set_quota(self, name: bytes, quota: int) -> int:
         """Set this node's quota for a gateway and return the number of channels in use."""
-        others = QUOTA_BASE - min(quota, UNLIMITED)
+        others = QUOTA_BASE - min(quota, UNLIMITED_QUOTA)
         now = int(time.time())
         try:
             self._profile_table.store_peer_count(
-                gateway_quota_key(name), OTHER_NODES_ID, 1, others, NEVER_EXPIRES, now
+                gateway_quota_key(name), OTHER_NODES_PSEUDO_ID, 1, others, NEVER_EXPIRES, now
             )
         except ShmError:
             self._child.tables.process_table.counters(self._child.process_row).add(LOCK_TIMEOUTS)
             self._pending_quotas[name] = quota
         else:
             self._pending_quotas.pop(name, None)
-            self._quotas[name] = min(quota, UNLIMITED)
+            self._quotas[name] = min(quota, UNLIMITED_QUOTA)
         return self._channels_in_use(name)
 
     def _channels_in_use(self, name: bytes) -> int:
@@ -101,16 +105,16 @@ class SharedChannelCounters:
 
     def _cluster_call_limit(self, name: bytes) -> int:
         """Return a gateway's cluster-wide call limit."""
-        row = self._gateways.find_row(name)
-        resized = self._gateways.read_u32(row, CALL_LIMIT_OVERRIDE) if row >= 0 else 0
-        return resized - 1 if resized else self._configured_limits.get(name) or UNLIMITED
+        row = self._gateway_table.find_row(name)
+        resized = self._gateway_table.read_u32(row, CALL_LIMIT_OVERRIDE) if row >= 0 else 0
+        return resized - 1 if resized else self._configured_limits.get(name) or UNLIMITED_QUOTA
 
     def _new_rejections(self, name: bytes) -> int:
         """Return the number of calls rejected because a gateway was full, since the previous
         check.
         """
-        row = self._gateways.find_row(name)
-        refused = self._gateways.read_counter(row, OVER_CALL_LIMIT) if row >= 0 else 0
+        row = self._gateway_table.find_row(name)
+        refused = self._gateway_table.read_counter(row, OVER_CALL_LIMIT) if row >= 0 else 0
         before, self._last_rejection_counts[name] = (
             self._last_rejection_counts.get(name, refused),
             refused,
@@ -144,7 +148,7 @@ class GatewayCallScan:
         self._cursor = 0
         self._partial_orphan_counts: Counter[bytes] = Counter()
         self._has_complete_scan = False
-        self._needs_retry = False  # a call could not be assigned a channel in this scan
+        self._needs_rescan = False  # a call could not be assigned a channel in this scan
 
     def tick(self, gateway_names: frozenset[bytes], dead_nodes: frozenset[int], now: float) -> bool:
         """Scan the next batch of calls through gateways that have a call limit, if a scan is due.
@@ -169,7 +173,7 @@ class GatewayCallScan:
                 key.startswith(GATEWAY_KEY_PREFIX)
                 and key[len(GATEWAY_KEY_PREFIX) :] in gateway_names
             ):
-                self._check_call(key, did, dialog_hash)
+                self._claim_channel_or_count_orphan(key, did, dialog_hash)
         if self._cursor == 0:
             self.orphaned_calls, self._partial_orphan_counts = (
                 self._partial_orphan_counts,
@@ -177,20 +181,22 @@ class GatewayCallScan:
             )
             self._has_complete_scan = True
             is_needed = (
-                dead_nodes or self._needs_retry or now - self._first_scan_at < self.UPGRADE_WINDOW_S
+                dead_nodes
+                or self._needs_rescan
+                or now - self._first_scan_at < self.UPGRADE_WINDOW_S
             )
-            self._needs_retry = False
+            self._needs_rescan = False
             self._next_scan_at = now + self.RESCAN_INTERVAL_S if is_needed else float("inf")
         return self._has_complete_scan
 
-    def _check_call(self, key: bytes, did: bytes, dialog_hash: int) -> None:
-        node = get_u16(did, DID_NODE_OFFSET)
+    def _claim_channel_or_count_orphan(self, key: bytes, did: bytes, dialog_hash: int) -> None:
+        node = get_u16(did, DIALOG_ID_NODE_OFFSET)
         if node == self._node:
             try:
                 self._profile_table.join(
                     QUOTA_KEY_PREFIX + key, did, dialog_hash, 0, int(time.time()), True
                 )
             except ShmError:  # the table is full or locked
-                self._needs_retry = True
+                self._needs_rescan = True
         elif node in self._gateways_and_dead_nodes[1]:
             self._partial_orphan_counts[key[len(GATEWAY_KEY_PREFIX) :]] += 1

@@ -47,12 +47,12 @@ class HandoverDecision:
 
     def __init__(self) -> None:
         self._handover_start_at: int | None = None  # None while no peer is healthier
-        self._give_up_at = 0
+        self._takeover_deadline = 0
 
     def update(
         self,
         local_severity_level: int,
-        peers: dict[int, int],
+        severity_by_peer: dict[int, int],
         is_peer_active: bool | None,
         now: int,
     ) -> int:
@@ -65,7 +65,8 @@ class HandoverDecision:
             now: Monotonic time in milliseconds.
         """
         severity, best = min(
-            ((item, node) for node, item in peers.items()), default=(local_severity_level, 0)
+            ((item, node) for node, item in severity_by_peer.items()),
+            default=(local_severity_level, 0),
         )
         if severity >= local_severity_level or local_severity_level == Severity.STOPPING:
             self._handover_start_at = None
@@ -75,8 +76,8 @@ class HandoverDecision:
         if is_peer_active is not False:
             self._handover_start_at = min(self._handover_start_at, now + HANDOVER_DELAY_MS)
         if is_peer_active is not False or now < self._handover_start_at:
-            self._give_up_at = max(now, self._handover_start_at) + TAKEOVER_WAIT_MS
-        if now >= self._give_up_at:  # the peer's keepalived may be stopped
+            self._takeover_deadline = max(now, self._handover_start_at) + TAKEOVER_WAIT_MS
+        if now >= self._takeover_deadline:  # the peer's keepalived may be stopped
             self._handover_start_at = now + HANDOVER_RETRY_MS
         return best if now >= self._handover_start_at else 0
 

@@ -14,13 +14,13 @@ from proxy.shm.history_codec import split_events
 from proxy.storage.queries import QueryKind, StorageQuery, encode_storage_query
 from workers.clusterer.nodes import reachable_links
 from workers.clusterer.topology import ClusterTopology
-from workers.runtime.internal_messages import CLUSTERER, InternalMessage
+from workers.runtime.internal_messages import CLUSTERER_RECIPIENT, InternalMessage
 from workers.runtime.storage_client import storage_mailbox
 
 PROVISIONED_ROWS_PREFIX: Final = bytes((InternalMessage.PROVISIONED_ROWS,))
 ALL_NODES: Final = 0
-EVENT_PREFIX: Final = bytes((InternalMessage.HISTORY_EVENT,))
-EVENTS_PREFIX: Final = bytes((InternalMessage.HISTORY_EVENTS,))
+SINGLE_EVENT_PREFIX: Final = bytes((InternalMessage.HISTORY_EVENT,))
+EVENT_BATCH_PREFIX: Final = bytes((InternalMessage.HISTORY_EVENTS,))
 MAX_QUEUED_EVENTS: Final = 10_000
 EVENT_BATCH_SIZE: Final = 100  # events sent per call, because a socket drops what exceeds its queue
 
@@ -44,7 +44,7 @@ class ProvisioningSyncRelay:
         """Pass a peer's provisioning replication message (a ROWS frame) to the storage process. A
         message that is dropped here is requested again later.
         """
-        query = StorageQuery(QueryKind.ROWS, CLUSTERER, link.peer, [frame.body])
+        query = StorageQuery(QueryKind.ROWS, CLUSTERER_RECIPIENT, link.peer, [frame.body])
         storage_mailbox(self._topology.child).put(encode_storage_query(query))
 
     def send(self, message: bytes) -> bool:
@@ -77,12 +77,12 @@ class HistoryEventRelay:
 
     def _register_handler(self, cluster: Cluster) -> None:
         cluster.register_frame_handler(FrameKind.EVENT, self._on_event_frame)
-        cluster.register_frame_handler(FrameKind.EVENTS, self._on_events_frame)
+        cluster.register_frame_handler(FrameKind.EVENTS, self._on_event_batch_frame)
 
     def _on_event_frame(self, _link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
         self._queue_for_history([frame.body])
 
-    def _on_events_frame(self, _link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
+    def _on_event_batch_frame(self, _link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
         self._queue_for_history(split_events(frame.body))
 
     def _queue_for_history(self, bodies: list[bytes]) -> None:
@@ -93,9 +93,9 @@ class HistoryEventRelay:
 
     def send(self, message: bytes) -> bool:
         """Queue history events for all peers; return False if the message is of another kind."""
-        if message[:1] == EVENT_PREFIX:
+        if message[:1] == SINGLE_EVENT_PREFIX:
             self._queue_for_peers([message[1:]])
-        elif message[:1] != EVENTS_PREFIX:
+        elif message[:1] != EVENT_BATCH_PREFIX:
             return False
         elif not self._send_batch(message[1:]):
             self._queue_for_peers(split_events(message[1:]))
@@ -109,7 +109,7 @@ class HistoryEventRelay:
         links = reachable_links(self._topology.clusters.values())
         heartbeats = [cluster.membership.peers[link.peer].last_heartbeat for cluster, link in links]
         if not heartbeats or not all(
-            heartbeat is not None and heartbeat.steady_ms for heartbeat in heartbeats
+            heartbeat is not None and heartbeat.steady_clock_ms for heartbeat in heartbeats
         ):
             return False
         for cluster, link in links:

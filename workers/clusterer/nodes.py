@@ -13,7 +13,7 @@ from workers.settings.cluster import parse_cluster_url
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 
-NO_PING_RETRIES: Final = 3  # the default, as in OpenSIPS' table
+DEFAULT_PING_RETRIES: Final = 3  # the default, as in OpenSIPS' table
 NO_DATABASE_ID: Final = -1
 SEED_FLAG: Final = "seed"
 CLUSTERER_COLUMN_COUNT: Final = 10
@@ -26,7 +26,7 @@ class ClusterNode(NamedTuple):
     node_id: int
     url: Endpoint
     enabled: bool = True
-    no_ping_retries: int = NO_PING_RETRIES
+    no_ping_retries: int = DEFAULT_PING_RETRIES
     priority: int = DEFAULT_NODE_PRIORITY
     sip_addr: str = ""
     is_seed_node: bool = False
@@ -106,4 +106,4 @@ def node_failure_timeout_ms(config: Config, local_node: ClusterNode) -> int:
     """
     if local_node.db_id == NO_DATABASE_ID:
         return config.cluster.silence_ms
-    return config.cluster.silence_ms * local_node.no_ping_retries // NO_PING_RETRIES
+    return config.cluster.silence_ms * local_node.no_ping_retries // DEFAULT_PING_RETRIES

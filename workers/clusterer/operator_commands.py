@@ -13,12 +13,12 @@ from workers.clusterer.topology import ClusterTopology
 from workers.runtime.internal_messages import InternalMessage
 from workers.settings.contents import COUNTER_CAPABILITIES, TABLE_CAPABILITIES
 
-MAX_RESULTS: Final = 32
+MAX_COMMAND_RESULTS: Final = 32
 NO_FAILURE: Final = ""
-REMOVE_NODE: Final = "remove_node"
+REMOVE_NODE_COMMAND: Final = "remove_node"
 # Commands that persist until the server stops, even across clusterer restarts. A later command
 # replaces an earlier one whose arguments are equal apart from `STATUS_ARGUMENT`.
-PERSISTENT_COMMANDS: Final = {"set_status", "set_cap_status", REMOVE_NODE}
+PERSISTENT_COMMANDS: Final = {"set_status", "set_cap_status", REMOVE_NODE_COMMAND}
 STATUS_ARGUMENT: Final = "status"
 
 
@@ -40,14 +40,14 @@ class ClusterCommandExecutor:
     ) -> None:
         self._topology = topology
         self._activate_tag = activate
-        self._report_soon = report_soon
+        self._request_status_report = report_soon
         # reloads the nodes; takes the request number
-        self.reload: Callable[[int], None] = self.publish_command_result
+        self.reload_nodes: Callable[[int], None] = self.publish_command_result
         self.results: dict[str, str] = {}  # the latest results; "" means success
         self._handlers: dict[str, Callable[..., None]] = {
             "set_status": self._set_status,
-            "set_cap_status": self._set_cap_status,
-            REMOVE_NODE: self._remove_node,
+            "set_cap_status": self._set_capability_status,
+            REMOVE_NODE_COMMAND: self._remove_node,
             "activate": self._activate_sharing_tag,
             "synchronize": self._resync_table,
         }
@@ -60,7 +60,7 @@ class ClusterCommandExecutor:
         order: dict[str, Any] = orjson.loads(message[1:])
         number: int = order["number"]
         if order["name"] == "reload":
-            self.reload(number)
+            self.reload_nodes(number)
             return
         try:
             self._handlers[order["name"]](**order["arguments"])
@@ -77,7 +77,8 @@ class ClusterCommandExecutor:
         others = [
             persistent_command
             for persistent_command in saved_state.persistent_commands
-            if _command_identity(*persistent_command) != _command_identity(name, arguments)
+            if _command_without_status(*persistent_command)
+            != _command_without_status(name, arguments)
         ]
         saved_state.persistent_commands = [*others, (name, arguments)]
         saved_state.write()
@@ -100,7 +101,7 @@ class ClusterCommandExecutor:
         left = [
             persistent_command
             for persistent_command in saved_state.persistent_commands
-            if persistent_command[0] != REMOVE_NODE
+            if persistent_command[0] != REMOVE_NODE_COMMAND
         ]
         if left != saved_state.persistent_commands:
             saved_state.persistent_commands = left
@@ -109,9 +110,9 @@ class ClusterCommandExecutor:
     def publish_command_result(self, command_id: int, failure: str = NO_FAILURE) -> None:
         """Publish a command's result: success, or the reason for its failure."""
         self.results[str(command_id)] = failure
-        while len(self.results) > MAX_RESULTS:
+        while len(self.results) > MAX_COMMAND_RESULTS:
             del self.results[next(iter(self.results))]
-        self._report_soon()
+        self._request_status_report()
 
     def _get_cluster(self, cluster: int) -> Cluster:
         found = self._topology.clusters.get(cluster)
@@ -130,11 +131,11 @@ class ClusterCommandExecutor:
             topology.disabled_nodes.add((cluster, node))
         topology.set_nodes(topology.nodes)
 
-    def _set_cap_status(self, cluster: int, capability: str, status: bool) -> None:
+    def _set_capability_status(self, cluster: int, capability: str, status: bool) -> None:
         found = self._get_cluster(cluster)
         for table in found.settings.all_tables:
             if TABLE_CAPABILITIES[table] == capability:
-                found.set_table_replication(table, status, self._topology.ticked_at)
+                found.set_table_replication(table, status, self._topology.last_tick_at)
                 return
         for kind in self._topology.shared_count_kinds(cluster):
             if COUNTER_CAPABILITIES[kind] == capability:
@@ -173,10 +174,10 @@ class ClusterCommandExecutor:
             raise ClusterCommandError(
                 "No cluster of this node replicates this data: see [cluster] contents"
             )
-        reached = [cluster.resync_now(self._topology.ticked_at) for cluster in clusters]
+        reached = [cluster.resync_now(self._topology.last_tick_at) for cluster in clusters]
         if not any(reached):
             raise ClusterCommandError("No other node can be reached")
 
 
-def _command_identity(name: str, arguments: dict[str, Any]) -> tuple[str, dict[str, Any]]:
+def _command_without_status(name: str, arguments: dict[str, Any]) -> tuple[str, dict[str, Any]]:
     return name, {key: value for key, value in arguments.items() if key != STATUS_ARGUMENT}

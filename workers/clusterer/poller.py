@@ -8,7 +8,7 @@ from typing import Final
 import zmq
 
 Socket = zmq.Socket[bytes]
-MAX_EVENTS: Final = 16  # maximum events per epoll call
+MAX_EPOLL_EVENTS: Final = 16  # maximum events per epoll call
 POLLIN: Final = int(zmq.POLLIN)  # a plain int, because enum operators are slow
 
 
@@ -19,7 +19,7 @@ class ZmqEpollPoller:
         self._epoll = select.epoll()
         self._sockets: dict[int, Socket] = {}  # by descriptor
         # may have more messages; the descriptor is edge-triggered
-        self._maybe_readable: set[Socket] = set()
+        self._maybe_readable_sockets: set[Socket] = set()
 
     def register(self, source: Socket | int, events: int = select.EPOLLIN) -> None:
         """Add a ZeroMQ socket or a file descriptor to the poll set."""
@@ -27,7 +27,7 @@ class ZmqEpollPoller:
         if isinstance(source, zmq.Socket):
             fd = int(source.getsockopt(zmq.FD))
             self._sockets[fd] = source
-            self._maybe_readable.add(source)
+            self._maybe_readable_sockets.add(source)
         self._epoll.register(fd, events)
 
     def unregister(self, source: Socket | int) -> None:
@@ -36,15 +36,17 @@ class ZmqEpollPoller:
         if isinstance(source, zmq.Socket):
             fd = int(source.getsockopt(zmq.FD))
             del self._sockets[fd]
-            self._maybe_readable.discard(source)
+            self._maybe_readable_sockets.discard(source)
         self._epoll.unregister(fd)
 
     def poll(self, timeout_ms: int) -> set[Socket | int]:
         """Wait up to `timeout_ms` and return the sockets and descriptors that are ready."""
-        ready: set[Socket | int] = {item for item in self._maybe_readable if has_message(item)}
-        for fd, _ in self._epoll.poll(0 if ready else timeout_ms / 1_000, MAX_EVENTS):
+        ready: set[Socket | int] = {
+            item for item in self._maybe_readable_sockets if has_message(item)
+        }
+        for fd, _ in self._epoll.poll(0 if ready else timeout_ms / 1_000, MAX_EPOLL_EVENTS):
             ready.add(self._sockets.get(fd, fd))
-        self._maybe_readable = {item for item in ready if isinstance(item, zmq.Socket)}
+        self._maybe_readable_sockets = {item for item in ready if isinstance(item, zmq.Socket)}
         return ready
 
 

@@ -27,17 +27,18 @@ from workers.clusterer.report import ClusterStatusReporter
 from workers.clusterer.tag_watch import SharingTagManager
 from workers.clusterer.topology import ClusterTopology
 from workers.runtime.child import ChildProcessContext, CommitReload
-from workers.settings.cluster import DEFAULT_TIMING, read_cluster_secret_key
+from workers.settings.cluster import DEFAULT_CLUSTER_TIMERS, read_cluster_secret_key
 from workers.system.clocks import monotonic_ms, wall_ms
 from workers.system.priority import yield_cpu
 
 FRAME_BATCH_SIZE: Final = 8  # frames received between two clock checks
-RECEIVE_SLICE_MS: Final = 20  # maximum time spent receiving before heartbeats and timers run
-IDLE_MS: Final = 250
+MAX_RECEIVE_TIME_MS: Final = 20  # maximum time spent receiving before heartbeats and timers run
+IDLE_TICK_INTERVAL_MS: Final = 250
 MESSAGE_BATCH_SIZE: Final = 64
 STATUS_REPORT_INTERVAL_MS: Final = 250  # status report interval while there is activity
-IDLE_CHECK_MS: Final = 1_000  # interval of the periodic checks while idle
-TAG_CHECK_MS: Final = 200  # interval between checks of sharing tags that may need a takeover
+IDLE_CHECK_INTERVAL_MS: Final = 1_000  # interval of the periodic checks while idle
+# interval between checks of sharing tags that may need a takeover
+SHARING_TAG_CHECK_INTERVAL_MS: Final = 200
 SHUTDOWN_DRAIN_S: Final = 2.0  # at shutdown, how long to keep replicating the workers' changes
 SHUTDOWN_ACK_WAIT_S: Final = 1.0  # at shutdown, how long to wait for the peers' ACKs
 
@@ -51,7 +52,7 @@ SLEEP_TO_CPU_RATIO: Final = 10
 MAX_BATCH_SLEEP_MS: Final = 25
 MIN_BATCH_SLEEP_MS: Final = 5
 BUSY_THRESHOLD_RECORDS: Final = 8  # records per iteration that count as load
-YIELD_AFTER_NS: Final = 300_000  # CPU time after which the process yields
+YIELD_AFTER_CPU_NS: Final = 300_000  # CPU time after which the process yields
 
 
 class TickPacer:
@@ -63,10 +64,10 @@ class TickPacer:
 
     def __init__(self) -> None:
         self.next_tick_at = 0  # earliest time of the next tick
-        self._sent_records = 0  # records sent up to the last iteration
-        self._applied_records = 0
+        self._sent_record_count = 0  # records sent up to the last iteration
+        self._applied_record_count = 0
         self._cpu_time_ns = 0
-        self.last_iteration_was_long = False  # the last iteration exceeded `YIELD_AFTER_NS`
+        self.last_iteration_was_long = False  # the last iteration exceeded `YIELD_AFTER_CPU_NS`
 
     def on_tick(self, now: int) -> None:
         """Record that a replication step is starting, and set the earliest time of the next.
@@ -84,9 +85,12 @@ class TickPacer:
         records sent, records applied and CPU time.
         """
         turn_ns, self._cpu_time_ns = cpu_time_ns - self._cpu_time_ns, cpu_time_ns
-        self.last_iteration_was_long = turn_ns >= YIELD_AFTER_NS
-        new_records, self._sent_records = sent_records - self._sent_records, sent_records
-        others, self._applied_records = applied_records - self._applied_records, applied_records
+        self.last_iteration_was_long = turn_ns >= YIELD_AFTER_CPU_NS
+        new_records, self._sent_record_count = sent_records - self._sent_record_count, sent_records
+        others, self._applied_record_count = (
+            applied_records - self._applied_record_count,
+            applied_records,
+        )
         if new_records >= BUSY_THRESHOLD_RECORDS:
             sleep_ms = SLEEP_TO_CPU_RATIO * turn_ns // 1_000_000
             return min(max(sleep_ms, MIN_BATCH_SLEEP_MS), MAX_BATCH_SLEEP_MS)
@@ -112,43 +116,45 @@ class ClustererProcess:
             child, self.bus, self.saved_state, self.request_immediate_tick
         )
         self.provisioning_relay = ProvisioningSyncRelay(self.topology)
-        self.events = HistoryEventRelay(self.topology)
-        self.credentials = CredentialCacheInvalidator(self.topology)
-        self.dialog_peers = DialogPeerPublisher(self.topology)
-        self.clusters, self.stores = self.topology.clusters, self.topology.stores
-        self.commands = ClusterCommandExecutor(self.topology, self.activate_tag, self._report_soon)
-        self.database_nodes = NodeListLoader(self.topology, self.commands)
-        self.commands.reload = self.database_nodes.reload
-        self.report = ClusterStatusReporter(self.topology, self.commands.results)
-        self.tags = SharingTagManager(child, self.clusters)
-        self.counts = ClusterCountExchange(child, self.clusters)
-        self.pacing = TickPacer()
-        self.should_yield = False  # busy enough that the CPU should be yielded
+        self.history_event_relay = HistoryEventRelay(self.topology)
+        self.credential_invalidator = CredentialCacheInvalidator(self.topology)
+        self.dialog_peer_publisher = DialogPeerPublisher(self.topology)
+        self.clusters, self.table_stores = self.topology.clusters, self.topology.table_stores
+        self.command_executor = ClusterCommandExecutor(
+            self.topology, self.activate_tag, self._request_status_report
+        )
+        self.node_list_loader = NodeListLoader(self.topology, self.command_executor)
+        self.command_executor.reload_nodes = self.node_list_loader.reload
+        self.status_reporter = ClusterStatusReporter(self.topology, self.command_executor.results)
+        self.sharing_tag_manager = SharingTagManager(child, self.clusters)
+        self.count_exchange = ClusterCountExchange(child, self.clusters)
+        self.tick_pacer = TickPacer()
+        self.should_yield_cpu = False  # busy enough that the CPU should be yielded
         self.next_tick_at = self.next_report_at = self.next_tag_check_at = (
             self.next_count_exchange_at
         ) = 0
-        self.reported_at = 0
+        self.last_status_report_at = 0
         self.are_tags_settled = False  # as of the last check
         self.timer_slack_ms = 0  # how long a report or tag check may be delayed to share a wake-up
         # records sent and applied: now, and at the last report
-        self.record_count = self.reported_record_count = 0
-        self.stop_poller = ZmqEpollPoller()  # the events that interrupt a batching sleep
+        self.replicated_record_count = self.reported_record_count = 0
+        self.batch_sleep_poller = ZmqEpollPoller()  # the events that interrupt a batching sleep
         for fd in (child.stop_fd, child.parent_fd):
-            self.stop_poller.register(fd)
+            self.batch_sleep_poller.register(fd)
             self.bus.poller.register(fd)
         for fd in (self.wake_fd, self.mailbox.eventfd, child.wakeup_fd):
             # edge-triggered, because they are never read
             self.bus.poller.register(fd, select.EPOLLIN | select.EPOLLET)
-        if self.tags.address_watch_fd >= 0:
-            self.bus.poller.register(self.tags.address_watch_fd)
+        if self.sharing_tag_manager.address_watch_fd >= 0:
+            self.bus.poller.register(self.sharing_tag_manager.address_watch_fd)
         if secret is None:
             child.log.warning("nodes are not authenticated", bind=config.cluster.bind)
         if not config.cluster.from_database:
             self.topology.set_nodes(configured_nodes(config))
-            self.commands.replay_saved_commands()
-        child.prepare_reload = self.prepare
+            self.command_executor.replay_saved_commands()
+        child.prepare_reload = self.prepare_reload
 
-    def prepare(self, child: ChildProcessContext) -> CommitReload:
+    def prepare_reload(self, child: ChildProcessContext) -> CommitReload:
         """Prepare to reload the cluster's node list and keys. Return the function that applies the
         new settings.
         """
@@ -156,9 +162,9 @@ class ClustererProcess:
         nodes = None if cluster.from_database else configured_nodes(child.config)
 
         def commit() -> None:
-            self.topology.keys = dict(cluster.peer_keys)
+            self.topology.peer_public_keys = dict(cluster.peer_keys)
             if nodes is not None:
-                self.commands.clear_node_removals()
+                self.command_executor.clear_node_removals()
             self.topology.set_nodes(self.topology.nodes if nodes is None else nodes)
 
         return commit
@@ -169,22 +175,22 @@ class ClustererProcess:
         """Run the loop until asked to stop, then replicate the last changes."""
         child = self.child
         ended = {child.stop_fd, child.parent_fd}
-        self.report.tick(monotonic_ms(), wall_ms())
+        self.status_reporter.tick(monotonic_ms(), wall_ms())
         self.run_iteration(frozenset())
         while True:
-            ready = self._sleep()
+            ready = self._wait_for_work()
             if ended & ready:
                 return self.shut_down()
             self.run_iteration(ready)
 
-    def _sleep(self) -> set[Any]:
+    def _wait_for_work(self) -> set[Any]:
         """Wait for work and return the sockets and descriptors that are ready."""
         sleep_ms = self._batch_sleep_ms()
         if sleep_ms:
             self.next_tick_at = 0
-            return self.stop_poller.poll(sleep_ms) or self.bus.poller.poll(0)
+            return self.batch_sleep_poller.poll(sleep_ms) or self.bus.poller.poll(0)
         poll_timeout = self.prepare_poll_timeout_ms()
-        if poll_timeout == 0 and self.should_yield:
+        if poll_timeout == 0 and self.should_yield_cpu:
             yield_cpu()
         return self.bus.poller.poll(poll_timeout)
 
@@ -196,10 +202,10 @@ class ClustererProcess:
         clusters = self.clusters.values()
         sent = sum(cluster.outbox.counters["records"] for cluster in clusters)
         applied = sum(cluster.outbox.counters["applied"] for cluster in clusters)
-        self.record_count = sent + applied
-        sleep_ms = self.pacing.batch_sleep_ms(sent, applied, time.thread_time_ns())
+        self.replicated_record_count = sent + applied
+        sleep_ms = self.tick_pacer.batch_sleep_ms(sent, applied, time.thread_time_ns())
         waited_for = any(cluster.anti_entropy.is_transferring_snapshot for cluster in clusters)
-        self.should_yield = waited_for or self.pacing.last_iteration_was_long
+        self.should_yield_cpu = waited_for or self.tick_pacer.last_iteration_was_long
         return 0 if waited_for else sleep_ms  # the peer is waiting for snapshot frames
 
     def prepare_poll_timeout_ms(self) -> int:
@@ -212,60 +218,65 @@ class ClustererProcess:
         if not self.mailbox.prepare_to_sleep():
             return 0
         others = min(self.next_report_at, self.next_tag_check_at) + self.timer_slack_ms
-        wait = max(0, min(self.next_tick_at, others, now + IDLE_CHECK_MS) - now)
+        wait = max(0, min(self.next_tick_at, others, now + IDLE_CHECK_INTERVAL_MS) - now)
         if wait > MIN_TICK_INTERVAL_MS and not self._request_wakeup_on_change():
-            self.next_tick_at = self.pacing.next_tick_at
+            self.next_tick_at = self.tick_pacer.next_tick_at
             wait = max(0, self.next_tick_at - now)
         return wait
 
     def _request_wakeup_on_change(self) -> bool:
-        if not self.stores:
+        if not self.table_stores:
             return True
-        if not all(store.at_end for store in self.stores):
+        if not all(store.has_read_all_changes for store in self.table_stores):
             return False
         return self.change_ring.request_reader_wakeup(
-            READER_CLUSTER, self.stores[0].change_ring_position
+            READER_CLUSTER, self.table_stores[0].change_ring_position
         )
 
-    def run_iteration(self, ready: Container[object]) -> None:
+    def run_iteration(self, ready_sockets: Container[object]) -> None:
         """Run one loop iteration: handle messages and frames, run the timers, and send."""
         self.child.heartbeat()
         self.change_ring.cancel_reader_wakeup(READER_CLUSTER)
         now = monotonic_ms()
-        if self.wake_fd in ready:
-            self.next_tick_at = min(self.next_tick_at, max(now, self.pacing.next_tick_at))
-        if self.tags.address_watch_fd in ready or now >= self.next_tag_check_at:
-            self._check_tags(now)
+        if self.wake_fd in ready_sockets:
+            self.next_tick_at = min(self.next_tick_at, max(now, self.tick_pacer.next_tick_at))
+        if (
+            self.sharing_tag_manager.address_watch_fd in ready_sockets
+            or now >= self.next_tag_check_at
+        ):
+            self._check_sharing_tags(now)
         for message in self.mailbox.pop_messages(MESSAGE_BATCH_SIZE):
             self._on_message(message)
-        self.bus.authenticate_peers(ready)
-        if self.receive_frames(now, ready):
+        self.bus.authenticate_peers(ready_sockets)
+        if self.receive_frames(now, ready_sockets):
             deadline = min(cluster.next_deadline() for cluster in self.clusters.values())
-            self.next_tick_at = min(self.next_tick_at, max(deadline, self.pacing.next_tick_at))
-            self.tags.publish_tag_states()
-            self.are_tags_settled = self.tags.are_tags_settled
+            self.next_tick_at = min(self.next_tick_at, max(deadline, self.tick_pacer.next_tick_at))
+            self.sharing_tag_manager.publish_tag_states()
+            self.are_tags_settled = self.sharing_tag_manager.are_tags_settled
             if not self.are_tags_settled:
-                self.next_tag_check_at = min(self.next_tag_check_at, now + TAG_CHECK_MS)
+                self.next_tag_check_at = min(
+                    self.next_tag_check_at, now + SHARING_TAG_CHECK_INTERVAL_MS
+                )
         now = monotonic_ms()
         if now >= self.next_tick_at:
             self.tick(now)
         self.send_frames()
         self.child.change_ring_readers.wake()  # wake the readers of changes received from peers
         is_calm = self.is_idle
-        self.timer_slack_ms = IDLE_MS if is_calm and self.are_tags_settled else 0
+        self.timer_slack_ms = IDLE_TICK_INTERVAL_MS if is_calm and self.are_tags_settled else 0
         if not is_calm:
             self.next_report_at = min(
-                self.next_report_at, self.reported_at + STATUS_REPORT_INTERVAL_MS
+                self.next_report_at, self.last_status_report_at + STATUS_REPORT_INTERVAL_MS
             )
         if now >= self.next_report_at:
-            self.reported_at, self.next_report_at = now, now + IDLE_CHECK_MS
-            self.reported_record_count = self.record_count
-            self.database_nodes.tick(now)
-            self.dialog_peers.tick(now, wall_ms())
-            self.events.tick()
-            self.credentials.retransmit_unacknowledged(now)
+            self.last_status_report_at, self.next_report_at = now, now + IDLE_CHECK_INTERVAL_MS
+            self.reported_record_count = self.replicated_record_count
+            self.node_list_loader.tick(now)
+            self.dialog_peer_publisher.tick(now, wall_ms())
+            self.history_event_relay.tick()
+            self.credential_invalidator.retransmit_unacknowledged(now)
             self.bus.reopen_failed_connections(now)
-            self.report.tick(now, wall_ms())
+            self.status_reporter.tick(now, wall_ms())
 
     @property
     def is_idle(self) -> bool:
@@ -273,21 +284,22 @@ class ClustererProcess:
         postponed.
         """
         return (
-            self.record_count == self.reported_record_count
+            self.replicated_record_count == self.reported_record_count
             and not self.child.config.cluster.from_database
             and not self.bus.has_failed_send
-            and not self.events.has_backlog
+            and not self.history_event_relay.has_backlog
             and all(
-                cluster.is_idle and not cluster.outbox.events for cluster in self.clusters.values()
+                cluster.is_idle and not cluster.outbox.log_events
+                for cluster in self.clusters.values()
             )
         )
 
-    def receive_frames(self, now: int, ready: Container[object]) -> bool:
+    def receive_frames(self, now: int, ready_sockets: Container[object]) -> bool:
         """Pass the received frames to their clusters; return True if there were any."""
         has_frames = False
-        until = now + RECEIVE_SLICE_MS
+        until = now + MAX_RECEIVE_TIME_MS
         while True:
-            frames = self.bus.receive(FRAME_BATCH_SIZE, ready)
+            frames = self.bus.receive(FRAME_BATCH_SIZE, ready_sockets)
             wall = wall_ms()
             for frame in frames:
                 cluster = self.clusters.get(frame[6] | frame[7] << 8)
@@ -295,7 +307,7 @@ class ClustererProcess:
                     self.bus.counters["bad_frames"] += 1
                 else:
                     cluster.on_frame(frame, now, wall)
-                    if self.should_yield or len(frames) > 1:
+                    if self.should_yield_cpu or len(frames) > 1:
                         yield_cpu()
             has_frames |= bool(frames)
             now = monotonic_ms()
@@ -306,14 +318,16 @@ class ClustererProcess:
         """Run each cluster's timers and replication, and exchange dialog profile and rate-limit
         counts with the peers.
         """
-        self.topology.ticked_at = now
-        self.pacing.on_tick(now)
+        self.topology.last_tick_at = now
+        self.tick_pacer.on_tick(now)
         wall = wall_ms()
         if now >= self.next_count_exchange_at:  # before the clusters' tick, which sends them
-            self.next_count_exchange_at = now + DEFAULT_TIMING.counts_interval_ms
-            self.counts.publish_local_counts(now)
-        has_more = self.counts.apply_peer_counts(now, wall)
-        due = min((b.tick(now, wall) for b in self.clusters.values()), default=now + IDLE_MS)
+            self.next_count_exchange_at = now + DEFAULT_CLUSTER_TIMERS.counts_interval_ms
+            self.count_exchange.publish_local_counts(now)
+        has_more = self.count_exchange.apply_peer_counts(now, wall)
+        due = min(
+            (b.tick(now, wall) for b in self.clusters.values()), default=now + IDLE_TICK_INTERVAL_MS
+        )
         if due > now:  # otherwise work is pending now
             due = now + MIN_TICK_INTERVAL_MS if has_more else max(due, now + MIN_TICK_INTERVAL_MS)
         self.next_tick_at = due
@@ -332,38 +346,40 @@ class ClustererProcess:
         """
         self.next_tick_at = self.next_tag_check_at = 0
 
-    def _report_soon(self) -> None:
+    def _request_status_report(self) -> None:
         """Schedule an immediate status report, because a command waits for its result."""
-        self.next_report_at = -IDLE_MS
+        self.next_report_at = -IDLE_TICK_INTERVAL_MS
         # so that the counts reflect every command, even one that is soon undone
         self.next_tick_at = self.next_count_exchange_at = 0
 
     def activate_tag(self, cluster: Cluster, tag: str) -> None:
         """Make this node active for a sharing tag."""
         cluster.activate_tag(tag, monotonic_ms(), wall_ms())
-        self.tags.publish_tag_states()
+        self.sharing_tag_manager.publish_tag_states()
         self.next_tick_at = 0
 
-    def _check_tags(self, now: int) -> None:
+    def _check_sharing_tags(self, now: int) -> None:
         """Activate or release sharing tags according to which virtual IP addresses this node has.
         This runs before any other work.
         """
-        self.dialog_peers.tick(now, wall_ms())
-        if self.tags.tick(now, wall_ms()):
+        self.dialog_peer_publisher.tick(now, wall_ms())
+        if self.sharing_tag_manager.tick(now, wall_ms()):
             self.next_tick_at = 0
-        self.are_tags_settled = self.tags.are_tags_settled
-        self.next_tag_check_at = now + (IDLE_CHECK_MS if self.are_tags_settled else TAG_CHECK_MS)
+        self.are_tags_settled = self.sharing_tag_manager.are_tags_settled
+        self.next_tag_check_at = now + (
+            IDLE_CHECK_INTERVAL_MS if self.are_tags_settled else SHARING_TAG_CHECK_INTERVAL_MS
+        )
 
     def _on_message(self, message: bytes) -> None:
         """Dispatch a message from another process of this node."""
         handlers = (
             self.provisioning_relay.send,
-            self.events.send,
-            self.credentials.send,
-            self.database_nodes.on_query_result,
+            self.history_event_relay.send,
+            self.credential_invalidator.send,
+            self.node_list_loader.on_query_result,
         )
         if not any(take(message) for take in handlers):
-            self.commands.on_message(message)
+            self.command_executor.on_message(message)
 
     # -- shutdown ----------------------------------------------------------------------------------
 
@@ -384,7 +400,7 @@ class ClustererProcess:
         for cluster in self.clusters.values():
             cluster.announce_shutdown(idle=not self._has_workers())
         self.send_frames()
-        self.report.tick(monotonic_ms(), wall_ms())
+        self.status_reporter.tick(monotonic_ms(), wall_ms())
         self.bus.close()
         return 0
 
@@ -399,7 +415,7 @@ class ClustererProcess:
 
 def _has_unacked_changes(cluster: Cluster) -> bool:
     """Return True if a reachable peer has not yet acknowledged all local changes."""
-    head = cluster.replication.backlog.head
+    head = cluster.replication.backlog.head_position
     links = cluster.links.values()
     return any(
         link.next_hop and link.sender.is_started and link.sender.acked_position < head

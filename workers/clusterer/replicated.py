@@ -55,13 +55,13 @@ class RegistrationAdapter(LocationAdapter):
 
     def __init__(self, child: ChildProcessContext) -> None:
         super().__init__(child.tables.location)
-        self._limit = MergedContactLimit(child)
+        self._contact_limit = MergedContactLimit(child)
 
-    def on_combined(self, key: bytes, local: bytes, remote: bytes) -> None:
+    def on_records_merged(self, key: bytes, local: bytes, remote: bytes) -> None:
         """Remove an AoR's bindings in excess of `max_contacts` after a peer's bindings were merged
         in.
         """
-        self._limit.enforce(key, local, remote)
+        self._contact_limit.enforce(key, local, remote)
 
 
 class GatewayStateAdapter(ReplicationAdapter):
@@ -69,14 +69,14 @@ class GatewayStateAdapter(ReplicationAdapter):
 
     def __init__(self, table: DestinationTable) -> None:
         super().__init__(GATEWAY_STATES, table, WholeRecordCodec())
-        self._destinations = table
+        self._gateway_state_table = table
 
     def commit(self, key: bytes, commit_stamp: int, payload: bytes | None, body: bytes) -> bool:
         """Write a gateway state record from a peer into the table; return False on a conflict.
 
         A tombstone (deletion marker) is stored with the time at which it may be dropped.
         """
-        return commit_state_record(self._destinations, key, commit_stamp, body)
+        return commit_state_record(self._gateway_state_table, key, commit_stamp, body)
 
 
 class ScriptTableAdapter(ReplicationAdapter):
@@ -87,12 +87,12 @@ class ScriptTableAdapter(ReplicationAdapter):
         super().__init__(table_ids.SCRIPT_TABLES, next(iter(tables.values())), ScriptRecordCodec())
         self._child = child
         self._tables = list(tables.values())
-        self._by_name = {name.encode(): table for name, table in tables.items()}
+        self._tables_by_name = {name.encode(): table for name, table in tables.items()}
         self._counters = child.tables.process_table.counters(child.process_row)
 
     def table_for_key(self, key: bytes) -> ScriptRecordStore | None:
         """Return the script table that stores a key, or None if only other nodes have it."""
-        return self._by_name.get(key.partition(b"\0")[0])
+        return self._tables_by_name.get(key.partition(b"\0")[0])
 
     def scan(self, cursor: int, limit: int) -> tuple[list[tuple[bytes, bytes]], int]:
         """Return the next batch of records in a scan of all script tables, and the cursor at which
@@ -130,7 +130,7 @@ def create_script_table_adapter(child: ChildProcessContext) -> ScriptTableAdapte
     return ScriptTableAdapter(child) if child.tables.script_tables else None
 
 
-def _subscription_adapter(child: ChildProcessContext) -> LocationAdapter | None:
+def _create_subscription_adapter(child: ChildProcessContext) -> LocationAdapter | None:
     """Return the adapter for subscriptions, or None if there is no subscription table."""
     table = child.tables.subscriptions
     return None if table is None else LocationAdapter(table, table_ids.SUBSCRIPTIONS)
@@ -152,10 +152,12 @@ def create_dialog_adapter(child: ChildProcessContext) -> DialogAdapter | None:
     )
 
 
-ADAPTERS: Final[dict[int, Callable[[ChildProcessContext], ReplicationAdapter | None]]] = {
+ADAPTER_FACTORY_BY_TABLE: Final[
+    dict[int, Callable[[ChildProcessContext], ReplicationAdapter | None]]
+] = {
     table_ids.LOCATION: RegistrationAdapter,
     table_ids.DIALOGS: create_dialog_adapter,
-    table_ids.SUBSCRIPTIONS: _subscription_adapter,
+    table_ids.SUBSCRIPTIONS: _create_subscription_adapter,
     table_ids.STORED_REQUESTS: lambda child: LocationAdapter(
         child.tables.waking, table_ids.STORED_REQUESTS
     ),
@@ -165,13 +167,13 @@ ADAPTERS: Final[dict[int, Callable[[ChildProcessContext], ReplicationAdapter | N
 
 
 def open_replicated_table_store(
-    child: ChildProcessContext, contents: Collection[str]
+    child: ChildProcessContext, data_kinds: Collection[str]
 ) -> ReplicatedTableStore:
-    """Return a `ReplicatedTableStore` for the tables named in `contents`."""
+    """Return a `ReplicatedTableStore` for the tables named in `data_kinds`."""
     wanted = [
-        item.table_id for item in REPLICATED_DATA_KINDS if item.table_id and item.name in contents
+        item.table_id for item in REPLICATED_DATA_KINDS if item.table_id and item.name in data_kinds
     ]
-    adapters = [ADAPTERS[table](child) for table in wanted]
+    adapters = [ADAPTER_FACTORY_BY_TABLE[table](child) for table in wanted]
     return ReplicatedTableStore(
         child.tables.changes, [item for item in adapters if item is not None]
     )

@@ -15,7 +15,7 @@ from proxy.shm.history import EventKind, HistoryEvent
 from workers.clusterer.handover import HealthExchange
 from workers.clusterer.saved_state import WRITE_RETRY_MS
 from workers.clusterer.topology import ClusterTopology
-from workers.runtime.impairments import HANDOVER_KEY
+from workers.runtime.impairments import HANDOVER_NODE_KEY
 from workers.settings.contents import COUNTER_CAPABILITIES
 
 # Mapping from the bus's and the clusters' counter names to statistics counters.
@@ -78,14 +78,14 @@ class ClusterStatusReporter:
             self._update_counters(number, cluster.outbox.counters, CLUSTER_COUNTERS)
             self._log_cluster_events(number, cluster)
         for address in topology.bus.drain_rejected_addresses():
-            self._warn(now, "cluster connection rejected", source=address)
+            self._warn_rate_limited(now, "cluster connection rejected", source=address)
         for node in topology.bus.drain_rejecting_peers():
-            self._warn(now, "this node is refused", by=node)
+            self._warn_rate_limited(now, "this node is refused", by=node)
         self._save_sync_state(now)
         self._log_peer_changes(now, wall)
         self._write_status_page(now, wall)
 
-    def _warn(self, now: int, event: str, **fields: object) -> None:
+    def _warn_rate_limited(self, now: int, event: str, **fields: object) -> None:
         """Log a warning at most once a minute, because a rejected peer retries every 2 seconds."""
         self._last_warned_at = {
             item: at for item, at in self._last_warned_at.items() if now - at < WARNING_INTERVAL_MS
@@ -160,9 +160,9 @@ class ClusterStatusReporter:
             "at": wall,
             "epoch": topology.saved_state.epoch,
             "answers": self._command_results,
-            HANDOVER_KEY: self._health_exchange.tick(now),
+            HANDOVER_NODE_KEY: self._health_exchange.tick(now),
             "clusters": [
-                self._cluster_entry(cluster, now) for cluster in topology.clusters.values()
+                self._format_cluster_status(cluster, now) for cluster in topology.clusters.values()
             ],
         }
         try:
@@ -170,16 +170,16 @@ class ClusterStatusReporter:
         except ShmError as error:  # too many nodes for the page; the clusterer keeps running
             topology.child.log.error("cluster status too large", reason=error)
 
-    def _cluster_entry(self, cluster: Cluster, now: int) -> dict[str, Any]:
+    def _format_cluster_status(self, cluster: Cluster, now: int) -> dict[str, Any]:
         return {
             "status": status.cluster_status(cluster, now),
-            "list": self._node_list(cluster, now),
+            "list": self._format_node_list(cluster, now),
             "topology": status.clusterer_list_topology(cluster, now),
-            "capabilities": self._capabilities(cluster),
+            "capabilities": self._format_capabilities(cluster),
             "tags": status.clusterer_list_shtags(cluster),
         }
 
-    def _node_list(self, cluster: Cluster, now: int) -> dict[str, Any]:
+    def _format_node_list(self, cluster: Cluster, now: int) -> dict[str, Any]:
         """Return one cluster's entry in the output of the `clusterer_list` command.
 
         Each peer is listed with its columns from the `clusterer` table. Disabled peers are
@@ -207,7 +207,7 @@ class ClusterStatusReporter:
             )
         return {**shown, "Nodes": nodes}
 
-    def _capabilities(self, cluster: Cluster) -> dict[str, Any]:
+    def _format_capabilities(self, cluster: Cluster) -> dict[str, Any]:
         shown: dict[str, Any] = status.clusterer_list_cap(cluster)
         for kind in self._topology.shared_count_kinds(cluster.settings.cluster):
             off = kind in cluster.counts.disabled_kinds

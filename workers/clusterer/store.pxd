@@ -9,7 +9,7 @@ from proxy.shm.table cimport SharedHashTable
 from workers.clusterer.adapter cimport ReplicationAdapter
 
 cdef int MAX_COMMIT_ATTEMPTS, PREFETCH_BATCH_SIZE, CURSOR_BITS, _CHANGES_LOST, _RING_OVERRUN
-cdef int _RING_STRIPE_CHANGED, _RING_WAITING
+cdef int _RING_STRIPE_CHANGED, _RING_NO_ENTRY_YET
 cdef long long CURSOR_MASK
 
 

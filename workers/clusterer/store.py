@@ -21,7 +21,7 @@ CURSOR_MASK = 0xFF_FFFF_FFFF  # 1 << 40 would be computed as a C int
 _CHANGES_LOST = CHANGES_LOST
 _RING_OVERRUN = ENTRY_OVERWRITTEN
 _RING_STRIPE_CHANGED = ENTRY_STRIPE_CHANGED
-_RING_WAITING = NO_ENTRY_YET
+_RING_NO_ENTRY_YET = NO_ENTRY_YET
 
 
 class ReplicatedTableStore:
@@ -58,7 +58,7 @@ class ReplicatedTableStore:
         return self._change_reader.position
 
     @property
-    def at_end(self) -> bool:
+    def has_read_all_changes(self) -> bool:
         """True if all entries of the change ring, the shared log of table writes, have been
         read.
         """
@@ -77,7 +77,7 @@ class ReplicatedTableStore:
         taken = 0
         while taken < limit:
             state = reader.read_next_entry(now)
-            if state == _RING_WAITING:
+            if state == _RING_NO_ENTRY_YET:
                 break
             table = ring.table
             if state == _RING_OVERRUN or (state == _RING_STRIPE_CHANGED and table in self.adapters):
@@ -156,8 +156,8 @@ class ReplicatedTableStore:
             if adapter.commit(key, commit_stamp, payload, merged):
                 if not self._change_reader.skip_own_change(key, records.last_change_position):
                     self._own_change_positions.add(records.last_change_position)
-                if local is not None and adapter.codec.was_combined:
-                    adapter.on_combined(key, local, body)
+                if local is not None and adapter.codec.last_merge_combined_both:
+                    adapter.on_records_merged(key, local, body)
                 return merged
         raise LockTimeout(
             f"too many concurrent changes to the record of {key!r} to merge a peer's update"

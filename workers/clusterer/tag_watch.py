@@ -12,8 +12,8 @@ from collections.abc import Mapping
 from typing import Final
 
 from proxy.cluster.cluster import Cluster
-from proxy.cluster.membership import NEVER
-from proxy.cluster.tags import NODE_MASK, SharingTagState
+from proxy.cluster.membership import NEVER_SEEN
+from proxy.cluster.tags import NODE_ID_MASK, SharingTagState
 from proxy.registrar.tombstone_collection import has_excess_tombstones
 from proxy.shm.shared_cluster_state import SharedClusterState
 from workers.runtime.child import ChildProcessContext
@@ -34,8 +34,8 @@ class SharingTagManager:
         assert cluster_state is not None
         self._log = child.log
         self._cluster_state: SharedClusterState = cluster_state
-        self._location = child.tables.location
-        self._dialogs, self._config = child.tables.dialogs, child.config
+        self._location_table = child.tables.location
+        self._dialog_table, self._config = child.tables.dialogs, child.config
         self._clusters = clusters
         self._virtual_ip_by_tag: dict[str, Address] = {
             name: ipaddress.ip_address(tag.address)
@@ -44,7 +44,7 @@ class SharingTagManager:
             if tag.address is not None
         }
         # whether each tag's address was local at the last check
-        self._is_address_local: dict[str, bool] = {}
+        self._was_ip_local_by_tag: dict[str, bool] = {}
         # the peer that is active for a tag whose address is also local
         self._conflicting_active_node: dict[str, int] = {}
         # clusters whose tags have been restored after a restart
@@ -79,7 +79,7 @@ class SharingTagManager:
         if self._address_watcher is not None:
             self._address_watcher.read_pending_messages()
             if self._address_watcher.table.is_complete:
-                self._follow_virtual_ips(self._address_watcher, now, wall)
+                self._sync_tags_with_virtual_ips(self._address_watcher, now, wall)
         self._take_over_tags(now, wall)
         changed = self.publish_tag_states()
         if now >= self._next_cutoff_publish_at:
@@ -100,13 +100,13 @@ class SharingTagManager:
             there = {
                 node
                 for node, link in cluster.links.items()
-                if link.next_hop and peers[node].last_seen_at != NEVER
+                if link.next_hop and peers[node].last_seen_at != NEVER_SEEN
             }
             for name in cluster.tags.names:
                 active_node = cluster.tags.get(name).active_node
                 if active_node not in {0, cluster.settings.node, *there}:
                     return False
-                if active_node == 0 and self._is_address_local.get(name):
+                if active_node == 0 and self._was_ip_local_by_tag.get(name):
                     return False
         return True
 
@@ -124,17 +124,19 @@ class SharingTagManager:
                 )
         self._cluster_state.set_clusterer_start_epoch(cluster.outbox.epoch)
 
-    def _follow_virtual_ips(self, watch: NetlinkAddressWatcher, now: int, wall: int) -> None:
+    def _sync_tags_with_virtual_ips(
+        self, address_watcher: NetlinkAddressWatcher, now: int, wall: int
+    ) -> None:
         for name, address in self._virtual_ip_by_tag.items():
             is_ip_local, was_ip_local = (
-                watch.table.has_address(address),
-                self._is_address_local.get(name),
+                address_watcher.table.has_address(address),
+                self._was_ip_local_by_tag.get(name),
             )
             cluster = next((b for b in self._clusters.values() if name in b.tags.names), None)
             if cluster is None:  # the cluster's nodes have not been loaded from the database yet
-                self._release_if_address_left(name, is_ip_local)
+                self._release_tag_if_ip_lost(name, is_ip_local)
                 continue
-            self._is_address_local[name] = is_ip_local
+            self._was_ip_local_by_tag[name] = is_ip_local
             tag = cluster.tags.get(name)
             decision = decide_tag_state(tag, cluster.settings.node, is_ip_local, was_ip_local)
             self._warn_on_split_brain(
@@ -175,7 +177,7 @@ class SharingTagManager:
                     self._log.notice("sharing tag taken over", tag=name, node=active_node)
                     cluster.activate_tag(name, now, wall)
 
-    def _release_if_address_left(self, name: str, is_ip_local: bool) -> None:
+    def _release_tag_if_ip_lost(self, name: str, is_ip_local: bool) -> None:
         tag = name.encode()
         if not is_ip_local and self._cluster_state.is_active_for_tag(tag):
             self._log.warning("virtual IP lost", address=self._virtual_ip_by_tag[name], tag=name)
@@ -210,15 +212,15 @@ class SharingTagManager:
         The most conservative expiry cutoffs of all clusters are used. The dialog ID format is also
         updated, because OpenSIPS-style IDs can be used only while all reachable peers support them.
         """
-        if self._dialogs is not None:
+        if self._dialog_table is not None:
             links = [link for cluster in self._clusters.values() for link in cluster.links.values()]
             unaware = any(link.next_hop and not link.supports_opensips_dids for link in links)
             size = 0 if unaware else opensips_hash_size(self._config.dialog)
-            if size != self._dialogs.hash_size:
-                self._dialogs.set_hash_size(size)
+            if size != self._dialog_table.hash_size:
+                self._dialog_table.set_hash_size(size)
         of_tables = [cluster for cluster in self._clusters.values() if cluster.settings.all_tables]
         if of_tables:
-            crowded = has_excess_tombstones(self._location)
+            crowded = has_excess_tombstones(self._location_table)
             for cluster in of_tables:
                 cluster.replication.is_low_on_space = crowded
             horizons = [cluster.replication.compute_expiry_cutoffs(wall) for cluster in of_tables]
@@ -256,7 +258,7 @@ def is_successor_node(cluster: Cluster, departed_node: int, now: int) -> bool:
     if (
         known is None
         or known.last_heartbeat is None
-        or known.last_seen_at != NEVER
+        or known.last_seen_at != NEVER_SEEN
         or not cluster.enabled
     ):
         return False
@@ -273,5 +275,5 @@ def _previously_active_node(cluster_state: SharedClusterState, tag: bytes) -> in
     """
     if cluster_state.is_active_for_tag(tag):
         return cluster_state.node
-    claimed_by = cluster_state.tag_epoch(tag) & NODE_MASK
+    claimed_by = cluster_state.tag_epoch(tag) & NODE_ID_MASK
     return 0 if claimed_by == cluster_state.node else claimed_by

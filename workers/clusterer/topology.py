@@ -40,18 +40,18 @@ class ClusterTopology:
         self.bus = bus
         self.saved_state = saved_state
         self.wake_main_loop = wake  # wakes the main loop
-        self.clock = HybridClock(child.config.cluster.max_clock_lead_seconds * 1_000)
+        self.version_clock = HybridClock(child.config.cluster.max_clock_lead_seconds * 1_000)
         self.clusters: dict[int, Cluster] = {}
         self.on_cluster_created: list[Callable[[Cluster], None]] = []  # called for each new cluster
-        self.stores: list[ReplicatedTableStore] = []
+        self.table_stores: list[ReplicatedTableStore] = []
         self.nodes: list[ClusterNode] = []
-        self.keys = dict(child.config.cluster.peer_keys)
+        self.peer_public_keys = dict(child.config.cluster.peer_keys)
         # (cluster, node) pairs disabled by an operator
         self.disabled_nodes: set[tuple[int, int]] = set()
         self.anycast_relay = AnycastRelay(child, self.clusters)
         if child.config.cluster.anycast:
             self.on_cluster_created.append(self.anycast_relay.register_frame_handlers)
-        self.ticked_at = 0  # time of the clusters' last tick
+        self.last_tick_at = 0  # time of the clusters' last tick
 
     def set_nodes(self, nodes: list[ClusterNode]) -> None:
         """Apply a node list: create the clusters if needed and update their peers and the bus."""
@@ -75,9 +75,9 @@ class ClusterTopology:
             takes_part = cluster_node is not None and cluster_node.enabled and not off
             if takes_part != cluster.enabled:
                 cluster.set_enabled(takes_part)
-        self.bus.set_peers(urls, self.keys)
+        self.bus.set_peers(urls, self.peer_public_keys)
         if not self.child.config.cluster.insecure:
-            for node in sorted(set(urls) - set(self.keys)):
+            for node in sorted(set(urls) - set(self.peer_public_keys)):
                 self.child.log.error("no public key for node", node=node)
         self.wake_main_loop()
 
@@ -115,29 +115,31 @@ class ClusterTopology:
         ]
 
     def _get_or_create_cluster(
-        self, member: ClusterMembershipSettings, peers: tuple[int, ...]
+        self, cluster_settings: ClusterMembershipSettings, peers: tuple[int, ...]
     ) -> Cluster:
-        if member.id in self.clusters:
-            return self.clusters[member.id]
+        if cluster_settings.id in self.clusters:
+            return self.clusters[cluster_settings.id]
         config = self.child.config
-        store = open_replicated_table_store(self.child, sorted(config.replicated_contents(member)))
+        store = open_replicated_table_store(
+            self.child, sorted(config.replicated_contents(cluster_settings))
+        )
         settings = replace(
-            build_cluster_protocol_settings(config, member, peers),
+            build_cluster_protocol_settings(config, cluster_settings, peers),
             tables=tuple(sorted(store.codecs.keys() - TABLES_ADDED_AFTER_0_1)),
             optional_tables=tuple(sorted(store.codecs.keys() & TABLES_ADDED_AFTER_0_1)),
-            secret_fingerprint=make_secret_fingerprint(self.child.secret, member.id),
+            secret_fingerprint=make_secret_fingerprint(self.child.secret, cluster_settings.id),
             table_names=TABLE_CAPABILITIES,
         )
-        synced = member.id in self.saved_state.synced_clusters
+        synced = cluster_settings.id in self.saved_state.synced_clusters
         members = self.child.tables.profiles
         channel_counters = None
-        if members is not None and member.id == gateway_quota_cluster_id(config):
+        if members is not None and cluster_settings.id == gateway_quota_cluster_id(config):
             channel_counters = SharedChannelCounters(self.child, members)
         cluster = Cluster(
-            settings, store, self.clock, self.saved_state.epoch, synced, channel_counters
+            settings, store, self.version_clock, self.saved_state.epoch, synced, channel_counters
         )
         for listen in self.on_cluster_created:
             listen(cluster)
-        self.stores.append(store)
-        self.clusters[member.id] = cluster
+        self.table_stores.append(store)
+        self.clusters[cluster_settings.id] = cluster
         return cluster

@@ -17,12 +17,13 @@ from typing import Any, Final, TypeVar
 from proxy.errors import ExitStatus, SipherdError
 from workers.tables.runtime_dir import CONTROL_SOCKET, is_runtime_dir_in_use
 
-TIMEOUT_S: Final = 60.0
-LIVENESS_CHECK_S: Final = 0.5  # interval between liveness checks while waiting for a response
+COMMAND_TIMEOUT_S: Final = 60.0
+# interval between liveness checks while waiting for a response
+LIVENESS_CHECK_INTERVAL_S: Final = 0.5
 # time allowed from the start of SIP service, or an upgrade, until commands are accepted
 STARTUP_GRACE_S: Final = 10.0
 CONNECT_RETRY_S: Final = 0.02
-READ_BYTES: Final = 1 << 20
+READ_CHUNK_BYTES: Final = 1 << 20
 
 ResultT = TypeVar("ResultT")
 
@@ -49,7 +50,7 @@ def send_command(
     directory: Path,
     method: str,
     params: list[Any] | dict[str, Any],
-    timeout_s: float = TIMEOUT_S,
+    timeout_s: float = COMMAND_TIMEOUT_S,
 ) -> dict[str, Any]:
     """Send a JSON-RPC request to the server in a runtime directory and return the response."""
     request = {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
@@ -108,7 +109,7 @@ def _read_line(server: socket.socket, directory: Path, deadline: float) -> bytes
     """Read one line. Raise TimeoutError at the deadline or if the server is frozen."""
     found = bytearray()
     while not found.endswith(b"\n"):
-        piece = _retry_on_timeout(partial(server.recv, READ_BYTES), directory, deadline)
+        piece = _retry_on_timeout(partial(server.recv, READ_CHUNK_BYTES), directory, deadline)
         if not piece:
             break
         found += piece
@@ -121,18 +122,18 @@ def _retry_on_timeout(call: Callable[[], ResultT], directory: Path, deadline: fl
         try:
             return call()
         except TimeoutError:
-            if time.monotonic() >= deadline or _is_frozen(directory):
+            if time.monotonic() >= deadline or _is_server_frozen(directory):
                 raise
 
 
-def _is_frozen(directory: Path) -> bool:
+def _is_server_frozen(directory: Path) -> bool:
     from workers.control.health import is_server_frozen  # imported lazily to keep startup fast
 
     return is_server_frozen(directory)
 
 
 def _timeout_message(directory: Path, timeout_s: float) -> str:
-    if _is_frozen(directory):
+    if _is_server_frozen(directory):
         return "the server is frozen: no process is sending heartbeats."
     return f"no response within {timeout_s:.0f} s."
 
@@ -155,7 +156,7 @@ def _connect_once(directory: Path) -> socket.socket:
     directory_fd = os.open(directory, os.O_PATH | os.O_DIRECTORY)
     server = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
-        server.settimeout(LIVENESS_CHECK_S)
+        server.settimeout(LIVENESS_CHECK_INTERVAL_S)
         server.connect(f"/proc/self/fd/{directory_fd}/{CONTROL_SOCKET}")
     except OSError:
         server.close()

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from workers.runtime.logs import Log
 
-READ_BYTES: Final = 65_536
+READ_CHUNK_BYTES: Final = 65_536
 
 
 class ReadLimitExceeded(Exception):
@@ -29,7 +29,7 @@ class BufferedSocketStream:
     def __init__(self, connection: socket.socket) -> None:
         connection.setblocking(False)
         self.connection = connection
-        self.source = _peer_host(connection)
+        self.peer_ip = _peer_host(connection)
         self._buffer = bytearray()
         self._loop = asyncio.get_running_loop()
 
@@ -43,15 +43,15 @@ class BufferedSocketStream:
             if len(self._buffer) > limit:
                 raise ReadLimitExceeded
             searched = max(0, len(self._buffer) - len(delimiter) + 1)
-            piece = await self._loop.sock_recv(self.connection, READ_BYTES)
+            piece = await self._loop.sock_recv(self.connection, READ_CHUNK_BYTES)
             if not piece:
-                return self._consume(len(self._buffer))
+                return self._pop_buffered_bytes(len(self._buffer))
             self._buffer += piece
         if at > limit:
             raise ReadLimitExceeded
-        return self._consume(at + len(delimiter))
+        return self._pop_buffered_bytes(at + len(delimiter))
 
-    def _consume(self, size: int) -> bytes:
+    def _pop_buffered_bytes(self, size: int) -> bytes:
         taken = bytes(self._buffer[:size])
         del self._buffer[:size]
         return taken
@@ -59,8 +59,8 @@ class BufferedSocketStream:
     async def read(self) -> bytes:
         """Return the next available bytes, or b"" if the peer has closed the connection."""
         if self._buffer:
-            return self._consume(len(self._buffer))
-        return await self._loop.sock_recv(self.connection, READ_BYTES)
+            return self._pop_buffered_bytes(len(self._buffer))
+        return await self._loop.sock_recv(self.connection, READ_CHUNK_BYTES)
 
     async def send(self, data: bytes | mmap) -> None:
         """Send all of `data`, waiting while the peer is slow to read."""
@@ -109,9 +109,10 @@ class LimitedConnectionServer:
     ) -> None:
         self._name = name
         self._max_connections = max_connections
-        self._handler = handler
+        self._connection_handler = handler
         self._log = log
-        self._open: dict[BufferedSocketStream, asyncio.Task[None]] = {}  # least recently used first
+        # least recently used first
+        self._tasks_by_stream: dict[BufferedSocketStream, asyncio.Task[None]] = {}
         self._listener: socket.socket | None = None
 
     def listen(self, listener: socket.socket) -> None:
@@ -129,33 +130,33 @@ class LimitedConnectionServer:
             while self._accept(self._listener):
                 pass
             self._listener.close()
-        for stream in self._open:
+        for stream in self._tasks_by_stream:
             stream.shutdown_read()
-        if self._open:
-            await asyncio.wait(self._open.values(), timeout=timeout_s)
+        if self._tasks_by_stream:
+            await asyncio.wait(self._tasks_by_stream.values(), timeout=timeout_s)
 
     def close_in_child(self) -> None:
         """Close the inherited sockets in a forked child. The parent keeps serving them."""
         socks = [self._listener] if self._listener is not None else []
-        for sock in (*socks, *(stream.connection for stream in self._open)):
+        for sock in (*socks, *(stream.connection for stream in self._tasks_by_stream)):
             sock.close()
 
     def mark_recently_used(self, stream: BufferedSocketStream) -> None:
         """Mark a connection as the most recently used, so that it is evicted last."""
-        if task := self._open.pop(stream, None):
-            self._open[stream] = task
+        if task := self._tasks_by_stream.pop(stream, None):
+            self._tasks_by_stream[stream] = task
 
     def mark_for_eviction(self, stream: BufferedSocketStream) -> None:
         """Mark a connection as the first to be closed when the connection limit is reached.
 
         This is used for connections whose response is being delayed on purpose.
         """
-        if task := self._open.pop(stream, None):
-            self._open = {stream: task, **self._open}
+        if task := self._tasks_by_stream.pop(stream, None):
+            self._tasks_by_stream = {stream: task, **self._tasks_by_stream}
 
     def close_all(self) -> None:
         """Close all open connections and cancel their tasks."""
-        ended, self._open = self._open, {}
+        ended, self._tasks_by_stream = self._tasks_by_stream, {}
         for stream, task in ended.items():
             task.cancel()
             stream.close()
@@ -178,20 +179,22 @@ class LimitedConnectionServer:
         return True
 
     def _start_task(self, connection: socket.socket) -> None:
-        if len(self._open) >= self._max_connections:
-            self._open.pop(next(iter(self._open))).cancel()
+        if len(self._tasks_by_stream) >= self._max_connections:
+            self._tasks_by_stream.pop(next(iter(self._tasks_by_stream))).cancel()
         stream = BufferedSocketStream(connection)
-        self._open[stream] = asyncio.get_running_loop().create_task(self._serve_connection(stream))
+        self._tasks_by_stream[stream] = asyncio.get_running_loop().create_task(
+            self._serve_connection(stream)
+        )
 
     async def _serve_connection(self, stream: BufferedSocketStream) -> None:
         try:
-            await self._handler(stream)
+            await self._connection_handler(stream)
         except (ConnectionError, TimeoutError):
             pass  # the peer disconnected or timed out
         except Exception as error:  # noqa: BLE001 - whatever it is, it ends this connection only
             self._log.warning("connection failed", of=self._name, reason=repr(error))
         finally:
-            self._open.pop(stream, None)
+            self._tasks_by_stream.pop(stream, None)
             stream.close()
 
 

@@ -26,7 +26,7 @@ class ForkRunner:
     def __init__(self, child: ChildProcessContext) -> None:
         self._child = child
         # the parent's connections, which each fork closes
-        self.inherited_servers: list[LimitedConnectionServer] = []
+        self.servers_to_close_in_fork: list[LimitedConnectionServer] = []
         self._fork_semaphore = asyncio.Semaphore(MAX_FORKS)
 
     async def run_in_fork(self, function: Callable[[], bytes]) -> ResponseBody:
@@ -53,7 +53,7 @@ class ForkRunner:
         try:
             os.nice(NICENESS)
             self._child.disable_heartbeat()
-            for inherited_server in self.inherited_servers:
+            for inherited_server in self.servers_to_close_in_fork:
                 inherited_server.close_in_child()
             with os.fdopen(output_fd, "wb") as file:
                 file.write(function())

@@ -19,7 +19,7 @@ from proxy.shm.named_integers import NamedSharedIntegers
 from proxy.shm.process_table import ProcessRow, ProcessTable
 from proxy.shm.shared_byte_string import SharedByteString
 from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase, WorkerTable
-from workers.runtime.impairments import HANDOVER_KEY, Impairment, list_impairments
+from workers.runtime.impairments import HANDOVER_NODE_KEY, Impairment, list_impairments
 from workers.system.clocks import monotonic_ms, wall_ms
 from workers.tables.runtime_dir import is_runtime_dir_in_use
 
@@ -28,12 +28,14 @@ if TYPE_CHECKING:
 
 FIRST_WORKER_ROW: Final = 16  # of the process table, as in workers/runtime/log_levels.py
 WORKERS_FROZEN_MS: Final = 1_000  # time without a heartbeat from any worker
-ALL_FROZEN_MS: Final = 700  # shorter limit if the supervisor is silent too; all beat twice a second
+# shorter limit if the supervisor is silent too; all beat twice a second
+ALL_PROCESSES_FROZEN_MS: Final = 700
 WORKER_HUNG_MS: Final = 2_000  # time without a heartbeat from one worker while others are alive
 # time without a supervisor heartbeat; an upgrade takes seconds to load
 SUPERVISOR_HUNG_MS: Final = 10_000
 CLUSTER_STATUS_STALE_MS: Final = 5_000  # time without a status update from the clusterer
-PEER_LEFT_AGE_MS: Final = 10**11  # a heartbeat age this large means that the peer left cleanly
+# a heartbeat age this large means that the peer left cleanly
+DEPARTED_PEER_HEARTBEAT_AGE_MS: Final = 10**11
 # A process that is being replaced or was suspended must reappear within this many checks. The
 # checks take longer on a machine that is too busy to schedule this process in time.
 MAX_CHECK_ATTEMPTS: Final = 15
@@ -86,7 +88,7 @@ class HealthSources(NamedTuple):
     worker_table: WorkerTable
     storage_status: SharedByteString
     cluster_status: SharedByteString | None  # None if the node is not in a cluster
-    conditions: NamedSharedIntegers | None  # None if the server's version has no such file
+    fault_conditions: NamedSharedIntegers | None  # None if the server's version has no such file
 
 
 def get_health_sources(tables: SharedTables) -> HealthSources:
@@ -109,12 +111,16 @@ def evaluate_health(sources: HealthSources, now_ms: int, wall_ms: int) -> Health
         return HealthCheckResult(HealthStatus.NOT_SERVING, f"not serving: {reasons}")
     storage = _read_json_page(sources.storage_status) if _has_process(sources, "storage") else {}
     cluster = None if sources.cluster_status is None else _read_json_page(sources.cluster_status)
-    impairments = list_impairments(storage, sources.conditions)
+    impairments = list_impairments(storage, sources.fault_conditions)
     reasons = "; ".join(impairment.reason for impairment in impairments)
-    if cluster and cluster.get(HANDOVER_KEY) and not _is_stale(cluster, wall_ms):
+    if (
+        cluster
+        and cluster.get(HANDOVER_NODE_KEY)
+        and not _is_cluster_status_stale(cluster, wall_ms)
+    ):
         reasons = reasons or _not_synced_reason(storage, cluster, wall_ms)
         if reasons:  # otherwise the fault has just ended
-            reason = f"impaired, handing over to node {cluster[HANDOVER_KEY]}: {reasons}"
+            reason = f"impaired, handing over to node {cluster[HANDOVER_NODE_KEY]}: {reasons}"
             return HealthCheckResult(HealthStatus.HANDING_OVER, reason, impairments)
     if reasons:
         return HealthCheckResult(HealthStatus.NOT_SYNCED, f"impaired: {reasons}", impairments)
@@ -141,7 +147,7 @@ def check_health(directory: Path) -> HealthCheckResult:
                 HealthStatus.NOT_SERVING, f"not serving: no server is running in {directory}"
             )
         for _ in range(MAX_CHECK_ATTEMPTS):
-            found = _check_once(directory)
+            found = _check_health_once(directory)
             if found.status is not HealthStatus.NOT_SERVING or time.monotonic() >= until:
                 break
             time.sleep(CHECK_RETRY_S)
@@ -164,7 +170,7 @@ def watch_health(directory: Path) -> Iterator[HealthCheckResult]:
         time.sleep(CHECK_RETRY_S if found.status is HealthStatus.NOT_SERVING else WATCH_INTERVAL_S)
 
 
-def _check_once(directory: Path) -> HealthCheckResult:
+def _check_health_once(directory: Path) -> HealthCheckResult:
     try:
         return current_health(_open_health_sources(directory))
     except PermissionError:
@@ -185,7 +191,7 @@ def is_server_frozen(directory: Path) -> bool:
     except (ShmError, OSError):
         return False
     now_ms, supervisor = monotonic_ms(), pages.process_table.read_row(0)
-    if not _frozen_ms(pages, now_ms):
+    if not _workers_frozen_for_ms(pages, now_ms):
         return False
     state = _process_state(supervisor.pid)
     is_alone = (
@@ -235,7 +241,7 @@ def _not_serving_reason(sources: HealthSources, now_ms: int) -> str:
     silences = _heartbeat_ages_ms(sources, now_ms)
     if not silences:
         return STARTING_REASON
-    if frozen_ms := _frozen_ms(sources, now_ms):
+    if frozen_ms := _workers_frozen_for_ms(sources, now_ms):
         return f"no heartbeat from any process for {frozen_ms / 1_000:.1f} s"
     worker_slot, longest = max(silences.items(), key=lambda item: item[1])
     if longest >= WORKER_HUNG_MS:
@@ -263,7 +269,7 @@ def database_not_loaded_reason(sources: HealthSources) -> str:
     )
 
 
-def _frozen_ms(sources: HealthSources, now_ms: int) -> int:
+def _workers_frozen_for_ms(sources: HealthSources, now_ms: int) -> int:
     """Return for how many milliseconds all workers have been frozen, or 0 if they are not frozen.
 
     They count as frozen once none of them has sent a heartbeat within a time limit. The limit is
@@ -271,8 +277,15 @@ def _frozen_ms(sources: HealthSources, now_ms: int) -> int:
     """
     workers_ms = min(_heartbeat_ages_ms(sources, now_ms).values(), default=0)
     supervisor = sources.process_table.read_row(0)
-    is_quiet = _has_heartbeat(supervisor) and now_ms - supervisor.last_heartbeat_at >= ALL_FROZEN_MS
-    return workers_ms if workers_ms >= (ALL_FROZEN_MS if is_quiet else WORKERS_FROZEN_MS) else 0
+    is_quiet = (
+        _has_heartbeat(supervisor)
+        and now_ms - supervisor.last_heartbeat_at >= ALL_PROCESSES_FROZEN_MS
+    )
+    return (
+        workers_ms
+        if workers_ms >= (ALL_PROCESSES_FROZEN_MS if is_quiet else WORKERS_FROZEN_MS)
+        else 0
+    )
 
 
 def _heartbeat_ages_ms(sources: HealthSources, now_ms: int) -> dict[int, int]:
@@ -298,7 +311,7 @@ def _has_heartbeat(row: ProcessRow) -> bool:
 # -- Synchronization checks ------------------------------------------------------------------------
 
 
-def _is_stale(cluster_status: dict[str, Any], wall_ms: int) -> bool:
+def _is_cluster_status_stale(cluster_status: dict[str, Any], wall_ms: int) -> bool:
     return bool(wall_ms - cluster_status["at"] > CLUSTER_STATUS_STALE_MS)
 
 
@@ -316,7 +329,7 @@ def _not_synced_reason(
         return ""
     if not cluster_status:
         return "the other nodes have not been contacted yet"
-    if _is_stale(cluster_status, wall_ms):
+    if _is_cluster_status_stale(cluster_status, wall_ms):
         return f"no cluster status update for {(wall_ms - cluster_status['at']) / 1_000:.0f} s"
     reasons = (
         _cluster_unsynced_reason(item["status"], item.get("tags", ()))
@@ -332,7 +345,9 @@ def _cluster_unsynced_reason(cluster: dict[str, Any], tags: Iterable[dict[str, A
         return str(cluster["why"]).removeprefix("not synced: ")
     for peer in cluster["peers"]:
         last_heard_ms = peer["heard_ms_ago"]
-        if not peer["next_hop"] and (last_heard_ms is None or last_heard_ms < PEER_LEFT_AGE_MS):
+        if not peer["next_hop"] and (
+            last_heard_ms is None or last_heard_ms < DEPARTED_PEER_HEARTBEAT_AGE_MS
+        ):
             since = "" if last_heard_ms is None else f" for {last_heard_ms / 1_000:.0f} s"
             ours = ", ".join(tag["Tag"] for tag in tags if tag["State"] == "active")
             twice = f", and {ours} may be active on both nodes (split brain)" if ours else ""

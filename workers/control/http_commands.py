@@ -42,8 +42,8 @@ from workers.settings.value_types import Endpoint
 RpcHandler = Callable[[bytes], Awaitable[ResponseBody]]
 MI_PATHS: Final = {b"/mi", b"/mi/"}
 STATUS_PAGE_PATH: Final = b"/"
-JSON: Final = "application/json"
-HTML: Final = "text/html; charset=utf-8"
+JSON_CONTENT_TYPE: Final = "application/json"
+HTML_CONTENT_TYPE: Final = "text/html; charset=utf-8"
 _STYLE_HASH: Final = base64.b64encode(hashlib.sha256(STYLESHEET.encode()).digest()).decode()
 SECURITY_HEADERS: Final = (
     (
@@ -77,7 +77,7 @@ class HttpCommandEndpoint(HttpEndpoint):
     ) -> None:
         super().__init__(address, child.log)
         self._child = child
-        self._handle_rpc, self._commands, self._forks = run, commands, forks
+        self._handle_rpc, self._commands, self._fork_runner = run, commands, forks
         settings = child.config.control
         self._expected_authorization = b""
         if settings.password:
@@ -88,7 +88,7 @@ class HttpCommandEndpoint(HttpEndpoint):
         """Reject requests with a wrong path, method or credentials, and cross-site requests."""
         headers = dict(request.headers)
         if request_path(request) == STATUS_PAGE_PATH:
-            self._check_browser(request.method, headers)
+            self._check_browser_request(request.method, headers)
         elif request_path(request) not in MI_PATHS:
             raise HttpRejection(HTTPStatus.NOT_FOUND)
         elif request.method != b"POST":
@@ -103,7 +103,7 @@ class HttpCommandEndpoint(HttpEndpoint):
         ):
             raise HttpWrongPassword(_basic_auth_username(authorization))
 
-    def _check_browser(self, method: bytes, headers: dict[bytes, bytes]) -> None:
+    def _check_browser_request(self, method: bytes, headers: dict[bytes, bytes]) -> None:
         host = headers.get(b"host", b"")
         check_host_header(host, own_host_names(self._child.config))
         if method in READ_METHODS:
@@ -136,11 +136,11 @@ class HttpCommandEndpoint(HttpEndpoint):
         if not body.strip():
             raise HttpRejection(HTTPStatus.BAD_REQUEST)
         if answer := await self._handle_rpc(body):
-            return HttpResponse(HTTPStatus.OK, answer, JSON)
+            return HttpResponse(HTTPStatus.OK, answer, JSON_CONTENT_TYPE)
         return HttpResponse(HTTPStatus.ACCEPTED, b"")
 
     async def _serve_status_page(self, fields: dict[str, str], is_post: bool) -> HttpResponse:
-        commands, ask = self._commands, self._forks.run_in_fork
+        commands, ask = self._commands, self._fork_runner.run_in_fork
         if is_post:
             outcome = bytes(await ask(partial(run_button_action, commands, fields)))
             if not outcome.startswith(STATUS_PAGE_PATH):
@@ -153,7 +153,7 @@ class HttpCommandEndpoint(HttpEndpoint):
         def rendered() -> bytes:
             return StatusPage(self._child, commands, health).render(fields)
 
-        return HttpResponse(HTTPStatus.OK, await ask(rendered), HTML, SECURITY_HEADERS)
+        return HttpResponse(HTTPStatus.OK, await ask(rendered), HTML_CONTENT_TYPE, SECURITY_HEADERS)
 
 
 def _basic_auth_username(authorization: bytes) -> str:

@@ -28,9 +28,9 @@ from workers.settings.value_types import Endpoint
 MAX_HEADER_BYTES: Final = 16_384
 MAX_BODY_BYTES: Final = 1 << 20
 REQUEST_TIMEOUT_S: Final = 5.0  # time allowed for receiving a request
-DRAIN_TIMEOUT_S: Final = 2.0  # time allowed for sending the rest of a rejected request
+DISCARD_BODY_TIMEOUT_S: Final = 2.0  # time allowed for sending the rest of a rejected request
 TEXT_PLAIN: Final = "text/plain; charset=utf-8"
-CONTINUE: Final = HTTPStatus.CONTINUE
+STATUS_CONTINUE: Final = HTTPStatus.CONTINUE
 READ_METHODS: Final = (b"GET", b"HEAD")
 END_OF_HEADERS: Final = re.compile(rb"\n\r?\n")
 HOST_HEADER_PATTERN: Final = re.compile(rb"\nhost:", re.IGNORECASE)
@@ -39,11 +39,11 @@ YIELD_AFTER_CHUNKS: Final = 32  # yield to the event loop after this many chunks
 BASIC_CHALLENGE: Final = 'Basic realm="sipherd"'
 AUTH_FAILURE_DELAY_S: Final = 1.0  # delay after a wrong password
 # concurrent delays per source; at this limit its passwords are not checked
-MAX_AUTH_DELAYS: Final = 8
+MAX_AUTH_DELAYS_PER_SOURCE: Final = 8
 
 BIND_RETRY_S: Final = 5.0  # delay before retrying a failed bind
 ACCEPT_RETRY_S: Final = 1.0  # delay before accepting again after accept() has failed
-BACKLOG: Final = 128
+LISTEN_BACKLOG: Final = 128
 
 
 async def _keep_listening(
@@ -71,7 +71,9 @@ async def _keep_listening(
 
 def _listen(address: Endpoint) -> socket.socket:
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
-    listener = socket.create_server((address.host, address.port), family=family, backlog=BACKLOG)
+    listener = socket.create_server(
+        (address.host, address.port), family=family, backlog=LISTEN_BACKLOG
+    )
     listener.setblocking(False)
     return listener
 
@@ -83,7 +85,8 @@ class HttpResponse(NamedTuple):
     body: ResponseBody
     content_type: str = TEXT_PLAIN
     headers: tuple[tuple[str, str], ...] = ()
-    drains_request: bool = False  # the client may still be sending a body, which is discarded
+    # the client may still be sending a body, which is discarded
+    discards_request_body: bool = False
 
 
 class HttpRejection(Exception):
@@ -186,13 +189,17 @@ class HttpEndpoint(ABC):
         async with asyncio.timeout(self.response_timeout_s):
             for part in _serialize_response(http, answer, has_body):
                 await stream.send(part)
-        if answer.drains_request and http.their_state is h11.SEND_BODY:
-            await _drain(stream)
+        if answer.discards_request_body and http.their_state is h11.SEND_BODY:
+            await _discard_rest_of_request(stream)
 
     def _throttle_and_check(self, request: h11.Request, stream: BufferedSocketStream) -> None:
         """Validate a request, replying 429 to a source with too many recent wrong passwords."""
         is_login = any(name == b"authorization" for name, _ in request.headers)
-        if is_login and self._auth_delays_by_source[_source_key(stream)] >= MAX_AUTH_DELAYS:
+        if (
+            is_login
+            and self._auth_delays_by_source[_source_address_key(stream)]
+            >= MAX_AUTH_DELAYS_PER_SOURCE
+        ):
             raise HttpRejection(HTTPStatus.TOO_MANY_REQUESTS, Retry_After="1")
         self.check_request(request)
 
@@ -202,8 +209,10 @@ class HttpEndpoint(ABC):
         During the delay, this connection is the first to be closed if the connection limit is
         reached.
         """
-        self._log.warning("login refused", source=stream.source, user=user, reason="wrong password")
-        source = _source_key(stream)
+        self._log.warning(
+            "login refused", source=stream.peer_ip, user=user, reason="wrong password"
+        )
+        source = _source_address_key(stream)
         self._auth_delays_by_source[source] += 1
         self.connections.mark_for_eviction(stream)
         # Use a timer that outlives the connection, which the client could get evicted by opening
@@ -217,9 +226,9 @@ class HttpEndpoint(ABC):
             del self._auth_delays_by_source[source]
 
 
-def _source_key(stream: BufferedSocketStream) -> int:
+def _source_address_key(stream: BufferedSocketStream) -> int:
     """Return the key under which wrong passwords from this connection's source are counted."""
-    return parse_source_key(stream.source) if stream.source else 0
+    return parse_source_key(stream.peer_ip) if stream.peer_ip else 0
 
 
 def request_path(request: h11.Request) -> bytes:
@@ -265,7 +274,7 @@ async def _read_body(stream: BufferedSocketStream, http: h11.Connection) -> byte
                 await asyncio.sleep(0)  # let other connections run
         elif event is h11.NEED_DATA:
             if http.they_are_waiting_for_100_continue:
-                going_on = h11.InformationalResponse(status_code=CONTINUE, headers=[])
+                going_on = h11.InformationalResponse(status_code=STATUS_CONTINUE, headers=[])
                 await stream.send(http.send(going_on) or b"")
             http.receive_data(await stream.read())
         else:
@@ -273,7 +282,7 @@ async def _read_body(stream: BufferedSocketStream, http: h11.Connection) -> byte
     return bytes(body)
 
 
-async def _drain(stream: BufferedSocketStream) -> None:
+async def _discard_rest_of_request(stream: BufferedSocketStream) -> None:
     """Read and discard the rest of a rejected request until the client closes the connection.
 
     Closing a socket with unread input causes a TCP reset, which could make the client lose the
@@ -281,7 +290,7 @@ async def _drain(stream: BufferedSocketStream) -> None:
     """
     with suppress(OSError):  # includes the timeout
         stream.connection.shutdown(socket.SHUT_WR)
-        async with asyncio.timeout(DRAIN_TIMEOUT_S):
+        async with asyncio.timeout(DISCARD_BODY_TIMEOUT_S):
             while await stream.read():
                 await asyncio.sleep(0)  # let other connections run
 

@@ -12,7 +12,7 @@ from proxy.shm.event_ring import strip_port
 from proxy.tracing.message_store import TracedMessage
 from workers.control.commands.command import decode_for_json
 from workers.control.event_text import HistoryEventFormatter
-from workers.runtime.day_samples import DAY_S, SAMPLE_INTERVAL_S, Sample
+from workers.runtime.day_samples import DAY_S, SAMPLE_INTERVAL_S, MetricSample
 
 STYLESHEET: Final = """
 :root{color-scheme:light dark;--ink:#1d2733;--dim:#5c6b7a;--line:#dde3e9;--paper:#fff;
@@ -57,11 +57,12 @@ pre{text-align:left;font-size:.8rem;white-space:pre-wrap;margin:.4rem 0;color:va
 .past tr.bad td:first-child{box-shadow:none;padding:0}
 .past td:first-child{color:var(--dim);font-size:.875rem}}
 """
-Row = Sequence[str]  # each cell is HTML
-WIDTH, HEIGHT = 288, 40
-CHART_GAP_S: Final = 3 * SAMPLE_INTERVAL_S  # a longer interval between samples is drawn as a gap
+HtmlTableRow = Sequence[str]  # each cell is HTML
+CHART_WIDTH, CHART_HEIGHT = 288, 40
+# a longer interval between samples is drawn as a gap
+MAX_SAMPLE_GAP_S: Final = 3 * SAMPLE_INTERVAL_S
 CHART_SERIES: Final = (("Calls", 1, ""), ("Phones", 2, ""), ("Failures", 3, " class=bad"))
-FAILURE_CLASSES: Final = b"456"  # first digits of failure status codes
+FAILURE_STATUS_FIRST_DIGITS: Final = b"456"  # first digits of failure status codes
 
 
 def escape_html(value: object) -> str:
@@ -108,7 +109,7 @@ def render_colored_state(state: str, is_healthy: object) -> str:
 
 
 def render_table(
-    title: str, column_names: Iterable[str], rows: Sequence[Row], css_class: str = "plain"
+    title: str, column_names: Iterable[str], rows: Sequence[HtmlTableRow], css_class: str = "plain"
 ) -> str:
     """Render a titled table of HTML cells, or "" if there are no rows."""
     if not rows:
@@ -141,7 +142,7 @@ def render_button_form(label: str, method: str = "post", **fields: str) -> str:
     return f"<form method={method} action=/>{hidden}<button>{escape_html(label)}</button></form>"
 
 
-def render_charts(samples: Sequence[Sample], now: int) -> str:
+def render_charts(samples: Sequence[MetricSample], now: int) -> str:
     """Render the metric samples of the last 24 hours as small HTML charts with summary captions."""
     fresh = [item for item in samples if now - DAY_S <= item[0] <= now]
     if not fresh:
@@ -154,7 +155,8 @@ def render_charts(samples: Sequence[Sample], now: int) -> str:
         caption = f"<figcaption>{name} <b>{number:,}</b> {caption}</figcaption>"
         path = render_svg_path([(item[0] - now + DAY_S, item[at]) for item in fresh], maximum)
         drawn.append(
-            f"<figure>{caption}<svg{kind} viewBox='0 0 {WIDTH} {HEIGHT}' preserveAspectRatio=none "
+            f"<figure>{caption}<svg{kind} viewBox='0 0 {CHART_WIDTH} "
+            f"{CHART_HEIGHT}' preserveAspectRatio=none "
             f"aria-hidden=true><path d='{path}' fill=none stroke=currentColor stroke-width=1.5 "
             "vector-effect=non-scaling-stroke /></svg></figure>"
         )
@@ -165,9 +167,9 @@ def render_svg_path(points: list[tuple[int, int]], maximum: int) -> str:
     """Return an SVG path through (second, value) points, with gaps for missing samples."""
     steps, before = [], -DAY_S
     for second, value in points:
-        x = second * WIDTH / DAY_S
-        y = HEIGHT - 1 - value * (HEIGHT - 3) / max(maximum, 1)
-        if second - before > CHART_GAP_S:
+        x = second * CHART_WIDTH / DAY_S
+        y = CHART_HEIGHT - 1 - value * (CHART_HEIGHT - 3) / max(maximum, 1)
+        if second - before > MAX_SAMPLE_GAP_S:
             steps.append(f"M{max(0, x - 1):.1f} {y:.1f}")
         steps.append(f"L{x:.1f} {y:.1f}")
         before = second
@@ -203,7 +205,7 @@ def _render_ladder_row(message: TracedMessage, column_addresses: list[bytes], st
     is_response = line.startswith(b"SIP/2.0 ")
     label = line[8:] if is_response else line.partition(b" ")[0]
     arrow = f"{decode_for_json(label)} →" if source <= to else f"← {decode_for_json(label)}"
-    kind = " bad" if is_response and line[8:9] in FAILURE_CLASSES else ""
+    kind = " bad" if is_response and line[8:9] in FAILURE_STATUS_FIRST_DIGITS else ""
     raw = "\n".join(escape_html(item) for item in decode_for_json(message.data).splitlines())
     before = f"<td colspan={2 * left + 1}>"
     after = f"<td colspan={2 * (len(column_addresses) - right) - 1}>"

@@ -26,14 +26,14 @@ from prometheus_client.metrics_core import (
 )
 from prometheus_client.registry import Collector
 
-from proxy.dialog.profiles import GATEWAY
+from proxy.dialog.profiles import GATEWAY_PROFILE
 from proxy.limits import measures
 from proxy.shm.gateway_table import (
     CALL_LIMIT_OVERRIDE,
     CALLS_ANSWERED,
     CALLS_ATTEMPTED,
     CALLS_RINGING,
-    DOWN,
+    IS_DOWN_FIELD,
     OTHER_STATUS_FAILURES,
     OVER_CALL_LIMIT,
     OVER_CPS_LIMIT,
@@ -59,9 +59,13 @@ from workers.control.statistics import (
 )
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import GatewayDefinitionSource, unique_gateway_entries
-from workers.runtime.impairments import SEVERITIES
+from workers.runtime.impairments import SEVERITY_BY_IMPAIRMENT
 from workers.settings.value_types import Endpoint
-from workers.system.kernel_sockets import QUEUES, format_proc_net_address, read_proc_file
+from workers.system.kernel_sockets import (
+    PROC_NET_UDP_FILES,
+    format_proc_net_address,
+    read_proc_file,
+)
 from workers.system.version import VERSION
 
 SampleValue = float | bool | None  # None: no sample at the moment
@@ -107,12 +111,12 @@ PEER_METRICS: Final[tuple[GaugeDefinition, ...]] = (
     (
         "clock_offset_seconds",
         "The peer's clock minus the local clock.",
-        lambda row: _seconds(row["clock_offset_ms"]),
+        lambda row: _ms_to_seconds(row["clock_offset_ms"]),
     ),
     (
         "heard_seconds_ago",
         "Time since the peer's last heartbeat.",
-        lambda row: _seconds(row["heard_ms_ago"]),
+        lambda row: _ms_to_seconds(row["heard_ms_ago"]),
     ),
 )
 
@@ -153,13 +157,13 @@ class GatewayMetricsCollector:
         self._gateway_definitions.reload_if_changed(self._child.config.gateways)
         rows = {
             entry.name: row
-            for entry in unique_gateway_entries(self._gateway_definitions.groups)
+            for entry in unique_gateway_entries(self._gateway_definitions.gateway_sets)
             if (row := self._state_table.find_row(entry.name.encode())) >= 0
         }
-        yield self._gauge(
+        yield self._build_gateway_gauge(
             "up", "1 if the gateway is responding.", rows, lambda row: not self._is_down(row)
         )
-        yield self._gauge(
+        yield self._build_gateway_gauge(
             "enabled", "1 if the gateway is administratively enabled.", rows, self._is_enabled
         )
         calls = GaugeMetricFamily(
@@ -169,25 +173,27 @@ class GatewayMetricsCollector:
         )
         profiles = self._child.tables.profiles
         for name in rows:
-            key = GATEWAY + b"\0" + name.encode()
-            calls.add_metric([name], 0 if profiles is None else profiles.member_count(key, _now()))
+            key = GATEWAY_PROFILE + b"\0" + name.encode()
+            calls.add_metric(
+                [name], 0 if profiles is None else profiles.member_count(key, _unix_time_s())
+            )
         yield calls
-        yield self._capacities(rows)
+        yield self._call_limit_metric(rows)
         for title, (count, about) in GATEWAY_COUNTERS.items():
             family = CounterMetricFamily(f"sipherd_gateway_{title}", about, labels=["gateway"])
             for name, row in rows.items():
                 family.add_metric([name], self._state_table.read_counter(row, count))
             yield family
-        yield self._post_dial_delays(rows)
+        yield self._post_dial_delay_metric(rows)
         yield self._failure_counters(rows)
 
     def _is_down(self, row: int) -> bool:
-        return self._state_table.read_u32(row, DOWN) != 0
+        return self._state_table.read_u32(row, IS_DOWN_FIELD) != 0
 
     def _is_enabled(self, row: int) -> bool:
         return not self._state_table.is_disabled(row)
 
-    def _gauge(
+    def _build_gateway_gauge(
         self, metric_name: str, help_text: str, rows: dict[str, int], value: RowPredicate
     ) -> Metric:
         family = GaugeMetricFamily(f"sipherd_gateway_{metric_name}", help_text, labels=["gateway"])
@@ -195,18 +201,18 @@ class GatewayMetricsCollector:
             family.add_metric([name], float(value(row)))
         return family
 
-    def _capacities(self, rows: dict[str, int]) -> Metric:
+    def _call_limit_metric(self, rows: dict[str, int]) -> Metric:
         """Return the call limits of gateways that have one, including `lb_resize` changes."""
         family = GaugeMetricFamily(
             "sipherd_gateway_capacity", "Concurrent call limit of the gateway.", labels=["gateway"]
         )
-        for entry in unique_gateway_entries(self._gateway_definitions.groups):
+        for entry in unique_gateway_entries(self._gateway_definitions.gateway_sets):
             if entry.calls and entry.name in rows:
                 resized = self._state_table.read_u32(rows[entry.name], CALL_LIMIT_OVERRIDE)
                 family.add_metric([entry.name], resized - 1 if resized else entry.calls)
         return family
 
-    def _post_dial_delays(self, rows: dict[str, int]) -> Metric:
+    def _post_dial_delay_metric(self, rows: dict[str, int]) -> Metric:
         family = CounterMetricFamily(
             "sipherd_gateway_post_dial_delay_seconds",
             "Total time from INVITE to first ringing. Divide by sipherd_gateway_rang_total for "
@@ -233,7 +239,7 @@ class GatewayMetricsCollector:
         return family
 
 
-def _now() -> int:
+def _unix_time_s() -> int:
     return int(time.time())
 
 
@@ -272,7 +278,7 @@ def _latency_histograms(process_table: ProcessTable) -> Iterator[Metric]:
         "sipherd_queue_delay_seconds",
         "Time from the kernel receiving a message to a worker reading it.",
     )
-    waited.add_metric([], *_histogram(process_table, measures.QUEUE_TIME_COLUMN))
+    waited.add_metric([], *_read_histogram(process_table, measures.QUEUE_TIME_COLUMN))
     yield waited
     taken = HistogramMetricFamily(
         "sipherd_message_seconds",
@@ -282,7 +288,7 @@ def _latency_histograms(process_table: ProcessTable) -> Iterator[Metric]:
     for class_index, kind in enumerate(measures.MESSAGE_CLASSES):
         taken.add_metric(
             [kind],
-            *_histogram(
+            *_read_histogram(
                 process_table,
                 measures.PROCESSING_TIME_COLUMN + class_index * measures.HISTOGRAM_COLUMNS,
             ),
@@ -290,7 +296,7 @@ def _latency_histograms(process_table: ProcessTable) -> Iterator[Metric]:
     yield taken
 
 
-def _histogram(
+def _read_histogram(
     process_table: ProcessTable, first_counter: int
 ) -> tuple[list[tuple[str, float]], float]:
     """Return a histogram's cumulative buckets and sum in prometheus_client's format."""
@@ -314,7 +320,7 @@ def collect_kernel_drops(listeners: Iterable[Endpoint]) -> Metric:
     """
     names = {format_proc_net_address(listener): str(listener) for listener in listeners}
     dropped = dict.fromkeys(names.values(), 0)
-    for path in QUEUES:
+    for path in PROC_NET_UDP_FILES:
         for name, count in _parse_udp_drops(read_proc_file(path)):
             if name in names:
                 dropped[names[name]] += count
@@ -351,7 +357,7 @@ class NodePrometheusCollector(Collector):
     def __init__(self, child: ChildProcessContext) -> None:
         self._child = child
         self._statistics = NodeStatistics(child)
-        self._gateways = GatewayMetricsCollector(child)
+        self._gateway_collector = GatewayMetricsCollector(child)
         self._registry = CollectorRegistry()
         self._registry.register(self)
 
@@ -369,11 +375,11 @@ class NodePrometheusCollector(Collector):
         yield from self._process_metrics()
         yield from self._worker_metrics()
         yield from self._profile_metrics()
-        yield from self._gateways.collect()
+        yield from self._gateway_collector.collect()
         yield from self._database_metrics()
         yield from self._cluster_metrics()
         build = {"version": VERSION, "python": platform.python_version()}
-        yield _gauge("build_info", "Versions of sipherd and Python.", [(build, 1)])
+        yield _build_gauge("build_info", "Versions of sipherd and Python.", [(build, 1)])
 
     def describe(self) -> Iterable[Metric]:
         """Return no metric descriptions to prometheus_client, which calls this on registration.
@@ -391,20 +397,22 @@ class NodePrometheusCollector(Collector):
     def _health_metrics(self) -> Iterator[Metric]:
         """Yield the result of `sipherd health` as gauges."""
         health = current_health(get_health_sources(self._child.tables))
-        yield _gauge("serving", "1 if this node is ready for SIP traffic.", [({}, health.is_ready)])
+        yield _build_gauge(
+            "serving", "1 if this node is ready for SIP traffic.", [({}, health.is_ready)]
+        )
         causes = {impairment.name for impairment in health.impairments}
-        yield _gauge(
+        yield _build_gauge(
             "impaired",
             "1 if this cause keeps the node from authenticating, routing or billing properly.",
-            [({"cause": name}, name in causes) for name in SEVERITIES],
+            [({"cause": name}, name in causes) for name in SEVERITY_BY_IMPAIRMENT],
         )
-        yield _gauge(
+        yield _build_gauge(
             "handing_over",
             "1 if this node is leaving its traffic to a healthier peer.",
             [({}, health.status is HealthStatus.HANDING_OVER)],
         )
         synced = health.status is HealthStatus.SERVING
-        yield _gauge(
+        yield _build_gauge(
             "synchronised",
             "1 if this node is serving, unimpaired and synchronised with its databases and peers.",
             [({}, synced)],
@@ -415,12 +423,12 @@ class NodePrometheusCollector(Collector):
         rows = [
             ({"process": row.role}, row) for row in self._child.tables.process_table.occupied_rows()
         ]
-        yield _gauge(
+        yield _build_gauge(
             "process_starts",
             "Number of starts of the process; above 1, it has been restarted.",
             [(label, row.start_count) for label, row in rows],
         )
-        yield _gauge(
+        yield _build_gauge(
             "process_started_at_seconds",
             "Start time of the process, in Unix time.",
             [(label, row.started_at) for label, row in rows],
@@ -431,14 +439,14 @@ class NodePrometheusCollector(Collector):
             ("memory_capacity_bytes", "Private memory limit of the process.", "total_size"),
         ):
             samples = [(label, sizes[size]) for label, sizes in memory if sizes]
-            yield _gauge(f"process_{name}", description, samples)
-        yield _gauge(
+            yield _build_gauge(f"process_{name}", description, samples)
+        yield _build_gauge(
             "process_edition",
             "Configuration revision that the process is using.",
             [(label, board.get_active_revision(row.row)) for label, row in rows],
         )
         committed_revision_number = board.committed_revision_number
-        yield _gauge(
+        yield _build_gauge(
             "configuration_edition",
             "Current configuration revision.",
             [({}, committed_revision_number)],
@@ -463,7 +471,7 @@ class NodePrometheusCollector(Collector):
                 calls,
             ),
         ):
-            yield _gauge(
+            yield _build_gauge(
                 name,
                 description,
                 [({"generation": str(item)}, value) for item, value in found.items()],
@@ -479,14 +487,14 @@ class NodePrometheusCollector(Collector):
             name = key.partition(b"\0")[0]
             sizes[name] = sizes.get(name, 0) + own + others
         samples = [({"profile": name.decode()}, size) for name, size in sizes.items()]
-        yield _gauge("profile_dialogs", "Dialogs in the profile, across all values.", samples)
+        yield _build_gauge("profile_dialogs", "Dialogs in the profile, across all values.", samples)
 
     def _database_metrics(self) -> Iterator[Metric]:
         text = self._child.tables.storage_status.read()
         if not self._child.config.needs_storage_process or not text:
             return
         rows = [({"database": row["url"]}, row) for row in orjson.loads(text)["databases"]]
-        yield from _gauge_families("database", DATABASE_METRICS, rows)
+        yield from _build_gauge_families("database", DATABASE_METRICS, rows)
 
     def _cluster_metrics(self) -> Iterator[Metric]:
         page = self._child.tables.cluster_status
@@ -495,7 +503,7 @@ class NodePrometheusCollector(Collector):
             return
         known = orjson.loads(text)
         age = max(0.0, time.time() - known["at"] / 1_000)
-        yield _gauge(
+        yield _build_gauge(
             "cluster_report_age_seconds",
             "Time since the clusterer process last updated its status.",
             [({}, age)],
@@ -504,25 +512,27 @@ class NodePrometheusCollector(Collector):
             ({"cluster": str(item["status"]["cluster_id"])}, item["status"])
             for item in known["clusters"]
         ]
-        yield from _gauge_families("cluster", CLUSTER_METRICS, rows)
+        yield from _build_gauge_families("cluster", CLUSTER_METRICS, rows)
         peers = [
             ({**label, "node": str(peer["node_id"])}, peer)
             for label, row in rows
             for peer in row["peers"]
         ]
-        yield from _gauge_families("peer", PEER_METRICS, peers)
+        yield from _build_gauge_families("peer", PEER_METRICS, peers)
 
 
-def _gauge_families(
+def _build_gauge_families(
     group: str,
     definitions: tuple[GaugeDefinition, ...],
     rows: list[tuple[dict[str, str], StatusRow]],
 ) -> Iterator[Metric]:
     for name, help_text, value_of in definitions:
-        yield _gauge(f"{group}_{name}", help_text, [(label, value_of(row)) for label, row in rows])
+        yield _build_gauge(
+            f"{group}_{name}", help_text, [(label, value_of(row)) for label, row in rows]
+        )
 
 
-def _gauge(
+def _build_gauge(
     name: str, help_text: str, samples: Iterable[tuple[dict[str, str], SampleValue]]
 ) -> Metric:
     family = Metric(f"{METRIC_NAME_PREFIX}_{name}", help_text, "gauge")
@@ -532,7 +542,7 @@ def _gauge(
     return family
 
 
-def _seconds(milliseconds: float | None) -> float | None:
+def _ms_to_seconds(milliseconds: float | None) -> float | None:
     return None if milliseconds is None else milliseconds / 1_000
 
 
@@ -570,7 +580,7 @@ class MetricsEndpoint(HttpEndpoint):
         super().__init__(address, child.log)
         self._child = child
         self._run_in_fork = forks.run_in_fork
-        self._metrics = NodePrometheusCollector(child)
+        self._collector = NodePrometheusCollector(child)
         self._health_sources = get_health_sources(child.tables)
         self._clock = clock
         self._cached_metrics = b""
@@ -599,7 +609,7 @@ class MetricsEndpoint(HttpEndpoint):
         now = self._clock()
         if now - self._rendered_at >= METRICS_CACHE_S:
             try:
-                self._cached_metrics = bytes(await self._run_in_fork(self._metrics.render_text))
+                self._cached_metrics = bytes(await self._run_in_fork(self._collector.render_text))
             except (OSError, TimeoutError) as error:
                 self._log.error("metrics failed", error=repr(error))
                 return HttpResponse(

@@ -35,9 +35,9 @@ if TYPE_CHECKING:
 
 MAX_LINE_BYTES: Final = 1 << 20
 MAX_CONNECTIONS: Final = 64
-BACKLOG: Final = 100
+LISTEN_BACKLOG: Final = 100
 MAX_BATCH_REQUESTS: Final = 100  # requests in one JSON-RPC batch
-MAX_INLINE_BYTES: Final = 4_096  # longer request lines are parsed in a fork
+MAX_UNFORKED_REQUEST_BYTES: Final = 4_096  # longer request lines are parsed in a fork
 LOGGED_REQUEST_BYTES: Final = 80
 MAX_RESPONSE_BYTES: Final = 64 << 20  # a batch is aborted once its responses exceed this size
 IDLE_TIMEOUT_S: Final = 300.0
@@ -98,7 +98,7 @@ def _serve_http(
         # import prometheus-client and h11 only if they are needed
         from workers.control.metrics import MetricsEndpoint
 
-        http_endpoints.append(MetricsEndpoint(child, metrics, endpoint.forks))
+        http_endpoints.append(MetricsEndpoint(child, metrics, endpoint.fork_runner))
     if commands is not None:
         from workers.control.http_commands import HttpCommandEndpoint
 
@@ -108,9 +108,15 @@ def _serve_http(
 
             kind = ApiEndpoint
         http_endpoints.append(
-            kind(child, commands, endpoint.handle_request_line, endpoint.commands, endpoint.forks)
+            kind(
+                child,
+                commands,
+                endpoint.handle_request_line,
+                endpoint.commands,
+                endpoint.fork_runner,
+            )
         )
-    endpoint.forks.inherited_servers += [item.connections for item in http_endpoints]
+    endpoint.fork_runner.servers_to_close_in_fork += [item.connections for item in http_endpoints]
     loop = asyncio.get_running_loop()
     return [(item, loop.create_task(item.serve())) for item in http_endpoints]
 
@@ -129,7 +135,7 @@ def _listen(directory: Path) -> socket.socket:
             listener.bind(f"/proc/self/fd/{directory_fd}/{CONTROL_SOCKET}")
         finally:
             os.umask(before)
-        listener.listen(BACKLOG)
+        listener.listen(LISTEN_BACKLOG)
     except OSError as error:
         raise SipherdError(f"{directory / CONTROL_SOCKET}: {error.strerror}.") from None
     finally:
@@ -149,8 +155,8 @@ class JsonRpcServer:
         self.connections = LimitedConnectionServer(
             CONTROL_SOCKET, MAX_CONNECTIONS, self._handle_connection, child.log
         )
-        self.forks = ForkRunner(child)
-        self.forks.inherited_servers.append(self.connections)
+        self.fork_runner = ForkRunner(child)
+        self.fork_runner.servers_to_close_in_fork.append(self.connections)
         child.prepare_reload = lambda _: self.commands.rebuild_groups
 
     def on_callback_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
@@ -184,7 +190,7 @@ class JsonRpcServer:
         if self._can_run_without_fork(line):
             return self._execute_line(line)
         try:
-            return await self.forks.run_in_fork(partial(self._execute_line, line))
+            return await self.fork_runner.run_in_fork(partial(self._execute_line, line))
         except (OSError, TimeoutError) as error:
             reason = str(error) or "timed out"
             self._log.error("command failed", asked=line[:LOGGED_REQUEST_BYTES], error=reason)
@@ -194,7 +200,7 @@ class JsonRpcServer:
 
     def _can_run_without_fork(self, line: bytes) -> bool:
         """Return True if a request is cheap enough to handle without forking."""
-        if len(line) > MAX_INLINE_BYTES:
+        if len(line) > MAX_UNFORKED_REQUEST_BYTES:
             return False
         try:
             request = orjson.loads(line)

@@ -24,10 +24,10 @@ from workers.control import markup
 from workers.control.commands import CommandRegistry
 from workers.control.commands.command import CommandError, decode_for_json
 from workers.control.commands.history import (
+    PHONE_STATE_ORDER,
     STATE_OFFLINE,
     STATE_PUSH_ONLY,
     STATE_REACHABLE,
-    STATES,
     HistoryCommands,
     describe_history_event,
 )
@@ -35,7 +35,7 @@ from workers.control.event_text import format_clock_time, format_duration
 from workers.control.health import HealthCheckResult
 from workers.control.markup import (
     HTML_FORMATTER,
-    Row,
+    HtmlTableRow,
     escape_html,
     render_colored_state,
     render_search_link,
@@ -49,7 +49,7 @@ from workers.tables.runtime_dir import DAILY_STATS_FILE, TRACED_MESSAGES_FILE
 MAX_EVENTS_SHOWN: Final = 60
 MAX_FAILURES_SHOWN: Final = 12  # distinct causes of failure to show
 MAX_EVENTS_SCANNED: Final = 3_000  # recent failures or calls to scan
-REJECTION_ALERT_COUNT: Final = 3  # consecutive rejected calls that indicate a gateway problem
+REJECTED_CALLS_BEFORE_ALERT: Final = 3  # consecutive rejected calls that indicate a gateway problem
 HOUR_MS: Final = 3_600_000
 MAX_MESSAGES_SHOWN: Final = 200  # per call
 MAX_PROFILE_VALUES_SHOWN: Final = 20  # per profile; the values with the most calls are shown
@@ -224,7 +224,7 @@ class StatusPage:
         return "rejecting" if gateway["name"] in self._rejecting_gateways else "up"
 
     def _render_profiles(self) -> str:
-        rows: list[Row] = []
+        rows: list[HtmlTableRow] = []
         for profile in self._run_command("list_all_profiles").get("Profiles", []):
             name = profile["name"]
             values = self._run_command("profile_get_values", name).get("", [])
@@ -264,7 +264,7 @@ class StatusPage:
         counts = " ".join(
             f"<span class={STATE_CSS_CLASSES.get(state, 'bad')}>"
             f"● {found[state]} {PHONE_STATE_LABELS.get(state, state)}</span>"
-            for state in reversed(STATES)
+            for state in reversed(PHONE_STATE_ORDER)
         )
         rows = [
             (
@@ -277,7 +277,7 @@ class StatusPage:
             )
             for item in found["Phones"]
         ]
-        total = sum(found[state] for state in STATES)
+        total = sum(found[state] for state in PHONE_STATE_ORDER)
         footer = f"<p class=dim>{total - len(rows)} more.</p>" if total > len(rows) else ""
         return (
             f"<h2>Phones</h2><form class=find><input name=phones value='{escape_html(aor_filter)}' "
@@ -342,7 +342,7 @@ class StatusPage:
         invites = []
         with suppress(ShmError, OSError):
             invites = TracedMessageStore.open_shared(str(path)).initial_invites()
-        rows: list[Row] = []
+        rows: list[HtmlTableRow] = []
         for traced, invite in invites:
             caller, callee = user_at_host(invite.from_uri), user_at_host(invite.to_uri)
             call = HistoryEvent(EventKind.CALL, 0, caller, callee, traced.source, traced.call_id)
@@ -382,7 +382,7 @@ class StatusPage:
             f"{HTML_FORMATTER.format_address(address.encode())}{nat}</p>"
         )
 
-    def _call_row(self, call: dict[str, Any], query: str) -> Row:
+    def _call_row(self, call: dict[str, Any], query: str) -> HtmlTableRow:
         started = call["timestart"]
         since = (
             f"{format_clock_time(started)}, {format_duration(self._now - started)}"
@@ -428,7 +428,7 @@ def _find_rejecting_gateways(history: History, now_ms: int) -> dict[str, str]:
     return {
         name.decode(): f"rejected the last {times} calls{format_status_suffix(last.get(name))}"
         for name, times in refused.items()
-        if times >= REJECTION_ALERT_COUNT
+        if times >= REJECTED_CALLS_BEFORE_ALERT
     }
 
 

@@ -82,7 +82,7 @@ def literal_text(scope: TranslationScope, value: Expression) -> str:
         return text
     if not isinstance(value, Literal):
         return value.text if isinstance(value, Variable) else format_expression(value)
-    text = scope.defined.get(value.text, value.text) if value.kind != QUOTED else value.text
+    text = scope.defines.get(value.text, value.text) if value.kind != QUOTED else value.text
     return unquote_string_literal(text.strip())
 
 

@@ -1,6 +1,7 @@
 """Translation of a script's assignment statements.
 
-Assignments to routing variables, such as `$ru` and `$du`, use the handlers in `scope.assigners`.
+Assignments to routing variables, such as `$ru` and `$du`, use the handlers in
+`scope.variable_assigners`.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from workers.convert.code import (
     as_str,
     negate_expression,
 )
-from workers.convert.comparisons import VALUE_OPERATORS, build_null_test
+from workers.convert.comparisons import FUNCTION_LIKE_OPERATORS, build_null_test
 from workers.convert.grammar import (
     AssignStatement,
     BinaryOperation,
@@ -42,32 +43,34 @@ from workers.convert.variables import (
 def translate_assignment(scope: TranslationScope, statement: AssignStatement) -> None:
     """Translate the assignment `$x = value`."""
     target, value = format_expression(statement.target), statement.value
-    target = scope.defined.get(target, target).strip()
+    target = scope.defines.get(target, target).strip()
     variable = parse_variable(target)
-    if statement.operator == ":=" and variable.base == "avp":
+    if statement.operator == ":=" and variable.variable_class == "avp":
         target = f"$(avp({variable.argument})[*])"
     elif statement.operator not in ("=", ":="):
         value = BinaryOperation(statement.operator[0], statement.target, value)
-    if isinstance(value, Call) and value.name not in VALUE_OPERATORS:
+    if isinstance(value, Call) and value.name not in FUNCTION_LIKE_OPERATORS:
         code = scope.translate_return_code(value)
     else:
         code = scope.translate_as_value(value)
     if scope.is_kamailio and isinstance(value, Variable) and value.text.endswith("{uri.port})"):
         code = as_int(code)  # a missing port prints as nothing, but is assigned as 0
     setting = (
-        modparam_using_variable(scope, variable) if variable.base in SCRIPT_VARIABLE_CLASSES else ""
+        modparam_using_variable(scope, variable)
+        if variable.variable_class in SCRIPT_VARIABLE_CLASSES
+        else ""
     )
-    if setting in scope.assigners:
-        scope.assigners[setting](scope, variable, code)
+    if setting in scope.variable_assigners:
+        scope.variable_assigners[setting](scope, variable, code)
     elif setting:
         scope.add_report_note(f"{target}: its effect through {setting} is not converted")
-    if (is_valid := _valid_operand_test(scope, value)) == TRUE:
+    if (is_valid := _build_operand_not_null_test(scope, value)) == TRUE:
         emit_variable_assignment(scope, target, code)
     else:
         emit_conditional_assignments(scope, is_valid, {target: code})
 
 
-def _valid_operand_test(scope: TranslationScope, value: Expression) -> PythonExpression:
+def _build_operand_not_null_test(scope: TranslationScope, value: Expression) -> PythonExpression:
     """Return the condition under which an assignment runs: that no arithmetic operand is null.
 
     OpenSIPS skips an assignment that calculates with null.
@@ -89,10 +92,11 @@ def emit_variable_assignment(scope: TranslationScope, target: str, code: PythonE
     assigner = (
         None
         if variable.subscript
-        else scope.assigners.get(variable.base) or _ASSIGNERS.get(variable.base)
+        else scope.variable_assigners.get(variable.variable_class)
+        or _ASSIGNERS.get(variable.variable_class)
     )
     is_variable = target.startswith("$") and not variable.transformations
-    if is_variable and variable.base in SCRIPT_VARIABLE_CLASSES:
+    if is_variable and variable.variable_class in SCRIPT_VARIABLE_CLASSES:
         write_script_variable(scope, target, variable, code)
     elif is_variable and assigner:
         assigner(scope, variable, code)
@@ -119,15 +123,19 @@ def emit_conditional_assignments(
     scope: TranslationScope, test: PythonExpression, outputs: dict[str, PythonExpression]
 ) -> None:
     """Emit assignments that run only if `test` is true."""
-    outer, scope.nodes = scope.nodes, []
-    assigned = set(scope.function.assigned_variables)
+    outer, scope.emitted_nodes = scope.emitted_nodes, []
+    assigned = set(scope.current_function.assigned_variables)
     try:
         for target, code in outputs.items():
             emit_variable_assignment(scope, target, code)
     finally:
-        code_nodes, scope.nodes, scope.function.assigned_variables = scope.nodes, outer, assigned
+        code_nodes, scope.emitted_nodes, scope.current_function.assigned_variables = (
+            scope.emitted_nodes,
+            outer,
+            assigned,
+        )
     if code_nodes:
-        scope.nodes.append(IfNode(test, code_nodes, []))
+        scope.emitted_nodes.append(IfNode(test, code_nodes, []))
 
 
 def _assign_dialog_variable(

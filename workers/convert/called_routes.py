@@ -31,52 +31,56 @@ def translate_route_call(
     """Translate `route(X)`. `result_type` is BOOL or INT if the script uses the route's result."""
     name = re.sub(r"[\"'\s]", "", format_expression(call.arguments[0])) if call.arguments else ""
     kind = SUBROUTE_TYPES[scope.context]
-    if not name or (kind, name) not in scope.blocks:
+    if not name or (kind, name) not in scope.route_blocks:
         code = scope.report_unsupported(f"route({name})", "there is no such route")
         if not result_type:
             scope.emit_side_effects(code)
         return code
     for at, item in enumerate(call.arguments[1:], 1):
         scope.write_variable(
-            f"{scope.names['route', name]}_param_{at}", translate_argument(scope, item)
+            f"{scope.function_name_by_route['route', name]}_param_{at}",
+            translate_argument(scope, item),
         )
     key = scope.mark_route_reachable(kind, name)
     scope.record_route_entry(key, scope.flow_state)
-    summary = scope.previous_routes.get(key) or RouteSummary()
-    text = f"{scope.names[kind, name]}(request{', reply' * (scope.context == REPLY_CONTEXT)})"
-    scope.rc, scope.inexact_rc_function, code = None, "", TRUE
+    summary = scope.previous_pass_routes.get(key) or RouteSummary()
+    function = scope.function_name_by_route[kind, name]
+    text = f"{function}(request{', reply' * (scope.context == REPLY_CONTEXT)})"
+    scope.return_code, scope.inexact_rc_function, code = None, "", TRUE
     if result_type:
-        kinds = scope.function.return_kinds
+        kinds = scope.current_function.return_type_by_route
         kinds[key] = INT if INT in (result_type, kinds.get(key)) else result_type
         code = _emit_call_with_result(scope, PythonExpression(text, result_type), summary)
     else:
-        _emit_call(scope, text, summary)
+        _emit_route_call(scope, text, summary)
     _update_facts_after_call(scope, summary)
     return code
 
 
 def read_route_parameter(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
     """Translate `$param(1)`, an argument of the current route."""
-    route = scope.names.get(("route", scope.function.name.partition("[")[2][:-1]), "route")
+    route = scope.function_name_by_route.get(
+        ("route", scope.current_function.name.partition("[")[2][:-1]), "route"
+    )
     return scope.read_variable(f"{route}_param_{variable.argument}", ANY)
 
 
-def _emit_call(scope: TranslationScope, text: str, summary: RouteSummary) -> None:
+def _emit_route_call(scope: TranslationScope, text: str, summary: RouteSummary) -> None:
     """Emit a call of a route whose return code is ignored. If that route executes `exit`, the
     generated caller exits too.
     """
     if "exit" not in summary.jump_kinds:
-        scope.skip("the route does nothing that sipherd needs")
+        scope.skip_statement("the route does nothing that sipherd needs")
         if summary.has_effect:
             scope.emit_line(text)
     elif "return" not in summary.jump_kinds:
         scope.emit_line(text)
-        scope.nodes.append(JumpNode("exit"))
+        scope.emitted_nodes.append(JumpNode("exit"))
     else:
         has_exited = PythonExpression(text, BOOL)
-        if summary.return_kind:
+        if summary.return_type:
             has_exited = PythonExpression(f"{text} is None", BOOL, COMPARISON_PRECEDENCE)
-        scope.nodes.append(IfNode(has_exited, [JumpNode("exit")], []))
+        scope.emitted_nodes.append(IfNode(has_exited, [JumpNode("exit")], []))
 
 
 def _emit_call_with_result(
@@ -88,9 +92,9 @@ def _emit_call_with_result(
     if "exit" in summary.jump_kinds:
         scope.emit_line(f"result = {code.text}")
         has_exited = PythonExpression("result is None", BOOL, COMPARISON_PRECEDENCE)
-        scope.nodes.append(IfNode(has_exited, [JumpNode("exit")], []))
+        scope.emitted_nodes.append(IfNode(has_exited, [JumpNode("exit")], []))
         code = code._replace(text="result")
-    if code.kind == BOOL and summary.return_kind == INT:
+    if code.kind == BOOL and summary.return_type == INT:
         return PythonExpression(f"{code.text} > 0", BOOL, COMPARISON_PRECEDENCE)
     return code
 
@@ -103,7 +107,7 @@ def _update_facts_after_call(scope: TranslationScope, summary: RouteSummary) -> 
     entered, left = summary.entry_state, summary.exit_state
     if entered is None or left is None:
         return
-    scope.function.added_facts |= summary.added_facts
+    scope.current_function.added_facts |= summary.added_facts
     groups = [
         *scope.flow_state.restricted_to(~entered.request_kinds_mask).request_kinds_by_facts.items()
     ]
@@ -121,8 +125,8 @@ def _convert_route_exists(scope: TranslationScope, call: Call) -> PythonExpressi
     """Evaluate `route_exists("X")` and `route_if_exists("X")` at conversion time."""
     if "$" in argument_text(scope, call):
         return reject_call(scope, call, "the route name must be a constant")
-    if ("route", argument_text(scope, call)) not in scope.blocks:
-        scope.skip("there is no such route")
+    if ("route", argument_text(scope, call)) not in scope.route_blocks:
+        scope.skip_statement("there is no such route")
         return FALSE
     if call.name != "route_if_exists":
         return TRUE

@@ -51,7 +51,11 @@ def translate_call(scope: TranslationScope, call: Call) -> PythonExpression:
     if call.name == "msg_apply_changes":
         added_headers = scope.flow_state.facts_with_prefix(messages.ADDED_HEADER_FACT_PREFIX)
         scope.add_facts(Fact.CHANGES_APPLIED, removed=added_headers)
-    outer, scope.rc_in_arguments, scope.rc = scope.rc_in_arguments, scope.rc, None
+    outer, scope.return_code_before_call, scope.return_code = (
+        scope.return_code_before_call,
+        scope.return_code,
+        None,
+    )
     try:
         if call.name in VALUE_FUNCTIONS:
             return VALUE_FUNCTIONS[call.name](scope, call)
@@ -61,7 +65,7 @@ def translate_call(scope: TranslationScope, call: Call) -> PythonExpression:
     except IndexError:
         return reject_call(scope, call, "an argument is missing", SEVERITY_SECURITY)
     finally:
-        scope.rc_in_arguments = outer
+        scope.return_code_before_call = outer
         scope.inexact_rc_function = call.name if row and row.has_error_codes else ""
 
 
@@ -79,7 +83,7 @@ def _translate_by_mapping(
     if rejection := check_arguments(scope, call, mapping.arguments, mapping.severity):
         return rejection
     if mode == "done":
-        return scope.skip(text)
+        return scope.skip_statement(text)
     if mode == "bool":
         return PythonExpression(
             text, BOOL, COMPARISON_PRECEDENCE if " " in text else ATOM_PRECEDENCE

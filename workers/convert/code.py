@@ -13,8 +13,8 @@ from workers.convert.value_runtime import number_of
 
 # Value types. BOOL is any expression that is only tested for truth.
 STR, INT, BOOL, NONE = "str", "int", "bool", "none"
-OPTIONAL, OPTIONAL_INT, STR_OR_INT, ANY = "str | None", "int | None", "str | int", "any"
-NULLABLE_TYPES: Final = (OPTIONAL, OPTIONAL_INT, ANY, NONE)
+OPTIONAL_STR, OPTIONAL_INT, STR_OR_INT, ANY = "str | None", "int | None", "str | int", "any"
+NULLABLE_TYPES: Final = (OPTIONAL_STR, OPTIONAL_INT, ANY, NONE)
 # Operator precedence levels, from tightest to loosest.
 (
     ATOM_PRECEDENCE,
@@ -32,11 +32,11 @@ class PythonExpression(NamedTuple):
 
     text: str
     kind: str = ANY
-    level: int = ATOM_PRECEDENCE
+    precedence: int = ATOM_PRECEDENCE
 
-    def as_operand(self, level: int) -> str:
-        """Return the text, in parentheses if its precedence is lower than `level`."""
-        return self.text if self.level >= level else f"({self.text})"
+    def as_operand(self, min_precedence: int) -> str:
+        """Return the text, in parentheses if its precedence is lower than `min_precedence`."""
+        return self.text if self.precedence >= min_precedence else f"({self.text})"
 
 
 TRUE: Final = PythonExpression("True", BOOL)
@@ -66,7 +66,7 @@ _METHOD_TEST_PATTERN: Final = re.compile(r"request\.method (?:==|in) ")
 STRING_REGEX: Final = r""""(?:\\.|[^"\\\n])*"|'(?:\\.|[^'\\\n])*\'"""
 _EFFECT_OR_CALL_PATTERN: Final = re.compile(rf"{STRING_REGEX}|(await |:=|\.?\w+(?=\())")
 # Functions and methods that only compute a value. Code that calls any other is never dropped.
-_PURE_CALLS: Final = frozenset(
+_SIDE_EFFECT_FREE_CALLS: Final = frozenset(
     [
         *(
             each
@@ -177,7 +177,7 @@ def _merge_into_membership(
     other = _EQUALITY_TEST_PATTERN.fullmatch(right.text)
     if not match or not other or match[1] != other[1] or not is_side_effect_free(left):
         return None
-    if not left.level == right.level == COMPARISON_PRECEDENCE:
+    if not left.precedence == right.precedence == COMPARISON_PRECEDENCE:
         return None
     values = f"{match[2].strip('()')}, {other[2].strip('()')}".split(", ")
     return PythonExpression(
@@ -189,9 +189,9 @@ def negate_expression(value: PythonExpression) -> PythonExpression:
     """Negate an expression, inverting its comparison operator where possible."""
     if value in (TRUE, FALSE):
         return FALSE if value == TRUE else TRUE
-    if value.text.startswith("not ") and value.level == NOT_PRECEDENCE:
+    if value.text.startswith("not ") and value.precedence == NOT_PRECEDENCE:
         return PythonExpression(value.text[4:], ANY)
-    if value.level == COMPARISON_PRECEDENCE:
+    if value.precedence == COMPARISON_PRECEDENCE:
         operators = _COMPARISON_PATTERN.findall(value.text)
         is_last = len(operators) == 1 and operators[0].endswith("None")
         if is_last or (
@@ -217,7 +217,9 @@ def simplify_return_code(
 
 def is_side_effect_free(value: PythonExpression) -> bool:
     """Return True if evaluating the expression has no side effects."""
-    return _PURE_CALLS.issuperset(filter(None, _EFFECT_OR_CALL_PATTERN.findall(value.text)))
+    return _SIDE_EFFECT_FREE_CALLS.issuperset(
+        filter(None, _EFFECT_OR_CALL_PATTERN.findall(value.text))
+    )
 
 
 def quote_python_string(text: str) -> str:
@@ -260,18 +262,18 @@ def is_unsupported(value: PythonExpression) -> bool:
     return bool(re.fullmatch(rf"missing\((?:{STRING_REGEX})\)", value.text))
 
 
-def without_none(value: PythonExpression) -> PythonExpression:
+def strip_or_none_suffix(value: PythonExpression) -> PythonExpression:
     """Strip a trailing `or None` from a generated expression.
 
     That suffix is added where an empty part of a SIP message must read as null in the script.
     """
     plain = value.text.removesuffix(" or None")
-    if plain == value.text or value.kind not in (OPTIONAL, OPTIONAL_INT):
+    if plain == value.text or value.kind not in (OPTIONAL_STR, OPTIONAL_INT):
         return value
     if plain.startswith(("name_addr(", "param_value(", "uri_p")):  # None for malformed text
         return PythonExpression(f'{plain} or ""', STR, OR_PRECEDENCE)
     level = ATOM_PRECEDENCE if len(split_outside_brackets(plain, (" ",))) == 1 else OR_PRECEDENCE
-    return PythonExpression(plain, STR if value.kind == OPTIONAL else INT, level)
+    return PythonExpression(plain, STR if value.kind == OPTIONAL_STR else INT, level)
 
 
 def with_default(value: PythonExpression, default: PythonExpression) -> PythonExpression:
@@ -280,8 +282,8 @@ def with_default(value: PythonExpression, default: PythonExpression) -> PythonEx
         return value
     if value.kind == NONE:
         return default
-    is_same = (value.kind, default.kind) in ((OPTIONAL, STR), (OPTIONAL_INT, INT))
-    kind, plain = default.kind if is_same else STR_OR_INT, without_none(value)
+    is_same = (value.kind, default.kind) in ((OPTIONAL_STR, STR), (OPTIONAL_INT, INT))
+    kind, plain = default.kind if is_same else STR_OR_INT, strip_or_none_suffix(value)
     is_empty = is_same and default.text in ('""', "0")
     if plain != value:
         return (
@@ -293,7 +295,7 @@ def with_default(value: PythonExpression, default: PythonExpression) -> PythonEx
         )
     last = split_outside_brackets(value.text, (".",))[-1]
     has_one_argument = len(split_outside_brackets(last[5:-1], (",",))) == 1
-    is_get = value.level == ATOM_PRECEDENCE and last.startswith(".get(") and last[-1] == ")"
+    is_get = value.precedence == ATOM_PRECEDENCE and last.startswith(".get(") and last[-1] == ")"
     if (
         is_get and has_one_argument and not value.text.startswith("request.values.")
     ):  # may hold None
@@ -309,7 +311,7 @@ def as_str(value: PythonExpression) -> PythonExpression:
     """Convert an expression to one that yields a str; null becomes ""."""
     if value.kind == STR or is_unsupported(value):
         return value
-    if value.kind in (OPTIONAL, NONE):
+    if value.kind in (OPTIONAL_STR, NONE):
         return with_default(value, str_literal(""))
     if value.kind in (INT, BOOL, STR_OR_INT):
         text = (value if value.kind == STR_OR_INT else as_int(value)).text
@@ -320,8 +322,8 @@ def as_str(value: PythonExpression) -> PythonExpression:
 
 def as_bool(test: PythonExpression) -> PythonExpression:
     """Convert a condition to a real bool, wrapping it in `bool()` if necessary."""
-    is_plain = test in (TRUE, FALSE) or test.level in (COMPARISON_PRECEDENCE, NOT_PRECEDENCE)
-    is_plain |= test.level == ATOM_PRECEDENCE and test.text.startswith("bool(")
+    is_plain = test in (TRUE, FALSE) or test.precedence in (COMPARISON_PRECEDENCE, NOT_PRECEDENCE)
+    is_plain |= test.precedence == ATOM_PRECEDENCE and test.text.startswith("bool(")
     if is_unsupported(test) or (is_plain and test.kind == BOOL):
         return test
     return PythonExpression(f"bool({test.text})", BOOL)
@@ -339,7 +341,7 @@ def as_int(value: PythonExpression) -> PythonExpression:
         return with_default(value, PythonExpression("0", INT))
     if (found := constant_value(value)) is not None:
         return PythonExpression(str(number_of(found)), INT)
-    return PythonExpression(f"number_of({without_none(value).text})", INT)
+    return PythonExpression(f"number_of({strip_or_none_suffix(value).text})", INT)
 
 
 def concatenate(parts: list[PythonExpression]) -> PythonExpression:

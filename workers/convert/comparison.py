@@ -74,7 +74,7 @@ class ComparisonPlan(NamedTuple):
     scenarios: list[Scenario]
 
 
-def compare_servers(script: Path, defined: dict[str, str], program: str) -> bool:
+def compare_servers(script: Path, defines: dict[str, str], program: str) -> bool:
     """Run the same SIP scenarios against the original script and its sipherd conversion.
 
     `program` is the original server, "opensips" or "kamailio". Print the results, and return True
@@ -84,7 +84,7 @@ def compare_servers(script: Path, defined: dict[str, str], program: str) -> bool
         raise SipherdError(f"{program} is not one of {', '.join(SERVER_COMMAND_ARGUMENTS)}")
     if not shutil.which(program) or not shutil.which("unshare"):
         raise SipherdError(f"{program} and unshare have to be installed: apt install {program}")
-    conversion, preprocessor = convert_script(script, defined), Preprocessor(script, defined)
+    conversion, preprocessor = convert_script(script, defines), Preprocessor(script, defines)
     if preprocessor.is_opensips if program == "kamailio" else preprocessor.is_kamailio:
         raise SipherdError(f"{script} is not a script for {program}")
     plan = build_comparison_plan(conversion, preprocessor.lines)
@@ -137,7 +137,7 @@ def build_comparison_plan(conversion: ConversionResult, lines: list[SourceLine])
     ]
     methods = sorted(set(re.findall(r"\b(PUBLISH|SUBSCRIBE|INFO|REFER|NOTIFY)\b", text)))
     peers = find_peer_addresses(
-        " ".join([*map(read_script_text, conversion.side_files.values()), text])
+        " ".join([*map(read_script_text, conversion.referenced_files.values()), text])
     )
     scenarios = standard_scenarios(conversion.domain, numbers, methods, TIMER_B_WAIT_S)
     return ComparisonPlan((host, int(port or PORT)), conversion.domain, peers, scenarios)
@@ -188,12 +188,14 @@ def prepare_original_script(
                 )
                 row = {"id": number, "username": user, "domain": plan.domain, "password": PASSWORD}
                 print(*(row.get(column, ha1.hexdigest()) for column in columns), sep=":", file=file)
-    copies = {name: directory / f"side-file-{n}" for n, name in enumerate(conversion.side_files)}
+    copies = {
+        name: directory / f"side-file-{n}" for n, name in enumerate(conversion.referenced_files)
+    }
     for name, copy in copies.items():
-        copy.write_text(read_script_text(conversion.side_files[name]))
+        copy.write_text(read_script_text(conversion.referenced_files[name]))
     out = [
         f"#!define {k} {v}".rstrip()
-        for k, v in preprocessor.defined.items()
+        for k, v in preprocessor.defines.items()
         if k not in preprocessor.substituted_names
     ]
     address = f"{plan.server[0]}:{plan.server[1]}"
@@ -286,7 +288,9 @@ def _run_scenarios_on_server(
         )
         try:
             with running_server(command, log, lambda: bool(prober.play(probe)[0][1])):
-                player.past_call_ids = {b"probe-%d" % (n + 1) for n in range(prober.number)}
+                player.past_call_ids = {
+                    b"probe-%d" % (n + 1) for n in range(prober.scenario_number)
+                }
                 return [player.play(item) for item in plan.scenarios]
         except SipherdError as error:
             raise SipherdError(f"{log.stem} does not start with this script: {error}") from None

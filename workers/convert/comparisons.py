@@ -19,8 +19,8 @@ from workers.convert.code import (
     INT,
     NONE,
     NULLABLE_TYPES,
-    OPTIONAL,
     OPTIONAL_INT,
+    OPTIONAL_STR,
     RETURN_CODE_PATTERN,
     STR,
     SUM_PRECEDENCE,
@@ -35,7 +35,7 @@ from workers.convert.code import (
     logical_or,
     negate_expression,
     str_literal,
-    without_none,
+    strip_or_none_suffix,
 )
 from workers.convert.flow_state import methods_tested_by_condition
 from workers.convert.grammar import (
@@ -64,7 +64,7 @@ _OPERATOR_FUNCTIONS: Final = {
 COMPARISON_OPERATORS: Final = frozenset(
     [*_OPERATOR_FUNCTIONS, *_NEGATED_OPERATORS, *_NEGATED_OPERATORS.values()]
 )
-KEYWORD_VARIABLES: Final = {
+VARIABLE_BY_KEYWORD: Final = {
     "uri": "$ru",
     "from_uri": "$fu",
     "to_uri": "$tu",
@@ -77,7 +77,7 @@ KEYWORD_VARIABLES: Final = {
     "status": "$rs",
     "retcode": "$rc",
 }
-VALUE_OPERATORS: Final = ("strlen", "selval")  # they look like calls, but yield a value
+FUNCTION_LIKE_OPERATORS: Final = ("strlen", "selval")  # they look like calls, but yield a value
 
 
 def translate_comparison(scope: TranslationScope, value: BinaryOperation) -> PythonExpression:
@@ -89,7 +89,7 @@ def translate_comparison(scope: TranslationScope, value: BinaryOperation) -> Pyt
 
 
 def _keyword_name(scope: TranslationScope, value: Expression) -> str:
-    is_word = isinstance(value, Literal) and value.kind == WORD and value.text not in scope.defined
+    is_word = isinstance(value, Literal) and value.kind == WORD and value.text not in scope.defines
     return format_expression(value).lower() if is_word else ""
 
 
@@ -97,14 +97,14 @@ def _translate_keyword_test(
     scope: TranslationScope, value: BinaryOperation
 ) -> PythonExpression | None:
     """Translate a test of the method, of an address or of `myself`; None for any other."""
-    if (methods := methods_tested_by_condition(value, scope.defined)) is not None:
+    if (methods := methods_tested_by_condition(value, scope.defines)) is not None:
         return build_method_test(scope, methods)
     if value.operator != "==":
         return None
     left, right = _keyword_name(scope, value.left), _keyword_name(scope, value.right)
     if "myself" in (left, right):
         tested = value.left if right == "myself" else value.right
-        word = KEYWORD_VARIABLES.get(_keyword_name(scope, tested))
+        word = VARIABLE_BY_KEYWORD.get(_keyword_name(scope, tested))
         return scope.translate_as_condition(Call("is_myself", [Variable(word) if word else tested]))
     if left == "af" and right in ("inet", "inet6"):
         among = "in" if right == "inet6" else "not in"
@@ -113,13 +113,15 @@ def _translate_keyword_test(
         )
     if not isinstance(value.right, Literal):
         return None
-    text = scope.defined.get(value.right.text, value.right.text).strip()
+    text = scope.defines.get(value.right.text, value.right.text).strip()
     if left in ("src_ip", "dst_ip") or value.right.kind == ADDRESS or re.match(r"\d+\.\d", text):
-        return _address_test(scope, value, re.sub(r"[][\"']", "", text))
+        return _translate_address_test(scope, value, re.sub(r"[][\"']", "", text))
     return None
 
 
-def _address_test(scope: TranslationScope, value: BinaryOperation, text: str) -> PythonExpression:
+def _translate_address_test(
+    scope: TranslationScope, value: BinaryOperation, text: str
+) -> PythonExpression:
     """Translate a test such as `src_ip == 10.0.0.0/8`."""
     try:
         network = ipaddress.ip_network(text, strict=False)
@@ -143,7 +145,7 @@ def _compare_operands(
         return PythonExpression(f"re.search({pattern.text}, {text.text})", BOOL)
     if isinstance(value, CaseTest) and scope.is_kamailio:  # the label's type decides
         comparator = "ieq" if isinstance(constant, int) else "eq"
-    if isinstance(value.left, Call) and value.left.name not in VALUE_OPERATORS:
+    if isinstance(value.left, Call) and value.left.name not in FUNCTION_LIKE_OPERATORS:
         return _compare_call_result(scope, value, comparator)
     is_numeric = scope.is_kamailio and comparator not in ("==", "=~", "eq")
     left = (translate_number if is_numeric else _translate_operand)(scope, value.left)
@@ -160,8 +162,8 @@ def _compare_operands(
         return build_null_test(left)
     if not scope.is_kamailio or _keyword_name(scope, value.left):
         comparator = comparator if comparator in _OPERATOR_FUNCTIONS else "=="
-        if isinstance(constant, int) and left.kind in (STR, OPTIONAL):
-            note_mixed_types(scope, value)  # the test is then false, also for `!=`
+        if isinstance(constant, int) and left.kind in (STR, OPTIONAL_STR):
+            report_mixed_operand_types(scope, value)  # the test is then false, also for `!=`
             return negate_expression(build_null_test(left)) if value.operator == "!=" else FALSE
         return _compare_as_opensips(comparator, left, right)
     if comparator == "eq":
@@ -184,8 +186,8 @@ def translate_number(scope: TranslationScope, value: Expression) -> PythonExpres
     """
     if not scope.is_kamailio:
         code = scope.translate_as_value(value)
-        if code.kind in (STR, OPTIONAL):
-            note_mixed_types(scope, value)
+        if code.kind in (STR, OPTIONAL_STR):
+            report_mixed_operand_types(scope, value)
         return as_int(code)
     if not isinstance(value, BinaryOperation) or value.operator != "+":
         return as_int(scope.translate_as_value(value))
@@ -202,7 +204,7 @@ def translate_number(scope: TranslationScope, value: Expression) -> PythonExpres
     )
 
 
-def note_mixed_types(scope: TranslationScope, value: Expression) -> None:
+def report_mixed_operand_types(scope: TranslationScope, value: Expression) -> None:
     """Report an expression that mixes strings and numbers, which fails at run time in OpenSIPS and
     so never had an effect.
     """
@@ -214,7 +216,7 @@ def build_null_test(code: PythonExpression) -> PythonExpression:
     """Return the condition `code == $null`."""
     if code.kind == NONE or (code.kind not in NULLABLE_TYPES and is_side_effect_free(code)):
         return TRUE if code.kind == NONE else FALSE
-    if (plain := without_none(code)) != code:
+    if (plain := strip_or_none_suffix(code)) != code:
         return negate_expression(plain)
     return PythonExpression(
         f"{code.as_operand(SUM_PRECEDENCE)} is None", BOOL, COMPARISON_PRECEDENCE
@@ -227,9 +229,11 @@ def _build_kamailio_equality(left: PythonExpression, right: PythonExpression) ->
     """
     if left.kind in (OPTIONAL_INT, NONE) and right.kind in (INT, OPTIONAL_INT):
         return build_integer_comparison("==", as_int(left), as_int(right))
-    if left.kind == OPTIONAL and (constant_value(right) or constant_number(right)):
-        return _build_python_comparison("==", without_none(left), as_str(right))
-    if left.kind == STR or (left.kind in (OPTIONAL, NONE) and right.kind in (STR, OPTIONAL)):
+    if left.kind == OPTIONAL_STR and (constant_value(right) or constant_number(right)):
+        return _build_python_comparison("==", strip_or_none_suffix(left), as_str(right))
+    if left.kind == STR or (
+        left.kind in (OPTIONAL_STR, NONE) and right.kind in (STR, OPTIONAL_STR)
+    ):
         return _build_python_comparison("==", as_str(left), as_str(right))
     return PythonExpression(f"equals({left.text}, {right.text})", BOOL)
 
@@ -251,7 +255,11 @@ def _compare_as_opensips(
     if comparator == "==" and (constant_number(right) is not None or text == ""):
         return _build_python_comparison(comparator, left, right)
     if comparator == "==" and text:
-        left = without_none(left) if left.kind == OPTIONAL and text.isdigit() else as_str(left)
+        left = (
+            strip_or_none_suffix(left)
+            if left.kind == OPTIONAL_STR and text.isdigit()
+            else as_str(left)
+        )
         if text.lower() != text.upper() and not left.text.endswith((".host", ".transport")):
             left = PythonExpression(f"{left.as_operand(ATOM_PRECEDENCE)}.lower()", STR)
         return _build_python_comparison(comparator, left, str_literal(text.lower()))

@@ -34,8 +34,12 @@ from workers.convert.grammar import (
     format_expression,
     has_call,
 )
-from workers.convert.identity import AUTHENTICATED
-from workers.convert.idioms import conversion_modes, find_unconverted_actions, names_ack_or_cancel
+from workers.convert.identity import IS_AUTHENTICATED_CODE
+from workers.convert.idioms import (
+    conversion_modes,
+    find_unconverted_actions,
+    tests_for_ack_or_cancel,
+)
 from workers.convert.layout import (
     IfNode,
     JumpNode,
@@ -52,36 +56,36 @@ from workers.convert.variables import ParsedVariable
 
 SUCCESS_RETURN_CODE: Final = PythonExpression("1", INT)
 FAILURE_RETURN_CODE: Final = PythonExpression("-1", INT)
-# values of `scope.rc` that only apply if the call has failed; it returns 1 on success
+# values of `scope.return_code` that only apply if the call has failed; it returns 1 on success
 FAILURE_CODES: Final = (FAILURE_RETURN_CODE, LOOKUP_FAILURE_CODE, AUTH_FAILURE_CODE)
 RETURN_CODE_READ_PATTERN: Final = re.compile(r"\$\(?(?:rc|retcode)\b\)?|\$\?|\bretcode\b")
 # Tests that are only constant where they are constant in the original too, or that have own notes.
-_EXACT_TEST_MODES: Final = frozenset(
+_EXACTLY_CONVERTED_TEST_MODES: Final = frozenset(
     split_words(
         "is_method has_totag route_type route_exists check_transaction flood_check flag is_local"
         " loose_route bool has_body nat_test find_gateway check_address response_test uac_auth"
     )
 )
-_FLAG_ASSIGNMENT: Final = re.compile(r'(?:request\.values\[")?(\w+)(?:"\])? = True')
-_UNSUPPORTED_CALL: Final = re.compile(r"missing\(['\"]\S+ !?\w+\(")
+_FLAG_ASSIGNMENT_PATTERN: Final = re.compile(r'(?:request\.values\[")?(\w+)(?:"\])? = True')
+_UNSUPPORTED_CALL_PATTERN: Final = re.compile(r"missing\(['\"]\S+ !?\w+\(")
 
 
 def read_return_code(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
     """Translate `$rc`, the return code of the last function or route."""
-    rc = scope.rc or scope.rc_in_arguments
+    rc = scope.return_code or scope.return_code_before_call
     if rc is None:
         return scope.report_unsupported("$rc", "the last function's return code is not available")
     statement = scope.statement
     text = format_expression(getattr(statement, "test", None) or statement.value)  # type: ignore[union-attr]
     uses = RETURN_CODE_READ_PATTERN.split(text)[1:]
-    if rc == AUTH_FAILURE_CODE and not scope.is_logging:
+    if rc == AUTH_FAILURE_CODE and not scope.is_in_log_statement:
         known = "258" if scope.is_kamailio else "24"
         is_known = all(re.match(f" (?:[<>]=? 0|[=!]= -[{known}]\\b)", use) for use in uses)
         why = "an unknown user gives -2, and a stale nonce the code for missing credentials"
         scope.add_report_note(why, SEVERITY_MINOR if is_known else SEVERITY_ROUTING)
     elif (
         scope.inexact_rc_function
-        and not scope.is_logging
+        and not scope.is_in_log_statement
         and not all(re.match(" [<>]=? 0", use) for use in uses)
     ):
         report_inexact_return_code(scope)
@@ -97,9 +101,9 @@ def report_inexact_return_code(scope: TranslationScope) -> None:
 
 def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
     """Translate an `if` statement."""
-    test, rc, verdict_count = statement.test, scope.rc, len(scope.report.verdict_ranges)
-    nodes, before, read = len(scope.nodes), scope.flow_state, _variables_read(scope)
-    assigned = set(scope.function.assigned_variables)
+    test, rc, verdict_count = statement.test, scope.return_code, len(scope.report.verdict_ranges)
+    nodes, before, read = len(scope.emitted_nodes), scope.flow_state, _variables_read(scope)
+    assigned = set(scope.current_function.assigned_variables)
     code = scope.translate_as_condition(test)
     needs_lines = any(
         SEPARATE_CONDITION_HINT in report_entry.explanation
@@ -107,8 +111,12 @@ def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
     )
     modes = conversion_modes(test)
     if (needs_lines or "authorize" in modes) and (nested := _split_condition(statement)):
-        del scope.nodes[nodes:], scope.report.verdict_ranges[verdict_count:]
-        scope.flow_state, scope.rc, scope.function.assigned_variables = before, rc, assigned
+        del scope.emitted_nodes[nodes:], scope.report.verdict_ranges[verdict_count:]
+        scope.flow_state, scope.return_code, scope.current_function.assigned_variables = (
+            before,
+            rc,
+            assigned,
+        )
         translate_if(scope, nested)
         return
     _report_ack_and_cancel(scope, statement)
@@ -119,19 +127,21 @@ def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
     scope.enclosing_tests.append(test)
     then, other = _translate_branches(scope, statement, code)
     scope.enclosing_tests.pop()
-    if code in (TRUE, FALSE) and (modes - _EXACT_TEST_MODES or _reads_return_code(test)):
-        _report_lost_branch(scope, statement, code == TRUE)
-    may_act = bool(_UNSUPPORTED_CALL.search(code.text)) or not is_side_effect_free(
+    if code in (TRUE, FALSE) and (
+        modes - _EXACTLY_CONVERTED_TEST_MODES or _reads_return_code(test)
+    ):
+        _report_unreachable_branch(scope, statement, code == TRUE)
+    may_act = bool(_UNSUPPORTED_CALL_PATTERN.search(code.text)) or not is_side_effect_free(
         PythonExpression(code.text.replace("missing(", "str("))
     )
     scope.skip_reasons = scope.skip_reasons or ["no converted statement depends on this condition"]
     if code in (TRUE, FALSE) or (then and then == other and is_side_effect_free(code)):
-        scope.nodes += other if code == FALSE else then
+        scope.emitted_nodes += other if code == FALSE else then
     elif "missing(" in code.text and not may_act and has_only_log_statements([*then, *other]):
         return  # an unsupported value that only guards logging must not fail the request
     elif then or other:
         after, scope.flow_state = scope.flow_state, before
-        scope.nodes.append(
+        scope.emitted_nodes.append(
             IfNode(code if other else _skip_unused_nat_test(scope, code, then), then, other)
         )
         scope.flow_state = after
@@ -140,8 +150,8 @@ def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
     else:
         del scope.report.verdict_ranges[notes]
         for name in read_by_test:
-            usage = scope.function.variable_usage[name]
-            usage.reading_kinds = read.get(name, 0)
+            usage = scope.current_function.variable_usage[name]
+            usage.reading_request_kinds_mask = read.get(name, 0)
             if name not in read:
                 usage.reading_routes.clear()
 
@@ -150,8 +160,10 @@ def _variables_read(scope: TranslationScope) -> dict[str, int]:
     """Return the script variables that the current route has read so far, each with the bit mask of
     the request kinds for which it is read.
     """
-    usages = scope.function.variable_usage.items()
-    return {name: usage.reading_kinds for name, usage in usages if usage.reading_routes}
+    usages = scope.current_function.variable_usage.items()
+    return {
+        name: usage.reading_request_kinds_mask for name, usage in usages if usage.reading_routes
+    }
 
 
 def _skip_unused_nat_test(
@@ -160,10 +172,10 @@ def _skip_unused_nat_test(
     """Restrict a NAT test whose only effect is to set flags, so that it runs only for the SIP
     methods for which the script reads those flags.
     """
-    flags = [_FLAG_ASSIGNMENT.fullmatch(getattr(each, "text", "")) for each in body]
+    flags = [_FLAG_ASSIGNMENT_PATTERN.fullmatch(getattr(each, "text", "")) for each in body]
     if "nat_test(" not in code.text or not all(flags) or not is_side_effect_free(code):
         return code
-    kinds = reduce(or_, (scope.kinds_that_read(each[1]) for each in flags if each))
+    kinds = reduce(or_, (scope.request_kinds_reading_flag(each[1]) for each in flags if each))
     return logical_and(
         build_method_test(scope, scope.flow_state.restricted_to(kinds).methods), code
     )
@@ -190,9 +202,11 @@ def _split_condition(statement: IfStatement) -> IfStatement | None:
 
 def _report_ack_and_cancel(scope: TranslationScope, statement: IfStatement) -> None:
     """Report what a script does specially for ACK or CANCEL, which never reach a policy."""
-    if scope.context == REQUEST_CONTEXT and names_ack_or_cancel(statement.test):
-        scope.skip("sipherd handles ACK and CANCEL before the policy runs")
-        if action := next(find_unconverted_actions(statement.then_body, scope.blocks, True), ""):
+    if scope.context == REQUEST_CONTEXT and tests_for_ack_or_cancel(statement.test):
+        scope.skip_statement("sipherd handles ACK and CANCEL before the policy runs")
+        if action := next(
+            find_unconverted_actions(statement.then_body, scope.route_blocks, True), ""
+        ):
             scope.add_report_note(f"{action} does not run for ACK or CANCEL")
 
 
@@ -200,16 +214,18 @@ def _reads_return_code(test: Expression) -> bool:
     return bool(RETURN_CODE_READ_PATTERN.search(format_expression(test)))
 
 
-def _report_lost_branch(scope: TranslationScope, statement: IfStatement, result: bool) -> None:
+def _report_unreachable_branch(
+    scope: TranslationScope, statement: IfStatement, constant_result: bool
+) -> None:
     """Report script actions that can never run because their `if` condition is constant in sipherd.
 
     An example is the failover in `if (!t_relay()) { ... }`, or in `if (t_relay()) exit; ...`.
     """
-    lost = statement.else_body if result else statement.then_body
+    lost = statement.else_body if constant_result else statement.then_body
     if not scope.flow_state and not (lost and isinstance(lost[-1], JumpStatement)):
         lost = [*lost, *scope.following_statements()]
-    if action := next(find_unconverted_actions(lost, scope.blocks), ""):
-        why = f"this condition is always {str(result).lower()} in sipherd"
+    if action := next(find_unconverted_actions(lost, scope.route_blocks), ""):
+        why = f"this condition is always {str(constant_result).lower()} in sipherd"
         scope.add_report_note(f"{action} never runs: {why}")
 
 
@@ -224,16 +240,16 @@ def _translate_branches(
     scope: TranslationScope, statement: IfStatement, code: PythonExpression
 ) -> list[Nodes]:
     """Translate both branches of an `if`, and merge the flow analysis states at their ends."""
-    start, assigned = scope.flow_state, scope.function.assigned_variables
-    rc, inexact_rc = scope.rc, scope.inexact_rc_function
+    start, assigned = scope.flow_state, scope.current_function.assigned_variables
+    rc, inexact_rc = scope.return_code, scope.inexact_rc_function
     reason = "".join(scope.skip_reasons[-1:]) or explain_unreachable(statement)
     made, ends, assigned_at_ends, codes = list[Nodes](), UNREACHABLE, [], set()
     for test_result, body in ((True, statement.then_body), (False, statement.else_body)):
         condition = code if test_result else negate_expression(code)
         scope.flow_state = scope.narrow_flow_state(start, statement.test, test_result)
-        scope.rc = _return_code_in_branch(statement.test, test_result, rc, condition)
+        scope.return_code = _return_code_in_branch(statement.test, test_result, rc, condition)
         scope.inexact_rc_function = inexact_rc
-        scope.function.assigned_variables = set(assigned)
+        scope.current_function.assigned_variables = set(assigned)
         if condition == FALSE or not scope.flow_state:
             if body:
                 scope.report.record_verdict(
@@ -241,20 +257,20 @@ def _translate_branches(
                 )
             made.append([])
             continue
-        if scope.rc in FAILURE_CODES and "relay" in conversion_modes(statement.test):
+        if scope.return_code in FAILURE_CODES and "relay" in conversion_modes(statement.test):
             scope.add_facts(removed=[Fact.RELAY_AWAITED])  # nothing was relayed
-        is_rejected = condition.text == negate_expression(AUTHENTICATED).text
+        is_rejected = condition.text == negate_expression(IS_AUTHENTICATED_CODE).text
         if is_rejected:
             scope.add_facts(Fact.AUTH_REJECTED, removed=[Fact.UNHANDLED])
         made.append(simplify_nodes(scope.translate_block(body)))
-        if is_rejected and scope.flow_state and not scope.may_hold(Fact.AUTH_REJECTED):
+        if is_rejected and scope.flow_state and not scope.may_have_fact(Fact.AUTH_REJECTED):
             made[-1].append(JumpNode("exit"))  # the script has omitted it after its challenge
         elif scope.flow_state:
             ends = ends.merged_with(scope.flow_state)
-            assigned_at_ends.append(scope.function.assigned_variables)
-            codes.add(scope.rc)
-    scope.flow_state, scope.rc = ends, codes.pop() if len(codes) == 1 else None
-    scope.function.assigned_variables = set.intersection(*assigned_at_ends or [assigned])
+            assigned_at_ends.append(scope.current_function.assigned_variables)
+            codes.add(scope.return_code)
+    scope.flow_state, scope.return_code = ends, codes.pop() if len(codes) == 1 else None
+    scope.current_function.assigned_variables = set.intersection(*assigned_at_ends or [assigned])
     return made
 
 
@@ -283,7 +299,7 @@ def _return_code_in_branch(
 
 def translate_while(scope: TranslationScope, statement: WhileStatement) -> None:
     """Translate a `while` loop. Its condition moves into the body if it needs statements."""
-    outer, assigned = scope.loop_exits, scope.function.assigned_variables
+    outer, assigned = scope.states_at_loop_breaks, scope.current_function.assigned_variables
     verdict_count, rows = (
         len(scope.report.verdict_ranges),
         (statement.first_line, statement.first_line),
@@ -292,19 +308,19 @@ def translate_while(scope: TranslationScope, statement: WhileStatement) -> None:
         *rows, UnaryOperation("!", statement.test), [JumpStatement(*rows, "break", None)], []
     )
     while True:  # until the facts at the head of the loop are stable
-        before, scope.loop_exits, scope.rc = scope.flow_state, [], None
+        before, scope.states_at_loop_breaks, scope.return_code = scope.flow_state, [], None
         del scope.report.verdict_ranges[verdict_count:]
-        scope.function.assigned_variables = set(assigned)
+        scope.current_function.assigned_variables = set(assigned)
         head = scope.translate_block([check])
         body = simplify_nodes(scope.translate_block(statement.body))
         scope.flow_state = before.merged_with(scope.flow_state)
         if scope.flow_state == before:
             break
-    scope.flow_state, scope.rc = UNREACHABLE, None
-    for state in scope.loop_exits or ():
+    scope.flow_state, scope.return_code = UNREACHABLE, None
+    for state in scope.states_at_loop_breaks or ():
         scope.flow_state = scope.flow_state.merged_with(state)
-    scope.loop_exits, scope.function.assigned_variables = outer, assigned
+    scope.states_at_loop_breaks, scope.current_function.assigned_variables = outer, assigned
     if len(head) == 1 and isinstance(head[0], IfNode) and head[0].then_body == [JumpNode("break")]:
-        scope.nodes.append(LoopNode(negate_expression(head[0].test), body))
+        scope.emitted_nodes.append(LoopNode(negate_expression(head[0].test), body))
     elif head != [JumpNode("break")]:
-        scope.nodes.append(LoopNode(TRUE, [*head, *body]))
+        scope.emitted_nodes.append(LoopNode(TRUE, [*head, *body]))

@@ -17,7 +17,7 @@ from workers.convert.passes import translate_routes
 from workers.convert.policy import PolicyBuilder
 from workers.convert.preprocessor import Preprocessor, unmet_ifdef_conditions
 from workers.convert.report import (
-    VERDICT_CONTINUED,
+    VERDICT_CONTINUATION_LINE,
     VERDICT_CONVERTED,
     VERDICT_NEEDS_DECISION,
     VERDICT_NOTHING_TO_DO,
@@ -28,7 +28,7 @@ from workers.convert.report import (
     summarize_verdicts,
 )
 from workers.convert.required_settings import add_required_settings
-from workers.convert.scope import DIALOG_FLAG, DISPATCHER_FROM_FILE, IS_KAMAILIO_KEY
+from workers.convert.scope import DIALOG_FLAG_KEY, DISPATCHER_FROM_FILE_KEY, IS_KAMAILIO_KEY
 from workers.convert.settings import SettingsBuilder
 from workers.convert.timers import build_periodic_functions, find_periodic_routes
 from workers.convert.tokens import TokenizedSource
@@ -46,12 +46,12 @@ class ConversionResult(NamedTuple):
     domain: str
     has_routes: bool
     file_mode: int  # file mode, so a database password stays as protected as it was
-    side_files: dict[str, Path]  # such as dispatcher.list, by their names in the script
+    referenced_files: dict[str, Path]  # such as dispatcher.list, by their names in the script
 
 
 def _report_unconverted_lines(parsed: ParsedScript, report: ReportCollector) -> None:
     """Report the lines that could not be parsed, and the route blocks that were not translated."""
-    translated = {first for first, _, _ in (*report.verdict_ranges, *report.overrides)}
+    translated = {first for first, _, _ in (*report.verdict_ranges, *report.overriding_verdicts)}
     routes = {(each.route_type, each.name): each for each in parsed.blocks}
     for first, last in parsed.unparsed_lines:
         report.record_verdict(first, last, VERDICT_NEEDS_DECISION, "unrecognised syntax")
@@ -69,25 +69,30 @@ def _report_unconverted_lines(parsed: ParsedScript, report: ReportCollector) -> 
             report.record_verdict(*lines, VERDICT_NOTHING_TO_DO, "the route is empty")
 
 
-def _list_gaps(settings: SettingsBuilder, policy: str) -> list[str]:
+def _list_general_problems(settings: SettingsBuilder, policy: str) -> list[str]:
     """Return report notes on problems of the whole conversion, which belong to no script line."""
     gaps = [NOTE_UNSUPPORTED] if "NotImplementedError(" in policy else []
     if kinds := " and ".join(settings.pending_tls_listeners):
         gaps.append(f"Uncomment {kinds} in [listen] once [tls] has a certificate.")
     if "anchor_media(" in policy and not settings.get_setting("media", "rtpengine"):
         gaps.append(NOTE_NO_MEDIA_RELAY)
-    names_database = any(re.search("db_.*url|sqlcon", name) for name in settings.values)
+    names_database = any(re.search("db_.*url|sqlcon", name) for name in settings.original_values)
     if _DATABASE_USE_PATTERN.search(policy) and not names_database:
         gaps.append(NOTE_NO_DATABASE)
-    if settings.values.keys() & {"topoh.so", "topos.so"} and "hide_topology(" not in policy:
+    if (
+        settings.original_values.keys() & {"topoh.so", "topos.so"}
+        and "hide_topology(" not in policy
+    ):
         gaps.append("Call request.hide_topology() in routing.py: the original hides every call.")
-    if settings.get_setting("dialog", "cdr_file") and not _TRACKING_PATTERN.search(policy):
+    if settings.get_setting("dialog", "cdr_file") and not _DIALOG_TRACKING_CALL_PATTERN.search(
+        policy
+    ):
         gaps.append(NOTE_NO_TRACKED_CALLS)
     return gaps
 
 
 def convert_script(
-    script: Path, defined: dict[str, str], interfaces: Mapping[str, list[str]] | None = None
+    script: Path, defines: dict[str, str], interfaces: Mapping[str, list[str]] | None = None
 ) -> ConversionResult:
     """Convert a script with its includes. Raise SipherdError if it is nested too deeply.
 
@@ -98,7 +103,7 @@ def convert_script(
     was_collecting = gc.isenabled()
     gc.disable()  # the translation creates many objects and hardly any garbage cycles
     try:
-        return _convert(script, defined, interfaces or {})
+        return _convert(script, defines, interfaces or {})
     except RecursionError:
         raise SipherdError(f"{script}: blocks or expressions are nested too deeply") from None
     finally:
@@ -108,14 +113,14 @@ def convert_script(
 
 
 def _convert(
-    script: Path, defined: dict[str, str], interfaces: Mapping[str, list[str]]
+    script: Path, defines: dict[str, str], interfaces: Mapping[str, list[str]]
 ) -> ConversionResult:
-    preprocessor = Preprocessor(script, defined)
-    source = TokenizedSource(preprocessor.lines, preprocessor.defined)
+    preprocessor = Preprocessor(script, defines)
+    source = TokenizedSource(preprocessor.lines, preprocessor.defines)
     parsed = ParsedScript(source, preprocessor.is_kamailio)
     report = ReportCollector(preprocessor.lines)
     settings = SettingsBuilder(
-        report, preprocessor.defined, script.parent, preprocessor.is_kamailio, interfaces
+        report, preprocessor.defines, script.parent, preprocessor.is_kamailio, interfaces
     )
     routes = (
         preprocessor.lines[route_block.first_line : route_block.last_line + 1]
@@ -125,19 +130,22 @@ def _convert(
     settings.convert_global_settings(parsed.settings, routes_text)
     if preprocessor.is_kamailio:
         settings.constants[IS_KAMAILIO_KEY] = ""
-    if "dispatcher.list_file" in settings.values and "dispatcher.db_url" not in settings.values:
-        settings.constants[DISPATCHER_FROM_FILE] = ""
-    if flag := settings.values.get("dialog.dlg_flag"):
-        settings.constants[DIALOG_FLAG] = flag
+    if (
+        "dispatcher.list_file" in settings.original_values
+        and "dispatcher.db_url" not in settings.original_values
+    ):
+        settings.constants[DISPATCHER_FROM_FILE_KEY] = ""
+    if flag := settings.original_values.get("dialog.dlg_flag"):
+        settings.constants[DIALOG_FLAG_KEY] = flag
     translator, route_report = translate_routes(
-        parsed.blocks, preprocessor.lines, preprocessor.defined, settings.constants
+        parsed.blocks, preprocessor.lines, preprocessor.defines, settings.constants
     )
     report.verdict_ranges += route_report.verdict_ranges
-    report.overrides += route_report.overrides
+    report.overriding_verdicts += route_report.overriding_verdicts
     title = f"Generated from {script.name} by `sipherd convert`. See convert.txt for open items."
     found = find_periodic_routes(parsed.blocks, parsed.settings)
     clock = build_periodic_functions(
-        found, parsed.blocks, preprocessor.lines, preprocessor.defined, translator, report
+        found, parsed.blocks, preprocessor.lines, preprocessor.defines, translator, report
     )
     policy_builder = PolicyBuilder(translator, title, clock)
     policy = policy_builder.build_source_text()
@@ -147,7 +155,7 @@ def _convert(
         remarks.append(NOTE_NO_LISTEN_ADDRESS)
     remarks += add_required_settings(settings, policy, translator.constants)
     line_reports = _collect_line_reports(preprocessor, report, source)
-    gaps = _list_gaps(settings, policy)
+    gaps = _list_general_problems(settings, policy)
     remarks += gaps
     if preprocessor.ran_m4:
         remarks.append(f"{script.name} was preprocessed with m4.")
@@ -163,9 +171,9 @@ def _convert(
     address = settings.get_list_setting("listen", "udp")[0].partition("=")[0]
     domain = (settings.get_list_setting("node", "domains") or [address.rpartition(":")[0]])[0]
     has_routes = any(block.route_type == "route" and not block.name for block in parsed.blocks)
-    mode = preprocessor.mode | 0o600
+    mode = preprocessor.file_permissions | 0o600
     return ConversionResult(
-        files, line_reports, summary, remarks, domain, has_routes, mode, settings.side_files
+        files, line_reports, summary, remarks, domain, has_routes, mode, settings.referenced_files
     )
 
 
@@ -196,7 +204,9 @@ _DATABASE_USE_PATTERN: Final = re.compile(
     r"\.(?:authorize\((?![^)]*password=)|(?:alias_lookup|check_source_address|check_trusted|routes"
     r"|sql_query|translate)\(|source_group)"
 )
-_TRACKING_PATTERN: Final = re.compile(r"\.(?:record_route|create_dialog|hide_top|b2bua|anchor_)")
+_DIALOG_TRACKING_CALL_PATTERN: Final = re.compile(
+    r"\.(?:record_route|create_dialog|hide_top|b2bua|anchor_)"
+)
 # Route types that run only if another route names them.
 CALLED_ROUTE_TYPES: Final = ("route", "failure_route", "branch_route", "onreply_route")
 
@@ -212,7 +222,7 @@ def _collect_line_reports(
     verdicts: dict[str, list[ReportEntry]] = {}
     for row, entries in enumerate(report.verdicts_per_line()):
         if row in code_lines and preprocessor.lines[row].text.strip():
-            report_entries = entries or [ReportEntry(VERDICT_CONTINUED, "")]
+            report_entries = entries or [ReportEntry(VERDICT_CONTINUATION_LINE, "")]
             verdicts.setdefault(preprocessor.lines[row].location, []).extend(report_entries)
     for remark in preprocessor.notes:
         verdict = VERDICT_NEEDS_DECISION if remark.needs_decision else VERDICT_NOTHING_TO_DO

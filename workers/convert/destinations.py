@@ -22,7 +22,7 @@ from workers.convert.code import (
     LOOKUP_FAILURE_CODE,
     NONE,
     NONE_LITERAL,
-    OPTIONAL,
+    OPTIONAL_STR,
     OR_PRECEDENCE,
     STR,
     SUM_PRECEDENCE,
@@ -41,7 +41,7 @@ from workers.convert.mappings import FUNCTION_MAP, SEVERITY_MINOR
 from workers.convert.scope import REPLY_CONTEXT, REQUEST_CONTEXT, TranslationScope
 from workers.convert.transformations import build_substitution
 from workers.convert.value_runtime import number_of
-from workers.convert.variable_reads import APPLY_CHANGES_CALLS_KEY
+from workers.convert.variable_reads import APPLY_CHANGES_USAGE_KEY
 from workers.convert.variables import ParsedVariable, translate_format_string, translate_variable
 
 GATEWAY_FACTS: Final = (Fact.GATEWAY_SELECTED, Fact.GATEWAY_IN_URI, Fact.DYNAMIC_ROUTING)
@@ -49,8 +49,8 @@ _DESTINATION_IS_GATEWAY: Final = PythonExpression(
     'isinstance(request.values.get("destination"), sipherd.Gateway)', BOOL
 )
 NOTE_ACK_DESTINATION: Final = "an ACK does not get this destination: it follows its dialog's Route"
-SET_DESTINATION: Final = 'request.values["destination"] = {}'
-_CLEAR_DESTINATION_CODE: Final = SET_DESTINATION.format("None")
+SET_DESTINATION_TEMPLATE: Final = 'request.values["destination"] = {}'
+_CLEAR_DESTINATION_CODE: Final = SET_DESTINATION_TEMPLATE.format("None")
 _RURI_USER_CODE: Final = "request.uri.user"
 
 
@@ -61,20 +61,20 @@ def _read_uri(scope: TranslationScope, variable: ParsedVariable) -> PythonExpres
     """Translate `$ru` and its parts, which are null in a reply route."""
     if scope.context == REPLY_CONTEXT:
         return NONE_LITERAL
-    _note_dynamic_routing(scope)
+    _report_late_gateway_rewrite(scope)
     is_kamailio = scope.is_kamailio
     port = PythonExpression("request.uri.port or 5060", INT, OR_PRECEDENCE)
     transport = f'request.uri.params.get("transport", "{"UDP" if is_kamailio else "udp"}")'
     return {
-        "rU": PythonExpression(f"{_RURI_USER_CODE} or None", OPTIONAL, OR_PRECEDENCE),
+        "rU": PythonExpression(f"{_RURI_USER_CODE} or None", OPTIONAL_STR, OR_PRECEDENCE),
         "rd": PythonExpression("request.uri.host", STR),
         "rp": as_str(port) if is_kamailio else port,
         "rP": PythonExpression(transport, STR),
-    }.get(variable.base, PythonExpression("str(request.uri)", STR))
+    }.get(variable.variable_class, PythonExpression("str(request.uri)", STR))
 
 
-def _note_dynamic_routing(scope: TranslationScope) -> None:
-    if scope.may_hold(Fact.DYNAMIC_ROUTING):
+def _report_late_gateway_rewrite(scope: TranslationScope) -> None:
+    if scope.may_have_fact(Fact.DYNAMIC_ROUTING):
         text = (
             "relay_to() puts the gateway's host, strip and prefix into the Request-URI only later"
         )
@@ -85,35 +85,37 @@ def report_ack_destination(scope: TranslationScope) -> None:
     """Report a destination change that the original server would also apply to the ACK for a 2xx,
     whereas sipherd does not.
     """
-    if scope.context == REQUEST_CONTEXT and scope.may_hold(Fact.ACK_FOLLOWS):
+    if scope.context == REQUEST_CONTEXT and scope.may_have_fact(Fact.ACK_FOLLOWS):
         scope.add_report_note(NOTE_ACK_DESTINATION)
 
 
-def _emit_uri_change(scope: TranslationScope, text: str, new_host: bool) -> PythonExpression:
-    """Emit a change of the Request-URI; `new_host` is True if it changes the host or the port."""
+def _emit_uri_change(scope: TranslationScope, text: str, changes_host: bool) -> PythonExpression:
+    """Emit a change of the Request-URI; `changes_host` is True if it changes the host or the
+    port.
+    """
     if scope.context == REPLY_CONTEXT:
-        return scope.skip("a response has no Request-URI")
+        return scope.skip_statement("a response has no Request-URI")
     scope.emit_line(text)
     scope.add_facts(Fact.TARGET_CHANGED)
-    if not new_host:
-        _note_dynamic_routing(scope)
+    if not changes_host:
+        _report_late_gateway_rewrite(scope)
         return TRUE
     report_ack_destination(scope)
-    if scope.may_hold(Fact.GATEWAY_IN_URI):  # the new URI replaces that gateway
+    if scope.may_have_fact(Fact.GATEWAY_IN_URI):  # the new URI replaces that gateway
         scope.emit_guarded(_DESTINATION_IS_GATEWAY, _CLEAR_DESTINATION_CODE)
         scope.add_facts(removed=GATEWAY_FACTS[1:])
     return TRUE
 
 
-def _assign_uri(scope: TranslationScope, named: ParsedVariable, code: PythonExpression) -> None:
-    if named.base == "rU":
+def _assign_uri(scope: TranslationScope, variable: ParsedVariable, code: PythonExpression) -> None:
+    if variable.variable_class == "rU":
         _emit_uri_change(scope, f"request.change_uri(user={as_str(code).text})", False)
-    elif named.base == "rd":
+    elif variable.variable_class == "rd":
         _emit_host_change(scope, as_str(code), "request.uri.port")
-    elif named.base == "rp":
+    elif variable.variable_class == "rp":
         _emit_uri_change(scope, f"request.change_uri(port={as_int(code).text})", True)
     else:
-        is_optional = code.kind == OPTIONAL  # null leaves the URI as it is
+        is_optional = code.kind == OPTIONAL_STR  # null leaves the URI as it is
         uri = (
             f"{code.as_operand(OR_PRECEDENCE)} or request.uri" if is_optional else as_str(code).text
         )
@@ -165,7 +167,7 @@ def _convert_change_host(scope: TranslationScope, call: Call) -> PythonExpressio
 def _convert_set_uri(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `seturi("sip:...")` and `revert_uri()`."""
     is_revert = call.name == "revert_uri"
-    if is_revert and scope.is_variable_assigned(APPLY_CHANGES_CALLS_KEY):
+    if is_revert and scope.is_variable_assigned(APPLY_CHANGES_USAGE_KEY):
         reason = "revert_uri() restores the received URI, even after msg_apply_changes()"
         scope.add_report_note(reason)
     uri = "request.original_uri" if is_revert else text_argument(scope, call).text
@@ -208,7 +210,7 @@ def _convert_speed_dial(scope: TranslationScope, call: Call) -> PythonExpression
     scope.emit_line(f"found = cell(await request.sql_query({statement}, {values}), 0, 0)")
     uri = 'found if re.match("sips?:", found, re.I) else "sip:" + found'
     _emit_uri_change(scope, f"request.uri = {uri}", True)
-    scope.nodes.append(IfNode(PythonExpression("found"), [scope.nodes.pop()], []))
+    scope.emitted_nodes.append(IfNode(PythonExpression("found"), [scope.emitted_nodes.pop()], []))
     return PythonExpression("found", BOOL)
 
 
@@ -238,7 +240,7 @@ def _convert_lookup(scope: TranslationScope, call: Call) -> PythonExpression:
         f", {text_argument(scope, call, at).text}" if argument_text(scope, call, at) else ""
     )
     _stop_following_route(scope)
-    scope.rc = PythonExpression("-1", INT) if uri_argument else LOOKUP_FAILURE_CODE
+    scope.return_code = PythonExpression("-1", INT) if uri_argument else LOOKUP_FAILURE_CODE
     if scope.modparam("registrar.append_branches") == "0":
         uri_argument += ", limit=1"
     scope.add_facts(Fact.NEXT_HOP_SET, Fact.TARGET_CHANGED, Fact.MULTIPLE_BRANCHES)
@@ -290,7 +292,7 @@ def _convert_append_branch(scope: TranslationScope, call: Call) -> PythonExpress
 
 
 def emit_next_hop(
-    scope: TranslationScope, code: PythonExpression, template: str = SET_DESTINATION
+    scope: TranslationScope, code: PythonExpression, template: str = SET_DESTINATION_TEMPLATE
 ) -> None:
     """Emit the code for the assignment `$du = code`. The value replaces any selected contact or
     gateway, and null clears the next hop.
@@ -298,24 +300,24 @@ def emit_next_hop(
     is_null = code.kind == NONE or constant_value(code) == ""
     if is_null:
         _stop_following_route(scope)
-    if is_null and not scope.may_hold(Fact.NEXT_HOP_SET):
-        scope.skip("no next hop is set here")
-    elif is_null and scope.may_hold(Fact.GATEWAY_IN_URI):
+    if is_null and not scope.may_have_fact(Fact.NEXT_HOP_SET):
+        scope.skip_statement("no next hop is set here")
+    elif is_null and scope.may_have_fact(Fact.GATEWAY_IN_URI):
         scope.emit_guarded(
             negate_expression(_DESTINATION_IS_GATEWAY), _CLEAR_DESTINATION_CODE
         )  # that gateway is not in $du
     else:
-        value = "None" if is_null else code.text if code.kind == OPTIONAL else as_str(code).text
+        value = "None" if is_null else code.text if code.kind == OPTIONAL_STR else as_str(code).text
         scope.emit_line(template.format(value))
         report_ack_destination(scope)
-        if scope.may_hold(Fact.DYNAMIC_ROUTING):
+        if scope.may_have_fact(Fact.DYNAMIC_ROUTING):
             scope.add_report_note("the next hop replaces the gateway and its Request-URI")
         scope.add_facts(Fact.NEXT_HOP_SET, Fact.TARGET_CHANGED, removed=GATEWAY_FACTS)
 
 
 def _stop_following_route(scope: TranslationScope) -> None:
     """Emit code for a statement that clears the next hop which `loose_route()` may have set."""
-    if scope.may_hold(Fact.ROUTE_FOLLOWED) and scope.context != REPLY_CONTEXT:
+    if scope.may_have_fact(Fact.ROUTE_FOLLOWED) and scope.context != REPLY_CONTEXT:
         scope.emit_line("request.remove_routes()")
         scope.add_report_note("further Route headers are removed, not only ignored", SEVERITY_MINOR)
         scope.add_facts(removed=[Fact.ROUTE_FOLLOWED])
@@ -325,15 +327,17 @@ def _read_next_hop(scope: TranslationScope, variable: ParsedVariable) -> PythonE
     """Translate `$du` and its parts."""
     if scope.context == REPLY_CONTEXT:
         return NONE_LITERAL
-    if scope.may_hold(Fact.GATEWAY_IN_URI):
-        scope.add_report_note(f"${variable.base} is the gateway's here, but was null")
-    if variable.base == "du":
-        return PythonExpression("destination_uri(request)", OPTIONAL)
-    part = {"dd": "host", "dp": "port", "dP": "transport"}[variable.base]
+    if scope.may_have_fact(Fact.GATEWAY_IN_URI):
+        scope.add_report_note(f"${variable.variable_class} is the gateway's here, but was null")
+    if variable.variable_class == "du":
+        return PythonExpression("destination_uri(request)", OPTIONAL_STR)
+    part = {"dd": "host", "dp": "port", "dP": "transport"}[variable.variable_class]
     code = translate_variable(scope, f"$(du{{uri.{part}}})")
-    default = {"dp": "5060", "dP": "UDP" if scope.is_kamailio else "udp"}.get(variable.base)
+    default = {"dp": "5060", "dP": "UDP" if scope.is_kamailio else "udp"}.get(
+        variable.variable_class
+    )
     text = f'destination_uri(request) and ({as_str(code).as_operand(OR_PRECEDENCE)} or "{default}")'
-    return PythonExpression(f"({text})", OPTIONAL) if default else code
+    return PythonExpression(f"({text})", OPTIONAL_STR) if default else code
 
 
 def _convert_set_next_hop(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -351,10 +355,10 @@ def emit_relay_option(scope: TranslationScope, name: str, value: str) -> None:
     scope.add_facts(Fact.NEXT_HOP_SET)
 
 
-def _emit_socket(scope: TranslationScope, socket: PythonExpression) -> None:
+def _emit_set_send_socket(scope: TranslationScope, socket: PythonExpression) -> None:
     """Emit `$fs = socket`, where the socket is "udp:192.0.2.1:5060"."""
     if scope.context == REPLY_CONTEXT:
-        scope.skip("a response leaves by the socket on which its request arrived")
+        scope.skip_statement("a response leaves by the socket on which its request arrived")
         return
     if re.search(r"(?:^|:)[^\W\d][\w.-]*(?::\d+)?$", constant_value(socket) or ""):
         scope.add_report_note(f"{socket.text}: name the socket by its IP address")
@@ -368,7 +372,7 @@ def _emit_socket(scope: TranslationScope, socket: PythonExpression) -> None:
 
 
 def _convert_send_socket(scope: TranslationScope, call: Call) -> PythonExpression:
-    _emit_socket(scope, translate_format_string(scope, argument_text(scope, call)))
+    _emit_set_send_socket(scope, translate_format_string(scope, argument_text(scope, call)))
     return TRUE
 
 
@@ -379,7 +383,7 @@ def _convert_ruri_alias(scope: TranslationScope, call: Call) -> PythonExpression
             "sipherd does not decode the ;alias= that the script writes:"
             " leave the Contact as it is, and call request.record_route()"
         )
-    return scope.skip(FUNCTION_MAP[call.name].sipherd_equivalent)
+    return scope.skip_statement(FUNCTION_MAP[call.name].sipherd_equivalent)
 
 
 HANDLERS: Final[dict[str, Handler]] = {
@@ -398,12 +402,14 @@ HANDLERS: Final[dict[str, Handler]] = {
     "is_next_hop_set": lambda scope, call: PythonExpression("bool(destination_uri(request))", BOOL),
     "send_socket": _convert_send_socket,
 }
-READERS: Final[dict[str, Callable[..., PythonExpression]]] = {
+VARIABLE_READERS: Final[dict[str, Callable[..., PythonExpression]]] = {
     **dict.fromkeys(("ru", "ruri", "rU", "rd", "rp", "rP"), _read_uri),
     **dict.fromkeys(("du", "dd", "dp", "dP"), _read_next_hop),
 }
-ASSIGNERS: Final[dict[str, Callable[..., None]]] = {
+VARIABLE_ASSIGNERS: Final[dict[str, Callable[..., None]]] = {
     **dict.fromkeys(("ru", "ruri", "rU", "rd", "rp"), _assign_uri),
-    "du": lambda scope, named, code: emit_next_hop(scope, code),
-    **dict.fromkeys(("fs", "socket_out"), lambda scope, named, code: _emit_socket(scope, code)),
+    "du": lambda scope, variable, code: emit_next_hop(scope, code),
+    **dict.fromkeys(
+        ("fs", "socket_out"), lambda scope, variable, code: _emit_set_send_socket(scope, code)
+    ),
 }

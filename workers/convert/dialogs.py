@@ -40,10 +40,10 @@ from workers.convert.messages import build_initial_request_test
 from workers.convert.report import VERDICT_CONVERTED
 from workers.convert.scope import (
     BRANCH_CONTEXT,
-    CDR_FIELDS,
-    CHECKS_PRELOADED_ROUTE,
+    CDR_FIELDS_KEY,
+    CHECKS_PRELOADED_ROUTE_KEY,
     DEFAULT_REPLY_ROUTE,
-    DIALOG_FLAG,
+    DIALOG_FLAG_KEY,
     REPLY_CONTEXT,
     REQUEST_CONTEXT,
     StatementNeededError,
@@ -51,7 +51,7 @@ from workers.convert.scope import (
 )
 from workers.convert.variables import ParsedVariable, python_flag_name, translate_variable
 
-_ROUTE_PARAMETERS: Final = "$dlg_var(route_params)"
+_ROUTE_PARAMS_VARIABLE: Final = "$dlg_var(route_params)"
 
 
 # -- Route and Record-Route -----------------------------------------------------------------------
@@ -63,7 +63,7 @@ def _convert_loose_route(scope: TranslationScope, call: Call) -> PythonExpressio
     It is true for an in-dialog request with this server's own Route, and for an initial request
     with a further Route.
     """
-    if scope.may_hold(Fact.NEXT_HOP_SET):  # a further Route entry replaces the next hop
+    if scope.may_have_fact(Fact.NEXT_HOP_SET):  # a further Route entry replaces the next hop
         scope.emit_guarded(
             PythonExpression("request.has_route", BOOL), 'request.values["destination"] = None'
         )
@@ -71,7 +71,7 @@ def _convert_loose_route(scope: TranslationScope, call: Call) -> PythonExpressio
     if scope.flow_state.in_dialog:
         return PythonExpression("request.came_by_our_route", BOOL)
     if scope.context == REQUEST_CONTEXT:
-        scope.constants[CHECKS_PRELOADED_ROUTE] = ""
+        scope.constants[CHECKS_PRELOADED_ROUTE_KEY] = ""
         scope.write_variable("follows_route", TRUE)
         scope.add_facts(removed=[Fact.ROUTE_UNCHECKED])
     if scope.flow_state.in_dialog is None:
@@ -111,7 +111,7 @@ def _convert_add_path(scope: TranslationScope, call: Call) -> PythonExpression:
             return reject_call(scope, call, "this mid-registrar feature is not supported")
         if scope.modparam("mid_registrar.insertion_mode") not in ("1", "path"):
             scope.add_report_note("the upstream registrar must support Path (RFC 3327)")
-    scope.skip("only a REGISTER needs a Path")
+    scope.skip_statement("only a REGISTER needs a Path")
     scope.emit_guarded(build_method_test(scope, {"REGISTER"}), "request.add_path()")
     return TRUE
 
@@ -121,7 +121,7 @@ def _convert_route_parameter(scope: TranslationScope, call: Call) -> PythonExpre
     if call.name == "check_route_param":
         if re.search(r"\b(?:lr|ftag|did|r2|transport)\b", argument_text(scope, call)):
             return reject_call(scope, call, "sipherd's Record-Route has other parameters")
-        test = BinaryOperation("=~", Variable(_ROUTE_PARAMETERS), call.arguments[0])
+        test = BinaryOperation("=~", Variable(_ROUTE_PARAMS_VARIABLE), call.arguments[0])
         is_in_dialog = negate_expression(build_initial_request_test(scope))
         return logical_and(is_in_dialog, scope.translate_as_condition(test))
     if "check_route_param" not in scope.script_text:
@@ -129,9 +129,9 @@ def _convert_route_parameter(scope: TranslationScope, call: Call) -> PythonExpre
             f"{format_expression(call)}: Record-Route stays unchanged", SEVERITY_MINOR
         )
     elif scope.flow_state.has_initial_invite:
-        parts = [translate_variable(scope, _ROUTE_PARAMETERS), text_argument(scope, call)]
+        parts = [translate_variable(scope, _ROUTE_PARAMS_VARIABLE), text_argument(scope, call)]
         scope.emit_line(f'set_dialog_variable(request, "route_params", {concatenate(parts).text})')
-    return scope.skip("only the initial INVITE's Record-Route counts")
+    return scope.skip_statement("only the initial INVITE's Record-Route counts")
 
 
 def _convert_is_direction(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -157,27 +157,30 @@ def _convert_flag(scope: TranslationScope, call: Call) -> PythonExpression:
     is_nat = kind == "bflag" and value == scope.modparam("usrloc.nat_bflag")
     if call.name.startswith("is"):
         return _read_flag(scope, call, name, is_nat)
-    if call.name == "setflag" and value == scope.constants.get(DIALOG_FLAG):
-        scope.emit_side_effects(_create_dialog(scope, ""))
+    if call.name == "setflag" and value == scope.constants.get(DIALOG_FLAG_KEY):
+        scope.emit_side_effects(_build_create_dialog_code(scope, ""))
     if call.name == "setbflag" and not is_nat and "REGISTER" in scope.flow_state.methods:
         scope.get_variable_usage(f"registered {name}").value_types.add(BOOL)
     if (
         kind == "bflag"
         and scope.context == BRANCH_CONTEXT
-        and scope.may_hold(Fact.MULTIPLE_BRANCHES)
+        and scope.may_have_fact(Fact.MULTIPLE_BRANCHES)
     ):
         scope.get_variable_usage(f"per branch {name}").value_types.add(BOOL)
     scope.write_variable(name, TRUE if call.name.startswith("set") else FALSE)
-    return scope.skip("no converted statement tests this flag")
+    return scope.skip_statement("no converted statement tests this flag")
 
 
 def _read_flag(scope: TranslationScope, call: Call, name: str, is_nat: bool) -> PythonExpression:
-    flag, has_contact = scope.read_variable(name), scope.may_hold(Fact.NEXT_HOP_SET)
+    flag, has_contact = scope.read_variable(name), scope.may_have_fact(Fact.NEXT_HOP_SET)
     if has_contact and scope.is_variable_assigned(f"registered {name}"):
         scope.add_report_note(f"{format_expression(call)}: a binding stores no such flag")
     if scope.is_variable_assigned(f"per branch {name}"):
         scope.add_report_note(f"{format_expression(call)}: parallel branches share the flag")
-    if scope.function.name == DEFAULT_REPLY_ROUTE and name not in scope.function.assigned_variables:
+    if (
+        scope.current_function.name == DEFAULT_REPLY_ROUTE
+        and name not in scope.current_function.assigned_variables
+    ):
         scope.add_report_note(f"{name}: the original hides the request's flags here")
     if is_nat and has_contact:
         return logical_or(flag, PythonExpression("is_nat_contact(request)", BOOL))
@@ -187,10 +190,10 @@ def _read_flag(scope: TranslationScope, call: Call, name: str, is_nat: bool) -> 
 # -- dialogs --------------------------------------------------------------------------------------
 
 
-def _create_dialog(scope: TranslationScope, flags: str) -> PythonExpression:
+def _build_create_dialog_code(scope: TranslationScope, flags: str) -> PythonExpression:
     """Return the code that tracks the call if the request is an initial INVITE."""
     if not scope.flow_state.has_initial_invite:
-        return scope.skip("only an initial INVITE creates a dialog")
+        return scope.skip_statement("only an initial INVITE creates a dialog")
     if not re.search(r"record_route|topology_hiding", scope.script_text):
         scope.add_report_note(
             "sipherd adds Record-Route to every call that it tracks", SEVERITY_MINOR
@@ -208,11 +211,13 @@ def _create_dialog(scope: TranslationScope, flags: str) -> PythonExpression:
 def _convert_create_dialog(scope: TranslationScope, call: Call) -> PythonExpression:
     flags = argument_text(scope, call)
     if flags.startswith("ka-") and not all(
-        scope.is_enabled(f"dialog.ka_{each}") for each in ("timer", "interval")
+        scope.is_modparam_enabled(f"dialog.ka_{each}") for each in ("timer", "interval")
     ):
-        return scope.skip("without ka_timer and ka_interval, Kamailio sends no keepalives")
+        return scope.skip_statement(
+            "without ka_timer and ka_interval, Kamailio sends no keepalives"
+        )
     flags = {"ka-src": "P", "ka-dst": "p"}.get(flags) or re.sub("[^BPpRrE]", "", flags)
-    return _create_dialog(
+    return _build_create_dialog_code(
         scope, "" if "-" in argument_text(scope, call) and len(flags) > 1 else flags
     )
 
@@ -232,7 +237,7 @@ def _assign_dialog_context(
     if variable.argument == "timeout":
         _assign_dialog_timeout(scope, variable, code)
     elif variable.argument == "timeout_bye" and constant_number(as_int(code)):
-        scope.emit_side_effects(_create_dialog(scope, "B"))
+        scope.emit_side_effects(_build_create_dialog_code(scope, "B"))
     else:
         scope.add_report_note(f"$dlg_ctx({variable.argument}) is not converted")
 
@@ -264,7 +269,10 @@ def _convert_accounting(scope: TranslationScope, call: Call) -> PythonExpression
     if "db" in argument_text(scope, call):
         scope.constants["[dialog] cdr_tables"] = "true"
     scope.report.record_verdict(
-        scope.row, scope.row, VERDICT_CONVERTED, "[dialog]: every call gets a CDR"
+        scope.statement_first_line,
+        scope.statement_first_line,
+        VERDICT_CONVERTED,
+        "[dialog]: every call gets a CDR",
     )
     if scope.flow_state.methods.isdisjoint(("INVITE", "BYE")):
         scope.add_report_note(f"{format_expression(call)}: only calls get CDRs", SEVERITY_RECORDS)
@@ -283,16 +291,16 @@ def emit_cdr_fields(scope: TranslationScope) -> None:
     """Emit code that stores the acc module's extra CDR fields in the dialog before the INVITE is
     relayed.
     """
-    if CDR_FIELDS not in scope.constants or not scope.flow_state.has_initial_invite:
+    if CDR_FIELDS_KEY not in scope.constants or not scope.flow_state.has_initial_invite:
         return
     lines: Nodes = []
-    for name, variable in dict(re.findall(r"(\w+)=(\S+)", scope.constants[CDR_FIELDS])).items():
+    for name, variable in dict(re.findall(r"(\w+)=(\S+)", scope.constants[CDR_FIELDS_KEY])).items():
         value = translate_variable(scope, variable)
         lines.append(LineNode(f'set_dialog_variable(request, "{name}", {value.text})'))
     is_call = logical_and(build_method_test(scope, {"INVITE"}), build_initial_request_test(scope))
     if scope.short_circuit_depth:
         raise StatementNeededError
-    scope.nodes += [IfNode(is_call, lines, [])] if is_call != TRUE else lines
+    scope.emitted_nodes += [IfNode(is_call, lines, [])] if is_call != TRUE else lines
 
 
 HANDLERS: Final[dict[str, Handler]] = {
@@ -308,7 +316,7 @@ HANDLERS: Final[dict[str, Handler]] = {
     "profile": _convert_profile,
     "accounting": _convert_accounting,
 }
-ASSIGNERS: Final[dict[str, Callable[..., None]]] = {
+VARIABLE_ASSIGNERS: Final[dict[str, Callable[..., None]]] = {
     "DLG_timeout": _assign_dialog_timeout,
     "dlg_ctx": _assign_dialog_context,
     "acc_extra": _assign_cdr_field,

@@ -14,7 +14,7 @@ from workers.convert.code import (
     INT,
     NONE,
     NONE_LITERAL,
-    OPTIONAL,
+    OPTIONAL_STR,
     STR,
     STR_OR_INT,
     SUM_PRECEDENCE,
@@ -31,15 +31,15 @@ from workers.convert.code import (
     logical_or,
     negate_expression,
     str_literal,
-    without_none,
+    strip_or_none_suffix,
 )
 from workers.convert.comparisons import (
     COMPARISON_OPERATORS,
-    KEYWORD_VARIABLES,
-    VALUE_OPERATORS,
+    FUNCTION_LIKE_OPERATORS,
+    VARIABLE_BY_KEYWORD,
     build_integer_comparison,
     build_null_test,
-    note_mixed_types,
+    report_mixed_operand_types,
     translate_comparison,
     translate_number,
 )
@@ -54,10 +54,10 @@ from workers.convert.grammar import (
 )
 from workers.convert.mappings import SEVERITY_SECURITY
 from workers.convert.scope import StatementNeededError, TranslationScope
-from workers.convert.storage import ZERO
+from workers.convert.storage import ZERO_LITERAL
 from workers.convert.tokens import ADDRESS
 from workers.convert.variable_reads import read_variable
-from workers.convert.variables import as_text, script_constant_value
+from workers.convert.variables import preserve_original_digits, script_constant_value
 
 SEPARATE_CONDITION_HINT: Final = "move it into a separate condition"
 _BOOLEAN_OPERATORS: Final = frozenset(["!", "defined", "&&", "||", *COMPARISON_OPERATORS])
@@ -67,7 +67,7 @@ _KEYWORD_VALUES: Final = {
     "null": NONE_LITERAL,
     "max_len": PythonExpression("65535", INT),
     **dict.fromkeys(("yes", "true", "on", "enable"), PythonExpression("1", INT)),
-    **dict.fromkeys(("no", "false", "off", "disable"), ZERO),
+    **dict.fromkeys(("no", "false", "off", "disable"), ZERO_LITERAL),
     **{name: str_literal(name) for name in ("udp", "tcp", "tls", "sctp", "ws", "wss")},
 }
 
@@ -86,19 +86,19 @@ def translate_condition(scope: TranslationScope, value: Expression) -> PythonExp
     if isinstance(value, BinaryOperation) and value.operator in COMPARISON_OPERATORS:
         return translate_comparison(scope, value)
     if isinstance(value, Call) and value.name == "route":
-        return _fold_truth(translate_route_call(scope, value, BOOL))
+        return _fold_constant_condition(translate_route_call(scope, value, BOOL))
     if _is_condition(value):
-        return _fold_truth(translate_value(scope, value))
+        return _fold_constant_condition(translate_value(scope, value))
     if not scope.is_kamailio:
-        return _fold_truth(without_none(translate_value(scope, value)))
+        return _fold_constant_condition(strip_or_none_suffix(translate_value(scope, value)))
     number = translate_number(scope, value)  # so a non-numeric string is false
-    return build_integer_comparison(">", number, ZERO)
+    return build_integer_comparison(">", number, ZERO_LITERAL)
 
 
 def _is_condition(value: Expression) -> bool:
     """Return True for an expression that yields true or false, rather than a value."""
     if isinstance(value, Call):
-        return value.name not in VALUE_OPERATORS
+        return value.name not in FUNCTION_LIKE_OPERATORS
     return (
         isinstance(value, UnaryOperation | BinaryOperation) and value.operator in _BOOLEAN_OPERATORS
     )
@@ -110,7 +110,9 @@ def _translate_operand(scope: TranslationScope, value: Expression) -> PythonExpr
     """
     if _is_condition(value) or not scope.is_kamailio:
         return translate_condition(scope, value)
-    return negate_expression(build_integer_comparison("==", translate_number(scope, value), ZERO))
+    return negate_expression(
+        build_integer_comparison("==", translate_number(scope, value), ZERO_LITERAL)
+    )
 
 
 def _translate_logical(scope: TranslationScope, value: BinaryOperation) -> PythonExpression:
@@ -126,8 +128,8 @@ def _translate_logical(scope: TranslationScope, value: BinaryOperation) -> Pytho
     start = after = scope.flow_state
     scope.flow_state = scope.narrow_flow_state(start, value.left, is_and)
     flow_state = scope.flow_state
-    nodes = scope.nodes[:]
-    assigned = set(scope.function.assigned_variables)
+    nodes = scope.emitted_nodes[:]
+    assigned = set(scope.current_function.assigned_variables)
     scope.short_circuit_depth += 1
     try:
         right = (
@@ -138,15 +140,15 @@ def _translate_logical(scope: TranslationScope, value: BinaryOperation) -> Pytho
         if scope.flow_state != flow_state:  # lookup() or a route was called for some request kinds
             after = start.merged_with(scope.flow_state)
     except StatementNeededError:
-        scope.nodes[:] = nodes  # undo any change that `b` made to earlier lines
+        scope.emitted_nodes[:] = nodes  # undo any change that `b` made to earlier lines
         right = scope.report_unsupported(format_expression(value.right), SEPARATE_CONDITION_HINT)
     finally:
         scope.short_circuit_depth -= 1
-        scope.flow_state, scope.function.assigned_variables = after, assigned
+        scope.flow_state, scope.current_function.assigned_variables = after, assigned
     return logical_and(left, right) if is_and else logical_or(left, right)
 
 
-def _fold_truth(code: PythonExpression) -> PythonExpression:
+def _fold_constant_condition(code: PythonExpression) -> PythonExpression:
     """Fold a constant expression into `TRUE` or `FALSE`; return any other unchanged."""
     constant = constant_number(code) if code.kind == INT else constant_value(code)
     if code.kind == NONE or constant is not None:
@@ -190,11 +192,11 @@ def _translate_sum(scope: TranslationScope, value: BinaryOperation) -> PythonExp
         right = translate_number(scope, value.right)
         text = f"{as_int(left).as_operand(SUM_PRECEDENCE)} + {right.as_operand(SUM_PRECEDENCE)}"
         return PythonExpression(text, INT, SUM_PRECEDENCE)
-    right = translate_value(scope, as_text(value.right))
+    right = translate_value(scope, preserve_original_digits(value.right))
     right = as_int(right) if right.kind == BOOL else right
-    if left.kind in (STR, OPTIONAL, NONE):
+    if left.kind in (STR, OPTIONAL_STR, NONE):
         if constant_number(right) is not None and not scope.is_kamailio and left.kind != NONE:
-            note_mixed_types(scope, value)
+            report_mixed_operand_types(scope, value)
         return concatenate([left, right])
     kind = ANY if is_unsupported(left) else STR_OR_INT
     return PythonExpression(f"plus({left.text}, {right.text})", kind)
@@ -223,11 +225,11 @@ def _translate_literal(scope: TranslationScope, value: Literal) -> PythonExpress
     if constant is not None:
         is_text = isinstance(constant, str)
         return str_literal(str(constant)) if is_text else PythonExpression(str(constant), INT)
-    text = scope.defined.get(value.text, value.text).strip()
+    text = scope.defines.get(value.text, value.text).strip()
     if text.lower() in _KEYWORD_VALUES:
         return _KEYWORD_VALUES[text.lower()]
-    if text.startswith("$") or text in KEYWORD_VARIABLES:
-        return read_variable(scope, KEYWORD_VARIABLES.get(text, text))
-    if value.kind == ADDRESS or value.text in scope.defined:
+    if text.startswith("$") or text in VARIABLE_BY_KEYWORD:
+        return read_variable(scope, VARIABLE_BY_KEYWORD.get(text, text))
+    if value.kind == ADDRESS or value.text in scope.defines:
         return str_literal(text)
     return scope.report_unsupported(text, "unknown keyword", SEVERITY_SECURITY)

@@ -58,8 +58,12 @@ _SQL_VALUE_PATTERN: Final = re.compile(
 )
 _SQL_OPERATOR_REGEX: Final = r"[=<>|*/+-]|\b(?:[ri]?like|regexp|between|limit|offset)\b"
 _SQL_KEYWORD_REGEX: Final = r"[,(]|\b(?:select|where|having|on|and|or|not|when|then|else|escape)"
-_UNTYPED_ARGUMENT: Final = re.compile(r"(?i)\b(?:concat\w*|format|jsonb?_build_\w+) ?\([^()]*:\w")
-_UNWRITTEN_TABLE_PATTERN: Final = re.compile(r"(?i)\b(?:from|join|update) `?(location|dialog)\b")
+_UNTYPED_SQL_PARAM_PATTERN: Final = re.compile(
+    r"(?i)\b(?:concat\w*|format|jsonb?_build_\w+) ?\([^()]*:\w"
+)
+_LOCATION_OR_DIALOG_SQL_PATTERN: Final = re.compile(
+    r"(?i)\b(?:from|join|update) `?(location|dialog)\b"
+)
 _SQL_ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t", "0": "\0", "%": "\\%", "_": "\\_"}
 _SQL_ESCAPE_TRANSFORMATION: Final = re.compile(
     r"\{(?:s\.escape\.common|sql\.val(?:\.str|\.int)?)\}\)$"
@@ -77,7 +81,7 @@ def convert_sql_query(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate an SQL call; the values in its statement become bound parameters."""
     is_sqlops = scope.is_kamailio and call.name != "avp_db_query"  # with a connection name first
     text, outputs = (argument_text(scope, call, is_sqlops + at) for at in (0, 1))
-    text = _assigned_statement(scope, text)
+    text = _resolve_sql_variable(scope, text)
     text = re.sub(r"(?i)^\s*truncate(?:\s+table)?\s+", "DELETE FROM ", text)
     is_read = bool(_SQL_READ_PATTERN.match(text))
     try:
@@ -87,14 +91,14 @@ def convert_sql_query(scope: TranslationScope, call: Call) -> PythonExpression:
             raise UnsafeStatementError("it is not a literal SELECT, INSERT, UPDATE or DELETE")
         if is_sqlops and call.name != "sql_pvquery" and not re.fullmatch(r"\w*", outputs):
             raise UnsafeStatementError("the name of the result must be a constant")
-        statement, values = _bind_values(scope, text)
-        statement = statement if call.name == "sql_xquery" else _with_distinct_columns(statement)
-        if "postgres" in scope.script_text and _UNTYPED_ARGUMENT.search(statement):
+        statement, values = _parameterize_sql(scope, text)
+        statement = statement if call.name == "sql_xquery" else _alias_ambiguous_columns(statement)
+        if "postgres" in scope.script_text and _UNTYPED_SQL_PARAM_PATTERN.search(statement):
             raise UnsafeStatementError("PostgreSQL needs CAST(:name AS text) in this function")
         (encode_sql_query if is_read else encode_sql_write)(statement, dict.fromkeys(values), 1)
     except ValueError as error:
         return scope.report_unsupported(format_expression(call), str(error), SEVERITY_SECURITY)
-    if scope.is_kamailio and (table := _UNWRITTEN_TABLE_PATTERN.search(statement)):
+    if scope.is_kamailio and (table := _LOCATION_OR_DIALOG_SQL_PATTERN.search(statement)):
         scope.add_report_note(f"sipherd does not write the table {table[1]}")
     arguments = "".join(f", {name}={value}" for name, value in values.items())
     method = "sql_query" if is_read else "sql_execute"
@@ -115,7 +119,7 @@ def convert_sql_query(scope: TranslationScope, call: Call) -> PythonExpression:
     # without rows, sqlops succeeds and the other modules fail
     no_rows = f"({2 if is_sqlops else -2} if answer.ok else -1)"
     found = 3 if is_sqlops and not outputs else 1
-    scope.rc = PythonExpression(
+    scope.return_code = PythonExpression(
         f"({found} if answer.rows else {no_rows})" if is_read else no_rows, INT
     )
     if is_sqlops or is_read:
@@ -123,7 +127,7 @@ def convert_sql_query(scope: TranslationScope, call: Call) -> PythonExpression:
     return FALSE
 
 
-def _assigned_statement(scope: TranslationScope, text: str) -> str:
+def _resolve_sql_variable(scope: TranslationScope, text: str) -> str:
     """If `text` names the variable that the preceding script statement assigned, return the
     assigned SQL. Otherwise return `text`.
     """
@@ -138,7 +142,7 @@ def _assigned_statement(scope: TranslationScope, text: str) -> str:
     for item in (value, *parts):
         constant = script_constant_value(scope, item)
         if isinstance(item, Variable) and item.text != text:
-            is_text = parse_variable(item.text).base == "_s"
+            is_text = parse_variable(item.text).variable_class == "_s"
             made += (
                 item.text[4:-1]
                 if is_text
@@ -171,7 +175,7 @@ def _emit_outputs(scope: TranslationScope, call: Call, outputs: str) -> None:
             ]
     others = {}
     for at, target in enumerate(targets):
-        if parse_variable(target).base == "avp" and call.name != "sql_query_one":
+        if parse_variable(target).variable_class == "avp" and call.name != "sql_query_one":
             emit_push_column(scope, target, at, keeps_empty=call.name == "sql_pvquery")
         else:
             others[target] = PythonExpression(f"cell(answer, 0, {at})", ANY)
@@ -193,7 +197,7 @@ def emit_push_column(
     scope.emit_line(f"{avp_stack(scope, variable, STR_OR_INT)}[:0] = [{values}]")
 
 
-def _bind_values(scope: TranslationScope, text: str) -> tuple[str, dict[str, str]]:
+def _parameterize_sql(scope: TranslationScope, text: str) -> tuple[str, dict[str, str]]:
     """Replace the string literals and script variables in an SQL statement with `:name` parameters.
     Return the new statement and the Python code for each parameter.
     """
@@ -211,12 +215,12 @@ def _bind_values(scope: TranslationScope, text: str) -> tuple[str, dict[str, str
                 "a variable or string is part of the SQL syntax, not a value"
             )
         if found[3]:
-            code = _unquoted_value(scope, variables[found[3][1:-1]])
+            code = _translate_unquoted_variable(scope, variables[found[3][1:-1]])
         else:
             inner = re.sub(r"''|\\(.)", _resolve_sql_escape, found[1] or found[2] or "", flags=re.S)
             inner = inner.replace("$", "$$")
             inner = _VARIABLE_PLACEHOLDER.sub(
-                lambda at: _quoted_variable(scope, variables[at[1]]), inner
+                lambda at: _unescape_quoted_variable(scope, variables[at[1]]), inner
             )
             code = translate_text(scope, inner).text
         column = re.search(r"([A-Za-z]\w*)\W*(?:\b(?i:like)\s*|[=<>]\s*)$", before)
@@ -262,12 +266,12 @@ def _strip_sql_escaping(variable: str) -> str:
     )
 
 
-def _quoted_variable(scope: TranslationScope, variable: str) -> str:
+def _unescape_quoted_variable(scope: TranslationScope, variable: str) -> str:
     """Rewrite a script variable that occurs inside an SQL string literal so that its value is not
     SQL-escaped, because it becomes a bound parameter.
     """
     plain = _strip_sql_escaping(variable)
-    is_own = parse_variable(variable).base in SCRIPT_VARIABLE_CLASSES
+    is_own = parse_variable(variable).variable_class in SCRIPT_VARIABLE_CLASSES
     is_undone = (
         is_own
         and not _SQL_ESCAPE_TRANSFORMATION.search(variable)
@@ -289,7 +293,7 @@ def _assigns_sql_escaped_value(script: str) -> bool:
     return bool(re.search(r"(?m)(?:^|[;{])\s*\$[^=;\"]*=[^;]*\{s\.escape\.common\}", script))
 
 
-def _unquoted_value(scope: TranslationScope, variable: str) -> str:
+def _translate_unquoted_variable(scope: TranslationScope, variable: str) -> str:
     """Return the Python code for a script variable that occurs unquoted in SQL. The value must be a
     number, unless `{sql.val}` quotes it.
     """
@@ -301,7 +305,7 @@ def _unquoted_value(scope: TranslationScope, variable: str) -> str:
     return code.text if code.kind == INT else f"sql_number({code.text})"
 
 
-def _with_distinct_columns(statement: str) -> str:
+def _alias_ambiguous_columns(statement: str) -> str:
     """Add aliases to the columns of a SELECT that might have the same name, because result rows are
     dicts.
     """
@@ -383,7 +387,7 @@ def convert_http_client_query(scope: TranslationScope, call: Call) -> PythonExpr
     emit_variable_assignment(scope, result, PythonExpression(text, STR))
     # without a response, http_client returns curl's error code, which is true in a condition
     is_legacy = call.name == "http_query"
-    scope.rc = PythonExpression(f"(answer.status or {-1 if is_legacy else 7})", INT)
+    scope.return_code = PythonExpression(f"(answer.status or {-1 if is_legacy else 7})", INT)
     return PythonExpression("answer.status", BOOL) if is_legacy else TRUE
 
 

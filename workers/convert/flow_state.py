@@ -171,10 +171,10 @@ INITIAL_STATE: Final = FlowState(
 )
 
 
-def methods_tested_by_condition(value: Expression, defined: Mapping[str, str]) -> set[str] | None:
+def methods_tested_by_condition(value: Expression, defines: Mapping[str, str]) -> set[str] | None:
     """Return the methods that a condition tests for, or None if it is not a plain method test."""
     if isinstance(value, Call) and value.name == "is_method" and value.arguments:
-        words = _constant_text(value.arguments[0], defined).upper().split("|")
+        words = _constant_text(value.arguments[0], defines).upper().split("|")
         return (
             {item.strip() for item in words}
             if all(map(_METHOD_NAME_PATTERN.fullmatch, words))
@@ -184,7 +184,7 @@ def methods_tested_by_condition(value: Expression, defined: Mapping[str, str]) -
         return None
     if not isinstance(value.left, Literal | Variable) or value.left.text not in ("method", "$rm"):
         return None
-    text = _constant_text(value.right, defined)
+    text = _constant_text(value.right, defines)
     if value.operator == "==":  # only the keyword `method` ignores case
         is_plain = text.isupper() or value.left.text == "method"
         return {text.upper()} if text.isalpha() and is_plain else None
@@ -197,54 +197,54 @@ def methods_tested_by_condition(value: Expression, defined: Mapping[str, str]) -
     return {item for item in (*known, *unknown) if re.search(text, item)}
 
 
-_DIALOG_ROUTE_TESTS: Final = ("loose_route", "loose_route_mode", "topology_hiding_match")
+_LOOSE_ROUTE_FUNCTIONS: Final = ("loose_route", "loose_route_mode", "topology_hiding_match")
 _METHOD_NAME_PATTERN: Final = re.compile(r" *[A-Z][A-Z_-]* *")
 
 
-def _constant_text(value: Expression, defined: Mapping[str, str]) -> str:
-    return defined.get(value.text, value.text).strip("\"'") if isinstance(value, Literal) else ""
+def _constant_text(value: Expression, defines: Mapping[str, str]) -> str:
+    return defines.get(value.text, value.text).strip("\"'") if isinstance(value, Literal) else ""
 
 
 def narrow_state_by_condition(
-    path: FlowState, test: Expression, test_result: bool, defined: Mapping[str, str]
+    state_before: FlowState, test: Expression, test_result: bool, defines: Mapping[str, str]
 ) -> FlowState:
     """Return what is known about the request inside one branch of an `if` statement.
 
     The result keeps only the kinds of request for which the condition `test` can have the truth
     value `test_result`.
     """
-    methods = methods_tested_by_condition(test, defined)
+    methods = methods_tested_by_condition(test, defines)
     if methods is not None:
         mask = sum(_METHOD_MASKS.get(item, 0) for item in methods)
         is_uncommon = bool(methods - {*METHODS, "ACK", "CANCEL"})
         if ("ACK" in methods) != test_result:
-            path = path.with_facts(removed=[Fact.ACK_FOLLOWS])
-        return path.restricted_to(
+            state_before = state_before.with_facts(removed=[Fact.ACK_FOLLOWS])
+        return state_before.restricted_to(
             mask | _METHOD_MASKS["other"] * is_uncommon if test_result else ~mask
         )
     if isinstance(test, Call) and test.name == "has_totag":
-        return path.restricted_to(IN_DIALOG_MASK if test_result else ~IN_DIALOG_MASK)
-    if isinstance(test, Call) and test.name in _DIALOG_ROUTE_TESTS and not test_result:
-        return path.with_facts(
+        return state_before.restricted_to(IN_DIALOG_MASK if test_result else ~IN_DIALOG_MASK)
+    if isinstance(test, Call) and test.name in _LOOSE_ROUTE_FUNCTIONS and not test_result:
+        return state_before.with_facts(
             removed=[Fact.ROUTE_FOLLOWED, Fact.ACK_FOLLOWS]
         )  # an ACK has a Route
     if isinstance(test, UnaryOperation) and test.operator == "!":
-        return narrow_state_by_condition(path, test.operand, not test_result, defined)
+        return narrow_state_by_condition(state_before, test.operand, not test_result, defines)
     if isinstance(test, BinaryOperation) and test.operator == "!=":
         return narrow_state_by_condition(
-            path, BinaryOperation("==", test.left, test.right), not test_result, defined
+            state_before, BinaryOperation("==", test.left, test.right), not test_result, defines
         )
     if isinstance(test, BinaryOperation) and test.operator in ("&&", "||"):
         if test_result == (test.operator == "&&"):
             return narrow_state_by_condition(
-                narrow_state_by_condition(path, test.left, test_result, defined),
+                narrow_state_by_condition(state_before, test.left, test_result, defines),
                 test.right,
                 test_result,
-                defined,
+                defines,
             )
-        flow_state = narrow_state_by_condition(path, test.left, test_result, defined)
-        left = narrow_state_by_condition(path, test.left, not test_result, defined)
+        flow_state = narrow_state_by_condition(state_before, test.left, test_result, defines)
+        left = narrow_state_by_condition(state_before, test.left, not test_result, defines)
         return flow_state.merged_with(
-            narrow_state_by_condition(left, test.right, test_result, defined)
+            narrow_state_by_condition(left, test.right, test_result, defines)
         )
-    return path
+    return state_before

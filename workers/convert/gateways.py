@@ -29,9 +29,9 @@ from workers.convert.flow_state import Fact
 from workers.convert.grammar import Call, format_expression
 from workers.convert.mappings import SEVERITY_SECURITY
 from workers.convert.scope import (
-    DISPATCH_BY_PRIORITY,
-    DISPATCH_BY_WEIGHT,
-    DISPATCHER_FROM_FILE,
+    DISPATCH_BY_PRIORITY_KEY,
+    DISPATCH_BY_WEIGHT_KEY,
+    DISPATCHER_FROM_FILE_KEY,
     FAILURE_CONTEXT,
     REQUEST_CONTEXT,
     TranslationScope,
@@ -41,11 +41,13 @@ from workers.convert.variables import translate_format_string
 # What the hashing algorithms of dispatcher hash.
 _HASH_KEY_BY_ALGORITHM: Final = {"0": "$ci", "1": "$fu", "2": "$tu", "3": "$ru", "5": "$au"}
 _ORDER_BY_ALGORITHM: Final = {
-    "8": DISPATCH_BY_PRIORITY,
-    "9": DISPATCH_BY_WEIGHT,
-    "11": DISPATCH_BY_WEIGHT,
+    "8": DISPATCH_BY_PRIORITY_KEY,
+    "9": DISPATCH_BY_WEIGHT_KEY,
+    "11": DISPATCH_BY_WEIGHT_KEY,
 }
-_ALGORITHM: Final = re.compile(r"""ds_select_(?:dst|domain)\s*\([^,]+,\s*["']?([^"',)\s]+)""")
+_DS_SELECT_ALGORITHM_PATTERN: Final = re.compile(
+    r"""ds_select_(?:dst|domain)\s*\([^,]+,\s*["']?([^"',)\s]+)"""
+)
 _MODULE_BY_FUNCTION_PREFIX: Final = {
     "ds": "dispatcher",
     "lb": "load_balancer",
@@ -66,7 +68,7 @@ def _build_gateway_selection(
 
 def _gateway_set_name(scope: TranslationScope, module: str, group: PythonExpression) -> str:
     """Return the code for the name of a module's gateway set."""
-    is_listed = module == "dispatcher" and DISPATCHER_FROM_FILE in scope.constants
+    is_listed = module == "dispatcher" and DISPATCHER_FROM_FILE_KEY in scope.constants
     return concatenate([str_literal(f"{module}{'-' if is_listed else ':'}"), group]).text
 
 
@@ -90,7 +92,7 @@ def _convert_dispatch(scope: TranslationScope, call: Call) -> PythonExpression:
         arguments_code.append(f"key={as_str(translate_format_string(scope, key)).text}")
     if algorithm in _ORDER_BY_ALGORITHM:
         scope.constants[_ORDER_BY_ALGORITHM[algorithm]] = ""
-    if algorithm == "8" and len(set(_ALGORITHM.findall(scope.script_text))) > 1:
+    if algorithm == "8" and len(set(_DS_SELECT_ALGORITHM_PATTERN.findall(scope.script_text))) > 1:
         text = "priorities now apply to all dispatcher sets, also to those with other algorithms"
         scope.add_report_note(text)
     for name, default in (("use_default", "0"), ("force_dst", "1")):
@@ -104,7 +106,7 @@ def _convert_dispatch(scope: TranslationScope, call: Call) -> PythonExpression:
 def _convert_load_balance(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `lb_start(1, "pstn")`; `load_balance()` continues a selection if there is one."""
     name = _gateway_set_name(scope, "load_balancer", text_argument(scope, call))
-    continues = call.name != "lb_start" and scope.may_hold(Fact.GATEWAY_SELECTED)
+    continues = call.name != "lb_start" and scope.may_have_fact(Fact.GATEWAY_SELECTED)
     code = _build_gateway_selection(
         scope, call, f"{name}, resource={text_argument(scope, call, 1).text}"
     )
@@ -127,7 +129,7 @@ def _convert_load_gws(scope: TranslationScope, call: Call) -> PythonExpression:
     group = as_int(translate_argument(scope, call.arguments[0])).text
     routes = f"request.routes({number}group={group})"
     scope.emit_line(f'request.values["gateways"] = request.select_gateways({routes})')
-    scope.rc = PythonExpression('(1 if request.values["gateways"] else 2)', INT)
+    scope.return_code = PythonExpression('(1 if request.values["gateways"] else 2)', INT)
     return TRUE
 
 
@@ -161,7 +163,7 @@ def _convert_find_gateway(scope: TranslationScope, call: Call) -> PythonExpressi
     ]
     if group not in ("", "-1"):
         arguments.append(_gateway_set_name(scope, module, translate_format_string(scope, group)))
-    elif module == "dispatcher" and DISPATCHER_FROM_FILE in scope.constants:
+    elif module == "dispatcher" and DISPATCHER_FROM_FILE_KEY in scope.constants:
         if re.search(r"\b(?:load_balancer|drouting|lcr)\.so", scope.script_text):
             return reject_call(
                 scope, call, "name each set in request.find_gateway()", SEVERITY_SECURITY

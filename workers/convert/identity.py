@@ -42,9 +42,9 @@ from workers.convert.passwords import password_argument
 from workers.convert.scope import REPLY_CONTEXT, REQUEST_CONTEXT, TranslationScope
 from workers.convert.variables import translate_variable
 
-AUTHENTICATED: Final = PythonExpression("user is not None", BOOL, COMPARISON_PRECEDENCE)
+IS_AUTHENTICATED_CODE: Final = PythonExpression("user is not None", BOOL, COMPARISON_PRECEDENCE)
 MAX_BAN_SECONDS: Final = 86_400  # the limit of [flood] remove_latency
-_ALIAS_FOR_ANY_PORT: Final = re.compile(r"(?m)^[ \t]*alias\s*=(?!.*:\d)|register_myself")
+_ALIAS_WITHOUT_PORT_PATTERN: Final = re.compile(r"(?m)^[ \t]*alias\s*=(?!.*:\d)|register_myself")
 _REPLY_SOURCE_HINT: Final = "test reply.source for the source of a response"
 
 
@@ -67,18 +67,18 @@ def _convert_authorize(scope: TranslationScope, call: Call) -> PythonExpression:
     scope.emit_line(
         f'user = request.values["user"] = await request.authorize({", ".join(arguments)})'
     )
-    scope.rc = AUTH_FAILURE_CODE
-    return AUTHENTICATED
+    scope.return_code = AUTH_FAILURE_CODE
+    return IS_AUTHENTICATED_CODE
 
 
 def report_ignored_changes(scope: TranslationScope, call: Call) -> None:
     """Report that sipherd's replacement for this call ignores earlier `append_to_reply()` and
     `msg_apply_changes()` calls.
     """
-    if scope.may_hold(Fact.REPLY_HEADERS_ADDED):
+    if scope.may_have_fact(Fact.REPLY_HEADERS_ADDED):
         text = f"{call.name}() responds without the headers from append_to_reply()"
         scope.add_report_note(text)
-    if scope.may_hold(Fact.CHANGES_APPLIED):
+    if scope.may_have_fact(Fact.CHANGES_APPLIED):
         text = f"{call.name}() reads the received request, even after msg_apply_changes()"
         scope.add_report_note(text)
 
@@ -94,9 +94,9 @@ def _challenge_arguments(scope: TranslationScope, call: Call) -> list[str]:
     return arguments
 
 
-def report_rejected_request(scope: TranslationScope) -> None:
+def report_ignored_auth_failure(scope: TranslationScope) -> None:
     """Report a script that continues after a failed authentication without sending a challenge."""
-    if scope.may_hold(Fact.AUTH_REJECTED):
+    if scope.may_have_fact(Fact.AUTH_REJECTED):
         text = "the original continues after a failed authentication; authorize() has rejected it"
         scope.add_report_note(text, SEVERITY_SECURITY)
         scope.add_facts(removed=[Fact.AUTH_REJECTED])
@@ -104,19 +104,19 @@ def report_rejected_request(scope: TranslationScope) -> None:
 
 def _convert_challenge(scope: TranslationScope, call: Call) -> PythonExpression:
     report_ignored_changes(scope, call)
-    if scope.may_hold(Fact.UNHANDLED):
+    if scope.may_have_fact(Fact.UNHANDLED):
         scope.emit_line(f"request.challenge({', '.join(_challenge_arguments(scope, call))})")
     scope.add_facts(removed=[Fact.UNHANDLED, Fact.AUTH_REJECTED])
-    return scope.skip("authorize() has sent the challenge")
+    return scope.skip_statement("authorize() has sent the challenge")
 
 
 def _convert_consume_credentials(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `consume_credentials()`. `authorize()` leaves them only in a REGISTER."""
-    if scope.may_hold(Fact.UNHANDLED) and "REGISTER" in scope.flow_state.methods:
+    if scope.may_have_fact(Fact.UNHANDLED) and "REGISTER" in scope.flow_state.methods:
         is_verified = PythonExpression('request.values.get("user")', BOOL)
         test = logical_and(build_method_test(scope, {"REGISTER"}), is_verified)
         scope.emit_guarded(test, 'del request.headers["Authorization"]')
-    return scope.skip(FUNCTION_MAP[call.name].sipherd_equivalent)
+    return scope.skip_statement(FUNCTION_MAP[call.name].sipherd_equivalent)
 
 
 def _convert_has_credentials(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -149,7 +149,7 @@ def _convert_is_local(scope: TranslationScope, call: Call) -> PythonExpression:
     uri = uris.get({"uri": "$ru", "from_uri": "$fu", "to_uri": "$tu"}.get(text, text))
     if uri and scope.context != REPLY_CONTEXT:
         test = "request.is_for_us" if uri == "request.uri" else f"request.is_local({uri})"
-        if not _ALIAS_FOR_ANY_PORT.search(scope.script_text):
+        if not _ALIAS_WITHOUT_PORT_PATTERN.search(scope.script_text):
             return PythonExpression(test, BOOL)
         return PythonExpression(
             f"{test} or request.is_local_domain({uri}.host)", BOOL, OR_PRECEDENCE
@@ -192,7 +192,7 @@ def _convert_source_group(scope: TranslationScope, call: Call) -> PythonExpressi
         group = PythonExpression("request.source_group", INT)
         emit_conditional_assignments(scope, is_listed, {argument_text(scope, call): group})
     else:
-        scope.rc = PythonExpression("(request.source_group or -1)", INT)
+        scope.return_code = PythonExpression("(request.source_group or -1)", INT)
     return is_listed
 
 
@@ -203,7 +203,7 @@ def _convert_flood_check(scope: TranslationScope, call: Call) -> PythonExpressio
     if isinstance(statement, IfStatement):
         is_negated = "!pike_check_req" in format_expression(statement.test)
         flooding = statement.then_body if is_negated else statement.else_body
-        actions = [*find_unconverted_actions(flooding, scope.blocks)]
+        actions = [*find_unconverted_actions(flooding, scope.route_blocks)]
     bans = {action: _ban_seconds(scope, action) for action in actions}
     for action, seconds in bans.items():
         if seconds:
@@ -213,20 +213,24 @@ def _convert_flood_check(scope: TranslationScope, call: Call) -> PythonExpressio
     if not any(bans.values()):
         text = "sipherd drops a flooding source's requests for 120 s: see [flood] remove_latency"
         scope.add_report_note(text, SEVERITY_MINOR)
-    if _may_exempt_sources(scope):
+    if _is_statement_conditional(scope):
         text = "[flood] counts every source: list those that skip this check in [flood] trusted"
         scope.add_report_note(text)
-    return scope.skip("[flood] drops the traffic of a flooding address before the policy runs")
+    return scope.skip_statement(
+        "[flood] drops the traffic of a flooding address before the policy runs"
+    )
 
 
-def _may_exempt_sources(scope: TranslationScope) -> bool:
+def _is_statement_conditional(scope: TranslationScope) -> bool:
     """Return True if some requests may bypass the current script statement, through a condition, an
     earlier `return` or a conditional route call.
     """
     tests = [format_expression(item) for item in scope.enclosing_tests]
     if scope.state_at_returns or any(item != "src_ip != myself" for item in tests):
         return True
-    return is_called_conditionally(scope.function.name.partition("[")[2][:-1], scope.blocks)
+    return is_called_conditionally(
+        scope.current_function.name.partition("[")[2][:-1], scope.route_blocks
+    )
 
 
 def _ban_seconds(scope: TranslationScope, action: str) -> int:

@@ -45,12 +45,14 @@ _NO_ACTION_MODES: Final = frozenset(
 _ACK_OR_CANCEL: Final = {"ACK", "CANCEL"}
 _PRIVATE_VARIABLE_PATTERN: Final = re.compile(r"\$\(?(?:var|x?avp)\(")
 # Routes whose usual work sipherd does in its own way, with the further actions that this covers.
-_REPLACED_ACTIONS: Final = {
+_BUILT_IN_ACTIONS_BY_ROUTE: Final = {
     "xhttp:request": r"jsonrpc_dispatch|xhttp_reply",  # see [control] http
     "local_route": r"acc_(?:db|log)_request|script_trace",  # a call that times out has a CDR
     "error_route": r"script_trace",  # a malformed request gets 400
 }
-_UPGRADE_TEST: Final = re.compile(r"(?i)\$(?:Rp|rm|null|hdr\((?:Upgrade|Connection|Host)\))")
+_WS_UPGRADE_VARIABLE_PATTERN: Final = re.compile(
+    r"(?i)\$(?:Rp|rm|null|hdr\((?:Upgrade|Connection|Host)\))"
+)
 Routes = Mapping[tuple[str, str], RouteBlock]
 
 
@@ -72,7 +74,7 @@ def _tested_methods(test: Expression) -> set[str] | None:
     return methods_tested_by_condition(test, {})
 
 
-def names_ack_or_cancel(test: Expression) -> bool:
+def tests_for_ack_or_cancel(test: Expression) -> bool:
     """Return True if a condition selects ACK or CANCEL requests by name."""
     return bool((_tested_methods(test) or set()) & _ACK_OR_CANCEL)
 
@@ -91,7 +93,9 @@ def walk_statements(
     while waiting:
         each = waiting.pop()
         if for_ack_or_cancel and isinstance(each, IfStatement) and _tested_methods(each.test):
-            waiting += (each.then_body if names_ack_or_cancel(each.test) else each.else_body)[::-1]
+            waiting += (each.then_body if tests_for_ack_or_cancel(each.test) else each.else_body)[
+                ::-1
+            ]
             continue
         yield each
         blocks = [getattr(each, name, []) for name in ("then_body", "else_body", "body")]
@@ -126,9 +130,11 @@ def severity_of_unconverted_route(block: RouteBlock, routes: Routes) -> str:
     statements = [*walk_statements(block.body, routes)]
     names = {call.name for each in statements for call in called_functions(each)}
     tests = " ".join(format_expression(each.test) for each in statements if hasattr(each, "test"))
-    if "ws_handle_handshake" in names and re.search(r"[$@]|_ip\b", _UPGRADE_TEST.sub("", tests)):
+    if "ws_handle_handshake" in names and re.search(
+        r"[$@]|_ip\b", _WS_UPGRADE_VARIABLE_PATTERN.sub("", tests)
+    ):
         return SEVERITY_SECURITY  # the script restricts who may connect
-    if replaced := _REPLACED_ACTIONS.get(block.name or block.route_type):
+    if replaced := _BUILT_IN_ACTIONS_BY_ROUTE.get(block.name or block.route_type):
         actions = find_unconverted_actions(block.body, routes)
         is_minor = all(re.match(replaced, each) for each in actions)
     else:

@@ -36,7 +36,7 @@ Result = TypeVar("Result")
 class SocketNetwork:
     """UDP and TCP sockets for the simulated phones and the other addresses in the script."""
 
-    quiet_s = 0.25  # silence after which no more messages are expected
+    idle_timeout_s = 0.25  # silence after which no more messages are expected
 
     def __init__(self, server: tuple[str, int], peers: Iterable[tuple[str, int]]) -> None:
         self.server = server
@@ -71,7 +71,9 @@ class SocketNetwork:
         found: list[CapturedMessage] = []
         start = time.monotonic()
         while time.monotonic() < start + wait_s + 3 and (
-            ready := self.selector.select(self.quiet_s if found else max(wait_s, self.quiet_s))
+            ready := self.selector.select(
+                self.idle_timeout_s if found else max(wait_s, self.idle_timeout_s)
+            )
         ):
             for flow, data in (item for key, _ in ready for item in self._read_ready_socket(key)):
                 with suppress(BadMessage):  # such as a keepalive

@@ -114,8 +114,9 @@ def clean_comments(comments: list[str]) -> list[str]:
 class PythonFunctionWriter:
     """Formats the node tree of one generated function as lines of Python."""
 
-    def __init__(self, return_values: dict[str, str]) -> None:
-        self.return_values = return_values  # the return value to write for "exit" and for "return"
+    def __init__(self, return_value_by_jump_kind: dict[str, str]) -> None:
+        # the return value to write for "exit" and for "return"
+        self.return_value_by_jump_kind = return_value_by_jump_kind
         self.lines: list[str] = []
 
     def write_body(self, nodes: Nodes, depth: int, is_tail: bool = False) -> None:
@@ -135,7 +136,9 @@ class PythonFunctionWriter:
 
     def _write_jump(self, node: JumpNode, depth: int, is_last: bool) -> None:
         value = (
-            node.value if node.kind == "return" and node.value else self.return_values[node.kind]
+            node.value
+            if node.kind == "return" and node.value
+            else self.return_value_by_jump_kind[node.kind]
         )
         if node.kind in ("break", "continue"):
             self._write_line(node.kind, depth)
@@ -253,7 +256,7 @@ def _split_long_literal(text: str, width: int) -> list[str]:
     return [*lines, f'{match[1]}"{line}"'] if line else lines
 
 
-def drop_trailing_returns(nodes: Nodes, exits: bool) -> Nodes:
+def drop_trailing_returns(nodes: Nodes, may_drop_exits: bool) -> Nodes:
     """Remove trailing `if` statements that only return where the function would end anyway."""
     nodes = list(nodes)
     while nodes:
@@ -263,7 +266,7 @@ def drop_trailing_returns(nodes: Nodes, exits: bool) -> Nodes:
         inside = [*last.then_body, *last.else_body]
         if not all(isinstance(code_node, JumpNode) and not code_node.value for code_node in inside):
             break
-        if not exits and "exit" in collect_jump_kinds(inside):
+        if not may_drop_exits and "exit" in collect_jump_kinds(inside):
             break
         nodes.pop()
         if _ROUTE_CALL_PATTERN.fullmatch(last.test.text):

@@ -28,11 +28,11 @@ def convert_log(scope: TranslationScope, call: Call) -> PythonExpression:
     if call.name == "xlog" and not options and not scope.is_kamailio:
         level = "info"
     parts = [text.strip()] if call.name == "log" else split_format_string(text.strip())
-    message = join_format_parts([_logged_value(scope, item) for item in parts])
+    message = join_format_parts([_translate_log_part(scope, item) for item in parts])
     option = "" if level == "info" else f', level="{level}"'
     if constant_value(message) is None:  # the log is rate-limited by its constant phrase
         option += f", text={message.text}"
-        message = str_literal(f"xlog at {scope.locations[scope.row]}")
+        message = str_literal(f"xlog at {scope.line_locations[scope.statement_first_line]}")
     scope.emit_line(f"request.log({message.text}{option})")
     return TRUE
 
@@ -47,7 +47,7 @@ def _parse_log_level(scope: TranslationScope, text: str) -> str:
     return "info" if int(text) < debug else "debug"
 
 
-def _logged_value(scope: TranslationScope, part: str | Variable) -> PythonExpression:
+def _translate_log_part(scope: TranslationScope, part: str | Variable) -> PythonExpression:
     """Translate a part of a log text. A variable that has no translation is logged by name."""
     verdict_count = len(scope.report.verdict_ranges)
     code = translate_format_part(scope, part)
@@ -59,5 +59,7 @@ def _logged_value(scope: TranslationScope, part: str | Variable) -> PythonExpres
         return code
     del scope.report.verdict_ranges[verdict_count:]
     note = f"the log line shows the name {part.text}, whose value is not available"
-    scope.report.record_verdict(scope.row, scope.last_row, VERDICT_CONVERTED, note)
+    scope.report.record_verdict(
+        scope.statement_first_line, scope.statement_last_line, VERDICT_CONVERTED, note
+    )
     return str_literal(part.text)

@@ -12,7 +12,7 @@ from workers.convert.code import (
     COMPARISON_PRECEDENCE,
     FALSE,
     NULLABLE_TYPES,
-    OPTIONAL,
+    OPTIONAL_STR,
     STR,
     TRUE,
     PythonExpression,
@@ -75,7 +75,7 @@ def translate_regex_match(
         )
     text = as_str(left).text
     if not scope.is_kamailio and left.kind in NULLABLE_TYPES:  # there, null matches no pattern
-        text = left.text if left.kind == OPTIONAL else f"transform({left.text}, str)"
+        text = left.text if left.kind == OPTIONAL_STR else f"transform({left.text}, str)"
     return PythonExpression(f"matches({text}, {pattern.text})", BOOL)
 
 
@@ -86,10 +86,10 @@ def translate_pattern(scope: TranslationScope, pattern: PythonExpression) -> Pyt
         return PythonExpression(f"python_regex({as_str(pattern).text})", STR)
     if re.search(r"(?<!\\)(?:\\\\)*\\d", source):
         scope.add_report_note(f"{source}: \\d is the letter d, as in the original, not a digit")
-    return checked_pattern(scope, python_regex(source))
+    return validated_regex_literal(scope, python_regex(source))
 
 
-def checked_pattern(scope: TranslationScope, pattern: str) -> PythonExpression:
+def validated_regex_literal(scope: TranslationScope, pattern: str) -> PythonExpression:
     """Return a Python regular expression as a literal, or report it if it is invalid."""
     try:
         with warnings.catch_warnings(action="error"):

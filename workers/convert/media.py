@@ -31,7 +31,7 @@ from workers.convert.scope import (
 from workers.convert.tokens import parse_script_number
 from workers.convert.variables import split_format_string, translate_text, translate_variable
 
-_ANCHORING_CALLS_KEY: Final = "calls of anchor_media()"
+_ANCHOR_MEDIA_USAGE_KEY: Final = "calls of anchor_media()"
 # The tests of `nat_test` in policy_runtime.py, by the bits of each module's own flags.
 _NAT_TEST_BITS: Final = {
     "kamailio": (1, 2, 4, 8, 16, 32, 64, 128),
@@ -48,7 +48,7 @@ _NAT_TEST_NAMES: Final = {
     "diff-port-src-contact": 128,
 }
 # Flags of rtpengine that describe what sipherd does anyway, and what each media profile adds.
-_IMPLIED_FLAGS: Final = (
+_IMPLIED_RTPENGINE_FLAGS: Final = (
     r"replace-(?:origin|session-connection)|trust-address|sip-source-address|symmetric|force"
     r"|via-branch=\w+|record-call=(?:off|no)"
 )
@@ -59,7 +59,7 @@ _FLAGS_BY_PROFILE: Final = {
     "webrtc": "ice=force|dtls=passive|sdes-off|rtcp-mux[-=](?:offer|require|accept)",
 }
 # Flags that `rtpengine_options()` understands, by the argument that they must give.
-_OPTION_FLAGS: Final = {
+_FLAG_REGEX_BY_OPTION: Final = {
     "callee": r"(?:rtp/)?avp|s?rtp|rtp/savp|.*/savpf",
     "networks": r"(?:direction|in-iface|out-iface)=.+|(?:in|ex)ternal",
     "codecs": r"(?:codec-)?transcode[=-]\w+|codec-(?:mask|strip)[=-]all",
@@ -89,7 +89,7 @@ def _convert_nat_test(scope: TranslationScope, call: Call) -> PythonExpression:
 
 def _convert_fix_contact(scope: TranslationScope, call: Call) -> PythonExpression:
     scope.add_facts(Fact.CONTACT_FIXED)
-    return scope.skip(FUNCTION_MAP[call.name].sipherd_equivalent)
+    return scope.skip_statement(FUNCTION_MAP[call.name].sipherd_equivalent)
 
 
 def _convert_fix_nated_sdp(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -127,16 +127,18 @@ def _convert_anchor_media(scope: TranslationScope, call: Call) -> PythonExpressi
             "recording must start with the call: anchor_media(record=True)", SEVERITY_RECORDS
         )
     if is_end or not is_offer:
-        if scope.pass_number and not scope.is_variable_assigned(_ANCHORING_CALLS_KEY):
+        if scope.pass_number and not scope.is_variable_assigned(_ANCHOR_MEDIA_USAGE_KEY):
             scope.add_report_note("call anchor_media() for the initial INVITE")
-        return scope.skip("sipherd controls the media relay once anchor_media() has started it")
-    if scope.may_hold(Fact.RELAYED):
+        return scope.skip_statement(
+            "sipherd controls the media relay once anchor_media() has started it"
+        )
+    if scope.may_have_fact(Fact.RELAYED):
         scope.add_report_note(
             "a later attempt keeps the media options of the first one", SEVERITY_MINOR
         )
-    if arguments and context == BRANCH_CONTEXT and scope.may_hold(Fact.MULTIPLE_BRANCHES):
+    if arguments and context == BRANCH_CONTEXT and scope.may_have_fact(Fact.MULTIPLE_BRANCHES):
         scope.add_report_note("parallel branches all get the media options of the last one")
-    scope.get_variable_usage(_ANCHORING_CALLS_KEY).value_types.add(BOOL)
+    scope.get_variable_usage(_ANCHOR_MEDIA_USAGE_KEY).value_types.add(BOOL)
     text = ", ".join(arguments)
     if re.search(r"start_recording|set_rtp\w+_set|_use_set", scope.script_text):
         # several calls give options
@@ -154,10 +156,10 @@ def _media_arguments(scope: TranslationScope, flags: str) -> list[str]:
         text = re.sub(r"[\"'+]", " ", " ".join(values) or "?")
         words = f"{words} {text}".replace(variable, "")
     options = rtpengine_options(words)
-    known = [pattern for name, pattern in _OPTION_FLAGS.items() if name in options]
+    known = [pattern for name, pattern in _FLAG_REGEX_BY_OPTION.items() if name in options]
     profiles = {rtpengine_options(item).get("callee", "") for item in words.split()}
     known += [_FLAGS_BY_PROFILE[item] for item in profiles - {""} or [""]]
-    understood = re.compile("|".join([_IMPLIED_FLAGS, *known]), re.I)
+    understood = re.compile("|".join([_IMPLIED_RTPENGINE_FLAGS, *known]), re.I)
     if unknown := [item for item in dict.fromkeys(words.split()) if not understood.fullmatch(item)]:
         text = f"rtpengine flags {' '.join(unknown)} are not converted: see anchor_media()"
         scope.add_report_note(text)

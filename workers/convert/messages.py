@@ -44,7 +44,7 @@ from workers.convert.mappings import (
 from workers.convert.matching import build_method_test
 from workers.convert.scope import (
     BRANCH_CONTEXT,
-    CHECKS_PRELOADED_ROUTE,
+    CHECKS_PRELOADED_ROUTE_KEY,
     REPLY_CONTEXT,
     TranslationScope,
 )
@@ -67,7 +67,7 @@ def build_initial_request_test(scope: TranslationScope) -> PythonExpression:
 
 
 def _convert_is_method(scope: TranslationScope, call: Call) -> PythonExpression:
-    methods = methods_tested_by_condition(call, scope.defined)
+    methods = methods_tested_by_condition(call, scope.defines)
     if methods is None:
         return reject_call(scope, call, "the method name must be a constant")
     return build_method_test(scope, methods)
@@ -94,7 +94,7 @@ def _convert_max_forwards(scope: TranslationScope, call: Call) -> PythonExpressi
     """Translate `mf_process_maxfwd_header(10)`; sipherd itself decrements or adds the header."""
     if call.name != "is_maxfwd_lt":
         codes = "{0: -1, None: 2}.get(request.max_forwards, 1)"
-        scope.rc = PythonExpression(codes, INT)
+        scope.return_code = PythonExpression(codes, INT)
         return PythonExpression("request.max_forwards != 0", BOOL, COMPARISON_PRECEDENCE)
     limit = as_int(translate_argument(scope, call.arguments[0])).text
     return PythonExpression(f"request.max_forwards in range({limit})", BOOL, COMPARISON_PRECEDENCE)
@@ -152,7 +152,10 @@ def _build_header_addition(
     """
     message, name = message_object_name(scope), name.lower()
     was_appended, was_inserted = (
-        any(scope.may_hold(f"{ADDED_HEADER_FACT_PREFIX}{item} by {verb}") for item in ("*", name))
+        any(
+            scope.may_have_fact(f"{ADDED_HEADER_FACT_PREFIX}{item} by {verb}")
+            for item in ("*", name)
+        )
         or (
             name == "*"
             and any(
@@ -164,7 +167,7 @@ def _build_header_addition(
     )
     if name == "*" or name in _removed_header_names(scope.script_text):
         scope.add_facts(ADDED_HEADER_FACT_PREFIX + name)
-    inserted = _inserted_names(scope.script_text)
+    inserted = _inserted_header_names(scope.script_text)
     if inserted and (name == "*" or inserted & {"*", name}):
         scope.add_facts(f"{ADDED_HEADER_FACT_PREFIX}{name} by {function}")
     if function == "append_hf":
@@ -179,7 +182,7 @@ def _build_header_addition(
 
 
 @lru_cache(1)
-def _inserted_names(script: str) -> frozenset[str]:
+def _inserted_header_names(script: str) -> frozenset[str]:
     """Return the lower-case names of the headers that the script adds with `insert_hf()`; "*"
     stands for a name that cannot be determined.
     """
@@ -207,7 +210,7 @@ def _convert_remove_header(scope: TranslationScope, call: Call) -> PythonExpress
         names = f"[each for each in {message}.received.headers if {test}]"
         return PythonExpression(f"remove_received({message}, {names})", BOOL)
     if name.lower() == "route" and message == "request":
-        scope.constants[CHECKS_PRELOADED_ROUTE] = ""
+        scope.constants[CHECKS_PRELOADED_ROUTE_KEY] = ""
         scope.emit_line("request.remove_routes()")
         scope.add_facts(removed=[Fact.ROUTE_UNCHECKED])
         return PythonExpression('"Route" in request.received.headers', BOOL, COMPARISON_PRECEDENCE)
@@ -218,7 +221,7 @@ def _convert_remove_header(scope: TranslationScope, call: Call) -> PythonExpress
         return FALSE
     code = text_argument(scope, call).text
     is_added = name.lower() not in _removed_header_names(scope.script_text) or any(
-        scope.may_hold(ADDED_HEADER_FACT_PREFIX + item) for item in ("*", name.lower())
+        scope.may_have_fact(ADDED_HEADER_FACT_PREFIX + item) for item in ("*", name.lower())
     )
     if is_added or call is not scope.call_with_ignored_result:
         return PythonExpression(f"remove_received({message}, [{code}])", BOOL)
@@ -245,16 +248,16 @@ def _emit_from_to_change(scope: TranslationScope, header: str, arguments: list[s
     if test == FALSE:
         text = f"{header.title()} is not changed here; sipherd keeps the initial request's change"
         scope.add_report_note(text, SEVERITY_MINOR)
-    _note_change_for_all_branches(scope, header.title())
+    _report_change_to_all_branches(scope, header.title())
     scope.emit_guarded(test, f"request.change_{header}({', '.join(arguments)})")
 
 
-def _note_change_for_all_branches(scope: TranslationScope, part: str) -> None:
-    if scope.context == BRANCH_CONTEXT and scope.may_hold(Fact.MULTIPLE_BRANCHES):
+def _report_change_to_all_branches(scope: TranslationScope, part: str) -> None:
+    if scope.context == BRANCH_CONTEXT and scope.may_have_fact(Fact.MULTIPLE_BRANCHES):
         scope.add_report_note(f"parallel branches all get the {part} of the last one")
 
 
-def _display_name(code: PythonExpression) -> str:
+def _unquote_display_name(code: PythonExpression) -> str:
     """Return the code for a display name without the quotes that the script puts around it."""
     constant = constant_value(as_str(code))
     if constant is None:
@@ -268,7 +271,9 @@ def _convert_replace_address(scope: TranslationScope, call: Call) -> PythonExpre
     """
     arguments, last = [], len(call.arguments) - 1
     if last and call.arguments[0] is not OMITTED_ARGUMENT:
-        arguments.append(f"name={_display_name(translate_argument(scope, call.arguments[0]))}")
+        arguments.append(
+            f"name={_unquote_display_name(translate_argument(scope, call.arguments[0]))}"
+        )
     if argument_text(scope, call, last):
         arguments.append(f"uri={text_argument(scope, call, last).text}")
     _emit_from_to_change(scope, call.name.rpartition("_")[2], arguments)
@@ -278,9 +283,11 @@ def _convert_replace_address(scope: TranslationScope, call: Call) -> PythonExpre
 def _assign_from_to_variable(
     scope: TranslationScope, variable: ParsedVariable, code: PythonExpression
 ) -> None:
-    part = {"n": "name", "u": "uri", "U": "user", "d": "host"}[variable.base[1]]
-    value = _display_name(code) if part == "name" else as_str(code).text
-    _emit_from_to_change(scope, "from" if variable.base[0] == "f" else "to", [f"{part}={value}"])
+    part = {"n": "name", "u": "uri", "U": "user", "d": "host"}[variable.variable_class[1]]
+    value = _unquote_display_name(code) if part == "name" else as_str(code).text
+    _emit_from_to_change(
+        scope, "from" if variable.variable_class[0] == "f" else "to", [f"{part}={value}"]
+    )
 
 
 # -- the body -------------------------------------------------------------------------------------
@@ -311,7 +318,7 @@ def _convert_has_body(scope: TranslationScope, call: Call) -> PythonExpression:
 def _convert_set_body(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `set_body("text", "text/plain")` and `remove_body()`."""
     arguments = [text_argument(scope, call, at).text for at in range(2 * (call.name == "set_body"))]
-    _note_change_for_all_branches(scope, "body")
+    _report_change_to_all_branches(scope, "body")
     scope.emit_line(
         f"{message_object_name(scope)}.replace_body({', '.join(arguments or [_EMPTY_STRING_CODE])})"
     )
@@ -330,6 +337,6 @@ HANDLERS: Final[dict[str, Handler]] = {
     "has_body": _convert_has_body,
     "set_body": _convert_set_body,
 }
-ASSIGNERS: Final[dict[str, Callable[..., None]]] = dict.fromkeys(
+VARIABLE_ASSIGNERS: Final[dict[str, Callable[..., None]]] = dict.fromkeys(
     ("fu", "fn", "fU", "fd", "tu", "tn", "tU", "td"), _assign_from_to_variable
 )

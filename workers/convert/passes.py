@@ -38,7 +38,7 @@ FULL_RETRANSLATION_PASSES: Final = 1  # initial passes in which every route is r
 def translate_routes(
     blocks: list[RouteBlock],
     lines: list[SourceLine],
-    defined: dict[str, str],
+    defines: dict[str, str],
     constants: dict[str, str],
 ) -> tuple[RouteTranslator, ReportCollector]:
     """Translate all routes of a script, repeating until a pass changes nothing.
@@ -51,7 +51,7 @@ def translate_routes(
     locations = [line.location for line in lines]
     last: TranslationPass | None = None
     for _ in range(MAX_PASSES):
-        now = TranslationPass(by_name, defined, locations, ReportCollector(lines), last)
+        now = TranslationPass(by_name, defines, locations, ReportCollector(lines), last)
         if last is None:
             text = "\n".join(line.text for line in lines if not line.text.lstrip().startswith("#"))
             now.script_text, now.constants = text, dict(constants)
@@ -75,7 +75,7 @@ def _route_function_names(scope: TranslationScope) -> list[str]:
     """Return the function names of all routes except the main one."""
     return [
         name
-        for (kind, route), name in scope.names.items()
+        for (kind, route), name in scope.function_name_by_route.items()
         if kind in ROUTE_CONTEXTS and (kind, route) != ("route", "")
     ]
 
@@ -130,12 +130,12 @@ class TranslationPass(RouteTranslator):
         ]
         for key in waiting:
             kind, _, name = key[:-1].partition("[")
-            if key not in self.translations and (kind, name) in self.blocks:
+            if key not in self.translations and (kind, name) in self.route_blocks:
                 translation = self._translate_if_changed(
-                    key, self.blocks[kind, name], previous_pass
+                    key, self.route_blocks[kind, name], previous_pass
                 )
                 self.translations[key] = translation
-                dict.__setitem__(self.previous_routes, key, translation.summary)
+                dict.__setitem__(self.previous_pass_routes, key, translation.summary)
                 waiting += translation.function.reached_routes
         for key in _callees_first(self.translations):
             self._merge_result(key, self.translations[key])
@@ -151,7 +151,7 @@ class TranslationPass(RouteTranslator):
     def _entry_state(self, key: str) -> FlowState | None:
         """Return the flow analysis state at a route's start; None if no caller is known yet."""
         states = [*self.route_entry_states.get(key, {}).values()]
-        known = dict.get(self.previous_routes, key)
+        known = dict.get(self.previous_pass_routes, key)
         if self.pass_number >= PASSES_BEFORE_WIDENING and known and known.entry_state:
             states.append(known.entry_state)  # so that the passes end
         return reduce(FlowState.merged_with, states) if states else None
@@ -168,16 +168,16 @@ class TranslationPass(RouteTranslator):
             and self._is_translation_current(key, old, state)
         ):
             return old
-        routes, variables = self.previous_routes, self.previous_variables
+        routes, variables = self.previous_pass_routes, self.previous_pass_variables
         routes.dependencies, variables.dependencies, self.report.verdict_ranges = {}, {}, []
         summary = self.translate_route(key, block, state)
         for called in old.function.flow_state_by_called_route if old else ():
             self.route_entry_states[called].pop(key, None)
-        for called, entered in self.function.flow_state_by_called_route.items():
+        for called, entered in self.current_function.flow_state_by_called_route.items():
             self.route_entry_states.setdefault(called, {})[key] = entered
         verdicts, self.report.verdict_ranges = self.report.verdict_ranges, []
         return RouteTranslation(
-            self.function, summary, routes.dependencies, variables.dependencies, verdicts
+            self.current_function, summary, routes.dependencies, variables.dependencies, verdicts
         )
 
     def _is_translation_current(
@@ -186,9 +186,11 @@ class TranslationPass(RouteTranslator):
         """Return True if nothing that a route's previous translation depended on has changed."""
         return not (
             translation.summary.entry_state != (state or INITIAL_STATE)
-            or translation.summary.return_kind != self.return_kinds.get(key, "")
-            or self.previous_routes.have_dependencies_changed(translation.route_dependencies)
-            or self.previous_variables.have_dependencies_changed(translation.variable_dependencies)
+            or translation.summary.return_type != self.return_type_by_route.get(key, "")
+            or self.previous_pass_routes.have_dependencies_changed(translation.route_dependencies)
+            or self.previous_pass_variables.have_dependencies_changed(
+                translation.variable_dependencies
+            )
         )
 
     def _merge_result(self, key: str, translation: RouteTranslation) -> None:
@@ -198,12 +200,12 @@ class TranslationPass(RouteTranslator):
             total = self.variable_usage.setdefault(name, VariableUsage())
             total.reading_routes |= usage.reading_routes
             total.writing_routes |= usage.writing_routes
-            total.reading_kinds |= usage.reading_kinds
+            total.reading_request_kinds_mask |= usage.reading_request_kinds_mask
             total.value_types |= usage.value_types
             total.persists_across_runs |= usage.persists_across_runs
-        for route, kind in translation.function.return_kinds.items():
-            self.next_return_kinds[route] = (
-                INT if INT in (kind, self.next_return_kinds.get(route)) else kind
+        for route, kind in translation.function.return_type_by_route.items():
+            self.next_pass_return_types[route] = (
+                INT if INT in (kind, self.next_pass_return_types.get(route)) else kind
             )
         is_omitted = not translation.summary.has_effect and not key.startswith("route")
         for first, last, entry in translation.report_verdicts:

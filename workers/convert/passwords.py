@@ -36,10 +36,10 @@ def password_argument(scope: TranslationScope, call: Call) -> str | None:
             format_expression(call), "unknown flags", SEVERITY_SECURITY
         ).text
     password = translate_format_string(scope, argument_text(scope, call, 1))
-    return _password(password, is_hash=bool(parse_script_number(flags) & 1))
+    return _build_password_code(password, is_hash=bool(parse_script_number(flags) & 1))
 
 
-def _password(value: PythonExpression, is_hash: bool) -> str:
+def _build_password_code(value: PythonExpression, is_hash: bool) -> str:
     return f"ha1_password({value.text})" if is_hash else as_str(value).text
 
 
@@ -51,7 +51,10 @@ def _password_from_modparams(scope: TranslationScope, call: Call) -> str:
         return scope.report_unsupported(format_expression(call), reason, SEVERITY_SECURITY).text
     user, password = (translate_variable(scope, item) for item in specs)
     is_user = f'compare(credential(request, "username"), "==", {user.text})'
-    return f'{_password(password, not scope.is_enabled("auth.calculate_ha1"))} if {is_user} else ""'
+    return (
+        f"{_build_password_code(password, not scope.is_modparam_enabled('auth.calculate_ha1'))} "
+        f'if {is_user} else ""'
+    )
 
 
 def _load_credentials_columns(scope: TranslationScope) -> dict[str, str]:
@@ -69,7 +72,10 @@ def _query_subscriber(scope: TranslationScope, call: Call) -> str | None:
     """Emit the SQL query that the auth_db module would run, unless `authorize()` already runs the
     same query.
     """
-    is_plain, loaded = scope.is_enabled("auth_db.calculate_ha1"), _load_credentials_columns(scope)
+    is_plain, loaded = (
+        scope.is_modparam_enabled("auth_db.calculate_ha1"),
+        _load_credentials_columns(scope),
+    )
     secret, user, domain = (
         (scope.modparam(f"auth_db.{name}_column") or default)
         for name, default in (("password", "ha1"), ("user", "username"), ("domain", "domain"))
@@ -86,7 +92,7 @@ def _query_subscriber(scope: TranslationScope, call: Call) -> str | None:
     columns = ", ".join(f"{item} AS c{at}" for at, item in enumerate([secret, *loaded.values()]))
     statement = f"SELECT {columns} FROM {names[0]} WHERE {user} = :user"
     values = 'user=credential(request, "user")'
-    if scope.is_enabled("auth_db.use_domain"):
+    if scope.is_modparam_enabled("auth_db.use_domain"):
         realm = translate_format_string(scope, argument_text(scope, call))
         if constant_value(realm) == "":
             realm = translate_variable(
@@ -96,4 +102,4 @@ def _query_subscriber(scope: TranslationScope, call: Call) -> str | None:
     scope.emit_line(f'answer = await request.sql_query("{statement}", {values})')
     for at, avp in enumerate(loaded, 1):
         emit_push_column(scope, avp, at)
-    return _password(PythonExpression("cell(answer, 0, 0)", ANY), not is_plain)
+    return _build_password_code(PythonExpression("cell(answer, 0, 0)", ANY), not is_plain)

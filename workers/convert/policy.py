@@ -24,7 +24,7 @@ from workers.convert.layout import (
 from workers.convert.relays import default_relay_options
 from workers.convert.runtime_source import HELPER_SOURCES, IMPORTS
 from workers.convert.scope import (
-    CHECKS_PRELOADED_ROUTE,
+    CHECKS_PRELOADED_ROUTE_KEY,
     DEFAULT_REPLY_ROUTE,
     IS_KAMAILIO_KEY,
     MAIN_ROUTE,
@@ -38,11 +38,13 @@ _STRING_OR_COMMENT_REGEX: Final = f"{STRING_REGEX}|#.*"
 _IDENTIFIER_PATTERN: Final = re.compile(
     rf"{_STRING_OR_COMMENT_REGEX}|(?<![.\w])([A-Za-z_]\w*)(?!\w|=[^=])"
 )
-_FINAL_BOOLEAN_IF: Final = re.compile(  # a final condition that can be returned directly
+_IF_RETURN_BOOL_PATTERN: Final = re.compile(  # a final condition that can be returned directly
     r"^(    )if ((?:await )?\w+\([^()]*\)):\n        return True\n    return False$", re.MULTILINE
 )
 # Core settings that OpenSIPS 3.1 no longer has; it renamed `listen` to `socket`.
-_OLD_SETTING: Final = re.compile(r"(?m)^[ \t]*(?:listen|children|debug|fork|disable_tcp)\s*=")
+_PRE_3_1_SETTING_PATTERN: Final = re.compile(
+    r"(?m)^[ \t]*(?:listen|children|debug|fork|disable_tcp)\s*="
+)
 _ON_REPLY_TEMPLATE: Final = '''
 @sipherd.on_reply
 def on_reply(request: sipherd.Request, reply: sipherd.Reply) -> None:
@@ -55,9 +57,12 @@ def on_reply(request: sipherd.Request, reply: sipherd.Reply) -> None:
 class PolicyBuilder:
     """Assembles the translated routes into the source text of the policy module."""
 
-    def __init__(self, translator: RouteTranslator, title: str, timers: Iterable[str] = ()) -> None:
+    def __init__(
+        self, translator: RouteTranslator, title: str, periodic_function_sources: Iterable[str] = ()
+    ) -> None:
         self.translator = translator
-        self.timers = timers  # source of the periodic task functions
+        # source of the periodic task functions
+        self.periodic_function_sources = periodic_function_sources
         self.title = title
         self.routes = translator.route_summaries
         self._function_name = translator.function_name
@@ -73,7 +78,7 @@ class PolicyBuilder:
             functions["on_reply"] = _ON_REPLY_TEMPLATE.replace(
                 "    if route", f"{first}    if route", 1
             )
-        body = "\n\n".join([*functions.values(), *self.timers])
+        body = "\n\n".join([*functions.values(), *self.periodic_function_sources])
         used = [*_identifiers_in_code(body)]
         for name in used:  # the list grows by the names that the helpers use
             if name in HELPER_SOURCES:
@@ -84,15 +89,17 @@ class PolicyBuilder:
         constants = self.translator.constants | {
             "IS_KAMAILIO": str(is_kamailio := IS_KAMAILIO_KEY in self.translator.constants),
             "IS_OLD_OPENSIPS": str(
-                bool(not is_kamailio and _OLD_SETTING.search(self.translator.script_text))
+                bool(
+                    not is_kamailio and _PRE_3_1_SETTING_PATTERN.search(self.translator.script_text)
+                )
             ),
-            "IS_DOMAIN_IN_AOR": str(self.translator.is_enabled("usrloc.use_domain")),
+            "IS_DOMAIN_IN_AOR": str(self.translator.is_modparam_enabled("usrloc.use_domain")),
             "HAS_FAILURE_ROUTES": str(any(key.startswith("failure_") for key in functions)),
             "RELAY_OPTIONS": json.dumps(default_relay_options(self.translator)),
         }
         head = [
             "\n".join(
-                sorted({IMPORTS[name] for name in used if name in IMPORTS}, key=_import_order)
+                sorted({IMPORTS[name] for name in used if name in IMPORTS}, key=_import_sort_key)
             ),
             "import sipherd",
             "\n".join(
@@ -110,7 +117,7 @@ class PolicyBuilder:
         """
         text = "".join(flatten_code(route.nodes) for route in self.routes.values())
         main = self.routes.get(MAIN_ROUTE) or RouteSummary()
-        if CHECKS_PRELOADED_ROUTE not in self.translator.constants and re.search(
+        if CHECKS_PRELOADED_ROUTE_KEY not in self.translator.constants and re.search(
             r"relay\w*\(", text
         ):
             self.rejects_preloaded_route = True
@@ -160,9 +167,9 @@ class PolicyBuilder:
         exits = "exit" in summary.jump_kinds
         is_called = kind.startswith("route") and key != MAIN_ROUTE
         return_type, words = "None", {"exit": "", "return": ""}
-        if summary.return_kind:
-            return_type = f"{summary.return_kind}{' | None' * exits}"
-            words = {"exit": "None", "return": "1" if summary.return_kind == INT else "True"}
+        if summary.return_type:
+            return_type = f"{summary.return_type}{' | None' * exits}"
+            words = {"exit": "None", "return": "1" if summary.return_type == INT else "True"}
         elif exits and "return" in summary.jump_kinds and is_called:
             return_type, words = "bool", {"exit": "True", "return": "False"}
         nodes, writer = list(summary.nodes), PythonFunctionWriter({**words, "break": ""})
@@ -174,7 +181,7 @@ class PolicyBuilder:
         body = _ROUTE_CALL_PATTERN.sub(
             self._add_await_if_async, "\n".join(writer.lines or ["    return"])
         )
-        body = _FINAL_BOOLEAN_IF.sub(r"\1return \2", body)
+        body = _IF_RETURN_BOOL_PATTERN.sub(r"\1return \2", body)
         parameters = "request: sipherd.Request" + ", reply: sipherd.Reply" * (
             ROUTE_CONTEXTS[kind] == REPLY_CONTEXT
         )
@@ -204,7 +211,7 @@ class PolicyBuilder:
 
     def _route_block(self, key: str) -> RouteBlock:
         kind, _, name = key[:-1].partition("[")
-        return self.translator.blocks[kind, name]
+        return self.translator.route_blocks[kind, name]
 
 
 _ROUTE_CALL_PATTERN: Final = re.compile(
@@ -217,7 +224,7 @@ def _identifiers_in_code(code: str) -> set[str]:
     return set(_IDENTIFIER_PATTERN.findall(code))
 
 
-def _import_order(line: str) -> tuple[bool, str]:
+def _import_sort_key(line: str) -> tuple[bool, str]:
     return line.startswith("from"), line
 
 

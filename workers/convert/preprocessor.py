@@ -25,8 +25,8 @@ _OPERATORS: Final[dict[str, Callable[[int, int], bool]]] = {
 }
 _PREDEFINED_VERSIONS: Final = {"KAMAILIO_VERSION": "5008000"}
 
-_DIRECTIVE: Final = re.compile(r"\s*(?:#!|!!)\s*(\w+)\s*(.*?)\s*$")
-_INCLUDE: Final = re.compile(
+_DIRECTIVE_PATTERN: Final = re.compile(r"\s*(?:#!|!!)\s*(\w+)\s*(.*?)\s*$")
+_INCLUDE_PATTERN: Final = re.compile(
     r"""\s*(?:\#!|!!)?\s*(include_file|import_file)\s+["']?([^"'\s;]+)["']?\s*;?\s*(?:\#.*)?$"""
 )
 _DEFINE_PATTERN: Final = re.compile(r"(\w+)\s*=?\s*(.*)", re.DOTALL)
@@ -36,7 +36,9 @@ _STRING_OR_COMMENT_PATTERN: Final = re.compile(
 _STRING_OR_VARIABLE_PATTERN: Final = re.compile(r"""("(?:\\.|[^"\\])*"|'[^']*'|\$\w*\([^()]*\))""")
 _IDENTIFIER_PATTERN: Final = re.compile(r"\w+")
 _TEMPLATE_TAG_PATTERN: Final = re.compile(r"\{%.*?%\}|<%.*?%>")
-_PLACEHOLDER: Final = re.compile(r"\{\{\{?([^{}]*)\}?\}\}|\$\{(\w+)[^}]*\}|@@(\w+)@@")
+_TEMPLATE_PLACEHOLDER_PATTERN: Final = re.compile(
+    r"\{\{\{?([^{}]*)\}?\}\}|\$\{(\w+)[^}]*\}|@@(\w+)@@"
+)
 
 
 # Modules that identify each server. In OpenSIPS, `#!ifdef` is only a comment.
@@ -57,7 +59,7 @@ class SubstdefRule(NamedTuple):
 
     pattern: re.Pattern[str]
     replacement: str
-    limit: int
+    max_replacements: int
     definition: str | None  # what replaces the pattern as a whole word outside strings
 
     def apply(self, line: str) -> str:
@@ -65,7 +67,9 @@ class SubstdefRule(NamedTuple):
         pieces = _STRING_OR_VARIABLE_PATTERN.split(line)
         for at, piece in enumerate(pieces):
             if at % 2:
-                pieces[at] = self.pattern.sub(self._expand_backreferences, piece, self.limit)
+                pieces[at] = self.pattern.sub(
+                    self._expand_backreferences, piece, self.max_replacements
+                )
             elif self.definition is not None and self.pattern.pattern in piece:
                 pieces[at] = re.sub(
                     rf"\b{self.pattern.pattern}\b", lambda _: self.definition, piece
@@ -92,20 +96,20 @@ class PreprocessorNote(NamedTuple):
 class Preprocessor:
     """Reads a script and its includes; `lines` holds the active lines after preprocessing."""
 
-    def __init__(self, script: Path, defined: dict[str, str]) -> None:
-        self.root = script.parent
-        self.defined = dict(defined)
+    def __init__(self, script: Path, defines: dict[str, str]) -> None:
+        self.script_dir = script.parent
+        self.defines = dict(defines)
         self.lines: list[SourceLine] = []
         self.notes: list[PreprocessorNote] = []
         self.all_lines: list[SourceLine] = []
         self.ifdef_stack: list[tuple[str, bool]] = []
         self.substitutions: list[tuple[str, SubstdefRule]] = []  # with text that any match has
-        self.names = set(defined)
+        self.defined_names = set(defines)
         self.is_opensips = False
         self.substituted_names: set[str] = set()  # names already substituted in all lines
         self._in_comment = False  # inside a /* comment opened on an earlier line
-        self.mode = 0o666  # intersection of all source files' permissions
-        self._command_line_defines = frozenset(defined)
+        self.file_permissions = 0o666  # intersection of all source files' permissions
+        self._command_line_defines = frozenset(defines)
         self.ran_m4 = uses_m4(script)
         self._read_file(script, 0)
         self.is_kamailio = any(_KAMAILIO_SCRIPT_PATTERN.match(line.text) for line in self.all_lines)
@@ -116,8 +120,8 @@ class Preprocessor:
             self.notes.append(PreprocessorNote(self.all_lines[-1], True, reason))
 
     def _read_file(self, path: Path, depth: int) -> None:
-        lines = read_source_lines(path, self.root)
-        self.mode &= path.stat().st_mode
+        lines = read_source_lines(path, self.script_dir)
+        self.file_permissions &= path.stat().st_mode
         if not depth:
             text = "\n".join(line.text for line in lines)
             self.is_opensips = bool(
@@ -132,13 +136,13 @@ class Preprocessor:
                 self._add_line(line)
                 continue
             text = pending + line.text
-            directive = None if self.is_opensips else _DIRECTIVE.match(text)
+            directive = None if self.is_opensips else _DIRECTIVE_PATTERN.match(text)
             if directive and text.endswith("\\"):
                 pending = text[:-1]
                 self.notes.append(PreprocessorNote(line, False, "continues on the next line"))
                 continue
             pending = ""
-            include = _INCLUDE.match(text)
+            include = _INCLUDE_PATTERN.match(text)
             if include:
                 if self._is_excluded_by_ifdef(line):
                     continue
@@ -173,8 +177,12 @@ class Preprocessor:
             )
             text = _TEMPLATE_TAG_PATTERN.sub("", text)
         if "{{" in text or "${" in text or "@@" in text:
-            is_code = not was_in_comment and _PLACEHOLDER.search(_without_comments(text))
-            text = _PLACEHOLDER.sub(partial(self._fill_placeholder, line, bool(is_code)), text)
+            is_code = not was_in_comment and _TEMPLATE_PLACEHOLDER_PATTERN.search(
+                _without_comments(text)
+            )
+            text = _TEMPLATE_PLACEHOLDER_PATTERN.sub(
+                partial(self._fill_placeholder, line, bool(is_code)), text
+            )
         self.lines.append(line._replace(text=text))
 
     def _fill_placeholder(self, line: SourceLine, is_code: bool, match: re.Match[str]) -> str:
@@ -186,13 +194,13 @@ class Preprocessor:
         )
         if is_code and name not in self._command_line_defines:
             self.notes.append(PreprocessorNote(line, True, f"give the value with -A {name}=..."))
-        return self.defined[name] if name in self._command_line_defines else name
+        return self.defines[name] if name in self._command_line_defines else name
 
     def _include(
         self, line: SourceLine, include: re.Match[str], directory: Path, depth: int
     ) -> None:
         kind, name = include[1], include[2]
-        candidates = directory / name, self.root / Path(name).name
+        candidates = directory / name, self.script_dir / Path(name).name
         sources = *candidates, *(item.parent / f"{item.name}.m4" for item in candidates)
         paths = [item for item in sources if item.is_file()]
         if not paths:
@@ -241,7 +249,7 @@ class Preprocessor:
             return
         match = _IDENTIFIER_PATTERN.search(arguments)
         name = match[0] if match else ""
-        is_active = (name in self.names) == (directive == "ifdef")
+        is_active = (name in self.defined_names) == (directive == "ifdef")
         self.ifdef_stack.append(
             (f"{name} is {'not ' if directive == 'ifdef' else ''}defined", is_active)
         )
@@ -263,10 +271,12 @@ class Preprocessor:
             if left.isdigit() and other.isdigit():
                 return _OPERATORS[compared[2]](int(left), int(other))
             return (left == other) == (compared[2] != "!=")
-        return (plain in self.names or plain.isdigit()) and self._defined_value(plain) != "0"
+        return (plain in self.defined_names or plain.isdigit()) and self._defined_value(
+            plain
+        ) != "0"
 
     def _defined_value(self, name: str) -> str:
-        return self.defined.get(name, _PREDEFINED_VERSIONS.get(name, name)).strip().strip("\"'")
+        return self.defines.get(name, _PREDEFINED_VERSIONS.get(name, name)).strip().strip("\"'")
 
     def _on_define(self, line: SourceLine, directive: str, arguments: str) -> None:
         match = _DEFINE_PATTERN.match(arguments)
@@ -274,7 +284,7 @@ class Preprocessor:
             return
         name, value = match[1], match[2]
         if name in self._command_line_defines or (
-            name in self.names and directive.startswith("try")
+            name in self.defined_names and directive.startswith("try")
         ):
             return
         if "env" in directive:
@@ -283,8 +293,8 @@ class Preprocessor:
         if "exp" in directive and not re.fullmatch(r'\d+|"[^"]*"', _without_comments(value)):
             reason = f"the expression is not evaluated: give its result with -A {name}=..."
             self.notes.append(PreprocessorNote(line, True, reason))
-        self.names.add(name)
-        self.defined[name] = self._apply_substitutions(_without_comments(value))
+        self.defined_names.add(name)
+        self.defines[name] = self._apply_substitutions(_without_comments(value))
 
     def _on_subst_directive(self, directive: str, arguments: str) -> None:
         text = arguments.strip().strip("\"'")
@@ -294,10 +304,10 @@ class Preprocessor:
         old, flags, definition = parts[0], "".join(parts[2:]), None
         new = self._apply_substitutions(f'"{parts[1]}"')[1:-1]
         if directive != "subst" and _IDENTIFIER_PATTERN.fullmatch(old):
-            self.names.add(old)
+            self.defined_names.add(old)
             self.substituted_names.add(old)
-            new = self.defined[old] if old in self._command_line_defines else new
-            definition = self.defined[old] = f'"{new}"' if directive == "substdefs" else new
+            new = self.defines[old] if old in self._command_line_defines else new
+            definition = self.defines[old] = f'"{new}"' if directive == "substdefs" else new
         try:
             pattern = re.compile(old, re.IGNORECASE if "i" in flags else 0)
         except re.error:

@@ -15,7 +15,7 @@ from workers.convert.code import (
     INT,
     NONE_LITERAL,
     NOT_PRECEDENCE,
-    OPTIONAL,
+    OPTIONAL_STR,
     STR,
     TRUE,
     PythonExpression,
@@ -27,20 +27,20 @@ from workers.convert.code import (
 )
 from workers.convert.destinations import (
     GATEWAY_FACTS,
-    SET_DESTINATION,
+    SET_DESTINATION_TEMPLATE,
     emit_next_hop,
     emit_relay_option,
 )
 from workers.convert.dialogs import emit_cdr_fields
 from workers.convert.flow_state import IN_DIALOG_MASK, Fact
 from workers.convert.grammar import Call, IfStatement, format_expression
-from workers.convert.identity import report_rejected_request
+from workers.convert.identity import report_ignored_auth_failure
 from workers.convert.mappings import SEVERITY_MINOR, SEVERITY_ROUTING
 from workers.convert.matching import build_status_test
 from workers.convert.messages import build_initial_request_test
 from workers.convert.scope import (
     BRANCH_CONTEXT,
-    CHECKS_PRELOADED_ROUTE,
+    CHECKS_PRELOADED_ROUTE_KEY,
     DEFAULT_REPLY_ROUTE,
     FAILURE_CONTEXT,
     FLAG_EFFECT,
@@ -70,7 +70,9 @@ _ROUTE_TYPE_BY_T_ON_FUNCTION: Final = {
 }
 _RELAY_FLAGS: Final = re.compile(r"0x[0-9a-fA-F]+|[0-9]|(?:(?:no|pass|allow)-[\w-]+,? ?)*")
 # flags that only suppress the original's own 100 and 477 responses, or pass on a Reason header
-_IMPLIED_FLAGS: Final = re.compile(r"(?:0x)?0*[0-3]|(?:(?:no-auto-477|pass-reason-hdr),? ?)*")
+_IGNORABLE_RELAY_FLAGS_PATTERN: Final = re.compile(
+    r"(?:0x)?0*[0-3]|(?:(?:no-auto-477|pass-reason-hdr),? ?)*"
+)
 _NEXT_HOP_ADDRESS_PATTERN: Final = re.compile(
     r"(?:sip:)?(?:(udp|tcp|tls|ws|wss):)?(\[[^\]]+\]|[^:;\[\]]+)(?::(\d+|\$[^:;]+))?"
 )
@@ -86,27 +88,27 @@ def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `t_relay()`, using the destination that the preceding statements have set."""
     if scope.context in (REPLY_CONTEXT, BRANCH_CONTEXT):
         return reject_call(scope, call, f"a {scope.context} route cannot relay")
-    if call.name == "forward" and scope.may_hold(Fact.MULTIPLE_BRANCHES):
+    if call.name == "forward" and scope.may_have_fact(Fact.MULTIPLE_BRANCHES):
         scope.emit_line('request.values.pop("branches", None)', "forward() does not fork")
     if not _emit_address_argument(scope, call):
         return reject_call(scope, call, "pass the address as relay(next_hop=)")
     is_allowed = _build_repeated_relay_test(scope)
     if is_allowed == FALSE:
-        scope.skip("Kamailio does not relay again to an unchanged destination")
+        scope.skip_statement("Kamailio does not relay again to an unchanged destination")
         return FALSE
-    report_rejected_request(scope)
+    report_ignored_auth_failure(scope)
     _ignore_preloaded_route(scope)
     _emit_timeout_avps(scope)
     emit_cdr_fields(scope)
-    armed = {kind: _enter_armed_routes(scope, kind) for kind in _ARMED_ROUTE_KEYS}
+    armed = {kind: _record_armed_route_states(scope, kind) for kind in _ARMED_ROUTE_KEYS}
     _report_differences(scope, armed["failure_route"])
     has_routes = armed["failure_route"] or armed["branch_route"]
     if any(armed.values()) and call.name == "forward":
         scope.add_report_note("forward() was stateless, but here the armed routes run")
-    if has_routes or scope.may_hold(Fact.GATEWAY_SELECTED):
+    if has_routes or scope.may_have_fact(Fact.GATEWAY_SELECTED):
         text = "await relay_with_routes(request)" if has_routes else "await relay(request)"
     else:
-        is_plain = not scope.may_hold(Fact.NEXT_HOP_SET) and not default_relay_options(scope)
+        is_plain = not scope.may_have_fact(Fact.NEXT_HOP_SET) and not default_relay_options(scope)
         text = "request.relay()" if is_plain else "relay(request)"
     if is_allowed != TRUE:  # the relay changes what the test reads
         scope.emit_line(f"result = {is_allowed.text}")
@@ -116,7 +118,7 @@ def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
         scope.write_variable("relayed", TRUE)
     waits = (
         [Fact.RELAY_AWAITED]
-        if armed["failure_route"] or scope.may_hold(Fact.GATEWAY_SELECTED)
+        if armed["failure_route"] or scope.may_have_fact(Fact.GATEWAY_SELECTED)
         else []
     )
     scope.add_facts(
@@ -138,7 +140,7 @@ def _ignore_preloaded_route(scope: TranslationScope) -> None:
 
     If no path of the script looks at it, the main route rejects such requests instead.
     """
-    if CHECKS_PRELOADED_ROUTE in scope.constants and scope.may_hold(Fact.ROUTE_UNCHECKED):
+    if CHECKS_PRELOADED_ROUTE_KEY in scope.constants and scope.may_have_fact(Fact.ROUTE_UNCHECKED):
         test = build_initial_request_test(scope)
         if scope.is_variable_assigned("follows_route"):
             test = logical_and(test, negate_expression(scope.read_variable("follows_route")))
@@ -208,8 +210,8 @@ def _report_differences(scope: TranslationScope, has_failure_route: bool) -> Non
         if has_failure_route
         else ()
     ):
-        known = scope.previous_routes.get(key)
-        if known and known.effects & {FLAG_EFFECT, OTHER_EFFECT}:
+        known = scope.previous_pass_routes.get(key)
+        if known and known.effect_kinds & {FLAG_EFFECT, OTHER_EFFECT}:
             text = f"{key} runs only for forwarded responses, so not before the failure_route"
             scope.add_report_note(text)
 
@@ -236,7 +238,7 @@ def _emit_address_argument(scope: TranslationScope, call: Call) -> bool:
     ):
         arguments = [":".join(arguments)]
     for flags in filter(_RELAY_FLAGS.fullmatch, arguments):
-        if not _IMPLIED_FLAGS.fullmatch(flags):
+        if not _IGNORABLE_RELAY_FLAGS_PATTERN.fullmatch(flags):
             scope.add_report_note(f"the relay flags {flags} are not converted")
     arguments = [item for item in arguments if not _RELAY_FLAGS.fullmatch(item)]
     transport = call.name.partition("t_relay_to_")[2]
@@ -247,10 +249,10 @@ def _emit_address_argument(scope: TranslationScope, call: Call) -> bool:
         return False
     port, transport = match[3] or "", match[1] or transport
     hop = f"sip:{match[2]}{port and f':{port}'}{transport and f';transport={transport}'}"
-    has_more_targets = scope.may_hold(Fact.MULTIPLE_BRANCHES) or scope.flow_state.facts_with_prefix(
-        "failure_route["
-    )
-    template = "set_outbound_proxy(request, {})" if has_more_targets else SET_DESTINATION
+    has_more_targets = scope.may_have_fact(
+        Fact.MULTIPLE_BRANCHES
+    ) or scope.flow_state.facts_with_prefix("failure_route[")
+    template = "set_outbound_proxy(request, {})" if has_more_targets else SET_DESTINATION_TEMPLATE
     emit_next_hop(scope, translate_format_string(scope, hop), template)
     return True
 
@@ -279,7 +281,7 @@ def _routes_disarmed_by_relay(scope: TranslationScope) -> list[str]:
     return [key for kind in kinds for key in scope.flow_state.facts_with_prefix(kind)]
 
 
-def _enter_armed_routes(scope: TranslationScope, kind: str) -> bool:
+def _record_armed_route_states(scope: TranslationScope, kind: str) -> bool:
     """Record the flow analysis state at the start of the routes set by a `t_on_*()` function.
 
     `kind` is the route type, such as "failure_route". Return True if any of the routes has an
@@ -309,19 +311,19 @@ def _convert_t_on_route(scope: TranslationScope, call: Call) -> PythonExpression
         return reject_call(
             scope, call, f'assign the function to request.values["{_ARMED_ROUTE_KEYS[kind]}"]'
         )
-    is_defined = bool(name) and (kind, name) in scope.blocks
+    is_defined = bool(name) and (kind, name) in scope.route_blocks
     scope.add_facts(
         *[f"{kind}[{name}]"] * is_defined, removed=scope.flow_state.facts_with_prefix(f"{kind}[")
     )
     if is_defined and scope.route_has_effect(kind, name):
         scope.get_variable_usage(_ARMED_ROUTE_KEYS[kind]).value_types.add(kind)
-        value = scope.names[kind, name]
+        value = scope.function_name_by_route[kind, name]
     elif scope.is_variable_assigned(
         _ARMED_ROUTE_KEYS[kind]
     ):  # it replaces a route that does something
         value = "None"
     else:
-        return scope.skip(f"{kind}[{name}] does nothing that sipherd needs")
+        return scope.skip_statement(f"{kind}[{name}] does nothing that sipherd needs")
     scope.emit_line(f'request.values["{_ARMED_ROUTE_KEYS[kind]}"] = {value}')
     return TRUE
 
@@ -342,14 +344,14 @@ def _convert_t_is_set(scope: TranslationScope, call: Call) -> PythonExpression:
 
 def _convert_route_type_test(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `is_reply()`, `t_is_failure_route()` and similar into a constant."""
-    scope.skip("the type of the route decides this test")
+    scope.skip_statement("the type of the route decides this test")
     if call.name == "is_request":
         return FALSE if scope.context == REPLY_CONTEXT else TRUE
     return TRUE if scope.context in call.name else FALSE
 
 
 def _convert_check_transaction(scope: TranslationScope, call: Call) -> PythonExpression:
-    scope.skip("sipherd handles retransmissions, CANCEL and ACK before the policy runs")
+    scope.skip_statement("sipherd handles retransmissions, CANCEL and ACK before the policy runs")
     return FALSE if scope.context == REQUEST_CONTEXT else TRUE
 
 
@@ -379,16 +381,20 @@ def _convert_response_test(scope: TranslationScope, call: Call) -> PythonExpress
 
 def _read_response(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
     """Translate `$rs` and `$rr` of a response, or `$T_reply_code` and `$T_reply_reason`."""
-    is_status = variable.base in ("rs", "T_reply_code")
+    is_status = variable.variable_class in ("rs", "T_reply_code")
     if scope.context == REPLY_CONTEXT:
         return PythonExpression(*(("reply.status", INT) if is_status else ("reply.reason", STR)))
-    if variable.base in ("rs", "rr"):
+    if variable.variable_class in ("rs", "rr"):
         return NONE_LITERAL
     if scope.context != FAILURE_CONTEXT:
-        return scope.report_unsupported(f"${variable.base}", "there is no response at this point")
+        return scope.report_unsupported(
+            f"${variable.variable_class}", "there is no response at this point"
+        )
     if is_status:
         return PythonExpression(_FAILURE_STATUS_CODE, INT)
-    return PythonExpression(f'getattr({_FAILURE_RESPONSE_CODE}.response, "reason", None)', OPTIONAL)
+    return PythonExpression(
+        f'getattr({_FAILURE_RESPONSE_CODE}.response, "reason", None)', OPTIONAL_STR
+    )
 
 
 def _convert_t_set_fr(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -408,7 +414,7 @@ def _assign_timeout(
     scope: TranslationScope, variable: ParsedVariable, code: PythonExpression
 ) -> None:
     """Translate OpenSIPS' `$T_fr_inv_timeout = seconds` and `$T_fr_timeout = seconds`."""
-    option = "timeout" if "inv" in variable.base else "response_timeout"
+    option = "timeout" if "inv" in variable.variable_class else "response_timeout"
     emit_relay_option(scope, option, as_int(code).text)
 
 
@@ -423,7 +429,7 @@ def _convert_serial_forking(scope: TranslationScope, call: Call) -> PythonExpres
 
 
 def _convert_next_contacts(scope: TranslationScope, call: Call) -> PythonExpression:
-    scope.skip("relay() tries all contacts in the order of their q values")
+    scope.skip_statement("relay() tries all contacts in the order of their q values")
     return FALSE if scope.context == FAILURE_CONTEXT else TRUE
 
 
@@ -478,10 +484,10 @@ HANDLERS: Final[dict[str, Handler]] = {
     "b2bua": _convert_b2bua,
     "send_request": _convert_send_request,
 }
-READERS: Final[dict[str, Callable[..., PythonExpression]]] = dict.fromkeys(
+VARIABLE_READERS: Final[dict[str, Callable[..., PythonExpression]]] = dict.fromkeys(
     ("rs", "rr", "T_reply_code", "T_reply_reason"), _read_response
 )
-ASSIGNERS: Final[dict[str, Callable[..., None]]] = {
+VARIABLE_ASSIGNERS: Final[dict[str, Callable[..., None]]] = {
     **dict.fromkeys(("T_fr_inv_timeout", "T_fr_timeout"), _assign_timeout),
     # the relay reads these AVPs
     **dict.fromkeys((f"modparam {each}" for each in TIMEOUT_PARAMETERS), lambda *_: None),

@@ -14,7 +14,8 @@ VERDICT_CONVERTED, VERDICT_NOTHING_TO_DO, VERDICT_NEEDS_DECISION = (
     "nothing to do",
     "to decide",
 )
-VERDICT_CONTINUED: Final = "continued"  # a later line of a block that is reported on its first line
+# a later line of a block that is reported on its first line
+VERDICT_CONTINUATION_LINE: Final = "continued"
 GENERAL_DIFFERENCES: Final = (
     "This report omits the differences in docs/migrate.md#differences-in-every-converted-script."
 )
@@ -42,7 +43,7 @@ class ReportCollector:
     def __init__(self, lines: list[SourceLine]) -> None:
         self.lines = lines
         self.verdict_ranges: list[tuple[int, int, ReportEntry]] = []
-        self.overrides: list[tuple[int, int, ReportEntry]] = []
+        self.overriding_verdicts: list[tuple[int, int, ReportEntry]] = []
 
     def record_verdict(
         self,
@@ -63,7 +64,7 @@ class ReportCollector:
         self, first_line: int, last_line: int, text: str, verdict: str = VERDICT_NOTHING_TO_DO
     ) -> None:
         """Record a verdict for a line range that overrides all other verdicts on it."""
-        self.overrides.append((first_line, last_line, ReportEntry(verdict, text)))
+        self.overriding_verdicts.append((first_line, last_line, ReportEntry(verdict, text)))
 
     def verdicts_per_line(self) -> list[list[ReportEntry]]:
         """Return the conversion report entries that apply to each script line.
@@ -82,7 +83,7 @@ class ReportCollector:
                         found[row] = [*(found[row] if has_decision else []), entry]
                 elif not has_decision:
                     found[row] = [entry]
-        for first_line, last_line, entry in self.overrides:
+        for first_line, last_line, entry in self.overriding_verdicts:
             found[first_line : last_line + 1] = [[entry] for _ in range(first_line, last_line + 1)]
         return found
 
@@ -102,16 +103,16 @@ class LineReport(NamedTuple):
     entry: ReportEntry
 
 
-def summarize_verdicts(line_reports: list[LineReport], has_gaps: bool) -> str:
+def summarize_verdicts(line_reports: list[LineReport], has_general_problems: bool) -> str:
     """Return the report's summary sentence, which says whether the conversion is complete.
 
-    It is incomplete if important lines need a decision, or if `has_gaps` is True.
+    It is incomplete if important lines need a decision, or if `has_general_problems` is True.
     """
     severities = [
         item.entry.severity for item in line_reports if item.entry.verdict == VERDICT_NEEDS_DECISION
     ]
     lines = f"{len(severities)} line{'s' * (len(severities) != 1)}"
-    if has_gaps or any(item != SEVERITY_MINOR for item in severities):
+    if has_general_problems or any(item != SEVERITY_MINOR for item in severities):
         return "The conversion is NOT complete" + (f": {lines} to decide" if severities else "")
     if severities:
         return f"The conversion is complete, except for minor differences on {lines}"

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
-from proxy.storage.modes import NO_DB, NONE
-from workers.convert.scope import DISPATCH_BY_PRIORITY, DISPATCH_BY_WEIGHT
+from proxy.storage.modes import DIALOG_MODE_NONE, NO_DB
+from workers.convert.scope import DISPATCH_BY_PRIORITY_KEY, DISPATCH_BY_WEIGHT_KEY
 from workers.convert.setting_converters import LOOPBACK_ADDRESS, TRANSPORTS, DispatcherEntry
 from workers.convert.settings import SettingsBuilder, Value
 
@@ -23,8 +23,8 @@ def add_required_settings(
     """Add the settings without which the policy cannot run. Return remarks for the report."""
     if (
         builder.is_kamailio
-        and "listen" not in builder.values
-        and builder.values.get("disable_tcp") != "1"
+        and "listen" not in builder.original_values
+        and builder.original_values.get("disable_tcp") != "1"
     ):
         builder.append_to_list_setting(
             "listen", "tcp", f"{LOOPBACK_ADDRESS}:{builder.default_port('tcp')}"
@@ -47,8 +47,8 @@ def add_required_settings(
         if re.fullmatch(r"\[[\w.-]+\] \w+", name):  # a setting that a function needs
             builder.set_from_toml(f"{name} = {value}")
     _add_database_gateway_sets(builder, policy)
-    if DISPATCH_BY_PRIORITY in notes and "dispatcher" in builder.gateways:
-        builder.gateways["dispatcher"]["order"] = "listed"  # the rows are sorted by priority
+    if DISPATCH_BY_PRIORITY_KEY in notes and "dispatcher" in builder.gateway_sets:
+        builder.gateway_sets["dispatcher"]["order"] = "listed"  # the rows are sorted by priority
     _add_dispatcher_list_sets(builder, policy, notes)
     _add_sql_beside_redis(builder)
     uses = {
@@ -115,7 +115,7 @@ def _apply_advertised_address(builder: SettingsBuilder) -> None:
         for kind in TRANSPORTS:
             listed = builder.get_list_setting("listen", kind)
             for at, item in enumerate(listed):
-                port = builder.values.get("advertised_port", item.rpartition(":")[2])
+                port = builder.original_values.get("advertised_port", item.rpartition(":")[2])
                 is_taken = any(other.endswith(f"={host}:{port}") for other in listed)
                 if "=" not in item and ("[" in item) == ("[" in host) and not is_taken:
                     listed[at] = f"{item}={host}:{port}"
@@ -136,7 +136,7 @@ def _defer_tls_listeners(builder: SettingsBuilder) -> None:
 def _gateway_set_options(builder: SettingsBuilder, probe_parameter: str) -> dict[str, Value]:
     """Return the ping interval and the response timeout that apply to a module's gateways."""
     options: dict[str, Value] = {}
-    if (probe := builder.values.get(probe_parameter, "")).isdecimal():
+    if (probe := builder.original_values.get(probe_parameter, "")).isdecimal():
         options["probe"] = min(int(probe), 86_400)
     if timeout := builder.get_setting("resolver", "failover_seconds"):
         options["silence"] = timeout
@@ -151,12 +151,12 @@ def _add_database_gateway_sets(builder: SettingsBuilder, policy: str) -> None:
         ("request.routes(", "dr_gateways", "drouting.probing_interval"),
     ):
         if mark in policy or (f'"{table}"' in policy and not builder.dispatcher_list_gateways):
-            builder.gateways[table] = {"table": table, **_gateway_set_options(builder, probe)}
-            builder.gateways[table] |= {} if table == "dr_gateways" else {"keep_uri": True}
-    if "load_balancer" in builder.gateways:
-        builder.gateways["load_balancer"]["order"] = "free"
+            builder.gateway_sets[table] = {"table": table, **_gateway_set_options(builder, probe)}
+            builder.gateway_sets[table] |= {} if table == "dr_gateways" else {"keep_uri": True}
+    if "load_balancer" in builder.gateway_sets:
+        builder.gateway_sets["load_balancer"]["order"] = "free"
         builder.set_setting("[dialog] enabled", True)
-    if builder.gateways and not builder.get_setting("storage", "urls"):
+    if builder.gateway_sets and not builder.get_setting("storage", "urls"):
         note = "create its tables with `sipherd db create`"
         builder.append_to_list_setting("storage", "urls", "sqlite:///sipherd.db", note)
 
@@ -170,7 +170,7 @@ def _add_dispatcher_list_sets(
     }
     for number, rows in (used | builder.dispatcher_list_gateways).items():
         name = f"dispatcher-{number}"
-        builder.gateways[name] = {
+        builder.gateway_sets[name] = {
             "keep_uri": True,
             **_gateway_set_options(builder, "dispatcher.ds_ping_interval"),
         }
@@ -184,10 +184,10 @@ def _add_dispatcher_list_sets(
                 == DISPATCHER_FLAG_INACTIVE
             ):
                 member["enabled"] = False
-            if DISPATCH_BY_PRIORITY in notes:
+            if DISPATCH_BY_PRIORITY_KEY in notes:
                 member["priority"] = ranks.index(row.priority) + 1
             weight = re.search(r"\br?weight=(\d+)", row.attributes)
-            if DISPATCH_BY_WEIGHT in notes and weight:
+            if DISPATCH_BY_WEIGHT_KEY in notes and weight:
                 member["weight"] = int(weight[1])
             member |= {"attrs": row.attributes} if row.attributes else {}
             builder.gateway_members.setdefault(name, {})[f"gateway-{number}-{at}"] = member
@@ -203,7 +203,7 @@ def _avoid_kamailio_tables(builder: SettingsBuilder) -> list[str]:
     remarks = []
     for section, key, off, table in (
         ("storage", "mode", NO_DB, "location"),
-        ("dialog", "db_mode", NONE, "dialog"),
+        ("dialog", "db_mode", DIALOG_MODE_NONE, "dialog"),
     ):
         if builder.get_setting(section, key) not in (None, off) and not (
             uses_redis and key == "mode"

@@ -27,7 +27,7 @@ from workers.convert.code import (
 )
 from workers.convert.flow_state import Fact
 from workers.convert.grammar import Call, format_expression
-from workers.convert.identity import report_ignored_changes, report_rejected_request
+from workers.convert.identity import report_ignored_auth_failure, report_ignored_changes
 from workers.convert.layout import IfNode, LineNode
 from workers.convert.mappings import SEVERITY_MINOR
 from workers.convert.matching import build_method_test
@@ -52,14 +52,14 @@ def _convert_reply(scope: TranslationScope, call: Call) -> PythonExpression:
     if number is not None and not 100 <= number <= 699:
         return reject_call(scope, call, "this is not a status code")
     if number == 100:
-        return scope.skip("sipherd sends 100 Trying by itself")
-    if scope.may_hold(Fact.AUTH_REJECTED):
+        return scope.skip_statement("sipherd sends 100 Trying by itself")
+    if scope.may_have_fact(Fact.AUTH_REJECTED):
         text = f"{format_expression(call)}: authorize() has already sent 401, 407 or 403"
         scope.add_report_note(text, SEVERITY_MINOR)
         scope.add_facts(removed=[Fact.AUTH_REJECTED])
-        if not scope.may_hold(Fact.UNHANDLED):
+        if not scope.may_have_fact(Fact.UNHANDLED):
             return TRUE
-    if scope.context == REQUEST_CONTEXT and scope.may_hold(Fact.RELAYED):
+    if scope.context == REQUEST_CONTEXT and scope.may_have_fact(Fact.RELAYED):
         text = "a response after the relay cancels it; the original let it continue"
         scope.add_report_note(text)
     arguments = [status.text]
@@ -69,7 +69,7 @@ def _convert_reply(scope: TranslationScope, call: Call) -> PythonExpression:
         reason = str_literal(text)  # it takes a variable or a constant, but no mixture
     if text and not (number and constant_value(reason) == reason_phrase(number).decode()):
         arguments.append(reason.text)
-    headers = [_REPLY_HEADERS_CODE] if scope.may_hold(Fact.REPLY_HEADERS_ADDED) else []
+    headers = [_REPLY_HEADERS_CODE] if scope.may_have_fact(Fact.REPLY_HEADERS_ADDED) else []
     if number is None or 300 <= number < 400:
         headers.append(f"redirect_contacts(request, {status.text})")
     arguments += [f"headers={' + '.join(headers)}"] if headers else []
@@ -93,8 +93,8 @@ def _convert_options_reply(scope: TranslationScope, call: Call) -> PythonExpress
 
 
 def _convert_reply_error(scope: TranslationScope, call: Call) -> PythonExpression:
-    if scope.context != REQUEST_CONTEXT or not scope.may_hold(Fact.UNHANDLED):
-        return scope.skip("relay() and save() send their own error responses")
+    if scope.context != REQUEST_CONTEXT or not scope.may_have_fact(Fact.UNHANDLED):
+        return scope.skip_statement("relay() and save() send their own error responses")
     scope.emit_line("request.reply(500)")
     scope.add_facts(removed=[Fact.UNHANDLED])
     return TRUE
@@ -142,7 +142,7 @@ def _convert_save(scope: TranslationScope, call: Call) -> PythonExpression:
         mode = next((each for at, each in modes if re.search(f"p{at}|path-{each}", flags)), "none")
         scope.constants["[registrar] path_mode"] = f'"{mode}"'
     report_ignored_changes(scope, call)
-    report_rejected_request(scope)
+    report_ignored_auth_failure(scope)
     scope.add_facts(removed=[Fact.UNHANDLED])
     return PythonExpression("request.save()", BOOL)
 
@@ -151,7 +151,7 @@ def _convert_handle_subscribe(scope: TranslationScope, call: Call) -> PythonExpr
     text = "handle_subscribe(): sipherd serves BLF only, and rejects other events with 489"
     scope.add_report_note(text, SEVERITY_MINOR)
     is_other = PythonExpression("not await request.accept_subscription()", BOOL, NOT_PRECEDENCE)
-    scope.nodes.append(IfNode(is_other, [LineNode("request.reply(489)")], []))
+    scope.emitted_nodes.append(IfNode(is_other, [LineNode("request.reply(489)")], []))
     scope.add_facts(removed=[Fact.UNHANDLED])
     return TRUE
 

@@ -96,17 +96,19 @@ def _header_value(message: Message, name: str) -> str:
 class ScenarioPlayer:
     """Simulates the caller and every peer that the server sends a request to."""
 
-    def __init__(self, network: ScenarioNetwork, domain: str, label: str = "scenario") -> None:
+    def __init__(
+        self, network: ScenarioNetwork, domain: str, call_id_prefix: str = "scenario"
+    ) -> None:
         self.network = network
         self.domain = domain
-        self.label = label  # makes Call-IDs and branches unique among players
-        self.number = 0
+        self.call_id_prefix = call_id_prefix  # makes Call-IDs and branches unique among players
+        self.scenario_number = 0
         self.seen_messages: set[tuple[Flow, bytes]] = set()
         self.past_call_ids: set[bytes] = set()
 
     def play(self, scenario: Scenario) -> list[Step]:
         """Play a scenario until no peer has anything left to send, and return its steps."""
-        self.scenario, self.number, self.cseq = scenario, self.number + 1, 0
+        self.scenario, self.scenario_number, self.cseq = scenario, self.scenario_number + 1, 0
         self.flow = Flow(
             scenario.transport, (PHONE_HOSTS[scenario.caller], PORT), self.network.server
         )
@@ -146,7 +148,10 @@ class ScenarioPlayer:
                     item[:2] in self.seen_messages or parse(item.data).call_id in self.past_call_ids
                 )
                 self.seen_messages.add(item[:2])
-                if item.data.startswith(b"OPTIONS ") and self.label.encode() not in item.data:
+                if (
+                    item.data.startswith(b"OPTIONS ")
+                    and self.call_id_prefix.encode() not in item.data
+                ):
                     self.network.send(item.flow, self._build_response(item, 200))  # a ping
                 elif not is_old and not item.data.startswith(b"SIP/2.0 100 "):
                     found.append(item._replace(delay_s=waited_s + item.delay_s))
@@ -154,7 +159,8 @@ class ScenarioPlayer:
         return sorted(found, key=lambda item: (item.flow.peer, item.data.partition(b"\r\n")[0]))
 
     def _build_via_header(self, flow: Flow) -> str:
-        branch = f"z9hG4bK-{self.label}-{self.number}-{self.cseq}-{len(self.in_dialog)}"
+        call = f"{self.call_id_prefix}-{self.scenario_number}"
+        branch = f"z9hG4bK-{call}-{self.cseq}-{len(self.in_dialog)}"
         host, port = flow.peer
         return f"Via: SIP/2.0/{flow.transport.upper()} {host}:{port};branch={branch};rport"
 
@@ -168,7 +174,7 @@ class ScenarioPlayer:
             "Max-Forwards: 70",
             f"From: <{aor}>;tag=caller",
             f"To: <{aor if scenario.method == 'REGISTER' else scenario.uri}>",
-            f"Call-ID: {self.label}-{self.number}",
+            f"Call-ID: {self.call_id_prefix}-{self.scenario_number}",
             f"CSeq: {self.cseq} {scenario.method}",
             f"Contact: <sip:{scenario.caller}@{host}:{PORT}>",
         ]

@@ -76,12 +76,12 @@ MAIN_ROUTE: Final = "route[]"
 DEFAULT_REPLY_ROUTE: Final = "onreply_route[]"  # it needs no arming
 # Keys in `TranslationScope.constants` for facts about the script as a whole.
 IS_KAMAILIO_KEY = "the script is Kamailio's"
-DISPATCH_BY_PRIORITY = "ds_select_dst() takes the gateway with the highest priority"
-DISPATCH_BY_WEIGHT = "ds_select_dst() shares calls by the weights of the gateways"
-DISPATCHER_FROM_FILE = "the sets of dispatcher come from a file, not from a table"
-DIALOG_FLAG = "the flag that creates a dialog, dlg_flag"
-CDR_FIELDS = "the extra CDR fields, as name=variable"
-CHECKS_PRELOADED_ROUTE = "the script looks at the Route of new requests"
+DISPATCH_BY_PRIORITY_KEY = "ds_select_dst() takes the gateway with the highest priority"
+DISPATCH_BY_WEIGHT_KEY = "ds_select_dst() shares calls by the weights of the gateways"
+DISPATCHER_FROM_FILE_KEY = "the sets of dispatcher come from a file, not from a table"
+DIALOG_FLAG_KEY = "the flag that creates a dialog, dlg_flag"
+CDR_FIELDS_KEY = "the extra CDR fields, as name=variable"
+CHECKS_PRELOADED_ROUTE_KEY = "the script looks at the Route of new requests"
 
 
 class StatementNeededError(Exception):
@@ -105,9 +105,9 @@ class RouteSummary:
     entry_state: FlowState | None = None
     exit_state: FlowState | None = None
     added_facts: frozenset[str] = frozenset()
-    return_kind: str = ""  # BOOL or INT if a caller uses its return value
+    return_type: str = ""  # BOOL or INT if a caller uses its return value
     has_effect: bool = True
-    effects: frozenset[str] = frozenset()  # also those of the routes that it calls
+    effect_kinds: frozenset[str] = frozenset()  # also those of the routes that it calls
     initial_values: dict[str, str] = field(default_factory=dict)
 
 
@@ -118,7 +118,8 @@ class VariableUsage:
     reading_routes: set[str] = field(default_factory=set)
     writing_routes: set[str] = field(default_factory=set)
     value_types: set[str] = field(default_factory=set)
-    reading_kinds: int = 0  # of a flag: the kinds of request for which it is read, as a bit mask
+    # of a flag: the kinds of request for which it is read, as a bit mask
+    reading_request_kinds_mask: int = 0
     persists_across_runs: bool = False  # a route may read the value from its own previous run
 
 
@@ -166,7 +167,7 @@ class RouteFunction:
     variable_usage: dict[str, VariableUsage] = field(default_factory=dict)
     reached_routes: dict[str, None] = field(default_factory=dict)
     flow_state_by_called_route: dict[str, FlowState] = field(default_factory=dict)
-    return_kinds: dict[str, str] = field(default_factory=dict)
+    return_type_by_route: dict[str, str] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -191,22 +192,24 @@ class TranslationScope:
     """
 
     # the translations of the variables that describe routing, by the variable's class
-    readers: Mapping[str, Callable[..., PythonExpression]]
-    assigners: Mapping[str, Callable[..., None]]
+    variable_readers: Mapping[str, Callable[..., PythonExpression]]
+    variable_assigners: Mapping[str, Callable[..., None]]
 
     def __init__(
         self,
-        blocks: Mapping[tuple[str, str], RouteBlock],
-        defined: Mapping[str, str],
-        locations: list[str],
+        route_blocks: Mapping[tuple[str, str], RouteBlock],
+        defines: Mapping[str, str],
+        line_locations: list[str],
         report: ReportCollector,
         last: TranslationScope | None = None,
     ) -> None:
-        self.blocks = blocks
-        self.defined = defined
-        self.locations = locations
+        self.route_blocks = route_blocks
+        self.defines = defines
+        self.line_locations = line_locations
         self.report = report
-        self.names: dict[tuple[str, str], str] = last.names if last else _function_names(blocks)
+        self.function_name_by_route: dict[tuple[str, str], str] = (
+            last.function_name_by_route if last else _function_names(route_blocks)
+        )
         self.script_text: str = last.script_text if last else ""  # without comment lines
         self.constants: dict[str, str] = last.constants if last else {}
         self.python_names: dict[tuple[str, str], str] = last.python_names if last else {}
@@ -214,29 +217,31 @@ class TranslationScope:
             last.repeatable_routes if last else set()
         )  # routes that may run again
         self.pass_number: int = last.pass_number + 1 if last else 0
-        self.previous_routes = PreviousPassResults[RouteSummary](
+        self.previous_pass_routes = PreviousPassResults[RouteSummary](
             last.route_summaries if last else {}
         )
-        self.previous_variables = PreviousPassResults[VariableUsage](
+        self.previous_pass_variables = PreviousPassResults[VariableUsage](
             last.variable_usage if last else {}
         )
-        self.return_kinds: dict[str, str] = last.next_return_kinds if last else {}
-        self.next_return_kinds: dict[str, str] = {}
+        self.return_type_by_route: dict[str, str] = last.next_pass_return_types if last else {}
+        self.next_pass_return_types: dict[str, str] = {}
         self.route_summaries: dict[str, RouteSummary] = {}
         self.variable_usage: dict[str, VariableUsage] = {}
         self.translations: dict[str, RouteTranslation] = {}
         # The present position in the script.
-        self.function = RouteFunction("", REQUEST_CONTEXT)
+        self.current_function = RouteFunction("", REQUEST_CONTEXT)
         self.flow_state = INITIAL_STATE
         self.state_at_returns = UNREACHABLE  # the facts at the current route's returns so far
-        self.nodes: Nodes = []
+        self.emitted_nodes: Nodes = []
         self.statement: Statement | None = None
         self.current_block: tuple[list[Statement], int] = [], 0  # with the statement's index
-        self.row = self.last_row = 0
+        self.statement_first_line = self.statement_last_line = 0
         self.enclosing_tests: list[Expression] = []
-        self.loop_exits: list[FlowState] | None = None  # the facts at each `break` of a loop
-        self.rc: PythonExpression | None = None
-        self.rc_in_arguments: PythonExpression | None = None  # `$rc` before the present call
+        # the facts at each `break` of a loop
+        self.states_at_loop_breaks: list[FlowState] | None = None
+        self.return_code: PythonExpression | None = None
+        # `$rc` before the present call
+        self.return_code_before_call: PythonExpression | None = None
         self.inexact_rc_function = (
             ""  # the last function, if sipherd cannot tell its error codes apart
         )
@@ -259,7 +264,7 @@ class TranslationScope:
         statements, at = self.current_block
         return statements[at + 1 : limit and at + 1 + limit]
 
-    def may_hold(self, *facts: str) -> bool:
+    def may_have_fact(self, *facts: str) -> bool:
         """Return True if any of the flow analysis facts, such as "relayed", may be true for a
         request at the current script statement.
         """
@@ -280,17 +285,17 @@ class TranslationScope:
     @property
     def context(self) -> str:
         """The kind of route that is being translated, such as `REPLY_CONTEXT`."""
-        return self.function.context
+        return self.current_function.context
 
     @property
     def can_await(self) -> bool:
         """True if the generated code may use `await` here. False in a reply route, because on_reply
         handlers are synchronous.
         """
-        return self.function.context != REPLY_CONTEXT
+        return self.current_function.context != REPLY_CONTEXT
 
     @property
-    def is_logging(self) -> bool:
+    def is_in_log_statement(self) -> bool:
         """True if the script statement that is being translated is a logging call, such as
         `xlog()`.
         """
@@ -303,7 +308,7 @@ class TranslationScope:
         """Return the value of the module parameter MODULE.NAME, or "" if it is not set."""
         return self.constants.get(f"modparam {name}", "")
 
-    def is_enabled(self, name: str) -> bool:
+    def is_modparam_enabled(self, name: str) -> bool:
         """Return True if the script turns on the module parameter MODULE.NAME."""
         return (self.modparam(name) or "0").lower() not in ("0", "no", "false", "off")
 
@@ -311,10 +316,10 @@ class TranslationScope:
         """Update the flow analysis: add facts about the request, such as "relayed", and drop
         `removed`.
         """
-        self.function.added_facts.update(added)
+        self.current_function.added_facts.update(added)
         self.flow_state = self.flow_state.with_facts(added, removed)
 
-    def skip(self, reason: str) -> PythonExpression:
+    def skip_statement(self, reason: str) -> PythonExpression:
         """Note in the conversion report why a statement needs no code; return the expression
         `True`.
         """
@@ -340,19 +345,21 @@ class TranslationScope:
         """Translate a call of a function or route into its return code."""
 
     @abstractmethod
-    def translate_exit(self, drops: bool = False) -> None:
-        """Translate `exit`, or `drop` if `drops` is set."""
+    def translate_exit(self, is_drop: bool = False) -> None:
+        """Translate `exit`, or `drop` if `is_drop` is set."""
 
     def route_has_effect(self, kind: str, name: str) -> bool:
         """Return True if a route exists and does something, and mark it for translation."""
-        if (kind, name) not in self.blocks:
+        if (kind, name) not in self.route_blocks:
             return False
-        known = self.previous_routes.get(self.mark_route_reachable(kind, name))
+        known = self.previous_pass_routes.get(self.mark_route_reachable(kind, name))
         return known is None or known.has_effect
 
     def is_variable_assigned(self, name: str) -> bool:
         """Return True if any statement assigns the variable."""
-        usage = self.previous_variables.get(name) or self.function.variable_usage.get(name)
+        usage = self.previous_pass_variables.get(name) or self.current_function.variable_usage.get(
+            name
+        )
         return usage is not None and bool(usage.value_types)
 
     def mark_route_reachable(self, kind: str, name: str) -> str:
@@ -361,17 +368,17 @@ class TranslationScope:
         Return the route's key, such as "failure_route[X]".
         """
         key = f"{kind}[{name}]"
-        self.function.reached_routes.setdefault(key)
+        self.current_function.reached_routes.setdefault(key)
         return key
 
     def function_name(self, key: str) -> str:
         """Return the name of the function for a route, such as "route[RELAY]"."""
         kind, _, name = key[:-1].partition("[")
-        return self.names[kind, name]
+        return self.function_name_by_route[kind, name]
 
     def record_route_entry(self, key: str, state: FlowState) -> None:
         """Record the flow analysis state with which the current route calls the route `key`."""
-        calls = self.function.flow_state_by_called_route
+        calls = self.current_function.flow_state_by_called_route
         calls[key] = calls[key].merged_with(state) if key in calls else state
 
     def emit_side_effects(self, code: PythonExpression) -> None:
@@ -379,7 +386,7 @@ class TranslationScope:
 
         Nothing is emitted if the expression has no side effects.
         """
-        text = code.text if code.level < NOT_PRECEDENCE else code.text.removeprefix("not ")
+        text = code.text if code.precedence < NOT_PRECEDENCE else code.text.removeprefix("not ")
         if is_unsupported(PythonExpression(text)):
             self.emit_line(f"raise NotImplementedError{text.removeprefix('missing')}")
         elif not is_side_effect_free(code):
@@ -393,7 +400,7 @@ class TranslationScope:
                 test = logical_and(
                     test, negate_expression(_parse_or_operand(item.removeprefix(" or ")))
                 )
-            self.nodes.append(IfNode(test, [line], []))
+            self.emitted_nodes.append(IfNode(test, [line], []))
 
     def emit_line(self, text: str, note: str = "") -> None:
         """Append a line of Python to the block that is being generated.
@@ -403,7 +410,7 @@ class TranslationScope:
         """
         if self.short_circuit_depth:
             raise StatementNeededError
-        self.nodes.append(LineNode(text, note))
+        self.emitted_nodes.append(LineNode(text, note))
 
     def emit_guarded(self, test: PythonExpression, text: str) -> None:
         """Emit a line that runs only if `test` is true."""
@@ -411,28 +418,31 @@ class TranslationScope:
             return
         self.emit_line(text)
         if test != TRUE:
-            self.nodes.append(IfNode(test, [self.nodes.pop()], []))
+            self.emitted_nodes.append(IfNode(test, [self.emitted_nodes.pop()], []))
 
-    def narrow_flow_state(self, path: FlowState, test: Expression, test_result: bool) -> FlowState:
+    def narrow_flow_state(
+        self, state_before: FlowState, test: Expression, test_result: bool
+    ) -> FlowState:
         """Return what is known about the request inside one branch of an `if` statement.
 
-        `path` is the state before the `if`. The result keeps only the kinds of request for which
-        the condition `test` can have the truth value `test_result`.
+        `state_before` is the state before the `if`. The result keeps only the kinds of request for
+        which the condition `test` can have the truth value `test_result`.
         """
-        if self.function.context == REPLY_CONTEXT and any(
+        if self.current_function.context == REPLY_CONTEXT and any(
             isinstance(item, Call) and item.name == "has_totag" for item in walk_expression(test)
         ):
-            return path  # here it tests the response's To tag
-        return narrow_state_by_condition(path, test, test_result, self.defined)
+            return state_before  # here it tests the response's To tag
+        return narrow_state_by_condition(state_before, test, test_result, self.defines)
 
     # -- unsupported constructs -------------------------------------------------------------------
 
     def build_not_implemented_raise(self, construct: str) -> str:
         """Return a `raise NotImplementedError` statement, which results in a 500 response."""
-        return (
-            "raise "
-            f"NotImplementedError({quote_python_string(f'{self.locations[self.row]} {construct}')})"
-        )
+        return f"raise NotImplementedError({self._quote_with_location(construct)})"
+
+    def _quote_with_location(self, construct: str) -> str:
+        """Return a string literal of the current statement's file and line, then `construct`."""
+        return quote_python_string(f"{self.line_locations[self.statement_first_line]} {construct}")
 
     def report_unsupported(
         self, construct: str, reason: str, severity: str = SEVERITY_ROUTING
@@ -440,18 +450,26 @@ class TranslationScope:
         """Report an unsupported construct and return code that fails the request with 500."""
         short = construct if len(construct) < 58 else construct[:54] + "..."
         self.report.record_verdict(
-            self.row, self.last_row, VERDICT_NEEDS_DECISION, f"{short}: {reason}", severity
+            self.statement_first_line,
+            self.statement_last_line,
+            VERDICT_NEEDS_DECISION,
+            f"{short}: {reason}",
+            severity,
         )
-        return PythonExpression(
-            f"missing({quote_python_string(f'{self.locations[self.row]} {short}')})", ANY
-        )
+        return PythonExpression(f"missing({self._quote_with_location(short)})", ANY)
 
     def add_report_note(self, text: str, severity: str = SEVERITY_ROUTING) -> None:
         """Add a note on the current script statement to the conversion report.
 
         The note describes a difference in behaviour that the operator must review.
         """
-        self.report.record_verdict(self.row, self.last_row, VERDICT_NEEDS_DECISION, text, severity)
+        self.report.record_verdict(
+            self.statement_first_line,
+            self.statement_last_line,
+            VERDICT_NEEDS_DECISION,
+            text,
+            severity,
+        )
 
     def last_assigned_literal(self, variable: str) -> str | None:
         """Return the string constant that the script has just assigned to a variable, or None.
@@ -471,29 +489,33 @@ class TranslationScope:
 
     def get_variable_usage(self, name: str) -> VariableUsage:
         """Return the current route's usage record for a variable, creating it if needed."""
-        return self.function.variable_usage.setdefault(name, VariableUsage())
+        return self.current_function.variable_usage.setdefault(name, VariableUsage())
 
     def is_variable_read(self, name: str) -> bool:
         """Return True if any route read this script variable in the previous translation pass.
 
         Also return True if that is not known yet.
         """
-        usage = self.previous_variables.get(name)
-        return not self.previous_variables or (usage is not None and bool(usage.reading_routes))
+        usage = self.previous_pass_variables.get(name)
+        return not self.previous_pass_variables or (
+            usage is not None and bool(usage.reading_routes)
+        )
 
-    def kinds_that_read(self, flag: str) -> int:
+    def request_kinds_reading_flag(self, flag: str) -> int:
         """Return the bit mask of the request kinds (method, initial or in-dialog) for which the
         script reads a flag; -1 if not known yet.
         """
-        usage = self.previous_variables.get(flag)
-        return usage.reading_kinds if usage else 0 if self.previous_variables else -1
+        usage = self.previous_pass_variables.get(flag)
+        return (
+            usage.reading_request_kinds_mask if usage else 0 if self.previous_pass_variables else -1
+        )
 
     def is_variable_shared(self, name: str) -> bool:
         """Return True if a script variable must be stored in `request.values`.
 
         That is needed when its value must outlive one call of the generated function.
         """
-        usage = self.previous_variables.get(name)
+        usage = self.previous_pass_variables.get(name)
         if usage is None:
             return False
         return len(usage.reading_routes | usage.writing_routes) > 1 or (
@@ -504,28 +526,32 @@ class TranslationScope:
         """Return the Python code that reads a script flag or, if `kind` is `ANY`, a route's
         argument.
         """
-        self.get_variable_usage(name).reading_routes.add(self.function.name)
-        self.get_variable_usage(name).reading_kinds |= self.flow_state.request_kinds_mask
-        is_assigned = name in self.function.assigned_variables
-        if not is_assigned and self.function.name in self.repeatable_routes:
+        self.get_variable_usage(name).reading_routes.add(self.current_function.name)
+        self.get_variable_usage(
+            name
+        ).reading_request_kinds_mask |= self.flow_state.request_kinds_mask
+        is_assigned = name in self.current_function.assigned_variables
+        if not is_assigned and self.current_function.name in self.repeatable_routes:
             self.get_variable_usage(name).persists_across_runs = True
         if self.is_variable_shared(name):
             return PythonExpression(f'request.values.get("{name}")', kind)
         if not is_assigned:
-            self.function.initial_values.setdefault(name, "False" if kind == BOOL else "None")
+            self.current_function.initial_values.setdefault(
+                name, "False" if kind == BOOL else "None"
+            )
         return PythonExpression(name, kind)
 
     def write_variable(self, name: str, value: PythonExpression) -> None:
         """Emit an assignment to a variable, or only its side effects if it is never read."""
         usage = self.get_variable_usage(name)
         usage.value_types.add(value.kind)
-        if not self.kinds_that_read(name) & self.flow_state.request_kinds_mask:
+        if not self.request_kinds_reading_flag(name) & self.flow_state.request_kinds_mask:
             self.emit_side_effects(value)
             return
-        usage.writing_routes.add(self.function.name)
+        usage.writing_routes.add(self.current_function.name)
         target = f'request.values["{name}"]' if self.is_variable_shared(name) else name
         self.emit_line(f"{target} = {value.text}")
-        self.function.assigned_variables.add(name)
+        self.current_function.assigned_variables.add(name)
 
 
 def _parse_or_operand(text: str) -> PythonExpression:

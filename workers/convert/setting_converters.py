@@ -19,7 +19,7 @@ from workers.convert.mappings import (
 )
 from workers.convert.reading import read_script_text
 from workers.convert.report import VERDICT_NEEDS_DECISION, VERDICT_NOTHING_TO_DO
-from workers.convert.scope import CDR_FIELDS
+from workers.convert.scope import CDR_FIELDS_KEY
 from workers.convert.setting_map import find_setting
 from workers.settings.database_url import USERINFO_PATTERN
 from workers.settings.gateways import validate_sip_uri
@@ -47,11 +47,11 @@ _LISTENER_SEPARATOR: Final = re.compile(
 # Variables whose values are in the standard CDR fields `caller`, `callee`, `source` and `number`.
 _STANDARD_CDR_VARIABLES: Final = split_words("$fU $fd $fu $tU $td $tu $si $rU $rd $ci $au")
 # Variables that have the same value when a request is relayed as when it is accounted.
-_REQUEST_VARIABLE: Final = re.compile(
+_UNCHANGING_VARIABLE_PATTERN: Final = re.compile(
     r"\$(?:[ft][Uudn]|ft|[ro][Uud]|s[ip]|ci|ua|a[uUrdi]|Au|pr|proto|R[ip]|hdr\([\w-]+\))"
 )
 # early versions of Kamailio took a timer up to this value for seconds
-MAX_LEGACY_TIMER: Final = 120
+MAX_TIMER_READ_AS_SECONDS: Final = 120
 
 
 class DispatcherEntry(NamedTuple):
@@ -84,7 +84,11 @@ def _convert_number(builder: SettingsBuilder, mapping: NameMapping, name: str, v
         builder.record_verdict(VERDICT_NEEDS_DECISION, f"{name}: {value} is not a number")
         return
     number: float = int(match[1]) or (math.inf if mapping.conversion_mode == "limit" else 0)
-    if mapping.conversion_mode == "timeout" and builder.is_kamailio and number > MAX_LEGACY_TIMER:
+    if (
+        mapping.conversion_mode == "timeout"
+        and builder.is_kamailio
+        and number > MAX_TIMER_READ_AS_SECONDS
+    ):
         number = (
             number / 1000 if "failover" in mapping.sipherd_equivalent else math.ceil(number / 1000)
         )
@@ -105,7 +109,7 @@ def _convert_listeners(
             builder.record_verdict(VERDICT_NEEDS_DECISION, f"{rest} is not converted")
         # Since OpenSIPS 2.1, each transport is a module, and a listener has only one.
         has_both = builder.is_kamailio or (
-            name == "listen" and "proto_udp.so" not in builder.values
+            name == "listen" and "proto_udp.so" not in builder.original_values
         )
         kinds = [match[1].lower()] if match[1] else ["udp", "tcp"][: 1 + has_both]
         for kind in kinds:
@@ -113,7 +117,7 @@ def _convert_listeners(
                 builder.record_verdict(
                     VERDICT_NEEDS_DECISION, f"{kind} is not a supported transport"
                 )
-            elif builder.values.get(f"disable_{kind}") != "1":
+            elif builder.original_values.get(f"disable_{kind}") != "1":
                 for at, host in enumerate(_listener_hosts(builder, match[2])):
                     _convert_listener(builder, kind, host, match[3] or "", "" if at else part)
 
@@ -134,7 +138,7 @@ def _listener_hosts(builder: SettingsBuilder, host: str) -> list[str]:
     return found or [LOOPBACK_ADDRESS if host == "localhost" else host]
 
 
-def _checked_port(builder: SettingsBuilder, text: str, default: str) -> str:
+def _valid_port_or_default(builder: SettingsBuilder, text: str, default: str) -> str:
     """Return a port, or `default` if there is none; report one that is invalid."""
     if text.isdecimal() and 0 < int(text) < 65_536:
         return text
@@ -144,7 +148,7 @@ def _checked_port(builder: SettingsBuilder, text: str, default: str) -> str:
 
 
 def _check_port(builder: SettingsBuilder, mapping: NameMapping, name: str, value: str) -> None:
-    _checked_port(builder, value, "")  # `SettingsBuilder.default_port` reads it
+    _valid_port_or_default(builder, value, "")  # `SettingsBuilder.default_port` reads it
 
 
 def _convert_listener(
@@ -154,7 +158,7 @@ def _convert_listener(
     if not _is_unicast_ip(host):
         builder.record_verdict(VERDICT_NEEDS_DECISION, f"replace {host or '*'} with an IP address")
         host = LOOPBACK_ADDRESS
-    port = _checked_port(builder, port, builder.default_port(kind))
+    port = _valid_port_or_default(builder, port, builder.default_port(kind))
     address = f"{host}:{port}"
     if any(item.partition("=")[0] == address for item in builder.get_list_setting("listen", kind)):
         return
@@ -162,7 +166,7 @@ def _convert_listener(
         builder.constants[f"listener {match[1]}"] = f"{kind}:{address}"
     outside = _ADVERTISED_ADDRESS_PATTERN.search(value)
     if outside and _is_unicast_ip(outside[1]) and (":" in host) == (":" in outside[1]):
-        address += f"={outside[1]}:{_checked_port(builder, outside[2] or '', port)}"
+        address += f"={outside[1]}:{_valid_port_or_default(builder, outside[2] or '', port)}"
     elif outside:
         builder.record_verdict(
             VERDICT_NEEDS_DECISION, f"advertise an address of {host}'s family, not {outside[1]}"
@@ -222,7 +226,8 @@ def _convert_advertised_address(
     builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
 ) -> None:
     if name == "advertised_port":
-        builder.values[name] = _checked_port(builder, value, "5060")  # applied with the address
+        # applied with the address
+        builder.original_values[name] = _valid_port_or_default(builder, value, "5060")
     elif _is_unicast_ip(value):
         builder.advertised_hosts.append(f"[{value.strip('[]')}]" if ":" in value else value)
     else:
@@ -297,9 +302,9 @@ def _convert_use_domain(
     """Convert a module's `use_domain`. sipherd has a single such setting for both subscribers and
     registrations.
     """
-    if name.startswith("usrloc") and builder.values.get("usrloc.db_url"):
+    if name.startswith("usrloc") and builder.original_values.get("usrloc.db_url"):
         builder.set_setting("[storage] use_domain", value != "0", name)
-    if builder.values.get("usrloc.use_domain", value) != builder.values.get(
+    if builder.original_values.get("usrloc.use_domain", value) != builder.original_values.get(
         "auth_db.use_domain", value
     ):
         builder.record_verdict(
@@ -313,9 +318,9 @@ def _convert_path_mode(
     builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
 ) -> None:
     modes = {"0": "off", "1": "lazy", "2": "strict"}
-    mode = modes.get(builder.values.get("registrar.path_mode", "2"), "strict")
+    mode = modes.get(builder.original_values.get("registrar.path_mode", "2"), "strict")
     builder.set_setting(
-        mapping, "none" if builder.values.get("registrar.use_path") == "0" else mode, name
+        mapping, "none" if builder.original_values.get("registrar.use_path") == "0" else mode, name
     )
 
 
@@ -380,7 +385,7 @@ def _convert_dispatcher_list(
     builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
 ) -> None:
     """Read the gateways from dispatcher.list: `1 sip:10.0.0.1:5060 flags priority attrs`."""
-    if builder.values.get("dispatcher.db_url"):
+    if builder.original_values.get("dispatcher.db_url"):
         builder.record_verdict(VERDICT_NOTHING_TO_DO, "the dispatcher reads its database instead")
         return
     path, file = builder.find_file(value), Path(value).name
@@ -417,7 +422,7 @@ def _convert_registrant(
     builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
 ) -> None:
     """Configure outbound registrations with carriers from the `registrant` or `uacreg` table."""
-    builder.gateways["registrant"] = {"table": "registrant"}
+    builder.gateway_sets["registrant"] = {"table": "registrant"}
     _convert_database_url(builder, mapping, name, value)
 
 
@@ -490,9 +495,11 @@ def _convert_cdr_fields(
             column = builder.constants.setdefault(f"acc_extra {tag}", column or tag)
         elif name == "acc.log_extra" and source in _STANDARD_CDR_VARIABLES:
             continue
-        elif name in ("acc.db_extra", "acc.log_extra") and _REQUEST_VARIABLE.fullmatch(source):
-            builder.constants[CDR_FIELDS] = (
-                f"{builder.constants.get(CDR_FIELDS, '')} {column}={source}"
+        elif name in ("acc.db_extra", "acc.log_extra") and _UNCHANGING_VARIABLE_PATTERN.fullmatch(
+            source
+        ):
+            builder.constants[CDR_FIELDS_KEY] = (
+                f"{builder.constants.get(CDR_FIELDS_KEY, '')} {column}={source}"
             )
         elif not re.fullmatch(rf"\$dlg_va[rl]\({re.escape(column)}\)", source):
             column = ""
@@ -545,11 +552,11 @@ def _convert_tls_cfg(builder: SettingsBuilder, mapping: NameMapping, name: str, 
         for key, option_value in re.findall(r"(?m)^\s*(\w+)\s*=\s*[\"']?([^\"'\s]+)", text):
             is_general = title.endswith("default") or key in ("certificate", "private_key")
             builder.convert_setting(
-                f"tls.{side if is_general else title}_{key}", as_flag(option_value)
+                f"tls.{side if is_general else title}_{key}", normalize_boolean_text(option_value)
             )
 
 
-def as_flag(value: str) -> str:
+def normalize_boolean_text(value: str) -> str:
     """Return "1" or "0" for any spelling of yes or no, and other values unchanged."""
     flags = dict.fromkeys(("yes", "on", "true"), "1") | dict.fromkeys(("no", "off", "false"), "0")
     return flags.get(value.lower(), value)
@@ -572,7 +579,7 @@ def _report_htable_options(
 
 
 def _ignore_setting(builder: SettingsBuilder, mapping: NameMapping, name: str, value: str) -> None:
-    """Do nothing for a setting that other code looks up in `SettingsBuilder.values`."""
+    """Do nothing for a setting that other code looks up in `SettingsBuilder.original_values`."""
 
 
 def _convert_connection_lifetime(

@@ -23,7 +23,7 @@ from typing import Final
 
 from workers.convert.mappings import NameMapping, _parse_table
 
-SETTINGS: Final = """
+SETTING_TABLE_TEXT: Final = """
 [listen] udp, tcp, tls, ws, wss | listener
     listen socket
 [listen] | port
@@ -297,7 +297,7 @@ only BLF is supported: see request.accept_subscription() | missing calls
 """
 
 # Loading one of these only makes functions, variables, transports or parameters available.
-PASSIVE_MODULES: Final = """
+FUNCTION_ONLY_MODULES: Final = """
 acc alias_db async auth auth_db avp avpops benchmark cachedb_local cachedb_redis carrierroute
 cfgutils corex counters db_mysql db_postgres db_sqlite db_text debugger dialog dialplan dispatcher
 db_flatstore db_http db_mongodb db_redis uuid xml
@@ -332,9 +332,12 @@ ORIGINAL_MODPARAM_DEFAULTS: Final = {
     "tls_mgm.require_cert": (None, "1"),
 }
 
-_PASSIVE: Final = "only provides functions and parameters, which are listed where they are used"
+_FUNCTION_ONLY_EXPLANATION: Final = (
+    "only provides functions and parameters, which are listed where they are used"
+)
 SETTING_MAP: Final = _parse_table(
-    f"{SETTINGS}{_PASSIVE} | nothing\n {' '.join(f'{name}.so' for name in PASSIVE_MODULES.split())}"
+    f"{SETTING_TABLE_TEXT}{_FUNCTION_ONLY_EXPLANATION} | nothing\n"
+    f" {' '.join(f'{name}.so' for name in FUNCTION_ONLY_MODULES.split())}"
 )
 _WILDCARD_SETTING_NAMES: Final = [name for name in SETTING_MAP if "*" in name or "?" in name]
 

@@ -19,7 +19,7 @@ from workers.convert.report import (
     VERDICT_NOTHING_TO_DO,
     ReportCollector,
 )
-from workers.convert.setting_converters import CONVERTERS, DispatcherEntry, as_flag
+from workers.convert.setting_converters import CONVERTERS, DispatcherEntry, normalize_boolean_text
 from workers.convert.setting_map import ORIGINAL_MODPARAM_DEFAULTS, find_setting
 from workers.convert.tokens import MAX_DEFINE_DEPTH
 from workers.settings.sections import Config
@@ -40,27 +40,27 @@ class SettingsBuilder:
     def __init__(
         self,
         report: ReportCollector,
-        defined: dict[str, str],
+        defines: dict[str, str],
         directory: Path,
         is_kamailio: bool,
         interfaces: Mapping[str, list[str]],
     ) -> None:
         self.interfaces = interfaces  # the IP addresses of this machine, by interface
         self.report = report
-        self.defined = defined
+        self.defines = defines
         self.directory = directory
         self.is_kamailio = is_kamailio
         self.route_blocks_source = ""
-        self.values: dict[str, str] = {}  # the last value of each of the script's settings
+        self.original_values: dict[str, str] = {}  # the last value of each of the script's settings
         self.sections: dict[str, dict[str, SettingValue]] = {}
-        self.gateways: dict[str, dict[str, Value]] = {}
+        self.gateway_sets: dict[str, dict[str, Value]] = {}
         self.gateway_members: dict[str, dict[str, dict[str, Value]]] = {}
         self.dispatcher_list_gateways: dict[str, list[DispatcherEntry]] = {}  # by set
         self.constants: dict[str, str] = {}
-        self.setting = GlobalSetting("", [], 0, 0)
+        self.current_setting = GlobalSetting("", [], 0, 0)
         self.listeners: list[str] = []  # as the script has them
         self.advertised_hosts: list[str] = []
-        self.side_files: dict[str, Path] = {}  # by their names in the script
+        self.referenced_files: dict[str, Path] = {}  # by their names in the script
         # listeners that need a TLS certificate first
         self.pending_tls_listeners: dict[str, Value] = {}
 
@@ -74,7 +74,7 @@ class SettingsBuilder:
             routes_text,
         )
         rows = [(item, *pair) for item in settings for pair in self._names_and_values(item)]
-        self.values = {name: as_flag(value) for _, name, value in rows}
+        self.original_values = {name: normalize_boolean_text(value) for _, name, value in rows}
         self.listeners = [value for _, name, value in rows if name in ("listen", "socket")]
         for item, name, value in rows:
             if item.name.startswith("modparam"):
@@ -85,22 +85,22 @@ class SettingsBuilder:
             name: values[not self.is_kamailio]
             for name, values in ORIGINAL_MODPARAM_DEFAULTS.items()
         }
-        if self.is_kamailio and "dispatcher.db_url" not in self.values:
+        if self.is_kamailio and "dispatcher.db_url" not in self.original_values:
             defaults["dispatcher.list_file"] = "dispatcher.list"
-        defaults["uac_registrant.db_url"] = self.values.get("db_default_url")
-        if self.values.get("tls_mgm.verify_cert", "").endswith("0"):
+        defaults["uac_registrant.db_url"] = self.original_values.get("db_default_url")
+        if self.original_values.get("tls_mgm.verify_cert", "").endswith("0"):
             del defaults["tls_mgm.require_cert"]
         if "myself" not in routes_text:
             del defaults["domain.register_myself"]
         loads = {name: item for item, name, _ in rows}
         for name, default in defaults.items():
             load = loads.get(f"{name.partition('.')[0]}.so")
-            if load and default and name not in self.values:
-                self.values[name] = default
+            if load and default and name not in self.original_values:
+                self.original_values[name] = default
                 rows.insert(0, (load, name, default))
         rows.sort(key=lambda row: row[1] == "websocket.so")  # it needs all listeners
-        for self.setting, name, value in rows:
-            self.convert_setting(name, as_flag(value))
+        for self.current_setting, name, value in rows:
+            self.convert_setting(name, normalize_boolean_text(value))
 
     def _names_and_values(self, setting: GlobalSetting) -> list[tuple[str, str]]:
         """Return the settings on a line, named as in setting_map.py."""
@@ -114,7 +114,7 @@ class SettingsBuilder:
         # A custom parameter: `pstn.gw_ip = "10.0.0.1" desc "..."` becomes the constant PSTN_GW_IP.
         value = re.split(r"\s+desc(?:r|ription)?\s", setting.values[0])[0]
         name, text = setting.name.replace(".", "_").upper(), self.resolve_defines(value)
-        is_number = re.fullmatch(r"-?\d+", self.defined.get(value, value))
+        is_number = re.fullmatch(r"-?\d+", self.defines.get(value, value))
         self.constants[name] = str(int(text)) if is_number else quote_python_string(text)
         lines = setting.first_line, setting.last_line
         self.report.record_verdict(*lines, VERDICT_CONVERTED, f"routing.py, {name}")
@@ -124,16 +124,17 @@ class SettingsBuilder:
         """Return a value with the script's defined names substituted and quotes removed."""
         value = value.strip()
         for _ in range(MAX_DEFINE_DEPTH):
-            value = self.defined.get(value, value).strip()
+            value = self.defines.get(value, value).strip()
         return re.sub(
             r"\b[A-Z][A-Z0-9_]+\b",
-            lambda found: self.defined.get(found[0], found[0]).strip("\"'"),
+            lambda found: self.defines.get(found[0], found[0]).strip("\"'"),
             value.strip("\"'"),
         )
 
     def convert_setting(self, name: str, value: str) -> None:
         """Convert one setting of the current line by its row in setting_map.py."""
-        word = find_setting(name, as_flag(value.rpartition("]")[2]))  # tls_mgm has `[domain]value`
+        # tls_mgm has `[domain]value`
+        word = find_setting(name, normalize_boolean_text(value.rpartition("]")[2]))
         text, mode = word.sipherd_equivalent, word.conversion_mode
         if mode == "set" and name.endswith("_flag") and not self._is_flag_set(value):
             self.record_verdict(VERDICT_NOTHING_TO_DO, "no route sets this flag")
@@ -155,7 +156,7 @@ class SettingsBuilder:
     def record_verdict(self, verdict: str, text: str, severity: str = SEVERITY_ROUTING) -> None:
         """Record in the conversion report how the current script setting was converted."""
         self.report.record_verdict(
-            self.setting.first_line, self.setting.last_line, verdict, text, severity
+            self.current_setting.first_line, self.current_setting.last_line, verdict, text, severity
         )
 
     def set_setting(self, setting: NameMapping | str, value: Value, note: str = "") -> None:
@@ -196,14 +197,14 @@ class SettingsBuilder:
         given, beside = self.directory / name, self.directory / Path(name).name
         candidates = (beside, given) if Path(name).is_absolute() else (given, beside)
         for path in filter(os.path.isfile, candidates):
-            return self.side_files.setdefault(name, path.absolute())
+            return self.referenced_files.setdefault(name, path.absolute())
         return None
 
     def default_port(self, kind: str) -> str:
         """Return the default port for listeners of a transport."""
         port = {"tls": "5061", "ws": "80", "wss": "443"}.get(kind, "5060")
         names = f"proto_{kind}.{kind}_port", "tls_port_no" if kind == "tls" else "port"
-        ports = (self.values.get(name, "") for name in names)
+        ports = (self.original_values.get(name, "") for name in names)
         return next((each for each in ports if each.isdecimal() and 0 < int(each) < 65_536), port)
 
     # -- writing ------------------------------------------------------------------------------
@@ -231,7 +232,7 @@ class SettingsBuilder:
                     f"# {kind} = {_format_toml_value(value)}"
                     for kind, value in self.pending_tls_listeners.items()
                 ]
-        for name, values in self.gateways.items():
+        for name, values in self.gateway_sets.items():
             out += ["", f"[gateways.{name}]"]
             out += [f"{key} = {_format_toml_value(value)}" for key, value in values.items()]
             if self.gateway_members.get(name):

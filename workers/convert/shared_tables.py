@@ -27,8 +27,8 @@ class _TableEntryCode(NamedTuple):
 
     table: str
     key: str
-    initial: str  # the value of a missing key; "" for null
-    seconds: int
+    default_value_code: str  # the value of a missing key; "" for null
+    expiry_s: int
     restarts_expiry: bool
 
 
@@ -48,7 +48,7 @@ def _translate_table_entry(
     scope: TranslationScope, variable: ParsedVariable
 ) -> _TableEntryCode | None:
     """Translate `name=>key`; return None if the script defines no such table."""
-    if variable.base == "shv":
+    if variable.variable_class == "shv":
         module = "pv" if scope.is_kamailio else "cfgutils"
         initial = initial_parameter_value(scope, f"{module}.shvset", variable.argument).text
         key = quote_python_string(variable.argument)
@@ -71,9 +71,9 @@ def _translate_table_entry(
     )
 
 
-def _report_undefined(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
+def _report_undefined_table(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
     return scope.report_unsupported(
-        f"${variable.base}({variable.argument})", "no modparam defines it"
+        f"${variable.variable_class}({variable.argument})", "no modparam defines it"
     )
 
 
@@ -81,17 +81,17 @@ def read_table_entry(scope: TranslationScope, variable: ParsedVariable) -> Pytho
     """Translate a read of `$sht()`, `$shv()`, `$shtinc()` or `$shtdec()`."""
     entry = _translate_table_entry(scope, variable)
     if entry is None:
-        return _report_undefined(scope, variable)
-    if variable.base in ("sht", "shv"):
-        default = entry.initial and f", {entry.initial}"
+        return _report_undefined_table(scope, variable)
+    if variable.variable_class in ("sht", "shv"):
+        default = entry.default_value_code and f", {entry.default_value_code}"
         return PythonExpression(
             f"{entry.table}.get({entry.key}{default})", STR_OR_INT if default else ANY
         )
-    by = 1 if variable.base == "shtinc" else -1
-    expiry = f", seconds={entry.seconds}" if entry.restarts_expiry else ""
-    if entry.initial == "0":
+    by = 1 if variable.variable_class == "shtinc" else -1
+    expiry = f", seconds={entry.expiry_s}" if entry.restarts_expiry else ""
+    if entry.default_value_code == "0":
         return PythonExpression(f"{entry.table}.increment({entry.key}, {by}{expiry})", INT)
-    arguments = f"{entry.table}, {entry.key}, {by}, {entry.initial or None}{expiry}"
+    arguments = f"{entry.table}, {entry.key}, {by}, {entry.default_value_code or None}{expiry}"
     return PythonExpression(f"add_to_entry({arguments})", ANY)
 
 
@@ -101,10 +101,10 @@ def write_table_entry(
     """Translate an assignment to `$sht()`, `$shv()` or `$shtex()`; null removes the entry."""
     entry = _translate_table_entry(scope, variable)
     if entry is None or is_unsupported(code):
-        scope.emit_side_effects(code if entry else _report_undefined(scope, variable))
+        scope.emit_side_effects(code if entry else _report_undefined_table(scope, variable))
         return
     code = as_int(code) if code.kind == BOOL else code
-    if variable.base == "shtex":
+    if variable.variable_class == "shtex":
         value, seconds = f"{entry.table}.get({entry.key})", as_int(code).text
         scope.emit_line(f"set_entry({entry.table}, {entry.key}, {value}, {seconds})")
     elif code.kind == NONE:
@@ -113,5 +113,5 @@ def write_table_entry(
         scope.emit_line(f"set_entry({entry.table}, {entry.key}, {code.text})")
     else:
         scope.emit_line(f"{entry.table}.set({entry.key}, {code.text})")
-    if entry.seconds and not entry.restarts_expiry and code.kind != NONE:
+    if entry.expiry_s and not entry.restarts_expiry and code.kind != NONE:
         scope.add_report_note("updateexpire=0: here, an assignment restarts the expiry")

@@ -19,8 +19,8 @@ from workers.convert.code import (
     NONE,
     NONE_LITERAL,
     NULLABLE_TYPES,
-    OPTIONAL,
     OPTIONAL_INT,
+    OPTIONAL_STR,
     STR,
     STR_OR_INT,
     PythonExpression,
@@ -40,12 +40,12 @@ from workers.convert.variables import (
     translate_variable,
 )
 
-ZERO: Final = PythonExpression("0", INT)
+ZERO_LITERAL: Final = PythonExpression("0", INT)
 _UNION_TYPE_MEMBERS: Final = {
     STR: {STR},
     INT: {INT},
     NONE: {NONE},
-    OPTIONAL: {STR, NONE},
+    OPTIONAL_STR: {STR, NONE},
     OPTIONAL_INT: {INT, NONE},
     STR_OR_INT: {STR, INT},
     ANY: {STR, INT, NONE},
@@ -65,7 +65,7 @@ _GATEWAY_FIELDS: Final = {
     "_dsdst_=>uri": "uri",
 }
 # Facts about an AVP, which are collected like the value types of a variable.
-_INDEXED, _POPPED, _REPEATED = "indexed", "popped", "repeated"
+_AVP_READ_BY_INDEX, _AVP_POPPED, _AVP_WRITTEN_REPEATEDLY = "indexed", "popped", "repeated"
 
 
 def translate_index(scope: TranslationScope, text: str) -> str:
@@ -88,7 +88,7 @@ def initial_parameter_value(scope: TranslationScope, setting: str, name: str) ->
         if line.startswith(f"{name}="):
             kind, _, value = line.partition("=")[2].partition(":")
             return as_int(str_literal(value)) if kind.lower() == "i" else str_literal(value)
-    return ZERO
+    return ZERO_LITERAL
 
 
 def modparam_using_variable(scope: TranslationScope, variable: ParsedVariable) -> str:
@@ -104,13 +104,15 @@ def modparam_using_variable(scope: TranslationScope, variable: ParsedVariable) -
                 f"{_MODPARAM_VARIABLE_KEY_PREFIX} {base} {name}": setting for base, name in found
             }
     return scope.constants.get(
-        f"{_MODPARAM_VARIABLE_KEY_PREFIX} {variable.base} {script_variable_name(variable)}", ""
+        f"{_MODPARAM_VARIABLE_KEY_PREFIX} {variable.variable_class} "
+        f"{script_variable_name(variable)}",
+        "",
     )
 
 
 def _known_types(scope: TranslationScope, name: str) -> set[str]:
     """Return the value types recorded for a variable by the previous pass and the current route."""
-    previous = scope.previous_variables.get(name)
+    previous = scope.previous_pass_variables.get(name)
     return scope.get_variable_usage(name).value_types | (
         previous.value_types if previous else set()
     )
@@ -128,25 +130,27 @@ def _union_type(members: set[str]) -> str:
 
 def _record_write(scope: TranslationScope, name: str, kind: str) -> None:
     usage = scope.get_variable_usage(name)
-    usage.writing_routes.add(scope.function.name)
+    usage.writing_routes.add(scope.current_function.name)
     usage.value_types |= _UNION_TYPE_MEMBERS.get(kind, _UNION_TYPE_MEMBERS[ANY])
 
 
 def _avp_needs_stack(scope: TranslationScope, name: str) -> bool:
     """Return True if the script can see an AVP's older values, so that it needs a stack."""
     facts = _known_types(scope, f"stack {name}")
-    writes = len(facts - {_INDEXED, _POPPED, _REPEATED})
-    return _INDEXED in facts or (_POPPED in facts and (_REPEATED in facts or writes > 2))
+    writes = len(facts - {_AVP_READ_BY_INDEX, _AVP_POPPED, _AVP_WRITTEN_REPEATEDLY})
+    return _AVP_READ_BY_INDEX in facts or (
+        _AVP_POPPED in facts and (_AVP_WRITTEN_REPEATEDLY in facts or writes > 2)
+    )
 
 
 def avp_stack(scope: TranslationScope, variable: ParsedVariable, added_type: str = "") -> str:
     """Return the code for the list of an AVP's values; `added_type` is the type of new values."""
     name = resolved_variable_name(scope, variable)
-    scope.get_variable_usage(f"stack {name}").value_types.add(_INDEXED)
+    scope.get_variable_usage(f"stack {name}").value_types.add(_AVP_READ_BY_INDEX)
     if added_type:
         _record_write(scope, name, added_type)
     else:
-        scope.get_variable_usage(name).reading_routes.add(scope.function.name)
+        scope.get_variable_usage(name).reading_routes.add(scope.current_function.name)
     return f"avps(request, {quote_python_string(name)})"
 
 
@@ -161,34 +165,38 @@ def read_script_variable(
         return scope.report_unsupported(text, "the variable's name is computed at run time")
     name = resolved_variable_name(scope, variable)
     setting = modparam_using_variable(scope, variable)
-    if setting in scope.readers:
-        return scope.readers[setting](scope, variable)
+    if setting in scope.variable_readers:
+        return scope.variable_readers[setting](scope, variable)
     field = _GATEWAY_FIELDS.get(setting) or _GATEWAY_FIELDS.get(
         variable.argument.replace("[0]", "")
     )
     if field and variable.subscript in ("", "0"):
-        return PythonExpression(f'gateway_field(request, "{field}")', OPTIONAL)
-    scope.get_variable_usage(name).reading_routes.add(scope.function.name)
+        return PythonExpression(f'gateway_field(request, "{field}")', OPTIONAL_STR)
+    scope.get_variable_usage(name).reading_routes.add(scope.current_function.name)
     initial = NONE_LITERAL
-    if variable.base in ("var", "vz") and scope.is_kamailio:
+    if variable.variable_class in ("var", "vz") and scope.is_kamailio:
         initial = initial_parameter_value(scope, "pv.varset", variable.argument)
-    if scope.pass_number and not _known_types(scope, name) and initial in (NONE_LITERAL, ZERO):
+    if (
+        scope.pass_number
+        and not _known_types(scope, name)
+        and initial in (NONE_LITERAL, ZERO_LITERAL)
+    ):
         if setting:
             return scope.report_unsupported(text, f"only {setting} sets it")
         if _may_be_set_elsewhere(scope, variable):
             scope.add_report_note(f"{text}: no converted statement sets it")
-    if variable.base in ("avp", "xavp") and _is_avp_hidden_in_reply(scope, name):
+    if variable.variable_class in ("avp", "xavp") and _is_avp_hidden_in_reply(scope, name):
         scope.add_report_note(f"{text}: the original hides the request's AVPs in this route")
-    if variable.base == "avp" and (
+    if variable.variable_class == "avp" and (
         variable.subscript not in ("", "0") or _avp_needs_stack(scope, name)
     ):
         return _read_avp_stack(scope, variable, name)
     if variable.subscript not in ("", "0"):
         return scope.report_unsupported(text, "this variable has no index")
-    if variable.base == "xavp":
+    if variable.variable_class == "xavp":
         return _read_xavp(scope, text, variable, name)
     code = _read_single_value(scope, variable, name, initial)
-    if variable.base == "json" and (
+    if variable.variable_class == "json" and (
         path := variable.argument[len(script_variable_name(variable)) :]
     ):
         return PythonExpression(f"item({build_json_field(scope, code, path, '/')})", ANY)
@@ -201,12 +209,13 @@ def _may_be_set_elsewhere(scope: TranslationScope, variable: ParsedVariable) -> 
     An unconverted function that could set it is not considered, because it is reported itself.
     """
     name = script_variable_name(variable)
-    if variable.base == "xavp" or (variable.base, name.lower()) in _assigned_variables(
-        scope.script_text
-    ):
+    if variable.variable_class == "xavp" or (
+        variable.variable_class,
+        name.lower(),
+    ) in _assigned_variables(scope.script_text):
         return True
     by_module = _DEFAULT_AVP_NAMES.fullmatch(name) or "lookup_domain" in scope.script_text
-    return variable.base == "avp" and bool(by_module)
+    return variable.variable_class == "avp" and bool(by_module)
 
 
 @cache
@@ -218,26 +227,26 @@ def _assigned_variables(script: str) -> set[tuple[str, str]]:
 
 def _is_avp_hidden_in_reply(scope: TranslationScope, name: str) -> bool:
     """Return True in a reply route that cannot see the value which another route has set."""
-    if scope.context != REPLY_CONTEXT or name in scope.function.assigned_variables:
+    if scope.context != REPLY_CONTEXT or name in scope.current_function.assigned_variables:
         return False
     is_off = not scope.is_kamailio and (scope.modparam("tm.onreply_avp_mode") or "0") == "0"
-    previous = scope.previous_variables.get(name)
+    previous = scope.previous_pass_variables.get(name)
     is_foreign = previous and any(
         "reply" not in writing_route for writing_route in previous.writing_routes
     )
-    return bool(is_foreign and (is_off or scope.function.name == DEFAULT_REPLY_ROUTE))
+    return bool(is_foreign and (is_off or scope.current_function.name == DEFAULT_REPLY_ROUTE))
 
 
 def _read_single_value(
     scope: TranslationScope, variable: ParsedVariable, name: str, initial: PythonExpression
 ) -> PythonExpression:
     members, key = _known_types(scope, name), quote_python_string(name)
-    is_set = name in scope.function.assigned_variables
-    usage, previous = scope.get_variable_usage(name), scope.previous_variables.get(name)
+    is_set = name in scope.current_function.assigned_variables
+    usage, previous = scope.get_variable_usage(name), scope.previous_pass_variables.get(name)
     usage.persists_across_runs |= not is_set
     kind = _union_type(members if is_set else members | {initial.kind})
     may_be_stale = usage.persists_across_runs or (previous and previous.persists_across_runs)
-    if variable.base in PROCESS_VARIABLE_CLASSES and may_be_stale:
+    if variable.variable_class in PROCESS_VARIABLE_CLASSES and may_be_stale:
         default = "" if is_set or initial == NONE_LITERAL else f", {initial.text}"
         return PythonExpression(f"var(request, {key}{default})", kind)
     if not is_set:
@@ -248,7 +257,7 @@ def _read_single_value(
 
 
 def _needs_request_values(scope: TranslationScope, name: str) -> bool:
-    previous = scope.previous_variables.get(name)
+    previous = scope.previous_pass_variables.get(name)
     is_local = previous and previous.reading_routes and not previous.persists_across_runs
     return not is_local or scope.is_variable_shared(name)
 
@@ -257,7 +266,7 @@ def _read_avp_stack(
     scope: TranslationScope, variable: ParsedVariable, name: str
 ) -> PythonExpression:
     if variable.subscript == "*":
-        return PythonExpression(f"joined({avp_stack(scope, variable)})", OPTIONAL)
+        return PythonExpression(f"joined({avp_stack(scope, variable)})", OPTIONAL_STR)
     index = ""
     if variable.subscript not in ("", "0"):
         avp_stack(scope, variable)
@@ -302,46 +311,60 @@ def write_script_variable(
     scope: TranslationScope, text: str, variable: ParsedVariable, code: PythonExpression
 ) -> None:
     """Emit an assignment, even if nothing reads the variable: an unconverted statement may."""
-    is_member = variable.base == "json" and variable.argument != script_variable_name(variable)
+    is_member = variable.variable_class == "json" and variable.argument != script_variable_name(
+        variable
+    )
     if (
         "$" in script_variable_name(variable)
         or is_member
-        or (variable.subscript and variable.base != "avp")
+        or (variable.subscript and variable.variable_class != "avp")
     ):
         reason = "only whole variables with a constant name can be assigned"
         scope.emit_side_effects(scope.report_unsupported(text, reason))
         return
     name = resolved_variable_name(scope, variable)
     code = as_int(code) if code.kind in (BOOL, "list") else code
-    if variable.base in ("var", "vz") and scope.is_kamailio:
-        code = with_default(code, ZERO)
+    if variable.variable_class in ("var", "vz") and scope.is_kamailio:
+        code = with_default(code, ZERO_LITERAL)
     _record_write(scope, name, NONE if is_unsupported(code) else code.kind)
-    if variable.base == "avp":
+    if variable.variable_class == "avp":
         facts = scope.get_variable_usage(f"stack {name}").value_types
-        facts.add(f"write {len(facts - {_INDEXED, _POPPED, _REPEATED})} in {scope.function.name}")
-        facts |= {_POPPED} if code.kind in NULLABLE_TYPES and variable.subscript != "*" else set()
-        facts |= {_REPEATED} if _may_repeat(scope) else set()
+        facts.add(
+            f"write {len(facts - {_AVP_READ_BY_INDEX, _AVP_POPPED, _AVP_WRITTEN_REPEATEDLY})} "
+            f"in {scope.current_function.name}"
+        )
+        facts |= (
+            {_AVP_POPPED} if code.kind in NULLABLE_TYPES and variable.subscript != "*" else set()
+        )
+        facts |= {_AVP_WRITTEN_REPEATEDLY} if _may_statement_repeat(scope) else set()
     if is_unsupported(code):
         scope.emit_side_effects(code)
-    elif variable.base == "xavp":
+    elif variable.variable_class == "xavp":
         _write_xavp(scope, text, variable, name, code)
-    elif variable.base == "avp" and (
+    elif variable.variable_class == "avp" and (
         variable.subscript not in ("", "*") or _avp_needs_stack(scope, name)
     ):
         _write_avp_stack(scope, text, variable, code)
     else:
-        previous = scope.previous_variables.get(name)
-        if variable.base in PROCESS_VARIABLE_CLASSES and previous and previous.persists_across_runs:
+        previous = scope.previous_pass_variables.get(name)
+        if (
+            variable.variable_class in PROCESS_VARIABLE_CLASSES
+            and previous
+            and previous.persists_across_runs
+        ):
             scope.emit_line(f'set_var(request, "{name}", {code.text})')
         else:
             target = f'request.values["{name}"]' if _needs_request_values(scope, name) else name
             scope.emit_line(f"{target} = {code.text}")
-        scope.function.assigned_variables.add(name)
+        scope.current_function.assigned_variables.add(name)
 
 
-def _may_repeat(scope: TranslationScope) -> bool:
+def _may_statement_repeat(scope: TranslationScope) -> bool:
     """Return True if the current statement may run more than once for a request."""
-    return scope.function.name in scope.repeatable_routes or scope.loop_exits is not None
+    return (
+        scope.current_function.name in scope.repeatable_routes
+        or scope.states_at_loop_breaks is not None
+    )
 
 
 def _write_avp_stack(

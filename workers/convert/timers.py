@@ -66,7 +66,7 @@ def build_periodic_functions(
     periodic_routes: Iterator[PeriodicRoute],
     blocks: list[RouteBlock],
     lines: list[SourceLine],
-    defined: dict[str, str],
+    defines: dict[str, str],
     main: RouteTranslator,
     report: ReportCollector,
 ) -> Iterator[str]:
@@ -77,12 +77,14 @@ def build_periodic_functions(
     """
     route_blocks = [item for item in blocks if (item.route_type, item.name) != ("route", "")]
     taken = {
-        item for key, item in main.names.items() if "{}[{}]".format(*key) in main.route_summaries
+        item
+        for key, item in main.function_name_by_route.items()
+        if "{}[{}]".format(*key) in main.route_summaries
     }
     for block, seconds, settings in periodic_routes:
         route_block = replace(block, route_type="route", name="")
         own, timer_report = translate_routes(
-            [route_block, *route_blocks], lines, defined, dict(main.constants)
+            [route_block, *route_blocks], lines, defines, dict(main.constants)
         )
         if any(
             entry.verdict == VERDICT_NEEDS_DECISION for _, _, entry in timer_report.verdict_ranges
@@ -109,7 +111,7 @@ def build_periodic_functions(
                 block.first_line, block.last_line, f"routing.py, {name}", VERDICT_CONVERTED
             )
         if not seconds and ".table(" in body:
-            report.overrides.append(
+            report.overriding_verdicts.append(
                 (
                     block.first_line,
                     block.first_line,

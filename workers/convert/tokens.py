@@ -47,7 +47,7 @@ class ScriptSyntaxError(Exception):
 _STATEMENT_START_REGEX: Final = (  # a string cannot continue on a line that starts like this
     r"\s*(?:modparam|loadmodule|\w*route\b|if\b|xlog|exit|t_\w+\()"
 )
-_TOKEN: Final = re.compile(
+_TOKEN_PATTERN: Final = re.compile(
     r"""
     (?P<blank>[\s\ufeff]+)
   | (?P<comment>/\*.*?(?:\*/|\Z)|\#[^\n]*|(?<!:)//[^\n]*)
@@ -75,10 +75,10 @@ _VARIABLE_SUFFIX_PATTERN: Final = re.compile(r"\.\w+\([^)\n]*\)|=>\w+(?:\[[^\]\n
 class TokenizedSource:
     """A preprocessed script as one text, with its tokens and comments."""
 
-    def __init__(self, lines: list[SourceLine], defined: Mapping[str, str]) -> None:
+    def __init__(self, lines: list[SourceLine], defines: Mapping[str, str]) -> None:
         self.lines = lines
         self.text = "\n".join(line.text for line in lines)
-        self.defined = defined
+        self.defines = defines
         self.comments: list[ScriptComment] = []
         self.tokens = list(self._tokenize())
         row, size = len(lines) - 1, len(self.text)
@@ -94,7 +94,7 @@ class TokenizedSource:
             elif kind != "blank":
                 begins = False
                 token = Token(kind, value, row, last, at, at + len(value))
-                is_name = kind == WORD and value in self.defined
+                is_name = kind == WORD and value in self.defines
                 yield from self._expand_define(token, 0) if is_name else [token]
             if last > row:
                 begins = True
@@ -107,7 +107,7 @@ class TokenizedSource:
         """
         parts = [
             lexeme
-            for lexeme in _scan_lexemes(self.defined[token.text].strip())
+            for lexeme in _scan_lexemes(self.defines[token.text].strip())
             if lexeme[0] != "blank"
         ]
         if len(parts) < 2 or depth == MAX_DEFINE_DEPTH:
@@ -115,7 +115,7 @@ class TokenizedSource:
             return
         for kind, text, _ in parts:
             expanded = token._replace(kind=kind, text=text)
-            if kind == WORD and text in self.defined and text != token.text:
+            if kind == WORD and text in self.defines and text != token.text:
                 yield from self._expand_define(expanded, depth + 1)
             elif kind != "comment":
                 yield expanded
@@ -125,7 +125,7 @@ def _scan_lexemes(text: str) -> Iterator[tuple[str, str, int]]:
     """Yield (kind, text, offset) for each lexeme, including whitespace and comments."""
     at = 0
     while at < len(text):
-        match = _TOKEN.match(text, at)
+        match = _TOKEN_PATTERN.match(text, at)
         assert match is not None
         kind, end = match.lastgroup or PUNCTUATION, match.end()
         if kind == "variable":
@@ -141,29 +141,31 @@ def _end_of_variable(text: str, offset: int) -> int:
     """Return the end offset of a variable such as `$hdr(X)` or `$(avp(x)[1]{s.substr,0,2})`."""
     end = offset + 1
     if end < len(text) and text[end] == "(":
-        return _after_closing_bracket(text, end)
+        return _offset_after_closing_bracket(text, end)
     match = _VARIABLE_NAME_PATTERN.match(text, end)
     end = match.end() if match else end
     if end < len(text) and text[end] == "(":
-        end = _after_closing_bracket(text, end)
+        end = _offset_after_closing_bracket(text, end)
     while match := _VARIABLE_SUFFIX_PATTERN.match(text, end):
         end = match.end()
     while end < len(text) and text[end] == "[":
-        end = _after_closing_bracket(text, end)
+        end = _offset_after_closing_bracket(text, end)
     return end
 
 
-def _after_closing_bracket(text: str, at: int) -> int:
-    """Return the offset after the bracket that closes the one at `at`, or `at + 1` if none does."""
-    opener, closer, depth = text[at], _CLOSING_BRACKETS[text[at]], 0
-    for i in range(at, min(len(text), at + 2_000)):
+def _offset_after_closing_bracket(text: str, open_offset: int) -> int:
+    """Return the offset after the bracket that closes the one at `open_offset`, or `at + 1` if none
+    does.
+    """
+    opener, closer, depth = text[open_offset], _CLOSING_BRACKETS[text[open_offset]], 0
+    for i in range(open_offset, min(len(text), open_offset + 2_000)):
         if text[i] == opener:
             depth += 1
         elif text[i] == closer:
             depth -= 1
             if not depth:
                 return i + 1
-    return at + 1
+    return open_offset + 1
 
 
 def parse_script_number(text: str) -> int:

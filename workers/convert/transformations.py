@@ -11,8 +11,8 @@ from workers.convert.code import (
     ATOM_PRECEDENCE,
     INT,
     NULLABLE_TYPES,
-    OPTIONAL,
     OPTIONAL_INT,
+    OPTIONAL_STR,
     OR_PRECEDENCE,
     STR,
     PythonExpression,
@@ -22,7 +22,7 @@ from workers.convert.code import (
     quote_python_string,
     regex_literal,
     split_outside_brackets,
-    without_none,
+    strip_or_none_suffix,
 )
 from workers.convert.mappings import SEVERITY_MINOR, SEVERITY_ROUTING
 from workers.convert.scope import TranslationScope
@@ -35,10 +35,10 @@ from workers.convert.variables import (
 )
 
 # How a transformation treats null.
-PASSES_NULL = "passes"  # the code needs a str, and null stays null
-KEEPS_EMPTY = "keeps"  # the same, and the result is "" or 0 exactly for ""
-REJECTS_EMPTY = "rejects"  # the code yields null for "", so null can be passed as ""
-TAKES_NULL = "takes"  # the code accepts any value
+NULL_STAYS_NULL = "passes"  # the code needs a str, and null stays null
+EMPTY_STAYS_EMPTY = "keeps"  # the same, and the result is "" or 0 exactly for ""
+EMPTY_BECOMES_NULL = "rejects"  # the code yields null for "", so null can be passed as ""
+ACCEPTS_NULL = "takes"  # the code accepts any value
 
 
 class Transformation(NamedTuple):
@@ -46,22 +46,23 @@ class Transformation(NamedTuple):
 
     template: str
     kind: str = STR
-    on_null: str = PASSES_NULL
-    arguments: str = ""  # one letter for each: i for an integer, s for a string, c for a character
+    null_handling: str = NULL_STAYS_NULL
+    # one letter for each: i for an integer, s for a string, c for a character
+    argument_types: str = ""
 
 
 def _substring_transformation(
-    template: str, arguments: str = "", kind: str = OPTIONAL
+    template: str, arguments: str = "", kind: str = OPTIONAL_STR
 ) -> Transformation:
-    return Transformation(template, kind, REJECTS_EMPTY, arguments)
+    return Transformation(template, kind, EMPTY_BECOMES_NULL, arguments)
 
 
 def _hash_transformation(name: str) -> Transformation:
     return Transformation(f"hashlib.{name}(encode({{0}})).hexdigest()")
 
 
-_TO_BASE64: Final = Transformation("base64.b64encode(encode({0})).decode()", STR, KEEPS_EMPTY)
-_UNESCAPE: Final = Transformation("decode(urllib.parse.unquote_to_bytes(encode({0})))")
+_TO_BASE64: Final = Transformation("base64.b64encode(encode({0})).decode()", STR, EMPTY_STAYS_EMPTY)
+_PERCENT_DECODE: Final = Transformation("decode(urllib.parse.unquote_to_bytes(encode({0})))")
 _URI_PARTS: Final = {
     **{f"uri.{name}": name for name in ("user", "host", "passwd", "params", "headers")},
     "uri.domain": "host",
@@ -69,23 +70,25 @@ _URI_PARTS: Final = {
     "uri.schema": "scheme",
 }
 _COMMON_TRANSFORMATIONS: Final = {
-    "s.len": Transformation("len({0})", INT, KEEPS_EMPTY),
-    "s.tolower": Transformation("{0}.lower()", STR, KEEPS_EMPTY),
-    "s.toupper": Transformation("{0}.upper()", STR, KEEPS_EMPTY),
+    "s.len": Transformation("len({0})", INT, EMPTY_STAYS_EMPTY),
+    "s.tolower": Transformation("{0}.lower()", STR, EMPTY_STAYS_EMPTY),
+    "s.toupper": Transformation("{0}.upper()", STR, EMPTY_STAYS_EMPTY),
     "s.trim": Transformation("{0}.strip()"),
     **{
         f"s.{name}": _hash_transformation(name)
         for name in ("md5", "sha1", "sha256", "sha384", "sha512")
     },
-    "s.encode.hexa": Transformation("encode({0}).hex()", STR, KEEPS_EMPTY),
-    "s.escape.common": Transformation(r"""re.sub(r"['\"\\]", r"\\\g<0>", {0})""", STR, KEEPS_EMPTY),
-    "s.unescape.common": Transformation(
-        r"""re.sub(r"\\(['\"\\])", r"\1", {0})""", STR, KEEPS_EMPTY
+    "s.encode.hexa": Transformation("encode({0}).hex()", STR, EMPTY_STAYS_EMPTY),
+    "s.escape.common": Transformation(
+        r"""re.sub(r"['\"\\]", r"\\\g<0>", {0})""", STR, EMPTY_STAYS_EMPTY
     ),
-    "s.escape.user": Transformation("""escape({0}, "!*'()&=+$,;?")""", STR, KEEPS_EMPTY),
-    "s.escape.param": Transformation("""escape({0}, "!*'()[]/:&+$")""", STR, KEEPS_EMPTY),
-    "s.unescape.user": _UNESCAPE,
-    "s.unescape.param": _UNESCAPE,
+    "s.unescape.common": Transformation(
+        r"""re.sub(r"\\(['\"\\])", r"\1", {0})""", STR, EMPTY_STAYS_EMPTY
+    ),
+    "s.escape.user": Transformation("""escape({0}, "!*'()&=+$,;?")""", STR, EMPTY_STAYS_EMPTY),
+    "s.escape.param": Transformation("""escape({0}, "!*'()[]/:&+$")""", STR, EMPTY_STAYS_EMPTY),
+    "s.unescape.user": _PERCENT_DECODE,
+    "s.unescape.param": _PERCENT_DECODE,
     "uri.port": _substring_transformation('to_int(uri_part({0}, "port"))', kind=OPTIONAL_INT),
     "param.count": _substring_transformation("len(params_of({0})) or None", kind=OPTIONAL_INT),
 }
@@ -93,15 +96,15 @@ _KAMAILIO_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
     "s.int": _substring_transformation("to_int({0})", kind=OPTIONAL_INT),
     "s.int.text": _substring_transformation('"".join(re.findall(r"^[+-]?[0-9]+$", {0}))', kind=STR),
     "s.substr": _substring_transformation("substring({0}, {1}, {2})", "ii"),
-    "s.select": Transformation('field_at({0}, {1}, {2}, "")', OPTIONAL, TAKES_NULL, "ic"),
-    "s.strip": Transformation("{0}[{1}:]", arguments="i"),
-    "s.striptail": Transformation("{0}[: -{1} or None]", arguments="i"),
-    "s.stripto": Transformation('"".join({0}.partition({1})[1:])', arguments="c"),
-    "s.before": Transformation("{0}.partition({1})[0]", arguments="c"),
-    "s.after": Transformation("{0}.partition({1})[2]", arguments="c"),
-    "s.count": Transformation("{0}.count({1})", INT, arguments="c"),
-    "s.replace": Transformation("{0}.replace({1}, {2})", arguments="ss"),
-    "s.rm": Transformation('{0}.replace({1}, "")', arguments="s"),
+    "s.select": Transformation('field_at({0}, {1}, {2}, "")', OPTIONAL_STR, ACCEPTS_NULL, "ic"),
+    "s.strip": Transformation("{0}[{1}:]", argument_types="i"),
+    "s.striptail": Transformation("{0}[: -{1} or None]", argument_types="i"),
+    "s.stripto": Transformation('"".join({0}.partition({1})[1:])', argument_types="c"),
+    "s.before": Transformation("{0}.partition({1})[0]", argument_types="c"),
+    "s.after": Transformation("{0}.partition({1})[2]", argument_types="c"),
+    "s.count": Transformation("{0}.count({1})", INT, argument_types="c"),
+    "s.replace": Transformation("{0}.replace({1}, {2})", argument_types="ss"),
+    "s.rm": Transformation('{0}.replace({1}, "")', argument_types="s"),
     "s.rmws": Transformation('"".join({0}.split())'),
     "s.ltrim": Transformation("{0}.lstrip()"),
     "s.rtrim": Transformation("{0}.rstrip()"),
@@ -111,8 +114,8 @@ _KAMAILIO_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
         r're.sub(r"(?s)\A(?:<(.*)>|\((.*)\)|\[(.*)]|\{{(.*)}})\Z", r"\1\2\3\4", {0})'
     ),
     "s.encode.base64": _TO_BASE64,
-    "s.decode.base64": Transformation("from_base64({0})", OPTIONAL),
-    "s.urlencode.param": Transformation('escape({0}, "")', STR, KEEPS_EMPTY),
+    "s.decode.base64": Transformation("from_base64({0})", OPTIONAL_STR),
+    "s.urlencode.param": Transformation('escape({0}, "")', STR, EMPTY_STAYS_EMPTY),
     **{
         key: _substring_transformation(f'uri_part({{0}}, "{name}")')
         for key, name in _URI_PARTS.items()
@@ -131,17 +134,17 @@ _KAMAILIO_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
 _OPENSIPS_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
     "s.int": Transformation(r'number_of(re.sub(r"(?<=.)\D.*", "", {0}))', INT),
     "s.substr": _substring_transformation("substring({0}, {1}, {2})", "ii"),
-    "s.select": Transformation("field_at({0}, {1}, {2})", OPTIONAL, TAKES_NULL, "ic"),
-    "s.int.text": Transformation("{0}", STR, KEEPS_EMPTY),
-    "s.index": Transformation("index_of({0}.find({1}))", OPTIONAL_INT, arguments="s"),
-    "s.rindex": Transformation("index_of({0}.rfind({1}))", OPTIONAL_INT, arguments="s"),
+    "s.select": Transformation("field_at({0}, {1}, {2})", OPTIONAL_STR, ACCEPTS_NULL, "ic"),
+    "s.int.text": Transformation("{0}", STR, EMPTY_STAYS_EMPTY),
+    "s.index": Transformation("index_of({0}.find({1}))", OPTIONAL_INT, argument_types="s"),
+    "s.rindex": Transformation("index_of({0}.rfind({1}))", OPTIONAL_INT, argument_types="s"),
     "s.triml": Transformation("{0}.lstrip()"),
     "s.trimr": Transformation("{0}.rstrip()"),
-    "s.reverse": Transformation("{0}[::-1]", STR, KEEPS_EMPTY),
+    "s.reverse": Transformation("{0}[::-1]", STR, EMPTY_STAYS_EMPTY),
     "s.b64encode": _TO_BASE64,
-    "s.b64decode": Transformation("from_base64({0}, needs_padding=False)", OPTIONAL),
-    "rest.escape": Transformation('urllib.parse.quote(encode({0}), "")', STR, KEEPS_EMPTY),
-    "rest.unescape": _UNESCAPE,
+    "s.b64decode": Transformation("from_base64({0}, needs_padding=False)", OPTIONAL_STR),
+    "rest.escape": Transformation('urllib.parse.quote(encode({0}), "")', STR, EMPTY_STAYS_EMPTY),
+    "rest.unescape": _PERCENT_DECODE,
     **{
         key: _substring_transformation(f'uri_part({{0}}, "{name}") or None')
         for key, name in _URI_PARTS.items()
@@ -160,7 +163,7 @@ _OPENSIPS_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
 _REGEX_ALTERNATION_PATTERN: Final = re.compile(r"[^()]*\|[^()]*")
 _MATCHES_TO_END_PATTERN: Final = re.compile(r"(?:\$|\.[*+]\)*)$")
 _CONTACT_PATTERN: Final = re.compile(r"(?i)\$\((?:ct|hdr\((?:Contact|m)\)(?:\[[^]]*\])?)\{tobody")
-_ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t"}
+_BACKSLASH_ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t"}
 
 
 def translate_transformation(
@@ -180,12 +183,12 @@ def translate_transformation(
         )
     table = _KAMAILIO_TRANSFORMATIONS if scope.is_kamailio else _OPENSIPS_TRANSFORMATIONS
     row = table.get(f"{name}," if "," in rest else name) or table.get(name)
-    arguments = _translate_arguments(scope, name, rest, row.arguments) if row else None
+    arguments = _translate_arguments(scope, name, rest, row.argument_types) if row else None
     if row is None or arguments is None:
         return scope.report_unsupported(text, f"unsupported transformation {{{transformation}}}")
     if name.startswith("tobody.") and _CONTACT_PATTERN.match(text):
         why = "with several contacts, Kamailio returns null and sipherd reads the first"
-        is_likely = "REGISTER" in scope.flow_state.methods and not scope.is_logging
+        is_likely = "REGISTER" in scope.flow_state.methods and not scope.is_in_log_statement
         scope.add_report_note(f"{text}: {why}", SEVERITY_ROUTING if is_likely else SEVERITY_MINOR)
     return _apply_transformation(row, code, arguments)
 
@@ -201,7 +204,9 @@ def _translate_arguments(
     for letter, item in zip(argument_types, raw_arguments, strict=True):
         plain = item.lstrip() or item
         if name in ("s.select", "s.rm"):
-            plain = re.sub(r"\\(.)", lambda match: _ESCAPES.get(match[1], match[1]), plain)
+            plain = re.sub(
+                r"\\(.)", lambda match: _BACKSLASH_ESCAPES.get(match[1], match[1]), plain
+            )
         if re.match(r"\$[\w(]", plain):
             value = translate_variable(scope, plain.strip())
             text = (as_int if letter == "i" else as_str)(value).as_operand(ATOM_PRECEDENCE)
@@ -233,12 +238,17 @@ def _apply_transformation(
             text, transformation.kind, ATOM_PRECEDENCE if is_atom else OR_PRECEDENCE
         )
 
-    if transformation.on_null == TAKES_NULL:
+    if transformation.null_handling == ACCEPTS_NULL:
         return filled(code)
-    if transformation.on_null == REJECTS_EMPTY or code.kind not in NULLABLE_TYPES:
+    if transformation.null_handling == EMPTY_BECOMES_NULL or code.kind not in NULLABLE_TYPES:
         return filled(as_str(code))
-    kind = {STR: OPTIONAL, INT: OPTIONAL_INT}.get(transformation.kind, transformation.kind or ANY)
-    if transformation.on_null == KEEPS_EMPTY and (plain := without_none(code)).kind == STR:
+    kind = {STR: OPTIONAL_STR, INT: OPTIONAL_INT}.get(
+        transformation.kind, transformation.kind or ANY
+    )
+    if (
+        transformation.null_handling == EMPTY_STAYS_EMPTY
+        and (plain := strip_or_none_suffix(code)).kind == STR
+    ):
         return PythonExpression(f"{filled(plain).text} or None", kind, OR_PRECEDENCE)
     function = f"lambda text: {filled(PythonExpression('text', STR)).text}"
     function = re.sub(
@@ -271,9 +281,9 @@ def build_substitution(
             scope.add_report_note(f"{group}: {reason}")
     flags = "i" * ("i" in match[4]) + ("s" if "s" in match[4] else "m")
     parts, template = [], ""
-    for part in split_format_string(re.sub(r"\\(.)", _protect_dollar, match[3])):
+    for part in split_format_string(re.sub(r"\\(.)", _keep_escaped_dollar_literal, match[3])):
         if isinstance(part, str):
-            template += (text := re.sub(r"\\(.)", _replacement_escape, part))
+            template += (text := re.sub(r"\\(.)", _convert_replacement_escape, part))
             parts.append(regex_literal(text))
         else:
             value = as_str(translate_format_part(scope, part)).as_operand(ATOM_PRECEDENCE)
@@ -286,14 +296,14 @@ def build_substitution(
     arguments = (
         f"{regex_literal(f'(?{flags}){pattern}')}, {' + '.join(parts) or chr(34) * 2}{count}"
     )
-    return PythonExpression(f"substitute({as_str(code).text}, {arguments})", OPTIONAL)
+    return PythonExpression(f"substitute({as_str(code).text}, {arguments})", OPTIONAL_STR)
 
 
-def _protect_dollar(escape: re.Match[str]) -> str:
+def _keep_escaped_dollar_literal(escape: re.Match[str]) -> str:
     return "$$" if escape[1] == "$" else escape[0]
 
 
-def _replacement_escape(escape: re.Match[str]) -> str:
+def _convert_replacement_escape(escape: re.Match[str]) -> str:
     """Convert a backslash escape in a sed-style replacement to Python's syntax. Group references
     have only one digit.
     """

@@ -51,7 +51,7 @@ from workers.convert.grammar import (
     WhileStatement,
     format_expression,
 )
-from workers.convert.identity import AUTHENTICATED
+from workers.convert.identity import IS_AUTHENTICATED_CODE
 from workers.convert.idioms import find_unconverted_actions
 from workers.convert.layout import (
     IfNode,
@@ -86,20 +86,23 @@ from workers.convert.scope import (
 from workers.convert.switches import is_volatile, switch_to_if_chain
 
 _READERS: Final = {
-    **destinations.READERS,
-    **relays.READERS,
+    **destinations.VARIABLE_READERS,
+    **relays.VARIABLE_READERS,
     **dict.fromkeys(("rc", "retcode", "?"), read_return_code),
     "param": read_route_parameter,
 }
 _ASSIGNERS: Final = (
-    destinations.ASSIGNERS | dialogs.ASSIGNERS | messages.ASSIGNERS | relays.ASSIGNERS
+    destinations.VARIABLE_ASSIGNERS
+    | dialogs.VARIABLE_ASSIGNERS
+    | messages.VARIABLE_ASSIGNERS
+    | relays.VARIABLE_ASSIGNERS
 )
 
 
 class RouteTranslator(TranslationScope):
     """Translates a route block into the node tree of a Python function."""
 
-    readers, assigners = _READERS, _ASSIGNERS
+    variable_readers, variable_assigners = _READERS, _ASSIGNERS
     # the report's explanation for the converted statements of the current route
     converted_explanation = ""
 
@@ -111,9 +114,9 @@ class RouteTranslator(TranslationScope):
         context = ROUTE_CONTEXTS[kind]
         is_called = kind in SUBROUTE_TYPES.values() and key != MAIN_ROUTE
         self.flow_state = entry_state = entry_state or INITIAL_STATE
-        self.function = RouteFunction(key, context)
+        self.current_function = RouteFunction(key, context)
         self.state_at_returns = UNREACHABLE
-        self.rc = None
+        self.return_code = None
         self.converted_explanation = f"routing.py, {'route' if is_called else kind}[{block.name}]"
         if context != REQUEST_CONTEXT:
             self.repeatable_routes.add(key)
@@ -121,17 +124,19 @@ class RouteTranslator(TranslationScope):
             block.first_line, block.last_line, VERDICT_CONVERTED, self.converted_explanation
         )
         if block.syntax_error:
-            self.row, reason = (
+            self.statement_first_line, reason = (
                 block.syntax_error.line_index,
                 f"syntax error: {block.syntax_error.reason}",
             )
-            self.report.record_verdict(self.row, self.row, VERDICT_NEEDS_DECISION, reason)
+            self.report.record_verdict(
+                self.statement_first_line, self.statement_first_line, VERDICT_NEEDS_DECISION, reason
+            )
             return RouteSummary([LineNode(self.build_not_implemented_raise(reason))], {"return"})
-        self.nodes = self.translate_block(self._with_implicit_return(block.body))
+        self.emitted_nodes = self.translate_block(self._with_implicit_return(block.body))
         if key == MAIN_ROUTE and self.flow_state:
             self.translate_exit()
-        nodes = simplify_nodes(self.nodes)
-        if key not in self.return_kinds:
+        nodes = simplify_nodes(self.emitted_nodes)
+        if key not in self.return_type_by_route:
             while nodes[-1:] == [JumpNode("return")] or (
                 not is_called and nodes[-1:] == [JumpNode("exit")]
             ):
@@ -144,31 +149,33 @@ class RouteTranslator(TranslationScope):
             jump_kinds=jumps,
             entry_state=entry_state,
             exit_state=self.state_at_returns.merged_with(self.flow_state),
-            added_facts=frozenset(self.function.added_facts),
-            return_kind=self.return_kinds.get(key, ""),
+            added_facts=frozenset(self.current_function.added_facts),
+            return_type=self.return_type_by_route.get(key, ""),
             # nothing reads the flags after a failure route that does not relay
             has_effect=bool(effects - {FLAG_EFFECT} if kind == "failure_route" else effects),
-            effects=effects,
-            initial_values=self.function.initial_values,
+            effect_kinds=effects,
+            initial_values=self.current_function.initial_values,
         )
 
     def _collect_effect_kinds(self, nodes: Nodes) -> frozenset[str]:
         """Return the kinds of effect that a route's code has; debug logging counts as none."""
-        called = {self.function_name(key): key for key in self.function.reached_routes}
+        called = {self.function_name(key): key for key in self.current_function.reached_routes}
         found = set()
         for node in walk_nodes(nodes):
             is_test = isinstance(node, IfNode | LoopNode)
             text = node.test.text if is_test else getattr(node, "text", "")  # type: ignore[attr-defined]
             call = re.fullmatch(r"(?:not )?(\w+)\(request(?:, reply)?\)", text)
-            if call and (known := self.previous_routes.get(called.get(call[1], ""))):
-                found |= known.effects
+            if call and (known := self.previous_pass_routes.get(called.get(call[1], ""))):
+                found |= known.effect_kinds
             elif text and not (is_test and is_side_effect_free(PythonExpression(text))):
                 found.add(next(effect for effect, line in _EFFECT_PATTERNS if re.match(line, text)))
         return frozenset(found - {""})
 
     def _with_implicit_return(self, body: list[Statement]) -> list[Statement]:
         """Rewrite a final `f();` as `return f();` if a caller uses the route's return code."""
-        last = body[-1] if body and self.function.name in self.return_kinds else None
+        last = (
+            body[-1] if body and self.current_function.name in self.return_type_by_route else None
+        )
         if isinstance(last, IfStatement):
             then, other = map(self._with_implicit_return, (last.then_body, last.else_body))
             return [*body[:-1], replace(last, then_body=then, else_body=other)]
@@ -181,7 +188,7 @@ class RouteTranslator(TranslationScope):
 
     def translate_block(self, statements: list[Statement]) -> Nodes:
         """Translate a list of statements, up to the first unreachable one."""
-        outer, self.nodes = (self.nodes, self.current_block), []
+        outer, self.emitted_nodes = (self.emitted_nodes, self.current_block), []
         for at, statement in enumerate(statements):
             if not self.flow_state:
                 rows = statement.first_line, statements[-1].last_line
@@ -190,39 +197,54 @@ class RouteTranslator(TranslationScope):
                 break
             self.current_block = statements, at
             self._translate_statement(statement)
-        code_nodes, (self.nodes, self.current_block) = self.nodes, outer
+        code_nodes, (self.emitted_nodes, self.current_block) = self.emitted_nodes, outer
         return code_nodes
 
     def _translate_statement(self, statement: Statement) -> None:
         """Translate one statement, and record in the report whether it needed code."""
-        outer = self.statement, self.row, self.last_row, self.skip_reasons
+        outer = (
+            self.statement,
+            self.statement_first_line,
+            self.statement_last_line,
+            self.skip_reasons,
+        )
         self.statement = statement
-        self.row = statement.first_line
-        self.last_row = statement.last_line
+        self.statement_first_line = statement.first_line
+        self.statement_last_line = statement.last_line
         self.skip_reasons = []
-        size = len(self.nodes)
-        is_late = self.may_hold(Fact.RELAY_AWAITED)
+        size = len(self.emitted_nodes)
+        is_late = self.may_have_fact(Fact.RELAY_AWAITED)
         verdict_count = len(self.report.verdict_ranges)
         _STATEMENT_TRANSLATORS[type(statement)](self, statement)  # type: ignore[operator]
-        code_nodes = self.nodes[size:]
+        code_nodes = self.emitted_nodes[size:]
         if code_nodes:
             code_nodes[0].comments = statement.comments + code_nodes[0].comments
             self.report.record_verdict(
-                self.row, self.row, VERDICT_CONVERTED, self.converted_explanation
+                self.statement_first_line,
+                self.statement_first_line,
+                VERDICT_CONVERTED,
+                self.converted_explanation,
             )
-        elif all(first != self.row for first, _, _ in self.report.verdict_ranges[verdict_count:]):
+        elif all(
+            first != self.statement_first_line
+            for first, _, _ in self.report.verdict_ranges[verdict_count:]
+        ):
             reason = self.skip_reasons[-1] if self.skip_reasons else "the result is never used"
-            self.report.record_verdict(self.row, self.last_row, VERDICT_NOTHING_TO_DO, reason)
+            self.report.record_verdict(
+                self.statement_first_line, self.statement_last_line, VERDICT_NOTHING_TO_DO, reason
+            )
         is_simple = isinstance(statement, ExpressionStatement | AssignStatement)
         if (
             is_late
             and is_simple
             and code_nodes
-            and not self.may_hold(Fact.UNHANDLED)
-            and not self.is_logging
+            and not self.may_have_fact(Fact.UNHANDLED)
+            and not self.is_in_log_statement
         ):
             self.add_report_note("this runs only after the relay has its final response")
-        self.statement, self.row, self.last_row, self.skip_reasons = outer
+        self.statement, self.statement_first_line, self.statement_last_line, self.skip_reasons = (
+            outer
+        )
         self.call_with_ignored_result = None
 
     def _translate_call_statement(self, statement: ExpressionStatement) -> None:
@@ -234,7 +256,7 @@ class RouteTranslator(TranslationScope):
             and RETURN_CODE_READ_PATTERN.search(format_expression(next_expression))
         ):
             self.call_with_ignored_result = call if call.name in LOG_FUNCTIONS else None
-            self.rc = self.translate_return_code(call)
+            self.return_code = self.translate_return_code(call)
             return
         self.call_with_ignored_result = call
         if isinstance(call, Call) and call.name == "route":
@@ -242,12 +264,12 @@ class RouteTranslator(TranslationScope):
             return
         code = self.translate_as_condition(call)
         self.emit_side_effects(code)
-        self.rc = (
-            (self.rc or SUCCESS_RETURN_CODE)
-            if code == TRUE and self.rc not in FAILURE_CODES
+        self.return_code = (
+            (self.return_code or SUCCESS_RETURN_CODE)
+            if code == TRUE and self.return_code not in FAILURE_CODES
             else None
         )
-        if code == AUTHENTICATED:
+        if code == IS_AUTHENTICATED_CODE:
             self.add_report_note(
                 "the original ignores the result; authorize() rejects", SEVERITY_SECURITY
             )
@@ -256,26 +278,26 @@ class RouteTranslator(TranslationScope):
         """Translate a call of a function or route into its return code."""
         if call.name == "route":
             code = translate_route_call(self, call, INT)
-            return code if self.short_circuit_depth else self._store_result(code)
+            return code if self.short_circuit_depth else self._emit_result_assignment(code)
         code = self.translate_as_condition(call)
-        if code == AUTHENTICATED:
+        if code == IS_AUTHENTICATED_CODE:
             return self._exit_unless_authenticated()
         if self.inexact_rc_function and isinstance(self.statement, AssignStatement):
             target = re.escape(format_expression(self.statement.target))
             if re.search(rf"{target}\s*[=!]=\W*[2-9]|switch\s*\(\s*{target}", self.script_text):
                 report_inexact_return_code(self)
-        if code == TRUE and self.rc in (None, *FAILURE_CODES):
+        if code == TRUE and self.return_code in (None, *FAILURE_CODES):
             return SUCCESS_RETURN_CODE
-        if is_unsupported(code) or self.rc not in (None, *FAILURE_CODES):
+        if is_unsupported(code) or self.return_code not in (None, *FAILURE_CODES):
             self.emit_side_effects(code)
-            return self.rc or code._replace(kind=INT)
-        failure = self.rc or FAILURE_RETURN_CODE
+            return self.return_code or code._replace(kind=INT)
+        failure = self.return_code or FAILURE_RETURN_CODE
         if code == FALSE:
             return failure
-        code = code if self.short_circuit_depth else self._store_result(code)
+        code = code if self.short_circuit_depth else self._emit_result_assignment(code)
         return PythonExpression(f"(1 if {code.text} else {failure.text})", INT)
 
-    def _store_result(self, code: PythonExpression) -> PythonExpression:
+    def _emit_result_assignment(self, code: PythonExpression) -> PythonExpression:
         if code.text != "result":
             self.emit_line(f"result = {code.text}")
         return PythonExpression("result", code.kind)
@@ -285,8 +307,12 @@ class RouteTranslator(TranslationScope):
 
         The code after it can then assume that authentication succeeded (return code 1).
         """
-        self.nodes.append(IfNode(negate_expression(AUTHENTICATED), [JumpNode("exit")], []))
-        loses_actions = any(find_unconverted_actions(self.following_statements(1), self.blocks))
+        self.emitted_nodes.append(
+            IfNode(negate_expression(IS_AUTHENTICATED_CODE), [JumpNode("exit")], [])
+        )
+        loses_actions = any(
+            find_unconverted_actions(self.following_statements(1), self.route_blocks)
+        )
         text = (
             "authorize() responds to a failure by itself, so the script's own handling never runs"
         )
@@ -296,37 +322,37 @@ class RouteTranslator(TranslationScope):
 
     def _translate_switch(self, statement: SwitchStatement) -> None:
         """Translate a `switch` into a chain of conditions."""
-        value, rc = statement.value, self.rc
+        value, rc = statement.value, self.return_code
         if is_volatile(value):  # evaluate it only once for all cases
             value, row = Variable("$var(switched)"), statement.first_line
             self._translate_statement(AssignStatement(row, row, value, "=", statement.value))
         for item in switch_to_if_chain(statement, value):
-            self.rc = rc
+            self.return_code = rc
             self._translate_statement(item)
 
     def _translate_jump(self, statement: JumpStatement) -> None:
-        if statement.kind == "break" and self.loop_exits is not None:
-            self.loop_exits.append(self.flow_state)
+        if statement.kind == "break" and self.states_at_loop_breaks is not None:
+            self.states_at_loop_breaks.append(self.flow_state)
             self._emit_jump(JumpNode("break"))
             return
-        value, kind = statement.value, self.return_kinds.get(self.function.name)
+        value, kind = statement.value, self.return_type_by_route.get(self.current_function.name)
         if isinstance(value, Call) and kind == BOOL and value.name != "route":
             code = as_bool(self.translate_as_condition(value))
         elif isinstance(value, Call):
             code = self.translate_return_code(value)
         else:
             code = as_int(self.translate_as_value(value)) if value else SUCCESS_RETURN_CODE
-        number, is_top = constant_number(code), not self.function.name.startswith("route")
-        is_last = self.function.name == MAIN_ROUTE or is_top
+        number, is_top = constant_number(code), not self.current_function.name.startswith("route")
+        is_last = self.current_function.name == MAIN_ROUTE or is_top
         if not self.flow_state:
             return
         if statement.kind in ("drop", "exit") or number == 0 or is_last:
             self.emit_side_effects(code)
-            is_core_reply = self.function.name == DEFAULT_REPLY_ROUTE
+            is_core_reply = self.current_function.name == DEFAULT_REPLY_ROUTE
             self.translate_exit(statement.kind == "drop" or (is_core_reply and number == 0))
             return
         if number is None and not isinstance(value, Call):  # 0 ends the script
-            self._exit_if_zero(self._store_result(code))
+            self._emit_exit_if_zero(self._emit_result_assignment(code))
             code = PythonExpression("result", INT)
         if kind == BOOL and code.kind != BOOL:
             code = PythonExpression(
@@ -335,33 +361,39 @@ class RouteTranslator(TranslationScope):
         self.state_at_returns = self.state_at_returns.merged_with(self.flow_state)
         self._emit_jump(JumpNode("return", code.text if kind else ""))
 
-    def _exit_if_zero(self, code: PythonExpression) -> None:
-        outer, path, self.nodes = self.nodes, self.flow_state, []
+    def _emit_exit_if_zero(self, code: PythonExpression) -> None:
+        outer, path, self.emitted_nodes = self.emitted_nodes, self.flow_state, []
         self.translate_exit()
         outer.append(
             IfNode(
-                PythonExpression(f"{code.text} == 0", BOOL, COMPARISON_PRECEDENCE), self.nodes, []
+                PythonExpression(f"{code.text} == 0", BOOL, COMPARISON_PRECEDENCE),
+                self.emitted_nodes,
+                [],
             )
         )
-        self.nodes, self.flow_state = outer, path
+        self.emitted_nodes, self.flow_state = outer, path
 
     def _emit_jump(self, jump: JumpNode) -> None:
-        self.nodes.append(jump)
+        self.emitted_nodes.append(jump)
         self.flow_state = UNREACHABLE
 
-    def translate_exit(self, drops: bool = False) -> None:
+    def translate_exit(self, is_drop: bool = False) -> None:
         """Translate `exit` or `drop`; a request without a response or relay is dropped silently."""
         context = self.context
-        if context == REQUEST_CONTEXT and self.may_hold(Fact.UNHANDLED):
-            is_relayed = self.read_variable("relayed") if self.may_hold(Fact.RELAYED) else FALSE
+        if context == REQUEST_CONTEXT and self.may_have_fact(Fact.UNHANDLED):
+            is_relayed = (
+                self.read_variable("relayed") if self.may_have_fact(Fact.RELAYED) else FALSE
+            )
             self.emit_guarded(negate_expression(is_relayed), "request.drop()")
-        elif drops and context == BRANCH_CONTEXT:
+        elif is_drop and context == BRANCH_CONTEXT:
             self.emit_line('request.values["drop_branch"] = True')
-        elif drops and context == REPLY_CONTEXT:
+        elif is_drop and context == REPLY_CONTEXT:
             self.emit_guarded(
                 PythonExpression("reply.status < 200", BOOL, COMPARISON_PRECEDENCE), "reply.drop()"
             )
-            if self.function.name == DEFAULT_REPLY_ROUTE or self.may_hold(Fact.UNHANDLED):
+            if self.current_function.name == DEFAULT_REPLY_ROUTE or self.may_have_fact(
+                Fact.UNHANDLED
+            ):
                 self.add_report_note("only provisional responses can be dropped")
         self._emit_jump(JumpNode("exit"))
 

@@ -37,11 +37,11 @@ from workers.convert.external_lookups import (
 from workers.convert.grammar import Call, format_expression
 from workers.convert.log_lines import LEVEL_BY_FUNCTION, convert_log
 from workers.convert.mappings import SEVERITY_SECURITY
-from workers.convert.matching import checked_pattern, translate_pattern
+from workers.convert.matching import translate_pattern, validated_regex_literal
 from workers.convert.scope import REPLY_CONTEXT, TranslationScope
 from workers.convert.shared_tables import build_table
 from workers.convert.storage import avp_stack, build_json_field, sql_result_key
-from workers.convert.variable_reads import APPLY_CHANGES_CALLS_KEY, visible_message
+from workers.convert.variable_reads import APPLY_CHANGES_USAGE_KEY, received_message_code
 from workers.convert.variables import parse_variable, translate_text, translate_variable
 
 Handler = Callable[[TranslationScope, Call], PythonExpression]
@@ -110,7 +110,7 @@ def _convert_operator(scope: TranslationScope, call: Call) -> PythonExpression:
 def _convert_search(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `search()` and `search_body()`, whose anchors match at each line."""
     pattern = translate_pattern(scope, scope.translate_as_value(call.arguments[0]))
-    message = visible_message(scope)
+    message = received_message_code(scope)
     text = f"{message}.text" if call.name == "search" else f"decode({message}.body)"
     code = PythonExpression(f"re.search({pattern.text}, {text}, re.I | re.M)", BOOL)
     return pattern if is_unsupported(pattern) else code
@@ -121,7 +121,7 @@ def _convert_pcre_match(scope: TranslationScope, call: Call) -> PythonExpression
     text = _translate_string_arguments(scope, call)[0]
     pattern = as_str(translate_argument(scope, call.arguments[1]))
     if (source := constant_value(pattern)) is not None:
-        pattern = checked_pattern(scope, source)
+        pattern = validated_regex_literal(scope, source)
     options = {"caseless": "re.I", "multiline": "re.M", "dotall": "re.S", "extended": "re.X"}
     flags = [
         options[option]
@@ -137,7 +137,7 @@ def _convert_is_present_hf(scope: TranslationScope, call: Call) -> PythonExpress
     name = translate_text(scope, argument_text(scope, call).rstrip(":"))
     if len(call.arguments) != 1 or not re.fullmatch(r"[\w.-]+", constant_value(name) or "variable"):
         return _report_unsupported_arguments(scope, call)
-    headers = f"{visible_message(scope)}.headers"
+    headers = f"{received_message_code(scope)}.headers"
     return PythonExpression(
         f"{name.as_operand(ATOM_PRECEDENCE)} in {headers}", BOOL, COMPARISON_PRECEDENCE
     )
@@ -149,7 +149,7 @@ def _convert_apply_changes(scope: TranslationScope, call: Call) -> PythonExpress
         reason = "reads see the received response; use reply.headers for the changed one"
         scope.add_report_note(f"msg_apply_changes(): {reason}")
         return TRUE
-    scope.get_variable_usage(APPLY_CHANGES_CALLS_KEY).value_types.add(ANY)
+    scope.get_variable_usage(APPLY_CHANGES_USAGE_KEY).value_types.add(ANY)
     scope.emit_line('request.values["applied changes"] = request.snapshot()')
     return TRUE
 
@@ -269,7 +269,7 @@ def _convert_cache_call(scope: TranslationScope, call: Call) -> PythonExpression
         expression = _emit_optional_output(
             scope, f"{table}.get({key})", argument_text(scope, call, 2), function
         )
-        scope.rc = PythonExpression("(1 if found else -2)", INT)
+        scope.return_code = PythonExpression("(1 if found else -2)", INT)
         return expression
     value = translate_argument(scope, call.arguments[2])
     seconds = (

@@ -1,6 +1,6 @@
 """Translation of the places where a script reads a pseudo-variable.
 
-Routing variables, such as `$ru` and `$du`, use the handlers in `scope.readers`.
+Routing variables, such as `$ru` and `$du`, use the handlers in `scope.variable_readers`.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from workers.convert.code import (
     ATOM_PRECEDENCE,
     INT,
     NONE_LITERAL,
-    OPTIONAL,
     OPTIONAL_INT,
+    OPTIONAL_STR,
     OR_PRECEDENCE,
     STR,
     SUM_PRECEDENCE,
@@ -29,7 +29,7 @@ from workers.convert.code import (
     quote_python_string,
     split_outside_brackets,
     str_literal,
-    without_none,
+    strip_or_none_suffix,
 )
 from workers.convert.grammar import Literal
 from workers.convert.scope import REPLY_CONTEXT, TranslationScope
@@ -45,41 +45,42 @@ from workers.convert.variables import (
     translate_text,
 )
 
-APPLY_CHANGES_CALLS_KEY: Final = "calls of msg_apply_changes()"
+APPLY_CHANGES_USAGE_KEY: Final = "calls of msg_apply_changes()"
 _URI_USER_CODE_PATTERN: Final = re.compile(r"(\S+uri)\.user or None")
 _URI_HOST_CODE_PATTERN: Final = re.compile(r"(\S+uri)\.host")
 _CONTACT: Final = 'MESSAGE.headers.get("Contact", "")'
+_CONTACT_PARAMS: Final = f'name_addr({_CONTACT}, "params") or ""'
 _MESSAGE_VARIABLE_TABLE: Final = f"""
 str(MESSAGE.from_uri) | {STR} | fu from from.uri
-MESSAGE.from_uri.user or None | {OPTIONAL} | fU from.user
+MESSAGE.from_uri.user or None | {OPTIONAL_STR} | fU from.user
 MESSAGE.from_uri.host | {STR} | fd from.domain
-name_addr(MESSAGE.headers["From"], "name") or None | {OPTIONAL} | fn from.display
-MESSAGE.from_tag or None | {OPTIONAL} | ft from.tag
+name_addr(MESSAGE.headers["From"], "name") or None | {OPTIONAL_STR} | fn from.display
+MESSAGE.from_tag or None | {OPTIONAL_STR} | ft from.tag
 str(MESSAGE.to_uri) | {STR} | tu to to.uri
-MESSAGE.to_uri.user or None | {OPTIONAL} | tU to.user
+MESSAGE.to_uri.user or None | {OPTIONAL_STR} | tU to.user
 MESSAGE.to_uri.host | {STR} | td to.domain
-name_addr(MESSAGE.headers["To"], "name") or None | {OPTIONAL} | tn to.display
-MESSAGE.to_tag or None | {OPTIONAL} | tt to.tag
+name_addr(MESSAGE.headers["To"], "name") or None | {OPTIONAL_STR} | tn to.display
+MESSAGE.to_tag or None | {OPTIONAL_STR} | tt to.tag
 MESSAGE.call_id | {STR} | ci
 str(MESSAGE.cseq) | {STR} | cs
-decode(MESSAGE.body) or None | {OPTIONAL} | rb
+decode(MESSAGE.body) or None | {OPTIONAL_STR} | rb
 len(MESSAGE.body) | {INT} | bs
 to_int(MESSAGE.headers.get("Content-Length")) | {OPTIONAL_INT} | cl
 MESSAGE.text | {STR} | mb
 len(encode(MESSAGE.text)) | {INT} | ml msg:len msg(len)
-MESSAGE.headers.get("User-Agent") | {OPTIONAL} | ua
-MESSAGE.headers.get("Contact") | {OPTIONAL} | ct
-MESSAGE.headers.get("Content-Type") | {OPTIONAL} | cT
-name_addr({_CONTACT}, "uri") | {OPTIONAL} | ct.fields(uri) sel(contact.uri)
-uri_part(name_addr({_CONTACT}, "uri") or "", "host") | {OPTIONAL} | sel(contact.uri.host)
-param_value(name_addr({_CONTACT}, "params") or "", "expires") | {OPTIONAL} | sel(contact.expires)
-param_value(MESSAGE.headers["Via"], "branch") | {OPTIONAL} | sel(via[1].branch)
-item(MESSAGE.headers.get_all("Via", split=True), 1) | {OPTIONAL} | sel(via[2])
-name_addr(MESSAGE.headers.get("P-Asserted-Identity", ""), "uri") | {OPTIONAL} | ai
-name_addr(MESSAGE.headers.get("P-Preferred-Identity", ""), "uri") | {OPTIONAL} | pu
-name_addr(MESSAGE.headers.get("Remote-Party-ID", ""), "uri") | {OPTIONAL} | re
-name_addr(MESSAGE.headers.get("Diversion", ""), "uri") | {OPTIONAL} | di
-name_addr(MESSAGE.headers.get("Refer-To", ""), "uri") | {OPTIONAL} | rt
+MESSAGE.headers.get("User-Agent") | {OPTIONAL_STR} | ua
+MESSAGE.headers.get("Contact") | {OPTIONAL_STR} | ct
+MESSAGE.headers.get("Content-Type") | {OPTIONAL_STR} | cT
+name_addr({_CONTACT}, "uri") | {OPTIONAL_STR} | ct.fields(uri) sel(contact.uri)
+uri_part(name_addr({_CONTACT}, "uri") or "", "host") | {OPTIONAL_STR} | sel(contact.uri.host)
+param_value({_CONTACT_PARAMS}, "expires") | {OPTIONAL_STR} | sel(contact.expires)
+param_value(MESSAGE.headers["Via"], "branch") | {OPTIONAL_STR} | sel(via[1].branch)
+item(MESSAGE.headers.get_all("Via", split=True), 1) | {OPTIONAL_STR} | sel(via[2])
+name_addr(MESSAGE.headers.get("P-Asserted-Identity", ""), "uri") | {OPTIONAL_STR} | ai
+name_addr(MESSAGE.headers.get("P-Preferred-Identity", ""), "uri") | {OPTIONAL_STR} | pu
+name_addr(MESSAGE.headers.get("Remote-Party-ID", ""), "uri") | {OPTIONAL_STR} | re
+name_addr(MESSAGE.headers.get("Diversion", ""), "uri") | {OPTIONAL_STR} | di
+name_addr(MESSAGE.headers.get("Refer-To", ""), "uri") | {OPTIONAL_STR} | rt
 int(time.time()) | {INT} | Ts TS TV(s) TV(sn)
 time.time_ns() // 1000 % 1_000_000 | {INT} | Tsm TV(u) TV(un)
 format(time.time(), ".6f") | {STR} | TV(Sn)
@@ -96,13 +97,13 @@ os.getpid() | {INT} | pp
 random.getrandbits(31) | {INT} | RANDOM
 str(uuid.uuid4()) | {STR} | uuid uuid(g) uuid(r)
 dialog_state(request) | {OPTIONAL_INT} | DLG_status
-request.dialog.id if request.dialog else None | {OPTIONAL} | DLG_did
+request.dialog.id if request.dialog else None | {OPTIONAL_STR} | DLG_did
 """
 _REQUEST_VARIABLE_TABLE: Final = f"""
 request.method | {STR} | rm
 1 | {INT} | mt
 str(request.original_uri) | {STR} | ou ouri
-request.original_uri.user or None | {OPTIONAL} | oU
+request.original_uri.user or None | {OPTIONAL_STR} | oU
 request.original_uri.host | {STR} | od
 request.source.host | {STR} | si src_ip
 request.source.port | {INT} | sp
@@ -112,14 +113,14 @@ request.transport | {STR} | pr proto socket_in(proto)
 request.socket.rpartition(":")[0].strip("[]") | {STR} | Ri socket_in(ip)
 int(request.socket.rpartition(":")[2]) | {INT} | Rp socket_in(port)
 request.transport + ":" + request.socket | {STR} | socket_in
-credential(request, "user") | {OPTIONAL} | au auth.user
-credential(request, "username") | {OPTIONAL} | aU
-credential(request, "domain") | {OPTIONAL} | ad auth.domain
-credential(request, "realm") | {OPTIONAL} | ar auth.realm
-credential(request, "uri") | {OPTIONAL} | adu
+credential(request, "user") | {OPTIONAL_STR} | au auth.user
+credential(request, "username") | {OPTIONAL_STR} | aU
+credential(request, "domain") | {OPTIONAL_STR} | ad auth.domain
+credential(request, "realm") | {OPTIONAL_STR} | ar auth.realm
+credential(request, "uri") | {OPTIONAL_STR} | adu
 accounting_user(request) | {STR} | Au
 accounting_user(request).rpartition("@")[0] | {STR} | AU
-request.dialog and ("downstream" if request.from_caller else "upstream") | {OPTIONAL} | DLG_dir
+request.dialog and ("downstream" if request.from_caller else "upstream") | {OPTIONAL_STR} | DLG_dir
 """
 _REPLY_VARIABLE_TABLE: Final = f"""
 reply.method | {STR} | rm
@@ -157,7 +158,7 @@ _REPLY_ROUTE_VARIABLES: Final = _parse_rows(_MESSAGE_VARIABLE_TABLE) | _parse_ro
 )
 
 
-def visible_message(scope: TranslationScope) -> str:
+def received_message_code(scope: TranslationScope) -> str:
     """Return the code for the SIP message as the script's variables see it.
 
     As in the original server, this is the received message without the script's own changes.
@@ -166,7 +167,7 @@ def visible_message(scope: TranslationScope) -> str:
         return "reply.received"
     return (
         "applied(request)"
-        if scope.is_variable_assigned(APPLY_CHANGES_CALLS_KEY)
+        if scope.is_variable_assigned(APPLY_CHANGES_USAGE_KEY)
         else "request.received"
     )
 
@@ -180,7 +181,9 @@ def read_variable(scope: TranslationScope, text: str) -> PythonExpression:
         scope.script_text
     ):
         code = code._replace(text=f'uri_part(str({match[1]}), "user") or None')
-    if (match := _URI_HOST_CODE_PATTERN.fullmatch(code.text)) and _has_ipv6(scope.script_text):
+    if (match := _URI_HOST_CODE_PATTERN.fullmatch(code.text)) and _has_ipv6_listener(
+        scope.script_text
+    ):
         code = code._replace(text=f'text_of(uri_part(str({match[1]}), "host"))')  # with brackets
     for change in variable.transformations:
         code = translate_transformation(scope, text, code, change)
@@ -188,7 +191,7 @@ def read_variable(scope: TranslationScope, text: str) -> PythonExpression:
 
 
 @cache
-def _has_ipv6(script: str) -> bool:
+def _has_ipv6_listener(script: str) -> bool:
     """Return True if a script has an IPv6 listener."""
     return bool(re.search(r"(?m)^\s*(?:listen|socket)\s*=.*\[", script))
 
@@ -205,24 +208,30 @@ def _has_percent_escapes(script: str) -> bool:
 def _read_untransformed(
     scope: TranslationScope, text: str, variable: ParsedVariable
 ) -> PythonExpression:
-    if variable.base in SCRIPT_VARIABLE_CLASSES:
+    if variable.variable_class in SCRIPT_VARIABLE_CLASSES:
         return read_script_variable(scope, text, variable)
-    if variable.base == "hdr":
+    if variable.variable_class == "hdr":
         return _read_header(scope, variable)
-    if variable.base.startswith("@"):  # the other spelling of a select
+    if variable.variable_class.startswith("@"):  # the other spelling of a select
         variable = ParsedVariable("sel", text[1:], "", ())
     if variable.subscript:
         return scope.report_unsupported(text, "an index is not supported here")
-    key = f"{variable.base}({variable.argument})" if variable.argument else variable.base
+    key = (
+        f"{variable.variable_class}({variable.argument})"
+        if variable.argument
+        else variable.variable_class
+    )
     code = (
         _REPLY_ROUTE_VARIABLES if scope.context == REPLY_CONTEXT else _REQUEST_ROUTE_VARIABLES
     ).get(key)
     if code is not None:
-        code = without_none(code) if key == "rb" and scope.is_kamailio else code
-        if "original_uri" in code.text and scope.is_variable_assigned(APPLY_CHANGES_CALLS_KEY):
+        code = strip_or_none_suffix(code) if key == "rb" and scope.is_kamailio else code
+        if "original_uri" in code.text and scope.is_variable_assigned(APPLY_CHANGES_USAGE_KEY):
             scope.add_report_note(f"{text} does not change with msg_apply_changes()")
-        return code._replace(text=code.text.replace("MESSAGE", visible_message(scope)))
-    reader = scope.readers.get(variable.base) or _READERS.get(variable.base)
+        return code._replace(text=code.text.replace("MESSAGE", received_message_code(scope)))
+    reader = scope.variable_readers.get(variable.variable_class) or _READERS.get(
+        variable.variable_class
+    )
     code = reader(scope, variable) if reader else None
     reason = (
         "it is not available for a response"
@@ -234,22 +243,25 @@ def _read_untransformed(
 
 def _read_header(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
     """Translate `$hdr(name)`, `$(hdr(name)[index])` and `$hdrc(name)`."""
-    name, headers = translate_text(scope, variable.argument), f"{visible_message(scope)}.headers"
+    name, headers = (
+        translate_text(scope, variable.argument),
+        f"{received_message_code(scope)}.headers",
+    )
     if (
         not re.fullmatch(r"[\w.!%+~-]+", constant_value(name) or "variable")
         or not variable.argument
     ):
         return scope.report_unsupported(f"$hdr({variable.argument})", "this is not a header name")
     lines = f"{headers}.get_all({name.text})"
-    if variable.base != "hdr":
+    if variable.variable_class != "hdr":
         return PythonExpression(f"len({lines})", INT)
     if variable.subscript in ("", "0"):
-        return PythonExpression(f"{headers}.get({name.text})", OPTIONAL)
+        return PythonExpression(f"{headers}.get({name.text})", OPTIONAL_STR)
     if variable.subscript == "*":
         separator = ', ","' if scope.is_kamailio else ""
-        return PythonExpression(f"joined({lines}{separator})", OPTIONAL)
+        return PythonExpression(f"joined({lines}{separator})", OPTIONAL_STR)
     return PythonExpression(
-        f"item({lines}, {translate_index(scope, variable.subscript)})", OPTIONAL
+        f"item({lines}, {translate_index(scope, variable.subscript)})", OPTIONAL_STR
     )
 
 
@@ -265,10 +277,12 @@ def _read_environment_variable(
     scope: TranslationScope, variable: ParsedVariable
 ) -> PythonExpression:
     name = as_str(translate_format_string(scope, variable.argument))
-    return PythonExpression(f"os.environ.get({name.text})", OPTIONAL)
+    return PythonExpression(f"os.environ.get({name.text})", OPTIONAL_STR)
 
 
-def _custom_parameter(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression | None:
+def _translate_custom_parameter(
+    scope: TranslationScope, variable: ParsedVariable
+) -> PythonExpression | None:
     """Translate `$sel(cfg_get.pstn.gw_ip)`, a custom parameter, into a policy constant."""
     match = re.fullmatch(r"cfg_get\.(\w+)\.(\w+)", variable.argument)
     name = f"{match[1]}_{match[2]}".upper() if match else ""
@@ -281,19 +295,19 @@ def _custom_parameter(scope: TranslationScope, variable: ParsedVariable) -> Pyth
 def _read_defined_name(
     scope: TranslationScope, variable: ParsedVariable
 ) -> PythonExpression | None:
-    if variable.argument not in scope.defined:
+    if variable.argument not in scope.defines:
         return NONE_LITERAL
-    if variable.base == "defn":
+    if variable.variable_class == "defn":
         return scope.translate_as_value(Literal(WORD, variable.argument))
-    text = scope.defined[variable.argument].strip()  # only $defv() removes the quotes of a string
+    text = scope.defines[variable.argument].strip()  # only $defv() removes the quotes of a string
     return str_literal(
-        re.sub(r"""^(["'])(.*)\1$""", r"\2", text) if variable.base == "defv" else text
+        re.sub(r"""^(["'])(.*)\1$""", r"\2", text) if variable.variable_class == "defv" else text
     )
 
 
 def _read_dialog_variable(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
     name = as_str(translate_format_string(scope, variable.argument.strip('"')))
-    return PythonExpression(f"dialog_variable(request, {name.text})", OPTIONAL)
+    return PythonExpression(f"dialog_variable(request, {name.text})", OPTIONAL_STR)
 
 
 def _read_sql_result(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression | None:
@@ -311,7 +325,7 @@ def _read_sql_result(scope: TranslationScope, variable: ParsedVariable) -> Pytho
 def _read_avp_count(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression | None:
     """Translate `$cnt($avp(name))`."""
     counted = parse_variable(variable.argument)
-    is_stack = counted.base == "avp" and re.fullmatch(r"[\w:-]+", counted.argument)
+    is_stack = counted.variable_class == "avp" and re.fullmatch(r"[\w:-]+", counted.argument)
     return PythonExpression(f"len({avp_stack(scope, counted)})", INT) if is_stack else None
 
 
@@ -322,7 +336,7 @@ _READERS: Final[
     "dbr": _read_sql_result,
     "env": _read_environment_variable,
     "cnt": _read_avp_count,
-    "sel": _custom_parameter,
+    "sel": _translate_custom_parameter,
     "_s": lambda scope, named: translate_text(scope, named.argument),
     **dict.fromkeys(("time", "timef"), _read_formatted_time),
     **dict.fromkeys(("def", "defn", "defv"), _read_defined_name),

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from workers.convert.code import (
     NONE,
     NULLABLE_TYPES,
-    OPTIONAL,
+    OPTIONAL_STR,
     STR,
     PythonExpression,
     as_str,
@@ -25,7 +25,7 @@ from workers.convert.scope import RESERVED_NAMES, TranslationScope
 from workers.convert.tokens import (
     NUMBER,
     TEXT,
-    _after_closing_bracket,
+    _offset_after_closing_bracket,
     parse_script_number,
     unquote_string_literal,
 )
@@ -49,7 +49,7 @@ _FLAG_CALL_PATTERN: Final = re.compile(r"(?:set|is)([bs]?)flag(?:set)?\(\s*[\"']
 class ParsedVariable(NamedTuple):
     """A parsed variable such as `$(avp(s:x)[1]{s.len})`: class, name, index, transformations."""
 
-    base: str
+    variable_class: str
     argument: str
     subscript: str
     transformations: tuple[str, ...]
@@ -63,12 +63,12 @@ def parse_variable(text: str) -> ParsedVariable:
         inner = inner[1:-1].lstrip("$")
     at = 0
     while at < len(inner) and inner[at] != "{":
-        at = _after_closing_bracket(inner, at) if inner[at] in "([" else at + 1
+        at = _offset_after_closing_bracket(inner, at) if inner[at] in "([" else at + 1
     match = re.match(r"@?[\w.:?]+", inner)
     base = match[0] if match else inner[:at]
     argument, rest = "", inner[len(base) : at]
     if rest.startswith("("):
-        end = _after_closing_bracket(rest, 0)
+        end = _offset_after_closing_bracket(rest, 0)
         argument, rest = rest[1 : end - 1], rest[end:]
     subscript = rest[1:-1].strip() if rest[:1] + rest[-1:] == "[]" else rest
     subscript += _TRANSFORMATION.sub("", inner[at:])
@@ -82,7 +82,7 @@ def script_constant_value(scope: TranslationScope, value: Expression) -> str | i
         return -number if isinstance(number, int) else None
     if not isinstance(value, Literal):
         return None
-    text = scope.defined.get(value.text, value.text).strip()
+    text = scope.defines.get(value.text, value.text).strip()
     if value.kind == NUMBER or (value.kind != TEXT and re.fullmatch(r"\d+|0x[\da-fA-F]+", text)):
         return parse_script_number(text)
     return unquote_string_literal(text) if text[:1] in ("'", '"') else None
@@ -127,13 +127,16 @@ def resolve_name_collisions(text: str, routes: Iterable[str]) -> dict[tuple[str,
 @cache
 def script_variable_name(variable: ParsedVariable) -> str:
     """Return a variable's name in the script, without type prefix; for an XAVP, its root."""
-    ends = {"xavp": r"\[|=>", "json": r"[/\[]"}.get(variable.base, "$")
+    ends = {"xavp": r"\[|=>", "json": r"[/\[]"}.get(variable.variable_class, "$")
     return re.split(ends, re.sub(r"^[si]:", "", variable.argument.strip()))[0]
 
 
 def resolved_variable_name(scope: TranslationScope, variable: ParsedVariable) -> str:
     """Return a variable's Python name, which no route, flag or other variable has."""
-    base, name = "var" if variable.base == "vz" else variable.base, script_variable_name(variable)
+    base, name = (
+        "var" if variable.variable_class == "vz" else variable.variable_class,
+        script_variable_name(variable),
+    )
     identity = (
         base,
         variable.argument.strip() if base == "avp" else name,
@@ -162,7 +165,7 @@ def split_format_string(text: str) -> Iterator[str | Variable]:
     while match := _VARIABLE_NAME_PATTERN.search(text, start):
         end = match.end() - match[0].endswith("(")
         if match[0] != "$$" and text[end : end + 1] == "(":
-            end = _after_closing_bracket(text, end)
+            end = _offset_after_closing_bracket(text, end)
         if match.start() > start:
             yield text[start : match.start()]
         yield "$" if match[0] == "$$" else Variable(text[match.start() : end])
@@ -171,7 +174,7 @@ def split_format_string(text: str) -> Iterator[str | Variable]:
         yield text[start:]
 
 
-def as_text(value: Expression) -> Expression:
+def preserve_original_digits(value: Expression) -> Expression:
     """Rewrite a script variable that ends in `{s.int}` so that it keeps its original digits when
     inserted into a string.
 
@@ -187,7 +190,7 @@ def translate_format_part(scope: TranslationScope, part: str | Variable) -> Pyth
     """
     if isinstance(part, str):
         return str_literal(part)
-    code = scope.translate_as_value(as_text(part))
+    code = scope.translate_as_value(preserve_original_digits(part))
     # Kamailio's transformations never yield null: they fail, and then nothing is printed.
     changes = parse_variable(part.text).transformations
     return (
@@ -203,7 +206,7 @@ def join_format_parts(parts: list[PythonExpression]) -> PythonExpression:
     if all(item.kind == STR for item in values) and len(values) < 3:
         return concatenate(parts)
     if len(parts) == 1:
-        is_text = parts[0].kind in (OPTIONAL, NONE)
+        is_text = parts[0].kind in (OPTIONAL_STR, NONE)
         if is_text or parts[0].kind not in NULLABLE_TYPES:
             return as_str(with_default(parts[0], str_literal("<null>")))
     texts = map(constant_value, parts)

@@ -15,7 +15,7 @@ from proxy.limits.counters import STIR_CERTIFICATE_FAILURES, STIR_CERTIFICATE_FE
 from proxy.shm.process_table import Counters
 from workers.lookups.certificate_urls import FetchError
 from workers.settings.stir import StirSettings
-from workers.settings.stir_trust import TrustStore, failed_certificate
+from workers.settings.stir_trust import TrustStore, failed_certificate_result
 
 MAX_DOWNLOADS: Final = 256
 MAX_WAITERS: Final = 10_000  # per download
@@ -84,7 +84,7 @@ class CertificateCache:
         if waiters is not None and len(waiters) < MAX_WAITERS:
             waiters.append(waiter)
         else:
-            waiter(_fetch_failure("too many downloads are in progress"))
+            waiter(_build_fetch_failure_result("too many downloads are in progress"))
 
     async def _fetch(self, url: str) -> None:
         """Download and validate a certificate, cache the result, and pass it to all waiters."""
@@ -94,9 +94,9 @@ class CertificateCache:
                 data = await self._download(url, self._settings.repositories)
             result = self._trust_store.validate(data, time.time())
         except TimeoutError:
-            result = _fetch_failure("the download timed out")
+            result = _build_fetch_failure_result("the download timed out")
         except FetchError as error:
-            result = _fetch_failure(str(error))
+            result = _build_fetch_failure_result(str(error))
         finally:
             waiters = self._waiters.pop(url)
         cache = self._valid_results if result.status == VERIFIED else self._failed_results
@@ -111,6 +111,6 @@ class CertificateCache:
             waiter(result)
 
 
-def _fetch_failure(cause: str) -> CertificateResult:
+def _build_fetch_failure_result(cause: str) -> CertificateResult:
     detail = f"the certificate cannot be fetched: {cause}"
-    return failed_certificate(BAD_IDENTITY_INFO, detail, time.time())
+    return failed_certificate_result(BAD_IDENTITY_INFO, detail, time.time())

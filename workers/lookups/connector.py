@@ -17,10 +17,10 @@ from functools import cache
 from itertools import chain, zip_longest
 from typing import Any, Final
 
-ADDRESS_LIFETIME_S: Final = 10.0  # how long a host name is not resolved again
-MAX_KNOWN_SERVERS: Final = 1_000
+ADDRESS_CACHE_TTL_S: Final = 10.0  # how long a host name is not resolved again
+MAX_CACHED_ADDRESSES: Final = 1_000
 HAPPY_EYEBALLS_DELAY_S: Final = 0.25  # RFC 8305 §5
-KNOWN_ADDRESS_TIMEOUT_S: Final = 1.0  # then the host name is resolved again
+CACHED_ADDRESS_TIMEOUT_S: Final = 1.0  # then the host name is resolved again
 
 SocketAddress = tuple[int, Any]  # an address family, and an argument for `connect`
 
@@ -30,7 +30,7 @@ class Connector:
 
     def __init__(self) -> None:
         # by host and port: the address that worked last, and its expiry
-        self._known_addresses: dict[tuple[str, int], tuple[SocketAddress, float]] = {}
+        self._cached_addresses: dict[tuple[str, int], tuple[SocketAddress, float]] = {}
 
     async def connect(self, host: str, port: int, uses_tls: bool) -> socket.socket:
         """Return a connected socket; raise OSError or ValueError if that fails."""
@@ -49,17 +49,17 @@ class Connector:
 
     async def _connect_tcp(self, host: str, port: int) -> socket.socket:
         now = asyncio.get_running_loop().time()
-        known = self._known_addresses.get((host, port))
+        known = self._cached_addresses.get((host, port))
         if known is not None and now < known[1]:
             with suppress(OSError):
-                async with asyncio.timeout(KNOWN_ADDRESS_TIMEOUT_S):
+                async with asyncio.timeout(CACHED_ADDRESS_TIMEOUT_S):
                     return (await connect_to_first([known[0]]))[0]
-        self._known_addresses.pop((host, port), None)
+        self._cached_addresses.pop((host, port), None)
         sock, address = await connect_to_first(await _resolve(host, port))
-        if len(self._known_addresses) >= MAX_KNOWN_SERVERS:
-            self._known_addresses.clear()
+        if len(self._cached_addresses) >= MAX_CACHED_ADDRESSES:
+            self._cached_addresses.clear()
         if address[1][0] != host:
-            self._known_addresses[host, port] = address, now + ADDRESS_LIFETIME_S
+            self._cached_addresses[host, port] = address, now + ADDRESS_CACHE_TTL_S
         return sock
 
 

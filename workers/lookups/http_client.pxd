@@ -30,10 +30,10 @@ cdef class HttpConnection:
 
 @cython.final
 cdef class HttpClient:
-    cdef readonly Py_ssize_t max_body
+    cdef readonly Py_ssize_t max_body_bytes
     cdef object _connector, _timer
     cdef set _connect_tasks, _exchanges
-    cdef double _timer_at
+    cdef double _timer_deadline
     cdef dict _idle_connections
     cdef Py_ssize_t _idle_count
     @cython.locals(exchange=HttpExchange, idle=list, connection=HttpConnection)

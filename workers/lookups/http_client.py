@@ -20,7 +20,7 @@ from math import inf
 from typing import Final, NamedTuple
 from urllib.parse import quote, unquote_to_bytes, urlsplit
 
-from workers.lookups.connector import MAX_KNOWN_SERVERS, Connector
+from workers.lookups.connector import MAX_CACHED_ADDRESSES, Connector
 from workers.lookups.http_response import HttpResponseParser
 
 # idle connection lifetime: some web servers close theirs after 2 s
@@ -30,8 +30,10 @@ MIN_TIMEOUT_CHECK_S: Final = 0.01  # requests that expire within this time share
 READ_BYTES: Final = 65_536  # more than a TLS record, so that OpenSSL holds back no decrypted bytes
 COMMON_HEADERS: Final = "User-Agent: sipherd\r\nAccept: */*\r\nAccept-Encoding: identity\r\n"
 _URL_PATTERN: Final = re.compile(r"(?is)(https?://[^/?#]*)([^#]*)")
-_NEEDS_ESCAPE: Final = re.compile(r"[^A-Za-z0-9%/?:@!$&'()*+,;=._~-]|%(?![0-9A-Fa-f]{2})")
-_WOULD_BLOCK: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+_UNSAFE_URL_CHAR_PATTERN: Final = re.compile(
+    r"[^A-Za-z0-9%/?:@!$&'()*+,;=._~-]|%(?![0-9A-Fa-f]{2})"
+)
+_WOULD_BLOCK_ERRORS: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 # Called with the status and the body; or with 0, b"" and a TimeoutError, OSError or ValueError.
 ResponseCallback = Callable[[int, bytes, Exception | None], None]
@@ -103,7 +105,7 @@ class HttpConnection:
     def _write(self, data: bytes) -> None:
         try:
             self.unsent = data[self.sock.send(data) :]
-        except _WOULD_BLOCK:
+        except _WOULD_BLOCK_ERRORS:
             self.unsent = data
         except OSError:
             self._on_connection_lost(False)
@@ -112,7 +114,7 @@ class HttpConnection:
         """Read and parse received bytes, and finish the exchange if its response is complete."""
         try:
             data = self.sock.recv(READ_BYTES)
-        except _WOULD_BLOCK:
+        except _WOULD_BLOCK_ERRORS:
             return
         except OSError:
             self._on_connection_lost(False)
@@ -122,7 +124,7 @@ class HttpConnection:
             self._on_connection_lost(True)
             return
         if self.parser is None:
-            self.parser = HttpResponseParser(self.client.max_body)
+            self.parser = HttpResponseParser(self.client.max_body_bytes)
         parser = self.parser
         try:
             if not parser.feed(data):
@@ -171,16 +173,16 @@ class HttpConnection:
 class HttpClient:
     """An HTTP client for GET and POST requests, with a pool of persistent connections.
 
-    A response body longer than `max_body` is truncated to `max_body` + 1 bytes.
+    A response body longer than `max_body_bytes` is truncated to `max_body_bytes` + 1 bytes.
     """
 
-    def __init__(self, max_body: int) -> None:
-        self.max_body = max_body
+    def __init__(self, max_body_bytes: int) -> None:
+        self.max_body_bytes = max_body_bytes
         self._connector = Connector()
         self._connect_tasks: set[asyncio.Task[None]] = set()
         self._exchanges: set[HttpExchange] = set()
         self._timer: asyncio.TimerHandle | None = None  # for the earliest deadline
-        self._timer_at = inf
+        self._timer_deadline = inf
         # in the order in which they became idle
         self._idle_connections: dict[Origin, list[HttpConnection]] = {}
         self._idle_count = 0
@@ -205,7 +207,7 @@ class HttpClient:
             return
         exchange = HttpExchange(origin, request, callback, time.monotonic() + seconds, may_retry)
         self._exchanges.add(exchange)
-        if exchange.deadline < self._timer_at:
+        if exchange.deadline < self._timer_deadline:
             self._set_timer(exchange.deadline)
         idle = self._idle_connections.get(origin)
         while idle:
@@ -230,7 +232,7 @@ class HttpClient:
     def _set_timer(self, deadline: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer_at = deadline
+        self._timer_deadline = deadline
         self._timer = asyncio.get_running_loop().call_at(deadline, self._on_timer)
 
     def _on_timer(self) -> None:
@@ -242,7 +244,7 @@ class HttpClient:
                 expired.append(exchange)
             else:
                 earliest = min(earliest, exchange.deadline)
-        self._timer, self._timer_at = None, inf
+        self._timer, self._timer_deadline = None, inf
         if self._exchanges:  # even if all have expired, because a callback may raise an exception
             self._set_timer(now + MIN_TIMEOUT_CHECK_S if expired else earliest)
         for exchange in expired:
@@ -307,7 +309,7 @@ def build_request(url: str, body: bytes | None, content_type: str) -> tuple[Orig
     if parts is None or not content_type.isprintable():
         raise ValueError("invalid URL or content type")
     origin = _parse_origin(parts[1])
-    target = _NEEDS_ESCAPE.sub(_percent_encode, parts[2])
+    target = _UNSAFE_URL_CHAR_PATTERN.sub(_percent_encode, parts[2])
     if not target.startswith("/"):
         target = "/" + target
     if body is None:
@@ -320,7 +322,7 @@ def _percent_encode(match: re.Match[str]) -> str:
     return quote(match[0], safe="")
 
 
-@lru_cache(maxsize=MAX_KNOWN_SERVERS)
+@lru_cache(maxsize=MAX_CACHED_ADDRESSES)
 def _parse_origin(text: str) -> Origin:
     """Parse a URL that ends before its path. A user and password become Basic authentication."""
     url = urlsplit(text)

@@ -2,7 +2,7 @@ cimport cython
 
 @cython.final
 cdef class HttpResponseParser:
-    cdef readonly Py_ssize_t max_body
+    cdef readonly Py_ssize_t max_body_bytes
     cdef readonly int status
     cdef readonly bytes body
     cdef readonly bint is_reusable

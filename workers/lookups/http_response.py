@@ -12,22 +12,31 @@ _FRAMING_HEADER: Final = re.compile(rb"\n(content-length|transfer-encoding|conne
 _CHUNK_SIZE: Final = re.compile(rb"([0-9a-fA-F]{1,8})[ \t]*(?:;.*)?\r?")
 _STATUSES_WITHOUT_BODY: Final = (204, 304)
 # What the parser expects next.
-HEAD, BODY, BODY_UNTIL_CLOSE, CHUNK_SIZE, CHUNK, CHUNK_END, TRAILERS, RESPONSE_COMPLETE = range(8)
+(
+    EXPECT_HEAD,
+    EXPECT_BODY,
+    EXPECT_BODY_UNTIL_CLOSE,
+    EXPECT_CHUNK_SIZE,
+    EXPECT_CHUNK_DATA,
+    EXPECT_CHUNK_END,
+    EXPECT_TRAILERS,
+    RESPONSE_COMPLETE,
+) = range(8)
 
 
 class HttpResponseParser:
     """An incremental parser for the HTTP response to one GET or POST.
 
-    A body longer than `max_body` bytes ends parsing early. It is truncated to `max_body` + 1 bytes,
-    so that the caller can detect the truncation.
+    A body longer than `max_body_bytes` bytes ends parsing early. It is truncated to
+    `max_body_bytes` + 1 bytes, so that the caller can detect the truncation.
     """
 
-    def __init__(self, max_body: int) -> None:
-        self.max_body = max_body
+    def __init__(self, max_body_bytes: int) -> None:
+        self.max_body_bytes = max_body_bytes
         self.status = 0
         self.body = b""
         self.is_reusable = False  # whether the connection can carry another request afterwards
-        self._parser_state = HEAD
+        self._parser_state = EXPECT_HEAD
         self._unparsed = b""
         self._remaining_bytes = 0  # bytes of the body, of the chunk, or allowed for trailers
 
@@ -51,18 +60,18 @@ class HttpResponseParser:
         """True if the body being read has no declared length, and so ends when the server closes
         the connection.
         """
-        return self._parser_state == BODY_UNTIL_CLOSE
+        return self._parser_state == EXPECT_BODY_UNTIL_CLOSE
 
     def _parse_next_part(self) -> bool:
         """Parse the next part of the response (headers, body bytes or a chunk line); return False
         if more bytes are needed.
         """
-        if self._parser_state == HEAD:
+        if self._parser_state == EXPECT_HEAD:
             end = _END_OF_HEAD.search(self._unparsed)
             if end is not None:
                 self._parse_head(self._consume_bytes(end.end()))
             return end is not None
-        if self._parser_state in (BODY, BODY_UNTIL_CLOSE, CHUNK):
+        if self._parser_state in (EXPECT_BODY, EXPECT_BODY_UNTIL_CLOSE, EXPECT_CHUNK_DATA):
             return self._parse_body_bytes()
         line_end = self._unparsed.find(b"\n")
         if line_end >= 0:
@@ -93,40 +102,44 @@ class HttpResponseParser:
         elif coding is not None:
             if coding != b"chunked" or length is not None:
                 raise ValueError("the response has an unsupported Transfer-Encoding")
-            self._parser_state = CHUNK_SIZE
+            self._parser_state = EXPECT_CHUNK_SIZE
         elif length is not None:
             if not length.isdigit():
                 raise ValueError("the response has an invalid Content-Length")
             self._remaining_bytes = int(length)
-            self._parser_state = BODY if self._remaining_bytes else RESPONSE_COMPLETE
+            self._parser_state = EXPECT_BODY if self._remaining_bytes else RESPONSE_COMPLETE
         else:
-            self._parser_state, self.is_reusable = BODY_UNTIL_CLOSE, False
-            self._remaining_bytes = self.max_body + 1
+            self._parser_state, self.is_reusable = EXPECT_BODY_UNTIL_CLOSE, False
+            self._remaining_bytes = self.max_body_bytes + 1
 
     def _parse_body_bytes(self) -> bool:
-        piece = self._consume_bytes(min(self._remaining_bytes, self.max_body + 1 - len(self.body)))
+        piece = self._consume_bytes(
+            min(self._remaining_bytes, self.max_body_bytes + 1 - len(self.body))
+        )
         self.body += piece
         self._remaining_bytes -= len(piece)
-        if len(self.body) > self.max_body:
+        if len(self.body) > self.max_body_bytes:
             self._parser_state, self.is_reusable = RESPONSE_COMPLETE, False
         elif not self._remaining_bytes:
-            self._parser_state = CHUNK_END if self._parser_state == CHUNK else RESPONSE_COMPLETE
+            self._parser_state = (
+                EXPECT_CHUNK_END if self._parser_state == EXPECT_CHUNK_DATA else RESPONSE_COMPLETE
+            )
         return len(piece) > 0
 
     def _parse_chunk_line(self, line: bytes) -> None:
         """Parse a line of the chunked coding (RFC 9112 §7.1)."""
         is_empty = line in (b"", b"\r")
-        if self._parser_state == TRAILERS:
+        if self._parser_state == EXPECT_TRAILERS:
             self._remaining_bytes -= len(line)
             if self._remaining_bytes < 0:
                 raise ValueError("the response has too many trailers")
-            self._parser_state = RESPONSE_COMPLETE if is_empty else TRAILERS
-        elif self._parser_state == CHUNK_END and is_empty:
-            self._parser_state = CHUNK_SIZE
-        elif self._parser_state == CHUNK_SIZE and (match := _CHUNK_SIZE.fullmatch(line)):
+            self._parser_state = RESPONSE_COMPLETE if is_empty else EXPECT_TRAILERS
+        elif self._parser_state == EXPECT_CHUNK_END and is_empty:
+            self._parser_state = EXPECT_CHUNK_SIZE
+        elif self._parser_state == EXPECT_CHUNK_SIZE and (match := _CHUNK_SIZE.fullmatch(line)):
             size = int(match[1], 16)
             self._parser_state, self._remaining_bytes = (
-                (CHUNK, size) if size else (TRAILERS, MAX_HEAD_BYTES)
+                (EXPECT_CHUNK_DATA, size) if size else (EXPECT_TRAILERS, MAX_HEAD_BYTES)
             )
         else:
             raise ValueError("the response has an invalid chunk")

@@ -21,14 +21,14 @@ from proxy.features.lookups.http_lookup import (
     LOOKUP_OK,
     LOOKUP_TIMED_OUT,
     LOOKUP_UNREACHABLE,
-    PUSH_URL,
+    PUSH_SERVICE_PSEUDO_URL,
     RESPONSE_TOO_LARGE,
     TOO_MANY_LOOKUPS,
     HttpLookupRequest,
     describe_server,
     encode_http_result,
 )
-from proxy.features.stir_shaken.certificates import CERTIFICATE_LOOKUP, CertificateResult
+from proxy.features.stir_shaken.certificates import CERTIFICATE_LOOKUP_PREFIX, CertificateResult
 from workers.lookups.http_client import HttpClient
 from workers.lookups.unknown_tokens import (
     PUSH_NOT_SENT_STATUS,
@@ -72,13 +72,13 @@ class HttpLookupService:
         self.child = child
         self.mailbox = mailbox
         self.settings = child.config.lookups
-        self.deliveries = RetryingInboxSender(child)
+        self.result_sender = RetryingInboxSender(child)
         self.is_retry_scheduled = False
         self.client = HttpClient(self.settings.answer_bytes)
-        self.open_lookups = 0
+        self.active_lookup_count = 0
         self.push_tasks: set[asyncio.Task[None]] = set()
         # direct APNs and FCM client, if keys are configured
-        self.services: PushServiceClient | None = None
+        self.push_client: PushServiceClient | None = None
         self.log_suppressed_until: dict[str, float] = {}  # by service
         self.stop_event = asyncio.Event()
         self.certificates: CertificateService | None = None
@@ -88,7 +88,7 @@ class HttpLookupService:
         if self.child.config.push.apple_key or self.child.config.push.google_account:
             from workers.lookups.push_services import PushServiceClient
 
-            self.services = PushServiceClient(self.child.config.push)
+            self.push_client = PushServiceClient(self.child.config.push)
         if self.child.config.stir.authorities is not None:
             self.certificate_service()  # import its packages before the first call needs them
         loop = asyncio.get_running_loop()
@@ -113,8 +113,8 @@ class HttpLookupService:
             task.cancel()
         await asyncio.gather(*under_way, return_exceptions=True)
         await self.client.close()
-        if self.services is not None:
-            await self.services.client.aclose()
+        if self.push_client is not None:
+            await self.push_client.client.aclose()
         if self.certificates is not None:
             await self.certificates.close()
         return 0
@@ -150,7 +150,7 @@ class HttpLookupService:
         if self.child.config.stir.authorities is None:
             self.send_result(query, 0, LOOKUP_UNREACHABLE)
         else:
-            url = query.url.removeprefix(CERTIFICATE_LOOKUP)
+            url = query.url.removeprefix(CERTIFICATE_LOOKUP_PREFIX)
             self.certificate_service().get(url, partial(self.send_certificate, query))
 
     def start_query(self, query: HttpLookupRequest) -> None:
@@ -159,14 +159,20 @@ class HttpLookupService:
         If the limit on concurrent requests is reached, send the worker the failure
         `TOO_MANY_LOOKUPS` instead. The time limit covers everything from DNS to the last byte.
         """
-        if query.url.startswith(CERTIFICATE_LOOKUP):
+        if query.url.startswith(CERTIFICATE_LOOKUP_PREFIX):
             self.start_certificate_lookup(query)
-        elif query.url == PUSH_URL and len(self.push_tasks) < self.child.config.push.at_once:
+        elif (
+            query.url == PUSH_SERVICE_PSEUDO_URL
+            and len(self.push_tasks) < self.child.config.push.at_once
+        ):
             task = asyncio.create_task(self.run_push(query))
             self.push_tasks.add(task)
             task.add_done_callback(self.push_tasks.discard)
-        elif query.url != PUSH_URL and self.open_lookups < self.settings.at_once:
-            self.open_lookups += 1
+        elif (
+            query.url != PUSH_SERVICE_PSEUDO_URL
+            and self.active_lookup_count < self.settings.at_once
+        ):
+            self.active_lookup_count += 1
             self.client.request(
                 query.url,
                 query.body,
@@ -182,7 +188,7 @@ class HttpLookupService:
         self, query: HttpLookupRequest, status: int, body: bytes, error: Exception | None
     ) -> None:
         """Send the outcome of a policy's HTTP request to its worker."""
-        self.open_lookups -= 1
+        self.active_lookup_count -= 1
         if error is not None:
             self.send_failure(query, error)
         elif len(body) > self.settings.answer_bytes:
@@ -208,8 +214,8 @@ class HttpLookupService:
     async def send_push(self, query: HttpLookupRequest) -> int:
         """Send a push notification; return the HTTP status, 410 if the device token is unknown."""
         push = orjson.loads(query.body or b"")
-        if self.services is not None and self.services.supports_provider(push["provider"]):
-            return await self.services.send(push)
+        if self.push_client is not None and self.push_client.supports_provider(push["provider"]):
+            return await self.push_client.send(push)
         responses: asyncio.Queue[tuple[int, bytes, Exception | None]] = asyncio.Queue()
         self.client.request(
             self.child.config.push.url,
@@ -238,11 +244,11 @@ class HttpLookupService:
         self, query: HttpLookupRequest, status: int, failure: int, body: bytes = b""
     ) -> None:
         """Send a query's result to its worker, retrying for a while if the inbox is full."""
-        if query.url == PUSH_URL and not 200 <= status < 300:
+        if query.url == PUSH_SERVICE_PSEUDO_URL and not 200 <= status < 300:
             self._log_push_failure(query, status, FAILURE_TEXTS[failure])
         data = encode_http_result(query.lookup_id, status, failure, body)
-        self.deliveries.send(query.worker_index, InternalMessage.HTTP_RESULT, data)
-        if self.deliveries.pending and not self.is_retry_scheduled:
+        self.result_sender.send(query.worker_index, InternalMessage.HTTP_RESULT, data)
+        if self.result_sender.pending_messages and not self.is_retry_scheduled:
             self._retry_deliveries()
 
     def _log_push_failure(self, query: HttpLookupRequest, status: int, reason: str) -> None:
@@ -256,7 +262,7 @@ class HttpLookupService:
 
     def _retry_deliveries(self) -> None:
         """Retry undelivered results, and schedule another retry if any remain."""
-        self.deliveries.retry_pending(time.monotonic())
-        self.is_retry_scheduled = len(self.deliveries.pending) > 0
+        self.result_sender.retry_pending(time.monotonic())
+        self.is_retry_scheduled = len(self.result_sender.pending_messages) > 0
         if self.is_retry_scheduled:
             asyncio.get_running_loop().call_later(DELIVERY_RETRY_S, self._retry_deliveries)

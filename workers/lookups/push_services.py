@@ -31,7 +31,8 @@ FCM_OAUTH_SCOPE: Final = "https://www.googleapis.com/auth/firebase.messaging"
 JWT_BEARER_GRANT_TYPE: Final = "urn:ietf:params:oauth:grant-type:jwt-bearer"
 TOKEN_RETRY_S: Final = 2.0  # retry delay after failing to obtain an auth token
 TOKEN_LIFETIME_S: Final = 2_400  # Apple accepts a token for 20 to 60 minutes, Google for an hour
-WRONG_TEAM_STATUS: Final = 403  # the app belongs to another team, for which the key is not valid
+# the app belongs to another team, for which the key is not valid
+WRONG_APPLE_TEAM_STATUS: Final = 403
 APNS_PN_PARAM_PATTERN: Final = re.compile(
     r"(?:([A-Z0-9]{10})\.)?([A-Za-z0-9.-]+)"
 )  # team ID and bundle ID
@@ -63,7 +64,7 @@ class PushAuthToken:
         self.created_at = 0.0
         # backoff before the next renewal while tokens keep being rejected
         self.renewal_backoff_s = 0.0
-        self.failed_until = 0.0
+        self.retry_renewal_at = 0.0
         self.renewal_lock = asyncio.Lock()
 
     async def get(self, rejected_token: str = "") -> str:
@@ -74,13 +75,13 @@ class PushAuthToken:
         async with self.renewal_lock:
             now = time.time()
             life_s = self.renewal_backoff_s if rejected_token == self.token else TOKEN_LIFETIME_S
-            if time.monotonic() < self.failed_until:
+            if time.monotonic() < self.retry_renewal_at:
                 raise ConnectionError("authentication at the push service failed")
             if not 0 <= now - self.created_at < life_s:  # the clock may have been set back
                 try:
                     self.token, self.created_at = await self.create_token(int(now)), now
                 except BaseException:  # includes the cancellation of a push that has timed out
-                    self.failed_until = time.monotonic() + TOKEN_RETRY_S
+                    self.retry_renewal_at = time.monotonic() + TOKEN_RETRY_S
                     raise
                 self.renewal_backoff_s = (
                     min(max(1.0, 2 * self.renewal_backoff_s), TOKEN_LIFETIME_S)
@@ -91,19 +92,23 @@ class PushAuthToken:
 
 
 class PushServiceClient:
-    """Client for the push services that have keys configured; `hosts` gives their base URLs."""
+    """Client for the push services that have keys configured; `base_url_by_provider` gives their
+    base URLs.
+    """
 
-    def __init__(self, settings: PushSettings, hosts: dict[str, str] = PUSH_SERVICE_URLS) -> None:
-        self.hosts = hosts
-        self.apple_key, self.key_id = "", ""
+    def __init__(
+        self, settings: PushSettings, base_url_by_provider: dict[str, str] = PUSH_SERVICE_URLS
+    ) -> None:
+        self.base_url_by_provider = base_url_by_provider
+        self.apple_key, self.apple_key_id = "", ""
         self.google_account: dict[str, str] = {}
         self.apple_team_id = settings.apple_team
-        self.apns_auth = PushAuthToken(lambda now: self._apple_token(self.apple_team_id, now))
-        self.fcm_auth = PushAuthToken(self._google_token)
+        self.apns_auth = PushAuthToken(lambda now: self._create_apns_token(self.apple_team_id, now))
+        self.fcm_auth = PushAuthToken(self._fetch_fcm_token)
         if settings.apple_key is not None:
             self.apple_key = settings.apple_key.read_text()
             match = APPLE_KEY_FILE_NAME.fullmatch(settings.apple_key.name)
-            self.key_id = match[1] if match else ""
+            self.apple_key_id = match[1] if match else ""
         if settings.google_account is not None:
             self.google_account = orjson.loads(settings.google_account.read_bytes())
         self.client = _create_http2_client()
@@ -138,13 +143,14 @@ class PushServiceClient:
             return TOKEN_UNKNOWN
         team, topic = app[1] or self.apple_team_id, app[2]
         if not team or team != (self.apple_team_id or team):
-            return WRONG_TEAM_STATUS
+            return WRONG_APPLE_TEAM_STATUS
         is_call, by_call = push["event"] == "call", topic.endswith(".voip")
         if push["event"] == "cancel":
             return 200
         if by_call and not is_call:
             return PUSH_NOT_SENT_STATUS
-        url = f"{self.hosts[push['provider']]}/3/device/{quote(str(push['prid']), safe='')}"
+        base_url = self.base_url_by_provider[push["provider"]]
+        url = f"{base_url}/3/device/{quote(str(push['prid']), safe='')}"
         headers = {
             "apns-topic": topic,
             "apns-push-type": "voip" if by_call else "alert",
@@ -163,16 +169,18 @@ class PushServiceClient:
             return await _post_push(self.client, self.apns_auth, url, headers, body)
         # only Apple can tell whether this team matches the key
         async with _create_http2_client() as client:
-            credentials = PushAuthToken(partial(self._apple_token, team))
+            credentials = PushAuthToken(partial(self._create_apns_token, team))
             status = await _post_push(client, credentials, url, headers, body)
             if status == 200:
                 self.apple_team_id, self.apns_auth = team, credentials
             return status
 
-    async def _apple_token(self, team: str, now: int) -> str:
+    async def _create_apns_token(self, team: str, now: int) -> str:
         """Return the APNs Authorization value: a JWT signed with the configured key."""
         claims = {"iss": team, "iat": now}
-        return "bearer " + jwt.encode(claims, self.apple_key, "ES256", headers={"kid": self.key_id})
+        return "bearer " + jwt.encode(
+            claims, self.apple_key, "ES256", headers={"kid": self.apple_key_id}
+        )
 
     async def _send_fcm(self, push: dict[str, str]) -> int:
         """Send a push through FCM as a data message and return the HTTP status."""
@@ -182,10 +190,10 @@ class PushServiceClient:
             "data": {"event": push["event"], **_call_payload_fields(push)},
         }
         project = self.google_account["project_id"]
-        url = f"{self.hosts[push['provider']]}/v1/projects/{project}/messages:send"
+        url = f"{self.base_url_by_provider[push['provider']]}/v1/projects/{project}/messages:send"
         return await _post_push(self.client, self.fcm_auth, url, {}, {"message": message})
 
-    async def _google_token(self, now: int) -> str:
+    async def _fetch_fcm_token(self, now: int) -> str:
         """Fetch an OAuth access token for the Google service account."""
         uri, mail = self.google_account["token_uri"], self.google_account["client_email"]
         claims = {"iss": mail, "scope": FCM_OAUTH_SCOPE, "aud": uri, "iat": now, "exp": now + 3_600}

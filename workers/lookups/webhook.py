@@ -46,7 +46,7 @@ class WebhookSender:
         self.path = child.config.node.runtime_dir / WEBHOOK_FILE
         self.counters = child.tables.process_table.counters(child.process_row)
         self.outbox: EventOutbox | None = None
-        self.inode = 0
+        self.outbox_inode = 0
         self.batch_size = child.config.webhook.batch  # current batch size
         # accepted out of order; reused to test the server
         self.known_good_events: list[PendingEvent] = []
@@ -82,8 +82,8 @@ class WebhookSender:
             inode = self.path.stat().st_ino
         except FileNotFoundError:
             return False
-        if self.outbox is None or inode != self.inode:
-            self.outbox, self.inode = EventOutbox.open_shared(str(self.path)), inode
+        if self.outbox is None or inode != self.outbox_inode:
+            self.outbox, self.outbox_inode = EventOutbox.open_shared(str(self.path)), inode
         self.counters.set(WEBHOOK_WAITING, self.outbox.pending_event_count)
         return True
 

@@ -85,8 +85,8 @@ class NotifierProcess:
         self._tag_change_count = 0 if self._cluster is None else self._cluster.tag_change_count()
         self._live_processes: set[int] = set()
         # calls may have ended before this node took them over
-        self._needs_call_probes = not child.previous_heartbeat_at
-        self._last_ring_head = -1  # the change ring's head at the last iteration
+        self._needs_dialog_pings = not child.previous_heartbeat_at
+        self._last_change_ring_head = -1  # the change ring's head at the last iteration
         # the list last sent to the workers; None forces a resend
         self._watchers_at_limit: list[bytes] | None = None
 
@@ -95,9 +95,9 @@ class NotifierProcess:
         ring = self._change_reader.ring
         ring.cancel_reader_wakeup(READER_NOTIFIER)
         self.tick(now, wall_ms)
-        before, self._last_ring_head = self._last_ring_head, ring.head_position
-        is_busy = self._notifier is not None or self._last_ring_head != before
-        if is_busy or not ring.request_reader_wakeup(READER_NOTIFIER, self._last_ring_head):
+        before, self._last_change_ring_head = self._last_change_ring_head, ring.head_position
+        is_busy = self._notifier is not None or self._last_change_ring_head != before
+        if is_busy or not ring.request_reader_wakeup(READER_NOTIFIER, self._last_change_ring_head):
             return POLL_INTERVAL_MS
         return IDLE_SLEEP_MS
 
@@ -110,16 +110,16 @@ class NotifierProcess:
         try:
             if now >= self._liveness_check_at:
                 self._liveness_check_at = now + LIVENESS_CHECK_S
-                self._check_environment(now)
+                self._check_renotify_triggers(now)
             if self._notifier is None:
                 self._notifier, self._is_index_complete = self._create_notifier(), False
             was_whole, self._is_index_complete = self._is_index_complete, False
             if not (was_whole and self._read_changes(self._notifier, now, wall_ms // 1_000)):
                 self._rescan(self._notifier, now, wall_ms // 1_000)
             self._is_index_complete = True
-            if self._needs_call_probes:
+            if self._needs_dialog_pings:
                 self._notifier.probe_watched_calls()
-                self._needs_call_probes = False
+                self._needs_dialog_pings = False
             self._notifier.tick(now, wall_ms)
             self._publish_watchers_at_limit(self._notifier.watchers_at_limit())
         except LockTimeout:  # the next iteration continues
@@ -132,7 +132,7 @@ class NotifierProcess:
             domains.load_rows(found[1] if found else ())
         calls = UserCalls(self._dialog_table, self._child.tables.location, domains)
         ways = (
-            self._is_responsible,
+            self._is_responsible_for_watcher,
             self._request_notify,
             self._request_dialog_ping,
             self._get_expiry_cutoffs,
@@ -153,7 +153,7 @@ class NotifierProcess:
             return True
         return phone.other_flow is not None and self._is_connected(phone.other_flow)
 
-    def _check_environment(self, now: float) -> None:
+    def _check_renotify_triggers(self, now: float) -> None:
         """Check for events outside the tables after which subscribers must be notified again.
 
         These are a change of the domains or BLF settings, the exit of a process, and a sharing tag
@@ -170,7 +170,7 @@ class NotifierProcess:
             tags != self._tag_change_count or self._live_processes - alive
         ):
             self._notifier.resend_recent_notifies(now, tags != self._tag_change_count)
-        self._needs_call_probes |= tags != self._tag_change_count
+        self._needs_dialog_pings |= tags != self._tag_change_count
         if alive - self._live_processes:
             self._watchers_at_limit = None
         self._indexed_domain_config, self._live_processes, self._tag_change_count = (
@@ -179,7 +179,7 @@ class NotifierProcess:
             tags,
         )
 
-    def _rescan(self, notifier: Notifier, now: float, wall: int) -> None:
+    def _rescan(self, notifier: Notifier, now: float, wall_s: int) -> None:
         """Rebuild the call index and the list of watched users with a full table scan."""
         self._change_reader.skip_to_ring_head()
         notifier.user_calls.clear()
@@ -187,7 +187,7 @@ class NotifierProcess:
         for key, payload in self._iter_records(self._dialog_table):
             parties |= notifier.user_calls.update_call(key, payload)
         for aor in {watched_aor(key) for key, _ in self._iter_records(self._subscriptions.table)}:
-            notifier.on_user_scanned(aor, now, wall)
+            notifier.on_user_scanned(aor, now, wall_s)
         notifier.on_call_change(parties, now)
 
     def _iter_records(self, table: SharedHashTable) -> Iterator[tuple[bytes, bytes]]:
@@ -195,7 +195,7 @@ class NotifierProcess:
             yield from records
             self._child.heartbeat_and_yield()
 
-    def _read_changes(self, notifier: Notifier, now: float, wall: int) -> bool:
+    def _read_changes(self, notifier: Notifier, now: float, wall_s: int) -> bool:
         """Pass new changes of dialogs, subscriptions and registrations to the notifier.
 
         They are read from the change ring, the shared log of table writes. Return False if entries
@@ -222,7 +222,7 @@ class NotifierProcess:
         for key in changed[SUBSCRIPTIONS]:
             notifier.on_subscription_change(watched_aor(key), now)
         for aor in changed[LOCATION]:
-            notifier.on_registration_change(aor, now, wall)
+            notifier.on_registration_change(aor, now, wall_s)
         return True
 
     def _publish_watchers_at_limit(self, watchers: list[bytes]) -> None:
@@ -235,7 +235,7 @@ class NotifierProcess:
             names = encode_pairs([(b"", name) for name in watchers])
             broadcast_to_workers(self._child, InternalMessage.SUBSCRIBERS_AT_LIMIT, names)
 
-    def _is_responsible(self, watcher: Binding) -> bool:
+    def _is_responsible_for_watcher(self, watcher: Binding) -> bool:
         return self._cluster is None or self._cluster.is_responsible_for(
             watcher.tag, watcher.origin
         )
@@ -248,8 +248,8 @@ class NotifierProcess:
         call_id = key.partition(b"\0")[0]
         return send_to_call_owner(self._child, call_id, InternalMessage.PING_DIALOG, key)
 
-    def _get_expiry_cutoffs(self, wall: int) -> BindingExpiryCutoffs:
+    def _get_expiry_cutoffs(self, wall_s: int) -> BindingExpiryCutoffs:
         if self._cluster is None:
-            return standalone_expiry_cutoffs(self._subscriptions.node, wall)
-        node, grace, before = self._cluster.expiry_cutoffs(self._subscriptions.tag)
-        return BindingExpiryCutoffs(node, wall, grace, before)
+            return standalone_expiry_cutoffs(self._subscriptions.node, wall_s)
+        node, grace, before = self._cluster.expiry_cutoffs(self._subscriptions.sharing_tag)
+        return BindingExpiryCutoffs(node, wall_s, grace, before)

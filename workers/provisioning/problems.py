@@ -9,7 +9,7 @@ from typing import Any, Final
 from pydantic import ValidationError
 
 MAX_REPORTED_FIELDS: Final = 20
-MAX_FIELD_NAME: Final = 100  # the name of an unknown field comes from the client
+MAX_FIELD_NAME_CHARS: Final = 100  # the name of an unknown field comes from the client
 
 # Replacements for pydantic's messages that mention regular expressions or Python classes.
 _REASON_BY_ERROR_TYPE: Final = {
@@ -44,14 +44,14 @@ class Problem(Exception):
         }
 
 
-def invalid(path: FieldPath, reason: str) -> Problem:
+def invalid_value_problem(path: FieldPath, reason: str) -> Problem:
     """Return a 422 error for a request value that is invalid regardless of the database's
     contents.
     """
     return Problem(HTTPStatus.UNPROCESSABLE_ENTITY, errors=[(path, reason)])
 
 
-def conflict(path: FieldPath, reason: str) -> Problem:
+def conflict_problem(path: FieldPath, reason: str) -> Problem:
     """Return a 409 for a value that does not fit the database's contents or columns."""
     return Problem(HTTPStatus.CONFLICT, errors=[(path, reason)])
 
@@ -71,4 +71,4 @@ def from_validation_error(error: ValidationError) -> Problem:
 def _format_field_path(path: Sequence[str | int]) -> str:
     """Format a field path, such as put[2].password. The empty path is the whole body."""
     text = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in path)
-    return text.removeprefix(".")[:MAX_FIELD_NAME] or "body"
+    return text.removeprefix(".")[:MAX_FIELD_NAME_CHARS] or "body"

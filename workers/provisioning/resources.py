@@ -20,7 +20,7 @@ class PathParameter:
 
     def __init__(self, name: str, annotation: Any, description: str, example: str) -> None:
         self.name = name
-        self.adapter: TypeAdapter[str] = TypeAdapter(annotation)
+        self.type_adapter: TypeAdapter[str] = TypeAdapter(annotation)
         self.description = description
         self.example = example
 
@@ -30,25 +30,25 @@ class Resource:
     """A collection of records. A record's id is its path parameters, joined by "/"."""
 
     name: str  # the first segment of the URL
-    singular: str
-    store: type[Store[Any]]
-    body: type[Body]
+    singular_name: str
+    store_class: type[Store[Any]]
+    body_model: type[Body]
     id_type: Any
     parameters: tuple[PathParameter, ...]
 
     @cached_property
-    def record(self) -> type[Body]:
+    def record_model(self) -> type[Body]:
         """The pydantic model of one record: the fields of its request body plus its `id`."""
-        name, base = f"{self.body.__name__}Record", self.body
+        name, base = f"{self.body_model.__name__}Record", self.body_model
         return create_model(name, __base__=base, __doc__=base.__doc__, id=(self.id_type, ...))
 
     @cached_property
-    def batch(self) -> type[BaseModel]:
+    def batch_model(self) -> type[BaseModel]:
         """The model of a PATCH body."""
         optional_list: Any = Field(default_factory=list, max_length=MAX_BATCH_ENTRIES)
-        record, id_type = self.record, self.id_type
+        record, id_type = self.record_model, self.id_type
         return create_model(
-            f"{self.body.__name__}Batch",
+            f"{self.body_model.__name__}Batch",
             __base__=Body,
             __doc__=f"Up to {MAX_BATCH_ENTRIES:,} changes in total, with distinct ids.",
             put=(list[record], optional_list),  # type: ignore[valid-type]

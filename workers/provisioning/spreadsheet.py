@@ -24,8 +24,9 @@ WORKBOOK_SIGNATURES: Final = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")  # .xlsx and .
 _FORMULA_START: Final = r"(?='*[ ]*[=+\-@\t\r])"
 _UNESCAPED_FORMULA_PATTERN: Final = re.compile(rf"(^|[;\t\r\n]){_FORMULA_START}")
 _ESCAPED_FORMULA_PATTERN: Final = re.compile(rf"(^|[;\t\r\n])'{_FORMULA_START}")
-_TEXT_FORMULA: Final = re.compile(r'="([^"]*)"')  # ="007" keeps leading zeros in Excel
-_NOT_IN_COLUMN_NAME: Final = re.compile(r"[\W_]")
+# ="007" keeps leading zeros in Excel
+_EXCEL_TEXT_FORMULA_PATTERN: Final = re.compile(r'="([^"]*)"')
+_NON_ALPHANUMERIC_PATTERN: Final = re.compile(r"[\W_]")
 
 
 class Record(NamedTuple):
@@ -37,7 +38,7 @@ class Record(NamedTuple):
 
     line: int
     cells: dict[str, str]
-    has_surplus: bool
+    has_extra_cells: bool
 
 
 class Sheet:
@@ -51,7 +52,7 @@ class Sheet:
         self.warnings: list[str] = []
         self._lines = io.StringIO(self._decode(data, encoding), newline=None).readlines()
         self._columns_by_normalized_name = {
-            _NOT_IN_COLUMN_NAME.sub("", name): name for name in columns
+            _NON_ALPHANUMERIC_PATTERN.sub("", name): name for name in columns
         }
         self._header_index, self._delimiter, self._header = self._find_header(columns[0])
         self._column_positions = self._locate_columns()
@@ -146,13 +147,15 @@ class Sheet:
 
     def _column_of(self, cell: str) -> str:
         """Return the column that a header cell names, ignoring case and punctuation, or ""."""
-        return self._columns_by_normalized_name.get(_NOT_IN_COLUMN_NAME.sub("", cell.lower()), "")
+        return self._columns_by_normalized_name.get(
+            _NON_ALPHANUMERIC_PATTERN.sub("", cell.lower()), ""
+        )
 
 
 def _unescape(cell: str) -> str:
     if "'" in cell:
         return _ESCAPED_FORMULA_PATTERN.sub(r"\1", cell)
-    if cell.startswith("=") and (quoted := _TEXT_FORMULA.fullmatch(cell)):
+    if cell.startswith("=") and (quoted := _EXCEL_TEXT_FORMULA_PATTERN.fullmatch(cell)):
         return quoted[1]
     return cell
 

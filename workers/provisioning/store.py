@@ -38,7 +38,8 @@ class Page(NamedTuple):
 class Changes:
     """The records that a write has changed, so that the running server can update its caches."""
 
-    names: set[tuple[str, str]] = field(default_factory=set)  # users and aliases, with domains
+    # users and aliases, with domains
+    users_and_aliases: set[tuple[str, str]] = field(default_factory=set)
     removed_users: set[tuple[str, str]] = field(default_factory=set)
     table: str = ""  # a table that the server keeps in memory as a whole
 

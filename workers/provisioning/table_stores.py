@@ -19,7 +19,7 @@ from typing import Any, ClassVar, Final
 from sqlalchemy import Connection, bindparam, column, delete, insert, inspect, table, text, update
 
 from proxy.features.auth.address_groups import AddressRow, parse_address_row
-from proxy.gateways.routes import BY_WEIGHT, WeightedNames
+from proxy.gateways.routes import WEIGHTED_ORDER_LETTER, WeightedNames
 from proxy.limits.bounds import MAX_GATEWAYS
 from proxy.registrar.domains import normalize_domain
 from proxy.shm.shared_row_lists import pack_rows
@@ -33,7 +33,12 @@ from workers.provisioning.models import (
     Route,
     Rule,
 )
-from workers.provisioning.problems import FieldPath, Problem, conflict, invalid
+from workers.provisioning.problems import (
+    FieldPath,
+    Problem,
+    conflict_problem,
+    invalid_value_problem,
+)
 from workers.provisioning.store import BodyT, Changes, Document, Entry, Page, Store
 from workers.settings.sections import Config
 from workers.storage import gateway_rows
@@ -55,7 +60,7 @@ class TableStore(Store[BodyT]):
     primary_key_column: ClassVar[str] = "id"
     opensips_only_column: ClassVar[str] = ""  # a column that Kamailio's table of this name lacks
     # If set, the columns that the server copies into a shared list of `[storage] list_bytes`.
-    list_columns: ClassVar[Sequence[str]] = ()
+    shared_list_columns: ClassVar[Sequence[str]] = ()
 
     def __init__(self, connection: Connection, config: Config, changes: Changes) -> None:
         super().__init__(connection, config, changes)
@@ -81,7 +86,7 @@ class TableStore(Store[BodyT]):
         """Convert the database rows of one record to the fields of its API response."""
 
     @abstractmethod
-    def rows_for(self, entry: Entry[BodyT]) -> list[Row]:
+    def record_to_rows(self, entry: Entry[BodyT]) -> list[Row]:
         """Convert an API record to the database rows that store it."""
 
     def pop_record_rows(self, record_id: str) -> list[Row]:
@@ -114,29 +119,29 @@ class TableStore(Store[BodyT]):
         surplus: list[Row] = []
         added: list[Row] = []
         for entry in entries:
-            rows = [self._fit_to_table(row, entry.path) for row in self.rows_for(entry)]
+            rows = [self._fit_to_table(row, entry.path) for row in self.record_to_rows(entry)]
             old_rows = self.pop_record_rows(entry.id)
             pairs = zip(old_rows, rows, strict=False)
             changed += [(old, new) for old, new in pairs if old | new != old]
             surplus += old_rows[len(rows) :]
             added += rows[len(old_rows) :]
-        self._delete(surplus)
-        self._update(changed)
+        self._delete_rows(surplus)
+        self._update_rows(changed)
         if added:
             self.connection.execute(insert(self._table), added)
-        if entries and self.list_columns:
-            self._check_list_size()
+        if entries and self.shared_list_columns:
+            self._check_shared_list_size()
         self.changes.table = self.table_name
         return created
 
     def delete(self, record_id: str, path: FieldPath) -> bool:
         """Delete a record's rows; return False if it does not exist."""
         exists = record_id in self._rows_by_record_id
-        self._delete(self.pop_record_rows(record_id))
+        self._delete_rows(self.pop_record_rows(record_id))
         self.changes.table = self.table_name
         return exists
 
-    def _update(self, changes: list[tuple[Row, Row]]) -> None:
+    def _update_rows(self, changes: list[tuple[Row, Row]]) -> None:
         """Apply (row, new values) pairs in the database. All pairs must set the same columns."""
         if changes:
             is_row = self._table.c[self.primary_key_column] == bindparam("row_id")
@@ -145,7 +150,7 @@ class TableStore(Store[BodyT]):
         for old, new in changes:
             old.update(new)
 
-    def _delete(self, rows: list[Row]) -> None:
+    def _delete_rows(self, rows: list[Row]) -> None:
         for keys in split_into_write_chunks([row[self.primary_key_column] for row in rows]):
             is_listed = self._table.c[self.primary_key_column].in_(keys)
             self.connection.execute(delete(self._table).where(is_listed))
@@ -159,22 +164,26 @@ class TableStore(Store[BodyT]):
                 schema.METADATA.tables[self.table_name].c[name].server_default, "arg", ""
             )
             if str(row[name]) != default:
-                raise conflict((*path, name), f"table {self.table_name} has no column {name}")
+                raise conflict_problem(
+                    (*path, name), f"table {self.table_name} has no column {name}"
+                )
         return {name: value for name, value in row.items() if name in self._columns}
 
-    def _check_list_size(self) -> None:
+    def _check_shared_list_size(self) -> None:
         """Reject a write after which the server could no longer load the table."""
         rows = _read_rows(self.connection, self.table_name)
-        fields = [[column_to_field(row.get(name)) for name in self.list_columns] for row in rows]
+        fields = [
+            [column_to_field(row.get(name)) for name in self.shared_list_columns] for row in rows
+        ]
         if len(pack_rows(fields)) > self.config.storage.list_bytes:
-            raise conflict((), f"table {self.table_name} would exceed [storage] list_bytes")
+            raise conflict_problem((), f"table {self.table_name} would exceed [storage] list_bytes")
 
 
 class DomainStore(TableStore[Domain]):
     """Reads and writes SIP domains in the database table `domain`."""
 
     table_name = "domain"
-    list_columns = DOMAIN_COLUMNS
+    shared_list_columns = DOMAIN_COLUMNS
 
     @staticmethod
     def canonical_id(record_id: str, config: Config) -> str:
@@ -193,7 +202,7 @@ class DomainStore(TableStore[Domain]):
             "attrs": read_text_column(row, "attrs"),
         }
 
-    def rows_for(self, entry: Entry[Domain]) -> list[Row]:
+    def record_to_rows(self, entry: Entry[Domain]) -> list[Row]:
         """Return the row for a domain."""
         body = entry.body
         subdomains = int(body.accept_subdomain)
@@ -205,7 +214,7 @@ class AddressStore(TableStore[AddressGroup]):
 
     table_name = "address"
     opensips_only_column = "ip"
-    list_columns = ADDRESS_COLUMNS
+    shared_list_columns = ADDRESS_COLUMNS
 
     @staticmethod
     def canonical_id(record_id: str, config: Config) -> str:
@@ -235,7 +244,7 @@ class AddressStore(TableStore[AddressGroup]):
             )
         return {"addresses": addresses}
 
-    def rows_for(self, entry: Entry[AddressGroup]) -> list[Row]:
+    def record_to_rows(self, entry: Entry[AddressGroup]) -> list[Row]:
         """Return one row per address, with the CIDR prefix length in the column `mask`."""
         rows = []
         for address in entry.body.addresses:
@@ -272,11 +281,13 @@ class GatewayStore(TableStore[Gateway]):
             **{name: read_text_column(row, name) for name in ("socket", "attrs", "description")},
         }
 
-    def rows_for(self, entry: Entry[Gateway]) -> list[Row]:
+    def record_to_rows(self, entry: Entry[Gateway]) -> list[Row]:
         """Return the row for a gateway."""
         body = entry.body
         if len(body.address) > MAX_URI_CHARS:
-            raise invalid((*entry.path, "address"), f"exceeds {MAX_URI_CHARS} characters with sip:")
+            raise invalid_value_problem(
+                (*entry.path, "address"), f"exceeds {MAX_URI_CHARS} characters with sip:"
+            )
         row = body.model_dump(include={"address", "strip", "socket", "attrs", "description"})
         return [
             row
@@ -297,25 +308,25 @@ class GatewayStore(TableStore[Gateway]):
                 name for gateway in self.config.gateways.values() for name in gateway.members
             )
             if len(names) > MAX_GATEWAYS:
-                raise conflict(
+                raise conflict_problem(
                     (), f"a node supports at most {MAX_GATEWAYS:,} gateways and carriers"
                 )
         return super().put(entries)
 
     def delete(self, record_id: str, path: FieldPath) -> bool:
         """Delete a gateway, unless a route or a carrier uses it."""
-        if record_id in self._rows_by_record_id and (user := self._references.get(record_id)):
-            raise conflict(path, f"gateway {record_id} is used by {user}")
+        if record_id in self._rows_by_record_id and (user := self._usage_by_gateway.get(record_id)):
+            raise conflict_problem(path, f"gateway {record_id} is used by {user}")
         return super().delete(record_id, path)
 
     @cached_property
-    def _references(self) -> dict[str, str]:
+    def _usage_by_gateway(self) -> dict[str, str]:
         """For each gateway that is in use, a description of one route or carrier that uses it."""
         found = {}
-        for row in _optional_rows(self.connection, "dr_carriers"):
+        for row in _read_rows_if_table_exists(self.connection, "dr_carriers"):
             for name, _ in _split_gwlist(row):
                 found[name] = f"carrier {read_text_column(row, 'carrierid')}"
-        for row in _optional_rows(self.connection, "dr_rules"):
+        for row in _read_rows_if_table_exists(self.connection, "dr_rules"):
             for name, _ in _split_gwlist(row):
                 found[name] = f"route {row['groupid']}/{row['prefix'] or EMPTY_PREFIX_PLACEHOLDER}"
         return found
@@ -333,7 +344,7 @@ class RouteStore(TableStore[Route]):
     def record_ids_of_row(self, row: Row) -> Iterable[str]:
         """Return GROUP/PREFIX for each of the row's groups."""
         prefix = gateway_rows.parse_prefix_column(row, "prefix") or EMPTY_PREFIX_PLACEHOLDER
-        _priority(row)  # raises for a row that `render` could not convert
+        _rule_priority(row)  # raises for a row that `render` could not convert
         return {f"{group}/{prefix}" for group in _group_ids(row)}
 
     def pop_record_rows(self, record_id: str) -> list[Row]:
@@ -344,7 +355,7 @@ class RouteStore(TableStore[Route]):
         group, own_rows = int(record_id.partition("/")[0]), []
         for row in super().pop_record_rows(record_id):
             if others := [item for item in _group_ids(row) if item != group]:
-                self._update([(row, {"groupid": ",".join(map(str, others))})])
+                self._update_rows([(row, {"groupid": ",".join(map(str, others))})])
             else:
                 own_rows.append(row)
         return own_rows
@@ -355,9 +366,9 @@ class RouteStore(TableStore[Route]):
             {
                 "gateways": [{"name": name, "weight": share} for name, share in _split_gwlist(row)],
                 "order": "weight"
-                if read_text_column(row, "sort_alg").upper() == BY_WEIGHT
+                if read_text_column(row, "sort_alg").upper() == WEIGHTED_ORDER_LETTER
                 else "listed",
-                "priority": _priority(row),
+                "priority": _rule_priority(row),
                 **{
                     name: read_text_column(row, name)
                     for name in ("timerec", "attrs", "description")
@@ -367,40 +378,44 @@ class RouteStore(TableStore[Route]):
         ]
         return {"rules": rules}
 
-    def rows_for(self, entry: Entry[Route]) -> list[Row]:
+    def record_to_rows(self, entry: Entry[Route]) -> list[Row]:
         """Return one row per rule."""
         group, _, prefix = entry.id.partition("/")
         return [
             {
                 "groupid": group,
                 "prefix": "" if prefix == EMPTY_PREFIX_PLACEHOLDER else prefix,
-                "gwlist": self._gwlist(rule, (*entry.path, "rules", index, "gateways")),
-                "sort_alg": BY_WEIGHT if rule.order == "weight" else "N",
+                "gwlist": self._format_gwlist(rule, (*entry.path, "rules", index, "gateways")),
+                "sort_alg": WEIGHTED_ORDER_LETTER if rule.order == "weight" else "N",
                 **rule.model_dump(include={"priority", "timerec", "attrs", "description"}),
             }
             for index, rule in enumerate(entry.body.rules)
         ]
 
-    def _gwlist(self, rule: Rule, path: FieldPath) -> str:
+    def _format_gwlist(self, rule: Rule, path: FieldPath) -> str:
         for index, item in enumerate(rule.gateways):
-            if item.name not in self._destinations:
-                raise conflict((*path, index, "name"), f"gateway {item.name} does not exist")
+            if item.name not in self._gateway_and_carrier_names:
+                raise conflict_problem(
+                    (*path, index, "name"), f"gateway {item.name} does not exist"
+                )
         gwlist = ",".join(
             item.name if item.weight == 1 else f"{item.name}={item.weight}"
             for item in rule.gateways
         )
         if len(gwlist) > MAX_GWLIST_CHARS:
-            raise invalid(path, f"the names and weights exceed {MAX_GWLIST_CHARS} characters")
+            raise invalid_value_problem(
+                path, f"the names and weights exceed {MAX_GWLIST_CHARS} characters"
+            )
         return gwlist
 
     @cached_property
-    def _destinations(self) -> set[str]:
+    def _gateway_and_carrier_names(self) -> set[str]:
         """The names of all gateways and carriers that a routing rule may refer to."""
         gateways = _read_rows(self.connection, "dr_gateways")
         return {read_text_column(row, "gwid") for row in gateways} | _carrier_names(self.connection)
 
 
-def _priority(row: Row) -> int:
+def _rule_priority(row: Row) -> int:
     return int(read_text_column(row, "priority") or 0)
 
 
@@ -424,11 +439,11 @@ def _split_gwlist(row: Row) -> WeightedNames:
 def _carrier_names(connection: Connection) -> set[str]:
     return {
         f"#{read_text_column(row, 'carrierid')}"
-        for row in _optional_rows(connection, "dr_carriers")
+        for row in _read_rows_if_table_exists(connection, "dr_carriers")
     }
 
 
-def _optional_rows(connection: Connection, name: str) -> Iterable[Row]:
+def _read_rows_if_table_exists(connection: Connection, name: str) -> Iterable[Row]:
     return _read_rows(connection, name) if inspect(connection).has_table(name) else ()
 
 

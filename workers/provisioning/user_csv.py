@@ -38,7 +38,7 @@ PROGRESS_INTERVAL_S: Final = 0.1
 _HOST_PATTERN: Final = re.compile(HOST_REGEX)
 _HEX_PATTERN: Final = re.compile(r"[0-9a-fA-F]+")
 _CONTROL_CHAR_PATTERN: Final = re.compile(r"[\x00-\x1f\x7f]")
-_ROUNDED_NUMBER: Final = re.compile(r"[0-9][.,][0-9]+E\+[0-9]+")  # such as 4.93012E+11
+_SCIENTIFIC_NOTATION_PATTERN: Final = re.compile(r"[0-9][.,][0-9]+E\+[0-9]+")  # such as 4.93012E+11
 
 
 class Progress:
@@ -46,12 +46,12 @@ class Progress:
 
     def __init__(self) -> None:
         self._is_terminal = sys.stderr.isatty()
-        self._next_at = 0.0
+        self._next_update_at = 0.0
 
     def show(self, activity: str, completed: int, total: int) -> None:
         """Update the line, at most ten times a second."""
-        if self._is_terminal and (now := time.monotonic()) >= self._next_at:
-            self._next_at = now + PROGRESS_INTERVAL_S
+        if self._is_terminal and (now := time.monotonic()) >= self._next_update_at:
+            self._next_update_at = now + PROGRESS_INTERVAL_S
             percent = 100 * completed // max(total, 1)
             line = f"\r\x1b[K{activity}: {completed:,} of {total:,} ({percent}%)"
             print(line, end="", file=sys.stderr, flush=True)
@@ -59,7 +59,7 @@ class Progress:
     def clear(self) -> None:
         """Erase the line."""
         if self._is_terminal:
-            self._next_at = 0.0
+            self._next_update_at = 0.0
             print("\r\x1b[K", end="", file=sys.stderr, flush=True)
 
 
@@ -68,8 +68,10 @@ class UserImport:
 
     def __init__(self, data: bytes, encoding: str | None, config: Config) -> None:
         self._config, self._progress = config, Progress()
-        self._own_domains = subscribers.own_domains(config)
-        self._served_domains = Domains(own_domain.encode() for own_domain in self._own_domains)
+        self._configured_domains = subscribers.local_domains(config)
+        self._served_domains = Domains(
+            own_domain.encode() for own_domain in self._configured_domains
+        )
         self._users_without_domain: set[str] = set()  # existing users whose row has an empty domain
         self._lines_by_warning: dict[str, list[int]] = {}  # the lines that each warning applies to
         self._line_by_user: dict[tuple[str, str], int] = {}
@@ -143,7 +145,7 @@ class UserImport:
         for record in self._sheet.records():
             self._progress.show("Reading lines", record.line, self._sheet.line_count)
             try:
-                self._add(record)
+                self._add_user_record(record)
             except SipherdError as error:
                 errors.append(f"line {record.line}: {error}")
         if omitted := len(errors[MAX_REPORTED_PROBLEMS:]):
@@ -151,14 +153,14 @@ class UserImport:
         if errors:
             raise SipherdError("\n".join(errors))
 
-    def _add(self, record: Record) -> None:
+    def _add_user_record(self, record: Record) -> None:
         # The messages quote no cell: if the columns are shifted, any cell may be a password.
-        if record.has_surplus:
+        if record.has_extra_cells:
             raise SipherdError(
                 "more cells than the header; quote values that contain the delimiter"
             )
         for column in ("username", "password"):
-            if _ROUNDED_NUMBER.fullmatch(record.cells.get(column, "").strip()):
+            if _SCIENTIFIC_NOTATION_PATTERN.fullmatch(record.cells.get(column, "").strip()):
                 raise SipherdError(
                     f"the {column} is a number that a spreadsheet has rounded; "
                     "format the column as text and enter it again"
@@ -189,7 +191,7 @@ class UserImport:
         ):
             name, domain = local_part, own_domain
         if not domain:
-            domain = self._own_domains[0]
+            domain = self._configured_domains[0]
             if "domain" in record.cells:
                 self._add_warning(f"the domain is empty, so {domain} is used", record)
         if not _HOST_PATTERN.fullmatch(domain):
@@ -201,7 +203,7 @@ class UserImport:
                 f"the username or domain is too long: {MAX_NAME_CHARS} characters fit"
             )
         try:
-            return subscribers.parse_user_at_domain(f"{name}@{domain}", self._own_domains)
+            return subscribers.parse_user_at_domain(f"{name}@{domain}", self._configured_domains)
         except SipherdError:
             reason = "the username contains a space, quote or control character"
             raise SipherdError(reason) from None
@@ -214,8 +216,10 @@ class UserImport:
                 raise SipherdError("the password contains a line break or control character")
             if password != password.strip():
                 self._add_warning("the password starts or ends with a space, which is kept", record)
-            realm = auth.realm or domain or self._own_domains[0]
-            return subscribers.with_password(name, domain, realm, password, auth.calculate_ha1)
+            realm = auth.realm or domain or self._configured_domains[0]
+            return subscribers.build_password_write(
+                name, domain, realm, password, auth.calculate_ha1
+            )
         hashes = {
             column: value
             for column in HASH_LENGTHS

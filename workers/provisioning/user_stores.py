@@ -11,7 +11,7 @@ from proxy.errors import SipherdError
 from proxy.registrar.domains import normalize_domain
 from proxy.storage import schema
 from workers.provisioning.models import Alias, User
-from workers.provisioning.problems import FieldPath, conflict, invalid
+from workers.provisioning.problems import FieldPath, conflict_problem, invalid_value_problem
 from workers.provisioning.store import Document, Entry, Page, Store
 from workers.settings.sections import Config
 from workers.storage import subscribers
@@ -19,14 +19,16 @@ from workers.storage.query_handlers import SELECT_SUBSCRIBERS, domain_sql_condit
 from workers.storage.subscribers import UserRejected, UserWrite, WriteOutcome
 
 ALGORITHMS: Final = {"ha1": "MD5", "ha1_sha256": "SHA-256", "ha1_sha512t256": "SHA-512-256"}
-_subscriber, _alias = schema.subscriber.c, schema.dbaliases.c
+_subscriber_columns, _alias_columns = schema.subscriber.c, schema.dbaliases.c
 
 Row = Mapping[Any, Any]
 
 
 def _canonical_user(record_id: str, config: Config) -> str:
     try:
-        name, domain = subscribers.parse_user_at_domain(record_id, subscribers.own_domains(config))
+        name, domain = subscribers.parse_user_at_domain(
+            record_id, subscribers.local_domains(config)
+        )
     except SipherdError as error:
         raise ValueError(str(error)) from None
     if len(domain) > subscribers.MAX_NAME_CHARS:
@@ -78,7 +80,7 @@ class UserStore(Store[User]):
 
     def page(self, after: str, limit: int) -> Page:
         """Return users, sorted by username and domain."""
-        key = _subscriber.username, _subscriber.domain
+        key = _subscriber_columns.username, _subscriber_columns.domain
         return _read_page(self, SELECT_SUBSCRIBERS, key, self._render, after, limit)
 
     def put(self, entries: Sequence[Entry[User]]) -> int:
@@ -89,9 +91,9 @@ class UserStore(Store[User]):
                 self.connection, users, self.config.auth.calculate_ha1
             )
         except UserRejected as error:
-            problem = invalid if error.field == "password" else conflict
+            problem = invalid_value_problem if error.field == "password" else conflict_problem
             raise problem((*entries[error.index].path, error.field), str(error)) from None
-        self.changes.names.update((user.name, user.domain) for user in users)
+        self.changes.users_and_aliases.update((user.name, user.domain) for user in users)
         return outcomes.count(WriteOutcome.ADDED)
 
     def delete(self, record_id: str, path: FieldPath) -> bool:
@@ -99,26 +101,28 @@ class UserStore(Store[User]):
         user = _split_user_id(record_id)
         aliases = subscribers.delete_user(self.connection, *user)
         # Also if the row is gone, because the request may repeat one that failed after its commit.
-        self.changes.names.add(user)
+        self.changes.users_and_aliases.add(user)
         if aliases is None:
             return False
         self.changes.removed_users.add(user)
-        self.changes.names.update(aliases)
+        self.changes.users_and_aliases.update(aliases)
         return True
 
     def _build_user_write(self, entry: Entry[User]) -> UserWrite:
         name, domain = _split_user_id(entry.id)
         body, auth = entry.body, self.config.auth
         if body.password and body.ha1:
-            raise invalid((*entry.path, "ha1"), "give either password or ha1, not both")
+            raise invalid_value_problem(
+                (*entry.path, "ha1"), "give either password or ha1, not both"
+            )
         if not body.password:
             return UserWrite(name, domain, {"ha1": body.ha1.lower()} if body.ha1 else {})
         try:
-            return subscribers.with_password(
+            return subscribers.build_password_write(
                 name, domain, auth.realm or domain, body.password, auth.calculate_ha1
             )
         except SipherdError as error:
-            raise invalid((*entry.path, "password"), str(error)) from None
+            raise invalid_value_problem((*entry.path, "password"), str(error)) from None
 
     def _render(self, row: Row) -> Document:
         record_id = _format_user_id(row["username"], row["domain"])
@@ -149,7 +153,7 @@ class AliasStore(Store[Alias]):
 
     def page(self, after: str, limit: int) -> Page:
         """Return aliases, sorted by name and domain."""
-        key = _alias.alias_username, _alias.alias_domain
+        key = _alias_columns.alias_username, _alias_columns.alias_domain
         return _read_page(self, select(schema.dbaliases), key, self._render, after, limit)
 
     def put(self, entries: Sequence[Entry[Alias]]) -> int:
@@ -158,11 +162,11 @@ class AliasStore(Store[Alias]):
 
     def delete(self, record_id: str, path: FieldPath) -> bool:
         """Delete an alias."""
-        self.changes.names.add(_split_user_id(record_id))
+        self.changes.users_and_aliases.add(_split_user_id(record_id))
         if self.get(record_id) is None:
             return False
         ids = [row["id"] for row in self._matching_rows(record_id)]
-        self.connection.execute(delete(schema.dbaliases).where(_alias.id.in_(ids)))
+        self.connection.execute(delete(schema.dbaliases).where(_alias_columns.id.in_(ids)))
         return True
 
     def _put_one(self, entry: Entry[Alias]) -> bool:
@@ -170,29 +174,32 @@ class AliasStore(Store[Alias]):
         try:
             username, domain = _split_user_id(_canonical_user(entry.body.user, self.config))
         except ValueError as error:
-            raise invalid((*entry.path, "user"), str(error)) from None
+            raise invalid_value_problem((*entry.path, "user"), str(error)) from None
         if subscribers.find_user(self.connection, username, domain) is None:
-            raise conflict((*entry.path, "user"), f"user {username}@{domain} does not exist")
+            raise conflict_problem(
+                (*entry.path, "user"), f"user {username}@{domain} does not exist"
+            )
         alias_username, alias_domain = _split_user_id(entry.id)
         rows = self._matching_rows(entry.id)
         if others := [row for row in rows if row["alias_username"] != alias_username]:
             reason = f"the database cannot distinguish it from {self._render(others[0])['id']}"
-            raise conflict((*entry.path, "id"), reason)
+            raise conflict_problem((*entry.path, "id"), reason)
         values = {"username": username, "domain": domain}
         if rows:
-            existing = _alias.id.in_([row["id"] for row in rows])
+            existing = _alias_columns.id.in_([row["id"] for row in rows])
             self.connection.execute(update(schema.dbaliases).where(existing), values)
         else:
             values |= {"alias_username": alias_username, "alias_domain": alias_domain}
             self.connection.execute(insert(schema.dbaliases), values)
-        self.changes.names.add((alias_username, alias_domain))
+        self.changes.users_and_aliases.add((alias_username, alias_domain))
         return not rows
 
     def _matching_rows(self, record_id: str) -> Sequence[Row]:
         """Return the rows for an alias. MySQL also returns one that differs in letter case."""
         name, domain = _split_user_id(record_id)
         match = and_(
-            _alias.alias_username == name, domain_sql_condition(_alias.alias_domain, domain)
+            _alias_columns.alias_username == name,
+            domain_sql_condition(_alias_columns.alias_domain, domain),
         )
         return self.connection.execute(select(schema.dbaliases).where(match)).mappings().all()
 

@@ -38,7 +38,7 @@ class SourceBanManager:
         shared: ScriptTable | None = None,
         wrong_passwords: int = 0,
     ) -> None:
-        self._sources = sources
+        self._flood_source_table = sources
         self._trusted_networks = trusted
         self._ban_duration_s = seconds
         self._counters = counters
@@ -50,8 +50,8 @@ class SourceBanManager:
         """Ban a source that exceeded the datagram rate limit, unless it is trusted."""
         if source in self._trusted_networks:
             return
-        passed_s = max(now_ms % self._sources.sampling_interval_s, 1) / 1_000
-        rate = round((self._sources.max_datagrams_per_interval + 1) / passed_s)
+        passed_s = max(now_ms % self._flood_source_table.sampling_interval_ms, 1) / 1_000
+        rate = round((self._flood_source_table.max_datagrams_per_interval + 1) / passed_s)
         self._ban(source, self._ban_duration_s, now_ms, rate=rate)
 
     def ban(self, address: str, seconds: float, reason: str = "policy") -> bool:
@@ -68,7 +68,9 @@ class SourceBanManager:
             is_known = shared.get(name) is not None
             shared.set(name, reason, seconds)
             if is_known:  # already banned, e.g. from a blocklist that is reread periodically
-                return self._sources.insert_and_ban(source, now_ms + int(1_000 * seconds), now_ms)
+                return self._flood_source_table.insert_and_ban(
+                    source, now_ms + int(1_000 * seconds), now_ms
+                )
         return self._ban(source, seconds, now_ms, reason=reason)
 
     def unban(self, source: int) -> bool:
@@ -76,7 +78,7 @@ class SourceBanManager:
         is_shared = self._cluster_ban_table is not None and self._cluster_ban_table.remove(
             format_source_key(source)
         )
-        return self._sources.lift_ban(source, monotonic_ms()) or is_shared
+        return self._flood_source_table.lift_ban(source, monotonic_ms()) or is_shared
 
     def count_wrong_password(self, address: str) -> None:
         """Count a failed authentication from an IP address, and ban it if there are too many.
@@ -100,7 +102,7 @@ class SourceBanManager:
         self._log.add_to_history(
             HistoryEvent(EventKind.BANNED, wall_ms(), name, source=name, duration_ms=banned_ms)
         )
-        if not self._sources.insert_and_ban(source, now_ms + banned_ms, now_ms):
+        if not self._flood_source_table.insert_and_ban(source, now_ms + banned_ms, now_ms):
             return False
         self._counters.add(ids.FLOOD_BANS, 1)
         self._log.warning("source banned", source=name, **reason, seconds=seconds)

@@ -125,7 +125,7 @@ class ChildProcessContext:
             self.tables.changes, getattr(self, "reader_eventfds", [])
         )
         self._revision_follower = ConfigReloadFollower(self.revision_board, self.process_row)
-        self.prepare_reload = _nothing_to_prepare
+        self.prepare_reload = _prepare_noop_reload
         self._heartbeat_disabled = False
         count_lost = partial(self.tables.process_table.counters(self.process_row).add, EVENTS_LOST)
         self.log.set_event_inbox(self.tables.events, count_lost)
@@ -179,19 +179,23 @@ class ChildSpec:
 
     role: str
     # or the name of a module with a `run` function
-    target: Callable[[ChildProcessContext], int] | str
+    entry_point: Callable[[ChildProcessContext], int] | str
     count: int = 1
     reads_sockets: bool = False
     shutdown_grace_s: float = 5.0
     upgrade_grace_s: float = 0.0  # extra time to finish its work when an upgrade replaces it
     starts_before_workers: bool = False  # started before the workers, which wait for it
 
-    def import_target(self) -> Callable[[ChildProcessContext], int]:
+    def load_entry_point(self) -> Callable[[ChildProcessContext], int]:
         """Import and return the function that this kind of child process runs.
 
         If the supervisor calls this before forking, the children share the imported code with it.
         """
-        return import_entry_point(self.target) if isinstance(self.target, str) else self.target
+        return (
+            import_entry_point(self.entry_point)
+            if isinstance(self.entry_point, str)
+            else self.entry_point
+        )
 
     def process_title(self, index: int) -> str:
         """Return the process title of child `index`, as shown by `ps`."""
@@ -222,7 +226,7 @@ def run_child_entry_point(child: ChildProcessContext, spec: ChildSpec) -> int:
     An exception is logged and converted to the matching `ExitCode`.
     """
     try:
-        return spec.import_target()(child)
+        return spec.load_entry_point()(child)
     except ConfigError as error:
         child.log.error("cannot start", reason=error)
         return ExitCode.CONFIG_ERROR
@@ -257,7 +261,7 @@ class ConfigReloadFollower:
         self._offered_revision = board.last_decided_revision
         self._is_offer_pending = False  # the offered revision is neither applied nor withdrawn yet
         self._candidate_context: ChildProcessContext | None = None
-        self._commit: CommitReload | None = None
+        self._commit_reload: CommitReload | None = None
         board.set_active_revision(row, board.committed_revision_number)
 
     def poll(self, child: ChildProcessContext) -> None:
@@ -266,24 +270,24 @@ class ConfigReloadFollower:
         if board.offered_revision_number != self._offered_revision:
             # committed since the last poll
             if (
-                self._commit is not None
+                self._commit_reload is not None
                 and board.committed_revision_number == self._offered_revision
             ):
-                self._apply(child, self._commit)
+                self._apply(child, self._commit_reload)
             self._offered_revision, self._is_offer_pending = board.offered_revision_number, True
-            self._candidate_context = self._commit = None
+            self._candidate_context = self._commit_reload = None
         if not self._is_offer_pending:
             return
         is_settled = board.last_decided_revision == self._offered_revision
         self._is_offer_pending = (
             not is_settled or board.committed_revision_number == self._offered_revision
         )
-        if self._is_offer_pending and self._commit is None:
+        if self._is_offer_pending and self._commit_reload is None:
             self._prepare(child)
-        if self._is_offer_pending and is_settled and self._commit is not None:
-            self._apply(child, self._commit)
+        if self._is_offer_pending and is_settled and self._commit_reload is not None:
+            self._apply(child, self._commit_reload)
         if not self._is_offer_pending:
-            self._candidate_context = self._commit = None
+            self._candidate_context = self._commit_reload = None
 
     def _prepare(self, child: ChildProcessContext) -> None:
         try:
@@ -294,11 +298,11 @@ class ConfigReloadFollower:
                     revision.config,
                     revision.policy_bytecode,
                 )
-            self._commit = child.prepare_reload(self._candidate_context)
+            self._commit_reload = child.prepare_reload(self._candidate_context)
         except Exception as error:  # noqa: BLE001 - after any error, the old revision stays in use
             child.log.error("cannot apply configuration", error=repr(error))
             self._is_offer_pending = False
-        if self._commit is not None or not self._is_offer_pending:
+        if self._commit_reload is not None or not self._is_offer_pending:
             self._revision_board.cast_vote(
                 self._process_row, self._offered_revision, self._is_offer_pending
             )
@@ -314,7 +318,7 @@ class ConfigReloadFollower:
         self._revision_board.set_active_revision(self._process_row, self._offered_revision)
 
 
-def _nothing_to_prepare(child: ChildProcessContext) -> CommitReload:
+def _prepare_noop_reload(child: ChildProcessContext) -> CommitReload:
     """Return a no-op commit function, for processes that read their settings on demand."""
     return lambda: None
 

@@ -9,10 +9,11 @@ import orjson
 
 SAMPLE_INTERVAL_S: Final = 300
 DAY_S: Final = 24 * 3_600
-Sample = list[int]  # start time (s); calls and registered phones at the end; failures during it
+# start time (s); calls and registered phones at the end; failures during it
+MetricSample = list[int]
 
 
-def load_metric_samples(path: Path) -> list[Sample]:
+def load_metric_samples(path: Path) -> list[MetricSample]:
     """Load the stored samples; return an empty list if the file is missing or invalid."""
     try:
         found = orjson.loads(path.read_bytes())

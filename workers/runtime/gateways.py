@@ -18,12 +18,12 @@ import orjson
 
 from proxy.cluster.destinations import ADMIN_STATE_RECORD, GatewayStateRecord, GatewayStateStore
 from proxy.errors import ShmError, TableFull
-from proxy.gateways.choice import ORDERS
+from proxy.gateways.choice import ORDER_BY_NAME
 from proxy.gateways.gateway import REGISTRATION_FIELDS, Gateway, GatewayEntry, GatewaySet
 from proxy.gateways.route_table import RouteTable
 from proxy.gateways.routes import Carrier, DynamicRouter, DynamicRoutingRule
 from proxy.shm.arena import Arena
-from proxy.shm.gateway_table import DISABLED, GatewayTable
+from proxy.shm.gateway_table import IS_DISABLED_FIELD, GatewayTable
 from proxy.sip.uri import Uri, parse_uri
 from workers.settings import gateways as settings
 
@@ -33,12 +33,12 @@ if TYPE_CHECKING:
 
 DISPATCHER_TABLE: Final = "dispatcher"  # table whose priority only sets the failover order
 DR_GATEWAYS_TABLE: Final = "dr_gateways"  # table whose gateways are selected by routing rules
-SINGLE_SET_TABLES: Final = {
+TABLES_WITH_ONE_GATEWAY_SET: Final = {
     DR_GATEWAYS_TABLE,
     "registrant",
 }  # tables that form a single gateway set
 # Fields that have the same name in `GatewaySettings` and `GatewayEntry`.
-SHARED_GATEWAY_FIELDS: Final = settings.GatewaySettings.model_fields.keys() & {
+COPIED_GATEWAY_SETTINGS: Final = settings.GatewaySettings.model_fields.keys() & {
     *GatewayEntry._fields
 }
 
@@ -75,18 +75,18 @@ class GatewayDefinitionSource:
 
     def __init__(self, directory: Path, table: GatewayTable) -> None:
         self._runtime_dir = directory
-        self._table = table
+        self._gateway_table = table
         self._configured_sets: Mapping[str, settings.GatewaySetSettings] | None = None
         self._snapshot_generation = 0
         self.snapshot: RouteTable | None = None
         self.table_data: dict[str, Any] = {}
-        self.groups: GatewaySetsByName = {}
+        self.gateway_sets: GatewaySetsByName = {}
 
     def reload_if_changed(self, sets: Mapping[str, settings.GatewaySetSettings]) -> bool:
         """Rebuild the gateway sets if the configuration or the database snapshot has changed, and
         return True if so.
         """
-        generation = self._table.snapshot_generation
+        generation = self._gateway_table.snapshot_generation
         if _has_same_gateways(sets, self._configured_sets):
             self._configured_sets = sets
         if sets is self._configured_sets and generation == self._snapshot_generation:
@@ -100,9 +100,9 @@ class GatewayDefinitionSource:
                     return False
             else:
                 self._snapshot_generation = generation
-                self.table_data = orjson.loads(self.snapshot.accompanying_text)
+                self.table_data = orjson.loads(self.snapshot.extra_data)
         self._configured_sets = sets
-        self.groups = build_gateway_set_definitions(sets, self.table_data)
+        self.gateway_sets = build_gateway_set_definitions(sets, self.table_data)
         return True
 
     @property
@@ -147,10 +147,10 @@ def build_gateway_set_definitions(
             groups[title] = GatewaySetDefinition(*options, members=members)
             continue
         numbered = table_data.get("groups", {}).get(title, {})
-        if table_data and item.table in SINGLE_SET_TABLES:
+        if table_data and item.table in TABLES_WITH_ONE_GATEWAY_SET:
             numbered = numbered or {0: []}  # an empty table still yields a set
         for number, rows in numbered.items():
-            name = title if item.table in SINGLE_SET_TABLES else f"{title}:{number}"
+            name = title if item.table in TABLES_WITH_ONE_GATEWAY_SET else f"{title}:{number}"
             members = [
                 entry._replace(**{**later.get(entry.name, {}), **accounts.get(entry.name, {})})
                 for entry in (GatewayEntry(*row) for row in rows)
@@ -177,18 +177,20 @@ def build_gateway_entry(name: str, member: settings.GatewaySettings) -> GatewayE
     user, uri = member.username, parse_uri(member.uri.encode())
     at_gateway = "sip:" + f"{user}@" * bool(user) + uri.host.decode()
     aor = member.aor or (f"sip:{user}" if "@" in user else at_gateway)
-    entry = GatewayEntry(name, **{field: getattr(member, field) for field in SHARED_GATEWAY_FIELDS})
+    entry = GatewayEntry(
+        name, **{field: getattr(member, field) for field in COPIED_GATEWAY_SETTINGS}
+    )
     return entry._replace(
         socket="" if member.listener is None else str(member.listener),
         register=member.register_seconds,
         registrar=member.registrar or ("" if aor == at_gateway else _aor_domain_uri(aor)),
         aor=aor,
         sources=tuple(map(str, member.sources)),
-        contact=member.contact or _contact_by_name(aor, member.our_name, uri),
+        contact=member.contact or _build_register_contact(aor, member.our_name, uri),
     )
 
 
-def _contact_by_name(aor: str, our_name: str, gateway: Uri) -> str:
+def _build_register_contact(aor: str, our_name: str, gateway: Uri) -> str:
     """Return the Contact URI to register at a gateway, built from this server's host name.
 
     `our_name` is the name by which the gateway knows this server. Return "" if it is not
@@ -207,10 +209,10 @@ def _aor_domain_uri(aor: str) -> str:
     return f"{scheme}:{rest.rpartition('@')[2].partition(';')[0]}"
 
 
-def unique_gateway_entries(groups: GatewaySetsByName) -> Iterator[GatewayEntry]:
+def unique_gateway_entries(gateway_sets: GatewaySetsByName) -> Iterator[GatewayEntry]:
     """Yield each gateway of all sets once."""
     seen = set()
-    for group in groups.values():
+    for group in gateway_sets.values():
         for entry in group.members:
             if entry.name not in seen:
                 seen.add(entry.name)
@@ -233,7 +235,7 @@ def build_gateways(
     ] = {}  # the same gateway may have a prefix in one set only
     sets = {}
     router = None
-    for title, group in source.groups.items():
+    for title, group in source.gateway_sets.items():
         members = []
         for entry in group.members:
             found = made.get((entry, group.keep_uri))
@@ -245,13 +247,13 @@ def build_gateways(
                 found = made[entry, group.keep_uri] = Gateway(entry, row, group.keep_uri)
             members.append(found)
         by_turns = group.database_table == DISPATCHER_TABLE
-        sets[title] = GatewaySet(members, ORDERS[group.selection_order], by_turns)
+        sets[title] = GatewaySet(members, ORDER_BY_NAME[group.selection_order], by_turns)
         if group.database_table == DR_GATEWAYS_TABLE and source.snapshot is not None:
             router = build_dynamic_router(source.snapshot, source.table_data, members, table)
     gateways = Gateways(sets, table, random_float, router)
     for name in (
         name
-        for gateway_entry in unique_gateway_entries(source.groups)
+        for gateway_entry in unique_gateway_entries(source.gateway_sets)
         for name in gateway_entry.resource_limits
     ):
         with suppress(ShmError):
@@ -298,16 +300,16 @@ def decode_routing_rules(value: bytes) -> list[DynamicRoutingRule]:
     return [DynamicRoutingRule(*load) for load in orjson.loads(value)]
 
 
-def register_advertised_hostnames(worker: WorkerContext, groups: GatewaySetsByName) -> None:
+def register_advertised_hostnames(worker: WorkerContext, gateway_sets: GatewaySetsByName) -> None:
     """Make a worker treat the host names that this server advertises to gateways as local.
 
     The names come from the gateways' `our_name` setting.
     """
-    members = (entry for group in groups.values() for entry in group.members)
+    members = (entry for group in gateway_sets.values() for entry in group.members)
     worker.identity.add_host_names(
         {member.our_name.encode() for member in members if member.our_name}
     )
-    worker.registrar.rules.domains.add_hosts([host for host, _ in worker.identity.names])
+    worker.registrar.rules.domains.add_hosts([host for host, _ in worker.identity.advertised_names])
 
 
 def sync_gateway_disabled_flags(
@@ -316,10 +318,10 @@ def sync_gateway_disabled_flags(
     """Update the disabled flag of every gateway and carrier in shared memory from its definition
     and from operator commands.
     """
-    for entry in (*unique_gateway_entries(source.groups), *source.carriers):
+    for entry in (*unique_gateway_entries(source.gateway_sets), *source.carriers):
         row = table.find_row(entry.name.encode())
         if row >= 0:
-            table.write_u32(row, DISABLED, not is_gateway_enabled(entry, state_store))
+            table.write_u32(row, IS_DISABLED_FIELD, not is_gateway_enabled(entry, state_store))
 
 
 def is_gateway_enabled(entry: GatewayEntry, state_store: GatewayStateStore | None) -> bool:
@@ -354,7 +356,9 @@ def find_superseded_overrides(
         if len(item.payload) == 2
     }
     found = set()
-    for entry in (*unique_gateway_entries(source.groups), *source.carriers) if commands else ():
+    for entry in (
+        (*unique_gateway_entries(source.gateway_sets), *source.carriers) if commands else ()
+    ):
         command = commands.get(entry.name.encode())
         if command is not None and command.payload[1] != entry.enabled:
             found.add(command)

@@ -15,7 +15,7 @@ from proxy.shm.named_integers import NamedSharedIntegers
 from proxy.shm.node_conditions import CDR_FILE_ERRNO, read_condition
 
 IMPAIRMENTS_KEY: Final = "impairments"  # in the storage process's status: the reasons, by name
-HANDOVER_KEY: Final = "hand_over_to"  # in the clusterer's status: a healthier node's ID, or 0
+HANDOVER_NODE_KEY: Final = "hand_over_to"  # in the clusterer's status: a healthier node's ID, or 0
 
 
 class Severity(enum.IntEnum):
@@ -28,7 +28,7 @@ class Severity(enum.IntEnum):
 
 
 # The names are the values of the label `cause` of the metric `sipherd_impaired`.
-SEVERITIES: Final = {
+SEVERITY_BY_IMPAIRMENT: Final = {
     "tables": Severity.TOTAL,
     "gateways": Severity.PARTIAL,
     "provisioning": Severity.PARTIAL,
@@ -51,9 +51,14 @@ def list_impairments(
     reasons = dict(storage_status.get(IMPAIRMENTS_KEY, {}))
     if conditions is not None and (errno := read_condition(conditions, CDR_FILE_ERRNO)):
         reasons["cdr_file"] = f"the CDR file cannot be written: {os.strerror(errno)}"
-    return tuple(Impairment(name, reasons[name]) for name in SEVERITIES if name in reasons)
+    return tuple(
+        Impairment(name, reasons[name]) for name in SEVERITY_BY_IMPAIRMENT if name in reasons
+    )
 
 
 def worst_severity(impairments: Iterable[Impairment]) -> Severity:
     """Return the highest severity among the impairments."""
-    return max((SEVERITIES[impairment.name] for impairment in impairments), default=Severity.NONE)
+    return max(
+        (SEVERITY_BY_IMPAIRMENT[impairment.name] for impairment in impairments),
+        default=Severity.NONE,
+    )

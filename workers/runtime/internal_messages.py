@@ -22,7 +22,7 @@ from workers.runtime.child import ChildProcessContext
 from workers.runtime.mailbox import push_and_wake
 from workers.tables.shared_files import draining_calls_file_name, inbox_file_name
 
-CLUSTERER: Final = 0xFFFF  # pseudo worker index that addresses the clusterer
+CLUSTERER_RECIPIENT: Final = 0xFFFF  # pseudo worker index that addresses the clusterer
 MAX_QUEUED_MESSAGES: Final = 10_000
 MESSAGE_TTL_S: Final = 2.0  # after this, the message is no longer awaited
 
@@ -69,9 +69,9 @@ def send_internal_message(
 ) -> bool:
     """Send a message to another process of this node. Return False if its inbox is full.
 
-    `worker` is the index of a SIP worker, or `CLUSTERER` for the clusterer process.
+    `worker` is the index of a SIP worker, or `CLUSTERER_RECIPIENT` for the clusterer process.
     """
-    if worker == CLUSTERER and child.clusterer_mailbox is None:
+    if worker == CLUSTERER_RECIPIENT and child.clusterer_mailbox is None:
         return False
     is_queued = _push_message(child, worker, message, data)
     if not is_queued:
@@ -81,7 +81,7 @@ def send_internal_message(
 
 def _push_message(child: ChildProcessContext, worker: int, message: int, data: bytes) -> bool:
     data = message.to_bytes(1, "little") + data
-    if worker == CLUSTERER:
+    if worker == CLUSTERER_RECIPIENT:
         return child.clusterer_mailbox is not None and child.clusterer_mailbox.put(data)
     return push_and_wake(get_worker_inbox(child, worker), child.inbox_eventfds[worker], data)
 
@@ -89,7 +89,7 @@ def _push_message(child: ChildProcessContext, worker: int, message: int, data: b
 def _report_lost_message(child: ChildProcessContext, worker: int, message: int) -> None:
     """Log and count an internal message that its recipient's inbox did not accept."""
     child.tables.process_table.counters(child.process_row).add(INBOX_FULL, 1)
-    recipient = "clusterer" if worker == CLUSTERER else f"worker-{worker + 1}"
+    recipient = "clusterer" if worker == CLUSTERER_RECIPIENT else f"worker-{worker + 1}"
     child.log.warning("inbox full", recipient=recipient, message_type=int(message))
 
 
@@ -154,25 +154,27 @@ class RetryingInboxSender:
 
     def __init__(self, child: ChildProcessContext) -> None:
         self.child = child
-        self.pending: deque[tuple[float, int, int, bytes]] = deque()
+        self.pending_messages: deque[tuple[float, int, int, bytes]] = deque()
         self._lock = threading.Lock()
 
     def send(self, worker: int, message: int, data: bytes) -> None:
         """Send a message to a worker, or queue it if that fails or older messages are queued."""
         with self._lock:
-            if self.pending or not _push_message(self.child, worker, message, data):
-                self.pending.append((time.monotonic() + MESSAGE_TTL_S, worker, message, data))
-                if len(self.pending) > MAX_QUEUED_MESSAGES:
-                    _report_lost_message(self.child, *self.pending.popleft()[1:3])
+            if self.pending_messages or not _push_message(self.child, worker, message, data):
+                self.pending_messages.append(
+                    (time.monotonic() + MESSAGE_TTL_S, worker, message, data)
+                )
+                if len(self.pending_messages) > MAX_QUEUED_MESSAGES:
+                    _report_lost_message(self.child, *self.pending_messages.popleft()[1:3])
 
     def retry_pending(self, now: float) -> None:
         """Retry the queued messages, preserving the order per worker."""
         stuck: set[int] = set()
         with self._lock:
-            for _ in range(len(self.pending)):
-                until, worker, message, data = self.pending.popleft()
+            for _ in range(len(self.pending_messages)):
+                until, worker, message, data = self.pending_messages.popleft()
                 if until <= now:
                     _report_lost_message(self.child, worker, message)
                 elif worker in stuck or not _push_message(self.child, worker, message, data):
                     stuck.add(worker)
-                    self.pending.append((until, worker, message, data))
+                    self.pending_messages.append((until, worker, message, data))

@@ -14,7 +14,8 @@ from proxy.shm.worker_table import MAX_WORKER_SLOTS
 
 FIRST_WORKER_ROW: Final = 16  # row of worker 0; earlier rows belong to the other processes
 MAX_PROCESS_ROWS: Final = FIRST_WORKER_ROW + MAX_WORKER_SLOTS  # processes of one node
-LEVELS: Final = {"error": -1, "warning": 1, "notice": 2, "info": 3, "debug": 4}  # OpenSIPS' numbers
+# OpenSIPS' numbers
+LEVEL_NUMBER_BY_NAME: Final = {"error": -1, "warning": 1, "notice": 2, "info": 3, "debug": 4}
 _LEVEL_BYTE_OFFSET: Final = 8  # levels are stored as unsigned bytes
 
 
@@ -25,7 +26,7 @@ class SharedLogLevels:
         self.fd = create_memfd(MAX_PROCESS_ROWS) if fd is None else os.dup(fd)
         self.levels = memoryview(mmap.mmap(self.fd, MAX_PROCESS_ROWS))
         if fd is None:
-            self.set_level(LEVELS[level])
+            self.set_level(LEVEL_NUMBER_BY_NAME[level])
 
     def set_level(self, level: int, row: int | None = None) -> None:
         """Set the log level of the process in this process table row, or of all processes if `row`
@@ -53,4 +54,4 @@ def log_level_threshold(level: str) -> int:
 
     A process logs the line if its log level byte in shared memory is at least this value.
     """
-    return LEVELS[level] + _LEVEL_BYTE_OFFSET
+    return LEVEL_NUMBER_BY_NAME[level] + _LEVEL_BYTE_OFFSET

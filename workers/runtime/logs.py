@@ -31,8 +31,8 @@ MAX_LINE_BYTES: Final = 4_096  # PIPE_BUF: a write of up to this is one piece
 MAX_LINES_PER_PERIOD: Final = 20  # lines per cause and period
 RATE_LIMIT_PERIOD_S: Final = 10.0
 MAX_RATE_LIMITED_EVENTS: Final = 1_024
-PIPE_BYTES: Final = 1 << 20
-BACKLOG_BYTES: Final = 1 << 20
+PIPE_CAPACITY_BYTES: Final = 1 << 20
+MAX_BACKLOG_BYTES: Final = 1 << 20
 # Disk full or out of memory: probably temporary, and the lines from that period matter most.
 TRANSIENT_ERRNOS: Final = {errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ENOMEM, errno.ENOBUFS}
 
@@ -257,7 +257,7 @@ class LogPipe:
         self.fds = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC) if fds is None else fds
         self.reader, self._writer = self.fds
         with contextlib.suppress(OSError):  # the kernel's limit for pipes may be lower
-            fcntl.fcntl(self._writer, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
+            fcntl.fcntl(self._writer, fcntl.F_SETPIPE_SZ, PIPE_CAPACITY_BYTES)
 
     def write(self, line: bytes) -> bool:
         """Write a line to the pipe; return False if it was dropped."""
@@ -269,7 +269,7 @@ class LogPipe:
     def read(self) -> bytes:
         """Return the pending log data, at most one pipe buffer."""
         try:
-            return os.read(self.reader, PIPE_BYTES)
+            return os.read(self.reader, PIPE_CAPACITY_BYTES)
         except BlockingIOError:
             return b""
 
@@ -317,7 +317,7 @@ class LogSink:
 
         Return False if the buffer is full and the lines were dropped.
         """
-        if len(self._backlog) + len(lines) > BACKLOG_BYTES:
+        if len(self._backlog) + len(lines) > MAX_BACKLOG_BYTES:
             self.dropped_lines += lines.count(b"\n")
             return False
         self._backlog += lines

@@ -14,7 +14,7 @@ from proxy.shm.gateway_table import GatewayTable
 from workers.runtime.gateways import is_gateway_enabled, set_enabled_override
 from workers.settings.media import RELAY_SET_SEPARATOR, MediaSettings
 
-RELAYS_KEY: Final = "engines"  # snapshot key for the rows of the rtpengine table
+RELAYS_SNAPSHOT_KEY: Final = "engines"  # snapshot key for the rows of the rtpengine table
 
 MediaRelaySets = dict[int, list[GatewayEntry]]
 
@@ -27,7 +27,7 @@ def build_media_relay_sets(
     Each entry's `uri` is the relay's ng protocol address.
     """
     found: MediaRelaySets = {}
-    stored = table_data.get(RELAYS_KEY, ()) if settings.table else ()
+    stored = table_data.get(RELAYS_SNAPSHOT_KEY, ()) if settings.table else ()
     for described in (*settings.rtpengine, *stored):
         number, _, engine = described.rpartition(RELAY_SET_SEPARATOR)
         address, _, weight = engine.partition("=")

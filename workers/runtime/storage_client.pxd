@@ -5,7 +5,7 @@ from workers.runtime.mailbox cimport push_and_wake
 
 @cython.final
 cdef class InFlightStorageQuery:
-    cdef Pending pending
+    cdef Pending result_future
     cdef list rows
     cdef double expires_at
 
@@ -16,7 +16,7 @@ cdef class StorageClient:
     cdef public double query_timeout_s
     cdef public bint is_enabled
     cdef readonly long long last_query_id
-    cdef readonly dict open_queries
+    cdef readonly dict in_flight_queries
     @cython.locals(message=bytes)
     cpdef query(self, object kind, list fields, Pending pending, double seconds=*)
     cpdef enqueue_query(self, bytes message, Pending pending)

@@ -31,7 +31,7 @@ from workers.runtime.mailbox import Mailbox, push_and_wake
 
 QUERY_NUMBER_MASK: Final = 0xFFFF_FFFF
 RETRY_DELAY_S: Final = 0.1
-MAX_OPEN_QUERIES: Final = 2 * MAX_PENDING_LOOKUPS  # queries whose results are still accepted
+MAX_IN_FLIGHT_QUERIES: Final = 2 * MAX_PENDING_LOOKUPS  # queries whose results are still accepted
 LATE_RESULT_WINDOW_S: Final = 60.0
 STORAGE_READY_TIMEOUT_S: Final = 10.0
 POLL_INTERVAL_MS: Final = 5
@@ -47,13 +47,13 @@ class StorageResult(NamedTuple):
 class InFlightStorageQuery:
     """A storage query that has been sent, with the result rows received so far."""
 
-    def __init__(self, pending: Pending, expires_at: float) -> None:
-        self.pending = pending
+    def __init__(self, result_future: Pending, expires_at: float) -> None:
+        self.result_future = result_future
         self.rows: list[Fields] = []
         self.expires_at = expires_at
 
 
-UNAVAILABLE: Final = StorageResult(int(QueryStatus.UNAVAILABLE), [])
+UNAVAILABLE_RESULT: Final = StorageResult(int(QueryStatus.UNAVAILABLE), [])
 
 
 def wait_for_storage_ready(
@@ -100,15 +100,15 @@ class StorageQueryRetryTimer(TimerOwner):
     until the query times out.
     """
 
-    def __init__(self, client: StorageClient, message: bytes, pending: Pending) -> None:
+    def __init__(self, client: StorageClient, message: bytes, result_future: Pending) -> None:
         self.client = client
         self.message = message
-        self.pending = pending
+        self.result_future = result_future
 
     def on_timer(self, timer: int, now: float) -> None:
         """Resend the query unless it has already finished."""
-        if not self.pending.is_done:
-            self.client.enqueue_query(self.message, self.pending)
+        if not self.result_future.is_done:
+            self.client.enqueue_query(self.message, self.result_future)
 
 
 class StorageClient:
@@ -124,18 +124,18 @@ class StorageClient:
         self.query_timeout_s = child.config.storage.wait_seconds
         self.is_enabled = child.config.needs_storage_process
         self.last_query_id = first & QUERY_NUMBER_MASK
-        self.open_queries: dict[int, InFlightStorageQuery] = {}
+        self.in_flight_queries: dict[int, InFlightStorageQuery] = {}
         worker.internal_messages[int(InternalMessage.STORAGE_RESULT)] = self.on_result_part
 
     def query(self, kind: int, fields: Fields, pending: Pending, seconds: float = 0.0) -> None:
         """Send a database query to the storage process. The future `pending` receives a
         `StorageResult`, or `TIMED_OUT`.
 
-        `seconds` is the time limit; 0 means the configured timeout. The result is `UNAVAILABLE` if
-        storage is not in use.
+        `seconds` is the time limit; 0 means the configured timeout. The result is
+        `UNAVAILABLE_RESULT` if storage is not in use.
         """
         if not self.is_enabled:
-            pending.finish(UNAVAILABLE)
+            pending.finish(UNAVAILABLE_RESULT)
             return
         if not self.worker.pending_operations.start_operation(
             pending, seconds or self.query_timeout_s, self.worker.now
@@ -146,7 +146,7 @@ class StorageClient:
             StorageQuery(kind, self.child.index, self.last_query_id, fields)
         )
         self._drop_expired_queries()
-        self.open_queries[self.last_query_id] = InFlightStorageQuery(
+        self.in_flight_queries[self.last_query_id] = InFlightStorageQuery(
             pending, self.worker.now + LATE_RESULT_WINDOW_S
         )
         self.enqueue_query(message, pending)
@@ -164,26 +164,26 @@ class StorageClient:
             query_id, status, has_more, rows = decode_result_part(data)
         except ValueError:
             return
-        in_flight = self.open_queries.get(query_id)
+        in_flight = self.in_flight_queries.get(query_id)
         if in_flight is None:
             return
         in_flight.rows.extend(rows)
         if not has_more:
-            del self.open_queries[query_id]
-            in_flight.pending.finish(StorageResult(status, in_flight.rows))
+            del self.in_flight_queries[query_id]
+            in_flight.result_future.finish(StorageResult(status, in_flight.rows))
 
     def _drop_expired_queries(self) -> None:
         """Discard the queries that timed out so long ago that a late result is of no use.
 
         The oldest are discarded first.
         """
-        while self.open_queries:
-            number = next(iter(self.open_queries))
-            in_flight = self.open_queries[number]
+        while self.in_flight_queries:
+            number = next(iter(self.in_flight_queries))
+            in_flight = self.in_flight_queries[number]
             is_kept = (
                 self.worker.now < in_flight.expires_at
-                and len(self.open_queries) <= MAX_OPEN_QUERIES
+                and len(self.in_flight_queries) <= MAX_IN_FLIGHT_QUERIES
             )
-            if is_kept or not in_flight.pending.is_done:
+            if is_kept or not in_flight.result_future.is_done:
                 return
-            del self.open_queries[number]
+            del self.in_flight_queries[number]

@@ -13,13 +13,17 @@ from proxy.shm.batch_scan import iter_batches
 from proxy.storage.queries import QueryKind, StorageQuery, encode_storage_query
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import DR_GATEWAYS_TABLE
-from workers.runtime.internal_messages import CLUSTERER, InternalMessage, send_internal_message
+from workers.runtime.internal_messages import (
+    CLUSTERER_RECIPIENT,
+    InternalMessage,
+    send_internal_message,
+)
 from workers.runtime.storage_client import storage_mailbox
 from workers.settings.sections import Config
 from workers.system.clocks import wall_ms
 from workers.tables.users import ADDRESSES_LIST, DOMAINS_LIST, AccessTables, build_query_cache
 
-SCAN_BATCH: Final = 500
+SCAN_BATCH_SIZE: Final = 500
 LIST_IDS: Final = {"domain": DOMAINS_LIST, "address": ADDRESSES_LIST}
 # How long a peer denies a removed user without asking its own copy of the table `subscriber`.
 # Replication can hold a deletion back for a minute (workers/storage/provisioning.py).
@@ -32,9 +36,9 @@ class CredentialInvalidation(NamedTuple):
     user: str
     realm: str
     is_removed: bool  # the user was deleted, not merely changed
-    issued_ms: int
+    issued_at_ms: int
     # If set, the node reloads this table instead. Older versions clear their credential cache.
-    table: str = ""
+    table_to_reload: str = ""
 
 
 def subscriber_cache_keys(config: Config, user: str, realm: str) -> list[bytes]:
@@ -62,7 +66,7 @@ def get_subscriber_cache(child: ChildProcessContext, tables: AccessTables) -> Us
 
 def clear_subscriber_cache(child: ChildProcessContext, cache: UserCache) -> None:
     """Clear the subscriber cache, so that the next request queries the database."""
-    for rows in iter_batches(cache.table.scan, SCAN_BATCH):
+    for rows in iter_batches(cache.table.scan, SCAN_BATCH_SIZE):
         for key, _ in rows:
             cache.invalidate(key)
         child.heartbeat()
@@ -75,7 +79,7 @@ def invalidate_peer_credentials(
     if child.clusterer_mailbox is None:
         return True
     body = orjson.dumps(tuple(CredentialInvalidation(user, realm, is_removed, wall_ms(), table)))
-    return send_internal_message(child, CLUSTERER, InternalMessage.AUTH_DROP, body)
+    return send_internal_message(child, CLUSTERER_RECIPIENT, InternalMessage.AUTH_DROP, body)
 
 
 def apply_credential_invalidation(
@@ -85,8 +89,8 @@ def apply_credential_invalidation(
     tables, config = child.tables.access_tables, child.config
     if tables is None:
         return
-    if invalidation.table:
-        _request_reload(child, invalidation.table)
+    if invalidation.table_to_reload:
+        _request_reload(child, invalidation.table_to_reload)
         return
     cache = get_subscriber_cache(child, tables)
     if not invalidation.user:
@@ -104,7 +108,7 @@ def apply_credential_invalidation(
         for full_name in (b"", user + b"@" + domain):
             key = subscriber_cache_key(user, realm, domain, full_name)
             cache.store_result(
-                key, RESULT_NOT_FOUND, b"", invalidation.issued_ms // 1_000 + DENY_REMOVED_USER_S
+                key, RESULT_NOT_FOUND, b"", invalidation.issued_at_ms // 1_000 + DENY_REMOVED_USER_S
             )
 
 

@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from workers.settings.streams import TlsSettings
 
 # Flags from OpenSSL's x509_vfy.h: trust the certificate itself, even if it has expired.
-PARTIAL_CHAIN: Final = 0x80000
-NO_CHECK_TIME: Final = 0x200000
+X509_V_FLAG_PARTIAL_CHAIN: Final = 0x80000
+X509_V_FLAG_NO_CHECK_TIME: Final = 0x200000
 TLS_VERSIONS: Final = {
     "1.0": ssl.TLSVersion.TLSv1,
     "1.1": ssl.TLSVersion.TLSv1_1,
@@ -56,17 +56,17 @@ _PEM_BLOCK: Final = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----(.*?)-----END \1---
 _PEM_WHITESPACE_PATTERN: Final = re.compile(
     r"\\[nr]|\s"
 )  # some tools store PEM on one line, with literal \n
-_DER_LENGTH: Final = rb"(?:[\x00-\x7f]|\x81.|\x82..|\x83...)"
+_DER_LENGTH_REGEX: Final = rb"(?:[\x00-\x7f]|\x81.|\x82..|\x83...)"
 _DER_SIGNATURES: Final = [  # leading bytes of DER files, with the matching PEM label
-    (re.compile(rb"\x30" + _DER_LENGTH + inside, re.DOTALL), label)
+    (re.compile(rb"\x30" + _DER_LENGTH_REGEX + inside, re.DOTALL), label)
     for inside, label in (
         (rb"\x02\x01\x03\x30", "PKCS12"),
         (rb"\x02\x01[\x00\x01]\x30", PRIVATE_KEY_LABEL),
         (rb"\x02\x01\x00\x02", "RSA PRIVATE KEY"),
         (rb"\x02\x01\x01\x04", "EC PRIVATE KEY"),
         (rb"\x06", "PKCS7"),
-        (rb"\x30" + _DER_LENGTH + rb"\x06", ENCRYPTED_KEY_LABEL),
-        (rb"\x30" + _DER_LENGTH + rb"\x02\x01\x00\x30", "CERTIFICATE REQUEST"),
+        (rb"\x30" + _DER_LENGTH_REGEX + rb"\x06", ENCRYPTED_KEY_LABEL),
+        (rb"\x30" + _DER_LENGTH_REGEX + rb"\x02\x01\x00\x30", "CERTIFICATE REQUEST"),
         (rb"\x30", "CERTIFICATE"),
     )
 ]
@@ -185,7 +185,7 @@ class CertificateKeyPair:
     def load_into_context(self, context: ssl.SSLContext) -> None:
         """Load the certificate chain and key into an SSL context."""
         chain = b"".join(_encode_pem("CERTIFICATE", item) for item in self.chain)
-        with _as_file(chain) as certificate, _as_file(self.private_key_pem) as key:
+        with _in_memory_file(chain) as certificate, _in_memory_file(self.private_key_pem) as key:
             try:
                 context.load_cert_chain(certificate, key)
             except ssl.SSLError as error:
@@ -225,7 +225,7 @@ def _describe_ssl_error(error: ssl.SSLError) -> str:
 
 
 @contextmanager
-def _as_file(data: bytes) -> Iterator[str]:
+def _in_memory_file(data: bytes) -> Iterator[str]:
     """Yield a path to an in-memory file with `data`, for OpenSSL calls that need a path."""
     fd = os.memfd_create("pem", os.MFD_CLOEXEC)
     try:
@@ -255,7 +255,7 @@ def _inspect_certificate(pair: CertificateKeyPair) -> CertificateInfo:
     pair.load_into_context(server)
     client = _permissive_context(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname = False
-    client.verify_flags = ssl.VerifyFlags(PARTIAL_CHAIN | NO_CHECK_TIME)
+    client.verify_flags = ssl.VerifyFlags(X509_V_FLAG_PARTIAL_CHAIN | X509_V_FLAG_NO_CHECK_TIME)
     client.maximum_version = ssl.TLSVersion.TLSv1_2  # TLS 1.2 cipher names reveal the key type
     try:
         client.load_verify_locations(cadata=b"".join(pair.chain))
@@ -300,26 +300,33 @@ class TlsContexts:
             CertificateKeyPair.from_files(certificate_pair.certificate, certificate_pair.key)
             for certificate_pair in settings.certificate_pairs
         ]
-        self.infos = [_inspect_certificate(pair) for pair in pairs]
-        issuers = (facts.issuer for facts in self.infos)
-        self.pairs = list(map(CertificateKeyPair.with_sorted_chain, pairs, issuers))
+        self.certificate_infos = [_inspect_certificate(pair) for pair in pairs]
+        issuers = (facts.issuer for facts in self.certificate_infos)
+        self.key_pairs = list(map(CertificateKeyPair.with_sorted_chain, pairs, issuers))
         self.server = None
-        if self.pairs:
-            default_pairs = self._pairs_for_names(*self.infos[0].host_names) or self.pairs[:1]
+        if self.key_pairs:
+            default_pairs = (
+                self._key_pairs_for_host_names(*self.certificate_infos[0].host_names)
+                or self.key_pairs[:1]
+            )
             self.server = self._server_context(settings, default_pairs)
-        names = dict.fromkeys(name for facts in self.infos for name in facts.host_names)
+        names = dict.fromkeys(name for facts in self.certificate_infos for name in facts.host_names)
         self.contexts_by_host_name = {
-            name: self._server_context(settings, self._pairs_for_names(name)) for name in names
+            name: self._server_context(settings, self._key_pairs_for_host_names(name))
+            for name in names
         }
-        if self.server is not None and len({facts.host_names for facts in self.infos}) > 1:
+        if (
+            self.server is not None
+            and len({facts.host_names for facts in self.certificate_infos}) > 1
+        ):
             self.server.sni_callback = self._on_sni
-        self.client = _client_context(settings, self.pairs)
+        self.client = _client_context(settings, self.key_pairs)
 
-    def _pairs_for_names(self, *names: str) -> list[CertificateKeyPair]:
+    def _key_pairs_for_host_names(self, *names: str) -> list[CertificateKeyPair]:
         """Return the key pairs whose certificates cover any of the given host names, such as one
         RSA and one ECDSA pair.
         """
-        shown = zip(self.pairs, self.infos, strict=True)
+        shown = zip(self.key_pairs, self.certificate_infos, strict=True)
         return [pair for pair, facts in shown if not {*names}.isdisjoint(facts.host_names)]
 
     def _server_context(
@@ -329,7 +336,7 @@ class TlsContexts:
         # Resuming with a TLS 1.3 ticket costs as much as a full ECDSA handshake, and issuing a
         # ticket an eighth of that. RSA handshakes cost more, so they get a ticket: one, because a
         # phone has one connection.
-        shown = zip(self.pairs, self.infos, strict=True)
+        shown = zip(self.key_pairs, self.certificate_infos, strict=True)
         context.num_tickets = int(all(facts.is_rsa for pair, facts in shown if pair in pairs))
         _set_ciphers_and_version(context, settings)
         for pair in reversed(pairs):  # the last one loaded of each key type wins
@@ -360,12 +367,12 @@ class TlsContexts:
     @property
     def days_until_expiry(self) -> int:
         """Whole days until the first certificate expires, or 0 if one has expired."""
-        left = min((facts.not_after for facts in self.infos), default=0.0) - time.time()
+        left = min((facts.not_after for facts in self.certificate_infos), default=0.0) - time.time()
         return max(int(left // DAY_S), 0)
 
     def validity_warnings(self, now: float) -> Iterator[str]:
         """Yield warnings for certificates that are not yet valid, expired or about to expire."""
-        for pair, facts in zip(self.pairs, self.infos, strict=True):
+        for pair, facts in zip(self.key_pairs, self.certificate_infos, strict=True):
             begins, ends = (
                 time.strftime("%Y-%m-%d", time.gmtime(at))
                 for at in (facts.not_before, facts.not_after)

@@ -28,14 +28,14 @@ CLUSTER_PORT: Final = 5555
 _Z85_ALPHABET: Final = (
     "0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ.-:+=^!/*?&<>()[]{}@%$#"
 )
-_KEY_CHARACTERS: Final = 40
+_Z85_KEY_LENGTH: Final = 40
 # the last two appear in the OpenSIPS `clusterer` table
 _CLUSTER_URL_SCHEMES: Final = ("tcp://", "bin:", "bins:")
 CLUSTER_URL_HINT: Final = (
     f'write "tcp://192.0.2.1:{CLUSTER_PORT}", with an IP address, not a host name'
 )
 
-DEFAULT_TIMING: Final = ClusterTimers()
+DEFAULT_CLUSTER_TIMERS: Final = ClusterTimers()
 CONTENT_NAMES: Final = tuple(each.name for each in REPLICATED_DATA_KINDS)
 
 
@@ -63,9 +63,9 @@ def _parse_config_url(value: object) -> Endpoint:
 
 def is_curve_key(text: str) -> bool:
     """Return True if the text is a CURVE key: 32 bytes in Z85 encoding."""
-    if len(text) != _KEY_CHARACTERS or not set(text) <= set(_Z85_ALPHABET):
+    if len(text) != _Z85_KEY_LENGTH or not set(text) <= set(_Z85_ALPHABET):
         return False
-    groups = (text[at : at + 5] for at in range(0, _KEY_CHARACTERS, 5))
+    groups = (text[at : at + 5] for at in range(0, _Z85_KEY_LENGTH, 5))
     return all(_decode_z85_group(group) < 2**32 for group in groups)
 
 
@@ -100,9 +100,14 @@ def _validate_content_name(value: str) -> str:
 
 
 def _validate_tag_name(value: str) -> str:
-    if not 0 < len(value.encode()) <= bounds.TAG_NAME_BYTES or "/" in value or not value.isascii():
+    if (
+        not 0 < len(value.encode()) <= bounds.MAX_SHARING_TAG_BYTES
+        or "/" in value
+        or not value.isascii()
+    ):
         raise ValueError(
-            f"is not a valid tag name: use 1 to {bounds.TAG_NAME_BYTES} characters, without /"
+            f"is not a valid tag name: use 1 to {bounds.MAX_SHARING_TAG_BYTES} "
+            "characters, without /"
         )
     return value
 
@@ -261,25 +266,25 @@ class ClusterSettings(ClusterMembershipSettings):
     docs/cluster.md#node-list-in-the-database.
     """
 
-    beat_ms: Annotated[Milliseconds, Field(ge=20, le=10_000)] = DEFAULT_TIMING.heartbeat_ms
+    beat_ms: Annotated[Milliseconds, Field(ge=20, le=10_000)] = DEFAULT_CLUSTER_TIMERS.heartbeat_ms
     """Heartbeat interval (OpenSIPS' `ping_interval`). It grows by up to 50 % while nothing
     changes.
     """
 
     silence_ms: Annotated[Milliseconds, Field(ge=100, le=120_000)] = (
-        DEFAULT_TIMING.failure_timeout_ms
+        DEFAULT_CLUSTER_TIMERS.failure_timeout_ms
     )
     """Time without a heartbeat after which a peer is considered down. At least three times
     `beat_ms`.
     """
 
     seed_fallback_interval: Annotated[WholeSeconds, Field(ge=0, le=3_600)] = (
-        DEFAULT_TIMING.seed_wait_ms // 1_000
+        DEFAULT_CLUSTER_TIMERS.seed_wait_ms // 1_000
     )
     """How long a seed node waits for a synchronised peer."""
 
     repair_seconds: Annotated[WholeSeconds, Field(ge=1, le=86_400)] = (
-        DEFAULT_TIMING.resync_interval_ms // 1_000
+        DEFAULT_CLUSTER_TIMERS.resync_interval_ms // 1_000
     )
     """Interval between two comparisons with a peer whose data differs (anti-entropy repair)."""
 

@@ -89,7 +89,7 @@ def find_cluster_config_errors(config: Config) -> list[SettingProblem]:
             found.append((("cluster",), words))
         return found
     return [
-        *_check_node(config),
+        *_check_node_cluster_settings(config),
         *_check_keys(cluster),
         *_check_clusters(config),
         *_check_sharing_tags(config),
@@ -116,7 +116,7 @@ def find_cluster_config_warnings(config: Config) -> Iterator[str]:
         )
 
 
-def _check_node(config: Config) -> Iterator[SettingProblem]:
+def _check_node_cluster_settings(config: Config) -> Iterator[SettingProblem]:
     cluster = config.cluster
     if config.node.secret is None:
         yield (
@@ -203,10 +203,10 @@ def _check_clusters(config: Config) -> Iterator[SettingProblem]:
                 (*path, "peers"),
                 f"{name} peers: at most {bounds.MAX_CLUSTER_NODES - 1} are allowed",
             )
-        yield from _check_contents(config, member, name, (*path, "contents"))
+        yield from _check_replicated_contents(config, member, name, (*path, "contents"))
 
 
-def _check_contents(
+def _check_replicated_contents(
     config: Config, member: ClusterMembershipSettings, name: str, path: tuple[str, ...]
 ) -> Iterator[SettingProblem]:
     contents = member.contents or ()

@@ -68,11 +68,11 @@ def _has_stored_requests(config: ReplicationConfig) -> bool:
     return len(config.push.supported_providers) > 0 or len(config.location.sharing_tag) > 0
 
 
-def _has_tables(config: ReplicationConfig) -> bool:
+def _has_script_tables_or_bans(config: ReplicationConfig) -> bool:
     return len(config.tables) > 0 or config.flood.can_ban
 
 
-def _always(_: ReplicationConfig) -> bool:
+def _always_replicated(_: ReplicationConfig) -> bool:
     return True
 
 
@@ -95,7 +95,10 @@ REPLICATED_DATA_KINDS: Final = (
     ),
     ReplicatedDataKind(DIALOGS, "dialog-dlg-repl", _tracks_dialogs, table_id=table_ids.DIALOGS),
     ReplicatedDataKind(
-        DESTINATIONS, "destination-status-repl", _always, table_id=table_ids.GATEWAY_STATES
+        DESTINATIONS,
+        "destination-status-repl",
+        _always_replicated,
+        table_id=table_ids.GATEWAY_STATES,
     ),
     ReplicatedDataKind(
         *(SUBSCRIPTIONS, "presence", _tracks_dialogs),
@@ -110,10 +113,16 @@ REPLICATED_DATA_KINDS: Final = (
         added_after_0_1=True,
     ),
     ReplicatedDataKind(
-        TABLES, "htable-repl", _has_tables, table_id=table_ids.SCRIPT_TABLES, added_after_0_1=True
+        TABLES,
+        "htable-repl",
+        _has_script_tables_or_bans,
+        table_id=table_ids.SCRIPT_TABLES,
+        added_after_0_1=True,
     ),
     ReplicatedDataKind(PROFILES, "dialog-prof-repl", _tracks_dialogs, counter_type=PROFILE_COUNT),
-    ReplicatedDataKind(LIMITS, "ratelimit-pipe-repl", _always, counter_type=RATE_LIMIT_COUNT),
+    ReplicatedDataKind(
+        LIMITS, "ratelimit-pipe-repl", _always_replicated, counter_type=RATE_LIMIT_COUNT
+    ),
 )
 TABLES_ADDED_AFTER_0_1: Final = frozenset(
     each.table_id for each in REPLICATED_DATA_KINDS if each.added_after_0_1

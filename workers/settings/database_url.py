@@ -40,7 +40,9 @@ POSTGRESQL_FILE_OPTIONS: Final = (
 )
 MYSQL_FILE_OPTION: Final = re.compile(r"(?<=[?&])(ssl_(?:ca|capath|cert|key))=([^&]+)")
 # An @ in an option, as in host:5432/db?user=name@server, does not end a password.
-OPTION_WITH_AT_SIGN: Final = re.compile(r"://[^:/?]*(?::\d+(?:,[^/?]*)?)?(?:/[^?]*)?\?\w+=.*@")
+OPTION_WITH_AT_SIGN_PATTERN: Final = re.compile(
+    r"://[^:/?]*(?::\d+(?:,[^/?]*)?)?(?:/[^?]*)?\?\w+=.*@"
+)
 POSTGRESQL_HOST_PATTERN: Final = re.compile(r"(?:\[([^\]]+)\]|([^:\[\]]*))(?::(\d*))?")
 
 
@@ -95,7 +97,7 @@ def _parse_postgresql_url(url: str, directory: Path) -> str:
     SQLAlchemy accepts several hosts and socket directories only as `host` and `port` options.
     """
     credentials = USERINFO_PATTERN.match(url)
-    if credentials and OPTION_WITH_AT_SIGN.fullmatch(credentials[0]):
+    if credentials and OPTION_WITH_AT_SIGN_PATTERN.fullmatch(credentials[0]):
         credentials = None
     prefix = credentials[0] if credentials else "://"
     location, _, query = url.removeprefix(prefix).partition("?")
@@ -170,7 +172,7 @@ def _parse_key_value_url(parts: SplitResult, product: KeyValueBackend, directory
         elif name not in TIMEOUT_OPTIONS or not value.replace(".", "", 1).isdecimal():
             known = ", ".join((*TIMEOUT_OPTIONS, *TLS_FILE_OPTIONS))
             raise ValueError(f"has unknown options after the ?; valid options are {known}")
-    if needs := missing_packages_hint(product.extra, **{product.package: product.package}):
+    if needs := missing_packages_hint(product.pip_extra, **{product.package: product.package}):
         raise ValueError(needs)
     return parts._replace(query=urlencode(options)).geturl()
 

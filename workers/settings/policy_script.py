@@ -18,7 +18,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from proxy.errors import ConfigError
-from proxy.limits.bounds import MAX_SCRIPT_TIMERS
+from proxy.limits.bounds import MAX_PERIODIC_JOBS
 from workers.settings.script_modules import collect_used_names, find_local_modules
 from workers.settings.text_files import decode_text_file
 
@@ -184,9 +184,9 @@ def run_script(
         script = _decorated_script(path, namespace, used_names, registrations)
     else:
         script = _script_with_named_handlers(path, namespace, used_names)
-    if len(script.periodic_tasks) > MAX_SCRIPT_TIMERS:
+    if len(script.periodic_tasks) > MAX_PERIODIC_JOBS:
         raise ConfigError(
-            [f"{path}: more than {MAX_SCRIPT_TIMERS} functions are decorated with @every."]
+            [f"{path}: more than {MAX_PERIODIC_JOBS} functions are decorated with @every."]
         )
     return script
 
@@ -206,7 +206,7 @@ def _decorated_script(
     path: Path, namespace: dict[str, object], used_names: frozenset[str], registrations: list[Any]
 ) -> RoutingScript:
     """Return a script whose handlers were registered with the decorators of `sipherd`."""
-    from proxy.api.public.handlers import POLICY, Handlers
+    from proxy.api.public.handlers import POLICY_ATTRIBUTE, Handlers
 
     registered = [registration.function for registration in registrations]
     for name, value in namespace.items():
@@ -217,7 +217,7 @@ def _decorated_script(
         if is_first_api and is_own and value not in registered:
             raise _undecorated_handler_error(path, name, value)
     handlers = Handlers(registrations, namespace, used_names)
-    policy = cast("Policy", namespace[POLICY])
+    policy = cast("Policy", namespace[POLICY_ATTRIBUTE])
     return RoutingScript(policy, handlers.on_reply, namespace, used_names, handlers)
 
 

@@ -10,7 +10,7 @@ from proxy.core.next_hop.locate import is_dns_name
 from proxy.registrar.push import PushRules
 from proxy.registrar.rules import RegistrarRules
 from proxy.sip.address import Address
-from proxy.storage.modes import MIRRORED_MODES
+from proxy.storage.modes import MIRRORED_TO_DB_MODES
 from workers.runtime.child import ChildProcessContext
 from workers.settings.hosts_file import HOSTS_FILE, read_hosts_file
 from workers.settings.sections import Config
@@ -68,7 +68,7 @@ def registrar_options(config: Config) -> dict[str, Any]:
         "use_domain": config.distinguishes_domains,
         "tag": config.location.sharing_tag.encode(),
         "replicated": config.is_content_replicated("location")
-        or config.storage.mode in MIRRORED_MODES,
+        or config.storage.mode in MIRRORED_TO_DB_MODES,
         "node": config.node.id,
         "push": build_push_rules(config),
     }

@@ -21,7 +21,7 @@ def apply_worker_limits(config: Config, worker: WorkerContext) -> None:
     """Apply the configured timers, transaction limit and emergency numbers to a worker."""
     worker.emergency = build_emergency_matcher(config)
     worker.timer_c = float(config.limits.timer_c_seconds)
-    worker.dns_failover_s = config.resolver.failover_seconds
+    worker.dns_failover_timeout_s = config.resolver.failover_seconds
     worker.invite_timeout_s = float(config.routing.answer_seconds)
     worker.transaction_layer.capacity = config.limits.transactions
 

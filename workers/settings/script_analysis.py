@@ -62,7 +62,7 @@ class ScriptAnalysis:
         self.uses_named_handlers = script.handlers is None
         registrations = () if script.handlers is None else script.handlers.registrations
         # the decorator of each handler, by the file and line at which its definition starts
-        self._decorators = {
+        self._decorator_by_location = {
             _definition_location(item.function): item.kind for item in registrations
         }
         self.request_handlers: list[FunctionNode] = []  # those with @sipherd.on_request
@@ -79,12 +79,12 @@ class ScriptAnalysis:
         self._assigned_names: dict[ast.AST, set[str]] = {}  # the locals that are assigned to
         # values assigned to each local; None if unknown
         self._assigned_values: dict[ast.AST, dict[str, list[ast.expr | None]]] = {}
-        self._types: dict[ast.AST, type | None] = {}
+        self._type_by_node: dict[ast.AST, type | None] = {}
         self.parameter_types: dict[ast.AST, dict[str, type]] = {}
         self.calls: list[ast.Call] = []
         # reads of each function's variables
         self.variable_reads: dict[tuple[ast.AST, str], list[ast.Name]] = {}
-        self.generators: set[ast.AST | None] = set()
+        self.generator_functions: set[ast.AST | None] = set()
         self.last_await_line: dict[ast.AST, int] = {}  # line of each function's last await
         for text in self.sources:
             self._source_by_tree[text.tree] = text
@@ -98,7 +98,7 @@ class ScriptAnalysis:
                         node
                     )
                 elif isinstance(node, ast.Yield):
-                    self.generators.add(self.enclosing_function(node))
+                    self.generator_functions.add(self.enclosing_function(node))
                 elif isinstance(node, ast.Await):
                     for function in self.enclosing_scopes(node):
                         last = max(node.lineno, self.last_await_line.get(function, 0))
@@ -132,7 +132,7 @@ class ScriptAnalysis:
             first = min([node.lineno, *(item.lineno for item in node.decorator_list)])
             self._functions[str(source.path), first] = node
             is_handler = source is self.sources[0] and node in source.tree.body
-            decorator = self._decorators.get((str(source.path), first), "")
+            decorator = self._decorator_by_location.get((str(source.path), first), "")
             if decorator == "on_request":
                 self.request_handlers.append(node)
             if self.uses_named_handlers:
@@ -213,11 +213,11 @@ class ScriptAnalysis:
 
         The expression may still evaluate to None.
         """
-        if node not in self._types:
+        if node not in self._type_by_node:
             # stops the recursion for a variable defined in terms of itself
-            self._types[node] = None
-            self._types[node] = self._infer_type(node)
-        return self._types[node]
+            self._type_by_node[node] = None
+            self._type_by_node[node] = self._infer_type(node)
+        return self._type_by_node[node]
 
     def _infer_type(self, node: ast.expr) -> type | None:
         if isinstance(node, ast.Name):
@@ -301,7 +301,7 @@ class ScriptAnalysis:
         if function is None or any(isinstance(item, ast.Starred) for item in call.args):
             return None
         parameter_names = [item.arg for item in function.args.posonlyargs + function.args.args]
-        if self._is_bound(call.func, function):
+        if self._is_bound_method_call(call.func, function):
             parameter_names = parameter_names[1:]
         known, has_changed = self.parameter_types[function], False
         for name, kind in [
@@ -311,7 +311,7 @@ class ScriptAnalysis:
                 known[name], has_changed = kind, True
         return function if has_changed else None
 
-    def _is_bound(self, called: ast.expr, function: FunctionNode) -> bool:
+    def _is_bound_method_call(self, called: ast.expr, function: FunctionNode) -> bool:
         """Return True if calling the expression `called` passes `self` or `cls` implicitly to
         `function`.
         """

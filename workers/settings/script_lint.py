@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from proxy.dialog.profiles import BUILTIN_PROFILES
 from proxy.errors import ConfigError
 from proxy.features.lookups.sql_query import SqlParameterValue, encode_sql_query, encode_sql_write
-from workers.runtime.gateways import DR_GATEWAYS_TABLE, SINGLE_SET_TABLES
+from workers.runtime.gateways import DR_GATEWAYS_TABLE, TABLES_WITH_ONE_GATEWAY_SET
 from workers.settings.policy_script import RoutingScript, compile_script
 from workers.settings.script_analysis import (
     HANDLER_PARAMETER_NAMES,
@@ -76,14 +76,17 @@ def lint_script(
     """
     calls = ScriptAnalysis(script, path)
     found = [
-        *_wrong_handler_signatures(script, path),
-        *_missing_awaits(calls),
-        *_wrong_calls(calls),
+        *_find_wrong_handler_signatures(script, path),
+        *_find_missing_awaits(calls),
+        *_find_invalid_api_calls(calls),
     ]
-    found += _undefined_names(marshal.loads(code), script.namespace, path)
-    found += [*_unknown_attributes(calls), *_assigned_properties(calls)]
+    found += _find_undefined_names(marshal.loads(code), script.namespace, path)
+    found += [*_find_unknown_attributes(calls), *_find_read_only_assignments(calls)]
     if config is not None:
-        found += [*_missing_settings(calls, config), *_unknown_tags(script, config, path)]
+        found += [
+            *_find_missing_settings(calls, config),
+            *_find_unknown_sharing_tags(script, config, path),
+        ]
     if warnings:
         strange = [
             (calls.source_file_of_node(node).path, node.lineno, message)
@@ -102,7 +105,7 @@ def reject_missing_awaits(code: bytes, script: RoutingScript, path: Path) -> Non
         is_here = marshal.loads(compile_script(path)) == marshal.loads(code)
     except ConfigError:
         return
-    if is_here and (found := _format_errors(_missing_awaits(ScriptAnalysis(script, path)))):
+    if is_here and (found := _format_errors(_find_missing_awaits(ScriptAnalysis(script, path)))):
         raise ConfigError(found)
 
 
@@ -110,7 +113,7 @@ def _format_errors(errors: list[LintError] | Iterator[LintError]) -> list[str]:
     return [f"{path}:{line}: {sentence}" for path, line, sentence in sorted(set(errors))]
 
 
-def _wrong_handler_signatures(script: RoutingScript, path: Path) -> Iterator[LintError]:
+def _find_wrong_handler_signatures(script: RoutingScript, path: Path) -> Iterator[LintError]:
     if script.handlers is not None:  # the decorators have checked them
         return
     handlers = (script.on_request, script.on_reply, script.find_password)
@@ -138,7 +141,7 @@ def _wrong_handler_signatures(script: RoutingScript, path: Path) -> Iterator[Lin
             )
 
 
-def _undefined_names(
+def _find_undefined_names(
     module: CodeType, namespace: dict[str, object], path: Path
 ) -> Iterator[LintError]:
     codes = list(walk_code_objects(module))
@@ -164,7 +167,7 @@ def _undefined_names(
 # -- Unknown attributes and arguments -------------------------------------------------------------
 
 
-def _unknown_attributes(analysis: ScriptAnalysis) -> Iterator[LintError]:
+def _find_unknown_attributes(analysis: ScriptAnalysis) -> Iterator[LintError]:
     nodes = [node for text in analysis.sources for node in ast.walk(text.tree)]
     attributes = [item for item in nodes if isinstance(item, ast.Attribute)]
     # Attributes that the script assigns, or names in a string, may exist.
@@ -182,7 +185,7 @@ def _unknown_attributes(analysis: ScriptAnalysis) -> Iterator[LintError]:
             yield LintError(analysis.source_file_of_node(item).path, item.lineno, message)
 
 
-def _assigned_properties(analysis: ScriptAnalysis) -> Iterator[LintError]:
+def _find_read_only_assignments(analysis: ScriptAnalysis) -> Iterator[LintError]:
     """Yield an error for each assignment to a read-only property of the policy API."""
     for node in (node for text in analysis.sources for node in ast.walk(text.tree)):
         if isinstance(node, ast.Attribute) and _is_assigned(node):
@@ -209,7 +212,7 @@ def _is_assigned(node: ast.Attribute) -> bool:
     return isinstance(node.ctx, ast.Store)
 
 
-def _wrong_calls(analysis: ScriptAnalysis) -> Iterator[LintError]:
+def _find_invalid_api_calls(analysis: ScriptAnalysis) -> Iterator[LintError]:
     """Yield errors for policy API calls with wrong arguments or a needless `await`."""
     for call in analysis.calls:
         if not isinstance(call.func, ast.Attribute):
@@ -247,7 +250,7 @@ def _wrong_calls(analysis: ScriptAnalysis) -> Iterator[LintError]:
 # -- Missing await --------------------------------------------------------------------------------
 
 
-def _missing_awaits(analysis: ScriptAnalysis) -> Iterator[LintError]:
+def _find_missing_awaits(analysis: ScriptAnalysis) -> Iterator[LintError]:
     """Yield an error for each awaitable that is never awaited."""
     givers = _awaitable_wrappers(analysis)
     for call in analysis.calls:
@@ -278,7 +281,7 @@ def _awaitable_wrappers(analysis: ScriptAnalysis) -> set[ast.AST]:
     return found
 
 
-def _is_server(analysis: ScriptAnalysis, node: ast.expr) -> bool:
+def _is_server_or_request(analysis: ScriptAnalysis, node: ast.expr) -> bool:
     """Return True if an expression is certainly a `Server` or a `Request`."""
     return analysis.infer_api_class(node) in SERVER_CLASSES
 
@@ -286,7 +289,7 @@ def _is_server(analysis: ScriptAnalysis, node: ast.expr) -> bool:
 def _awaitable_call_name(analysis: ScriptAnalysis, call: ast.Call, wrappers: set[ast.AST]) -> str:
     """Return the name of the called function if it returns an awaitable, otherwise ""."""
     function = call.func
-    if isinstance(function, ast.Attribute) and _is_server(analysis, function.value):
+    if isinstance(function, ast.Attribute) and _is_server_or_request(analysis, function.value):
         member = analysis.resolve_api_member(function)
         is_wanted = function.attr in OPTIONAL_AWAIT_METHODS or (
             member is not None and member.is_awaitable
@@ -294,7 +297,7 @@ def _awaitable_call_name(analysis: ScriptAnalysis, call: ast.Call, wrappers: set
         return function.attr if is_wanted else ""
     called = analysis.resolve_called_function(call)
     is_async = isinstance(called, ast.AsyncFunctionDef)
-    if called in analysis.generators:
+    if called in analysis.generator_functions:
         return ""  # a generator is iterated with `async for`, not awaited
     if (
         is_async
@@ -371,12 +374,14 @@ def _consumes_value(node: ast.AST | None, child: ast.AST) -> bool:
 # -- Missing configuration ------------------------------------------------------------------------
 
 
-def _missing_settings(analysis: ScriptAnalysis, config: Config) -> Iterator[LintError]:
+def _find_missing_settings(analysis: ScriptAnalysis, config: Config) -> Iterator[LintError]:
     """Yield an error for each API call that needs something the configuration lacks."""
     nodes = (node for text in analysis.sources for node in ast.walk(text.tree))
     attributes = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
     for call in analysis.calls:
-        if not isinstance(call.func, ast.Attribute) or not _is_server(analysis, call.func.value):
+        if not isinstance(call.func, ast.Attribute) or not _is_server_or_request(
+            analysis, call.func.value
+        ):
             continue
         name = call.func.attr
         if name not in CONFIG_CHECKS or any(item.arg is None for item in call.keywords):
@@ -431,7 +436,9 @@ def script_config_warnings(script: RoutingScript, path: Path, config: Config) ->
         yield "anchor_media() without [media] rtpengine: media flows directly between endpoints"
 
 
-def _unknown_tags(script: RoutingScript, config: Config, path: Path) -> Iterator[LintError]:
+def _find_unknown_sharing_tags(
+    script: RoutingScript, config: Config, path: Path
+) -> Iterator[LintError]:
     """Yield an error for each `@every` task whose sharing tag is not configured."""
     names = {*config.cluster.sharing_tag_names}
     for work in script.periodic_tasks:
@@ -456,7 +463,7 @@ def _check_gateway_set(arguments: CallArguments, config: Config) -> str:
     tables = {
         title
         for title, item in config.gateways.items()
-        if item.table not in {"", *SINGLE_SET_TABLES}
+        if item.table not in {"", *TABLES_WITH_ONE_GATEWAY_SET}
     }
     names = set(config.gateways) - tables
     if not name or name in names or name.rpartition(":")[0] in tables:
@@ -585,6 +592,8 @@ CONFIG_CHECKS: Final[dict[str, Callable[[CallArguments, Config], str]]] = {
 }
 
 
-def _did_you_mean(name: str, known: set[str]) -> str:
-    near = get_close_matches(name, sorted(item for item in known if not item.startswith("_")), 1)
+def _did_you_mean(name: str, valid_names: set[str]) -> str:
+    near = get_close_matches(
+        name, sorted(item for item in valid_names if not item.startswith("_")), 1
+    )
     return f": perhaps you mean {near[0]}" if near else ""

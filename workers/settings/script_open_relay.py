@@ -33,7 +33,7 @@ _FORGED_REQUEST: Final[dict[str, object]] = {
     "authorize": None,
     "check_source_address": None,
 }
-_FOREIGN_REQUEST: Final = _FORGED_REQUEST | {
+_FOREIGN_DOMAIN_REQUEST: Final = _FORGED_REQUEST | {
     "in_dialog": False,
     "is_from_us": False,
     "is_same_domain": False,
@@ -60,16 +60,16 @@ def find_open_relays(analysis: ScriptAnalysis) -> list[ast.Call]:
     """Return the `relay()` calls that would forward a forged in-dialog request to any host."""
     tracer = _RelayPathTracer(analysis)
     if not analysis.uses_named_handlers:
-        for handler in () if _sets_host(analysis) else analysis.request_handlers:
-            tracer.returned_by(handler)
+        for handler in () if _changes_destination_host(analysis) else analysis.request_handlers:
+            tracer.trace_return_values(handler)
         return list(tracer.open_relays)
     for node in analysis.sources[0].tree.body:
         if isinstance(node, ast.AsyncFunctionDef) and node.name == "on_request":
-            tracer.returned_by(node)
+            tracer.trace_return_values(node)
     return list(tracer.open_relays)
 
 
-def _sets_host(analysis: ScriptAnalysis) -> bool:
+def _changes_destination_host(analysis: ScriptAnalysis) -> bool:
     """Return True if the policy replaces the Request-URI or its host anywhere."""
     for node in (node for source in analysis.sources for node in ast.walk(source.tree)):
         match node:
@@ -87,7 +87,7 @@ class _RelayPathTracer:
     def __init__(self, analysis: ScriptAnalysis) -> None:
         self._analysis = analysis
         self._request_attributes = (
-            _FORGED_REQUEST if analysis.uses_named_handlers else _FOREIGN_REQUEST
+            _FORGED_REQUEST if analysis.uses_named_handlers else _FOREIGN_DOMAIN_REQUEST
         )
         self._returns_by_function: dict[FunctionNode, list[object]] = {}
         self._return_value_stack: list[
@@ -95,7 +95,7 @@ class _RelayPathTracer:
         ] = []  # return values of the functions being traced
         self.open_relays: dict[ast.Call, None] = {}
 
-    def returned_by(self, function: FunctionNode) -> list[object]:
+    def trace_return_values(self, function: FunctionNode) -> list[object]:
         """Trace a policy function once and return its possible return values; the list is empty if
         it always raises.
         """
@@ -129,7 +129,7 @@ class _RelayPathTracer:
             case ast.Expr(value=ast.Await(value=ast.Call() as call) | (ast.Call() as call)):
                 self._evaluate(call, variables)
                 function = self._analysis.resolve_called_function(call)
-                return function is None or bool(self.returned_by(function))
+                return function is None or bool(self.trace_return_values(function))
             case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
                 pass
             case _:
@@ -210,7 +210,7 @@ class _RelayPathTracer:
         for argument in (*call.args, *(keyword.value for keyword in call.keywords)):
             self._evaluate(argument, variables)
         if function := self._analysis.resolve_called_function(call):
-            return _common_value(self.returned_by(function))
+            return _common_value(self.trace_return_values(function))
         if self._is_relay_without_targets(call):
             self.open_relays[call] = None
         result = self._evaluate(call.func, variables)

@@ -21,7 +21,7 @@ AWAITABLE_TYPES: Final = {"Awaitable", "Coroutine"}
 BUILTIN_TYPES: Final[dict[str, type]] = {
     each.__name__: each for each in (bool, bytes, dict, float, int, list, str, tuple)
 } | {"bint": bool, "double": float, "long": int, "Py_ssize_t": int}
-SAME_TYPE_METHODS: Final = {  # str and bytes methods that return the same type
+TYPE_PRESERVING_METHODS: Final = {  # str and bytes methods that return the same type
     *("lower", "upper", "strip", "lstrip", "rstrip", "replace", "removeprefix", "removesuffix"),
     *("translate", "zfill"),
 }
@@ -46,7 +46,7 @@ def read_class_members(cls: type) -> dict[str, ClassMember]:
     """Return the attributes and methods of a sipherd class, str or bytes, by name."""
     found: dict[str, ClassMember] = {}
     if cls in (bytes, str):
-        changed = {"decode": str, "encode": bytes} | dict.fromkeys(SAME_TYPE_METHODS, cls)
+        changed = {"decode": str, "encode": bytes} | dict.fromkeys(TYPE_PRESERVING_METHODS, cls)
         methods = (name for name in dir(cls) if callable(getattr(cls, name)))
         return {name: ClassMember(changed.get(name), Signature()) for name in methods}
     if not cls.__module__.startswith(SIPHERD_PREFIXES):

@@ -46,7 +46,7 @@ def find_lint_warnings(analysis: ScriptAnalysis) -> Iterator[LintWarning]:
                 yield from _check_called_property(analysis, node)
                 yield from blocking_call_warnings(analysis, node)
             elif isinstance(node, ast.Match):
-                yield from _check_match(analysis, node)
+                yield from _check_match_statement(analysis, node)
 
 
 def _check_comparison(
@@ -64,7 +64,10 @@ def _check_comparison(
                 f"{ast.unparse(left.value)}[:1]",
             )
         else:
-            explanation, suggestion = _describe_type(left, kind), _literal_as(kind, values[0])
+            explanation, suggestion = (
+                _describe_type(left, kind),
+                _format_literal_as_type(kind, values[0]),
+            )
         yield left, f"{explanation} and can never equal {values[0]!r}: write {suggestion}"
 
 
@@ -92,7 +95,7 @@ def _formatted_values(analysis: ScriptAnalysis, node: ast.expr) -> list[ast.expr
     return []
 
 
-def _check_match(analysis: ScriptAnalysis, node: ast.Match) -> Iterator[LintWarning]:
+def _check_match_statement(analysis: ScriptAnalysis, node: ast.Match) -> Iterator[LintWarning]:
     for part in (part for case in node.cases for part in ast.walk(case.pattern)):
         if isinstance(part, ast.MatchValue):
             for _, message in _check_comparison(analysis, node.subject, ast.Eq(), part.value):
@@ -104,13 +107,15 @@ def _static_values(analysis: ScriptAnalysis, node: ast.expr) -> list[object]:
     if isinstance(node, ast.Tuple | ast.List | ast.Set):
         return [analysis.static_value(elt) for elt in node.elts]
     found = analysis.static_value(node)
-    is_fixed = isinstance(found, set | list | dict) and _is_only_read(analysis, node)
+    is_fixed = isinstance(found, set | list | dict) and _is_collection_never_modified(
+        analysis, node
+    )
     if isinstance(found, Collection) and (is_fixed or isinstance(found, tuple | frozenset)):
         return [*found]
     return [found]
 
 
-def _is_only_read(analysis: ScriptAnalysis, node: ast.expr) -> bool:
+def _is_collection_never_modified(analysis: ScriptAnalysis, node: ast.expr) -> bool:
     """Return True if the collection in a variable is only searched, iterated and indexed, and so
     cannot change.
     """
@@ -137,7 +142,7 @@ def _check_concatenation(
 ) -> Iterator[LintWarning]:
     kind, found = analysis.infer_expression_type(left), [analysis.static_value(right)]
     if kind in STRING_TYPES and _are_other_string_type(found, kind):
-        yield node, f"{_describe_type(left, kind)}: write {_literal_as(kind, found[0])}"
+        yield node, f"{_describe_type(left, kind)}: write {_format_literal_as_type(kind, found[0])}"
 
 
 def _check_string_arguments(analysis: ScriptAnalysis, call: ast.Call) -> Iterator[LintWarning]:
@@ -152,7 +157,8 @@ def _check_string_arguments(analysis: ScriptAnalysis, call: ast.Call) -> Iterato
         if _are_other_string_type(found, kind):
             yield (
                 call,
-                f"{_describe_type(function.value, kind)}: write {_literal_as(kind, found[0])}",
+                f"{_describe_type(function.value, kind)}: write "
+                f"{_format_literal_as_type(kind, found[0])}",
             )
 
 
@@ -182,7 +188,7 @@ def _check_argument_types(analysis: ScriptAnalysis, call: ast.Call) -> Iterator[
     for name, node in pairs:
         kind, found = parameters[name].annotation, analysis.static_value(node)
         if kind in PARAMETER_DESCRIPTIONS and isinstance(found, STRING_TYPES):
-            text = _literal_as(int, found)
+            text = _format_literal_as_type(int, found)
             advice = f"write {text}" if text.isdigit() else f"{found!r} is not one"
             yield (
                 call,
@@ -207,7 +213,7 @@ def _describe_type(node: ast.expr, kind: type) -> str:
     return f"`{ast.unparse(node)}` is {TYPE_DESCRIPTIONS[kind]}"
 
 
-def _literal_as(string_type: type, literal: object) -> str:
+def _format_literal_as_type(string_type: type, literal: object) -> str:
     """Format a string value as a Python literal of type `string_type`, for a suggested fix in a
     lint warning.
     """

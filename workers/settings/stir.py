@@ -81,7 +81,9 @@ class StirSettings(Section):
         processes with it. A restarted worker therefore never sees a file that was not validated.
         """
         paths = {name: getattr(self, name) for name in FILE_SETTINGS}
-        return {name: _read(path) for name, path in paths.items() if path is not None}
+        return {
+            name: _read_size_limited_file(path) for name, path in paths.items() if path is not None
+        }
 
     @property
     def trust_id(self) -> str:
@@ -93,7 +95,7 @@ class StirSettings(Section):
         return sha256(repr(trust).encode()).hexdigest()
 
 
-def _read(path: Path) -> bytes:
+def _read_size_limited_file(path: Path) -> bytes:
     with path.open("rb") as file:
         return file.read(MAX_FILE_BYTES + 1)
 

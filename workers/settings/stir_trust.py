@@ -31,14 +31,14 @@ CACHE_SECONDS: Final = 86_400
 FAILURE_CACHE_SECONDS: Final = 10
 MAX_CHAIN_LENGTH: Final = 6
 TN_AUTH_LIST: Final = x509.ObjectIdentifier("1.3.6.1.5.5.7.1.26")  # RFC 8226 §9
-_PROVIDER_CODE: Final = re.compile(rb"[ -~]{1,64}")
+_PROVIDER_CODE_PATTERN: Final = re.compile(rb"[ -~]{1,64}")
 
 
 class _CertificateRejected(Exception):
     """A certificate cannot be used; the argument says why."""
 
 
-def failed_certificate(status: int, detail: str, now: float) -> CertificateResult:
+def failed_certificate_result(status: int, detail: str, now: float) -> CertificateResult:
     """Return the result for a certificate that cannot be fetched or used."""
     return CertificateResult(status, now + FAILURE_CACHE_SECONDS, detail)
 
@@ -58,14 +58,18 @@ class TrustStore:
         try:
             leaf, *intermediates = load_certificates(data)
         except ValueError as error:
-            return failed_certificate(BAD_IDENTITY_INFO, f"the file at the URL {error}", now)
+            return failed_certificate_result(BAD_IDENTITY_INFO, f"the file at the URL {error}", now)
         try:
             chain = self._build_chain(leaf, intermediates[:MAX_CHAIN_LENGTH], now)
             public_key, provider = _public_key_of(leaf), _provider_code_of(leaf)
         except _CertificateRejected as error:
-            return failed_certificate(UNSUPPORTED_CREDENTIAL, f"the certificate {error}", now)
+            return failed_certificate_result(
+                UNSUPPORTED_CREDENTIAL, f"the certificate {error}", now
+            )
         except PARSE_ERRORS:
-            return failed_certificate(UNSUPPORTED_CREDENTIAL, "the certificate is malformed", now)
+            return failed_certificate_result(
+                UNSUPPORTED_CREDENTIAL, "the certificate is malformed", now
+            )
         ends = [item.not_valid_after_utc.timestamp() for item in chain]
         expires_at = min(now + CACHE_SECONDS, *ends)
         return CertificateResult(VERIFIED, expires_at, "", public_key, provider, self.trust_id)
@@ -112,7 +116,7 @@ def _provider_code_of(leaf: x509.Certificate) -> str:
     code = der[6:]
     size = len(code)
     # SEQUENCE { [0] { IA5String } }
-    if not _PROVIDER_CODE.fullmatch(code) or list(der[:6]) != [
+    if not _PROVIDER_CODE_PATTERN.fullmatch(code) or list(der[:6]) != [
         48,
         size + 4,
         160,
@@ -141,12 +145,12 @@ def _require_signature(policy: object, certificate: object, value: x509.KeyUsage
 
 # The default policies are those of the web PKI. SHAKEN certificates have no subjectAltName, and
 # some mark certificatePolicies as critical.
-_COMMON_POLICY: Final = ExtensionPolicy.permit_all().may_be_present(
+_COMMON_EXTENSION_POLICY: Final = ExtensionPolicy.permit_all().may_be_present(
     x509.CertificatePolicies, Criticality.AGNOSTIC, None
 )
-_AUTHORITY_POLICY: Final = _COMMON_POLICY.require_present(
+_AUTHORITY_POLICY: Final = _COMMON_EXTENSION_POLICY.require_present(
     x509.BasicConstraints, Criticality.AGNOSTIC, _require_ca
 ).may_be_present(x509.KeyUsage, Criticality.AGNOSTIC, _require_cert_sign)
-_SIGNER_POLICY: Final = _COMMON_POLICY.may_be_present(
+_SIGNER_POLICY: Final = _COMMON_EXTENSION_POLICY.may_be_present(
     x509.KeyUsage, Criticality.AGNOSTIC, _require_signature
 )

@@ -6,10 +6,10 @@ from pydantic import Field, StrictBool, StrictStr, model_validator
 
 from proxy.storage.backends import backend_for_url
 from proxy.storage.modes import (
+    DIALOG_MODE_NONE,
     FULL_SHARING,
-    MIRRORED_MODES,
+    MIRRORED_TO_DB_MODES,
     NO_DB,
-    NONE,
     SQL_ONLY,
     DatabaseSelection,
     DialogMode,
@@ -99,7 +99,7 @@ class StorageSettings(Section):
             raise ValueError(
                 f"mode {NO_DB} stores no registrations, which is all that redis:// is used for"
             )
-        if self.mode not in MIRRORED_MODES:
+        if self.mode not in MIRRORED_TO_DB_MODES:
             raise ValueError(
                 f"mode {self.mode} needs an SQL database: with redis://, use mode {FULL_SHARING}, "
                 "in which every server also keeps all registrations in memory"
@@ -177,7 +177,7 @@ class DialogSettings(Section):
     race_condition_timeout: Annotated[WholeSeconds, Field(ge=1, le=3_600), RELOADABLE] = 5
     """Delay before a call is ended whose 2xx crossed a CANCEL (dialog flag `E`)."""
 
-    db_mode: DialogMode = NONE
+    db_mode: DialogMode = DIALOG_MODE_NONE
     """When established dialogs are written to the database; see
     docs/storage.md#dialogs-in-the-database.
     """
@@ -227,7 +227,7 @@ class DialogSettings(Section):
     @property
     def is_stored_in_database(self) -> bool:
         """True if dialogs are written to a database."""
-        return self.enabled and self.db_mode != NONE
+        return self.enabled and self.db_mode != DIALOG_MODE_NONE
 
     @property
     def uses_database(self) -> bool:

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 import orjson
 from sqlalchemy import Connection, Table, delete, insert, literal, select
 
-from proxy.dialog.supersession import CdrFields, cdr_identity, cdr_rank
+from proxy.dialog.supersession import CdrFields, call_identity_of_cdr, cdr_rank
 from proxy.storage import schema
 
 RETENTION_S: Final = 7 * 86_400
@@ -64,7 +64,7 @@ def select_new_rows(
 
 
 def _call_identity_hash(cdr: CdrFields) -> int:
-    digest = blake2b(cdr_identity(cdr).encode(), digest_size=8).digest()
+    digest = blake2b(call_identity_of_cdr(cdr).encode(), digest_size=8).digest()
     return int.from_bytes(digest, "big") >> 1
 
 

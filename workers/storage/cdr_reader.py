@@ -25,7 +25,7 @@ class CdrFilePosition(NamedTuple):
     """
 
     first_dialog_id: str
-    position: int
+    byte_offset: int
     # end time of that call; identifies older files once this one is deleted
     first_call_end_ms: int = 0
 
@@ -36,7 +36,7 @@ class CdrFileReader:
     def __init__(self, path: Path) -> None:
         self.path = path
         # Stays open between batches, because seeking in it decompresses it from its start.
-        self._archive: tuple[CdrFilePosition, BufferedIOBase] | None = None
+        self._open_compressed_file: tuple[CdrFilePosition, BufferedIOBase] | None = None
 
     def read_after(
         self, start: CdrFilePosition | None
@@ -56,13 +56,13 @@ class CdrFileReader:
                 if start and top.first_call_end_ms < start.first_call_end_ms and path != self.path:
                     continue
                 is_begun = start is not None and start.first_dialog_id == top.first_dialog_id
-                position = start.position if start and is_begun else 0
-                source = self._open_archive(top, path) if _is_compressed(path) else file
+                position = start.byte_offset if start and is_begun else 0
+                source = self._get_compressed_file(top, path) if _is_compressed(path) else file
                 if lines := list(_read_lines(source, position)):
-                    end = top._replace(position=position + sum(map(len, lines)))
-                    self._close_archive_unless(source)
+                    end = top._replace(byte_offset=position + sum(map(len, lines)))
+                    self._close_unused_compressed_file(source)
                     return [cdr for line in lines if (cdr := parse_cdr_line(line))], end
-        self._close_archive_unless(None)
+        self._close_unused_compressed_file(None)
         return [], start
 
     def _open_files(
@@ -89,19 +89,19 @@ class CdrFileReader:
         paths = list_recent_rotated_files(self.path)
         return [(path, path.stat().st_ino) for path in paths if path.is_file()]
 
-    def _open_archive(self, top: CdrFilePosition, path: Path) -> BufferedIOBase:
-        if self._archive is None or self._archive[0] != top:
-            self._close_archive_unless(None)
-            self._archive = top, _open(path)
-            if _start_position(self._archive[1]) != top:
-                self._close_archive_unless(None)
+    def _get_compressed_file(self, file_start: CdrFilePosition, path: Path) -> BufferedIOBase:
+        if self._open_compressed_file is None or self._open_compressed_file[0] != file_start:
+            self._close_unused_compressed_file(None)
+            self._open_compressed_file = file_start, _open(path)
+            if _start_position(self._open_compressed_file[1]) != file_start:
+                self._close_unused_compressed_file(None)
                 raise OSError("the CDR files are being rotated")
-        return self._archive[1]
+        return self._open_compressed_file[1]
 
-    def _close_archive_unless(self, in_use: BufferedIOBase | None) -> None:
-        if self._archive is not None and self._archive[1] is not in_use:
-            self._archive[1].close()
-            self._archive = None
+    def _close_unused_compressed_file(self, in_use: BufferedIOBase | None) -> None:
+        if self._open_compressed_file is not None and self._open_compressed_file[1] is not in_use:
+            self._open_compressed_file[1].close()
+            self._open_compressed_file = None
 
 
 def _is_compressed(path: Path) -> bool:

@@ -29,7 +29,7 @@ from workers.storage.database_clock import DatabaseClock
 POLL_INTERVAL_S: Final = 1.0
 REJECTED_RETRY_S: Final = 30.0  # delay before retrying a database that rejected the rows
 # added to the node id for the row that stores `first_call_end_ms`
-SECOND_ROW_ID_OFFSET: Final = 1 << 30
+END_TIME_ROW_ID_OFFSET: Final = 1 << 30
 _progress_columns: Final = schema.accounted.c
 
 
@@ -71,7 +71,7 @@ def _cdr_to_row(
     return row
 
 
-def _file_state(path: Path) -> tuple[int, int, int]:
+def _file_change_token(path: Path) -> tuple[int, int, int]:
     """Return a value that changes when a CDR is appended or the file is rotated.
 
     After a rotation the file is missing until the next CDR, but the rotated one may be unfinished.
@@ -89,11 +89,12 @@ class CdrTableWriter:
         self._path = dialog.cdr_file if dialog.cdr_tables else None
         self._next_poll_at = dict.fromkeys(databases, 0.0)
         self._readers = {each: CdrFileReader(self._path) for each in databases if self._path}
-        # the `_file_state` when each database last caught up
-        self._caught_up_at: dict[Database, tuple[int, int, int]] = {}
+        # the `_file_change_token` when each database last caught up
+        self._copied_file_state_by_db: dict[Database, tuple[int, int, int]] = {}
         # by database and table name: a description of the columns, and the table built from it
         self._tables: dict[tuple[Engine, str], tuple[str, Table]] = {}
-        self.failures: dict[Database, str] = {}  # why a database has not taken the latest CDRs
+        # why a database has not taken the latest CDRs
+        self.error_by_database: dict[Database, str] = {}
 
     def tick(self, now: float) -> bool:
         """Copy new CDRs from the CDR file to each database whose poll interval has passed.
@@ -106,26 +107,26 @@ class CdrTableWriter:
                 continue
             self._next_poll_at[database] = now + POLL_INTERVAL_S
             try:
-                state = _file_state(self._path)
-                if self._caught_up_at.get(database) == state:
+                state = _file_change_token(self._path)
+                if self._copied_file_state_by_db.get(database) == state:
                     continue
                 if not database.is_writable():
                     continue
                 has_written = self._write_batch(database)
-                self.failures.pop(database, None)
+                self.error_by_database.pop(database, None)
                 if has_written:
                     self._next_poll_at[database] = now
                     has_more = True
                 else:
-                    self._caught_up_at[database] = state
+                    self._copied_file_state_by_db[database] = state
             except SqlStatementRejected as error:
                 self._next_poll_at[database] = now + REJECTED_RETRY_S
-                self.failures[database] = str(error)
+                self.error_by_database[database] = str(error)
                 self._child.log.error(
                     "cannot write CDRs, will retry", database=database.name, reason=error
                 )
             except DatabaseUnavailable as error:  # for example, its disk is full
-                self.failures[database] = str(error)
+                self.error_by_database[database] = str(error)
             except OSError:
                 continue
         return has_more
@@ -146,7 +147,7 @@ class CdrTableWriter:
     ) -> bool:
         node = self._child.config.node.id
         schema.accounted.create(connection, checkfirst=True)
-        ours = _progress_columns.id.in_((node, node + SECOND_ROW_ID_OFFSET))
+        ours = _progress_columns.id.in_((node, node + END_TIME_ROW_ID_OFFSET))
         query = (
             select(_progress_columns.first, _progress_columns.position)
             .where(ours)
@@ -165,8 +166,8 @@ class CdrTableWriter:
                 connection.execute(insert(table), list(group))
         connection.execute(delete(schema.accounted).where(ours))
         both = [
-            (node, next_position.first_dialog_id, next_position.position),
-            (node + SECOND_ROW_ID_OFFSET, "", next_position.first_call_end_ms),
+            (node, next_position.first_dialog_id, next_position.byte_offset),
+            (node + END_TIME_ROW_ID_OFFSET, "", next_position.first_call_end_ms),
         ]
         connection.execute(insert(schema.accounted).values(both))
         return True
@@ -194,7 +195,7 @@ class CdrTableWriter:
         columns = {item["name"]: item["type"] for item in inspect(connection).get_columns(name)}
         key, description = (connection.engine, name), repr(columns)
         if key not in self._tables or self._tables[key][0] != description:
-            columns |= dict.fromkeys(columns.keys() & {"time", "created"}, schema.TIME)
+            columns |= dict.fromkeys(columns.keys() & {"time", "created"}, schema.DATETIME_TYPE)
             table = Table(name, MetaData(), *(Column(*item) for item in columns.items()))
             self._tables[key] = description, table
         return self._tables[key][1]

@@ -13,7 +13,7 @@ from workers.runtime.logs import Log
 INITIAL_BACKOFF_S: Final = 0.25
 MAX_BACKOFF_S: Final = 5.0
 # failures this close together extend one backoff, despite successes between
-FAILURE_STREAK_S: Final = 60.0
+FAILURE_STREAK_WINDOW_S: Final = 60.0
 
 
 class DatabaseUnavailable(Exception):
@@ -55,7 +55,7 @@ class CircuitBreaker:
     def record_failure(self, now: float) -> None:
         """Record a failure and schedule the next attempt with exponential backoff."""
         self.failure_streak = (
-            self.failure_streak + 1 if now - self.failed_at < FAILURE_STREAK_S else 1
+            self.failure_streak + 1 if now - self.failed_at < FAILURE_STREAK_WINDOW_S else 1
         )
         delay = min(MAX_BACKOFF_S, INITIAL_BACKOFF_S * 2.0 ** min(self.failure_streak - 1, 10))
         self.failures += 1
@@ -80,10 +80,10 @@ class MonitoredDatabase:
         self.last_error = ""
         self.is_read_only = False  # result of the last role check
         self.retry_count = 0  # operations retried after a conflict
-        self._outage_logged = False  # whether the outage has been logged
+        self._is_outage_logged = False  # whether the outage has been logged
         self._rejects_writes = False  # whether a failed write caused the outage
         # None: no probe; False: probe running; True: probe succeeded
-        self._probe_state: bool | None = None
+        self._has_probe_succeeded: bool | None = None
 
     def probe(self) -> str:
         """Test the database on a separate connection. Return the error, or "" on success.
@@ -98,10 +98,10 @@ class MonitoredDatabase:
 
     def is_available(self) -> bool:
         """Return True if the database may be used, starting a background probe if it was down."""
-        if not self.breaker.failures or self._probe_state is True:
+        if not self.breaker.failures or self._has_probe_succeeded is True:
             return self.breaker.is_enabled
-        if self._probe_state is None and self.breaker.allows_attempt(time.monotonic()):
-            self._probe_state = False
+        if self._has_probe_succeeded is None and self.breaker.allows_attempt(time.monotonic()):
+            self._has_probe_succeeded = False
             threading.Thread(target=self._run_probe, daemon=True).start()
         return False
 
@@ -117,9 +117,9 @@ class MonitoredDatabase:
         if error:
             self.last_error = error
             self.breaker.record_failure(time.monotonic())
-            self._probe_state = None
+            self._has_probe_succeeded = None
         else:
-            self._probe_state = True
+            self._has_probe_succeeded = True
 
     def mark_unusable(self, error: str) -> None:
         """Treat the database as down although it responds, as when its schema is wrong."""
@@ -132,11 +132,11 @@ class MonitoredDatabase:
         A database that rejects writes, such as a full or read-only one, is not reported as
         recovered after a mere read.
         """
-        if self._outage_logged and (is_write or not self._rejects_writes):
+        if self._is_outage_logged and (is_write or not self._rejects_writes):
             self.log.notice("database is up again", database=self.name)
-            self._outage_logged = self._rejects_writes = False
+            self._is_outage_logged = self._rejects_writes = False
         self.breaker.record_success()
-        self._probe_state = None
+        self._has_probe_succeeded = None
 
     def on_failure(self, is_write: bool = False) -> None:
         """Record a failed operation, described by `last_error`, and open the breaker.
@@ -144,11 +144,11 @@ class MonitoredDatabase:
         `is_write` says whether the operation was a write.
         """
         self._rejects_writes |= is_write
-        if not self._outage_logged:
-            self._outage_logged = True
+        if not self._is_outage_logged:
+            self._is_outage_logged = True
             self.log.error("database is down", database=self.name, error=self.last_error)
         self.drop_connection()
-        self._probe_state = None
+        self._has_probe_succeeded = None
         self.breaker.record_failure(time.monotonic())
 
     def close(self) -> None:

@@ -34,7 +34,8 @@ CONNECT_TIMEOUT_S: Final = 2
 STATEMENT_TIMEOUT_S: Final = 4
 MAX_TRANSACTION_ATTEMPTS: Final = 5
 RETRY_WINDOW_S: Final = 2.0  # no retries after this long, so that the heartbeat stays current
-MAX_IDLE_S: Final = 30.0  # a firewall may have dropped a connection that was idle for longer
+# a firewall may have dropped a connection that was idle for longer
+MAX_CONNECTION_IDLE_S: Final = 30.0
 # idle time within a transaction before the database rolls it back
 IDLE_TRANSACTION_TIMEOUT_S: Final = 5
 LOCK_WAIT_TIMEOUT_S: Final = 1  # wait for rows locked by another transaction
@@ -42,8 +43,8 @@ SQLITE_BUSY_MS: Final = 1_000
 SQLITE_STEPS_PER_CHECK: Final = 10_000  # SQLite VM steps between deadline checks
 WRITE_KEYWORDS: Final = ("INSERT", "UPDATE", "DELETE", "REPLACE")
 SLOW_QUERY_S: Final = SLOW_THRESHOLD_US / 1_000_000
-DRIVERS: Final = {"mysql": "mysqldb", "mariadb": "mysqldb", "postgresql": "psycopg"}
-ROLE_CHECK_S: Final = 1.0  # interval between checks whether a server is read-only
+DRIVER_BY_BACKEND: Final = {"mysql": "mysqldb", "mariadb": "mysqldb", "postgresql": "psycopg"}
+READ_ONLY_CHECK_INTERVAL_S: Final = 1.0  # interval between checks whether a server is read-only
 READ_ONLY_ERROR: Final = "the server is read-only"
 # MySQL lets privileged users write despite `read_only`, so a failing write is not a reliable sign.
 _READ_ONLY_QUERIES: Final = {
@@ -106,15 +107,15 @@ class Database(MonitoredDatabase):
         self.engine = make_engine(self.url, is_read_only)
         self._is_read_connection = is_read_only
         self.autocommits = False  # True: `run_in_transaction` saves the BEGIN and the COMMIT
-        self._session_limits = ""  # the last SET statement on the current MySQL connection
-        self._next_role_check_at = inf if self.engine.dialect.name == "sqlite" else 0.0
+        self._session_limits_sql = ""  # the last SET statement on the current MySQL connection
+        self._next_read_only_check_at = inf if self.engine.dialect.name == "sqlite" else 0.0
         if heartbeat is not None:
             for moment in ("before_cursor_execute", "commit"):
                 event.listen(self.engine, moment, lambda *_: heartbeat())
         self._connection: Connection | None = None
-        self._used_at = 0.0
+        self._connection_last_used_at = 0.0
         self._is_committing = False
-        self._has_written = False  # whether the current transaction modifies data
+        self._transaction_has_writes = False  # whether the current transaction modifies data
         event.listen(self.engine, "before_cursor_execute", self._on_statement)
 
     def run_in_transaction(
@@ -130,10 +131,10 @@ class Database(MonitoredDatabase):
         if not self.is_available():
             raise DatabaseUnavailable(self.last_error)
         until = time.monotonic() + RETRY_WINDOW_S
-        self._has_written = False
+        self._transaction_has_writes = False
         for attempt in range(1, MAX_TRANSACTION_ATTEMPTS + 1):
             try:
-                result = self._attempt(operation)
+                result = self._run_with_reconnect(operation)
             # SQLite cannot store integers above 64 bits; a stored text may be invalid
             except (OverflowError, UnicodeDecodeError) as error:
                 raise SqlStatementRejected(str(error)) from None
@@ -141,7 +142,7 @@ class Database(MonitoredDatabase):
                 raise UnsupportedCharacters(str(error)) from None
             except SQLAlchemyError as error:
                 if is_read_only_error(error) and not self._is_read_connection:
-                    self._on_role_checked(is_read_only=True)
+                    self._on_read_only_checked(is_read_only=True)
                     raise ReadOnlyDatabase(self.last_error) from None
                 fault = self._classify_error(error, read_only)
                 self.last_error = database_error_text(error)
@@ -158,9 +159,9 @@ class Database(MonitoredDatabase):
                 self.retry_count += 1
                 time.sleep(random.random() * 0.005 * 2**attempt)
             else:
-                self.on_success(self._has_written)
+                self.on_success(self._transaction_has_writes)
                 return result
-        self.on_failure(self._has_written)
+        self.on_failure(self._transaction_has_writes)
         raise DatabaseUnavailable(self.last_error)
 
     def is_writable(self) -> bool:
@@ -172,25 +173,27 @@ class Database(MonitoredDatabase):
         """
         if not self.is_available():
             return False
-        if time.monotonic() >= self._next_role_check_at:
+        if time.monotonic() >= self._next_read_only_check_at:
             if self.is_read_only and not self.runs_policy_sql:
-                self._next_role_check_at = inf
+                self._next_read_only_check_at = inf
                 threading.Thread(target=self._watch_for_promotion, daemon=True).start()
                 return False
             try:
-                self._on_role_checked(self.run_in_transaction(is_read_only_server, read_only=True))
+                self._on_read_only_checked(
+                    self.run_in_transaction(is_read_only_server, read_only=True)
+                )
             except DatabaseUnavailable:
                 return False
             except SqlStatementRejected:  # an SQL proxy may not pass the query on
-                self._on_role_checked(is_read_only=False)
+                self._on_read_only_checked(is_read_only=False)
         return not self.is_read_only
 
     def is_standby(self) -> bool:
         """Return True if the server is known to be a standby or read-only, not merely down."""
         return not self.is_writable() and self.is_read_only  # is_writable() updates the role
 
-    def _on_role_checked(self, is_read_only: bool) -> None:
-        self._next_role_check_at = time.monotonic() + ROLE_CHECK_S
+    def _on_read_only_checked(self, is_read_only: bool) -> None:
+        self._next_read_only_check_at = time.monotonic() + READ_ONLY_CHECK_INTERVAL_S
         if is_read_only and not self._is_read_connection:
             # Behind a load balancer or a virtual IP, a new connection may reach the new primary.
             self.drop_connection()
@@ -211,12 +214,12 @@ class Database(MonitoredDatabase):
                 self._set_read_only(is_read_only_server(connection))
         except SQLAlchemyError as error:
             self.last_error = database_error_text(error)
-            self._probe_state = None
+            self._has_probe_succeeded = None
             self.breaker.record_failure(time.monotonic())
         else:
             self.on_success()
         finally:
-            self._next_role_check_at = time.monotonic() + ROLE_CHECK_S
+            self._next_read_only_check_at = time.monotonic() + READ_ONLY_CHECK_INTERVAL_S
 
     def probe(self) -> str:
         """Probe the database with SELECT 1. Return the error message, or "" on success."""
@@ -248,10 +251,10 @@ class Database(MonitoredDatabase):
         if getattr(connection.dialect, "is_mariadb", False):
             limit = f"max_statement_time = {milliseconds / 1_000}"
         limits = f"SET SESSION sql_select_limit = {rows}, SESSION {limit}"
-        if limits != self._session_limits:
-            self._session_limits = ""  # unknown if the statement fails
+        if limits != self._session_limits_sql:
+            self._session_limits_sql = ""  # unknown if the statement fails
             connection.exec_driver_sql(limits)
-            self._session_limits = limits
+            self._session_limits_sql = limits
 
     def close(self) -> None:
         """Close the connection and dispose of the engine."""
@@ -276,13 +279,17 @@ class Database(MonitoredDatabase):
         return fault
 
     def _on_statement(self, _: Any, __: Any, statement: str, *___: Any) -> None:
-        self._has_written |= statement.startswith(WRITE_KEYWORDS)
+        self._transaction_has_writes |= statement.startswith(WRITE_KEYWORDS)
 
-    def _attempt(self, operation: Callable[[Connection], ResultT]) -> ResultT:
+    def _run_with_reconnect(self, operation: Callable[[Connection], ResultT]) -> ResultT:
         """Run `operation` and commit, reconnecting if the connection was closed while idle."""
         began = time.monotonic()
         is_open = self._connection is not None and not self._connection.invalidated
-        if self._connection is not None and is_open and began < self._used_at + MAX_IDLE_S:
+        if (
+            self._connection is not None
+            and is_open
+            and began < self._connection_last_used_at + MAX_CONNECTION_IDLE_S
+        ):
             try:
                 return self._run_and_commit(self._connection, operation)
             except SQLAlchemyError as error:
@@ -294,7 +301,7 @@ class Database(MonitoredDatabase):
                 ):
                     raise
         self.drop_connection()
-        self._connection, self._session_limits = self.engine.connect(), ""
+        self._connection, self._session_limits_sql = self.engine.connect(), ""
         if self.autocommits:
             self._connection.execution_options(isolation_level="AUTOCOMMIT")
         return self._run_and_commit(self._connection, operation)
@@ -305,7 +312,7 @@ class Database(MonitoredDatabase):
         self._is_committing = False
         if self.autocommits:
             result = operation(connection)
-            self._used_at = time.monotonic()
+            self._connection_last_used_at = time.monotonic()
             return result
         # reset what inspect() leaves set
         connection.execution_options(skip_user_error_events=False)
@@ -313,7 +320,7 @@ class Database(MonitoredDatabase):
             result = operation(connection)
             # if the commit fails, it is unknown whether the data was written
             self._is_committing = True
-        self._used_at = time.monotonic()
+        self._connection_last_used_at = time.monotonic()
         return result
 
     def _roll_back(self) -> None:
@@ -398,7 +405,7 @@ def _prepare_mysql_reader(connection: Any, _record: Any) -> None:
 
 def _prepare_mysql_writer(connection: Any, _record: Any) -> None:
     """Set MySQL timeouts so that a disconnected node holds no locks and lock waits are short."""
-    ends = f"wait_timeout = {MAX_IDLE_S:.0f}"  # MySQL has no idle transaction timeout
+    ends = f"wait_timeout = {MAX_CONNECTION_IDLE_S:.0f}"  # MySQL has no idle transaction timeout
     if "MariaDB" in connection.get_server_info():
         ends = f"idle_transaction_timeout = {IDLE_TRANSACTION_TIMEOUT_S}"
     with connection.cursor() as cursor:

@@ -41,20 +41,20 @@ class DatabaseClock:
 
     def __init__(self, dialect: Dialect) -> None:
         self._time_query = text(TIME_QUERIES[dialect_family(dialect)])
-        self._offset = 0  # seconds east of UTC
+        self._utc_offset_s = 0  # seconds east of UTC
         self.uses_local_time = False  # True: DATETIME values use this machine's local time
 
     def query_time(self, connection: Connection) -> int:
         """Return the database server's current time in Unix seconds, and store its UTC offset."""
         now, offset = connection.execute(self._time_query).one()
-        self._offset = offset or 0
+        self._utc_offset_s = offset or 0
         return int(now)
 
     def to_datetime_string(self, seconds: int) -> str:
         """Format a Unix time as a DATETIME string."""
         if self.uses_local_time:
             return _format_datetime(seconds + time.localtime(seconds).tm_gmtoff)
-        return _format_datetime(seconds + self._offset)
+        return _format_datetime(seconds + self._utc_offset_s)
 
     def to_unix_time(self, value: Any) -> int:
         """Convert a DATETIME to Unix time. Return 0 if invalid, such as MySQL's 0000-00-00."""
@@ -62,7 +62,7 @@ class DatabaseClock:
         if seconds and self.uses_local_time:
             # inexact for some hours around a daylight saving change
             return seconds - time.localtime(seconds).tm_gmtoff
-        return seconds - self._offset if seconds else 0
+        return seconds - self._utc_offset_s if seconds else 0
 
 
 @lru_cache(maxsize=4_096)

@@ -16,7 +16,7 @@ from sqlalchemy.sql.expression import Executable
 from proxy.shm.change_reader import TableChange
 from proxy.shm.table_ids import DIALOGS, LOCATION
 from proxy.storage.backends import backend_for_url
-from proxy.storage.modes import MIRRORED_MODES, NO_DB
+from proxy.storage.modes import MIRRORED_TO_DB_MODES, NO_DB
 from workers.runtime.child import ChildProcessContext
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlStatementRejected
@@ -30,7 +30,7 @@ from workers.storage.record_store import store_class_for_url
 from workers.storage.store_group import DatabaseGroup, MirroredDatabase
 
 # margin, because a change gets its version before it is committed and queued
-IN_FLIGHT_MARGIN_S: Final = 60
+UNCOMMITTED_CHANGE_MARGIN_S: Final = 60
 
 ResultT = TypeVar("ResultT")
 
@@ -41,10 +41,10 @@ class DatabaseSet:
     def __init__(self, child: ChildProcessContext) -> None:
         settings = child.config.storage
         self.child = child
-        self.policy = settings.policy
+        self.failover_policy = settings.policy
         self.loaded_tables: set[int] = set()
         self.databases: list[Database] = []  # SQL databases only
-        self.stores: list[MirroredDatabase] = []
+        self.mirrored_databases: list[MirroredDatabase] = []
         shared: list[MirroredDatabase] = []
         is_shared = any(map(backend_for_url, settings.urls))
         for url in settings.urls:
@@ -52,15 +52,15 @@ class DatabaseSet:
                 store = kind(url, child.log)
                 store.counters = child.tables.process_table.counters(child.process_row)
                 shared.append(MirroredDatabase(store, [LocationKeyValueMirror(child, store)]))
-                self.stores.append(shared[-1])
+                self.mirrored_databases.append(shared[-1])
             else:
                 database = Database(url, child.log, heartbeat=child.heartbeat_only)
                 self.databases.append(database)
-                self.stores.append(
+                self.mirrored_databases.append(
                     MirroredDatabase(database, _create_sql_mirrors(child, database, not is_shared))
                 )
-        others = [store for store in self.stores if store not in shared]
-        self.groups = [
+        others = [store for store in self.mirrored_databases if store not in shared]
+        self.database_groups = [
             kind(stores, settings.policy, child.log, self.loaded_tables)
             for kind, stores in ((KeyValueServerGroup, shared), (DatabaseGroup, others))
             if stores
@@ -68,7 +68,7 @@ class DatabaseSet:
         self.changes_queued_until = 0  # Unix time up to which all changes have been queued
         self._round_robin_index = 0
         # In the other modes, the mirror of `location` imports Kamailio's contacts.
-        self._is_import_pending = settings.mode == NO_DB
+        self._needs_kamailio_import = settings.mode == NO_DB
 
     # -- Queries ---------------------------------------------------------------------------------
 
@@ -95,13 +95,13 @@ class DatabaseSet:
                 raise DatabaseUnavailable(database.last_error)
             return database.run_in_transaction(operation)
 
-        return self._run_with_failover(run, rotate=False)
+        return self._run_with_failover(run, allow_round_robin=False)
 
     def _run_with_failover(
-        self, operation: Callable[[Database], ResultT], rotate: bool = True
+        self, operation: Callable[[Database], ResultT], allow_round_robin: bool = True
     ) -> ResultT:
         order = self.databases
-        if self.policy == "round-robin" and rotate:
+        if self.failover_policy == "round-robin" and allow_round_robin:
             self._round_robin_index = (self._round_robin_index + 1) % len(order)
             order = order[self._round_robin_index :] + order[: self._round_robin_index]
         else:  # a standby may lag behind its primary
@@ -119,17 +119,17 @@ class DatabaseSet:
     @property
     def mirrored_tables(self) -> list[MirroredTable[Any]]:
         """The objects that copy an in-memory table to a database, one per table and database."""
-        return [mirror for store in self.stores for mirror in store.mirrors]
+        return [mirror for store in self.mirrored_databases for mirror in store.mirrors]
 
     @property
     def active_databases(self) -> list[MirroredDatabase]:
         """The databases that currently receive writes."""
-        return [store for group in self.groups for store in group.active_databases]
+        return [store for group in self.database_groups for store in group.active_databases]
 
     @property
     def has_active_databases(self) -> bool:
         """True if each configured kind of database (SQL, key-value) has one to write to."""
-        return all(group.active_databases for group in self.groups)
+        return all(group.active_databases for group in self.database_groups)
 
     def are_tables_loaded(self, tables: set[int]) -> bool:
         """Return True if the in-memory tables with these IDs have been loaded from their databases.
@@ -138,15 +138,15 @@ class DatabaseSet:
         stored there count as loaded, so that they are not waited for.
         """
         missing = tables - self.loaded_tables
-        if len(self.groups) == 1:
+        if len(self.database_groups) == 1:
             return not missing
         return not any(
-            group.mirrors_any_table(missing) and not group.is_down for group in self.groups
+            group.mirrors_any_table(missing) and not group.is_down for group in self.database_groups
         )
 
     def select_active_databases(self) -> None:
         """Choose the databases that receive writes and sync them with the in-memory tables."""
-        for group in self.groups:
+        for group in self.database_groups:
             group.select_active_databases()
 
     def rewrite_dialogs(self) -> None:
@@ -165,7 +165,7 @@ class DatabaseSet:
         for mirrored_table in self.mirrored_tables:
             if mirrored_table.table_id == table_id:
                 mirrored_table.discard_known_state()
-        for group in self.groups:
+        for group in self.database_groups:
             group.active_databases = []
         self.select_active_databases()
 
@@ -201,16 +201,16 @@ class DatabaseSet:
 
         Return True if more steps remain.
         """
-        return any(group.continue_rescan() for group in self.groups)
+        return any(group.continue_rescan() for group in self.database_groups)
 
     def poll_remote_changes(self, now: float) -> None:
         """Poll the databases for changes that other nodes have made."""
-        for group in self.groups:
+        for group in self.database_groups:
             group.poll_remote_changes(now)
         if len(self.databases) > 1:
             # This also keeps the servers' roles current, so that queries go to the primary.
             next(filter(Database.is_writable, self.databases), None)
-        if self._is_import_pending:
+        if self._needs_kamailio_import:
             self._import_kamailio_contacts()
 
     def _import_kamailio_contacts(self) -> None:
@@ -224,7 +224,7 @@ class DatabaseSet:
                     LocationSqlMirror(self.child, database).import_kamailio_contacts()
             except SqlStatementRejected as error:
                 self.child.log.warning("cannot read the table location", reason=error)
-            self._is_import_pending = False
+            self._needs_kamailio_import = False
             database.drop_connection()  # this mode may not need one again
 
     def flush(self, table_id: int) -> bool:
@@ -234,7 +234,7 @@ class DatabaseSet:
         """
         group = next(
             database_group
-            for database_group in self.groups
+            for database_group in self.database_groups
             if database_group.mirrors_any_table({table_id})
         )
         return group.flush(table_id, self.changes_queued_until)
@@ -273,7 +273,7 @@ class DatabaseSet:
                 if mirrored_table.table_id == table_id
             ]
             if whole:
-                written_until = all_of(whole) - IN_FLIGHT_MARGIN_S
+                written_until = all_of(whole) - UNCOMMITTED_CHANGE_MARGIN_S
                 found[str(table_id)] = record_version_for_time(max(written_until, now - longest, 0))
         return found
 
@@ -287,7 +287,7 @@ class DatabaseSet:
         """The number of changed in-memory records that have not been written to the databases
         yet.
         """
-        return max([store.pending_write_count for store in self.stores], default=0)
+        return max([store.pending_write_count for store in self.mirrored_databases], default=0)
 
     def status_per_database(self) -> list[dict[str, Any]]:
         """Return the state of each database for `db_status`."""
@@ -303,17 +303,19 @@ class DatabaseSet:
                 "repeated": store.database.retry_count,
                 "error": store.database.last_error,
             }
-            for store in self.stores
+            for store in self.mirrored_databases
         ]
 
     def _counts_as_down(self, store: MirroredDatabase) -> bool:
         """Return True if a database is down, or is read-only while no other accepts writes."""
-        is_group_down = any(store in group.stores and group.is_down for group in self.groups)
+        is_group_down = any(
+            store in group.mirrored_databases and group.is_down for group in self.database_groups
+        )
         return is_group_down or bool(store.database.breaker.failures)
 
     def close(self) -> None:
         """Close all database connections."""
-        for store in self.stores:
+        for store in self.mirrored_databases:
             store.database.close()
 
 
@@ -325,7 +327,7 @@ def _create_sql_mirrors(
     There is one for each table that the configuration stores in that database.
     """
     mirrors: list[MirroredTable[Any]] = []
-    if child.config.storage.mode in MIRRORED_MODES and stores_location:
+    if child.config.storage.mode in MIRRORED_TO_DB_MODES and stores_location:
         mirrors.append(LocationSqlMirror(child, database))
     dialogs, profiles = child.tables.dialogs, child.tables.profiles
     if child.config.dialog.is_stored_in_database and dialogs is not None and profiles is not None:

@@ -22,8 +22,8 @@ from proxy.dialog.rows import (
 from proxy.dialog.store import dialog_record_version as stored_version
 from proxy.errors import CorruptRecord, ShmError
 from proxy.registrar.row_differences import (
-    DIGEST_COMMIT_UNKNOWN,
     NO_ROWS,
+    UNKNOWN_OUTCOME_DIGEST,
     RowChanges,
     make_known_rows,
 )
@@ -52,7 +52,7 @@ class DialogSqlMirror(SqlMirror):
     unless dialogs are replicated between them.
     """
 
-    version_column = statements.DIALOG
+    version_column = statements.DIALOG_VERSION_COLUMN
     rows_per_page = ROWS_PER_PAGE
     is_required_for_database = False
 
@@ -83,16 +83,16 @@ class DialogSqlMirror(SqlMirror):
 
         A dialog has one row while it is active. Return None if nothing has to be written.
         """
-        versions = self.known_states.get(key, NO_ROWS).versions_by_row_id
+        versions = self.db_state_by_key.get(key, NO_ROWS).versions_by_row_id
         if payload is None or not self._is_active(payload):
             return RowChanges([], versions, [], None) if versions else None
         version = stored_version(payload)
-        if version < self.shutdown_version and not versions:
+        if version < self.version_at_last_shutdown and not versions:
             self._drop_ended_dialog(key, version)
             return None
         if (
             list(versions.values()) == [version]
-            and self.known_states[key].static_digest != DIGEST_COMMIT_UNKNOWN
+            and self.db_state_by_key[key].static_fields_digest != UNKNOWN_OUTCOME_DIGEST
         ):
             return None
         try:
@@ -146,9 +146,11 @@ class DialogSqlMirror(SqlMirror):
         are treated as belonging to this node.
         """
         changed = super().reconcile_with_database()
-        for key, known in list(self.known_states.items()) if self.needs_rewrite else ():
+        for key, known in list(self.db_state_by_key.items()) if self.needs_rewrite else ():
             if self._is_active(self.table.read_with_commit_stamp(key)[0]):
-                self.known_states[key] = known._replace(static_digest=DIGEST_COMMIT_UNKNOWN)
+                self.db_state_by_key[key] = known._replace(
+                    static_fields_digest=UNKNOWN_OUTCOME_DIGEST
+                )
         self.needs_rewrite = False
         return changed
 
@@ -167,7 +169,7 @@ class DialogSqlMirror(SqlMirror):
                     self._remember_row(record, row)
             except (CorruptRecord, ShmError) as error:
                 if self.needs_rewrite:
-                    self.known_states[b"\0%d" % int(row["dlg_id"])] = make_known_rows(
+                    self.db_state_by_key[b"\0%d" % int(row["dlg_id"])] = make_known_rows(
                         _row_id_and_version(row)
                     )
                 else:
@@ -175,16 +177,16 @@ class DialogSqlMirror(SqlMirror):
         return changed
 
     def _remember_row(self, record: DialogRecord, row: Row) -> None:
-        rows = self.known_states.get(record.key, NO_ROWS).versions_by_row_id | dict(
+        rows = self.db_state_by_key.get(record.key, NO_ROWS).versions_by_row_id | dict(
             _row_id_and_version(row)
         )
         rest = (
-            0 if record.db_id in rows else DIGEST_COMMIT_UNKNOWN
+            0 if record.db_id in rows else UNKNOWN_OUTCOME_DIGEST
         )  # version 0.1.0 used its own row ids
         known = make_known_rows(rows.items(), rest)
-        if known != self.known_states.get(record.key):
-            self.known_states[record.key] = known
-            self.pending[record.key] = None  # the in-memory record may be newer
+        if known != self.db_state_by_key.get(record.key):
+            self.db_state_by_key[record.key] = known
+            self.keys_to_write[record.key] = None  # the in-memory record may be newer
 
     def _load_dialog(self, record: DialogRecord, row: Row) -> bool:
         now = int(time.time())

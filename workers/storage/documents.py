@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 import orjson
 
 from proxy.registrar.binding import Binding, decode
-from proxy.registrar.layout import REMOVED
+from proxy.registrar.layout import TOMBSTONE_FLAG
 from proxy.registrar.replica import BindingsCodec
 from proxy.registrar.rows import VERSIONS_PER_SECOND
 
@@ -27,7 +27,7 @@ CODEC: Final = BindingsCodec()
 DOCUMENT_PREFIX: Final = b'{"version":"'
 # hex digits: the newest contact version, then a checksum of all contacts
 VERSION_DIGITS: Final = 32
-NEWEST_VERSION_DIGITS: Final = 16
+CONTACT_VERSION_DIGITS: Final = 16
 MASK_64: Final = 0xFFFF_FFFF_FFFF_FFFF
 EXPIRY_MARGIN_S: Final = 60  # allows for clock skew; a document may outlive its contacts
 
@@ -62,7 +62,7 @@ def has_newer_contact(version: bytes, known_version: bytes) -> bool:
     Both are version strings of an AoR's JSON document, which start with the version of its newest
     contact.
     """
-    return version[:NEWEST_VERSION_DIGITS] > known_version[:NEWEST_VERSION_DIGITS]
+    return version[:CONTACT_VERSION_DIGITS] > known_version[:CONTACT_VERSION_DIGITS]
 
 
 def read_document_version(document: bytes) -> bytes:
@@ -84,7 +84,7 @@ def encode_location_document(
     contacts = {
         binding.contact.decode("utf-8", "replace"): _format_expiry(binding.expires)
         for binding in bindings
-        if not binding.flags & REMOVED
+        if not binding.flags & TOMBSTONE_FLAG
     }
     rest = orjson.dumps({"contacts": contacts, "record": b64encode(record).decode()})
     text = b'%s%s",%s' % (DOCUMENT_PREFIX, version, rest[1:])
@@ -107,7 +107,7 @@ def _document_expiry(bindings: Iterable[Binding], max_registration_s: int) -> in
     """
     latest = 0
     for binding in bindings:
-        if binding.flags & REMOVED:
+        if binding.flags & TOMBSTONE_FLAG:
             latest = max(latest, binding.version // VERSIONS_PER_SECOND + max_registration_s)
         elif binding.expires == 0:
             return 0

@@ -18,14 +18,18 @@ from proxy.features.lookups.sql_query import PLACEHOLDER_PATTERN, SqlParameterVa
 
 MAX_PIPELINED_BYTES: Final = 65_536  # far below the smallest `max_allowed_packet` in use
 
-Values = dict[str, SqlParameterValue]
+SqlParameters = dict[str, SqlParameterValue]
 ResultSet = tuple[Sequence[str], Iterable[Sequence[Any]]]  # column names, and rows as they arrive
 ResultSets = Generator[ResultSet, None, None]
-CountStatement = Callable[[float], None]  # called after each statement, with its start time
+# called after each statement, with its start time
+StatementCounterCallback = Callable[[float], None]
 
 
 def query_sqlite(
-    connection: Connection, statement: str, parameters: Sequence[Values], count: CountStatement
+    connection: Connection,
+    statement: str,
+    parameters: Sequence[SqlParameters],
+    count_statement: StatementCounterCallback,
 ) -> ResultSets:
     """Run an SQL query on SQLite once for each set of parameter values, and yield each result."""
     driver: Any = connection.connection.dbapi_connection
@@ -36,12 +40,15 @@ def query_sqlite(
             try:
                 cursor.execute(positional, [values[name] for name in names])
             finally:
-                count(started_at)
+                count_statement(started_at)
             yield [column[0] for column in cursor.description], cursor
 
 
 def query_mysql(
-    connection: Connection, statement: str, parameters: Sequence[Values], count: CountStatement
+    connection: Connection,
+    statement: str,
+    parameters: Sequence[SqlParameters],
+    count_statement: StatementCounterCallback,
 ) -> ResultSets:
     """Run a query for several sets of parameter values in one round trip; yield each result.
 
@@ -59,7 +66,7 @@ def query_mysql(
             # A LIMIT in the statement overrides `sql_select_limit`, so rows must not be buffered.
             result = driver.use_result()
         finally:
-            count(started_at)
+            count_statement(started_at)
         try:
             yield [column[0] for column in result.describe()], _fetch_rows(result)
         except GeneratorExit:
@@ -75,7 +82,7 @@ def _fetch_rows(result: Any) -> Iterator[Sequence[Any]]:
         yield rows[0]
 
 
-def _bind_values(driver: Any, statement: str, parameters: Sequence[Values]) -> list[bytes]:
+def _bind_values(driver: Any, statement: str, parameters: Sequence[SqlParameters]) -> list[bytes]:
     """Return the SQL statement once per set of parameter values, with the values escaped in it.
 
     The list stops at a size limit, and before a set of values that the driver rejects. Such a set

@@ -16,7 +16,7 @@ import orjson
 
 from proxy.gateways.gateway import PROBE_ALWAYS, PROBE_NEVER, PROBE_WHILE_DOWN, GatewayEntry
 from proxy.gateways.route_table import MAX_PREFIX_DIGITS
-from proxy.gateways.routes import ALWAYS_ACTIVE, Carrier, DynamicRoutingRule, WeightedNames
+from proxy.gateways.routes import NO_TIME_RECURRENCE, Carrier, DynamicRoutingRule, WeightedNames
 from proxy.limits.bounds import GATEWAY_NAME_BYTES, MAX_GATEWAYS
 from proxy.registrar.domains import normalize_domain
 from workers.runtime.recurrence import parse_timerec
@@ -36,7 +36,7 @@ Listeners = Mapping[str, Sequence[Endpoint]]  # by transport
 
 OPENSIPS_INACTIVE: Final = 1  # an OpenSIPS `state` value
 KAMAILIO_DISABLED_FLAGS: Final = 1 | 4  # Kamailio `flags` bits: inactive or disabled
-DEFAULT_REGISTER_S: Final = 3_600  # the OpenSIPS default
+DEFAULT_REGISTER_EXPIRY_S: Final = 3_600  # the OpenSIPS default
 FREESWITCH_SCHEME: Final = "fs://"
 PROBE_MODES: Final = {0: PROBE_NEVER, 1: PROBE_WHILE_DOWN, 2: PROBE_ALWAYS}
 MAX_COLUMN_VALUE: Final = 1 << 30  # exclusive limit for numeric columns
@@ -118,7 +118,7 @@ class GatewayRowParser:
         found: dict[str, Carrier] = {}
 
         def take(row: Row) -> None:
-            listed = self._known_gateways(
+            listed = self._filter_known_gateways(
                 "dr_carriers", row, _parse_gwlist(row["gwlist"], gateways)
             )
             flags, state = _int_column(row, "flags"), _int_column(row, "state")
@@ -151,7 +151,7 @@ class GatewayRowParser:
                 _int_column(row, "priority"),
                 self._timerec_index(read_text_column(row, "timerec")),
                 _parse_sort_alg(row),
-                self._known_gateways("dr_rules", row, listed(row["gwlist"])),
+                self._filter_known_gateways("dr_rules", row, listed(row["gwlist"])),
                 read_text_column(row, "attrs"),
             )
             text = orjson.dumps(tuple(rule))
@@ -203,7 +203,7 @@ class GatewayRowParser:
 
     def _timerec_index(self, text: str) -> int:
         if not text:
-            return ALWAYS_ACTIVE
+            return NO_TIME_RECURRENCE
         if text not in self._timerec_indexes:
             parse_timerec(text)
             self._timerec_indexes[text] = len(self._timerec_indexes)
@@ -221,15 +221,15 @@ class GatewayRowParser:
             self.warnings.append(InvalidRowReport(table, _row_id(row), str(error)))
             return ""
 
-    def _known_gateways(
-        self, table: str, row: Row, listed: tuple[WeightedNames, list[str]]
+    def _filter_known_gateways(
+        self, table: str, row: Row, parsed_gwlist: tuple[WeightedNames, list[str]]
     ) -> WeightedNames:
         """Return the gateways in a row's `gwlist` column that are defined, and record a warning for
         the others.
 
         Raise ValueError if all of them are unknown.
         """
-        known, missing = listed
+        known, missing = parsed_gwlist
         if missing:
             reason = f"gwlist refers to unknown {', '.join(missing)}"
             if not known:
@@ -332,7 +332,7 @@ def _parse_registrant_row(row: Row) -> tuple[GroupId, GatewayEntry]:
         number=int(row["id"]),
         username=_username_column(row, "username"),
         password=read_text_column(row, "password"),
-        register=_non_negative_column(row, "expiry") or DEFAULT_REGISTER_S,
+        register=_non_negative_column(row, "expiry") or DEFAULT_REGISTER_EXPIRY_S,
         registrar=registrar,
         aor=_uri_column(row, "aor"),
         contact=_uri_column(row, "binding_URI"),

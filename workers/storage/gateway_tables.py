@@ -29,7 +29,7 @@ from proxy.shm.arena import Arena
 from proxy.storage.queries import StorageQuery
 from workers.runtime.child import ChildProcessContext, CommitReload
 from workers.runtime.gateways import DR_GATEWAYS_TABLE, gateway_snapshot_path
-from workers.runtime.media_relays import RELAYS_KEY
+from workers.runtime.media_relays import RELAYS_SNAPSHOT_KEY
 from workers.settings.gateways import GatewaySetSettings
 from workers.settings.sections import Config
 from workers.storage import kamailio_lcr, kamailio_rows
@@ -40,7 +40,7 @@ from workers.storage.kamailio_schema import KamailioTables
 from workers.storage.query_handlers import ADDRESS_COLUMNS
 from workers.storage.setup import run_in_db_transaction
 
-RETRY_S: Final = 5.0
+LOAD_RETRY_DELAY_S: Final = 5.0
 RELOAD_WAIT_S: Final = 5.0  # how long a reload waits for the tables that it adds
 FETCH_BATCH_ROWS: Final = 1_000
 MAX_LOGGED_ROW_ERRORS: Final = 20  # row errors that are logged individually
@@ -81,15 +81,15 @@ class GatewayTableLoader:
         self._databases = databases
         self._gateway_state_table = child.tables.gateways
         self._gateway_set_settings: Mapping[str, GatewaySetSettings] | None = None
-        self._proposed_sets: Mapping[str, GatewaySetSettings] | None = None
+        self._sets_of_pending_reload: Mapping[str, GatewaySetSettings] | None = None
         # includes the tables that a pending reload adds
         self._pending_tables: ConfiguredGatewayTables | None = None
-        self._pending_deadline = 0.0
-        self._last_loaded: ConfiguredGatewayTables | None = None
+        self._reload_wait_deadline = 0.0
+        self._last_loaded_tables: ConfiguredGatewayTables | None = None
         self._retry_at = 0.0
         self._thread: threading.Thread | None = None
-        self._load_requested = False
-        self.failure = ""  # why the last load was rejected
+        self._is_load_requested = False
+        self.load_error = ""  # why the last load was rejected
         # snapshots kept open so that other processes can open them
         self._snapshots: list[RouteTable] = []
         self._gateway_state_table.set_loading_from_db(False)  # any previous loader has exited
@@ -115,7 +115,7 @@ class GatewayTableLoader:
 
     def request_load(self, _query: StorageQuery) -> None:
         """Schedule a reload of the tables, as requested by a management command."""
-        self._load_requested = True
+        self._is_load_requested = True
 
     def start_load_if_due(self, now: float) -> None:
         """Start loading the gateway tables from the database in a background thread, if needed.
@@ -126,11 +126,11 @@ class GatewayTableLoader:
         described = configured_gateway_tables(self._child.config)
         if described.gateway_sets is not self._gateway_set_settings:
             self._gateway_set_settings = described.gateway_sets
-            self._load_requested |= described.has_tables
-        if not self._load_requested or now < self._retry_at:
+            self._is_load_requested |= described.has_tables
+        if not self._is_load_requested or now < self._retry_at:
             return
         if self._thread is None or not self._thread.is_alive():
-            self._load_requested = False
+            self._is_load_requested = False
             self._gateway_state_table.set_loading_from_db(True)
             args = (self._pending_tables or described,)
             self._thread = threading.Thread(target=self._run_loader_thread, args=args, daemon=True)
@@ -147,8 +147,11 @@ class GatewayTableLoader:
             configured_gateway_tables(self._child.config),
             configured_gateway_tables(child.config),
         )
-        if offered.gateway_sets is not self._proposed_sets:
-            self._proposed_sets, self._pending_deadline = offered.gateway_sets, now + RELOAD_WAIT_S
+        if offered.gateway_sets is not self._sets_of_pending_reload:
+            self._sets_of_pending_reload, self._reload_wait_deadline = (
+                offered.gateway_sets,
+                now + RELOAD_WAIT_S,
+            )
             added = {
                 title: item
                 for title, item in offered.gateway_sets.items()
@@ -159,9 +162,9 @@ class GatewayTableLoader:
                 {**held.gateway_sets, **added}, held.uses_relay_table or offered.uses_relay_table
             )
             self._pending_tables = both if has_more else None
-            self._load_requested |= has_more
+            self._is_load_requested |= has_more
         coming = self._pending_tables
-        if coming and self._last_loaded is not coming and now < self._pending_deadline:
+        if coming and self._last_loaded_tables is not coming and now < self._reload_wait_deadline:
             return None
         self._pending_tables = None
 
@@ -171,57 +174,59 @@ class GatewayTableLoader:
 
         return commit
 
-    def _run_loader_thread(self, configured: ConfiguredGatewayTables) -> None:
+    def _run_loader_thread(self, configured_tables: ConfiguredGatewayTables) -> None:
         try:
-            self._load(configured)
+            self._load(configured_tables)
         except Exception as error:  # noqa: BLE001 - a command may be waiting for this load
             self._child.log.error("cannot load gateways", reason=repr(error))
-            self.failure = repr(error)
+            self.load_error = repr(error)
             self._gateway_state_table.count_db_load_attempt()
         finally:
-            self._last_loaded = configured
+            self._last_loaded_tables = configured_tables
             self._gateway_state_table.set_loading_from_db(False)
 
-    def _load(self, configured: ConfiguredGatewayTables) -> None:
+    def _load(self, configured_tables: ConfiguredGatewayTables) -> None:
         for shared in self._databases:
             if not shared.breaker.is_enabled:
                 continue
             url = shared.url.render_as_string(hide_password=False)
             database = Database(url, self._child.log, is_read_only=True)
             try:
-                self._publish(database.run_in_transaction(self._make_read_transaction(configured)))
-                self.failure = ""
+                self._publish(
+                    database.run_in_transaction(self._make_read_transaction(configured_tables))
+                )
+                self.load_error = ""
                 break
             except DatabaseUnavailable:
                 continue
             except (SqlStatementRejected, ShmError) as error:
                 self._child.log.error("cannot load gateways", reason=error)
-                self.failure = str(error)
+                self.load_error = str(error)
                 break
             finally:
                 database.close()
         else:
-            self._retry_at = time.monotonic() + RETRY_S
-            self._load_requested = True
+            self._retry_at = time.monotonic() + LOAD_RETRY_DELAY_S
+            self._is_load_requested = True
         self._gateway_state_table.count_db_load_attempt()
 
     def _make_read_transaction(
-        self, configured: ConfiguredGatewayTables
+        self, configured_tables: ConfiguredGatewayTables
     ) -> Callable[[Connection], LoadedGatewayTables]:
         config = self._child.config
-        return lambda connection: _read_gateway_tables(connection, configured, config)
+        return lambda connection: _read_gateway_tables(connection, configured_tables, config)
 
-    def _publish(self, loaded: LoadedGatewayTables) -> None:
-        self._write_snapshot(loaded.rules, loaded.metadata)
-        parser = loaded.parser
+    def _publish(self, loaded_tables: LoadedGatewayTables) -> None:
+        self._write_snapshot(loaded_tables.rules, loaded_tables.metadata)
+        parser = loaded_tables.parser
         for row_error in parser.errors[:MAX_LOGGED_ROW_ERRORS]:
             self._child.log.error("gateway row ignored", **row_error._asdict())
         for row_warning in parser.warnings[:MAX_LOGGED_ROW_ERRORS]:
             self._child.log.warning("gateway row used in part", **row_warning._asdict())
         self._child.log.info(
             "gateways loaded",
-            gateways=loaded.gateway_count,
-            prefixes=len(loaded.rules),
+            gateways=loaded_tables.gateway_count,
+            prefixes=len(loaded_tables.rules),
             ignored=len(parser.errors),
         )
 
@@ -282,11 +287,11 @@ class _TableSource:
         self._connection = connection
 
     @cached_property
-    def _kamailio(self) -> KamailioTables:
+    def _kamailio_tables(self) -> KamailioTables:
         return KamailioTables(self._connection)
 
     @cached_property
-    def lcr(self) -> kamailio_lcr.LcrTables | None:
+    def lcr_tables(self) -> kamailio_lcr.LcrTables | None:
         """Kamailio's `lcr_*` tables if they are used in place of a missing or empty `dr_gateways`
         table; otherwise None.
         """
@@ -298,7 +303,7 @@ class _TableSource:
         return kamailio_lcr.LcrTables(gateways, rules, targets, int(time.time()))
 
     def _has_rows(self, table: str) -> bool:
-        if table not in self._kamailio.existing_tables:
+        if table not in self._kamailio_tables.existing_tables:
             return False
         return self._connection.execute(text(f"SELECT 1 FROM {table} LIMIT 1")).first() is not None
 
@@ -308,25 +313,28 @@ class _TableSource:
         The name is unchanged, except that Kamailio's `uacreg` replaces a missing or empty
         `registrant` table.
         """
-        if table != "registrant" or "uacreg" not in self._kamailio.existing_tables:
+        if table != "registrant" or "uacreg" not in self._kamailio_tables.existing_tables:
             return table
         return table if self._has_rows(table) else "uacreg"
 
     def rows(self, table: str) -> Iterator[Row]:
         """Yield all rows of a table, with the columns that OpenSIPS has."""
-        if table.startswith("dr_") and self.lcr is not None:
-            return iter(self.lcr.rows[table])
-        if table not in _KAMAILIO_ROUTING_TABLES or DR_GATEWAYS_TABLE not in self._kamailio.names:
+        if table.startswith("dr_") and self.lcr_tables is not None:
+            return iter(self.lcr_tables.rows[table])
+        if (
+            table not in _KAMAILIO_ROUTING_TABLES
+            or DR_GATEWAYS_TABLE not in self._kamailio_tables.names
+        ):
             return _iter_table_rows(self._connection, table)
         name, convert = _KAMAILIO_ROUTING_TABLES[table]
         return map(convert, _iter_table_rows(self._connection, name))
 
 
 def _read_gateway_tables(
-    connection: Connection, configured: ConfiguredGatewayTables, config: Config
+    connection: Connection, configured_tables: ConfiguredGatewayTables, config: Config
 ) -> LoadedGatewayTables:
     """Read and parse all configured gateway tables, streaming the rules in batches."""
-    sets, listeners = configured.gateway_sets, config.listen.by_transport
+    sets, listeners = configured_tables.gateway_sets, config.listen.by_transport
     contact_address = str(config.listen.udp[0].advertised or config.listen.udp[0])
     own = [name for item in sets.values() for name in item.members]
     is_routed = any(item.table == DR_GATEWAYS_TABLE for item in sets.values())
@@ -340,8 +348,8 @@ def _read_gateway_tables(
     groups: dict[str, dict[int, Any]] = {}
     metadata: dict[str, Any] = {"groups": groups, "carriers": {}, "users": {}}
     rules: dict[tuple[int, bytes], bytes] = {}
-    if configured.uses_relay_table:
-        metadata[RELAYS_KEY] = reader.parse_media_relays(source.rows("rtpengine"))
+    if configured_tables.uses_relay_table:
+        metadata[RELAYS_SNAPSHOT_KEY] = reader.parse_media_relays(source.rows("rtpengine"))
     for title, group in sets.items():
         if not group.table:
             continue
@@ -352,7 +360,7 @@ def _read_gateway_tables(
             metadata["carriers"] = reader.parse_carriers(carriers, names)
             metadata["users"] = reader.parse_user_groups(source.rows("dr_groups"))
             rules = reader.parse_rules(source.rows("dr_rules"), names, metadata["carriers"])
-            reader.errors += source.lcr.errors if source.lcr else ()
+            reader.errors += source.lcr_tables.errors if source.lcr_tables else ()
     read = [entry for found in groups.values() for item in found.values() for entry in item]
     metadata["later"] = {
         entry.name: entry.extension_fields for entry in read if entry.extension_fields

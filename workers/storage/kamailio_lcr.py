@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from itertools import groupby
 from typing import Final
 
-from proxy.gateways.routes import BY_WEIGHT
+from proxy.gateways.routes import WEIGHTED_ORDER_LETTER
 from workers.storage.gateway_rows import InvalidRowReport, Row, read_text_column
 
 LCR_TABLE_NAMES: Final = ("lcr_gw", "lcr_rule", "lcr_rule_target")
@@ -40,7 +40,7 @@ class LcrTables:
             "dr_gateways": [_convert_gateway(row, now) for row in gateways],
             "dr_rules": converted_rules,
             "dr_carriers": [
-                {"carrierid": name, "gwlist": members, "sort_alg": BY_WEIGHT}
+                {"carrierid": name, "gwlist": members, "sort_alg": WEIGHTED_ORDER_LETTER}
                 for members, name in self._carriers.items()
             ],
             "dr_groups": [],

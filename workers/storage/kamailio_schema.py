@@ -11,7 +11,7 @@ from typing import Final
 from sqlalchemy import Connection, inspect
 
 from proxy.storage import schema
-from proxy.storage.modes import NO_DB, NONE
+from proxy.storage.modes import DIALOG_MODE_NONE, NO_DB
 from workers.settings.sections import Config
 
 # Kamailio 5's version of each table whose name sipherd also uses.
@@ -33,7 +33,7 @@ KAMAILIO_TABLE_VERSIONS: Final = {
     "uri": 1,
 }
 # A column that only Kamailio's form of a table has.
-MARKER_COLUMNS: Final = {
+KAMAILIO_ONLY_COLUMN_BY_TABLE: Final = {
     "address": "ip_addr",
     "dialog": "iflags",
     "dialplan": "match_len",
@@ -43,8 +43,10 @@ MARKER_COLUMNS: Final = {
     "rtpengine": "url",
 }
 # Tables that Kamailio can use in OpenSIPS' form too. They belong to the owner of the database.
-COMMON_TABLES: Final = frozenset({"acc", "dbaliases", "dr_groups", "missed_calls", "uri"})
-EXCLUSIVE_TABLES: Final = frozenset(
+TABLES_SHARED_WITH_OPENSIPS: Final = frozenset(
+    {"acc", "dbaliases", "dr_groups", "missed_calls", "uri"}
+)
+KAMAILIO_ONLY_TABLES: Final = frozenset(
     {"acc_cdrs", "domain_attrs", "lcr_gw", "location_attrs", "trusted", "uacreg"}
 )
 OPENSIPS_PASSWORD_WIDTH: Final = 25
@@ -63,26 +65,30 @@ class KamailioTables:
             name: inspector.get_columns(name)
             for name in self.existing_tables & {*KAMAILIO_TABLE_VERSIONS}
         }
-        self.names = {name for name, marker in MARKER_COLUMNS.items() if self._has(name, marker)}
+        self.names = {
+            name
+            for name, marker in KAMAILIO_ONLY_COLUMN_BY_TABLE.items()
+            if self._has_column(name, marker)
+        }
         if self._column_names("dr_gateways")[:1] == ["gwid"]:  # OpenSIPS starts with `id`
             self.names |= self.existing_tables & {"dr_gateways", "dr_rules"}
         # A database of OpenSIPS may have borrowed a table, such as `dispatcher`.
-        self.owns_database = self._owns_subscriber(
-            has_other_tables=bool(
-                self.names - {"dispatcher"} or self.existing_tables & EXCLUSIVE_TABLES
+        self.is_kamailio_database = self._detect_kamailio_database(
+            has_other_kamailio_tables=bool(
+                self.names - {"dispatcher"} or self.existing_tables & KAMAILIO_ONLY_TABLES
             )
         )
-        if self.owns_database:
-            self.names |= self.existing_tables & {"subscriber", *COMMON_TABLES}
+        if self.is_kamailio_database:
+            self.names |= self.existing_tables & {"subscriber", *TABLES_SHARED_WITH_OPENSIPS}
 
-    def _owns_subscriber(self, has_other_tables: bool) -> bool:
+    def _detect_kamailio_database(self, has_other_kamailio_tables: bool) -> bool:
         """Return True if the database belongs to Kamailio, judging by its `subscriber` table.
 
         If there is no such table, the result is True if any other table has Kamailio's schema.
         """
         columns = self._column_names("subscriber")
         if "ha1b" not in columns:
-            return not columns and (has_other_tables or bool(self.names))
+            return not columns and (has_other_kamailio_tables or bool(self.names))
         # In a table that `db upgrade` has extended, the new columns come last.
         if "ha1_sha256" in columns[: columns.index("ha1b")]:
             return False
@@ -92,12 +98,12 @@ class KamailioTables:
             for item in self._columns["subscriber"]
         }
         is_narrow = widths.get("password") == OPENSIPS_PASSWORD_WIDTH
-        return has_other_tables or not (is_narrow or "rpid" in columns)
+        return has_other_kamailio_tables or not (is_narrow or "rpid" in columns)
 
     def _column_names(self, table: str) -> list[str]:
         return [item["name"].lower() for item in self._columns.get(table, ())]
 
-    def _has(self, table: str, column: str) -> bool:
+    def _has_column(self, table: str, column: str) -> bool:
         return column in self._column_names(table)
 
     def conflicting_settings(self, config: Config) -> Iterator[str]:
@@ -109,9 +115,13 @@ class KamailioTables:
         writes_location = storage.mode != NO_DB and not storage.uses_key_value_store
         for table, is_written, remedy in (
             ("location", writes_location, f'[storage] mode = "{NO_DB}"'),
-            ("dialog", config.dialog.is_stored_in_database, f'[dialog] db_mode = "{NONE}"'),
+            (
+                "dialog",
+                config.dialog.is_stored_in_database,
+                f'[dialog] db_mode = "{DIALOG_MODE_NONE}"',
+            ),
         ):
-            is_missing = self.owns_database and table not in self.existing_tables
+            is_missing = self.is_kamailio_database and table not in self.existing_tables
             if is_written and (table in self.names or is_missing):
                 yield f"sipherd does not write Kamailio's table {table}: set {remedy}"
 
@@ -121,7 +131,7 @@ class KamailioTables:
         They undo the changes of `sipherd db upgrade` in an earlier release. Added columns are left
         in place unless they make Kamailio's inserts fail.
         """
-        for table, number in schema.VERSIONS.items():
+        for table, number in schema.TABLE_VERSIONS.items():
             name = table.name
             if name not in self.names:
                 continue
@@ -147,5 +157,6 @@ def has_kamailio_location(connection: Connection) -> bool:
     """Return True if the `location` table exists and is Kamailio's."""
     inspector = inspect(connection)
     return inspector.has_table("location") and any(
-        column["name"] == MARKER_COLUMNS["location"] for column in inspector.get_columns("location")
+        column["name"] == KAMAILIO_ONLY_COLUMN_BY_TABLE["location"]
+        for column in inspector.get_columns("location")
     )

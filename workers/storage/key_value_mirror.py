@@ -16,7 +16,7 @@ from proxy.limits import counters as ids
 from proxy.registrar.commit import commit_location_record
 from proxy.registrar.expire import BindingExpiryCutoffs
 from proxy.registrar.record import binding_count
-from proxy.shm.layout import TOMBSTONE_UNITS
+from proxy.shm.layout import TOMBSTONE_GAUGE_VALUE
 from proxy.shm.table_ids import LOCATION
 from workers.runtime.child import ChildProcessContext
 from workers.storage.circuit_breaker import DatabaseUnavailable, MonitoredDatabase
@@ -34,8 +34,8 @@ from workers.storage.record_store import ConditionalDocumentWrite, KeyValueLocat
 from workers.storage.store_group import DatabaseGroup, MirroredDatabase
 
 BATCH_SIZE: Final = 500  # documents per request
-MAX_WRITE_ROUNDS: Final = 50  # write conflicts before the rest is left for the next flush
-MAX_FEED_BATCHES: Final = 10
+MAX_WRITE_ATTEMPTS: Final = 50  # write conflicts before the rest is left for the next flush
+MAX_CHANGE_FEED_BATCHES: Final = 10
 MAX_CLOCK_LEAD_S: Final = 86_400  # documents further in the future are ignored
 
 ResultT = TypeVar("ResultT")
@@ -55,8 +55,8 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         self.store = store
         self.node = child.config.node.id
         self.scanned_generation = 0  # the store's generation at the last full scan
-        self.feed_position = ""  # position in the store's change feed
-        self.overflow_rows = 0
+        self.change_feed_position = ""  # position in the store's change feed
+        self.overflow_row_count = 0
         self.is_standby = False
 
     @property
@@ -77,11 +77,11 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
 
     def flush(self) -> None:
         """Write all pending changes. Raise `DatabaseUnavailable` if the key-value store is down."""
-        while self.pending:
-            keys = list(islice(self.pending, BATCH_SIZE))
+        while self.keys_to_write:
+            keys = list(islice(self.keys_to_write, BATCH_SIZE))
             self._write(keys)
             for key in keys:
-                self.pending.pop(key, None)
+                self.keys_to_write.pop(key, None)
             self.child.heartbeat()
 
     def _write(self, keys: list[bytes]) -> None:
@@ -94,7 +94,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         # other nodes' records that do not fit into the local table
         unmerged_records: dict[bytes, bytes] = {}
         try:
-            for _ in range(MAX_WRITE_ROUNDS):
+            for _ in range(MAX_WRITE_ATTEMPTS):
                 changes, unclear = self._plan_writes(keys, is_wanted, unmerged_records)
                 found = self._write_documents(changes) if changes else {}
                 if unclear:
@@ -112,7 +112,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
                 self.store.retry_count += len(keys)
         finally:
             for key in unmerged_records:
-                self.known_states.pop(key, None)  # so that the next write reads them again
+                self.db_state_by_key.pop(key, None)  # so that the next write reads them again
         raise DatabaseUnavailable("too many concurrent writes to the same records")
 
     def _needs_write(
@@ -129,14 +129,14 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
             theirs = CODEC.remove_expired_parts(
                 decode_location_document(document) or b"", *self._expiry_cutoffs(int(time.time()))
             )
-            self.known_states[key], unmerged_records[key] = (
+            self.db_state_by_key[key], unmerged_records[key] = (
                 read_document_version(document),
                 theirs or b"",
             )
             return True
 
     def _plan_writes(
-        self, keys: list[bytes], is_wanted: bool, unmerged_records: dict[bytes, bytes]
+        self, keys: list[bytes], force_write: bool, unmerged_records: dict[bytes, bytes]
     ) -> tuple[list[ConditionalDocumentWrite], list[bytes]]:
         """Decide which location records must be written to the key-value store.
 
@@ -144,18 +144,18 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         read is needed if a record has changed but has no newer contact: it has then either lost an
         expired contact or received something that another node has yet to write.
         """
-        changes, unclear = [], []
+        changes, keys_to_read_first = [], []
         for key in keys:
             record = self.table.read_with_commit_stamp(key)[0]
             if record is None or binding_count(record) < 0:
-                self.known_states.pop(key, None)  # the document expires in the store by itself
+                self.db_state_by_key.pop(key, None)  # the document expires in the store by itself
                 continue
             if unmerged_records.get(key):
                 record = CODEC.merge(unmerged_records[key], record)
-            version, known = compute_document_version(record), self.known_states.get(key, b"")
+            version, known = compute_document_version(record), self.db_state_by_key.get(key, b"")
             if version == known:
                 continue
-            if is_wanted or has_newer_contact(version, known):
+            if force_write or has_newer_contact(version, known):
                 changes.append(
                     ConditionalDocumentWrite(
                         key,
@@ -164,8 +164,8 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
                     )
                 )
             else:
-                unclear.append(key)
-        return changes, unclear
+                keys_to_read_first.append(key)
+        return changes, keys_to_read_first
 
     def _write_documents(self, changes: list[ConditionalDocumentWrite]) -> dict[bytes, bytes]:
         try:
@@ -175,7 +175,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
             raise
         for change in changes:
             if change.aor not in others:
-                self.known_states[change.aor] = change.document.version
+                self.db_state_by_key[change.aor] = change.document.version
         self.counters.add(ids.STORAGE_TRANSACTIONS)
         self.counters.add(ids.STORAGE_ROWS_WRITTEN, len(changes) - len(others))
         return others
@@ -206,9 +206,9 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
             else self._merge(key, theirs, now)
         )
         if document:
-            self.known_states[key] = read_document_version(document)
+            self.db_state_by_key[key] = read_document_version(document)
         else:
-            self.known_states.pop(key, None)
+            self.db_state_by_key.pop(key, None)
         return ours is not None and (theirs is None or CODEC.merge(theirs, ours) is not theirs)
 
     def _merge(self, key: bytes, stored_record: bytes, now: int) -> bytes | None:
@@ -249,15 +249,19 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         """
         if self.scanned_generation != self.store.generation:
             self.start_rescan()
-        for _ in range(MAX_FEED_BATCHES if self.feed_position else 0):
-            versions, self.feed_position, has_all = self._call_store(
-                self.store.read_change_feed, self.feed_position
+        for _ in range(MAX_CHANGE_FEED_BATCHES if self.change_feed_position else 0):
+            versions, self.change_feed_position, has_all = self._call_store(
+                self.store.read_change_feed, self.change_feed_position
             )
             if not has_all:
                 self.start_rescan()
                 return
             self._load_documents(
-                [key for key, version in versions.items() if version != self.known_states.get(key)]
+                [
+                    key
+                    for key, version in versions.items()
+                    if version != self.db_state_by_key.get(key)
+                ]
             )
             if len(versions) < BATCH_SIZE:
                 return
@@ -272,7 +276,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
                     if self._merge_document(key, document):
                         self.queue_changed_keys([key])
                 except TableFull:
-                    self.overflow_rows += 1
+                    self.overflow_row_count += 1
                 except ShmError as error:
                     self.report_bad_record("row not loaded", key, error)
 
@@ -283,12 +287,12 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         """
         takes_over = self.is_standby
         self.discard_known_state()
-        before = self.table.gauge_total % TOMBSTONE_UNITS  # number of contacts
+        before = self.table.gauge_total % TOMBSTONE_GAUGE_VALUE  # number of contacts
         self.start_rescan()
         while not takes_over and self.continue_rescan():
             self.child.heartbeat()
         self.is_in_sync = True
-        return abs(self.table.gauge_total % TOMBSTONE_UNITS - before)
+        return abs(self.table.gauge_total % TOMBSTONE_GAUGE_VALUE - before)
 
     def enter_standby(self) -> None:
         """Put this key-value store on standby because another one now receives the writes.
@@ -312,7 +316,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         """Start rereading the whole key-value store in small steps, to bring it in sync with the
         in-memory table.
         """
-        self.feed_position = ""
+        self.change_feed_position = ""
         self.rescan_steps = self._rescan()
 
     def _rescan(self) -> Iterator[bool]:
@@ -321,9 +325,9 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         The other nodes' registrations are loaded first, and then all local records are queued for
         writing.
         """
-        self.overflow_rows = 0
-        self.known_states = {}
-        self.feed_position = self._call_store(self.store.change_feed_end_position)
+        self.overflow_row_count = 0
+        self.db_state_by_key = {}
+        self.change_feed_position = self._call_store(self.store.change_feed_end_position)
         self.scanned_generation = self.store.generation
         cursor = ""
         while True:
@@ -332,11 +336,11 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
             yield True
             if not cursor:
                 break
-        if self.overflow_rows:
-            fields = {"rows": self.overflow_rows, "capacity": self.table.capacity}
+        if self.overflow_row_count:
+            fields = {"rows": self.overflow_row_count, "capacity": self.table.capacity}
             self.child.log.error("row not loaded", reason="location table full", **fields)
         self.counters.add(ids.STORAGE_COMPARISONS)
-        for keys in self._key_batches():
+        for keys in self._iter_key_batches():
             self.queue_changed_keys(keys)
             yield True
 
@@ -362,8 +366,10 @@ class KeyValueServerGroup(DatabaseGroup):
         The active server comes first. At startup, the one with the most recent write comes first.
         """
         if self.active_databases:
-            return sorted(self.stores, key=lambda store: store not in self.active_databases)
-        return sorted(self.stores, key=lambda store: -_last_write_time(store.database))
+            return sorted(
+                self.mirrored_databases, key=lambda store: store not in self.active_databases
+            )
+        return sorted(self.mirrored_databases, key=lambda store: -_last_write_time(store.database))
 
 
 def _last_write_time(store: MonitoredDatabase) -> int:

@@ -15,13 +15,13 @@ from proxy.errors import CorruptRecord, ShmError, TableFull
 from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.commit import commit_bindings, commit_location_record
 from proxy.registrar.contact_id import legacy_contact_id
-from proxy.registrar.layout import REMOVED
+from proxy.registrar.layout import TOMBSTONE_FLAG
 from proxy.registrar.opensips_fields import OpensipsDataCache
 from proxy.registrar.record import binding_count
 from proxy.registrar.replica import BindingsCodec
 from proxy.registrar.row_differences import (
-    DIGEST_COMMIT_UNKNOWN,
     NO_ROWS,
+    UNKNOWN_OUTCOME_DIGEST,
     RowChanges,
     compute_row_changes,
     is_removed_by,
@@ -69,10 +69,12 @@ from workers.storage.row_writer import (
 
 CODEC: Final = BindingsCodec()
 MAX_TOMBSTONE_LEAD_S: Final = 60  # tombstones further in the future are ignored
-REFRESH_SUSPEND_S: Final = 15.0  # how long whole rows are written after another writer was detected
+# how long whole rows are written after another writer was detected
+FULL_ROW_WRITE_PERIOD_S: Final = 15.0
 MAX_CLOCK_LEAD_S: Final = 86_400  # a row further in the future comes from a wrong clock
 LoadedBinding = tuple[int, int, Binding]  # row id, version and binding
-IN_FLIGHT_MARGIN_S: Final = 30  # a tombstone is timestamped before its commit makes it visible
+# a tombstone is timestamped before its commit makes it visible
+UNCOMMITTED_TOMBSTONE_MARGIN_S: Final = 30
 PURGE_INTERVAL_S: Final = 60
 TOMBSTONE_TABLE_RETRY_S: Final = 60.0
 _SELECT_KAMAILIO_PAGE: Final = text(
@@ -126,19 +128,19 @@ class ContactTombstoneTable:
                 "cannot share deleted registrations", reason=reason, remedy="sipherd db upgrade"
             )
 
-    def write(self, connection: Connection, removed: list[Tombstone]) -> None:
+    def write(self, connection: Connection, removed_contacts: list[Tombstone]) -> None:
         """Record removed contacts in the tombstone table, within the transaction that deletes their
         `location` rows.
         """
-        if removed and self.is_usable:
+        if removed_contacts and self.is_usable:
             try:
-                self._write(connection, removed)
+                self._write(connection, removed_contacts)
             except SQLAlchemyError as error:
                 if classify_database_error(error) is not DatabaseErrorKind.SCHEMA:
                     raise
                 self._disable(database_error_text(error))
 
-    def _write(self, connection: Connection, removed: list[Tombstone]) -> None:
+    def _write(self, connection: Connection, removed_contacts: list[Tombstone]) -> None:
         now = self.clock.query_time(connection)
         rows: list[dict[str, Any]] = [
             {
@@ -148,7 +150,7 @@ class ContactTombstoneTable:
                 "version": tombstone.version,
                 "noted_at": now,
             }
-            for aor, tombstone in removed
+            for aor, tombstone in removed_contacts
         ]
         connection.execute(self._upsert, sorted(rows, key=itemgetter("id")))
 
@@ -177,7 +179,7 @@ class ContactTombstoneTable:
             before = now - self.child.config.max_registration_seconds
             connection.execute(statements.delete_old_tombstones(), {"before": before})
             self._next_purge_at = now + PURGE_INTERVAL_S
-        since = max(self._last_read_db_time - IN_FLIGHT_MARGIN_S, 0)
+        since = max(self._last_read_db_time - UNCOMMITTED_TOMBSTONE_MARGIN_S, 0)
         return now, connection.execute(statements.select_tombstones(), {"since": since}).all()
 
 
@@ -190,7 +192,7 @@ def _ensure_tombstone_table(connection: Connection) -> None:
 class LocationSqlMirror(SqlMirror):
     """Keeps the `location` table of one SQL database in sync with the in-memory registrations."""
 
-    version_column = statements.LOCATION
+    version_column = statements.LOCATION_VERSION_COLUMN
     rows_per_page = statements.ROWS_PER_PAGE
 
     def __init__(self, child: ChildProcessContext, database: Database) -> None:
@@ -201,14 +203,14 @@ class LocationSqlMirror(SqlMirror):
         self._apply_domain_settings()
         replicated = child.config.is_content_replicated("location")
         # With replication, a loaded row must not get a version that beats a peer's later change.
-        self.clock_lead_s = 0 if replicated else MAX_CLOCK_LEAD_S
-        self.refresh_resumes_at = 0.0  # until then, whole rows are written instead of refreshes
-        self._refresher = BulkContactRefresher(database.engine.dialect)
-        self.tombstones = ContactTombstoneTable(child, database, self.clock)
+        self.max_clock_lead_s = 0 if replicated else MAX_CLOCK_LEAD_S
+        self.write_full_rows_until = 0.0  # until then, whole rows are written instead of refreshes
+        self._contact_refresher = BulkContactRefresher(database.engine.dialect)
+        self.tombstone_table = ContactTombstoneTable(child, database, self.clock)
         self.has_username_index = False  # whether `username` has an index
         self.is_kamailio_table = False  # such a table is read once and never written
-        self.overflow_rows = 0  # rows that did not fit into the in-memory table
-        self.preserved_columns = OpensipsDataCache()
+        self.overflow_row_count = 0  # rows that did not fit into the in-memory table
+        self.opensips_column_cache = OpensipsDataCache()
         self.startup_version = record_version_for_time(
             int(child.tables.process_table.read_row(0).started_at)
         )
@@ -231,12 +233,12 @@ class LocationSqlMirror(SqlMirror):
         if self.omitted_domain != before:
             concerned = [
                 key
-                for key in self.known_states
+                for key in self.db_state_by_key
                 if split_aor(key)[1] in (before, self.omitted_domain)
             ]
             for key in concerned:
-                self.known_states[key] = self.known_states[key]._replace(
-                    static_digest=DIGEST_COMMIT_UNKNOWN
+                self.db_state_by_key[key] = self.db_state_by_key[key]._replace(
+                    static_fields_digest=UNKNOWN_OUTCOME_DIGEST
                 )
             self.queue_changed_keys(concerned)
 
@@ -247,57 +249,59 @@ class LocationSqlMirror(SqlMirror):
         """
         try:
             stored = [] if payload is None else decode(payload)
-            if self.shutdown_version and stored:
+            if self.version_at_last_shutdown and stored:
                 stored = self._drop_deleted_contacts(key, stored)
         except CorruptRecord:
             return None
-        known, as_time = self.known_states.get(key), self.clock.to_datetime_string
+        known, as_time = self.db_state_by_key.get(key), self.clock.to_datetime_string
         row_changes = compute_row_changes(
             key, known, stored, as_time, self.match_call_id, self.omitted_domain
         )
         if row_changes is None:
             return None
-        self.preserved_columns.restore_rows(key, row_changes.rows_to_write)
+        self.opensips_column_cache.restore_rows(key, row_changes.rows_to_write)
         if (
             row_changes.known_rows_after is None
             or payload is None
             or not row_changes.known_rows_after.row_ids_and_versions
         ):
-            self.preserved_columns.discard_aor(key)
+            self.opensips_column_cache.discard_aor(key)
             return row_changes
         return row_changes._replace(
             known_rows_after=row_changes.known_rows_after._replace(
-                static_digest=static_fields_digest(payload)
+                static_fields_digest=static_fields_digest(payload)
             )
         )
 
-    def _drop_deleted_contacts(self, key: bytes, stored: list[Binding]) -> list[Binding]:
+    def _drop_deleted_contacts(self, key: bytes, stored_bindings: list[Binding]) -> list[Binding]:
         """Remove from memory the contacts whose rows were deleted while this node was stopped.
 
         After a clean shutdown, a missing row means that another server has deleted the contact.
         Return the remaining bindings.
         """
-        rows = self.known_states.get(key, NO_ROWS).versions_by_row_id
+        rows = self.db_state_by_key.get(key, NO_ROWS).versions_by_row_id
         name = split_aor(key)[0] if self.omitted_domain else key
         while True:
             bindings = [
                 binding
                 for identity, binding in zip(
-                    binding_contact_ids(name, stored, self.match_call_id), stored, strict=True
+                    binding_contact_ids(name, stored_bindings, self.match_call_id),
+                    stored_bindings,
+                    strict=True,
                 )
-                if binding.version >= self.shutdown_version
-                or binding.flags & REMOVED
+                if binding.version >= self.version_at_last_shutdown
+                or binding.flags & TOMBSTONE_FLAG
                 or identity in rows
                 or binding.version in rows.values()
             ]
             payload, commit_stamp = self.table.read_with_commit_stamp(key)
-            if len(bindings) == len(stored) or payload is None:
+            if len(bindings) == len(stored_bindings) or payload is None:
                 return bindings
-            if stored == decode(payload) and commit_bindings(
+            if stored_bindings == decode(payload) and commit_bindings(
                 self.table, key, commit_stamp, bindings
             ):
                 return bindings
-            stored = decode(payload)
+            stored_bindings = decode(payload)
 
     def build_write_batch(self, keys: list[bytes]) -> WriteBatch:
         """Build the SQL changes for these AoRs.
@@ -305,38 +309,44 @@ class LocationSqlMirror(SqlMirror):
         A registration that was only refreshed gets an update of a few columns, which is cheaper
         than writing the whole row.
         """
-        if time.monotonic() < self.refresh_resumes_at:
+        if time.monotonic() < self.write_full_rows_until:
             return super().build_write_batch(keys)
         refreshed, known, others = classify_changes(
-            keys, self.table, self.known_states, self.node, self.clock.to_datetime_string
+            keys, self.table, self.db_state_by_key, self.node, self.clock.to_datetime_string
         )
         group = WriteBatch()
-        group.refreshed = refreshed
+        group.rows_to_refresh = refreshed
         group.known_rows_after.update(known)
         for key, payload in others:
             self.add_to_batch(group, key, payload)
         return group
 
-    def execute_batch(self, connection: Connection, group: WriteBatch) -> None:
+    def execute_batch(self, connection: Connection, batch: WriteBatch) -> None:
         """Execute a batch of `location` row changes, starting with the registration refreshes.
 
         Most batches contain only refreshes.
         """
-        if group.refreshed and not self._refresher.refresh_rows(connection, group.refreshed):
-            self.refresh_resumes_at = time.monotonic() + REFRESH_SUSPEND_S
+        if batch.rows_to_refresh and not self._contact_refresher.refresh_rows(
+            connection, batch.rows_to_refresh
+        ):
+            self.write_full_rows_until = time.monotonic() + FULL_ROW_WRITE_PERIOD_S
             raise RowChangedExternally
-        if group.tombstones:
-            self._delete_rows_by_contact(connection, group.tombstones)
-            self.tombstones.write(connection, group.tombstones)
-        super().execute_batch(connection, group)
+        if batch.tombstones:
+            self._delete_rows_by_contact(connection, batch.tombstones)
+            self.tombstone_table.write(connection, batch.tombstones)
+        super().execute_batch(connection, batch)
 
-    def _delete_rows_by_contact(self, connection: Connection, removed: list[Tombstone]) -> None:
+    def _delete_rows_by_contact(
+        self, connection: Connection, removed_contacts: list[Tombstone]
+    ) -> None:
         """Delete the `location` rows of removed contacts whose row IDs this node does not know.
 
         Another node may have written such rows, so they are looked up by username.
         """
         tombstones = [
-            (key, item) for key, item in removed if item.reg_id or is_wildcard_tombstone(item)
+            (key, item)
+            for key, item in removed_contacts
+            if item.reg_id or is_wildcard_tombstone(item)
         ]
         if not tombstones or not self.has_username_index:
             return
@@ -364,19 +374,21 @@ class LocationSqlMirror(SqlMirror):
     def on_write_rejected(self, key: bytes, batch: WriteBatch, error: SqlStatementRejected) -> None:
         """Report a `location` row that the database rejected, so that its REGISTER fails."""
         super().on_write_rejected(key, batch, error)
-        versions = [read_kv_store_version(row["kv_store"]) for row in batch.rows]
+        versions = [read_kv_store_version(row["kv_store"]) for row in batch.rows_to_upsert]
         versions += [tombstone.version for _, tombstone in batch.tombstones]
         self.rejected_writes.update(aor_change_hash(key, version) for version in versions)
 
-    def map_deleted_to_new_rows(self, group: WriteBatch) -> dict[int, Row]:
+    def map_deleted_to_new_rows(self, batch: WriteBatch) -> dict[int, Row]:
         """Map the id of each row being deleted to the new row for the same contact.
 
         The rows are compared by content, because OpenSIPS assigns ids differently.
         """
-        if not group.rows or not group.deleted:
+        if not batch.rows_to_upsert or not batch.rows_to_delete:
             return {}
-        statement = statements.select_contacts_by_id(item["identity"] for item in group.deleted)
-        new = [(self.reader.read_binding(row)[1], row) for row in group.rows]
+        statement = statements.select_contacts_by_id(
+            item["identity"] for item in batch.rows_to_delete
+        )
+        new = [(self.reader.read_binding(row)[1], row) for row in batch.rows_to_upsert]
         old = [dict(row._mapping) for row in self.database.fetch_rows(statement)]
         return {
             item["contact_id"]: row
@@ -404,9 +416,9 @@ class LocationSqlMirror(SqlMirror):
         except SqlStatementRejected as error:
             raise self.on_bad_schema(SqlSchemaMismatch(str(error))) from None
         self.child.heartbeat()
-        self.tombstones.find_or_create()
+        self.tombstone_table.find_or_create()
         self.child.heartbeat()
-        self.overflow_rows = 0
+        self.overflow_row_count = 0
         return super().reconcile_with_database()
 
     def _adopt_kamailio_table(self) -> int:
@@ -419,7 +431,7 @@ class LocationSqlMirror(SqlMirror):
         changed = self.import_kamailio_contacts()
         self.child.log.warning(
             "registrations are not written to Kamailio's table",
-            database=self.name,
+            database=self.database_name,
             remedy="sipherd db check",
         )
         self.is_in_sync = True
@@ -441,14 +453,16 @@ class LocationSqlMirror(SqlMirror):
                     self.node,
                 )
                 try:
-                    changed += self._merge(key, [binding], now)
+                    changed += self._merge_bindings(key, [binding], now)
                 except TableFull:
-                    self.overflow_rows += 1
+                    self.overflow_row_count += 1
                 except (CorruptRecord, ShmError) as error:
                     self.report_bad_record("row not loaded", key, error)
             self.child.heartbeat_only()
         self.on_all_rows_read()
-        self.child.log.info("Kamailio's contacts imported", database=self.name, records=changed)
+        self.child.log.info(
+            "Kamailio's contacts imported", database=self.database_name, records=changed
+        )
         return changed
 
     def flush(self) -> None:
@@ -456,7 +470,7 @@ class LocationSqlMirror(SqlMirror):
         Kamailio's, which is never written to, discard them.
         """
         if self.is_kamailio_table:
-            self.pending.clear()
+            self.keys_to_write.clear()
         super().flush()
 
     def start_rescan(self) -> None:
@@ -464,14 +478,14 @@ class LocationSqlMirror(SqlMirror):
 
         The count of rows that did not fit into memory is reset. Kamailio's table is not reread.
         """
-        self.overflow_rows = 0
+        self.overflow_row_count = 0
         if not self.is_kamailio_table:
             super().start_rescan()
 
     def on_all_rows_read(self) -> None:
         """Log how many rows did not fit into the in-memory location table."""
-        if self.overflow_rows:
-            fields = {"rows": self.overflow_rows, "capacity": self.table.capacity}
+        if self.overflow_row_count:
+            fields = {"rows": self.overflow_row_count, "capacity": self.table.capacity}
             self.child.log.error("row not loaded", reason="location table full", **fields)
 
     def _inspect_table(self, connection: Connection) -> bool:
@@ -497,7 +511,7 @@ class LocationSqlMirror(SqlMirror):
         if self.is_kamailio_table:
             return
         latest = record_version_for_time(int(time.time()) + MAX_TOMBSTONE_LEAD_S)
-        for key, record in self.tombstones.read_new_tombstones():
+        for key, record in self.tombstone_table.read_new_tombstones():
             if CODEC.is_valid_body(record) and CODEC.highest_version(record) < latest:
                 with suppress(ShmError):
                     self._apply_tombstone(key, record)
@@ -522,7 +536,7 @@ class LocationSqlMirror(SqlMirror):
         found: dict[bytes, list[LoadedBinding]] = {}
         for row in rows:
             key, binding = self.reader.read_binding(row)
-            self.preserved_columns.store_row(key, row)
+            self.opensips_column_cache.store_row(key, row)
             binding.version = binding.version or self._version_for_opensips_row(key, binding)
             binding.origin = binding.origin or self.node
             found.setdefault(key, []).append((int(row["contact_id"]), binding.version, binding))
@@ -545,47 +559,51 @@ class LocationSqlMirror(SqlMirror):
                 return max(version, self.startup_version)
         return version
 
-    def _load_aor(self, key: bytes, loaded: list[LoadedBinding]) -> bool:
+    def _load_aor(self, key: bytes, loaded_bindings: list[LoadedBinding]) -> bool:
         """Merge one AoR's `location` rows into its in-memory record; return True if that changed.
 
         If the in-memory table has no room for the rows, they are ignored entirely, so that they are
         not later deleted from the database as obsolete.
         """
-        before = self.known_states.get(key, NO_ROWS)
+        before = self.db_state_by_key.get(key, NO_ROWS)
         rows = before.versions_by_row_id
-        if all(rows.get(identity) == version for identity, version, _ in loaded):
+        if all(rows.get(identity) == version for identity, version, _ in loaded_bindings):
             return False
         now = int(time.time())
-        highest = record_version_for_time(now + self.clock_lead_s)
-        bindings = [binding for _, _, binding in loaded]
+        highest = record_version_for_time(now + self.max_clock_lead_s)
+        bindings = [binding for _, _, binding in loaded_bindings]
         for binding in bindings:
             binding.version = min(binding.version, highest)
         try:
-            changed = self._merge(key, bindings, now)
+            changed = self._merge_bindings(key, bindings, now)
         except TableFull:
-            self.overflow_rows += len(loaded)
+            self.overflow_row_count += len(loaded_bindings)
             return False
         except (CorruptRecord, ShmError) as error:
             self.report_bad_record("row not loaded", key, error)
             return False
-        rows.update({identity: version for identity, version, _ in loaded})
-        self.known_states[key] = make_known_rows(
+        rows.update({identity: version for identity, version, _ in loaded_bindings})
+        self.db_state_by_key[key] = make_known_rows(
             rows.items(), removal_version=before.removal_version
         )
-        self.pending[key] = None  # the in-memory record may be newer
+        self.keys_to_write[key] = None  # the in-memory record may be newer
         return changed
 
-    def _merge(self, key: bytes, loaded: list[Binding], now: int) -> bool:
+    def _merge_bindings(self, key: bytes, loaded_bindings: list[Binding], now: int) -> bool:
         while True:
             payload, commit_stamp = self.table.read_with_commit_stamp(key)
             stored = [] if payload is None or binding_count(payload) < 0 else decode(payload)
-            merged = merge_loaded_bindings(stored, loaded, now, self._is_same_contact)
+            merged = merge_loaded_bindings(stored, loaded_bindings, now, self._is_same_contact)
             if merged is None:
                 return False
             if commit_bindings(self.table, key, commit_stamp, merged):
                 return True
 
     def _is_same_contact(self, first: Binding, second: Binding) -> bool:
-        if self.match_call_id and first.call_id != second.call_id and not first.flags & REMOVED:
+        if (
+            self.match_call_id
+            and first.call_id != second.call_id
+            and not first.flags & TOMBSTONE_FLAG
+        ):
             return False
         return binding_key(first) == binding_key(second)

@@ -26,7 +26,7 @@ from proxy.storage.statements import VersionColumn, delete_unless_newer, select_
 from workers.runtime.child import ChildProcessContext
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlSchemaMismatch, SqlStatementRejected
-from workers.storage.mirrored_table import SCAN_BATCH, MirroredTable
+from workers.storage.mirrored_table import SCAN_BATCH_SIZE, MirroredTable
 from workers.storage.row_writer import (
     DELETE_CHUNK_ROWS,
     BulkRowUpserter,
@@ -37,8 +37,8 @@ from workers.storage.shutdown_marker import consume_shutdown_marker
 from workers.system.clocks import wall_ms
 
 VERSION_COUNTER_BITS: Final = 16
-RESCAN_ROWS: Final = 500  # rows read per rescan step
-RESCAN_RECORDS: Final = 2_000  # records checked per rescan step
+ROWS_PER_RESCAN_STEP: Final = 500  # rows read per rescan step
+RECORDS_PER_RESCAN_STEP: Final = 2_000  # records checked per rescan step
 
 
 class RowChangedExternally(Exception):
@@ -53,14 +53,14 @@ class WriteBatch:
     """
 
     def __init__(self) -> None:
-        self.rows: list[Row] = []
-        self.refreshed: list[RefreshValues] = []
-        self.deleted: list[dict[str, Any]] = []
+        self.rows_to_upsert: list[Row] = []
+        self.rows_to_refresh: list[RefreshValues] = []
+        self.rows_to_delete: list[dict[str, Any]] = []
         self.tombstones: list[tuple[bytes, Binding]] = []  # tombstones to publish for other nodes
         # None: the record has no rows left
         self.known_rows_after: dict[bytes, KnownDatabaseRows | None] = {}
 
-    def split_by_row(self, replaced: dict[int, Row]) -> Iterator[WriteBatch]:
+    def split_by_row(self, new_row_by_deleted_id: dict[int, Row]) -> Iterator[WriteBatch]:
         """Split a rejected write batch into small ones, so one bad row cannot block the rest.
 
         The first holds the plain deletions. Each further one holds a new row and the deletions of
@@ -69,13 +69,19 @@ class WriteBatch:
         """
         rest = WriteBatch()
         rest.tombstones = self.tombstones
-        rest.deleted = [item for item in self.deleted if item["identity"] not in replaced]
-        if rest.deleted or rest.tombstones:
+        rest.rows_to_delete = [
+            item for item in self.rows_to_delete if item["identity"] not in new_row_by_deleted_id
+        ]
+        if rest.rows_to_delete or rest.tombstones:
             yield rest
-        for row in self.rows:
+        for row in self.rows_to_upsert:
             batch = WriteBatch()
-            batch.rows = [row]
-            batch.deleted = [item for item in self.deleted if replaced.get(item["identity"]) is row]
+            batch.rows_to_upsert = [row]
+            batch.rows_to_delete = [
+                item
+                for item in self.rows_to_delete
+                if new_row_by_deleted_id.get(item["identity"]) is row
+            ]
             yield batch
 
 
@@ -91,16 +97,16 @@ def _rescan_database(mirror: SqlMirror, start_version: int) -> Iterator[bool]:
     steps.
     """
     seen = array("Q")
-    for rows in mirror.read_row_pages(RESCAN_ROWS):
+    for rows in mirror.read_row_pages(ROWS_PER_RESCAN_STEP):
         seen.extend(int(row[mirror.id_column]) for row in rows)
         mirror.load_rows(rows)
         yield True
     mirror.on_all_rows_read()
     mirror.poll_remote_changes()  # rows that other nodes removed do not count as missing
-    keys = list(mirror.known_states)
-    for start in range(0, len(keys), RESCAN_RECORDS):
-        for key in keys[start : start + RESCAN_RECORDS]:
-            known = mirror.known_states.get(key)
+    keys = list(mirror.db_state_by_key)
+    for start in range(0, len(keys), RECORDS_PER_RESCAN_STEP):
+        for key in keys[start : start + RECORDS_PER_RESCAN_STEP]:
+            known = mirror.db_state_by_key.get(key)
             if known is None:
                 continue
             there = [
@@ -109,7 +115,7 @@ def _rescan_database(mirror: SqlMirror, start_version: int) -> Iterator[bool]:
                 if version >= start_version or _sorted_contains(seen, identity)
             ]
             if 2 * len(there) < len(known.row_ids_and_versions):
-                mirror.known_states[key] = make_known_rows(there, 0, known.removal_version)
+                mirror.db_state_by_key[key] = make_known_rows(there, 0, known.removal_version)
                 mirror.queue_changed_keys([key])
         yield True
 
@@ -136,7 +142,7 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         self.database = database
         self.table_name = self.version_column.table.name
         # lower versions were in the database at the last shutdown; 0 if unknown
-        self.shutdown_version = 0
+        self.version_at_last_shutdown = 0
         (key,) = self.version_column.table.primary_key.columns
         self.id_column = key.name
         self._is_version_column_binary = isinstance(self.version_column.marker, bytes)
@@ -169,11 +175,13 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         """
         raise NotImplementedError
 
-    def map_deleted_to_new_rows(self, group: WriteBatch) -> dict[int, Row]:
+    def map_deleted_to_new_rows(self, batch: WriteBatch) -> dict[int, Row]:
         """Return, for each row that a write batch deletes, the new row that replaces it, keyed by
         the deleted row's ID.
         """
-        return {item["identity"]: row for item in group.deleted for row in group.rows}
+        return {
+            item["identity"]: row for item in batch.rows_to_delete for row in batch.rows_to_upsert
+        }
 
     def on_bad_schema(self, error: SqlSchemaMismatch) -> DatabaseUnavailable:
         """Handle a table with the wrong schema and return the exception to raise."""
@@ -193,13 +201,13 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
 
         Raise `DatabaseUnavailable` if the database is down.
         """
-        while self.pending:
-            keys = list(islice(self.pending, SCAN_BATCH))
+        while self.keys_to_write:
+            keys = list(islice(self.keys_to_write, SCAN_BATCH_SIZE))
             self._write_records(keys)
             for key in keys:
-                self.pending.pop(key, None)
+                self.keys_to_write.pop(key, None)
             self.child.heartbeat()
-        self.shutdown_version = 0
+        self.version_at_last_shutdown = 0
 
     def _write_records(self, keys: list[bytes]) -> None:
         """Write these records to the database in one transaction. If the database rejects it, split
@@ -225,7 +233,7 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         Rows that are still rejected are retried when the record next changes.
         """
         group = self.build_write_batch([key])
-        group.rows = [self.escape_row_to_ascii(row) for row in group.rows]
+        group.rows_to_upsert = [self.escape_row_to_ascii(row) for row in group.rows_to_upsert]
         is_whole = True
         for batch in group.split_by_row(self.map_deleted_to_new_rows(group)):
             try:
@@ -251,17 +259,19 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         """Add one record's row changes to a write batch."""
         row_changes = self.compute_row_changes(key, payload)
         if row_changes is not None:
-            batch.rows += row_changes.rows_to_write
+            batch.rows_to_upsert += row_changes.rows_to_write
             batch.tombstones += [(key, tombstone) for tombstone in row_changes.unwritten_tombstones]
             batch.known_rows_after[key] = row_changes.known_rows_after
             for identity, version in row_changes.rows_to_delete.items():
-                batch.deleted.append({"identity": identity, "known": self._version_hex(version)})
+                batch.rows_to_delete.append(
+                    {"identity": identity, "known": self._version_hex(version)}
+                )
 
     def _commit(self, batch: WriteBatch) -> None:
         """Commit a write batch, with rows in key order so that two nodes cannot deadlock."""
-        batch.rows.sort(key=itemgetter(self.id_column))
-        batch.refreshed.sort()
-        batch.deleted.sort(key=itemgetter("identity"))
+        batch.rows_to_upsert.sort(key=itemgetter(self.id_column))
+        batch.rows_to_refresh.sort()
+        batch.rows_to_delete.sort(key=itemgetter("identity"))
         try:
             self.database.run_in_transaction(
                 lambda connection: self.execute_batch(connection, batch)
@@ -270,29 +280,33 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
             if not isinstance(error, RowChangedExternally):
                 self.counters.add(ids.STORAGE_FAILURES)
             for key, known in batch.known_rows_after.items():
-                self.known_states[key] = union_of_known_rows(self.known_states.get(key), known)
+                self.db_state_by_key[key] = union_of_known_rows(
+                    self.db_state_by_key.get(key), known
+                )
             if isinstance(error, SqlSchemaMismatch):
                 raise self.on_bad_schema(error) from None
             raise
         self._remember_written_rows(batch)
         self.counters.add(ids.STORAGE_TRANSACTIONS)
-        self.counters.add(ids.STORAGE_ROWS_WRITTEN, len(batch.rows) + len(batch.refreshed))
-        self.counters.add(ids.STORAGE_ROWS_DELETED, len(batch.deleted))
+        self.counters.add(
+            ids.STORAGE_ROWS_WRITTEN, len(batch.rows_to_upsert) + len(batch.rows_to_refresh)
+        )
+        self.counters.add(ids.STORAGE_ROWS_DELETED, len(batch.rows_to_delete))
 
     def _remember_written_rows(self, batch: WriteBatch) -> None:
         """Remember which rows each record has in the database after a batch is written."""
         for key, known in batch.known_rows_after.items():
             if known is None:
-                self.known_states.pop(key, None)
+                self.db_state_by_key.pop(key, None)
             else:
-                self.known_states[key] = known
+                self.db_state_by_key[key] = known
 
-    def execute_batch(self, connection: Connection, group: WriteBatch) -> None:
+    def execute_batch(self, connection: Connection, batch: WriteBatch) -> None:
         """Execute a write batch's deletes and upserts inside a transaction."""
-        for chunk in split_into_write_chunks(group.deleted, DELETE_CHUNK_ROWS):
+        for chunk in split_into_write_chunks(batch.rows_to_delete, DELETE_CHUNK_ROWS):
             connection.execute(self._delete_statement, chunk)
-        if group.rows:
-            self._writer.upsert_rows(connection, group.rows)
+        if batch.rows_to_upsert:
+            self._writer.upsert_rows(connection, batch.rows_to_upsert)
 
     def _version_hex(self, version: int) -> str | bytes:
         digits = f"{version:016x}"
@@ -313,7 +327,7 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
             self.child.heartbeat()
         self.on_all_rows_read()
         self.poll_remote_changes()
-        self.shutdown_version = consume_shutdown_marker(
+        self.version_at_last_shutdown = consume_shutdown_marker(
             self.database, self.child.config.node.id, self.table
         )
         self.queue_all_records()
@@ -329,14 +343,14 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         after = -1
         names = [column.name for column in statement.selected_columns]
         while True:
-            found = self._fetch(statement, after)
+            found = self._fetch_rows_after(statement, after)
             rows = [dict(zip(names, row, strict=True)) for row in found]
             yield rows
             if len(rows) < limit:
                 return
             after = rows[-1][self.id_column]
 
-    def _fetch(self, statement: Any, after_id: int) -> Any:
+    def _fetch_rows_after(self, statement: Any, after_id: int) -> Any:
         try:
             return self.database.fetch_rows(statement, after=after_id)
         except SqlStatementRejected as error:  # this query can only fail on a wrong schema

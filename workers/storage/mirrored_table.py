@@ -11,8 +11,8 @@ from proxy.shm.table import SharedHashTable
 from workers.runtime.child import ChildProcessContext
 from workers.storage.circuit_breaker import MonitoredDatabase
 
-SCAN_BATCH: Final = 2_000  # records scanned at a time
-MAX_SURPLUS_PENDING: Final = 20_000  # surplus pending keys that are tolerated before pruning
+SCAN_BATCH_SIZE: Final = 2_000  # records scanned at a time
+MAX_SURPLUS_PENDING_KEYS: Final = 20_000  # surplus pending keys that are tolerated before pruning
 
 StoredState = TypeVar("StoredState")  # what is known about a record's copy in the database
 
@@ -36,13 +36,13 @@ class MirroredTable(Generic[StoredState]):
         table: SharedHashTable,
     ) -> None:
         self.child = child
-        self.name = database.name
+        self.database_name = database.name
         self.table_id = table_id
         self.table = table
         self.counters = child.tables.process_table.counters(child.process_row)
-        self.known_states: dict[bytes, StoredState] = {}
-        self.pending: dict[bytes, None] = {}
-        self.is_in_sync = False  # whether `known_states` matches the database
+        self.db_state_by_key: dict[bytes, StoredState] = {}
+        self.keys_to_write: dict[bytes, None] = {}
+        self.is_in_sync = False  # whether `db_state_by_key` matches the database
         # remaining steps of the rescan after an outage
         self.rescan_steps: Iterator[bool] = iter(())
         self.rejected_writes: set[int] = set()  # hashes of the changes that the database rejected
@@ -77,19 +77,22 @@ class MirroredTable(Generic[StoredState]):
 
     def queue_changed_keys(self, keys: Iterable[bytes]) -> None:
         """Queue changed records for writing."""
-        self.pending.update(dict.fromkeys(keys))
-        if len(self.pending) > self.table.count + len(self.known_states) + MAX_SURPLUS_PENDING:
-            self._prune_pending()
+        self.keys_to_write.update(dict.fromkeys(keys))
+        if (
+            len(self.keys_to_write)
+            > self.table.count + len(self.db_state_by_key) + MAX_SURPLUS_PENDING_KEYS
+        ):
+            self._prune_keys_to_write()
 
-    def _prune_pending(self) -> None:
+    def _prune_keys_to_write(self) -> None:
         """Remove from the write queue the records that were deleted from memory before they ever
         reached the database.
         """
         table = self.table
-        self.pending = {
+        self.keys_to_write = {
             key: None
-            for key in self.pending
-            if key in self.known_states or table.read_with_commit_stamp(key)[0] is not None
+            for key in self.keys_to_write
+            if key in self.db_state_by_key or table.read_with_commit_stamp(key)[0] is not None
         }
 
     def queue_stripe_records(self, stripe: int) -> None:
@@ -100,18 +103,22 @@ class MirroredTable(Generic[StoredState]):
         table = self.table
         self.queue_changed_keys(key for key, _ in table.scan_stripe(stripe))
         self.queue_changed_keys(
-            [key for key in self.known_states if table.hash_key(key) & table.stripe_mask == stripe]
+            [
+                key
+                for key in self.db_state_by_key
+                if table.hash_key(key) & table.stripe_mask == stripe
+            ]
         )
 
     def queue_all_records(self) -> None:
         """Queue every record for comparison with the database."""
         self.counters.add(ids.STORAGE_COMPARISONS)
-        for keys in self._key_batches():
+        for keys in self._iter_key_batches():
             self.queue_changed_keys(keys)
-        self.queue_changed_keys(list(self.known_states))
+        self.queue_changed_keys(list(self.db_state_by_key))
 
-    def _key_batches(self) -> Iterator[list[bytes]]:
-        for records in iter_batches(self.table.scan, SCAN_BATCH):
+    def _iter_key_batches(self) -> Iterator[list[bytes]]:
+        for records in iter_batches(self.table.scan, SCAN_BATCH_SIZE):
             yield [key for key, _ in records]
 
     def report_bad_record(self, event: str, key: bytes, reason: Exception) -> None:
@@ -127,7 +134,7 @@ class MirroredTable(Generic[StoredState]):
         The next use of this database then starts with a full comparison with the in-memory table.
         """
         self.is_in_sync = False
-        self.known_states, self.pending, self.rescan_steps = {}, {}, iter(())
+        self.db_state_by_key, self.keys_to_write, self.rescan_steps = {}, {}, iter(())
 
     def enter_standby(self) -> None:
         """Put this database on standby because another one now receives the writes."""

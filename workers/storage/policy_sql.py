@@ -16,9 +16,9 @@ from workers.runtime.logs import Log
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlStatementRejected
 from workers.storage.driver_statements import (
-    CountStatement,
     ResultSets,
-    Values,
+    SqlParameters,
+    StatementCounterCallback,
     query_mysql,
     query_sqlite,
     translating_driver_errors,
@@ -37,26 +37,30 @@ class PolicySqlSession:
     """
 
     def __init__(
-        self, url: str, log: Log, is_read_only: bool, count: CountStatement = lambda _: None
+        self,
+        url: str,
+        log: Log,
+        is_read_only: bool,
+        count: StatementCounterCallback = lambda _: None,
     ) -> None:
         self._count_statement = count
         self.database = Database(url, log, is_read_only, runs_policy_sql=True)
-        self._backend = self.database.url.get_backend_name()
-        self._postgresql = None
-        if self._backend == "postgresql":
+        self._backend_name = self.database.url.get_backend_name()
+        self._postgresql_executor = None
+        if self._backend_name == "postgresql":
             from workers.storage.postgresql_statements import PostgresqlStatements  # needs psycopg
 
-            self._postgresql = PostgresqlStatements()
+            self._postgresql_executor = PostgresqlStatements()
         else:  # PostgreSQL needs the transaction for its time limit, because of pgbouncer
             self.database.autocommits = is_read_only
 
-    def write(self, statement: str, values: Values, seconds: float) -> int:
+    def write(self, statement: str, values: SqlParameters, seconds: float) -> int:
         """Execute a write within `seconds` and return the number of affected rows."""
 
         def operation(connection: Connection) -> int:
             self.database.set_query_limits(connection, seconds, 1)
-            if self._postgresql is not None:
-                return self._postgresql.execute(connection, statement, values)
+            if self._postgresql_executor is not None:
+                return self._postgresql_executor.execute(connection, statement, values)
             return connection.execute(text(statement), values).rowcount
 
         return max(self._run(operation), 0)
@@ -64,7 +68,7 @@ class PolicySqlSession:
     def query(
         self,
         statement: str,
-        parameters: Sequence[Values],
+        parameters: Sequence[SqlParameters],
         seconds: float,
         is_typed: bool,
         results: list[StatusAndRows],
@@ -95,11 +99,15 @@ class PolicySqlSession:
         self._run(operation)
 
     def _execute(
-        self, connection: Connection, statement: str, parameters: Sequence[Values], is_typed: bool
+        self,
+        connection: Connection,
+        statement: str,
+        parameters: Sequence[SqlParameters],
+        is_typed: bool,
     ) -> ResultSets:
-        if self._postgresql is not None:
-            return self._postgresql.query(connection, statement, parameters, is_typed)
-        run = query_sqlite if self._backend == "sqlite" else query_mysql
+        if self._postgresql_executor is not None:
+            return self._postgresql_executor.query(connection, statement, parameters, is_typed)
+        run = query_sqlite if self._backend_name == "sqlite" else query_mysql
         return run(connection, statement, parameters, self._count_statement)
 
     def _run(self, operation: Callable[[Connection], ResultT]) -> ResultT:
@@ -107,7 +115,10 @@ class PolicySqlSession:
             try:
                 return self.database.run_in_transaction(operation, read_only=True)
             except SqlStatementRejected:
-                if self._postgresql is None or not self._postgresql.should_retry():
+                if (
+                    self._postgresql_executor is None
+                    or not self._postgresql_executor.should_retry()
+                ):
                     raise
             except DatabaseUnavailable:
                 raise

@@ -38,8 +38,8 @@ from workers.system.wakeups import signal_eventfd
 
 MAX_QUERY_THREADS: Final = 4
 MAX_QUEUED_QUERIES: Final = 1_000
-MAX_BATCH: Final = 32
-MAX_COLLECT_S: Final = 0.005  # how long a batch may wait for the previous one of its query
+MAX_JOBS_PER_BATCH: Final = 32
+MAX_BATCH_WAIT_S: Final = 0.005  # how long a batch may wait for the previous one of its query
 SLOW_BATCH_S: Final = 0.1  # a query that takes longer, alone or as a batch, is not batched
 BATCHING_SUSPENDED_S: Final = 10.0  # for this long
 MAX_KNOWN_STATEMENTS: Final = 1_000
@@ -57,17 +57,17 @@ class PolicySqlJob(NamedTuple):
     deadline: float
 
 
-Batch = list[PolicySqlJob]  # executions of one statement with one time limit
+JobBatch = list[PolicySqlJob]  # executions of one statement with one time limit
 
 
 @dataclass(slots=True)
-class StatementState:
+class StatementBatchingState:
     """Tracks whether executions of one SQL query may be batched, and whether a batch of them is
     running.
     """
 
     batching_allowed_at: float
-    running: threading.Lock = field(default_factory=threading.Lock)  # held while a batch runs
+    run_lock: threading.Lock = field(default_factory=threading.Lock)  # held while a batch runs
 
 
 class PolicySqlPool:
@@ -83,14 +83,15 @@ class PolicySqlPool:
         # owned by the main loop; used only to check whether they are allowed
         self.databases = databases
         self.query_handler = query_handler
-        self.batches: queue.SimpleQueue[Batch] = queue.SimpleQueue()
+        self.batch_queue: queue.SimpleQueue[JobBatch] = queue.SimpleQueue()
         self.threads: list[threading.Thread] = []
         self.wake_fd = -1  # wakes the main loop
         self._lock = threading.Lock()  # for the next two attributes
         self._queued_count = 0
         # Queued batches that can take more jobs, by kind, time limit and statement.
-        self._open_batches: dict[tuple[int, float, str], Batch] = {}
-        self._statements: dict[str, StatementState] = {}  # those that have run at least once
+        self._batches_accepting_jobs: dict[tuple[int, float, str], JobBatch] = {}
+        # those that have run at least once
+        self._state_by_statement: dict[str, StatementBatchingState] = {}
 
     def submit(self, query: StorageQuery) -> None:
         """Queue a policy's statement; fail it at once if it is malformed or the queue is full."""
@@ -107,24 +108,24 @@ class PolicySqlPool:
         key = (query.kind, seconds, statement)
         with self._lock:
             self._queued_count += 1
-            batch = self._open_batches.get(key)
-            if batch is not None and len(batch) < MAX_BATCH:
+            batch = self._batches_accepting_jobs.get(key)
+            if batch is not None and len(batch) < MAX_JOBS_PER_BATCH:
                 batch.append(job)
                 return
             batch = [job]
             if query.kind != QueryKind.CHANGE and self._batching_state(statement, now):
-                self._open_batches[key] = batch
-        self.batches.put(batch)
+                self._batches_accepting_jobs[key] = batch
+        self.batch_queue.put(batch)
         if len(self.threads) < MAX_QUERY_THREADS:
             thread = threading.Thread(target=self.run_thread, daemon=True)
             self.threads.append(thread)
             thread.start()
 
-    def _batching_state(self, statement: str, now: float) -> StatementState | None:
+    def _batching_state(self, statement: str, now: float) -> StatementBatchingState | None:
         """Return the batching state of an SQL statement, or None if the statement must not be
         batched at present.
         """
-        state = self._statements.get(statement)
+        state = self._state_by_statement.get(statement)
         return state if state is not None and now >= state.batching_allowed_at else None
 
     def run_thread(self) -> None:
@@ -142,15 +143,15 @@ class PolicySqlPool:
         while True:
             batch = self.wait_for_next_batch(databases)
             previous = self._batching_state(batch[0].statement, time.monotonic())
-            wait_s = MAX_COLLECT_S if len(batch) < MAX_BATCH else 0
-            is_locked = previous is not None and previous.running.acquire(timeout=wait_s)
+            wait_s = MAX_BATCH_WAIT_S if len(batch) < MAX_JOBS_PER_BATCH else 0
+            is_locked = previous is not None and previous.run_lock.acquire(timeout=wait_s)
             self.close_batch(batch)
             self._run_batch(readers, writers, batch)
             if previous is not None and is_locked:
-                previous.running.release()
+                previous.run_lock.release()
 
     def _run_batch(
-        self, readers: list[PolicySqlSession], writers: list[PolicySqlSession], batch: Batch
+        self, readers: list[PolicySqlSession], writers: list[PolicySqlSession], batch: JobBatch
     ) -> None:
         """Run the jobs that have not timed out yet, and send their results to the workers."""
         began = time.monotonic()
@@ -165,10 +166,10 @@ class PolicySqlPool:
             self._record_duration(jobs[0].statement, began)
         for job, (status, rows) in zip(jobs, results, strict=True):
             self.query_handler.send_result(job.query, status, rows)
-        if self.query_handler.deliveries.pending:  # the main loop retries them
+        if self.query_handler.result_sender.pending_messages:  # the main loop retries them
             signal_eventfd(self.wake_fd)
 
-    def wait_for_next_batch(self, databases: list[tuple[Database, Database]]) -> Batch:
+    def wait_for_next_batch(self, databases: list[tuple[Database, Database]]) -> JobBatch:
         """Wait for the next batch and return it, meanwhile probing failed databases.
 
         Without the probes, the first query after an outage would fail, even if it came much later.
@@ -181,28 +182,28 @@ class PolicySqlPool:
                 if database.breaker.is_enabled:
                     item.is_available()
             with suppress(queue.Empty):
-                return self.batches.get(timeout=PROBE_INTERVAL_S if failed else None)
+                return self.batch_queue.get(timeout=PROBE_INTERVAL_S if failed else None)
 
-    def close_batch(self, batch: Batch) -> None:
+    def close_batch(self, batch: JobBatch) -> None:
         """Stop adding jobs to a batch, because it is about to run."""
         with self._lock:
             self._queued_count -= len(batch)
-            self._open_batches = {
-                key: each for key, each in self._open_batches.items() if each is not batch
+            self._batches_accepting_jobs = {
+                key: each for key, each in self._batches_accepting_jobs.items() if each is not batch
             }
 
     def _record_duration(self, statement: str, started_at: float) -> None:
         """Suspend batching of an SQL statement that was slow; allow it after a fast first run."""
         now = time.monotonic()
-        if len(self._statements) >= MAX_KNOWN_STATEMENTS:
-            self._statements.clear()
+        if len(self._state_by_statement) >= MAX_KNOWN_STATEMENTS:
+            self._state_by_statement.clear()
         if now - started_at > SLOW_BATCH_S:
-            self._statements[statement] = StatementState(now + BATCHING_SUSPENDED_S)
-        elif statement not in self._statements:
-            self._statements[statement] = StatementState(now)
+            self._state_by_statement[statement] = StatementBatchingState(now + BATCHING_SUSPENDED_S)
+        elif statement not in self._state_by_statement:
+            self._state_by_statement[statement] = StatementBatchingState(now)
 
     def run_queries(
-        self, readers: list[PolicySqlSession], jobs: Batch, timeout_s: float
+        self, readers: list[PolicySqlSession], jobs: JobBatch, timeout_s: float
     ) -> list[StatusAndRows]:
         """Run a batch on the first database that responds, and return each job's result.
 

@@ -85,7 +85,7 @@ def make_postgresql_engine(
     ]
     if is_read_only:
         settings.insert(0, "SET TRANSACTION READ ONLY")
-    event.listen(engine, "begin", partial(_begin, "; ".join(settings)))
+    event.listen(engine, "begin", partial(_set_transaction_timeouts, "; ".join(settings)))
     return engine
 
 
@@ -122,5 +122,5 @@ def _connect_to_primary(
     return connection_class.connect(*connect_args, **connect_kwargs)
 
 
-def _begin(timeout_sql: str, connection: Connection) -> None:
+def _set_transaction_timeouts(timeout_sql: str, connection: Connection) -> None:
     connection.exec_driver_sql(timeout_sql)

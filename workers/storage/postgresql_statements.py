@@ -25,10 +25,10 @@ from proxy.limits.bounds import MAX_SQL_ROWS
 from workers.storage.driver_statements import ResultSets
 
 MAX_CACHED_STATEMENTS: Final = 1_000
-_PARAMETER_NUMBER: Final = re.compile(r"\$(\d+)")
-_UNKNOWN_TYPE_STATES: Final = ("42P08", "42P18")  # ambiguous parameter, indeterminate type
+_PARAMETER_NUMBER_PATTERN: Final = re.compile(r"\$(\d+)")
+_UNKNOWN_TYPE_SQLSTATES: Final = ("42P08", "42P18")  # ambiguous parameter, indeterminate type
 # OID 0 stands for every type that psycopg does not know.
-_ALL_TYPES: Final = {0, *(oid for each in types for oid in (each.oid, each.array_oid))}
+_ALL_TYPE_OIDS: Final = {0, *(oid for each in types for oid in (each.oid, each.array_oid))}
 
 Converters = dict[int, Callable[[bytes], object]]  # by type OID
 # Booleans are 1 and 0, as with MariaDB and SQLite.
@@ -45,7 +45,7 @@ _TYPED_CONVERTERS: Final[Converters] = {
 }
 
 
-class _RawLoader(Loader):
+class _RawBytesLoader(Loader):
     def load(self, data: Buffer) -> bytes:
         return bytes(data)
 
@@ -59,9 +59,9 @@ class PostgresqlStatements:
     """
 
     def __init__(self) -> None:
-        self._text_parameters: dict[str, set[int]] = {}  # parameter numbers, by statement
+        self._parameters_cast_to_text: dict[str, set[int]] = {}  # parameter numbers, by statement
         self._has_new_cast = False
-        self._prepared_driver: object = None  # the connection whose loaders have been replaced
+        self._raw_bytes_connection: object = None  # the connection whose loaders have been replaced
 
     def should_retry(self) -> bool:
         """Return True if the last statement should be run again because a type cast was just added.
@@ -122,7 +122,7 @@ class PostgresqlStatements:
                 yield [(result.fname(at) or b"").decode(encoding, "replace") for at in columns]
                 for row in chain([first], stream):
                     yield [
-                        _convert(data, converters.get(oid), encoding)
+                        _decode_column_value(data, converters.get(oid), encoding)
                         for data, oid in zip(row, oids, strict=True)
                     ]
             finally:
@@ -136,17 +136,17 @@ class PostgresqlStatements:
 
         The connection must then be used only by `query`.
         """
-        if driver is not self._prepared_driver:
-            self._prepared_driver = driver
-            for oid in _ALL_TYPES:
-                driver.adapters.register_loader(oid, _RawLoader)
+        if driver is not self._raw_bytes_connection:
+            self._raw_bytes_connection = driver
+            for oid in _ALL_TYPE_OIDS:
+                driver.adapters.register_loader(oid, _RawBytesLoader)
 
     def _bind(
         self, statement: str, values: dict[str, SqlParameterValue]
     ) -> tuple[str, list[SqlParameterValue]]:
         """Replace each :name by a numbered parameter. Return the SQL and the parameter values."""
         parameters: list[SqlParameterValue] = []
-        as_text = self._text_parameters.get(statement, ())
+        as_text = self._parameters_cast_to_text.get(statement, ())
 
         def number(found: re.Match[str]) -> str:
             parameters.append(values[found[1]])
@@ -166,7 +166,7 @@ class PostgresqlStatements:
             try:
                 yield cursor
             except psycopg.Error as error:
-                if error.sqlstate in _UNKNOWN_TYPE_STATES:
+                if error.sqlstate in _UNKNOWN_TYPE_SQLSTATES:
                     self._add_cast(statement, error.diag.message_primary or "")
                 if driver.closed:
                     connection.invalidate()
@@ -176,10 +176,10 @@ class PostgresqlStatements:
                     connection.dispatch.after_cursor_execute(*arguments)
 
     def _add_cast(self, statement: str, message: str) -> None:
-        if len(self._text_parameters) >= MAX_CACHED_STATEMENTS:
-            self._text_parameters.clear()
-        known = self._text_parameters.setdefault(statement, set())
-        match = _PARAMETER_NUMBER.search(message)
+        if len(self._parameters_cast_to_text) >= MAX_CACHED_STATEMENTS:
+            self._parameters_cast_to_text.clear()
+        known = self._parameters_cast_to_text.setdefault(statement, set())
+        match = _PARAMETER_NUMBER_PATTERN.search(message)
         if match and int(match[1]) not in known:
             known.add(int(match[1]))
             self._has_new_cast = True
@@ -191,7 +191,7 @@ def _encoding_of(cursor: psycopg.RawCursor[Any]) -> str:
     return "utf-8" if encoding == "ascii" else encoding
 
 
-def _convert(
+def _decode_column_value(
     data: bytes | None, convert: Callable[[bytes], object] | None, encoding: str
 ) -> object:
     if data is None:

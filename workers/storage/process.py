@@ -23,7 +23,13 @@ from proxy.shm.change_reader import ChangeReader
 from proxy.shm.continuity import mark_table_complete
 from proxy.shm.table import SharedHashTable
 from proxy.shm.table_ids import DIALOGS, LOCATION, READER_STORAGE
-from proxy.storage.modes import DELAYED, MIRRORED_MODES, SHUTDOWN, SQL_ONLY, SYNCHRONOUS_MODES
+from proxy.storage.modes import (
+    DIALOG_MODE_DELAYED,
+    DIALOG_MODE_SHUTDOWN,
+    MIRRORED_TO_DB_MODES,
+    SQL_ONLY,
+    SYNCHRONOUS_MODES,
+)
 from proxy.storage.queries import (
     QueryKind,
     StorageQuery,
@@ -46,7 +52,7 @@ from workers.storage.location_mirror import LocationSqlMirror
 from workers.storage.mirror import SqlMirror
 from workers.storage.policy_sql_pool import PolicySqlPool
 from workers.storage.provisioning import ProvisioningReplicator
-from workers.storage.query_handlers import BUILTIN_QUERIES, USER_FIELDS, StorageQueryHandler
+from workers.storage.query_handlers import BUILTIN_QUERIES, USER_FIELD_COUNT, StorageQueryHandler
 from workers.storage.row_caches import RowCacheInvalidator
 from workers.storage.shutdown_marker import write_shutdown_marker
 from workers.storage.sql_only import SqlOnlyRegistrar
@@ -58,16 +64,16 @@ from workers.system.priority import use_batch_scheduling
 MAX_CHANGES_PER_TICK: Final = 5_000  # changes per transaction
 MAX_QUERIES_PER_TICK: Final = 50  # queries served between two transactions
 MAX_IDLE_SLEEP_S: Final = 0.2  # the ring holds only a few seconds of changes
-RETRY_S: Final = 0.25
+DATABASE_RETRY_INTERVAL_S: Final = 0.25
 RESULT_REDELIVERY_S: Final = 0.005
 MIN_TASK_INTERVAL_S: Final = 0.02  # while only the SQL of policies wakes the process
 STATUS_INTERVAL_S: Final = 1.0
 SHUTDOWN_GRACE_S: Final = 2.0  # how long to keep writing the changes of stopping workers
 POLICY_SQL_KINDS: Final = frozenset({QueryKind.QUERY, QueryKind.TYPED_QUERY, QueryKind.CHANGE})
-ADDRESS_POLL_S: Final = 0.1
+ADDRESS_POLL_INTERVAL_S: Final = 0.1
 
 
-class AddressTakeoverWatcher:
+class VirtualIpTakeoverWatcher:
     """Watcher that rereads the databases' registrations when a virtual IP moves to this machine.
 
     Servers that share a database but no cluster link learn about each other only through it. After
@@ -75,27 +81,27 @@ class AddressTakeoverWatcher:
     that were made on its peer.
     """
 
-    def __init__(self, child: ChildProcessContext, stores: DatabaseSet) -> None:
+    def __init__(self, child: ChildProcessContext, database_set: DatabaseSet) -> None:
         config = child.config
-        self._child, self._stores = child, stores
+        self._child, self._database_set = child, database_set
         self._next_poll_at = 0.0
         self._is_local_by_address: dict[Address, bool] = {}
-        self._watch: NetlinkAddressWatcher | None = None
-        if config.storage.mode in MIRRORED_MODES and not config.is_content_replicated(
+        self._address_watcher: NetlinkAddressWatcher | None = None
+        if config.storage.mode in MIRRORED_TO_DB_MODES and not config.is_content_replicated(
             contents.LOCATION
         ):
             with suppress(OSError):  # without netlink, the operator has to run `ul_sync`
-                self._watch = NetlinkAddressWatcher()
+                self._address_watcher = NetlinkAddressWatcher()
 
     def tick(self, now: float) -> None:
         """Start a background rescan of the databases if a listening address has just appeared."""
-        if self._watch is None or now < self._next_poll_at:
+        if self._address_watcher is None or now < self._next_poll_at:
             return
-        self._next_poll_at = now + ADDRESS_POLL_S
-        self._watch.read_pending_messages()
-        if not self._watch.table.is_complete:
+        self._next_poll_at = now + ADDRESS_POLL_INTERVAL_S
+        self._address_watcher.read_pending_messages()
+        if not self._address_watcher.table.is_complete:
             return
-        has = self._watch.table.has_address
+        has = self._address_watcher.table.has_address
         hosts = {item.host for item in self._child.config.listen.udp}
         is_local = {address: has(address) for address in map(ipaddress.ip_address, hosts)}
         came = [
@@ -111,7 +117,7 @@ class AddressTakeoverWatcher:
             self._start_rescans()
 
     def _start_rescans(self) -> None:
-        for store in self._stores.active_databases:
+        for store in self._database_set.active_databases:
             for mirror in store.mirrors:
                 if isinstance(mirror, LocationSqlMirror) and mirror.is_in_sync:
                     mirror.start_rescan()
@@ -123,57 +129,62 @@ class StorageProcess:
     def __init__(self, child: ChildProcessContext) -> None:
         settings = child.config.storage
         self.child = child
-        self.ring = child.tables.changes
-        self.query_ring = child.tables.storage_queries
+        self.change_ring = child.tables.changes
+        self.query_inbox = child.tables.storage_queries
         self.status_page = child.tables.storage_status
         self.rejected_writes = RejectedWriteLog(child.tables.rejected_writes)
         self.counters = child.tables.process_table.counters(child.process_row)
         self.wake_fd = child.reader_eventfds[READER_STORAGE]
         self.is_write_through = settings.mode in SYNCHRONOUS_MODES
-        self.write_intervals = mirror_write_intervals(child.config)
-        self.wakes_on_change = 0.0 in self.write_intervals.values()
-        self.next_write_at = dict.fromkeys(self.write_intervals, 0.0)
+        self.write_interval_s_by_table = mirror_write_intervals(child.config)
+        self.wakes_on_change = 0.0 in self.write_interval_s_by_table.values()
+        self.next_write_at = dict.fromkeys(self.write_interval_s_by_table, 0.0)
         self.tables: dict[int, SharedHashTable] = {LOCATION: child.tables.location}
         if child.tables.dialogs is not None:
             self.tables[DIALOGS] = child.tables.dialogs
         for table in self.tables.values():
             mark_table_complete(table, int(time.time()))
-        self.reader = ChangeReader(self.ring)
-        self.stores = DatabaseSet(child)
-        self.stores.loaded_tables.update(
+        self.change_reader = ChangeReader(self.change_ring)
+        self.database_set = DatabaseSet(child)
+        self.database_set.loaded_tables.update(
             orjson.loads(self.status_page.read() or b"{}").get("tables", ())
         )
-        self.takeover_watcher = AddressTakeoverWatcher(child, self.stores)
-        self.query_handler = StorageQueryHandler(child, self.stores)
-        self.table_check = RequiredTableCheck(child, self.stores)
-        self.subscriber_preloader = SubscriberPreloader(child, self.stores)
-        self.policy_sql = PolicySqlPool(child, self.stores.databases, self.query_handler)
-        self.policy_sql.wake_fd = self.wake_fd
-        self.cdr_writer = CdrTableWriter(child, self.stores.databases)
-        self.gateways = GatewayTableLoader(child, self.stores.databases)
+        self.takeover_watcher = VirtualIpTakeoverWatcher(child, self.database_set)
+        self.query_handler = StorageQueryHandler(child, self.database_set)
+        self.table_check = RequiredTableCheck(child, self.database_set)
+        self.subscriber_preloader = SubscriberPreloader(child, self.database_set)
+        self.policy_sql_pool = PolicySqlPool(child, self.database_set.databases, self.query_handler)
+        self.policy_sql_pool.wake_fd = self.wake_fd
+        self.cdr_writer = CdrTableWriter(child, self.database_set.databases)
+        self.gateway_loader = GatewayTableLoader(child, self.database_set.databases)
         child.prepare_reload = self.prepare_reload
-        self.provisioning = ProvisioningReplicator(
-            child, RowCacheInvalidator(child, self.gateways), self.wake_fd
+        self.provisioning_replicator = ProvisioningReplicator(
+            child, RowCacheInvalidator(child, self.gateway_loader), self.wake_fd
         )
-        self.handlers: dict[int, Callable[[StorageQuery], None]] = {
+        self.handler_by_query_kind: dict[int, Callable[[StorageQuery], None]] = {
             QueryKind.FLUSH: self._flush_now,
             QueryKind.SYNC: self._sync_location,
             QueryKind.SYNC_DIALOGS: self._sync_dialogs,
             QueryKind.RESTORE_DIALOGS: self._restore_dialogs,
             QueryKind.SET_DATABASE: self.handle_db_set,
-            QueryKind.GATEWAYS: self.gateways.request_load,
-            QueryKind.ROWS: self.provisioning.on_peer_message,
+            QueryKind.GATEWAYS: self.gateway_loader.request_load,
+            QueryKind.ROWS: self.provisioning_replicator.on_peer_message,
             **dict.fromkeys(BUILTIN_QUERIES, self.query_handler.handle_query),
         }
-        self.sql_only: SqlOnlyRegistrar | None = None
+        self.sql_only_registrar: SqlOnlyRegistrar | None = None
         if settings.mode == SQL_ONLY:
-            self.sql_only = SqlOnlyRegistrar(child, self.stores, self.query_handler)
-            self.handlers[QueryKind.REGISTER] = self.sql_only.handle_register
-            self.handlers[QueryKind.LOOKUP] = self.sql_only.handle_location_lookup
-        self.idle_s = min(
+            self.sql_only_registrar = SqlOnlyRegistrar(child, self.database_set, self.query_handler)
+            self.handler_by_query_kind[QueryKind.REGISTER] = self.sql_only_registrar.handle_register
+            self.handler_by_query_kind[QueryKind.LOOKUP] = (
+                self.sql_only_registrar.handle_location_lookup
+            )
+        self.idle_sleep_s = min(
             [
                 MAX_IDLE_SLEEP_S,
-                *(mirrored_table.poll_interval_s for mirrored_table in self.stores.mirrored_tables),
+                *(
+                    mirrored_table.poll_interval_s
+                    for mirrored_table in self.database_set.mirrored_tables
+                ),
             ]
         )
         self.next_db_selection_at = 0.0
@@ -190,16 +201,16 @@ class StorageProcess:
         Otherwise return the function that commits the reload, which also applies the new settings
         to the table mirrors and the sql-only registrar.
         """
-        commit = self.gateways.prepare_reload(child)
+        commit = self.gateway_loader.prepare_reload(child)
         if commit is None:
             return None
 
         def commit_all() -> None:
             commit()
-            for mirrored_table in self.stores.mirrored_tables:
+            for mirrored_table in self.database_set.mirrored_tables:
                 mirrored_table.on_reload()
-            if self.sql_only is not None:
-                self.sql_only.apply_settings()
+            if self.sql_only_registrar is not None:
+                self.sql_only_registrar.apply_settings()
 
         return commit_all
 
@@ -215,33 +226,33 @@ class StorageProcess:
             busy = self.tick(time.monotonic())
             child.heartbeat()
             child.change_ring_readers.wake()
-            if busy or not self._announce_sleep():
+            if busy or not self._request_wakeups():
                 ready = poll.poll(0)
             else:
                 ready = poll.poll(self.poll_timeout_s() * 1_000)
-            self.ring.cancel_reader_wakeup(READER_STORAGE)
-            self.query_ring.cancel_wakeup_request()
+            self.change_ring.cancel_reader_wakeup(READER_STORAGE)
+            self.query_inbox.cancel_wakeup_request()
             for fd, _ in ready:
                 if fd in ended:
                     return self.shut_down()
                 with suppress(BlockingIOError):
                     os.eventfd_read(fd)
 
-    def _announce_sleep(self) -> bool:
-        if not self.query_ring.request_wakeup():
+    def _request_wakeups(self) -> bool:
+        if not self.query_inbox.request_wakeup():
             return False
-        return not self.wakes_on_change or self.ring.request_reader_wakeup(
-            READER_STORAGE, self.reader.position
+        return not self.wakes_on_change or self.change_ring.request_reader_wakeup(
+            READER_STORAGE, self.change_reader.position
         )
 
     def poll_timeout_s(self) -> float:
         """Return how many seconds the main loop may sleep."""
-        if self.query_handler.deliveries.pending:
+        if self.query_handler.result_sender.pending_messages:
             return RESULT_REDELIVERY_S
         return (
-            RETRY_S
-            if self.wakes_on_change and not self.stores.has_active_databases
-            else self.idle_s
+            DATABASE_RETRY_INTERVAL_S
+            if self.wakes_on_change and not self.database_set.has_active_databases
+            else self.idle_sleep_s
         )
 
     def tick(self, now: float) -> bool:
@@ -249,9 +260,9 @@ class StorageProcess:
 
         Return True if more work is waiting, so that the loop should not sleep.
         """
-        self.query_handler.deliveries.retry_pending(now)
-        self.provisioning.deliver_thread_output()
-        messages = self.query_ring.pop_batch(MAX_QUERIES_PER_TICK)
+        self.query_handler.result_sender.retry_pending(now)
+        self.provisioning_replicator.deliver_thread_output()
+        messages = self.query_inbox.pop_batch(MAX_QUERIES_PER_TICK)
         is_only_policy_sql = self.dispatch_queries([data for _, _, _, data in messages])
         has_work = False
         if not is_only_policy_sql or self.wakes_on_change or now >= self.skip_tasks_until:
@@ -262,35 +273,37 @@ class StorageProcess:
     def _run_background_tasks(self, now: float) -> bool:
         """Write table changes and run the periodic tasks; return True if more work is waiting."""
         took = 0
-        if self.write_intervals:
+        if self.write_interval_s_by_table:
             took = self.read_change_ring(now)
-            if now >= self.next_db_selection_at or not self.stores.has_active_databases:
-                self.next_db_selection_at = now + RETRY_S
-                before = self.stores.active_databases
-                self.stores.select_active_databases()
-                if self.stores.active_databases != before:
+            if now >= self.next_db_selection_at or not self.database_set.has_active_databases:
+                self.next_db_selection_at = now + DATABASE_RETRY_INTERVAL_S
+                before = self.database_set.active_databases
+                self.database_set.select_active_databases()
+                if self.database_set.active_databases != before:
                     self.publish_status()
             due = {number for number, at in self.next_write_at.items() if now >= at}
             if due:
                 for number in due:
-                    self.next_write_at[number] = now + self.write_intervals[number]
+                    self.next_write_at[number] = now + self.write_interval_s_by_table[number]
                 self._flush_tables(due)
-        if self.sql_only is not None:
-            self.sql_only.delete_expired_contacts(now)
-        self.stores.poll_remote_changes(now)
+        if self.sql_only_registrar is not None:
+            self.sql_only_registrar.delete_expired_contacts(now)
+        self.database_set.poll_remote_changes(now)
         self.takeover_watcher.tick(now)
-        self.gateways.start_load_if_due(now)
+        self.gateway_loader.start_load_if_due(now)
         if (
             self.table_check.tick(now, self.query_handler.schema_errors)
             or now >= self.next_status_at
         ):
             self.next_status_at = now + STATUS_INTERVAL_S
-            for store in self.stores.stores:
-                if store not in self.stores.active_databases:
+            for store in self.database_set.mirrored_databases:
+                if store not in self.database_set.active_databases:
                     # probe it, so that recovery is noticed without a failed query
                     store.database.is_available()
             self.publish_status()
-        more = self.subscriber_preloader.tick(int(time.time())) or self.stores.continue_rescan()
+        more = (
+            self.subscriber_preloader.tick(int(time.time())) or self.database_set.continue_rescan()
+        )
         more = self.cdr_writer.tick(now) or more
         return more or took == MAX_CHANGES_PER_TICK
 
@@ -299,14 +312,14 @@ class StorageProcess:
 
         Return the number of entries read.
         """
-        changes = self.reader.read_changes(MAX_CHANGES_PER_TICK, int(now * 1_000))
-        self.stores.queue_changes(changes)
-        if self.reader.overrun:
+        changes = self.change_reader.read_changes(MAX_CHANGES_PER_TICK, int(now * 1_000))
+        self.database_set.queue_changes(changes)
+        if self.change_reader.overrun:
             self.child.log.notice("change ring overrun", remedy="comparing the whole table")
-            self.reader.skip_to_ring_head()
-            self.stores.queue_all_records()
+            self.change_reader.skip_to_ring_head()
+            self.database_set.queue_all_records()
         if len(changes) < MAX_CHANGES_PER_TICK:
-            self.stores.changes_queued_until = int(time.time())
+            self.database_set.changes_queued_until = int(time.time())
         return len(changes)
 
     def _flush_tables(self, tables: set[int]) -> bool:
@@ -315,13 +328,13 @@ class StorageProcess:
         Return True if all databases in use now have the changes. Workers that are waiting for
         registrations to be stored are notified.
         """
-        position, has_all = self.reader.position, True
+        position, has_all = self.change_reader.position, True
         for table_id in sorted(tables):  # registrations first
-            if not self.stores.flush(table_id):
+            if not self.database_set.flush(table_id):
                 has_all = False
             elif table_id == LOCATION:
-                self.rejected_writes.add(self.stores.pop_rejected_writes(), position)
-                self.ring.set_processed_position(READER_STORAGE, position)
+                self.rejected_writes.add(self.database_set.pop_rejected_writes(), position)
+                self.change_ring.set_processed_position(READER_STORAGE, position)
                 if self.is_write_through:
                     broadcast_to_workers(self.child, InternalMessage.WRITES_COMMITTED, b"")
         return has_all
@@ -339,18 +352,20 @@ class StorageProcess:
                 select.select([], [], [], 0.01)
         while self.read_change_ring(time.monotonic()):
             pass
-        if self._flush_tables(set(self.write_intervals)):
-            if is_alone and self.stores.is_in_sync:
+        if self._flush_tables(set(self.write_interval_s_by_table)):
+            if is_alone and self.database_set.is_in_sync:
                 followed = [
-                    item for store in self.stores.active_databases for item in store.mirrors
+                    item for store in self.database_set.active_databases for item in store.mirrors
                 ]
                 mirrors = [item for item in followed if isinstance(item, SqlMirror)]
                 databases = {item.database for item in mirrors}
                 tables = [item.table for item in mirrors]
                 write_shutdown_marker(databases, self.child.config.node.id, tables)
-        elif self.stores.pending_write_count:
-            self.child.log.error("changes not written", records=self.stores.pending_write_count)
-        self.stores.close()
+        elif self.database_set.pending_write_count:
+            self.child.log.error(
+                "changes not written", records=self.database_set.pending_write_count
+            )
+        self.database_set.close()
         return 0
 
     # -- Queries and commands --------------------------------------------------------------------
@@ -371,11 +386,11 @@ class StorageProcess:
                 continue
             if query.kind in POLICY_SQL_KINDS:
                 policy_sql_count += 1
-                self.policy_sql.submit(query)
-            elif query.kind == QueryKind.SUBSCRIBER and len(query.fields) == USER_FIELDS:
+                self.policy_sql_pool.submit(query)
+            elif query.kind == QueryKind.SUBSCRIBER and len(query.fields) == USER_FIELD_COUNT:
                 users.append(query)
-            elif query.kind in self.handlers:
-                self.handlers[query.kind](query)
+            elif query.kind in self.handler_by_query_kind:
+                self.handler_by_query_kind[query.kind](query)
         if users:
             self.query_handler.handle_subscriber_batch(users)
             self.subscriber_preloader.count_lookups(len(users), time.monotonic())
@@ -386,35 +401,35 @@ class StorageProcess:
 
         The outcome is reported in the storage status.
         """
-        self._write_everything()
+        self._flush_all_tables()
         self.flush_count += 1  # the waiting command sees this counter change only after the write
         self.publish_status()
 
-    def _write_everything(self) -> None:
+    def _flush_all_tables(self) -> None:
         """Write all changes made so far, in all mirrored tables."""
         while self.read_change_ring(time.monotonic()) == MAX_CHANGES_PER_TICK:
             pass
-        has_all = self._flush_tables(set(self.write_intervals))
-        self.last_flush_succeeded = has_all and self.stores.is_in_sync
+        has_all = self._flush_tables(set(self.write_interval_s_by_table))
+        self.last_flush_succeeded = has_all and self.database_set.is_in_sync
 
     def _sync_location(self, query: StorageQuery) -> None:
         """Handle the `ul_sync` command: synchronize the registrations with the `location` table.
 
         Rows written by other servers are loaded, and rows that are missing are written.
         """
-        self.stores.resync_table(LOCATION)
+        self.database_set.resync_table(LOCATION)
         self._flush_now(query)
 
     def _sync_dialogs(self, query: StorageQuery) -> None:
         """Load the rows that other writers added to the `dialog` table (`dlg_db_sync`)."""
-        self._write_everything()
-        self.stores.resync_table(DIALOGS)
+        self._flush_all_tables()
+        self.database_set.resync_table(DIALOGS)
         self._flush_now(query)
 
     def _restore_dialogs(self, query: StorageQuery) -> None:
         """Rewrite all active dialogs and delete all other rows (`dlg_restore_db`)."""
-        self.stores.rewrite_dialogs()
-        self.stores.select_active_databases()
+        self.database_set.rewrite_dialogs()
+        self.database_set.select_active_databases()
         self._flush_now(query)
 
     def handle_db_set(self, query: StorageQuery) -> None:
@@ -423,7 +438,7 @@ class StorageProcess:
         The command can also make a database that is down be retried at once.
         """
         index, allowed, again = (int(field or 0) for field in query.fields)
-        breaker = self.stores.stores[index].database.breaker
+        breaker = self.database_set.mirrored_databases[index].database.breaker
         breaker.is_enabled = bool(allowed)
         if again:
             breaker.reset_backoff()
@@ -436,16 +451,18 @@ class StorageProcess:
             orjson.dumps(
                 {
                     "mode": self.child.config.storage.mode,
-                    "policy": self.stores.policy,
-                    "loaded": self.stores.are_tables_loaded(set(self.write_intervals)),
+                    "policy": self.database_set.failover_policy,
+                    "loaded": self.database_set.are_tables_loaded(
+                        set(self.write_interval_s_by_table)
+                    ),
                     "lists": True,  # this version supports all list queries of workers
-                    "away": any(group.is_down for group in self.stores.groups),
-                    "tables": sorted(self.stores.loaded_tables),
+                    "away": any(group.is_down for group in self.database_set.database_groups),
+                    "tables": sorted(self.database_set.loaded_tables),
                     "flushes": self.flush_count,
-                    "pending": self.stores.pending_write_count,
+                    "pending": self.database_set.pending_write_count,
                     "written": self.last_flush_succeeded,
-                    PERSISTED_REMOVALS_KEY: self.stores.tombstone_cutoffs(int(time.time())),
-                    "databases": self.stores.status_per_database(),
+                    PERSISTED_REMOVALS_KEY: self.database_set.tombstone_cutoffs(int(time.time())),
+                    "databases": self.database_set.status_per_database(),
                     IMPAIRMENTS_KEY: self._describe_impairments(),
                 }
             )
@@ -456,13 +473,18 @@ class StorageProcess:
         explanation.
         """
         found = {}
-        if missing := ", ".join(self.table_check.missing):
+        if missing := ", ".join(self.table_check.missing_tables):
             found["tables"] = f"the database lacks the table {missing}: run `sipherd db create`"
-        if self.gateways.failure and configured_gateway_tables(self.child.config).has_tables:
-            found["gateways"] = f"the gateway tables cannot be loaded: {self.gateways.failure}"
-        if failure := self.provisioning.describe_failure():
+        if (
+            self.gateway_loader.load_error
+            and configured_gateway_tables(self.child.config).has_tables
+        ):
+            found["gateways"] = (
+                f"the gateway tables cannot be loaded: {self.gateway_loader.load_error}"
+            )
+        if failure := self.provisioning_replicator.describe_failure():
             found["provisioning"] = f"provisioned rows are not replicated: {failure}"
-        for database, failure in self.cdr_writer.failures.items():
+        for database, failure in self.cdr_writer.error_by_database.items():
             found["cdr_tables"] = f"CDRs cannot be copied to {database.name}: {failure}"
         return found
 
@@ -474,10 +496,10 @@ def mirror_write_intervals(config: Config) -> dict[int, float]:
     """
     storage, dialog = config.storage, config.dialog
     schedule = {}
-    if storage.mode in MIRRORED_MODES:
+    if storage.mode in MIRRORED_TO_DB_MODES:
         schedule[LOCATION] = 0.0 if storage.mode in SYNCHRONOUS_MODES else storage.interval_seconds
     if dialog.is_stored_in_database:
-        periods = {DELAYED: float(dialog.db_update_period), SHUTDOWN: inf}
+        periods = {DIALOG_MODE_DELAYED: float(dialog.db_update_period), DIALOG_MODE_SHUTDOWN: inf}
         schedule[DIALOGS] = periods.get(dialog.db_mode, 0.0)
     return schedule
 

@@ -29,20 +29,20 @@ from proxy.storage.provisioned import (
     record_id_for_key,
     row_checksum,
 )
-from proxy.storage.schema import BINDING_URI
+from proxy.storage.schema import BINDING_URI_COLUMN_NAME
 
 ROWS_PER_PAGE: Final = 1_000  # rows read per query
 # prefix of bind parameters that hold a column's current value, not its new one
 KEY_PARAM_PREFIX: Final = "row "
 
-Values = tuple[Any, ...]
+ColumnValues = tuple[Any, ...]
 
 
 class ProvisionedRow(NamedTuple):
     """A table row: its primary key and its replicated column values."""
 
-    primary_key: Values
-    values: Values
+    primary_key: ColumnValues
+    values: ColumnValues
 
 
 class ScannedPage(NamedTuple):
@@ -256,7 +256,7 @@ class ProvisionedTable:
 
 def _canonical_column_name(name: str) -> str:
     """Return a column name as all nodes spell it, undoing PostgreSQL's case folding."""
-    return BINDING_URI if name == BINDING_URI.lower() else name
+    return BINDING_URI_COLUMN_NAME if name == BINDING_URI_COLUMN_NAME.lower() else name
 
 
 def _decode_if_bytes(value: Any) -> Any:

@@ -28,7 +28,11 @@ from proxy.storage.row_messages import (
     table_names_hash,
 )
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.internal_messages import CLUSTERER, InternalMessage, send_internal_message
+from workers.runtime.internal_messages import (
+    CLUSTERER_RECIPIENT,
+    InternalMessage,
+    send_internal_message,
+)
 from workers.storage.circuit_breaker import DatabaseUnavailable, ReadOnlyDatabase
 from workers.storage.database import SqlStatementRejected
 from workers.storage.provisioning_state import ChangedKeys, ProvisioningSyncState
@@ -38,7 +42,7 @@ from workers.system.wakeups import signal_eventfd
 
 SCAN_INTERVAL_S: Final = 1.0  # minimum interval between table scans
 SCAN_BACKOFF_FACTOR: Final = 4  # the interval is at least this multiple of the last scan's duration
-ANNOUNCE_INTERVAL_S: Final = 2.0
+ROOT_HASH_ANNOUNCE_INTERVAL_S: Final = 2.0
 SYNC_TIMEOUT_S: Final = 3.0  # time allowed for a sync response
 SYNC_BACKOFF_S: Final = 60.0  # delay before querying a peer again that had nothing new
 ERROR_RETRY_S: Final = 5.0
@@ -57,30 +61,32 @@ class ProvisioningReplicator:
     ) -> None:
         config = child.config
         self._child, self._cache_invalidator, self._wake_fd = child, readers, wake_fd
-        self._inbound: queue.SimpleQueue[tuple[int, bytes]] = queue.SimpleQueue()
-        self._outbound: queue.SimpleQueue[tuple[int, bytes] | ChangedKeys] = queue.SimpleQueue()
+        self._peer_message_queue: queue.SimpleQueue[tuple[int, bytes]] = queue.SimpleQueue()
+        self._thread_output_queue: queue.SimpleQueue[tuple[int, bytes] | ChangedKeys] = (
+            queue.SimpleQueue()
+        )
         tables = config.cluster.provisioned if config.cluster.is_clustering_enabled else ()
         self._sync_thread: ProvisioningSyncThread | None = None
         if tables:
             self._sync_thread = ProvisioningSyncThread(
-                child, tables, self._inbound, self._post_to_loop
+                child, tables, self._peer_message_queue, self._post_to_main_loop
             )
             threading.Thread(target=self._sync_thread.run, daemon=True).start()
 
     def describe_failure(self) -> str:
         """Return why this node may lack rows that its peers have, or "" if replication works."""
-        return "" if self._sync_thread is None else self._sync_thread.failure
+        return "" if self._sync_thread is None else self._sync_thread.failure_reason
 
     def on_peer_message(self, query: StorageQuery) -> None:
         """Queue a peer's provisioning replication message for the replication thread.
 
         The message arrives as a storage query whose query ID holds the peer's node ID.
         """
-        if self._inbound.qsize() < MAX_QUEUED_MESSAGES:
-            self._inbound.put((query.query_id, query.fields[0] or b""))
+        if self._peer_message_queue.qsize() < MAX_QUEUED_MESSAGES:
+            self._peer_message_queue.put((query.query_id, query.fields[0] or b""))
 
-    def _post_to_loop(self, output: tuple[int, bytes] | ChangedKeys) -> None:
-        self._outbound.put(output)
+    def _post_to_main_loop(self, output: tuple[int, bytes] | ChangedKeys) -> None:
+        self._thread_output_queue.put(output)
         signal_eventfd(self._wake_fd)
 
     def deliver_thread_output(self) -> None:
@@ -89,15 +95,15 @@ class ProvisioningReplicator:
         Messages for peers are passed to the clusterer, and changed rows cause the caches that
         depend on them to be refreshed.
         """
-        while not self._outbound.empty():
-            done = self._outbound.get()
+        while not self._thread_output_queue.empty():
+            done = self._thread_output_queue.get()
             if isinstance(done, dict):
                 self._cache_invalidator.on_rows_changed(done)
             else:
                 node, message = done
                 data = node.to_bytes(2, "little") + message
                 send_internal_message(
-                    self._child, CLUSTERER, InternalMessage.PROVISIONED_ROWS, data
+                    self._child, CLUSTERER_RECIPIENT, InternalMessage.PROVISIONED_ROWS, data
                 )
 
 
@@ -112,21 +118,21 @@ class ProvisioningSyncThread:
         post_to_loop: Any,
     ) -> None:
         self._log = child.log
-        self._inbound, self._post_to_loop = inbound, post_to_loop
+        self._peer_message_queue, self._post_to_main_loop = inbound, post_to_loop
         self._urls = cycle(child.config.storage.sql_urls)
-        self._open_rows = partial(
+        self._open_sync_state = partial(
             ProvisioningSyncState, node=child.config.node.id, tables=tables, log=child.log
         )
-        self._rows = self._open_rows(next(self._urls))
-        self._tables_hash = table_names_hash(tables)
+        self._sync_state = self._open_sync_state(next(self._urls))
+        self._table_names_hash = table_names_hash(tables)
         self._next_scan_at = self._next_announce_at = 0.0
-        self._requested_at: dict[int, float] = {}
+        self._sync_requested_at_by_peer: dict[int, float] = {}
         # By node: both root hashes when the peer had nothing new, and the time until which it is
         # not queried.
-        self._sync_backoff: dict[int, tuple[int, int, float]] = {}
+        self._sync_backoff_by_peer: dict[int, tuple[int, int, float]] = {}
         self._peer_root_hashes: dict[int, int] = {}
         self._mismatched_nodes: set[int] = set()
-        self.failure = ""  # for the health check; the main loop reads it
+        self.failure_reason = ""  # for the health check; the main loop reads it
         self._has_caught_up = False  # with a peer, since the start or the creation of a table
         self._last_error = ""  # what has interrupted replication since it last caught up
 
@@ -138,39 +144,42 @@ class ProvisioningSyncThread:
         is_loaded = False
         while True:
             try:
-                database = self._rows.write_database
+                database = self._sync_state.write_database
                 if database.is_standby():
                     raise ReadOnlyDatabase(database.last_error)
                 if not is_loaded:
-                    self._rows.load_replication_state(wall_ms())
+                    self._sync_state.load_replication_state(wall_ms())
                     is_loaded = True
                 self._run_iteration()
-                self.failure = self._find_failure()
+                self.failure_reason = self._find_failure()
             except ReadOnlyDatabase:
-                self._rows.close()
-                self._rows, is_loaded = self._open_rows(next(self._urls)), False
+                self._sync_state.close()
+                self._sync_state, is_loaded = self._open_sync_state(next(self._urls)), False
                 self._pause(ERROR_RETRY_S)
             except DatabaseUnavailable as error:
-                self.failure = self._last_error = str(error)
+                self.failure_reason = self._last_error = str(error)
                 self._pause(ERROR_RETRY_S)
             except SqlStatementRejected as error:
                 self._log.error("table replication failed", reason=error)
-                self.failure = self._last_error = str(error)
+                self.failure_reason = self._last_error = str(error)
                 self._pause(SYNC_BACKOFF_S)
             except Exception as error:  # noqa: BLE001 - nothing would restart this thread
                 self._log.error("table replication failed", reason=repr(error))
-                self.failure = self._last_error = repr(error)
-                self._rows.write_database.drop_connection()
-                self._rows.read_database.drop_connection()
+                self.failure_reason = self._last_error = repr(error)
+                self._sync_state.write_database.drop_connection()
+                self._sync_state.read_database.drop_connection()
                 self._pause(ERROR_RETRY_S)
 
     def _find_failure(self) -> str:
         """Return why this node may lack rows that its peers have, or "" if there is no reason."""
-        for reason in self._rows.errors.values():
+        for reason in self._sync_state.errors.values():
             return reason
         for node in self._mismatched_nodes:
             return f"node {node} has a different [cluster] provisioned"
-        if all(root == self._rows.known.root_hash for root in self._peer_root_hashes.values()):
+        if all(
+            root == self._sync_state.record_index.root_hash
+            for root in self._peer_root_hashes.values()
+        ):
             return ""
         # A full disk fails only the writes, so the scans in between prove nothing.
         return self._last_error or ("" if self._has_caught_up else "they are still being copied")
@@ -180,28 +189,33 @@ class ProvisioningSyncThread:
         until = time.monotonic() + seconds
         while (left := until - time.monotonic()) > 0:
             with suppress(queue.Empty):
-                self._inbound.get(timeout=left)
+                self._peer_message_queue.get(timeout=left)
 
     def _run_iteration(self) -> None:
         now = time.monotonic()
         if now >= self._next_scan_at:
-            readable = set(self._rows.tables)
-            if changes := self._rows.scan_for_changes(wall_ms()):
+            readable = set(self._sync_state.tables)
+            if changes := self._sync_state.scan_for_changes(wall_ms()):
                 self._report_changes("local row changes detected", changes)
                 self._next_announce_at = 0.0
-            if self._rows.tables.keys() - readable:  # `sipherd db create` has added a table
-                self._sync_backoff.clear()
+            if self._sync_state.tables.keys() - readable:  # `sipherd db create` has added a table
+                self._sync_backoff_by_peer.clear()
                 self._has_caught_up = False
             took = time.monotonic() - now
             self._next_scan_at = now + max(SCAN_INTERVAL_S, SCAN_BACKOFF_FACTOR * took)
         if now >= self._next_announce_at:
-            self._next_announce_at = now + ANNOUNCE_INTERVAL_S
-            self._post_to_loop(
-                (ALL_NODES, encode_root_announcement(self._tables_hash, self._rows.known.root_hash))
+            self._next_announce_at = now + ROOT_HASH_ANNOUNCE_INTERVAL_S
+            self._post_to_main_loop(
+                (
+                    ALL_NODES,
+                    encode_root_announcement(
+                        self._table_names_hash, self._sync_state.record_index.root_hash
+                    ),
+                )
             )
         wait = min(self._next_scan_at, self._next_announce_at) - time.monotonic()
         with suppress(queue.Empty):
-            self._on_message(*self._inbound.get(timeout=max(wait, 0.0)))
+            self._on_message(*self._peer_message_queue.get(timeout=max(wait, 0.0)))
 
     def _on_message(self, node: int, message: bytes) -> None:
         try:
@@ -209,7 +223,7 @@ class ProvisioningSyncThread:
         except ValueError as error:
             self._log.debug("invalid table replication message", node=node, reason=error)
             return
-        if mark != self._tables_hash:
+        if mark != self._table_names_hash:
             if node not in self._mismatched_nodes:
                 self._mismatched_nodes.add(node)
                 self._log.error("node replicates different tables", node=node)
@@ -219,11 +233,11 @@ class ProvisioningSyncThread:
             self._peer_root_hashes[node] = content
             self._sync_if_different(node)
         elif kind == SYNC_REQUEST and isinstance(content, tuple):
-            self._post_to_loop(
+            self._post_to_main_loop(
                 (
                     node,
                     encode_sync_response(
-                        self._tables_hash, self._rows.build_sync_response(*content)
+                        self._table_names_hash, self._sync_state.build_sync_response(*content)
                     ),
                 )
             )
@@ -235,34 +249,45 @@ class ProvisioningSyncThread:
 
         A peer that recently had nothing new is skipped.
         """
-        now, roots = time.monotonic(), (self._peer_root_hashes[node], self._rows.known.root_hash)
+        now, roots = (
+            time.monotonic(),
+            (self._peer_root_hashes[node], self._sync_state.record_index.root_hash),
+        )
         if roots[0] == roots[1]:
-            self._rows.clear_record_errors()
+            self._sync_state.clear_record_errors()
             self._has_caught_up, self._last_error = True, ""
-        if roots[0] == roots[1] or now < self._requested_at.get(node, 0.0) + SYNC_TIMEOUT_S:
+        if (
+            roots[0] == roots[1]
+            or now < self._sync_requested_at_by_peer.get(node, 0.0) + SYNC_TIMEOUT_S
+        ):
             return
-        if self._sync_backoff.get(node, ())[:2] != roots or now >= self._sync_backoff[node][2]:
+        if (
+            self._sync_backoff_by_peer.get(node, ())[:2] != roots
+            or now >= self._sync_backoff_by_peer[node][2]
+        ):
             self._send_sync_request(node, 0)
 
     def _send_sync_request(self, node: int, first_bucket: int) -> None:
-        self._requested_at[node] = time.monotonic()
-        sums: array[int] = self._rows.known.bucket_checksums
-        self._post_to_loop((node, encode_sync_request(self._tables_hash, first_bucket, sums)))
+        self._sync_requested_at_by_peer[node] = time.monotonic()
+        sums: array[int] = self._sync_state.record_index.bucket_checksums
+        self._post_to_main_loop(
+            (node, encode_sync_request(self._table_names_hash, first_bucket, sums))
+        )
 
     def _on_sync_response(self, node: int, response: RowSyncResponse) -> None:
-        self._requested_at.pop(node, None)
+        self._sync_requested_at_by_peer.pop(node, None)
         if response.next_bucket:  # the peer prepares the next batch meanwhile
             self._send_sync_request(node, response.next_bucket)
-        if changes := self._rows.apply_sync_response(response):
+        if changes := self._sync_state.apply_sync_response(response):
             self._report_changes("rows received from node", changes, node=node)
         if response.next_bucket:
             return
         self._has_caught_up, self._last_error = True, ""
         # Any remaining difference is for the peer to fetch, or was rejected here.
         until = time.monotonic() + SYNC_BACKOFF_S
-        self._sync_backoff[node] = (
+        self._sync_backoff_by_peer[node] = (
             self._peer_root_hashes.get(node, 0),
-            self._rows.known.root_hash,
+            self._sync_state.record_index.root_hash,
             until,
         )
         if changes:
@@ -271,4 +296,4 @@ class ProvisioningSyncThread:
     def _report_changes(self, event: str, changes: ChangedKeys, **fields: Any) -> None:
         counts = {table: len(keys) for table, keys in changes.items()}
         self._log.info(event, **fields, **counts)
-        self._post_to_loop(changes)
+        self._post_to_main_loop(changes)

@@ -26,7 +26,7 @@ from proxy.storage.provisioned import (
     record_id_for_key,
 )
 from proxy.storage.row_messages import (
-    MESSAGE_BYTES,
+    SYNC_RESPONSE_TARGET_BYTES,
     ProvisionedRecord,
     RowSyncResponse,
     encoded_record_size,
@@ -56,8 +56,8 @@ _UPDATE_TIMES_QUERY: Final = text(
     " FROM information_schema.tables"
     " WHERE table_schema = DATABASE() AND table_name IN :tables ORDER BY table_name"
 ).bindparams(bindparam("tables", expanding=True))
-Keys = list[list[str]]
-ChangedKeys = dict[str, Keys]
+RecordKeys = list[list[str]]
+ChangedKeys = dict[str, RecordKeys]
 _state_table = schema.provisioned
 _state_columns = _state_table.c
 
@@ -74,17 +74,17 @@ class ProvisioningSyncState:
         self.read_database = Database(url, log, is_read_only=True)
         self.write_database = Database(url, log)
         self.node, self.log = node, log
-        self.known = ProvisionedRecordIndex(tables)
+        self.record_index = ProvisionedRecordIndex(tables)
         self.tables: dict[str, ProvisionedTable] = {}
-        self._never_scanned: set[str] = set()  # tables that have never been scanned
-        self._emptied_at: dict[str, int] = {}
+        self._never_scanned_tables: set[str] = set()  # tables that have never been scanned
+        self._mass_delete_seen_at: dict[str, int] = {}
         # why a table (record ID 0) or a record is not replicated, by table name and record ID
         self.errors: dict[tuple[str, int], str] = {}
         self._last_scan_pages: dict[str, dict[int, ScannedPage]] = {}  # from the last scan
         # records to recheck even if their pages are unchanged
         self._record_ids_to_recheck: dict[str, set[int]] = {}
         self._change_token: Any = None  # database-specific value that changes on every write
-        self._changes: ChangedKeys = {}  # changes not yet reported; kept across failures
+        self._unreported_changes: ChangedKeys = {}  # changes not yet reported; kept across failures
 
     # -- Replication state -------------------------------------------------------------------------
 
@@ -94,11 +94,13 @@ class ProvisioningSyncState:
         after: int | None = -1
         while after is not None:
             after = self.read_database.run_in_transaction(
-                partial(self._load_state_page, after=after)
+                partial(self._load_state_page, after_id=after)
             )
-        self._never_scanned = {name for name, states in self.known.tables.items() if not states}
+        self._never_scanned_tables = {
+            name for name, states in self.record_index.tables.items() if not states
+        }
 
-    def _load_state_page(self, connection: Connection, after: int) -> int | None:
+    def _load_state_page(self, connection: Connection, after_id: int) -> int | None:
         query = select(
             _state_columns.id,
             _state_columns.table_name,
@@ -107,14 +109,14 @@ class ProvisioningSyncState:
             _state_columns.here,
         )
         query = (
-            query.where(_state_columns.id > after)
+            query.where(_state_columns.id > after_id)
             .order_by(_state_columns.id)
             .limit(10 * ROWS_PER_PAGE)
         )
         rows = connection.execute(query).all()
         for number, table, *state in rows:
-            if table in self.known.tables:
-                self.known.set_record_state(table, number, ProvisionedRecordState(*state))
+            if table in self.record_index.tables:
+                self.record_index.set_record_state(table, number, ProvisionedRecordState(*state))
         return rows[-1].id if len(rows) == 10 * ROWS_PER_PAGE else None
 
     def _store_states(
@@ -138,16 +140,16 @@ class ProvisioningSyncState:
 
     # -- Local changes -----------------------------------------------------------------------------
 
-    def scan_for_changes(self, now_ms: int) -> dict[str, Keys]:
+    def scan_for_changes(self, now_ms: int) -> dict[str, RecordKeys]:
         """Scan for local writes since the last scan. Return the changed keys by table."""
         if (
             not self.read_database.run_in_transaction(self._may_have_changed)
-            and not self._emptied_at
+            and not self._mass_delete_seen_at
         ):
             return {}
         # if this scan fails, the next one runs unconditionally
         traces, self._change_token = self._change_token, None
-        for name in self.known.tables:
+        for name in self.record_index.tables:
             try:
                 self._scan_table(name, now_ms)
             except (SqlStatementRejected, SipherdError) as error:
@@ -157,17 +159,17 @@ class ProvisioningSyncState:
             else:
                 self.errors.pop((name, 0), None)
         # changes may be newer than the token, and undoing them would then go unnoticed
-        if not self._changes:
+        if not self._unreported_changes:
             self._change_token = traces
         return self._pop_changes()
 
     def _pop_changes(self) -> ChangedKeys:
-        changes, self._changes = self._changes, {}
+        changes, self._unreported_changes = self._unreported_changes, {}
         return changes
 
     def _may_have_changed(self, connection: Connection) -> bool:
         """Return True if any table may have changed. This runs every second and must be cheap."""
-        traces = _read_change_token(connection, list(self.known.tables))
+        traces = _read_change_token(connection, list(self.record_index.tables))
         is_touched = bool(traces != self._change_token)
         self._change_token = traces
         return is_touched
@@ -178,11 +180,11 @@ class ProvisioningSyncState:
             self._record_ids_to_recheck.pop(name, set()),
         )
         if not former:
-            numbers.update(self.known.tables[name])
+            numbers.update(self.record_index.tables[name])
         self.tables[name], (pages, seen) = self.read_database.run_in_transaction(
             partial(_inspect_and_scan, name=name, previous_pages=former, ids_to_recheck=numbers)
         )
-        changed = self.known.changed_record_ids(name, seen.record_ids, seen.checksums)
+        changed = self.record_index.changed_record_ids(name, seen.record_ids, seen.checksums)
         gone = {number for number in changed if number not in seen.checksums}
         if self._is_deletion_deferred(
             name, len(gone), sum(len(page.record_ids) for page in pages.values()), now_ms
@@ -191,8 +193,8 @@ class ProvisioningSyncState:
             changed = [number for number in changed if number in seen.checksums]
         for chunk in split_into_write_chunks(changed):
             keys = self._update_states(name, chunk, seen, now_ms)
-            self._changes.setdefault(name, []).extend(keys)
-        self._never_scanned.discard(name)
+            self._unreported_changes.setdefault(name, []).extend(keys)
+        self._never_scanned_tables.discard(name)
         self._last_scan_pages[name] = pages  # stored last, so that a failed scan is repeated
 
     def _is_deletion_deferred(
@@ -204,18 +206,18 @@ class ProvisioningSyncState:
         the number of deleted records and `remaining_count` is the number that remain.
         """
         if not is_mass_deletion(deleted_count, remaining_count):
-            self._emptied_at.pop(name, None)
+            self._mass_delete_seen_at.pop(name, None)
             return False
-        if name not in self._emptied_at:
+        if name not in self._mass_delete_seen_at:
             self.log.notice("many rows are gone", table=name, rows=deleted_count)
-        if now_ms < self._emptied_at.setdefault(name, now_ms) + MASS_DELETE_DELAY_MS:
+        if now_ms < self._mass_delete_seen_at.setdefault(name, now_ms) + MASS_DELETE_DELAY_MS:
             return True
-        del self._emptied_at[name]
+        del self._mass_delete_seen_at[name]
         return False
 
     def _update_states(
         self, table: str, record_ids: Sequence[int], scan_result: TableScanResult, now_ms: int
-    ) -> Keys:
+    ) -> RecordKeys:
         """Update the replication versions of records whose rows changed, and return their keys.
 
         An unknown key is returned as []. If a record matches the state stored in the database, it
@@ -234,7 +236,7 @@ class ProvisioningSyncState:
                 query.where(_state_columns.id.in_(record_ids))
             )
         }
-        keys: Keys = []
+        keys: RecordKeys = []
         written: list[tuple[list[str], int, int]] = []
         restored: dict[int, ProvisionedRecordState] = {}
         for number in record_ids:
@@ -251,18 +253,18 @@ class ProvisioningSyncState:
         if written:
             self._record_local_changes(table, written, now_ms)
         for number, state in restored.items():
-            self.known.set_record_state(table, number, state)
+            self.record_index.set_record_state(table, number, state)
         return keys
 
     def _record_local_changes(
         self, table: str, changed_records: Sequence[tuple[list[str], int, int]], now_ms: int
     ) -> None:
         """Assign new versions to records that were changed locally, and store them."""
-        states = self.known.tables[table]
+        states = self.record_index.tables[table]
         new_states = []
         for key, number, checksum in changed_records:
             version = initial_record_version(self.node)
-            if table not in self._never_scanned:
+            if table not in self._never_scanned_tables:
                 previous = states.get(number)
                 version = next_record_version(
                     now_ms, self.node, previous.version if previous else 0
@@ -272,7 +274,7 @@ class ProvisioningSyncState:
             lambda connection: self._store_states(connection, new_states)
         )
         for (_, number, _), (_, _, state) in zip(changed_records, new_states, strict=True):
-            self.known.set_record_state(table, number, state)
+            self.record_index.set_record_state(table, number, state)
 
     # -- Synchronization with peers ----------------------------------------------------------------
 
@@ -287,16 +289,16 @@ class ProvisioningSyncState:
         records: list[ProvisionedRecord] = []
         size = 0
         # records in an average bucket
-        full = 1 + sum(map(len, self.known.tables.values())) // BUCKET_COUNT
+        full = 1 + sum(map(len, self.record_index.tables.values())) // BUCKET_COUNT
         at_once = min(max(RECORDS_PER_QUERY // full, 1), RECORDS_PER_QUERY // 2)
         for chunk in split_into_write_chunks(
-            list(self.known.differing_buckets(peer_checksums, first_bucket)), at_once
+            list(self.record_index.differing_buckets(peer_checksums, first_bucket)), at_once
         ):
             found = self.read_database.run_in_transaction(
                 partial(self._read_buckets, buckets=chunk)
             )
             for bucket in sorted(found):
-                if size >= MESSAGE_BYTES:
+                if size >= SYNC_RESPONSE_TARGET_BYTES:
                     return self._make_response(records, bucket)
                 for record in found[bucket]:
                     if (length := encoded_record_size(record)) > MAX_RECORD_BYTES:
@@ -322,7 +324,7 @@ class ProvisioningSyncState:
         """
         inside = or_(*(_state_columns.id.between(*bucket_id_range(bucket)) for bucket in buckets))
         query = select(_state_columns.table_name, _state_columns.row_key).where(inside)
-        keys: dict[str, Keys] = defaultdict(list)
+        keys: dict[str, RecordKeys] = defaultdict(list)
         for name, key in connection.execute(query):
             if name in self.tables:
                 keys[name].append(orjson.loads(key))
@@ -332,7 +334,7 @@ class ProvisioningSyncState:
             rows = table.fetch_records(connection, table_keys)
             for key in table_keys:
                 number = record_id_for_key(name, key)
-                state = self.known.tables[name].get(number)
+                state = self.record_index.tables[name].get(number)
                 record_rows = rows.get(number, [])
                 if state is not None and state.local_checksum == table.record_checksum(record_rows):
                     values = [list(row.values) for row in record_rows]
@@ -342,7 +344,7 @@ class ProvisioningSyncState:
                     found[record_bucket_index(number)].append(record)
         return found
 
-    def apply_sync_response(self, response: RowSyncResponse) -> dict[str, Keys]:
+    def apply_sync_response(self, response: RowSyncResponse) -> dict[str, RecordKeys]:
         """Write the provisioned records from a peer to the local database if they are newer.
 
         Return the keys of the changed records by table.
@@ -350,7 +352,7 @@ class ProvisioningSyncState:
         records_by_table: dict[str, list[ProvisionedRecord]] = defaultdict(list)
         for record in response.records:
             number = record_id_for_key(record.table, record.key)
-            if record.table in self.tables and self.known.needs_update(
+            if record.table in self.tables and self.record_index.needs_update(
                 record.table, number, record.version, record.checksum
             ):
                 records_by_table[record.table].append(record)
@@ -378,9 +380,9 @@ class ProvisioningSyncState:
             return
         for _, key, state in states:
             number = record_id_for_key(table.name, key)
-            self.known.set_record_state(table.name, number, state)
+            self.record_index.set_record_state(table.name, number, state)
             self.errors.pop((table.name, number), None)
-            self._changes.setdefault(table.name, []).append(key)
+            self._unreported_changes.setdefault(table.name, []).append(key)
             # If this write is undone before the next scan, pages and checksums would look
             # unchanged.
             self._record_ids_to_recheck.setdefault(table.name, set()).add(number)
@@ -399,7 +401,10 @@ class ProvisioningSyncState:
         taken = []
         for record in records:
             number = record_id_for_key(table.name, record.key)
-            rows, state = local_rows.get(number, []), self.known.tables[table.name].get(number)
+            rows, state = (
+                local_rows.get(number, []),
+                self.record_index.tables[table.name].get(number),
+            )
             # otherwise it was just changed locally
             if table.record_checksum(rows) == (state.local_checksum if state else 0):
                 pairs.append((rows, record.rows))

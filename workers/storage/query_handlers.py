@@ -37,9 +37,13 @@ from workers.storage.kamailio_rows import (
 )
 
 ROWS_PER_RESULT_MESSAGE: Final = 200
-USER_FIELDS: Final = 2  # username and domain
+USER_FIELD_COUNT: Final = 2  # username and domain
 
-_subscriber, _uri, _aliases = schema.subscriber.c, schema.uri.c, schema.dbaliases.c
+_subscriber_columns, _uri_columns, _alias_columns = (
+    schema.subscriber.c,
+    schema.uri.c,
+    schema.dbaliases.c,
+)
 
 
 def _user_conditions(username: Any, domain: Any, fields: Fields) -> list[Any]:
@@ -98,45 +102,50 @@ ADDRESS_COLUMNS: Final = ("grp", "ip", "mask", "port", "proto", "pattern", "cont
 
 def _select_subscriber(fields: Fields) -> Executable:
     return SELECT_SUBSCRIBERS.where(
-        *_user_conditions(_subscriber.username, _subscriber.domain, fields)
+        *_user_conditions(_subscriber_columns.username, _subscriber_columns.domain, fields)
     )
 
 
-def _select_subscribers_in(names: Sequence[str], domain: bytes | None) -> Executable:
+def _select_subscribers_by_name(names: Sequence[str], domain: bytes | None) -> Executable:
     """Build a query for several subscribers of one domain. None matches any domain."""
-    chosen = SELECT_SUBSCRIBERS.where(_subscriber.username.in_(names))
+    chosen = SELECT_SUBSCRIBERS.where(_subscriber_columns.username.in_(names))
     return (
         chosen
         if domain is None
-        else chosen.where(domain_sql_condition(_subscriber.domain, _decode_field(domain)))
+        else chosen.where(domain_sql_condition(_subscriber_columns.domain, _decode_field(domain)))
     )
 
 
 def _select_uris(fields: Fields) -> Executable:
-    return select(_uri.username, _uri.uri_user).where(
-        *_user_conditions(_uri.username, _uri.domain, fields)
+    return select(_uri_columns.username, _uri_columns.uri_user).where(
+        *_user_conditions(_uri_columns.username, _uri_columns.domain, fields)
     )
 
 
 def _select_aliases(fields: Fields) -> Executable:
     chosen = select(
-        _aliases.alias_username, _aliases.alias_domain, _aliases.username, _aliases.domain
+        _alias_columns.alias_username,
+        _alias_columns.alias_domain,
+        _alias_columns.username,
+        _alias_columns.domain,
     )
     if not fields:
         return chosen
-    return chosen.where(*_user_conditions(_aliases.alias_username, _aliases.alias_domain, fields))
+    return chosen.where(
+        *_user_conditions(_alias_columns.alias_username, _alias_columns.alias_domain, fields)
+    )
 
 
-def _select_hash_support(_fields: Fields) -> Executable:
+def _select_digest_hashes_in_use(_fields: Fields) -> Executable:
     return select(
-        exists().where(_subscriber.ha1_sha256 != ""),
-        exists().where(_subscriber.ha1_sha512t256 != ""),
+        exists().where(_subscriber_columns.ha1_sha256 != ""),
+        exists().where(_subscriber_columns.ha1_sha512t256 != ""),
     )
 
 
 # Kamailio has no column for SHA-256 and stores such a hash in `ha1`.
 _SELECT_KAMAILIO_HASH_SUPPORT: Final[Executable] = select(
-    exists().where(func.length(_subscriber.ha1) == SHA256_HEX_DIGITS), literal_column("0")
+    exists().where(func.length(_subscriber_columns.ha1) == SHA256_HEX_DIGITS), literal_column("0")
 )
 
 
@@ -162,27 +171,27 @@ def _select_nodes(_fields: Fields) -> Executable:
 
 BUILTIN_QUERIES: Final[dict[int, tuple[int, Callable[[Fields], Executable]]]] = {
     # query type: (minimum number of fields, statement builder)
-    QueryKind.SUBSCRIBER: (USER_FIELDS, _select_subscriber),
-    QueryKind.URIS: (USER_FIELDS, _select_uris),
+    QueryKind.SUBSCRIBER: (USER_FIELD_COUNT, _select_subscriber),
+    QueryKind.URIS: (USER_FIELD_COUNT, _select_uris),
     QueryKind.ALIASES: (0, _select_aliases),
     QueryKind.DOMAINS: (0, build_domains_query),
     QueryKind.ADDRESSES: (0, _select_addresses),
     QueryKind.DIALPLAN: (0, _select_dialplan),
     QueryKind.NODES: (0, _select_nodes),
-    QueryKind.HASHES: (0, _select_hash_support),
+    QueryKind.HASHES: (0, _select_digest_hashes_in_use),
 }
 
 # queries whose tables or columns are optional
-OPTIONAL_QUERIES: Final = {QueryKind.DIALPLAN, QueryKind.HASHES}
+OPTIONAL_TABLE_QUERIES: Final = {QueryKind.DIALPLAN, QueryKind.HASHES}
 
 
 class StorageQueryHandler:
     """Runs the workers' built-in queries on the databases and sends back the results."""
 
-    def __init__(self, child: ChildProcessContext, stores: DatabaseSet) -> None:
+    def __init__(self, child: ChildProcessContext, database_set: DatabaseSet) -> None:
         self.child = child
-        self.stores = stores
-        self.deliveries = RetryingInboxSender(child)
+        self.database_set = database_set
+        self.result_sender = RetryingInboxSender(child)
         self.logged_errors: dict[int, str] = {}  # last logged error, by query type
         self.schema_errors: set[int] = set()  # query types that have hit a missing table or column
 
@@ -199,7 +208,9 @@ class StorageQueryHandler:
         except UnsupportedCharacters:  # no row can contain these characters, such as an emoji
             self.send_result(storage_query, QueryStatus.ANSWERED, [])
         except SqlStatementRejected as error:
-            if storage_query.kind in OPTIONAL_QUERIES and isinstance(error, SqlSchemaMismatch):
+            if storage_query.kind in OPTIONAL_TABLE_QUERIES and isinstance(
+                error, SqlSchemaMismatch
+            ):
                 self.send_result(storage_query, QueryStatus.ANSWERED, [])
                 return
             if isinstance(error, SqlSchemaMismatch):
@@ -218,11 +229,11 @@ class StorageQueryHandler:
 
     def _fetch(self, kind: int, statement: Executable) -> Sequence[Any]:
         try:
-            return self.stores.fetch_rows(statement)
+            return self.database_set.fetch_rows(statement)
         except SqlSchemaMismatch:
             if kind != QueryKind.HASHES:
                 raise
-        return self.stores.fetch_rows(_SELECT_KAMAILIO_HASH_SUPPORT)
+        return self.database_set.fetch_rows(_SELECT_KAMAILIO_HASH_SUPPORT)
 
     def handle_subscriber_batch(self, queries: Sequence[StorageQuery]) -> None:
         """Serve a batch of subscriber lookups with one SQL query per domain.
@@ -241,7 +252,7 @@ class StorageQueryHandler:
         """Serve one domain's subscriber lookups together. Return False if that query fails."""
         names = sorted({_decode_field(query.fields[0]) for query in queries})
         try:
-            rows = self.stores.fetch_rows(_select_subscribers_in(names, domain))
+            rows = self.database_set.fetch_rows(_select_subscribers_by_name(names, domain))
         except (SqlStatementRejected, DatabaseUnavailable):
             return False
         found: dict[bytes | None, list[Fields]] = defaultdict(list)
@@ -255,7 +266,7 @@ class StorageQueryHandler:
     def send_result(self, query: StorageQuery, status: int, rows: list[Fields]) -> None:
         """Send a query result to the worker, split into parts if it is long."""
         for part in encode_result_messages(query.query_id, status, rows):
-            self.deliveries.send(query.sender_worker, InternalMessage.STORAGE_RESULT, part)
+            self.result_sender.send(query.sender_worker, InternalMessage.STORAGE_RESULT, part)
 
 
 def encode_result_messages(query_id: int, status: int, rows: list[Fields]) -> Iterator[bytes]:

@@ -66,7 +66,7 @@ class KeyValueLocationStore(MonitoredDatabase, ABC):
         self.url = url
         self.generation = 0
         self.counters: Counters | None = None  # the calling process's statistics
-        self._run_id = ""
+        self._server_run_id = ""
         self._is_connected = False
 
     # -- Implemented by each backend -------------------------------------------------------------
@@ -114,7 +114,7 @@ class KeyValueLocationStore(MonitoredDatabase, ABC):
     @abstractmethod
     def read_change_feed(self, feed_position: str) -> ChangeFeedBatch:
         """Return the next batch of the store's log of written AoRs, after the position
-        `feed_position`.
+        `change_feed_position`.
         """
 
     @classmethod
@@ -149,16 +149,16 @@ class KeyValueLocationStore(MonitoredDatabase, ABC):
             self.on_success(operation == self.compare_and_set)
             return result
 
-    def _count_query(self, seconds: float) -> None:
+    def _count_query(self, duration_s: float) -> None:
         if self.counters is not None:
             self.counters.add(CDB_TOTAL_QUERIES)
-            self.counters.add(CDB_SLOW_QUERIES, seconds > SLOW_QUERY_S)
+            self.counters.add(CDB_SLOW_QUERIES, duration_s > SLOW_QUERY_S)
 
     def _connect(self) -> None:
         run_id = self.connect()
         self._is_connected = True
-        if run_id != self._run_id:
-            self._run_id = run_id
+        if run_id != self._server_run_id:
+            self._server_run_id = run_id
             self.generation += 1
 
     def on_failure(self, is_write: bool = False) -> None:
@@ -168,7 +168,7 @@ class KeyValueLocationStore(MonitoredDatabase, ABC):
         its place before the next connection.
         """
         super().on_failure(is_write)
-        self._run_id = ""
+        self._server_run_id = ""
 
     def drop_connection(self) -> None:
         """Close the connection. The next call opens a new one."""

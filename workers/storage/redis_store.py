@@ -65,12 +65,12 @@ class Store(KeyValueLocationStore):
     def __init__(self, url: str, log: Log) -> None:
         super().__init__(url, log)
         self._client: Any = None
-        self._script: Any = None
+        self._compare_and_set_script: Any = None
 
     def connect(self) -> str:
         """Connect to the server and return its run_id."""
         self._client = open_redis_client(self.url)
-        self._script = self._client.register_script(COMPARE_AND_SET_SCRIPT)
+        self._compare_and_set_script = self._client.register_script(COMPARE_AND_SET_SCRIPT)
         return _master_run_id(self._client)
 
     def disconnect(self) -> None:
@@ -99,7 +99,7 @@ class Store(KeyValueLocationStore):
         for aor, before, (version, text, ends_at) in changes:
             keys.append(LOCATION_KEY_PREFIX + aor)
             values += (aor, before, version, ends_at, text)
-        found = self._script(keys, values)
+        found = self._compare_and_set_script(keys, values)
         return {changes[at].aor: text for at, text in zip(found[::2], found[1::2], strict=True)}
 
     def read_documents(self, aors: Sequence[bytes]) -> list[bytes]:
@@ -130,8 +130,8 @@ class Store(KeyValueLocationStore):
         return int(self.change_feed_end_position().partition("-")[0])
 
     def read_change_feed(self, feed_position: str) -> ChangeFeedBatch:
-        """Return the AoRs that were written after the position `feed_position` in the Redis change
-        stream.
+        """Return the AoRs that were written after the position `change_feed_position` in the Redis
+        change stream.
 
         If the entry at that position has been trimmed from the stream, later ones may be lost too,
         so the batch is marked as incomplete.

@@ -21,7 +21,7 @@ from workers.tables.users import ADDRESSES_LIST, DIALPLAN_LIST, DOMAINS_LIST
 
 LIST_IDS: Final = {"domain": DOMAINS_LIST, "address": ADDRESSES_LIST, "dialplan": DIALPLAN_LIST}
 # number of columns in each table's standard key
-USER_KEY_LENGTHS: Final = {"subscriber": 2, "dbaliases": 2, "uri": 3}
+KEY_COLUMN_COUNT_BY_TABLE: Final = {"subscriber": 2, "dbaliases": 2, "uri": 3}
 MAX_SINGLE_INVALIDATIONS: Final = 200  # with more changed users, the whole cache is flushed
 
 ChangedKeys = Mapping[str, list[list[str]]]
@@ -30,8 +30,8 @@ ChangedKeys = Mapping[str, list[list[str]]]
 class RowCacheInvalidator:
     """Refreshes this node's caches of provisioned tables after their rows change."""
 
-    def __init__(self, child: ChildProcessContext, gateways: GatewayTableLoader) -> None:
-        self._child, self._gateways = child, gateways
+    def __init__(self, child: ChildProcessContext, gateway_loader: GatewayTableLoader) -> None:
+        self._child, self._gateway_loader = child, gateway_loader
 
     def on_rows_changed(self, changes: ChangedKeys) -> None:
         """Reload or invalidate everything that depends on these changed records."""
@@ -42,8 +42,8 @@ class RowCacheInvalidator:
         config = self._child.config
         read = {config.media.table, *(gateway.table for gateway in config.gateways.values())}
         if read & {DR_GATEWAYS_TABLE if name.startswith("dr_") else name for name in changes}:
-            self._gateways.request_load(StorageQuery(QueryKind.GATEWAYS, 0, 0, []))
-        if USER_KEY_LENGTHS.keys() & changes.keys():
+            self._gateway_loader.request_load(StorageQuery(QueryKind.GATEWAYS, 0, 0, []))
+        if KEY_COLUMN_COUNT_BY_TABLE.keys() & changes.keys():
             self._invalidate_users(changes)
 
     def _invalidate_users(self, changes: ChangedKeys) -> None:
@@ -52,8 +52,8 @@ class RowCacheInvalidator:
             return
         user_cache = get_subscriber_cache(self._child, tables)
         are_usual = [
-            len(key) == USER_KEY_LENGTHS[name]
-            for name in USER_KEY_LENGTHS
+            len(key) == KEY_COLUMN_COUNT_BY_TABLE[name]
+            for name in KEY_COLUMN_COUNT_BY_TABLE
             for key in changes.get(name, ())
         ]
         # a non-standard key does not identify the user

@@ -8,7 +8,7 @@ from typing import Final, TypeVar
 
 from sqlalchemy import ClauseElement, Connection, Dialect
 
-from proxy.registrar.row_refreshes import REFRESH_PARAMETERS, RefreshValues
+from proxy.registrar.row_refreshes import REFRESH_UPDATE_PARAMETERS, RefreshValues
 from proxy.registrar.rows import Row
 from proxy.storage import statements
 
@@ -39,7 +39,7 @@ class BulkContactRefresher:
     def __init__(self, dialect: Dialect) -> None:
         kind = dialect_family(dialect)
         self._sql, names = _compile_positional(statements.update_refreshed_contact(kind), dialect)
-        self._row_to_tuple = itemgetter(*map(REFRESH_PARAMETERS.index, names))
+        self._row_to_tuple = itemgetter(*map(REFRESH_UPDATE_PARAMETERS.index, names))
         self._rowcount_per_row = 2 if kind == "mysql" else 1
 
     def refresh_rows(self, connection: Connection, rows: Sequence[RefreshValues]) -> bool:
@@ -65,7 +65,7 @@ def split_into_write_chunks(
 
 def dialect_family(dialect: Dialect) -> str:
     """Return which SQL syntax an SQLAlchemy dialect uses: "sqlite", "postgresql" or "mysql"."""
-    return dialect.name if dialect.name in statements.ON_CONFLICT_INSERTS else "mysql"
+    return dialect.name if dialect.name in statements.UPSERT_INSERT_BY_DIALECT else "mysql"
 
 
 def _compile_positional(statement: ClauseElement, dialect: Dialect) -> tuple[str, list[str]]:

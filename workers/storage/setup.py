@@ -40,11 +40,11 @@ from workers.storage.row_writer import dialect_family
 
 MIGRATION_TIMEOUT_S: Final = 3_600  # adding a column to millions of rows takes long
 MIN_TEXT_WIDTH: Final = COLUMN_WIDTHS["contact"]
-_version: Final = schema.version.c
+_version_columns: Final = schema.version.c
 
 
-TRIGGER_NAME: Final = "sipherd_one_password"
-OTHER_HASH_COLUMNS: Final = ("ha1_sha256", "ha1_sha512t256", "ha1b")
+PASSWORD_TRIGGER_NAME: Final = "sipherd_one_password"
+SECONDARY_HASH_COLUMNS: Final = ("ha1_sha256", "ha1_sha512t256", "ha1b")
 _TRIGGER_EXISTS_SQL: Final = {
     "sqlite": "SELECT 1 FROM sqlite_master WHERE type = 'trigger' AND name = '{name}'",
     "mysql": "SELECT 1 FROM information_schema.triggers"
@@ -62,27 +62,29 @@ def _create_password_trigger(connection: Connection) -> list[str]:
     """
     kamailio = KamailioTables(connection)
     # In Kamailio's database, the table is never created if it is missing.
-    if kamailio.owns_database or schema.subscriber.name in kamailio.names:
+    if kamailio.is_kamailio_database or schema.subscriber.name in kamailio.names:
         return []
     kind = dialect_family(connection.dialect)
-    if connection.exec_driver_sql(_TRIGGER_EXISTS_SQL[kind].format(name=TRIGGER_NAME)).first():
+    if connection.exec_driver_sql(
+        _TRIGGER_EXISTS_SQL[kind].format(name=PASSWORD_TRIGGER_NAME)
+    ).first():
         return []
     have = {column["name"].lower() for column in inspect(connection).get_columns("subscriber")}
     # the trigger would make every password change fail
-    if missing := [name for name in OTHER_HASH_COLUMNS if name not in have]:
+    if missing := [name for name in SECONDARY_HASH_COLUMNS if name not in have]:
         return [
-            f"trigger {TRIGGER_NAME} not created, because subscriber lacks {missing[0]}: "
+            f"trigger {PASSWORD_TRIGGER_NAME} not created, because subscriber lacks {missing[0]}: "
             "`sipherd db upgrade` adds both"
         ]
     try:
         connection.exec_driver_sql(password_trigger_sql(kind))
     except SQLAlchemyError as error:
         return [
-            f"trigger {TRIGGER_NAME} not created, so after OpenSIPS' tools change a "
+            f"trigger {PASSWORD_TRIGGER_NAME} not created, so after OpenSIPS' tools change a "
             "password, the old one "
             f"remains valid with the SHA hashes: {database_error_text(error)}"
         ]
-    return [f"trigger {TRIGGER_NAME} created"]
+    return [f"trigger {PASSWORD_TRIGGER_NAME} created"]
 
 
 def password_trigger_sql(dialect_name: str) -> str:
@@ -95,28 +97,33 @@ def password_trigger_sql(dialect_name: str) -> str:
     if dialect_name == "sqlite":
         emptied = ", ".join(
             f"{name} = CASE WHEN NEW.{name} = OLD.{name} THEN '' ELSE {name} END"
-            for name in OTHER_HASH_COLUMNS
+            for name in SECONDARY_HASH_COLUMNS
         )
         return (
-            f"CREATE TRIGGER {TRIGGER_NAME} AFTER UPDATE OF ha1 ON {table} WHEN NEW.ha1 <> OLD.ha1 "
+            f"CREATE TRIGGER {PASSWORD_TRIGGER_NAME} AFTER UPDATE OF "
+            f"ha1 ON {table} WHEN NEW.ha1 <> OLD.ha1 "
             f"BEGIN UPDATE {table} SET {emptied} WHERE id = NEW.id; END"
         )
     if dialect_name == "postgresql":
         emptied = " ".join(
             f"IF NEW.{name} = OLD.{name} THEN NEW.{name} := ''; END IF;"
-            for name in OTHER_HASH_COLUMNS
+            for name in SECONDARY_HASH_COLUMNS
         )
         return (
-            f"CREATE OR REPLACE FUNCTION {TRIGGER_NAME}() RETURNS trigger LANGUAGE plpgsql AS $$ "
+            f"CREATE OR REPLACE FUNCTION {PASSWORD_TRIGGER_NAME}() "
+            "RETURNS trigger LANGUAGE plpgsql AS $$ "
             f"BEGIN IF NEW.ha1 <> OLD.ha1 THEN {emptied} END IF; RETURN NEW; END $$; "
-            f"CREATE TRIGGER {TRIGGER_NAME} BEFORE UPDATE ON {table} "
-            f"FOR EACH ROW EXECUTE FUNCTION {TRIGGER_NAME}()"
+            f"CREATE TRIGGER {PASSWORD_TRIGGER_NAME} BEFORE UPDATE ON {table} "
+            f"FOR EACH ROW EXECUTE FUNCTION {PASSWORD_TRIGGER_NAME}()"
         )
     emptied = ", ".join(
         f"NEW.{name} = IF(NEW.ha1 <> OLD.ha1 AND NEW.{name} = OLD.{name}, '', NEW.{name})"
-        for name in OTHER_HASH_COLUMNS
+        for name in SECONDARY_HASH_COLUMNS
     )
-    return f"CREATE TRIGGER {TRIGGER_NAME} BEFORE UPDATE ON {table} FOR EACH ROW SET {emptied}"
+    return (
+        f"CREATE TRIGGER {PASSWORD_TRIGGER_NAME} BEFORE UPDATE "
+        f"ON {table} FOR EACH ROW SET {emptied}"
+    )
 
 
 def create_tables(url: str) -> list[str]:
@@ -222,7 +229,7 @@ def _create_missing_tables(connection: Connection) -> list[str]:
     ]
     schema.METADATA.create_all(connection, tables=made, checkfirst=False)
     for table in made:
-        if table in schema.VERSIONS and not kamailio.owns_database:
+        if table in schema.TABLE_VERSIONS and not kamailio.is_kamailio_database:
             _set_version(connection, table)
     return [f"table {table.name} created" for table in made]
 
@@ -232,10 +239,10 @@ def _is_reserved_for_kamailio(table: Table, kamailio: KamailioTables) -> bool:
 
     This applies to the tables whose names Kamailio also uses.
     """
-    return kamailio.owns_database and table.name in kamailio_schema.KAMAILIO_TABLE_VERSIONS
+    return kamailio.is_kamailio_database and table.name in kamailio_schema.KAMAILIO_TABLE_VERSIONS
 
 
-def _own_tables(connection: Connection) -> dict[Table, int]:
+def _managed_table_versions(connection: Connection) -> dict[Table, int]:
     """Return the expected schema version of each table that sipherd may check and alter.
 
     Tables that belong to Kamailio are excluded.
@@ -243,9 +250,9 @@ def _own_tables(connection: Connection) -> dict[Table, int]:
     kamailio = KamailioTables(connection)
     return {
         table: number
-        for table, number in schema.VERSIONS.items()
+        for table, number in schema.TABLE_VERSIONS.items()
         if table.name in kamailio.existing_tables - kamailio.names
-        or (table.name not in kamailio.existing_tables and not kamailio.owns_database)
+        or (table.name not in kamailio.existing_tables and not kamailio.is_kamailio_database)
     }
 
 
@@ -257,7 +264,7 @@ def _upgrade_schema(connection: Connection) -> list[str]:
             connection.exec_driver_sql(f"ALTER TABLE {table.name} ADD COLUMN {clause}")
             done.append(f"column {table.name}.{column.name} added")
     done += _update_versions(connection)
-    if schema.location not in _own_tables(connection):
+    if schema.location not in _managed_table_versions(connection):
         return done
     names = {index["name"] for index in inspect(connection).get_indexes(schema.location.name)}
     for index in schema.location.indexes:
@@ -269,12 +276,12 @@ def _upgrade_schema(connection: Connection) -> list[str]:
 
 def _update_versions(connection: Connection) -> list[str]:
     """Update the `version` table for each table whose columns are all suitable."""
-    if KamailioTables(connection).owns_database:
+    if KamailioTables(connection).is_kamailio_database:
         return []
     have, versions = set(inspect(connection).get_table_names()), _read_versions(connection)
     incompatible = {table.name for table, _ in _incompatible_columns(connection)}
     done = []
-    for table, number in _own_tables(connection).items():
+    for table, number in _managed_table_versions(connection).items():
         least = schema.LEGACY_TABLE_VERSIONS.get(table, number)
         if table.name in have - incompatible and versions.get(table.name, 0) < least:
             _set_version(connection, table)
@@ -283,12 +290,12 @@ def _update_versions(connection: Connection) -> list[str]:
 
 
 def _read_versions(connection: Connection) -> dict[str, int]:
-    query = select(_version.table_name, _version.table_version)
+    query = select(_version_columns.table_name, _version_columns.table_version)
     return dict(map(tuple, connection.execute(query).all()))
 
 
 def _schema_problems(connection: Connection) -> list[str]:
-    have, own = set(inspect(connection).get_table_names()), _own_tables(connection)
+    have, own = set(inspect(connection).get_table_names()), _managed_table_versions(connection)
     faults = [
         f"table {table.name} is missing"
         for table in own
@@ -304,7 +311,7 @@ def _schema_problems(connection: Connection) -> list[str]:
     if schema.version.name not in have:
         return [*faults, "table version is missing"]
     versions, kamailio = _read_versions(connection), KamailioTables(connection)
-    for table, number in () if kamailio.owns_database else own.items():
+    for table, number in () if kamailio.is_kamailio_database else own.items():
         fitting = {number, schema.LEGACY_TABLE_VERSIONS.get(table, number)}
         if table.name in have and versions.get(table.name) not in fitting:
             faults.append(
@@ -326,9 +333,11 @@ def describe_schema(url: str) -> list[str]:
 
     def operation(connection: Connection) -> list[str]:
         kamailio = KamailioTables(connection)
-        if not kamailio.owns_database:
+        if not kamailio.is_kamailio_database:
             borrowed = f", with Kamailio's {', '.join(sorted(kamailio.names))}"
-            is_empty = not any(table.name in kamailio.existing_tables for table in schema.VERSIONS)
+            is_empty = not any(
+                table.name in kamailio.existing_tables for table in schema.TABLE_VERSIONS
+            )
             return [] if is_empty else [f"OpenSIPS' schema{borrowed if kamailio.names else ''}"]
         return ["Kamailio's schema, which sipherd does not alter"]
 
@@ -340,7 +349,7 @@ def _missing_columns(connection: Connection) -> Sequence[tuple[Table, list[Any]]
     have = set(inspector.get_table_names())
     versions = _read_versions(connection) if schema.version.name in have else {}
     found = []
-    for table in _own_tables(connection):
+    for table in _managed_table_versions(connection):
         is_former = versions.get(table.name) == schema.LEGACY_TABLE_VERSIONS.get(table, -1)
         if table.name in have and not is_former:
             names = {column["name"].lower() for column in inspector.get_columns(table.name)}
@@ -357,7 +366,7 @@ def _incompatible_columns(connection: Connection) -> list[tuple[Table, str]]:
     inspector = inspect(connection)
     have = set(inspector.get_table_names())
     found = []
-    for table in _own_tables(connection):
+    for table in _managed_table_versions(connection):
         columns = inspector.get_columns(table.name) if table.name in have else []
         for name, kind in ((column["name"], column["type"]) for column in columns):
             if name in table.columns and (reason := _type_mismatch(kind, table.columns[name].type)):
@@ -378,9 +387,11 @@ def _type_mismatch(actual_type: TypeEngine[Any], expected_type: TypeEngine[Any])
 
 
 def _set_version(connection: Connection, table: Table) -> None:
-    number = schema.VERSIONS[table]
+    number = schema.TABLE_VERSIONS[table]
     done = connection.execute(
-        update(schema.version).where(_version.table_name == table.name).values(table_version=number)
+        update(schema.version)
+        .where(_version_columns.table_name == table.name)
+        .values(table_version=number)
     )
     if not done.rowcount:
         connection.execute(

@@ -49,22 +49,25 @@ class SqlOnlyRegistrar:
     """The registrar and location lookup of sql-only mode, working directly on the database."""
 
     def __init__(
-        self, child: ChildProcessContext, stores: DatabaseSet, query_handler: StorageQueryHandler
+        self,
+        child: ChildProcessContext,
+        database_set: DatabaseSet,
+        query_handler: StorageQueryHandler,
     ) -> None:
         self.child = child
-        self.stores = stores
+        self.database_set = database_set
         self.query_handler = query_handler
         self.counters = child.tables.process_table.counters(child.process_row)
         self.match_call_id = child.config.registrar.match_call_id
-        self.table: LocationTable = create_private_location(
+        self.private_location_table: LocationTable = create_private_location(
             child.config, f"storage-{child.process_row}"
         )
         self.apply_settings()
-        self.select = statements.select_user_contacts(lock=False)
-        self.select_locked = statements.select_user_contacts(lock=True)
+        self.select_contacts = statements.select_user_contacts(lock=False)
+        self.select_contacts_for_update = statements.select_user_contacts(lock=True)
         self.upserters_by_dialect: dict[str, BulkRowUpserter] = {}
-        self.clocks: dict[str, DatabaseClock] = {}
-        self.preserved_columns = OpensipsDataCache()  # for the rows that were read last
+        self.clock_by_dialect: dict[str, DatabaseClock] = {}
+        self.opensips_column_cache = OpensipsDataCache()  # for the rows that were read last
         self.next_expiry_sweep_at = 0.0
 
     def apply_settings(self) -> None:
@@ -77,7 +80,9 @@ class SqlOnlyRegistrar:
             build_registrar_rules(self.child),
             RegistrationEventLogger(self.child.log).log_change,
         )
-        self.registrar = Registrar(self.table, rules, HybridClock(), LocationErrorCounts(), witness)
+        self.registrar = Registrar(
+            self.private_location_table, rules, HybridClock(), LocationErrorCounts(), witness
+        )
         self.domains_generation = 0  # generation of the `domain` list in use
 
     def handle_register(self, query: StorageQuery) -> None:
@@ -87,7 +92,7 @@ class SqlOnlyRegistrar:
         try:
             message = parse(datagram)
             aor = self.registrar.rules.domains.aor_key_for_uri(parse_uri(message.to_addr.uri))
-            result = self._save_with_fallback(message, aor, source, listener)
+            result = self._save_with_ascii_fallback(message, aor, source, listener)
         except DatabaseUnavailable:
             self.query_handler.send_result(query, QueryStatus.UNAVAILABLE, [])
         except (SqlSchemaMismatch, BadMessage) as error:
@@ -113,17 +118,17 @@ class SqlOnlyRegistrar:
             self.domains_generation, rows = found
             self.registrar.rules.domains.load_rows(rows)
 
-    def _save_with_fallback(
+    def _save_with_ascii_fallback(
         self, message: Message, aor: bytes, source: bytes, listener: bytes
     ) -> RegisterResult:
         """Save a registration, retrying in ASCII if the database rejects it."""
         save = partial(self._save, message=message, aor=aor, source=source, listener=listener)
         try:
-            return self.stores.run_in_transaction(save)
+            return self.database_set.run_in_transaction(save)
         except SqlSchemaMismatch:
             raise
         except SqlStatementRejected:
-            return self.stores.run_in_transaction(partial(save, ascii_only=True))
+            return self.database_set.run_in_transaction(partial(save, ascii_only=True))
 
     def _save(
         self,
@@ -134,28 +139,28 @@ class SqlOnlyRegistrar:
         listener: bytes,
         ascii_only: bool = False,
     ) -> RegisterResult:
-        stored, known = self._read_bindings(connection, aor, locked=True)
-        self._set_private_record(aor, stored)
+        stored, known = self._read_bindings(connection, aor, lock_rows=True)
+        self._store_in_private_table(aor, stored)
         now_ms = wall_ms()
         result = self.registrar.save(message, address_from_sockaddr(source), listener, now_ms)
-        payload, _ = self.table.read_with_commit_stamp(aor)
-        self._set_private_record(aor, [])
+        payload, _ = self.private_location_table.read_with_commit_stamp(aor)
+        self._store_in_private_table(aor, [])
         if result.is_record_changed:
             bindings = decode(payload) if payload is not None else []
             self._write_changes(connection, aor, known, bindings, ascii_only)
         return result
 
     def _read_bindings(
-        self, connection: Connection, aor: bytes, locked: bool
+        self, connection: Connection, aor: bytes, lock_rows: bool
     ) -> tuple[list[Binding], KnownDatabaseRows]:
         user, _ = split_aor(aor)
         username = user.decode("utf-8", "replace")[: COLUMN_WIDTHS["username"]]
-        chosen = self.select_locked if locked else self.select
+        chosen = self.select_contacts_for_update if lock_rows else self.select_contacts
         reader = LocationRowReader(
-            self.domain, self._clock_of(connection).to_unix_time, not self.omitted_domain
+            self.domain, self._get_database_clock(connection).to_unix_time, not self.omitted_domain
         )
         bindings, versions = [], {}
-        self.preserved_columns = OpensipsDataCache()
+        self.opensips_column_cache = OpensipsDataCache()
         for found in connection.execute(chosen, {"username": username}).all():
             row = dict(found._mapping)
             key, binding = reader.read_binding(row)
@@ -163,11 +168,16 @@ class SqlOnlyRegistrar:
                 binding.version = binding.version or record_version_for_time(binding.modified)
                 bindings.append(binding)
                 versions[int(row["contact_id"])] = binding.version
-                self.preserved_columns.store_row(aor, row)
+                self.opensips_column_cache.store_row(aor, row)
         return bindings, make_known_rows(versions.items())
 
-    def _set_private_record(self, aor: bytes, bindings: list[Binding]) -> None:
-        commit_bindings(self.table, aor, self.table.read_with_commit_stamp(aor)[1], bindings)
+    def _store_in_private_table(self, aor: bytes, bindings: list[Binding]) -> None:
+        commit_bindings(
+            self.private_location_table,
+            aor,
+            self.private_location_table.read_with_commit_stamp(aor)[1],
+            bindings,
+        )
 
     def _write_changes(
         self,
@@ -177,25 +187,27 @@ class SqlOnlyRegistrar:
         bindings: list[Binding],
         ascii_only: bool,
     ) -> None:
-        as_time = self._clock_of(connection).to_datetime_string
+        as_time = self._get_database_clock(connection).to_datetime_string
         change = compute_row_changes(
             aor, stored_rows, bindings, as_time, self.match_call_id, self.omitted_domain
         )
         if change is None:
             return
-        self.preserved_columns.restore_rows(aor, change.rows_to_write)
+        self.opensips_column_cache.restore_rows(aor, change.rows_to_write)
         if change.rows_to_delete:
             gone = [
                 {"identity": identity, "known": f"{version:016x}"}
                 for identity, version in change.rows_to_delete.items()
             ]
             kind = dialect_family(connection.dialect)
-            connection.execute(statements.delete_unless_newer(statements.LOCATION, kind), gone)
+            connection.execute(
+                statements.delete_unless_newer(statements.LOCATION_VERSION_COLUMN, kind), gone
+            )
         if change.rows_to_write:
             dialect = connection.dialect
             if dialect.name not in self.upserters_by_dialect:
                 self.upserters_by_dialect[dialect.name] = BulkRowUpserter(
-                    statements.LOCATION, dialect
+                    statements.LOCATION_VERSION_COLUMN, dialect
                 )
             rows = (
                 [ascii_only_row(row) for row in change.rows_to_write]
@@ -208,8 +220,9 @@ class SqlOnlyRegistrar:
         """Send the worker an AoR's bindings, encoded as a location table record."""
         aor = query.fields[0] or b""
         try:
-            bindings, _ = self.stores.run_in_transaction(
-                lambda connection: self._read_bindings(connection, aor, locked=False), writes=False
+            bindings, _ = self.database_set.run_in_transaction(
+                lambda connection: self._read_bindings(connection, aor, lock_rows=False),
+                writes=False,
             )
             rows: list[list[bytes | None]] = [[encode(bindings)]] if bindings else []
         except DatabaseUnavailable:
@@ -229,13 +242,13 @@ class SqlOnlyRegistrar:
             return
         self.next_expiry_sweep_at = now + SWEEP_INTERVAL_S
         try:
-            for aor, binding in self.stores.run_in_transaction(self._delete_expired):
+            for aor, binding in self.database_set.run_in_transaction(self._delete_expired):
                 self.child.log.add_to_history(expiry_event(aor, binding))
         except (DatabaseUnavailable, SqlStatementRejected) as error:
             self.child.log.debug("expired rows not deleted", error=error)
 
     def _delete_expired(self, connection: Connection) -> list[tuple[bytes, Binding]]:
-        clock = self._clock_of(connection)
+        clock = self._get_database_clock(connection)
         now = clock.query_time(connection)
         reader = LocationRowReader(self.domain, clock.to_unix_time, not self.omitted_domain)
         found = connection.execute(statements.select_expired_contacts(), {"now": now}).all()
@@ -246,14 +259,14 @@ class SqlOnlyRegistrar:
             if connection.execute(delete, {"identity": row.contact_id, "now": now}).rowcount
         ]
 
-    def _clock_of(self, connection: Connection) -> DatabaseClock:
+    def _get_database_clock(self, connection: Connection) -> DatabaseClock:
         """Return the converter between Unix time and DATETIME for a connection's SQL dialect.
 
         There is one per dialect, because the configured databases may be of different types.
         """
         name = connection.dialect.name
-        if name not in self.clocks:
+        if name not in self.clock_by_dialect:
             clock = DatabaseClock(connection.dialect)
             clock.query_time(connection)
-            self.clocks[name] = clock
-        return self.clocks[name]
+            self.clock_by_dialect[name] = clock
+        return self.clock_by_dialect[name]

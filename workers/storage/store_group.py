@@ -29,12 +29,12 @@ class MirroredDatabase:
     @property
     def pending_write_count(self) -> int:
         """The number of records that have yet to be written to this database."""
-        return sum(len(mirror.pending) for mirror in self.mirrors)
+        return sum(len(mirror.keys_to_write) for mirror in self.mirrors)
 
     @property
     def is_up_to_date(self) -> bool:
         """True if all tables are in sync and nothing is pending."""
-        return all(mirror.is_in_sync and not mirror.pending for mirror in self.mirrors)
+        return all(mirror.is_in_sync and not mirror.keys_to_write for mirror in self.mirrors)
 
     @property
     def is_unusable(self) -> bool:
@@ -60,10 +60,14 @@ class DatabaseGroup:
     """
 
     def __init__(
-        self, stores: list[MirroredDatabase], policy: str, log: Log, loaded_tables: set[int]
+        self,
+        mirrored_databases: list[MirroredDatabase],
+        failover_policy: str,
+        log: Log,
+        loaded_tables: set[int],
     ) -> None:
-        self.stores = stores
-        self.policy = policy
+        self.mirrored_databases = mirrored_databases
+        self.failover_policy = failover_policy
         self.log = log
         # ids of the tables that have been loaded from any database
         self.loaded_tables = loaded_tables
@@ -71,16 +75,20 @@ class DatabaseGroup:
 
     def mirrors_any_table(self, tables: set[int]) -> bool:
         """Return True if any of these in-memory tables is stored in this group's databases."""
-        return any(mirror.table_id in tables for store in self.stores for mirror in store.mirrors)
+        return any(
+            mirror.table_id in tables
+            for store in self.mirrored_databases
+            for mirror in store.mirrors
+        )
 
     @property
     def is_down(self) -> bool:
         """True if all databases of the group are down or read-only."""
-        return all(store.is_unusable for store in self.stores)
+        return all(store.is_unusable for store in self.mirrored_databases)
 
     def databases_by_preference(self) -> list[MirroredDatabase]:
         """Return the databases in the order in which they should be tried."""
-        return self.stores
+        return self.mirrored_databases
 
     def select_active_databases(self) -> None:
         """Choose the databases that receive writes and sync them with the in-memory tables."""
@@ -88,10 +96,10 @@ class DatabaseGroup:
         for store in self.databases_by_preference():
             if store.database.is_writable() and self._try_activate(store):
                 active.append(store)
-                if self.policy != "parallel":
+                if self.failover_policy != "parallel":
                     break
-        for store in self.stores:
-            if store not in active and active and self.policy != "parallel":
+        for store in self.mirrored_databases:
+            if store not in active and active and self.failover_policy != "parallel":
                 for mirror in store.mirrors:
                     mirror.enter_standby()
         self.active_databases = active
@@ -102,7 +110,7 @@ class DatabaseGroup:
         """Load the in-memory tables from a read-only database if no writable one is available at
         startup.
         """
-        for store in self.stores:
+        for store in self.mirrored_databases:
             if not store.database.is_read_only or not store.database.is_available():
                 continue
             for mirror in store.mirrors:
@@ -116,7 +124,7 @@ class DatabaseGroup:
     def _load(self, mirror: MirroredTable[Any]) -> None:
         changed = mirror.reconcile_with_database()
         self.loaded_tables.add(mirror.table_id)
-        names = {"table": mirror.table_name, "database": mirror.name}
+        names = {"table": mirror.table_name, "database": mirror.database_name}
         self.log.info("rows loaded", **names, records=changed)
 
     def _try_activate(self, store: MirroredDatabase) -> bool:
@@ -181,7 +189,7 @@ class DatabaseGroup:
         if written:
             return True
         left = [store for store in self.active_databases if not store.is_unusable]
-        if left and self.policy == "parallel":  # the failed databases catch up later
+        if left and self.failover_policy == "parallel":  # the failed databases catch up later
             self.active_databases = left
             return True
         return False

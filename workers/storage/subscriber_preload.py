@@ -23,7 +23,8 @@ from workers.storage.database_set import DatabaseSet
 from workers.storage.query_handlers import SELECT_SUBSCRIBERS, row_to_fields
 from workers.tables.users import build_query_cache
 
-BURST_THRESHOLD: Final = 500  # individual lookups within BURST_WINDOW_S that trigger a preload
+# individual lookups within BURST_WINDOW_S that trigger a preload
+BURST_LOOKUP_THRESHOLD: Final = 500
 BURST_WINDOW_S: Final = 10.0
 ROWS_PER_PAGE: Final = 1_000
 # share of the cache for users; the rest is for aliases and negative entries
@@ -31,11 +32,15 @@ MAX_CACHE_FRACTION: Final = 3 / 4
 # minimum interval between preloads, as a share of the cache TTL
 PRELOAD_INTERVAL_FRACTION: Final = 3 / 4
 
-_id: Final = schema.subscriber.c.id
+_id_column: Final = schema.subscriber.c.id
 _SELECT_PAGE: Final = (
-    SELECT_SUBSCRIBERS.where(_id > bindparam("after")).order_by(_id).limit(ROWS_PER_PAGE)
+    SELECT_SUBSCRIBERS.where(_id_column > bindparam("after"))
+    .order_by(_id_column)
+    .limit(ROWS_PER_PAGE)
 )
-_SELECT_OVERFLOW_ROW: Final = select(_id).order_by(_id).limit(1).offset(bindparam("room"))
+_SELECT_ROW_BEYOND_CAPACITY: Final = (
+    select(_id_column).order_by(_id_column).limit(1).offset(bindparam("room"))
+)
 
 
 class SubscriberPreloader:
@@ -45,17 +50,17 @@ class SubscriberPreloader:
         self.child = child
         self.databases = databases
         self.lookup_count = 0
-        self.window_start = 0.0
+        self.burst_window_started_at = 0.0
         self.next_preload_at = 0.0
         self.last_row_id = -1  # id of the last row read; -1 if no preload is running
 
-    def count_lookups(self, users: int, now: float) -> None:
+    def count_lookups(self, user_count: int, now: float) -> None:
         """Count individual subscriber lookups, and start a preload if there is a burst."""
-        if now >= self.window_start + BURST_WINDOW_S:
-            self.window_start, self.lookup_count = now, 0
-        self.lookup_count += users
+        if now >= self.burst_window_started_at + BURST_WINDOW_S:
+            self.burst_window_started_at, self.lookup_count = now, 0
+        self.lookup_count += user_count
         if (
-            self.lookup_count >= BURST_THRESHOLD
+            self.lookup_count >= BURST_LOOKUP_THRESHOLD
             and now >= self.next_preload_at
             and self.last_row_id < 0
         ):
@@ -70,7 +75,8 @@ class SubscriberPreloader:
         self.cache: UserCache = build_query_cache(auth, tables)
         try:
             if not self.databases.fetch_rows(
-                _SELECT_OVERFLOW_ROW, room=int(tables.query_cache.capacity * MAX_CACHE_FRACTION)
+                _SELECT_ROW_BEYOND_CAPACITY,
+                room=int(tables.query_cache.capacity * MAX_CACHE_FRACTION),
             ):
                 self.last_row_id = 0
         except (DatabaseUnavailable, SqlStatementRejected):

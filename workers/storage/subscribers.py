@@ -74,7 +74,7 @@ class UserRejected(SipherdError):
         self.index, self.field = index, field
 
 
-def own_domains(config: Config) -> tuple[str, ...]:
+def local_domains(config: Config) -> tuple[str, ...]:
     """Return the local domains; the first is the default for users given without a domain."""
     return config.node.domains or (config.listen.udp[0].host,)
 
@@ -111,7 +111,7 @@ def add_user(
 
     With `store_plaintext`, the plaintext password is stored too.
     """
-    user = with_password(name, domain, realm, password, store_plaintext)
+    user = build_password_write(name, domain, realm, password, store_plaintext)
 
     def operation(connection: Connection) -> list[str]:
         if write_users(connection, [user], store_plaintext) == [WriteOutcome.ADDED]:
@@ -130,7 +130,7 @@ def remove_user(url: str, name: str, domain: str) -> bool:
     return len(run_in_db_transaction(url, operation)) > 0
 
 
-def with_password(
+def build_password_write(
     name: str, domain: str, realm: str, password: str, store_plaintext: bool
 ) -> UserWrite:
     """Build the `UserWrite` that sets a user's password, with its HA1 hashes.
@@ -193,7 +193,9 @@ def write_users(
     outcomes: list[WriteOutcome] = []
     # Work in chunks, because the database ends a transaction that is idle for some seconds.
     for chunk in split_into_write_chunks(users, ROWS_PER_STATEMENT):
-        outcomes += [planner.plan(index, user) for index, user in enumerate(chunk, len(outcomes))]
+        outcomes += [
+            planner.plan_user_write(index, user) for index, user in enumerate(chunk, len(outcomes))
+        ]
         planner.flush()
         if on_progress is not None:
             on_progress(len(outcomes), len(users))
@@ -237,7 +239,7 @@ class _WritePlanner:
         self.inserts: list[dict[str, Any]] = []
         self.updates: list[dict[str, Any]] = []
 
-    def plan(self, index: int, user: UserWrite) -> WriteOutcome:
+    def plan_user_write(self, index: int, user: UserWrite) -> WriteOutcome:
         """Decide whether a user must be inserted, updated or left alone, and return that outcome.
 
         The rows to write are only collected here; `flush` writes them.

@@ -34,7 +34,7 @@ class RequiredTableCheck:
         self._child, self._databases = child, databases
         self._checked_tables: list[str] = []
         self._next_check_at = 0.0
-        self.missing: list[str] = []
+        self.missing_tables: list[str] = []
 
     def tick(self, now: float, failed_queries: set[int]) -> bool:
         """Check the required database tables if a check is due. Return True if the list of missing
@@ -47,17 +47,21 @@ class RequiredTableCheck:
         tables = {item.name: item for item in (*self._required_tables(), *failed.values())}
         is_known = [*tables] == self._checked_tables
         self._checked_tables = [*tables]
-        delay = 0.0 if failed or self.missing else CHECK_INTERVAL_S - RECHECK_INTERVAL_S
+        delay = 0.0 if failed or self.missing_tables else CHECK_INTERVAL_S - RECHECK_INTERVAL_S
         if is_known and now < self._next_check_at + delay:
             return False
         self._next_check_at = now + RECHECK_INTERVAL_S
-        before = self.missing
+        before = self.missing_tables
         try:
-            self.missing = [name for name, table in tables.items() if not self._can_read(table)]
+            self.missing_tables = [
+                name for name, table in tables.items() if not self._can_read(table)
+            ]
         except (DatabaseUnavailable, SqlStatementRejected):  # an outage is reported separately
             return False
-        failed_queries -= {kind for kind, table in failed.items() if table.name not in self.missing}
-        return self.missing != before
+        failed_queries -= {
+            kind for kind, table in failed.items() if table.name not in self.missing_tables
+        }
+        return self.missing_tables != before
 
     def _required_tables(self) -> list[Table]:
         tables = []

@@ -23,8 +23,8 @@ cdef class StreamConnection(TimerOwner):
     cdef readonly bint is_outbound
     cdef public int state
     cdef public TlsLayer tls
-    cdef public object upgrade
-    cdef public object frames
+    cdef public object websocket_upgrade
+    cdef public object websocket_reader
     cdef readonly SipStreamFramer framer
     cdef public bytes input_buffer
     cdef public bint is_handshake_queued

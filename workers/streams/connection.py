@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 from proxy.errors import BadMessage
 from proxy.sip.address import Address
 from proxy.streams import websocket
-from proxy.streams.framing import PING, SipStreamFramer
+from proxy.streams.framing import KEEPALIVE_PING, SipStreamFramer
 from proxy.streams.websocket import WebSocketFrameReader
 from proxy.transaction.timers import TimerOwner
 
@@ -60,8 +60,8 @@ class StreamConnection(TimerOwner):
         self.is_outbound = is_outbound
         self.state = OPEN
         self.tls: TlsLayer | None = None
-        self.upgrade: WebSocketUpgrade | None = None
-        self.frames: WebSocketFrameReader | None = None
+        self.websocket_upgrade: WebSocketUpgrade | None = None
+        self.websocket_reader: WebSocketFrameReader | None = None
         self.framer = SipStreamFramer()
         self.input_buffer = b""  # received but not yet processed
         self.is_handshake_queued = False  # queued for handshake processing
@@ -92,16 +92,16 @@ class StreamConnection(TimerOwner):
         A keepalive appears in the result as the constant PING. If the input is not SIP,
         `framing_error` returns the error afterwards.
         """
-        if self.frames is None:
+        if self.websocket_reader is None:
             return self.framer.feed(data)
         found = []
-        for code, payload in self.frames.feed(data):
-            if code in (websocket.TEXT, websocket.BINARY):
-                found.append(payload if payload.strip(b"\r\n\0") else PING)
-            elif code == websocket.PING:
-                self.queue_bytes(websocket.build_frame(websocket.PONG, payload))
-            elif code == websocket.CLOSE:
-                self.queue_bytes(websocket.build_frame(websocket.CLOSE, payload[:2]))
+        for code, payload in self.websocket_reader.feed(data):
+            if code in (websocket.OPCODE_TEXT, websocket.OPCODE_BINARY):
+                found.append(payload if payload.strip(b"\r\n\0") else KEEPALIVE_PING)
+            elif code == websocket.OPCODE_PING:
+                self.queue_bytes(websocket.build_frame(websocket.OPCODE_PONG, payload))
+            elif code == websocket.OPCODE_CLOSE:
+                self.queue_bytes(websocket.build_frame(websocket.OPCODE_CLOSE, payload[:2]))
         return found
 
     def track_ringing_call(self, branch: bytes, deadline: float) -> None:
@@ -127,28 +127,33 @@ class StreamConnection(TimerOwner):
         """
         if self.state != OPEN or self.unsent:
             return b""
-        if self.frames is not None and self.frames.close_code != websocket.NORMAL_CLOSURE:
-            reason = self.frames.close_code or websocket.GOING_AWAY
-            self.queue_bytes(websocket.build_frame(websocket.CLOSE, reason.to_bytes(2, "big")))
+        if (
+            self.websocket_reader is not None
+            and self.websocket_reader.close_code != websocket.NORMAL_CLOSURE
+        ):
+            reason = self.websocket_reader.close_code or websocket.GOING_AWAY
+            self.queue_bytes(
+                websocket.build_frame(websocket.OPCODE_CLOSE, reason.to_bytes(2, "big"))
+            )
         output = self.take_output()
         return output if self.tls is None else output + self.tls.close_notify()
 
     def framing_error(self) -> BadMessage | None:
         """Return the framing error that prevents further reading, or None."""
-        if self.frames is not None and self.frames.close_code:
-            return BadMessage(f"WebSocket closed with {self.frames.close_code}")
+        if self.websocket_reader is not None and self.websocket_reader.close_code:
+            return BadMessage(f"WebSocket closed with {self.websocket_reader.close_code}")
         return self.framer.error
 
     def partial_message_bytes(self) -> int:
         """Return the number of buffered bytes of an incomplete message."""
-        if self.frames is not None:
-            return self.frames.buffered_bytes
-        rest = self.framer.partial
+        if self.websocket_reader is not None:
+            return self.websocket_reader.buffered_bytes
+        rest = self.framer.partial_message
         return 0 if rest is None else len(rest)
 
     def queue_message(self, message: bytes) -> None:
         """Queue a SIP message for writing, in a WebSocket frame if needed."""
-        if self.frames is not None:
+        if self.websocket_reader is not None:
             message = websocket.build_frame(websocket.choose_frame_opcode(message), message)
         self.queue_bytes(message)
 
@@ -178,7 +183,7 @@ class StreamConnection(TimerOwner):
         """Free the buffers of a closed connection, which timers still reference for a while."""
         self.framer = SipStreamFramer()
         self.input_buffer = self.output = self.unsent = b""
-        self.frames = self.upgrade = None
+        self.websocket_reader = self.websocket_upgrade = None
         self.tls = None
         self.extra_output = None
 

@@ -19,7 +19,7 @@ from proxy.sip.address import uncached_address
 from proxy.sip.parse_error_response import build_parse_error_response
 from proxy.sip.stun import stun_binding_response
 from proxy.streams.admission import ConnectionAdmission
-from proxy.streams.framing import PING
+from proxy.streams.framing import KEEPALIVE_PING
 from proxy.streams.header_scan import (
     ensure_content_length,
     is_response,
@@ -56,7 +56,7 @@ if TYPE_CHECKING:
     from workers.system.stream_listeners import StreamListener
 
 EPOLL_WRITABLE: Final = select.EPOLLOUT
-LARGEST_FD: Final = 0x7FFFFFFF
+EVENT_FD_MASK: Final = 0x7FFFFFFF
 ACK_METHOD_INITIAL: Final = ord("A")  # `HeaderScan.method_kind` of an ACK, which gets no response
 CANCEL_METHOD_INITIAL: Final = ord("C")
 STATUS_CODE_OFFSET: Final = len("SIP/2.0 ")  # offset of the status code in a response
@@ -119,7 +119,7 @@ class StreamLoop(OpenConnections):
         callers: list[StreamListener] = []
         connections: list[StreamConnection] = []
         for event in events:
-            fd, mask = event & LARGEST_FD, event >> 32
+            fd, mask = event & EVENT_FD_MASK, event >> 32
             connection = self.connections.get(fd)
             if connection is not None:
                 if mask & EPOLL_WRITABLE:
@@ -250,7 +250,7 @@ class StreamLoop(OpenConnections):
         """Split a connection's decrypted input into SIP messages and pass them to the workers."""
         at = 0
         size = len(data)
-        while at < size and connection.frames is None:
+        while at < size and connection.websocket_reader is None:
             message = connection.framer.extract_complete_message(data, at)
             if message is None:
                 break
@@ -285,7 +285,7 @@ class StreamLoop(OpenConnections):
 
     def _on_message(self, connection: StreamConnection, message: bytes) -> None:
         """Reply to a CRLF or STUN keepalive, or dispatch a complete SIP message to a worker."""
-        if message is PING:
+        if message is KEEPALIVE_PING:
             self.counters.add(ids.STREAMS_PINGS, 1)
             self._queue_message(connection, PONG)
             return
@@ -309,7 +309,7 @@ class StreamLoop(OpenConnections):
 
     def _on_framing_error(self, connection: StreamConnection, framing_error: BadMessage) -> None:
         """Send an error response for a framing error if possible, and close the connection."""
-        rest = bytes(connection.framer.partial or b"")
+        rest = bytes(connection.framer.partial_message or b"")
         answer = (
             build_parse_error_response(rest, framing_error, connection.source)
             if b"\r\n\r\n" in rest
@@ -317,7 +317,10 @@ class StreamLoop(OpenConnections):
         )
         if answer:
             connection.queue_message(answer)
-        if connection.frames is None or connection.frames.close_code != NORMAL_CLOSURE:
+        if (
+            connection.websocket_reader is None
+            or connection.websocket_reader.close_code != NORMAL_CLOSURE
+        ):
             self.counters.add(ids.STREAMS_UNREADABLE, 1)
         self.write(connection, self._take_output(connection))
         self.close(connection, framing_error.reason)
@@ -348,7 +351,7 @@ class StreamLoop(OpenConnections):
     def _close_flow(self, flow: int) -> None:
         """Close the connection with this flow ID at an operator's request."""
         slot = flow >> 32 & 0xFFFFFF
-        connection = self.slots[slot] if slot < len(self.slots) else None
+        connection = self.connection_by_slot[slot] if slot < len(self.connection_by_slot) else None
         if connection is not None and connection.source.flow == flow:
             self.close(connection, "closed by an operator")
 
@@ -514,7 +517,7 @@ class StreamLoop(OpenConnections):
         if idle_s >= timeout_s and not is_used:
             self.close(connection, "idle")
             return
-        if connection.frames is not None:
+        if connection.websocket_reader is not None:
             # browser scripts cannot ping, and HTTP proxies close idle connections
             self.handshaker.send_websocket_ping(connection)
             self.pending_writes.append(connection)

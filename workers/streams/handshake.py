@@ -68,7 +68,7 @@ class ConnectionHandshaker:
         if TRANSPORT_SPECS[connection.source.transport].is_websocket:
             from workers.streams import websocket_upgrade  # import h11 only if WebSocket is used
 
-            connection.upgrade = websocket_upgrade.WebSocketUpgrade(self.origins)
+            connection.websocket_upgrade = websocket_upgrade.WebSocketUpgrade(self.origins)
             return WEBSOCKET_UPGRADE
         return OPEN
 
@@ -120,7 +120,7 @@ class ConnectionHandshaker:
             connection.source = address_with_transport(source, source.transport, source.flow, name)
 
     def _upgrade(self, connection: StreamConnection, data: bytes) -> bytes:
-        upgrade = connection.upgrade
+        upgrade = connection.websocket_upgrade
         assert upgrade is not None
         done = upgrade.feed(data) if data else None
         if done is None:
@@ -131,8 +131,8 @@ class ConnectionHandshaker:
         connection.state = OPEN  # so that the HTTP response is written
         if not done:
             raise BadMessage("not a SIP WebSocket handshake")
-        connection.upgrade = None
-        connection.frames = WebSocketFrameReader()
+        connection.websocket_upgrade = None
+        connection.websocket_reader = WebSocketFrameReader()
         return upgrade.trailing_data
 
     def _apply_forwarded_for(self, connection: StreamConnection, upgrade: WebSocketUpgrade) -> bool:
@@ -158,4 +158,4 @@ class ConnectionHandshaker:
 
     def send_websocket_ping(self, connection: StreamConnection) -> None:
         """Queue a WebSocket ping to check the browser and keep HTTP proxies from timing out."""
-        connection.queue_bytes(websocket.build_frame(websocket.PING, b""))
+        connection.queue_bytes(websocket.build_frame(websocket.OPCODE_PING, b""))

@@ -29,12 +29,12 @@ cdef class OpenConnections(ConnectionCallbacks):
     cdef readonly object poller
     cdef readonly int poll_fd
     cdef readonly dict connections
-    cdef readonly list slots
+    cdef readonly list connection_by_slot
     cdef readonly list free_slots
-    cdef readonly dict by_address
+    cdef readonly dict connection_by_address
     cdef readonly dict handshaking
     cdef readonly dict stalled_handshakes
-    cdef dict failures
+    cdef dict logged_connect_failures
     cdef readonly double now
     cdef readonly long long wall_ns
     cpdef end_handshake(self, StreamConnection connection)

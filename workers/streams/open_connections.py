@@ -90,13 +90,14 @@ class OpenConnections(ConnectionCallbacks):
         self.poller = select.epoll()
         self.poll_fd = self.poller.fileno()
         self.connections: dict[int, StreamConnection] = {}  # by descriptor
-        self.slots: list[StreamConnection | None] = []
+        self.connection_by_slot: list[StreamConnection | None] = []
         self.free_slots: list[int] = []
         # by peer address, for messages without a flow ID
-        self.by_address: dict[bytes, StreamConnection] = {}
+        self.connection_by_address: dict[bytes, StreamConnection] = {}
         self.handshaking: dict[StreamConnection, None] = {}  # in a handshake, oldest first
         self.stalled_handshakes: dict[StreamConnection, None] = {}  # stalled in a handshake
-        self.failures: dict[bytes, tuple[str, float]] = {}  # by destination: (reason, time logged)
+        # by destination: (reason, time logged)
+        self.logged_connect_failures: dict[bytes, tuple[str, float]] = {}
         self.now = time.monotonic()
         self.wall_ns = time.time_ns()
 
@@ -125,7 +126,7 @@ class OpenConnections(ConnectionCallbacks):
             )
             os.close(fd)
             return None
-        slot = self.free_slots.pop() if self.free_slots else len(self.slots)
+        slot = self.free_slots.pop() if self.free_slots else len(self.connection_by_slot)
         wall_s = self.wall_ns // 1_000_000_000
         number = self.flows.add_connection(
             slot, listener.listener_id, listener.transport, is_outbound, wall_s, peer.sockaddr
@@ -133,12 +134,14 @@ class OpenConnections(ConnectionCallbacks):
         source = address_with_transport(peer, listener.transport, number)
         connection = StreamConnection(self, fd, listener.listener_id, source, is_outbound, self.now)
         connection.source_key = counted_as
-        if slot == len(self.slots):
-            self.slots.append(connection)
+        if slot == len(self.connection_by_slot):
+            self.connection_by_slot.append(connection)
         else:
-            self.slots[slot] = connection
+            self.connection_by_slot[slot] = connection
         self.connections[connection.fd] = connection
-        self.by_address.setdefault(sockaddr_with_transport(peer, listener.transport), connection)
+        self.connection_by_address.setdefault(
+            sockaddr_with_transport(peer, listener.transport), connection
+        )
         self.poller.register(
             connection.fd, EPOLL_READ_WRITE_MASK if is_outbound else EPOLL_READ_MASK
         )
@@ -150,14 +153,14 @@ class OpenConnections(ConnectionCallbacks):
     def begin_handshake(self, connection: StreamConnection, timeout_s: float) -> None:
         """Count a connection as handshaking and give it `timeout_s` seconds to finish."""
         self.handshaking[connection] = None
-        self.admission.handshakes += 1
+        self.admission.pending_handshake_count += 1
         self.timers.start(self.now, timeout_s, connection, HANDSHAKE_TIMER)
 
     def end_handshake(self, connection: StreamConnection) -> None:
         """Stop counting a connection as handshaking, whether it succeeded or not."""
         if connection in self.handshaking:
             del self.handshaking[connection]
-            self.admission.handshakes -= 1
+            self.admission.pending_handshake_count -= 1
         else:
             self.stalled_handshakes.pop(connection, None)
 
@@ -188,7 +191,7 @@ class OpenConnections(ConnectionCallbacks):
         connection.source_key = counted_as
         self.remove_from_address_index(connection)
         connection.source = address_with_transport(client_address, source.transport, source.flow)
-        self.by_address.setdefault(
+        self.connection_by_address.setdefault(
             sockaddr_with_transport(client_address, source.transport), connection
         )
         self.flows.set_peer_address(
@@ -203,11 +206,11 @@ class OpenConnections(ConnectionCallbacks):
         """
         flow = _flow_id_from_sockaddr(sockaddr)
         if not flow:
-            return self.by_address.get(sockaddr) or self._reuse_or_connect(
+            return self.connection_by_address.get(sockaddr) or self._reuse_or_connect(
                 address_from_sockaddr(sockaddr), listener
             )
         slot = flow >> 32 & 0xFFFFFF
-        connection = self.slots[slot] if slot < len(self.slots) else None
+        connection = self.connection_by_slot[slot] if slot < len(self.connection_by_slot) else None
         if connection is None or connection.source.flow != flow:
             return None
         return connection
@@ -221,7 +224,7 @@ class OpenConnections(ConnectionCallbacks):
         certificate is for their domain.
         """
         if destination.name == destination.host:
-            found: StreamConnection | None = self.by_address.get(
+            found: StreamConnection | None = self.connection_by_address.get(
                 sockaddr_with_transport(destination, destination.transport)
             )
             if found is not None and found.is_outbound:
@@ -266,7 +269,7 @@ class OpenConnections(ConnectionCallbacks):
         )
         if connection is not None:
             connection.state = CONNECTING
-            self.by_address[destination.sockaddr] = connection
+            self.connection_by_address[destination.sockaddr] = connection
             connection.destination = destination
             self.begin_handshake(connection, CONNECT_TIMEOUT_S)
         return connection
@@ -276,12 +279,12 @@ class OpenConnections(ConnectionCallbacks):
 
         A gateway that is down is retried every second, which would flood the log.
         """
-        before, told_at = self.failures.get(destination.sockaddr, ("", 0.0))
+        before, told_at = self.logged_connect_failures.get(destination.sockaddr, ("", 0.0))
         if reason == before and self.now - told_at < FAILURE_LOG_INTERVAL_S:
             return
-        if len(self.failures) >= MAX_TRACKED_FAILURES:
-            self.failures.clear()
-        self.failures[destination.sockaddr] = reason, self.now
+        if len(self.logged_connect_failures) >= MAX_TRACKED_FAILURES:
+            self.logged_connect_failures.clear()
+        self.logged_connect_failures[destination.sockaddr] = reason, self.now
         self.log.warning("connection failed", to=destination.hostport, reason=reason)
 
     def awaits_response(self, connection: StreamConnection, now: float) -> bool:
@@ -304,8 +307,8 @@ class OpenConnections(ConnectionCallbacks):
             sockaddr_with_transport(connection.source, connection.source.transport),
             called,
         ):
-            if self.by_address.get(destination) is connection:
-                del self.by_address[destination]
+            if self.connection_by_address.get(destination) is connection:
+                del self.connection_by_address[destination]
 
     def fail_pending_requests(self, connection: StreamConnection) -> None:
         """Report a transport failure to the workers for each request sent on this connection that
@@ -335,7 +338,7 @@ class OpenConnections(ConnectionCallbacks):
         connection.state = CLOSED
         self.flows.mark_connection_closed(connection.flow_table_slot)
         del self.connections[connection.fd]
-        self.slots[connection.flow_table_slot] = None
+        self.connection_by_slot[connection.flow_table_slot] = None
         self.free_slots.append(connection.flow_table_slot)
         self.remove_from_address_index(connection)
         os.close(connection.fd)  # also removes it from epoll

@@ -32,7 +32,7 @@ GC_THRESHOLD = 50_000  # net allocations between GC runs; freed objects leave no
 BAN_CHECK_INTERVAL_S = 1.0
 CERT_CHECK_INTERVAL_S = 60.0  # interval between checks for renewed certificates
 REGISTRATION_GRACE_S = 60.0  # grace beyond the longest registration, for late refreshes
-PENDING_REQUEST_BYTES = 8 << 20
+MAX_PENDING_REQUEST_BYTES = 8 << 20
 
 
 def run(child: ChildProcessContext) -> int:
@@ -106,7 +106,7 @@ class StreamsProcess:
             return
         now_ms = int(1_000 * loop.now)
         banned = frozenset(source for source, _ in sources.list_bans(now_ms))
-        before, loop.admission.banned = loop.admission.banned, banned
+        before, loop.admission.banned_sources = loop.admission.banned_sources, banned
         if banned - before:
             for connection in list(loop.connections.values()):
                 if connection.source_key in banned:
@@ -187,7 +187,7 @@ def build_stream_limits(config: Config) -> StreamLimits:
         max_connections_per_source=settings.per_source,
         max_pending_handshakes=settings.handshakes,
         is_source_exempt=exempt.__contains__,
-        max_pending_request_bytes=PENDING_REQUEST_BYTES,
+        max_pending_request_bytes=MAX_PENDING_REQUEST_BYTES,
         max_unsent_bytes=settings.unsent_bytes,
         registered_idle_timeout_s=config.registrar.max_expires + REGISTRATION_GRACE_S,
         ringing_idle_timeout_s=config.limits.timer_c_seconds + GIVE_UP_AFTER_S,

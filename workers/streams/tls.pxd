@@ -2,7 +2,7 @@ cimport cython
 
 from proxy.sip.grammar cimport Bytes
 
-cdef object _incoming, _outgoing
+cdef object _incoming_bio, _outgoing_bio
 
 
 @cython.final

@@ -13,14 +13,14 @@ from typing import Any, Final
 # The subjectAltName types that identify a peer (RFC 5922 §7.1).
 _SAN_TYPES: Final = ("DNS", "URI", "IP Address")
 
-_incoming = ssl.MemoryBIO()
-_outgoing = ssl.MemoryBIO()
+_incoming_bio = ssl.MemoryBIO()
+_outgoing_bio = ssl.MemoryBIO()
 
 
 def _clear_shared_bios() -> None:
     """Discard what a failed connection left in the shared BIOs, usually an alert."""
-    _incoming.read()
-    _outgoing.read()
+    _incoming_bio.read()
+    _outgoing_bio.read()
 
 
 class TlsLayer:
@@ -28,7 +28,7 @@ class TlsLayer:
 
     def __init__(self, context: ssl.SSLContext, is_server: bool, name: str | None = None) -> None:
         self.ssl_object: Any = context.wrap_bio(
-            _incoming, _outgoing, server_side=is_server, server_hostname=name
+            _incoming_bio, _outgoing_bio, server_side=is_server, server_hostname=name
         )
         self.is_record_aligned = True  # the input so far ends at a record boundary
         self.pending_output = b""
@@ -40,14 +40,14 @@ class TlsLayer:
         Return None while the handshake is incomplete. Once it is complete, return the received
         bytes that follow it.
         """
-        _incoming.write(data)
+        _incoming_bio.write(data)
         try:
             self.ssl_object.do_handshake()
         except ssl.SSLWantReadError:
             return None
         finally:
-            self.pending_output += _outgoing.read()
-            data = _incoming.read()
+            self.pending_output += _outgoing_bio.read()
+            data = _incoming_bio.read()
         # Bypass the Python wrapper for speed. It was needed only to select a certificate.
         self.ssl_object = getattr(self.ssl_object, "_sslobj", self.ssl_object)
         return data
@@ -57,7 +57,7 @@ class TlsLayer:
         is_one = self._is_single_record(data)
         size = len(data)
         found = b""
-        _incoming.write(data)
+        _incoming_bio.write(data)
         while True:  # drain the shared BIO, or another connection would read it
             try:
                 piece: bytes = self.ssl_object.read(size)
@@ -72,12 +72,12 @@ class TlsLayer:
                 self.is_peer_closed = True
                 break
             found = found + piece if found else piece
-            if len(piece) < size and not _incoming.pending:
+            if len(piece) < size and not _incoming_bio.pending:
                 break  # raising SSLWantReadError costs more than decrypting
-        if _incoming.pending:
-            _incoming.read()  # discard data after close_notify
-        if _outgoing.pending:
-            self.pending_output += _outgoing.read()
+        if _incoming_bio.pending:
+            _incoming_bio.read()  # discard data after close_notify
+        if _outgoing_bio.pending:
+            self.pending_output += _outgoing_bio.read()
         return found
 
     def _is_single_record(self, data: bytes) -> bool:
@@ -100,16 +100,16 @@ class TlsLayer:
                 _clear_shared_bios()
                 raise
         if not self.pending_output:
-            return _outgoing.read()
+            return _outgoing_bio.read()
         output, self.pending_output = self.pending_output, b""
-        return output + _outgoing.read()
+        return output + _outgoing_bio.read()
 
     def close_notify(self) -> bytes:
         """Return the close_notify alert, which shows the peer that nothing was truncated."""
         with suppress(ssl.SSLError):  # shutdown would wait for the peer's close_notify
             self.ssl_object.shutdown()
         output, self.pending_output = self.pending_output, b""
-        return output + _outgoing.read()
+        return output + _outgoing_bio.read()
 
     @property
     def peer_names(self) -> tuple[str, ...]:

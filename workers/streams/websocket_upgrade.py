@@ -25,18 +25,20 @@ class WebSocketUpgrade:
     request.
     """
 
-    def __init__(self, origins: tuple[str, ...]) -> None:
-        self.origins = {origin.lower().encode() for origin in origins}
-        self.http = h11.Connection(h11.SERVER, max_incomplete_event_size=MAX_REQUEST_BYTES)
+    def __init__(self, allowed_origins: tuple[str, ...]) -> None:
+        self.allowed_origins = {origin.lower().encode() for origin in allowed_origins}
+        self.http_connection = h11.Connection(
+            h11.SERVER, max_incomplete_event_size=MAX_REQUEST_BYTES
+        )
         self.response = b""
         self.trailing_data = b""
         self.forwarded_for: list[bytes] = []  # hosts from X-Forwarded-For
 
     def feed(self, data: bytes) -> bool | None:
         """Parse received data; return True if upgraded, False if rejected, None if incomplete."""
-        self.http.receive_data(data)
+        self.http_connection.receive_data(data)
         try:
-            event = self.http.next_event()
+            event = self.http_connection.next_event()
         except h11.RemoteProtocolError as error:
             return self.reject(error.error_status_hint)
         if event is h11.NEED_DATA:
@@ -51,7 +53,7 @@ class WebSocketUpgrade:
             return self.reject(426)  # the 426 lists our version (§4.4)
         if SIP_SUBPROTOCOL not in _header_values(event, b"sec-websocket-protocol"):
             return self.reject(400)
-        if self.origins and headers.get(b"origin", b"").lower() not in self.origins:
+        if self.allowed_origins and headers.get(b"origin", b"").lower() not in self.allowed_origins:
             return self.reject(403)
         self.forwarded_for = list(
             map(_parse_forwarded_host, _header_values(event, b"x-forwarded-for"))
@@ -66,7 +68,7 @@ class WebSocketUpgrade:
                 (b"Sec-WebSocket-Protocol", SIP_SUBPROTOCOL),
             ],
         )
-        self.trailing_data = self.http.trailing_data[0]
+        self.trailing_data = self.http_connection.trailing_data[0]
         return True
 
     def reject(self, status: int) -> bool:

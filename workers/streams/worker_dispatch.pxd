@@ -20,9 +20,9 @@ cdef class WorkerDispatcher:
     cdef readonly list inboxes
     cdef readonly ShardTable shards
     cdef readonly Counters counters
-    cdef readonly list draining
+    cdef readonly list draining_workers
     cdef readonly dict inboxes_to_wake
-    cdef readonly object version
+    cdef readonly object seen_worker_table_version
     cpdef dispatch(self, uint32_t call_id_hash, int listener, Address source, long long received_ns,
                   bytes data)
     cpdef report_unsent_request(self, bytes data)

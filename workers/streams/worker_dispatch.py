@@ -31,16 +31,16 @@ class WorkerDispatcher:
         self.inboxes = child.tables.inboxes
         self.shards = child.tables.shards
         self.counters = child.tables.process_table.counters(child.process_row)
-        self.draining: list[tuple[int, DrainingCalls]] = []
+        self.draining_workers: list[tuple[int, DrainingCalls]] = []
         self.inboxes_to_wake: dict[int, Inbox] = {}
-        self.version = -1
+        self.seen_worker_table_version = -1
 
     def refresh_draining_workers(self) -> None:
         """Refresh the list of draining workers if the worker table has changed."""
         version = self.worker_table.version
-        if version != self.version:
-            self.version = version
-            self.draining = [
+        if version != self.seen_worker_table_version:
+            self.seen_worker_table_version = version
+            self.draining_workers = [
                 (n, get_draining_calls(self.child, n)) for n in self.worker_table.draining_slots()
             ]
 
@@ -69,7 +69,7 @@ class WorkerDispatcher:
             self.counters.add(INBOX_FULL, 1)
 
     def _find_owning_worker(self, call_id_hash: int) -> int:
-        for draining_calls, kept in self.draining:
+        for draining_calls, kept in self.draining_workers:
             if kept.contains_call(call_id_hash):
                 return draining_calls
         return self.shards.owning_worker(call_id_hash)

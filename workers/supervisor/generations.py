@@ -59,15 +59,15 @@ class WorkerGenerations:
         self._resources = resources
         self._worker_table = resources.tables.worker_table
         self._log = resources.log
-        self._system = system
+        self._system_calls = system
         self._slots = children.slots
-        self._spawn = spawn
+        self._spawn_child = spawn
         *self.draining, self.serving = children.generations
         self.incoming: WorkerGeneration | None = None
         self.last_generation_number = max(generation.number for generation in children.generations)
-        self.target_count = len(self.serving.slots)
+        self.target_worker_count = len(self.serving.slots)
         self._is_handover_held = False
-        self.failure = ""  # why the last incoming generation was abandoned
+        self.abandon_reason = ""  # why the last incoming generation was abandoned
 
     # -- queries -----------------------------------------------------------------------------------
 
@@ -142,7 +142,7 @@ class WorkerGenerations:
         `start_handover()` is called. Raise `SipherdError`, with nothing changed, if their sockets
         or files cannot be opened.
         """
-        number, now = self.last_generation_number + 1, self._system.now()
+        number, now = self.last_generation_number + 1, self._system_calls.now()
         worker_indexes = self._free_worker_indexes(worker_count)
         try:
             self._resources.allocate_for_workers(endpoints, worker_indexes)
@@ -161,16 +161,16 @@ class WorkerGenerations:
             slot.respawn_at = now  # retried if the fork below fails
             self._worker_table.init_slot(slot.index, number, WorkerCommand.PREPARE)
         self._slots += slots
-        self.incoming, self.last_generation_number, self.failure, self._is_handover_held = (
+        self.incoming, self.last_generation_number, self.abandon_reason, self._is_handover_held = (
             incoming,
             number,
             "",
             hold_handover,
         )
-        self.target_count = len(slots)  # later requests change the count from here
+        self.target_worker_count = len(slots)  # later requests change the count from here
         self._log.notice("workers starting", generation=number, workers=len(slots), why=reason)
         for slot in slots:
-            self._spawn(slot)
+            self._spawn_child(slot)
 
     def _free_worker_indexes(self, count: int) -> list[int]:
         taken = {
@@ -190,10 +190,14 @@ class WorkerGenerations:
         incoming = self.incoming
         assert incoming is not None
         self.draining.append(incoming)
-        self.incoming, self.failure, self.target_count = None, reason, len(self.serving.slots)
+        self.incoming, self.abandon_reason, self.target_worker_count = (
+            None,
+            reason,
+            len(self.serving.slots),
+        )
         incoming.endpoints = ()
         self._log.error("new workers aborted", generation=incoming.number, reason=reason)
-        self._stop_generation(incoming, self._system.now())
+        self._stop_generation(incoming, self._system_calls.now())
         self._resources.close_unused_sockets(self._endpoints_in_use())
 
     # -- the hand-over -----------------------------------------------------------------------------
@@ -233,7 +237,7 @@ class WorkerGenerations:
             slot.was_ever_ready = True  # no way back now: a worker that exits is restarted
         incoming.version = self.publish_worker_commands()
         incoming.state = WorkerGenerationState.TAKING_OVER
-        incoming.deadline = self._system.now() + HANDOVER_TIMEOUT_S
+        incoming.deadline = self._system_calls.now() + HANDOVER_TIMEOUT_S
 
     def _complete_handover(self, now: float, command: WorkerCommand = WorkerCommand.SERVE) -> None:
         """Finish the hand-over: the new workers read the sockets and the old ones drain."""
@@ -263,33 +267,33 @@ class WorkerGenerations:
         """
         incoming = self.incoming
         if incoming is not None:
-            self._advance_incoming(incoming, now)
+            self._advance_new_generation(incoming, now)
         elif not self.can_start_generation:
             self.draining[0].deadline = min(self.draining[0].deadline, now)
         for item in list(self.draining):
-            self._advance_draining(item, now)
+            self._advance_draining_generation(item, now)
 
     def apply_target_worker_count(self) -> None:
         """Start a new generation if the requested worker count differs from the current one."""
-        if self.target_count == len(self.serving.slots) or not self.can_start_generation:
+        if self.target_worker_count == len(self.serving.slots) or not self.can_start_generation:
             return
         try:
             self.start_generation(
-                f"worker count changed to {self.target_count}",
-                self.target_count,
+                f"worker count changed to {self.target_worker_count}",
+                self.target_worker_count,
                 self.serving.endpoints,
             )
         except SipherdError as error:
-            self.target_count = len(self.serving.slots)
+            self.target_worker_count = len(self.serving.slots)
             self._log.error(
                 "new workers aborted", generation=self.last_generation_number + 1, reason=error
             )
 
     def adjust_target_worker_count(self, delta: int) -> None:
         """Change the requested worker count by `delta`, within 1 and `MAX_WORKERS`."""
-        self.target_count = max(1, min(self.target_count + delta, MAX_WORKERS))
+        self.target_worker_count = max(1, min(self.target_worker_count + delta, MAX_WORKERS))
 
-    def _advance_incoming(self, generation: WorkerGeneration, now: float) -> None:
+    def _advance_new_generation(self, generation: WorkerGeneration, now: float) -> None:
         if generation.state is WorkerGenerationState.TAKING_OVER:
             if self._is_version_acknowledged(generation.version) or now >= generation.deadline:
                 self._complete_handover(now)
@@ -298,7 +302,7 @@ class WorkerGenerations:
         elif now >= generation.deadline and not self.is_new_generation_ready:
             self.abandon_new_generation(f"not ready within {BOOT_DEADLINE_S:.0f} s")
 
-    def _advance_draining(self, generation: WorkerGeneration, now: float) -> None:
+    def _advance_draining_generation(self, generation: WorkerGeneration, now: float) -> None:
         if not generation.running_slots:
             self._remove_generation(generation)
         elif generation.state is WorkerGenerationState.DRAINING:
@@ -313,7 +317,7 @@ class WorkerGenerations:
             self._stop_generation(generation, now)
         elif now >= generation.deadline:
             for slot in generation.running_slots:
-                self._system.kill(slot.pid, signal.SIGKILL)
+                self._system_calls.kill(slot.pid, signal.SIGKILL)
             generation.deadline = NO_DEADLINE
 
     def _begin_closing_generation(self, generation: WorkerGeneration, now: float) -> None:

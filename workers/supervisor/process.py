@@ -32,7 +32,7 @@ from workers.supervisor.restarts import (
 )
 from workers.supervisor.slots import ChildProcesses, ChildSlot, ProcessExit
 from workers.supervisor.sockets import has_listening_address
-from workers.supervisor.steps import Steps, WaitUntil
+from workers.supervisor.steps import ProcedureSteps, WaitUntil
 from workers.supervisor.system import SYSTEM_ERRORS, SystemCalls, describe_error
 from workers.supervisor.upgrade import LiveUpgradeProcedure
 from workers.supervisor.validation import ValidationProcess
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from workers.supervisor.system import SystemCalls
 
 ABORT_GRACE_S: Final = 1.0  # time for a hung process to write its traceback
-HEARTBEAT_CHECK_S: Final = 0.5
+HEARTBEAT_CHECK_INTERVAL_S: Final = 0.5
 LOG_FLUSH_INTERVAL_S: Final = 0.05
 FORK_RETRY_S: Final = 0.1
 ERROR_PAUSE_S: Final = 0.05  # delay after a failed loop iteration
@@ -68,30 +68,31 @@ class ReloadUpgradeScheduler:
     ) -> None:
         self._generations = generations
         self._validation_process = ValidationProcess(system)
-        self._reload = ReloadProcedure(
+        self._reload_procedure = ReloadProcedure(
             resources, generations, slots, self._validation_process
         ).run_steps
-        self._upgrade = LiveUpgradeProcedure(
+        self._upgrade_procedure = LiveUpgradeProcedure(
             resources,
             generations,
             slots,
             self._validation_process,
-            lambda: self._reload in self._queue,
+            lambda: self._reload_procedure in self._queue,
         )
-        self._queue: list[Callable[[], Steps[None]]] = []
-        self._running_procedure: Steps[None] | None = None  # None: must be started or restarted
+        self._queue: list[Callable[[], ProcedureSteps[None]]] = []
+        # None: must be started or restarted
+        self._running_procedure: ProcedureSteps[None] | None = None
         self._wait_condition: WaitUntil
-        self._deadline: float
+        self._wait_deadline: float
 
     def queue_reload(self) -> None:
         """Queue a reload of the configuration and the policy."""
-        self._enqueue(self._reload)
+        self._enqueue(self._reload_procedure)
 
     def queue_upgrade(self) -> None:
         """Queue a live upgrade to the currently installed program version."""
-        self._enqueue(self._upgrade.dry_run_and_exec)
+        self._enqueue(self._upgrade_procedure.dry_run_and_exec)
 
-    def _enqueue(self, procedure: Callable[[], Steps[None]]) -> None:
+    def _enqueue(self, procedure: Callable[[], ProcedureSteps[None]]) -> None:
         if procedure not in self._queue:
             self._queue.append(procedure)
 
@@ -108,7 +109,9 @@ class ReloadUpgradeScheduler:
         if self._running_procedure is None:
             return now
         return min(
-            self._generations.next_deadline(now), self._deadline, now + self._wait_condition.poll_s
+            self._generations.next_deadline(now),
+            self._wait_deadline,
+            now + self._wait_condition.poll_interval_s,
         )
 
     def tick(self, now: float) -> None:
@@ -116,7 +119,7 @@ class ReloadUpgradeScheduler:
         self._generations.tick(now)
         if self._running_procedure is None:
             self._resume(None, now)
-        while (condition_met := self._wait_condition.condition()) or now >= self._deadline:
+        while (condition_met := self._wait_condition.condition()) or now >= self._wait_deadline:
             self._resume(condition_met, now)
 
     def _resume(self, condition_met: bool | None, now: float) -> None:
@@ -127,11 +130,11 @@ class ReloadUpgradeScheduler:
         """
         steps, self._running_procedure = self._running_procedure or self._run_queue(), None
         self._wait_condition = next(steps) if condition_met is None else steps.send(condition_met)
-        self._deadline = now + self._wait_condition.timeout_s
+        self._wait_deadline = now + self._wait_condition.timeout_s
         self._running_procedure = steps
 
-    def _run_queue(self) -> Steps[None]:
-        yield from self._upgrade.finish_in_new_version()
+    def _run_queue(self) -> ProcedureSteps[None]:
+        yield from self._upgrade_procedure.finish_in_new_version()
         while True:
             yield WaitUntil(self._can_start_next_procedure)
             yield from self._queue.pop(0)()
@@ -184,7 +187,7 @@ class Supervisor:
             if runs
             else SupervisorState()
         )
-        self._system = system
+        self._system_calls = system
         self.generations = WorkerGenerations(resources, system, children, self._spawn)
         self.reload_scheduler = ReloadUpgradeScheduler(
             resources, system, self.generations, self.slots
@@ -222,16 +225,16 @@ class Supervisor:
             self._spawn(slot)
 
     def _run_iteration(self) -> None:
-        self._system.wait(self._seconds_to_next_deadline(), self._pending_signals)
+        self._system_calls.wait(self._seconds_to_next_deadline(), self._pending_signals)
         while self._pending_signals:
             self._on_signal(self._pending_signals[0])
             self._pending_signals.popleft()
-        now = self._system.now()
+        now = self._system_calls.now()
         # first, so a child that exits right after start-up counts as started
         self._mark_ready_children(now)
-        self._system.reap_children(self._pending_exits)
+        self._system_calls.reap_children(self._pending_exits)
         while self._pending_exits:
-            self._on_exit(self._pending_exits[0], now)
+            self._on_child_exit(self._pending_exits[0], now)
             self._pending_exits.popleft()
         self._check_heartbeats(now)
         self._respawn_due_children(now)
@@ -261,8 +264,8 @@ class Supervisor:
     def _seconds_to_next_deadline(self) -> float:
         if self._failed_iterations:
             return ERROR_PAUSE_S
-        now = self._system.now()
-        due = [self._heartbeats_checked_at + HEARTBEAT_CHECK_S]
+        now = self._system_calls.now()
+        due = [self._heartbeats_checked_at + HEARTBEAT_CHECK_INTERVAL_S]
         due += [slot.respawn_at for slot in self.slots if slot.respawn_at is not None]
         if self.lifecycle.stage_deadline is not None:
             due.append(self.lifecycle.stage_deadline)
@@ -277,41 +280,41 @@ class Supervisor:
     # Signals
 
     def _on_signal(self, signal_number: int) -> None:
-        if signal_number in signals.STOP:
+        if signal_number in signals.STOP_SIGNALS:
             self._on_stop_signal(signal_number)
-        elif signal_number in signals.QUIT:
+        elif signal_number in signals.QUIT_SIGNALS:
             self.log.notice("stopping immediately", signal=signal.Signals(signal_number).name)
-            self._enter_stopping(0.0)
-        elif signal_number in signals.RELOAD:
+            self._enter_stopping_stage(0.0)
+        elif signal_number in signals.RELOAD_SIGNALS:
             self.reload_scheduler.queue_reload()
-        elif signal_number in signals.UPGRADE:
+        elif signal_number in signals.UPGRADE_SIGNALS:
             self.reload_scheduler.queue_upgrade()
-        elif signal_number in signals.REOPEN_LOG:
+        elif signal_number in signals.REOPEN_LOG_SIGNALS:
             self._reopen_log()
-        elif signal_number in signals.MORE_WORKERS | signals.FEWER_WORKERS:
+        elif signal_number in signals.ADD_WORKER_SIGNALS | signals.REMOVE_WORKER_SIGNALS:
             self.generations.adjust_target_worker_count(
-                1 if signal_number in signals.MORE_WORKERS else -1
+                1 if signal_number in signals.ADD_WORKER_SIGNALS else -1
             )
 
     def _on_stop_signal(self, signal_number: int) -> None:
         name = signal.Signals(signal_number).name
         if self.lifecycle.stage in SHUTDOWN_STAGES:
             self.log.notice("stopping immediately on second signal", signal=name)
-            self._enter_stopping(0.0)
+            self._enter_stopping_stage(0.0)
             return
         config = self.resources.config
         # If the addresses have failed over to another node, no response can arrive here.
         drain_s = config.workers.drain_seconds if has_listening_address(config.listen.udp) else 0.0
         self.log.notice("stopping", signal=name, drain_s=drain_s, grace_s=self._shutdown_grace_s)
-        self.lifecycle.stage_deadline = self._system.now() + drain_s
+        self.lifecycle.stage_deadline = self._system_calls.now() + drain_s
         self.lifecycle.stage = SupervisorStage.DRAINING
 
     @property
     def _shutdown_grace_s(self) -> float:
         return max(slot.spec.shutdown_grace_s for slot in self.slots)
 
-    def _enter_stopping(self, grace_s: float) -> None:
-        self.lifecycle.stage_deadline = self._system.now() + grace_s
+    def _enter_stopping_stage(self, grace_s: float) -> None:
+        self.lifecycle.stage_deadline = self._system_calls.now() + grace_s
         self.lifecycle.stage = SupervisorStage.STOPPING
 
     def _announce_stage(self, now: float) -> None:
@@ -325,9 +328,9 @@ class Supervisor:
         if stage is SupervisorStage.RUNNING:
             self.resources.store_sockets_in_systemd()
             self.log.notice("running", **self._startup_log_fields())
-            self.resources.service_manager.notify_ready("running")
+            self.resources.systemd_notifier.notify_ready("running")
         else:
-            self.resources.service_manager.notify_stopping()
+            self.resources.systemd_notifier.notify_stopping()
             self.reload_scheduler.kill_validation_process()
             if stage is SupervisorStage.DRAINING:
                 self.generations.reject_new_requests(now)
@@ -350,7 +353,7 @@ class Supervisor:
 
     # Child exits and restarts
 
-    def _on_exit(self, exit: ProcessExit, now: float) -> None:
+    def _on_child_exit(self, exit: ProcessExit, now: float) -> None:
         slot = next((child_slot for child_slot in self.slots if child_slot.pid == exit.pid), None)
         self.reload_scheduler.on_process_exit(exit)
         if slot is None:  # an inherited process that is not one of the supervised children
@@ -383,7 +386,7 @@ class Supervisor:
         elif isinstance(decision, StopServer):
             self.log.error("giving up", reason=decision.reason)
             self.lifecycle.exit_status = 1
-            self._enter_stopping(slot.spec.shutdown_grace_s)
+            self._enter_stopping_stage(slot.spec.shutdown_grace_s)
         elif isinstance(decision, ExpectedExit):
             slot.respawn_at = None
             self.lifecycle.is_clean_shutdown &= (
@@ -395,7 +398,7 @@ class Supervisor:
 
     def _restart_after_upgrade(self, slot: ChildSlot, exit: ProcessExit) -> None:
         slot.pid, slot.exit_deadline = 0, None
-        slot.heartbeat_at = slot.respawn_at = self._system.now()
+        slot.heartbeat_at = slot.respawn_at = self._system_calls.now()
         self.resources.tables.process_table.release_row(slot.row)
         self._clear_gauges(slot)
         self._spawn(slot)
@@ -406,11 +409,11 @@ class Supervisor:
         for gauge in counters.GAUGES:
             row.set(gauge, 0)
 
-    def _restart_child(self, slot: ChildSlot, after_s: float, now: float) -> None:
+    def _restart_child(self, slot: ChildSlot, delay_s: float, now: float) -> None:
         self._clear_gauges(slot)
         self.resources.tables.process_table.counters(0).add(counters.RESTARTS)
-        if after_s:
-            slot.respawn_at = now + after_s
+        if delay_s:
+            slot.respawn_at = now + delay_s
         else:
             self._spawn(slot)
 
@@ -422,21 +425,21 @@ class Supervisor:
                 self._spawn(slot)
 
     def _spawn(self, slot: ChildSlot) -> None:
-        now = self._system.now()
+        now = self._system_calls.now()
         slot.respawn_at = now + FORK_RETRY_S  # remains in effect if the code below fails
         slot.ready_at = slot.aborted_at = slot.exit_deadline = None
         try:
             if slot.generation:
                 self.resources.tables.worker_table.reset_phase(slot.index)
-            slot.spec.import_target()
+            slot.spec.load_entry_point()
             self.resources.open_stop_eventfd(slot)
-            pid = self._system.fork(partial(self._child_main, slot))
+            pid = self._system_calls.fork(partial(self._child_main, slot))
         except SYSTEM_ERRORS as error:
             self.log.error("cannot fork", what=slot.process_title, reason=describe_error(error))
             return
         slot.pid, slot.respawn_at = pid, None
         slot.started_at = slot.heartbeat_at = now
-        slot.heartbeat = 0
+        slot.last_heartbeat_value = 0
         slot.program_number = self.resources.program_history.program_count
 
     def _child_main(self, slot: ChildSlot) -> int:
@@ -483,21 +486,21 @@ class Supervisor:
     def _check_heartbeats(self, now: float) -> None:
         """Check the children's heartbeats for hung or slow processes."""
         asleep_s = now - self._heartbeats_checked_at
-        if asleep_s < HEARTBEAT_CHECK_S:
+        if asleep_s < HEARTBEAT_CHECK_INTERVAL_S:
             return
         self._heartbeats_checked_at = now
         self.resources.tables.process_table.record_heartbeat(0, int(now * 1_000))
         hang_s = self.resources.config.workers.hang_seconds
         # the machine was suspended, so missed heartbeats do not count
-        suspended = asleep_s > HEARTBEAT_CHECK_S + hang_s / 2
+        suspended = asleep_s > HEARTBEAT_CHECK_INTERVAL_S + hang_s / 2
         for slot in self.slots:
             if not slot.pid:
                 continue
             last_heartbeat_at = self.resources.tables.process_table.read_row(
                 slot.row
             ).last_heartbeat_at
-            if suspended or last_heartbeat_at != slot.heartbeat:
-                slot.heartbeat, slot.heartbeat_at = last_heartbeat_at, now
+            if suspended or last_heartbeat_at != slot.last_heartbeat_value:
+                slot.last_heartbeat_value, slot.heartbeat_at = last_heartbeat_at, now
                 slot.is_reported_slow = False
             self._kill_child_if_hung(
                 slot, now, hang_s if slot.ready_at is not None else BOOT_DEADLINE_S
@@ -506,35 +509,38 @@ class Supervisor:
 
     def _feed_watchdog(self, now: float) -> None:
         """Ping the systemd watchdog if every child has sent a heartbeat since the last ping."""
-        if now - self._watchdog_pinged_at < self.resources.service_manager.watchdog_s:
+        if (
+            now - self._watchdog_pinged_at
+            < self.resources.systemd_notifier.watchdog_ping_interval_s
+        ):
             return
         if all(slot.heartbeat_at > self._watchdog_pinged_at or not slot.pid for slot in self.slots):
             self._watchdog_pinged_at = now
-            self.resources.service_manager.notify_watchdog()
+            self.resources.systemd_notifier.notify_watchdog()
 
     def _kill_child_if_hung(self, slot: ChildSlot, now: float, hang_timeout_s: float) -> None:
         if slot.exit_deadline is not None and now >= slot.exit_deadline:
-            self._system.kill(slot.pid, signal.SIGKILL)
+            self._system_calls.kill(slot.pid, signal.SIGKILL)
         elif slot.aborted_at is not None:
             if now - slot.aborted_at >= ABORT_GRACE_S:
-                self._system.kill(slot.pid, signal.SIGKILL)
+                self._system_calls.kill(slot.pid, signal.SIGKILL)
         elif now - slot.heartbeat_at > hang_timeout_s:
             slot.aborted_at = now
             self.log.error(
                 "process hangs", what=slot.process_title, silent_s=now - slot.heartbeat_at
             )
             self.resources.tables.process_table.counters(0).add(counters.HANGS)
-            self._system.kill(slot.pid, signal.SIGABRT)
+            self._system_calls.kill(slot.pid, signal.SIGABRT)
         elif slot.spec.reads_sockets and slot.ready_at is not None and not slot.is_reported_slow:
-            self._trace_if_slow(slot, now - slot.heartbeat_at)
+            self._dump_stack_if_slow(slot, now - slot.heartbeat_at)
 
-    def _trace_if_slow(self, slot: ChildSlot, silent_s: float) -> None:
+    def _dump_stack_if_slow(self, slot: ChildSlot, heartbeat_age_s: float) -> None:
         """Make a slow worker log its stack trace; the cause is usually the policy."""
-        if silent_s > self.resources.config.workers.slow_seconds:
+        if heartbeat_age_s > self.resources.config.workers.slow_seconds:
             slot.is_reported_slow = True
-            self.log.warning("process is slow", what=slot.process_title, silent_s=silent_s)
+            self.log.warning("process is slow", what=slot.process_title, silent_s=heartbeat_age_s)
             self.resources.tables.process_table.counters(0).add(counters.SLOW_TURNS)
-            self._system.kill(slot.pid, signals.DUMP_STACK)
+            self._system_calls.kill(slot.pid, signals.DUMP_STACK_SIGNAL)
 
     # Shutdown
 
@@ -543,7 +549,7 @@ class Supervisor:
         if self.lifecycle.stage is SupervisorStage.DRAINING and (
             self.generations.is_drained or now >= (self.lifecycle.stage_deadline or now)
         ):
-            self._enter_stopping(self._shutdown_grace_s)
+            self._enter_stopping_stage(self._shutdown_grace_s)
             self._announce_stage(now)
         if self.lifecycle.stage is not SupervisorStage.STOPPING:
             return
@@ -552,7 +558,7 @@ class Supervisor:
             self._finish_shutdown()
         elif self.lifecycle.stage_deadline is not None and now >= self.lifecycle.stage_deadline:
             for slot in living:
-                self._system.kill(slot.pid, signal.SIGKILL)
+                self._system_calls.kill(slot.pid, signal.SIGKILL)
             self.lifecycle.stage_deadline = None  # the kernel does the rest
 
     def _finish_shutdown(self) -> None:

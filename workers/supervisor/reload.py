@@ -27,7 +27,7 @@ from workers.settings.reloadable import (
     restart_required_errors,
 )
 from workers.supervisor.slots import ChildSlot
-from workers.supervisor.steps import Steps, WaitUntil
+from workers.supervisor.steps import ProcedureSteps, WaitUntil
 from workers.supervisor.system import SYSTEM_ERRORS, describe_error
 from workers.supervisor.validation import EXIT_OUT_OF_MEMORY, MAX_OUTPUT_BYTES, ValidationProcess
 from workers.system import memory, priority
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from workers.supervisor.resources import SupervisorResources
 
 VALIDATION_TIMEOUT_S: Final = 30.0  # time limit of the validation process
-IDLE_PRIORITY_S: Final = 3.0  # part of that time during which it runs at idle priority
+VALIDATION_IDLE_PRIORITY_S: Final = 3.0  # part of that time during which it runs at idle priority
 PREPARE_TIMEOUT_S: Final = 10.0  # time limit for all processes to prepare
 POLL_INTERVAL_S: Final = 0.02
 MAX_REPORTED_ERRORS: Final = 10
@@ -59,7 +59,7 @@ class ReloadProcedure:
     slots: list[ChildSlot]
     validation_process: ValidationProcess
 
-    def run_steps(self) -> Steps[None]:
+    def run_steps(self) -> ProcedureSteps[None]:
         """Run one reload as a generator that yields the conditions it waits for.
 
         The files are validated, the new configuration is offered to all processes, and it is then
@@ -69,7 +69,7 @@ class ReloadProcedure:
         outcome = ReloadOutcome.read(outcome_buffer)
         outcome._replace(begun=outcome.begun + 1).write(outcome_buffer)
         try:
-            self.resources.service_manager.notify_reloading()
+            self.resources.systemd_notifier.notify_reloading()
             revision = yield from self._validate()
             replaces_workers = self._start_workers_if_needed(revision.config)
             yield from self._ask_processes_to_prepare(replaces_workers)
@@ -80,7 +80,7 @@ class ReloadProcedure:
         else:
             yield WaitUntil(partial(self._commit, revision, replaces_workers))
 
-    def _validate(self) -> Steps[ConfigRevision]:
+    def _validate(self) -> ProcedureSteps[ConfigRevision]:
         """Validate the configuration files in a separate process and return the new revision."""
         resources = self.resources
         work = partial(
@@ -91,7 +91,7 @@ class ReloadProcedure:
             resources.child_nice_value,
         )
         exit, lines = yield from self.validation_process.run(
-            work, VALIDATION_TIMEOUT_S, IDLE_PRIORITY_S
+            work, VALIDATION_TIMEOUT_S, VALIDATION_IDLE_PRIORITY_S
         )
         if exit.code == EXIT_OUT_OF_MEMORY:
             raise SipherdError("not enough memory to validate the configuration")
@@ -106,12 +106,12 @@ class ReloadProcedure:
         serving = self.generations.serving
         count = target_worker_count(config, len(serving.slots))
         if (config.listen.udp, count) == (serving.endpoints, len(serving.slots)):
-            self.generations.target_count = count
+            self.generations.target_worker_count = count
             return False
         self.generations.start_generation("reload", count, config.listen.udp, hold_handover=True)
         return True
 
-    def _ask_processes_to_prepare(self, replaces_workers: bool) -> Steps[None]:
+    def _ask_processes_to_prepare(self, replaces_workers: bool) -> ProcedureSteps[None]:
         """Ask all processes to prepare for the new configuration, and wait for their results.
 
         Raise SipherdError if one of them cannot apply it or does not respond in time.
@@ -121,24 +121,24 @@ class ReloadProcedure:
         yield WaitUntil(
             lambda: (
                 bool(self._rejection_reason(replaces_workers))
-                or not self._pending_processes(replaces_workers)
+                or not self._unprepared_process_names(replaces_workers)
             ),
             PREPARE_TIMEOUT_S,
             POLL_INTERVAL_S,
         )
         if reason := self._rejection_reason(replaces_workers):
             raise SipherdError(reason)
-        if late := self._pending_processes(replaces_workers):
+        if late := self._unprepared_process_names(replaces_workers):
             raise SipherdError(f"{late} did not respond within {PREPARE_TIMEOUT_S:.0f} s")
 
     def _rejection_reason(self, replaces_workers: bool) -> str:
         """Return why a process could not apply the new configuration, or "" if none failed."""
         if replaces_workers and self.generations.incoming is None:
-            return f"new workers: {self.generations.failure}"
+            return f"new workers: {self.generations.abandon_reason}"
         refused = self._process_names_with_vote(False)
         return f"{refused} cannot apply the configuration: see its log message" if refused else ""
 
-    def _pending_processes(self, replaces_workers: bool) -> str:
+    def _unprepared_process_names(self, replaces_workers: bool) -> str:
         """Return the names of the processes that have not yet prepared for the new configuration.
 
         The result is "" if all of them have.
@@ -173,7 +173,7 @@ class ReloadProcedure:
         resources.wake_all_children()
         if replaces_workers:
             self.generations.start_handover()
-        resources.service_manager.notify_ready(
+        resources.systemd_notifier.notify_ready(
             f"running, edition {resources.revision_board.committed_revision_number}"
         )
         changed = [f"{section}.{name}" for section, name in changed_settings(old, revision.config)]
@@ -183,7 +183,7 @@ class ReloadProcedure:
         resources.log.notice(
             "reloaded", edition=resources.revision_board.committed_revision_number, changed=summary
         )
-        self._publish_outcome(changed=summary)
+        self._publish_outcome(change_summary=summary)
         for slot in self.slots:
             if (
                 changed
@@ -201,7 +201,7 @@ class ReloadProcedure:
         resources.revision_board.commit_or_withdraw(should_commit=False)
         if self.generations.incoming is not None:
             self.generations.abandon_new_generation("the reload was rejected")
-        resources.service_manager.notify_ready("running, last reload rejected")
+        resources.systemd_notifier.notify_ready("running, last reload rejected")
         for reason in reasons[:MAX_REPORTED_ERRORS]:
             resources.log.error(
                 "reload refused",
@@ -216,7 +216,9 @@ class ReloadProcedure:
         resources.tables.process_table.counters(0).add(counters.RELOADS_REFUSED)
         return True
 
-    def _publish_outcome(self, changed: str = "", rejection_reasons: tuple[str, ...] = ()) -> None:
+    def _publish_outcome(
+        self, change_summary: str = "", rejection_reasons: tuple[str, ...] = ()
+    ) -> None:
         """Write the result of the reload to shared memory, where `sipherd reload` reads it."""
         resources = self.resources
         started_count = ReloadOutcome.read(resources.tables.reload_outcome).begun
@@ -224,7 +226,7 @@ class ReloadProcedure:
             started_count,
             started_count,
             resources.revision_board.committed_revision_number,
-            changed,
+            change_summary,
             rejection_reasons,
         )
         outcome.write(resources.tables.reload_outcome)
@@ -267,7 +269,7 @@ def validate_config_files(
     revision_board: ConfigRevisionBoard,
     running_config: Config,
     running_bytecode: bytes,
-    nice: int,
+    nice_value: int,
     report_fd: int,
 ) -> int:
     """Validate the configuration and the policy; this is the body of the validation process.
@@ -276,7 +278,7 @@ def validate_config_files(
     each error is written to `report_fd`.
     """
     try:
-        priority.use_idle_scheduling(nice)
+        priority.use_idle_scheduling(nice_value)
         signal.alarm(int(VALIDATION_TIMEOUT_S))
         memory.set_memory_limit(running_config.workers.memory_mb)
         revision_board.store_revision(load_config_revision(running_config, running_bytecode))

@@ -21,7 +21,7 @@ from proxy.shm.changes import MAX_READERS
 from proxy.shm.worker_table import MAX_WORKER_SLOTS
 from proxy.sip.address import Address
 from workers.runtime.child import ChildProcessContext, set_process_title
-from workers.runtime.log_levels import LEVELS, SharedLogLevels
+from workers.runtime.log_levels import LEVEL_NUMBER_BY_NAME, SharedLogLevels
 from workers.runtime.logs import Log, LogPipe, LogSink, LogStyle
 from workers.runtime.mailbox import Mailbox
 from workers.runtime.revision import ConfigRevision, ConfigRevisionBoard
@@ -124,12 +124,12 @@ class SupervisorResources:
     policy_bytecode: bytes  # the policy, compiled
     # shared state through which a reload offers a configuration revision
     revision_board: ConfigRevisionBoard
-    service_manager: SystemdNotifier
+    systemd_notifier: SystemdNotifier
     program_history: ProgramHistory = field(default_factory=ProgramHistory)
     # wakes all processes of this program version
     wakeup_fd: int = field(default_factory=lambda: _eventfd())
     _ready_pids_buffer: bytearray = field(
-        default_factory=lambda: bytearray(signals.SAFE_READ_BYTES)
+        default_factory=lambda: bytearray(signals.ALLOCATION_FREE_READ_BYTES)
     )
     _ready_pids_unread_bytes: int = 0  # unprocessed bytes in `_ready_pids_buffer`
 
@@ -174,7 +174,7 @@ class SupervisorResources:
             readiness_pipe=os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC),
             policy_bytecode=script,
             revision_board=ConfigRevisionBoard(),
-            service_manager=systemd,
+            systemd_notifier=systemd,
         )
 
     def open_stop_eventfd(self, slot: ChildSlot) -> None:
@@ -231,7 +231,7 @@ class SupervisorResources:
                 index, self.config.node.runtime_dir, workers.inbox_bytes
             )
 
-    def bind_sockets(self, workers: int) -> None:
+    def bind_sockets(self, worker_count: int) -> None:
         """Bind the UDP sockets that were created for additional workers.
 
         Also update the BPF program with which the kernel distributes datagrams among the workers by
@@ -242,7 +242,7 @@ class SupervisorResources:
                 group.bind()
             except OSError as error:
                 self.log.error("cannot bind socket", address=group.endpoint, reason=error.strerror)
-        attach_call_id_steering(self.socket_groups.values(), workers, self.log)
+        attach_call_id_steering(self.socket_groups.values(), worker_count, self.log)
 
     def close_unused_sockets(self, endpoints_in_use: set[Endpoint]) -> None:
         """Close the sockets that no worker reads or will read."""
@@ -250,7 +250,7 @@ class SupervisorResources:
             if endpoint in endpoints_in_use:
                 group.close_unbound()
             else:
-                self.service_manager.remove_stored_fds(fd_store_name(endpoint))
+                self.systemd_notifier.remove_stored_fds(fd_store_name(endpoint))
                 group.close()
                 del self.socket_groups[endpoint]
 
@@ -263,7 +263,7 @@ class SupervisorResources:
         set_process_title(slot.process_title, self.config.path)
         signals.init_child_signals()
         faulthandler.enable(all_threads=False)
-        faulthandler.register(signals.DUMP_STACK, all_threads=False)
+        faulthandler.register(signals.DUMP_STACK_SIGNAL, all_threads=False)
         os.close(self.liveness_pipe[1])
         os.close(self.readiness_pipe[0])
         self.log_output.pipe.close_read_end_in_child()
@@ -318,7 +318,7 @@ class SupervisorResources:
         old, new = self.config, revision.config
         self.config, self.policy_bytecode = new, revision.policy_bytecode
         if new.log.level != old.log.level:
-            self.log_output.log_levels.set_level(LEVELS[new.log.level])
+            self.log_output.log_levels.set_level(LEVEL_NUMBER_BY_NAME[new.log.level])
         create_configured_pipes(self.tables.pipes, new)
 
     def wake_all_children(self) -> None:
@@ -331,8 +331,8 @@ class SupervisorResources:
         """Store the UDP sockets in systemd's descriptor store, to survive a supervisor crash."""
         for endpoint, group in self.socket_groups.items():
             name = fd_store_name(endpoint)
-            self.service_manager.remove_stored_fds(name)  # drop any previously stored descriptors
-            self.service_manager.store_fds(name, group.fds)
+            self.systemd_notifier.remove_stored_fds(name)  # drop any previously stored descriptors
+            self.systemd_notifier.store_fds(name, group.fds)
 
     def _report_child_ready(self) -> None:
         """Restore normal priority and report readiness to the supervisor; called once per child."""

@@ -16,28 +16,36 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Final
 
-STOP: Final = frozenset({signal.SIGTERM, signal.SIGINT})
-QUIT: Final = frozenset({signal.SIGQUIT})
-RELOAD: Final = frozenset({signal.SIGHUP})
-REOPEN_LOG: Final = frozenset({signal.SIGUSR1})
-MORE_WORKERS: Final = frozenset({signal.SIGTTIN})
-FEWER_WORKERS: Final = frozenset({signal.SIGTTOU})
-UPGRADE: Final = frozenset({signal.SIGUSR2})
-COMMAND_SIGNALS: Final = STOP | QUIT | RELOAD | REOPEN_LOG | MORE_WORKERS | FEWER_WORKERS | UPGRADE
+STOP_SIGNALS: Final = frozenset({signal.SIGTERM, signal.SIGINT})
+QUIT_SIGNALS: Final = frozenset({signal.SIGQUIT})
+RELOAD_SIGNALS: Final = frozenset({signal.SIGHUP})
+REOPEN_LOG_SIGNALS: Final = frozenset({signal.SIGUSR1})
+ADD_WORKER_SIGNALS: Final = frozenset({signal.SIGTTIN})
+REMOVE_WORKER_SIGNALS: Final = frozenset({signal.SIGTTOU})
+UPGRADE_SIGNALS: Final = frozenset({signal.SIGUSR2})
+COMMAND_SIGNALS: Final = (
+    STOP_SIGNALS
+    | QUIT_SIGNALS
+    | RELOAD_SIGNALS
+    | REOPEN_LOG_SIGNALS
+    | ADD_WORKER_SIGNALS
+    | REMOVE_WORKER_SIGNALS
+    | UPGRADE_SIGNALS
+)
 SUPERVISOR_SIGNALS: Final = COMMAND_SIGNALS | {signal.SIGCHLD}
 # A child is stopped only through its stop_fd: signals that a terminal or init system sends to the
 # whole process group must not kill a worker that the supervisor wants to stop gracefully.
 IGNORED_BY_CHILDREN: Final = COMMAND_SIGNALS
 
 # Makes a child dump its stack and continue; no sipherd timer uses this signal.
-DUMP_STACK: Final = signal.SIGVTALRM
+DUMP_STACK_SIGNAL: Final = signal.SIGVTALRM
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _SIGSET_BYTES: Final = 128
 _SIGINFO_BYTES: Final = 128
 # Bytes to read at once from a source that cannot be reread. CPython caches integers up to 256; a
 # larger result would need an allocation, which could fail after the data has been consumed.
-SAFE_READ_BYTES: Final = 256
+ALLOCATION_FREE_READ_BYTES: Final = 256
 _PR_SET_PDEATHSIG: Final = 1
 
 
@@ -80,18 +88,18 @@ class SupervisorPoller:
 
     def __init__(self) -> None:
         self.signal_fd = _signal_fd(SUPERVISOR_SIGNALS)
-        self._siginfo_buffer = bytearray(SAFE_READ_BYTES)
+        self._siginfo_buffer = bytearray(ALLOCATION_FREE_READ_BYTES)
         self._buffered_bytes = 0
         self._read_callbacks: dict[int, Callable[[], None]] = {}
         self._poll = select.poll()
         self._poll.register(self.signal_fd, select.POLLIN)
 
-    def watch_fd(self, fd: int, reader: Callable[[], None] | None = None) -> None:
+    def watch_fd(self, fd: int, on_readable: Callable[[], None] | None = None) -> None:
         """Add `fd` to the poll set. The optional callback `on_readable` is called whenever it is
         readable.
         """
-        if reader is not None:
-            self._read_callbacks[fd] = reader
+        if on_readable is not None:
+            self._read_callbacks[fd] = on_readable
         self._poll.register(fd, select.POLLIN)
 
     def wait(self, timeout_s: float | None, received_signals: deque[int]) -> None:

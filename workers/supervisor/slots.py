@@ -25,7 +25,7 @@ class ChildSlot:
     started_at: float = 0.0
     ready_at: float | None = None  # time of its first heartbeat
     was_ever_ready: bool = False
-    heartbeat: int = 0
+    last_heartbeat_value: int = 0
     heartbeat_at: float = 0.0
     generation: int = 0  # worker generation; 0 if it is not a worker
     position_in_generation: int = 0  # within its generation

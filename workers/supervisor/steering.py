@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from proxy.constants import FNV_OFFSET, FNV_PRIME
-from proxy.shm.shards import SHARDS
+from proxy.shm.shards import SHARD_COUNT
 from workers.system import bpf
 
 if TYPE_CHECKING:
@@ -30,8 +30,9 @@ class BpfSearchLimits(NamedTuple):
     """
 
     # from the start; upstream proxies put their Via and Record-Route first
-    max_first_search_bytes: int
-    max_second_search_bytes: int  # after a partial match of the name, such as "Caller" or Call-Info
+    max_bytes_from_start: int
+    # after a partial match of the name, such as "Caller" or Call-Info
+    max_bytes_after_false_match: int
     max_call_id_bytes: int  # length of the Call-ID, including its terminator
 
 
@@ -52,12 +53,12 @@ CALL_ID_PREFIX_WORDS: Final = tuple(
 
 
 def build_steering_program(
-    workers: int, limits: BpfSearchLimits = SEARCH_LIMITS[0]
+    worker_count: int, limits: BpfSearchLimits = SEARCH_LIMITS[0]
 ) -> list[bpf.Instruction]:
     """Build the BPF program that hashes a datagram's Call-ID and returns the index of the worker
     that owns the call.
     """
-    if workers == 1:
+    if worker_count == 1:
         return [RETURN_KERNEL_CHOICE]  # only one worker to choose from
     code: list[InstructionOrLabel] = [
         (bpf.LOAD_LENGTH, 0, 0, 0),
@@ -68,12 +69,12 @@ def build_steering_program(
         code += [(bpf.JUMP_IF_EQUAL, 0, 1, bpf.bpf_word(method_prefix)), RETURN_KERNEL_CHOICE]
     code += [(bpf.SET_INDEX, 0, 0, SEARCH_START_OFFSET - SEARCH_STRIDE_BYTES)]
     for search, bytes_long in (
-        ("first", limits.max_first_search_bytes - SEARCH_START_OFFSET),
-        ("second", limits.max_second_search_bytes),
+        ("first", limits.max_bytes_from_start - SEARCH_START_OFFSET),
+        ("second", limits.max_bytes_after_false_match),
     ):
         code += [*_emit_header_search(search, bytes_long), *_emit_header_name_check()]
     code += [RETURN_KERNEL_CHOICE, "hash", *_emit_call_id_hash(limits.max_call_id_bytes)]
-    code += [(bpf.AND, 0, 0, SHARDS - 1), (bpf.MODULO, 0, 0, workers)]
+    code += [(bpf.AND, 0, 0, SHARD_COUNT - 1), (bpf.MODULO, 0, 0, worker_count)]
     return _resolve_labels([*code, (bpf.RETURN_ACCUMULATOR, 0, 0, 0)])
 
 
@@ -177,16 +178,18 @@ def _resolve_labels(code: Sequence[InstructionOrLabel]) -> list[bpf.Instruction]
     ]
 
 
-def attach_call_id_steering(groups: Iterable[ReuseportSocketGroup], workers: int, log: Log) -> None:
-    """Attach the Call-ID steering program for `workers` workers to each socket group."""
+def attach_call_id_steering(
+    groups: Iterable[ReuseportSocketGroup], worker_count: int, log: Log
+) -> None:
+    """Attach the Call-ID steering program for `worker_count` workers to each socket group."""
     for group in groups:
         try:
-            _attach_steering_program(group.fds[0], workers)
+            _attach_steering_program(group.fds[0], worker_count)
         except OSError as error:  # workers then pass on the messages they do not own
             log.warning("kernel Call-ID steering unavailable", reason=error.strerror)
 
 
-def _attach_steering_program(fd: int, workers: int) -> None:
+def _attach_steering_program(fd: int, worker_count: int) -> None:
     """Attach the BPF program that steers datagrams to workers by Call-ID to a socket group.
 
     If the kernel rejects the program as too large, a version that searches fewer bytes of each
@@ -195,7 +198,7 @@ def _attach_steering_program(fd: int, workers: int) -> None:
     for limits in SEARCH_LIMITS:
         try:
             bpf.attach_bpf_program(
-                fd, bpf.SO_ATTACH_REUSEPORT_CBPF, build_steering_program(workers, limits)
+                fd, bpf.SO_ATTACH_REUSEPORT_CBPF, build_steering_program(worker_count, limits)
             )
             return
         except OSError as error:

@@ -24,7 +24,7 @@ class WaitUntil:
 
     condition: Callable[[], bool]
     timeout_s: float = NO_DEADLINE
-    poll_s: float = NO_DEADLINE  # polling interval if nothing else wakes the supervisor
+    poll_interval_s: float = NO_DEADLINE  # polling interval if nothing else wakes the supervisor
 
 
-Steps = Generator[WaitUntil, bool, T]
+ProcedureSteps = Generator[WaitUntil, bool, T]

@@ -22,13 +22,13 @@ MAX_FDS_PER_MESSAGE: Final = 253  # in one message: the kernel's SCM_MAX_FD
 class SystemdNotifier:
     """Client for systemd's sd_notify socket; does nothing when not run under systemd."""
 
-    def __init__(self, address: str = "", watchdog_s: float = 0.0) -> None:
+    def __init__(self, address: str = "", watchdog_ping_interval_s: float = 0.0) -> None:
         self.environment = (
-            {"NOTIFY_SOCKET": address, "WATCHDOG_USEC": str(round(watchdog_s * 1e6))}
+            {"NOTIFY_SOCKET": address, "WATCHDOG_USEC": str(round(watchdog_ping_interval_s * 1e6))}
             if address
             else {}
         )
-        self.watchdog_s = watchdog_s / WATCHDOG_PINGS_PER_PERIOD
+        self.watchdog_ping_interval_s = watchdog_ping_interval_s / WATCHDOG_PINGS_PER_PERIOD
         self._socket: socket.socket | None = None
         if address:
             sock = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC)

@@ -22,7 +22,7 @@ from workers.runtime.child import BOOT_DEADLINE_S
 from workers.supervisor.generations import wake_child
 from workers.supervisor.reload import target_worker_count
 from workers.supervisor.slots import ChildProcesses, ChildSlot, ProcessExit
-from workers.supervisor.steps import Steps, WaitUntil
+from workers.supervisor.steps import ProcedureSteps, WaitUntil
 from workers.supervisor.system import SYSTEM_ERRORS, describe_error
 from workers.supervisor.upgrade_environment import DRY_RUN_ENV_VAR
 from workers.supervisor.upgrade_restore import build_upgrade_state
@@ -63,7 +63,7 @@ class LiveUpgradeProcedure:
 
     # -- the old version ---------------------------------------------------------------------------
 
-    def dry_run_and_exec(self) -> Steps[None]:
+    def dry_run_and_exec(self) -> ProcedureSteps[None]:
         """Begin a live upgrade: test the installed program version, then exec it.
 
         The test is a dry run of the takeover in a separate process. If it fails, the error is
@@ -72,29 +72,31 @@ class LiveUpgradeProcedure:
         resources, log = self.resources, self.resources.log
         try:
             version = yield from self._dry_run(
-                resources.program_history.command, self._build_state(), DRY_RUN_TIMEOUT_S
+                resources.program_history.command, self._build_upgrade_state(), DRY_RUN_TIMEOUT_S
             )
             log.notice("upgrading", version=VERSION, to=version)
             exec_with_state(
                 resources.program_history.command,
-                self._build_state(),
-                resources.service_manager.environment,
+                self._build_upgrade_state(),
+                resources.systemd_notifier.environment,
             )
         except (SipherdError, *SYSTEM_ERRORS) as error:
             log.error("upgrade refused", reason=describe_error(error), version=VERSION)
             self._increment_counter(counters.UPGRADES_REFUSED)
 
-    def _dry_run(self, program: ProgramCommand, state: UpgradeState, limit_s: float) -> Steps[str]:
+    def _dry_run(
+        self, program: ProgramCommand, state: UpgradeState, timeout_s: float
+    ) -> ProcedureSteps[str]:
         """Test in a separate process whether another program version could take over this server.
 
         Return the version that it reports, or raise `SipherdError` if the test fails.
         """
         exit, lines = yield from self.validation_process.run(
-            partial(_exec_dry_run, program, state), limit_s
+            partial(_exec_dry_run, program, state), timeout_s
         )
         return parse_dry_run_result(exit, lines)
 
-    def _build_state(self) -> UpgradeState:
+    def _build_upgrade_state(self) -> UpgradeState:
         staying = [*self.generations.draining, self.generations.serving]
         return build_upgrade_state(
             self.resources, ChildProcesses(self.slots, staying), self.is_reload_pending()
@@ -102,7 +104,7 @@ class LiveUpgradeProcedure:
 
     # -- the new version ---------------------------------------------------------------------------
 
-    def finish_in_new_version(self) -> Steps[None]:
+    def finish_in_new_version(self) -> ProcedureSteps[None]:
         """Complete a live upgrade after the exec, by replacing the old version's child processes.
 
         If a new child fails to start, the upgrade is rolled back. Do nothing if this program was
@@ -133,9 +135,9 @@ class LiveUpgradeProcedure:
             os.close(before.revision_board_fd)
             # the previous version, which may have needed it, cannot return
             unset_pure_python_env_var()
-            resources.service_manager.notify_ready(f"running, version {VERSION}")
+            resources.systemd_notifier.notify_ready(f"running, version {VERSION}")
 
-    def _replace_all_children(self) -> Steps[None]:
+    def _replace_all_children(self) -> ProcedureSteps[None]:
         """Replace all children with processes of this version.
 
         Roles that are new in this version start first, because they replace nothing. Then come the
@@ -166,7 +168,7 @@ class LiveUpgradeProcedure:
         )
         return stays or slot.is_expected_to_exit
 
-    def _replace_workers(self) -> Steps[None]:
+    def _replace_workers(self) -> ProcedureSteps[None]:
         """Replace the workers with a new generation of the configured size."""
         generations, config = self.generations, self.resources.config
         # old generations may have to be cut short first
@@ -174,10 +176,10 @@ class LiveUpgradeProcedure:
         count = target_worker_count(config, len(generations.serving.slots))
         generations.start_generation("upgrade", count, config.listen.udp)
         yield WaitUntil(lambda: generations.incoming is None)
-        if generations.failure:
-            raise SipherdError(f"new workers: {generations.failure}")
+        if generations.abandon_reason:
+            raise SipherdError(f"new workers: {generations.abandon_reason}")
 
-    def _replace_child(self, slot: ChildSlot) -> Steps[None]:
+    def _replace_child(self, slot: ChildSlot) -> ProcedureSteps[None]:
         """Replace one child process with a process of the new program version, and wait for it.
 
         The old process, if there is one, is stopped first. Raise SipherdError if the new one does
@@ -202,7 +204,7 @@ class LiveUpgradeProcedure:
         if not self._needs_no_replacement(slot):
             raise SipherdError(f"{slot.process_title} could not start")
 
-    def _roll_back(self, received_state: UpgradeState, reason: str) -> Steps[None]:
+    def _roll_back(self, received_state: UpgradeState, reason: str) -> ProcedureSteps[None]:
         """Undo a failed live upgrade by exec'ing the previous program version. Return only if that
         is impossible.
         """
@@ -213,7 +215,7 @@ class LiveUpgradeProcedure:
                 raise SipherdError(reason)
             log.error("rolling back upgrade", reason=reason, version=VERSION)
             program = before.command
-            state = build_rollback_state(self._build_state(), received_state, failure)
+            state = build_rollback_state(self._build_upgrade_state(), received_state, failure)
             version = yield from self._dry_run(program, state, ROLLBACK_DRY_RUN_TIMEOUT_S)
             if version != program.version:
                 raise SipherdError(f"{program} has been replaced by version {version}")
@@ -223,8 +225,8 @@ class LiveUpgradeProcedure:
                     self.validation_process.system.kill(slot.pid, signal.SIGKILL)
                     # the previous version does not know this slot
                     self.resources.tables.process_table.release_row(slot.row)
-            state = build_rollback_state(self._build_state(), received_state, failure)
-            exec_with_state(program, state, self.resources.service_manager.environment)
+            state = build_rollback_state(self._build_upgrade_state(), received_state, failure)
+            exec_with_state(program, state, self.resources.systemd_notifier.environment)
         except (SipherdError, *SYSTEM_ERRORS) as error:
             log.error("upgrade not undone", reason=describe_error(error))
 

@@ -26,7 +26,7 @@ from workers.supervisor.slots import ChildProcesses, ChildSlot, WorkerGeneration
 from workers.supervisor.sockets import ReuseportSocketGroup, adopt_inherited_socket_group
 from workers.supervisor.systemd import SystemdNotifier
 from workers.supervisor.upgrade_state import (
-    BASELINE_COUNTERS,
+    BASELINE_COUNTER_NAMES,
     FORMAT_VERSION,
     IPC_VERSION,
     PreviousProgram,
@@ -95,7 +95,7 @@ def build_upgrade_state(
         rollback_reason="",
         is_reload_pending=is_reload_pending,
         settings=restart_only_settings(resources.config),
-        counters=BASELINE_COUNTERS,
+        counters=BASELINE_COUNTER_NAMES,
         revision_number=resources.revision_board.committed_revision_number,
         nice=resources.child_nice_value,
         lock_fd=resources.lock_fd,
@@ -115,7 +115,7 @@ def build_upgrade_state(
 
 
 def adopt_inherited_resources(
-    config: Config, upgrade_state: UpgradeState, manager: SystemdNotifier, directory: Path
+    config: Config, upgrade_state: UpgradeState, systemd_notifier: SystemdNotifier, directory: Path
 ) -> SupervisorResources:
     """Rebuild the supervisor's resources from an `UpgradeState`; may raise `SipherdError`.
 
@@ -145,7 +145,7 @@ def adopt_inherited_resources(
         readiness_pipe=upgrade_state.pipes["ready"],
         policy_bytecode=script,
         revision_board=board,
-        service_manager=manager,
+        systemd_notifier=systemd_notifier,
         program_history=ProgramHistory.from_upgrade_state(upgrade_state),
     )
 

@@ -29,7 +29,7 @@ IPC_VERSION: Final = 2
 MAX_STATE_BYTES: Final = 64 << 20
 # The counters of version 0.1.0. A version refuses to take over if the state names a counter that it
 # lacks.
-BASELINE_COUNTERS: Final = counters.COUNTER_NAMES[:163]
+BASELINE_COUNTER_NAMES: Final = counters.COUNTER_NAMES[:163]
 
 
 class UpgradeStateModel(BaseModel):
@@ -216,11 +216,11 @@ def _fd_link_target(fd: int) -> str:
         return "closed"
 
 
-def write_upgrade_state(handover: UpgradeState) -> int:
+def write_upgrade_state(upgrade_state: UpgradeState) -> int:
     """Write the upgrade state to a memfd and return its descriptor."""
     fd = os.memfd_create("sipherd-handover", os.MFD_CLOEXEC)
     with os.fdopen(os.dup(fd), "wb") as file:
-        file.write(handover.to_json().encode())
+        file.write(upgrade_state.to_json().encode())
     return fd
 
 
@@ -262,14 +262,16 @@ def read_upgrade_state(environment: MutableMapping[str, str]) -> UpgradeState:
     return handover
 
 
-def accept_upgrade_state(handover: UpgradeState, environment: MutableMapping[str, str]) -> None:
+def accept_upgrade_state(
+    upgrade_state: UpgradeState, environment: MutableMapping[str, str]
+) -> None:
     """Finish taking over the file descriptors inherited in a live upgrade.
 
     Those that are no longer needed are closed, and the rest are marked close-on-exec again.
     """
     os.close(int(environment.pop(HANDOVER_ENV_VAR)))
-    mapped = handover.files.values()  # mapping these has duplicated their descriptors
-    for fd in chain(*handover.fds_to_keep_open().values()):
+    mapped = upgrade_state.files.values()  # mapping these has duplicated their descriptors
+    for fd in chain(*upgrade_state.fds_to_keep_open().values()):
         if fd in mapped:
             os.close(fd)
         else:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.errors import SipherdError
 from workers.supervisor import signals
-from workers.supervisor.steps import Steps, WaitUntil
+from workers.supervisor.steps import ProcedureSteps, WaitUntil
 from workers.supervisor.system import SYSTEM_ERRORS, describe_error
 
 if TYPE_CHECKING:
@@ -34,33 +34,33 @@ class ValidationProcess:
     def __init__(self, system: SystemCalls) -> None:
         self.system = system
         self._pid = 0
-        self._exit: ProcessExit | None = None
+        self._exit_status: ProcessExit | None = None
 
     def run(
-        self, validate: Callable[[int], int], limit_s: float, idle_priority_s: float = 0.0
-    ) -> Steps[tuple[ProcessExit, list[str]]]:
+        self, validate: Callable[[int], int], timeout_s: float, idle_priority_s: float = 0.0
+    ) -> ProcedureSteps[tuple[ProcessExit, list[str]]]:
         """Run `validate` in a forked process; return its exit status and the lines it wrote.
 
-        The process may run at idle priority for `idle_priority_s`. After `limit_s` it is killed and
-        `SipherdError` is raised.
+        The process may run at idle priority for `idle_priority_s`. After `timeout_s` it is killed
+        and `SipherdError` is raised.
         """
         output_fd, write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         try:
             self._fork(validate, write)
             if idle_priority_s and not (yield WaitUntil(self._has_exited, idle_priority_s)):
                 self.system.restore_normal_priority(self._pid)
-            if not (yield WaitUntil(self._has_exited, limit_s - idle_priority_s)):
+            if not (yield WaitUntil(self._has_exited, timeout_s - idle_priority_s)):
                 self.kill()
                 yield WaitUntil(self._has_exited)
-                raise SipherdError(f"validation timed out after {limit_s:.0f} s")
-            assert self._exit is not None
-            return self._exit, _read_output_lines(output_fd)
+                raise SipherdError(f"validation timed out after {timeout_s:.0f} s")
+            assert self._exit_status is not None
+            return self._exit_status, _read_output_lines(output_fd)
         finally:
             self._pid = 0
             os.close(output_fd)
 
     def _fork(self, validate: Callable[[int], int], report_fd: int) -> None:
-        self._exit = None
+        self._exit_status = None
         try:
             self._pid = self.system.fork(partial(run_validation, validate, report_fd))
         except SYSTEM_ERRORS as error:
@@ -70,16 +70,16 @@ class ValidationProcess:
             os.close(report_fd)
 
     def _has_exited(self) -> bool:
-        return self._exit is not None
+        return self._exit_status is not None
 
     def on_process_exit(self, exit: ProcessExit) -> None:
         """Record a child's exit status if that child is the validation process."""
         if exit.pid == self._pid:
-            self._exit = exit
+            self._exit_status = exit
 
     def kill(self) -> None:
         """Kill the validation process if it is running."""
-        if self._pid and self._exit is None:
+        if self._pid and self._exit_status is None:
             self.system.kill(self._pid, signal.SIGKILL)
 
 

@@ -15,7 +15,7 @@ from workers.settings.value_types import Endpoint
 # Options that allow an address which this node does not hold yet (linux/in.h, in6.h).
 IP_FREEBIND: Final = 15
 IPV6_FREEBIND: Final = 78
-QUEUES: Final = (Path("/proc/net/udp"), Path("/proc/net/udp6"))
+PROC_NET_UDP_FILES: Final = (Path("/proc/net/udp"), Path("/proc/net/udp6"))
 
 
 def create_freebind_socket(endpoint: Endpoint, kind: int) -> socket.socket:
@@ -49,13 +49,13 @@ def format_proc_net_address(address: Endpoint) -> str:
     return f"{''.join(words)}:{address.port:04x}".upper()
 
 
-def receive_queue_bytes(text: str, names: Iterable[str]) -> int:
+def receive_queue_bytes(proc_net_text: str, hex_addresses: Iterable[str]) -> int:
     """Return the total bytes in the receive queues of the UDP sockets bound to `hex_addresses`,
     given the text of /proc/net/udp.
     """
-    name_set = set(names)
+    name_set = set(hex_addresses)
     total = 0
-    for line in text.splitlines()[1:]:
+    for line in proc_net_text.splitlines()[1:]:
         fields = line.split()
         if len(fields) > 4 and fields[1] in name_set:
             total += int(fields[4].partition(":")[2], 16)

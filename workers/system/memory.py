@@ -14,7 +14,7 @@ from typing import Final
 from workers.system import allocator
 
 MIB: Final = 1 << 20
-FLOOD_TRANSACTIONS: Final = 5_000  # transactions, about 2 kB each
+MIN_FLOOD_TRANSACTIONS: Final = 5_000  # transactions, about 2 kB each
 FLOOD_END_DIVISOR: Final = 4  # a flood is over when usage drops below a quarter of the peak
 
 _malloc_trim: Final[Callable[[int], int]] = getattr(ctypes.CDLL(None), "malloc_trim", int)  # glibc
@@ -49,7 +49,7 @@ class MemoryTrimmer:
         if transaction_count > self._peak_transactions:
             self._peak_transactions = transaction_count
         elif (
-            self._peak_transactions >= FLOOD_TRANSACTIONS
+            self._peak_transactions >= MIN_FLOOD_TRANSACTIONS
             and transaction_count * FLOOD_END_DIVISOR < self._peak_transactions
         ):
             self._peak_transactions = transaction_count

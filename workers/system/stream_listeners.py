@@ -41,14 +41,14 @@ class StreamListener:
     @property
     def address(self) -> Address:
         """The local address and transport that the socket listens on."""
-        return self._address_at(self.endpoint)
+        return self._endpoint_to_address(self.endpoint)
 
     @property
     def advertised_address(self) -> Address:
         """The advertised address, or the local one if none is configured."""
-        return self._address_at(self.endpoint.advertised or self.endpoint)
+        return self._endpoint_to_address(self.endpoint.advertised or self.endpoint)
 
-    def _address_at(self, endpoint: Endpoint) -> Address:
+    def _endpoint_to_address(self, endpoint: Endpoint) -> Address:
         return address_with_transport(
             parse_address(endpoint.host.encode(), endpoint.port), self.transport
         )

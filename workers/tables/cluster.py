@@ -7,7 +7,7 @@ from typing import Final
 from proxy.shm.arena import Arena
 from proxy.shm.shared_byte_string import SharedByteString
 from proxy.shm.shared_cluster_state import SharedClusterState
-from workers.settings.cluster import DEFAULT_TIMING
+from workers.settings.cluster import DEFAULT_CLUSTER_TIMERS
 from workers.settings.sections import Config
 from workers.tables.file_specs import (
     SharedFileOpenContext,
@@ -31,7 +31,7 @@ def _open_cluster_state(context: SharedFileOpenContext) -> SharedClusterState | 
     if not cluster.is_clustering_enabled:
         return None
     # Until the clocks have been compared, assume the maximum allowed skew.
-    grace_s = DEFAULT_TIMING.replica_expiry_grace_s + 2 * cluster.max_clock_lead_seconds
+    grace_s = DEFAULT_CLUSTER_TIMERS.replica_expiry_grace_s + 2 * cluster.max_clock_lead_seconds
     path = context.delete_and_get_path(CLUSTER_STATE_FILE)
     return SharedClusterState.create(
         path, node, cluster.sharing_tag_names, cluster.cluster_ids, grace_s
@@ -55,7 +55,7 @@ def _open_cluster_status(context: SharedFileOpenContext) -> SharedByteString | N
     )
 
 
-FILES: Final = (
+SHARED_FILE_SPECS: Final = (
     SharedFileSpec("cluster", CLUSTER_STATE_FILE, _open_cluster_state, inherit_cluster_state),
     SharedFileSpec(
         "cluster_status",

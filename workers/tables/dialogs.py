@@ -136,7 +136,7 @@ def add_dialog_to_profiles(
     """
     joined = 0
     for name, value in record.profiles if record.state != DialogState.DELETED else ():
-        if declared.names.get(name) == (len(value) > 0):
+        if declared.takes_value_by_name.get(name) == (len(value) > 0):
             try:
                 profiles.join(name + b"\0" + value, did, hash32, 0, now, True)
             except TableFull:
@@ -145,11 +145,11 @@ def add_dialog_to_profiles(
     return joined
 
 
-FILES: Final = (
+SHARED_FILE_SPECS: Final = (
     SharedFileSpec(
         *("dialogs", DIALOGS_FILE, _open_dialogs, make_inherited_table_wrapper(DialogTable)),
         is_persistent=True,
-        change_table_id=table_ids.DIALOGS,
+        change_ring_table_id=table_ids.DIALOGS,
     ),
     SharedFileSpec(
         "profiles", PROFILES_FILE, _open_profiles, make_inherited_table_wrapper(ProfileTable)

@@ -39,27 +39,30 @@ class SharedFileSpec:
     mapping without modifying it.
     """
 
-    field: str  # field name in `SharedTables`
+    tables_attribute: str  # field name in `SharedTables`
     file_name: str
     open: Callable[[SharedFileOpenContext], Any]
     from_inherited: Callable[[Arena, Config], Any]
     is_persistent: bool = False  # survives a server restart
-    change_table_id: int = 0  # table ID in the change ring, for storage and replication; 0: none
+    # table ID in the change ring, for storage and replication; 0: none
+    change_ring_table_id: int = 0
 
 
-def declare_transient_file(field: str, name: str, kind: Any, *size: int) -> SharedFileSpec:
+def declare_transient_file(
+    tables_attribute: str, file_name: str, table_class: Any, *size: int
+) -> SharedFileSpec:
     """Declare a shared file of fixed size that is recreated at every start."""
     return SharedFileSpec(
-        field,
-        name,
-        lambda context: kind.create(context.delete_and_get_path(name), *size),
-        make_inherited_table_wrapper(kind),
+        tables_attribute,
+        file_name,
+        lambda context: table_class.create(context.delete_and_get_path(file_name), *size),
+        make_inherited_table_wrapper(table_class),
     )
 
 
-def make_inherited_table_wrapper(kind: Any) -> Callable[[Arena, Config], Any]:
-    """Return a function that opens a table of class `kind` during an in-place upgrade.
+def make_inherited_table_wrapper(table_class: Any) -> Callable[[Arena, Config], Any]:
+    """Return a function that opens a table of class `table_class` during an in-place upgrade.
 
     The function takes the memory mapping inherited from the running server and does not modify it.
     """
-    return lambda arena, _: kind.from_arena(arena)
+    return lambda arena, _: table_class.from_arena(arena)

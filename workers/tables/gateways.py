@@ -18,9 +18,9 @@ def _count_gateway_state(body: bytes) -> int:
     return int(extract_record_payload(body) is not None)
 
 
-FILES: Final = (
+SHARED_FILE_SPECS: Final = (
     declare_persistent_file(
-        *("destinations", "destinations.table", DestinationTable, bounds.MAX_DESTINATIONS),
+        *("destinations", "destinations.table", DestinationTable, bounds.MAX_GATEWAY_STATES),
         *(_count_gateway_state, table_ids.GATEWAY_STATES),
     ),
     declare_transient_file("gateways", "gateways.table", GatewayTable, bounds.MAX_GATEWAYS),

@@ -20,7 +20,7 @@ from proxy.shm.worker_table import MAX_WORKER_SLOTS
 from workers.tables.file_specs import SharedFileOpenContext, SharedFileSpec
 from workers.tables.script_tables import script_table_file_name
 from workers.tables.shared_files import (
-    FILES,
+    SHARED_FILE_SPECS,
     SharedTables,
     assemble_tables,
     draining_calls_file_name,
@@ -30,7 +30,7 @@ from workers.tables.shared_files import (
 
 def mapped_files(tables: SharedTables) -> dict[str, Arena]:
     """Return the mapping of every shared file, by file name."""
-    found = {file.file_name: getattr(tables, file.field) for file in FILES}
+    found = {file.file_name: getattr(tables, file.tables_attribute) for file in SHARED_FILE_SPECS}
     further = tables.process_table.extension
     for number in count(2):
         if further is None:
@@ -92,7 +92,7 @@ def inherit_tables(fds: Mapping[str, int], context: SharedFileOpenContext) -> Sh
             last.extension = find(name, ProcessTable.from_arena)
         elif missing > 0:
             last.extension = ProcessTable.create(
-                context.delete_and_get_path(name), tables.process_table.rows, missing
+                context.delete_and_get_path(name), tables.process_table.row_count, missing
             )
         else:
             break

@@ -62,13 +62,15 @@ def _open_flood_source_table(context: SharedFileOpenContext) -> FloodSourceTable
     return FloodSourceTable.create(
         context.delete_and_get_path(FLOOD_SOURCES_FILE),
         settings.capacity,
-        unit=settings.sampling_time_unit * 1_000,
-        density=settings.reqs_density_per_unit if settings.enabled else UNLIMITED_REQUEST_COUNT,
+        sampling_interval_ms=settings.sampling_time_unit * 1_000,
+        max_datagrams_per_interval=settings.reqs_density_per_unit
+        if settings.enabled
+        else UNLIMITED_REQUEST_COUNT,
         seed=secrets.randbits(63),
     )
 
 
-FILES: Final = (
+SHARED_FILE_SPECS: Final = (
     SharedFileSpec(
         "pipes", PIPES_FILE, _open_rate_limit_table, make_inherited_table_wrapper(RateLimitTable)
     ),

@@ -12,7 +12,8 @@ from workers.tables.persistent import declare_persistent_file
 
 LOCATION_FILE: Final = "location.table"
 SLOTS_PER_STORED_REQUEST: Final = 4  # a stored request needs the space of this many registrations
-DEFAULT_STORED_CALLS: Final = 2_500  # ringing calls stored for worker recovery if push is not used
+# ringing calls stored for worker recovery if push is not used
+DEFAULT_MAX_RINGING_CALLS: Final = 2_500
 PRIVATE_TABLE_CAPACITY: Final = 4_096
 
 
@@ -42,11 +43,11 @@ def _stored_request_capacity(config: Config) -> int:
     that the call survives a worker crash.
     """
     return SLOTS_PER_STORED_REQUEST * (
-        config.push.calls if config.push.supported_providers else DEFAULT_STORED_CALLS
+        config.push.calls if config.push.supported_providers else DEFAULT_MAX_RINGING_CALLS
     )
 
 
-FILES: Final = (
+SHARED_FILE_SPECS: Final = (
     declare_persistent_file(
         *("location", LOCATION_FILE, LocationTable, lambda config: config.location.capacity),
         *(_count_contacts, table_ids.LOCATION),

@@ -28,8 +28,8 @@ RecordCountFunction = Callable[[bytes], int]  # returns the units that a record 
 
 
 def declare_persistent_file(
-    field: str,
-    name: str,
+    tables_attribute: str,
+    file_name: str,
     table_class: type[TableType],
     capacity: int | Callable[[Config], int],
     count_record: RecordCountFunction,
@@ -42,18 +42,18 @@ def declare_persistent_file(
     def opened(context: SharedFileOpenContext) -> TableType | None:
         table_capacity = capacity if isinstance(capacity, int) else capacity(context.config)
         return (
-            open_persistent_table(context, name, table_class, table_capacity, count_record)
+            open_persistent_table(context, file_name, table_class, table_capacity, count_record)
             if table_capacity
             else None
         )
 
     return SharedFileSpec(
-        field,
-        name,
+        tables_attribute,
+        file_name,
         opened,
         make_inherited_table_wrapper(table_class),
         is_persistent=True,
-        change_table_id=change_table_id,
+        change_ring_table_id=change_table_id,
     )
 
 

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from proxy.errors import ShmError
 from proxy.limits import measures
-from proxy.limits.bounds import MAX_POLICY_METRICS, MAX_SCRIPT_TIMERS
+from proxy.limits.bounds import MAX_PERIODIC_JOBS, MAX_POLICY_METRICS
 from proxy.shm.changes import ChangeRing
 from proxy.shm.destination_table import DestinationTable
 from proxy.shm.dialog_table import DialogTable
@@ -65,12 +65,12 @@ QUERY_RING_BYTES: Final = 4 << 20
 TRACE_RING_BYTES: Final = 8 << 20  # queue of traced messages; unused space takes no memory
 EVENT_RING_BYTES: Final = 1 << 23
 EVENTS_FILE: Final = "events.ring"
-PROCESSES_FILE: Final = "processes.table"
+PROCESS_TABLE_FILE: Final = "processes.table"
 
 
 def _open_process_table(context: SharedFileOpenContext) -> ProcessTable:
     """Create the process table, which holds the supervisor's children and their counters."""
-    path = context.delete_and_get_path(PROCESSES_FILE)
+    path = context.delete_and_get_path(PROCESS_TABLE_FILE)
     return ProcessTable.create(
         path, MAX_PROCESS_ROWS, measures.TOTAL_COLUMNS, boot_id=context.boot_id
     )
@@ -91,23 +91,23 @@ def _open_event_queue(context: SharedFileOpenContext) -> Inbox | None:
     return Inbox.create(context.delete_and_get_path(EVENTS_FILE), EVENT_RING_BYTES)
 
 
-FILES: Final[tuple[SharedFileSpec, ...]] = (
-    *location.FILES,
-    *dialogs.FILES,
-    *users.FILES,
-    *limits.FILES,
-    *cluster.FILES,
-    *gateways.FILES,
+SHARED_FILE_SPECS: Final[tuple[SharedFileSpec, ...]] = (
+    *location.SHARED_FILE_SPECS,
+    *dialogs.SHARED_FILE_SPECS,
+    *users.SHARED_FILE_SPECS,
+    *limits.SHARED_FILE_SPECS,
+    *cluster.SHARED_FILE_SPECS,
+    *gateways.SHARED_FILE_SPECS,
     SharedFileSpec(
         "process_table",
-        PROCESSES_FILE,
+        PROCESS_TABLE_FILE,
         _open_process_table,
         make_inherited_table_wrapper(ProcessTable),
     ),
     declare_transient_file("worker_table", "workers.table", WorkerTable),
     declare_transient_file("shards", "shards.table", ShardTable, 1),
     declare_transient_file(
-        "periodic_task_runs", "runs.state", NamedSharedIntegers, 2 * MAX_SCRIPT_TIMERS
+        "periodic_task_runs", "runs.state", NamedSharedIntegers, 2 * MAX_PERIODIC_JOBS
     ),
     declare_transient_file(
         "policy_counters", "figures.state", NamedSharedIntegers, 4 * MAX_POLICY_METRICS
@@ -237,7 +237,11 @@ def open_shared_tables(config: Config, log: Log) -> SharedTables:
     ]
     for path in [
         *worker_files,
-        *(context.directory / item.file_name for item in FILES if not item.is_persistent),
+        *(
+            context.directory / item.file_name
+            for item in SHARED_FILE_SPECS
+            if not item.is_persistent
+        ),
     ]:
         path.unlink(missing_ok=True)
     tables = assemble_tables(context, lambda file: file.open(context))
@@ -259,15 +263,19 @@ def assemble_tables(
     ring.
     """
     opened = context.opened_tables
-    for file in FILES:
-        opened[file.field] = open_file(file)
-    for file in FILES:
-        if file.change_table_id and opened[file.field] is not None:
-            opened[file.field].enable_change_log(opened["changes"], file.change_table_id)
+    for file in SHARED_FILE_SPECS:
+        opened[file.tables_attribute] = open_file(file)
+    for file in SHARED_FILE_SPECS:
+        if file.change_ring_table_id and opened[file.tables_attribute] is not None:
+            opened[file.tables_attribute].enable_change_log(
+                opened["changes"], file.change_ring_table_id
+            )
     scripts = {}
     for file in declare_script_table_files(context.config):
-        scripts[file.field] = open_file(file)
-        scripts[file.field].enable_change_log(opened["changes"], file.change_table_id)
+        scripts[file.tables_attribute] = open_file(file)
+        scripts[file.tables_attribute].enable_change_log(
+            opened["changes"], file.change_ring_table_id
+        )
     return SharedTables(
         **opened,
         inboxes=[None] * MAX_WORKER_SLOTS,

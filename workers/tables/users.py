@@ -29,9 +29,9 @@ LISTS_FILE: Final = "lists.page"
 EXTRA_LISTS_FILE: Final = "dialplan.page"  # lists added in later versions
 DOMAINS_LIST: Final = 0
 ADDRESSES_LIST: Final = 1
-LIST_COUNT: Final = 2
+MAIN_FILE_LIST_COUNT: Final = 2
 DIALPLAN_LIST: Final = 2
-EXTRA_LIST_COUNT: Final = 1
+EXTRA_FILE_LIST_COUNT: Final = 1
 
 FileT = TypeVar("FileT", QueryCacheTable, NonceTable, SharedRowLists)
 
@@ -51,9 +51,9 @@ class AccessTables:
         `list_id` identifies the table, such as `DOMAINS_LIST`. The result is the shared file and
         the table's index within it.
         """
-        if list_id < LIST_COUNT:
+        if list_id < MAIN_FILE_LIST_COUNT:
             return self.row_lists, list_id
-        return self.extra_row_lists, list_id - LIST_COUNT
+        return self.extra_row_lists, list_id - MAIN_FILE_LIST_COUNT
 
 
 def build_query_cache(settings: AuthSettings, tables: AccessTables) -> UserCache:
@@ -73,7 +73,7 @@ def _open_query_cache(context: SharedFileOpenContext) -> QueryCacheTable | None:
     capacity = context.config.auth.cache
     attach = partial(QueryCacheTable.open_and_recover, boot_id=context.boot_id)
     create = partial(create_table_file, context, QueryCacheTable, capacity)
-    return _reuse_or_create(
+    return _reuse_or_create_file(
         context, QUERY_CACHE_FILE, attach, create, lambda table: table.capacity == capacity
     )
 
@@ -90,7 +90,7 @@ def _open_row_lists(name: str, count: int, context: SharedFileOpenContext) -> Sh
 
     if not context.config.needs_storage_process:
         return None
-    return _reuse_or_create(
+    return _reuse_or_create_file(
         context,
         name,
         SharedRowLists.open_and_recover,
@@ -109,7 +109,7 @@ def _open_nonces(context: SharedFileOpenContext) -> NonceTable | None:
 
     if not (context.config.needs_storage_process and auth.enabled):
         return None
-    return _reuse_or_create(
+    return _reuse_or_create_file(
         context,
         NONCES_FILE,
         NonceTable.open_and_recover,
@@ -125,27 +125,27 @@ def _matches_settings(nonces: NonceTable, auth: AuthSettings) -> bool:
     return same and nonces.capacity >= auth.nonces and not half_too_large
 
 
-def _reuse_or_create(
+def _reuse_or_create_file(
     context: SharedFileOpenContext,
     name: str,
     attach: Callable[[str], FileT],
     create: Callable[[str], FileT],
-    fits: Callable[[FileT], bool],
+    matches_settings: Callable[[FileT], bool],
 ) -> FileT:
     """Open an existing shared file if it is valid and suits the settings, or create an empty one.
 
-    `fits` checks the settings. Discarding the old file is safe because its contents can be fetched
-    again.
+    `matches_settings` checks the settings. Discarding the old file is safe because its contents can
+    be fetched again.
     """
     file = attach_existing_file(context.directory / name, attach, context.log.error)
     if file is not None:
-        if fits(file):
+        if matches_settings(file):
             return file
         file.close()
     return create(context.delete_and_get_path(name))
 
 
-FILES: Final = (
+SHARED_FILE_SPECS: Final = (
     SharedFileSpec(
         "query_cache",
         QUERY_CACHE_FILE,
@@ -156,7 +156,7 @@ FILES: Final = (
     SharedFileSpec(
         "row_lists",
         LISTS_FILE,
-        partial(_open_row_lists, LISTS_FILE, LIST_COUNT),
+        partial(_open_row_lists, LISTS_FILE, MAIN_FILE_LIST_COUNT),
         make_inherited_table_wrapper(SharedRowLists),
         is_persistent=True,
     ),
@@ -164,7 +164,7 @@ FILES: Final = (
         *(
             "extra_row_lists",
             EXTRA_LISTS_FILE,
-            partial(_open_row_lists, EXTRA_LISTS_FILE, EXTRA_LIST_COUNT),
+            partial(_open_row_lists, EXTRA_LISTS_FILE, EXTRA_FILE_LIST_COUNT),
             make_inherited_table_wrapper(SharedRowLists),
         ),
         is_persistent=True,

@@ -12,7 +12,7 @@ from proxy.api.periodic_tasks import PeriodicJobs
 from proxy.constants import TRANSPORT_NAMES
 from proxy.core.context import WorkerContext
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.lookups.http_lookup import PUSH_URL
+from proxy.features.lookups.http_lookup import PUSH_SERVICE_PSEUDO_URL
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.bencode import BencodeValue, bencode_dumps, bencode_loads
 from proxy.features.media.hooks import install_media
@@ -21,7 +21,7 @@ from proxy.features.policy_tools.ratelimit import Ratelimit
 from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.features.push.wake_up import PushNotifier
 from proxy.features.stored_requests.request_store import RequestStore
-from proxy.limits.bounds import MAX_SCRIPT_TIMERS
+from proxy.limits.bounds import MAX_PERIODIC_JOBS
 from proxy.script_tables.table import ScriptTable
 from proxy.shm.gateway_table import GatewayTable
 from proxy.shm.location_table import LocationTable
@@ -92,7 +92,7 @@ def apply_config(
     table = LocationTable.create(str(directory / "waking.table"), STORED_REQUEST_CAPACITY)
     worker.features[RequestStore] = RequestStore(worker, table, os.getpid())
     if config.push.supported_providers:
-        web[PUSH_URL] = (200, b"")
+        web[PUSH_SERVICE_PSEUDO_URL] = (200, b"")
         worker.features[PushNotifier] = PushNotifier(worker, worker.features[RequestStore])
     if CallTracker in worker.features and (config.media.rtpengine or config.media.table):
         FakeMediaRelays(fake_worker, config.media)
@@ -100,7 +100,7 @@ def apply_config(
 
 def start_periodic_tasks(fake_worker: FakeWorker) -> None:
     """Make a policy's periodic tasks run as the simulated clock advances."""
-    runs = PeriodicTaskRuns(NamedSharedIntegers.create(None, 2 * MAX_SCRIPT_TIMERS), 0)
+    runs = PeriodicTaskRuns(NamedSharedIntegers.create(None, 2 * MAX_PERIODIC_JOBS), 0)
     jobs = PeriodicJobs(fake_worker.worker, runs, lambda row: True, lambda tag: True)
     jobs.set_jobs(fake_worker.script.periodic_tasks)
     if fake_worker.script.periodic_tasks:

@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING, Any, Final
 
 import orjson
 
-from proxy.dialog.profiles import GATEWAY
+from proxy.dialog.profiles import GATEWAY_PROFILE
 from proxy.errors import SipherdError
 from proxy.features.gateways.addresses import GatewayAddresses
 from proxy.features.gateways.failover import Gateways
 from proxy.gateways import health
 from proxy.gateways.route_table import RouteTable
-from proxy.gateways.routes import ALWAYS_ACTIVE, DynamicRouter, DynamicRoutingRule
+from proxy.gateways.routes import NO_TIME_RECURRENCE, DynamicRouter, DynamicRoutingRule
 from proxy.limits.bounds import MAX_GATEWAYS
-from proxy.shm.gateway_table import DISABLED, GatewayTable
+from proxy.shm.gateway_table import IS_DISABLED_FIELD, GatewayTable
 from workers.runtime.gateways import (
     GatewayDefinitionSource,
     build_gateways,
@@ -51,7 +51,7 @@ class FakeGateways:
             source, self._table, lambda: 0.0
         )
         gateways.load_timeouts(checked)
-        register_advertised_hostnames(fake_worker.worker, source.groups)
+        register_advertised_hostnames(fake_worker.worker, source.gateway_sets)
         if routes:
             gateways.router = _build_fake_router(gateways, routes)
         sync_gateway_disabled_flags(source, self._table, None)
@@ -69,7 +69,7 @@ class FakeGateways:
                 self._table, row, not up, b"", self._fake_worker.worker.wall_ms
             )
         if enabled is not None:
-            self._table.write_u32(row, DISABLED, not enabled)
+            self._table.write_u32(row, IS_DISABLED_FIELD, not enabled)
         if calls is not None:
             self._set_call_count(name, calls)
 
@@ -80,7 +80,7 @@ class FakeGateways:
             raise SipherdError("counting calls needs profiles=[...]")
         members, wall = tracker.store.profiles.table, self._fake_worker.worker.wall
         members.store_peer_count(
-            GATEWAY + b"\0" + name.encode(), OTHER_NODE_ID, 1, calls, NEVER_EXPIRES, wall
+            GATEWAY_PROFILE + b"\0" + name.encode(), OTHER_NODE_ID, 1, calls, NEVER_EXPIRES, wall
         )
 
 
@@ -91,7 +91,7 @@ def _build_fake_router(gateways: Gateways, routes: Mapping[str, Sequence[str]]) 
         for name in names:
             if gateways.gateway(name) is None:
                 raise SipherdError(f"routes refer to unknown gateway {name}")
-        rule = DynamicRoutingRule(number, 0, ALWAYS_ACTIVE, "N", [(name, 1) for name in names])
+        rule = DynamicRoutingRule(number, 0, NO_TIME_RECURRENCE, "N", [(name, 1) for name in names])
         rules[0, prefix.encode()] = orjson.dumps([tuple(rule)])
     known = {member.name: member for group in gateways.sets.values() for member in group.members}
     return DynamicRouter(

@@ -12,11 +12,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from proxy.api.worker import apply_policy_traits, create_worker_context
+from proxy.api.worker import configure_for_policy, create_worker_context
 from proxy.constants import TRANSPORT_NAMES
 from proxy.core.context import WorkerContext
 from proxy.core.local_names import ServerIdentity
-from proxy.core.next_hop.locate import NextHop, NextHopResult, literal_hop_address
+from proxy.core.next_hop.locate import NextHop, NextHopResult, hop_address_if_ip_literal
 from proxy.core.proxy_core import ProxyCore
 from proxy.core.signing.signer import Signer
 from proxy.dialog.profiles import DialogProfiles
@@ -180,7 +180,7 @@ class FakeWorker:
             tracker.subscriptions = Subscriptions(self.subscription_table, self.worker.clock)
             set_dialog_tracker(self.worker, tracker)
             self.bridge_manager = enable_bridging(self.worker, tracker)
-        apply_policy_traits(
+        configure_for_policy(
             self.worker,
             self.script.on_reply,
             self.script.on_branch,
@@ -221,7 +221,7 @@ class FakeWorker:
         """Resolve a host from `names`, immediately or, with `delays_dns`, in
         `complete_dns_queries`.
         """
-        known = literal_hop_address(NextHop(host, port, transport))
+        known = hop_address_if_ip_literal(NextHop(host, port, transport))
         if known is not None:
             callback(NextHopResult((known,)))
             return

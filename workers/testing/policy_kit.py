@@ -334,11 +334,11 @@ class PolicyKit:
             apply_config(config, self.world, directory, self.web.answers)
         start_periodic_tasks(self.world)
         checker.report = partial(_report_mixed_text, self.world.log)
-        self._tasks = PolicyTasks(self.world.worker)
-        self._tasks.set_handlers(policy.on_start, policy.on_event)
+        self._policy_tasks = PolicyTasks(self.world.worker)
+        self._policy_tasks.set_handlers(policy.on_start, policy.on_event)
         self._request_serial = 0
         self._callees: dict[tuple[bytes, int], list[tuple[bytes, bytes]]] = {}
-        self._invites: list[tuple[Message, Address, int]] = []
+        self._sent_invites: list[tuple[Message, Address, int]] = []
 
     def _install_fakes(self, directory: Path, counters: Sequence[str] | None) -> None:
         """Replace the web servers, the database, bans, counters and tables by fakes."""
@@ -468,7 +468,7 @@ class PolicyKit:
 
     def hang_up(self) -> list[Sent]:
         """Send a CANCEL for the last INVITE and return what the proxy sends."""
-        invite, source, listener = self._invites[-1]
+        invite, source, listener = self._sent_invites[-1]
         return self._deliver(build_cancel(invite), source, listener)
 
     def follow_up(self, answer: Sent, method: str, *, listener: int = 0) -> list[Sent]:
@@ -496,14 +496,14 @@ class PolicyKit:
 
     def advance(self, seconds: float) -> list[Sent]:
         """Advance the clock, firing timers on time, and return what the proxy sends."""
-        self._tasks.run_start_handlers()
+        self._policy_tasks.run_start_handlers()
         return self._ack_failures(self.world.collect() + self.world.wait(seconds))
 
     def event(self, name: str, /, **data: object) -> list[Sent]:
         """Pass an event to the policy's `on_event` handlers and return what the proxy sends."""
-        self._tasks.run_start_handlers()
+        self._policy_tasks.run_start_handlers()
         fields = {"type": name, "time": self.world.worker.wall, "node": 1, "data": data}
-        self._tasks.on_event(orjson.dumps(fields))
+        self._policy_tasks.on_event(orjson.dumps(fields))
         return self.world.collect()
 
     # -- results --------------------------------------------------------------------------------
@@ -535,11 +535,11 @@ class PolicyKit:
         """Deliver a request, remembering INVITEs for a later CANCEL or ACK."""
         if data.startswith(b"INVITE "):
             with suppress(BadMessage):  # a malformed INVITE gets neither CANCEL nor ACK
-                self._invites.append((parse(data), source, listener))
+                self._sent_invites.append((parse(data), source, listener))
         return self._deliver(data, source, listener)
 
     def _deliver(self, data: bytes, source: Address, listener: int) -> list[Sent]:
-        self._tasks.run_start_handlers()
+        self._policy_tasks.run_start_handlers()
         if source.transport != UDP and not listener:
             listener = self.world.worker.identity.find_compatible_listener(source, 0)
         return self._ack_failures(self.world.deliver(data, source, listener))
@@ -553,7 +553,7 @@ class PolicyKit:
                 continue
             if message.is_request or message.status < 300 or message.cseq_method != "INVITE":
                 continue
-            for invite, source, listener in self._invites:
+            for invite, source, listener in self._sent_invites:
                 if invite.branch == message.branch:
                     self.world.deliver(build_ack(invite, message), source, listener)
         return sent

@@ -18,8 +18,8 @@ if not cython.compiled:
     from proxy.sip.grammar import find_text
 
 CDR_TAIL_READ_BYTES: Final = 1 << 20  # more than can be written before the dialogs are removed
-MAX_REMEMBERED_IDS: Final = 20_000  # dialog IDs remembered as already written
-BLOCK_BYTES: Final = 65_536
+MAX_REMEMBERED_CDRS: Final = 20_000  # dialog IDs remembered as already written
+READ_CHUNK_BYTES: Final = 65_536
 CDR_FILE_MODE: Final = 0o640
 
 
@@ -33,7 +33,7 @@ class CdrFile:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.failure = ""  # why the last line could not be written
+        self.write_error = ""  # why the last line could not be written
         self._fd = -1
         self._recent_fingerprints: set[bytes] = set()  # see `_cdr_fingerprint`
         self._fingerprint_order: deque[bytes] = deque()  # the oldest first
@@ -48,7 +48,7 @@ class CdrFile:
     def open(self) -> bool:
         """Open the CDR file, or reopen it if it has been rotated.
 
-        On an error, store the reason in `failure` and return False.
+        On an error, store the reason in `write_error` and return False.
         """
         try:
             if self._fd >= 0 and self._is_same_file_on_disk():
@@ -63,7 +63,7 @@ class CdrFile:
                 self._load_recent_fingerprints()
         except OSError as error:
             self.close()
-            self.failure = error.strerror or repr(error)
+            self.write_error = error.strerror or repr(error)
             return False
         return True
 
@@ -79,12 +79,12 @@ class CdrFile:
                 raise OSError(0, "no space left for a whole line")
             os.fdatasync(self._fd)
         except OSError as error:
-            self.failure = error.strerror or repr(error)
+            self.write_error = error.strerror or repr(error)
             with contextlib.suppress(OSError):
                 os.ftruncate(self._fd, before)
             self.close()
             return False
-        self.failure = ""
+        self.write_error = ""
         self._remember_written_cdrs(lines)
         return True
 
@@ -116,7 +116,7 @@ class CdrFile:
         written = [_cdr_fingerprint(line) for line in lines]
         recent.update(written)
         order.extend(written)
-        for _ in range(len(order) - MAX_REMEMBERED_IDS):
+        for _ in range(len(order) - MAX_REMEMBERED_CDRS):
             recent.discard(order.popleft())
 
 
@@ -146,7 +146,7 @@ def _truncate_partial_line(fd: int) -> None:
     """
     size = end = os.fstat(fd).st_size
     while end > 0:
-        start = max(0, end - BLOCK_BYTES)
+        start = max(0, end - READ_CHUNK_BYTES)
         newline = os.pread(fd, end - start, start).rfind(b"\n")
         if newline >= 0:
             end = start + newline + 1

@@ -26,7 +26,7 @@ class DailyMetricsSampler:
         self._path: Path = child.config.node.runtime_dir / DAILY_STATS_FILE
         self._samples = load_metric_samples(self._path)
         self._next_update_at = 0
-        self.failures = 0  # since the last update
+        self.failures_since_update = 0  # since the last update
 
     def tick(self, wall: int) -> None:
         """Write the call, registration and failure counts into the latest five-minute sample.
@@ -43,10 +43,10 @@ class DailyMetricsSampler:
         samples = [item for item in self._samples if wall - DAY_S < item[0] <= wall]
         if samples and wall < samples[-1][0] + SAMPLE_INTERVAL_S:
             sample_time, *_, failures = samples.pop()
-            sample = [sample_time, *now, failures + self.failures]
+            sample = [sample_time, *now, failures + self.failures_since_update]
         else:
-            sample = [wall, *now, self.failures]
-        self.failures = 0
+            sample = [wall, *now, self.failures_since_update]
+        self.failures_since_update = 0
         if self._samples[-1:] != [sample]:
             self._samples = [*samples, sample]
             self._write()

@@ -9,11 +9,11 @@ from proxy.dialog.sweep cimport DialogSweep
 
 cdef class DialogExpirySweep(DialogSweep):
     cdef object _history, _child, _log, _cdr_file
-    cdef DialogStore _store
+    cdef DialogStore _dialog_store
     cdef tuple _cdr_variables
     cdef long long _cdr_retry_at
     cdef list _ended_dialogs
-    cdef Py_ssize_t _ended_bytes
+    cdef Py_ssize_t _ended_dialog_bytes
 
     @cython.locals(payload=bytes, store=DialogStore)
     cpdef on_ended_dialog_due(self, Dialog dialog)

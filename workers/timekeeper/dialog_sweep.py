@@ -46,12 +46,12 @@ class DialogExpirySweep(DialogSweep):
         self._history = history
         self._child = child
         self._log = child.log
-        self._store = tracker.store
+        self._dialog_store = tracker.store
         self._cdr_file = file
         self._cdr_variables = tuple(name.encode() for name in variables)
         self._cdr_retry_at = 0
         self._ended_dialogs: list[Dialog] = []
-        self._ended_bytes = 0
+        self._ended_dialog_bytes = 0
 
     def _webhook_needs_calls(self) -> bool:
         """Return True if ended calls must be passed to the webhook before they are removed."""
@@ -72,12 +72,12 @@ class DialogExpirySweep(DialogSweep):
         """Queue an ended dialog so that its CDR is written and it is removed. If its worker still
         has cleanup to do, notify the worker instead.
         """
-        payload, store = dialog.encoded_record, self._store
+        payload, store = dialog.encoded_record, self._dialog_store
         if self._history is not None:
             self._history.record_ended_call(dialog.key, payload)
         if is_dialog_removable(payload, store.wall, store.rules.delete_delay):
             self._ended_dialogs.append(dialog)
-            self._ended_bytes += len(payload)
+            self._ended_dialog_bytes += len(payload)
         else:
             self.on_cleanup_due(dialog)
 
@@ -87,14 +87,14 @@ class DialogExpirySweep(DialogSweep):
         """
         if self._history is not None:
             self._history.replicate_calls()
-        if self._ended_bytes >= RECORD_BYTES_PER_WRITE:
+        if self._ended_dialog_bytes >= RECORD_BYTES_PER_WRITE:
             self.on_sweep_done()
         self._child.heartbeat_and_yield()
 
     def on_sweep_done(self) -> None:
         """Write the CDRs of the ended dialogs that the scan has found, and remove those dialogs."""
-        ended, self._ended_dialogs, self._ended_bytes = self._ended_dialogs, [], 0
-        now = self._store.wall
+        ended, self._ended_dialogs, self._ended_dialog_bytes = self._ended_dialogs, [], 0
+        now = self._dialog_store.wall
         is_waiting = now < self._cdr_retry_at <= now + CDR_RETRY_S
         if ended and not is_waiting and not self._finalize_dialogs(ended):
             self._cdr_retry_at = now + CDR_RETRY_S
@@ -116,9 +116,11 @@ class DialogExpirySweep(DialogSweep):
             for line in lines if is_logged else ():
                 self._log.debug("call ended", **orjson.loads(line))
         else:  # nothing needs a CDR, so only those with unfinished cleanup are left
-            ended = [item for item in ended if not self._store.release_if_finished(item.key)]
+            ended = [item for item in ended if not self._dialog_store.release_if_finished(item.key)]
         for dialog in ended:
-            self._store.release_ended_dialog(dialog.key, dialog.commit_stamp, dialog.encoded_record)
+            self._dialog_store.release_ended_dialog(
+                dialog.key, dialog.commit_stamp, dialog.encoded_record
+            )
         return True
 
     def _format_cdr(self, dialog: Dialog) -> bytes:
@@ -139,13 +141,13 @@ class DialogExpirySweep(DialogSweep):
         if not new:
             return True
         if not file.append(new):
-            self._store.counters.add(counters.CDR_FAILURES, 1)
+            self._dialog_store.counters.add(counters.CDR_FAILURES, 1)
             self._log.error(
                 "cannot write CDRs, will retry",
                 file=file.path,
-                reason=file.failure,
+                reason=file.write_error,
                 calls=len(lines),
             )
             return False
-        self._store.counters.add(counters.CDR_WRITTEN, len(new))
+        self._dialog_store.counters.add(counters.CDR_WRITTEN, len(new))
         return True

@@ -9,7 +9,7 @@ from proxy.dialog.sweep import TOMBSTONE_BATCH_SIZE
 from proxy.limits.counters import SLOTS_SCAVENGED
 from proxy.shm.repair import reclaim_leaked_slots
 from proxy.shm.table_ids import DIALOGS
-from proxy.storage.modes import DELAYED, REALTIME
+from proxy.storage.modes import DIALOG_MODE_DELAYED, DIALOG_MODE_REALTIME
 from proxy.storage.status import persisted_removal_version
 from proxy.versions.hlc import HybridClock
 from workers.runtime.child import ChildProcessContext, CommitReload
@@ -24,7 +24,7 @@ from workers.timekeeper.webhook import AnsweredCallReporter
 SWEEP_RECORDS_PER_SECOND: Final = 20_000
 MAX_SWEEP_INTERVAL_S: Final = 5.0
 LEAK_CHECK_SLOTS_PER_TICK: Final = 1_000
-CHUNKS_PER_SECOND: Final = 10  # chunks per second in which a long table scan is done
+SCAN_CHUNKS_PER_SECOND: Final = 10  # chunks per second in which a long table scan is done
 FAILOVER_SETTLE_S: Final = 1.0  # time for changes begun by the previously active node to replicate
 
 
@@ -54,7 +54,7 @@ class DialogMaintenance:
                 child, self._tracker.store, history.webhook
             )
         self._next_sweep_at = 0.0
-        self._cluster = child.tables.cluster
+        self._cluster_state = child.tables.cluster
         self._sharing_tag_change_count = 0
         child.prepare_reload = self.prepare_reload
 
@@ -87,22 +87,22 @@ class DialogMaintenance:
             return
         store = self._tracker.store
         store.set_time(wall_ms, now)
-        SteadyClock(store.table).tick(wall_ms, int(now * 1_000))
+        SteadyClock(store.table).save_clock_step(wall_ms, int(now * 1_000))
         recovered = reclaim_leaked_slots(store.table, LEAK_CHECK_SLOTS_PER_TICK)
         self._child.heartbeat_and_yield()
         if recovered:
             store.counters.add(SLOTS_SCAVENGED, recovered)
         self._check_sharing_tags(now)
         is_over = self._sweep_schedule.is_sweep_needed(store.wall)
-        stretches = CHUNKS_PER_SECOND if is_over else 1
+        stretches = SCAN_CHUNKS_PER_SECOND if is_over else 1
         if is_over and now >= self._next_sweep_at:
             period_s = min(MAX_SWEEP_INTERVAL_S, store.table.count / SWEEP_RECORDS_PER_SECOND)
             self._next_sweep_at = now + period_s
             self._expiry_sweep.process_due_dialogs()
-        if self._cluster is not None and store.rules.replicated and store.table.count:
-            replicated = self._cluster.fully_replicated_version()
-            before = max(replicated, self._cluster.expiry_cutoffs()[2])
-            if self._child.config.dialog.db_mode in {REALTIME, DELAYED}:
+        if self._cluster_state is not None and store.rules.replicated and store.table.count:
+            replicated = self._cluster_state.fully_replicated_version()
+            before = max(replicated, self._cluster_state.expiry_cutoffs()[2])
+            if self._child.config.dialog.db_mode in {DIALOG_MODE_REALTIME, DIALOG_MODE_DELAYED}:
                 before = min(
                     before,
                     persisted_removal_version(self._child.tables.storage_status.read(), DIALOGS),
@@ -117,7 +117,7 @@ class DialogMaintenance:
         for _ in range(stretches):
             removed += self._expiry_sweep.remove_stale_profile_members()
             self._child.heartbeat_and_yield()
-            if self._expiry_sweep.member_cursor == 0:
+            if self._expiry_sweep.profile_member_cursor == 0:
                 break
         if removed:
             self._child.log.debug("stale profile members removed", members=removed)
@@ -129,8 +129,8 @@ class DialogMaintenance:
         dialogs.
         """
         if (
-            self._cluster is not None
-            and self._cluster.tag_change_count() != self._sharing_tag_change_count
+            self._cluster_state is not None
+            and self._cluster_state.tag_change_count() != self._sharing_tag_change_count
         ):
-            self._sharing_tag_change_count = self._cluster.tag_change_count()
+            self._sharing_tag_change_count = self._cluster_state.tag_change_count()
             self._next_sweep_at = now + FAILOVER_SETTLE_S

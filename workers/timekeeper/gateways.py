@@ -14,7 +14,7 @@ import orjson
 
 from proxy.cluster.destinations import (
     HEALTH_RECORD,
-    SITE_RECORD,
+    NODE_SITE_RECORD,
     GatewayStateRecord,
     GatewayStateStore,
 )
@@ -22,12 +22,12 @@ from proxy.errors import ShmError
 from proxy.gateways import health
 from proxy.gateways.gateway import PROBE_NEVER, PROBE_WHILE_DOWN, GatewayEntry
 from proxy.limits.counters import LOCK_TIMEOUTS
-from proxy.shm.flows import OPEN
+from proxy.shm.flows import PROCESS_ACCEPTING
 from proxy.shm.gateway_table import (
-    CHANGED_AT,
     CONSECUTIVE_TIMEOUTS,
-    DOWN,
+    IS_DOWN_FIELD,
     LAST_RESPONSE_AT,
+    STATE_CHANGED_AT_FIELD,
     GatewayTable,
 )
 from proxy.shm.history import EventKind, HistoryEvent
@@ -58,15 +58,17 @@ class GatewayHealthMonitor:
         self, child: ChildProcessContext, history: EventHistoryWriter | None = None
     ) -> None:
         tables = child.tables
-        self._history = history
+        self._history_writer = history
         self._child = child
-        self._table: GatewayTable = tables.gateways
-        self._definitions = GatewayDefinitionSource(child.config.node.runtime_dir, tables.gateways)
+        self._gateway_table: GatewayTable = tables.gateways
+        self._gateway_definitions = GatewayDefinitionSource(
+            child.config.node.runtime_dir, tables.gateways
+        )
         self._node = child.config.node.id
         self._site = child.config.node.site.encode()
         self._state_store = GatewayStateStore(tables.destinations, self._node, HybridClock())
         # per gateway: the down state last shared within the site
-        self._shared_states: dict[str, int] = {}
+        self._last_shared_down_states: dict[str, int] = {}
         self._shared_state_versions: dict[
             str, int
         ] = {}  # per gateway: the version of that shared state
@@ -76,9 +78,9 @@ class GatewayHealthMonitor:
         self._unanswered_pings: defaultdict[str, int] = defaultdict(int)
         self._ping_serial = 0
         self._next_health_share_at = 0.0
-        self._is_pinging_node = self._streams_ready = False
+        self._is_pinging_node = self._is_tcp_tls_ready = False
         self._timerec_updater = TimerecFlagUpdater()
-        self._registrations = OutboundRegisterScheduler(child)
+        self._register_scheduler = OutboundRegisterScheduler(child)
 
     def tick(self, now: float, wall_ms: int) -> None:
         """Schedule OPTIONS pings to the gateways whose ping interval has passed.
@@ -86,10 +88,10 @@ class GatewayHealthMonitor:
         Once a second, also exchange gateway up/down states with the other nodes and renew outbound
         registrations.
         """
-        self._streams_ready = self._streams_ready or self._can_connect()
-        if not self._streams_ready:
+        self._is_tcp_tls_ready = self._is_tcp_tls_ready or self._can_open_connections()
+        if not self._is_tcp_tls_ready:
             return
-        self._definitions.reload_if_changed(self._child.config.gateways)
+        self._gateway_definitions.reload_if_changed(self._child.config.gateways)
         if now >= self._next_health_share_at:
             self._next_health_share_at = now + HEALTH_SHARE_INTERVAL_S
             try:
@@ -98,23 +100,25 @@ class GatewayHealthMonitor:
                 self._child.tables.process_table.counters(self._child.process_row).add(
                     LOCK_TIMEOUTS
                 )
-            self._timerec_updater.update_active_flags(self._definitions, wall_ms // 1_000)
-            self._registrations.start_due_registrations(
-                self._definitions.groups, self._is_pinging_node, wall_ms // 1_000
+            self._timerec_updater.update_active_flags(self._gateway_definitions, wall_ms // 1_000)
+            self._register_scheduler.start_due_registrations(
+                self._gateway_definitions.gateway_sets, self._is_pinging_node, wall_ms // 1_000
             )
         if self._is_pinging_node:
             self._send_due_pings(now)
 
-    def _can_connect(self) -> bool:
+    def _can_open_connections(self) -> bool:
         """Return True once TCP/TLS connections can be made; earlier pings would wrongly fail."""
         streams = self._child.stream_tables
-        return streams is None or any(table.state == OPEN for table in streams.flow_tables.tables)
+        return streams is None or any(
+            table.state == PROCESS_ACCEPTING for table in streams.flow_tables.tables
+        )
 
     # -- OPTIONS pings ------------------------------------------------------------------------
 
     def _send_due_pings(self, now: float) -> None:
         left = MAX_PINGS_PER_TICK
-        for group in self._definitions.groups.values():
+        for group in self._gateway_definitions.gateway_sets.values():
             for entry in group.members if group.probe_interval_s else ():
                 if left and self._is_ping_due(entry, float(group.probe_interval_s), now):
                     self._send_ping(entry, now)
@@ -125,13 +129,14 @@ class GatewayHealthMonitor:
 
         A down or suspect gateway is pinged more often; one that responds to calls is not pinged.
         """
-        row = self._table.find_row(entry.name.encode())
-        if row < 0 or self._table.is_disabled(row):
+        row = self._gateway_table.find_row(entry.name.encode())
+        if row < 0 or self._gateway_table.is_disabled(row):
             return False
         last_ping_at = self._last_ping_at.get(entry.name, -1e9)
         is_suspect = (
-            self._table.read_u32(row, DOWN)
-            or self._table.read_u32(row, CONSECUTIVE_TIMEOUTS) >= health.FAILURES_FOR_FAST_PING
+            self._gateway_table.read_u32(row, IS_DOWN_FIELD)
+            or self._gateway_table.read_u32(row, CONSECUTIVE_TIMEOUTS)
+            >= health.FAILURES_FOR_FAST_PING
         )
         if not is_suspect:
             self._unanswered_pings[entry.name] = 0
@@ -144,7 +149,7 @@ class GatewayHealthMonitor:
             )
         if entry.our_name:  # such a gateway expects pings even while calls are flowing
             return now - last_ping_at >= interval
-        last_response_at = self._table.read_u64(row, LAST_RESPONSE_AT) / 1_000
+        last_response_at = self._gateway_table.read_u64(row, LAST_RESPONSE_AT) / 1_000
         return now - max(last_ping_at, last_response_at) >= interval
 
     def _send_ping(self, entry: GatewayEntry, now: float) -> None:
@@ -160,51 +165,51 @@ class GatewayHealthMonitor:
     def _share_health(self, wall_ms: int) -> None:
         known = self._state_store
         self._superseded_overrides = find_superseded_overrides(
-            self._definitions, known, self._superseded_overrides, wall_ms
+            self._gateway_definitions, known, self._superseded_overrides, wall_ms
         )
-        sync_gateway_disabled_flags(self._definitions, self._table, known)
-        if not self._definitions.groups:
+        sync_gateway_disabled_flags(self._gateway_definitions, self._gateway_table, known)
+        if not self._gateway_definitions.gateway_sets:
             self._is_pinging_node = False
             return
-        known.write_state(SITE_RECORD, b"%d" % self._node, self._site, wall_ms)
+        known.write_state(NODE_SITE_RECORD, b"%d" % self._node, self._site, wall_ms)
         self._is_pinging_node = self._should_ping_for_site()
         found = {
             item.subject[-1]: item
             for item in known.records_of_kind(HEALTH_RECORD)
             if item.subject[0] == self._site
         }
-        for entry in unique_gateway_entries(self._definitions.groups):
+        for entry in unique_gateway_entries(self._gateway_definitions.gateway_sets):
             name = entry.name.encode()
-            row = self._table.find_row(name)
+            row = self._gateway_table.find_row(name)
             if row < 0:
                 continue
-            down = self._table.read_u32(row, DOWN)
+            down = self._gateway_table.read_u32(row, IS_DOWN_FIELD)
             other = found.get(name)
             is_newer = other is not None and other.version > self._shared_state_versions.get(
                 entry.name, 0
             )
             # after a restart, adopt the previously shared state
-            is_first = entry.name not in self._shared_states
+            is_first = entry.name not in self._last_shared_down_states
             if other is not None and is_newer and (is_first or other.writer_node != self._node):
                 self._adopt_shared_state(entry.name, row, other, wall_ms)
-                down = self._table.read_u32(row, DOWN)
-            elif down != self._shared_states.get(entry.name, 0):
+                down = self._gateway_table.read_u32(row, IS_DOWN_FIELD)
+            elif down != self._last_shared_down_states.get(entry.name, 0):
                 # first, so that it is repeated if this process is killed here
                 self._record_state_change(name, row, down)
-                payload = bytes((down,)) + self._table.down_reason(row)
+                payload = bytes((down,)) + self._gateway_table.down_reason(row)
                 known.write_state(HEALTH_RECORD, self._site + b"\0" + name, payload, wall_ms)
                 other = known.get(HEALTH_RECORD, self._site + b"\0" + name)
             if other is not None:
                 self._shared_state_versions[entry.name] = other.version
-            self._shared_states[entry.name] = down
+            self._last_shared_down_states[entry.name] = down
 
     def _record_state_change(self, name: bytes, row: int, is_down: int) -> None:
         """Record a gateway-down or gateway-up event in the history."""
         kind = EventKind.GATEWAY_DOWN if is_down else EventKind.GATEWAY_UP
-        reason = self._table.down_reason(row) if is_down else b""
-        if self._history is not None:
-            at_ms = self._table.read_u64(row, CHANGED_AT) * 1_000
-            self._history.record_event(HistoryEvent(kind, at_ms, name, phrase=reason))
+        reason = self._gateway_table.down_reason(row) if is_down else b""
+        if self._history_writer is not None:
+            at_ms = self._gateway_table.read_u64(row, STATE_CHANGED_AT_FIELD) * 1_000
+            self._history_writer.record_event(HistoryEvent(kind, at_ms, name, phrase=reason))
 
     def _adopt_shared_state(
         self, name: str, row: int, record: GatewayStateRecord, wall_ms: int
@@ -214,7 +219,7 @@ class GatewayHealthMonitor:
         That state was detected by another node of the site, or by this node before a restart.
         """
         down, reason = record.payload[:1] == b"\1", record.payload[1:]
-        if health.set_gateway_health(self._table, row, down, reason, wall_ms):
+        if health.set_gateway_health(self._gateway_table, row, down, reason, wall_ms):
             state = "gateway is down" if down else "gateway is up again"
             by = (
                 "this node, before its restart"
@@ -234,7 +239,7 @@ class GatewayHealthMonitor:
             return page.is_active_for_tag(tag)
         sites = {
             int(item.subject[0]): item.payload
-            for item in self._state_store.records_of_kind(SITE_RECORD)
+            for item in self._state_store.records_of_kind(NODE_SITE_RECORD)
         }
         return not any(
             node < self._node and sites.get(node) == self._site for node in self._live_peers()

@@ -14,7 +14,7 @@ from proxy.limits.counters import EVENTS_LOST
 from proxy.registrar.binding import decode as bindings_in
 from proxy.registrar.expire import BindingExpiryCutoffs
 from proxy.registrar.history_events import expiry_event
-from proxy.registrar.layout import REMOVED
+from proxy.registrar.layout import TOMBSTONE_FLAG
 from proxy.registrar.record import binding_count
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.history import EventCategory, History, HistoryEvent
@@ -30,7 +30,7 @@ if not cython.compiled:
     from proxy.shm.little_endian import get_u16, get_u32, get_u64
 
 REOPEN_DELAY_S: Final = 5.0  # retry delay if the file cannot be opened
-EXPIRE_BATCH: Final = 1_000
+EXPIRY_BATCH_SIZE: Final = 1_000
 MAX_EVENTS_PER_TICK: Final = 20_000
 EVENTS_PER_CPU_YIELD: Final = 64
 # rejections may fill at most 1/4 of the file per retention period
@@ -38,7 +38,7 @@ REJECTION_BUDGET_DIVISOR: Final = 4
 TYPICAL_EVENT_BYTES: Final = 160
 STATUS_OK: Final = 200
 MAX_REMEMBERED_CALLS: Final = 20_000  # ended calls remembered as already recorded
-CALLS_PER_MESSAGE: Final = 40  # the longest events then stay below 64 KiB
+CALL_EVENTS_PER_MESSAGE: Final = 40  # the longest events then stay below 64 KiB
 HOUR_MS: Final = 3_600_000
 HISTORY_BYTES_PER_PHONE: Final = 640  # four events per day
 
@@ -59,12 +59,12 @@ class EventHistoryWriter:
         self.webhook = WebhookOutboxWriter(child)
         self.daily_metrics = DailyMetricsSampler(child)
         self._history: History | None = None
-        self._next_open_attempt_at = self._ticked_at = 0.0
-        self._open_failures = 0
+        self._next_open_attempt_at = self._last_tick_at = 0.0
+        self._file_open_failure_count = 0
         self._recorded_calls: OrderedDict[tuple[bytes, int], None] = (
             OrderedDict()
         )  # ended calls, the oldest first
-        self._unsent_calls: list[bytes] = []
+        self._calls_to_replicate: list[bytes] = []
         # A flood of rejected requests with made-up user names must not displace useful events.
         self._rejection_budget_bytes = self._file_size_bytes / REJECTION_BUDGET_DIVISOR
 
@@ -82,15 +82,17 @@ class EventHistoryWriter:
                     History, self._path, self._file_size_bytes, complain
                 )
             except ShmError as error:  # the previous version's timekeeper may still be writing
-                self._open_failures += 1
+                self._file_open_failure_count += 1
                 self._child.log.warning("cannot write history", reason=error)
         self._drain_event_queue()
         if self._history is not None:
             share = self._file_size_bytes / REJECTION_BUDGET_DIVISOR
-            refill = share * (now - self._ticked_at) / (self._retention_hours * 3_600)
+            refill = share * (now - self._last_tick_at) / (self._retention_hours * 3_600)
             self._rejection_budget_bytes = min(share, self._rejection_budget_bytes + refill)
-            self._ticked_at = now
-            self._history.delete_older_than(wall_ms - self._retention_hours * HOUR_MS, EXPIRE_BATCH)
+            self._last_tick_at = now
+            self._history.delete_older_than(
+                wall_ms - self._retention_hours * HOUR_MS, EXPIRY_BATCH_SIZE
+            )
 
     @property
     def _is_ready(self) -> bool:
@@ -102,7 +104,7 @@ class EventHistoryWriter:
         is_settled = (
             self._history is not None
             or self._retention_hours == 0
-            or self._open_failures > MAX_OPEN_FAILURES
+            or self._file_open_failure_count > MAX_OPEN_FAILURES
         )
         return is_settled and self.webhook.is_ready
 
@@ -169,7 +171,7 @@ class EventHistoryWriter:
 
     def _store_event(self, event: HistoryEvent) -> None:
         if event.category == EventCategory.FAILURES:
-            self.daily_metrics.failures += event.occurrences
+            self.daily_metrics.failures_since_update += event.occurrences
         if self._history is None:
             return
         is_refusal = event.code not in (0, STATUS_OK)
@@ -195,7 +197,7 @@ class EventHistoryWriter:
         body = encode_call_event(key, payload, self._node)
         if is_answered_call(body):
             if add_answered_call(self._history.ring, body):
-                self._unsent_calls.append(body)
+                self._calls_to_replicate.append(body)
         elif self._is_call_unrecorded((key, get_u64(payload, CREATED_MS_OFFSET))):
             event = HistoryEvent.decode(body)
             # a challenged INVITE is sent again
@@ -204,12 +206,12 @@ class EventHistoryWriter:
 
     def replicate_calls(self) -> None:
         """Send the newly recorded history events of answered calls to the other cluster nodes."""
-        calls, self._unsent_calls = self._unsent_calls, []
+        calls, self._calls_to_replicate = self._calls_to_replicate, []
         mailbox = self._child.clusterer_mailbox
         if mailbox is None:
             return
-        for at in range(0, len(calls), CALLS_PER_MESSAGE):
-            batch = calls[at : at + CALLS_PER_MESSAGE]
+        for at in range(0, len(calls), CALL_EVENTS_PER_MESSAGE):
+            batch = calls[at : at + CALL_EVENTS_PER_MESSAGE]
             if not mailbox.put(bytes((InternalMessage.HISTORY_EVENTS,)) + join_events(batch)):
                 self._child.tables.process_table.counters(self._child.process_row).add(
                     EVENTS_LOST, len(batch)
@@ -238,5 +240,6 @@ def expired_binding_events(
     return [
         expiry_event(aor, binding)
         for binding in bindings_in(payload)
-        if not binding.flags & REMOVED and cutoffs.is_expired(binding.expires, binding.origin)
+        if not binding.flags & TOMBSTONE_FLAG
+        and cutoffs.is_expired(binding.expires, binding.origin)
     ]

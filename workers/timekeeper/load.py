@@ -18,7 +18,7 @@ from proxy.shm import pipe_view
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.log_levels import FIRST_WORKER_ROW
 from workers.system.kernel_sockets import (
-    QUEUES,
+    PROC_NET_UDP_FILES,
     format_proc_net_address,
     read_proc_file,
     receive_queue_bytes,
@@ -62,55 +62,59 @@ class SystemLoadSampler:
     """
 
     def __init__(self, child: ChildProcessContext) -> None:
-        self._pipes = child.tables.pipes
+        self._rate_limit_table = child.tables.pipes
         self._child = child
         self._last_cpu_ticks = parse_cpu_ticks(read_proc_file(PROC_STAT_PATH))
-        self._load = 0.0
+        self._cpu_load = 0.0
         self._next_cpu_sample_at = 0.0
         self._next_pipe_expiry_at = 0.0
-        self._pid_states: dict[bytes, PidControllerState] = {}
-        self.is_needed = False
+        self._pid_controller_states: dict[bytes, PidControllerState] = {}
+        self.has_load_based_pipes = False
 
     def tick(self, now: float) -> None:
         """Sample the receive queues and, once a second, the CPU load, if a pipe needs them."""
         if now >= self._next_pipe_expiry_at:
             self._next_pipe_expiry_at = now + PIPE_EXPIRY_INTERVAL_S
-            self._pipes.remove_idle_pipes(int(now * 1_000))
+            self._rate_limit_table.remove_idle_pipes(int(now * 1_000))
         if now >= self._next_cpu_sample_at:
-            self.is_needed = any(
-                pipe_view.has_pipe_with_algorithm(self._pipes, algorithm)
+            self.has_load_based_pipes = any(
+                pipe_view.has_pipe_with_algorithm(self._rate_limit_table, algorithm)
                 for algorithm in LOAD_BASED_ALGORITHMS
             )
-            if not self.is_needed:
+            if not self.has_load_based_pipes:
                 self._next_cpu_sample_at = now + CPU_SAMPLE_INTERVAL_S
-        if self.is_needed:
+        if self.has_load_based_pipes:
             self._sample(now)
 
     def _sample(self, now: float) -> None:
         names = {format_proc_net_address(listener) for listener in self._child.config.listen.udp}
-        waiting = sum(receive_queue_bytes(read_proc_file(path), names) for path in QUEUES)
+        waiting = sum(
+            receive_queue_bytes(read_proc_file(path), names) for path in PROC_NET_UDP_FILES
+        )
         if now >= self._next_cpu_sample_at:
             self._next_cpu_sample_at = now + CPU_SAMPLE_INTERVAL_S
             ticks = parse_cpu_ticks(read_proc_file(PROC_STAT_PATH))
-            self._load = cpu_load_between(self._last_cpu_ticks, ticks)
+            self._cpu_load = cpu_load_between(self._last_cpu_ticks, ticks)
             self._last_cpu_ticks = ticks
-            self.update_feedback_pipes(self._load, int(now * 1_000))
-        pipe_view.store_load_sample(self._pipes, self._load, waiting, int(now * 1_000))
+            self.update_feedback_pipes(self._cpu_load, int(now * 1_000))
+        pipe_view.store_load_sample(
+            self._rate_limit_table, self._cpu_load, waiting, int(now * 1_000)
+        )
 
     def update_feedback_pipes(self, load: float, now_ms: int) -> None:
         """Adjust the share of requests that each FEEDBACK rate limit pipe rejects.
 
         One step of a PID controller moves the CPU load towards the pipe's configured limit.
         """
-        gains = pipe_view.get_pid_gains(self._pipes)
+        gains = pipe_view.get_pid_gains(self._rate_limit_table)
         pid_states: dict[bytes, PidControllerState] = {}
-        for pipe in pipe_view.list_pipes(self._pipes, now_ms, algorithms.FEEDBACK):
-            state = self._pid_states.get(pipe.name) or pid_state_from_drop_rate(
+        for pipe in pipe_view.list_pipes(self._rate_limit_table, now_ms, algorithms.FEEDBACK):
+            state = self._pid_controller_states.get(pipe.name) or pid_state_from_drop_rate(
                 gains, pipe.drop_rate
             )
             rate, pid_states[pipe.name] = run_pid_step(gains, pipe.limit / 100, load, state)
-            pipe_view.set_drop_rate(self._pipes, pipe.name, rate)
-        self._pid_states = pid_states
+            pipe_view.set_drop_rate(self._rate_limit_table, pipe.name, rate)
+        self._pid_controller_states = pid_states
 
 
 PROCESS_SAMPLE_INTERVAL_S: Final = 1.0

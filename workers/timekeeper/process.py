@@ -28,7 +28,7 @@ from proxy.shm.location_table import LocationTable
 from proxy.shm.query_cache_table import QueryCacheTable
 from proxy.shm.repair import reclaim_leaked_slots
 from proxy.shm.table_ids import LOCATION
-from proxy.storage.modes import MIRRORED_MODES
+from proxy.storage.modes import MIRRORED_TO_DB_MODES
 from proxy.storage.status import persisted_removal_version
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.periodic_loop import run_periodic_loop
@@ -41,8 +41,8 @@ from workers.timekeeper.load import QUEUE_SAMPLE_INTERVAL_S, ProcessCpuSampler, 
 from workers.timekeeper.sweep_schedule import SweepSchedule
 
 TICK_INTERVAL_S: Final = 1.0
-SWEEP_BATCH: Final = 64  # keys per chunk
-TOMBSTONE_BATCH: Final = 200  # records per chunk; they must be copied to be inspected
+SWEEP_BATCH_SIZE: Final = 64  # keys per chunk
+TOMBSTONE_BATCH_SIZE: Final = 200  # records per chunk; they must be copied to be inspected
 # sweep rate: a large table is swept less often than a small one
 SWEEP_RECORDS_PER_SECOND: Final = 20_000
 MAX_SWEEP_INTERVAL_S: Final = 10.0
@@ -77,7 +77,7 @@ def run(child: ChildProcessContext) -> int:
             dialogs.tick(now, wall_ms)
             cdr_probe.tick(now)
         has_gateways = child.config.gateways or child.tables.gateways.snapshot_generation
-        if gauge.is_needed or has_gateways or dialogs.reports_answered_calls:
+        if gauge.has_load_based_pipes or has_gateways or dialogs.reports_answered_calls:
             return int(QUEUE_SAMPLE_INTERVAL_S * 1_000)
         return max(1, ceil(1_000 * (next_turn - time.monotonic())))
 
@@ -92,17 +92,17 @@ class TableSweeper:
     ) -> None:
         self._child = child
         self._history = history
-        self._table: LocationTable = child.tables.location
+        self._location_table: LocationTable = child.tables.location
         self._counters = child.tables.process_table.counters(child.process_row)
         self._is_location_replicated = child.config.is_content_replicated("location")
-        self._tombstone_collector = TombstoneCollector(self._table)
-        self._sweep_schedule = SweepSchedule(child, self._table)
+        self._tombstone_collector = TombstoneCollector(self._location_table)
+        self._sweep_schedule = SweepSchedule(child, self._location_table)
         self._next_sweep_at = self._next_tombstone_sweep_at = 0.0
         self._error_logger = ErrorCounterLogger(child)
 
     def tick(self, now: float, now_wall: int) -> None:
         """Remove expired records from the shared tables and log errors; runs once a second."""
-        recovered = reclaim_leaked_slots(self._table, LEAK_CHECK_SLOTS_PER_TICK)
+        recovered = reclaim_leaked_slots(self._location_table, LEAK_CHECK_SLOTS_PER_TICK)
         self._child.heartbeat_and_yield()
         if recovered:
             self._counters.add(counters.SLOTS_SCAVENGED, recovered)
@@ -110,14 +110,16 @@ class TableSweeper:
             # scavenger.
             self._child.log.debug("table slots reclaimed", slots=recovered)
         dialogs = self._child.tables.dialogs
-        repairs = self._table.recovered_lock_count + (
+        repairs = self._location_table.recovered_lock_count + (
             0 if dialogs is None else dialogs.recovered_lock_count
         )
         self._counters.set(counters.REPAIRS, repairs)
         self._error_logger.tick(now)
         self._child.heartbeat_and_yield()
         if now >= self._next_sweep_at:
-            period_s = min(MAX_SWEEP_INTERVAL_S, self._table.count / SWEEP_RECORDS_PER_SECOND)
+            period_s = min(
+                MAX_SWEEP_INTERVAL_S, self._location_table.count / SWEEP_RECORDS_PER_SECOND
+            )
             self._next_sweep_at = now + max(TICK_INTERVAL_S, period_s) - TICK_INTERVAL_S / 2
             is_over = self._sweep_schedule.is_sweep_needed(now_wall)
             if is_over:
@@ -134,18 +136,20 @@ class TableSweeper:
         of the location table.
         """
         before = self._expiry_cutoffs(now_wall).tombstone_cutoff
-        for _ in range(SWEEP_RECORDS_PER_SECOND // TOMBSTONE_BATCH):
-            self._tombstone_collector.scan_next_batch(before, TOMBSTONE_BATCH)
+        for _ in range(SWEEP_RECORDS_PER_SECOND // TOMBSTONE_BATCH_SIZE):
+            self._tombstone_collector.scan_next_batch(before, TOMBSTONE_BATCH_SIZE)
             self._child.heartbeat_and_yield()
             if not self._tombstone_collector.is_scanning:
                 break
-        if self._tombstone_collector.dropped_early:
-            self._counters.add(counters.REMOVALS_FORGOTTEN, self._tombstone_collector.dropped_early)
-            self._tombstone_collector.dropped_early = 0
+        if self._tombstone_collector.unreplicated_drop_count:
+            self._counters.add(
+                counters.REMOVALS_FORGOTTEN, self._tombstone_collector.unreplicated_drop_count
+            )
+            self._tombstone_collector.unreplicated_drop_count = 0
 
     def _sweep_gateway_states(self, now_wall: int) -> None:
         """Purge deleted gateway state records once every node has received the deletion."""
-        tables, before = self._child.tables, self._replicated_version(DESTINATIONS)
+        tables, before = self._child.tables, self._fully_replicated_version(DESTINATIONS)
         try:
             destinations.sweep_tombstones(tables.destinations, now_wall, before)
         except LockTimeout:  # the next sweep finds them again
@@ -157,7 +161,7 @@ class TableSweeper:
         me, grace_s = self._child.config.node.id, 0
         if tables.cluster is not None:
             me, grace_s, _ = tables.cluster.expiry_cutoffs()
-        cutoffs = me, grace_s, self._replicated_version(TABLES)
+        cutoffs = me, grace_s, self._fully_replicated_version(TABLES)
         for records in tables.script_tables.values():
             try:
                 script_table.delete_expired_records(
@@ -167,14 +171,14 @@ class TableSweeper:
                 self._counters.add(counters.LOCK_TIMEOUTS)
             reclaim_leaked_slots(records, LEAK_CHECK_SLOTS_PER_TICK)
 
-    def _replicated_version(self, content: str) -> int:
+    def _fully_replicated_version(self, data_kind: str) -> int:
         """Return the record version up to which all cluster nodes have received a table's changes.
 
-        `content` names the replicated table. Only tombstones below this version may be purged;
+        `data_kind` names the replicated table. Only tombstones below this version may be purged;
         otherwise a node could bring back a deleted entry that has no expiry.
         """
         nodes = self._child.tables.cluster
-        if nodes is None or not self._child.config.is_content_replicated(content):
+        if nodes is None or not self._child.config.is_content_replicated(data_kind):
             return MAX_RECORD_VERSION
         return min(nodes.fully_replicated_version(), nodes.expiry_cutoffs()[2])
 
@@ -183,7 +187,9 @@ class TableSweeper:
         access = self._child.tables.access_tables
         if access is None:
             return
-        for keys in iter_batches(partial(access.query_cache.scan_expired, now_wall), SWEEP_BATCH):
+        for keys in iter_batches(
+            partial(access.query_cache.scan_expired, now_wall), SWEEP_BATCH_SIZE
+        ):
             for key in keys:
                 self._expire_cache_entry(access.query_cache, key, now_wall)
             self._child.heartbeat_and_yield()
@@ -201,7 +207,9 @@ class TableSweeper:
         """Remove all expired bindings and return how many there were."""
         expired = 0
         cutoffs = self._expiry_cutoffs(now_wall)
-        for keys in iter_batches(partial(self._table.scan_expired, now_wall), SWEEP_BATCH):
+        for keys in iter_batches(
+            partial(self._location_table.scan_expired, now_wall), SWEEP_BATCH_SIZE
+        ):
             for key in keys:
                 expired += self._expire_aor_bindings(key, cutoffs)
             self._child.heartbeat_and_yield()
@@ -221,7 +229,7 @@ class TableSweeper:
                 config.location.sharing_tag.encode()
             )
             cutoffs = BindingExpiryCutoffs(node, now_wall, grace, before)
-        if config.storage.mode in MIRRORED_MODES:
+        if config.storage.mode in MIRRORED_TO_DB_MODES:
             before = min(
                 cutoffs.tombstone_cutoff,
                 persisted_removal_version(tables.storage_status.read(), LOCATION),
@@ -232,10 +240,10 @@ class TableSweeper:
     def _expire_aor_bindings(self, key: bytes, cutoffs: BindingExpiryCutoffs) -> int:
         # first, so that it is repeated if this process is killed here
         if self._history is not None:
-            for event in expired_binding_events(key, self._table.read(key), cutoffs):
+            for event in expired_binding_events(key, self._location_table.read(key), cutoffs):
                 self._history.record_event(event)
         try:
-            return expire_bindings(self._table, key, cutoffs)
+            return expire_bindings(self._location_table, key, cutoffs)
         except LockTimeout:  # the next sweep finds it again
             self._counters.add(counters.LOCK_TIMEOUTS)
             return 0
@@ -250,9 +258,9 @@ class ErrorCounterLogger:
 
     def __init__(self, child: ChildProcessContext) -> None:
         self._process_table = child.tables.process_table
-        self._table: LocationTable = child.tables.location
+        self._location_table: LocationTable = child.tables.location
         self._log = child.log
-        self._last_logged: dict[int, tuple[int, float]] = {
+        self._last_logged_by_counter: dict[int, tuple[int, float]] = {
             column: (self._process_table.counter_total(column), -ERROR_LOG_INTERVAL_S)
             for column in (
                 counters.TABLE_FULL,
@@ -267,7 +275,7 @@ class ErrorCounterLogger:
 
     def tick(self, now: float) -> None:
         """Log each error, such as "location table full", whose counter has increased."""
-        log, table = self._log, self._table
+        log, table = self._log, self._location_table
         if refused := self._unreported_increase(counters.TABLE_FULL, now):
             users, _ = table.count_aors_and_bindings()
             fields = {"registered": users, "removed": table.count - users}
@@ -291,11 +299,11 @@ class ErrorCounterLogger:
         Return 0 if it was logged less than a minute ago. A nonzero result counts as logged.
         """
         total = self._process_table.counter_total(column)
-        logged, at = self._last_logged[column]
+        logged, at = self._last_logged_by_counter[column]
         if total < logged:  # it was reset
             logged = 0
-            self._last_logged[column] = logged, at
+            self._last_logged_by_counter[column] = logged, at
         if total == logged or now - at < ERROR_LOG_INTERVAL_S:
             return 0
-        self._last_logged[column] = total, now
+        self._last_logged_by_counter[column] = total, now
         return total - logged

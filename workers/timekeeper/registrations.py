@@ -12,7 +12,7 @@ from typing import Final
 import orjson
 
 from proxy.features.gateways.registration import (
-    CSEQ_STEP,
+    CSEQS_PER_REGISTRATION,
     FAILED_STATES,
     NOT_REGISTERED,
     REGISTERED,
@@ -46,26 +46,28 @@ class OutboundRegisterScheduler:
 
     def __init__(self, child: ChildProcessContext) -> None:
         self._child = child
-        self._table = child.tables.gateways
+        self._gateway_table = child.tables.gateways
         # by gateway: registrations that may be active
         self._sent_registrations: dict[str, GatewayRegistration] = {}
 
     def start_due_registrations(
-        self, groups: GatewaySetsByName, is_active_node: bool, wall: int
+        self, gateway_sets: GatewaySetsByName, is_active_node: bool, wall: int
     ) -> None:
         """Start the due registrations and unregistrations that this node is responsible for."""
-        entries = {entry.name: entry for entry in unique_gateway_entries(groups) if entry.register}
+        entries = {
+            entry.name: entry for entry in unique_gateway_entries(gateway_sets) if entry.register
+        }
         for name in self._sent_registrations.keys() - entries.keys():
             self._unregister_old_account(self._sent_registrations.pop(name))
         left = MAX_REGISTERS_PER_TICK
         for entry in entries.values():
-            row = self._table.find_row(entry.name.encode())
+            row = self._gateway_table.find_row(entry.name.encode())
             if row < 0 or not left:
                 continue
             if not self._is_responsible(entry, is_active_node):
-                self._table.write_u32(row, REGISTRATION_STATE, NOT_REGISTERED)
+                self._gateway_table.write_u32(row, REGISTRATION_STATE, NOT_REGISTERED)
                 self._sent_registrations.pop(entry.name, None)
-            elif self._table.is_disabled(row):
+            elif self._gateway_table.is_disabled(row):
                 left -= self._unregister(entry, row, wall)
             else:
                 left -= self._register(entry, row, wall)
@@ -88,25 +90,28 @@ class OutboundRegisterScheduler:
             self._sent_registrations.get(entry.name),
             self._build_registration(entry),
         )
-        is_new = self._table.read_u64(row, REGISTRATION_HASH) != _account_hash(registration.entry)
+        is_new = self._gateway_table.read_u64(row, REGISTRATION_HASH) != _account_hash(
+            registration.entry
+        )
         if not is_new and not self._is_register_due(row, wall):
             return False
         if before is not None and before.binding_identity != registration.binding_identity:
             self._unregister_old_account(before)
         has_failed = (
-            before is not None and self._table.read_u32(row, REGISTRATION_STATE) in FAILED_STATES
+            before is not None
+            and self._gateway_table.read_u32(row, REGISTRATION_STATE) in FAILED_STATES
         )
         attempt = 1 + before.attempt if before is not None and has_failed and not is_new else 1
         self._send_register(registration._replace(attempt=attempt), row, REGISTERING, wall)
         return True
 
     def _is_register_due(self, row: int, wall: int) -> bool:
-        state = self._table.read_u32(row, REGISTRATION_STATE)
-        sent_at = self._table.read_u64(row, REGISTERED_AT)
+        state = self._gateway_table.read_u32(row, REGISTRATION_STATE)
+        sent_at = self._gateway_table.read_u64(row, REGISTERED_AT)
         if state in {NOT_REGISTERED, *UNREGISTERING_STATES}:
             return True
         if state == REGISTERED:
-            until = self._table.read_u64(row, REGISTERED_UNTIL)
+            until = self._gateway_table.read_u64(row, REGISTERED_UNTIL)
             whole = until - sent_at
             return wall >= until - max(int(REFRESH_MARGIN_FRACTION * whole), min(2, whole // 2))
         return wall >= sent_at + (
@@ -115,15 +120,15 @@ class OutboundRegisterScheduler:
 
     def _unregister(self, entry: GatewayEntry, row: int, wall: int) -> bool:
         """Unregister a disabled gateway, retrying until it succeeds or the binding expires."""
-        state = self._table.read_u32(row, REGISTRATION_STATE)
+        state = self._gateway_table.read_u32(row, REGISTRATION_STATE)
         if state == NOT_REGISTERED:
             return False
         if state != REGISTERED:
             wait_s = RETRY_DELAY_S if state in FAILED_STATES else IN_PROGRESS_TIMEOUT_S
-            if wall < self._table.read_u64(row, REGISTERED_AT) + wait_s:
+            if wall < self._gateway_table.read_u64(row, REGISTERED_AT) + wait_s:
                 return False
-            if wall >= self._table.read_u64(row, REGISTERED_UNTIL):
-                self._table.write_u32(row, REGISTRATION_STATE, NOT_REGISTERED)
+            if wall >= self._gateway_table.read_u64(row, REGISTERED_UNTIL):
+                self._gateway_table.write_u32(row, REGISTRATION_STATE, NOT_REGISTERED)
                 return False
         registration = self._sent_registrations.get(entry.name) or self._build_registration(entry)
         self._send_register(registration.unregistration, row, UNREGISTERING, wall)
@@ -134,11 +139,11 @@ class OutboundRegisterScheduler:
 
         There is no retry: if the request fails, the binding at the carrier simply expires.
         """
-        row = self._table.find_row(previous.entry.name.encode())
-        cseq = previous.cseq + CSEQ_STEP
+        row = self._gateway_table.find_row(previous.entry.name.encode())
+        cseq = previous.cseq + CSEQS_PER_REGISTRATION
         if row >= 0:
-            self._table.write_u32(row, REGISTER_CSEQ, cseq)
-            self._table.write_u32(row, REGISTRATION_STATE, NOT_REGISTERED)
+            self._gateway_table.write_u32(row, REGISTER_CSEQ, cseq)
+            self._gateway_table.write_u32(row, REGISTRATION_STATE, NOT_REGISTERED)
         self._send_to_worker(previous.unregistration._replace(cseq=cseq))
 
     def _build_registration(self, entry: GatewayEntry) -> GatewayRegistration:
@@ -156,9 +161,11 @@ class OutboundRegisterScheduler:
 
         The registration state is set first, so that it cannot overwrite the worker's result.
         """
-        table = self._table
+        table = self._gateway_table
         before = table.read_u32(row, REGISTRATION_STATE)
-        registration = registration._replace(cseq=table.read_u32(row, REGISTER_CSEQ) + CSEQ_STEP)
+        registration = registration._replace(
+            cseq=table.read_u32(row, REGISTER_CSEQ) + CSEQS_PER_REGISTRATION
+        )
         table.write_u32(row, REGISTER_CSEQ, registration.cseq)
         table.write_u32(row, REGISTRATION_STATE, state)
         if not self._send_to_worker(registration):

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 REOPEN_DELAY_S: Final = 5.0  # retry delay if the file cannot be opened
 MAX_OPEN_FAILURES: Final = 12  # failed attempts after which events are dropped
 MAX_CHANGES_PER_TICK: Final = 100_000  # change ring entries per tick: more than the ring holds
-SCAN_BATCH: Final = 500  # records read per chunk
+SCAN_BATCH_SIZE: Final = 500  # records read per chunk
 # per tick, so that floods of rejected requests do not displace other events
 MAX_REJECTIONS_PER_TICK: Final = 200
 MAX_REMEMBERED_EVENTS: Final = 20_000  # IDs of the events that the policy has got
@@ -88,11 +88,11 @@ class WebhookOutboxWriter:
         self._path = child.config.node.runtime_dir / WEBHOOK_FILE
         self._next_open_attempt_at = 0.0
         self._counters = child.tables.process_table.counters(child.process_row)
-        self._open_failures = 0
+        self._file_open_failure_count = 0
         self._rejections_this_tick = 0  # rejection events since the last tick
         self.outbox: EventOutbox | None = None
-        self._policy_events: frozenset[str] = frozenset()
-        self._sent_to_policy: dict[str, None] = {}  # event IDs, the oldest first
+        self._policy_event_names: frozenset[str] = frozenset()
+        self._event_ids_sent_to_policy: dict[str, None] = {}  # event IDs, the oldest first
         self._processed_until_ms = 0  # without an outbox, which would store it
 
     def tick(self, now: float) -> None:
@@ -101,7 +101,7 @@ class WebhookOutboxWriter:
         """
         settings = self._child.config.webhook
         self._rejections_this_tick = 0
-        self._policy_events = read_wanted_events(self._child.tables.periodic_task_runs)
+        self._policy_event_names = read_wanted_events(self._child.tables.periodic_task_runs)
         if not settings.url:
             self._path.unlink(missing_ok=True)
         elif self.outbox is None and now >= self._next_open_attempt_at:
@@ -111,7 +111,7 @@ class WebhookOutboxWriter:
                     EventOutbox, self._path, settings.queue_bytes, self._child.log.error
                 )
             except ShmError as error:  # the previous version's timekeeper may still be writing
-                self._open_failures += 1
+                self._file_open_failure_count += 1
                 self._child.log.warning("cannot queue webhook events", reason=error)
 
     @property
@@ -122,11 +122,11 @@ class WebhookOutboxWriter:
         been given up on.
         """
         is_open = self.outbox is not None or not self._child.config.webhook.url
-        return is_open or self._open_failures > MAX_OPEN_FAILURES
+        return is_open or self._file_open_failure_count > MAX_OPEN_FAILURES
 
     def is_subscribed_to_event(self, name: str) -> bool:
         """Return True if the webhook or the policy subscribes to this event type."""
-        return name in self._policy_events or self._is_for_webhook(name)
+        return name in self._policy_event_names or self._is_for_webhook(name)
 
     @property
     def processed_until_ms(self) -> int:
@@ -200,10 +200,10 @@ class WebhookOutboxWriter:
         }
         if self.outbox is not None and self._is_for_webhook(name):
             self.outbox.add(event_id.encode(), orjson.dumps(event))
-        if name in self._policy_events and event_id not in self._sent_to_policy:
-            self._sent_to_policy[event_id] = None
-            if len(self._sent_to_policy) > MAX_REMEMBERED_EVENTS:
-                del self._sent_to_policy[next(iter(self._sent_to_policy))]
+        if name in self._policy_event_names and event_id not in self._event_ids_sent_to_policy:
+            self._event_ids_sent_to_policy[event_id] = None
+            if len(self._event_ids_sent_to_policy) > MAX_REMEMBERED_EVENTS:
+                del self._event_ids_sent_to_policy[next(iter(self._event_ids_sent_to_policy))]
             # One worker gets all events of a call or a user, and so gets them in order.
             key = str(data.get("call_id") or data.get("aor") or "").encode()
             send_to_call_owner(self._child, key, InternalMessage.POLICY_EVENT, orjson.dumps(event))
@@ -220,10 +220,10 @@ class AnsweredCallReporter:
         self, child: ChildProcessContext, store: DialogStore, writer: WebhookOutboxWriter
     ) -> None:
         self._child = child
-        self._store = store
-        self._writer = writer
+        self._dialog_store = store
+        self._webhook_writer = writer
         self._cdr_variables = [name.encode() for name in child.config.dialog.cdr_variables]
-        self._reader = ChangeReader(child.tables.changes)
+        self._change_reader = ChangeReader(child.tables.changes)
         self._has_scanned_table = False  # the whole table was scanned; only changes matter now
         self._sharing_tag_change_count = 0
         self._report_since_ms = 0
@@ -234,7 +234,7 @@ class AnsweredCallReporter:
     @property
     def is_enabled(self) -> bool:
         """True if the webhook subscribes to `call_started` events."""
-        return self._writer.is_subscribed_to_event("call_started")
+        return self._webhook_writer.is_subscribed_to_event("call_started")
 
     def tick(self, now: float, wall_ms: int) -> None:
         """Report the calls answered since the last tick."""
@@ -246,7 +246,7 @@ class AnsweredCallReporter:
         is_whole = self._has_scanned_table and tags == self._sharing_tag_change_count
         self._sharing_tag_change_count = tags
         self._report_since_ms = (
-            self._writer.processed_until_ms or wall_ms
+            self._webhook_writer.processed_until_ms or wall_ms
         ) - MAX_ANSWER_DETECTION_MS
         self._reported_answer_times = {
             key: at
@@ -254,13 +254,13 @@ class AnsweredCallReporter:
             if at >= self._report_since_ms
         }
         if not (is_whole and self._check_changes(now)):
-            self._reader.skip_to_ring_head()
-            for records in iter_batches(self._store.table.scan, SCAN_BATCH):
+            self._change_reader.skip_to_ring_head()
+            for records in iter_batches(self._dialog_store.table.scan, SCAN_BATCH_SIZE):
                 for key, payload in records:
                     self._report_if_answered(key, payload)
                 self._child.heartbeat_and_yield()
         self._has_scanned_table = True
-        self._writer.processed_until_ms = wall_ms
+        self._webhook_writer.processed_until_ms = wall_ms
 
     def _check_changes(self, now: float) -> bool:
         """Report newly answered calls among the dialogs that have changed since the last check.
@@ -268,10 +268,10 @@ class AnsweredCallReporter:
         Return False if some changes were missed, in which case the whole dialog table must be
         scanned.
         """
-        ring = self._reader.ring
+        ring = self._change_reader.ring
         changed: dict[bytes, None] = {}
         for _ in range(MAX_CHANGES_PER_TICK):
-            state = self._reader.read_next_entry(int(now * 1_000))
+            state = self._change_reader.read_next_entry(int(now * 1_000))
             if state == NO_ENTRY_YET:
                 break
             if state == ENTRY_OVERWRITTEN or (
@@ -281,7 +281,7 @@ class AnsweredCallReporter:
             if ring.table == DIALOGS:
                 changed[ring.key] = None
         for key in changed:
-            self._report_if_answered(key, self._store.read_record(key)[0])
+            self._report_if_answered(key, self._dialog_store.read_record(key)[0])
         return True
 
     def _report_if_answered(self, key: bytes, payload: bytes | None) -> None:
@@ -292,8 +292,8 @@ class AnsweredCallReporter:
             answered_ms < self._report_since_ms
             or self._reported_answer_times.get(key) == answered_ms
         )
-        if not is_late and self._store.is_responsible_for(payload):
+        if not is_late and self._dialog_store.is_responsible_for(payload):
             self._reported_answer_times[key] = answered_ms
-            self._writer.queue_call_started(
+            self._webhook_writer.queue_call_started(
                 build_cdr(decode(key, payload), self._cdr_variables), answered_ms
             )

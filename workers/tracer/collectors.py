@@ -18,7 +18,7 @@ from proxy.tracing.traces import STATUS_PAGE_COLLECTOR, Trace
 MAX_BUFFERED_BYTES: Final = 4 << 20  # buffer for a collector that is slow or not yet connected
 ON_DEMAND_RETRY_S: Final = 0.1  # connect retry interval for an on-demand trace
 ON_DEMAND_TIMEOUT_S: Final = 5.0  # how long those retries continue
-RECONNECT_S: Final = 5.0  # reconnect interval for the configured collector
+RECONNECT_INTERVAL_S: Final = 5.0  # reconnect interval for the configured collector
 IN_PROGRESS_ERRNOS: Final = {errno.EINPROGRESS, errno.EALREADY}
 CONNECTED_ERRNOS: Final = {0, errno.EISCONN}
 
@@ -29,7 +29,7 @@ class TraceCollector:
     Once the trace is over, `end_reason` says why.
     """
 
-    def __init__(self, trace: Trace, kind: int = socket.SOCK_DGRAM) -> None:
+    def __init__(self, trace: Trace, socket_family_and_type: int = socket.SOCK_DGRAM) -> None:
         self.trace = trace
         self.dropped_packets = 0  # dropped packets not yet added to the counter
         self.end_reason = ""
@@ -39,7 +39,10 @@ class TraceCollector:
             return
         host, _, port = trace.collector.partition(":")[2].rpartition(":")
         self.address = (host.strip("[]"), int(port))
-        self.kind = (socket.AF_INET6 if ":" in self.address[0] else socket.AF_INET, kind)
+        self.socket_family_and_type = (
+            socket.AF_INET6 if ":" in self.address[0] else socket.AF_INET,
+            socket_family_and_type,
+        )
 
     def send(self, packet: bytes) -> None:
         """Send or queue a HEP packet; the base class discards it."""
@@ -49,7 +52,7 @@ class TraceCollector:
 
     def create_socket(self) -> socket.socket:
         """Create a non-blocking socket for this collector."""
-        sock = socket.socket(*self.kind)
+        sock = socket.socket(*self.socket_family_and_type)
         sock.setblocking(False)
         return sock
 
@@ -94,11 +97,11 @@ class TcpHepCollector(TraceCollector):
 
     def __init__(self, trace: Trace, now: float) -> None:
         super().__init__(trace, socket.SOCK_STREAM)
-        self.packets: deque[bytes] = deque()
-        self.unsent = b""  # unsent remainder of partly written packets
-        self.unsent_packets = 0  # number of packets in that write
+        self.queued_packets: deque[bytes] = deque()
+        self.unsent_bytes = b""  # unsent remainder of partly written packets
+        self.unsent_packet_count = 0  # number of packets in that write
         self.buffered_bytes = 0  # total buffered bytes
-        self.is_up = False
+        self.is_connected = False
         self.next_connect_at = now
         self.connect_deadline = now + ON_DEMAND_TIMEOUT_S
 
@@ -107,15 +110,15 @@ class TcpHepCollector(TraceCollector):
         if self.buffered_bytes + len(packet) > MAX_BUFFERED_BYTES:
             self.dropped_packets += 1
             return
-        self.packets.append(packet)
+        self.queued_packets.append(packet)
         self.buffered_bytes += len(packet)
 
     def poll(self, now: float) -> None:
         """Connect if needed, detect a closed connection and write the queued packets."""
         try:
-            if not self.is_up:
+            if not self.is_connected:
                 self._connect(now)
-            if self.is_up:
+            if self.is_connected:
                 self._check_peer_closed()
                 self._write()
         except BlockingIOError:
@@ -130,7 +133,7 @@ class TcpHepCollector(TraceCollector):
             self.sock = self.create_socket()
         found = self.sock.connect_ex(self.address)
         if found in CONNECTED_ERRNOS:
-            self.is_up = True
+            self.is_connected = True
         elif found not in IN_PROGRESS_ERRNOS:
             raise OSError(found, os.strerror(found))
 
@@ -142,25 +145,30 @@ class TcpHepCollector(TraceCollector):
 
     def _write(self) -> None:
         assert self.sock is not None
-        while self.packets or self.unsent:
-            if not self.unsent:
-                self.unsent, self.unsent_packets = b"".join(self.packets), len(self.packets)
-                self.packets.clear()
-            sent = self.sock.send(self.unsent)
-            self.unsent = self.unsent[sent:]
+        while self.queued_packets or self.unsent_bytes:
+            if not self.unsent_bytes:
+                self.unsent_bytes, self.unsent_packet_count = (
+                    b"".join(self.queued_packets),
+                    len(self.queued_packets),
+                )
+                self.queued_packets.clear()
+            sent = self.sock.send(self.unsent_bytes)
+            self.unsent_bytes = self.unsent_bytes[sent:]
             self.buffered_bytes -= sent
 
     def _on_disconnect(self, now: float, reason: str) -> None:
         """Handle a lost connection: drop partly sent packets, keep the rest for the next one."""
         self.close()
-        if self.unsent:
-            self.dropped_packets += self.unsent_packets
-            self.buffered_bytes -= len(self.unsent)
-            self.unsent = b""
-        if self.trace.ends_at and (self.is_up or now >= self.connect_deadline):
+        if self.unsent_bytes:
+            self.dropped_packets += self.unsent_packet_count
+            self.buffered_bytes -= len(self.unsent_bytes)
+            self.unsent_bytes = b""
+        if self.trace.ends_at and (self.is_connected or now >= self.connect_deadline):
             self.end_reason = reason
-        self.is_up = False
-        self.next_connect_at = now + (ON_DEMAND_RETRY_S if self.trace.ends_at else RECONNECT_S)
+        self.is_connected = False
+        self.next_connect_at = now + (
+            ON_DEMAND_RETRY_S if self.trace.ends_at else RECONNECT_INTERVAL_S
+        )
 
 
 def create_trace_collector(trace: Trace, now: float) -> TraceCollector:

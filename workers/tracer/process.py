@@ -55,11 +55,14 @@ class Tracer:
 
     def __init__(self, child: ChildProcessContext) -> None:
         self._child = child
-        self._active_traces_page, self._ring = child.tables.traces, child.tables.traced_messages
+        self._active_traces_page, self._traced_message_ring = (
+            child.tables.traces,
+            child.tables.traced_messages,
+        )
         self._counters = child.tables.process_table.counters(child.process_row)
         self._collectors: dict[int, TraceCollector] = {}  # by trace bit number
         self._is_configured_trace_on = (
-            child.tables.trace_disabled_revision.read() != self._revision
+            child.tables.trace_disabled_revision.read() != self._config_revision
         )  # [trace] hep
         self._last_trace_bit = CONFIGURED_TRACE_BIT  # the bit of the last trace that began
         # left by a previous tracer, whose TCP connections are gone
@@ -72,7 +75,7 @@ class Tracer:
         child.prepare_reload = self._prepare_reload
 
     @property
-    def _revision(self) -> bytes:
+    def _config_revision(self) -> bytes:
         """The number of the configuration revision that the tracer is running, as bytes.
 
         It is stored when an operator runs `trace mode=off`, so that the pause ends at the next
@@ -91,7 +94,7 @@ class Tracer:
 
     def run_iteration(self, now: float, wall_ms: int) -> int:
         """Forward pending messages; return the milliseconds until the next iteration."""
-        messages, wall = self._ring.pop_batch(MESSAGES_PER_BATCH), wall_ms // 1_000
+        messages, wall = self._traced_message_ring.pop_batch(MESSAGES_PER_BATCH), wall_ms // 1_000
         for trace_mask, addresses, moment_ns, data in messages:
             if trace_mask == INTERNAL_LISTENER:
                 self._on_command(data, now)
@@ -140,7 +143,7 @@ class Tracer:
         fields = orjson.loads(command)
         if "begin" in fields:
             if len(self._collectors) < bounds.MAX_TRACES:
-                self._start_trace(Trace(number=self._allocate_bit(), **fields["begin"]), now)
+                self._start_trace(Trace(number=self._allocate_trace_bit(), **fields["begin"]), now)
         elif "end" in fields:
             for collector in list(self._collectors.values()):
                 if collector.trace.name == fields["end"]:
@@ -150,7 +153,7 @@ class Tracer:
             self._is_configured_trace_on = fields["on"]
             self._set_configured_collector(self._child.config.trace.hep)
 
-    def _allocate_bit(self) -> int:
+    def _allocate_trace_bit(self) -> int:
         number = self._last_trace_bit
         while number in {*self._collectors, CONFIGURED_TRACE_BIT, self._last_trace_bit}:
             number = number % TRACE_BIT_COUNT + 1
@@ -173,7 +176,7 @@ class Tracer:
     def _set_configured_collector(self, hep_address: str | None) -> None:
         """Start, change or stop the trace to the `[trace] hep` collector."""
         self._child.tables.trace_disabled_revision.write(
-            b"" if self._is_configured_trace_on else self._revision
+            b"" if self._is_configured_trace_on else self._config_revision
         )
         before = self._collectors.get(CONFIGURED_TRACE_BIT)
         if before is not None and (

@@ -13,7 +13,7 @@ from workers.tables.runtime_dir import TRACED_MESSAGES_FILE
 
 TRACE_FILE_BYTES: Final = 16 << 20
 EXPIRY_INTERVAL_S: Final = 10.0  # interval between expiry checks
-EXPIRE_BATCH: Final = 1_000
+EXPIRY_BATCH_SIZE: Final = 1_000
 HOUR_US: Final = 3_600_000_000
 
 
@@ -50,7 +50,7 @@ class TracedMessageRecorder:
             TracedMessage(at_us, source_hostport, destination_hostport, call_id, message)
         )
 
-    def tick(self, now: float, wall: int) -> None:
+    def tick(self, now: float, wall_s: int) -> None:
         """Remove the stored messages that are older than `[control] history_hours`."""
         if now < self._next_expiry_at:
             return
@@ -62,7 +62,7 @@ class TracedMessageRecorder:
             self._file = None
             self._path.unlink(missing_ok=True)
         elif self._file is not None:
-            self._file.delete_older_than(wall * 1_000_000 - hours * HOUR_US, EXPIRE_BATCH)
+            self._file.delete_older_than(wall_s * 1_000_000 - hours * HOUR_US, EXPIRY_BATCH_SIZE)
 
     def _open(self) -> None:
         try:

@@ -33,7 +33,7 @@ from proxy.sip.message import Message, parse
 from proxy.sip.patching import reason_header_lines
 from proxy.transaction.timers import TimerOwner
 from workers.runtime.anycast_messages import ANYCAST_COPY, ANYCAST_DATAGRAM, AnycastDatagram
-from workers.runtime.internal_messages import CLUSTERER, send_internal_message
+from workers.runtime.internal_messages import CLUSTERER_RECIPIENT, send_internal_message
 
 if TYPE_CHECKING:
     from proxy.core.context import WorkerContext
@@ -47,7 +47,7 @@ TOPOLOGY_HIDING_PARAM: Final = b";th="  # in a Contact rewritten by topology hid
 BRANCH_PARAM: Final = b";branch="
 STATUS_REQUEST_TERMINATED: Final = 487
 OWNER_UNKNOWN: Final = -1  # pseudo node ID: the owner is not known yet
-OWNER_POLL_S: Final = 0.02
+OWNER_POLL_INTERVAL_S: Final = 0.02
 MAX_OWNER_POLLS: Final = 15  # polls; covers the replication delay
 MAX_HELD_REQUESTS: Final = 1_000
 MAX_REMOTE_INVITES: Final = 10_000
@@ -67,8 +67,8 @@ class AnycastRouter:
         self.node_id = child.config.node.id
         self.held_request_count = 0  # number of requests waiting for their dialog to replicate
         # INVITEs waiting in another node's policy, and that node
-        self.remote_invites: dict[bytes, int] = {}
-        self.vias: list[bytes] = []  # this node's Via values, up to the node ID
+        self.node_by_remote_invite: dict[bytes, int] = {}
+        self.cluster_via_prefixes: list[bytes] = []  # this node's Via values, up to the node ID
 
     def update_via_prefixes(self) -> None:
         """Recompute the text by which this cluster's own Via header is recognized in responses.
@@ -77,7 +77,7 @@ class AnycastRouter:
         have been set or changed.
         """
         own_end = len(b"%d" % self.node_id + BRANCH_PARAM)
-        self.vias = [via[5:-own_end] for via in self.worker.identity.via_prefixes]
+        self.cluster_via_prefixes = [via[5:-own_end] for via in self.worker.identity.via_prefixes]
 
     def divert_if_not_local(self, listener: int, sockaddr: bytes, data: bytes) -> bool:
         """Pass a received datagram to the anycast node that owns it, if that is another node.
@@ -105,14 +105,14 @@ class AnycastRouter:
         clusterer's inbox is full.
         """
         message = node.to_bytes(2, "little") + datagram.encode()
-        return send_internal_message(self.child, CLUSTERER, ANYCAST_DATAGRAM, message)
+        return send_internal_message(self.child, CLUSTERER_RECIPIENT, ANYCAST_DATAGRAM, message)
 
     def broadcast_copy_to_peers(self, data: bytes) -> None:
         """Send a copy of a SIP message to all other anycast nodes.
 
         This is done for a request that is waiting on this node, and for a duplicate response.
         """
-        send_internal_message(self.child, CLUSTERER, ANYCAST_COPY, data)
+        send_internal_message(self.child, CLUSTERER_RECIPIENT, ANYCAST_COPY, data)
 
     def on_copy_from_peer(self, node_and_message: bytes) -> None:
         """Handle a copy of a SIP message that another anycast node has sent to all nodes.
@@ -127,9 +127,9 @@ class AnycastRouter:
         if message.method == "CANCEL":
             self._on_remote_cancel(message)
             return
-        if len(self.remote_invites) == MAX_REMOTE_INVITES:
-            del self.remote_invites[next(iter(self.remote_invites))]
-        self.remote_invites[stored_request_key(message)] = int.from_bytes(
+        if len(self.node_by_remote_invite) == MAX_REMOTE_INVITES:
+            del self.node_by_remote_invite[next(iter(self.node_by_remote_invite))]
+        self.node_by_remote_invite[stored_request_key(message)] = int.from_bytes(
             node_and_message[:2], "little"
         )
 
@@ -150,7 +150,7 @@ class AnycastRouter:
 
     def _response_owner(self, listener: int, response: bytes) -> int:
         """Return the ID of the node named in a response's Via, or 0 if there is none."""
-        via = self.vias[listener]
+        via = self.cluster_via_prefixes[listener]
         at = response.find(via)
         if at < 0:
             return 0
@@ -204,8 +204,8 @@ class AnycastRouter:
                 return 0
         if found is None:
             node = (
-                self.remote_invites.get(stored_request_key(message), 0)
-                if self.remote_invites
+                self.node_by_remote_invite.get(stored_request_key(message), 0)
+                if self.node_by_remote_invite
                 else 0
             )
             return node or (OWNER_UNKNOWN if self._awaits_dialog(message) else 0)
@@ -234,7 +234,7 @@ class RequestAwaitingDialog(TimerOwner):
         if datagram.data.startswith(
             b"CANCEL "
         ):  # an INVITE is only announced after waiting this long
-            self.max_polls += round(router.worker.trying_delay_s / OWNER_POLL_S)
+            self.max_polls += round(router.worker.trying_delay_s / OWNER_POLL_INTERVAL_S)
 
     def start_waiting(self) -> bool:
         """Hold the request until its dialog has been replicated. Return False if too many requests
@@ -249,7 +249,7 @@ class RequestAwaitingDialog(TimerOwner):
     def _schedule_check(self, now: float) -> None:
         """Schedule the next check for the request's owner."""
         self.poll_count += 1
-        self.router.worker.transaction_layer.timers.start(now, OWNER_POLL_S, self, 0)
+        self.router.worker.transaction_layer.timers.start(now, OWNER_POLL_INTERVAL_S, self, 0)
 
     def on_timer(self, timer: int, now: float) -> None:
         """Check again which anycast node owns the held request, and pass it on if known.
@@ -277,12 +277,14 @@ def _nonce_issuer(request: bytes) -> int:
 
 
 def setup_anycast_router(
-    child: ChildProcessContext, worker: WorkerContext, existing: AnycastRouter | None = None
+    child: ChildProcessContext, worker: WorkerContext, existing_router: AnycastRouter | None = None
 ) -> AnycastRouter | None:
-    """Set up anycast routing, reusing `existing` on a reload; return None without anycast."""
+    """Set up anycast routing, reusing `existing_router` on a reload; return None without
+    anycast.
+    """
     if not child.config.cluster.anycast:
         return None
-    router = existing or AnycastRouter(child, worker)
+    router = existing_router or AnycastRouter(child, worker)
     router.update_via_prefixes()
     worker.send_to_anycast_peers = router.broadcast_copy_to_peers
     worker.internal_messages[ANYCAST_COPY] = router.on_copy_from_peer

@@ -46,7 +46,7 @@ from workers.tables.users import (
     build_query_cache,
 )
 
-WORKERS_PER_NODE: Final = 1_024  # spacing of worker IDs, so that two nodes' nonces never collide
+WORKER_IDS_PER_NODE: Final = 1_024  # spacing of worker IDs, so that two nodes' nonces never collide
 QUERY_KIND_BY_LIST: Final = {
     DOMAINS_LIST: QueryKind.DOMAINS,
     ADDRESSES_LIST: QueryKind.ADDRESSES,
@@ -65,7 +65,7 @@ TASK_STEP_INTERVAL_S: Final = 0.01
 ROWS_PER_STEP: Final = 500
 MISSING_TABLE_RETRY_S: Final = 300.0  # a missing table will not appear within five seconds
 # interval between checks of which digest hashes the users have
-HASH_QUERY_INTERVAL_S: Final = 300.0
+ALGORITHM_QUERY_INTERVAL_S: Final = 300.0
 
 StorageQueryFunction = Callable[[int, list[ColumnValue], Pending], None]
 
@@ -88,19 +88,20 @@ class DatabaseListLoader:
         self.tables = tables
         self.worker = worker
         self.send_query = send_query
-        self.applied_generations = dict.fromkeys(QUERY_KIND_BY_LIST, 0)
+        self.applied_list_generations = dict.fromkeys(QUERY_KIND_BY_LIST, 0)
         self.next_query_at = dict.fromkeys(
             QUERY_KIND_BY_LIST, 0.0 if child.is_first_of_role else float("inf")
         )
-        self.next_hash_query_at = 0.0
-        self.has_hash_result = False
+        self.next_algorithm_query_at = 0.0
+        self.has_digest_algorithms = False
         # available hashes: MD5, SHA-256, SHA-512-256
         self.available_digest_hashes: tuple[bool, bool, bool] | None = None
         self.is_serving = False
         self.applied_content_hashes: dict[int, int] = {}  # content hashes of the lists in use
         self.lists_being_applied: set[int] = set()
-        self.load_count = 0  # number of list loads by this worker
-        self.last_published_load: dict[int, int] = {}  # per list: the last load that was published
+        self.list_load_count = 0  # number of list loads by this worker
+        # per list: the last load that was published
+        self.published_load_number_by_list: dict[int, int] = {}
         self.unpublished_load_count = 0  # number of loads that are not yet published
 
     def tick(self) -> None:
@@ -113,7 +114,7 @@ class DatabaseListLoader:
         for number in QUERY_KIND_BY_LIST:
             if self.worker.now >= self.next_query_at[number]:
                 self.query_list(number)
-        if self.worker.now >= self.next_hash_query_at:
+        if self.worker.now >= self.next_algorithm_query_at:
             self.query_digest_algorithms()
         self.apply_published_lists()
 
@@ -125,10 +126,10 @@ class DatabaseListLoader:
             return bool(status)
         # The storage process of version 0.1.0, replaced after the workers in an upgrade, does not
         # report hashes.
-        has_looked = self.has_hash_result or "away" not in status
+        has_looked = self.has_digest_algorithms or "away" not in status
         # It does not support the dialplan query either.
         known = {DOMAINS_LIST, ADDRESSES_LIST, *(QUERY_KIND_BY_LIST if "lists" in status else ())}
-        seen = [self.applied_generations[number] for number in known]
+        seen = [self.applied_list_generations[number] for number in known]
         return has_looked and all(seen) and status["loaded"]
 
     def query_digest_algorithms(self) -> None:
@@ -138,10 +139,10 @@ class DatabaseListLoader:
         Only those algorithms are offered in challenges. The query is skipped if the policy supplies
         the passwords, because the `subscriber` table need not exist then.
         """
-        self.next_hash_query_at = self.worker.now + HASH_QUERY_INTERVAL_S
+        self.next_algorithm_query_at = self.worker.now + ALGORITHM_QUERY_INTERVAL_S
         auth = self.worker.features.get(Authentication)
         if auth is not None and auth.uses_policy_passwords:
-            self.has_hash_result = True
+            self.has_digest_algorithms = True
             return
         pending = Pending()
         pending.waiter = CallbackWaiter(self.on_digest_algorithms)
@@ -151,9 +152,9 @@ class DatabaseListLoader:
         """Handle the result of the digest algorithm query; retry later if it failed."""
         result = pending.result
         if not result or result.status == QueryStatus.UNAVAILABLE:
-            self.next_hash_query_at = self.worker.now + QUERY_RETRY_S
+            self.next_algorithm_query_at = self.worker.now + QUERY_RETRY_S
             return
-        self.has_hash_result = True
+        self.has_digest_algorithms = True
         if result.rows:
             sha256, sha512_256 = (field in (b"1", b"True") for field in result.rows[0])
             self.available_digest_hashes = True, sha256, sha512_256
@@ -168,11 +169,11 @@ class DatabaseListLoader:
         """Load each domain, address or dialplan list that has a newer version in shared memory."""
         for number in QUERY_KIND_BY_LIST:
             page, list_index = self.tables.locate_row_list(number)
-            is_new = page.generation(list_index) != self.applied_generations[number]
+            is_new = page.generation(list_index) != self.applied_list_generations[number]
             if is_new and number not in self.lists_being_applied:
                 self._run_in_steps(self._apply_list(number))
 
-    def on_sync(self, reply_address: bytes) -> None:
+    def on_sync_request(self, reply_address: bytes) -> None:
         """Handle a request to confirm that this worker uses the latest database contents.
 
         The confirmation goes to `reply_address` once all earlier queries have their results and the
@@ -211,9 +212,9 @@ class DatabaseListLoader:
 
         The current domain list is first applied to the worker's newly created objects.
         """
-        self.applied_generations[DOMAINS_LIST] = 0
+        self.applied_list_generations[DOMAINS_LIST] = 0
         self.apply_digest_algorithms()
-        self.next_hash_query_at = self.worker.now
+        self.next_algorithm_query_at = self.worker.now
         if self.child.is_first_of_role:
             self.next_query_at = dict.fromkeys(QUERY_KIND_BY_LIST, self.worker.now)
         self.apply_published_lists()
@@ -248,16 +249,16 @@ class DatabaseListLoader:
         This generator yields between chunks of rows, so that SIP messages can be handled. It writes
         nothing if a more recent query result has been written in the meantime.
         """
-        reading = self.load_count = self.load_count + 1
+        reading = self.list_load_count = self.list_load_count + 1
         data = [len(rows).to_bytes(4, "little")]
         self.unpublished_load_count += 1
         for start in range(0, len(rows), ROWS_PER_STEP):
             data.append(pack_row_chunk(rows[start : start + ROWS_PER_STEP]))
             yield
         self.unpublished_load_count -= 1
-        if reading < self.last_published_load.get(list_id, 0):
+        if reading < self.published_load_number_by_list.get(list_id, 0):
             return
-        self.last_published_load[list_id] = reading
+        self.published_load_number_by_list[list_id] = reading
         try:
             page, start = self.tables.locate_row_list(list_id)
             page.publish_encoded_rows(start, b"".join(data))
@@ -288,7 +289,7 @@ class DatabaseListLoader:
             self.applied_content_hashes[list_id] = hash(data)
             if self.child.is_first_of_role:
                 self._log_invalid_rows(TABLE_NAME_BY_LIST[list_id], rules)
-        self.applied_generations[list_id] = generation
+        self.applied_list_generations[list_id] = generation
 
     def _log_invalid_rows(self, table: str, rules: AddressGroups | Dialplan) -> None:
         """Log the invalid rows of an address or dialplan table."""
@@ -370,7 +371,7 @@ def setup_database_access(
     worker.internal_messages[int(InternalMessage.RELOAD_LIST)] = lambda data: lists.query_list(
         data[0]
     )
-    worker.internal_messages[int(InternalMessage.SYNC_LISTS)] = lists.on_sync
+    worker.internal_messages[int(InternalMessage.SYNC_LISTS)] = lists.on_sync_request
     lists.apply_published_lists()
     return lists
 
@@ -398,7 +399,7 @@ def create_nonces(child: ChildProcessContext, settings: AuthSettings) -> DigestN
     """
     return DigestNonceIssuer(
         child.secret,
-        child.config.node.id * WORKERS_PER_NODE + child.index,
+        child.config.node.id * WORKER_IDS_PER_NODE + child.index,
         lifetime_ms=settings.nonce_lifetime * 1_000,
         binds_source=settings.bind_source,
         node=child.config.node.id if child.config.cluster.anycast else 0,

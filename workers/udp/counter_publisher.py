@@ -59,7 +59,7 @@ class WorkerCounterPublisher:
         sockets: Sequence[DatagramSocket],
     ) -> None:
         self._counters = counters
-        self._transactions = transactions
+        self._transaction_layer = transactions
         self._resolver = resolver
         self._location_errors = location_errors
         self._sockets = sockets
@@ -72,7 +72,7 @@ class WorkerCounterPublisher:
         Each counter is increased by the amount that has accumulated since the previous copy. Gauges
         are set to their current values.
         """
-        counters, transactions = self._counters, self._transactions
+        counters, transactions = self._counters, self._transaction_layer
         counted = self._current_counts()
         for counter, now, before in zip(
             PUBLISHED_COUNTERS, counted, self._published_counts, strict=True
@@ -122,14 +122,14 @@ class WorkerCounterPublisher:
         return sum(socket.kernel_drop_count() for socket in self._sockets)
 
     def _current_counts(self) -> list[int]:
-        tallies, location_errors = self._transactions.get_stats(), self._location_errors
+        tallies, location_errors = self._transaction_layer.get_stats(), self._location_errors
         return [
             *(tallies[column] for column, _ in TRANSACTION_COUNTERS),
-            self._resolver.queries,
+            self._resolver.query_count,
             self._resolver.slow_query_count,
-            self._resolver.failures,
+            self._resolver.failure_count,
             location_errors.table_full,
             location_errors.lock_timeouts,
-            location_errors.corrupt,
-            location_errors.conflicts,
+            location_errors.corrupt_records,
+            location_errors.commit_conflicts,
         ]

@@ -1,6 +1,6 @@
 """Batched UDP I/O with recvmmsg and sendmmsg, and hand-off to the worker that owns a call.
 
-One system call receives up to BATCH_SIZE datagrams. Outgoing datagrams are sorted by destination and
+One system call receives up to BATCH_SIZE datagrams. Outgoing ones are sorted by destination and
 size, and runs of equal size to one destination (a trunk, a load balancer) pass through the kernel
 once (UDP_SEGMENT); each still arrives as a separate datagram. The receiving worker reads only the
 Call-ID: if another worker owns it, the bytes go to that worker's inbox.
@@ -196,7 +196,8 @@ cdef class DatagramSocket:
         free(self.stamp)
 
     def receive(
-        self, CallDispatcher dispatch, int64_t now_ns, int64_t max_wait_ns, list batch, int limit=BATCH_SIZE
+        self, CallDispatcher dispatch, int64_t now_ns, int64_t max_wait_ns, list batch,
+        int limit=BATCH_SIZE,
     ):
         """Receive up to `limit` datagrams and return the number read.
 

@@ -8,7 +8,7 @@ from proxy.shm.process_table cimport Counters
 from proxy.sip.scanner cimport datagram_call_id_hash
 from workers.system.wakeups cimport wake_inbox_owners
 
-cdef int FIRST_STREAM_LISTENER, HANDED_OFF, INBOX_FULL
+cdef int FIRST_STREAM_LISTENER, HANDED_OFF_COUNTER, INBOX_FULL_COUNTER
 
 
 @cython.final
@@ -16,13 +16,13 @@ cdef class DrainingWorker:
     cdef readonly int worker_index
     cdef readonly DrainingCalls calls
     cdef readonly Inbox inbox
-    cdef readonly tuple listeners
+    cdef readonly tuple listener_number_map
 
 
 @cython.final
 cdef class CallDispatcher:
-    cdef readonly int index
-    cdef public ShardTable shards
+    cdef readonly int worker_index
+    cdef public ShardTable shard_table
     cdef readonly list inboxes
     cdef readonly list eventfds
     cdef readonly Counters counters

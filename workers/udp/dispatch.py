@@ -17,16 +17,17 @@ from proxy.shm.shards import ShardTable
 from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
 from workers.system.wakeups import wake_inbox_owners
 
-HANDED_OFF = ids.HANDED_OFF
-INBOX_FULL = ids.INBOX_FULL
+HANDED_OFF_COUNTER = ids.HANDED_OFF
+INBOX_FULL_COUNTER = ids.INBOX_FULL
 FIRST_STREAM_LISTENER = constants.FIRST_STREAM_LISTENER
 
 
 class DrainingWorker:
     """An old worker that is finishing its calls after new workers have taken over.
 
-    The object holds that worker's remaining calls and its inbox. `listeners` maps each listener of
-    the current worker to the old worker's listener number, or to -1 if it has no such listener.
+    The object holds that worker's remaining calls and its inbox. `listener_number_map` maps each
+    listener of the current worker to the old worker's listener number, or to -1 if it has no such
+    listener.
     """
 
     def __init__(
@@ -34,12 +35,12 @@ class DrainingWorker:
         worker_index: int,
         calls: DrainingCalls,
         inbox: Inbox,
-        listeners: tuple[int, ...],
+        listener_number_map: tuple[int, ...],
     ) -> None:
         self.worker_index = worker_index
         self.calls = calls
         self.inbox = inbox
-        self.listeners = listeners
+        self.listener_number_map = listener_number_map
 
 
 class CallDispatcher:
@@ -49,14 +50,14 @@ class CallDispatcher:
 
     def __init__(
         self,
-        index: int,
-        shards: ShardTable,
+        worker_index: int,
+        shard_table: ShardTable,
         inboxes: list[Inbox | None],
         eventfds: list[int],
         counters: Counters,
     ) -> None:
-        self.index = index
-        self.shards = shards
+        self.worker_index = worker_index
+        self.shard_table = shard_table
         self.inboxes = inboxes
         self.eventfds = eventfds
         self.counters = counters
@@ -67,7 +68,7 @@ class CallDispatcher:
 
     def owns_call_id(self, call_id: bytes) -> bool:
         """Return True if this worker owns new calls with this Call-ID."""
-        return self.shards.owning_worker(hash_call_id(call_id)) == self.index
+        return self.shard_table.owning_worker(hash_call_id(call_id)) == self.worker_index
 
     def set_draining_workers(self, draining_workers: list[DrainingWorker]) -> None:
         """Set the old workers that are still finishing calls, so that the messages of those calls
@@ -92,8 +93,8 @@ class CallDispatcher:
             call_id_hash, listener, sockaddr, received_ns, data
         ):
             return True
-        owner = self.shards.owning_worker(call_id_hash)
-        if owner == self.index or owner >= len(self.inboxes):
+        owner = self.shard_table.owning_worker(call_id_hash)
+        if owner == self.worker_index or owner >= len(self.inboxes):
             return False
         inbox = self.inboxes[owner]
         if inbox is None:
@@ -107,7 +108,11 @@ class CallDispatcher:
         """Pass a datagram to the draining worker that has its call; return False if none has."""
         for item in self.draining_workers or ():
             if item.calls.contains_call(call_id_hash):
-                number = listener if listener >= FIRST_STREAM_LISTENER else item.listeners[listener]
+                number = (
+                    listener
+                    if listener >= FIRST_STREAM_LISTENER
+                    else item.listener_number_map[listener]
+                )
                 if number >= 0:
                     self.push_to_inbox(
                         item.worker_index, item.inbox, number, sockaddr, received_ns, data
@@ -126,10 +131,10 @@ class CallDispatcher:
     ) -> None:
         """Put a datagram into another worker's inbox; drop and count it if the inbox is full."""
         if inbox.push(listener, sockaddr, received_ns, data):
-            self.counters.add(HANDED_OFF, 1)
+            self.counters.add(HANDED_OFF_COUNTER, 1)
             self.workers_to_wake[worker_index] = inbox
         else:
-            self.counters.add(INBOX_FULL, 1)
+            self.counters.add(INBOX_FULL_COUNTER, 1)
 
     def wake_sleeping_workers(self) -> None:
         """Wake the workers whose inboxes have received datagrams, if they are asleep."""

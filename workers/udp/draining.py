@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from proxy.shm.draining_calls import DrainingCalls
 from proxy.sip.scanner import datagram_call_id_hash
-from proxy.transaction.layer import Outgoing, TransactionLayer
+from proxy.transaction.layer import OutboxEntry, TransactionLayer
 
 
 class DrainingCallPublisher:
@@ -13,11 +13,11 @@ class DrainingCallPublisher:
     The new workers, which now read the sockets, pass datagrams of these calls back to it.
     """
 
-    def __init__(self, published: DrainingCalls, layer: TransactionLayer) -> None:
-        self.shared_calls = published
-        self.layer = layer
-        self.calls: set[int] = set()
-        for call_id_hash in layer.call_id_hashes():
+    def __init__(self, published: DrainingCalls, transaction_layer: TransactionLayer) -> None:
+        self.shared_call_set = published
+        self.transaction_layer = transaction_layer
+        self.published_call_id_hashes: set[int] = set()
+        for call_id_hash in transaction_layer.call_id_hashes():
             self.publish_call(call_id_hash)
 
     def publish_call(self, call_id_hash: int) -> None:
@@ -25,10 +25,12 @@ class DrainingCallPublisher:
 
         If the set is full, the call's messages are recognized by their Via branches instead (R4).
         """
-        if call_id_hash not in self.calls and self.shared_calls.add(call_id_hash):
-            self.calls.add(call_id_hash)
+        if call_id_hash not in self.published_call_id_hashes and self.shared_call_set.add(
+            call_id_hash
+        ):
+            self.published_call_id_hashes.add(call_id_hash)
 
-    def publish_outgoing_calls(self, outbox: list[Outgoing]) -> None:
+    def publish_outgoing_calls(self, outbox: list[OutboxEntry]) -> None:
         """Register the Call-IDs of a draining worker's outgoing messages in shared memory.
 
         This is done before sending, so that the new workers, which receive the responses, pass them
@@ -43,7 +45,7 @@ class DrainingCallPublisher:
 
         The new workers then stop passing messages of those calls to this worker.
         """
-        ended = self.calls - self.layer.call_id_hashes()
+        ended = self.published_call_id_hashes - self.transaction_layer.call_id_hashes()
         for call_id_hash in ended:
-            self.shared_calls.remove(call_id_hash)
-        self.calls -= ended
+            self.shared_call_set.remove(call_id_hash)
+        self.published_call_id_hashes -= ended

@@ -14,8 +14,9 @@ from workers.system.wakeups cimport ChangeRingReaders
 cdef int HANDED_IN, INBOX_WAKEUPS, NEIGHBOUR_DATAGRAMS, RECEIVED_DATAGRAMS
 cdef int SEND_ERRORS, SENT_DATAGRAMS, STALE_DATAGRAMS, TURNS
 cdef int MAX_BATCH_DATAGRAMS, MAX_EPOLL_EVENTS, TRANSPORT_ERROR
-cdef double TIMER_SLACK_S, KEEPALIVE_BATCH_SLEEP_S, TIMEOUT_CHECK_S, SECOND, STALE_AFTER_STALL_S
-cdef double BUSY_POLL_INTERVAL_S, LONG_ITERATION_S, _IDLE_SECONDS
+cdef double TIMER_SLACK_S, KEEPALIVE_BATCH_SLEEP_S, TIMEOUT_CHECK_INTERVAL_S, ONE_SECOND_S
+cdef double DISCARD_QUEUES_AFTER_STALL_S
+cdef double BUSY_POLL_INTERVAL_S, LONG_ITERATION_S, _HEARTBEAT_INTERVAL_S
 cdef Py_ssize_t MIN_BATCH_DATAGRAMS
 
 @cython.final
@@ -26,7 +27,7 @@ cdef class WorkerEventLoop:
     cdef readonly Counters counters
     cdef readonly list sockets
     cdef public list sockets_being_read
-    cdef public dict by_descriptor
+    cdef public dict socket_by_fd
     cdef list ready_sockets
     cdef readonly dict socket_by_listener
     cdef readonly CallDispatcher dispatcher
@@ -41,13 +42,13 @@ cdef class WorkerEventLoop:
     cdef double next_second_tick_at
     cdef public double last_iteration_at
     cdef double sockets_emptied_at
-    cdef readonly TrafficStats traffic
-    cdef readonly long long waited_ns
-    cdef readonly long long backlog_ns
+    cdef readonly TrafficStats traffic_stats
+    cdef readonly long long queue_delay_ns
+    cdef readonly long long backlog_delay_ns
     cdef readonly double last_received_at
-    cdef double timers_run_at
+    cdef double last_timers_run_at
     cdef public double max_sleep_s
-    cdef public StreamSender streams
+    cdef public StreamSender stream_sender
     cdef public object draining_publisher
     cdef Py_ssize_t keepalive_responses
     cdef bint may_sleep_for_keepalives, has_backlog
@@ -56,10 +57,10 @@ cdef class WorkerEventLoop:
     cdef double cpu_time_at_full_batch
     cdef public dict neighbour_sockets
     cdef public list ready_neighbour_sockets
-    cdef readonly dict readable_handlers
-    cdef list ready_handlers
+    cdef readonly dict read_handler_by_fd
+    cdef list ready_read_handlers
     @cython.locals(ready=list, now=double, is_due=bint)
-    cpdef list run_until_event(self, object poll, double checked_at)
+    cpdef list run_until_event(self, object poll, double last_heartbeat_at)
     @cython.locals(batch=list, count=Py_ssize_t, is_full=bint, handed_in=list, stalled_s=double,
                    received_ns="long long", handed_ns="long long", finished_at=double)
     cpdef bint run_iteration(self) except *
@@ -89,7 +90,7 @@ cdef class WorkerEventLoop:
     cpdef on_send_failures(self, list failed)
     cpdef list wait_for_events(self, object poll)
     @cython.locals(others=list, event=tuple)
-    cdef list _take_events(self, list ready)
+    cdef list _record_readable_fds(self, list events)
     @cython.locals(wait=double, now=double)
     cpdef double poll_timeout_s(self) except *
 

@@ -26,7 +26,7 @@ from proxy.limits.counters import (
 from proxy.shm.flood_guard import FloodGuard
 from proxy.shm.inbox import Inbox
 from proxy.sip.address import Address
-from proxy.transaction.layer import Outgoing
+from proxy.transaction.layer import OutboxEntry
 from proxy.transaction.states import Stimulus
 from workers.system.wakeups import ChangeRingReaders
 from workers.udp.stream_sender import StreamSender
@@ -38,20 +38,20 @@ if TYPE_CHECKING:
     from workers.udp.draining import DrainingCallPublisher
     from workers.udp.resolver import DnsResolver
 
-Event = tuple[int, int]  # a descriptor and its epoll event mask
+EpollEvent = tuple[int, int]  # a descriptor and its epoll event mask
 
-Poll = Callable[[float, int], list[Event]]  # epoll.poll
+EpollFunction = Callable[[float, int], list[EpollEvent]]  # epoll.poll
 MAX_BATCH_DATAGRAMS = 64
 MAX_EPOLL_EVENTS = 16  # per epoll call; the default allocates room for a thousand each time
 MIN_BATCH_DATAGRAMS = 8  # minimum batch size, however slow each message is
 LONG_ITERATION_S = 0.002  # seconds of work after which responses should be sent
-IDLE_SECONDS = 0.1  # maximum sleep between heartbeats while the worker is busy
-_IDLE_SECONDS = IDLE_SECONDS  # a C constant for compiled code
-STALE_AFTER_STALL_S = 2.0  # after a stall this long, queued datagrams are considered stale
-SECOND = 1.0
+HEARTBEAT_INTERVAL_S = 0.1  # maximum sleep between heartbeats while the worker is busy
+_HEARTBEAT_INTERVAL_S = HEARTBEAT_INTERVAL_S  # a C constant for compiled code
+DISCARD_QUEUES_AFTER_STALL_S = 2.0  # after a stall this long, queued datagrams are considered stale
+ONE_SECOND_S = 1.0
 # seconds to let NAT keepalive responses accumulate, saving wake-ups
 KEEPALIVE_BATCH_SLEEP_S = 0.002
-TIMEOUT_CHECK_S = 0.05  # seconds between timeout checks
+TIMEOUT_CHECK_INTERVAL_S = 0.05  # seconds between timeout checks
 TIMER_SLACK_S = 0.01  # seconds that timers may be delayed to share a wake-up
 BUSY_POLL_INTERVAL_S = 0.005  # poll interval for DNS and media relay sockets under constant load
 LOGGED_MESSAGE_BYTES = 80  # bytes of a message shown in the log
@@ -77,7 +77,7 @@ class WorkerEventLoop:
         self.counters = core.worker.counters
         self.sockets = sockets
         self.sockets_being_read: list[DatagramSocket] = []  # the sockets currently being read
-        self.by_descriptor: dict[int, DatagramSocket] = {}  # the same sockets, by descriptor
+        self.socket_by_fd: dict[int, DatagramSocket] = {}  # the same sockets, by descriptor
         # sockets that epoll found readable; None if not polled
         self.ready_sockets: list[DatagramSocket] | None = None
         self.socket_by_listener = {sock.listener: sock for sock in reversed(sockets)}
@@ -91,8 +91,8 @@ class WorkerEventLoop:
         # the next worker's sockets that were found readable
         self.ready_neighbour_sockets: list[DatagramSocket] = []
         # by descriptor: called in the iteration after epoll has found it readable
-        self.readable_handlers: dict[int, Callable[[], None]] = {}
-        self.ready_handlers: list[Callable[[], None]] = []
+        self.read_handler_by_fd: dict[int, Callable[[], None]] = {}
+        self.ready_read_handlers: list[Callable[[], None]] = []
         self.flood_guard: FloodGuard | None = None
         # timeout checks, called with the current time
         self.timeout_checks: list[Callable[[float], None]] = []
@@ -103,14 +103,14 @@ class WorkerEventLoop:
         # start of the last iteration; 0 if no stale data can be queued
         self.last_iteration_at = 0.0
         self.sockets_emptied_at = 0.0  # start of the last iteration that emptied the sockets
-        self.traffic = TrafficStats(self.counters)
-        self.waited_ns = 0  # queueing time of the oldest datagram in this iteration
-        self.backlog_ns = 0  # the same, counting only queues that were not emptied
+        self.traffic_stats = TrafficStats(self.counters)
+        self.queue_delay_ns = 0  # queueing time of the oldest datagram in this iteration
+        self.backlog_delay_ns = 0  # the same, counting only queues that were not emptied
         self.last_received_at = 0.0  # time of the last received message
-        self.timers_run_at = 0.0  # time when timers were last run
+        self.last_timers_run_at = 0.0  # time when timers were last run
         # maximum duration of the next sleep; reset after each sleep
-        self.max_sleep_s = _IDLE_SECONDS
-        self.streams: StreamSender | None = None  # None if only UDP is configured
+        self.max_sleep_s = _HEARTBEAT_INTERVAL_S
+        self.stream_sender: StreamSender | None = None  # None if only UDP is configured
         self.keepalive_responses = 0  # NAT keepalive responses not yet processed by the pinger
         # only NAT keepalive responses arrived, and more will follow
         self.may_sleep_for_keepalives = False
@@ -121,11 +121,12 @@ class WorkerEventLoop:
         self.batch_size = MAX_BATCH_DATAGRAMS  # current batch size
         self.cpu_time_at_full_batch = 0.0  # CPU time after the last full batch
 
-    def run_until_event(self, poll: Poll, checked_at: float) -> list[Event]:
+    def run_until_event(self, poll: EpollFunction, last_heartbeat_at: float) -> list[EpollEvent]:
         """Run the event loop until an unrelated epoll event arrives or a heartbeat is due.
 
         Return the events that this loop does not handle; the caller must run an iteration after
-        handling them. Return no events once a heartbeat interval has passed since `checked_at`.
+        handling them. Return no events once a heartbeat interval has passed since
+        `last_heartbeat_at`.
         """
         while True:
             ready = [] if self.has_backlog else self.wait_for_events(poll)
@@ -134,11 +135,11 @@ class WorkerEventLoop:
             if is_due and (self.has_backlog or not self.inbox.is_empty):
                 # Under overload the queues never empty, so epoll would never be polled.
                 self.next_busy_poll_at = now + BUSY_POLL_INTERVAL_S
-                ready = self._take_events(poll(0, MAX_EPOLL_EVENTS))
+                ready = self._record_readable_fds(poll(0, MAX_EPOLL_EVENTS))
             if ready:
                 return ready
             self.run_iteration()
-            if self.worker.now - checked_at >= _IDLE_SECONDS:
+            if self.worker.now - last_heartbeat_at >= _HEARTBEAT_INTERVAL_S:
                 return ready
 
     def run_iteration(self) -> bool:
@@ -147,7 +148,7 @@ class WorkerEventLoop:
         """
         received_ns = self._update_clocks()
         stalled_s = self.worker.now - self.last_iteration_at
-        if stalled_s > STALE_AFTER_STALL_S and self.last_iteration_at > 0:
+        if stalled_s > DISCARD_QUEUES_AFTER_STALL_S and self.last_iteration_at > 0:
             self._discard_stale_datagrams(stalled_s)
         if self.sockets_emptied_at <= 0:
             self.sockets_emptied_at = (
@@ -156,7 +157,7 @@ class WorkerEventLoop:
         self.last_iteration_at = self.worker.now
         batch: list[Incoming] = []
         count = self.receive_batch(received_ns, batch)
-        is_full = self.has_backlog = self.backlog_ns > 0
+        is_full = self.has_backlog = self.backlog_delay_ns > 0
         handed_in = self.inbox.pop_batch(self.batch_size)
         if handed_in:
             self.counters.add(HANDED_IN, len(handed_in))
@@ -166,22 +167,22 @@ class WorkerEventLoop:
         self._report_queue_delay(received_ns)
         if (
             count
-            and not (batch or handed_in or self.ready_handlers)
-            and self.worker.now < self.timers_run_at + TIMER_SLACK_S
+            and not (batch or handed_in or self.ready_read_handlers)
+            and self.worker.now < self.last_timers_run_at + TIMER_SLACK_S
         ):
             self.last_received_at = self.last_iteration_at
             self.counters.add(RECEIVED_DATAGRAMS, count)
             self.counters.add(TURNS, 1)
             self._plan_keepalive_batching(count, is_full)
             return is_full  # only keepalive responses or handed-off datagrams: nothing to do
-        self.timers_run_at = self.worker.now
-        if self.ready_handlers:
+        self.last_timers_run_at = self.worker.now
+        if self.ready_read_handlers:
             self._run_ready_handlers()
         if handed_in:
-            self.traffic.count_received(handed_in)
+            self.traffic_stats.count_received(handed_in)
             self.core.receive_batch(handed_in)
         if batch:
-            self.traffic.count_received(batch)
+            self.traffic_stats.count_received(batch)
             self.core.receive_batch(batch)
         self.run_timers(self.worker.now)
         self.change_ring_readers.wake()
@@ -192,15 +193,17 @@ class WorkerEventLoop:
             self.counters.add(RECEIVED_DATAGRAMS, count)
             self.counters.add(TURNS, 1)
             finished_at = time.monotonic()
-            self.traffic.record_latency(self.waited_ns, int((finished_at - self.worker.now) * 1e9))
-        self._adapt_batch_size(self.backlog_ns > 0)
+            self.traffic_stats.record_latency(
+                self.queue_delay_ns, int((finished_at - self.worker.now) * 1e9)
+            )
+        self._adapt_batch_size(self.backlog_delay_ns > 0)
         return is_full
 
     def _run_ready_handlers(self) -> None:
         """Call the handlers of readable descriptors; an exception affects only one handler."""
-        while self.ready_handlers:
+        while self.ready_read_handlers:
             try:
-                self.ready_handlers.pop()()
+                self.ready_read_handlers.pop()()
             except Exception as error:  # noqa: BLE001 - one call must not end a worker
                 self.core.log_internal_error(error)
 
@@ -246,7 +249,7 @@ class WorkerEventLoop:
         # Cap queueing times, because the wall clock may have been changed.
         max_wait_ns = int((now - self.sockets_emptied_at) * 1e9)
         count = 0
-        self.waited_ns = self.backlog_ns = 0
+        self.queue_delay_ns = self.backlog_delay_ns = 0
         reading = self.sockets_being_read if self.ready_sockets is None else self.ready_sockets
         self.ready_sockets = None
         for sock in reading:
@@ -254,7 +257,7 @@ class WorkerEventLoop:
             if received:
                 count += received
                 self._record_queue_delay(sock.waited_ns, received == self.batch_size)
-        if self.backlog_ns == 0:
+        if self.backlog_delay_ns == 0:
             self.sockets_emptied_at = now
         if self.ready_neighbour_sockets:
             count += self._read_neighbour_sockets(now_ns, max_wait_ns, batch)
@@ -268,14 +271,14 @@ class WorkerEventLoop:
         If the batch was full, more messages are waiting, and the delay also counts as backlog for
         overload control.
         """
-        self.waited_ns = max(self.waited_ns, waited_ns)
+        self.queue_delay_ns = max(self.queue_delay_ns, waited_ns)
         if is_full:
-            self.backlog_ns = max(self.backlog_ns, waited_ns, 1)
+            self.backlog_delay_ns = max(self.backlog_delay_ns, waited_ns, 1)
 
     def _report_queue_delay(self, now_ns: int) -> None:
         """Tell overload control how long messages are currently waiting in this worker's queues."""
         shedder = self.worker.load_shedder
-        waited, standing = self.waited_ns / 1e9, self.backlog_ns / 1e9
+        waited, standing = self.queue_delay_ns / 1e9, self.backlog_delay_ns / 1e9
         shedder.observe_queue_delay(waited, standing, self.worker.now)
         shedder.set_age_cutoffs(waited, standing, now_ns)
 
@@ -323,18 +326,18 @@ class WorkerEventLoop:
         it.
         """
         try:
-            if now >= self.transaction_layer.timers.next_batch_at():
+            if now >= self.transaction_layer.timers.next_wakeup_time():
                 self.transaction_layer.timers.fire_due(now)
             if self.resolver.active_lookups or self.resolver.lookups_by_query:
                 self.resolver.process_timeouts()
             if now >= self.next_timeout_check_at:
-                self.next_timeout_check_at = now + TIMEOUT_CHECK_S
+                self.next_timeout_check_at = now + TIMEOUT_CHECK_INTERVAL_S
                 for expire in self.timeout_checks:
                     expire(now)
         except Exception as error:  # noqa: BLE001 - one transaction must not end a worker
             self.core.log_internal_error(error)
         if now >= self.next_second_tick_at:
-            self.next_second_tick_at = now + SECOND
+            self.next_second_tick_at = now + ONE_SECOND_S
             for act in self.once_per_second_tasks:
                 act()
 
@@ -344,21 +347,25 @@ class WorkerEventLoop:
         self.transaction_layer.outbox = []
         if self.draining_publisher is not None:
             self.draining_publisher.publish_outgoing_calls(outbox)
-        failed: list[Outgoing] = []
-        datagrams = outbox if self.streams is None else self.streams.send_requests(outbox, failed)
+        failed: list[OutboxEntry] = []
+        datagrams = (
+            outbox
+            if self.stream_sender is None
+            else self.stream_sender.send_requests(outbox, failed)
+        )
         if len(self.socket_by_listener) == 1:
             self.sockets[0].send(datagrams, failed)
         else:
             for listener, sender in self.socket_by_listener.items():
                 sender.send([entry for entry in datagrams if entry[2] == listener], failed)
-        if self.streams is not None:
-            self.streams.send_responses(failed)
-        self.traffic.count_sent(outbox)
+        if self.stream_sender is not None:
+            self.stream_sender.send_responses(failed)
+        self.traffic_stats.count_sent(outbox)
         self.counters.add(SENT_DATAGRAMS, len(outbox) - len(failed))
         if failed:
             self.on_send_failures(failed)
 
-    def on_send_failures(self, failed: list[Outgoing]) -> None:
+    def on_send_failures(self, failed: list[OutboxEntry]) -> None:
         """Log failed sends and signal a transport error to their transactions (RFC 3261
         §17.1.4).
         """
@@ -386,7 +393,7 @@ class WorkerEventLoop:
         sock = self.socket_by_listener.get(listener, self.sockets[0])
         return os.strerror(sock.last_send_errno)
 
-    def wait_for_events(self, poll: Poll) -> list[Event]:
+    def wait_for_events(self, poll: EpollFunction) -> list[EpollEvent]:
         """Sleep in `poll` until an event arrives; return the events this loop does not handle."""
         if self.may_sleep_for_keepalives:
             self.may_sleep_for_keepalives = False
@@ -394,25 +401,25 @@ class WorkerEventLoop:
         if not self.inbox.request_wakeup():
             return []
         ready = poll(self.poll_timeout_s(), MAX_EPOLL_EVENTS)
-        self.max_sleep_s = _IDLE_SECONDS
+        self.max_sleep_s = _HEARTBEAT_INTERVAL_S
         self.inbox.cancel_wakeup_request()
-        return self._take_events(ready)
+        return self._record_readable_fds(ready)
 
-    def _take_events(self, ready: list[Event]) -> list[Event]:
+    def _record_readable_fds(self, events: list[EpollEvent]) -> list[EpollEvent]:
         """Note which of this loop's descriptors are readable; return the other events."""
         self.ready_sockets = []
-        others: list[Event] = []
-        for event in ready:
+        others: list[EpollEvent] = []
+        for event in events:
             fd = event[0]
-            sock = self.by_descriptor.get(fd)
+            sock = self.socket_by_fd.get(fd)
             if sock is not None:
                 self.ready_sockets.append(sock)
             elif fd == self.wake_fd:
                 self.counters.add(INBOX_WAKEUPS, 1)
             elif fd in self.neighbour_sockets:
                 self.ready_neighbour_sockets.append(self.neighbour_sockets[fd])
-            elif fd in self.readable_handlers:
-                self.ready_handlers.append(self.readable_handlers[fd])
+            elif fd in self.read_handler_by_fd:
+                self.ready_read_handlers.append(self.read_handler_by_fd[fd])
             else:
                 others.append(event)
         return others
@@ -423,8 +430,8 @@ class WorkerEventLoop:
             return 0.0
         wait = self.max_sleep_s
         now = time.monotonic()
-        if wait > _IDLE_SECONDS:
+        if wait > _HEARTBEAT_INTERVAL_S:
             wait = min(wait, self.next_second_tick_at - now)
         # delay timers slightly: a message will probably wake the worker anyway
-        wait = min(wait, max(self.transaction_layer.timers.next_batch_at() - now, TIMER_SLACK_S))
+        wait = min(wait, max(self.transaction_layer.timers.next_wakeup_time() - now, TIMER_SLACK_S))
         return max(wait, 0.0)

@@ -16,7 +16,7 @@ from workers.runtime.gateways import (
     sync_gateway_disabled_flags,
 )
 from workers.runtime.internal_messages import InternalMessage
-from workers.runtime.media_relays import RELAYS_KEY, build_media_relay_sets
+from workers.runtime.media_relays import RELAYS_SNAPSHOT_KEY, build_media_relay_sets
 from workers.runtime.worker_sync import confirm_sync
 from workers.settings.sections import Config
 from workers.udp.media import MediaRelayUpdater
@@ -47,7 +47,7 @@ class GatewayUpdater:
         worker.internal_messages[int(InternalMessage.REGISTER_TRUNK)] = (
             self._start_outbound_registration
         )
-        worker.internal_messages[int(InternalMessage.SYNC_GATEWAYS)] = self._on_sync
+        worker.internal_messages[int(InternalMessage.SYNC_GATEWAYS)] = self._on_sync_request
         self.tick()
 
     @property
@@ -58,7 +58,7 @@ class GatewayUpdater:
         """
         table_sets = {name for name, item in self._child.config.gateways.items() if item.table}
         read = self._definitions.table_data  # an old snapshot lacks newly configured sets
-        has_engines = RELAYS_KEY in read or not self._child.config.media.table
+        has_engines = RELAYS_SNAPSHOT_KEY in read or not self._child.config.media.table
         is_there = has_engines and table_sets <= read.get("groups", {}).keys()
         return is_there or self._child.tables.gateways.db_load_attempts > 0
 
@@ -79,14 +79,14 @@ class GatewayUpdater:
             self._addresses.refresh_addresses()
         if is_new or config is not self._config:  # a reload resets the worker's local host names
             self._config = config
-            register_advertised_hostnames(self._worker, self._definitions.groups)
+            register_advertised_hostnames(self._worker, self._definitions.gateway_sets)
             if self._media_relay_updater is not None:
                 self._media_relay_updater.set_relays_and_hold_music(
                     build_media_relay_sets(config.media, self._definitions.table_data),
                     config.media.music,
                 )
 
-    def _on_sync(self, reply_address: bytes) -> None:
+    def _on_sync_request(self, reply_address: bytes) -> None:
         """Load the latest gateway definitions now, and confirm this to the process that asked."""
         self.apply_published_lists()
         confirm_sync(self._child, reply_address)

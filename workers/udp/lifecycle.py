@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 HEARTBEAT_INTERVAL_MS: Final = 100
 # wait for responses at shutdown; calls still ringing continue elsewhere
-RESPONSE_WAIT_S: Final = 3.0
+SHUTDOWN_RESPONSE_WAIT_S: Final = 3.0
 ACK_WAIT_S: Final = 1.0  # time to wait for the ACK of a 200 that was just sent
 RETRY_AFTER_RANGE_S: Final = (
     5,
@@ -49,7 +49,7 @@ class WorkerLifecycle:
     def __init__(
         self,
         child: ChildProcessContext,
-        loop: WorkerEventLoop,
+        event_loop: WorkerEventLoop,
         poller: select.epoll,
         counter_publisher: WorkerCounterPublisher,
         draining_workers: list[DrainingWorker],
@@ -60,16 +60,16 @@ class WorkerLifecycle:
         self.draining_workers = draining_workers
         self.worker_table = child.tables.worker_table
         self.worker_index = child.index
-        self.loop = loop
-        self.worker = loop.worker
+        self.event_loop = event_loop
+        self.worker = event_loop.worker
         self.poller = poller
         self.supervisor_poll = select.poll()
         for fd in (child.stop_fd, child.parent_fd):
             self.supervisor_poll.register(fd, select.POLLIN)
-        self.command = WorkerCommand.PREPARE
+        self.current_command = WorkerCommand.PREPARE
         self.seen_table_version = -1
         # times of the shutdown command and the last final INVITE response
-        self.rejecting_since = self.last_invite_final_at = 0.0
+        self.reject_started_at = self.last_final_invite_response_at = 0.0
         self.open_invite_count = 0  # INVITEs without a final response
         self.reinstall_policy = reinstall_policy  # called when rejecting starts or stops
 
@@ -110,20 +110,20 @@ class WorkerLifecycle:
         exit.
         """
         version, order = self.worker_table.version, self.worker_table.get_command(self.worker_index)
-        if order is not self.command:
-            before, self.command = self.command, order
+        if order is not self.current_command:
+            before, self.current_command = self.current_command, order
             if before is WorkerCommand.PREPARE and order is not WorkerCommand.EXIT:
                 self._start_serving()
             if order in DRAINING_COMMANDS and before not in DRAINING_COMMANDS:
                 self._drain()
             elif order is WorkerCommand.REJECT_NEW:
-                self.rejecting_since = self.worker.now
+                self.reject_started_at = self.worker.now
                 self.reinstall_policy()
         if version != self.seen_table_version:
             self.on_worker_table_change()
         if order is WorkerCommand.EXIT:
             return False
-        if self.command is not WorkerCommand.SERVE:
+        if self.current_command is not WorkerCommand.SERVE:
             self._report_progress()
         if version != self.seen_table_version:
             self.seen_table_version = version
@@ -132,13 +132,14 @@ class WorkerLifecycle:
 
     def _start_serving(self) -> None:
         """Start reading this worker's sockets and enter the serving phase."""
-        self._set_read_sockets(self.loop.sockets)
+        self._set_read_sockets(self.event_loop.sockets)
         # a restart: the loop discards datagrams that have been queued too long
         if self.child.previous_heartbeat_at:
             waited_s = max(
-                (_oldest_datagram_age_s(socket.fd) for socket in self.loop.sockets), default=0.0
+                (_oldest_datagram_age_s(socket.fd) for socket in self.event_loop.sockets),
+                default=0.0,
             )
-            self.loop.last_iteration_at = max(
+            self.event_loop.last_iteration_at = max(
                 self.child.previous_heartbeat_at, time.monotonic() - waited_s
             )
         before = self.counter_publisher.start_counting_drops(
@@ -150,29 +151,29 @@ class WorkerLifecycle:
     def _set_read_sockets(self, sockets: list[Any]) -> None:
         """Make the worker read from these sockets and no others, by updating the epoll set."""
         wanted_fds = {socket.fd: socket for socket in sockets}
-        before = self.loop.by_descriptor
+        before = self.event_loop.socket_by_fd
         for fd in before.keys() - wanted_fds.keys():
             self.poller.unregister(fd)
         for fd in wanted_fds.keys() - before.keys():
             # the kernel wakes only one of the sleeping readers (neighbours.py)
             self.poller.register(fd, select.EPOLLIN | select.EPOLLEXCLUSIVE)
-        self.loop.sockets_being_read, self.loop.by_descriptor = sockets, wanted_fds
+        self.event_loop.sockets_being_read, self.event_loop.socket_by_fd = sockets, wanted_fds
 
     def _drain(self) -> None:
         """Start draining: hand this worker's sockets to the new workers and keep handling only the
         calls in progress.
         """
         self.counter_publisher.stop_counting_drops()
-        dispatch = self.loop.dispatcher
+        dispatch = self.event_loop.dispatcher
         # keep the old mapping; the shared one now belongs to the new workers
-        dispatch.shards = dispatch.shards.copy()
+        dispatch.shard_table = dispatch.shard_table.copy()
         draining_calls = self.child.tables.draining_calls[self.worker_index]
         assert draining_calls is not None
-        self.loop.draining_publisher = DrainingCallPublisher(
+        self.event_loop.draining_publisher = DrainingCallPublisher(
             draining_calls, self.worker.transaction_layer
         )
-        self.loop.once_per_second_tasks.append(
-            self.loop.draining_publisher.unpublish_finished_calls
+        self.event_loop.once_per_second_tasks.append(
+            self.event_loop.draining_publisher.unpublish_finished_calls
         )
 
     def on_worker_table_change(self) -> None:
@@ -184,7 +185,7 @@ class WorkerLifecycle:
         worker_table = self.worker_table
         # a worker index may have been reused by a newer generation
         own = worker_table.generation(self.worker_index)
-        self.loop.dispatcher.set_draining_workers(
+        self.event_loop.dispatcher.set_draining_workers(
             [
                 item
                 for item in self.draining_workers
@@ -192,10 +193,10 @@ class WorkerLifecycle:
                 and worker_table.generation(item.worker_index) < own
             ]
         )
-        if self.command in DRAINING_COMMANDS:
+        if self.current_command in DRAINING_COMMANDS:
             ours = worker_table.retained_listeners(self.worker_index)
             self._set_read_sockets(
-                [item for item in self.loop.sockets if ours >> item.listener & 1]
+                [item for item in self.event_loop.sockets if ours >> item.listener & 1]
             )
             self.reinstall_policy()
 
@@ -218,7 +219,8 @@ class WorkerLifecycle:
         delayed = worker.features.get(DelayedRegisterResponses)
         parked = 0 if delayed is None else len(delayed.queue)
         waits = (
-            not self.worker_table.is_stopping or worker.now - self.rejecting_since < RESPONSE_WAIT_S
+            not self.worker_table.is_stopping
+            or worker.now - self.reject_started_at < SHUTDOWN_RESPONSE_WAIT_S
         )
         return (
             worker.pending_operations.count
@@ -240,15 +242,18 @@ class WorkerLifecycle:
         ]
         before, self.open_invite_count = self.open_invite_count, len(open_invites)
         if self.open_invite_count < before:
-            self.last_invite_final_at = worker.now
-        return self.last_invite_final_at > 0 and worker.now - self.last_invite_final_at < ACK_WAIT_S
+            self.last_final_invite_response_at = worker.now
+        return (
+            self.last_final_invite_response_at > 0
+            and worker.now - self.last_final_invite_response_at < ACK_WAIT_S
+        )
 
     def wrap_policy_for_draining(self, policy: Policy) -> Policy:
         """Return the policy to run, wrapped to reject new requests while stopping or draining."""
-        if self.command is WorkerCommand.REJECT_NEW:
+        if self.current_command is WorkerCommand.REJECT_NEW:
             return reject_new_requests(policy, None, self.worker.counters)
-        if self.command in DRAINING_COMMANDS and self.loop.sockets_being_read:
-            closing = frozenset(item.listener for item in self.loop.sockets_being_read)
+        if self.current_command in DRAINING_COMMANDS and self.event_loop.sockets_being_read:
+            closing = frozenset(item.listener for item in self.event_loop.sockets_being_read)
             return reject_new_requests(policy, closing, self.worker.counters)
         return policy
 

@@ -14,7 +14,7 @@ from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.hooks import install_media
 from proxy.features.media.relays import MediaRelayClient
 from proxy.limits.bounds import DATAGRAM_BYTES
-from proxy.shm.gateway_table import DISABLED
+from proxy.shm.gateway_table import IS_DISABLED_FIELD
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.media_relays import (
     MediaRelaySets,
@@ -36,14 +36,16 @@ class MediaRelaySockets:
 
     def __init__(self, watch: SocketWatcher) -> None:
         self._watch_socket = watch
-        self._by_relay_address: dict[str, socket.socket] = {}
-        self.by_descriptor: dict[int, socket.socket] = {}
+        self._socket_by_relay_address: dict[str, socket.socket] = {}
+        self.socket_by_fd: dict[int, socket.socket] = {}
         self._buffer = bytearray(DATAGRAM_BYTES)
 
     def send(self, relay_address: str, datagram: bytes) -> None:
         """Send a datagram to a media relay; errors are ignored because it is retransmitted."""
         try:
-            opened = self._by_relay_address.get(relay_address) or self._open_socket(relay_address)
+            opened = self._socket_by_relay_address.get(relay_address) or self._open_socket(
+                relay_address
+            )
             opened.send(datagram)
         except (OSError, ValueError):  # an address in another node's dialog record may be invalid
             pass
@@ -58,7 +60,7 @@ class MediaRelaySockets:
         except OSError:
             opened.close()
             raise
-        self._by_relay_address[relay_address] = self.by_descriptor[opened.fileno()] = opened
+        self._socket_by_relay_address[relay_address] = self.socket_by_fd[opened.fileno()] = opened
         self._watch_socket(opened.fileno(), True, False)
         return opened
 
@@ -67,14 +69,14 @@ class MediaRelaySockets:
         client, p = media.relay_client, self._buffer
         for _ in range(MAX_RESPONSES_PER_READ):
             try:
-                size = self.by_descriptor[fd].recv_into(self._buffer)
+                size = self.socket_by_fd[fd].recv_into(self._buffer)
             except OSError:  # nothing more to read, or the relay is unreachable
                 return
             try:
                 client.on_datagram(bytes(p[:size]))
             except Exception as error:  # noqa: BLE001 - as for any datagram
                 core.log_internal_error(error)
-            if not client.pending:  # saves the call that would find nothing
+            if not client.pending_commands:  # saves the call that would find nothing
                 return
 
 
@@ -87,7 +89,7 @@ class MediaRelayUpdater:
         self._gateway_table = child.tables.gateways
         self._relay_sets: MediaRelaySets = {}
         # (set, relay) pairs disabled in that set but enabled in another
-        self._disabled_in_set: set[tuple[int, str]] | None = None
+        self._relays_disabled_per_set: set[tuple[int, str]] | None = None
         self._state_store = GatewayStateStore(
             child.tables.destinations, child.config.node.id, worker.clock
         )
@@ -99,9 +101,9 @@ class MediaRelayUpdater:
     def set_relays_and_hold_music(self, sets: MediaRelaySets, music: str) -> None:
         """Set the media relays for new calls and the music on hold file."""
         self._media_anchor.music_file = music
-        self._media_anchor.playback_failed.clear()
+        self._media_anchor.relays_with_playback_error.clear()
         self._relay_sets = sets
-        self._disabled_in_set = None
+        self._relays_disabled_per_set = None
         self.tick()
 
     def tick(self) -> None:
@@ -117,13 +119,13 @@ class MediaRelayUpdater:
             if not is_relay_enabled(number, entry, known)
             and is_relay_enabled_in_any_set(sets, entry, known)
         }
-        if unused != self._disabled_in_set:
-            self._disabled_in_set = unused
+        if unused != self._relays_disabled_per_set:
+            self._relays_disabled_per_set = unused
             self._relay_client.set_relays(build_relay_gateways(sets, self._gateway_table), unused)
         for entry in iter_media_relays(sets):
             row = self._gateway_table.find_row(entry.name.encode())
             if row >= 0:
                 self._gateway_table.write_u32(
-                    row, DISABLED, not is_relay_enabled_in_any_set(sets, entry, known)
+                    row, IS_DISABLED_FIELD, not is_relay_enabled_in_any_set(sets, entry, known)
                 )
         self._relay_client.tick()

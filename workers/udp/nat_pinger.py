@@ -34,17 +34,17 @@ class NatPinger:
     ) -> None:
         self.child = child
         self.worker = worker
-        self.dispatcher, self.traffic = loop.dispatcher, loop.traffic
+        self.dispatcher, self.traffic_stats = loop.dispatcher, loop.traffic_stats
         self.next_tick_at = 0.0
         self.call_id = b""
         registrar = worker.registrar
-        self.pings = NatPingScheduler(
+        self.ping_scheduler = NatPingScheduler(
             registrar.table,
             LocationEditor(registrar.table, registrar.rules, registrar.version_clock),
-            worker.identity.sockets,
+            worker.identity.listener_by_socket,
             child.tables.cluster,
         )
-        worker.nat_pings = self.pings
+        worker.nat_pings = self.ping_scheduler
         worker.internal_messages[int(InternalMessage.NAT_PING_RESPONSES)] = (
             self._on_forwarded_responses
         )
@@ -57,7 +57,7 @@ class NatPinger:
         self.next_tick_at = now + TICK_INTERVAL_S
         workers = self.child.tables.worker_table.active_slots()
         # while tracing, responses must take the normal path to be seen
-        is_enabled = interval and self.traffic.tap is None
+        is_enabled = interval and self.traffic_stats.tap is None
         responses, self.dispatcher.keepalive_responses = (
             self.dispatcher.keepalive_responses,
             [] if is_enabled else None,
@@ -69,19 +69,21 @@ class NatPinger:
         if self.child.index not in workers:
             return  # this worker is draining
         self._apply_config()
-        share, call_id = workers.index(self.child.index), self._own_call_id()
+        share, call_id = workers.index(self.child.index), self._generate_ping_call_id()
         if not call_id:
             return  # other workers already own its calls
-        due = self.pings.due_pings(self.worker.wall_ms, interval, share, len(workers), call_id)
+        due = self.ping_scheduler.due_pings(
+            self.worker.wall_ms, interval, share, len(workers), call_id
+        )
         for datagram, address, listener in due:
             self.worker.transaction_layer.send_stateless(datagram, address, listener)
         self.worker.counters.add(NAT_PINGS, len(due))
 
     def _on_keepalive_responses(self, responses: list[int], workers: list[int]) -> None:
         """Record keepalive responses and pass those for other workers' pings on to them."""
-        self.traffic.count_keepalive_responses(responses)
+        self.traffic_stats.count_keepalive_responses(responses)
         self.worker.counters.add(RCV_REPLIES, len(responses))
-        others = self.pings.record_ping_responses(responses, self.worker.wall_ms)
+        others = self.ping_scheduler.record_ping_responses(responses, self.worker.wall_ms)
         for at in range(0, len(others), RESPONSES_PER_MESSAGE):
             payload = array("I", others[at : at + RESPONSES_PER_MESSAGE]).tobytes()
             for worker in workers:
@@ -92,16 +94,18 @@ class NatPinger:
 
     def _on_forwarded_responses(self, data: bytes) -> None:
         """Record keepalive responses that another worker received and passed on."""
-        self.pings.record_ping_responses(array("I", data).tolist(), self.worker.wall_ms)
+        self.ping_scheduler.record_ping_responses(array("I", data).tolist(), self.worker.wall_ms)
 
     def _apply_config(self) -> None:
         """Apply the current configuration to the NAT pings."""
-        self.pings.editor.rules = self.worker.registrar.rules
-        self.pings.listeners = self.worker.identity.sockets
+        self.ping_scheduler.location_editor.rules = self.worker.registrar.rules
+        self.ping_scheduler.listeners = self.worker.identity.listener_by_socket
         config = self.child.config
-        self.pings.node_parameter = b";node=%d" % config.node.id if config.cluster.anycast else b""
+        self.ping_scheduler.via_node_parameter = (
+            b";node=%d" % config.node.id if config.cluster.anycast else b""
+        )
 
-    def _own_call_id(self) -> bytes:
+    def _generate_ping_call_id(self) -> bytes:
         """Return a Call-ID for NAT pings whose responses will be delivered to this worker.
 
         Random Call-IDs are tried until one hashes to this worker. Return b"" if none is found.

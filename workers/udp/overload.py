@@ -42,14 +42,14 @@ class OverloadLogger:
 
     def tick(self) -> None:
         """Check the shedding rate and log the start or end of an overload; call once a second."""
-        pressure = self._shedder.pressure
+        pressure = self._shedder.shed_fraction
         if not self._overload_duration_s:
             if pressure > 0:
                 self._overload_duration_s = 1
                 self._counters.add(OVERLOADS, 1)
                 self._log.warning(
                     "overloaded",
-                    delay_ms=round(self._shedder.standing_delay_s * 1_000),
+                    delay_ms=round(self._shedder.standing_queue_delay_s * 1_000),
                     turned_away=f"{pressure:.0%}",
                 )
             return

@@ -55,7 +55,7 @@ from workers.udp.authentication import setup_database_access
 from workers.udp.counter_publisher import WorkerCounterPublisher
 from workers.udp.datagrams import DatagramSocket
 from workers.udp.dispatch import CallDispatcher, DrainingWorker
-from workers.udp.event_loop import IDLE_SECONDS, WorkerEventLoop
+from workers.udp.event_loop import HEARTBEAT_INTERVAL_S, WorkerEventLoop
 from workers.udp.gateways import GatewayUpdater
 from workers.udp.lifecycle import WorkerLifecycle
 from workers.udp.media import MediaRelaySockets, MediaRelayUpdater
@@ -69,7 +69,7 @@ from workers.udp.socket_filter import LoadSheddingSocketFilter
 from workers.udp.stream_sender import StreamSender, on_request_unsent
 from workers.udp.tracing import TraceTapInstaller
 
-MAX_FINAL_ITERATIONS = 1_000
+MAX_SHUTDOWN_ITERATIONS = 1_000
 LONG_SLEEP_AFTER_IDLE_S = 1.0  # idle time after which the worker sleeps longer
 # that longer sleep; one second without a heartbeat counts as frozen (health.py)
 LONG_IDLE_SLEEP_S = 0.5
@@ -97,21 +97,21 @@ class UdpWorker:
         self.worker = create_worker_context(
             self.transaction_layer,
             Signer(child.secret),
-            revision.identity,
+            revision.server_identity,
             _select_location_table(child),
-            revision.rules,
+            revision.registrar_rules,
             counters,
             child.log,
             self.resolver.resolve,
             timers.timer_c,
         )
         self.dialog_state_logger = enable_dialog_tracking(child, self.worker)
-        self.worker.hand_over = dispatch.hand_over_stateful_request
+        self.worker.hand_over_to_owner = dispatch.hand_over_stateful_request
         self._setup_http_lookups()
-        self.script = revision.script
-        self.old_scripts: list[RoutingScript] = []
+        self.policy_script = revision.policy_script
+        self.replaced_policy_scripts: list[RoutingScript] = []
         self.loop = WorkerEventLoop(
-            ProxyCore(self.worker, self.script.on_request),
+            ProxyCore(self.worker, self.policy_script.on_request),
             sockets,
             dispatch,
             child.tables.inbox(child.index),
@@ -157,7 +157,7 @@ class UdpWorker:
 
     def _setup_housekeeping(self) -> None:
         """Schedule the once-a-second tasks that every worker has."""
-        tracing = TraceTapInstaller(self.child, self.worker, self.loop.traffic)
+        tracing = TraceTapInstaller(self.child, self.worker, self.loop.traffic_stats)
         self.loop.once_per_second_tasks.extend(
             [
                 self.counter_publisher.publish_counts,
@@ -175,7 +175,7 @@ class UdpWorker:
     def _setup_overload_control(self) -> None:
         """Set up overload control: load shedding, its logging and the socket filter."""
         child, loop, shedder = self.child, self.loop, self.worker.load_shedder
-        shedder.salt = random_shedding_salt()
+        shedder.hash_salt = random_shedding_salt()
         loop.once_per_second_tasks.append(OverloadLogger(shedder, loop.counters, child.log).tick)
         early = LoadSheddingSocketFilter(
             shedder, lambda: loop.sockets_being_read, loop.counters, child.log
@@ -208,8 +208,8 @@ class UdpWorker:
             self.worker.flows = streams.flow_tables
             limit = self.child.config.streams.udp_bytes
             if limit and TRANSPORT_NAMES[TCP] in self.worker.identity.transports:
-                self.worker.large_requests = LargeRequestTcpSelector(limit)
-            self.loop.streams = StreamSender(streams)
+                self.worker.large_request_selector = LargeRequestTcpSelector(limit)
+            self.loop.stream_sender = StreamSender(streams)
             unsent = partial(on_request_unsent, self.worker)
             self.worker.internal_messages[int(InternalMessage.REQUEST_UNSENT)] = unsent
 
@@ -240,7 +240,7 @@ class UdpWorker:
         )
 
         def commit() -> None:
-            self.old_scripts.append(self.script)
+            self.replaced_policy_scripts.append(self.policy_script)
             self._apply_revision(revision)
             self.gateways.tick()
             if self.database_lists is not None:
@@ -251,11 +251,13 @@ class UdpWorker:
 
     def _apply_revision(self, revision: WorkerConfigRevision) -> None:
         """Switch the worker to a revision's settings and policy."""
-        self.script = revision.script
-        self.periodic_tasks.set_jobs(self.script.periodic_tasks)
-        self.policy_tasks.set_handlers(self.script.on_start, self.script.on_event)
-        publish_wanted_events(self.child.tables.periodic_task_runs, self.script.on_event)
-        reads_subscribers = self.child.config.auth.enabled and self.script.find_password is None
+        self.policy_script = revision.policy_script
+        self.periodic_tasks.set_jobs(self.policy_script.periodic_tasks)
+        self.policy_tasks.set_handlers(self.policy_script.on_start, self.policy_script.on_event)
+        publish_wanted_events(self.child.tables.periodic_task_runs, self.policy_script.on_event)
+        reads_subscribers = (
+            self.child.config.auth.enabled and self.policy_script.find_password is None
+        )
         publish_condition(
             self.child.tables.periodic_task_runs, USES_SUBSCRIBER_DB_KEY, reads_subscribers
         )
@@ -266,8 +268,10 @@ class UdpWorker:
         """Install the policy in the core, wrapped to reject new requests if the worker is
         stopping.
         """
-        self.loop.core.policy = self.lifecycle.wrap_policy_for_draining(self.script.on_request)
-        self.loop.core.rewrites_caller = self.script.may_rewrite_from_header
+        self.loop.core.policy = self.lifecycle.wrap_policy_for_draining(
+            self.policy_script.on_request
+        )
+        self.loop.core.rewrites_caller = self.policy_script.may_rewrite_from_header
 
     def _setup_policy_tasks(self) -> None:
         """Set up the policy's handlers that have no request: timers, start-up and events."""
@@ -278,14 +282,16 @@ class UdpWorker:
 
     def _run_periodic_tasks(self) -> None:
         """Start the policy's due periodic tasks, unless the worker is draining."""
-        if self.lifecycle.command is WorkerCommand.SERVE:
+        if self.lifecycle.current_command is WorkerCommand.SERVE:
             self.periodic_tasks.run_due_jobs()
 
     def _release_old_policies(self) -> None:
         """Free replaced policies that no request is using any more."""
-        if self.old_scripts:
-            self.old_scripts = [
-                old_script for old_script in self.old_scripts if not old_script.release_if_idle()
+        if self.replaced_policy_scripts:
+            self.replaced_policy_scripts = [
+                old_script
+                for old_script in self.replaced_policy_scripts
+                if not old_script.release_if_idle()
             ]
 
     def serve(self) -> int:
@@ -296,7 +302,7 @@ class UdpWorker:
         for fd in (child.stop_fd, child.parent_fd):
             self.poller.register(fd, select.EPOLLIN)
         self.counter_publisher.publish_counts()
-        last_checked_at = -IDLE_SECONDS
+        last_checked_at = -HEARTBEAT_INTERVAL_S
         self.wait_for_initial_data()
         if not lifecycle.wait_until_started():
             return 0
@@ -305,11 +311,13 @@ class UdpWorker:
         loop.timeout_checks.append(waiting.tick)
         loop.run_iteration()
         while True:
-            if self.worker.now - last_checked_at >= IDLE_SECONDS:
+            if self.worker.now - last_checked_at >= HEARTBEAT_INTERVAL_S:
                 last_checked_at = self.worker.now
                 child.heartbeat()
                 stays = lifecycle.poll_command()
-                self.next_worker_watcher.update_watch(lifecycle.command is WorkerCommand.SERVE)
+                self.next_worker_watcher.update_watch(
+                    lifecycle.current_command is WorkerCommand.SERVE
+                )
                 if not stays:
                     return self.finish_and_exit()
                 loop.max_sleep_s = self.max_sleep_s()
@@ -319,7 +327,7 @@ class UdpWorker:
                     return 0
                 if fd == child.stop_fd:
                     lifecycle.clear_wakeup()
-                    last_checked_at = -IDLE_SECONDS
+                    last_checked_at = -HEARTBEAT_INTERVAL_S
                 elif fd in self.watched_fds:
                     self.on_socket_event(fd, events)
             if ready:
@@ -331,7 +339,7 @@ class UdpWorker:
         table, delayed = worker.registrar.table, worker.features.get(DelayedRegisterResponses)
         is_busy = (
             worker.now - self.loop.last_received_at < LONG_SLEEP_AFTER_IDLE_S
-            or self.lifecycle.command is not WorkerCommand.SERVE
+            or self.lifecycle.current_command is not WorkerCommand.SERVE
             or worker.pending_operations.count
             or self.resolver.active_lookups
             or SqlOnlyClient in worker.features
@@ -340,14 +348,14 @@ class UdpWorker:
             or (config.nat.ping and table.count)
         )
         if is_busy:
-            return IDLE_SECONDS
+            return HEARTBEAT_INTERVAL_S
         return min(LONG_IDLE_SLEEP_S, config.workers.slow_seconds / 4)
 
     def on_socket_event(self, fd: int, events: int) -> None:
         """Handle an epoll event on a DNS or media relay socket."""
         self.worker.set_time(time.monotonic(), time.time_ns() // 1_000_000)
         media = self.worker.features.get(MediaAnchor)
-        if media is not None and fd in self.media_relay_sockets.by_descriptor:
+        if media is not None and fd in self.media_relay_sockets.socket_by_fd:
             self.media_relay_sockets.receive(fd, media, self.loop.core)
         else:
             # Socket errors, such as ECONNREFUSED, are consumed by reading.
@@ -390,7 +398,7 @@ class UdpWorker:
 
     def finish_and_exit(self) -> int:
         """Process the remaining queued messages and return the exit code 0."""
-        for _ in range(MAX_FINAL_ITERATIONS):
+        for _ in range(MAX_SHUTDOWN_ITERATIONS):
             if not self.loop.run_iteration() and self.loop.inbox.is_empty:
                 break
         self.counter_publisher.publish_counts()

@@ -46,33 +46,35 @@ class StoredRequestRecovery:
         self.child = child
         self.core = core
         self.request_store = request_store
-        self.cluster = child.tables.cluster
+        self.cluster_state = child.tables.cluster
         self.sharing_tag = child.config.location.sharing_tag.encode()
-        self.swept_at = 0.0
-        self.sync_deadline = 0.0  # until then, a node that is not synced resumes nothing
-        self.waits_for_sync = False
-        self.watcher: VirtualIpWatcher | None = None
-        if self.cluster is not None:
+        self.last_expiry_sweep_at = 0.0
+        self.cluster_sync_deadline = 0.0  # until then, a node that is not synced resumes nothing
+        self.is_waiting_for_cluster_sync = False
+        self.virtual_ip_watcher: VirtualIpWatcher | None = None
+        if self.cluster_state is not None:
             addresses = _virtual_ips(child)
-            self.watcher = VirtualIpWatcher(core, self.cluster, addresses, self._on_tag_change)
-        self.takeover: CallTakeover | None = None
+            self.virtual_ip_watcher = VirtualIpWatcher(
+                core, self.cluster_state, addresses, self._on_tag_change
+            )
+        self.call_takeover: CallTakeover | None = None
         if CallTracker in core.worker.features:
             core.worker.features[CallTracker].bridge_manager.resume_transfer = partial(
                 resume_transfer, core
             )
-            self.takeover = CallTakeover(core, request_store.pid, self._handles_call)
-            self.takeover.watcher = self.watcher
+            self.call_takeover = CallTakeover(core, request_store.pid, self._handles_call)
+            self.call_takeover.virtual_ip_watcher = self.virtual_ip_watcher
 
     def tick(self, now: float = 0.0) -> None:
         """Drop or take over requests after a failover, and delete expired stored requests."""
-        if self.watcher is not None:
-            self.watcher.poll()
-            if self.waits_for_sync:
+        if self.virtual_ip_watcher is not None:
+            self.virtual_ip_watcher.poll()
+            if self.is_waiting_for_cluster_sync:
                 self._on_tag_change()
-            if self.takeover is not None:
-                self.takeover.tick()
-        if self.core.worker.now >= self.swept_at + EXPIRY_SWEEP_INTERVAL_S:
-            self.swept_at = self.core.worker.now
+            if self.call_takeover is not None:
+                self.call_takeover.tick()
+        if self.core.worker.now >= self.last_expiry_sweep_at + EXPIRY_SWEEP_INTERVAL_S:
+            self.last_expiry_sweep_at = self.core.worker.now
             if self.request_store.table.count:
                 self.request_store.delete_expired_requests(self._expiry_cutoffs())
 
@@ -82,22 +84,24 @@ class StoredRequestRecovery:
         Each worker takes those whose Call-ID it owns.
         """
         self.core.worker.set_time(time.monotonic(), time.time_ns() // 1_000_000)
-        self.sync_deadline = self.core.worker.now + MAX_SYNC_WAIT_S
+        self.cluster_sync_deadline = self.core.worker.now + MAX_SYNC_WAIT_S
         self._on_tag_change()
 
     def _on_tag_change(self) -> None:
         """Resume the requests left by a failed node after a sharing tag has changed. After a
         restart, wait until this node's replicated data is in sync.
         """
-        page = self.cluster
+        page = self.cluster_state
         is_synced = page is None or all(
             page.is_synced(cluster.id) for cluster in self.child.config.cluster.clusters
         )
-        self.waits_for_sync = not is_synced and self.core.worker.now < self.sync_deadline
-        if self.waits_for_sync:
+        self.is_waiting_for_cluster_sync = (
+            not is_synced and self.core.worker.now < self.cluster_sync_deadline
+        )
+        if self.is_waiting_for_cluster_sync:
             return
-        if self.takeover is not None:
-            self.takeover.resume_orphaned_calls()
+        if self.call_takeover is not None:
+            self.call_takeover.resume_orphaned_calls()
         for row in (
             self.request_store.list_stored_requests() if self.request_store.table.count else ()
         ):
@@ -117,18 +121,18 @@ class StoredRequestRecovery:
         of this node is handling it.
         """
         is_own_node = row.owner_node == self.child.config.node.id
-        if self.cluster is None:
+        if self.cluster_state is None:
             is_responsible = is_own_node
         else:
-            is_responsible = self.cluster.is_responsible_for(self.sharing_tag, row.owner_node)
+            is_responsible = self.cluster_state.is_responsible_for(self.sharing_tag, row.owner_node)
         is_other_worker = is_own_node and row.owner_pid != self.request_store.pid
         return is_responsible and not (is_other_worker and _is_process_alive(row.owner_pid))
 
     def _expiry_cutoffs(self) -> BindingExpiryCutoffs:
         now = int(time.time())
-        if self.cluster is None:
+        if self.cluster_state is None:
             return standalone_expiry_cutoffs(self.child.config.node.id, now)
-        node, grace, before = self.cluster.expiry_cutoffs(self.sharing_tag)
+        node, grace, before = self.cluster_state.expiry_cutoffs(self.sharing_tag)
         return BindingExpiryCutoffs(node, now, grace, before)
 
 

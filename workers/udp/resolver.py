@@ -31,9 +31,9 @@ from proxy.core.next_hop.locate import (
     NextHop,
     NextHopLookup,
     NextHopResult,
+    hop_address_if_ip_literal,
     is_dns_name,
     literal_address,
-    literal_hop_address,
     locate_sip_server,
     static_addresses,
 )
@@ -55,20 +55,20 @@ _CARES_QUERY_TYPES = {
 }
 _NO_RECORDS_ERRORS = (pycares.errno.ARES_ENODATA, pycares.errno.ARES_ENOTFOUND)
 
-Callback = Callable[[NextHopResult], object]
+LookupCallback = Callable[[NextHopResult], object]
 SocketWatcher = Callable[[int, bool, bool], object]
 
 
 class _ActiveLookup:
     """State of one RFC 3263 lookup in progress: its callbacks and pending DNS answers."""
 
-    __slots__ = ("callbacks", "deadline", "hop", "pending_query_count", "results", "search")
+    __slots__ = ("callbacks", "deadline", "hop", "lookup_steps", "pending_query_count", "results")
 
-    def __init__(self, hop: NextHop, search: NextHopLookup, deadline: float) -> None:
+    def __init__(self, hop: NextHop, lookup_steps: NextHopLookup, deadline: float) -> None:
         self.hop = hop
-        self.search = search
+        self.lookup_steps = lookup_steps
         self.deadline = deadline
-        self.callbacks: list[Callback] = []
+        self.callbacks: list[LookupCallback] = []
         self.results: list[DnsResult] = []
         self.pending_query_count = 0
 
@@ -120,33 +120,33 @@ class DnsResolver:
         random_float: Callable[[], float] = random.random,
         cache: DnsCache | None = None,
     ) -> None:
-        self._servers, self._port = parse_nameservers(nameservers)
+        self._nameservers, self._nameserver_port = parse_nameservers(nameservers)
         self._query_timeout_s = timeout
-        self._tries = tries
+        self._tries_per_query = tries
         self._lookup_timeout_s = 5 * timeout if deadline is None else deadline
         self._max_outstanding_queries = outstanding
-        self._families = tuple(families)
+        self._address_families = tuple(families)
         self._transports = tuple(transports)
         self._on_socket = on_socket
         self._hosts_file = WatchedFile(hosts_file)
         self._hosts = read_hosts_file(hosts_file)
         self._nameservers_file = WatchedFile(servers_file)
-        self._search_file = WatchedFile(servers_file)
+        self._search_list_file = WatchedFile(servers_file)
         self._search_list = read_search_list(servers_file)
         self._clock = clock
         self._random_fraction = random_float
         self._cache = DnsCache() if cache is None else cache
-        self._channel: Any = None
+        self._cares_channel: Any = None
         self._channel_opened_at = 0.0
-        self._closed = False
-        self._fds: dict[int, tuple[bool, bool]] = {}
+        self._is_closed = False
+        self._watched_fds: dict[int, tuple[bool, bool]] = {}
         self.active_lookups: dict[NextHop, _ActiveLookup] = {}
         self.lookups_by_query: dict[DnsQuery, list[tuple[_ActiveLookup, int]]] = {}
         self._undelivered_results: deque[tuple[DnsQuery, Any, int | None]] = deque()
         self._query_sent_at: dict[DnsQuery, float] = {}
-        self.queries = 0
+        self.query_count = 0
         self.slow_query_count = 0
-        self.failures = 0
+        self.failure_count = 0
         self.rejected_lookup_count = 0
 
     @property
@@ -156,14 +156,14 @@ class DnsResolver:
 
     def sockets_to_watch(self) -> dict[int, tuple[bool, bool]]:
         """Return the sockets to watch, as descriptor -> (readable, writable)."""
-        return dict(self._fds)
+        return dict(self._watched_fds)
 
-    def resolve(self, host: bytes, port: int, transport: bytes, callback: Callback) -> None:
+    def resolve(self, host: bytes, port: int, transport: bytes, callback: LookupCallback) -> None:
         """Resolve a next hop; if the result is already known, `callback` runs before this
         returns.
         """
         hop = NextHop(host.lower(), port, transport)
-        address = literal_hop_address(hop)
+        address = hop_address_if_ip_literal(hop)
         if address is not None:
             callback(NextHopResult((address,)))
             return
@@ -181,8 +181,8 @@ class DnsResolver:
         """Return the names to try for a host, expanding short names by resolv.conf(5)'s search
         list.
         """
-        if self._search_file.has_changed(self._clock()):
-            self._search_list = read_search_list(self._search_file.path)
+        if self._search_list_file.has_changed(self._clock()):
+            self._search_list = read_search_list(self._search_list_file.path)
         name = host.lower()
         dots = name.count(b".")
         if dots >= self._search_list.ndots or name.endswith(b".") or not is_dns_name(name):
@@ -190,7 +190,7 @@ class DnsResolver:
         longer = [name + b"." + domain for domain in self._search_list.domains]
         return [name, *longer] if dots else [*longer, name]
 
-    def _resolve_first_existing(self, hops: list[NextHop], callback: Callback) -> None:
+    def _resolve_first_existing(self, hops: list[NextHop], callback: LookupCallback) -> None:
         """Resolve the first of several candidate host names that exists in DNS.
 
         The candidates in `hops` are tried in order, and `callback` gets the result.
@@ -204,16 +204,18 @@ class DnsResolver:
 
         self._start_lookup(hops[0], found if len(hops) > 1 else callback)
 
-    def _start_lookup(self, hop: NextHop, callback: Callback) -> None:
+    def _start_lookup(self, hop: NextHop, callback: LookupCallback) -> None:
         lookup = self.active_lookups.get(hop)
         if lookup is not None:
             lookup.callbacks.append(callback)
             return
-        if self._closed:
+        if self._is_closed:
             self.rejected_lookup_count += 1
             callback(NextHopResult((), DNS_QUEUE_FULL))
             return
-        search = locate_sip_server(hop, self._random_fraction, self._families, self._transports)
+        search = locate_sip_server(
+            hop, self._random_fraction, self._address_families, self._transports
+        )
         lookup = _ActiveLookup(hop, search, self._clock() + self._lookup_timeout_s)
         lookup.callbacks.append(callback)
         self.active_lookups[hop] = lookup
@@ -224,19 +226,21 @@ class DnsResolver:
 
     def process_ready_socket(self, fd: int, readable: bool, writable: bool) -> None:
         """Process a ready c-ares socket and deliver any completed lookups."""
-        if self._channel is not None and fd in self._fds:
-            self._channel.process_fd(fd if readable else NO_SOCKET, fd if writable else NO_SOCKET)
+        if self._cares_channel is not None and fd in self._watched_fds:
+            self._cares_channel.process_fd(
+                fd if readable else NO_SOCKET, fd if writable else NO_SOCKET
+            )
             self._deliver_results()
 
     def process_timeouts(self) -> None:
         """Run c-ares's retries and timeouts, and fail lookups that are past their deadline."""
-        if self._channel is not None:
-            self._channel.process_fd(NO_SOCKET, NO_SOCKET)
+        if self._cares_channel is not None:
+            self._cares_channel.process_fd(NO_SOCKET, NO_SOCKET)
             self._deliver_results()
         now = self._clock()
         late = [lookup for lookup in self.active_lookups.values() if lookup.deadline <= now]
         for lookup in late:
-            lookup.search.close()
+            lookup.lookup_steps.close()
             self._finish_lookup(lookup, NextHopResult((), DNS_TIMEOUT))
 
     def close(self) -> None:
@@ -245,9 +249,9 @@ class DnsResolver:
         Always call this before dropping a resolver: pycares destroys a channel in its own thread,
         which would otherwise report the remaining sockets to a freed callback.
         """
-        self._closed = True
+        self._is_closed = True
         for lookup in list(self.active_lookups.values()):
-            lookup.search.close()
+            lookup.lookup_steps.close()
             self._finish_lookup(lookup, NextHopResult((), RESOLVER_CLOSED))
         self.lookups_by_query.clear()
         self._query_sent_at.clear()
@@ -261,7 +265,11 @@ class DnsResolver:
         """
         while True:
             try:
-                queries = next(lookup.search) if results is None else lookup.search.send(results)
+                queries = (
+                    next(lookup.lookup_steps)
+                    if results is None
+                    else lookup.lookup_steps.send(results)
+                )
             except StopIteration as end:
                 self._finish_lookup(lookup, end.value)
                 return
@@ -292,9 +300,9 @@ class DnsResolver:
             self._send_query(query)
 
     def _send_query(self, query: DnsQuery) -> None:
-        self.queries += 1
+        self.query_count += 1
         now = self._query_sent_at[query] = self._clock()
-        has_others = not self._servers and self._nameservers_file.has_changed(now)
+        has_others = not self._nameservers and self._nameservers_file.has_changed(now)
         # c-ares caches negative results for a fixed hour, so reopen the channel to clear them.
         if has_others or now - self._channel_opened_at >= self._cache.negative_ttl:
             self._close_channel()
@@ -308,40 +316,40 @@ class DnsResolver:
             # Called from inside c-ares, which is not reentrant, so only queue the result.
             self._undelivered_results.append((query, result, error))
 
-        if self._channel is None:
-            self._channel = self._open_channel()
+        if self._cares_channel is None:
+            self._cares_channel = self._open_channel()
             self._channel_opened_at = self._clock()
-        self._channel.query(
+        self._cares_channel.query(
             query.name.decode("ascii"), _CARES_QUERY_TYPES[query.record_type], arrived
         )
 
     def _close_channel(self) -> None:
         """Close the c-ares channel and its sockets, leaving open queries without a result."""
-        channel, self._channel = self._channel, None
+        channel, self._cares_channel = self._cares_channel, None
         if channel is None:
             return
         results = list(self._undelivered_results)
         channel.cancel()
         self._undelivered_results = deque(results)  # drop the results of the cancelled queries
-        for fd in list(self._fds):
+        for fd in list(self._watched_fds):
             self._on_socket_state_change(fd, False, False)
         channel.close()
 
     def _open_channel(self) -> Any:
         return pycares.Channel(
             timeout=self._query_timeout_s,
-            tries=self._tries,
-            servers=self._servers or None,
+            tries=self._tries_per_query,
+            servers=self._nameservers or None,
             sock_state_cb=self._on_socket_state_change,
             lookups="b",
-            udp_port=self._port,
-            tcp_port=self._port,
+            udp_port=self._nameserver_port,
+            tcp_port=self._nameserver_port,
         )
 
     def _on_socket_state_change(self, fd: int, readable: bool, writable: bool) -> None:
         if readable or writable:
-            self._fds[fd] = (bool(readable), bool(writable))
-        elif self._fds.pop(fd, None) is None:
+            self._watched_fds[fd] = (bool(readable), bool(writable))
+        elif self._watched_fds.pop(fd, None) is None:
             return
         if self._on_socket is not None:
             self._on_socket(fd, bool(readable), bool(writable))
@@ -353,7 +361,7 @@ class DnsResolver:
             answer = make_dns_result(query.record_type, result, error)
             now = self._clock()
             self.slow_query_count += now - self._query_sent_at.pop(query, now) > SLOW_QUERY_S
-            self.failures += answer.failed
+            self.failure_count += answer.failed
             self._cache.put(query, answer, now)
             for lookup, index in self.lookups_by_query.pop(query, ()):
                 if self.active_lookups.get(lookup.hop) is not lookup:

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from proxy.api.worker import apply_policy_traits
+from proxy.api.worker import configure_for_policy
 from proxy.core.local_names import ServerIdentity
 from proxy.features.policy_tools.ratelimit import Ratelimit
 from proxy.features.policy_tools.toolbox import PolicyServices
@@ -48,41 +48,41 @@ class WorkerConfigRevision:
     then installs them.
     """
 
-    def __init__(self, child: ChildProcessContext, script: RoutingScript) -> None:
+    def __init__(self, child: ChildProcessContext, policy_script: RoutingScript) -> None:
         self.child = child
-        self.script = script
-        self.identity = build_server_identity(child)
-        self.rules = build_registrar_rules(child)
+        self.policy_script = policy_script
+        self.server_identity = build_server_identity(child)
+        self.registrar_rules = build_registrar_rules(child)
         counters = child.tables.process_table.counters(child.process_row)
-        self.pipes = build_rate_limiter(child.config, child.tables.pipes, counters)
-        self.bans = create_ban_manager(child)
-        self.guard = create_flood_guard(child, self.bans)
+        self.rate_limiter = build_rate_limiter(child.config, child.tables.pipes, counters)
+        self.ban_manager = create_ban_manager(child)
+        self.flood_guard = create_flood_guard(child, self.ban_manager)
 
     def apply(self, worker: WorkerContext, loop: WorkerEventLoop) -> None:
         """Install this revision's settings and policy hooks in a worker and its event loop."""
         child, config = self.child, self.child.config
-        worker.identity, worker.registrar.rules = self.identity, self.rules
-        worker.features[Ratelimit] = self.pipes
+        worker.identity, worker.registrar.rules = self.server_identity, self.registrar_rules
+        worker.features[Ratelimit] = self.rate_limiter
         apply_stir_settings(config.stir, worker, child.secret)
-        apply_policy_traits(
+        configure_for_policy(
             worker,
-            self.script.on_reply,
-            self.script.on_branch,
-            self.script.uses_topology_hiding,
-            self.script.uses_transfers,
+            self.policy_script.on_reply,
+            self.policy_script.on_branch,
+            self.policy_script.uses_topology_hiding,
+            self.policy_script.uses_transfers,
         )
         worker.features[ProtectedAddresses].set_cluster_hosts(_peer_hosts(child))
         apply_worker_limits(config, worker)
         worker.load_shedder.apply_settings(build_overload_rules(config))
         toolbox = worker.features[PolicyServices]
-        toolbox.find_password = self.script.find_password
+        toolbox.find_password = self.policy_script.find_password
         toolbox.owns_call_id = loop.dispatcher.owns_call_id
-        toolbox.bans = self.bans
+        toolbox.bans = self.ban_manager
         toolbox.custom_counters = PolicyCounters(
             child.tables.policy_counters, config.metrics.counters
         )
         toolbox.tables = build_script_tables(config, child.tables.script_tables, worker)
-        loop.set_flood_guard(self.guard)
+        loop.set_flood_guard(self.flood_guard)
         siblings = setup_anycast_router(child, worker, loop.sockets[0].anycast_router)
         for sock in loop.sockets:
             sock.anycast_router = siblings

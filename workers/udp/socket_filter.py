@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from proxy.limits.counters import SHED_UNREAD
-from proxy.limits.overload import HASH_MULTIPLIER, HASHED_BYTES, REFRESH, LoadShedder
+from proxy.limits.overload import HASH_MULTIPLIER, HASHED_PREFIX_BYTES, REFRESH, LoadShedder
 from proxy.shm.process_table import Counters
 from workers.system import bpf
 
@@ -37,7 +37,7 @@ def build_shedding_filter(salt: int, drop_threshold: int) -> list[bpf.Instructio
     accept = (bpf.RETURN, 0, 0, ACCEPT_PACKET)
     code: list[bpf.Instruction] = [
         (bpf.LOAD_LENGTH, 0, 0, 0),
-        (bpf.JUMP_IF_AT_LEAST, 1, 0, UDP_PAYLOAD_OFFSET + HASHED_BYTES),
+        (bpf.JUMP_IF_AT_LEAST, 1, 0, UDP_PAYLOAD_OFFSET + HASHED_PREFIX_BYTES),
         accept,
     ]
     for index, part in enumerate(REGISTER_METHOD_WORDS):
@@ -47,7 +47,7 @@ def build_shedding_filter(salt: int, drop_threshold: int) -> list[bpf.Instructio
             accept,
         ]
     code.append((bpf.SET_INDEX, 0, 0, salt))
-    for at in range(UDP_PAYLOAD_OFFSET, UDP_PAYLOAD_OFFSET + HASHED_BYTES, 4):
+    for at in range(UDP_PAYLOAD_OFFSET, UDP_PAYLOAD_OFFSET + HASHED_PREFIX_BYTES, 4):
         code += [
             (bpf.LOAD, 0, 0, at),
             (bpf.XOR_INDEX, 0, 0, 0),
@@ -135,7 +135,7 @@ class LoadSheddingSocketFilter:
         if not self._drop_threshold:
             self._last_drop_count = self._kernel_drop_total()
         self._drop_threshold = drop_threshold
-        code = build_shedding_filter(self._shedder.salt, drop_threshold)
+        code = build_shedding_filter(self._shedder.hash_salt, drop_threshold)
         try:
             for socket in self._get_read_sockets():
                 attach_socket_filter(socket.fd, code)

@@ -7,16 +7,16 @@ from proxy.sip.address cimport Address
 from proxy.streams.header_scan cimport is_response
 from workers.system.wakeups cimport wake_inbox_owners
 
-cdef int OPEN
+cdef int PROCESS_STATE_OPEN
 
 
 @cython.final
 cdef class StreamSender:
-    cdef readonly FlowTables flows
+    cdef readonly FlowTables flow_tables
     cdef readonly list inboxes
     cdef readonly list eventfds
     cdef readonly dict processes_to_wake
-    cdef list responses
+    cdef list deferred_responses
     @cython.locals(datagrams=list, entry=tuple, address=Address, data=bytes)
     cpdef list send_requests(self, list outbox, list failed)
     @cython.locals(responses=list)

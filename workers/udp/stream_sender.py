@@ -12,14 +12,14 @@ from proxy.sip.address import Address
 from proxy.sip.message import parse
 from proxy.sip.patching import reconnect_address
 from proxy.streams.header_scan import is_response
-from proxy.transaction.layer import Outgoing
+from proxy.transaction.layer import OutboxEntry
 from proxy.transaction.states import Stimulus
 from workers.system.wakeups import wake_inbox_owners
 
 if TYPE_CHECKING:
     from workers.tables.streams import StreamTables
 
-OPEN = states.OPEN
+PROCESS_STATE_OPEN = states.PROCESS_ACCEPTING
 TRANSPORT_ERROR = int(Stimulus.TRANSPORT_ERROR)
 
 
@@ -30,50 +30,52 @@ class StreamSender:
     """
 
     def __init__(self, streams: StreamTables) -> None:
-        self.flows: FlowTables = streams.flow_tables
+        self.flow_tables: FlowTables = streams.flow_tables
         self.inboxes = [mailbox.inbox for mailbox in streams.mailboxes]
         self.eventfds = [mailbox.eventfd for mailbox in streams.mailboxes]
         self.processes_to_wake: dict[int, Inbox] = {}
-        self.responses: list[Outgoing] = []
+        self.deferred_responses: list[OutboxEntry] = []
 
-    def send_requests(self, outbox: list[Outgoing], failed: list[Outgoing]) -> list[Outgoing]:
+    def send_requests(
+        self, outbox: list[OutboxEntry], failed: list[OutboxEntry]
+    ) -> list[OutboxEntry]:
         """Pass the outgoing TCP, TLS and WebSocket requests to the streams processes.
 
         Responses on these transports are held for `send_responses`, and UDP messages are returned
         to the caller. Requests go first so that, if the worker dies in between, the client has no
         response and retransmits.
         """
-        datagrams: list[Outgoing] = []
+        datagrams: list[OutboxEntry] = []
         for entry in outbox:
             address: Address = entry[1]
             data: bytes = entry[0]
             if not address.transport:
                 datagrams.append(entry)
             elif is_response(data):
-                self.responses.append(entry)
+                self.deferred_responses.append(entry)
             else:
                 self.queue_for_streams_process(entry, failed)
         return datagrams
 
-    def send_responses(self, failed: list[Outgoing]) -> None:
+    def send_responses(self, failed: list[OutboxEntry]) -> None:
         """Send the TCP, TLS and WebSocket responses that `send_requests` has held back.
 
         Then wake the streams processes that have messages to send.
         """
-        responses = self.responses
+        responses = self.deferred_responses
         if responses:
-            self.responses = []
+            self.deferred_responses = []
             for entry in responses:
                 self.queue_for_streams_process(entry, failed)
         wake_inbox_owners(self.processes_to_wake, self.eventfds)
 
-    def queue_for_streams_process(self, entry: Outgoing, failed: list[Outgoing]) -> None:
+    def queue_for_streams_process(self, entry: OutboxEntry, failed: list[OutboxEntry]) -> None:
         """Queue an outgoing SIP message for the TCP/TLS/WebSocket process that has, or will open,
         the connection to its destination.
         """
         address: Address = entry[1]
         flow = address.flow
-        if flow and not self.flows.is_open(flow):
+        if flow and not self.flow_tables.is_open(flow):
             left = self._fallback_destination(entry[0], address)
             if left is None:
                 failed.append(entry)
@@ -98,7 +100,7 @@ class StreamSender:
         """
         if not is_response(data):
             return None
-        if self.flows.accepts_responses(closed_address.flow):
+        if self.flow_tables.accepts_responses(closed_address.flow):
             return closed_address
         return reconnect_address(data, closed_address)
 
@@ -107,8 +109,8 @@ class StreamSender:
 
         The choice is stable, so that one connection is reused.
         """
-        tables: list[FlowTable] = self.flows.tables
-        taking = [table.process_index for table in tables if table.state == OPEN]
+        tables: list[FlowTable] = self.flow_tables.tables
+        taking = [table.process_index for table in tables if table.state == PROCESS_STATE_OPEN]
         return taking[hash(address.sockaddr) % len(taking)] if taking else -1
 
 

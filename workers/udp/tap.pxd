@@ -5,13 +5,13 @@ from proxy.shm.process_table cimport Counters
 from proxy.sip.address cimport Address
 from proxy.tracing.selection cimport TraceSelector
 
-cdef int MIN_SIP_FIRST_BYTE, INTERNAL_LISTENER, OUTGOING_FLAG, TRACE_DROPS
+cdef int MIN_SIP_FIRST_BYTE, INTERNAL_LISTENER, OUTGOING_FLAG, TRACE_DROPS_COUNTER
 cdef long long SECOND_NS, TIMESTAMP_STEP_NS
 
 @cython.final
 cdef class TraceTap:
-    cdef readonly Inbox ring
-    cdef readonly TraceSelector selection
+    cdef readonly Inbox tracer_inbox
+    cdef readonly TraceSelector trace_selector
     cdef readonly tuple listener_sockaddrs
     cdef readonly Counters counters
     cdef long long last_timestamp_ns

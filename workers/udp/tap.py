@@ -14,7 +14,7 @@ from proxy.tracing.selection import TraceSelector
 from proxy.transaction.layer import Transaction
 
 OUTGOING_FLAG = traces.OUTGOING_FLAG
-TRACE_DROPS = ids.TRACE_DROPS
+TRACE_DROPS_COUNTER = ids.TRACE_DROPS
 MIN_SIP_FIRST_BYTE = ord("A")  # below it: keep-alives, STUN
 TIMESTAMP_STEP_NS = 1_000
 SECOND_NS = 1_000_000_000
@@ -28,13 +28,13 @@ class TraceTap:
 
     def __init__(
         self,
-        ring: Inbox,
-        selection: TraceSelector,
+        tracer_inbox: Inbox,
+        trace_selector: TraceSelector,
         listener_sockaddrs: tuple[bytes, ...],
         counters: Counters,
     ) -> None:
-        self.ring = ring
-        self.selection = selection
+        self.tracer_inbox = tracer_inbox
+        self.trace_selector = trace_selector
         self.listener_sockaddrs = listener_sockaddrs
         self.counters = counters
         self.last_timestamp_ns = 0  # timestamp of the last copy
@@ -48,14 +48,14 @@ class TraceTap:
         for listener, sockaddr, received_ns, data in batch:
             if listener == INTERNAL_LISTENER or len(data) == 0 or data[0] < MIN_SIP_FIRST_BYTE:
                 continue
-            trace_mask = self.selection.matching_trace_mask(data, sockaddr)
+            trace_mask = self.trace_selector.matching_trace_mask(data, sockaddr)
             if trace_mask == 0 or received_ns == 0:
                 continue
             if dropped or not self.queue_copy_for_tracer(
                 trace_mask, listener, sockaddr, received_ns, data
             ):
                 dropped += 1
-        self.counters.add(TRACE_DROPS, dropped)
+        self.counters.add(TRACE_DROPS_COUNTER, dropped)
 
     def trace_sent(self, outbox: list[tuple[bytes, Address, int, Transaction | None]]) -> None:
         """Copy the matching outgoing messages to the tracer."""
@@ -64,14 +64,14 @@ class TraceTap:
         for data, address, listener, _ in outbox:
             if data[0] < MIN_SIP_FIRST_BYTE:
                 continue
-            trace_mask = self.selection.matching_trace_mask(data, address.sockaddr)
+            trace_mask = self.trace_selector.matching_trace_mask(data, address.sockaddr)
             if trace_mask == 0:
                 continue
             if dropped or not self.queue_copy_for_tracer(
                 trace_mask | OUTGOING_FLAG, listener, address.sockaddr, now_ns, data
             ):
                 dropped += 1
-        self.counters.add(TRACE_DROPS, dropped)
+        self.counters.add(TRACE_DROPS_COUNTER, dropped)
 
     def queue_copy_for_tracer(
         self, trace_mask: int, listener: int, remote_sockaddr: bytes, timestamp_ns: int, data: bytes
@@ -85,6 +85,6 @@ class TraceTap:
         if 0 <= self.last_timestamp_ns - timestamp_ns < SECOND_NS:
             timestamp_ns = self.last_timestamp_ns + TIMESTAMP_STEP_NS
         self.last_timestamp_ns = timestamp_ns
-        return self.ring.push(
+        return self.tracer_inbox.push(
             trace_mask, self.listener_sockaddrs[listener] + remote_sockaddr, timestamp_ns, data
         )

@@ -25,11 +25,11 @@ class TraceTapInstaller:
     """
 
     def __init__(
-        self, child: ChildProcessContext, worker: WorkerContext, traffic: TrafficStats
+        self, child: ChildProcessContext, worker: WorkerContext, traffic_stats: TrafficStats
     ) -> None:
-        self.active_traces, self.ring = child.tables.traces, child.tables.traced_messages
+        self.active_traces, self.tracer_inbox = child.tables.traces, child.tables.traced_messages
         self.worker = worker
-        self.traffic = traffic
+        self.traffic_stats = traffic_stats
         self.applied_traces_version: tuple[int, ServerIdentity | None] = (0, None)
         worker.internal_messages[int(InternalMessage.TRACES_CHANGED)] = self._on_traces_changed
 
@@ -46,14 +46,16 @@ class TraceTapInstaller:
         if self.applied_traces_version == (self.active_traces.change_serial, identity):
             return
         self.applied_traces_version = (self.active_traces.change_serial, identity)
-        traces, before = decode_traces(self.active_traces.read()), self.traffic.tap
+        traces, before = decode_traces(self.active_traces.read()), self.traffic_stats.tap
         if not traces:
-            self.traffic.tap = None
+            self.traffic_stats.tap = None
             return
         selection = TraceSelector(traces)
         if before is not None:
-            selection.inherit_followed_calls(before.selection)
+            selection.inherit_followed_calls(before.trace_selector)
         own = tuple(
             listener.sockaddr[: 28 if listener.is_v6 else 16] for listener in identity.listeners
         )
-        self.traffic.tap = TraceTap(self.ring, selection, own, self.traffic.counters)
+        self.traffic_stats.tap = TraceTap(
+            self.tracer_inbox, selection, own, self.traffic_stats.counters
+        )

@@ -5,11 +5,13 @@ from workers.udp.tap cimport TraceTap
 ctypedef const unsigned char *Bytes
 
 cdef int INTERNAL_LISTENER
-cdef int RECEIVED_METHOD, SENT_METHOD, RECEIVED_STATUS_COLUMN_BASE, SENT_STATUS_COLUMN_BASE
+cdef int RECEIVED_METHOD_COLUMN_BASE, SENT_METHOD_COLUMN_BASE, RECEIVED_STATUS_COLUMN_BASE
+cdef int SENT_STATUS_COLUMN_BASE
 cdef int QUEUE_TIME_COLUMN
 cdef int PROCESSING_TIME_COLUMN
-cdef int CLASS_COUNT, HISTOGRAM_COLUMNS, BUCKET_COUNT, OTHER_METHOD_INDEX, OTHER_CLASS
-cdef int RESPONSE_CLASS, BYTE_VALUE_COUNT
+cdef int MESSAGE_CLASS_COUNT, HISTOGRAM_COLUMNS, BUCKET_COUNT, OTHER_METHOD_INDEX
+cdef int OTHER_REQUEST_CLASS
+cdef int RESPONSE_MESSAGE_CLASS, BYTE_VALUE_COUNT
 cdef int MAX_METHOD_BYTES
 cdef int FIRST_OF[256]
 cdef int FIRST[14]
@@ -30,7 +32,7 @@ cpdef int histogram_bucket(long long time_us) except -1
 cdef class TrafficStats:
     cdef readonly Counters counters
     cdef public TraceTap tap
-    cdef int received_per_class[5]
+    cdef int received_per_message_class[5]
     @cython.locals(listener=int, data=bytes, code=int, method=int)
     cpdef count_received(self, list batch)
     @cython.locals(pong="long long")
@@ -39,4 +41,4 @@ cdef class TrafficStats:
     cpdef count_sent(self, list outbox)
     @cython.locals(total=int, kind=int, count=int)
     cpdef record_latency(self, long long waited_ns, long long processing_ns)
-    cdef _observe(self, int histogram, int count, long long time_us)
+    cdef _add_to_histogram(self, int first_column, int count, long long time_us)

@@ -15,18 +15,18 @@ from proxy.sip.address import Address
 from proxy.transaction.layer import Transaction
 from workers.udp.tap import TraceTap
 
-RECEIVED_METHOD = measures.RECEIVED_BY_METHOD_COLUMN
-SENT_METHOD = measures.SENT_BY_METHOD_COLUMN
+RECEIVED_METHOD_COLUMN_BASE = measures.RECEIVED_BY_METHOD_COLUMN
+SENT_METHOD_COLUMN_BASE = measures.SENT_BY_METHOD_COLUMN
 RECEIVED_STATUS_COLUMN_BASE = measures.RECEIVED_BY_STATUS_COLUMN - measures.FIRST_STATUS_CODE
 SENT_STATUS_COLUMN_BASE = measures.SENT_BY_STATUS_COLUMN - measures.FIRST_STATUS_CODE
 QUEUE_TIME_COLUMN = measures.QUEUE_TIME_COLUMN
 PROCESSING_TIME_COLUMN = measures.PROCESSING_TIME_COLUMN
-CLASS_COUNT = measures.MESSAGE_CLASS_COUNT
+MESSAGE_CLASS_COUNT = measures.MESSAGE_CLASS_COUNT
 HISTOGRAM_COLUMNS = measures.HISTOGRAM_COLUMNS
 BUCKET_COUNT = measures.BUCKET_COUNT
 OTHER_METHOD_INDEX = measures.METHOD_COUNT - 1
-OTHER_CLASS = measures.MESSAGE_CLASSES.index("other request")
-RESPONSE_CLASS = measures.MESSAGE_CLASSES.index("response")
+OTHER_REQUEST_CLASS = measures.MESSAGE_CLASSES.index("other request")
+RESPONSE_MESSAGE_CLASS = measures.MESSAGE_CLASSES.index("response")
 MAX_METHOD_BYTES = 12  # longest method name in bytes, plus a margin
 BYTE_VALUE_COUNT = 256
 if not cython.compiled:
@@ -36,7 +36,7 @@ if not cython.compiled:
         [0] * OTHER_METHOD_INDEX,
         [0] * OTHER_METHOD_INDEX,
     )
-    CLASS_OF, ENDS_US = [OTHER_CLASS] * (OTHER_METHOD_INDEX + 1), [0] * BUCKET_COUNT
+    CLASS_OF, ENDS_US = [OTHER_REQUEST_CLASS] * (OTHER_METHOD_INDEX + 1), [0] * BUCKET_COUNT
 for byte in range(BYTE_VALUE_COUNT):
     FIRST_OF[byte] = OTHER_METHOD_INDEX
 for place in range(OTHER_METHOD_INDEX - 1, -1, -1):
@@ -45,7 +45,7 @@ for place in range(OTHER_METHOD_INDEX - 1, -1, -1):
     FIRST[place], SECOND[place], THIRD[place] = word[0], word[1], word[2]
 for place, method in enumerate(measures.METHODS):
     known = method in measures.MESSAGE_CLASSES
-    CLASS_OF[place] = measures.MESSAGE_CLASSES.index(method) if known else OTHER_CLASS
+    CLASS_OF[place] = measures.MESSAGE_CLASSES.index(method) if known else OTHER_REQUEST_CLASS
 for place, end_us in enumerate(measures.BUCKET_BOUNDS_US):
     ENDS_US[place] = end_us
 
@@ -92,9 +92,9 @@ class TrafficStats:
         self.counters = counters
         self.tap: TraceTap | None = None  # set while a trace is active
         if not cython.compiled:
-            self.received_per_class = [0] * CLASS_COUNT
-        for kind in range(CLASS_COUNT):
-            self.received_per_class[kind] = 0
+            self.received_per_message_class = [0] * MESSAGE_CLASS_COUNT
+        for kind in range(MESSAGE_CLASS_COUNT):
+            self.received_per_message_class[kind] = 0
 
     def count_received(self, batch: list[tuple[int, bytes, int, bytes]]) -> None:
         """Count a batch of received SIP messages, and copy them to the tracer if a trace is
@@ -104,11 +104,11 @@ class TrafficStats:
             code = status_code_of(data)
             if code:
                 self.counters.add(RECEIVED_STATUS_COLUMN_BASE + code, 1)
-                self.received_per_class[RESPONSE_CLASS] += 1
+                self.received_per_message_class[RESPONSE_MESSAGE_CLASS] += 1
             elif listener != INTERNAL_LISTENER:
                 method = method_index(data)
-                self.counters.add(RECEIVED_METHOD + method, 1)
-                self.received_per_class[CLASS_OF[method]] += 1
+                self.counters.add(RECEIVED_METHOD_COLUMN_BASE + method, 1)
+                self.received_per_message_class[CLASS_OF[method]] += 1
         if self.tap is not None:
             self.tap.trace_received(batch)
 
@@ -124,26 +124,26 @@ class TrafficStats:
             if code:
                 self.counters.add(SENT_STATUS_COLUMN_BASE + code, 1)
             else:
-                self.counters.add(SENT_METHOD + method_index(data), 1)
+                self.counters.add(SENT_METHOD_COLUMN_BASE + method_index(data), 1)
         if self.tap is not None:
             self.tap.trace_sent(outbox)
 
     def record_latency(self, waited_ns: int, processing_ns: int) -> None:
         """Record the queueing and total latency of the messages of the finished loop iteration."""
         total = 0
-        for kind in range(CLASS_COUNT):
-            count = self.received_per_class[kind]
+        for kind in range(MESSAGE_CLASS_COUNT):
+            count = self.received_per_message_class[kind]
             if count:
                 total += count
-                self.received_per_class[kind] = 0
-                self._observe(
+                self.received_per_message_class[kind] = 0
+                self._add_to_histogram(
                     PROCESSING_TIME_COLUMN + kind * HISTOGRAM_COLUMNS,
                     count,
                     (waited_ns + processing_ns) // 1_000,
                 )
-        self._observe(QUEUE_TIME_COLUMN, total, waited_ns // 1_000)
+        self._add_to_histogram(QUEUE_TIME_COLUMN, total, waited_ns // 1_000)
 
-    def _observe(self, histogram: int, count: int, time_us: int) -> None:
+    def _add_to_histogram(self, first_column: int, count: int, time_us: int) -> None:
         """Add `count` observations of `time_us` to a histogram."""
-        self.counters.add(histogram + histogram_bucket(time_us), count)
-        self.counters.add(histogram + BUCKET_COUNT, count * time_us)
+        self.counters.add(first_column + histogram_bucket(time_us), count)
+        self.counters.add(first_column + BUCKET_COUNT, count * time_us)

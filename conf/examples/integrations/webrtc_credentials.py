@@ -17,12 +17,12 @@ import time
 import sipherd
 
 SECRET = os.environ.get("WEBRTC_SECRET", "").encode()
-USERNAME = re.compile(r"(\d{1,12}):([\w.+-]+)", re.ASCII)
+USERNAME_PATTERN = re.compile(r"(\d{1,12}):([\w.+-]+)", re.ASCII)
 
 
 def user_of(username: str) -> str | None:
     """Return the user in an ephemeral username; None if it is malformed or has expired."""
-    match = USERNAME.fullmatch(username)
+    match = USERNAME_PATTERN.fullmatch(username)
     return match[2] if match and int(match[1]) > time.time() else None
 
 

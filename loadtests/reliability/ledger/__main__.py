@@ -39,10 +39,10 @@ from loadtests.results.command import Report, build_option_parser, run_and_repor
 DEFAULT_FAULTS: Final = "calm,move,workers,kill,isolate,drain,spool,wipe,split"
 MAX_REPLICATION_LAG_S: Final = 0.2  # on a busy machine, replication can lag this much
 SOCKET_LIFETIME_S: Final = 240.0  # of a phone; longer than any call
-MAX_WAIT_S: Final = 120.0  # after the last fault
-MAX_TRACES: Final = 20  # failed calls whose messages are printed
-NUMBERS_PER_CALL: Final = 3
-MAX_FAULT_S: Final = 30.0  # beyond its planned duration, to estimate the number of users
+CALL_DRAIN_TIMEOUT_S: Final = 120.0  # after the last fault
+MAX_PRINTED_CALL_TRACES: Final = 20  # failed calls whose messages are printed
+PHONE_NUMBERS_PER_CALL: Final = 3
+MAX_FAULT_OVERRUN_S: Final = 30.0  # beyond its planned duration, to estimate the number of users
 
 
 class AgentNetwork:
@@ -55,7 +55,7 @@ class AgentNetwork:
         self._sockets: dict[Agent, socket.socket] = {}
         self.traffic = Traffic(self.scheduler, self._send, seed)
         # by call: the time and a summary of each message
-        self.messages: dict[Call | None, list[tuple[float, str]]] = defaultdict(list)
+        self.message_log_by_call: dict[Call | None, list[tuple[float, str]]] = defaultdict(list)
         for agent in self.traffic.agents.values():
             self._open_socket(agent)
         self.traffic.on_new_agent = self._open_socket
@@ -100,7 +100,9 @@ class AgentNetwork:
 
     def _record_message(self, agent: Agent, verb: str, data: bytes) -> None:
         call = self.traffic.find_call_of_message(agent, data)
-        self.messages[call].append((self.scheduler.now, describe_message(agent, verb, data)))
+        self.message_log_by_call[call].append(
+            (self.scheduler.now, describe_message(agent, verb, data))
+        )
 
 
 def find_leftovers(pair: ProviderPair) -> Iterator[str]:
@@ -121,14 +123,18 @@ def audit_calls(network: AgentNetwork, pair: ProviderPair) -> audit.AuditResult:
     """Compare the calls that the user agents observed with the CDR files of both nodes."""
 
     def was_unreplicated(call: Call) -> bool:
-        times = [at for at, _ in network.messages[call]]
+        times = [at for at, _ in network.message_log_by_call[call]]
         return any(
-            abs(at - cut) <= MAX_REPLICATION_LAG_S for cut in pair.replication_cuts for at in times
+            abs(at - cut) <= MAX_REPLICATION_LAG_S
+            for cut in pair.replication_cut_times
+            for at in times
         )
 
     def was_in_split_brain(call: Call) -> bool:
-        last_at = max((at for at, _ in network.messages[call]), default=call.began_at)
-        return any(call.began_at <= end and start <= last_at for start, end in pair.split_brains)
+        last_at = max((at for at, _ in network.message_log_by_call[call]), default=call.began_at)
+        return any(
+            call.began_at <= end and start <= last_at for start, end in pair.split_brain_periods
+        )
 
     files = [path for node in pair.nodes for path in node.directory.glob(f"{setup.CDR_FILE}*")]
     return audit.audit_traffic(network.traffic, files, was_unreplicated, was_in_split_brain)
@@ -143,7 +149,7 @@ def inject_faults(pair: ProviderPair, names: list[str], seconds: float) -> None:
             flush=True,
         )
         getattr(pair, f"inject_{name}")(seconds)
-        pair.settle()
+        pair.wait_until_stable()
 
 
 def place_calls(network: AgentNetwork, pair: ProviderPair, args: argparse.Namespace) -> None:
@@ -165,12 +171,12 @@ def place_calls(network: AgentNetwork, pair: ProviderPair, args: argparse.Namesp
         place_call()
         network.run_until(faults.done)
     faults.result()
-    deadline = time.monotonic() + MAX_WAIT_S
+    deadline = time.monotonic() + CALL_DRAIN_TIMEOUT_S
     network.run_until(lambda: time.monotonic() > deadline or is_finished())
 
 
-def measure(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
-    longest_s = (args.faults.count(",") + 1) * (args.seconds + MAX_FAULT_S)
+def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
+    longest_s = (args.faults.count(",") + 1) * (args.seconds + MAX_FAULT_OVERRUN_S)
     with (
         NamespaceNetwork() as network,
         closing(ProviderPair(network, directory, args.keepalived)) as pair,
@@ -178,7 +184,7 @@ def measure(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
         closing(AgentNetwork(args.seed)) as board,
     ):
         with ThreadPoolExecutor(1) as thread:  # the carriers must respond to health checks
-            users = int(NUMBERS_PER_CALL * args.rate * longest_s)
+            users = int(PHONE_NUMBERS_PER_CALL * args.rate * longest_s)
             started = thread.submit(pair.start, users)
             board.run_until(started.done)
         started.result()
@@ -190,8 +196,10 @@ def measure(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
         ]
     for node in pair.nodes if problems else ():
         print(f"The log of node {node.node_number}:\n{node.log}", file=sys.stderr)
-    for violation in verdict.violations[:MAX_TRACES]:
-        messages = board.messages[violation.call and (violation.call.original or violation.call)]
+    for violation in verdict.violations[:MAX_PRINTED_CALL_TRACES]:
+        messages = board.message_log_by_call[
+            violation.call and (violation.call.transferred_call or violation.call)
+        ]
         print(
             violation, *(f"  {at:.3f} {text}" for at, text in messages), sep="\n", file=sys.stderr
         )
@@ -199,7 +207,7 @@ def measure(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
     report = {
         "calls": len(calls),
         "answered": sum(bool(call.answered_legs) for call in calls),
-        "excused": verdict.excused_calls,
+        "excused": verdict.tolerated_failed_calls,
         "superseded_cdrs": verdict.superseded_cdrs,
         "violations": Counter(violation.text.partition(":")[0] for violation in verdict.violations),
         "problems": problems[:20],
@@ -216,7 +224,7 @@ def main() -> int:
         seed=1,
     )
     parser.add_argument("--keepalived", action="store_true", help="let keepalived move the address")
-    return run_and_report(measure, parser.parse_args())
+    return run_and_report(run_load_test, parser.parse_args())
 
 
 if __name__ == "__main__":

@@ -14,11 +14,13 @@ from loadtests.reliability.ledger.scheduler import Scheduler
 
 DOMAIN: Final = "example.com"
 PASSWORD: Final = "ledger"
-TIMED_OUT: Final = 1  # pseudo status: no final response arrived
+TIMEOUT_PSEUDO_STATUS: Final = 1  # pseudo status: no final response arrived
 MAX_CHALLENGES: Final = 3
 # Without REFER, the server carries out transfers itself.
-ALLOW: Final = "Allow: INVITE, ACK, CANCEL, BYE, OPTIONS, NOTIFY, UPDATE\r\n"
-CHALLENGE: Final = 'Proxy-Authenticate: Digest realm="carrier", nonce="4e6f6e6365", qop="auth"\r\n'
+ALLOW_HEADER: Final = "Allow: INVITE, ACK, CANCEL, BYE, OPTIONS, NOTIFY, UPDATE\r\n"
+CHALLENGE_HEADER: Final = (
+    'Proxy-Authenticate: Digest realm="carrier", nonce="4e6f6e6365", qop="auth"\r\n'
+)
 
 Address = tuple[str, int]
 ResponseHandler = Callable[[int, Packet | None], object]
@@ -38,14 +40,14 @@ class Leg:
     local_cseq: int = 0
     remote_cseq: int = 0
     status: int = 0  # of the initial INVITE
-    final_at: float = 0.0
+    final_response_at: float = 0.0
     acked_at: float = 0.0
     last_acked_at: float = 0.0  # later than that if the 2xx was retransmitted
     ended_at: float = 0.0
     ended_by: str = ""  # "own BYE", "BYE", "CANCEL", "rejection" or "no ACK"
     bye_status: int = 0  # the response to its own BYE
-    bye_done_at: float = 0.0
-    reinvites: int = 0  # received
+    bye_completed_at: float = 0.0
+    received_reinvite_count: int = 0  # received
     is_reinviting: bool = False
     invite: Transaction | None = None
     on_event: Callable[[str], object] = lambda _: None
@@ -72,7 +74,7 @@ class Transaction:
     status: int = 0  # of the latest response
     is_retransmitting: bool = False
     on_response: ResponseHandler = lambda *_: None
-    acks: dict[str, bytes] = field(default_factory=dict)  # by the response's To tag
+    ack_by_to_tag: dict[str, bytes] = field(default_factory=dict)  # by the response's To tag
 
 
 class Agent:
@@ -89,7 +91,9 @@ class Agent:
         self.role, self.user, self.address, self.scheduler = role, user, address, scheduler
         self.challenges_calls = False
         self.is_dead = False
-        self.on_call: Callable[[Leg, Packet], object] = lambda leg, _: self.finish(leg, 404)
+        self.on_incoming_call: Callable[[Leg, Packet], object] = lambda leg, _: (
+            self.send_final_response(leg, 404)
+        )
         self._send = send
         self._hostport = "{}:{}".format(*address)
         self._contact = f"Contact: <sip:{user}@{self._hostport}>\r\n"
@@ -98,7 +102,7 @@ class Agent:
         self._server_transactions: dict[tuple[str, str], Transaction] = {}
         self._legs: dict[tuple[str, str], Leg] = {}  # by Call-ID and local tag
         # by Call-ID, From tag and CSeq number, to match ACKs and merged requests
-        self._invites: dict[tuple[str, str, str], Transaction] = {}
+        self._invite_transactions: dict[tuple[str, str, str], Transaction] = {}
 
     def receive(self, data: bytes) -> None:
         """Process one datagram."""
@@ -134,7 +138,7 @@ class Agent:
     def cancel(self, leg: Leg) -> None:
         """Cancel a call that has had a provisional response."""
         assert leg.invite is not None
-        self._start_client(
+        self._start_client_transaction(
             Transaction(Packet(_build_cancel_or_failure_ack("CANCEL", leg.invite.request)))
         )
 
@@ -142,8 +146,8 @@ class Agent:
         """Send a BYE if the leg is up."""
 
         def on_response(status: int, _: Packet | None) -> None:
-            if status >= 200 or status == TIMED_OUT:
-                leg.bye_status, leg.bye_done_at = status, self.scheduler.now
+            if status >= 200 or status == TIMEOUT_PSEUDO_STATUS:
+                leg.bye_status, leg.bye_completed_at = status, self.scheduler.now
 
         if leg.is_up:
             self.request(leg, "BYE", on_response)
@@ -153,7 +157,7 @@ class Agent:
         """Send a re-INVITE, and pass its final status to `on_final`."""
 
         def on_response(status: int, _: Packet | None) -> None:
-            if status >= 200 or status == TIMED_OUT:
+            if status >= 200 or status == TIMEOUT_PSEUDO_STATUS:
                 leg.is_reinviting = False
                 on_final(status)
 
@@ -167,15 +171,19 @@ class Agent:
         on_response: ResponseHandler,
         headers: str = "",
         authorization: str = "",
-        challenges: int = 0,
+        challenge_count: int = 0,
     ) -> None:
         """Send a request, and repeat it with credentials if it is challenged."""
 
         def on_any_response(status: int, response: Packet | None) -> None:
             credentials = Credentials(self.user, PASSWORD)
-            if response and challenges < MAX_CHALLENGES and credentials.store_challenge(response):
+            if (
+                response
+                and challenge_count < MAX_CHALLENGES
+                and credentials.store_challenge(response)
+            ):
                 proof = credentials.authorization_header(method, leg.target, self._new_token())
-                self.request(leg, method, on_response, headers, proof, challenges + 1)
+                self.request(leg, method, on_response, headers, proof, challenge_count + 1)
             else:
                 on_response(status, response)
 
@@ -184,7 +192,7 @@ class Agent:
         client = Transaction(Packet(data), leg, on_response=on_any_response)
         if method == "INVITE" and not leg.status:
             leg.invite = client
-        self._start_client(client)
+        self._start_client_transaction(client)
 
     def _new_token(self) -> str:
         return f"{self.user.lstrip('+')}-{next(self._unique_ids)}"
@@ -202,14 +210,16 @@ class Agent:
             f"Via: SIP/2.0/UDP {self._hostport};branch=z9hG4bK{self._new_token()};rport\r\n"
             f"Max-Forwards: 70\r\n{route}From: {leg.local_party}\r\nTo: {leg.remote_party}\r\n"
             f"Call-ID: {leg.call_id}\r\nCSeq: {cseq} {method}\r\n"
-            f"{contact}{headers}{_body(has_sdp=method == 'INVITE')}"
+            f"{contact}{headers}{_build_body_with_headers(has_sdp=method == 'INVITE')}"
         ).encode()
 
-    def _start_client(self, client: Transaction) -> None:
-        request = client.request
-        self._client_transactions[request.branch, request.method] = client
+    def _start_client_transaction(self, transaction: Transaction) -> None:
+        request = transaction.request
+        self._client_transactions[request.branch, request.method] = transaction
         longest = TRANSACTION_TIMEOUT_S if request.method == "INVITE" else T2
-        self._send_reliably(client, request.data, longest, client.on_response, TIMED_OUT, None)
+        self._send_reliably(
+            transaction, request.data, longest, transaction.on_response, TIMEOUT_PSEUDO_STATUS, None
+        )
 
     def _send_reliably(
         self,
@@ -255,25 +265,27 @@ class Agent:
             client.status = status
             client.on_response(status, response)
 
-    def _acknowledge(self, client: Transaction, response: Packet) -> None:
+    def _acknowledge(self, transaction: Transaction, response: Packet) -> None:
         """Send the ACK, and a BYE for a 2xx that is no longer wanted (RFC 3261 §13.2.2.4)."""
-        leg, tag = client.leg, response.tag("to")
+        leg, tag = transaction.leg, response.tag("to")
         assert leg is not None
         if response.status >= 300:
-            self._transmit(_build_cancel_or_failure_ack("ACK", client.request, response.get("to")))
+            self._transmit(
+                _build_cancel_or_failure_ack("ACK", transaction.request, response.get("to"))
+            )
             return
-        if tag in client.acks:
-            self._transmit(client.acks[tag])
+        if tag in transaction.ack_by_to_tag:
+            self._transmit(transaction.ack_by_to_tag[tag])
             return
         is_unwanted = False
-        if not client.request.tag("to"):
+        if not transaction.request.tag("to"):
             if is_unwanted := bool(leg.status):
                 leg = Leg(self, leg.call_id, leg.local_party, "", "", leg.started_at, status=200)
                 leg.local_cseq = int(_cseq(response))
             leg.remote_party, leg.route = response.get("to"), response.route[::-1]
         leg.target = response.target or leg.target
-        client.acks[tag] = self._build_request(leg, "ACK", int(_cseq(response)))
-        self._transmit(client.acks[tag])
+        transaction.ack_by_to_tag[tag] = self._build_request(leg, "ACK", int(_cseq(response)))
+        self._transmit(transaction.ack_by_to_tag[tag])
         if is_unwanted:
             self.hang_up(leg)
 
@@ -281,9 +293,9 @@ class Agent:
         if 100 <= status < 200:
             leg.on_event("ringing" if status > 100 else "trying")
         elif not leg.status:
-            leg.status, leg.final_at = status, self.scheduler.now
+            leg.status, leg.final_response_at = status, self.scheduler.now
             if status == 200:
-                leg.acked_at = leg.final_at
+                leg.acked_at = leg.final_response_at
                 leg.on_event("answered")
             else:
                 leg.end("rejection")
@@ -295,71 +307,74 @@ class Agent:
         if leg.invite is not None and not leg.status:
             self._respond(leg.invite, 180)
 
-    def finish(self, leg: Leg, status: int) -> None:
+    def send_final_response(self, leg: Leg, status: int) -> None:
         """Answer or reject an incoming call that has no final response yet."""
         if leg.invite is not None and not leg.status:
-            leg.status, leg.final_at = status, self.scheduler.now
+            leg.status, leg.final_response_at = status, self.scheduler.now
             self._respond(leg.invite, status)
             if status != 200:
                 leg.end("CANCEL" if status == 487 else "rejection")
 
-    def _on_request(self, server: Transaction) -> None:
-        request = server.request
+    def _on_request(self, transaction: Transaction) -> None:
+        request = transaction.request
         if request.method == "CANCEL":
             invite = self._server_transactions.get((request.branch, "INVITE"))
-            self._respond(server, 481 if invite is None else 200)
+            self._respond(transaction, 481 if invite is None else 200)
             if invite is not None and invite.leg is not None:
-                self.finish(invite.leg, 487)
+                self.send_final_response(invite.leg, 487)
         elif request.tag("to"):
-            self._on_in_dialog_request(server)
+            self._on_in_dialog_request(transaction)
         elif request.method == "INVITE":
-            self._on_invite(server)
+            self._on_invite(transaction)
         else:  # a gateway's health check or registration
             granted = f"Contact: {request.get('contact')}\r\nExpires: 600\r\n"
-            self._respond(server, 200, granted * (request.method == "REGISTER"))
+            self._respond(transaction, 200, granted * (request.method == "REGISTER"))
 
-    def _on_invite(self, server: Transaction) -> None:
-        request = server.request
-        first = self._invites.setdefault(_invite_key(request), server)
-        if first is not server and first.status < 300:
-            self._respond(server, 482)  # a merged request (RFC 3261 §8.2.2.2)
+    def _on_invite(self, transaction: Transaction) -> None:
+        request = transaction.request
+        first = self._invite_transactions.setdefault(_invite_key(request), transaction)
+        if first is not transaction and first.status < 300:
+            self._respond(transaction, 482)  # a merged request (RFC 3261 §8.2.2.2)
             return
-        self._invites[_invite_key(request)] = server
+        self._invite_transactions[_invite_key(request)] = transaction
         if self.challenges_calls and not request.get("proxy-authorization"):
-            self._respond(server, 407, CHALLENGE)
+            self._respond(transaction, 407, CHALLENGE_HEADER)
             return
         tag = self._new_token()
         local, remote = f"{request.get('to')};tag={tag}", request.get("from")
         leg = Leg(self, request.get("call-id"), local, remote, request.target, self.scheduler.now)
-        leg.route, leg.remote_cseq, leg.invite = request.route, int(_cseq(request)), server
-        server.leg = self._legs[leg.call_id, tag] = leg
-        self._respond(server, 100)
-        self.on_call(leg, request)
+        leg.route, leg.remote_cseq, leg.invite = request.route, int(_cseq(request)), transaction
+        transaction.leg = self._legs[leg.call_id, tag] = leg
+        self._respond(transaction, 100)
+        self.on_incoming_call(leg, request)
 
-    def _on_in_dialog_request(self, server: Transaction) -> None:
-        request, cseq = server.request, int(_cseq(server.request))
+    def _on_in_dialog_request(self, transaction: Transaction) -> None:
+        request, cseq = transaction.request, int(_cseq(transaction.request))
         leg = self._legs.get((request.get("call-id"), request.tag("to")))
-        if leg is None or (leg.ended_at and (leg.bye_done_at or leg.ended_by != "own BYE")):
-            self._respond(server, 481)
+        if leg is None or (leg.ended_at and (leg.bye_completed_at or leg.ended_by != "own BYE")):
+            self._respond(transaction, 481)
         elif cseq < leg.remote_cseq:  # RFC 3261 §12.2.2
-            self._respond(server, 500)
+            self._respond(transaction, 500)
         elif request.method == "INVITE" and leg.is_reinviting:
-            self._respond(server, 491)
+            self._respond(transaction, 491)
         else:
-            leg.remote_cseq, server.leg = cseq, leg
+            leg.remote_cseq, transaction.leg = cseq, leg
             if request.method == "INVITE":
-                self._invites[_invite_key(request)] = server
-                leg.target, leg.reinvites = request.target or leg.target, leg.reinvites + 1
-            self._respond(server, 200)
+                self._invite_transactions[_invite_key(request)] = transaction
+                leg.target, leg.received_reinvite_count = (
+                    request.target or leg.target,
+                    leg.received_reinvite_count + 1,
+                )
+            self._respond(transaction, 200)
             if request.method == "BYE":
                 leg.end("BYE")
             elif request.method == "NOTIFY" and request.body.startswith("SIP/2.0 200"):
                 leg.on_event("transferred")
 
     def _on_ack(self, ack: Packet) -> None:
-        server = self._server_transactions.get((ack.branch, "INVITE")) or self._invites.get(
-            _invite_key(ack)
-        )
+        server = self._server_transactions.get(
+            (ack.branch, "INVITE")
+        ) or self._invite_transactions.get(_invite_key(ack))
         if server is None or server.status < 200:
             return
         server.is_retransmitting = False
@@ -370,8 +385,8 @@ class Agent:
             leg.acked_at = self.scheduler.now
             leg.on_event("acked")
 
-    def _respond(self, server: Transaction, status: int, headers: str = "") -> None:
-        request, leg = server.request, server.leg
+    def _respond(self, transaction: Transaction, status: int, headers: str = "") -> None:
+        request, leg = transaction.request, transaction.leg
         is_invite = request.method == "INVITE"
         to = request.get("to")
         if status > 100 and not request.tag("to"):
@@ -379,19 +394,19 @@ class Agent:
         copied = ("via", "record-route", "from", "call-id", "cseq")
         lines = "".join(f"{name}: {value}\r\n" for name, value in request.headers if name in copied)
         contact = self._contact if is_invite and 100 < status < 300 else ""
-        body = _body(has_sdp=is_invite and status == 200)
+        body = _build_body_with_headers(has_sdp=is_invite and status == 200)
         data = f"SIP/2.0 {status} Status\r\n{lines}To: {to}\r\n{contact}{headers}{body}".encode()
-        server.status, server.message = status, data
+        transaction.status, transaction.message = status, data
         if is_invite and status >= 200:
-            self._send_reliably(server, data, T2, self._on_missing_ack, server)
+            self._send_reliably(transaction, data, T2, self._on_missing_ack, transaction)
         else:
             self._transmit(data)
 
-    def _on_missing_ack(self, server: Transaction) -> None:
+    def _on_missing_ack(self, transaction: Transaction) -> None:
         """End a dialog whose 2xx was never acknowledged (RFC 3261 §13.3.1.4)."""
-        if server.status == 200 and server.leg is not None and server.leg.is_up:
-            self.request(server.leg, "BYE", lambda *_: None)
-            server.leg.end("no ACK")
+        if transaction.status == 200 and transaction.leg is not None and transaction.leg.is_up:
+            self.request(transaction.leg, "BYE", lambda *_: None)
+            transaction.leg.end("no ACK")
 
 
 def describe_message(agent: Agent, verb: str, data: bytes) -> str:
@@ -409,10 +424,10 @@ def _invite_key(request: Packet) -> tuple[str, str, str]:
     return request.get("call-id"), request.tag("from"), _cseq(request)
 
 
-def _body(has_sdp: bool) -> str:
+def _build_body_with_headers(has_sdp: bool) -> str:
     if not has_sdp:
         return "Content-Length: 0\r\n\r\n"
-    return f"{ALLOW}Content-Type: application/sdp\r\nContent-Length: {len(SDP)}\r\n\r\n{SDP}"
+    return f"{ALLOW_HEADER}Content-Type: application/sdp\r\nContent-Length: {len(SDP)}\r\n\r\n{SDP}"
 
 
 def _build_cancel_or_failure_ack(method: str, invite: Packet, to: str = "") -> bytes:
@@ -422,5 +437,5 @@ def _build_cancel_or_failure_ack(method: str, invite: Packet, to: str = "") -> b
         f"{method} {invite.uri} SIP/2.0\r\nVia: {invite.get('via')}\r\nMax-Forwards: 70\r\n{route}"
         f"From: {invite.get('from')}\r\nTo: {to or invite.get('to')}\r\n"
         f"Call-ID: {invite.get('call-id')}\r\nCSeq: {_cseq(invite)} {method}\r\n"
-        f"{_body(has_sdp=False)}"
+        f"{_build_body_with_headers(has_sdp=False)}"
     ).encode()

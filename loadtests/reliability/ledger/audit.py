@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from loadtests.reliability.ledger.agent import DOMAIN, Leg
 from loadtests.reliability.ledger.traffic import CALL_KINDS, Call, Traffic
-from proxy.dialog.supersession import cdr_identity, cdr_rank
+from proxy.dialog.supersession import call_identity_of_cdr, cdr_rank
 
 RING_TIMEOUT_S: Final = 25.0  # as in the tutorial's policy
 # The longest that a failover may delay a message: the outage and the next retransmission.
@@ -44,7 +44,7 @@ class AuditResult(NamedTuple):
     """The result of comparing the test calls with their planned outcomes and their CDRs."""
 
     violations: list[Violation]
-    excused_calls: int  # calls that went wrong in a way that the manual allows
+    tolerated_failed_calls: int  # calls that went wrong in a way that the manual allows
     superseded_cdrs: int  # that `sipherd cdr merge` drops in favour of a different one
 
     @property
@@ -71,13 +71,15 @@ def audit_traffic(
             retransmitted 2xx.
     """
     written, cdrs = read_cdrs(cdr_files), defaultdict(list)
-    merged = {cdr_identity(cdr): cdr for cdr in sorted(written, key=cdr_rank)}
+    merged = {call_identity_of_cdr(cdr): cdr for cdr in sorted(written, key=cdr_rank)}
     for cdr in merged.values():
         cdrs[traffic.find_call(cdr["callee"])].append(cdr)
     violations, excused = [], 0
     for call in traffic.calls.values():
-        first = call.original or call
-        has_failed = any(any(find_call_faults(x)) for x in (first, first.transfer) if x is not None)
+        first = call.transferred_call or call
+        has_failed = any(
+            any(find_call_faults(x)) for x in (first, first.transfer_target_call) if x is not None
+        )
         call_faults = [*find_call_faults(call)]
         cdr_faults = [*find_cdr_faults(call, cdrs[call], has_failed, was_in_split_brain(first))]
         found = call_faults + cdr_faults
@@ -92,7 +94,7 @@ def audit_traffic(
 def find_call_faults(call: Call) -> Iterator[str]:
     """Yield the ways in which a call did not go as planned for its parties."""
     yield from (f"failed: {complaint}" for complaint in call.problems)
-    if call.problems or (call.original is not None and call.original.problems):
+    if call.problems or (call.transferred_call is not None and call.transferred_call.problems):
         return
     kind, answered = CALL_KINDS[call.kind], call.answered_legs
     expected = 200 if kind.answered_by else kind.callee_status or 487
@@ -108,11 +110,11 @@ def find_call_faults(call: Call) -> Iterator[str]:
 
 
 def _find_teardown_faults(call: Call, callee: Leg) -> Iterator[str]:
-    first = call.original or call
+    first = call.transferred_call or call
     for name, leg in (("caller", call.caller), ("callee", callee)):
         if leg is None:
             continue
-        is_transferor = call.transfer is not None and leg is callee
+        is_transferor = call.transfer_target_call is not None and leg is callee
         if not leg.ended_at:
             yield f"failed: the {name} never got a BYE"
         elif leg.ended_by == "no ACK":
@@ -121,15 +123,21 @@ def _find_teardown_faults(call: Call, callee: Leg) -> Iterator[str]:
             yield f"failed: the BYE of the {name} got {leg.bye_status}"
         elif not is_transferor and not 0 < first.hung_up_at <= leg.ended_at:
             yield f"failed: the {name} was cut off"
-    if call.transfer is not None and call.caller is not None and not call.caller.reinvites:
+    if (
+        call.transfer_target_call is not None
+        and call.caller is not None
+        and not call.caller.received_reinvite_count
+    ):
         yield "failed: the transferee was never connected to the target"
 
 
 def _find_ringing_faults(call: Call) -> Iterator[str]:
-    caller_done_at = call.cancelled_at or (call.caller.final_at if call.caller else 0.0)
+    caller_done_at = call.cancelled_at or (call.caller.final_response_at if call.caller else 0.0)
     for leg in call.callees:
         limit = max(caller_done_at, leg.started_at) + MAX_FAILOVER_DELAY_S
-        if not leg.status or (leg.status == 487 and caller_done_at and leg.final_at > limit):
+        if not leg.status or (
+            leg.status == 487 and caller_done_at and leg.final_response_at > limit
+        ):
             yield f"left ringing: {leg.agent.role}"
     if call.kind == "unanswered" and len(call.callees) > 1:
         rang_s = call.callees[-1].started_at - call.callees[0].started_at
@@ -151,38 +159,39 @@ def find_cdr_faults(
     CDRs is checked.
     """
     if len(cdrs) > 1:
-        yield f"CDRs conflict: {[_summarize(item) for item in cdrs]}"
+        yield f"CDRs conflict: {[_summarize_cdr(item) for item in cdrs]}"
     elif not cdrs and call.callees:
         yield CDR_MISSING
     elif cdrs and not has_failed:
         cdr, answered = cdrs[0], call.answered_legs
         status = 200 if call.caller is None else call.caller.status
         if cdr["code"] != status:
-            yield f"CDR wrong: the caller got {status}, but it says {_summarize(cdr)}"
+            yield f"CDR wrong: the caller got {status}, but it says {_summarize_cdr(cdr)}"
         elif answered:
             yield from _find_billing_faults(call, answered[0], cdr, is_split)
 
 
 def _find_billing_faults(call: Call, callee: Leg, cdr: Cdr, is_split: bool) -> Iterator[str]:
-    first = call.original or call
-    legs = [first.caller, *(first.transfer or first).answered_legs]
-    last_at = max(max(leg.ended_at, leg.bye_done_at) for leg in legs if leg is not None)
-    confirmed_at = callee.acked_at if call.caller is None else call.caller.final_at
+    first = call.transferred_call or call
+    legs = [first.caller, *(first.transfer_target_call or first).answered_legs]
+    last_at = max(max(leg.ended_at, leg.bye_completed_at) for leg in legs if leg is not None)
+    confirmed_at = callee.acked_at if call.caller is None else call.caller.final_response_at
     if is_split:  # the node that writes the CDR may have seen only a retransmission
         confirmed_at = max(confirmed_at, callee.last_acked_at)
-    shortest, longest = first.hung_up_at - confirmed_at, last_at - callee.final_at
+    shortest, longest = first.hung_up_at - confirmed_at, last_at - callee.final_response_at
     if not shortest - DURATION_TOLERANCE_S <= cdr["duration"] <= longest + DURATION_TOLERANCE_S:
-        yield f"duration wrong: {shortest:.1f} to {longest:.1f} s, but it says {_summarize(cdr)}"
+        expected = f"{shortest:.1f} to {longest:.1f} s"
+        yield f"duration wrong: {expected}, but it says {_summarize_cdr(cdr)}"
     role = callee.agent.role
     if cdr["gateways"].rpartition(" ")[2] != ("" if role == "phone" else role):
-        yield f"gateway wrong: {role} answered, but it says {_summarize(cdr)}"
+        yield f"gateway wrong: {role} answered, but it says {_summarize_cdr(cdr)}"
     elif role != "phone" and cdr["number"] != call.number:
         yield f"number wrong: it says {cdr['number']!r}"
     if call.billed_user and cdr["billed_to"] != f"{call.billed_user}@{DOMAIN}":
         yield f"payer wrong: it says {cdr['billed_to']!r}"
 
 
-def _summarize(cdr: Cdr) -> str:
+def _summarize_cdr(cdr: Cdr) -> str:
     return " ".join(str(cdr[name]) for name in ("did", "code", "duration", "reason", "gateways"))
 
 

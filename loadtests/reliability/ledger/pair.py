@@ -12,14 +12,14 @@ from typing import Final
 from loadtests.machine import processes
 from loadtests.machine.namespaces import PHONES_NAMESPACE, NamespaceNetwork
 from loadtests.nodes import keepalived
-from loadtests.nodes.servers import NO_LOAD_SHEDDING, ServerFailed, Sipherd, wait_until
+from loadtests.nodes.servers import NO_LOAD_SHEDDING_TOML, ServerFailed, Sipherd, wait_until
 from loadtests.reliability.ledger import setup
 from loadtests.reliability.ledger.agent import DOMAIN, PASSWORD
-from loadtests.reliability.ledger.traffic import GATEWAYS, OUR_PREFIX, PHONES_IP, VIRTUAL_IP
+from loadtests.reliability.ledger.traffic import GATEWAYS, PHONES_IP, SUBSCRIBER_PREFIX, VIRTUAL_IP
 from workers.clusterer.keys import generate_key_pair
 from workers.control.health import HealthStatus, check_health
 from workers.storage.setup import create_tables, run_in_db_transaction
-from workers.storage.subscribers import with_password, write_users
+from workers.storage.subscribers import build_password_write, write_users
 
 ROUTER_IP: Final = "192.0.2.1"
 WAIT_TIMEOUT_S: Final = 60.0
@@ -35,7 +35,7 @@ class ProviderNode(Sipherd):
         self.public_key = generate_key_pair(directory / "cluster.key")
         self.cdr_file = directory / setup.CDR_FILE
         self.database_url = f"sqlite:///{self.runtime_dir}/sipherd.db"
-        self._helpers: list[subprocess.Popen[bytes]] = []
+        self._keepalived_processes: list[subprocess.Popen[bytes]] = []
         network.run_ip_command(
             node_number, "addr", "add", f"{setup.NODE_IPS[node_number]}/24", "dev", "eth0"
         )
@@ -44,14 +44,14 @@ class ProviderNode(Sipherd):
     def configure(self, peer: ProviderNode) -> None:
         """Write the configuration and the policy, and create the database."""
         text = setup.build_config(self.node_number, self.directory, peer.public_key)
-        self.config_path.write_text(f"{text}[workers]\nudp = 2\n{NO_LOAD_SHEDDING}")
+        self.config_path.write_text(f"{text}[workers]\nudp = 2\n{NO_LOAD_SHEDDING_TOML}")
         (self.directory / "routing.py").write_text(setup.build_policy())
         create_tables(self.database_url)
 
     def add_users(self, count: int) -> None:
         """Add subscribers for the first `count` phone numbers that the test calls use."""
-        names = [f"{OUR_PREFIX}{serial:05}" for serial in range(1, count + 1)]
-        users = [with_password(name, DOMAIN, DOMAIN, PASSWORD, False) for name in names]
+        names = [f"{SUBSCRIBER_PREFIX}{serial:05}" for serial in range(1, count + 1)]
+        users = [build_password_write(name, DOMAIN, DOMAIN, PASSWORD, False) for name in names]
         run_in_db_transaction(
             self.database_url, lambda db: [user.value for user in write_users(db, users, False)]
         )
@@ -136,17 +136,17 @@ class ProviderNode(Sipherd):
         with (directory / "keepalived.log").open("ab") as log:
             for words in commands:
                 command = self.network.command_in_namespace(self.node_number, words)
-                self._helpers.append(
+                self._keepalived_processes.append(
                     subprocess.Popen(command, cwd=self.root, stdout=log, stderr=log)
                 )
 
     def stop_keepalived(self, is_clean: bool) -> None:
         """Stop keepalived. Only after a clean stop has it released the virtual IP."""
-        if is_clean and self._helpers:
-            self._helpers[-1].terminate()
-            self._helpers[-1].wait(WAIT_TIMEOUT_S)
-        while self._helpers:
-            helper = self._helpers.pop()
+        if is_clean and self._keepalived_processes:
+            self._keepalived_processes[-1].terminate()
+            self._keepalived_processes[-1].wait(WAIT_TIMEOUT_S)
+        while self._keepalived_processes:
+            helper = self._keepalived_processes.pop()
             if helper.poll() is None:
                 processes.kill_tree(helper.pid)
                 helper.wait()
@@ -168,8 +168,8 @@ class ProviderPair:
         self.active, self.standby = self.nodes
         self._uses_keepalived = uses_keepalived
         # in monotonic time: when replication was cut, and when both nodes received traffic
-        self.replication_cuts: list[float] = []
-        self.split_brains: list[tuple[float, float]] = []
+        self.replication_cut_times: list[float] = []
+        self.split_brain_periods: list[tuple[float, float]] = []
 
     def start(self, users: int) -> None:
         """Start both servers, and wait until the standby has the users."""
@@ -180,7 +180,7 @@ class ProviderPair:
             self._boot(node)
         if not self._uses_keepalived:
             self._move_virtual_ip_to(self.active)
-        self.settle()
+        self.wait_until_stable()
 
     def close(self) -> None:
         """Kill every process of both nodes."""
@@ -188,7 +188,7 @@ class ProviderPair:
             node.stop_keepalived(is_clean=False)
             node.kill_all_processes()
 
-    def settle(self) -> None:
+    def wait_until_stable(self) -> None:
         """Wait until both nodes are healthy and exactly one has the virtual IP."""
         for _ in range(2):  # the second pass notices users that are still being copied
             time.sleep(1.0)
@@ -218,7 +218,7 @@ class ProviderPair:
 
     def _power_off(self, node: ProviderNode, successor: ProviderNode) -> None:
         node.set_switch_port("nomaster")
-        self.replication_cuts.append(time.monotonic())
+        self.replication_cut_times.append(time.monotonic())
         node.freeze()  # killing takes seconds on a busy machine
         self._act_as_keepalived(successor, 0.8)
         node.stop_keepalived(is_clean=False)
@@ -281,7 +281,7 @@ class ProviderPair:
         each in turn.
         """
         began_at = time.monotonic()
-        self.replication_cuts.append(began_at)
+        self.replication_cut_times.append(began_at)
         for node in self.nodes:
             node.set_switch_port("type", "bridge_slave", "isolated", "on")
         for node in (self.standby, self.active, self.standby):
@@ -292,8 +292,8 @@ class ProviderPair:
         for node in self.nodes:
             node.set_switch_port("type", "bridge_slave", "isolated", "off")
         self._act_as_keepalived(self.active, 0.3)
-        self.settle()
-        self.split_brains.append((began_at, time.monotonic()))
+        self.wait_until_stable()
+        self.split_brain_periods.append((began_at, time.monotonic()))
 
     def inject_spool(self, seconds: float) -> None:
         """Make the active node's CDR file unwritable. keepalived must move the virtual IP."""

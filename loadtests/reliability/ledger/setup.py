@@ -7,14 +7,14 @@ from pathlib import Path
 from typing import Final
 
 from loadtests.nodes.servers import PROJECT_ROOT
-from loadtests.reliability.ledger.traffic import HIDE_HEADER, VIRTUAL_IP
+from loadtests.reliability.ledger.traffic import HIDE_TOPOLOGY_HEADER, VIRTUAL_IP
 
 NODE_IPS: Final = {1: "192.0.2.10", 2: "192.0.2.11"}
 PING_INTERVAL_S: Final = 8  # short, so that most calls are pinged
 CDR_FILE: Final = "cdr.jsonl"
 _ROUTING_LINE: Final = "    if number.startswith(OURS):\n"
 _TOPOLOGY_HIDING_LINES: Final = (
-    f'    if "{HIDE_HEADER}" in request.headers:\n        request.hide_topology()\n'
+    f'    if "{HIDE_TOPOLOGY_HEADER}" in request.headers:\n        request.hide_topology()\n'
 )
 
 

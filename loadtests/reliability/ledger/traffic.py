@@ -14,17 +14,17 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from loadtests.phones.wire import Packet
-from loadtests.reliability.ledger.agent import DOMAIN, TIMED_OUT, Address, Agent, Leg
+from loadtests.reliability.ledger.agent import DOMAIN, TIMEOUT_PSEUDO_STATUS, Address, Agent, Leg
 from loadtests.reliability.ledger.scheduler import Scheduler
 
 VIRTUAL_IP: Final = "192.0.2.100"
 PHONES_IP: Final = "198.51.100.1"
 GATEWAYS: Final = {"north": "203.0.113.1", "south": "203.0.113.2", "box": "192.0.2.20"}
-OUR_PREFIX, FIXED_PREFIX, MOBILE_PREFIX = "+4930555", "+4940777", "+4917777"
+SUBSCRIBER_PREFIX, LANDLINE_PREFIX, MOBILE_PREFIX = "+4930555", "+4940777", "+4917777"
 FIRST_PORT: Final = 10_000
 NO_FINAL_RESPONSE: Final = 0  # as a final status: the callee lets it ring
 WAIT_TIMEOUT_S: Final = 70.0  # after which a caller cancels a call that should have been answered
-HIDE_HEADER: Final = "X-Hide"  # asks the policy for topology hiding
+HIDE_TOPOLOGY_HEADER: Final = "X-Hide"  # asks the policy for topology hiding
 _DIALLED_NUMBER_PATTERN: Final = re.compile(r"sip:(\+\d+)@")
 
 
@@ -40,20 +40,21 @@ class CallKind(NamedTuple):
 
 CARRIERS: Final = ("north", "south")
 CALL_KINDS: Final = {
-    "local": CallKind(4, OUR_PREFIX, 200, ("phone",)),
-    "incoming": CallKind(3, OUR_PREFIX, 200, ("phone",), is_incoming=True),
-    "outgoing": CallKind(5, FIXED_PREFIX, 200, CARRIERS),
+    "local": CallKind(4, SUBSCRIBER_PREFIX, 200, ("phone",)),
+    "incoming": CallKind(3, SUBSCRIBER_PREFIX, 200, ("phone",), is_incoming=True),
+    "outgoing": CallKind(5, LANDLINE_PREFIX, 200, CARRIERS),
     "mobile": CallKind(1, MOBILE_PREFIX, 200, ("south",)),
-    "overflow": CallKind(2, FIXED_PREFIX, 200, ("south",)),  # north responds 503
-    "outgoing busy": CallKind(1, FIXED_PREFIX, 486, ()),
-    "busy": CallKind(1, OUR_PREFIX, 486, ("box",)),
-    "unanswered": CallKind(2, OUR_PREFIX, NO_FINAL_RESPONSE, ("box",)),
-    "cancelled": CallKind(2, OUR_PREFIX, NO_FINAL_RESPONSE, ()),
-    "outgoing cancelled": CallKind(2, FIXED_PREFIX, NO_FINAL_RESPONSE, ()),
-    "transferred": CallKind(3, OUR_PREFIX, 200, ("phone",), is_incoming=True),
-    "dead": CallKind(1, OUR_PREFIX, 200, ("phone",)),  # the callee loses power during the call
-    "transfer to phone": CallKind(0, OUR_PREFIX, 200, ("phone",)),
-    "transfer to carrier": CallKind(0, FIXED_PREFIX, 200, CARRIERS),
+    "overflow": CallKind(2, LANDLINE_PREFIX, 200, ("south",)),  # north responds 503
+    "outgoing busy": CallKind(1, LANDLINE_PREFIX, 486, ()),
+    "busy": CallKind(1, SUBSCRIBER_PREFIX, 486, ("box",)),
+    "unanswered": CallKind(2, SUBSCRIBER_PREFIX, NO_FINAL_RESPONSE, ("box",)),
+    "cancelled": CallKind(2, SUBSCRIBER_PREFIX, NO_FINAL_RESPONSE, ()),
+    "outgoing cancelled": CallKind(2, LANDLINE_PREFIX, NO_FINAL_RESPONSE, ()),
+    "transferred": CallKind(3, SUBSCRIBER_PREFIX, 200, ("phone",), is_incoming=True),
+    # the callee loses power during the call
+    "dead": CallKind(1, SUBSCRIBER_PREFIX, 200, ("phone",)),
+    "transfer to phone": CallKind(0, SUBSCRIBER_PREFIX, 200, ("phone",)),
+    "transfer to carrier": CallKind(0, LANDLINE_PREFIX, 200, CARRIERS),
 }
 
 
@@ -70,8 +71,8 @@ class Call:
     billed_user: str = ""  # the user to whom it must be billed; empty for a carrier's call
     caller: Leg | None = None  # None until it is dialled, and for a transfer's new call
     callees: list[Leg] = field(default_factory=list)
-    transfer: Call | None = None  # the call to the transfer target
-    original: Call | None = None  # the call that was transferred
+    transfer_target_call: Call | None = None  # the call to the transfer target
+    transferred_call: Call | None = None  # the call that was transferred
     cancelled_at: float = 0.0
     hung_up_at: float = 0.0  # when a party ended the call on purpose, or lost power
     problems: list[str] = field(default_factory=list)
@@ -85,9 +86,11 @@ class Call:
     def has_ended(self) -> bool:
         """True once all legs of the call have ended and no BYE is still awaiting its response."""
         legs = [*self.callees, *filter(None, [self.caller])]
-        has_begun = self.caller is not None or self.original is not None or bool(self.problems)
+        has_begun = (
+            self.caller is not None or self.transferred_call is not None or bool(self.problems)
+        )
         return has_begun and all(
-            leg.ended_at and (leg.bye_done_at or leg.ended_by != "own BYE") for leg in legs
+            leg.ended_at and (leg.bye_completed_at or leg.ended_by != "own BYE") for leg in legs
         )
 
 
@@ -103,7 +106,7 @@ class Traffic:
         self.agents: dict[Address, Agent] = {}
         self._call_by_phone: dict[Agent, Call] = {}
         self.on_new_agent: Callable[[Agent], object] = lambda _: None
-        self._serial = 0
+        self._last_number_suffix = 0
         self.gateways = {
             role: self._add_agent(role, f"+498900{at}", (host, 5060))
             for at, (role, host) in enumerate(GATEWAYS.items())
@@ -121,7 +124,7 @@ class Traffic:
             return self._call_by_phone[agent]
         for number in _DIALLED_NUMBER_PATTERN.findall(data.decode()):
             if call := self.calls.get(number):
-                return call.original or call
+                return call.transferred_call or call
         return None
 
     def start_call(
@@ -133,24 +136,27 @@ class Traffic:
         call = self._plan_call(kind, self._random.random() < topology_hiding_fraction)
         if kind == "transferred":
             target = self._random.choice(("transfer to phone", "transfer to carrier"))
-            call.transfer = self._plan_call(target, hides_topology=False)
-            call.transfer.original, call.transfer.billed_user = call, call.number
+            call.transfer_target_call = self._plan_call(target, hides_topology=False)
+            call.transfer_target_call.transferred_call, call.transfer_target_call.billed_user = (
+                call,
+                call.number,
+            )
         if CALL_KINDS[kind].is_incoming:
             caller = self.gateways[self._random.choice(CARRIERS)]
         else:
-            caller = self._add_phone(call, self._new_number(OUR_PREFIX))
+            caller = self._add_phone(call, self._new_number(SUBSCRIBER_PREFIX))
             call.billed_user = caller.user
         phones = [
             self._add_phone(call, item.number)
-            for item in (call, call.transfer)
-            if item is not None and item.number.startswith(OUR_PREFIX)
+            for item in (call, call.transfer_target_call)
+            if item is not None and item.number.startswith(SUBSCRIBER_PREFIX)
         ]
         self._register_then_dial(call, caller, phones)
         return call
 
     def _new_number(self, prefix: str) -> str:
-        self._serial += 1
-        return f"{prefix}{self._serial:05}"
+        self._last_number_suffix += 1
+        return f"{prefix}{self._last_number_suffix:05}"
 
     def _plan_call(self, kind: str, hides_topology: bool) -> Call:
         number, between = self._new_number(CALL_KINDS[kind].prefix), self._random.uniform
@@ -162,7 +168,7 @@ class Traffic:
 
     def _add_agent(self, role: str, user: str, address: Address) -> Agent:
         agent = self.agents[address] = Agent(role, user, address, self.scheduler, self._send)
-        agent.on_call = self._on_incoming_call
+        agent.on_incoming_call = self._on_incoming_call
         self.on_new_agent(agent)
         return agent
 
@@ -175,7 +181,7 @@ class Traffic:
         def on_response(status: int, _: Packet | None) -> None:
             if status == 200:
                 self._register_then_dial(call, caller, phones[1:])
-            elif status >= 300 or status == TIMED_OUT:
+            elif status >= 300 or status == TIMEOUT_PSEUDO_STATUS:
                 call.problems.append(f"REGISTER got {status}")
 
         if phones:
@@ -188,10 +194,10 @@ class Traffic:
     def _dial(self, call: Call, caller: Agent) -> None:
         host = DOMAIN if caller.role == "phone" else VIRTUAL_IP
         call.caller = caller.dial(
-            call.number, host, f"{HIDE_HEADER}: yes\r\n" * call.hides_topology
+            call.number, host, f"{HIDE_TOPOLOGY_HEADER}: yes\r\n" * call.hides_topology
         )
         call.caller.on_event = partial(self._on_caller_event, call, call.caller)
-        self.scheduler.call_later(WAIT_TIMEOUT_S, self._give_up, call, call.caller)
+        self.scheduler.call_later(WAIT_TIMEOUT_S, self._cancel_if_unanswered, call, call.caller)
 
     def _on_caller_event(self, call: Call, leg: Leg, event: str) -> None:
         if event == "ringing" and "cancelled" in call.kind:
@@ -199,20 +205,20 @@ class Traffic:
         elif event == "answered" and call.cancelled_at:
             self._hang_up(call, leg)
         elif event == "answered":
-            self.scheduler.call_later(call.talk_s / 2, self._act_in_call, call, leg)
+            self.scheduler.call_later(call.talk_s / 2, self._run_mid_call_actions, call, leg)
 
     def _cancel(self, call: Call, leg: Leg) -> None:
         if not leg.status and not call.cancelled_at:
             call.cancelled_at = self.scheduler.now
             leg.agent.cancel(leg)
 
-    def _give_up(self, call: Call, leg: Leg) -> None:
+    def _cancel_if_unanswered(self, call: Call, leg: Leg) -> None:
         if not leg.status:
             call.problems.append("the caller got no final response")
             self._cancel(call, leg)
             self.scheduler.call_later(5.0, leg.end, "CANCEL")
 
-    def _act_in_call(self, call: Call, caller: Leg) -> None:
+    def _run_mid_call_actions(self, call: Call, caller: Leg) -> None:
         """Perform a call's planned mid-call action, such as hold or transfer, and schedule its
         end.
         """
@@ -220,11 +226,11 @@ class Traffic:
         if not caller.is_up or callee is None:
             self._hang_up(call, caller)
         elif not callee.acked_at:  # a callee may send no request before the ACK
-            self.scheduler.call_later(1.0, self._act_in_call, call, caller)
+            self.scheduler.call_later(1.0, self._run_mid_call_actions, call, caller)
         elif call.kind == "dead" and callee.agent.role == "phone":
             call.hung_up_at, callee.agent.is_dead = self.scheduler.now, True
             callee.end("power failure")
-        elif call.transfer is not None:
+        elif call.transfer_target_call is not None:
             self._transfer(call, caller, callee)
         else:
             leg = self._random.choice((caller, callee))
@@ -244,7 +250,7 @@ class Traffic:
 
     def _transfer(self, call: Call, transferee: Leg, transferor: Leg) -> None:
         def on_response(status: int, _: Packet | None) -> None:
-            if status >= 300 or status == TIMED_OUT:
+            if status >= 300 or status == TIMEOUT_PSEUDO_STATUS:
                 call.problems.append(f"REFER got {status}")
                 self._hang_up(call, transferee)
 
@@ -252,15 +258,15 @@ class Traffic:
             if event in ("transferred", "ended"):
                 self.scheduler.call_later(call.talk_s / 2, self._end_transferred, call, transferee)
 
-        assert call.transfer is not None
+        assert call.transfer_target_call is not None
         transferor.on_event = on_event
-        refer_to = f"Refer-To: <sip:{call.transfer.number}@{DOMAIN}>\r\n"
+        refer_to = f"Refer-To: <sip:{call.transfer_target_call.number}@{DOMAIN}>\r\n"
         transferor.agent.request(transferor, "REFER", on_response, refer_to)
         self.scheduler.call_later(WAIT_TIMEOUT_S, self._hang_up, call, transferee)
 
     def _end_transferred(self, call: Call, transferee: Leg) -> None:
-        assert call.transfer is not None
-        targets = [leg for leg in call.transfer.answered_legs if leg.acked_at]
+        assert call.transfer_target_call is not None
+        targets = [leg for leg in call.transfer_target_call.answered_legs if leg.acked_at]
         self._hang_up(call, self._random.choice([transferee, *targets]))
 
     def _hang_up(self, call: Call, leg: Leg) -> None:
@@ -274,14 +280,14 @@ class Traffic:
         agent, later = leg.agent, self.scheduler.call_later
         call = self.find_call(invite.get("to"))
         if call is None:
-            agent.finish(leg, 404)
+            agent.send_final_response(leg, 404)
             return
         call.callees.append(leg)
         if agent.role == "box":
-            later(0.2, agent.finish, leg, 200)
+            later(0.2, agent.send_final_response, leg, 200)
         elif agent.role == "north" and call.kind == "overflow":
-            later(call.ring_s / 4, agent.finish, leg, 503)
+            later(call.ring_s / 4, agent.send_final_response, leg, 503)
         else:
             later(0.05 if agent.role == "phone" else call.ring_s / 5, agent.ring, leg)
             if status := CALL_KINDS[call.kind].callee_status:
-                later(call.ring_s, agent.finish, leg, status)
+                later(call.ring_s, agent.send_final_response, leg, status)

@@ -51,14 +51,14 @@ PasswordSource = TypeVar(
 
 class HandlerRegistration(NamedTuple):
     """A policy function that a decorator such as `@on_request` has registered as a handler. `kind`
-    is the decorator's name, and `keys` are the SIP methods or event names to handle.
+    is the decorator's name, and `methods_or_events` are the SIP methods or event names to handle.
     """
 
     kind: str
     function: Callable[..., Any]
-    keys: tuple[str, ...]
+    methods_or_events: tuple[str, ...]
     options: dict[str, Any]
-    location: str  # "file:line" of the decorator
+    source_location: str  # "file:line" of the decorator
 
 
 @overload
@@ -140,7 +140,7 @@ def on_every_request(handler: RequestHandler) -> RequestHandler:
                 request.record_route()
                 request.relay(request.lookup())
     """
-    return _register("on_every_request", handler)
+    return _register_handler("on_every_request", handler)
 
 
 def on_reply(handler: ReplyHandler) -> ReplyHandler:
@@ -157,7 +157,7 @@ def on_reply(handler: ReplyHandler) -> ReplyHandler:
         def hide_software(request: sipherd.Request, reply: sipherd.Reply) -> None:
             del reply.headers["Server"]
     """
-    return _register("on_reply", handler)
+    return _register_handler("on_reply", handler)
 
 
 def on_branch(handler: BranchHandler) -> BranchHandler:
@@ -174,7 +174,7 @@ def on_branch(handler: BranchHandler) -> BranchHandler:
             if branch.gateway == "south":
                 branch.uri = branch.uri.replace(user=branch.uri.user.removeprefix("+"))
     """
-    return _register("on_branch", handler)
+    return _register_handler("on_branch", handler)
 
 
 def on_start(handler: TaskHandler) -> TaskHandler:
@@ -192,7 +192,7 @@ def on_start(handler: TaskHandler) -> TaskHandler:
             result = await server.sql_query("SELECT number, name FROM phone_book")
             NAMES.update((row["number"], row["name"]) for row in result.rows)
     """
-    return _register("on_start", handler)
+    return _register_handler("on_start", handler)
 
 
 def on_event(*names: str) -> Callable[[EventHandler], EventHandler]:
@@ -215,7 +215,7 @@ def on_event(*names: str) -> Callable[[EventHandler], EventHandler]:
     """
     if not names or not all(name in EVENT_NAMES for name in names):
         raise ValueError(f"on_event() takes one or more of these names: {', '.join(EVENT_NAMES)}")
-    return lambda handler: _register("on_event", handler, names)
+    return lambda handler: _register_handler("on_event", handler, names)
 
 
 def every(seconds: float, *, tag: str = "") -> Callable[[TaskHandler], TaskHandler]:
@@ -237,7 +237,7 @@ def every(seconds: float, *, tag: str = "") -> Callable[[TaskHandler], TaskHandl
             await server.sql_execute("DELETE FROM vouchers WHERE used = 1")
     """
     schedule = first_api.every(seconds, tag)
-    return lambda handler: _register("every", handler, options={"schedule": schedule})
+    return lambda handler: _register_handler("every", handler, options={"schedule": schedule})
 
 
 def password_source(handler: PasswordSource) -> PasswordSource:
@@ -254,26 +254,29 @@ def password_source(handler: PasswordSource) -> PasswordSource:
         async def password(server: sipherd.Server, username: str, realm: str) -> str | None:
             return PASSWORDS.get(username)
     """
-    return _register("password_source", handler)
+    return _register_handler("password_source", handler)
 
 
 def _register_for_methods(kind: str, methods: tuple[Any, ...], options: dict[str, Any]) -> Any:
     if len(methods) == 1 and callable(methods[0]):  # the decorator was written without ()
-        return _register(kind, methods[0], (ANY_METHOD,), options)
+        return _register_handler(kind, methods[0], (ANY_METHOD,), options)
     for method in methods:
         if not isinstance(method, str) or not _METHOD_PATTERN.fullmatch(method):
             raise ValueError(f'{kind}() takes methods in upper case, as in "INVITE": {method!r}')
         if method in ("ACK", "CANCEL"):
             raise ValueError(f"{method} never reaches a handler, because the server handles it")
-    return lambda handler: _register(kind, handler, methods or (ANY_METHOD,), options)
+    return lambda handler: _register_handler(kind, handler, methods or (ANY_METHOD,), options)
 
 
-Function = TypeVar("Function", bound=Callable[..., Any])
+HandlerFunction = TypeVar("HandlerFunction", bound=Callable[..., Any])
 
 
-def _register(
-    kind: str, handler: Function, keys: tuple[str, ...] = (), options: dict[str, Any] | None = None
-) -> Function:
+def _register_handler(
+    kind: str,
+    handler: HandlerFunction,
+    methods_or_events: tuple[str, ...] = (),
+    options: dict[str, Any] | None = None,
+) -> HandlerFunction:
     """Check a handler's signature, and store it in the module whose code is being executed."""
     is_async = kind not in _SYNCHRONOUS_DECORATORS
     signature = f"{'async ' if is_async else ''}def handler({', '.join(HANDLER_PARAMETERS[kind])})"
@@ -287,6 +290,6 @@ def _register(
     while frame.f_code.co_name != "<module>" and frame.f_back is not None:
         frame = frame.f_back
     location = f"{frame.f_code.co_filename}:{frame.f_lineno}"
-    registration = HandlerRegistration(kind, handler, keys, options or {}, location)
+    registration = HandlerRegistration(kind, handler, methods_or_events, options or {}, location)
     frame.f_globals.setdefault(REGISTRATIONS_ATTRIBUTE, []).append(registration)
     return handler

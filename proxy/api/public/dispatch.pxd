@@ -30,10 +30,12 @@ cdef class Dispatcher:
     cdef object _route_in_dialog(self, InternalRequest request)
 
 @cython.final
-cdef class SingleHandler:
+cdef class EveryRequestHandler:
     cdef object _function
     cpdef object route(self, InternalRequest request)
 
-cdef object _default_in_dialog(InternalRequest request)
+cdef object _default_in_dialog_action(InternalRequest request)
 @cython.locals(action=DefaultAction)
-cdef DefaultAction _make_default_action(InternalRequest request, int status, str reason=*, bytes headers=*)
+cdef DefaultAction _make_default_action(
+    InternalRequest request, int status, str reason=*, bytes headers=*
+)

@@ -74,7 +74,7 @@ class Dispatcher:
         self._in_dialog_handlers = in_dialog
         self._on_reply = on_reply
         self._accepts_quality_reports = accepts_quality_reports
-        self._allow_header = allow_header(initial)
+        self._allow_header = build_allow_header(initial)
 
     def route(self, request: InternalRequest) -> Any:
         """Choose the policy's handler for a request, and return the awaitable that runs it."""
@@ -85,7 +85,7 @@ class Dispatcher:
                 return self._route_in_dialog(request)
             return self._route_initial(request)
         except BadMessage as error:
-            return _raise_in_runner([error])
+            return _raise_when_awaited([error])
 
     def call_on_reply(self, request: InternalRequest, reply: Any) -> None:
         """Pass a response to the `on_reply` handler."""
@@ -112,14 +112,18 @@ class Dispatcher:
 
     def _route_in_dialog(self, request: InternalRequest) -> Any:
         if not request.own_route:
-            return _handle_unrouted(request, self._accepts_quality_reports)
+            return _handle_without_own_route(request, self._accepts_quality_reports)
         if not self._in_dialog_handlers:
-            return _default_in_dialog(request)
+            return _default_in_dialog_action(request)
         handler = self._in_dialog_handlers.get(request.method, self._fallback_in_dialog_handler)
-        return _default_in_dialog(request) if handler is None else _run_in_dialog(handler, request)
+        return (
+            _default_in_dialog_action(request)
+            if handler is None
+            else _run_in_dialog_handler(handler, request)
+        )
 
 
-class SingleHandler:
+class EveryRequestHandler:
     """The dispatcher of a policy that passes all requests to its `on_every_request` handler."""
 
     def __init__(self, function: Callable[..., Any]) -> None:
@@ -130,7 +134,7 @@ class SingleHandler:
         return self._function(wrap_request(request))
 
 
-def allow_header(methods: Collection[str]) -> bytes:
+def build_allow_header(methods: Collection[str]) -> bytes:
     """Return the Allow line of a 405 response, for a policy that handles these methods."""
     calls = ["INVITE", "ACK", "CANCEL", "BYE"] if "INVITE" in methods else []
     others = sorted({*methods, "OPTIONS"} - {"INVITE", ANY_METHOD, *calls})
@@ -144,7 +148,7 @@ def _needs_no_further_hop(request: InternalRequest) -> bool:
     return request.method in ("REGISTER", "OPTIONS") and request.is_for_us
 
 
-def _default_in_dialog(request: InternalRequest) -> Any:
+def _default_in_dialog_action(request: InternalRequest) -> Any:
     """Return the awaitable that handles an in-dialog request by default. The server performs the
     transfer for a REFER that the other party cannot handle. Any other request is relayed.
     """
@@ -154,15 +158,17 @@ def _default_in_dialog(request: InternalRequest) -> Any:
     return _make_default_action(request, 0)
 
 
-async def _run_in_dialog(handler: Callable[..., Any], request: InternalRequest) -> None:
+async def _run_in_dialog_handler(handler: Callable[..., Any], request: InternalRequest) -> None:
     """Run an `on_in_dialog` handler; apply the default if it did not reply, relay or drop."""
     await handler(wrap_request(request))
     is_decided = request.final_status or request.dropped or request.fallback_status
     if not is_decided and request.outcome is None:
-        await _default_in_dialog(request)
+        await _default_in_dialog_action(request)
 
 
-async def _handle_unrouted(request: InternalRequest, accepts_quality_reports: bool) -> None:
+async def _handle_without_own_route(
+    request: InternalRequest, accepts_quality_reports: bool
+) -> None:
     """Reject an in-dialog request without our signed Route, unless it is for the server itself."""
     if request.method == "SUBSCRIBE" and await handle_blf_subscribe(request, False):
         return
@@ -170,7 +176,7 @@ async def _handle_unrouted(request: InternalRequest, accepts_quality_reports: bo
         request.reply(404, "Not here")
 
 
-async def _raise_in_runner(errors: list[BadMessage]) -> None:
+async def _raise_when_awaited(errors: list[BadMessage]) -> None:
     """Raise a parse error when awaited, so that the policy runner replies with its status. The
     error is passed in a list to avoid a reference cycle.
     """

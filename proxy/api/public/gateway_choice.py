@@ -11,7 +11,7 @@ from proxy.gateways.routes import Routes
 
 def has_free_gateway(request: ProxyRequest, gateways: str | Routes, resource: str) -> bool:
     """Return True if any gateway of a set is enabled, up and below its call limit."""
-    members = _set_members(request.worker.features[Gateways], gateways, resource).members
+    members = _resolve_gateway_set(request.worker.features[Gateways], gateways, resource).members
     return any(has_free_channel(request, member, resource) for member in members)
 
 
@@ -21,7 +21,7 @@ def select_gateways(
     """Return the usable gateways of a set in failover order, each in its own `Routes` object."""
     worker = request.worker
     installed = worker.features[Gateways]
-    members = _set_members(installed, gateways, resource)
+    members = _resolve_gateway_set(installed, gateways, resource)
     selector = installed.create_gateway_selector(members, worker, key, resource)
     chosen = []
     while (gateway := selector.next_gateway(worker.wall_ms)) is not None:
@@ -41,7 +41,9 @@ def find_gateway(worker: WorkerContext, host: bytes, port: int, set_name: str) -
     if set_name:
         sets = [item for name, item in installed.sets.items() if _matches_set_name(name, set_name)]
         found = {gateway for gateway in found if any(gateway in item.members for item in sets)}
-    matching = [item for item in found if not port or installed.sources.has_port(item, host, port)]
+    matching = [
+        item for item in found if not port or installed.sources.has_host_and_port(item, host, port)
+    ]
     return min(matching, key=lambda item: item.name, default=None)
 
 
@@ -52,8 +54,10 @@ def _matches_set_name(name: str, requested_name: str) -> bool:
     return requested_name in (name, name.partition(":")[0])
 
 
-def _set_members(installed: Gateways, gateways: str | Routes, resource: str) -> GatewaySet:
+def _resolve_gateway_set(
+    gateways_feature: Gateways, gateways: str | Routes, resource: str
+) -> GatewaySet:
     if isinstance(gateways, Routes):
         return gateways
-    members = installed.get_gateway_set(gateways)
-    return installed.filter_by_resource(members, resource) if resource else members
+    members = gateways_feature.get_gateway_set(gateways)
+    return gateways_feature.filter_by_resource(members, resource) if resource else members

@@ -12,8 +12,8 @@ from proxy.api.public.dispatch import (
     ANY_METHOD,
     DIALOG_FORMING_METHODS,
     Dispatcher,
+    EveryRequestHandler,
     InitialHandler,
-    SingleHandler,
 )
 from proxy.api.public.records import Event
 from proxy.api.public.request import wrap_request
@@ -22,7 +22,8 @@ from proxy.api.public.values import decode_text, wrap_branch
 from proxy.errors import ConfigError
 from proxy.registrar.lookup import Target
 
-POLICY: Final = "__sipherd_policy__"  # the name of `Dispatcher.route` in the policy's namespace
+# the name of `Dispatcher.route` in the policy's namespace
+POLICY_ATTRIBUTE: Final = "__sipherd_policy__"
 _REPEATABLE_DECORATORS: Final = ("on_start", "on_event", "every")
 
 
@@ -44,7 +45,7 @@ class Handlers:
         by_method = {
             method: item
             for item in self._registrations_of_kind("on_request")
-            for method in item.keys
+            for method in item.methods_or_events
         }
         if ANY_METHOD in by_method:  # these need entries of their own, which add Record-Route
             by_method = dict.fromkeys(DIALOG_FORMING_METHODS, by_method[ANY_METHOD]) | by_method
@@ -55,7 +56,7 @@ class Handlers:
         in_dialog = {
             key: item.function
             for item in self._registrations_of_kind("on_in_dialog")
-            for key in item.keys
+            for key in item.methods_or_events
         }
         on_reply, on_branch = (
             self._single_handler_of_kind("on_reply"),
@@ -63,12 +64,16 @@ class Handlers:
         )
         dispatcher = Dispatcher(initial, in_dialog, on_reply, "accept_quality_report" in used_names)
         on_every = self._single_handler_of_kind("on_every_request")
-        namespace[POLICY] = dispatcher.route if on_every is None else SingleHandler(on_every).route
+        namespace[POLICY_ATTRIBUTE] = (
+            dispatcher.route if on_every is None else EveryRequestHandler(on_every).route
+        )
         self.handles_calls = "INVITE" in initial or on_every is not None
         self.on_reply = None if on_reply is None else dispatcher.call_on_reply
         self.on_branch: BranchHandler | None = on_branch and partial(_call_on_branch, on_branch)
         source = self._single_handler_of_kind("password_source")
-        self.find_password = source and _adapt_task_handler(source, namespace, _decode_arguments)
+        self.find_password = source and _adapt_task_handler(
+            source, namespace, _decode_password_arguments
+        )
         self.on_start = [
             _adapt_task_handler(item.function, namespace)
             for item in self._registrations_of_kind("on_start")
@@ -79,8 +84,8 @@ class Handlers:
         ]
         self.on_event: dict[str, list[Callable[..., Any]]] = {}
         for item in self._registrations_of_kind("on_event"):
-            for name in item.keys:
-                task = _adapt_task_handler(item.function, namespace, _event_arguments)
+            for name in item.methods_or_events:
+                task = _adapt_task_handler(item.function, namespace, _build_event_arguments)
                 self.on_event.setdefault(name, []).append(task)
 
     def _registrations_of_kind(self, kind: str) -> list[HandlerRegistration]:
@@ -101,16 +106,19 @@ def _reject_duplicates(registrations: Sequence[HandlerRegistration]) -> None:
     )
     for registration in registrations:
         if every is not None and registration.kind in ("on_request", "on_in_dialog"):
-            reason = f"on_every_request at {every.location} gets all requests"
+            reason = f"on_every_request at {every.source_location} gets all requests"
             raise ConfigError(
-                [f"{registration.location}: {registration.kind} would never run, because {reason}."]
+                [
+                    f"{registration.source_location}: {registration.kind} "
+                    f"would never run, because {reason}."
+                ]
             )
         if registration.kind == "every":  # its schedule is stored under its name
             keys: Sequence[str] = (registration.function.__name__,)
         elif registration.kind in _REPEATABLE_DECORATORS:
             continue
         else:
-            keys = registration.keys or (ANY_METHOD,)
+            keys = registration.methods_or_events or (ANY_METHOD,)
         for key in keys:
             other = first.setdefault((registration.kind, key), registration)
             if other is not registration:
@@ -118,7 +126,10 @@ def _reject_duplicates(registrations: Sequence[HandlerRegistration]) -> None:
                     registration.kind if key == ANY_METHOD else f"{registration.kind} for {key}"
                 )
                 raise ConfigError(
-                    [f"{registration.location}: {description} is already at {other.location}."]
+                    [
+                        f"{registration.source_location}: {description} is "
+                        f"already at {other.source_location}."
+                    ]
                 )
 
 
@@ -139,15 +150,15 @@ def _adapt_task_handler(
 
     @wraps(handler)
     async def run(runner: Any, *arguments: Any) -> Any:
-        _policy = namespace.get(POLICY)  # keeps the policy loaded across a reload
+        _policy = namespace.get(POLICY_ATTRIBUTE)  # keeps the policy loaded across a reload
         return await handler(wrap_server(runner), *convert(*arguments))
 
     return run
 
 
-def _decode_arguments(username: bytes, realm: bytes) -> tuple[str, str]:
+def _decode_password_arguments(username: bytes, realm: bytes) -> tuple[str, str]:
     return decode_text(username), decode_text(realm)
 
 
-def _event_arguments(fields: dict[str, Any]) -> tuple[Event]:
+def _build_event_arguments(fields: dict[str, Any]) -> tuple[Event]:
     return (Event(fields["type"], fields["time"], fields["node"], fields["data"]),)

@@ -6,7 +6,7 @@ from proxy.core.reply cimport Reply
 from proxy.sip.headers cimport split_commas
 from proxy.sip.message cimport Message
 
-cdef dict _HEADER_IDS
+cdef dict _HEADER_ID_CACHE
 cdef Py_ssize_t _MAX_CACHED_NAMES
 
 @cython.final

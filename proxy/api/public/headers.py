@@ -23,9 +23,9 @@ if TYPE_CHECKING:  # in place of `@overload`, which a compiled class does not su
 
 # headers for a message that the policy creates; pairs allow a name to repeat
 NewHeaders = Mapping[str, str] | Iterable[tuple[str, str]]
-_HEADER_IDS: dict[str, int] = {}
+_HEADER_ID_CACHE: dict[str, int] = {}
 _MAX_CACHED_NAMES = 256
-_CONTROL_TO_SPACE = bytes.maketrans(bytes([*range(32), 127]), b" " * 33)  # unfolds a value
+_CONTROL_CHARS_TO_SPACE = bytes.maketrans(bytes([*range(32), 127]), b" " * 33)  # unfolds a value
 
 
 @cython.no_gc
@@ -112,7 +112,7 @@ class Headers:
             existing = self._values(encoded)
             changes.remove(encoded)
             for item in existing:
-                changes.add(encoded, item.translate(_CONTROL_TO_SPACE))
+                changes.add(encoded, item.translate(_CONTROL_CHARS_TO_SPACE))
         changes.add(encoded, encode_text(value))
 
     def pop(self, name: str, default: str | None = None) -> str | None:
@@ -247,9 +247,9 @@ def header_lines(headers: NewHeaders | None) -> bytes:
 
 def _cached_header_id(name: str) -> int:
     """Return the parser's ID of a header name, or 0 if it has none."""
-    found = _HEADER_IDS.get(name)
+    found = _HEADER_ID_CACHE.get(name)
     if found is None:
         found = header_id(encode_text(name))
-        if len(_HEADER_IDS) < _MAX_CACHED_NAMES:
-            _HEADER_IDS[name] = found
+        if len(_HEADER_ID_CACHE) < _MAX_CACHED_NAMES:
+            _HEADER_ID_CACHE[name] = found
     return found

@@ -13,8 +13,8 @@ from proxy.dialog.states import DialogState
 from proxy.script_tables.table import ScriptTable
 
 T = TypeVar("T")
-_MAX_TIMEOUT_S = 315_360_000
-_STATE_NAMES = {
+_MAX_CALL_TIMEOUT_S = 315_360_000
+_DIALOG_STATE_NAMES = {
     DialogState.UNCONFIRMED: "trying",
     DialogState.EARLY: "early",
     DialogState.CONFIRMED_NA: "answered",
@@ -49,7 +49,7 @@ class Dialog:
     @property
     def state(self) -> str:
         """The state: "trying", "early", "answered" (no ACK yet), "confirmed" or "terminated"."""
-        return _STATE_NAMES[DialogState(self._dialog.state)]
+        return _DIALOG_STATE_NAMES[DialogState(self._dialog.state)]
 
     @property
     def caller(self) -> str:
@@ -109,13 +109,15 @@ class Dialog:
         Example:
             request.dialog.set_timeout(balance // price_per_second)
         """
-        if not 1 <= seconds <= _MAX_TIMEOUT_S:
-            raise ValueError(f"a call's timeout must be 1 to {_MAX_TIMEOUT_S} s, not {seconds}")
+        if not 1 <= seconds <= _MAX_CALL_TIMEOUT_S:
+            raise ValueError(
+                f"a call's timeout must be 1 to {_MAX_CALL_TIMEOUT_S} s, not {seconds}"
+            )
         now = self._dialog.store.wall
-        return self._dialog.edit_record(partial(_set_timeout, seconds=seconds, now=now))
+        return self._dialog.edit_record(partial(_set_call_timeout, seconds=seconds, now=now))
 
 
-def _set_timeout(record: DialogRecord, seconds: int, now: int) -> bool:
+def _set_call_timeout(record: DialogRecord, seconds: int, now: int) -> bool:
     if record.state == DialogState.DELETED:
         return False
     record.lifetime_s = seconds
@@ -152,7 +154,7 @@ class Table:
             forward_to = request.table("forwarding").get(request.uri.user)
         """
         value = self._table.get(encode_text(key))
-        return default if value is None else _decode_value(value)
+        return default if value is None else _decode_table_value(value)
 
     def set(self, key: str, value: str | int, seconds: float | None = None) -> None:
         """Store a value. `seconds` overrides the table's lifetime; 0 never expires.
@@ -174,7 +176,7 @@ class Table:
         Example:
             host = request.table("rooms").setdefault(request.uri.user, "192.0.2.21")
         """
-        return _decode_value(self._table.setdefault(encode_text(key), value, seconds))
+        return _decode_table_value(self._table.setdefault(encode_text(key), value, seconds))
 
     def increment(self, key: str, by: int = 1, seconds: float | None = None) -> int:
         """Add to a counter atomically and return its new value.
@@ -198,7 +200,7 @@ class Table:
         return self.get(key) is not None
 
 
-def _decode_value(value: bytes | int) -> str | int:
+def _decode_table_value(value: bytes | int) -> str | int:
     return decode_text(value) if isinstance(value, bytes) else value
 
 

@@ -23,7 +23,7 @@ cdef class Reply(Response):
 @cython.final
 cdef class RelayResult:
     cdef object _outcome, _worker, _fork
-    cdef int _first_branch
+    cdef int _first_branch_index
 
 @cython.locals(view=Reply)
 cpdef Reply wrap_reply(ServerRequest request, InternalReply reply)

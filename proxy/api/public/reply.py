@@ -209,14 +209,14 @@ class RelayResult:
             await request.relay_to("voicemail")
     """
 
-    __slots__ = ("_first_branch", "_fork", "_outcome", "_worker")
+    __slots__ = ("_first_branch_index", "_fork", "_outcome", "_worker")
 
     def __init__(self) -> None:
         # No reference to the request: in `request.values`, that would be a cycle, and so a leak.
         self._outcome: Any
         self._worker: Any
         self._fork: Any
-        self._first_branch: int
+        self._first_branch_index: int
         raise TypeError("results come from the server")
 
     @property
@@ -246,7 +246,7 @@ class RelayResult:
         """True if any response has arrived since this relay began, even 100 Trying."""
         if self.ok or self._outcome.response is not None:
             return True
-        branches = () if self._fork is None else self._fork.branches[self._first_branch :]
+        branches = () if self._fork is None else self._fork.branches[self._first_branch_index :]
         return any(branch.has_provisional for branch in branches)
 
     @property
@@ -297,10 +297,10 @@ def wrap_result(runner: PolicyRunner, outcome: Any) -> RelayResult:
     view = RelayResult.__new__(RelayResult)
     view._outcome = outcome
     view._worker = runner.worker
-    view._fork, view._first_branch = None, 0
+    view._fork, view._first_branch_index = None, 0
     if isinstance(runner, ServerRequest):
         request = runner
-        view._fork, view._first_branch = request.fork, request.earlier_branch_count
+        view._fork, view._first_branch_index = request.fork, request.earlier_branch_count
     return view
 
 

@@ -13,7 +13,7 @@ from proxy.api.public.values cimport (
     wrap_user,
 )
 from proxy.api.request cimport Request as InternalRequest
-from proxy.api.request cimport authenticate_at_once
+from proxy.api.request cimport try_authenticate_fast
 from proxy.api.slots cimport known
 from proxy.core.default_target cimport default_target
 from proxy.core.outcome cimport Outcome
@@ -33,10 +33,14 @@ cdef class Authorization:
 @cython.locals(view=Request)
 cpdef Request wrap_request(InternalRequest request)
 @cython.locals(awaitable=Authorization)
-cdef Authorization _make_authorization(InternalRequest request, bytes realm, object www, bint check_user)
+cdef Authorization _make_authorization(
+    InternalRequest request, bytes realm, object www, bint check_user
+)
 @cython.locals(unwrapped=list)
 cdef list _unwrap_targets(object targets)
 @cython.locals(target=InternalTarget)
-cdef list _set_next_hop_and_socket(InternalRequest request, list targets, object next_hop, object socket)
+cdef list _set_next_hop_and_socket(
+    InternalRequest request, list targets, object next_hop, object socket
+)
 @cython.locals(outcome=Outcome)
 cdef Outcome _fail_without_targets(InternalRequest request)

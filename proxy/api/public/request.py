@@ -32,7 +32,7 @@ from proxy.api.public.values import (
     wrap_user,
 )
 from proxy.api.request import Request as InternalRequest
-from proxy.api.request import authenticate_at_once, follow_if_redirected
+from proxy.api.request import follow_if_redirected, try_authenticate_fast
 from proxy.core.outcome import Outcome
 from proxy.core.policy_usage import CheckedAwaitable
 from proxy.dialog.rejection_sources import NO_PHONE
@@ -337,7 +337,7 @@ class Request(RequestEditor):
         elif chosen is None and not request.in_dialog and BranchHook in request.worker.features:
             chosen = _set_next_hop_and_socket(request, None, None, None)
         is_empty = chosen is not None and len(chosen) == 0
-        if is_empty and (request.fork is None or not request.fork.open_branches):
+        if is_empty and (request.fork is None or not request.fork.open_branch_count):
             return wrap_result(request, _fail_without_targets(request))
         outcome = request.relay(chosen, timeout, response_timeout, continue_on_6xx)
         return wrap_result(request, outcome)
@@ -401,7 +401,7 @@ class Request(RequestEditor):
                 await request.relay_to("voicemail")
         """
         fork = self._request.fork
-        if fork is not None and not fork.open_branches:
+        if fork is not None and not fork.open_branch_count:
             fork.discarded_branch_count = len(fork.branches)
 
     def follow_redirect(
@@ -681,7 +681,7 @@ class Authorization:
     _check_user: bool
 
     def __await__(self) -> Generator[Any, Any, User | None]:
-        user = authenticate_at_once(self._request, self._realm, self._www, self._check_user)
+        user = try_authenticate_fast(self._request, self._realm, self._www, self._check_user)
         if user is not NotImplemented:
             return known(wrap_user(user))
         authenticating = authenticate(self._request, self._realm, self._www, self._check_user)
@@ -752,7 +752,7 @@ def _set_next_hop_and_socket(
             target.next_hop = checked_next_hop(next_hop)
         if socket is not None:
             target.socket = encode_text(socket)
-            if target.socket not in request.worker.identity.sockets:
+            if target.socket not in request.worker.identity.listener_by_socket:
                 raise ValueError(f"socket {socket!r} is not one of the listeners")
     return targets
 

@@ -16,7 +16,7 @@ from proxy.api.public.values import (
     encode_text,
     unwrap_target,
 )
-from proxy.dialog.layout import MEDIA
+from proxy.dialog.layout import USES_MEDIA_RELAY
 from proxy.features.stir_shaken.verdict import Verdict
 from proxy.sip.header_ids import ROUTE
 
@@ -149,7 +149,7 @@ class RequestEditor(RequestFields):
         if not relay.message.has(ROUTE) and not relay.remaining_routes:
             return
         relay.get_loop_hash()  # it covers the Route as received
-        relay.drop_routes = len(relay.message.values(ROUTE))
+        relay.own_route_count = len(relay.message.values(ROUTE))
         relay.drop_last_route = False
         relay.remaining_routes = []
 
@@ -298,6 +298,6 @@ class RequestEditor(RequestFields):
             request.anchor_media(caller="webrtc", callee="rtp")
         """
         dialog = None if self._request.fork is None else self._request._dialog()
-        if dialog is not None and dialog.record().flags & MEDIA:
+        if dialog is not None and dialog.record().flags & USES_MEDIA_RELAY:
             return True  # the options of the first relay stay
         return self._request.anchor_media(caller, callee, networks, record, relay_set, codecs)

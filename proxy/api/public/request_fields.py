@@ -10,7 +10,7 @@ import cython
 from proxy.api.public.headers import Headers, wrap_headers
 from proxy.api.public.sdp import Sdp
 from proxy.api.public.server import Server
-from proxy.api.public.snapshot import Snapshot, changed_snapshot, wrap_snapshot
+from proxy.api.public.snapshot import Snapshot, build_snapshot, wrap_snapshot
 from proxy.api.public.values import (
     Address,
     Gateway,
@@ -140,7 +140,7 @@ class RequestFields(Server):
         """
         relay = self._request.relay_state
         start_line = encode_text(self.method) + b" " + relay.request_uri + b" SIP/2.0"
-        return changed_snapshot(start_line, self.headers, relay.message.body)
+        return build_snapshot(start_line, self.headers, relay.message.body)
 
     @property
     def values(self) -> dict[Any, Any]:

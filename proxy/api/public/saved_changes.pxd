@@ -6,14 +6,14 @@ from proxy.sip.message cimport Message
 
 @cython.final
 cdef class SavedChanges:
-    cdef Message _received, _message
+    cdef Message _received_message, _changed_message
     cdef bytes _request_uri
-    cdef list _lines
-    cdef tuple _edits
+    cdef list _added_header_lines
+    cdef tuple _header_edits
 
 @cython.locals(changes=HeaderChanges, saved=SavedChanges)
 cpdef SavedChanges capture_changes(Relay relay, Message received)
 @cython.locals(changes=HeaderChanges)
 cpdef bytes undo_changes(Relay relay, Message received, SavedChanges saved, Target target)
 cdef _restore_headers(Relay relay, HeaderChanges changes, SavedChanges saved, bint keeps_from_to)
-cdef _move_to_target(HeaderChanges changes, SavedChanges saved, Target target)
+cdef _copy_changes_to_target(HeaderChanges changes, SavedChanges saved, Target target)

@@ -37,14 +37,20 @@ class SavedChanges:
             await request.relay_to("south")
     """
 
-    __slots__ = ("_edits", "_lines", "_message", "_received", "_request_uri")
+    __slots__ = (
+        "_added_header_lines",
+        "_changed_message",
+        "_header_edits",
+        "_received_message",
+        "_request_uri",
+    )
 
     def __init__(self) -> None:
-        self._received: Message
-        self._message: Message  # with the policy's body
+        self._received_message: Message
+        self._changed_message: Message  # with the policy's body
         self._request_uri: bytes
-        self._lines: list[bytes]
-        self._edits: tuple[tuple[int, bytes | None], ...]
+        self._added_header_lines: list[bytes]
+        self._header_edits: tuple[tuple[int, bytes | None], ...]
         raise TypeError("saved changes come from request.save_changes()")
 
 
@@ -52,11 +58,11 @@ def capture_changes(relay: Relay, received: Message) -> SavedChanges:
     """Return the changes that the policy has made to a request so far."""
     changes = relay.pending_header_changes
     saved = SavedChanges.__new__(SavedChanges)
-    saved._received = received
-    saved._message = relay.message
+    saved._received_message = received
+    saved._changed_message = relay.message
     saved._request_uri = relay.request_uri
-    saved._lines = [] if changes is None else list(changes.lines)
-    saved._edits = () if changes is None else changes.edits
+    saved._added_header_lines = [] if changes is None else list(changes.lines)
+    saved._header_edits = () if changes is None else changes.edits
     return saved
 
 
@@ -68,39 +74,42 @@ def undo_changes(
     With `target`, the undone header changes apply to that target instead. From, To and the body
     cannot differ between targets, so they then stay as they are.
     """
-    if saved._received is not received:
+    if saved._received_message is not received:
         raise ValueError("these changes were saved from another request")
     changes = relay.pending_header_changes
-    if changes is not None and (changes.lines != saved._lines or changes.edits != saved._edits):
+    if changes is not None and (
+        changes.lines != saved._added_header_lines or changes.edits != saved._header_edits
+    ):
         if target is not None:
-            _move_to_target(changes, saved, target)
+            _copy_changes_to_target(changes, saved, target)
         _restore_headers(relay, changes, saved, target is not None)
     if target is None:
-        relay.message = saved._message
+        relay.message = saved._changed_message
     return saved._request_uri
 
 
 def _restore_headers(
     relay: Relay, changes: HeaderChanges, saved: SavedChanges, keeps_from_to: bool
 ) -> None:
-    edits = dict(saved._edits)
+    edits = dict(saved._header_edits)
     for index, value in changes.edits:
         header = header_id(_header_name(changes.message, index))
         if header in _NEVER_RESTORED_HEADERS or (keeps_from_to and header in (FROM, TO)):
             edits[index] = value
         elif header in (FROM, TO):  # earlier branches still need their responses rewritten
             edits.setdefault(index, changes.message.value(index))
-            relay.caller_token = None
-    changes.lines = list(saved._lines)
+            relay.caller_route_params = None
+    changes.lines = list(saved._added_header_lines)
     changes.edits = tuple(edits.items())
 
 
-def _move_to_target(changes: HeaderChanges, saved: SavedChanges, target: Target) -> None:
+def _copy_changes_to_target(changes: HeaderChanges, saved: SavedChanges, target: Target) -> None:
     """Apply the header changes made since `saved` to the request for `target` only."""
-    changed_lines = {*changes.lines} ^ {*saved._lines}
+    changed_lines = {*changes.lines} ^ {*saved._added_header_lines}
     names = [line.partition(b":")[0] for line in sorted(changed_lines)]
     names += [
-        _header_name(changes.message, index) for index, _ in {*changes.edits} - {*saved._edits}
+        _header_name(changes.message, index)
+        for index, _ in {*changes.edits} - {*saved._header_edits}
     ]
     for key, name in {header_name_key(item): item for item in names}.items():
         if key not in _NEVER_RESTORED_HEADERS and key not in (FROM, TO):
@@ -112,11 +121,11 @@ def _move_to_target(changes: HeaderChanges, saved: SavedChanges, target: Target)
 def remove_target_header(target: Target, name: bytes) -> None:
     """Remove a header, whether received or added, from the request for one target."""
     key = header_name_key(name)
-    contact = b""
+    kept_lines = b""
     for line in target.headers.splitlines(True):
         if header_name_key(line.partition(b":")[0]) != key:
-            contact += line
-    target.headers = contact
+            kept_lines += line
+    target.headers = kept_lines
     removed = target.removed_headers or ()
     if name not in removed:
         target.removed_headers = (*removed, name)

@@ -10,7 +10,7 @@ from proxy.sip.message import Message
 from proxy.sip.sdp import MediaStream, extract_sdp, parse_sdp, with_sdp
 from proxy.sip.sdp_editing import AUXILIARY_FORMATS, disable_streams, filter_codecs
 
-_parse_cached = lru_cache(1)(parse_sdp)  # a policy often reads several properties of one SDP
+_parse_sdp_cached = lru_cache(1)(parse_sdp)  # a policy often reads several properties of one SDP
 
 
 class Sdp:
@@ -60,22 +60,22 @@ class Sdp:
     @property
     def codecs(self) -> list[str]:
         """The codec names of all streams in upper case and in order, such as ["PCMA", "OPUS"]."""
-        return _parse_cached(self._sdp_bytes()).codecs
+        return _parse_sdp_cached(self._sdp_bytes()).codecs
 
     @property
     def addresses(self) -> list[str]:
         """The distinct connection addresses (c=) of the active streams."""
-        return _parse_cached(self._sdp_bytes()).addresses
+        return _parse_sdp_cached(self._sdp_bytes()).addresses
 
     @property
     def has_video(self) -> bool:
         """True if there is an active video stream."""
-        return _parse_cached(self._sdp_bytes()).has_video
+        return _parse_sdp_cached(self._sdp_bytes()).has_video
 
     @property
     def is_hold(self) -> bool:
         """True if all audio streams are on hold (RFC 3264 §8.4)."""
-        return _parse_cached(self._sdp_bytes()).is_hold
+        return _parse_sdp_cached(self._sdp_bytes()).is_hold
 
     def keep_codecs(self, *names: str, media: str = "audio") -> bool:
         """Remove all other codecs. DTMF events and comfort noise stay.
@@ -92,7 +92,7 @@ class Sdp:
             if not request.sdp.keep_codecs("PCMA", "PCMU"):
                 request.reply(488)
         """
-        kept_codecs = AUXILIARY_FORMATS | _codec_names(names)
+        kept_codecs = AUXILIARY_FORMATS | _normalize_codec_names(names)
         return self._apply_filtered_sdp(filter_codecs(self.text, media, kept_codecs.__contains__))
 
     def remove_codecs(self, *names: str) -> bool:
@@ -107,7 +107,7 @@ class Sdp:
         Example:
             request.sdp.remove_codecs("G729", "GSM")
         """
-        unwanted = _codec_names(names)
+        unwanted = _normalize_codec_names(names)
         return self._apply_filtered_sdp(
             filter_codecs(self.text, "", lambda name: name not in unwanted)
         )
@@ -135,7 +135,7 @@ class Sdp:
         return filtered is not None
 
 
-def _codec_names(names: tuple[str, ...]) -> frozenset[str]:
+def _normalize_codec_names(names: tuple[str, ...]) -> frozenset[str]:
     if not all(isinstance(name, str) for name in names):
         raise TypeError('pass each codec name as its own str argument, as in ("PCMA", "PCMU")')
     return frozenset(name.upper() for name in names)

@@ -145,7 +145,7 @@ class Server:
             if request.is_local_host(request.source.host):
                 request.relay(request.lookup())
         """
-        addresses = [address for address, _ in self._runner.worker.identity.hosts]
+        addresses = [address for address, _ in self._runner.worker.identity.local_host_ports]
         return encode_text(host.lower()) in addresses or self.is_local_domain(host)
 
     def find_gateway(
@@ -232,7 +232,7 @@ class Server:
             result = await request.sql_query("SELECT * FROM blocked WHERE number = :n", n=number)
         """
         return ConvertingAwaitable(
-            self._runner._start_sql_query(statement, values, timeout, True), _sql_result
+            self._runner._start_sql_query(statement, values, timeout, True), _to_public_sql_result
         )
 
     def sql_execute(
@@ -381,7 +381,7 @@ class Server:
         return wrap_result(self._runner, outcome)
 
 
-def _sql_result(result: Any) -> SqlResult:
+def _to_public_sql_result(result: Any) -> SqlResult:
     rows = [{name: typed_field_to_column(row[name]) for name in row} for row in result.rows]
     return SqlResult(rows, result.failure)
 

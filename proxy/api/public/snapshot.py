@@ -113,7 +113,7 @@ def wrap_snapshot(message: Message) -> Snapshot:
     return view
 
 
-def changed_snapshot(start_line: bytes, headers: Headers, body: bytes) -> Snapshot:
+def build_snapshot(start_line: bytes, headers: Headers, body: bytes) -> Snapshot:
     """Build a read-only message from a start line, headers and a body."""
     lines = [encode_text(f"{name}: {value}") for name, value in headers.items()]
     return wrap_snapshot(parse(b"\r\n".join([start_line, *lines, b"", body])))

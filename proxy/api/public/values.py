@@ -17,7 +17,7 @@ from proxy.limits.bounds import ADDED_HEADERS_BYTES
 from proxy.registrar.layout import BEHIND_NAT
 from proxy.registrar.lookup import Target as InternalTarget
 from proxy.registrar.lookup import target_for
-from proxy.registrar.methods import METHOD_BITS, OTHER_METHOD
+from proxy.registrar.methods import METHOD_BITS, OTHER_METHOD_BIT
 from proxy.sip.address import Address as InternalAddress
 from proxy.sip.uri import Uri as InternalUri
 from proxy.sip.uri import escape_user, parse_uri, uri_with
@@ -25,8 +25,8 @@ from proxy.sip.uri import escape_user, parse_uri, uri_with
 if not cython.compiled:
     from proxy.sip.grammar import contains_text
 
-_ESCAPE_PATTERN = re.compile(rb"%([0-9A-Fa-f]{2})")
-_OTHER_TARGET_SCHEMES = (b"tel", b"urn")
+_PERCENT_ESCAPE_PATTERN = re.compile(rb"%([0-9A-Fa-f]{2})")
+_NON_SIP_TARGET_SCHEMES = (b"tel", b"urn")
 
 
 def decode_text(data: bytes) -> str:
@@ -44,7 +44,7 @@ def encode_text(text: object) -> bytes:
     raise TypeError(f"expected str, not {type(text).__name__}: {text!r}")
 
 
-def _canonical_escape(escape: re.Match[bytes]) -> bytes:
+def _normalize_percent_escape(escape: re.Match[bytes]) -> bytes:
     return escape_user(bytes.fromhex(escape[1].decode()))
 
 
@@ -86,7 +86,7 @@ class Uri:
         """
         user = self._uri.user
         if contains_text(user, b"%"):
-            user = _ESCAPE_PATTERN.sub(_canonical_escape, user)
+            user = _PERCENT_ESCAPE_PATTERN.sub(_normalize_percent_escape, user)
         return decode_text(user)
 
     @property
@@ -387,7 +387,7 @@ class Target:
         Example:
             phones = [each for each in request.lookup() if each.supports("UPDATE")]
         """
-        return self._target.methods & METHOD_BITS.get(method, OTHER_METHOD) > 0
+        return self._target.methods & METHOD_BITS.get(method, OTHER_METHOD_BIT) > 0
 
     def add_header(self, name: str, value: str) -> None:
         """Add a header line to the request for this target only.
@@ -530,7 +530,7 @@ def checked_target_uri(uri: Uri | str) -> InternalUri:
     """Parse a Request-URI from the policy; raise ValueError if a request cannot be sent to it."""
     parsed = checked_uri(uri)
     # "pbx.example.com:5060" is a valid absolute URI
-    if not parsed.is_sip and parsed.scheme not in _OTHER_TARGET_SCHEMES:
+    if not parsed.is_sip and parsed.scheme not in _NON_SIP_TARGET_SCHEMES:
         raise ValueError(f'a target must start with "sip:", "sips:", "tel:" or "urn:": {uri!r}')
     return parsed
 

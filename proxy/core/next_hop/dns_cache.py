@@ -84,7 +84,7 @@ class DnsCache:
 
     def put(self, query: DnsQuery, result: DnsResult, now: float) -> None:
         """Cache a DNS result, evicting the oldest entry if the cache is full."""
-        seconds = self._ttl_for(result)
+        seconds = self._cache_ttl_for_result(result)
         self._results.pop(query, None)
         if seconds <= 0 or self.capacity <= 0:
             return
@@ -92,7 +92,7 @@ class DnsCache:
             del self._results[next(iter(self._results))]
         self._results[query] = (now + seconds, result)
 
-    def _ttl_for(self, result: DnsResult) -> int:
+    def _cache_ttl_for_result(self, result: DnsResult) -> int:
         if result.failed:
             return self.failure_ttl
         if not result.records:

@@ -15,17 +15,19 @@ from proxy.sip.address import Address, address_with_transport
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
 
-NO_TCP_CACHE_S: Final = 600.0
-NO_TCP_CACHE_SIZE: Final = 4_096
+TCP_UNAVAILABLE_TTL_S: Final = 600.0
+TCP_UNAVAILABLE_CACHE_SIZE: Final = 4_096
 
 
 class LargeRequestTcpSelector:
-    """Decides whether a request larger than `limit` bytes is sent over TCP instead of UDP."""
+    """Decides whether a request larger than `max_udp_bytes` bytes is sent over TCP instead of
+    UDP.
+    """
 
-    def __init__(self, limit: int) -> None:
-        self.limit = limit
+    def __init__(self, max_udp_bytes: int) -> None:
+        self.max_udp_bytes = max_udp_bytes
         # next hops without TCP, and when that entry expires
-        self._no_tcp_until: dict[Address, float] = {}
+        self._tcp_unavailable_until: dict[Address, float] = {}
 
     def tcp_address(
         self, message: Message, target: Target, address: Address, now: float
@@ -35,13 +37,13 @@ class LargeRequestTcpSelector:
             return None
         if (
             parse_uri(target.next_hop or target.uri).transport
-            or self._no_tcp_until.get(address, 0.0) > now
+            or self._tcp_unavailable_until.get(address, 0.0) > now
         ):
             return None
         return address_with_transport(address, TCP)
 
     def mark_tcp_unavailable(self, address: Address, now: float) -> None:
         """Remember that a next hop did not respond over TCP."""
-        if len(self._no_tcp_until) >= NO_TCP_CACHE_SIZE:
-            self._no_tcp_until.clear()
-        self._no_tcp_until[address] = now + NO_TCP_CACHE_S
+        if len(self._tcp_unavailable_until) >= TCP_UNAVAILABLE_CACHE_SIZE:
+            self._tcp_unavailable_until.clear()
+        self._tcp_unavailable_until[address] = now + TCP_UNAVAILABLE_TTL_S

@@ -15,5 +15,5 @@ cdef class NextHop:
 @cython.locals(transport=bytes)
 cpdef Uri with_default_transport(Uri uri, bytes transport)
 cpdef NextHop next_hop(Uri uri, tuple supported_transports)
-cpdef Address literal_hop_address(NextHop hop)
+cpdef Address hop_address_if_ip_literal(NextHop hop)
 cpdef Address literal_address(bytes host, int port)

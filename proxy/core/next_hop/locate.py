@@ -94,7 +94,7 @@ def next_hop(uri: Uri, supported_transports: tuple[bytes, ...]) -> NextHop:
     return NextHop(uri.maddr or uri.host, uri.port, transport)
 
 
-def literal_hop_address(hop: NextHop) -> Address | None:
+def hop_address_if_ip_literal(hop: NextHop) -> Address | None:
     """Return the address of a next hop whose host is an IP literal, else None."""
     if hop.transport in (b"", b"udp"):
         return literal_address(hop.host, hop.port)
@@ -139,21 +139,21 @@ def literal_address(host: bytes, port: int) -> Address | None:
 def locate_sip_server(
     hop: NextHop,
     random_float: UniformRandom,
-    families: Sequence[int] = (4, 6),
+    ip_versions: Sequence[int] = (4, 6),
     transports: Sequence[int] = (UDP,),
 ) -> NextHopLookup:
     """Resolve `hop` to addresses, as a generator of DNS queries.
 
-    `random_float` returns random numbers in [0, 1). `families` lists the IP versions in order of
+    `random_float` returns random numbers in [0, 1). `ip_versions` lists the IP versions in order of
     preference, and `transports` those that this node supports.
     """
-    address = literal_hop_address(hop)
+    address = hop_address_if_ip_literal(hop)
     if address is not None:
         return NextHopResult((address,))
     try:
         name = _normalize_dns_name(hop.host)
         transport, srvs = yield from _select_srv_targets(name, hop, random_float, transports)
-        return (yield from _resolve_srv_targets(srvs, families, transport, name))
+        return (yield from _resolve_srv_targets(srvs, ip_versions, transport, name))
     except NextHopLookupError as failure:
         return NextHopResult((), str(failure))
 
@@ -192,7 +192,7 @@ def _select_srv_targets(
     if not hop.transport:
         (answer,) = yield (DnsQuery(name, "NAPTR"),)
         # A NAPTR failure is ignored, because such servers often handle SRV correctly.
-        chosen = _naptr_service(cast("tuple[Naptr, ...]", answer.records), transports)
+        chosen = _select_naptr_service(cast("tuple[Naptr, ...]", answer.records), transports)
         streams = [
             candidate
             for candidate in transports
@@ -228,7 +228,7 @@ def _srv_priority(record: Srv) -> int:
     return record.priority
 
 
-def _naptr_service(
+def _select_naptr_service(
     records: Sequence[Naptr], transports: Sequence[int] = (UDP,)
 ) -> tuple[int, bytes] | None:
     """Return the transport and SRV name of the best usable NAPTR record (§4.1), or None."""
@@ -243,11 +243,11 @@ def _naptr_service(
     ]
     if not usable:
         return None
-    best = min(usable, key=_naptr_rank)
+    best = min(usable, key=_naptr_sort_key)
     return services[best.service], best.replacement
 
 
-def _naptr_rank(record: Naptr) -> tuple[int, int]:
+def _naptr_sort_key(record: Naptr) -> tuple[int, int]:
     return record.order, record.preference
 
 
@@ -278,13 +278,13 @@ def _pick_by_weight(candidates: list[Srv], random_float: UniformRandom) -> int:
 
 
 def _resolve_srv_targets(
-    srv_targets: list[Srv], families: Sequence[int], transport: int, domain: bytes
+    srv_targets: list[Srv], ip_versions: Sequence[int], transport: int, domain: bytes
 ) -> NextHopLookup:
     """Resolve all SRV targets to addresses; targets that fail are skipped."""
     queries = tuple(
         DnsQuery(srv_target.target, _RECORD_TYPE_BY_IP_VERSION[family])
         for srv_target in srv_targets
-        for family in families
+        for family in ip_versions
     )
     results = yield queries
     targets: list[Address] = []
@@ -292,7 +292,7 @@ def _resolve_srv_targets(
     for index, answer in enumerate(results):
         failed = failed or answer.failed
         for text in cast("tuple[bytes, ...]", answer.records[:MAX_DNS_RECORDS]):
-            port = srv_targets[index // len(families)].port
+            port = srv_targets[index // len(ip_versions)].port
             address = _with_transport(literal_address(text, port), transport, domain)
             if address is not None and address not in targets:
                 targets.append(address)

@@ -40,7 +40,7 @@ class RouteNameLookup(Pending):
         self.finish(dns_result)
 
 
-def _top_route_hostname(request: ServerRequest) -> NextHop | None:
+def _top_route_hop_to_resolve(request: ServerRequest) -> NextHop | None:
     """Return the host, port and transport of the top Route entry if it needs a DNS lookup.
 
     The lookup shows whether the name is this server's. The result is None for an IP address or a
@@ -66,7 +66,7 @@ def _pop_route_if_local(request: ServerRequest, dns_result: Any) -> bool:
     ):
         return False
     relay = request.relay_state
-    relay.drop_routes += 1
+    relay.own_route_count += 1
     relay.remaining_routes, relay.loop_hash = None, -1
     request.preprocess_route()
     return True
@@ -78,7 +78,7 @@ def pop_cached_local_routes(request: ServerRequest) -> RouteNameLookup | None:
     Only the DNS cache is used. If a name is not cached, return its pending lookup, which must be
     awaited. Otherwise return None.
     """
-    while (hop := _top_route_hostname(request)) is not None:
+    while (hop := _top_route_hop_to_resolve(request)) is not None:
         lookup = RouteNameLookup()
         lookup.start_lookup(request, hop)
         if not lookup.is_done:

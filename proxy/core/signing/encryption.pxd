@@ -7,17 +7,19 @@ from proxy.sip.grammar cimport slice_equals
 
 cdef int TOKEN_CACHE_SIZE, MAC_BYTES
 cdef bytes UNCOMPRESSED_MARKER, URLSAFE_TO_STANDARD_BASE64, MAC_PLACEHOLDER, BASE64_DIGITS
-cdef bytes DICTIONARY_FIRST_BYTES
+cdef bytes STARTS_DICTIONARY_ENTRY
 cdef tuple COMPRESSION_DICTIONARY
 cdef BytesBuilder _token_buffer
 
 @cython.locals(text=bytes, mac="unsigned long long", whole=bytearray, token=bytes)
-cpdef bytes encrypt_token(Signer signer, bytes context, list texts, bint compressed=*)
+cpdef bytes encrypt_token(Signer signer, bytes context, list plaintexts, bint compress=*)
 @cython.locals(known=tuple, whole=bytearray, found=bytes, mac="unsigned long long", texts=list)
-cpdef list decrypt_token(Signer signer, bytes context, bytes text, bint compressed=*)
+cpdef list decrypt_token(Signer signer, bytes context, bytes token, bint is_compressed=*)
 cpdef int put_in_bounded_cache(dict cache, bytes key, object value) except -1
-@cython.locals(size=Py_ssize_t, text=bytearray, p="const unsigned char *", q="unsigned char *",
-               digits="const unsigned char *", offset=Py_ssize_t, i=Py_ssize_t, group="unsigned int")
+@cython.locals(
+    size=Py_ssize_t, text=bytearray, p="const unsigned char *", q="unsigned char *",
+    digits="const unsigned char *", offset=Py_ssize_t, i=Py_ssize_t, group="unsigned int",
+)
 cdef bytes _encode_base64(bytearray raw)
 @cython.locals(offset=Py_ssize_t)
 cdef int _apply_keystream(Signer signer, unsigned long long mac, bytearray token) except -1

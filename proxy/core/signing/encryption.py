@@ -36,7 +36,7 @@ COMPRESSION_DICTIONARY = (
     (b";lr;did=", b"\x87"),
     (b";k=", b"\x88"),
 )
-DICTIONARY_FIRST_BYTES = bytes(
+STARTS_DICTIONARY_ENTRY = bytes(
     any(word[0] == byte for word, _ in COMPRESSION_DICTIONARY) for byte in range(256)
 )
 UNCOMPRESSED_MARKER = b"\xff"  # prefix of uncompressed text that has non-ASCII bytes
@@ -44,35 +44,35 @@ _token_buffer = BytesBuilder()
 
 
 def encrypt_token(
-    signer: Signer, context: bytes, texts: list[bytes], compressed: bool = False
+    signer: Signer, context: bytes, plaintexts: list[bytes], compress: bool = False
 ) -> bytes:
     """Encrypt a list of strings into a URI-safe token that only this cluster can decrypt.
 
-    Every node produces the same token. `texts` must not contain NUL bytes. `context` is the context
-    that the token is valid for, such as a Call-ID. With `compressed` the texts are compressed
+    Every node produces the same token. `plaintexts` must not contain NUL bytes. `context` is the
+    context that the token is valid for, such as a Call-ID. With `compress` the texts are compressed
     first.
     """
-    text = b"\0".join(texts)
-    if compressed:
+    text = b"\0".join(plaintexts)
+    if compress:
         text = _compress_headers(text)
     mac = signer.token_mac(context, text)
     whole = mutable_copy(MAC_PLACEHOLDER + text)
     _xor_word(whole, 0, mac)
     _apply_keystream(signer, mac, whole)
     token = _encode_base64(whole)
-    put_in_bounded_cache(signer.token_cache, token, (context, texts))
+    put_in_bounded_cache(signer.token_cache, token, (context, plaintexts))
     return token
 
 
 def decrypt_token(
-    signer: Signer, context: bytes, text: bytes, compressed: bool = False
+    signer: Signer, context: bytes, token: bytes, is_compressed: bool = False
 ) -> list[bytes]:
     """Decrypt a token into its strings; return [] if it is forged or made for another `context`."""
-    known = signer.token_cache.get(text)
+    known = signer.token_cache.get(token)
     if known is not None and known[0] == context:
         return known[1]
     try:
-        whole = mutable_copy(a2b_base64(text.translate(URLSAFE_TO_STANDARD_BASE64) + b"=="))
+        whole = mutable_copy(a2b_base64(token.translate(URLSAFE_TO_STANDARD_BASE64) + b"=="))
     except ValueError:
         return []
     if len(whole) <= MAC_BYTES:
@@ -82,8 +82,8 @@ def decrypt_token(
     found = frozen_copy(whole)[MAC_BYTES:]
     if signer.token_mac(context, found) != mac:
         return []
-    texts = (_decompress_headers(found) if compressed else found).split(b"\0")
-    put_in_bounded_cache(signer.token_cache, text, (context, texts))
+    texts = (_decompress_headers(found) if is_compressed else found).split(b"\0")
+    put_in_bounded_cache(signer.token_cache, token, (context, texts))
     return texts
 
 
@@ -137,7 +137,7 @@ def _compress_headers(text: bytes) -> bytes:
     draft = _token_buffer
     draft.reset()
     start = offset = 0
-    end, begins_word = len(text), DICTIONARY_FIRST_BYTES
+    end, begins_word = len(text), STARTS_DICTIONARY_ENTRY
     while offset < end:
         if begins_word[p[offset]]:
             for word, byte in COMPRESSION_DICTIONARY:

@@ -7,7 +7,7 @@ from proxy.sip.grammar cimport Bytes, slice_bytes, find_byte, find_text, slice_e
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri, parse_uri, uri_with
 
-cdef int MAC_BYTES, RECORD_ROUTE, SIP_PORT
+cdef int MAC_HEX_DIGITS, RECORD_ROUTE, SIP_PORT
 cdef bytes COOKIE_PARAM
 
 cdef inline char *put_place(char *room, Bytes p, Py_ssize_t size, bint is_read) noexcept:

@@ -42,8 +42,8 @@ CALLER_PARAM = b";caller="
 CALLEE_PARAM = b";callee="
 CALLEE_CONTACT_PARAM = b";callee-contact="
 COOKIE_PARAM = b";k="
-MAC_BYTES = 16
-TRANSPORT_PARAMS = re.compile(rb";(?:transport|flow)=[^;@]*(?=;|$)", re.IGNORECASE)
+MAC_HEX_DIGITS = 16
+TRANSPORT_PARAMS_PATTERN = re.compile(rb";(?:transport|flow)=[^;@]*(?=;|$)", re.IGNORECASE)
 
 
 def flow_token(
@@ -71,10 +71,10 @@ def flow_token_address(
         end = find_byte(tokens, start, len(tokens), ord(";"))
         if end < 0:
             end = len(tokens)
-        if end - start > MAC_BYTES and tokens[end - MAC_BYTES - 1] == ord("~"):
-            reach = _unescape_flow_address(tokens, start, end - MAC_BYTES - 1)
+        if end - start > MAC_HEX_DIGITS and tokens[end - MAC_HEX_DIGITS - 1] == ord("~"):
+            reach = _unescape_flow_address(tokens, start, end - MAC_HEX_DIGITS - 1)
             if matches_hex16(
-                tokens, end - MAC_BYTES, _flow_token_mac(signer, call_id, contact, reach)
+                tokens, end - MAC_HEX_DIGITS, _flow_token_mac(signer, call_id, contact, reach)
             ):
                 return reach
         tokens = slice_bytes(tokens, end, len(tokens))
@@ -140,5 +140,5 @@ def contact_with_address(contact: bytes, real_address: bytes) -> bytes:
     host, _, port = hostport.rpartition(b":")
     uri = uri_with(parse_uri(contact), None, host, int(port))
     if params:  # a parameter must not occur twice (RFC 3261 §19.1.1)
-        uri = TRANSPORT_PARAMS.sub(b"", uri) + b";" + params
+        uri = TRANSPORT_PARAMS_PATTERN.sub(b"", uri) + b";" + params
     return b"<" + uri + b">"

@@ -12,36 +12,36 @@ from proxy.core.signing.signer import Signer
 from proxy.errors import BadMessage
 from proxy.sip.headers import parse_contacts
 
-NAMES_PARAM = b";names="
+FROM_TO_PARAM = b";names="
 CALLER_CONTACT_PARAM = b";caller-at="
 
 
 def encode_from_to_token(
-    signer: Signer, call_id: bytes, names: list[bytes], parameter: bytes = NAMES_PARAM
+    signer: Signer, call_id: bytes, values: list[bytes], param_prefix: bytes = FROM_TO_PARAM
 ) -> bytes:
-    """Return a Record-Route URI parameter that carries the values `names`, encrypted.
+    """Return a Record-Route URI parameter that carries the values `values`, encrypted.
 
     The values are normally the original and rewritten From and To of a call. They must not contain
     NUL bytes.
     """
-    return parameter + encrypt_token(signer, call_id, names)
+    return param_prefix + encrypt_token(signer, call_id, values)
 
 
 def decode_from_to_token(
-    signer: Signer, call_id: bytes, tokens: bytes, parameter: bytes = NAMES_PARAM
+    signer: Signer, call_id: bytes, route_params: bytes, param_prefix: bytes = FROM_TO_PARAM
 ) -> list[bytes]:
     """Decrypt the values of a token parameter in our Route; [] if it is missing or forged."""
-    token = tokens.partition(parameter)[2].partition(b";")[0]
+    token = route_params.partition(param_prefix)[2].partition(b";")[0]
     return decrypt_token(signer, call_id, token)
 
 
-def contact_with_host(value: bytes, address: bytes) -> bytes:
+def contact_with_host(contact_value: bytes, address: bytes) -> bytes:
     """Return a Contact value that keeps its user part but points to another address.
 
     `address` holds the new host, port and URI parameters.
     """
     try:
-        first = parse_contacts([value])[0]
+        first = parse_contacts([contact_value])[0]
     except BadMessage:
         return b"<sip:" + address + b">"
     credentials, at_sign, _ = first.uri.rpartition(b"@")
@@ -51,4 +51,4 @@ def contact_with_host(value: bytes, address: bytes) -> bytes:
         + address
     )
     params = b";" + first.params if first.params else b""
-    return b"<" + prefix + b">" + params + value.partition(first.raw)[2]
+    return b"<" + prefix + b">" + params + contact_value.partition(first.raw)[2]

@@ -39,7 +39,7 @@ cdef unsigned long long MAC_DOMAIN_TOKEN, MAC_DOMAIN_KEYSTREAM, MAC_DOMAIN_TO_TA
 cdef unsigned long long MAC_DOMAIN_OWN_BRANCH
 cdef Py_ssize_t BRANCH_BYTES
 cdef bytes MAGIC_COOKIE
-cdef SipHash _hash
+cdef SipHash _shared_hasher
 
 cdef inline bytes _format_branch(unsigned long long mac, unsigned long long suffix):
     """Format a Via branch from its MAC and suffix."""
@@ -53,8 +53,8 @@ cpdef bytes hex_digits(unsigned long long value, int width)
 
 @cython.final
 cdef class Signer:
-    cdef readonly unsigned long long key0, key1, hash_key0, hash_key1
-    cdef readonly dict external_id_cache, token_cache
+    cdef readonly unsigned long long mac_key0, mac_key1, hash_key0, hash_key1
+    cdef readonly dict masked_id_cache, token_cache
     @cython.locals(hasher=SipHash)
     cpdef unsigned long long loop_hash(
         self, Message request, bytes request_uri, bytes routes
@@ -91,8 +91,8 @@ cdef class Signer:
     cpdef unsigned long long token_mac(self, bytes call_id, bytes plaintext) except? 0
     @cython.locals(hasher=SipHash)
     cpdef unsigned long long token_keystream(
-        self, unsigned long long mac, unsigned long long block
+        self, unsigned long long mac, unsigned long long block_index
     ) except? 0
     @cython.locals(hasher=SipHash)
     cpdef bytes local_to_tag(self, Message request)
-    cpdef bytes via_branch_for_own_request(self, bytes request)
+    cpdef bytes via_branch_for_own_request(self, bytes request_id)

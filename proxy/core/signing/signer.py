@@ -43,7 +43,7 @@ MAC_DOMAIN_KEYSTREAM = 3 << 62 | 1 << 61
 MAC_DOMAIN_TO_TAG = 2 << 62
 MAC_DOMAIN_OWN_BRANCH = 3 << 62
 MAGIC_COOKIE = BRANCH_COOKIE
-_hash = SipHash()
+_shared_hasher = SipHash()
 
 
 def hex_digits(value: int, width: int) -> bytes:
@@ -62,13 +62,13 @@ class Signer:
     def __init__(self, secret: bytes) -> None:
         if len(secret) < 16:
             raise ValueError("the secret must have at least 16 bytes")
-        self.key0 = siphash(0x627A6E6368, 1, 0, secret)
-        self.key1 = siphash(0x627A6E6368, 2, 0, secret)
+        self.mac_key0 = siphash(0x627A6E6368, 1, 0, secret)
+        self.mac_key1 = siphash(0x627A6E6368, 2, 0, secret)
         # keys for hashes that only distinguish values and never authenticate on their own
         self.hash_key0 = siphash(0x627A6E6368, 3, 0, secret)
         self.hash_key1 = siphash(0x627A6E6368, 4, 0, secret)
         # Caches for a call's later messages: masked Call-IDs and tags, and decrypted tokens.
-        self.external_id_cache: dict[bytes, bytes] = {}
+        self.masked_id_cache: dict[bytes, bytes] = {}
         self.token_cache: dict[bytes, tuple[bytes, list[bytes]]] = {}
 
     def loop_hash(self, request: Message, request_uri: bytes, routes: bytes) -> int:
@@ -77,7 +77,7 @@ class Signer:
         The To tag is excluded, because the ACK for a failed INVITE has one and must get the
         INVITE's branch.
         """
-        hasher = _hash
+        hasher = _shared_hasher
         hasher.reset_with_key(self.hash_key0, self.hash_key1, True)
         hasher.add_number(request.cseq | len(request_uri) << 32)
         hasher.add_number(len(routes) | len(request.from_tag) << 32)
@@ -94,7 +94,7 @@ class Signer:
         It includes the contact's Path, so that the outbound flows of one phone (RFC 5626) get
         different branches.
         """
-        hasher = _hash
+        hasher = _shared_hasher
         hasher.reset_with_key(self.hash_key1, self.hash_key0, True)
         hasher.add_number(attempt | len(uri) << 32)
         hasher.add_bytes(uri)
@@ -135,8 +135,8 @@ class Signer:
         )
 
     def _branch_mac(self, branch: bytes, origin: bytes, message: Message, suffix: int) -> int:
-        hasher = _hash
-        hasher.reset_with_key(self.key0, self.key1, False)
+        hasher = _shared_hasher
+        hasher.reset_with_key(self.mac_key0, self.mac_key1, False)
         hasher.add_number(message.cseq | len(branch) << 32 | len(origin) << 56)  # an IP address
         hasher.add_number(suffix)
         hasher.add_bytes(branch)
@@ -161,8 +161,8 @@ class Signer:
         return matches_hex16(data, offset, self._route_cookie_mac(call_id, caller_tag, did))
 
     def _route_cookie_mac(self, call_id: bytes, caller_tag: bytes, did: bytes) -> int:
-        hasher = _hash
-        hasher.reset_with_key(self.key0, self.key1, False)
+        hasher = _shared_hasher
+        hasher.reset_with_key(self.mac_key0, self.mac_key1, False)
         hasher.add_number(MAC_DOMAIN_ROUTE_COOKIE | len(call_id) | len(caller_tag) << 24)
         hasher.add_bytes(call_id)
         hasher.add_bytes(caller_tag)
@@ -176,8 +176,8 @@ class Signer:
         It binds a Contact's host and port to the party's real address `real_address`, for one
         Call-ID.
         """
-        hasher = _hash
-        hasher.reset_with_key(self.key0, self.key1, False)
+        hasher = _shared_hasher
+        hasher.reset_with_key(self.mac_key0, self.mac_key1, False)
         hasher.add_number(MAC_DOMAIN_FLOW_TOKEN | port | len(call_id) << 16 | len(host) << 40)
         hasher.add_bytes(call_id)
         hasher.add_bytes(host)
@@ -189,21 +189,21 @@ class Signer:
 
         The keystream that encrypts the token is derived from this MAC.
         """
-        hasher = _hash
-        hasher.reset_with_key(self.key0, self.key1, False)
+        hasher = _shared_hasher
+        hasher.reset_with_key(self.mac_key0, self.mac_key1, False)
         hasher.add_number(MAC_DOMAIN_TOKEN | len(call_id) | len(plaintext) << 24)
         hasher.add_bytes(call_id)
         hasher.add_bytes(plaintext)
         return hasher.finalize()
 
-    def token_keystream(self, mac: int, block: int) -> int:
+    def token_keystream(self, mac: int, block_index: int) -> int:
         """Return eight bytes of the keystream that encrypts a token, as an integer.
 
-        The keystream is derived from the token's MAC. `block` selects the block within it.
+        The keystream is derived from the token's MAC. `block_index` selects the block within it.
         """
-        hasher = _hash
-        hasher.reset_with_key(self.key0, self.key1, False)
-        hasher.add_number(MAC_DOMAIN_KEYSTREAM | block)
+        hasher = _shared_hasher
+        hasher.reset_with_key(self.mac_key0, self.mac_key1, False)
+        hasher.add_number(MAC_DOMAIN_KEYSTREAM | block_index)
         hasher.add_number(mac)
         return hasher.finalize()
 
@@ -213,23 +213,25 @@ class Signer:
         The tag is computed from the request, so retransmissions get the same one without stored
         state. For an INVITE, the tag also lets the server recognise the ACK for its own response.
         """
-        hasher = _hash
+        hasher = _shared_hasher
         if request.data[request.start] != ord("I") and request.data[request.start] != ord("A"):
             hasher.reset_with_key(self.hash_key0, self.hash_key1, True)
             hasher.add_number(MAC_DOMAIN_TO_TAG | len(request.call_id))
             hasher.add_bytes(request.call_id)
             return _hex16(hasher.finalize())
-        hasher.reset_with_key(self.key0, self.key1, False)
+        hasher.reset_with_key(self.mac_key0, self.mac_key1, False)
         hasher.add_number(MAC_DOMAIN_TO_TAG | len(request.call_id) | len(request.from_tag) << 24)
         hasher.add_bytes(request.call_id)
         hasher.add_bytes(request.from_tag)
         hasher.add_bytes(request.branch)
         return _hex16(hasher.finalize())
 
-    def via_branch_for_own_request(self, request: bytes) -> bytes:
+    def via_branch_for_own_request(self, request_id: bytes) -> bytes:
         """Return the Via branch for a request that this server originates.
 
-        It is derived from `request`, a string that identifies the request. A request that is resent
-        after a crash thus looks like a retransmission.
+        It is derived from `request_id`, a string that identifies the request. A request that is
+        resent after a crash thus looks like a retransmission.
         """
-        return MAGIC_COOKIE + _hex16(siphash(self.key0, self.key1, MAC_DOMAIN_OWN_BRANCH, request))
+        return MAGIC_COOKIE + _hex16(
+            siphash(self.mac_key0, self.mac_key1, MAC_DOMAIN_OWN_BRANCH, request_id)
+        )

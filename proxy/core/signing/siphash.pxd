@@ -45,7 +45,7 @@ cdef inline void _absorb_word(unsigned long long *v, unsigned long long word, bi
 @cython.final
 cdef class SipHash:
     cdef unsigned long long state[4]
-    cdef bint lean
+    cdef bint uses_fewer_rounds
     @cython.locals(v="unsigned long long *")
     cdef int reset_with_key(
         self, unsigned long long key0, unsigned long long key1, bint fewer_rounds
@@ -53,12 +53,12 @@ cdef class SipHash:
     cdef int add_number(self, unsigned long long number) noexcept
     @cython.locals(v="unsigned long long[4]", state="unsigned long long *",
                    p="const unsigned char *", size=Py_ssize_t, whole=Py_ssize_t,
-                   offset=Py_ssize_t, compression_rounds=bint)
+                   offset=Py_ssize_t, fewer_rounds=bint)
     cdef int add_bytes(self, bytes text) noexcept
     @cython.locals(v="unsigned long long *")
     cdef unsigned long long finalize(self) noexcept
 
-cdef SipHash _hash
+cdef SipHash _shared_hasher
 
 cpdef unsigned long long siphash(
     unsigned long long key0, unsigned long long key1, unsigned long long number, bytes data

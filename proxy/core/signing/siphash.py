@@ -69,12 +69,12 @@ class SipHash:
         v[1] = key1 ^ SIPHASH_INIT_1
         v[2] = key0 ^ SIPHASH_INIT_2
         v[3] = key1 ^ SIPHASH_INIT_3
-        self.lean = fewer_rounds
+        self.uses_fewer_rounds = fewer_rounds
         return 0
 
     def add_number(self, number: int) -> int:
         """Add a 64-bit number to the hash."""
-        _absorb_word(self.state, number, self.lean)
+        _absorb_word(self.state, number, self.uses_fewer_rounds)
         return 0
 
     def add_bytes(self, text: bytes) -> int:
@@ -84,10 +84,10 @@ class SipHash:
         p = text
         size = len(text)
         whole = size & -8
-        compression_rounds = self.lean
+        fewer_rounds = self.uses_fewer_rounds
         for offset in range(0, whole, 8):
-            _absorb_word(v, word_at(p, offset), compression_rounds)
-        _absorb_word(v, _last_word(p, whole, size), compression_rounds)
+            _absorb_word(v, word_at(p, offset), fewer_rounds)
+        _absorb_word(v, _last_word(p, whole, size), fewer_rounds)
         state[0] = v[0]
         state[1] = v[1]
         state[2] = v[2]
@@ -101,17 +101,17 @@ class SipHash:
         _sip_round(v)
         _sip_round(v)
         _sip_round(v)
-        if not self.lean:
+        if not self.uses_fewer_rounds:
             _sip_round(v)
         return v[0] ^ v[1] ^ v[2] ^ v[3]
 
 
-_hash = SipHash()
+_shared_hasher = SipHash()
 
 
 def siphash(key0: int, key1: int, number: int, data: bytes) -> int:
     """Return SipHash-2-4 of `number` as eight little-endian bytes, followed by `data`."""
-    _hash.reset_with_key(key0, key1, False)
-    _hash.add_number(number)
-    _hash.add_bytes(data)
-    return _hash.finalize()
+    _shared_hasher.reset_with_key(key0, key1, False)
+    _shared_hasher.add_number(number)
+    _shared_hasher.add_bytes(data)
+    return _shared_hasher.finalize()

@@ -21,7 +21,7 @@ ANY_PORT = 0
 ANY_PROTO = "any"
 _VALID_PROTO_VALUES = frozenset({"any", "udp", "tcp", "tls", "sctp", "ws", "wss"})
 _TRANSPORT_NAMES = tuple(name.decode() for name in TRANSPORT_NAMES)
-IPV4_MAPPED = bytes(10) + b"\xff\xff"  # the prefix of RFC 4291 §2.5.5.2
+IPV4_MAPPED_PREFIX = bytes(10) + b"\xff\xff"  # the prefix of RFC 4291 §2.5.5.2
 ROWS_PER_LOAD_BATCH = 200  # some milliseconds
 MAX_REPORTED_BAD_ROWS = 20  # at most this many invalid rows are reported individually
 
@@ -48,7 +48,7 @@ class AddressGroups(Feature):
         self.bad_rows = 0
         self.errors: list[str] = []  # error messages for the first invalid rows
         # (version, prefix length) -> network number -> entries; longest prefixes first
-        self._prefixes: list[tuple[int, int, dict[int, list[AddressRow]]]] = []
+        self._networks_by_prefix_length: list[tuple[int, int, dict[int, list[AddressRow]]]] = []
 
     def is_trusted(self, address: Address) -> bool:
         """Return True if the address is in any group."""
@@ -85,7 +85,7 @@ class AddressGroups(Feature):
             networks = prefixes.setdefault((entry.mask, version), {})
             networks.setdefault(number, []).append(entry)
         self.entries[:], self.bad_rows, self.errors = entries, bad, errors
-        self._prefixes = [
+        self._networks_by_prefix_length = [
             (version, mask, networks)
             for (mask, version), networks in sorted(prefixes.items(), reverse=True)
         ]
@@ -109,11 +109,11 @@ class AddressGroups(Feature):
 
     def entries_for_host(self, address: Address) -> list[AddressRow]:
         """Return the entries whose network contains an address's host, longest prefix first."""
-        if not self._prefixes:
+        if not self._networks_by_prefix_length:
             return []
         raw, offset = address.sockaddr, 4
         if address.is_v6:
-            if raw[8:20] != IPV4_MAPPED:
+            if raw[8:20] != IPV4_MAPPED_PREFIX:
                 return self._entries_for_ip_integer(6, int.from_bytes(raw[8:24], "big"), 128)
             offset = 20
         number = 0
@@ -122,7 +122,7 @@ class AddressGroups(Feature):
         return self._entries_for_ip_integer(4, number, 32)
 
     def _entries_for_ip_string(self, ip: str) -> list[AddressRow]:
-        if not self._prefixes:
+        if not self._networks_by_prefix_length:
             return []
         try:
             version, number, bits = _parse_ip(ip)
@@ -130,11 +130,13 @@ class AddressGroups(Feature):
             return []
         return self._entries_for_ip_integer(version, number, bits)
 
-    def _entries_for_ip_integer(self, version: int, number: int, bits: int) -> list[AddressRow]:
+    def _entries_for_ip_integer(
+        self, ip_version: int, ip_integer: int, address_bits: int
+    ) -> list[AddressRow]:
         found: list[AddressRow] = []
-        for other, mask, networks in self._prefixes:
-            if other == version:
-                found += networks.get(number >> (bits - mask), ())
+        for other, mask, networks in self._networks_by_prefix_length:
+            if other == ip_version:
+                found += networks.get(ip_integer >> (address_bits - mask), ())
         return found
 
 

@@ -53,12 +53,12 @@ cdef class Authentication(Feature):
     cpdef Credentials find_credentials(
         self, ServerRequest request, int header, bytes realm, Uri uri
     )
-    cpdef bytes realm_for_request(self, ServerRequest request, bint www)
+    cpdef bytes realm_for_request(self, ServerRequest request, bint as_registrar)
     @cython.locals(message=Message, best=Credentials, credentials=Credentials, rank=Py_ssize_t,
                    stronger=Py_ssize_t, index=int, count=int, algorithms=tuple)
     cpdef Credentials _credentials_for_realm(self, ServerRequest request, int header, bytes realm)
     @cython.locals(lines=bytes, name=bytes, nonce=bytes, offered=tuple, algorithm=int)
-    cpdef challenge(self, ServerRequest request, bint www, bytes realm, bint stale,
+    cpdef challenge(self, ServerRequest request, bint as_registrar, bytes realm, bint stale,
         int weaker_than=*)
     @cython.locals(request_uri=bytes)
     cpdef bint is_acceptable_digest(self, ServerRequest request, Credentials credentials) except *
@@ -81,9 +81,9 @@ cdef class Authentication(Feature):
 cdef bint _supports_only_md5(Message message) except -1
 @cython.locals(uri=Uri, domains=Domains, must_be_local=bint)
 cpdef request_credentials(
-    ServerRequest request, Authentication auth, bytes realm, bint www, bint own)
+    ServerRequest request, Authentication auth, bytes realm, bint as_registrar, bint check_user)
 @cython.locals(message=Message)
-cpdef Uri _claimed_uri(ServerRequest request, bint www)
+cpdef Uri _claimed_uri(ServerRequest request, bint as_registrar)
 cpdef _reply_auth_unavailable(ServerRequest request)
 
 @cython.locals(plain=bytes)

@@ -42,7 +42,7 @@ from proxy.shm.nonce_table import ACCEPTED, ACCEPTED_WITH_EVICTION, NonceTable
 from proxy.sip.address import Address
 from proxy.sip.credentials import Credentials, parse_credentials
 from proxy.sip.digest import DigestVerifier, build_challenge
-from proxy.sip.digest_algorithms import HASH_BY_ALGORITHM, MD5, STRONGEST_FIRST
+from proxy.sip.digest_algorithms import ALGORITHMS_STRONGEST_FIRST, HASH_BY_ALGORITHM, MD5
 from proxy.sip.header_ids import AUTHORIZATION, PROXY_AUTHORIZATION, USER_AGENT
 from proxy.sip.message import Message
 from proxy.sip.uri import Uri, escape_user, parse_uri, unescape_user, uri_equal
@@ -70,7 +70,7 @@ class AuthenticationRules:
         check_uri: bool = True,
         allow_rfc2069: bool = False,
     ) -> None:
-        self.algorithms = tuple(item for item in STRONGEST_FIRST if item in algorithms)
+        self.algorithms = tuple(item for item in ALGORITHMS_STRONGEST_FIRST if item in algorithms)
         self.realm = realm
         self.default_realm = default_realm
         self.qop = qop
@@ -160,13 +160,13 @@ class Authentication(Feature):
             return False
         return self.realm_for_uri(request, uri) == realm
 
-    def realm_for_request(self, request: ServerRequest, www: bool) -> bytes:
+    def realm_for_request(self, request: ServerRequest, as_registrar: bool) -> bytes:
         """Return the digest realm in which a request is authenticated.
 
         With `as_registrar` (401) it is the realm of the To URI, otherwise that of the
         caller's URI.
         """
-        return self.realm_for_uri(request, _claimed_uri(request, www))
+        return self.realm_for_uri(request, _claimed_uri(request, as_registrar))
 
     def _credentials_for_realm(
         self, request: ServerRequest, header: int, realm: bytes
@@ -193,13 +193,18 @@ class Authentication(Feature):
         return best
 
     def challenge(
-        self, request: ServerRequest, www: bool, realm: bytes, stale: bool, weaker_than: int = 0
+        self,
+        request: ServerRequest,
+        as_registrar: bool,
+        realm: bytes,
+        stale: bool,
+        weaker_than: int = 0,
     ) -> None:
         """Reply 401 or 407 with one challenge per algorithm, strongest first (RFC 8760).
 
         If `weaker_than` is set, only weaker algorithms than that one are offered.
         """
-        name = b"WWW-Authenticate: " if www else b"Proxy-Authenticate: "
+        name = b"WWW-Authenticate: " if as_registrar else b"Proxy-Authenticate: "
         lines = b""
         offered = self.offered_algorithms
         if len(offered) > 1 and MD5 in offered and _supports_only_md5(request.message):
@@ -213,7 +218,7 @@ class Authentication(Feature):
             value = build_challenge(realm, nonce, algorithm, self.rules.qop, stale)
             lines = b"".join((lines, name, value, b"\r\n"))
         request.worker.counters.add(AUTH_CHALLENGES, 1)
-        request.reject(401 if www else 407, lines)
+        request.reject(401 if as_registrar else 407, lines)
 
     @property
     def uses_policy_passwords(self) -> bool:
@@ -222,11 +227,11 @@ class Authentication(Feature):
         """
         return self.user_lookup.worker.features[PolicyServices].find_password is not None
 
-    def set_available_hashes(self, hashes: tuple[bool, bool, bool]) -> None:
+    def set_available_hashes(self, is_hash_available: tuple[bool, bool, bool]) -> None:
         """Restrict digest challenges to the algorithms for which at least one user has a stored
         HA1.
 
-        `hashes` has one flag for each hash function, in the order of `HASHES`.
+        `is_hash_available` has one flag for each hash function, in the order of `HASHES`.
         """
         if self.rules.calculate_ha1 or self.uses_policy_passwords:
             return
@@ -234,13 +239,13 @@ class Authentication(Feature):
             tuple(
                 algorithm
                 for algorithm in self.rules.algorithms
-                if hashes[HASH_BY_ALGORITHM[algorithm]]
+                if is_hash_available[HASH_BY_ALGORITHM[algorithm]]
             )
             or self.rules.algorithms
         )
 
     def rechallenge(
-        self, request: ServerRequest, credentials: Credentials, www: bool, realm: bytes
+        self, request: ServerRequest, credentials: Credentials, as_registrar: bool, realm: bytes
     ) -> None:
         """Challenge again after a failure, with weaker algorithms if there are any.
 
@@ -253,13 +258,13 @@ class Authentication(Feature):
             if HASH_BY_ALGORITHM[offered_algorithm] < HASH_BY_ALGORITHM[credentials.algorithm]
         ]
         if weaker:
-            self.challenge(request, www, credentials.realm, True, credentials.algorithm)
+            self.challenge(request, as_registrar, credentials.realm, True, credentials.algorithm)
             return
-        uri = _claimed_uri(request, www)
+        uri = _claimed_uri(request, as_registrar)
         again = credentials.realm == realm != uri.host and self._is_legacy_realm(
             request, uri, realm
         )
-        self.challenge(request, www, uri.host if again else realm, again)
+        self.challenge(request, as_registrar, uri.host if again else realm, again)
 
     # -- authentication steps -------------------------------------------------------------------
 
@@ -414,22 +419,24 @@ class Authentication(Feature):
         return 1 if verdict in (ACCEPTED, ACCEPTED_WITH_EVICTION) else 0
 
     def next_subscriber_query(
-        self, credentials: Credentials, domain: bytes, tried: int
+        self, credentials: Credentials, domain: bytes, tried_count: int
     ) -> SubscriberQuery | None:
         """Return the next database query to try for the user in the credentials; None if none is
         left.
 
-        `tried` is the number of queries that have found no user so far. Several may be needed:
-        domains that share a realm may each have their own users, and a username may include the
-        domain, which some phones include in the HA1 and others do not.
+        `tried_count` is the number of queries that have found no user so far. Several may be
+        needed: domains that share a realm may each have their own users, and a username may include
+        the domain, which some phones include in the HA1 and others do not.
         """
         name, realm = credentials.username, credentials.realm
-        if tried == 1 and domain != realm:
+        if tried_count == 1 and domain != realm:
             return self.subscriber_query(name, realm, realm)
         user, at_sign, name_domain = name.rpartition(b"@")
-        if tried > 3 or not at_sign or not user or name_domain.lower() not in (domain, realm):
+        if tried_count > 3 or not at_sign or not user or name_domain.lower() not in (domain, realm):
             return None
-        return self.subscriber_query(user, realm, name_domain.lower(), name if tried < 3 else b"")
+        return self.subscriber_query(
+            user, realm, name_domain.lower(), name if tried_count < 3 else b""
+        )
 
     def subscriber_query(
         self, name: bytes, realm: bytes, domain: bytes, full_name: bytes = b""
@@ -504,59 +511,63 @@ def _user_part_equals(user: bytes, name: bytes) -> bool:
     return plain == unescape_user(escape_user(name))  # ü is %C3%BC in a URI, and % is %25
 
 
-def _claimed_uri(request: ServerRequest, www: bool) -> Uri:
+def _claimed_uri(request: ServerRequest, as_registrar: bool) -> Uri:
     """Return the URI that the authenticating user must own. That is the To URI if the server acts
     as a registrar, and otherwise the caller's URI.
     """
     message = request.message
-    if www:
+    if as_registrar:
         return parse_uri(message.to_uri)
     return claimed_caller_uri(message) or parse_uri(message.from_uri)
 
 
 def request_credentials(
-    request: ServerRequest, auth: Authentication, realm: bytes | None, www: bool, own: bool
+    request: ServerRequest,
+    auth: Authentication,
+    realm: bytes | None,
+    as_registrar: bool,
+    check_user: bool,
 ) -> None:
     """Challenge a request that has no usable credentials; the arguments are those of `authorize`.
 
     A REGISTER for a foreign domain gets 404 instead, because after a challenge the phone would
     report a wrong password.
     """
-    uri, domains = _claimed_uri(request, www), request.worker.registrar.rules.domains
-    must_be_local = own and not realm and request.method == "REGISTER"
+    uri, domains = _claimed_uri(request, as_registrar), request.worker.registrar.rules.domains
+    must_be_local = check_user and not realm and request.method == "REGISTER"
     if must_be_local and not domains.is_local_host(uri.host):
         request.reject(404)
     else:
-        auth.challenge(request, www, realm or auth.realm_for_uri(request, uri), False)
+        auth.challenge(request, as_registrar, realm or auth.realm_for_uri(request, uri), False)
 
 
 async def authorize(
     request: ServerRequest,
     auth: Authentication,
     realm: bytes | None,
-    www: bool,
+    as_registrar: bool,
     check_user: bool,
     password: bytes | None = None,
 ) -> User | None:
     """Authenticate a request and return its user, or None after replying 401, 407, 403 or 503."""
     worker = request.worker
-    uri = _claimed_uri(request, www)
+    uri = _claimed_uri(request, as_registrar)
     domain = realm or b""  # a realm named by the policy is also the domain of its users
     realm = realm or auth.realm_for_uri(request, uri)
-    header = AUTHORIZATION if www else PROXY_AUTHORIZATION
+    header = AUTHORIZATION if as_registrar else PROXY_AUTHORIZATION
     credentials = auth.find_credentials(request, header, realm, uri)
     if credentials is None or not auth.is_acceptable_digest(request, credentials):
-        request_credentials(request, auth, domain, www, check_user)
+        request_credentials(request, auth, domain, as_registrar, check_user)
         return None
     asked_in, realm = realm, credentials.realm
     issued_ms = auth.nonce_issued_ms(credentials, realm, request.source.host)
     if issued_ms == 0:
-        auth.challenge(request, www, realm, False)
+        auth.challenge(request, as_registrar, realm, False)
         return None
     # A resumed request has passed the nonce checks before, possibly on another node.
     if not request.is_resumed and not auth.nonces.is_fresh(issued_ms, worker.wall_ms):
         worker.counters.add(AUTH_STALE, 1)
-        auth.challenge(request, www, realm, True)
+        auth.challenge(request, as_registrar, realm, True)
         return None
     domain = domain or auth.subscriber_domain_for_uri(request, uri, realm)
     if password is None:
@@ -566,7 +577,7 @@ async def authorize(
     if user is None:
         if not _is_request_handled(request):
             worker.counters.add(AUTH_WRONG, 1)
-            auth.rechallenge(request, credentials, www, asked_in)
+            auth.rechallenge(request, credentials, as_registrar, asked_in)
         return None
     used = 1 if request.is_resumed else auth.record_nonce_use(request, credentials, issued_ms)
     if used < 0:
@@ -574,9 +585,10 @@ async def authorize(
         return None
     if not used:
         worker.counters.add(AUTH_REPLAYS, 1)
-        auth.challenge(request, www, realm, True)
+        auth.challenge(request, as_registrar, realm, True)
         return None
-    local_only = www or not is_anonymous_uri(uri)  # an anonymous caller has no address to own
+    # an anonymous caller has no address to own
+    local_only = as_registrar or not is_anonymous_uri(uri)
     foreign = check_user and local_only and not auth.is_uri_of_user(request, user, uri)
     if foreign and not await _require_alias_owner(request, auth, user, uri):
         return None

@@ -223,7 +223,8 @@ cdef class DigestFastPath:
         """Return the authenticated user, or None if the fast path does not apply."""
         cdef Message message = request.message
         cdef Parameters found
-        cdef int index = message._first_line_by_id[AUTHORIZATION if is_register else PROXY_AUTHORIZATION] - 1
+        cdef int header = AUTHORIZATION if is_register else PROXY_AUTHORIZATION
+        cdef int index = message._first_line_by_id[header] - 1
         cdef int *party = &message.to_offsets[0] if is_register else &message.from_offsets[0]
         cdef int algorithm
         cdef User user

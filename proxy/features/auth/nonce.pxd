@@ -16,7 +16,7 @@ cdef extern from *:
 
 cdef Py_ssize_t _NONCE_BYTES
 cdef long long _MAX_CLOCK_SKEW_MS
-cdef unsigned long long _PAGE_MASK, _NONCES_PER_PAGE_VISIT
+cdef unsigned long long _NONCE_TABLE_PAGE_MASK, _CONSECUTIVE_NONCES_PER_PAGE
 cdef SipHash _mac_hasher
 
 

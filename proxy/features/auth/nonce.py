@@ -21,8 +21,8 @@ NONCE_BYTES = 44
 MAX_CLOCK_SKEW_MS = 10_000  # tolerated clock skew between nodes
 _NONCE_BYTES = NONCE_BYTES
 _MAX_CLOCK_SKEW_MS = MAX_CLOCK_SKEW_MS
-_PAGE_MASK = 0xFFFF << 3  # a page of `NonceTable` has eight sets
-_NONCES_PER_PAGE_VISIT = 8
+_NONCE_TABLE_PAGE_MASK = 0xFFFF << 3  # a page of `NonceTable` has eight sets
+_CONSECUTIVE_NONCES_PER_PAGE = 8
 _mac_hasher = SipHash()
 
 if not cython.compiled:
@@ -75,10 +75,10 @@ class DigestNonceIssuer:
         serial = _mac_hasher.finalize()
         if self.node:
             serial = self.node << 48 | serial >> 16
-        if self._issued_count % _NONCES_PER_PAGE_VISIT == 0:
-            self._page_bits = serial & _PAGE_MASK
+        if self._issued_count % _CONSECUTIVE_NONCES_PER_PAGE == 0:
+            self._page_bits = serial & _NONCE_TABLE_PAGE_MASK
         self._issued_count += 1
-        return serial & ~_PAGE_MASK | self._page_bits
+        return serial & ~_NONCE_TABLE_PAGE_MASK | self._page_bits
 
     def verified_issue_time_ms(
         self, nonce: bytes, realm: bytes, algorithm: int, source: bytes

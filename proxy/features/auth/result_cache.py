@@ -28,8 +28,8 @@ _RESULT_UNKNOWN = RESULT_UNKNOWN
 _HEADER_BYTES = 9
 QUERY_RETRY_SECONDS = 3  # a query without a result is retried after this time
 _QUERY_RETRY_SECONDS = QUERY_RETRY_SECONDS
-NEGATIVE_LIMIT_DIVISOR = 4  # at most one record in this many may be a negative result
-COMMIT_ATTEMPTS = 5
+NEGATIVE_CACHE_SIZE_DIVISOR = 4  # at most one record in this many may be a negative result
+MAX_COMMIT_ATTEMPTS = 5
 
 
 @cython.freelist(16)
@@ -147,7 +147,7 @@ class UserCache:
             self.invalidate(key)
             return False
         try:
-            for _ in range(COMMIT_ATTEMPTS):
+            for _ in range(MAX_COMMIT_ATTEMPTS):
                 commit_stamp = self.table.read_with_commit_stamp(key)[1]
                 if self._commit(key, commit_stamp, state, now, now, body):
                     return True
@@ -158,7 +158,7 @@ class UserCache:
     def invalidate(self, key: bytes) -> bool:
         """Remove a cached result, forcing a new query; return True if one was removed."""
         try:
-            for _ in range(COMMIT_ATTEMPTS):
+            for _ in range(MAX_COMMIT_ATTEMPTS):
                 payload, commit_stamp = self.table.read_with_commit_stamp(key)
                 if payload is None:
                     return False
@@ -176,7 +176,7 @@ class UserCache:
         if now != self._negatives_counted_at:
             self._negatives_counted_at = now
             self._negative_count = self.table.gauge_total
-        return self._negative_count * NEGATIVE_LIMIT_DIVISOR >= self.table.capacity
+        return self._negative_count * NEGATIVE_CACHE_SIZE_DIVISOR >= self.table.capacity
 
     def _commit(
         self,

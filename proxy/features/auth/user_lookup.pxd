@@ -5,7 +5,7 @@ from proxy.core.context cimport WorkerContext
 from proxy.core.pending cimport Pending
 
 cdef double USER_FETCH_TIMEOUT_SECONDS, DB_DOWN_PAUSE_SECONDS
-cdef int MAX_WAITERS, MAX_REFRESH_RATE, QUERY_RETRY_SECONDS
+cdef int MAX_WAITERS, MAX_REFRESHES_PER_S, QUERY_RETRY_SECONDS
 
 
 cdef class PendingUserQuery(Pending):

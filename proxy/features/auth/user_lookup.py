@@ -29,7 +29,7 @@ from proxy.storage.queries import QueryStatus
 
 USER_FETCH_TIMEOUT_SECONDS = bounds.USER_FETCH_TIMEOUT_SECONDS
 MAX_WAITERS = bounds.MAX_USER_FETCH_WAITERS
-MAX_REFRESH_RATE = 20  # per second
+MAX_REFRESHES_PER_S = 20  # per second
 DB_DOWN_PAUSE_SECONDS = 1.0  # pause before querying an unresponsive database again
 QUERY_REJECTED = 4  # status for other workers: the database rejected the query
 QUERY_SLOW = 5  # status for other workers: the query timed out, but the database is up
@@ -140,7 +140,7 @@ class UserLookup:
             self.refresh_window_start = now
             self.refresh_count = 0
         self.refresh_count += 1
-        return self.refresh_count <= MAX_REFRESH_RATE and not self.is_db_down
+        return self.refresh_count <= MAX_REFRESHES_PER_S and not self.is_db_down
 
     async def lookup(self, query: UserQuery, refresh: bool = False) -> CachedResult | None:
         """Return the result of a user query, from the cache or else from the database. Return None

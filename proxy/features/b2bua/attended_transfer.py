@@ -38,7 +38,7 @@ from proxy.subscriptions.user_calls import normalize_contact
 if TYPE_CHECKING:
     from proxy.features.b2bua.transfer import Transfer
 
-DISCARD_AFTER_TXN_TIMEOUTS: Final = 2  # in transaction timeouts
+DISCARD_AFTER_64T1_PERIODS: Final = 2  # in transaction timeouts
 SDP_DIRECTION_PATTERN: Final = re.compile(rb"(?m)^a=(sendrecv|sendonly|recvonly|inactive)\r?\n")
 # an m= section up to its attributes
 MEDIA_SECTION_HEAD_PATTERN: Final = re.compile(rb"(?m)^(m=[^\r\n]*(?:\r?\n[icbk]=[^\r\n]*)*)")
@@ -151,10 +151,10 @@ class TargetOfferRequest(Reinvite):
 
     def __init__(self, transfer: Transfer, transfer_state: TransferState) -> None:
         self.bridge_manager = transfer.bridge_manager
-        end = transfer_state.transferor_end(transfer.key).opposite
+        end = transfer_state.transferor_end(transfer.key).other_party_end
         super().__init__(transfer, end, "transferee_reinvite_cseq", b"", ignore_sdp)
         if transfer_state.target_needs_offer:
-            self.cseq_field, self.offer = (
+            self.cseq_field_name, self.offer = (
                 "target_reinvite_cseq",
                 transfer_state.transferee_updated_sdp,
             )
@@ -164,7 +164,7 @@ class TargetOfferRequest(Reinvite):
         )
         layer = transfer.worker.transaction_layer
         layer.timers.start(
-            transfer.worker.now, DISCARD_AFTER_TXN_TIMEOUTS * layer.transaction_timeout, self, 1
+            transfer.worker.now, DISCARD_AFTER_64T1_PERIODS * layer.transaction_timeout, self, 1
         )
 
     def send_reinvite(self) -> None:
@@ -231,7 +231,7 @@ class TargetOfferRequest(Reinvite):
             not self.call_end.is_caller and is_leg_answered_by_server(found.record, found.leg)
         ):
             return False
-        return continues_hold(offer)
+        return is_hold_offer(offer)
 
     def _retry_with_offer(self) -> bool:
         """Send the transfer target a second re-INVITE, this time with the transferee's SDP as the
@@ -341,7 +341,7 @@ def _release_target(bridge_manager: BridgedCalls, dialog: Dialog) -> None:
         bridge_manager.sender.end_call(dialog, EndReason.UPSTREAM_BYE)
 
 
-def continues_hold(offer: bytes) -> bool:
+def is_hold_offer(offer: bytes) -> bool:
     """Return True if an SDP offer sends no audio, which indicates that its sender still considers
     itself on hold.
 

@@ -20,7 +20,7 @@ from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.deadlines import next_check_time
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import LEG_TAG
+from proxy.dialog.layout import LEG_TAG_INDEX
 from proxy.dialog.local_requests import RequestContent, build_in_dialog_request
 from proxy.dialog.record import read_leg_string
 from proxy.dialog.states import DialogState, EndReason
@@ -29,7 +29,7 @@ from proxy.errors import BadMessage
 from proxy.features.b2bua.local_leg import LocalCallee
 from proxy.features.b2bua.loopback import Loopback
 from proxy.features.b2bua.messages import AckRequest
-from proxy.features.b2bua.sdp_origin import continue_session
+from proxy.features.b2bua.sdp_origin import rewrite_sdp_origin
 from proxy.features.toll_fraud.destinations import own_request_may_reach
 from proxy.features.topology_hiding.b2bua_tags import externalize_request
 from proxy.features.topology_hiding.session_timers import store_sent_sdp
@@ -120,7 +120,7 @@ class BridgedCalls:
 
     def send_to_owning_worker(self, key: bytes, payload: bytes) -> bool:
         """Send `payload` to the worker that owns a dialog; return False if that is this worker."""
-        call_id, hand_over = key.partition(b"\0")[0], self.worker.hand_over
+        call_id, hand_over = key.partition(b"\0")[0], self.worker.hand_over_to_owner
         data = b"\r\n".join([b"", b"Call-ID: " + call_id, b"", payload])
         kind = DIALOG_DUE_MESSAGE.to_bytes(1, "little")
         return hand_over is not None and hand_over(INTERNAL_LISTENER, b"", kind + data)
@@ -131,13 +131,13 @@ class BridgedCalls:
         if dialog is not None and dialog.is_live:
             self.sender.end_call(dialog, reason)
 
-    def continue_session(self, party: CallEnd, sdp: bytes) -> bytes:
+    def rewrite_sdp_origin(self, party: CallEnd, sdp: bytes) -> bytes:
         """Return `sdp` with its o= line adapted to the SDP session that `party` already knows.
 
         The party then sees a new version of the same session, even if the SDP comes from another
         user agent (RFC 3264 §8).
         """
-        return continue_session(self.tracker, party, sdp)
+        return rewrite_sdp_origin(self.tracker, party, sdp)
 
     # -- the transfer target ----------------------------------------------------------------------
 
@@ -157,7 +157,7 @@ class BridgedCalls:
         if not to_caller and is_leg_answered_by_server(record, leg):
             self.local_callee.on_local_request(record, leg, "ACK", cseq, body)
             return None
-        body = self.continue_session(call_end, body)
+        body = self.rewrite_sdp_origin(call_end, body)
         try:
             dialog_routing = current_routing_to_party(self.worker, record, leg, to_caller)
         except BadMessage:
@@ -220,4 +220,4 @@ class BridgedCalls:
 
 def current_callee_tag(dialog: Dialog) -> bytes:
     """Return the To tag of the callee leg for which `dialog` was looked up."""
-    return read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG)
+    return read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)

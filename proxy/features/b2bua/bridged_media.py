@@ -21,7 +21,7 @@ from proxy.dialog.bridge import (
     read_transfer_state,
 )
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import LEG_TAG
+from proxy.dialog.layout import LEG_TAG_INDEX
 from proxy.dialog.record import read_leg_string
 from proxy.features.b2bua.sdp_origin import store_relay_origins
 from proxy.features.dialog_tracking.call_tracker import CallTracker
@@ -176,21 +176,21 @@ def _with_dialog_tags(dialog: Dialog, message: Message) -> Message:
     """Return a message with the From and To tags of `dialog`, for that call's media relay."""
     caller, callee = (
         dialog_caller_tag(dialog),
-        read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG),
+        read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX),
     )
     tags = (caller, callee) if dialog.from_caller else (callee, caller)
     values = [b"<sip:side@invalid>;tag=" + tag for tag in tags]
     return with_header_values(message, dict(zip((FROM, TO), values, strict=True)))
 
 
-def with_header_values(message: Message, values: dict[int, bytes]) -> Message:
-    """Return a copy of a message with new values for the headers in `values`."""
+def with_header_values(message: Message, values_by_header: dict[int, bytes]) -> Message:
+    """Return a copy of a message with new values for the headers in `values_by_header`."""
     data = message.data
     header_offsets = [
-        message.header_line_offsets(message.first_header_index(name)) for name in values
+        message.header_line_offsets(message.first_header_index(name)) for name in values_by_header
     ]
     for name, _, start, end, _ in sorted(
         header_offsets, key=lambda offsets: offsets[2], reverse=True
     ):
-        data = data[:start] + values[name] + data[end:]
+        data = data[:start] + values_by_header[name] + data[end:]
     return parse(data)

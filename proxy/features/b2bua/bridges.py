@@ -75,12 +75,12 @@ from proxy.sip.sdp import extract_sdp
 
 FORWARD_NORMALLY: Final = 1  # instead of a status: forward the request normally
 FORWARD_TO_OTHER_LEG: Final = 0
-RESPONSE_PREFIX: Final = b"SIP/2.0 "
+STATUS_LINE_PREFIX: Final = b"SIP/2.0 "
 # limit on resuming a transfer, which may itself be crashing the workers
 MAX_RESUME_ATTEMPTS: Final = 3
-MAX_REASON_BYTES: Final = 512
-SESSION_METHODS: Final = ("INVITE", "UPDATE")
-IGNORABLE_METHODS: Final = ("INFO", "OPTIONS")  # safe to acknowledge without forwarding
+MAX_REASON_HEADER_BYTES: Final = 512
+SESSION_UPDATE_METHODS: Final = ("INVITE", "UPDATE")
+LOCALLY_ACCEPTABLE_METHODS: Final = ("INFO", "OPTIONS")  # safe to acknowledge without forwarding
 ORPHANED_AFTER_MS: Final = 5_000  # a crashed worker's calls are resumed sooner than this
 # steps that exchange SDP between the parties
 RENEGOTIATING_STEPS: Final = (STEP_MOVING_TRANSFEREE, STEP_UPDATING_TARGET, STEP_BRIDGING)
@@ -143,7 +143,7 @@ class BridgeManager(BridgedCalls):
                 or transfer_state.interim_ack_cseq > 0
             )
             transfers = list(self.transfers.values())
-            if method in SESSION_METHODS and any(
+            if method in SESSION_UPDATE_METHODS and any(
                 transfer.yield_to_target_offer(dialog.key) for transfer in transfers
             ):
                 found = self.tracker.match_dialog(relay.message)
@@ -151,9 +151,9 @@ class BridgeManager(BridgedCalls):
             is_alone = bridge is not None or (
                 transfer_state is not None and transfer_state.transferor_left > 0
             )
-            if dialog.is_live and (is_alone or (is_moving and method in SESSION_METHODS)):
+            if dialog.is_live and (is_alone or (is_moving and method in SESSION_UPDATE_METHODS)):
                 # 491 does not end the dialog (RFC 5057 §5.1)
-                return 200 if method in IGNORABLE_METHODS else 491
+                return 200 if method in LOCALLY_ACCEPTABLE_METHODS else 491
             return FORWARD_NORMALLY
         if not partner.is_live:
             return 481
@@ -287,7 +287,7 @@ class BridgeManager(BridgedCalls):
         relay.loop_hash = -1
         relay.flow_tokens = b""
         side = record.caller if not partner.from_caller else leg
-        relay.outgoing_listener = self.worker.identity.sockets.get(side.socket, -1)
+        relay.outgoing_listener = self.worker.identity.listener_by_socket.get(side.socket, -1)
         relay.dialog = partner
         if (
             relay.topology_hiding is None
@@ -324,7 +324,7 @@ class BridgeManager(BridgedCalls):
         if record.call_id == response.call_id:
             return with_header_values(response, values)
         message = with_header_values(response, {**values, CALL_ID: record.call_id})
-        address, hand_over = self.worker.identity.listeners[0], self.worker.hand_over
+        address, hand_over = self.worker.identity.listeners[0], self.worker.hand_over_to_owner
         if hand_over is not None and hand_over(0, address.sockaddr, message.data):
             return response  # another worker has the requester; this untranslated copy is dropped
         return message
@@ -477,7 +477,7 @@ class BridgeManager(BridgedCalls):
         that this worker sent.
         """
         remainder = data.split(b"\r\n", 3)[3]
-        if remainder.startswith(RESPONSE_PREFIX):
+        if remainder.startswith(STATUS_LINE_PREFIX):
             self.worker.transaction_layer.match_received_message(parse(remainder), self.worker.now)
         else:
             self.sender.run_due_actions(remainder)
@@ -540,7 +540,7 @@ class BridgeManager(BridgedCalls):
             dialog.encoded_record, INVITE_CSEQ_OFFSET
         )
         method = response.cseq_method
-        if method not in SESSION_METHODS or not 200 <= response.status < 300 or is_first:
+        if method not in SESSION_UPDATE_METHODS or not 200 <= response.status < 300 or is_first:
             return False
         calls = [item for item in (dialog, self.find_bridged_dialog(dialog)) if item is not None]
         transfer_states = [read_transfer_state(item.encoded_record) for item in calls]
@@ -607,7 +607,7 @@ def _is_bye_before_recall(dialog: Dialog, transfer_state: TransferState) -> bool
 def _reason_lines(bye: Message) -> bytes:
     """Return the Reason header lines of a BYE (RFC 3326); none if they are too long to store."""
     lines = b"".join(header_line(b"Reason", value) for value in bye.headers(REASON))
-    return lines if len(lines) <= MAX_REASON_BYTES else b""
+    return lines if len(lines) <= MAX_REASON_HEADER_BYTES else b""
 
 
 def _is_late_2xx(response: Message, dialog: Dialog, bridge: Bridge) -> bool:

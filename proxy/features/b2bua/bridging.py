@@ -14,13 +14,13 @@ from proxy.dialog.bridge import (
     last_received_cseq,
     last_sent_cseq,
     rebase_cseq,
+    record_party_left,
     store_transfer_state,
-    vacate_end,
 )
 from proxy.dialog.deadlines import next_check_time
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import MEDIA
+from proxy.dialog.layout import USES_MEDIA_RELAY
 from proxy.features.b2bua.states import TransferEvent
 from proxy.features.b2bua.stored_transfer import StoredTransfer, apply_transfer_event
 from proxy.features.media.anchoring import is_media_anchored
@@ -31,12 +31,12 @@ CseqPairs = tuple[tuple[int, int], tuple[int, int]]  # two results of `_last_cse
 class BridgeEndpoint(NamedTuple):
     """One of the two calls that a transfer is about to bridge.
 
-    `vacant_end` is the end (caller or callee) that the transferor leaves. `cdr_call_id` is the
+    `transferor_end` is the end (caller or callee) that the transferor leaves. `cdr_call_id` is the
     call's ID in CDRs, and `shared_dialog_flags` are the dialog flags that are copied to the other
     call.
     """
 
-    vacant_end: CallEnd
+    transferor_end: CallEnd
     cdr_call_id: bytes
     shared_dialog_flags: int
 
@@ -62,10 +62,14 @@ def bridge_records(
         _last_cseqs(transferee_call, transferee.tag, transferee.is_caller),
         _last_cseqs(target_call, state.target_call_tag, is_caller),
     )
-    flags = MEDIA if is_media_anchored(target_call) or is_media_anchored(transferee_call) else 0
+    flags = (
+        USES_MEDIA_RELAY
+        if is_media_anchored(target_call) or is_media_anchored(transferee_call)
+        else 0
+    )
     target_side = BridgeEndpoint(vacant_end, target_call.record().unique_did.encode(), flags)
     transferee_side = BridgeEndpoint(
-        transferee.opposite, transferee_call.record().unique_did.encode(), flags
+        transferee.other_party_end, transferee_call.record().unique_did.encode(), flags
     )
     link = partial(_link_record, transfer)
     target_call.edit_record(
@@ -75,7 +79,9 @@ def bridge_records(
         target_call.edit_record(partial(_store_consultation_final_step, transfer_state=state))
     if transferee.key != transfer.key:
         transferee_call.edit_record(
-            partial(link, call_end=transferee.opposite, partner=target_side, cseq_pairs=cseqs)
+            partial(
+                link, call_end=transferee.other_party_end, partner=target_side, cseq_pairs=cseqs
+            )
         )
 
     def mark_bridged(record: DialogRecord, state: TransferState) -> bool:
@@ -91,7 +97,7 @@ def bridge_records(
             link(record, transferor, target_side, cseqs)
         else:
             partner_did = Bridge.decode(record.bridge_state).partner_unique_did
-            vacate_end(record, transferor.opposite, partner_unique_did=partner_did)
+            record_party_left(record, transferor.other_party_end, partner_unique_did=partner_did)
         return True
 
     return transfer.update_stored_state(mark_bridged)
@@ -115,7 +121,7 @@ def _link_record(
     if leg is None:
         return False
     rebase_cseq(leg, not call_end.is_caller, cseq_pairs[0][0], cseq_pairs[1][1])
-    vacate_end(record, call_end, partner.vacant_end, partner.cdr_call_id)
+    record_party_left(record, call_end, partner.transferor_end, partner.cdr_call_id)
     record.flags |= partner.shared_dialog_flags
     if call_end.is_caller:
         confirm_leg(leg, record)

@@ -21,8 +21,8 @@ from proxy.dialog.bridge import (
     confirm_leg,
     last_sent_cseq,
     read_transfer_state,
+    record_party_left,
     store_transfer_state,
-    vacate_end,
 )
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from proxy.core.proxy_core import ProxyCore
 
 HEARTBEAT_TIMER: Final = WATCHDOG_TIMER + 1  # timer ID, following those of `Transfer`
-HEARTBEAT_S: Final = 1.0
+HEARTBEAT_INTERVAL_S: Final = 1.0
 
 
 class ClickToCall(Transfer):
@@ -53,7 +53,7 @@ class ClickToCall(Transfer):
     Once that party has answered, it is connected to the second party by a transfer.
     """
 
-    second_call: Transfer | None = None  # the transfer that calls the second party
+    second_party_transfer: Transfer | None = None  # the transfer that calls the second party
 
     def on_response(self, response: Message) -> None:
         """Handle a response to the first party's INVITE."""
@@ -72,7 +72,7 @@ class ClickToCall(Transfer):
         """
         if self.bridge_manager.transfers.get(self.key) is self and self.set_stored_state_fields():
             self.worker.transaction_layer.timers.start(
-                self.worker.now, HEARTBEAT_S, self, HEARTBEAT_TIMER
+                self.worker.now, HEARTBEAT_INTERVAL_S, self, HEARTBEAT_TIMER
             )
 
     def on_timer(self, timer: int, now: float) -> None:
@@ -87,7 +87,11 @@ class ClickToCall(Transfer):
         """Handle the first party's 2xx: put it on hold until the second party answers."""
         tag, dialog = response.to_tag, self.load_dialog()
         if self.target_tag:
-            demand = None if self.second_call is None else self.second_call.offer_request
+            demand = (
+                None
+                if self.second_party_transfer is None
+                else self.second_party_transfer.offer_request
+            )
             if tag != self.target_tag:
                 self.reject_late_2xx(response, self.target_invite)
             elif demand is not None and demand.cseq == response.cseq:
@@ -141,7 +145,7 @@ class ClickToCall(Transfer):
             ) = tag, sdp_answer, cseq
             leg.sdp = offer
             confirm_leg(leg, record)
-            vacate_end(record, CallEnd(record.key, b"", tag, True))
+            record_party_left(record, CallEnd(record.key, b"", tag, True))
             store_transfer_state(record, transfer_state)
             record.next_check_at = self.worker.wall
             return True
@@ -152,7 +156,7 @@ class ClickToCall(Transfer):
                 self.ack_request = self.bridge_manager.build_ack(end, cseq, sdp_answer)
             self.stop_running_on_worker()
             self.bridge_manager.sender.run_due_actions(self.key)
-            self.second_call = self.bridge_manager.transfers.get(self.key)
+            self.second_party_transfer = self.bridge_manager.transfers.get(self.key)
 
 
 def start_click_to_call(core: ProxyCore, dialog: Dialog, transfer_state: TransferState) -> None:

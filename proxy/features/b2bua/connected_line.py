@@ -12,11 +12,11 @@ from proxy.dialog.bridge import CallEnd, is_party_present
 from proxy.dialog.bridged import bridged_dialog
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import LEG_TAG
+from proxy.dialog.layout import LEG_TAG_INDEX
 from proxy.dialog.record import read_leg_string
 from proxy.dialog.tracker import DialogTracker
 from proxy.features.b2bua.refer import transferee_name_addr
-from proxy.features.dialog_tracking.identity import is_restricted, stored_identity
+from proxy.features.dialog_tracking.identity import requests_privacy, stored_identity
 from proxy.features.toll_fraud.parties import find_dialog_party
 from proxy.sip.message import parse
 
@@ -32,12 +32,12 @@ def connected_line_header(tracker: DialogTracker, party: CallEnd, refer: bytes =
     if dialog is not None and not is_party_present(dialog.record(), party.is_caller):
         dialog = bridged_dialog(tracker, dialog)
         if dialog is not None:
-            tag = read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG)
+            tag = read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)
             party = CallEnd(dialog.key, dialog.did, tag, not dialog.from_caller)
     if dialog is None:
         return b""
     record = dialog.record()
-    if is_restricted(stored_identity(dialog, party)):
+    if requests_privacy(stored_identity(dialog, party)):
         name = ANONYMOUS_FROM
     elif record.answered_by and not party.is_caller:
         name = b"<sip:%b>" % record.answered_by

@@ -126,9 +126,9 @@ class MusicOnHold(TimerOwner):
         ):
             connect(b"", b"")
         elif self.transfer.offer_request is not None and transfer_state.interim_ack_cseq:
-            go_on = self._block_steps_until(connect)
+            go_on = self._defer_steps_during_reinvite(connect)
             received_sdp = self.transfer.offer_request.received_sdp
-            self.transfer.answer_open_offer(raw_sdp, lambda: go_on(received_sdp, b""))
+            self.transfer.answer_pending_offer(raw_sdp, lambda: go_on(received_sdp, b""))
         else:
             self.send_hold_offer(raw_sdp, connect)
 
@@ -173,7 +173,7 @@ class MusicOnHold(TimerOwner):
 
         The media relay plays its own music instead, if it has any.
         """
-        if self.transfer.answer_open_offer_with_hold(self.skip_media_server):
+        if self.transfer.answer_pending_offer_with_hold(self.skip_media_server):
             return
         _, transfer_state = self.transfer.load_dialog_and_state()
         if transfer_state is None or transfer_state.step != STEP_CALLING_TARGET:
@@ -186,8 +186,8 @@ class MusicOnHold(TimerOwner):
 
     # -- transferee and transferor ----------------------------------------------------------------
 
-    def request_transferee_offer(self, invite: Callable[[bytes], None]) -> None:
-        """Ask the transferee for an offer, then call `invite` with it (empty if it has none)."""
+    def request_transferee_offer(self, on_offer: Callable[[bytes], None]) -> None:
+        """Ask the transferee for an offer, then call `on_offer` with it (empty if it has none)."""
 
         def offered(raw_sdp: bytes, offer: bytes) -> None:
             _, transfer_state = self.transfer.load_dialog_and_state()
@@ -201,9 +201,9 @@ class MusicOnHold(TimerOwner):
                 interim_ack_cseq=transfer_state.interim_ack_cseq if offer else 0,
             )
             self.transfer.start_offer_timer()
-            invite(offer)
+            on_offer(offer)
 
-        self.transfer.request_transferee_offer(self._block_steps_until(offered))
+        self.transfer.request_transferee_offer(self._defer_steps_during_reinvite(offered))
 
     def send_hold_offer(self, offer: bytes, on_sdp: SdpCallback) -> None:
         """Send the transferee a re-INVITE with an SDP offer that puts it on hold or connects the
@@ -230,19 +230,23 @@ class MusicOnHold(TimerOwner):
                 self.transferee,
                 transfer_state,
                 sdp,
-                self._block_steps_until(ignore_sdp),
+                self._defer_steps_during_reinvite(ignore_sdp),
             ).send_reinvite()
 
     def _reinvite_transferee(self, cseq_field: str, offer: bytes, on_sdp: SdpCallback) -> None:
         """Send the transferee a re-INVITE with the SDP `offer`.
 
-        `cseq_field` names the `TransferState` field in which the re-INVITE's CSeq is stored.
+        `cseq_field_name` names the `TransferState` field in which the re-INVITE's CSeq is stored.
         """
         Reinvite(
-            self.transfer, self.transferee, cseq_field, offer, self._block_steps_until(on_sdp)
+            self.transfer,
+            self.transferee,
+            cseq_field,
+            offer,
+            self._defer_steps_during_reinvite(on_sdp),
         ).send_reinvite()
 
-    def _block_steps_until(self, on_sdp: SdpCallback) -> SdpCallback:
+    def _defer_steps_during_reinvite(self, on_sdp: SdpCallback) -> SdpCallback:
         """Postpone the transfer's steps until a re-INVITE to the transferee has completed.
 
         Return the result callback for that re-INVITE. It calls `on_sdp`, and afterwards runs the

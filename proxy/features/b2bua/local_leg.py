@@ -20,10 +20,10 @@ from proxy.dialog.bridge import (
     read_parking_state,
     update_bridge_flag,
 )
-from proxy.dialog.deadlines import TRANSFER_RECHECK_S, is_parked_call_unacked
+from proxy.dialog.deadlines import TRANSFER_RECHECK_INTERVAL_S, is_parked_call_unacked
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import LEG_TAG
+from proxy.dialog.layout import LEG_TAG_INDEX
 from proxy.dialog.profiles import PARKED_PROFILE
 from proxy.dialog.record import read_leg_string
 from proxy.features.b2bua.messages import request_for_media_relay
@@ -197,7 +197,11 @@ class LocalCallee:
         record = dialog.record()
         name = b"%b %b %d" % (record.call_id, dialog_caller_tag(dialog), record.invite_cseq)
         since_s = (self.worker.wall_ms - record.answered_ms) / 1000
-        is_late = TRANSFER_RECHECK_S <= since_s < self.worker.transaction_layer.transaction_timeout
+        is_late = (
+            TRANSFER_RECHECK_INTERVAL_S
+            <= since_s
+            < self.worker.transaction_layer.transaction_timeout
+        )
         return (
             is_parked_call_unacked(record, parked) and is_late and name not in self.retransmissions
         )
@@ -252,7 +256,7 @@ class Retransmitted2xx(TimerOwner):
         datagram: bytes,
         server_transaction: Transaction,
     ) -> None:
-        self.pending_by_key = registry  # retransmission stops when the entry is removed
+        self.unacked_by_invite_key = registry  # retransmission stops when the entry is removed
         self.invite_key = invite_key
         self.datagram = datagram
         self.server_transaction = server_transaction
@@ -261,10 +265,10 @@ class Retransmitted2xx(TimerOwner):
     def on_timer(self, timer: int, now: float) -> None:
         """Retransmit the 2xx, unless it was acknowledged or 64*T1 has passed."""
         layer = self.server_transaction.layer
-        if self.pending_by_key.get(self.invite_key) is not self:
+        if self.unacked_by_invite_key.get(self.invite_key) is not self:
             return
         if self.elapsed_s >= layer.transaction_timeout:
-            del self.pending_by_key[self.invite_key]
+            del self.unacked_by_invite_key[self.invite_key]
             return
         layer.send_stateless(
             self.datagram, self.server_transaction.address, self.server_transaction.listener
@@ -315,7 +319,7 @@ def has_local_callee(dialog: Dialog) -> bool:
     parked = read_parking_state(dialog.encoded_record) if dialog.from_caller else None
     if (
         parked is None
-        or read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG)
+        or read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)
         != parked.local_tag
     ):
         return False

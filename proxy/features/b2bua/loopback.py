@@ -57,7 +57,7 @@ class Loopback(TimerOwner):
         """
         message, relay = request.message, request.relay_state
         relay.top_via = message.value(message.first_header_index(VIA))
-        relay.origin = message.via.host
+        relay.source_identity = message.via.host
         request.server_transaction = self.worker.transaction_layer.create_server_transaction(
             message, receiver, LOCAL_LISTENER, request
         )

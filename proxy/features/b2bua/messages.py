@@ -47,6 +47,8 @@ class AckRequest(ClientRequest):
         if listener >= 0 and (
             self.is_destination_allowed is None or self.is_destination_allowed(address)
         ):
-            local_hostport = identity.contact_address(listener, self.our_name)
-            datagram = self.build_request("ACK", self._via(listener, b"ACK"), local_hostport)
+            local_hostport = identity.contact_address(listener, self.advertised_name)
+            datagram = self.build_request(
+                "ACK", self._build_via_line(listener, b"ACK"), local_hostport
+            )
             self.worker.transaction_layer.send_stateless(datagram, address, listener)

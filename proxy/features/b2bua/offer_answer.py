@@ -20,8 +20,8 @@ from proxy.dialog.bridge import STEP_UPDATING_TARGET, CallEnd, TransferState
 from proxy.dialog.dialog import Dialog
 from proxy.features.b2bua.attended_transfer import (
     SDP_DIRECTION_PATTERN,
-    continues_hold,
     inactive_sdp,
+    is_hold_offer,
 )
 from proxy.features.b2bua.bridged_media import has_media_relay, rewrite_sdp_for_leg
 from proxy.features.b2bua.connected_line import connected_line_header
@@ -37,9 +37,11 @@ from proxy.sip.sdp import NULL_ADDRESSES, extract_sdp, parse_sdp
 if TYPE_CHECKING:
     from proxy.features.b2bua.transfer import Transfer
 
-SINGLE_USE_ATTRIBUTES: Final = re.compile(rb"(?m)^a=(?:crypto|fingerprint|ice-ufrag|candidate):")
-RTPMAP: Final = re.compile(rb"(?m)^a=rtpmap:(\S+ [^/\r\n]+)")  # payload type and codec name
-REQUEST_PENDING: Final = 491
+SRTP_ICE_ATTRIBUTE_PATTERN: Final = re.compile(
+    rb"(?m)^a=(?:crypto|fingerprint|ice-ufrag|candidate):"
+)
+RTPMAP_PATTERN: Final = re.compile(rb"(?m)^a=rtpmap:(\S+ [^/\r\n]+)")  # payload type and codec name
+STATUS_REQUEST_PENDING: Final = 491
 MAX_RENEGOTIATIONS: Final = 4  # two parties may each change their port in every answer
 
 
@@ -55,7 +57,7 @@ def reusable_sdp_offer(dialog: Dialog, call_end: CallEnd) -> bytes:
     addresses = parse_sdp(text).addresses
     if (
         not addresses
-        or SINGLE_USE_ATTRIBUTES.search(text)
+        or SRTP_ICE_ATTRIBUTE_PATTERN.search(text)
         or not set(addresses).isdisjoint(NULL_ADDRESSES)
     ):
         return b""
@@ -96,7 +98,9 @@ def is_valid_sdp_answer(sdp: bytes, offer: bytes) -> bool:
         ]
         for found in map(parse_sdp, (sdp, offer))
     )
-    return taken == offered != [] and {*RTPMAP.findall(sdp)} == {*RTPMAP.findall(offer)}
+    return taken == offered != [] and {*RTPMAP_PATTERN.findall(sdp)} == {
+        *RTPMAP_PATTERN.findall(offer)
+    }
 
 
 def has_media_address_changed(sdp: bytes, previous_sdp: bytes) -> bool:
@@ -177,7 +181,7 @@ def on_transferee_offer(transfer: Transfer, raw_sdp: bytes, offer: bytes) -> Non
         or not (offer or request.is_offer_withheld)
     ):
         transfer.abort_after_answer(b"488 Not Acceptable Here")
-    elif offer and not continues_hold(offer):
+    elif offer and not is_hold_offer(offer):
         transfer.pass_sdp_to_target(request.final_response)
     elif not offer or not request.send_answer(b"", partial(_offer_to_transferee, transfer)):
         _offer_to_transferee(transfer, interim_ack_cseq=0)
@@ -209,7 +213,7 @@ class TransfereeReinvite(Reinvite):
         fails, or retries later after glare (491).
         """
         reply = self.final_response
-        if status == REQUEST_PENDING:
+        if status == STATUS_REQUEST_PENDING:
             self.transfer.back_off_after_glare()
         elif reply is None:
             self.transfer.abort_after_answer(b"408 Request Timeout")
@@ -248,9 +252,9 @@ class TargetReinvite(Reinvite):
         _, transfer_state = self.transfer.load_dialog_and_state()
         if transfer_state is None or transfer_state.step != STEP_UPDATING_TARGET:
             return
-        if status != REQUEST_PENDING:
+        if status != STATUS_REQUEST_PENDING:
             super().on_final_status(status)
-        elif not self.transfer.answer_open_offer(
+        elif not self.transfer.answer_pending_offer(
             transfer_state.target_sdp, self.transfer.back_off_after_glare
         ):
             self.transfer.back_off_after_glare()
@@ -300,7 +304,7 @@ def _on_target_answer(transfer: Transfer, raw_sdp: bytes, sdp_answer: bytes) -> 
     join = partial(transfer.start_bridging, transfer_state.target_ack_cseq, b"")
     if not sdp_answer:
         transfer.abort_after_answer(b"488 Not Acceptable Here")
-    elif transfer.answer_open_offer(sdp_answer, join):
+    elif transfer.answer_pending_offer(sdp_answer, join):
         return
     elif has_media_address_changed(sdp_answer, transfer_state.target_sdp):
         transfer.advance_state_machine(

@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 STATUS_BUSY_HERE: Final = 486
 REDIRECT_ON_HANG_UP_COMMAND: Final = b"on_hang_up"  # recorded instead of the transferor
 MAX_PARK_SECONDS: Final = 86_400
-NO_TIMEOUT_S: Final = 10 * 365 * MAX_PARK_SECONDS
+UNLIMITED_WAIT_S: Final = 10 * 365 * MAX_PARK_SECONDS
 
 
 def park(
@@ -94,8 +94,8 @@ def redirect_on_hang_up(request: ProxyRequest, uri: bytes) -> None:
     dialog = _create_waiting_dialog(request)
     if dialog is not None:
         parked = ParkingState(
-            recall_after_s=NO_TIMEOUT_S,
-            expires_at=request.worker.wall + NO_TIMEOUT_S,
+            recall_after_s=UNLIMITED_WAIT_S,
+            expires_at=request.worker.wall + UNLIMITED_WAIT_S,
             recall_uri=uri,
         )
         dialog.edit_record(partial(store_parking_state, parked=parked))

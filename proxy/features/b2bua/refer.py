@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 from urllib.parse import unquote_to_bytes
 
-from proxy.constants import ALLOW
+from proxy.constants import ALLOW_HEADER_LINE
 from proxy.core.header_changes import validate_header_value
 from proxy.core.privacy import is_anonymous_uri, withholds_identity
 from proxy.core.user import User
@@ -15,7 +15,7 @@ from proxy.dialog.record import dialog_key
 from proxy.errors import BadMessage
 from proxy.features.dialog_tracking.identity import header_line
 from proxy.features.redirect.call_forwarding import diversion_value
-from proxy.features.topology_hiding.call_ids import sibling_call_id
+from proxy.features.topology_hiding.call_ids import new_call_id_for_same_worker
 from proxy.registrar.domains import Domains
 from proxy.sip.header_ids import REFER_TO, REFERRED_BY
 from proxy.sip.headers import parse_name_addr, rewrite_name_addr
@@ -128,13 +128,13 @@ def diversion_line(diverter: bytes, is_private: bool = False) -> bytes:
     return header_line(b"Diversion", value + (b";privacy=full" if is_private else b""))
 
 
-def new_call_key(key: bytes, token: bytes) -> bytes:
+def derive_new_dialog_key(key: bytes, token: bytes) -> bytes:
     """Return the dialog key for a new call that the server places on behalf of the existing dialog
     `key`, such as the call to a transfer target.
 
     The call has its own Call-ID, because a trunk that has seen the old one rejects it with 482.
     """
-    return dialog_key(sibling_call_id(token, key.partition(b"\0")[0]), token)
+    return dialog_key(new_call_id_for_same_worker(token, key.partition(b"\0")[0]), token)
 
 
 def is_sip_uri(uri: bytes) -> bool:
@@ -208,7 +208,7 @@ def build_target_invite(
         b"Call-ID: %b\r\n" % call_id,
         b"CSeq: %d INVITE\r\n" % INITIAL_CSEQ,
         b"Contact: <%b>\r\n" % contact,
-        ALLOW,
+        ALLOW_HEADER_LINE,
         headers,
         b"Replaces: %b\r\n" % refer_target.replaces if refer_target.replaces else b"",
         b"Content-Type: application/sdp\r\n" if offer else b"",
@@ -244,7 +244,7 @@ def make_server_initiated_transfer(
         command=command,
     )
     transfer_state.transferor_is_caller, transfer_state.target = int(transferor.is_caller), target
-    transfer_state.target_call_key = new_call_key(transferor.key, token)
+    transfer_state.target_call_key = derive_new_dialog_key(transferor.key, token)
     return transfer_state
 
 

@@ -25,7 +25,7 @@ from proxy.dialog.bridge import (
     TransferState,
     read_bridge,
     read_transfer_state,
-    vacate_end,
+    record_party_left,
 )
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
@@ -55,24 +55,28 @@ from proxy.features.b2bua.refer import (
     ReferTarget,
     build_target_invite,
     decode_billed_user,
+    derive_new_dialog_key,
     diversion_line,
     find_party_leg,
     has_refer_sub_false,
     is_sip_uri,
-    new_call_key,
     parse_refer_to,
     transferee_name_addr,
     transferor_headers,
     user_uri,
 )
 from proxy.features.b2bua.stored_transfer import transferee_party
-from proxy.features.b2bua.transfer import OPEN_OFFER_TIMEOUT_S, Transfer
+from proxy.features.b2bua.transfer import UNANSWERED_OFFER_TIMEOUT_S, Transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.dialog_tracking.identity import is_restricted, stored_identity
+from proxy.features.dialog_tracking.identity import requests_privacy, stored_identity
 from proxy.features.gateways.failover import sending_gateway
 from proxy.features.toll_fraud.parties import find_dialog_party, find_sender_and_receiver, local_aor
 from proxy.features.toll_fraud.payers import user_for_aor
-from proxy.features.toll_fraud.refer import UNKNOWN_SENDER, is_refer_sender_exempt, reject_refer
+from proxy.features.toll_fraud.refer import (
+    REASON_UNKNOWN_SENDER,
+    is_refer_sender_exempt,
+    reject_refer,
+)
 from proxy.limits.counters import TRANSFERS
 from proxy.sip.address import Address, parse_address
 from proxy.sip.header_ids import REFER_TO
@@ -83,7 +87,7 @@ if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
 
 DELAY_AFTER_CANCEL_S: Final = 0.5
-ON_LEAVE_OPTIONS: Final = ("go on", "cancel")
+TRANSFEROR_HANG_UP_OPTIONS: Final = ("go on", "cancel")
 NOTIFY_OPTIONS: Final = ("progress", "result", "never")
 HOLD_WITHOUT_MUSIC: Final = b"hold"  # instead of a media server URI: put the transferee on hold
 Policy = Callable[[Any], Coroutine[Any, Any, None]]
@@ -138,7 +142,7 @@ class AcceptedTransfer:
         # the transferee's offer awaits an answer
         elif self.transfer_state.interim_ack_cseq and not self.transfer_state.interim_answer_sdp:
             transfer.start_offer_timer(
-                OPEN_OFFER_TIMEOUT_S if self.transfer_state.sdp_offered_to_target else 0.0
+                UNANSWERED_OFFER_TIMEOUT_S if self.transfer_state.sdp_offered_to_target else 0.0
             )
 
     def _hold_transferee(self) -> None:
@@ -164,7 +168,7 @@ class AcceptedTransfer:
             self.transfer.worker,
         )
         tag = _tag_from_refer(worker, b"music", parse(transfer_state.refer))
-        key = transfer_state.moh_call_key or new_call_key(self.transfer.key, tag)
+        key = transfer_state.moh_call_key or derive_new_dialog_key(self.transfer.key, tag)
         dialog, known = (
             bridge_manager.load_dialog(self.transfer.key),
             bridge_manager.load_dialog(key),
@@ -203,7 +207,7 @@ class AcceptedTransfer:
             )
             bridge_manager.loopback.inject_request(call, self.transferee_address, waits.on_response)
             _track_transfer_call(call, transfer_state, self.user, self.transfer.key)
-            call.relay_state.topology_hiding = _inherited_hiding(record, moved)
+            call.relay_state.topology_hiding = _inherited_topology_hiding(record, moved)
             call.run(_relay_to_request_uri)
 
         if transfer_state.needs_transferee_offer or transfer_state.interim_ack_cseq:
@@ -216,8 +220,10 @@ async def accept_refer(
     request: ProxyRequest, on_leave: str, notify: str, music: bytes, renegotiate: bool
 ) -> AcceptedTransfer | None:
     """Validate and accept a REFER; return None if it was rejected or needs no new INVITE."""
-    if on_leave not in ON_LEAVE_OPTIONS:
-        raise ValueError(f"on_leave must be {' or '.join(ON_LEAVE_OPTIONS)}, not {on_leave!r}")
+    if on_leave not in TRANSFEROR_HANG_UP_OPTIONS:
+        raise ValueError(
+            f"on_leave must be {' or '.join(TRANSFEROR_HANG_UP_OPTIONS)}, not {on_leave!r}"
+        )
     if notify not in NOTIFY_OPTIONS:
         raise ValueError(f"notify must be {' or '.join(NOTIFY_OPTIONS)}, not {notify!r}")
     if music not in (b"", HOLD_WITHOUT_MUSIC) and not is_sip_uri(music):
@@ -277,7 +283,7 @@ async def billed_user(request: ProxyRequest) -> User | None:
         return await _authorize_party(request)
     if not request.is_from_us:
         if not is_refer_sender_exempt(request.relay_state):
-            reject_refer(request, UNKNOWN_SENDER)
+            reject_refer(request, REASON_UNKNOWN_SENDER)
             return None
         return _registered_sender(request)
     uri = parse_uri(request.message.from_uri)
@@ -386,7 +392,7 @@ def _fill_state_from_refer(
     transfer_state.transferor_left = (
         transfer_state.release_transferor
     )  # the transferor is about to get a BYE
-    transfer_state.target_call_key = new_call_key(
+    transfer_state.target_call_key = derive_new_dialog_key(
         dialog.key, _tag_from_refer(request.worker, b"tag", refer)
     )
     transfer_state.target, transfer_state.replaces = refer_target
@@ -481,7 +487,7 @@ def _build_transfer_invite(
     refer, record = parse(transfer_state.refer), dialog.record()
     identity = stored_identity(dialog, transferee)
     # Otherwise a transferor could learn a restricted number at a server of its own choice.
-    if is_restricted(identity) and not worker.identity.is_ours(parse_uri(refer_target.uri)):
+    if requests_privacy(identity) and not worker.identity.is_ours(parse_uri(refer_target.uri)):
         identity = strip_identity_headers(identity)
     if key != transfer_state.target_call_key:  # music on hold
         identity = b""
@@ -499,7 +505,9 @@ def _build_transfer_invite(
     )
 
 
-def _inherited_hiding(record: DialogRecord, call_end: CallEnd) -> TopologyHidingState | None:
+def _inherited_topology_hiding(
+    record: DialogRecord, call_end: CallEnd
+) -> TopologyHidingState | None:
     """Return the topology hiding settings that a party's new call inherits, or None."""
     hiding_state = hiding_state_of_leg(record, record.find_callee(call_end.tag) or Leg())
     if hiding_state is None:
@@ -547,7 +555,7 @@ def _track_transfer_call(
     )
 
     def name(record: DialogRecord) -> bool:
-        vacate_end(record, CallEnd(record.key, dialog.did, b"", True), transfer_call_key=key)
+        record_party_left(record, CallEnd(record.key, dialog.did, b"", True), transfer_call_key=key)
         record.transferred_by = asked_by
         record.forwarded_by = b"" if user is None else user.aor
         return True
@@ -598,13 +606,15 @@ class ResumedPolicy:
     run the normal routing policy.
     """
 
-    def __init__(self, suspended: Coroutine[Any, Any, None], policy: Policy | None) -> None:
-        self.suspended: Coroutine[Any, Any, None] | None = suspended
+    def __init__(
+        self, suspended_coroutine: Coroutine[Any, Any, None], policy: Policy | None
+    ) -> None:
+        self.suspended_coroutine: Coroutine[Any, Any, None] | None = suspended_coroutine
         self.policy = policy
 
     def __call__(self, request: ServerRequest) -> Coroutine[Any, Any, None]:
         """Return the suspended coroutine the first time, and a new policy run afterwards."""
-        rest, self.suspended = self.suspended, None
+        rest, self.suspended_coroutine = self.suspended_coroutine, None
         if rest is not None:
             return rest
         assert self.policy is not None

@@ -43,7 +43,7 @@ class Reinvite(TimerOwner):
     """A re-INVITE that the server sends to one party during a transfer.
 
     Without SDP it asks the party for an offer, and its ACK is delayed until the answer is known.
-    `cseq_field` is the name of the `TransferState` field that stores its CSeq. The callback
+    `cseq_field_name` is the name of the `TransferState` field that stores its CSeq. The callback
     `on_sdp` gets the response's SDP in two forms: as received, and as the other party must see it.
     Both are empty on failure.
     """
@@ -52,13 +52,13 @@ class Reinvite(TimerOwner):
         self,
         transfer: Transfer,
         call_end: CallEnd,
-        cseq_field: str,
+        cseq_field_name: str,
         offer: bytes,
         on_sdp: SdpCallback,
     ) -> None:
         self.transfer = transfer
         self.call_end = call_end
-        self.cseq_field = cseq_field
+        self.cseq_field_name = cseq_field_name
         self.offer = offer
         self.on_sdp = on_sdp
         self.cseq = 0
@@ -92,7 +92,7 @@ class Reinvite(TimerOwner):
         self.cseq = (
             0
             if transfer_state is None
-            else getattr(transfer_state, self.cseq_field) or self.allocate_cseq()
+            else getattr(transfer_state, self.cseq_field_name) or self.allocate_cseq()
         )
         found = self.transfer.bridge_manager.find_party(self.call_end)
         if found is None or not self.cseq:
@@ -138,7 +138,9 @@ class Reinvite(TimerOwner):
         if dialog is None or not dialog.is_live or not dialog.edit_record(take):
             return 0
         return (
-            taken[0] if self.transfer.set_stored_state_fields(**{self.cseq_field: taken[0]}) else 0
+            taken[0]
+            if self.transfer.set_stored_state_fields(**{self.cseq_field_name: taken[0]})
+            else 0
         )
 
     def on_response(self, response: Message) -> bool:
@@ -150,7 +152,7 @@ class Reinvite(TimerOwner):
         # it was resent with credentials
         if is_new and response.status < 300 and response.cseq > self.cseq:
             self.cseq = response.cseq
-            self.transfer.set_stored_state_fields(**{self.cseq_field: self.cseq})
+            self.transfer.set_stored_state_fields(**{self.cseq_field_name: self.cseq})
         waits = not self.offer and self.received_sdp != b""
         bridge_manager = self.transfer.bridge_manager
         has_moved = is_new and record_reinvite_2xx(

@@ -12,7 +12,7 @@ from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.toll_fraud.destinations import is_trusted_source
 from proxy.features.toll_fraud.parties import find_sender_and_receiver
 from proxy.features.toll_fraud.refer import refer_denial_reason
-from proxy.registrar.methods import METHOD_BITS, OTHER_METHOD
+from proxy.registrar.methods import METHOD_BITS, OTHER_METHOD_BIT
 
 
 class OtherSide:
@@ -58,7 +58,7 @@ class OtherSide:
             return False  # transfer() then bills the transferor, or rejects an unknown one
         if method == "REFER" and self._is_transfer_by_phone(dialog):
             return False
-        method_bit = METHOD_BITS.get(method, OTHER_METHOD)
+        method_bit = METHOD_BITS.get(method, OTHER_METHOD_BIT)
         return receiver.binding is not None and receiver.binding.methods & method_bit > 0
 
     def _is_transfer_by_phone(self, dialog: Dialog) -> bool:

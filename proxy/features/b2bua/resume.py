@@ -64,7 +64,9 @@ def _call_transfer_target(core: ProxyCore, dialog: Dialog, transfer_state: Trans
     other, record = bridge_manager.load_dialog(moved.key), dialog.record()
     side = find_party_leg(record, call_end)
     parties = [(record, call_end)] + ([] if other is None else [(other.record(), moved)])
-    transfer_state.listener = 0 if side is None else worker.identity.sockets.get(side.socket, 0)
+    transfer_state.listener = (
+        0 if side is None else worker.identity.listener_by_socket.get(side.socket, 0)
+    )
     recalls = _is_recall(dialog, transfer_state)
     user = decode_billed_user(transfer_state.billed_user) or (
         user_billed_for_recall(worker, record, transfer_state.target)

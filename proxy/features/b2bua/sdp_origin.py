@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from proxy.dialog.bridge import CallEnd, has_bridge_state, read_extension_field
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import LEG_TAG
+from proxy.dialog.layout import LEG_TAG_INDEX
 from proxy.dialog.record import read_leg_string
 from proxy.dialog.tracker import DialogTracker
 from proxy.features.media.anchoring import (
@@ -34,30 +34,32 @@ from proxy.sip.sdp import extract_sdp, with_sdp
 ORIGINS_RECORD_FIELD: Final = b"origins"
 MAX_TAG_BYTES: Final = 64  # of the callee's tag in the name of an entry
 # user name and session ID, version, address
-ORIGIN_LINE: Final = re.compile(rb"(?m)^o=(\S{1,80} \S{1,40}) (\d{1,20}) ([^\r\n]{1,120})(?=\r?$)")
+ORIGIN_LINE_PATTERN: Final = re.compile(
+    rb"(?m)^o=(\S{1,80} \S{1,40}) (\d{1,20}) ([^\r\n]{1,120})(?=\r?$)"
+)
 
 
 class SdpOrigin(NamedTuple):
     """The o= line that a party received last, with a digest of the rest of that SDP."""
 
     is_rewritten: bool
-    digest: bytes
-    session: bytes
+    sdp_hash: bytes
+    username_and_session_id: bytes
     version: int
     address: bytes
 
     def line(self) -> bytes:
         """Return the o= line, without its line break."""
-        return b"o=%b %d %b" % (self.session, self.version, self.address)
+        return b"o=%b %d %b" % (self.username_and_session_id, self.version, self.address)
 
     def encode(self) -> bytes:
         """Serialize the origin for the dialog record."""
-        return b"%d%b\n%b" % (self.is_rewritten, self.digest, self.line())
+        return b"%d%b\n%b" % (self.is_rewritten, self.sdp_hash, self.line())
 
 
 def parse_origin(sdp: bytes) -> SdpOrigin | None:
     """Return the origin of an SDP; None if it has no valid o= line."""
-    match = ORIGIN_LINE.search(sdp)
+    match = ORIGIN_LINE_PATTERN.search(sdp)
     if match is None:
         return None
     digest = blake2b(sdp[: match.start()] + sdp[match.end() :], digest_size=6).hexdigest()
@@ -67,7 +69,7 @@ def parse_origin(sdp: bytes) -> SdpOrigin | None:
 def _decode_origin(stored: bytes) -> SdpOrigin | None:
     head, _, line = stored.partition(b"\n")
     origin = parse_origin(line)
-    return origin and origin._replace(is_rewritten=head[:1] == b"1", digest=head[1:])
+    return origin and origin._replace(is_rewritten=head[:1] == b"1", sdp_hash=head[1:])
 
 
 def _party_origin_key(party: CallEnd) -> bytes:
@@ -83,7 +85,7 @@ def has_origins(dialog: Dialog) -> bool:
     return read_extension_field(dialog.encoded_record, ORIGINS_RECORD_FIELD) != b""
 
 
-def continue_session(tracker: DialogTracker, party: CallEnd, sdp: bytes) -> bytes:
+def rewrite_sdp_origin(tracker: DialogTracker, party: CallEnd, sdp: bytes) -> bytes:
     """Rewrite the o= line of `sdp` so that it continues the SDP session that `party` knows.
 
     Return the rewritten SDP. Its origin is stored in the dialog record for the next time.
@@ -99,8 +101,8 @@ def continue_session(tracker: DialogTracker, party: CallEnd, sdp: bytes) -> byte
         last = _decode_origin(known.get(name, b"")) or _initial_origin(dialog, party)
         sent[0] = origin
         if last is not None and (last.is_rewritten or has_bridge_state(payload)):
-            version = last.version + (last.digest != origin.digest)
-            sent[0] = last._replace(is_rewritten=True, digest=origin.digest, version=version)
+            version = last.version + (last.sdp_hash != origin.sdp_hash)
+            sent[0] = last._replace(is_rewritten=True, sdp_hash=origin.sdp_hash, version=version)
         if known.get(name) == sent[0].encode():
             return {}
         return {ORIGINS_RECORD_FIELD: encode_pairs([*(known | {name: sent[0].encode()}).items()])}
@@ -108,7 +110,7 @@ def continue_session(tracker: DialogTracker, party: CallEnd, sdp: bytes) -> byte
     dialog.update_extensions(update)
     if sent[0].line() == origin.line():
         return sdp
-    return ORIGIN_LINE.sub(lambda _: sent[0].line(), sdp, count=1)
+    return ORIGIN_LINE_PATTERN.sub(lambda _: sent[0].line(), sdp, count=1)
 
 
 def _initial_origin(dialog: Dialog, party: CallEnd) -> SdpOrigin | None:
@@ -209,10 +211,10 @@ class OriginRewriter:
 def with_next_version(tracker: DialogTracker, party: CallEnd, message: Message) -> Message:
     """Return a message whose SDP has the o= line that `party` knows, with the version updated."""
     sdp = extract_sdp(message)
-    continued = continue_session(tracker, party, sdp)
+    continued = rewrite_sdp_origin(tracker, party, sdp)
     return message if continued == sdp else with_sdp(message, continued)
 
 
 def _dialog_call_end(dialog: Dialog, is_caller: bool) -> CallEnd:
-    tag = read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG)
+    tag = read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)
     return CallEnd(dialog.key, dialog.did, tag, is_caller)

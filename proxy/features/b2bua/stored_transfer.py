@@ -131,7 +131,7 @@ def transferee_party(dialog: Dialog, transfer_state: TransferState) -> CallEnd:
         and bridge.partner is not None
         and bridge.is_caller_vacant != transfer_state.transferor_is_caller
     ):
-        return bridge.partner.opposite
+        return bridge.partner.other_party_end
     return CallEnd(
         dialog.key, dialog.did, transfer_state.callee_tag, not transfer_state.transferor_is_caller
     )

@@ -31,10 +31,10 @@ from proxy.dialog.bridge import (
     last_sent_cseq,
     read_bridge,
     read_parking_state,
-    vacate_end,
+    record_party_left,
 )
 from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.layout import BYE_TO_CALLEE, BYE_TO_CALLER, END_REQUESTED
+from proxy.dialog.layout import BYE_TO_CALLEE_PENDING, BYE_TO_CALLER_PENDING, END_REQUESTED
 from proxy.dialog.record import dialog_key
 from proxy.dialog.states import DialogState
 from proxy.features.b2bua.attended_transfer import (
@@ -82,7 +82,8 @@ if TYPE_CHECKING:
     from proxy.core.request import ServerRequest
 
 OFFER_TIMER, GLARE_TIMER, CLEANUP_TIMER, WATCHDOG_TIMER = range(4)  # timer IDs
-OPEN_OFFER_TIMEOUT_S: Final = 5.0  # time to answer an offer; phones hang up after 32 s (§13.3.1.4)
+# time to answer an offer; phones hang up after 32 s (§13.3.1.4)
+UNANSWERED_OFFER_TIMEOUT_S: Final = 5.0
 SIPFRAG_200_OK: Final = b"200 OK"
 
 
@@ -105,7 +106,7 @@ class Transfer(TransferorDialog):
         self.offer_request: TransfereeOfferRequest | None = None  # asks the transferee for an offer
         # by party: the seed of the Via branch of the latest re-INVITE
         self.reinvite_branch_seeds: dict[CallEnd, bytes] = {}
-        self.is_backing_off = False  # our re-INVITE met glare and will be retried
+        self.is_in_glare_backoff = False  # our re-INVITE met glare and will be retried
         self.glare_retries = 0  # number of retries after glare
         self.ack_request: AckRequest | None = None
         self.music_on_hold: MusicOnHold | None = None  # the transferee's hold or music
@@ -161,7 +162,7 @@ class Transfer(TransferorDialog):
         if transfer_state.sdp_offered_to_target:  # the ACK needs no SDP, so it can be sent now
             transfer_state.target_ack_cseq = self._last_target_cseq(transfer_state)
         if transfer_state.target_sdp:
-            self._start_moving_transferee(transfer_state)
+            self._offer_target_sdp_to_transferee(transfer_state)
         else:
             self.abort_after_answer(b"488 Not Acceptable Here")
 
@@ -195,7 +196,7 @@ class Transfer(TransferorDialog):
         leg = None if new is None else new.record().find_callee(transfer_state.target_call_tag)
         return 0 if leg is None else last_sent_cseq(leg, bool(transfer_state.target_is_caller))
 
-    def _start_moving_transferee(self, transfer_state: TransferState) -> None:
+    def _offer_target_sdp_to_transferee(self, transfer_state: TransferState) -> None:
         """Store the transfer target's SDP and offer it to the transferee in a re-INVITE."""
         number = (
             transfer_state.transferee_reinvite_cseq
@@ -233,7 +234,7 @@ class Transfer(TransferorDialog):
         elif not self.target_tag:
             self.target_tag = transfer_state.target_call_tag
             if transfer_state.step != STEP_UPDATING_TARGET:
-                self._start_moving_transferee(transfer_state)
+                self._offer_target_sdp_to_transferee(transfer_state)
                 return
             self._ack_target()  # the ACK may not have been sent before a crash
             TargetReinvite(self, transfer_state).send_reinvite()
@@ -254,12 +255,12 @@ class Transfer(TransferorDialog):
             self.start_bridging(transfer_state.target_ack_cseq, b"")
         elif transfer_state.sdp_offered_to_target and transfer_state.needs_transferee_offer:
             self.request_transferee_offer(partial(on_transferee_offer, self))
-        elif transfer_state.sdp_offered_to_target and self.answer_open_offer(
+        elif transfer_state.sdp_offered_to_target and self.answer_pending_offer(
             transfer_state.target_sdp,
             partial(self.start_bridging, transfer_state.target_ack_cseq, b""),
         ):
             return  # the target's SDP answered the transferee's open offer
-        elif not self.answer_open_offer(b"", self._reinvite_transferee):
+        elif not self.answer_pending_offer(b"", self._reinvite_transferee):
             TransfereeReinvite(self, moved, transfer_state).send_reinvite()
 
     def request_transferee_offer(self, on_sdp: SdpCallback) -> None:
@@ -288,7 +289,7 @@ class Transfer(TransferorDialog):
             self.offer_request.connected_line = name
         self.offer_request.send_reinvite()
 
-    def answer_open_offer(self, sdp_answer: bytes, on_done: Callable[[], None]) -> bool:
+    def answer_pending_offer(self, sdp_answer: bytes, on_done: Callable[[], None]) -> bool:
         """Send an ACK with the answer to the transferee's unanswered SDP offer.
 
         If `sdp_answer` is empty, the transferee is put on hold. Return False if no offer is waiting
@@ -308,7 +309,7 @@ class Transfer(TransferorDialog):
         self.offer_request.cseq = transfer_state.interim_ack_cseq
         return self.offer_request.send_answer(sdp_answer, on_done)
 
-    def answer_open_offer_with_hold(self, on_done: Callable[[], None]) -> bool:
+    def answer_pending_offer_with_hold(self, on_done: Callable[[], None]) -> bool:
         """Answer the transferee's pending SDP offer with hold, because the target still rings.
 
         Return False if no offer is waiting for an answer.
@@ -317,10 +318,10 @@ class Transfer(TransferorDialog):
         return (
             transfer_state is not None
             and transfer_state.step == STEP_CALLING_TARGET
-            and self.answer_open_offer(b"", on_done)
+            and self.answer_pending_offer(b"", on_done)
         )
 
-    def start_offer_timer(self, seconds: float = OPEN_OFFER_TIMEOUT_S) -> None:
+    def start_offer_timer(self, seconds: float = UNANSWERED_OFFER_TIMEOUT_S) -> None:
         """Start the timer that limits how long the transferee's SDP offer may stay unanswered.
 
         When it fires, the offer gets an answer that puts the transferee on hold.
@@ -333,7 +334,7 @@ class Transfer(TransferorDialog):
         if self.glare_retries > MAX_GLARE_RETRIES:
             self.abort_after_answer(b"491 Request Pending")
             return
-        self.is_backing_off = self.advance_state_machine(
+        self.is_in_glare_backoff = self.advance_state_machine(
             TransferEvent.GLARE, transferee_reinvite_cseq=0
         )
         self.worker.transaction_layer.timers.start(
@@ -342,7 +343,7 @@ class Transfer(TransferorDialog):
 
     def retry_transferee_reinvite(self) -> None:
         """Re-INVITE the transferee again with a new CSeq."""
-        self.is_backing_off = False
+        self.is_in_glare_backoff = False
         _, transfer_state = self.load_dialog_and_state()
         if transfer_state is not None and transfer_state.step == STEP_MOVING_TRANSFEREE:
             self._reinvite_transferee()
@@ -394,13 +395,13 @@ class Transfer(TransferorDialog):
         """
         _, transfer_state = self.load_dialog_and_state()
         if (
-            not self.is_backing_off
+            not self.is_in_glare_backoff
             or transfer_state is None
             or not transfer_state.target_ack_cseq
             or transfer_state.target_call_key != key
         ):
             return False
-        self.is_backing_off = False
+        self.is_in_glare_backoff = False
         self.start_bridging(transfer_state.target_ack_cseq, b"")
         return True
 
@@ -557,7 +558,7 @@ class Transfer(TransferorDialog):
             self.clean_up_after_failure
         ):
             return
-        if self.answer_open_offer(b"", self.clean_up_after_failure) or self._recall_transferor():
+        if self.answer_pending_offer(b"", self.clean_up_after_failure) or self._recall_transferor():
             return
         dialog, transfer_state = self.load_dialog_and_state()
         if (
@@ -575,7 +576,7 @@ class Transfer(TransferorDialog):
 
         def leave(record: DialogRecord, transfer_state: TransferState) -> bool:
             if transfer_state.transferor_left and not record.bridge_state:
-                vacate_end(record, transfer_state.transferor_end(record.key))
+                record_party_left(record, transfer_state.transferor_end(record.key))
             # the transferee is in another dialog
             elif transfer_state.transferor_left and is_party_present(
                 record, bool(transfer_state.transferor_is_caller)
@@ -634,7 +635,11 @@ class Transfer(TransferorDialog):
 
         def edit(record: DialogRecord) -> bool:
             transfer_state = TransferState.decode(record.transfer_state)
-            bit = BYE_TO_CALLER if transfer_state.transferor_is_caller else BYE_TO_CALLEE
+            bit = (
+                BYE_TO_CALLER_PENDING
+                if transfer_state.transferor_is_caller
+                else BYE_TO_CALLEE_PENDING
+            )
             mark_bye_done(
                 record, transfer_state.callee_tag, bit, self.worker.wall, self.sender.intervals
             )
@@ -684,7 +689,7 @@ class Transfer(TransferorDialog):
         """Handle one of the transfer's timers."""
         if timer == GLARE_TIMER:
             self.retry_transferee_reinvite()
-        elif timer == OFFER_TIMER and self.answer_open_offer_with_hold(lambda: None):
+        elif timer == OFFER_TIMER and self.answer_pending_offer_with_hold(lambda: None):
             self.end_music_on_hold()
         elif timer == WATCHDOG_TIMER:
             self._retire_if_orphaned()

@@ -14,7 +14,7 @@ from proxy.dialog.bridge import (
 from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import BYE_TO_CALLEE, BYE_TO_CALLER
+from proxy.dialog.layout import BYE_TO_CALLEE_PENDING, BYE_TO_CALLER_PENDING
 from proxy.dialog.local_requests import RequestContent
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.b2bua.refer import refer_notify_content
@@ -25,7 +25,7 @@ from proxy.features.topology_hiding.session_timers import store_session_timers a
 from proxy.features.uac.dialog_requests import OneShotCallback
 
 RESPONSE_WAIT_S: Final = 2.0  # wait for the response to the final NOTIFY, or to a BYE when parking
-SIPFRAG: Final = b"message/sipfrag;version=2.0"
+SIPFRAG_CONTENT_TYPE: Final = b"message/sipfrag;version=2.0"
 
 
 class TransferorDialog(StoredTransfer):
@@ -68,7 +68,10 @@ class TransferorDialog(StoredTransfer):
         if on_done is not None:
             self.worker.transaction_layer.timers.start(self.worker.now, RESPONSE_WAIT_S, once, 0)
         self._send_to_transferor(
-            "NOTIFY", cseqs[0], once.on_final_status, RequestContent(headers, body, SIPFRAG)
+            "NOTIFY",
+            cseqs[0],
+            once.on_final_status,
+            RequestContent(headers, body, SIPFRAG_CONTENT_TYPE),
         )
 
     def release_transferor_early(self) -> None:
@@ -93,7 +96,9 @@ class TransferorDialog(StoredTransfer):
         def assign_cseq(record: DialogRecord, transfer_state: TransferState) -> bool:
             leg, bit = (
                 record.find_callee(transfer_state.callee_tag),
-                BYE_TO_CALLER if transfer_state.transferor_is_caller else BYE_TO_CALLEE,
+                BYE_TO_CALLER_PENDING
+                if transfer_state.transferor_is_caller
+                else BYE_TO_CALLEE_PENDING,
             )
             if leg is None:
                 return False
@@ -167,6 +172,6 @@ def mark_leg_ended(record: DialogRecord, tag: bytes, now_ms: int) -> bool:
     return leg is not None
 
 
-def bye_end_reason(caller: bool) -> EndReason:
-    """Return the end reason for a hang-up by the caller (`caller` True) or the callee."""
-    return EndReason.DOWNSTREAM_BYE if caller else EndReason.UPSTREAM_BYE
+def bye_end_reason(by_caller: bool) -> EndReason:
+    """Return the end reason for a hang-up by the caller (`by_caller` True) or the callee."""
+    return EndReason.DOWNSTREAM_BYE if by_caller else EndReason.UPSTREAM_BYE

@@ -14,7 +14,7 @@ from proxy.subscriptions.notification import Notification
 from proxy.subscriptions.subscriptions import WATCHER_URI_FIELD, Subscriptions
 
 TERMINATING_STATUSES = (408, 481)  # these end the subscription; any other response keeps it
-LAST_INITIAL_NOTIFY_NUMBER = 30  # highest CSeq within a subscription's first three seconds
+MAX_INITIAL_NOTIFY_CSEQ = 30  # highest CSeq within a subscription's first three seconds
 # those are retransmitted only this long: the subscriber may not exist
 INITIAL_NOTIFY_TIMEOUT_S = 10.0
 
@@ -29,8 +29,8 @@ class NotifySender:
     def __init__(self, worker: WorkerContext, subscriptions: Subscriptions) -> None:
         self.worker = worker
         self.subscriptions = subscriptions
-        self.in_flight: dict[bytes, ClientRequest] = {}  # by subscription instance
-        self.queued: dict[bytes, Notification] = {}
+        self.in_flight_notifies: dict[bytes, ClientRequest] = {}  # by subscription instance
+        self.queued_notifies: dict[bytes, Notification] = {}
 
     def set_watchers_at_limit(self, data: bytes) -> None:
         """Update the set of watchers that have reached their subscription limit."""
@@ -39,8 +39,8 @@ class NotifySender:
     def send_or_queue_notify(self, data: bytes) -> None:
         """Send a NOTIFY, or queue it until the subscription's previous NOTIFY completes."""
         notification = Notification.decode(data)
-        if notification.watcher.instance in self.in_flight:
-            self.queued[notification.watcher.instance] = notification
+        if notification.watcher.instance in self.in_flight_notifies:
+            self.queued_notifies[notification.watcher.instance] = notification
         else:
             self._send_now(notification)
 
@@ -61,29 +61,29 @@ class NotifySender:
         answered = partial(self._on_notify_result, notification)
         build = partial(notification.build_request, dialog_routing)
         request = NotifyRequest(self.worker, "NOTIFY", branch_seed, build, answered)
-        self.in_flight[name] = request
+        self.in_flight_notifies[name] = request
         request.send_to(dialog_routing.next_hop, dialog_routing.socket)
-        if notification.cseq <= LAST_INITIAL_NOTIFY_NUMBER:
+        if notification.cseq <= MAX_INITIAL_NOTIFY_CSEQ:
             self.worker.transaction_layer.timers.start(
                 self.worker.now, INITIAL_NOTIFY_TIMEOUT_S, request, 0
             )
 
-    def _on_notify_result(self, notice: Notification, status: int) -> None:
+    def _on_notify_result(self, completed_notify: Notification, status: int) -> None:
         """Handle a NOTIFY's result: end the subscription on 408 or 481, else send the next one."""
-        name = notice.watcher.instance
-        self.in_flight.pop(name, None)
-        notification = self.queued.pop(name, None)
+        name = completed_notify.watcher.instance
+        self.in_flight_notifies.pop(name, None)
+        notification = self.queued_notifies.pop(name, None)
         if status not in TERMINATING_STATUSES:
             if notification is not None:
                 self._send_now(notification)
             return
-        if status == STATUS_TIMEOUT and notice.expires_s:
-            contact = notice.watcher.contact
+        if status == STATUS_TIMEOUT and completed_notify.expires_s:
+            contact = completed_notify.watcher.contact
             self.worker.log.info(
-                "NOTIFY to subscriber timed out", watched=notice.aor, contact=contact
+                "NOTIFY to subscriber timed out", watched=completed_notify.aor, contact=contact
             )
         try:
-            self.subscriptions.terminate_silently(notice.aor, name, self.worker.wall_ms)
+            self.subscriptions.terminate_silently(completed_notify.aor, name, self.worker.wall_ms)
         except ShmError:  # the next failed NOTIFY retries the removal
             self.worker.counters.add(LOCK_TIMEOUTS, 1)
 

@@ -24,7 +24,7 @@ from proxy.core.branch cimport Branch, BranchOwner
 from proxy.core.header_changes cimport HeaderChanges, contact_set_by_policy
 from proxy.core.privacy cimport has_privacy_header, is_anonymous_uri, withholds_identity
 from proxy.core.relay cimport Relay
-from proxy.core.loop_detection cimport first_pass_branch
+from proxy.core.loop_detection cimport via_branch_before_spiral
 from proxy.core.context cimport WorkerContext
 from proxy.shm.named_values cimport encode_pairs
 from proxy.shm.packed cimport get_u16, get_u32, get_u64
@@ -58,8 +58,8 @@ cdef class CallTracker(DialogObserver):
     cdef int before_forward(self, Relay relay) except -1
     @cython.locals(message=Message, source=Address, outer=Dialog, dialog=Dialog, first_branch=bytes,
                    real_address=bytes, listener=Address, account=bytes)
-    cpdef bint create_dialog(self, Relay relay, unsigned int flags, unsigned int lifetime,
-                     bytes tag) except *
+    cpdef bint create_dialog(self, Relay relay, unsigned int flags, unsigned int lifetime_s,
+                     bytes sharing_tag) except *
     @cython.locals(changes=HeaderChanges, dialog=Dialog, contact=bytes, uris=list)
     cdef _store_rewritten_headers(self, Relay relay)
     @cython.locals(found=Dialog)
@@ -71,7 +71,9 @@ cdef class CallTracker(DialogObserver):
     @cython.locals(dialog=Dialog)
     cdef on_branches_changed(self, BranchOwner fork)
     @cython.locals(dialog=Dialog, store=DialogStore, found=bytes)
-    cdef bint is_handled_elsewhere(self, Relay relay, bint has_response, list unresponsive_branches) except *
+    cdef bint is_handled_elsewhere(
+        self, Relay relay, bint has_response, list unresponsive_branches
+    ) except *
     @cython.locals(relay=Relay, client=Transaction, dialog=Dialog, contact=bytes)
     cdef on_response(self, BranchOwner fork, int status, Message message, Branch branch)
     @cython.locals(relay=Relay, client=Transaction, destination=Address, listener=Address,

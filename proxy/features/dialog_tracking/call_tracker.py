@@ -17,7 +17,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.cseq import response_with_cseq
 from proxy.core.header_changes import contact_set_by_policy
 from proxy.core.hooks import DialogObserver
-from proxy.core.loop_detection import first_pass_branch
+from proxy.core.loop_detection import via_branch_before_spiral
 from proxy.core.privacy import has_privacy_header, is_anonymous_uri, withholds_identity
 from proxy.core.reject_reasons import record_branch_failure
 from proxy.core.relay import Relay
@@ -39,7 +39,7 @@ from proxy.dialog.layout import (
     LEG_STORE_SDP,
     LIFETIME_OFFSET,
     OWNER_NODE_OFFSET,
-    SHARING_TAG,
+    SHARING_TAG_INDEX,
     STATE_OFFSET,
     STORE_CALLER_SDP,
 )
@@ -60,7 +60,7 @@ from proxy.dialog.validation import (
 )
 from proxy.features.dialog_tracking.callee_fields import is_external_target, stage_callee_fields
 from proxy.features.dialog_tracking.cseq import (
-    raise_cseq_of_unverified_bye,
+    add_safety_margin_to_bye_cseq,
     record_initial_cseq_shift,
     restore_refer_event_id,
     restore_response_cseq,
@@ -176,16 +176,18 @@ class CallTracker(DialogObserver):
             return 0
         return 503 if rules.refuse_when_full else 0
 
-    def create_dialog(self, relay: Relay, flags: int, lifetime: int, tag: bytes) -> bool:
+    def create_dialog(self, relay: Relay, flags: int, lifetime_s: int, sharing_tag: bytes) -> bool:
         """Create the dialog record for an initial INVITE; return False if the table is full."""
         if relay.dialog is not None:  # created earlier for a profile, media relay or transfer
-            if flags or lifetime or tag:
-                relay.dialog.edit_encoded(partial(_with_dialog_options, flags, lifetime, tag))
+            if flags or lifetime_s or sharing_tag:
+                relay.dialog.edit_encoded(
+                    partial(_with_dialog_options, flags, lifetime_s, sharing_tag)
+                )
             return True
         message, source = relay.message, relay.source
         if message.via_count > 1:
             # a spiral: the dialog created on the first pass covers this pass too
-            first_branch = first_pass_branch(relay)
+            first_branch = via_branch_before_spiral(relay)
             outer = self.tracker.match_invite(message, first_branch) if first_branch else None
             if outer is not None and outer.is_live:
                 relay.did = outer.did
@@ -206,10 +208,10 @@ class CallTracker(DialogObserver):
             message,
             listener.uri_target,
             flags,
-            lifetime,
+            lifetime_s,
             source.uri_target,
             real_address,
-            tag,
+            sharing_tag,
             account,
         )
         if dialog is None:
@@ -272,8 +274,8 @@ class CallTracker(DialogObserver):
             return 481
         if dialog.callee_leg_offset >= 0:
             shift_request_cseq(relay, dialog)
-        if method == "BYE" and self.tracker.store.rules.replicated and self.may_miss_calls():
-            raise_cseq_of_unverified_bye(relay, dialog)
+        if method == "BYE" and self.tracker.store.rules.replicated and self.may_lack_peer_calls():
+            add_safety_margin_to_bye_cseq(relay, dialog)
         return 0
 
     def on_rejected(self, relay: Relay, status: int) -> None:
@@ -293,8 +295,8 @@ class CallTracker(DialogObserver):
         if dialog is not None and dialog.callee_leg_offset < 0:
             dialog.extend_setup_deadline()
             store_setup_state(dialog, fork, self.pid)
-            if self.tracker.store.rules.replicated and self.may_miss_calls():
-                _stop_retransmissions(fork)
+            if self.tracker.store.rules.replicated and self.may_lack_peer_calls():
+                _send_100_trying_now(fork)
 
     def is_taken_over(self, fork: BranchOwner) -> bool:
         """Return True if another worker or node now handles a fork's unanswered call."""
@@ -325,24 +327,24 @@ class CallTracker(DialogObserver):
         """
         return self.takeover is not None and self.takeover.delay_ring_timeout(fork)
 
-    def on_request_terminated(self, fork: Any, branch: Branch) -> bool:
+    def on_487_response(self, fork: Any, branch: Branch) -> bool:
         """Handle a 487 for a branch that has no final status yet. Return True if the 487 results
         from a ring timeout on this node or a peer, and so must be treated as that timeout.
         """
         if fork.cancelled or not self.tracker.store.rules.replicated:
             return False
-        return on_unrequested_487(fork, branch, self.may_miss_calls())
+        return on_unrequested_487(fork, branch, self.may_lack_peer_calls())
 
-    def guess_cancelled_branches(self, relay: Relay) -> list[tuple[Any, int]]:
+    def guess_cancel_targets(self, relay: Relay) -> list[tuple[Any, int]]:
         """Return the gateway branches to which to send a CANCEL whose INVITE is unknown here. An
         unreachable cluster peer may have forwarded that INVITE. The list is empty while all peers
         are in sync.
         """
-        if not self.may_miss_calls():
+        if not self.may_lack_peer_calls():
             return []
         return guess_gateway_branches(self.tracker, self.protected_addresses.gateways, relay)
 
-    def may_miss_calls(self) -> bool:
+    def may_lack_peer_calls(self) -> bool:
         """Return True while a peer node may have calls that have not been replicated here."""
         return self.tracker.store.peer_state() != PEERS_IN_SYNC
 
@@ -409,7 +411,11 @@ class CallTracker(DialogObserver):
         if dialog.callee_leg_offset >= 0 and message.cseq_method == "BYE":
             self.on_bye_response(dialog, message.cseq, message.status)
             return
-        contact = EMPTY_BYTES if fork.response_rewriter is None else fork.response_rewriter.contact
+        contact = (
+            EMPTY_BYTES
+            if fork.response_rewriter is None
+            else fork.response_rewriter.contact_set_by_policy
+        )
         if dialog.callee_leg_offset < 0:
             self._on_initial_response(dialog, fork, branch, message, contact)
         if message.status < 200 or relay is None:
@@ -637,7 +643,7 @@ class CallTracker(DialogObserver):
         return True
 
 
-def _stop_retransmissions(fork: Any) -> None:
+def _send_100_trying_now(fork: Any) -> None:
     """Send 100 Trying at once to stop the caller's INVITE retransmissions. A retransmission could
     reach a cluster peer that lacks the dialog record and would route the INVITE again.
     """
@@ -645,13 +651,17 @@ def _stop_retransmissions(fork: Any) -> None:
         fork.owner.send_response(100, b"Trying", b"", b"")
 
 
-def _with_dialog_options(flags: int, lifetime: int, tag: bytes, record: bytes) -> bytearray | None:
+def _with_dialog_options(
+    flags: int, lifetime_s: int, sharing_tag: bytes, record: bytes
+) -> bytearray | None:
     """Return a copy of a dialog record with `flags` added and its lifetime and sharing tag set.
     Return None if that changes nothing.
     """
-    draft = bytearray(copy_with_dialog_string(record, SHARING_TAG, tag) if tag else record)
+    draft = bytearray(
+        copy_with_dialog_string(record, SHARING_TAG_INDEX, sharing_tag) if sharing_tag else record
+    )
     put_u32(draft, FLAGS_OFFSET, get_u32(record, FLAGS_OFFSET) | flags)
-    put_u32(draft, LIFETIME_OFFSET, lifetime or get_u32(record, LIFETIME_OFFSET))
+    put_u32(draft, LIFETIME_OFFSET, lifetime_s or get_u32(record, LIFETIME_OFFSET))
     return None if draft == record else draft
 
 

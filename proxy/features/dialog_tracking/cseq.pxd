@@ -19,6 +19,6 @@ cpdef restore_refer_event_id(Relay relay, Dialog dialog)
 cpdef Message restore_response_cseq(DialogTracker tracker, Message response)
 @cython.locals(leg=Py_ssize_t, draft=bytearray)
 cpdef bytearray _with_initial_cseq_shift(
-    bytes tag, unsigned int received, unsigned int sent, bytes record)
+    bytes tag, unsigned int received_cseq, unsigned int sent_cseq, bytes record)
 @cython.locals(record=bytes)
 cdef _store_shift_from_route(Relay relay, Dialog dialog)

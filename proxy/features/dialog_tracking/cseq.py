@@ -36,7 +36,7 @@ from proxy.sip.references import SAME_DIRECTION_METHODS, shift_cseq_references
 if not cython.compiled:
     from proxy.shm.little_endian import get_u32, put_u32
 
-UNVERIFIED_CSEQ_GAP = 1_000  # more than the pings of several hours
+BYE_CSEQ_SAFETY_MARGIN = 1_000  # more than the pings of several hours
 
 
 def shift_request_cseq(relay: Relay, dialog: Dialog) -> None:
@@ -75,28 +75,30 @@ def _store_shift_from_route(relay: Relay, dialog: Dialog) -> None:
             record_initial_cseq_shift(dialog, relay.message.to_tag, received, received + shift)
 
 
-def raise_cseq_of_unverified_bye(relay: Relay, dialog: Dialog) -> None:
+def add_safety_margin_to_bye_cseq(relay: Relay, dialog: Dialog) -> None:
     """Increase a BYE's CSeq by a safety margin if the dialog's CSeq offset may be out of date.
 
     A cluster node that is now unreachable may have sent requests of its own in the dialog. A CSeq
     that is too low gets 500, whereas a gap is allowed (RFC 3261 §12.2.2).
     """
-    if dialog.commit_stamp == UNREPLICATED_COMMIT_STAMP or dialog.store.is_split():
+    if dialog.commit_stamp == UNREPLICATED_COMMIT_STAMP or dialog.store.is_split_brain():
         number = outgoing_cseq(relay) if relay.original_cseq else relay.message.cseq
-        increase_cseq(relay, min(number + UNVERIFIED_CSEQ_GAP, MAX_CSEQ) - relay.message.cseq)
+        increase_cseq(relay, min(number + BYE_CSEQ_SAFETY_MARGIN, MAX_CSEQ) - relay.message.cseq)
 
 
-def record_initial_cseq_shift(dialog: Dialog, tag: bytes, received: int, sent: int) -> None:
+def record_initial_cseq_shift(
+    dialog: Dialog, tag: bytes, received_cseq: int, sent_cseq: int
+) -> None:
     """Record in the dialog that the callee with the To tag `tag` received the INVITE with a higher
     CSeq than the caller sent.
 
     That happens after trunk authentication. Later requests get the same shift.
     """
-    dialog.edit_encoded(partial(_with_initial_cseq_shift, tag, received, sent))
+    dialog.edit_encoded(partial(_with_initial_cseq_shift, tag, received_cseq, sent_cseq))
 
 
 def _with_initial_cseq_shift(
-    tag: bytes, received: int, sent: int, record: bytes
+    tag: bytes, received_cseq: int, sent_cseq: int, record: bytes
 ) -> bytearray | None:
     """Return a copy of a dialog record that stores the offset between the caller's INVITE CSeq and
     the one sent to the callee. Return None if the callee leg `tag` is unknown or already has an
@@ -106,9 +108,9 @@ def _with_initial_cseq_shift(
     if leg < 0 or get_u32(record, leg + LEG_GENERATED_CSEQ):
         return None
     draft = bytearray(record)
-    put_u32(draft, leg + LEG_GENERATED_CSEQ, sent)
-    put_u32(draft, leg + LEG_CSEQ_SHIFT_BASE, received)
-    put_u32(draft, leg + LEG_PREV_CSEQ_SHIFT, sent - received)
+    put_u32(draft, leg + LEG_GENERATED_CSEQ, sent_cseq)
+    put_u32(draft, leg + LEG_CSEQ_SHIFT_BASE, received_cseq)
+    put_u32(draft, leg + LEG_PREV_CSEQ_SHIFT, sent_cseq - received_cseq)
     return draft
 
 

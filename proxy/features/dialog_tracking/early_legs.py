@@ -6,7 +6,7 @@ from proxy.core.branch import Branch
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.layout import (
     LEG_HAS_BYE,
-    LEG_LOST,
+    LEG_LOST_IN_CRASH,
 )
 from proxy.dialog.states import DialogState, EndReason
 from proxy.subscriptions.user_calls import normalize_contact
@@ -20,12 +20,12 @@ def branch_endpoint(branch: Branch) -> tuple[bytes, bytes]:
     ), b"" if client is None else client.address.uri_target
 
 
-def is_ringing_on_peer(record: DialogRecord, silent_branches: list[Branch]) -> bool:
+def is_ringing_on_peer(record: DialogRecord, unresponsive_branches: list[Branch]) -> bool:
     """Return True if one of the branches targets a phone that is ringing via another node."""
-    phones = [branch_endpoint(branch) for branch in silent_branches]
+    phones = [branch_endpoint(branch) for branch in unresponsive_branches]
     return any(
         leg.state == DialogState.EARLY
-        and not leg.flags & LEG_LOST
+        and not leg.flags & LEG_LOST_IN_CRASH
         and (normalize_contact(leg.contact), leg.destination) in phones
         for leg in record.callees
     )
@@ -34,7 +34,7 @@ def is_ringing_on_peer(record: DialogRecord, silent_branches: list[Branch]) -> b
 def mark_legs_lost(record: DialogRecord) -> bool:
     """Mark all callee legs as lost, because the worker that tracked them has crashed."""
     for leg in record.callees:
-        leg.flags |= LEG_LOST
+        leg.flags |= LEG_LOST_IN_CRASH
     return True
 
 

@@ -55,7 +55,7 @@ def stored_identity(dialog: Dialog, party: CallEnd) -> bytes:
     return known.get(b"" if party.is_caller else party.tag[:MAX_TAG_BYTES], b"")
 
 
-def is_restricted(lines: bytes) -> bool:
+def requests_privacy(lines: bytes) -> bool:
     """Return True if a party's stored identity header lines include a request for privacy."""
     return lines.startswith(b"Privacy:")
 

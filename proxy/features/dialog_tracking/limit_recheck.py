@@ -19,8 +19,9 @@ if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
     from proxy.features.dialog_tracking.call_tracker import CallTracker
 
-MAX_WAIT_S: Final = 1.2  # the second retransmission, after 1.5 seconds, gets a response
-MIN_INTERVAL_S: Final = 0.1  # between two checks by one worker, because each scans all members
+MAX_INVITE_DELAY_S: Final = 1.2  # the second retransmission, after 1.5 seconds, gets a response
+# between two checks by one worker, because each scans all members
+MIN_RECHECK_INTERVAL_S: Final = 0.1
 MAX_PINGED_CALLS: Final = 100
 
 
@@ -29,10 +30,10 @@ class LimitRecheck:
     call limit are still up.
     """
 
-    def __init__(self, calls: CallTracker) -> None:
-        self.calls = calls
-        self.store = calls.tracker.store
-        self.waiting = RecentMessages()
+    def __init__(self, call_tracker: CallTracker) -> None:
+        self.call_tracker = call_tracker
+        self.dialog_store = call_tracker.tracker.store
+        self.delayed_invites = RecentMessages()
         self.next_check_at = 0.0
 
     def on_limit_reached(self, request: ProxyRequest, name: bytes, value: bytes) -> None:
@@ -42,32 +43,36 @@ class LimitRecheck:
 
         A full gateway is not checked, because the call can use the next one.
         """
-        if name in BUILTIN_PROFILES or not self.store.is_split() or not _is_retransmitted(request):
+        if (
+            name in BUILTIN_PROFILES
+            or not self.dialog_store.is_split_brain()
+            or not _will_be_retransmitted(request)
+        ):
             return
         worker, message = request.worker, request.message
-        first_seen = self.waiting.add((message.call_id, message.branch), worker.now)
-        if first_seen is None or worker.now - first_seen >= MAX_WAIT_S:
+        first_seen = self.delayed_invites.add((message.call_id, message.branch), worker.now)
+        if first_seen is None or worker.now - first_seen >= MAX_INVITE_DELAY_S:
             return
         request.drop()
         worker.counters.add(DROP_REQUESTS, 1)
         if worker.now >= self.next_check_at:
-            self.next_check_at = worker.now + MIN_INTERVAL_S
-            for key in self._member_keys(name, value):
-                self.calls.bridge_manager.notify_owning_worker(key)
+            self.next_check_at = worker.now + MIN_RECHECK_INTERVAL_S
+            for key in self._dialog_keys_in_profile(name, value):
+                self.call_tracker.bridge_manager.notify_owning_worker(key)
 
-    def _member_keys(self, name: bytes, value: bytes) -> set[bytes]:
+    def _dialog_keys_in_profile(self, name: bytes, value: bytes) -> set[bytes]:
         """Return the dialog keys of the calls in a profile."""
-        profiles = self.store.profiles
+        profiles = self.dialog_store.profiles
         hashes = profiles.table.list_dialog_hashes(profiles.make_table_key(name, value))
         return {
             key
             for key_hash in hashes[:MAX_PINGED_CALLS]
-            for key, record, _ in self.store.table.bucket_records(key_hash)
+            for key, record, _ in self.dialog_store.table.bucket_records(key_hash)
             if is_record_well_formed(record) and has_profile(record, name, value)
         }
 
 
-def _is_retransmitted(invite: ProxyRequest) -> bool:
+def _will_be_retransmitted(invite: ProxyRequest) -> bool:
     """Return True if the caller will retransmit its INVITE, because it uses UDP and has had no
     response yet.
     """

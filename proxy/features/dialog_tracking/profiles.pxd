@@ -9,7 +9,9 @@ cdef bytes LIMIT, OVERLOAD
 
 cpdef CallTracker require_call_tracker(WorkerContext worker)
 @cython.locals(calls=CallTracker, relay=Relay)
-cpdef bint track_call(ProxyRequest request, str flags=*, int timeout=*, object tag=*) except *
+cpdef bint track_call(
+    ProxyRequest request, str flags=*, int timeout=*, object sharing_tag=*
+) except *
 @cython.locals(dialog=Dialog)
 cpdef bint add_to_profile(ProxyRequest request, object name, object value, object limit) except *
 @cython.locals(dialog=Dialog)

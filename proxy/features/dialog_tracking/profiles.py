@@ -22,18 +22,20 @@ def require_call_tracker(worker: WorkerContext) -> CallTracker:
     return calls
 
 
-def track_call(request: ProxyRequest, flags: str = "", timeout: int = 0, tag: Text = "") -> bool:
+def track_call(
+    request: ProxyRequest, flags: str = "", timeout: int = 0, sharing_tag: Text = ""
+) -> bool:
     """Track the dialogs that an initial INVITE creates; return False if the table is full."""
     if request.method != "INVITE" or request.in_dialog:
         raise ValueError("only an initial INVITE can create a dialog")
     calls, relay = require_call_tracker(request.worker), request.relay_state
     cluster = calls.tracker.store.cluster
-    tag = as_bytes(tag)
-    if tag and cluster is not None and not cluster.has_tag(tag):
-        raise ValueError(f"[cluster] tags has no {as_text(tag)}")
+    sharing_tag = as_bytes(sharing_tag)
+    if sharing_tag and cluster is not None and not cluster.has_tag(sharing_tag):
+        raise ValueError(f"[cluster] tags has no {as_text(sharing_tag)}")
     request.record_route()
     bits = parse_dialog_flag_letters(flags) if flags else 0
-    if not calls.create_dialog(relay, bits, timeout, tag):
+    if not calls.create_dialog(relay, bits, timeout, sharing_tag):
         request.rejected_by = OVERLOAD
         return False
     if relay.dialog is not None:
@@ -41,7 +43,7 @@ def track_call(request: ProxyRequest, flags: str = "", timeout: int = 0, tag: Te
         context = request.fork  # of a failed `relay()`, which may be the last
         if context is not None and context.final_status:
             calls.on_rejected(relay, context.final_status)
-        elif context is not None and not context.open_branches:
+        elif context is not None and not context.open_branch_count:
             context.dialog_observer = calls
     return True
 

@@ -23,20 +23,21 @@ from proxy.core.default_target import default_target
 from proxy.core.fork import Fork
 from proxy.core.hooks import get_topology_filter
 from proxy.core.privacy import identity_removal_edits
-from proxy.core.request import EARLY_TIMEOUT_MS, ServerRequest
+from proxy.core.request import RING_TIMEOUT_TOLERANCE_MS, ServerRequest
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.peer_sync import PeerSyncTimes
 from proxy.dialog.states import DialogState
-from proxy.features.dialog_tracking.ring_timeout import needs_confirmation, ringing_branches
+from proxy.features.dialog_tracking.ring_timeout import needs_timeout_confirmation, ringing_branches
 from proxy.features.dialog_tracking.setup_state import SetupState, StoredBranch, copy_route
 from proxy.registrar.lookup import Target
 from proxy.sip.message import parse
 from proxy.sip.patching import build_forwarded_response
 from proxy.transaction.timers import TimerOwner
 
-CHECK_INTERVAL_S: Final = 0.1
+RESTORE_CHECK_INTERVAL_S: Final = 0.1
 MAX_REPLAY_S: Final = 4.0  # for the policy's lookups; then the call continues without the policy
-MIN_TIMEOUT_S: Final = 1.5  # time for a response to the retransmitted INVITE, which may be a 2xx
+# time for a response to the retransmitted INVITE, which may be a 2xx
+MIN_RESPONSE_TIMEOUT_S: Final = 1.5
 MAX_HELD_MESSAGES: Final = 16  # further ones are dropped, and their senders retransmit them
 
 
@@ -86,7 +87,7 @@ class CallReplay(TimerOwner):
         if request.replay is self and now >= self.give_up_at:
             self.continue_without_policy()
         if request.replay is self or (self._waits_for_media() and now < self.give_up_at):
-            request.worker.transaction_layer.timers.start(now, CHECK_INTERVAL_S, self, 0)
+            request.worker.transaction_layer.timers.start(now, RESTORE_CHECK_INTERVAL_S, self, 0)
             return
         if self.cancel_reason is not None and not request.cancelled:
             request.cancel(self.cancel_reason, now)
@@ -99,19 +100,21 @@ class CallReplay(TimerOwner):
         the media relay to rewrite its SDP.
         """
         fork = self.request.fork
-        return fork is not None and any(branch.resume is not None for branch in fork.branches)
+        return fork is not None and any(
+            branch.resume_callback is not None for branch in fork.branches
+        )
 
     # -- the core's `Replay` interface ------------------------------------------------------------
 
-    def next_branch(self) -> StoredBranch:
+    def peek_next_stored_branch(self) -> StoredBranch:
         """Return the first stored branch that the policy's next `relay()` call will restore."""
         return self.unrestored_relays[0][0]
 
-    def cancel_later(self, reason: bytes) -> None:
+    def cancel_after_restore(self, reason: bytes) -> None:
         """Cancel the request once its branches are restored."""
         self.cancel_reason = reason
 
-    def restore_relay(self, targets: list[Target] | None) -> None:
+    def restore_next_relay_call(self, targets: list[Target] | None) -> None:
         """Restore the stored branches of one `relay()` call, instead of creating new ones."""
         request, fork = self.request, self.request.fork
         assert fork is not None
@@ -136,7 +139,7 @@ class CallReplay(TimerOwner):
         if request.fork is None:
             relay.record_route = True
             topology = get_topology_filter(request.worker)
-            relay.topology_hiding = relay.topology_hiding or topology.state_of_invite(
+            relay.topology_hiding = relay.topology_hiding or topology.hiding_state_of_invite(
                 request.message
             )
             if not request.ensure_transaction() or not request.create_fork():
@@ -145,7 +148,7 @@ class CallReplay(TimerOwner):
         assert fork is not None
         request.start_outcome()
         for stored in self.unrestored_relays:
-            if not fork.open_branches:
+            if not fork.open_branch_count:
                 request.earlier_branch_count = len(fork.branches)
             for stored_branch in stored:
                 self._restore_branch(fork, stored_branch, stored_branch.target)
@@ -160,29 +163,29 @@ class CallReplay(TimerOwner):
         """
         request, worker = self.request, self.request.worker
         outcome = request.outcome
-        if fork.open_branches and deadline_ms and outcome is not None:
+        if fork.open_branch_count and deadline_ms and outcome is not None:
             # Whole seconds keep the number of timer queues small.
-            left_s = max(round((deadline_ms - worker.wall_ms) / 1_000), MIN_TIMEOUT_S)
+            left_s = max(round((deadline_ms - worker.wall_ms) / 1_000), MIN_RESPONSE_TIMEOUT_S)
             if (
-                self._confirms_timeout_now(deadline_ms)
-                and len(ringing_branches(fork)) == fork.open_branches
+                self._needs_timeout_confirmation(deadline_ms)
+                and len(ringing_branches(fork)) == fork.open_branch_count
             ):
-                left_s = CHECK_INTERVAL_S
+                left_s = RESTORE_CHECK_INTERVAL_S
             outcome.set_timeout(fork, left_s, worker.now)
         fork.deadline_ms = deadline_ms
         if not (request.replay or self.cancel_reason is None or self._waits_for_media()):
             request.cancel(self.cancel_reason, worker.now)
-        elif not fork.open_branches:
+        elif not fork.open_branch_count:
             fork.on_no_open_branches(worker.now)
 
-    def _confirms_timeout_now(self, deadline_ms: int) -> bool:
+    def _needs_timeout_confirmation(self, deadline_ms: int) -> bool:
         """Return True if the ring timeout at `deadline_ms` has expired, but an unreachable peer may
         have seen the call answered or cancelled. The callees must then confirm with a 487 that they
         were still ringing.
         """
         store = self.dialog.store
-        is_due = 0 < deadline_ms <= store.wall_ms + EARLY_TIMEOUT_MS
-        return is_due and needs_confirmation(self.dialog)
+        is_due = 0 < deadline_ms <= store.wall_ms + RING_TIMEOUT_TOLERANCE_MS
+        return is_due and needs_timeout_confirmation(self.dialog)
 
     def _may_have_stopped_ringing(self, branch: Branch) -> bool:
         """Return True if a branch is stored as ringing, but may have got its final response through
@@ -193,8 +196,8 @@ class CallReplay(TimerOwner):
         """
         store = self.dialog.store
         is_outdated = PeerSyncTimes(store.table).is_long_outage(store.wall_ms)
-        return self._confirms_timeout_now(branch.deadline_ms) or (
-            is_outdated and needs_confirmation(self.dialog)
+        return self._needs_timeout_confirmation(branch.deadline_ms) or (
+            is_outdated and needs_timeout_confirmation(self.dialog)
         )
 
     def _restore_branch(self, fork: Fork, stored_branch: StoredBranch, target: Target) -> None:
@@ -203,16 +206,19 @@ class CallReplay(TimerOwner):
         tried = relay.gateways_tried or []
         if stored_branch.gateway and (not tried or tried[-1][1] != stored_branch.gateway):
             relay.gateways_tried = [*tried, (target, stored_branch.gateway)]
-        fork.relay_number, fork.deadline_ms = stored_branch.relay_number, stored_branch.deadline_ms
-        branch = fork.add_branch(target, stored_branch.breadth)
+        fork.relay_call_number, fork.deadline_ms = (
+            stored_branch.relay_number,
+            stored_branch.deadline_ms,
+        )
+        branch = fork.add_branch(target, stored_branch.max_breadth)
         branch.via_branch, branch.sent_ms = stored_branch.via_branch, stored_branch.sent_ms
         branch.address = branch.destination = stored_branch.destination
         branch.listener, branch.outgoing_cseq = stored_branch.listener, stored_branch.cseq
         if stored_branch.failure_status:
             _restore_failure(fork, branch, stored_branch)
             return
-        fork.open_branches += 1
-        branch.resume = partial(self._restore_transaction, fork)
+        fork.open_branch_count += 1
+        branch.resume_callback = partial(self._restore_transaction, fork)
         fork.send_branch(branch, fork.worker.now)  # which may first ask the media relay
 
     def _restore_transaction(self, fork: Fork, branch: Branch, now: float) -> None:
@@ -224,7 +230,7 @@ class CallReplay(TimerOwner):
         worker, relay, address = fork.worker, fork.relay, branch.destination
         assert address is not None
         layer, name, listener = worker.transaction_layer, branch.via_branch, branch.listener
-        branch.resume = None
+        branch.resume_callback = None
         if branch.outgoing_cseq:
             increase_cseq(relay, branch.outgoing_cseq - relay.message.cseq)
             fork.original_cseq = relay.original_cseq
@@ -261,10 +267,10 @@ def _restore_failure(fork: Fork, branch: Branch, stored_branch: StoredBranch) ->
     branch.failure_response = stored_branch.failure_response
     if stored_branch.failure_response:
         response = branch.response = parse(stored_branch.failure_response)
-        branch.edits = identity_removal_edits(
+        branch.response_header_edits = identity_removal_edits(
             fork.worker, response, fork.server_transaction.address
         )
-        branch.datagram = build_forwarded_response(response, branch.edits)
+        branch.forwarded_response = build_forwarded_response(response, branch.response_header_edits)
 
 
 def _find_target(targets: list[Target], stored_branch: StoredBranch) -> Target | None:
@@ -303,7 +309,7 @@ def _add_untried_targets(fork: Fork, targets: list[Target], tried: list[Target])
         item for item in targets if not any(flow in tried for flow in _outbound_flow_targets(item))
     ]
     current_q = min(item.q for item in tried)
-    parallel = [item for item in rest if item.q >= current_q and fork.open_branches]
-    fork.untried_groups = group_by_q([item for item in rest if item not in parallel])
+    parallel = [item for item in rest if item.q >= current_q and fork.open_branch_count]
+    fork.untried_q_groups = group_by_q([item for item in rest if item not in parallel])
     if parallel:
         fork.start(parallel, fork.worker.now)

@@ -14,9 +14,9 @@ from typing import Any, Final
 from proxy.core.branch import Branch
 from proxy.core.branch_states import FINAL, PROCEEDING
 from proxy.core.fork import Fork
-from proxy.core.request import EARLY_TIMEOUT_MS
+from proxy.core.request import RING_TIMEOUT_TOLERANCE_MS
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import SHARING_TAG
+from proxy.dialog.layout import SHARING_TAG_INDEX
 from proxy.dialog.record import read_dialog_string
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 from proxy.transaction.states import TransactionState
@@ -25,7 +25,7 @@ from proxy.transaction.timers import TimerOwner
 CONFIRMATION_TIMEOUT_S: Final = 8.0  # covers the retransmission after 7.5 s (RFC 3261 §17.2.1)
 
 
-def needs_confirmation(dialog: Dialog) -> bool:
+def needs_timeout_confirmation(dialog: Dialog) -> bool:
     """Return True if an unreachable cluster peer may have received messages of this unanswered
     call, so that a ring timeout needs the callee's confirmation.
 
@@ -34,26 +34,28 @@ def needs_confirmation(dialog: Dialog) -> bool:
     store = dialog.store
     if store.peer_state() == PEERS_IN_SYNC or store.rules.anycast:
         return False
-    return bool(read_dialog_string(dialog.encoded_record, SHARING_TAG)) or store.is_split()
+    return (
+        bool(read_dialog_string(dialog.encoded_record, SHARING_TAG_INDEX)) or store.is_split_brain()
+    )
 
 
 def ringing_branches(fork: Fork) -> list[Branch]:
     """Return a fork's branches that have had a provisional response but no final one."""
-    return [each for each in fork.branches if each.state == PROCEEDING and not each.is_expired]
+    return [each for each in fork.branches if each.state == PROCEEDING and not each.is_timed_out]
 
 
 class RingTimeoutConfirmation(TimerOwner):
     """The wait for the 487 responses of a fork whose ring timeout has expired.
 
-    If one is missing, the callee is either down or has finished through the peer. `must_wait`
-    decides whether the call is then left alone. Its argument is True if the callee has responded to
-    the CANCEL.
+    If one is missing, the callee is either down or has finished through the peer.
+    `should_drop_fork` decides whether the call is then left alone. Its argument is True if the
+    callee has responded to the CANCEL.
     """
 
-    def __init__(self, fork: Fork, must_wait: Callable[[bool], bool]) -> None:
+    def __init__(self, fork: Fork, should_drop_fork: Callable[[bool], bool]) -> None:
         self.fork = fork
         self.branches = ringing_branches(fork)
-        self.must_wait = must_wait
+        self.should_drop_fork = should_drop_fork
 
     def start(self, now: float) -> None:
         """Send CANCEL on the ringing branches, abandon the other pending ones, and start waiting
@@ -70,7 +72,7 @@ class RingTimeoutConfirmation(TimerOwner):
         unconfirmed = [each for each in self.branches if each.state != FINAL]
         if fork.final_status or fork.cancelled or not unconfirmed:
             return
-        if self.must_wait(any(map(self._has_responded_to_cancel, unconfirmed))):
+        if self.should_drop_fork(any(map(self._has_responded_to_cancel, unconfirmed))):
             fork.drop_silently()
         else:
             fork.expire_open_branches(now, False)
@@ -90,13 +92,16 @@ def on_unrequested_487(fork: Any, branch: Branch, is_peer_unreachable: bool) -> 
     timeout. Before, an unreachable peer has forwarded the caller's CANCEL, so the call is
     cancelled.
     """
-    if fork.final_status or fork.is_in_dialog or branch.is_expired:
+    if fork.final_status or fork.is_in_dialog or branch.is_timed_out:
         return False
-    is_due = branch.is_abandoned or branch.deadline_ms <= fork.worker.wall_ms + EARLY_TIMEOUT_MS
+    is_due = (
+        branch.is_failover_stopped
+        or branch.deadline_ms <= fork.worker.wall_ms + RING_TIMEOUT_TOLERANCE_MS
+    )
     if branch.deadline_ms and is_due:
-        branch.is_abandoned, fork.untried_groups = True, None
+        branch.is_failover_stopped, fork.untried_q_groups = True, None
         return True
-    if is_peer_unreachable and not branch.is_abandoned:
+    if is_peer_unreachable and not branch.is_failover_stopped:
         branch.state = FINAL  # so that only the other branches get a CANCEL
         fork.owner.cancel(b"", fork.worker.now)
     return False

@@ -21,7 +21,9 @@ cdef bytearray _encode_buffer
 cpdef store_setup_state(Dialog dialog, Fork fork, unsigned int pid)
 cpdef discard_setup_state(Dialog dialog)
 cpdef copy_route(Target target, Target stored)
-@cython.locals(p="unsigned char *", offset=Py_ssize_t, call_end=Py_ssize_t, branch=Branch, text=bytes)
+@cython.locals(
+    p="unsigned char *", offset=Py_ssize_t, call_end=Py_ssize_t, branch=Branch, text=bytes
+)
 cdef bytes _encode_setup_state(ServerRequest request, Fork fork, unsigned int pid)
 @cython.locals(target=Target, destination=Address, offset=Py_ssize_t, has_room=bint)
 cdef Py_ssize_t _put_branch(

@@ -52,7 +52,7 @@ class StoredBranch:
         self.relay_number: int = get_u16(block, 2)
         self.failure_status: int = get_u16(block, 4)  # 0 while the branch is open
         self.listener: int = get_u16(block, 6)
-        self.breadth: int = get_u16(block, 8)
+        self.max_breadth: int = get_u16(block, 8)
         self.cseq: int = get_u32(block, 10)  # 0 if the caller's CSeq was kept
         self.sent_ms: int = get_u64(block, 18)
         self.deadline_ms: int = get_u64(block, 26)  # of the ring timeout; 0 for none
@@ -74,7 +74,7 @@ class SetupState:
         self.owner: tuple[int, int] = (get_u16(call, 2), get_u32(call, 4))  # node and PID
         self.listener: int = get_u16(call, 8)
         self.cancelled = call[10] > 0
-        self.takeovers = call[11]
+        self.takeover_count = call[11]
         self.source: Address = address_from_sockaddr(source)
         self.branches = [StoredBranch(block) for block in branches]
 
@@ -203,7 +203,7 @@ def _encode_setup_state(request: ServerRequest, fork: Any, pid: int) -> bytes:
 def _put_branch(buffer: bytearray, start: int, branch: Branch, gateway: bytes) -> int:
     """Write a branch's block at offset `start`, and return the offset after it."""
     target, destination = branch.target, branch.destination
-    put_u16(buffer, start + 2, branch.relay_number)
+    put_u16(buffer, start + 2, branch.relay_call_number)
     put_u16(buffer, start + 4, branch.failure_status)
     put_u16(buffer, start + 6, branch.listener)
     put_u16(buffer, start + 8, branch.max_breadth)

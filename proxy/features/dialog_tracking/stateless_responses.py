@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from proxy.core.reject_reasons import MAX_FIELD_BYTES, route_cdr_fields
+from proxy.core.reject_reasons import MAX_CDR_FIELD_BYTES, route_cdr_fields
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import (
+    CALLER_REAL_ADDRESS_INDEX,
     LEG_NOT_REGISTERED,
-    LEG_REAL_ADDRESS,
-    REAL_ADDRESS,
+    LEG_REAL_ADDRESS_INDEX,
 )
 from proxy.dialog.nat import real_address_for_contact
 from proxy.dialog.observations import CalleeAddress, Observation, apply_or_defer_observation
@@ -56,29 +56,31 @@ MAX_DIALOG_IDS = 4  # of one response; the callee could add any number
 
 
 def track_stateless_response(
-    calls: CallTracker, response: Message, source: Address, listener: int
+    call_tracker: CallTracker, response: Message, source: Address, listener: int
 ) -> None:
     """Update the dialog from a response to INVITE, UPDATE or BYE, other than 100."""
     status, method = response.status, response.cseq_method
-    dialog = _find_initial_dialog(calls, response) if method == "INVITE" else None
+    dialog = _find_initial_dialog(call_tracker, response) if method == "INVITE" else None
     if dialog is None:
         if method == "INVITE" and status >= 300:
-            calls.tracker.on_unknown_failure(response, parse_via(response.values(VIA)[1]).branch)
-        elif method == "INVITE" and status >= 200 and calls.may_miss_calls():
-            _store_unknown_answer(calls.tracker.store, response, source)
-        _track_in_dialog_response(calls, response, source)
+            call_tracker.tracker.on_failure_of_unknown_call(
+                response, parse_via(response.values(VIA)[1]).branch
+            )
+        elif method == "INVITE" and status >= 200 and call_tracker.may_lack_peer_calls():
+            _store_2xx_of_unknown_call(call_tracker.tracker.store, response, source)
+        _track_in_dialog_response(call_tracker, response, source)
         return
-    ours: Address = calls.worker.identity.listeners[listener]
+    ours: Address = call_tracker.worker.identity.listeners[listener]
     real_address = real_address_for_contact(remote_target(response), EMPTY_BYTES, source)
     stored = find_stored_branch(dialog, response.branch)
     flags = 0
     if status >= 200 and stored is not None:
-        flags = _record_route(calls, dialog, stored, source)
+        flags = _store_branch_cdr_fields(call_tracker, dialog, stored, source)
     elif status >= 200 and load_setup_state(dialog.encoded_record) is not None:
-        flags = _record_unknown_route(calls, dialog, response, source)
+        flags = _store_inferred_cdr_fields(call_tracker, dialog, response, source)
     if status >= 300:
         dialog.cancelled = status == 487  # the worker that saw the CANCEL has crashed
-        dialog.stage_extension(b"phrase", response.reason[:MAX_FIELD_BYTES])
+        dialog.stage_extension(b"phrase", response.reason[:MAX_CDR_FIELD_BYTES])
         dialog.on_failure(status)
         return
     socket, destination = ours.uri_target, source.uri_target
@@ -93,23 +95,30 @@ def track_stateless_response(
         record_initial_cseq_shift(dialog, response.to_tag, cseq, sent)
 
 
-def _record_route(calls: CallTracker, dialog: Dialog, branch: StoredBranch, source: Address) -> int:
+def _store_branch_cdr_fields(
+    call_tracker: CallTracker, dialog: Dialog, branch: StoredBranch, source: Address
+) -> int:
     """Store the routing CDR fields, such as the gateway, for a branch that another worker sent.
     Return the flags for the callee leg in the dialog record.
     """
-    relay = restore_relay_state(calls.worker, dialog)
+    relay = restore_relay_state(call_tracker.worker, dialog)
     flags = LEG_NOT_REGISTERED if is_external_target(relay, branch.target) else 0
     for target, _ in relay.gateways_tried or ():
         if target.uri == branch.target.uri and target.received == branch.target.received:
             branch.target = target
     stage_callee_fields(
-        dialog, calls.worker.features[ProtectedAddresses], relay, branch.target, source, flags
+        dialog,
+        call_tracker.worker.features[ProtectedAddresses],
+        relay,
+        branch.target,
+        source,
+        flags,
     )
     return flags
 
 
-def _record_unknown_route(
-    calls: CallTracker, dialog: Dialog, response: Message, source: Address
+def _store_inferred_cdr_fields(
+    call_tracker: CallTracker, dialog: Dialog, response: Message, source: Address
 ) -> int:
     """Infer and store the routing CDR fields for a response whose branch only a cluster peer knows.
     Return the flags for the callee leg in the dialog record.
@@ -117,11 +126,11 @@ def _record_unknown_route(
     The response's source identifies the gateway. The number is known only if the Via branch shows
     that the policy has not changed it.
     """
-    protected = calls.worker.features[ProtectedAddresses]
+    protected = call_tracker.worker.features[ProtectedAddresses]
     gateway = protected.gateways and protected.gateways.sources.find_gateway(source, EMPTY_BYTES)
     if not gateway:
         return 0
-    relay = restore_relay_state(calls.worker, dialog)
+    relay = restore_relay_state(call_tracker.worker, dialog)
     target = gateway.target(relay.request_uri, parse_uri(relay.request_uri).user)
     earlier = [each for each in relay.gateways_tried or () if each[1] != gateway.encoded_name]
     relay.gateways_tried = [*earlier, (target, gateway.encoded_name)]
@@ -132,25 +141,27 @@ def _record_unknown_route(
     return LEG_NOT_REGISTERED
 
 
-def _track_in_dialog_response(calls: CallTracker, response: Message, source: Address) -> None:
+def _track_in_dialog_response(
+    call_tracker: CallTracker, response: Message, source: Address
+) -> None:
     """Update the dialog after forwarding a response to an in-dialog request statelessly."""
-    dialog = calls.tracker.match_dialog(response)
+    dialog = call_tracker.tracker.match_dialog(response)
     if dialog is None or response.status < 200:
         return
     if response.cseq_method == "BYE":
-        calls.on_bye_response(dialog, response.cseq, response.status)
+        call_tracker.on_bye_response(dialog, response.cseq, response.status)
     elif response.status < 300:
         contact = remote_target(response)
         real_address = real_address_for_contact(contact, _previous_nat_contact(dialog), source)
         dialog.on_target_refresh(EMPTY_BYTES, EMPTY_BYTES, contact, real_address)
 
 
-def _find_initial_dialog(calls: CallTracker, response: Message) -> Dialog | None:
+def _find_initial_dialog(call_tracker: CallTracker, response: Message) -> Dialog | None:
     """Return the dialog whose initial INVITE a response belongs to, or None."""
     below = parse_via(response.values(VIA)[1])
-    found = calls.tracker.match_invite(response, below.branch)
+    found = call_tracker.tracker.match_invite(response, below.branch)
     for did in _dialog_ids(response) if found is None else ():
-        found = found or calls.tracker.match_invite(response, EMPTY_BYTES, did)
+        found = found or call_tracker.tracker.match_invite(response, EMPTY_BYTES, did)
     return found
 
 
@@ -160,7 +171,7 @@ def _dialog_ids(response: Message) -> list[bytes]:
     return [did for uri in uris if (did := uri.param(b"did"))]
 
 
-def _store_unknown_answer(store: DialogStore, response: Message, source: Address) -> None:
+def _store_2xx_of_unknown_call(store: DialogStore, response: Message, source: Address) -> None:
     """Store the callee's address from a 2xx whose INVITE is known only to an unreachable cluster
     peer.
 
@@ -191,8 +202,8 @@ def _previous_nat_contact(dialog: Dialog) -> bytes:
     """Return the stored Contact of an in-dialog request's recipient; empty unless behind NAT."""
     if dialog.from_caller:
         real_address = read_leg_string(
-            dialog.encoded_record, dialog.callee_leg_offset, LEG_REAL_ADDRESS
+            dialog.encoded_record, dialog.callee_leg_offset, LEG_REAL_ADDRESS_INDEX
         )
     else:
-        real_address = read_dialog_string(dialog.encoded_record, REAL_ADDRESS)
+        real_address = read_dialog_string(dialog.encoded_record, CALLER_REAL_ADDRESS_INDEX)
     return recipient_contact(dialog) if real_address else EMPTY_BYTES

@@ -27,12 +27,12 @@ from proxy.core.request import ServerRequest
 from proxy.dialog.bridge import read_bridge, read_transfer_state
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import (
+    CALLER_SOCKET_INDEX,
     CREATED_MS_OFFSET,
     FLAGS_OFFSET,
     HAS_BRIDGE_STATE,
     NEXT_CHECK_OFFSET,
-    SHARING_TAG,
-    SOCKET,
+    SHARING_TAG_INDEX,
     STATE_OFFSET,
 )
 from proxy.dialog.observations import apply_observation, is_observation, read_observation
@@ -40,10 +40,10 @@ from proxy.dialog.record import dialog_key, read_dialog_string
 from proxy.dialog.states import DialogEvent, DialogState
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.limit_recheck import LimitRecheck
-from proxy.features.dialog_tracking.replay import MIN_TIMEOUT_S, CallReplay
+from proxy.features.dialog_tracking.replay import MIN_RESPONSE_TIMEOUT_S, CallReplay
 from proxy.features.dialog_tracking.ring_timeout import (
     RingTimeoutConfirmation,
-    needs_confirmation,
+    needs_timeout_confirmation,
     ringing_branches,
 )
 from proxy.features.dialog_tracking.setup_state import (
@@ -71,7 +71,8 @@ MAX_TAKEOVERS: Final = 8  # of a call that makes no progress; its replay may be 
 LONG_OUTAGE_S: Final = 2.0  # cut off for this long, a node may have missed the end of its own calls
 MAX_PEER_RESYNC_WAIT_S: Final = 5.0  # then it waits this long for its peer before it resumes them
 PEER_STATE_DELAY_MS: Final = 1_000  # a call that began this recently is what has ended the outage
-RESCAN_AFTER_S: Final = 1.3  # the former owner's last records may arrive after the tag has moved
+# the former owner's last records may arrive after the tag has moved
+RESCAN_AFTER_FAILOVER_S: Final = 1.3
 
 
 def resume_stored_request(
@@ -95,9 +96,9 @@ def resume_stored_request(
     request = make_request(worker, message, source, listener)
     request.is_resumed = True
     request.run(core.policy)
-    outcome, left_s = request.outcome, max(ring_deadline - worker.wall, MIN_TIMEOUT_S)
-    if ring_deadline and outcome and outcome.context and left_s < outcome.timeout:
-        outcome.set_timeout(outcome.context, left_s, worker.now)
+    outcome, left_s = request.outcome, max(ring_deadline - worker.wall, MIN_RESPONSE_TIMEOUT_S)
+    if ring_deadline and outcome and outcome.fork and left_s < outcome.timeout:
+        outcome.set_timeout(outcome.fork, left_s, worker.now)
 
 
 class CallTakeover:
@@ -116,12 +117,13 @@ class CallTakeover:
         self.store = self.call_tracker.tracker.store
         self.owner = (self.store.rules.node, pid)
         self.handles_call = handles_call
-        self.watcher: VirtualIpWatcher | None = None
+        self.virtual_ip_watcher: VirtualIpWatcher | None = None
         self.replays: dict[bytes, CallReplay] = {}  # those in progress, by dialog key
-        self.dropped_keys: set[bytes] = set()  # calls that this node may have to resume again
-        self.probed_keys: set[bytes] = set()  # calls that were resumed again as a probe
-        self.unknown_calls = UnknownCallFilter(self.worker, self.store)
-        self.worker.features[UnknownCallFilter] = self.unknown_calls
+        # calls that this node may have to resume again
+        self.dropped_dialog_keys: set[bytes] = set()
+        self.probed_dialog_keys: set[bytes] = set()  # calls that were resumed again as a probe
+        self.unknown_call_filter = UnknownCallFilter(self.worker, self.store)
+        self.worker.features[UnknownCallFilter] = self.unknown_call_filter
         self.worker.features[LimitRecheck] = LimitRecheck(self.call_tracker)
         self.peer_state = PEERS_IN_SYNC
         self.rescan_at = inf
@@ -138,20 +140,20 @@ class CallTakeover:
         That is so if another worker or node owns or has finished the call, or if responses may be
         getting lost in a network partition.
         """
-        dialog = self._exclusive_dialog(fork)
+        dialog = self._single_owner_dialog(fork)
         if dialog is None:
             return False
-        if self._has_lost_call(fork, dialog):
+        if self._is_handled_elsewhere(fork, dialog):
             return True
         must_wait = False
         if self._may_continue_on_peer(dialog):
             is_ringing = fork.server_transaction.datagram.startswith(b"SIP/2.0 18")
-            must_wait = not (is_ringing and dialog.key in self.probed_keys)
+            must_wait = not (is_ringing and dialog.key in self.probed_dialog_keys)
         if not must_wait and self._is_awaiting_peer_resync():
             must_wait = get_u64(dialog.encoded_record, CREATED_MS_OFFSET) < self.outage_ended_ms
-        if not (must_wait and self._resumable_state(dialog)):
+        if not (must_wait and self._resumable_setup_state(dialog)):
             return False
-        self.dropped_keys.add(dialog.key)
+        self.dropped_dialog_keys.add(dialog.key)
         return True
 
     def delay_ring_timeout(self, fork: Fork) -> bool:
@@ -160,27 +162,27 @@ class CallTakeover:
 
         Return False if no confirmation is needed or possible.
         """
-        dialog = self._exclusive_dialog(fork)
-        if dialog is None or not needs_confirmation(dialog) or not ringing_branches(fork):
+        dialog = self._single_owner_dialog(fork)
+        if dialog is None or not needs_timeout_confirmation(dialog) or not ringing_branches(fork):
             return False
-        if self._has_lost_call(fork, dialog):
+        if self._is_handled_elsewhere(fork, dialog):
             fork.drop_silently()
         else:
-            must_wait = partial(self._must_leave_unconfirmed_call, fork, dialog)
+            must_wait = partial(self._may_be_finished_by_peer, fork, dialog)
             RingTimeoutConfirmation(fork, must_wait).start(self.worker.now)
         return True
 
-    def _must_leave_unconfirmed_call(self, fork: Fork, dialog: Dialog, is_callee_up: bool) -> bool:
+    def _may_be_finished_by_peer(self, fork: Fork, dialog: Dialog, is_callee_up: bool) -> bool:
         """Return True if this worker should drop a call after its ring timeout, because the callee
         has sent no 487 and a cluster peer may have finished the call.
         """
-        if self._has_lost_call(fork, dialog):
+        if self._is_handled_elsewhere(fork, dialog):
             return True
-        return self.call_tracker.may_miss_calls() and (
+        return self.call_tracker.may_lack_peer_calls() and (
             is_callee_up or self._may_continue_on_peer(dialog)
         )
 
-    def _exclusive_dialog(self, fork: Fork) -> Dialog | None:
+    def _single_owner_dialog(self, fork: Fork) -> Dialog | None:
         """Return the dialog that a fork's initial INVITE creates. Return None for an in-dialog
         request, and in an anycast cluster, where a call has no single owner.
 
@@ -188,18 +190,18 @@ class CallTakeover:
         """
         return None if fork.is_in_dialog or self.store.rules.anycast else fork.relay.dialog
 
-    def _has_lost_call(self, fork: Fork, dialog: Dialog) -> bool:
+    def _is_handled_elsewhere(self, fork: Fork, dialog: Dialog) -> bool:
         """Return True if another worker or node owns or has finished a fork's call."""
-        if self.watcher is not None:
-            self.watcher.poll()
-        self._follow_peer_state()
+        if self.virtual_ip_watcher is not None:
+            self.virtual_ip_watcher.poll()
+        self._poll_peer_state()
         if fork.final_status or self.call_tracker.is_finished_elsewhere(fork):
             return True
         state = load_setup_state(self.store.read_record(dialog.key)[0] or dialog.encoded_record)
         if state is None or state.owner == self.owner:
             return False
         if state.owner[0] != self.owner[0]:
-            self.dropped_keys.add(dialog.key)
+            self.dropped_dialog_keys.add(dialog.key)
         return True
 
     def _may_continue_on_peer(self, dialog: Dialog) -> bool:
@@ -208,29 +210,31 @@ class CallTakeover:
         A call without a sharing tag uses this node's own address, which no peer takes over. Its
         timeouts therefore take effect even if this node may be cut off.
         """
-        return needs_confirmation(dialog) and self._may_miss_responses()
+        return needs_timeout_confirmation(dialog) and self._may_miss_responses()
 
     def _may_miss_responses(self) -> bool:
         """Return True if responses may be getting lost, or reaching a peer that is unreachable."""
-        return self.store.peer_state() == PEERS_UNREACHABLE_ISOLATED or self.store.is_split()
+        return self.store.peer_state() == PEERS_UNREACHABLE_ISOLATED or self.store.is_split_brain()
 
     # -- taking calls over ------------------------------------------------------------------------
 
     def tick(self) -> None:
         """Resume the calls that could not be resumed before; call this several times a second."""
-        self._follow_peer_state()
+        self._poll_peer_state()
         now = self.worker.now
         if now >= self.rescan_at:
             self.rescan_at = inf
             self._resume_calls(self._keys_of_unanswered_calls())
-        if self.probed_keys and not self._may_miss_responses():
-            self.probed_keys.clear()
-        if now >= self.peer_resync_deadline and (keys := self.dropped_keys - self.probed_keys):
-            self.dropped_keys -= keys
-            self.probed_keys |= keys
+        if self.probed_dialog_keys and not self._may_miss_responses():
+            self.probed_dialog_keys.clear()
+        if now >= self.peer_resync_deadline and (
+            keys := self.dropped_dialog_keys - self.probed_dialog_keys
+        ):
+            self.dropped_dialog_keys -= keys
+            self.probed_dialog_keys |= keys
             self._resume_calls(keys)
 
-    def _follow_peer_state(self) -> None:
+    def _poll_peer_state(self) -> None:
         """Check whether the cluster peers are reachable, and record when this node's isolation
         ends. Once the peers are in sync again, apply the dialog events that they have seen.
         """
@@ -246,10 +250,10 @@ class CallTakeover:
                 self.outage_ended_ms = self.worker.wall_ms - PEER_STATE_DELAY_MS
             self.isolated_since = inf
         if self.peer_state == PEERS_IN_SYNC and before != PEERS_IN_SYNC:
-            self._apply_peer_observations()
+            self._apply_deferred_dialog_events()
             self.peer_resync_deadline, self.rescan_at = 0.0, now
 
-    def _apply_peer_observations(self) -> None:
+    def _apply_deferred_dialog_events(self) -> None:
         """Apply to this worker's calls the dialog events, such as a BYE, that a node saw while it
         lacked the dialog record. This must happen before any timeout can fire.
 
@@ -267,7 +271,7 @@ class CallTakeover:
     def resume_orphaned_calls(self) -> None:
         """Take over this node's unanswered calls that no worker handles."""
         if self.store.rules.replicated:
-            self.rescan_at = self.worker.now + RESCAN_AFTER_S
+            self.rescan_at = self.worker.now + RESCAN_AFTER_FAILOVER_S
         self._resume_calls(self._keys_of_unanswered_calls())
 
     def _is_awaiting_peer_resync(self) -> bool:
@@ -287,12 +291,12 @@ class CallTakeover:
         for key in keys:
             try:
                 dialog = self.call_tracker.tracker.get_dialog(key)
-                state = self._resumable_state(dialog)
+                state = self._resumable_setup_state(dialog)
                 if dialog is None or state is None or not self._is_responsible(dialog, state):
                     continue
                 if state.owner == self.owner and self._is_awaiting_peer_resync():
-                    self.dropped_keys.add(key)
-                    self.probed_keys.discard(key)
+                    self.dropped_dialog_keys.add(key)
+                    self.probed_dialog_keys.discard(key)
                 else:
                     self._resume(dialog, state)
             except Exception as error:  # noqa: BLE001 - one call must not cost the others
@@ -307,16 +311,16 @@ class CallTakeover:
         processed again once the call's transactions exist.
         """
         dialog = self.call_tracker.tracker.get_dialog(dialog_key(message.call_id, message.from_tag))
-        state = None if dialog is None else self._usable_state(dialog)
+        state = None if dialog is None else self._usable_setup_state(dialog)
         if dialog is None or state is None or not _belongs_to_invite(message, state):
             is_unknown = dialog is None or state is not None
-            return is_unknown and self.unknown_calls.must_drop(message, source)
+            return is_unknown and self.unknown_call_filter.must_drop(message, source)
         if self.store.rules.anycast and not message.is_request and self._may_be_alive(state.owner):
             return False  # it may receive the next response
         is_left_to_transfer = False
         if dialog.key not in self.replays and state.listener == LOCAL_LISTENER:
             is_left_to_transfer = self._resume_transfer(dialog)
-        elif dialog.key not in self.replays and self._resumable_state(dialog):
+        elif dialog.key not in self.replays and self._resumable_setup_state(dialog):
             self._resume(dialog, state)
         replay = self.replays.get(dialog.key)
         if replay is not None:
@@ -362,7 +366,7 @@ class CallTakeover:
 
         The policy's `relay()` calls then restore the stored branches instead of creating new ones.
         """
-        state = self._usable_state(dialog) if request.replay is None else None
+        state = self._usable_setup_state(dialog) if request.replay is None else None
         if state is None:
             return
         # The replay skips the nonce checks, so a received INVITE must be an exact retransmission.
@@ -396,7 +400,7 @@ class CallTakeover:
         if request.replay is not None:
             request.run(self.core.policy)
 
-    def _usable_state(self, dialog: Dialog) -> SetupState | None:
+    def _usable_setup_state(self, dialog: Dialog) -> SetupState | None:
         """Return the stored INVITE and branches of an unanswered call.
 
         The result is None if there are none, or if they are too old or otherwise unfit for a
@@ -411,22 +415,22 @@ class CallTakeover:
         if get_u32(record, NEXT_CHECK_OFFSET) <= worker.wall:
             return None
         is_overdue = 0 < state.branches[-1].deadline_ms < worker.wall_ms - MAX_PAST_RING_TIMEOUT_MS
-        if is_overdue or state.takeovers >= MAX_TAKEOVERS:
+        if is_overdue or state.takeover_count >= MAX_TAKEOVERS:
             return None
         listener_count = len(worker.identity.listeners)
         return state if all(branch.listener < listener_count for branch in state.branches) else None
 
-    def _resumable_state(self, dialog: Dialog | None) -> SetupState | None:
+    def _resumable_setup_state(self, dialog: Dialog | None) -> SetupState | None:
         """Return the stored INVITE and branches of a call that this worker can take over, or None.
 
         This node must listen on the address to which the caller sent the INVITE. A call to a
         transfer target gives None, because the transfer resends that INVITE itself.
         """
-        state = None if dialog is None else self._usable_state(dialog)
+        state = None if dialog is None else self._usable_setup_state(dialog)
         listeners = self.worker.identity.listeners
         if dialog is None or state is None or state.listener == LOCAL_LISTENER:
             return None
-        socket = read_dialog_string(dialog.encoded_record, SOCKET)
+        socket = read_dialog_string(dialog.encoded_record, CALLER_SOCKET_INDEX)
         if state.listener >= len(listeners) or listeners[state.listener].uri_target != socket:
             return None
         return state if self.handles_call(hash_call_id(dialog.call_id)) else None
@@ -440,7 +444,7 @@ class CallTakeover:
         cluster, node = self.store.cluster, state.owner[0]
         if cluster is None:
             return node == self.owner[0]
-        tag = read_dialog_string(dialog.encoded_record, SHARING_TAG)
+        tag = read_dialog_string(dialog.encoded_record, SHARING_TAG_INDEX)
         return cluster.is_responsible_for(tag, node)
 
 

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from proxy.core.cseq import MAX_CSEQ_SHIFT, read_cseq_shift
 from proxy.core.hooks import Feature
-from proxy.core.route import is_masked_contact
+from proxy.core.route import is_topology_hiding_contact
 from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.layout import LEG_STATE
+from proxy.dialog.layout import LEG_STATE_OFFSET
 from proxy.dialog.record import dialog_key
 from proxy.dialog.record_wait import RecentMessages, RecordWait
 from proxy.dialog.states import DialogState
@@ -47,9 +47,9 @@ class UnknownCallFilter(Feature):
     handling them here would make the call fail.
     """
 
-    def __init__(self, worker: WorkerContext, store: DialogStore) -> None:
+    def __init__(self, worker: WorkerContext, dialog_store: DialogStore) -> None:
         self.worker = worker
-        self.store = store
+        self.dialog_store = dialog_store
         self.record_wait = RecordWait()
         self.cancelled_calls = RecentMessages()
 
@@ -57,10 +57,10 @@ class UnknownCallFilter(Feature):
         """Drop an in-dialog request for a topology-hidden call whose record has not been replicated
         here yet. It cannot be routed without the record, and its sender will retransmit it.
         """
-        if self.store.peer_state() == PEERS_IN_SYNC or request.source.transport:
+        if self.dialog_store.peer_state() == PEERS_IN_SYNC or request.source.transport:
             return
         message = request.message
-        is_hidden = request.in_dialog and is_masked_contact(message.request_uri)
+        is_hidden = request.in_dialog and is_topology_hiding_contact(message.request_uri)
         if (
             is_hidden
             and message.method != "ACK"
@@ -78,14 +78,14 @@ class UnknownCallFilter(Feature):
         it on. It would do none of that after the caller's CANCEL. A 481 to a CANCEL may come from
         a wrong guess of `guess_gateway_branches`.
         """
-        if self.store.peer_state() == PEERS_IN_SYNC:
+        if self.dialog_store.peer_state() == PEERS_IN_SYNC:
             return False
         call, now = (message.call_id, message.from_tag), self.worker.now
         if message.is_request:
             self.cancelled_calls.add(call, now)
             return False
         if message.cseq_method == "INVITE":
-            may_wait = not (source.transport or self.store.rules.anycast)
+            may_wait = not (source.transport or self.dialog_store.rules.anycast)
             is_handled = message.status >= 300 and not self.cancelled_calls.contains(call, now)
             is_dropped = may_wait and is_handled and self.record_wait.must_wait(message, now)
         else:
@@ -153,7 +153,7 @@ def infer_missed_answer(dialog: Dialog, method: str) -> None:
 
     def answer(record: bytes) -> bytes | None:
         leg = dialog.callee_leg_offset  # it moves if the record has to be read again
-        if record[leg + LEG_STATE] != DialogState.EARLY:
+        if record[leg + LEG_STATE_OFFSET] != DialogState.EARLY:
             return None
         return copy_with_implied_answer(record, store, leg, store.wall_ms, True)
 

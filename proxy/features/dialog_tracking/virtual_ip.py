@@ -10,7 +10,7 @@ from typing import Any
 from proxy.core.proxy_core import ProxyCore
 from proxy.core.request import ServerRequest
 from proxy.dialog.layout import (
-    SHARING_TAG,
+    SHARING_TAG_INDEX,
 )
 from proxy.dialog.record import read_dialog_string
 from proxy.features.dialog_tracking.call_tracker import CallTracker
@@ -38,10 +38,10 @@ class VirtualIpWatcher:
         self.cluster = cluster
         self.addresses = addresses
         self.on_change = on_change
-        self.change_count = cluster.tag_change_count()
-        self.active_epochs = self._read_active_epochs()
+        self.tag_change_count = cluster.tag_change_count()
+        self.active_tag_epochs = self._read_active_tag_epochs()
 
-    def _read_active_epochs(self) -> dict[bytes, int]:
+    def _read_active_tag_epochs(self) -> dict[bytes, int]:
         cluster = self.cluster
         active = filter(cluster.is_active_for_tag, self.addresses)
         return {tag: cluster.tag_epoch(tag) for tag in active}
@@ -51,18 +51,18 @@ class VirtualIpWatcher:
 
         `on_change` is called if any sharing tag has changed its state.
         """
-        if self.cluster.tag_change_count() == self.change_count:
+        if self.cluster.tag_change_count() == self.tag_change_count:
             return
-        self.change_count = self.cluster.tag_change_count()
-        before, self.active_epochs = self.active_epochs, self._read_active_epochs()
+        self.tag_change_count = self.cluster.tag_change_count()
+        before, self.active_tag_epochs = self.active_tag_epochs, self._read_active_tag_epochs()
         # A new epoch of an active tag means that the address has been away meanwhile.
-        moved = {tag for tag, epoch in before.items() if self.active_epochs.get(tag) != epoch}
+        moved = {tag for tag, epoch in before.items() if self.active_tag_epochs.get(tag) != epoch}
         if moved:
             self._drop_invites({self.addresses[tag] for tag in moved})
             self._stop_transfers(moved)
         self.on_change()
 
-    def _drop_invites(self, hosts: set[bytes]) -> None:
+    def _drop_invites(self, virtual_ips: set[bytes]) -> None:
         listeners = self.worker.identity.listeners
         for server in self.worker.transaction_layer.server_transactions.all_entries():
             request = server.transaction_user
@@ -71,17 +71,20 @@ class VirtualIpWatcher:
                 and request.relay_state.is_invite
                 and not request.in_dialog
                 and server.state < TransactionState.COMPLETED
-                and listeners[request.listener].host in hosts
+                and listeners[request.listener].host in virtual_ips
             ):
                 drop_request(request)
 
-    def _stop_transfers(self, tags: set[bytes]) -> None:
+    def _stop_transfers(self, sharing_tags: set[bytes]) -> None:
         calls = self.worker.features.get(CallTracker)
         for key, transfer in (
             [*calls.bridge_manager.transfers.items()] if calls and calls.bridge_manager else ()
         ):
             dialog = transfer.bridge_manager.load_dialog(key)
-            if dialog is None or read_dialog_string(dialog.encoded_record, SHARING_TAG) in tags:
+            if (
+                dialog is None
+                or read_dialog_string(dialog.encoded_record, SHARING_TAG_INDEX) in sharing_tags
+            ):
                 self._stop_transfer(transfer)
 
     def _stop_transfer(self, transfer: Any) -> None:

@@ -7,7 +7,7 @@ from functools import partial
 
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.dns_cache import TEMPORARY_DNS_FAILURES
-from proxy.core.next_hop.locate import NextHop, NextHopResult, literal_hop_address, next_hop
+from proxy.core.next_hop.locate import NextHop, NextHopResult, hop_address_if_ip_literal, next_hop
 from proxy.errors import BadMessage, LocateError
 from proxy.features.gateways.gateway_sets import Gateways
 from proxy.gateways.gateway import Gateway
@@ -57,7 +57,7 @@ class GatewayAddresses:
                     hop = next_hop(parse_uri(gateway.uri), self._worker.identity.transports)
                 except (BadMessage, LocateError):
                     continue
-                address = literal_hop_address(hop)
+                address = hop_address_if_ip_literal(hop)
                 if address is None:
                     self._lookup_queue.append((self._worker.now, gateway, hop))
                     found = before.get(gateway.name, ())

@@ -13,20 +13,20 @@ from proxy.sip.headers import parse_name_addr, split_commas
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri, unescape_user
 
-MAX_CHALLENGES: Final = 10_000  # challenges that a worker remembers
+MAX_REMEMBERED_CHALLENGES: Final = 10_000  # challenges that a worker remembers
 
 
-def has_user_affinity(members: GatewaySet, method: str) -> bool:
+def has_user_affinity(gateway_set: GatewaySet, method: str) -> bool:
     """Return True if a gateway set sends all of a user's requests with this method to one gateway.
 
     A set with `keep_uri` consists of registrars, which expect a user's calls where that user has
     registered. A set with the order `listed` needs no such affinity, and one with `free_slots` is
     balanced by load instead.
     """
-    if members.order == ORDER_AS_LISTED or not members.members:
+    if gateway_set.order == ORDER_AS_LISTED or not gateway_set.members:
         return False
     return method == "REGISTER" or (
-        members.order == ORDER_BY_WEIGHT and members.members[0].keeps_uri
+        gateway_set.order == ORDER_BY_WEIGHT and gateway_set.members[0].keeps_uri
     )
 
 
@@ -62,12 +62,12 @@ class ChallengingGateways:
 
     def remember(self, call_id: bytes, gateway: Gateway) -> None:
         """Record that a gateway has challenged a request; a full table is cleared first."""
-        if len(self._gateway_by_call_id_hash) >= MAX_CHALLENGES:
+        if len(self._gateway_by_call_id_hash) >= MAX_REMEMBERED_CHALLENGES:
             self._gateway_by_call_id_hash.clear()
         self._gateway_by_call_id_hash[hash(call_id)] = gateway.name
 
-    def pop(self, call_id: bytes, members: GatewaySet) -> Gateway | None:
-        """Return the gateway of the set `members` that challenged this Call-ID, and remove the
+    def pop(self, call_id: bytes, gateway_set: GatewaySet) -> Gateway | None:
+        """Return the gateway of the set `gateway_set` that challenged this Call-ID, and remove the
         entry.
 
         The result is None if none of them did.
@@ -75,7 +75,7 @@ class ChallengingGateways:
         if not self._gateway_by_call_id_hash:
             return None
         name = self._gateway_by_call_id_hash.get(hash(call_id))
-        for gateway in members.members if name else ():
+        for gateway in gateway_set.members if name else ():
             if gateway.name == name:
                 del self._gateway_by_call_id_hash[hash(call_id)]
                 return gateway

@@ -6,8 +6,8 @@ from proxy.features.dialog_tracking.profiles cimport add_to_profile, remove_from
 from proxy.gateways.gateway cimport Gateway
 from proxy.shm.gateway_table cimport GatewayTable
 
-cdef bytes GATEWAY
-cdef long long UNLIMITED
+cdef bytes GATEWAY_PROFILE
+cdef long long UNLIMITED_CALLS
 cdef size_t CALL_LIMIT_OVERRIDE
 
 cdef bytes _profile_value(Gateway gateway, str resource)
@@ -16,5 +16,6 @@ cdef long long _capacity_row(GatewayTable table, Gateway gateway, str resource) 
 cdef long long _call_limit(GatewayTable table, Gateway gateway, str resource) except -2
 @cython.locals(worker=WorkerContext, limit="long long", value=bytes)
 cpdef bint acquire_channel(
-    ProxyRequest request, GatewayTable table, Gateway gateway, str resource, bint enforces_limits) except -1
+    ProxyRequest request, GatewayTable table, Gateway gateway, str resource, bint enforces_limits
+) except -1
 cpdef release_channel(ProxyRequest request, Gateway gateway, str resource)

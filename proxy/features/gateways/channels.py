@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import ProxyRequest
-from proxy.dialog.profiles import GATEWAY, QUOTA_BASE, gateway_quota_key
+from proxy.dialog.profiles import GATEWAY_PROFILE, QUOTA_BASE, gateway_quota_key
 from proxy.features.dialog_tracking.profiles import add_to_profile, remove_from_profile
 from proxy.features.policy_tools.ratelimit import Ratelimit
 from proxy.gateways.gateway import Gateway, GatewaySet, gateway_profile_value
@@ -15,7 +15,7 @@ from proxy.shm.gateway_table import (
     GatewayTable,
 )
 
-UNLIMITED = -1
+UNLIMITED_CALLS = -1
 
 
 def _profile_value(gateway: Gateway, resource: str) -> bytes:
@@ -30,7 +30,7 @@ def active_call_count(worker: WorkerContext, gateway: Gateway, resource: str) ->
     if worker.dialogs is None:
         return 0
     value = _profile_value(gateway, resource)
-    return worker.dialogs.store.profiles.count_dialogs(GATEWAY, value, worker.wall)
+    return worker.dialogs.store.profiles.count_dialogs(GATEWAY_PROFILE, value, worker.wall)
 
 
 def _capacity_row(table: GatewayTable, gateway: Gateway, resource: str) -> int:
@@ -42,10 +42,10 @@ def _capacity_row(table: GatewayTable, gateway: Gateway, resource: str) -> int:
 
 
 def _call_limit(table: GatewayTable, gateway: Gateway, resource: str) -> int:
-    """Return a gateway's concurrent call limit, or `UNLIMITED`."""
+    """Return a gateway's concurrent call limit, or `UNLIMITED_CALLS`."""
     row = _capacity_row(table, gateway, resource)
     resized = table.read_u32(row, CALL_LIMIT_OVERRIDE) if row >= 0 else 0
-    return resized - 1 if resized else gateway.calls or UNLIMITED
+    return resized - 1 if resized else gateway.calls or UNLIMITED_CALLS
 
 
 def is_channel_free(
@@ -56,13 +56,13 @@ def is_channel_free(
     if table.is_disabled(row) or not table.is_gateway_available(row, worker.wall_ms):
         return False
     limit = _call_limit(table, gateway, resource)
-    if limit == UNLIMITED or request.is_emergency:
+    if limit == UNLIMITED_CALLS or request.is_emergency:
         return True
     return active_call_count(worker, gateway, resource) < limit
 
 
 def is_quota_exhausted(
-    worker: WorkerContext, table: GatewayTable, members: GatewaySet, resource: str
+    worker: WorkerContext, table: GatewayTable, gateway_set: GatewaySet, resource: str
 ) -> bool:
     """Return True if a gateway is below its call limit, but this node has used up its share.
 
@@ -71,9 +71,9 @@ def is_quota_exhausted(
     if worker.dialogs is None:
         return False
     profiles = worker.dialogs.store.profiles
-    for gateway in members.members if profiles.uses_quotas else ():
+    for gateway in gateway_set.members if profiles.uses_quotas else ():
         limit = _call_limit(table, gateway, resource)
-        if limit == UNLIMITED or table.is_disabled(gateway.row):
+        if limit == UNLIMITED_CALLS or table.is_disabled(gateway.row):
             continue
         if active_call_count(worker, gateway, resource) >= limit:
             continue
@@ -99,16 +99,18 @@ def acquire_channel(
     if not request.relay_state.is_invite:
         return True
     if worker.dialogs is not None:
-        limit = _call_limit(table, gateway, resource) if enforces_limits else UNLIMITED
+        limit = _call_limit(table, gateway, resource) if enforces_limits else UNLIMITED_CALLS
         value = _profile_value(gateway, resource)
-        if limit == UNLIMITED:
-            add_to_profile(request, GATEWAY, value, None)
-        elif not add_to_profile(request, GATEWAY, value, limit) and not request.is_emergency:
+        if limit == UNLIMITED_CALLS:
+            add_to_profile(request, GATEWAY_PROFILE, value, None)
+        elif (
+            not add_to_profile(request, GATEWAY_PROFILE, value, limit) and not request.is_emergency
+        ):
             for row in {gateway.row, _capacity_row(table, gateway, resource)} - {-1}:
                 table.increment_counter(row, OVER_CALL_LIMIT)
             return False
         if resource:  # also count it in the gateway's total
-            add_to_profile(request, GATEWAY, gateway.encoded_name, None)
+            add_to_profile(request, GATEWAY_PROFILE, gateway.encoded_name, None)
     if enforces_limits and gateway.per_second and not request.is_emergency:
         rates = worker.features.get(Ratelimit)
         pipe = "gateway:" + gateway.name
@@ -122,6 +124,6 @@ def acquire_channel(
 def release_channel(request: ProxyRequest, gateway: Gateway, resource: str) -> None:
     """Release the request's channel on a gateway."""
     if request.relay_state.is_invite and request.worker.dialogs is not None:
-        remove_from_profile(request, GATEWAY, gateway.encoded_name)
+        remove_from_profile(request, GATEWAY_PROFILE, gateway.encoded_name)
         if resource:
-            remove_from_profile(request, GATEWAY, _profile_value(gateway, resource))
+            remove_from_profile(request, GATEWAY_PROFILE, _profile_value(gateway, resource))

@@ -34,7 +34,7 @@ cdef class GatewayFailover:
     cdef ProxyRequest request
     cdef InstalledGateways gateways
     cdef long long max_attempts
-    cdef int first_branch
+    cdef int first_branch_index
     cdef object failover_statuses, timeout, response_timeout, gateway_set, hash_key, ringing_timer
     cdef str resource
     cdef readonly GatewayResult result
@@ -49,10 +49,11 @@ cdef class GatewayFailover:
     cdef double started_at
     cdef TrunkAuthentication authentication
     cdef init_failover(
-        self, ProxyRequest request, long long max_attempts, object failover_statuses, object timeout,
+        self, ProxyRequest request, long long max_attempts, object failover_statuses,
+        object timeout,
         str resource)
     @cython.locals(gateways=InstalledGateways, members=GatewaySet, name=str, resource=str)
-    cdef _select_set(self)
+    cdef _select_gateway_set(self)
     cdef _start_selection(self)
     @cython.locals(request=ProxyRequest, tried=list, gateway=Gateway)
     cdef Pending try_next_gateway(self)
@@ -72,9 +73,10 @@ cdef class GatewayFailover:
 
 @cython.locals(failover=GatewayFailover)
 cpdef object relay_to(
-    ProxyRequest request, object gateway_set, object key, long long max_attempts, object failover_statuses,
+    ProxyRequest request, object gateway_set, object key, long long max_attempts,
+    object failover_statuses,
     object timeout, object response_timeout, str resource=*)
-cdef object _default_key(ProxyRequest request, GatewaySet members)
+cdef object _default_hash_key(ProxyRequest request, GatewaySet gateway_set)
 @cython.locals(request_uri=bytes, uri=Uri, number=bytes, is_rewritten=bint)
 cdef Target _target_at_gateway(ProxyRequest request, Gateway gateway)
 @cython.locals(found=Branch, branch=Branch)

@@ -16,7 +16,7 @@ from proxy.core.branch_states import FINAL
 from proxy.core.fork import Fork
 from proxy.core.outcome import Outcome
 from proxy.core.pending import Pending, round_timeout
-from proxy.core.policy_usage import MAX_UNAWAITED, UNAWAITED_CALLS
+from proxy.core.policy_usage import MAX_UNAWAITED_CALLS, UNAWAITED_CALLS
 from proxy.core.proxy_request import ProxyRequest
 from proxy.dialog.rejection_sources import NO_GATEWAY
 from proxy.features.gateways.affinity import has_user_affinity, sending_user
@@ -54,7 +54,7 @@ __all__ = [
 DEFAULT_FAILOVER_STATUSES = frozenset({408, 500, 502, 503, 504})
 STATUS_UNAVAILABLE = 503
 STATUS_NOT_FOUND = 404
-NO_DIALOG = 481
+STATUS_NO_SUCH_DIALOG = 481
 # Time to wait for unused channel quota from other nodes. Shorter than the delay before 100 Trying,
 # so the caller still retransmits its INVITE if this worker crashes meanwhile.
 QUOTA_WAIT_S = 0.1
@@ -63,12 +63,12 @@ QUOTA_WAIT_S = 0.1
 class RingingTimer(TimerOwner):
     """Timer that fails over when a gateway does not ring in time and another one is available."""
 
-    def __init__(self, fork: Fork, seconds: float, has_alternative: Callable[[], bool]) -> None:
+    def __init__(self, fork: Fork, timeout_s: float, has_alternative: Callable[[], bool]) -> None:
         self.fork = fork
         self.target = fork.branches[-1].target
-        self.seconds = seconds
+        self.timeout_s = timeout_s
         self.has_alternative: Callable[[], bool] | None = has_alternative
-        self.expired = False
+        self.has_expired = False
         sent_ms = fork.branches[-1].sent_ms  # in the past if the call was taken over
         waited_s = max(fork.worker.wall_ms - sent_ms, 0) // 1_000 if sent_ms else 0
         self._start_timer(fork.worker.now, waited_s)
@@ -77,18 +77,18 @@ class RingingTimer(TimerOwner):
         """Start the ringing timeout for the gateway's current address."""
         self.branch = _branches_to(self.fork, self.target)[-1]
         self.fork.worker.transaction_layer.timers.start(
-            now, round_timeout(self.seconds - waited_s), self, 0
+            now, round_timeout(self.timeout_s - waited_s), self, 0
         )
 
     def on_timer(self, timer: int, now: float) -> None:
         """Fail over unless the branch is ringing or final, or no other gateway is available."""
         branch = _branches_to(self.fork, self.target)[-1]
-        is_waiting = not (branch.state == FINAL or branch.is_expired or branch.ringing_since)
+        is_waiting = not (branch.state == FINAL or branch.is_timed_out or branch.ringing_since)
         if branch is self.branch and is_waiting and self.has_alternative and self.has_alternative():
-            self.expired = True
+            self.has_expired = True
             self.fork.on_response_timeout(branch, now)  # resumes the policy if no branch is left
         if _branches_to(self.fork, self.target)[-1] is not self.branch:  # the next address
-            self.expired = False
+            self.has_expired = False
             self._start_timer(now)
         else:
             self.has_alternative = None  # its owner refers to this timer
@@ -141,7 +141,7 @@ class GatewayFailover:
         if self.request.in_dialog:
             relaying = _relay_in_dialog(self.request, self.timeout, self.response_timeout)
             return (yield from relaying.__await__())
-        self._select_set()
+        self._select_gateway_set()
         pending = self.try_next_gateway()
         while pending is not None:
             if not cython.cast(Pending, pending).is_done:
@@ -150,7 +150,7 @@ class GatewayFailover:
         return self.result
 
     def __del__(self) -> None:
-        if not self.is_awaited and len(UNAWAITED_CALLS) < MAX_UNAWAITED:
+        if not self.is_awaited and len(UNAWAITED_CALLS) < MAX_UNAWAITED_CALLS:
             UNAWAITED_CALLS.append("relay_to")
 
     def init_failover(
@@ -170,7 +170,7 @@ class GatewayFailover:
         self.resource = resource  # the load_balancer resource that the call needs; "" for none
         self.result = GatewayResult()
         self.targets: list[Target] = []  # of the gateways in `result.tried`
-        self.first_branch = -1  # index in the fork of the first branch to a gateway
+        self.first_branch_index = -1  # index in the fork of the first branch to a gateway
         self.may_wait_for_quota = True
         # the current attempt
         self.fork: Fork | None = None
@@ -181,7 +181,7 @@ class GatewayFailover:
         self.ringing_timer: RingingTimer | None = None
         self.is_replayed = False  # it had failed before the call was taken over
 
-    def _select_set(self) -> None:
+    def _select_gateway_set(self) -> None:
         """Choose the gateways and timeouts; raise ValueError if there is no such set."""
         gateways = self.request.worker.features.get(Gateways)
         if gateways is None:
@@ -199,7 +199,7 @@ class GatewayFailover:
         self.timeouts = gateways.get_timeouts(name)
         if self.response_timeout is None:
             self.response_timeout = self.timeouts.response_timeout
-        self.hash_key = self.hash_key or _default_key(self.request, members)
+        self.hash_key = self.hash_key or _default_hash_key(self.request, members)
         self._start_selection()
 
     def _start_selection(self) -> None:
@@ -237,7 +237,7 @@ class GatewayFailover:
         A request that responds to a gateway's digest challenge goes to that gateway first.
         """
         wall_ms, table = self.request.worker.wall_ms, self.gateways.table
-        if not self.selector.tried:
+        if not self.selector.tried_gateways:
             gateway = self.gateways.challenging_gateways.pop(
                 self.request.message.call_id, self.members
             )
@@ -246,7 +246,7 @@ class GatewayFailover:
                 and not table.is_disabled(gateway.row)
                 and table.is_gateway_available(gateway.row, wall_ms)
             ):
-                self.selector.tried.append(gateway)
+                self.selector.tried_gateways.append(gateway)
                 return gateway
         return self.selector.next_gateway(wall_ms)
 
@@ -278,10 +278,10 @@ class GatewayFailover:
         """
         request = self.request
         assert request.replay is not None
-        stored = request.replay.next_branch()
+        stored = request.replay.peek_next_stored_branch()
         for gateway in self.members.members:
             if gateway.encoded_name == stored.gateway and gateway not in self.result.tried:
-                self.selector.tried.append(gateway)
+                self.selector.tried_gateways.append(gateway)
                 return self._start_attempt(gateway)
         if self.result.tried:
             return None
@@ -297,7 +297,7 @@ class GatewayFailover:
         if 0 < self.max_attempts <= len(self.result.tried):
             return False
         for gateway in self.members.members:
-            if gateway not in self.selector.tried and is_channel_free(
+            if gateway not in self.selector.tried_gateways and is_channel_free(
                 self.request, self.gateways.table, gateway, self.resource
             ):
                 return True
@@ -322,15 +322,17 @@ class GatewayFailover:
     def _send(self, target: Target) -> Pending | None:
         """Forward the request to the current gateway, and start its ringing timeout."""
         request, replay = self.request, self.request.replay
-        self.is_replayed = replay is not None and replay.next_branch().failure_status > 0
+        self.is_replayed = (
+            replay is not None and replay.peek_next_stored_branch().failure_status > 0
+        )
         outcome = self.outcome = request.relay([target], self.timeout, self.response_timeout)
         fork = self.fork = request.fork
         if fork is None or request.final_status or request.dropped:  # ended before it could be sent
             self.result.status = outcome.status
             return None
-        if self.first_branch < 0:
-            self.first_branch = len(fork.branches) - 1
-        fork.ignored_ring_status = 183 if self.timeouts.next_after_183 else 0
+        if self.first_branch_index < 0:
+            self.first_branch_index = len(fork.branches) - 1
+        fork.non_ringing_18x_status = 183 if self.timeouts.next_after_183 else 0
         if self.ringing_timer is not None:  # resent with credentials; the timeout keeps running
             self.ringing_timer.branch = fork.branches[-1]
         elif self.timeouts.max_post_dial_delay and request.relay_state.is_invite:
@@ -366,13 +368,13 @@ class GatewayFailover:
         if 200 <= outcome.status < 300:
             self._on_accepted(fork, gateway)
             return None
-        result.status = fork.best_failure_status(self.first_branch)
-        result.response = fork.best_failed_branch(self.first_branch).response
+        result.status = fork.best_failure_status(self.first_branch_index)
+        result.response = fork.best_failed_branch(self.first_branch_index).response
         if not self.is_replayed:
             release_channel(self.request, gateway, self.resource)
         may_fail_over = (
             self.request.replay is not None
-            or (self.ringing_timer is not None and self.ringing_timer.expired)
+            or (self.ringing_timer is not None and self.ringing_timer.has_expired)
             or (not branch.ringing_since and branch.status in self.failover_statuses)
         )
         return self.try_next_gateway() if may_fail_over else None
@@ -404,13 +406,13 @@ def has_free_channel(request: ProxyRequest, gateway: Gateway, resource: str) -> 
     return is_channel_free(request, request.worker.features[Gateways].table, gateway, resource)
 
 
-def _default_key(request: ProxyRequest, members: GatewaySet) -> bytes | None:
+def _default_hash_key(request: ProxyRequest, gateway_set: GatewaySet) -> bytes | None:
     """Return the hash key that sends all requests of one user to the same gateway.
 
     It applies if the policy gives no key. The result is None if the set's normal order is to be
     used.
     """
-    if not has_user_affinity(members, request.method):
+    if not has_user_affinity(gateway_set, request.method):
         return None
     if request.method != "REGISTER" and sending_gateway(request) is not None:
         return None  # a trunk may send all its calls with one From
@@ -426,14 +428,14 @@ async def _relay_in_dialog(
         outcome = await request.relay(None, timeout, response_timeout)
         result.status, result.response = outcome.status, outcome.response
     else:
-        result.status = request.fallback_status = NO_DIALOG
+        result.status = request.fallback_status = STATUS_NO_SUCH_DIALOG
     return result
 
 
 def _target_at_gateway(request: ProxyRequest, gateway: Gateway) -> Target:
     """Return the target for a request to a gateway, with the number rewritten for it."""
     request_uri, emergency = request.relay_state.request_uri, request.worker.emergency
-    if gateway.our_name and _is_transferred_back(request):
+    if gateway.our_name and _is_transfer_back_to_gateway(request):
         return gateway.target_with_uri(request_uri)
     uri = request._parsed_uri()
     number = uri.user if uri.is_sip else emergency.dialled_number(uri)
@@ -463,7 +465,7 @@ def _deciding_branch(fork: Fork, target: Target) -> Branch:
     return found
 
 
-def _is_transferred_back(request: ProxyRequest) -> bool:
+def _is_transfer_back_to_gateway(request: ProxyRequest) -> bool:
     """Return True if an INVITE carries out a gateway's REFER and is addressed to a gateway's host.
 
     Its Request-URI must then stay as the Refer-To gave it, because Microsoft Teams identifies the

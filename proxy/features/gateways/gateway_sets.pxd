@@ -23,7 +23,7 @@ cdef class Gateways(Feature):
     cdef public object random_float, router, host_names
     cdef public ChallengingGateways challenging_gateways
     cdef public GatewaySources sources
-    cdef dict _by_name, _resource_sets
+    cdef dict _by_name, _sets_by_resource
     @cython.locals(gateway_set=GatewaySet)
     cpdef GatewaySet get_gateway_set(self, str name)
     @cython.locals(found=FailoverTimeouts)

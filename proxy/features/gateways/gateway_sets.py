@@ -22,8 +22,8 @@ from proxy.shm.gateway_table import GatewayTable
 from proxy.sip.address import Address
 from proxy.sip.uri import Uri
 
-PREFIX_ROUTING_KEY = ""  # stands for the set name in prefix-based routing
-LOAD_RECOUNT_MS = 200  # interval between recounts of a gateway's calls for load balancing
+PREFIX_ROUTING_SET_NAME = ""  # stands for the set name in prefix-based routing
+LOAD_RECOUNT_INTERVAL_MS = 200  # interval between recounts of a gateway's calls for load balancing
 
 
 class GatewayLoad:
@@ -72,7 +72,7 @@ class Gateways(Feature):
         # as configured, before any DNS lookup
         self.host_names = frozenset(map(canonical_uri_host, uris))
         self.loads: dict[tuple[int, str], GatewayLoad] = {}
-        self._resource_sets: dict[tuple[int, str], GatewaySet] = {}
+        self._sets_by_resource: dict[tuple[int, str], GatewaySet] = {}
 
     def attach_hooks(self, features: Features) -> None:
         """Subscribe to the routing hooks, and register the gateways with toll fraud protection."""
@@ -98,7 +98,7 @@ class Gateways(Feature):
             timeouts = FailoverTimeouts(item.silence, item.ringing_within, item.next_after_183)
             self.timeouts[title] = timeouts
             if item.table == "dr_gateways":
-                self.timeouts[PREFIX_ROUTING_KEY] = timeouts
+                self.timeouts[PREFIX_ROUTING_SET_NAME] = timeouts
 
     def get_gateway_set(self, name: str) -> GatewaySet:
         """Return the gateway set with this name.
@@ -129,7 +129,7 @@ class Gateways(Feature):
 
         Each gets that resource's call limit in place of its own.
         """
-        found = self._resource_sets.get((id(members), resource))
+        found = self._sets_by_resource.get((id(members), resource))
         if found is None:
             gateways = [
                 Gateway(item.entry._replace(calls=calls[resource]), item.row, item.keeps_uri)
@@ -139,7 +139,7 @@ class Gateways(Feature):
                 if resource in calls
             ]
             found = GatewaySet(gateways, members.order, members.first_ignores_priority)
-            self._resource_sets[id(members), resource] = found
+            self._sets_by_resource[id(members), resource] = found
         return found
 
     def create_gateway_selector(
@@ -157,7 +157,7 @@ class Gateways(Feature):
     def estimated_calls(self, worker: WorkerContext, resource: str, gateway: Gateway) -> int:
         """Return a gateway's approximate call count, for load balancing but not for limits."""
         load = self.loads.get((gateway.row, resource))
-        if load is None or not 0 <= worker.wall_ms - load.counted_at_ms < LOAD_RECOUNT_MS:
+        if load is None or not 0 <= worker.wall_ms - load.counted_at_ms < LOAD_RECOUNT_INTERVAL_MS:
             load = GatewayLoad(active_call_count(worker, gateway, resource), worker.wall_ms)
             self.loads[gateway.row, resource] = load
         return load.estimated_calls

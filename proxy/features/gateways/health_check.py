@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from proxy.constants import ALLOW
+from proxy.constants import ALLOW_HEADER_LINE
 from proxy.core.client_request import ClientRequest
 from proxy.core.context import WorkerContext
 from proxy.features.gateways.gateway_sets import Gateways
@@ -134,5 +134,5 @@ def build_options_ping(
         call_id,
         method.encode(),
         local_hostport,
-        ALLOW,
+        ALLOW_HEADER_LINE,
     )

@@ -44,7 +44,8 @@ FAILED_STATES: Final = frozenset({TIMEOUT, INTERNAL_ERROR, WRONG_CREDENTIALS, RE
 UNREGISTERING_STATES: Final = frozenset({UNREGISTERING, AUTHENTICATING_UNREGISTER})
 AUTH_FAILURE_STATUSES: Final = frozenset({401, 403, 407})
 STATUS_INTERVAL_TOO_BRIEF: Final = 423
-CSEQ_STEP: Final = 8  # CSeq numbers reserved per registration, for retries after 401, 407 or 423
+# CSeq numbers reserved per registration, for retries after 401, 407 or 423
+CSEQS_PER_REGISTRATION: Final = 8
 
 
 class GatewayRegistration(NamedTuple):
@@ -150,7 +151,7 @@ class TrunkRegistration:
             self.on_failure(TIMEOUT if status == STATUS_TIMEOUT else INTERNAL_ERROR, status)
         elif 200 <= status < 300:
             self._on_success(response)
-        elif self.retries + 1 < CSEQ_STEP and self._prepare_retry(response):
+        elif self.retries + 1 < CSEQS_PER_REGISTRATION and self._prepare_retry(response):
             self.retries += 1
             self.send_register(addresses)
         else:

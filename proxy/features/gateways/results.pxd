@@ -14,6 +14,6 @@ cdef size_t CALLS_ANSWERED, CALLS_ATTEMPTED, CALLS_RINGING, POST_DIAL_DELAY_MS
 @cython.locals(worker=WorkerContext, table=GatewayTable, row=int, status=int, response=Message,
                now_ms="long long", wall_ms="long long", will_be_retried=bint, is_up_again=bint)
 cpdef record_gateway_result(
-    ProxyRequest request, Gateways gateways, Gateway gateway, Branch branch, double started)
+    ProxyRequest request, Gateways gateways, Gateway gateway, Branch branch, double started_at)
 @cython.locals(answered=bint, delay_ms="long long")
-cdef _count_gateway_call(GatewayTable table, int row, Branch branch, double started, double now)
+cdef _count_gateway_call(GatewayTable table, int row, Branch branch, double started_at, double now)

@@ -20,7 +20,7 @@ from proxy.shm.gateway_table import (
     CALLS_ANSWERED,
     CALLS_ATTEMPTED,
     CALLS_RINGING,
-    DOWN,
+    IS_DOWN_FIELD,
     POST_DIAL_DELAY_MS,
     RESPONSE_TIMEOUTS,
     GatewayTable,
@@ -33,7 +33,7 @@ STATUS_UNAVAILABLE = 503
 
 
 def record_gateway_result(
-    request: ProxyRequest, gateways: Gateways, gateway: Gateway, branch: Branch, started: float
+    request: ProxyRequest, gateways: Gateways, gateway: Gateway, branch: Branch, started_at: float
 ) -> None:
     """Update a gateway's health and statistics from the result of a branch."""
     worker, table = request.worker, gateways.table
@@ -45,7 +45,7 @@ def record_gateway_result(
         gateways.challenging_gateways.remember(request.message.call_id, gateway)
         will_be_retried = is_ordinary_challenge(request.relay_state, branch)
     if request.relay_state.is_invite and not will_be_retried:
-        _count_gateway_call(table, row, branch, started, worker.now)
+        _count_gateway_call(table, row, branch, started_at, worker.now)
     if (
         200 <= status < 300
         or (response is not None and status != STATUS_UNAVAILABLE)
@@ -67,7 +67,7 @@ def record_gateway_result(
 
 
 def _count_gateway_call(
-    table: GatewayTable, row: int, branch: Branch, started: float, now: float
+    table: GatewayTable, row: int, branch: Branch, started_at: float, now: float
 ) -> None:
     """Update a gateway's call counters from the result of an INVITE branch."""
     answered = 200 <= branch.status < 300
@@ -78,7 +78,9 @@ def _count_gateway_call(
         table.count_failure(row, branch.status)
     if branch.ringing_since or answered:
         table.increment_counter(row, CALLS_RINGING)
-        delay_ms = cython.cast(cython.longlong, ((branch.ringing_since or now) - started) * 1_000)
+        delay_ms = cython.cast(
+            cython.longlong, ((branch.ringing_since or now) - started_at) * 1_000
+        )
         table.increment_counter(row, POST_DIAL_DELAY_MS, delay_ms)
 
 
@@ -87,14 +89,16 @@ def no_response_reason(branch: Branch) -> bytes:
     if branch.status != STATUS_UNAVAILABLE:
         return REASON_NO_RESPONSE
     return (
-        REASON_UNREACHABLE if branch.address is not None or branch.addresses else REASON_NO_ADDRESS
+        REASON_UNREACHABLE
+        if branch.address is not None or branch.resolved_addresses
+        else REASON_NO_ADDRESS
     )
 
 
 def log_gateway_state(worker: WorkerContext, gateway: Gateway) -> None:
     """Log that a gateway has gone down or come back up."""
     table: GatewayTable = worker.features[Gateways].table
-    if table.read_u32(gateway.row, DOWN):
+    if table.read_u32(gateway.row, IS_DOWN_FIELD):
         reason = table.down_reason(gateway.row)
         worker.log.warning("gateway is down", gateway=gateway.name, reason=reason)
     else:

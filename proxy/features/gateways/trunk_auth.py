@@ -20,8 +20,8 @@ from proxy.core.targets import target_for_request_uri
 from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import LEG_TAG
-from proxy.dialog.profiles import GATEWAY
+from proxy.dialog.layout import LEG_TAG_INDEX
+from proxy.dialog.profiles import GATEWAY_PROFILE
 from proxy.dialog.record import read_leg_string
 from proxy.dialog.validation import Validity, recipient_contact, validate_in_dialog_request
 from proxy.gateways.gateway import Gateway
@@ -182,7 +182,7 @@ def find_leg_gateway(
     The gateway that the call was routed to is named in the call's dialog `profiles`; any other is
     found by `address`. `gateways` is the worker's `Gateways` object.
     """
-    brought_to = dict(profiles).get(GATEWAY, b"").decode()
+    brought_to = dict(profiles).get(GATEWAY_PROFILE, b"").decode()
     gateway: Gateway | None = gateways.gateway(brought_to) or gateways.sources.find_gateway(
         address, socket
     )
@@ -196,7 +196,7 @@ def _allocate_retry_cseq(dialog: Dialog, received_cseq: int) -> int:
     """
     taken = 0
     tag, to_caller = (
-        read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG),
+        read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX),
         not dialog.from_caller,
     )
 

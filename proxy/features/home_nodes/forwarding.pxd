@@ -8,7 +8,7 @@ from proxy.core.context cimport WorkerContext
 from proxy.sip.message cimport Message
 
 cdef int RECORD_ROUTE, ROUTE
-cdef bytes HOME_PARAM, PUSH_WOKEN_URI_PARAM
+cdef bytes HOME_NODE_ROUTE_PARAM, PUSH_WOKEN_URI_PARAM
 cdef double HOME_NODE_TIMEOUT_S
 
 
@@ -22,11 +22,13 @@ cdef class HomeNodeRouter(Feature):
     cpdef on_foreign_route(self, object request)
     cpdef object on_request(self, object request, object policy)
     @cython.locals(best=dict, targets=list, target=Target, home=bytes, q=int)
-    cpdef list select_contacts(self, object request, bytes called, list contacts)
+    cpdef list select_contacts(self, object request, bytes called_uri, list contacts)
     @cython.locals(home=bytes)
-    cpdef Target remote_target_after_push(self, Message message, bytes called, Target phone)
+    cpdef Target remote_target_after_push(self, Message message, bytes called_uri, Target phone)
     @cython.locals(target=Target)
-    cdef Target _home_target(self, bytes home, int q, object message, bytes called)
+    cdef Target _target_via_home_node(
+        self, bytes home_address, int q, object message, bytes called_uri
+    )
     @cython.locals(route_suffix=bytes)
     cpdef bint is_from_peer(self, Message message) except *
-    cdef bytes _mac(self, object message, bytes home)
+    cdef bytes _route_signature(self, object message, bytes home_address)

@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from proxy.core.context import WorkerContext
-from proxy.core.hooks import Feature, Handler
+from proxy.core.hooks import Feature, PolicyHandler
 from proxy.core.next_hop.flows import is_reachable
 from proxy.core.signing.signer import Signer
 from proxy.registrar.lookup import Target, target_for
@@ -21,7 +21,7 @@ from proxy.sip.message import Message
 if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
 
-HOME_PARAM = b";home="
+HOME_NODE_ROUTE_PARAM = b";home="
 PUSH_WOKEN_URI_PARAM = b";woken="  # Request-URI parameter that selects a single push-woken phone
 UNMATCHED_DIALOG_ID = b"0"  # matches no dialog, so in-dialog requests are not tracked here
 HOME_NODE_TIMEOUT_S = 2.0  # seconds; a live home node sends 100 Trying within 200 ms
@@ -45,11 +45,13 @@ class HomeNodeRouter(Feature):
         """Mark a request that another cluster node has forwarded for delivery to a local phone."""
         request.is_from_peer_node = self.is_from_peer(request.message)
 
-    def on_request(self, request: Any, policy: Handler) -> Handler | None:
+    def on_request(self, request: Any, policy: PolicyHandler) -> PolicyHandler | None:
         """Bypass the routing policy for a request that another cluster node has already routed."""
         return _deliver_from_peer if request.is_from_peer_node else policy
 
-    def select_contacts(self, request: Any, called: bytes, contacts: list[Target]) -> list[Target]:
+    def select_contacts(
+        self, request: Any, called_uri: bytes, contacts: list[Target]
+    ) -> list[Target]:
         """Return the targets for registered contacts, routing remote ones via their home node.
 
         All contacts that only one other node can reach are replaced by a single target for that
@@ -66,12 +68,12 @@ class HomeNodeRouter(Feature):
         if not best or request.is_from_peer_node:
             return targets
         for home, q in best.items():
-            targets.append(self._home_target(home, q, request.message, called))
+            targets.append(self._target_via_home_node(home, q, request.message, called_uri))
         targets.sort(key=_target_sort_key)
         return targets
 
     def remote_target_after_push(
-        self, message: Message, called: bytes, phone: Target
+        self, message: Message, called_uri: bytes, phone: Target
     ) -> Target | None:
         """Return the target for a phone that re-registered at another node after a push.
 
@@ -80,30 +82,41 @@ class HomeNodeRouter(Feature):
         home = self.peer_addresses.get(phone.origin, b"")
         if not home or phone.push_client is None:
             return None
-        return self._home_target(
-            home, phone.q, message, called + PUSH_WOKEN_URI_PARAM + phone.push_client.token_hash
+        return self._target_via_home_node(
+            home, phone.q, message, called_uri + PUSH_WOKEN_URI_PARAM + phone.push_client.token_hash
         )
 
-    def _home_target(self, home: bytes, q: int, message: Any, called: bytes) -> Target:
-        target = target_for(called)
-        target.path = b"<sip:" + home + b";lr" + HOME_PARAM + self._mac(message, home) + b">"
+    def _target_via_home_node(
+        self, home_address: bytes, q: int, message: Any, called_uri: bytes
+    ) -> Target:
+        target = target_for(called_uri)
+        target.path = (
+            b"<sip:"
+            + home_address
+            + b";lr"
+            + HOME_NODE_ROUTE_PARAM
+            + self._route_signature(message, home_address)
+            + b">"
+        )
         target.q = q
         target.response_timeout = HOME_NODE_TIMEOUT_S
         return target
 
     def is_from_peer(self, message: Message) -> bool:
         """Return True if a request has a valid signed Route from another node of the cluster."""
-        route_suffix = HOME_PARAM + self._mac(message, self.own_address) + b">"
+        route_suffix = (
+            HOME_NODE_ROUTE_PARAM + self._route_signature(message, self.own_address) + b">"
+        )
         return route_suffix in b",".join(message.values(ROUTE))
 
-    def _mac(self, message: Any, home: bytes) -> bytes:
+    def _route_signature(self, message: Any, home_address: bytes) -> bytes:
         """Return the signature for the Route that sends a request to a phone's home node in the
         cluster.
 
         It has no timestamp, so that the Via branch is the same for retransmissions (R4). `message`
         is any object with a Call-ID and From tag, such as an unsent policy request.
         """
-        return self.signer.route_cookie(message.call_id, message.from_tag, b"home:" + home)
+        return self.signer.route_cookie(message.call_id, message.from_tag, b"home:" + home_address)
 
 
 def filter_reachable_bindings(worker: WorkerContext, phones: list[Target]) -> list[Target]:

@@ -8,7 +8,7 @@ cdef class HttpLookup(Pending):
     cpdef on_timer(self, int timer, double now)
 
 cdef class HttpLookupClient:
-    cdef public object worker, last_id, send, counters, log
+    cdef public object worker, last_lookup_id, send, counters, log
     cdef PendingOperations pending_operations
     cdef readonly dict lookups_by_id
     @cython.locals(lookup=HttpLookup)

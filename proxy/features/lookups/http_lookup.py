@@ -41,11 +41,11 @@ FAILURE_TEXTS: Final = (
     LOOKUPS_DISABLED,
 ) = range(len(FAILURE_TEXTS))
 
-PUSH_URL: Final = "push:"  # instead of a URL: the push notification service
+PUSH_SERVICE_PSEUDO_URL: Final = "push:"  # instead of a URL: the push notification service
 
 # id, worker, milliseconds, URL length, type length, has body
-_REQUEST_HEADER: Final = Struct("<QHIHHB")
-_RESULT_HEADER: Final = Struct("<QHB")  # id, status, failure
+_REQUEST_HEADER_STRUCT: Final = Struct("<QHIHHB")
+_RESULT_HEADER_STRUCT: Final = Struct("<QHB")  # id, status, failure
 _URL_PATTERN: Final = re.compile(r"https?://[!-~]+")
 _CONTENT_TYPE_PATTERN: Final = re.compile(r"[ -~]{1,128}")
 
@@ -85,7 +85,7 @@ class HttpLookupRequest(NamedTuple):
         """Encode the HTTP request for the ring buffer that the `lookups` process reads."""
         url, kind = self.url.encode(), self.content_type.encode()
         has_body = self.body is not None
-        head = _REQUEST_HEADER.pack(
+        head = _REQUEST_HEADER_STRUCT.pack(
             self.lookup_id, self.worker_index, self.timeout_ms, len(url), len(kind), has_body
         )
         return head + url + kind + (self.body or b"")
@@ -95,8 +95,8 @@ class HttpLookupRequest(NamedTuple):
         """Decode an HTTP request that a worker has put into the ring buffer of the `lookups`
         process.
         """
-        number, worker, milliseconds, url, kind, has_body = _REQUEST_HEADER.unpack_from(data)
-        rest = data[_REQUEST_HEADER.size :]
+        number, worker, milliseconds, url, kind, has_body = _REQUEST_HEADER_STRUCT.unpack_from(data)
+        rest = data[_REQUEST_HEADER_STRUCT.size :]
         body = rest[url + kind :] if has_body else None
         text = rest[: url + kind].decode()
         return cls(number, worker, milliseconds, text[:url], text[url:], body)
@@ -104,7 +104,7 @@ class HttpLookupRequest(NamedTuple):
 
 def encode_http_result(lookup_id: int, status: int, failure: int, body: bytes = b"") -> bytes:
     """Encode a lookup's result as an internal message."""
-    return _RESULT_HEADER.pack(lookup_id, status, failure) + body
+    return _RESULT_HEADER_STRUCT.pack(lookup_id, status, failure) + body
 
 
 class HttpLookup(Pending):
@@ -151,7 +151,7 @@ class HttpLookupClient:
         `initial_id` must exceed every ID that an earlier worker process has used.
         """
         self.worker = worker
-        self.last_id = initial_id
+        self.last_lookup_id = initial_id
         self.send = send
         self.pending_operations = pending_operations
         self.counters = counters
@@ -162,10 +162,15 @@ class HttpLookupClient:
         self, url: str, body: bytes | None, content_type: str, seconds: float, now: float
     ) -> HttpLookup:
         """Start an HTTP lookup; the returned object completes within `seconds`."""
-        self.last_id += 1
-        lookup = HttpLookup(self, self.last_id, url)
+        self.last_lookup_id += 1
+        lookup = HttpLookup(self, self.last_lookup_id, url)
         request = HttpLookupRequest(
-            self.last_id, self.worker, max(1, round(seconds * 1_000)), url, content_type, body
+            self.last_lookup_id,
+            self.worker,
+            max(1, round(seconds * 1_000)),
+            url,
+            content_type,
+            body,
         )
         self.counters.add(LOOKUPS, 1)
         if not self.pending_operations.start_operation(lookup, seconds, now) or not self.send(
@@ -173,16 +178,17 @@ class HttpLookupClient:
         ):
             self._complete_lookup(lookup, failed_http_result(TOO_MANY_LOOKUPS))
         else:
-            self.lookups_by_id[self.last_id] = lookup
+            self.lookups_by_id[self.last_lookup_id] = lookup
         return lookup
 
     def on_result(self, data: bytes) -> None:
         """Handle a lookup's result; late results and those for a former worker are ignored."""
-        number, status, failure = _RESULT_HEADER.unpack_from(data)
+        number, status, failure = _RESULT_HEADER_STRUCT.unpack_from(data)
         lookup = self.lookups_by_id.pop(number, None)
         if lookup is not None:
             self._complete_lookup(
-                lookup, HttpResult(status, data[_RESULT_HEADER.size :], FAILURE_TEXTS[failure])
+                lookup,
+                HttpResult(status, data[_RESULT_HEADER_STRUCT.size :], FAILURE_TEXTS[failure]),
             )
 
     def _complete_lookup(self, lookup: HttpLookup, result: HttpResult) -> None:

@@ -21,4 +21,4 @@ cpdef list encode_sql_query(object statement, dict values, object seconds, bint 
 cdef bytes _encode_value(object value)
 @cython.locals(found=dict, offset=Py_ssize_t)
 cpdef tuple decode_sql_query(list fields)
-cdef object _decode_value(bytes field_)
+cdef object _decode_value(bytes encoded_value)

@@ -32,7 +32,7 @@ SendToStorage = Callable[[int, Fields, Pending, float], None]
 
 QUERY_STATUS_OK: Final = int(QueryStatus.ANSWERED)
 QUERY_KIND_PLAIN: Final = int(QueryKind.QUERY)
-TYPED_QUERY: Final = int(QueryKind.TYPED_QUERY)
+QUERY_KIND_TYPED: Final = int(QueryKind.TYPED_QUERY)
 FAILURE_TEXTS: Final = {
     QueryStatus.ANSWERED: "",
     QueryStatus.UNAVAILABLE: "no database can be asked",
@@ -147,7 +147,9 @@ class PolicySqlClient:
         fields = encode_sql_query(statement, values, seconds)
         self.counters.add(SQL_QUERIES, 1)
         pending = PendingSqlQuery(self)
-        self.send_request(TYPED_QUERY if is_typed else QUERY_KIND_PLAIN, fields, pending, seconds)
+        self.send_request(
+            QUERY_KIND_TYPED if is_typed else QUERY_KIND_PLAIN, fields, pending, seconds
+        )
         return pending
 
     def start_write(
@@ -251,11 +253,11 @@ def decode_sql_query(fields: Fields) -> tuple[float, str, dict[str, SqlParameter
     return int(fields[0]) / 1_000, fields[1].decode(), found
 
 
-def _decode_value(field_: bytes | None) -> SqlParameterValue:
+def _decode_value(encoded_value: bytes | None) -> SqlParameterValue:
     """Decode a query parameter; invalid UTF-8 becomes replacement characters."""
-    if field_ is None:
+    if encoded_value is None:
         return None
-    text = field_[1:].decode("utf-8", "replace")
-    if field_[:1] == b"i":
+    text = encoded_value[1:].decode("utf-8", "replace")
+    if encoded_value[:1] == b"i":
         return int(text)
-    return float(text) if field_[:1] == b"f" else text
+    return float(text) if encoded_value[:1] == b"f" else text

@@ -9,7 +9,7 @@ from __future__ import annotations
 from functools import partial
 
 from proxy.core.branch import Branch
-from proxy.core.branch_states import LOCATING
+from proxy.core.branch_states import RESOLVING_DNS
 from proxy.core.fork import Fork
 from proxy.core.relay import Relay
 from proxy.dialog.dialog import Dialog
@@ -61,14 +61,14 @@ class AnchoredFork(Fork):
         if message is not self.original_request and message not in self.offers.values():
             self.original_request = message  # the policy has replaced the body
             self.offers.clear()
-        address = branch.address or branch.addresses[branch.attempt]
+        address = branch.address or branch.resolved_addresses[branch.address_index]
         name = self._offer_key(branch, address)
         offer = self.offers.get(name)
         if offer is not None:
             self.relay.message = offer
             Fork.send_branch(self, branch, now)
             return
-        branch.state = LOCATING
+        branch.state = RESOLVING_DNS
         branches = self.waiting_branches.setdefault(name, [])
         branches.append(branch)
         go_on = partial(self._on_offer_rewritten, name)
@@ -89,7 +89,7 @@ class AnchoredFork(Fork):
             self.can_share_offer and is_plain and address.is_v6 == source.is_v6
         ):
             return b""
-        attempt = branch.attempt + MAX_RESOLVED_TARGETS * self.count_earlier_attempts(branch)
+        attempt = branch.address_index + MAX_RESOLVED_TARGETS * self.count_earlier_attempts(branch)
         return self.relay.make_via_branch(branch.target, attempt)
 
     def _on_offer_rewritten(self, offer_key: bytes, offer: Message | None) -> None:
@@ -99,10 +99,10 @@ class AnchoredFork(Fork):
         now = self.worker.now
         self.offers[offer_key] = offer
         for branch in self.waiting_branches.pop(offer_key):
-            if branch.state != LOCATING:
+            if branch.state != RESOLVING_DNS:
                 continue  # cancelled meanwhile
             if offer is None:
-                self.relay.has_media = False
+                self.relay.is_media_available = False
                 self.close_branch(branch, 503, None, now)
             else:
                 self.send_branch(branch, now)

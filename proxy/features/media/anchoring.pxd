@@ -12,7 +12,7 @@ from proxy.sip.message cimport Message
 from proxy.sip.sdp cimport extract_sdp, with_sdp
 
 cdef int ANSWERED_MS_OFFSET, FLAGS_OFFSET
-cdef unsigned int CDR_STARTED, MEDIA
+cdef unsigned int CDR_STARTED, USES_MEDIA_RELAY
 
 cpdef bint is_media_anchored(Dialog dialog) except -1
 
@@ -20,7 +20,7 @@ cpdef bint is_media_anchored(Dialog dialog) except -1
 cdef class MediaAnchor:
     cdef readonly WorkerContext worker
     cdef readonly MediaRelayClient relay_client
-    cdef readonly set pending_deletes, playback_failed
+    cdef readonly set pending_deletes, relays_with_playback_error
     cdef public str music_file
     cpdef bint anchor_call(self, Dialog dialog, MediaSession session) except -1
     @cython.locals(tracker=DialogTracker, found=Dialog)
@@ -39,12 +39,12 @@ cdef class MediaAnchor:
 
 @cython.final
 cdef class SdpRewrite:
-    cdef MediaAnchor anchoring
+    cdef MediaAnchor media_anchor
     cdef Dialog dialog
     cdef Message message
-    cdef bytes sdp, branch, stored_session
+    cdef bytes sdp, via_branch, stored_session
     cdef MediaSession session
-    cdef GatewaySelector selection
+    cdef GatewaySelector relay_selector
     cdef object callback
     cdef Address receiver
     cdef bint no_endpoint_learning, modifies_session

@@ -16,7 +16,7 @@ from proxy.constants import UDP
 from proxy.core.context import WorkerContext
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.fields import copy_with_extension, read_extension
-from proxy.dialog.layout import ANSWERED_MS_OFFSET, CDR_STARTED, FLAGS_OFFSET, MEDIA
+from proxy.dialog.layout import ANSWERED_MS_OFFSET, CDR_STARTED, FLAGS_OFFSET, USES_MEDIA_RELAY
 from proxy.features.media.bencode import BencodeValue
 from proxy.features.media.profiles import (
     NO_ENDPOINT_LEARNING,
@@ -45,14 +45,14 @@ if not cython.compiled:
 SdpRewriteCallback = Callable[[Message | None], None]
 MAX_RELAY_ATTEMPTS: Final = 3  # attempts if there is no other relay, because it may just be busy
 # extension fields of the dialog record
-SESSION_FIELD: Final = b"media"
-QUALITY_FIELD: Final = b"heard"
+SESSION_RECORD_FIELD: Final = b"media"
+QUALITY_RECORD_FIELD: Final = b"heard"
 SDP_METHODS: Final = ("INVITE", "UPDATE", "PRACK", "ACK")
 
 
 def is_media_anchored(dialog: Dialog) -> bool:
     """Return True if a call's media is anchored at a media relay."""
-    return get_u32(dialog.encoded_record, FLAGS_OFFSET) & MEDIA != 0
+    return get_u32(dialog.encoded_record, FLAGS_OFFSET) & USES_MEDIA_RELAY != 0
 
 
 class MediaAnchor:
@@ -66,7 +66,8 @@ class MediaAnchor:
         self.relay_client = relay_client
         self.pending_deletes: set[bytes] = set()  # calls with a pending `delete` command
         self.music_file = ""  # path of the music-on-hold file on the relay hosts
-        self.playback_failed: set[str] = set()  # relays whose playback failure has been logged
+        # relays whose playback failure has been logged
+        self.relays_with_playback_error: set[str] = set()
 
     def anchor_call(self, dialog: Dialog, session: MediaSession) -> bool:
         """Mark a new call as anchored and store its media session; return False on failure."""
@@ -157,7 +158,7 @@ class MediaAnchor:
         session.sdp_by_tag[by].received = before
         name = relay_call_id(current, session.session_number)
         if session.previous_relay:
-            self.relay_client.deferred_deletes.append((session.relay_name, name))
+            self.relay_client.deletes_for_down_relays.append((session.relay_name, name))
             session.revert_to_previous_relay()
         else:
             answer = _answer_command(name, by, to, session.sdp_by_tag[to].received)
@@ -190,7 +191,7 @@ class MediaAnchor:
         """
         current = self.reopen_dialog(dialog)
         if ng_response is None:
-            self.relay_client.deferred_deletes.append((relay_name, session_id))
+            self.relay_client.deletes_for_down_relays.append((relay_name, session_id))
         elif current is not None:
             found = parse_relay_quality(ng_response, dialog_caller_tag(current))
             current.edit_encoded(partial(copy_with_relay_quality, found))
@@ -227,7 +228,7 @@ class MediaAnchor:
         if current is None or ng_response is None or current.is_live:
             return
         found = add_earlier_packet_counts(
-            current.extension(QUALITY_FIELD),
+            current.extension(QUALITY_RECORD_FIELD),
             parse_relay_quality(ng_response, dialog_caller_tag(current)),
         )
         silent = [side for side, received in found.items() if not received["packets"]]
@@ -244,41 +245,41 @@ class SdpRewrite:
 
     def __init__(
         self,
-        anchoring: MediaAnchor,
+        media_anchor: MediaAnchor,
         dialog: Dialog,
         message: Message,
         sdp: bytes,
         callback: SdpRewriteCallback,
         receiver: Address | None,
-        branch: bytes,
+        via_branch: bytes,
         no_endpoint_learning: bool,
     ) -> None:
-        self.anchoring = anchoring
+        self.media_anchor = media_anchor
         self.dialog = dialog
         self.message = message
         self.sdp = sdp
         self.callback = callback
         self.receiver = receiver
-        self.branch = branch
+        self.via_branch = via_branch
         self.no_endpoint_learning = no_endpoint_learning
         self.relay_name = ""  # the relay being queried
         self.attempts = 0  # commands sent so far
         # the session as of the last command, and its stored form at that time
         self.session: MediaSession | None = None
         self.stored_session = b""
-        self.selection: GatewaySelector | None = None  # relays left to fail over to
+        self.relay_selector: GatewaySelector | None = None  # relays left to fail over to
         self.modifies_session = False  # True for a new offer in an established session
 
     def send_sdp_to_relay(self, session: MediaSession) -> None:
         """Send the SDP to the call's media relay, selecting one if it has none or it is down."""
-        relay_client = self.anchoring.relay_client
+        relay_client = self.media_anchor.relay_client
         self.relay_name = session.relay_name
         by, to = sender_receiver_tags(self.message)
         is_offer = not session.carries_sdp_answer(self.message)
         self.modifies_session = is_offer and session.has_sdp_of_both(by, to)
         if self.modifies_session or not session.relay_name:
             name = relay_call_id(self.dialog, session.session_number)
-            self.selection = relay_client.select_relays(name, session.relay_set)
+            self.relay_selector = relay_client.select_relays(name, session.relay_set)
         if not session.relay_name and not self._select_next_relay(session):
             self._fail()
             return
@@ -292,12 +293,12 @@ class SdpRewrite:
         """Assign the call to the next media relay; return False if none is left."""
         if session.relay_name != self.relay_name:
             return True  # another branch has already failed over
-        wall_ms = self.anchoring.worker.wall_ms
-        if self.selection is None:
+        wall_ms = self.media_anchor.worker.wall_ms
+        if self.relay_selector is None:
             return False
-        relay = self.selection.next_gateway(wall_ms)
+        relay = self.relay_selector.next_gateway(wall_ms)
         if relay is not None and relay.name == session.relay_name:
-            relay = self.selection.next_gateway(wall_ms)
+            relay = self.relay_selector.next_gateway(wall_ms)
         if relay is None:
             return False
         self._assign_relay(relay.name, session)
@@ -310,7 +311,7 @@ class SdpRewrite:
         crash.
         """
         if self.modifies_session:
-            session.move_to_relay(relay_name, self.anchoring.worker.wall_ms)
+            session.move_to_relay(relay_name, self.media_anchor.worker.wall_ms)
         else:
             session.relay_name = relay_name
         _store_media_session(self.dialog, session)
@@ -320,8 +321,8 @@ class SdpRewrite:
         self.relay_name = session.relay_name
         self.attempts += 1
         self.session = session
-        self.stored_session = read_extension(self.dialog.encoded_record, SESSION_FIELD)
-        self.anchoring.relay_client.send_command(
+        self.stored_session = read_extension(self.dialog.encoded_record, SESSION_RECORD_FIELD)
+        self.media_anchor.relay_client.send_command(
             self.relay_name, self._build_command(session), self._on_relay_response
         )
 
@@ -347,8 +348,8 @@ class SdpRewrite:
         family = session.media_address_family(to, self.receiver)
         if family:
             command["address-family"] = family
-        if self.branch:
-            command["via-branch"] = self.branch
+        if self.via_branch:
+            command["via-branch"] = self.via_branch
         if session.networks:
             networks = session.networks.split()
             command["direction"] = networks if by == caller else networks[::-1]
@@ -362,11 +363,14 @@ class SdpRewrite:
 
     def _on_relay_response(self, ng_response: NgResponse | None) -> None:
         """Handle the media relay's response or timeout: deliver the SDP, retry or fail."""
-        current = self.anchoring.reopen_dialog(self.dialog)
+        current = self.media_anchor.reopen_dialog(self.dialog)
         sent = None if ng_response is None else ng_response.get(b"sdp")
         if current is not None:
             self.dialog = current
-            session, stored = self.session, read_extension(current.encoded_record, SESSION_FIELD)
+            session, stored = (
+                self.session,
+                read_extension(current.encoded_record, SESSION_RECORD_FIELD),
+            )
             if session is None or stored != self.stored_session:
                 session = decode_media_session(stored)
             if ng_response is not None and sent:
@@ -384,16 +388,16 @@ class SdpRewrite:
 
         Return False if no further attempt is made.
         """
-        relay_client = self.anchoring.relay_client
+        relay_client = self.media_anchor.relay_client
         failed_session = (self.relay_name, relay_call_id(self.dialog, session.session_number))
         # that relay keeps the session either way
         is_established_relay = self.modifies_session and not session.previous_relay
         if self._select_next_relay(session):
             if ng_response is None and not is_established_relay:
-                relay_client.deferred_deletes.append(failed_session)
+                relay_client.deletes_for_down_relays.append(failed_session)
         elif ng_response is not None or self.attempts >= MAX_RELAY_ATTEMPTS:
             if self.modifies_session and not is_established_relay:
-                relay_client.deferred_deletes.append(failed_session)
+                relay_client.deletes_for_down_relays.append(failed_session)
                 session.revert_to_previous_relay()
                 _store_media_session(self.dialog, session)
             return False
@@ -405,8 +409,8 @@ class SdpRewrite:
     ) -> None:
         """Store the rewritten SDP in the session, and release a replaced relay session."""
         session.record_sdp(self.message, self.sdp, rewritten_sdp)
-        if self.branch:
-            session.branches += b" " + self.branch
+        if self.via_branch:
+            session.branches += b" " + self.via_branch
         for item in ng_response.get(b"recordings", ()):
             name = item.decode("utf-8", "replace")
             if name not in session.recording_files.split():
@@ -417,13 +421,13 @@ class SdpRewrite:
         _store_media_session(self.dialog, session)
         if former:
             engine, _, number = former.partition(" ")
-            self.anchoring.release_old_session(
+            self.media_anchor.release_old_session(
                 self.dialog, engine, relay_call_id(self.dialog, number)
             )
 
     def _fail(self) -> None:
         """Report that no media relay accepted the SDP."""
-        self.anchoring.worker.counters.add(MEDIA_FAILURES, 1)
+        self.media_anchor.worker.counters.add(MEDIA_FAILURES, 1)
         self.callback(None)
 
 
@@ -488,20 +492,20 @@ def dialog_caller_tag(dialog: Dialog) -> bytes:
 
 def load_media_session(dialog: Dialog) -> MediaSession:
     """Decode the media session stored in a dialog's record."""
-    return decode_media_session(read_extension(dialog.encoded_record, SESSION_FIELD))
+    return decode_media_session(read_extension(dialog.encoded_record, SESSION_RECORD_FIELD))
 
 
 def _store_media_session(dialog: Dialog, session: MediaSession) -> None:
     """Store a media session in its dialog's record."""
-    dialog.set_extension(SESSION_FIELD, session.encode())
+    dialog.set_extension(SESSION_RECORD_FIELD, session.encode())
 
 
 def _copy_with_anchor(session: bytes, record: bytes) -> bytearray:
     """Return a copy of a dialog record with the media anchoring flag set and the encoded media
     `session` stored in it.
     """
-    draft = mutable_copy(copy_with_extension(record, SESSION_FIELD, session))
-    put_u32(draft, FLAGS_OFFSET, get_u32(record, FLAGS_OFFSET) | MEDIA)
+    draft = mutable_copy(copy_with_extension(record, SESSION_RECORD_FIELD, session))
+    put_u32(draft, FLAGS_OFFSET, get_u32(record, FLAGS_OFFSET) | USES_MEDIA_RELAY)
     return draft
 
 
@@ -512,17 +516,17 @@ def copy_with_relay_quality(new_stats: QualityStats, record: bytes) -> bytes:
     """
     if not new_stats or get_u32(record, FLAGS_OFFSET) & CDR_STARTED:
         return record
-    stored = read_extension(record, QUALITY_FIELD)
+    stored = read_extension(record, QUALITY_RECORD_FIELD)
     merged = merge_quality_stats(stored, add_earlier_packet_counts(stored, new_stats))
-    return copy_with_extension(record, QUALITY_FIELD, merged)
+    return copy_with_extension(record, QUALITY_RECORD_FIELD, merged)
 
 
 def _copy_without_anchor(new_stats: QualityStats, record: bytes) -> bytearray:
     """Return a dialog record without its media session, and with the final call quality
     `new_stats`.
     """
-    merged = merge_quality_stats(read_extension(record, QUALITY_FIELD), new_stats)
-    record = copy_with_extension(record, SESSION_FIELD, b"")
-    draft = mutable_copy(copy_with_extension(record, QUALITY_FIELD, merged))
-    put_u32(draft, FLAGS_OFFSET, get_u32(record, FLAGS_OFFSET) & ~MEDIA)
+    merged = merge_quality_stats(read_extension(record, QUALITY_RECORD_FIELD), new_stats)
+    record = copy_with_extension(record, SESSION_RECORD_FIELD, b"")
+    draft = mutable_copy(copy_with_extension(record, QUALITY_RECORD_FIELD, merged))
+    put_u32(draft, FLAGS_OFFSET, get_u32(record, FLAGS_OFFSET) & ~USES_MEDIA_RELAY)
     return draft

@@ -5,7 +5,7 @@ cdef BytesBuilder _encode_buffer
 
 cpdef bytes bencode_dumps(object value)
 @cython.locals(text=str, data=bytes, pairs=dict)
-cdef _encode_value(BytesBuilder draft, object value)
+cdef _encode_value(BytesBuilder builder, object value)
 @cython.locals(reader=BencodeReader)
 cpdef object bencode_loads(bytes data)
 
@@ -17,7 +17,7 @@ cdef class BencodeReader:
     cdef object read_value(self, int depth)
     @cython.locals(p="const unsigned char *")
     cdef int _peek(self) except -1
-    cdef bint _skip_end(self) except -1
+    cdef bint _skip_end_marker(self) except -1
     @cython.locals(p="const unsigned char *", start=Py_ssize_t)
     cdef object _read_integer(self)
     @cython.locals(p="const unsigned char *", start=Py_ssize_t, length=Py_ssize_t, byte=int)

@@ -8,7 +8,7 @@ from typing import Any
 from proxy.sip.bytes_builder import BytesBuilder
 
 BencodeValue = int | str | bytes | Sequence["BencodeValue"] | dict[str, "BencodeValue"]
-MAX_DEPTH = 32  # of nested lists and dictionaries; rtpengine's statistics have eight levels
+MAX_NESTING_DEPTH = 32  # of nested lists and dictionaries; rtpengine's statistics have eight levels
 _encode_buffer = BytesBuilder()
 
 
@@ -19,29 +19,29 @@ def bencode_dumps(value: BencodeValue) -> bytes:
     return _encode_buffer.to_bytes()
 
 
-def _encode_value(draft: BytesBuilder, value: Any) -> None:
+def _encode_value(builder: BytesBuilder, value: Any) -> None:
     if isinstance(value, str):
         text = value
         value = text.encode("utf-8", "surrogateescape")
     if isinstance(value, bytes):
         data = value
-        draft.add_number(len(data))
-        draft.add(b":")
-        draft.add(data)
+        builder.add_number(len(data))
+        builder.add(b":")
+        builder.add(data)
         return
     if isinstance(value, int):
-        draft.add(b"i%d" % value)
+        builder.add(b"i%d" % value)
     elif isinstance(value, dict):
-        draft.add(b"d")
+        builder.add(b"d")
         pairs = value
         for name, item in pairs.items():
-            _encode_value(draft, name)
-            _encode_value(draft, item)
+            _encode_value(builder, name)
+            _encode_value(builder, item)
     else:
-        draft.add(b"l")
+        builder.add(b"l")
         for item in value:
-            _encode_value(draft, item)
-    draft.add(b"e")
+            _encode_value(builder, item)
+    builder.add(b"e")
 
 
 def bencode_loads(data: bytes) -> Any:
@@ -69,16 +69,16 @@ class BencodeReader:
             return self._read_integer()
         if kind != ord("l") and kind != ord("d"):
             return self._read_string()
-        if depth >= MAX_DEPTH:
+        if depth >= MAX_NESTING_DEPTH:
             raise ValueError("bencode is nested too deeply")
         self.offset += 1
         if kind == ord("l"):
             items = []
-            while not self._skip_end():
+            while not self._skip_end_marker():
                 items.append(self.read_value(depth + 1))
             return items
         pairs = {}
-        while not self._skip_end():
+        while not self._skip_end_marker():
             name = self._read_string()
             pairs[name] = self.read_value(depth + 1)
         return pairs
@@ -89,7 +89,7 @@ class BencodeReader:
         p = self.data
         return p[self.offset]
 
-    def _skip_end(self) -> bool:
+    def _skip_end_marker(self) -> bool:
         """Move past the "e" that ends a list or dictionary; return False if there is none."""
         if self._peek() != ord("e"):
             return False
@@ -98,7 +98,7 @@ class BencodeReader:
 
     def _read_integer(self) -> int:
         start = self.offset + 1
-        while not self._skip_end():
+        while not self._skip_end_marker():
             self.offset += 1
         p = self.data
         if self.offset == start + 2 and ord("0") <= p[start] <= ord("9"):

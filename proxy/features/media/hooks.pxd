@@ -9,7 +9,7 @@ from proxy.shm.packed cimport get_u32
 from proxy.sip.address cimport Address
 from proxy.sip.message cimport Message
 
-cdef int FLAGS_OFFSET, MEDIA
+cdef int FLAGS_OFFSET, USES_MEDIA_RELAY
 
 cdef class MediaHooks(Feature):
     cdef WorkerContext worker

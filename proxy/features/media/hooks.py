@@ -10,7 +10,7 @@ import cython
 from proxy.core.context import WorkerContext
 from proxy.core.hooks import Feature
 from proxy.core.relay import Relay
-from proxy.dialog.layout import FLAGS_OFFSET, MEDIA
+from proxy.dialog.layout import FLAGS_OFFSET, USES_MEDIA_RELAY
 from proxy.features.media.anchored_fork import create_anchored_fork
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.stateless_sdp import rewrite_stateless_sdp
@@ -34,7 +34,7 @@ class MediaHooks(Feature):
         dialog = relay.dialog
         if dialog is None:
             return None
-        if get_u32(dialog.encoded_record, FLAGS_OFFSET) & MEDIA:
+        if get_u32(dialog.encoded_record, FLAGS_OFFSET) & USES_MEDIA_RELAY:
             return create_anchored_fork(relay, dialog)
         message = relay.message
         if dialog.callee_leg_offset >= 0 and (

@@ -10,7 +10,7 @@ from proxy.features.media.anchoring import MediaAnchor, load_media_session, rela
 from proxy.features.media.bencode import BencodeValue
 from proxy.features.media.relays import NgResponse, ignore_response
 
-REPEAT_COUNT: Final = 100_000  # repeat count, so that a short file lasts too
+MUSIC_REPEAT_COUNT: Final = 100_000  # repeat count, so that a short file lasts too
 
 
 def start_music(media: MediaAnchor, dialog: Dialog, tag: bytes) -> None:
@@ -18,7 +18,7 @@ def start_music(media: MediaAnchor, dialog: Dialog, tag: bytes) -> None:
     session = load_media_session(dialog)
     if media.music_file and session.relay_name:
         command = _playback_command(dialog, tag, "play media")
-        command |= {"file": media.music_file, "repeat-times": REPEAT_COUNT}
+        command |= {"file": media.music_file, "repeat-times": MUSIC_REPEAT_COUNT}
         media.relay_client.send_command(
             session.relay_name, command, partial(on_play_response, media, session.relay_name), True
         )
@@ -44,9 +44,9 @@ def on_play_response(media: MediaAnchor, relay_name: str, ng_response: NgRespons
     if (
         ng_response is not None
         and ng_response.get(b"result") == b"error"
-        and relay_name not in media.playback_failed
+        and relay_name not in media.relays_with_playback_error
     ):
-        media.playback_failed.add(relay_name)
+        media.relays_with_playback_error.add(relay_name)
         reason = ng_response.get(b"error-reason")
         media.worker.log.warning(
             "no music: the engine cannot play it", engine=relay_name, reason=reason

@@ -12,7 +12,7 @@ cdef class NgCommand(TimerOwner):
     cdef bytes cookie, datagram
     cdef object callback
     cdef int send_count
-    cdef bint may_fail, is_delete
+    cdef bint is_error_expected, is_delete
     cdef send(self, double now)
     cpdef on_timer(self, int timer, double now)
 
@@ -23,8 +23,8 @@ cdef class MediaRelayClient:
     cdef public object send
     cdef bytes cookie_format
     cdef object cookie_counter
-    cdef readonly dict pending, members, sets
-    cdef public object deferred_deletes
+    cdef readonly dict pending_commands, relays_by_name, sets
+    cdef public object deletes_for_down_relays
     cdef object queued_deletes
     cdef int deletes_in_flight
     cpdef GatewaySelector select_relays(self, bytes key, object set_number=*)
@@ -34,7 +34,9 @@ cdef class MediaRelayClient:
     @cython.locals(command=NgCommand)
     cdef _send_queued_deletes(self)
     @cython.locals(created=NgCommand)
-    cpdef send_command(self, str relay_name, dict command, object on_response, bint may_fail=*)
+    cpdef send_command(
+        self, str relay_name, dict command, object on_response, bint is_error_expected=*
+    )
     @cython.locals(cookie=bytes, body=bytes, command=NgCommand, response=dict)
     cpdef on_datagram(self, bytes datagram)
     cdef on_timeout(self, NgCommand command)

@@ -18,7 +18,7 @@ from proxy.gateways.choice import ORDER_BY_WEIGHT, GatewaySelector
 from proxy.gateways.gateway import Gateway, GatewaySet
 from proxy.limits.bounds import MAX_PENDING_MEDIA_REQUESTS
 from proxy.limits.counters import MEDIA_ERRORS, MEDIA_QUESTIONS_REFUSED, MEDIA_SILENCES
-from proxy.shm.gateway_table import DOWN, GatewayTable
+from proxy.shm.gateway_table import IS_DOWN_FIELD, GatewayTable
 from proxy.transaction.timers import TimerOwner
 
 # seconds before each retransmission; the last one is the final timeout
@@ -51,7 +51,7 @@ class NgCommand(TimerOwner):
         self.datagram = datagram
         self.callback = callback
         self.send_count = 0
-        self.may_fail = False
+        self.is_error_expected = False
         self.is_delete = False
 
     def send(self, now: float) -> None:
@@ -64,7 +64,7 @@ class NgCommand(TimerOwner):
 
     def on_timer(self, timer: int, now: float) -> None:
         """Retransmit the command or time it out, unless it has been completed."""
-        if self.cookie not in self.client.pending:
+        if self.cookie not in self.client.pending_commands:
             return
         if self.send_count < len(RETRANSMIT_INTERVALS_S):
             self.send(now)
@@ -86,25 +86,30 @@ class MediaRelayClient:
         self.send = send
         self.cookie_format = name.encode() + b".%x"
         self.cookie_counter = 0
-        self.pending: dict[bytes, NgCommand] = {}
+        self.pending_commands: dict[bytes, NgCommand] = {}
         self.queued_deletes: deque[NgCommand] = deque()  # pending, but not sent yet
         self.deletes_in_flight = 0
         # for relays that are down, as pairs of relay name and call ID
-        self.deferred_deletes: deque[tuple[str, bytes]] = deque(maxlen=MAX_PENDING_MEDIA_REQUESTS)
-        self.members: dict[str, Gateway] = {}
+        self.deletes_for_down_relays: deque[tuple[str, bytes]] = deque(
+            maxlen=MAX_PENDING_MEDIA_REQUESTS
+        )
+        self.relays_by_name: dict[str, Gateway] = {}
         self.sets: dict[int, GatewaySet] = {}
 
     def set_relays(
-        self, sets: Mapping[int, list[Gateway]], unused: Collection[tuple[int, str]] = ()
+        self, sets: Mapping[int, list[Gateway]], draining_relays: Collection[tuple[int, str]] = ()
     ) -> None:
         """Replace the configured sets of media relays.
 
-        `unused` lists the relays that get no new calls, as pairs of set number and relay name.
+        `draining_relays` lists the relays that get no new calls, as pairs of set number and relay
+        name.
         """
-        self.members = {member.name: member for members in sets.values() for member in members}
+        self.relays_by_name = {
+            member.name: member for members in sets.values() for member in members
+        }
         self.sets = {}
         for number, members in sets.items():
-            used = [member for member in members if (number, member.name) not in unused]
+            used = [member for member in members if (number, member.name) not in draining_relays]
             self.sets[number] = GatewaySet(used, ORDER_BY_WEIGHT)
 
     def select_relays(self, key: bytes, set_number: int = 0) -> GatewaySelector:
@@ -120,16 +125,16 @@ class MediaRelayClient:
         relay_name: str,
         command: dict[str, BencodeValue],
         on_response: NgCallback,
-        may_fail: bool = False,
+        is_error_expected: bool = False,
     ) -> None:
         """Send an ng command to a relay; `on_response` is called once with the response.
 
         It gets None on timeout, or at once if too many commands are pending. Error responses are
-        logged unless `may_fail` is set.
+        logged unless `is_error_expected` is set.
         """
         created = self._create_command(relay_name, command, on_response)
         if created is not None:
-            created.may_fail = may_fail
+            created.is_error_expected = is_error_expected
             created.send(self.worker.now)
 
     def _create_command(
@@ -138,7 +143,7 @@ class MediaRelayClient:
         """Create an ng command and register it as pending. If too many are pending, call
         `on_response` with None and return None.
         """
-        if len(self.pending) >= MAX_PENDING_MEDIA_REQUESTS:
+        if len(self.pending_commands) >= MAX_PENDING_MEDIA_REQUESTS:
             self.worker.counters.add(MEDIA_QUESTIONS_REFUSED, 1)
             on_response(None)
             return None
@@ -147,19 +152,19 @@ class MediaRelayClient:
         command = NgCommand(
             self, relay_name, cookie, cookie + b" " + bencode_dumps(fields), on_response
         )
-        self.pending[cookie] = command
+        self.pending_commands[cookie] = command
         return command
 
     def on_datagram(self, datagram: bytes) -> None:
         """Handle a relay's response; duplicate and late responses are ignored."""
         cookie, _, body = datagram.partition(b" ")
-        command = self.pending.get(cookie)
+        command = self.pending_commands.get(cookie)
         if command is None or not command.send_count:
             return
-        del self.pending[cookie]
+        del self.pending_commands[cookie]
         self.set_relay_health(command.relay_name, False)
         response = parse_ng_response(body)
-        if response.get(b"result") == b"error" and not command.may_fail:
+        if response.get(b"result") == b"error" and not command.is_error_expected:
             self.worker.counters.add(MEDIA_ERRORS, 1)
             reason = response.get(b"error-reason")
             self.worker.log.warning(
@@ -169,7 +174,7 @@ class MediaRelayClient:
 
     def on_timeout(self, command: NgCommand) -> None:
         """Fail a command that has timed out, and mark its relay as down."""
-        del self.pending[command.cookie]
+        del self.pending_commands[command.cookie]
         self.worker.counters.add(MEDIA_SILENCES, 1)
         self.set_relay_health(command.relay_name, True)
         self._finish(command, None)
@@ -187,8 +192,8 @@ class MediaRelayClient:
 
     def set_relay_health(self, relay_name: str, is_down: bool) -> None:
         """Publish a relay's up or down state to all workers, and log a change."""
-        member = self.members.get(relay_name)
-        if member is None or self.table.read_u32(member.row, DOWN) == is_down:
+        member = self.relays_by_name.get(relay_name)
+        if member is None or self.table.read_u32(member.row, IS_DOWN_FIELD) == is_down:
             return
         if health.set_gateway_health(
             self.table, member.row, is_down, b"silent", self.worker.wall_ms
@@ -198,8 +203,8 @@ class MediaRelayClient:
 
     def is_relay_down(self, relay_name: str) -> bool:
         """Return True if a media relay is marked as down."""
-        member = self.members.get(relay_name)
-        return member is not None and self.table.read_u32(member.row, DOWN) != 0
+        member = self.relays_by_name.get(relay_name)
+        return member is not None and self.table.read_u32(member.row, IS_DOWN_FIELD) != 0
 
     def delete_session(
         self, relay_name: str, session_id: bytes, on_response: NgCallback, tag: bytes = b""
@@ -223,7 +228,7 @@ class MediaRelayClient:
             command = self.queued_deletes.popleft()
             # its timeout would delay those of other relays
             if self.is_relay_down(command.relay_name):
-                del self.pending[command.cookie]
+                del self.pending_commands[command.cookie]
                 command.callback(None)
             else:
                 self.deletes_in_flight += 1
@@ -235,13 +240,13 @@ class MediaRelayClient:
         This runs every second. The deletes are needed because a recovered relay may have processed
         old offers of calls that have since moved to other relays.
         """
-        for name in self.members:
+        for name in self.relays_by_name:
             if self.is_relay_down(name):
                 self.send_command(name, {"command": "ping"}, ignore_response)
-        for _ in range(min(len(self.deferred_deletes), MAX_DELETES_PER_TICK)):
-            engine, call = self.deferred_deletes.popleft()
+        for _ in range(min(len(self.deletes_for_down_relays), MAX_DELETES_PER_TICK)):
+            engine, call = self.deletes_for_down_relays.popleft()
             if self.is_relay_down(engine):
-                self.deferred_deletes.append((engine, call))
+                self.deletes_for_down_relays.append((engine, call))
             else:
                 self.delete_session(engine, call, ignore_response)
 

@@ -14,7 +14,8 @@ cdef class PartySdp:
 
 @cython.final
 cdef class MediaSession:
-    cdef public str relay_name, session_number, previous_relay, relay_set_number, caller_profile, callee_profile, networks, codecs, is_recorded
+    cdef public str relay_name, session_number, previous_relay, relay_set_number, caller_profile
+    cdef public str callee_profile, networks, codecs, is_recorded
     cdef public str recording_files
     cdef public bytes offerer, answerer, rollback_sdp, branches
     cdef public dict sdp_by_tag
@@ -37,6 +38,6 @@ cdef _add_bytes(list pairs, bytes name, bytes value)
 cdef bytes _compress(bytes text)
 @cython.locals(size=Py_ssize_t, end=Py_ssize_t, offset=Py_ssize_t, low=Py_ssize_t, high=Py_ssize_t,
                block=bytearray, p="const unsigned char *", q="unsigned char *")
-cdef bytes _stored_block(bytes text)
+cdef bytes _wrap_as_uncompressed_zlib(bytes text)
 cdef bytes _decompress(bytes data)
 cpdef tuple sender_receiver_tags(Message message)

@@ -13,7 +13,7 @@ from typing import Final
 import cython
 
 from proxy.errors import CorruptRecord
-from proxy.limits.bounds import CALL_SDP_BYTES, MAX_MEDIA_PARTIES, MEDIA_RECORD_BYTES
+from proxy.limits.bounds import MAX_MEDIA_PARTIES, MAX_MEDIA_RECORD_BYTES, MAX_SDP_BYTES_PER_CALL
 from proxy.shm.named_values import NameValuePairs, decode_pairs, encode_pairs
 from proxy.sip.address import Address
 from proxy.sip.message import Message
@@ -110,7 +110,7 @@ class MediaSession:
             _add_bytes(pairs, b"sent", side.rewritten)
         text = encode_pairs(pairs)
         packed = _compress(text)
-        if len(text) > CALL_SDP_BYTES or len(packed) > MEDIA_RECORD_BYTES:
+        if len(text) > MAX_SDP_BYTES_PER_CALL or len(packed) > MAX_MEDIA_RECORD_BYTES:
             return _compress(encode_pairs(pairs[:without_sdp]))
         return packed
 
@@ -242,14 +242,14 @@ def _add_bytes(pairs: NameValuePairs, name: bytes, value: bytes) -> None:
 def _compress(text: bytes) -> bytes:
     """Return `text` in zlib format. It compresses well, because a call's SDPs are similar."""
     if len(text) <= MAX_UNCOMPRESSED_BYTES:
-        return _stored_block(text)
+        return _wrap_as_uncompressed_zlib(text)
     # A full flush makes the next output independent of this text.
     blocks = _compressor.compress(text) + _compressor.flush(zlib.Z_FULL_FLUSH)
     checksum = zlib.adler32(text).to_bytes(CHECKSUM_BYTES, "big")
     return b"".join([ZLIB_HEADER, blocks, EMPTY_FINAL_BLOCK, checksum])
 
 
-def _stored_block(text: bytes) -> bytes:
+def _wrap_as_uncompressed_zlib(text: bytes) -> bytes:
     """Wrap a short text in the zlib format (RFC 1950) without compressing it."""
     size = len(text)
     end = ZLIB_STORED_BLOCK_HEADER_BYTES + size
@@ -271,7 +271,7 @@ def _stored_block(text: bytes) -> bytes:
 def _decompress(data: bytes) -> bytes:
     if not data or data.startswith(ZLIB_STORED_BLOCK_START):
         return data[ZLIB_STORED_BLOCK_HEADER_BYTES:-CHECKSUM_BYTES]
-    return zlib.decompressobj(0).decompress(data, CALL_SDP_BYTES)
+    return zlib.decompressobj(0).decompress(data, MAX_SDP_BYTES_PER_CALL)
 
 
 def sender_receiver_tags(message: Message) -> tuple[bytes, bytes]:

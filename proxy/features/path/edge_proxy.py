@@ -53,7 +53,7 @@ def add_path(relay: Relay) -> None:
     """Add a Path with flow tokens, so that the registrar routes the phone's requests via us.
 
     Registrars reject Path without `Supported: path`, so that is added if missing. Some phones then
-    reject Path in the response (`hides_path`).
+    reject Path in the response (`strips_path_from_response`).
     """
     message = relay.message
     signer, reach = relay.worker.signer, relay.source.uri_target
@@ -68,7 +68,7 @@ def add_path(relay: Relay) -> None:
         params.append(b";ob")
     relay.path_flow_tokens = b"".join(dict.fromkeys(params))
     if b"path" not in [option.lower() for option in message.values(SUPPORTED)]:
-        relay.hides_path = True
+        relay.strips_path_from_response = True
         relay.header_changes().add(b"Supported", b"path")
 
 
@@ -130,7 +130,7 @@ def _target_from_token(relay: Relay) -> Target:
     for uri in (relay.request_uri, *_restored_contacts(relay)):
         with suppress(BadMessage):
             if reach := flow_token_address(signer, tokens, PHONE_PARAM, PATH_TOKEN_CONTEXT, uri):
-                for endpoint in _endpoints_in(tokens, SOCKET_PARAM)[:1]:
+                for endpoint in _endpoints_in_path_param(tokens, SOCKET_PARAM)[:1]:
                     relay.outgoing_listener = relay.worker.identity.listener_of_route(
                         parse_uri(b"sip:" + endpoint), relay.outgoing_listener
                     )
@@ -166,7 +166,7 @@ def _restored_contacts(relay: Relay) -> list[bytes]:
     params = TRANSPORT_PARAM.sub(b"", semicolon + params)
     return [
         scheme + b":" + user + at_sign + endpoint + params
-        for endpoint in _endpoints_in(relay.flow_tokens, CONTACT_PARAM)
+        for endpoint in _endpoints_in_path_param(relay.flow_tokens, CONTACT_PARAM)
     ]
 
 
@@ -178,7 +178,7 @@ def _endpoint_param(name: bytes, uri: Uri) -> bytes:
     return name + value if re.fullmatch(HOSTPORT_TRANSPORT_PATTERN, value) else b""
 
 
-def _endpoints_in(tokens: bytes, name: bytes) -> list[bytes]:
+def _endpoints_in_path_param(tokens: bytes, name: bytes) -> list[bytes]:
     """Return the addresses in the Path parameter `name`, each as `host:port` with any transport.
 
     For example, `10.0.0.7:5061~tls` becomes `10.0.0.7:5061;transport=tls`.

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 from proxy.constants import INTERNAL_LISTENER, PICKUP_MESSAGE
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import is_same_tenant
-from proxy.core.targets import target_from_source
+from proxy.core.targets import target_at_real_address
 from proxy.core.user import User
 from proxy.dialog.bridge import is_party_present
 from proxy.dialog.decoded import DialogRecord
@@ -159,7 +159,9 @@ async def _pick_up_external_call(request: ProxyRequest, call: DialogRecord, user
     fields = [socket, b"Call-ID: " + call.call_id, b"", call.key, user or message.from_uri]
     fields += [contact, reached, replacing]
     data = PICKUP_MESSAGE.to_bytes(1, "little") + b"\r\n".join(fields)
-    if worker.hand_over is None or not worker.hand_over(INTERNAL_LISTENER, b"", data):
+    if worker.hand_over_to_owner is None or not worker.hand_over_to_owner(
+        INTERNAL_LISTENER, b"", data
+    ):
         add_pickup_branch(worker, data[1:])
     await request.pause(PICKUP_TIMEOUT_S)
     request.reply(480)  # no effect if the phone has cancelled its call
@@ -173,10 +175,10 @@ def add_pickup_branch(worker: WorkerContext, data: bytes) -> None:
     socket, _, _, key, user, contact, reached, replacing = data.split(b"\r\n", 7)
     target = _find_registered_contact(worker, user, contact)
     if target is None:
-        target = target_from_source(contact, reached, socket)
+        target = target_at_real_address(contact, reached, socket)
         target.provenance = 0 if reached else PROVENANCE_REFERRED
     target.headers = replacing
     for invite in find_initial_invites(worker, key):
         context = invite.fork
-        if context is not None and context.open_branches and not context.cancelled:
+        if context is not None and context.open_branch_count and not context.cancelled:
             context.start_single_target(target, worker.now)

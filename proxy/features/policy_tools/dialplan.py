@@ -78,12 +78,12 @@ class DialplanRuleSet:
         self.exact_rules: dict[str, DialplanRule] = {}  # exact-match rules, by number
         # case-insensitive exact-match rules, by lower-case number
         self.caseless_rules: dict[str, DialplanRule] = {}
-        self.patterns: list[DialplanRule] = []
+        self.regex_rules: list[DialplanRule] = []
 
     def add(self, rule: DialplanRule) -> None:
         """Add a rule; of equal exact-match rules, only the best ranked is kept."""
         if rule.pattern is not None:
-            self.patterns.append(rule)
+            self.regex_rules.append(rule)
             return
         rules, text = self.exact_rules, rule.match_expression
         if not rule.is_case_sensitive:
@@ -96,7 +96,7 @@ class DialplanRuleSet:
         found = [rule for rule in exact_matches if rule is not None]
         matching = (
             pattern
-            for pattern in self.patterns
+            for pattern in self.regex_rules
             if pattern.pattern and pattern.pattern.search(number)
         )
         found += [rule for rule in (next(matching, None),) if rule is not None]
@@ -137,7 +137,7 @@ class Dialplan:
                 if rule is not None:
                     rule_sets.setdefault(plan, DialplanRuleSet()).add(rule)
         for item in rule_sets.values():
-            item.patterns.sort()
+            item.regex_rules.sort()
         self._rule_sets_by_dpid, self.bad_rows, self.errors = rule_sets, bad, errors
 
     def translate(self, number: str | bytes, plan: int) -> Translation | None:

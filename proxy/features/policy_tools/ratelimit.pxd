@@ -11,7 +11,7 @@ cdef class Ratelimit:
     cdef readonly RateLimitTable pipes
     cdef readonly Counters counters
     cdef dict _configured_pipes
-    cdef readonly int _default
+    cdef readonly int _default_algorithm
 
     @cython.locals(chosen=int, verdict=int, key=bytes)
     cpdef bint admit_request(self, str name, object limit, str algorithm, double now) except *

@@ -34,13 +34,13 @@ class Ratelimit:
         self.pipes = pipes
         self.counters = counters
         self._configured_pipes = declared
-        self._default = algorithms.rate_limit_algorithm_id(default_algorithm)
+        self._default_algorithm = algorithms.rate_limit_algorithm_id(default_algorithm)
 
     def admit_request(
         self, name: str, limit: int | None, algorithm: str | None, now: float
     ) -> bool:
         """Return True if a pipe admits one more request; raise ValueError if it has no limit."""
-        chosen = self._default
+        chosen = self._default_algorithm
         declared = self._configured_pipes.get(name)
         if declared is not None:
             chosen = declared.algorithm

@@ -17,13 +17,13 @@ from typing import TYPE_CHECKING, Final, cast
 
 import orjson
 
-from proxy.core.branch_states import CALLING, FINAL, LOCATING
+from proxy.core.branch_states import CALLING, FINAL, RESOLVING_DNS
 from proxy.core.hooks import Feature
 from proxy.core.next_hop.flows import is_reachable
 from proxy.core.privacy import is_anonymous_uri, withholds_identity
 from proxy.errors import ShmError
 from proxy.features.home_nodes.forwarding import HomeNodeRouter
-from proxy.features.lookups.http_lookup import PUSH_URL, HttpLookupClient, HttpResult
+from proxy.features.lookups.http_lookup import PUSH_SERVICE_PSEUDO_URL, HttpLookupClient, HttpResult
 from proxy.features.stored_requests.request_store import RequestStore, stored_request_key
 from proxy.limits import counters as ids
 from proxy.registrar.edit import LocationEditor
@@ -42,14 +42,15 @@ if TYPE_CHECKING:
     from proxy.core.relay import Relay
     from proxy.sip.message import Message
 
-PUSH_EVENTS: Final = {"INVITE": "call", "MESSAGE": "message"}  # push event by SIP method
+PUSH_EVENT_BY_METHOD: Final = {"INVITE": "call", "MESSAGE": "message"}  # push event by SIP method
 REGISTRATION_POLL_S: Final = 0.2  # interval for polling the location record
-SLOW_POLL_S: Final = 1.0  # after FAST_POLL_PERIOD_S, when most phones have registered
+SLOW_REGISTRATION_POLL_S: Final = 1.0  # after FAST_POLL_PERIOD_S, when most phones have registered
 FAST_POLL_PERIOD_S: Final = 6.0
-PUSH_AFTER_S: Final = 1.0  # response timeout before a reachable phone gets a push
+PUSH_AFTER_NO_RESPONSE_S: Final = 1.0  # response timeout before a reachable phone gets a push
 PUSH_TIMEOUT_S: Final = 10.0  # timeout for the push service
 STATUS_TIMEOUT: Final = 408  # after a transaction timeout the caller is gone
-STATUS_NOT_WOKEN: Final = 430  # status of a branch whose phone did not wake; ranks below other 4xx
+# status of a branch whose phone did not wake; ranks below other 4xx
+STATUS_PHONE_NOT_WOKEN: Final = 430
 STATUS_PUSH_TOKEN_INVALID: Final = 410
 MAX_CALLER_CHARS: Final = 256  # limit on caller URI and name; APNs allows 4,096 bytes in all
 
@@ -57,7 +58,8 @@ MAX_CALLER_CHARS: Final = 256  # limit on caller URI and name; APNs allows 4,096
 class BranchAwaitingPush(TimerOwner):
     """A branch of a fork that may have to wait until a push notification wakes its phone.
 
-    `key` identifies the request as stored for crash recovery. It is empty until the push is sent.
+    `stored_request_key` identifies the request as stored for crash recovery. It is empty until the
+    push is sent.
     """
 
     def __init__(
@@ -75,7 +77,7 @@ class BranchAwaitingPush(TimerOwner):
         self.is_done_waiting = False
         self.waiting_since = now
         self.deadline = 0.0
-        self.key = b""
+        self.stored_request_key = b""
         self.location_version = 0  # commit stamp of the user's location record at the last poll
         self.caller: dict[str, str] = {}
 
@@ -85,7 +87,7 @@ class BranchAwaitingPush(TimerOwner):
             pause = (
                 REGISTRATION_POLL_S
                 if now < self.waiting_since + FAST_POLL_PERIOD_S
-                else SLOW_POLL_S
+                else SLOW_REGISTRATION_POLL_S
             )
             # first, because the poll may raise
             self.notifier.worker.transaction_layer.timers.start(now, pause, self, 0)
@@ -106,7 +108,7 @@ class PushNotifier(Feature):
 
     def triggers_push(self, method: str) -> bool:
         """Return True if push is enabled and requests of this method trigger it."""
-        return method in PUSH_EVENTS and self.worker.registrar.rules.push is not None
+        return method in PUSH_EVENT_BY_METHOD and self.worker.registrar.rules.push is not None
 
     # -- sending pushes ----------------------------------------------------------------------
 
@@ -138,7 +140,7 @@ class PushNotifier(Feature):
         if (
             context is None
             or context.final_status
-            or branch.is_abandoned
+            or branch.is_failover_stopped
             or status == STATUS_TIMEOUT
         ):
             return
@@ -149,7 +151,7 @@ class PushNotifier(Feature):
         ):
             return
         target.push_client = push_client._replace(is_unreachable=True)
-        context.open_branches += 1
+        context.open_branch_count += 1
         context.start_branch(target, branch.max_breadth, now)
 
     def _store_and_push(self, waiting_branch: BranchAwaitingPush, now: float) -> bool:
@@ -163,10 +165,10 @@ class PushNotifier(Feature):
         if not self.request_store.store(key, relay, until):
             self.worker.counters.add(ids.PUSHES_REFUSED, 1)
             return False
-        waiting_branch.key, waiting_branch.deadline = key, now + until - now_s
+        waiting_branch.stored_request_key, waiting_branch.deadline = key, now + until - now_s
         waiting_branch.caller = push_caller_fields(relay)
         if not known:
-            self._send_push(waiting_branch, PUSH_EVENTS[waiting_branch.request.method])
+            self._send_push(waiting_branch, PUSH_EVENT_BY_METHOD[waiting_branch.request.method])
         return True
 
     def _send_push(self, waiting_branch: BranchAwaitingPush, event: str) -> None:
@@ -183,7 +185,7 @@ class PushNotifier(Feature):
         body = orjson.dumps(push | waiting_branch.caller)
         worker.counters.add(ids.PUSHES_SENT, 1)
         answer = worker.features[HttpLookupClient].start_lookup(
-            PUSH_URL, body, "application/json", PUSH_TIMEOUT_S, worker.now
+            PUSH_SERVICE_PSEUDO_URL, body, "application/json", PUSH_TIMEOUT_S, worker.now
         )
         if answer.is_done:
             self.on_push_response(waiting_branch, answer.outcome())
@@ -199,7 +201,7 @@ class PushNotifier(Feature):
         if result.status == STATUS_PUSH_TOKEN_INVALID and not waiting_branch.is_done_waiting:
             waiting_branch.is_done_waiting = True
             self._remove_stored_request(waiting_branch)
-            if waiting_branch.branch.state == LOCATING:
+            if waiting_branch.branch.state == RESOLVING_DNS:
                 self._close_waiting_branch(waiting_branch, worker.now)
             editor = LocationEditor(worker.registrar.table, worker.registrar.rules, worker.clock)
             with suppress(ShmError):
@@ -219,24 +221,36 @@ class PushNotifier(Feature):
         branch, context = waiting_branch.branch, waiting_branch.branch.fork
         if branch.state == FINAL and not branch.status:
             return False  # taken over by another node, which needs the stored request
-        if context is None or context.final_status or branch.state > CALLING or branch.is_abandoned:
-            if waiting_branch.key and branch.is_abandoned and not branch.has_provisional:
+        if (
+            context is None
+            or context.final_status
+            or branch.state > CALLING
+            or branch.is_failover_stopped
+        ):
+            if (
+                waiting_branch.stored_request_key
+                and branch.is_failover_stopped
+                and not branch.has_provisional
+            ):
                 self._send_cancel_push(waiting_branch)
             # a MESSAGE branch is never cancelled
-            if context is not None and branch.state == LOCATING:
+            if context is not None and branch.state == RESOLVING_DNS:
                 self._close_waiting_branch(waiting_branch, now)
             return self._remove_stored_request(waiting_branch)
         phone = self._reregistered_target(waiting_branch)
         if phone is not None:
             self._call_woken_phone(waiting_branch, phone, now)
             return self._remove_stored_request(waiting_branch)
-        if waiting_branch.key and now >= waiting_branch.deadline:
+        if waiting_branch.stored_request_key and now >= waiting_branch.deadline:
             self.worker.counters.add(ids.PHONES_TOO_LATE, 1)
             self._send_cancel_push(waiting_branch)
-            if branch.state == LOCATING:
+            if branch.state == RESOLVING_DNS:
                 self._close_waiting_branch(waiting_branch, now)
             return self._remove_stored_request(waiting_branch)
-        if not waiting_branch.key and now >= waiting_branch.waiting_since + PUSH_AFTER_S:
+        if (
+            not waiting_branch.stored_request_key
+            and now >= waiting_branch.waiting_since + PUSH_AFTER_NO_RESPONSE_S
+        ):
             return self._store_and_push(waiting_branch, now)
         return True
 
@@ -286,15 +300,15 @@ class PushNotifier(Feature):
         context = cast("Fork", branch.fork)
         phone.push_client = None  # no second push
         phone.headers = before.headers
-        context.open_branches += 1
+        context.open_branch_count += 1
         context.start_branch(phone, branch.max_breadth, now)
         if client is None:
             self._close_waiting_branch(waiting_branch, now)
             return
         # the earlier request may still arrive and must then be cancelled
-        branch.is_abandoned = True
+        branch.is_failover_stopped = True
         context.on_response_timeout(branch, now)
-        branch.status = STATUS_NOT_WOKEN
+        branch.status = STATUS_PHONE_NOT_WOKEN
 
     def _close_waiting_branch(self, waiting_branch: BranchAwaitingPush, now: float) -> None:
         """Close a branch that was waiting for a push notification to wake its phone.
@@ -303,7 +317,7 @@ class PushNotifier(Feature):
         """
         context = cast("Fork", waiting_branch.branch.fork)
         waiting_branch.branch.target.push_client = None
-        context.close_branch(waiting_branch.branch, STATUS_NOT_WOKEN, None, now)
+        context.close_branch(waiting_branch.branch, STATUS_PHONE_NOT_WOKEN, None, now)
 
     def _send_cancel_push(self, waiting_branch: BranchAwaitingPush) -> None:
         """Send a "cancel" push for an INVITE that is no longer ringing."""
@@ -316,8 +330,8 @@ class PushNotifier(Feature):
 
         The result is always False, which `poll_registration` returns to stop polling.
         """
-        if waiting_branch.key:
-            self.request_store.remove(waiting_branch.key)
+        if waiting_branch.stored_request_key:
+            self.request_store.remove(waiting_branch.stored_request_key)
         return False
 
 

@@ -42,22 +42,22 @@ class DelayedRegisterResponses(Feature):
 
     def __init__(
         self,
-        ring: ChangeRing,
-        reader: int,
-        wait_s: float,
-        limit: int,
+        change_ring: ChangeRing,
+        ring_reader_index: int,
+        max_wait_s: float,
+        max_queue_length: int,
         retry_after: bytes,
         counters: Counters,
-        clock: HybridClock,
+        version_clock: HybridClock,
         rejected_writes: RejectedWrites,
     ) -> None:
-        self.ring = ring
-        self.reader = reader
-        self.wait_s = wait_s
-        self.limit = limit
+        self.change_ring = change_ring
+        self.ring_reader_index = ring_reader_index
+        self.max_wait_s = max_wait_s
+        self.max_queue_length = max_queue_length
         self.retry_after = retry_after
         self.counters = counters
-        self.clock = clock  # its last value is the version of the change just made
+        self.version_clock = version_clock  # its last value is the version of the change just made
         self.rejected_writes = rejected_writes
         # Entries: ring position, deadline, request, result to send, version of the change.
         self.queue: deque[tuple[int, float, ServerRequest, RegisterResult, int]] = deque()
@@ -77,25 +77,28 @@ class DelayedRegisterResponses(Feature):
         for all earlier changes.
         """
         if result.is_record_changed:
-            position, version = table.last_change_position, self.clock.last_version
+            position, version = table.last_change_position, self.version_clock.last_version
         else:
-            position, version = self.ring.head_position, _last_version(request, result, table)
-        if self.ring.processed_position(self.reader) >= position:
+            position, version = (
+                self.change_ring.head_position,
+                _newest_binding_version(request, result, table),
+            )
+        if self.change_ring.processed_position(self.ring_reader_index) >= position:
             return self.rejected_writes.reload_if_changed() and self._reject_if_not_stored(
                 request, result, position, version
             )
-        if len(self.queue) >= self.limit:
+        if len(self.queue) >= self.max_queue_length:
             self.counters.add(STORAGE_PARKED_REFUSED, 1)
             self._reply_503(request)
             return True
         self.counters.add(STORAGE_PARKED, 1)
         request.is_response_deferred = True
-        self.queue.append((position, now + self.wait_s, request, result, version))
+        self.queue.append((position, now + self.max_wait_s, request, result, version))
         return True
 
     def send_responses_once_stored(self, data: bytes = b"") -> None:
         """Send the responses whose changes the database has stored."""
-        done = self.ring.processed_position(self.reader)
+        done = self.change_ring.processed_position(self.ring_reader_index)
         # read after `done`, so it has all rejections up to there
         is_doubtful = self.rejected_writes.reload_if_changed()
         queue = self.queue
@@ -123,7 +126,7 @@ class DelayedRegisterResponses(Feature):
 
         The response is 500 if the database rejected the change, and 503 if the outcome is unknown.
         """
-        if position <= self.rejected_writes.uncertain_before:
+        if position <= self.rejected_writes.incomplete_before_position:
             self._reply_503(request)
         elif aor_change_hash(result.aor, version) in self.rejected_writes.change_hashes:
             request.send_response(500, reason_phrase(500), b"", b"")
@@ -135,7 +138,9 @@ class DelayedRegisterResponses(Feature):
         request.send_response(503, reason_phrase(503), self.retry_after, b"")
 
 
-def _last_version(request: ServerRequest, result: RegisterResult, table: CommittedTable) -> int:
+def _newest_binding_version(
+    request: ServerRequest, result: RegisterResult, table: CommittedTable
+) -> int:
     """Return the newest version among the bindings with this REGISTER's Call-ID, or 0."""
     record = table.read_with_commit_stamp(result.aor)[0]
     if record is None or binding_count(record) < 0:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from proxy.constants import reason_phrase
 from proxy.core.context import WorkerContext
-from proxy.core.hooks import Feature, Handler
+from proxy.core.hooks import Feature, PolicyHandler
 from proxy.core.pending import Pending
 from proxy.errors import BadMessage, ShmError
 from proxy.limits.counters import STORAGE_PARKED_LATE
@@ -83,7 +83,7 @@ class SqlOnlyClient(Feature):
         # expiry time per cached key, earliest first
         self.cached_until: OrderedDict[bytes, float] = OrderedDict()
 
-    def on_request(self, request: Any, policy: Handler) -> Handler | None:
+    def on_request(self, request: Any, policy: PolicyHandler) -> PolicyHandler | None:
         """Delay the policy until the bindings of the Request-URI have been fetched."""
         return None if self._prefetch_location(request, policy) else policy
 

@@ -17,7 +17,7 @@ from proxy.core.proxy_request import ProxyRequest
 from proxy.features.lookups.http_lookup import HttpResult
 from proxy.features.stir_shaken.verdict import BAD_IDENTITY_INFO, VERIFIED, VerificationError
 
-CERTIFICATE_LOOKUP: Final = "certificate:"  # prefix of the URL in a request to `lookups`
+CERTIFICATE_LOOKUP_PREFIX: Final = "certificate:"  # prefix of the URL in a request to `lookups`
 MAX_CACHED_CERTIFICATES: Final = 4_096
 
 SignatureCheck = Callable[[bytes, bytes], bool]  # (signed data, signature)
@@ -77,7 +77,7 @@ class CredentialCache:
     async def fetch(self, request: ProxyRequest, url: str) -> Credential:
         """Get the credential for a URL from `lookups`; raise VerificationError if that fails."""
         request.count_policy_operation()
-        response: HttpResult = await self._start_lookup(CERTIFICATE_LOOKUP + url)
+        response: HttpResult = await self._start_lookup(CERTIFICATE_LOOKUP_PREFIX + url)
         if response.failure:
             detail = f"the certificate cannot be fetched: {response.failure}"
             raise VerificationError(BAD_IDENTITY_INFO, detail)

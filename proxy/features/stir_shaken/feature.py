@@ -99,8 +99,8 @@ class StirShakenCallState(TimerOwner):
         self.signed_at = 0
         # the Request-URI and header changes when it was signed
         self.signed_uri_and_headers: object = None
-        self.added_lines: list[bytes] = []
-        self.stored_fields: dict[bytes, bytes] = {}
+        self.added_header_lines: list[bytes] = []
+        self.stored_cdr_fields: dict[bytes, bytes] = {}
 
     def on_timer(self, timer: int, now: float) -> None:
         """Discard this state if the INVITE has had its final response, and otherwise check again
@@ -121,14 +121,14 @@ class StirShakenCallState(TimerOwner):
         """
         request, verdict = self.request, self.verdict
         lines = request.relay_state.header_changes().lines
-        if self.added_lines:
-            lines[:] = [line for line in lines if line not in self.added_lines]
+        if self.added_header_lines:
+            lines[:] = [line for line in lines if line not in self.added_header_lines]
         before = list(lines)
         may_divert = verdict is None or verdict.ok
         signature = signer.sign(request, self.attestation_level, self.requested_origid, may_divert)
         # Earlier lines stay listed, because a failed redirect restores the earlier changes.
         lines = request.relay_state.header_changes().lines
-        self.added_lines += [line for line in lines if line not in before]
+        self.added_header_lines += [line for line in lines if line not in before]
         self.signed_origid, self.signed_at = signature.origid, request.worker.wall
         self.signed_uri_and_headers = self._current_uri_and_headers()
         self.update_cdr()
@@ -142,7 +142,7 @@ class StirShakenCallState(TimerOwner):
         if is_recent and self.signed_uri_and_headers == self._current_uri_and_headers():
             return False
         # A policy may remove our Identity header on purpose, for a carrier that rejects it.
-        ours = [line for line in self.added_lines if line.startswith(b"Identity:")]
+        ours = [line for line in self.added_header_lines if line.startswith(b"Identity:")]
         lines = self.request.relay_state.header_changes().lines
         return not ours or any(line in lines for line in ours)
 
@@ -159,8 +159,8 @@ class StirShakenCallState(TimerOwner):
             b"origid": origid.encode(),
             b"verstat": b"" if verdict is None else verdict.verstat.encode(),
         }
-        if fields != self.stored_fields:
-            self.stored_fields = fields
+        if fields != self.stored_cdr_fields:
+            self.stored_cdr_fields = fields
             dialog.update_extensions(lambda record: fields)
 
     def _current_uri_and_headers(self) -> object:

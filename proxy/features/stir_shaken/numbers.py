@@ -12,11 +12,12 @@ from proxy.sip.header_ids import FROM, P_ASSERTED_IDENTITY, TO
 from proxy.sip.headers import parse_name_addr, split_commas
 from proxy.sip.uri import parse_uri
 
-ASSERTED_IDENTITY: Final = b"P-Asserted-Identity"
+ASSERTED_IDENTITY_HEADER_NAME: Final = b"P-Asserted-Identity"
 MAX_DIGITS: Final = 32
 
 _PHONE_NUMBER_PATTERN: Final = re.compile(r"\+?[0-9*#().-]+")
-_PLAIN_NUMBER_URI: Final = re.compile(rb"sip:\+?([0-9]{1,%d})@" % MAX_DIGITS)  # the fast path
+# the fast path
+_PLAIN_NUMBER_URI_PATTERN: Final = re.compile(rb"sip:\+?([0-9]{1,%d})@" % MAX_DIGITS)
 _STRIP_SEPARATORS_TABLE: Final = str.maketrans("", "", "+().-")
 _NUMBER_URI_SCHEMES: Final = (b"sip", b"sips", b"tel")
 
@@ -33,7 +34,7 @@ def canonical_number(text: str) -> str:
 
 def number_in_uri(uri: bytes) -> str:
     """Return the number in a sip, sips or tel URI, without parameters such as `rn`; else ""."""
-    if plain := _PLAIN_NUMBER_URI.match(uri):
+    if plain := _PLAIN_NUMBER_URI_PATTERN.match(uri):
         return plain[1].decode()
     try:
         parsed = parse_uri(uri)
@@ -70,7 +71,7 @@ def asserted_identities(relay: Relay) -> list[bytes]:
     if changes is None or not (changes.lines or changes.edits):
         lines = relay.message.headers(P_ASSERTED_IDENTITY)
     else:
-        lines = changes.final_values(ASSERTED_IDENTITY)
+        lines = changes.final_values(ASSERTED_IDENTITY_HEADER_NAME)
     return split_addresses(lines) if lines else lines
 
 

@@ -28,15 +28,15 @@ MAX_IDENTITY_VALUES: Final = 10  # each can cost a certificate download and a si
 CERTIFICATE_URL_PATTERN: Final = re.compile(r"[!#-;=?-~]{1,512}")  # printable ASCII without " < >
 ORIGID_PATTERN: Final = re.compile(r"[ -~]{1,128}")
 
-_MAX_CACHED_BYTES: Final = 1_024
+_MAX_CACHED_HEADER_BYTES: Final = 1_024
 _IDENTITY_PARAM_PATTERN: Final = re.compile(
     rb';\s*([\w-]+)\s*=\s*(?:<([^<>]*)>|"([^"]*)"|([^;\s]*))'
 )
 _IDENTITY_VALUE_PATTERN: Final = re.compile(
     rb"(?:[^,<]|<[^<>]*>|<)+"
 )  # a URL in <> may contain commas
-_TO_URL_SAFE: Final = bytes.maketrans(b"+/", b"-_")
-_FROM_URL_SAFE: Final = bytes.maketrans(b"-_+/=", b"+/!!!")  # "!" fails the strict decoder
+_TO_BASE64URL_TABLE: Final = bytes.maketrans(b"+/", b"-_")
+_FROM_BASE64URL_TABLE: Final = bytes.maketrans(b"-_+/=", b"+/!!!")  # "!" fails the strict decoder
 
 
 class Passport(NamedTuple):
@@ -104,7 +104,7 @@ def parse_identity(value: bytes) -> Passport | None:
     """
     token = value.partition(b";")[0]
     parts = token.strip().split(b".")
-    is_small = len(parts[0]) + len(value) - len(token) <= _MAX_CACHED_BYTES
+    is_small = len(parts[0]) + len(value) - len(token) <= _MAX_CACHED_HEADER_BYTES
     read_header = _read_header_cached if is_small else _read_header
     ppt, url = read_header(parts[0], value[len(token) :])
     if not ppt:
@@ -203,11 +203,11 @@ def _decode_json(text: bytes) -> dict[str, Any]:
 
 
 def _encode_base64url(data: bytes) -> bytes:
-    return binascii.b2a_base64(data).translate(_TO_URL_SAFE, b"=\n")
+    return binascii.b2a_base64(data).translate(_TO_BASE64URL_TABLE, b"=\n")
 
 
 def _decode_base64url(text: bytes) -> bytes:
-    padded = text.translate(_FROM_URL_SAFE) + b"=" * (-len(text) % 4)
+    padded = text.translate(_FROM_BASE64URL_TABLE) + b"=" * (-len(text) % 4)
     try:
         return binascii.a2b_base64(padded, strict_mode=True)
     except binascii.Error:

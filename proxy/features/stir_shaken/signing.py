@@ -43,7 +43,7 @@ class AuthenticationService:
     def __init__(self, encoder: PassportEncoder, secret: bytes, fresh_seconds: int) -> None:
         self._encoder = encoder
         self._origid_key = blake2b(secret, person=b"stir origid", digest_size=32).digest()
-        self._fresh_seconds = fresh_seconds
+        self._max_passport_age_s = fresh_seconds
 
     def sign(self, request: ProxyRequest, level: str, origid: str, may_divert: bool) -> Signature:
         """Add a `shaken` PASSporT to an unsigned request, or a `div` PASSporT to a signed one.
@@ -81,7 +81,7 @@ class AuthenticationService:
         Nothing is added if one of the received PASSporTs is too old.
         """
         now = relay.worker.wall
-        if any(abs(now - passport.iat) > self._fresh_seconds for passport in passports):
+        if any(abs(now - passport.iat) > self._max_passport_age_s for passport in passports):
             return
         diversions = [passport for passport in passports if passport.ppt == DIV]
         destinations, _ = follow_diversions(original, diversions)

@@ -25,7 +25,7 @@ class VerificationService:
 
     def __init__(self, credentials: CredentialCache, fresh_seconds: int) -> None:
         self._credentials = credentials
-        self._fresh_seconds = fresh_seconds
+        self._max_passport_age_s = fresh_seconds
 
     async def verify(self, request: ProxyRequest, caller: str) -> Verdict:
         """Return the verdict on a request whose calling number is `caller`.
@@ -53,8 +53,10 @@ class VerificationService:
         """
         now = request.worker.wall
         for passport in (original, *diversions):
-            if abs(now - passport.iat) > self._fresh_seconds:
-                detail = f"iat is more than {self._fresh_seconds} seconds from the current time"
+            if abs(now - passport.iat) > self._max_passport_age_s:
+                detail = (
+                    f"iat is more than {self._max_passport_age_s} seconds from the current time"
+                )
                 raise VerificationError(STALE_DATE, detail)
             if passport.orig != caller:
                 raise VerificationError(INVALID_IDENTITY_HEADER, "orig is not the calling number")

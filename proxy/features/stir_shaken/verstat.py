@@ -8,7 +8,7 @@ from typing import Final
 from proxy.core.header_changes import HeaderChanges
 from proxy.core.relay import Relay
 from proxy.features.stir_shaken.numbers import (
-    ASSERTED_IDENTITY,
+    ASSERTED_IDENTITY_HEADER_NAME,
     asserted_identities,
     number_in_address,
 )
@@ -16,7 +16,11 @@ from proxy.sip.header_ids import FROM
 from proxy.sip.headers import parse_name_addr, rewrite_name_addr
 from proxy.sip.uri import parse_uri
 
-_CALLER_HEADERS: Final = (ASSERTED_IDENTITY, b"P-Preferred-Identity", b"Remote-Party-ID")
+_CALLER_HEADERS: Final = (
+    ASSERTED_IDENTITY_HEADER_NAME,
+    b"P-Preferred-Identity",
+    b"Remote-Party-ID",
+)
 # Any character of a URI parameter may be percent-escaped (RFC 3261 §19.1.4).
 _VERSTAT_NAME_PATTERN: Final = b"".join(b"(?:%c|%%%x|%%%x)" % (c, c, c - 32) for c in b"verstat")
 _VERSTAT_START_PATTERN: Final = re.compile(
@@ -56,7 +60,7 @@ def set_verstat(relay: Relay, number: str, verstat: str) -> None:
         for identity in identities
     ]
     if marked != identities:
-        _replace_header(changes, ASSERTED_IDENTITY, marked)
+        _replace_header(changes, ASSERTED_IDENTITY_HEADER_NAME, marked)
     else:
         sender = with_verstat(sender, verstat)
     if sender != current:

@@ -11,7 +11,8 @@ from proxy.sip.grammar cimport contains_text
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport parse_uri
 
-cdef int FLAGS_OFFSET, CALLER_TLS_VERIFIED, CONTACT, LEG_CONTACT, LEG_DESTINATION, SOURCE
+cdef int FLAGS_OFFSET, CALLER_TLS_VERIFIED, CALLER_CONTACT_INDEX, LEG_CONTACT_INDEX
+cdef int LEG_DESTINATION_INDEX, SOURCE_ADDRESS_INDEX
 cdef int PROVENANCE_BINDING, PROVENANCE_DENIED, PROVENANCE_IN_DIALOG, PROVENANCE_REFERRED
 cdef int PROVENANCE_UNSIGNED_ROUTE
 
@@ -23,9 +24,9 @@ cpdef bint is_protected_address(WorkerContext worker, Address address) except -1
 cdef bint _dialog_may_reach(Relay relay, Target target, Address address) except -1
 cdef bint _reinvite_dials_new_number(Dialog dialog, bytes request_uri) except -1
 @cython.locals(message=Message)
-cdef bint _has_party_token(Relay relay) except -1
+cdef bint _has_trusted_party_token(Relay relay) except -1
 cdef bint _party_may_reach(
     WorkerContext worker, bytes party_address, Address address, str method) except -1
 @cython.locals(message=Message, tokens=bytes)
 cpdef bytes protected_party_tokens(Relay relay, bint caller, bint callee)
-cdef bytes _party_token(Relay relay, bytes name, bytes caller_tag)
+cdef bytes _trusted_party_token(Relay relay, bytes name, bytes caller_tag)

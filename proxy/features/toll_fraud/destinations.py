@@ -23,12 +23,12 @@ from proxy.core.signing.flow_token import callee_contact_token
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import (
+    CALLER_CONTACT_INDEX,
     CALLER_TLS_VERIFIED,
-    CONTACT,
     FLAGS_OFFSET,
-    LEG_CONTACT,
-    LEG_DESTINATION,
-    SOURCE,
+    LEG_CONTACT_INDEX,
+    LEG_DESTINATION_INDEX,
+    SOURCE_ADDRESS_INDEX,
 )
 from proxy.dialog.record import read_dialog_string, read_leg_string
 from proxy.dialog.rejection_sources import FORBIDDEN_TARGET
@@ -63,8 +63,8 @@ STATUS_FORBIDDEN: Final = 403
 STATUS_UNAVAILABLE: Final = 480
 CHARGEABLE_METHODS: Final = ("INVITE", "REFER", "MESSAGE")
 # Record-Route parameters of an untracked dialog; route.py collects those that start with "calle".
-TRUSTED_CALLER: Final = b";caller-trusted="
-TRUSTED_CALLEE: Final = b";callee-trusted="
+TRUSTED_CALLER_PARAM: Final = b";caller-trusted="
+TRUSTED_CALLEE_PARAM: Final = b";callee-trusted="
 DIALLED_NUMBER_PATTERN: Final = re.compile(rb"(?:\d[^a-zA-Z\d]*){3}")
 
 
@@ -195,7 +195,7 @@ def _is_protected_host(worker: WorkerContext, address: Address) -> bool:
 
     The port is ignored.
     """
-    own = any(address.host == host for host, _ in worker.identity.hosts)
+    own = any(address.host == host for host, _ in worker.identity.local_host_ports)
     return own or is_protected_address(worker, address)
 
 
@@ -253,30 +253,33 @@ def _dialog_may_reach(relay: Relay, target: Target, address: Address) -> bool:
     dialog, method = relay.dialog, relay.message.method
     if dialog is not None and dialog.callee_leg_offset >= 0:
         payload, leg = dialog.encoded_record, dialog.callee_leg_offset
-        seen_at = source = read_dialog_string(payload, SOURCE)  # OpenSIPS records no source
+        # OpenSIPS records no source
+        seen_at = source = read_dialog_string(payload, SOURCE_ADDRESS_INDEX)
         is_known = not source
         if dialog.from_caller:
-            seen_at = read_leg_string(payload, leg, LEG_DESTINATION)
+            seen_at = read_leg_string(payload, leg, LEG_DESTINATION_INDEX)
         elif get_u32(payload, FLAGS_OFFSET) & CALLER_TLS_VERIFIED:
             is_known = True
         if is_known or seen_at:
             is_party = is_known or _party_may_reach(relay.worker, seen_at, address, method)
-            if not is_party and not _has_party_token(relay):  # a spiral's second pass has tokens
+            # a spiral's second pass has tokens
+            if not is_party and not _has_trusted_party_token(relay):
                 return False
             return method != "INVITE" or not _reinvite_dials_new_number(dialog, target.uri)
     if method not in CHARGEABLE_METHODS:
         return True
     if (
         relay.get_remaining_routes()
-        and canonical_address_host(address) in relay.worker.features[ProtectedAddresses].peers
+        and canonical_address_host(address)
+        in relay.worker.features[ProtectedAddresses].cluster_hosts
     ):
         return True  # that node checks the next hop
     if is_dialog_record_missing(relay):
-        return method != "REFER" and not _dials_unproven_number(relay, target.uri, address)
-    return _has_party_token(relay)
+        return method != "REFER" and not _dials_unverified_number(relay, target.uri, address)
+    return _has_trusted_party_token(relay)
 
 
-def _dials_unproven_number(relay: Relay, request_uri: bytes, address: Address) -> bool:
+def _dials_unverified_number(relay: Relay, request_uri: bytes, address: Address) -> bool:
     """Return True if an in-dialog Request-URI contains a phone number that is not proven to be the
     callee's Contact. The proof is a signed parameter in this server's Route entry.
     """
@@ -290,23 +293,23 @@ def _reinvite_dials_new_number(dialog: Dialog, request_uri: bytes) -> bool:
     """Return True if the Request-URI of a re-INVITE dials a number that is new to its dialog."""
     payload = dialog.encoded_record
     if dialog.from_caller:
-        contact = read_leg_string(payload, dialog.callee_leg_offset, LEG_CONTACT)
+        contact = read_leg_string(payload, dialog.callee_leg_offset, LEG_CONTACT_INDEX)
     else:
-        contact = read_dialog_string(payload, CONTACT)
+        contact = read_dialog_string(payload, CALLER_CONTACT_INDEX)
     return _dials_new_number(request_uri, contact, dialog.extension(b"number"))
 
 
-def _has_party_token(relay: Relay) -> bool:
+def _has_trusted_party_token(relay: Relay) -> bool:
     """Return True if the Route proves that an in-dialog request's receiver is at a protected
     address.
 
     Such addresses are gateways and other trusted hosts. The proof is a signed parameter that this
     server put into its Record-Route.
     """
-    name = TRUSTED_CALLEE if relay.from_caller else TRUSTED_CALLER
+    name = TRUSTED_CALLEE_PARAM if relay.from_caller else TRUSTED_CALLER_PARAM
     message = relay.message
     caller_tag = message.from_tag if relay.from_caller else message.to_tag
-    return contains_text(relay.flow_tokens, _party_token(relay, name, caller_tag))
+    return contains_text(relay.flow_tokens, _trusted_party_token(relay, name, caller_tag))
 
 
 def is_dialog_record_missing(relay: Relay) -> bool:
@@ -317,13 +320,13 @@ def is_dialog_record_missing(relay: Relay) -> bool:
     return relay.did not in (b"", UNMATCHED_DIALOG_ID)
 
 
-def is_dialling_protected(relay: Relay, target: Target) -> bool:
+def dials_number_at_protected_host(relay: Relay, target: Target) -> bool:
     """Return True if a request would dial a phone number at a gateway or another trusted host."""
     worker, hop = relay.worker, relay.next_hop(target).raw
     address = address_in_uri(hop)
     if address is None:
         return _names_gateway(worker, hop) and _dials_new_number(target.uri, b"", b"")
-    return is_protected_address(worker, address) and _dials_unproven_number(
+    return is_protected_address(worker, address) and _dials_unverified_number(
         relay, target.uri, address
     )
 
@@ -364,7 +367,9 @@ def _may_use_other_host(worker: WorkerContext, party_host: bytes, other_host: by
             worker, party_host, other_host
         )
     protected = worker.features[ProtectedAddresses]
-    is_cluster_node = party_host in protected.peers or protected.address_group_id(party_host) < 0
+    is_cluster_node = (
+        party_host in protected.cluster_hosts or protected.address_group_id(party_host) < 0
+    )
     return is_cluster_node or _are_same_carrier_or_pbx(worker, party_host, other_host)
 
 
@@ -389,11 +394,15 @@ def protected_party_tokens(relay: Relay, caller: bool, callee: bool) -> bytes:
     message = relay.message
     if message.to_tag:
         return b""
-    tokens = _party_token(relay, TRUSTED_CALLER, message.from_tag) if caller else b""
-    return tokens + _party_token(relay, TRUSTED_CALLEE, message.from_tag) if callee else tokens
+    tokens = _trusted_party_token(relay, TRUSTED_CALLER_PARAM, message.from_tag) if caller else b""
+    return (
+        tokens + _trusted_party_token(relay, TRUSTED_CALLEE_PARAM, message.from_tag)
+        if callee
+        else tokens
+    )
 
 
-def _party_token(relay: Relay, name: bytes, caller_tag: bytes) -> bytes:
+def _trusted_party_token(relay: Relay, name: bytes, caller_tag: bytes) -> bytes:
     """Return the signed Record-Route parameter that marks a party as being at a protected
     address.
     """

@@ -15,10 +15,10 @@ cdef class TollFraudGuard(Feature):
     cpdef object on_in_dialog_request(self, Relay relay, object policy)
     @cython.locals(received=ServerRequest)
     cpdef before_relay(self, object request, list targets)
-    cpdef on_default_target(self, Relay relay, Target target, bint own_route)
+    cpdef on_default_target(self, Relay relay, Target target, bint has_own_route)
     @cython.locals(protected=ProtectedAddresses, identity=ServerIdentity, is_suspect=bint,
                    to_protected=bint, from_trusted=bint)
     cpdef int check_destination(
-        self, Relay relay, Target target, Address address, bint by_dns) except -1
+        self, Relay relay, Target target, Address address, bint is_from_dns) except -1
 
 cdef bint _is_refer(Message request) except -1

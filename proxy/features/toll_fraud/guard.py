@@ -9,7 +9,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from proxy.core.hooks import Feature, Handler
+from proxy.core.hooks import Feature, PolicyHandler
 from proxy.core.relay import Relay
 from proxy.core.request import ServerRequest
 from proxy.dialog.record_wait import RecordWait
@@ -39,7 +39,7 @@ class TollFraudGuard(Feature):
         self.protected_addresses = protected
         self.record_wait = RecordWait()
 
-    def on_in_dialog_request(self, relay: Relay, policy: Handler) -> Handler:
+    def on_in_dialog_request(self, relay: Relay, policy: PolicyHandler) -> PolicyHandler:
         """Identify the sender of an in-dialog REFER before the policy runs. A request whose dialog
         record has not yet been replicated from a peer is dropped, so that it is retransmitted.
         """
@@ -55,17 +55,17 @@ class TollFraudGuard(Feature):
         if _is_refer(received.message) and not received.is_from_peer_node:
             reject_refer_if_unauthorized(request, targets)
 
-    def on_default_target(self, relay: Relay, target: Target, own_route: bool) -> None:
+    def on_default_target(self, relay: Relay, target: Target, has_own_route: bool) -> None:
         """Mark a target that a user agent chose, not the policy, so that it is checked for toll
         fraud.
         """
         if relay.referred_uri:
             mark_target_as_referred(relay, target)
-        elif not own_route and len(relay.message.to_tag) > 0:
+        elif not has_own_route and len(relay.message.to_tag) > 0:
             target.provenance = PROVENANCE_UNSIGNED_ROUTE
 
     def check_destination(
-        self, relay: Relay, target: Target, address: Address, by_dns: bool
+        self, relay: Relay, target: Target, address: Address, is_from_dns: bool
     ) -> int:
         """Return 0 if toll fraud protection lets a request go to `address`, and otherwise the
         status with which its branch fails. A denial is logged and counted.
@@ -73,15 +73,17 @@ class TollFraudGuard(Feature):
         An address from DNS is always examined, because the host name may be that of a gateway.
         """
         protected, identity = self.protected_addresses, relay.worker.identity
-        is_suspect = target.provenance != 0 and (by_dns or protected.contains(identity, address))
+        is_suspect = target.provenance != 0 and (
+            is_from_dns or protected.contains(identity, address)
+        )
         if is_suspect and not is_destination_allowed(relay, target, address):
             return denial_status(target)
         if relay.is_invite and relay.record_route and relay.dialog is None:
             to_protected = protected.contains(identity, address)
             from_trusted = protected.is_trusted_source(relay.source)
-            relay.party_tokens = b""
+            relay.extra_route_params = b""
             if to_protected or from_trusted:
-                relay.party_tokens = protected_party_tokens(relay, from_trusted, to_protected)
+                relay.extra_route_params = protected_party_tokens(relay, from_trusted, to_protected)
         return 0
 
 

@@ -13,7 +13,7 @@ from proxy.dialog.bridge import is_party_present
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.ended_call import caller_account
-from proxy.dialog.layout import LEG_NOT_REGISTERED, LEG_TAG
+from proxy.dialog.layout import LEG_NOT_REGISTERED, LEG_TAG_INDEX
 from proxy.dialog.record import read_leg_string
 from proxy.errors import BadMessage
 from proxy.features.auth.authentication import Authentication
@@ -45,7 +45,7 @@ def find_sender_and_receiver(
     record = dialog.record()
     leg = (
         record.find_callee(
-            read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG)
+            read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)
         )
         or Leg()
     )
@@ -66,10 +66,12 @@ def find_dialog_party(
         return DialogParty(b"", host, None)
     if not is_caller:
         aor = record.answered_by or local_aor(worker, record.to_uri)
-        binding = _binding_at(worker, aor, leg.contact, host, bool(leg.flags & LEG_NOT_REGISTERED))
+        binding = _find_binding_at_host(
+            worker, aor, leg.contact, host, bool(leg.flags & LEG_NOT_REGISTERED)
+        )
         return DialogParty(aor if binding is not None else b"", host, binding)
     account, claimed = caller_account(record), local_aor(worker, record.from_uri)
-    binding = _binding_at(worker, account or claimed, record.caller.contact, host, True)
+    binding = _find_binding_at_host(worker, account or claimed, record.caller.contact, host, True)
     if account and binding is None:  # the password has proven the user, wherever the phone is now
         binding = find_binding_by_contact(get_live_bindings(worker, account), record.caller.contact)
     return DialogParty(
@@ -79,8 +81,8 @@ def find_dialog_party(
     )
 
 
-def _binding_at(
-    worker: WorkerContext, aor: bytes, contact: bytes, host: bytes, needs_contact: bool
+def _find_binding_at_host(
+    worker: WorkerContext, aor: bytes, contact: bytes, host: bytes, contact_must_match: bool
 ) -> Target | None:
     """Return the binding of `aor` that is reached at `host`, preferring one with this Contact."""
     targets = [
@@ -89,7 +91,7 @@ def _binding_at(
         if _is_reached_at(worker, binding, host)
     ]
     target = find_binding_by_contact(targets, contact)
-    return target if target is not None or needs_contact else next(iter(targets), None)
+    return target if target is not None or contact_must_match else next(iter(targets), None)
 
 
 def get_live_bindings(worker: WorkerContext, aor: bytes) -> list[Target]:

@@ -8,7 +8,7 @@ from proxy.sip.address cimport Address
 cdef class ProtectedAddresses:
     cdef readonly AddressGroups table
     cdef public object gateways
-    cdef readonly frozenset peers
+    cdef readonly frozenset cluster_hosts
     @cython.locals(host=bytes)
     cpdef bint contains(self, ServerIdentity identity, Address address) except -1
     cpdef Py_ssize_t address_group_id(self, bytes host) except -2

@@ -32,7 +32,7 @@ class ProtectedAddresses:
     def __init__(self, table: AddressGroups) -> None:
         self.table = table
         self.gateways: Any = None  # set by the gateways feature, which imports this one
-        self.peers: frozenset[bytes] = frozenset()
+        self.cluster_hosts: frozenset[bytes] = frozenset()
 
     def attach_hooks(self, features: Features) -> None:
         """Reset `gateways` to None when the worker's features are attached again, as on a reload.
@@ -43,16 +43,19 @@ class ProtectedAddresses:
 
     def set_cluster_hosts(self, hosts: Iterable[bytes]) -> None:
         """Replace the hosts of the other cluster nodes and of the virtual IPs."""
-        self.peers = frozenset([canonical_host(host) for host in hosts])
+        self.cluster_hosts = frozenset([canonical_host(host) for host in hosts])
 
     def contains(self, identity: ServerIdentity, address: Address) -> bool:
         """Return True if `address` is a gateway, a trusted address, this node or a cluster peer."""
         host, gateways = canonical_address_host(address), self.gateways
         if gateways is not None and host in gateways.sources.hosts:
             return True
-        if address.port in identity.ports and (host, address.port) in identity.hosts:
+        if (
+            address.port in identity.listening_ports
+            and (host, address.port) in identity.local_host_ports
+        ):
             return True
-        if len(self.peers) > 0 and host in self.peers:
+        if len(self.cluster_hosts) > 0 and host in self.cluster_hosts:
             return True
         if host is not address.host:  # embedded in IPv6
             return self.address_group_id(host) >= 0

@@ -29,9 +29,9 @@ from proxy.limits.counters import FORBIDDEN_REFERS
 from proxy.registrar.lookup import Target
 
 STATUS_FORBIDDEN: Final = 403
-UNKNOWN_SENDER: Final = b"the sender is neither a local user nor trusted"
-UNKNOWN_DIALOG: Final = b"the dialog is not known"
-OTHER_DOMAIN: Final = b"the recipient belongs to another domain"
+REASON_UNKNOWN_SENDER: Final = b"the sender is neither a local user nor trusted"
+REASON_UNKNOWN_DIALOG: Final = b"the dialog is not known"
+REASON_OTHER_DOMAIN: Final = b"the recipient belongs to another domain"
 
 
 async def identify_refer_sender(
@@ -78,7 +78,7 @@ def _is_checked_by_peer(relay: Relay) -> bool:
         return False
     return (
         not relay.from_caller
-        or relay.source.host in relay.worker.features[ProtectedAddresses].peers
+        or relay.source.host in relay.worker.features[ProtectedAddresses].cluster_hosts
     )
 
 
@@ -107,14 +107,14 @@ def refer_denial_reason(relay: Relay, targets: list[Target] | None) -> bytes:
     if is_refer_sender_exempt(relay) or _is_checked_by_peer(relay):
         return b""
     if not relay.account:
-        return UNKNOWN_SENDER
+        return REASON_UNKNOWN_SENDER
     parties = _tracked_parties(relay)
     if parties is None and is_dialog_record_missing(relay):
-        return UNKNOWN_DIALOG
+        return REASON_UNKNOWN_DIALOG
     recipients = [target.aor for target in targets or ()] + ([parties[1].aor] if parties else [])
     if all(are_in_same_tenant(relay.worker, relay.account, aor) for aor in recipients if aor):
         return b""
-    return OTHER_DOMAIN
+    return REASON_OTHER_DOMAIN
 
 
 def reject_refer_if_unauthorized(request: ProxyRequest, targets: list[Target] | None) -> None:

@@ -10,11 +10,14 @@ from typing import Any
 
 from proxy.core.relay import Relay
 from proxy.core.targets import target_for_request_uri
-from proxy.dialog.layout import LEG_DESTINATION
+from proxy.dialog.layout import LEG_DESTINATION_INDEX
 from proxy.dialog.record import dialog_key, read_leg_string
 from proxy.dialog.tracker import DialogTracker
 from proxy.errors import BadMessage
-from proxy.features.toll_fraud.destinations import is_dialling_protected, is_dialog_record_missing
+from proxy.features.toll_fraud.destinations import (
+    dials_number_at_protected_host,
+    is_dialog_record_missing,
+)
 from proxy.limits.counters import DROP_REQUESTS
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 
@@ -37,7 +40,9 @@ def needs_record_from_peer(relay: Relay) -> bool:
     elif tracker.store.peer_state() == PEERS_IN_SYNC:
         return False
     try:
-        return not relay.is_invite or is_dialling_protected(relay, target_for_request_uri(relay))
+        return not relay.is_invite or dials_number_at_protected_host(
+            relay, target_for_request_uri(relay)
+        )
     except BadMessage:  # forwarding rejects it
         return False
 
@@ -47,7 +52,9 @@ def _is_receiver_known(tracker: DialogTracker, relay: Relay) -> bool:
     dialog = tracker.match_dialog(relay.message, relay.did)
     if dialog is None or not dialog.from_caller or not dialog.is_live:
         return dialog is not None
-    return bool(read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_DESTINATION))
+    return bool(
+        read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_DESTINATION_INDEX)
+    )
 
 
 async def drop_until_retransmitted(request: Any) -> None:

@@ -30,7 +30,7 @@ from proxy.limits.bounds import TAG_BYTES
 from proxy.sip.header_ids import CALL_ID, CSEQ, FROM, REPLACES, TO
 from proxy.sip.message import Message, parse
 from proxy.sip.references import (
-    DIALOG_TAG_PARAM,
+    DIALOG_TAG_PARAM_PATTERN,
     SAME_DIRECTION_METHODS,
     shift_cseq_references,
     split_replaces_value,
@@ -39,13 +39,14 @@ from proxy.sip.references import (
 if not cython.compiled:
     from proxy.sip.grammar import contains_text, slice_bytes
 
-PREFIX = b"B2B"  # as in OpenSIPS' b2b modules
-TAG_PREFIX = PREFIX + b"."
+B2BUA_PREFIX = b"B2B"  # as in OpenSIPS' b2b modules
+TAG_PREFIX = B2BUA_PREFIX + b"."
 TAG_ENCRYPTION_CONTEXT = b"a tag"  # encryption context; differs from any Call-ID
 TRANSLATE_CALL_ID = b"c"  # translation flag: the Call-ID is replaced
 TRANSLATE_TAGS = b"t"  # translation flag: the other party's tag is replaced
-TAG_PARAM = re.compile(rb"(?i)(;\s*tag\s*=\s*)[^;\s]*")
-RECEIVER_TAG_NAMES = (b"to", b"local")  # the receiver's own tag in Replaces, Join or Target-Dialog
+TAG_PARAM_PATTERN = re.compile(rb"(?i)(;\s*tag\s*=\s*)[^;\s]*")
+# the receiver's own tag in Replaces, Join or Target-Dialog
+RECEIVER_TAG_PARAM_NAMES = (b"to", b"local")
 
 
 class DecodedB2buaTag:
@@ -79,12 +80,12 @@ def external_tag(
         return tag
     did = hiding_state.dialog_id()
     name = party + b"\0" + did + b"\0" + tag
-    cached = signer.external_id_cache.get(name)
+    cached = signer.masked_id_cache.get(name)
     if cached is None:
         cached = TAG_PREFIX + encrypt_token(signer, TAG_ENCRYPTION_CONTEXT, [party, did, tag])
         if len(cached) > TAG_BYTES:
             raise BadMessage("Tag too long for B2BUA mode")
-        put_in_bounded_cache(signer.external_id_cache, name, cached)
+        put_in_bounded_cache(signer.masked_id_cache, name, cached)
     return cached
 
 
@@ -188,7 +189,7 @@ def header_changes_for_tag(message: Message, header: int, tag: bytes) -> HeaderL
 def _with_tag(value: bytes, tag: bytes) -> bytes:
     """Return a From or To value with its tag replaced, wherever the tag parameter is."""
     params = value.rfind(b">") + 1
-    return value[:params] + TAG_PARAM.sub(lambda match: match[1] + tag, value[params:])
+    return value[:params] + TAG_PARAM_PATTERN.sub(lambda match: match[1] + tag, value[params:])
 
 
 def cseq_shift_changes(message: Message, shift: int) -> HeaderLineChanges:
@@ -208,7 +209,7 @@ def cseq_shift_changes(message: Message, shift: int) -> HeaderLineChanges:
 def internal_dialog_ref(signer: Signer, value: bytes) -> bytes:
     """Restore the internal Call-ID and tags in a Replaces, Join or Target-Dialog value."""
     call_id, semicolon, tags = value.partition(b";")
-    own = DIALOG_TAG_PARAM.sub(
+    own = DIALOG_TAG_PARAM_PATTERN.sub(
         lambda match: match[1] + match[2] + internal_tag(signer, match[3]), tags
     )
     return internal_call_id(signer, call_id.strip()) + semicolon + own
@@ -226,7 +227,7 @@ def external_dialog_ref(
     speaker = TO_CALLER if to_callee else TO_CALLEE
 
     def show(found: re.Match[bytes]) -> bytes:
-        is_own = found[1].lower() in RECEIVER_TAG_NAMES
+        is_own = found[1].lower() in RECEIVER_TAG_PARAM_NAMES
         tag = found[3] if is_own else external_tag(signer, hiding_state, speaker, found[3])
         return found[1] + found[2] + tag
 
@@ -234,17 +235,17 @@ def external_dialog_ref(
     if to_callee:
         others = (
             found[3]
-            for found in DIALOG_TAG_PARAM.finditer(tags)
-            if found[1].lower() not in RECEIVER_TAG_NAMES
+            for found in DIALOG_TAG_PARAM_PATTERN.finditer(tags)
+            if found[1].lower() not in RECEIVER_TAG_PARAM_NAMES
         )
         call_id = external_call_id(signer, hiding_state.call_id_prefix, call_id, next(others, b""))
-    return call_id + semicolon + DIALOG_TAG_PARAM.sub(show, tags)
+    return call_id + semicolon + DIALOG_TAG_PARAM_PATTERN.sub(show, tags)
 
 
 def to_tag_from_replaces(request: Message) -> bytes:
     """Return the receiver's tag from Replaces; in B2BUA mode only this identifies the target."""
     value = request.header(REPLACES)
-    for match in DIALOG_TAG_PARAM.finditer(value) if value else ():
-        if match[1].lower() in RECEIVER_TAG_NAMES:
+    for match in DIALOG_TAG_PARAM_PATTERN.finditer(value) if value else ():
+        if match[1].lower() in RECEIVER_TAG_PARAM_NAMES:
             return match[3]
     return b""

@@ -7,12 +7,14 @@ from proxy.sip.scanner cimport hash_call_id
 
 cdef bytes CALL_ID_ENCRYPTION_CONTEXT, SHARD_SUFFIX_ALPHABET
 cdef int CALL_ID_BYTES, ASCII_LIMIT
-cdef unsigned int FNV_PRIME_INVERSE, FNV_PRIME, SHARDS
+cdef unsigned int FNV_PRIME_INVERSE, FNV_PRIME, SHARD_COUNT
 
 @cython.locals(name=bytes, cached=bytes, texts=list)
-cpdef bytes external_call_id(Signer signer, bytes prefix, bytes call_id, bytes caller)
-@cython.locals(letters=Bytes, count=int, i=int, k=int, partial_hash="unsigned int", third="unsigned int",
-               before_last="unsigned int")
+cpdef bytes external_call_id(Signer signer, bytes prefix, bytes call_id, bytes caller_tag)
+@cython.locals(
+    letters=Bytes, count=int, i=int, k=int, partial_hash="unsigned int", third="unsigned int",
+    before_last="unsigned int",
+)
 cdef bytes _shard_suffix(unsigned int prefix_hash, unsigned int target_hash)
 @cython.locals(offset=Py_ssize_t, texts=list)
 cpdef bytes internal_call_id(Signer signer, bytes call_id)

@@ -15,39 +15,39 @@ from proxy.constants import FNV_PRIME
 from proxy.core.signing.encryption import decrypt_token, encrypt_token, put_in_bounded_cache
 from proxy.core.signing.signer import Signer
 from proxy.limits.bounds import CALL_ID_BYTES
-from proxy.shm.shards import SHARDS
+from proxy.shm.shards import SHARD_COUNT
 from proxy.sip.scanner import hash_call_id
 
 if not cython.compiled:
     from proxy.sip.grammar import find_byte
 
 SHARD_SUFFIX_ALPHABET = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789"
-FNV_PRIME_INVERSE = pow(FNV_PRIME, -1, SHARDS)
+FNV_PRIME_INVERSE = pow(FNV_PRIME, -1, SHARD_COUNT)
 ASCII_LIMIT = 128  # upper bound of an ASCII character
 CALL_ID_ENCRYPTION_CONTEXT = b"a Call-ID"  # encryption context; differs from any real Call-ID
 
 
-def external_call_id(signer: Signer, prefix: bytes, call_id: bytes, caller: bytes) -> bytes:
-    """Return the masked Call-ID that the callee sees; `caller` is the caller's tag.
+def external_call_id(signer: Signer, prefix: bytes, call_id: bytes, caller_tag: bytes) -> bytes:
+    """Return the masked Call-ID that the callee sees; `caller_tag` is the caller's tag.
 
     The original is returned if there is no prefix or the masked Call-ID would be too long.
     """
     if not prefix:
         return call_id
     # the NULs keep this key distinct from tag keys
-    name = call_id + b"\0\0" + caller + b"\0" + prefix
-    cached = signer.external_id_cache.get(name)
+    name = call_id + b"\0\0" + caller_tag + b"\0" + prefix
+    cached = signer.masked_id_cache.get(name)
     if cached is None:
-        texts = [call_id, b"%08x" % hash_call_id(caller)]
+        texts = [call_id, b"%08x" % hash_call_id(caller_tag)]
         cached = prefix + b"." + encrypt_token(signer, CALL_ID_ENCRYPTION_CONTEXT, texts)
         if len(cached) + 3 > CALL_ID_BYTES:
             return call_id
         cached += _shard_suffix(hash_call_id(cached), hash_call_id(call_id))
-        put_in_bounded_cache(signer.external_id_cache, name, cached)
+        put_in_bounded_cache(signer.masked_id_cache, name, cached)
     return cached
 
 
-def sibling_call_id(token: bytes, call_id: bytes) -> bytes:
+def new_call_id_for_same_worker(token: bytes, call_id: bytes) -> bytes:
     """Return a new Call-ID that starts with `token` and belongs to the same worker as `call_id`."""
     return token + _shard_suffix(hash_call_id(token), hash_call_id(call_id))
 
@@ -62,11 +62,13 @@ def _shard_suffix(prefix_hash: int, target_hash: int) -> bytes:
     letters = SHARD_SUFFIX_ALPHABET
     count = len(SHARD_SUFFIX_ALPHABET)
     # required hash state before the last multiplication
-    before_last = target_hash % SHARDS * FNV_PRIME_INVERSE % SHARDS
+    before_last = target_hash % SHARD_COUNT * FNV_PRIME_INVERSE % SHARD_COUNT
     for i in range(count):
-        partial_hash = (prefix_hash ^ letters[i]) % SHARDS * FNV_PRIME % SHARDS
+        partial_hash = (prefix_hash ^ letters[i]) % SHARD_COUNT * FNV_PRIME % SHARD_COUNT
         for k in range(count):
-            third = ((partial_hash ^ letters[k]) % SHARDS * FNV_PRIME ^ before_last) % SHARDS
+            third = (
+                (partial_hash ^ letters[k]) % SHARD_COUNT * FNV_PRIME ^ before_last
+            ) % SHARD_COUNT
             if third < ASCII_LIMIT and find_byte(letters, 0, count, third) >= 0:
                 return bytes((letters[i], letters[k], third))
     raise AssertionError("no three letters lead there")

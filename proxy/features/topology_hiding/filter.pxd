@@ -13,13 +13,13 @@ from proxy.sip.message cimport Message
 cdef class TopologyHiding(TopologyFilter):
     cdef WorkerContext worker
     cdef public bint used_by_policy
-    cdef Message _restored
-    cdef ViaToken _token
+    cdef Message _last_restored_response
+    cdef ViaToken _last_via_token
     cpdef tuple restore_request(self, Message request)
     @cython.locals(token=ViaToken, restored=Message)
     cpdef Message restore_response(self, Message response)
     cpdef bytes restore_replaces(self, bytes value)
-    cpdef object state_of_invite(self, Message request)
+    cpdef object hiding_state_of_invite(self, Message request)
     cpdef bytes build_request(
         self, Relay relay, Target target, bytes branch, int listener, int breadth)
     @cython.locals(token=ViaToken)

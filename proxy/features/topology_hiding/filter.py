@@ -32,8 +32,8 @@ class TopologyHiding(TopologyFilter):
         self.worker = worker
         self.used_by_policy = False  # the policy calls hide() or stand_between() somewhere
         # the response that was restored last, which is usually rewritten next, and its token
-        self._restored: Message | None = None
-        self._token: ViaToken | None = None
+        self._last_restored_response: Message | None = None
+        self._last_via_token: ViaToken | None = None
 
     def restore_request(
         self, request: Message
@@ -49,14 +49,14 @@ class TopologyHiding(TopologyFilter):
         if token is None:
             return response
         restored = unhide_response(self.worker, response, token)
-        self._restored, self._token = restored, token
+        self._last_restored_response, self._last_via_token = restored, token
         return restored
 
     def restore_replaces(self, value: bytes) -> bytes:
         """Return a Replaces value with the internal Call-ID and tags."""
         return internal_dialog_ref(self.worker.signer, value)
 
-    def state_of_invite(self, request: Message) -> TopologyHidingState | None:
+    def hiding_state_of_invite(self, request: Message) -> TopologyHidingState | None:
         """Return the topology hiding state of the INVITE that an ACK or CANCEL belongs to.
 
         It is read from the dialog record. Without a record, the default state applies if the policy
@@ -75,7 +75,7 @@ class TopologyHiding(TopologyFilter):
 
     def rewrite_response(self, response: Message, datagram: bytes, dialog: Dialog | None) -> bytes:
         """Return a forwarded response without the other leg's Contact and Record-Route."""
-        token = self._token if response is self._restored else None
+        token = self._last_via_token if response is self._last_restored_response else None
         return hide_response(self.worker, response, datagram, dialog, token)
 
     def rewrite_local_response(self, relay: Relay, datagram: bytes) -> bytes:

@@ -28,7 +28,11 @@ def reply_locally_if_needed(relay: Relay, dialog: Dialog) -> None:
     if relay.is_invite:
         check_session_interval(relay.message)
         _check_reinvite_glare(relay, dialog)
-    elif relay.message.method == "UPDATE" and relay.topology_hiding.has_timers and dialog.is_live:
+    elif (
+        relay.message.method == "UPDATE"
+        and relay.topology_hiding.has_session_timers
+        and dialog.is_live
+    ):
         reply_to_session_refresh(relay, dialog)
 
 

@@ -93,9 +93,11 @@ def build_hidden_request(
     if message.method != "ACK":  # an ACK gets no response
         lower_vias = b", ".join(message.headers(VIA)[1:])
         sender_target = (
-            _sender_target(relay) if hiding_state.is_tracked and kind != INITIAL_REQUEST else b""
+            _sender_remote_target(relay)
+            if hiding_state.is_tracked and kind != INITIAL_REQUEST
+            else b""
         )
-        timer = parse_session_timer(received, b"uas") if hiding_state.has_timers else None
+        timer = parse_session_timer(received, b"uas") if hiding_state.has_session_timers else None
         encoded_timer = b"" if timer is None else timer.encode()
         translation = kind + encode_id_translation(outgoing_state, to_callee)
         texts = [translation, lower_vias, sender_target, encoded_timer, *hiding_state.to_fields()]
@@ -107,7 +109,9 @@ def build_hidden_request(
         signer, outgoing_state, TO_CALLER if to_callee else TO_CALLEE, message
     )
     lines = b""
-    if (hiding_state.has_timers or outgoing_state.has_timers) and message.method in REFRESH_METHODS:
+    if (
+        hiding_state.has_session_timers or outgoing_state.has_session_timers
+    ) and message.method in REFRESH_METHODS:
         timer_changes, lines = session_timer_request_changes(
             message, dialog, outgoing_state, to_callee
         )
@@ -149,7 +153,7 @@ def _hiding_from_request(
     )
 
 
-def _sender_target(relay: Relay) -> bytes:
+def _sender_remote_target(relay: Relay) -> bytes:
     """Return the Contact and real (NAT) address of an INVITE's or UPDATE's sender, space-separated.
 
     They become the sender's remote target if the request is accepted. Other methods give empty

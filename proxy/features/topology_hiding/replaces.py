@@ -15,7 +15,7 @@ from proxy.features.topology_hiding.b2bua_tags import external_dialog_ref, inter
 from proxy.features.topology_hiding.external_headers import rewrite_message
 from proxy.sip.header_ids import REPLACES
 from proxy.sip.message import Message, parse
-from proxy.sip.references import DIALOG_TAG_PARAM, split_replaces_value
+from proxy.sip.references import DIALOG_TAG_PARAM_PATTERN, split_replaces_value
 
 DIALOG_REF_HEADERS: Final = (b"Replaces", b"Target-Dialog", b"Join")
 
@@ -26,7 +26,7 @@ def find_referenced_dialog(worker: Any, request: Message, did: bytes) -> Dialog 
         call_id, _, tag_params = internal_dialog_ref(worker.signer, request.value(index)).partition(
             b";"
         )
-        tags = [match[3] for match in DIALOG_TAG_PARAM.finditer(tag_params)]
+        tags = [match[3] for match in DIALOG_TAG_PARAM_PATTERN.finditer(tag_params)]
         for tag in tags:
             for key in (dialog_key(call_id, tag), dialog_key(call_id, tag) + b"\0" + did):
                 dialog: Dialog | None = worker.dialogs.get_dialog(key)

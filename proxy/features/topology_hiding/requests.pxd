@@ -23,7 +23,7 @@ from proxy.sip.message cimport Message, parse
 from proxy.sip.uri cimport Uri, parse_uri
 
 cdef bytes TO_CALLEE, TO_CALLER
-cdef int CONTACT, LEG_CONTACT, REPLACES, ROUTE
+cdef int CALLER_CONTACT_INDEX, LEG_CONTACT_INDEX, REPLACES, ROUTE
 
 @cython.locals(party=DecodedB2buaTag, request_uri=bytes, uri=Uri, tag_flag=bytes, restored=Message,
                from_callee=bint, signer=Signer, side=bytes, did=bytes, found=tuple)

@@ -13,7 +13,7 @@ import cython
 
 from proxy.core.signing.encryption import decrypt_token
 from proxy.core.signing.signer import Signer
-from proxy.dialog.layout import CONTACT, LEG_CONTACT
+from proxy.dialog.layout import CALLER_CONTACT_INDEX, LEG_CONTACT_INDEX
 from proxy.dialog.record import read_dialog_string, read_leg_string
 from proxy.dialog.topology_hiding import (
     FLAG_KEEP_USER,
@@ -190,14 +190,18 @@ def _state_from_dialog(
     ):
         dialog.on_in_dialog_request(request)  # server-generated requests continue from this CSeq
         dialog.update_extensions(
-            partial(cseq_offset_extension_fields, leg=dialog.callee_leg_offset, number=request.cseq)
+            partial(
+                cseq_offset_extension_fields,
+                leg_offset=dialog.callee_leg_offset,
+                first_cseq=request.cseq,
+            )
         )
         hiding_state = read_hiding_state(dialog.encoded_record, dialog.callee_leg_offset)
     payload, leg = dialog.encoded_record, dialog.callee_leg_offset
     contact = (
-        read_dialog_string(payload, CONTACT)
+        read_dialog_string(payload, CALLER_CONTACT_INDEX)
         if is_caller
-        else read_leg_string(payload, leg, LEG_CONTACT)
+        else read_leg_string(payload, leg, LEG_CONTACT_INDEX)
     )
     return (contact, hiding_state) if contact and hiding_state is not None else None
 

@@ -5,7 +5,7 @@ from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.topology_hiding cimport (
     TopologyHidingState,
     build_hiding_contact,
-    stores_own_routes,
+    record_has_own_routes,
 )
 from proxy.features.topology_hiding.b2bua_tags cimport internal_id_changes, external_id_changes
 from proxy.features.topology_hiding.call_ids cimport external_call_id

@@ -16,7 +16,7 @@ from proxy.dialog.topology_hiding import (
     TopologyHidingState,
     build_hiding_contact,
     hiding_state_extension_fields,
-    stores_own_routes,
+    record_has_own_routes,
 )
 from proxy.features.topology_hiding.b2bua_tags import (
     TRANSLATE_TAGS,
@@ -56,7 +56,7 @@ def unhide_response(
     if token is None:
         return response
     hiding_state, top = token.hiding_state, response.first_header_index(VIA)
-    changes = internal_id_changes(worker.signer, response, token.translation)
+    changes = internal_id_changes(worker.signer, response, token.id_translation)
     changes[top] = response.value(top) + b"\r\nVia: " + token.lower_vias
     lines = b""
     if token.kind == INITIAL_REQUEST and hiding_state.own_routes and response.status < 300:
@@ -101,8 +101,8 @@ def hide_response(
     party = TO_CALLER if kind == TO_CALLEE else TO_CALLEE
     changes |= external_contact_changes(worker.signer, hiding_state, party, message)
     # after a transfer, only the responder's leg may have a session timer
-    has_timers = hiding_state.has_timers or (
-        hiding_state.is_tracked and contains_text(token.translation, TRANSLATE_TAGS)
+    has_timers = hiding_state.has_session_timers or (
+        hiding_state.is_tracked and contains_text(token.id_translation, TRANSLATE_TAGS)
     )
     lines = b""
     if has_timers and message.status >= 200 and message.cseq_method in REFRESH_METHODS:
@@ -152,10 +152,10 @@ def apply_stateless_refresh(worker: WorkerContext, response: Message) -> None:
     The Contact of the request's sender is taken from the encrypted data in this server's Via.
     """
     token = read_via_token(worker.signer, response) if 200 <= response.status < 300 else None
-    if token is not None and token.sender_target:
+    if token is not None and token.sender_remote_target:
         dialog = _find_response_dialog(worker, response, token.hiding_state, False)
         if dialog is not None:
-            contact, _, real_address = token.sender_target.partition(b" ")
+            contact, _, real_address = token.sender_remote_target.partition(b" ")
             dialog.on_target_refresh(contact, real_address, b"", b"")
 
 
@@ -191,7 +191,7 @@ def _store_hiding_state(
     signer: Signer, response: Message, hiding_state: TopologyHidingState, dialog: Dialog
 ) -> None:
     """Store a callee's hiding state (route set and masked Call-ID) in the dialog record."""
-    if stores_own_routes(dialog.encoded_record, response.to_tag, hiding_state):
+    if record_has_own_routes(dialog.encoded_record, response.to_tag, hiding_state):
         return
     masked = external_call_id(
         signer, hiding_state.call_id_prefix, response.call_id, response.from_tag

@@ -92,7 +92,7 @@ def session_timer_request_changes(
 
     They replace the sender's session timer with that of the receiver's leg.
     """
-    if not receiver_hiding.has_timers:  # that leg has no refresher
+    if not receiver_hiding.has_session_timers:  # that leg has no refresher
         return strip_timer_headers(request), b""
     timers = (
         {}
@@ -229,7 +229,7 @@ def store_session_timers(
         )
         if record.answered_ms:
             record.next_check_at = next_check_time(
-                record, worker.wall, dialog.store.rules.intervals
+                record, worker.wall, dialog.store.rules.timer_settings
             )
         return True
 

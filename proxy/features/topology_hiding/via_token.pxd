@@ -6,12 +6,12 @@ from proxy.dialog.topology_hiding cimport TopologyHidingState, find_parameter_va
 from proxy.sip.grammar cimport slice_bytes
 from proxy.sip.message cimport Message
 
-cdef int VIA_TOKEN_FIELDS
+cdef int VIA_TOKEN_FIELD_COUNT
 
 
 @cython.final
 cdef class ViaToken:
-    cdef bytes kind, translation, lower_vias, sender_target, session_timer
+    cdef bytes kind, id_translation, lower_vias, sender_remote_target, session_timer
     cdef TopologyHidingState hiding_state
 
 

@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from proxy.cluster.tags import NODE_BITS
+from proxy.cluster.tags import NODE_ID_BITS
 from proxy.core.client_request import STATUS_UNREACHABLE, ClientRequest, ignore_status
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.flows import current_received_address
@@ -21,7 +21,7 @@ from proxy.dialog import layout as at
 from proxy.dialog.bridge import (
     STEP_CALLING_TARGET,
     CallEnd,
-    is_caller_end_vacant,
+    is_departed_party_caller,
     is_leg_answered_by_server,
     is_party_present,
     read_bridge,
@@ -32,10 +32,10 @@ from proxy.dialog.deadlines import (
     DialogPing,
     DialogTimerSettings,
     confirm_without_ack,
-    due_end_reason,
     is_parked_call_check_due,
     next_check_time,
     pings_due,
+    reason_to_end_now,
 )
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
@@ -79,13 +79,14 @@ BYE_HEADERS_VARIABLE = (
     b"end_headers"  # dialog variable with extra headers for operator-requested BYEs
 )
 DIALOG_GONE_STATUSES = frozenset({408, 481})
-NO_SUCH_DIALOG = 481
+STATUS_NO_SUCH_DIALOG = 481
 STATUS_OK = 200
 LOCAL_BYE_DELAY_S = 0.1
-REQUEST_PENDING = 491
-GLARE_STATUSES = frozenset({REQUEST_PENDING, 500})  # glare, RFC 3261 §14.2
+STATUS_REQUEST_PENDING = 491
+GLARE_STATUSES = frozenset({STATUS_REQUEST_PENDING, 500})  # glare, RFC 3261 §14.2
 GLARE_RETRY_S = 5
-PEER_IDLE_MS = 5_000  # a node that runs a transfer changes its record every two or three seconds
+# a node that runs a transfer changes its record every two or three seconds
+PEER_NODE_IDLE_AFTER_MS = 5_000
 SESSION_METHODS = ("INVITE", "UPDATE")
 STATUS_REQUEST_TERMINATED = 487
 PING_END_REASONS = {
@@ -95,7 +96,7 @@ PING_END_REASONS = {
 }
 NO_RESPONSE_END_REASONS = (EndReason.SETUP_TIMEOUT, EndReason.PING_TIMEOUT)
 ResponseHandler = Callable[[Message], bool]  # returns True if the handler sends the ACK itself
-PENDING_BYE_FLAGS = ((at.BYE_TO_CALLEE, False), (at.BYE_TO_CALLER, True))
+PENDING_BYE_FLAGS = ((at.BYE_TO_CALLEE_PENDING, False), (at.BYE_TO_CALLER_PENDING, True))
 
 
 class InDialogSender:
@@ -104,8 +105,8 @@ class InDialogSender:
     def __init__(self, worker: WorkerContext, tracker: DialogTracker) -> None:
         self.worker = worker
         self.tracker = tracker
-        self.intervals = tracker.store.rules.intervals
-        self.gone_parties = RecentMessages()  # 481 responses, by dialog key and `to_caller`
+        self.intervals = tracker.store.rules.timer_settings
+        self.recent_481_responses = RecentMessages()  # 481 responses, by dialog key and `to_caller`
 
     @property
     def bridge_manager(self) -> Any:
@@ -123,18 +124,22 @@ class InDialogSender:
         if dialog is None:
             return
         if not dialog.is_live:
-            self._clean_up(dialog)
+            self._clean_up_ended_call(dialog)
             return
         record = dialog.record()
         if record.owner_node != self.tracker.store.rules.node:
-            if record.transfer_state and not has_message and self._is_peer_still_acting(dialog):
+            if (
+                record.transfer_state
+                and not has_message
+                and self._is_peer_still_handling_call(dialog)
+            ):
                 return
             confirm_without_ack(record)
-        reason = due_end_reason(record, self.worker.wall, self.intervals)
+        reason = reason_to_end_now(record, self.worker.wall, self.intervals)
         is_silence = reason in NO_RESPONSE_END_REASONS and not record.flags & at.END_REQUESTED
         if is_silence and self.tracker.store.peer_state() != PEERS_IN_SYNC:
             return  # the peer may have received the ACK or the session refresh
-        if reason or (record.bridge_state and self._has_lost_bridged_call(dialog)):
+        if reason or (record.bridge_state and self._has_bridged_call_ended(dialog)):
             self.end_call(dialog, reason or EndReason.PING_TIMEOUT)
         elif record.transfer_state or is_parked_call_check_due(record, self.worker.wall):
             self._refresh_during_transfer(
@@ -143,10 +148,10 @@ class InDialogSender:
             self.bridge_manager.run_due_actions(dialog)
         elif record.next_check_at <= self.worker.wall:
             self._ping(dialog, pings_due(record, self.worker.wall, self.intervals))
-        elif not record.bridge_state and self.tracker.store.is_split():
+        elif not record.bridge_state and self.tracker.store.is_split_brain():
             self.probe_dialog(key)  # requested by `LimitRecheck`
 
-    def _has_lost_bridged_call(self, dialog: Dialog) -> bool:
+    def _has_bridged_call_ended(self, dialog: Dialog) -> bool:
         """Return True if `dialog` is still live although the call that it is bridged with has
         ended.
 
@@ -160,7 +165,7 @@ class InDialogSender:
         partner = self.tracker.get_dialog(bridge.partner_key)
         return partner is None or not partner.is_live
 
-    def _is_peer_still_acting(self, dialog: Dialog) -> bool:
+    def _is_peer_still_handling_call(self, dialog: Dialog) -> bool:
         """Return True if a cluster peer has changed this call in the last few seconds, after this
         node became active for it. That happens at the end of a split brain.
 
@@ -169,17 +174,20 @@ class InDialogSender:
         """
         store, payload = self.tracker.store, dialog.encoded_record
         changed_ms = version_milliseconds(dialog_record_version(payload))
-        activated_ms = store.sharing_tag_epoch(payload) >> NODE_BITS
-        is_recent = 0 < activated_ms < changed_ms and abs(store.wall_ms - changed_ms) < PEER_IDLE_MS
+        activated_ms = store.sharing_tag_epoch(payload) >> NODE_ID_BITS
+        is_recent = (
+            0 < activated_ms < changed_ms
+            and abs(store.wall_ms - changed_ms) < PEER_NODE_IDLE_AFTER_MS
+        )
         return is_recent and store.peer_state() != PEERS_IN_SYNC
 
-    def _clean_up(self, dialog: Dialog) -> None:
+    def _clean_up_ended_call(self, dialog: Dialog) -> None:
         """Send an ended call's pending BYEs, release its media and notify its bridged call."""
         payload = dialog.encoded_record
         flags = get_u32(payload, at.FLAGS_OFFSET)
         if flags & at.BYES_PENDING:
             self._send_byes(dialog.record())
-        if flags & at.MEDIA and MediaAnchor in self.worker.features:
+        if flags & at.USES_MEDIA_RELAY and MediaAnchor in self.worker.features:
             self.worker.features[MediaAnchor].release_relay_sessions(dialog)
         if read_extension(payload, b"joined"):
             self.bridge_manager.on_call_ended(
@@ -232,7 +240,7 @@ class InDialogSender:
                         record, leg, to_caller, "BYE", number, report, RequestContent(headers)
                     )
 
-    def _on_bye_result(self, key: bytes, tag: bytes, bit: int, status: int) -> None:
+    def _on_bye_result(self, key: bytes, tag: bytes, pending_bye_flag: int, status: int) -> None:
         """Record in the dialog that a BYE sent by this server has completed.
 
         A BYE that could not be sent stays pending, and is retried at the next periodic check of the
@@ -243,7 +251,12 @@ class InDialogSender:
             now, intervals = self.worker.wall, self.intervals
             dialog.edit_record(
                 partial(
-                    mark_bye_done, tag=tag, bit=bit, now=now, intervals=intervals, status=status
+                    mark_bye_done,
+                    tag=tag,
+                    pending_bye_flag=pending_bye_flag,
+                    now=now,
+                    intervals=intervals,
+                    status=status,
                 )
             )
 
@@ -318,7 +331,9 @@ class InDialogSender:
         if method == "INVITE" and (timer is not None or not record.bridge_state):
             # would undo the transfer
             if record.bridge_state and self.bridge_manager.is_being_transferred(record.key):
-                self._on_refresh_result(record.key, ping.to_caller, ignore_status, REQUEST_PENDING)
+                self._on_refresh_result(
+                    record.key, ping.to_caller, ignore_status, STATUS_REQUEST_PENDING
+                )
                 return
             sdp = leg.sdp if ping.to_caller else record.caller.sdp
         # a re-INVITE without SDP would solicit an unwanted offer
@@ -378,7 +393,8 @@ class InDialogSender:
         if store.sharing_tag_epoch(dialog.encoded_record) != sent_epoch:
             return
         if store.peer_state() != PEERS_IN_SYNC and (
-            status != NO_SUCH_DIALOG or not self._on_481_without_peer(dialog, to_caller)
+            status != STATUS_NO_SUCH_DIALOG
+            or not self._on_481_while_peer_unreachable(dialog, to_caller)
         ):
             return  # the peer may have received the response, or may know why the dialog is gone
         transfer_state = read_transfer_state(dialog.encoded_record)
@@ -391,7 +407,7 @@ class InDialogSender:
         else:
             self.end_call(dialog, reason)
 
-    def _on_481_without_peer(self, dialog: Dialog, to_caller: bool) -> bool:
+    def _on_481_while_peer_unreachable(self, dialog: Dialog, to_caller: bool) -> bool:
         """Handle a 481 to an in-dialog keepalive ping while a cluster peer is unreachable. Return
         True if the call may be ended because of it.
 
@@ -400,14 +416,16 @@ class InDialogSender:
         replaced one party, so the other must have responded 481 too.
         """
         store, payload = self.tracker.store, dialog.encoded_record
-        if store.is_split():
+        if store.is_split_brain():
             for profile in list_profile_keys(payload):
                 store.profiles.remove_member(profile, read_dialog_id(payload), store.wall)
             return False
         if not self.worker.features[CallTracker].stores_sdp or dialog.record().bridge_state:
             return True
-        self.gone_parties.add((dialog.key, b"%d" % to_caller), self.worker.now)
-        return self.gone_parties.contains((dialog.key, b"%d" % (not to_caller)), self.worker.now)
+        self.recent_481_responses.add((dialog.key, b"%d" % to_caller), self.worker.now)
+        return self.recent_481_responses.contains(
+            (dialog.key, b"%d" % (not to_caller)), self.worker.now
+        )
 
     def probe_dialog(self, key: bytes, to_caller: bool = False) -> None:
         """Check with OPTIONS whether a call is still up, in case all nodes missed its BYE.
@@ -418,7 +436,7 @@ class InDialogSender:
         dialog = self._load_owned_dialog(key)
         if dialog is None or dialog.state not in (DialogState.CONFIRMED_NA, DialogState.CONFIRMED):
             return
-        if is_caller_end_vacant(dialog.record()) is to_caller:
+        if is_departed_party_caller(dialog.record()) is to_caller:
             to_caller = not to_caller
         pending_byes: list[tuple[bytes, int]] = []
 
@@ -441,13 +459,13 @@ class InDialogSender:
             )
 
     def _on_probe_result(self, key: bytes, to_caller: bool, sent_epoch: int, status: int) -> None:
-        if status != NO_SUCH_DIALOG:
+        if status != STATUS_NO_SUCH_DIALOG:
             return
         dialog = self._load_owned_dialog(key)
-        if to_caller or (dialog is not None and is_caller_end_vacant(dialog.record())):
+        if to_caller or (dialog is not None and is_departed_party_caller(dialog.record())):
             self._on_ping_result(key, to_caller, EndReason.PING_TIMEOUT, sent_epoch, status)
         else:
-            self.gone_parties.add((key, b"0"), self.worker.now)
+            self.recent_481_responses.add((key, b"0"), self.worker.now)
             self.probe_dialog(key, to_caller=True)
 
     # -- sending ------------------------------------------------------------------------------
@@ -525,7 +543,7 @@ class InDialogSender:
         """
         if method not in SESSION_METHODS or not content.body:
             return content
-        return replace(content, body=self.bridge_manager.continue_session(party, content.body))
+        return replace(content, body=self.bridge_manager.rewrite_sdp_origin(party, content.body))
 
     def _send_to_local_leg(
         self,
@@ -721,21 +739,24 @@ def mark_byes_pending(record: DialogRecord, reason: EndReason, now: int) -> bool
 def mark_bye_done(
     record: DialogRecord,
     tag: bytes,
-    bit: int,
+    pending_bye_flag: int,
     now: int,
     intervals: DialogTimerSettings,
     status: int = 0,
 ) -> bool:
     """Clear one pending BYE in the dialog record; return False if it was not pending."""
     leg = record.find_callee(tag)
-    if leg is None or not leg.flags & bit:
+    if leg is None or not leg.flags & pending_bye_flag:
         return False
-    leg.flags &= ~bit
+    leg.flags &= ~pending_bye_flag
     if status == STATUS_OK:
         # The call has lasted until this BYE, unless a ping had found a party gone before.
         is_exact = record.end_reason not in PING_END_REASONS.values()
         record.flags &= ~(at.END_INFERENCE_FLAGS if is_exact else at.ENDED_WHILE_ISOLATED)
-    if not any(callee.flags & (at.BYE_TO_CALLEE | at.BYE_TO_CALLER) for callee in record.callees):
+    if not any(
+        callee.flags & (at.BYE_TO_CALLEE_PENDING | at.BYE_TO_CALLER_PENDING)
+        for callee in record.callees
+    ):
         record.flags &= ~at.BYES_PENDING
         record.next_check_at = next_check_time(record, now, intervals)
     return True

@@ -54,13 +54,15 @@ def parse_arguments() -> argparse.Namespace:
 def print_trace(simulation: Simulation, violations: list[Violation], is_full: bool) -> None:
     """Print the faults, the log and the messages of the calls that have violations, or of all."""
     calls = {
-        violation.call.original or violation.call
+        violation.call.transferred_call or violation.call
         for violation in violations
         if violation.call is not None
     }
     for call, line, data in simulation.network.lines or ():
         is_general = call is None and not data
-        if is_general or (call is not None and (not calls or (call.original or call) in calls)):
+        if is_general or (
+            call is not None and (not calls or (call.transferred_call or call) in calls)
+        ):
             print(line + ("\n" + data.decode() if is_full and data else ""))
 
 

@@ -11,7 +11,7 @@ from typing import Final
 from loadtests.reliability.ledger import audit, setup
 from loadtests.reliability.ledger.audit import Violation
 from loadtests.reliability.ledger.traffic import CALL_KINDS, GATEWAYS, Call
-from proxy.dialog.profiles import GATEWAY
+from proxy.dialog.profiles import GATEWAY_PROFILE
 from tests.simulation.nodes.faults import FAULTS, SYNC_S, Faults
 from tests.simulation.nodes.machine import Machine
 from tests.simulation.nodes.network import Network
@@ -158,7 +158,7 @@ class Simulation:
     def _audit_nodes(self) -> Iterator[Violation]:
         payers = {f"{call.billed_user}@example.com".encode() for call in self.calls.values()}
         keys = [b"caller\0" + payer for payer in sorted(payers)]
-        keys += [GATEWAY + b"\0" + name.encode() for name in GATEWAYS]
+        keys += [GATEWAY_PROFILE + b"\0" + name.encode() for name in GATEWAYS]
         for node in self.network.nodes:
             assert node.tables is not None
             assert node.tables.profiles is not None

@@ -94,7 +94,7 @@ def press(world: World, refreshes: bool = True) -> None:
     shedder = world.worker.load_shedder
     shedder.apply_settings(OverloadRules(target_delay_s=0.0))
     # allows for the decay with an empty queue
-    shedder.pressure = (1.0 if refreshes else 0.5) / 0.93
+    shedder.shed_fraction = (1.0 if refreshes else 0.5) / 0.93
     for _ in range(100):
         for kind in KINDS:
             shedder.decide_admission(kind, 0xFFFFFFFF)

@@ -8,7 +8,7 @@ from proxy.dialog.layout import (
     CREATED_MS_OFFSET,
     ENDED_MS_OFFSET,
     FLAGS_OFFSET,
-    NEVER,
+    NO_DEADLINE,
     OWNER_NODE_OFFSET,
     STATE_OFFSET,
     USER_FLAGS_OFFSET,
@@ -64,7 +64,7 @@ def _ringing(before: bytes | None, version: int, node: int, did: bytes) -> bytes
     created = version >> 16
     if before is not None:
         created = max(created, get_u64(before, CREATED_MS_OFFSET) + 1)
-    body = new_dialog_record(did, version, node, created, NEVER, 0, 0, 1, 0, TEXTS)
+    body = new_dialog_record(did, version, node, created, NO_DEADLINE, 0, 0, 1, 0, TEXTS)
     draft = mutable_copy_with_added_leg(body, DialogState.EARLY, 1, 0, *CALLEE)
     draft[STATE_OFFSET] = DialogState.EARLY
     return bytes(draft)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from proxy.dialog.profiles import GATEWAY
+from proxy.dialog.profiles import GATEWAY_PROFILE
 from proxy.sip.digest_client import parse_challenge
 from proxy.sip.header_ids import CONTACT, FROM, RECORD_ROUTE, TO
 from proxy.sip.headers import parse_contacts
@@ -70,7 +70,9 @@ def digest_params(sent: Sent) -> dict[bytes, bytes]:
 def calls_on(kit: PolicyKit, name: str) -> int:
     tracker = kit.world.worker.dialogs
     assert tracker is not None
-    return tracker.store.profiles.count_dialogs(GATEWAY, name.encode(), kit.world.worker.wall)
+    return tracker.store.profiles.count_dialogs(
+        GATEWAY_PROFILE, name.encode(), kit.world.worker.wall
+    )
 
 
 def callee_sends(

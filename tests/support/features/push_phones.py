@@ -8,7 +8,7 @@ from pathlib import Path
 
 from proxy.constants import FIRST_STREAM_LISTENER, TCP
 from proxy.core.local_names import ServerIdentity
-from proxy.features.lookups.http_lookup import PUSH_URL, HttpLookupClient
+from proxy.features.lookups.http_lookup import PUSH_SERVICE_PSEUDO_URL, HttpLookupClient
 from proxy.features.push.wake_up import PushNotifier
 from proxy.features.stored_requests.request_store import RequestStore
 from proxy.registrar.push import PushRules
@@ -28,7 +28,7 @@ class Phones:
 
     def __init__(self, directory: Path, rows: int = 100, policy: Path = POLICY) -> None:
         self.kit = PolicyKit(policy)
-        self.kit.web.answers[PUSH_URL] = (200, b"")
+        self.kit.web.answers[PUSH_SERVICE_PSEUDO_URL] = (200, b"")
         self.table = LocationTable.create(str(directory / "waking.table"), rows)
         self.open = FlowTable.create(0, 7)
         self.open.reset()
@@ -91,7 +91,11 @@ class Phones:
     @property
     def pushes(self) -> list[dict[str, str]]:
         """The payloads sent to the push service."""
-        return [json.loads(body or b"") for url, body in self.kit.web.asked if url == PUSH_URL]
+        return [
+            json.loads(body or b"")
+            for url, body in self.kit.web.asked
+            if url == PUSH_SERVICE_PSEUDO_URL
+        ]
 
     def goes_to_phone(self, sent: list[Sent]) -> Sent:
         """Return the only message in `sent` that went to the mobile phone's current connection."""

@@ -68,7 +68,7 @@ class Node(PolicyKit):
         core = self.world.core
         self.takeover = CallTakeover(core, process)
         self.takeover.store.rules = DialogTrackingSettings(tag=b"vip", replicated=True)
-        self.watcher = self.takeover.watcher = VirtualIpWatcher(
+        self.watcher = self.takeover.virtual_ip_watcher = VirtualIpWatcher(
             core, self.cluster, {b"vip": VIRTUAL_IP}, self.takeover.resume_orphaned_calls
         )
 
@@ -93,7 +93,7 @@ class Node(PolicyKit):
     def dial(self, user: str, **headers: str) -> Sent:
         names = {"X-" + name: value for name, value in headers.items()}
         sent = self.request("INVITE", f"sip:{user}@example.com", headers=names, password="secret")
-        invite = self._invites[-1][0]
+        invite = self._sent_invites[-1][0]
         self.key = dialog_key(invite.call_id, invite.from_tag)
         return requests(sent)[0]
 

@@ -86,7 +86,7 @@ def main(file: str, worker: str) -> int:
     try:
         config = load_config(Path(file))
         specs = [
-            replace(spec, target=WORKERS[worker]) if spec.reads_sockets else spec
+            replace(spec, entry_point=WORKERS[worker]) if spec.reads_sockets else spec
             for spec in build_child_specs(config)
         ]
         return serve(config, specs)

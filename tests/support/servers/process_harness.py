@@ -12,8 +12,13 @@ from typing import Self
 
 import workers
 from loadtests.machine.processes import is_process_alive as is_alive  # noqa: F401
-from loadtests.nodes.servers import NO_LOAD_SHEDDING, wait_for
-from loadtests.nodes.warm_start import START_S, WAIT_TIMEOUT_S, PreloadedServer, shared_fork_server  # noqa: F401
+from loadtests.nodes.servers import NO_LOAD_SHEDDING_TOML, wait_for
+from loadtests.nodes.warm_start import (
+    START_TIMEOUT_S,  # noqa: F401
+    WAIT_TIMEOUT_S,
+    PreloadedServer,
+    shared_fork_server,
+)
 
 HERE = Path(__file__).parent
 SOURCES = Path(workers.__file__).parent.parent
@@ -94,7 +99,7 @@ grace_seconds = 5
 inbox_bytes = 262144
 [location]
 capacity = 1000
-{NO_LOAD_SHEDDING}[log]
+{NO_LOAD_SHEDDING_TOML}[log]
 level = "debug"
 """
 # Short timeouts, for tests in which a worker hangs or ignores the request to stop.

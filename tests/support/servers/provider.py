@@ -10,7 +10,7 @@ import textwrap
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.support.servers.process_harness import SOURCES, START_S
+from tests.support.servers.process_harness import SOURCES, START_TIMEOUT_S
 
 PAGE = (SOURCES / "docs" / "provider.md").read_text()
 ADDRESSES = {
@@ -91,7 +91,7 @@ class Machine:
             env=environment,
             capture_output=True,
             text=True,
-            timeout=3 * START_S,
+            timeout=3 * START_TIMEOUT_S,
             check=False,
         )
         log = self.directory / "log"

@@ -10,7 +10,7 @@ from proxy.shm.attach import FileTable
 class RacingTable(FileTable):
     """A table that simulates another worker committing between a read and a commit."""
 
-    KIND = b"location"
+    FILE_KIND = b"location"
     overtake: Callable[[], object] | None = None
     times = 0
 

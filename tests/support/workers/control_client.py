@@ -38,7 +38,7 @@ def raw_http_response(endpoint: MetricsEndpoint, request: bytes, source: str = "
         with ours, theirs:
             theirs.sendall(request)
             stream = BufferedSocketStream(ours)
-            stream.source = source
+            stream.peer_ip = source
             await endpoint.handle_connection(stream)
             return theirs.recv(1 << 20)
 

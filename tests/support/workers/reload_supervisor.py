@@ -28,7 +28,7 @@ class World:
         self.revision_board = ConfigRevisionBoard()
         self.config = OLD
         self.policy_bytecode = CODE
-        self.service_manager = SystemdNotifier()
+        self.systemd_notifier = SystemdNotifier()
         self.log_lines: list[tuple[str, dict[str, object]]] = []
         self.killed: list[int] = []
         self.hurried: list[int] = []
@@ -46,7 +46,7 @@ class World:
         self.program_history = ProgramHistory()
         self.generations = SimpleNamespace(  # a stub: no new workers are needed here
             can_start_generation=True,
-            target_count=2,
+            target_worker_count=2,
             incoming=None,
             serving=SimpleNamespace(slots=self.slots, endpoints=OLD.listen.udp),
             next_deadline=lambda now: NO_DEADLINE,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.api.password_source import subscriber_rows
+from proxy.api.password_source import build_subscriber_rows
 from proxy.errors import ConfigError
 from proxy.features.auth.subscriber import pack_ha1s
 from proxy.features.auth.user_queries import SubscriberQuery
@@ -138,7 +138,7 @@ def test_username_with_domain_gets_all_hashes():
     names = b"alice", b"office", b"example.com"
     full = b"alice@example.com"
     query = SubscriberQuery(*names, use_domain=True, calculate_ha1=False, full_name=full)
-    assert query.encode_result_rows(subscriber_rows(query, "pw")) == pack_ha1s(
+    assert query.encode_result_rows(build_subscriber_rows(query, "pw")) == pack_ha1s(
         compute_all_ha1s(full, b"office", b"pw")
     )
 
@@ -154,11 +154,11 @@ def test_username_with_domain_gets_all_hashes():
 )
 def test_ha1_is_stored_in_column_of_its_algorithm(password, hashes):
     query = SubscriberQuery(b"alice", b"example.com", use_domain=True, calculate_ha1=False)
-    assert subscriber_rows(query, password)[0][3:6] == hashes
+    assert build_subscriber_rows(query, password)[0][3:6] == hashes
     with pytest.raises(ValueError, match="1 to 256 bytes"):
-        subscriber_rows(query, b"p" * 257)
+        build_subscriber_rows(query, b"p" * 257)
     with pytest.raises(TypeError, match="a password must be str or bytes, not bytearray"):
-        subscriber_rows(query, bytearray(password))
+        build_subscriber_rows(query, bytearray(password))
 
 
 def test_find_password_must_be_async(tmp_path):

@@ -435,9 +435,10 @@ def test_policy_with_too_many_awaits_is_stopped(kit: Make, work: str) -> None:
     assert "192.0.2.1:5060 500 Server Internal Error" in lines(sent)
     assert harness.count("sipherd:policy_errors") == 1
     assert (
-        sum(datagram.line.startswith("INVITE") for datagram in sent) < 10 * bounds.MAX_POLICY_STEPS
+        sum(datagram.line.startswith("INVITE") for datagram in sent)
+        < 10 * bounds.MAX_POLICY_OPERATIONS
     )
-    assert len(harness.web.asked + harness.database.asked) in (0, bounds.MAX_POLICY_STEPS)
+    assert len(harness.web.asked + harness.database.asked) in (0, bounds.MAX_POLICY_OPERATIONS)
 
 
 # -- bodies ---------------------------------------------------------------------------------------

@@ -123,7 +123,7 @@ def test_concurrent_relays_share_one_fork_and_outcome(tmp_path):
     second = request.relay([target_for(b"sip:bob@192.0.2.3")])
     assert first is second
     assert request.fork is not None
-    assert request.fork.open_branches == 2
+    assert request.fork.open_branch_count == 2
 
 
 def test_bad_message_raised_in_policy_yields_400_not_policy_error(tmp_path):

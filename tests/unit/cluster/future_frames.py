@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 from zlib import crc32
 
-from proxy.cluster.frames import FRAME_HEADER_STRUCT, HEADER_BYTES, VERSION
+from proxy.cluster.frames import FRAME_HEADER_STRUCT, HEADER_BYTES, PROTOCOL_VERSION
 from proxy.cluster.messages import DATA_HEADER_STRUCT, FrameKind
 
 MORE_HEADER = b"later fields"
@@ -20,7 +20,7 @@ def with_extra_fields(data: bytes) -> bytes:
     if fields[2] in (FrameKind.DATA, FrameKind.SNAPSHOT):
         body = body[: DATA_HEADER_STRUCT.size] + longer_records(body, DATA_HEADER_STRUCT.size)
     body += MORE
-    fields[1] = VERSION + 1
+    fields[1] = PROTOCOL_VERSION + 1
     fields[3] = HEADER_BYTES + len(MORE_HEADER)
     fields[10] = len(body)
     fields[13] = crc32(body)

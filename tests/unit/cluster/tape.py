@@ -18,7 +18,7 @@ from proxy.cluster.merge import encode_live_record, encode_tombstone
 from proxy.cluster.messages import DATA_HEADER_STRUCT, FrameKind
 from proxy.cluster.settings import ClusterProtocolSettings, make_secret_fingerprint
 from proxy.registrar.binding import Binding, encode
-from proxy.registrar.layout import ALL_CONTACTS, REMOVED
+from proxy.registrar.layout import TOMBSTONE_FLAG, WILDCARD_CONTACT
 from proxy.versions.hlc import HybridClock
 from tests.support.cluster.manual_cluster import WALL, ManualCluster
 from tests.support.cluster.simulated_calls import next_record
@@ -82,8 +82,8 @@ class Recorder(ManualCluster):
         """Commit a sample of every kind of record."""
         for number in range(6):
             self.phone(b"%b%d" % (name, number), b"sip:a@192.0.2.%d" % number, flow=number % 2)
-        self.phone(name + b"0", b"sip:a@192.0.2.0", REMOVED)
-        self.phone(name + b"2", ALL_CONTACTS, REMOVED)
+        self.phone(name + b"0", b"sip:a@192.0.2.0", TOMBSTONE_FLAG)
+        self.phone(name + b"2", WILDCARD_CONTACT, TOMBSTONE_FLAG)
         self.call(name + b"-rings", (0.0,))
         self.call(name + b"-is-up", (0.0, 0.0, 0.5))
         self.call(name + b"-is-over", (0.0, 0.0, 0.9))

@@ -92,7 +92,8 @@ def test_batch_is_limited_to_batch_records():
 
 def test_a_batch_ends_with_the_record_that_fills_it():
     heads = 12 + len(key_of(1)) + len(encode_live_record(1, 1, b""))
-    large = bytes((bounds.BATCH_BYTES - 12) // 2 - heads)  # two records fill a batch exactly
+    # two records fill a batch exactly
+    large = bytes((bounds.MAX_REPLICATION_BATCH_BYTES - 12) // 2 - heads)
     states = [(DESTINATIONS, key_of(n), encode_live_record(n, 1, large)) for n in range(1, 6)]
     telling = telling_of(list(states))
     telling.finish_iteration()

@@ -25,7 +25,7 @@ from proxy.cluster.quota_messages import (
     QuotaReportMessage,
 )
 from proxy.cluster.settings import ClusterTimers
-from proxy.limits.bounds import COUNTS_PER_FRAME, MAX_GATEWAYS
+from proxy.limits.bounds import MAX_GATEWAYS, MAX_SHARED_COUNTS_PER_FRAME
 from tests.support.cluster.manual_cluster import ManualCluster, deliver_all
 from tests.support.cluster.simulated_trunk import LIMITS, SimulatedQuotas
 
@@ -72,9 +72,9 @@ def test_lost_quota_assignments_are_retransmitted():
     assert sum(cluster.shares()) == CHANNELS
 
 
-@pytest.mark.parametrize("in_a_frame", [1, COUNTS_PER_FRAME])
+@pytest.mark.parametrize("in_a_frame", [1, MAX_SHARED_COUNTS_PER_FRAME])
 def test_all_pending_assignments_are_retransmitted_within_a_second(in_a_frame, monkeypatch):
-    monkeypatch.setattr("proxy.limits.bounds.COUNTS_PER_FRAME", in_a_frame)
+    monkeypatch.setattr("proxy.limits.bounds.MAX_SHARED_COUNTS_PER_FRAME", in_a_frame)
     cluster = Nodes(3)
     for places in cluster.quotas.values():
         places.limits = {NORTH: 3, b"south": 6}
@@ -254,7 +254,7 @@ def test_report_of_the_latest_session_wins():
         told = QuotaReportMessage(1, cluster.epochs[1], session, 1, (entry,))
         cluster.inject_frame(FrameKind.PLACES, 2, 1, told.encode())
         assert cluster.shares()[0] <= CHANNELS - 5
-    assert cluster.clusters[1].quotas.allocator.peers[2].reserved_channels(NORTH) >= 5
+    assert cluster.clusters[1].quotas.allocator.peer_states[2].reserved_channels(NORTH) >= 5
 
 
 def test_only_the_leader_assigns_quotas_and_only_for_this_session():
@@ -428,7 +428,10 @@ def test_gateways_per_peer_are_limited():
 
 
 def test_quotas_are_assigned_for_more_gateways_than_fit_in_a_frame():
-    cluster, limits = Nodes(), {b"%d" % number: 2 for number in range(COUNTS_PER_FRAME + 1)}
+    cluster, limits = (
+        Nodes(),
+        {b"%d" % number: 2 for number in range(MAX_SHARED_COUNTS_PER_FRAME + 1)},
+    )
     for places in cluster.quotas.values():
         places.limits = limits
     cluster.run(900, 100)

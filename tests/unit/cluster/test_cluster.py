@@ -10,7 +10,7 @@ import pytest
 
 from proxy.cluster.anti_entropy import AntiEntropy
 from proxy.cluster.cluster import Cluster
-from proxy.cluster.digests import CHECKSUMS_BYTES
+from proxy.cluster.digests import ALL_CHECKSUMS_BYTES
 from proxy.cluster.frames import Frame, decode, decode_records, encode, encode_records
 from proxy.cluster.link import LinkState
 from proxy.cluster.merge import encode_live_record
@@ -94,14 +94,14 @@ def test_snapshot_with_wrong_count_or_digest_is_incomplete(lie):
     pair.put(1, b"call")
     pair.run(6000)
     joiner = pair.boot(2)
-    genuine = joiner._handlers[FrameKind.SNAPSHOT_END]
+    genuine = joiner._frame_handlers[FrameKind.SNAPSHOT_END]
 
     def altered(link: object, frame: Frame, now: int, wall: int) -> None:
         end = SnapshotEnd.decode(frame.body)
         frame.body = end._replace(**{lie: getattr(end, lie) + 1}).encode()
         genuine(link, frame, now, wall)  # type: ignore[arg-type]
 
-    joiner._handlers[FrameKind.SNAPSHOT_END] = altered
+    joiner._frame_handlers[FrameKind.SNAPSHOT_END] = altered
     pair.run(1000)
     assert pair.holds(2, b"call")
     assert not joiner.anti_entropy.is_synced()
@@ -111,7 +111,7 @@ def test_snapshot_with_wrong_count_or_digest_is_incomplete(lie):
         "its record count or digest does not match the received data"
     )
     assert joiner.anti_entropy.describe_sync_state() == f"not synced: {reason}"
-    joiner._handlers[FrameKind.SNAPSHOT_END] = genuine
+    joiner._frame_handlers[FrameKind.SNAPSHOT_END] = genuine
     pair.run(1500)
     assert joiner.anti_entropy.is_synced()
 
@@ -206,7 +206,7 @@ def start_node_with_large_snapshot() -> tuple[ManualCluster, AntiEntropy, AntiEn
 
 
 def test_counts_over_the_per_node_limit_increment_a_counter(pair, monkeypatch):
-    monkeypatch.setattr(bounds, "COUNTS_PER_NODE", 1)
+    monkeypatch.setattr(bounds, "MAX_SHARED_COUNTS_PER_NODE", 1)
     counts_report = CountsReport(tuple((1, name, 1) for name in (b"a", b"b", b"c")))
     for sequence in (7, 8):
         pair.inject_frame(FrameKind.COUNTS, 1, 2, counts_report.encode(), sequence)
@@ -240,7 +240,9 @@ def test_frames_for_an_earlier_sync_request_are_ignored():
     pair.inject_frame(FrameKind.SNAPSHOT, 1, 2, encode_records(head, []), pull.next_frame_number)
     end = SnapshotEnd(old, pull.record_count, pull.digest)
     pair.inject_frame(FrameKind.SNAPSHOT_END, 1, 2, end.encode(), pull.next_frame_number)
-    pair.inject_frame(FrameKind.SYNC_ASK, 2, 1, SyncRequest(old, bytes(CHECKSUMS_BYTES)).encode())
+    pair.inject_frame(
+        FrameKind.SYNC_ASK, 2, 1, SyncRequest(old, bytes(ALL_CHECKSUMS_BYTES)).encode()
+    )
     pair.inject_frame(
         FrameKind.SYNC_ACK, 2, 1, SyncAck(old, False).encode(), serving.next_frame_number
     )
@@ -288,7 +290,7 @@ def test_lost_snapshot_frames_are_resent_but_not_for_every_nack():
 
 def test_removed_peer_gets_no_snapshot(pair):
     pair.inject_frame(
-        FrameKind.SYNC_ASK, 2, 1, SyncRequest(1 << 60, bytes(CHECKSUMS_BYTES)).encode()
+        FrameKind.SYNC_ASK, 2, 1, SyncRequest(1 << 60, bytes(ALL_CHECKSUMS_BYTES)).encode()
     )
     pair.clusters[1].set_peers((), {})
     pair.run(100)
@@ -297,7 +299,7 @@ def test_removed_peer_gets_no_snapshot(pair):
 
 @pytest.mark.parametrize(("has", "answer"), [(0, FrameKind.WELCOME), (1, FrameKind.DATA)])
 def test_peer_behind_the_backlog_must_resync(has, answer):
-    pair = ManualCluster(backlog=2)
+    pair = ManualCluster(backlog_capacity=2)
     pair.run(1_000, 50)
     pair.keep = lambda source, target, frame: frame.kind != FrameKind.DATA
     for key in (b"a", b"b", b"c"):
@@ -576,12 +578,12 @@ def test_quarantine_ends_when_its_records_arrive_by_another_path():
     following = cluster.links[3].receiver
     sent = [(DESTINATIONS, b"call", trio.stores[3].records[DESTINATIONS, b"call"])]
     assert cluster.replication.apply_records(cluster.links[3], sent, WALL - 2 * 3_600_000) == 0
-    assert following.quarantined_version
+    assert following.rejected_future_version
     assert not cluster.anti_entropy.is_synced()
     assert cluster.replication.apply_records(cluster.links[1], sent, WALL) == 2
     trio.run(1_000)
     assert trio.holds(2, b"call")
-    assert not following.quarantined_version
+    assert not following.rejected_future_version
     assert cluster.anti_entropy.is_synced()
     assert describe_peer_status(cluster, cluster.links[3], trio.now) == "has everything"
 
@@ -596,7 +598,7 @@ def test_version_hours_ahead_is_quarantined_until_the_clock_catches_up(pair):
         pair.run(50, 50)
     assert pair.holds(2, b"call")
     link = pair.clusters[2].links[1]
-    assert (link.receiver.quarantined_version, link.stall_reason) == (0, "")
+    assert (link.receiver.rejected_future_version, link.stall_reason) == (0, "")
     pair.run(6_000, 100)
     assert pair.clusters[2].anti_entropy.is_synced()
     assert (
@@ -818,7 +820,7 @@ def test_stream_resumes_only_from_a_valid_epoch_and_position(pair, epoch, positi
 
 @pytest.mark.parametrize(("credit", "frames"), [(2, 2), (9, 3)])
 def test_smaller_of_send_window_and_credit_applies(credit, frames):
-    pair = ManualCluster(send_window=3)
+    pair = ManualCluster(send_window_frames=3)
     pair.run(1_500, 50)
     pair.keep = lambda source, target, frame: frame.kind != FrameKind.ACK
     pair.inject_frame(FrameKind.ACK, 2, 1, ReplicationAck(1, credit, False, True).encode())

@@ -95,7 +95,10 @@ def test_negative_count_raises():
 
 def test_counts_per_peer_are_limited():
     counts = ClusterWideCounts(10_000)
-    told = [(PROFILE_COUNT, b"%d" % number, 1) for number in range(bounds.COUNTS_PER_NODE + 1)]
+    told = [
+        (PROFILE_COUNT, b"%d" % number, 1)
+        for number in range(bounds.MAX_SHARED_COUNTS_PER_NODE + 1)
+    ]
     assert counts.on_peer_counts(2, 1, 1, told, 0) == 1
     assert counts.cluster_total(PROFILE_COUNT, told[-1][1], 0) == 0
     assert (
@@ -163,7 +166,7 @@ def test_counts_of_a_removed_node_are_dropped():
 
 
 def test_counts_are_refreshed_and_expire_ten_seconds_after_node_loss(pair):
-    names = [b"%d" % number for number in range(bounds.COUNTS_PER_FRAME + 1)]
+    names = [b"%d" % number for number in range(bounds.MAX_SHARED_COUNTS_PER_FRAME + 1)]
     for name in names:
         pair.clusters[1].counts.set_local_count(PROFILE_COUNT, name, 1)
     counts = pair.clusters[2].counts

@@ -177,8 +177,8 @@ def test_long_names_are_truncated_and_a_full_table_accepts_updates(pair):
     one, _ = pair
     assert one.known.write_state(HEALTH_RECORD, b"x" * 1_000, b"r" * 1_000, NOW)
     (found,) = one.known.records_of_kind(HEALTH_RECORD)
-    assert len(found.subject[0]) == bounds.DESTINATION_URI_BYTES
-    assert len(found.payload) == bounds.DESTINATION_REASON_BYTES
+    assert len(found.subject[0]) == bounds.MAX_GATEWAY_URI_BYTES
+    assert len(found.payload) == bounds.MAX_GATEWAY_DOWN_REASON_BYTES
 
     def fill() -> None:
         for number in range(1_000):

@@ -96,7 +96,7 @@ def test_frame_with_the_wrong_length_is_rejected():
 
 
 def test_oversized_frame_is_rejected():
-    most = bounds.FRAME_BYTES - HEADER_BYTES
+    most = bounds.MAX_CLUSTER_FRAME_BYTES - HEADER_BYTES
     assert len(decode(encode(Frame(3, 1, 1, 2, 9, 17, bytes(most)))).body) == most
     with pytest.raises(BadFrame, match="a frame of"):
         decode(encode(Frame(3, 1, 1, 2, 9, 17, bytes(most + 1))))
@@ -139,8 +139,8 @@ def test_extra_fields_after_a_record_are_skipped():
     ("count", "key", "body"),
     [
         (bounds.MAX_FRAME_RECORDS + 1, 0, 0),
-        (1, bounds.REPLICA_KEY_BYTES + 1, 0),
-        (1, 0, bounds.REPLICA_BODY_BYTES + 1),
+        (1, bounds.MAX_REPLICATED_KEY_BYTES + 1, 0),
+        (1, 0, bounds.MAX_REPLICATED_RECORD_BYTES + 1),
         (0xFFFFFFFF, 0, 0),
     ],
 )
@@ -153,7 +153,7 @@ def test_records_over_the_limits_are_rejected(count, key, body):
 
 def test_records_at_the_limits_are_accepted():
     many = [(1, b"", b"")] * bounds.MAX_FRAME_RECORDS
-    large = [(1, bytes(bounds.REPLICA_KEY_BYTES), bytes(bounds.REPLICA_BODY_BYTES))]
+    large = [(1, bytes(bounds.MAX_REPLICATED_KEY_BYTES), bytes(bounds.MAX_REPLICATED_RECORD_BYTES))]
     for records in (many, large):
         assert decode_records(encode_records(b"", records), 0) == records
 
@@ -188,7 +188,7 @@ def test_truncated_message_is_rejected(message):
         ):
             continue  # a valid HELLO of an earlier version
         if isinstance(message, ClusterHeartbeat) and len(body) - end <= 8:
-            assert ClusterHeartbeat.decode(body[:end]) == message._replace(steady_ms=0)
+            assert ClusterHeartbeat.decode(body[:end]) == message._replace(steady_clock_ms=0)
             continue  # an earlier version sends no steady clock
         with pytest.raises(BadFrame):
             type(message).decode(body[:end])
@@ -219,14 +219,14 @@ def test_sync_request_with_another_bucket_count_is_rejected():
 def test_heartbeat_size_limits():
     neighbours = tuple((number, True) for number in range(1, bounds.MAX_CLUSTER_NODES + 1))
     tags = tuple((f"tag{number}", number, 0) for number in range(bounds.MAX_SHARING_TAGS))
-    tags = (*tags[1:], ("é" * (bounds.TAG_NAME_BYTES // 2), 1, 0))
+    tags = (*tags[1:], ("é" * (bounds.MAX_SHARING_TAG_BYTES // 2), 1, 0))
     full = BEAT._replace(live_peers=neighbours, sharing_tags=tags)
     assert ClusterHeartbeat.decode(full.encode()) == full
     for wrong in (
         full._replace(live_peers=(*neighbours, (99, True))),
         full._replace(sharing_tags=(*tags, ("one more", 1, 0))),
         BEAT._replace(sharing_tags=(("", 1, 0),)),
-        BEAT._replace(sharing_tags=(("x" * (bounds.TAG_NAME_BYTES + 1), 1, 0),)),
+        BEAT._replace(sharing_tags=(("x" * (bounds.MAX_SHARING_TAG_BYTES + 1), 1, 0),)),
     ):
         with pytest.raises(BadFrame):
             ClusterHeartbeat.decode(wrong.encode())
@@ -239,7 +239,7 @@ def test_tag_name_with_invalid_utf8_is_rejected():
 
 
 def test_counts_frame_size_limit():
-    most = tuple((1, b"%d" % number, 1) for number in range(bounds.COUNTS_PER_FRAME))
+    most = tuple((1, b"%d" % number, 1) for number in range(bounds.MAX_SHARED_COUNTS_PER_FRAME))
     assert CountsReport.decode(CountsReport(most).encode()).counts == most
     with pytest.raises(BadFrame):
         CountsReport.decode(CountsReport((*most, (1, b"one more", 1))).encode())
@@ -247,9 +247,9 @@ def test_counts_frame_size_limit():
 
 def test_channel_quota_frame_size_limits():
     one = GatewayQuotaReport(b"north", 4, 30, ChannelDemand(15, 14, 2), 1)
-    most = QuotaReportMessage(1, 2, 3, 2, (one,) * bounds.COUNTS_PER_FRAME)
+    most = QuotaReportMessage(1, 2, 3, 2, (one,) * bounds.MAX_SHARED_COUNTS_PER_FRAME)
     orders = QuotaAssignmentMessage(
-        3, (QuotaAssignment(b"north", 5, 16),) * bounds.COUNTS_PER_FRAME
+        3, (QuotaAssignment(b"north", 5, 16),) * bounds.MAX_SHARED_COUNTS_PER_FRAME
     )
     assert QuotaReportMessage.decode(most.encode()) == most
     assert QuotaAssignmentMessage.decode(orders.encode()) == orders

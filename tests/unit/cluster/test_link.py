@@ -179,8 +179,8 @@ def test_backlog_behaves_like_the_tail_of_a_list(most, length, data):
     notes = [(1, b"%d" % number) for number in range(length)]
     for note in notes:
         backlog.add(*note)
-    assert (backlog.tail, backlog.head) == (max(0, length - most), length)
-    position = data.draw(st.integers(backlog.tail, length))
+    assert (backlog.oldest_position, backlog.head_position) == (max(0, length - most), length)
+    position = data.draw(st.integers(backlog.oldest_position, length))
     limit = data.draw(st.integers(0, 12))
     assert backlog.changes_since(position, limit) == notes[position : position + limit]
 
@@ -194,8 +194,8 @@ def test_backlog_frees_evicted_entries():
     held, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert held < 9 * len(many)
-    assert backlog.changes_since(backlog.tail, 9_000) == (notes * 3)[-1_500:]
-    assert backlog.changes_since(backlog.tail, 900) == (notes * 3)[-1_500:-600]
+    assert backlog.changes_since(backlog.oldest_position, 9_000) == (notes * 3)[-1_500:]
+    assert backlog.changes_since(backlog.oldest_position, 900) == (notes * 3)[-1_500:-600]
 
 
 def test_reading_an_evicted_position_raises():
@@ -210,6 +210,6 @@ def test_skip_empties_the_backlog():
     backlog = ReplicationBacklog(4)
     backlog.add(1, b"a")
     backlog.mark_changes_lost()
-    assert backlog.tail == backlog.head == 2
+    assert backlog.oldest_position == backlog.head_position == 2
     backlog.add(1, b"long" * 256)
-    assert (backlog.tail, backlog.changes_since(2, 9)) == (2, [(1, b"long" * 256)])
+    assert (backlog.oldest_position, backlog.changes_since(2, 9)) == (2, [(1, b"long" * 256)])

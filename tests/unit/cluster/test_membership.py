@@ -10,7 +10,12 @@ from proxy.cluster import status
 from proxy.cluster.membership import UNREACHABLE, Membership
 from proxy.cluster.messages import ClusterHeartbeat, FrameKind
 from proxy.cluster.settings import ClusterProtocolSettings
-from proxy.limits.bounds import MAX_CLUSTER_NODES, MAX_NODE_ID, MAX_SHARING_TAGS, TAG_NAME_BYTES
+from proxy.limits.bounds import (
+    MAX_CLUSTER_NODES,
+    MAX_NODE_ID,
+    MAX_SHARING_TAG_BYTES,
+    MAX_SHARING_TAGS,
+)
 from tests.support.cluster.manual_cluster import WALL, ManualCluster
 
 
@@ -38,8 +43,8 @@ def members(rerouting: bool = True) -> Membership:
         ),
         ({"tags": ("vip",) * MAX_SHARING_TAGS}, ""),
         ({"tags": ("vip",) * (MAX_SHARING_TAGS + 1)}, f"more than {MAX_SHARING_TAGS} sharing tags"),
-        ({"tags": ("é" * (TAG_NAME_BYTES // 2),)}, ""),
-        ({"tags": ("é" * (TAG_NAME_BYTES // 2) + "e",)}, "name is too long or empty"),
+        ({"tags": ("é" * (MAX_SHARING_TAG_BYTES // 2),)}, ""),
+        ({"tags": ("é" * (MAX_SHARING_TAG_BYTES // 2) + "e",)}, "name is too long or empty"),
         ({"tags": ("",)}, "name is too long or empty"),
     ],
 )

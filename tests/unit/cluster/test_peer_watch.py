@@ -6,7 +6,11 @@ import pytest
 
 from proxy.cluster.messages import FrameKind
 from proxy.cluster.peer_watch import PeerWatch
-from proxy.shm.shared_cluster_state import PEERS_AWAITED, PEERS_IN_SYNC, PEERS_UNREACHABLE_ISOLATED
+from proxy.shm.shared_cluster_state import (
+    PEERS_IN_SYNC,
+    PEERS_RESYNC_PENDING,
+    PEERS_UNREACHABLE_ISOLATED,
+)
 from tests.support.cluster.manual_cluster import WALL, ManualCluster, deliver_all
 
 WAIT_S = 20
@@ -41,8 +45,8 @@ def pair() -> WatchedPair:
 def test_node_with_traffic_gives_up_waiting(pair):
     pair.cut()
     assert [pair.after(seconds, 1) for seconds in (3, WAIT_S - 3, 3)] == [
-        PEERS_AWAITED,
-        PEERS_AWAITED,
+        PEERS_RESYNC_PENDING,
+        PEERS_RESYNC_PENDING,
         PEERS_IN_SYNC,
     ]
     assert not pair.watch.has_all_peer_changes
@@ -62,8 +66,8 @@ def test_node_without_traffic_waits_until_some_arrives(pair):
     pair.cut()
     assert pair.after(2 * WAIT_S) == PEERS_UNREACHABLE_ISOLATED
     assert [pair.after(1, 1), pair.after(WAIT_S - 2), pair.after(2)] == [
-        PEERS_AWAITED,
-        PEERS_AWAITED,
+        PEERS_RESYNC_PENDING,
+        PEERS_RESYNC_PENDING,
         PEERS_IN_SYNC,
     ]
 
@@ -73,7 +77,7 @@ def test_returning_peer_is_awaited_until_its_changes_have_arrived(pair):
     pair.put(1, b"missed")
     assert pair.after(WAIT_S + 3, 1) == PEERS_IN_SYNC
     pair.keep = lambda _source, _target, frame: frame.kind != FrameKind.DATA
-    assert (pair.after(4), pair.holds(2, b"missed")) == (PEERS_AWAITED, False)
+    assert (pair.after(4), pair.holds(2, b"missed")) == (PEERS_RESYNC_PENDING, False)
     pair.keep = deliver_all
     assert (pair.after(4), pair.holds(2, b"missed")) == (PEERS_IN_SYNC, True)
     assert pair.watch.has_all_peer_changes

@@ -30,9 +30,14 @@ def state_of(pair: ManualCluster) -> list[object]:
     following, sending = cluster.links[1].receiver, cluster.links[1].sender
     return [
         dict(pair.stores[2].records),
-        (following.state, following.epoch, following.position, following.quarantined_version),
+        (
+            following.state,
+            following.peer_epoch,
+            following.position,
+            following.rejected_future_version,
+        ),
         (sending.sent_position, sending.acked_position, sending.is_peer_synced),
-        (cluster.replication.digests.root_digest, cluster.replication.clock.last_version),
+        (cluster.replication.digests.root_digest, cluster.replication.version_clock.last_version),
         (
             cluster.anti_entropy.incoming_snapshot,
             cluster.anti_entropy.outgoing_snapshot,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.cluster.digests import CHECKSUMS_BYTES
+from proxy.cluster.digests import ALL_CHECKSUMS_BYTES
 from proxy.cluster.frames import Frame, Record, encode_records
 from proxy.cluster.merge import encode_live_record
 from proxy.cluster.messages import (
@@ -50,7 +50,7 @@ def test_node_with_a_baseline_asks_only_peers_it_lacks_changes_from():
 
 
 def test_keys_count_towards_the_snapshot_frame_size():
-    quarter = bytes(bounds.SNAPSHOT_BYTES // 4)
+    quarter = bytes(bounds.MAX_SNAPSHOT_FRAME_BYTES // 4)
     assert count_records_fitting_frame([(DESTINATIONS, quarter, quarter)] * 3) == 2
     assert (
         count_records_fitting_frame([(DESTINATIONS, b"", b"")] * 9_000) == bounds.MAX_BATCH_RECORDS
@@ -81,7 +81,7 @@ class Scripted(ManualCluster):
     def ask(self, *nodes: int) -> None:
         for node in nodes:
             self.inject_frame(
-                FrameKind.SYNC_ASK, node, 1, SyncRequest(5, bytes(CHECKSUMS_BYTES)).encode()
+                FrameKind.SYNC_ASK, node, 1, SyncRequest(5, bytes(ALL_CHECKSUMS_BYTES)).encode()
             )
 
     def confirm(self, node: int, frames: int, gap: bool = False) -> None:
@@ -154,7 +154,7 @@ def test_joiner_tries_another_donor_and_reports_why_it_waits():
 def test_donor_that_is_serving_a_snapshot_is_asked_last(busy):
     nodes = Scripted()
     nodes.inject_frame(
-        FrameKind.SYNC_ASK, 5 - busy, busy, SyncRequest(5, bytes(CHECKSUMS_BYTES)).encode()
+        FrameKind.SYNC_ASK, 5 - busy, busy, SyncRequest(5, bytes(ALL_CHECKSUMS_BYTES)).encode()
     )
     nodes.answers(500)
     nodes.clusters[1].resync_now(nodes.now)
@@ -186,7 +186,7 @@ def test_snapshot_is_accepted_only_in_order_and_complete(frames):
         nodes.inject_frame(FrameKind.SNAPSHOT_END, 2, 1, end.encode(), frames)
     assert taker.is_synced() == (frames == 2)
     if frames == 2:
-        assert taker.last_snapshot == {"node": 2, "records": 2, "new": 1, "at": nodes.now}
+        assert taker.last_snapshot_summary == {"node": 2, "records": 2, "new": 1, "at": nodes.now}
     assert nodes.answers() == ["2 SYNC_ACK"] * 2 * (frames == 2)
 
 
@@ -254,7 +254,7 @@ def test_failed_repair_is_reported_and_retried_soon(error):
 def test_donor_pauses_while_its_window_is_full():
     nodes = Scripted(2)
     for number in range(20):
-        nodes.put(1, b"%d" % number, bytes(bounds.SNAPSHOT_BYTES))
+        nodes.put(1, b"%d" % number, bytes(bounds.MAX_SNAPSHOT_FRAME_BYTES))
     nodes.ask(2)
     nodes.run(30, 1)
     assert nodes.answers(0) == ["2 SNAPSHOT 1"] * 16
@@ -276,14 +276,17 @@ def test_peer_restart_aborts_snapshots_and_quarantine():
     nodes.ask(2)
     nodes.put(2, b"call", later=4_000_000)
     nodes.answers()
-    assert link.receiver.quarantined_version
+    assert link.receiver.rejected_future_version
     nodes.inject_frame(FrameKind.DATA, 2, 1, encode_records(bytes([9]) + bytes(7), []), 10)
     nodes.boot(2)
     nodes.confirm(2, 0)
     nodes.put(1, b"call")
     cluster.replication.process_local_changes(nodes.now, nodes.wall(1))
     assert cluster.drain_outbox() == []
-    assert (cluster.anti_entropy.is_transferring_snapshot, link.receiver.quarantined_version) == (
+    assert (
+        cluster.anti_entropy.is_transferring_snapshot,
+        link.receiver.rejected_future_version,
+    ) == (
         False,
         0,
     )

@@ -11,7 +11,7 @@ import pytest
 from tests.support.convert.oracle.cases import load_cases, load_exemptions
 from workers.convert.mappings import FUNCTION_MAP
 from workers.convert.setting_converters import CONVERTERS
-from workers.convert.setting_map import SETTING_MAP, SETTINGS
+from workers.convert.setting_map import SETTING_MAP, SETTING_TABLE_TEXT
 from workers.convert.value_functions import VALUE_FUNCTIONS
 
 MANUALS = sorted(Path("/usr/share/doc/kamailio/modules").glob("README.*"))
@@ -49,7 +49,12 @@ def test_every_translated_kamailio_function_has_a_case_or_a_reason():
 
 
 def test_every_setting_has_one_row_and_a_known_mode():
-    names = [name for line in SETTINGS.split("\n") if line.startswith(" ") for name in line.split()]
+    names = [
+        name
+        for line in SETTING_TABLE_TEXT.split("\n")
+        if line.startswith(" ")
+        for name in line.split()
+    ]
     assert [name for name in set(names) if names.count(name) > 1] == []
     modes = {word.conversion_mode for word in SETTING_MAP.values()}
     assert modes == {*CONVERTERS, "nothing", "missing"}

@@ -152,13 +152,13 @@ def expected_actions(code: CodeType, **given: object) -> tuple[object, ...]:
     """Run the Python model of the script on a request and return the outcome."""
     r = SimpleNamespace(a=0, b=0, text=None, flags=set(), host=9, hop=None, end=None, **given)
     r.received = set(r.headers)
-    r.added, r.told, r.answered, r.status = [], [], [], 486
+    r.added_count, r.told, r.answered, r.status = [], [], [], 486
     with suppress(SystemExit):
         exec(code, {"r": r, "lookup": lookup})
     if r.end != "relay":
         return (r.end, r.told) if r.end else ()
     line = f"192.0.2.{r.hop or r.host}:5060 {r.method} sip:{r.user}@192.0.2.{r.host}"
-    return line, r.added, r.headers, r.answered * (r.method == "INVITE"), r.status
+    return line, r.added_count, r.headers, r.answered * (r.method == "INVITE"), r.status
 
 
 def marks(sent: Sent) -> list[int]:

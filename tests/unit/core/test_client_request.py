@@ -13,7 +13,7 @@ from proxy.constants import TCP, UDP
 from proxy.core.client_request import ClientRequest
 from proxy.dialog.deadlines import DialogTimerSettings
 from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.layout import BYE_TO_CALLEE, BYE_TO_CALLER, BYES_PENDING
+from proxy.dialog.layout import BYE_TO_CALLEE_PENDING, BYE_TO_CALLER_PENDING, BYES_PENDING
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.gateways.health_check import build_options_ping
 from proxy.features.uac.dialog_requests import mark_bye_done, mark_byes_pending
@@ -160,14 +160,14 @@ def test_byes_planned_again_after_crash_keep_their_cseq():
     planned = replace(leg)
     assert not mark_byes_pending(record, EndReason.LIFETIME_TIMEOUT, 9)
     assert (leg, record.next_check_at) == (planned, 7)
-    assert leg.flags == BYE_TO_CALLEE | BYE_TO_CALLER
+    assert leg.flags == BYE_TO_CALLEE_PENDING | BYE_TO_CALLER_PENDING
 
 
-@pytest.mark.parametrize("last", [BYE_TO_CALLEE, BYE_TO_CALLER])
+@pytest.mark.parametrize("last", [BYE_TO_CALLEE_PENDING, BYE_TO_CALLER_PENDING])
 def test_byes_stay_pending_until_last_callee_completes(last):
-    legs = [Leg(b"a", flags=BYE_TO_CALLEE), Leg(b"b", flags=last)]
+    legs = [Leg(b"a", flags=BYE_TO_CALLEE_PENDING), Leg(b"b", flags=last)]
     record = DialogRecord(b"key", state=int(DialogState.DELETED), flags=BYES_PENDING, callees=legs)
-    for tag, bit, flags in ((b"a", BYE_TO_CALLEE, BYES_PENDING), (b"b", last, 0)):
+    for tag, bit, flags in ((b"a", BYE_TO_CALLEE_PENDING, BYES_PENDING), (b"b", last, 0)):
         assert mark_bye_done(record, tag, bit, 7, DialogTimerSettings())
         assert record.flags == flags
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from proxy.core.emergency import DEFAULT_EMERGENCY_NAMES, RAW_SCAN_BYTES, EmergencyMatcher
+from proxy.core.emergency import DATAGRAM_SCAN_BYTES, DEFAULT_EMERGENCY_NAMES, EmergencyMatcher
 from proxy.sip.message import parse
 from proxy.sip.uri import parse_uri
 from tests.support.calls.bench import press, with_policy
@@ -64,7 +64,9 @@ def test_emergency_is_detected_in_request_uri_or_to(uri, to):
 
 
 def test_raw_emergency_check_scans_only_start_of_message():
-    found = [b"x" * size + b"\nTo: tel:112;" for size in (RAW_SCAN_BYTES - 13, RAW_SCAN_BYTES)]
+    found = [
+        b"x" * size + b"\nTo: tel:112;" for size in (DATAGRAM_SCAN_BYTES - 13, DATAGRAM_SCAN_BYTES)
+    ]
     assert [*map(EmergencyMatcher(DEFAULT_EMERGENCY_NAMES).matches_datagram, found)] == [
         True,
         False,

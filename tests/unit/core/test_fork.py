@@ -11,13 +11,13 @@ from hypothesis import strategies as st
 
 from proxy.api.server import Task
 from proxy.core.branch import (
-    address_after_rebinding,
+    address_after_nat_rebinding,
     best_response_index,
     group_by_q,
     merge_challenge_headers,
     responder_nat_address,
 )
-from proxy.core.targets import target_from_source
+from proxy.core.targets import target_at_real_address
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.limits.bounds import MAX_BRANCHES
 from proxy.registrar.lookup import target_for
@@ -135,7 +135,7 @@ def test_failure_responses_are_freed_before_timer_c(tmp_path, policy):
         flow.reply(phone, "486")
     assert [branch.status for branch in context.branches] == [486] * 3
     assert [branch.response for branch in context.branches] == [None] * 3
-    assert {branch.datagram for branch in context.branches} == {b""}
+    assert {branch.forwarded_response for branch in context.branches} == {b""}
     assert [branch.fork for branch in context.branches] == [None] * 3
 
 
@@ -144,7 +144,11 @@ def test_messages_are_freed_once_a_branch_answers(tmp_path):
     request = flow.world.layer.server_transactions.list_by_method("INVITE")[0].user
     context = request.fork
     flow.run(["reply bob 202", "reply bob2 487"])
-    assert (request.fork, context.relay, context.branches[0].datagram) == (None, None, b"")
+    assert (request.fork, context.relay, context.branches[0].forwarded_response) == (
+        None,
+        None,
+        b"",
+    )
     kept = [(branch.status, branch.response) for branch in context.branches]
     assert kept == [(202, None), (487, None), (0, None)]
 
@@ -215,7 +219,7 @@ def test_best_response_selection(statuses, chosen):
 def test_contact_with_other_port_is_still_reached_at_called_address(called, named, is_told):
     contact = b"Contact: <sip:bob@%b>\r\n" % named
     answer = parse(build_response(request(), 200, b"OK", b"b", contact))
-    found = address_after_rebinding(
+    found = address_after_nat_rebinding(
         answer, target_for(b"sip:bob@" + called), address("192.0.2.2:5060")
     )
     assert found == (b"192.0.2.2:5060" if is_told else b"")
@@ -260,7 +264,7 @@ def test_contact_with_public_ip_but_wrong_port_is_reached_at_source():
     seen, contact = address("203.0.113.8:40001"), b"sip:bob@203.0.113.8:5060"
     answer = parse(build_response(request(), 200, b"OK", b"b", b"Contact: <%b>\r\n" % contact))
     assert (
-        responder_nat_address(answer, target_from_source(contact, seen.uri_target, b""), seen)
+        responder_nat_address(answer, target_at_real_address(contact, seen.uri_target, b""), seen)
         == seen.uri_target
     )
 
@@ -561,7 +565,10 @@ def test_configured_timer_c_restarts_on_provisional_response(tmp_path):
 def test_dns_failover_uses_configured_timeout(tmp_path):
     kit = with_policy(tmp_path, "request.relay([target_for('sip:1@gw.example.net')])")
     first, second = address("192.0.2.50:5060"), address("192.0.2.51:5060")
-    kit.world.names, kit.world.worker.dns_failover_s = {b"gw.example.net": (first, second)}, 1.7
+    kit.world.names, kit.world.worker.dns_failover_timeout_s = (
+        {b"gw.example.net": (first, second)},
+        1.7,
+    )
     kit.request("INVITE", "sip:1@example.com")
     assert [{datagram.to for datagram in kit.advance(time)} for time in (1.6, 0.2)] == [
         {first},

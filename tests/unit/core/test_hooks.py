@@ -1,7 +1,7 @@
 """Features attach to the core through the registry."""
 
 from proxy.core.hooks import Feature, get_topology_filter
-from proxy.core.registry import HOOKS, Features
+from proxy.core.registry import HOOK_NAMES, Features
 from proxy.features.topology_hiding.filter import TopologyHiding
 from tests.support.calls.bench import CALLER, request, world
 
@@ -23,13 +23,13 @@ class Maintenance(Feature):
 
 def test_registry_lists_every_hook_of_the_base_class():
     declared = {name for name in vars(Feature) if not name.startswith("_")} - {"attach_hooks"}
-    assert declared == set(HOOKS)
+    assert declared == set(HOOK_NAMES)
 
 
 def test_feature_subscribes_only_to_the_hooks_that_it_overrides():
     features = Features()
     trusting = features[Trusting] = Trusting()
-    assert {name: getattr(features, name) for name in HOOKS if getattr(features, name)} == {
+    assert {name: getattr(features, name) for name in HOOK_NAMES if getattr(features, name)} == {
         "is_trusted": (trusting,)
     }
 

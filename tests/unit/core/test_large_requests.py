@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from proxy.constants import TCP, UDP
-from proxy.core.next_hop.large_requests import NO_TCP_CACHE_SIZE, LargeRequestTcpSelector
+from proxy.core.next_hop.large_requests import TCP_UNAVAILABLE_CACHE_SIZE, LargeRequestTcpSelector
 from proxy.registrar.lookup import target_for
 from proxy.sip.address import address_with_transport
 from proxy.sip.patching import build_response
@@ -24,7 +24,7 @@ class Node(World):
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory, streams=("tcp:192.0.2.100:5060",))
-        self.worker.large_requests = LargeRequestTcpSelector(1_300)
+        self.worker.large_request_selector = LargeRequestTcpSelector(1_300)
         self.alice = ScriptedPhone("alice", ALICE)
 
     def ask(self, uri: str, body: str = LARGE, **options: str) -> list[Sent]:
@@ -73,7 +73,7 @@ def test_request_of_exactly_the_limit_uses_udp(node):
     uri = "sip:49301@192.0.2.50"
     size = len(node.ask(uri)[0].data)
     for limit, transport in ((size, UDP), (size - 1, TCP)):
-        node.worker.large_requests = LargeRequestTcpSelector(limit)
+        node.worker.large_request_selector = LargeRequestTcpSelector(limit)
         assert node.ask(uri)[0].to.transport == transport
 
 
@@ -103,7 +103,7 @@ def test_tcp_failure_falls_back_to_udp_and_is_cached(node):
 
 def test_tcp_failure_cache_is_limited():
     large, target = LargeRequestTcpSelector(1_300), target_for(b"sip:49301@192.0.2.50")
-    hops = [address(f"192.0.2.50:{port + 1}") for port in range(NO_TCP_CACHE_SIZE + 1)]
+    hops = [address(f"192.0.2.50:{port + 1}") for port in range(TCP_UNAVAILABLE_CACHE_SIZE + 1)]
     for hop in hops:
         large.mark_tcp_unavailable(hop, 0.0)
     assert [large.tcp_address(request(), target, hops[at], 1.0) is None for at in (0, -1)] == [

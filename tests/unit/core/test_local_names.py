@@ -50,7 +50,7 @@ def test_domain_is_local_at_default_port_and_named_at_any_port():
 
 def test_own_host_name_is_local():
     one = ServerIdentity(
-        [address(listener) for listener in LISTENERS], (b"example.com",), hosts=[b"sip1"]
+        [address(listener) for listener in LISTENERS], (b"example.com",), local_host_ports=[b"sip1"]
     )
     found = {port: one.is_ours(parse_uri(b"sip:sip1" + port)) for port in (b"", b":5080", b":5070")}
     assert found == {b"": True, b":5080": True, b":5070": False}
@@ -127,7 +127,7 @@ def test_advertised_address_is_local():
         assert ours.is_ours(parse_uri(known.encode()))
     assert not ours.is_ours(parse_uri(b"sip:203.0.113.5"))
     assert ours.via_prefixes[0].startswith(b"Via: SIP/2.0/UDP 203.0.113.5:5070;")
-    assert ours.sockets == {b"203.0.113.5:5070": 0, b"10.0.0.5:5060": 0}
+    assert ours.listener_by_socket == {b"203.0.113.5:5070": 0, b"10.0.0.5:5060": 0}
 
 
 def test_multihomed_listener_choice_for_every_transport():
@@ -162,7 +162,9 @@ def test_stream_listeners_use_advertised_address():
     ours = ServerIdentity([here], (), by_tcp[:1], [known, by_tcp[1]])
     assert ours.via_prefixes[FIRST_STREAM_LISTENER] == b"Via: SIP/2.0/TCP 203.0.113.5:5060;branch="
     assert ours.contact_address(FIRST_STREAM_LISTENER, b"") == b"203.0.113.5:5060;transport=tcp"
-    assert [ours.sockets[one.uri_target] for one in by_tcp] == [FIRST_STREAM_LISTENER] * 2
+    assert [ours.listener_by_socket[one.uri_target] for one in by_tcp] == [
+        FIRST_STREAM_LISTENER
+    ] * 2
 
 
 def test_first_domain_is_default_domain():

@@ -14,8 +14,8 @@ from proxy.core.next_hop.dns_cache import DnsCache, DnsQuery, DnsResult, Naptr, 
 from proxy.core.next_hop.locate import (
     NextHop,
     NextHopResult,
+    hop_address_if_ip_literal,
     literal_address,
-    literal_hop_address,
     locate_sip_server,
     next_hop,
     order_srv_records,
@@ -43,8 +43,8 @@ def test_next_hops_are_equal_only_if_all_fields_are():
     ("way", "port"), [(b"", 5060), (b"udp", 5060), (b"tcp", 5060), (b"tls", 5061)]
 )
 def test_default_port_per_transport(way, port):
-    assert literal_hop_address(NextHop(b"192.0.2.7", 0, way)).port == port
-    address = literal_hop_address(NextHop(b"192.0.2.7", 7, way))
+    assert hop_address_if_ip_literal(NextHop(b"192.0.2.7", 0, way)).port == port
+    address = hop_address_if_ip_literal(NextHop(b"192.0.2.7", 7, way))
     assert (address.port, address.name) == (7, b"192.0.2.7" if way == b"tls" else b"")
 
 

@@ -67,7 +67,7 @@ def test_new_request_gets_503_with_random_retry_after(world, alice):
 def test_light_overload_sheds_only_some_requests(world, alice):
     shedder = world.worker.load_shedder
     shedder.apply_settings(OverloadRules(target_delay_s=0.0))
-    shedder.pressure = 0.5
+    shedder.shed_fraction = 0.5
     shedder.decide_admission(OPTIONS, 0xFFFFFFFF)
     shedder.observe_queue_delay(0.0, 0.0, world.now)
     asked = (alice.request("OPTIONS", "sip:example.com") for _ in range(40))
@@ -193,7 +193,7 @@ def test_shedding_decision_depends_on_salt(world, alice):
     press(world)
     asked, told = [alice.request("OPTIONS", "sip:example.com") for _ in range(8)], []
     for salt in (1, 2):
-        world.worker.load_shedder.salt = salt
+        world.worker.load_shedder.hash_salt = salt
         told.append([world.deliver(each, ALICE)[0].header("Retry-After") for each in asked])
     assert told[0] != told[1]
 

@@ -223,7 +223,7 @@ def test_distinct_errors_beyond_limit_share_one_counter() -> None:
     assert [faults.record_error(kind())[0] for kind in kinds] == [1] * MAX_POLICY_ERROR_KINDS + [
         *range(1, 10)
     ]
-    assert len(faults.counts) == MAX_POLICY_ERROR_KINDS + 1
+    assert len(faults.count_by_signature) == MAX_POLICY_ERROR_KINDS + 1
     assert faults.record_error(kinds[0]())[0] == 2, "which has a place of its own"
 
 

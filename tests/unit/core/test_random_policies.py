@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from proxy.features.lookups.http_lookup import PUSH_URL
+from proxy.features.lookups.http_lookup import PUSH_SERVICE_PSEUDO_URL
 from proxy.shm.flows import FlowTable
 from proxy.shm.location_table import LocationTable
 from proxy.sip.patching import build_cancel
@@ -103,7 +103,7 @@ class RandomScenario(Phones):
                 self.kit.register(f"sip:{user}@example.com", f"sip:{user}@192.0.2.{host}", q=q)
         if self.draw.random() < 0.4:
             self.register()
-            self.kit.web.answers[PUSH_URL] = (self.draw.choice((200, 200, 410)), b"")
+            self.kit.web.answers[PUSH_SERVICE_PSEUDO_URL] = (self.draw.choice((200, 200, 410)), b"")
             self.soon(self.sleep, self.draw.choice((0, 20)))
             self.soon(self.register)
 

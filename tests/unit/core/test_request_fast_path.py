@@ -42,7 +42,7 @@ def test_forwarded_request_is_identical_on_both_paths(here, headers, hops, via, 
     vias = (f"{via};branch=z9hG4bKa", *(["198.51.100.7;branch=z9hG4bKb"] if further else []))
     message = request("MESSAGE", headers="|".join(headers), vias=vias, max_forwards=hops)
     relay = relay_of(here, message)
-    relay.drop_routes = dropped
+    relay.own_route_count = dropped
     left = int(hops) - 1 if hops else 70
     expected = build_forwarded_request(
         message,

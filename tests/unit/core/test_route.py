@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from proxy.core.loop_detection import first_pass_branch, has_looped, spiral_count
+from proxy.core.loop_detection import has_looped, spiral_count, via_branch_before_spiral
 from proxy.core.route import remove_own_routes
 from proxy.core.signing.flow_token import (
     CALLEE_PARAM,
@@ -84,7 +84,7 @@ def test_two_route_entries_in_one_line_both_contribute_tokens(tmp_path):
     k = cookie_of(here, request())
     ours = f"<sip:192.0.2.100:5060;lr;caller=a>, <sip:192.0.2.100:5060;lr;callee=b;k={k}>"
     relay = relay_of(here, request("BYE", headers=f"Route: {ours}", to_tag="b"))
-    assert (remove_own_routes(relay), relay.drop_routes) == (True, 2)
+    assert (remove_own_routes(relay), relay.own_route_count) == (True, 2)
     assert (b";caller=a" in relay.flow_tokens, b";callee=b" in relay.flow_tokens) == (True, True)
 
 
@@ -220,16 +220,16 @@ def test_spirals_are_counted_and_first_branch_is_found(tmp_path):
     assert spiral_count(relay_of(here, request(vias=(beside, "192.0.2.1;branch=z9hG4bKa")))) == 0
     assert spiral_count(first) == 0
     assert spiral_count(spiral) == 1
-    assert first_pass_branch(spiral) == b"z9hG4bKa"
-    assert first_pass_branch(first) == b""
+    assert via_branch_before_spiral(spiral) == b"z9hG4bKa"
+    assert via_branch_before_spiral(first) == b""
     spiral.init_relay(here.worker, spiral.message, BOB, 0)
     again = f"192.0.2.100:5060;branch={spiral.make_via_branch(TARGET, 0).decode()}"
     before = ("192.0.2.2;branch=z9hG4bKb", ours, "192.0.2.1;branch=z9hG4bKa")
     third = relay_of(here, request(vias=("192.0.2.3;branch=z9hG4bKc", again, *before)))
-    assert (spiral_count(third), first_pass_branch(third)) == (2, b"z9hG4bKa")
+    assert (spiral_count(third), via_branch_before_spiral(third)) == (2, b"z9hG4bKa")
     forged = f"192.0.2.100:5060;branch=z9hG4bK{'0' * 32}"
     made_up = ("192.0.2.2;branch=z9hG4bKb", forged, "192.0.2.1;branch=z9hG4bKa")
-    assert first_pass_branch(relay_of(here, request(vias=made_up))) == b""
+    assert via_branch_before_spiral(relay_of(here, request(vias=made_up))) == b""
 
 
 # -- Flow tokens: signed by the proxy, and valid for one Contact in one call ----------------------

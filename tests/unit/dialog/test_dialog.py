@@ -18,10 +18,10 @@ from proxy.dialog.deadlines import (
     DialogPing,
     DialogTimerSettings,
     confirm_without_ack,
-    due_end_reason,
     is_parked_call_check_due,
     next_check_time,
     pings_due,
+    reason_to_end_now,
 )
 from proxy.dialog.decoded import DialogRecord, Leg, encode
 from proxy.dialog.dialog import Dialog
@@ -149,7 +149,7 @@ def test_new_record_contains_all_initial_call_data(hands):
         version=record.version,
         invite_branch_hash=record.invite_branch_hash,
         created_ms=WALL_MS,
-        next_check_at=WALL_MS // 1_000 + hands.one.store.rules.setup_seconds,
+        next_check_at=WALL_MS // 1_000 + hands.one.store.rules.setup_timeout_s,
         lifetime_s=20,
         flags=flags,
         invite_cseq=7,
@@ -539,7 +539,7 @@ def test_oldest_deferred_changes_are_dropped_when_queue_is_full(hands):
 
 def test_sweep_resumes_where_previous_sweep_stopped(tmp_path, monkeypatch):
     """Otherwise long-lived entries would keep the sweep from reaching later ones."""
-    for name in ("MEMBER_BATCH_SIZE", "GROUP_BATCH_SIZE", "TOMBSTONE_BATCH_SIZE"):
+    for name in ("PROFILE_MEMBER_BATCH_SIZE", "PROFILE_GROUP_BATCH_SIZE", "TOMBSTONE_BATCH_SIZE"):
         monkeypatch.setattr(f"proxy.dialog.sweep.{name}", 4)
     hands = TrackerPair(tmp_path, replicated=True)
     sweep, store = DialogSweep(hands.one), hands.one.store
@@ -727,7 +727,7 @@ def test_late_invite_creates_no_dialog_until_32_seconds_have_passed(hands, has_h
 def test_setup_timeout_is_extended_while_invite_is_being_processed(hands):
     dialog, store = hands.create(), hands.one.store
     first = dialog.record()
-    assert first.next_check_at == WALL_MS // 1_000 + store.rules.setup_seconds
+    assert first.next_check_at == WALL_MS // 1_000 + store.rules.setup_timeout_s
     # not extended on every call
     for seconds, later in ((30, 0), (59, 0), (60, 60), (99_000, 99_000)):
         store.set_time(WALL_MS + seconds * 1_000)
@@ -1291,15 +1291,15 @@ def test_each_callee_has_its_own_ack_timeout():
     """This also applies if the call was confirmed with a callee that has since hung up."""
     record, waits = confirmed_record(), DialogState.CONFIRMED_NA
     record.callees = [Leg(b"%d" % s, state=waits, answered_at_ms=(T0 + s) * 1_000) for s in (0, 20)]
-    assert due_end_reason(record, T0 + 79, EVERY) == EndReason.NONE
-    assert due_end_reason(record, T0 + 80, EVERY) == EndReason.SETUP_TIMEOUT
+    assert reason_to_end_now(record, T0 + 79, EVERY) == EndReason.NONE
+    assert reason_to_end_now(record, T0 + 80, EVERY) == EndReason.SETUP_TIMEOUT
 
 
 def test_one_confirmed_callee_prevents_ack_timeout():
     record = confirmed_record()
     states = DialogState.CONFIRMED, DialogState.CONFIRMED_NA
     record.callees = [Leg(b"%d" % s, state=s, answered_at_ms=T0 * 1_000) for s in states]
-    assert due_end_reason(record, T0 + 60, EVERY) == EndReason.NONE
+    assert reason_to_end_now(record, T0 + 60, EVERY) == EndReason.NONE
 
 
 def test_bridged_end_of_dialog_is_not_pinged():
@@ -1318,11 +1318,11 @@ def test_missing_session_refresh_ends_call():
     record.session_timers = encode_session_timers(dict(zip((True, False), sides, strict=True)))
     record.next_check_at = next_check_time(record, T0, EVERY)
     assert (record.next_check_at, pings_due(record, record.next_check_at, EVERY)) == (T0 + 60, [])
-    ends = [due_end_reason(record, T0 + seconds, EVERY) for seconds in (59, 60)]
+    ends = [reason_to_end_now(record, T0 + seconds, EVERY) for seconds in (59, 60)]
     assert ends == [EndReason.NONE, EndReason.PING_TIMEOUT]
     record.bridge_state = Bridge(b"to").encode()
     record.next_check_at = next_check_time(record, T0, EVERY)
-    assert (record.next_check_at, due_end_reason(record, record.next_check_at, EVERY)) == (
+    assert (record.next_check_at, reason_to_end_now(record, record.next_check_at, EVERY)) == (
         T0 + 300,
         EndReason.NONE,
     )
@@ -1376,14 +1376,14 @@ def test_answered_call_ends_when_lifetime_expires(state):
     record = confirmed_record()
     record.state = state
     assert record.next_check_at == T0 + 3_600
-    assert due_end_reason(record, T0 + 3_599, EVERY) == EndReason.NONE
+    assert reason_to_end_now(record, T0 + 3_599, EVERY) == EndReason.NONE
     end = EndReason.LIFETIME_TIMEOUT if state == DialogState.CONFIRMED else EndReason.NONE
-    assert due_end_reason(record, T0 + 3_600, EVERY) == end
+    assert reason_to_end_now(record, T0 + 3_600, EVERY) == end
 
 
 def test_due_time_of_zero_means_never():
     record = replace(confirmed_record(at.PING_CALLER), timeout_at=0, next_check_at=0)
-    assert due_end_reason(record, T0 + 30, EVERY) == EndReason.NONE
+    assert reason_to_end_now(record, T0 + 30, EVERY) == EndReason.NONE
     assert pings_due(record, T0 + 30, EVERY) == []
     assert next_check_time(replace(record, flags=0), T0, EVERY) == 0
 
@@ -1448,9 +1448,9 @@ def test_dialog_due_for_another_reason_is_not_pinged(after):
 def test_cancel_race_ends_call_only_with_end_on_race_flag():
     record = confirmed_record(at.CANCEL_RACE | at.END_ON_CANCEL_RACE)
     assert record.next_check_at == T0 + 5
-    assert due_end_reason(record, T0 + 4, EVERY) == EndReason.NONE
-    assert due_end_reason(record, T0 + 5, EVERY) == EndReason.SIP_RACE_CONDITION
-    assert due_end_reason(confirmed_record(at.CANCEL_RACE), T0 + 5, EVERY) == EndReason.NONE
+    assert reason_to_end_now(record, T0 + 4, EVERY) == EndReason.NONE
+    assert reason_to_end_now(record, T0 + 5, EVERY) == EndReason.SIP_RACE_CONDITION
+    assert reason_to_end_now(confirmed_record(at.CANCEL_RACE), T0 + 5, EVERY) == EndReason.NONE
 
 
 def test_requested_termination_is_due_immediately_in_any_state():
@@ -1459,7 +1459,7 @@ def test_requested_termination_is_due_immediately_in_any_state():
     assert record.next_check_at == T0
     for state in (DialogState.EARLY, DialogState.CONFIRMED):
         record.state = state
-        assert due_end_reason(record, T0, EVERY) == EndReason.FAILED
+        assert reason_to_end_now(record, T0, EVERY) == EndReason.FAILED
 
 
 def test_2xx_does_not_change_reason_of_requested_termination(hands):
@@ -1468,7 +1468,7 @@ def test_2xx_does_not_change_reason_of_requested_termination(hands):
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     record = dialog.record()
     assert (record.end_reason, record.next_check_at) == (EndReason.MI_TERMINATION, WALL_MS // 1_000)
-    assert due_end_reason(dialog.record(), T0, EVERY) == EndReason.MI_TERMINATION
+    assert reason_to_end_now(dialog.record(), T0, EVERY) == EndReason.MI_TERMINATION
 
 
 def test_ended_dialog_is_kept_for_late_messages_and_pending_work():
@@ -1479,7 +1479,7 @@ def test_ended_dialog_is_kept_for_late_messages_and_pending_work():
     at_once = DialogTimerSettings(delete_delay=0)
     for flag, due, timeout_s in (
         (at.BYES_PENDING, 12, 40),
-        (at.MEDIA, 12, 300),
+        (at.USES_MEDIA_RELAY, 12, 300),
         (at.HAS_BRIDGE_STATE, 0, 5),
     ):
         record.flags = flag

@@ -32,7 +32,7 @@ def test_changes_in_place_equal_changes_of_the_decoded_record(changes):
     expected = decode(KEY, payload)
     for name, value in changes:
         payload = copy_with_extension(payload, name, value)
-        expected = replace(expected, **{DIALOG_LAYOUT.extensions[name]: value})
+        expected = replace(expected, **{DIALOG_LAYOUT.field_by_extension_name[name]: value})
         assert read_extension(payload, name) == value
         assert decode(KEY, payload) == expected
 
@@ -45,13 +45,15 @@ def test_unchanged_fields_return_the_same_object():
 
 def test_tombstone_with_a_length_but_no_data_has_no_fields():
     tombstone = make_dialog_tombstone(encode(full()))
-    tombstone[layout.STRING_LENGTHS_OFFSET + 2 * layout.EXTENSIONS] = 11
+    tombstone[layout.STRING_LENGTHS_OFFSET + 2 * layout.EXTENSIONS_INDEX] = 11
     assert read_extension(bytes(tombstone), b"media") == b""
 
 
 def test_truncated_list_and_oversized_value_are_rejected():
     with pytest.raises(CorruptRecord):
-        read_extension(copy_with_dialog_string(encode(full()), layout.EXTENSIONS, b"no"), b"media")
+        read_extension(
+            copy_with_dialog_string(encode(full()), layout.EXTENSIONS_INDEX, b"no"), b"media"
+        )
     with pytest.raises(CorruptRecord):
         copy_with_extension(encode(full()), b"media", bytes(0xFFFF))
 

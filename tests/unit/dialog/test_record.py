@@ -120,9 +120,9 @@ def test_legs_are_added_and_found():
     for number in range(5):
         at = find_leg_offset(payload, b"tag%d" % number)
         assert at == layout.HEADER_BYTES + number * layout.LEG_BYTES
-        assert read_leg_string(payload, at, layout.LEG_TAG) == b"tag%d" % number
+        assert read_leg_string(payload, at, layout.LEG_TAG_INDEX) == b"tag%d" % number
     assert find_leg_offset(payload, b"tag") == find_leg_offset(payload, b"tag55") == -1
-    assert read_dialog_string(payload, layout.TO_URI) == b"to"
+    assert read_dialog_string(payload, layout.TO_URI_INDEX) == b"to"
 
 
 def test_record_may_exceed_64_kib():
@@ -139,8 +139,8 @@ def test_record_may_exceed_64_kib():
     leg = find_leg_offset(payload, b"last")
     assert leg == layout.HEADER_BYTES + 15 * layout.LEG_BYTES
     record.to_uri, last.contact = b"sip:x", b"sip:y"
-    payload = copy_with_dialog_string(payload, layout.TO_URI, b"sip:x")
-    payload = copy_with_leg_string(payload, leg, layout.LEG_CONTACT, b"sip:y")
+    payload = copy_with_dialog_string(payload, layout.TO_URI_INDEX, b"sip:x")
+    payload = copy_with_leg_string(payload, leg, layout.LEG_CONTACT_INDEX, b"sip:y")
     assert (payload, decode(KEY, payload)) == (encode(record), record)
     assert is_valid_dialog_record(payload)
     last.contact = b"sip:\n"
@@ -199,7 +199,9 @@ def test_extension_field_is_preserved_by_versions_that_do_not_know_it():
     record.unknown_extensions = [(b"weather", b"\r\n" * 3_000), (b"wind", b"")]
     payload = copy_with_added_leg(encode(record), 2, 1, 1, b"carol", b"c", b"", b"s", b"d", b"")
     payload = copy_with_dialog_string(
-        copy_with_dialog_string(payload, layout.TO_URI, b"x" * 99), layout.SDP, b""
+        copy_with_dialog_string(payload, layout.TO_URI_INDEX, b"x" * 99),
+        layout.CALLER_SDP_INDEX,
+        b"",
     )
     assert is_valid_dialog_record(payload)
     dialog_record = decode(KEY, payload)
@@ -212,7 +214,7 @@ def test_extension_field_is_preserved_by_versions_that_do_not_know_it():
     assert NextLeg(**read).colour == b"red"
     for each in (payload, encode(DialogRecord(KEY))):
         assert not is_valid_dialog_record(
-            copy_with_dialog_string(each, layout.EXTENSIONS, b"no list")
+            copy_with_dialog_string(each, layout.EXTENSIONS_INDEX, b"no list")
         )
 
 
@@ -221,17 +223,20 @@ def test_tombstone_written_by_0_1_0_is_read_as_ended():
     record.state, record.unknown_extensions = 5, [(b"media", b"v=0")]
     left = make_dialog_tombstone(encode(record))
     # that version does not know this length
-    left[layout.STRING_LENGTHS_OFFSET + 2 * layout.EXTENSIONS] = 11
+    left[layout.STRING_LENGTHS_OFFSET + 2 * layout.EXTENSIONS_INDEX] = 11
     assert DialogCodec().is_valid_body(bytes(left))
     assert decode(KEY, bytes(left)).unknown_extensions == []
-    assert read_dialog_string(bytes(left), layout.EXTENSIONS) == b""
+    assert read_dialog_string(bytes(left), layout.EXTENSIONS_INDEX) == b""
 
 
 def test_corruption_is_detected():
     payload = encode(full())
     for size in range(len(payload)):
         assert not is_record_well_formed(payload[:size])
-    for where in (layout.STATE_OFFSET, layout.HEADER_BYTES + layout.LEG_BYTES + layout.LEG_STATE):
+    for where in (
+        layout.STATE_OFFSET,
+        layout.HEADER_BYTES + layout.LEG_BYTES + layout.LEG_STATE_OFFSET,
+    ):
         states = [payload[:where] + bytes([state]) + payload[where + 1 :] for state in range(7)]
         assert [*map(is_record_well_formed, states)] == [False, *[True] * 5, False]
     draw = random.Random(4)
@@ -256,7 +261,7 @@ def test_legs_with_overlapping_strings_are_rejected():
 
 def test_oversized_fields_are_rejected():
     payload, long = encode(full()), b"x" * 0x10000
-    for field in (layout.FROM_URI, layout.TO_URI):
+    for field in (layout.FROM_URI_INDEX, layout.TO_URI_INDEX):
         grown = copy_with_dialog_string(payload, field, long[1:])
         assert (read_dialog_string(grown, field), decode(KEY, grown).callees) == (
             long[1:],

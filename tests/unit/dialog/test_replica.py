@@ -347,7 +347,7 @@ def test_tombstone_keeps_only_identity_and_end_of_call():
     assert (left.answered_ms, left.end_reason, left.invite_branch_hash) == (was.answered_ms, 1, 77)
     assert left.flags == at.CANCEL_RACE | at.CDR_STARTED | at.CDR_WRITTEN
     assert (left.profiles, left.callees, left.from_uri) == ([], [], b"")
-    assert left.next_check_at == at.NEVER
+    assert left.next_check_at == at.NO_DEADLINE
     hung_up = Leg(b"to", state=DialogState.DELETED, flags=at.LEG_HAS_BYE)
     assert FORM.merge(grave, ended(callees=[hung_up])) is grave
 
@@ -400,7 +400,7 @@ def leg_with(**more: Any) -> bytes:
         body(caller=Leg(sdp=b"x" * (bounds.DIALOG_SDP_BYTES + 1))),
         spoilt(at.PROFILE_COUNT_OFFSET, 1),
         spoilt(at.STATE_OFFSET, 6),
-        spoilt(at.HEADER_BYTES + at.LEG_LENGTHS + 2 * at.LEG_EXTENSIONS, 9_999),
+        spoilt(at.HEADER_BYTES + at.LEG_STRING_LENGTHS_OFFSET + 2 * at.LEG_EXTENSIONS_INDEX, 9_999),
         # overlaps the strings of other fields
         spoilt(at.HEADER_BYTES + at.LEG_BYTES + at.LEG_STRINGS_OFFSET, 0),
         leg_with(route_set=b"<sip:p;lr>\nRoute: <sip:q>"),
@@ -452,7 +452,11 @@ def test_record_with_maximum_values_is_accepted():
 
 
 def test_unterminated_lists_are_rejected():
-    for field, blob in ((at.PROFILES, b"\x05n"), (at.VARIABLES, b"\x01n\xff\xff"), (6, b"\x09")):
+    for field, blob in (
+        (at.PROFILES_INDEX, b"\x05n"),
+        (at.VARIABLES_INDEX, b"\x01n\xff\xff"),
+        (6, b"\x09"),
+    ):
         whole = body(variables={b"0123456789": b""}, profiles=[(b"0123456789", b"")])
         start = at.HEADER_BYTES + 2 * at.LEG_BYTES
         for before in range(field):
@@ -515,7 +519,7 @@ class TwoNodes:
 
     def tracker(self, page: SharedClusterState, tag: str) -> DialogTracker:
         rules = DialogTrackingSettings(
-            node=page.node, tag=tag.encode(), intervals=DialogTimerSettings(delete_delay=5)
+            node=page.node, tag=tag.encode(), timer_settings=DialogTimerSettings(delete_delay=5)
         )
         profiles = DialogProfiles(self.members, (), ())
         counters = self.slots.counters(page.node - 1)

@@ -24,8 +24,8 @@ from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.unreplicated import placeholder_dialog
 from proxy.shm.continuity import mark_table_complete
 from proxy.shm.shared_cluster_state import (
-    PEERS_AWAITED,
     PEERS_IN_SYNC,
+    PEERS_RESYNC_PENDING,
     PEERS_UNREACHABLE_ISOLATED,
     SharedClusterState,
 )
@@ -86,7 +86,7 @@ class Pair:
 
     def split(self, *states: int) -> None:
         self.is_split = True
-        for node, state in zip(self.nodes, states or (PEERS_AWAITED,) * 2, strict=True):
+        for node, state in zip(self.nodes, states or (PEERS_RESYNC_PENDING,) * 2, strict=True):
             node.page.set_sharing_tag_state(b"vip", 1, True)
             node.page.set_peer_state(state)
 
@@ -200,7 +200,7 @@ def test_timeout_on_a_node_that_is_cut_off_ends_no_call(pair, is_answered):
     if is_answered:
         pair.answer(pair.one)
         pair.wait(1)
-    pair.split(PEERS_AWAITED, PEERS_UNREACHABLE_ISOLATED)
+    pair.split(PEERS_RESYNC_PENDING, PEERS_UNREACHABLE_ISOLATED)
     pair.wait(25)
     assert pair.two.dialog().end(DialogEvent.TERMINATE, EndReason.PING_TIMEOUT, 0)
     pair.wait(10)
@@ -236,8 +236,8 @@ def test_observed_outcome_is_billed_while_the_peer_is_missing(pair):
 def test_failure_forwarded_by_the_other_node_replaces_a_timeout(pair, cseq, branch, code):
     pair.split()
     pair.ring()
-    pair.two.tracker.on_unknown_failure(response(486, cseq=cseq), branch)
-    assert (pair.one.store.is_split(), pair.two.store.is_split()) == (False, True)
+    pair.two.tracker.on_failure_of_unknown_call(response(486, cseq=cseq), branch)
+    assert (pair.one.store.is_split_brain(), pair.two.store.is_split_brain()) == (False, True)
     pair.wait(23)
     pair.time_out(pair.one)
     pair.wait(9)
@@ -251,7 +251,8 @@ def test_call_that_also_reached_voicemail_keeps_its_first_answer(pair):
     pair.answer(pair.two)
     pair.wait(12)
     pair.hang_up(pair.two)
-    pair.one.tracker.on_unknown_failure(response(486, number=2), b"z9hG4bKx")  # a sign of the split
+    # a sign of the split
+    pair.one.tracker.on_failure_of_unknown_call(response(486, number=2), b"z9hG4bKx")
     pair.wait(11)
     pair.answer(pair.one, b"box")
     pair.hang_up(pair.one, tag=b"box")
@@ -264,7 +265,7 @@ def test_call_that_also_reached_voicemail_keeps_its_first_answer(pair):
 @pytest.mark.parametrize("guess", ["answer", "end"])
 def test_cdr_written_after_the_wait_is_superseded(pair, guess):
     pair.ring()
-    pair.split(PEERS_AWAITED, PEERS_AWAITED)
+    pair.split(PEERS_RESYNC_PENDING, PEERS_RESYNC_PENDING)
     pair.answer(pair.one)
     pair.wait(12)
     pair.hang_up(pair.two, False) if guess == "answer" else pair.time_out(pair.two)
@@ -365,9 +366,9 @@ def test_clock_step_changes_no_duration(pair, step_ms, ends):
 
 def test_steady_clock_continues_after_a_reboot(pair):
     clock = SteadyClock(pair.one.table)
-    clock.tick(WALL_MS + 31_000, 1_001_000)
+    clock.save_clock_step(WALL_MS + 31_000, 1_001_000)
     clock.start(WALL_MS + 90_000, 7_000)
-    assert clock.step(WALL_MS + 91_000, 8_000) == 30_000
+    assert clock.clock_step_ms(WALL_MS + 91_000, 8_000) == 30_000
 
 
 @pytest.mark.parametrize("has_lost_records", [False, True])
@@ -381,8 +382,8 @@ def test_restored_node_does_not_bring_an_ended_call_back(pair, has_lost_records)
     marks = PeerSyncTimes(pair.one.table)
     marks.on_synced(WALL_MS + 90_000, WALL_MS + 30_000, 2)
     mark_table_complete(pair.one.table, WALL_MS / 1_000 + (100 if has_lost_records else -100))
-    assert marks.complete_before_ms(3) == 0, "a new peer brings calls of its own"
-    pair.one.adapter.complete_before_ms = lambda: marks.complete_before_ms(2)
+    assert marks.replicated_until_ms(3) == 0, "a new peer brings calls of its own"
+    pair.one.adapter.get_stale_call_cutoff_ms = lambda: marks.replicated_until_ms(2)
     assert pair.two.take(KEY, snapshot)
     pair.heal(2, 2)
     assert [node.size() for node in pair.nodes] == [has_lost_records] * 2

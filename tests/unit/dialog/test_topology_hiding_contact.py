@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from proxy.dialog.decoded import DialogRecord, Leg, encode
-from proxy.dialog.layout import EXTENSIONS, HEADER_BYTES
+from proxy.dialog.layout import EXTENSIONS_INDEX, HEADER_BYTES
 from proxy.dialog.record import copy_with_dialog_string
 from proxy.dialog.topology_hiding import (
     TO_CALLEE,
@@ -91,7 +91,7 @@ def test_cseq_continues_after_locally_generated_request(generated, used):
     record.topology_hiding = encode_pairs([(b"", b"tb7 "), (b"b", OURS)])
     payload = copy_with_dialog_string(
         encode(record),
-        EXTENSIONS,
+        EXTENSIONS_INDEX,
         encode_pairs(list(cseq_offset_extension_fields(encode(record), HEADER_BYTES, 70).items())),
     )
     hidden = read_hiding_state(payload, HEADER_BYTES)

@@ -19,10 +19,10 @@ from proxy.gateways.choice import (
 from proxy.gateways.gateway import Gateway, GatewayEntry, GatewaySet
 from proxy.shm.gateway_table import (
     CALLS_ATTEMPTED,
-    CHANGED_AT,
-    DISABLED,
-    DOWN,
+    IS_DISABLED_FIELD,
+    IS_DOWN_FIELD,
     OTHER_STATUS_FAILURES,
+    STATE_CHANGED_AT_FIELD,
     GatewayTable,
 )
 
@@ -176,7 +176,7 @@ def test_failover_skips_gateway_disabled_in_the_meantime(table: GatewayTable) ->
         GatewaySet(members, ORDER_AS_LISTED), table, random.random, lambda gateway: 0, NOW
     )
     selection.next_gateway(NOW)
-    table.write_u32(members[1].row, DISABLED, 1)
+    table.write_u32(members[1].row, IS_DISABLED_FIELD, 1)
     found = selection.next_gateway(NOW)
     assert found is not None
     assert found.name == "c"
@@ -184,7 +184,7 @@ def test_failover_skips_gateway_disabled_in_the_meantime(table: GatewayTable) ->
 
 def test_down_gateway_is_tried_when_all_others_are_disabled(table: GatewayTable) -> None:
     members = gateways(table, off=1, down=1)
-    table.write_u32(members[0].row, DISABLED, 1)
+    table.write_u32(members[0].row, IS_DISABLED_FIELD, 1)
     health.set_gateway_health(table, members[1].row, True, b"", NOW)
     assert first(table, members, ORDER_AS_LISTED) == "down"
 
@@ -272,9 +272,9 @@ def test_fast_path_selection_skips_disabled_gateway(table: GatewayTable) -> None
     ):
         usual = first(table, members, order, key=key)
         row = table.find_row(usual.encode())
-        table.write_u32(row, DISABLED, 1)
+        table.write_u32(row, IS_DISABLED_FIELD, 1)
         assert usual not in {first(table, members, order, key=key) for _ in range(20)}
-        table.write_u32(row, DISABLED, 0)
+        table.write_u32(row, IS_DISABLED_FIELD, 0)
 
 
 # -- Health checks: when a gateway is marked down, and up again -----------------------------------
@@ -307,7 +307,7 @@ def test_gateway_goes_down_after_3_misses_and_up_after_2_responses(
     assert [missed(), missed(), heard(), missed(), missed(), missed()] == [False] * 5 + [True]
     assert healths.down_reason(row) == b"no answer"
     assert not healths.is_gateway_available(row, WALL)
-    assert healths.read_u64(row, CHANGED_AT) == WALL // 1_000
+    assert healths.read_u64(row, STATE_CHANGED_AT_FIELD) == WALL // 1_000
     assert [heard(), missed(), heard(), heard()] == [False, False, False, True]
     assert healths.is_gateway_available(row, WALL)
     assert [missed(), missed(), missed(), heard(), heard()] == [False, False, True, False, True]
@@ -366,12 +366,15 @@ def test_retry_after_is_parsed(value: bytes, seconds: int) -> None:
 def test_health_row_is_stable_and_reused_only_when_unclaimed(
     healths: GatewayTable, row: int
 ) -> None:
-    healths.write_u32(row, DOWN, 1)
+    healths.write_u32(row, IS_DOWN_FIELD, 1)
     healths.increment_counter(row, CALLS_ATTEMPTED, 3)
     for code in (486, 486, 500):
         healths.count_failure(row, code)
     assert healths.claim_row(b"north", 100) == row
-    assert (healths.read_u32(row, DOWN), healths.read_counter(row, CALLS_ATTEMPTED)) == (1, 3)
+    assert (healths.read_u32(row, IS_DOWN_FIELD), healths.read_counter(row, CALLS_ATTEMPTED)) == (
+        1,
+        3,
+    )
     assert healths.failures_by_code(row) == {486: 2, 500: 1}
     others = [healths.claim_row(*each) for each in ((b"a", 50), (b"b", 40), (b"c", 60))]
     assert sorted([row, *others]) == [0, 1, 2, 3]

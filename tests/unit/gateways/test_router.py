@@ -9,8 +9,8 @@ import pytest
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.gateways.route_table import MAX_PREFIX_DIGITS, RouteTable
 from proxy.gateways.routes import (
-    ALWAYS_ACTIVE,
-    BY_WEIGHT,
+    NO_TIME_RECURRENCE,
+    WEIGHTED_ORDER_LETTER,
     Carrier,
     DynamicRouter,
     DynamicRoutingRule,
@@ -21,7 +21,9 @@ from proxy.gateways.routes import (
 @pytest.mark.parametrize("is_enabled", [False, True])
 def test_command_overrides_carrier_state(is_enabled: bool) -> None:
     book = RouteTable.create_table_file(None, {(0, b"49"): b""}, 0, b"")
-    rules = [DynamicRoutingRule(1, 0, ALWAYS_ACTIVE, "", [("gone", 1), ("#gone", 1), ("#c1", 1)])]
+    rules = [
+        DynamicRoutingRule(1, 0, NO_TIME_RECURRENCE, "", [("gone", 1), ("#gone", 1), ("#c1", 1)])
+    ]
     gateways = {"gw1": Gateway(GatewayEntry("gw1", "sip:192.0.2.1"), 0)}
     carriers = {"c1": Carrier(not is_enabled, False, "", [("gone", 1), ("gw1", 1)])}
     router = DynamicRouter(
@@ -41,11 +43,13 @@ def test_domain_specific_group_0_overrides_group_for_all_domains() -> None:
     ]
 
 
-@pytest.mark.parametrize(("order", "names"), [("", ["a", "b"]), (BY_WEIGHT, ["b", "a"])])
+@pytest.mark.parametrize(
+    ("order", "names"), [("", ["a", "b"]), (WEIGHTED_ORDER_LETTER, ["b", "a"])]
+)
 def test_carrier_has_its_own_gateway_order(order: str, names: list[str]) -> None:
     book, rule = (
         RouteTable.create_table_file(None, {(0, b""): b""}, 0, b""),
-        DynamicRoutingRule(1, 0, ALWAYS_ACTIVE, "", [("#c", 1)]),
+        DynamicRoutingRule(1, 0, NO_TIME_RECURRENCE, "", [("#c", 1)]),
     )
     gateways = {name: Gateway(GatewayEntry(name, "sip:192.0.2.1"), 0) for name in "ab"}
     carriers = {"c": Carrier(True, False, order, [("a", 1), ("b", 9)])}
@@ -62,7 +66,7 @@ def test_maximum_length_prefix_is_found_at_end_of_large_route_table() -> None:
 
 
 def test_zero_weight_is_ordered_last() -> None:
-    assert order_destinations([("none", 0), ("some", 1)], BY_WEIGHT, lambda: 0.0) == [
+    assert order_destinations([("none", 0), ("some", 1)], WEIGHTED_ORDER_LETTER, lambda: 0.0) == [
         "some",
         "none",
     ]
@@ -72,13 +76,16 @@ def test_second_choice_is_drawn_by_remaining_weights() -> None:
     for first, names in ((0.79, ["a", "b", "c"]), (0.81, ["b", "a", "c"])):
         draws = iter([first, 0.4, 0.0])
         listed = [("a", 8), ("b", 1), ("c", 1)]
-        assert order_destinations(listed, BY_WEIGHT, lambda draws=draws: next(draws)) == names
+        assert (
+            order_destinations(listed, WEIGHTED_ORDER_LETTER, lambda draws=draws: next(draws))
+            == names
+        )
 
 
 def test_leading_plus_signs_are_ignored_in_lookup() -> None:
     book, rule = (
         RouteTable.create_table_file(None, {(7, b"49"): b""}, 0, b""),
-        DynamicRoutingRule(1, 0, ALWAYS_ACTIVE, "", []),
+        DynamicRoutingRule(1, 0, NO_TIME_RECURRENCE, "", []),
     )
     router = DynamicRouter(book, {}, {}, {}, lambda value: [rule])
     assert [router.find_rule("+" * many + "4930", 7) for many in (0, 1, 2_000)] == [

@@ -295,7 +295,7 @@ def test_each_of_many_rules_is_found() -> None:
     book = RouteTable.create_table_file(None, rules, 1, b"text")
     assert {key: book.lookup_prefix(*key) for key in rules} == rules
     assert [book.lookup_prefix(0, b"%d" % (7 * n + 1)) for n in range(900)] == [None] * 900
-    assert book.accompanying_text == b"text"
+    assert book.extra_data == b"text"
     few = RouteTable.create_table_file(None, {(0, b"%d" % n): b"" for n in range(8)}, 0, b"")
     assert few.lookup_prefix(0, b"8") is None
 

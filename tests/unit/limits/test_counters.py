@@ -40,7 +40,7 @@ def test_counter_columns_are_unique():
 
 def test_released_columns_do_not_move():
     """Processes of the released version keep counting in them during an upgrade."""
-    assert (measures.RECEIVED_BY_METHOD_COLUMN, measures.END_COLUMN) == (256, 1_576)
+    assert (measures.RECEIVED_BY_METHOD_COLUMN, measures.MEASURES_END_COLUMN) == (256, 1_576)
     assert counters.COLUMN_BY_NAME["core:rcv_requests"] == 0
     assert counters.COLUMN_BY_NAME["sipherd:upgrades_failed"] == 162
     assert [counters.column_of(place) for place in (255, 256)] == [255, 1_576]

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from proxy.limits.algorithms import FEEDBACK, SBT, rate_limit_algorithm_id
 from proxy.limits.feedback import (
-    DROP_ALL,
+    FULL_DROP_RATE,
     PidControllerState,
     PidGains,
     pid_state_from_drop_rate,
@@ -95,7 +95,7 @@ def test_established_traffic_is_never_shed(delays, drawn, late):
 @given(DELAYS, st.dictionaries(st.sampled_from(ORDER), st.integers(0, 5)))
 def test_less_important_requests_are_shed_first(delays, offered):
     load_shedder = pressed(delays, offered)
-    assert 0 <= load_shedder.pressure <= 1
+    assert 0 <= load_shedder.shed_fraction <= 1
     assert (
         load_shedder.shedding_threshold(OPTIONS)
         >= load_shedder.shedding_threshold(INVITE)
@@ -116,12 +116,12 @@ def test_less_important_requests_are_shed_first(delays, offered):
 def test_longer_queues_shed_more(delays, more):
     less = pressed(sorted(delays), {INVITE: 1})
     longer = pressed([delay + more for delay in sorted(delays)], {INVITE: 1})
-    assert longer.pressure >= less.pressure - 1e-9
+    assert longer.shed_fraction >= less.shed_fraction - 1e-9
 
 
 def test_maximum_pressure_sheds_all_new_requests():
     load_shedder = pressed([10.0] * 200, dict.fromkeys(ORDER, 1))
-    assert load_shedder.pressure == 1
+    assert load_shedder.shed_fraction == 1
     assert {load_shedder.shedding_threshold(kind) for kind in ORDER} == {65_536}
     load_shedder.observe_queue_delay(0.0, 0.0, 200 * TURN)
     assert load_shedder.is_shedding, "also in a turn that has nothing to do"
@@ -132,7 +132,7 @@ def test_nothing_is_shed_without_a_standing_queue():
     for number in range(1_000):
         standing = 1.0 if number % 10 else 0.0  # bursts that are over within a tenth of a second
         load_shedder.observe_queue_delay(1.0, standing, number * TURN)
-    assert load_shedder.pressure == 0
+    assert load_shedder.shed_fraction == 0
     for waited, is_active in ((0.5, False), (0.6, True), (0.0, False)):
         load_shedder.observe_queue_delay(waited, 0.0, 1_001 * TURN)
         assert load_shedder.is_shedding == is_active, "but what nobody waits for any more"
@@ -150,7 +150,7 @@ def test_pressure_follows_the_delay_and_its_change_and_then_decays():
     ]
     for number, (standing, pressure, is_active) in enumerate(course, 1):
         load_shedder.observe_queue_delay(standing, standing, number / 10)
-        assert (load_shedder.pressure, load_shedder.is_shedding) == (
+        assert (load_shedder.shed_fraction, load_shedder.is_shedding) == (
             pytest.approx(pressure),
             is_active,
         )
@@ -163,15 +163,15 @@ def test_double_load_is_shed_to_a_steady_delay():
     steady = queue.run(10, 2.0)
     assert 0 < min(steady)  # never idle
     assert max(steady) < 0.05
-    assert 0.4 < queue.shedder.pressure < 0.6
+    assert 0.4 < queue.shedder.shed_fraction < 0.6
 
 
 def test_shedding_stops_within_seconds_after_overload():
     queue = Queue(shedder())
     queue.run(10, 5.0)
-    assert queue.shedder.pressure > 0.7
+    assert queue.shedder.shed_fraction > 0.7
     queue.run(4.5, 0.5)
-    assert queue.shedder.pressure == 0
+    assert queue.shedder.shed_fraction == 0
     assert not queue.shedder.is_shedding
     queue.run(0.1, 0.5)
     assert all(queue.shedder.shedding_threshold(kind) == 0 for kind in ORDER)
@@ -188,7 +188,7 @@ def test_retransmission_gets_the_same_verdict_as_the_original():
     assert (
         shedding_hash(b"", 7)
         == shedding_hash(b"abc", 7)
-        == LoadShedder(OverloadRules(), 2**32 + 7).salt
+        == LoadShedder(OverloadRules(), 2**32 + 7).hash_salt
         == 7
     )
 
@@ -231,7 +231,7 @@ def test_under_pressure_the_oldest_requests_are_shed_first():
     load_shedder = shedder(target_delay_s=0.01, stale_after_s=0.5)
     load_shedder.set_age_cutoffs(0.2, 0.2, 10**12)
     assert load_shedder.serve_cutoff_ns == 0  # no pressure yet; the worker may have just started
-    load_shedder.pressure = 0.1
+    load_shedder.shed_fraction = 0.1
     load_shedder.set_age_cutoffs(0.2, 0.0, 10**12)
     assert load_shedder.serve_cutoff_ns == 0  # a burst that one iteration has drained
     load_shedder.set_age_cutoffs(0.2, 0.2, 10**12)
@@ -264,7 +264,7 @@ def test_a_long_pause_counts_as_a_short_one():
         load_shedder = shedder()
         for now in (1.0, 1.1, 1.1 + pause):
             load_shedder.observe_queue_delay(0.05, 0.05, now)
-        pressures.append(load_shedder.pressure)
+        pressures.append(load_shedder.shed_fraction)
     assert 0 < pressures[0] < 1
     assert pressures[1] == pytest.approx(pressures[0])
 
@@ -273,7 +273,7 @@ def test_one_long_interval_is_not_a_standing_queue():
     load_shedder = shedder()
     for number, standing in enumerate((0.0, 0.1, 0.0)):
         load_shedder.observe_queue_delay(standing, standing, 1.0 + number * 0.06)
-        assert load_shedder.pressure == 0
+        assert load_shedder.shed_fraction == 0
 
 
 def test_registration_refreshes_are_shed_last():
@@ -283,9 +283,9 @@ def test_registration_refreshes_are_shed_last():
         for kind in (*ORDER, REFRESH):
             load_shedder.decide_admission(kind, 0xFFFFFFFF)
         load_shedder.observe_queue_delay(0.0, 0.0, number * 0.06)
-        load_shedder.pressure = 0.5
+        load_shedder.shed_fraction = 0.5
     load_shedder.observe_queue_delay(0.0, 0.0, 13.0)
-    others = (load_shedder.pressure * (1 + 1 + 7 + 3 + 2) - 1) / (1 + 7 + 3)
+    others = (load_shedder.shed_fraction * (1 + 1 + 7 + 3 + 2) - 1) / (1 + 7 + 3)
     assert load_shedder.shedding_threshold(OPTIONS) == 65_536
     assert load_shedder.shedding_threshold(INVITE) == pytest.approx(65_536 * others, abs=2)
     assert load_shedder.shedding_threshold(REFRESH) == 0
@@ -298,7 +298,7 @@ def test_old_traffic_does_not_affect_the_thresholds():
     for number in range(200):
         load_shedder.decide_admission(INVITE, 0xFFFFFFFF)
         load_shedder.observe_queue_delay(0.0, 0.0, number * 0.06)
-        load_shedder.pressure = 0.5
+        load_shedder.shed_fraction = 0.5
     assert abs(load_shedder.shedding_threshold(INVITE) - 65_536 * 0.46) < 655
 
 
@@ -314,7 +314,7 @@ def test_new_rules_take_effect_at_once():
     ) == other
     for number in range(100):
         load_shedder.observe_queue_delay(0.1, 0.1, number * TURN)
-    assert load_shedder.pressure == 0
+    assert load_shedder.shed_fraction == 0
 
 
 # -- feedback ------------------------------------------------------------
@@ -353,8 +353,8 @@ def test_controller_recovers_at_once_from_dropping_everything():
     course = PidControllerState()
     for _ in range(1000):
         rate, course = run_pid_step(PidGains(), 0.1, 1.0, course)
-    assert rate == DROP_ALL
-    assert run_pid_step(PidGains(), 0.5, 0.4, course)[0] < DROP_ALL
+    assert rate == FULL_DROP_RATE
+    assert run_pid_step(PidGains(), 0.5, 0.4, course)[0] < FULL_DROP_RATE
 
 
 @given(st.lists(LOADS, max_size=60), LOADS, st.floats(-1e6, 1e6), st.floats(-1e6, 1e6))
@@ -362,15 +362,15 @@ def test_drop_rate_stays_in_range_for_any_gains(loads, target, ki, kp):
     course = PidControllerState()
     for load in loads:
         rate, course = run_pid_step(PidGains(ki, kp, 0.0), target, load, course)
-        assert 0 <= rate <= DROP_ALL
+        assert 0 <= rate <= FULL_DROP_RATE
 
 
 def test_a_controller_settles_where_the_load_is_on_target():
     """The load follows what is admitted; the offered load is twice the target."""
     course, rate = PidControllerState(), 0
     for _ in range(200):
-        rate, course = run_pid_step(PidGains(), 0.5, 1.0 - rate / DROP_ALL, course)
-    assert abs(rate - DROP_ALL / 2) < 200
+        rate, course = run_pid_step(PidGains(), 0.5, 1.0 - rate / FULL_DROP_RATE, course)
+    assert abs(rate - FULL_DROP_RATE / 2) < 200
 
 
 def test_restarted_timekeeper_resumes_the_current_drop_rate():

@@ -21,7 +21,7 @@ def run() -> Timeline:
 
 
 def test_results_are_grouped_by_second():
-    busy, quiet = run().seconds
+    busy, quiet = run().stats_per_second
     assert busy == SecondStats(0, 100, 1, (50.0, 95.0, 99.0))
     assert quiet == SecondStats(3, 2, 1, (7.0, 7.0, 7.0))
     assert percentile([], 0.5) == 0.0
@@ -33,7 +33,7 @@ def test_chart_is_a_png(tmp_path):
     draw_timeline(course, tmp_path / "run.png", "a run")
     plain = (tmp_path / "run.png").read_bytes()
     assert plain.startswith(b"\x89PNG")
-    course.seconds.append(SecondStats(4, 1, 0, (1.0, 1.0, 1.0), {"resent": 7}))
+    course.stats_per_second.append(SecondStats(4, 1, 0, (1.0, 1.0, 1.0), {"resent": 7}))
     draw_timeline(course, tmp_path / "run.png", "a run")
     assert len((tmp_path / "run.png").read_bytes()) > len(plain), "one diagram more, of events"
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from proxy.errors import CorruptRecord
 from proxy.registrar.binding import Binding, LocationErrorCounts, decode, encode
-from proxy.registrar.layout import MIN_TOMBSTONE_AGE_S, NEVER, REMOVED
+from proxy.registrar.layout import MIN_TOMBSTONE_AGE_S, NEVER_EXPIRES, TOMBSTONE_FLAG
 from proxy.registrar.lookup import lookup
 from proxy.registrar.record import (
     binding_count,
@@ -23,7 +23,7 @@ from proxy.registrar.record import (
     location_gauge_weight,
     next_expiry,
 )
-from proxy.shm.layout import TOMBSTONE_UNITS
+from proxy.shm.layout import TOMBSTONE_GAUGE_VALUE
 from proxy.shm.location_table import LocationTable
 
 HOSTILE = [
@@ -100,8 +100,8 @@ def test_round_trip(stored):
     assert binding_count(payload) == len(stored)
     assert highest_version(payload, len(stored)) == max(b.version for b in stored)
     assert next_expiry(payload, len(stored)) == min(map(due, stored))
-    units = sum(not b.flags & REMOVED for b in stored)
-    assert location_gauge_weight(payload, len(stored)) == (units or TOMBSTONE_UNITS)
+    units = sum(not b.flags & TOMBSTONE_FLAG for b in stored)
+    assert location_gauge_weight(payload, len(stored)) == (units or TOMBSTONE_GAUGE_VALUE)
     assert count_live_bindings(payload, len(stored), 77) == sum(b.is_live(77) for b in stored)
 
 
@@ -151,9 +151,9 @@ def test_a_contact_is_found_by_its_bytes():
 
 
 def due(binding: Binding) -> int:
-    if binding.flags & REMOVED:
-        return min((binding.version >> 16) // 1_000 + MIN_TOMBSTONE_AGE_S, NEVER)
-    return binding.expires or NEVER
+    if binding.flags & TOMBSTONE_FLAG:
+        return min((binding.version >> 16) // 1_000 + MIN_TOMBSTONE_AGE_S, NEVER_EXPIRES)
+    return binding.expires or NEVER_EXPIRES
 
 
 @given(st.data())
@@ -166,7 +166,7 @@ def test_corruption_never_raises_out_of_a_reader(shared, data):
     assert shared.commit(b"a@b", shared.read_with_commit_stamp(b"a@b")[1], broken, 1, 1)
     faults = LocationErrorCounts()
     targets = lookup(shared, b"a@b", "INVITE", 1, faults)
-    assert (faults.corrupt == 1) is (binding_count(broken) < 0)
+    assert (faults.corrupt_records == 1) is (binding_count(broken) < 0)
     assert len(targets) <= max(binding_count(broken), 0)
     try:
         read = decode(broken)

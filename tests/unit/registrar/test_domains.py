@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from proxy.limits.bounds import MAX_DOMAINS_SEARCHED
 from proxy.registrar.binding import Binding
 from proxy.registrar.domains import Domains
-from proxy.registrar.methods import ALL_METHODS, OTHER_METHOD, methods_mask
+from proxy.registrar.methods import ALL_METHODS, OTHER_METHOD_BIT, methods_mask
 from proxy.registrar.rules import RegistrarRules
 from proxy.sip.message import parse
 from proxy.sip.uri import parse_uri
@@ -20,7 +20,7 @@ from tests.unit.registrar.conftest import NOW, contact, register
 def domains():
     made = Domains(
         [b"192.0.2.1", b"Example.com", b"2001:db8::1", b"example.org.", b"pbx1", b"berlin.lan2"],
-        hosts=[b"sip1.example.net", b"example.org", b"sip.sub.net"],
+        machine_host_names=[b"sip1.example.net", b"example.org", b"sip.sub.net"],
     )
     listed = (b" Listed.NET. ", None, b"0"), (b"192.0.2.9", None, b""), (None, b"", b"1")
     made.load_rows(
@@ -76,7 +76,9 @@ def test_domain_rows_and_host_names_can_be_added_and_replaced(domains):
     ):
         assert domains.is_local_host(host) == is_ours
     assert (
-        Domains([b"192.0.2.1", b"192.0.2.2"], hosts=[b"sip1"]).local_domain_for_host(b"sip1")
+        Domains([b"192.0.2.1", b"192.0.2.2"], machine_host_names=[b"sip1"]).local_domain_for_host(
+            b"sip1"
+        )
         == b"192.0.2.1"
     )
 
@@ -119,7 +121,7 @@ def test_lookup_in_other_domains_also_filters_by_method(registrar):
     for aor in (b"alice@example.org", b"alice@example.com"):
         registrar.table.commit(aor, 0, b"garbage", NOW, 1)
     assert len(registrar.made().lookup_targets(called, "INVITE", NOW)) == 1
-    assert registrar.faults.corrupt == 2
+    assert registrar.faults.corrupt_records == 2
 
 
 def test_node_serves_the_domains_in_the_domain_table(tmp_path):
@@ -283,8 +285,8 @@ def test_allow_header_maps_to_the_opensips_method_mask():
     names = b"INVITE CANCEL ACK BYE INFO OPTIONS UPDATE REGISTER MESSAGE SUBSCRIBE NOTIFY PRACK"
     bits = [methods_mask(name) for name in (*names.split(), b"REFER", b"PUBLISH", b"OTHER")]
     assert bits == [1 << bit for bit in range(15)], "as rows of OpenSIPS have them"
-    assert methods_mask(b"invite") == OTHER_METHOD  # methods are case-sensitive
-    assert methods_mask(b"INVITE, INVITE, DO, QAUTH") == 1 | OTHER_METHOD
+    assert methods_mask(b"invite") == OTHER_METHOD_BIT  # methods are case-sensitive
+    assert methods_mask(b"INVITE, INVITE, DO, QAUTH") == 1 | OTHER_METHOD_BIT
     assert methods_mask(b" , ,") == methods_mask(b"") == ALL_METHODS  # an empty list allows all
-    assert methods_mask(b"'; DROP TABLE x; --") == OTHER_METHOD
-    assert ALL_METHODS & OTHER_METHOD
+    assert methods_mask(b"'; DROP TABLE x; --") == OTHER_METHOD_BIT
+    assert ALL_METHODS & OTHER_METHOD_BIT

@@ -7,7 +7,7 @@ import pytest
 from proxy.errors import LockTimeout
 from proxy.registrar.binding import Binding
 from proxy.registrar.expire import BindingExpiryCutoffs, expire_bindings, standalone_expiry_cutoffs
-from proxy.registrar.layout import PUSH_TOKEN
+from proxy.registrar.layout import PUSH_TOKEN_FIELD
 from proxy.registrar.lookup import lookup
 from tests.unit.registrar.conftest import AOR, NOW, Registrar
 
@@ -52,7 +52,7 @@ def test_concurrent_refresh_wins_over_expiry(registrar):
         == 0
     )
     assert len(registrar.contacts()) == 2
-    assert registrar.faults.conflicts == 1
+    assert registrar.faults.commit_conflicts == 1
 
 
 def test_expiry_gives_up_after_repeated_conflicts(registrar):
@@ -75,7 +75,7 @@ def test_an_unreadable_record_is_removed(registrar):
         expire_bindings(registrar.table, AOR, standalone_expiry_cutoffs(1, NOW), registrar.faults)
         == 0
     )
-    assert registrar.faults.corrupt == 2
+    assert registrar.faults.corrupt_records == 2
     assert registrar.table.count == 0
 
 
@@ -141,7 +141,7 @@ def test_edits_give_up_after_repeated_conflicts(registrar):
     assert not registrar.editor.remove_aor(AOR, NOW * 1000)
     registrar.register(b"Contact: <sip:a@h1>")
     woken = Binding(b"sip:b@h2")
-    woken.extensions = {PUSH_TOKEN: b"fcm  1"}
+    woken.extensions = {PUSH_TOKEN_FIELD: b"fcm  1"}
     registrar.editor.add_binding(AOR, woken, NOW, NOW * 1000)
     turns = iter(range(2, 1000))
     registrar.table.overtake = lambda: registrar.register(b"Contact: <sip:a@h1>", cseq=next(turns))

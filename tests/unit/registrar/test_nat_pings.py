@@ -53,7 +53,7 @@ def test_ping_is_an_options_request_to_the_received_address(registrar):
     registrar.register(CONTACT)
     before = registrar.table.read_with_commit_stamp(AOR)
     clock = Round(registrar)
-    clock.pings.node_parameter = b";node=2"
+    clock.pings.via_node_parameter = b";node=2"
     ((datagram, address, listener),) = clock.play(INTERVAL)
     message = parse(datagram)
     assert (message.method, message.request_uri) == ("OPTIONS", b"sip:alice@192.168.1.5:5060;ob")
@@ -208,7 +208,7 @@ def test_unresponsive_contact_is_removed_when_its_refresh_is_overdue(registrar):
         "as other nodes are told of it"
     )
     clock.play(2 * INTERVAL)
-    assert clock.pings.unresponsive == clock.pings.previous_unresponsive == {}
+    assert clock.pings.unresponsive_contacts == clock.pings.previous_unresponsive_contacts == {}
 
 
 @pytest.mark.parametrize("active", [True, False])

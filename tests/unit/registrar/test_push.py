@@ -5,7 +5,7 @@ import struct
 
 import pytest
 
-from proxy.registrar.layout import PUSH_TOKEN
+from proxy.registrar.layout import PUSH_TOKEN_FIELD
 from proxy.registrar.lookup import lookup
 from proxy.registrar.push import PushClient, PushRules
 from proxy.sip.address import Address
@@ -34,7 +34,7 @@ def test_token_is_stored_but_not_exposed(phones):
     assert b"00fc13ad" not in result.headers
     (binding,) = phones.bindings()
     assert binding.contact == b"sip:103@10.0.0.7:5060;transport=tcp;wakes"
-    assert binding.extensions[PUSH_TOKEN] == TOKEN
+    assert binding.extensions[PUSH_TOKEN_FIELD] == TOKEN
     assert binding.expires == NOW + WEEK  # nat_expires does not apply
     assert b"00fc13ad" not in repr(binding).encode()
     (target,) = lookup(phones.table, AOR, "INVITE", NOW)
@@ -63,7 +63,7 @@ def test_new_token_adds_a_binding_unless_the_contact_is_the_same(phones):
     phones.register(contact(b"10.1.1.1:5080", PARAMS + b"ff"), EXPIRES, call_id=b"another")
     assert len(phones.bindings()) == 2
     phones.register(contact(params=PARAMS + b"ee"), EXPIRES, cseq=2)
-    assert sorted(binding.extensions[PUSH_TOKEN] for binding in phones.bindings()) == [
+    assert sorted(binding.extensions[PUSH_TOKEN_FIELD] for binding in phones.bindings()) == [
         TOKEN + b"ee",
         TOKEN + b"ff",
     ]
@@ -71,7 +71,7 @@ def test_new_token_adds_a_binding_unless_the_contact_is_the_same(phones):
 
 def test_each_contact_of_a_request_has_its_own_token(phones):
     phones.register(contact(), contact(b"10.1.1.1:5080", PARAMS + b"ff"), EXPIRES)
-    assert [binding.extensions[PUSH_TOKEN] for binding in phones.bindings()] == [
+    assert [binding.extensions[PUSH_TOKEN_FIELD] for binding in phones.bindings()] == [
         TOKEN,
         TOKEN + b"ff",
     ]
@@ -152,7 +152,7 @@ def test_token_is_built_from_the_pn_parameters(phones, params, token):
     assert binding.contact == b"sip:103@10.0.0.7:5060;transport=tcp" + b";wakes" * (
         token is not None
     )
-    assert binding.extensions.get(PUSH_TOKEN) == token
+    assert binding.extensions.get(PUSH_TOKEN_FIELD) == token
 
 
 def test_capability_query_returns_the_supported_push_services(phones):
@@ -166,7 +166,7 @@ def test_capability_query_returns_the_supported_push_services(phones):
         lines = [line for line in headers.split(b"\r\n") if line.startswith(b"Feature-Caps: ")]
         assert b"|".join(line.removeprefix(b"Feature-Caps: ") for line in lines) == told
     (binding,) = phones.bindings()
-    assert (binding.extensions.get(PUSH_TOKEN), binding.expires) == (None, NOW + 60), (
+    assert (binding.extensions.get(PUSH_TOKEN_FIELD), binding.expires) == (None, NOW + 60), (
         "it is a usual phone"
     )
 
@@ -215,7 +215,7 @@ def test_refresh_without_a_token_keeps_the_contact_and_drops_the_token(phones):
     phones.register(contact(), EXPIRES)
     assert b"Feature-Caps" not in phones.register(contact(params=b""), EXPIRES, cseq=2).headers
     (binding,) = phones.bindings()
-    assert PUSH_TOKEN not in binding.extensions
+    assert PUSH_TOKEN_FIELD not in binding.extensions
     assert binding.contact == b"sip:103@10.0.0.7:5060;transport=tcp"
 
 
@@ -223,7 +223,7 @@ def test_existing_binding_gets_its_token_once_push_is_enabled(registrar):
     for cseq, push in enumerate((None, PushRules((b"apns",), WEEK)), 1):
         registrar.use(push=push)
         registrar.register(contact(b"198.51.100.7"), EXPIRES, cseq=cseq)
-    assert [binding.extensions.get(PUSH_TOKEN) for binding in registrar.bindings()] == [TOKEN]
+    assert [binding.extensions.get(PUSH_TOKEN_FIELD) for binding in registrar.bindings()] == [TOKEN]
 
 
 def test_contacts_are_unchanged_when_push_is_disabled(registrar):
@@ -238,7 +238,7 @@ def test_wakes_parameter_does_not_copy_another_users_token(phones):
     phones.register(contact(), EXPIRES)
     eve = {"to": b"<sip:eve@example.com>", "call_id": b"eve"}
     assert phones.register(contact(params=b";wakes"), **eve).status == 200
-    assert PUSH_TOKEN not in phones.bindings(b"eve@example.com")[0].extensions
+    assert PUSH_TOKEN_FIELD not in phones.bindings(b"eve@example.com")[0].extensions
 
 
 def test_retransmitted_register_changes_nothing(phones):
@@ -317,7 +317,7 @@ def test_invalidated_token_shortens_the_binding_to_the_normal_expiry(phones, ask
     (after,) = phones.bindings()
     assert after.version > before.version
     before.expires, before.version = NOW + left, after.version
-    del before.extensions[PUSH_TOKEN]
+    del before.extensions[PUSH_TOKEN_FIELD]
     assert after == before
 
 

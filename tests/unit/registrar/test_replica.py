@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.registrar.binding import Binding, decode, encode
-from proxy.registrar.layout import ALL_CONTACTS, REMOVED
+from proxy.registrar.layout import TOMBSTONE_FLAG, WILDCARD_CONTACT
 from proxy.registrar.replica import BindingsCodec, binding_identity
 from proxy.registrar.tombstones import binding_key
 from proxy.versions.record_codec import merge_peer_record
@@ -34,10 +34,10 @@ def binding(
 
 BINDINGS = st.builds(
     binding,
-    st.sampled_from([b"sip:a", b"sip:b", b"sip:c", ALL_CONTACTS]),
+    st.sampled_from([b"sip:a", b"sip:b", b"sip:c", WILDCARD_CONTACT]),
     st.integers(1, 5),
     st.integers(1, 3),
-    st.sampled_from([0, 1, REMOVED]),
+    st.sampled_from([0, 1, TOMBSTONE_FLAG]),
     st.integers(0, 9),
     st.sampled_from([b"", b"one", b"other"]),
     st.sampled_from([(b"", 0), (b"<urn:X>", 0), (b"<urn:X>", 1), (b"<urn:x>", 1), (b"<urn:x>", 2)]),
@@ -47,9 +47,9 @@ BINDINGS = st.builds(
 def as_record(bindings: list[Binding]) -> bytes:
     """Return a record in which each flow or contact appears once."""
     names = {binding_key(one): one for one in bindings}
-    everything = names.get(ALL_CONTACTS)
+    everything = names.get(WILDCARD_CONTACT)
     if everything is not None:
-        everything.flags, everything.instance, everything.reg_id = REMOVED, b"", 0
+        everything.flags, everything.instance, everything.reg_id = TOMBSTONE_FLAG, b"", 0
         floor = (everything.version, everything.origin)
         names = {name: one for name, one in names.items() if (one.version, one.origin) >= floor}
     return encode(list(names.values()))
@@ -64,33 +64,38 @@ def same(a: bytes, b: bytes) -> bool:
 
 
 def test_wildcard_tombstone_removes_older_bindings_its_node_never_saw():
-    everything = encode([binding(ALL_CONTACTS, version=5, flags=REMOVED, expires=1)])
+    everything = encode([binding(WILDCARD_CONTACT, version=5, flags=TOMBSTONE_FLAG, expires=1)])
     old, new = binding(b"sip:a", version=4), binding(b"sip:b", version=6)
     assert FORM.fingerprints(everything)[0] == FORM.fingerprints(encode([old]))[1] == 0
     assert FORM.merge(encode([old]), everything) is everything
     assert FORM.merge(everything, encode([old])) is everything
     both = FORM.merge(encode([old, new]), everything)
-    assert [one.contact for one in decode(both)] == [ALL_CONTACTS, b"sip:b"]
+    assert [one.contact for one in decode(both)] == [WILDCARD_CONTACT, b"sip:b"]
     assert FORM.merge(both, encode([old])) is both
     assert FORM.remove_expired_parts(both, 1, 0, 0, 6) == encode([new])
     for origin, left in ((1, 1), (2, 2)):  # for equal versions, the origin decides the order
-        star = encode([binding(ALL_CONTACTS, origin=2, flags=REMOVED)])
+        star = encode([binding(WILDCARD_CONTACT, origin=2, flags=TOMBSTONE_FLAG)])
         assert len(decode(FORM.merge(encode([binding(origin=origin)]), star))) == left
     stale = encode([*decode(everything), old])
     assert FORM.merge(encode([binding(b"sip:c", 3)]), stale) == everything
     assert FORM.merge(stale, encode([binding(b"sip:c", 3)])) == everything
     # without REMOVED it is a plain contact, not a wildcard
-    by_hand = encode([binding(ALL_CONTACTS, version=5)])
+    by_hand = encode([binding(WILDCARD_CONTACT, version=5)])
     assert len(decode(FORM.merge(encode([old]), by_hand))) == 2
 
 
 def test_merge_orders_by_version_then_origin_then_removal():
-    states = (1, 3, REMOVED, b"z"), (2, 1, REMOVED, b"z"), (2, 2, 0, b"z"), (2, 2, REMOVED, b"a")
+    states = (
+        (1, 3, TOMBSTONE_FLAG, b"z"),
+        (2, 1, TOMBSTONE_FLAG, b"z"),
+        (2, 2, 0, b"z"),
+        (2, 2, TOMBSTONE_FLAG, b"a"),
+    )
     records = [
         encode([binding(version=version, origin=origin, flags=flags, call_id=call_id)])
-        for version, origin, flags, call_id in (*states, (2, 2, REMOVED, b"b"))
+        for version, origin, flags, call_id in (*states, (2, 2, TOMBSTONE_FLAG, b"b"))
     ]
-    records.append(encode([binding(version=2, origin=2, flags=REMOVED | 1, call_id=b"b")]))
+    records.append(encode([binding(version=2, origin=2, flags=TOMBSTONE_FLAG | 1, call_id=b"b")]))
     for lower, higher in pairwise(records):
         assert FORM.merge(lower, higher) is FORM.merge(higher, lower) is higher
 
@@ -125,7 +130,7 @@ def test_merged_record_is_valid_and_loses_nothing(a, b):
             name = binding_identity(record, 8 + 56 * i)
             assert name == binding_key(one)
             both[name] = max(both.get(name, (0, 0)), (one.version, one.origin))
-    floor = both.get(ALL_CONTACTS, (0, 0))
+    floor = both.get(WILDCARD_CONTACT, (0, 0))
     left = {name: version for name, version in both.items() if version >= floor}
     found = [(one.version, one.origin) for one in decode(merged)]
     assert {binding_identity(merged, 8 + 56 * i): each for i, each in enumerate(found)} == left
@@ -142,7 +147,7 @@ def test_stamps_depend_on_versions_but_not_on_order(a, b):
                 o.version,
                 o.origin,
                 o.expires,
-                o.flags & REMOVED,
+                o.flags & TOMBSTONE_FLAG,
             )
             for i, o in enumerate(decode(record))
         }
@@ -235,7 +240,7 @@ def test_prune_gives_bindings_of_other_nodes_a_grace_period():
             binding(b"sip:mine", origin=1, expires=100),
             binding(b"sip:theirs", origin=2, expires=100),
             binding(b"sip:ever", origin=2),
-            binding(b"sip:gone", version=7, flags=REMOVED, expires=1),
+            binding(b"sip:gone", version=7, flags=TOMBSTONE_FLAG, expires=1),
         ]
     )
 
@@ -264,19 +269,26 @@ def test_joining_a_peer_record_with_the_local_one():
         (None, mine, None, False),  # expired
         (None, theirs, theirs, False),  # another node's binding has a grace period
     ):
-        assert (merge_peer_record(form, ours, told, horizon), form.was_combined) == (becomes, mixed)
+        assert (merge_peer_record(form, ours, told, horizon), form.last_merge_combined_both) == (
+            becomes,
+            mixed,
+        )
     assert [form.is_valid_key(key) for key in (b"", b"a")] == [False, True]
 
 
 def test_tombstones_are_dropped_first_when_there_are_too_many_bindings():
     half = MOST_BINDINGS // 2 + 1
     ours = encode([binding(b"sip:%03d" % n, 9) for n in range(half)])
-    theirs = encode([binding(b"sip:%03d" % n, 10, flags=REMOVED) for n in range(half, 2 * half)])
-    everything = encode([binding(ALL_CONTACTS, 8, flags=REMOVED)])
+    theirs = encode(
+        [binding(b"sip:%03d" % n, 10, flags=TOMBSTONE_FLAG) for n in range(half, 2 * half)]
+    )
+    everything = encode([binding(WILDCARD_CONTACT, 8, flags=TOMBSTONE_FLAG)])
     bindings = decode(FORM.merge(FORM.merge(ours, everything), theirs))
     assert len(bindings) == MOST_BINDINGS
-    assert sum(not one.flags & REMOVED for one in bindings) == half
-    assert ALL_CONTACTS in [one.contact for one in bindings], "or what it removed would come back"
+    assert sum(not one.flags & TOMBSTONE_FLAG for one in bindings) == half
+    assert WILDCARD_CONTACT in [one.contact for one in bindings], (
+        "or what it removed would come back"
+    )
 
 
 def test_excess_bindings_of_equal_version_are_dropped_deterministically():
@@ -287,13 +299,13 @@ def test_excess_bindings_of_equal_version_are_dropped_deterministically():
 
 
 def test_oversized_merge_keeps_live_bindings_and_the_newest_tombstones():
-    dead = [binding(b"sip:%d-" % n + b"x" * 480, n + 1, flags=REMOVED) for n in range(120)]
+    dead = [binding(b"sip:%d-" % n + b"x" * 480, n + 1, flags=TOMBSTONE_FLAG) for n in range(120)]
     alive = [binding(b"sip:me", 1)]
     merged = FORM.merge(encode(dead[:60] + alive), encode(dead[60:]))
     assert len(merged) <= 60_000
     bindings = decode(merged)
     assert b"sip:me" in [one.contact for one in bindings]
-    versions = sorted(one.version for one in bindings if one.flags & REMOVED)
+    versions = sorted(one.version for one in bindings if one.flags & TOMBSTONE_FLAG)
     assert versions[-1] == 120
     assert versions == list(range(120 - len(versions) + 1, 121))
 

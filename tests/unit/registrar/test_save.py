@@ -6,7 +6,7 @@ from proxy.constants import TCP
 from proxy.limits import bounds
 from proxy.registrar.binding import Binding
 from proxy.registrar.history_events import RegistrationEventLogger, expiry_event
-from proxy.registrar.layout import REGISTERED_SINCE
+from proxy.registrar.layout import REGISTERED_SINCE_FIELD
 from proxy.registrar.lookup import lookup
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.sip.address import Address, address_with_transport
@@ -36,7 +36,7 @@ def test_first_registration(registrar):
     binding.q, binding.methods, binding.user_agent = 700, 1 | 4 | 8, b"U" * 128
     binding.expires, binding.modified, binding.version = NOW + 1800, NOW, NOW * 1000 << 16
     binding.socket, binding.origin, binding.instance = LISTENER, 1, INSTANCE[15:-1]
-    binding.extensions = {REGISTERED_SINCE: b"%d" % NOW}
+    binding.extensions = {REGISTERED_SINCE_FIELD: b"%d" % NOW}
     assert registrar.bindings() == [binding]  # no `received`, because it is not behind NAT
     assert registrar.table.gauge_total == 1
     assert registrar.table.expires_at(AOR) == NOW + 1800
@@ -400,7 +400,7 @@ def test_invalid_contact_gets_400(registrar, line):
     ("most", "around", "line"),
     [
         (bounds.CONTACT_BYTES, 17, b"Contact: <sip:%b@198.51.100.7>"),
-        (bounds.INSTANCE_BYTES, 0, C1 + b';+sip.instance="%b"'),
+        (bounds.MAX_SIP_INSTANCE_BYTES, 0, C1 + b';+sip.instance="%b"'),
         (bounds.PATH_BYTES, 6, C1 + b"\r\nPath: <sip:%b>"),
     ],
 )
@@ -432,7 +432,7 @@ def test_a_corrupt_record_is_overwritten_and_counted(registrar):
     assert registrar.register().headers == b""
     registrar.register(C1)
     assert registrar.contacts() == [URI1]
-    assert registrar.faults.corrupt == 3
+    assert registrar.faults.corrupt_records == 3
 
 
 def test_history_is_notified_before_the_commit(registrar):
@@ -484,7 +484,7 @@ def test_registration_after_expiry_counts_as_new(registrar):
     for cseq, now in enumerate((NOW, NOW + 100, NOW + 3700), 1):
         made.save(register(C1, cseq=cseq), registrar.source, LISTENER, now * 1000)
     assert told == [1, 1]
-    assert registrar.bindings()[0].extensions[REGISTERED_SINCE] == b"%d" % (NOW + 3700)
+    assert registrar.bindings()[0].extensions[REGISTERED_SINCE_FIELD] == b"%d" % (NOW + 3700)
 
 
 def test_versions_exceed_those_of_other_workers(registrar):
@@ -509,7 +509,7 @@ def test_concurrent_commit_by_another_worker_is_preserved(registrar, times, line
     registrar.table.times = times
     result = registrar.register(line, cseq=2)
     assert (result.status, result.is_record_changed) == (200, True)
-    assert registrar.faults.conflicts == times
+    assert registrar.faults.commit_conflicts == times
     assert sorted(registrar.contacts()) == [URI1, URI2]
     assert sorted(binding.cseq for binding in registrar.bindings()) == sorted([times - 1, 2])
 
@@ -523,7 +523,7 @@ def test_repeated_conflicts_give_503(registrar):
     result = registrar.register(C1)
     assert (result.status, result.headers) == (503, b"Retry-After: 30\r\n")
     assert registrar.contacts() == [URI2]
-    assert registrar.faults.conflicts == 8
+    assert registrar.faults.commit_conflicts == 8
 
 
 def test_lock_timeout_gives_no_response(registrar):

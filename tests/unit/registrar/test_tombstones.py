@@ -7,11 +7,11 @@ import pytest
 from proxy.limits import bounds
 from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.expire import BindingExpiryCutoffs, expire_bindings, standalone_expiry_cutoffs
-from proxy.registrar.layout import MIN_TOMBSTONE_AGE_S, PUSH_TOKEN, REMOVED
+from proxy.registrar.layout import MIN_TOMBSTONE_AGE_S, PUSH_TOKEN_FIELD, TOMBSTONE_FLAG
 from proxy.registrar.lookup import lookup
 from proxy.registrar.replica import BindingsCodec, binding_identity
 from proxy.registrar.tombstones import binding_key, make_binding_tombstone
-from proxy.shm.layout import TOMBSTONE_UNITS
+from proxy.shm.layout import TOMBSTONE_GAUGE_VALUE
 from proxy.versions.hlc import HybridClock
 from tests.unit.registrar.conftest import AOR, NOW, Registrar
 
@@ -31,11 +31,15 @@ def contact(uri: bytes, more: bytes = b"") -> bytes:
 
 
 def live(registrar: Registrar) -> list[bytes]:
-    return [binding.contact for binding in registrar.bindings() if not binding.flags & REMOVED]
+    return [
+        binding.contact for binding in registrar.bindings() if not binding.flags & TOMBSTONE_FLAG
+    ]
 
 
 def dead(registrar: Registrar) -> list[bytes]:
-    return [binding_key(binding) for binding in registrar.bindings() if binding.flags & REMOVED]
+    return [
+        binding_key(binding) for binding in registrar.bindings() if binding.flags & TOMBSTONE_FLAG
+    ]
 
 
 def record(registrar: Registrar) -> bytes:
@@ -51,11 +55,11 @@ def test_tombstone_has_the_contact_uri_and_a_later_version(node):
     result = node.register(contact(C1), b"Expires: 0", cseq=2, now=NOW - 100)
     assert (result.status, result.headers, result.is_record_changed) == (200, b"", True)
     (left,) = node.bindings()
-    assert (left.contact, left.flags, left.expires, left.origin) == (C1, REMOVED, 1, 7)
+    assert (left.contact, left.flags, left.expires, left.origin) == (C1, TOMBSTONE_FLAG, 1, 7)
     assert left.version > before.version
     assert left.call_id == left.user_agent == left.received == left.socket == b""
     assert lookup(node.table, AOR, "INVITE", NOW) == []
-    assert node.table.gauge_total == TOMBSTONE_UNITS
+    assert node.table.gauge_total == TOMBSTONE_GAUGE_VALUE
     assert FORM.is_valid_body(record(node))
 
 
@@ -77,7 +81,7 @@ def test_every_change_gets_the_highest_version_in_the_record(node, change):
     """This holds even if the local clock is behind that of the previous writer."""
     node.register(contact(C1))
     woken = Binding(C2)
-    woken.extensions = {PUSH_TOKEN: b"fcm  1"}
+    woken.extensions = {PUSH_TOKEN_FIELD: b"fcm  1"}
     node.editor.add_binding(AOR, woken, NOW, NOW * 1_000)
     node.register(contact(b"sip:gone@h", b";expires=0"), call_id=b"other", now=NOW + 500)
     before = max(binding.version for binding in node.bindings())
@@ -145,7 +149,7 @@ def test_removing_an_unknown_contact_leaves_a_tombstone(node):
     theirs = Binding(C1, b"c1@phone", 1)
     theirs.version, theirs.origin = (NOW * 1000 - 5) << 16, 8
     merged = FORM.merge(record(node), encode([theirs]))
-    assert all(binding.flags & REMOVED for binding in decode(merged))
+    assert all(binding.flags & TOMBSTONE_FLAG for binding in decode(merged))
 
 
 def test_retransmitted_register_writes_nothing(node):

@@ -13,7 +13,9 @@ WALL, NOW = 1_700_000_000_000, 50_000
 
 
 def test_ban_lasts_until_expiry_or_lifting_and_skips_trusted_sources():
-    sources = FloodSourceTable.create(None, 16, unit=1_000, density=3, seed=7)
+    sources = FloodSourceTable.create(
+        None, 16, sampling_interval_ms=1_000, max_datagrams_per_interval=3, seed=7
+    )
     banned = ScriptRecord(
         parts=(RecordPart((4, 2), 1, WALL + 9, 1), RecordPart((5, 1), 1, WALL + 60_000, 1))
     )
@@ -32,7 +34,9 @@ def test_ban_lasts_until_expiry_or_lifting_and_skips_trusted_sources():
 
 
 def test_ban_evicts_the_one_that_expires_first():
-    sources = FloodSourceTable.create(None, 16, unit=1_000, density=3, seed=7)
+    sources = FloodSourceTable.create(
+        None, 16, sampling_interval_ms=1_000, max_datagrams_per_interval=3, seed=7
+    )
     for number, lasts_ms in enumerate((60_000, *range(1_000, 1_100))):
         record = ScriptRecord(parts=(RecordPart((4, 2), 1, WALL + lasts_ms, 1),))
         apply_ban_record(

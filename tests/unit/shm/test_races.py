@@ -529,7 +529,9 @@ def test_change_during_a_poll_is_seen_by_the_next_poll(make, change, follow):
 
 def test_ban_survives_a_concurrent_first_packet_from_its_source():
     """One of four other sources is evicted; a source that reuses the slot is not banned."""
-    empty = FloodSourceTable.create(None, 1, unit=1_000, density=9)
+    empty = FloodSourceTable.create(
+        None, 1, sampling_interval_ms=1_000, max_datagrams_per_interval=9
+    )
     banned, *others = [
         n
         for n in range(1, 999)
@@ -538,7 +540,9 @@ def test_ban_survives_a_concurrent_first_packet_from_its_source():
     stranger = others.pop()
 
     def make() -> FloodSourceTable:
-        sources = FloodSourceTable.create(None, 1, unit=1_000, density=9)
+        sources = FloodSourceTable.create(
+            None, 1, sampling_interval_ms=1_000, max_datagrams_per_interval=9
+        )
         return done(sources, *(partial(hear, source=each) for each in others))
 
     def hear(sources: FloodSourceTable, source: int = banned) -> int:
@@ -683,9 +687,9 @@ def test_profile_sweep_spares_a_member_that_is_joining(story):
             return int(acquire(hash32))
 
         members._lock_stripe = acquire_late
-        for member in range(members.members):
+        for member in range(members.member_capacity):
             members.free_abandoned_slot(member)
-        members.free_empty_groups(0, members.groups, now)
+        members.free_empty_groups(0, members.group_capacity, now)
         members._lock_stripe = acquire
         other.resume()
         assert (members.member_count(key, now), len(members.list_members(key))) == (after, after)

@@ -18,12 +18,12 @@ from proxy.sip.digest import (
     compute_ha1,
 )
 from proxy.sip.digest_algorithms import (
+    ALGORITHMS_STRONGEST_FIRST,
     DIGEST_NAMES,
     HASH_BY_ALGORITHM,
     MD5,
     RESPONSE_HEX_LENGTHS,
     SHA_256,
-    STRONGEST_FIRST,
 )
 
 MUFASA = b'Digest username="Mufasa", realm="http-auth@example.org", uri="/dir/index.html", ' + (
@@ -143,7 +143,7 @@ def test_challenges():
     )
     stale = build_challenge(b"example.com", b"abc", MD5, b"", True)
     assert stale == b'Digest realm="example.com", nonce="abc", algorithm=MD5, stale=true'
-    assert sorted(STRONGEST_FIRST) == sorted(DIGEST_NAMES)
+    assert sorted(ALGORITHMS_STRONGEST_FIRST) == sorted(DIGEST_NAMES)
 
 
 # -- Parsing of untrusted credentials -------------------------------------------------------------

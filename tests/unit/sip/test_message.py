@@ -75,7 +75,7 @@ def test_header_order_does_not_matter():
     for at in range(len(lines)):
         m = parse(b"\r\n".join([first, *lines[at:], *lines[:at], b"", b""]))
         said = [getattr(m, name) for name in FIELDS.split()]
-        said += [(m.header(number), m.headers(number)) for number in range(len(h.NAMES))]
+        said += [(m.header(number), m.headers(number)) for number in range(len(h.HEADER_NAMES))]
         found.append([*said, m.from_addr.raw, m.to_addr.raw, m.via.raw, build_cancel(m)])
     assert all(each == found[0] for each in found)
 
@@ -143,22 +143,28 @@ def test_compact_forms_map_to_their_headers():
         b"r refer-to s subject t to u allow-events v via x session-expires y identity"
     ).split()
     short = dict(zip(forms[::2], forms[1::2], strict=True))
-    assert {form: h.NAMES[h.header_id(form)].lower() for form in short} == short
+    assert {form: h.HEADER_NAMES[h.header_id(form)].lower() for form in short} == short
 
 
 def test_every_name_is_found_in_any_case():
     numbers = {name: each for name, each in vars(h).items() if name.isupper() and type(each) is int}
-    for name in ("UNKNOWN", "SINGLETON_BITS", "REQUIRED_BITS", "MAX_FORWARDS", "CONTENT_LENGTH"):
+    for name in (
+        "UNKNOWN",
+        "SINGLE_VALUE_HEADER_BITS",
+        "REQUIRED_HEADER_BITS",
+        "MAX_FORWARDS",
+        "CONTENT_LENGTH",
+    ):
         del numbers[name]
-    others = {name: each for name, each in numbers.items() if each not in h.REQUIRED}
+    others = {name: each for name, each in numbers.items() if each not in h.REQUIRED_HEADERS}
     text = REGISTER[:200].split(b"\r\n")[0].decode() + "\n"
     text += "Via: SIP/2.0/UDP h\nFrom: <sip:a@b>\nTo: <sip:c@d>\nCall-ID: a\nCSeq: 1 REGISTER\n"
     m = parse(wire(text + "".join(f"{name.replace('_', '-')}: x\n" for name in others)))
     found = [m.header_line_offsets(index)[0] for index in range(5, m.header_count)]
     assert found == list(others.values())
-    assert len({*numbers.values()}) == len(numbers) == len(h.NAMES) - 2
+    assert len({*numbers.values()}) == len(numbers) == len(h.HEADER_NAMES) - 2
     for name, number in numbers.items():
-        assert h.NAMES[number].upper().replace(b"-", b"_") == name.encode()
+        assert h.HEADER_NAMES[number].upper().replace(b"-", b"_") == name.encode()
         assert m.has(number)
 
 

@@ -190,15 +190,15 @@ def test_invalid_byte_is_found_at_every_distance_from_the_end(name):
             assert accepts(name, b"a" * size, rest), size
 
 
-@pytest.mark.parametrize("number", [n for n in h.NAMES if b"-" in h.NAMES[n]])
+@pytest.mark.parametrize("number", [n for n in h.HEADER_NAMES if b"-" in h.HEADER_NAMES[n]])
 def test_no_other_byte_matches_a_hyphen_in_a_header_name(number):
     for other in b"!%*_+`'~.0A":
-        name = h.NAMES[number].replace(b"-", bytes((other,)))
+        name = h.HEADER_NAMES[number].replace(b"-", bytes((other,)))
         text = "OPTIONS sip:a@b SIP/2.0\n" + "\n".join(line.decode() for line in LINES.values())
         m = parse(wire(text + f"\n{name.decode()}: x\n"))
         assert m.header_line_offsets(m.header_count - 1)[0] == h.UNKNOWN
     with pytest.raises(BadMessage):
-        parse(wire(text + "\n" + h.NAMES[number].decode().replace("-", "\r") + ": x\n"))
+        parse(wire(text + "\n" + h.HEADER_NAMES[number].decode().replace("-", "\r") + ": x\n"))
 
 
 # The Via and address fast paths either match the general scanners or fall back to them.

@@ -149,7 +149,7 @@ def test_an_error_is_one_short_line_without_the_statement():
 
 def clock(offset: int = 0) -> DatabaseClock:
     database_clock = DatabaseClock(create_engine("sqlite://").dialect)
-    database_clock._offset = offset
+    database_clock._utc_offset_s = offset
     return database_clock
 
 

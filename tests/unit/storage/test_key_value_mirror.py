@@ -19,7 +19,7 @@ from proxy.limits import counters as ids
 from proxy.limits.counters import CDB_SLOW_QUERIES, CDB_TOTAL_QUERIES
 from proxy.limits.measures import TOTAL_COLUMNS
 from proxy.registrar.binding import Binding, decode, encode
-from proxy.registrar.layout import REMOVED
+from proxy.registrar.layout import TOMBSTONE_FLAG
 from proxy.shm.process_table import ProcessTable
 from tests.support.storage.key_value_store import ALICE, Contents, MemoryStore, Server, contact, put
 from tests.support.storage.sharing import NO_ROOM, USERS, Network, Node
@@ -68,7 +68,7 @@ def users_in(server: Server) -> set[str]:
         record = decode_location_document(document)
         assert record is not None
         assert read_document_version(document) == compute_document_version(record)
-        if any(not binding.flags & REMOVED for binding in decode(record)):
+        if any(not binding.flags & TOMBSTONE_FLAG for binding in decode(record)):
             found.add(key.partition(b"@")[0].decode())
     return found
 
@@ -149,7 +149,7 @@ def test_most_recently_written_of_two_stores_is_used(is_first, make_network):
     stores: Any = [SimpleNamespace(database=MemoryStore(server)) for server in servers]
     servers[2].serving.written = [(b"alice@example.com", b"1")] * 2
     stores[2].database.is_cut = True
-    group: Any = SimpleNamespace(active_databases=[], stores=stores)
+    group: Any = SimpleNamespace(active_databases=[], mirrored_databases=stores)
     assert KeyValueServerGroup.databases_by_preference(group)[0] is stores[is_first]
     group.active_databases = stores[1:2]
     assert KeyValueServerGroup.databases_by_preference(group)[0] is stores[1]
@@ -269,9 +269,9 @@ def test_records_are_written_in_counted_batches_with_heartbeats(make_network, se
         b"u1@example.com", other.table.read_with_commit_stamp(b"u1@example.com")[1], None, 0, 0
     )
     network.register(other, "after", True, "<sip:a@192.0.2.7>")
-    other.mirror.pending = {b"u1@example.com": None, **other.mirror.pending}  # expired
+    other.mirror.keys_to_write = {b"u1@example.com": None, **other.mirror.keys_to_write}  # expired
     other.mirror.flush()
-    assert ("after" in users_in(server), b"u1@example.com" in other.mirror.known_states) == (
+    assert ("after" in users_in(server), b"u1@example.com" in other.mirror.db_state_by_key) == (
         True,
         False,
     )
@@ -315,8 +315,8 @@ def test_write_that_keeps_conflicting_is_deferred_to_the_next_iteration(make_net
     for user in ("alice", "bob"):
         network.register(node, user, True, "<sip:a@192.0.2.7>")
     node.database.compare_and_set = lambda changes: {change.aor: b"" for change in changes}
-    assert (node.write(), [*node.mirror.pending]) == (False, [ALICE, b"bob@example.com"])
-    assert node.database.retry_count == 2 * key_value_mirror.MAX_WRITE_ROUNDS
+    assert (node.write(), [*node.mirror.keys_to_write]) == (False, [ALICE, b"bob@example.com"])
+    assert node.database.retry_count == 2 * key_value_mirror.MAX_WRITE_ATTEMPTS
 
 
 def test_a_phone_that_registers_while_a_document_is_merged_is_not_lost(make_network, monkeypatch):
@@ -356,7 +356,7 @@ def test_document_lists_contacts_and_their_expiry(tokyo):  # noqa: F811
     binding.expires = 0
     _, text, ends_at = encode_location_document(encode([binding]), version, 7_200)
     assert (b'"never"' in text, ends_at) == (True, 0)
-    binding.flags = REMOVED
+    binding.flags = TOMBSTONE_FLAG
     _, text, ends_at = encode_location_document(encode([binding]), version, 7_200)
     assert 7_200 <= ends_at < 10_800, "as long as a phone could have stayed"
     assert b'"contacts":{}' in text
@@ -374,7 +374,7 @@ def test_document_expires_a_minute_after_its_last_binding_or_tombstone(order, ex
     bindings = [Binding(b"sip:\xff@%d" % number, b"call", 1) for number in range(3)]
     for binding, until in zip(bindings, (expires, 100, 100), strict=True):
         binding.version, binding.origin, binding.expires = 5_000 << 16, 1, until
-    bindings[1].flags = REMOVED
+    bindings[1].flags = TOMBSTONE_FLAG
     assert (
         encode_location_document(encode(bindings[::order]), b"0" * 32, 7_200).expires_at == ends_at
     )
@@ -416,7 +416,7 @@ def test_expired_entries_are_neither_loaded_nor_rewritten(make_network, server, 
     node = network.nodes[0]
     node.write(), network.register(node, "alice", True, "<sip:here@192.0.2.7>")
     over = contact(b"over", 99, -9)
-    gone = [contact(b"%d" % age_s, age_s, -1, REMOVED) for age_s in (7_000, 7_400)]
+    gone = [contact(b"%d" % age_s, age_s, -1, TOMBSTONE_FLAG) for age_s in (7_000, 7_400)]
     put(server, over, *gone), put(server, over, key=b"bob@example.com")
     if is_held:
         node.table.lock_stripe(node.table.hash_key(ALICE) & node.table.stripe_mask)
@@ -464,7 +464,7 @@ def test_store_is_not_queried_for_known_records(make_network, server):
     assert node.mirror.reconcile_with_database() == 1, (
         "it is the one in use again, and read at once"
     )
-    put(server, contact(b"b", 5, -1, REMOVED), key=b"bob@example.com")
+    put(server, contact(b"b", 5, -1, TOMBSTONE_FLAG), key=b"bob@example.com")
     assert node.mirror.reconcile_with_database() == 1
 
 

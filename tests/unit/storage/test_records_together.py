@@ -6,7 +6,7 @@ import pytest
 
 from proxy.registrar.binding import decode
 from proxy.registrar.commit import commit_bindings
-from proxy.registrar.layout import REMOVED
+from proxy.registrar.layout import TOMBSTONE_FLAG
 from tests.support.storage.key_value_store import ALICE, MemoryStore, Server, contact, put
 from tests.support.storage.sharing import Node
 from workers.storage.documents import decode_location_document
@@ -73,10 +73,10 @@ def test_newer_expired_state_removes_a_contact(node, server):
 
 
 def test_new_store_gets_the_whole_table_and_tombstones_are_not_counted(node, server, monkeypatch):
-    monkeypatch.setattr("workers.storage.mirrored_table.SCAN_BATCH", 1)
+    monkeypatch.setattr("workers.storage.mirrored_table.SCAN_BATCH_SIZE", 1)
     for number in range(9):
         keep(node, b"u%d" % number, 50)
-    put(server, contact(b"a", 9, -1, REMOVED)), node.mirror.poll_remote_changes()
+    put(server, contact(b"a", 9, -1, TOMBSTONE_FLAG)), node.mirror.poll_remote_changes()
     assert node.mirror.reconcile_with_database() == 0
     node.mirror.flush()
     assert counts(server) == [1] * 10
@@ -84,5 +84,5 @@ def test_new_store_gets_the_whole_table_and_tombstones_are_not_counted(node, ser
 
 def test_tombstone_lasts_as_long_as_the_longest_push_registration(node, server):
     node.mirror.child.config.max_registration_seconds = 90_000
-    put(server, contact(b"a", 80_000, -1, REMOVED)), node.write()
+    put(server, contact(b"a", 80_000, -1, TOMBSTONE_FLAG)), node.write()
     assert node.table.count == 1

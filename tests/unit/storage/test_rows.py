@@ -15,14 +15,14 @@ from sqlalchemy.dialects import mysql
 from proxy.registrar.binding import Binding, encode
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.contact_id import INT63_MASK, contact_id, contact_ids, legacy_contact_id
-from proxy.registrar.layout import BEHIND_NAT, REMOVED
+from proxy.registrar.layout import BEHIND_NAT, TOMBSTONE_FLAG
 from proxy.registrar.opensips_fields import (
     NO_OPENSIPS_DATA,
     OpensipsDataCache,
     extract_opensips_data,
 )
 from proxy.registrar.row_differences import (
-    DIGEST_COMMIT_UNKNOWN,
+    UNKNOWN_OUTCOME_DIGEST,
     KnownDatabaseRows,
     RowChanges,
     compute_row_changes,
@@ -503,7 +503,7 @@ def test_digest_covers_every_field_that_a_refresh_leaves_unchanged():
         setattr(changed, name, value)
         seen.add(rest(changed))
     removed = binding()
-    removed.flags |= REMOVED
+    removed.flags |= TOMBSTONE_FLAG
     seen.add(rest(removed))
     assert len(seen) == 2 + len(numbers) + len(texts)
     assert static_fields_digest(encode([binding(), binding()])) == 0, "two rows take the long way"
@@ -677,16 +677,16 @@ def test_row_with_a_future_version_is_replaced():
 
 def test_all_rows_are_rewritten_after_an_in_doubt_transaction():
     before, after = (
-        KnownDatabaseRows((ONE, 5, TWO, 5), static_digest=3, removal_version=2),
+        KnownDatabaseRows((ONE, 5, TWO, 5), static_fields_digest=3, removal_version=2),
         KnownDatabaseRows((TWO, 9, 7, 4), removal_version=9),
     )
     believed = union_of_known_rows(before, after)
     assert believed.versions_by_row_id == {ONE: 5, TWO: 9, 7: 4}
-    assert (believed.static_digest, believed.removal_version) == (DIGEST_COMMIT_UNKNOWN, 2)
-    again = differs(make_known_rows([(TWO, 9)], DIGEST_COMMIT_UNKNOWN), bound(b"sip:2", 9))
+    assert (believed.static_fields_digest, believed.removal_version) == (UNKNOWN_OUTCOME_DIGEST, 2)
+    again = differs(make_known_rows([(TWO, 9)], UNKNOWN_OUTCOME_DIGEST), bound(b"sip:2", 9))
     assert again is not None
     assert [row["contact"] for row in again.rows_to_write] == ["sip:2"]
-    assert union_of_known_rows(None, None) == KnownDatabaseRows((), DIGEST_COMMIT_UNKNOWN)
+    assert union_of_known_rows(None, None) == KnownDatabaseRows((), UNKNOWN_OUTCOME_DIGEST)
 
 
 # The table's bindings, the rows read, and the merged result (None if unchanged).

@@ -154,21 +154,27 @@ def test_rejected_row_leaves_the_row_it_would_replace(change, tmp_path):
 
 def test_dialog_row_is_deleted_together_with_its_replacement():
     group = WriteBatch()
-    group.deleted = [{"identity": 7, "known": "0"}]
+    group.rows_to_delete = [{"identity": 7, "known": "0"}]
     nobody: Any = None
     (alone,) = group.split_by_row(DialogSqlMirror.map_deleted_to_new_rows(nobody, group))
-    assert alone.deleted == group.deleted
-    group.rows = [{"dlg_id": 8}]
+    assert alone.rows_to_delete == group.rows_to_delete
+    group.rows_to_upsert = [{"dlg_id": 8}]
     (both,) = group.split_by_row(DialogSqlMirror.map_deleted_to_new_rows(nobody, group))
-    assert (both.deleted, both.rows) == (group.deleted, group.rows)
+    assert (both.rows_to_delete, both.rows_to_upsert) == (
+        group.rows_to_delete,
+        group.rows_to_upsert,
+    )
 
 
 def test_commit_group_splits_into_replacements_and_separate_removals():
     group = WriteBatch()
-    group.rows, group.deleted = [{"a": 1}, {"b": 2}], [{"identity": 7}, {"identity": 8}]
+    group.rows_to_upsert, group.rows_to_delete = (
+        [{"a": 1}, {"b": 2}],
+        [{"identity": 7}, {"identity": 8}],
+    )
     group.tombstones = [(b"alice", Binding(b"sip:a@h"))]
-    pieces = group.split_by_row({7: group.rows[1], 8: group.rows[0]})
-    assert [(piece.tombstones, piece.rows, piece.deleted) for piece in pieces] == [
+    pieces = group.split_by_row({7: group.rows_to_upsert[1], 8: group.rows_to_upsert[0]})
+    assert [(piece.tombstones, piece.rows_to_upsert, piece.rows_to_delete) for piece in pieces] == [
         (group.tombstones, [], []),
         ([], [{"a": 1}], [{"identity": 8}]),
         ([], [{"b": 2}], [{"identity": 7}]),

@@ -17,7 +17,7 @@ from sqlalchemy.schema import CreateTable
 
 from proxy.registrar.rows import KV_STORE_PREFIX
 from proxy.storage import schema, statements
-from proxy.storage.statements import DIALOG, LOCATION
+from proxy.storage.statements import DIALOG_VERSION_COLUMN, LOCATION_VERSION_COLUMN
 
 DIALECT = "sqlite"
 NEW = 7
@@ -63,7 +63,7 @@ def test_schema_matches_the_golden_file(request):
     made = ""
     for table in schema.METADATA.sorted_tables:
         text = str(CreateTable(table).compile(dialect=mysql.dialect()))
-        made += f"{' '.join(text.split())}; -- {schema.VERSIONS.get(table, 'ours')}\n"
+        made += f"{' '.join(text.split())}; -- {schema.TABLE_VERSIONS.get(table, 'ours')}\n"
     if request.config.getoption("--rewrite"):
         recorded.write_text(made)
     assert made == recorded.read_text()
@@ -74,7 +74,11 @@ def test_sql_for_each_dialect_matches_the_golden_file(request):
     recorded, lines = Path(__file__).with_name("statements.sql"), []
     for kind in (sqlite.dialect, PGDialect, mysql.dialect):
         dialect = kind(paramstyle="named")  # independent of the installed driver
-        made = [each(rows, dialect.name) for each in WRITES for rows in (LOCATION, DIALOG)]
+        made = [
+            each(rows, dialect.name)
+            for each in WRITES
+            for rows in (LOCATION_VERSION_COLUMN, DIALOG_VERSION_COLUMN)
+        ]
         made += [
             each(dialect.name)
             for each in (statements.update_refreshed_contact, statements.upsert_tombstone)
@@ -99,7 +103,8 @@ def test_upsert_never_replaces_a_newer_row(database, there, gives_way):
     row |= {"contact_id": 1, "username": "alice", "contact": "sip:b", "expires": 99, "q": 1}
     row |= {"callid": "c", "cseq": 1, "flags": 0, "user_agent": "", "last_modified": "2026"}
     database.execute(
-        statements.upsert_unless_older(LOCATION, DIALECT), {**row, "kv_store": marked(NEW)}
+        statements.upsert_unless_older(LOCATION_VERSION_COLUMN, DIALECT),
+        {**row, "kv_store": marked(NEW)},
     )
     assert column(database, "expires") == [99 if gives_way else 50]
 
@@ -109,7 +114,7 @@ def test_delete_spares_a_row_newer_than_the_known_version(database, there, gives
     put(database, kv_store=there)
     put(database, 2, kv_store=marked(1))
     known = {"identity": 1, "known": f"{NEW:016x}"}
-    database.execute(statements.delete_unless_newer(LOCATION, DIALECT), known)
+    database.execute(statements.delete_unless_newer(LOCATION_VERSION_COLUMN, DIALECT), known)
     assert column(database, "contact_id") == ([2] if gives_way else [1, 2])
 
 
@@ -155,7 +160,7 @@ def test_permanent_rows_are_not_expired(database):
         (None, "2026-01-01 00:00:00", True),
         (marked(1).replace("_", "x"), "2026-01-01 00:00:00", True),
         (marked(1), "2026-01-01 00:00:00", False),
-        (None, schema.NEVER_MODIFIED, False),  # inserted manually
+        (None, schema.NEVER_MODIFIED_TIMESTAMP, False),  # inserted manually
     ],
 )
 def test_rows_of_other_programs_are_detected(database, kv_store, modified, is_theirs):

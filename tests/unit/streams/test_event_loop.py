@@ -33,7 +33,10 @@ def test_request_and_response_over_tcp() -> None:
         server.run_iterations()
         assert [data for _, data in server.workers.messages] == [REQUEST % (1, 1), REQUEST % (2, 2)]
         source = server.workers.messages[0][0]
-        assert (server.flows.is_open(source.flow), server.loop.admission.handshakes) == (True, 0)
+        assert (
+            server.flows.is_open(source.flow),
+            server.loop.admission.pending_handshake_count,
+        ) == (True, 0)
         answers = [ANSWER % (n, n) for n in range(4)]
         for answer in answers:
             server.send(from_ring(source), answer)
@@ -133,7 +136,7 @@ def test_closed_connection_ends_its_flow_and_returns_pending_requests() -> None:
         other.sendall(REQUEST % (5, 5))
         server.run_iterations()
         assert server.workers.messages[-1][0].flow != source.flow
-        assert len(server.loop.slots) == 1
+        assert len(server.loop.connection_by_slot) == 1
         assert not server.flows.is_open(source.flow)
         server.send(source, REQUEST % (6, 6))
         server.run_iterations()
@@ -371,8 +374,8 @@ def test_proxy_protocol_header_sets_the_source_address() -> None:
         source, data = server.workers.messages[0]
         assert source.hostport == b"203.0.113.9:40001"
         assert data == REQUEST % (1, 1)
-        assert list(server.loop.admission.by_source.values()) == [1]
-        assert server.loop.admission.handshakes == 0
+        assert list(server.loop.admission.open_count_by_source.values()) == [1]
+        assert server.loop.admission.pending_handshake_count == 0
     with harness(proxies=("127.0.0.0/8",)) as server, server.call() as liar:
         liar.sendall(REQUEST % (1, 1))
         server.run_iterations()
@@ -411,7 +414,11 @@ def test_connection_behind_a_load_balancer_is_cleaned_up_on_close() -> None:
             assert balancer.recv(4096) == ANSWER % (1, 1) + REQUEST % (2, 2)
         server.run_iterations()
         loop = server.loop
-        assert (loop.connections, loop.by_address, loop.admission.by_source) == ({}, {}, {})
+        assert (
+            loop.connections,
+            loop.connection_by_address,
+            loop.admission.open_count_by_source,
+        ) == ({}, {}, {})
 
 
 def test_connection_closed_while_queued_is_read_and_then_closed() -> None:
@@ -461,7 +468,7 @@ def test_half_closed_connection_still_gets_its_responses() -> None:
         server.run_iterations()
         source = from_ring(server.workers.messages[0][0])
         # no longer used for requests
-        assert (server.flows.is_open(source.flow), server.loop.by_address) == (False, {})
+        assert (server.flows.is_open(source.flow), server.loop.connection_by_address) == (False, {})
         server.send(source, REQUEST % (3, 3))
         ringing = [(ANSWER % (n, n)).replace(b"200 OK", b"180 Ringing") for n in (1, 2)]
         answers = [*ringing, ANSWER % (1, 1), ANSWER % (2, 2)]
@@ -691,7 +698,7 @@ def test_messages_go_to_the_worker_that_owns_the_call_and_wake_it() -> None:
     with harness(workers=2) as server:
         owner, numbers = server.workers.delivery.shards.owning_worker, range(99)
         call = next(n for n in numbers if owner(datagram_call_id_hash(REQUEST % (n, n))) == 1)
-        server.loop.slots.extend([None] * 70_000)
+        server.loop.connection_by_slot.extend([None] * 70_000)
         with server.call() as phone:
             assert server.workers.inbox.request_wakeup()
             phone.sendall(REQUEST % (1, call))

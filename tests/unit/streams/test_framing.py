@@ -13,7 +13,7 @@ from proxy.errors import BadMessage
 from proxy.limits.bounds import DATAGRAM_BYTES
 from proxy.sip.message import parse
 from proxy.sip.scanner import datagram_call_id_hash
-from proxy.streams.framing import PING, SipStreamFramer
+from proxy.streams.framing import KEEPALIVE_PING, SipStreamFramer
 from proxy.streams.header_scan import ensure_content_length, scan_branch_and_method, scan_headers
 from tests.support.torture.all_cases import CASES
 
@@ -53,8 +53,8 @@ def test_corpus_has_enough_streamable_messages():
 
 @pytest.mark.parametrize("data", [data for _, data in STREAMED], ids=[name for name, _ in STREAMED])
 def test_torture_messages_in_pieces(data):
-    expected = [data, PING, data]
-    stream = data + PING + data
+    expected = [data, KEEPALIVE_PING, data]
+    stream = data + KEEPALIVE_PING + data
     assert framed(stream) == expected
     assert framed(*(stream[i : i + 1] for i in range(len(stream)))) == expected
     for at in range(0, len(data) + 8, 7):
@@ -65,10 +65,12 @@ def test_torture_messages_in_pieces(data):
 @given(st.lists(st.integers(1, len(3 * MESSAGE)), max_size=6))
 def test_framing_is_independent_of_split_points(cuts):
     stun = b"\0\1\1\4" + bytes(16 + 260)
-    stream = stun + MESSAGE + PING + MESSAGE + b"\r\n" + MESSAGE + b"\r\n" + stun + MESSAGE
+    stream = (
+        stun + MESSAGE + KEEPALIVE_PING + MESSAGE + b"\r\n" + MESSAGE + b"\r\n" + stun + MESSAGE
+    )
     edges = [0, *sorted(cuts), len(stream)]
     pieces = [stream[a:b] for a, b in pairwise(edges)]
-    assert framed(*pieces) == [stun, MESSAGE, PING, MESSAGE, MESSAGE, stun, MESSAGE]
+    assert framed(*pieces) == [stun, MESSAGE, KEEPALIVE_PING, MESSAGE, MESSAGE, stun, MESSAGE]
 
 
 @pytest.mark.parametrize("whole", [b"\1\1\0\0" + bytes(16), MESSAGE], ids=["STUN", "SIP"])
@@ -84,7 +86,7 @@ def test_crlf_around_a_message_is_not_a_ping():
     assert framer.extract_complete_message(MESSAGE, 0) is MESSAGE
     assert framer.feed(b"\r\n") == []
     assert framer.extract_complete_message(b"\r\n" + MESSAGE, 0) is None, "the second is one"
-    assert framer.feed(b"\r\n" + PING) == [PING, PING]
+    assert framer.feed(b"\r\n" + KEEPALIVE_PING) == [KEEPALIVE_PING, KEEPALIVE_PING]
 
 
 def test_message_inside_a_body_is_not_framed_separately():

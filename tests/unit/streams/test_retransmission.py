@@ -55,7 +55,7 @@ def test_request_is_retransmitted_until_it_gets_a_response():
     assert said == [("phone", INVITE), ("other", REGISTER)]
     answered(held, "other", INVITE)  # a response on another connection
     answered(held, "phone", request("CANCEL", 1))  # a response to another method
-    assert held.count == 2
+    assert held.pending_count == 2
     assert [held.has_pending_request(way) for way in ("phone", "other", "third")] == [
         True,
         True,
@@ -75,14 +75,14 @@ def test_retransmission_stops_on_timeout_or_closed_connection(way, times):
     for tenth in range(500):
         timers.fire_due(tenth / 10)
     assert len(said) == times
-    assert (held.pending_bytes, held.count, len(timers)) == (0, 0, 0)
+    assert (held.pending_bytes, held.pending_count, len(timers)) == (0, 0, 0)
 
 
 def test_memory_for_pending_requests_is_limited():
     timers, said, held = repeating(len(INVITE))
     hold(held, "phone", BYE, 0.0)
     hold(held, "phone", INVITE, 0.0)
-    assert (held.pending_bytes, held.count) == (len(BYE), 1)
+    assert (held.pending_bytes, held.pending_count) == (len(BYE), 1)
     answered(held, "phone", BYE)
     hold(held, "phone", INVITE, 0.0)
     timers.fire_due(0.6)
@@ -95,20 +95,20 @@ def test_duplicate_request_is_stored_once():
     hold(held, "phone", BYE, 0.0)
     assert held.cancel_count == 1, "so that an answer to it is not taken for another's"
     answered(held, "phone", request("CANCEL", 3))
-    assert (held.cancel_count, held.count) == (0, 1)
+    assert (held.cancel_count, held.pending_count) == (0, 1)
     hold(held, "phone", BYE, 0.3)
     timers.fire_due(0.6)
     hold(held, "phone, come back", BYE, 0.7)
     timers.fire_due(1.3)
     assert said == [("phone", BYE), ("phone, come back", BYE)]
-    assert (held.count, held.has_pending_request("phone")) == (1, False)
+    assert (held.pending_count, held.has_pending_request("phone")) == (1, False)
 
 
 def test_response_is_matched_by_branch_alone_unless_a_cancel_is_pending():
     _, _, held = repeating()
     hold(held, "phone", BYE, 0.0)
     held.on_response("phone", scan_branch_and_method(answer(BYE), False), answer(BYE))
-    assert held.count == 0
+    assert held.pending_count == 0
 
 
 def test_completed_request_keeps_no_reference_to_its_connection():
@@ -128,7 +128,7 @@ def test_ten_thousand_requests_are_matched_to_their_responses():
     for _ in range(2):  # the second round reuses the entries
         for at, each in enumerate(requests):
             hold(held, ways[at % 3], each, 0.0)
-        assert held.count == 10_000
+        assert held.pending_count == 10_000
         for at, each in enumerate(requests):
             if at % 3:
                 answered(held, ways[at % 3], each)
@@ -145,6 +145,6 @@ def test_request_stored_without_retransmission_expires():
     hold(held, "phone", BYE, 0.0)
     hold(held, "other", INVITE, 1.0)
     timers.fire_due(GIVE_UP_AFTER_S - 0.1)
-    assert (held.drop_connection("other"), held.count) == ([INVITE], 1)
+    assert (held.drop_connection("other"), held.pending_count) == ([INVITE], 1)
     timers.fire_due(40.0)
-    assert (held.count, said) == (0, [])
+    assert (held.pending_count, said) == (0, [])

@@ -71,8 +71,8 @@ def test_certificate_encodings_are_accepted(pki: Path, tmp_path: Path) -> None:
     ):
         (tmp_path / "some.crt").write_bytes(data)
         tls_contexts = load(tmp_path / "some.crt", pki / "leaf.key")
-        assert tls_contexts.infos[0].host_names == ("sip.test",)
-        assert tls_contexts.pairs[0].chain == (der(pki / "leaf.crt"),)
+        assert tls_contexts.certificate_infos[0].host_names == ("sip.test",)
+        assert tls_contexts.key_pairs[0].chain == (der(pki / "leaf.crt"),)
 
 
 def test_key_encodings_are_accepted(pki: Path, tmp_path: Path) -> None:
@@ -100,7 +100,7 @@ def test_concatenated_bundle_is_accepted_in_any_order(
     pair = {"certificate": tmp_path / "all.pem"}
     tls_contexts = TlsContexts(TlsSettings.model_validate({**pair, "more": [pair]}))
     chain = tuple(der(pki / f"{name}.crt") for name in ("leaf", "middle", "root", "stray"))
-    assert [each.chain for each in tls_contexts.pairs] == [chain, chain]
+    assert [each.chain for each in tls_contexts.key_pairs] == [chain, chain]
 
 
 @pytest.mark.parametrize(
@@ -119,7 +119,7 @@ def test_certificate_without_san_uses_its_common_name(
     tls_contexts = TlsContexts(TlsSettings.model_validate({**pairs[0], "more": pairs[1:]}))
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname, client.verify_mode = False, ssl.CERT_NONE
-    assert tls_contexts.infos[0].host_names == names
+    assert tls_contexts.certificate_infos[0].host_names == names
     assert handshake_in_memory(tls_contexts.server, client).getpeercert(True) == der(
         tmp_path / "some.crt"
     )
@@ -173,7 +173,7 @@ def test_1024_bit_key_is_accepted_if_the_ciphers_allow_it(tmp_path: Path) -> Non
     made = ("-newkey", "rsa:1024", "-nodes", "-subj", "/CN=old.test", "-keyout", "-")
     both.write_bytes(openssl("req", "-x509", *made))
     tls_contexts = TlsContexts(TlsSettings(certificate=both, ciphers="DEFAULT:@SECLEVEL=0"))
-    assert tls_contexts.infos[0].host_names == ("old.test",)
+    assert tls_contexts.certificate_infos[0].host_names == ("old.test",)
 
 
 def test_wrong_file_contents_are_explained(pki: Path, tmp_path: Path) -> None:
@@ -266,8 +266,8 @@ def test_certificate_validity_period_is_reported(pki: Path, tmp_path: Path) -> N
         [*old.validity_warnings(time.time())],
     )
     begins = 1_800_040_000  # 15 January 2027, in Tokyo the 16th
-    tls_contexts.infos[0] = replace(
-        tls_contexts.infos[0], not_before=begins, not_after=begins + 30 * DAY_S
+    tls_contexts.certificate_infos[0] = replace(
+        tls_contexts.certificate_infos[0], not_before=begins, not_after=begins + 30 * DAY_S
     )
     for after, said in (
         (-1, ["is not valid before 2027-01-15: clients reject it until then"]),

@@ -12,10 +12,10 @@ import pytest
 
 from proxy.constants import FIRST_STREAM_LISTENER, TCP, WS
 from proxy.shm import layout
-from proxy.shm.flows import OPEN, PROCESS_STOPPED, FlowTable, FlowTables
+from proxy.shm.flows import PROCESS_ACCEPTING, PROCESS_STOPPED, FlowTable, FlowTables
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.sip.address import Address, address_with_transport, parse_address
-from proxy.transaction.layer import Outgoing
+from proxy.transaction.layer import OutboxEntry
 from tests.support.calls.world import World
 from tests.support.shm.processes import spawn, wait
 from tests.support.streams.loop_harness import Workers
@@ -52,7 +52,7 @@ class Sending:
         self.address = address_with_transport(phone, transport, flow)
 
     def goes_to(self, data: bytes) -> Address | None:
-        failed: list[Outgoing] = []
+        failed: list[OutboxEntry] = []
         self.sender.send_requests([(data, self.address, FIRST_STREAM_LISTENER, None)], failed)
         self.sender.send_responses(failed)
         if failed:
@@ -102,14 +102,14 @@ def test_outgoing_connection_uses_a_running_streams_process() -> None:
     sending.flows.set_process_state(PROCESS_STOPPED)
     sending.address = address_with_transport(parse_address(b"192.0.2.77", 5060), TCP)
     assert sending.goes_to(REQUEST) is None
-    sending.flows.set_process_state(OPEN)
-    sending.sender.flows.tables.append(FlowTable.create(1, 7))
+    sending.flows.set_process_state(PROCESS_ACCEPTING)
+    sending.sender.flow_tables.tables.append(FlowTable.create(1, 7))
     for port in range(5060, 5070):
         sending.address = address_with_transport(parse_address(b"192.0.2.77", port), TCP)
         assert sending.goes_to(REQUEST) == sending.address
-    sending.sender.flows.tables[1].reset()
+    sending.sender.flow_tables.tables[1].reset()
     mailboxes = [sending.mailbox, Mailbox.open(1 << 16)]
-    streams: Any = SimpleNamespace(flow_tables=sending.sender.flows, mailboxes=mailboxes)
+    streams: Any = SimpleNamespace(flow_tables=sending.sender.flow_tables, mailboxes=mailboxes)
     called = [
         address_with_transport(parse_address(b"192.0.2.77", port), TCP)
         for port in range(5060, 5160)
@@ -123,7 +123,7 @@ def test_outgoing_connection_uses_a_running_streams_process() -> None:
 
 def test_response_uses_another_streams_process_if_its_own_is_gone() -> None:
     sending, gone = Sending(TCP), FlowTable.create(1, 7)
-    sending.sender.flows.tables.append(gone)
+    sending.sender.flow_tables.tables.append(gone)
     flow = gone.add_connection(
         0, FIRST_STREAM_LISTENER, TCP, False, 0, parse_address(b"192.0.2.9", 1).sockaddr
     )

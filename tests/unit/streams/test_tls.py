@@ -153,7 +153,11 @@ def test_non_tls_data_is_counted_and_closed(settings: TlsSettings) -> None:
         for piece, left in ((b"\x16\x03", 1), (REQUEST % (1, 1), 0)):
             phone.sendall(piece)
             server.run_iterations()
-            assert len(server.loop.connections) == server.loop.admission.handshakes == left
+            assert (
+                len(server.loop.connections)
+                == server.loop.admission.pending_handshake_count
+                == left
+            )
         assert server.counters.values[counters.STREAMS_GREETINGS_FAILED] == 1
         refused = call(server, client("aNULL:@SECLEVEL=0", ssl.TLSVersion.TLSv1_2))
         assert refused.reason == "SSLV3_ALERT_HANDSHAKE_FAILURE", "who speaks TLS hears why"
@@ -283,7 +287,7 @@ def test_silent_connections_do_not_block_handshakes(settings: TlsSettings) -> No
         deadline = time.monotonic() + 30  # the kernel defers silent connections for a second
         while len(server.loop.stalled_handshakes) < 10 and time.monotonic() < deadline:
             server.run_iterations(1)
-            assert server.loop.admission.handshakes <= 2
+            assert server.loop.admission.pending_handshake_count <= 2
         server.run_iterations(20)
         # a tenth of the limit; the others are closed
         assert len(server.loop.stalled_handshakes) == 10
@@ -419,7 +423,11 @@ def test_response_is_dropped_if_the_via_host_is_invalid_for_sni(
         # a closed flow
         server.send(address_with_transport(parse_address(b"127.0.0.1", port), TLS, 7), answer)
         server.run_iterations(2)
-        assert (server.loop.connections, server.loop.by_address, server.workers.unsent) == (
+        assert (
+            server.loop.connections,
+            server.loop.connection_by_address,
+            server.workers.unsent,
+        ) == (
             {},
             {},
             [],

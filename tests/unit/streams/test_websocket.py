@@ -11,13 +11,13 @@ from wsproto.events import BytesMessage, CloseConnection, Message, Ping, Pong, T
 
 from proxy.limits.bounds import DATAGRAM_BYTES
 from proxy.streams.websocket import (
-    BINARY,
-    CLOSE,
-    PING,
-    PONG,
+    MESSAGE_TOO_BIG,
+    OPCODE_BINARY,
+    OPCODE_CLOSE,
+    OPCODE_PING,
+    OPCODE_PONG,
+    OPCODE_TEXT,
     PROTOCOL_ERROR,
-    TEXT,
-    TOO_BIG,
     WebSocketFrameReader,
     build_frame,
     choose_frame_opcode,
@@ -50,28 +50,30 @@ def test_fragmented_client_messages_are_reassembled(size):
         stream += theirs.send(BytesMessage(pieces[-1]))
         found = [each for part in split(stream, chance) for each in ours.feed(part)]
         assert ours.close_code == 0
-        assert found == [(PONG, b"in between")] * (len(pieces) - 1) + [(BINARY, payload)]
+        assert found == [(OPCODE_PONG, b"in between")] * (len(pieces) - 1) + [
+            (OPCODE_BINARY, payload)
+        ]
 
 
 def test_ping_size_extremes_and_non_minimal_length_encoding():
-    pings = [(PING, bytes(size)) for size in (1, 125)]
+    pings = [(OPCODE_PING, bytes(size)) for size in (1, 125)]
     data = b"".join(client().send(Ping(payload)) for _, payload in pings)
     data += b"\x81\xff" + (258).to_bytes(8, "big") + b"\0\0\0\0" + b"x" * 258
-    assert WebSocketFrameReader().feed(data) == [*pings, (TEXT, b"x" * 258)]
+    assert WebSocketFrameReader().feed(data) == [*pings, (OPCODE_TEXT, b"x" * 258)]
 
 
 def test_only_valid_utf8_is_sent_as_text():
     kinds = [choose_frame_opcode(each) for each in (b"", b"Bob", "Böb".encode(), b"B\xf6b")]
-    assert kinds == [TEXT, TEXT, TEXT, BINARY]
+    assert kinds == [OPCODE_TEXT, OPCODE_TEXT, OPCODE_TEXT, OPCODE_BINARY]
 
 
 @pytest.mark.parametrize("size", [*SIZES, 65_536])
 def test_wsproto_accepts_our_frames(size):
     theirs = client()
     theirs.receive_data(
-        build_frame(TEXT, b"x" * size)
-        + build_frame(PING, b"ping")
-        + build_frame(CLOSE, b"\x03\xe8")
+        build_frame(OPCODE_TEXT, b"x" * size)
+        + build_frame(OPCODE_PING, b"ping")
+        + build_frame(OPCODE_CLOSE, b"\x03\xe8")
     )
     events = list(theirs.events())
     text = "".join(event.data for event in events if isinstance(event, TextMessage))
@@ -94,8 +96,8 @@ def test_wsproto_accepts_our_frames(size):
         (b"\x83\x80\0\0\0\0", PROTOCOL_ERROR),
         (b"\x8b\x80\0\0\0\0", PROTOCOL_ERROR),
         (b"\x88\x81\0\0\0\0x", PROTOCOL_ERROR),  # a truncated close code
-        (b"\x89\xff" + bytes(5) + b"\1" + bytes(6), TOO_BIG),  # a ping too large to buffer
-        *((b"\x82\xff" + bytes(n) + b"\1" + bytes(11 - n), TOO_BIG) for n in range(6)),
+        (b"\x89\xff" + bytes(5) + b"\1" + bytes(6), MESSAGE_TOO_BIG),  # a ping too large to buffer
+        *((b"\x82\xff" + bytes(n) + b"\1" + bytes(11 - n), MESSAGE_TOO_BIG) for n in range(6)),
     ],
 )
 def test_invalid_client_frames_are_rejected(data, fault):
@@ -109,13 +111,13 @@ def test_fragmented_message_has_the_same_size_limit():
     reader = WebSocketFrameReader()
     first = b"\x02\xfe\xff\xff\0\0\0\0" + bytes(DATAGRAM_BYTES)
     for _ in range(2):
-        assert reader.feed(first + b"\x80\x80\0\0\0\0") == [(BINARY, bytes(DATAGRAM_BYTES))]
+        assert reader.feed(first + b"\x80\x80\0\0\0\0") == [(OPCODE_BINARY, bytes(DATAGRAM_BYTES))]
     reader.feed(first)
     assert reader.buffered_bytes == DATAGRAM_BYTES
     reader.feed(b"\x80\x81\0")
     assert reader.buffered_bytes == DATAGRAM_BYTES + 3
     reader.feed(b"\0\0\0x")
-    assert reader.close_code == TOO_BIG
+    assert reader.close_code == MESSAGE_TOO_BIG
 
 
 def test_endless_empty_fragments_are_rejected():
@@ -126,4 +128,4 @@ def test_endless_empty_fragments_are_rejected():
     piece = theirs.send(BytesMessage(b"", message_finished=False))
     for _ in range(DATAGRAM_BYTES // 1_000 + 2):
         ours.feed(piece * 1_000)
-    assert ours.close_code == TOO_BIG
+    assert ours.close_code == MESSAGE_TOO_BIG

@@ -6,7 +6,7 @@ from proxy.limits.bounds import WATCHERS_PER_RECORD
 from proxy.registrar.binding import Binding, encode
 from proxy.shm.location_table import LocationTable
 from proxy.subscriptions.subscriptions import (
-    RECORD_BYTES,
+    MAX_RECORD_BYTES,
     Subscriptions,
     decode_watchers,
     parse_event_package,
@@ -33,7 +33,7 @@ def test_watchers_with_long_contacts_use_more_records(tmp_path):
         watcher = watcher_named(b"%d" % number, b"sip:" + b"x" * 1_000)
         assert subscriptions.save_subscription(AOR, watcher, NOW * 1_000)
     assert len(subscriptions.list_subscriptions(AOR)) == WATCHERS_PER_RECORD
-    assert max(len(table.read(key) or b"") for key in subscription_keys(AOR)) <= RECORD_BYTES
+    assert max(len(table.read(key) or b"") for key in subscription_keys(AOR)) <= MAX_RECORD_BYTES
 
 
 def test_subscriptions_with_same_call_id_but_other_tag_are_distinct(tmp_path):

@@ -125,10 +125,10 @@ def test_unparsable_message_matches_no_filter():
 def test_traced_calls_are_limited_and_survive_a_trace_change():
     traced = selection(ip="192.0.2.1")
     traced.matching_trace_mask(message(call="oldest"), PHONE)
-    traced.mask_by_call.update(dict.fromkeys(range(MAX_TRACED_CALLS - 2), 8))
+    traced.trace_mask_by_call_id_hash.update(dict.fromkeys(range(MAX_TRACED_CALLS - 2), 8))
     for call in ("last", "one-more"):
         traced.matching_trace_mask(message(call=call), PHONE)
-    assert len(traced.mask_by_call) == MAX_TRACED_CALLS
+    assert len(traced.trace_mask_by_call_id_hash) == MAX_TRACED_CALLS
     found = [
         traced.matching_trace_mask(message(call=call), CARRIER)
         for call in ("oldest", "last", "one-more")
@@ -140,8 +140,8 @@ def test_traced_calls_are_limited_and_survive_a_trace_change():
     )
     for after in (trace_selector, ended):
         after.inherit_followed_calls(traced)
-    assert trace_selector.mask_by_call == traced.mask_by_call
-    assert ended.mask_by_call == {}
+    assert trace_selector.trace_mask_by_call_id_hash == traced.trace_mask_by_call_id_hash
+    assert ended.trace_mask_by_call_id_hash == {}
 
 
 def test_trace_list_of_a_later_version_can_be_read():

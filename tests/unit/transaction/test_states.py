@@ -108,7 +108,7 @@ def test_crowded_table_behaves_like_a_dict(steps):
 
 def test_own_branches_are_found_and_spread_evenly():
     signer = Signer(b"a secret of the cluster")
-    known = TransactionTable(4_000, has_own_branches=True)
+    known = TransactionTable(4_000, keys_are_own_via_branches=True)
     sent = {}
     for number in range(1_000):
         message = request(f"192.0.2.1:5060;branch=z9hG4bK{number}")

@@ -43,7 +43,7 @@ def test_failing_timer_loses_no_other():
         timers.start(0.0, 1.0, owner, number)
     with pytest.raises(RuntimeError):
         timers.fire_due(1.0)
-    assert timers.next_batch_at() <= 1.0
+    assert timers.next_wakeup_time() <= 1.0
     timers.fire_due(1.0)
     assert owner.fired == [1, 2]
 
@@ -55,6 +55,6 @@ def test_dense_timers_are_batched_and_a_single_one_is_on_time(duration, slack):
         timers.start(now, duration, owner, 0)
     batches = []
     while len(timers):
-        now = timers.next_batch_at()
+        now = timers.next_wakeup_time()
         batches += [now - duration, timers.fire_due(now)]
     assert batches == pytest.approx([0.0, 1, slack, 2, 1.0, 1])

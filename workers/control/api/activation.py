@@ -27,7 +27,7 @@ class ActivationFailed(Exception):
     """A change is stored in the database, but the server may still be using the old data."""
 
 
-class Activator(CommandGroup):
+class ProvisioningChangeActivator(CommandGroup):
     """Makes a provisioning change take effect once it has been committed to the database.
 
     It updates the caches of this node and asks the other cluster nodes to update theirs.
@@ -44,7 +44,7 @@ class Activator(CommandGroup):
         try:
             if changes.table:
                 self._reload_table(changes.table)
-            if changes.names or changes.removed_users:
+            if changes.users_and_aliases or changes.removed_users:
                 self._invalidate_cached_users(changes)
         except CommandError as error:
             raise ActivationFailed(str(error)) from None
@@ -68,10 +68,10 @@ class Activator(CommandGroup):
     def _invalidate_cached_users(self, changes: Changes) -> None:
         # A lookup that read the old row must be cached before the drop, not after it.
         sync_workers(self._child, InternalMessage.SYNC_LISTS)
-        names = changes.names | changes.removed_users
+        names = changes.users_and_aliases | changes.removed_users
         for user, domain in names:
             apply_credential_invalidation(
-                self._child, CredentialInvalidation(user, domain, is_removed=False, issued_ms=0)
+                self._child, CredentialInvalidation(user, domain, is_removed=False, issued_at_ms=0)
             )
         for user, domain in changes.removed_users:
             self._remove_bindings(user, domain)

@@ -18,7 +18,7 @@ import orjson
 from sqlalchemy.engine import make_url
 
 from workers.control.api.handler import RequestHandler
-from workers.control.api.openapi import JSON, PROBLEM_JSON, build_document
+from workers.control.api.openapi import JSON_CONTENT_TYPE, PROBLEM_CONTENT_TYPE, build_document
 from workers.control.api.requests import BASE_PATH, ApiTarget, find_target
 from workers.control.commands import CommandRegistry
 from workers.control.forks import ForkRunner
@@ -39,7 +39,8 @@ from workers.storage.database import make_engine
 
 OPENAPI_DOCUMENT_PATH: Final = f"{BASE_PATH}/openapi.json"
 BEARER_CHALLENGE: Final = 'Bearer realm="sipherd"'
-MAX_OPEN_REQUESTS: Final = 32  # half of the endpoint's connections; the rest is left for `/mi`
+# half of the endpoint's connections; the rest is left for `/mi`
+MAX_CONCURRENT_REQUESTS: Final = 32
 
 
 class ApiEndpoint(HttpCommandEndpoint):
@@ -56,10 +57,10 @@ class ApiEndpoint(HttpCommandEndpoint):
         forks: ForkRunner,
     ) -> None:
         super().__init__(child, address, run, commands, forks)
-        self._token = child.config.control.api_token.encode()
+        self._bearer_token = child.config.control.api_token.encode()
         self._api_forks = ForkRunner(child)  # separate slots, which commands do not wait for
-        self._api_forks.inherited_servers = forks.inherited_servers
-        self._open_requests: set[asyncio.Task[HttpResponse]] = set()
+        self._api_forks.servers_to_close_in_fork = forks.servers_to_close_in_fork
+        self._requests_in_progress: set[asyncio.Task[HttpResponse]] = set()
         self._write_lock_fd = os.memfd_create("api-write-lock")
         # Build the models and import the database drivers once, instead of in every fork.
         self._openapi_document = orjson.dumps(build_document(RESOURCES.values()))
@@ -89,7 +90,7 @@ class ApiEndpoint(HttpCommandEndpoint):
         if scheme.lower() != b"bearer":
             reason = "Send [control] api_token in the header Authorization: Bearer TOKEN."
             raise HttpRejection(HTTPStatus.UNAUTHORIZED, reason, WWW_Authenticate=BEARER_CHALLENGE)
-        if not hmac.compare_digest(token.strip(), self._token):
+        if not hmac.compare_digest(token.strip(), self._bearer_token):
             raise HttpWrongPassword("", BEARER_CHALLENGE)
 
     def rejection_response(self, request: h11.Request, rejection: HttpRejection) -> HttpResponse:
@@ -102,7 +103,7 @@ class ApiEndpoint(HttpCommandEndpoint):
             problem = Problem(plain.status, errors=[((), f"exceeds {MAX_BODY_BYTES:,} bytes")])
         reply = _json_response(plain.status, orjson.dumps(problem.document()))
         headers = {**dict(reply.headers), **dict(plain.headers)}
-        return reply._replace(headers=tuple(headers.items()), drains_request=True)
+        return reply._replace(headers=tuple(headers.items()), discards_request_body=True)
 
     async def respond(self, request: h11.Request, body: bytes) -> HttpResponse:
         """Return the response to a complete request that `check_request` has accepted."""
@@ -110,12 +111,12 @@ class ApiEndpoint(HttpCommandEndpoint):
             return await super().respond(request, body)
         if request_path(request).decode() == OPENAPI_DOCUMENT_PATH:
             return _json_response(HTTPStatus.OK, self._openapi_document)
-        if len(self._open_requests) >= MAX_OPEN_REQUESTS:
-            reason = f"More than {MAX_OPEN_REQUESTS} requests are in progress."
+        if len(self._requests_in_progress) >= MAX_CONCURRENT_REQUESTS:
+            reason = f"More than {MAX_CONCURRENT_REQUESTS} requests are in progress."
             raise HttpRejection(HTTPStatus.TOO_MANY_REQUESTS, reason, Retry_After="1")
         task = asyncio.create_task(self._run_in_fork(request, body))
-        self._open_requests.add(task)
-        task.add_done_callback(self._open_requests.discard)
+        self._requests_in_progress.add(task)
+        task.add_done_callback(self._requests_in_progress.discard)
         # A closed connection must not kill the fork between the commit and the cache update.
         return await asyncio.shield(task)
 
@@ -156,5 +157,5 @@ def _json_response(status: HTTPStatus, body: bytes) -> HttpResponse:
     headers = [("Cache-Control", "no-store")]
     if status == HTTPStatus.SERVICE_UNAVAILABLE:
         headers.append(("Retry-After", "5"))
-    content_type = PROBLEM_JSON if status >= HTTPStatus.BAD_REQUEST else JSON
+    content_type = PROBLEM_CONTENT_TYPE if status >= HTTPStatus.BAD_REQUEST else JSON_CONTENT_TYPE
     return HttpResponse(status, body, content_type, tuple(headers))

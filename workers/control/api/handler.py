@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 import h11
 from sqlalchemy import Connection
 
-from workers.control.api.activation import ActivationFailed, Activator
+from workers.control.api.activation import ActivationFailed, ProvisioningChangeActivator
 from workers.control.api.requests import (
     ApiTarget,
     WriteRequest,
@@ -24,7 +24,7 @@ from workers.control.api.requests import (
     parse_record_id,
 )
 from workers.control.commands import CommandRegistry
-from workers.provisioning.problems import Problem, conflict, invalid
+from workers.provisioning.problems import Problem, conflict_problem, invalid_value_problem
 from workers.provisioning.store import Changes, Document, Store
 from workers.runtime.child import ChildProcessContext
 from workers.storage.circuit_breaker import DatabaseUnavailable
@@ -39,8 +39,8 @@ from workers.storage.database import (
 # MySQL's messages start like this: (1062, "Duplicate entry
 _ERROR_PREFIX_PATTERN: Final = re.compile(r"""(?s)^(?:\(\d+, ['"])?(.*?)(?:DETAIL:|['"]|$).*""")
 
-Result = TypeVar("Result")
-Response = tuple[HTTPStatus, Document | None]
+ResultT = TypeVar("ResultT")
+StatusAndBody = tuple[HTTPStatus, Document | None]
 
 
 class WriteResult(NamedTuple):
@@ -49,8 +49,8 @@ class WriteResult(NamedTuple):
     It counts the records created and deleted. After a PUT, `record` is the record as stored.
     """
 
-    created: int
-    deleted: int
+    created_count: int
+    deleted_count: int
     record: Document | None
 
 
@@ -63,12 +63,12 @@ class RequestHandler:
         self, child: ChildProcessContext, commands: CommandRegistry, lock_fd: int, target: ApiTarget
     ) -> None:
         self._child, self._config = child, child.config
-        self._activator = Activator(child, commands)
+        self._activator = ProvisioningChangeActivator(child, commands)
         self._lock_fd = lock_fd
         self._target, self._resource = target, target.resource
         self._databases = [Database(url, child.log) for url in self._config.storage.sql_urls]
 
-    def handle(self, request: h11.Request, body: bytes) -> Response:
+    def handle(self, request: h11.Request, body: bytes) -> StatusAndBody:
         """Execute a provisioning API request and return the HTTP status and body. A failure is
         returned as an error response.
         """
@@ -85,12 +85,14 @@ class RequestHandler:
             for database in self._databases:
                 database.close()
 
-    def _dispatch(self, request: h11.Request, body: bytes) -> Response:
+    def _dispatch(self, request: h11.Request, body: bytes) -> StatusAndBody:
         headers = dict(request.headers)
         if b"if-match" in headers:  # ignoring it would overwrite what the client wants to protect
-            raise invalid(("If-Match",), "is not supported, because records have no entity tags")
+            raise invalid_value_problem(
+                ("If-Match",), "is not supported, because records have no entity tags"
+            )
         if request.method == b"PATCH":
-            return self._patch(parse_batch(self._resource, body, self._config))
+            return self._handle_patch(parse_batch(self._resource, body, self._config))
         if not self._target.segments:
             after, limit = parse_paging(request.target.partition(b"?")[2].decode())
             return HTTPStatus.OK, self._read(lambda store: store.page(after, limit))._asdict()
@@ -98,28 +100,34 @@ class RequestHandler:
         if request.method == b"PUT":
             write = parse_put(self._resource, record_id, body, headers)
             result = self._write(write, record_id)[0]
-            return HTTPStatus.CREATED if result.created else HTTPStatus.OK, result.record
+            return HTTPStatus.CREATED if result.created_count else HTTPStatus.OK, result.record
         if request.method == b"DELETE":
-            write = WriteRequest(delete=[(record_id, (self._resource.parameters[0].name,))])
-            if any(result.deleted for result in self._write(write, record_id)):
+            write = WriteRequest(ids_to_delete=[(record_id, (self._resource.parameters[0].name,))])
+            if any(result.deleted_count for result in self._write(write, record_id)):
                 return HTTPStatus.NO_CONTENT, None
         elif record := self._read(lambda store: store.get(record_id)):
             return HTTPStatus.OK, record
         raise Problem(HTTPStatus.NOT_FOUND, f"{self._resource.name}/{record_id} does not exist.")
 
-    def _patch(self, write: WriteRequest) -> Response:
+    def _handle_patch(self, write: WriteRequest) -> StatusAndBody:
         created, deleted, _ = self._write(write)[0]
-        counts = {"created": created, "updated": len(write.put) - created, "deleted": deleted}
+        counts = {
+            "created": created,
+            "updated": len(write.records_to_put) - created,
+            "deleted": deleted,
+        }
         return HTTPStatus.OK, counts
 
-    def _read(self, query: Callable[[Store[Any]], Result]) -> Result:
+    def _read(self, query: Callable[[Store[Any]], ResultT]) -> ResultT:
         """Run a query on the first database that is reachable."""
         for url in self._config.storage.sql_urls:
             database = Database(url, self._child.log, is_read_only=True)
             try:
                 with self._translate_database_errors():
                     return database.run_in_transaction(
-                        lambda item: query(self._resource.store(item, self._config, Changes()))
+                        lambda item: query(
+                            self._resource.store_class(item, self._config, Changes())
+                        )
                     )
             except DatabaseUnavailable:
                 continue
@@ -146,8 +154,8 @@ class RequestHandler:
                     "provisioned",
                     resource=self._resource.name,
                     id=record_id,
-                    written=len(write.put),
-                    deleted=results[0].deleted,
+                    written=len(write.records_to_put),
+                    deleted=results[0].deleted_count,
                 )
                 self._activate(changes)
         return results
@@ -169,24 +177,24 @@ class RequestHandler:
         try:
             for database in databases:
                 with self._translate_database_errors():
-                    work = partial(self._store, write, record_id, changes)
+                    work = partial(self._store_in_database, write, record_id, changes)
                     results.append(database.run_in_transaction(work))
-                write.only_create = False  # the next database may be a replica of this one
+                write.is_create_only = False  # the next database may be a replica of this one
         finally:
             fcntl.lockf(self._lock_fd, fcntl.LOCK_UN)
 
-    def _store(
+    def _store_in_database(
         self, write: WriteRequest, record_id: str, changes: Changes, connection: Connection
     ) -> WriteResult:
-        new_store = partial(self._resource.store, connection, self._config, changes)
+        new_store = partial(self._resource.store_class, connection, self._config, changes)
         store = new_store()
-        if write.only_create and store.get(record_id) is not None:
+        if write.is_create_only and store.get(record_id) is not None:
             detail = f"{self._resource.name}/{record_id} already exists."
             raise Problem(HTTPStatus.PRECONDITION_FAILED, detail)
-        deleted = sum(store.delete(*item) for item in write.delete)
-        created = store.put(write.put)
+        deleted = sum(store.delete(*item) for item in write.ids_to_delete)
+        created = store.put(write.records_to_put)
         # A store may hold a snapshot of its table, so read the result through a new one.
-        record = new_store().get(record_id) if write.put and record_id else None
+        record = new_store().get(record_id) if write.records_to_put and record_id else None
         return WriteResult(created, deleted, record)
 
     def _activate(self, changes: Changes) -> None:
@@ -202,7 +210,7 @@ class RequestHandler:
 
         A statement timeout is raised as DatabaseUnavailable instead.
         """
-        table = self._resource.store.table_name
+        table = self._resource.store_class.table_name
         try:
             yield
         except StatementTimeout:
@@ -212,4 +220,4 @@ class RequestHandler:
             raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, detail) from None
         except SqlStatementRejected as error:
             reason = _ERROR_PREFIX_PATTERN.sub(r"\1", str(error)).strip()
-            raise conflict((), f"table {table} rejected the values: {reason}") from None
+            raise conflict_problem((), f"table {table} rejected the values: {reason}") from None

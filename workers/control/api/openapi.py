@@ -20,11 +20,11 @@ from workers.provisioning.resources import Resource
 from workers.provisioning.user_stores import ALGORITHMS
 from workers.system.version import VERSION
 
-JSON: Final = "application/json"
-PROBLEM_JSON: Final = "application/problem+json"
+JSON_CONTENT_TYPE: Final = "application/json"
+PROBLEM_CONTENT_TYPE: Final = "application/problem+json"
 SCHEMA_REF_PREFIX: Final = "#/components/schemas/"
 
-Json = dict[str, Any]
+JsonObject = dict[str, Any]
 
 ERROR_DESCRIPTIONS: Final = {
     400: "The body is not JSON.",
@@ -71,7 +71,7 @@ class _WithoutFieldTitles(GenerateJsonSchema):
         return False
 
 
-def build_document(resources: Collection[Resource]) -> Json:
+def build_document(resources: Collection[Resource]) -> JsonObject:
     """Return the OpenAPI document."""
     paths = {}
     for resource in resources:
@@ -95,19 +95,19 @@ def build_document(resources: Collection[Resource]) -> Json:
     }
 
 
-def _build_schemas(resources: Collection[Resource]) -> Json:
+def _build_schemas(resources: Collection[Resource]) -> JsonObject:
     _, generated = models_json_schema(
         [
             (model, "validation")
             for resource in resources
-            for model in (resource.body, resource.batch)
+            for model in (resource.body_model, resource.batch_model)
         ],
         ref_template=SCHEMA_REF_PREFIX + "{model}",
         schema_generator=_WithoutFieldTitles,
     )
     algorithms = {"type": "array", "items": STRING_SCHEMA | {"enum": list(ALGORITHMS.values())}}
     field_errors = {"type": "array", "items": _schema_ref("FieldError")}
-    schemas: Json = generated["$defs"] | {
+    schemas: JsonObject = generated["$defs"] | {
         "UserInfo": _object_schema(
             id=STRING_SCHEMA, username=STRING_SCHEMA, domain=STRING_SCHEMA, algorithms=algorithms
         ),
@@ -125,28 +125,28 @@ def _build_schemas(resources: Collection[Resource]) -> Json:
     }
     for resource in resources:
         items = {"type": "array", "items": _schema_ref(_response_model(resource))}
-        schemas[f"{resource.body.__name__}Page"] = _object_schema(
+        schemas[f"{resource.body_model.__name__}Page"] = _object_schema(
             items=items, next={"type": ["string", "null"]}
         )
     return schemas
 
 
-def _collection_operations(resource: Resource) -> Json:
+def _collection_operations(resource: Resource) -> JsonObject:
     name = resource.name
     page = _build_response(
-        "One page. `next` is null on the last one.", f"{resource.body.__name__}Page"
+        "One page. `next` is null on the last one.", f"{resource.body_model.__name__}Page"
     )
     counts = _build_response("All changes are stored and in effect.", "BatchResult")
     return {
         "get": _build_operation(resource, f"list_{name}", {200: page})
         | {"parameters": list(PAGING_PARAMETERS)},
         "patch": _build_operation(resource, f"change_{name}", {200: counts}, 400, 413)
-        | {"requestBody": _request_body(resource.batch)},
+        | {"requestBody": _request_body(resource.batch_model)},
     }
 
 
-def _record_operations(resource: Resource) -> Json:
-    name, model = resource.singular, _response_model(resource)
+def _record_operations(resource: Resource) -> JsonObject:
+    name, model = resource.singular_name, _response_model(resource)
     written = {200: _build_response("Replaced.", model), 201: _build_response("Created.", model)}
     return {
         "parameters": [
@@ -155,7 +155,7 @@ def _record_operations(resource: Resource) -> Json:
                 "in": "path",
                 "required": True,
                 "description": parameter.description,
-                "schema": parameter.adapter.json_schema(),
+                "schema": parameter.type_adapter.json_schema(),
                 "example": parameter.example,
             }
             for parameter in resource.parameters
@@ -164,7 +164,10 @@ def _record_operations(resource: Resource) -> Json:
             resource, f"get_{name}", {200: _build_response("The record.", model)}, 404
         ),
         "put": _build_operation(resource, f"put_{name}", written, 400, 404, 412, 413)
-        | {"parameters": [IF_NONE_MATCH_PARAMETER], "requestBody": _request_body(resource.body)},
+        | {
+            "parameters": [IF_NONE_MATCH_PARAMETER],
+            "requestBody": _request_body(resource.body_model),
+        },
         "delete": _build_operation(
             resource, f"delete_{name}", {204: {"description": "Deleted."}}, 404
         ),
@@ -172,10 +175,10 @@ def _record_operations(resource: Resource) -> Json:
 
 
 def _build_operation(
-    resource: Resource, operation_id: str, success_responses: dict[int, Json], *errors: int
-) -> Json:
+    resource: Resource, operation_id: str, success_responses: dict[int, JsonObject], *errors: int
+) -> JsonObject:
     failures = {
-        status: _build_response(ERROR_DESCRIPTIONS[status], "Problem", PROBLEM_JSON)
+        status: _build_response(ERROR_DESCRIPTIONS[status], "Problem", PROBLEM_CONTENT_TYPE)
         for status in (*COMMON_ERROR_STATUSES, *errors)
     }
     return {
@@ -193,21 +196,26 @@ def _response_model(resource: Resource) -> str:
 
     Users have a separate response schema, which omits the credentials.
     """
-    return "UserInfo" if resource.body is User else resource.record.__name__
+    return "UserInfo" if resource.body_model is User else resource.record_model.__name__
 
 
-def _request_body(model: type[BaseModel]) -> Json:
+def _request_body(model: type[BaseModel]) -> JsonObject:
     is_required = any(field.is_required() for field in model.model_fields.values())
-    return {"required": is_required, "content": {JSON: {"schema": _schema_ref(model.__name__)}}}
+    return {
+        "required": is_required,
+        "content": {JSON_CONTENT_TYPE: {"schema": _schema_ref(model.__name__)}},
+    }
 
 
-def _build_response(description: str, schema: str, content_type: str = JSON) -> Json:
+def _build_response(
+    description: str, schema: str, content_type: str = JSON_CONTENT_TYPE
+) -> JsonObject:
     return {"description": description, "content": {content_type: {"schema": _schema_ref(schema)}}}
 
 
-def _object_schema(**properties: Json) -> Json:
+def _object_schema(**properties: JsonObject) -> JsonObject:
     return {"type": "object", "properties": properties, "required": list(properties)}
 
 
-def _schema_ref(name: str) -> Json:
+def _schema_ref(name: str) -> JsonObject:
     return {"$ref": SCHEMA_REF_PREFIX + name}

@@ -12,7 +12,12 @@ import orjson
 from pydantic import BaseModel, ValidationError
 
 from workers.provisioning.models import MAX_BATCH_ENTRIES
-from workers.provisioning.problems import FieldPath, Problem, from_validation_error, invalid
+from workers.provisioning.problems import (
+    FieldPath,
+    Problem,
+    from_validation_error,
+    invalid_value_problem,
+)
 from workers.provisioning.resources import RESOURCES, Resource
 from workers.provisioning.store import Entry
 from workers.settings.sections import Config
@@ -47,9 +52,10 @@ class ApiTarget(NamedTuple):
 class WriteRequest:
     """The validated changes of a PUT, DELETE or PATCH."""
 
-    put: list[Entry[Any]] = field(default_factory=list)
-    delete: list[tuple[str, FieldPath]] = field(default_factory=list)  # ids and their locations
-    only_create: bool = False
+    records_to_put: list[Entry[Any]] = field(default_factory=list)
+    # ids and their locations
+    ids_to_delete: list[tuple[str, FieldPath]] = field(default_factory=list)
+    is_create_only: bool = False
 
 
 def find_target(path: str) -> ApiTarget | None:
@@ -68,12 +74,12 @@ def parse_record_id(target: ApiTarget, config: Config) -> str:
     values = []
     for parameter, segment in zip(target.resource.parameters, target.segments, strict=True):
         try:
-            values.append(parameter.adapter.validate_python(unquote(segment, errors="strict")))
+            values.append(parameter.type_adapter.validate_python(unquote(segment, errors="strict")))
         except UnicodeDecodeError:
-            raise invalid((parameter.name,), "is not UTF-8") from None
+            raise invalid_value_problem((parameter.name,), "is not UTF-8") from None
         except ValidationError:
             reason = f'is malformed; an example is "{parameter.example}"'
-            raise invalid((parameter.name,), reason) from None
+            raise invalid_value_problem((parameter.name,), reason) from None
     path = (target.resource.parameters[0].name,)
     return _canonical_id(target.resource, "/".join(values), path, config)
 
@@ -84,15 +90,17 @@ def parse_paging(query: str) -> tuple[str, int]:
     values = dict(pairs)
     for name in values:
         if name not in ("after", "limit"):
-            raise invalid((name,), "is not a query parameter; use after and limit")
+            raise invalid_value_problem((name,), "is not a query parameter; use after and limit")
         if sum(name == other for other, _ in pairs) > 1:
-            raise invalid((name,), "is given more than once")
+            raise invalid_value_problem((name,), "is given more than once")
     after, limit = values.get("after", ""), values.get("limit", str(DEFAULT_PAGE_SIZE))
     if len(after) > MAX_CURSOR_CHARS or "\0" in after:
-        raise invalid(("after",), "must be the value of `next` from the previous page")
+        raise invalid_value_problem(
+            ("after",), "must be the value of `next` from the previous page"
+        )
     is_number = limit.isascii() and limit.isdecimal() and len(limit) < 10
     if not is_number or not 1 <= int(limit) <= MAX_PAGE_SIZE:
-        raise invalid(("limit",), f"must be an integer from 1 to {MAX_PAGE_SIZE}")
+        raise invalid_value_problem(("limit",), f"must be an integer from 1 to {MAX_PAGE_SIZE}")
     return after, int(limit)
 
 
@@ -102,29 +110,35 @@ def parse_put(
     """Parse and validate a provisioning PUT request, and return the write that it asks for."""
     condition = headers.get(b"if-none-match")
     if condition not in (None, b"*"):
-        raise invalid(("If-None-Match",), "must be *, because records have no entity tags")
+        raise invalid_value_problem(
+            ("If-None-Match",), "must be *, because records have no entity tags"
+        )
     fields = _load_json(body)
     if isinstance(fields, dict) and fields.get("id") == record_id:
         del fields["id"]  # lets a client send back what it got from GET
-    entry = Entry(record_id, _validate(resource.body, fields))
-    return WriteRequest(put=[entry], only_create=condition is not None)
+    entry = Entry(record_id, _validate(resource.body_model, fields))
+    return WriteRequest(records_to_put=[entry], is_create_only=condition is not None)
 
 
 def parse_batch(resource: Resource, body: bytes, config: Config) -> WriteRequest:
     """Parse and validate a provisioning PATCH request, and return the writes and deletions that it
     asks for.
     """
-    batch: Any = _validate(resource.batch, _load_json(body))
+    batch: Any = _validate(resource.batch_model, _load_json(body))
     if len(batch.put) + len(batch.delete) > MAX_BATCH_ENTRIES:
-        raise invalid((), f"put and delete may have {MAX_BATCH_ENTRIES:,} entries in total")
+        raise invalid_value_problem(
+            (), f"put and delete may have {MAX_BATCH_ENTRIES:,} entries in total"
+        )
     write = WriteRequest()
     for index, record in enumerate(batch.put):
         record_id = _canonical_id(resource, record.id, ("put", index, "id"), config)
-        write.put.append(Entry(record_id, record, ("put", index)))
+        write.records_to_put.append(Entry(record_id, record, ("put", index)))
     for index, raw_id in enumerate(batch.delete):
         path = ("delete", index)
-        write.delete.append((_canonical_id(resource, raw_id, path, config), path))
-    _reject_duplicates([*((item.id, (*item.path, "id")) for item in write.put), *write.delete])
+        write.ids_to_delete.append((_canonical_id(resource, raw_id, path, config), path))
+    _reject_duplicates(
+        [*((item.id, (*item.path, "id")) for item in write.records_to_put), *write.ids_to_delete]
+    )
     return write
 
 
@@ -132,15 +146,15 @@ def _reject_duplicates(ids: Iterable[tuple[str, FieldPath]]) -> None:
     seen = set()
     for record_id, path in ids:
         if record_id in seen:
-            raise invalid(path, f"{record_id} occurs more than once")
+            raise invalid_value_problem(path, f"{record_id} occurs more than once")
         seen.add(record_id)
 
 
 def _canonical_id(resource: Resource, record_id: str, path: FieldPath, config: Config) -> str:
     try:
-        return resource.store.canonical_id(record_id, config)
+        return resource.store_class.canonical_id(record_id, config)
     except ValueError as error:
-        raise invalid(path, str(error)) from None
+        raise invalid_value_problem(path, str(error)) from None
 
 
 def _load_json(body: bytes) -> Any:

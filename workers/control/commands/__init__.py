@@ -63,7 +63,7 @@ COMMAND_GROUPS: Final[tuple[type[CommandGroup], ...]] = (
 
 
 # OpenSIPS 4 renames dlg_list to dialog:list. This maps each module to the prefix it replaces.
-MODULE_PREFIXES: Final = {
+COMMAND_PREFIX_BY_MODULE: Final = {
     "b2b_logic": "b2b_",
     "clusterer": "clusterer_",
     "dialog": "dlg_",
@@ -107,7 +107,7 @@ CLI_EQUIVALENTS: Final = {
     "reload_routes": "sipherd reload",
     "kill": "sipherd stop",
 }
-SUGGESTION_CUTOFF: Final = 0.7
+MIN_SUGGESTION_SIMILARITY: Final = 0.7
 UNKNOWN_COMMAND_MESSAGE: Final = "unknown MI command"
 STATISTICS_HELP_TOPIC: Final = "statistics"  # the `help` topic that explains the statistics
 
@@ -150,7 +150,7 @@ class CommandRegistry(CommandGroup):
         words = name.replace(".", ":")
         found = self._find_command(words)
         names = [found.__name__] if found else []
-        names = names or get_close_matches(words, self._commands, 3, SUGGESTION_CUTOFF)
+        names = names or get_close_matches(words, self._commands, 3, MIN_SUGGESTION_SIMILARITY)
         return f"Did you mean {' or '.join(names)}? {HELP_HINT}" if names else HELP_HINT
 
     @runs_inline
@@ -244,7 +244,7 @@ def _resolve_command(
 
 def _opensips4_name(name: str) -> str:
     """Return a command's OpenSIPS 4 name. Commands specific to sipherd keep their names."""
-    for module, part in MODULE_PREFIXES.items():
+    for module, part in COMMAND_PREFIX_BY_MODULE.items():
         if name.startswith(part):
             return f"{module}:{name.removeprefix(part)}"
     return OPENSIPS4_NAMES.get(name, name)

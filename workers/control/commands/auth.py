@@ -140,12 +140,12 @@ class AccessCommands(CommandGroup):
     @command
     def address_dump(self) -> dict[str, Any]:
         """List the host addresses in the `address` table."""
-        return self._dump_addresses(wants_hosts=True)
+        return self._dump_addresses(hosts_not_subnets=True)
 
     @command
     def subnet_dump(self) -> dict[str, Any]:
         """List the subnets in the `address` table."""
-        return self._dump_addresses(wants_hosts=False)
+        return self._dump_addresses(hosts_not_subnets=False)
 
     # Dialplan
 
@@ -167,11 +167,13 @@ class AccessCommands(CommandGroup):
             "ATTRIBUTES": decode_for_json(translation.attrs),
         }
 
-    def _dump_addresses(self, wants_hosts: bool) -> dict[str, Any]:
+    def _dump_addresses(self, hosts_not_subnets: bool) -> dict[str, Any]:
         groups = AddressGroups()
         groups.replace_entries(self._read_list_rows(ADDRESSES_LIST))
         listed = [
-            _format_address_row(entry) for entry in groups.entries if _is_host(entry) == wants_hosts
+            _format_address_row(entry)
+            for entry in groups.entries
+            if _is_host(entry) == hosts_not_subnets
         ]
         return {"Partitions": [{"name": "default", "Destinations": listed}]}
 

@@ -13,8 +13,8 @@ from proxy.dialog.bridge import (
     TransferState,
     read_bridge,
     read_transfer_state,
+    record_party_left,
     store_transfer_state,
-    vacate_end,
 )
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
@@ -163,7 +163,9 @@ class B2bCommands(DialogCommandBase):
         if len(tags) != 2:
             found = self._find_dialog(name)
         else:
-            opened = (self._tracker().get_dialog(dialog_key(call_id, tag)) for tag in tags)
+            opened = (
+                self._require_dialog_tracker().get_dialog(dialog_key(call_id, tag)) for tag in tags
+            )
             pairs = zip(opened, reversed(tags), strict=True)
             found = next(
                 (
@@ -189,15 +191,15 @@ class B2bCommands(DialogCommandBase):
             if tag is None:
                 return []
             caller = CallEnd(dialog.key, dialog.did, tag, True)
-            return [SessionParty(caller, record), SessionParty(caller.opposite, record)]
+            return [SessionParty(caller, record), SessionParty(caller.other_party_end, record)]
         partner = bridge.partner
-        other = None if partner is None else self._tracker().get_dialog(partner.key)
+        other = None if partner is None else self._require_dialog_tracker().get_dialog(partner.key)
         if partner is None or other is None or not other.is_live:
             return []
         call_end = CallEnd(dialog.key, dialog.did, bridge.callee_tag, not bridge.is_caller_vacant)
         session_parties = [
             SessionParty(call_end, record),
-            SessionParty(partner.opposite, other.record()),
+            SessionParty(partner.other_party_end, other.record()),
         ]
         return sorted(
             session_parties, key=lambda side: (side.record.created_ms, side.record.dialog_id_number)
@@ -210,7 +212,10 @@ class B2bCommands(DialogCommandBase):
         The transfer is stored in the dialog record, and the worker that owns the call is notified
         to carry it out. If the notification is lost, the timekeeper process repeats it.
         """
-        dialog, now = self._tracker().get_dialog(replaced_party.key), self._tracker().store.wall
+        dialog, now = (
+            self._require_dialog_tracker().get_dialog(replaced_party.key),
+            self._require_dialog_tracker().store.wall,
+        )
         plan = make_server_initiated_transfer(
             replaced_party, target, secrets.token_hex(8).encode(), BRIDGE_COMMAND_NAME
         )
@@ -239,10 +244,10 @@ class B2bCommands(DialogCommandBase):
 
         This only creates the dialog record and notifies a worker, which sends the INVITE.
         """
-        chances = secrets.token_hex(8).encode(), secrets.token_hex(8).encode()
+        tokens = secrets.token_hex(8).encode(), secrets.token_hex(8).encode()
         renegotiate = self._child.config.dialog.renegotiate
         dialog = create_originated_call(
-            self._tracker(), first, second, variables, chances, renegotiate
+            self._require_dialog_tracker(), first, second, variables, tokens, renegotiate
         )
         if dialog is None:
             raise CommandError(
@@ -285,7 +290,7 @@ def create_originated_call(
     plan.needs_transferee_offer = int(renegotiate)
 
     def want(record: DialogRecord) -> bool:
-        vacate_end(record, end)
+        record_party_left(record, end)
         store_transfer_state(record, plan)
         record.next_check_at = tracker.store.wall
         return True

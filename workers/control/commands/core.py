@@ -21,7 +21,7 @@ from workers.control.commands.command import (
 from workers.control.health import database_not_loaded_reason, get_health_sources
 from workers.control.statistics import NodeStatistics
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.log_levels import FIRST_WORKER_ROW, LEVELS
+from workers.runtime.log_levels import FIRST_WORKER_ROW, LEVEL_NUMBER_BY_NAME
 from workers.system.version import VERSION
 
 
@@ -138,13 +138,13 @@ class CoreCommands(CommandGroup):
 
 
 def _parse_log_level(level: str) -> int:
-    if level in LEVELS:
-        return LEVELS[level]
+    if level in LEVEL_NUMBER_BY_NAME:
+        return LEVEL_NUMBER_BY_NAME[level]
     try:
         number = int(level)
     except ValueError:
         raise CommandError(INVALID_PARAMS, f"Invalid params: unknown log level {level}") from None
-    return max(known for known in LEVELS.values() if known <= max(-1, min(number, 4)))
+    return max(known for known in LEVEL_NUMBER_BY_NAME.values() if known <= max(-1, min(number, 4)))
 
 
 class ConnectionCommands(CommandGroup):

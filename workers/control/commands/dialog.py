@@ -12,7 +12,7 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.ended_call import call_history_event, caller_account
 from proxy.dialog.local_requests import HEADER_LINES_PATTERN
 from proxy.dialog.opensips_fields import OPENSIPS_DATA_VARIABLE
-from proxy.dialog.profiles import GATEWAY
+from proxy.dialog.profiles import GATEWAY_PROFILE
 from proxy.dialog.record import read_dialog_id
 from proxy.errors import CorruptRecord, ProfileUnknown
 from proxy.registrar.binding import decode as bindings_of
@@ -26,7 +26,7 @@ from workers.control.commands.command import (
     command,
     decode_for_json,
 )
-from workers.control.commands.dialog_base import DIALOGS_DISABLED, DialogCommandBase
+from workers.control.commands.dialog_base import DIALOGS_DISABLED_MESSAGE, DialogCommandBase
 
 NO_DIALOG_MESSAGE: Final = "No such dialog"
 NO_PROFILE_MESSAGE: Final = "Profile not found"
@@ -170,7 +170,7 @@ class DialogCommands(DialogCommandBase):
     @command
     def profile_get_size(self, profile: str, value: str = "") -> dict[str, Any]:
         """Count the dialogs in a profile, in total or for one value."""
-        tracker = self._tracker()
+        tracker = self._require_dialog_tracker()
         size = self._run_profile_operation(
             lambda: tracker.store.profiles.count_dialogs(
                 profile.encode(), value.encode() or None, int(time.time())
@@ -187,7 +187,7 @@ class DialogCommands(DialogCommandBase):
     @command
     def profile_get_values(self, profile: str) -> list[dict[str, Any]]:
         """List the values of a profile with the number of dialogs for each."""
-        tracker = self._tracker()
+        tracker = self._require_dialog_tracker()
         found = self._run_profile_operation(
             lambda: tracker.store.profiles.sizes_by_value(profile.encode(), int(time.time()))
         )
@@ -206,7 +206,7 @@ class DialogCommands(DialogCommandBase):
         """List BLF and presence subscriptions: all, or those that watch one AoR (user@domain)."""
         table, now = self._child.tables.subscriptions, int(time.time())
         if table is None:
-            raise CommandError(NOT_FOUND, DIALOGS_DISABLED)
+            raise CommandError(NOT_FOUND, DIALOGS_DISABLED_MESSAGE)
         found: list[dict[str, Any]] = []
         for key, payload in self._scan_records(table):
             watched = watched_aor(key)
@@ -217,10 +217,13 @@ class DialogCommands(DialogCommandBase):
     @command
     def list_all_profiles(self) -> dict[str, Any]:
         """List the dialog profiles."""
-        config, names = self._child.config, self._tracker().store.profiles.names
+        config, names = (
+            self._child.config,
+            self._require_dialog_tracker().store.profiles.takes_value_by_name,
+        )
         shown = {*config.dialog.profiles, *config.dialog.profiles_no_value}
         if config.gateways:
-            shown.add(decode_for_json(GATEWAY))
+            shown.add(decode_for_json(GATEWAY_PROFILE))
         found = [(decode_for_json(name), has_value) for name, has_value in names.items()]
         return {"Profiles": [{"name": name, "has value": t} for name, t in found if name in shown]}
 
@@ -254,7 +257,7 @@ class DialogCommands(DialogCommandBase):
         name, value_bytes = profile.encode(), value.encode()
         # validate the profile before leaving any
         self._run_profile_operation(
-            lambda: self._tracker().store.profiles.make_table_key(name, value_bytes)
+            lambda: self._require_dialog_tracker().store.profiles.make_table_key(name, value_bytes)
         )
         if clear_values:
             for other, held in dialog.profiles():
@@ -305,7 +308,7 @@ class DialogCommands(DialogCommandBase):
             raise CommandError(
                 INVALID_PARAMS, "Invalid params: index and counter must not be negative"
             )
-        early, active = self._tracker().store.table.count_early_and_active()
+        early, active = self._require_dialog_tracker().store.table.count_early_and_active()
         shapes: list[dict[str, Any]] = []
         seen = 0
         for seen, dialog in enumerate(self._iter_dialogs(include_ended), 1):
@@ -319,9 +322,9 @@ class DialogCommands(DialogCommandBase):
         """Return the live dialogs that are in a dialog profile with the given value, or with any
         value if `value` is empty.
         """
-        profiles = self._tracker().store.profiles
+        profiles = self._require_dialog_tracker().store.profiles
         name = profile.encode()
-        if name not in profiles.names:
+        if name not in profiles.takes_value_by_name:
             raise CommandError(NOT_FOUND, NO_PROFILE_MESSAGE)
         if value:
             members = self._run_profile_operation(

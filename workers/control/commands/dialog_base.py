@@ -32,7 +32,7 @@ from workers.system.clocks import wall_ms
 MAX_WRITE_ATTEMPTS: Final = 64
 EARLY_STATES: Final = (DialogState.UNCONFIRMED, DialogState.EARLY)
 DIALOG_NOT_FOUND: Final = "Requested Dialog not found"
-DIALOGS_DISABLED: Final = "Dialog tracking is disabled: [dialog] enabled is false"
+DIALOGS_DISABLED_MESSAGE: Final = "Dialog tracking is disabled: [dialog] enabled is false"
 
 
 class DialogCommandBase(CommandGroup):
@@ -40,32 +40,32 @@ class DialogCommandBase(CommandGroup):
 
     def __init__(self, child: ChildProcessContext) -> None:
         super().__init__(child)
-        self._optional_tracker = create_dialog_tracker(child, HybridClock())
+        self._dialog_tracker = create_dialog_tracker(child, HybridClock())
 
     # -- Lookup -------------------------------------------------------------------------------
 
-    def _tracker(self) -> DialogTracker:
-        if self._optional_tracker is None:
-            raise CommandError(NOT_FOUND, DIALOGS_DISABLED)
-        self._optional_tracker.store.set_time(wall_ms())
-        return self._optional_tracker
+    def _require_dialog_tracker(self) -> DialogTracker:
+        if self._dialog_tracker is None:
+            raise CommandError(NOT_FOUND, DIALOGS_DISABLED_MESSAGE)
+        self._dialog_tracker.store.set_time(wall_ms())
+        return self._dialog_tracker
 
-    def _iter_dialogs(self, ended: bool = False) -> Iterator[Dialog]:
+    def _iter_dialogs(self, include_ended: bool = False) -> Iterator[Dialog]:
         """Iterate over all dialogs that have not ended.
 
-        With `ended`, include those retained for `[dialog] delete_delay` (state 5).
+        With `include_ended`, include those retained for `[dialog] delete_delay` (state 5).
         """
-        tracker = self._tracker()
+        tracker = self._require_dialog_tracker()
         for key, _ in self._scan_records(tracker.store.table):
             dialog = tracker.get_dialog(key)
             if dialog is not None and (
-                dialog.is_live or (ended and self._is_in_delete_delay(dialog))
+                dialog.is_live or (include_ended and self._is_in_delete_delay(dialog))
             ):
                 yield dialog
 
     def _is_in_delete_delay(self, dialog: Dialog) -> bool:
         """Return True if an ended dialog is still within its delete delay."""
-        store = self._tracker().store
+        store = self._require_dialog_tracker().store
         return not is_dialog_removable(dialog.encoded_record, store.wall, store.rules.delete_delay)
 
     def _find_dialog(self, dialog_id: str) -> Dialog | None:
@@ -102,7 +102,9 @@ class DialogCommandBase(CommandGroup):
             return
         if headers and not dialog.set_variable(BYE_HEADERS_VARIABLE, headers):
             raise CommandError(INVALID_PARAMS, "The extra headers do not fit into the dialog")
-        dialog.edit_record(partial(mark_for_termination, now=self._tracker().store.wall))
+        dialog.edit_record(
+            partial(mark_for_termination, now=self._require_dialog_tracker().store.wall)
+        )
         send_to_call_owner(self._child, dialog.call_id, InternalMessage.DIALOG_DUE, dialog.key)
 
     def _terminate_via_owner(self, dialog: Dialog) -> None:
@@ -111,7 +113,7 @@ class DialogCommandBase(CommandGroup):
         The ownership is not changed, because only the node that holds the INVITE transaction can
         cancel the call.
         """
-        store = self._tracker().store
+        store = self._require_dialog_tracker().store
         for _ in range(MAX_WRITE_ATTEMPTS):
             payload, commit_stamp = store.read_record(dialog.key)
             if payload is None:

@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from proxy.cluster.destinations import HEALTH_RECORD, GatewayStateStore
-from proxy.dialog.profiles import GATEWAY, gateway_quota
+from proxy.dialog.profiles import GATEWAY_PROFILE, gateway_quota
 from proxy.errors import TableFull
 from proxy.features.gateways.registration import REGISTRATION_STATE_NAMES
 from proxy.gateways import health
@@ -25,17 +25,17 @@ from proxy.shm.gateway_table import (
     CALLS_ANSWERED,
     CALLS_ATTEMPTED,
     CALLS_RINGING,
-    CHANGED_AT,
-    DISABLED,
-    DOWN,
+    IS_DISABLED_FIELD,
+    IS_DOWN_FIELD,
     OVER_CALL_LIMIT,
     OVER_CPS_LIMIT,
-    PAUSED_UNTIL,
+    PAUSED_UNTIL_FIELD,
     POST_DIAL_DELAY_MS,
     REGISTERED_AT,
     REGISTERED_UNTIL,
     REGISTRATION_STATE,
     RESPONSE_TIMEOUTS,
+    STATE_CHANGED_AT_FIELD,
 )
 from proxy.storage.queries import QueryKind, StorageQuery, encode_storage_query
 from proxy.versions.hlc import HybridClock
@@ -137,7 +137,7 @@ class GatewayCommands(GatewayTableCommands):
             {
                 "id": group.database_set_id if group.database_table else title,
                 "Destinations": [
-                    self._format_destination(member, group, full) for member in group.members
+                    self._format_ds_list_entry(member, group, full) for member in group.members
                 ],
             }
             for title, group in self._gateway_sets().items()
@@ -269,7 +269,7 @@ class GatewayCommands(GatewayTableCommands):
     @command
     def dr_number_routing(self, number: str, group_id: int = 0, partition_name: str = "") -> Any:
         """Show the prefix and the gateways that a number would currently be routed by."""
-        found = self._router().find_rule(number, group_id)
+        found = self._require_dynamic_router().find_rule(number, group_id)
         if found is None:
             return "No match"
         prefix, rule = found
@@ -285,7 +285,7 @@ class GatewayCommands(GatewayTableCommands):
         self, carrier_id: str = "", status: str = "", partition_name: str = ""
     ) -> Any:
         """Show the state of all carriers or of one, or enable (1) or disable (0) a carrier."""
-        carriers = self._router().carriers
+        carriers = self._require_dynamic_router().carriers
         used = {
             item.name[1:]: self._is_enabled(item) for item in self._gateway_definitions.carriers
         }
@@ -322,7 +322,10 @@ class GatewayCommands(GatewayTableCommands):
                 )
             }
         return {
-            "Records": [self._format_registrant(registrant) for registrant in self._registrants()]
+            "Records": [
+                self._format_registrant(registrant)
+                for registrant in self._gateways_with_registration()
+            ]
         }
 
     @command
@@ -355,7 +358,7 @@ class GatewayCommands(GatewayTableCommands):
         self._state_table.write_u64(row, REGISTERED_AT, 0)
         return "OK"
 
-    def _registrants(self) -> Iterator[GatewayEntry]:
+    def _gateways_with_registration(self) -> Iterator[GatewayEntry]:
         return (entry for entry in unique_gateway_entries(self._gateway_sets()) if entry.register)
 
     def _find_registrant(
@@ -366,7 +369,7 @@ class GatewayCommands(GatewayTableCommands):
         The values are those that `reg_list` shows. A gateway without a configured contact matches
         any contact. If no gateway matches, raise CommandError with the message `not_found_message`.
         """
-        for entry in self._registrants():
+        for entry in self._gateways_with_registration():
             where = entry.registrar or entry.uri
             if (entry.aor, entry.contact or contact, where) == (aor, contact, registrar):
                 return entry
@@ -397,7 +400,7 @@ class GatewayCommands(GatewayTableCommands):
     def _gateway_sets(self) -> dict[str, GatewaySetDefinition]:
         if self._gateway_definitions.reload_if_changed(self._child.config.gateways):
             for entry in (
-                *unique_gateway_entries(self._gateway_definitions.groups),
+                *unique_gateway_entries(self._gateway_definitions.gateway_sets),
                 *self._gateway_definitions.carriers,
             ):
                 with suppress(TableFull):
@@ -406,7 +409,7 @@ class GatewayCommands(GatewayTableCommands):
             sync_gateway_disabled_flags(
                 self._gateway_definitions, self._state_table, self._replicated_states
             )
-        return self._gateway_definitions.groups
+        return self._gateway_definitions.gateway_sets
 
     def _find_sets(self, name: str) -> list[GatewaySetDefinition]:
         """Return the gateway sets that match a set name or id given by the operator.
@@ -420,7 +423,7 @@ class GatewayCommands(GatewayTableCommands):
         matching = [item for title, item in groups.items() if title.rpartition(":")[2] == last]
         return sorted(matching, key=lambda item: item.database_table != DISPATCHER_TABLE)
 
-    def _router(self) -> DynamicRouter:
+    def _require_dynamic_router(self) -> DynamicRouter:
         self._gateway_sets()
         router = build_gateways(self._gateway_definitions, self._state_table).router
         if router is None:
@@ -429,24 +432,24 @@ class GatewayCommands(GatewayTableCommands):
 
     def _set_enabled(self, entry: GatewayEntry, enabled: bool) -> None:
         set_enabled_override(entry, enabled, self._replicated_states, wall_ms())
-        self._state_table.write_u32(self._state_row(entry), DISABLED, not enabled)
+        self._state_table.write_u32(self._state_row(entry), IS_DISABLED_FIELD, not enabled)
 
     def _is_enabled(self, entry: GatewayEntry) -> bool:
         return not self._state_table.is_disabled(self._state_row(entry))
 
     def _is_usable(self, entry: GatewayEntry) -> bool:
         row = self._state_row(entry)
-        return self._is_enabled(entry) and not self._state_table.read_u32(row, DOWN)
+        return self._is_enabled(entry) and not self._state_table.read_u32(row, IS_DOWN_FIELD)
 
     def _active_calls(self, entry: GatewayEntry) -> int:
-        return self._profile_size(entry.name.encode())
+        return self._count_gateway_calls(entry.name.encode())
 
-    def _profile_size(self, name: bytes) -> int:
+    def _count_gateway_calls(self, name: bytes) -> int:
         profiles = self._child.tables.profiles
         return (
             0
             if profiles is None
-            else profiles.member_count(GATEWAY + b"\0" + name, int(time.time()))
+            else profiles.member_count(GATEWAY_PROFILE + b"\0" + name, int(time.time()))
         )
 
     def _format_resources(self, entry: GatewayEntry) -> list[dict[str, Any]]:
@@ -454,7 +457,7 @@ class GatewayCommands(GatewayTableCommands):
 
         A call that was routed without naming a resource counts against every resource.
         """
-        loads = {name: self._profile_size(name) for name in entry.resource_limits}
+        loads = {name: self._count_gateway_calls(name) for name in entry.resource_limits}
         unnamed = self._active_calls(entry) - sum(loads.values())
         found = []
         for resource, limit in entry.call_limits_by_resource.items():
@@ -465,13 +468,13 @@ class GatewayCommands(GatewayTableCommands):
             found.append({"name": resource, "max": limit, "load": unnamed + loads.get(name, 0)})
         return found
 
-    def _format_destination(
-        self, entry: GatewayEntry, group: GatewaySetDefinition, full: bool
+    def _format_ds_list_entry(
+        self, entry: GatewayEntry, gateway_set: GatewaySetDefinition, full: bool
     ) -> dict[str, Any]:
         row = self._state_row(entry)
-        down = self._state_table.read_u32(row, DOWN)
+        down = self._state_table.read_u32(row, IS_DOWN_FIELD)
         state = "Probing" if down else "Active"
-        shown = {
+        output = {
             "URI": entry.uri,
             "state": "Inactive" if self._state_table.is_disabled(row) else state,
             "first_hit_counter": self._state_table.read_counter(row, CALLS_ATTEMPTED),
@@ -480,17 +483,19 @@ class GatewayCommands(GatewayTableCommands):
         }
         if full:
             priority = (
-                -entry.priority if group.database_table == DISPATCHER_TABLE else entry.priority
+                -entry.priority
+                if gateway_set.database_table == DISPATCHER_TABLE
+                else entry.priority
             )
-            shown |= {"weight": entry.weight, "priority": priority}
-            shown |= {"description": entry.description} if entry.description else {}
-        return shown
+            output |= {"weight": entry.weight, "priority": priority}
+            output |= {"description": entry.description} if entry.description else {}
+        return output
 
     def _drouting_state(self, entry: GatewayEntry) -> str:
         row = self._state_row(entry)
         if self._state_table.is_disabled(row):
             return "Disabled MI"
-        if not self._state_table.read_u32(row, DOWN):
+        if not self._state_table.read_u32(row, IS_DOWN_FIELD):
             return "Active"
         return "Inactive" if entry.probing == PROBE_NEVER else "Probing"
 
@@ -502,19 +507,19 @@ class GatewayCommands(GatewayTableCommands):
 
     def _format_gateway(self, entry: GatewayEntry, state_by_site: dict[str, str]) -> dict[str, Any]:
         table, row = self._state_table, self._state_row(entry)
-        down = bool(table.read_u32(row, DOWN))
+        down = bool(table.read_u32(row, IS_DOWN_FIELD))
         attempted_calls, ringing_calls = (
             table.read_counter(row, CALLS_ATTEMPTED),
             table.read_counter(row, CALLS_RINGING),
         )
-        pause_left_ms = table.read_u64(row, PAUSED_UNTIL) - wall_ms()
+        pause_left_ms = table.read_u64(row, PAUSED_UNTIL_FIELD) - wall_ms()
         return {
             "name": entry.name,
             "uri": entry.uri,
             "enabled": not table.is_disabled(row),
             "up": not down,
             "reason": table.down_reason(row).decode("utf-8", "replace") if down else "",
-            "since": table.read_u64(row, CHANGED_AT) or None,
+            "since": table.read_u64(row, STATE_CHANGED_AT_FIELD) or None,
             "rests_seconds": max(0, pause_left_ms // 1_000),
             "calls": self._active_calls(entry),
             "most_calls": entry.calls or None,
@@ -571,7 +576,7 @@ class GatewayCommands(GatewayTableCommands):
         self._gateway_sets()
         read = (
             entry
-            for group in self._gateway_definitions.groups.values()
+            for group in self._gateway_definitions.gateway_sets.values()
             if group.database_table
             for entry in group.members
         )
@@ -584,5 +589,5 @@ def _yes_or_no(value: bool) -> str:
     return "yes" if value else "no"
 
 
-def _format_attrs(entry: GatewayEntry, name: str) -> dict[str, str]:
-    return {name: entry.attrs} if entry.attrs else {}
+def _format_attrs(entry: GatewayEntry, output_key: str) -> dict[str, str]:
+    return {output_key: entry.attrs} if entry.attrs else {}

@@ -20,14 +20,14 @@ def load_help() -> dict[str, dict[str, Any]]:
 
 def describe_parameters(method: Callable[..., Any]) -> dict[str, str]:
     """Return the description of each parameter of an unbound command method, in their order."""
-    texts = load_help()["common_parameters"] | _section(method.__name__).get("parameters", {})
+    texts = load_help()["common_parameters"] | _help_section(method.__name__).get("parameters", {})
     _, *names = inspect.signature(method).parameters
     return {name: texts[name] for name in names}
 
 
 def describe_fields(command: str) -> dict[str, str]:
     """Return the description of each field in a command's result, at any depth."""
-    section = _section(command)
+    section = _help_section(command)
     inherited = describe_fields(section["like"]) if "like" in section else {}
     return {**section.get("fields", {}), **inherited}
 
@@ -35,8 +35,8 @@ def describe_fields(command: str) -> dict[str, str]:
 def describe_result(command: str) -> str:
     """Return one sentence about a command's result as a whole."""
     default = "The following fields." if describe_fields(command) else '"OK".'
-    return str(_section(command).get("result", default))
+    return str(_help_section(command).get("result", default))
 
 
-def _section(command: str) -> dict[str, Any]:
+def _help_section(command: str) -> dict[str, Any]:
     return load_help().get(command, {})

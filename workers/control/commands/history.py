@@ -10,7 +10,7 @@ from typing import Any, Final
 from proxy.dialog.rejection_sources import NO_PHONE, PASSWORD
 from proxy.errors import ShmError
 from proxy.registrar.binding import Binding
-from proxy.registrar.layout import PUSH_TOKEN, REGISTERED_SINCE
+from proxy.registrar.layout import PUSH_TOKEN_FIELD, REGISTERED_SINCE_FIELD
 from proxy.shm.event_ring import normalize_search_name
 from proxy.shm.history import (
     DUPLICATE_SEARCH_DEPTH,
@@ -42,11 +42,11 @@ from workers.control.number_matching import (
 )
 from workers.tables.runtime_dir import HISTORY_FILE
 
-MAX_EVENTS: Final = 1_000
+MAX_LISTED_EVENTS: Final = 1_000
 # how many recent events are scanned for phones that are not registered
 MAX_SCANNED_EVENTS: Final = 20_000
 # The names under which `history` shows these fields of a `HistoryEvent`.
-RELEASED_FIELD_NAMES: Final = {
+OUTPUT_NAME_BY_EVENT_FIELD: Final = {
     "user": "who",
     "callee_aor": "other",
     "rejected_by": "refuser",
@@ -59,7 +59,7 @@ STATE_REACHABLE, STATE_PUSH_ONLY, STATE_OFFLINE, STATE_WRONG_PASSWORD = (
     "gone",
     "wrong password",
 )
-STATES: Final = (STATE_WRONG_PASSWORD, STATE_OFFLINE, STATE_PUSH_ONLY, STATE_REACHABLE)
+PHONE_STATE_ORDER: Final = (STATE_WRONG_PASSWORD, STATE_OFFLINE, STATE_PUSH_ONLY, STATE_REACHABLE)
 
 
 class HistoryCommands(CommandGroup):
@@ -74,7 +74,7 @@ class HistoryCommands(CommandGroup):
         history, found = self._open_history(), []
         names = self.resolve_search_term(about)
         search_key = names[0] if len(names) == 1 else about.strip().encode()
-        for event in history.search(search_key, max(1, min(count, MAX_EVENTS))):
+        for event in history.search(search_key, max(1, min(count, MAX_LISTED_EVENTS))):
             row = {
                 "time": _format_timestamp_ms(event.last_ms),
                 "event": describe_history_event(history, event, search_key),
@@ -106,8 +106,8 @@ class HistoryCommands(CommandGroup):
             for row in self._unregistered_phones(listed_aors)
             if part in row["phone"].lower().encode()
         ]
-        rows.sort(key=lambda row: (STATES.index(row["state"]), row["phone"]))
-        counts = {state: sum(row["state"] == state for row in rows) for state in STATES}
+        rows.sort(key=lambda row: (PHONE_STATE_ORDER.index(row["state"]), row["phone"]))
+        counts = {state: sum(row["state"] == state for row in rows) for state in PHONE_STATE_ORDER}
         return {**counts, "Phones": rows[: max(1, count)]}
 
     def _format_phone(self, key: bytes, bindings: list[Binding]) -> dict[str, str]:
@@ -117,8 +117,8 @@ class HistoryCommands(CommandGroup):
         reachable by push, then unreachable.
         """
         states = [(self._binding_state(item), item) for item in bindings]
-        state, best = max(states, key=lambda item: STATES.index(item[0]))
-        since = int(best.extensions.get(REGISTERED_SINCE, b"0")) or best.modified
+        state, best = max(states, key=lambda item: PHONE_STATE_ORDER.index(item[0]))
+        since = int(best.extensions.get(REGISTERED_SINCE_FIELD, b"0")) or best.modified
         source = best.received or best.contact.partition(b":")[2].rpartition(b"@")[2]
         return {
             "phone": decode_for_json(key),
@@ -135,7 +135,7 @@ class HistoryCommands(CommandGroup):
         is_open = not flow or streams is None or streams.flow_tables.is_open(flow)
         if is_open and not binding.is_unresponsive:
             return STATE_REACHABLE
-        return STATE_PUSH_ONLY if PUSH_TOKEN in binding.extensions else STATE_OFFLINE
+        return STATE_PUSH_ONLY if PUSH_TOKEN_FIELD in binding.extensions else STATE_OFFLINE
 
     def _unregistered_phones(self, registered_aors: set[bytes]) -> Iterator[dict[str, str]]:
         """Yield a `phone_list` row for each AoR that is in the event history but is not registered.
@@ -237,7 +237,7 @@ def _describe_offline_since(history: History, call: HistoryEvent) -> str:
 
     before = (
         event
-        for event in islice(history.events_for_user(call.callee_aor), MAX_EVENTS)
+        for event in islice(history.events_for_user(call.callee_aor), MAX_LISTED_EVENTS)
         if event.kind not in (EventKind.CALL, EventKind.REFUSED) and event.at_ms <= call.at_ms
     )
     # A slightly older event may have recurred after the newest one.
@@ -259,7 +259,7 @@ def _format_timestamp_ms(at_ms: int) -> str:
 def _event_fields(event: HistoryEvent) -> dict[str, Any]:
     """Return an event's raw fields for machine-readable output."""
     fields = {
-        RELEASED_FIELD_NAMES.get(name, name): value for name, value in event._asdict().items()
+        OUTPUT_NAME_BY_EVENT_FIELD.get(name, name): value for name, value in event._asdict().items()
     }
     fields["kind"] = EventKind(event.kind).name.lower() if event.kind in list(EventKind) else ""
     return {

@@ -12,7 +12,12 @@ from proxy.limits import bounds
 from proxy.registrar.binding import Binding, decode
 from proxy.registrar.contact_id import contact_id
 from proxy.registrar.edit import LocationEditor
-from proxy.registrar.layout import BEHIND_NAT, OPERATOR_FLAG_SHIFT, REGISTERED_SINCE, REMOVED
+from proxy.registrar.layout import (
+    BEHIND_NAT,
+    OPERATOR_FLAG_SHIFT,
+    REGISTERED_SINCE_FIELD,
+    TOMBSTONE_FLAG,
+)
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.sip.headers import parse_contacts
 from proxy.sip.socket_names import to_opensips_socket
@@ -35,7 +40,7 @@ from workers.system.version import VERSION
 LOCATION_TABLE_NAME: Final = "location"
 CONTROL_CALL_ID: Final = b"added-by-sipherd-ctl"
 NAT_CFLAG_NAME: Final = "NAT"  # the cflag's name in OpenSIPS' default script
-MAX_USER_FLAGS: Final = (REMOVED >> OPERATOR_FLAG_SHIFT) - 1
+MAX_USER_FLAGS: Final = (TOMBSTONE_FLAG >> OPERATOR_FLAG_SHIFT) - 1
 
 _URI_SCHEME_PATTERN: Final = re.compile(r"(?:sips?|tel|urn):", re.IGNORECASE)
 
@@ -166,7 +171,9 @@ def live_bindings(payload: bytes) -> list[Binding] | None:
     Return None if all bindings are removed, and an empty list if the record is corrupt.
     """
     try:
-        return [binding for binding in decode(payload) if not binding.flags & REMOVED] or None
+        return [
+            binding for binding in decode(payload) if not binding.flags & TOMBSTONE_FLAG
+        ] or None
     except CorruptRecord:
         return []
 
@@ -197,8 +204,8 @@ def _format_contact(key: bytes, binding: Binding, now: int) -> dict[str, Any]:
     shape["Cflags"] = NAT_CFLAG_NAME if binding.flags & BEHIND_NAT else ""
     shape["Socket"] = decode_for_json(to_opensips_socket(binding.socket)) if binding.socket else ""
     shape["Methods"] = binding.methods
-    if REGISTERED_SINCE in binding.extensions:
-        shape["Since"] = time.ctime(int(binding.extensions[REGISTERED_SINCE]))
+    if REGISTERED_SINCE_FIELD in binding.extensions:
+        shape["Since"] = time.ctime(int(binding.extensions[REGISTERED_SINCE_FIELD]))
     if binding.instance:
         shape["SIP_instance"] = decode_for_json(binding.instance)
     return shape

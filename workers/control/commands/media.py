@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from proxy.gateways import health
 from proxy.gateways.gateway import GatewayEntry
-from proxy.shm.gateway_table import DISABLED, DOWN
+from proxy.shm.gateway_table import IS_DISABLED_FIELD, IS_DOWN_FIELD
 from workers.control.commands.command import (
     NOT_FOUND,
     SERVER_ERROR,
@@ -65,7 +65,9 @@ class MediaCommands(GatewayTableCommands):
         if enable == ENABLE_AFTER_PROBE:
             health.set_gateway_health(self._state_table, row, True, b"to be probed", now_ms)
         self._state_table.write_u32(
-            row, DISABLED, not is_relay_enabled_in_any_set(sets, entry, self._replicated_states)
+            row,
+            IS_DISABLED_FIELD,
+            not is_relay_enabled_in_any_set(sets, entry, self._replicated_states),
         )
         return "OK"
 
@@ -87,7 +89,7 @@ class MediaCommands(GatewayTableCommands):
 
     def _format_relay(self, set_id: int, index: int, entry: GatewayEntry) -> dict[str, Any]:
         row = self._state_row(entry)
-        down = int(self._state_table.read_u32(row, DOWN))
+        down = int(self._state_table.read_u32(row, IS_DOWN_FIELD))
         return {
             "url": f"udp:{entry.uri}",
             "index": index,

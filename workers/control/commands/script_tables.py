@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from proxy.script_tables.record import NEVER_EXPIRES, Value
+from proxy.script_tables.record import NEVER_EXPIRES, TableValue
 from proxy.script_tables.table import (
     ScriptTable,
     ScriptTableContext,
@@ -109,7 +109,7 @@ class ScriptTableCommands(CommandGroup):
         return ScriptTable(name, child.tables.script_tables[name], settings.seconds, writer)
 
 
-def _format_value(value: Value, expires_at_ms: int) -> dict[str, Any]:
+def _format_value(value: TableValue, expires_at_ms: int) -> dict[str, Any]:
     left = (
         {}
         if expires_at_ms == NEVER_EXPIRES

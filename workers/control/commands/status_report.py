@@ -64,13 +64,13 @@ class StatusReportCommands(CommandGroup):
     @command
     def sr_get_status(self, group: str, identifier: str = "") -> dict[str, Any]:
         """Show whether an identifier of a status group is ready; "all" checks every one."""
-        parts = self._identifiers(group)
+        parts = self._component_statuses(group)
         if identifier.lower() == ALL_IDENTIFIERS or (not identifier and len(parts) != 1):
             is_ready = all(part.status > 0 for part in parts)
             return _format_status(
                 StatusReportEntry(ALL_IDENTIFIERS, READY if is_ready else NOT_READY, "aggregated")
             )
-        return _format_status(_find_identifier(parts, identifier or parts[0].name))
+        return _format_status(_find_component_status(parts, identifier or parts[0].name))
 
     @command
     def sr_list_status(self, group: str = "") -> list[dict[str, Any]]:
@@ -83,7 +83,9 @@ class StatusReportCommands(CommandGroup):
         identifier.
         """
         if identifier:
-            return _format_reports(_find_identifier(self._identifiers(group), identifier))
+            return _format_reports(
+                _find_component_status(self._component_statuses(group), identifier)
+            )
         return self._format_group(
             group, lambda part: {"Name": part.name, "Reports": _format_reports(part)}
         )
@@ -92,7 +94,10 @@ class StatusReportCommands(CommandGroup):
     def sr_list_identifiers(self, group: str = "") -> Any:
         """List the status identifiers of all groups or of one."""
         if group:
-            return {"Group": group, "Identifiers": [part.name for part in self._identifiers(group)]}
+            return {
+                "Group": group,
+                "Identifiers": [part.name for part in self._component_statuses(group)],
+            }
         return [
             self.sr_list_identifiers(status_reader)
             for status_reader in self._status_readers_by_group
@@ -106,21 +111,21 @@ class StatusReportCommands(CommandGroup):
         If `group` is empty, format all groups.
         """
         if group:
-            return [formatter(part) for part in self._identifiers(group)]
+            return [formatter(part) for part in self._component_statuses(group)]
         return [
             {"Name": status_reader, "Identifiers": self._format_group(status_reader, formatter)}
             for status_reader in self._status_readers_by_group
         ]
 
-    def _identifiers(self, group: str) -> list[StatusReportEntry]:
+    def _component_statuses(self, status_group: str) -> list[StatusReportEntry]:
         """Return the status of each component (OpenSIPS: identifier) in a group such as "gateways".
 
         The list is empty if the server does not use the feature that the group reports on.
         """
-        if group not in self._status_readers_by_group:
+        if status_group not in self._status_readers_by_group:
             raise CommandError(NOT_FOUND, "Group not found", "`sr_list_identifiers` lists them.")
         with suppress(CommandError):
-            return list(self._status_readers_by_group[group]())
+            return list(self._status_readers_by_group[status_group]())
         return []
 
     def _server_status(self) -> Iterator[StatusReportEntry]:
@@ -153,7 +158,7 @@ class StatusReportCommands(CommandGroup):
             yield StatusReportEntry(str(item["cluster_id"]), status, item["why"])
 
 
-def _find_identifier(entries: list[StatusReportEntry], name: str) -> StatusReportEntry:
+def _find_component_status(entries: list[StatusReportEntry], name: str) -> StatusReportEntry:
     """Return the status entry of the component with the given name, or raise CommandError."""
     for part in entries:
         if part.name == name:

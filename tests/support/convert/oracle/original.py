@@ -74,7 +74,7 @@ def fill_database(database: sqlite3.Connection, case: Case) -> None:
 class PolledNetwork(SocketNetwork):
     """Asks the server whether it is idle, instead of waiting for silence."""
 
-    quiet_s = 0.0
+    idle_timeout_s = 0.0
 
     def __init__(self, peers: list[tuple[str, int]]) -> None:
         super().__init__(SERVER, peers)
@@ -158,7 +158,7 @@ def _play_group(cases: list[Case], directory: Path) -> Results:
         past: set[bytes] = set()
         for number, case in enumerate(cases):
             network.ask(f"c{number}")
-            network.quiet_s = 0.15 if "tcp" in f"{case}".lower() else 0.0  # other processes
+            network.idle_timeout_s = 0.15 if "tcp" in f"{case}".lower() else 0.0  # other processes
             player = ScenarioPlayer(network, DOMAIN, call_label(case))
             player.past_call_ids = past
             results[case.name] = [player.play(each) for each in case.scenarios]

@@ -704,7 +704,7 @@ def test_request_handed_to_another_worker_is_not_a_failed_attempt(
     here: AuthWorld, alice: Phone
 ) -> None:
     line = alice.answering(alice.asked()[0])
-    here.worker.hand_over = lambda listener, source, data: True
+    here.worker.hand_over_to_owner = lambda listener, source, data: True
     assert alice.send(headers=line) == []
     assert (here.count("sipherd:auth_wrong"), here.log.events, here.database.asked) == (0, [], [])
 

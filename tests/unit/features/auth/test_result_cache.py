@@ -21,7 +21,7 @@ NOW = 1_700_000_000
 class OvertakenTable(QueryCacheTable):
     """A table in which another process commits between snapshot and commit, `times` times."""
 
-    KIND = b"answers"
+    FILE_KIND = b"answers"
     times = 0
 
     def read_with_commit_stamp(self, key: bytes) -> tuple[bytes | None, int]:

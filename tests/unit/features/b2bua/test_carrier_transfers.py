@@ -3,7 +3,7 @@
 import pytest
 
 from proxy.features.auth.address_groups import AddressGroups
-from proxy.shm.shards import SHARDS
+from proxy.shm.shards import SHARD_COUNT
 from proxy.sip.scanner import hash_call_id
 from proxy.sip.sdp import parse_sdp
 from tests.support.b2bua.answered_call import Call
@@ -76,7 +76,7 @@ def test_target_gets_new_call_id_of_same_worker(tmp_path):
     harness = BlindTransfer(tmp_path)
     old, new = (phone.last("INVITE").call_id for phone in (harness.second, harness.third))
     assert old != new
-    assert hash_call_id(old) % SHARDS == hash_call_id(new) % SHARDS
+    assert hash_call_id(old) % SHARD_COUNT == hash_call_id(new) % SHARD_COUNT
 
 
 def test_target_gets_privacy_and_forwarding_history(tmp_path):

@@ -4,7 +4,7 @@ import pytest
 
 from proxy.dialog.bridge import Bridge
 from proxy.dialog.decoded import DialogRecord, decode
-from proxy.dialog.profiles import GATEWAY, PARKED_PROFILE
+from proxy.dialog.profiles import GATEWAY_PROFILE, PARKED_PROFILE
 from proxy.features.b2bua.local_leg import free_parking_slot
 from proxy.features.b2bua.offer_answer import is_valid_sdp_answer
 from proxy.features.b2bua.parking import parking_user_uri
@@ -108,7 +108,7 @@ class LostRetrieval(ParkRetrieval):
 
     def call(self, phone, said: str) -> None:
         if phone is self.desk:
-            self.world.worker.hand_over = lambda *told: True
+            self.world.worker.hand_over_to_owner = lambda *told: True
         super().call(phone, said)
 
 
@@ -416,7 +416,7 @@ def test_leaving_a_slot_keeps_other_profiles(tmp_path):
     call_parking_slot(harness)
     ((key, _),) = harness.world.dialog_table.scan(0, 9)[0]
     dialog = harness.world.bridge_manager.load_dialog(key)
-    assert dialog.join_profile(GATEWAY, b"carrier", 0)
+    assert dialog.join_profile(GATEWAY_PROFILE, b"carrier", 0)
     assert dialog.join_profile(PARKED_PROFILE, b"702@example.com", 1)
     free_parking_slot(dialog)
-    assert dialog.profiles() == [(GATEWAY, b"carrier")]
+    assert dialog.profiles() == [(GATEWAY_PROFILE, b"carrier")]

@@ -10,8 +10,8 @@ from proxy.dialog.bridge import (
     STEP_CALLING_TARGET,
     CallEnd,
     TransferState,
+    record_party_left,
     store_transfer_state,
-    vacate_end,
 )
 from proxy.dialog.record import find_leg_offset
 from proxy.features.b2bua.remote_party import OtherSide
@@ -85,7 +85,7 @@ def withhold(record) -> None:
         (lambda record: setattr(record, "from_uri", b"sip:nobody@example.com"), False),
         (withhold, True),
         (lambda record: store_transfer_state(record, TransferState(STEP_CALLING_TARGET)), False),
-        (lambda record: vacate_end(record, CallEnd(record.key, b"", b"", True)), False),
+        (lambda record: record_party_left(record, CallEnd(record.key, b"", b"", True)), False),
     ],
 )
 def test_refer_is_not_left_to_phone_once_proxy_has_begun_a_transfer(change, takes) -> None:

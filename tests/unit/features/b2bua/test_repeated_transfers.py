@@ -137,11 +137,13 @@ def test_response_handed_over_reaches_worker_that_sent_request(tmp_path):
     harness = BlindTransfer(tmp_path)
     bridge_manager, brought = harness.world.bridge_manager, []
     harness.answer(harness.third, THIRD)
-    harness.world.worker.hand_over = lambda listener, source, data: not brought.append(data)
+    harness.world.worker.hand_over_to_owner = lambda listener, source, data: (
+        not brought.append(data)
+    )
     assert bridge_manager.send_to_owning_worker(
         transferred_call_key(harness), harness.carrier.reply(200, "INVITE", SDP, body=CARRIER)
     )
-    harness.world.worker.hand_over = None
+    harness.world.worker.hand_over_to_owner = None
     bridge_manager.on_worker_message(brought[0][1:])
     harness.turn()
     assert harness.new_methods(harness.carrier) == ["INVITE", "ACK"]

@@ -7,8 +7,8 @@ from proxy.dialog.bridge import (
     STEP_AWAITING_OFFER,
     CallEnd,
     TransferState,
+    record_party_left,
     store_transfer_state,
-    vacate_end,
 )
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.layout import AUTHENTICATED_FROM
@@ -141,7 +141,7 @@ def test_local_user_is_billed_when_authentication_is_off(is_caller, other):
     record = DialogRecord(b"c\0a", from_uri=names[0], to_uri=names[1], callees=[Leg(b"b")])
     ours = CallEnd(record.key, b"", b"b", is_caller)
     user = resume.billed_user_for_command(
-        PolicyKit().world.worker, [(record, ours.opposite), (record, ours)]
+        PolicyKit().world.worker, [(record, ours.other_party_end), (record, ours)]
     )
     assert user.aor == b"bob@example.com"
 
@@ -164,7 +164,7 @@ def test_leg_claimed_by_one_transfer_is_denied_to_another():
     )
     assert not request_target_offer(bridge_manager, b"another call", transfer_state, b"", b"")
     assert bridge_manager.load_dialog(before.key).edit_record(
-        lambda record: vacate_end(record, caller, caller) is None
+        lambda record: record_party_left(record, caller, caller) is None
     )
     assert not request_target_offer(bridge_manager, b"a call", transfer_state, b"", b"")
 
@@ -194,7 +194,7 @@ def test_transferee_is_not_moved_into_ended_call():
             ),
             False,
         ),
-        (lambda record, leg: vacate_end(record, CallEnd(b"", b"", leg.tag, True)), False),
+        (lambda record, leg: record_party_left(record, CallEnd(b"", b"", leg.tag, True)), False),
         (lambda record, leg: setattr(record.caller, "contact", b"sip:else@192.0.2.9"), False),
     ],
 )
@@ -289,13 +289,13 @@ def test_worker_that_owns_call_is_notified_to_continue():
     both = [B2bEntity(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
     dialog = create_originated_call(bridge_manager.tracker, *both, {}, (b"one", b"two"))
     brought: list[tuple[int, bytes, bytes]] = []
-    worker.hand_over = lambda *what: not brought.append(what)
+    worker.hand_over_to_owner = lambda *what: not brought.append(what)
     bridge_manager.notify_owning_worker(dialog.key)
     assert kit.world.collect() == []
     ((listener, _, data),) = brought
     assert (listener, data[0]) == (INTERNAL_LISTENER, DIALOG_DUE_MESSAGE)
     assert datagram_call_id_hash(data) == hash_call_id(dialog.key.partition(b"\0")[0])
-    worker.hand_over = None
+    worker.hand_over_to_owner = None
     bridge_manager.on_worker_message(data[1:])
     assert [datagram.line for datagram in kit.world.collect()] == [
         "INVITE sip:carol@192.0.2.3:5060"

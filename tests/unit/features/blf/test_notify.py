@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.features.blf.notify import LAST_INITIAL_NOTIFY_NUMBER, NotifySender
+from proxy.features.blf.notify import MAX_INITIAL_NOTIFY_CSEQ, NotifySender
 from proxy.registrar.binding import Binding
 from proxy.subscriptions.notification import Notification
 from proxy.subscriptions.subscriptions import (
@@ -49,15 +49,15 @@ def test_each_notify_is_a_new_transaction(flow):
 @pytest.mark.parametrize(
     ("number", "left"),
     [
-        (LAST_INITIAL_NOTIFY_NUMBER, 60),
-        (LAST_INITIAL_NOTIFY_NUMBER + 1, 60),
-        (LAST_INITIAL_NOTIFY_NUMBER + 1, 0),
+        (MAX_INITIAL_NOTIFY_CSEQ, 60),
+        (MAX_INITIAL_NOTIFY_CSEQ + 1, 60),
+        (MAX_INITIAL_NOTIFY_CSEQ + 1, 0),
     ],
 )
 def test_first_notify_times_out_early_and_final_timeout_is_not_logged(flow, number, left):
     send_notify(flow, number, left)
     flow.run(["wait 10.1"])
-    assert bool(flow.run(["wait 30"])) == (number > LAST_INITIAL_NOTIFY_NUMBER)
+    assert bool(flow.run(["wait 30"])) == (number > MAX_INITIAL_NOTIFY_CSEQ)
     assert [event for _, event, _ in flow.world.log.events] == [
         "NOTIFY to subscriber timed out"
     ] * bool(left)

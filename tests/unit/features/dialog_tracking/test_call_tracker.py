@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from proxy.api.request import Request
-from proxy.core.reject_reasons import MAX_FIELD_BYTES
-from proxy.dialog.deadlines import OPTIONS_PING
+from proxy.core.reject_reasons import MAX_CDR_FIELD_BYTES
+from proxy.dialog.deadlines import OPTIONS_PING_FLAGS
 from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.layout import BYE_TO_CALLEE, LEG_NOT_REGISTERED
+from proxy.dialog.layout import BYE_TO_CALLEE_PENDING, LEG_NOT_REGISTERED
 from proxy.dialog.local_requests import RequestContent
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState, EndReason
@@ -83,7 +83,7 @@ def test_policy_sets_dialog_lifetime(tmp_path: Path, steps: list[str]) -> None:
     kit.answer(invite, 200)
     (record,) = records(kit.world.dialog_table)
     assert (record.timeout_at, record.sharing_tag) == (kit.world.worker.wall + 60, b"east")
-    assert record.flags & OPTIONS_PING == OPTIONS_PING
+    assert record.flags & OPTIONS_PING_FLAGS == OPTIONS_PING_FLAGS
     assert not record.callees[0].flags & LEG_NOT_REGISTERED, "it went where it came for"
 
 
@@ -103,7 +103,7 @@ def test_second_relay_extends_setup_timeout(tmp_path: Path) -> None:
     kit.answer(first, 100), kit.world.wait(100), kit.answer(first, 486)
     (record,) = records(kit.world.dialog_table)
     worker = kit.world.worker
-    assert record.next_check_at == worker.wall + worker.dialogs.store.rules.setup_seconds
+    assert record.next_check_at == worker.wall + worker.dialogs.store.rules.setup_timeout_s
 
 
 @pytest.mark.parametrize("has_ended", [False, True])
@@ -283,7 +283,7 @@ def test_authenticated_call_keeps_ping_flags_of_policy(tmp_path: Path) -> None:
     policy = "if await request.authorize():\n    request.create_dialog('Pp')\n    request.relay()"
     kit = with_policy(tmp_path, policy, profiles=[], users={"alice": "secret"})
     kit.request("INVITE", "sip:bob@192.0.2.2", password="secret")
-    assert records(kit.world.dialog_table)[0].flags & OPTIONS_PING == OPTIONS_PING
+    assert records(kit.world.dialog_table)[0].flags & OPTIONS_PING_FLAGS == OPTIONS_PING_FLAGS
 
 
 def test_reason_phrase_is_truncated_also_after_crash(tmp_path: Path) -> None:
@@ -291,8 +291,8 @@ def test_reason_phrase_is_truncated_also_after_crash(tmp_path: Path) -> None:
     flow.run(["world dialogs=99", "phone alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
     flow.run(["invite alice bob", "forget", "reply bob 100"])
     assert flow.run(["calls"])[0] == "alice-1 UNCONFIRMED"
-    flow.run([f'reply bob 486 swap="Answer -> {"x" * 2 * MAX_FIELD_BYTES}"'])
-    assert records(flow.world.dialog_table)[0].rejection_phrase == b"x" * MAX_FIELD_BYTES
+    flow.run([f'reply bob 486 swap="Answer -> {"x" * 2 * MAX_CDR_FIELD_BYTES}"'])
+    assert records(flow.world.dialog_table)[0].rejection_phrase == b"x" * MAX_CDR_FIELD_BYTES
 
 
 def test_undeliverable_bye_is_retried(flow: Flow) -> None:
@@ -363,7 +363,7 @@ def test_both_answered_forks_get_bye_but_only_acked_ones_are_pinged(tmp_path):
     assert sent_by(flow, "end alice-2") == [*["alice <- BYE"] * 2, "bob <- BYE", "desk <- BYE"]
     flow.run(["reply desk 200 BYE"])
     (record,) = records(flow.world.dialog_table)
-    assert [leg.tag for leg in record.callees if leg.flags & BYE_TO_CALLEE] == [b"bob"]
+    assert [leg.tag for leg in record.callees if leg.flags & BYE_TO_CALLEE_PENDING] == [b"bob"]
 
 
 def test_requests_with_same_cseq_may_go_to_each_party_of_each_dialog(flow: Flow) -> None:

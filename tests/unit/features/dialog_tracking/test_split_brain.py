@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from proxy.core.cseq import read_cseq_shift
-from proxy.dialog.deadlines import OPTIONS_PING
+from proxy.dialog.deadlines import OPTIONS_PING_FLAGS
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.layout import ANSWER_INFERRED
 from proxy.dialog.observations import Observation, apply_or_defer_observation
@@ -18,7 +18,11 @@ from proxy.features.dialog_tracking.setup_state import (
     load_setup_state,
 )
 from proxy.features.uac.dialog_requests import InDialogSender
-from proxy.shm.shared_cluster_state import PEERS_AWAITED, PEERS_IN_SYNC, PEERS_UNREACHABLE_ISOLATED
+from proxy.shm.shared_cluster_state import (
+    PEERS_IN_SYNC,
+    PEERS_RESYNC_PENDING,
+    PEERS_UNREACHABLE_ISOLATED,
+)
 from tests.support.features.gateway_calls import calls_on, challenge, requests, responses
 from tests.support.features.takeover_node import (
     BOB,
@@ -33,7 +37,7 @@ from workers.testing.fake_worker import Sent
 # -- Timeouts -------------------------------------------------------------------------------------
 
 
-def time_out_without_peer(node: Node, state: int = PEERS_AWAITED) -> tuple[Sent, Sent]:
+def time_out_without_peer(node: Node, state: int = PEERS_RESYNC_PENDING) -> tuple[Sent, Sent]:
     """Let a phone ring until its timeout without the peer; return the INVITE and the CANCEL."""
     invite = node.ring("bob")
     node.cluster.set_peer_state(state)
@@ -46,7 +50,7 @@ def new_invites(sent: list[Sent]) -> list[str]:
     return summary(requests(sent))
 
 
-@pytest.mark.parametrize("state", [PEERS_AWAITED, PEERS_UNREACHABLE_ISOLATED])
+@pytest.mark.parametrize("state", [PEERS_RESYNC_PENDING, PEERS_UNREACHABLE_ISOLATED])
 def test_voicemail_is_called_once_the_phone_confirms_the_ring_timeout(node: Node, state) -> None:
     invite, _ = time_out_without_peer(node, state)
     assert summary(node.answer(invite, 487)) == [f"ACK {BOB}", f"INVITE {VOICEMAIL}"]
@@ -66,7 +70,7 @@ def test_ring_timeout_needs_the_confirmation_of_every_ringing_phone(node: Node) 
     node.register("sip:bob@example.com", "sip:bob@192.0.2.3")
     answered, ringing = requests(node.request("INVITE", "sip:bob@example.com"))
     node.answer(answered, 180), node.answer(ringing, 180)
-    node.cluster.set_peer_state(PEERS_AWAITED)
+    node.cluster.set_peer_state(PEERS_RESYNC_PENDING)
     for cancel in node.advance(20.2):
         node.answer(cancel, 200)
     assert new_invites(node.answer(ringing, 487) + node.advance(60)) == []
@@ -74,7 +78,7 @@ def test_ring_timeout_needs_the_confirmation_of_every_ringing_phone(node: Node) 
 
 @pytest.mark.parametrize(
     ("state", "expected"),
-    [(PEERS_AWAITED, [f"INVITE {VOICEMAIL}"]), (PEERS_UNREACHABLE_ISOLATED, [])],
+    [(PEERS_RESYNC_PENDING, [f"INVITE {VOICEMAIL}"]), (PEERS_UNREACHABLE_ISOLATED, [])],
 )
 def test_dead_phone_leads_to_voicemail_unless_the_node_is_cut_off(node: Node, state, expected):
     time_out_without_peer(node, state)
@@ -91,7 +95,7 @@ def test_unconfirmed_call_continues_when_the_peer_is_back(node: Node) -> None:
 def test_overdue_call_is_cancelled_at_once_after_a_failover(node: Node) -> None:
     node.ring("bob")
     node.set_active(False), node.advance(22)
-    node.cluster.set_peer_state(PEERS_AWAITED)
+    node.cluster.set_peer_state(PEERS_RESYNC_PENDING)
     assert summary(node.set_active(True) + node.advance(0.2)) == [f"CANCEL {BOB}"]
 
 
@@ -102,13 +106,13 @@ def test_invite_is_not_retransmitted_from_an_outdated_record(node: Node, outage_
     node.set_active(False), node.advance(10)
     store = node.takeover.store
     PeerSyncTimes(store.table).on_synced(store.wall_ms - outage_ms, 0, 0)
-    node.cluster.set_peer_state(PEERS_AWAITED)
+    node.cluster.set_peer_state(PEERS_RESYNC_PENDING)
     assert summary(node.set_active(True)) == expected
 
 
 def test_487_before_the_timeout_is_the_callers_cancel_through_the_peer(node: Node) -> None:
     invite = node.ring("bob")
-    node.cluster.set_peer_state(PEERS_AWAITED)
+    node.cluster.set_peer_state(PEERS_RESYNC_PENDING)
     assert summary(node.answer(invite, 487)) == [f"ACK {BOB}", "487"]
     assert node.record.end_reason == EndReason.CANCELLED
 
@@ -118,7 +122,7 @@ def test_cut_off_node_probes_a_silent_gateway_once_and_then_waits(node: Node) ->
     node.cluster.set_peer_state(PEERS_UNREACHABLE_ISOLATED)
     for _ in range(12):
         assert set(summary(node.advance(1) + node.tick())) <= {f"INVITE {NORTH}"}
-    node.cluster.set_peer_state(PEERS_AWAITED)
+    node.cluster.set_peer_state(PEERS_RESYNC_PENDING)
     assert node.tick() + node.advance(3) + node.tick() == []
     node.cluster.set_peer_state(PEERS_IN_SYNC)
     assert f"INVITE {SOUTH}" in summary(node.tick() + node.advance(5))
@@ -145,7 +149,7 @@ def cut_off_until_ring_timeout(node: Node) -> Sent:
 
 def test_call_resumed_by_the_returning_tag_does_not_time_out_before_the_sync(node: Node) -> None:
     cut_off_until_ring_timeout(node)
-    node.cluster.set_peer_state(PEERS_AWAITED)
+    node.cluster.set_peer_state(PEERS_RESYNC_PENDING)
     assert set(summary(node.advance(2) + node.tick())) == {f"CANCEL {BOB}"}
 
 
@@ -174,7 +178,7 @@ def test_bye_of_an_unreplicated_call_has_a_cseq_above_the_carriers(node: Node) -
     (invite,) = requests(node.answer(node.dial("+4930"), 407, headers=challenge()))
     (answer,) = responses(node.answer(invite, 200))
     node.takeover.store.remove_record(node.key, node.dialog.commit_stamp)
-    node.cluster.set_peer_state(PEERS_AWAITED)
+    node.cluster.set_peer_state(PEERS_RESYNC_PENDING)
     (bye,) = requests(node.follow_up(answer, "BYE"), "BYE")
     assert responses(node.answer(bye, 200))[0].message.cseq == bye.message.cseq - 1_001
 
@@ -190,7 +194,7 @@ def answer_through_peer(node: Node, contact: str = "") -> tuple[Sent, Sent, byte
     record = node.dialog.encoded_record
     node.takeover.store.remove_record(node.key, node.dialog.commit_stamp)
     node.crash()
-    node.cluster.set_peer_state(PEERS_AWAITED)
+    node.cluster.set_peer_state(PEERS_RESYNC_PENDING)
     return invite, answer, record
 
 
@@ -220,7 +224,7 @@ def test_hold_waits_for_the_record_instead_of_getting_403(node: Node) -> None:
     assert summary(node.follow_up(answer, "INVITE")) == [f"INVITE {NORTH}"]
 
 
-@pytest.mark.parametrize(("state", "early"), [(PEERS_AWAITED, []), (PEERS_IN_SYNC, ["403"])])
+@pytest.mark.parametrize(("state", "early"), [(PEERS_RESYNC_PENDING, []), (PEERS_IN_SYNC, ["403"])])
 def test_hold_is_denied_if_the_record_does_not_arrive(node: Node, state, early) -> None:
     _, answer, _ = answer_through_peer(node, f"<sip:+4930@{NORTH}>")
     node.cluster.set_peer_state(state)
@@ -236,7 +240,7 @@ def forget_call(node: Node) -> bytes:
     record = node.dialog.encoded_record
     node.takeover.store.remove_record(node.key, node.dialog.commit_stamp)
     node.crash()
-    node.cluster.set_peer_state(PEERS_AWAITED)
+    node.cluster.set_peer_state(PEERS_RESYNC_PENDING)
     return record
 
 
@@ -258,7 +262,9 @@ def test_carriers_failure_reaches_the_caller_without_the_record(node: Node, stat
     assert (failure.status, failure.cseq) == (status, first.message.cseq)
 
 
-@pytest.mark.parametrize(("state", "statuses"), [(PEERS_AWAITED, [100]), (PEERS_IN_SYNC, [])])
+@pytest.mark.parametrize(
+    ("state", "statuses"), [(PEERS_RESYNC_PENDING, [100]), (PEERS_IN_SYNC, [])]
+)
 def test_invite_that_the_peer_may_not_learn_of_gets_100_at_once(node: Node, state, statuses):
     node.world.worker.trying_delay_s = 0.2
     node.cluster.set_peer_state(state)
@@ -286,7 +292,7 @@ def test_route_gives_the_carriers_cseq_to_a_record_that_missed_the_answer(node: 
 def ring_through_peer(node: Node, is_registered: bool = True) -> Sent:
     """Let an authenticating carrier ring in a call that the node forgets; return its INVITE."""
     sent = node.request("INVITE", "sip:+4930@example.com")
-    call = node._invites[-1][0]
+    call = node._sent_invites[-1][0]
     node.key = dialog_key(call.call_id, call.from_tag)
     if is_registered:
         node.register(call.from_uri.decode(), f"sip:alice@{call.via.host.decode()}")
@@ -359,7 +365,7 @@ def test_callee_of_a_2xx_that_preceded_the_record_can_be_held_and_pinged(node: N
     assert summary(node.follow_up(answer, "INVITE")) == [f"INVITE {NORTH}"]
 
 
-@pytest.mark.parametrize(("state", "early"), [(PEERS_AWAITED, []), (PEERS_IN_SYNC, ["404"])])
+@pytest.mark.parametrize(("state", "early"), [(PEERS_RESYNC_PENDING, []), (PEERS_IN_SYNC, ["404"])])
 def test_bye_of_an_unknown_hidden_call_waits_for_the_record(node: Node, state, early) -> None:
     (answer,) = responses(node.answer(node.dial("bob", Hide="1"), 200))
     record = forget_call(node)
@@ -374,7 +380,7 @@ def test_bye_of_an_unknown_hidden_call_waits_for_the_record(node: Node, state, e
 
 def test_reinvite_shows_that_a_ringing_call_was_answered(node: Node) -> None:
     (ringing,) = responses(node.answer(node.dial("bob"), 180))
-    node.cluster.set_peer_state(PEERS_AWAITED)
+    node.cluster.set_peer_state(PEERS_RESYNC_PENDING)
     (hold,) = requests(node.follow_up(ringing, "INVITE"))
     node.answer(hold, 200)
     assert node.record.flags & ANSWER_INFERRED
@@ -402,7 +408,7 @@ def test_call_that_the_peer_may_have_transferred_needs_two_481(node: Node, calle
     calls.stores_sdp = True
     node.dialog.edit_record(ping_both_parties_now)
     node.advance(30)
-    node.cluster.set_peer_state(PEERS_AWAITED)
+    node.cluster.set_peer_state(PEERS_RESYNC_PENDING)
     InDialogSender(node.world.worker, calls.tracker).run_due_actions(node.key)
     for ping in node.advance(0):
         node.answer(ping, 481 if ping.to.host.decode() == BOB else callers_status)
@@ -410,7 +416,7 @@ def test_call_that_the_peer_may_have_transferred_needs_two_481(node: Node, calle
 
 
 def ping_both_parties_now(record: DialogRecord) -> bool:
-    record.flags |= OPTIONS_PING
+    record.flags |= OPTIONS_PING_FLAGS
     record.next_check_at = 1
     return True
 
@@ -419,8 +425,8 @@ def ping_both_parties_now(record: DialogRecord) -> bool:
 
 
 def enter_split_brain(node: Node) -> None:
-    node.cluster.set_peer_state(PEERS_AWAITED)
-    PeerSyncTimes(node.takeover.store.table).on_foreign_setup(node.takeover.store.wall_ms)
+    node.cluster.set_peer_state(PEERS_RESYNC_PENDING)
+    PeerSyncTimes(node.takeover.store.table).on_unreachable_peer_call(node.takeover.store.wall_ms)
 
 
 def fill_limit(node: Node) -> None:
@@ -430,7 +436,7 @@ def fill_limit(node: Node) -> None:
 
 
 def retransmit_invite(node: Node) -> list[Sent]:
-    invite, source, listener = node._invites[-1]
+    invite, source, listener = node._sent_invites[-1]
     return node._deliver(invite.data, source, listener)
 
 
@@ -449,7 +455,7 @@ def test_full_limit_is_checked_with_pings_in_a_split_brain(node: Node, status, e
 
 def test_full_limit_rejects_at_once_if_the_peer_is_only_unreachable(node: Node) -> None:
     fill_limit(node)
-    node.cluster.set_peer_state(PEERS_AWAITED)
+    node.cluster.set_peer_state(PEERS_RESYNC_PENDING)
     assert summary(node.request("INVITE", "sip:bob@example.com", headers={"X-Limit": "1"})) == [
         "486"
     ]

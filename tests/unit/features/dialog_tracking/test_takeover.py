@@ -178,14 +178,14 @@ def test_call_survives_a_different_decision_of_the_policy(node: Node, user, afte
 
 def test_retransmitted_invite_is_replayed_without_a_challenge(node: Node) -> None:
     invite = node.dial("+4930", Auth="1")
-    received = node._invites[-1][0].data
+    received = node._sent_invites[-1][0].data
     node.crash(resumes=False)
     assert [request.data for request in requests(node.receive(received))] == [invite.data]
 
 
 def test_changed_invite_cannot_reuse_the_credentials_of_a_stored_one(node: Node) -> None:
     node.dial("+4930", Auth="1")
-    received = node._invites[-1][0].data
+    received = node._sent_invites[-1][0].data
     node.crash(resumes=False)
     assert summary(node.receive(received.replace(b"X-Auth: 1", b"X-Auth: 2"))) == ["407"]
     assert summary(node.receive(received, source="192.0.2.77:5060")) == ["407"]

@@ -18,7 +18,7 @@ from proxy.features.gateways.failover import Gateways
 from proxy.gateways.gateway import Gateway, GatewayEntry, GatewaySet
 from proxy.gateways.route_table import RouteTable
 from proxy.gateways.sources import GatewaySources
-from proxy.shm.gateway_table import DISABLED, GatewayTable
+from proxy.shm.gateway_table import IS_DISABLED_FIELD, GatewayTable
 from tests.support.calls.bench import world
 from workers.runtime.gateways import (
     GatewayDefinitionSource,
@@ -108,7 +108,7 @@ def test_operator_command_overrides_carrier_state_in_table(tmp_path):
     for in_table in (True, False):
         read = {"carriers": {"c": [in_table, False, "", [["south", 1]]]}, "users": {}}
         router = build_dynamic_router(book, read, members, node.table)
-        node.table.write_u32(node.table.find_row(b"#c"), DISABLED, in_table)
+        node.table.write_u32(node.table.find_row(b"#c"), IS_DISABLED_FIELD, in_table)
         assert bool(router.select_gateways("1", 0, random.random)) != in_table
 
 
@@ -209,7 +209,7 @@ def test_new_route_snapshot_is_loaded_once_and_only_when_readable(tmp_path):
     assert source.reload_if_changed(SETS)
     table.snapshot_generation = 1
     assert not source.reload_if_changed(SETS)
-    assert (source.reload_if_changed({}), source.groups) == (True, {}), (
+    assert (source.reload_if_changed({}), source.gateway_sets) == (True, {}), (
         "a reload does not wait for it"
     )
     RouteTable.create_table_file(str(gateway_snapshot_path(tmp_path, 1)), {}, 0, b"{}")
@@ -227,7 +227,7 @@ def test_gateway_in_several_sets_is_shared_but_uses_options_of_each():
     source = GatewayDefinitionSource(Path(), table)
     kept = SETS["carriers"].model_copy(update={"keep_uri": True})
     source.reload_if_changed({**SETS, "kept": kept, "again": SETS["carriers"]})
-    assert [(each.name, each.aor) for each in unique_gateway_entries(source.groups)] == [
+    assert [(each.name, each.aor) for each in unique_gateway_entries(source.gateway_sets)] == [
         ("north", "sip:north.example.net"),
         ("south", "sip:192.0.2.60"),
     ]
@@ -240,7 +240,9 @@ def test_explicit_registrar_overrides_account_domain():
     said = {"uri": "sip:192.0.2.1", "username": "us@carrier.example", "registrar": "sip:r.example"}
     source = GatewayDefinitionSource(Path(), GatewayTable.create(None, 8))
     source.reload_if_changed({"a": GatewaySetSettings.model_validate({"members": {"north": said}})})
-    assert [each.registrar for each in unique_gateway_entries(source.groups)] == ["sip:r.example"]
+    assert [each.registrar for each in unique_gateway_entries(source.gateway_sets)] == [
+        "sip:r.example"
+    ]
 
 
 @pytest.mark.parametrize("name", ["south", "#south"])
@@ -249,7 +251,7 @@ def test_entry_disabled_in_config_is_disabled_in_reused_table_row(name):
     table.claim_row(b"gone", 1)
     source = GatewayDefinitionSource(Path(), table)
     if name == "south":
-        source.groups = {
+        source.gateway_sets = {
             "a": GatewaySetDefinition(
                 "free", 0, False, members=[GatewayEntry(name, "sip:a", False)]
             )

@@ -26,7 +26,7 @@ from tests.support.features.gateway_calls import (
     requests,
     responses,
 )
-from workers.clusterer.gateway_quotas import NEVER_EXPIRES, OTHER_NODES_ID
+from workers.clusterer.gateway_quotas import NEVER_EXPIRES, OTHER_NODES_PSEUDO_ID
 from workers.testing import fake_worker
 from workers.testing.fake_worker import Sent
 from workers.testing.policy_kit import PolicyKit
@@ -224,7 +224,12 @@ def test_call_waits_for_quota_unused_by_other_node(
     def give(places: int) -> None:
         others = QUOTA_BASE - places
         shares.store_peer_count(
-            gateway_quota_key(b"north"), OTHER_NODES_ID, 1, others, NEVER_EXPIRES, worker.wall
+            gateway_quota_key(b"north"),
+            OTHER_NODES_PSEUDO_ID,
+            1,
+            others,
+            NEVER_EXPIRES,
+            worker.wall,
         )
 
     give(0)
@@ -354,7 +359,10 @@ def test_routes_are_selected_by_group_of_caller(tmp_path: Path) -> None:
     body = "assert request.routes('030', group=0)\n"
     body += "request.reply(299 if request.routes('030') else 298)"
     kit = with_policy(tmp_path, body, gateways=TRUNK, routes={"030": ["north"]})
-    kit.world.worker.features[Gateways].router.groups = {"bob@example.com": 7, "eve@example.net": 7}
+    kit.world.worker.features[Gateways].router.group_id_by_user = {
+        "bob@example.com": 7,
+        "eve@example.net": 7,
+    }
     found = [
         kit.request("MESSAGE", "sip:1@example.com", caller=f"sip:{caller}") for caller in CALLERS
     ]

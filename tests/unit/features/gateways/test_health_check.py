@@ -9,7 +9,7 @@ import pytest
 from proxy.features.gateways.failover import Gateways
 from proxy.features.gateways.health_check import GatewayProber
 from proxy.gateways import health
-from proxy.shm.gateway_table import CONSECUTIVE_TIMEOUTS, DOWN, LAST_RESPONSE_AT
+from proxy.shm.gateway_table import CONSECUTIVE_TIMEOUTS, IS_DOWN_FIELD, LAST_RESPONSE_AT
 from proxy.shm.shared_cluster_state import (
     PEERS_IN_SYNC,
     PEERS_UNREACHABLE_ISOLATED,
@@ -96,7 +96,7 @@ def test_any_response_but_503_counts_as_up(tmp_path, status, misses):
 def test_gateway_is_down_after_3_timeouts_until_2_responses(tmp_path):
     probed = Probed(tmp_path)
     for misses in (1, 2, 3):
-        assert not probed.state(DOWN)
+        assert not probed.state(IS_DOWN_FIELD)
         probed.ask()
         probed.kit.advance(1.9)
         assert probed.state(CONSECUTIVE_TIMEOUTS) == misses - 1
@@ -110,7 +110,7 @@ def test_gateway_is_down_after_3_timeouts_until_2_responses(tmp_path):
             if sent_message.message.call_id.startswith(b"probe")
         ]
         probed.kit.answer(datagram, 200)
-        assert probed.state(DOWN) == is_down
+        assert probed.state(IS_DOWN_FIELD) == is_down
     assert probed.kit.log[-1] == "gateway is up again {'gateway': 'north'}"
 
 
@@ -124,7 +124,7 @@ def test_gateway_that_ignores_options_but_takes_calls_stays_up(tmp_path):
         for _ in range(3):
             probed.ask()
             probed.kit.advance(2.1)
-        assert probed.state(DOWN) == is_down
+        assert probed.state(IS_DOWN_FIELD) == is_down
 
 
 @pytest.mark.parametrize(("name", "reason"), [("gone", b"no address"), ("north", b"no answer")])

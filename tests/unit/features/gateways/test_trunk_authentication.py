@@ -443,6 +443,6 @@ def test_deferred_ack_has_cseq_of_authenticated_invite(kit: PolicyKit) -> None:
     lines = b"Content-Type: application/sdp\r\n"
     offer = build_response(second.message, 200, b"OK", b"", lines, b"v=0\r\n")
     assert kit.world.deliver(offer, second.to) == []
-    assert transfer.answer_open_offer(b"v=0", lambda: None)
+    assert transfer.answer_pending_offer(b"v=0", lambda: None)
     (ack,) = requests(kit.world.collect(), "ACK")
     assert ack.message.cseq == second.message.cseq == first.message.cseq + 1

@@ -317,14 +317,14 @@ def test_new_call_fails_over_to_next_relay(tmp_path, failure):
     engines = stage.world.worker.features[MediaAnchor].relay_client
     assert (
         engines.is_relay_down(first.name)
-        == bool(engines.deferred_deletes)
+        == bool(engines.deletes_for_down_relays)
         == (failure == "silence")
     )
     first.silent, first.failure = False, b""
     engines.tick()
     engines.tick()
     assert not engines.is_relay_down(first.name)
-    assert not engines.deferred_deletes
+    assert not engines.deletes_for_down_relays
 
 
 @pytest.mark.parametrize(
@@ -395,7 +395,7 @@ def test_pending_relay_commands_are_limited(call):
     assert call.stage.world.count("sipherd:media_questions_refused") == 1
     call.stage.wait(1)
     assert len(answers) == MAX_PENDING_MEDIA_REQUESTS + 1
-    assert not engines.pending
+    assert not engines.pending_commands
 
 
 @pytest.mark.parametrize(("packets", "silent"), [(120, ["callee"]), (0, ["callee", "caller"])])
@@ -442,7 +442,7 @@ def party(*streams: int) -> dict:
 def test_call_uses_relay_set_chosen_by_policy(tmp_path):
     stage = Stage(tmp_path, anchoring(engines=2))
     engines = stage.world.worker.features[MediaAnchor].relay_client
-    engines.set_relays({0: [], 2: list(engines.members.values())})
+    engines.set_relays({0: [], 2: list(engines.relays_by_name.values())})
     Call(stage).set_up()
 
 

@@ -408,6 +408,6 @@ def test_timed_out_relay_gets_no_delete_before_offer_is_answered(pair):
     first.silent = True
     call.ask(call.alice, "INVITE", sdp(4002))
     call.stage.wait(1)
-    assert first.name not in [name for name, _ in engines.deferred_deletes], (
+    assert first.name not in [name for name, _ in engines.deletes_for_down_relays], (
         "it has the call until an answer"
     )

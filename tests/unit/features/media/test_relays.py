@@ -18,7 +18,7 @@ from proxy.features.media.relays import (
 )
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.limits.bounds import MAX_PENDING_MEDIA_REQUESTS
-from proxy.shm.gateway_table import RETRY_AT
+from proxy.shm.gateway_table import RETRY_AT_FIELD
 from tests.support.features.fake_media_relay import Stage, anchoring, port_in, sdp
 from tests.support.features.media_call import Call
 
@@ -39,13 +39,13 @@ def hang_up(call: Call) -> None:
 def test_marking_relay_down_again_keeps_its_retry_time(call):
     """Otherwise no trial call would ever test whether the relay is back up."""
     engines, table = call.stage.world.worker.features[MediaAnchor].relay_client, call.stage.table
-    member = engines.members[call.engine.name]
+    member = engines.relays_by_name[call.engine.name]
     engines.set_relay_health(member.name, True)
-    retry = table.read_u64(member.row, RETRY_AT)
+    retry = table.read_u64(member.row, RETRY_AT_FIELD)
     assert retry > call.stage.world.worker.wall_ms
     call.stage.wait(5)
     engines.set_relay_health(member.name, True)
-    assert table.read_u64(member.row, RETRY_AT) == retry
+    assert table.read_u64(member.row, RETRY_AT_FIELD) == retry
 
 
 def test_relay_is_marked_down_after_three_attempts_in_700_ms(call):
@@ -57,7 +57,7 @@ def test_relay_is_marked_down_after_three_attempts_in_700_ms(call):
     )
     call.stage.wait(0.1)
     assert engines.is_relay_down(call.engine.name)
-    assert call.stage.table.down_reason(engines.members[call.engine.name].row) == b"silent"
+    assert call.stage.table.down_reason(engines.relays_by_name[call.engine.name].row) == b"silent"
 
 
 def test_deletes_wait_for_earlier_responses_but_offers_do_not(call):
@@ -80,18 +80,18 @@ def test_queued_deletes_fail_at_once_when_their_relay_goes_down(call):
     for number in range(3 * MAX_DELETES_IN_FLIGHT):
         client.delete_session(call.engine.name, b"%d" % number, done.append)
     call.stage.wait(0.75)
-    assert (done, client.pending) == ([None] * 3 * MAX_DELETES_IN_FLIGHT, {})
+    assert (done, client.pending_commands) == ([None] * 3 * MAX_DELETES_IN_FLIGHT, {})
     assert len(call.engine.pop_commands()) == len(RETRANSMIT_INTERVALS_S) * MAX_DELETES_IN_FLIGHT
 
 
 def test_deferred_deletes_are_sent_in_limited_batches(call):
     engines = call.stage.world.worker.features[MediaAnchor].relay_client
-    engines.deferred_deletes.extend(
+    engines.deletes_for_down_relays.extend(
         (call.engine.name, b"%d" % n) for n in range(MAX_DELETES_PER_TICK + 1)
     )
     engines.tick()
     assert call.engine.pop_commands() == ["delete"] * MAX_DELETES_PER_TICK
-    assert engines.deferred_deletes.maxlen == MAX_PENDING_MEDIA_REQUESTS, (
+    assert engines.deletes_for_down_relays.maxlen == MAX_PENDING_MEDIA_REQUESTS, (
         "an engine may never come back"
     )
 
@@ -106,20 +106,20 @@ def test_removed_relay_still_gets_delete_for_its_calls(call):
 def test_disabled_relay_gets_no_new_calls(tmp_path):
     stage = Stage(tmp_path, engines=2)
     engines, (aside, other) = stage.world.worker.features[MediaAnchor].relay_client, stage.engines
-    members = list(engines.members.values())
+    members = list(engines.relays_by_name.values())
     engines.set_relays({0: members, 1: members}, {(0, aside.name), (1, other.name)})
     call = Call(stage)
     for _ in range(6):
         call.begin()
         call.reply(call.bob, 486, "INVITE")
     assert (len(aside.pop_commands()), len(other.pop_commands())) == (0, 6)
-    assert aside.name in engines.members, "calls that it has go on"
+    assert aside.name in engines.relays_by_name, "calls that it has go on"
 
 
 def test_relays_share_calls_by_weight(tmp_path):
     stage = Stage(tmp_path, engines=2)
     engines = stage.world.worker.features[MediaAnchor].relay_client
-    weights = zip(engines.members.items(), (1, 9), strict=True)
+    weights = zip(engines.relays_by_name.items(), (1, 9), strict=True)
     engines.set_relays(
         {0: [Gateway(GatewayEntry(name, "", weight=n), g.row) for (name, g), n in weights]}
     )
@@ -129,11 +129,11 @@ def test_relays_share_calls_by_weight(tmp_path):
 
 def test_call_fails_immediately_if_all_relays_are_disabled(call):
     engines = call.stage.world.worker.features[MediaAnchor].relay_client
-    engines.set_relays({0: [*engines.members.values()]}, {(0, call.engine.name)})
+    engines.set_relays({0: [*engines.relays_by_name.values()]}, {(0, call.engine.name)})
     call.begin()
     assert (call.alice.received[-1].status, call.engine.pop_commands()) == (500, [])
     assert call.stage.world.count("sipherd:media_failures") == 1
-    engines.set_relays({1: [*engines.members.values()]})
+    engines.set_relays({1: [*engines.relays_by_name.values()]})
     assert [*engines.sets] == [1]
     assert engines.select_relays(b"call", 0).next_gateway(0) is None, (
         "a reload has taken that set away"

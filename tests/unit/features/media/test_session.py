@@ -15,7 +15,7 @@ from proxy.features.media.session import (
     PartySdp,
     decode_media_session,
 )
-from proxy.limits.bounds import MAX_MEDIA_PARTIES, MEDIA_RECORD_BYTES
+from proxy.limits.bounds import MAX_MEDIA_PARTIES, MAX_MEDIA_RECORD_BYTES
 from proxy.shm.named_values import decode_pairs, encode_pairs
 from proxy.sip.address import parse_address
 from proxy.sip.message import Message, parse
@@ -131,7 +131,7 @@ def test_repeated_answer_is_served_from_cache():
     [
         (b"x" * 60_000, 2, True),
         (b"x" * 60_000, 3, False),
-        (Random(1).randbytes(MEDIA_RECORD_BYTES), 1, False),  # too large for the dialog record
+        (Random(1).randbytes(MAX_MEDIA_RECORD_BYTES), 1, False),  # too large for the dialog record
     ],
 )
 def test_stored_sdp_is_size_limited(text, sides, is_kept):

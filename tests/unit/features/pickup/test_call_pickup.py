@@ -147,7 +147,9 @@ def test_call_that_ended_meanwhile_is_not_forked_to_picking_phone(kit, end):
 def test_worker_that_owns_call_rings_picking_phone(kit, is_elsewhere):
     call_id, told = ring(kit, CARRIER, "sip:+4930@carrier.example").message.call_id, []
     pick_up(kit, "sip:carol@example.com", password="secret")
-    kit.world.worker.hand_over = lambda listener, source, data: told.append(data) or is_elsewhere
+    kit.world.worker.hand_over_to_owner = lambda listener, source, data: (
+        told.append(data) or is_elsewhere
+    )
     assert len(kit.advance(0.1)) == (0 if is_elsewhere else 1)
     assert b"\r\nCall-ID: %b\r\n\r\n" % call_id in told[0], "by which that worker is found"
 

@@ -10,7 +10,12 @@ import pytest
 
 from proxy.api.server import Task
 from proxy.core.local_names import ServerIdentity
-from proxy.features.lookups.http_lookup import PUSH_URL, HttpLookup, HttpLookupClient, HttpResult
+from proxy.features.lookups.http_lookup import (
+    PUSH_SERVICE_PSEUDO_URL,
+    HttpLookup,
+    HttpLookupClient,
+    HttpResult,
+)
 from proxy.features.push.wake_up import PushNotifier, push_caller_fields
 from proxy.features.stored_requests.request_store import RequestStore
 from proxy.registrar.push import PushClient, PushRules
@@ -313,7 +318,7 @@ def test_phone_that_never_responds_gets_one_call_push(phones):
 
 
 def test_late_answer_is_accepted_although_push_token_is_invalid(phones):
-    phones.kit.web.answers[PUSH_URL] = (410, b"")
+    phones.kit.web.answers[PUSH_SERVICE_PSEUDO_URL] = (410, b"")
     invite = phones.goes_to_phone(phones.kit.request("INVITE", "sip:bob@example.com"))
     assert statuses(phones.kit.advance(25)) == []
     assert len(phones.pushes) == 1
@@ -394,7 +399,7 @@ def test_woken_phone_gets_its_share_of_max_breadth(phones, sleeps):
 )
 def test_push_token_is_dropped_only_after_410(phones, status, heard, refused, waiting):
     phones.sleep()
-    phones.kit.web.answers[PUSH_URL] = (status, b"")
+    phones.kit.web.answers[PUSH_SERVICE_PSEUDO_URL] = (status, b"")
     sent = [one for _ in "12" for one in phones.kit.request("INVITE", "sip:bob@example.com")]
     assert statuses(sent) == heard
     assert (phones.kit.count("sipherd:pushes_refused"), phones.waiting) == (refused, waiting)

@@ -156,12 +156,14 @@ def test_only_request_with_rejected_row_gets_500():
     place, counters = delayed_answers(ring)
     requests = []
     for position in (1, 2, 3):
-        version = place.clock.next_version(position << 16)  # a minute later each
+        version = place.version_clock.next_version(position << 16)  # a minute later each
         requests.append(hold(place, position)[1])
         if position == 2:
-            RejectedWriteLog(place.rejected_writes.page).add([1, aor_change_hash(AOR, version)], 3)
+            RejectedWriteLog(place.rejected_writes.shared_list).add(
+                [1, aor_change_hash(AOR, version)], 3
+            )
     # The replacement storage process rejects another user's change with the same version.
-    RejectedWriteLog(place.rejected_writes.page).add(
+    RejectedWriteLog(place.rejected_writes.shared_list).add(
         [aor_change_hash(b"bob@example.com", version)], 3
     )
     ring.durable = 3
@@ -178,7 +180,10 @@ def test_rejection_published_during_release_gets_500():
     """Storage publishes rejections first and its position second."""
     ring = Ring()
     place, _ = delayed_answers(ring)
-    log, version = RejectedWriteLog(place.rejected_writes.page), place.clock.next_version(1)
+    log, version = (
+        RejectedWriteLog(place.rejected_writes.shared_list),
+        place.version_clock.next_version(1),
+    )
     request = hold(place, 1)[1]
     ring.processed_position = lambda _: log.add({aor_change_hash(AOR, version)}, 1) or 1
     place.send_responses_once_stored()
@@ -189,8 +194,10 @@ def test_row_rejected_before_response_is_queued_gets_500():
     """The database may be faster than the worker, and a phone may retransmit."""
     place, _ = delayed_answers(Ring(durable=9, head_position=9))
     binding = Binding(b"sip:alice@192.0.2.7", b"call")
-    binding.version = place.clock.next_version(1)
-    RejectedWriteLog(place.rejected_writes.page).add({aor_change_hash(AOR, binding.version)}, 9)
+    binding.version = place.version_clock.next_version(1)
+    RejectedWriteLog(place.rejected_writes.shared_list).add(
+        {aor_change_hash(AOR, binding.version)}, 9
+    )
     others = [Binding(b"sip:alice@192.0.2.%d" % number, b"call") for number in (5, 6)]
     table = Table(9, encode([*others, binding]))
     for changed in (True, False):
@@ -205,10 +212,10 @@ def test_row_rejected_before_response_is_queued_gets_500():
 def test_rejection_log_overflow_yields_503_for_all_affected():
     ring = Ring()
     place, _ = delayed_answers(ring)
-    log = RejectedWriteLog(place.rejected_writes.page)
+    log = RejectedWriteLog(place.rejected_writes.shared_list)
     early, late = (hold(place, position)[1] for position in (5, 6))
     log.add(range(MAX_REJECTED_WRITES + 1), 5)
-    again = RejectedWriteLog(place.rejected_writes.page)  # opened by a replacement process
+    again = RejectedWriteLog(place.rejected_writes.shared_list)  # opened by a replacement process
     place.send_responses_once_stored()
     again.add(range(10_000, 10_000 + MAX_REJECTED_WRITES), 6)  # this many are tracked individually
     ring.durable = 6

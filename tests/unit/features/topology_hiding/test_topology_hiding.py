@@ -18,7 +18,7 @@ from proxy.features.topology_hiding.b2bua_tags import (
     to_tag_from_replaces,
 )
 from proxy.features.topology_hiding.call_ids import external_call_id, internal_call_id
-from proxy.shm.shards import SHARDS
+from proxy.shm.shards import SHARD_COUNT
 from proxy.sip.header_ids import TO
 from proxy.sip.message import parse
 from proxy.sip.scanner import hash_call_id
@@ -30,16 +30,16 @@ OTHER = Signer(b"another secret of such a length")
 
 def test_token_decrypts_only_with_same_secret_and_context():
     texts = [b"SIP/2.0/UDP 10.0.0.1:5060;branch=z9hG4bK-1;rport=5060", b"", b"<sip:10.0.0.9;lr>"]
-    text = encrypt_token(SIGNER, b"branch", texts, compressed=True)
+    text = encrypt_token(SIGNER, b"branch", texts, compress=True)
     assert b"10.0.0" not in text
     assert text.replace(b"-", b"").replace(b"_", b"").isalnum()
-    assert decrypt_token(SIGNER, b"branch", text, compressed=True) == texts
-    assert decrypt_token(SIGNER, b"other", text, compressed=True) == []
-    assert decrypt_token(OTHER, b"branch", text, compressed=True) == []
+    assert decrypt_token(SIGNER, b"branch", text, is_compressed=True) == texts
+    assert decrypt_token(SIGNER, b"other", text, is_compressed=True) == []
+    assert decrypt_token(OTHER, b"branch", text, is_compressed=True) == []
     for at in range(len(text)):
         changed = text[:at] + (b"A" if text[at : at + 1] != b"A" else b"B") + text[at + 1 :]
         # the last character has unused bits
-        assert decrypt_token(SIGNER, b"branch", changed, compressed=True) in ([], texts)
+        assert decrypt_token(SIGNER, b"branch", changed, is_compressed=True) in ([], texts)
 
 
 @pytest.mark.parametrize(
@@ -69,7 +69,7 @@ def test_rewritten_call_id_maps_to_same_worker():
         shown = external_call_id(SIGNER, b"PBX", own, b"tag")
         assert shown.startswith(b"PBX.")
         assert b"192.168" not in shown
-        assert hash_call_id(shown) % SHARDS == hash_call_id(own) % SHARDS
+        assert hash_call_id(shown) % SHARD_COUNT == hash_call_id(own) % SHARD_COUNT
         assert internal_call_id(SIGNER, shown) == own
         assert internal_call_id(OTHER, shown) == shown
         assert external_call_id(SIGNER, b"PBX", own, b"other") != shown
@@ -146,6 +146,6 @@ def test_cache_of_rewritten_values_is_limited():
         partial(external_tag, signer, hidden, TO_CALLER),
         partial(external_call_id, signer, b"th", b"x"),
     ):
-        signer.external_id_cache.update(dict.fromkeys(range(20_000)))
+        signer.masked_id_cache.update(dict.fromkeys(range(20_000)))
         show(b"tag")
-        assert len(signer.external_id_cache) < 20_000
+        assert len(signer.masked_id_cache) < 20_000

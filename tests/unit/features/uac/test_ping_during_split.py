@@ -10,7 +10,7 @@ from proxy.api.request import Request
 from proxy.dialog.call_detail import build_cdr
 from proxy.dialog.peer_sync import PeerSyncTimes
 from proxy.dialog.rules import DialogTrackingSettings
-from proxy.shm.shared_cluster_state import PEERS_AWAITED, PEERS_IN_SYNC, SharedClusterState
+from proxy.shm.shared_cluster_state import PEERS_IN_SYNC, PEERS_RESYNC_PENDING, SharedClusterState
 from tests.support.calls.bench import records
 from tests.support.calls.flow import Flow
 from tests.support.calls.world import World
@@ -34,7 +34,7 @@ def answered_call(directory: Path, peer_state: int) -> Flow:
     return flow
 
 
-@pytest.mark.parametrize("peer_state", [PEERS_IN_SYNC, PEERS_AWAITED])
+@pytest.mark.parametrize("peer_state", [PEERS_IN_SYNC, PEERS_RESYNC_PENDING])
 @pytest.mark.parametrize(
     ("steps", "reason", "is_silence"),
     [
@@ -68,8 +68,8 @@ def test_accepted_bye_confirms_the_end_unless_a_party_was_gone_before(tmp_path, 
 
 
 def test_481_ends_no_call_in_a_split_brain(tmp_path):
-    flow = answered_call(tmp_path, PEERS_AWAITED)
+    flow = answered_call(tmp_path, PEERS_RESYNC_PENDING)
     flow.run(["ack alice", "wait 30", "sweep"])
-    PeerSyncTimes(flow.world.dialog_table).on_foreign_setup(flow.world.worker.wall_ms)
+    PeerSyncTimes(flow.world.dialog_table).on_unreachable_peer_call(flow.world.worker.wall_ms)
     flow.run(["reply bob 481 OPTIONS"])
     assert [record.ended_ms for record in records(flow.world.dialog_table)] == [0]

@@ -10,7 +10,7 @@ from proxy.core.client_request import ClientRequest
 from proxy.core.local_names import ServerIdentity
 from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.features.uac.policy_requests import PolicyRequestSpec, validate_request_spec
-from proxy.limits.bounds import LOCAL_REQUEST_BYTES
+from proxy.limits.bounds import MAX_LOCAL_REQUEST_BYTES
 from proxy.registrar.lookup import lookup
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.sip.address import address_with_transport
@@ -259,8 +259,14 @@ async def on_request(request):
         ("'MESSAGE', 'sip:a@example.com', headers='Subject: x'", 500),
         ("'MESSAGE', 'sip:a@example.com', headers='X: 1\\r\\nSubject: x'", 500),
         ("'MESSAGE', 'sip:a@example.com', headers='X: 1\\r\\n v : x\\r\\nto:x\\r\\n'", 500),
-        (f"'MESSAGE', 'sip:a@a', headers='X: 1\\r\\n', body='x' * {LOCAL_REQUEST_BYTES - 5}", 500),
-        (f"'MESSAGE', 'sip:a@a', headers='X: 1\\r\\n', body='x' * {LOCAL_REQUEST_BYTES - 6}", 299),
+        (
+            f"'MESSAGE', 'sip:a@a', headers='X: 1\\r\\n', body='x' * {MAX_LOCAL_REQUEST_BYTES - 5}",
+            500,
+        ),
+        (
+            f"'MESSAGE', 'sip:a@a', headers='X: 1\\r\\n', body='x' * {MAX_LOCAL_REQUEST_BYTES - 6}",
+            299,
+        ),
         ("'MESSAGE', 'sip:a@example.com', caller='tel:1'", 400),
         ("'MESSAGE', 'sip:a@b>\\r\\nX: y'", 400),
         ("'MESSAGE', 'sip:a@b;x=y z'", 400),

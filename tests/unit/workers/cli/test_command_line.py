@@ -24,7 +24,7 @@ import zmq
 
 from proxy.errors import ConfigError, ExitStatus, SipherdError
 from proxy.shm.dialog_table import DialogTable
-from proxy.shm.layout import TOMBSTONE_UNITS
+from proxy.shm.layout import TOMBSTONE_GAUGE_VALUE
 from proxy.shm.location_table import LocationTable
 from tests.support.recorded import recorded, sections
 from tests.support.streams.pki import certificate
@@ -453,8 +453,8 @@ def test_table_check_reports_users_contacts_and_errors(tmp_path, capsys, monkeyp
     for key, units in (
         (b"alice", 2),
         (b"bob", 1),
-        (b"carol", TOMBSTONE_UNITS),
-        (b"dave", TOMBSTONE_UNITS),
+        (b"carol", TOMBSTONE_GAUGE_VALUE),
+        (b"dave", TOMBSTONE_GAUGE_VALUE),
     ):
         table.commit(key, 0, b"payload", 50, units)
     out = called(capsys, monkeypatch, "table", "check", str(tmp_path / "location.table"))[1]

@@ -166,7 +166,7 @@ def test_poll_reports_socket_with_unread_frames_again(nodes: Nodes) -> None:
     one, two = nodes.pair()
     assert all(one.send(2, DATA_CHANNEL, frame(1)) for _ in range(5))
     for _ in range(5):
-        wait_for(lambda: two.poller.poll(2) and has_message(two._routers[DATA_CHANNEL]))
+        wait_for(lambda: two.poller.poll(2) and has_message(two._router_sockets[DATA_CHANNEL]))
         ready = two.poller.poll(60_000)  # no new frame arrives to wake the poller
         assert two.receive(1, ready) == [frame(1)]
 
@@ -191,8 +191,8 @@ def test_heartbeat_is_read_before_queued_data(plain: Nodes) -> None:
     one, two = plain.pair()
     for channel in (DATA_CHANNEL, HEARTBEAT_CHANNEL):
         wait_for(partial(one.send, 2, channel, frame(1, b"%d" % channel)), one, two)
-    wait_for(lambda: all(map(has_message, two._routers.values())), one, two)
-    assert two.receive(9, {*two._routers.values()}) == [
+    wait_for(lambda: all(map(has_message, two._router_sockets.values())), one, two)
+    assert two.receive(9, {*two._router_sockets.values()}) == [
         frame(1, b"%d" % c) for c in (HEARTBEAT_CHANNEL, DATA_CHANNEL)
     ]
 
@@ -200,15 +200,15 @@ def test_heartbeat_is_read_before_queued_data(plain: Nodes) -> None:
 def test_sockets_use_shorter_timeouts_than_tcp_defaults(plain: Nodes) -> None:
     one = plain.open(1)
     plain.meet(one, 2)
-    dealer = one._dealers[2, HEARTBEAT_CHANNEL]
-    for each in (dealer, one._routers[DATA_CHANNEL]):
+    dealer = one._dealer_sockets[2, HEARTBEAT_CHANNEL]
+    for each in (dealer, one._router_sockets[DATA_CHANNEL]):
         asks = each.tcp_keepalive_idle, each.tcp_keepalive_intvl, each.tcp_keepalive_cnt
         assert (each.tcp_keepalive, *asks) == (1, 10, 3, 3)
         assert (each.tcp_maxrt, each.handshake_ivl) == (3_000, 3_000)
-        assert (each.maxmsgsize, each.ipv6) == (bounds.FRAME_BYTES, 1)
+        assert (each.maxmsgsize, each.ipv6) == (bounds.MAX_CLUSTER_FRAME_BYTES, 1)
     tries = dealer.connect_timeout, dealer.reconnect_ivl, dealer.reconnect_ivl_max
     assert (*tries, dealer.sndhwm) == (1_000, 100, 200, 4)
-    assert (dealer.routing_id, one._routers[DATA_CHANNEL].backlog) == (b"1", 128)
+    assert (dealer.routing_id, one._router_sockets[DATA_CHANNEL].backlog) == (b"1", 128)
 
 
 def test_frames_from_removed_peer_are_rejected(nodes: Nodes) -> None:
@@ -269,7 +269,7 @@ def test_unlisted_node_is_rejected_and_notified(nodes: Nodes) -> None:
     one, two = nodes.pair()
     stranger = nodes.open(3)  # in secure mode it has a valid key pair
     nodes.meet(stranger, 1, 2)
-    wait_for(lambda: len(stranger._rejected_by) == 2, stranger, one, two)
+    wait_for(lambda: len(stranger._rejecting_peers) == 2, stranger, one, two)
     wait_for(lambda: two.counters["refused_connections"], two)
     assert stranger.drain_rejecting_peers() == {1, 2}
     assert {*two.drain_rejected_addresses()} == {"127.0.0.3"}
@@ -350,7 +350,11 @@ def hear(raw: socket.socket, said: bytearray) -> None:
         GREETING + READY + b"\x03" + struct.pack(">Q", 2**63 + 5),
         GREETING + READY + b"\x00\x05hello",
         GREETING + READY + b"\x01\x02hi" * 50 + b"\x00\x02hi",
-        GREETING + READY + b"\x02" + struct.pack(">Q", bounds.FRAME_BYTES + 1) + b"x" * 70_000,
+        GREETING
+        + READY
+        + b"\x02"
+        + struct.pack(">Q", bounds.MAX_CLUSTER_FRAME_BYTES + 1)
+        + b"x" * 70_000,
     ],
 )
 def test_garbage_bytes_do_not_disturb_bus(plain: Nodes, data: bytes) -> None:
@@ -378,7 +382,7 @@ def test_malformed_frames_are_counted(plain: Nodes) -> None:
 def test_memory_for_stalled_peer_is_limited_to_its_queue(nodes: Nodes) -> None:
     one, two = nodes.pair()
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    data = frame(1, bytes(bounds.BATCH_BYTES))
+    data = frame(1, bytes(bounds.MAX_REPLICATION_BATCH_BYTES))
     for _ in range(5_000):  # 300 MB if all were queued
         one.send(2, DATA_CHANNEL, data)
     assert one.counters["dropped_frames"] > 4_000

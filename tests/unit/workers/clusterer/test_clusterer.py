@@ -24,7 +24,7 @@ from proxy.cluster.settings import make_secret_fingerprint
 from proxy.cluster.store import ExpiryCutoffs
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.decoded import encode as encode_dialog
-from proxy.dialog.profiles import GATEWAY, QUOTA_BASE, gateway_quota_key
+from proxy.dialog.profiles import GATEWAY_PROFILE, QUOTA_BASE, gateway_quota_key
 from proxy.dialog.record import read_dialog_id
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.gateways.gateway import GatewayEntry
@@ -47,10 +47,10 @@ from tests.support.cluster.clusterer import WALL, Clusterer, config
 from tests.support.cluster.gateway_sets import SETS
 from tests.support.cluster.gateway_sets import did as call_of
 from workers.clusterer import message_relays, saved_state
-from workers.clusterer.bus import QUEUE_SIZES
-from workers.clusterer.gateway_quotas import UNLIMITED, GatewayCallScan, SharedChannelCounters
+from workers.clusterer.bus import QUEUE_SIZE_BY_CHANNEL
+from workers.clusterer.gateway_quotas import UNLIMITED_QUOTA, GatewayCallScan, SharedChannelCounters
 from workers.clusterer.nodes import configured_nodes
-from workers.clusterer.operator_commands import MAX_RESULTS
+from workers.clusterer.operator_commands import MAX_COMMAND_RESULTS
 from workers.clusterer.process import ClustererProcess
 from workers.clusterer.replicated import (
     create_dialog_adapter,
@@ -121,7 +121,9 @@ def test_events_are_sent_in_one_frame_unless_the_peer_is_too_old(clusterer, chil
     for each in clusterer.topology.clusters.values():
         each.membership.on_heartbeat(2, 5, beat, 0, WALL)
     clusterer.reach(2)
-    assert clusterer.events.send(bytes((InternalMessage.HISTORY_EVENTS,)) + join_events(bodies))
+    assert clusterer.history_event_relay.send(
+        bytes((InternalMessage.HISTORY_EVENTS,)) + join_events(bodies)
+    )
     kind = FrameKind.EVENTS if steady_ms else FrameKind.EVENT
     sent = [body for _, body in clusterer.sent(kind)]
     assert len(sent) == (1 if steady_ms else 2)
@@ -132,7 +134,7 @@ def test_events_are_sent_in_one_frame_unless_the_peer_is_too_old(clusterer, chil
 
 
 def test_queued_events_are_paced_to_socket_capacity(clusterer):
-    events, told = clusterer.events, []
+    events, told = clusterer.history_event_relay, []
     clusterer.reach()
     for number in range(500):
         events.send(b"%c%03d" % (InternalMessage.HISTORY_EVENT, number))
@@ -141,7 +143,7 @@ def test_queued_events_are_paced_to_socket_capacity(clusterer):
     events.send(b"%c500" % InternalMessage.HISTORY_EVENT)
     while sent := clusterer.sent(FrameKind.EVENT):
         told += [int(body) for _, body in sent]
-        assert len(sent) < QUEUE_SIZES[DATA_CHANNEL] / 2, "changes need room too"
+        assert len(sent) < QUEUE_SIZE_BY_CHANNEL[DATA_CHANNEL] / 2, "changes need room too"
         assert events.has_backlog == (len(told) < 501)
         events.tick()
     assert told == [*range(501)]
@@ -316,7 +318,7 @@ def test_disabled_nodes_and_capabilities_are_shown_as_disabled(clusterer, child,
     assert clusterer.order("synchronize", table=LOCATION) == "No other node can be reached"
     clusterer.reach(2)
     following = one.links[2].receiver
-    following.state, clusterer.topology.ticked_at = LinkState.FOLLOWING, 77
+    following.state, clusterer.topology.last_tick_at = LinkState.FOLLOWING, 77
     assert clusterer.order("synchronize", table=LOCATION) == ""
     assert (following.state, following.resync_at) == (LinkState.CATCHING_UP, 77)
     ClusterStatusReporter(clusterer.topology, {}).tick(0, time.time_ns() // 1_000_000)
@@ -340,7 +342,7 @@ def test_disabled_nodes_and_capabilities_are_shown_as_disabled(clusterer, child,
     assert shown[0].pop("usrloc-contact-repl") == "no"
     assert {*shown[0].values()} == {"yes"}
     assert shown[1] == {COUNTER_CAPABILITIES[RATE_LIMIT_COUNT]: "no"}
-    clusterer.topology.ticked_at = 99
+    clusterer.topology.last_tick_at = 99
     for cluster, capability in (
         (1, "usrloc-contact-repl"),
         (2, COUNTER_CAPABILITIES[RATE_LIMIT_COUNT]),
@@ -371,9 +373,11 @@ def test_obsolete_saved_commands_do_not_block_others(clusterer):
 
 
 def test_command_results_are_limited_to_status_page_size(clusterer):
-    for _ in range(MAX_RESULTS + 3):
+    for _ in range(MAX_COMMAND_RESULTS + 3):
         clusterer.order("set_status", cluster=1, node=2, status=True)
-    assert [*clusterer.orders.results] == [str(index) for index in range(4, MAX_RESULTS + 4)]
+    assert [*clusterer.orders.results] == [
+        str(index) for index in range(4, MAX_COMMAND_RESULTS + 4)
+    ]
 
 
 def test_epoch_increases_despite_clock_rollback_or_lost_file(child):
@@ -550,7 +554,7 @@ def test_removed_or_unlimited_gateway_rejects_no_calls(child, monkeypatch):
     trunks = places.gateway_usage(frozenset())
     assert {name: each[:2] for name, each in trunks.items()} == {
         b"north": (30, 0),
-        b"gone": (UNLIMITED, 1),
+        b"gone": (UNLIMITED_QUOTA, 1),
     }
 
 
@@ -560,7 +564,9 @@ def test_gateway_limits_follow_last_reload(child):
     apart = GatewayEntry("lb", "sip:192.0.2.9", resource=both)
     for members in ([north, apart], [north]):
         groups = {"carriers": SimpleNamespace(members=members)}
-        places._definitions = SimpleNamespace(reload_if_changed=lambda sets: True, groups=groups)
+        places._gateway_definitions = SimpleNamespace(
+            reload_if_changed=lambda sets: True, gateway_sets=groups
+        )
         found.append(
             {name: each.max_calls for name, each in places.gateway_usage(frozenset()).items()}
         )
@@ -572,9 +578,9 @@ def test_gateway_channel_assignment_is_retried(is_full):
     members, north = ProfileTable.create(None, 16, 2), frozenset({b"north"})
     survey, place, placed = GatewayCallScan(members, 7), gateway_quota_key(b"north"), []
     survey.tick(frozenset(), frozenset(), 0.0)
-    assert members.join(GATEWAY + b"\0north", call_of(1), 7, 0, 1)
+    assert members.join(GATEWAY_PROFILE + b"\0north", call_of(1), 7, 0, 1)
     if is_full:
-        for number in range(2, members.members + 1):
+        for number in range(2, members.member_capacity + 1):
             members.join(b"other\0", call_of(number), 7, 0, 1)
         mend = partial(members.remove_member, b"other\0", call_of(2), 1)
     else:
@@ -605,10 +611,10 @@ def test_ended_call_releases_gateway_channel(by_another_node, child, tmp_path):
     members = child.tables.profiles = ProfileTable.create(None, 16, 16)
     leg = Leg(state=DialogState.CONFIRMED)
     call = DialogRecord(b"call\0a", state=DialogState.CONFIRMED, callees=[leg])
-    call.profiles = [(GATEWAY, b"north"), (b"caller", b"alice"), (b"abroad", b"")]
+    call.profiles = [(GATEWAY_PROFILE, b"north"), (b"caller", b"alice"), (b"abroad", b"")]
     payload = encode_dialog(call)
     assert calls.commit(call.key, 0, payload, 2**31, 0)
-    keys = GATEWAY + b"\0north", gateway_quota_key(b"north"), b"caller\0alice", b"abroad\0"
+    keys = GATEWAY_PROFILE + b"\0north", gateway_quota_key(b"north"), b"caller\0alice", b"abroad\0"
     for key in keys:
         assert members.join(key, read_dialog_id(payload), calls.hash_key(call.key), 0, 1)
     if by_another_node:
@@ -639,12 +645,15 @@ def test_node_attributes_are_applied_to_cluster(clusterer, child):
     assert (woken, [each.enabled for each in topology.clusters.values()]) == ([True], [False] * 2)
     topology.set_nodes(nodes)
     ahead = [
-        topology.clock.observe_peer_version((WALL + lead_s * 1_000) << 16, WALL)
+        topology.version_clock.observe_peer_version((WALL + lead_s * 1_000) << 16, WALL)
         for lead_s in (29, 31)
     ]
     assert ahead == [True, False]
     for cluster in topology.clusters.values():
-        assert (cluster.settings.seed, cluster.replication.clock) == (True, topology.clock)
+        assert (cluster.settings.seed, cluster.replication.version_clock) == (
+            True,
+            topology.version_clock,
+        )
         assert cluster.membership.failure_timeout_ms == 2 * child.config.cluster.silence_ms
         assert [*cluster.membership.peers] == sorted(cluster.links, reverse=True)
         assert cluster.settings.secret_fingerprint == make_secret_fingerprint(
@@ -737,7 +746,7 @@ def test_peer_without_key_is_logged(child, lines):
     assert all(f"node={node}" in line for node, line in zip((2, 3), found, strict=True))
     topology = Clusterer(child).topology
     del lines[:]
-    topology.keys = {2: "x" * 40}
+    topology.peer_public_keys = {2: "x" * 40}
     topology.set_nodes(topology.nodes)
     assert ["node=3" in line for line in lines] == [True]
 
@@ -825,15 +834,17 @@ def test_reload_applies_nodes_from_file_but_keeps_database_nodes(child):
         cluster = child.config.cluster.model_copy(update={"from_database": is_of_database})
         child.config = child.config.model_copy(update={"cluster": cluster})
         process: Any = SimpleNamespace(
-            topology=SimpleNamespace(nodes="known", keys={9: b"old"}, set_nodes=did.append),
-            commands=SimpleNamespace(
+            topology=SimpleNamespace(
+                nodes="known", peer_public_keys={9: b"old"}, set_nodes=did.append
+            ),
+            command_executor=SimpleNamespace(
                 clear_node_removals=lambda: did.append("removed ones are back")
             ),
         )
-        commit = ClustererProcess.prepare(process, child)
-        assert process.topology.keys, "it does not hold yet"
+        commit = ClustererProcess.prepare_reload(process, child)
+        assert process.topology.peer_public_keys, "it does not hold yet"
         commit()
-        assert process.topology.keys == {}
+        assert process.topology.peer_public_keys == {}
     assert did == ["removed ones are back", configured_nodes(child.config), "known"]
 
 
@@ -895,7 +906,7 @@ def test_final_worker_changes_are_replicated_before_leaving(stay, monkeypatch):
     sending = SimpleNamespace(is_started=True, acked_position=4)
     cluster = SimpleNamespace(
         announce_shutdown=lambda idle: did.append(f"leave, idle={idle}"),
-        replication=SimpleNamespace(backlog=SimpleNamespace(head=5)),
+        replication=SimpleNamespace(backlog=SimpleNamespace(head_position=5)),
         links={
             2: SimpleNamespace(next_hop=2, sender=sending),
             3: SimpleNamespace(
@@ -913,7 +924,7 @@ def test_final_worker_changes_are_replicated_before_leaving(stay, monkeypatch):
         bus=SimpleNamespace(poller=poller, close=lambda: did.append("close")),
         clusters={1: cluster, 2: SimpleNamespace(**vars(cluster) | {"links": {}})},
         send_frames=lambda: did.append("send"),
-        report=SimpleNamespace(tick=lambda now, wall: None),
+        status_reporter=SimpleNamespace(tick=lambda now, wall: None),
         _has_workers=lambda: next(workers),
     )
 

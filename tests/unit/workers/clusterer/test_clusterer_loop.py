@@ -18,7 +18,7 @@ from proxy.cluster.cluster import Cluster
 from proxy.cluster.counts import PROFILE_COUNT, RATE_LIMIT_COUNT
 from proxy.cluster.frames import Frame, decode, encode
 from proxy.cluster.messages import FrameKind
-from proxy.dialog.profiles import GATEWAY
+from proxy.dialog.profiles import GATEWAY_PROFILE
 from proxy.limits.algorithms import TAILDROP
 from proxy.limits.counters import CLUSTER_BAD_FRAMES
 from proxy.registrar import binding
@@ -47,7 +47,7 @@ from workers.clusterer.keys import generate_key_pair
 from workers.clusterer.process import ClustererProcess
 from workers.clusterer.saved_state import load_saved_state
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.internal_messages import CLUSTERER, InternalMessage
+from workers.runtime.internal_messages import CLUSTERER_RECIPIENT, InternalMessage
 from workers.runtime.mailbox import Mailbox
 from workers.settings.cluster import ClusterMembershipSettings
 from workers.settings.contents import COUNTER_CAPABILITIES
@@ -335,12 +335,14 @@ def test_clusterer_follows_expected_timeline(world, child, lines):
     )
     assert process.serve() == 0
     assert world.end_naps == [child.stop_fd, child.parent_fd]
-    assert process.topology.ticked_at == world.now, "an operator's comparison is due by this"
+    assert process.topology.last_tick_at == world.now, "an operator's comparison is due by this"
     assert os.eventfd_read(child.reader_eventfds[READER_STORAGE]) == 2, "whenever some came"
     world.log_lines.append(", ".join(f"{name} {count}" for name, count in world.did.items()))
     assert "\n".join(world.log_lines) == COURSE.strip()
     ((*_, asked),) = child.tables.storage_queries.pop_batch(9)
-    assert decode_storage_query(asked) == StorageQuery(QueryKind.ROWS, CLUSTERER, 2, [b"more"])
+    assert decode_storage_query(asked) == StorageQuery(
+        QueryKind.ROWS, CLUSTERER_RECIPIENT, 2, [b"more"]
+    )
     assert "nodes are not authenticated bind=127.0.0.1:5555" in "".join(lines)
 
 
@@ -362,7 +364,7 @@ def test_secure_clusterer_startup(of_database, world, child, lines, tmp_path):
     assert (asked, process.next_tick_at > world.now) == ([QueryKind.NODES] * of_database, True)
     assert "not authenticated" not in "".join(lines)
     for news in (
-        lambda: process.commands.publish_command_result(5),
+        lambda: process.command_executor.publish_command_result(5),
         lambda: process.topology.set_nodes([]),
     ):
         process.run_iteration(())
@@ -406,7 +408,10 @@ def test_reload_keeps_nodes_loaded_from_database_meanwhile(world, child):
     commit = child.prepare_reload(child)
     process.run_iteration(())
     commit()
-    assert ([*process.clusters[CLUSTER].links], process.topology.keys) == ([2], {2: "x" * 40})
+    assert ([*process.clusters[CLUSTER].links], process.topology.peer_public_keys) == (
+        [2],
+        {2: "x" * 40},
+    )
 
 
 def test_profiles_are_resent_after_quick_disable_and_enable(world, child):
@@ -427,11 +432,11 @@ def test_profiles_are_resent_after_quick_disable_and_enable(world, child):
         child.clusterer_mailbox.put(order_of("set_cap_status", **arguments))
         process.run_iteration(())
     world.now, counts = 1_000, process.clusters[CLUSTER].counts
-    counts.on_peer_counts(2, 1, 1, [(PROFILE_COUNT, GATEWAY + b"\0north", 3)], world.now)
+    counts.on_peer_counts(2, 1, 1, [(PROFILE_COUNT, GATEWAY_PROFILE + b"\0north", 3)], world.now)
     process.run_iteration(())
     assert counts.local_counts == {(PROFILE_COUNT, b"trunk\0a"): 1}
     sizes = [
-        child.tables.profiles.member_count(GATEWAY + b"\0north", WALL // 1_000 + s)
+        child.tables.profiles.member_count(GATEWAY_PROFILE + b"\0north", WALL // 1_000 + s)
         for s in (10, 12)
     ]
     assert sizes == [3, 0], "what node 2 has said holds for ten seconds"
@@ -443,7 +448,7 @@ def test_reload_command_completes_once_nodes_are_loaded(world, child):
     assert process.prepare_poll_timeout_ms() == 0
     child.clusterer_mailbox.put(order_of("reload"))
     process.run_iteration(())
-    assert (process.commands.results, process.prepare_poll_timeout_ms()) == ({}, 0)
+    assert (process.command_executor.results, process.prepare_poll_timeout_ms()) == ({}, 0)
     ((*_, asked),) = child.tables.storage_queries.pop_batch(9)
     part = QueryResultPart(
         decode_storage_query(asked).query_id, QueryStatus.ANSWERED, False, [row(2), row(7)]
@@ -556,10 +561,10 @@ def test_under_load_ticks_once_per_millisecond_unless_urgent(paced, by_frames):
 def test_unread_change_waits_only_for_next_tick(paced):
     process, waits = paced.process, []
     process.change_ring.append_change(LOCATION, b"somebody")
-    for process.pacing.next_tick_at in (990, 1_001):
+    for process.tick_pacer.next_tick_at in (990, 1_001):
         process.next_tick_at = 9_000
         waits.append((process.prepare_poll_timeout_ms(), process.next_tick_at))
-        process.stores[0].read_changes(9, 0, paced.clusters[0].replication.encoder)
+        process.table_stores[0].read_changes(9, 0, paced.clusters[0].replication.encoder)
     assert waits == [(0, 990), (1, 1_001)]
 
 
@@ -611,13 +616,13 @@ def test_yields_cpu_after_heavy_work(paced, world, what, used_ns, is_waited_for,
         cluster.outbox.counters[what] = module.BUSY_THRESHOLD_RECORDS // 2
         cluster.anti_entropy = SimpleNamespace(is_transferring_snapshot=waits)
     world.poll = lambda ms, is_nap=False: paced.did.append(f"{'nap' if is_nap else 'wait'} {ms}")
-    process._sleep()
+    process._wait_for_work()
     assert (paced.did, process.is_idle) == (did, not what)
 
 
 def test_yields_cpu_between_frames(paced):
     found = []
-    for paced.process.should_yield, frames in ((False, 1), (False, 2), (True, 1)):
+    for paced.process.should_yield_cpu, frames in ((False, 1), (False, 2), (True, 1)):
         paced.did.clear(), paced.turn(frames=frames)
         found.append(len(paced.did))
     assert found == [0, 2, 1]

@@ -48,4 +48,6 @@ def test_both_nodes_keep_the_newest_contacts(child, first, second, kept, is_swap
         stored = decode(child.tables.location.read(AOR))
         live = sorted(binding.contact for binding in stored if binding.is_live(now))
         assert live == [b"sip:%d@192.0.2.1" % age for age in kept]
-    assert store.at_end == (len(kept) == len(first + second)), "a removal must be replicated"
+    assert store.has_read_all_changes == (len(kept) == len(first + second)), (
+        "a removal must be replicated"
+    )

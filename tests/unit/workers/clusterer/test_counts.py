@@ -10,7 +10,7 @@ import pytest
 
 from proxy.cluster.counts import PROFILE_COUNT, RATE_LIMIT_COUNT
 from proxy.dialog.decoded import DialogRecord, Leg, encode
-from proxy.dialog.profiles import GATEWAY, gateway_quota_key
+from proxy.dialog.profiles import GATEWAY_PROFILE, gateway_quota_key
 from proxy.dialog.states import DialogState
 from proxy.limits import counters as ids
 from proxy.limits.algorithms import RED, SBT, TAILDROP
@@ -123,7 +123,9 @@ class Sites:
     ) -> None:
         self.trio = ManualCluster(nodes)
         self.sharing_tag = sharing_tag
-        self.silent = SimpleNamespace(drain_peer_updates=lambda limit, now: [], expire_ms=10_000)
+        self.silent = SimpleNamespace(
+            drain_peer_updates=lambda limit, now: [], peer_count_ttl_ms=10_000
+        )
         pair_of = {each: [one for one in pair if one != each] for pair in pairs for each in pair}
         self.nodes = [
             Site(number, self, list(contents), pair_of.get(number, []))
@@ -175,12 +177,12 @@ def test_the_size_of_a_profile_is_the_sum_over_the_nodes():
     one.hang_up(calls[1])
     three.call(21)
     three.call(22, key=gateway_quota_key(b"north"))  # gateway channels are not shared as counts
-    one.call(31, key=b"all\0"), one.call(32, key=GATEWAY + b"\0north")
+    one.call(31, key=b"all\0"), one.call(32, key=GATEWAY_PROFILE + b"\0north")
     one.call(33, key=b"trunk\0any\0value")
     sites.run(1_000)
     assert sites.sizes() == [5, 5, 5]
     assert sites.sizes(b"trunk\0any\0value") == [1, 1, 1]
-    assert sites.sizes(b"all\0") == sites.sizes(GATEWAY + b"\0north") == [1, 1, 1]
+    assert sites.sizes(b"all\0") == sites.sizes(GATEWAY_PROFILE + b"\0north") == [1, 1, 1]
     assert sites.trio.clusters[3].counts.local_counts == {(PROFILE_COUNT, KEY): 1}
 
 
@@ -294,7 +296,7 @@ def test_peer_counts_leave_capacity_for_local_values():
         cluster.counts.set_local_count(PROFILE_COUNT, b"trunk\0%d" % number, 1)
     sites.run(4_000)
     values = two.profiles.counts_by_prefix(b"trunk", WALL // 1000)
-    assert 0.65 * two.profiles.groups < len(values) <= 1 + 0.7 * two.profiles.groups
+    assert 0.65 * two.profiles.group_capacity < len(values) <= 1 + 0.7 * two.profiles.group_capacity
     assert two.slots.counter_total(ids.CLUSTER_COUNTS_REFUSED) >= 3_000 - len(values)
     cluster.counts.set_local_count(PROFILE_COUNT, values[0][0], 7)
     sites.run(500)
@@ -379,7 +381,7 @@ def test_node_with_active_tags_reports_calls_of_its_pair(pair_and_site):
 
 def test_each_node_reports_calls_of_its_active_tag(pair_and_site, monkeypatch):
     # a full pass takes three iterations
-    monkeypatch.setattr("workers.clusterer.counts.MEMBER_BATCH_SIZE", 40)
+    monkeypatch.setattr("workers.clusterer.counts.PROFILE_MEMBERS_PER_SCAN", 40)
     sites = pair_and_site
     one, two, _three = sites.nodes
     for number in range(6):

@@ -109,7 +109,7 @@ def test_node_commands_survive_table_changes(table):
     table.did.clear()
     table.hold(row(1), row(2))
     assert table.did == []
-    table.nodes = NodeListLoader(table.topology, table.nodes._commands)
+    table.nodes = NodeListLoader(table.topology, table.nodes._command_executor)
     table.nodes.tick(table.now)
     assert table.did == ["take", "resume"], "what is remembered holds until the database answers"
     assert [each.node_id for each in table.taken[-1]] == [1, 2]
@@ -159,7 +159,7 @@ def test_reload_command_queries_immediately(table):
 
 def test_database_is_not_queried_for_nodes_from_file(table):
     table.topology.child.config.cluster.from_database = False
-    nodes = NodeListLoader(table.topology, table.nodes._commands)
+    nodes = NodeListLoader(table.topology, table.nodes._command_executor)
     nodes.tick(POLL_INTERVAL_MS), nodes.reload(7)
     assert table.queries.pop_messages(9) == []
     assert [(order, words != "") for order, words in table.answers] == [(7, True)]

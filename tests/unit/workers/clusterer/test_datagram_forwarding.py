@@ -43,7 +43,7 @@ class Node:
             tables=tables, process_row=0, listeners=["one"], inbox_eventfds=[-1, self.eventfd]
         )
         settings = ClusterProtocolSettings(node=number, cluster=1, peers=(peer,))
-        self.link = PeerLink(peer, settings.timers, settings.send_window)
+        self.link = PeerLink(peer, settings.timers, settings.send_window_frames)
         self.wire = ClusterOutbox(settings, 1)
         self.handlers: dict[int, Any] = {}
         cluster: Any = SimpleNamespace(

@@ -310,7 +310,7 @@ def test_profile_member_added_before_crash_counts_once(pair):
     dialog = pair.a.tracker.create(invite(), b"s:1")
     assert dialog is not None
     dialog.join_profile(b"all", b"", 0)
-    did = dialog.encoded_record[at.DID_OFFSET : at.DID_END]
+    did = dialog.encoded_record[at.DID_OFFSET : at.DID_END_OFFSET]
     pair.b.members.join(ALL, did, pair.b.table.hash_key(KEY), 0, 1)
     assert pair.b.replicate_from(pair.a)
     assert pair.b.size() == 1
@@ -333,7 +333,7 @@ def test_call_is_replicated_even_if_profile_table_is_full(tmp_path):
     for number in range(100_000):
         with suppress(TableFull):
             pair.b.members.join(ALL, number.to_bytes(16, "little"), 1, 0, 1)
-        if pair.b.size() == pair.b.members.members:
+        if pair.b.size() == pair.b.members.member_capacity:
             break
     dialog = pair.a.tracker.create(invite(), b"s:1")
     assert dialog is not None

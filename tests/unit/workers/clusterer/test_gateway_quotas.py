@@ -14,24 +14,24 @@ from typing import Any
 import orjson
 import pytest
 
-from proxy.cluster.destinations import ADMIN_STATE_RECORD, SITE_RECORD, GatewayStateStore
-from proxy.dialog.profiles import GATEWAY, DialogProfiles, gateway_quota, gateway_quota_key
+from proxy.cluster.destinations import ADMIN_STATE_RECORD, NODE_SITE_RECORD, GatewayStateStore
+from proxy.dialog.profiles import GATEWAY_PROFILE, DialogProfiles, gateway_quota, gateway_quota_key
 from proxy.features.gateways.registration import NOT_REGISTERED
 from proxy.gateways import health
 from proxy.gateways.gateway import PROBE_NEVER, PROBE_WHILE_DOWN, GatewayEntry
 from proxy.limits.counters import LOCK_TIMEOUTS
 from proxy.shm import layout
-from proxy.shm.flows import OPEN
+from proxy.shm.flows import PROCESS_ACCEPTING
 from proxy.shm.gateway_table import (
     CALL_LIMIT_OVERRIDE,
-    CHANGED_AT,
     CONSECUTIVE_TIMEOUTS,
-    DOWN,
+    IS_DOWN_FIELD,
     LAST_RESPONSE_AT,
     OVER_CALL_LIMIT,
     REGISTER_CSEQ,
     REGISTERED_AT,
     REGISTRATION_STATE,
+    STATE_CHANGED_AT_FIELD,
     GatewayTable,
 )
 from proxy.shm.history import EventKind, History
@@ -41,7 +41,7 @@ from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.versions.hlc import HybridClock
 from tests.support.cluster.gateway_sets import ME, MEMBERS, SETS, did
 from tests.support.workers.changed_settings import with_setting
-from workers.clusterer.gateway_quotas import UNLIMITED, GatewayCallScan, SharedChannelCounters
+from workers.clusterer.gateway_quotas import UNLIMITED_QUOTA, GatewayCallScan, SharedChannelCounters
 from workers.control.commands import CommandRegistry, gateways
 from workers.control.commands.command import CommandError
 from workers.runtime.child import ChildProcessContext
@@ -64,7 +64,7 @@ from workers.timekeeper.gateways import GatewayHealthMonitor
 from workers.timekeeper.history import EventHistoryWriter
 from workers.timekeeper.process import run as timekeeper
 
-KEY = GATEWAY + b"\0north"
+KEY = GATEWAY_PROFILE + b"\0north"
 NOW = 1_800_000_000
 NO_DEPARTED_NODES: frozenset[int] = frozenset()
 
@@ -156,7 +156,7 @@ def test_unlimited_gateway_has_no_quota(node):
     trunks = node.quotas.gateway_usage(NO_DEPARTED_NODES)
     assert trunks is not None
     assert trunks.keys() == {b"north"}
-    assert node.profiles.add_member(GATEWAY + b"\0south", did(1), 7, 0, NOW)
+    assert node.profiles.add_member(GATEWAY_PROFILE + b"\0south", did(1), 7, 0, NOW)
     assert not node.members.has_group(gateway_quota_key(b"south"))
     assert gateway_quota(node.members, b"south", NOW) is None
 
@@ -169,19 +169,21 @@ def test_gateway_whose_limit_was_removed_gets_unlimited_quota(node):
     node.child.config = node.child.config.model_copy(update={"gateways": sets})
     trunks = node.quotas.gateway_usage(NO_DEPARTED_NODES)
     assert trunks is not None
-    assert trunks[b"north"].max_calls == UNLIMITED
+    assert trunks[b"north"].max_calls == UNLIMITED_QUOTA
 
 
 def test_load_balancer_resources_have_separate_quotas(node):
     entry = GatewayEntry("lb", "sip:192.0.2.9", resource="pstn=4;transcoding=2")
     groups = {"lb": SimpleNamespace(members=[entry])}
-    node.quotas._definitions = SimpleNamespace(reload_if_changed=lambda sets: True, groups=groups)
+    node.quotas._gateway_definitions = SimpleNamespace(
+        reload_if_changed=lambda sets: True, gateway_sets=groups
+    )
     trunks = node.quotas.gateway_usage(NO_DEPARTED_NODES)
     assert trunks is not None
     assert {name: each.max_calls for name, each in trunks.items()} == entry.resource_limits
     assert [*entry.resource_limits.values()] == [4, 2]
     for number, name in enumerate((b"lb", b"lb", next(iter(entry.resource_limits)))):
-        assert node.members.join(GATEWAY + b"\0" + name, did(number), 7, 0, NOW)
+        assert node.members.join(GATEWAY_PROFILE + b"\0" + name, did(number), 7, 0, NOW)
     shown = gateways.GatewayCommands(node.child)._format_resources(entry)
     assert {each["name"]: each["load"] for each in shown} == {"pstn": 2, "transcoding": 1}
 
@@ -235,7 +237,7 @@ def test_existing_calls_get_channels_and_departed_nodes_are_counted(node):
         node.members.join(KEY, did(number), 7, 0, NOW)
         node.members.join(KEY, did(number, 2), 7, 0, NOW)
         node.members.join(KEY, did(number, 3), 7, 0, NOW)
-    node.members.join(GATEWAY + b"\0south", did(9), 7, 0, NOW)
+    node.members.join(GATEWAY_PROFILE + b"\0south", did(9), 7, 0, NOW)
     node.quotas.set_quota(b"north", 0)
     assert node.calls() == 3
     assert not node.members.has_group(gateway_quota_key(b"south")), "it takes any number"
@@ -270,7 +272,7 @@ class Site:
         """Advance the timekeeper by one tick and return 1 if the gateway is down on this node."""
         self.seconds += 2
         self.timekeeper.tick(float(self.seconds), WALL + 1_000 * self.seconds)
-        return self.table.read_u32(self.table.find_row(b"north"), DOWN)
+        return self.table.read_u32(self.table.find_row(b"north"), IS_DOWN_FIELD)
 
     def find(self, down: bool) -> None:
         health.set_gateway_health(
@@ -293,7 +295,7 @@ def test_health_check_result_applies_to_its_site(child, berlin):
     assert [each.tick() for each in (berlin, neighbour, munich)] == [1, 1, 0]
     assert neighbour.table.down_reason(neighbour.table.find_row(b"north")) == b"no answer"
     assert (
-        neighbour.table.read_u64(neighbour.table.find_row(b"north"), CHANGED_AT)
+        neighbour.table.read_u64(neighbour.table.find_row(b"north"), STATE_CHANGED_AT_FIELD)
         == WALL // 1_000 + 4
     )
     assert [each.shown("other_sites") for each in (berlin, munich)] == [{}, {"berlin": "down"}]
@@ -322,7 +324,9 @@ def test_node_without_gateways_does_not_claim_health_checks(child, berlin):
     berlin.child.config = berlin.child.config.model_copy(update={"gateways": {}})
     berlin.tick()
     assert not [
-        *GatewayStateStore(child.tables.destinations, 9, HybridClock()).records_of_kind(SITE_RECORD)
+        *GatewayStateStore(child.tables.destinations, 9, HybridClock()).records_of_kind(
+            NODE_SITE_RECORD
+        )
     ]
 
 
@@ -333,7 +337,7 @@ def test_timekeeper_publishes_site_with_wall_clock_version(child, berlin):
     before_s = int(time.time())
     assert timekeeper(berlin.child) == 0
     (fact,) = GatewayStateStore(child.tables.destinations, 9, HybridClock()).records_of_kind(
-        SITE_RECORD
+        NODE_SITE_RECORD
     )
     assert (
         record_version_for_time(before_s) <= fact.version < record_version_for_time(before_s + 600)
@@ -413,7 +417,7 @@ def test_suspect_gateway_is_pinged_at_once_and_disabled_one_never(berlin, monkey
     berlin.table.write_u32(row, CONSECUTIVE_TIMEOUTS, health.FAILURES_FOR_FAST_PING)
     berlin.tick()
     assert len(asked) == 1
-    (group,) = berlin.timekeeper._definitions.groups.values()
+    (group,) = berlin.timekeeper._gateway_definitions.gateway_sets.values()
     for enabled, queries in ((False, 1), (True, 2)):
         set_enabled_override(group.members[0], enabled, berlin.timekeeper._state_store, WALL)
         berlin.tick()
@@ -445,7 +449,7 @@ def test_each_gateway_with_a_row_is_pinged_and_published(child, monkeypatch):
         for row in rows if node == 1 else ():
             health.set_gateway_health(table, row, True, b"no answer", WALL)
         GatewayHealthMonitor(site.child).tick(now, WALL)
-        found += [table.read_u32(row, DOWN) for row in rows]
+        found += [table.read_u32(row, IS_DOWN_FIELD) for row in rows]
     call_ids, gateways = zip(*(each.split(b"\0") for each in asked), strict=True)
     assert (len({*call_ids}), gateways, found) == (6, names * 3, [1] * 6)
 
@@ -465,15 +469,19 @@ def test_pings_per_tick_are_limited(berlin, monkeypatch):
     monkeypatch.setattr(berlin.timekeeper, "_send_ping", lambda *_: asked.append(berlin.seconds))
     monkeypatch.setattr(module, "MAX_PINGS_PER_TICK", 3)
     berlin.tick()
-    ((name, group),) = berlin.timekeeper._definitions.groups.items()
-    berlin.timekeeper._definitions.groups = {name: replace(group, members=[*group.members] * 5)}
-    monkeypatch.setattr(berlin.timekeeper._definitions, "reload_if_changed", lambda _sets: None)
+    ((name, group),) = berlin.timekeeper._gateway_definitions.gateway_sets.items()
+    berlin.timekeeper._gateway_definitions.gateway_sets = {
+        name: replace(group, members=[*group.members] * 5)
+    }
+    monkeypatch.setattr(
+        berlin.timekeeper._gateway_definitions, "reload_if_changed", lambda _sets: None
+    )
     berlin.find(down=True)
     asked.clear()
     berlin.seconds += 60
     berlin.tick()
     assert len(asked) == 3
-    berlin.timekeeper._definitions.groups = {name: replace(group, probe_interval_s=0)}
+    berlin.timekeeper._gateway_definitions.gateway_sets = {name: replace(group, probe_interval_s=0)}
     berlin.seconds += 60
     berlin.tick()
     assert len(asked) == 3
@@ -503,7 +511,7 @@ def test_no_pings_until_streams_process_is_ready(berlin):
     berlin.child.stream_tables = SimpleNamespace(
         flow_tables=SimpleNamespace(tables=[SimpleNamespace(state=0), flow])
     )
-    for flow.state in (0, OPEN, 0):
+    for flow.state in (0, PROCESS_ACCEPTING, 0):
         berlin.seconds += 60
         berlin.tick()
         asked.append(
@@ -581,7 +589,7 @@ def test_dispatcher_priorities_only_order_failover(node):
         t: GatewaySetDefinition("weight", 30, False, t, 1, [entry])
         for t in ("", "dr_gateways", "dispatcher")
     }
-    source: Any = SimpleNamespace(groups=groups, snapshot=None)
+    source: Any = SimpleNamespace(gateway_sets=groups, snapshot=None)
     sets = build_gateways(source, node.gateways, lambda: 0.0).sets
     assert [sets[table].first_ignores_priority for table in groups] == [False, False, True]
 
@@ -690,7 +698,7 @@ def test_gateway_is_pinged_when_no_traffic_shows_its_state(
     node.gateways.write_u64(node.row, LAST_RESPONSE_AT, heard_s * 1_000)
 
     def play(down: int, began: float) -> list[int]:
-        node.gateways.write_u32(node.row, DOWN, down)
+        node.gateways.write_u32(node.row, IS_DOWN_FIELD, down)
         found = []
         for second in range(130):
             if timekeeper._is_ping_due(north, interval, began + second):

@@ -18,7 +18,7 @@ from workers.clusterer.process import (
     MIN_TICK_INTERVAL_MS,
     SLEEP_TO_CPU_RATIO,
     TICK_BURST_MS,
-    YIELD_AFTER_NS,
+    YIELD_AFTER_CPU_NS,
     ClustererProcess,
     TickPacer,
 )
@@ -59,14 +59,14 @@ def test_early_polls_do_not_postpone_next_poll_further():
 @pytest.mark.parametrize("why", ["", "database", "bus", "history", "cluster", "log", "records"])
 def test_clusterer_polls_often_for_sources_without_wakeup(why):
     config = SimpleNamespace(cluster=SimpleNamespace(from_database=why == "database"))
-    calm = SimpleNamespace(is_idle=True, outbox=SimpleNamespace(events=[]))
-    wire = SimpleNamespace(events=["node up"] * (why == "log"))
+    calm = SimpleNamespace(is_idle=True, outbox=SimpleNamespace(log_events=[]))
+    wire = SimpleNamespace(log_events=["node up"] * (why == "log"))
     process: Any = SimpleNamespace(
-        record_count=5 + (why == "records"),
+        replicated_record_count=5 + (why == "records"),
         reported_record_count=5,
         child=SimpleNamespace(config=config),
         bus=SimpleNamespace(has_failed_send=why == "bus"),
-        events=SimpleNamespace(has_backlog=why == "history"),
+        history_event_relay=SimpleNamespace(has_backlog=why == "history"),
         clusters={1: calm, 2: SimpleNamespace(is_idle=why != "cluster", outbox=wire)},
     )
     assert ClustererProcess.is_idle.fget(process) == (not why)
@@ -106,7 +106,7 @@ def test_clusterer_naps_after_busy_iteration():
 def test_long_iteration_is_detected_for_yielding_cpu():
     pacing = TickPacer()
     found = []
-    for used_ns in (YIELD_AFTER_NS - 1, 2 * YIELD_AFTER_NS - 1, 2 * YIELD_AFTER_NS):
+    for used_ns in (YIELD_AFTER_CPU_NS - 1, 2 * YIELD_AFTER_CPU_NS - 1, 2 * YIELD_AFTER_CPU_NS):
         pacing.batch_sleep_ms(0, 0, used_ns)
         found.append(pacing.last_iteration_was_long)
     assert found == [False, True, False]

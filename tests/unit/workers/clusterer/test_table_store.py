@@ -10,7 +10,7 @@ import pytest
 from proxy.cluster.store import CHANGES_LOST, ExpiryCutoffs
 from proxy.errors import LockTimeout, TableFull
 from proxy.registrar.binding import Binding, encode
-from proxy.registrar.layout import REMOVED
+from proxy.registrar.layout import TOMBSTONE_FLAG
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.location_table import LocationTable
 from proxy.shm.table_ids import LOCATION
@@ -235,13 +235,13 @@ def test_tombstones_go_when_every_node_has_them(pair):
 def test_expiry_is_not_replicated(pair):
     pair.register(1, b"alice", A, expires=60)
     pair.run(61_000, step_ms=100)
-    head = pair.nodes[1].cluster.replication.backlog.head
+    head = pair.nodes[1].cluster.replication.backlog.head_position
     assert pair.sweep(1) == 1
     assert pair.sweep(2) == 0  # expired by this node's clock, but the owner's clock may be behind
     pair.run(5_000, step_ms=100)
     assert pair.sweep(2) == 1
     pair.run(100)
-    assert pair.nodes[1].cluster.replication.backlog.head == head
+    assert pair.nodes[1].cluster.replication.backlog.head_position == head
     agree(pair)
 
 
@@ -291,7 +291,7 @@ def test_full_table_at_peer_is_reported(tmp_path):
     pair.run(7_000)
     for number in range(2_000):
         key = b"x%d@example.com" % number
-        pair.nodes[2].table.commit(key, 0, record(flags=REMOVED, expires=1), 2**32 - 1, 1)
+        pair.nodes[2].table.commit(key, 0, record(flags=TOMBSTONE_FLAG, expires=1), 2**32 - 1, 1)
     pair.register(1, b"alice", A)
     pair.run(200)
     assert pair.nodes[2].cluster.outbox.counters["refused"]
@@ -324,7 +324,7 @@ def test_applied_record_sets_gauges_and_expiry(pair):
     node = pair.nodes[1]
     node.store.merge_peer_record(LOCATION, ALICE, record(expires=77), ExpiryCutoffs(1, 10, 0, 0))
     assert (node.table.count_aors_and_bindings(), node.table.expires_at(ALICE)) == ((1, 1), 77)
-    gone = record(version=600_000 << 16, flags=REMOVED, expires=1)
+    gone = record(version=600_000 << 16, flags=TOMBSTONE_FLAG, expires=1)
     node.store.merge_peer_record(LOCATION, ALICE, gone, ExpiryCutoffs(1, 10, 0, 0))
     assert (node.table.count_aors_and_bindings(), node.table.expires_at(ALICE)) == ((0, 0), 1_200)
 
@@ -341,11 +341,11 @@ def test_a_scan_gives_everything_once(pair):
 
 def test_writer_crash_forces_full_rescan(pair):
     node = pair.nodes[1]
-    assert node.store.at_end
+    assert node.store.has_read_all_changes
     node.ring.append_stripe_change(LOCATION, 3)
-    assert not node.store.at_end
+    assert not node.store.has_read_all_changes
     assert node.taken(10) == CHANGES_LOST
-    assert node.store.at_end
+    assert node.store.has_read_all_changes
     node.ring.append_stripe_change(99, 3)  # of a table that is not shared
     node.ring.append_change(99, b"x")
     assert node.taken(10) == 0

@@ -361,7 +361,7 @@ def test_more_conservative_cluster_sets_expiry_horizon(is_first, trio, log):
         expected[1].tombstone_cutoff,
     )
     assert node.page.fully_replicated_version() == new.fully_replicated_version()
-    node.location.gauge_total, node.location.count = 251 * layout.TOMBSTONE_UNITS, 251
+    node.location.gauge_total, node.location.count = 251 * layout.TOMBSTONE_GAUGE_VALUE, 251
     trio.now += 1_000
     node.tick()
     assert (old.is_low_on_space, new.is_low_on_space) == (True, True)
@@ -373,7 +373,7 @@ def test_crowded_table_drops_tombstones_once_all_nodes_have_them(trio, log):
     trio.run(20_000, 50)
     node.tick()
     assert node.page.expiry_cutoffs()[2] < node.page.fully_replicated_version()
-    node.location.gauge_total, node.location.count = 251 * layout.TOMBSTONE_UNITS, 251
+    node.location.gauge_total, node.location.count = 251 * layout.TOMBSTONE_GAUGE_VALUE, 251
     trio.run(1_000, 50)
     node.tick()
     assert (

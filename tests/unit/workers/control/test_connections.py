@@ -105,14 +105,14 @@ async def send_line(client: socket.socket, line: bytes) -> bytes:
 
 def test_command_fork_closes_inherited_connections(door, child):
     forks = ForkRunner(child)
-    forks.inherited_servers += [
+    forks.servers_to_close_in_fork += [
         LimitedConnectionServer("nobody", MOST, door.echo, None),
         door.connections,
     ]
 
     async def scenario() -> None:
         assert await send_line(door.client(), b"hello\n") == b"hello\n"
-        held = [door.listener, *(each.connection for each in door.connections._open)]
+        held = [door.listener, *(each.connection for each in door.connections._tasks_by_stream)]
         paths = [Path(f"/proc/self/fd/{each.fileno()}") for each in held]
         assert bytes(await forks.run_in_fork(lambda: bytes(map(Path.is_socket, paths)))) == b"\0\0"
         assert all(map(Path.is_socket, paths))
@@ -229,7 +229,7 @@ def test_connection_with_failed_authentication_is_evicted_first(door):
         clients = [door.client() for _ in range(MOST)]
         for client in clients:
             assert await send_line(client, b"hello\n") == b"hello\n"
-        door.connections.mark_for_eviction([*door.connections._open][-1])
+        door.connections.mark_for_eviction([*door.connections._tasks_by_stream][-1])
         for client in (door.client(), clients[0]):
             assert await send_line(client, b"hello\n") == b"hello\n"
         assert await send_line(clients[-1], b"hello\n") == b""
@@ -312,7 +312,7 @@ def test_active_client_is_kept_unless_it_stops_reading(door, child, monkeypatch)
         assert b"xxx" in await send_line(
             first, b'{"jsonrpc": "2.0", "id": 0.5, "method": "much"}\n'
         )
-        while len(door.connections._open) > 1:
+        while len(door.connections._tasks_by_stream) > 1:
             await asyncio.sleep(0)
 
     door.open(scenario)
@@ -335,11 +335,11 @@ def test_stream_knows_its_source_and_tolerates_reset():
         with socket.create_server(("127.0.0.1", 0)) as listener, socket.socket() as gone:
             with socket.create_connection(listener.getsockname(), None, ("127.0.0.2", 0)):
                 stream = BufferedSocketStream(accept_without_fd_leak(listener))
-                assert stream.source == "127.0.0.2"
+                assert stream.peer_ip == "127.0.0.2"
                 stream.close()
             stream = BufferedSocketStream(gone)
             stream.shutdown_read()
-            assert stream.source == ""
+            assert stream.peer_ip == ""
 
     asyncio.run(scenario())
 
@@ -356,7 +356,7 @@ def test_failed_callback_closes_waiting_connections(door, child, lines):
         assert b"too long" in await send_line(door.client(), b"x" * MAX_LINE_BYTES + b"x\n")
         assert await loop.sock_recv(door.clients[-1], 1) == b""
         reader, writer = os.pipe()
-        command = loop.create_task(endpoint.forks.run_in_fork(lambda: os.read(reader, 9)))
+        command = loop.create_task(endpoint.fork_runner.run_in_fork(lambda: os.read(reader, 9)))
         await asyncio.sleep(0)  # the fork now exists and must hold no connection open
         loop.call_soon(lambda: 1 / 0)
         assert await loop.sock_recv(client, 1) == b""
@@ -400,7 +400,7 @@ def test_client_waits_for_control_socket_and_complete_response(
         assert found == said
 
     monkeypatch.setattr("workers.control.client.is_runtime_dir_in_use", starts)
-    monkeypatch.setattr("workers.control.client.LIVENESS_CHECK_S", 0.05)
+    monkeypatch.setattr("workers.control.client.LIVENESS_CHECK_INTERVAL_S", 0.05)
     door = EchoServer(tmp_path, log, CONTROL_SOCKET if answer is None else "soon")
     if answer == b"":
         with socket.socket(socket.AF_UNIX) as left:  # stale socket of a killed server
@@ -427,7 +427,7 @@ def test_client_waits_for_slow_response_and_fails_on_reset(tmp_path, log, monkey
             assert await asyncio.to_thread(send_command, tmp_path, "ps", []) == [1]
 
     looks: list[Path] = []
-    monkeypatch.setattr("workers.control.client.LIVENESS_CHECK_S", 0.001)
+    monkeypatch.setattr("workers.control.client.LIVENESS_CHECK_INTERVAL_S", 0.001)
     monkeypatch.setattr("workers.control.health.is_server_frozen", looks.append)
     door = EchoServer(tmp_path, log, CONTROL_SOCKET)
     door.connections = LimitedConnectionServer("door", MOST, reply, log)
@@ -436,7 +436,7 @@ def test_client_waits_for_slow_response_and_fails_on_reset(tmp_path, log, monkey
 
 
 def test_long_request_is_sent_completely_to_a_slow_server(tmp_path, log, monkeypatch):
-    monkeypatch.setattr("workers.control.client.LIVENESS_CHECK_S", 0.01)
+    monkeypatch.setattr("workers.control.client.LIVENESS_CHECK_INTERVAL_S", 0.01)
 
     async def reply(stream: BufferedSocketStream) -> None:
         await asyncio.sleep(0.05)
@@ -468,7 +468,7 @@ def test_client_retries_when_server_has_stopped_reading(tmp_path, monkeypatch):
 
 def test_a_frozen_server_is_not_waited_for(door, tmp_path, monkeypatch):
     (tmp_path / CONTROL_SOCKET).symlink_to(door.path)
-    monkeypatch.setattr("workers.control.client.LIVENESS_CHECK_S", 0.001)
+    monkeypatch.setattr("workers.control.client.LIVENESS_CHECK_INTERVAL_S", 0.001)
     monkeypatch.setattr("workers.control.health.is_server_frozen", lambda _: True)
     with pytest.raises(ServerNotResponding, match="the server is frozen"):
         send_command(tmp_path, "ps", [], 3_600.0)
@@ -522,7 +522,9 @@ def test_overlong_line_is_rejected_immediately(text):
 
 def test_connections_of_banned_source_are_closed(child, monkeypatch):
     """New connections are admitted with the settings of the last reload."""
-    sources = FloodSourceTable.create(None, 64, unit=1_000, density=5, seed=7)
+    sources = FloodSourceTable.create(
+        None, 64, sampling_interval_ms=1_000, max_datagrams_per_interval=5, seed=7
+    )
     with (
         harness() as server,
         server.call() as phone,
@@ -546,7 +548,7 @@ def test_connections_of_banned_source_are_closed(child, monkeypatch):
         monkeypatch.setattr(time, "monotonic", lambda: later)
         server.run_iterations(1)
         process.enforce_bans()
-        assert server.loop.admission.banned == frozenset(), "time limit reached"
+        assert server.loop.admission.banned_sources == frozenset(), "time limit reached"
         for name, value in (("per_source", 3), ("origins", ("https://phone.test",))):
             child.config = with_setting(child.config, "streams", name, value)
         process.prepare_reload(child)()
@@ -561,7 +563,7 @@ def test_exiting_streams_process_invalidates_its_flows(child):
         process.dispatcher = WorkerDispatcher(child)
         child.parent_fd, child.stop_fd = os.eventfd(0), os.eventfd(1)
         assert (process.serve(), server.flows.state) == (0, PROCESS_STOPPED)
-        assert process.dispatcher.version == child.tables.worker_table.version, (
+        assert process.dispatcher.seen_worker_table_version == child.tables.worker_table.version, (
             "it knows who keeps calls"
         )
         for fd in (child.parent_fd, child.stop_fd):

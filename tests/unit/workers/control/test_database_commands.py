@@ -322,7 +322,7 @@ SPARE += ["registrant", "rtpengine"]  # optional tables
 
 
 def test_outdated_table_version_is_reported_until_upgraded(tmp_path):
-    url, number = f"sqlite:///{tmp_path}/old.db", schema.VERSIONS[schema.location]
+    url, number = f"sqlite:///{tmp_path}/old.db", schema.TABLE_VERSIONS[schema.location]
     create_tables(url)
     index = next(iter(schema.location.indexes)).name
     with closing(sqlite3.connect(tmp_path / "old.db")) as plain, plain:

@@ -9,7 +9,7 @@ import pytest
 
 from proxy.constants import INTERNAL_LISTENER
 from proxy.dialog import layout as at
-from proxy.dialog.bridge import CallEnd, TransferState, read_bridge, vacate_end
+from proxy.dialog.bridge import CallEnd, TransferState, read_bridge, record_party_left
 from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.record import dialog_gauge_weight, dialog_key
@@ -118,7 +118,7 @@ def test_dlg_end_dlg_marks_dialog_and_notifies_worker(desk):
 
 
 def joined(record: DialogRecord, here: CallEnd, there: CallEnd) -> bool:
-    vacate_end(record, here, there)
+    record_party_left(record, here, there)
     return True
 
 

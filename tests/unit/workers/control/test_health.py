@@ -27,7 +27,7 @@ from proxy.dialog.states import DialogState
 from proxy.errors import ExitStatus, SipherdError
 from proxy.limits import counters, measures
 from proxy.limits.source import parse_source_key
-from proxy.shm.gateway_table import CALL_LIMIT_OVERRIDE, DISABLED
+from proxy.shm.gateway_table import CALL_LIMIT_OVERRIDE, IS_DISABLED_FIELD
 from proxy.shm.policy_counters import PolicyCounters
 from proxy.shm.shared_byte_string import SharedByteString
 from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase
@@ -47,7 +47,7 @@ from workers.control.health import (
     evaluate_health,
     get_health_sources,
 )
-from workers.control.http_endpoint import MAX_AUTH_DELAYS
+from workers.control.http_endpoint import MAX_AUTH_DELAYS_PER_SOURCE
 from workers.control.metrics import MetricsEndpoint, NodePrometheusCollector, to_prometheus_name
 from workers.control.reload import reload_server
 from workers.control.statistics import DERIVED_STATISTICS, NodeStatistics, read_private_memory_stats
@@ -509,7 +509,7 @@ def test_gateways_have_metrics_without_dialog_tracking(child):
     sets = {"c": GatewaySetSettings.model_validate({"members": members})}
     child.config, table = child.config.model_copy(update={"gateways": sets}), child.tables.gateways
     table.claim_row(b"north", 1)
-    table.write_u32(table.claim_row(b"south", 1), DISABLED, 1)
+    table.write_u32(table.claim_row(b"south", 1), IS_DISABLED_FIELD, 1)
     table.write_u32(table.find_row(b"south"), CALL_LIMIT_OVERRIDE, 0 + 1)
     found = samples(child)
     assert [
@@ -664,7 +664,7 @@ garbage
 
 
 def test_drops_by_listener(monkeypatch):
-    monkeypatch.setattr(metrics, "QUEUES", (Path("/a"), Path("/b")))
+    monkeypatch.setattr(metrics, "PROC_NET_UDP_FILES", (Path("/a"), Path("/b")))
     monkeypatch.setattr(metrics, "read_proc_file", lambda path: PROC)
     family = metrics.collect_kernel_drops([Endpoint("127.0.0.1", port) for port in (5060, 5061)])
     assert {sample.labels["listener"]: sample.value for sample in family.samples} == {
@@ -825,7 +825,7 @@ def test_internal_error_returns_500_and_is_logged(whole, lines):
 
 def test_password_guessing_throttles_only_requests_with_credentials(child):
     endpoint = MetricsEndpoint(child, ADDRESS, ForkRunner(child))
-    endpoint._auth_delays_by_source[parse_source_key("192.0.2.1")] = MAX_AUTH_DELAYS
+    endpoint._auth_delays_by_source[parse_source_key("192.0.2.1")] = MAX_AUTH_DELAYS_PER_SOURCE
     credentials, found = b"Authorization: Basic eDp5\r\n", []
     for source, header in (
         ("192.0.2.1", b""),
@@ -837,6 +837,6 @@ def test_password_guessing_throttles_only_requests_with_credentials(child):
     assert [each.split()[1] for each in found] == [b"200", b"429", b"200"]
     assert b"\r\nRetry-After: 1\r\n" in found[1]
     endpoint._end_auth_delay(parse_source_key("192.0.2.1"))
-    assert [*endpoint._auth_delays_by_source.values()] == [MAX_AUTH_DELAYS - 1], (
+    assert [*endpoint._auth_delays_by_source.values()] == [MAX_AUTH_DELAYS_PER_SOURCE - 1], (
         "each guess has its own second"
     )

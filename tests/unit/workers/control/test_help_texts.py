@@ -49,10 +49,12 @@ def test_every_field_that_a_command_module_writes_is_described():
         by_file.setdefault(inspect.getfile(method), set()).update(describe_fields(name))
     del by_file[inspect.getfile(COMMANDS["help"])]
     by_file[status.__file__] = by_file[inspect.getfile(COMMANDS["cluster_status"])]
-    ignored = {part.strip() for part in NOT_FIELDS.split(",")} | set(history.RELEASED_FIELD_NAMES)
+    ignored = {part.strip() for part in NOT_FIELDS.split(",")} | set(
+        history.OUTPUT_NAME_BY_EVENT_FIELD
+    )
     for path, described in by_file.items():
         assert literal_keys(path) - described - ignored == set(), path
-    shown = {history.RELEASED_FIELD_NAMES.get(name, name) for name in HistoryEvent._fields}
+    shown = {history.OUTPUT_NAME_BY_EVENT_FIELD.get(name, name) for name in HistoryEvent._fields}
     assert shown <= set(describe_fields("history"))
 
 

@@ -242,7 +242,7 @@ def test_form_post_redirects_back_and_page_failure_is_reported(child, monkeypatc
 
 def test_failed_login_is_delayed_and_counted_even_if_evicted(child, monkeypatch):
     monkeypatch.setattr(http_endpoint, "AUTH_FAILURE_DELAY_S", 600.0)
-    monkeypatch.setattr(http_endpoint, "MAX_AUTH_DELAYS", 2)
+    monkeypatch.setattr(http_endpoint, "MAX_AUTH_DELAYS_PER_SOURCE", 2)
     monkeypatch.setattr(HttpCommandEndpoint, "max_connections", 2)
     child.config = with_setting(child.config, "control", "password", "night")
     connections = HttpCommandEndpoint(child, ADDRESS, None, None, None).connections

@@ -44,7 +44,12 @@ from proxy.limits import counters
 from proxy.limits.algorithms import SBT, TAILDROP
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
-from proxy.registrar.layout import BEHIND_NAT, OPERATOR_FLAG_SHIFT, PUSH_TOKEN, REGISTERED_SINCE
+from proxy.registrar.layout import (
+    BEHIND_NAT,
+    OPERATOR_FLAG_SHIFT,
+    PUSH_TOKEN_FIELD,
+    REGISTERED_SINCE_FIELD,
+)
 from proxy.registrar.tombstones import make_binding_tombstone
 from proxy.script_tables import record as script_record
 from proxy.shm import gateway_table, pipe_view, table_ids
@@ -273,7 +278,7 @@ def make_gateways(child: ChildProcessContext) -> None:
         table.increment_counter(north, getattr(gateway_table, column), number)
     for code in (503, 486, 404):
         table.count_failure(north, code)
-    table.write_u64(south, gateway_table.PAUSED_UNTIL, NOW * 1_000 + 12_500)
+    table.write_u64(south, gateway_table.PAUSED_UNTIL_FIELD, NOW * 1_000 + 12_500)
     for row, down in ((south, True), (west, True), (west, False)):
         health.set_gateway_health(
             table, row, down, b"no answer" if down else b"200", (NOW - 50) * 1_000
@@ -304,7 +309,7 @@ def make_users(child: ChildProcessContext) -> None:
         b"Snom",
         NOW + 60,
     )
-    phone.extensions = {REGISTERED_SINCE: b"%d" % (NOW - 7_200)}
+    phone.extensions = {REGISTERED_SINCE_FIELD: b"%d" % (NOW - 7_200)}
     lost, asleep = Binding(b"sip:carol@10.0.0.2"), Binding(b"sip:dave@192.0.2.4")
     lost.expires, asleep.expires, lost.is_unresponsive, asleep.is_unresponsive = (
         NOW,
@@ -312,7 +317,7 @@ def make_users(child: ChildProcessContext) -> None:
         True,
         True,
     )
-    asleep.extensions = {PUSH_TOKEN: b"apns x y"}
+    asleep.extensions = {PUSH_TOKEN_FIELD: b"apns x y"}
     gone = make_binding_tombstone(Binding(b"sip:carol@10.0.0.3"), NOW, 7)
     phones = ((b"carol", [lost, gone, phone]), (b"dave", [lost, asleep]), (b"erna", [gone]))
     for name, contacts in phones:

@@ -24,8 +24,8 @@ from workers.control.event_text import (
 )
 from workers.control.health import HealthCheckResult, HealthStatus
 from workers.control.markup import (
-    CHART_GAP_S,
     HTML_FORMATTER,
+    MAX_SAMPLE_GAP_S,
     render_charts,
     render_colored_state,
     render_ladder_diagram,
@@ -368,7 +368,7 @@ def test_page_lists_failures_of_last_24_hours(child, timekeeper):
         timekeeper.record_event(
             CALL._replace(at_ms=at_ms, code=500, phrase=b"%d hours ago" % hours)
         )
-    assert timekeeper.daily_metrics.failures == 2
+    assert timekeeper.daily_metrics.failures_since_update == 2
     found = words(page(child))
     assert ("23 hours ago" in found, "25 hours ago" in found) == (True, False)
 
@@ -469,14 +469,19 @@ def test_day_view_has_three_graphs(child, timekeeper):
     day, now = DailyMetricsSampler(child), int(time.time())
     for step in range(400):
         for second in (0, 1, 100):
-            day.failures += step % 2
+            day.failures_since_update += step % 2
             day.tick(now - (400 - step) * SAMPLE_INTERVAL_S + second)
     assert len(load_metric_samples(path)) == DAY_S // SAMPLE_INTERVAL_S
     assert DailyMetricsSampler(child)._samples == load_metric_samples(path), "over a restart"
     found = page(child)
     assert found.count("<svg") == 3
     half = DAY_S // 2
-    points = [(0, 0), (half, 5), (half + CHART_GAP_S, 10), (half + 2 * CHART_GAP_S + 1, 0)]
+    points = [
+        (0, 0),
+        (half, 5),
+        (half + MAX_SAMPLE_GAP_S, 10),
+        (half + 2 * MAX_SAMPLE_GAP_S + 1, 0),
+    ]
     assert render_svg_path(points, 10) == (
         "M0.0 39.0L0.0 39.0M143.0 20.5L144.0 20.5L147.0 2.0M149.0 39.0L150.0 39.0"
     )

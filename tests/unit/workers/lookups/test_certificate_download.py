@@ -16,7 +16,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from loadtests.machine.shaken_pki import Repository, revocation_list
+from loadtests.machine.shaken_pki import CertificateRepository, build_revocation_list
 from proxy.features.stir_shaken.certificates import CertificateResult
 from tests.support.features.stir_shaken import INTERMEDIATE, THEIRS, write_settings
 from tests.support.streams.pki import certificate
@@ -121,7 +121,7 @@ def test_listed_repository_is_exempt(repository):
     assert network.connected == [("10.0.0.1", 8080)]
 
 
-def get_from(repository: Repository, path: str, scheme: str = "http") -> bytes:
+def get_from(repository: CertificateRepository, path: str, scheme: str = "http") -> bytes:
     """Fetch a path from a test server with the real client, under a name that is not in DNS."""
     url = parse_certificate_url(
         f"{scheme}://cr.test:{repository.server_port}{path}", repositories=["cr.test"]
@@ -138,7 +138,7 @@ def get_from(repository: Repository, path: str, scheme: str = "http") -> bytes:
 
 
 def test_client_uses_the_given_address_and_accepts_only_a_small_200():
-    with Repository() as repository:
+    with CertificateRepository() as repository:
         repository.publish("/moved", repository.publish("/a%20b", b"file"))
         repository.publish("/large", bytes(100_000))
         assert get_from(repository, "/a%20b") == b"file"
@@ -161,7 +161,7 @@ def test_client_checks_the_tls_certificate(tmp_path, monkeypatch, name, is_trust
     tls.load_cert_chain(server_certificate, key)
     trusted = server_certificate if is_trusted else certificate(tmp_path, "third.test")[0]
     monkeypatch.setenv("SSL_CERT_FILE", str(trusted))
-    with Repository(tls) as repository:
+    with CertificateRepository(tls) as repository:
         repository.publish("/a", b"file")
         if succeeds:
             assert get_from(repository, "/a", "https") == b"file"
@@ -254,6 +254,6 @@ def test_reload_empties_the_cache_only_if_trust_has_changed(cached, tmp_path):
     cached.get("valid")
     cached.cache.use_settings(load_config(write_settings(tmp_path, "fresh_seconds = 5\n")).stir)
     assert (cached.get("valid")[0].status, cached.downloads["valid"]) == (200, 1)
-    (tmp_path / "crl").write_bytes(revocation_list(INTERMEDIATE, THEIRS))
+    (tmp_path / "crl").write_bytes(build_revocation_list(INTERMEDIATE, THEIRS))
     cached.cache.use_settings(load_config(write_settings(tmp_path, 'revoked = "crl"\n')).stir)
     assert cached.get("valid")[0].status == 437

@@ -20,7 +20,7 @@ from proxy.features.lookups.http_lookup import (
     LOOKUP_OK,
     LOOKUP_TIMED_OUT,
     LOOKUP_UNREACHABLE,
-    PUSH_URL,
+    PUSH_SERVICE_PSEUDO_URL,
     RESPONSE_TOO_LARGE,
     TOO_MANY_LOOKUPS,
     HttpLookupRequest,
@@ -38,7 +38,7 @@ Play = Callable[[Ask], list[tuple[int, int, int]]]
 
 
 async def finish_queries(service: HttpLookupService) -> None:
-    while service.open_lookups or service.push_tasks:
+    while service.active_lookup_count or service.push_tasks:
         await asyncio.sleep(0.001)
 
 
@@ -106,8 +106,10 @@ def test_pushes_and_lookups_have_separate_concurrency_limits(play):
         began = time.monotonic()
         for number in range(1, 5):
             requester.start_query(HttpLookupRequest(number, 1, 40, f"{url}0"))
-            requester.start_query(HttpLookupRequest(10 + number, 1, 40, PUSH_URL, "", PUSH))
-        assert (requester.open_lookups, len(requester.push_tasks)) == (2, 3)
+            requester.start_query(
+                HttpLookupRequest(10 + number, 1, 40, PUSH_SERVICE_PSEUDO_URL, "", PUSH)
+            )
+        assert (requester.active_lookup_count, len(requester.push_tasks)) == (2, 3)
         await finish_queries(requester)
         assert time.monotonic() - began > 0.039, "each has had its time"
 
@@ -156,7 +158,7 @@ def test_process_beats_does_not_decompress_and_stops_without_waiting(play, monke
         requester.child.stop_fd = requester.child.parent_fd = stop = os.eventfd(0)
         requester.mailbox.put(HttpLookupRequest(1, 1, 30_000, f"{url}plain").encode())
         serving = asyncio.create_task(requester.serve())
-        while len(beats) < 2 or requester.open_lookups:
+        while len(beats) < 2 or requester.active_lookup_count:
             await asyncio.sleep(0)
         assert (
             asyncio.get_running_loop().get_exception_handler()
@@ -177,7 +179,7 @@ def test_results_for_busy_worker_are_delivered_later(play):
     sent = []
 
     async def ask(requester: HttpLookupService, url: str) -> None:
-        while not requester.deliveries.pending:
+        while not requester.result_sender.pending_messages:
             sent.append(len(sent))
             requester.send_result(
                 HttpLookupRequest(sent[-1], 1, 1, url), 200, LOOKUP_OK, bytes(300)
@@ -230,7 +232,9 @@ def test_push_response_status_is_mapped_for_worker(play):
         for path in answers:
             push = {"push": PushSettings(url=f"{url}{path}")}
             requester.child.config = requester.child.config.model_copy(update=push)
-            await requester.run_push(HttpLookupRequest(1, 1, 30_000, PUSH_URL, "", PUSH))
+            await requester.run_push(
+                HttpLookupRequest(1, 1, 30_000, PUSH_SERVICE_PSEUDO_URL, "", PUSH)
+            )
 
     assert [status for _, status, _ in play(ask)] == list(answers.values())
 
@@ -251,10 +255,14 @@ def test_each_failing_push_service_is_logged_once_a_minute(play, lines):
             silent = requester.log_suppressed_until
             requester.log_suppressed_until = {name: at - later_s for name, at in silent.items()}
             push = json.dumps({"provider": provider}).encode()
-            requester.send_result(HttpLookupRequest(1, 1, 1, PUSH_URL, "", push), status, LOOKUP_OK)
+            requester.send_result(
+                HttpLookupRequest(1, 1, 1, PUSH_SERVICE_PSEUDO_URL, "", push), status, LOOKUP_OK
+            )
             told.append(sum("push failed" in line for line in lines))
         requester.send_result(
-            HttpLookupRequest(1, 1, 1, PUSH_URL, "", b'{"provider":"own"}'), 0, LOOKUP_TIMED_OUT
+            HttpLookupRequest(1, 1, 1, PUSH_SERVICE_PSEUDO_URL, "", b'{"provider":"own"}'),
+            0,
+            LOOKUP_TIMED_OUT,
         )
 
     play(ask)

@@ -21,7 +21,7 @@ from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.events import DataReceived, RequestReceived, StreamEnded
 
-from proxy.features.lookups.http_lookup import PUSH_URL, HttpLookupRequest
+from proxy.features.lookups.http_lookup import PUSH_SERVICE_PSEUDO_URL, HttpLookupRequest
 from workers.lookups import push_services
 from workers.lookups.process import HttpLookupService
 from workers.lookups.push_services import (
@@ -141,7 +141,7 @@ def test_apns_push_for_call(play, keys):
         assert jwt.get_unverified_header(token)["kid"] == "ABC123DEFG"
         claims = jwt.decode(token, keys[0].public_key(), ["ES256"])
         assert claims["iss"] == "TEAM123456"
-        services.hosts["apns.dev"] += "/sandbox"
+        services.base_url_by_provider["apns.dev"] += "/sandbox"
         assert await services.send({**APPLE, "provider": "apns.dev"}) == 200
         assert fake.asked[-1][0][":path"] == "/sandbox/3/device/00fc13ad"
 
@@ -155,9 +155,11 @@ def test_apns_skips_cancel_and_message_and_sends_alert_to_non_voip_app(child, pl
             HttpLookupService(child, Mailbox.open(4_096)),
             json.dumps({**APPLE, "event": "message"}),
         )
-        requester.services = services
+        requester.push_client = services
         assert (
-            await requester.send_push(HttpLookupRequest(1, 1, 9, PUSH_URL, "", text.encode()))
+            await requester.send_push(
+                HttpLookupRequest(1, 1, 9, PUSH_SERVICE_PSEUDO_URL, "", text.encode())
+            )
             == 405
         )
         assert fake.asked == []
@@ -277,9 +279,11 @@ def test_one_key_enables_only_its_service(child, tmp_path, setting, name, told):
     child.stop_fd, child.parent_fd = os.eventfd(is_told), os.eventfd(not is_told)
     requester = HttpLookupService(child, Mailbox.open(4_096))
     assert asyncio.run(requester.serve()) == 0
-    assert requester.services is not None
-    assert [url for url in PUSH_SERVICE_URLS if requester.services.supports_provider(url)] == told
-    assert requester.services.client.is_closed
+    assert requester.push_client is not None
+    assert [
+        url for url in PUSH_SERVICE_URLS if requester.push_client.supports_provider(url)
+    ] == told
+    assert requester.push_client.client.is_closed
     os.close(child.stop_fd), os.close(child.parent_fd)
 
 
@@ -393,7 +397,7 @@ def test_unreachable_service_raises_os_error(play):
         gone = await asyncio.start_server(fake.accept, "127.0.0.1", 0)
         port = gone.sockets[0].getsockname()[1]
         gone.close()
-        services.hosts = dict.fromkeys(PUSH_SERVICE_URLS, f"http://127.0.0.1:{port}")
+        services.base_url_by_provider = dict.fromkeys(PUSH_SERVICE_URLS, f"http://127.0.0.1:{port}")
         with pytest.raises(OSError, match="ConnectError"):
             await services.send(APPLE)
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from proxy.features.lookups.http_lookup import PUSH_URL, HttpLookupRequest
+from proxy.features.lookups.http_lookup import PUSH_SERVICE_PSEUDO_URL, HttpLookupRequest
 from workers.lookups.process import HttpLookupService
 from workers.lookups.push_services import PushServiceClient
 from workers.runtime.mailbox import Mailbox
@@ -50,13 +50,13 @@ def push(child, tmp_path) -> Callable[[Pusher, int], list[int]]:
         child.config = child.config.model_copy(update={"push": PushSettings(url=url)})
         requester = HttpLookupService(child, Mailbox.open(4_096))
         # serves other providers only
-        requester.services = PushServiceClient(PushSettings(google_account=account))
-        request = HttpLookupRequest(1, 0, 5_000, PUSH_URL, "application/json", PUSH)
+        requester.push_client = PushServiceClient(PushSettings(google_account=account))
+        request = HttpLookupRequest(1, 0, 5_000, PUSH_SERVICE_PSEUDO_URL, "application/json", PUSH)
         said = [await requester.send_push(request) for _ in range(times)]
         await requester.client.close()
         await asyncio.sleep(0.01)  # for both ends to close their sockets
         server.close()
-        await requester.services.client.aclose()
+        await requester.push_client.client.aclose()
         return said
 
     return lambda pusher, times: asyncio.run(play(pusher, times))

@@ -33,7 +33,7 @@ from workers.runtime.dialogs import create_dialog_tracker, create_subscription_s
 from workers.runtime.internal_messages import InternalMessage, find_call_owner
 from workers.settings.sections import Config
 from workers.tables.shared_files import CHANGE_RING_UNITS
-from workers.tables.users import DOMAINS_LIST, LIST_COUNT
+from workers.tables.users import DOMAINS_LIST, MAIN_FILE_LIST_COUNT
 
 BOB = b"bob@example.com"
 
@@ -259,7 +259,7 @@ def test_domain_added_by_reload_is_recognized(harness):
 
 
 def test_address_in_domain_table_maps_to_first_domain(child):
-    child.tables.row_lists = lists = SharedRowLists.create(None, LIST_COUNT, 9_000)
+    child.tables.row_lists = lists = SharedRowLists.create(None, MAIN_FILE_LIST_COUNT, 9_000)
     harness = Harness(child)
     harness.watch(), harness.shown()
     harness.ring(b"bob@198.51.100.7")
@@ -285,7 +285,7 @@ def test_backup_node_sends_no_notify_until_it_becomes_active(child):
     harness = Harness(child)
     harness.watch(), harness.ring()
     assert len(harness.run_notifier()[InternalMessage.NOTIFY]) == 1, "it is of this node"
-    harness.subscriptions.tag = b"vip"
+    harness.subscriptions.sharing_tag = b"vip"
     harness.watch()
     assert InternalMessage.NOTIFY not in harness.run_notifier()
     page.set_sharing_tag_state(b"vip", 1 << 16 | 7, active=True)
@@ -302,7 +302,7 @@ def test_backup_node_sends_no_notify_until_it_becomes_active(child):
     assert harness.blf_states._get_expiry_cutoffs(99) == (7, 99, 0, 77), (
         "what has run out goes at once"
     )
-    harness.subscriptions.tag = b""
+    harness.subscriptions.sharing_tag = b""
     assert harness.blf_states._get_expiry_cutoffs(99) == (7, 99, 5, 77), "but not another node's"
 
 

@@ -121,12 +121,12 @@ def test_next_query_discards_timed_out_queries(child, tmp_path_factory):
     for seconds in (0, LATE_RESULT_WINDOW_S + 1, 0):
         client.query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"], Pending())
         world.wait(seconds)
-    assert list(client.open_queries) == [3]
+    assert list(client.in_flight_queries) == [3]
 
 
 def test_lists_complete_with_first_version_storage_status(child, tables):
     lists = DatabaseListLoader(child, tables, worker=None, send_query=None)  # type: ignore[arg-type]
-    lists.applied_generations = dict.fromkeys(lists.applied_generations, 1)
+    lists.applied_list_generations = dict.fromkeys(lists.applied_list_generations, 1)
     assert not lists.is_initial_load_done, "nobody has said anything"
     told = {"databases": [{"state": "up"}], "loaded": True}
     child.tables.storage_status.write(orjson.dumps(told))
@@ -148,8 +148,8 @@ def test_worker_starts_once_bindings_are_loaded_or_databases_are_down(
     child, tables, states, loaded, is_complete
 ):
     lists = DatabaseListLoader(child, tables, worker=None, send_query=None)  # type: ignore[arg-type]
-    lists.applied_generations, lists.has_hash_result = (
-        dict.fromkeys(lists.applied_generations, 1),
+    lists.applied_list_generations, lists.has_digest_algorithms = (
+        dict.fromkeys(lists.applied_list_generations, 1),
         True,
     )
     databases = [{"state": state} for state in states]
@@ -222,7 +222,9 @@ def test_one_worker_loads_lists_and_all_apply_them(child, tables, tmp_path_facto
     first = Loading(child, tmp_path_factory.mktemp("first"), first=True)
     assert first.play(1) == sorted(QUERY_KIND_BY_LIST.values())
     assert first.play(9) == [QueryKind.ADDRESSES]
-    assert first.lists.applied_generations[DIALPLAN_LIST], "who has no such table waits for none"
+    assert first.lists.applied_list_generations[DIALPLAN_LIST], (
+        "who has no such table waits for none"
+    )
     assert other.play(1) == []
     assert (first.serves, other.serves) == (True, True)
     assert first.play(300).count(QueryKind.DIALPLAN) == 1
@@ -282,9 +284,9 @@ def test_addresses_and_dialplan_apply_to_all_and_one_worker_logs_errors(
                 worker.world.worker.features[PolicyServices].dialplan.translate("110", 3).number
                 == b"112"
             )
-            assert worker.lists.applied_generations[ADDRESSES_LIST] == tables.row_lists.generation(
+            assert worker.lists.applied_list_generations[
                 ADDRESSES_LIST
-            )
+            ] == tables.row_lists.generation(ADDRESSES_LIST)
     assert sum("ignored" in line for line in lines) == 4, "the rows, and how many they are"
     assert sum("row ignored table=dialplan" in line for line in lines) == 1
     assert sum("row ignored table=address" in line for line in lines) == 1
@@ -326,8 +328,8 @@ def test_serving_worker_applies_long_list_incrementally_and_once(
 @pytest.mark.parametrize("lacking", list(QUERY_KIND_BY_LIST))
 def test_worker_waits_for_each_list_that_storage_supports(child, tables, lacking):
     lists, found = DatabaseListLoader(child, tables, worker=None, send_query=None), []  # type: ignore[arg-type]
-    lists.applied_generations, lists.has_hash_result = (
-        dict.fromkeys(lists.applied_generations, 1) | {lacking: 0},
+    lists.applied_list_generations, lists.has_digest_algorithms = (
+        dict.fromkeys(lists.applied_list_generations, 1) | {lacking: 0},
         True,
     )
     for more in ({}, {"lists": True}):
@@ -358,7 +360,7 @@ def test_hashes_are_not_queried_when_policy_supplies_passwords(child, tables):
             child, tables, worker, lambda kind, fields, pending: asked.append(kind)
         )
         lists.query_digest_algorithms()
-        assert lists.has_hash_result == asks_policy
+        assert lists.has_digest_algorithms == asks_policy
     assert asked == [QueryKind.HASHES]
 
 
@@ -375,14 +377,18 @@ def test_only_digest_algorithms_with_stored_hashes_are_offered(child, tables):
     )  # type: ignore[arg-type]
     lists.query_digest_algorithms(), lists.query_digest_algorithms()
     assert offered == [(True, True, False), (True, False, True)]
-    assert lists.has_hash_result
+    assert lists.has_digest_algorithms
     # FAILED: the table does not exist
     for status in (QueryStatus.UNAVAILABLE, None, QueryStatus.FAILED):
-        pending, lists.next_hash_query_at, lists.has_hash_result = Pending(), 305.0, False
+        pending, lists.next_algorithm_query_at, lists.has_digest_algorithms = (
+            Pending(),
+            305.0,
+            False,
+        )
         pending.finish(TIMED_OUT if status is None else SimpleNamespace(status=status, rows=[]))
         lists.on_digest_algorithms(pending)
         expected = (305.0, True) if status == QueryStatus.FAILED else (10.0, False)
-        assert (lists.next_hash_query_at, lists.has_hash_result) == expected
+        assert (lists.next_algorithm_query_at, lists.has_digest_algorithms) == expected
     lists.worker.features[Authentication] = None  # the database is not used for authentication
     lists.apply_digest_algorithms()
     assert len(offered) == 2
@@ -451,7 +457,7 @@ def test_timekeeper_removes_expired_cache_entries(child, tables, pauses, monkeyp
     )
     for number in range(80):
         user_cache.store_result(b"sr\0%d" % number, RESULT_NOT_FOUND, b"", now)
-    pauses.clear(), monkeypatch.setattr("workers.timekeeper.process.SWEEP_BATCH", 4)
+    pauses.clear(), monkeypatch.setattr("workers.timekeeper.process.SWEEP_BATCH_SIZE", 4)
     sweeper.expire_lookup_cache(now + 1000)
     assert (tables.query_cache.count, len(pauses) > 5) == (0, True)
     assert (

@@ -36,7 +36,7 @@ from workers.supervisor.restarts import (
     decide_restart,
     record_child_failure,
 )
-from workers.supervisor.signals import COMMAND_SIGNALS, SAFE_READ_BYTES, SupervisorPoller
+from workers.supervisor.signals import ALLOCATION_FREE_READ_BYTES, COMMAND_SIGNALS, SupervisorPoller
 from workers.supervisor.slots import ChildSlot, ProcessExit
 from workers.system.clocks import monotonic_ms
 
@@ -146,7 +146,10 @@ def resources() -> Iterator[SupervisorResources]:
     """Yield supervisor resources that consist of the readiness pipe only."""
     made = SupervisorResources.__new__(SupervisorResources)
     made.readiness_pipe = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-    made._ready_pids_buffer, made._ready_pids_unread_bytes = bytearray(SAFE_READ_BYTES), 0
+    made._ready_pids_buffer, made._ready_pids_unread_bytes = (
+        bytearray(ALLOCATION_FREE_READ_BYTES),
+        0,
+    )
     yield made
     for fd in made.readiness_pipe:
         os.close(fd)
@@ -164,7 +167,7 @@ class Short(set[int]):
         super().update(*others)  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize("count", [1, SAFE_READ_BYTES // 4, 500])
+@pytest.mark.parametrize("count", [1, ALLOCATION_FREE_READ_BYTES // 4, 500])
 def test_all_children_that_reported_ready_are_up(resources, count):
     os.write(resources.readiness_pipe[1], struct.pack(f"={count}i", *range(1, count + 1)))
     found: set[int] = set()
@@ -316,7 +319,7 @@ def test_garbage_is_collected_again_after_a_module_was_loaded(tmp_path, monkeypa
     monkeypatch.syspath_prepend(tmp_path)
     # it would freeze all objects that the tests have created
     monkeypatch.setattr(gc, "freeze", int)
-    assert (ChildSpec("x", "some_process").import_target()(None), gc.isenabled()) == (7, True)
+    assert (ChildSpec("x", "some_process").load_entry_point()(None), gc.isenabled()) == (7, True)
     del sys.modules["some_process"]
 
 

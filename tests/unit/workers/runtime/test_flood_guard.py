@@ -43,7 +43,9 @@ class Gate:
     """Flood guard that allows five requests per second."""
 
     def __init__(self, log: Log, *trusted: str) -> None:
-        self.sources = FloodSourceTable.create(None, 64, unit=1_000, density=5, seed=7)
+        self.sources = FloodSourceTable.create(
+            None, 64, sampling_interval_ms=1_000, max_datagrams_per_interval=5, seed=7
+        )
         self.counters = ProcessTable.create(None, 1, ids.COUNTER_COUNT).counters(0)
         self.bans = SourceBanManager(
             self.sources,

@@ -12,7 +12,7 @@ import pytest
 
 from workers.runtime.log_levels import MAX_PROCESS_ROWS, SharedLogLevels
 from workers.runtime.logs import (
-    BACKLOG_BYTES,
+    MAX_BACKLOG_BYTES,
     MAX_LINE_BYTES,
     MAX_LINES_PER_PERIOD,
     RATE_LIMIT_PERIOD_S,
@@ -154,9 +154,9 @@ def test_each_undelivered_line_is_counted():
         sink = sink_at(ours.fileno(), b"line\n" * 20_000)
     sink._socket.close()
     assert sink.dropped_lines == 20_000
-    full = LogSink(Path("/dev/full"), bytes(BACKLOG_BYTES - 4))
+    full = LogSink(Path("/dev/full"), bytes(MAX_BACKLOG_BYTES - 4))
     assert [full.write(each) for each in (b"a\nb\nc\n", b"a\nb\n")] == [False, True]
-    assert (full.dropped_lines, len(full.backlog)) == (3, BACKLOG_BYTES)
+    assert (full.dropped_lines, len(full.backlog)) == (3, MAX_BACKLOG_BYTES)
 
 
 def test_old_file_is_kept_if_reopen_fails(tmp_path):

@@ -312,7 +312,7 @@ def test_partial_last_line_is_removed(tmp_path):
     assert CdrFile(path).append([detail(2)])
     assert read_last_cdr_dialog_ids(path) == ["1.1.1", "1.1.2"]
     whole = b"x" * cdr_file.CDR_TAIL_READ_BYTES + b"\n" + path.read_bytes()
-    for torn in (9, cdr_file.BLOCK_BYTES - 1, 200_000):
+    for torn in (9, cdr_file.READ_CHUNK_BYTES - 1, 200_000):
         path.write_bytes(whole + b"x" * torn)
         heir = CdrFile(path)
         assert (heir.open(), heir.has_recent_cdr(detail(2)), path.stat().st_size) == (
@@ -334,7 +334,7 @@ def test_malformed_cdr_lines_are_skipped(tmp_path):
 def test_cdr_write_to_full_disk_fails_cleanly(tmp_path):
     file = CdrFile(Path("/dev/full"))
     assert not file.append([detail(1)])
-    assert file.failure == "No space left on device"
+    assert file.write_error == "No space left on device"
     assert not file.has_recent_cdr(detail(1))
 
 
@@ -350,12 +350,12 @@ def test_partially_written_cdr_is_rolled_back_and_retried(tmp_path):
     assert file.path.read_bytes() == whole
     assert file.append([detail(2)])
     assert read_last_cdr_dialog_ids(file.path) == ["1.1.1", "1.1.2"]
-    assert file.failure == ""
+    assert file.write_error == ""
 
 
 def test_number_of_remembered_dialog_ids_is_limited(tmp_path):
     file = CdrFile(tmp_path / "cdr.jsonl")
-    file.append([detail(number) for number in range(cdr_file.MAX_REMEMBERED_IDS + 5)])
+    file.append([detail(number) for number in range(cdr_file.MAX_REMEMBERED_CDRS + 5)])
     assert not file.has_recent_cdr(detail(4))
     assert file.has_recent_cdr(detail(5))
 

@@ -11,7 +11,7 @@ import pytest
 
 from proxy.cluster.destinations import ADMIN_STATE_RECORD, GatewayStateStore
 from proxy.features.media.anchoring import MediaAnchor
-from proxy.shm.gateway_table import DISABLED, GatewayTable
+from proxy.shm.gateway_table import IS_DISABLED_FIELD, GatewayTable
 from proxy.versions.hlc import HybridClock
 from tests.support.calls.world import World
 from workers.control.commands import CommandRegistry
@@ -57,9 +57,9 @@ def test_media_relay_is_disabled_for_all_workers(child, tmp_path: Path):
     follower.tick()
     assert chosen() == {"192.0.2.8:2223"}
     assert chosen(3) == set()
-    media.playback_failed.add("lan")
+    media.relays_with_playback_error.add("lan")
     follower.set_relays_and_hold_music(build_media_relay_sets(child.config.media, {}), "song.wav")
-    assert (media.music_file, media.playback_failed) == ("song.wav", set())
+    assert (media.music_file, media.relays_with_playback_error) == ("song.wav", set())
     assert chosen(3) == set(), "a reload changes nothing of it"
     assert commands.call("rtpengine:enable", ["192.0.2.7:2223", "1"]) == "OK"
     assert chosen() == {"192.0.2.7:2223", "192.0.2.8:2223"}
@@ -118,7 +118,8 @@ def test_workers_apply_peer_commands_and_ping_unresponsive_relays(child, tmp_pat
         is None
     )
     assert child.tables.gateways.read_u32(
-        worker.features[MediaAnchor].relay_client.members["192.0.2.7:2223"].row, DISABLED
+        worker.features[MediaAnchor].relay_client.relays_by_name["192.0.2.7:2223"].row,
+        IS_DISABLED_FIELD,
     )
 
 
@@ -153,7 +154,7 @@ def test_relay_response_is_received_on_sending_socket():
             raise ValueError(datagram)
 
     media: Any = SimpleNamespace(
-        relay_client=SimpleNamespace(on_datagram=received, pending={b"1": None})
+        relay_client=SimpleNamespace(on_datagram=received, pending_commands={b"1": None})
     )
     core: Any = SimpleNamespace(log_internal_error=failed.append)
     sockets = MediaRelaySockets(lambda *watch: watched.append(watch))
@@ -175,4 +176,4 @@ def test_relay_response_is_received_on_sending_socket():
     sockets.send("[no address", b"four")
     assert (reads, writes) == (True, False)
     assert (heard, len(failed)) == ([b"bad", b"good" * 10_000], 1), "a mistake costs nobody else"
-    sockets.by_descriptor[fd].close()
+    sockets.socket_by_fd[fd].close()

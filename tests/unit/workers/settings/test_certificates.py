@@ -20,7 +20,7 @@ from proxy.limits.counters import CERTIFICATE_DAYS_LEFT, STREAMS_OPENED
 from proxy.limits.source import parse_source_key
 from proxy.shm.draining_calls import DrainingCalls
 from proxy.shm.flood_sources import FloodSourceTable
-from proxy.shm.flows import OPEN, PROCESS_STOPPED, FlowTable, FlowTables
+from proxy.shm.flows import PROCESS_ACCEPTING, PROCESS_STOPPED, FlowTable, FlowTables
 from proxy.shm.inbox import Inbox
 from proxy.shm.worker_table import WorkerCommand
 from proxy.sip.address import parse_address
@@ -189,7 +189,13 @@ def test_bans_are_checked_each_second_and_certificates_each_minute(child, monkey
     )
     assert process.serve() == 0
     watched = {f"watches {fd}": 1 for fd in (-1, -2, -3)}
-    assert Counter(done) == watched | {OPEN: 261, "rests 0.1": 260, "bans": 130, 1_060: 1, 1_120: 1}
+    assert Counter(done) == watched | {
+        PROCESS_ACCEPTING: 261,
+        "rests 0.1": 260,
+        "bans": 130,
+        1_060: 1,
+        1_120: 1,
+    }
 
 
 def test_all_certificate_files_are_watched_even_with_embedded_key(config, tmp_path):
@@ -212,7 +218,7 @@ def test_new_ban_closes_connections_as_another_ban_expires(child):
         process.child, process.loop = child, server.loop
         for host in ("127.0.0.2", "127.0.0.1"):
             child.tables.flood_sources = FloodSourceTable.create(
-                None, 64, unit=1_000, density=5, seed=7
+                None, 64, sampling_interval_ms=1_000, max_datagrams_per_interval=5, seed=7
             )
             now_ms = int(1_000 * server.loop.now)
             child.tables.flood_sources.insert_and_ban(

@@ -31,7 +31,7 @@ from workers.runtime.dialogs import (
     dialog_rules_from_config,
     enable_dialog_tracking,
 )
-from workers.settings.cluster import DEFAULT_TIMING
+from workers.settings.cluster import DEFAULT_CLUSTER_TIMERS
 from workers.settings.routing_rules import (
     apply_worker_limits,
     build_auth_rules,
@@ -138,8 +138,8 @@ def test_ratelimit_settings_reach_pipes_table(config, child):
 
 def test_flood_settings_reach_sources_table(child):
     sources = child.tables.flood_sources
-    assert (sources.sampling_interval_s, sources.max_datagrams_per_interval) == (5_000, 3)
-    assert sources.sets * 4 == 8_192, "the next power of two"
+    assert (sources.sampling_interval_ms, sources.max_datagrams_per_interval) == (5_000, 3)
+    assert sources.set_count * 4 == 8_192, "the next power of two"
 
 
 def test_configured_limits_apply_from_startup(config, log):
@@ -172,7 +172,7 @@ def test_dialog_setup_timeout_follows_timer_c(config, child):
     child.config = with_setting(config, "limits", "timer_c_seconds", 1_000)
     rules = dialog_rules_from_config(child)
     assert build_dialog_rules(config.dialog, 7, 180, replicated=True).replicated
-    assert (rules.setup_seconds, rules.tag, rules.anycast) == (1_120, b"vip", False)
+    assert (rules.setup_timeout_s, rules.tag, rules.anycast) == (1_120, b"vip", False)
     cluster = config.cluster.model_copy(update={"anycast": True})
     child.config = config.model_copy(update={"cluster": cluster})
     assert (
@@ -192,10 +192,10 @@ def test_profiles_and_sharing_tag_reach_dialogs_and_subscriptions(config, child)
     said = {"profiles": ["customer"], "profiles_no_value": ["all"], "sharing_tag": "vip"}
     for name, value in said.items():
         child.config = with_setting(child.config, "dialog", name, value)
-    names = create_dialog_tracker(child, HybridClock()).store.profiles.names
+    names = create_dialog_tracker(child, HybridClock()).store.profiles.takes_value_by_name
     assert (names[b"customer"], names[b"all"]) == (True, False)
     subscriptions = create_subscription_store(child, HybridClock())
-    assert (subscriptions.node, subscriptions.tag) == (7, b"vip")
+    assert (subscriptions.node, subscriptions.sharing_tag) == (7, b"vip")
 
 
 @pytest.mark.parametrize("is_listed", [False, True])
@@ -222,7 +222,7 @@ def test_timeouts_and_transaction_limit_reach_worker():
     limits = {"timer_c_seconds": 99, "transactions": 77}
     given = {"resolver": {"failover_seconds": 7.5}, "limits": limits}
     apply_worker_limits(Config.model_validate(given), worker)
-    assert (worker.dns_failover_s, worker.timer_c, worker.transaction_layer.capacity) == (
+    assert (worker.dns_failover_timeout_s, worker.timer_c, worker.transaction_layer.capacity) == (
         7.5,
         99,
         77,
@@ -265,7 +265,7 @@ def test_resolver_uses_configured_servers_and_timeout(config, child):
     child.config = with_setting(config, "resolver", "timeout_seconds", 0.5)
     child.config = with_setting(child.config, "resolver", "nameservers", ["192.0.2.53"])
     resolver = create_resolver(child, lambda *_: None)
-    assert (resolver._servers, resolver._query_timeout_s) == (["192.0.2.53"], 0.5)
+    assert (resolver._nameservers, resolver._query_timeout_s) == (["192.0.2.53"], 0.5)
     resolver.close()
 
 
@@ -344,7 +344,7 @@ def test_tombstone_grace_covers_maximum_clock_lead(config, log):
     for page in (tables.cluster, inherit_cluster_state(tables.cluster.arena, config)):
         assert page.expiry_cutoffs()[:2] == (
             config.node.id,
-            DEFAULT_TIMING.replica_expiry_grace_s + 14,
+            DEFAULT_CLUSTER_TIMERS.replica_expiry_grace_s + 14,
         )
         assert page.has_tag(b"vip")
     tables.close(clean=True)
@@ -413,7 +413,7 @@ def test_auth_table_files_are_recreated_when_settings_change(config, log, change
 def test_write_through_wait_uses_configured_limits(child):
     worker: Any = SimpleNamespace(clock=None, internal_messages={}, features=Features())
     parked = setup_delayed_responses(child, worker)
-    assert (parked.wait_s, parked.limit) == (2.5, 17)
+    assert (parked.max_wait_s, parked.max_queue_length) == (2.5, 17)
     assert parked.retry_after == b"Retry-After: 9\r\n"
 
 
@@ -450,12 +450,12 @@ def test_admission_enforces_per_source_limit_and_bans(config):
     stranger, trusted = parse_source_key("203.0.113.1"), parse_source_key("192.0.2.9")
     assert [admission.try_admit(stranger) for _ in range(4)] == [True, True, True, False]
     assert all(admission.try_admit(trusted) for _ in range(4))
-    admission.banned = frozenset({trusted})
+    admission.banned_sources = frozenset({trusted})
     assert not admission.try_admit(trusted)
     assert admission.open_count == 7
-    for admission.open_count, admission.handshakes in ((19, 6), (20, 7)):
+    for admission.open_count, admission.pending_handshake_count in ((19, 6), (20, 7)):
         assert admission.is_full == (admission.open_count == 20)
-        assert admission.is_at_handshake_limit == (admission.handshakes == 7)
+        assert admission.is_at_handshake_limit == (admission.pending_handshake_count == 7)
 
 
 def test_child_counts_and_grace_periods_follow_settings():

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from proxy.errors import ConfigError
-from proxy.limits.bounds import MAX_SCRIPT_TIMERS
+from proxy.limits.bounds import MAX_PERIODIC_JOBS
 from workers.settings.file import load_config
 from workers.settings.policy_script import compile_script, load_policy, run_script
 from workers.settings.script_lint import lint_script, reject_missing_awaits, script_config_warnings
@@ -39,7 +39,7 @@ def test_shipped_policies_pass_lint(file):
 
 
 TIMED = "from proxy.routing.server import every\n" + "\n".join(
-    f"@every(5)\nasync def _work{number}(server): pass" for number in range(MAX_SCRIPT_TIMERS)
+    f"@every(5)\nasync def _work{number}(server): pass" for number in range(MAX_PERIODIC_JOBS)
 )
 
 
@@ -55,7 +55,7 @@ TIMED = "from proxy.routing.server import every\n" + "\n".join(
         ("raise SystemExit", "running the routing script failed: SystemExit()"),
         (
             f"{TIMED}\nlast = every(5)(on_request)",
-            f"more than {MAX_SCRIPT_TIMERS} functions are decorated",
+            f"more than {MAX_PERIODIC_JOBS} functions are decorated",
         ),
         (TIMED, ""),
     ],
@@ -63,7 +63,7 @@ TIMED = "from proxy.routing.server import every\n" + "\n".join(
 def test_unusable_policy_is_rejected(text, told, tmp_path):
     file = written(tmp_path, f"async def on_request(request): pass\n{text}\n")
     if not told:
-        assert len(load_policy(file).periodic_tasks) == MAX_SCRIPT_TIMERS
+        assert len(load_policy(file).periodic_tasks) == MAX_PERIODIC_JOBS
         assert "sipherd_routing" not in sys.modules, "which would keep it when it is replaced"
         return
     with pytest.raises(ConfigError, match=re.escape(told)):

@@ -42,12 +42,12 @@ FOLLOWED: dict[tuple[str, str, Any], tuple[Callable[[Any], Any], Any]] = {
     ("auth", "stale_seconds", 700): (lambda w: w.features[UserLookup].cache.stale_seconds, 700),
     ("dialog", "automatic", False): (lambda w: w.dialogs.store.rules.tracks_all_calls, False),
     ("dialog", "default_timeout", 600): (lambda w: w.dialogs.store.rules.default_timeout, 600),
-    ("dialog", "delete_delay", 7): (lambda w: w.dialogs.store.rules.intervals.delete_delay, 7),
+    ("dialog", "delete_delay", 7): (lambda w: w.dialogs.store.rules.timer_settings.delete_delay, 7),
     ("dialog", "late_requests", "relay"): (lambda w: w.dialogs.store.rules.refuse_late, False),
     ("dialog", "options_ping_interval", 41): (
-        lambda w: w.dialogs.store.rules.intervals.options_ping_interval_s, 41),
+        lambda w: w.dialogs.store.rules.timer_settings.options_ping_interval_s, 41),
     ("dialog", "reinvite_ping_interval", 301): (
-        lambda w: w.dialogs.store.rules.intervals.reinvite_ping_interval_s, 301),
+        lambda w: w.dialogs.store.rules.timer_settings.reinvite_ping_interval_s, 301),
     ("dialog", "when_full", "refuse"): (lambda w: w.dialogs.store.rules.refuse_when_full, True),
     ("flood", "remove_latency", 77): (
         lambda w: w.features[PolicyServices].bans._ban_duration_s, 77),
@@ -69,7 +69,10 @@ FOLLOWED: dict[tuple[str, str, Any], tuple[Callable[[Any], Any], Any]] = {
     ("push", "max_expires", 7_000): (lambda w: w.registrar.rules.push.max_expires, 7_000),
     ("push", "seconds", 9): (lambda w: w.registrar.rules.push.timeout_s, 9.0),
     ("push", "services", ("fcm",)): (lambda w: w.registrar.rules.push.providers, (b"fcm",)),
-    ("ratelimit", "default_algorithm", "RED"): (lambda w: w.features[Ratelimit]._default, RED),
+    ("ratelimit", "default_algorithm", "RED"): (
+        lambda w: w.features[Ratelimit]._default_algorithm,
+        RED,
+    ),
     ("registrar", "cseq_delay", 5): (lambda w: w.registrar.rules.cseq_delay, 5),
     ("registrar", "default_expires", 900): (lambda w: w.registrar.rules.default_expires, 900),
     ("registrar", "expires_jitter", 0.3): (lambda w: w.registrar.rules.expires_jitter, 0.3),

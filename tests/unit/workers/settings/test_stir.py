@@ -18,12 +18,12 @@ from cryptography.hazmat.primitives.serialization import Encoding, PrivateFormat
 from loadtests.machine.shaken_pki import (
     TN_AUTH_LIST,
     CertificateWithKey,
+    build_key_usage,
+    build_revocation_list,
     encode_provider_code,
     issue_ca_certificate,
     issue_certificate,
     issue_signer_certificate,
-    key_usage,
-    revocation_list,
 )
 from proxy.errors import ConfigError
 from tests.support.features.stir_shaken import INTERMEDIATE, OURS, ROOT, THEIRS, write_settings
@@ -81,9 +81,9 @@ UNUSABLE = {
     ),
     "issued by a signer": (lambda: issue_signer_certificate("1", THEIRS), NO_CHAIN),
     "issuer is no CA": (lambda: below(x509.BasicConstraints(False, None)), NO_CHAIN),
-    "issuer without constraints": (lambda: below(key_usage(True)), NO_CHAIN),
+    "issuer without constraints": (lambda: below(build_key_usage(True)), NO_CHAIN),
     "issuer may not sign": (
-        lambda: below(x509.BasicConstraints(True, None), key_usage(False)),
+        lambda: below(x509.BasicConstraints(True, None), build_key_usage(False)),
         NO_CHAIN,
     ),
     "path too long": (
@@ -94,14 +94,17 @@ UNUSABLE = {
         NO_CHAIN,
     ),
     "key not for signatures": (
-        lambda: issue_certificate("S", ROOT, CODE, key_usage(True)),
+        lambda: issue_certificate("S", ROOT, CODE, build_key_usage(True)),
         NO_CHAIN,
     ),
     "other curve": (
         lambda: issue_signer_certificate("1", ROOT, curve=ec.SECP384R1()),
         "no P-256 key",
     ),
-    "no TNAuthList": (lambda: issue_certificate("S", ROOT, key_usage(False)), "no TNAuthList"),
+    "no TNAuthList": (
+        lambda: issue_certificate("S", ROOT, build_key_usage(False)),
+        "no TNAuthList",
+    ),
     "two provider codes": (lambda: issue_certificate("S", ROOT, TWO_CODES), "exactly one"),
 }
 
@@ -122,10 +125,13 @@ def test_file_without_a_certificate_gets_436(tmp_path, body):
 @pytest.mark.parametrize(
     ("crl", "statuses"),
     [
-        (revocation_list(INTERMEDIATE, THEIRS), [200, 437]),
-        (revocation_list(ROOT, INTERMEDIATE), [437, 437]),
-        (revocation_list(ADMINISTRATOR, OURS, THEIRS, encoding=Encoding.DER), [437, 437]),
-        (revocation_list(ROOT) + revocation_list(ADMINISTRATOR, OURS, days=-1), [437, 200]),
+        (build_revocation_list(INTERMEDIATE, THEIRS), [200, 437]),
+        (build_revocation_list(ROOT, INTERMEDIATE), [437, 437]),
+        (build_revocation_list(ADMINISTRATOR, OURS, THEIRS, encoding=Encoding.DER), [437, 437]),
+        (
+            build_revocation_list(ROOT) + build_revocation_list(ADMINISTRATOR, OURS, days=-1),
+            [437, 200],
+        ),
     ],
     ids=["direct", "intermediate", "indirect", "second list, out of date"],
 )
@@ -139,7 +145,7 @@ def test_same_serial_number_of_another_issuer_is_not_revoked(tmp_path):
     entry = x509.RevokedCertificateBuilder(
         OURS.certificate.serial_number, OURS.certificate.not_valid_before_utc
     ).build()
-    (empty,) = load_crls(revocation_list(ADMINISTRATOR))
+    (empty,) = load_crls(build_revocation_list(ADMINISTRATOR))
     builder = x509.CertificateRevocationListBuilder(
         empty.issuer, empty.last_update_utc, empty.next_update_utc
     ).add_revoked_certificate(entry)
@@ -159,7 +165,7 @@ SAVED_FORMS = {
 
 @pytest.mark.parametrize("form", SAVED_FORMS)
 def test_pem_files_are_read_however_they_were_saved(form):
-    crl = revocation_list(ROOT, INTERMEDIATE)
+    crl = build_revocation_list(ROOT, INTERMEDIATE)
     data = SAVED_FORMS[form]((OURS.chain_pem + OURS.key_pem + crl).decode())
     assert load_certificates(data) == [OURS.certificate, INTERMEDIATE.certificate]
     assert load_signing_key(data).public_key() == OURS.key.public_key()
@@ -191,7 +197,7 @@ def encrypted_key(form: PrivateFormat) -> bytes:
 )
 def test_unusable_file_is_a_configuration_error(tmp_path, name, content, message):
     settings = write_settings(tmp_path, REVOKED)
-    (tmp_path / "sti-pa.crl").write_bytes(revocation_list(ROOT))
+    (tmp_path / "sti-pa.crl").write_bytes(build_revocation_list(ROOT))
     (tmp_path / name).unlink()
     if content is not None:
         (tmp_path / name).write_bytes(content)
@@ -243,7 +249,7 @@ def test_reload_cannot_start_the_lookups_process(tmp_path):
 
 
 def test_check_warns_of_an_outdated_revocation_list(tmp_path):
-    (tmp_path / "sti-pa.crl").write_bytes(revocation_list(ROOT))
+    (tmp_path / "sti-pa.crl").write_bytes(build_revocation_list(ROOT))
     settings = load_config(write_settings(tmp_path, REVOKED)).stir
     assert list(stir_warnings(settings, time.time())) == []
     (warning,) = stir_warnings(settings, time.time() + 2 * 86_400)

@@ -117,14 +117,16 @@ def test_failed_probe_backs_off_and_records_error(tmp_path):
         database.mark_unusable("first")
         database.breaker.reset_backoff()
         assert (database.last_error, database.is_available()) == ("first", False)
-        wait_for(lambda: database._probe_state is None)
+        wait_for(lambda: database._has_probe_succeeded is None)
         assert (database.breaker.failures, database.last_error) == (
             2 * failures,
             "unable to open database file",
         )
     (tmp_path / "later").mkdir()
     database.breaker.retry_at = inf
-    assert (database.is_available(), database._probe_state) == (False, None), "it is left in peace"
+    assert (database.is_available(), database._has_probe_succeeded) == (False, None), (
+        "it is left in peace"
+    )
     database.breaker.reset_backoff()
     wait_for(database.is_available)
     for statement in ("CREATE TABLE a (b)", "DELETE FROM a"):

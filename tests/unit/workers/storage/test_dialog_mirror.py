@@ -129,7 +129,7 @@ def test_dialog_has_exactly_one_row_that_matches_table(mirror):
     keep(mirror, known := call(-30)), mirror.queue_changed_keys([known.key])
     assert versions(mirror) == [known.version], "the clock was ahead"
     keep(mirror, known := call(-25)), mirror.queue_changed_keys([known.key])
-    mirror.shutdown_version = record_version_for_time(int(time.time()))
+    mirror.version_at_last_shutdown = record_version_for_time(int(time.time()))
     assert versions(mirror) == [known.version], "it has a row, so nobody has ended it"
 
 
@@ -204,7 +204,7 @@ def test_stale_row_does_not_revive_locally_ended_dialog(mirror):
 
 def test_dialog_whose_row_was_deleted_during_downtime_has_ended(mirror):
     table, (ended, held), later = mirror.table, (call(-1, n) for n in (1, 2)), call(0, 3)
-    mirror.shutdown_version = later.version
+    mirror.version_at_last_shutdown = later.version
     keep(mirror, held), table.lock_stripe(table.hash_key(held.key) & table.stripe_mask)
     assert mirror.compute_row_changes(held.key, encode(held)) is None
     table.arena.unlock(table.stripe_lock_offset(table.hash_key(held.key)))

@@ -17,7 +17,7 @@ from sqlalchemy import make_url, text
 from proxy.cluster.destinations import GatewayStateStore
 from proxy.errors import ShmError
 from proxy.gateways import health
-from proxy.shm.gateway_table import DISABLED
+from proxy.shm.gateway_table import IS_DISABLED_FIELD
 from proxy.storage.queries import QueryKind, StorageQuery
 from proxy.versions.hlc import HybridClock
 from tests.support.storage.sqlite_database import empty_database
@@ -35,9 +35,9 @@ from workers.storage import gateway_rows, gateway_tables
 from workers.storage.database import Database
 from workers.storage.gateway_rows import resolve_socket_to_listener
 from workers.storage.gateway_tables import (
+    LOAD_RETRY_DELAY_S,
     MAX_SNAPSHOT_FILES,
     RELOAD_WAIT_S,
-    RETRY_S,
     GatewayTableLoader,
     configured_gateway_tables,
     describe_invalid_rows,
@@ -122,15 +122,15 @@ def test_old_snapshots_are_deleted_and_latest_survives_restart(child, database):
     successor.start_load_if_due(0.0), wait_for(successor)
     assert child.tables.gateways.snapshot_generation == last, "there is no database"
     before = successor._thread
-    successor.start_load_if_due(began + RETRY_S - 0.1)
+    successor.start_load_if_due(began + LOAD_RETRY_DELAY_S - 0.1)
     assert successor._thread is before, "it waits"
     assert before.daemon, "a database that is silent does not hold up the end of the process"
     successor._databases = [database]
-    successor.start_load_if_due(time.monotonic() + RETRY_S), wait_for(successor)
+    successor.start_load_if_due(time.monotonic() + LOAD_RETRY_DELAY_S), wait_for(successor)
     assert child.tables.gateways.snapshot_generation == last + 1
     successor.request_load(StorageQuery(QueryKind.GATEWAYS, 0, 0, []))
-    successor.start_load_if_due(time.monotonic() + RETRY_S), wait_for(successor)
-    successor.start_load_if_due(time.monotonic() + RETRY_S), wait_for(successor)
+    successor.start_load_if_due(time.monotonic() + LOAD_RETRY_DELAY_S), wait_for(successor)
+    successor.start_load_if_due(time.monotonic() + LOAD_RETRY_DELAY_S), wait_for(successor)
     assert child.tables.gateways.snapshot_generation == last + 2, "once"
 
 
@@ -152,7 +152,7 @@ def test_next_database_is_read_when_first_is_unavailable(child, database, tmp_pa
     for is_allowed in (True, False):
         database.breaker.is_enabled = is_allowed
         tables._load(configured_gateway_tables(child.config))
-        read.append((child.tables.gateways.snapshot_generation, tables._load_requested))
+        read.append((child.tables.gateways.snapshot_generation, tables._is_load_requested))
     assert read == [(1, False), (1, False)]
     tables._databases = [database, Database(database.url, child.log)]
     tables._load(configured_gateway_tables(child.config))
@@ -204,8 +204,8 @@ def test_reload_waits_limited_time_for_added_tables(child, database):
     other = offered(child, {**more, "c": GatewaySetSettings(table="load_balancer")})
     began = time.monotonic()
     assert tables.prepare_reload(other) is None
-    assert tables._pending_deadline >= began + RELOAD_WAIT_S
-    tables._pending_deadline -= RELOAD_WAIT_S
+    assert tables._reload_wait_deadline >= began + RELOAD_WAIT_S
+    tables._reload_wait_deadline -= RELOAD_WAIT_S
     assert tables.prepare_reload(other) is not None
 
 
@@ -383,7 +383,7 @@ def test_dr_number_routing_shows_matching_rule(child, database):
     assert len(router.select_gateways("4930", 2, random.random).members) == 2
     assert commands.call("dr_carrier_status", ["cheap", "0"]) == "OK"
     assert not router.select_gateways("4930", 2, random.random), "workers know it at once"
-    child.tables.gateways.write_u32(child.tables.gateways.find_row(b"#cheap"), DISABLED, 0)
+    child.tables.gateways.write_u32(child.tables.gateways.find_row(b"#cheap"), IS_DISABLED_FIELD, 0)
     known = GatewayStateStore(child.tables.destinations, 7, HybridClock())
     # as a peer does when the change is replicated
     sync_gateway_disabled_flags(source, child.tables.gateways, known)

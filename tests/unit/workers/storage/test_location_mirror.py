@@ -20,7 +20,7 @@ from proxy.limits import counters as ids
 from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.edit import LocationEditor
-from proxy.registrar.layout import REMOVED
+from proxy.registrar.layout import TOMBSTONE_FLAG
 from proxy.registrar.row_differences import NO_ROWS
 from proxy.registrar.rules import RegistrarRules
 from proxy.registrar.tombstones import make_binding_tombstone, wildcard_bindings
@@ -37,7 +37,7 @@ from workers.storage.database import Database, SqlStatementRejected
 from workers.storage.database_clock import DatabaseClock
 from workers.storage.location_mirror import TOMBSTONE_TABLE_RETRY_S, LocationSqlMirror
 from workers.storage.mirror import WriteBatch, default_domain, record_version_for_time
-from workers.storage.mirrored_table import MAX_SURPLUS_PENDING
+from workers.storage.mirrored_table import MAX_SURPLUS_PENDING_KEYS
 from workers.storage.row_writer import DELETE_CHUNK_ROWS
 from workers.storage.shutdown_marker import write_shutdown_marker
 
@@ -114,7 +114,7 @@ def test_tombstone_deletes_row_and_is_not_stored_as_one(mirror, editor):
     assert write(mirror) == ["sip:a@h1"]
     assert editor.remove_aor(AOR, NOW * 1_000)
     assert write(mirror) == []
-    assert not mirror.known_states[AOR].row_ids_and_versions
+    assert not mirror.db_state_by_key[AOR].row_ids_and_versions
     editor.add_binding(AOR, phone(b"sip:b@h2"), NOW, NOW * 1_000)
     assert write(mirror) == ["sip:b@h2"]
 
@@ -132,7 +132,7 @@ def test_stale_row_does_not_restore_removed_binding(make_mirror, child, editor, 
     else:
         assert editor.remove_aor(AOR, NOW * 1_000)
     make_mirror().reconcile_with_database()
-    assert [binding.flags for binding in stored(child)] == [REMOVED]
+    assert [binding.flags for binding in stored(child)] == [TOMBSTONE_FLAG]
 
 
 def test_loaded_row_gets_local_origin_and_no_future_version(mirror, make_mirror, child):
@@ -190,12 +190,12 @@ def test_late_committed_removal_is_still_read(mirror, make_mirror, editor):
     # the database's clock counts
     mirror.clock.query_time = other.clock.query_time = lambda _: NOW + 9_000
     other.reconcile_with_database()
-    assert other.tombstones.read_new_tombstones() == []
+    assert other.tombstone_table.read_new_tombstones() == []
     assert editor.remove_aor(AOR, NOW * 1_000)
     write(mirror)
     execute(mirror, "UPDATE sipherd_removed SET noted_at = noted_at - 29")
-    assert [aor for aor, _ in other.tombstones.read_new_tombstones()] == [AOR]
-    assert other.tombstones.read_new_tombstones() == [], "once"
+    assert [aor for aor, _ in other.tombstone_table.read_new_tombstones()] == [AOR]
+    assert other.tombstone_table.read_new_tombstones() == [], "once"
 
 
 @pytest.mark.parametrize(("ahead_s", "left"), [(20, []), (500, ["sip:a@h1"])])
@@ -203,9 +203,11 @@ def test_removal_from_node_with_clock_far_ahead_is_ignored(mirror, child, editor
     editor.add_binding(AOR, phone(b"sip:a@h1"), NOW, NOW * 1_000)
     gone = make_binding_tombstone(phone(b"sip:a@h1"), NOW, 8)
     gone.version = record_version_for_time(int(time.time()) + ahead_s)
-    mirror.database.run_in_transaction(lambda each: mirror.tombstones.write(each, [(AOR, gone)]))
+    mirror.database.run_in_transaction(
+        lambda each: mirror.tombstone_table.write(each, [(AOR, gone)])
+    )
     mirror.poll_remote_changes()
-    there = [each.contact.decode() for each in stored(child) if not each.flags & REMOVED]
+    there = [each.contact.decode() for each in stored(child) if not each.flags & TOMBSTONE_FLAG]
     assert there == left
 
 
@@ -216,24 +218,26 @@ def test_binding_removed_by_peer_during_outage_is_not_rewritten(mirror, child):
     mirror.start_rescan()
     gone = make_binding_tombstone(phone(b"sip:a@h1"), NOW, 8)
     gone.version = record_version_for_time(NOW + 2)
-    mirror.database.run_in_transaction(lambda each: mirror.tombstones.write(each, [(AOR, gone)]))
+    mirror.database.run_in_transaction(
+        lambda each: mirror.tombstone_table.write(each, [(AOR, gone)])
+    )
     execute(mirror, "DELETE FROM location")
     while mirror.continue_rescan():
         pass
     mirror.flush()
-    assert (contacts(mirror), [each.flags for each in stored(child)]) == ([], [REMOVED])
+    assert (contacts(mirror), [each.flags for each in stored(child)]) == ([], [TOMBSTONE_FLAG])
 
 
 def test_returning_node_drops_bindings_without_row_but_keeps_tombstones(mirror, child):
     there, gone = phone(b"sip:a@h1"), make_binding_tombstone(phone(b"sip:a@h2"), NOW, 7)
     there.version = gone.version = record_version_for_time(NOW - 9)
-    mirror.shutdown_version = record_version_for_time(NOW)
+    mirror.version_at_last_shutdown = record_version_for_time(NOW)
     assert mirror.compute_row_changes(AOR, encode([there])) is None, (
         "it runs out in the same instant"
     )
     commit_bindings(child.tables.location, AOR, 0, [there, gone, at(0, phone(b"sip:since@h"))])
     assert write(mirror) == ["sip:since@h"]
-    assert [each.flags for each in stored(child)] == [REMOVED, 0]
+    assert [each.flags for each in stored(child)] == [TOMBSTONE_FLAG, 0]
 
 
 def test_flow_written_by_peer_is_deleted_whatever_its_contact(mirror, make_mirror):
@@ -253,14 +257,15 @@ def test_rows_are_deleted_even_without_removals_table(mirror, editor, lines, mon
     execute(mirror, "DROP TABLE sipherd_removed")
     assert editor.remove_aor(AOR, NOW * 1_000)
     assert write(mirror) == []
-    usable = [mirror.tombstones.is_usable]
-    mirror.tombstones.write(None, [(AOR, stored(mirror.child)[0])])  # the database is not accessed
+    usable = [mirror.tombstone_table.is_usable]
+    # the database is not accessed
+    mirror.tombstone_table.write(None, [(AOR, stored(mirror.child)[0])])
     for seconds in (TOMBSTONE_TABLE_RETRY_S - 5, TOMBSTONE_TABLE_RETRY_S + 5):
         later = time.monotonic() + seconds
         with monkeypatch.context() as patched:
             patched.setattr(time, "monotonic", lambda later=later: later)
-            assert mirror.tombstones.read_new_tombstones() == []
-        usable.append(mirror.tombstones.is_usable)
+            assert mirror.tombstone_table.read_new_tombstones() == []
+        usable.append(mirror.tombstone_table.is_usable)
     assert usable == [False, False, True], "the table is made anew"
     assert sum("cannot share deleted registrations" in line for line in lines) == 1
     execute(mirror, "DROP TABLE sipherd_removed"), mirror.poll_remote_changes()
@@ -281,7 +286,7 @@ def test_removals_are_recorded_on_retry_after_deadlock(mirror, editor):
 
     event.listen(mirror.database.engine, "before_cursor_execute", lose)
     assert write(mirror) == []
-    assert (len(notes), mirror.tombstones.is_usable) == (2, True)
+    assert (len(notes), mirror.tombstone_table.is_usable) == (2, True)
 
 
 def test_removal_record_is_kept_for_longest_registration(make_mirror, child):
@@ -293,7 +298,7 @@ def test_removal_record_is_kept_for_longest_registration(make_mirror, child):
     )
     lasting, began = child.config.max_registration_seconds, int(time.time())
     mirror.clock.query_time = lambda _: began
-    mirror.tombstones.find_or_create()
+    mirror.tombstone_table.find_or_create()
     note = text("INSERT INTO sipherd_removed VALUES (:id, x'00', x'00', 1, :noted_at)")
     for number, age in enumerate((lasting - 60, lasting + 60)):
         values = {"id": number, "noted_at": began - age}
@@ -340,26 +345,26 @@ def test_row_stored_as_ascii_is_deleted_with_its_binding(mirror, child):
 
 def test_bindings_added_and_removed_during_outage_use_no_memory(mirror, editor):
     editor.add_binding(AOR, phone(b"sip:a@h1"), NOW, NOW * 1_000)
-    gone = [b"%d" % number for number in range(MAX_SURPLUS_PENDING)]
+    gone = [b"%d" % number for number in range(MAX_SURPLUS_PENDING_KEYS)]
     mirror.queue_changed_keys([AOR, *gone])
-    assert len(mirror.pending) == MAX_SURPLUS_PENDING + 1
+    assert len(mirror.keys_to_write) == MAX_SURPLUS_PENDING_KEYS + 1
     # rows that have yet to be deleted
-    mirror.known_states[b"x"] = mirror.known_states[b"y"] = NO_ROWS
+    mirror.db_state_by_key[b"x"] = mirror.db_state_by_key[b"y"] = NO_ROWS
     mirror.queue_changed_keys([b"x", b"y", b"another"])
-    assert [*mirror.pending] == [AOR, b"x", b"y"]
+    assert [*mirror.keys_to_write] == [AOR, b"x", b"y"]
 
 
 def test_stripe_or_whole_table_can_be_marked_pending(mirror, monkeypatch):
     table, keys = mirror.table, {b"u%d" % number for number in range(9)}
-    monkeypatch.setattr("workers.storage.mirrored_table.SCAN_BATCH", 2)
+    monkeypatch.setattr("workers.storage.mirrored_table.SCAN_BATCH_SIZE", 2)
     for key in keys:
         commit_bindings(table, key, 0, [phone(b"sip:a@h")])
     mirror.queue_all_records()
-    assert {*mirror.pending} == keys
+    assert {*mirror.keys_to_write} == keys
     mirror.flush()
     stripes = {key: table.hash_key(key) & table.stripe_mask for key in keys}
     mirror.queue_stripe_records(last := max(stripes.values()))
-    assert {*mirror.pending} == {key for key in keys if stripes[key] == last}
+    assert {*mirror.keys_to_write} == {key for key in keys if stripes[key] == last}
 
 
 def test_many_records_are_processed_in_batches_with_heartbeats(make_mirror, editor, monkeypatch):
@@ -385,15 +390,15 @@ def test_many_records_are_processed_in_batches_with_heartbeats(make_mirror, edit
     mirror.flush()
     execute(mirror, "DELETE FROM location")
     mirror.start_rescan()
-    assert [mirror.continue_rescan(), mirror.continue_rescan(), len(mirror.pending)] == [
+    assert [mirror.continue_rescan(), mirror.continue_rescan(), len(mirror.keys_to_write)] == [
         True,
         True,
         2,
     ]
-    del mirror.known_states[[*mirror.known_states][2]]  # it has expired meanwhile
+    del mirror.db_state_by_key[[*mirror.db_state_by_key][2]]  # it has expired meanwhile
     while mirror.continue_rescan():
         pass
-    assert len(mirror.pending) == 4
+    assert len(mirror.keys_to_write) == 4
 
 
 def test_row_written_during_rescan_is_not_considered_missing(mirror, editor):
@@ -403,7 +408,7 @@ def test_row_written_during_rescan_is_not_considered_missing(mirror, editor):
     write(mirror)
     while mirror.continue_rescan():
         pass
-    assert not mirror.pending
+    assert not mirror.keys_to_write
 
 
 @pytest.mark.parametrize(
@@ -435,7 +440,7 @@ def test_concurrent_register_and_database_change_are_both_kept(
         gone = make_binding_tombstone(phone(b"sip:a@h"), NOW, 8)
         gone.version = record_version_for_time(NOW + 2)
         mirror.database.run_in_transaction(
-            lambda each: mirror.tombstones.write(each, [(AOR, gone)])
+            lambda each: mirror.tombstone_table.write(each, [(AOR, gone)])
         )
     else:
         execute(mirror, "DELETE FROM location WHERE contact = 'sip:a@h'")
@@ -445,7 +450,9 @@ def test_concurrent_register_and_database_change_are_both_kept(
         )
     mirror.reconcile_with_database()
     written = write(mirror)
-    there = sorted(each.contact.decode() for each in stored(child) if not each.flags & REMOVED)
+    there = sorted(
+        each.contact.decode() for each in stored(child) if not each.flags & TOMBSTONE_FLAG
+    )
     assert there == written == [f"sip:{each}@h" for each in found]
 
 
@@ -462,7 +469,9 @@ def test_row_for_locked_record_is_logged_and_kept(mirror, make_mirror, lines):
     assert write(other) == ["sip:a@h1"]
     put(mirror, at(0, phone(b"sip:a@h1")))
     gone = at(1, make_binding_tombstone(phone(b"sip:a@h1"), NOW, 8))
-    mirror.database.run_in_transaction(lambda each: mirror.tombstones.write(each, [(AOR, gone)]))
+    mirror.database.run_in_transaction(
+        lambda each: mirror.tombstone_table.write(each, [(AOR, gone)])
+    )
     table.lock_stripe(table.hash_key(AOR) & table.stripe_mask)
     mirror.poll_remote_changes()  # a removal must not crash the process either
     table.arena.unlock(table.stripe_lock_offset(table.hash_key(AOR)))
@@ -476,7 +485,7 @@ def test_unreadable_removals_table_is_logged_once_and_skipped(mirror, make_mirro
         mirror.reconcile_with_database() if is_new else mirror.poll_remote_changes()
     (told,) = (line for line in lines if "cannot share deleted registrations" in line)
     assert 'reason="no such column: sipherd_removed.id" remedy="sipherd db upgrade"' in told
-    assert not mirror.tombstones.is_usable
+    assert not mirror.tombstone_table.is_usable
 
 
 @pytest.mark.parametrize(("is_local", "written"), [(False, "00:00:07"), (True, "09:00:07")])
@@ -535,20 +544,22 @@ def test_new_removals_are_read_and_all_of_them_on_full_comparison(mirror, make_m
                 make_binding_tombstone(phone(each), NOW, 7) for each in (b"sip:a@h", b"sip:b@h")
             ]
             put(mirror, *(at(second, each) for each in gone), key=key)
-        assert sorted(key for key, _ in other.tombstones.read_new_tombstones()) == [
+        assert sorted(key for key, _ in other.tombstone_table.read_new_tombstones()) == [
             AOR,
             AOR,
             bob,
             bob,
         ]
-    other.tombstones.find_or_create()
-    assert len(other.tombstones.read_new_tombstones()) == 4
+    other.tombstone_table.find_or_create()
+    assert len(other.tombstone_table.read_new_tombstones()) == 4
     execute(mirror, "UPDATE sipherd_removed SET noted_at = noted_at - 100, version = 1")
-    assert other.tombstones.read_new_tombstones() == [], "old ones are not read each second"
+    assert other.tombstone_table.read_new_tombstones() == [], "old ones are not read each second"
     put(mirror), put(mirror, at(0, phone(b"sip:a@h")), key=bob)
     other.reconcile_with_database()
     assert other.table.read_with_commit_stamp(AOR)[0] is None, "who is not here leaves nothing"
-    assert all(each.flags & REMOVED for each in decode(other.table.read_with_commit_stamp(bob)[0]))
+    assert all(
+        each.flags & TOMBSTONE_FLAG for each in decode(other.table.read_with_commit_stamp(bob)[0])
+    )
 
 
 @pytest.mark.parametrize(
@@ -695,7 +706,12 @@ def test_set_aside_clears_state_and_opensips_2_schema_is_rejected(mirror):
         mirror.start_rescan(),
         mirror.enter_standby(),
     )
-    assert (mirror.is_in_sync, mirror.known_states, mirror.pending, mirror.continue_rescan()) == (
+    assert (
+        mirror.is_in_sync,
+        mirror.db_state_by_key,
+        mirror.keys_to_write,
+        mirror.continue_rescan(),
+    ) == (
         False,
         {},
         {},

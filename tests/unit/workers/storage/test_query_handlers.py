@@ -36,7 +36,7 @@ from workers.runtime import storage_client
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.storage_client import (
     LATE_RESULT_WINDOW_S,
-    UNAVAILABLE,
+    UNAVAILABLE_RESULT,
     StorageClient,
     StorageResult,
     wait_for_storage_ready,
@@ -48,7 +48,11 @@ from workers.storage.database import Database, SqlStatementRejected, Unsupported
 from workers.storage.database_set import DatabaseSet
 from workers.storage.query_handlers import StorageQueryHandler, encode_result_messages
 from workers.storage.setup import create_tables
-from workers.storage.subscriber_preload import BURST_THRESHOLD, ROWS_PER_PAGE, SubscriberPreloader
+from workers.storage.subscriber_preload import (
+    BURST_LOOKUP_THRESHOLD,
+    ROWS_PER_PAGE,
+    SubscriberPreloader,
+)
 from workers.tables.shared_files import open_shared_tables
 from workers.tables.users import build_query_cache
 
@@ -116,7 +120,7 @@ def hashes(answerer: Noting, number: int) -> list[bytes | None]:
 
 
 def test_missing_table_is_logged_once(answerer, lines):
-    with answerer.stores.database.engine.begin() as connection:
+    with answerer.database_set.database.engine.begin() as connection:
         for table in ("address", "subscriber", "dialplan"):
             connection.exec_driver_sql(f"DROP TABLE {table}")
     for number in range(6):
@@ -126,15 +130,15 @@ def test_missing_table_is_logged_once(answerer, lines):
     assert [answerer.heard[number][0] for number in range(6)] == 2 * answered
     (told,) = [line for line in lines if "query refused" in line]
     assert "kind=ADDRESSES" in told
-    answerer.stores.bad = "[]"  # a table that exists but cannot be read
+    answerer.database_set.bad = "[]"  # a table that exists but cannot be read
     answerer.handle_query(StorageQuery(QueryKind.DIALPLAN, 0, 9, []))
     assert answerer.heard[9][0] == QueryStatus.FAILED
     for number, bad in enumerate(("alice", "", "alice"), 10):
-        answerer.stores.bad = bad
+        answerer.database_set.bad = bad
         answerer.handle_query(StorageQuery(QueryKind.URIS, 0, number, [b"alice", None]))
     assert sum("kind=URIS error=no" in line for line in lines) == 2, "it was well in between"
     answerer.handle_query(StorageQuery(QueryKind.ADDRESSES, 0, 20, []))
-    answerer.stores.bad = "[]"
+    answerer.database_set.bad = "[]"
     answerer.handle_query(StorageQuery(QueryKind.ADDRESSES, 0, 21, []))
     assert sum("kind=ADDRESSES" in line for line in lines) == 2, "for another reason"
 
@@ -176,7 +180,7 @@ ROWS = {
 )
 def test_row_fields_are_returned_in_column_order(answerer, kind, table, asked, left_out):
     row = ROWS[table]
-    with answerer.stores.database.engine.begin() as connection:
+    with answerer.database_set.database.engine.begin() as connection:
         marks = ", ".join("?" * len(row))
         statement = f"INSERT INTO {table} ({', '.join(row)}) VALUES ({marks})"
         connection.exec_driver_sql(statement, (*row.values(),))
@@ -193,7 +197,7 @@ def test_row_fields_are_returned_in_column_order(answerer, kind, table, asked, l
 
 
 def test_dialplan_rules_are_returned_in_insertion_order(answerer):
-    with answerer.stores.database.engine.begin() as connection:
+    with answerer.database_set.database.engine.begin() as connection:
         columns = "dpid, pr, match_op, match_exp"
         connection.exec_driver_sql(
             f"INSERT INTO dialplan ({columns}) VALUES (2,2,0,''), (1,1,0,'')"
@@ -204,7 +208,7 @@ def test_dialplan_rules_are_returned_in_insertion_order(answerer):
 
 def test_sha_digest_is_offered_only_if_some_user_has_such_a_hash(answerer):
     for number, column in enumerate(("password", "ha1_sha256", "ha1_sha512t256")):
-        with answerer.stores.database.engine.begin() as connection:
+        with answerer.database_set.database.engine.begin() as connection:
             connection.exec_driver_sql(
                 f"UPDATE subscriber SET {column} = 'x' WHERE username = 'u3'"
             )
@@ -224,7 +228,7 @@ def test_one_query_for_each_domain(answerer):
     assert hashes(answerer, 3) == []
     assert hashes(answerer, 5) == [b"another", b"hash 1"]
     assert hashes(answerer, 6) == [b"hash 3"]
-    assert answerer.stores.asked == 3  # type: ignore[attr-defined]
+    assert answerer.database_set.asked == 3  # type: ignore[attr-defined]
 
 
 @pytest.mark.parametrize(
@@ -236,7 +240,7 @@ def test_one_query_for_each_domain(answerer):
     ],
 )
 def test_bad_username_in_batch_affects_only_that_user(answerer, error, status):
-    answerer.stores.bad, answerer.stores.error = "mushroom", error
+    answerer.database_set.bad, answerer.database_set.error = "mushroom", error
     answerer.handle_subscriber_batch(crowd((b"u3", b"example.com"), (b"mushroom", b"example.com")))
     assert hashes(answerer, 0) == [b"hash 3"]
     assert answerer.heard[1] == (status, [])
@@ -364,19 +368,19 @@ def test_late_result_is_delivered_but_query_eventually_discarded(child, world, m
         encode_result_part(QueryResultPart(1, QueryStatus.ANSWERED, False, [[b"row"]]))
     )
     assert late.heard == [TIMED_OUT, StorageResult(QueryStatus.ANSWERED, [[b"row"]])]
-    assert list(client.open_queries) == [2]
+    assert list(client.in_flight_queries) == [2]
     world.wait(LATE_RESULT_WINDOW_S)
     client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], Pending())
     world.wait(1.2)
-    monkeypatch.setattr(storage_client, "MAX_OPEN_QUERIES", 1)
+    monkeypatch.setattr(storage_client, "MAX_IN_FLIGHT_QUERIES", 1)
     client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], Pending())
-    assert list(client.open_queries) == [3, 4], "the oldest goes with the next query"
+    assert list(client.in_flight_queries) == [3, 4], "the oldest goes with the next query"
     client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], Pending())
-    assert list(client.open_queries) == [4, 5]
+    assert list(client.in_flight_queries) == [4, 5]
     while world.worker.pending_operations.start_operation(Pending(), 60.0, world.worker.now):
         refused = Pending()
     client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], refused)
-    assert (refused.result, list(client.open_queries)) == (TIMED_OUT, [4, 5])
+    assert (refused.result, list(client.in_flight_queries)) == (TIMED_OUT, [4, 5])
 
 
 def test_query_with_longer_timeout_is_answered_later(child, world):
@@ -387,7 +391,7 @@ def test_query_with_longer_timeout_is_answered_later(child, world):
         QueryKind.SUBSCRIBER, [b"alice", b"example.com"], patient, 2 * LATE_RESULT_WINDOW_S
     )
     client.query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"], usual)
-    assert list(client.open_queries) == [0xFFFF_FFFF, 0]
+    assert list(client.in_flight_queries) == [0xFFFF_FFFF, 0]
     world.wait(LATE_RESULT_WINDOW_S + 1)
     client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], Pending())
     assert (patient.heard, usual.heard) == ([], [TIMED_OUT])
@@ -406,7 +410,7 @@ def test_no_wait_when_no_database_is_configured(child, world):
     child.stop_fd = child.parent_fd = child.wakeup_fd
     wait_for_storage_ready(child, 3_600.0)
     StorageClient(child, world.worker).query(QueryKind.DOMAINS, [], pending)
-    assert pending.result == UNAVAILABLE
+    assert pending.result == UNAVAILABLE_RESULT
 
 
 def test_result_for_crashed_worker_is_ignored_by_replacement(child, world):
@@ -453,10 +457,13 @@ def test_query_burst_preloads_all_subscribers_if_realms_are_known(
     child.tables = open_shared_tables(child.config, log)
     databases, now = DatabaseSet(child), int(time.time())
     groups, began = SubscriberPreloader(child, databases), []
-    groups.count_lookups(BURST_THRESHOLD - 1, 80.0), groups.count_lookups(BURST_THRESHOLD - 1, 90.0)
+    (
+        groups.count_lookups(BURST_LOOKUP_THRESHOLD - 1, 80.0),
+        groups.count_lookups(BURST_LOOKUP_THRESHOLD - 1, 90.0),
+    )
     assert groups.last_row_id < 0, "so many in so long a time are no crowd"
     for at in (91.0, 165.0, 167.0):
-        groups.count_lookups(1, at), groups.count_lookups(BURST_THRESHOLD - 1, at)
+        groups.count_lookups(1, at), groups.count_lookups(BURST_LOOKUP_THRESHOLD - 1, at)
         began.append(groups.last_row_id == 0)
         while groups.tick(now):
             pass
@@ -479,14 +486,14 @@ def test_query_burst_preloads_all_subscribers_if_realms_are_known(
                 fetched,
             )
         groups.last_row_id = 7
-        groups.count_lookups(BURST_THRESHOLD, 500.0)
+        groups.count_lookups(BURST_LOOKUP_THRESHOLD, 500.0)
         assert groups.last_row_id == 7, "who is reading goes on"
         databases.run_in_transaction(lambda each: each.exec_driver_sql("DROP TABLE subscriber"))
         assert not groups.tick(now)
-        groups.count_lookups(BURST_THRESHOLD, 700.0)
+        groups.count_lookups(BURST_LOOKUP_THRESHOLD, 700.0)
         groups.last_row_id, databases.databases[0].breaker.is_enabled = 0, False
         assert not groups.tick(now), "the database has gone meanwhile"
-        groups.count_lookups(BURST_THRESHOLD, 999.0)
+        groups.count_lookups(BURST_LOOKUP_THRESHOLD, 999.0)
         assert groups.last_row_id < 0
     databases.close()
     child.tables.close(clean=True)

@@ -71,7 +71,7 @@ class Side:
         self.said: list[Any] = []
         self.changes: list[Any] = []
         self.thread = ProvisioningSyncThread(child, tables or TABLES, self.heard, self.said.append)
-        self.thread._rows.load_replication_state(wall_ms())
+        self.thread._sync_state.load_replication_state(wall_ms())
 
     def turn(self, other: Side) -> None:
         """Process one message (or garbage) and deliver the resulting messages to `other`."""
@@ -103,14 +103,22 @@ def test_rows_written_on_one_node_are_reported_on_both(child, tmp_path, lines):
         assert side.changes == [
             {"subscriber": [["alice", "example.com"]], "domain": [["a"], ["b"]]}
         ]
-    assert Side(child, tmp_path, 1).thread._rows.known.root_hash == one.thread._rows.known.root_hash
+    assert (
+        Side(child, tmp_path, 1).thread._sync_state.record_index.root_hash
+        == one.thread._sync_state.record_index.root_hash
+    )
     assert any("invalid table replication message node=2" in line for line in lines)
-    assert one.thread._rows.known.root_hash == other.thread._rows.known.root_hash
+    assert (
+        one.thread._sync_state.record_index.root_hash
+        == other.thread._sync_state.record_index.root_hash
+    )
     for said in ("local row changes detected ", "rows received from node node=1 "):
         (line,) = (line for line in lines if said in line)
         assert {"subscriber=1", "domain=2"} <= {*line.split()}
     fewer = Side(child, tmp_path, 1, "domain")
-    assert [*fewer.thread._rows.known.tables] == ["domain"], "others are shared no more"
+    assert [*fewer.thread._sync_state.record_index.tables] == ["domain"], (
+        "others are shared no more"
+    )
 
 
 def test_node_announces_checksum_right_after_applying_rows(child, tmp_path, monkeypatch):
@@ -121,7 +129,10 @@ def test_node_announces_checksum_right_after_applying_rows(child, tmp_path, monk
     one.heard = SimpleNamespace(empty=one.heard.empty, put=lambda m: (told.append(m[1]), put(m)))
     talk(one, other)
     assert (
-        encode_root_announcement(one.thread._tables_hash, one.thread._rows.known.root_hash) in told
+        encode_root_announcement(
+            one.thread._table_names_hash, one.thread._sync_state.record_index.root_hash
+        )
+        in told
     )
 
 
@@ -136,7 +147,7 @@ def test_removal_reaches_node_that_was_offline_for_weeks(child, tmp_path):
     assert not in_database(other, "SELECT * FROM subscriber")
     found = []
     for days in (0, 80, 100):
-        one.thread._rows.load_replication_state(wall_ms() + days * 86_400_000)
+        one.thread._sync_state.load_replication_state(wall_ms() + days * 86_400_000)
         with closing(sqlite3.connect(tmp_path / "1.db")) as database:
             removed = "SELECT COUNT(*) FROM sipherd_provisioned WHERE told = 0"
             found += database.execute(removed).fetchone()
@@ -161,9 +172,10 @@ def test_peer_with_other_tables_is_logged_once_and_ignored_until_equal(child, tm
 def test_timing_of_checksum_announcements_and_requests(child, tmp_path, monkeypatch):
     side, clock = Side(child, tmp_path, 1), SimpleNamespace()
     monkeypatch.setattr(provisioning, "time", clock)
-    mark = side.thread._tables_hash
+    mark = side.thread._table_names_hash
     same, other, third = (
-        encode_root_announcement(mark, n) for n in (side.thread._rows.known.root_hash, 5, 6)
+        encode_root_announcement(mark, n)
+        for n in (side.thread._sync_state.record_index.root_hash, 5, 6)
     )
     part, last = (
         encode_sync_response(mark, RowSyncResponse({}, [], following)) for following in (77, 0)
@@ -208,8 +220,8 @@ def test_thread_sleeps_until_due_and_longer_after_slow_scan(child, tmp_path, mon
         waits.append(timeout), clock.append(clock[-1] + min(timeout, 3))
         return 2, b"?"
 
-    thread._inbound, took = SimpleNamespace(get=wait), iter((0.0, 2.0, 0.0))
-    thread._rows.scan_for_changes = lambda _: clock.append(clock[-1] + next(took))
+    thread._peer_message_queue, took = SimpleNamespace(get=wait), iter((0.0, 2.0, 0.0))
+    thread._sync_state.scan_for_changes = lambda _: clock.append(clock[-1] + next(took))
     for _ in range(6):
         thread._run_iteration()
     thread._pause(5.0)
@@ -227,7 +239,7 @@ def test_thread_survives_database_errors(child, tmp_path, lines):
         if trouble := next(troubles):
             raise trouble
 
-    thread._rows.load_replication_state, thread._run_iteration = (
+    thread._sync_state.load_replication_state, thread._run_iteration = (
         lambda _: step("load"),
         lambda: step("turn"),
     )
@@ -244,11 +256,11 @@ def test_messages_pass_between_thread_and_process(child):
     between = ProvisioningReplicator(child, SimpleNamespace(on_rows_changed=changes.append), bell)
     for _ in range(MAX_QUEUED_MESSAGES + 1):
         between.on_peer_message(StorageQuery(QueryKind.ROWS, 0, 258, [b"heard"]))
-    assert (between._inbound.qsize(), between._inbound.get()) == (
+    assert (between._peer_message_queue.qsize(), between._peer_message_queue.get()) == (
         MAX_QUEUED_MESSAGES,
         (258, b"heard"),
     )
-    between._post_to_loop({"domain": [["a"]]}), between._post_to_loop((258, b"said"))
+    between._post_to_main_loop({"domain": [["a"]]}), between._post_to_main_loop((258, b"said"))
     between.deliver_thread_output()
     assert (changes, os.eventfd_read(bell)) == ([{"domain": [["a"]]}], 2)
     assert child.clusterer_mailbox.pop_messages(9) == [
@@ -259,7 +271,10 @@ def test_messages_pass_between_thread_and_process(child):
 
 def test_cluster_node_starts_row_replication_thread(child, monkeypatch):
     seen: queue.SimpleQueue[Any] = queue.SimpleQueue()
-    work = lambda self: seen.put(([*self._rows.known.tables], threading.current_thread().daemon))  # noqa: E731
+
+    def work(self):
+        seen.put(([*self._sync_state.record_index.tables], threading.current_thread().daemon))
+
     monkeypatch.setattr(ProvisioningSyncThread, "run", work)
     changed = {"provisioned": TABLES, "bind": Endpoint("127.0.0.1", 5555)}
     cluster = child.config.cluster.model_copy(update=changed)
@@ -282,7 +297,7 @@ def test_changed_row_is_updated_in_place_on_peer(child, tmp_path):
     talk(one, other)
     for side, attrs, now in ((one, "x=1", 9), (other, "x=2", 1)):
         in_database(side, f"UPDATE domain SET attrs = '{attrs}'")
-        side.thread._rows.scan_for_changes(now)  # the later change wins despite a slow clock
+        side.thread._sync_state.scan_for_changes(now)  # the later change wins despite a slow clock
         side.thread._next_announce_at = 0.0
         talk(one, other)
         for each, number in ((one, 1), (other, 7)):
@@ -302,7 +317,7 @@ def test_unshareable_rows_do_not_block_others(child, tmp_path, lines):
     rows += ", ('z.example', ''), ('long too', printf('%.*c', 131072, 'x'))"
     in_database(one, f"INSERT INTO domain (domain, attrs) VALUES {rows}")
     talk(one, other)
-    other.thread._sync_backoff.clear()  # as if a minute had passed
+    other.thread._sync_backoff_by_peer.clear()  # as if a minute had passed
     one.thread._next_announce_at = 0.0
     talk(one, other)
     found = in_database(other, "SELECT domain FROM domain ORDER BY domain")
@@ -315,7 +330,7 @@ def test_unshareable_rows_do_not_block_others(child, tmp_path, lines):
     in_database(one, "DELETE FROM domain WHERE domain IN ('bad', 'a.example')"), look(one)
     assert pass_on(one, other) == {"domain": [["a.example"]]}, "one of two"
     in_database(one, "DROP TABLE domain"), look(one)
-    assert one.thread._rows.build_sync_response(0, [0] * BUCKET_COUNT).records == []
+    assert one.thread._sync_state.build_sync_response(0, [0] * BUCKET_COUNT).records == []
 
 
 def test_a_table_of_several_pages_is_read_to_its_end(child, tmp_path, monkeypatch):
@@ -327,7 +342,7 @@ def test_a_table_of_several_pages_is_read_to_its_end(child, tmp_path, monkeypatc
         lambda some, most=50: split_into_write_chunks(some, most),
     )
     # so that several responses are needed
-    monkeypatch.setattr(provisioning_state, "MESSAGE_BYTES", 4_000)
+    monkeypatch.setattr(provisioning_state, "SYNC_RESPONSE_TARGET_BYTES", 4_000)
     one, other = Side(child, tmp_path, 1, "domain"), Side(child, tmp_path, 2, "domain")
     numbers = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 81)"
     in_database(one, f"INSERT INTO domain (domain) {numbers} SELECT i || '.example' FROM n")
@@ -336,7 +351,10 @@ def test_a_table_of_several_pages_is_read_to_its_end(child, tmp_path, monkeypatc
     for side in (one, other):
         assert sum(len(change["domain"]) for change in side.changes) == 81
         started = Side(child, tmp_path, side.number, "domain")
-        assert started.thread._rows.known.tables == side.thread._rows.known.tables
+        assert (
+            started.thread._sync_state.record_index.tables
+            == side.thread._sync_state.record_index.tables
+        )
     in_database(one, "DELETE FROM domain WHERE id IN (9, 80)")
     assert look(one) == {"domain": [["80.example"], ["9.example"]]}
     # as if each bucket had more records than are read at once
@@ -431,7 +449,8 @@ def test_mass_deletion_is_replicated_only_after_a_delay(child, tmp_path, lines, 
                 in_database(side, f"INSERT INTO domain (id, domain, attrs) VALUES {rows}")
         before = count, said
         assert (
-            len(side.thread._rows.scan_for_changes(now + second * 1_000).get("domain", ())) == told
+            len(side.thread._sync_state.scan_for_changes(now + second * 1_000).get("domain", ()))
+            == told
         ), second
     assert sum("many rows are gone table=domain rows=" in line for line in lines) == waits
     assert not any("rows=0" in line for line in lines)
@@ -454,15 +473,15 @@ def away(*_: object) -> None:
 
 def pass_on(one: Side, other: Side) -> dict[str, Any]:
     """Pull once from `one` into `other` without scanning; return the keys changed on `other`."""
-    rows = other.thread._rows
+    rows = other.thread._sync_state
     found = rows.apply_sync_response(
-        one.thread._rows.build_sync_response(0, rows.known.bucket_checksums)
+        one.thread._sync_state.build_sync_response(0, rows.record_index.bucket_checksums)
     )
     return {table: sorted(keys) for table, keys in found.items()}
 
 
 def look(side: Side, now_ms: int = 0) -> dict[str, Any]:
-    found = side.thread._rows.scan_for_changes(now_ms or wall_ms())
+    found = side.thread._sync_state.scan_for_changes(now_ms or wall_ms())
     return {table: sorted(keys) for table, keys in found.items()}
 
 
@@ -515,9 +534,9 @@ def test_write_during_scan_and_later_undo_are_both_detected(child, tmp_path, mon
 @pytest.mark.parametrize(("records", "letters"), [(100, 0), (20, 300)])
 def test_each_response_fits_message_size_limit(child, tmp_path, monkeypatch, records, letters):
     """The cases are many removals, which have no rows, and a few long rows."""
-    monkeypatch.setattr(provisioning_state, "MESSAGE_BYTES", 2_000)
+    monkeypatch.setattr(provisioning_state, "SYNC_RESPONSE_TARGET_BYTES", 2_000)
     side, keys = Side(child, tmp_path, 1, "domain"), [[f"{n}.example"] for n in range(records)]
-    rows = side.thread._rows
+    rows = side.thread._sync_state
     if letters:
         values = ", ".join(f"('{name}', '{'ü' * letters}')" for (name,) in keys)
         in_database(side, f"INSERT INTO domain (domain, attrs) VALUES {values}")
@@ -526,7 +545,7 @@ def test_each_response_fits_message_size_limit(child, tmp_path, monkeypatch, rec
         rows._record_local_changes(
             "domain", [(key, record_id_for_key("domain", key), 0) for key in keys], wall_ms()
         )
-    full = {record_bucket_index(number) for number in rows.known.tables["domain"]}
+    full = {record_bucket_index(number) for number in rows.record_index.tables["domain"]}
     theirs = [int(bucket in full) for bucket in range(BUCKET_COUNT)]
     answers = [rows.build_sync_response(0, theirs)]
     while answers[-1].next_bucket:
@@ -537,7 +556,7 @@ def test_each_response_fits_message_size_limit(child, tmp_path, monkeypatch, rec
 
 def test_responses_cover_all_tables_bucket_by_bucket(child, tmp_path, monkeypatch):
     """An oversized record does not hide the others in its bucket."""
-    monkeypatch.setattr(provisioning_state, "MESSAGE_BYTES", 1)
+    monkeypatch.setattr(provisioning_state, "SYNC_RESPONSE_TARGET_BYTES", 1)
     side = Side(child, tmp_path, 1)
     names = sorted(map(str, range(200)), key=lambda name: record_id_for_key("domain", [name]))
     long, short = next(
@@ -549,10 +568,10 @@ def test_responses_cover_all_tables_bucket_by_bucket(child, tmp_path, monkeypatc
     rows += f", ('{names[0]}', ''), ('{names[-1]}', '')"
     in_database(side, f"INSERT INTO domain (domain, attrs) VALUES {rows}")
     add_user(side.url, "alice", "example.com", "example.com", "secret"), look(side)
-    answers = [side.thread._rows.build_sync_response(0, [0] * BUCKET_COUNT)]
+    answers = [side.thread._sync_state.build_sync_response(0, [0] * BUCKET_COUNT)]
     while answers[-1].next_bucket:
         answers.append(
-            side.thread._rows.build_sync_response(answers[-1].next_bucket, [0] * BUCKET_COUNT)
+            side.thread._sync_state.build_sync_response(answers[-1].next_bucket, [0] * BUCKET_COUNT)
         )
     told = [record.key[0] for each in answers for record in each.records]
     assert sorted(told) == sorted((short, names[0], names[-1], "alice"))
@@ -621,7 +640,7 @@ def test_delete_update_and_insert_apply_together_without_version_table(child, tm
     one, other = (Side(child, tmp_path, number, "domain") for number in (1, 2))
     (
         in_database(other, "DROP TABLE sipherd_provisioned"),
-        other.thread._rows.load_replication_state(0),
+        other.thread._sync_state.load_replication_state(0),
         look(other),
     )
     for rows in ("('a', 1), ('b', 1)", "('b', 2), ('c', 2)"):
@@ -644,7 +663,7 @@ def test_conflicting_rows_converge_on_one_winner(child, tmp_path):
             look(side, now_ms)
         pass_on(*sides), pass_on(*sides[::-1])
         assert [look(side) for side in sides] == [{}, {}]
-        assert len({side.thread._rows.known.root_hash for side in sides}) == 1
+        assert len({side.thread._sync_state.record_index.root_hash for side in sides}) == 1
         one, other = (in_database(side, "SELECT attrs FROM domain") for side in sides)
         assert one == other
         return one[0][0] if one else ""
@@ -653,7 +672,10 @@ def test_conflicting_rows_converge_on_one_winner(child, tmp_path):
     assert agreed(1_000) == "one", "at first that of the lowest id"
     third = Side(child, tmp_path, 3, "domain")
     assert (look(third), pass_on(sides[1], third)) == ({}, {"domain": [["a"]]})
-    assert third.thread._rows.known.root_hash == sides[0].thread._rows.known.root_hash
+    assert (
+        third.thread._sync_state.record_index.root_hash
+        == sides[0].thread._sync_state.record_index.root_hash
+    )
     write(sides[1], "while it was stopped")
     sides[1] = Side(child, tmp_path, 2, "domain")
     assert agreed(2_000) == "while it was stopped"
@@ -679,7 +701,7 @@ def test_unscanned_local_change_is_neither_sent_nor_overwritten(child, tmp_path)
 
 def test_tables_are_scanned_only_when_they_may_have_changed(child, tmp_path, monkeypatch):
     side = Side(child, tmp_path, 1, "domain")
-    rows = side.thread._rows
+    rows = side.thread._sync_state
     for name in "ab":  # a new connection restarts the change counter
         rows.read_database.drop_connection(), look(side), rows.read_database.drop_connection()
         in_database(side, f"INSERT INTO domain (domain) VALUES ('{name}')")
@@ -695,9 +717,9 @@ def test_tables_are_scanned_only_when_they_may_have_changed(child, tmp_path, mon
 
 def test_undo_after_half_finished_scan_is_detected(child, tmp_path, monkeypatch):
     side = Side(child, tmp_path, 1, "domain")
-    rows = side.thread._rows
+    rows = side.thread._sync_state
     in_database(side, "INSERT INTO domain (domain, attrs) VALUES ('a', 'old')"), look(side)
-    root = rows.known.root_hash
+    root = rows.record_index.root_hash
     in_database(side, "UPDATE domain SET attrs = 'new'")
     with monkeypatch.context() as patched:
         patched.setattr(
@@ -708,7 +730,7 @@ def test_undo_after_half_finished_scan_is_detected(child, tmp_path, monkeypatch)
         with pytest.raises(DatabaseUnavailable):
             look(side)
     in_database(side, "UPDATE domain SET attrs = 'old'"), look(side)
-    assert rows.known.root_hash == root
+    assert rows.record_index.root_hash == root
 
 
 def test_restored_database_recovers_lost_changes_from_peers(child, tmp_path):
@@ -731,7 +753,7 @@ def test_changes_are_reported_despite_outage_halfway(child, tmp_path, monkeypatc
     add_user(one.url, "alice", "example.com", "example.com", "secret"), look(other)
     in_database(one, "INSERT INTO domain (domain) VALUES ('a')")
     for side, step in ((one, lambda: look(one)), (other, lambda: pass_on(one, other))):
-        writing = side.thread._rows.write_database
+        writing = side.thread._sync_state.write_database
 
         def once(work: Any, writing: Any = writing) -> Any:
             writing.run_in_transaction = away

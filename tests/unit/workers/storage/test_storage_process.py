@@ -80,15 +80,15 @@ from workers.storage import (
 from workers.storage.cdr_tables import CdrTableWriter
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database
-from workers.storage.database_set import IN_FLIGHT_MARGIN_S
+from workers.storage.database_set import UNCOMMITTED_CHANGE_MARGIN_S
 from workers.storage.location_mirror import LocationSqlMirror
 from workers.storage.mirror import record_version_for_time
 from workers.storage.policy_sql import PolicySqlSession
 from workers.storage.policy_sql_pool import PolicySqlJob
 from workers.storage.process import (
+    DATABASE_RETRY_INTERVAL_S,
     MAX_IDLE_SLEEP_S,
     RESULT_REDELIVERY_S,
-    RETRY_S,
     StorageProcess,
 )
 from workers.storage.setup import create_tables
@@ -113,9 +113,9 @@ class Storage:
         self.process = StorageProcess(self.child)
 
     def end(self) -> None:
-        self.process.stores.close()
-        if self.process.takeover_watcher._watch is not None:
-            self.process.takeover_watcher._watch.close()
+        self.process.database_set.close()
+        if self.process.takeover_watcher._address_watcher is not None:
+            self.process.takeover_watcher._address_watcher.close()
 
     def register(self, user: str) -> None:
         now = int(time.time())
@@ -169,7 +169,7 @@ class Storage:
                 raise DBAPIError("", {}, Exception(code, "words"))
 
         pieces = [piece]
-        event.listen(self.process.stores.databases[0].engine, "before_cursor_execute", judge)
+        event.listen(self.process.database_set.databases[0].engine, "before_cursor_execute", judge)
         return pieces
 
     def users(
@@ -246,7 +246,7 @@ def test_register_is_confirmed_once_binding_is_written(storage, monkeypatch):
     """The confirmation does not wait for dialogs that are written as well."""
     storage.play()
     storage.register("alice")
-    ring, stores, seen = storage.child.tables.changes, storage.process.stores, []
+    ring, stores, seen = storage.child.tables.changes, storage.process.database_set, []
 
     def note(what: object) -> None:
         seen.append((what, ring.processed_position(READER_STORAGE) == ring.head_position))
@@ -277,7 +277,7 @@ def store(storage: Storage, monkeypatch) -> MemoryStore:
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
 def test_dialogs_beside_key_value_store_are_rescanned_and_marked_on_exit(storage, store):
-    tables, stores = storage.child.tables, storage.process.stores
+    tables, stores = storage.child.tables, storage.process.database_set
     storage.register("a"), storage.call(), storage.turn(1)
     storage.call(2), storage.turn(1)
     assert storage.users("dialog", "callid", 1) == {"call-1", "call-2"}
@@ -297,7 +297,7 @@ def test_bindings_and_dialogs_do_not_wait_for_each_others_database(storage, stor
     child = storage.child
     store.is_cut = not has_phones
     if has_phones:
-        storage.process.stores.databases[0].breaker.record_failure(time.monotonic() + 1_000)
+        storage.process.database_set.databases[0].breaker.record_failure(time.monotonic() + 1_000)
     storage.register("a"), storage.call(1)
     storage.turn(1)
     assert (
@@ -306,7 +306,7 @@ def test_bindings_and_dialogs_do_not_wait_for_each_others_database(storage, stor
     ) == has_phones
     assert [*store.server.serving.documents] == [b"a@example.com"] * has_phones
     assert storage.users("dialog", "callid", 1) == (set() if has_phones else {"call-1"})
-    assert (storage.users(database=1), storage.process.stores.has_active_databases) == (
+    assert (storage.users(database=1), storage.process.database_set.has_active_databases) == (
         set(),
         False,
     )
@@ -316,10 +316,12 @@ def test_bindings_and_dialogs_do_not_wait_for_each_others_database(storage, stor
     storage.put(opensips_row(2, 5060), database=1), storage.ask(QueryKind.SYNC_DIALOGS)
     assert child.tables.dialogs.count == 1 + (not has_phones)
     assert (storage.status["away"], len(storage.status["databases"])) == (True, 2)
-    assert storage.process.idle_s == 0.1, "so soon it knows who registers at other servers"
+    assert storage.process.idle_sleep_s == 0.1, "so soon it knows who registers at other servers"
     assert (child.tables.process_table.counter_total(ids.CDB_TOTAL_QUERIES) > 0) == has_phones
-    storage.process.stores.databases.clear()
-    assert storage.process.stores.fetch_rows(text("SELECT 1")) == [], "who has no SQL has no rows"
+    storage.process.database_set.databases.clear()
+    assert storage.process.database_set.fetch_rows(text("SELECT 1")) == [], (
+        "who has no SQL has no rows"
+    )
 
 
 @pytest.mark.parametrize("settings", [{"mode": BACK, "interval_seconds": 4}])
@@ -361,7 +363,7 @@ def test_reconnected_database_receives_missed_writes(storage, settings, second):
     forgotten_before = persisted_removal_version(
         storage.child.tables.storage_status.read(), LOCATION
     )
-    has_all = forgotten_before >= record_version_for_time(began - IN_FLIGHT_MARGIN_S)
+    has_all = forgotten_before >= record_version_for_time(began - UNCOMMITTED_CHANGE_MARGIN_S)
     assert has_all == bool(second), "who is not in use may have what was removed"
     storage.ask(QueryKind.SET_DATABASE, 0, 0, 0)
     storage.play(1)
@@ -374,7 +376,7 @@ def test_reconnected_database_receives_missed_writes(storage, settings, second):
     storage.play(1)
     storage.register("c")
     assert storage.play(1) == [{"a", "b", "c"}, {"a", "b", "c"} if second else {"a", "b"}]
-    stores, which = storage.process.stores, text("PRAGMA database_list")
+    stores, which = storage.process.database_set, text("PRAGMA database_list")
     read = {str(stores.fetch_rows(which)) for _ in range(4)}
     assert len(read) == (2 if settings["policy"] == "round-robin" else 1)
     written = {
@@ -451,7 +453,7 @@ def test_database_state_set_by_command_is_applied_and_shown_at_once(storage):
         return [[each[name] for each in storage.status["databases"]] for name in names]
 
     storage.play()
-    storage.process.stores.databases[1].retry_count = 3
+    storage.process.database_set.databases[1].retry_count = 3
     storage.process.handle_db_set(StorageQuery(QueryKind.SET_DATABASE, 0, 0, [b"0", b"0", b"0"]))
     assert shown("allowed", "in_use", "repeated") == [[False, True], [True, True], [0, 3]]
     storage.turn()
@@ -481,11 +483,11 @@ def test_nothing_stays_pending_for_former_failover_database(storage):
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}, {"mode": "sql-only"}])
 def test_databases_lost_while_idle_are_shown_as_down(storage, records):
     storage.play()
-    for database in storage.process.stores.databases:
+    for database in storage.process.database_set.databases:
         event.listen(database.engine, "commit", lose_connection)
-    for each in storage.process.stores.mirrored_tables:
+    for each in storage.process.database_set.mirrored_tables:
         each.start_rescan()
-    storage.process.stores.continue_rescan()
+    storage.process.database_set.continue_rescan()
     end_call(records, 1), storage.turn(11), storage.turn(1)
     assert [each["state"] for each in storage.status["databases"]] == ["down", "down"]
 
@@ -496,7 +498,7 @@ def test_start_without_usable_database_reports_not_loaded(storage):
     storage.turn()
     assert (storage.status["loaded"], storage.status["away"]) == (False, True)
     with pytest.raises(DatabaseUnavailable, match="file is not a database"):
-        storage.process.stores.fetch_rows(text("SELECT 1"))
+        storage.process.database_set.fetch_rows(text("SELECT 1"))
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
@@ -509,7 +511,7 @@ def test_change_ring_overrun_triggers_full_comparison(storage, lines):
         ring.append_change(99, b"x")
     assert (storage.play()[0], storage.users("dialog", "callid")) == ({"a"}, {"call-1"})
     storage.register("c"), storage.turn()
-    assert storage.process.stores.pending_write_count == 0, (
+    assert storage.process.database_set.pending_write_count == 0, (
         "nothing waits for one that is not in use"
     )
     storage.play(1)
@@ -534,7 +536,7 @@ ROWS = (
     ],
 )
 def test_policy_query_result_is_limited(storage, most, size, seconds, status):
-    urls, queries = storage.child.config.storage.urls, storage.process.policy_sql
+    urls, queries = storage.child.config.storage.urls, storage.process.policy_sql_pool
     statement = ROWS if size else ROWS.replace("zeroblob(:size)", "count(*)")
     values = {"most": most, **({"size": size} if size else {})}
     job = PolicySqlJob(StorageQuery(QueryKind.QUERY, 0, 0, []), statement, values, 0.0)
@@ -548,14 +550,14 @@ def test_expired_policy_change_is_not_executed(storage, query):
     storage.play()
     storage.register("a"), storage.play(1)
     change = encode_sql_write("DELETE FROM location", {}, 1e-6)
-    storage.process.policy_sql.submit(StorageQuery(QueryKind.CHANGE, 1, 16, change))
+    storage.process.policy_sql_pool.submit(StorageQuery(QueryKind.CHANGE, 1, 16, change))
     assert query(QueryKind.QUERY, encode_sql_query("SELECT 1", {}, 3.0)).query_id == 17
-    assert len(storage.process.policy_sql.threads) == 1
+    assert len(storage.process.policy_sql_pool.threads) == 1
     assert storage.play()[0] == {"a"}
 
 
 def test_query_thread_connects_with_database_password(storage, monkeypatch):
-    queries, known = storage.process.policy_sql, []
+    queries, known = storage.process.policy_sql_pool, []
 
     def no_job(databases: list[tuple[Database, Database]]) -> PolicySqlJob:
         known.extend(each.url.password for each, _ in databases)
@@ -572,7 +574,11 @@ def test_queued_query_expires_with_policy_timeout(storage, monkeypatch):
     monkeypatch.setattr(policy_sql_pool, "MAX_QUERY_THREADS", 0)
     began = time.monotonic()
     storage.ask(QueryKind.QUERY, *encode_sql_query("SELECT 1", {}, 3.0))
-    assert began + 3 <= storage.process.policy_sql.batches.get()[0].deadline <= time.monotonic() + 3
+    assert (
+        began + 3
+        <= storage.process.policy_sql_pool.batch_queue.get()[0].deadline
+        <= time.monotonic() + 3
+    )
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
@@ -625,14 +631,14 @@ def test_process_does_not_sleep_while_work_remains(storage, monkeypatch):
         (subscriber_preload, "_SELECT_PAGE", subscriber_preload._SELECT_PAGE.limit(1)),
     ):
         monkeypatch.setattr(module, name, value)
-    monkeypatch.setattr("workers.storage.mirror.RESCAN_ROWS", 1)
+    monkeypatch.setattr("workers.storage.mirror.ROWS_PER_RESCAN_STEP", 1)
     storage.play()
     for name in names:
         storage.register(name)
         storage.execute("INSERT INTO subscriber (username, domain) VALUES (?, 'example.com')", name)
     assert storage.play()[0] == {*names}
     storage.execute("DELETE FROM location WHERE username = 'e'")
-    phones = storage.process.stores.mirrored_tables[0]
+    phones = storage.process.database_set.mirrored_tables[0]
     phones.start_rescan(), storage.turn()
     assert not phones.continue_rescan()
     assert storage.play()[0] == {*names}
@@ -658,7 +664,7 @@ def test_process_does_not_sleep_while_work_remains(storage, monkeypatch):
 
 
 def test_result_rejected_by_full_inbox_is_sent_in_next_iteration(storage):
-    storage.process.query_handler.deliveries.pending.append(
+    storage.process.query_handler.result_sender.pending_messages.append(
         (inf, 0, InternalMessage.STORAGE_RESULT, b"late")
     )
     storage.turn()
@@ -668,14 +674,14 @@ def test_result_rejected_by_full_inbox_is_sent_in_next_iteration(storage):
 def test_thread_wakes_loop_to_retry_a_result_that_did_not_fit_into_the_inbox(storage):
     storage.child.reader_eventfds[READER_STORAGE] = bell = os.eventfd(0)
     storage.end(), storage.begin()
-    assert storage.process.provisioning._wake_fd == bell
+    assert storage.process.provisioning_replicator._wake_fd == bell
     inbox = storage.child.tables.inbox(0)
     for size in (60_000, 1_000, 1):
         while inbox.push(0, b"", 0, bytes(size)):
             pass
     select_one = encode_sql_query("SELECT 1 AS one", {}, 3.0)
     select_one[0] = b"600000"  # milliseconds
-    storage.process.policy_sql.submit(StorageQuery(QueryKind.QUERY, 0, 0, select_one))
+    storage.process.policy_sql_pool.submit(StorageQuery(QueryKind.QUERY, 0, 0, select_one))
     assert os.eventfd_read(bell) == 1
     inbox.clear()
     assert storage.ask(QueryKind.FLUSH) == [[b"one"], [b"1"]]
@@ -700,10 +706,13 @@ def test_policy_sql_alone_does_not_run_background_tasks_each_time(storage, monke
 
 def test_row_replication_messages_pass_to_and_from_clusterer(storage):
     storage.ask(QueryKind.ROWS, b"theirs")
-    assert storage.process.provisioning._inbound.get_nowait() == (0, b"theirs")
+    assert storage.process.provisioning_replicator._peer_message_queue.get_nowait() == (
+        0,
+        b"theirs",
+    )
     told = []
     storage.child.clusterer_mailbox = SimpleNamespace(put=lambda data: told.append(data) or True)
-    storage.process.provisioning._outbound.put((2, b"rows"))
+    storage.process.provisioning_replicator._thread_output_queue.put((2, b"rows"))
     storage.turn()
     assert told == [bytes([InternalMessage.PROVISIONED_ROWS]) + b"\2\0rows"]
 
@@ -715,7 +724,7 @@ def test_more_rows_than_one_statement_takes_are_written_and_refreshed(storage):
         for name in names:
             storage.register(name)
         assert storage.play()[0] == names
-    assert storage.process.stores.mirrored_tables[0].refresh_resumes_at == 0, (
+    assert storage.process.database_set.mirrored_tables[0].write_full_rows_until == 0, (
         "nobody else has written"
     )
 
@@ -853,9 +862,9 @@ def test_policy_reads_its_changes_and_queries_cannot_write(storage, query, monke
 def test_first_query_after_database_recovery_succeeds(storage, query, monkeypatch):
     """The query may come hours later, and a call depends on it."""
     monkeypatch.setattr("workers.storage.circuit_breaker.INITIAL_BACKOFF_S", 0.0)
-    monkeypatch.setattr(process, "RETRY_S", 0.01)
+    monkeypatch.setattr(process, "DATABASE_RETRY_INTERVAL_S", 0.01)
     storage.ask(QueryKind.SET_DATABASE, 1, 0, 0)
-    file, away = Path(storage.process.stores.databases[0].url.database), []
+    file, away = Path(storage.process.database_set.databases[0].url.database), []
     went_away = Database.on_failure
     monkeypatch.setattr(Database, "on_failure", lambda *at: away.append(at[0]) or went_away(*at))
 
@@ -870,7 +879,7 @@ def test_first_query_after_database_recovery_succeeds(storage, query, monkeypatc
     file.mkdir()
     assert answers() == {QueryStatus.UNAVAILABLE}
     file.rmdir(), path.rename(file)
-    wait_for(lambda: storage.turn(1) or all(each._probe_state for each in away))
+    wait_for(lambda: storage.turn(1) or all(each._has_probe_succeeded for each in away))
     assert answers() == {QueryStatus.ANSWERED}
 
 
@@ -902,7 +911,9 @@ def test_same_username_in_different_domains_is_kept_apart(storage):
             QueryResultPart(0, QueryStatus.ANSWERED, False, [])
         ]
     assert storage.users(column="socket") == {"udp:127.0.0.1:5060"}
-    assert storage.process.sql_only.table.count == 0, "or it would be full one day"
+    assert storage.process.sql_only_registrar.private_location_table.count == 0, (
+        "or it would be full one day"
+    )
     stale = build_register("alice", 5071, 1, domain="example.com")
     ((status, reason, _),) = storage.ask(QueryKind.REGISTER, stale, here, b"127.0.0.1:5060")
     assert (status != b"200", reason != b"OK") == (True, True), "its CSeq is of earlier"
@@ -955,7 +966,7 @@ def test_rows_deleted_by_others_during_downtime_count_as_ended(storage, is_anoth
 
 
 def test_shutdown_marker_is_per_node_single_use_and_in_all_databases(storage):
-    table, (one, two) = storage.child.tables.location, storage.process.stores.databases
+    table, (one, two) = storage.child.tables.location, storage.process.database_set.databases
     storage.execute("DROP TABLE sipherd_removed")  # it is created if missing
     write_shutdown_marker([one], 9, [])
     now = int(time.time())
@@ -981,11 +992,11 @@ def test_reload_that_adds_gateway_table_commits_once_table_is_read(storage):
     added = {"routes": GatewaySetSettings(table="dispatcher")}
     reloaded.config = child.config.model_copy(update={"gateways": added})
     assert child.prepare_reload(reloaded) is None
-    storage.turn(), storage.process.gateways._thread.join()
+    storage.turn(), storage.process.gateway_loader._thread.join()
     commit, child.config = child.prepare_reload(reloaded), reloaded.config
-    commit(), storage.turn(), storage.process.gateways._thread.join()
+    commit(), storage.turn(), storage.process.gateway_loader._thread.join()
     assert child.tables.gateways.snapshot_generation == 1, "once"
-    storage.ask(QueryKind.GATEWAYS), storage.process.gateways._thread.join()
+    storage.ask(QueryKind.GATEWAYS), storage.process.gateway_loader._thread.join()
     assert child.tables.gateways.snapshot_generation == 2
 
 
@@ -1249,7 +1260,7 @@ def test_cdrs_are_not_delayed_by_foreign_lines_or_failing_database(storage, reco
     end_call(records, 1), storage.turn()
     with records.open("a") as opened:
         opened.write('no JSON\n5\n["did"]\n{"event": "rotated"}\n')
-    event.listen(storage.process.stores.databases[0].engine, "commit", lose_connection)
+    event.listen(storage.process.database_set.databases[0].engine, "commit", lose_connection)
     end_call(records, 2)
     assert storage.process.cdr_writer.tick(storage.now + 1), "the second one has begun"
     storage.turn(1)
@@ -1337,7 +1348,7 @@ def test_binding_rejected_by_all_databases_is_reported_once(storage, refused):
     storage.play()
     storage.refuse("alice"), storage.refuse("bob", database=1)
     storage.register("alice"), storage.register("bob")
-    stores = storage.process.stores
+    stores = storage.process.database_set
     storage.process.read_change_ring(storage.now)
     assert stores.flush(LOCATION)
     assert [len(stores.pop_rejected_writes()) for _ in range(2)] == refused
@@ -1356,10 +1367,10 @@ def test_process_polls_even_without_wakeups(storage):
         storage.ask(QueryKind.SET_DATABASE, number, 0, 0)
     storage.play(1)
     away_s = process.poll_timeout_s()
-    process.query_handler.deliveries.pending.append((0.0, 0, 0, b""))
+    process.query_handler.result_sender.pending_messages.append((0.0, 0, 0, b""))
     assert (idle_s, away_s, process.poll_timeout_s()) == (
-        process.idle_s,
-        RETRY_S,
+        process.idle_sleep_s,
+        DATABASE_RETRY_INTERVAL_S,
         RESULT_REDELIVERY_S,
     )
 
@@ -1445,7 +1456,7 @@ def test_ended_dialog_is_not_reloaded_from_its_stale_row(storage):
 def test_policy_change_goes_to_first_usable_database(storage, monkeypatch, lines):
     storage.play()
     storage.register("a"), storage.register("b"), storage.play(1)
-    urls, queries = storage.child.config.storage.urls, storage.process.policy_sql
+    urls, queries = storage.child.config.storage.urls, storage.process.policy_sql_pool
     writers = [PolicySqlSession(url, storage.child.log, is_read_only=False) for url in urls]
 
     def change(statement: str, seconds: float = 60.0) -> tuple[int, list[Fields]]:
@@ -1492,7 +1503,7 @@ def test_policy_change_goes_to_first_usable_database(storage, monkeypatch, lines
     storage.ask(QueryKind.SET_DATABASE, 1, 0, 0)
     assert change("DELETE FROM location") == (QueryStatus.UNAVAILABLE, [])
     with pytest.raises(DatabaseUnavailable):
-        storage.process.stores.fetch_rows(text("SELECT 1"))
+        storage.process.database_set.fetch_rows(text("SELECT 1"))
     assert storage.parts(QueryKind.QUERY, b"no query")[0].status == QueryStatus.FAILED
     assert storage.parts(QueryKind.SUBSCRIBER, b"half a query")[0].status == QueryStatus.FAILED
     assert storage.parts(QueryKind.LOOKUP, b"for another mode") == []
@@ -1513,7 +1524,7 @@ def test_stripe_notification_covers_current_and_deleted_records(storage):
     )
     storage.register(first)
     table.commit(b"a@example.com", table.read_with_commit_stamp(b"a@example.com")[1], None, 0, 0)
-    storage.process.reader.skip_to_ring_head()  # the per-key notifications are lost
+    storage.process.change_reader.skip_to_ring_head()  # the per-key notifications are lost
     for stripe in range(table.stripe_mask + 1):
         ring.append_stripe_change(LOCATION, stripe)
     assert storage.play(1)[0] == {first}
@@ -1527,12 +1538,13 @@ def test_write_to_one_database_does_not_wait_for_failed_one(storage, has_all):
     storage.play()
     storage.execute("ALTER TABLE location RENAME TO gone", database=has_all)
     storage.register("a")
-    stores = storage.process.stores
+    stores = storage.process.database_set
     storage.process.read_change_ring(storage.now)
     assert stores.flush(LOCATION) == has_all
     assert storage.users() == ({"a"} if has_all else set())
     assert [
-        stores.stores.index(active_database) for active_database in stores.active_databases
+        stores.mirrored_databases.index(active_database)
+        for active_database in stores.active_databases
     ] == [0]
 
 
@@ -1540,7 +1552,7 @@ def test_write_to_one_database_does_not_wait_for_failed_one(storage, has_all):
 @pytest.mark.parametrize("table", [LOCATION, DIALOGS])
 def test_flush_fails_when_all_databases_fail(storage, table):
     storage.play()
-    stores = storage.process.stores
+    stores = storage.process.database_set
     for database in stores.databases:
         event.listen(database.engine, "commit", lose_connection)
     storage.register("a"), storage.call(), storage.process.read_change_ring(storage.now)
@@ -1551,15 +1563,15 @@ def test_flush_fails_when_all_databases_fail(storage, table):
 def test_tombstones_stay_until_all_databases_have_them_or_expiry(storage, monkeypatch):
     """For dialogs, one database is enough."""
     storage.play()
-    stores, now, found = storage.process.stores, int(time.time()), []
+    stores, now, found = storage.process.database_set, int(time.time()), []
     longest = storage.child.config.max_registration_seconds
-    for number, store in enumerate(stores.stores):
+    for number, store in enumerate(stores.mirrored_databases):
         for mirror in store.mirrors:
             mirror.written_until_time = now - 500 * number
     for later in (0, longest):
         settled_at = stores.tombstone_cutoffs(now + later)
         found.append([settled_at[str(table)] for table in (LOCATION, DIALOGS)])
-    told = record_version_for_time(now - IN_FLIGHT_MARGIN_S)
+    told = record_version_for_time(now - UNCOMMITTED_CHANGE_MARGIN_S)
     monkeypatch.setattr(process, "MAX_CHANGES_PER_TICK", 1)
     storage.register("a"), storage.register("b")
     stores.changes_queued_until = 0
@@ -1569,7 +1581,7 @@ def test_tombstones_stay_until_all_databases_have_them_or_expiry(storage, monkey
     ]
     assert read == [(1, False), (1, False), (0, True)], "nobody says so while there is more"
     assert found == [
-        [record_version_for_time(now - 500 - IN_FLIGHT_MARGIN_S), told],
+        [record_version_for_time(now - 500 - UNCOMMITTED_CHANGE_MARGIN_S), told],
         [record_version_for_time(now), told],
     ]
     longest = storage.child.config.dialog.default_timeout
@@ -1591,7 +1603,7 @@ def test_status_shows_state_of_each_database(storage):
     named = ("mode", "policy", "loaded", "away", "tables", "pending", "written", "lists")
     shown = [storage.status[name] for name in named]
     assert shown == [THROUGH, "failover", True, False, [LOCATION], 0, True, True]
-    breaker, found = storage.process.stores.stores[0].database.breaker, []
+    breaker, found = storage.process.database_set.mirrored_databases[0].database.breaker, []
     breaker.retry_at = inf
     for again in (b"0", b"1"):
         query = StorageQuery(QueryKind.SET_DATABASE, 0, 0, [b"0", b"1", again])
@@ -1606,11 +1618,13 @@ def test_status_shows_state_of_each_database(storage):
 def test_removal_by_another_node_is_applied_within_a_second(storage, told_by):
     storage.play()
     storage.register("a"), storage.play(1)
-    mirror, now = storage.process.stores.mirrored_tables[told_by], int(time.time())
+    mirror, now = storage.process.database_set.mirrored_tables[told_by], int(time.time())
     gone = make_binding_tombstone(phone(b"sip:a@h"), now, 8)
     gone.version = record_version_for_time(now + 2)
     told = [(b"a@example.com", gone)]
-    mirror.database.run_in_transaction(lambda connection: mirror.tombstones.write(connection, told))
+    mirror.database.run_in_transaction(
+        lambda connection: mirror.tombstone_table.write(connection, told)
+    )
     assert storage.play(0.5)[0] == storage.play(0.1)[0] == {"a"}
     storage.play(0.5)
     assert storage.play(0.1)[0] == set()
@@ -1687,12 +1701,12 @@ def test_each_wakeup_sends_heartbeat_and_wakes_readers(storage, monkeypatch):
 )
 def test_changes_wake_process_only_in_write_through_modes(storage, is_woken):
     storage.play()
-    assert storage.process._announce_sleep()
+    assert storage.process._request_wakeups()
     assert storage.child.tables.changes.is_reader_sleeping(READER_STORAGE) == is_woken
     storage.register("a")
-    assert storage.process._announce_sleep() != is_woken
+    assert storage.process._request_wakeups() != is_woken
     storage.child.tables.storage_queries.push(0, b"", 0, b"no query")
-    assert not storage.process._announce_sleep()
+    assert not storage.process._request_wakeups()
     storage.play()
 
 
@@ -1727,13 +1741,18 @@ def test_acquiring_virtual_ip_reloads_rows(storage, monkeypatch, lines):
     child.config = child.config.model_copy(update={"listen": listen})
     for number, gone in enumerate(("", "127.0.0.2", "", "")):
         storage.execute(insert, f"u{number}", int(time.time()) + 600, database=number % 2)
-        arrivals._watch.table.has_address = lambda address, gone=gone: str(address) != gone
+        arrivals._address_watcher.table.has_address = lambda address, gone=gone: (
+            str(address) != gone
+        )
         storage.play(1)
         found.append(child.tables.location.count)
     assert found == [0, 0, 3, 3]
     assert sum("virtual IP acquired address=127.0.0.2" in line for line in lines) == 1
     monkeypatch.setattr(Config, "is_content_replicated", lambda *_: True)
-    assert process.AddressTakeoverWatcher(child, storage.process.stores)._watch is None
+    assert (
+        process.VirtualIpTakeoverWatcher(child, storage.process.database_set)._address_watcher
+        is None
+    )
 
 
 @pytest.mark.parametrize("settings", [{"policy": "parallel"}])
@@ -1756,7 +1775,7 @@ def test_heartbeat_is_sent_between_slow_statements(storage, monkeypatch):
     signs = []
     monkeypatch.setattr(ChildProcessContext, "heartbeat_only", lambda _: signs.append(1))
     storage.end(), storage.begin(), signs.clear()
-    storage.process.stores.fetch_rows(text("SELECT 1"))
+    storage.process.database_set.fetch_rows(text("SELECT 1"))
     assert signs
 
 
@@ -1787,10 +1806,10 @@ def test_lookup_with_unsupported_characters_finds_nothing(storage, lines):
 @pytest.mark.parametrize("settings", [{"mode": "sql-only"}])
 def test_time_zone_is_queried_again_after_connection_loss(tokyo, storage):
     here, began = Address.parse(b"127.0.0.1", 5070).sockaddr, time.strftime("%F %T")
-    storage.process.stores.databases[1].breaker.is_enabled = False
+    storage.process.database_set.databases[1].breaker.is_enabled = False
     failing = storage.fail("localtime", 2006)
     storage.turn(), failing.clear()
-    storage.process.stores.databases[0].on_success()
+    storage.process.database_set.databases[0].on_success()
     storage.ask(
         QueryKind.REGISTER, build_register("a", 5071, domain="example.com"), here, b"127.0.0.1:5060"
     )
@@ -1806,7 +1825,7 @@ def test_only_register_locks_rows_and_wildcard_removes_all(storage):
             locks.append("FOR UPDATE" in str(statement))  # the clause is not sent to SQLite
 
     storage.turn()
-    event.listen(storage.process.stores.databases[0].engine, "before_execute", note)
+    event.listen(storage.process.database_set.databases[0].engine, "before_execute", note)
     requests = [
         build_register("a", 5070 + n, n, 600 * (n < 3), domain="example.com") for n in (1, 2, 3)
     ]
@@ -1820,7 +1839,7 @@ def test_only_register_locks_rows_and_wildcard_removes_all(storage):
 
 def test_change_reader_is_given_time_in_milliseconds(storage):
     times = []
-    storage.process.reader = SimpleNamespace(
+    storage.process.change_reader = SimpleNamespace(
         read_changes=lambda _, at: times.append(at) or [], overrun=0
     )
     assert (storage.process.read_change_ring(1.5), times) == (0, [1_500])

@@ -59,7 +59,7 @@ class Machine:
 
     def kill(self, pid: int, number: int) -> None:
         self.sent.append((pid, number))
-        if number == signal.SIGKILL or (not self.deaf and number != signals.DUMP_STACK):
+        if number == signal.SIGKILL or (not self.deaf and number != signals.DUMP_STACK_SIGNAL):
             self.end(pid, None, number)
 
     def restore_normal_priority(self, pid: int) -> None:
@@ -147,7 +147,7 @@ class FakeResources:
         self.policy_bytecode = marshal.dumps("policy")
         self.no_room = False
         self.child_nice_value = 0
-        self.service_manager = SystemdNotifier()
+        self.systemd_notifier = SystemdNotifier()
         self.program_history = ProgramHistory()
         sink = SimpleNamespace(has_backlog=False, flush=lambda: None)
         self.log_output = SimpleNamespace(

@@ -19,7 +19,7 @@ from workers.runtime.revision import ConfigRevision
 from workers.settings.node import ListenSettings
 from workers.settings.value_types import Endpoint
 from workers.supervisor.generations import MAX_DRAINING_GENERATIONS, WorkerGenerations
-from workers.supervisor.process import HEARTBEAT_CHECK_S
+from workers.supervisor.process import HEARTBEAT_CHECK_INTERVAL_S
 from workers.supervisor.slots import ChildProcesses, WorkerGenerationState
 
 OTHER: Final = Endpoint("127.0.0.2", 5060)
@@ -39,7 +39,7 @@ def worker_indexes_of(system: System) -> list[int]:
 def test_worker_count_is_clamped_to_valid_range(system):
     for more, expected in ((99, 64), (-99, 1)):
         system.generations.adjust_target_worker_count(more)
-        assert system.generations.target_count == expected
+        assert system.generations.target_worker_count == expected
 
 
 def test_single_worker_is_replaced_like_several(system):
@@ -60,8 +60,8 @@ def test_slow_exiting_worker_does_not_delay_datagrams(system):
 def test_dead_old_worker_does_not_starve_systemd_watchdog(system):
     """Its slot remains as long as a call is ringing at another worker of its generation."""
     fed: list[float] = []
-    system.property.service_manager.watchdog_s = 2.0
-    system.property.service_manager.notify_watchdog = lambda: fed.append(system.machine.clock)
+    system.property.systemd_notifier.watchdog_ping_interval_s = 2.0
+    system.property.systemd_notifier.notify_watchdog = lambda: fed.append(system.machine.clock)
     system.calls = {1: 1}
     kill = lambda: system.kill_random_worker(lambda: system.generations.draining[0])  # noqa: E731
     script = [system.send(signal.SIGTTIN), *system.passes(2), kill, *system.passes(4), fed.clear]
@@ -124,7 +124,7 @@ def test_reload_proceeds_as_soon_as_children_are_ready(system, count, last):
     system.machine.at_each_wait = live
     assert system.run(system.send(signal.SIGHUP)) == 0
     assert len(worker_indexes_of(system)) == count
-    assert (waits[-1] - waits[0] < HEARTBEAT_CHECK_S, max(unread) < 0.01) == (True, True)
+    assert (waits[-1] - waits[0] < HEARTBEAT_CHECK_INTERVAL_S, max(unread) < 0.01) == (True, True)
 
 
 def test_signal_storm_leaves_limited_number_of_generations(system):
@@ -150,7 +150,7 @@ def test_new_generation_starts_only_with_space_for_maximum_workers(system):
         generations.draining = [SimpleNamespace(slots=range(count)) for count in others]
         assert generations.can_start_generation == is_idle
     generations.adjust_target_worker_count(1), generations.apply_target_worker_count()
-    assert (generations.incoming, generations.target_count) == (None, 3), "it has to wait"
+    assert (generations.incoming, generations.target_worker_count) == (None, 3), "it has to wait"
 
 
 def test_old_workers_keep_reading_addresses_that_new_ones_lack(system):
@@ -199,7 +199,7 @@ def test_generation_numbers_after_upgrade_skip_abandoned_ones(system):
         generations.abandon_new_generation("they fail")
     family = ChildProcesses(system.supervisor.slots, generations.all_generations)
     after = WorkerGenerations(system.property, system.machine, family, id)
-    assert (after.target_count, after.serving.number, after.draining) == (
+    assert (after.target_worker_count, after.serving.number, after.draining) == (
         2,
         1,
         generations.draining,

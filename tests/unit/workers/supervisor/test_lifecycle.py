@@ -113,7 +113,7 @@ class RecordedSupervisor(System):
         for name in HELD:
             setattr(held, name, getattr(Noted(held, HELD, self.note), name))
         held.count_logged = SimpleNamespace(append=self.note_line)  # type: ignore[assignment]
-        held.service_manager._notify = lambda text, _=(): self.note(
+        held.systemd_notifier._notify = lambda text, _=(): self.note(
             "tell", text.partition("\nMONO")[0]
         )
         held.tables.worker_table = self.generations._worker_table = Noted(
@@ -308,7 +308,7 @@ class RecordedSupervisor(System):
     def become(
         self, program: ProgramCommand, state: list[str], environment: dict[str, str]
     ) -> NoReturn:
-        assert environment is self.property.service_manager.environment
+        assert environment is self.property.systemd_notifier.environment
         assert (program, state[0]) == (self.tried[0], self.tried[1][0])
         if self.is_gone:
             raise FileNotFoundError(errno.ENOENT, "")

@@ -116,8 +116,10 @@ def test_upgrade_creates_what_released_version_lacks(running, monkeypatch):
         make_inherited_table_wrapper(shared_files.SharedByteString),
     )
     monkeypatch.setattr(shared_files, "SharedTables", WithMore)
-    monkeypatch.setattr("workers.tables.inherited.FILES", (*shared_files.FILES, added))
-    monkeypatch.setattr(shared_files, "FILES", (*shared_files.FILES, added))
+    monkeypatch.setattr(
+        "workers.tables.inherited.SHARED_FILE_SPECS", (*shared_files.SHARED_FILE_SPECS, added)
+    )
+    monkeypatch.setattr(shared_files, "SHARED_FILE_SPECS", (*shared_files.SHARED_FILE_SPECS, added))
     monkeypatch.setattr(measures, "TOTAL_COLUMNS", measures.TOTAL_COLUMNS + 5)
     specs = [ChildSpec("further", lambda child: 0), *child_specs(config)]
     resources, family = take_over(running, config, specs)

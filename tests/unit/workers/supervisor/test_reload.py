@@ -15,7 +15,7 @@ from proxy.errors import ConfigError
 from proxy.shm.pipe_view import list_pipes
 from tests.support.workers.reload_supervisor import CODE, NEW, NEW_CODE, OLD, Process, World
 from workers.runtime.child import ExitCode
-from workers.runtime.log_levels import LEVELS
+from workers.runtime.log_levels import LEVEL_NUMBER_BY_NAME
 from workers.runtime.reload_outcome import ReloadOutcome
 from workers.runtime.revision import SHARED_MEMORY_BYTES, ConfigRevision, ConfigRevisionBoard
 from workers.settings.file import load_config
@@ -28,10 +28,10 @@ from workers.settings.reloadable import (
 )
 from workers.settings.sections import Config
 from workers.supervisor.reload import (
-    IDLE_PRIORITY_S,
     MAX_ERROR_LENGTH,
     MAX_REPORTED_ERRORS,
     PREPARE_TIMEOUT_S,
+    VALIDATION_IDLE_PRIORITY_S,
     load_config_revision,
     validate_config_files,
 )
@@ -49,12 +49,17 @@ def test_supervisor_applies_new_revision(child):
         held, ConfigRevision(Config.model_validate(settings), NEW_CODE)
     )
     assert [pipe[0] for pipe in list_pipes(child.tables.pipes, 1_000)] == [b"new"]
-    assert (child.log_levels.get_level(5), held.policy_bytecode) == (LEVELS["error"], NEW_CODE)
-    child.log_levels.set_level(LEVELS["debug"])
+    assert (child.log_levels.get_level(5), held.policy_bytecode) == (
+        LEVEL_NUMBER_BY_NAME["error"],
+        NEW_CODE,
+    )
+    child.log_levels.set_level(LEVEL_NUMBER_BY_NAME["debug"])
     SupervisorResources.apply_revision(
         held, ConfigRevision(Config.model_validate(settings), NEW_CODE)
     )
-    assert child.log_levels.get_level(5) == LEVELS["debug"], "a command has set it since"
+    assert child.log_levels.get_level(5) == LEVEL_NUMBER_BY_NAME["debug"], (
+        "a command has set it since"
+    )
 
 
 def test_revision_is_committed_once_all_children_accept():
@@ -263,7 +268,10 @@ def test_trial_waits_for_idle_workers_and_ends_on_exit_despite_open_pipe():
     world.generations.can_start_generation = True
     world.tick(1.0)
     world.changes.on_process_exit(ProcessExit(1, ExitCode.CRASHED)), world.tick()
-    assert (world.reasons, world.changes.next_deadline(1.0)) == ([], 1.0 + IDLE_PRIORITY_S)
+    assert (world.reasons, world.changes.next_deadline(1.0)) == (
+        [],
+        1.0 + VALIDATION_IDLE_PRIORITY_S,
+    )
     world.changes.on_process_exit(ProcessExit(77, None, signal.SIGSEGV)), world.tick()
     assert "killed by SIGSEGV" in str(world.reasons)
     os.close(world.validation_exit_code)

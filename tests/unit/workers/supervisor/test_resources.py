@@ -16,12 +16,12 @@ from loadtests.machine.ports import free_port
 from proxy.errors import SipherdError
 from proxy.limits.counters import COUNTER_NAMES, LOG_LINES_DROPPED
 from proxy.shm.changes import MAX_READERS
-from proxy.shm.shards import SHARDS
+from proxy.shm.shards import SHARD_COUNT
 from proxy.shm.worker_table import MAX_WORKER_SLOTS
 from proxy.sip.scanner import datagram_call_id_hash
 from tests.support.workers.sockets import is_open, message_with
 from workers.runtime.child import ChildSpec
-from workers.runtime.log_levels import LEVELS
+from workers.runtime.log_levels import LEVEL_NUMBER_BY_NAME
 from workers.settings.node import ListenSettings
 from workers.settings.policy_script import compile_script
 from workers.settings.reloadable import restart_only_settings
@@ -138,7 +138,7 @@ def test_worker_keeps_its_resources_and_predecessor_heartbeat_time(held, asked):
         ("set_process_title", "udp worker 2", held.config.path),
         ("signals.init_child_signals",),
         ("faulthandler.enable",),
-        ("faulthandler.register", signals.DUMP_STACK),
+        ("faulthandler.register", signals.DUMP_STACK_SIGNAL),
         ("priority.restore_priority", 3),
     ]
     for fd in (ready, *group.fds[1:]):
@@ -201,7 +201,8 @@ def test_kernel_steers_calls_to_owner_for_any_worker_count(held):
             for (endpoint, group), sent in product(held.socket_groups.items(), messages):
                 phone.sendto(sent, (endpoint.host, endpoint.port))
                 assert (
-                    os.read(group.fds[datagram_call_id_hash(sent) % SHARDS % workers], 999) == sent
+                    os.read(group.fds[datagram_call_id_hash(sent) % SHARD_COUNT % workers], 999)
+                    == sent
                 )
     assert [*held.socket_groups] == endpoints
     held.close_unused_sockets(set())
@@ -223,10 +224,13 @@ def test_socket_failure_for_more_workers_gives_readable_error(held, tmp_path, mo
 
 def test_child_logs_through_supervisor_with_own_name_and_level(held, tmp_path):
     slot, output = create_worker_slot(SPECS[1], 4, 2, 0), held.log_output
-    assert output.log_levels.get_level(slot.row) == LEVELS["notice"]
-    output.log_levels.set_level(LEVELS["debug"], 0), held.log.debug("of the supervisor")
+    assert output.log_levels.get_level(slot.row) == LEVEL_NUMBER_BY_NAME["notice"]
+    (
+        output.log_levels.set_level(LEVEL_NUMBER_BY_NAME["debug"], 0),
+        held.log.debug("of the supervisor"),
+    )
     assert "of the supervisor" in (tmp_path / "log").read_text()
-    output.log_levels.set_level(LEVELS["debug"], slot.row)
+    output.log_levels.set_level(LEVEL_NUMBER_BY_NAME["debug"], slot.row)
     output.create_child_log(slot, int).debug("its own")
     output.forward_child_lines()
     said = orjson.loads((tmp_path / "log").read_bytes().splitlines()[-1])
@@ -242,7 +246,7 @@ def test_unused_resources_are_not_created_or_needed_by_upgrade(config, tmp_path)
     held = SupervisorResources.open(
         config, LogOutput.open(config), manager, {fd_store_name(kept.endpoint): kept.fds}
     )
-    assert (held.socket_groups[kept.endpoint].fds[:1], held.service_manager) == (kept.fds, manager)
+    assert (held.socket_groups[kept.endpoint].fds[:1], held.systemd_notifier) == (kept.fds, manager)
     state = build_upgrade_state(
         held, create_initial_slots(SPECS, listen.udp), is_reload_pending=True
     )
@@ -255,7 +259,7 @@ def test_unused_resources_are_not_created_or_needed_by_upgrade(config, tmp_path)
     listen = listen.model_copy(update={"tcp": listen.udp})
     with_tcp = config.model_copy(update={"listen": listen})
     streams = adopt_inherited_resources(
-        with_tcp, state.model_copy(update={"settings": {}}), held.service_manager, tmp_path
+        with_tcp, state.model_copy(update={"settings": {}}), held.systemd_notifier, tmp_path
     ).stream_tables
     assert len(streams.listener_descriptors()) == 1
     streams.stop_listening()
@@ -310,14 +314,14 @@ def test_upgrade_adopts_all_resources_and_can_roll_back(held, tmp_path):
     )
     state = state.model_copy(update={"log_backlog": '"\xc3\xa4 waits"\n'})
     del state.files["trace-off.state"]  # as handed over by a version without this file
-    taken = adopt_inherited_resources(held.config, state, held.service_manager, tmp_path)
+    taken = adopt_inherited_resources(held.config, state, held.systemd_notifier, tmp_path)
     assert (tmp_path / "trace-off.state").exists()
     bells = [[box.eventfd for box in each.stream_tables.mailboxes] for each in (held, taken)]
     assert bells[0] == bells[1]
     same = ["child_nice_value", "socket_groups", "liveness_pipe", "readiness_pipe", "secret"]
-    same += ["inbox_eventfds", "reader_eventfds", "lock_fd", "service_manager"]
-    held.log_output.log_levels.set_level(LEVELS["debug"], 5)
-    assert taken.log_output.log_levels.get_level(5) == LEVELS["debug"]
+    same += ["inbox_eventfds", "reader_eventfds", "lock_fd", "systemd_notifier"]
+    held.log_output.log_levels.set_level(LEVEL_NUMBER_BY_NAME["debug"], 5)
+    assert taken.log_output.log_levels.get_level(5) == LEVEL_NUMBER_BY_NAME["debug"]
     assert taken.log_output.pipe.fds == held.log_output.pipe.fds
     assert (state.settings, state.counters) == (
         restart_only_settings(held.config),

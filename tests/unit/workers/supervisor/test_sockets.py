@@ -22,7 +22,7 @@ from proxy.limits import measures
 from proxy.limits.counters import OVERLOADS, SHED_UNREAD
 from proxy.limits.overload import REFRESH, LoadShedder, OverloadRules, shedding_hash
 from proxy.shm.process_table import ProcessTable
-from proxy.shm.shards import SHARDS
+from proxy.shm.shards import SHARD_COUNT
 from proxy.sip.scanner import datagram_call_id_hash
 from tests.support.workers.child_fixtures import without_root_privileges
 from tests.support.workers.sockets import free_port, message_with
@@ -176,7 +176,7 @@ def test_kernel_steers_datagram_to_owner_of_call_id(group):
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
         for at, call_id in enumerate(CALL_IDS):
             client.sendto(sent := message_with(call_id, before=at * 5), here)
-            owner = (datagram_call_id_hash(sent) % SHARDS) % 3
+            owner = (datagram_call_id_hash(sent) % SHARD_COUNT) % 3
             assert members[owner].recv(2_000) == sent, call_id
         for odd in (message_with("a", "i: "), message_with("a" * 96), b"REGISTER x", b"\r\n\r\n"):
             client.sendto(odd, here)  # any socket may get it
@@ -201,17 +201,19 @@ def test_headers_resembling_call_id_do_not_mislead_steering(group, reach):
                 sent := message_with(f"{at}@192.0.2.1", name, at // 4 % 8),
                 ("127.0.0.1", group.endpoint.port),
             )
-            owner = (datagram_call_id_hash(sent) % SHARDS) % 3
+            owner = (datagram_call_id_hash(sent) % SHARD_COUNT) % 3
             assert members[owner].recv(2_000) == sent, sent
         far = (
             (0, "Call-ID: "),
-            (393, f"{LIKE_IT[1]}{'a' * (reach.max_second_search_bytes - 48)}\r\nCall-ID: "),
+            (393, f"{LIKE_IT[1]}{'a' * (reach.max_bytes_after_false_match - 48)}\r\nCall-ID: "),
         )
         for number, (less, name) in product(range(9), far):  # at the limit of the search range
             call_id = f"{number}".ljust(reach.max_call_id_bytes - 1, "a")
-            sent = message_with(call_id, name, reach.max_first_search_bytes - 80 - less)
+            sent = message_with(call_id, name, reach.max_bytes_from_start - 80 - less)
             client.sendto(sent, ("127.0.0.1", group.endpoint.port))
-            assert members[(datagram_call_id_hash(sent) % SHARDS) % 3].recv(2_000) == sent, sent
+            assert members[(datagram_call_id_hash(sent) % SHARD_COUNT) % 3].recv(2_000) == sent, (
+                sent
+            )
     for member in members:
         member.close()
 
@@ -532,7 +534,7 @@ def test_filters_are_attached_under_overload_and_removed_after(ours, shedder):
 
 def test_filters_follow_easing_overload_and_count_drops_of_all_sockets(ours):
     sent, shedder = [request(b"REGISTER", number) for number in range(50)], SimpleNamespace()
-    shedder.salt, shedder.shedding_threshold, shedder.count_kernel_drops = (
+    shedder.hash_salt, shedder.shedding_threshold, shedder.count_kernel_drops = (
         SALT,
         lambda kind: 65_536,
         int,
@@ -555,7 +557,7 @@ def test_filters_follow_easing_overload_and_count_drops_of_all_sockets(ours):
 def test_every_socket_gets_filter_and_loses_it_after_overload(ours):
     sent, found = [request(b"REGISTER", 1)], []
     shedder: Any = SimpleNamespace(
-        salt=SALT, shedding_threshold=lambda kind: 65_536, count_kernel_drops=int
+        hash_salt=SALT, shedding_threshold=lambda kind: 65_536, count_kernel_drops=int
     )
     counters = ProcessTable.create(None, 1, measures.TOTAL_COLUMNS).counters(0)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as first:
@@ -584,7 +586,7 @@ def test_reload_creates_configured_sockets_and_releases_unused_ones():
     held.tables = SimpleNamespace(
         prepare_worker_slot=lambda place, _, size: files.append((place, size))
     )
-    held.service_manager = SimpleNamespace(remove_stored_fds=forgotten.append)
+    held.systemd_notifier = SimpleNamespace(remove_stored_fds=forgotten.append)
     held.allocate_for_workers([endpoint], [3, 4])
     group = held.socket_groups[endpoint]
     assert (len(group.fds), group.receive_buffer_bytes) == (2, 65_536)
@@ -599,16 +601,16 @@ def test_reload_creates_configured_sockets_and_releases_unused_ones():
 
 def test_overload_start_and_end_are_logged_once(log, lines):
     counted: list[tuple[int, int]] = []
-    shedder: Any = SimpleNamespace(pressure=0.0, standing_delay_s=0.2496)
+    shedder: Any = SimpleNamespace(shed_fraction=0.0, standing_queue_delay_s=0.2496)
     counters: Any = SimpleNamespace(add=lambda column, n: counted.append((column, n)))
     watch = OverloadLogger(shedder, counters, log)
-    for shedder.pressure in (0.0, 0.4, 0.0, 0.6, *[0.0] * (OVERLOAD_END_DELAY_S + 3)):
+    for shedder.shed_fraction in (0.0, 0.4, 0.0, 0.6, *[0.0] * (OVERLOAD_END_DELAY_S + 3)):
         watch.tick()
     begun, over = lines
     assert "overloaded delay_ms=250 turned_away=40%" in begun
     assert "overload ended seconds=3" in over
     assert counted == [(OVERLOADS, 1)]
-    for shedder.pressure in (0.4, *[0.0] * OVERLOAD_END_DELAY_S):
+    for shedder.shed_fraction in (0.4, *[0.0] * OVERLOAD_END_DELAY_S):
         assert "overload ended seconds=1" not in lines[-1]
         watch.tick()
     assert "overload ended seconds=1" in lines[-1]

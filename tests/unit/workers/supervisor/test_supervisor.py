@@ -74,8 +74,8 @@ def test_it_serves_once_every_process_is_up(world, late):
 
 def test_watchdog_is_fed_while_all_children_are_alive(world):
     fed: list[float] = []
-    manager = world.property.service_manager
-    manager.watchdog_s = 1.5
+    manager = world.property.systemd_notifier
+    manager.watchdog_ping_interval_s = 1.5
     manager.notify_watchdog = lambda: fed.append(world.machine.clock)  # type: ignore[method-assign]
     hangs = [world.silent(2.0, FIRST_ROW)] * 3
     assert world.run(*[world.later(1.0)] * 9, *hangs) == 0
@@ -84,8 +84,8 @@ def test_watchdog_is_fed_while_all_children_are_alive(world):
 
 def test_pending_restart_does_not_starve_watchdog(world):
     fed: list[float] = []
-    world.property.service_manager.watchdog_s = 1.5
-    world.property.service_manager.notify_watchdog = lambda: fed.append(world.machine.clock)
+    world.property.systemd_notifier.watchdog_ping_interval_s = 1.5
+    world.property.systemd_notifier.notify_watchdog = lambda: fed.append(world.machine.clock)
 
     def kill() -> None:
         world.machine.fork_fails = 100
@@ -202,7 +202,7 @@ def test_fork_is_retried_after_any_error(world, error, said):
 
 def test_signal_is_handled_in_next_iteration_after_memory_error(world):
     def term() -> None:
-        once(world, world.property.service_manager, "notify_stopping", MemoryError(), times=3)
+        once(world, world.property.systemd_notifier, "notify_stopping", MemoryError(), times=3)
         world.machine.signals = [signal.SIGTERM]
 
     nothing = [lambda: None] * 3
@@ -241,7 +241,7 @@ def test_readiness_is_recorded_in_next_iteration_after_error(world):
 )
 def test_ready_notification_is_retried_after_error(world, name):
     told: list[str] = []
-    manager = world.property.service_manager
+    manager = world.property.systemd_notifier
     manager.notify_ready = told.append  # type: ignore[method-assign]
     holder = {"notify_ready": manager, "count_aors_and_bindings": world.property.tables.location}
     once(world, holder.get(name, world.property), name, MemoryError())
@@ -258,7 +258,13 @@ def test_event_that_always_fails_is_dropped_without_blocking_others(world):
         world.machine.signals = [signal.SIGHUP]
 
     def end() -> None:
-        once(world, world.supervisor, "_on_exit", ValueError("?"), times=MAX_FAILED_ITERATIONS + 1)
+        once(
+            world,
+            world.supervisor,
+            "_on_child_exit",
+            ValueError("?"),
+            times=MAX_FAILED_ITERATIONS + 1,
+        )
         world.machine.ended.append(ProcessExit(world.pids[1], 1))
 
     rest = [*[lambda: None] * MAX_FAILED_ITERATIONS, world.later(1.0)]
@@ -308,7 +314,8 @@ def test_error_closing_tables_does_not_prevent_exit(world):
 
 
 @pytest.mark.parametrize(
-    ("setting", "number"), [("slow_seconds", signals.DUMP_STACK), ("hang_seconds", signal.SIGABRT)]
+    ("setting", "number"),
+    [("slow_seconds", signals.DUMP_STACK_SIGNAL), ("hang_seconds", signal.SIGABRT)],
 )
 def test_slow_and_hang_timeouts_follow_settings(world, setting, number):
     settings, sent = world.property.config.workers, []

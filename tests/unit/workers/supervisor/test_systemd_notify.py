@@ -59,10 +59,10 @@ def test_watchdog_interval_is_half_of_period_if_pid_matches(pid, period, seconds
     address, pid = listener.getsockname(), pid.replace("ours", str(os.getpid()))
     given = {"NOTIFY_SOCKET": address, "WATCHDOG_PID": pid, "WATCHDOG_USEC": period, "HOME": "/"}
     manager = make(given)
-    assert manager.watchdog_s == seconds
+    assert manager.watchdog_ping_interval_s == seconds
     assert given == {"HOME": "/"}, "children need not see it"
     again = make(dict(manager.environment))
-    assert again.watchdog_s == seconds, "the next program goes on with it"
+    assert again.watchdog_ping_interval_s == seconds, "the next program goes on with it"
 
 
 @pytest.mark.parametrize(
@@ -111,7 +111,7 @@ def test_fd_store_is_cleared_before_sockets_are_stored(listener, make):
         for endpoint in endpoints
     }
     manager = make({"NOTIFY_SOCKET": listener.getsockname()})
-    holdings: Any = SimpleNamespace(socket_groups=groups, service_manager=manager)
+    holdings: Any = SimpleNamespace(socket_groups=groups, systemd_notifier=manager)
     SupervisorResources.store_sockets_in_systemd(holdings)
     said = []
     for _ in range(4):

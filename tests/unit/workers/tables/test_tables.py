@@ -37,7 +37,7 @@ from workers.system.clocks import wall_ms
 from workers.tables import runtime_dir as module
 from workers.tables.file_specs import SharedFileOpenContext
 from workers.tables.inherited import inherit_tables, mapped_files
-from workers.tables.location import FILES, create_private_location
+from workers.tables.location import SHARED_FILE_SPECS, create_private_location
 from workers.tables.persistent import quarantine_file
 from workers.tables.runtime_dir import (
     LOCK_FILE,
@@ -167,7 +167,7 @@ def test_dialog_gauges_are_preserved_by_resize(config, log):
 def test_profiles_without_values_have_room_for_all_calls_too(config, log):
     dialog = DialogSettings(enabled=True, capacity=5_000, profiles_no_value=("a", "b", "c"))
     tables = open_shared_tables(config.model_copy(update={"dialog": dialog}), log)
-    assert tables.profiles.members >= 40_000
+    assert tables.profiles.member_capacity >= 40_000
     tables.close(clean=True)
 
 
@@ -239,10 +239,10 @@ def test_upgrade_inherits_each_file_and_creates_missing_ones(config, log, tmp_pa
     config = Config.model_validate({**kept, "tables": {"notes": {"capacity": 100}}})
     tables = open_shared_tables(config, log)
     # from a version with fewer counters
-    tables.process_table = ProcessTable.create(None, tables.process_table.rows, 5)
+    tables.process_table = ProcessTable.create(None, tables.process_table.row_count, 5)
     path = str(tmp_path / "processes-2.table")  # from the next version, which lacks one counter
     tables.process_table.extension = ProcessTable.create(
-        path, tables.process_table.rows, TOTAL_COLUMNS - 6
+        path, tables.process_table.row_count, TOTAL_COLUMNS - 6
     )
     tables.script_tables["notes"].commit(b"key", 0, b"record", 99, 1)
     tables.inbox(1).push(0, b"", 0, b"late")
@@ -353,8 +353,8 @@ def test_profiles_have_room_for_all_calls(config, log, contents, groups, members
     for capacity in (5_000, 100):  # a lower capacity, but existing calls keep their slots
         dialog = dialog.model_copy(update={"capacity": capacity})
         tables = open_shared_tables(config.model_copy(update={"dialog": dialog}), log)
-        assert groups <= tables.profiles.groups < 2 * groups
-        assert members <= tables.profiles.members < 2 * members
+        assert groups <= tables.profiles.group_capacity < 2 * groups
+        assert members <= tables.profiles.member_capacity < 2 * members
         for number in range(101):
             tables.dialogs.commit(b"%d" % number, 0, b"", 2**31, 0)
         tables.close(clean=True)
@@ -409,7 +409,7 @@ def test_file_is_not_renamed_on_temporary_os_error(config, log, tmp_path):
     tables = open_shared_tables(config, log)
     tables.location.commit(b"a@x", 0, record(b"sip:a@b"), 99, 2)
     tables.close(clean=True)
-    (location, *_) = FILES
+    (location, *_) = SHARED_FILE_SPECS
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (1, hard))
     try:

@@ -9,7 +9,7 @@ import pytest
 
 from proxy.errors import SipherdError
 from proxy.features.auth.address_groups import AddressGroups
-from proxy.features.lookups.http_lookup import PUSH_URL
+from proxy.features.lookups.http_lookup import PUSH_SERVICE_PSEUDO_URL
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.sip.address import parse_address
 from proxy.sip.sdp import extract_sdp
@@ -215,7 +215,7 @@ def test_call_to_push_binding_sends_push_notification(kit):
     harness.request("INVITE", "sip:bob@office.example")
     harness.advance(1.5)
     ((url, body),) = harness.web.asked
-    assert (url, json.loads(body)["prid"]) == (PUSH_URL, "00fc")
+    assert (url, json.loads(body)["prid"]) == (PUSH_SERVICE_PSEUDO_URL, "00fc")
     assert harness.count("sipherd:pushes_refused") == 0
 
 

@@ -18,7 +18,7 @@ from proxy.dialog.call_detail import build_cdr, format_cdr
 from proxy.dialog.deadlines import BYE_TIMEOUT_S, MEDIA_RELEASE_TIMEOUT_S
 from proxy.dialog.decoded import encode
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import BYES_PENDING, MEDIA, OPENSIPS_DID_BIT
+from proxy.dialog.layout import BYES_PENDING, OPENSIPS_DID_BIT, USES_MEDIA_RELAY
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.limits import counters
 from proxy.shm.history import HistoryEvent
@@ -147,7 +147,7 @@ def test_cdr_written_by_crashed_timekeeper_is_not_repeated(node):
 
 def test_many_calls_are_processed_in_batches_with_heartbeats(node, pauses, monkeypatch):
     """The scan for newly started calls sends heartbeats too."""
-    monkeypatch.setattr("workers.timekeeper.webhook.SCAN_BATCH", 1)
+    monkeypatch.setattr("workers.timekeeper.webhook.SCAN_BATCH_SIZE", 1)
     for number in range(90):
         assert node.call(number).end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
     node.child.config = with_setting(node.child.config, "webhook", "url", "http://127.0.0.1:1/")
@@ -171,7 +171,7 @@ def test_long_sweeps_run_in_batches_and_faster_when_table_is_full(
     node, done = Node(child), Counter()
     node.call()
     node.timekeeper._expiry_sweep = SimpleNamespace(
-        **dict.fromkeys(("tombstone_cursor", "member_cursor"), 1),
+        **dict.fromkeys(("tombstone_cursor", "profile_member_cursor"), 1),
         is_table_nearly_full=is_crowded,
         process_due_dialogs=int,
         sweep_tombstones=lambda *_: done.update(["graves"]),
@@ -180,7 +180,9 @@ def test_long_sweeps_run_in_batches_and_faster_when_table_is_full(
     for second, expected in enumerate(zip(graves, (10, 1), strict=True), 1):
         done.clear(), pauses.clear(), node.tick(second)
         assert ((done["graves"], done["members"]), len(pauses) > sum(expected)) == (expected, True)
-    node.timekeeper._expiry_sweep.tombstone_cursor = node.timekeeper._expiry_sweep.member_cursor = 0
+    node.timekeeper._expiry_sweep.tombstone_cursor = (
+        node.timekeeper._expiry_sweep.profile_member_cursor
+    ) = 0
     node.call(3), done.clear(), node.tick(3)
     assert done == {"graves": 1, "members": 1}, "a walk that has ended does not begin again"
 
@@ -260,7 +262,8 @@ def test_due_call_is_handed_to_its_worker(node):
 
 
 @pytest.mark.parametrize(
-    ("flag", "timeout_s"), [(BYES_PENDING, BYE_TIMEOUT_S), (MEDIA, MEDIA_RELEASE_TIMEOUT_S)]
+    ("flag", "timeout_s"),
+    [(BYES_PENDING, BYE_TIMEOUT_S), (USES_MEDIA_RELAY, MEDIA_RELEASE_TIMEOUT_S)],
 )
 def test_ended_call_waits_for_bye_and_media_relay_responses(node, flag, timeout_s):
     dialog = node.ended(flag)
@@ -294,7 +297,7 @@ def test_day_sample_counts_all_calls_and_each_aor_once(node, lines):
     put(node.child, b"alice@x", NOW + 60, NOW + 90)
     day = DailyMetricsSampler(node.child)
     for begun, failed in ((NOW, 4), (NOW - 3_600, 0)):  # the clock was set back
-        day.failures = failed
+        day.failures_since_update = failed
         day.tick(begun), day.tick(begun + 60)
         assert day._samples == [[begun, 2, 1, failed]]
     (node.child.config.node.runtime_dir / DAILY_STATS_FILE).with_suffix(".new").mkdir()
@@ -309,7 +312,7 @@ def test_day_samples_are_checked_every_10_s_and_written_on_change(child):
         [],
     )
     for seconds, failed in ((0, 0), (9, 2), (10, 1), (20, 0)):
-        day.failures += failed
+        day.failures_since_update += failed
         day.tick(NOW + seconds)
         found.append(load_metric_samples(path))
         path.unlink(missing_ok=True)

@@ -15,7 +15,7 @@ from proxy.dialog.states import DialogState
 from proxy.registrar.binding import Binding
 from proxy.registrar.binding import encode as encode_bindings
 from proxy.registrar.expire import BindingExpiryCutoffs, standalone_expiry_cutoffs
-from proxy.registrar.layout import PUSH_TOKEN
+from proxy.registrar.layout import PUSH_TOKEN_FIELD
 from proxy.registrar.tombstones import make_binding_tombstone
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.flows import FlowTable, FlowTables
@@ -136,7 +136,7 @@ def test_push_phone_is_present_while_connected_then_asleep(child):
     phone = Binding(b"sip:bob@192.0.2.8")
     flow = flows.add_connection(0, 1, TLS, False, NOW, b"")
     phone.received = b"192.0.2.8:5060;transport=tls;flow=%x" % flow
-    phone.extensions = {PUSH_TOKEN: b"apns x y"}
+    phone.extensions = {PUSH_TOKEN_FIELD: b"apns x y"}
     child.tables.location.commit(BOB, 0, encode_bindings([phone]), 2**31, 1)
     for child.stream_tables in (None, StreamTables((), (), FlowTables([flows]))):
         assert CommandRegistry(child).call("phone_list", [])["there"] == 1
@@ -402,7 +402,7 @@ def test_zero_history_hours_disables_history(child):
     timekeeper = EventHistoryWriter(child)
     child.log.add_to_history(CALL), child.log.add_to_history(CALL._replace(code=503, occurrences=3))
     timekeeper.tick(0.0, NOW * 1_000)
-    assert timekeeper.daily_metrics.failures == 3
+    assert timekeeper.daily_metrics.failures_since_update == 3
     assert [since for since, *_ in load_metric_samples(path.with_name(DAILY_STATS_FILE))] == [NOW]
     assert not path.exists()
     with pytest.raises(CommandError, match="history_hours is 0"):

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from proxy.features.gateways.registration import (
-    CSEQ_STEP,
+    CSEQS_PER_REGISTRATION,
     NOT_REGISTERED,
     REGISTERED,
     REGISTERING,
@@ -16,7 +16,7 @@ from proxy.features.gateways.registration import (
     GatewayRegistration,
 )
 from proxy.shm.gateway_table import (
-    DISABLED,
+    IS_DISABLED_FIELD,
     REGISTERED_AT,
     REGISTERED_UNTIL,
     REGISTRATION_STATE,
@@ -104,7 +104,9 @@ def test_registration_is_refreshed_before_expiry(timekeeper: RegistrationHarness
     first = timekeeper.said[0]
     assert timekeeper.look(described(), 260) == []
     assert timekeeper.look(described(), 20) == [("sip:us@192.0.2.50", 300)]
-    assert timekeeper.said[0].cseq == first.cseq + CSEQ_STEP, "each may be asked for a password"
+    assert timekeeper.said[0].cseq == first.cseq + CSEQS_PER_REGISTRATION, (
+        "each may be asked for a password"
+    )
     assert timekeeper.said[0].attempt == 1, "nothing has failed"
     timekeeper.registered(2)
     assert timekeeper.look(described(), 0) == [], "half its time is left"
@@ -194,7 +196,7 @@ def test_many_trunks_are_registered_in_batches(make: Callable[[], RegistrationHa
     for row in (timekeeper.table.find_row(name.encode()) for name in [*members][1:]):
         (
             timekeeper.table.write_u32(row, REGISTRATION_STATE, REGISTERED),
-            timekeeper.table.write_u32(row, DISABLED, 1),
+            timekeeper.table.write_u32(row, IS_DISABLED_FIELD, 1),
         )
     assert [len(timekeeper.look(many)) for _ in range(3)] == [50, 9, 0], "and so unregistered"
     assert len(timekeeper.look(described(gone=True))) == 59, "all that a reload takes away"
@@ -240,24 +242,24 @@ def test_changed_provider_is_detected_after_restart(
 def test_disabled_trunk_is_unregistered_and_registered_when_enabled(
     timekeeper: RegistrationHarness,
 ) -> None:
-    timekeeper.table.write_u32(timekeeper.row, DISABLED, 1)
+    timekeeper.table.write_u32(timekeeper.row, IS_DISABLED_FIELD, 1)
     assert timekeeper.look(described()) == [("sip:us@192.0.2.50", 0)]
-    timekeeper.table.write_u32(timekeeper.row, DISABLED, 0)
+    timekeeper.table.write_u32(timekeeper.row, IS_DISABLED_FIELD, 0)
     assert timekeeper.look(described()) == [("sip:us@192.0.2.50", 300)], "though it is just leaving"
     timekeeper.registered(300)
-    timekeeper.table.write_u32(timekeeper.row, DISABLED, 1)
+    timekeeper.table.write_u32(timekeeper.row, IS_DISABLED_FIELD, 1)
     assert timekeeper.look(described()) == [("sip:us@192.0.2.50", 0)]
     assert timekeeper.look(described()) == []
     timekeeper.table.write_u32(timekeeper.row, REGISTRATION_STATE, NOT_REGISTERED)
     assert timekeeper.look(described(), 1_000) == []
-    timekeeper.table.write_u32(timekeeper.row, DISABLED, 0)
+    timekeeper.table.write_u32(timekeeper.row, IS_DISABLED_FIELD, 0)
     assert timekeeper.look(described()) == [("sip:us@192.0.2.50", 300)]
 
 
 def test_unregistering_stops_once_registration_has_expired(
     timekeeper: RegistrationHarness, make: Callable[[], RegistrationHarness]
 ) -> None:
-    timekeeper.table.write_u32(timekeeper.row, DISABLED, 1)
+    timekeeper.table.write_u32(timekeeper.row, IS_DISABLED_FIELD, 1)
     later = make()  # after a crash
     later.wall = timekeeper.wall
     said = [later.look(described(), 100) for _ in range(4)]
@@ -267,7 +269,7 @@ def test_unregistering_stops_once_registration_has_expired(
 
 def test_failed_unregister_is_retried(timekeeper: RegistrationHarness) -> None:
     """Whatever the current settings, it is retried after a minute, or later without a result."""
-    timekeeper.table.write_u32(timekeeper.row, DISABLED, 1)
+    timekeeper.table.write_u32(timekeeper.row, IS_DISABLED_FIELD, 1)
     other, left = described(uri="sip:198.51.100.7"), [("sip:us@192.0.2.50", 0)]
     assert [timekeeper.look(other, seconds) for seconds in (1, 79, 1)] == [left, [], left]
     timekeeper.table.write_u32(timekeeper.row, REGISTRATION_STATE, REGISTRAR_ERROR)

@@ -21,7 +21,7 @@ from proxy.registrar.commit import commit_bindings
 from proxy.registrar.tombstones import make_binding_tombstone
 from proxy.script_tables.table import ScriptTable, ScriptTableContext
 from proxy.shm import pipe_view
-from proxy.shm.gateway_table import CHANGED_AT, DOWN
+from proxy.shm.gateway_table import IS_DOWN_FIELD, STATE_CHANGED_AT_FIELD
 from proxy.shm.history import EventKind, History
 from proxy.shm.layout import CUSTOM_HEADER_OFFSET
 from proxy.shm.pipes import ADMITTED, REJECTED
@@ -43,7 +43,7 @@ from workers.system.kernel_sockets import (
     read_proc_file,
     receive_queue_bytes,
 )
-from workers.system.memory import FLOOD_TRANSACTIONS, MemoryTrimmer
+from workers.system.memory import MIN_FLOOD_TRANSACTIONS, MemoryTrimmer
 from workers.tables.runtime_dir import HISTORY_FILE
 from workers.timekeeper import process
 from workers.timekeeper.load import (
@@ -82,7 +82,7 @@ def test_large_sweep_sends_heartbeats(child, pauses, monkeypatch):
     assert len(pauses) >= 900 // 16
     pauses.clear()
     assert TableSweeper(child).remove_expired_bindings(NOW) == 900
-    assert len(pauses) >= 900 // process.SWEEP_BATCH
+    assert len(pauses) >= 900 // process.SWEEP_BATCH_SIZE
     assert child.tables.location.count == 0
     assert child.tables.process_table.read_row(child.process_row).last_heartbeat_at > 0
 
@@ -134,8 +134,12 @@ def test_loop_runs_each_second_or_more_often_when_needed(child, monkeypatch, rea
     assert process.run(child) == 0
     put(child, b"gone@x", NOW - 1)
     put(child, b"live@x", NOW + 60)
-    child.tables.gateways.write_u32(child.tables.gateways.claim_row(b"north", NOW), DOWN, 1)
-    child.tables.gateways.write_u64(child.tables.gateways.find_row(b"north"), CHANGED_AT, NOW)
+    child.tables.gateways.write_u32(
+        child.tables.gateways.claim_row(b"north", NOW), IS_DOWN_FIELD, 1
+    )
+    child.tables.gateways.write_u64(
+        child.tables.gateways.find_row(b"north"), STATE_CHANGED_AT_FIELD, NOW
+    )
     pause_ms = turns[0](now, 1_000 * NOW)
     assert pause_ms == 200 if is_often else 500_000 < pause_ms <= 601_000
     assert [key for key, _ in child.tables.location.scan(0, 100)[0]] == [b"live@x"]
@@ -397,7 +401,7 @@ def test_network_pipe_sees_queue_of_real_socket(child):
 
 def test_ipv4_and_ipv6_queues_are_summed(child, tmp_path, monkeypatch):
     (queues := tmp_path / "udp").write_text(UDP)
-    monkeypatch.setattr("workers.timekeeper.load.QUEUES", (queues, queues))
+    monkeypatch.setattr("workers.timekeeper.load.PROC_NET_UDP_FILES", (queues, queues))
     listen = ListenSettings(udp=(Endpoint("127.0.0.3", 5060), Endpoint("127.0.0.2", 5060)))
     child.config = child.config.model_copy(update={"listen": listen})
     child.tables.pipes.check_request(b"busy", 0x900, NETWORK, 10_000)
@@ -547,17 +551,17 @@ def test_memory_is_trimmed_once_after_each_flood():
     ebb = MemoryTrimmer(trim)
     for taken in (
         0,
-        FLOOD_TRANSACTIONS - 1,
+        MIN_FLOOD_TRANSACTIONS - 1,
         0,
-        FLOOD_TRANSACTIONS,
-        FLOOD_TRANSACTIONS * 2,
-        FLOOD_TRANSACTIONS,
+        MIN_FLOOD_TRANSACTIONS,
+        MIN_FLOOD_TRANSACTIONS * 2,
+        MIN_FLOOD_TRANSACTIONS,
     ):
         ebb.record_transaction_count(taken)
     assert trims == []
-    for taken in (FLOOD_TRANSACTIONS // 2 - 1, 3, 0, FLOOD_TRANSACTIONS - 1, 0):
+    for taken in (MIN_FLOOD_TRANSACTIONS // 2 - 1, 3, 0, MIN_FLOOD_TRANSACTIONS - 1, 0):
         ebb.record_transaction_count(taken)
     assert trims == [0]
-    ebb.record_transaction_count(FLOOD_TRANSACTIONS)
+    ebb.record_transaction_count(MIN_FLOOD_TRANSACTIONS)
     ebb.record_transaction_count(0)
     assert trims == [0, 0]

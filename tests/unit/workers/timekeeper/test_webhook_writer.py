@@ -385,5 +385,5 @@ def test_the_timekeeper_follows_a_reload(calls):
     dialog = DialogSettings.model_validate(dialog)
     calls.config = calls.config.model_copy(update={"dialog": dialog})
     calls.prepare(calls)()
-    intervals = timekeeper._tracker.store.rules.intervals
+    intervals = timekeeper._tracker.store.rules.timer_settings
     assert (intervals.race_condition_timeout_s, intervals.delete_delay) == (9, 8)

@@ -34,7 +34,11 @@ from workers.runtime.child import ConfigReloadFollower
 from workers.runtime.internal_messages import InternalMessage
 from workers.settings.tracing import TraceSettings
 from workers.tables.runtime_dir import TRACED_MESSAGES_FILE
-from workers.tracer.collectors import MAX_BUFFERED_BYTES, RECONNECT_S, create_trace_collector
+from workers.tracer.collectors import (
+    MAX_BUFFERED_BYTES,
+    RECONNECT_INTERVAL_S,
+    create_trace_collector,
+)
 from workers.tracer.process import (
     BATCH_INTERVAL_MS,
     IDLE_SLEEP_MS,
@@ -106,7 +110,7 @@ def test_full_ring_drops_copies_without_blocking(child):
     tap = tap_of(child, Inbox.create(None, 4_096))
     tap.trace_received([(0, PHONE.sockaddr, MOMENT_NS, BYE * 20)] * 10)
     dropped = tap.counters.get(TRACE_DROPS)
-    assert 0 < dropped == 10 - len(tap.ring.pop_batch(10)) < 10
+    assert 0 < dropped == 10 - len(tap.tracer_inbox.pop_batch(10)) < 10
     tap.trace_received([(0, PHONE.sockaddr, MOMENT_NS, BYE * 20)] * 10)
     dropped = tap.counters.get(TRACE_DROPS)
     tap.trace_sent([(BYE * 20, PHONE, 0, None)] * 10)
@@ -421,7 +425,10 @@ def test_buffer_for_stalled_collector_is_limited(child):
         listener.accept()[0].close()
         lost = collector.dropped_packets + collector.unsent_packets
         collector.poll(50.0)
-        assert (collector.dropped_packets, collector.next_connect_at) == (lost, 50.0 + RECONNECT_S)
+        assert (collector.dropped_packets, collector.next_connect_at) == (
+            lost,
+            50.0 + RECONNECT_INTERVAL_S,
+        )
         assert (collector.buffered_bytes, collector.unsent) == (
             sum(map(len, collector.packets)),
             b"",
@@ -458,7 +465,7 @@ def test_reconnected_collector_gets_each_packet_once():
     with socket.create_server(("127.0.0.1", 0)) as listener:
         url, said = f"tcp:127.0.0.1:{listener.getsockname()[1]}", []
         collector = create_trace_collector(Trace(0, "hep", url), 0.0)
-        for began in (0.0, 1.0 + RECONNECT_S):
+        for began in (0.0, 1.0 + RECONNECT_INTERVAL_S):
             for number in (b"1", b"2", b"3"):
                 collector.send(number)
                 collector.poll(began + int(number) / 10)
@@ -532,7 +539,7 @@ def test_requested_trace_allows_five_seconds_for_collector_to_listen():
     with socket.create_server(("127.0.0.1", port)) as listener:
         requester.poll(5.09)
         assert requester.sock is None, "it is called ten times a second"
-        while not requester.is_up:
+        while not requester.is_connected:
             requester.poll(5.1)
         with listener.accept()[0] as panel:
             panel.send(b"it may speak"), requester.poll(5.2)
@@ -555,4 +562,9 @@ def test_collector_may_have_ipv4_or_ipv6_address():
     for host, family in (("192.0.2.1", socket.AF_INET), ("[2001:db8::1]", socket.AF_INET6)):
         for transport, kind in (("udp", socket.SOCK_DGRAM), ("tcp", socket.SOCK_STREAM)):
             collector = create_trace_collector(Trace(1, "x", f"{transport}:{host}:9060"), 0.0)
-            assert (*collector.address, *collector.kind) == (host.strip("[]"), 9060, family, kind)
+            assert (*collector.address, *collector.socket_family_and_type) == (
+                host.strip("[]"),
+                9060,
+                family,
+                kind,
+            )

@@ -323,7 +323,7 @@ def test_response_copied_from_peer_stops_retransmissions(node):
     node.flow.run(["request alice MESSAGE sip:bob@example.com"])
     bob = node.flow.phones["bob"]
     node.anycast_router.on_copy_from_peer(b"\1\0" + bob.reply(200, "MESSAGE"))
-    assert node.anycast_router.remote_invites == {}
+    assert node.anycast_router.node_by_remote_invite == {}
     (answer,) = node.world.collect()
     assert (answer.to, answer.message.status) == (node.flow.phones["alice"].at, 200)
     assert node.flow.run(["wait 40"]) == []
@@ -350,7 +350,7 @@ def test_branch_on_other_node_is_cancelled_when_call_setup_ends(tmp_path, ending
     assert len(two.run(["reply bob 200 CANCEL", "reply bob 487", "wait 40"])) == 1, "an ACK"
     there.on_copy_from_peer(b"\1\0" + ended)
     assert (told, two.world.collect()) == ([], []), "it is long over"
-    assert (there.remote_invites, mailbox.pop_messages(9)) == ({}, []), (
+    assert (there.node_by_remote_invite, mailbox.pop_messages(9)) == ({}, []), (
         "nobody has it, or is told again"
     )
 

@@ -222,7 +222,9 @@ def test_register_stays_local_and_invite_goes_to_owner(ours, peers, dispatch, in
 
 def test_redirected_or_banned_datagram_does_not_block_later_ones(ours, peers, dispatch):
     sources, stranger = (
-        FloodSourceTable.create(None, 64, unit=1_000, density=99, seed=7),
+        FloodSourceTable.create(
+            None, 64, sampling_interval_ms=1_000, max_datagrams_per_interval=99, seed=7
+        ),
         "127.0.0.9",
     )
     sources.insert_and_ban(parse_source_key(stranger), 9_000, 0)
@@ -244,7 +246,12 @@ def test_redirected_or_banned_datagram_does_not_block_later_ones(ours, peers, di
 def test_only_few_banned_datagrams_are_checked_for_emergency_calls(peers, dispatch):
     from workers.udp.datagrams import is_dropped_by_flood_guard
 
-    sources, searched = FloodSourceTable.create(None, 64, unit=1_000, density=99, seed=7), []
+    sources, searched = (
+        FloodSourceTable.create(
+            None, 64, sampling_interval_ms=1_000, max_datagrams_per_interval=99, seed=7
+        ),
+        [],
+    )
     sources.insert_and_ban(parse_source_key("127.0.0.1"), 9_000, 0)
     columns = ids.FLOOD_STOPPED, ids.FLOOD_DISPLACED
     guard = FloodGuard(sources, dispatch.counters, *columns, int, searched.append)

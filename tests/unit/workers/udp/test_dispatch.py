@@ -21,7 +21,7 @@ from proxy.sip.address import parse_address
 from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
 from tests.support.shm.processes import spawn, wait
 from workers.runtime.internal_messages import (
-    CLUSTERER,
+    CLUSTERER_RECIPIENT,
     MAX_QUEUED_MESSAGES,
     RetryingInboxSender,
     broadcast_to_workers,
@@ -120,9 +120,9 @@ def test_handoffs_and_inbox_overflows_are_counted():
 
 def test_call_mapped_to_unused_worker_position_stays_local():
     post = Post()
-    post.dispatch.shards.distribute_shards([2])
+    post.dispatch.shard_table.distribute_shards([2])
     assert post.gets(invite(THEIRS)[0]) == OURS
-    post.dispatch.shards.distribute_shards([3])
+    post.dispatch.shard_table.distribute_shards([3])
     assert post.gets(invite(THEIRS)[0]) == OURS
 
 
@@ -182,7 +182,7 @@ def test_worker_started_after_sender_receives_messages(child):
     told = [data for *_, data in inbox.pop_batch(9)]
     assert told == [b"\1errand", b"\1call", b"\2errand", b"\2call"]
     assert None not in (tables.inboxes[place], tables.draining_calls[place]), "each is mapped once"
-    assert not send_internal_message(child, CLUSTERER, 1, b"there is none")
+    assert not send_internal_message(child, CLUSTERER_RECIPIENT, 1, b"there is none")
     streams = WorkerDispatcher(child)
     streams.refresh_draining_workers()
     phone = parse_address(b"192.0.2.1", 5060)
@@ -211,11 +211,11 @@ def test_messages_rejected_by_full_inbox_are_retried_in_order(child):
     now = time.monotonic()
     deliveries.retry_pending(now)
     assert [data for *_, data in child.tables.inbox(1).pop_batch(10)] == [b"\x02for another worker"]
-    assert len(deliveries.pending) == 4
+    assert len(deliveries.pending_messages) == 4
     inbox.pop_batch(1_000)
     deliveries.retry_pending(now)
     assert [data[1:2] for *_, data in inbox.pop_batch(10)] == [b"0", b"1", b"2", b"3"]
-    assert not deliveries.pending
+    assert not deliveries.pending_messages
 
 
 def test_expired_messages_are_not_retried(child):
@@ -224,13 +224,13 @@ def test_expired_messages_are_not_retried(child):
         pass
     for _ in range(MAX_QUEUED_MESSAGES + 1):
         deliveries.send(0, 2, big)
-    assert len(deliveries.pending) == MAX_QUEUED_MESSAGES
+    assert len(deliveries.pending_messages) == MAX_QUEUED_MESSAGES
     # a retry does not extend the deadline
-    deliveries.retry_pending(deliveries.pending[0][0] - 0.001)
+    deliveries.retry_pending(deliveries.pending_messages[0][0] - 0.001)
     child.tables.inbox(0).pop_batch(1_000)
-    deliveries.pending.append((time.monotonic() + 60, 0, 3, b"later"))
+    deliveries.pending_messages.append((time.monotonic() + 60, 0, 3, b"later"))
     deliveries.retry_pending(time.monotonic() + 3)
-    assert not deliveries.pending
+    assert not deliveries.pending_messages
     assert [data for *_, data in child.tables.inbox(0).pop_batch(9)] == [b"\3later"]
     lost = child.tables.process_table.counter_total(ids.INBOX_FULL)
     assert lost == 1 + MAX_QUEUED_MESSAGES + 1

@@ -27,7 +27,7 @@ from tests.support.calls.world import World
 from tests.support.workers.transaction_user import Caller
 from workers.system.wakeups import ChangeRingReaders
 from workers.udp.dispatch import CallDispatcher
-from workers.udp.event_loop import IDLE_SECONDS, WorkerEventLoop
+from workers.udp.event_loop import HEARTBEAT_INTERVAL_S, WorkerEventLoop
 
 BATCH = 64
 FEWEST = 8
@@ -128,7 +128,7 @@ def test_only_readable_sockets_are_read(loop):
     first, second = Queued(1_000, 1), Queued(1_000, 1)
     one, other = loop.wake_fd + 1, loop.wake_fd + 2
     loop.sockets_being_read.extend([first, second])  # type: ignore[list-item]
-    loop.by_descriptor.update({one: first, other: second})  # type: ignore[dict-item]
+    loop.socket_by_fd.update({one: first, other: second})  # type: ignore[dict-item]
     loop.run_iteration()
     assert (first.reads, second.reads) == (1, 1)  # epoll has not been polled yet
     assert loop.wait_for_events(lambda timeout, most: [(other, select.EPOLLIN)]) == []
@@ -147,13 +147,13 @@ def test_only_readable_sockets_are_read(loop):
 def test_neighbour_sockets_are_read_when_epoll_reports_them(loop):
     fds = [loop.wake_fd + n for n in (1, 2, 3)]
     loop.neighbour_sockets = {fds[0]: Queued(1_000, 3), fds[1]: Queued(1_000, 4)}
-    loop.by_descriptor = {fds[2]: Queued(1_000, 1)}
+    loop.socket_by_fd = {fds[2]: Queued(1_000, 1)}
     loop.run_iteration()
     assert loop.wait_for_events(lambda timeout, most: [(fd, select.EPOLLIN) for fd in fds]) == []
     loop.run_iteration(), loop.run_iteration()
     columns = ids.NEIGHBOUR_DATAGRAMS, ids.RECEIVED_DATAGRAMS, ids.TURNS
     assert [loop.counters.get(column) for column in columns] == [7, 8, 1]
-    assert loop.neighbour_sockets[fds[0]].most_ns == loop.by_descriptor[fds[2]].most_ns > 0
+    assert loop.neighbour_sockets[fds[0]].most_ns == loop.socket_by_fd[fds[2]].most_ns > 0
 
 
 def test_replacement_worker_detects_stall_since_predecessor_last_read(loop, world):
@@ -273,7 +273,7 @@ def test_batch_size_halves_after_slow_iteration_and_doubles_after_fast(loop, mon
     for _ in range(FEWEST + 1):
         loop.inbox.push(0, PEER.sockaddr, time.time_ns(), b"\r\n")
     loop.run_iteration()
-    assert (loop.counters.get(ids.HANDED_IN), loop.backlog_ns > 0) == (FEWEST, True)
+    assert (loop.counters.get(ids.HANDED_IN), loop.backlog_delay_ns > 0) == (FEWEST, True)
     for most in (32, BATCH, BATCH):
         worked[0] += 1.0
         assert (loop.run_iteration(), loop.batch_size) == (False, most)
@@ -283,11 +283,11 @@ def test_standing_queue_activates_load_shedder(loop, world):
     shedder = world.worker.load_shedder
     loop.sockets_being_read.append(Queued(40_000_000, BATCH - 1))  # type: ignore[arg-type]
     assert not loop.run_iteration()
-    assert (loop.waited_ns, loop.backlog_ns) == (40_000_000, 0)
+    assert (loop.queue_delay_ns, loop.backlog_delay_ns) == (40_000_000, 0)
     assert not shedder.is_shedding
     loop.sockets_being_read += [Queued(30_000_000), Queued(20_000_000)]  # type: ignore[list-item]
     assert loop.run_iteration()
-    assert (loop.waited_ns, loop.backlog_ns) == (40_000_000, 30_000_000)
+    assert (loop.queue_delay_ns, loop.backlog_delay_ns) == (40_000_000, 30_000_000)
     assert shedder.is_shedding
     assert shedder.reject_cutoff_ns == 0
 
@@ -303,15 +303,15 @@ def test_lateness_is_judged_by_receive_timestamp(loop, world):
     loop.sockets_being_read.clear()
     loop.run_iteration()
     assert loop.counters.get(ids.HANDED_IN) == 2
-    assert 900_000_000 <= loop.waited_ns <= time.time_ns() - came_ns
-    assert (shedder.is_too_old_to_reject, loop.backlog_ns) == (True, 0)
+    assert 900_000_000 <= loop.queue_delay_ns <= time.time_ns() - came_ns
+    assert (shedder.is_too_old_to_reject, loop.backlog_delay_ns) == (True, 0)
     for _ in range(BATCH):
         loop.inbox.push(0, PEER.sockaddr, time.time_ns() - 900_000_000, b"\r\n")
     loop.run_iteration()
-    assert loop.backlog_ns >= 900_000_000, "there may be more of them"
+    assert loop.backlog_delay_ns >= 900_000_000, "there may be more of them"
     loop.inbox.push(0xFFFF, b"", 0, b"\0")  # internal messages have no timestamp
     loop.run_iteration()
-    assert loop.waited_ns == 0
+    assert loop.queue_delay_ns == 0
     assert not shedder.is_shedding
     assert not shedder.is_too_old_to_reject
 
@@ -350,7 +350,7 @@ def test_nat_ping_responses_are_batched_while_otherwise_idle(loop, monkeypatch):
     sock, now, naps, found = Answered(1_000, 0), [1_000.0], [], []
     monkeypatch.setattr(time, "monotonic", lambda: now[-1])
     monkeypatch.setattr(time, "sleep", naps.append)
-    loop.dispatcher.keepalive_responses, loop.sockets_being_read, loop.by_descriptor = (
+    loop.dispatcher.keepalive_responses, loop.sockets_being_read, loop.socket_by_fd = (
         [],
         [sock],
         {5: sock},
@@ -387,7 +387,7 @@ def test_loop_does_not_sleep_while_inbox_has_messages(loop):
     assert slept == []
     loop.inbox.pop_batch(64)
     loop.wait_for_events(sleep)
-    assert slept == [IDLE_SECONDS]
+    assert slept == [HEARTBEAT_INTERVAL_S]
     assert not loop.inbox.wakeup_request_id(), "nobody has to wake it now"
 
 
@@ -395,7 +395,9 @@ def test_all_sockets_use_current_flood_guard(loop):
     own, others = Waiting(), Waiting()
     loop.sockets.append(own)  # type: ignore[arg-type]
     loop.neighbour_sockets[5] = others  # type: ignore[assignment]
-    sources = FloodSourceTable.create(None, 64, unit=1_000, density=5, seed=7)
+    sources = FloodSourceTable.create(
+        None, 64, sampling_interval_ms=1_000, max_datagrams_per_interval=5, seed=7
+    )
     columns = ids.FLOOD_STOPPED, ids.FLOOD_DISPLACED
     for guard in (FloodGuard(sources, loop.counters, *columns, lambda *_: None), None):
         loop.set_flood_guard(guard)
@@ -477,7 +479,9 @@ def test_loop_sleeps_until_next_timer(loop, monkeypatch):
         loop.wait_for_events(sleep)
     loop.transaction_layer.outbox = [(b"", PEER, 0, None)]
     loop.wait_for_events(sleep)
-    assert slept == [0.3, 0.2, IDLE_SECONDS, 0.05, BRIEF, 0], "each second something is looked at"
+    assert slept == [0.3, 0.2, HEARTBEAT_INTERVAL_S, 0.05, BRIEF, 0], (
+        "each second something is looked at"
+    )
     loop.transaction_layer.outbox, loop.max_sleep_s, now = [], 0.5, now + 0.4
     assert loop.poll_timeout_s() == 0.0, "to epoll less would be for ever"
 
@@ -496,7 +500,9 @@ def test_dns_queries_are_expired_only_while_any_is_pending(loop):
 def test_handler_runs_once_after_its_descriptor_was_readable(loop, world):
     calls: list[float] = []
     good, bad, other = (loop.wake_fd + n for n in (1, 2, 3))
-    loop.readable_handlers.update({good: lambda: calls.append(loop.worker.now), bad: lambda: 1 / 0})
+    loop.read_handler_by_fd.update(
+        {good: lambda: calls.append(loop.worker.now), bad: lambda: 1 / 0}
+    )
     events = [(fd, select.EPOLLIN) for fd in (good, bad, other)]
     assert loop.wait_for_events(lambda timeout, most: events) == events[2:]
     loop.run_iteration()

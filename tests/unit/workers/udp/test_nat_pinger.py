@@ -41,7 +41,7 @@ class Harness:
             self.world.deliver(REGISTER % (n, n, n, n, n), address("198.51.100.7:5060"))
         self.traffic = TrafficStats(world.counters)
         loop: Any = SimpleNamespace(
-            dispatcher=SimpleNamespace(keepalive_responses=None), traffic=self.traffic
+            dispatcher=SimpleNamespace(keepalive_responses=None), traffic_stats=self.traffic
         )
         self.dispatch = loop.dispatcher
         self.pinger = NatPinger(child, world.worker, loop)
@@ -95,7 +95,7 @@ def test_sole_worker_pings_all_phones_with_current_listeners_and_rules(harness):
     worker.registrar.rules = build_registrar_rules(harness.child)
     harness.pinged()
     assert (harness.pinged(), harness.listeners) == (PHONES, {1})
-    assert harness.pinger.pings.editor.rules is worker.registrar.rules
+    assert harness.pinger.ping_scheduler.location_editor.rules is worker.registrar.rules
 
 
 def test_ping_response_over_connection_is_not_counted_as_dropped(harness):
@@ -135,7 +135,10 @@ def test_anycast_nodes_mark_their_pings(harness, anycast, named):
     harness.pinged(1)
     harness.child.listeners = [address("192.0.2.1:5060")]
     (via,) = build_server_identity(harness.child).via_prefixes
-    assert (harness.pinger.pings.node_parameter, b";node=17" in via) == (named, anycast)
+    assert (harness.pinger.ping_scheduler.via_node_parameter, b";node=17" in via) == (
+        named,
+        anycast,
+    )
 
 
 def test_response_to_other_workers_ping_is_forwarded(harness):
@@ -170,7 +173,7 @@ def test_ping_response_received_by_other_worker_is_recorded(harness):
     harness.world.worker.internal_messages[InternalMessage.NAT_PING_RESPONSES](
         array("I", [one]).tobytes()
     )
-    assert harness.pinger.pings.record_ping_responses(
+    assert harness.pinger.ping_scheduler.record_ping_responses(
         [one, other], harness.world.worker.wall_ms
     ) == [one]
 

@@ -158,7 +158,7 @@ def test_naptr_and_srv_lead_to_addresses(loop, server):
     assert sorted(found[:2]) == [b"192.0.2.1:5070", b"192.0.2.2:5070"]
     assert found[2:] == [b"192.0.2.3:5060"]
     assert server.asked[:2] == [("example.com", "NAPTR"), ("_sip._udp.example.com", "SRV")]
-    assert (loop.resolver.queries, loop.resolver.failures) == (4, 0)
+    assert (loop.resolver.query_count, loop.resolver.failure_count) == (4, 0)
     assert loop.resolver.outstanding_query_count == 0
 
 
@@ -208,7 +208,7 @@ def test_answers_are_cached_for_their_ttl(loop, server):
     assert len(server.asked) == 1
     loop.clock.ahead = 61.0
     loop.resolver.resolve(b"h.example", 5061, b"", loop.found.append)
-    assert loop.resolver.queries == 2
+    assert loop.resolver.query_count == 2
     loop.run(2)
 
 
@@ -217,7 +217,7 @@ def test_nonexistent_name_is_cached(loop, server):
         assert loop.resolve(b"nobody.example", 5060) == []
         assert loop.failure == "no such host"
     assert server.asked == [("nobody.example", "A")]
-    assert loop.resolver.failures == 0
+    assert loop.resolver.failure_count == 0
 
 
 def test_negative_cache_expires_within_a_minute(loop, server):
@@ -267,7 +267,7 @@ def test_failing_nameserver_gives_lookup_failure(loop, server, fault):
     setattr(server, fault, {"h.example"})
     assert loop.resolve(b"h.example", 5060) == []
     assert loop.failure == "DNS timeout"
-    assert (loop.resolver.failures, loop.resolver.outstanding_query_count) == (1, 0)
+    assert (loop.resolver.failure_count, loop.resolver.outstanding_query_count) == (1, 0)
 
 
 def test_truncated_response_is_retried_over_tcp(make_loop, server):
@@ -335,7 +335,7 @@ def test_lookup_times_out_after_five_query_timeouts(server, make_loop):
         loop.tick()
     assert [len(located.targets) for located in loop.found] == [0, 0, 1]
     assert loop.resolve(b"h.example", 5060) == [b"192.0.2.1:5060"]
-    assert (loop.resolver.queries, loop.resolver.slow_query_count) == (1, 1)
+    assert (loop.resolver.query_count, loop.resolver.slow_query_count) == (1, 1)
 
 
 def test_all_overdue_lookups_expire_together(make_loop):

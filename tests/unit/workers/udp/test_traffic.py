@@ -131,8 +131,13 @@ def test_differences_are_added_and_gauges_set(child):
     layer.timers.fire_due(0.5)
     faults.table_full = 3
     tallies.publish_counts()
-    faults.table_full, faults.lock_timeouts, faults.corrupt, faults.conflicts = 5, 6, 7, 8
-    resolver.queries, resolver.slow_query_count, resolver.failures = 13, 11, 12
+    faults.table_full, faults.lock_timeouts, faults.corrupt_records, faults.commit_conflicts = (
+        5,
+        6,
+        7,
+        8,
+    )
+    resolver.query_count, resolver.slow_query_count, resolver.failure_count = 13, 11, 12
     tallies.publish_counts()
     tallies.publish_counts()
     found = {

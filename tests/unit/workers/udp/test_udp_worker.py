@@ -26,7 +26,7 @@ from proxy.core.local_names import ServerIdentity
 from proxy.core.pending import Pending
 from proxy.core.registry import Features
 from proxy.core.signing.signer import Signer
-from proxy.dialog.layout import LEG_LOST
+from proxy.dialog.layout import LEG_LOST_IN_CRASH
 from proxy.errors import ConfigError
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.auth.authentication import Authentication
@@ -53,7 +53,7 @@ from proxy.gateways.gateway import GatewayEntry
 from proxy.gateways.route_table import RouteTable
 from proxy.limits.counters import INBOX_FULL, RECEIVED_DATAGRAMS, TURNS
 from proxy.shm.changes import MAX_READERS
-from proxy.shm.gateway_table import DOWN
+from proxy.shm.gateway_table import IS_DOWN_FIELD
 from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.shm.table_ids import READER_STORAGE
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase, WorkerTable
@@ -83,7 +83,7 @@ from workers.tables.shared_files import open_shared_tables
 from workers.tables.users import ADDRESSES_LIST, DIALPLAN_LIST, DOMAINS_LIST
 from workers.testing.fake_worker import FakeWorker
 from workers.udp.authentication import ROWS_PER_STEP, setup_database_access
-from workers.udp.event_loop import IDLE_SECONDS
+from workers.udp.event_loop import HEARTBEAT_INTERVAL_S
 from workers.udp.gateways import GatewayUpdater
 from workers.udp.lifecycle import ACK_WAIT_S, WorkerLifecycle
 from workers.udp.media import MediaRelaySockets, MediaRelayUpdater
@@ -133,7 +133,7 @@ def test_the_resolver_knows_each_name_server_and_each_transport(child):
         listen_addresses=[address_with_transport(V4, each) for each in (TLS, TCP)]
     )
     resolver = create_resolver(child, lambda fd, readable, writable: None)
-    assert resolver._servers == ["127.0.0.2", "127.0.0.3"]
+    assert resolver._nameservers == ["127.0.0.2", "127.0.0.3"]
     assert resolver._transports == (UDP, TCP, TLS)
 
 
@@ -190,7 +190,7 @@ def test_reload_applies_media_relays_and_names_with_unchanged_gateways(child, tm
     worker.identity = ServerIdentity([V4], ())  # as after a reload
     follower.tick()
     assert worker.features.get(Gateways) is gateways
-    assert worker.identity.names == {(b"sbc.example.com", 5061): b"sbc.example.com:5061"}
+    assert worker.identity.advertised_names == {(b"sbc.example.com", 5061): b"sbc.example.com:5061"}
     assert [
         member.name for member in worker.features[MediaAnchor].relay_client.sets[0].members
     ] == ["192.0.2.8:2223"]
@@ -342,7 +342,11 @@ def stopping(states: list[TransactionState]) -> tuple[WorkerLifecycle, Any]:
     )
     lifecycle = WorkerLifecycle.__new__(WorkerLifecycle)
     lifecycle.worker, lifecycle.worker_table = worker, SimpleNamespace(is_stopping=True)  # type: ignore[assignment]
-    lifecycle.rejecting_since, lifecycle.last_invite_final_at, lifecycle.open_invite_count = (
+    (
+        lifecycle.reject_started_at,
+        lifecycle.last_final_invite_response_at,
+        lifecycle.open_invite_count,
+    ) = (
         100.0,
         0.0,
         0,
@@ -356,13 +360,13 @@ def test_newer_worker_at_predecessor_position_is_not_a_predecessor():
         places.init_slot(place, place + 1, WorkerCommand.DRAIN)
     dispatch = SimpleNamespace(set_draining_workers=lambda them: found.append(len(them)))
     lifecycle = WorkerLifecycle.__new__(WorkerLifecycle)
-    lifecycle.worker_table, lifecycle.worker_index, lifecycle.command = (
+    lifecycle.worker_table, lifecycle.worker_index, lifecycle.current_command = (
         places,
         1,
         WorkerCommand.SERVE,
     )
     lifecycle.draining_workers = [SimpleNamespace(worker_index=0)]  # type: ignore[list-item]
-    lifecycle.loop = SimpleNamespace(dispatcher=dispatch)  # type: ignore[assignment]
+    lifecycle.event_loop = SimpleNamespace(dispatcher=dispatch)  # type: ignore[assignment]
     lifecycle.on_worker_table_change()
     for order in (WorkerCommand.CLOSE, WorkerCommand.NO_WORKER):
         places.set_command(0, order)
@@ -499,7 +503,7 @@ def test_stored_request_is_orphaned_when_its_worker_or_node_is_gone():
     heir.child = SimpleNamespace(config=SimpleNamespace(node=SimpleNamespace(id=7)))
     heir.sharing_tag, heir.request_store = b"vip", SimpleNamespace(pid=os.getppid())
     found = []
-    for heir.cluster in (
+    for heir.cluster_state in (
         None,
         SimpleNamespace(is_responsible_for=lambda tag, node: (tag, node) in acts),
     ):
@@ -543,14 +547,14 @@ def test_replacement_worker_answers_stored_requests(child, tmp_path):
         assert (answer.status, answer.call_id) == (200, parse(ours[0]).call_id)
         with pytest.raises(BlockingIOError):
             harness.phone.recv(4_096)
-        heir.swept_at = core.worker.now
+        heir.last_expiry_sweep_at = core.worker.now
         counts = []
         for _ in range(2):
             heir.tick()
             counts.append(request_store.table.count)
             core.worker.set_time(core.worker.now + EXPIRY_SWEEP_INTERVAL_S, core.worker.wall_ms)
         assert counts == [4, 3]
-        assert (heir.swept_at + EXPIRY_SWEEP_INTERVAL_S, heir._expiry_cutoffs()[0]) == (
+        assert (heir.last_expiry_sweep_at + EXPIRY_SWEEP_INTERVAL_S, heir._expiry_cutoffs()[0]) == (
             core.worker.now,
             7,
         )
@@ -613,7 +617,9 @@ def test_ringing_leg_of_crashed_worker_is_marked_lost(child, tmp_path):
         ).resume_orphaned_requests()
         for invite in invites:
             dialog = harness.worker.worker.dialogs.match_invite(invite, invite.branch)
-            assert [leg.flags & LEG_LOST for leg in dialog.record().callees] == [LEG_LOST]
+            assert [leg.flags & LEG_LOST_IN_CRASH for leg in dialog.record().callees] == [
+                LEG_LOST_IN_CRASH
+            ]
         bridges = harness.worker.worker.features[CallTracker].bridge_manager
         assert bridges.resume_transfer.func is resume_transfer, "transfers are resumed too"
 
@@ -667,12 +673,16 @@ def test_register_gets_503_when_database_write_times_out(child, tmp_path):
             == worker.features[DelayedRegisterResponses].send_responses_once_stored
         )
         parked = worker.features.get(DelayedRegisterResponses)
-        assert (parked.reader, parked.wait_s, parked.limit) == (READER_STORAGE, 0.1, 77)
+        assert (parked.ring_reader_index, parked.max_wait_s, parked.max_queue_length) == (
+            READER_STORAGE,
+            0.1,
+            77,
+        )
         parked.counters.add(INBOX_FULL, 1)
         assert worker.counters.get(INBOX_FULL) == 1, "in its own row"
         assert harness.ask() == []
         harness.worker.worker.set_time(time.monotonic() + 2.0, time.time_ns() // 1_000_000)
-        assert harness.worker.max_sleep_s() == IDLE_SECONDS
+        assert harness.worker.max_sleep_s() == HEARTBEAT_INTERVAL_S
         (answer,) = wait_for(lambda: harness.ask(b"\r\n\r\n"))
     assert answer.status == 503
     assert answer.named(b"Retry-After")[0] == b"1", "not at once"
@@ -689,9 +699,9 @@ def test_a_worker_has_the_parts_that_its_settings_ask_for(child, tmp_path):
             True,
         )
         assert (PushNotifier in first.features, first.timer_c) == (True, 500.0)
-        assert (first.features.get(HomeNodeRouter), first.signer.key0) == (
+        assert (first.features.get(HomeNodeRouter), first.signer.mac_key0) == (
             None,
-            Signer(child.secret).key0,
+            Signer(child.secret).mac_key0,
         )
     sections = {"storage": storage, "nat": {"ping": 0}, "registrar": {"retry_after": 12}}
     with worker_with_settings(child, tmp_path / "two", **sections) as harness:
@@ -702,13 +712,13 @@ def test_a_worker_has_the_parts_that_its_settings_ask_for(child, tmp_path):
             in harness.worker.loop.timeout_checks,
         ) == (None, True)
         worker.set_time(time.monotonic() + 2.0, worker.wall_ms)
-        assert harness.worker.max_sleep_s() == IDLE_SECONDS
+        assert harness.worker.max_sleep_s() == HEARTBEAT_INTERVAL_S
         assert worker.registrar.table is not child.tables.location
         assert worker.features[SqlOnlyClient].retry_after == b"Retry-After: 12\r\n"
         assert harness.worker.storage_client.last_query_id >> 16 == os.getpid(), (
             "no predecessor's answers"
         )
-        assert worker.load_shedder.salt != first.load_shedder.salt, (
+        assert worker.load_shedder.hash_salt != first.load_shedder.hash_salt, (
             "what one refuses another may take"
         )
 
@@ -749,7 +759,7 @@ def test_cluster_worker_knows_home_nodes_and_anycast_peers(child, tmp_path):
         listener = SimpleNamespace(advertised_address=by_tcp)
         child.stream_tables = SimpleNamespace(listen_addresses=(by_tcp,), listeners=[listener])
         identity = build_server_identity(child)
-        assert (identity.routable_listeners(V4), identity.streams) == (
+        assert (identity.get_routable_listener_mask(V4), identity.stream_listeners) == (
             1 | 1 << FIRST_STREAM_LISTENER,
             (by_tcp,),
         )
@@ -764,7 +774,10 @@ def test_worker_uses_inbox_eventfd_and_shards_of_its_position(child, tmp_path):
         second = UdpWorker(child)
         assert (second.loop.wake_fd, second.loop.inbox.is_empty) == (99_999, False)
         assert second.loop.dispatcher.owns_call_id(b"any")
-        assert [each.listeners for each in second.lifecycle.draining_workers] == [(0, 1), (1, 0)]
+        assert [each.listener_number_map for each in second.lifecycle.draining_workers] == [
+            (0, 1),
+            (1, 0),
+        ]
         one, other = (each.fd for each in harness.worker.loop.sockets)
         both = [(each.fd, each.listener) for each in wrap_datagram_sockets([[], [one, other]])]
         assert both == [(one, 1), (other, 1)], "as when there are fewer workers than before"
@@ -917,7 +930,9 @@ def test_periodic_task_run_blocks_next_while_its_process_lives(child):
     for child.process_row in (5, 3, 0):  # the first row has no process
         works = create_task_scheduler(child, None)  # type: ignore[arg-type]
         found.append(
-            works._runs.try_begin_run(b"work", 1, 1_000 + len(found), works._is_process_alive)
+            works._shared_run_table.try_begin_run(
+                b"work", 1, 1_000 + len(found), works._is_process_alive
+            )
         )
     assert found == [True, True, False]
 
@@ -967,10 +982,10 @@ def test_gateways_and_relays_from_tables_are_used_within_a_second(child, tmp_pat
             )
         child.config = config
         assert [*worker.features[Gateways].sources.addresses_by_name()] == ["a"]
-        assert [*worker.features[MediaAnchor].relay_client.members] == ["192.0.2.7:2223"]
-        worker.features[MediaAnchor].playback_failed.add("192.0.2.7:2223")
+        assert [*worker.features[MediaAnchor].relay_client.relays_by_name] == ["192.0.2.7:2223"]
+        worker.features[MediaAnchor].relays_with_playback_error.add("192.0.2.7:2223")
         harness.worker.gateways.tick()
-        assert worker.features[MediaAnchor].playback_failed, (
+        assert worker.features[MediaAnchor].relays_with_playback_error, (
             "of which the log does not tell each second"
         )
         book.arena.close()
@@ -1024,7 +1039,7 @@ def test_media_relay_that_is_down_is_pinged(child, tmp_path, host):
         with worker_with_settings(child, tmp_path / "own", **sections) as harness:
             worker = harness.worker.worker
             child.tables.gateways.write_u32(
-                worker.features[MediaAnchor].relay_client.members[name].row, DOWN, 1
+                worker.features[MediaAnchor].relay_client.relays_by_name[name].row, IS_DOWN_FIELD, 1
             )
             harness.worker.loop.run_timers(worker.now + 1.0)
             ping, source = engine.recvfrom(999)
@@ -1036,9 +1051,9 @@ def test_media_relay_that_is_down_is_pinged(child, tmp_path, host):
             for fd, events in harness.worker.poller.poll(20):
                 harness.worker.on_socket_event(fd, events)
             assert not child.tables.gateways.read_u32(
-                worker.features[MediaAnchor].relay_client.members[name].row, DOWN
+                worker.features[MediaAnchor].relay_client.relays_by_name[name].row, IS_DOWN_FIELD
             )
-            for opened in harness.worker.media_relay_sockets.by_descriptor.values():
+            for opened in harness.worker.media_relay_sockets.socket_by_fd.values():
                 opened.close()
 
 
@@ -1060,13 +1075,13 @@ def test_foreign_sockets_are_watched_for_requested_events(child, tmp_path, pair)
     [
         ({"nat": {"ping": 0}}, 0.5),
         ({"nat": {"ping": 0}, "workers": {"slow_seconds": 1.0}}, 0.25),
-        ({"nat": {"ping": 30}}, IDLE_SECONDS),
+        ({"nat": {"ping": 30}}, HEARTBEAT_INTERVAL_S),
     ],
 )
 def test_worker_sleeps_longer_while_no_timer_is_pending(child, tmp_path, settings, seconds):
     with worker_with_settings(child, tmp_path / "own", **settings) as harness:
         harness.worker.loop.run_iteration()
-        assert harness.worker.max_sleep_s() > IDLE_SECONDS, "there is no phone to ping"
+        assert harness.worker.max_sleep_s() > HEARTBEAT_INTERVAL_S, "there is no phone to ping"
         assert harness.worker.loop.dispatcher.keepalive_responses == (
             [] if settings["nat"]["ping"] else None
         )
@@ -1084,4 +1099,9 @@ def test_worker_sleeps_longer_while_no_timer_is_pending(child, tmp_path, setting
         harness.worker.resolver.active_lookups.clear()
         harness.order(WorkerCommand.DRAIN)
         rests.append(harness.worker.max_sleep_s())
-    assert rests == [IDLE_SECONDS, IDLE_SECONDS, seconds, *[IDLE_SECONDS] * 3]
+    assert rests == [
+        HEARTBEAT_INTERVAL_S,
+        HEARTBEAT_INTERVAL_S,
+        seconds,
+        *[HEARTBEAT_INTERVAL_S] * 3,
+    ]

@@ -45,8 +45,8 @@ from workers.settings.routing import ResolverSettings
 from workers.settings.sections import Config
 from workers.settings.streams import StreamSettings
 from workers.tables.streams import StreamTables
-from workers.udp.event_loop import IDLE_SECONDS
-from workers.udp.lifecycle import RESPONSE_WAIT_S, reject_new_requests
+from workers.udp.event_loop import HEARTBEAT_INTERVAL_S
+from workers.udp.lifecycle import SHUTDOWN_RESPONSE_WAIT_S, reject_new_requests
 from workers.udp.process import UdpWorker, run
 from workers.udp.socket_filter import attach_socket_filter, build_shedding_filter
 
@@ -93,7 +93,7 @@ def test_worker_reads_sockets_once_told_to_serve(harness):
     assert [each.status for each in harness.ask()] == [200]
     assert harness.counted(ids.RECEIVED_DATAGRAMS) == 1
     harness.ask()
-    assert harness.worker.loop.waited_ns > 0, "in the kernel, until it was read"
+    assert harness.worker.loop.queue_delay_ns > 0, "in the kernel, until it was read"
     assert harness.worker.loop.last_received_at == harness.worker.worker.now
 
 
@@ -109,7 +109,7 @@ def test_worker_serves_until_told_to_leave_or_supervisor_exits(harness, is_told)
         assert child.tables.process_table.read_row(child.process_row).last_heartbeat_at
         for data in requests:
             worker.loop.inbox.push(0, phone.sockaddr, 0, data)
-        worker.resolver.queries += 2
+        worker.resolver.query_count += 2
         child._report_ready = lambda: beats.append(None)
         harness.places.set_command(0, WorkerCommand.EXIT)
         os.eventfd_write(child.stop_fd, 1)
@@ -285,11 +285,11 @@ def test_each_counter_is_incremented_once_per_request(harness):
 
 
 def test_worker_checks_overload_and_traces_each_second(harness):
-    harness.worker.worker.load_shedder.pressure = 0.4
+    harness.worker.worker.load_shedder.shed_fraction = 0.4
     harness.child.tables.traces.write(encode_traces([Trace(1, "page", STATUS_PAGE_COLLECTOR)]))
     harness.worker.loop.run_timers(1.0)
     assert harness.counted(ids.OVERLOADS) == 1
-    assert harness.worker.loop.traffic.tap is not None
+    assert harness.worker.loop.traffic_stats.tap is not None
 
 
 def test_worker_runs_periodic_tasks_while_serving_and_clears_old_filter(harness):
@@ -329,7 +329,7 @@ def test_sleeping_processes_are_woken_for_their_work(harness):
     assert len(tables.inbox(1).pop_batch(9)) == 1
     worker, request = harness.worker.worker, BYE.replace(b"of-before", b"%d" % theirs)
     assert not worker.features[PolicyServices].owns_call_id(b"%d" % theirs)
-    assert worker.hand_over(0, SOMEWHERE.sockaddr, request), "what needs state after all"
+    assert worker.hand_over_to_owner(0, SOMEWHERE.sockaddr, request), "what needs state after all"
     assert len(tables.inbox(1).pop_batch(9)) == 1
     for bell in bells:
         os.close(bell)
@@ -359,9 +359,9 @@ def test_reload_applies_all_policy_features_and_releases_old_policy(harness, tmp
     worker, core, file = harness.worker.worker, harness.worker.loop.core, tmp_path / "policy.py"
     file.write_bytes(LOGGING_POLICY)
     harness.child.policy_bytecode = compile_script(file)
-    before = harness.worker.script.namespace
+    before = harness.worker.policy_script.namespace
     harness.child.prepare_reload(harness.child)()
-    script = harness.worker.script
+    script = harness.worker.policy_script
     held = (
         worker.on_reply,
         worker.features[PolicyServices].find_password,
@@ -376,14 +376,14 @@ def test_reload_applies_all_policy_features_and_releases_old_policy(harness, tmp
     ) == (True, True, True)
     assert before
     harness.worker.loop.run_timers(worker.now + 1.0)
-    assert (before, harness.worker.old_scripts) == ({}, [])
+    assert (before, harness.worker.replaced_policy_scripts) == ({}, [])
 
 
 def test_old_policies_are_released_after_their_last_request(harness):
     worker, calls, names = harness.worker, [], []
     for _ in range(2):
-        calls.append(worker.script.on_request)  # the reference that a running request holds
-        names.append(worker.script.namespace)
+        calls.append(worker.policy_script.on_request)  # the reference that a running request holds
+        names.append(worker.policy_script.namespace)
         harness.child.prepare_reload(harness.child)()
     for second, left in enumerate(([True, True], [True, False], [False, False]), 1):
         worker.loop.run_timers(worker.worker.now + 2.0 * second)
@@ -408,7 +408,7 @@ def test_stopping_worker_rejects_new_requests_and_reports_when_empty(harness):
     harness.worker.transaction_layer.create_server_transaction(
         invite(), SOMEWHERE, 0, TransactionUser()
     )
-    for seconds in (0.0, RESPONSE_WAIT_S - 1.0, 1.0):
+    for seconds in (0.0, SHUTDOWN_RESPONSE_WAIT_S - 1.0, 1.0):
         worker.set_time(worker.now + seconds, worker.wall_ms)
         harness.worker.lifecycle.poll_command()
         phases.append(harness.places.phase(0))
@@ -526,8 +526,11 @@ def test_udp_size_limit_applies_only_with_tcp_listener(child, by, udp_bytes, lim
     child.stream_tables = StreamTables.open(child.config)
     with ExitStack() as open:
         worker = Harness(child, open).worker
-        large, flows = worker.worker.large_requests, child.stream_tables.flow_tables.tables[0]
-        assert (None if large is None else large.limit) == limit
+        large, flows = (
+            worker.worker.large_request_selector,
+            child.stream_tables.flow_tables.tables[0],
+        )
+        assert (None if large is None else large.max_udp_bytes) == limit
         assert worker.worker.flows is child.stream_tables.flow_tables
         assert worker.resolver._transports == (UDP, TCP if by == "tcp" else WS)
         assert InternalMessage.REQUEST_UNSENT in worker.worker.internal_messages
@@ -616,7 +619,7 @@ def test_dialog_update_blocked_by_lock_is_retried_later(harness, lines):
     table.arena.unlock(table.stripe_lock_offset(hashed))
     assert call.state == DialogState.UNCONFIRMED
     harness.worker.worker.set_time(harness.worker.worker.now + 2.0, harness.worker.worker.wall_ms)
-    assert harness.worker.max_sleep_s() == IDLE_SECONDS, "it does not sleep long over that"
+    assert harness.worker.max_sleep_s() == HEARTBEAT_INTERVAL_S, "it does not sleep long over that"
     harness.worker.loop.run_timers(harness.worker.worker.now + 1.0)
     assert call.state == DialogState.CONFIRMED_NA
     assert sum("dialog state changed" in line for line in lines) == 1
