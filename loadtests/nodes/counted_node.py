@@ -232,8 +232,8 @@ class NodeBenchmark(WorkerBenchmark):
             super().run_counted_iteration()
         while self._respond_to_rtpengine():
             self.counter.send_client_request(ValgrindCounter.TOGGLE)
-            for fd in self.udp.media_relay_sockets.socket_by_fd:
-                self.udp.on_socket_event(fd, select.EPOLLIN)
+            for read_responses in self.loop.read_handler_by_fd.values():
+                read_responses()
             self.loop.run_iteration()
             self.counter.send_client_request(ValgrindCounter.TOGGLE)
 

@@ -7,6 +7,7 @@ import itertools
 import mmap
 import os
 import re
+import select
 import socket
 from collections.abc import Callable
 from functools import partial
@@ -26,7 +27,7 @@ from workers.settings.storage import DialogSettings
 from workers.system.wakeups import ChangeRingReaders
 from workers.testing import policy_kit
 from workers.testing.fake_worker import WALL_MS, FakeWorker
-from workers.udp import event_loop
+from workers.udp import event_loop, loop_io
 from workers.udp.datagrams import DatagramSocket
 from workers.udp.dispatch import CallDispatcher
 
@@ -138,7 +139,14 @@ class WorkerBenchmark:
         sockets = [DatagramSocket(self.server.fileno(), 0)]
         readers = ChangeRingReaders(ring, [])
         loop = event_loop.WorkerEventLoop(
-            worker.core, sockets, dispatch, inbox, wake, readers, UnusedResolver()
+            worker.core,
+            sockets,
+            dispatch,
+            inbox,
+            wake,
+            readers,
+            UnusedResolver(),
+            loop_io.Poller(select.epoll()),
         )
         loop.sockets_being_read = loop.sockets
         return loop
@@ -152,7 +160,7 @@ class WorkerBenchmark:
             "thread_time": 0.0,
         }
         clock = {name: itertools.repeat(value).__next__ for name, value in read.items()}
-        event_loop.time = type("Clock", (), clock)  # type: ignore[attr-defined]
+        event_loop.time = loop_io.time = type("Clock", (), clock)  # type: ignore[attr-defined]
         if seconds > 1:
             self.counter.send_client_request(ValgrindCounter.TOGGLE)
             self.loop.run_timers(self.now)

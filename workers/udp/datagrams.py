@@ -17,8 +17,8 @@ from proxy.sip.address import Address, parse_address
 from proxy.sip.scanner import datagram_call_id_hash, is_stateless_request
 from proxy.transaction.layer import Transaction
 from workers.udp.dispatch import CallDispatcher
+from workers.udp.loop_io import BatchSocket, Incoming, Poller
 
-Incoming = tuple[int, bytes, int, bytes]
 Outgoing = tuple[bytes, Address, int, Transaction | None]
 
 BATCH_SIZE: Final = 64
@@ -46,16 +46,20 @@ def is_dropped_by_flood_guard(guard: FloodGuard, sockaddr: bytes, data: bytes) -
     return True
 
 
-class DatagramSocket:
+class SystemPoller(Poller):
+    """The `Poller` of a running worker; only its compiled version differs from the base class."""
+
+
+class DatagramSocket(BatchSocket):
     """One bound UDP socket of one worker."""
 
     def __init__(self, fd: int, listener: int) -> None:
         self.fd = fd
         self.listener = listener
-        self.guard: FloodGuard | None = None
+        self.guard = None
         self.anycast_router: Any = None
         self.waited_ns = 0
-        self.last_send_errno = 0  # errno of the last failed send
+        self.last_send_errno = 0
         self._full_batches = 0
         self._socket = socket.socket(fileno=fd)
         self._socket.setsockopt(socket.SOL_SOCKET, SO_TIMESTAMPNS, 1)
@@ -69,7 +73,7 @@ class DatagramSocket:
         now_ns: int,
         max_wait_ns: int,
         batch: list[Incoming],
-        limit: int = BATCH_SIZE,
+        limit: int,
     ) -> int:
         """Receive up to `limit` datagrams and return how many were read.
 

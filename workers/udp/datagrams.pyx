@@ -8,6 +8,7 @@ Call-ID: if another worker owns it, the bytes go to that worker's inbox.
 A worker has one thread, so it holds the GIL during system calls.
 """
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
+from cpython.exc cimport PyErr_CheckSignals
 from libc.errno cimport EAGAIN, ECONNREFUSED, EINTR, errno
 from libc.stdint cimport int64_t, uint16_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free
@@ -19,6 +20,7 @@ from proxy.sip.address cimport Address
 from proxy.sip.scanner cimport datagram_call_id_hash, is_stateless_request
 from proxy.transaction.layer cimport Transaction
 from workers.udp.dispatch cimport CallDispatcher
+from workers.udp.loop_io cimport BatchSocket, Poller
 
 import os
 
@@ -60,6 +62,22 @@ cdef extern from "time.h":
     struct timespec:
         int64_t tv_sec
         int64_t tv_nsec
+    int clock_gettime(int clock, timespec *time)
+    int CLOCK_MONOTONIC, CLOCK_REALTIME
+
+cdef extern from "sys/epoll.h" nogil:
+    ctypedef union epoll_data_t:
+        int fd
+    struct epoll_event:
+        uint32_t events
+        epoll_data_t data
+    int epoll_wait(int fd, epoll_event *events, int count, int timeout_ms)
+
+cdef extern from "Python.h":
+    ctypedef struct PyThreadState:
+        PyThreadState *prev
+        PyThreadState *next
+    PyThreadState *PyThreadState_Get()
 
 cdef extern from "poll.h":
     struct pollfd:
@@ -71,6 +89,7 @@ cdef extern from "poll.h":
 
 cdef enum:
     BATCH_SIZE = 64
+    MAX_EPOLL_EVENTS = 16  # as in loop_io.py
     ROOM = 65536 + 1088  # not a power of two, or all buffers would share a few cache lines
     RUN = 64  # UDP_MAX_SEGMENTS of every kernel that has the option
     RUN_BYTES = 60000
@@ -135,13 +154,49 @@ cdef uint64_t source_number(const unsigned char *sockaddr) noexcept:
     return number
 
 
-cdef class DatagramSocket:
+cdef class SystemPoller(Poller):
+    """A `Poller` that calls the C library directly."""
+    cdef int epoll_fd
+
+    def __init__(self, epoll):
+        Poller.__init__(self, epoll)
+        self.epoll_fd = epoll.fileno()
+
+    cpdef int wait(self, double timeout_s) except -1:
+        cdef epoll_event events[MAX_EPOLL_EVENTS]
+        cdef int count, i
+        cdef int timeout_ms = <int>(timeout_s * 1000 + 0.999)
+        cdef PyThreadState *thread = PyThreadState_Get()
+        if thread.prev == NULL and thread.next == NULL:
+            count = epoll_wait(self.epoll_fd, events, MAX_EPOLL_EVENTS, timeout_ms)
+        else:  # the policy has started a thread
+            with nogil:
+                count = epoll_wait(self.epoll_fd, events, MAX_EPOLL_EVENTS, timeout_ms)
+        if count < 0:
+            if errno != EINTR:
+                raise OSError(errno, os.strerror(errno))
+            PyErr_CheckSignals()
+            return 0
+        for i in range(count):
+            self.ready_fds[i] = events[i].data.fd
+            self.ready_masks[i] = events[i].events
+        return count
+
+    cpdef double monotonic(self) except? -1:
+        cdef timespec now
+        clock_gettime(CLOCK_MONOTONIC, &now)
+        return <double>(now.tv_sec * 1000000000 + now.tv_nsec) / 1e9
+
+    cpdef int64_t wall_ns(self) except? -1:
+        cdef timespec now
+        clock_gettime(CLOCK_REALTIME, &now)
+        return now.tv_sec * 1000000000 + now.tv_nsec
+
+
+cdef class DatagramSocket(BatchSocket):
     """One bound UDP socket of one worker."""
-    cdef readonly int fd
-    cdef readonly int listener
     cdef public int plain  # datagrams to send singly before segmentation is tried again
     cdef int refusals  # segmentation failures since the last success
-    cdef readonly int last_send_errno  # errno of the last failed send
     cdef mmsghdr *incoming
     cdef mmsghdr *outgoing
     cdef iovec *into
@@ -150,12 +205,10 @@ cdef class DatagramSocket:
     cdef char *buffers
     cdef char *controls
     cdef bytes last_source
-    cdef public FloodGuard guard
     cdef public object anycast_router  # intercepts datagrams that belong to another anycast node
     cdef int full_batches
     cdef int written  # headers of `incoming` whose length the kernel may have changed
     cdef char *stamp
-    cdef readonly int64_t waited_ns
 
     def __cinit__(self, int fd, int listener):
         self.fd = fd
@@ -195,10 +248,9 @@ cdef class DatagramSocket:
         free(self.controls)
         free(self.stamp)
 
-    def receive(
-        self, CallDispatcher dispatch, int64_t now_ns, int64_t max_wait_ns, list batch,
-        int limit=BATCH_SIZE,
-    ):
+    cpdef int receive(
+        self, CallDispatcher dispatch, int64_t now_ns, int64_t max_wait_ns, list batch, int limit
+    ) except -1:
         """Receive up to `limit` datagrams and return the number read.
 
         This worker's datagrams are appended to `batch` as (listener, sockaddr, received_ns, data),
@@ -293,7 +345,7 @@ cdef class DatagramSocket:
             raise OSError(errno, os.strerror(errno))
         return values[MEMINFO_DROPS]
 
-    def send(self, list outbox, list failed):
+    cpdef send(self, list outbox, list failed):
         """Send (data, address, listener, transaction) entries, keeping each call's order.
 
         Entries that fail permanently are appended to `failed`. A full send buffer is waited for at

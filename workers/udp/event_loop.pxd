@@ -7,13 +7,14 @@ from proxy.shm.inbox cimport Inbox
 from proxy.shm.process_table cimport Counters
 from proxy.transaction.layer cimport Transaction, TransactionLayer
 from workers.udp.dispatch cimport CallDispatcher
+from workers.udp.loop_io cimport BatchSocket, Poller
 from workers.udp.stream_sender cimport StreamSender
 from workers.udp.traffic cimport TrafficStats
 from workers.system.wakeups cimport ChangeRingReaders
 
 cdef int HANDED_IN, INBOX_WAKEUPS, NEIGHBOUR_DATAGRAMS, RECEIVED_DATAGRAMS
 cdef int SEND_ERRORS, SENT_DATAGRAMS, STALE_DATAGRAMS, TURNS
-cdef int MAX_BATCH_DATAGRAMS, MAX_EPOLL_EVENTS, TRANSPORT_ERROR
+cdef int MAX_BATCH_DATAGRAMS, NOT_POLLED, TRANSPORT_ERROR
 cdef double TIMER_SLACK_S, KEEPALIVE_BATCH_SLEEP_S, TIMEOUT_CHECK_INTERVAL_S, ONE_SECOND_S
 cdef double DISCARD_QUEUES_AFTER_STALL_S
 cdef double BUSY_POLL_INTERVAL_S, LONG_ITERATION_S, _HEARTBEAT_INTERVAL_S
@@ -27,14 +28,15 @@ cdef class WorkerEventLoop:
     cdef readonly Counters counters
     cdef readonly list sockets
     cdef public list sockets_being_read
-    cdef public dict socket_by_fd
-    cdef list ready_sockets
+    cdef public Poller poller
+    cdef int ready_count
     cdef readonly dict socket_by_listener
     cdef readonly CallDispatcher dispatcher
     cdef readonly Inbox inbox
     cdef readonly int wake_fd
     cdef readonly ChangeRingReaders change_ring_readers
     cdef readonly object resolver
+    cdef dict dns_lookups, dns_queries
     cdef readonly FloodGuard flood_guard
     cdef readonly list timeout_checks
     cdef double next_timeout_check_at
@@ -59,17 +61,19 @@ cdef class WorkerEventLoop:
     cdef public list ready_neighbour_sockets
     cdef readonly dict read_handler_by_fd
     cdef list ready_read_handlers
-    @cython.locals(ready=list, now=double, is_due=bint)
-    cpdef list run_until_event(self, object poll, double last_heartbeat_at)
+    @cython.locals(others=list, now=double)
+    cpdef list run_until_event(self, double last_heartbeat_at)
     @cython.locals(batch=list, count=Py_ssize_t, is_full=bint, handed_in=list, stalled_s=double,
-                   received_ns="long long", handed_ns="long long", finished_at=double)
+                   received_ns="long long", handed_ns="long long", took_s=double)
     cpdef bint run_iteration(self) except *
     cdef _run_ready_handlers(self)
     @cython.locals(pongs=Py_ssize_t)
     cdef _plan_keepalive_batching(self, Py_ssize_t count, bint has_backlog)
     @cython.locals(count=Py_ssize_t, received=Py_ssize_t, now=double, max_wait_ns="long long",
-                   reading=list)
+                   sock=BatchSocket)
     cdef Py_ssize_t receive_batch(self, long long now_ns, list batch) except -1
+    @cython.locals(index=int)
+    cdef bint _may_be_readable(self, BatchSocket sock) except -1
     cdef _record_queue_delay(self, long long waited_ns, bint is_full)
     @cython.locals(before=double, took=double)
     cdef _adapt_batch_size(self, bint is_full)
@@ -77,20 +81,23 @@ cdef class WorkerEventLoop:
     cdef _report_queue_delay(self, long long now_ns)
     @cython.locals(wall_ns="long long")
     cdef long long _update_clocks(self) except? 0
-    @cython.locals(count=Py_ssize_t)
+    @cython.locals(count=Py_ssize_t, sock=BatchSocket)
     cdef Py_ssize_t _read_neighbour_sockets(
         self, long long now_ns, long long max_wait_ns, list batch
     ) except -1
     @cython.locals(count=Py_ssize_t)
     cdef _discard_stale_datagrams(self, double stalled_s)
     cpdef run_timers(self, double now)
-    @cython.locals(outbox=list, datagrams=list, failed=list)
+    @cython.locals(outbox=list, datagrams=list, failed=list, sender=BatchSocket)
     cpdef send_outbox(self)
     @cython.locals(transaction=Transaction)
     cpdef on_send_failures(self, list failed)
-    cpdef list wait_for_events(self, object poll)
-    @cython.locals(others=list, event=tuple)
-    cdef list _record_readable_fds(self, list events)
+    @cython.locals(others=list)
+    cpdef list wait_for_events(self)
+    @cython.locals(others=list, index=int, fd=int)
+    cdef list _poll(self, double timeout_s)
+    @cython.locals(sock=BatchSocket)
+    cdef bint _is_socket_being_read(self, int fd) except -1
     @cython.locals(wait=double, now=double)
     cpdef double poll_timeout_s(self) except *
 

@@ -29,20 +29,19 @@ from proxy.sip.address import Address
 from proxy.transaction.layer import OutboxEntry
 from proxy.transaction.states import Stimulus
 from workers.system.wakeups import ChangeRingReaders
+from workers.udp.loop_io import BatchSocket, Incoming, Poller
 from workers.udp.stream_sender import StreamSender
 from workers.udp.traffic import TrafficStats
 
 if TYPE_CHECKING:
-    from workers.udp.datagrams import DatagramSocket, Incoming
+    from workers.udp.datagrams import DatagramSocket
     from workers.udp.dispatch import CallDispatcher
     from workers.udp.draining import DrainingCallPublisher
     from workers.udp.resolver import DnsResolver
 
 EpollEvent = tuple[int, int]  # a descriptor and its epoll event mask
 
-EpollFunction = Callable[[float, int], list[EpollEvent]]  # epoll.poll
 MAX_BATCH_DATAGRAMS = 64
-MAX_EPOLL_EVENTS = 16  # per epoll call; the default allocates room for a thousand each time
 MIN_BATCH_DATAGRAMS = 8  # minimum batch size, however slow each message is
 LONG_ITERATION_S = 0.002  # seconds of work after which responses should be sent
 HEARTBEAT_INTERVAL_S = 0.1  # maximum sleep between heartbeats while the worker is busy
@@ -54,6 +53,7 @@ KEEPALIVE_BATCH_SLEEP_S = 0.002
 TIMEOUT_CHECK_INTERVAL_S = 0.05  # seconds between timeout checks
 TIMER_SLACK_S = 0.01  # seconds that timers may be delayed to share a wake-up
 BUSY_POLL_INTERVAL_S = 0.005  # poll interval for DNS and media relay sockets under constant load
+NOT_POLLED = -1
 LOGGED_MESSAGE_BYTES = 80  # bytes of a message shown in the log
 TRANSPORT_ERROR = int(Stimulus.TRANSPORT_ERROR)
 
@@ -70,6 +70,7 @@ class WorkerEventLoop:
         wake_fd: int,
         change_ring_readers: ChangeRingReaders,
         resolver: DnsResolver,
+        poller: Poller,
     ) -> None:
         self.core = core
         self.worker = core.worker
@@ -77,15 +78,15 @@ class WorkerEventLoop:
         self.counters = core.worker.counters
         self.sockets = sockets
         self.sockets_being_read: list[DatagramSocket] = []  # the sockets currently being read
-        self.socket_by_fd: dict[int, DatagramSocket] = {}  # the same sockets, by descriptor
-        # sockets that epoll found readable; None if not polled
-        self.ready_sockets: list[DatagramSocket] | None = None
+        self.poller = poller
+        self.ready_count = NOT_POLLED  # events in the poller that the next iteration is to handle
         self.socket_by_listener = {sock.listener: sock for sock in reversed(sockets)}
         self.dispatcher = dispatcher
         self.inbox = inbox
         self.wake_fd = wake_fd
         self.change_ring_readers = change_ring_readers
         self.resolver = resolver
+        self.dns_lookups, self.dns_queries = resolver.active_lookups, resolver.lookups_by_query
         # the next worker's sockets, read when epoll reports them
         self.neighbour_sockets: dict[int, DatagramSocket] = {}
         # the next worker's sockets that were found readable
@@ -121,7 +122,7 @@ class WorkerEventLoop:
         self.batch_size = MAX_BATCH_DATAGRAMS  # current batch size
         self.cpu_time_at_full_batch = 0.0  # CPU time after the last full batch
 
-    def run_until_event(self, poll: EpollFunction, last_heartbeat_at: float) -> list[EpollEvent]:
+    def run_until_event(self, last_heartbeat_at: float) -> list[EpollEvent]:
         """Run the event loop until an unrelated epoll event arrives or a heartbeat is due.
 
         Return the events that this loop does not handle; the caller must run an iteration after
@@ -129,18 +130,17 @@ class WorkerEventLoop:
         `last_heartbeat_at`.
         """
         while True:
-            ready = [] if self.has_backlog else self.wait_for_events(poll)
+            others = None if self.has_backlog else self.wait_for_events()
             now = self.worker.now
-            is_due = now >= self.next_busy_poll_at and not ready
-            if is_due and (self.has_backlog or not self.inbox.is_empty):
+            if self.ready_count == NOT_POLLED and now >= self.next_busy_poll_at:
                 # Under overload the queues never empty, so epoll would never be polled.
                 self.next_busy_poll_at = now + BUSY_POLL_INTERVAL_S
-                ready = self._record_readable_fds(poll(0, MAX_EPOLL_EVENTS))
-            if ready:
-                return ready
+                others = self._poll(0.0)
+            if others is not None:
+                return others
             self.run_iteration()
             if self.worker.now - last_heartbeat_at >= _HEARTBEAT_INTERVAL_S:
-                return ready
+                return []
 
     def run_iteration(self) -> bool:
         """Run one loop iteration: receive and route messages, fire timers and send. Return True if
@@ -192,10 +192,8 @@ class WorkerEventLoop:
             self.last_received_at = self.last_iteration_at
             self.counters.add(RECEIVED_DATAGRAMS, count)
             self.counters.add(TURNS, 1)
-            finished_at = time.monotonic()
-            self.traffic_stats.record_latency(
-                self.queue_delay_ns, int((finished_at - self.worker.now) * 1e9)
-            )
+            took_s = self.poller.monotonic() - self.worker.now
+            self.traffic_stats.record_latency(self.queue_delay_ns, int(took_s * 1e9))
         self._adapt_batch_size(self.backlog_delay_ns > 0)
         return is_full
 
@@ -250,13 +248,14 @@ class WorkerEventLoop:
         max_wait_ns = int((now - self.sockets_emptied_at) * 1e9)
         count = 0
         self.queue_delay_ns = self.backlog_delay_ns = 0
-        reading = self.sockets_being_read if self.ready_sockets is None else self.ready_sockets
-        self.ready_sockets = None
-        for sock in reading:
+        for sock in self.sockets_being_read:
+            if not self._may_be_readable(sock):
+                continue
             received = sock.receive(self.dispatcher, now_ns, max_wait_ns, batch, self.batch_size)
             if received:
                 count += received
                 self._record_queue_delay(sock.waited_ns, received == self.batch_size)
+        self.ready_count = NOT_POLLED
         if self.backlog_delay_ns == 0:
             self.sockets_emptied_at = now
         if self.ready_neighbour_sockets:
@@ -264,6 +263,13 @@ class WorkerEventLoop:
         if len(batch) < count:
             self.dispatcher.wake_sleeping_workers()
         return count
+
+    def _may_be_readable(self, sock: BatchSocket) -> bool:
+        """Return False if epoll has just been polled and has not reported this socket."""
+        for index in range(self.ready_count):
+            if self.poller.ready_fds[index] == sock.fd:
+                return True
+        return self.ready_count == NOT_POLLED
 
     def _record_queue_delay(self, waited_ns: int, is_full: bool) -> None:
         """Record how long the oldest message of a received batch had been queued.
@@ -290,7 +296,7 @@ class WorkerEventLoop:
         """
         count = 0
         for sock in self.ready_neighbour_sockets:
-            count += sock.receive(self.dispatcher, now_ns, max_wait_ns, batch)
+            count += sock.receive(self.dispatcher, now_ns, max_wait_ns, batch, MAX_BATCH_DATAGRAMS)
         self.ready_neighbour_sockets = []
         self.counters.add(NEIGHBOUR_DATAGRAMS, count)
         return count
@@ -315,8 +321,8 @@ class WorkerEventLoop:
 
     def _update_clocks(self) -> int:
         """Update the worker's and the flood guard's clocks; return the wall time in nanoseconds."""
-        wall_ns = time.time_ns()
-        self.worker.set_time(time.monotonic(), wall_ns // 1_000_000)
+        wall_ns = self.poller.wall_ns()
+        self.worker.set_time(self.poller.monotonic(), wall_ns // 1_000_000)
         if self.flood_guard is not None:
             self.flood_guard.now_ms = int(self.worker.now * 1_000)
         return wall_ns
@@ -328,7 +334,7 @@ class WorkerEventLoop:
         try:
             if now >= self.transaction_layer.timers.next_wakeup_time():
                 self.transaction_layer.timers.fire_due(now)
-            if self.resolver.active_lookups or self.resolver.lookups_by_query:
+            if self.dns_lookups or self.dns_queries:
                 self.resolver.process_timeouts()
             if now >= self.next_timeout_check_at:
                 self.next_timeout_check_at = now + TIMEOUT_CHECK_INTERVAL_S
@@ -354,7 +360,8 @@ class WorkerEventLoop:
             else self.stream_sender.send_requests(outbox, failed)
         )
         if len(self.socket_by_listener) == 1:
-            self.sockets[0].send(datagrams, failed)
+            sender = self.sockets[0]
+            sender.send(datagrams, failed)
         else:
             for listener, sender in self.socket_by_listener.items():
                 sender.send([entry for entry in datagrams if entry[2] == listener], failed)
@@ -393,43 +400,49 @@ class WorkerEventLoop:
         sock = self.socket_by_listener.get(listener, self.sockets[0])
         return os.strerror(sock.last_send_errno)
 
-    def wait_for_events(self, poll: EpollFunction) -> list[EpollEvent]:
-        """Sleep in `poll` until an event arrives; return the events this loop does not handle."""
+    def wait_for_events(self) -> list[EpollEvent] | None:
+        """Sleep until an event arrives; return the events this loop does not handle, if any."""
         if self.may_sleep_for_keepalives:
             self.may_sleep_for_keepalives = False
             time.sleep(KEEPALIVE_BATCH_SLEEP_S)
         if not self.inbox.request_wakeup():
-            return []
-        ready = poll(self.poll_timeout_s(), MAX_EPOLL_EVENTS)
+            return None
+        others = self._poll(self.poll_timeout_s())
         self.max_sleep_s = _HEARTBEAT_INTERVAL_S
         self.inbox.cancel_wakeup_request()
-        return self._record_readable_fds(ready)
+        return others
 
-    def _record_readable_fds(self, events: list[EpollEvent]) -> list[EpollEvent]:
-        """Note which of this loop's descriptors are readable; return the other events."""
-        self.ready_sockets = []
-        others: list[EpollEvent] = []
-        for event in events:
-            fd = event[0]
-            sock = self.socket_by_fd.get(fd)
-            if sock is not None:
-                self.ready_sockets.append(sock)
-            elif fd == self.wake_fd:
+    def _poll(self, timeout_s: float) -> list[EpollEvent] | None:
+        """Note which of this loop's descriptors are readable; return the other events, if any."""
+        self.ready_count = self.poller.wait(timeout_s)
+        others: list[EpollEvent] | None = None
+        for index in range(self.ready_count):
+            fd = self.poller.ready_fds[index]
+            if self._is_socket_being_read(fd):
+                continue
+            if fd == self.wake_fd:
                 self.counters.add(INBOX_WAKEUPS, 1)
-            elif fd in self.neighbour_sockets:
-                self.ready_neighbour_sockets.append(self.neighbour_sockets[fd])
             elif fd in self.read_handler_by_fd:
                 self.ready_read_handlers.append(self.read_handler_by_fd[fd])
+            elif fd in self.neighbour_sockets:
+                self.ready_neighbour_sockets.append(self.neighbour_sockets[fd])
             else:
-                others.append(event)
+                others = others or []
+                others.append((fd, self.poller.ready_masks[index]))
         return others
+
+    def _is_socket_being_read(self, fd: int) -> bool:
+        for sock in self.sockets_being_read:  # noqa: SIM110 - Cython cannot type a generator
+            if sock.fd == fd:
+                return True
+        return False
 
     def poll_timeout_s(self) -> float:
         """Return how long the worker may sleep, in seconds."""
         if self.transaction_layer.outbox:  # messages caused by a failed send
             return 0.0
         wait = self.max_sleep_s
-        now = time.monotonic()
+        now = self.poller.monotonic()
         if wait > _HEARTBEAT_INTERVAL_S:
             wait = min(wait, self.next_second_tick_at - now)
         # delay timers slightly: a message will probably wake the worker anyway

@@ -150,14 +150,14 @@ class WorkerLifecycle:
 
     def _set_read_sockets(self, sockets: list[Any]) -> None:
         """Make the worker read from these sockets and no others, by updating the epoll set."""
-        wanted_fds = {socket.fd: socket for socket in sockets}
-        before = self.event_loop.socket_by_fd
-        for fd in before.keys() - wanted_fds.keys():
+        wanted_fds = {socket.fd for socket in sockets}
+        before = {socket.fd for socket in self.event_loop.sockets_being_read}
+        for fd in before - wanted_fds:
             self.poller.unregister(fd)
-        for fd in wanted_fds.keys() - before.keys():
+        for fd in wanted_fds - before:
             # the kernel wakes only one of the sleeping readers (neighbours.py)
             self.poller.register(fd, select.EPOLLIN | select.EPOLLEXCLUSIVE)
-        self.event_loop.sockets_being_read, self.event_loop.socket_by_fd = sockets, wanted_fds
+        self.event_loop.sockets_being_read = sockets
 
     def _drain(self) -> None:
         """Start draining: hand this worker's sockets to the new workers and keep handling only the

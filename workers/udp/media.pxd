@@ -8,4 +8,4 @@ cdef class MediaRelaySockets:
     cdef bytearray _buffer
     cpdef send(self, str relay_address, bytes datagram)
     @cython.locals(_=int, size=Py_ssize_t, p="const unsigned char *")
-    cpdef receive(self, object fd, object media, object core)
+    cpdef receive(self, object fd, object client, object core)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import socket
 import time
+from collections.abc import Callable
 from typing import Final
 
 from proxy.cluster.destinations import GatewayStateStore
@@ -25,7 +26,6 @@ from workers.runtime.media_relays import (
 )
 from workers.settings.media import NG_PORT
 from workers.settings.value_types import parse_endpoint
-from workers.udp.resolver import SocketWatcher
 
 MAX_RESPONSES_PER_READ: Final = 64  # maximum responses read in one go
 RECEIVE_BUFFER_BYTES: Final = 1 << 20  # the kernel caps it at net.core.rmem_max
@@ -34,7 +34,7 @@ RECEIVE_BUFFER_BYTES: Final = 1 << 20  # the kernel caps it at net.core.rmem_max
 class MediaRelaySockets:
     """Connected UDP sockets to media relays, so that only the relays' datagrams are received."""
 
-    def __init__(self, watch: SocketWatcher) -> None:
+    def __init__(self, watch: Callable[[int], None]) -> None:
         self._watch_socket = watch
         self._socket_by_relay_address: dict[str, socket.socket] = {}
         self.socket_by_fd: dict[int, socket.socket] = {}
@@ -61,12 +61,12 @@ class MediaRelaySockets:
             opened.close()
             raise
         self._socket_by_relay_address[relay_address] = self.socket_by_fd[opened.fileno()] = opened
-        self._watch_socket(opened.fileno(), True, False)
+        self._watch_socket(opened.fileno())
         return opened
 
-    def receive(self, fd: int, media: MediaAnchor, core: ProxyCore) -> None:
+    def receive(self, fd: int, client: MediaRelayClient, core: ProxyCore) -> None:
         """Read and process a media relay's responses; an exception affects only that response."""
-        client, p = media.relay_client, self._buffer
+        p = self._buffer
         for _ in range(MAX_RESPONSES_PER_READ):
             try:
                 size = self.socket_by_fd[fd].recv_into(self._buffer)

@@ -53,11 +53,12 @@ from workers.system.memory import MemoryTrimmer
 from workers.tables.location import create_private_location
 from workers.udp.authentication import setup_database_access
 from workers.udp.counter_publisher import WorkerCounterPublisher
-from workers.udp.datagrams import DatagramSocket
+from workers.udp.datagrams import DatagramSocket, SystemPoller
 from workers.udp.dispatch import CallDispatcher, DrainingWorker
 from workers.udp.event_loop import HEARTBEAT_INTERVAL_S, WorkerEventLoop
 from workers.udp.gateways import GatewayUpdater
 from workers.udp.lifecycle import WorkerLifecycle
+from workers.udp.loop_io import Poller
 from workers.udp.media import MediaRelaySockets, MediaRelayUpdater
 from workers.udp.nat_pinger import NatPinger
 from workers.udp.neighbours import NextWorkerSocketWatcher
@@ -80,9 +81,12 @@ MAX_DEFERRED_DATAGRAMS = 1_000  # datagrams from other workers buffered during s
 
 
 class UdpWorker:
-    """One UDP worker: its sockets, inbox, timers, proxy core and main loop."""
+    """One UDP worker: its sockets, inbox, timers, proxy core and main loop.
 
-    def __init__(self, child: ChildProcessContext) -> None:
+    With the default `poller_class`, a simulation can replace the clocks of the `time` module.
+    """
+
+    def __init__(self, child: ChildProcessContext, poller_class: type[Poller] = Poller) -> None:
         self.child = child
         revision = WorkerConfigRevision(child, load_initial_policy(child))
         counters = child.tables.process_table.counters(child.process_row)
@@ -118,6 +122,7 @@ class UdpWorker:
             child.inbox_eventfds[child.index],
             child.change_ring_readers,
             self.resolver,
+            poller_class(self.poller),
         )
         self.counter_publisher = WorkerCounterPublisher(
             counters,
@@ -184,11 +189,19 @@ class UdpWorker:
 
     def _setup_media_relays(self) -> None:
         """Set up the media relay sockets and updater; requires dialog tracking."""
-        self.media_relay_sockets = MediaRelaySockets(self.watch_socket)
+        self.media_relay_sockets = MediaRelaySockets(self._watch_media_relay_socket)
         self.engines: MediaRelayUpdater | None = None
         if CallTracker in self.worker.features:
             self.engines = MediaRelayUpdater(self.child, self.worker, self.media_relay_sockets)
             self.loop.once_per_second_tasks.append(self.engines.tick)
+
+    def _watch_media_relay_socket(self, fd: int) -> None:
+        """Have the event loop read a new media relay socket."""
+        client = self.worker.features[MediaAnchor].relay_client
+        self.loop.read_handler_by_fd[fd] = partial(
+            self.media_relay_sockets.receive, fd, client, self.loop.core
+        )
+        self.poller.register(fd, select.EPOLLIN)
 
     def _setup_contact_reachability(self) -> None:
         """Set up the features that reach phones behind NAT, on other nodes or by push.
@@ -321,7 +334,7 @@ class UdpWorker:
                 if not stays:
                     return self.finish_and_exit()
                 loop.max_sleep_s = self.max_sleep_s()
-            ready = loop.run_until_event(self.poller.poll, last_checked_at)
+            ready = loop.run_until_event(last_checked_at)
             for fd, events in ready:
                 if fd == child.parent_fd:
                     return 0
@@ -352,18 +365,14 @@ class UdpWorker:
         return min(LONG_IDLE_SLEEP_S, config.workers.slow_seconds / 4)
 
     def on_socket_event(self, fd: int, events: int) -> None:
-        """Handle an epoll event on a DNS or media relay socket."""
+        """Handle an epoll event on a DNS socket."""
         self.worker.set_time(time.monotonic(), time.time_ns() // 1_000_000)
-        media = self.worker.features.get(MediaAnchor)
-        if media is not None and fd in self.media_relay_sockets.socket_by_fd:
-            self.media_relay_sockets.receive(fd, media, self.loop.core)
-        else:
-            # Socket errors, such as ECONNREFUSED, are consumed by reading.
-            readable, writable = bool(events & ~select.EPOLLOUT), bool(events & select.EPOLLOUT)
-            try:
-                self.resolver.process_ready_socket(fd, readable, writable)
-            except Exception as error:  # noqa: BLE001 - one request must not end a worker
-                self.loop.core.log_internal_error(error)
+        # Socket errors, such as ECONNREFUSED, are consumed by reading.
+        readable, writable = bool(events & ~select.EPOLLOUT), bool(events & select.EPOLLOUT)
+        try:
+            self.resolver.process_ready_socket(fd, readable, writable)
+        except Exception as error:  # noqa: BLE001 - one request must not end a worker
+            self.loop.core.log_internal_error(error)
 
     def wait_for_initial_data(self) -> None:
         """Wait at start-up for the database lists and gateways, deferring SIP messages."""
@@ -418,7 +427,7 @@ class UdpWorker:
             )
 
     def watch_socket(self, fd: int, readable: bool, writable: bool) -> None:
-        """Add, modify or remove a DNS or media relay socket in the epoll set."""
+        """Add, modify or remove a DNS socket in the epoll set."""
         mask = (select.EPOLLIN if readable else 0) | (select.EPOLLOUT if writable else 0)
         if not mask:
             self.watched_fds.discard(fd)
@@ -571,7 +580,7 @@ def run(child: ChildProcessContext) -> int:
     """Run a UDP worker process and return its exit code."""
     memory.set_memory_limit(child.config.workers.memory_mb)
     allocator.install()
-    worker = UdpWorker(child)
+    worker = UdpWorker(child, SystemPoller)
     gc.freeze()
     gc.disable()  # the core's objects form reference cycles only while a transaction exists
     priority.use_batch_scheduling()

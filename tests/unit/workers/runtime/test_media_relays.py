@@ -153,11 +153,9 @@ def test_relay_response_is_received_on_sending_socket():
         if datagram == b"bad":
             raise ValueError(datagram)
 
-    media: Any = SimpleNamespace(
-        relay_client=SimpleNamespace(on_datagram=received, pending_commands={b"1": None})
-    )
+    client: Any = SimpleNamespace(on_datagram=received, pending_commands={b"1": None})
     core: Any = SimpleNamespace(log_internal_error=failed.append)
-    sockets = MediaRelaySockets(lambda *watch: watched.append(watch))
+    sockets = MediaRelaySockets(watched.append)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as engine:
         engine.bind(("127.0.0.1", 0))
         engine.settimeout(20)
@@ -167,13 +165,12 @@ def test_relay_response_is_received_on_sending_socket():
         assert [command for command, _ in asked] == [b"one", b"two"]
         for answer in (b"bad", b"good" * 10_000):
             engine.sendto(answer, asked[0][1])
-        ((fd, reads, writes),) = watched
-        sockets.receive(fd, media, core)
+        (fd,) = watched
+        sockets.receive(fd, client, core)
         engine.connect(engine.getsockname())  # as if the relay had stopped
         for _ in range(3):
             sockets.send(f"127.0.0.1:{engine.getsockname()[1]}", b"three")
-        sockets.receive(fd, media, core)
+        sockets.receive(fd, client, core)
     sockets.send("[no address", b"four")
-    assert (reads, writes) == (True, False)
     assert (heard, len(failed)) == ([b"bad", b"good" * 10_000], 1), "a mistake costs nobody else"
     sockets.socket_by_fd[fd].close()

@@ -202,7 +202,7 @@ def received(
 ) -> tuple[list[bytes], list[bytes]]:
     """Call `receive` once; return the datagrams kept here and those handed to worker 1."""
     batch: list[tuple[int, bytes, int, bytes]] = []
-    ours.receive(dispatch, 0, 0, batch)
+    ours.receive(dispatch, 0, 0, batch, 64)
     there = inboxes[1].pop_batch(1000)
     return [entry[3] for entry in batch], [entry[3] for entry in there]
 
@@ -318,12 +318,12 @@ def test_discard_drops_queued_datagrams(ours, peers, dispatch):
     assert ours.discard_queued() == 0
     peers[0].sendto(datagram(1, 100, 200), address)
     batch: list[tuple[int, bytes, int, bytes]] = []
-    assert ours.receive(dispatch, 0, 0, batch) == 1
+    assert ours.receive(dispatch, 0, 0, batch, 64) == 1
 
 
 def test_queue_delay_is_that_of_oldest_datagram(ours, peers, dispatch, inboxes):
     batch: list[tuple[int, bytes, int, bytes]] = []
-    ours.receive(dispatch, time.time_ns(), HOUR_NS, batch)
+    ours.receive(dispatch, time.time_ns(), HOUR_NS, batch, 64)
     assert ours.waited_ns == 0
     before_ns = time.time_ns()
     peers[0].sendto(b"REGISTER first", port_of(ours))
@@ -331,7 +331,7 @@ def test_queue_delay_is_that_of_oldest_datagram(ours, peers, dispatch, inboxes):
     for number in range(2):
         peers[0].sendto(b"REGISTER %d" % number, port_of(ours))
     later_ns = after_ns + 7_000_000_000
-    assert ours.receive(dispatch, later_ns, HOUR_NS, batch) == 3
+    assert ours.receive(dispatch, later_ns, HOUR_NS, batch, 64) == 3
     assert later_ns - after_ns <= ours.waited_ns <= later_ns - before_ns
     assert {received_ns for _, _, received_ns, _ in batch} == {later_ns - ours.waited_ns}
 
@@ -339,14 +339,14 @@ def test_queue_delay_is_that_of_oldest_datagram(ours, peers, dispatch, inboxes):
 def test_queue_delay_is_clamped_after_clock_step(ours, peers, dispatch):
     for now_ns, waited_ns in ((time.time_ns() + HOUR_NS, 5_000), (time.time_ns() - HOUR_NS, 0)):
         peers[0].sendto(b"REGISTER", port_of(ours))
-        ours.receive(dispatch, now_ns, 5_000, [])
+        ours.receive(dispatch, now_ns, 5_000, [], 64)
         assert ours.waited_ns == waited_ns
 
 
 def test_receive_timestamp_is_passed_to_owner(ours, peers, dispatch, inboxes):
     peers[0].sendto(of_the_other(b"INVITE sip:b@a"), port_of(ours))
     now_ns = time.time_ns() + 3_000_000
-    ours.receive(dispatch, now_ns, HOUR_NS, [])
+    ours.receive(dispatch, now_ns, HOUR_NS, [], 64)
     assert [entry[2] for entry in inboxes[1].pop_batch(9)] == [now_ns - ours.waited_ns]
     assert ours.waited_ns >= 3_000_000
 

@@ -6,8 +6,10 @@ import errno
 import os
 import select
 import socket
+import threading
 import time
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -26,8 +28,10 @@ from proxy.transaction.timers import TimerOwner
 from tests.support.calls.world import World
 from tests.support.workers.transaction_user import Caller
 from workers.system.wakeups import ChangeRingReaders
+from workers.udp.datagrams import DatagramSocket, SystemPoller
 from workers.udp.dispatch import CallDispatcher
 from workers.udp.event_loop import HEARTBEAT_INTERVAL_S, WorkerEventLoop
+from workers.udp.loop_io import BatchSocket, Poller
 
 BATCH = 64
 FEWEST = 8
@@ -60,7 +64,15 @@ def loop(world: World) -> WorkerEventLoop:
     inbox = Inbox.create(size=4096)
     readers = ChangeRingReaders(ChangeRing.create(None, 64), [])
     dispatch = CallDispatcher(0, ShardTable.create(None, 1), [inbox], [wake_fd], world.counters)
-    return WorkerEventLoop(world.core, [], dispatch, inbox, wake_fd, readers, resolver)
+    return WorkerEventLoop(
+        world.core, [], dispatch, inbox, wake_fd, readers, resolver, Poller(select.epoll())
+    )
+
+
+def wait_with(loop: WorkerEventLoop, poll: Any) -> list[tuple[int, int]]:
+    """Let the loop sleep in the fake `poll`; return the events that it does not handle."""
+    loop.poller.epoll = SimpleNamespace(poll=poll)  # type: ignore[assignment]
+    return loop.wait_for_events() or []
 
 
 def test_failing_periodic_callback_does_not_affect_others(loop, world):
@@ -78,8 +90,6 @@ def test_failing_periodic_callback_does_not_affect_others(loop, world):
 
 
 def test_send_failure_is_logged_with_reason(loop, world):
-    from workers.udp.datagrams import DatagramSocket
-
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as ours:
         ours.bind(("127.0.0.1", 0))
         sender = DatagramSocket(ours.fileno(), 0)
@@ -120,7 +130,7 @@ def test_send_failure_is_logged_with_reason(loop, world):
 
 def test_rest_returns_only_events_of_other_descriptors(loop):
     mine, *others = ((loop.wake_fd + n, select.EPOLLIN) for n in range(3))
-    assert loop.wait_for_events(lambda timeout, most: [mine, *others]) == others
+    assert wait_with(loop, lambda timeout, most: [mine, *others]) == others
     assert loop.counters.get(ids.INBOX_WAKEUPS) == 1
 
 
@@ -128,18 +138,18 @@ def test_only_readable_sockets_are_read(loop):
     first, second = Queued(1_000, 1), Queued(1_000, 1)
     one, other = loop.wake_fd + 1, loop.wake_fd + 2
     loop.sockets_being_read.extend([first, second])  # type: ignore[list-item]
-    loop.socket_by_fd.update({one: first, other: second})  # type: ignore[dict-item]
+    first.fd, second.fd = one, other
     loop.run_iteration()
     assert (first.reads, second.reads) == (1, 1)  # epoll has not been polled yet
-    assert loop.wait_for_events(lambda timeout, most: [(other, select.EPOLLIN)]) == []
+    assert wait_with(loop, lambda timeout, most: [(other, select.EPOLLIN)]) == []
     loop.run_iteration()
     assert (first.reads, second.reads) == (1, 2)
-    assert loop.wait_for_events(lambda timeout, most: [(loop.wake_fd, select.EPOLLIN)]) == []
+    assert wait_with(loop, lambda timeout, most: [(loop.wake_fd, select.EPOLLIN)]) == []
     loop.run_iteration()
     assert (first.reads, second.reads) == (1, 2)
     loop.run_iteration()
     assert (first.reads, second.reads) == (2, 3), "who has not slept does not know"
-    loop.wait_for_events(lambda timeout, most: [(one, select.EPOLLIN), (other, select.EPOLLIN)])
+    wait_with(loop, lambda timeout, most: [(one, select.EPOLLIN), (other, select.EPOLLIN)])
     loop.run_iteration()
     assert (first.reads, second.reads, loop.counters.get(ids.RECEIVED_DATAGRAMS)) == (3, 4, 7)
 
@@ -147,13 +157,16 @@ def test_only_readable_sockets_are_read(loop):
 def test_neighbour_sockets_are_read_when_epoll_reports_them(loop):
     fds = [loop.wake_fd + n for n in (1, 2, 3)]
     loop.neighbour_sockets = {fds[0]: Queued(1_000, 3), fds[1]: Queued(1_000, 4)}
-    loop.socket_by_fd = {fds[2]: Queued(1_000, 1)}
+    own = Queued(1_000, 1)
     loop.run_iteration()
-    assert loop.wait_for_events(lambda timeout, most: [(fd, select.EPOLLIN) for fd in fds]) == []
-    loop.run_iteration(), loop.run_iteration()
+    own.fd, loop.sockets_being_read = fds[2], [own]
+    assert wait_with(loop, lambda timeout, most: [(fd, select.EPOLLIN) for fd in fds]) == []
+    loop.run_iteration()
+    loop.sockets_being_read = []
+    loop.run_iteration()
     columns = ids.NEIGHBOUR_DATAGRAMS, ids.RECEIVED_DATAGRAMS, ids.TURNS
     assert [loop.counters.get(column) for column in columns] == [7, 8, 1]
-    assert loop.neighbour_sockets[fds[0]].most_ns == loop.socket_by_fd[fds[2]].most_ns > 0
+    assert loop.neighbour_sockets[fds[0]].most_ns == own.most_ns > 0
 
 
 def test_replacement_worker_detects_stall_since_predecessor_last_read(loop, world):
@@ -165,12 +178,11 @@ def test_replacement_worker_detects_stall_since_predecessor_last_read(loop, worl
     assert [event[1] for event in world.log.events] == ["stood still"]
 
 
-class Waiting:
+class Waiting(BatchSocket):
     """Fake socket with queued datagrams."""
 
-    fd, listener, guard, waited_ns = 5, 0, None, 0
-
     def __init__(self) -> None:
+        self.fd, self.listener, self.guard, self.waited_ns = 5, 0, None, 0
         self.waits = 3
 
     def receive(
@@ -350,11 +362,7 @@ def test_nat_ping_responses_are_batched_while_otherwise_idle(loop, monkeypatch):
     sock, now, naps, found = Answered(1_000, 0), [1_000.0], [], []
     monkeypatch.setattr(time, "monotonic", lambda: now[-1])
     monkeypatch.setattr(time, "sleep", naps.append)
-    loop.dispatcher.keepalive_responses, loop.sockets_being_read, loop.socket_by_fd = (
-        [],
-        [sock],
-        {5: sock},
-    )
+    loop.dispatcher.keepalive_responses, loop.sockets_being_read = [], [sock]
     for sock.keepalive_responses, sock.count in (
         (0, 0),
         (2, 0),
@@ -364,7 +372,7 @@ def test_nat_ping_responses_are_batched_while_otherwise_idle(loop, monkeypatch):
         (BATCH, 0),
     ):
         more = loop.run_iteration()
-        loop.wait_for_events(lambda timeout, most: [(5, select.EPOLLIN)])
+        wait_with(loop, lambda timeout, most: [(5, select.EPOLLIN)])
         found.append((more, len(naps)))
     assert found == [(False, 0), (False, 1), (False, 1), (False, 2), (False, 2), (True, 2)]
     loop.core.worker.internal_messages[9] = (heard := []).append
@@ -383,10 +391,10 @@ def test_loop_does_not_sleep_while_inbox_has_messages(loop):
         return []
 
     loop.inbox.push(0, b"", 0, b"a message")
-    assert loop.wait_for_events(sleep) == []
+    assert wait_with(loop, sleep) == []
     assert slept == []
     loop.inbox.pop_batch(64)
-    loop.wait_for_events(sleep)
+    wait_with(loop, sleep)
     assert slept == [HEARTBEAT_INTERVAL_S]
     assert not loop.inbox.wakeup_request_id(), "nobody has to wake it now"
 
@@ -473,15 +481,13 @@ def test_loop_sleeps_until_next_timer(loop, monkeypatch):
 
     loop.run_timers(now - 0.7)
     for loop.max_sleep_s in (0.5, 0.2):
-        loop.wait_for_events(sleep)
+        wait_with(loop, sleep)
     for seconds in (9.0, 0.05, 0.001):
         loop.transaction_layer.timers.start(now, seconds, TimerOwner(), 0)
-        loop.wait_for_events(sleep)
+        wait_with(loop, sleep)
     loop.transaction_layer.outbox = [(b"", PEER, 0, None)]
-    loop.wait_for_events(sleep)
-    assert slept == [0.3, 0.2, HEARTBEAT_INTERVAL_S, 0.05, BRIEF, 0], (
-        "each second something is looked at"
-    )
+    wait_with(loop, sleep)
+    assert slept == [0.3, 0.2, HEARTBEAT_INTERVAL_S, 0.05, BRIEF, 0], "each second something is looked at"
     loop.transaction_layer.outbox, loop.max_sleep_s, now = [], 0.5, now + 0.4
     assert loop.poll_timeout_s() == 0.0, "to epoll less would be for ever"
 
@@ -504,8 +510,22 @@ def test_handler_runs_once_after_its_descriptor_was_readable(loop, world):
         {good: lambda: calls.append(loop.worker.now), bad: lambda: 1 / 0}
     )
     events = [(fd, select.EPOLLIN) for fd in (good, bad, other)]
-    assert loop.wait_for_events(lambda timeout, most: events) == events[2:]
+    assert wait_with(loop, lambda timeout, most: events) == events[2:]
     loop.run_iteration()
     assert calls == [loop.worker.now]
     loop.run_iteration()
     assert len(calls) == loop.counters.get(ids.INTERNAL_ERRORS) == 1
+
+
+def test_system_poller_agrees_with_python_and_lets_other_threads_run():
+    with select.epoll() as epoll:
+        poller, eventfd = SystemPoller(epoll), os.eventfd(0)
+        epoll.register(eventfd, select.EPOLLIN)
+        assert time.monotonic() <= poller.monotonic() <= time.monotonic()
+        assert time.time_ns() <= poller.wall_ns() <= time.time_ns()
+        assert poller.wait(0.001) == 0
+        writer = threading.Timer(0.01, os.eventfd_write, (eventfd, 1))
+        writer.start()
+        assert poller.wait(20) == 1
+        writer.join()
+        os.close(eventfd)

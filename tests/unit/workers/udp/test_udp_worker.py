@@ -180,7 +180,7 @@ def test_reload_applies_media_relays_and_names_with_unchanged_gateways(child, tm
     configure("192.0.2.7:2223")
     directory, calls = tmp_path_factory.mktemp("worker"), DialogSettings(enabled=True)
     worker = FakeWorker(directory, RoutingScript(empty_policy), dialogs=calls).worker
-    engines = MediaRelayUpdater(child, worker, MediaRelaySockets(lambda fd, reads, writes: None))
+    engines = MediaRelayUpdater(child, worker, MediaRelaySockets(lambda fd: None))
     follower = GatewayUpdater(child, worker, engines)
     gateways = worker.features.get(Gateways)
     assert [*gateways.sources.addresses_by_name()] == ["teams"], "it is known when it calls"
@@ -578,6 +578,7 @@ def test_worker_resumes_orphaned_requests_of_any_listener_at_start(child, tmp_pa
             return [(child.parent_fd, select.EPOLLIN)]
 
         worker.poller = SimpleNamespace(register=lambda *_: None, poll=poll)
+        worker.loop.poller.epoll = worker.poller
         worker.max_sleep_s = lambda: 0.005
         assert (worker.serve(), slept) == (0, [[], 0.005])
         answers = [parse(harness.phone.recv(4_096)).status for _ in range(2)]
@@ -1048,8 +1049,9 @@ def test_media_relay_that_is_down_is_pinged(child, tmp_path, host):
             harness.worker.on_socket_event(99_999, select.EPOLLIN)
             assert heard == [(99_999, True, False)], "a name server is heard beside it"
             engine.sendto(ping.split()[0] + b" d6:result4:ponge", source)
-            for fd, events in harness.worker.poller.poll(20):
-                harness.worker.on_socket_event(fd, events)
+            assert harness.worker.poller.poll(20)
+            assert harness.worker.loop.wait_for_events() is None
+            harness.worker.loop.run_iteration()
             assert not child.tables.gateways.read_u32(
                 worker.features[MediaAnchor].relay_client.relays_by_name[name].row, IS_DOWN_FIELD
             )

@@ -121,6 +121,7 @@ def test_worker_serves_until_told_to_leave_or_supervisor_exits(harness, is_told)
     worker.next_worker_watcher.update_watch = serves.append
     watched: dict[int, int] = {}
     worker.poller = SimpleNamespace(register=watched.__setitem__, poll=lambda *_: next(events))
+    worker.loop.poller.epoll = worker.poller
     harness.places.set_command(0, WorkerCommand.SERVE)
     assert worker.serve() == 0
     bells = dict.fromkeys((child.stop_fd, child.parent_fd), select.EPOLLIN)
@@ -495,7 +496,7 @@ def test_worker_answers_datagram_on_neighbours_socket(harness):
         harness.order(WorkerCommand.SERVE)
         worker.next_worker_watcher.update_watch(is_serving=True)
         harness.phone.sendto(build_register("u", own, domain="example.com"), theirs.getsockname())
-        worker.loop.wait_for_events(worker.poller.poll), worker.loop.run_iteration()
+        worker.loop.wait_for_events(), worker.loop.run_iteration()
     assert parse(harness.phone.recv(4_096)).status == 200
 
 

@@ -1,0 +1,76 @@
+"""The base classes through which a UDP worker's event loop uses clocks, epoll and sockets.
+
+Their methods are typed, so the compiled loop calls those of datagrams.pyx without creating Python
+objects. That matters at low rates, where each message has a loop iteration of its own.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING
+
+import cython
+
+if TYPE_CHECKING:
+    import select
+
+    from proxy.shm.flood_guard import FloodGuard
+    from proxy.transaction.layer import OutboxEntry
+    from workers.udp.dispatch import CallDispatcher
+
+Incoming = tuple[int, bytes, int, bytes]  # listener, sockaddr, receive time in ns, data
+MAX_EPOLL_EVENTS = 16  # per call; the size of the arrays in loop_io.pxd
+
+
+class Poller:
+    """An epoll set and the clocks, used through Python's `select` and `time` modules."""
+
+    def __init__(self, epoll: select.epoll) -> None:
+        self.epoll = epoll
+        if not cython.compiled:
+            self.ready_fds, self.ready_masks = [0] * MAX_EPOLL_EVENTS, [0] * MAX_EPOLL_EVENTS
+
+    def wait(self, timeout_s: float) -> int:
+        """Wait for events, store them in `ready_fds` and `ready_masks`, and return their number."""
+        events = self.epoll.poll(timeout_s, MAX_EPOLL_EVENTS)
+        count = min(len(events), MAX_EPOLL_EVENTS)
+        for index in range(count):
+            self.ready_fds[index], self.ready_masks[index] = events[index]
+        return count
+
+    def monotonic(self) -> float:
+        """Return the monotonic time in seconds."""
+        return time.monotonic()
+
+    def wall_ns(self) -> int:
+        """Return the wall-clock time in nanoseconds."""
+        return time.time_ns()
+
+
+class BatchSocket:
+    """A socket that receives and sends batches of datagrams; see `DatagramSocket`."""
+
+    fd: int
+    listener: int
+    waited_ns: int  # queueing time of the first datagram of the last batch
+    last_send_errno: int  # errno of the last failed send
+    guard: FloodGuard | None
+
+    def receive(
+        self,
+        dispatch: CallDispatcher,
+        now_ns: int,
+        max_wait_ns: int,
+        batch: list[Incoming],
+        limit: int,
+    ) -> int:
+        """Read up to `limit` datagrams, add this worker's to `batch`; return the number read."""
+        raise NotImplementedError
+
+    def send(self, outbox: list[OutboxEntry], failed: list[OutboxEntry]) -> None:
+        """Send the entries of `outbox`, and append those that fail permanently to `failed`."""
+        raise NotImplementedError
+
+    def discard_queued(self) -> int:
+        """Discard the queued datagrams and return their number."""
+        raise NotImplementedError
