@@ -1,12 +1,8 @@
 cimport cython
+from proxy.features.media.zlib_format cimport compress, decompress
 from proxy.shm.named_values cimport decode_pairs, encode_pairs
-from proxy.shm.packed cimport frozen_copy, put_u16, zeroed_buffer
 from proxy.sip.address cimport Address
-from proxy.sip.bytes_builder cimport put_bytes
 from proxy.sip.message cimport Message
-
-cdef Py_ssize_t ZLIB_STORED_BLOCK_HEADER_BYTES, CHECKSUM_BYTES, ADLER_MODULUS
-cdef bytes ZLIB_STORED_BLOCK_START
 
 @cython.final
 cdef class PartySdp:
@@ -35,9 +31,4 @@ cdef class MediaSession:
 cpdef MediaSession decode_media_session(bytes data)
 cdef _add_text(list pairs, bytes name, str value)
 cdef _add_bytes(list pairs, bytes name, bytes value)
-cdef bytes _compress(bytes text)
-@cython.locals(size=Py_ssize_t, end=Py_ssize_t, offset=Py_ssize_t, low=Py_ssize_t, high=Py_ssize_t,
-               block=bytearray, p="const unsigned char *", q="unsigned char *")
-cdef bytes _wrap_as_uncompressed_zlib(bytes text)
-cdef bytes _decompress(bytes data)
 cpdef tuple sender_receiver_tags(Message message)

@@ -10,17 +10,12 @@ import re
 import zlib
 from typing import Final
 
-import cython
-
 from proxy.errors import CorruptRecord
+from proxy.features.media.zlib_format import compress, decompress
 from proxy.limits.bounds import MAX_MEDIA_PARTIES, MAX_MEDIA_RECORD_BYTES, MAX_SDP_BYTES_PER_CALL
 from proxy.shm.named_values import NameValuePairs, decode_pairs, encode_pairs
 from proxy.sip.address import Address
 from proxy.sip.message import Message
-
-if not cython.compiled:
-    from proxy.shm.little_endian import frozen_copy, put_u16, zeroed_buffer
-    from proxy.sip.bytes_builder import put_bytes
 
 # Attributes of `MediaSession`, by their names in the record.
 TEXT_FIELDS: Final = {
@@ -43,18 +38,6 @@ BYTES_FIELDS: Final = {
 }
 FAX_MEDIA_LINE: Final = b"m=image "
 ADDRESS_FAMILY_PATTERN: Final = re.compile(rb"(?m)^c=IN (IP4|IP6) (?!0\.0\.0\.0|::\s)")
-# A session is stored in zlib format. Up to this size it is not worth compressing, and is written as
-# one stored block (RFC 1951 §3.2.4), which needs no compressor.
-MAX_UNCOMPRESSED_BYTES: Final = 768
-ZLIB_STORED_BLOCK_START: Final = b"\x78\x01\x01"  # the zlib header, and the flags of a final block
-ZLIB_STORED_BLOCK_HEADER_BYTES: Final = 7  # the start, the length, and its complement
-ADLER_MODULUS: Final = 65_521
-CHECKSUM_BYTES: Final = 4
-ZLIB_HEADER: Final = b"\x78\x01"
-EMPTY_FINAL_BLOCK: Final = b"\x03\x00"
-# Shared by all sessions, because creating a compressor costs more than compressing one. Its hash
-# table is small (memory level 5), because each flush clears it.
-_compressor = zlib.compressobj(1, zlib.DEFLATED, -zlib.MAX_WBITS, 5, zlib.Z_FIXED)
 
 
 class PartySdp:
@@ -109,9 +92,9 @@ class MediaSession:
             _add_bytes(pairs, b"received", side.received)
             _add_bytes(pairs, b"sent", side.rewritten)
         text = encode_pairs(pairs)
-        packed = _compress(text)
+        packed = compress(text)
         if len(text) > MAX_SDP_BYTES_PER_CALL or len(packed) > MAX_MEDIA_RECORD_BYTES:
-            return _compress(encode_pairs(pairs[:without_sdp]))
+            return compress(encode_pairs(pairs[:without_sdp]))
         return packed
 
     @property
@@ -212,7 +195,7 @@ def decode_media_session(data: bytes) -> MediaSession:
     """Decode a stored session; unreadable data gives an empty session."""
     session, side = MediaSession(), PartySdp()
     try:
-        pairs = decode_pairs(_decompress(data))
+        pairs = decode_pairs(decompress(data, MAX_SDP_BYTES_PER_CALL))
     except (zlib.error, CorruptRecord):
         return session
     for name, value in pairs:
@@ -237,41 +220,6 @@ def _add_text(pairs: NameValuePairs, name: bytes, value: str) -> None:
 def _add_bytes(pairs: NameValuePairs, name: bytes, value: bytes) -> None:
     if value:
         pairs.append((name, value))
-
-
-def _compress(text: bytes) -> bytes:
-    """Return `text` in zlib format. It compresses well, because a call's SDPs are similar."""
-    if len(text) <= MAX_UNCOMPRESSED_BYTES:
-        return _wrap_as_uncompressed_zlib(text)
-    # A full flush makes the next output independent of this text.
-    blocks = _compressor.compress(text) + _compressor.flush(zlib.Z_FULL_FLUSH)
-    checksum = zlib.adler32(text).to_bytes(CHECKSUM_BYTES, "big")
-    return b"".join([ZLIB_HEADER, blocks, EMPTY_FINAL_BLOCK, checksum])
-
-
-def _wrap_as_uncompressed_zlib(text: bytes) -> bytes:
-    """Wrap a short text in the zlib format (RFC 1950) without compressing it."""
-    size = len(text)
-    end = ZLIB_STORED_BLOCK_HEADER_BYTES + size
-    block = zeroed_buffer(end + CHECKSUM_BYTES)
-    p, q = text, block
-    put_bytes(q, 0, ZLIB_STORED_BLOCK_START, 0, 3)
-    put_u16(q, 3, size)
-    put_u16(q, 5, size ^ 0xFFFF)
-    put_bytes(q, ZLIB_STORED_BLOCK_HEADER_BYTES, text, 0, size)
-    low, high = 1, 0
-    for offset in range(size):
-        low += p[offset]
-        high += low
-    low, high = low % ADLER_MODULUS, high % ADLER_MODULUS
-    q[end], q[end + 1], q[end + 2], q[end + 3] = high >> 8, high & 0xFF, low >> 8, low & 0xFF
-    return frozen_copy(block)
-
-
-def _decompress(data: bytes) -> bytes:
-    if not data or data.startswith(ZLIB_STORED_BLOCK_START):
-        return data[ZLIB_STORED_BLOCK_HEADER_BYTES:-CHECKSUM_BYTES]
-    return zlib.decompressobj(0).decompress(data, MAX_SDP_BYTES_PER_CALL)
 
 
 def sender_receiver_tags(message: Message) -> tuple[bytes, bytes]:

@@ -9,12 +9,12 @@ import pytest
 
 from proxy.features.media.session import (
     BYTES_FIELDS,
-    MAX_UNCOMPRESSED_BYTES,
     TEXT_FIELDS,
     MediaSession,
     PartySdp,
     decode_media_session,
 )
+from proxy.features.media.zlib_format import MAX_UNCOMPRESSED_BYTES
 from proxy.limits.bounds import MAX_MEDIA_PARTIES, MAX_MEDIA_RECORD_BYTES
 from proxy.shm.named_values import decode_pairs, encode_pairs
 from proxy.sip.address import parse_address
@@ -35,7 +35,7 @@ def state_of(session: MediaSession) -> dict[str, object]:
     names = [name for name in dir(session) if not name.startswith("_") and name != "relay_set"]
     state = {name: value for name in names if not callable(value := getattr(session, name))}
     return state | {
-        "sides": {tag: (s.received, s.rewritten) for tag, s in session.sdp_by_tag.items()}
+        "sdp_by_tag": {tag: (s.received, s.rewritten) for tag, s in session.sdp_by_tag.items()}
     }
 
 
@@ -136,7 +136,7 @@ def test_repeated_answer_is_served_from_cache():
 )
 def test_stored_sdp_is_size_limited(text, sides, is_kept):
     """If the SDP is dropped, the call still keeps its media relay."""
-    session = session_with(engine="engine", offerer=b"0", before=b"1")
+    session = session_with(relay_name="engine", offerer=b"0", rollback_sdp=b"1")
     session.sdp_by_tag = {b"%d" % n: PartySdp(text, text) for n in range(sides)}
     media_session = decode_media_session(session.encode())
     assert (media_session.relay_name, media_session.offerer) == ("engine", b"0")
@@ -161,7 +161,7 @@ V4, V6 = parse_address(b"192.0.2.1", 5060), parse_address(b"2001:db8::1", 5060)
     ],
 )
 def test_address_family_follows_sdp_of_receiver(text, receiver, family):
-    session = session_with(sides={b"bob": PartySdp(text)})
+    session = session_with(sdp_by_tag={b"bob": PartySdp(text)})
     assert session.media_address_family(b"bob", receiver) == family
     assert MediaSession().media_address_family(b"bob", V6) == "IP6"
 
@@ -177,12 +177,12 @@ def test_address_family_follows_sdp_of_receiver(text, receiver, family):
 )
 def test_first_t38_offer_would_lose_srtp_keys(receiver, before, text, would):
     sides = {b"alice": PartySdp(before), b"bob": PartySdp(receiver)}
-    session = session_with(sides=sides)
+    session = session_with(sdp_by_tag=sides)
     assert session.would_lose_srtp_keys(build_message("INVITE", "alice", "bob"), text) == would
 
 
 def test_rejected_offer_returns_call_to_original_relay():
-    session = session_with(engine="first", number="7")
+    session = session_with(relay_name="first", session_number="7")
     session.move_to_relay("second", 8)
     session.move_to_relay("third", 9)
     assert (session.relay_name, session.session_number) == ("third", "9")
@@ -197,7 +197,7 @@ def test_rejected_offer_returns_call_to_original_relay():
 @pytest.mark.parametrize(("group", "number"), [("", 0), ("3", 3), ("three", 0)])
 def test_relay_set_number_is_parsed_with_fallback(group, number):
     """A peer node may have written an invalid value."""
-    assert session_with(group=group).relay_set == number
+    assert session_with(relay_set_number=group).relay_set == number
 
 
 def test_media_session_round_trip():
@@ -205,7 +205,7 @@ def test_media_session_round_trip():
     tags = {name: name.encode() for name in BYTES_FIELDS.values()}
     session = session_with(**texts, **tags)
     session.sdp_by_tag = {b"alice": PartySdp(b"as it came", b"as it went"), b"bob": PartySdp()}
-    assert state_of(session).keys() == {*texts, *tags, "sides"}
+    assert state_of(session).keys() == {*texts, *tags, "sdp_by_tag"}
     assert state_of(decode_media_session(session.encode())) == state_of(session)
 
 
@@ -217,7 +217,8 @@ def test_sessions_are_exchanged_with_released_versions_in_zlib_format(size, is_c
     sdp = b"x" * size if is_compressible else Random(size).randbytes(min(size, 20_000))
     pairs = [(b"side", b"a"), (b"received", sdp)]
     assert (
-        decode_pairs(zlib.decompress(session_with(sides={b"a": PartySdp(sdp)}).encode())) == pairs
+        decode_pairs(zlib.decompress(session_with(sdp_by_tag={b"a": PartySdp(sdp)}).encode()))
+        == pairs
     )
     assert (
         decode_media_session(zlib.compress(encode_pairs(pairs), 1)).sdp_by_tag[b"a"].received == sdp
@@ -226,7 +227,7 @@ def test_sessions_are_exchanged_with_released_versions_in_zlib_format(size, is_c
 
 def test_compressed_session_does_not_refer_to_the_previous_one():
     sdp = Random(1).randbytes(MAX_UNCOMPRESSED_BYTES // 2)
-    session = session_with(sides={b"a": PartySdp(sdp, sdp), b"b": PartySdp(sdp, sdp)})
+    session = session_with(sdp_by_tag={b"a": PartySdp(sdp, sdp), b"b": PartySdp(sdp, sdp)})
     for encoded in (session.encode(), session.encode()):
         assert len(sdp) < len(encoded) < 2 * len(sdp)
         assert state_of(decode_media_session(encoded)) == state_of(session)

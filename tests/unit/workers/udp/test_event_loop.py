@@ -487,7 +487,9 @@ def test_loop_sleeps_until_next_timer(loop, monkeypatch):
         wait_with(loop, sleep)
     loop.transaction_layer.outbox = [(b"", PEER, 0, None)]
     wait_with(loop, sleep)
-    assert slept == [0.3, 0.2, HEARTBEAT_INTERVAL_S, 0.05, BRIEF, 0], "each second something is looked at"
+    assert slept == [0.3, 0.2, HEARTBEAT_INTERVAL_S, 0.05, BRIEF, 0], (
+        "each second something is looked at"
+    )
     loop.transaction_layer.outbox, loop.max_sleep_s, now = [], 0.5, now + 0.4
     assert loop.poll_timeout_s() == 0.0, "to epoll less would be for ever"
 

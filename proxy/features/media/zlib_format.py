@@ -1,0 +1,145 @@
+"""Compression of a call's SDPs in the zlib format (RFC 1950, RFC 1951).
+
+The SDPs of a call repeat each other, so a simple search for repeated strings and the fixed Huffman
+code shrink them about as well as zlib does. zlib's compressor is not used, because its tables are
+far larger than the input, and loading them into the CPU's cache takes most of its time.
+"""
+
+from __future__ import annotations
+
+import zlib
+from typing import Final
+
+import cython
+
+if not cython.compiled:
+    from proxy.shm.little_endian import frozen_copy, get_u32, put_u16, put_u32, zeroed_buffer
+    from proxy.sip.bytes_builder import put_bytes
+
+# Up to this size, a text is written as one stored block (RFC 1951 §3.2.4), which is faster to read.
+MAX_UNCOMPRESSED_BYTES: Final = 768
+STORED_BLOCK_START: Final = b"\x78\x01\x01"  # the zlib header, and the flags of a final block
+STORED_BLOCK_HEADER_BYTES: Final = 7  # the start, the length, and its complement
+FIXED_BLOCK_START: Final = 0x03_01_78  # the same for a block with the fixed Huffman code
+FIXED_BLOCK_START_BITS: Final = 19
+ADLER_MODULUS: Final = 65_521
+CHECKSUM_BYTES: Final = 4
+MIN_MATCH_BYTES: Final = 4
+MAX_MATCH_BYTES: Final = 257
+MAX_MATCH_DISTANCE: Final = 32_768
+END_OF_BLOCK: Final = 256  # the symbols above it are match lengths
+HASH_BITS: Final = 11
+HASH_MULTIPLIER: Final = 2_654_435_761
+MASK_32_BITS: Final = 0xFFFF_FFFF
+
+
+def _reverse_bits(code: int, width: int) -> int:
+    """Return a Huffman code in the order in which its bits are written (RFC 1951 §3.1.1)."""
+    return int(f"{code:0{width}b}"[::-1], 2)
+
+
+if not cython.compiled:
+    SYMBOL_CODES, SYMBOL_WIDTHS, DISTANCE_CODES = [0] * 288, [0] * 288, [0] * 30
+# RFC 1951 §3.2.6
+for first, limit, width, first_code in (
+    (0, 144, 8, 0x30),
+    (144, 256, 9, 0x190),
+    (256, 280, 7, 0),
+    (280, 288, 8, 0xC0),
+):
+    for each in range(first, limit):
+        SYMBOL_CODES[each] = _reverse_bits(first_code + each - first, width)
+        SYMBOL_WIDTHS[each] = width
+for each in range(30):
+    DISTANCE_CODES[each] = _reverse_bits(each, 5)
+
+
+def compress(text: bytes) -> bytes:
+    """Return `text` in the zlib format."""
+    if len(text) <= MAX_UNCOMPRESSED_BYTES:
+        return _append_checksum(_build_stored_block(text), text)
+    return _append_checksum(_build_compressed_block(text), text)
+
+
+def decompress(data: bytes, max_bytes: int) -> bytes:
+    """Return up to `max_bytes` of the text in `data`; raise `zlib.error` if it is invalid."""
+    if not data or data.startswith(STORED_BLOCK_START):
+        return data[STORED_BLOCK_HEADER_BYTES:-CHECKSUM_BYTES]
+    return zlib.decompressobj(0).decompress(data, max_bytes)
+
+
+def _build_stored_block(text: bytes) -> bytearray:
+    """Return the zlib header and `text` as it is, followed by room for the checksum."""
+    size = len(text)
+    block = zeroed_buffer(STORED_BLOCK_HEADER_BYTES + size + CHECKSUM_BYTES)
+    q = block
+    put_bytes(q, 0, STORED_BLOCK_START, 0, 3)
+    put_u16(q, 3, size)
+    put_u16(q, 5, size ^ 0xFFFF)
+    put_bytes(q, STORED_BLOCK_HEADER_BYTES, text, 0, size)
+    return block
+
+
+def _build_compressed_block(text: bytes) -> bytearray:
+    """Return the zlib header and the compressed `text`, followed by room for the checksum."""
+    size = len(text)
+    block = zeroed_buffer(size + size // 8 + 16)  # a byte takes at most nine bits
+    last_offsets = zeroed_buffer(4 << HASH_BITS)  # of the text's four-byte strings, by their hash
+    p, q, table = text, block, last_offsets
+    bit = _put_bits(q, 0, FIXED_BLOCK_START, FIXED_BLOCK_START_BITS)
+    offset = 0
+    while offset < size:
+        length = earlier = 0
+        if offset + MIN_MATCH_BYTES <= size:
+            slot = 4 * ((get_u32(p, offset) * HASH_MULTIPLIER & MASK_32_BITS) >> (32 - HASH_BITS))
+            earlier = get_u32(table, slot)
+            put_u32(table, slot, offset)
+            longest = min(size - offset, MAX_MATCH_BYTES)
+            if 0 < offset - earlier <= MAX_MATCH_DISTANCE:
+                while length < longest and p[earlier + length] == p[offset + length]:
+                    length += 1
+        if length >= MIN_MATCH_BYTES:
+            bit = _put_match(q, bit, length, offset - earlier)
+            offset += length
+        else:
+            bit = _put_symbol(q, bit, p[offset])
+            offset += 1
+    bit = _put_symbol(q, bit, END_OF_BLOCK)
+    return block[: (bit + 7) // 8 + CHECKSUM_BYTES]
+
+
+def _put_match(q: bytearray, bit: int, length: int, distance: int) -> int:
+    """Write a reference to an earlier string (RFC 1951 §3.2.5); return the next bit position."""
+    value, extra_bits = length - 3, 0
+    while value >> extra_bits >= 8:
+        extra_bits += 1
+    bit = _put_symbol(q, bit, END_OF_BLOCK + 1 + 4 * extra_bits + (value >> extra_bits))
+    bit = _put_bits(q, bit, value & ((1 << extra_bits) - 1), extra_bits)
+    value, extra_bits = distance - 1, 0
+    while value >> extra_bits >= 4:
+        extra_bits += 1
+    bit = _put_bits(q, bit, DISTANCE_CODES[2 * extra_bits + (value >> extra_bits)], 5)
+    return _put_bits(q, bit, value & ((1 << extra_bits) - 1), extra_bits)
+
+
+def _put_symbol(q: bytearray, bit: int, symbol: int) -> int:
+    return _put_bits(q, bit, SYMBOL_CODES[symbol], SYMBOL_WIDTHS[symbol])
+
+
+def _put_bits(q: bytearray, bit: int, value: int, width: int) -> int:
+    """Write up to 25 bits at a bit position after which all are 0; return the next position."""
+    put_u32(q, bit >> 3, q[bit >> 3] | value << (bit & 7))
+    return bit + width
+
+
+def _append_checksum(block: bytearray, text: bytes) -> bytes:
+    """Fill the last bytes of `block` with the Adler-32 checksum of `text`, and return it."""
+    p, q = text, block
+    low, high = 1, 0
+    for offset in range(len(text)):
+        low += p[offset]
+        high += low
+    low, high = low % ADLER_MODULUS, high % ADLER_MODULUS
+    end = len(block) - CHECKSUM_BYTES
+    q[end], q[end + 1], q[end + 2], q[end + 3] = high >> 8, high & 0xFF, low >> 8, low & 0xFF
+    return frozen_copy(block)
