@@ -43,13 +43,13 @@ class RedisPair:
     """A Redis primary and replica that act as one server. Promotion loses unreplicated writes."""
 
     def __init__(self, directory: Path) -> None:
-        self.members = [RedisServer(directory / f"redis{number}") for number in (1, 2)]
-        self.primary, self.replica = self.members
+        self.cluster_members = [RedisServer(directory / f"redis{number}") for number in (1, 2)]
+        self.primary, self.replica = self.cluster_members
 
     @property
     def is_up(self) -> bool:
         """Whether both servers are running."""
-        return all(member.is_up for member in self.members)
+        return all(member.is_up for member in self.cluster_members)
 
     def start(self) -> None:
         """Start any server that is down, with the replica following the primary."""
@@ -76,7 +76,7 @@ class RedisPair:
 
     def stop(self) -> None:
         """Stop both servers."""
-        for member in self.members:
+        for member in self.cluster_members:
             member.stop()
 
 

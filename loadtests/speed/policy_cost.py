@@ -16,7 +16,7 @@ import time
 from pathlib import Path
 
 from loadtests.results.command import build_option_parser
-from tests.support.calls.scripted_phone import Telephone
+from tests.support.calls.scripted_phone import ScriptedPhone
 from workers.settings.policy_script import RoutingScript, load_policy
 from workers.testing.fake_worker import FakeWorker, address
 
@@ -43,8 +43,8 @@ class PolicyBenchmark:
             else RoutingScript(self.perform_final_action_only)
         )  # type: ignore[arg-type]
         self.worker = FakeWorker(directory, script, capacity=10 * MESSAGES_PER_ROUND)
-        self.phone = Telephone("alice", address("192.0.2.1:5060"))
-        self.bob = Telephone("bob", address("192.0.2.2:5060"))
+        self.phone = ScriptedPhone("alice", address("192.0.2.1:5060"))
+        self.bob = ScriptedPhone("bob", address("192.0.2.2:5060"))
 
     def perform_final_action_only(self, request):  # type: ignore[no-untyped-def]
         """Perform only the final action that conf/routing.py takes for this request."""
@@ -76,7 +76,7 @@ class PolicyBenchmark:
         for item in data:
             receive(item, source, 0)
         took = time.process_time() - began
-        self.worker.transaction_layer.outbox.clear()
+        self.worker.layer.outbox.clear()
         self.worker.wait(400)
         return took / MESSAGES_PER_ROUND * 1e6
 

@@ -165,10 +165,10 @@ def test_number_spanning_two_file_chunks_is_found(monkeypatch):
 def test_event_chains_find_events_by_category():
     history = History.create(None, MIN_FILE_BYTES)
     kinds = {
-        EventCategory.FAILURES: {"code": 403, "refuser": b"gateway north"},
+        EventCategory.FAILURES: {"code": 403, "rejected_by": b"gateway north"},
         EventCategory.GATEWAY_CALLS: {"code": 200, "gateways": b"north south"},
         EventCategory.LOST_REGISTRATIONS: {"kind": EventKind.EXPIRED},
-        EventCategory.NONE: {"code": 486, "refuser": b"phone"},
+        EventCategory.NONE: {"code": 486, "rejected_by": b"phone"},
     }
     for number in range(20_000):
         for fields in kinds.values():
@@ -211,7 +211,12 @@ def test_events_are_merged_only_if_all_relevant_fields_match():
     # as reported by another node
     assert not history.add(wrong._replace(at_ms=NOON + 2_000, occurrences=5))
     assert history.search(ALICE, 9) == [wrong._replace(occurrences=6, repeat_span_s=2)]
-    for other in ({"phrase": b"not now"}, {"refuser": b"limit x"}, {"code": 404}, {"other": BOB}):
+    for other in (
+        {"phrase": b"not now"},
+        {"rejected_by": b"limit x"},
+        {"code": 404},
+        {"other": BOB},
+    ):
         assert history.add(wrong._replace(at_ms=NOON + 3_000, **other))
     assert history.add(wrong._replace(at_ms=NOON + 3_000, source=b"192.0.2.1:5060"))
     assert history.add(wrong._replace(at_ms=NOON + 3_000, kind=EventKind.CALL))
@@ -270,8 +275,8 @@ def test_event_is_found_by_account_and_by_transferor():
 
 
 def test_rejections_by_local_limits_are_failures():
-    for refuser in (rejection_sources.LIMIT, rejection_sources.RATE_LIMIT):
-        event = call(1, ALICE, BOB)._replace(code=486, rejected_by=refuser + b"x")
+    for source in (rejection_sources.LIMIT, rejection_sources.RATE_LIMIT):
+        event = call(1, ALICE, BOB)._replace(code=486, rejected_by=source + b"x")
         assert event.category == EventCategory.FAILURES
         assert event._replace(rejected_by=rejection_sources.PHONE).category == EventCategory.NONE
 

@@ -43,7 +43,6 @@ SQLITE_BUSY_MS: Final = 1_000
 SQLITE_STEPS_PER_CHECK: Final = 10_000  # SQLite VM steps between deadline checks
 WRITE_KEYWORDS: Final = ("INSERT", "UPDATE", "DELETE", "REPLACE")
 SLOW_QUERY_S: Final = SLOW_THRESHOLD_US / 1_000_000
-DRIVER_BY_BACKEND: Final = {"mysql": "mysqldb", "mariadb": "mysqldb", "postgresql": "psycopg"}
 READ_ONLY_CHECK_INTERVAL_S: Final = 1.0  # interval between checks whether a server is read-only
 READ_ONLY_ERROR: Final = "the server is read-only"
 # MySQL lets privileged users write despite `read_only`, so a failing write is not a reliable sign.

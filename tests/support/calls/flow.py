@@ -517,7 +517,7 @@ def format_fields(part: DialogRecord | Leg, began_ms: int) -> str:
     words = []
     for each in fields(part):
         value = getattr(part, each.name)
-        if each.name == "unknown":  # the stored setup state is binary, and has its own tests
+        if each.name == "unknown_extensions":  # the setup state is binary, and has its own tests
             value = [field for field in value if field[0] != b"branches"]
         if not value or each.name in OMITTED_FIELDS:
             continue

@@ -50,7 +50,7 @@ async def on_request(request):
         return
     request.record_route()
 {steps}
-    if request.context is None and not request.answered:
+    if request.fork is None and not request.final_status:
         request.relay()
 
 results = []

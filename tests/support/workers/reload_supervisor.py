@@ -56,7 +56,7 @@ class World:
         self.changes = ReloadUpgradeScheduler(self, self, self.generations, self.slots)  # type: ignore[arg-type]
         self.now = 0.0
         self.trials = 0
-        self.validation_exit_code = -1
+        self.validation_output_fd = -1
 
     def fork(self, child: Any) -> int:
         if self.fork_fails:
@@ -69,7 +69,7 @@ class World:
             self.child_nice_value,
         )
         assert not os.get_inheritable(child.args[1])
-        self.validation_exit_code = os.dup(child.args[1])
+        self.validation_output_fd = os.dup(child.args[1])
         return 77
 
     def kill(self, pid: int, number: int) -> None:
@@ -103,8 +103,8 @@ class World:
         self.trial_ends(ProcessExit(77, status), said)
 
     def trial_ends(self, exit: ProcessExit, said: bytes = b"") -> None:
-        os.write(self.validation_exit_code, said)
-        os.close(self.validation_exit_code)
+        os.write(self.validation_output_fd, said)
+        os.close(self.validation_output_fd)
         self.changes.on_process_exit(exit)
         self.tick()
 
@@ -126,7 +126,7 @@ class Process:
         self.log = SimpleNamespace(error=lambda event, **fields: None)
         self.follower = ConfigReloadFollower(board, row)
 
-    def prepare(self, candidate: Any) -> Any:
+    def prepare_reload(self, candidate: Any) -> Any:
         assert candidate.config is not self.config
         if not self.willing:
             raise ZeroDivisionError

@@ -129,7 +129,7 @@ def test_the_best_response_follows_the_order_of_classes(statuses):
 def test_failure_responses_are_freed_before_timer_c(tmp_path, policy):
     flow = ringing(tmp_path, ("1.0", "1.0", "1.0"), policy=policy)
     servers = flow.world.layer.server_transactions.list_by_method("INVITE")
-    request = servers[0].user
+    request = servers[0].transaction_user
     context = request.fork  # type: ignore[union-attr]
     for phone in PHONES:
         flow.reply(phone, "486")
@@ -141,7 +141,7 @@ def test_failure_responses_are_freed_before_timer_c(tmp_path, policy):
 
 def test_messages_are_freed_once_a_branch_answers(tmp_path):
     flow = ringing(tmp_path, ("1.0", "1.0", "1.0"))
-    request = flow.world.layer.server_transactions.list_by_method("INVITE")[0].user
+    request = flow.world.layer.server_transactions.list_by_method("INVITE")[0].transaction_user
     context = request.fork
     flow.run(["reply bob 202", "reply bob2 487"])
     assert (request.fork, context.relay, context.branches[0].forwarded_response) == (
@@ -160,7 +160,9 @@ def test_notify_forks_in_parallel_regardless_of_q(tmp_path):
 
 def test_ringing_time_starts_at_first_180(tmp_path):
     flow = ringing(tmp_path, ("1.0", "1.0", "1.0"))
-    branch = flow.world.layer.server_transactions.list_by_method("INVITE")[0].user.fork.branches[0]
+    branch = flow.world.layer.server_transactions.list_by_method("INVITE")[
+        0
+    ].transaction_user.fork.branches[0]
     for pause, status in (("0", "179"), ("1", "180"), ("3", "180")):
         flow.wait(pause)
         flow.reply("bob", status)

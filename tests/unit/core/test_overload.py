@@ -164,7 +164,7 @@ def test_requests_are_accepted_again_after_overload(world, alice):
 def test_request_classification(world, alice, method, kind):
     new = parse(alice.request(method, "sip:example.com"))
     assert classify_for_load_shedding(world.worker, new, ALICE) == kind
-    within = parse(alice.request(method, "sip:example.com", to_uri="<sip:b@example.com>;tag=x"))
+    within = parse(alice.request(method, "sip:example.com", to="<sip:b@example.com>;tag=x"))
     expected = REGISTER if method == "REGISTER" else ESTABLISHED  # a REGISTER is never in a dialog
     assert classify_for_load_shedding(world.worker, within, ALICE) == expected
 

@@ -88,7 +88,7 @@ def test_cdr_of_call_answered_by_two_forks():
 
 
 @pytest.mark.parametrize(
-    ("reason", "refuser", "hung_up"),
+    ("reason", "rejected_by", "hung_up"),
     [
         (EndReason.FAILED, b"policy", "proxy"),
         (EndReason.FAILED, b"", "callee"),
@@ -98,9 +98,9 @@ def test_cdr_of_call_answered_by_two_forks():
         (EndReason.MI_TERMINATION, b"", "proxy"),
     ],
 )
-def test_cdr_of_unanswered_call(reason, refuser, hung_up):
+def test_cdr_of_unanswered_call(reason, rejected_by, hung_up):
     """The fork that responded last is recorded as the callee."""
-    record = call(end_reason=reason, rejected_by=refuser)
+    record = call(end_reason=reason, rejected_by=rejected_by)
     assert build_cdr(record, [b"price"]) == ALWAYS | {
         "answer": None,
         "setup_time": 61.5,
@@ -108,7 +108,7 @@ def test_cdr_of_unanswered_call(reason, refuser, hung_up):
         "code": 480,
         "reason": record.end_reason_text,
         "hung_up": hung_up,
-        "refused_by": refuser.decode(),
+        "refused_by": rejected_by.decode(),
         "phrase": "No",
     }
 

@@ -10,8 +10,8 @@ from proxy.limits import counters, measures
 
 LISTS = {
     "MEASURE_COLUMN_COUNT",
-    "MEASURES_AT",
-    "COUNT",
+    "FIRST_MEASURE_COLUMN",
+    "COUNTER_COUNT",
     "SL_CLASS_REPLIES",
     "TM_CLASS_TRANSACTIONS",
 }

@@ -40,7 +40,7 @@ class Ring:
 class Request:
     """A fake request that records the responses sent to it."""
 
-    waiting: bool = False
+    is_response_deferred: bool = False
     answers: list[tuple[int, bytes]] = field(default_factory=list)
     message: Any = field(default_factory=lambda: SimpleNamespace(call_id=b"call"))
 
@@ -102,7 +102,7 @@ def test_responses_are_released_in_order_as_writes_persist():
     ring = Ring()
     place, counters = delayed_answers(ring)
     requests = [hold(place, position)[1] for position in (1, 2, 3)]
-    assert all(request.waiting for request in requests)
+    assert all(request.is_response_deferred for request in requests)
     ring.durable = 2
     place.send_responses_once_stored()
     assert [request.answers for request in requests] == [

@@ -105,7 +105,7 @@ class World:
         self.child = child
         self.now = self.turns = self.peer_at = 0
         self.steps: deque[tuple[int, str, Callable[[], object]]] = deque()
-        self.said: list[str] = []
+        self.log_lines: list[str] = []
         self.shown = ""
         self.inbox: list[bytes] = []
         self.poller, self.counters, self.has_failed_send = self, Counter[str](), False
@@ -145,7 +145,7 @@ class World:
             self.now = max(self.now, min(self.peer_at, step_at))
             if step_at <= self.now:
                 _, what, do = self.steps.popleft()
-                self.said.append(f"{self.now} {what}, after {self.turns} turns")
+                self.log_lines.append(f"{self.now} {what}, after {self.turns} turns")
                 do()
                 self.peer_at = self.now
             if self.now >= self.peer_at:
@@ -165,12 +165,12 @@ class World:
         shown = f"{reason}, {page['answers']}, bad frames {bad}, acts for {acts}, node 2: {known}"
         if shown != self.shown:
             self.shown = shown
-            self.said.append(f"{self.now} {shown}")
+            self.log_lines.append(f"{self.now} {shown}")
 
     def say(self, node: int, data: bytes) -> None:
         frame = decode(data)
         if frame.kind != FrameKind.BEAT:
-            self.said.append(f"{self.now} node {node}: {describe_frame(frame)}")
+            self.log_lines.append(f"{self.now} node {node}: {describe_frame(frame)}")
 
     def send(self, node: int, channel: int, data: bytes) -> None:
         self.say(7, data)

@@ -101,45 +101,45 @@ def node(child: ChildProcessContext) -> Node:
 def test_no_channel_is_granted_before_quota_is_set(node):
     assert not node.enter(1)
     assert node.members.member_count(KEY, NOW) == 0
-    assert node.quotas.set_quota(b"north", 0) == 0
+    assert node.channel_counters.set_quota(b"north", 0) == 0
     assert not node.enter(1)
 
 
 def test_calls_are_limited_to_quota(node):
-    node.quotas.set_quota(b"north", 5)
+    node.channel_counters.set_quota(b"north", 5)
     assert [node.enter(number) for number in range(7)] == [True] * 5 + [False] * 2
     assert node.members.member_count(KEY, NOW) == node.calls() == 5
     assert gateway_quota(node.members, b"north", NOW) == 5
     assert CommandRegistry(node.child).call("gateway_list", {})["Gateways"][0]["share"] == 5
-    assert node.quotas.set_quota(b"north", 3) == 5
+    assert node.channel_counters.set_quota(b"north", 3) == 5
     assert node.profiles.remove_member(KEY, did(0), NOW)
     assert not node.enter(8)
-    assert node.quotas.set_quota(b"north", 6) == 4
+    assert node.channel_counters.set_quota(b"north", 6) == 4
     assert [node.enter(number) for number in (8, 9, 10)] == [True, True, False]
 
 
 def test_quota_update_is_retried_after_lock_timeout(node):
     """While the lock is held elsewhere, the previous quota applies."""
     members, place = node.members, gateway_quota_key(b"north")
-    node.quotas.set_quota(b"north", 5)
+    node.channel_counters.set_quota(b"north", 5)
     assert [node.enter(number) for number in range(2)] == [True, True]
     stripe_at = (
         layout.HEADER_BYTES + (members.hash_group_key(place) & 255) * layout.CACHE_LINE_BYTES
     )
     members.arena.lock(stripe_at)
     try:
-        assert node.quotas.set_quota(b"north", 1) == 5
+        assert node.channel_counters.set_quota(b"north", 1) == 5
         assert node.child.tables.process_table.counter_total(LOCK_TIMEOUTS) == 1
     finally:
         members.arena.unlock(stripe_at)
     for share in (1, 4):
         assert node.calls() == 2
         assert gateway_quota(members, b"north", NOW) == share
-        node.quotas.set_quota(b"north", 4)
+        node.channel_counters.set_quota(b"north", 4)
 
 
 def test_cluster_wide_limit_also_applies(node):
-    node.quotas.set_quota(b"north", 5)
+    node.channel_counters.set_quota(b"north", 5)
     for number in range(28):
         assert node.members.join(KEY, did(number, 2), 7, 0, NOW)  # replicas
     assert [node.enter(number) for number in range(3)] == [True, True, False]
@@ -147,13 +147,13 @@ def test_cluster_wide_limit_also_applies(node):
 
 
 def test_emergency_calls_bypass_quota_but_count(node):
-    node.quotas.set_quota(b"north", 1)
+    node.channel_counters.set_quota(b"north", 1)
     assert [node.enter(number, limit=0) for number in range(3)] == [True] * 3
     assert node.calls() == 3
 
 
 def test_unlimited_gateway_has_no_quota(node):
-    trunks = node.quotas.gateway_usage(NO_DEPARTED_NODES)
+    trunks = node.channel_counters.gateway_usage(NO_DEPARTED_NODES)
     assert trunks is not None
     assert trunks.keys() == {b"north"}
     assert node.profiles.add_member(GATEWAY_PROFILE + b"\0south", did(1), 7, 0, NOW)
@@ -163,11 +163,11 @@ def test_unlimited_gateway_has_no_quota(node):
 
 def test_gateway_whose_limit_was_removed_gets_unlimited_quota(node):
     """Otherwise the workers would keep applying the old quota."""
-    node.quotas.set_quota(b"north", 5)
+    node.channel_counters.set_quota(b"north", 5)
     usual = {"north": {"uri": "sip:192.0.2.50"}}
     sets = {"carriers": GatewaySetSettings.model_validate({"members": usual})}
     node.child.config = node.child.config.model_copy(update={"gateways": sets})
-    trunks = node.quotas.gateway_usage(NO_DEPARTED_NODES)
+    trunks = node.channel_counters.gateway_usage(NO_DEPARTED_NODES)
     assert trunks is not None
     assert trunks[b"north"].max_calls == UNLIMITED_QUOTA
 
@@ -175,10 +175,10 @@ def test_gateway_whose_limit_was_removed_gets_unlimited_quota(node):
 def test_load_balancer_resources_have_separate_quotas(node):
     entry = GatewayEntry("lb", "sip:192.0.2.9", resource="pstn=4;transcoding=2")
     groups = {"lb": SimpleNamespace(members=[entry])}
-    node.quotas._gateway_definitions = SimpleNamespace(
+    node.channel_counters._gateway_definitions = SimpleNamespace(
         reload_if_changed=lambda sets: True, gateway_sets=groups
     )
-    trunks = node.quotas.gateway_usage(NO_DEPARTED_NODES)
+    trunks = node.channel_counters.gateway_usage(NO_DEPARTED_NODES)
     assert trunks is not None
     assert {name: each.max_calls for name, each in trunks.items()} == entry.resource_limits
     assert [*entry.resource_limits.values()] == [4, 2]
@@ -221,13 +221,13 @@ def test_node_without_limits_skips_call_scan(node):
 
 def test_leader_receives_limit_and_demand(node):
     node.gateways.increment_counter(node.row, OVER_CALL_LIMIT, 3)
-    node.quotas.set_quota(b"north", 5)
-    trunks = node.quotas.gateway_usage(NO_DEPARTED_NODES)
+    node.channel_counters.set_quota(b"north", 5)
+    trunks = node.channel_counters.gateway_usage(NO_DEPARTED_NODES)
     assert trunks is not None
     assert trunks[b"north"].rejected_calls == 0, "that was before anybody asked"
     node.gateways.increment_counter(node.row, OVER_CALL_LIMIT, 4)
     node.gateways.write_u32(node.row, CALL_LIMIT_OVERRIDE, 21)
-    trunks = node.quotas.gateway_usage(NO_DEPARTED_NODES)
+    trunks = node.channel_counters.gateway_usage(NO_DEPARTED_NODES)
     assert trunks is not None
     assert trunks[b"north"] == (20, 0, 4, 0)
 
@@ -238,10 +238,10 @@ def test_existing_calls_get_channels_and_departed_nodes_are_counted(node):
         node.members.join(KEY, did(number, 2), 7, 0, NOW)
         node.members.join(KEY, did(number, 3), 7, 0, NOW)
     node.members.join(GATEWAY_PROFILE + b"\0south", did(9), 7, 0, NOW)
-    node.quotas.set_quota(b"north", 0)
+    node.channel_counters.set_quota(b"north", 0)
     assert node.calls() == 3
     assert not node.members.has_group(gateway_quota_key(b"south")), "it takes any number"
-    trunks = node.quotas.gateway_usage(frozenset({3}))
+    trunks = node.channel_counters.gateway_usage(frozenset({3}))
     assert trunks is not None
     assert (trunks[b"north"].active_calls, trunks[b"north"].orphaned_calls) == (3, 3)
 

@@ -93,7 +93,11 @@ from workers.tracer.trace_store import TracedMessageRecorder
 REPLIES = Path(__file__).parent / "replies.txt"
 WIDTH = 140
 SHORT = "  =>  "  # precedes a result that fits on its command's line
-TABLES = {number: name.lower() for name, number in vars(table_ids).items() if "_" not in name}
+TABLES = {
+    number: name.lower()
+    for name, number in vars(table_ids).items()
+    if name.isupper() and not name.startswith("READER_")
+}
 NOW = 1_700_000_000  # 2023-11-14 23:13:20 at UTC+1
 SETTINGS = """
 listen.udp = ["192.0.2.10:5060", "192.0.2.11:5060"]

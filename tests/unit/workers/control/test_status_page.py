@@ -43,7 +43,7 @@ from workers.timekeeper.history import EventHistoryWriter
 NOW = int(time.time())
 ALICE, BOB = b"4930555100@example.com", b"4930111222@example.com"
 CALL = HistoryEvent(EventKind.CALL, NOW * 1_000, ALICE, BOB, b"203.0.113.8:5060", b"c1@x")
-NORTH = {"refuser": rejection_sources.GATEWAY + b"north", "gateways": b"north", "code": 403}
+NORTH = {"rejected_by": rejection_sources.GATEWAY + b"north", "gateways": b"north", "code": 403}
 GATEWAYS = {
     "c": {"members": {"north": {"uri": "sip:192.0.2.8"}, "south": {"uri": "sip:192.0.2.9"}}}
 }
@@ -276,7 +276,7 @@ def test_international_number_finds_history_of_national_form(child, timekeeper):
 def test_failures_are_grouped_by_cause_with_newest_first(child, timekeeper, monkeypatch):
     call = CALL._replace(code=403, rejected_by=rejection_sources.POLICY, phrase=b"No")
     credentials = call._replace(kind=EventKind.REFUSED, callee_aor=b"")
-    others = {"code": 404, "refuser": rejection_sources.PHONE, "phrase": b"Never"}
+    others = {"code": 404, "rejected_by": rejection_sources.PHONE, "phrase": b"Never"}
     events = [call._replace(**{name: value}) for name, value in others.items()]
     events += [
         call,
@@ -331,7 +331,7 @@ def test_rejected_register_does_not_hide_when_phone_expired(child, timekeeper):
 
 
 def test_history_is_limited_to_newest_events(child, timekeeper, monkeypatch):
-    for name in ("status_page.MAX_EVENTS_SHOWN", "commands.history.MAX_EVENTS"):
+    for name in ("status_page.MAX_EVENTS_SHOWN", "commands.history.MAX_LISTED_EVENTS"):
         monkeypatch.setattr(f"workers.control.{name}", 2)
     for number in range(3):
         call = CALL._replace(at_ms=CALL.at_ms + number, call_id=b"%d" % number, **NORTH)

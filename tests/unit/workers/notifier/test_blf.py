@@ -188,7 +188,7 @@ def test_removed_dialog_clears_blf_state(harness, how):
     tables, key = harness.child.tables, harness.call.key
     if how != "it is told":
         tables.dialogs.enable_change_log(ChangeRing.create(None, 4_096), DIALOGS)
-    assert tables.dialogs.commit(key, tables.dialogs.read_with_stamp(key)[1], None, 0, 0)
+    assert tables.dialogs.commit(key, tables.dialogs.read_with_commit_stamp(key)[1], None, 0, 0)
     if how == "its writer died":
         tables.changes.append_stripe_change(DIALOGS, 0)
     elif how == "it fell behind":

@@ -340,7 +340,7 @@ def test_child_logs_failure_to_acquire_resources(log, lines):
 
     held = SimpleNamespace(init_forked_child=enter_child)
     ours = SimpleNamespace(
-        resources=held, process_table=[], generations=SimpleNamespace(all_generations=[]), log=log
+        resources=held, slots=[], generations=SimpleNamespace(all_generations=[]), log=log
     )
     assert Supervisor._child_main(ours, slot()) == ExitCode.CRASHED
     assert 'failed to start what="udp worker" reason="out of memory"' in lines[-1]

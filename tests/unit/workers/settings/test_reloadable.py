@@ -57,15 +57,15 @@ FOLLOWED: dict[tuple[str, str, Any], tuple[Callable[[Any], Any], Any]] = {
     ("flood", "wrong_passwords", 9):
         (lambda w: w.features[PolicyServices].bans._max_wrong_passwords, 9),
     ("limits", "timer_c_seconds", 200): (lambda w: w.timer_c, 200.0),
-    ("limits", "transactions", 4_000): (lambda w: w.layer.capacity, 4_000),
+    ("limits", "transactions", 4_000): (lambda w: w.transaction_layer.capacity, 4_000),
     ("metrics", "counters", ("abroad",)): (
         lambda w: [*w.features[PolicyServices].custom_counters.values()], ["abroad"]),
     ("node", "domains", ("c.example",)):
         (lambda w: w.registrar.rules.domains.default_domain, b"c.example"),
-    ("overload", "answers_per_second", 77): (lambda w: w.shedder.max_reject_rate, 77.0),
-    ("overload", "retry_after", 33): (lambda w: w.shedder.retry_after, 33),
-    ("overload", "stale_ms", 800): (lambda w: w.shedder.stale_after, 0.8),
-    ("overload", "target_ms", 20): (lambda w: w.shedder.target_delay, 0.02),
+    ("overload", "answers_per_second", 77): (lambda w: w.load_shedder.max_reject_rate, 77.0),
+    ("overload", "retry_after", 33): (lambda w: w.load_shedder.retry_after, 33),
+    ("overload", "stale_ms", 800): (lambda w: w.load_shedder.stale_after, 0.8),
+    ("overload", "target_ms", 20): (lambda w: w.load_shedder.target_delay, 0.02),
     ("push", "max_expires", 7_000): (lambda w: w.registrar.rules.push.max_expires, 7_000),
     ("push", "seconds", 9): (lambda w: w.registrar.rules.push.timeout_s, 9.0),
     ("push", "services", ("fcm",)): (lambda w: w.registrar.rules.push.providers, (b"fcm",)),

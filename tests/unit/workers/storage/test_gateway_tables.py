@@ -281,7 +281,7 @@ def test_load_uses_password_and_logs_lack_of_space(child, database, monkeypatch,
         raise ShmError("no room")
 
     monkeypatch.setattr(
-        gateway_tables, "Database", lambda url, _, reading: urls.append(url) or database
+        gateway_tables, "Database", lambda url, _, is_read_only: urls.append(url) or database
     )
     monkeypatch.setattr(gateway_tables, "RouteTable", SimpleNamespace(create_table_file=no_room))
     GatewayTableLoader(child, [own])._load(configured_gateway_tables(child.config))

@@ -274,7 +274,7 @@ def test_trial_waits_for_idle_workers_and_ends_on_exit_despite_open_pipe():
     )
     world.changes.on_process_exit(ProcessExit(77, None, signal.SIGSEGV)), world.tick()
     assert "killed by SIGSEGV" in str(world.reasons)
-    os.close(world.validation_exit_code)
+    os.close(world.validation_output_fd)
 
 
 def test_reload_works_again_after_unexpected_error():

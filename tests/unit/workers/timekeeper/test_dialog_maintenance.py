@@ -126,7 +126,7 @@ def test_ended_calls_get_cdr_and_are_then_removed(node, lines, monkeypatch):
     assert sorted(map(orjson.loads, written), key=itemgetter("call_id")) == details
     assert node.child.tables.process_table.counter_total(counters.CDR_WRITTEN) == 2
     (said,) = (line for line in lines if "call ended" in line and details[0]["did"] in line)
-    assert ("price" in said, "secret" in said, node.told()) == (True, False, [])
+    assert ("price" in said, "secret" in said, node.worker_messages()) == (True, False, [])
 
 
 def test_cdr_written_by_crashed_timekeeper_is_not_repeated(node):
@@ -256,9 +256,9 @@ def test_active_node_adds_ended_calls_to_history_of_all_nodes(child, acts):
 def test_due_call_is_handed_to_its_worker(node):
     up = node.call(2)
     assert node.tick(59) == 1
-    assert node.told() == []
+    assert node.worker_messages() == []
     assert node.tick(60) == 1, "its ACK never came"
-    assert node.told() == [bytes([InternalMessage.DIALOG_DUE]) + up.key]
+    assert node.worker_messages() == [bytes([InternalMessage.DIALOG_DUE]) + up.key]
 
 
 @pytest.mark.parametrize(
@@ -268,7 +268,7 @@ def test_due_call_is_handed_to_its_worker(node):
 def test_ended_call_waits_for_bye_and_media_relay_responses(node, flag, timeout_s):
     dialog = node.ended(flag)
     assert [node.tick(seconds) for seconds in (3, timeout_s - 1)] == [1, 1]
-    assert node.told() == [bytes([InternalMessage.DIALOG_DUE]) + dialog.key] * 2
+    assert node.worker_messages() == [bytes([InternalMessage.DIALOG_DUE]) + dialog.key] * 2
     assert node.tick(timeout_s) == 0
 
 

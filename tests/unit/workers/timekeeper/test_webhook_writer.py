@@ -384,6 +384,6 @@ def test_the_timekeeper_follows_a_reload(calls):
     dialog = {**calls.config.dialog.model_dump(), "race_condition_timeout": 9, "delete_delay": 8}
     dialog = DialogSettings.model_validate(dialog)
     calls.config = calls.config.model_copy(update={"dialog": dialog})
-    calls.prepare(calls)()
+    calls.prepare_reload(calls)()
     intervals = timekeeper._tracker.store.rules.timer_settings
     assert (intervals.race_condition_timeout_s, intervals.delete_delay) == (9, 8)

@@ -423,14 +423,14 @@ def test_buffer_for_stalled_collector_is_limited(child):
         assert collector.dropped_packets > 0
         assert not collector.end_reason  # a configured trace does not end
         listener.accept()[0].close()
-        lost = collector.dropped_packets + collector.unsent_packets
+        lost = collector.dropped_packets + collector.unsent_packet_count
         collector.poll(50.0)
         assert (collector.dropped_packets, collector.next_connect_at) == (
             lost,
             50.0 + RECONNECT_INTERVAL_S,
         )
-        assert (collector.buffered_bytes, collector.unsent) == (
-            sum(map(len, collector.packets)),
+        assert (collector.buffered_bytes, collector.unsent_bytes) == (
+            sum(map(len, collector.queued_packets)),
             b"",
         )
         collector.dropped_packets = 0
@@ -448,13 +448,13 @@ def test_unsent_packets_count_as_lost_when_collector_disconnects():
         collector = create_trace_collector(
             Trace(0, "hep", f"tcp:127.0.0.1:{listener.getsockname()[1]}"), 0.0
         )
-        while not collector.is_up:
+        while not collector.is_connected:
             collector.poll(0.0)
         collector.sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 8_192)
         for _ in range(3):
             collector.send(bytes(500_000))
         collector.poll(0.1)
-        assert (collector.is_up, collector.dropped_packets) == (True, 0), "it is only slow"
+        assert (collector.is_connected, collector.dropped_packets) == (True, 0), "it is only slow"
         listener.accept()[0].close()
         assert is_readable(collector.sock, 20_000)
         collector.poll(0.2)
@@ -482,7 +482,7 @@ def test_slow_collector_gets_remaining_data_and_may_then_disconnect():
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 8_192)
         url = f"tcp:127.0.0.1:{listener.getsockname()[1]}"
         collector = create_trace_collector(Trace(1, "x", url, ends_at=9), 0.0)
-        while not collector.is_up:
+        while not collector.is_connected:
             collector.poll(0.0)
         collector.sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 8_192)
         collector.send(bytes(100_000)), collector.send(bytes(MAX_BUFFERED_BYTES - 99_999))
