@@ -89,6 +89,7 @@ class Log:
     def __init__(self, style: LogStyle, page: SharedLogLevels, write: WriteLine) -> None:
         self.style = style
         self.dropped_lines = 0  # lines that found the pipe full
+        self._reported_dropped_lines = 0
         self._levels = page.levels
         self._write = write
         self._rate_limiter = LogRateLimiter()
@@ -164,11 +165,15 @@ class Log:
             return
         if suppressed:
             fields["suppressed"] = suppressed
+        if unreported := self.dropped_lines - self._reported_dropped_lines:
+            fields["dropped_lines"] = unreported
         render = format_json_log_line if self.style.is_json else format_text_log_line
         line = render(
             datetime.now(UTC), level, f"{self.style.process_name}[{self._pid}]", event, fields
         )
-        if not self._write(line):
+        if self._write(line):
+            self._reported_dropped_lines += unreported
+        else:
             self.dropped_lines += 1
 
 

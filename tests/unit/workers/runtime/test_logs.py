@@ -52,6 +52,20 @@ def test_write_error_drops_line_without_raising(error):
     assert log.dropped_lines == 1
 
 
+def test_next_written_line_reports_dropped_lines_once():
+    accepts, written = iter([False, False, True, True]), []
+
+    def write(line: bytes) -> bool:
+        written.append(line)
+        return next(accepts)
+
+    log = Log(LogStyle("control", 3, False), SharedLogLevels("info"), write)
+    for _ in range(4):
+        log.notice("it happened")
+    assert written[2].endswith(b": it happened dropped_lines=2\n")
+    assert written[3].endswith(b": it happened\n")
+
+
 def test_text_line_format():
     fields: dict[str, object] = {"a": "b=1", "b": b"x y\r\n", "c": 'say "no"', "d": "", "e": 1234.5}
     line = format_text_log_line(WHEN, "info", "control[7]", "it happened", fields)
