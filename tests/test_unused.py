@@ -21,11 +21,14 @@ USED_ELSEWHERE = {
         "curve_server", "curve_serverkey", "field_title_should_be_set", "get_col_spec",
         "inherit_cache", "isolation_level", "linger", "model_config", "num_tickets",
     },
+    "references that only keep an object alive": {
+        "_policy_keepalive_ref",
+    },
     "parameters of OpenSIPS commands": {
         "partition_name",
     },
     "dialog fields that are read in place, or only by tests": {
-        "end_reason_text", "ended_at_ms", "lifetime_s", "media_relay_state", "sent_number",
+        "end_reason_text", "ended_at_ms", "media_relay_state", "sent_number",
     },
     "fields of the CDR type": {
         "billed_to", "hung_up", "setup_time",
@@ -41,8 +44,8 @@ USED_ELSEWHERE = {
     },
     "only tests use them": {
         "STIMULI_BY_MACHINE", "rejected_lookup_count",
-        "CALLEE", "COUNT", "check_table", "cluster_total", "corruption_count", "counter_totals",
-        "fingerprints", "from_sockaddr", "get_usage", "highest_nonce_count",
+        "CALLEE", "COUNTER_COUNT", "check_table", "cluster_total", "corruption_count",
+        "counter_totals", "fingerprints", "from_sockaddr", "get_usage", "highest_nonce_count",
         "json_text", "notify_status", "outstanding_query_count", "pipe_count", "read_aor",
         "recovered_slot_count", "refresh_updates", "remaining_state", "retransmission_count",
         "secret_hash_count", "set_fingerprint", "sockets_to_watch", "used_nc_bitmap",
@@ -67,4 +70,4 @@ def unused() -> set[str]:
 
 
 def test_no_name_is_unused():
-    assert unused() == set().union(*USED_ELSEWHERE.values())
+    assert sorted(unused()) == sorted(set().union(*USED_ELSEWHERE.values()))

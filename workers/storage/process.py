@@ -178,15 +178,8 @@ class StorageProcess:
             self.handler_by_query_kind[QueryKind.LOOKUP] = (
                 self.sql_only_registrar.handle_location_lookup
             )
-        self.idle_sleep_s = min(
-            [
-                MAX_IDLE_SLEEP_S,
-                *(
-                    mirrored_table.poll_interval_s
-                    for mirrored_table in self.database_set.mirrored_tables
-                ),
-            ]
-        )
+        poll_intervals = [table.poll_interval_s for table in self.database_set.mirrored_tables]
+        self.idle_sleep_s = min([MAX_IDLE_SLEEP_S, *poll_intervals])
         self.next_db_selection_at = 0.0
         self.next_status_at = 0.0
         self.skip_tasks_until = 0.0

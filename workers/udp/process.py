@@ -141,6 +141,11 @@ class UdpWorker:
         )
         neighbours = wrap_datagram_sockets(child.neighbour_sockets)
         self.next_worker_watcher = NextWorkerSocketWatcher(neighbours, self.loop, self.poller)
+        self._setup_features(revision)
+        child.prepare_reload = self.prepare_reload
+
+    def _setup_features(self, revision: WorkerConfigRevision) -> None:
+        """Attach the features and their periodic tasks to the event loop."""
         self._setup_housekeeping()
         self._setup_overload_control()
         self._setup_dialog_tasks()
@@ -150,7 +155,6 @@ class UdpWorker:
         self._setup_policy_tasks()
         self._apply_revision(revision)
         self._setup_gateways()
-        child.prepare_reload = self.prepare_reload
 
     def _setup_http_lookups(self) -> None:
         """Connect the worker to the lookups process, if the node has one."""

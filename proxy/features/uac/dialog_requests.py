@@ -493,22 +493,17 @@ class InDialogSender:
         party = CallEnd(record.key, b"", leg.tag, to_caller)
         name = via_branch_seed(party, method, cseq)
         try:
-            dialog_routing = current_routing_to_party(self.worker, record, leg, to_caller)
+            routing = current_routing_to_party(self.worker, record, leg, to_caller)
         except BadMessage:
             on_status(0)
             return
-        said = content = self._with_next_sdp_version(party, method, content)
-        if digest_client is not None:
-            cnonce = new_cnonce(self.worker.features[Gateways].random_float)
-            lines = digest_client.authorization_headers(
-                method.encode(), dialog_routing.request_uri, cnonce, content.body
-            )
-            said = replace(content, headers=content.headers + lines)
+        content = self._with_next_sdp_version(party, method, content)
+        authorized = self._with_credentials(content, digest_client, method, routing.request_uri)
 
-        def build(item: str, via: bytes, local_hostport: bytes) -> bytes:
-            filled = said if item == method else RequestContent()
+        def build(built_method: str, via: bytes, local_hostport: bytes) -> bytes:
+            filled = authorized if built_method == method else RequestContent()
             datagram = build_in_dialog_request(
-                record, leg, to_caller, item, cseq, dialog_routing, via, filled
+                record, leg, to_caller, built_method, cseq, routing, via, filled
             )
             return externalize_request(self.worker.signer, record, leg, to_caller, datagram)
 
@@ -531,7 +526,17 @@ class InDialogSender:
         if not request.is_in_flight:
             if method == "BYE":
                 self.worker.counters.add(DIALOG_BYES, 1)
-            request.send_to(dialog_routing.next_hop, dialog_routing.socket)
+            request.send_to(routing.next_hop, routing.socket)
+
+    def _with_credentials(
+        self, content: RequestContent, digest_client: DigestClient | None, method: str, uri: bytes
+    ) -> RequestContent:
+        """Return the content with authorization headers, or unchanged if there was no challenge."""
+        if digest_client is None:
+            return content
+        cnonce = new_cnonce(self.worker.features[Gateways].random_float)
+        lines = digest_client.authorization_headers(method.encode(), uri, cnonce, content.body)
+        return replace(content, headers=content.headers + lines)
 
     def _with_next_sdp_version(
         self, party: CallEnd, method: str, content: RequestContent

@@ -340,9 +340,8 @@ def test_clusterer_follows_expected_timeline(world, child, lines):
     world.log_lines.append(", ".join(f"{name} {count}" for name, count in world.did.items()))
     assert "\n".join(world.log_lines) == COURSE.strip()
     ((*_, asked),) = child.tables.storage_queries.pop_batch(9)
-    assert decode_storage_query(asked) == StorageQuery(
-        QueryKind.ROWS, CLUSTERER_RECIPIENT, 2, [b"more"]
-    )
+    expected = StorageQuery(QueryKind.ROWS, CLUSTERER_RECIPIENT, 2, [b"more"])
+    assert decode_storage_query(asked) == expected
     assert "nodes are not authenticated bind=127.0.0.1:5555" in "".join(lines)
 
 
