@@ -13,6 +13,7 @@ from workers.settings.value_types import (
     NetworkAddress,
     Section,
     WholeNumber,
+    WholeSeconds,
     require_readable_file,
 )
 
@@ -99,6 +100,11 @@ class StreamSettings(Section):
     handshakes: Annotated[WholeNumber, Field(ge=1, le=10_000)] = 64
     """Maximum number of concurrent TLS or WebSocket handshakes. Further connections wait in the
     kernel's accept queue.
+    """
+
+    idle_seconds: Annotated[WholeSeconds, Field(ge=20, le=604_800)] = 120
+    """Time after which an idle connection without a registration is closed, even during a call.
+    Raise it for trunks that send no keepalives.
     """
 
     udp_bytes: Annotated[WholeNumber, Field(ge=0, le=65_535), SettingValueDocLabel("bytes")] = 1_300

@@ -65,7 +65,6 @@ BATCH_SIZE: Final = 256  # worker messages, and events, processed per iteration
 # accepts, and handshakes, per iteration; limits the delay for others
 ACCEPTS_PER_ITERATION: Final = 16
 FIRST_MESSAGE_TIMEOUT_S: Final = 32.0  # idle timeout before the first message
-IDLE_TIMEOUT_S: Final = 120.0  # idle timeout without a registration
 PARTIAL_MESSAGE_TIMEOUT_S: Final = 4.0  # timeout for completing a partial message
 HANDSHAKE_TIMEOUT_S: Final = 10.0  # handshake timeout
 
@@ -509,7 +508,7 @@ class StreamLoop(OpenConnections):
             timeout_s = self.admission.limits.registered_idle_timeout_s
         else:
             timeout_s = (
-                IDLE_TIMEOUT_S
+                self.admission.limits.idle_timeout_s
                 if connection.has_received_message or connection.is_outbound
                 else FIRST_MESSAGE_TIMEOUT_S
             )

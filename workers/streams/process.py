@@ -191,4 +191,5 @@ def build_stream_limits(config: Config) -> StreamLimits:
         max_unsent_bytes=settings.unsent_bytes,
         registered_idle_timeout_s=config.registrar.max_expires + REGISTRATION_GRACE_S,
         ringing_idle_timeout_s=config.limits.timer_c_seconds + GIVE_UP_AFTER_S,
+        idle_timeout_s=settings.idle_seconds,
     )

@@ -136,6 +136,7 @@ class Harness:
             values.unsent_bytes,
             600.0,
             213.0,
+            values.idle_seconds,
         )
         self.log = QuietLog()
         self.loop = StreamLoop(

@@ -521,6 +521,22 @@ SILENT: dict[str, tuple[tuple[bytes, ...], int]] = {
 }
 
 
+def test_idle_timeout_is_configurable(monkeypatch: pytest.MonkeyPatch) -> None:
+    began = float(int(time.monotonic()))
+    monkeypatch.setattr(time, "monotonic", lambda: began)
+    with harness(idle_seconds=300) as server, server.call() as phone:
+        (connection,) = server.loop.connections.values()
+        phone.sendall(REQUEST % (1, 1))
+        server.run_iterations(2)
+        server.send(from_ring(connection.source), ANSWER % (1, 1))
+        server.run_iterations(2)
+        for later in range(0, 320, 20):
+            assert connection.state != CLOSED
+            monkeypatch.setattr(time, "monotonic", lambda later=later: began + later)
+            server.run_iterations(1)
+        assert connection.state == CLOSED
+
+
 def test_idle_loop_sleeps() -> None:
     with harness() as server:
         began = time.monotonic()
