@@ -62,7 +62,6 @@ _LITERAL_REGEX: Final = r'(?:"[\w.-]*"|-?\d+|None)'
 _EQUALITY_TEST_PATTERN: Final = re.compile(
     rf"(.+)(?<! not) (?:==|in) ({_LITERAL_REGEX}|\({_LITERAL_REGEX}(?:, {_LITERAL_REGEX})+\))"
 )
-_METHOD_TEST_PATTERN: Final = re.compile(r"request\.method (?:==|in) ")
 STRING_REGEX: Final = r""""(?:\\.|[^"\\\n])*"|'(?:\\.|[^'\\\n])*\'"""
 _EFFECT_OR_CALL_PATTERN: Final = re.compile(rf"{STRING_REGEX}|(await |:=|\.?\w+(?=\())")
 # Functions and methods that only compute a value. Code that calls any other is never dropped.
@@ -101,16 +100,6 @@ def logical_and(left: PythonExpression, right: PythonExpression) -> PythonExpres
         return right
     if right == TRUE or (left.text == right.text and is_side_effect_free(left)):
         return left
-    first, *rest = split_outside_brackets(right.as_operand(AND_PRECEDENCE), (" and ",))
-    but = re.fullmatch(r'request\.method != ("\w+")', left.text)
-    if but and _METHOD_TEST_PATTERN.match(first) and but[1] not in first:
-        return right  # `right` implies `left`
-    if (
-        rest
-        and is_side_effect_free(left)
-        and first in _split_operands(left.as_operand(AND_PRECEDENCE), " and ")
-    ):
-        right = PythonExpression("".join(rest).removeprefix(" and "), BOOL, AND_PRECEDENCE)
     if none := _merge_into_membership(negate_expression(left), negate_expression(right)):
         return negate_expression(none)
     return PythonExpression(

@@ -36,9 +36,11 @@ from workers.convert.grammar import (
 )
 from workers.convert.identity import IS_AUTHENTICATED_CODE
 from workers.convert.idioms import (
+    called_functions,
     conversion_modes,
     find_unconverted_actions,
-    tests_for_ack_or_cancel,
+    selects_ack_or_cancel,
+    walk_statements,
 )
 from workers.convert.layout import (
     IfNode,
@@ -51,7 +53,8 @@ from workers.convert.layout import (
 from workers.convert.mappings import SEVERITY_MINOR, SEVERITY_ROUTING, split_words
 from workers.convert.matching import build_method_test
 from workers.convert.report import VERDICT_NOTHING_TO_DO
-from workers.convert.scope import REQUEST_CONTEXT, TranslationScope
+from workers.convert.scope import LOG_FUNCTIONS, REQUEST_CONTEXT, TranslationScope
+from workers.convert.value_runtime import number_of
 from workers.convert.variables import ParsedVariable
 
 SUCCESS_RETURN_CODE: Final = PythonExpression("1", INT)
@@ -59,13 +62,17 @@ FAILURE_RETURN_CODE: Final = PythonExpression("-1", INT)
 # values of `scope.return_code` that only apply if the call has failed; it returns 1 on success
 FAILURE_CODES: Final = (FAILURE_RETURN_CODE, LOOKUP_FAILURE_CODE, AUTH_FAILURE_CODE)
 RETURN_CODE_READ_PATTERN: Final = re.compile(r"\$\(?(?:rc|retcode)\b\)?|\$\?|\bretcode\b")
+UNREACHABLE_REASON: Final = "no request gets here"
 # Tests that are only constant where they are constant in the original too, or that have own notes.
 _EXACTLY_CONVERTED_TEST_MODES: Final = frozenset(
     split_words(
         "is_method has_totag route_type route_exists check_transaction flood_check flag is_local"
         " loose_route bool has_body nat_test find_gateway check_address response_test uac_auth"
+        " next_contacts route_parameter"
     )
 )
+# Functions whose failure is a general difference in docs/migrate.md, if the script only responds.
+_DOCUMENTED_FAILURES: Final = re.compile(r"\b(?:t_relay\w*|forward|sanity_check|sipmsg_validate)\(")
 _FLAG_ASSIGNMENT_PATTERN: Final = re.compile(r'(?:request\.values\[")?(\w+)(?:"\])? = True')
 _UNSUPPORTED_CALL_PATTERN: Final = re.compile(r"missing\(['\"]\S+ !?\w+\(")
 
@@ -119,7 +126,8 @@ def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
         )
         translate_if(scope, nested)
         return
-    _report_ack_and_cancel(scope, statement)
+    if selects_ack_or_cancel(test):
+        _report_ack_and_cancel(scope, statement.then_body)
     notes, read_by_test = (
         slice(verdict_count, len(scope.report.verdict_ranges)),
         _variables_read(scope),
@@ -127,8 +135,13 @@ def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
     scope.enclosing_tests.append(test)
     then, other = _translate_branches(scope, statement, code)
     scope.enclosing_tests.pop()
-    if code in (TRUE, FALSE) and (
-        modes - _EXACTLY_CONVERTED_TEST_MODES or _reads_return_code(test)
+    if selects_ack_or_cancel(test, False) and not scope.narrow_flow_state(before, test, False):
+        _report_ack_and_cancel(scope, _lost_statements(scope, statement.else_body))
+    is_assumed = modes - _EXACTLY_CONVERTED_TEST_MODES or _reads_return_code(test)
+    if (
+        code in (TRUE, FALSE)
+        and is_assumed
+        and scope.narrow_flow_state(before, test, code == FALSE)
     ):
         _report_unreachable_branch(scope, statement, code == TRUE)
     may_act = bool(_UNSUPPORTED_CALL_PATTERN.search(code.text)) or not is_side_effect_free(
@@ -200,14 +213,19 @@ def _split_condition(statement: IfStatement) -> IfStatement | None:
     return replace(statement, test=test.left, else_body=inner)
 
 
-def _report_ack_and_cancel(scope: TranslationScope, statement: IfStatement) -> None:
+def _report_ack_and_cancel(scope: TranslationScope, statements: list[Statement]) -> None:
     """Report what a script does specially for ACK or CANCEL, which never reach a policy."""
-    if scope.context == REQUEST_CONTEXT and tests_for_ack_or_cancel(statement.test):
+    if scope.context == REQUEST_CONTEXT:
         scope.skip_statement("sipherd handles ACK and CANCEL before the policy runs")
-        if action := next(
-            find_unconverted_actions(statement.then_body, scope.route_blocks, True), ""
-        ):
+        if action := next(find_unconverted_actions(statements, scope.route_blocks, True), ""):
             scope.add_report_note(f"{action} does not run for ACK or CANCEL")
+
+
+def _lost_statements(scope: TranslationScope, branch: list[Statement]) -> list[Statement]:
+    """Return a branch that is never taken, with the statements that only it would reach."""
+    if scope.flow_state or (branch and isinstance(branch[-1], JumpStatement)):
+        return branch
+    return [*branch, *scope.following_statements()]
 
 
 def _reads_return_code(test: Expression) -> bool:
@@ -221,19 +239,22 @@ def _report_unreachable_branch(
 
     An example is the failover in `if (!t_relay()) { ... }`, or in `if (t_relay()) exit; ...`.
     """
-    lost = statement.else_body if constant_result else statement.then_body
-    if not scope.flow_state and not (lost and isinstance(lost[-1], JumpStatement)):
-        lost = [*lost, *scope.following_statements()]
+    lost = _lost_statements(scope, statement.else_body if constant_result else statement.then_body)
+    why = f"this condition is always {str(constant_result).lower()} in sipherd"
     if action := next(find_unconverted_actions(lost, scope.route_blocks), ""):
-        why = f"this condition is always {str(constant_result).lower()} in sipherd"
         scope.add_report_note(f"{action} never runs: {why}")
+    elif not _DOCUMENTED_FAILURES.search(format_expression(statement.test)) and not all(
+        (calls := called_functions(each)) and all(call.name in LOG_FUNCTIONS for call in calls)
+        for each in walk_statements(lost, scope.route_blocks)
+    ):
+        scope.add_report_note(why, SEVERITY_MINOR)
 
 
 def explain_unreachable(cause: Statement | None) -> str:
     """Return the report's reason for dropping code that is unreachable because of `cause`."""
     if isinstance(cause, IfStatement) and "relay" in conversion_modes(cause.test):
         return "sipherd itself responds with 500 if a relay fails, for example on a DNS error"
-    return "no request gets here"
+    return UNREACHABLE_REASON
 
 
 def _translate_branches(
@@ -298,7 +319,7 @@ def _return_code_in_branch(
 
 
 def translate_while(scope: TranslationScope, statement: WhileStatement) -> None:
-    """Translate a `while` loop. Its condition moves into the body if it needs statements."""
+    """Translate a `while` loop, which both servers leave after `max_while_loops` iterations."""
     outer, assigned = scope.states_at_loop_breaks, scope.current_function.assigned_variables
     verdict_count, rows = (
         len(scope.report.verdict_ranges),
@@ -316,11 +337,11 @@ def translate_while(scope: TranslationScope, statement: WhileStatement) -> None:
         scope.flow_state = before.merged_with(scope.flow_state)
         if scope.flow_state == before:
             break
-    scope.flow_state, scope.return_code = UNREACHABLE, None
+    scope.return_code = None
     for state in scope.states_at_loop_breaks or ():
         scope.flow_state = scope.flow_state.merged_with(state)
     scope.states_at_loop_breaks, scope.current_function.assigned_variables = outer, assigned
-    if len(head) == 1 and isinstance(head[0], IfNode) and head[0].then_body == [JumpNode("break")]:
-        scope.emitted_nodes.append(LoopNode(negate_expression(head[0].test), body))
-    elif head != [JumpNode("break")]:
-        scope.emitted_nodes.append(LoopNode(TRUE, [*head, *body]))
+    default = 100 if scope.is_kamailio else 10_000
+    limit = number_of(scope.modparam("max_while_loops") or default) or 2**31  # 0 is no limit
+    if head != [JumpNode("break")]:
+        scope.emitted_nodes.append(LoopNode(PythonExpression(f"range({limit})"), [*head, *body]))

@@ -28,7 +28,6 @@ from workers.convert.report import (
     summarize_verdicts,
 )
 from workers.convert.required_settings import add_required_settings
-from workers.convert.scope import DIALOG_FLAG_KEY, DISPATCHER_FROM_FILE_KEY, IS_KAMAILIO_KEY
 from workers.convert.settings import SettingsBuilder
 from workers.convert.timers import build_periodic_functions, find_periodic_routes
 from workers.convert.tokens import TokenizedSource
@@ -128,15 +127,6 @@ def _convert(
     )
     routes_text = "\n".join(line.text.partition("#")[0] for lines in routes for line in lines)
     settings.convert_global_settings(parsed.settings, routes_text)
-    if preprocessor.is_kamailio:
-        settings.constants[IS_KAMAILIO_KEY] = ""
-    if (
-        "dispatcher.list_file" in settings.original_values
-        and "dispatcher.db_url" not in settings.original_values
-    ):
-        settings.constants[DISPATCHER_FROM_FILE_KEY] = ""
-    if flag := settings.original_values.get("dialog.dlg_flag"):
-        settings.constants[DIALOG_FLAG_KEY] = flag
     translator, route_report = translate_routes(
         parsed.blocks, preprocessor.lines, preprocessor.defines, settings.constants
     )
@@ -151,6 +141,7 @@ def _convert(
     policy = policy_builder.build_source_text()
     _report_unconverted_lines(parsed, report)
     remarks = [NOTE_PRELOADED_ROUTE] if policy_builder.rejects_preloaded_route else []
+    remarks += [NOTE_SQL_LIMITS] * (".sql_query(" in policy)
     if "listen" not in settings.sections:
         remarks.append(NOTE_NO_LISTEN_ADDRESS)
     remarks += add_required_settings(settings, policy, translator.constants)
@@ -179,6 +170,11 @@ def _convert(
 
 NOTE_PRELOADED_ROUTE: Final = (
     "Changed: initial requests with a preloaded Route are rejected. The original did not check."
+)
+
+NOTE_SQL_LIMITS: Final = (
+    "Changed: an SQL query that takes over 2 to 3 s or has over 200 rows fails, and so finds"
+    " nothing. Test `answer.ok` in routing.py where that would let a request pass."
 )
 
 NOTE_UNSUPPORTED: Final = (

@@ -22,6 +22,7 @@ from workers.convert.code import (
     LOOKUP_FAILURE_CODE,
     NONE,
     NONE_LITERAL,
+    NULLABLE_TYPES,
     OPTIONAL_STR,
     OR_PRECEDENCE,
     STR,
@@ -115,10 +116,8 @@ def _assign_uri(scope: TranslationScope, variable: ParsedVariable, code: PythonE
     elif variable.variable_class == "rp":
         _emit_uri_change(scope, f"request.change_uri(port={as_int(code).text})", True)
     else:
-        is_optional = code.kind == OPTIONAL_STR  # null leaves the URI as it is
-        uri = (
-            f"{code.as_operand(OR_PRECEDENCE)} or request.uri" if is_optional else as_str(code).text
-        )
+        uri = code.text if code.kind == OPTIONAL_STR else as_str(code).text
+        uri += " or request.uri" * (code.kind in NULLABLE_TYPES)  # null leaves the URI as it is
         _emit_uri_change(scope, f"request.uri = {uri}", True)
 
 
@@ -362,11 +361,8 @@ def _emit_set_send_socket(scope: TranslationScope, socket: PythonExpression) -> 
         return
     if re.search(r"(?:^|:)[^\W\d][\w.-]*(?::\d+)?$", constant_value(socket) or ""):
         scope.add_report_note(f"{socket.text}: name the socket by its IP address")
-    if stream := re.match(r"(?i)f?\W+(tcp|tls|wss?):", socket.text):
-        if not scope.is_kamailio:
-            scope.add_report_note("the socket does not select the transport: put it in the URI")
-        elif not re.search(rf"(?i)listen\s*=.*\b{stream[1]}:", scope.script_text):
-            scope.add_report_note(f"{socket.text}: check that [listen] has this socket")
+    if not scope.is_kamailio and re.search(r"(?i)\W(tcp|tls|wss?):", socket.text):
+        scope.add_report_note("the socket does not select the transport: put it in the URI")
     scope.emit_line(f"set_send_socket(request, {as_str(socket).text})")
     scope.add_facts(Fact.NEXT_HOP_SET, Fact.SEND_SOCKET_SET)
 

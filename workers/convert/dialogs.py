@@ -43,7 +43,6 @@ from workers.convert.scope import (
     CDR_FIELDS_KEY,
     CHECKS_PRELOADED_ROUTE_KEY,
     DEFAULT_REPLY_ROUTE,
-    DIALOG_FLAG_KEY,
     REPLY_CONTEXT,
     REQUEST_CONTEXT,
     StatementNeededError,
@@ -91,7 +90,7 @@ def _convert_record_route(scope: TranslationScope, call: Call) -> PythonExpressi
     else:
         is_masked = scope.modparam("topoh.mask_callid") == "1"
         scope.emit_line(f"request.hide_topology({'call_id=True' * is_masked})")
-        scope.add_facts(removed=[Fact.TOPOLOGY_VISIBLE])
+    scope.add_facts(removed=[Fact.NO_RECORD_ROUTE])
     return TRUE
 
 
@@ -101,6 +100,7 @@ def _convert_hide_topology(scope: TranslationScope, call: Call) -> PythonExpress
     options = {"C": f"call_id={call_id}", "U": "keep_user=True", "D": "dialog_id_in_user=True"}
     arguments = [text for flag, text in options.items() if flag in argument_text(scope, call)]
     scope.emit_line(f"request.hide_topology({', '.join(arguments)})")
+    scope.add_facts(removed=[Fact.NO_RECORD_ROUTE])
     return TRUE
 
 
@@ -113,6 +113,7 @@ def _convert_add_path(scope: TranslationScope, call: Call) -> PythonExpression:
             scope.add_report_note("the upstream registrar must support Path (RFC 3327)")
     scope.skip_statement("only a REGISTER needs a Path")
     scope.emit_guarded(build_method_test(scope, {"REGISTER"}), "request.add_path()")
+    scope.add_facts(removed=[Fact.NO_PATH])
     return TRUE
 
 
@@ -157,7 +158,7 @@ def _convert_flag(scope: TranslationScope, call: Call) -> PythonExpression:
     is_nat = kind == "bflag" and value == scope.modparam("usrloc.nat_bflag")
     if call.name.startswith("is"):
         return _read_flag(scope, call, name, is_nat)
-    if call.name == "setflag" and value == scope.constants.get(DIALOG_FLAG_KEY):
+    if call.name == "setflag" and value == scope.modparam("dialog.dlg_flag"):
         scope.emit_side_effects(_build_create_dialog_code(scope, ""))
     if call.name == "setbflag" and not is_nat and "REGISTER" in scope.flow_state.methods:
         scope.get_variable_usage(f"registered {name}").value_types.add(BOOL)
@@ -168,6 +169,8 @@ def _convert_flag(scope: TranslationScope, call: Call) -> PythonExpression:
     ):
         scope.get_variable_usage(f"per branch {name}").value_types.add(BOOL)
     scope.write_variable(name, TRUE if call.name.startswith("set") else FALSE)
+    if is_nat:
+        return scope.skip_statement("sipherd's own NAT detection marks the contacts that it stores")
     return scope.skip_statement("no converted statement tests this flag")
 
 
@@ -183,6 +186,9 @@ def _read_flag(scope: TranslationScope, call: Call, name: str, is_nat: bool) -> 
     ):
         scope.add_report_note(f"{name}: the original hides the request's flags here")
     if is_nat and has_contact:
+        text = "for a registered contact, sipherd's NAT detection replaces the stored flag"
+        text += ", and does not count a private address that is also the source address"
+        scope.add_report_note(f"{format_expression(call)}: {text}", SEVERITY_MINOR)
         return logical_or(flag, PythonExpression("is_nat_contact(request)", BOOL))
     return flag
 
@@ -194,10 +200,7 @@ def _build_create_dialog_code(scope: TranslationScope, flags: str) -> PythonExpr
     """Return the code that tracks the call if the request is an initial INVITE."""
     if not scope.flow_state.has_initial_invite:
         return scope.skip_statement("only an initial INVITE creates a dialog")
-    if not re.search(r"record_route|topology_hiding", scope.script_text):
-        scope.add_report_note(
-            "sipherd adds Record-Route to every call that it tracks", SEVERITY_MINOR
-        )
+    scope.add_facts(Fact.DIALOG_TRACKED)
     if scope.modparam("dialog.send_bye") == "1":
         flags += "B"
     is_other = logical_or(
@@ -257,6 +260,7 @@ def _convert_profile(scope: TranslationScope, call: Call) -> PythonExpression:
         text = f"({arguments}) in {profiles}" if has_value else f"{name} in dict({profiles})"
         return PythonExpression(text, BOOL, COMPARISON_PRECEDENCE)
     verb = "join" if call.name == "set_dlg_profile" else "leave"
+    scope.add_facts(Fact.DIALOG_TRACKED)
     return PythonExpression(f"request.{verb}_profile({arguments})", BOOL)
 
 

@@ -31,10 +31,10 @@ IN_DIALOG_MASK: Final = sum(2 << 2 * at for at in range(len(METHODS)))
 
 
 class Fact(StrEnum):
-    """Something that may be true of a request at a point of the script, as tracked by the flow
-    analysis.
+    """Something that is true of a request on at least one path to a point of the script.
 
-    An armed route is a fact too, by its key, such as "failure_route[X]".
+    Facts are strings. Besides these, the flow analysis stores the key of each route that
+    `t_on_failure()` or a similar function has set, such as "failure_route[X]".
     """
 
     UNHANDLED = "no final response has been sent, and the request has not been relayed"
@@ -51,7 +51,9 @@ class Fact(StrEnum):
     SEND_SOCKET_SET = "the send socket is set"
     CONTACT_FIXED = "the original has put the source address into the Contact"
     ROUTE_UNCHECKED = "the script has neither followed nor removed a preloaded Route"
-    TOPOLOGY_VISIBLE = "no record_route() has been translated into hide_topology()"
+    NO_RECORD_ROUTE = "the script has neither record-routed the request nor hidden its topology"
+    NO_PATH = "the script has not added a Path header"
+    DIALOG_TRACKED = "the policy tracks the call, and so record-routes it"
     ROUTE_FOLLOWED = "loose_route() has made a further Route the next hop"
     CHANGES_APPLIED = "msg_apply_changes() has run"
     ACK_FOLLOWS = "the original routes the ACK for a 2xx along this path too"
@@ -163,7 +165,7 @@ UNREACHABLE: Final = FlowState()
 INITIAL_STATE: Final = FlowState(
     [
         (
-            frozenset({Fact.UNHANDLED, Fact.ROUTE_UNCHECKED, Fact.TOPOLOGY_VISIBLE}),
+            frozenset({Fact.UNHANDLED, Fact.ROUTE_UNCHECKED, Fact.NO_RECORD_ROUTE, Fact.NO_PATH}),
             IN_DIALOG_MASK >> 1,
         ),
         (frozenset({Fact.UNHANDLED, Fact.ACK_FOLLOWS}), IN_DIALOG_MASK),
@@ -188,13 +190,11 @@ def methods_tested_by_condition(value: Expression, defines: Mapping[str, str]) -
     if value.operator == "==":  # only the keyword `method` ignores case
         is_plain = text.isupper() or value.left.text == "method"
         return {text.upper()} if text.isalpha() and is_plain else None
-    text = text.upper()
-    words = [item.strip("^$()") for item in text.split("|")]
-    if not all(item.isalpha() for item in words) or text.count("(") != text.count(")"):
+    known = {*METHODS[:-1], "ACK", "CANCEL"}
+    names = {item.strip("^$()") for item in text.upper().split("|")}
+    if not names <= known or text.count("(") != text.count(")"):
         return None
-    known = [*METHODS[:-1], "ACK", "CANCEL"]
-    unknown = [word for word in words if not any(word in item for item in known)]
-    return {item for item in (*known, *unknown) if re.search(text, item)}
+    return {item for item in known if re.search(text, item, re.I)}
 
 
 _LOOSE_ROUTE_FUNCTIONS: Final = ("loose_route", "loose_route_mode", "topology_hiding_match")

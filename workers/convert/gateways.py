@@ -27,7 +27,7 @@ from workers.convert.code import (
 from workers.convert.destinations import report_ack_destination
 from workers.convert.flow_state import Fact
 from workers.convert.grammar import Call, format_expression
-from workers.convert.mappings import SEVERITY_SECURITY
+from workers.convert.mappings import SEVERITY_MINOR, SEVERITY_SECURITY
 from workers.convert.scope import (
     DISPATCH_BY_PRIORITY_KEY,
     DISPATCH_BY_WEIGHT_KEY,
@@ -39,7 +39,13 @@ from workers.convert.scope import (
 from workers.convert.variables import translate_format_string
 
 # What the hashing algorithms of dispatcher hash.
-_HASH_KEY_BY_ALGORITHM: Final = {"0": "$ci", "1": "$fu", "2": "$tu", "3": "$ru", "5": "$au"}
+_HASH_KEY_BY_ALGORITHM: Final = {
+    "0": "$ci",
+    "1": "$fU@$fd",
+    "2": "$tU@$td",
+    "3": "$rU@$rd",
+    "5": "$au",
+}
 _ORDER_BY_ALGORITHM: Final = {
     "8": DISPATCH_BY_PRIORITY_KEY,
     "9": DISPATCH_BY_WEIGHT_KEY,
@@ -88,6 +94,8 @@ def _convert_dispatch(scope: TranslationScope, call: Call) -> PythonExpression:
         if algorithm == "7"
         else _HASH_KEY_BY_ALGORITHM.get(algorithm)
     )
+    if key and algorithm != "7" and module_flags.isdigit() and int(module_flags) & 1:
+        key = key.partition("@")[0]  # this flag hashes only the user
     if key:
         arguments_code.append(f"key={as_str(translate_format_string(scope, key)).text}")
     if algorithm in _ORDER_BY_ALGORITHM:
@@ -153,6 +161,8 @@ def _convert_find_gateway(scope: TranslationScope, call: Call) -> PythonExpressi
         host = "$si"
         port = "0" if arguments_code[1] in ("1", "3") else "$sp"
         group = arguments_code[0]
+        if arguments_code[1] in ("0", "1"):
+            scope.add_report_note("the gateway matches on any transport", SEVERITY_MINOR)
     elif module == "drouting":
         host, port, group = "$si", "0" if "n" in arguments_code else "$sp", ""
     else:

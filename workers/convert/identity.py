@@ -59,9 +59,13 @@ def _convert_authorize(scope: TranslationScope, call: Call) -> PythonExpression:
         )
     report_ignored_changes(scope, call)
     arguments = _challenge_arguments(scope, call)
+    realm = argument_text(scope, call)
     checks_at = {"auth_check": 2, "pv_auth_check": 3}.get(call.name)
     if checks_at is None or argument_text(scope, call, checks_at) != "1":
         arguments.append("check_user=False")
+    elif realm not in ("", "$fd", "$td", *re.findall(r"[\w.-]+", scope.modparam("alias"))):
+        text = f"the identity check gives 403 unless From is in the domain {realm}"
+        scope.add_report_note(f"{text}: add it to [node] domains, or use the default realm")
     if password := password_argument(scope, call):
         arguments.append(f"password={password}")
     scope.emit_line(

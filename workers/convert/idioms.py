@@ -19,6 +19,7 @@ from workers.convert.grammar import (
     IfStatement,
     RouteBlock,
     Statement,
+    UnaryOperation,
     format_expression,
     walk_expression,
 )
@@ -31,13 +32,12 @@ from workers.convert.mappings import (
 )
 from workers.convert.scope import LOG_FUNCTIONS
 
-# The modes of the functions that only test something, or whose work the core does for the messages
-# that it handles itself.
+# The modes of the functions that only test something, respond, or do what the core does anyway.
 _NO_ACTION_MODES: Final = frozenset(
     split_words(
         "done bool is_method has_totag loose_route is_direction route_type is_first_hop"
-        " check_transaction is_local is_next_hop_set nat_test has_body max_forwards flag t_is_set"
-        " arm relay reply reply_error challenge record_route route_parameter anchor_media"
+        " check_transaction is_local is_next_hop_set nat_test has_body max_forwards t_is_set"
+        " arm reply reply_error challenge record_route route_parameter anchor_media"
         " accounting fix_contact find_gateway check_address registered response_test"
         " consume_credentials ruri_alias"
     )
@@ -74,9 +74,15 @@ def _tested_methods(test: Expression) -> set[str] | None:
     return methods_tested_by_condition(test, {})
 
 
-def tests_for_ack_or_cancel(test: Expression) -> bool:
-    """Return True if a condition selects ACK or CANCEL requests by name."""
-    return bool((_tested_methods(test) or set()) & _ACK_OR_CANCEL)
+def selects_ack_or_cancel(test: Expression, result: bool = True) -> bool:
+    """Return True if a condition names ACK or CANCEL, so that it may have `result` for them."""
+    if isinstance(test, UnaryOperation) and test.operator == "!":
+        return selects_ack_or_cancel(test.operand, not result)
+    if isinstance(test, BinaryOperation) and test.operator == "!=":
+        return selects_ack_or_cancel(BinaryOperation("==", test.left, test.right), not result)
+    if isinstance(test, BinaryOperation) and test.operator in ("&&", "||"):
+        return selects_ack_or_cancel(test.left, result) or selects_ack_or_cancel(test.right, result)
+    return result and bool((methods_tested_by_condition(test, {}) or set()) & _ACK_OR_CANCEL)
 
 
 def called_functions(statement: Statement) -> list[Call]:
@@ -93,7 +99,7 @@ def walk_statements(
     while waiting:
         each = waiting.pop()
         if for_ack_or_cancel and isinstance(each, IfStatement) and _tested_methods(each.test):
-            waiting += (each.then_body if tests_for_ack_or_cancel(each.test) else each.else_body)[
+            waiting += (each.then_body if selects_ack_or_cancel(each.test) else each.else_body)[
                 ::-1
             ]
             continue
@@ -119,7 +125,8 @@ def find_unconverted_actions(
             if not _PRIVATE_VARIABLE_PATTERN.match(target):
                 yield f"{target} = {format_expression(statement.value)}"
         for call in called_functions(statement):
-            if (call.name, _first_argument(call)) not in routes and not _is_safe_to_omit(call):
+            is_route = (call.name, _first_argument(call)) in routes
+            if not is_route and not _is_safe_to_omit(call, for_ack_or_cancel):
                 yield format_expression(call)
 
 
@@ -161,10 +168,14 @@ def is_called_conditionally(name: str, routes: Routes) -> bool:
     return name not in reached
 
 
-def _is_safe_to_omit(call: Call) -> bool:
+def _is_safe_to_omit(call: Call, for_ack_or_cancel: bool) -> bool:
     row = FUNCTION_MAP.get(call.name)
     if row is None:
         return call.name in (*LOG_FUNCTIONS, "is_present_hf", "is_avp_set", "pv_isset", "strempty")
+    if row.conversion_mode == "flag":
+        return for_ack_or_cancel or call.name.startswith("is")
+    if row.conversion_mode == "relay":  # the core relays them, but not to an address of the script
+        return for_ack_or_cancel and not re.search(r"[.:$]|_to", format_expression(call))
     is_limited = row.conversion_mode == "done" and row.arguments[:1] not in ((), ("*",), ("...",))
     if is_limited and _first_argument(call):
         return bool(re.fullmatch(row.arguments[0], _first_argument(call)))

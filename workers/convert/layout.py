@@ -21,6 +21,7 @@ from workers.convert.code import (
 
 MAX_LINE_LENGTH: Final = 100
 MAX_CONDITION_LENGTH: Final = 84
+MAX_ELIF_BRANCHES: Final = 200  # Python compiles each `elif` by recursion
 _COMMENTED_OUT_CODE: Final = re.compile(
     r"[;{}]\s*$|^\w*(?:param|module)\b|^\$|^(?:if|else|exit|route|xlog)\b ?\("
 )
@@ -52,7 +53,7 @@ class IfNode(CodeNode):
 
 @dataclass(slots=True)
 class LoopNode(CodeNode):
-    """A generated `while` loop."""
+    """A generated `for` loop over the range `test`."""
 
     test: PythonExpression
     body: list[CodeNode]
@@ -131,7 +132,7 @@ class PythonFunctionWriter:
             elif isinstance(node, IfNode):
                 self._write_if(node, depth, is_last)
             elif isinstance(node, LoopNode):
-                self._write_line(f"while {node.test.text}:", depth)
+                self._write_line(f"for _ in {node.test.text}:", depth)
                 self._write_block(node.body, depth + 1, False)
 
     def _write_jump(self, node: JumpNode, depth: int, is_last: bool) -> None:
@@ -153,18 +154,22 @@ class PythonFunctionWriter:
                 "return" if nodes and isinstance(nodes[-1], JumpNode) else "pass", depth
             )
 
-    def _write_if(self, node: IfNode, depth: int, is_last: bool, keyword: str = "if") -> None:
-        self._write_condition(f"{keyword} ", node.test, depth)
-        self._write_block(node.then_body, depth + 1, is_last)
-        if not node.else_body:
-            return
-        only = node.else_body[0]
-        if len(node.else_body) == 1 and isinstance(only, IfNode):
-            self._write_comments(only.comments, depth)
-            self._write_if(only, depth, is_last, "elif")
-            return
-        self._write_line("else:", depth)
-        self._write_block(node.else_body, depth + 1, is_last)
+    def _write_if(self, node: IfNode, depth: int, is_last: bool) -> None:
+        """Write an `if` with its `elif` branches, in several parts if Python needs that."""
+        chain, part = [node], f"_part_{depth}"
+        while len(rest := chain[-1].else_body) == 1 and isinstance(rest[0], IfNode):
+            chain.append(rest[0])
+        self.lines += [f"{'    ' * depth}{part} = 0"] * (len(chain) > MAX_ELIF_BRANCHES)
+        for at, each in enumerate(chain):
+            if at and not at % MAX_ELIF_BRANCHES:
+                lines = "else:", f"    {part} = {at}", f"if {part} != {at}:", "    pass"
+                self.lines += ["    " * depth + line for line in lines]
+            self._write_comments(each.comments if at else [], depth)
+            self._write_condition("elif " if at else "if ", each.test, depth)
+            self._write_block(each.then_body, depth + 1, is_last)
+        if rest:
+            self._write_line("else:", depth)
+            self._write_block(rest, depth + 1, is_last)
 
     def _write_condition(self, keyword: str, test: PythonExpression, depth: int) -> None:
         lead = "    " * depth
@@ -203,11 +208,9 @@ def wrap_statement(text: str, depth: int) -> list[str]:
     if len(lead + text) <= MAX_LINE_LENGTH:
         return [lead + text]
     opened = re.match(r"""(?:[^"'(]|"[^"]*")*?\(""", text)
-    if (
-        not opened
-        or text[-1] != ")"
-        or find_closing_bracket(text, opened.end() - 1) != len(text) - 1
-    ):
+    # A blank after the text is outside all brackets; any earlier one follows the closing bracket.
+    rest = opened and split_outside_brackets(f"{text[opened.end() - 1 :]} ", (" ", ".", "[", ":"))
+    if not opened or text[-1] != ")" or len(rest or ()) != 2:
         return [lead + text]
     inside = text[opened.end() : -1]
     parts = [part.lstrip(", ") for part in split_outside_brackets(inside, (",",))]
@@ -223,22 +226,6 @@ def wrap_statement(text: str, depth: int) -> list[str]:
         nodes += wrap_statement(part, depth + 1)
         nodes[-1] += "," if len(parts) > 1 else ""
     return [*nodes, lead + ")"]
-
-
-def find_closing_bracket(text: str, open_index: int) -> int:
-    """Return the index of the bracket that closes the one at `open_index`, or -1."""
-    depth, quote = 0, ""
-    for i in range(open_index, len(text)):
-        char = text[i]
-        if quote:
-            quote = "" if char == quote and text[i - 1] != "\\" else quote
-        elif char in "\"'":
-            quote = char
-        else:
-            depth += (char in "([{") - (char in ")]}")
-            if not depth:
-                return i
-    return -1
 
 
 def _split_long_literal(text: str, width: int) -> list[str]:
@@ -294,34 +281,6 @@ def _merge_nested_ifs(if_node: IfNode) -> IfNode:
     return IfNode(test, inner.then_body, [], comments=if_node.comments + inner.comments)
 
 
-def _invert_last_guard(nodes: Nodes) -> Nodes:
-    """Rewrite an early return near the end of a block as a negated condition.
-
-    `if done: return`, followed by `step()` and the same `return`, becomes `if not done: step()`
-    followed by that `return`.
-    """
-    if len(nodes) < 3 or not isinstance(nodes[-1], JumpNode) or not isinstance(nodes[-3], IfNode):
-        return nodes
-    if_node, step, end = nodes[-3], nodes[-2], nodes[-1]
-    is_same = [
-        (jump_node.kind, jump_node.value)
-        for jump_node in if_node.then_body
-        if isinstance(jump_node, JumpNode)
-    ]
-    if (
-        len(if_node.then_body) != 1
-        or if_node.else_body
-        or is_same != [(end.kind, end.value)]
-        or not isinstance(step, LineNode)
-    ):
-        return nodes
-    return [
-        *nodes[:-3],
-        IfNode(negate_expression(if_node.test), [step], [], comments=if_node.comments),
-        end,
-    ]
-
-
 def flatten_code(nodes: Nodes) -> str:
     """Return all code in a node tree as one string, for searching."""
     return "\n".join(
@@ -352,7 +311,7 @@ def simplify_nodes(nodes: Nodes) -> Nodes:
             code_nodes.append(node)
         if always_ends_in_jump(code_nodes):
             break
-    return _invert_last_guard(code_nodes)
+    return code_nodes
 
 
 def _drop_redundant_return(nodes: Nodes, end: CodeNode) -> None:
@@ -376,25 +335,11 @@ _ROUTE_CALL_PATTERN: Final = re.compile(
 )  # a route call, which may have side effects
 
 
-def iter_statement_texts(nodes: Nodes) -> Iterator[str]:
-    """Yield the text of each simple statement in a node tree."""
-    for node in walk_nodes(nodes):
-        if isinstance(node, LineNode):
-            yield node.text
-
-
-def is_log_line(line: str) -> bool:
-    """Return True if a line is a `request.log()` call."""
-    return line.startswith("request.log(")
-
-
 def has_only_log_statements(nodes: Nodes) -> bool:
     """Return True if the nodes do nothing but log."""
-    is_plain = not collect_jump_kinds(nodes) and not has_side_effect_condition(nodes)
-    return is_plain and all(map(is_log_line, iter_statement_texts(nodes)))
-
-
-def has_side_effect_condition(nodes: Nodes) -> bool:
-    """Return True if any condition has a side effect, such as sending a digest challenge."""
-    tests = (node.test for node in walk_nodes(nodes) if isinstance(node, IfNode | LoopNode))
-    return not all(map(is_side_effect_free, tests))
+    return all(
+        is_side_effect_free(node.test)
+        if isinstance(node, IfNode | LoopNode)
+        else isinstance(node, LineNode) and node.text.startswith("request.log(")
+        for node in walk_nodes(nodes)
+    )

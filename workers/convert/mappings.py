@@ -135,7 +135,7 @@ request.replace_body(body, content_type) | set_body
     remove_body strip_body
 request.dialog.set_variable(name, value) | route_parameter
     add_rr_param check_route_param (*)
-sipherd always sends responses to the source address of the request | done
+sipherd responds to the source address of a party behind NAT: see docs/migrate.md | done
     force_rport add_local_rport force_tcp_alias
 sipherd remembers the source address of a party behind NAT, and sends requests there | done
     fix_nated_register
@@ -165,12 +165,14 @@ request.max_forwards | max_forwards
 sipherd has its own checks for malformed messages: see docs/migrate.md | done
     sanity_check sipmsg_validate (...)
 sipherd creates and ends transactions by itself | done
-    t_newtran t_release t_drop_replies
+    t_newtran t_release
     t_set_auto_inv_100 (1)
+the caller gets the last failure response unless the policy responds or relays | remark comfort
+    t_drop_replies
 sipherd opens, keeps and closes connections by itself | done
     set_reply_close set_reply_no_connect set_forward_no_connect set_forward_close
     tcp_keepalive_enable tcp_keepalive_disable (...)
-an idle connection without a registration closes after 120 s, even in a call | remark calls
+[streams] idle_seconds applies to all connections without a registration | remark calls
     tcp_set_connection_lifetime
 authorize() removes the credentials that it has verified | consume_credentials
     consume_credentials

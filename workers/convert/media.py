@@ -13,9 +13,10 @@ from workers.convert.arguments import (
     text_argument,
     translate_argument,
 )
-from workers.convert.code import BOOL, TRUE, PythonExpression, as_int, as_str
+from workers.convert.code import ATOM_PRECEDENCE, BOOL, TRUE, PythonExpression, as_int, as_str
 from workers.convert.flow_state import Fact
 from workers.convert.grammar import Call
+from workers.convert.idioms import conversion_modes
 from workers.convert.mappings import (
     FUNCTION_MAP,
     SEVERITY_MINOR,
@@ -129,9 +130,16 @@ def _convert_anchor_media(scope: TranslationScope, call: Call) -> PythonExpressi
     if is_end or not is_offer:
         if scope.pass_number and not scope.is_variable_assigned(_ANCHOR_MEDIA_USAGE_KEY):
             scope.add_report_note("call anchor_media() for the initial INVITE")
+        elif context == REPLY_CONTEXT and "offer" in call.name:
+            scope.add_report_note("for a late offer, call anchor_media() for an INVITE without SDP")
+        elif arguments:
+            text = "these flags are not applied: only those for the initial INVITE count"
+            scope.add_report_note(text, SEVERITY_MINOR)
         return scope.skip_statement(
-            "sipherd controls the media relay once anchor_media() has started it"
+            "only the initial INVITE decides whether all SDP of a call is anchored"
         )
+    if any("has_body" in conversion_modes(test) for test in scope.enclosing_tests):
+        scope.add_report_note("a call with a late offer is not anchored", SEVERITY_MINOR)
     if scope.may_have_fact(Fact.RELAYED):
         scope.add_report_note(
             "a later attempt keeps the media options of the first one", SEVERITY_MINOR
@@ -144,6 +152,7 @@ def _convert_anchor_media(scope: TranslationScope, call: Call) -> PythonExpressi
         # several calls give options
         text = f"**media_options({', '.join(['request', *arguments])})"
     scope.emit_line(f"request.anchor_media({text})")
+    scope.add_facts(Fact.DIALOG_TRACKED)
     return TRUE
 
 
@@ -179,11 +188,11 @@ def _convert_sdp(scope: TranslationScope, call: Call) -> PythonExpression:
     sdp = f"{message_object_name(scope)}.sdp"
     if call.name == "is_audio_on_hold":
         return PythonExpression(f"{sdp}.is_hold", BOOL)
-    value = text_argument(scope, call)
+    value = text_argument(scope, call).as_operand(ATOM_PRECEDENCE)
     if call.name == "sdp_with_media":
-        return PythonExpression(f"any(each.kind == {value.text} for each in {sdp}.streams)", BOOL)
+        return PythonExpression(f"any(each.kind == {value} for each in {sdp}.streams)", BOOL)
     method = "keep_codecs" if "keep" in call.name else "remove_codecs"
-    return PythonExpression(f'{sdp}.{method}(*{value.as_operand(9)}.split(","))', BOOL)
+    return PythonExpression(f'{sdp}.{method}(*{value}.split(","))', BOOL)
 
 
 HANDLERS: Final[dict[str, Handler]] = {

@@ -123,6 +123,9 @@ def translate_header_lines(
         return f"header_pairs({text_argument(scope, call).text})"
     if any(_is_managed_header(name.strip()) for name, _, _ in lines):
         return reject_call(scope, call, _MANAGED_HEADER_NOTE)
+    if not argument_text(scope, call).endswith("\n") and "$" not in text.split()[-1]:
+        reason = "this header has no CRLF, so the original joined it with the next line"
+        scope.add_report_note(reason, SEVERITY_MINOR)
     return [
         f'"{name.strip()}", {translate_text(scope, value.strip()).text}' for name, _, value in lines
     ]

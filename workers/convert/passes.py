@@ -8,6 +8,7 @@ from functools import reduce
 from typing import Final
 
 from workers.convert.code import INT
+from workers.convert.conditions import UNREACHABLE_REASON
 from workers.convert.flow_state import INITIAL_STATE, FlowState
 from workers.convert.grammar import RouteBlock
 from workers.convert.reading import SourceLine
@@ -64,9 +65,12 @@ def translate_routes(
         now.report.record_verdict(
             0, 0, VERDICT_NEEDS_DECISION, "the analysis did not settle: review routing.py"
         )
-    # A line that needs code in any context is carried over.
+    # A line that needs code in any context is carried over, and one that runs in any is reachable.
     now.report.verdict_ranges.sort(
-        key=lambda mark: mark[0] == mark[1] and mark[2].verdict == VERDICT_CONVERTED
+        key=lambda mark: (
+            mark[0] == mark[1] and mark[2].verdict == VERDICT_CONVERTED,
+            mark[2].explanation != UNREACHABLE_REASON,
+        )
     )
     return now, now.report
 
@@ -145,7 +149,7 @@ class TranslationPass(RouteTranslator):
                 del callers[key]
         return previous_pass is not None and all(
             getattr(self, name) == getattr(previous_pass, name)
-            for name in ("route_summaries", "variable_usage", "next_return_kinds")
+            for name in ("route_summaries", "variable_usage", "next_pass_return_types")
         )
 
     def _entry_state(self, key: str) -> FlowState | None:

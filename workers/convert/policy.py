@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import textwrap
 from collections.abc import Iterable
@@ -95,7 +94,7 @@ class PolicyBuilder:
             ),
             "IS_DOMAIN_IN_AOR": str(self.translator.is_modparam_enabled("usrloc.use_domain")),
             "HAS_FAILURE_ROUTES": str(any(key.startswith("failure_") for key in functions)),
-            "RELAY_OPTIONS": json.dumps(default_relay_options(self.translator)),
+            "RELAY_OPTIONS": repr(default_relay_options(self.translator)).replace("'", '"'),
         }
         head = [
             "\n".join(

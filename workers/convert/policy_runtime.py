@@ -54,7 +54,11 @@ def lookup(request: sipherd.Request, uri: str | None = None, limit: int | None =
     contacts = find_contacts(request, uri)
     if not contacts:
         return False
-    request.uri, request.values["destination"] = contacts[0].uri, contacts[0]
+    first = contacts[0]
+    if not (IS_KAMAILIO or first.behind_nat or first.path) and request.values.get("destination"):
+        first.next_hop = current_target(request).next_hop  # OpenSIPS keeps $du
+    request.uri, request.values["destination"] = first.uri, first
+    request.values.get("relay_options", {}).pop("socket", None)  # a contact has its own
     if contacts[1:limit]:
         request.values.setdefault("branches", []).extend(contacts[1:limit])
     return True
@@ -365,4 +369,6 @@ def media_options(request: sipherd.Request, **options: Any) -> dict[str, Any]:
 
 def fix_nated_sdp(sdp: sipherd.Sdp, lines: str, address: str) -> None:
     """fix_nated_sdp(): put an address into the SDP's "c" or "o" lines, unless it is on hold."""
-    sdp.text = re.sub(rf"(?m)^([{lines}]=.*IN IP4 )(?!0\.0\.0\.0)\S+", rf"\g<1>{address}", sdp.text)
+    starts = f"[{lines}]=" + "|a=rtcp:" * (IS_KAMAILIO and "c" in lines)
+    pattern = rf"(?m)^((?:{starts}).*IN IP4 )(?!0\.0\.0\.0)\S+"
+    sdp.text = re.sub(pattern, rf"\g<1>{address}", sdp.text)

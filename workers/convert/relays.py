@@ -32,7 +32,7 @@ from workers.convert.destinations import (
     emit_relay_option,
 )
 from workers.convert.dialogs import emit_cdr_fields
-from workers.convert.flow_state import IN_DIALOG_MASK, Fact
+from workers.convert.flow_state import Fact
 from workers.convert.grammar import Call, IfStatement, format_expression
 from workers.convert.identity import report_ignored_auth_failure
 from workers.convert.mappings import SEVERITY_MINOR, SEVERITY_ROUTING
@@ -57,6 +57,7 @@ from workers.convert.variables import (
     translate_variable,
 )
 
+_DIALOG_METHODS: Final = {"INVITE", "SUBSCRIBE"}
 _FAILURE_RESPONSE_CODE: Final = 'request.values["failure"]'
 _FAILURE_STATUS_CODE: Final = "failure(request).status"
 # The key in `request.values` that holds the armed route of each type.
@@ -102,6 +103,7 @@ def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
     emit_cdr_fields(scope)
     armed = {kind: _record_armed_route_states(scope, kind) for kind in _ARMED_ROUTE_KEYS}
     _report_differences(scope, armed["failure_route"])
+    _report_missing_route_headers(scope)
     has_routes = armed["failure_route"] or armed["branch_route"]
     if any(armed.values()) and call.name == "forward":
         scope.add_report_note("forward() was stateless, but here the armed routes run")
@@ -109,6 +111,7 @@ def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
         text = "await relay_with_routes(request)" if has_routes else "await relay(request)"
     else:
         is_plain = not scope.may_have_fact(Fact.NEXT_HOP_SET) and not default_relay_options(scope)
+        is_plain &= scope.context == REQUEST_CONTEXT  # a branch route may have set options
         text = "request.relay()" if is_plain else "relay(request)"
     if is_allowed != TRUE:  # the relay changes what the test reads
         scope.emit_line(f"result = {is_allowed.text}")
@@ -193,18 +196,6 @@ def _report_differences(scope: TranslationScope, has_failure_route: bool) -> Non
         path.kinds_with_fact(Fact.UNHANDLED) | path.kinds_with_fact(Fact.RELAYED)
     ):
         scope.add_report_note("sipherd does not relay a request that it has responded to")
-    fixed = path.restricted_to(path.kinds_with_fact(Fact.CONTACT_FIXED) & ~IN_DIALOG_MASK).methods
-    if "REGISTER" in fixed and "add_path" not in scope.script_text:
-        scope.add_report_note("a relayed REGISTER keeps its Contact: call request.add_path()")
-    if "INVITE" in fixed and not re.search("record_route|topology_hiding", scope.script_text):
-        scope.add_report_note("the Contact stays as it is: call request.record_route()")
-    visible = path.restricted_to(path.kinds_with_fact(Fact.TOPOLOGY_VISIBLE))
-    # topoh and topos leave REGISTER and PUBLISH as they are
-    if set(visible.methods) - {"REGISTER", "PUBLISH"} and scope.hides_topology:
-        scope.add_report_note(
-            "the original also hides the topology of requests that it does not record-route:"
-            " call request.hide_topology() for them"
-        )
     for key in (
         (*path.facts_with_prefix("onreply_route["), DEFAULT_REPLY_ROUTE)
         if has_failure_route
@@ -216,14 +207,48 @@ def _report_differences(scope: TranslationScope, has_failure_route: bool) -> Non
             scope.add_report_note(text)
 
 
+def _report_missing_route_headers(scope: TranslationScope) -> None:
+    """Report features that need Record-Route or Path in sipherd, if the request may lack it."""
+    path = scope.flow_state
+    unrouted = path.kinds_with_fact(Fact.NO_RECORD_ROUTE)
+    later_facts: set[str] = set()
+    armed = [*path.facts_with_prefix("branch_route["), *path.facts_with_prefix("onreply_route[")]
+    for key in (*armed, DEFAULT_REPLY_ROUTE):
+        if known := scope.previous_pass_routes.get(key):
+            later_facts |= known.added_facts
+            if key.startswith("branch") and known.exit_state:
+                left = known.exit_state.kinds_with_fact(Fact.NO_RECORD_ROUTE)
+                unrouted &= left | ~path.kinds_with_fact(key)
+
+    def unrouted_methods(fact: Fact) -> set[str]:
+        kinds = -1 if fact in later_facts else path.kinds_with_fact(fact)
+        return path.restricted_to(unrouted & kinds).methods
+
+    fixed = path.kinds_with_fact(Fact.CONTACT_FIXED) & path.kinds_with_fact(Fact.NO_PATH)
+    if "REGISTER" in path.restricted_to(fixed).methods:
+        scope.add_report_note("a relayed REGISTER keeps its Contact: call request.add_path()")
+    if methods := " and ".join(sorted(unrouted_methods(Fact.CONTACT_FIXED) & _DIALOG_METHODS)):
+        scope.add_report_note(f"Contact stays as it is: call request.record_route() for {methods}")
+    if "INVITE" in unrouted_methods(Fact.DIALOG_TRACKED):
+        text = "sipherd adds Record-Route to every call that it tracks or anchors"
+        scope.add_report_note(text, SEVERITY_MINOR)
+    # topoh and topos leave REGISTER and PUBLISH as they are
+    if path.restricted_to(unrouted).methods - {"REGISTER", "PUBLISH"} and scope.hides_topology:
+        scope.add_report_note(
+            "the original also hides the topology of requests that it does not record-route:"
+            " call request.hide_topology() for them"
+        )
+
+
 def default_relay_options(scope: TranslationScope) -> dict[str, float]:
-    """Return the keyword arguments for every generated relay: a response timeout, if tm's
-    `fr_timer` is below 30 s.
-    """
+    """Return the arguments of every relay: tm's `disable_6xx_block`, and a short `fr_timer`."""
     text = scope.modparam("tm.fr_timer") or scope.modparam("tm.fr_timeout")
     seconds = float(text) if text.isdigit() else 0
     seconds /= 1000 if seconds > 120 else 1  # Kamailio takes small values for seconds
-    return {"response_timeout": seconds} if 0 < seconds < 30 else {}
+    options = {"response_timeout": seconds} if 0 < seconds < 30 else {}
+    return options | (
+        {"continue_on_6xx": True} if scope.is_modparam_enabled("tm.disable_6xx_block") else {}
+    )
 
 
 def _emit_address_argument(scope: TranslationScope, call: Call) -> bool:
@@ -425,6 +450,10 @@ def _convert_disable_6xx(scope: TranslationScope, call: Call) -> PythonExpressio
 
 def _convert_serial_forking(scope: TranslationScope, call: Call) -> PythonExpression:
     scope.emit_line('request.values["is_serial"] = True')
+    scope.add_report_note(
+        "one relay() tries all contacts in the order of their q values, whatever they respond;"
+        " the failure_route runs only afterwards, and finds no further contact"
+    )
     return TRUE
 
 
@@ -443,6 +472,7 @@ def _convert_b2bua(scope: TranslationScope, call: Call) -> PythonExpression:
     if argument_text(scope, call) != "top hiding":
         return reject_call(scope, call, "only the B2B scenario 'top hiding' is supported")
     scope.emit_line("request.b2bua()")
+    scope.add_facts(removed=[Fact.NO_RECORD_ROUTE])
     return convert_relay(scope, Call(call.name, []))
 
 

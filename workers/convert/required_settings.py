@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from typing import Final
 
 from proxy.storage.modes import DIALOG_MODE_NONE, NO_DB
 from workers.convert.scope import DISPATCH_BY_PRIORITY_KEY, DISPATCH_BY_WEIGHT_KEY
 from workers.convert.setting_converters import LOOPBACK_ADDRESS, TRANSPORTS, DispatcherEntry
 from workers.convert.settings import SettingsBuilder, Value
 
-DISPATCHER_FLAG_INACTIVE, DISPATCHER_FLAG_DISABLED, DISPATCHER_FLAG_PROBING = (
-    1,
-    4,
-    8,
-)  # flags of dispatcher.list
+_INACTIVE, _DISABLED, _PROBING = 1, 4, 8  # flags of a gateway in dispatcher.list
+# Where sipherd's defaults differ from both servers, with the setting that makes each one matter.
+_ORIGINAL_BEHAVIOUR: Final = {
+    '[registrar] short_expires = "raise"': ("listen", "udp"),
+    "[registrar] expires_jitter = 0.0": ("listen", "udp"),
+    "[auth] cache_ttl = 1": ("auth", "enabled"),
+    '[dialog] late_requests = "relay"': ("dialog", "enabled"),
+    "[streams] udp_bytes = 0": ("listen", "tcp"),
+}
 
 
 def add_required_settings(
@@ -29,20 +34,13 @@ def add_required_settings(
         builder.append_to_list_setting(
             "listen", "tcp", f"{LOOPBACK_ADDRESS}:{builder.default_port('tcp')}"
         )
-    if not builder.get_setting("listen", "udp"):
-        others = [
-            *builder.get_list_setting("listen", "tcp"),
-            *builder.get_list_setting("listen", "ws"),
-        ]
-        host = others[0].partition("=")[0].rpartition(":")[0] if others else LOOPBACK_ADDRESS
-        builder.append_to_list_setting("listen", "udp", f"{host}:{builder.default_port('udp')}")
+    if not builder.get_setting("listen", "udp"):  # sipherd needs one, but must not expose it
+        address = f"{LOOPBACK_ADDRESS}:{builder.default_port('udp')}"
+        builder.append_to_list_setting("listen", "udp", address)
     _apply_advertised_address(builder)
     _defer_tls_listeners(builder)
     builder.set_setting("[routing] script", "routing.py")
     _make_expires_consistent(builder)
-    if not builder.get_setting("registrar", "short_expires"):
-        builder.set_setting("[registrar] short_expires", "raise", "same as the original server")
-    builder.set_setting("[registrar] expires_jitter", 0.0, "same as the original server")
     for name, value in notes.items():
         if re.fullmatch(r"\[[\w.-]+\] \w+", name):  # a setting that a function needs
             builder.set_from_toml(f"{name} = {value}")
@@ -67,6 +65,10 @@ def add_required_settings(
     if builder.get_setting("dialog", "cdr_file"):
         builder.set_setting("[dialog] enabled", True)
     _track_only_created_dialogs(builder, policy)
+    for line, needed in _ORIGINAL_BEHAVIOUR.items():
+        section, key = line[1:].partition(" =")[0].split("] ")
+        if builder.get_setting(*needed) and builder.get_setting(section, key) is None:
+            builder.set_from_toml(line, "same as the original server")
     for name, value in re.findall(r"\.(?:join|leave)_profile\(\"([\w.-]+)\"(, )?", policy):
         key = "profiles" if value else "profiles_no_value"
         known = [
@@ -174,18 +176,20 @@ def _add_dispatcher_list_sets(
             "keep_uri": True,
             **_gateway_set_options(builder, "dispatcher.ds_ping_interval"),
         }
-        # in dispatcher.list the highest priority comes first
-        ranks = sorted({row.priority for row in rows}, reverse=True)
-        for at, row in enumerate(rows, 1):
+        members = [*enumerate(rows, 1)]
+        if (
+            DISPATCH_BY_PRIORITY_KEY in notes
+        ):  # of equal priorities, Kamailio takes the last line first
+            builder.gateway_sets[name]["order"] = "listed"
+            members.sort(key=lambda each: (each[1].priority, each[0]), reverse=builder.is_kamailio)
+        pings_all = builder.original_values.get("dispatcher.ds_probing_mode") in ("1", "2")
+        for at, row in members:
             member: dict[str, Value] = {"uri": row.uri}
-            if (
-                row.flags & DISPATCHER_FLAG_DISABLED
-                or row.flags & (DISPATCHER_FLAG_INACTIVE | DISPATCHER_FLAG_PROBING)
-                == DISPATCHER_FLAG_INACTIVE
-            ):
+            is_pinged = builder.gateway_sets[name].get("probe") and (
+                pings_all or row.flags & _PROBING
+            )
+            if row.flags & _DISABLED or (row.flags & _INACTIVE and not is_pinged):
                 member["enabled"] = False
-            if DISPATCH_BY_PRIORITY_KEY in notes:
-                member["priority"] = ranks.index(row.priority) + 1
             weight = re.search(r"\br?weight=(\d+)", row.attributes)
             if DISPATCH_BY_WEIGHT_KEY in notes and weight:
                 member["weight"] = int(weight[1])

@@ -79,7 +79,6 @@ IS_KAMAILIO_KEY = "the script is Kamailio's"
 DISPATCH_BY_PRIORITY_KEY = "ds_select_dst() takes the gateway with the highest priority"
 DISPATCH_BY_WEIGHT_KEY = "ds_select_dst() shares calls by the weights of the gateways"
 DISPATCHER_FROM_FILE_KEY = "the sets of dispatcher come from a file, not from a table"
-DIALOG_FLAG_KEY = "the flag that creates a dialog, dlg_flag"
 CDR_FIELDS_KEY = "the extra CDR fields, as name=variable"
 CHECKS_PRELOADED_ROUTE_KEY = "the script looks at the Route of new requests"
 
@@ -280,7 +279,7 @@ class TranslationScope:
         """True if the script loads Kamailio's topoh or topos module, which hides the topology of
         every call automatically.
         """
-        return bool(re.search(r"loadmodule[^\n]*\btopo[hs]\b", self.script_text))
+        return any(f"modparam {each}.so" in self.constants for each in ("topoh", "topos"))
 
     @property
     def context(self) -> str:
@@ -305,7 +304,7 @@ class TranslationScope:
         )
 
     def modparam(self, name: str) -> str:
-        """Return the value of the module parameter MODULE.NAME, or "" if it is not set."""
+        """Return the value of a core setting or of the parameter MODULE.NAME; "" if not set."""
         return self.constants.get(f"modparam {name}", "")
 
     def is_modparam_enabled(self, name: str) -> bool:

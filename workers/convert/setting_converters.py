@@ -13,12 +13,11 @@ from urllib.parse import urlsplit
 from workers.convert.mappings import (
     SEVERITY_MINOR,
     SEVERITY_RECORDS,
-    SEVERITY_ROUTING,
     NameMapping,
     split_words,
 )
 from workers.convert.reading import read_script_text
-from workers.convert.report import VERDICT_NEEDS_DECISION, VERDICT_NOTHING_TO_DO
+from workers.convert.report import VERDICT_NOTHING_TO_DO
 from workers.convert.scope import CDR_FIELDS_KEY
 from workers.convert.setting_map import find_setting
 from workers.settings.database_url import USERINFO_PATTERN
@@ -71,9 +70,7 @@ def _set_number(builder: SettingsBuilder, mapping: NameMapping, name: str, numbe
     for note in model.model_fields[key].metadata:
         allowed = min(max(allowed, getattr(note, "ge", 0)), getattr(note, "le", math.inf))
     if allowed != number and number != math.inf:
-        builder.record_verdict(
-            VERDICT_NEEDS_DECISION, f"{name}: sipherd uses {allowed}, not {number}", SEVERITY_MINOR
-        )
+        builder.report_decision(f"{name}: sipherd uses {allowed}, not {number}", SEVERITY_MINOR)
     builder.set_setting(mapping, allowed, name)
 
 
@@ -81,7 +78,7 @@ def _convert_number(builder: SettingsBuilder, mapping: NameMapping, name: str, v
     """Convert a number. For the mode `limit`, 0 means unlimited; a `timeout` becomes seconds."""
     match = re.fullmatch(r"(\d+)(?:\s+use_auto_scaling_profile.*)?", value)
     if not match:
-        builder.record_verdict(VERDICT_NEEDS_DECISION, f"{name}: {value} is not a number")
+        builder.report_decision(f"{name}: {value} is not a number")
         return
     number: float = int(match[1]) or (math.inf if mapping.conversion_mode == "limit" else 0)
     if (
@@ -93,9 +90,7 @@ def _convert_number(builder: SettingsBuilder, mapping: NameMapping, name: str, v
             number / 1000 if "failover" in mapping.sipherd_equivalent else math.ceil(number / 1000)
         )
     elif mapping.conversion_mode == "timeout" and builder.is_kamailio:
-        builder.record_verdict(
-            VERDICT_NEEDS_DECISION, f"{name}: taken for seconds, but Kamailio 5 reads milliseconds"
-        )
+        builder.report_decision(f"{name}: taken for seconds, but Kamailio 5 reads milliseconds")
     _set_number(builder, mapping, name, number)
 
 
@@ -106,17 +101,21 @@ def _convert_listeners(
         match = _LISTENER_PATTERN.match(part)
         assert match is not None
         if rest := _LISTENER_OPTION_PATTERN.sub("", part[match.end() :]).strip(" \t\"';"):
-            builder.record_verdict(VERDICT_NEEDS_DECISION, f"{rest} is not converted")
+            builder.report_decision(f"{rest} is not converted")
         # Since OpenSIPS 2.1, each transport is a module, and a listener has only one.
         has_both = builder.is_kamailio or (
             name == "listen" and "proto_udp.so" not in builder.original_values
         )
         kinds = [match[1].lower()] if match[1] else ["udp", "tcp"][: 1 + has_both]
+        has_tls = (
+            builder.original_values.get("enable_tls") == "1"
+            or builder.original_values.get("disable_tls") == "0"
+        )
+        if has_tls and not match[1]:
+            builder.report_decision("this also listened for TLS: see [listen]")
         for kind in kinds:
             if kind not in TRANSPORTS:
-                builder.record_verdict(
-                    VERDICT_NEEDS_DECISION, f"{kind} is not a supported transport"
-                )
+                builder.report_decision(f"{kind} is not a supported transport")
             elif builder.original_values.get(f"disable_{kind}") != "1":
                 for at, host in enumerate(_listener_hosts(builder, match[2])):
                     _convert_listener(builder, kind, host, match[3] or "", "" if at else part)
@@ -134,7 +133,7 @@ def _listener_hosts(builder: SettingsBuilder, host: str) -> list[str]:
     ]
     if found:
         text = f"{host} became this machine's {', '.join(found)}: change [listen] for another one"
-        builder.record_verdict(VERDICT_NEEDS_DECISION, text, SEVERITY_MINOR)
+        builder.report_decision(text, SEVERITY_MINOR)
     return found or [LOOPBACK_ADDRESS if host == "localhost" else host]
 
 
@@ -143,7 +142,7 @@ def _valid_port_or_default(builder: SettingsBuilder, text: str, default: str) ->
     if text.isdecimal() and 0 < int(text) < 65_536:
         return text
     if text:
-        builder.record_verdict(VERDICT_NEEDS_DECISION, f"{text} is not a port")
+        builder.report_decision(f"{text} is not a port")
     return default
 
 
@@ -156,7 +155,7 @@ def _convert_listener(
 ) -> None:
     """Convert one listener, such as `udp:10.0.0.5:5060 as 203.0.113.5`."""
     if not _is_unicast_ip(host):
-        builder.record_verdict(VERDICT_NEEDS_DECISION, f"replace {host or '*'} with an IP address")
+        builder.report_decision(f"replace {host or '*'} with an IP address")
         host = LOOPBACK_ADDRESS
     port = _valid_port_or_default(builder, port, builder.default_port(kind))
     address = f"{host}:{port}"
@@ -168,9 +167,7 @@ def _convert_listener(
     if outside and _is_unicast_ip(outside[1]) and (":" in host) == (":" in outside[1]):
         address += f"={outside[1]}:{_valid_port_or_default(builder, outside[2] or '', port)}"
     elif outside:
-        builder.record_verdict(
-            VERDICT_NEEDS_DECISION, f"advertise an address of {host}'s family, not {outside[1]}"
-        )
+        builder.report_decision(f"advertise an address of {host}'s family, not {outside[1]}")
         if not _is_unicast_ip(outside[1]):
             _convert_domain(builder, find_setting("alias", ""), "alias", outside[1])
     builder.append_to_list_setting("listen", kind, address)
@@ -198,10 +195,10 @@ def _convert_websocket_listeners(
         builder.append_to_list_setting("listen", "ws" if kind == "tcp" else "wss", address)
     if moved:
         text = f"port {' and '.join(sorted(ports))} now accepts only WebSocket, and no plain SIP"
-        builder.record_verdict(VERDICT_NEEDS_DECISION, text, SEVERITY_MINOR)
+        builder.report_decision(text, SEVERITY_MINOR)
     else:
         text = "move the listeners that browsers use from tcp and tls to [listen] ws and wss"
-        builder.record_verdict(VERDICT_NEEDS_DECISION, text)
+        builder.report_decision(text)
 
 
 def _is_unicast_ip(host: str) -> bool:
@@ -219,7 +216,7 @@ def _convert_domain(builder: SettingsBuilder, mapping: NameMapping, name: str, v
         if re.fullmatch(r"[a-z0-9]([a-z0-9.-]*[a-z0-9])?", host):
             builder.append_to_list_setting("node", "domains", host)
         elif host:
-            builder.record_verdict(VERDICT_NEEDS_DECISION, f"{host} is not a valid domain")
+            builder.report_decision(f"{host} is not a valid domain")
 
 
 def _convert_advertised_address(
@@ -231,7 +228,7 @@ def _convert_advertised_address(
     elif _is_unicast_ip(value):
         builder.advertised_hosts.append(f"[{value.strip('[]')}]" if ":" in value else value)
     else:
-        builder.record_verdict(VERDICT_NEEDS_DECISION, f"replace {value} with an IP address")
+        builder.report_decision(f"replace {value} with an IP address")
 
 
 def _convert_database_url(
@@ -241,16 +238,12 @@ def _convert_database_url(
     url = re.sub(r"^\s*(?:\w+=>|\d+\s+)", "", value).strip()  # strip the connection name or number
     scheme, _, path = url.partition("://")
     if path and scheme not in DATABASE_DEFAULT_PORTS:
-        builder.record_verdict(
-            VERDICT_NEEDS_DECISION, f"{name}: {scheme} databases are not supported"
-        )
+        builder.report_decision(f"{name}: {scheme} databases are not supported")
         return
     url = f"sqlite:///{path}" if scheme == "sqlite" else url
     location = _database_location(url) if path else ""
     if not location:
-        builder.record_verdict(
-            VERDICT_NEEDS_DECISION, f"{name}: invalid host: set the database in [storage] urls"
-        )
+        builder.report_decision(f"{name}: invalid host: set the database in [storage] urls")
         return
     # Redis stores registrations in addition to an SQL database
     is_redis = scheme.startswith("redis")
@@ -266,7 +259,7 @@ def _convert_database_url(
             f"{name}: differs from {_database_location(listed[0])}, but sipherd reads only one "
             "database"
         )
-        builder.record_verdict(VERDICT_NEEDS_DECISION, text)
+        builder.report_decision(text)
 
 
 DATABASE_DEFAULT_PORTS: Final = {  # URL schemes and their default ports
@@ -292,7 +285,7 @@ def _database_location(url: str) -> str:
 
 def _convert_boolean(builder: SettingsBuilder, mapping: NameMapping, name: str, value: str) -> None:
     if not value.isdecimal():
-        builder.record_verdict(VERDICT_NEEDS_DECISION, f"{name}: {value} is neither yes nor no")
+        builder.report_decision(f"{name}: {value} is neither yes nor no")
     builder.set_setting(mapping, value != "0", name)
 
 
@@ -307,9 +300,7 @@ def _convert_use_domain(
     if builder.original_values.get("usrloc.use_domain", value) != builder.original_values.get(
         "auth_db.use_domain", value
     ):
-        builder.record_verdict(
-            VERDICT_NEEDS_DECISION, "usrloc and auth_db differ in use_domain: sipherd uses it"
-        )
+        builder.report_decision("usrloc and auth_db differ in use_domain: sipherd uses it")
         value = "1"
     _convert_boolean(builder, mapping, name, value)
 
@@ -324,21 +315,13 @@ def _convert_path_mode(
     )
 
 
-def _convert_digest_algorithm(
-    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
-) -> None:
-    builder.set_setting(mapping, ["SHA-256" if value == "SHA-256" else "MD5"], name)
-
-
 def _convert_dialog_db_mode(
     builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
 ) -> None:
     if mode := {"0": "none", "1": "realtime", "2": "delayed", "3": "shutdown"}.get(value):
         builder.set_setting(mapping, mode, name)
     else:
-        builder.record_verdict(
-            VERDICT_NEEDS_DECISION, f"{name}: {value} is not a known mode", SEVERITY_RECORDS
-        )
+        builder.report_decision(f"{name}: {value} is not a known mode", SEVERITY_RECORDS)
 
 
 def _convert_dialog_profiles(
@@ -354,15 +337,13 @@ def _convert_dialog_profiles(
     )
     names = [re.sub(r"/\w+$", "", item.strip()) for item in re.split("[;,]", value)]
     if re.search(r"/\w", value):
-        builder.record_verdict(
-            VERDICT_NEEDS_DECISION, f"{name}: configure [cluster] to share profiles"
-        )
+        builder.report_decision(f"{name}: configure [cluster] to share profiles")
     others[:] = [item for item in others if item not in names]
     for item in filter(None, names):
         if re.fullmatch(r"[\w.-]{1,31}", item, re.ASCII):
             builder.append_to_list_setting("dialog", key, item, name)
         else:
-            builder.record_verdict(VERDICT_NEEDS_DECISION, f"{item} is not a valid profile name")
+            builder.report_decision(f"{item} is not a valid profile name")
 
 
 def _convert_media_relays(
@@ -376,9 +357,7 @@ def _convert_media_relays(
         if match and _is_unicast_ip(match[2]):
             builder.append_to_list_setting("media", "rtpengine", prefix + match[1])
         else:
-            builder.record_verdict(
-                VERDICT_NEEDS_DECISION, f"replace {part} with an IP address and a UDP port"
-            )
+            builder.report_decision(f"replace {part} with an IP address and a UDP port")
 
 
 def _convert_dispatcher_list(
@@ -389,6 +368,7 @@ def _convert_dispatcher_list(
         builder.record_verdict(VERDICT_NOTHING_TO_DO, "the dispatcher reads its database instead")
         return
     path, file = builder.find_file(value), Path(value).name
+    builder.dispatcher_list_gateways.clear()  # only the last list_file counts
     for number, row in enumerate(read_script_text(path).split("\n") if path else [], 1):
         found = re.fullmatch(
             r"\s*(\d+)\s+(\S+)(?:\s+(\d+)(?:\s+(-?\d+)(?:\s+(\S+))?)?)?\s*",
@@ -403,19 +383,15 @@ def _convert_dispatcher_list(
                 found[2], int(found[3] or 0), int(found[4] or 0), found[5] or ""
             )
             builder.dispatcher_list_gateways.setdefault(str(int(found[1])), []).append(entry)
-            for item in re.findall(r"\b(socket|sockname|obproxy|maxload)=", entry.attributes):
-                builder.record_verdict(
-                    VERDICT_NEEDS_DECISION, f"{file}:{number}: {item} is not converted"
-                )
+            for item in re.findall(
+                r"\b(socket|sockname|obproxy|maxload|ping_from|cc)=", entry.attributes
+            ):
+                builder.report_decision(f"{file}:{number}: {item} is not converted")
         elif row.strip():
-            builder.record_verdict(
-                VERDICT_NEEDS_DECISION, f"{file}:{number}: not a valid gateway: {row.strip()}"
-            )
+            builder.report_decision(f"{file}:{number}: not a valid gateway: {row.strip()}")
     if not builder.dispatcher_list_gateways:
         reason = "has no gateways" if path else "was not found: put it next to the script"
-        builder.record_verdict(
-            VERDICT_NEEDS_DECISION, f"{file} {reason}, so the gateway sets are empty"
-        )
+        builder.report_decision(f"{file} {reason}, so the gateway sets are empty")
 
 
 def _convert_registrant(
@@ -436,9 +412,7 @@ def _report_custom_table_name(
     if value in standard:
         builder.record_verdict(VERDICT_NOTHING_TO_DO, "sipherd uses the same name")
     else:
-        builder.record_verdict(
-            VERDICT_NEEDS_DECISION, f"{name}: sipherd cannot use {value}: create a view"
-        )
+        builder.report_decision(f"{name}: sipherd cannot use {value}: create a view")
 
 
 def _report_module_variable(
@@ -446,10 +420,9 @@ def _report_module_variable(
 ) -> None:
     """Report a variable that a module sets or reads, if the script uses it too."""
     own = re.escape(re.sub(r"^\$\(?\w+\((?:[si]:)?|\)+$", "", value))
-    if re.search(rf"(?:avp|var)\((?:[si]:)?{own}\b", builder.route_blocks_source):
-        builder.record_verdict(
-            VERDICT_NEEDS_DECISION, f"{name}: the policy does not connect {value} to the module"
-        )
+    is_used = re.search(rf"\w\((?:[si]:)?{own}\b", builder.route_blocks_source)
+    if is_used or re.match(r"\$(?!\(?(?:x?avp|var)\()", value):  # or another module sets it
+        builder.report_decision(f"{name}: the policy does not connect {value} to the module")
     else:
         builder.record_verdict(VERDICT_NOTHING_TO_DO, "no route uses this variable")
 
@@ -459,9 +432,7 @@ def _report_if_function_called(
 ) -> None:
     """Report a parameter only if a route calls the function that it affects."""
     if mapping.sipherd_equivalent in builder.route_blocks_source.replace('""', ""):
-        builder.record_verdict(
-            VERDICT_NEEDS_DECISION, f"{name} is not applied to {mapping.sipherd_equivalent}"
-        )
+        builder.report_decision(f"{name} is not applied to {mapping.sipherd_equivalent}")
     else:
         builder.record_verdict(
             VERDICT_NOTHING_TO_DO, f"no route calls {mapping.sipherd_equivalent}"
@@ -473,11 +444,7 @@ def _convert_address_family(
 ) -> None:
     """Report `dns_try_ipv6=no` only if the script has an IPv6 listener."""
     if any("[" in listener for listener in builder.listeners):
-        builder.record_verdict(
-            VERDICT_NEEDS_DECISION,
-            f"{name}: with an IPv6 listener, sipherd uses AAAA",
-            SEVERITY_MINOR,
-        )
+        builder.report_decision(f"{name}: with an IPv6 listener, sipherd uses AAAA", SEVERITY_MINOR)
     else:
         builder.record_verdict(
             VERDICT_NOTHING_TO_DO, "without an IPv6 listener, sipherd uses no AAAA records"
@@ -507,7 +474,7 @@ def _convert_cdr_fields(
             builder.append_to_list_setting("dialog", "cdr_variables", column, name)
         else:
             text = f"{field} is not written: see docs/billing.md"
-            builder.record_verdict(VERDICT_NEEDS_DECISION, text, SEVERITY_RECORDS)
+            builder.report_decision(text, SEVERITY_RECORDS)
 
 
 def _convert_hep_collector(
@@ -519,10 +486,8 @@ def _convert_hep_collector(
             mapping, f"{'tcp' if 'tcp' in value else 'udp'}:{match[1]}:{match[2]}", name
         )
     else:
-        builder.record_verdict(
-            VERDICT_NEEDS_DECISION,
-            "the HEP collector must be given as an IP address",
-            SEVERITY_RECORDS,
+        builder.report_decision(
+            "the HEP collector must be given as an IP address", SEVERITY_RECORDS
         )
 
 
@@ -531,20 +496,18 @@ def _convert_certificate(
 ) -> None:
     path = re.sub(r"^\[[^\]]*\]", "", value)
     if not (found := builder.find_file(path)):
-        builder.record_verdict(VERDICT_NEEDS_DECISION, f"{path} was not found: set it in [tls]")
+        builder.report_decision(f"{path} was not found: set it in [tls]")
     elif builder.get_setting("tls", mapping.sipherd_equivalent.split()[1]) in (None, str(found)):
         builder.set_setting(mapping, str(found), name)
     else:
-        builder.record_verdict(VERDICT_NEEDS_DECISION, f"add {path} to [tls] more")
+        builder.report_decision(f"add {path} to [tls] more")
 
 
 def _convert_tls_cfg(builder: SettingsBuilder, mapping: NameMapping, name: str, value: str) -> None:
     """Convert the options in Kamailio's tls.cfg, under names such as `tls.server_method`."""
     path = builder.find_file(value)
     if path is None:
-        builder.record_verdict(
-            VERDICT_NEEDS_DECISION, f"{Path(value).name} was not found: set [tls] yourself"
-        )
+        builder.report_decision(f"{Path(value).name} was not found: set [tls] yourself")
         return
     sections = re.findall(r"(?ms)^\s*\[(.*?)\](.*?)(?=^\s*\[|\Z)", read_script_text(path))
     for title, text in sorted(sections, key=lambda item: not item[0].endswith("default")):
@@ -571,37 +534,19 @@ def _report_htable_options(
     table, _, rest = value.partition("=>")
     options = dict(re.findall(r"(\w+)\s*=\s*([^;\s]*)", rest))
     if "dbtable" in options:
-        builder.record_verdict(
-            VERDICT_NEEDS_DECISION, f"load {table} from its database table in an on_start handler"
-        )
+        builder.report_decision(f"load {table} from its database table in an on_start handler")
     if options.get("dmqreplicate", "0") != "0":
-        builder.record_verdict(VERDICT_NEEDS_DECISION, f"configure [cluster] to replicate {table}")
+        builder.report_decision(f"configure [cluster] to replicate {table}")
 
 
 def _ignore_setting(builder: SettingsBuilder, mapping: NameMapping, name: str, value: str) -> None:
     """Do nothing for a setting that other code looks up in `SettingsBuilder.original_values`."""
 
 
-def _convert_connection_lifetime(
-    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
-) -> None:
-    """Report that the TCP connection lifetime cannot be configured in sipherd. The severity is
-    minor for a registrar, because connections of registered phones are kept open.
-    """
-    is_short = value.isdecimal() and int(value) <= 120
-    is_minor = is_short or re.search(r"save\s*\(", builder.route_blocks_source)
-    builder.record_verdict(
-        VERDICT_NEEDS_DECISION,
-        f"{name}: {mapping.sipherd_equivalent}",
-        SEVERITY_MINOR if is_minor else SEVERITY_ROUTING,
-    )
-
-
 CONVERTERS: Final[dict[str, Callable[[SettingsBuilder, NameMapping, str, str], None]]] = {
     **dict.fromkeys(("number", "limit", "timeout"), _convert_number),
     **dict.fromkeys(("table_name", "column_name"), _report_custom_table_name),
     **dict.fromkeys(("listener_option", "probe", "policy"), _ignore_setting),
-    "connection_lifetime": _convert_connection_lifetime,
     "set": lambda made, word, name, _: made.set_from_toml(word.sipherd_equivalent, name),
     "port": _check_port,
     "listener": _convert_listeners,
@@ -612,7 +557,6 @@ CONVERTERS: Final[dict[str, Callable[[SettingsBuilder, NameMapping, str, str], N
     "boolean": _convert_boolean,
     "use_domain": _convert_use_domain,
     "path_mode": _convert_path_mode,
-    "algorithm": _convert_digest_algorithm,
     "dialog_mode": _convert_dialog_db_mode,
     "profiles": _convert_dialog_profiles,
     "engines": _convert_media_relays,

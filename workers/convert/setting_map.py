@@ -80,8 +80,10 @@ SETTING_TABLE_TEXT: Final = """
     auth_db.calculate_ha1
 [auth] nonce_lifetime | number
     auth.nonce_expire
-[auth] algorithms | algorithm
-    auth.algorithm
+[auth] algorithms = ["MD5"] | set
+    auth.algorithm=MD5
+[auth] algorithms = ["SHA-256"] | set
+    auth.algorithm=SHA-256
 [routing] answer_seconds | timeout
     tm.fr_inv_timeout tm.fr_inv_timer
 [resolver] failover_seconds | timeout
@@ -124,6 +126,8 @@ SETTING_TABLE_TEXT: Final = """
     pike.reqs_density_per_unit
 [streams] connections | number
     tcp_max_connections
+[streams] idle_seconds | number
+    tcp_connection_lifetime
 [trace] hep | tracing
     siptrace.duplicate_uri proto_hep.hep_id
 [tls] certificate | certificate
@@ -152,10 +156,10 @@ routing.py | policy
     auth_db.user_column auth_db.domain_column auth_db.load_credentials dialog.send_bye
     dialplan.attrs_pvar dispatcher.attrs_avp tm.disable_6xx_block
     drouting.gw_attrs_avp drouting.gw_id_avp uri.use_domain uri_db.use_domain speeddial.use_domain
-    dispatcher.xavp_dst=_dsdst_
+    dispatcher.xavp_dst=_dsdst_ max_while_loops
     cfgutils.shvset auth.username_spec tm.onreply_avp_mode=0 group.table group.use_domain
 sipherd does the same | nothing
-    auto_aliases=0 dns_use_search_list=1 check_via=0 enable_sctp=0 sip_warning=0 force_rport=1
+    auto_aliases=0 dns_use_search_list=1 check_via=0 enable_sctp=0 sip_warning=0 server_signature=0
     dialog.ka_interval=0 usrloc.cluster_mode=none tcp_accept_no_cl=0
     mhomed=1 auto_bind_ipv6=0 disable_dns_failover=0 use_dns_failover=1 dns_try_naptr=1 dns_srv_lb=1
     dns_srv_loadbalancing=1 disable_503_translation=0 tcp_accept_aliases=0 tls_verify_server=1
@@ -176,10 +180,10 @@ sipherd does the same | nothing
     tls.server_verify_certificate=0 tls.server_require_certificate=0 tls.client_require_certificate
     siptrace.hep_mode_on=1 siptrace.trace_to_database=0 acc.cdr_expired_dlg_enable=1
 tunes the old server's processes, memory, caches or database access | nothing
-    fork mpath loadpath rundir run_dir workdir wdir user group uid gid disable_core_dump maxbuffer
+    fork mpath loadpath rundir run_dir workdir wdir disable_core_dump maxbuffer
     open_files_limit tcp_children tcp_workers timer_workers async_workers auto_scaling_profile
     tcp_async tcp_poll_method tcp_rd_buf_size tls_max_connections use_dns_cache dns_cache_init
-    dns_retr_no dns_retr_time max_while_loops pv_buffer_size shm_force_alloc mlock_pages
+    dns_retr_no dns_retr_time pv_buffer_size shm_force_alloc mlock_pages
     tm.wt_timer tm.delete_timer tm.timer_partitions usrloc.preload domain.db_mode=1 sqlops.sqlres
     permissions.db_mode permissions.load_backends dialog.dlg_match_mode
     *.*hash_size *.fetch_rows *.*_procs htable.timer_interval *.enable_stats *.reload_delta mem*
@@ -195,7 +199,11 @@ concerns only the old server's log; see [log] | nothing
     rr.enable_socket_mismatch_warning
 concerns only the old server's control interface; see sipherd ctl and [control] | nothing
     tm.pass_provisional_replies mi_*.* ctl.* jsonrpcs.* httpd.* xmlrpc.* xhttp.* cfg_rpc.*
-sipherd adds no Server or User-Agent header | nothing
+sipherd responds to the source address of a party behind NAT: see docs/migrate.md | nothing
+    force_rport=1
+sipherd runs as the user that starts it, such as the one in its systemd unit | missing comfort
+    user group uid gid
+sipherd adds no Server or User-Agent header | missing comfort
     server_header user_agent_header server_signature
 changes only text that peers treat as opaque, or an internal key | nothing
     rr.enable_full_lr dialog.rr_param auth.secret tm.auto_inv_100_reason nat*.*_from uac.rr_*_param
@@ -205,8 +213,6 @@ a phone's connection stays open while it is registered | nothing
     registrar.tcp_persistent_flag mid_registrar.tcp_persistent_flag
 sipherd has its own TCP keepalives and WebSocket pings | nothing
     tcp_keep* websocket.keepalive_*
-an idle connection without a registration closes after 120 s, even in a call | connection_lifetime
-    tcp_connection_lifetime
 a SIP message over TCP without Content-Length gets 400, and its connection closes | missing comfort
     tcp_accept_no_cl
 sipherd pings each contact behind NAT with OPTIONS | nothing

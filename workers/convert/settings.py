@@ -19,6 +19,7 @@ from workers.convert.report import (
     VERDICT_NOTHING_TO_DO,
     ReportCollector,
 )
+from workers.convert.scope import DISPATCHER_FROM_FILE_KEY, IS_KAMAILIO_KEY
 from workers.convert.setting_converters import CONVERTERS, DispatcherEntry, normalize_boolean_text
 from workers.convert.setting_map import ORIGINAL_MODPARAM_DEFAULTS, find_setting
 from workers.convert.tokens import MAX_DEFINE_DEPTH
@@ -56,7 +57,7 @@ class SettingsBuilder:
         self.gateway_sets: dict[str, dict[str, Value]] = {}
         self.gateway_members: dict[str, dict[str, dict[str, Value]]] = {}
         self.dispatcher_list_gateways: dict[str, list[DispatcherEntry]] = {}  # by set
-        self.constants: dict[str, str] = {}
+        self.constants: dict[str, str] = {IS_KAMAILIO_KEY: ""} if is_kamailio else {}
         self.current_setting = GlobalSetting("", [], 0, 0)
         self.listeners: list[str] = []  # as the script has them
         self.advertised_hosts: list[str] = []
@@ -76,11 +77,12 @@ class SettingsBuilder:
         rows = [(item, *pair) for item in settings for pair in self._names_and_values(item)]
         self.original_values = {name: normalize_boolean_text(value) for _, name, value in rows}
         self.listeners = [value for _, name, value in rows if name in ("listen", "socket")]
-        for item, name, value in rows:
-            if item.name.startswith("modparam"):
-                known = self.constants.get(f"modparam {name}")
-                is_list = known and name in ("htable.htable", "pv.varset", "pv.shvset")
-                self.constants[f"modparam {name}"] = f"{known}\n{value}" if is_list else value
+        for _, name, value in rows:
+            known = self.constants.get(f"modparam {name}")
+            is_list = known and name in ("alias", "htable.htable", "pv.varset", "pv.shvset")
+            self.constants[f"modparam {name}"] = (
+                f"{known}\n{value}" if is_list else normalize_boolean_text(value)
+            )
         defaults = {
             name: values[not self.is_kamailio]
             for name, values in ORIGINAL_MODPARAM_DEFAULTS.items()
@@ -98,6 +100,10 @@ class SettingsBuilder:
             if load and default and name not in self.original_values:
                 self.original_values[name] = default
                 rows.insert(0, (load, name, default))
+        if "dispatcher.list_file" in self.original_values and not self.constants.get(
+            "modparam dispatcher.db_url"
+        ):
+            self.constants[DISPATCHER_FROM_FILE_KEY] = ""
         rows.sort(key=lambda row: row[1] == "websocket.so")  # it needs all listeners
         for self.current_setting, name, value in rows:
             self.convert_setting(name, normalize_boolean_text(value))
@@ -141,7 +147,7 @@ class SettingsBuilder:
         elif mode == "nothing":
             self.record_verdict(VERDICT_NOTHING_TO_DO, text)
         elif mode == "missing":
-            self.record_verdict(VERDICT_NEEDS_DECISION, f"{name}: {text}", word.severity)
+            self.report_decision(f"{name}: {text}", word.severity)
         else:
             self.record_verdict(
                 VERDICT_CONVERTED, text if mode == "policy" else f"sipherd.toml, {text}"
@@ -158,6 +164,10 @@ class SettingsBuilder:
         self.report.record_verdict(
             self.current_setting.first_line, self.current_setting.last_line, verdict, text, severity
         )
+
+    def report_decision(self, text: str, severity: str = SEVERITY_ROUTING) -> None:
+        """Report that the current script setting needs a decision by the operator."""
+        self.record_verdict(VERDICT_NEEDS_DECISION, text, severity)
 
     def set_setting(self, setting: NameMapping | str, value: Value, note: str = "") -> None:
         """Set a value in the generated sipherd.toml, optionally with a trailing comment.

@@ -23,6 +23,7 @@ from workers.convert.code import (
     OPTIONAL_STR,
     STR,
     STR_OR_INT,
+    SUM_PRECEDENCE,
     PythonExpression,
     as_int,
     as_str,
@@ -73,7 +74,7 @@ def translate_index(scope: TranslationScope, text: str) -> str:
     if re.fullmatch(r"-?\d+", text):
         return str(int(text))
     if text.startswith("$"):
-        return as_int(translate_variable(scope, text)).text
+        return as_int(translate_variable(scope, text)).as_operand(SUM_PRECEDENCE)
     return scope.report_unsupported(f"[{text}]", "unknown index").text
 
 

@@ -136,19 +136,12 @@ SERVER_METHODS: Final = frozenset(
 
 def _needs_no_message(body: str) -> bool:
     """Return True if a function body only uses `Server` methods that need no request."""
-    code = _REQUEST_IDENTIFIER_PATTERN.sub(
-        lambda periodic_routes: "" if periodic_routes[1] else periodic_routes[0], body
-    )
-    return all(
-        periodic_routes[1] in SERVER_METHODS
-        for periodic_routes in _SERVER_METHOD_PATTERN.finditer(code)
-    )
+    code = _REQUEST_IDENTIFIER_PATTERN.sub(lambda match: "" if match[1] else match[0], body)
+    return all(match[1] in SERVER_METHODS for match in _SERVER_METHOD_PATTERN.finditer(code))
 
 
 def _rewrite_for_server(text: str) -> str:
     """Rewrite a function body to use `server` instead of `request`, without `drop()` calls."""
     text = re.sub(r"request\.drop\(\)(?:\n *return\b)?", "return", text)
     text = re.sub(r"\n    return\n*$", "\n", text)
-    return _REQUEST_IDENTIFIER_PATTERN.sub(
-        lambda periodic_routes: periodic_routes[1] or "server", text
-    )
+    return _REQUEST_IDENTIFIER_PATTERN.sub(lambda match: match[1] or "server", text)

@@ -82,7 +82,7 @@ REPORTED = [
     ("route { route(T);", "routing.py, route[]"),
     ("setflag(1);", "no converted statement tests this flag"),
     ('if (is_method("INFO")) t_newtran();', "sipherd creates and ends transactions by itself"),
-    ('if (t_newtran()) append_hf("A: a"); else', "routing.py, route[]"),
+    ("if (t_newtran()) strip(1); else", "this condition is always true in sipherd"),
     ('sl_send_reply("500", "B");', "sipherd creates and ends transactions by itself"),
     ("switch ($rU) {", "routing.py, route[]"),
     ('case "1": t_relay(); exit;', "routing.py, route[]"),
@@ -216,7 +216,8 @@ def test_mid_registrar_in_mirror_mode(tmp_path, mode, insertion, ours, decisions
 def test_rtpengine_codec_flags_are_converted(tmp_path, flags, ours, decisions):
     offer = f'$var(flags) = "codec-strip=opus";\nrtpengine_offer("{flags}");\nt_relay();'
     made = convert_text(
-        tmp_path, ROUTE.format(f'if (!is_method("INVITE") || has_totag()) exit;\n{offer}')
+        tmp_path,
+        ROUTE.format(f'if (!is_method("INVITE") || has_totag()) exit;\nrecord_route();{offer}'),
     )
     assert f"request.anchor_media({ours})" in body(made)
     assert (

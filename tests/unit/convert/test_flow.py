@@ -144,7 +144,7 @@ def lookup(r: SimpleNamespace) -> bool:
     """Model `lookup("location")`, where only user 1 is registered."""
     if r.user != 1:
         return False
-    r.user, r.host, r.hop = 2, 12, None
+    r.user, r.host, r.hop = 2, 12, None if r.is_kamailio else r.hop
     return True
 
 
@@ -152,13 +152,13 @@ def expected_actions(code: CodeType, **given: object) -> tuple[object, ...]:
     """Run the Python model of the script on a request and return the outcome."""
     r = SimpleNamespace(a=0, b=0, text=None, flags=set(), host=9, hop=None, end=None, **given)
     r.received = set(r.headers)
-    r.added_count, r.told, r.answered, r.status = [], [], [], 486
+    r.added, r.told, r.answered, r.status = [], [], [], 486
     with suppress(SystemExit):
         exec(code, {"r": r, "lookup": lookup})
     if r.end != "relay":
         return (r.end, r.told) if r.end else ()
     line = f"192.0.2.{r.hop or r.host}:5060 {r.method} sip:{r.user}@192.0.2.{r.host}"
-    return line, r.added_count, r.headers, r.answered * (r.method == "INVITE"), r.status
+    return line, r.added, r.headers, r.answered * (r.method == "INVITE"), r.status
 
 
 def marks(sent: Sent) -> list[int]:
@@ -192,7 +192,23 @@ def test_policy_behaves_like_its_script(tmp_path, seed):
         kit.register(f"sip:1@{host}", "sip:2@192.0.2.12:5060")
     for method, is_up, user, names in product(METHODS, (False, True), (1, 2, 3), ("ab", "")):
         expected = expected_actions(
-            code, method=method, in_dialog=is_up, user=user, headers=set(names)
+            code,
+            method=method,
+            in_dialog=is_up,
+            user=user,
+            headers=set(names),
+            is_kamailio=seed % 2,
         )
         found = done(kit, method, is_up, user, names)
         assert found == expected, (method, is_up, user, names)
+
+
+def test_else_if_chain_of_any_length_compiles(tmp_path):
+    branches = (f'if ($rU == "{at}") $var(a) = "n{at}";' for at in range(450))
+    main = f'{" else ".join(branches)} else $var(a) = "none"; sl_send_reply(404, "$var(a)");'
+    policy = convert_text(tmp_path, f"request_route {{ {main} }}").files["routing.py"]
+    assert max(part.count("    elif ") for part in policy.split("    else:")) <= 200
+    kit = PolicyKit(settings=tmp_path / "sipherd.toml")
+    for user in ("0", "199", "200", "449", "450"):
+        reason = b"none" if user == "450" else b"n" + user.encode()
+        assert kit.request("MESSAGE", f"sip:{user}@a")[-1].data.startswith(b"SIP/2.0 404 " + reason)

@@ -398,7 +398,10 @@ def test_gateway_attempt_limit_is_preserved(tmp_path):
 
 @pytest.mark.parametrize(
     ("how", "file", "said"),
-    [("0", "routing.py", "key=request.received.call_id"), ("8", "sipherd.toml", "priority = 1 ")],
+    [
+        ("0", "routing.py", "key=request.received.call_id"),
+        ("8", "sipherd.toml", 'order = "listed"'),
+    ],
 )
 def test_gateways_from_a_dispatcher_list_file_are_used(tmp_path, how, file, said):
     (tmp_path / "dispatcher.list").write_text("1 sip:192.0.2.50 0 10\n")
