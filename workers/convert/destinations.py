@@ -156,8 +156,6 @@ def _convert_change_host(scope: TranslationScope, call: Call) -> PythonExpressio
     if "host" not in call.name:
         port = as_int(translate_argument(scope, call.arguments[0])).text
         return _emit_uri_change(scope, f"request.change_uri(port={port})", True)
-    if ";" in argument_text(scope, call):
-        return reject_call(scope, call, "assign the whole URI to request.uri")
     port = "" if "port" in call.name else "request.uri.port"
     _emit_host_change(scope, text_argument(scope, call), port)
     return TRUE

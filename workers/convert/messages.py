@@ -288,9 +288,11 @@ def _assign_from_to_variable(
 ) -> None:
     part = {"n": "name", "u": "uri", "U": "user", "d": "host"}[variable.variable_class[1]]
     value = _unquote_display_name(code) if part == "name" else as_str(code).text
-    _emit_from_to_change(
-        scope, "from" if variable.variable_class[0] == "f" else "to", [f"{part}={value}"]
-    )
+    header = "from" if variable.variable_class[0] == "f" else "to"
+    if part == "host":  # `host=` would drop the port
+        uri = f"request.{header}_uri"
+        part, value = "uri", f"{uri}.replace(host={value}, port={uri}.port)"
+    _emit_from_to_change(scope, header, [f"{part}={value}"])
 
 
 # -- the body -------------------------------------------------------------------------------------

@@ -65,10 +65,13 @@ def lookup(request: sipherd.Request, uri: str | None = None, limit: int | None =
 
 
 def change_host(request: sipherd.Request, text: str, port: int | None = None) -> None:
-    """Set the host of the Request-URI; a port in `text` replaces `port`."""
+    """Set the host of the Request-URI. `text` may add parameters, and a port in place of `port`."""
+    text, semicolon, added = text.partition(";")
     found = re.fullmatch(r"(\[.*\]|[^:]*):([0-9]+)", text)
     if text:
         request.change_uri(host=found[1] if found else text, port=int(found[2]) if found else port)
+    if semicolon:
+        request.uri = re.sub(r"^(?:.*@)?[^;]*", lambda at: f"{at[0]};{added}", str(request.uri))
 
 
 def destination_uri(request: sipherd.Request) -> str | None:

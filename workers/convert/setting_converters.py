@@ -420,7 +420,7 @@ def _report_module_variable(
 ) -> None:
     """Report a variable that a module sets or reads, if the script uses it too."""
     own = re.escape(re.sub(r"^\$\(?\w+\((?:[si]:)?|\)+$", "", value))
-    is_used = re.search(rf"\w\((?:[si]:)?{own}\b", builder.route_blocks_source)
+    is_used = re.search(rf"(?:av[piu]|var)\((?:[si]:)?{own}\b", builder.route_blocks_source)
     if is_used or re.match(r"\$(?!\(?(?:x?avp|var)\()", value):  # or another module sets it
         builder.report_decision(f"{name}: the policy does not connect {value} to the module")
     else:

@@ -411,6 +411,7 @@ class RouteTranslator(TranslationScope):
 _EFFECT_PATTERNS: Final = (
     ("", r'request\.log\(.*, level="debug"'),
     (FLAG_EFFECT, r'(?:\w+|request\.values\["\w+"\]) = (?:True|False)$'),
+    (OTHER_EFFECT, r"reply\.change_status\((?![12]\d\d,)"),  # a failure route would see it
     (MESSAGE_EFFECT, r"request\.log\(|(?:del )?reply\.|\w+\(reply\b|\w+ = (?!await)"),
     (OTHER_EFFECT, ""),
 )
