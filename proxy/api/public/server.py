@@ -148,6 +148,15 @@ class Server:
         addresses = [address for address, _ in self._runner.worker.identity.local_host_ports]
         return encode_text(host.lower()) in addresses or self.is_local_domain(host)
 
+    def is_listener(self, socket: str) -> bool:
+        """Return True if `relay(socket=)` accepts this text, because it names a listener.
+
+        Example:
+            if request.is_listener("192.0.2.10:5061;transport=tls"):
+                request.relay(socket="192.0.2.10:5061;transport=tls")
+        """
+        return encode_text(socket) in self._runner.worker.identity.listener_by_socket
+
     def find_gateway(
         self, host: str, port: int | None = None, gateways: str = ""
     ) -> Gateway | None:

@@ -115,6 +115,17 @@ def test_is_local_knows_domains_and_ports(tmp_path):
     assert logged(kit) == [{"uris": [True, False, False]}, {"hosts": [True, False, False]}]
 
 
+def test_is_listener_compares_the_transport(tmp_path):
+    body = """
+        sockets = [request.socket, request.socket + ";transport=tls", "192.0.2.77:5060"]
+        request.log("seen", sockets=[request.is_listener(each) for each in sockets])
+        request.reply(404)
+    """
+    kit = kit_for(tmp_path, invite_handler(body))
+    kit.request("INVITE", BOB)
+    assert logged(kit) == [{"sockets": [True, False, False]}]
+
+
 HA1 = "0x" + hashlib.md5(b"alice:example.com:given").hexdigest()
 
 
