@@ -217,7 +217,7 @@ class RecordedSupervisor(System):
         name, said = self.trials[pid]
         if name in self.hanging:
             return
-        if name == "trial by be_program":
+        if name == "trial by _exec_dry_run":
             os.write(
                 said, b'{"version": "%b"}' % self.found.encode() if self.found else b"SyntaxError"
             )
