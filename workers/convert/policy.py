@@ -25,6 +25,7 @@ from workers.convert.runtime_source import HELPER_SOURCES, IMPORTS
 from workers.convert.scope import (
     CHECKS_PRELOADED_ROUTE_KEY,
     DEFAULT_REPLY_ROUTE,
+    DISPATCHER_FROM_FILE_KEY,
     IS_KAMAILIO_KEY,
     MAIN_ROUTE,
     REPLY_CONTEXT,
@@ -44,6 +45,8 @@ _IF_RETURN_BOOL_PATTERN: Final = re.compile(  # a final condition that can be re
 _PRE_3_1_SETTING_PATTERN: Final = re.compile(
     r"(?m)^[ \t]*(?:listen|children|debug|fork|disable_tcp)\s*="
 )
+# Without these functions, a gateway from dispatcher.list is only a next hop that is pinged.
+_NEEDS_RELAY_TO_PATTERN: Final = re.compile("ds_mark_dst|uac_auth|load_balance|drouting|lcr")
 _ON_REPLY_TEMPLATE: Final = '''
 @sipherd.on_reply
 def on_reply(request: sipherd.Request, reply: sipherd.Reply) -> None:
@@ -94,6 +97,10 @@ class PolicyBuilder:
             ),
             "IS_DOMAIN_IN_AOR": str(self.translator.is_modparam_enabled("usrloc.use_domain")),
             "HAS_FAILURE_ROUTES": str(any(key.startswith("failure_") for key in functions)),
+            "USES_RELAY_TO": str(
+                DISPATCHER_FROM_FILE_KEY not in self.translator.constants
+                or bool(_NEEDS_RELAY_TO_PATTERN.search(self.translator.script_text))
+            ),
             "RELAY_OPTIONS": repr(default_relay_options(self.translator)).replace("'", '"'),
         }
         head = [

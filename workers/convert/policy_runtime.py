@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     import sipherd
 
     # the policy defines these
-    IS_KAMAILIO = IS_OLD_OPENSIPS = IS_DOMAIN_IN_AOR = HAS_FAILURE_ROUTES = True
+    IS_KAMAILIO = IS_OLD_OPENSIPS = IS_DOMAIN_IN_AOR = HAS_FAILURE_ROUTES = USES_RELAY_TO = True
     RELAY_OPTIONS: dict[str, Any] = {}
 
 
@@ -152,10 +152,13 @@ def set_relay_option(request: sipherd.Request, name: str, value: Any) -> None:
 def set_send_socket(request: sipherd.Request, socket: str) -> None:
     """$fs = "udp:192.0.2.1:5060". An address that is not a listener is ignored."""
     found = re.fullmatch(r"(?:([a-z]+):)?(\[.*\]|[0-9.]+)(?::([0-9]+))?", socket, re.I)
-    transport = (found[1] or "udp").lower() if found else ""
-    address = f"{found[2]}:{found[3] or (5061 if transport == 'tls' else 5060)}" if found else ""
-    suffix = f";transport={transport}" if transport in ("tcp", "tls", "ws", "wss") else ""
-    set_relay_option(request, "socket", is_myself(request, address) and address + suffix)
+    sockets = [
+        f"{found[2]}:{found[3] or (5061 if each == 'tls' else 5060)};transport={each}"
+        for each in ("udp", "tcp", "tls", "ws", "wss")
+        if found and each == (found[1] or each).lower()
+    ]
+    names = (each.removesuffix(";transport=udp") for each in sockets)
+    set_relay_option(request, "socket", next(filter(request.is_listener, names), None))
 
 
 def set_outbound_proxy(request: sipherd.Request, next_hop: str) -> None:
@@ -189,7 +192,9 @@ def relay(request: sipherd.Request, targets: list[sipherd.Target] | None = None)
         return request.relay(targets or take_targets(request), **options)
     if not destination:
         return request.relay(**options)
-    is_plain = not request.in_dialog and options.keys() <= {"timeout", "response_timeout"}
+    # Only relay_to() applies a gateway's limits and credentials, and marks it down after failures.
+    is_plain = USES_RELAY_TO and not request.in_dialog and not request.has_route
+    is_plain &= options.keys() <= {"timeout", "response_timeout"}
     if isinstance(destination, sipherd.Gateway) and is_plain:
         return request.relay_to(destination, resource=values.get("resource", ""), **options)
     return request.relay(next_hop=getattr(destination, "uri", destination), **options)
