@@ -191,7 +191,7 @@ def test_each_commit_has_its_own_version(tmp_path, monkeypatch):
     for _ in "12":
         made = commit()
         assert git_clone_version(tmp_path) == f"{NEXT_VERSION}.dev0+g{made}", (
-            "which lacks the last release"
+            "the clone does not contain the last release"
         )
     monkeypatch.setattr("workers.system.version.LAST_RELEASE_COMMIT", made)
     _, made = commit(), commit()

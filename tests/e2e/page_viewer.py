@@ -61,7 +61,7 @@ class Viewer:
         while True:
             while b"\0" not in self._held:
                 piece = os.read(self._read, 1 << 20)
-                assert piece, "the browser has ended"
+                assert piece, "the browser has exited"
                 self._held += piece
             line, _, self._held = self._held.partition(b"\0")
             answer = json.loads(line)

@@ -52,7 +52,7 @@ def test_restart_after_killed_supervisor_keeps_bindings():
 def test_twelve_reloads_under_load():
     load = ("--rate", 300, "--phones", 60, "--calls-per-second", 10, "--repetitions", 10_000)
     report = run("reliability.reloads", "--times", 12, "--pause", 0, *load, "--seed", 1)
-    assert report["edition"] == 9, "four of twelve are broken"
+    assert report["edition"] == 9, "four of the twelve reloads are invalid"
 
 
 def test_an_upgrade_under_load():

@@ -201,7 +201,9 @@ def test_crlf_keepalives_are_not_logged(server, phone):
     for ping in (b"\r\n\r\n", b"\r\n", b"\0", b"\0\0\0\0", b" ", b"", b"\r\n\r\n\r\n\r\n"):
         for _ in range(20):
             alice.send(ping)
-    assert set(all_non_sip_replies(alice)) <= {b"\r\n"}, "RFC 5626 knows one answer to a keep-alive"
+    assert set(all_non_sip_replies(alice)) <= {b"\r\n"}, (
+        "RFC 5626 defines only one response to a keepalive"
+    )
     assert server.log == before
 
 

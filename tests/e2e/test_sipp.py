@@ -114,7 +114,7 @@ def test_calls_survive_lost_datagrams(sipp):
     )
     caller.check(40)
     callee.check(40)
-    assert caller.retransmissions > 0, "nothing was lost"
+    assert caller.retransmissions > 0, "the run must include packet loss"
 
 
 def test_options_as_keep_alive(sipp):

@@ -70,7 +70,9 @@ def test_softphones_talk_and_transfer(start):
     bob.command("transfer", f"sip:carol@{carol.domain}")
     carol.wait_event("CALL_INCOMING")
     carol.command("accept")
-    assert bob.wait_event("CALL_CLOSED")["param"] == "Call transfered", "as a NOTIFY has told him"
+    assert bob.wait_event("CALL_CLOSED")["param"] == "Call transfered", (
+        "a NOTIFY reported the transfer to Bob"
+    )
     carol.wait_event("CALL_ESTABLISHED")
     assert wait_until(lambda: carol.has_received_tone(alice.tone), 20, 0.1)
     assert wait_until(lambda: alice.has_received_tone(carol.tone), 20, 0.1)

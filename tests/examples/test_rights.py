@@ -106,7 +106,7 @@ def force_auto_answer(harness: Harness) -> bool:
         Answer_Mode="Auto",
     )
     left = [invite.message.named(name) for name in (b"Call-Info", b"Alert-Info", b"Answer-Mode")]
-    assert b"purpose=icon" in left[0][0], "pictures stay"
+    assert b"purpose=icon" in left[0][0], "Call-Info with an icon is kept"
     said = [b"answer" in b"".join(left[0]), bool(left[1]), bool(left[2])]
     assert len(set(said)) == 1
     return said[0]

@@ -125,7 +125,9 @@ def check(cluster: Cluster) -> None:
     assert isinstance(store, MemoryStore)
     for (table, _), body in store.records.items():
         assert store.codecs[table].is_valid_body(body)
-    assert cluster.replication.backlog.head_position == 0, "what came from a peer is never sent on"
+    assert cluster.replication.backlog.head_position == 0, (
+        "changes received from a peer are never forwarded"
+    )
     assert not cluster.tags.is_active("vip")
     assert not cluster.anti_entropy.has_baseline
     assert set(cluster.links) == {2}

@@ -59,7 +59,7 @@ def count_amplification(world: World, data: bytes) -> int:
     while waiting:
         for out in world.deliver(*waiting.pop()):
             sent += 1
-            assert sent < 200_000, "it goes on and on"
+            assert sent < 200_000, "message amplification does not end"
             if out.to == reflector:
                 waiting.append((out.data.replace(f";maddr={REFLECTOR}".encode(), b""), reflector))
     return sent

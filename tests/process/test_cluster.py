@@ -454,7 +454,9 @@ def test_provisioned_rows_replicate_and_take_effect(make_server):
     sql(one, "INSERT INTO domain (domain) VALUES ('example.net')")
     users = "SELECT username, ha1 FROM subscriber"
     wait_for(lambda: sql(other, users) == sql(one, users) and "example.net" in domains(other), 60)
-    assert "example.net" in domains(one), "nobody need say domain_reload where it was written"
+    assert "example.net" in domains(one), (
+        "the node that wrote the row needs no domain_reload either"
+    )
 
     other.stop()
     sql(one, "DELETE FROM domain")

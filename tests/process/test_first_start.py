@@ -95,7 +95,9 @@ def test_call_survives_switch_from_pure_to_compiled(make_server, clone):
     next(clone.glob(f"{LAST_COMPILED_MODULE.replace('.', '/')}.*.so")).unlink()
     server.signal(signal.SIGUSR2)
     wait_for(lambda: " upgrade refused " in server.log, WAIT_TIMEOUT_S)
-    assert "the compiled modules are missing" in server.log, "only the first start may be slow"
+    assert "the compiled modules are missing" in server.log, (
+        "only the first start may run uncompiled"
+    )
     assert server.stop() == 0
 
 

@@ -236,7 +236,7 @@ def test_gateways_added_by_reload_get_the_first_call(make_server, carriers):
     )
     server.start()
     wait_for(lambda: " gateways loaded " in server.log)
-    assert server.ctl("ul_flush") == "OK", "of a database that only has gateways"
+    assert server.ctl("ul_flush") == "OK", "works with a database that has only gateways"
     rules = "INSERT INTO dr_rules (groupid, prefix, gwlist) VALUES ('0', '{}', 'a')"
     change(server, *map(rules.format, range(5_000)))  # so that loading takes a while
     server.config_path.write_text(server.config_path.read_text() + MORE)

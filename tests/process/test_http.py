@@ -106,7 +106,9 @@ def test_password_guesser_is_logged_and_delays_only_itself(make):
         wait_for(lambda: asked.server.log.count("login refused") == MAX_AUTH_DELAYS_PER_SOURCE)
         assert 'login refused source=127.0.0.2 user=noc reason="wrong password"' in asked.server.log
         late = opened.enter_context(begin("127.0.0.2", "night"))
-        assert late.recv(100).startswith(b"HTTP/1.1 429 "), "not even the right one, for now"
+        assert late.recv(100).startswith(b"HTTP/1.1 429 "), (
+            "even the right password is rejected during the delay"
+        )
         other = opened.enter_context(begin("127.0.0.3", "night"))
         assert other.recv(100).startswith(b"HTTP/1.1 200 ")
         for guess in guesses:
@@ -175,7 +177,9 @@ def test_opensips_cp_pages_control_gateways(make, tmp_path):
         assert answer["result"] == "OK"
 
     press("ds_reload", partition="default")
-    assert states(asked) == ["Active", "Inactive"], "at once: the page is shown anew"
+    assert states(asked) == ["Active", "Inactive"], (
+        "the new state is visible at once, because the page reloads"
+    )
     press("ds_set_state", state="I", group="default:1", address="sip:127.0.0.1:9")
     assert states(asked) == ["Inactive", "Inactive"]
 

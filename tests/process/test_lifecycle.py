@@ -42,7 +42,7 @@ def test_stop_command_ends_server_in_any_state(make_server):
     assert quick_commands.stop(server.file) == 0
     assert server.wait() == 0
     assert "stopped clean=True" in server.log
-    assert quick_commands.stop(server.file) == 0, "there is none"
+    assert quick_commands.stop(server.file) == 0, "succeeds when no server is running"
     server.start()
     wait_for(lambda: check_health(server.runtime_dir).is_serving)
     for pid in (server.pid, *server.children().values()):
@@ -55,7 +55,7 @@ def test_sigquit_stops_immediately(make_server):
     server = make_server(SETTINGS.replace("grace_seconds = 5", "grace_seconds = 60"), "deaf")
     server.start()
     server.signal(signal.SIGQUIT)
-    assert server.wait() == 0, "in less than its grace"
+    assert server.wait() == 0, "exits before the grace period is over"
     assert "stopped clean=False" in server.log
 
 

@@ -138,4 +138,6 @@ def test_unsendable_request_gets_immediate_response(make_server: Make) -> None:
             body = b"x" * (65_490 - len(message))
             announced = b"Content-Length: %d" % len(body)
             phone.send(message.replace(b"Content-Length: 0", announced) + body)
-            assert phone.is_answered(f"large{number}", WAIT_TIMEOUT_S), "no sooner than by timer F"
+            assert phone.is_answered(f"large{number}", WAIT_TIMEOUT_S), (
+                "the response must not wait for timer F"
+            )

@@ -94,15 +94,15 @@ def test_following_provider_guide_yields_working_calls(
     assert ask(first, "INVITE", "+4940123456") == 200
     assert ask(first, "INVITE", "+49171123456") == 200
     assert (numbers(north), numbers(south)) == (["+4940123456"], ["+49171123456"])
-    assert ask(first, "INVITE", "+4940999999") == 486, "two of its calls are up"
+    assert ask(first, "INVITE", "+4940999999") == 486, "the user already has two concurrent calls"
 
-    assert ask(first, "INVITE", user) == 200, "one within the house costs nothing"
+    assert ask(first, "INVITE", user) == 200, "an internal call does not count towards the limit"
     assert call(first, user) == 200
     assert numbers(handset) == [user] * 2
     handset.response_status = "486 Busy Here"
     assert call(first, user) == 200
     assert numbers(voicemail) == [user]
-    assert call(first, "+4940123456") == 404, "not from carrier to carrier"
+    assert call(first, "+4940123456") == 404, "no relaying from carrier to carrier"
     context = ssl.create_default_context(cafile=first.directory / "etc/sipherd/tls.crt")
     with socket.create_connection((first.address, port + 1)) as plain:
         context.wrap_socket(plain, server_hostname="sip.example.com").close()

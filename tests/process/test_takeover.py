@@ -121,7 +121,7 @@ def test_pings_byes_and_cdrs_follow_the_active_tag(two, ends, tmp_path):
     one, other = two
     ends.call(one)
     ends.respond_for(2 * PING_S)
-    assert ends.received == [], "nobody is active, nobody acts"
+    assert ends.received == [], "no node sends pings while no tag is active"
     activate(one, other)
     ends.respond_until(lambda: bool(ends.sender_ports("OPTIONS")))
     assert ends.sender_ports("OPTIONS") == {one.port}
@@ -130,7 +130,7 @@ def test_pings_byes_and_cdrs_follow_the_active_tag(two, ends, tmp_path):
     moved = len(ends.received)
     ends.respond_until(lambda: len(records(tmp_path)[2]) == 1)
     askers = [port for method, port in ends.received[moved:] if method == "OPTIONS"]
-    assert askers.count(one.port) <= 2, "what it was about to ask both when it lost the tag"
+    assert askers.count(one.port) <= 2, "only the pings that were due when it lost the tag"
     assert other.port in askers
     assert ends.sender_ports("BYE") == {other.port}
     activate(one, other)

@@ -106,7 +106,7 @@ def test_refer_from_an_outside_party_does_not_reach_the_phone(provider: Provider
     assert call.refer(TO_PREMIUM) == 403
     assert provider.bob.requests("REFER") == []
     assert provider.alice.dial(BOB).refer(provider.dave.aor) == 202
-    assert provider.bob.requests("REFER") == [], "the server carries out a user's transfer"
+    assert provider.bob.requests("REFER") == [], "the server performs a user's transfer itself"
 
 
 def test_identity_comes_from_the_dialog(provider: Provider) -> None:

@@ -109,7 +109,7 @@ def test_old_password_ends_on_all_nodes(pair, shared_url):
 def test_user_deleted_by_sql_ends_with_auth_drop(pair, shared_url, arguments):
     one, other = start_cluster(pair, [shared_url] * 2)
     assert remove_user(shared_url, "alice", "example.com")
-    assert attempts(one) == attempts(other) == ACCEPTED, "from the cache"
+    assert attempts(one) == attempts(other) == ACCEPTED, "the credentials are still cached"
     assert one.ctl("auth_drop", *arguments) == "OK"
     one.ctl("ul_rm", "location", "alice@example.com")
     assert_alice_is_gone(one, other)

@@ -40,7 +40,7 @@ def assert_cseqs_increase(flow: Flow) -> None:
                 last[message.call_id] = message.cseq
         calls = {(one.call_id, *sorted((one.from_tag, one.to_tag))) for one in phone.received}
         calls = {call for call in calls if call[1]}
-        assert len(calls) == len({call_id for call_id, *_ in calls}), "one other side in each"
+        assert len(calls) == len({call_id for call_id, *_ in calls}), "one dialog per Call-ID"
 
 
 def call_ids_seen(flow: Flow, name: str) -> set[str]:
@@ -63,7 +63,9 @@ def test_blind_transfer_keeps_call_ids_separate(tmp_path: Path, policy: str) -> 
     assert "x" not in call_ids_seen(flow, "carol")
     if "carol" in POLICIES[policy]:
         asked = (flow.phones["carol"].last(method) for method in ("INVITE", "INFO"))
-        assert len({message.header(CONTACT) for message in asked}) == 1, "that of her own call"
+        assert len({message.header(CONTACT) for message in asked}) == 1, (
+            "Carol sees the same Contact throughout her call"
+        )
 
 
 def test_ack_to_new_contact_has_cseq_of_that_leg(tmp_path: Path) -> None:

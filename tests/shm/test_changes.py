@@ -51,8 +51,8 @@ def test_each_commit_is_logged_with_its_ring_position(make_table, ring):
     table.enable_change_log(ring, TABLE)
     table.commit(b"alice", 0, b"new", 0, 1)
     inserted_at = table.last_change_position
-    assert not table.commit(b"alice", 0, b"y", 0, 1), "which changes nothing"
-    assert table.commit(b"nobody", 0, None, 0, 0), "nor does this"
+    assert not table.commit(b"alice", 0, b"y", 0, 1), "a failed commit changes nothing"
+    assert table.commit(b"nobody", 0, None, 0, 0), "deleting a missing key changes nothing"
     table.commit(b"alice", table.read_with_commit_stamp(b"alice")[1], b"newer", 0, 1)
     table.commit(b"alice", table.read_with_commit_stamp(b"alice")[1], None, 0, 0)
     assert everything(reader) == [make_table_change(TABLE, b"alice")] * 3

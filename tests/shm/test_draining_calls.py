@@ -70,7 +70,7 @@ def test_full_set_rejects_new_calls_and_lookups_terminate():
     assert added == MAX_ENTRIES
     assert draining_calls.contains_call(10)
     assert not draining_calls.contains_call(10 + HASH_SLOT_COUNT)
-    assert draining_calls.add(10), "what is there already needs no room"
+    assert draining_calls.add(10), "an existing entry needs no free slot"
 
 
 def test_set_is_joined_by_path_and_a_foreign_file_is_rejected(tmp_path):

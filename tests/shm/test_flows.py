@@ -12,7 +12,7 @@ def test_connection_lifecycle():
     flows = FlowTables([FlowTable.create(0, 0), table])
     table.reset()
     number = table.add_connection(slot, 2, 3, True, 1_000, SENDER)
-    assert (number & 0xFFFF_FFFF, table.is_open(0)) == (1, False), "0 is none"
+    assert (number & 0xFFFF_FFFF, table.is_open(0)) == (1, False), "0 means no connection"
     assert table.list_open_flows() == [Flow(number, 1_000, False, 2, 3, True, SENDER)]
     flows.mark_registered(number)
     assert table.list_open_flows() == [Flow(number, 1_000, True, 2, 3, True, SENDER)]

@@ -113,7 +113,7 @@ def test_ring_capacity_does_not_depend_on_previous_contents(size, kept):
         position = ring.next_position(position)
     assert found == [*range(6 - kept, 6)]
     assert ring.read_body(ring.oldest_position() - ring.size) == b"", (
-        "what stood there a round before"
+        "overwritten on the previous lap of the ring"
     )
 
 
@@ -222,8 +222,10 @@ def test_events_are_merged_only_if_all_relevant_fields_match():
     assert history.add(wrong._replace(at_ms=NOON + 3_000, kind=EventKind.CALL))
     for code in range(500, 510):
         assert history.add(wrong._replace(code=code))
-    assert not history.add(wrong), "at the same moment, and after sixteen others"
-    assert history.add(wrong._replace(at_ms=NOON - 5_000)), "by a clock that is behind"
+    assert not history.add(wrong), "a duplicate is detected after sixteen other events"
+    assert history.add(wrong._replace(at_ms=NOON - 5_000)), (
+        "an event from a clock that is behind is stored"
+    )
     answered = call(1)
     assert history.add(answered)
     assert history.add(answered._replace(at_ms=answered.at_ms + 1, call_id=b"another@x"))
@@ -258,7 +260,7 @@ def test_truncated_fields_are_still_found_and_deduplicated():
     assert [history.add(each) for each in (long, long, again)] == [True, False, True]
     assert [event.occurrences for event in history.search(ALICE, 9)] == [2]
     assert [event.occurrences for event in history.search(long.call_id, 9)] == [1]
-    assert long.matches_search(long.call_id), "a call that is still up"
+    assert long.matches_search(long.call_id), "a call in progress matches too"
 
 
 def test_event_is_found_by_account_and_by_transferor():
@@ -284,10 +286,10 @@ def test_rejections_by_local_limits_are_failures():
 def test_duplicate_event_is_not_added():
     history = History.create(None, MIN_FILE_BYTES)
     assert [history.add(call(1)), history.add(call(1)), history.add(call(2))] == [1, 0, 1]
-    assert history.search(ALICE, 9) == [call(2), call(1)], "nor counted"
-    assert history.add(call(2, call_id=b"another@x")), "two calls at the same moment"
-    assert history.add(call(2, other=b"carol@x")), "and one that has gone to two"
-    assert not history.add(call(1, source=b"")), "a call is known by its Call-ID"
+    assert history.search(ALICE, 9) == [call(2), call(1)], "the duplicate is not counted"
+    assert history.add(call(2, call_id=b"another@x")), "two different calls at the same time"
+    assert history.add(call(2, other=b"carol@x")), "the same call forked to two callees"
+    assert not history.add(call(1, source=b"")), "a call is identified by its Call-ID"
 
 
 def test_bindings_expiring_in_the_same_second_are_separate_events():
@@ -297,7 +299,9 @@ def test_bindings_expiring_in_the_same_second_are_separate_events():
     beside = desk._replace(source=b"192.0.2.1:5062", phrase=b"app")
     assert [history.add(each) for each in (desk, home, beside)] == [True] * 3
     for each in (desk, home, beside):
-        assert not history.add(each._replace(node=2)), "another node has seen it, too"
+        assert not history.add(each._replace(node=2)), (
+            "the same event from another node is a duplicate"
+        )
     assert [*history.events()] == [desk, home, beside]
     assert history.search(b"192.0.2.2", 9) == [home]
 
@@ -313,7 +317,7 @@ def test_old_events_are_purged():
     history.delete_older_than(NOON + 99_000, 99)
     assert history.search(ALICE, 99) == []
     left = history.ring.arena.copy(history.ring.file_offset(0), 9_999)
-    assert (ALICE in left, b"@x" in left) == (False, False), "nor is it in the file"
+    assert (ALICE in left, b"@x" in left) == (False, False), "the data is erased from the file"
     assert history.oldest_event_ms() == 0
     history.add(call(11))
     assert history.search(ALICE, 99) == [call(11)]

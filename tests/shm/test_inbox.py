@@ -63,7 +63,9 @@ def test_full_ring_rejects_messages_and_keeps_its_contents():
     assert not inbox.push(1, b"a", 0, b"x" * 100)
     assert [message[2] for message in inbox.pop_batch(1000)] == list(range(count))
     for size, outcome in ((4096 - 23, False), (4096 - 24, True)):
-        assert inbox.push(1, b"", 0, bytes(size)) == outcome, "more than it can ever hold"
+        assert inbox.push(1, b"", 0, bytes(size)) == outcome, (
+            "a message larger than the ring is rejected"
+        )
 
 
 def test_push_waits_for_a_preempted_producer(monkeypatch):
@@ -144,7 +146,7 @@ def test_consumer_is_woken_only_once_per_sleep():
     assert inbox.wakeup_request_id() == 0
     assert inbox.request_wakeup()
     dead = inbox.wakeup_request_id()
-    assert inbox.request_wakeup(), "as its successor does"
+    assert inbox.request_wakeup(), "a restarted consumer requests a wakeup again"
     inbox.mark_wakeup_sent(dead)
     first = inbox.wakeup_request_id()
     assert inbox.push(1, b"a", 1, b"x")

@@ -191,7 +191,7 @@ def test_sum_fresh_adds_only_counts_of_the_given_epochs(arena):
         arena.put_u64(AT + 8 * place, epoch << 32 | 10**place)
     assert arena.sum_recent_counts(AT, 5, 7, 2) == 110
     assert arena.sum_recent_counts(AT, 2, 7, 2) == 10
-    assert arena.sum_recent_counts(AT, 5, 2**32 - 1, 7) == 10_001, "they begin anew"
+    assert arena.sum_recent_counts(AT, 5, 2**32 - 1, 7) == 10_001, "epochs wrap around"
 
 
 def test_arena_file_is_private_and_preallocated(tmp_path):
@@ -199,7 +199,9 @@ def test_arena_file_is_private_and_preallocated(tmp_path):
     arena = Arena.create(str(path), 1 << 20)
     found = path.stat()
     assert (found.st_mode & 0o777, found.st_size) == (0o600, 1 << 20)
-    assert found.st_blocks * 512 >= 1 << 20, "else a full disk ends whoever writes"
+    assert found.st_blocks * 512 >= 1 << 20, (
+        "without preallocation, a full disk would crash the writer"
+    )
     for taken, reason in (
         (Arena.open_exclusive, "in use by another"),
         (Arena.open_private, "in use by another"),
@@ -215,7 +217,7 @@ def test_arena_file_is_private_and_preallocated(tmp_path):
     before = path.read_bytes()
     looked = Arena.open_private(str(path))
     looked.put_u32(AT, 8)
-    assert path.read_bytes() == before, "who only looks changes nothing"
+    assert path.read_bytes() == before, "a private mapping does not change the file"
 
 
 def test_out_of_bounds_or_misaligned_access_raises(arena):

@@ -32,7 +32,7 @@ def fresh(nonces: int = 100) -> NonceTable:
 def test_retransmission_is_accepted_for_a_limited_time():
     table = fresh()
     assert table.record_use(7, NOW_MS, 1, 11, NOW) == ACCEPTED
-    assert RETRANSMISSION_WINDOW_S == 32, "a phone says it again for so long"
+    assert RETRANSMISSION_WINDOW_S == 32, "a phone retransmits for 64*T1"
     assert table.record_use(7, NOW_MS, 1, 11, NOW + RETRANSMISSION_WINDOW_S) == ACCEPTED
     assert table.record_use(7, NOW_MS, 1, 11, NOW + RETRANSMISSION_WINDOW_S + 1) == REPLAYED
     for _ in range(2):
@@ -76,7 +76,7 @@ def test_oldest_nonce_is_evicted_and_cannot_be_reused():
     assert fresh(SLOTS_PER_SET + 1).capacity == 2 * SLOTS_PER_SET
     for number in (9, 8, 1, 7, 0, 6, 2, 5, 3, 4):
         assert table.record_use(number + 1, NOW_MS + number, 1, 1, NOW) == ACCEPTED
-    assert table.record_use(98, NOW_MS, 1, 1, NOW) == NONCE_TOO_OLD, "none is older"
+    assert table.record_use(98, NOW_MS, 1, 1, NOW) == NONCE_TOO_OLD, "no stored nonce is older"
     assert (table.occupied_slot_count, table.evicted_nonce_count) == (SLOTS_PER_SET, 0)
     assert table.record_use(99, NOW_MS + 50, 1, 1, NOW) == ACCEPTED_WITH_EVICTION
     assert table.evicted_nonce_count == 1
@@ -88,11 +88,11 @@ def test_oldest_nonce_is_evicted_and_cannot_be_reused():
     for number in range(1, 2 * SLOTS_PER_SET + 6):
         table.record_use(number, NOW_MS + number, 1, 1, NOW)
     assert (table.occupied_slot_count, table.evicted_nonce_count) == (2 * SLOTS_PER_SET, 5), (
-        "of all sets"
+        "totals over all sets"
     )
     assert table.record_use(1, NOW_MS + 99, 1, 1, NOW) == ACCEPTED_WITH_EVICTION
     assert table.record_use(3, NOW_MS + 99, 1, 1, NOW) == ACCEPTED_WITH_EVICTION
-    assert table.get_usage(1) is not None, "age counts, not the number"
+    assert table.get_usage(1) is not None, "eviction is by age, not by number"
 
 
 def test_replacing_an_expired_nonce_is_not_an_eviction():

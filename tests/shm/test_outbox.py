@@ -49,7 +49,7 @@ def test_unread_events_are_limited_by_the_file_size(tmp_path):
     kept = numbers(reader)
     assert kept == list(range(9_001 - len(kept), 9_001))
     assert 2_000 < len(kept) < 8_000
-    assert kept == numbers(writer), "the reader's place has been overwritten"
+    assert kept == numbers(writer), "the reader's position has been overwritten"
     assert os.stat(path).st_size == MIN_FILE_BYTES
     larger = EventOutbox.create(None, 2 * MIN_FILE_BYTES)
     larger.copy_from(writer)

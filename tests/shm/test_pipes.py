@@ -112,7 +112,7 @@ def test_red_spreads_admitted_requests_evenly():
     assert max(gaps) <= 10
     assert min(gaps) >= 2
     burst = [pipes.check_request(b"p", 100, RED, now + 500) for _ in range(30)]
-    assert 10 <= sum(burst) <= 18, "also after a pause, when there would be room for all"
+    assert 10 <= sum(burst) <= 18, "also after a pause, when the limit would admit all"
 
 
 def test_limit_is_per_second_by_default():
@@ -120,7 +120,9 @@ def test_limit_is_per_second_by_default():
     for algorithm, admitted in ((TAILDROP, 30), (RED, 30), (SBT, 3)):
         name = b"%d" % algorithm
         assert sum(pipes.check_request(name, 3, algorithm, START) for _ in range(40)) == admitted
-    assert pipes.limit_for_interval(bounds.MAX_PIPE_LIMIT) == 2**32 - 1, "all that can be counted"
+    assert pipes.limit_for_interval(bounds.MAX_PIPE_LIMIT) == 2**32 - 1, (
+        "capped at the largest counter value"
+    )
 
 
 @pytest.mark.parametrize("algorithm", [TAILDROP, RED, SBT])
@@ -438,7 +440,9 @@ def test_own_counts_are_absolute_and_exclude_peers():
     assert pipe_view.local_pipe_counts(pipes, START + 2_500) == []
     pipes = make(timing=TIMING._replace(window_size=9_000))
     pipes.check_request(b"p", 10, SBT, START)
-    assert pipe_view.local_pipe_counts(pipes, START + 8_900) == [(b"p", 1)], "the window is longer"
+    assert pipe_view.local_pipe_counts(pipes, START + 8_900) == [(b"p", 1)], (
+        "the count is kept for the longer window"
+    )
 
 
 def test_idle_pipe_is_not_listed_as_busy():
@@ -456,7 +460,7 @@ def test_long_name_is_shortened_identically_on_every_node():
         pipes.check_request(name, 5, SBT, START)
     assert pipe_view.local_pipe_counts(one, START) == pipe_view.local_pipe_counts(other, START)
     [(told, _)] = pipe_view.local_pipe_counts(one, START)
-    assert told == name[:47] + b"~7a5f6d06de678ce3", "and by released versions"
+    assert told == name[:47] + b"~7a5f6d06de678ce3", "released versions shorten it the same way"
     assert pipe_view.store_peer_count(other, told, 2, 1, 4, START)
     assert other.check_request(name, 5, SBT, START) == REJECTED
 

@@ -36,7 +36,7 @@ def test_row_claim_heartbeat_and_release():
     assert slots.read_row(2) == ProcessRow(
         2, 4243, "a role whose name is muc", 200, 200, 2, version
     )
-    assert slots.counter_total(0) == 5, "its successor goes on from there"
+    assert slots.counter_total(0) == 5, "the next process continues the counter"
 
 
 def test_first_and_last_row_work_and_truncation_may_split_a_character():
@@ -159,7 +159,7 @@ def test_counters_continue_in_an_extension_file():
     before.add(1)
     assert slots.counter_totals() == [1, 3, 3, 4, 9]
     assert further.counter_totals() == [3, 4, 9]
-    assert further.counters(2).get(0) == 3, "in the row of its process"
+    assert further.counters(2).get(0) == 3, "stored in the row of its process"
     assert [counters.get(column) for column in (1, 3)] == [2, 4]
     for column in (2, 3):
         slots.reset_counter(column)
@@ -283,7 +283,7 @@ def test_sharing_tag_is_active_or_backup_per_epoch():
         (True, HIGHEST, (True, True, True), (3, 0, 0)),
         (True, 7, (False, False, False), (0, 125, 0)),
     ]
-    assert len(changes) == 3, "each change can be noticed"
+    assert len(changes) == 3, "each change is detectable"
     for tag, epoch, mistake in ((b"gone", 1, "gone"), (b"vip", HIGHEST + 1, "epoch")):
         with pytest.raises(ShmError, match=mistake):
             page.set_sharing_tag_state(tag, epoch, active=True)

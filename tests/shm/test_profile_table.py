@@ -66,7 +66,7 @@ def test_join_leave_size():
         assert table.join(KEY, did(number), 7, 5, NOW)
     for may_be_in in (False, True):
         assert not table.join(KEY, did(5), 7, 5, NOW, may_be_in)
-    assert table.join(KEY, did(4), 7, 5, NOW, True), "it is one already"
+    assert table.join(KEY, did(4), 7, 5, NOW, True), "it is already a member"
     assert [table.counts_by_prefix(prefix, NOW) for prefix in (b"caller\0", b"alice")] == [
         [(KEY, 5, 0)],
         [],
@@ -116,7 +116,7 @@ def test_rejected_first_member_creates_no_group():
     assert groups(table) == [(KEY, 0, 3)]
     assert table.join(KEY, did(1), 0, 4, NOW)
     assert table.member_count(KEY, NOW) == 4
-    assert table.member_count(KEY, NOW + 10) == 1, "what a peer said has run out"
+    assert table.member_count(KEY, NOW + 10) == 1, "the peer's count has expired"
 
 
 @pytest.mark.parametrize("silent", [2, 3])
@@ -135,14 +135,20 @@ def test_counts_of_other_nodes():
         for count in (99, node):  # the last count wins
             assert table.store_peer_count(KEY, node, 5, count, NOW + 10, NOW)
     assert table.member_count(KEY, NOW) == 1 + sum(range(2, 9))
-    assert not table.store_peer_count(KEY, 9, 1, 1, NOW + 10, NOW), "room for seven others"
+    assert not table.store_peer_count(KEY, 9, 1, 1, NOW + 10, NOW), (
+        "counts of at most seven peers are stored"
+    )
     assert table.store_peer_count(KEY, 2, 6, 0, NOW + 10, NOW)
-    assert not table.store_peer_count(KEY, 2, 5, 100, NOW + 10, NOW), "said before its last start"
-    assert table.store_peer_count(KEY, 9, 1, 2, NOW + 10, NOW), "in the place of one that has none"
+    assert not table.store_peer_count(KEY, 2, 5, 100, NOW + 10, NOW), (
+        "a count from before the peer's restart is ignored"
+    )
+    assert table.store_peer_count(KEY, 9, 1, 2, NOW + 10, NOW), (
+        "reuses the slot of a peer whose count is 0"
+    )
     table.remove_member(KEY, did(1), NOW)
     assert table.member_count(KEY, NOW) == 2 + sum(range(3, 9))
     assert table.store_peer_count(KEY, 10, 1, 1, NOW + 11, NOW + 10), (
-        "what others have said has run out"
+        "the other peers' counts have expired"
     )
     table.free_empty_groups(0, table.group_capacity, NOW + 11)
     assert groups(table) == []
@@ -212,7 +218,9 @@ def test_every_member_slot_is_usable():
     assert [*chain(*iter_batches(table.scan_members, 1))] == [
         (place, KEY, each, hash32, now) for place, each in enumerate(dids)
     ]
-    assert not any(map(table.free_abandoned_slot, range(128))), "they are members"
+    assert not any(map(table.free_abandoned_slot, range(128))), (
+        "slots of live members are not freed"
+    )
     assert table.remove_member(KEY, dids[0], now)
     assert table.join(b"other", dids[0], 0, 0, now)  # in the same slot
     assert [table.remove_member(KEY, each, now) for each in dids] == [False] + [True] * 127
@@ -265,7 +273,7 @@ def test_crash_at_any_store_leaves_members_and_counts_consistent(operation, swep
         assert own.get(KEY, 0) == len(table.list_members(KEY))
         assert run_sweep(table) == [KEY] * len(table.list_members(KEY))
         rows, _ = table.scan_members(0, 1_000)
-        assert all(row[1] for row in rows), "a slot that nobody has stayed claimed"
+        assert all(row[1] for row in rows), "an unowned slot is still claimed"
         table.remove_member(KEY, did(50), NOW)
         sizes.append(len(table.list_members(KEY)))
         for member in table.list_members(KEY):
@@ -273,7 +281,7 @@ def test_crash_at_any_store_leaves_members_and_counts_consistent(operation, swep
         table.free_empty_groups(0, table.group_capacity, NOW + 100)
         assert groups(table) == []
         owners = range(table.members_offset, table.members_offset + 32 * table.member_capacity, 32)
-        assert not any(map(table.arena.u32, owners)), "a place is lost"
+        assert not any(map(table.arena.u32, owners)), "a member slot leaked"
     assert sizes[0] == before
     assert sizes in (sorted(sizes), sorted(sizes, reverse=True)), "a change was undone"
 
@@ -321,7 +329,7 @@ def test_only_changed_counts_are_reported():
     counts = ProfileCountTracker(table)
     table.store_peer_count(b"p\0c", 2, 1, 7, BEGAN + 10, BEGAN)
     assert (counts.changed_counts(), counts.groups_in_use) == ({}, 1), (
-        "another node's members are not ours"
+        "a peer's members are not counted as local"
     )
     table.join(b"p\0a", numbered(1), 1, 0, BEGAN)
     table.join(b"p\0a", numbered(2), 1, 0, BEGAN)
@@ -336,7 +344,9 @@ def test_only_changed_counts_are_reported():
     alike = next(key for n in range(9_999) if table.hash_group_key(key := b"%d" % n) & 255 == place)
     table.remove_member(b"p\0a", numbered(2), BEGAN)
     table.join(alike, numbered(2), 1, 0, BEGAN)
-    assert counts.changed_counts() == {b"p\0a": 0, alike: 1}, "as many, but somebody else's"
+    assert counts.changed_counts() == {b"p\0a": 0, alike: 1}, (
+        "the same count, but for another group"
+    )
 
 
 def test_changes_in_first_and_last_group_slot_are_reported():

@@ -59,7 +59,7 @@ def test_free_list_pointing_to_a_smaller_slot_is_reported_and_rebuilt(table):
     )
     assert check_table(table).errors == [f"a free list of 65536 leads to {free}, which is not free"]
     assert check_table_file(shutil.copy(table.arena.path, table.arena.path + "2")).ok, (
-        "a start renews lists"
+        "a restart rebuilds the free lists"
     )
     put(table, large, b"x" * 65_000)
     assert (check_table(table).errors, table.read(large)) == ([], b"x" * 65_000)
@@ -69,7 +69,7 @@ def test_slots_exist_only_in_pages_with_a_valid_descriptor(table):
     slabs, first, page = table.slabs, table.slabs.pages_offset, layout.PAGE_BYTES
     put(table, *colliding_keys(table, 1), bytes(100))
     word = table.arena.u32(slabs.page_table_offset)
-    assert word == 0x5A_A6_01_02, "list 1 of the second size, as released servers write it"
+    assert word == 0x5A_A6_01_02, "list 1 of the second size class, as released versions write it"
     for beside in (-4, 4 * slabs.page_count):
         table.arena.put_u32(slabs.page_table_offset + beside, word)
     places = (0, 408 * 160, 409 * 160, 32, page, 408 * 160 - page, slabs.page_count * page)
@@ -90,7 +90,7 @@ def test_slots_leaked_by_dead_writers_are_reclaimed_incrementally(table):
     try:
         copy = shutil.copy(table.arena.path, table.arena.path + "2")
         assert check_table_file(copy).leaked_slots == 4, (
-            "it waits for no lock of a server that is gone"
+            "the check does not wait for a lock of a stopped server"
         )
         found = [reclaim_leaked_slots(table, 1) for _ in range(9)]
     finally:

@@ -31,7 +31,7 @@ def record(writer: int, number: int, length: int) -> bytes:
 
 
 def parse(payload: bytes) -> tuple[int, int]:
-    assert struct.unpack_from("<I", payload)[0] == zlib.crc32(payload[4:]), "torn"
+    assert struct.unpack_from("<I", payload)[0] == zlib.crc32(payload[4:]), "torn record"
     writer, number = struct.unpack_from("<IQ", payload, 4)
     return writer, number
 

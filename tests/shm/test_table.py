@@ -38,8 +38,8 @@ def test_record_insert_update_and_delete(table):
         assert stamp == (table.last_commit_stamp if payload else 0)
         stamps.add(stamp)
     assert len(stamps) == 601
-    assert not table.commit(b"alice", max(stamps), b"three", 1, 1), "that one has gone"
-    assert table.commit(b"alice", 0, None, 0, 0), "there is none to delete"
+    assert not table.commit(b"alice", max(stamps), b"three", 1, 1), "the record has been deleted"
+    assert table.commit(b"alice", 0, None, 0, 0), "deleting a missing record succeeds"
     assert table.count == 0
 
 
@@ -147,7 +147,7 @@ def test_running_out_of_pages_keeps_existing_records(make_table):
     table = make_table(1000, bytes_per_record=1)
     stored = fill(table, bytes(30_000))
     assert stored >= 64 - layout.FREE_LISTS_PER_CLASS
-    assert table.used_bytes == table.file_bytes, "every page has served"
+    assert table.used_bytes == table.file_bytes, "every page has been used"
     for number in range(stored):
         assert table.read_with_commit_stamp(b"%d" % number)[0] == bytes(30_000)
     for name, size in ((b"0", 29_000), (b"1", 28_000), (b"2", 10)):  # a larger slot will do
@@ -217,7 +217,7 @@ def test_each_kind_of_commit_reports_its_change_ring_position(table):
     assert noted == sorted({*noted})
     table.set_legacy_timestamp(1 << 40)
     assert table.arena.u64(layout.CUSTOM_HEADER_OFFSET + 32) == 1 << 40, (
-        "where earlier versions look"
+        "the offset that earlier versions read"
     )
 
 
@@ -226,7 +226,7 @@ def test_earliest_expiry_is_found_in_the_middle_of_a_chain(table):
         assert table.commit(key, 0, b"v", expires_at, 1)
     assert earliest_expiry(table, 0, 999) == (7, 0)
     table.arena.put_u32(table.bucket_head_offset(9), 0xFFFFFFF0)
-    assert earliest_expiry(table, 0, 999) == (0, 0), "what is damaged is swept at once"
+    assert earliest_expiry(table, 0, 999) == (0, 0), "a damaged chain is swept at once"
 
 
 def test_table_survives_close_and_attach(tmp_path):
@@ -252,7 +252,7 @@ def test_table_survives_close_and_attach(tmp_path):
         header = layout.read_header(again.arena, again.FILE_KIND, layout.TABLE_LAYOUT)
         assert header[1:5] == (3, 5, boot, False)
         again.close()
-    assert header.open_count == 5, "how often it was opened"
+    assert header.open_count == 5, "counts how often the table was opened"
 
 
 def test_attach_after_power_failure_frees_locks_and_recounts_stripes(make_table, tmp_path):
@@ -605,4 +605,4 @@ def test_page_returns_the_last_text_written():
         page.write(bytes(28_657))
     assert page.read() == b"three"
     page.arena.put_u32(2 * layout.HEADER_BYTES, 1 << 30)
-    assert page.read() == b"", "its length is damaged"
+    assert page.read() == b"", "a corrupt length yields no text"

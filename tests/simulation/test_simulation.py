@@ -86,7 +86,7 @@ def test_disabling_a_safeguard_is_detected(safeguard):
     with switched_off(safeguard):
         failing = next((seed for seed in range(ENOUGH_SEEDS) if run(seed).failure), None)
     assert failing is not None, f"{ENOUGH_SEEDS} seeds pass without {safeguard}"
-    assert not run(failing).failure, "the safeguard is back"
+    assert not run(failing).failure, "the seed passes with the safeguard enabled"
 
 
 def test_failing_run_is_shrunk():

@@ -115,7 +115,7 @@ def test_malformed_ha1_columns_authenticate_no_one(
         insert(engine, "subscriber", username=user, domain=DOMAIN, password="", ha1=column)
     node = make_node(*authenticating(url)).start()
     let_in = [user for user in rows if line(node, user).guess(PASSWORD, 0) == 200]
-    assert let_in == ["padded", "upper"], "space around a hash, and its case, change nothing"
+    assert let_in == ["padded", "upper"], "whitespace around a hash, and its case, are ignored"
     for user in rows:
         assert line(node, user).guess("", 0) == 401
         assert line(node, user).guess(rows[user], 0) == 401
@@ -142,7 +142,7 @@ def test_nullable_latin1_subscriber_table_is_handled(
     # characters outside latin1
     for stranger in ("\N{MUSHROOM}", "\N{CYRILLIC CAPITAL LETTER ZHE}"):
         assert line(node, stranger).guess("x", 0) == 401
-    assert line(node, "nobody").guess("x", 0) == 401, "nor is the database away for it"
+    assert line(node, "nobody").guess("x", 0) == 401, "the database is not marked as down"
     assert "query refused" not in node.log
 
 
@@ -175,7 +175,9 @@ def test_cached_users_authenticate_during_mariadb_outage(
             return node.read_statistic("sipherd:auth_fetches") > asked
 
         wait_for(goes_on_asking)  # once the cache entry has expired
-        assert node.read_statistic("sipherd:auth_waits") == waits, "nobody who is known waits"
+        assert node.read_statistic("sipherd:auth_waits") == waits, (
+            "cached users never wait for the database"
+        )
         if number == signal.SIGSTOP:
             mariadb.signal(signal.SIGCONT)
         else:
@@ -222,14 +224,20 @@ def test_nonce_is_valid_on_server_with_same_secret(
     assert one.guess(PASSWORD, 0) == 200
     first = one.last_authorization
     sibling.credentials = copy(one.credentials)
-    assert sibling.guess(PASSWORD, 0) == 200, "not asked again"
+    assert sibling.guess(PASSWORD, 0) == 200, "the sibling does not challenge again"
     assert one.send_credentials(first) == 401
-    assert "stale=true" in one.last_response.get("www-authenticate"), "a replay where it was used"
-    assert one.send_credentials(sibling.last_authorization) == 200, "nc 2 was not used there"
+    assert "stale=true" in one.last_response.get("www-authenticate"), (
+        "a replay on the server where it was used"
+    )
+    assert one.send_credentials(sibling.last_authorization) == 200, (
+        "nc 2 was not used on that server"
+    )
     assert sibling.send_credentials(sibling.last_authorization) == 401
-    assert sibling.send_credentials(first) == 200, "the other way about: docs/cluster.md says so"
+    assert sibling.send_credentials(first) == 200, (
+        "a replay on another server is not detected, as docs/cluster.md says"
+    )
     assert sibling.send_credentials(first) == 401
-    assert stranger.send_credentials(first) == 401, "another secret makes other nonces"
+    assert stranger.send_credentials(first) == 401, "a server with another secret rejects the nonce"
     assert "stale" not in stranger.last_response.get("www-authenticate")
     assert stranger.guess(PASSWORD, 0) == 200
     assert stranger.guess("wrong", 0) == 401

@@ -66,7 +66,7 @@ def test_hung_database_causes_only_503(sql_server, make_node, make_phone):
     sql_server.signal(signal.SIGSTOP)
     before = node.storage_pid()
     assert phone.try_register("bob") == 503
-    assert node.is_registered("bob"), "calls reach him"
+    assert node.is_registered("bob"), "the binding is usable for calls"
     for number in range(20):
         phone.send(build_register(f"u{number}", phone.port))
     assert {phone.receive_final_response().status for _ in range(20)} == {503}
@@ -75,7 +75,7 @@ def test_hung_database_causes_only_503(sql_server, make_node, make_phone):
     sql_server.signal(signal.SIGCONT)
     wait_for(lambda: phone.try_register("carol") == 200, 30)
     wait_for(lambda: {"alice", "bob", "carol", "u19"} <= usernames(url))
-    assert node.storage_pid() == before, "a silent server costs no process"
+    assert node.storage_pid() == before, "a hung database does not restart the storage process"
     assert node.read_statistic("storage:parked_late") >= 20
 
 
@@ -134,7 +134,7 @@ def test_failover_and_fail_back(mariadb, tmp_path, make_node, make_phone):
     assert (usernames(first), usernames(second)) == ({"alice"}, set())
     mariadb.signal(signal.SIGKILL)
     wait_for(lambda: phone.try_register("bob") == 200)
-    assert usernames(second) == {"alice", "bob"}, "what the first one had was copied"
+    assert usernames(second) == {"alice", "bob"}, "the first database's rows were copied"
     mariadb.start()
     wait_for(lambda: node.ctl("db_status")["databases"][0]["in_use"], 30)
     assert phone.try_register("carol") == 200
@@ -192,7 +192,7 @@ def test_rejected_row_does_not_block_other_writes(mode, mariadb, make_node, make
     assert node.log.count("row refused") == 2
     assert "barred by the operator" in node.log
     assert "database is down" not in node.log
-    assert phone.try_register("barred", cseq=2) == 500, "as often as it asks"
+    assert phone.try_register("barred", cseq=2) == 500, "every retry is rejected"
     mariadb.sql("DROP TRIGGER judge", name)
     assert phone.try_register("barred", cseq=3) == 200
     assert usernames(url) == {"alice", "bob", "carol", "barred"}

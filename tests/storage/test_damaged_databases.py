@@ -43,7 +43,7 @@ def test_incompatible_location_table_is_an_outage(url, sql, rows, damage, make_n
     phone = make_phone(node)
     wait_for(lambda: phone.try_register("alice") == 200)
     sql(damage)
-    assert phone.try_register("bob") == 503, "not 200: he is not in the table"
+    assert phone.try_register("bob") == 503, "no 200, because the binding was not stored"
     assert node.is_registered("bob")
     wait_for(lambda: node.ctl("db_status")["databases"][0]["state"] == "down")
     answer = send_command(node.directory / "var", "ul_sync", {})

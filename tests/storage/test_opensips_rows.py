@@ -96,7 +96,7 @@ def test_opensips_dialog_continues_after_migration(database, make_node, sides):
 
     did = "ca7.b156abf5"
     assert shown["ID"] == did
-    assert ask(caller, "BYE", 101, "ca7.b156abf6") == 404, "another call"
+    assert ask(caller, "BYE", 101, "ca7.b156abf6") == 404, "the dialog ID of another call"
     assert ask(caller, "UPDATE", 101, did) == 200
     expected = {**before, "callee_cseq": "101", "flags": int(str(before["flags"])) & ~(1 << 8)}
     wait_for(lambda: database.row("dialog", f"dlg_id = {before['dlg_id']}")["callee_cseq"] == "101")
@@ -316,7 +316,7 @@ def test_opensips_rows_are_loaded_and_left_unchanged(opensips_url, make_node):
     assert shown["two"][1]["SIP_instance"] == "<urn:uuid:1>"
     assert shown["big"][0]["Contact"] == ROWS[8]["contact"]
     after = contents(opensips_url)
-    assert [row for row in before if row[1] != "past"] == after, "only what ran out has gone"
+    assert [row for row in before if row[1] != "past"] == after, "only the expired row was deleted"
 
 
 def test_create_adds_only_missing_tables(opensips_url):
@@ -387,4 +387,4 @@ def test_non_numeric_expires_counts_as_expired(word):
     reader = LocationRowReader(b"example.com", lambda _: 0)
     assert reader.read_binding(row)[1].expires == 1
     assert reader.read_binding(row | {"expires": "1900000000"})[1].expires == 1_900_000_000
-    assert reader.read_binding(row | {"expires": 0})[1].expires == 0, "permanent"
+    assert reader.read_binding(row | {"expires": 0})[1].expires == 0, "0 means permanent"

@@ -140,7 +140,7 @@ def test_only_queries_that_are_known_to_be_fast_are_batched(monkeypatch):
     for statement in (select, delete):
         pool._record_duration(statement, time.monotonic() + 60)
     assert batch_sizes(*query, MAX_JOBS_PER_BATCH + 2) == [MAX_JOBS_PER_BATCH, 2]
-    assert batch_sizes(*query, 1) == [1], "a batch that a thread has taken is closed"
+    assert batch_sizes(*query, 1) == [1], "a batch is closed once a thread has taken it"
     assert batch_sizes(QueryKind.CHANGE, encode_sql_write(delete, {}, 1.0), 2) == [1, 1]
     pool._record_duration(select, time.monotonic() - 2 * SLOW_BATCH_S)
     assert batch_sizes(*query, 2) == [1, 1]

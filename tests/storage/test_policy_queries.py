@@ -121,7 +121,7 @@ def test_slow_queries_do_not_block_registrations(url, engine, make_node, make_ph
     for _ in range(12):
         slow.send(slow.request("OPTIONS", "sip:slow@example.com"))
     phone.send(build_register("alice", phone.port))
-    assert next_reason(phone) == "OK", "the 200 waits for the database, and not for those"
+    assert next_reason(phone) == "OK", "the 200 waits for its own write, not for the slow queries"
     answers = [next_reason(slow) for _ in range(12)]
     refused = {"no answer in time", "the database has refused the statement"}
     assert set(answers) <= refused

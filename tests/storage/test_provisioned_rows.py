@@ -78,7 +78,7 @@ def sync_all(*nodes: Node) -> None:
                     node.pull_from(other)
     assert len({node.rows.record_index.root_hash for node in nodes}) == 1
     assert not any(node.scan_tables() for node in nodes), (
-        "what came from others counts as written here"
+        "rows received from peers are not seen as local changes"
     )
 
 

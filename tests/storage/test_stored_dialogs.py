@@ -138,13 +138,17 @@ def test_dialogs_are_loaded_from_opensips_database(url, engine, rows, make_node,
     wait_for(lambda: sizes(node) == [1, 1])
     wait_for(lambda: {1, 4, 5, 6, 7} == {ends_with(row) for row in rows("SELECT * FROM dialog")})
     stored = {ends_with(row): row for row in rows("SELECT * FROM dialog")}
-    assert stored[1]["dlg_id"] == (77 << 32) + 1, "the caller's Route names it"
-    assert bytes(stored[1]["vars"]).startswith(VARS_PREFIX), "it is ours now"  # type: ignore[arg-type]
-    assert stored[4]["dlg_id"] == (77 << 32) + 4, "what makes no sense is left alone"
+    assert stored[1]["dlg_id"] == (77 << 32) + 1, (
+        "the ID is kept, because the caller's Route contains it"
+    )
+    assert bytes(stored[1]["vars"]).startswith(VARS_PREFIX), (
+        "the row has been rewritten in sipherd's format"
+    )  # type: ignore[arg-type]
+    assert stored[4]["dlg_id"] == (77 << 32) + 4, "an invalid row is left unchanged"
     assert node.read_statistic("storage:rows_refused") == 3
     insert(engine, opensips_row(8, node.port))
     assert node.ctl("dlg_db_sync") == "OK"
-    assert sizes(node) == [2, 2], "OK says that they are there"
+    assert sizes(node) == [2, 2], "the dialogs are loaded before the command returns"
     assert node.ctl("dlg_restore_db") == "OK"
     assert {ends_with(row) for row in rows("SELECT * FROM dialog")} == {1, 7, 8}
 

@@ -120,7 +120,7 @@ def test_sql_only_shares_one_database(url, engine, rows, make_node, make_phone):
         other.send(other.invite(f"u{number}"))
         called = f"INVITE sip:u{number}@{one.address} "
         assert one.receive_matching(lambda got, called=called: got.start_line.startswith(called)), (
-            "at once"
+            "the other node finds the binding at once"
         )
         other.discard_received()
     assert len(rows("SELECT * FROM location")) == 20
@@ -130,7 +130,9 @@ def test_sql_only_shares_one_database(url, engine, rows, make_node, make_phone):
     found = rows("SELECT cseq, contact FROM location WHERE username = 'shared'")
     assert {row["cseq"] for row in found} <= {18, 19}
     assert len(found) == 2, "two phones"
-    assert phones[0].try_register("shared", cseq=3) == 500, "out of order, whoever took the last"
+    assert phones[0].try_register("shared", cseq=3) == 500, (
+        "out of order, whichever node got the previous REGISTER"
+    )
     assert phones[1].try_register("shared", cseq=30, expires=0) == 200
     phones[0].send(phones[0].invite("nobody"))
     assert phones[0].receive_final_response("INVITE").status in {404, 480}
@@ -152,7 +154,9 @@ def test_sql_only_without_database_responds_503(tmp_path, make_node, make_phone)
     assert phone.try_register("alice") == 503
     phone.send(phone.invite("alice"))
     statuses = [Packet(phone.receive_raw(WAIT_TIMEOUT_S) or b"").status for _ in range(2)]
-    assert statuses in ([100, 503], [503, 503]), "a 100 if it takes long; the 503 is repeated"
+    assert statuses in ([100, 503], [503, 503]), (
+        "a 100 if the lookup is slow; the 503 is retransmitted"
+    )
 
 
 # -- A plain refresh updates four columns if the row is unchanged, otherwise the whole row --------
@@ -197,7 +201,7 @@ def test_refresh_updates_only_four_columns(phone, engine, rows):
     change(engine, "UPDATE location SET user_agent = 'by hand' WHERE username = 'bob'")
     refresh_all(phone)
     after = of_bob(rows)
-    assert after["user_agent"] == "by hand", "more than that was written"
+    assert after["user_agent"] == "by hand", "the refresh overwrote other columns"
     changed = {name for name in before if before[name] != after[name]} - {"user_agent"}
     assert (
         {"cseq", "expires", "kv_store"}
@@ -261,7 +265,7 @@ def test_one_missing_row_in_a_batch_is_detected(engine, rows):
         connection.rollback()
         assert refresher.refresh_rows(connection, good)
         connection.commit()
-        assert not refresher.refresh_rows(connection, good), "they carry the new version now"
+        assert not refresher.refresh_rows(connection, good), "the rows already have the new version"
         connection.rollback()
     (found,) = rows("SELECT COUNT(*) AS n, MIN(expires) AS e, MAX(cseq) AS c FROM location")
     assert tuple(found.values()) == (1_000, 7, 8)

@@ -51,14 +51,14 @@ class DeskPhone(ScriptedPhone):
             return
         body = message.body
         states, version = STATE.findall(body), VERSION.search(body)
-        assert len(states) == 1, "one <dialog>, always"
+        assert len(states) == 1, "a NOTIFY always has exactly one <dialog>"
         assert version is not None
         assert message.header(EVENT) == b"dialog"
         number, last = (
             (message.cseq, int(version[1])),
             self.last_notify.get(message.call_id, (0, 0)),
         )
-        assert number >= last, "this one would be ignored"
+        assert number >= last, "a phone would ignore this out-of-order NOTIFY"
         if number == last:  # retransmission
             return
         self.last_notify[message.call_id] = number

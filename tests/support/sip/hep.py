@@ -102,7 +102,7 @@ class Collector:
                 data = self.sock.recv(65_535)
             except TimeoutError:
                 raise AssertionError([f"{one.way} {one.line}" for one in self.copies]) from None
-            assert data, "the sender has hung up"
+            assert data, "the sender closed the connection"
             packets, self.rest = split(self.rest + data)
             self.copies += map(read, packets)
         return self.copies

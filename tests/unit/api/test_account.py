@@ -51,7 +51,7 @@ def test_account_of_caller_with_own_from(script):
     kit.request("INVITE", BOB, password="pw")
     record = record_of(kit)
     assert build_cdr(record)["account"] == "alice@example.com"
-    assert record.caller_account == b"", "From says it, so nothing more is kept"
+    assert record.caller_account == b"", "not stored, because it equals the From URI"
 
 
 @pytest.mark.parametrize("script", ["routing.py", "examples/residential.py"])

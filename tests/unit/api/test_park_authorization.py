@@ -46,7 +46,7 @@ def test_only_authenticated_user_of_same_domain_may_retrieve(
     answer = kit.request("INVITE", "sip:701@example.com", **asking)[-1]
     assert answer.message.status == status
     calls = len(kit.world.dialog_table.scan(0, 1_000)[0])
-    assert calls == (2 if status == 200 else 1), "who is refused gets nobody later either"
+    assert calls == (2 if status == 200 else 1), "a rejected retrieval creates no dialog"
 
 
 def test_local_user_may_be_music_source_for_parked_call(tmp_path: Path) -> None:

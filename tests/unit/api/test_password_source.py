@@ -100,7 +100,9 @@ def test_failing_password_source_uses_cache_or_yields_503(kit):
     assert "'work': 'find_password'" in kit.log[-1]
     kit.advance(2)
     assert [status(log_in(kit, name)) for name in ("carol", "dave")] == [503, 503]
-    assert kit.count("policy:asked") == 3, "each time it is left in peace for a moment"
+    assert kit.count("policy:asked") == 3, (
+        "the source is not queried for a moment after each failure"
+    )
 
 
 def test_slow_password_source_times_out_with_503(tmp_path):

@@ -76,7 +76,7 @@ def test_task_of_crashed_worker_is_rerun_until_removed_from_policy(kit, tmp_path
     there.remove(1)
     worker.set_time(worker.now + 10, worker.wall_ms)
     both[1].run_due_jobs()
-    assert kit.count("sipherd:timed_runs") == 3, "both, and the slow one again"
+    assert kit.count("sipherd:timed_runs") == 3, "both tasks ran, and the slow one ran again"
     both[1].set_jobs(())
     worker.set_time(worker.now + 300, worker.wall_ms)
     both[1].run_due_jobs()
@@ -129,7 +129,7 @@ def test_running_task_is_released_when_its_process_exits():
     runs[2].end_run(b"x")
     assert begins(1, 11_000)
     assert all(begins(1, 20_000 + 2_000 * number, b"%d" % number) for number in range(9))
-    assert begins(1, 36_999, b"7"), "the oldest has made room, not the last"
+    assert begins(1, 36_999, b"7"), "the oldest entry was evicted, not the newest"
 
 
 def test_crash_at_any_memory_write_starts_run_atomically():

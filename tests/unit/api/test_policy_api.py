@@ -195,7 +195,7 @@ def test_in_dialog_requests_use_from_and_to_known_to_each_party(kit: Make) -> No
         (b"sip:bob@example.com", b"sip:alice@example.com"),
     ]
     over = one(harness.answer(bye, 200), "200")
-    assert over.header("To") == invite.header("From"), "as the callee has written it"
+    assert over.header("To") == invite.header("From"), "as the callee sent it"
 
 
 @pytest.mark.parametrize(
@@ -345,7 +345,7 @@ def test_outcome_includes_the_response(kit: Make) -> None:
     invite = one(harness.receive(INVITE), "INVITE")
     moved = one(harness.answer(invite, 302, headers={"Contact": "<sip:bob@192.0.2.30>"}), "INVITE")
     assert str(moved) == "192.0.2.30:5060 INVITE sip:bob@192.0.2.30"
-    assert one(harness.answer(moved, 486), "486"), "and the caller hears of no redirection"
+    assert one(harness.answer(moved, 486), "486"), "the redirect is not forwarded to the caller"
 
 
 def test_first_2xx_wins_and_cancels_other_branches(kit: Make) -> None:
@@ -539,7 +539,9 @@ def test_on_reply_changes_forwarded_responses(kit: Make) -> None:
     )
     invite = one(harness.receive(INVITE), "INVITE")
     assert harness.answer(invite, 183) == []
-    assert one(harness.receive(INVITE), "100"), "what a repeated one hears"
+    assert one(harness.receive(INVITE), "100"), (
+        "a retransmitted INVITE gets the last forwarded response"
+    )
     for status in (180, 200, 200):
         up = one(harness.answer(invite, status, headers={"Server": "x"}), str(status))
         assert (up.header("X-Via"), up.header("Server")) == ("example.com", None)
@@ -572,7 +574,7 @@ def test_final_response_reaches_on_reply_but_cannot_be_dropped(kit: Make, status
     harness = kit(RECORDED, replying("reply.add_header(b'X-Seen', b'1')\nreply.drop()"))
     invite = one(harness.receive(INVITE), "INVITE")
     up = one(harness.answer(invite, status), str(status))
-    assert up.header("X-Seen") is None, "a handler that fails changes nothing"
+    assert up.header("X-Seen") is None, "the changes of a failing handler are discarded"
     assert harness.count("sipherd:policy_errors") == 1
 
 
@@ -641,7 +643,9 @@ def test_response_timeout_fails_over_to_next_gateway(kit: Make) -> None:
     second = next(each for each in harness.advance(5.1) if "51" in str(each))
     assert str(second) == "192.0.2.51:5060 INVITE sip:1@192.0.2.51"
     harness.answer(second, 100)
-    assert [each for each in harness.advance(20) if each.to != first.to] == [], "it may ring long"
+    assert [each for each in harness.advance(20) if each.to != first.to] == [], (
+        "no failover after a provisional response"
+    )
     assert lines(harness.answer(first, 180)) == ["192.0.2.50:5060 CANCEL sip:1@192.0.2.50"]
     assert lines(harness.answer(second, 200)) == ["192.0.2.1:5060 200 Answer"]
     harness.advance(400)

@@ -139,5 +139,7 @@ def test_task_errors_are_logged(kit):
     assert run(kit, wrong) == []
     first, second = kit.log
     assert "missing await for sleep()" in first
-    assert f"'at': '{__file__}:" in second, "and not where we have noticed it"
+    assert f"'at': '{__file__}:" in second, (
+        "the error names the task's location, not where it was detected"
+    )
     assert kit.count("sipherd:policy_errors") == 2

@@ -231,7 +231,7 @@ def test_retransmitted_record_is_sent_in_full(pair):
     refresh(pair)
     pair.keep = lambda s, t, frame: True
     pair.run(500, 50)
-    assert reached(pair.sent(FrameKind.DATA))[3:] == [False], "also when nobody has asked for it"
+    assert reached(pair.sent(FrameKind.DATA))[3:] == [False], "also when no peer requested it"
 
 
 def test_unsynced_peer_gets_full_records(pair):

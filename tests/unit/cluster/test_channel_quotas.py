@@ -154,7 +154,7 @@ def test_split_brain_halves_keep_their_quotas_until_the_lease_expires():
         )
         frame.body = allotting._replace(assignments=orders).encode()
         cluster.clusters[2].on_frame(encode(frame), cluster.now, cluster.wall(2))
-        assert cluster.shares() == shares, "they are of before"
+        assert cluster.shares() == shares, "outdated assignments are ignored"
 
 
 def test_nodes_follow_one_leader_after_a_partition_heals():
@@ -309,7 +309,9 @@ def test_restarted_node_keeps_the_channels_of_its_calls(number):
     for _ in range(3):
         assert cluster.quotas[number].call(NORTH)
     cluster.restart(number)
-    assert not cluster.quotas[number].call(NORTH), "it does not know yet what others have"
+    assert not cluster.quotas[number].call(NORTH), (
+        "the restarted node does not know its peers' quotas yet"
+    )
     cluster.run(2 * SOON)
     assert sum(cluster.shares()) == CHANNELS
     assert cluster.quotas[number].call(NORTH)
@@ -411,7 +413,7 @@ def test_peer_is_not_a_follower_until_it_has_reported_all_gateways():
             1, 7, 1, 1, (one._replace(assignment_serial=5, demand=ChannelDemand(2, 4, 0)),)
         )
     )
-    assert peer.reserved_channels(NORTH) == 4, "its calls, and no order that is done"
+    assert peer.reserved_channels(NORTH) == 4, "only its calls count, not a completed assignment"
 
 
 def test_gateways_per_peer_are_limited():

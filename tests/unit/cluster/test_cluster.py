@@ -59,7 +59,7 @@ def test_tombstone_retention_horizon():
     assert replication.tombstone_cutoff_version(wall) == settled
     replication.is_low_on_space = False
     assert replication.tombstone_cutoff_version(wall + 2_000_000) == settled, (
-        "there is no later news"
+        "no later version has been replicated"
     )
     wall += 100_000_000
     left = wall - 1_000 * (pace.max_record_lifetime_s + pace.replica_expiry_grace_s) - 2 * lead
@@ -105,7 +105,9 @@ def test_snapshot_with_wrong_count_or_digest_is_incomplete(lie):
     pair.run(1000)
     assert pair.holds(2, b"call")
     assert not joiner.anti_entropy.is_synced()
-    assert joiner.outbox.counters["snapshots_failed"] in (1, 2), "it waits before it asks again"
+    assert joiner.outbox.counters["snapshots_failed"] in (1, 2), (
+        "it backs off before the next request"
+    )
     reason = (
         "the snapshot of node 1 was aborted: "
         "its record count or digest does not match the received data"
@@ -181,7 +183,7 @@ def test_node_removed_by_one_peer_syncs_with_the_others(is_asked):
     trio.clusters[1].set_peers((3,), {})
     trio.run(20_000, 50)
     link = joiner.links[1]
-    assert link.next_hop == 3, "node 3 reaches it"
+    assert link.next_hop == 3, "reachable through node 3"
     assert trio.holds(2, b"before")
     assert joiner.anti_entropy.describe_sync_state() == "synced: by a snapshot of node 3, 1 records"
     assert joiner.anti_entropy.is_synced()
@@ -374,7 +376,7 @@ def test_tombstone_is_kept_until_a_node_with_the_table_disabled_has_it(remover):
     assert may_forget() == [False, False]
     pair.keep = lambda source, target, frame: (frame.kind, target) != (FrameKind.SYNC_ASK, remover)
     pair.clusters[2].set_table_replication(DESTINATIONS, True, pair.now)
-    assert may_forget() == [False, False], "the other one has yet to compare"
+    assert may_forget() == [False, False], "the peer has not compared the table yet"
     pair.keep = deliver_all
     assert may_forget() == [True, True]
     assert pair.stores[1].records == pair.stores[2].records
@@ -393,7 +395,7 @@ def test_only_the_welcome_for_the_latest_hello_is_accepted():
         pair.inject_frame(FrameKind.WELCOME, 1, 2, Welcome(greeting, 0, False).encode())
         assert following.state == state
     pair.inject_frame(FrameKind.WELCOME, 1, 2, Welcome(last, 9, False).encode())
-    assert following.position == 0, "it has been answered"
+    assert following.position == 0, "the HELLO already has its WELCOME"
 
 
 def test_concurrent_changes_on_two_nodes_both_reach_the_third():
@@ -475,7 +477,7 @@ def test_slow_snapshot_does_not_time_out_while_frames_arrive():
     pair.run(7_000, 100)
     assert joiner.incoming_snapshot is not None
     assert joiner.incoming_snapshot.request_id == joiner.incoming_snapshot.requested_at << 16 | 1, (
-        "the first is under way"
+        "the first request is still in progress"
     )
     pair.run(9_000, 100)
     assert joiner.is_synced()
@@ -495,7 +497,9 @@ def test_long_search_for_differences_does_not_time_out(pair):
     assert pair.holds(2, b"call")
     assert pair.clusters[2].anti_entropy.is_synced()
     assert not pair.clusters[2].outbox.counters["snapshots_failed"]
-    assert len(pair.sent(FrameKind.SNAPSHOT, 1)) >= 5, "a word after each second of search"
+    assert len(pair.sent(FrameKind.SNAPSHOT, 1)) >= 5, (
+        "a progress frame after each second of searching"
+    )
 
 
 def test_snapshot_completes_under_continuous_writes():
@@ -510,7 +514,7 @@ def test_snapshot_completes_under_continuous_writes():
         pair.run(10)
     assert joiner.anti_entropy.is_synced()
     stable_ms = pair.clusters[1].replication.replicated_until_ms
-    assert pair.wall(1) - stable_ms < 100, "nothing is kept for longer where it never rests"
+    assert pair.wall(1) - stable_ms < 100, "tombstones are not kept longer under continuous writes"
     pair.run(30)
     assert pair.stores[2].records == pair.stores[1].records
 
@@ -564,7 +568,9 @@ def test_frames_are_not_relayed_through_a_disabled_node():
     assert trio.clusters[1].links[2].next_hop == 4
     assert trio.holds(2, b"call")
     assert not trio.holds(3, b"call")
-    assert trio.clusters[3].membership.is_peer_alive(1, trio.now), "it knows who is there"
+    assert trio.clusters[3].membership.is_peer_alive(1, trio.now), (
+        "the disabled node still tracks its peers"
+    )
 
 
 def test_quarantine_ends_when_its_records_arrive_by_another_path():
@@ -672,7 +678,7 @@ def test_full_table_is_reported(pair):
     assert cluster.outbox.counters["refused"] == 2
     assert not cluster.anti_entropy.is_synced()
     assert "holds its 1 records" in cluster.anti_entropy.describe_sync_state()
-    assert not pair.sent(FrameKind.SYNC_ASK, 2), "there is no room for a snapshot either"
+    assert not pair.sent(FrameKind.SYNC_ASK, 2), "a full table requests no snapshot"
     store.merge_peer_record = apply.__get__(store)  # type: ignore[method-assign]
     pair.run(6_000, 50)
     assert pair.holds(2, b"call")
@@ -804,7 +810,7 @@ def test_cluster_honours_its_settings():
     assert one.tags.get("vip").active_node == 0
     trio.skew_ms[2] = 300
     trio.run(500, 50)
-    assert one.tags.get("vip").active_node == 2, "its clock is good enough now"
+    assert one.tags.get("vip").active_node == 2, "its clock skew is within the limit now"
 
 
 @pytest.mark.parametrize(("epoch", "position"), [(2, 0), (1, 2)], ids=["of another", "to come"])
@@ -845,7 +851,7 @@ def test_settled_version_follows_the_slowest_node():
     assert one.fully_replicated_version() <= version
     assert two.fully_replicated_version() == version
     trio.clusters[2].set_peers((1, 3, 4), {})
-    assert two.fully_replicated_version() == 0, "nobody knows what a new node has"
+    assert two.fully_replicated_version() == 0, "the state of a new node is unknown"
 
 
 def test_a_change_is_stable_once_it_is_confirmed_though_later_ones_are_not():
@@ -894,7 +900,7 @@ def test_change_missed_between_hello_and_welcome_prevents_resuming(pair):
     pair.keep = lambda source, target, frame: frame.kind != FrameKind.WELCOME
     pair.run(1_000, 50)
     pair.inject_frame(FrameKind.WELCOME, 1, 2, Welcome(0, 9, False).encode())
-    assert following.position == 0, "it has not been answered"
+    assert following.position == 0, "no WELCOME has been accepted"
     cluster.set_table_replication(DESTINATIONS, True, pair.now)
     pair.inject_frame(FrameKind.WELCOME, 1, 2, Welcome(following.hello_id, 0, True).encode())
     assert following.state == LinkState.CATCHING_UP

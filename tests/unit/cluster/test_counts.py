@@ -70,11 +70,11 @@ def test_changes_are_reported_once_and_all_counts_on_request():
     assert counts.drain_all_local_counts() == [
         (PROFILE_COUNT, b"b", 0),
         (PROFILE_COUNT, b"a", 3),
-    ], "gone is told twice"
+    ], "a count that dropped to 0 is reported twice"
     assert counts.drain_all_local_counts() == [(PROFILE_COUNT, b"a", 3)]
     counts.set_local_count(PROFILE_COUNT, b"a", 0)
     assert counts.drain_all_local_counts() == [(PROFILE_COUNT, b"a", 0)], (
-        "nothing that is pending gets lost"
+        "a pending change is not lost"
     )
     assert counts.drain_changed_counts() == []
 
@@ -171,7 +171,7 @@ def test_counts_are_refreshed_and_expire_ten_seconds_after_node_loss(pair):
         pair.clusters[1].counts.set_local_count(PROFILE_COUNT, name, 1)
     counts = pair.clusters[2].counts
     pair.run(10_000, 250)
-    assert len(pair.sent(FrameKind.COUNTS)) == 2 * 3, "when they are new, and each five seconds"
+    assert len(pair.sent(FrameKind.COUNTS)) == 2 * 3, "sent when new, then every five seconds"
     del pair.clusters[1]
     pair.run(5_000, 500)
     assert {*counts.drain_peer_updates(9_999, pair.now)} == {

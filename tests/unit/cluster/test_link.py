@@ -83,7 +83,7 @@ def test_window_limits_frames_in_flight():
     sending.on_ack(1, 1, False, 6)
     assert not sending.may_send(9)
     sending.on_ack(3, 0, True, 7)
-    assert not sending.may_send(9), "no credit"
+    assert not sending.may_send(9), "the receiver has granted no credit"
 
 
 def test_unacknowledged_frames_are_resent_with_backoff():
@@ -115,7 +115,7 @@ def test_ack_wait_is_measured_from_the_first_unacknowledged_frame():
     assert sending.ack_wait_ms(1_110) == 10
     assert sending.rewind_for_retransmit(1, 1_400)
     sending.on_frame_sent(2, 1_500)
-    assert sending.ack_wait_ms(1_600) == 500, "however often it is sent"
+    assert sending.ack_wait_ms(1_600) == 500, "a retransmission does not restart the wait"
     sending.on_ack(2, 4, True, 1_700)
     assert sending.ack_wait_ms(9_000) == 0
     sending.on_frame_sent(3, 2_000)
@@ -145,7 +145,7 @@ def test_late_ack_cancels_a_pending_retransmission():
     for upto in (1, 2, 3):
         sending.on_frame_sent(upto, 0)
     sending.on_ack(1, 4, False, PACE.retransmit_ms - 1)
-    assert not sending.check_retransmit_timeout(PACE.retransmit_ms), "something comes"
+    assert not sending.check_retransmit_timeout(PACE.retransmit_ms), "an ACK has arrived"
     assert sending.rewind_for_retransmit(1, 2_000)
     sending.on_ack(3, 4, True, 2_001)
     assert not sending.may_send(3)
@@ -159,7 +159,7 @@ def test_repeated_nacks_rewind_only_once():
     assert not sending.rewind_for_retransmit(0, 1001)
     assert sending.rewind_for_retransmit(0, 1100)
     sending.on_frame_sent(4, 1100)
-    assert sending.rewind_for_retransmit(2, 1101), "this is another one"
+    assert sending.rewind_for_retransmit(2, 1101), "a NACK for a different position"
 
 
 def test_an_old_acknowledgement_changes_nothing():

@@ -132,7 +132,9 @@ def test_clusterer_commands_use_the_opensips_format():
     del trio.clusters[3]
     trio.run(2_000)
     nodes: Any = status.clusterer_list_topology(cluster, trio.now)["Nodes"]
-    assert nodes[2] == {"node_id": 3, "Neighbours": []}, "nobody knows whom it hears"
+    assert nodes[2] == {"node_id": 3, "Neighbours": []}, (
+        "the neighbours of an unreachable node are unknown"
+    )
 
 
 def test_link_states_are_reported():

@@ -121,7 +121,7 @@ def test_nodes_with_different_secrets_do_not_sync_and_report_it():
     for number, peer in ((1, 2), (2, 1)):
         cluster = pair.clusters[number]
         link = cluster.links[peer]
-        assert link.next_hop == peer, "they hear each other"
+        assert link.next_hop == peer, "the nodes reach each other directly"
         assert link.receiver.state == LinkState.GREETING
         assert not cluster.anti_entropy.is_synced()
         assert "its [node] secret differs from ours" in cluster.anti_entropy.describe_sync_state()
@@ -136,7 +136,7 @@ def test_nodes_with_different_secrets_do_not_sync_and_report_it():
     )
     pair.clusters[1].activate_tag("vip", pair.now, WALL + pair.now)
     pair.run(100)
-    assert pair.clusters[2].tags.get("vip").active_node == 1, "tags are agreed upon all the same"
+    assert pair.clusters[2].tags.get("vip").active_node == 1, "sharing tags are still replicated"
 
 
 @pytest.mark.parametrize("first", [b"", make_secret_fingerprint(b"one", 1)])
@@ -177,13 +177,15 @@ def test_recorded_stream_is_replayed_correctly(stream):
     following = cluster.links[1].receiver
     assert (following.state, cluster.anti_entropy.is_synced()) == (LinkState.FOLLOWING, True)
     assert player.play(frames[-1:]) == 1
-    assert not cluster.membership.is_peer_alive(1, player.now), "it has said good-bye"
+    assert not cluster.membership.is_peer_alive(1, player.now), "the peer has sent BYE"
     assert result(cluster) == came_of_it
     assert player.counted == 4
     assert not cluster.outbox.counters["bad_frames"]
     kinds = {frame[3] for frame in frames}
     since = {kind for kind in FrameKind if kind > FrameKind.BYE}
-    assert kinds >= set(FrameKind) - {FrameKind.SYNC_LATER} - since, "each kind is in the recording"
+    assert kinds >= set(FrameKind) - {FrameKind.SYNC_LATER} - since, (
+        "the recording contains every frame kind"
+    )
     assert cluster.outbox.counters["unknown_frames"] == sum(f[3] == LATER_KIND for f in frames)
 
 

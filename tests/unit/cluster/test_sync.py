@@ -139,7 +139,7 @@ def test_joiner_tries_another_donor_and_reports_why_it_waits():
     nodes.answers(1_500)
     first, head = nodes.asked()
     nodes.inject_frame(FrameKind.SYNC_LATER, 5 - first, 1, head)
-    assert nodes.asked() == (first, head), "nobody has asked that one"
+    assert nodes.asked() == (first, head), "a response from a node that was not asked is ignored"
     nodes.inject_frame(FrameKind.SYNC_LATER, first, 1, head)
     assert joiner.describe_sync_state() == f"not synced: node {first} is busy with another snapshot"
     assert nodes.answers() == [f"{5 - first} SYNC_ASK"]

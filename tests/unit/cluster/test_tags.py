@@ -27,7 +27,9 @@ def test_an_activation_has_an_epoch_above_all_seen():
     one = tags()
     ahead = (WALL + 60_000) << 16 | 2
     assert one.on_peer_tag("vip", ahead, 2, WALL)
-    assert one.step_down("vip", WALL) == one.get("vip").epoch == ahead, "it was not active"
+    assert one.step_down("vip", WALL) == one.get("vip").epoch == ahead, (
+        "the tag was not active on this node"
+    )
     epoch = one.activate("vip", WALL)
     assert epoch > ahead
     assert epoch & NODE_ID_MASK == 1
@@ -76,4 +78,4 @@ def test_restarted_clusterer_resumes_its_old_epoch():
     other = SharingTags(2, ("vip",), 60_000)
     assert after.on_peer_tag("vip", other.activate("vip", 1_001), 2, 1_001)
     after.restore_saved_state("vip", epoch, 1)
-    assert not after.is_active("vip"), "somebody was activated meanwhile"
+    assert not after.is_active("vip"), "another node was activated meanwhile"

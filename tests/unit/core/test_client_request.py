@@ -105,7 +105,7 @@ def test_each_2xx_gets_its_ack(tmp_path):
         asking.reply(200)
         assert [message.method for message in asking.bob.received] == ["INVITE"] + ["ACK"] * number
     invite, ack, *_ = asking.bob.received
-    assert invite.branch != ack.branch, "a transaction of its own (RFC 3261 §17.1.1.3)"
+    assert invite.branch != ack.branch, "the ACK is a separate transaction (RFC 3261 §17.1.1.3)"
     assert asking.told == [200]
 
 

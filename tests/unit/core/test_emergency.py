@@ -103,7 +103,7 @@ def test_overloaded_server_accepts_emergency_call(tmp_path, uri, desk):
     world.deliver(help_desk.register(), help_desk.at)
     alice = ScriptedPhone("alice", ALICE)
     *_, unknown = world.deliver(alice.request("INVITE", "sip:bob@example.com"), ALICE)
-    assert unknown.message.status == 404, "and not everybody's call"
+    assert unknown.message.status == 404, "an ordinary call is not routed as an emergency call"
     press(world)
     refused = world.deliver(alice.request("INVITE", "sip:bob@example.com"), ALICE)
     assert [str(datagram) for datagram in refused] == ["192.0.2.1:5060 503 Service Unavailable"]

@@ -444,7 +444,7 @@ def test_two_concurrent_relays_keep_all_lower_q_targets(tmp_path):
         asked += called(invites)
         sent = [then for each in invites for then in kit.answer(each, 486)]
     assert sorted(each[8:9] for each in asked) == ["2", "3", "4", "5", "6"]
-    assert asked[2] == "192.0.2.5:5060", "the best of both are called at once"
+    assert asked[2] == "192.0.2.5:5060", "the highest-q targets of both relays are called at once"
 
 
 @pytest.mark.parametrize(
@@ -556,7 +556,9 @@ def test_configured_timer_c_restarts_on_provisional_response(tmp_path):
     assert cancelled == [set(), {ringing.to}]
     kit.request("INVITE", "sip:bob@example.com")
     assert "408" not in str(kit.advance(11.9))
-    assert str(kit.advance(0.2)[-1]) == "192.0.2.1:5060 408 Request Timeout", "nobody was heard"
+    assert str(kit.advance(0.2)[-1]) == "192.0.2.1:5060 408 Request Timeout", (
+        "no response was received"
+    )
     ringing = kit.request("INVITE", "sip:bob@example.com")[-1]
     kit.advance(0.5)
     kit.answer(ringing, 180)

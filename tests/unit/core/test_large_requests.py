@@ -87,7 +87,7 @@ def test_udp_fallback_tries_both_addresses_of_a_name(node):
     (again,) = node.ask("sip:49301@gw.example.net")  # UDP at once: the TCP failure is cached
     node.deliver(build_response(again.message, 503, b"Full", b"tag"), CARRIER)
     assert node.ask("sip:49301@192.0.2.2")[0].to == address_with_transport(BOB, TCP), (
-        "who was not asked yet"
+        "TCP is still tried for an address that has not failed"
     )
 
 

@@ -185,7 +185,7 @@ def test_register_with_valid_nonce_has_refresh_priority(tmp_path):
     assert kind(answering.replace(challenge.nonce, b"0" * len(challenge.nonce))) == REGISTER
     assert kind(b"Authorization: Digest nonsense\r\n") == REGISTER
     here.wait(301)
-    assert kind(answering) == REGISTER, "its nonce is too old"
+    assert kind(answering) == REGISTER, "the nonce has expired"
 
 
 def test_shedding_decision_depends_on_salt(world, alice):

@@ -85,7 +85,7 @@ def test_result_resumes_the_policy(tmp_path):
     (trying,) = world.deliver(invite(1), PHONE)
     assert trying.message.status == 100
     (again,) = world.deliver(invite(1), PHONE)
-    assert again.data == trying.data, "a repeated request is not asked about again"
+    assert again.data == trying.data, "a retransmission starts no second lookup"
     assert world.worker.pending_operations.count == 1
     policy.asked[0].finish("found")
     policy.asked[0].finish("too late to matter")
@@ -93,7 +93,9 @@ def test_result_resumes_the_policy(tmp_path):
     assert answer.message.status == 486
     assert policy.told == ["found"]
     assert world.worker.pending_operations.count == 0
-    assert {sent.message.status for sent in world.wait(10)} == {486}, "again, for want of an ACK"
+    assert {sent.message.status for sent in world.wait(10)} == {486}, (
+        "retransmitted, because there is no ACK"
+    )
     assert world.count("sipherd:pendings_late") == 0
 
 

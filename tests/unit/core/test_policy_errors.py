@@ -224,7 +224,7 @@ def test_distinct_errors_beyond_limit_share_one_counter() -> None:
         *range(1, 10)
     ]
     assert len(faults.count_by_signature) == MAX_POLICY_ERROR_KINDS + 1
-    assert faults.record_error(kinds[0]())[0] == 2, "which has a place of its own"
+    assert faults.record_error(kinds[0]())[0] == 2, "a known error keeps its own counter"
 
 
 def test_repeated_error_is_logged_at_powers_of_ten() -> None:

@@ -36,10 +36,12 @@ def test_withheld_identity_is_sent_only_to_trusted_peers(
         kit.add_address(0, "198.51.100.50", port=5060)
     *_, answer = kit.answer(invite, status, headers={**HIDDEN, "Contact": "<sip:bob@10.0.0.7>"})
     assert (answer.header("P-Asserted-Identity") is not None) == bool(trusted)
-    assert (";callee=" in str(answer.header("Record-Route"))) == (status == 200), "he is found"
+    assert (";callee=" in str(answer.header("Record-Route"))) == (status == 200), (
+        "the callee's public address is still recorded"
+    )
     *_, invite = kit.request("INVITE", "sip:bob@example.com", source=CARRIER)
     *_, answer = kit.answer(invite, status, headers={**HIDDEN, "Privacy": "none"})
-    assert answer.header("P-Asserted-Identity") == "<tel:+4930>", "who does not mind"
+    assert answer.header("P-Asserted-Identity") == "<tel:+4930>", "no privacy was requested"
 
 
 @pytest.mark.parametrize("handler", ["", "def on_reply(request, reply):\n    pass\n"])
@@ -152,7 +154,7 @@ def test_privacy_added_by_policy_strips_only_identity_headers(tmp_path: Path, li
     seen = [phone.header(name) for name in ("X-New", "Subject", "X-Own", *IDENTITY_HEADER_NAMES)]
     assert seen == ["1", "2", "3", None, None, None]
     assert server.header(IDENTITY_HEADER_NAMES[0]) == "<tel:+4930>", (
-        "whom the policy trusts with it"
+        "a target that the policy trusts gets the identity"
     )
 
 

@@ -42,7 +42,7 @@ def test_exception_in_one_datagram_does_not_crash_worker(tmp_path):
     ]
     here.core.receive_batch([(1, CALLER.sockaddr, 0, each) for each in (*poison, after.data)])
     answers = [(datagram.message.status, datagram.listener) for datagram in here.collect()]
-    assert answers == [(500, 1), (200, 1)], "nobody answers an ACK"
+    assert answers == [(500, 1), (200, 1)], "an ACK gets no response"
     assert [here.count(name) for name in ("sipherd:internal_errors", "sl:5xx_replies")] == [2, 1]
     level, event, fields = here.log.events[0]
     assert (level, event) == ("error", "internal error")

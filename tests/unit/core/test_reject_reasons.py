@@ -176,7 +176,9 @@ def test_policy_error_and_invalid_request_have_distinct_causes(tmp_path):
         kit.request("INVITE", BOB)
         kit.hang_up()
         kit.advance(1)
-        assert (rejection_fields(kit)[3], counted(kit)) == ("caller", {}), "nobody has refused it"
+        assert (rejection_fields(kit)[3], counted(kit)) == ("caller", {}), (
+            "a cancelled call is not counted as rejected"
+        )
     fill_pending_slots(kit.world.worker.pending_operations)
     kit.request("INVITE", BOB)
     assert (rejection_fields(kit)[:2], counted(kit)) == ((503, "overload"), {"overload": 1})

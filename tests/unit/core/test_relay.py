@@ -84,7 +84,7 @@ def test_phone_is_called_from_its_listener_if_that_still_exists(tmp_path):
     assert ways == [0, 1, 1]
     relay.outgoing_listener = 0
     assert relay.select_listener(target_for(TARGET.uri, b"", known[1]), relay.source) == 0, (
-        "as the call"
+        "the call's outgoing listener takes precedence"
     )
 
 

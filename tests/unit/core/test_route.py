@@ -153,7 +153,7 @@ def test_call_set_up_by_opensips_needs_no_dialog_id(tmp_path, epoch, heard):
     (line,) = flow.run(['dialog bob INFO swap=";did=[^;>]+;k=[0-9a-f]+ -> "'])
     assert line.startswith(heard)
     (line,) = flow.run(['dialog bob INFO swap="Route: \\S+ -> Route: <sip:192.0.2.9;lr>"'])
-    assert line.startswith("bob <- 4"), "without a Route of ours it is any request"
+    assert line.startswith("bob <- 4"), "without our Route it is treated like any other request"
 
 
 @pytest.mark.parametrize(("side", "from_caller"), [("alice", True), ("bob", False)])
@@ -255,7 +255,7 @@ def test_flow_token_gives_reachable_address_of_contact(reach):
     )
     other = flow_token(SIGNER, CALLEE_PARAM, b"call", b"sip:another@10.0.0.9", b"203.0.113.9:1")
     assert flow_token_address(SIGNER, other + token, CALLEE_PARAM, b"call", CONTACT) == reach, (
-        "of two phones"
+        "the Route has tokens of two phones"
     )
 
 

@@ -68,7 +68,7 @@ def test_invite_with_replaces_reaches_party_of_that_dialog(kit, side, came_back)
     kit.add_address(1, "192.0.2.1")
     sent = kit.request("INVITE", expected, headers=headers, source=ALICE)[-1]
     assert str(sent) == f"{OUTSIDE} INVITE {expected}"
-    assert sent.header("P-Asserted-Identity") is None, "it is a phone"
+    assert sent.header("P-Asserted-Identity") is None, "the target is a phone, so it is untrusted"
 
 
 @pytest.mark.parametrize(

@@ -82,7 +82,9 @@ def test_cdr_of_call_answered_by_two_forks():
     # as other nodes may write
     late.ended_at_ms, record.media_stats, record.caller_account = 0, b"{", b""
     detail = build_cdr(record, [])
-    assert (detail["forks"][0]["end"], detail["account"]) == (None, ""), "he only says who he is"
+    assert (detail["forks"][0]["end"], detail["account"]) == (None, ""), (
+        "an unauthenticated From is not used as the account"
+    )
     record.callees.append(Leg(b"third", answered_at_ms=BEGAN + 3_000))
     assert [fork["callee_tag"] for fork in build_cdr(record)["forks"]] == ["late", "third"]
 

@@ -114,7 +114,7 @@ def test_dialog_ids_are_never_reused(hands, tmp_path):
     again = DialogTable.open_and_recover(str(tmp_path / "dialogs.table"))
     epoch = again.id_epoch()
     assert again.begin_id_epoch(5) == epoch + 1
-    assert again.begin_id_epoch(2**31) == 2**31, "where a file is new, the time tells them apart"
+    assert again.begin_id_epoch(2**31) == 2**31, "a new file takes its epoch from the time"
     assert again.reserve_id_block() >= 30_000
 
 
@@ -216,7 +216,9 @@ def test_watcher_is_notified_once_per_state_change(hands):
     found = hands.one.match_dialog(in_dialog_request(b"ACK", 1))
     found.on_ack()
     assert heard == [(1, 3), (3, 4)]
-    assert found.record().next_check_at == found.record().timeout_at, "nothing else is due any more"
+    assert found.record().next_check_at == found.record().timeout_at, (
+        "only the lifetime is still due"
+    )
 
 
 def test_second_call_with_same_key_has_later_creation_time(hands):
@@ -324,7 +326,7 @@ def test_call_ends_on_bye_response_with_bye_arrival_as_end_time(hands, came, end
     assert record.end_reason == leg.end_reason == EndReason.DOWNSTREAM_BYE
     delay = hands.one.store.rules.delete_delay
     assert record.next_check_at == WALL_MS // 1_000 + 9 + delay, (
-        "late messages come after the answer"
+        "the delete delay starts at the response"
     )
 
 
@@ -391,7 +393,9 @@ def test_rejected_bye_does_not_end_dialog(hands):
     found = hands.one.match_dialog(in_dialog_request(b"BYE", 2))
     assert not found.on_bye_response(2, 503)
     assert found.state == DialogState.CONFIRMED_NA
-    assert found.record().callees[0].caller_cseq == 2, "its number has been used all the same"
+    assert found.record().callees[0].caller_cseq == 2, (
+        "the CSeq is stored although the BYE was rejected"
+    )
     assert found.on_bye_response(3, 200)
 
 
@@ -418,7 +422,7 @@ def test_write_blocked_by_busy_lock_is_retried(hands):
         store.retry_failed_commits(0.0)
         table.arena.unlock(table.stripe_lock_offset(table.hash_key(dialog.key)))
         store.retry_failed_commits(0.1)
-        assert len(store.retry_queue) == 1, "not so soon again"
+        assert len(store.retry_queue) == 1, "not retried before the backoff has passed"
         store.retry_failed_commits(0.3)
         assert len(store.retry_queue) == 0
 
@@ -485,7 +489,7 @@ def test_bye_waiting_for_replicated_record_changes_only_that_call(tmp_path):
     assert store.release_if_finished(call.key)
     waiting(call.did).on_bye_response(3, 200)
     assert len(hands.one.get_dialog(call.key).encoded_record) == at.HEADER_BYTES, (
-        "what is buried stays so"
+        "a tombstone is not revived"
     )
     answers = [response(status, number=2).data.replace(b"INVITE", b"BYE") for status in (100, 200)]
     assert [hands.other.match_dialog(parse(each)) is None for each in answers] == [True, False]
@@ -559,9 +563,7 @@ def test_sweep_resumes_where_previous_sweep_stopped(tmp_path, monkeypatch):
         (sweep.remove_stale_profile_members(), sweep.sweep_tombstones(1 << 62)) for _ in range(200)
     ]
     assert [*map(sum, zip(*removed, strict=True))] == [20, 20]
-    assert not hands.members.has_group(b"caller\0elsewhere"), (
-        "what another node has said has run out"
-    )
+    assert not hands.members.has_group(b"caller\0elsewhere"), "the peer's count has expired"
 
 
 def test_sweep_yields_between_batches_of_calls(hands):
@@ -586,7 +588,9 @@ def test_full_table_is_not_counted_as_lock_timeout(hands):
     ended = calls[0]
     assert ended.on_failure(486)
     assert hands.one.create(invite(0, cseq=2, branch=b"z9hG4bKnew"), b"s:1") is None
-    assert hands.one.get_dialog(ended.key).did == ended.did, "it has yet to be written"
+    assert hands.one.get_dialog(ended.key).did == ended.did, (
+        "the ended dialog is kept until it has been written"
+    )
 
 
 def test_removed_record_rejects_changes(hands):
@@ -633,13 +637,17 @@ def test_dialog_is_found_from_either_direction(hands):
         caller.on_in_dialog_request(in_dialog_request(b"INFO", number))
         callee.on_in_dialog_request(in_dialog_request(b"INFO", number + 5, b"b", b"a"))
     leg = callee.record().callees[0]
-    assert (leg.caller_cseq, leg.cseq) == (70_002, 70_007), "the highest of each side"
+    assert (leg.caller_cseq, leg.cseq) == (70_002, 70_007), "the highest CSeq of each side"
     assert hands.other.match_dialog(in_dialog_request(b"INFO", 2, b"a", b"c")) is None
     assert hands.other.match_dialog(in_dialog_request(b"INFO", 2, b"c", b"a")) is None
     assert caller.edit_record(lambda record: not setattr(record.callees[0], "tag", b""))
-    assert hands.other.match_dialog(invite()) is None, "no tag is not that of a callee without one"
+    assert hands.other.match_dialog(invite()) is None, (
+        "a request without a To tag does not match a callee without a tag"
+    )
     answer = parse(response(200, b"c").data.replace(b"INVITE", b"BYE"))
-    assert hands.other.match_dialog(answer) is None, "there is no other node that could tell of it"
+    assert hands.other.match_dialog(answer) is None, (
+        "there is no peer that could replicate the dialog"
+    )
 
 
 def test_new_invite_cannot_replace_established_call(hands):
@@ -717,7 +725,7 @@ def test_late_invite_creates_no_dialog_until_32_seconds_have_passed(hands, has_h
     assert hands.one.match_invite(response(180), b"z9hG4bKother") is None
     first = hands.one.get_dialog(dialog.key)
     assert hands.one.store.remove_record(first.key, first.commit_stamp), (
-        "the one beside it outlives it"
+        "the other dialog outlives this one"
     )
     (did,) = {dialog.did, beside.did} - {first.did}
     hands.one.match_invite(response(180), b"", did).on_provisional(response(180), b"s:2", b"d")
@@ -855,7 +863,9 @@ def test_callee_route_set_contains_only_downstream_hops(hands):
     for tag, each in zip((b"b", b"c", b"d", b"e"), cases, strict=True):
         dialog.on_answer(response(200, tag, routes=each), b"s:2", b"192.0.2.2:5060")
     found = [leg.route_set for leg in dialog.record().callees]
-    assert found == [b"<sip:p1;lr>, <sip:p2;lr>", b"", longest, b""], "nor what is too long"
+    assert found == [b"<sip:p1;lr>, <sip:p2;lr>", b"", longest, b""], (
+        "an overlong route set is not stored"
+    )
 
 
 @pytest.mark.parametrize("text", [b";did=%(other)b", b";not=%(did)b"])
@@ -943,7 +953,7 @@ def test_dialog_variables_are_size_limited(hands):
     assert not dialog.set_variable(b"b", b"x" * 100)
     other = hands.create(2)
     assert not other.set_variable(b"n" * 256, b"")
-    assert not other.set_variable(b"n" * 200, b"x" * 4_000), "names take room as well"
+    assert not other.set_variable(b"n" * 200, b"x" * 4_000), "names count towards the size limit"
     assert dialog.set_variable(b"a", b"")
     assert dialog.set_variable(b"b", b"x" * 100)
 
@@ -969,7 +979,7 @@ def test_dialogs_join_and_leave_profiles(hands):
     dialogs = [hands.confirmed(number) for number in range(5)]
     profiles = hands.one.store.profiles
     assert [one.join_profile(b"caller", b"alice", 3) for one in dialogs] == [True] * 3 + [False] * 2
-    assert dialogs[0].join_profile(b"caller", b"alice", 1), "it is in it already"
+    assert dialogs[0].join_profile(b"caller", b"alice", 1), "it is already a member"
     assert all(one.join_profile(b"all", b"", 0) for one in dialogs)
     assert profiles.count_dialogs(b"all", None, 0) == 5
     assert (
@@ -986,9 +996,11 @@ def test_dialogs_join_and_leave_profiles(hands):
     hands.members.store_peer_count(b"caller\0bob", 2, 1, 0, 9, 0)
     assert dialogs[0].leave_profile(b"caller", b"alice")
     assert not dialogs[0].leave_profile(b"caller", b"alice")
-    assert is_valid_dialog_record(dialogs[0].encoded_record), "other nodes take it"
+    assert is_valid_dialog_record(dialogs[0].encoded_record), "peers accept the record"
     assert dialogs[1].end(DialogEvent.TIMEOUT, EndReason.LIFETIME_TIMEOUT, 0)
-    assert not dialogs[1].join_profile(b"caller", b"bob", 0), "it has ended"
+    assert not dialogs[1].join_profile(b"caller", b"bob", 0), (
+        "an ended dialog cannot join a profile"
+    )
     assert profiles.sizes_by_value(b"caller", 0) == [(b"alice", 1)]
     assert profiles.count_dialogs(b"all", None, 0) == 4
     assert dialogs[2].profiles() == [(b"caller", b"alice"), (b"all", b"")]
@@ -1069,7 +1081,9 @@ def test_dialog_revived_by_late_2xx_rejoins_its_profiles(hands):
     record = dialog.record()
     assert record.state == DialogState.CONFIRMED_NA
     assert (record.ended_ms, record.end_reason, record.end_code) == (0, EndReason.NONE, 200)
-    assert hands.members.member_count(b"all\0", 0) == 2, "there are two calls, whatever the limit"
+    assert hands.members.member_count(b"all\0", 0) == 2, (
+        "both calls are counted, regardless of the limit"
+    )
     assert hands.members.member_count(b"caller\0alice", 0) == 1
 
 
@@ -1119,7 +1133,7 @@ def test_sweep_removes_profile_members_without_dialog(hands):
     place = read_dialog_id(over.encoded_record), hands.table.hash_key(over.key)
     assert hands.members.join(b"all\0", *place, 0, WALL_MS // 1_000)
     sweep = DialogSweep(hands.other)
-    assert sweep.remove_stale_profile_members() == 0, "who has just joined is let be"
+    assert sweep.remove_stale_profile_members() == 0, "a member that has just joined is kept"
     hands.other.store.set_time(WALL_MS + 6_000)
     assert sweep.remove_stale_profile_members() == 3
     assert hands.one.store.profiles.local_dialog_ids(b"all", b"") == [
@@ -1504,7 +1518,7 @@ def test_nearly_full_table_keeps_live_calls_and_newest_tombstones(tmp_path):
     assert all(store.release_if_finished(call.key) for call in calls[:4])
     store.set_time(WALL_MS + 1_000)
     assert sweep.sweep_tombstones(0) == 0
-    assert sweep.sweep_tombstones(1 << 62) == 4, "which every node knows"
+    assert sweep.sweep_tombstones(1 << 62) == 4, "tombstones that every node has are removed"
     assert store.release_if_finished(calls[4].key)
     store.set_time(WALL_MS + 3_000)
     assert (sweep.sweep_tombstones(0), hands.table.count) == (1, 85)

@@ -129,7 +129,9 @@ def test_strict_router_becomes_request_uri():
 def test_party_without_contact_is_unreachable():
     with pytest.raises(BadMessage):
         routing_to_party(call(contact=b"").callees[0])
-    assert not made(call(contact=b""), True, "OPTIONS").has(CONTACT), "nor is it named"
+    assert not made(call(contact=b""), True, "OPTIONS").has(CONTACT), (
+        "the request has no Contact either"
+    )
 
 
 def test_external_music_server_of_parked_call_is_an_ordinary_callee():
@@ -204,7 +206,7 @@ class Direction:
         return number
 
     def receive(self, number: int) -> None:
-        assert number > self.seen, "out of order: 500"
+        assert number > self.seen, "an out-of-order CSeq would get 500"
         self.seen = number
 
 
@@ -252,7 +254,9 @@ def test_cseq_increases_for_any_mix_of_forwarded_and_generated(seed):
 def test_cseq_generation_stops_at_maximum(to_caller):
     leg = Leg(cseq=0x7FFFFFFE, caller_cseq=0x7FFFFFFE)
     assert [allocate_cseq(leg, to_caller) for _ in range(2)] == [0x7FFFFFFF, 0]
-    assert is_valid_dialog_record(encode(DialogRecord(KEY, callees=[leg]))), "other nodes take it"
+    assert is_valid_dialog_record(encode(DialogRecord(KEY, callees=[leg]))), (
+        "peers accept the record"
+    )
 
 
 @pytest.mark.parametrize("to_caller", [True, False])
@@ -267,7 +271,9 @@ def test_response_to_resent_request_gets_original_cseq(to_caller):
 def test_cseq_offset_continues_from_renumbered_invite():
     record = call()
     payload = bytes(_with_initial_cseq_shift(b"b-tag", 5, 9, encode(record)))
-    assert _with_initial_cseq_shift(b"b-tag", 6, 20, payload) is None, "that is known"
+    assert _with_initial_cseq_shift(b"b-tag", 6, 20, payload) is None, (
+        "the offset is already stored"
+    )
     assert _with_initial_cseq_shift(b"nobody", 5, 9, payload) is None
     assert last_sent_cseq(decode(record.key, payload).callees[0], False) == 9
     for number, sent in ((5, 9), (6, 10), (8, 12)):

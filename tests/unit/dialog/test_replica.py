@@ -256,7 +256,7 @@ def test_same_invite_on_two_anycast_nodes_gets_same_dialog_id(tmp_path):
     (did, first), (same, later) = dialogs
     assert did == same
     assert first != later
-    assert nodes.one.create(invite(cseq=2), b"s:1").did != did, "he calls again"
+    assert nodes.one.create(invite(cseq=2), b"s:1").did != did, "a new INVITE gets a new dialog ID"
     for version in (1, 1 << 62):
         rings = encode(replace(decode(KEY, first), state=DialogState.EARLY, version=version))
         assert FORM.merge(later, rings) is rings is FORM.merge(rings, later)
@@ -361,7 +361,7 @@ def test_tombstone_is_pruned_once_all_nodes_have_it():
         ) == stays
     for other in (body(version=7), ended(version=7), ended(version=7, flags=at.CDR_STARTED)):
         assert FORM.remove_expired_parts(other, 1, 10**9, 0, 8) is other, (
-            "somebody has to write its record"
+            "kept until its CDR is written"
         )
 
 
@@ -447,7 +447,7 @@ def test_record_with_maximum_values_is_accepted():
     )
     assert FORM.is_valid_body(most)
     assert not is_dialog_long_overdue(body(timeout_at=0), 2**31), (
-        "what has no end is never late for it"
+        "a dialog without a timeout is never overdue"
     )
 
 

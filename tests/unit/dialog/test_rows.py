@@ -87,7 +87,7 @@ def stored(record: DialogRecord) -> DialogRecord:
 def test_columns_match_opensips_schema():
     row = dialog_row(up())
     assert set(row) == {column.name for column in dialog.columns}
-    assert row["to_tag"] == "to", "the callee that is up"
+    assert row["to_tag"] == "to", "the tag of the callee that answered"
     assert (row["caller_cseq"], row["callee_cseq"]) == ("3", "9")
     assert (row["callee_ping_cseq"], row["caller_ping_cseq"]) == (11, 4)
     assert row["caller_sock"] == "udp:192.0.2.9:5060"
@@ -95,14 +95,14 @@ def test_columns_match_opensips_schema():
     assert (row["timeout"], row["start_time"]) == (1_700_040_000, 1_699_999_995)
     assert row["profiles"] == "caller#1#alice|all#1#|"
     variables = b"|Cct#1#|cct#1#|account#1#1\\#7\\|\\\\|#1#\0|uCSDP#1#v=0\r\n|"
-    assert row["vars"].endswith(variables), "what it needs for its pings included"
+    assert row["vars"].endswith(variables), "includes the variables that OpenSIPS needs for pings"
     assert 0 < row["dlg_id"] < 2**63
     assert row["dlg_id"] == up(version=1).db_id != up(dialog_id_number=1).db_id
     assert {up(dialog_id_number=n).db_id >> 32 for n in range(9)} == {
         opensips_hash(b"call@host") & 4_095
     }
     silent = up(profiles=[], caller=Leg(b"from", socket=OURS), callees=[Leg(b"to", socket=OURS)])
-    assert "" not in dialog_row(silent).values(), "what nobody has said is NULL"
+    assert "" not in dialog_row(silent).values(), "missing values are NULL"
     ringing = up(callees=[Leg(b"first", socket=b"192.0.2.8:5070"), Leg(b"second", socket=OURS)])
     assert dialog_row(ringing)["callee_sock"] == "udp:192.0.2.8:5070"
 
@@ -112,7 +112,9 @@ def test_long_text_is_truncated_to_column_width():
     record.callees[1].sdp = b"v=1"
     row = dialog_row(record)
     assert row["from_uri"] == "\ufffd" + "x" * 254
-    assert dict(parse_opensips_list(row["vars"]))[b"ucSDP"] == b"v=1", "of the callee that is up"
+    assert dict(parse_opensips_list(row["vars"]))[b"ucSDP"] == b"v=1", (
+        "the SDP of the callee that answered"
+    )
     long = b"x" * 400
     sides = {"caller": Leg(long, long, long), "callees": [Leg(long, long, long)]}
     names = dict.fromkeys(("from_uri", "to_uri", "mangled_from_uri", "mangled_to_uri"), long)
@@ -178,7 +180,7 @@ def test_column_changed_by_opensips_overrides_stored_record():
         "flags": (1 << 5) | (1 << 17),
     }
     dialog_record = dialog_record_from_row(dialog_row(up(variables={})) | changed)
-    assert dialog_record.variables.pop(OPENSIPS_DATA_VARIABLE), "whose profile it is"
+    assert dialog_record.variables.pop(OPENSIPS_DATA_VARIABLE), "keeps the OpenSIPS-specific data"
     record = up(variables={}, version=0, state=5, timeout_at=1_800_000_000, lifetime_s=100_000_005)
     record.profiles, record.flags = [(b"caller", b"bob")], at.PING_CALLER | at.CANCEL_RACE
     caller, leg = record.caller, record.callees[1]
@@ -246,7 +248,9 @@ def test_all_fields_of_opensips_row_are_read():
     again = {
         name: kind for name, kind, _ in parse_opensips_typed_list(dialog_row(dialog_record)["vars"])
     }
-    assert again[b"count"] == again[b"uCSDP"] == b"1", "it is no number, whatever it says"
+    assert again[b"count"] == again[b"uCSDP"] == b"1", (
+        "stored as a string, even if it looks like a number"
+    )
 
 
 def test_row_values_are_read_up_to_their_limits():
@@ -262,7 +266,7 @@ def test_row_values_are_read_up_to_their_limits():
         bounds.MAX_CSEQ,
     )
     assert dialog_record_from_row(row | {"flags": 0}).caller.sdp == b"", (
-        "nobody has kept it up to date"
+        "without re-INVITE pings, the stored SDP may be outdated"
     )
     names = [b"n" * size for size in (255, 256)]
     row["vars"] = encode_opensips_list([(name, b"v") for name in names])
@@ -274,7 +278,7 @@ def test_row_values_are_read_up_to_their_limits():
     names = [b"%016d" % number for number in range(256)]
     row["vars"] = encode_opensips_list([(name, b"") for name in names])
     assert [*dialog_record_from_row(row).variables] == names[:255], (
-        "each takes some bytes of its own"
+        "each variable has a size overhead"
     )
     uris = "from_uri", "to_uri", "mangled_from_uri", "mangled_to_uri"
     numbers = dict.fromkeys(("caller_cseq", "caller_ping_cseq", "callee_ping_cseq"), 2**32 - 1)
@@ -396,7 +400,7 @@ def test_vars_never_exceeds_column_size():
     for size in range(0, 4_096, 100):
         record.callees[0].sdp = b"s" * size
         assert len(dialog_row(record)["vars"]) <= MAX_VARS_COLUMN_BYTES
-    assert stored(record).callees == [Leg(b"t0")], "of those who only ring the first stays"
+    assert stored(record).callees == [Leg(b"t0")], "only the first early leg is kept"
     sizes = set()
     for size in range(40_500, 42_500, 20):  # size of a field that cannot be omitted
         record.transfer_state = b"p" * size
@@ -419,7 +423,7 @@ def test_large_call_is_stored_without_sdp():
     for side in (expected.caller, *expected.callees):
         side.sdp = b""
     assert dialog_record.caller == expected.caller
-    assert dialog_record.callees == expected.callees[1:], "and without who only rings"
+    assert dialog_record.callees == expected.callees[1:], "early legs are left out too"
     for leg in record.callees:
         leg.route_set = b"r" * 5_000
     with pytest.raises(CorruptRecord):
@@ -440,7 +444,9 @@ def test_row_rewritten_by_opensips_counts_as_externally_changed():
             == 0
         )
     assert read_row_base_version(row | {"vars": b"_v#1#%b|" % (b"1" * 17)}) == 0
-    assert dialog_record_from_row(row | {"vars": anew}) == record, "nothing is new in it"
+    assert dialog_record_from_row(row | {"vars": anew}) == record, (
+        "the rewritten row has no new data"
+    )
     changed = anew.replace(b"account#1#17", b"account#1#18")
     assert dialog_record_from_row(row | {"vars": changed}) == up(
         variables={b"account": b"18"}, version=0
@@ -510,7 +516,7 @@ def test_row_written_by_0_1_0_is_read_completely():
     row |= {"vars": former, "profiles": "caller#alice|all#|", "dlg_id": 5}
     assert read_row_version(row) == record.version
     assert dialog_record_from_row(row) == record
-    assert record.db_id >> 32 < 4_096, "beyond its table OpenSIPS crashes"
+    assert record.db_id >> 32 < 4_096, "OpenSIPS crashes on an ID beyond its hash table"
 
 
 def test_sockets_use_opensips_transport_names():

@@ -382,7 +382,7 @@ def test_restored_node_does_not_bring_an_ended_call_back(pair, has_lost_records)
     marks = PeerSyncTimes(pair.one.table)
     marks.on_synced(WALL_MS + 90_000, WALL_MS + 30_000, 2)
     mark_table_complete(pair.one.table, WALL_MS / 1_000 + (100 if has_lost_records else -100))
-    assert marks.replicated_until_ms(3) == 0, "a new peer brings calls of its own"
+    assert marks.replicated_until_ms(3) == 0, "a new peer has calls that were never replicated"
     pair.one.adapter.get_stale_call_cutoff_ms = lambda: marks.replicated_until_ms(2)
     assert pair.two.take(KEY, snapshot)
     pair.heal(2, 2)

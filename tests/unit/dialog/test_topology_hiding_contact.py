@@ -65,7 +65,7 @@ def test_each_party_sees_proxy_address_on_its_own_network():
     to_caller, to_callee = (
         build_hiding_contact(hidden, to, CONTACT) for to in (TO_CALLER, TO_CALLEE)
     )
-    assert to_caller == b"<sip:10.0.0.1;did=1.2.3;th=1>", "the callee reads it"
+    assert to_caller == b"<sip:10.0.0.1;did=1.2.3;th=1>", "this Contact is sent to the callee"
     assert to_callee == b"<sip:203.0.113.1:50601;did=1.2.3;th=2>"
 
 
@@ -107,7 +107,7 @@ def test_latest_response_of_callee_determines_its_route():
         ]
     assert read_hiding_state(encode(record), HEADER_BYTES).to_fields() == hidden.to_fields()
     assert hiding_state_extension_fields(b"b", hidden, b"", encode(record)) == {}
-    assert not is_b2bua_record(encode(record)), "the letters of a prefix are no flags"
+    assert not is_b2bua_record(encode(record)), "letters in a prefix are not parsed as flags"
 
 
 def test_party_moved_to_another_call_keeps_routes_but_no_identifiers():

@@ -110,7 +110,9 @@ def test_removing_a_gateway_remaps_only_its_own_keys(table: GatewayTable) -> Non
     members = gateways(table, a=1, b=1, c=1, d=1)
     keys = [b"user%d" % number for number in range(2_000)]
     before = {key: first(table, members, ORDER_BY_WEIGHT, key=key) for key in keys}
-    assert "".join(before.values())[:12] == "dbcbdcbdadac", "another version chooses the same"
+    assert "".join(before.values())[:12] == "dbcbdcbdadac", (
+        "all versions must choose the same gateways"
+    )
     shares = Counter(before.values())
     assert all(400 < share < 600 for share in shares.values())
     after = {key: first(table, members[:3], ORDER_BY_WEIGHT, key=key) for key in keys}

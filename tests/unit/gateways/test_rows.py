@@ -397,7 +397,7 @@ def test_gwlist_drops_only_unknown_gateways() -> None:
         [["gw2", 1]],
         [["gw1", 1]],
         [["gw1", 3], ["#c1", 1]],
-    ], "by priority, then by their numbers"
+    ], "ordered by priority, then by rule ID"
     assert decode_routing_rules(rules.pop((0, b"4")))[0].order == "W"
     assert set(rules) == {(0, b"1"), (0, b"1" * MAX_PREFIX_DIGITS), (3_000_000_000, b"1")}
     assert reader.warnings == [
@@ -554,10 +554,10 @@ def test_media_relay_rows() -> None:
     assert (
         len(reader.parse_media_relays([rows[1], *[rows[0]] * MAX_MEDIA_RELAYS]))
         == MAX_MEDIA_RELAYS - 1
-    ), "not half a row"
+    ), "a row is never loaded partially"
 
 
 def test_empty_table_yields_empty_gateway_set():
     sets = {"a": GatewaySetSettings(table="dr_gateways")}
     assert build_gateway_set_definitions(sets, {"groups": {}})["a"].members == []
-    assert build_gateway_set_definitions(sets, {}) == {}, "it has not been read yet"
+    assert build_gateway_set_definitions(sets, {}) == {}, "the table has not been read yet"

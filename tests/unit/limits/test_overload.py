@@ -124,7 +124,7 @@ def test_maximum_pressure_sheds_all_new_requests():
     assert load_shedder.shed_fraction == 1
     assert {load_shedder.shedding_threshold(kind) for kind in ORDER} == {65_536}
     load_shedder.observe_queue_delay(0.0, 0.0, 200 * TURN)
-    assert load_shedder.is_shedding, "also in a turn that has nothing to do"
+    assert load_shedder.is_shedding, "shedding continues in an idle iteration"
 
 
 def test_nothing_is_shed_without_a_standing_queue():
@@ -135,7 +135,9 @@ def test_nothing_is_shed_without_a_standing_queue():
     assert load_shedder.shed_fraction == 0
     for waited, is_active in ((0.5, False), (0.6, True), (0.0, False)):
         load_shedder.observe_queue_delay(waited, 0.0, 1_001 * TURN)
-        assert load_shedder.is_shedding == is_active, "but what nobody waits for any more"
+        assert load_shedder.is_shedding == is_active, (
+            "only a request that has waited very long is shed"
+        )
 
 
 def test_pressure_follows_the_delay_and_its_change_and_then_decays():
@@ -182,7 +184,7 @@ def test_retransmission_gets_the_same_verdict_as_the_original():
     assert shedding_hash(first, 7) == shedding_hash(bytes(bytearray(first)), 7)
     assert shedding_hash(first, 7) != shedding_hash(second, 7)
     others = {shedding_hash(bytes(at) + b"\1" + bytes(255 - at), 7) for at in range(256)}
-    assert len(others | {shedding_hash(bytes(256), 7)}) == 257, "each byte counts"
+    assert len(others | {shedding_hash(bytes(256), 7)}) == 257, "every byte affects the hash"
     assert shedding_hash(first, 7) != shedding_hash(first, 8)
     assert shedding_hash(first + b"x" * 400, 7) == shedding_hash(first + b"x" * 300, 7)
     assert (
@@ -221,7 +223,9 @@ def test_kernel_drops_count_as_shed_requests():
         assert load_shedder.silent_drop_fraction == pytest.approx(silent, abs=1e-4)
     for now in (2.0, 3.0):
         load_shedder.observe_queue_delay(0.0, 0.0, now)
-    assert load_shedder.silent_drop_fraction == 0, "those who are few again are all told"
+    assert load_shedder.silent_drop_fraction == 0, (
+        "at low load, every shed request gets a response again"
+    )
     load_shedder.count_kernel_drops(16)
     load_shedder.observe_queue_delay(0.0, 0.0, 3.1)
     assert load_shedder.silent_drop_fraction == pytest.approx(6 / 16 / 2)
@@ -253,7 +257,7 @@ def test_under_pressure_the_oldest_requests_are_shed_first():
     assert not load_shedder.is_too_old_to_serve
     assert not load_shedder.is_too_old_to_reject
     assert load_shedder.decide_admission(INVITE, 0) == ADMIT, (
-        "nor does the lowest draw go without a share"
+        "the lowest hash value is admitted too"
     )
 
 

@@ -35,7 +35,9 @@ def test_chart_is_a_png(tmp_path):
     assert plain.startswith(b"\x89PNG")
     course.stats_per_second.append(SecondStats(4, 1, 0, (1.0, 1.0, 1.0), {"resent": 7}))
     draw_timeline(course, tmp_path / "run.png", "a run")
-    assert len((tmp_path / "run.png").read_bytes()) > len(plain), "one diagram more, of events"
+    assert len((tmp_path / "run.png").read_bytes()) > len(plain), (
+        "the chart has an extra panel for events"
+    )
 
 
 # -- Growth of sampled values ---------------------------------------------------------------------

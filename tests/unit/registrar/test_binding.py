@@ -120,11 +120,11 @@ def test_fields_of_a_later_version_are_preserved():
             order.index(two)
         ].extensions
     binding.contact, binding.extensions = two.contact, dict(reversed(two.extensions.items()))
-    assert encode([binding]) == encode([two]), "nodes compare the bytes"
+    assert encode([binding]) == encode([two]), "nodes compare the encoded bytes"
     cut = encode([two])[:-1]
     (read,) = decode(cut[:4] + len(cut).to_bytes(4, "little") + cut[8:])
     assert (read.contact, read.extensions) == (two.contact, {}), (
-        "what cannot be read costs no contact"
+        "unreadable extensions do not lose the contact"
     )
 
 

@@ -284,7 +284,7 @@ def test_allow_header_maps_to_the_opensips_method_mask():
     )
     names = b"INVITE CANCEL ACK BYE INFO OPTIONS UPDATE REGISTER MESSAGE SUBSCRIBE NOTIFY PRACK"
     bits = [methods_mask(name) for name in (*names.split(), b"REFER", b"PUBLISH", b"OTHER")]
-    assert bits == [1 << bit for bit in range(15)], "as rows of OpenSIPS have them"
+    assert bits == [1 << bit for bit in range(15)], "the same bits as in OpenSIPS' rows"
     assert methods_mask(b"invite") == OTHER_METHOD_BIT  # methods are case-sensitive
     assert methods_mask(b"INVITE, INVITE, DO, QAUTH") == 1 | OTHER_METHOD_BIT
     assert methods_mask(b" , ,") == methods_mask(b"") == ALL_METHODS  # an empty list allows all

@@ -70,7 +70,9 @@ def test_only_one_flow_per_instance_is_tried_at_a_time(registrar):
     newest, *others = lookup(registrar.table, AOR, "INVITE", NOW)
     assert newest.uri == b"sip:a@h3"
     found = [(target.uri, target.other_flow) for target in others]
-    assert found == [(b"sip:b@h4", None), (b"sip:c@h5", None), (b"sip:d@h6", None)], "they ring too"
+    assert found == [(b"sip:b@h4", None), (b"sip:c@h5", None), (b"sip:d@h6", None)], (
+        "the other contacts ring in parallel"
+    )
     assert newest.other_flow.uri == b"sip:a@h2"
     assert newest.other_flow.other_flow.uri == b"sip:a@h1"
 

@@ -64,7 +64,9 @@ def test_ping_is_an_options_request_to_the_received_address(registrar):
     assert message.via.param(b"node") == b"2"
     more = [parse(ping[0]).cseq for ping in clock.play(10 * INTERVAL)]
     assert len({message.cseq, *more}) == 11  # no ping looks like a retransmission
-    assert registrar.table.read_with_commit_stamp(AOR) == before, "who answers costs no write"
+    assert registrar.table.read_with_commit_stamp(AOR) == before, (
+        "a ping response causes no table write"
+    )
 
 
 def test_only_the_unresponsive_phone_of_a_user_is_marked(registrar):
@@ -187,7 +189,7 @@ def test_contact_missing_three_pings_is_tried_last_until_it_responds(registrar):
     assert lookup(registrar.table, AOR, "INVITE", NOW)[0].q == -1
     before = registrar.table.read_with_commit_stamp(AOR)
     clock.play(2 * INTERVAL, answering=False)
-    assert registrar.table.read_with_commit_stamp(AOR) == before, "it costs one write"
+    assert registrar.table.read_with_commit_stamp(AOR) == before, "the state is written only once"
     other = Round(registrar)  # a worker that replaced this one
     other.now_ms = clock.now_ms
     other.play(INTERVAL + 1)
@@ -205,7 +207,7 @@ def test_unresponsive_contact_is_removed_when_its_refresh_is_overdue(registrar):
     assert clock.play(2 * INTERVAL, answering=False) == []
     assert registrar.bindings() == []
     assert registrar.clock.last_version >> 16 > (NOW + 7120) * 1_000, (
-        "as other nodes are told of it"
+        "the removal gets a new version for replication"
     )
     clock.play(2 * INTERVAL)
     assert clock.pings.unresponsive_contacts == clock.pings.previous_unresponsive_contacts == {}
@@ -246,7 +248,9 @@ def test_responses_with_other_branches_are_not_ping_responses(registrar):
         assert not pings.on_response(branch, 0)
     # from a ping round that is no longer tracked
     assert pings.on_response(b"z9hG4bKnat01234567", 0)
-    assert pings.record_ping_responses([200 << 32 | 7], 0) == [7], "another worker may know it"
+    assert pings.record_ping_responses([200 << 32 | 7], 0) == [7], (
+        "the ping may belong to another worker"
+    )
 
 
 def answer(status: bytes = b"299", number: bytes = b"0fffff2a", end: bytes = b";") -> bytes:

@@ -40,7 +40,9 @@ def test_token_is_stored_but_not_exposed(phones):
     (target,) = lookup(phones.table, AOR, "INVITE", NOW)
     last = struct.pack("<II", 1, NOW) + b"198.51.100.7:40000" + b"c1@phone"
     assert target.push_client == PushClient(AOR, TOKEN, last)
-    assert target.push_client.token_hash == b"02e051b38397938a", "as other nodes know it"
+    assert target.push_client.token_hash == b"02e051b38397938a", (
+        "all nodes must compute the same hash"
+    )
 
 
 def test_push_binding_expiry_is_capped(phones):
@@ -167,7 +169,7 @@ def test_capability_query_returns_the_supported_push_services(phones):
         assert b"|".join(line.removeprefix(b"Feature-Caps: ") for line in lines) == told
     (binding,) = phones.bindings()
     assert (binding.extensions.get(PUSH_TOKEN_FIELD), binding.expires) == (None, NOW + 60), (
-        "it is a usual phone"
+        "registered as an ordinary binding"
     )
 
 
@@ -312,7 +314,9 @@ def test_invalidated_token_shortens_the_binding_to_the_normal_expiry(phones, ask
     (before,) = phones.bindings()
     untouched = phones.table.read_with_commit_stamp(AOR)
     phones.editor.remove_push_token(AOR, TOKEN + b"ff", NOW * 1_000)
-    assert phones.table.read_with_commit_stamp(AOR) == untouched, "it is another phone's"
+    assert phones.table.read_with_commit_stamp(AOR) == untouched, (
+        "the token belongs to another phone"
+    )
     phones.editor.remove_push_token(AOR, TOKEN, NOW * 1_000)
     (after,) = phones.bindings()
     assert after.version > before.version

@@ -287,7 +287,7 @@ def test_tombstones_are_dropped_first_when_there_are_too_many_bindings():
     assert len(bindings) == MOST_BINDINGS
     assert sum(not one.flags & TOMBSTONE_FLAG for one in bindings) == half
     assert WILDCARD_CONTACT in [one.contact for one in bindings], (
-        "or what it removed would come back"
+        "otherwise the bindings that it removed would reappear"
     )
 
 

@@ -89,7 +89,7 @@ def test_refresh_with_changed_strings_replaces_the_binding(registrar, fields, li
     assert after.modified == NOW + 9
     registrar.register(C1, b"User-Agent: a", cseq=3)
     before.cseq, before.version = 3, registrar.bindings()[0].version
-    assert registrar.bindings() == [before], "nothing stays of what it says no more"
+    assert registrar.bindings() == [before], "fields missing from the refresh are cleared"
 
 
 @pytest.mark.parametrize(
@@ -554,4 +554,4 @@ def test_full_table_gives_503_and_keeps_its_records(registrar):
     made.on_binding_event = lambda _, expected: seen.append(registrar.contacts(expected.aor))
     another = register(C1, C2, cseq=2, to=b"<sip:user0@example.com>")
     assert made.save(another, registrar.source, LISTENER, NOW * 1000).status == 200
-    assert seen == [[URI1]], "who has a record has room"
+    assert seen == [[URI1]], "an existing record can still be updated"

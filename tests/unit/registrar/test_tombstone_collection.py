@@ -171,4 +171,4 @@ def test_crowded_table_stores_no_tombstone_for_an_unknown_aor(registrar):
         assert table.count == count
     assert registrar.register(b"Contact: <" + C1 + b">", cseq=2).status == 200
     registrar.register(b"Contact: <sip:alice@198.51.100.8>;expires=0", cseq=3)
-    assert len(registrar.bindings()) == 2, "a record that is there has room"
+    assert len(registrar.bindings()) == 2, "an existing record still gets a tombstone"

@@ -88,7 +88,7 @@ def test_every_change_gets_the_highest_version_in_the_record(node, change):
     node.clock = HybridClock()
     change(node)
     assert max(binding.version for binding in node.bindings()) > before
-    assert {b"sip:gone@h", b"*"} & set(dead(node)), "and what was removed stays so"
+    assert {b"sip:gone@h", b"*"} & set(dead(node)), "removed bindings keep their tombstones"
 
 
 def test_flow_tombstone_has_instance_and_reg_id(node):

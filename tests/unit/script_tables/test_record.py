@@ -37,7 +37,7 @@ def test_concurrent_increments_on_two_nodes_add_up():
     assert one.merged_with(two).value(NOW) == 42
     assert CODEC.merge(encode(one), encode(two)) == encode(one.merged_with(two))
     theirs = encode(one.merged_with(two))
-    assert CODEC.merge(encode(one), theirs) is theirs, "there is nothing in it to tell them"
+    assert CODEC.merge(encode(one), theirs) is theirs, "the local record adds nothing to replicate"
     both = counted(one.merged_with(two), 2, at_ms=NOW + 500)
     assert both.merged_with(one).value(NOW + 500) == 43
     assert both.value(NOW + 999) == 43
@@ -45,7 +45,7 @@ def test_concurrent_increments_on_two_nodes_add_up():
     third = counted(one, 3, at_ms=NOW + 500)
     assert (third.value(NOW + 999), third.value(NOW + 1_001)) == (3, None)
     late = counted(ScriptRecord(), 2, by=40, at_ms=NOW + 500)
-    assert one.merged_with(late).value(NOW + 1_200) == 40, "what ran out counts no more"
+    assert one.merged_with(late).value(NOW + 1_200) == 40, "expired parts no longer count"
     assert third.merged_with(counted(one, 1, at_ms=NOW + 600)).value(NOW + 600) == 4
 
 
@@ -126,7 +126,7 @@ def test_record_lifetime_covers_all_of_its_parts():
         == NOW + 9
     )
     assert counted(record, 9).invalid_up_to_version == parts[1].created_version, (
-        "the last of those that ran out"
+        "the version of the last expired part"
     )
 
 
@@ -203,7 +203,9 @@ def test_nodes_converge(steps):
     assert merged == three.merged_with(one).merged_with(two) == merged.merged_with(two)
     assert decode(encode(merged)) == merged
     body = encode(merged)
-    assert CODEC.merge(body, encode(two)) is body, "else nodes would tell each other for ever"
+    assert CODEC.merge(body, encode(two)) is body, (
+        "otherwise nodes would replicate the record endlessly"
+    )
     assert CODEC.is_valid_body(body)
 
 
@@ -233,7 +235,7 @@ def test_live_and_removed_records_have_separate_stamps():
     stamps = {
         CODEC.fingerprints(encode(each)) for each in (there, counted(there, 1), counted(there, 2))
     }
-    assert len(stamps) == 3, "and each count apart from the others"
+    assert len(stamps) == 3, "each counter state has its own fingerprint"
     assert CODEC.highest_version(encode(there)) == mark(NOW, 1)[0]
 
 

@@ -75,7 +75,7 @@ def test_entry_lifetimes(bench):
     bench.now_ms += 1
     found = [table.get(key) for key in ("ever", "brief", "given", "usual")]
     assert found == [1, None, None, 1]
-    assert not table.remove("brief"), "it has run out, though nobody has swept yet"
+    assert not table.remove("brief"), "the entry has expired, although it is not swept yet"
     bench.now_ms += 59_499
     assert table.increment("usual") == 2
     assert bench.sweep() == 2
@@ -85,7 +85,9 @@ def test_entry_lifetimes(bench):
     assert (bench.records.gauge_total, bench.records.expires_at(b"x\0ever")) == (1, NEVER_EXPIRES)
     table.remove("ever")
     assert bench.records.gauge_total == 0  # although a record still exists
-    assert bench.records.expires_at(b"x\0ever") == bench.now_ms + 600_000, "and is asked about then"
+    assert bench.records.expires_at(b"x\0ever") == bench.now_ms + 600_000, (
+        "the tombstone is checked again at that time"
+    )
     assert table.increment("usual") == 1
     table.set("replaced", 1, seconds=0)
     table.set("replaced", 1, seconds=5)
@@ -163,7 +165,7 @@ def test_write_is_retried_after_a_concurrent_change(bench):
     assert (ours.increment("a"), bench.table.get("a"), bench.records.gauge_total) == (10, 10, 1)
     parts = decode(bench.records.read(b"x\0a")).parts
     assert {part.created_version[1]: part.value for part in parts} == {1: 9, 2: 1}, (
-        "each node in its own"
+        "each node increments its own part"
     )
 
 
@@ -183,7 +185,7 @@ def test_corrupt_record_is_swept(bench):
     assert bench.sweep() == 1
     _, stamp = bench.records.read_with_commit_stamp(b"x\0whole")
     assert commit_with_eviction(bench.records, b"x\0whole", stamp, None, bench.counters), (
-        "as other nodes may ask"
+        "replication can still delete a record"
     )
     assert bench.records.count == 0
 
@@ -253,9 +255,13 @@ def test_key_value_and_lifetime_limits(bench):
     table.set(long + "2", 2)
     assert [table.get(long + "1"), table.get(long + "2"), table.get(long)] == [1, 2, None]
     digest = blake2b(f"{long}1".encode(), digest_size=16).digest()
-    assert bench.records.read(b"x\0" + long[:-16].encode() + digest), "so all nodes know it"
+    assert bench.records.read(b"x\0" + long[:-16].encode() + digest), (
+        "all nodes shorten the key in the same way"
+    )
     table.set(long, "v" * SCRIPT_VALUE_BYTES)
-    assert bench.records.read(b"x\0" + long.encode()), "that one is short enough"
+    assert bench.records.read(b"x\0" + long.encode()), (
+        "this key is short enough to be stored unchanged"
+    )
     for refused in ("ü" + "v" * (SCRIPT_VALUE_BYTES - 1), 2**62 + 1, -(2**62) - 1):
         with pytest.raises(ValueError, match="in a table"):
             table.set("a", refused)

@@ -51,7 +51,7 @@ def test_mysql_error_codes_are_classified(code, fault):
     assert (
         classify_database_error(DBAPIError("", {}, Exception("words")))
         is DatabaseErrorKind.STATEMENT
-    ), "of the driver"
+    ), "an error raised by the driver itself"
 
 
 @pytest.mark.parametrize(

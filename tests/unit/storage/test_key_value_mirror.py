@@ -262,7 +262,7 @@ def test_records_are_written_in_counted_batches_with_heartbeats(make_network, se
     other.mirror.poll_remote_changes()
     assert other.users() == {*USERS, "last"}
     other.lose_table()
-    assert other.mirror.reconcile_with_database() == 6, "contacts"
+    assert other.mirror.reconcile_with_database() == 6, "the result counts contacts"
     assert (other.counted["heartbeat"] >= 3, other.counted[ids.STORAGE_COMPARISONS]) == (True, 1)
     other.mirror.flush()
     other.table.commit(
@@ -358,7 +358,7 @@ def test_document_lists_contacts_and_their_expiry(tokyo):  # noqa: F811
     assert (b'"never"' in text, ends_at) == (True, 0)
     binding.flags = TOMBSTONE_FLAG
     _, text, ends_at = encode_location_document(encode([binding]), version, 7_200)
-    assert 7_200 <= ends_at < 10_800, "as long as a phone could have stayed"
+    assert 7_200 <= ends_at < 10_800, "kept for as long as the binding could have lasted"
     assert b'"contacts":{}' in text
 
 
@@ -399,7 +399,9 @@ def test_store_that_rejects_writes_is_down_until_a_write_succeeds(server, log, l
     assert (store.generation, store.told) == (1, None)
     store.is_cut = False
     store.run_operation(store.change_feed_end_position)
-    assert (store.generation, len(lines)) == (2, 1), "others may have been written to meanwhile"
+    assert (store.generation, len(lines)) == (2, 1), (
+        "another server may have been written to meanwhile"
+    )
     store.run_operation(store.compare_and_set, [])
     assert "database is up again database=redis://:***@memory" in lines[1]
     store.is_available = lambda: False
@@ -458,11 +460,11 @@ def test_store_is_not_queried_for_known_records(make_network, server):
     node = network.nodes[0]
     node.write(), network.register(node, "alice", True, "<sip:a@192.0.2.7>"), node.counted.clear()
     node.mirror.flush(), node.mirror.queue_changed_keys([ALICE]), node.write()
-    assert node.counted["heartbeat_only"] == 2, "one write, and the news"
+    assert node.counted["heartbeat_only"] == 2, "one write, and one read of the change feed"
     node.mirror.enter_standby(), node.mirror.reconcile_with_database(), node.finish_scan()
     put(server, contact(b"b", 9, 900), key=b"bob@example.com")
     assert node.mirror.reconcile_with_database() == 1, (
-        "it is the one in use again, and read at once"
+        "the store is active again, and is read at once"
     )
     put(server, contact(b"b", 5, -1, TOMBSTONE_FLAG), key=b"bob@example.com")
     assert node.mirror.reconcile_with_database() == 1

@@ -108,7 +108,7 @@ def test_database_normalization_is_not_a_change():
 def test_row_checksums_add_up_within_column_range_even_if_equal():
     assert [combine_checksums(5, 5), combine_checksums(MAX_BIGINT - 1, 3)] == [10, 2]
     assert row_checksum(["a"], ["\udcfe"]) != row_checksum(["a"], ["\udcff"]), (
-        "bytes that are no text"
+        "undecodable bytes affect the checksum"
     )
 
 

@@ -67,8 +67,10 @@ def test_more_documents_than_one_batch_are_written_scanned_and_announced(redis_s
 
     with open_redis_client(url) as client:
         own = client.connection
-        assert (own.socket_connect_timeout, own.socket_timeout) == (2, 4), "or it is taken for hung"
-        assert own.retry.get_retries() == 0, "another server may be there by then"
+        assert (own.socket_connect_timeout, own.socket_timeout) == (2, 4), (
+            "longer timeouts would look like a hung process"
+        )
+        assert own.retry.get_retries() == 0, "no retries, because a failover may have happened"
     store.close()
     wait_for(lambda: redis_server.run_admin_command("INFO")["connected_clients"] == 1)
     redis_server.run_admin_command("REPLICAOF", "127.0.0.1", redis_server.port)

@@ -100,10 +100,10 @@ def test_binding_round_trips_through_its_row(texts, q, number, flags, version):
     binding.modified = min(version // VERSIONS_PER_SECOND or 100, 2**32 - 1)
     binding.extensions = {b"since": b"99", texts[5][:255]: texts[6]}
     row = location_row(AOR, binding, 7, as_time)
-    assert "\0" not in "".join(json.loads(row["kv_store"]).values()), "OpenSIPS refuses it"
+    assert "\0" not in "".join(json.loads(row["kv_store"]).values()), "OpenSIPS rejects NUL"
     assert row["kv_store"].isascii()
     assert extract_opensips_data(row) == NO_OPENSIPS_DATA, (
-        "none of our keys passes for somebody else's"
+        "none of sipherd's keys is taken for OpenSIPS data"
     )
     for column, width in COLUMN_WIDTHS.items():
         assert row[column] is None or len(row[column]) <= width
@@ -145,7 +145,7 @@ def test_row_matches_the_opensips_format():
         "kv_store": '{"_v":"0000000000000005","_on":"2"}',
     }
     binding.methods = 2**32 - 2
-    assert location_row(AOR, binding, 7, as_time)["methods"] == 2**31 - 2, "the column has a sign"
+    assert location_row(AOR, binding, 7, as_time)["methods"] == 2**31 - 2, "the column is signed"
     columns = {name: location.c[name].type.length for name in COLUMN_WIDTHS}
     assert columns == {**COLUMN_WIDTHS, "contact": None}
 
@@ -338,7 +338,9 @@ def test_opensips_only_columns_are_preserved():
     assert json.loads(again["kv_store"])["color"] == 7
     assert reader().read_binding(again)[1].flags == BEHIND_NAT
     assert extract_opensips_data(again) == extract_opensips_data(row | theirs)
-    assert extract_opensips_data(row | {"flags": 4}).flags == 0, "which were ours in 0.1.0"
+    assert extract_opensips_data(row | {"flags": 4}).flags == 0, (
+        "sipherd 0.1.0 used these flags itself"
+    )
     for forget in (lambda: kept.discard_aor(AOR), lambda: kept.store_row(AOR, row)):
         kept.store_row(AOR, row | theirs)
         forget()
@@ -418,7 +420,7 @@ def test_value_that_a_column_would_alter_is_also_stored_in_kv_store(value, is_wh
     for column in (text, text.rstrip(" ")):
         assert reader().read_binding(row | {"user_agent": column})[1].user_agent == value
     assert "\\u0000" not in row["kv_store"]
-    assert '", "' not in row["kv_store"], "OpenSIPS writes it without blanks"
+    assert '", "' not in row["kv_store"], "OpenSIPS writes JSON without spaces"
 
 
 def test_a_phone_without_q_has_none_in_its_row():
@@ -506,7 +508,9 @@ def test_digest_covers_every_field_that_a_refresh_leaves_unchanged():
     removed.flags |= TOMBSTONE_FLAG
     seen.add(rest(removed))
     assert len(seen) == 2 + len(numbers) + len(texts)
-    assert static_fields_digest(encode([binding(), binding()])) == 0, "two rows take the long way"
+    assert static_fields_digest(encode([binding(), binding()])) == 0, (
+        "a record with two rows has no fast refresh"
+    )
     assert static_fields_digest(b"nonsense") == 0
 
 
@@ -588,7 +592,7 @@ def test_only_changed_bindings_are_written():
     second = differs(first.known_rows_after, bound(b"sip:1", 8), bound(b"sip:2", 9))
     assert second is not None
     assert [row["contact"] for row in second.rows_to_write] == ["sip:1"], (
-        "though another one is newer"
+        "written although another binding is newer"
     )
     assert second.rows_to_delete == {}
     assert (

@@ -118,7 +118,9 @@ def test_rejected_row_does_not_block_other_contacts(tmp_path):
     network.register(node, "alice", True, "<sip:bad@192.0.2.7>")
     assert contacts() == ["sip:bad@192.0.2.7"]
     network.register(node, "alice", False, "<sip:bad@192.0.2.7>")
-    assert node.mirror.rejected_writes == {refused, newest()}, "it would be back after a power cut"
+    assert node.mirror.rejected_writes == {refused, newest()}, (
+        "the binding would reappear after a power failure"
+    )
 
 
 @pytest.mark.parametrize(

@@ -85,7 +85,7 @@ def test_crlf_around_a_message_is_not_a_ping():
     assert framer.feed(b"\r\n") == []
     assert framer.extract_complete_message(MESSAGE, 0) is MESSAGE
     assert framer.feed(b"\r\n") == []
-    assert framer.extract_complete_message(b"\r\n" + MESSAGE, 0) is None, "the second is one"
+    assert framer.extract_complete_message(b"\r\n" + MESSAGE, 0) is None, "a double CRLF is a ping"
     assert framer.feed(b"\r\n" + KEEPALIVE_PING) == [KEEPALIVE_PING, KEEPALIVE_PING]
 
 
@@ -289,9 +289,9 @@ def test_invite_cancel_and_ack_are_paired_separately():
         kind = scan_headers(
             SipStreamFramer().extract_complete_message(before + message, len(before))
         ).method_kind
-        assert kind == pair(message)[1], "whatever has come before it"
+        assert kind == pair(message)[1], "regardless of the preceding bytes"
     first = answer.replace(b"CSeq: 1 CANCEL\r\n", b"").replace(b"Via", b"CSeq: 1 CANCEL\r\nVia")
-    assert pair(first) == pair(cancel), "headers may stand in any order"
+    assert pair(first) == pair(cancel), "header order does not matter"
     # the second Via's branch is not used
     for without in (b"", b", SIP/2.0/TCP 192.0.2.8;branch=z9hG4bKb"):
         data = HEAD + b"\r\n" + MESSAGE  # nor is that of a message in the body

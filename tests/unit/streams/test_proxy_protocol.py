@@ -36,7 +36,9 @@ def test_header_is_parsed_once_complete(header, named):
         assert parse_proxy_header(header[:end]) is None
     found = parse_proxy_header(header + b"OPTIONS sip:")
     assert found is not None
-    assert found == parse_proxy_header(header), "whoever is behind it may say nothing at first"
+    assert found == parse_proxy_header(header), (
+        "the client behind the proxy may send nothing at first"
+    )
     size, source = found
     assert size == len(header)
     assert (source.hostport if source else None) == named

@@ -93,7 +93,7 @@ def test_duplicate_request_is_stored_once():
     timers, said, held = repeating()
     hold(held, "phone", request("CANCEL", 3), 0.0)
     hold(held, "phone", BYE, 0.0)
-    assert held.cancel_count == 1, "so that an answer to it is not taken for another's"
+    assert held.cancel_count == 1, "counted so that its response is not matched to another request"
     answered(held, "phone", request("CANCEL", 3))
     assert (held.cancel_count, held.pending_count) == (0, 1)
     hold(held, "phone", BYE, 0.3)

@@ -116,7 +116,7 @@ def test_outgoing_connection_uses_a_running_streams_process() -> None:
     ]
     sender, asleep = StreamSender(streams), [each.inbox.request_wakeup() for each in mailboxes]
     sender.send_requests([(REQUEST, each, FIRST_STREAM_LISTENER, None) for each in called], [])
-    assert not any(each.inbox.is_empty for each in mailboxes), "two share the work"
+    assert not any(each.inbox.is_empty for each in mailboxes), "two processes share the load"
     sender.send_responses([])
     assert [is_readable(each.eventfd) for each in mailboxes] == asleep == [True, True]
 

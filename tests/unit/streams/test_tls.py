@@ -89,7 +89,7 @@ def test_request_and_response_over_tls(settings: TlsSettings) -> None:
         with socket.socket(fileno=os.dup(phone.fileno())) as below:
             below.sendall(b"\x17\x03\x03\0\x05hello")
         server.run_iterations()
-        assert not server.loop.connections, "somebody has written over it"
+        assert not server.loop.connections, "a corrupt TLS record closes the connection"
 
 
 @pytest.mark.parametrize("ciphers", ["AES256-SHA:@SECLEVEL=0", "ECDHE-RSA-AES128-SHA:@SECLEVEL=0"])
@@ -160,7 +160,7 @@ def test_non_tls_data_is_counted_and_closed(settings: TlsSettings) -> None:
             )
         assert server.counters.values[counters.STREAMS_GREETINGS_FAILED] == 1
         refused = call(server, client("aNULL:@SECLEVEL=0", ssl.TLSVersion.TLSv1_2))
-        assert refused.reason == "SSLV3_ALERT_HANDSHAKE_FAILURE", "who speaks TLS hears why"
+        assert refused.reason == "SSLV3_ALERT_HANDSHAKE_FAILURE", "a TLS client gets an alert"
 
 
 def greeted(
@@ -311,7 +311,9 @@ def test_outgoing_tls_verifies_the_server_name(directory: Path) -> None:
             server.run_iterations(1)
             trunk.run_iterations(1)
         ((caller, data),) = trunk.workers.messages
-        assert (caller.name, data) == (b"trunk.test", REQUEST % (1, 1)), "we prove who we are"
+        assert (caller.name, data) == (b"trunk.test", REQUEST % (1, 1)), (
+            "the outgoing connection presents a client certificate"
+        )
         assert server.workers.unsent == [REQUEST % (2, 2)]
         assert [each["reason"] for _, each in server.log.warnings] == ["CERTIFICATE_VERIFY_FAILED"]
         # The Contact has an IP address, which no certificate covers.
@@ -327,7 +329,9 @@ def test_outgoing_tls_verifies_the_server_name(directory: Path) -> None:
         trunk.send(from_ring(trunk.workers.messages[0][0]), REQUEST % (5, 5))
         trunk.run_iterations(), server.run_iterations()
         ((source, data),) = server.workers.messages
-        assert (data, source.name) == (REQUEST % (5, 5), b""), "it has not signed in"
+        assert (data, source.name) == (REQUEST % (5, 5), b""), (
+            "the peer presented no client certificate"
+        )
         with call(server, client()) as guest:  # an unauthenticated client could be any host there
             there = parse_address(b"127.0.0.1", guest.getsockname()[1])
             server.send(address_with_transport(there, TLS, 0, there.host), REQUEST % (6, 6))
@@ -432,7 +436,7 @@ def test_response_is_dropped_if_the_via_host_is_invalid_for_sni(
             {},
             [],
         )
-        assert server.log.warnings == [], "phones come and go"
+        assert server.log.warnings == [], "a disconnected phone is no reason for a warning"
 
 
 def test_close_during_our_handshake_returns_requests_at_once() -> None:
@@ -480,4 +484,6 @@ def test_partial_record_does_not_extend_the_message_timeout(settings: TlsSetting
             server.run_iterations(2)
         (connection,) = server.loop.connections.values()
         server.loop.timers.fire_due(server.loop.now + 4.5)
-        assert (server.loop.connections, connection.tls) == ({}, None), "nor is it kept"
+        assert (server.loop.connections, connection.tls) == ({}, None), (
+            "the TLS state is released too"
+        )

@@ -50,7 +50,7 @@ def test_request_and_response_over_websocket() -> None:
         server.send(from_ring(source), ANSWER % (1, 1))
         assert [event.data for event in browser.events()] == [(ANSWER % (1, 1)).decode()]
         server.send(from_ring(source), (ANSWER % (1, 1)).replace(b"OK", b"B\xf6b"))
-        assert b"B\xf6b" in browser.events()[0].data, "what is no UTF-8 goes as bytes"
+        assert b"B\xf6b" in browser.events()[0].data, "invalid UTF-8 is sent as a binary frame"
         browser.say(b"\r\n\r\n")
         assert [event.data for event in browser.events()] == ["\r\n"]
         browser.socket.close()
@@ -97,7 +97,7 @@ def test_incomplete_frame_times_out_with_going_away() -> None:
         server.loop.timers.fire_due(server.loop.now + 4.5)
         assert (slow.recv(99), server.loop.connections) == (b"\x88\x02\x03\xe9", {})
         assert [each.partial_message_bytes() for each in connections] == [0, 0], (
-            "timers remember them"
+            "buffers are released, because timers still reference the connections"
         )
         slow.close()
 

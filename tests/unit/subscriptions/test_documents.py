@@ -87,4 +87,6 @@ def test_notify_headers_match_subscription(event, left, kind, state):
     assert (way.next_hop, way.socket) == (b"sip:192.0.2.9;lr", watcher.socket)
     watcher.path = b""
     nearer = Notification(b"102@x", watcher, 7, left, b"")
-    assert nearer.routing(b"203.0.113.9:4000").next_hop == b"sip:203.0.113.9:4000", "behind a NAT"
+    assert nearer.routing(b"203.0.113.9:4000").next_hop == b"sip:203.0.113.9:4000", (
+        "the watcher is behind NAT"
+    )

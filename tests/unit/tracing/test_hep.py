@@ -22,7 +22,7 @@ def test_partial_and_oversized_messages_are_encoded():
     side = parse_address(b"192.0.2.1", 5060).sockaddr
     assert hep.read(encode_hep(side, side, False, 0, 1, b"BYE")).call_id == ""
     packet = encode_hep(side, side, False, 0, 1, INVITE + b"x" * 70_000)
-    assert len(packet) == 65_507, "as many as a datagram holds"
+    assert len(packet) == 65_507, "truncated to the largest datagram"
     assert hep.read(packet).message.startswith(INVITE)
     packet = encode_hep(side, side, False, 0, 1, INVITE.replace(b"call-1", b"c" * 65_400))
     assert (len(packet), hep.read(packet).call_id) == (65_507, "c" * 255)

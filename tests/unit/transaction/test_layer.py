@@ -234,7 +234,7 @@ def test_timer_k_absorbs_late_responses(status, rings):
     bench.advance_to(5)
     assert bench.empty
     assert bench.user.notes == [*[("100", 0.0)] * rings, (str(status), 0.0)]
-    assert bench.sent == [request("MESSAGE").data], "and no ACK"
+    assert bench.sent == [request("MESSAGE").data], "no ACK is sent"
 
 
 def test_timer_g_retransmits_a_failure_and_timer_h_ends_it():
@@ -348,7 +348,7 @@ def test_timer_j_resends_the_last_response(status, rings):
     said = [answer(each, "MESSAGE").data for each in (100, status)]
     assert bench.sent == said[:1] * 2 * rings + said[1:] * 3
     assert tallies(bench) == {TransactionStat.COMPLETED_BY_CLASS + status // 100: 1}, (
-        "no timer of ours has repeated it"
+        "no timer has retransmitted the response"
     )
     bench.advance_to(32)
     assert bench.empty
@@ -380,7 +380,9 @@ def test_nothing_is_retransmitted_over_tcp(method):
     assert bench.advance_to(100) == []
     assert bench.empty
     lags = [now for what, now in bench.user.notes if what == "lagging"]
-    assert lags == ([] if method == "INVITE" else E[2:]), "RFC 4320: who waits has to know"
+    assert lags == ([] if method == "INVITE" else E[2:]), (
+        "RFC 4320: the transaction user must learn of the delay"
+    )
 
 
 def test_response_to_the_worker_itself_bypasses_the_socket():
@@ -438,7 +440,7 @@ def test_a_transport_failure_is_reported_once(method, heard, told):
     bench.layer.run_transition(client, TRANSPORT_ERROR, None, 0.0)
     bench.layer.run_transition(client, TRANSPORT_ERROR, None, 0.0)
     assert bench.user.notes == [(each, 0.0) for each in told]
-    assert tallies(bench) == {}, "it has not been silent"
+    assert tallies(bench) == {}, "a transport error is not counted as a timeout"
     assert bench.empty
     assert bench.advance_to(100) == []
 

@@ -140,7 +140,7 @@ def test_failed_authentication_is_logged(here: AuthWorld) -> None:
         {**who, "user": b"alice@else.example", "reason": "no such user"},
     ]
     assert here.count("sipherd:refusals_password") == 3
-    assert noted == 3 * [PHONE.host.decode()], "who does it too often is banned"
+    assert noted == 3 * [PHONE.host.decode()], "failures count towards a ban"
 
 
 def test_forbidden_relay_attempt_is_logged(here: AuthWorld) -> None:
@@ -355,7 +355,7 @@ def test_user_may_register_own_aliases_and_uris(here: AuthWorld, alice: Phone) -
     here.wait(4)
     asked = len(here.database.asked)
     assert alice.send(headers=alice.answering(challenge, nc=9), to=b"sip:sales@example.com")
-    assert len(here.database.asked) == asked, "what is known of names holds for longer"
+    assert len(here.database.asked) == asked, "alias results are cached for longer"
 
 
 def test_digest_username_may_include_domain(here: AuthWorld, alice: Phone) -> None:
@@ -514,7 +514,9 @@ def test_ha1_columns_work_like_plaintext_password(tmp_path: Path) -> None:
     bob = Phone(here, b"bob", b"builder")
     (answer,) = bob.send(headers=bob.answering(bob.asked()[0]))
     assert here.count("sipherd:auth_no_hash") == 1
-    assert "login refused" not in [event for _, event, _ in here.log.events], "nobody guesses"
+    assert "login refused" not in [event for _, event, _ in here.log.events], (
+        "a missing hash is not logged as a wrong password"
+    )
     (weaker,) = challenges(answer)  # the user may have the other hash
     assert (weaker.algorithm, weaker.stale) == (b"MD5", True)
     assert bob.send(headers=bob.answering(weaker))[0].status == 200
@@ -523,11 +525,15 @@ def test_ha1_columns_work_like_plaintext_password(tmp_path: Path) -> None:
     assert [each._replace(nonce=weaker.nonce) for each in challenges(answer)] == [weaker]
     (answer,) = carol.send(headers=carol.answering(challenges(answer)[0]))
     assert [each.stale for each in challenges(answer)] == [False, False]
-    assert here.count("sipherd:auth_no_hash") == 1, "who does not exist lacks none"
+    assert here.count("sipherd:auth_no_hash") == 1, (
+        "an unknown user does not count as a missing hash"
+    )
     here.wait(4)
     asked = len(here.database.asked)
     assert bob.register() == 401
-    assert len(here.database.asked) == asked, "it is known that he has the other hash"
+    assert len(here.database.asked) == asked, (
+        "the cache knows that the user has only the other hash"
+    )
 
 
 def test_placeholder_for_missing_hash_never_authenticates(tmp_path: Path) -> None:
@@ -569,7 +575,7 @@ def test_user_with_empty_password_cannot_authenticate(here: AuthWorld) -> None:
     here.wait(4)
     carol = Phone(here, b"carol", b"christmas")
     carol.call_id = b"another"
-    assert carol.register() == 200, "her first one holds at once"
+    assert carol.register() == 200, "her first password takes effect at once"
 
 
 @pytest.mark.parametrize("seconds", [500, 10_000])  # within the cache TTL, and after it
@@ -607,7 +613,7 @@ def test_hanging_database_yields_503_for_uncached_user_after_2_seconds(
     assert here.auth.user_lookup.waiters == {}
     bob = Phone(here, b"bob", b"builder")
     bob.call_id = b"bob"
-    assert bob.register() == 503, "at once: for a second nobody else tries"
+    assert bob.register() == 503, "fails at once, because no query is tried for a second"
 
 
 def test_password_change_is_noticed_by_cache_refresh(here: AuthWorld, alice: Phone) -> None:
@@ -649,7 +655,7 @@ def test_policy_may_resolve_alias_and_challenge_any_request(tmp_path: Path) -> N
     assert seen == [(True, b"sip:A%20lice@example.com"), *others]
     for uri in (b"sip:example.com", b"tel:+4930"):
         zoe.send(b"MESSAGE", uri=uri)
-    assert len(here.database.asked) == 3, "those are nobody's alias"
+    assert len(here.database.asked) == 3, "URIs without a user cause no alias query"
     here.database.aliases[b"odd", b"example.org"] = (b"bob", b"example.com\r\nX: y")
     assert (zoe.send(b"MESSAGE", uri=b"sip:odd@example.org")[0].status, len(seen)) == (400, 5)
 
@@ -664,7 +670,7 @@ def test_only_algorithms_with_stored_hashes_are_offered(tmp_path: Path) -> None:
         here.auth.set_available_hashes((True, has_sha, False))
         assert [challenge.algorithm for challenge in alice.asked()] == names
     here.auth.set_available_hashes((False, False, False))
-    assert len(alice.asked()) == 2, "nobody is there yet"
+    assert len(alice.asked()) == 2, "with no users yet, all algorithms are offered"
     here.worker.features[
         PolicyServices
     ].find_password = here.auth.set_available_hashes  # a password callback supports all algorithms
@@ -723,10 +729,12 @@ def test_failed_identity_lookup_gets_503(
     here.database.refuses = {failing_user}
     line = alice.answering(alice.asked(to=b"sip:sales@example.com")[0])
     (answer,) = alice.send(headers=line, to=b"sip:sales@example.com")
-    assert answer.status == 503, "and not 403, by which a phone gives up"
+    assert answer.status == 503, "not 403, after which a phone stops retrying"
     assert answer.named(b"Retry-After") == [b"5"]
     assert here.count("sipherd:auth_unavailable") == 1
-    assert (here.count("sipherd:auth_accepted"), here.location.count) == (1, 1), "the first alone"
+    assert (here.count("sipherd:auth_accepted"), here.location.count) == (1, 1), (
+        "only the first REGISTER was accepted"
+    )
 
 
 def test_no_capacity_to_wait_for_password_query_gets_503(tmp_path: Path) -> None:
@@ -751,7 +759,7 @@ def test_no_capacity_to_wait_for_alias_query_gets_503(tmp_path: Path) -> None:
     line = alice.answering(alice.asked(to=sales)[0])
     assert bob.send(headers=bob.answering(bob.asked()[0])) == []
     assert [message.status for message in alice.send(headers=line, to=sales)] == [503]
-    assert len(here.database.open) == 1, "nobody asks for what nobody waits for"
+    assert len(here.database.open) == 1, "no query is sent for a request that cannot wait"
 
 
 def test_policy_sends_challenge_itself(tmp_path: Path) -> None:

@@ -87,7 +87,7 @@ def test_each_header_variant_gets_same_response_on_both_paths(path_pair, offer, 
     line = path_pair.phone.answering(path_pair.offers[offer])
     statuses = [path_pair.same(line.replace(old, new, 1)) for _ in range(2)]
     if old == new:
-        assert statuses == [200, 401], "the second time it is a replay"
+        assert statuses == [200, 401], "the second request is a replay"
 
 
 @pytest.mark.parametrize("offer", [0, 1])

@@ -90,7 +90,7 @@ def test_retransmission_hash_cannot_be_forged_without_secret():
     here, there = b"192.0.2.1:5060", b"192.0.2.2:5060"
     twin = nonces(1).retransmission_hash(b"REGISTER", here)
     assert nonces(2).retransmission_hash(b"REGISTER", here) == twin, (
-        "any worker has to know it again"
+        "every worker must compute the same hash"
     )
     others = {
         nonces(1, SECRET + b"!").retransmission_hash(b"REGISTER", here),

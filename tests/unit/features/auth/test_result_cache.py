@@ -54,7 +54,7 @@ def test_negative_entries_leave_capacity_for_real_users(cache):
     assert cache.get_result(b"bob").state == RESULT_FOUND
     for n in range(CAPACITY):
         cache.invalidate(b"nobody %d" % n)
-    assert cache.store_result(b"nobody", RESULT_NOT_FOUND, b"", NOW + 1), "there is room again"
+    assert cache.store_result(b"nobody", RESULT_NOT_FOUND, b"", NOW + 1), "capacity is free again"
 
 
 def test_real_users_do_not_reduce_negative_entry_quota(cache):
@@ -74,7 +74,7 @@ def test_deleted_user_loses_cached_password_even_if_quota_is_full(cache):
 
 def test_concurrently_written_entry_is_still_replaced(cache):
     """Otherwise a password that an operator has flushed would stay valid."""
-    assert not cache.invalidate(b"bob"), "there is nothing to forget"
+    assert not cache.invalidate(b"bob"), "there is no entry to invalidate"
     for times, is_done in ((4, True), (5, False)):
         cache.table.times = times
         assert cache.store_result(b"bob", RESULT_FOUND, b"his hashes", NOW) == is_done
@@ -120,7 +120,9 @@ def test_usable_entry_does_not_expire_from_table(cache):
         assert cache.table.expires_at(b"eve") == NOW + seconds
     assert cache.claim_query(b"carol", cache.get_result(b"carol"), NOW)
     assert [cache.table.expires_at(name) - NOW for name in (b"bob", b"carol")] == [86_400, 3]
-    assert cache.table.gauge_total == 2, "a name that is being asked for may be invented too"
+    assert cache.table.gauge_total == 2, (
+        "a pending query counts too, because its name may be made up"
+    )
 
 
 def test_corrupt_entry_is_treated_as_missing(cache):

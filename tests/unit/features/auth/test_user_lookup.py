@@ -127,7 +127,7 @@ def test_worker_that_times_out_reports_outage_to_others(workers):
     first.wait(1)
     assert Phone(first, b"bob", b"builder").register() == 200
     pass_on(first, second)
-    assert not second.auth.user_lookup.is_db_down, "and that it answers again"
+    assert not second.auth.user_lookup.is_db_down, "the recovery is reported too"
 
 
 def test_negative_result_and_failure_are_shared_between_workers(workers):
@@ -196,9 +196,9 @@ def test_failed_statement_affects_only_its_user(workers):
     assert not second.auth.user_lookup.is_db_down
     second.auth.user_lookup.mark_db_down()
     second.auth.user_lookup.on_worker_notification(first.notifications[0])
-    assert not second.auth.user_lookup.is_db_down, "who refuses is there"
+    assert not second.auth.user_lookup.is_db_down, "a database that returns an error is up"
     second.database.users[b"carol"] = b"christmas"
-    assert Phone(second, b"carol", b"christmas").register() == 200, "and can be asked at once"
+    assert Phone(second, b"carol", b"christmas").register() == 200, "it is queried again at once"
 
 
 def test_only_first_cached_user_waits_for_hanging_database(workers):
@@ -218,7 +218,9 @@ def test_only_first_cached_user_waits_for_hanging_database(workers):
         first.wait(1)
         for phone in (alice, bob):
             assert phone.send(headers=phone.answering(given[phone], nc=nc))[0].status == 200
-    assert {fields[0] for _, fields in first.database.asked[asked:]} == {b"alice"}, "one asks"
+    assert {fields[0] for _, fields in first.database.asked[asked:]} == {b"alice"}, (
+        "only one user's query is sent"
+    )
     first.database.answer()
     assert not first.auth.user_lookup.is_db_down
 
@@ -256,14 +258,14 @@ def test_slow_database_is_not_down_and_late_results_are_used(workers):
     assert not first.auth.user_lookup.is_db_down
     assert not second.auth.user_lookup.is_db_down
     second.auth.user_lookup.mark_db_down(), pass_on(first, second)
-    assert second.auth.user_lookup.is_db_down, "nor is silence a sign that it is back"
+    assert second.auth.user_lookup.is_db_down, "a timeout does not mark the database as up"
     second.auth.user_lookup.mark_db_up()
     first.database.answer()
     for world in workers:
         alice = Phone(world, b"alice", b"wonderland")
         alice.call_id = b"again"
         assert alice.register() == 200
-    assert len(first.database.asked) == 2, "bob, and alice once"
+    assert len(first.database.asked) == 2, "one query for Bob and one for Alice"
 
 
 def test_database_counts_as_slow_not_down_while_it_responds(workers):

@@ -86,7 +86,9 @@ def test_music_ends_with_call_while_target_is_still_ringing(tmp_path):
     harness.answer(harness.media, MUSIC)
     harness.answer(harness.third, status=180)
     harness.turn(6)
-    assert harness.new_methods(harness.media) == ["INVITE", "ACK"], "the limit is for an open offer"
+    assert harness.new_methods(harness.media) == ["INVITE", "ACK"], (
+        "the timeout applies only to a pending offer"
+    )
     harness.send(harness.carrier, harness.carrier.in_dialog("BYE"))
     assert [harness.new_methods(phone)[-1] for phone in (harness.media, harness.third)] == [
         "BYE",
@@ -169,7 +171,7 @@ def test_media_server_2xx_without_sdp_gets_bye(tmp_path):
     harness.answer(harness.media)
     assert harness.new_methods(harness.media) == ["INVITE", "ACK", "BYE"]
     harness.send(harness.media, harness.media.sent_before("200")), harness.turn()
-    assert harness.new_methods(harness.media) == ["ACK"], "it was lost"
+    assert harness.new_methods(harness.media) == ["ACK"], "the first ACK was lost"
     assert media_of(harness.carrier.last("ACK").body) == media_of(inactive_sdp(CARRIER.encode()))
 
 

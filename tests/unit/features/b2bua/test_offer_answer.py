@@ -144,7 +144,7 @@ def test_target_that_rejects_changed_port_gets_bye(tmp_path):
     harness.answer(harness.third, THIRD)
     harness.answer(harness.carrier, build_sdp(4002, "0"))
     (answer,) = harness.send(harness.third, harness.third.in_dialog("INVITE"))[-1:]
-    assert answer.status == 491, "ours has not been refused"
+    assert answer.status == 491, "the server's own re-INVITE is still pending"
     harness.answer(harness.third, status=488)
     assert harness.third.last("BYE")
     assert b"488" in harness.second.last("NOTIFY").body
@@ -194,7 +194,7 @@ def test_offer_of_target_goes_first_after_glare(tmp_path, policy):
     harness.new_methods(carrier)
     harness.send(third, third.in_dialog("INFO"))
     assert harness.send(carrier, carrier.in_dialog("UPDATE"))[-1].status == 491
-    assert harness.new_methods(carrier) == [], "nothing else joins them"
+    assert harness.new_methods(carrier) == [], "no other request is forwarded between the legs"
     harness.send(third, third.in_dialog("INVITE", headers=SDP, body=build_sdp(6002, "0")))
     assert media_of(carrier.last("INVITE").body) == media_of(build_sdp(6002, "0"))
     harness.answer(carrier, build_sdp(4002))
@@ -243,7 +243,9 @@ def test_rejected_stream_matches_only_if_target_also_rejected_it(chosen, same):
     texts = (build_sdp(4000) + video % 0, CARRIER + video % 7000, THIRD + video % chosen)
     assert is_sdp_compatible(*(each.encode() for each in texts)) == same
     more = (each + video % port for each, port in zip(texts, (8002, 8000, 9000), strict=True))
-    assert not is_sdp_compatible(*(each.encode() for each in more)), "the next one has moved"
+    assert not is_sdp_compatible(*(each.encode() for each in more)), (
+        "the port of the next stream has changed"
+    )
 
 
 def test_replacement_worker_delivers_answer_to_offer(tmp_path):
@@ -325,7 +327,7 @@ def test_transfer_fails_if_transferee_gives_no_offer_or_answer(tmp_path, policy,
     assert harness.new_methods(harness.third) == ["ACK", "BYE"]
     told = 488 if status == 200 else status
     assert b" %d " % told in harness.second.last("NOTIFY").body
-    assert harness.new_methods(harness.carrier) == ["INVITE", "ACK"], "a refusal makes no offer"
+    assert harness.new_methods(harness.carrier) == ["INVITE", "ACK"], "a rejection carries no offer"
     assert harness.new_methods(harness.second) == ["NOTIFY"]
     harness.send(harness.carrier, harness.carrier.in_dialog("INFO"))
     assert harness.new_methods(harness.second)[-1] == "INFO"

@@ -55,7 +55,9 @@ def test_incompatible_sdp_is_renegotiated(tmp_path, said, own):
     desk, carrier = harness.desk, harness.carrier
     answer = desk.final_response().body
     assert parse_sdp(answer).streams[0].port == 9
-    assert (b"a=inactive" in answer) == ("sendonly" in own), "else it would sound like a hold"
+    assert (b"a=inactive" in answer) == ("sendonly" in own), (
+        "otherwise the retriever would take it for hold"
+    )
     assert (harness.asked(desk), harness.asked(carrier)) == (["INVITE"], [])
     harness.answer(desk, OWN)
     harness.answer(carrier, CARRIER)

@@ -39,7 +39,9 @@ def test_transferor_authenticates_and_is_billed(tmp_path, home):
     call.kit.world.start_worker()
     call.kit.world.bridge_manager.sender.run_due_actions(call.records()[0].key)
     assert str(call.kit.advance(0)[-1]) == str(invite)
-    assert call.records()[-1].forwarded_by == b"alice@example.com", "for the next worker as well"
+    assert call.records()[-1].forwarded_by == b"alice@example.com", (
+        "stored for a restarted worker too"
+    )
 
 
 def test_digest_uri_of_proxy_is_rejected_without_topology_hiding():
@@ -76,7 +78,9 @@ def test_second_refer_during_transfer_gets_491():
         for number, user in enumerate(("carol", "bob"), 10)
     ]
     assert statuses == [202, 491]
-    assert call.refer("sip:bob@example.com", 12)[0].message.status == 407, "she has to log in"
+    assert call.refer("sip:bob@example.com", 12)[0].message.status == 407, (
+        "the transferor has to authenticate"
+    )
 
 
 @pytest.mark.parametrize("to", ["mailto:carol@example.com", "sip:carol@example.com;method=BYE"])

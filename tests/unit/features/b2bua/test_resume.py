@@ -160,7 +160,7 @@ def test_leg_claimed_by_one_transfer_is_denied_to_another():
     )
     assert request_target_offer(bridge_manager, b"a call", transfer_state, b"", b"")
     assert request_target_offer(bridge_manager, b"a call", transfer_state, b"", b""), (
-        "its worker has died"
+        "the same transfer may claim it again after a worker crash"
     )
     assert not request_target_offer(bridge_manager, b"another call", transfer_state, b"", b"")
     assert bridge_manager.load_dialog(before.key).edit_record(
@@ -278,7 +278,7 @@ def test_second_party_is_not_called_if_first_does_not_answer(status, heard):
     assert [each.message.method for each in again] == ["ACK"]
     kit.advance(10)
     assert status == 200 or kit.world.remaining_state()[0] == servers, (
-        "our own INVITE has had its ACK"
+        "the locally generated INVITE has been acknowledged"
     )
 
 

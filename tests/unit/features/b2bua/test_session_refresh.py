@@ -137,7 +137,9 @@ def test_refresh_uses_latest_sdp_when_due_unless_hung_up(tmp_path):
     ]
     assert due_refresh_sdp(record, replace(transfer_state, bye_pending=1), due) == b""
     record.session_timers = record.session_timers.replace(b"INVITE", b"UPDATE")
-    assert due_refresh_sdp(record, transfer_state, due) == b"", "he takes an UPDATE"
+    assert due_refresh_sdp(record, transfer_state, due) == b"", (
+        "the party is refreshed by UPDATE, which needs no SDP"
+    )
 
 
 def test_media_server_and_target_wait_for_pending_refresh(tmp_path):

@@ -64,11 +64,11 @@ def test_blf_follows_call_from_ringing_to_end(harness):
     callee = harness.phones["102"]
     harness.send(callee, callee.register("0")), harness.turn(1)
     assert active_blf_states(harness) == {"101": "confirmed", "102": "confirmed"}, (
-        "though it has left"
+        "although the callee has unregistered"
     )
     hang_up(harness, "101", "102")
     assert active_blf_states(harness) == {}
-    assert not harness.notifier.user_calls._calls_by_party, "nothing is kept of what is over"
+    assert not harness.notifier.user_calls._calls_by_party, "no state is kept for ended calls"
 
 
 @pytest.mark.parametrize("contact", ["", "sip:line1@192.0.2.77"])
@@ -192,7 +192,7 @@ def test_notifies_are_limited_to_one_per_second_and_last_state_is_sent(harness):
         caller, callee = harness.phones["101"], harness.phones["102"]
         harness.send(callee, callee.reply(486, "INVITE"))
         harness.turn(0.1)
-    assert len(watcher.notified) - before == 2, "one of each user"
+    assert len(watcher.notified) - before == 2, "one NOTIFY per watched user"
     harness.turn(1)
     assert len(watcher.notified) - before == 4
     assert active_blf_states(harness) == {}
@@ -287,8 +287,8 @@ def test_final_notify_is_sent_once(harness, by):
     assert told.named(b"Subscription-State") == [b"terminated;reason=timeout"]
     before = len(watcher.notified)
     ring(harness, "101", "102")
-    assert len(watcher.notified) == before + 1, "of 101 alone"
-    assert harness.subscribe("103", "102").status == 481, "and so it begins anew"
+    assert len(watcher.notified) == before + 1, "only the NOTIFY about 101"
+    assert harness.subscribe("103", "102").status == 481, "the 481 makes the phone subscribe again"
 
 
 @pytest.mark.parametrize(
@@ -340,7 +340,7 @@ def test_notify_waits_for_response_to_previous_one(harness, status):
     answer(harness, "101", "102")
     hang_up(harness, "101", "102")
     told = {(each.from_uri, each.cseq) for each in watcher.received if each.method == "NOTIFY"}
-    assert len(told) == 4, "two when it subscribed, and the first news of each"
+    assert len(told) == 4, "two initial NOTIFYs, and the first change for each subscription"
     harness.turn(9)  # a watcher that has responded before gets a longer timeout
     watcher.status = status
     harness.turn(5)
@@ -449,7 +449,7 @@ def test_blf_for_alias_follows_its_user(known):
     ring(known, "101", "102")
     assert known.phones["101"].blf_states == {"reception": "early"}
     assert b'entity="sip:reception@example.com"' in known.phones["101"].notified[-1].body
-    assert known.subscribe("101", "reception").status == 200, "a refresh finds it as well"
+    assert known.subscribe("101", "reception").status == 200, "a refresh resolves the alias too"
 
 
 def test_anonymous_caller_is_shown_as_busy(known):
@@ -687,7 +687,7 @@ def test_node_sends_pending_notifies_after_failover(harness):
     told = {name: len(phone.notified) for name, phone in harness.phones.items()}
     harness.turn(10)
     again = {name: len(phone.notified) - told[name] for name, phone in harness.phones.items()}
-    assert again == {"101": 0, "102": 0, "103": 0}, "a process that begins anew takes its time"
+    assert again == {"101": 0, "102": 0, "103": 0}, "a restarted process delays its NOTIFYs"
 
 
 @pytest.mark.parametrize("acts", [True, False])
@@ -718,7 +718,9 @@ def test_call_whose_bye_was_lost_with_its_node_is_cleared_by_ping(harness, calle
     ring(harness, "101", "102")
     answer(harness, "101", "102")
     ring(harness, "103", "101")
-    assert active_blf_states(harness)["101"] == "early", "what rings could be taken"
+    assert active_blf_states(harness)["101"] == "early", (
+        "a ringing call is shown, because it can be picked up"
+    )
     harness.notifier.probe_watched_calls()
     harness.works = False
     harness.turn(0.1)
@@ -757,7 +759,7 @@ def test_call_pickup_with_feature_code(tmp_path):
     harness = Harness(tmp_path, "101", "102", "103", policy=with_a_code)
     caller, taker = harness.phones["101"], harness.phones["103"]
     code = taker.request("INVITE", "sip:*8102@example.com")
-    assert harness.send(taker, code)[-1].status == 404, "nothing rings"
+    assert harness.send(taker, code)[-1].status == 404, "no call is ringing"
     ring(harness, "101", "102")
     first = parse(caller.history[-1])
     harness.send(taker, taker.request("INVITE", "sip:*8102@example.com"))

@@ -57,7 +57,7 @@ def test_watchers_with_same_private_contact_do_not_replace_each_other(harness):
         assert harness.subscribe(name, "102", **private).status == 200
     harness.turn(1)
     assert (len(harness.phones["101"].notified), len(home.notified)) == (1, 1)
-    assert harness.subscribe("101", "102").status == 200, "it is still known"
+    assert harness.subscribe("101", "102").status == 200, "the first subscription still exists"
 
 
 def test_notify_is_sent_from_listener_of_subscribe(tmp_path):
@@ -131,13 +131,15 @@ def test_watcher_over_subscription_limit_gets_503(harness):
     harness.notifying.set_watchers_at_limit(encode_pairs([(b"", b"101@example.com")]))
     answer = harness.subscribe("101", "103")
     assert (answer.status, answer.named(b"Retry-After")) == (503, [b"60"])
-    assert harness.subscribe("101", "102").status == 200, "what he has goes on"
+    assert harness.subscribe("101", "102").status == 200, (
+        "existing subscriptions can still be refreshed"
+    )
     assert harness.subscribe("103", "102").status == 200
     assert harness.world.count("sipherd:subscriptions_refused") == 1
     (said,) = [each for _, event, each in harness.world.log.events if "rejected" in event]
     assert str(said.pop("reason")) == "the subscriber has reached the limit of 1000 subscriptions"
     harness.notifying.set_watchers_at_limit(encode_pairs([]))
-    assert harness.subscribe("101", "103").status == 200, "he has given some up"
+    assert harness.subscribe("101", "103").status == 200, "the watcher is below the limit again"
     who = {"watcher": b"sip:101@example.com", "source": b"192.0.2.1"}
     assert said == {"watched": b"103@example.com", **who}
 

@@ -80,7 +80,9 @@ def test_node_that_missed_the_response_withdraws_silently(
     flow.run([f"reply {name} 487" for name in cancelled.split()])
     assert all("CANCEL" in line for line in flow.wait("200"))
     assert (flow.run(["records"]), flow.world.remaining_state()) == (record, (0, 0, 0))
-    assert [event for _, event, _ in flow.world.log.events] == ["over"], "its policy is let go"
+    assert [event for _, event, _ in flow.world.log.events] == ["over"], (
+        "the waiting policy is resumed"
+    )
 
 
 def test_node_with_only_failures_withdraws_while_phone_rings_elsewhere(tmp_path):

@@ -79,12 +79,14 @@ def test_policy_sets_dialog_lifetime(tmp_path: Path, steps: list[str]) -> None:
     kit = with_policy(tmp_path, policy, profiles=["caller"])
     kit.world.worker.features[CallTracker].stores_sdp = True  # the record then stores more fields
     invite = kit.request("INVITE", "sip:bob@192.0.2.2")[-1]
-    assert invite.header("Record-Route"), "or its BYE would not come by us"
+    assert invite.header("Record-Route"), "otherwise the BYE would bypass the server"
     kit.answer(invite, 200)
     (record,) = records(kit.world.dialog_table)
     assert (record.timeout_at, record.sharing_tag) == (kit.world.worker.wall + 60, b"east")
     assert record.flags & OPTIONS_PING_FLAGS == OPTIONS_PING_FLAGS
-    assert not record.callees[0].flags & LEG_NOT_REGISTERED, "it went where it came for"
+    assert not record.callees[0].flags & LEG_NOT_REGISTERED, (
+        "the call went to its original Request-URI"
+    )
 
 
 def test_dialog_may_be_created_on_second_relay(tmp_path: Path) -> None:
@@ -499,7 +501,9 @@ def test_party_without_stored_contact_gets_no_bye(tmp_path: Path) -> None:
     flow.run(["world dialogs=99 policy=validating", "registered alice 192.0.2.1:5060"])
     flow.run(["registered bob 192.0.2.2:5060", "invite alice bob"])
     flow.run([f"reply bob 200 contact=sip:{'b' * 600}@192.0.2.2", "ack alice"])
-    assert flow.run(["dialog alice UPDATE"])[0].startswith("bob <- UPDATE sip:bbb"), "as it came"
+    assert flow.run(["dialog alice UPDATE"])[0].startswith("bob <- UPDATE sip:bbb"), (
+        "forwarded with its Request-URI unchanged"
+    )
     flow.run(["end alice-2", "sweep", "reply alice 200 BYE", "wait 5", "sweep"])
     assert records(flow.world.dialog_table) == []
 

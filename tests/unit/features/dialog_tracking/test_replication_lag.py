@@ -228,4 +228,4 @@ def test_other_requests_do_not_imply_call_was_answered(tmp_path):
     flow.run(["ack alice", "elsewhere", "dialog alice INFO", "dialog bob UPDATE"])
     assert callees(flow) == []
     flow.run(["end x", "sweep", "again alice ACK"])
-    assert callees(flow) == [], "nor does anything in a call that is over"
+    assert callees(flow) == [], "an ACK in an ended call does not imply an answer either"

@@ -151,7 +151,9 @@ def test_names_are_resolved_in_batches_of_100(tmp_path):
         assert len(asked) == len({*asked}) == so_far
     node.reload()
     node.known()
-    assert asked[130:] == [b"north.example.net"], "and for those of earlier gateways no longer"
+    assert asked[130:] == [b"north.example.net"], (
+        "the names of removed gateways are no longer resolved"
+    )
 
 
 def test_gateways_at_one_address_are_matched_by_listener_then_port():
@@ -182,7 +184,9 @@ def test_moving_a_gateway_keeps_others_at_its_old_address():
     sources = GatewaySources()
     for gateway in (one, other, one):
         sources.set_addresses(gateway, (NORTH,))
-    assert sources.find_gateway(NORTH, b"") is one, "however often the DNS says the same"
+    assert sources.find_gateway(NORTH, b"") is one, (
+        "an unchanged DNS result keeps the first gateway"
+    )
     sources.set_addresses(one, (MOVED,))
     assert [sources.find_gateway(at, b"") for at in (NORTH, MOVED)] == [other, one]
 
@@ -200,7 +204,7 @@ def test_reload_with_unchanged_gateways_does_not_rebuild_them():
 
     assert look(["north", "south"])
     assert not look(["north", "south"])
-    assert look(["south", "north"]), "the order decides who is first"
+    assert look(["south", "north"]), "the order of gateways is significant"
 
 
 def test_new_route_snapshot_is_loaded_once_and_only_when_readable(tmp_path):
@@ -210,7 +214,7 @@ def test_new_route_snapshot_is_loaded_once_and_only_when_readable(tmp_path):
     table.snapshot_generation = 1
     assert not source.reload_if_changed(SETS)
     assert (source.reload_if_changed({}), source.gateway_sets) == (True, {}), (
-        "a reload does not wait for it"
+        "a reload does not wait for the snapshot"
     )
     RouteTable.create_table_file(str(gateway_snapshot_path(tmp_path, 1)), {}, 0, b"{}")
     assert [source.reload_if_changed(SETS) for _ in range(2)] == [True, False]
@@ -218,7 +222,7 @@ def test_new_route_snapshot_is_loaded_once_and_only_when_readable(tmp_path):
     assert not source.reload_if_changed(SETS)
     RouteTable.create_table_file(str(gateway_snapshot_path(tmp_path, 2)), {}, 0, b'{"users": {}}')
     assert (source.reload_if_changed(SETS), source.table_data) == (True, {"users": {}}), (
-        "it is tried again"
+        "loading is retried"
     )
 
 

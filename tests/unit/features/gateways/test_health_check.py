@@ -90,7 +90,7 @@ def test_any_response_but_503_counts_as_up(tmp_path, status, misses):
     )
     assert table.read_u64(table.find_row(b"north"), LAST_RESPONSE_AT) == (0 if misses else now_ms)
     probed.kit.advance(40)
-    assert probed.state(CONSECUTIVE_TIMEOUTS) == misses, "it counts once"
+    assert probed.state(CONSECUTIVE_TIMEOUTS) == misses, "a failed ping is counted once"
 
 
 def test_gateway_is_down_after_3_timeouts_until_2_responses(tmp_path):
@@ -180,7 +180,9 @@ def test_each_address_is_pinged_once_with_its_own_timeout(tmp_path):
     kit.advance(1.5)
     kit.world.names[b"pair.example.net"] = places[::-1]  # SRV records are reordered on each lookup
     (again,) = kit.answer(datagram, 503)
-    assert [each.to for each in (again, *kit.advance(1))] == [places[1]] * 2, "repeated after T1"
+    assert [each.to for each in (again, *kit.advance(1))] == [places[1]] * 2, (
+        "retransmitted after T1"
+    )
     assert (kit.answer(again, 200), probed.state(CONSECUTIVE_TIMEOUTS)) == ([], 0)
 
 

@@ -201,7 +201,7 @@ def test_table_gateway_keeps_its_credentials_when_given_our_name() -> None:
     assert members == [own._replace(our_name=NAME), second]
     sets["c"] = GatewaySetSettings(table="dispatcher")
     assert [*build_gateway_set_definitions(sets, {"groups": {}})] == ["a", "b"], (
-        "no rows, no numbers"
+        "a set without rows is left out"
     )
 
 
@@ -212,7 +212,7 @@ def test_registrar_uri_keeps_port_of_aor():
     whole = build_gateway_entry(
         "gw", GatewaySettings.model_validate({**said, "aor": "sip:carrier.example"})
     )
-    assert whole.contact == f"sip:{NAME}", "an account without a user"
+    assert whole.contact == f"sip:{NAME}", "an AoR without a user part"
     own = build_gateway_entry(
         "gw", GatewaySettings.model_validate({**said, "contact": "sip:me@192.0.2.1"})
     )
@@ -272,4 +272,6 @@ def test_contact_with_our_name_includes_gateway_transport(tmp_path: Path) -> Non
     invite = kit.request("INVITE", "sip:+49@example.com")[-1]
     assert invite.header("Contact") == f"<sip:alice@{NAME};transport=tcp>"
     assert invite.message.values(RECORD_ROUTE)[1].startswith(b"<sip:192.0.2.100:5060;lr;r2=on;did=")
-    assert invite.data.count(b";caller-at=") == 1, "one of two Routes says it"
+    assert invite.data.count(b";caller-at=") == 1, (
+        "only one of the two Record-Routes has the parameter"
+    )

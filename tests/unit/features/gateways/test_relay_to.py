@@ -423,7 +423,9 @@ def test_three_call_timeouts_mark_gateway_down(kit: PolicyKit) -> None:
         for number in (CALLS_ATTEMPTED, RESPONSE_TIMEOUTS, CALLS_RINGING)
     ] == [3, 3, 0]
     table = kit.world.worker.features[Gateways].table
-    assert table.failures_by_code(table.find_row(b"north")) == {}, "it has said none"
+    assert table.failures_by_code(table.find_row(b"north")) == {}, (
+        "a timeout is not counted as a response code"
+    )
 
 
 def test_down_reason_is_status_line_of_gateway(kit: PolicyKit) -> None:

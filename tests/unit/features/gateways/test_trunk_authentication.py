@@ -363,16 +363,20 @@ def test_locally_generated_bye_is_resent_with_credentials(kit: PolicyKit) -> Non
     )
     own = InDialogSender(worker, tracker)
     own.probe_dialog(key)
-    assert not kit.answer(kit.world.collect()[0], 407, headers=challenge()), "who asks is alive"
+    assert not kit.answer(kit.world.collect()[0], 407, headers=challenge()), (
+        "a challenge to a ping shows that the peer is alive"
+    )
     own.end_call(dialog, EndReason.MI_TERMINATION)
     to_north, to_caller = kit.world.collect()
-    assert not kit.answer(to_caller, 407, headers=challenge()), "who is no gateway"
+    assert not kit.answer(to_caller, 407, headers=challenge()), (
+        "a challenge from a phone gets no credentials"
+    )
     assert to_north.to.host == b"192.0.2.50"
     (again,) = kit.answer(to_north, 407, headers=challenge())
     assert (again.message.cseq, again.header("X")) == (to_north.message.cseq + 1, "1")
     assert digest_params(again)[b"username"] == b"Us"
     assert decode(*tracker.store.table.scan(0, 1000)[0][0]).flags & BYES_PENDING, (
-        "until it is answered"
+        "the BYE is pending until its final response"
     )
     assert not kit.answer(again, 407, headers=challenge("n2"))
     assert kit.log == ["gateway refuses our login {'gateway': 'north', 'status': 407}"]

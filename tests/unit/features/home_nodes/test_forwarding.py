@@ -71,10 +71,12 @@ def test_contacts_of_one_home_node_share_one_branch_with_highest_q(tmp_path):
     assert near.uri == b"sip:bob@10.0.0.0"
     near.push_client = PushClient._make([b""] * len(PushClient._fields))
     assert here.remote_target_after_push(invite(), CALLED, near) is None, (
-        "who wakes up here is called from here"
+        "a phone that re-registers here after a push is called from here"
     )
     asked.is_from_peer_node = True
-    assert here.select_contacts(asked, CALLED, targets) == [near], "it never goes back"
+    assert here.select_contacts(asked, CALLED, targets) == [near], (
+        "a call from a peer is never forwarded back"
+    )
 
 
 def test_remote_contact_keeps_its_lowered_priority(tmp_path):
@@ -83,7 +85,9 @@ def test_remote_contact_keeps_its_lowered_priority(tmp_path):
     binding.origin, binding.is_unresponsive = 2, True  # it does not respond to pings
     here, (phone,) = homes(BERLIN, {2: MUNICH}), looked_up(tmp_path, [binding])
     assert here.select_contacts(asked, CALLED, [phone])[0].q < 0
-    assert here.remote_target_after_push(invite(), CALLED, phone) is None, "it has not slept"
+    assert here.remote_target_after_push(invite(), CALLED, phone) is None, (
+        "it is not a push notification client"
+    )
     phone.push_client = PushClient._make([b""] * len(PushClient._fields))
     assert here.remote_target_after_push(invite(), CALLED, phone).q == phone.q
 
@@ -230,7 +234,9 @@ def test_home_node_forwards_call_from_peer_without_running_policy(tmp_path):
     (invite,) = berlin.deliver(alice.request("INVITE", "sip:bob@example.com"), alice.at)[1:]
     assert str(invite) == "198.51.100.1:5060 INVITE sip:bob@example.com"
     trying, ringing = munich.deliver(invite.data, address(BERLIN.decode()))
-    assert ";did=0;" in str(ringing.header("Record-Route")), "the call has its record in Berlin"
+    assert ";did=0;" in str(ringing.header("Record-Route")), (
+        "the dialog is tracked on the Berlin node"
+    )
     assert (berlin.dialog_table.count, munich.dialog_table.count) == (1, 0)
     assert (trying.message.status, str(ringing)) == (
         100,

@@ -67,7 +67,9 @@ def test_call_along_path_reaches_nat_address_of_phone(kit: PolicyKit) -> None:
     assert sent.header("Supported") == "path"
     path = sent.header("Path")
     assert path is not None
-    assert (path.count("<"), path.count(";phone=")) == (1, 2), "each place once"
+    assert (path.count("<"), path.count(";phone=")) == (1, 2), (
+        "one Path entry, with no repeated parameter"
+    )
     (invite,) = call(kit, path)
     assert str(invite) == "203.0.113.9:40001 INVITE sip:alice@10.0.0.7:5060"
     assert [invite.header(name) for name in ("Route", "P-Asserted-Identity")] == [None, None]

@@ -151,7 +151,7 @@ def test_worker_that_owns_call_rings_picking_phone(kit, is_elsewhere):
         told.append(data) or is_elsewhere
     )
     assert len(kit.advance(0.1)) == (0 if is_elsewhere else 1)
-    assert b"\r\nCall-ID: %b\r\n\r\n" % call_id in told[0], "by which that worker is found"
+    assert b"\r\nCall-ID: %b\r\n\r\n" % call_id in told[0], "the Call-ID selects the owning worker"
 
 
 @pytest.mark.parametrize(("user", "taken"), [("carol", True), ("dave", False)])

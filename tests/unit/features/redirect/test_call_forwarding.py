@@ -73,7 +73,9 @@ def test_call_forwarded_to_mobile_is_billed_to_forwarding_user(kit, to):
         b"<sip:bob@example.com>;reason=unconditional;counter=1"
     ]
     assert [str(each) for each in kit.answer(out, 200)] == [f"{CARRIER} 200 Answer"]
-    assert record_of(kit).forwarded_by == b"bob@example.com", "who pays for it to its end"
+    assert record_of(kit).forwarded_by == b"bob@example.com", (
+        "the forwarding user is billed for the whole call"
+    )
 
 
 @pytest.mark.parametrize("called", ["sip:b%6Fb@example.com", "sip:bob@192.0.2.100"])
@@ -91,7 +93,7 @@ def test_failed_forward_goes_to_voicemail_of_original_callee(kit):
     last = kit.answer(out, 486)[-1]
     assert str(last) == f"{PHONES['voicemail']} INVITE sip:voicemail@{PHONES['voicemail']}"
     told = [last.message.named(name) for name in (b"X-Called", b"Diversion")]
-    assert told == [[b"bob"], []], "nothing of where else it has been"
+    assert told == [[b"bob"], []], "no Diversion from the failed forward"
 
 
 def test_voicemail_gets_identity_of_original_caller():
@@ -229,7 +231,7 @@ def test_failure_of_other_branch_is_kept_when_redirect_is_rejected(kit):
     assert redirect_with_302(kit, forwards, "<sip:eve@example.net>")[-1].line == "400 Answer"
     invite = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)[-1]
     sent = kit.answer(invite, 400, headers={"Contact": "<sip:carol@example.com>"})
-    assert sent[-1].line == "400 Answer", "which sends nothing on"
+    assert sent[-1].line == "400 Answer", "a Contact in a 400 is not followed"
 
 
 @pytest.mark.parametrize(("less", "more"), [(";q=0", ";q=0.1"), (";q=0.999", "")])

@@ -99,7 +99,7 @@ def test_callee_is_looked_up_for_every_call(node):
     node.call("sip:bob@example.com")
     assert len(node.asked) == 2
     (answer,) = node.answer(StorageResult(QueryStatus.ANSWERED, []))
-    assert answer.message.status == 404, "he has left meanwhile"
+    assert answer.message.status == 404, "the binding was removed meanwhile"
     node.call("sip:bob@example.com")
     (answer,) = node.answer(StorageResult(QueryStatus.ANSWERED, [[b"no record"]]))
     assert (answer.message.status, node.location.count) == (404, 0)

@@ -125,7 +125,7 @@ def test_forged_to_does_not_get_a_refer_to_the_carrier(site, to):
     call = site.dave.dial(LANDLINE, to=f"sip:{to}@example.com")
     assert call.refer(TO_PREMIUM) == 202
     assert site.carrier.requests("REFER") == []
-    assert PREMIUM not in site.carrier.numbers(), "two calls are the limit"
+    assert PREMIUM not in site.carrier.numbers(), "the limit is two concurrent calls"
 
 
 def test_callee_pays_for_a_transfer_whatever_to_says(site):

@@ -51,4 +51,6 @@ def test_transferor_authenticates_in_topology_hidden_call(tmp_path: Path, hides:
     (invite,) = [
         sent_message for sent_message in kit.advance(0) if sent_message.message.method == "INVITE"
     ]
-    assert invite.header("Record-Route"), "whatever the policy says: the end has to come by us"
+    assert invite.header("Record-Route"), (
+        "added regardless of the policy, because the BYE must pass the server"
+    )

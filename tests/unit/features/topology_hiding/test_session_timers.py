@@ -92,7 +92,9 @@ def test_other_requests_do_not_affect_session_timer(tmp_path):
     flow.run(["dialog alice INFO", "reply bob 200 INFO"])
     assert not flow.phones["bob"].last("INFO").has(SESSION_EXPIRES)
     assert not flow.phones["alice"].received[-1].has(SESSION_EXPIRES)
-    assert flow.run(["wait 301", "sweep"])[-1].startswith("bob <- "), "his goes on"
+    assert flow.run(["wait 301", "sweep"])[-1].startswith("bob <- "), (
+        "Bob's session timer keeps running"
+    )
 
 
 @pytest.mark.parametrize(
@@ -204,7 +206,9 @@ def refreshing(directory: Path, world: str, side: str, allow: str = "") -> Flow:
     flow.run(["registered alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
     timer = f'headers="{allow}Session-Expires: 600;refresher=%s" body=v=0'
     flow.run([f"invite alice bob cseq=70 {timer % 'uas'}", f"reply bob 200 {timer % 'uac'}"])
-    assert not flow.phones["alice"].final_response().has(REQUIRE), "she knows of no timers"
+    assert not flow.phones["alice"].final_response().has(REQUIRE), (
+        "Alice does not support session timers"
+    )
     flow.run(["ack alice", "wait 300", "sweep"])
     flow.run(
         [f"reply {other} 200 {'UPDATE' if allow else 'INVITE'}" for other in {*SIDES} - {side}]

@@ -197,7 +197,9 @@ def test_help_is_wrapped_for_terminal():
         "        the server runs the server runs",
     ]
     assert next(iter(format_help_lines(texts, 3))) == "ps      List the processes."
-    assert [*format_help_lines({"a": "x" * 50}, 40)] == ["a  " + "x" * 50], "a name stays whole"
+    assert [*format_help_lines({"a": "x" * 50}, 40)] == ["a  " + "x" * 50], (
+        "a long word is not split"
+    )
 
 
 PHONE = {"Contact": "sip:a@192.0.2.1", "Expires": 3, "User-agent": "Zoë " * 20}
@@ -280,8 +282,10 @@ def test_help_keeps_bracketed_section_names(words, about, capsys, monkeypatch):
     monkeypatch.setenv("COLUMNS", "80")
     out = called(capsys, monkeypatch, *words, "--help")[1]
     assert about in out
-    assert ("If the file" in out) == ("keygen" in words), "a list has the first sentence of each"
-    assert ("key=value" in out) == ("ctl" in words), "also where a paragraph ends with it"
+    assert ("If the file" in out) == ("keygen" in words), (
+        "a command list shows only the first sentence of each"
+    )
+    assert ("key=value" in out) == ("ctl" in words), "also at the end of a paragraph"
 
 
 def test_broken_pipe_on_stdout_is_silent(monkeypatch):
@@ -335,7 +339,7 @@ def test_upgrade_proceeds_despite_invalid_config_file(tmp_path, monkeypatch):
     monkeypatch.setattr("gc.disable", (steps := ["collect garbage"]).clear)
     with pytest.raises(SystemExit, match=r"none\.toml"):
         quick_commands.run(tmp_path / "none.toml")
-    assert not steps, "what is loaded stays"
+    assert not steps, "garbage collection is disabled during loading"
 
 
 def test_db_diff_does_not_read_rows_from_terminal(tmp_path, capsys, monkeypatch):

@@ -74,10 +74,10 @@ def test_longest_columns_are_truncated_to_fit_width():
     both = list(
         format_result_lines(fit_rows_to_width([{"Caller": 30 * "x", "Callee": 30 * "y"}], 21))
     )
-    assert both[1:] == ["xxxxxxx..  yyyyyyyy.."], "no more than has to be"
+    assert both[1:] == ["xxxxxxx..  yyyyyyyy.."], "truncated no more than necessary"
     three = fit_rows_to_width([dict.fromkeys("abc", "x" * 9)], 19)
     assert (three, fit_rows_to_width(three, 5)) == ([dict.fromkeys("abc", "xxx..")], three), (
-        "or can be"
+        "never truncated below the minimum width"
     )
     assert fit_rows_to_width([], 20) == []
 

@@ -197,7 +197,7 @@ def test_each_exited_child_is_reaped_once_with_its_status(capfd):
 
         children = (first, lambda: 1 // 0, lambda: time.sleep(60), lambda: time.sleep(60))
         *pids, staying = map(system.fork, children)
-        assert first() == 4, "a fork leaves no file open, here or there"
+        assert first() == 4, "a fork leaks no descriptor in parent or child"
         system.kill(pids[2], signal.SIGKILL)
         for pid in pids:
             os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)

@@ -150,15 +150,15 @@ def test_frames_are_delivered_and_counted(nodes: Nodes) -> None:
     one, two = nodes.pair()
     assert deliver(two, one, 1, frame(2, b"")) == frame(2, b"")
     nodes.meet(one, 2)
-    assert one.send(2, DATA_CHANNEL, frame(1)), "the same list again costs no connection"
+    assert one.send(2, DATA_CHANNEL, frame(1)), "setting the same peers again keeps the connection"
     wait_for(lambda: take(two), two)
     assert deliver(one, two, 2, frame(1, b"beat"), HEARTBEAT_CHANNEL) == frame(1, b"beat")
     assert one.counters["sent"] == two.counters["received"] == 3
     assert one.counters["sent_bytes"] == two.counters["received_bytes"]
     assert two.counters["received_bytes"] == len(2 * frame(1) + frame(1, b"beat"))
-    assert not one.has_failed_send, "it was, before there was a connection"
+    assert not one.has_failed_send, "the failure from before the connection is cleared"
     assert [one.send(node, DATA_CHANNEL, frame(1)) for node in (3, 2)] == [False, True]
-    assert one.has_failed_send, "each way by itself"
+    assert one.has_failed_send, "tracked separately for each peer"
     assert not two.counters["impostors"]
 
 
@@ -274,7 +274,7 @@ def test_unlisted_node_is_rejected_and_notified(nodes: Nodes) -> None:
     assert stranger.drain_rejecting_peers() == {1, 2}
     assert {*two.drain_rejected_addresses()} == {"127.0.0.3"}
     assert (stranger.drain_rejecting_peers(), two.drain_rejected_addresses()) == (set(), []), (
-        "it is told once"
+        "each rejection is reported once"
     )
     assert not stranger.send(2, DATA_CHANNEL, frame(1))
     assert take(two) == []
@@ -314,7 +314,7 @@ def test_abandoned_connection_is_reestablished(secured: Nodes) -> None:
     one.send(2, DATA_CHANNEL, frame(1))
     one.reopen_failed_connections(0)
     one.reopen_failed_connections(REOPEN_AFTER_MS)
-    assert not one.has_failed_send, "it has its time"
+    assert not one.has_failed_send, "the new connection gets time to be established"
     assert deliver(one, two, 2, frame(1)) == frame(1)
 
 
@@ -387,7 +387,7 @@ def test_memory_for_stalled_peer_is_limited_to_its_queue(nodes: Nodes) -> None:
         one.send(2, DATA_CHANNEL, data)
     assert one.counters["dropped_frames"] > 4_000
     assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before < 80_000
-    assert take(two), "and it goes on where it was"
+    assert take(two), "delivery resumes on the same connection"
 
 
 def test_burst_of_history_frames_fits_in_send_queue(nodes: Nodes) -> None:
@@ -407,7 +407,7 @@ def test_frames_to_absent_peer_are_dropped_and_counted(nodes: Nodes) -> None:
         one.send(2, HEARTBEAT_CHANNEL, frame(1))
         one.reopen_failed_connections(now)
         failing.append(one.has_failed_send)
-    assert failing == [True, True, False], "it is connected anew when it has had its time"
+    assert failing == [True, True, False], "the connection is reopened after the delay"
     assert (one.counters["dropped_beats"], one.counters["sent"]) == (4, 0)
 
 
@@ -417,7 +417,7 @@ def test_poller_blocks_until_timeout() -> None:
     assert poller.poll(0) == {rung}
     poller.unregister(rung)
     poller.register(rung, select.EPOLLIN | select.EPOLLET)
-    assert poller.poll(0) == {rung}, "once, though nobody reads it"
+    assert poller.poll(0) == {rung}, "edge-triggered: reported once, although it is not read"
     began = time.monotonic()
     assert poller.poll(20) == set()
     os.close(rung)

@@ -108,7 +108,9 @@ def test_events_are_queued_until_peer_is_reachable(clusterer, child, monkeypatch
     newest = [(node, bytes((number,))) for node in (2, 3) for number in (2, 3, 4)]
     assert clusterer.sent(FrameKind.EVENT) == newest
     assert events.send(bytes((InternalMessage.HISTORY_EVENT, 9)))
-    assert clusterer.sent(FrameKind.EVENT) == [(node, b"\x09") for node in (2, 3)], "at once"
+    assert clusterer.sent(FrameKind.EVENT) == [(node, b"\x09") for node in (2, 3)], (
+        "sent at once while the peers are reachable"
+    )
     frame = Frame(FrameKind.EVENT, 1, 2, 7, 5, 1, b"event")
     clusterer.topology.clusters[1].on_frame(encode(frame), 0, WALL)
     assert child.tables.events.pop_batch(9) == [(0, b"", 0, b"event")]
@@ -138,12 +140,14 @@ def test_queued_events_are_paced_to_socket_capacity(clusterer):
     clusterer.reach()
     for number in range(500):
         events.send(b"%c%03d" % (InternalMessage.HISTORY_EVENT, number))
-    assert not events.has_backlog, "nobody would hear them"
+    assert not events.has_backlog, "there is no backlog while no peer is reachable"
     clusterer.reach(3)
     events.send(b"%c500" % InternalMessage.HISTORY_EVENT)
     while sent := clusterer.sent(FrameKind.EVENT):
         told += [int(body) for _, body in sent]
-        assert len(sent) < QUEUE_SIZE_BY_CHANNEL[DATA_CHANNEL] / 2, "changes need room too"
+        assert len(sent) < QUEUE_SIZE_BY_CHANNEL[DATA_CHANNEL] / 2, (
+            "leaves queue capacity for table changes"
+        )
         assert events.has_backlog == (len(told) < 501)
         events.tick()
     assert told == [*range(501)]
@@ -238,7 +242,7 @@ def test_peer_datagrams_and_rows_are_accepted_only_if_configured(wanted, child):
         decode_storage_query(data).query_id
         for *_, data in child.tables.storage_queries.pop_batch(9)
     ]
-    assert asked == [2] * wanted, "who has sent them, by whatever way"
+    assert asked == [2] * wanted, "the original sender, whichever node relayed them"
 
 
 @pytest.mark.parametrize(
@@ -268,7 +272,7 @@ def test_commands_apply_per_cluster_until_overridden(clusterer, child):
     assert clusterer.order("set_status", cluster=2, node=2, status=False) == ""
     assert (clusterer.nodes, clusterer.peers[-1]) == ({1: {2}, 2: {3}}, {2, 3})
     assert clusterer.order("set_status", cluster=2, node=3, status=False) == ""
-    assert clusterer.peers[-1] == {2}, "for the other cluster"
+    assert clusterer.peers[-1] == {2}, "the peer is still needed for the other cluster"
     assert clusterer.order("set_status", cluster=2, node=2, status=True) == ""
     assert clusterer.order("set_status", cluster=1, node=2, status=True) == ""
     assert clusterer.order("remove_node", cluster=1, node=2) == ""
@@ -287,9 +291,11 @@ def test_commands_apply_per_cluster_until_overridden(clusterer, child):
     successor.orders.clear_node_removals()
     left = [name for name, _ in successor.topology.saved_state.persistent_commands]
     assert left == [*["set_status"] * 4, "set_cap_status"]
-    assert Clusterer(child).nodes == {1: {2}, 2: {2}}, "who was removed stays back"
+    assert Clusterer(child).nodes == {1: {2}, 2: {2}}, "a cleared removal is not applied again"
     child.tables.cluster.set_clusterer_start_epoch(0)
-    assert Clusterer(child).nodes == {1: {2}, 2: {2, 3}}, "another server"
+    assert Clusterer(child).nodes == {1: {2}, 2: {2, 3}}, (
+        "a newly started server ignores the saved commands"
+    )
 
 
 @pytest.mark.parametrize("tag", ["vip", "vip/1"])
@@ -351,7 +357,7 @@ def test_disabled_nodes_and_capabilities_are_shown_as_disabled(clusterer, child,
     assert (
         not one.replication.disabled_tables | clusterer.topology.clusters[2].counts.disabled_kinds
     )
-    assert following.resync_at == 99, "for what was left out meanwhile"
+    assert following.resync_at == 99, "resynchronises the changes missed while disabled"
 
 
 def test_synchronize_uses_any_cluster_with_reachable_node(clusterer):
@@ -424,7 +430,7 @@ def test_synced_state_survives_restart(clusterer, child):
     clusterer.topology.clusters[1].anti_entropy.has_baseline = False
     ClusterStatusReporter(clusterer.topology, {}).tick(0, WALL)
     assert saved_state.load_saved_state(child, WALL).synced_clusters == [], (
-        "nor is who is so no longer"
+        "a cluster that is no longer synced is not saved as synced"
     )
 
 
@@ -455,7 +461,7 @@ def test_failed_state_file_write_is_retried(clusterer):
         failures.append(memory.write_error != "")
     assert failures == [True, False]
     good.unlink(), report.tick(9 * saved_state.WRITE_RETRY_MS, WALL)
-    assert not good.exists(), "but none that was"
+    assert not good.exists(), "a successful write is not repeated"
 
 
 @pytest.mark.parametrize("is_same", [True, False])
@@ -485,17 +491,17 @@ def test_node_that_lost_a_policy_table_is_not_synced(child, tmp_path):
         memory.write()
     assert found == [[], [1], []]
     assert len(memory.table_hash_seeds) == 3, (
-        "of phones, gateways and notes: others may come and go"
+        "location, gateway states and the policy table; other tables do not matter"
     )
     settings = Clusterer(child).topology.clusters[1].settings
     assert (settings.tables, settings.optional_tables) == (
         (LOCATION, GATEWAY_STATES),
         (SCRIPT_TABLES,),
-    ), "for 0.1.0"
+    ), "policy tables are optional, for 0.1.0 peers"
     cluster = child.config.cluster.model_copy(update={"contents": ("location",)})
     child.config = child.config.model_copy(update={"cluster": cluster})
     assert saved_state.read_table_hash_seeds(child) == [child.tables.location.seed], (
-        "those that are shared"
+        "only the replicated tables"
     )
 
 
@@ -550,7 +556,7 @@ def test_removed_or_unlimited_gateway_rejects_no_calls(child, monkeypatch):
     assert places.set_quota(b"gone", 10 * QUOTA_BASE) == 1
     # so one pass covers 950 of 1,000 members
     monkeypatch.setattr(GatewayCallScan, "MEMBERS_PER_BATCH", 19)
-    assert places.gateway_usage(frozenset()) is None, "nobody knows yet which calls there are"
+    assert places.gateway_usage(frozenset()) is None, "usage is unknown until the scan is complete"
     trunks = places.gateway_usage(frozenset())
     assert {name: each[:2] for name, each in trunks.items()} == {
         b"north": (30, 0),
@@ -597,10 +603,10 @@ def test_gateway_channel_assignment_is_retried(is_full):
         assert survey.tick(north, frozenset(), now)
         placed.append(members.member_count(place, 1))
         assert {row[3] for row in members.scan_members(0, 99)[0]} == {7}, (
-            "by which the sweep finds the call"
+            "the dialog hash, by which the sweep finds the call"
         )
         then()
-    assert placed == [0, 1, 0], "and then nobody looks any more"
+    assert placed == [0, 1, 0], "no further attempt follows"
 
 
 @pytest.mark.parametrize("by_another_node", [False, True])
@@ -737,7 +743,7 @@ def test_status_shows_time_since_last_peer_frame(clusterer, child):
 
 def test_peer_without_key_is_logged(child, lines):
     Clusterer(child)
-    assert lines == [], "nobody needs one"
+    assert lines == [], "no peer needs a key"
     cluster = child.config.cluster.model_copy(update={"insecure": False})
     child.config = child.config.model_copy(update={"cluster": cluster})
     Clusterer(child)
@@ -801,7 +807,7 @@ def test_all_policy_tables_are_compared(child, tmp_path):
     ]
     assert tables == [*child.tables.script_tables.values(), None]
     assert adapter.body_to_replicate(expected[0], b"record") is None, (
-        "a peer would refuse all that comes with it"
+        "a peer would reject the whole frame"
     )
     theirs = encode_record(ScriptRecord().with_value(b"text", NEVER_EXPIRES, (5, 2), 0))
     assert adapter.commit(b"b\0key", 0, None, theirs)
@@ -842,7 +848,7 @@ def test_reload_applies_nodes_from_file_but_keeps_database_nodes(child):
             ),
         )
         commit = ClustererProcess.prepare_reload(process, child)
-        assert process.topology.peer_public_keys, "it does not hold yet"
+        assert process.topology.peer_public_keys, "the reload is not committed yet"
         commit()
         assert process.topology.peer_public_keys == {}
     assert did == ["removed ones are back", configured_nodes(child.config), "known"]

@@ -335,8 +335,12 @@ def test_clusterer_follows_expected_timeline(world, child, lines):
     )
     assert process.serve() == 0
     assert world.end_naps == [child.stop_fd, child.parent_fd]
-    assert process.topology.last_tick_at == world.now, "an operator's comparison is due by this"
-    assert os.eventfd_read(child.reader_eventfds[READER_STORAGE]) == 2, "whenever some came"
+    assert process.topology.last_tick_at == world.now, (
+        "an operator's resync is scheduled from this time"
+    )
+    assert os.eventfd_read(child.reader_eventfds[READER_STORAGE]) == 2, (
+        "one wakeup per batch of received changes"
+    )
     world.log_lines.append(", ".join(f"{name} {count}" for name, count in world.did.items()))
     assert "\n".join(world.log_lines) == COURSE.strip()
     ((*_, asked),) = child.tables.storage_queries.pop_batch(9)
@@ -438,7 +442,7 @@ def test_profiles_are_resent_after_quick_disable_and_enable(world, child):
         child.tables.profiles.member_count(GATEWAY_PROFILE + b"\0north", WALL // 1_000 + s)
         for s in (10, 12)
     ]
-    assert sizes == [3, 0], "what node 2 has said holds for ten seconds"
+    assert sizes == [3, 0], "node 2's count is valid for ten seconds"
 
 
 def test_reload_command_completes_once_nodes_are_loaded(world, child):
@@ -474,7 +478,7 @@ def test_supervisor_exit_replicates_last_changes_and_stops(world, child, lines, 
     assert process.serve() == 0
     said = world.log_lines[-6:]
     before, after = (int(each.split()[-2]) for each in said[:2])
-    assert after == before + 1, "a reload is seen to at once"
+    assert after == before + 1, "a reload is applied at once"
     assert said[3:] == ["1565 node 7: DATA 1", "1566 node 2: ACK 1 whole", "1566 node 7: BYE idle"]
     assert orjson.loads(child.tables.cluster_status.read())["at"] == WALL + 1_566
 
@@ -534,7 +538,7 @@ def test_sleeps_until_earliest_cluster_tick(paced, wanted, pipes, wait):
     )
     assert paced.turn(paced.process.wake_fd) == ([1_000], wait)
     assert paced.process.change_ring.is_reader_sleeping(READER_CLUSTER) == (wait > 1), (
-        "or workers need not wake it"
+        "workers need to wake the reader only if it sleeps"
     )
 
 

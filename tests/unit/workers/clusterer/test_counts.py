@@ -213,10 +213,10 @@ def test_counts_of_crashed_peer_expire():
     two.call(11)
     two.call(12)
     sites.run(60_000)
-    assert sites.sizes() == [3, 3], "counts that do not change stay"
+    assert sites.sizes() == [3, 3], "unchanged counts do not expire"
     sites.kill(2)
     sites.run(4_000)
-    assert one.size() == 3, "its calls may go on: only the link has gone"
+    assert one.size() == 3, "its calls may continue, because perhaps only the link is down"
     sites.run(8_000)
     assert one.size() == 1
 
@@ -301,7 +301,7 @@ def test_peer_counts_leave_capacity_for_local_values():
     cluster.counts.set_local_count(PROFILE_COUNT, values[0][0], 7)
     sites.run(500)
     assert (values[0][0], 0, 7) in two.profiles.counts_by_prefix(b"trunk", WALL // 1000), (
-        "it is known"
+        "an existing value is still updated"
     )
     two.call(1)
     assert two.size() == 1
@@ -310,7 +310,7 @@ def test_peer_counts_leave_capacity_for_local_values():
     sites.run(400)
     cluster.counts.set_local_count(PROFILE_COUNT, b"trunk\0new", 1)
     sites.run(400)
-    assert two.size(b"trunk\0new") == 1, "there is room again"
+    assert two.size(b"trunk\0new") == 1, "capacity is free again"
 
 
 def test_count_lost_to_lock_timeout_is_counted_and_applied_later():
@@ -329,7 +329,9 @@ def test_count_lost_to_lock_timeout_is_counted_and_applied_later():
     two.profiles.arena.lock(stripe_at)
     one.hang_up(did), sites.run(400)
     two.profiles.arena.unlock(stripe_at)
-    assert two.slots.counter_total(ids.CLUSTER_COUNTS_REFUSED) == 1, "none is no count"
+    assert two.slots.counter_total(ids.CLUSTER_COUNTS_REFUSED) == 1, (
+        "the lost count of 0 is counted as refused"
+    )
 
 
 def test_large_update_is_applied_in_batches(monkeypatch):

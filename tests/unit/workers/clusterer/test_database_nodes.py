@@ -111,7 +111,9 @@ def test_node_commands_survive_table_changes(table):
     assert table.did == []
     table.nodes = NodeListLoader(table.topology, table.nodes._command_executor)
     table.nodes.tick(table.now)
-    assert table.did == ["take", "resume"], "what is remembered holds until the database answers"
+    assert table.did == ["take", "resume"], (
+        "the saved node list applies until the database responds"
+    )
     assert [each.node_id for each in table.taken[-1]] == [1, 2]
 
 
@@ -135,9 +137,9 @@ def test_nodes_are_applied_once_all_result_parts_have_arrived(table):
             [decode_storage_query(each).query_id for each in table.queries.pop_messages(9)]
         )
     assert [len(each) for each in asked] == [1, 0, 1]
-    assert asked[0] != asked[2], "its answer may come all the same"
+    assert asked[0] != asked[2], "a new query ID, because the first result may still arrive"
     assert table.nodes.on_query_result(bytes((InternalMessage.STORAGE_RESULT,))), (
-        "nor is nonsense for others"
+        "a malformed result is consumed too"
     )
     for rows, more in (([row(1)], True), ([row(2), row(3)], False)):
         assert table.taken == []
@@ -167,7 +169,7 @@ def test_database_is_not_queried_for_nodes_from_file(table):
 
 def test_empty_table_is_ignored_until_explicit_reload(table):
     assert (table.hold(), table.said[0][0]) == ([], "this node is not in the clusterer table"), (
-        "or at first"
+        "also on the first load"
     )
     assert table.hold(row(1), row(2)) == [1, 2]
     assert table.hold() == [1, 2]
@@ -184,10 +186,10 @@ def test_unreachable_database_keeps_nodes(table):
     assert order == 7
     assert "the node list is unchanged" in failure
     table.nodes.tick(table.now + QUERY_TIMEOUT_MS)
-    assert table.queries.pop_messages(9) == [], "the order is over"
+    assert table.queries.pop_messages(9) == [], "the command has completed"
     table.hold(status=QueryStatus.UNAVAILABLE)
     table.nodes.tick(table.now + QUERY_TIMEOUT_MS)
-    assert len(table.queries.pop_messages(9)) == 1, "a look that has failed is soon repeated"
+    assert len(table.queries.pop_messages(9)) == 1, "a failed query is retried soon"
 
 
 GIVEN = ["4", "2", "3", "bin:10.0.0.3:5555", "0", "6", "20", "sip:10.0.0.3", "a,seed", "office"]

@@ -81,14 +81,16 @@ def message(listener: int = 0) -> bytes:
 def test_forwarded_datagram_reaches_worker_with_original_source(nodes):
     one, two = nodes
     one.messenger.send(message())
-    assert one.inbox.pop_batch(9) == [(0, SENDER, 0, OPTIONS)], "without that node it stays"
+    assert one.inbox.pop_batch(9) == [(0, SENDER, 0, OPTIONS)], (
+        "handled locally while that node is unreachable"
+    )
     one.link.next_hop = 2
     one.messenger.send(message())
     assert one.inbox.is_empty
     two.inbox.request_wakeup()
     two.receive_frames(one)
     assert two.inbox.pop_batch(9) == [(0, SENDER, 0, OPTIONS)]
-    assert os.eventfd_read(two.eventfd) == 1, "it is woken"
+    assert os.eventfd_read(two.eventfd) == 1, "the worker is woken"
 
 
 def test_copy_reaches_only_worker_of_other_node(nodes):

@@ -100,7 +100,7 @@ def test_commit_that_loses_race_leaves_no_profile_member(pair):
     body = pair.a.body()
     assert body is not None
     other = Node(Path(pair.b.table.arena.path).parent, 3)
-    assert not other.adapter.commit(KEY, 77, None, body), "the record is another one by now"
+    assert not other.adapter.commit(KEY, 77, None, body), "the record has changed meanwhile"
     assert other.size() == 0
 
 
@@ -121,7 +121,7 @@ def test_bye_on_one_node_ends_dialog_on_both(pair):
     assert pair.a.replicate_from(pair.b)
     assert (pair.a.size(), pair.b.size()) == (0, 0)
     assert pair.a.table.count_early_and_active() == pair.b.table.count_early_and_active() == (0, 0)
-    assert pair.a.dialog().record().owner_node == 2, "who acted last"
+    assert pair.a.dialog().record().owner_node == 2, "the node that changed the dialog last owns it"
 
 
 def test_dialog_is_owned_by_node_that_last_changed_it(pair):
@@ -212,7 +212,7 @@ def test_ended_call_leaves_tombstone_until_all_nodes_have_it(pair):
     pair.a.bury()
     pair.b.replicate_from(pair.a)
     assert pair.equal()
-    assert not pair.b.take(KEY, full), "what is late brings nothing back"
+    assert not pair.b.take(KEY, full), "a late copy does not revive the dialog"
     for node in (pair.a, pair.b):
         sweep = DialogSweep(node.tracker)
         version = node.dialog().record().version
@@ -220,7 +220,7 @@ def test_ended_call_leaves_tombstone_until_all_nodes_have_it(pair):
         assert sweep.sweep_tombstones(version) == 0
         assert sweep.sweep_tombstones(version + 1) == 1
         assert node.table.count == 0
-        assert node.slots.counter_total(ids.DIALOGS_FORGOTTEN) == 0, "nobody lacks it"
+        assert node.slots.counter_total(ids.DIALOGS_FORGOTTEN) == 0, "every node has the tombstone"
 
 
 def test_tombstones_are_evicted_to_make_space_for_calls(tmp_path):
@@ -325,7 +325,9 @@ def test_locked_profile_does_not_block_replication(pair):
     assert pair.b.replicate_from(pair.a)
     members.arena.unlock(stripe_at)
     assert pair.b.size(b"caller\0alice") == 0
-    assert pair.b.slots.counters(1).get(ids.LOCK_TIMEOUTS) == 2, "to join it, and to leave it"
+    assert pair.b.slots.counters(1).get(ids.LOCK_TIMEOUTS) == 2, (
+        "one timeout for joining and one for leaving"
+    )
 
 
 def test_call_is_replicated_even_if_profile_table_is_full(tmp_path):
@@ -338,7 +340,9 @@ def test_call_is_replicated_even_if_profile_table_is_full(tmp_path):
     dialog = pair.a.tracker.create(invite(), b"s:1")
     assert dialog is not None
     dialog.join_profile(b"all", b"", 0)
-    assert pair.b.replicate_from(pair.a), "the call goes on, and is counted as one without room"
+    assert pair.b.replicate_from(pair.a), (
+        "the call is replicated, and the full profile table is counted"
+    )
     assert pair.b.slots.counters(1).get(ids.PROFILES_FULL) == 1
 
 
@@ -348,7 +352,7 @@ def test_store_replicates_and_scans_both_tables(pair, tmp_path):
     location = LocationAdapter(LocationTable.create(str(tmp_path / "location.table"), 64))
     ring = ChangeRing.create(None, 1_024)
     store = ReplicatedTableStore(ring, [pair.a.adapter, location])
-    assert store.tables == (LOCATION, DIALOGS), "as every node names them"
+    assert store.tables == (LOCATION, DIALOGS), "the order is the same on every node"
     for adapter in store.adapters.values():
         adapter.table.enable_change_log(ring, adapter.table_id)
     for number in range(40):

@@ -224,7 +224,9 @@ def test_leader_receives_limit_and_demand(node):
     node.channel_counters.set_quota(b"north", 5)
     trunks = node.channel_counters.gateway_usage(NO_DEPARTED_NODES)
     assert trunks is not None
-    assert trunks[b"north"].rejected_calls == 0, "that was before anybody asked"
+    assert trunks[b"north"].rejected_calls == 0, (
+        "rejections from before the first report are not counted"
+    )
     node.gateways.increment_counter(node.row, OVER_CALL_LIMIT, 4)
     node.gateways.write_u32(node.row, CALL_LIMIT_OVERRIDE, 21)
     trunks = node.channel_counters.gateway_usage(NO_DEPARTED_NODES)
@@ -240,7 +242,9 @@ def test_existing_calls_get_channels_and_departed_nodes_are_counted(node):
     node.members.join(GATEWAY_PROFILE + b"\0south", did(9), 7, 0, NOW)
     node.channel_counters.set_quota(b"north", 0)
     assert node.calls() == 3
-    assert not node.members.has_group(gateway_quota_key(b"south")), "it takes any number"
+    assert not node.members.has_group(gateway_quota_key(b"south")), (
+        "a gateway without a limit has no quota group"
+    )
     trunks = node.channel_counters.gateway_usage(frozenset({3}))
     assert trunks is not None
     assert (trunks[b"north"].active_calls, trunks[b"north"].orphaned_calls) == (3, 3)
@@ -382,7 +386,7 @@ def test_first_live_node_of_site_or_tag_holder_sends_pings(child):
     sites = [Site(child, *each) for each in ((11, "berlin"), (12, "berlin"), (3, "munich"))]
     found = []
     sites[1].tick()
-    assert sites[1].timekeeper._is_pinging_node, "while the clusterer has said nothing"
+    assert sites[1].timekeeper._is_pinging_node, "pings until the clusterer has reported a state"
     sites[1] = Site(child, 12, "berlin")
     for up in ((11, 12, 3), (11, 12, 3), (12, 3)):
         peers = [{"node_id": node, "next_hop": node * (node in up)} for node in (3, 12, 11)]
@@ -394,7 +398,7 @@ def test_first_live_node_of_site_or_tag_holder_sends_pings(child):
         found.append([each.timekeeper._is_pinging_node for each in sites])
         if len(found) == 2:
             assert [each.timekeeper._ping_serial > 0 for each in sites][1:] == [False, True], (
-                "who asks"
+                "only the pinging node sends pings"
             )
     assert found[1:] == [[True, False, True], [True, True, True]]
     first = sites[0]
@@ -499,7 +503,7 @@ def test_gateway_with_recent_traffic_is_not_pinged(berlin, monkeypatch):
     last = berlin.seconds
     for _ in range(20):
         berlin.tick()
-    assert asked[0] - last in (28, 30), "after the interval of its set"
+    assert asked[0] - last in (28, 30), "after the ping interval of its gateway set"
 
 
 def test_no_pings_until_streams_process_is_ready(berlin):
@@ -524,7 +528,7 @@ def test_no_pings_until_streams_process_is_ready(berlin):
     berlin.seconds += 600
     berlin.tick()
     found = berlin.timekeeper._ping_serial, berlin.table.read_u32(row, REGISTRATION_STATE)
-    assert found == (2, NOT_REGISTERED), "nor by a node that stands by"
+    assert found == (2, NOT_REGISTERED), "a standby node sends nothing either"
 
 
 def test_state_change_is_published_again_after_lock_timeout(child, berlin):
@@ -709,4 +713,4 @@ def test_gateway_is_pinged_when_no_traffic_shows_its_state(
     assert play(down, 1_000.0) == asked
     if asked == WORRIED:
         play(0, 2_000.0)
-        assert play(1, 3_000.0) == asked, "it has been up since"
+        assert play(1, 3_000.0) == asked, "the gateway has been up in between"

@@ -76,7 +76,7 @@ def test_unread_local_change_is_replicated_after_merge(pair, removed):
     else:
         pair.register(1, b"alice", C)
     pair.register(1, b"carol", C)
-    assert pair.release(), "it is here before our own notes are read"
+    assert pair.release(), "the peer's change arrives before the local change ring is read"
     stable = pair.nodes[1].cluster.replication.replicated_until_ms
     pair.run(50)
     expected = [URI_B] if removed else [URI_A, URI_B, C[1:-1]]
@@ -305,7 +305,7 @@ def test_corrupt_record_is_replaced(pair):
     table.commit(ALICE, 0, b"garbage", 0, 1)
     store = pair.nodes[1].store
     assert (store.read_record(LOCATION, ALICE), store.scan_records(0, 9_000)[0]) == (None, []), (
-        "nor is it told"
+        "a corrupt record is not replicated"
     )
     assert pair.nodes[1].store.merge_peer_record(LOCATION, ALICE, record(), AT_ONCE) == record()
     assert (table.count_aors_and_bindings(), store.body_before_merge) == ((1, 1), None)

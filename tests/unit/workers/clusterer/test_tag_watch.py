@@ -123,11 +123,11 @@ def test_address_on_two_nodes_is_logged_once(trio, log, lines, kernel):
     trio.clusters[OTHER].activate_tag("vip", trio.now, trio.wall(OTHER))
     trio.run(500)
     node.tick()
-    assert lines == [], "it is on the other one alone"
+    assert lines == [], "the address is only on the other node"
     assert node.page.tag_epoch(b"vip") == trio.clusters[OTHER].tags.get("vip").epoch
     kernel.here.add(VIP)
     node.tick()
-    assert "two nodes" not in "".join(lines), "it has moved"
+    assert "two nodes" not in "".join(lines), "the address has moved"
     trio.run(200)
     trio.clusters[OTHER].activate_tag("vip", trio.now, trio.wall(OTHER) + 1)
     trio.run(500)
@@ -403,7 +403,7 @@ def test_dialog_id_format_is_one_that_all_reachable_nodes_support(log):
 
 def test_tags_are_polled_often_while_takeover_may_be_needed(trio, log, kernel):
     node = Node(ME, trio, log, str(VIP))
-    assert not node.watch.are_tags_settled, "nobody has looked"
+    assert not node.watch.are_tags_settled, "the addresses have not been checked yet"
     node.tick()
     assert node.watch.are_tags_settled
     kernel.here.add(VIP)
@@ -416,13 +416,13 @@ def test_tags_are_polled_often_while_takeover_may_be_needed(trio, log, kernel):
     assert node.watch.are_tags_settled
     other.deactivate_tag("vip", trio.now, trio.wall(OTHER) + 1)
     trio.run(500)
-    assert not node.watch.are_tags_settled, "the address is here, and nobody acts"
+    assert not node.watch.are_tags_settled, "the address is local, and no node is active"
     other.activate_tag("vip", trio.now, trio.wall(OTHER) + 1)
     trio.run(500)
     assert node.watch.are_tags_settled
     del trio.clusters[OTHER]
     trio.run(3_000)
-    assert not node.watch.are_tags_settled, "who acts is out of reach"
+    assert not node.watch.are_tags_settled, "the active node is unreachable"
 
 
 def test_tag_watch_keeps_running_without_netlink(trio, log, lines, monkeypatch):

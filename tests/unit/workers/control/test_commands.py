@@ -184,7 +184,7 @@ def test_all_statistics_are_numbers(commands):
     )
     assert all(type(value) is int for value in everything.values())
     groups = [group for group, _ in groupby(name.partition(":")[0] for name in everything)]
-    assert len(groups) == len({*groups}), "those of a group stand together"
+    assert len(groups) == len({*groups}), "statistics are listed by group"
 
 
 def test_pkmem_statistics_report_process_memory(commands):
@@ -331,7 +331,7 @@ def test_after_a_reload_commands_know_the_new_domains(child):
     child.config = with_setting(child.config, "node", "domains", ("example.com", "new.example"))
     child.prepare_reload(child)()
     shown = endpoint.commands.call("ul_show_contact", asked)
-    assert shown["AOR"] == "alice@example.com", "without passwords all domains are one"
+    assert shown["AOR"] == "alice@example.com", "without authentication, all domains are equivalent"
 
 
 def test_command_wakes_change_ring_readers(child):
@@ -400,7 +400,7 @@ def test_slow_command_does_not_block_others(child, monkeypatch):
         assert b"ul_dump" in await endpoint.handle_request_line(asking("which", 1))
         assert not any(task.done() for task in waits)
         await asyncio.sleep(0)
-        assert len(forks) == MAX_FORKS, "the last one waits for its turn"
+        assert len(forks) == MAX_FORKS, "the last command waits for a free fork"
         while waits:
             os.write(write, b"at last")
             await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
@@ -446,7 +446,7 @@ def test_fork_runs_niced_and_leaks_nothing(child, lines, monkeypatch):
     endpoint.commands._commands["pid"] = runs_inline(lambda: os.getpid())
     asked = asking("pid", 1), asking("pid", 1) + b" " * 4_096, b"[%b]" % asking("pid", 1)
     is_here = [b":%d," % os.getpid() in answered(endpoint, line) for line in asked]
-    assert is_here == [True, False, False], "what is long to read is read apart"
+    assert is_here == [True, False, False], "a long or batched request is handled in a fork"
     monkeypatch.setattr("workers.control.forks.FORK_TIMEOUT_S", 0.0)
     error = orjson.loads(answered(endpoint, asking("hang", 1) + b" " * 80 + b"\t"))["error"]
     assert error["message"] == "Internal error: timed out"

@@ -132,7 +132,7 @@ def test_failed_fork_logs_traceback_and_returns_no_result(child, tmp_path):
         asyncio.run(ForkRunner(child).run_in_fork(lambda: fail(12)))
     logged = (tmp_path / "log").read_text()
     assert logged.startswith("command failed ZeroDivisionError")
-    assert "1 // depth" in "".join(logged.splitlines()[-2:]), "the end of a long trace is kept"
+    assert "1 // depth" in "".join(logged.splitlines()[-2:]), "the end of a long traceback is kept"
 
 
 def test_failing_connection_handler_is_closed_and_logged(door, lines):
@@ -145,7 +145,7 @@ def test_failing_connection_handler_is_closed_and_logged(door, lines):
         assert await send_line(door.client(), b"gone\n") == b""
         assert await send_line(door.client(), b"\n") == b"\n"
         assert await send_line(other, b"still here\n") == b"still here\n", (
-            "they have left their places"
+            "the failed connections have released their slots"
         )
 
     door.open(scenario)
@@ -548,7 +548,7 @@ def test_connections_of_banned_source_are_closed(child, monkeypatch):
         monkeypatch.setattr(time, "monotonic", lambda: later)
         server.run_iterations(1)
         process.enforce_bans()
-        assert server.loop.admission.banned_sources == frozenset(), "time limit reached"
+        assert server.loop.admission.banned_sources == frozenset(), "the ban has expired"
         for name, value in (("per_source", 3), ("origins", ("https://phone.test",))):
             child.config = with_setting(child.config, "streams", name, value)
         process.prepare_reload(child)()
@@ -564,7 +564,7 @@ def test_exiting_streams_process_invalidates_its_flows(child):
         child.parent_fd, child.stop_fd = os.eventfd(0), os.eventfd(1)
         assert (process.serve(), server.flows.state) == (0, PROCESS_STOPPED)
         assert process.dispatcher.seen_worker_table_version == child.tables.worker_table.version, (
-            "it knows who keeps calls"
+            "it has read the current worker table"
         )
         for fd in (child.parent_fd, child.stop_fd):
             os.close(fd)

@@ -168,7 +168,9 @@ def test_older_of_two_bridged_calls_is_first_entity(desk, named, flag, leaves):
     assert abs(moved.next_check_at - time.time()) < 60
     assert desk.ask("b2b_list")["Tuples"][0]["state"] == SESSION_STATE_BRIDGING
     for again in (0, 1):
-        assert desk.refused("b2b_bridge", **call, flag=again)[0] == 409, "one at a time"
+        assert desk.refused("b2b_bridge", **call, flag=again)[0] == 409, (
+            "only one bridge operation at a time"
+        )
 
 
 @pytest.mark.parametrize(
@@ -287,8 +289,10 @@ def test_bridged_party_renegotiates_if_configured(child, renegotiates):
     assert read_bridge(encode(record)) is not None
     then = TransferState.decode(plan.next_transfer)
     assert (plan.command, then.command, then.transferor_left) == (*[b"b2b_trigger_scenario"] * 2, 1)
-    assert b'To: "Ben" <sip:a@example.com>' in then.refer, "whom he sees as his caller"
-    assert then.target_call_key != key, "each has a call of his own"
+    assert b'To: "Ben" <sip:a@example.com>' in then.refer, (
+        "the identity that the party sees as its caller"
+    )
+    assert then.target_call_key != key, "each party has its own dialog"
 
 
 @pytest.mark.parametrize(
@@ -343,7 +347,7 @@ def test_profile_end_dlgs_sends_heartbeat_after_each_call(desk, monkeypatch):
         ChildProcessContext, "heartbeat", lambda _: ended.append(len(desk.internal_messages()))
     )
     assert desk.ask("profile_end_dlgs", profile="all") == "OK"
-    assert (ended[0], ended[-3:]) == (0, [1, 1, 1]), "and while it looks for them"
+    assert (ended[0], ended[-3:]) == (0, [1, 1, 1]), "heartbeats are also sent during the search"
 
 
 def test_oversized_variable_or_headers_are_rejected_without_change(desk):
@@ -380,7 +384,9 @@ def test_b2b_bridge_keeps_caller_for_any_form_of_dialog_id(desk):
         TransferState.decode(desk.record(name).transfer_state)
         for name in (b"anna", b"ben", b"carl")
     ]
-    assert [plan.transferor_is_caller for plan in plans] == [0, 0, 1], "who leaves"
+    assert [plan.transferor_is_caller for plan in plans] == [0, 0, 1], (
+        "identifies the leg that is released"
+    )
 
 
 def test_b2bua_call_is_listed_as_b2b_session(desk):

@@ -173,7 +173,9 @@ def database(state: str, loaded: bool) -> bytes:
 def test_health_depends_on_database_load_state(child, pages, page, status, why):
     if page:
         pages.storage_status.write(page)
-    assert says(pages) == (0, "serving"), "without a database, it is left from an earlier run"
+    assert says(pages) == (0, "serving"), (
+        "without a database, the status is left over from an earlier run"
+    )
     pages.process_table.claim_row(1, 40, "storage", 1_001)
     assert says(pages) == (status, why)
     assert evaluate_health(pages, NOW, WALL).is_serving == (status != 1)
@@ -389,7 +391,9 @@ def test_watch_reports_changes_but_ignores_brief_ones(waiter, pages):
     assert said == f"{os.getpid()}\n0 serving\n1 not serving: the server is stopping\n"
     began = waiter.slept
     assert health.check_health(waiter.directory).status is HealthStatus.NOT_SERVING
-    assert waiter.slept - began == 8, "a second, on a machine that is too busy for all looks"
+    assert waiter.slept - began == 8, (
+        "one second in total, even if a busy machine allows fewer checks"
+    )
 
 
 # -- Prometheus metrics and the metrics HTTP endpoint ---------------------------------------------
@@ -517,7 +521,7 @@ def test_gateways_have_metrics_without_dialog_tracking(child):
         for name in ("north", "south")
         for figure in ("enabled", "calls", "capacity")
     ] == [1, 0, 5, 0, 0, 0]
-    assert not any("gateway=new" in name for name in found), "no worker knows of it yet"
+    assert not any("gateway=new" in name for name in found), "no worker knows the gateway yet"
 
 
 def test_policy_counters_can_be_reset(child):
@@ -535,7 +539,7 @@ def test_each_cluster_has_metrics_once_its_status_is_published(whole):
     found = samples(whole)
     assert found["sipherd_peer_up cluster=2 node=3"] == 0
     assert found["sipherd_clusterer_clusterer_nodes"] == 2
-    assert found["sipherd_cluster_report_age_seconds"] == 0, "a clock was set back"
+    assert found["sipherd_cluster_report_age_seconds"] == 0, "the clock was set back"
     for page in (whole.tables.cluster_status, whole.tables.storage_status):
         page.write(b"")
     found = samples(whole)
@@ -576,7 +580,7 @@ def test_derived_statistics_are_read_from_tables(whole):
     }.items() <= found.items()
     assert 0 < found["shmem:used_size"] < found["shmem:total_size"]
     assert found["sipherd:inbox_used_bytes"] >= 600
-    assert began - 1_000 <= found["core:timestamp"] < began, "since the start"
+    assert began - 1_000 <= found["core:timestamp"] < began, "the time of the server's start"
     assert statistics.select_statistic_types(["dns_total_queries"]) == {
         "dns:dns_total_queries": "incremental"
     }
@@ -838,5 +842,5 @@ def test_password_guessing_throttles_only_requests_with_credentials(child):
     assert b"\r\nRetry-After: 1\r\n" in found[1]
     endpoint._end_auth_delay(parse_source_key("192.0.2.1"))
     assert [*endpoint._auth_delays_by_source.values()] == [MAX_AUTH_DELAYS_PER_SOURCE - 1], (
-        "each guess has its own second"
+        "each guess has its own one-second delay"
     )

@@ -44,7 +44,7 @@ def asked(
     lines = [f"{first} HTTP/1.1", *(f"{name}: {value}" for name, value in headers.items())]
     head = "\r\n".join([*lines, f"Content-Length: {len(body)}", "\r\n"])
     status, _, rest = raw_http_response(endpoint, head.encode() + body).partition(b"\r\n")  # type: ignore[arg-type]
-    assert not endpoint._auth_delays_by_source, "whoever has waited may try again"
+    assert not endpoint._auth_delays_by_source, "the delay entry is removed when the delay ends"
     return int(status.split()[1]), rest.partition(b"\r\n\r\n")[2]
 
 
@@ -67,7 +67,7 @@ def test_commands_require_correct_password(child, monkeypatch, lines, first, sai
     assert found == status
     assert (b"ran {}" in body or b"<!doctype" in body) == (status == 200)
     assert len(lines) == (status == 401 and said is not None)
-    assert not any("nigh" in line for line in lines), "a password is nobody's business"
+    assert not any("nigh" in line for line in lines), "the password is not logged"
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ def test_cross_origin_requests_are_rejected(child, monkeypatch, first, headers, 
     monkeypatch.setattr(socket, "gethostname", lambda: "Node.Example.net")
     assert asked(child, first, headers, b"end=1.2.3", changes=True)[0] == status
     if first == "POST /" and status == 409:
-        assert asked(child, first, headers, b"end=1.2.3")[0] == 405, "there are no buttons"
+        assert asked(child, first, headers, b"end=1.2.3")[0] == 405, "changes are disabled"
 
 
 @pytest.mark.parametrize(
@@ -168,7 +168,7 @@ def test_listen_address_and_listen_failure_are_logged_once(child, lines, monkeyp
                 in await turns()
             )
             monkeypatch.setattr(socket, "create_server", lambda *_, **__: bytes(1 << 62))
-            assert "reason=MemoryError()" in await turns(), "another reason is news"
+            assert "reason=MemoryError()" in await turns(), "a different reason is logged again"
             monkeypatch.setattr(socket, "create_server", create_server)
         assert f"management interface listening address={address}" in await turns()
         monkeypatch.setattr(http_endpoint, "BIND_RETRY_S", 600.0)
@@ -227,9 +227,9 @@ def test_form_post_redirects_back_and_page_failure_is_reported(child, monkeypatc
         child, "POST /", {"Host": "a", "Origin": "http://a"}, b"gateway=x", changes=True
     )
     assert refused[0] == 409
-    assert refused[1] not in (b"\n", b"Conflict\n"), "the command says why"
+    assert refused[1] not in (b"\n", b"Conflict\n"), "the body has the command's error"
     assert asked(child, "POST /mi", {}, b" \n")[0] == 400
-    assert asked(child, "GET /?" + "a&" * 20, {})[0] == 400, "no form has so many fields"
+    assert asked(child, "GET /?" + "a&" * 20, {})[0] == 400, "too many form fields"
     monkeypatch.setattr("workers.control.status_page.StatusPage.render", lambda *_: 1 / 0)
     assert asked(child, "GET /", {}) == (
         500,
@@ -255,7 +255,7 @@ def test_failed_login_is_delayed_and_counted_even_if_evicted(child, monkeypatch)
             client.sendall(words)
             for _ in range(9):
                 await asyncio.sleep(0)
-        assert not is_readable(clients[0]), "who has done nothing wrong keeps his place"
+        assert not is_readable(clients[0]), "an innocent client keeps its connection"
         assert [each.recv(12, socket.MSG_DONTWAIT) for each in clients[1:]] == [
             *(b"", b""),
             b"HTTP/1.1 429",

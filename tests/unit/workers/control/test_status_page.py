@@ -137,7 +137,7 @@ def test_phone_is_found_by_any_notation_of_its_number(child, timekeeper):
     assert "Multiple matches" in page(child, q="555100")
     assert CommandRegistry(child).call("history", ["555100"])["events"] == []
     timekeeper.record_event(CALL._replace(user=b"555100@example.com", call_id=b"c3@x", code=486))
-    assert "Multiple matches" not in page(child, q="555100"), "it is somebody's own"
+    assert "Multiple matches" not in page(child, q="555100"), "an exact match takes precedence"
 
 
 @pytest.mark.parametrize(
@@ -251,7 +251,7 @@ def test_phone_is_shown_with_full_aor_and_bare_address(child):
     CommandRegistry(child).call("ul_add", ["location", "alice", "sip:a@192.0.2.1:7;ob", 60])
     found = words(page(child, q="alice"))
     assert re.search(r"Find alice@example.com Registered.* 192.0.2.1:7 No events", found)
-    assert "<h2>Gateways" in page(child, q=" "), "nobody is asked for"
+    assert "<h2>Gateways" in page(child, q=" "), "a blank query shows the overview"
     assert "value='ali'" in page(child, phones=" ali ")
 
 
@@ -386,7 +386,7 @@ def test_gateway_is_not_blamed_for_rejections_by_others(child, timekeeper, monke
         assert "Gateway north rejected" in page(child)
         carried = CALL._replace(at_ms=CALL.at_ms + 9 + number, call_id=b"s%d" % number, code=200)
         timekeeper.record_event(carried._replace(gateways=b"south"))
-    assert "No problems detected." in page(child), "nobody knows whose calls it carried before"
+    assert "No problems detected." in page(child), "the gateway's earlier callers are unknown"
 
 
 @pytest.mark.parametrize(("minutes", "is_blamed"), [(30, True), (70, False)])
@@ -456,7 +456,7 @@ def test_long_lists_show_worst_entries_and_remaining_count(child, monkeypatch):
     health.set_gateway_health(
         child.tables.gateways, child.tables.gateways.find_row(b"south"), True, b"x", 1
     )
-    assert "No problems detected." in page(child), "nobody wants it to be up"
+    assert "No problems detected." in page(child), "a disabled gateway is no problem"
     for phone in ("alice", "bob"):
         commands.call("ul_add", ["location", phone, "sip:x@192.0.2.1", 60])
     gateways, phones = words(page(child)), words(page(child, phones=""))
@@ -472,7 +472,9 @@ def test_day_view_has_three_graphs(child, timekeeper):
             day.failures_since_update += step % 2
             day.tick(now - (400 - step) * SAMPLE_INTERVAL_S + second)
     assert len(load_metric_samples(path)) == DAY_S // SAMPLE_INTERVAL_S
-    assert DailyMetricsSampler(child)._samples == load_metric_samples(path), "over a restart"
+    assert DailyMetricsSampler(child)._samples == load_metric_samples(path), (
+        "the samples survive a restart"
+    )
     found = page(child)
     assert found.count("<svg") == 3
     half = DAY_S // 2
@@ -492,7 +494,9 @@ def test_day_view_has_three_graphs(child, timekeeper):
     assert words(f"<body>{drawn}") == told
     assert render_svg_path([(0, 2), (DAY_S, 8)], 8) in drawn
     path.write_text("[[1, 2, 3], [1, 2, 3, 4.5, 5]]")
-    assert load_metric_samples(path) == [[1, 2, 3, 4]], "of an older and a newer version"
+    assert load_metric_samples(path) == [[1, 2, 3, 4]], (
+        "samples written by an older and a newer version"
+    )
     path.write_text("[1, null]")
     assert load_metric_samples(path) == []
     path.write_text('{"no": "samples"}')

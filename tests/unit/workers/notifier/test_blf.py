@@ -113,14 +113,14 @@ def test_notifier_is_idle_until_there_is_a_subscription(harness):
         harness.child.tables.changes.append_change(LOCATION, b"somebody"),
         harness.child.change_ring_readers.wake(),
     )
-    assert os.eventfd_read(bell) == 1, "a change ends its sleep"
+    assert os.eventfd_read(bell) == 1, "a change wakes the notifier"
     os.close(bell), harness.run_notifier(0.1)
-    assert harness.wait_ms == POLL_INTERVAL_MS, "and more may follow"
+    assert harness.wait_ms == POLL_INTERVAL_MS, "it polls, because more changes may follow"
     harness.run_notifier(0.1), harness.watch()
     (dark,) = harness.shown()
     assert harness.wait_ms == POLL_INTERVAL_MS
     assert not harness.child.tables.changes.is_reader_sleeping(READER_NOTIFIER), (
-        "nobody has to wake it"
+        "it needs no wakeup while polling"
     )
     assert b"confirmed" not in dark
     harness.ring()
@@ -161,7 +161,9 @@ def test_notifications_are_resent_after_process_crash(harness):
     assert b"confirmed" in lit
     assert InternalMessage.NOTIFY not in harness.run_notifier(70)
     harness.child.tables.process_table.release_row(0)
-    assert InternalMessage.NOTIFY not in harness.run_notifier(61), "that has arrived long ago"
+    assert InternalMessage.NOTIFY not in harness.run_notifier(61), (
+        "a NOTIFY that was delivered long ago is not resent"
+    )
 
 
 def test_new_worker_learns_which_watchers_exceed_blf_limit(harness, monkeypatch):
@@ -220,7 +222,7 @@ def test_notifier_sends_heartbeats_while_scanning_dialogs(harness, pauses, monke
         harness.run_notifier(0.1)
         assert bool(pauses) == reads
         pauses.clear(), harness.run_notifier(0.1)
-        assert not pauses, "once is enough"
+        assert not pauses, "the dialogs are scanned only once"
 
 
 def test_locked_subscription_is_retried_a_minute_later(harness):
@@ -284,7 +286,9 @@ def test_backup_node_sends_no_notify_until_it_becomes_active(child):
     child.tables.cluster = page = SharedClusterState.create(None, 7, ("vip",))
     harness = Harness(child)
     harness.watch(), harness.ring()
-    assert len(harness.run_notifier()[InternalMessage.NOTIFY]) == 1, "it is of this node"
+    assert len(harness.run_notifier()[InternalMessage.NOTIFY]) == 1, (
+        "the subscription belongs to this node"
+    )
     harness.subscriptions.sharing_tag = b"vip"
     harness.watch()
     assert InternalMessage.NOTIFY not in harness.run_notifier()
@@ -296,14 +300,16 @@ def test_backup_node_sends_no_notify_until_it_becomes_active(child):
     harness.run_notifier(70)
     page.set_sharing_tag_state(b"vip", 2 << 16 | 7, active=True)
     assert len(harness.run_notifier(61)[InternalMessage.NOTIFY]) == 1, (
-        "also of what was told long ago"
+        "states that were notified long ago are resent too"
     )
     page.set_expiry_cutoffs(77, 88, 5)
     assert harness.blf_states._get_expiry_cutoffs(99) == (7, 99, 0, 77), (
-        "what has run out goes at once"
+        "expired subscriptions are removed at once"
     )
     harness.subscriptions.sharing_tag = b""
-    assert harness.blf_states._get_expiry_cutoffs(99) == (7, 99, 5, 77), "but not another node's"
+    assert harness.blf_states._get_expiry_cutoffs(99) == (7, 99, 5, 77), (
+        "another node's subscriptions are kept for longer"
+    )
 
 
 @pytest.mark.parametrize("takes_over", [False, True])

@@ -127,7 +127,7 @@ def test_next_query_discards_timed_out_queries(child, tmp_path_factory):
 def test_lists_complete_with_first_version_storage_status(child, tables):
     lists = DatabaseListLoader(child, tables, worker=None, send_query=None)  # type: ignore[arg-type]
     lists.applied_list_generations = dict.fromkeys(lists.applied_list_generations, 1)
-    assert not lists.is_initial_load_done, "nobody has said anything"
+    assert not lists.is_initial_load_done, "no storage status has been published yet"
     told = {"databases": [{"state": "up"}], "loaded": True}
     child.tables.storage_status.write(orjson.dumps(told))
     assert lists.is_initial_load_done
@@ -223,7 +223,7 @@ def test_one_worker_loads_lists_and_all_apply_them(child, tables, tmp_path_facto
     assert first.play(1) == sorted(QUERY_KIND_BY_LIST.values())
     assert first.play(9) == [QueryKind.ADDRESSES]
     assert first.lists.applied_list_generations[DIALPLAN_LIST], (
-        "who has no such table waits for none"
+        "a missing table does not delay the initial load"
     )
     assert other.play(1) == []
     assert (first.serves, other.serves) == (True, True)
@@ -256,7 +256,7 @@ def test_a_list_that_changes_while_it_is_read_is_read_again(child, tables, tmp_p
     page.publish_rows(place, [[b"new.example", None, b"0"]])
     page.arena.put_u64(page._buffer_offset(page._list_offset(place), 2) + 8, 0)
     worker.lists.apply_published_lists()
-    assert worker.serves, "until then the one before holds"
+    assert worker.serves, "the previous list applies until then"
 
 
 def test_addresses_and_dialplan_apply_to_all_and_one_worker_logs_errors(
@@ -287,7 +287,9 @@ def test_addresses_and_dialplan_apply_to_all_and_one_worker_logs_errors(
             assert worker.lists.applied_list_generations[
                 ADDRESSES_LIST
             ] == tables.row_lists.generation(ADDRESSES_LIST)
-    assert sum("ignored" in line for line in lines) == 4, "the rows, and how many they are"
+    assert sum("ignored" in line for line in lines) == 4, (
+        "one line per invalid row, and one with their number"
+    )
     assert sum("row ignored table=dialplan" in line for line in lines) == 1
     assert sum("row ignored table=address" in line for line in lines) == 1
     long = SimpleNamespace(status=QueryStatus.ANSWERED, rows=[[b"x" * 5_000, None, b"0"]])
@@ -473,4 +475,6 @@ def test_timekeeper_removes_expired_cache_entries(child, tables, pauses, monkeyp
         "workers.timekeeper.process.LEAK_CHECK_SLOTS_PER_TICK", 10**9
     )  # scan every slot
     sweeper.expire_lookup_cache(now + 1000)
-    assert tables.query_cache.recovered_slot_count == 1, "and what a dead writer had taken"
+    assert tables.query_cache.recovered_slot_count == 1, (
+        "a slot leaked by a crashed writer is recovered too"
+    )

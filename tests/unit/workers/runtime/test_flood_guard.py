@@ -182,7 +182,7 @@ def test_ban_survives_restart_unless_source_is_now_trusted(child, config, log, t
     flood = FloodSettings.model_validate({"wrong_passwords": 9, "trusted": ["198.51.100.0/24"]})
     child.tables = open_shared_tables(child.config.model_copy(update={"flood": flood}), log)
     banned = dict(child.tables.flood_sources.list_bans(monotonic_ms()))
-    assert len(banned) > 1_050, "but for the few that may find no place among their neighbours"
+    assert len(banned) > 1_050, "except a few that find no free slot in their set"
     assert {*map(format_source_key, banned)} <= hosts
     assert all(200_000 < left_ms <= 300_000 for left_ms in banned.values())
     child.tables.close(clean=True)
@@ -203,7 +203,9 @@ def test_ban_applies_on_peers_unless_they_trust_source(child, config, log, tmp_p
         assert create_ban_manager(nodes[0]).ban(host, 300)
     for key, payload in [row for rows in iter_batches(one.scan, 100) for row in rows]:
         assert other.commit(key, 0, None, one.body_to_replicate(key, payload))
-        assert not other.commit(b"\000203.0.113.1", 77, None, payload), "a worker was faster"
+        assert not other.commit(b"\000203.0.113.1", 77, None, payload), (
+            "a worker changed the record first"
+        )
     ((source, left_ms),) = nodes[1].tables.flood_sources.list_bans(monotonic_ms())
     assert format_source_key(source) == "192.0.2.1"
     assert 200_000 < left_ms <= 300_000
@@ -216,7 +218,7 @@ def test_ban_applies_on_peers_unless_they_trust_source(child, config, log, tmp_p
     ("seconds", "is_possible"), [(0, False), (1, True), (TEN_YEARS, True), (TEN_YEARS + 1, False)]
 )
 def test_ban_duration_must_be_within_limits(bans, seconds, is_possible):
-    assert not bans.ban("10.1.2.3", 1), "it is trusted"
+    assert not bans.ban("10.1.2.3", 1), "the source is trusted"
     with (
         nullcontext()
         if is_possible

@@ -117,7 +117,9 @@ def test_per_process_log_levels_survive_upgrade():
     assert [heir.get_level(row) for row in range(MAX_PROCESS_ROWS)] == [4] + [-1] * (
         MAX_PROCESS_ROWS - 1
     )
-    assert not os.get_inheritable(page.fd), "what a policy starts does not get it"
+    assert not os.get_inheritable(page.fd), (
+        "a process that a policy starts does not inherit the descriptor"
+    )
     os.close(page.fd), os.close(heir.fd)  # each has its own descriptor
 
 

@@ -238,10 +238,10 @@ def test_a_file_is_appended_to(tmp_path):
     assert sink.reopen() == ""
     sink.write(b"third\n")
     assert file.read_bytes() == b"third\n"
-    assert not os.get_inheritable(sink._fd), "the next program opens its own"
+    assert not os.get_inheritable(sink._fd), "an upgraded server opens the file itself"
     opened = len(os.listdir("/proc/self/fd"))
     assert (sink.reopen(), len(os.listdir("/proc/self/fd")) <= opened) == ("", True)
-    assert LogSink(None).reopen() == "", "stderr stays"
+    assert LogSink(None).reopen() == "", "stderr is not reopened"
 
 
 def test_events_lost_to_full_queue_are_counted():
@@ -266,7 +266,7 @@ def test_cdr_file_has_one_line_per_call(tmp_path):
     assert file.append([detail(1), detail(2)])
     lines = file.path.read_text().splitlines()
     assert [orjson.loads(line) for line in lines] == [orjson.loads(detail(n)) for n in (1, 2)]
-    assert all(line.isprintable() for line in lines), "nor does anything steer a terminal"
+    assert all(line.isprintable() for line in lines), "no terminal control characters"
     assert file.has_recent_cdr(detail(1))
     assert not file.has_recent_cdr(detail(3))
 
@@ -290,7 +290,9 @@ def test_rotated_cdr_file_is_closed(tmp_path):
     file.path.rename(tmp_path / "cdr.jsonl.1")
     opened = len(os.listdir("/proc/self/fd"))
     file.append([detail(2)])
-    assert len(os.listdir("/proc/self/fd")) <= opened, "else the disk would keep what is deleted"
+    assert len(os.listdir("/proc/self/fd")) <= opened, (
+        "otherwise a deleted file would keep its disk space"
+    )
     assert read_last_cdr_dialog_ids(tmp_path / "cdr.jsonl.1") == ["1.1.1"]
     assert read_last_cdr_dialog_ids(file.path) == ["1.1.2"]
     assert file.has_recent_cdr(detail(1))
@@ -381,7 +383,7 @@ def test_control_socket_cdr_and_log_files_are_not_world_accessible(tmp_path):
         calls = CdrFile(tmp_path / "calls")
         assert calls.open()
         LogSink(tmp_path / "log")
-        assert os.umask(0) == 0, "it holds for the socket alone"
+        assert os.umask(0) == 0, "the umask is changed only for the socket"
     finally:
         os.umask(before)
     listener.close(), calls.close()

@@ -60,11 +60,11 @@ def test_media_relay_is_disabled_for_all_workers(child, tmp_path: Path):
     media.relays_with_playback_error.add("lan")
     follower.set_relays_and_hold_music(build_media_relay_sets(child.config.media, {}), "song.wav")
     assert (media.music_file, media.relays_with_playback_error) == ("song.wav", set())
-    assert chosen(3) == set(), "a reload changes nothing of it"
+    assert chosen(3) == set(), "a reload keeps the relays disabled"
     assert commands.call("rtpengine:enable", ["192.0.2.7:2223", "1"]) == "OK"
     assert chosen() == {"192.0.2.7:2223", "192.0.2.8:2223"}
     assert commands.call("rtpengine_enable", ["udp:192.0.2.7:2223", "2"]) == "OK"
-    assert chosen() == {"192.0.2.8:2223"}, "until it answers"
+    assert chosen() == {"192.0.2.8:2223"}, "unused until it responds to a ping"
     table = child.tables.gateways
     assert table.down_reason(table.find_row(b"rtpengine 192.0.2.7:2223")) == b"to be probed"
     media.relay_client.set_relay_health("192.0.2.7:2223", False)
@@ -81,7 +81,7 @@ def test_media_relay_is_disabled_for_all_workers(child, tmp_path: Path):
     follower.set_relays_and_hold_music(
         build_media_relay_sets(MediaSettings(rtpengine=("192.0.2.8",)), {}), ""
     )
-    assert chosen() == {"192.0.2.8:2223"}, "a reload has taken the other away"
+    assert chosen() == {"192.0.2.8:2223"}, "the reload removed the other relay"
     assert chosen(3) == set()
 
 
@@ -106,7 +106,9 @@ def test_workers_apply_peer_commands_and_ping_unresponsive_relays(child, tmp_pat
         worker.features[MediaAnchor].relay_client.set_relay_health("192.0.2.8:2223", True)
         follower.tick()
     assert all(each.endswith(b" d7:command4:pinge") for each in sent)
-    assert len(set(sent)) == len(sent) > 1, "an engine repeats its answer to a cookie that it knows"
+    assert len(set(sent)) == len(sent) > 1, (
+        "unique cookies, because rtpengine resends its response to a known one"
+    )
     known = GatewayStateStore(child.tables.destinations, 2, worker.clock)
     set_relay_enabled(0, sets[0][0], False, known, worker.wall_ms)
     follower.tick()
@@ -135,7 +137,7 @@ def test_relays_from_table_are_added_to_configured_ones():
         *build_media_relay_sets(media, {"engines": ["2 == 192.0.2.8:1", "1 == 192.0.2.8:1"]})
     ] == [0, 1, 2]
     without = build_media_relay_sets(MediaSettings(rtpengine=("192.0.2.7",)), read)
-    assert [each.uri for each in without[0]] == ["192.0.2.7:2223"], "the table is used no more"
+    assert [each.uri for each in without[0]] == ["192.0.2.7:2223"], "the table is no longer used"
 
 
 def test_relays_that_overflow_table_do_not_affect_others():
@@ -172,5 +174,7 @@ def test_relay_response_is_received_on_sending_socket():
             sockets.send(f"127.0.0.1:{engine.getsockname()[1]}", b"three")
         sockets.receive(fd, client, core)
     sockets.send("[no address", b"four")
-    assert (heard, len(failed)) == ([b"bad", b"good" * 10_000], 1), "a mistake costs nobody else"
+    assert (heard, len(failed)) == ([b"bad", b"good" * 10_000], 1), (
+        "one bad response does not affect the others"
+    )
     sockets.socket_by_fd[fd].close()

@@ -93,10 +93,10 @@ def test_renewed_certificate_is_used_once_files_are_complete(child, tmp_path, li
     )
     session = meet(contexts[0].server_contexts[0], phone).session
     assert meet(contexts[1].server_contexts[-1], phone, session).session_reused, (
-        "tickets hold for all"
+        "session tickets are valid in all contexts"
     )
     assert not renewed(lambda: None)
-    assert renewed(lambda: os.utime(key, (1, 1))), "which may be written last"
+    assert renewed(lambda: os.utime(key, (1, 1))), "the key file may be written last"
     for write in (lambda: path.write_text("half of it"), lambda: None):
         assert not renewed(write)
     assert sum("cannot reload certificate" in line for line in lines) == 1
@@ -104,26 +104,30 @@ def test_renewed_certificate_is_used_once_files_are_complete(child, tmp_path, li
     assert "No such file" in lines[-1]
     tmp_path.chmod(0)
     with without_root_privileges():
-        assert not renewed(lambda: None), "nor does a folder that is closed to us end anything"
+        assert not renewed(lambda: None), "an unreadable directory is not fatal either"
     tmp_path.chmod(0o700)
     assert "Permission denied" in lines[-1]
     assert renewed(lambda: certificate(tmp_path, "sip.example.com", stem="shown", days=9))
     assert "certificate reloaded days_left=8" in lines[-1]
     assert counted.get(CERTIFICATE_DAYS_LEFT) == 8
-    assert renewed(lambda: key.chmod(0o640)), "it may have been closed to us until now"
+    assert renewed(lambda: key.chmod(0o640)), "the file may have been unreadable until now"
     certificate(tmp_path, "sip.example.com", stem="shown", days=5)
     process.loop.admission = SimpleNamespace()
     process.prepare_reload(child)()
-    assert (counted.get(CERTIFICATE_DAYS_LEFT), renewed(lambda: None)) == (4, False), "by a reload"
+    assert (counted.get(CERTIFICATE_DAYS_LEFT), renewed(lambda: None)) == (4, False), (
+        "loaded by the reload"
+    )
     child.index = 1
     counted.set(CERTIFICATE_DAYS_LEFT, 0)
     assert process.update_cert_days_left() == 4
-    assert counted.get(CERTIFICATE_DAYS_LEFT) == 0, "of several processes one says it"
+    assert counted.get(CERTIFICATE_DAYS_LEFT) == 0, "only one of several processes reports it"
     later = time.time() + 10 * 86_400
     monkeypatch.setattr(time, "time", lambda: later)
-    assert process.update_cert_days_left() == 0, "it has ended"
+    assert process.update_cert_days_left() == 0, "the certificate has expired"
     child.index, later = 0, later - 8 * 86_400
-    assert (renewed(lambda: None), counted.get(CERTIFICATE_DAYS_LEFT)) == (False, 2), "days pass"
+    assert (renewed(lambda: None), counted.get(CERTIFICATE_DAYS_LEFT)) == (False, 2), (
+        "the gauge follows the time without a renewal"
+    )
 
 
 @pytest.mark.parametrize("place", [0, 1])
@@ -209,7 +213,7 @@ def test_all_certificate_files_are_watched_even_with_embedded_key(config, tmp_pa
     for owner in ((1, 0), (1, 1)) if os.geteuid() == 0 else ():
         before = stat_tls_files(config)
         os.chown(second, *owner)
-        assert stat_tls_files(config) != before, "we may read it from now on"
+        assert stat_tls_files(config) != before, "a new owner may make the file readable"
 
 
 def test_new_ban_closes_connections_as_another_ban_expires(child):

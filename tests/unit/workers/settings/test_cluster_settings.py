@@ -187,7 +187,9 @@ def test_key_file_and_peer_keys_are_loaded(tmp_path):
     assert read_cluster_secret_key(config.cluster.key_file) == KEY
     listed = PAIR.replace("insecure = true\n" + PEER, keys + "from_database = true\n")
     assert loaded(tmp_path, listed).needs_storage_process
-    assert loaded(tmp_path, listed).cluster.peer_keys == {2: OTHER_KEY}, "of nodes in the table"
+    assert loaded(tmp_path, listed).cluster.peer_keys == {2: OTHER_KEY}, (
+        "the keys apply to nodes from the table"
+    )
 
 
 def test_inconsistent_keys_are_reported(tmp_path):

@@ -371,7 +371,7 @@ def test_runtime_dir_of_invalid_file(tmp_path):
     with pytest.raises(ConfigError, match=r"s.toml:3: \[node\] runtime_dir must be a directory"):
         runtime_dir(file)
     file.write_text("[node]\nruntime_dir = run")
-    assert runtime_dir(file) == tmp_path / "var", "what cannot be read counts as left out"
+    assert runtime_dir(file) == tmp_path / "var", "an unparsable setting is treated as absent"
 
 
 def test_missing_file_gives_readable_error(tmp_path):

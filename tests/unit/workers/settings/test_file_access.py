@@ -46,15 +46,19 @@ def test_files_unreadable_by_server_user_are_reported(directory, capsys):
     assert unreadable_file_warnings(config) == [told]
     os.setgroups([0])
     try:
-        assert unreadable_file_warnings(config) == [told], "the groups of root are not its"
+        assert unreadable_file_warnings(config) == [told], (
+            "root's groups do not apply to the server user"
+        )
         assert os.getgroups() == [0]
     finally:
         os.setgroups(groups)
     os.chown(directory, NOBODY, 0)
-    assert unreadable_file_warnings(config) == [told], "its owner counts, not its group"
+    assert unreadable_file_warnings(config) == [told], "the directory's owner counts, not its group"
     os.chown(directory, 61_234, 0)
-    assert unreadable_file_warnings(config) == [], "nothing is known of a user without a name"
-    assert (os.geteuid(), os.getegid(), os.getgroups()) == (0, group, groups), "root is root again"
+    assert unreadable_file_warnings(config) == [], "no warning for a UID without a user name"
+    assert (os.geteuid(), os.getegid(), os.getgroups()) == (0, group, groups), (
+        "root's IDs are restored"
+    )
     assert os.access(script, os.R_OK, effective_ids=True)
 
 

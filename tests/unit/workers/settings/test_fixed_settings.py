@@ -164,7 +164,9 @@ def test_dialog_settings_reach_dialog_table(config, child):
     )
     assert dialog_intervals(config.dialog) == expected
     assert (child.tables.dialogs.capacity, child.tables.dialogs.hash_size) == (300, 1_024)
-    assert child.tables.dialogs.id_epoch() > 1_700_000_000, "no start gives an id again"
+    assert child.tables.dialogs.id_epoch() > 1_700_000_000, (
+        "dialog IDs are not reused after a restart"
+    )
 
 
 def test_dialog_setup_timeout_follows_timer_c(config, child):
@@ -407,7 +409,9 @@ def test_auth_table_files_are_recreated_when_settings_change(config, log, change
         tables.close(clean=True)
     values, in_use = zip(*found, strict=True)
     assert values[0] == values[1] != values[2] == values[3]
-    assert in_use == (0, 1, changed[0] == "storage", 1), "no password is asked twice"
+    assert in_use == (0, 1, changed[0] == "storage", 1), (
+        "the cache survives, so no password is queried twice"
+    )
 
 
 def test_write_through_wait_uses_configured_limits(child):
@@ -440,9 +444,7 @@ def test_streams_process_uses_configured_connection_limits(config):
     assert [*exempt.values()] == [True, True, False]
     many = config.streams.model_copy(update={"connections": 1 << 40})
     bounds = build_stream_limits(config.model_copy(update={"streams": many}))
-    assert bounds.max_connections == max_connections_by_rlimit(), (
-        "as many as there may be descriptors"
-    )
+    assert bounds.max_connections == max_connections_by_rlimit(), "capped by the descriptor limit"
 
 
 def test_admission_enforces_per_source_limit_and_bans(config):

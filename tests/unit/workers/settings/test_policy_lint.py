@@ -64,7 +64,9 @@ def test_unusable_policy_is_rejected(text, told, tmp_path):
     file = written(tmp_path, f"async def on_request(request): pass\n{text}\n")
     if not told:
         assert len(load_policy(file).periodic_tasks) == MAX_PERIODIC_JOBS
-        assert "sipherd_routing" not in sys.modules, "which would keep it when it is replaced"
+        assert "sipherd_routing" not in sys.modules, (
+            "sys.modules would keep a replaced policy alive"
+        )
         return
     with pytest.raises(ConfigError, match=re.escape(told)):
         load_policy(file)
@@ -558,7 +560,7 @@ def test_modules_in_namespace_packages_count_as_policy_code(tmp_path, monkeypatc
     file = written(tmp_path, text)
     try:
         assert load_policy(file).uses_topology_hiding
-        assert lint_findings(file) == [], "what has no source is not read"
+        assert lint_findings(file) == [], "a module without source is not linted"
     finally:
         del sys.modules["own"], sys.modules["own.rules"], sys.modules["sealed"]
 
@@ -828,7 +830,7 @@ def test_unknown_attributes_of_request_parts_are_reported(text, told, tmp_path):
 def test_legal_but_suspicious_code_gives_warning(text, told, tmp_path):
     file = written(tmp_path, f"{BELOW}    {text}\n")
     assert lint_findings(file, warnings=True) == [f"9: {told}"]
-    assert lint_findings(file) == [], "a reload takes it"
+    assert lint_findings(file) == [], "a warning does not block a reload"
 
 
 def test_blocking_call_in_helper_function_gives_warning(tmp_path):

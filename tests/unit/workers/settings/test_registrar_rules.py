@@ -44,7 +44,7 @@ def test_registrar_serves_all_host_names_and_advertised_addresses(child, tmp_pat
     ]
     assert b"sip3" not in read_hosts_file(str(hosts))
     assert build_registrar_rules(child).random_float is random.random, (
-        "so that phones do not come back together"
+        "jitter keeps phones from refreshing at the same time"
     )
     domains = build_registrar_rules(child).domains
     for host in (b"sip1", b"192.0.2.5", b"203.0.113.5", b"192.0.2.6", b"203.0.113.7"):

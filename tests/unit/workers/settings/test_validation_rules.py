@@ -262,7 +262,7 @@ RULES = [
 def test_rule_rejects_invalid_and_accepts_valid_config(tmp_path, text, words, right):
     (found,) = config_errors(tmp_path, text)
     assert words in found
-    assert not found.endswith("."), "a sentence has one full stop"
+    assert not found.endswith("."), "the message has no full stop, because one is added later"
     loaded(tmp_path, right)
 
 

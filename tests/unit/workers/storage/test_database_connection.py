@@ -125,12 +125,12 @@ def test_failed_probe_backs_off_and_records_error(tmp_path):
     (tmp_path / "later").mkdir()
     database.breaker.retry_at = inf
     assert (database.is_available(), database._has_probe_succeeded) == (False, None), (
-        "it is left in peace"
+        "no probe during the backoff"
     )
     database.breaker.reset_backoff()
     wait_for(database.is_available)
     for statement in ("CREATE TABLE a (b)", "DELETE FROM a"):
-        assert log.events == ["database is down"], "until it has taken a change"
+        assert log.events == ["database is down"], "not logged as up until a write has succeeded"
         database.run_in_transaction(lambda each, statement=statement: each.execute(text(statement)))
     assert log.events == ["database is down", "database is up again"]
     database.close()
@@ -209,7 +209,7 @@ def test_each_statement_sends_heartbeat():
     signs = []
     database = Database("sqlite://", RecordingLog(), heartbeat=lambda: signs.append(1))  # type: ignore[arg-type]
     database.fetch_rows(text("SELECT 1"))
-    assert len(signs) == 3, "BEGIN and COMMIT may take their time as well"
+    assert len(signs) == 3, "BEGIN and COMMIT can be slow too"
     database.close()
 
 
@@ -224,7 +224,7 @@ def test_slow_and_failing_statements_are_counted(monkeypatch):
         assert database.fetch_rows(text(asked[0])) == [(1,)]
         with pytest.raises(SqlStatementRejected):
             database.fetch_rows(text(asked[1]))
-    assert counters.get(SQL_TOTAL_QUERIES) == 8, "each after a BEGIN"
+    assert counters.get(SQL_TOTAL_QUERIES) == 8, "each statement follows a BEGIN"
     assert counters.get(SQL_SLOW_QUERIES) == 4
     away = Database("sqlite:////nowhere/a.db", RecordingLog())  # type: ignore[arg-type]
     install_statement_counters(counters, away.engine)
@@ -340,7 +340,7 @@ def test_sqlite_file_is_durable_and_has_one_writer(tmp_path):
     assert database.run_in_transaction(lambda _: reader.fetch_rows(text("SELECT 1"))) == [(1,)]
     assert (tmp_path / "a.db-wal").exists()
     database.close(), other.close(), reader.close()
-    assert not (tmp_path / "a.db-wal").exists(), "nobody has it open"
+    assert not (tmp_path / "a.db-wal").exists(), "all connections are closed"
 
 
 @pytest.mark.parametrize(
@@ -448,7 +448,7 @@ def test_unresponsive_postgresql_connection_is_closed(ends, words):
         peers[0].shutdown(socket.SHUT_WR)
     with peers[0], pytest.raises(psycopg.OperationalError, match=words):
         connection.execute("SELECT 1")
-    assert connection.closed, "its answer would be taken for that to the next query"
+    assert connection.closed, "a late result would be taken for that of the next query"
 
 
 def test_value_that_driver_cannot_send_raises_bad_statement():

@@ -125,12 +125,14 @@ def test_dialog_has_exactly_one_row_that_matches_table(mirror):
     insert(mirror, known), insert(mirror, known, dlg_id=1), mirror.reconcile_with_database()
     assert versions(mirror) == [known.version]
     execute(mirror, "DELETE FROM dialog"), insert(mirror, call(-20)), look_again(mirror)
-    assert versions(mirror) == [known.version], "a copy of yesterday"
+    assert versions(mirror) == [known.version], "an outdated row is replaced"
     keep(mirror, known := call(-30)), mirror.queue_changed_keys([known.key])
     assert versions(mirror) == [known.version], "the clock was ahead"
     keep(mirror, known := call(-25)), mirror.queue_changed_keys([known.key])
     mirror.version_at_last_shutdown = record_version_for_time(int(time.time()))
-    assert versions(mirror) == [known.version], "it has a row, so nobody has ended it"
+    assert versions(mirror) == [known.version], (
+        "its row exists, so it did not end during the downtime"
+    )
 
 
 def test_rows_are_rewritten_once_on_request(mirror):

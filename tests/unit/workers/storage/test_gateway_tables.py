@@ -117,21 +117,21 @@ def test_old_snapshots_are_deleted_and_latest_survives_restart(child, database):
     child.tables.gateways.publish_generation(0)  # as after a reboot
     successor = GatewayTableLoader(child, [])
     assert child.tables.gateways.snapshot_generation == last
-    assert len(successor._snapshots) == 1, "it is held for those who have yet to open it"
+    assert len(successor._snapshots) == 1, "kept for processes that have not opened it yet"
     began = time.monotonic()
     successor.start_load_if_due(0.0), wait_for(successor)
     assert child.tables.gateways.snapshot_generation == last, "there is no database"
     before = successor._thread
     successor.start_load_if_due(began + LOAD_RETRY_DELAY_S - 0.1)
-    assert successor._thread is before, "it waits"
-    assert before.daemon, "a database that is silent does not hold up the end of the process"
+    assert successor._thread is before, "the retry waits for its delay"
+    assert before.daemon, "a hung database does not delay the process's exit"
     successor._databases = [database]
     successor.start_load_if_due(time.monotonic() + LOAD_RETRY_DELAY_S), wait_for(successor)
     assert child.tables.gateways.snapshot_generation == last + 1
     successor.request_load(StorageQuery(QueryKind.GATEWAYS, 0, 0, []))
     successor.start_load_if_due(time.monotonic() + LOAD_RETRY_DELAY_S), wait_for(successor)
     successor.start_load_if_due(time.monotonic() + LOAD_RETRY_DELAY_S), wait_for(successor)
-    assert child.tables.gateways.snapshot_generation == last + 2, "once"
+    assert child.tables.gateways.snapshot_generation == last + 2, "loaded only once"
 
 
 def test_unfinished_snapshot_falls_back_to_previous_one(child, database):
@@ -157,7 +157,7 @@ def test_next_database_is_read_when_first_is_unavailable(child, database, tmp_pa
     tables._databases = [database, Database(database.url, child.log)]
     tables._load(configured_gateway_tables(child.config))
     assert child.tables.gateways.snapshot_generation == 2, (
-        "nor does one that is out of use hide the next"
+        "a disabled database does not hide the next one"
     )
     assert sum('cannot load gateways reason="no such table' in line for line in lines) == 1
 
@@ -200,7 +200,7 @@ def test_reload_waits_limited_time_for_added_tables(child, database):
     assert commit is not None
     child.config = expected.config
     commit(), tables.start_load_if_due(0.0), wait_for(tables)
-    assert child.tables.gateways.snapshot_generation == read + 1, "they are not read twice"
+    assert child.tables.gateways.snapshot_generation == read + 1, "the tables are not read twice"
     other = offered(child, {**more, "c": GatewaySetSettings(table="load_balancer")})
     began = time.monotonic()
     assert tables.prepare_reload(other) is None
@@ -367,7 +367,7 @@ def test_dr_number_routing_shows_matching_rule(child, database):
         return found if isinstance(found, str) else (found["Matched Prefix"], found["GW List"])
 
     assert commands.call("dr_reload_status", {})["Date"]
-    assert gets("4940") == ("49", [{"GATEWAY": "b"}]), "the usual group"
+    assert gets("4940") == ("49", [{"GATEWAY": "b"}]), "the default group"
     assert gets("4940", 1) == ("49", [{"GATEWAY": "a"}])
     assert gets("4930", 1) == ("4930", [{"GATEWAY": "b"}])
     assert gets("4930", 2) == ("49", [{"CARRIER": "cheap"}])
@@ -382,15 +382,17 @@ def test_dr_number_routing_shows_matching_rule(child, database):
     assert began <= source.table_data["read_at"] <= time.time()
     assert len(router.select_gateways("4930", 2, random.random).members) == 2
     assert commands.call("dr_carrier_status", ["cheap", "0"]) == "OK"
-    assert not router.select_gateways("4930", 2, random.random), "workers know it at once"
+    assert not router.select_gateways("4930", 2, random.random), "workers see the change at once"
     child.tables.gateways.write_u32(child.tables.gateways.find_row(b"#cheap"), IS_DISABLED_FIELD, 0)
     known = GatewayStateStore(child.tables.destinations, 7, HybridClock())
     # as a peer does when the change is replicated
     sync_gateway_disabled_flags(source, child.tables.gateways, known)
     assert not router.select_gateways("4930", 2, random.random)
     assert commands.call("dr_carrier_status", {})["Carriers"] == [{"ID": "cheap", "Enabled": "no"}]
-    assert commands.call("dr_gw_status", ["a"])["State"] == "Active", "its gateways stay"
-    assert commands.call("lb_list", {}) == {"Destinations": []}, "they take any number of calls"
+    assert commands.call("dr_gw_status", ["a"])["State"] == "Active", (
+        "the carrier's gateways stay active"
+    )
+    assert commands.call("lb_list", {}) == {"Destinations": []}, "these gateways have no call limit"
 
 
 def test_rule_applies_only_within_its_time_recurrence(child, database):
@@ -404,7 +406,7 @@ def test_rule_applies_only_within_its_time_recurrence(child, database):
     GatewayTableLoader(child, [database])._load(configured_gateway_tables(child.config))
     timekeeper, found = GatewayHealthMonitor(child), []
     assert CommandRegistry(child).call("dr_number_routing", ["4940", 4]) != "No match", (
-        "until it looks"
+        "the rule matches until the timekeeper has checked the time"
     )
     for day in (1, 2):
         timekeeper.tick(float(day), int(datetime(2020, 1, day, 12).timestamp()) * 1_000)
@@ -474,7 +476,9 @@ def test_reload_resets_gateway_state_only_on_request(child, database, monkeypatc
     assert commands.call("dr_reload", {}) == "OK"
     assert states() == ["Disabled MI", "Inactive", "Disabled MI", "no"]
     assert commands.call("dr_reload", {"inherit_state": "0"}) == "OK"
-    assert states() == ["Active", "Active", "Disabled MI", "yes"], "one stands in the file"
+    assert states() == ["Active", "Active", "Disabled MI", "yes"], (
+        "the gateway from the configuration file keeps its state"
+    )
     tables._databases = []
     with pytest.raises(CommandError, match="Failed to reload"):
         commands.call("dr_reload", {})

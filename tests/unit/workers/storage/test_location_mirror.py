@@ -195,7 +195,7 @@ def test_late_committed_removal_is_still_read(mirror, make_mirror, editor):
     write(mirror)
     execute(mirror, "UPDATE sipherd_removed SET noted_at = noted_at - 29")
     assert [aor for aor, _ in other.tombstone_table.read_new_tombstones()] == [AOR]
-    assert other.tombstone_table.read_new_tombstones() == [], "once"
+    assert other.tombstone_table.read_new_tombstones() == [], "each removal is read once"
 
 
 @pytest.mark.parametrize(("ahead_s", "left"), [(20, []), (500, ["sip:a@h1"])])
@@ -232,9 +232,7 @@ def test_returning_node_drops_bindings_without_row_but_keeps_tombstones(mirror, 
     there, gone = phone(b"sip:a@h1"), make_binding_tombstone(phone(b"sip:a@h2"), NOW, 7)
     there.version = gone.version = record_version_for_time(NOW - 9)
     mirror.version_at_last_shutdown = record_version_for_time(NOW)
-    assert mirror.compute_row_changes(AOR, encode([there])) is None, (
-        "it runs out in the same instant"
-    )
+    assert mirror.compute_row_changes(AOR, encode([there])) is None, "it expires at the same moment"
     commit_bindings(child.tables.location, AOR, 0, [there, gone, at(0, phone(b"sip:since@h"))])
     assert write(mirror) == ["sip:since@h"]
     assert [each.flags for each in stored(child)] == [TOMBSTONE_FLAG, 0]
@@ -266,7 +264,7 @@ def test_rows_are_deleted_even_without_removals_table(mirror, editor, lines, mon
             patched.setattr(time, "monotonic", lambda later=later: later)
             assert mirror.tombstone_table.read_new_tombstones() == []
         usable.append(mirror.tombstone_table.is_usable)
-    assert usable == [False, False, True], "the table is made anew"
+    assert usable == [False, False, True], "the table is created again"
     assert sum("cannot share deleted registrations" in line for line in lines) == 1
     execute(mirror, "DROP TABLE sipherd_removed"), mirror.poll_remote_changes()
     assert sum("cannot share deleted registrations" in line for line in lines) == 2
@@ -529,7 +527,7 @@ def test_rows_are_written_in_order_and_partially_updated_unless_shared(mirror, m
     found.append(is_written_whole(at(6, phone(b"sip:a@h"))))
     assert found == [True, False, False, True, True, False]
     assert is_written_whole(at(7, make_binding_tombstone(phone(b"sip:a@h"), NOW, 7))), (
-        "all are gone"
+        "all bindings have been removed"
     )
     counted = (ids.STORAGE_ROWS_WRITTEN, ids.STORAGE_FAILURES, ids.STORAGE_COMPARISONS)
     assert [*map(mirror.counters.get, counted)] == [6 * len(keys), 0, 1]
@@ -553,10 +551,14 @@ def test_new_removals_are_read_and_all_of_them_on_full_comparison(mirror, make_m
     other.tombstone_table.find_or_create()
     assert len(other.tombstone_table.read_new_tombstones()) == 4
     execute(mirror, "UPDATE sipherd_removed SET noted_at = noted_at - 100, version = 1")
-    assert other.tombstone_table.read_new_tombstones() == [], "old ones are not read each second"
+    assert other.tombstone_table.read_new_tombstones() == [], (
+        "old removals are not read every second"
+    )
     put(mirror), put(mirror, at(0, phone(b"sip:a@h")), key=bob)
     other.reconcile_with_database()
-    assert other.table.read_with_commit_stamp(AOR)[0] is None, "who is not here leaves nothing"
+    assert other.table.read_with_commit_stamp(AOR)[0] is None, (
+        "no tombstone is stored for an unknown AoR"
+    )
     assert all(
         each.flags & TOMBSTONE_FLAG for each in decode(other.table.read_with_commit_stamp(bob)[0])
     )
@@ -695,7 +697,7 @@ def test_standalone_node_accepts_row_up_to_a_day_ahead(make_mirror, child, monke
         mirror.reconcile_with_database(),
     )
     assert stored(child)[0].version <= record_version_for_time(int(time.time()) + 86_400), (
-        "a day at most"
+        "at most one day ahead"
     )
 
 

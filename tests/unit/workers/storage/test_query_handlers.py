@@ -87,7 +87,7 @@ class Noting(StorageQueryHandler):
     heard: dict[int, tuple[int, list[Fields]]]
 
     def send_result(self, query: StorageQuery, status: int, rows: list[Fields]) -> None:
-        assert query.query_id not in self.heard, "answered twice"
+        assert query.query_id not in self.heard, "a query got two results"
         self.heard[query.query_id] = status, rows
 
 
@@ -136,11 +136,15 @@ def test_missing_table_is_logged_once(answerer, lines):
     for number, bad in enumerate(("alice", "", "alice"), 10):
         answerer.database_set.bad = bad
         answerer.handle_query(StorageQuery(QueryKind.URIS, 0, number, [b"alice", None]))
-    assert sum("kind=URIS error=no" in line for line in lines) == 2, "it was well in between"
+    assert sum("kind=URIS error=no" in line for line in lines) == 2, (
+        "logged again, because a query succeeded in between"
+    )
     answerer.handle_query(StorageQuery(QueryKind.ADDRESSES, 0, 20, []))
     answerer.database_set.bad = "[]"
     answerer.handle_query(StorageQuery(QueryKind.ADDRESSES, 0, 21, []))
-    assert sum("kind=ADDRESSES" in line for line in lines) == 2, "for another reason"
+    assert sum("kind=ADDRESSES" in line for line in lines) == 2, (
+        "logged again for a different error"
+    )
 
 
 @pytest.mark.parametrize(
@@ -191,7 +195,7 @@ def test_row_fields_are_returned_in_column_order(answerer, kind, table, asked, l
         rows = [told] if fields in asked else []
         assert answerer.heard[number] == (QueryStatus.ANSWERED, rows)
     answerer.handle_query(StorageQuery(kind, 0, 99, [b"alice"]))
-    assert answerer.heard[99][0] == QueryStatus.FAILED, "half a query"
+    assert answerer.heard[99][0] == QueryStatus.FAILED, "the query lacks a field"
     answerer.handle_query(StorageQuery(kind, 0, 100, []))
     assert (answerer.heard[100][0] == QueryStatus.ANSWERED) == ([] in asked)
 
@@ -333,7 +337,7 @@ def test_query_is_retried_when_queue_is_full(child, world):
         1,
     )
     client.on_result_part(b"\1")
-    assert not first.is_done, "that was no answer"
+    assert not first.is_done, "a malformed result is ignored"
     client.on_result_part(encode_result_part(QueryResultPart(1, QueryStatus.FAILED, False, [])))
     assert first.result == StorageResult(QueryStatus.FAILED, [])
     fill(ring)
@@ -342,7 +346,7 @@ def test_query_is_retried_when_queue_is_full(child, world):
     assert second.result is TIMED_OUT
     ring.pop_batch(100_000)
     world.wait(1)
-    assert ring.is_empty, "nobody waits for it any more"
+    assert ring.is_empty, "a query that has timed out is not retried"
 
 
 class NotingPending(Pending):
@@ -374,7 +378,7 @@ def test_late_result_is_delivered_but_query_eventually_discarded(child, world, m
     world.wait(1.2)
     monkeypatch.setattr(storage_client, "MAX_IN_FLIGHT_QUERIES", 1)
     client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], Pending())
-    assert list(client.in_flight_queries) == [3, 4], "the oldest goes with the next query"
+    assert list(client.in_flight_queries) == [3, 4], "the next query evicts the oldest"
     client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], Pending())
     assert list(client.in_flight_queries) == [4, 5]
     while world.worker.pending_operations.start_operation(Pending(), 60.0, world.worker.now):
@@ -398,7 +402,7 @@ def test_query_with_longer_timeout_is_answered_later(child, world):
     client.on_result_part(
         encode_result_part(QueryResultPart(0xFFFF_FFFF, QueryStatus.ANSWERED, True, [[b"row"]]))
     )
-    assert patient.heard == [], "there is more"
+    assert patient.heard == [], "more result parts follow"
     client.on_result_part(
         encode_result_part(QueryResultPart(0xFFFF_FFFF, QueryStatus.ANSWERED, False, [[b"last"]]))
     )
@@ -461,14 +465,14 @@ def test_query_burst_preloads_all_subscribers_if_realms_are_known(
         groups.count_lookups(BURST_LOOKUP_THRESHOLD - 1, 80.0),
         groups.count_lookups(BURST_LOOKUP_THRESHOLD - 1, 90.0),
     )
-    assert groups.last_row_id < 0, "so many in so long a time are no crowd"
+    assert groups.last_row_id < 0, "lookups spread over a long time are no burst"
     for at in (91.0, 165.0, 167.0):
         groups.count_lookups(1, at), groups.count_lookups(BURST_LOOKUP_THRESHOLD - 1, at)
         began.append(groups.last_row_id == 0)
         while groups.tick(now):
             pass
     is_read = state == RESULT_FOUND
-    assert began == [is_read, False, is_read], "what has been read holds for a while"
+    assert began == [is_read, False, is_read], "no second preload soon after a successful one"
     realm = {"use_domain": True, "calculate_ha1": child.config.auth.calculate_ha1}
     query = SubscriberQuery(b"alice", b"example.com", **realm)
     known = build_query_cache(child.config.auth, child.tables.access_tables).get_result(
@@ -487,12 +491,12 @@ def test_query_burst_preloads_all_subscribers_if_realms_are_known(
             )
         groups.last_row_id = 7
         groups.count_lookups(BURST_LOOKUP_THRESHOLD, 500.0)
-        assert groups.last_row_id == 7, "who is reading goes on"
+        assert groups.last_row_id == 7, "a running preload continues"
         databases.run_in_transaction(lambda each: each.exec_driver_sql("DROP TABLE subscriber"))
         assert not groups.tick(now)
         groups.count_lookups(BURST_LOOKUP_THRESHOLD, 700.0)
         groups.last_row_id, databases.databases[0].breaker.is_enabled = 0, False
-        assert not groups.tick(now), "the database has gone meanwhile"
+        assert not groups.tick(now), "the database has become unavailable"
         groups.count_lookups(BURST_LOOKUP_THRESHOLD, 999.0)
         assert groups.last_row_id < 0
     databases.close()

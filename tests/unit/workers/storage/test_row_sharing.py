@@ -117,7 +117,7 @@ def test_rows_written_on_one_node_are_reported_on_both(child, tmp_path, lines):
         assert {"subscriber=1", "domain=2"} <= {*line.split()}
     fewer = Side(child, tmp_path, 1, "domain")
     assert [*fewer.thread._sync_state.record_index.tables] == ["domain"], (
-        "others are shared no more"
+        "the other tables are no longer replicated"
     )
 
 
@@ -161,7 +161,9 @@ def test_peer_with_other_tables_is_logged_once_and_ignored_until_equal(child, tm
     stranger.thread._next_announce_at = 0.0
     talk(one, stranger)
     assert one.changes == []
-    assert sum("node replicates different tables" in line for line in lines) == 2, "each says it"
+    assert sum("node replicates different tables" in line for line in lines) == 2, (
+        "each node logs it once"
+    )
     same = Side(child, tmp_path, 2)
     talk(one, same)
     assert one.changes == [{"subscriber": [["alice", "example.com"]]}]
@@ -328,7 +330,9 @@ def test_unshareable_rows_do_not_block_others(child, tmp_path, lines):
     (taken,) = (change["domain"] for change in other.changes if "domain" in change)
     assert sorted(taken) == [["a.example"], ["z.example"]]
     in_database(one, "DELETE FROM domain WHERE domain IN ('bad', 'a.example')"), look(one)
-    assert pass_on(one, other) == {"domain": [["a.example"]]}, "one of two"
+    assert pass_on(one, other) == {"domain": [["a.example"]]}, (
+        "only one of the two deletions is replicated"
+    )
     in_database(one, "DROP TABLE domain"), look(one)
     assert one.thread._sync_state.build_sync_response(0, [0] * BUCKET_COUNT).records == []
 
@@ -669,7 +673,7 @@ def test_conflicting_rows_converge_on_one_winner(child, tmp_path):
         return one[0][0] if one else ""
 
     write(sides[0], "one"), write(sides[1], "two")
-    assert agreed(1_000) == "one", "at first that of the lowest id"
+    assert agreed(1_000) == "one", "initially, the node with the lowest ID wins"
     third = Side(child, tmp_path, 3, "domain")
     assert (look(third), pass_on(sides[1], third)) == ({}, {"domain": [["a"]]})
     assert (
@@ -680,7 +684,7 @@ def test_conflicting_rows_converge_on_one_winner(child, tmp_path):
     sides[1] = Side(child, tmp_path, 2, "domain")
     assert agreed(2_000) == "while it was stopped"
     write(sides[0], "one"), write(sides[1], "two")
-    assert agreed(3_000) in ("one", "two"), "in the same instant"
+    assert agreed(3_000) in ("one", "two"), "either of two simultaneous writes may win"
     write(sides[0], "later")
     assert agreed(4_000) == "later"
     write(sides[0], "still later")
@@ -710,9 +714,9 @@ def test_tables_are_scanned_only_when_they_may_have_changed(child, tmp_path, mon
         assert look(side) == {"domain": [[name]]}
     with monkeypatch.context() as patched:
         patched.setattr(ProvisionedTable, "_checksum_page", away)
-        assert look(side) == {}, "pages that are as they were"
+        assert look(side) == {}, "unchanged pages are not checksummed"
         patched.setattr(ProvisionedTable, "scan_for_changed_records", away)
-        assert look(side) == {}, "nobody has written"
+        assert look(side) == {}, "no scan without a write"
 
 
 def test_undo_after_half_finished_scan_is_detected(child, tmp_path, monkeypatch):
@@ -742,7 +746,7 @@ def test_restored_database_recovers_lost_changes_from_peers(child, tmp_path):
     in_database(one, "DELETE FROM domain WHERE domain = 'removed'"), look(one), pass_on(one, other)
     copied, restored = (sqlite3.connect(tmp_path / name) for name in ("copy", "1.db"))
     copied.backup(restored), copied.close(), restored.close()
-    assert look(one) == {"domain": [[], ["changed"], ["removed"]]}, "no key is left of one"
+    assert look(one) == {"domain": [[], ["changed"], ["removed"]]}, "the key of one row is lost"
     assert (pass_on(one, other), len(pass_on(other, one)["domain"])) == ({}, 3)
     query = "SELECT domain, attrs FROM domain ORDER BY 1"
     assert (look(one), in_database(one, query)) == ({}, [("added", "new"), ("changed", "new")])

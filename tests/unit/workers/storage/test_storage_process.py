@@ -310,17 +310,19 @@ def test_bindings_and_dialogs_do_not_wait_for_each_others_database(storage, stor
         set(),
         False,
     )
-    assert storage.status["loaded"], "no worker waits longer to begin"
+    assert storage.status["loaded"], "workers do not wait any longer to start"
     shown = [(each["in_use"], each["pending"]) for each in storage.status["databases"]]
     assert shown == [(has_phones, 0), (not has_phones, 0)]
     storage.put(opensips_row(2, 5060), database=1), storage.ask(QueryKind.SYNC_DIALOGS)
     assert child.tables.dialogs.count == 1 + (not has_phones)
     assert (storage.status["away"], len(storage.status["databases"])) == (True, 2)
-    assert storage.process.idle_sleep_s == 0.1, "so soon it knows who registers at other servers"
+    assert storage.process.idle_sleep_s == 0.1, (
+        "short, so that registrations at other servers are seen quickly"
+    )
     assert (child.tables.process_table.counter_total(ids.CDB_TOTAL_QUERIES) > 0) == has_phones
     storage.process.database_set.databases.clear()
     assert storage.process.database_set.fetch_rows(text("SELECT 1")) == [], (
-        "who has no SQL has no rows"
+        "without an SQL database there are no rows"
     )
 
 
@@ -364,7 +366,7 @@ def test_reconnected_database_receives_missed_writes(storage, settings, second):
         storage.child.tables.storage_status.read(), LOCATION
     )
     has_all = forgotten_before >= record_version_for_time(began - UNCOMMITTED_CHANGE_MARGIN_S)
-    assert has_all == bool(second), "who is not in use may have what was removed"
+    assert has_all == bool(second), "an inactive database may still have the removed rows"
     storage.ask(QueryKind.SET_DATABASE, 0, 0, 0)
     storage.play(1)
     storage.register("b")
@@ -384,7 +386,9 @@ def test_reconnected_database_receives_missed_writes(storage, settings, second):
     }
     assert len(written) == 1
     stores.databases[1].breaker.is_enabled = False
-    assert {str(stores.fetch_rows(which)) for _ in range(2)} == written, "whoever's turn it is"
+    assert {str(stores.fetch_rows(which)) for _ in range(2)} == written, (
+        "whichever database's turn it is"
+    )
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
@@ -512,7 +516,7 @@ def test_change_ring_overrun_triggers_full_comparison(storage, lines):
     assert (storage.play()[0], storage.users("dialog", "callid")) == ({"a"}, {"call-1"})
     storage.register("c"), storage.turn()
     assert storage.process.database_set.pending_write_count == 0, (
-        "nothing waits for one that is not in use"
+        "no writes are pending for an inactive database"
     )
     storage.play(1)
     assert sum("change ring overrun" in line for line in lines) == 1
@@ -725,7 +729,7 @@ def test_more_rows_than_one_statement_takes_are_written_and_refreshed(storage):
             storage.register(name)
         assert storage.play()[0] == names
     assert storage.process.database_set.mirrored_tables[0].write_full_rows_until == 0, (
-        "nobody else has written"
+        "no other writer was detected"
     )
 
 
@@ -774,7 +778,7 @@ def test_restarted_process_loads_bindings_from_database(storage, monkeypatch, li
     loaded = f"rows loaded table=location database={storage.child.config.storage.urls[0]} records=2"
     assert sum(loaded in line for line in lines) == 1
     storage.end(), storage.begin()
-    assert storage.status["loaded"], "workers wait for no third one"
+    assert storage.status["loaded"], "workers do not wait for a third database"
 
 
 @pytest.mark.parametrize("settings", [{"use_domain": False, "policy": "parallel"}])
@@ -853,9 +857,11 @@ def test_policy_reads_its_changes_and_queries_cannot_write(storage, query, monke
     read = query(QueryKind.QUERY, encode_sql_query("SELECT * FROM t WHERE b = :b", {"b": 7}, 1.0))
     assert read.rows == [[b"a", b"b", b"c", b"d"], ["Zoë".encode(), b"7", b"0.5", None]]
     assert [rows for _, rows in bounds] == [1, MAX_SQL_ROWS + 1, MAX_SQL_ROWS + 1], (
-        "one more is too many"
+        "one extra row is fetched to detect an oversized result"
     )
-    assert all(60 < seconds <= 600 for seconds, _ in bounds), "what is left of its time"
+    assert all(60 < seconds <= 600 for seconds, _ in bounds), (
+        "the timeout is the query's remaining time"
+    )
 
 
 @pytest.mark.parametrize("settings", [{"mode": "single-instance-no-db", "auth": True}])
@@ -901,22 +907,22 @@ def test_same_username_in_different_domains_is_kept_apart(storage):
     ((record,),) = storage.ask(QueryKind.LOOKUP, b"alice@example.com")
     (theirs,) = decode(record)
     assert theirs.version == record_version_for_time(theirs.modified) > 0, (
-        "of two the later one is called"
+        "the version follows last_modified, so that the newer contact is called"
     )
     again = build_register("alice", 5071, 2, domain="example.com")
     storage.ask(QueryKind.REGISTER, again, here, b"127.0.0.1:5060")
-    assert storage.users(column="attr") == {"x", None}, "OpenSIPS finds what it has put there"
+    assert storage.users(column="attr") == {"x", None}, "OpenSIPS' attr column is preserved"
     for nobody in (b"bob@example.com", b"\xff@example.com"):
         assert storage.parts(QueryKind.LOOKUP, nobody) == [
             QueryResultPart(0, QueryStatus.ANSWERED, False, [])
         ]
     assert storage.users(column="socket") == {"udp:127.0.0.1:5060"}
     assert storage.process.sql_only_registrar.private_location_table.count == 0, (
-        "or it would be full one day"
+        "otherwise the private table would fill up"
     )
     stale = build_register("alice", 5071, 1, domain="example.com")
     ((status, reason, _),) = storage.ask(QueryKind.REGISTER, stale, here, b"127.0.0.1:5060")
-    assert (status != b"200", reason != b"OK") == (True, True), "its CSeq is of earlier"
+    assert (status != b"200", reason != b"OK") == (True, True), "its CSeq is out of order"
     assert storage.parts(QueryKind.REGISTER, b"no SIP", here, b"")[0].status == QueryStatus.FAILED
 
 
@@ -936,7 +942,7 @@ def test_sql_only_omits_default_domain_and_learns_new_domains(tokyo, storage):
             child.prepare_reload(child)()
         assert storage.ask(QueryKind.LOOKUP, f"{user}@{domain}".encode())
     assert storage.users(column="domain") == {None, "new.example", "next.example"}
-    assert min(storage.users(column="last_modified")) >= began, "in the zone of the database"
+    assert min(storage.users(column="last_modified")) >= began, "in the database's time zone"
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
@@ -952,7 +958,7 @@ def test_rows_deleted_by_others_during_downtime_count_as_ended(storage, is_anoth
     # OpenSIPS computes contact IDs differently
     storage.execute("UPDATE location SET contact_id = 99")
     storage.begin(), storage.play()
-    assert (tables.location.count, tables.dialogs.count) == (1, 1), "nobody has ended them"
+    assert (tables.location.count, tables.dialogs.count) == (1, 1), "their rows still exist"
     storage.process.shut_down()  # each shutdown marker is valid for one start
     for table in ("dialog", "location", *(["sipherd_removed"] if is_another else [])):
         assert len(storage.execute(f"DELETE FROM {table} RETURNING 1")) == 1
@@ -979,7 +985,7 @@ def test_shutdown_marker_is_per_node_single_use_and_in_all_databases(storage):
     )
     assert consume_shutdown_marker(one, 7, table) == 0
     write_shutdown_marker([two], 7, [table])
-    assert consume_shutdown_marker(one, 7, table) == 0, "that is an older one"
+    assert consume_shutdown_marker(one, 7, table) == 0, "an older marker is ignored"
     write_shutdown_marker([one], 7, [table])
     storage.execute("ALTER TABLE sipherd_removed RENAME record TO other")
     assert consume_shutdown_marker(one, 7, table) == 0
@@ -995,7 +1001,7 @@ def test_reload_that_adds_gateway_table_commits_once_table_is_read(storage):
     storage.turn(), storage.process.gateway_loader._thread.join()
     commit, child.config = child.prepare_reload(reloaded), reloaded.config
     commit(), storage.turn(), storage.process.gateway_loader._thread.join()
-    assert child.tables.gateways.snapshot_generation == 1, "once"
+    assert child.tables.gateways.snapshot_generation == 1, "loaded only once"
     storage.ask(QueryKind.GATEWAYS), storage.process.gateway_loader._thread.join()
     assert child.tables.gateways.snapshot_generation == 2
 
@@ -1048,7 +1054,7 @@ def test_expired_rows_are_deleted_in_sql_only_mode(storage, rows):
     storage.execute(spare)  # as if it had been refreshed since it was found
     storage.play(11)
     storage.execute("DROP TRIGGER late")
-    assert storage.play(9)[0] == {"alice"}, "it is looked for every ten seconds"
+    assert storage.play(9)[0] == {"alice"}, "expired rows are looked for every ten seconds"
     storage.play(11)
     assert storage.users() == set()
     events = storage.child.tables.events
@@ -1056,7 +1062,7 @@ def test_expired_rows_are_deleted_in_sql_only_mode(storage, rows):
     while body := events.peek():
         kinds.append(HistoryEvent.decode(body).kind)
         events.consume_peeked()
-    assert kinds.count(EventKind.EXPIRED) == rows, "each once"
+    assert kinds.count(EventKind.EXPIRED) == rows, "one event per row"
     assert kinds[0] == EventKind.REGISTERED
 
 
@@ -1144,7 +1150,9 @@ def test_which_dialogs_are_restored_from_rows(storage, monkeypatch, is_shared):
     assert {each.call_id: each.owner_node for each in calls} == owners
     (call,) = (each for each in calls if each.call_id == b"ours")
     assert (call.timeout_at, call.next_check_at) == (now + 600, now - 60 + 2 * 41)
-    assert call.state == call.callees[0].state == DialogState.CONFIRMED, "its ACK may be older"
+    assert call.state == call.callees[0].state == DialogState.CONFIRMED, (
+        "restored as confirmed, because the row may predate the ACK"
+    )
     assert child.tables.profiles.counts_by_prefix(b"", now) == [
         (b"caller\0alice", 1 + is_shared, 0)
     ]
@@ -1262,7 +1270,7 @@ def test_cdrs_are_not_delayed_by_foreign_lines_or_failing_database(storage, reco
         opened.write('no JSON\n5\n["did"]\n{"event": "rotated"}\n')
     event.listen(storage.process.database_set.databases[0].engine, "commit", lose_connection)
     end_call(records, 2)
-    assert storage.process.cdr_writer.tick(storage.now + 1), "the second one has begun"
+    assert storage.process.cdr_writer.tick(storage.now + 1), "the second write has started"
     storage.turn(1)
     assert storage.users("acc", "callid", 1) == {"1", "2"}
 
@@ -1354,7 +1362,7 @@ def test_binding_rejected_by_all_databases_is_reported_once(storage, refused):
     assert [len(stores.pop_rejected_writes()) for _ in range(2)] == refused
     assert storage.users() == {"bob"}
     assert not any(mirrored_table.rejected_writes for mirrored_table in stores.mirrored_tables), (
-        "or they would gather for ever"
+        "otherwise they would accumulate"
     )
 
 
@@ -1430,7 +1438,7 @@ def test_commands_load_dialogs_or_replace_all_rows(storage):
     storage.play()
     storage.put(opensips_row(1, 5060))
     storage.play(1)
-    assert child.tables.dialogs.count == 0, "nobody has asked for it"
+    assert child.tables.dialogs.count == 0, "not loaded without a command"
     storage.ask(QueryKind.SYNC_DIALOGS)
     assert child.tables.dialogs.count == 1
     storage.put(opensips_row(2, 5060, state=99))
@@ -1470,7 +1478,7 @@ def test_policy_change_goes_to_first_usable_database(storage, monkeypatch, lines
         lambda each: each.exec_driver_sql("PRAGMA query_only = 1")
     )
     assert change("DELETE FROM location") == (QueryStatus.FAILED, []), (
-        "it may be the policy's fault"
+        "no failover, because the policy may be at fault"
     )
     writers[0].database.close()
     assert change("CREATE TABLE t (a)") == (QueryStatus.ANSWERED, [[b"count"], [b"0"]])
@@ -1484,21 +1492,27 @@ def test_policy_change_goes_to_first_usable_database(storage, monkeypatch, lines
     assert queries.run_queries(readers, [job], 60.0)[0][1][1:] == [[b"b"]]
     queries.databases[0].breaker.is_enabled = True
     readers[0].database.breaker.record_failure(inf)
-    assert queries.run_queries(readers, [job], 60.0)[0][1][1:] == [[b"b"]], "the first one is away"
+    assert queries.run_queries(readers, [job], 60.0)[0][1][1:] == [[b"b"]], (
+        "the first database is down"
+    )
     assert queries.run_queries(readers, [job._replace(statement="SELECT x")], 60.0)[0] == (
         QueryStatus.FAILED,
         [],
     )
     unknown = job._replace(statement="SELECT :name", parameters={"name": "\ud800"})
     assert queries.run_queries(readers, [unknown], 60.0)[0] == (QueryStatus.ANSWERED, []), (
-        "no row has such letters"
+        "no row can match an unencodable string"
     )
     assert sum('query refused kind=policy error="no such' in line for line in lines) == 2
     event.listen(writers[0].database.engine, "commit", lose_connection, once=True)
     assert change("DELETE FROM location") == (QueryStatus.UNAVAILABLE, [])
-    assert storage.users(database=1) == {"b"}, "nobody knows whether it was done in the first"
+    assert storage.users(database=1) == {"b"}, (
+        "no failover, because the first database may have committed it"
+    )
     writers[0].database.breaker.retry_at = inf
-    assert change("UPDATE location SET cseq = 9")[1] == [[b"count"], [b"1"]], "now it is away"
+    assert change("UPDATE location SET cseq = 9")[1] == [[b"count"], [b"1"]], (
+        "fails over now that the first database is down"
+    )
     queries.databases[0].breaker.is_enabled = False
     storage.ask(QueryKind.SET_DATABASE, 1, 0, 0)
     assert change("DELETE FROM location") == (QueryStatus.UNAVAILABLE, [])
@@ -1579,7 +1593,9 @@ def test_tombstones_stay_until_all_databases_have_them_or_expiry(storage, monkey
         (storage.process.read_change_ring(storage.now), stores.changes_queued_until > 0)
         for _ in range(3)
     ]
-    assert read == [(1, False), (1, False), (0, True)], "nobody says so while there is more"
+    assert read == [(1, False), (1, False), (0, True)], (
+        "not reported as complete while changes remain"
+    )
     assert found == [
         [record_version_for_time(now - 500 - UNCOMMITTED_CHANGE_MARGIN_S), told],
         [record_version_for_time(now), told],
@@ -1609,7 +1625,7 @@ def test_status_shows_state_of_each_database(storage):
         query = StorageQuery(QueryKind.SET_DATABASE, 0, 0, [b"0", b"1", again])
         storage.process.handle_db_set(query)
         found.append(breaker.retry_at)
-    assert found == [inf, 0.0], "tried again at once, if that is wanted"
+    assert found == [inf, 0.0], "retried at once only on request"
     breaker.record_success(), storage.process.publish_status()
     assert storage.status["databases"][0]["state"] == "up"
 
@@ -1768,7 +1784,9 @@ def test_unwritten_changes_are_logged_at_shutdown(storage, lines, monkeypatch):
     storage.process.shut_down()
     (told,) = (line for line in lines if "changes not written" in line)
     assert ("records=3" in told, storage.child.tables.storage_queries.is_empty) == (True, True)
-    assert not [*storage.child.config.node.runtime_dir.glob("*.db-wal")], "the files are closed"
+    assert not [*storage.child.config.node.runtime_dir.glob("*.db-wal")], (
+        "the database files are closed"
+    )
 
 
 def test_heartbeat_is_sent_between_slow_statements(storage, monkeypatch):

@@ -342,7 +342,7 @@ class System:
             self.unread_since = now
         else:
             self.longest_unread = max(self.longest_unread, now - self.unread_since)
-            assert self.longest_unread <= 1.01, "nobody reads"
+            assert self.longest_unread <= 1.01, "no worker reads the socket"
 
     def steps(self, count: int) -> list[Any]:
         return [lambda: None] * count

@@ -150,7 +150,9 @@ def test_new_generation_starts_only_with_space_for_maximum_workers(system):
         generations.draining = [SimpleNamespace(slots=range(count)) for count in others]
         assert generations.can_start_generation == is_idle
     generations.adjust_target_worker_count(1), generations.apply_target_worker_count()
-    assert (generations.incoming, generations.target_worker_count) == (None, 3), "it has to wait"
+    assert (generations.incoming, generations.target_worker_count) == (None, 3), (
+        "the new generation has to wait"
+    )
 
 
 def test_old_workers_keep_reading_addresses_that_new_ones_lack(system):
@@ -187,7 +189,7 @@ def test_new_generation_is_not_ready_while_a_worker_is_dead(system):
     generations.start_generation("a reload", 2, (OTHER,), hold_handover=True)
     system.live()
     generations.tick(1e6)
-    assert generations.is_new_generation_ready, "and are not given up for waiting"
+    assert generations.is_new_generation_ready, "waiting for the handover does not time out"
     generations.incoming.slots[1].pid = 0
     assert not generations.is_new_generation_ready
 

@@ -58,7 +58,7 @@ def test_supervisor_applies_new_revision(child):
         held, ConfigRevision(Config.model_validate(settings), NEW_CODE)
     )
     assert child.log_levels.get_level(5) == LEVEL_NUMBER_BY_NAME["debug"], (
-        "a command has set it since"
+        "the level set by a command is kept"
     )
 
 
@@ -108,8 +108,10 @@ def test_one_rejecting_child_fails_reload_for_all():
     assert [world.revision_board.get_active_revision(row) for row in (1, 2)] == [1, 1]
     assert (
         world.revision_board.last_decided_revision == world.revision_board.offered_revision_number
-    ), "the next has nothing to prepare"
-    assert ReloadOutcome.read(world.tables.reload_outcome).edition == 1, "which goes on"
+    ), "a restarted child has no revision to prepare"
+    assert ReloadOutcome.read(world.tables.reload_outcome).edition == 1, (
+        "the previous configuration stays in use"
+    )
 
 
 def test_reload_waits_for_slow_child():
@@ -297,7 +299,7 @@ def test_reload_command_receives_first_errors():
     assert [each[:2] for each in refused] == [*(f"{n}x" for n in range(MAX_REPORTED_ERRORS))]
     assert {len(each) for each in refused} == {MAX_ERROR_LENGTH}
     assert [len(each) for each in world.reasons] == [2_001] * MAX_REPORTED_ERRORS, (
-        "the log has them whole"
+        "the log has the full errors"
     )
 
 
@@ -327,7 +329,9 @@ def test_any_failure_in_trial_gives_an_exit_status(where, error, status, said, m
     os.set_blocking(write := os.memfd_create("said"), False)
     work = partial(validate_config_files, ConfigRevisionBoard(), OLD, b"", 0)
     assert (run_validation(work, write), entered) == (status, [True])
-    assert os.get_blocking(write), "a program that says much is held up, and does not fail"
+    assert os.get_blocking(write), (
+        "blocking, so that a trial with much output waits instead of failing"
+    )
     assert os.pread(write, 2 * MAX_OUTPUT_BYTES, 0).decode().endswith(said)
     os.close(write)
 
@@ -419,7 +423,7 @@ def test_identical_files_have_no_changes(tmp_path):
     known = load_config(file)
     file.write_text('[listen]\nudp = ["127.0.0.1=192.0.2.2"]\n')
     assert changed_settings(known, load_config(file)) == [("listen", "udp")], (
-        "though it is the same socket"
+        "the advertised address differs, although the socket is the same"
     )
 
 

@@ -594,7 +594,7 @@ def test_reload_creates_configured_sockets_and_releases_unused_ones():
     held.allocate_for_workers([endpoint], [5, 6, 7])
     assert (held.socket_groups, len(group.fds)) == ({endpoint: group}, 3)
     held.close_unused_sockets({endpoint})
-    assert len(group.fds) == 2, "the third was for a reload that has come to nothing"
+    assert len(group.fds) == 2, "the third socket was for an aborted reload"
     held.close_unused_sockets(set())
     assert (held.socket_groups, group.fds, len(forgotten)) == ({}, [], 1)
 
@@ -635,7 +635,7 @@ def test_connections_use_tcp_keepalive_to_detect_dead_peers():
     with socket.socket() as ours:  # outgoing connections get the same options
         StreamListener(1, TCP, Endpoint("127.0.0.1", 5060), listener).bind_outgoing_socket(ours)
         assert {each: ours.getsockopt(socket.IPPROTO_TCP, each) for each in expected} == expected
-        assert ours.getsockname()[1] == 0, "a port serves calls to many"
+        assert ours.getsockname()[1] == 0, "no port is bound yet, so one port can serve many peers"
 
 
 def test_stream_port_is_reusable_but_cannot_be_bound_twice():

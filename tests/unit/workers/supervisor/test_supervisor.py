@@ -151,7 +151,7 @@ def test_boot_failure_after_startup_is_retried(world):
 
     forks: list[int] = []
     assert world.run(fail, fail, wait, world.all_up) == 0
-    assert (forks, world.machine.forks) == ([4], 5), "at once for the first time only"
+    assert (forks, world.machine.forks) == ([4], 5), "only the first retry is immediate"
 
 
 def test_an_unknown_child_is_ignored(world):
@@ -274,7 +274,7 @@ def test_event_that_always_fails_is_dropped_without_blocking_others(world):
     )
     assert world.machine.forks == 3
     failed = [line for line in said if line.startswith("supervisor recovered from error")]
-    assert len(failed) == 2 * (MAX_FAILED_ITERATIONS + 1), "each has had all its tries"
+    assert len(failed) == 2 * (MAX_FAILED_ITERATIONS + 1), "each event has used all its attempts"
 
 
 def test_long_traceback_is_logged_from_its_end(world):

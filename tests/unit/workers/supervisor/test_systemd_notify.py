@@ -60,9 +60,11 @@ def test_watchdog_interval_is_half_of_period_if_pid_matches(pid, period, seconds
     given = {"NOTIFY_SOCKET": address, "WATCHDOG_PID": pid, "WATCHDOG_USEC": period, "HOME": "/"}
     manager = make(given)
     assert manager.watchdog_ping_interval_s == seconds
-    assert given == {"HOME": "/"}, "children need not see it"
+    assert given == {"HOME": "/"}, "children do not inherit the systemd variables"
     again = make(dict(manager.environment))
-    assert again.watchdog_ping_interval_s == seconds, "the next program goes on with it"
+    assert again.watchdog_ping_interval_s == seconds, (
+        "an upgraded server keeps the watchdog interval"
+    )
 
 
 @pytest.mark.parametrize(

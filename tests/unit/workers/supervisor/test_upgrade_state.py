@@ -314,7 +314,7 @@ def of_two_clusters(**values: object) -> Config:
 def test_settings_are_compared_where_both_versions_know_them():
     config = of_two_clusters()
     old = restart_only_settings(config)
-    assert "max_expires" not in old["registrar"], "a reload takes it over"
+    assert "max_expires" not in old["registrar"], "a reload applies this setting"
     del old["location"]["capacity"]
     del old["cluster"]["further"][0]["seed"]
     del old["webhook"]
@@ -341,7 +341,7 @@ def test_changing_policy_tables_requires_restart():
         "[tables.c",
     ]
     assert len(restart_required_errors(restart_only_settings(Config()), config)) == 2, (
-        "nor does a reload bring the first"
+        "a reload cannot add the first table either"
     )
     del before["tables"]  # as from a version without policy tables
     assert restart_required_errors(before, config) == []
@@ -390,7 +390,9 @@ def test_new_process_roles_get_rows_after_inherited_ones():
         ("tracer", 0, 3, 0),
         ("tracer", 1, 4, 0),
     ]
-    assert all(slot.was_ever_ready for slot in family.slots), "who fails now is no reason to stop"
+    assert all(slot.was_ever_ready for slot in family.slots), (
+        "a failure of a new role does not stop the server"
+    )
     assert [slot.respawn_at for slot in family.slots] == [None, None, None, 0.0, 0.0]
     assert family.slots[0].failures.maxlen == family.slots[-1].failures.maxlen
     (generation,) = family.generations

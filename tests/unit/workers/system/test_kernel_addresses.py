@@ -42,7 +42,9 @@ def test_an_address_counts_while_its_interface_is_up_and_has_a_carrier():
     table.feed_netlink_datagram(link(2))
     assert not table.has_address(VIP)
     table.feed_netlink_datagram(link(2, kind=module.RTM_DELLINK) + address(VIP))
-    assert not table.has_address(VIP), "nothing is known of the next one with its number"
+    assert not table.has_address(VIP), (
+        "a new interface with the same index starts in an unknown state"
+    )
 
 
 def test_an_interface_that_leaves_a_bridge_keeps_its_addresses():
@@ -108,7 +110,7 @@ def test_interrupted_dump_is_requested_again():
     table = completed(link(2), address(VIP))
     table.start_dump()
     table.feed_netlink_datagram(link(2))
-    assert not table.has_address(VIP), "it says all anew"
+    assert not table.has_address(VIP), "a new dump replaces all earlier state"
     disturbed = message(module.RTM_NEWLINK, b"", 2, module.NLM_F_DUMP_INTR)
     assert not table.feed_netlink_datagram(disturbed + message(module.NLMSG_DONE, bytes(4), 2))
     assert table.has_failed
@@ -122,7 +124,7 @@ def test_interrupted_dump_is_requested_again():
         message(module.NLMSG_DONE, bytes(4), 4) + message(module.RTM_NEWLINK, b"", 4)
     )
     table.feed_netlink_datagram(address(VIP))
-    assert not table.has_address(VIP), "nor is its interface known from before"
+    assert not table.has_address(VIP), "interfaces from before the dump are forgotten too"
 
 
 def test_the_end_of_an_older_dump_is_not_the_end_of_this_one():

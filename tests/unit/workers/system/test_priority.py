@@ -43,7 +43,7 @@ def test_memory_limit_is_capped_by_hard_limit(hard, megabytes, soft):
         assert resource.prlimit(pid, resource.RLIMIT_DATA) == (soft, hard)
         installed = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
         assert read_private_memory_stats(pid)["total_size"] == min(soft, installed), (
-            "as metrics have it"
+            "as reported in the metrics"
         )
 
 

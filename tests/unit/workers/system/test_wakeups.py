@@ -129,7 +129,7 @@ def test_an_owner_is_woken_once_for_each_sleep():
         [],
         True,
     )
-    assert not is_readable(eventfd), "who takes is awake"
+    assert not is_readable(eventfd), "reading the mailbox clears the wakeup"
     assert (mailbox.put(b"y"), mailbox.pop_messages(1), mailbox.prepare_to_sleep()) == (
         True,
         [b"x"],

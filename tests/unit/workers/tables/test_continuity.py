@@ -50,21 +50,21 @@ def test_timestamp_written_by_earlier_version_is_honoured(lasting):
     before = table.arena.copy(0, 4_096)
     table.set_legacy_timestamp(400)
     mark_table_complete(table, 500)
-    assert table.arena.copy(0, 4_096) == before, "nor does it delete rows after an undone upgrade"
+    assert table.arena.copy(0, 4_096) == before, (
+        "unchanged, so that the earlier version deletes no rows after a rollback"
+    )
 
 
 def test_power_failure_resets_timestamp_once(lasting):
     lasting().close(clean=True)
     table = lasting(boot=b"another", now=150)
-    assert complete_since_ms(table) == 100_000, "it was switched off in good order"
+    assert complete_since_ms(table) == 100_000, "the shutdown was clean"
     record_shutdown(table, 5, 120)
     table.close()
     table = lasting(boot=b"the next", now=200.5)
     assert last_shutdown(table) == (0, 0)
     mark_table_complete(table, 300)
-    assert complete_since_ms(table) == 200_500, (
-        "the storage process that begins anew changes nothing"
-    )
+    assert complete_since_ms(table) == 200_500, "a restart of the storage process changes nothing"
 
 
 def test_dropping_corrupt_record_resets_timestamp(lasting):

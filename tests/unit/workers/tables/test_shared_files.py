@@ -70,7 +70,7 @@ def test_every_stream_listener_is_handed_over_and_closed(config):
     config = with_all(config, listen={"tcp": hosts})
     streams = StreamTables.open(config)
     assert len(streams.mailboxes) == len(streams.flow_tables.tables) == MAX_STREAMS_SLOTS
-    assert all(streams.mailboxes[0].put(bytes(30_000)) for _ in range(9)), "a burst has room"
+    assert all(streams.mailboxes[0].put(bytes(30_000)) for _ in range(9)), "a burst fits"
     sockets = {number: os.dup(fd) for number, fd in streams.listener_descriptors().items()}
     eventfds = tuple(each.eventfd for each in streams.mailboxes)
     for each in (

@@ -217,7 +217,7 @@ def test_event_ring_exists_only_for_history_or_webhooks(config, log, tmp_path, h
         assert (tables.events is not None) == is_kept
         if is_kept:
             assert tables.events.size == EVENT_RING_BYTES
-            assert tables.events.is_empty == begins, "they outlive the server"
+            assert tables.events.is_empty == begins, "the events survive a restart"
             tables.events.push(0, b"", 0, b"event")
             tables.events.arena.close()
         tables.close(clean=True)
@@ -225,7 +225,9 @@ def test_event_ring_exists_only_for_history_or_webhooks(config, log, tmp_path, h
 
 def test_reused_worker_position_starts_empty(config, log, tmp_path):
     tables = open_shared_tables(config, log)
-    assert {tables.shards.owning_worker(call) for call in range(9)} == {0, 1}, "both have calls"
+    assert {tables.shards.owning_worker(call) for call in range(9)} == {0, 1}, (
+        "both workers own calls"
+    )
     assert tables.inbox(0).push(0, b"", 0, b"late")
     assert tables.draining_calls[0].add(7)
     tables.prepare_worker_slot(0, tmp_path, 4_096)
@@ -369,7 +371,7 @@ def test_auth_cache_and_nonce_table_follow_configured_size(config, log, before, 
         tables = open_shared_tables(Config.model_validate(kept | given), log)
         assert tables.query_cache.capacity == room <= tables.nonces.capacity < 2 * room
         assert tables.row_lists.max_list_bytes >= 64 * max(before, room), (
-            "a larger page keeps its rows"
+            "a larger file is kept with its rows"
         )
         tables.close(clean=True)
 
@@ -439,13 +441,13 @@ def test_runtime_directory_is_locked_exclusively(tmp_path, monkeypatch):
     (tmp_path / LOCK_FILE).write_text("999999999999\n")
     with (tmp_path / LOCK_FILE).open() as asked:
         fcntl.flock(asked, fcntl.LOCK_SH)  # as a command does that only checks the lock
-        assert supervisor_pid(tmp_path) == 0, "that one is gone"
+        assert supervisor_pid(tmp_path) == 0, "that process no longer exists"
     held = lock_runtime_dir(tmp_path)
     assert supervisor_pid(tmp_path) == os.getpid()
     with pytest.raises(ShmError, match=f"in use by another sipherd \\(PID {os.getpid()}\\)"):
         lock_runtime_dir(tmp_path)
     os.ftruncate(held, 0)
-    assert supervisor_pid(tmp_path) == 0, "it is about to write its number"
+    assert supervisor_pid(tmp_path) == 0, "the owner has not written its PID yet"
     monkeypatch.setattr(module, "LOCK_WAIT_S", 20.0)
     # the other server's last process exits
     monkeypatch.setattr(module.time, "sleep", lambda _: os.close(held))
@@ -495,7 +497,9 @@ def test_node_secret_is_generated_stored_and_replaced_if_corrupt(config, tmp_pat
         node = config.node.model_copy(update=node)
         found.add(load_or_create_node_secret(config.model_copy(update={"node": node})))
     key = blake2b(b"0123456789abcdef", digest_size=32).digest()
-    assert found == {key}, "nodes with one secret go on with each other's calls, of any version"
+    assert found == {key}, (
+        "nodes of any version with the same secret can continue each other's calls"
+    )
     assert found.isdisjoint({made, load_or_create_node_secret(config)})
 
 

@@ -332,7 +332,9 @@ def test_kit_acts_as_compliant_caller_and_callee(kit):
     assert (refused.listener, refused.header("To")) == (1, ok.header("To"))
     assert refused.header("Contact") is None
     harness.answer(harness.follow_up(ok, "INVITE", listener=1)[-1], 488)
-    assert not [each for each in harness.advance(2) if each.line.startswith("488")], "acknowledged"
+    assert not [each for each in harness.advance(2) if each.line.startswith("488")], (
+        "the 488 was acknowledged"
+    )
 
 
 def test_kit_caller_acks_failures_and_hangs_up_on_same_listener(kit):
@@ -344,7 +346,7 @@ def test_kit_caller_acks_failures_and_hangs_up_on_same_listener(kit):
     assert harness.answer(invites[0], 302)[-1].line.startswith("302")
     assert {each.listener for each in harness.hang_up()} == {1}
     sent = [each for _ in range(200) for each in harness.advance(0.4)]
-    assert sum(each.to.host == b"192.0.2.1" for each in sent) == 2, "no answer is repeated"
+    assert sum(each.to.host == b"192.0.2.1" for each in sent) == 2, "no response is retransmitted"
 
 
 def test_kit_arguments_override_config_file(kit, tmp_path):

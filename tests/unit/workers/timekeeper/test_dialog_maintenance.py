@@ -121,7 +121,9 @@ def test_ended_calls_get_cdr_and_are_then_removed(node, lines, monkeypatch):
     assert dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
     assert [node.tick(seconds) for seconds in (4, 5)] == [2, 0]
     written = (node.child.config.node.runtime_dir / "cdr").read_bytes().splitlines()
-    assert synced == [(sum(len(line) + 1 for line in written), 2)], "on the disk before they go"
+    assert synced == [(sum(len(line) + 1 for line in written), 2)], (
+        "CDRs are synced to disk before the dialogs are removed"
+    )
     details = [build_cdr(each.record(), [b"price"]) for each in (dialog, other)]
     assert sorted(map(orjson.loads, written), key=itemgetter("call_id")) == details
     assert node.child.tables.process_table.counter_total(counters.CDR_WRITTEN) == 2
@@ -184,7 +186,7 @@ def test_long_sweeps_run_in_batches_and_faster_when_table_is_full(
         node.timekeeper._expiry_sweep.profile_member_cursor
     ) = 0
     node.call(3), done.clear(), node.tick(3)
-    assert done == {"graves": 1, "members": 1}, "a walk that has ended does not begin again"
+    assert done == {"graves": 1, "members": 1}, "a finished sweep does not restart"
 
 
 def test_cdr_is_not_written_for_concurrently_changed_call(node):
@@ -257,7 +259,7 @@ def test_due_call_is_handed_to_its_worker(node):
     up = node.call(2)
     assert node.tick(59) == 1
     assert node.worker_messages() == []
-    assert node.tick(60) == 1, "its ACK never came"
+    assert node.tick(60) == 1, "its ACK never arrived"
     assert node.worker_messages() == [bytes([InternalMessage.DIALOG_DUE]) + up.key]
 
 

@@ -210,7 +210,7 @@ def test_each_event_message_includes_its_details():
     for kind in (EventKind.REGISTERED, EventKind.MOVED, EventKind.UNREGISTERED, EventKind.EXPIRED):
         assert told[kind].endswith(" 203.0.113.8:5060 (Snom)")
     assert "1 h 1 min" in told[EventKind.BANNED]
-    assert told[EventKind.GATEWAY_DOWN].endswith(" (Snom)"), "why"
+    assert told[EventKind.GATEWAY_DOWN].endswith(" (Snom)"), "includes the reason"
     assert "node 3" in told[EventKind.NODE_LOST]
     plain = f"{ALICE.decode()}: registered from 203.0.113.8:5060"
     assert format_event_sentence(event._replace(phrase=b""), BOB) == plain

@@ -105,11 +105,11 @@ def test_registration_is_refreshed_before_expiry(timekeeper: RegistrationHarness
     assert timekeeper.look(described(), 260) == []
     assert timekeeper.look(described(), 20) == [("sip:us@192.0.2.50", 300)]
     assert timekeeper.said[0].cseq == first.cseq + CSEQS_PER_REGISTRATION, (
-        "each may be asked for a password"
+        "each REGISTER may be challenged"
     )
-    assert timekeeper.said[0].attempt == 1, "nothing has failed"
+    assert timekeeper.said[0].attempt == 1, "no attempt has failed"
     timekeeper.registered(2)
-    assert timekeeper.look(described(), 0) == [], "half its time is left"
+    assert timekeeper.look(described(), 0) == [], "half of its lifetime is left"
 
 
 def test_registration_is_optional_and_uses_configured_registrar(
@@ -139,7 +139,7 @@ def test_failed_registration_is_retried_with_attempt_count(timekeeper: Registrat
         assert timekeeper.said[0].attempt == attempt
     timekeeper.table.write_u32(timekeeper.row, REGISTRATION_STATE, REGISTRAR_ERROR)
     timekeeper.look(described(password="y"))
-    assert timekeeper.said[0].attempt == 1, "of another account"
+    assert timekeeper.said[0].attempt == 1, "new credentials reset the attempt count"
 
 
 def test_registration_without_result_is_retried_after_timeout(
@@ -176,12 +176,14 @@ def test_trunk_sharing_tag_selects_registering_node(
     timekeeper, groups = make(), described()
     members = groups["trunk"].members
     members[:] = [member._replace(tag="elsewhere") for member in members]
-    assert len(timekeeper.look(groups, acts=True)) == 1, "that tag says nothing"
+    assert len(timekeeper.look(groups, acts=True)) == 1, "an unknown tag is ignored"
     members[:] = [member._replace(tag="trunks") for member in members]
     assert timekeeper.look(groups, acts=True) == []
     page.set_sharing_tag_state(b"trunks", 1, active=True)
     assert len(timekeeper.look(groups, acts=False)) == 1
-    assert len(timekeeper.look(described(uri="sip:192.0.2.51"), acts=True)) == 2, "without a tag"
+    assert len(timekeeper.look(described(uri="sip:192.0.2.51"), acts=True)) == 2, (
+        "a trunk without a tag is registered by the active node"
+    )
 
 
 def test_many_trunks_are_registered_in_batches(make: Callable[[], RegistrationHarness]) -> None:
@@ -198,8 +200,12 @@ def test_many_trunks_are_registered_in_batches(make: Callable[[], RegistrationHa
             timekeeper.table.write_u32(row, REGISTRATION_STATE, REGISTERED),
             timekeeper.table.write_u32(row, IS_DISABLED_FIELD, 1),
         )
-    assert [len(timekeeper.look(many)) for _ in range(3)] == [50, 9, 0], "and so unregistered"
-    assert len(timekeeper.look(described(gone=True))) == 59, "all that a reload takes away"
+    assert [len(timekeeper.look(many)) for _ in range(3)] == [50, 9, 0], (
+        "unregistering is batched too"
+    )
+    assert len(timekeeper.look(described(gone=True))) == 59, (
+        "trunks that a reload removes are all unregistered at once"
+    )
 
 
 def test_changed_provider_unregisters_old_and_registers_new(
@@ -245,7 +251,9 @@ def test_disabled_trunk_is_unregistered_and_registered_when_enabled(
     timekeeper.table.write_u32(timekeeper.row, IS_DISABLED_FIELD, 1)
     assert timekeeper.look(described()) == [("sip:us@192.0.2.50", 0)]
     timekeeper.table.write_u32(timekeeper.row, IS_DISABLED_FIELD, 0)
-    assert timekeeper.look(described()) == [("sip:us@192.0.2.50", 300)], "though it is just leaving"
+    assert timekeeper.look(described()) == [("sip:us@192.0.2.50", 300)], (
+        "although the unregistration is still pending"
+    )
     timekeeper.registered(300)
     timekeeper.table.write_u32(timekeeper.row, IS_DISABLED_FIELD, 1)
     assert timekeeper.look(described()) == [("sip:us@192.0.2.50", 0)]
@@ -275,7 +283,7 @@ def test_failed_unregister_is_retried(timekeeper: RegistrationHarness) -> None:
     timekeeper.table.write_u32(timekeeper.row, REGISTRATION_STATE, REGISTRAR_ERROR)
     assert [timekeeper.look(other, seconds) for seconds in (59, 1)] == [[], left]
     timekeeper.table.write_u32(timekeeper.row, REGISTRATION_STATE, NOT_REGISTERED)
-    assert timekeeper.look(other, 80) == [], "it has worked"
+    assert timekeeper.look(other, 80) == [], "the unregistration has succeeded"
 
 
 def test_removed_trunk_is_unregistered(timekeeper: RegistrationHarness) -> None:
@@ -310,4 +318,6 @@ def test_aor_and_registrar_follow_from_gateway_settings() -> None:
         (entry,) = described(**given)["trunk"].members
         assert {name: getattr(entry, name) for name in expected} == expected
     (entry,) = described(username="")["trunk"].members
-    assert gateway_account_fields(entry) == {}, "what a table says of it holds"
+    assert gateway_account_fields(entry) == {}, (
+        "without a username, the table's account fields apply"
+    )

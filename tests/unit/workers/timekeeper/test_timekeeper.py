@@ -315,7 +315,7 @@ def test_tombstones_are_evicted_to_make_space_for_bindings(child, lines, monkeyp
         commit_bindings(child.tables.location, b"later%d@x" % number, 0, [gone])
     pauses.clear()
     sweeper.sweep_tombstones(NOW)
-    assert len(pauses) > 1, "all of them, in stretches"
+    assert len(pauses) > 1, "all of them, in batches"
 
 
 def test_policy_entry_is_kept_while_peers_may_renew_it(child, tmp_path, pauses):

@@ -368,7 +368,7 @@ def test_no_outbox_file_without_webhook_url(child, timekeeper):
     timekeeper = EventHistoryWriter(child)
     timekeeper.tick(0.0, NOW_MS)
     assert not (child.config.node.runtime_dir / "webhook.ring").exists()
-    assert timekeeper.webhook.is_ready, "nobody waits for it"
+    assert timekeeper.webhook.is_ready, "the outbox is ready without a URL"
 
 
 @pytest.mark.parametrize(

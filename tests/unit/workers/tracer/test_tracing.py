@@ -196,7 +196,7 @@ def test_traces_begin_and_end(child, lines, where):
         child.tables.inbox(0).pop_batch(9)
         assert [trace.number for trace in world.begin("one", where)] == [1]
         told = [data for *_, data in child.tables.inbox(0).pop_batch(9)]
-        assert told == [bytes((InternalMessage.TRACES_CHANGED,))], "a worker does so at once"
+        assert told == [bytes((InternalMessage.TRACES_CHANGED,))], "the worker is notified at once"
         for number in range(bounds.MAX_TRACES + 3):
             traces = world.begin(f"more {number}", where)
         assert len(traces) == bounds.MAX_TRACES
@@ -257,7 +257,7 @@ def test_configured_trace_never_expires(child):
         assert child.tables.process_table.counter_total(TRACE_DROPS) == 2
         world.tap(SERVER).trace_received([(0, PHONE.sockaddr, MOMENT_NS, BYE)] * MESSAGES_PER_BATCH)
         turns = [world.tracer.run_iteration(0.0, 9_000_000) for _ in range(2)]
-        assert turns == [0, BATCH_INTERVAL_MS], "there may be more"
+        assert turns == [0, BATCH_INTERVAL_MS], "no sleep after a full batch"
 
 
 @pytest.mark.parametrize(("hours", "kept"), [(2, [2, 0, 0]), (48, [2, 2, 0]), (0, [])])
@@ -330,7 +330,7 @@ def test_reload_changes_collector_of_configured_trace(child):
         assert len(traced()) == 1
         world.order(b'{"on":false}')
         child.prepare_reload(child)()
-        assert len(traced()) == 1, "the file says so"
+        assert len(traced()) == 1, "the configuration file re-enables the trace"
 
 
 @pytest.mark.parametrize(
@@ -454,7 +454,9 @@ def test_unsent_packets_count_as_lost_when_collector_disconnects():
         for _ in range(3):
             collector.send(bytes(500_000))
         collector.poll(0.1)
-        assert (collector.is_connected, collector.dropped_packets) == (True, 0), "it is only slow"
+        assert (collector.is_connected, collector.dropped_packets) == (True, 0), (
+            "the collector is only slow"
+        )
         listener.accept()[0].close()
         assert is_readable(collector.sock, 20_000)
         collector.poll(0.2)
@@ -474,7 +476,7 @@ def test_reconnected_collector_gets_each_packet_once():
                 said.append(there.recv(99, socket.MSG_DONTWAIT))
             collector.poll(began + 1.0)
         assert (said, collector.dropped_packets, collector.buffered_bytes) == ([b"123"] * 2, 0, 0)
-        assert not collector.end_reason, "that of the configuration is called for ever"
+        assert not collector.end_reason, "the configured collector is retried indefinitely"
 
 
 def test_slow_collector_gets_remaining_data_and_may_then_disconnect():
@@ -538,7 +540,7 @@ def test_requested_trace_allows_five_seconds_for_collector_to_listen():
     requester.end_reason = ""
     with socket.create_server(("127.0.0.1", port)) as listener:
         requester.poll(5.09)
-        assert requester.sock is None, "it is called ten times a second"
+        assert requester.sock is None, "it reconnects ten times a second"
         while not requester.is_connected:
             requester.poll(5.1)
         with listener.accept()[0] as panel:

@@ -128,7 +128,7 @@ def test_invite_retransmission_and_cancel_go_to_node_setting_up_call(node):
     assert node.gets(alice.request("INVITE", "sip:bob@example.com")) == 0
     assert node.gets(b"CANCEL sip:x SIP/2.0\r\n\r\n") == 0
     node.flow.run(["reply bob 200", "ack alice"])
-    assert node.gets(alice.sent_before("ACK")) == 0, "any node takes what is within a call"
+    assert node.gets(alice.sent_before("ACK")) == 0, "any node handles an in-dialog request"
     assert node.gets(alice.register()) == 0
 
 
@@ -159,7 +159,7 @@ def test_reinvite_and_its_ack_go_to_node_that_owns_call(node):
     assert node.gets(again.replace(b"INVITE", b"CANCEL")) == 1
     assert node.gets(alice.in_dialog("BYE")) == 0
     bob = node.flow.phones["bob"]
-    assert node.gets(bob.in_dialog("ACK", cseq=first)) == 1, "he has numbers of his own"
+    assert node.gets(bob.in_dialog("ACK", cseq=first)) == 1, "the callee has its own CSeq space"
     assert node.gets(alice.in_dialog("INVITE", cseq=first)) == 1
 
 
@@ -197,9 +197,13 @@ def test_reinvite_waits_for_dialog_replication(node):
     store = node.world.worker.dialogs.store
     call = node.world.worker.dialogs.match_dialog(parse(again))
     assert store.remove_record(call.key, call.commit_stamp)
-    assert node.gets(again.replace(b"INVITE", b"ACK")) == 0, "it says itself where it goes"
-    assert node.gets(again.replace(DIALOG_ID_PARAM, b"")) == 0, "of such a call there is no news"
-    assert node.gets(again.replace(b";tag=" + parse(again).to_tag, b"")) == 0, "it begins a call"
+    assert node.gets(again.replace(b"INVITE", b"ACK")) == 0, "an ACK is routed by its own Route"
+    assert node.gets(again.replace(DIALOG_ID_PARAM, b"")) == 0, (
+        "a call without a dialog ID is not replicated"
+    )
+    assert node.gets(again.replace(b";tag=" + parse(again).to_tag, b"")) == 0, (
+        "an initial INVITE does not wait"
+    )
     assert node.anycast_router.divert_if_not_local(0, PHONE, again)
     assert node.target_node() == 0
     store.commit_record(call.key, 0, call.encoded_record)
@@ -219,15 +223,15 @@ def test_request_in_topology_hidden_call_waits_for_replication(tmp_path, policy,
     alice = node.flow.phones["alice"]
     alice.enter_dialog(alice.final_response(), caller=True)
     request = alice.in_dialog(method, cseq=str(alice.invite.cseq))
-    assert node.gets(request) == 0, "the answer is known"
+    assert node.gets(request) == 0, "the 2xx has been replicated"
     assert node.gets(alice.register()) == node.gets(b"BYE sip:a SIP/2.0\r\n\r\n") == 0
     shown = request.replace(request.split()[1], b"sip:bob@192.0.2.9").replace(b"tag=", b"tag=x")
-    assert node.gets(shown) == 0, "this call is not hidden"
+    assert node.gets(shown) == 0, "this call has no topology hiding"
     broken = request.replace(request.split()[1], b"sip:192.0.2.100;=;th=2")
-    assert node.gets(broken) == 0, "it is refused here, and the worker lives on"
+    assert node.gets(broken) == 0, "handled locally, without crashing the worker"
     assert store.remove_record(key, store.read_record(key)[1])
     node.world.worker.features[TopologyHiding].used_by_policy = False
-    assert node.gets(request) == 0, "who hides no calls hears of none"
+    assert node.gets(request) == 0, "no wait if the policy does not use topology hiding"
     node.world.worker.features[TopologyHiding].used_by_policy = True
     assert node.anycast_router.divert_if_not_local(0, PHONE, request)
     assert node.target_node() == 0
@@ -284,7 +288,7 @@ def test_reload_keeps_announced_invites_and_uses_new_via(node):
     before.on_copy_from_peer(b"\1\0" + alice.request("INVITE", "sip:bob@example.com"))
     node.world.worker.identity = ServerIdentity((Address.parse(b"198.51.100.1", 5070),), (), node=2)
     assert setup_anycast_router(before.child, node.world.worker, before) is before, (
-        "neighbours have it"
+        "neighbouring workers share the router"
     )
     assert node.gets(alice.cancel()) == 1
     assert node.gets(b"SIP/2.0 200 OK\r\nVia: SIP/2.0/UDP 198.51.100.1:5070;node=3;branch=z9") == 3
@@ -316,7 +320,7 @@ def test_response_to_several_nodes_is_copied_to_all(node):
     answer = node.flow.phones["bob"].sent_before("200")
     assert node.mailbox.pop_messages(9) == [bytes((ANYCAST_COPY,)) + answer]
     node.anycast_router.on_copy_from_peer(b"\1\0" + answer)
-    assert node.mailbox.pop_messages(9) == [], "it is told once"
+    assert node.mailbox.pop_messages(9) == [], "a copy is not copied again"
 
 
 def test_response_copied_from_peer_stops_retransmissions(node):
@@ -347,11 +351,13 @@ def test_branch_on_other_node_is_cancelled_when_call_setup_ends(tmp_path, ending
     (cancel,) = two.world.collect()
     assert two.describe([cancel]) == ["bob <- CANCEL sip:bob@192.0.2.2:5060 [vias 1, mf 70]"]
     assert cancel.message.named(b"Reason") == parse(ended).named(b"Reason")
-    assert len(two.run(["reply bob 200 CANCEL", "reply bob 487", "wait 40"])) == 1, "an ACK"
+    assert len(two.run(["reply bob 200 CANCEL", "reply bob 487", "wait 40"])) == 1, (
+        "only an ACK is sent"
+    )
     there.on_copy_from_peer(b"\1\0" + ended)
-    assert (told, two.world.collect()) == ([], []), "it is long over"
+    assert (told, two.world.collect()) == ([], []), "the call setup ended long ago"
     assert (there.node_by_remote_invite, mailbox.pop_messages(9)) == ({}, []), (
-        "nobody has it, or is told again"
+        "no state is kept and nothing is copied again"
     )
 
 

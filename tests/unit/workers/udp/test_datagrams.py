@@ -122,11 +122,11 @@ def test_rejected_gso_batch_is_sent_singly_and_gso_resumes(ours, peers):
             return ours.plain
 
         assert send(has_checksums=True) == 0
-        assert send(has_checksums=False) == 0, "these alone left one by one"
-        assert send(has_checksums=False) == 20, "again and again costs ever fewer tries"
+        assert send(has_checksums=False) == 0, "only this batch was sent without GSO"
+        assert send(has_checksums=False) == 20, "repeated failures make GSO attempts rarer"
         assert send(has_checksums=True) == 0
         assert send(has_checksums=True) == 0
-        assert send(has_checksums=False) == 0, "what has left in segments since is a new beginning"
+        assert send(has_checksums=False) == 0, "a successful GSO send resets the backoff"
 
 
 def test_non_sip_datagrams_are_sent_too(ours, peers):
@@ -272,7 +272,7 @@ def test_receive_honours_batch_limit_and_reports_listener(ours, peers, dispatch)
         peers[0].sendto(b"REGISTER", port_of(ours))
     assert (third.receive(dispatch, 0, 0, [], 2), asked) == (2, [2, 2])
     del third
-    assert ours.discard_queued() == 1, "the descriptor is not its own to close"
+    assert ours.discard_queued() == 1, "it does not own the descriptor, so it does not close it"
 
 
 def test_register_backlog_is_spread_across_workers(ours, peers, dispatch, inboxes):

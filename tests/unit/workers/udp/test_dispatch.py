@@ -83,10 +83,10 @@ def test_draining_call_goes_to_old_worker_with_its_listener_number(owner):
     assert post.listener == 3
     assert post.gets(data, listener=FIRST_STREAM_LISTENER) == BEFORE
     assert post.listener == FIRST_STREAM_LISTENER, (
-        "of connections all workers have the same numbers"
+        "stream listeners have the same numbers in all workers"
     )
     assert (post.gets(data, listener=1), post.listener) == (BEFORE, 0)
-    assert post.gets(data, listener=2) == owner, "its keeper does not know that one"
+    assert post.gets(data, listener=2) == owner, "the old worker does not have that listener"
     post.kept.remove(call)
     assert post.gets(data) == owner
     post.kept.add(call)
@@ -163,7 +163,9 @@ def test_broadcast_reaches_all_workers(child):
     while send_internal_message(child, 0, 1, bytes(60_000)):
         pass
     broadcast_to_workers(child, 1, bytes(60_000))
-    assert len(child.tables.inbox(1).pop_batch(9)) == 1, "though the one before has no room"
+    assert len(child.tables.inbox(1).pop_batch(9)) == 1, (
+        "although the previous worker's inbox is full"
+    )
 
 
 def test_worker_started_after_sender_receives_messages(child):
@@ -258,7 +260,7 @@ def test_draining_worker_keeps_calls_it_sent_requests_in():
     publisher.unpublish_finished_calls()
     assert [draining_calls.contains_call(call) for call in calls] == [False, True, False, False]
     publisher.publish_call(5)
-    assert draining_calls.contains_call(5), "another call of the same name"
+    assert draining_calls.contains_call(5), "a new call with the same Call-ID"
 
 
 @pytest.mark.parametrize("message_kind", ["lookup", "internal message", "datagram"])

@@ -148,7 +148,7 @@ def test_only_readable_sockets_are_read(loop):
     loop.run_iteration()
     assert (first.reads, second.reads) == (1, 2)
     loop.run_iteration()
-    assert (first.reads, second.reads) == (2, 3), "who has not slept does not know"
+    assert (first.reads, second.reads) == (2, 3), "without a poll, every socket is read"
     wait_with(loop, lambda timeout, most: [(one, select.EPOLLIN), (other, select.EPOLLIN)])
     loop.run_iteration()
     assert (first.reads, second.reads, loop.counters.get(ids.RECEIVED_DATAGRAMS)) == (3, 4, 7)
@@ -320,7 +320,7 @@ def test_lateness_is_judged_by_receive_timestamp(loop, world):
     for _ in range(BATCH):
         loop.inbox.push(0, PEER.sockaddr, time.time_ns() - 900_000_000, b"\r\n")
     loop.run_iteration()
-    assert loop.backlog_delay_ns >= 900_000_000, "there may be more of them"
+    assert loop.backlog_delay_ns >= 900_000_000, "more messages may be waiting"
     loop.inbox.push(0xFFFF, b"", 0, b"\0")  # internal messages have no timestamp
     loop.run_iteration()
     assert loop.queue_delay_ns == 0
@@ -396,7 +396,7 @@ def test_loop_does_not_sleep_while_inbox_has_messages(loop):
     loop.inbox.pop_batch(64)
     wait_with(loop, sleep)
     assert slept == [HEARTBEAT_INTERVAL_S]
-    assert not loop.inbox.wakeup_request_id(), "nobody has to wake it now"
+    assert not loop.inbox.wakeup_request_id(), "no wakeup is needed now"
 
 
 def test_all_sockets_use_current_flood_guard(loop):
@@ -488,10 +488,10 @@ def test_loop_sleeps_until_next_timer(loop, monkeypatch):
     loop.transaction_layer.outbox = [(b"", PEER, 0, None)]
     wait_with(loop, sleep)
     assert slept == [0.3, 0.2, HEARTBEAT_INTERVAL_S, 0.05, BRIEF, 0], (
-        "each second something is looked at"
+        "a periodic check runs every second"
     )
     loop.transaction_layer.outbox, loop.max_sleep_s, now = [], 0.5, now + 0.4
-    assert loop.poll_timeout_s() == 0.0, "to epoll less would be for ever"
+    assert loop.poll_timeout_s() == 0.0, "epoll would treat a negative timeout as infinite"
 
 
 def test_dns_queries_are_expired_only_while_any_is_pending(loop):

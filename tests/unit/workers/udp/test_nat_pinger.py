@@ -123,7 +123,7 @@ def test_ping_interval_follows_settings(harness, interval, rounds):
     harness.pinged(60)
     assert harness.pinged(60) == rounds * PHONES
     assert (harness.dispatch.keepalive_responses is None) == (interval == 0), (
-        "else nobody looks for answers"
+        "ping responses are collected only if pings are enabled"
     )
 
 

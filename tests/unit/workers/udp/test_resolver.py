@@ -256,7 +256,9 @@ def test_short_names_use_search_list(server, tmp_path, make_loop, monkeypatch):
     assert loop.resolve(b"none") == []
     assert loop.failure == "no such host"
     server.silent = {"lost.lan.example"}
-    assert (loop.resolve(b"lost"), loop.failure) == ([], "DNS timeout"), "it may be there"
+    assert (loop.resolve(b"lost"), loop.failure) == ([], "DNS timeout"), (
+        "a timeout does not prove that the name does not exist"
+    )
     replace(conf, "domain lan.example\n")
     loop.clock.ahead = 40.0
     assert (loop.resolve(b"gw"), loop.resolve(b"near")) == ([], [b"192.0.2.1:5060"])
@@ -280,7 +282,9 @@ def test_truncated_response_is_retried_over_tcp(make_loop, server):
     with socket.create_server(server.socket.getsockname()) as listener:
         loop.resolver.resolve(b"h.example", 5060, b"", loop.found.append)
         wait_for(listener)
-        assert loop.has_wanted_to_write, "the query goes out as soon as the connection stands"
+        assert loop.has_wanted_to_write, (
+            "the query is sent as soon as the connection is established"
+        )
         with listener.accept()[0] as there:
             wait_for(there)
             answer = server.answer(there.recv(4_096)[2:], by_tcp=True)
@@ -441,7 +445,7 @@ def test_watched_file_is_checked_once_a_second_and_change_reported_once(tmp_path
         seen.append(watched.has_changed(now))
     assert seen == [True, False, True, False, True]
     replace(file, "dd"), os.utime(file, (2, 2))
-    assert watched.has_changed(9.0), "another one, as long and as old"
+    assert watched.has_changed(9.0), "a different file with the same size and mtime"
 
 
 def test_new_nameservers_are_noticed_and_get_pending_queries(
@@ -469,7 +473,7 @@ def test_new_nameservers_are_noticed_and_get_pending_queries(
         conf.unlink()
         loop.clock.ahead = 1.0
         loop.resolver.resolve(b"other.example", 5060, b"", lambda _: None)
-        assert gone.recv(4_096), "a file that is being replaced is no change"
+        assert gone.recv(4_096), "a file that is briefly missing does not count as changed"
         replace(conf, f"nameserver {server.address}\n")
         loop.clock.ahead = 2.0
         loop.resolver.resolve(b"new.example", 5060, b"", loop.found.append)
@@ -500,7 +504,9 @@ def test_close_fails_pending_lookups_and_releases_sockets(server, make_loop):
     assert all(located.failure_reason for located in loop.found)
     assert (loop.watched, loop.resolver.outstanding_query_count) == ({}, 0)
     loop.resolver.resolve(b"h.example", 5060, b"", loop.found.append)
-    assert [located.failure_reason != "" for located in loop.found] == [True] * 6, "at once"
+    assert [located.failure_reason != "" for located in loop.found] == [True] * 6, (
+        "a lookup after close fails at once"
+    )
     assert loop.resolver.rejected_lookup_count == 1
 
 

@@ -150,7 +150,7 @@ def test_netlink_route_responses_are_parsed():
     )
     assert parse_netlink_route(head + route) == KernelRoute()
     assert parse_netlink_route(message(2, route + out)) == KernelRoute(), (
-        "an error repeats the request"
+        "a netlink error contains a copy of the request"
     )
     v6 = ipaddress.ip_address("2001:db8::5")
     assert parse_netlink_route(message(24, route + attribute(7, v6.packed))) == KernelRoute(0, v6)

@@ -200,5 +200,5 @@ def test_receive_drops_are_read_from_socket(child):
         assert slots.counter_total(ids.RECEIVE_DROPS) - 7 == dropped - 2
         row.set(ids.RECEIVE_DROPS, 0)
         tallies.publish_counts()
-        assert slots.counter_total(ids.RECEIVE_DROPS) == 0, "somebody else counts them"
+        assert slots.counter_total(ids.RECEIVE_DROPS) == 0, "another worker counts these drops"
         assert tallies.start_counting_drops(None) == dropped - 2

@@ -183,7 +183,9 @@ def test_reload_applies_media_relays_and_names_with_unchanged_gateways(child, tm
     engines = MediaRelayUpdater(child, worker, MediaRelaySockets(lambda fd: None))
     follower = GatewayUpdater(child, worker, engines)
     gateways = worker.features.get(Gateways)
-    assert [*gateways.sources.addresses_by_name()] == ["teams"], "it is known when it calls"
+    assert [*gateways.sources.addresses_by_name()] == ["teams"], (
+        "its requests are recognised by source address"
+    )
     assert gateways.timeouts["phones"].response_timeout == 3
     assert gateways.table.is_disabled(gateways.table.find_row(b"teams"))
     configure("192.0.2.8:2223")
@@ -273,12 +275,16 @@ def test_starting_worker_queues_limited_datagrams_and_obeys_leave():
         (None, None, None, WorkerCommand.EXIT),
     )
     found = learnt(waiting.copy, (Lists(), Lists()), orders=orders)
-    assert found == ([], [(INBOX_FULL, MAX_DEFERRED_DATAGRAMS // 2)] * 2), "from the third time on"
+    assert found == ([], [(INBOX_FULL, MAX_DEFERRED_DATAGRAMS // 2)] * 2), (
+        "drops start with the third batch"
+    )
     assert learnt(waiting.copy, (Lists(), Lists()), is_supervised=False) == ([], [])
     lists = Lists(), Lists()
     lists[0].is_published = lists[1].is_published = True
     taken, _ = learnt(lambda: [*range(MAX_DEFERRED_DATAGRAMS + 2)], lists)
-    assert taken == [*range(MAX_DEFERRED_DATAGRAMS)], "as a full socket does"
+    assert taken == [*range(MAX_DEFERRED_DATAGRAMS)], (
+        "the newest datagrams are dropped, as by a full socket"
+    )
 
 
 def test_latest_gateways_are_loaded_before_first_call():
@@ -315,10 +321,10 @@ def test_ready_worker_stands_by_until_next_command(child, tmp_path, command, ser
         assert places.phase(0) is WorkerPhase.READY
         places.set_command(0, WorkerCommand.PREPARE)
         os.eventfd_write(child.stop_fd, 1)
-        assert lifecycle.wait_for_supervisor(20_000), "there are orders"
-        assert lifecycle.supervisor_poll.poll(0) == [], "and they have been heard"
+        assert lifecycle.wait_for_supervisor(20_000), "a command is waiting"
+        assert lifecycle.supervisor_poll.poll(0) == [], "the wakeup has been consumed"
         os.eventfd_write(child.parent_fd, 1)
-        assert not lifecycle.wait_until_started(), "the supervisor is gone"
+        assert not lifecycle.wait_until_started(), "the supervisor has exited"
 
 
 # -- Unfinished work at shutdown ------------------------------------------------------------------
@@ -382,9 +388,11 @@ def test_answered_calls_are_no_unfinished_work():
     lifecycle, _ = stopping([TransactionState.ACCEPTED, TransactionState.COMPLETED])
     assert (lifecycle.count_unfinished_requests(), lifecycle.expects_more_messages()) == (0, False)
     lifecycle.worker.features[DelayedRegisterResponses] = SimpleNamespace(queue=["phone"])  # type: ignore[assignment]
-    assert lifecycle.count_unfinished_requests() == 1, "who waits for the database is"
+    assert lifecycle.count_unfinished_requests() == 1, (
+        "a REGISTER that waits for the database counts"
+    )
     lifecycle.worker.pending_operations.count = 2
-    assert lifecycle.count_unfinished_requests() == 3, "and what a policy has asked for"
+    assert lifecycle.count_unfinished_requests() == 3, "a policy's pending lookups count too"
 
 
 @pytest.mark.parametrize("state", [TransactionState.ACCEPTED, TransactionState.COMPLETED])
@@ -393,7 +401,7 @@ def test_the_ack_of_a_call_that_was_just_answered_is_waited_for(state):
     assert not lifecycle.expects_more_messages()
     lifecycle.worker.now, lifecycle.worker_table.is_stopping = 200.0, False
     assert lifecycle.count_unfinished_requests() == 1, (
-        "who has handed over waits for as long as it rings"
+        "a draining worker waits for as long as the call rings"
     )
     lifecycle.worker_table.is_stopping = True
     invites[0].state = state
@@ -421,7 +429,7 @@ def test_neighbour_reading_starts_on_small_batches_and_stops_on_large():
         True, 100, 100 * STOP_WATCH_ABOVE_DATAGRAMS + 1, 100 * STOP_WATCH_ABOVE_DATAGRAMS + 1
     )
     assert should_watch_next_worker(True, 100, 100, 50)
-    assert not should_watch_next_worker(True, 100, 100, 49), "the others are of calls"
+    assert not should_watch_next_worker(True, 100, 100, 49), "the other datagrams belong to calls"
 
 
 class Counted(dict[int, int]):
@@ -680,13 +688,13 @@ def test_register_gets_503_when_database_write_times_out(child, tmp_path):
             77,
         )
         parked.counters.add(INBOX_FULL, 1)
-        assert worker.counters.get(INBOX_FULL) == 1, "in its own row"
+        assert worker.counters.get(INBOX_FULL) == 1, "counted in the worker's own row"
         assert harness.ask() == []
         harness.worker.worker.set_time(time.monotonic() + 2.0, time.time_ns() // 1_000_000)
         assert harness.worker.max_sleep_s() == HEARTBEAT_INTERVAL_S
         (answer,) = wait_for(lambda: harness.ask(b"\r\n\r\n"))
     assert answer.status == 503
-    assert answer.named(b"Retry-After")[0] == b"1", "not at once"
+    assert answer.named(b"Retry-After")[0] == b"1", "the phone should not retry at once"
 
 
 def test_a_worker_has_the_parts_that_its_settings_ask_for(child, tmp_path):
@@ -717,10 +725,10 @@ def test_a_worker_has_the_parts_that_its_settings_ask_for(child, tmp_path):
         assert worker.registrar.table is not child.tables.location
         assert worker.features[SqlOnlyClient].retry_after == b"Retry-After: 12\r\n"
         assert harness.worker.storage_client.last_query_id >> 16 == os.getpid(), (
-            "no predecessor's answers"
+            "query IDs differ from a predecessor's"
         )
         assert worker.load_shedder.hash_salt != first.load_shedder.hash_salt, (
-            "what one refuses another may take"
+            "one worker may admit what another sheds"
         )
 
 
@@ -743,7 +751,7 @@ def test_cluster_worker_knows_home_nodes_and_anycast_peers(child, tmp_path):
         )
         assert [*worker.features[PolicyServices].tables] == ["kept"]
         assert worker.features[PolicyServices].tables["kept"]._context.node == 7, (
-            "other nodes know who wrote it"
+            "peers can tell which node wrote a record"
         )
         assert [socket.anycast_router.broadcast_copy_to_peers for socket in sockets] == [
             worker.send_to_anycast_peers
@@ -752,9 +760,7 @@ def test_cluster_worker_knows_home_nodes_and_anycast_peers(child, tmp_path):
         assert worker.nat_pings.cluster is child.tables.cluster is not None
         siblings = sockets[0].anycast_router
         child.prepare_reload(child)()
-        assert sockets[1].anycast_router is siblings, (
-            "a reload forgets nothing that others have told"
-        )
+        assert sockets[1].anycast_router is siblings, "a reload keeps what peers have announced"
         by_tcp = address_with_transport(V4, TCP)
         child.listeners[1] = Address.parse(b"192.0.2.1", 5060)
         listener = SimpleNamespace(advertised_address=by_tcp)
@@ -781,7 +787,7 @@ def test_worker_uses_inbox_eventfd_and_shards_of_its_position(child, tmp_path):
         ]
         one, other = (each.fd for each in harness.worker.loop.sockets)
         both = [(each.fd, each.listener) for each in wrap_datagram_sockets([[], [one, other]])]
-        assert both == [(one, 1), (other, 1)], "as when there are fewer workers than before"
+        assert both == [(one, 1), (other, 1)], "as after a reduction of the worker count"
 
 
 def test_http_lookup_carries_worker_position_and_unique_number(child, tmp_path):
@@ -811,7 +817,7 @@ def test_user_lookups_query_database_and_are_shared_with_other_workers(child, tm
         setup_database_access(
             child, worker, lambda kind, fields, pending: asked.append((kind, fields))
         )
-        assert worker.identity.domains.is_local_host(b"new.example"), "from the start"
+        assert worker.identity.domains.is_local_host(b"new.example"), "known from the start"
         assert worker.features[Authentication].nonces.lifetime_ms == 77_000
         for kind in (SUBSCRIBER_QUERY_KIND, ALIAS_QUERY_KIND, URIS_QUERY_KIND):
             worker.features[UserLookup].send_query(kind, [kind], Pending())
@@ -856,7 +862,9 @@ def test_reload_keeps_domains_from_database(child, tmp_path):
         assert worker.features.get(Authentication) is not None
         child.tables.access_tables.row_lists.publish_rows(DOMAINS_LIST, [])
         harness.worker.loop.run_timers(worker.now + 2.0)
-        assert not worker.identity.domains.is_local_host(b"new.example"), "it looks each second"
+        assert not worker.identity.domains.is_local_host(b"new.example"), (
+            "the list is checked every second"
+        )
 
 
 def test_address_is_untrusted_after_last_table_row_is_removed(child, tmp_path):
@@ -890,7 +898,7 @@ def test_reload_keeps_offered_digest_algorithms(child, tmp_path):
         child.prepare_reload(child)()
         assert harness.worker.worker.features[Authentication].offered_algorithms == (MD5,)
         assert harness.worker.worker.features[Authentication].nonces is nonces, (
-            "nor gives a nonce twice"
+            "a nonce is never issued twice"
         )
 
 
@@ -979,7 +987,7 @@ def test_gateways_and_relays_from_tables_are_used_within_a_second(child, tmp_pat
         for more, is_complete in (({}, True), ({**groups, "new": groups["out"]}, False)):
             child.config = config.model_copy(update={"gateways": more})
             assert harness.worker.gateways.is_initial_load_done == is_complete, (
-                "the book is of before"
+                "the snapshot predates the new gateway set"
             )
         child.config = config
         assert [*worker.features[Gateways].sources.addresses_by_name()] == ["a"]
@@ -987,7 +995,7 @@ def test_gateways_and_relays_from_tables_are_used_within_a_second(child, tmp_pat
         worker.features[MediaAnchor].relays_with_playback_error.add("192.0.2.7:2223")
         harness.worker.gateways.tick()
         assert worker.features[MediaAnchor].relays_with_playback_error, (
-            "of which the log does not tell each second"
+            "kept, so that the error is not logged every second"
         )
         book.arena.close()
 
@@ -1026,7 +1034,7 @@ def test_disabled_media_relay_is_unused_within_a_second(child, tmp_path):
             harness.worker.engines.tick()
             off.append(table.is_disabled(table.find_row(entry.name.encode())))
     assert used == {0: ["192.0.2.8:2223"], 3: ["192.0.2.7:2223"]}
-    assert off == [False, True], "one that no set uses any more"
+    assert off == [False, True], "the state of a relay that is in no set is cleared"
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "[::1]"])
@@ -1047,7 +1055,7 @@ def test_media_relay_that_is_down_is_pinged(child, tmp_path, host):
             assert b"ping" in ping
             harness.worker.resolver.process_ready_socket = lambda *how: heard.append(how)
             harness.worker.on_socket_event(99_999, select.EPOLLIN)
-            assert heard == [(99_999, True, False)], "a name server is heard beside it"
+            assert heard == [(99_999, True, False)], "resolver sockets are still handled"
             engine.sendto(ping.split()[0] + b" d6:result4:ponge", source)
             assert harness.worker.poller.poll(20)
             assert harness.worker.loop.wait_for_events() is None
@@ -1087,7 +1095,7 @@ def test_worker_sleeps_longer_while_no_timer_is_pending(child, tmp_path, setting
         assert harness.worker.loop.dispatcher.keepalive_responses == (
             [] if settings["nat"]["ping"] else None
         )
-        assert harness.ask(), "a phone, which may be behind a NAT"
+        assert harness.ask(), "register a phone, which may be behind NAT"
         worker, rests = harness.worker.worker, [harness.worker.max_sleep_s()]
         for later in (0.9, 0.2):
             worker.set_time(worker.now + later, worker.wall_ms)
