@@ -47,9 +47,8 @@ def test_started_child_returns_to_normal_priority(server):
 # The real worker requires the compiled modules.
 
 
-def test_only_workers_use_sched_batch(make_server):
+def test_idle_workers_use_normal_scheduling(make_server):
     server = make_server(SETTINGS, "sip").start()
     policies = {title: os.sched_getscheduler(pid) for title, pid in server.children().items()}
-    gathering = {title for title, policy in policies.items() if policy == os.SCHED_BATCH}
-    assert gathering == {title for title in policies if "worker" in title}
-    assert len(gathering) == 3
+    assert set(policies.values()) == {os.SCHED_OTHER}
+    assert len([title for title in policies if "worker" in title]) == 3

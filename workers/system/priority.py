@@ -4,9 +4,9 @@ The supervisor runs at raised priority, and so does a child until it is ready. R
 takes a few milliseconds of CPU time, but behind a queue of busy processes it takes a tenth of a
 second while calls wait.
 
-Workers and the streams, storage and lookups processes do not preempt others when woken; they handle
-what arrives meanwhile in one batch. The process that validates a new configuration runs at idle
-priority.
+The streams, storage and lookups processes, and workers under high load, do not preempt others when
+woken; they handle what arrives meanwhile in one batch. The process that validates a new
+configuration runs at idle priority.
 """
 
 from __future__ import annotations

@@ -66,6 +66,7 @@ from workers.udp.overload import OverloadLogger, random_shedding_salt
 from workers.udp.request_recovery import StoredRequestRecovery
 from workers.udp.resolver import DnsResolver, SocketWatcher
 from workers.udp.revision import WorkerConfigRevision
+from workers.udp.scheduling import SchedulingSwitch
 from workers.udp.socket_filter import LoadSheddingSocketFilter
 from workers.udp.stream_sender import StreamSender, on_request_unsent
 from workers.udp.tracing import TraceTapInstaller
@@ -326,11 +327,13 @@ class UdpWorker:
         waiting = StoredRequestRecovery(child, loop.core, self.stored_requests)
         waiting.resume_orphaned_requests()
         loop.timeout_checks.append(waiting.tick)
+        scheduling = SchedulingSwitch(loop.counters, set_batch_mode)
         loop.run_iteration()
         while True:
             if self.worker.now - last_checked_at >= HEARTBEAT_INTERVAL_S:
                 last_checked_at = self.worker.now
                 child.heartbeat()
+                scheduling.update()
                 stays = lifecycle.poll_command()
                 self.next_worker_watcher.update_watch(
                     lifecycle.current_command is WorkerCommand.SERVE
@@ -580,6 +583,14 @@ def create_resolver(child: ChildProcessContext, watch: SocketWatcher) -> DnsReso
     )
 
 
+def set_batch_mode(is_enabled: bool) -> None:
+    """Tune this process for throughput, or with False for latency."""
+    if is_enabled:
+        priority.use_batch_scheduling()
+    else:
+        priority.use_normal_scheduling(os.getpid())
+
+
 def run(child: ChildProcessContext) -> int:
     """Run a UDP worker process and return its exit code."""
     memory.set_memory_limit(child.config.workers.memory_mb)
@@ -587,6 +598,5 @@ def run(child: ChildProcessContext) -> int:
     worker = UdpWorker(child, SystemPoller)
     gc.freeze()
     gc.disable()  # the core's objects form reference cycles only while a transaction exists
-    priority.use_batch_scheduling()
     wait_for_storage_ready(child)
     return worker.serve()

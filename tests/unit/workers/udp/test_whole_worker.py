@@ -148,7 +148,7 @@ def test_worker_is_ready_after_storage_and_runs_without_gc(harness, monkeypatch)
         assert (run(child), steps) == (0, [child, (False, True)])
 
     with process(act) as pid:
-        assert os.sched_getscheduler(pid) == os.SCHED_BATCH
+        assert os.sched_getscheduler(pid) == os.SCHED_OTHER
 
 
 def test_worker_told_to_leave_before_serving_handles_nothing(harness):

@@ -1,0 +1,30 @@
+"""Tests for the choice of a worker's scheduling policy."""
+
+from __future__ import annotations
+
+import os
+
+from proxy.limits import counters as ids
+from proxy.shm.process_table import ProcessTable
+from workers.udp.process import set_batch_mode
+from workers.udp.scheduling import SchedulingSwitch
+
+
+def test_worker_uses_sched_batch_only_while_its_batches_are_large():
+    counters = ProcessTable.create(None, 1, ids.COUNTER_COUNT).counters(0)
+    counters.add(ids.RECEIVED_DATAGRAMS, 1_000)  # by the worker that this one replaces
+    switch, is_batch = SchedulingSwitch(counters, set_batch_mode), []
+    for received, handed_in, iterations in (
+        (50, 0, 10),
+        (41, 10, 10),
+        (41, 0, 10),
+        (40, 0, 10),
+        (0, 640, 10),
+        (0, 0, 0),
+    ):
+        counters.add(ids.RECEIVED_DATAGRAMS, received)
+        counters.add(ids.HANDED_IN, handed_in)
+        counters.add(ids.TURNS, iterations)
+        switch.update()
+        is_batch.append(os.sched_getscheduler(0) == os.SCHED_BATCH)
+    assert is_batch == [False, True, True, False, True, False]

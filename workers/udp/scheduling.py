@@ -1,0 +1,42 @@
+"""Chooses a worker's kernel scheduling policy by its load.
+
+With normal scheduling, a woken worker preempts whatever runs on its CPU and handles the message at
+once. Near full load that wastes CPU time on context switches and small batches, so the worker then
+uses SCHED_BATCH and waits for its turn.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from proxy.limits.counters import HANDED_IN, RECEIVED_DATAGRAMS, TURNS
+from proxy.shm.process_table import Counters
+
+# Average messages per loop iteration. The second is lower, so that the policy does not flap.
+START_BATCHING_ABOVE: Final = 5
+STOP_BATCHING_UP_TO: Final = 4
+
+
+class SchedulingSwitch:
+    """Calls `set_batching` whenever a worker's load becomes high (True) or low again (False)."""
+
+    def __init__(self, counters: Counters, set_batching: Callable[[bool], None]) -> None:
+        self._counters = counters
+        self._set_batching = set_batching
+        self._is_batching = False
+        self._messages, self._iterations = self._read_counters()
+
+    def update(self) -> None:
+        """Judge the load since the previous call; this is called on each heartbeat."""
+        messages, iterations = self._read_counters()
+        limit = STOP_BATCHING_UP_TO if self._is_batching else START_BATCHING_ABOVE
+        is_high = messages - self._messages > limit * (iterations - self._iterations)
+        self._messages, self._iterations = messages, iterations
+        if is_high != self._is_batching:
+            self._is_batching = is_high
+            self._set_batching(is_high)
+
+    def _read_counters(self) -> tuple[int, int]:
+        get = self._counters.get
+        return get(RECEIVED_DATAGRAMS) + get(HANDED_IN), get(TURNS)
