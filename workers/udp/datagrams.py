@@ -5,9 +5,11 @@ It is imported when that module is not compiled.
 
 from __future__ import annotations
 
+import os
 import select
 import socket
 import struct
+from contextlib import suppress
 from typing import Any, Final
 
 from proxy.limits.source import source_key_from_sockaddr
@@ -44,6 +46,20 @@ def is_dropped_by_flood_guard(guard: FloodGuard, sockaddr: bytes, data: bytes) -
         return False
     guard.count_drop()
     return True
+
+
+def receive_datagram(fd: int) -> bytes | None:
+    """Return the next datagram of a connected socket; None if there is none, or on an error."""
+    try:
+        return os.read(fd, MAX_DATAGRAM_BYTES)
+    except OSError:
+        return None
+
+
+def send_datagram(fd: int, data: bytes) -> None:
+    """Send a datagram on a connected socket, ignoring errors."""
+    with suppress(OSError):
+        os.write(fd, data)
 
 
 class SystemPoller(Poller):

@@ -48,6 +48,8 @@ cdef extern from "sys/socket.h":
     size_t CMSG_SPACE(size_t)
     int recvmmsg(int fd, mmsghdr *messages, unsigned int count, int flags, void *timeout)
     int sendmmsg(int fd, mmsghdr *messages, unsigned int count, int flags)
+    ssize_t recv(int fd, void *buffer, size_t size, int flags)
+    ssize_t c_send "send"(int fd, const void *data, size_t size, int flags)
     cmsghdr *CMSG_FIRSTHDR(msghdr *)
     int getsockopt(int fd, int level, int name, void *value, socklen_t *size)
     int setsockopt(int fd, int level, int name, const void *value, socklen_t size)
@@ -152,6 +154,20 @@ cdef uint64_t source_number(const unsigned char *sockaddr) noexcept:
     for i in range(v4_at, v4_at + 4):
         number = number << 8 | sockaddr[i]
     return number
+
+
+cdef char datagram_buffer[ROOM]
+
+
+def receive_datagram(int fd):
+    """Return the next datagram of a connected socket; None if there is none, or on an error."""
+    cdef ssize_t size = recv(fd, datagram_buffer, ROOM, MSG_DONTWAIT)
+    return None if size < 0 else PyBytes_FromStringAndSize(datagram_buffer, size)
+
+
+def send_datagram(int fd, bytes data not None):
+    """Send a datagram on a connected socket, ignoring errors."""
+    c_send(fd, PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data), MSG_DONTWAIT)
 
 
 cdef class SystemPoller(Poller):

@@ -14,7 +14,6 @@ from proxy.core.proxy_core import ProxyCore
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.hooks import install_media
 from proxy.features.media.relays import MediaRelayClient
-from proxy.limits.bounds import DATAGRAM_BYTES
 from proxy.shm.gateway_table import IS_DISABLED_FIELD
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.media_relays import (
@@ -26,6 +25,7 @@ from workers.runtime.media_relays import (
 )
 from workers.settings.media import NG_PORT
 from workers.settings.value_types import parse_endpoint
+from workers.udp.datagrams import receive_datagram, send_datagram
 
 MAX_RESPONSES_PER_READ: Final = 64  # maximum responses read in one go
 RECEIVE_BUFFER_BYTES: Final = 1 << 20  # the kernel caps it at net.core.rmem_max
@@ -36,21 +36,20 @@ class MediaRelaySockets:
 
     def __init__(self, watch: Callable[[int], None]) -> None:
         self._watch_socket = watch
-        self._socket_by_relay_address: dict[str, socket.socket] = {}
+        self._fd_by_relay_address: dict[str, int] = {}
         self.socket_by_fd: dict[int, socket.socket] = {}
-        self._buffer = bytearray(DATAGRAM_BYTES)
 
     def send(self, relay_address: str, datagram: bytes) -> None:
         """Send a datagram to a media relay; errors are ignored because it is retransmitted."""
-        try:
-            opened = self._socket_by_relay_address.get(relay_address) or self._open_socket(
-                relay_address
-            )
-            opened.send(datagram)
-        except (OSError, ValueError):  # an address in another node's dialog record may be invalid
-            pass
+        fd = self._fd_by_relay_address.get(relay_address)
+        if fd is None:
+            try:
+                fd = self._open_socket(relay_address)
+            except (OSError, ValueError):  # an address in another node's record may be invalid
+                return
+        send_datagram(fd, datagram)
 
-    def _open_socket(self, relay_address: str) -> socket.socket:
+    def _open_socket(self, relay_address: str) -> int:
         where = parse_endpoint(relay_address, NG_PORT)
         family = socket.AF_INET6 if ":" in where.host else socket.AF_INET
         opened = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
@@ -60,20 +59,19 @@ class MediaRelaySockets:
         except OSError:
             opened.close()
             raise
-        self._socket_by_relay_address[relay_address] = self.socket_by_fd[opened.fileno()] = opened
-        self._watch_socket(opened.fileno())
-        return opened
+        fd = self._fd_by_relay_address[relay_address] = opened.fileno()
+        self.socket_by_fd[fd] = opened
+        self._watch_socket(fd)
+        return fd
 
     def receive(self, fd: int, client: MediaRelayClient, core: ProxyCore) -> None:
         """Read and process a media relay's responses; an exception affects only that response."""
-        p = self._buffer
         for _ in range(MAX_RESPONSES_PER_READ):
-            try:
-                size = self.socket_by_fd[fd].recv_into(self._buffer)
-            except OSError:  # nothing more to read, or the relay is unreachable
+            datagram = receive_datagram(fd)
+            if datagram is None:  # nothing more to read, or the relay is unreachable
                 return
             try:
-                client.on_datagram(bytes(p[:size]))
+                client.on_datagram(datagram)
             except Exception as error:  # noqa: BLE001 - as for any datagram
                 core.log_internal_error(error)
             if not client.pending_commands:  # saves the call that would find nothing

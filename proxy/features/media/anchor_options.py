@@ -54,6 +54,6 @@ def anchor_request_media(
     session = MediaSession()
     session.relay_set_number = str(relay_set) if relay_set else ""
     session.caller_profile, session.callee_profile = caller_profile, callee_profile
-    session.networks, session.codecs = names, " ".join(codecs)
+    session.networks, session.codecs = names, " ".join(codecs) if codecs else ""
     session.is_recorded = "yes" if record else ""
     return media.anchor_call(dialog, session)

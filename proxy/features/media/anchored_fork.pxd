@@ -4,10 +4,13 @@ from proxy.core.fork cimport Fork
 from proxy.core.relay cimport Relay
 from proxy.dialog.dialog cimport Dialog
 from proxy.features.media.anchoring cimport load_media_session
+from proxy.features.media.profiles cimport is_websocket
 from proxy.features.media.session cimport MediaSession
 from proxy.features.media.stateless_sdp cimport get_sdp_rewriter
 from proxy.sip.address cimport Address
 from proxy.sip.message cimport Message
+
+cdef int RESOLVING_DNS
 
 @cython.locals(anchored_fork=AnchoredFork)
 cpdef Fork create_anchored_fork(Relay relay, Dialog dialog)
@@ -23,7 +26,7 @@ cdef class AnchoredFork(Fork):
     cdef init_media(self, object media, Message message, Dialog dialog)
     @cython.locals(message=Message, address=Address, name=bytes, offer=Message, branches=list)
     cpdef send_branch(self, Branch branch, double now)
-    @cython.locals(source=Address)
+    @cython.locals(source=Address, is_plain=bint)
     cdef bytes _offer_key(self, Branch branch, Address address)
     @cython.locals(now=double, branch=Branch)
     cpdef _on_offer_rewritten(self, bytes offer_key, Message offer)

@@ -15,7 +15,7 @@ from proxy.core.relay import Relay
 from proxy.dialog.dialog import Dialog
 from proxy.errors import BadMessage
 from proxy.features.media.anchoring import SDP_METHODS, MediaAnchor, load_media_session
-from proxy.features.media.profiles import WEBSOCKET_TRANSPORTS
+from proxy.features.media.profiles import is_websocket
 from proxy.features.media.session import MediaSession
 from proxy.features.media.stateless_sdp import get_sdp_rewriter
 from proxy.features.topology_hiding.responses import unhide_response
@@ -71,11 +71,11 @@ class AnchoredFork(Fork):
         branch.state = RESOLVING_DNS
         branches = self.waiting_branches.setdefault(name, [])
         branches.append(branch)
-        go_on = partial(self._on_offer_rewritten, name)
+        on_rewritten = partial(self._on_offer_rewritten, name)
         if len(branches) == 1 and not self.media.rewrite_sdp(
-            self.anchored_dialog, self.original_request, go_on, address, name
+            self.anchored_dialog, self.original_request, on_rewritten, address, name
         ):
-            go_on(self.original_request)
+            on_rewritten(self.original_request)
 
     def _offer_key(self, branch: Branch, address: Address) -> bytes:
         """Return the key in `offers` for the SDP offer that the media relay rewrites for a branch.
@@ -84,7 +84,7 @@ class AnchoredFork(Fork):
         encryption or network gets its own offer, and the key is its Via branch.
         """
         source = self.relay.source
-        is_plain = WEBSOCKET_TRANSPORTS.isdisjoint((address.transport, source.transport))
+        is_plain = not (is_websocket(address.transport) or is_websocket(source.transport))
         if self.is_in_dialog or (
             self.can_share_offer and is_plain and address.is_v6 == source.is_v6
         ):

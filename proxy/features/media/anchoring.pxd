@@ -3,6 +3,8 @@ from proxy.core.context cimport WorkerContext
 from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.fields cimport copy_with_extension, read_extension
 from proxy.dialog.tracker cimport DialogTracker
+from proxy.features.media.profiles cimport media_profile_options
+from proxy.features.media.quality cimport parse_relay_quality
 from proxy.features.media.relays cimport MediaRelayClient
 from proxy.features.media.session cimport MediaSession, decode_media_session, sender_receiver_tags
 from proxy.gateways.choice cimport GatewaySelector
@@ -11,7 +13,8 @@ from proxy.sip.address cimport Address
 from proxy.sip.message cimport Message
 from proxy.sip.sdp cimport extract_sdp, with_sdp
 
-cdef int ANSWERED_MS_OFFSET, FLAGS_OFFSET
+cdef bytes SESSION_FIELD
+cdef int ANSWERED_MS_OFFSET, FLAGS_OFFSET, UDP
 cdef unsigned int CDR_STARTED, USES_MEDIA_RELAY
 
 cpdef bint is_media_anchored(Dialog dialog) except -1

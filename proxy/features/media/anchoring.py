@@ -341,7 +341,7 @@ class SdpRewrite:
             command.update(NO_ENDPOINT_LEARNING)
         if session.carries_sdp_answer(self.message):
             command.update(_answer_command(name, to, by, self.sdp))
-            if self.message.branch in session.branches.split():
+            if session.branches and self.message.branch in session.branches.split():
                 command["via-branch"] = self.message.branch
             return command
         command.update(_offer_command(name, by, to, self.sdp))

@@ -1,11 +1,11 @@
 cimport cython
 from proxy.sip.bytes_builder cimport BytesBuilder
 
-cdef BytesBuilder _encode_buffer
+cdef int MAX_NESTING_DEPTH
 
 cpdef bytes bencode_dumps(object value)
 @cython.locals(text=str, data=bytes, pairs=dict)
-cdef _encode_value(BytesBuilder builder, object value)
+cpdef add_bencoded(BytesBuilder builder, object value)
 @cython.locals(reader=BencodeReader)
 cpdef object bencode_loads(bytes data)
 

@@ -9,17 +9,17 @@ from proxy.sip.bytes_builder import BytesBuilder
 
 BencodeValue = int | str | bytes | Sequence["BencodeValue"] | dict[str, "BencodeValue"]
 MAX_NESTING_DEPTH = 32  # of nested lists and dictionaries; rtpengine's statistics have eight levels
-_encode_buffer = BytesBuilder()
 
 
 def bencode_dumps(value: BencodeValue) -> bytes:
     """Encode a value as bencode."""
-    _encode_buffer.reset()
-    _encode_value(_encode_buffer, value)
-    return _encode_buffer.to_bytes()
+    builder = BytesBuilder()
+    add_bencoded(builder, value)
+    return builder.to_bytes()
 
 
-def _encode_value(builder: BytesBuilder, value: Any) -> None:
+def add_bencoded(builder: BytesBuilder, value: Any) -> None:
+    """Append the bencode of a value to `builder`."""
     if isinstance(value, str):
         text = value
         value = text.encode("utf-8", "surrogateescape")
@@ -35,12 +35,12 @@ def _encode_value(builder: BytesBuilder, value: Any) -> None:
         builder.add(b"d")
         pairs = value
         for name, item in pairs.items():
-            _encode_value(builder, name)
-            _encode_value(builder, item)
+            add_bencoded(builder, name)
+            add_bencoded(builder, item)
     else:
         builder.add(b"l")
         for item in value:
-            _encode_value(builder, item)
+            add_bencoded(builder, item)
     builder.add(b"e")
 
 

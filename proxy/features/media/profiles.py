@@ -8,7 +8,6 @@ from proxy.constants import WS, WSS
 from proxy.features.media.bencode import BencodeValue
 from proxy.sip.sdp import parse_sdp
 
-WEBSOCKET_TRANSPORTS: Final = frozenset({WS, WSS})
 WEBRTC: Final = "webrtc"
 DTMF_CODEC: Final = "telephone-event"
 # Pad SDES keys with base64 "=": some phones need it, and all must accept it (RFC 4568 §6.1).
@@ -38,6 +37,11 @@ PASSTHROUGH_PROFILE: Final[dict[str, BencodeValue]] = {  # keeps the sender's RT
 }
 
 
+def is_websocket(transport: int) -> bool:
+    """Return True for the transports of browsers, WS and WSS."""
+    return transport in (WS, WSS)
+
+
 def callee_codec_options(codecs: str) -> dict[str, BencodeValue]:
     """Return relay options that offer the callee only `codecs`, plus unchanged DTMF events."""
     codec_options: BencodeValue = {
@@ -64,7 +68,7 @@ def media_profile_options(profile: str, transport: int, sdp: bytes) -> dict[str,
     The receiver's media `profile` decides, or else its SIP transport. Only browsers use SIP over
     WebSocket, and only they need the WebRTC options.
     """
-    if not profile and transport in WEBSOCKET_TRANSPORTS:
+    if not profile and is_websocket(transport):
         profile = WEBRTC
     elif not profile and b"RTP/SAVPF" in sdp:
         profile = "rtp"

@@ -1,10 +1,13 @@
 cimport cython
 from proxy.core.context cimport WorkerContext
-from proxy.features.media.bencode cimport bencode_dumps, bencode_loads
+from proxy.features.media.bencode cimport add_bencoded, bencode_loads
 from proxy.gateways.choice cimport GatewaySelector
 from proxy.gateways.gateway cimport Gateway
 from proxy.shm.gateway_table cimport GatewayTable
+from proxy.sip.bytes_builder cimport BytesBuilder
 from proxy.transaction.timers cimport TimerOwner
+
+cdef int DOWN
 
 cdef class NgCommand(TimerOwner):
     cdef MediaRelayClient client
@@ -21,14 +24,15 @@ cdef class MediaRelayClient:
     cdef readonly WorkerContext worker
     cdef readonly GatewayTable table
     cdef public object send
-    cdef bytes cookie_format
-    cdef object cookie_counter
+    cdef bytes cookie_prefix
+    cdef unsigned long long cookie_counter
+    cdef BytesBuilder builder
     cdef readonly dict pending_commands, relays_by_name, sets
     cdef public object deletes_for_down_relays
     cdef object queued_deletes
     cdef int deletes_in_flight
     cpdef GatewaySelector select_relays(self, bytes key, object set_number=*)
-    @cython.locals(cookie=bytes, command=NgCommand)
+    @cython.locals(builder=BytesBuilder, cookie=bytes, command=NgCommand)
     cdef NgCommand _create_command(self, str relay_name, dict fields, object on_response)
     cdef _finish(self, NgCommand command, dict response)
     @cython.locals(command=NgCommand)

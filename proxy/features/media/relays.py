@@ -12,13 +12,14 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final
 
 from proxy.core.context import WorkerContext
-from proxy.features.media.bencode import BencodeValue, bencode_dumps, bencode_loads
+from proxy.features.media.bencode import BencodeValue, add_bencoded, bencode_loads
 from proxy.gateways import health
 from proxy.gateways.choice import ORDER_BY_WEIGHT, GatewaySelector
 from proxy.gateways.gateway import Gateway, GatewaySet
 from proxy.limits.bounds import MAX_PENDING_MEDIA_REQUESTS
 from proxy.limits.counters import MEDIA_ERRORS, MEDIA_QUESTIONS_REFUSED, MEDIA_SILENCES
 from proxy.shm.gateway_table import IS_DOWN_FIELD, GatewayTable
+from proxy.sip.bytes_builder import BytesBuilder
 from proxy.transaction.timers import TimerOwner
 
 # seconds before each retransmission; the last one is the final timeout
@@ -84,7 +85,8 @@ class MediaRelayClient:
         self.worker = worker
         self.table = table
         self.send = send
-        self.cookie_format = name.encode() + b".%x"
+        self.cookie_prefix = name.encode() + b"."
+        self.builder = BytesBuilder()
         self.cookie_counter = 0
         self.pending_commands: dict[bytes, NgCommand] = {}
         self.queued_deletes: deque[NgCommand] = deque()  # pending, but not sent yet
@@ -148,10 +150,14 @@ class MediaRelayClient:
             on_response(None)
             return None
         self.cookie_counter += 1
-        cookie = self.cookie_format % self.cookie_counter
-        command = NgCommand(
-            self, relay_name, cookie, cookie + b" " + bencode_dumps(fields), on_response
-        )
+        builder = self.builder
+        builder.reset()
+        builder.add(self.cookie_prefix)
+        builder.add_number(self.cookie_counter)
+        cookie = builder.to_bytes()
+        builder.add(b" ")
+        add_bencoded(builder, fields)
+        command = NgCommand(self, relay_name, cookie, builder.to_bytes(), on_response)
         self.pending_commands[cookie] = command
         return command
 
@@ -267,7 +273,9 @@ def parse_ng_response(body: bytes) -> NgResponse:
         return UNREADABLE_RESPONSE
     if not isinstance(response, dict) or not isinstance(response.get(b"sdp", b""), bytes):
         return UNREADABLE_RESPONSE
-    files = response.get(b"recordings", [])
+    files = response.get(b"recordings")
+    if files is None:
+        return response
     if not isinstance(files, list):
         return UNREADABLE_RESPONSE
     for file in files:
