@@ -6,10 +6,10 @@ its transactions. Python's allocator looks up and updates a pool header for each
 datagram and dialog record on to malloc. Here the most recently freed blocks of each size wait in a
 cache, so a new object usually gets memory that is still in the CPU's cache.
 
-Blocks of one size share a page, and 64 pages form a region. A region is one transparent huge page,
-so a growing number of transactions causes few page faults. It counts against RLIMIT_DATA only while
-it is in use. Larger objects, and those that existed before `install`, stay with Python's allocator.
-The GIL protects all state.
+Blocks of one size share a page, and 64 pages form a region. Under high load a region is one
+transparent huge page, so a growing number of transactions causes few page faults. It counts against
+RLIMIT_DATA only while it is in use. Larger objects, and those that existed before `install`, stay
+with Python's allocator. The GIL protects all state.
 """
 
 from libc.stdint cimport uint64_t
@@ -59,6 +59,7 @@ cdef struct SizeClass:
     size_t cache_room  # in blocks
 
 cdef char *heap = NULL
+cdef bint uses_huge_pages = False  # for new regions
 cdef SizeClass size_classes[SIZE_CLASSES]
 cdef Page *pages_with_room[SIZE_CLASSES]
 cdef Page pages[MAX_REGIONS * REGION_PAGES]
@@ -85,7 +86,7 @@ cdef Page *take_page(size_t size_class) noexcept:
     if not is_mapped[region]:
         if mprotect(heap + region * REGION_BYTES, REGION_BYTES, PROT_READ | PROT_WRITE):
             return NULL
-        if region > 0:  # an idle worker does not fill the first one
+        if uses_huge_pages:
             madvise(heap + region * REGION_BYTES, REGION_BYTES, MADV_HUGEPAGE)
         is_mapped[region] = True
     if <Py_ssize_t>region == spare_region:
@@ -292,6 +293,16 @@ def install():
     flush_caches()
     replace_allocator(PYMEM_DOMAIN_OBJ, &python_object_allocator)
     replace_allocator(PYMEM_DOMAIN_MEM, &python_memory_allocator)
+
+
+def set_huge_pages(bint is_enabled):
+    """Choose whether new regions are huge pages.
+
+    One large page fault costs less than many small ones, but in a virtual machine it can stop the
+    process for several milliseconds.
+    """
+    global uses_huge_pages
+    uses_huge_pages = is_enabled
 
 
 def release_unused_pages():

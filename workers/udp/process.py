@@ -585,6 +585,7 @@ def create_resolver(child: ChildProcessContext, watch: SocketWatcher) -> DnsReso
 
 def set_batch_mode(is_enabled: bool) -> None:
     """Tune this process for throughput, or with False for latency."""
+    allocator.set_huge_pages(is_enabled)
     if is_enabled:
         priority.use_batch_scheduling()
     else:
