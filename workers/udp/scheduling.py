@@ -14,8 +14,8 @@ from proxy.limits.counters import HANDED_IN, RECEIVED_DATAGRAMS, TURNS
 from proxy.shm.process_table import Counters
 
 # Average messages per loop iteration. The second is lower, so that the policy does not flap.
-START_BATCHING_ABOVE: Final = 5
-STOP_BATCHING_UP_TO: Final = 4
+START_BATCHING_ABOVE: Final = 6
+STOP_BATCHING_UP_TO: Final = 5
 
 
 class SchedulingSwitch:

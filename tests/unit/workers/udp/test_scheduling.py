@@ -15,10 +15,10 @@ def test_worker_uses_sched_batch_only_while_its_batches_are_large():
     counters.add(ids.RECEIVED_DATAGRAMS, 1_000)  # by the worker that this one replaces
     switch, is_batch = SchedulingSwitch(counters, set_batch_mode), []
     for received, handed_in, iterations in (
+        (60, 0, 10),
+        (51, 10, 10),
+        (51, 0, 10),
         (50, 0, 10),
-        (41, 10, 10),
-        (41, 0, 10),
-        (40, 0, 10),
         (0, 640, 10),
         (0, 0, 0),
     ):
