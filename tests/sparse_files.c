@@ -1,7 +1,7 @@
-/* Files whose room is not reserved, where it cannot run out: LD_PRELOAD this library.
+/* LD_PRELOAD library that skips the preallocation of large files on a tmpfs with enough free space.
  *
- * A server reserves all of its tables, which a test hardly touches; a tmpfs would fill them with
- * zeros. For small files, on a disk, and where room is short, posix_fallocate() is as ever.
+ * A server preallocates all its tables, which a test hardly touches; a tmpfs would fill them with
+ * zeros. posix_fallocate() works as usual for small files, on a disk, and when space is short.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>

@@ -1,9 +1,9 @@
-/* The n-th call of some function of the system fails, in some processes: LD_PRELOAD this library.
+/* LD_PRELOAD library that makes the n-th call of a libc function fail in selected processes.
  *
- * FAILING_CALLS_FILE names a file that holds `struct orders`; whoever writes it says which call is
- * to fail, in which processes, and may change it while they run. CALLS, from the command line of
- * the compiler, lists the calls in the order of their numbers. With FAILING_CALLS_TRACE set, who
- * is refused gets a SIGVTALRM at that very place: faulthandler says where.
+ * FAILING_CALLS_FILE names a file that contains `struct orders`, which selects the call and the
+ * processes. It may be changed while they run. The macro CALLS, defined on the compiler's command
+ * line, lists the functions in the order of their numbers. If FAILING_CALLS_TRACE is set, a process
+ * gets SIGVTALRM at the failing call, so that faulthandler prints its stack.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -28,12 +28,12 @@
 enum call { NO_CALL, CALLS, CALLS_END };
 
 struct orders {
-    _Atomic int64_t lowest, highest; /* the numbers of the processes meant */
-    _Atomic int64_t call;            /* what is to fail: one of enum call */
-    _Atomic int64_t first, times;    /* the first that fails, and how many do */
-    _Atomic int64_t error;           /* what errno says then */
-    _Atomic int64_t failed;          /* how many did */
-    _Atomic int64_t seen[CALLS_END]; /* calls of each kind by these processes */
+    _Atomic int64_t lowest, highest; /* the range of affected PIDs */
+    _Atomic int64_t call;            /* the function that fails: a value of enum call */
+    _Atomic int64_t first, times;    /* the first failing call, and the number of failures */
+    _Atomic int64_t error;           /* errno of a failing call */
+    _Atomic int64_t failed;          /* the number of calls that have failed */
+    _Atomic int64_t seen[CALLS_END]; /* calls of each function by these processes */
 };
 
 static struct orders *orders;
@@ -83,7 +83,7 @@ static void *real(_Atomic(void *) *at, const char *name)
     return found;
 }
 
-/* A wrapper of the same name: WRAP(number, result, type, name, (parameters), (arguments)). */
+/* Define a wrapper with the function's name: WRAP(number, result, type, name, (parameters), (arguments)). */
 #define WRAP(call, refused, type, name, parameters, arguments) \
     REMEMBER(name);                                            \
     type name parameters                                       \
@@ -118,7 +118,7 @@ WRAP(MMAP, MAP_FAILED, void *, mmap64,
      (void *at, size_t n, int prot, int flags, int fd, off64_t from),
      (at, n, prot, flags, fd, from))
 
-/* A mode that was not given is passed on as whatever stands in its place; nobody looks at it. */
+/* If the caller passed no mode, an arbitrary value is forwarded; it is ignored in that case. */
 #define WRAP_OPEN(name, parameters, before)          \
     REMEMBER(name);                                  \
     int name(parameters, int flags, ...)             \

@@ -1,7 +1,7 @@
-/* A wall clock that is wrong, for one tree of processes: LD_PRELOAD this library.
+/* LD_PRELOAD library that shifts the wall clock of a process tree.
  *
- * CLOCK_SHIFT_FILE names a file of eight bytes, milliseconds as a signed number, that are added to
- * the wall clock; whoever writes it turns the clock of all processes at once, while they run.
+ * CLOCK_SHIFT_FILE names a file with a signed 64-bit number of milliseconds, which is added to the
+ * wall clock. Writing to the file changes the clock of all running processes at once.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>

@@ -1,17 +1,17 @@
-/* Telephones that all come to life within some seconds, as after a power cut, and want to register.
+/* A registration avalanche: many phones start within seconds, as after a power failure.
  *
  *   cc -O2 -Wall -Wextra -Werror -o avalanche avalanche.c
  *   avalanche -t 127.0.0.1:5060 -u 100000 -s 30 -d 90 -a PASSWORD [-l course.json]
  *
- * -u telephones, the first at once, the last -s seconds later; all must be registered -d seconds
- * after the beginning. Each keeps to the book:
- *   RFC 3261 17.1.2.2  a request is repeated after T1 = 0.5 s, then 1, 2, 4, 4 ... s, for 32 s;
- *   RFC 5626 4.5       then the telephone pauses, 30 s at most the first time, and begins anew;
- *   RFC 3261 20.33     503 with Retry-After: it pauses for as long as it was told, without: as above;
- *   RFC 8760           401: it answers with SHA-256, at once, by a new request.
- * -n: sockets that they share, on 127.0.1.1, 127.0.1.2 ...; -f: their port.  -D: domain.
- * -l FILE: the course of it, a JSON object for each second.
- * Prints one JSON object. Exit status 0: all are registered in time.
+ * -u phones start, the first at once and the last after -s seconds. All must be registered within
+ * -d seconds of the start. Each phone follows the RFCs:
+ *   RFC 3261 17.1.2.2  a request is retransmitted after T1 = 0.5 s, then 1, 2, 4, 4 ... s, for 32 s;
+ *   RFC 5626 4.5       then the phone backs off, at most 30 s the first time, and tries again;
+ *   RFC 3261 20.33     after a 503 it waits for Retry-After, or backs off as above without that header;
+ *   RFC 8760           after a 401 it sends a new request with SHA-256 credentials at once.
+ * -n: the number of shared sockets, on 127.0.1.1, 127.0.1.2 ...; -f: their port.  -D: domain.
+ * -l FILE: write a timeline with one JSON object per second.
+ * Prints one JSON object. Exit status 0: all phones registered in time.
  */
 #include "sip_load.h"
 
@@ -31,7 +31,7 @@ static struct {
 
 struct phone {
     enum state state;
-    int before, after, tick; /* in the list of its tick of the wheel */
+    int before, after, tick; /* links in the list of its timer wheel slot */
     uint32_t serial;
     int pauses, challenges;
     double on, due, interval, deadline;
@@ -44,7 +44,7 @@ static uint32_t run_id, first_cseq;
 static double began;
 static FILE *course;
 
-/* What a second saw, and what the whole run did. */
+/* Counters for one second, and for the whole run. */
 struct tally { long on, registered, challenged, resent, told_to_wait, timed_out, refused, answers; };
 static struct tally second, total;
 static struct histogram latency, all_latencies;
@@ -52,7 +52,7 @@ static long statuses[700];
 
 #define COUNT(what) (second.what++, total.what++)
 
-/* ---- the wheel: each telephone that waits for something is in one list ---- */
+/* ---- timer wheel: each waiting phone is in the list of one slot ---- */
 
 static int tick_of(double t) { return (int)((t - began) * 1000 / TICK_MS); }
 
@@ -71,14 +71,14 @@ static void wake_at(int number, double due, int current) {
     p->due = due;
     p->tick = tick_of(due);
     if (p->tick <= current) p->tick = current + 1;
-    if (p->tick > current + TICKS - 1) p->tick = current + TICKS - 1; /* looks again then */
+    if (p->tick > current + TICKS - 1) p->tick = current + TICKS - 1; /* rescheduled from there */
     p->before = NOBODY;
     p->after = wheel[p->tick % TICKS];
     if (p->after != NOBODY) phones[p->after].before = number;
     wheel[p->tick % TICKS] = number;
 }
 
-/* ---- one telephone ---- */
+/* ---- one phone ---- */
 
 static struct channel *line_of(int number) { return &lines[number % want.lines]; }
 
@@ -102,7 +102,7 @@ static void send_register(int number) {
     queue(line, n, &want.server);
 }
 
-/* A new request: timers E and F from the beginning. */
+/* Send a new request and restart timers E and F. */
 static void ask(int number, double t, int current) {
     struct phone *p = &phones[number];
     p->state = ASKED;
@@ -113,7 +113,7 @@ static void ask(int number, double t, int current) {
     wake_at(number, t + p->interval, current);
 }
 
-/* Between half and all of the time that doubles with each pause (RFC 5626 4.5). */
+/* Back off for 50 to 100 % of an interval that doubles with each failure (RFC 5626 4.5). */
 static void pause_long(int number, double t, int current) {
     struct phone *p = &phones[number];
     double most = FIRST_PAUSE * (double)(1L << (p->pauses < 8 ? p->pauses : 8));
@@ -131,7 +131,7 @@ static void pause_told(int number, const char *answer, double t, int current) {
     wake_at(number, t + atof(told.at), current);
 }
 
-/* What a telephone does when its time has come. */
+/* Handle the expiry of a phone's timer. */
 static void wake(int number, double t, int current) {
     struct phone *p = &phones[number];
     if (p->state == OFF) {
@@ -146,7 +146,7 @@ static void wake(int number, double t, int current) {
         pause_long(number, t, current);
     } else {
         COUNT(resent);
-        if (p->credentials.nc) p->credentials.nc--; /* it is the same request, to the last byte */
+        if (p->credentials.nc) p->credentials.nc--; /* a retransmission is identical, byte for byte */
         send_register(number);
         p->interval = p->interval * 2 < T2 ? p->interval * 2 : T2;
         double due = t + p->interval;
@@ -154,7 +154,7 @@ static void wake(int number, double t, int current) {
     }
 }
 
-/* Who an answer is for, by the branch that we chose; NOBODY if it is late. */
+/* Return the phone that a response is for, by its Via branch; NOBODY if the response is late. */
 static int phone_of(const char *message) {
     struct text via = header(message, "Via");
     const char *branch = via.at ? strstr(via.at, "branch=z9hG4bK") : NULL;

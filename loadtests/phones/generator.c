@@ -1,4 +1,4 @@
-/* A SIP load generator for one measured question: what does one operation cost the server?
+/* A SIP load generator that measures the server's cost per operation.
  *
  *   cc -O2 -Wall -Wextra -Werror -o generator generator.c
  *   generator options  -t 127.0.0.1:5060 -d 5 -w 128 -p PID     OPTIONS answered by the server
@@ -12,8 +12,8 @@
  * Closed loop (-w N): N operations are in flight all the time. Open loop (-r N): N operations start
  * per second whatever the server does, and latency counts from the moment an operation was due,
  * so that a server that stalls cannot hide it.
- * Unanswered requests are sent again after 0.5, 1, 2, 4 s and given up after 8 s; new ones of a mix after 3 s.
- * -p PID: processor time (user + system) of PID and all its descendants is read at both ends of the
+ * Unanswered requests are retransmitted after 0.5, 1, 2, 4 s and given up after 8 s; new ones of a mix after 3 s.
+ * -p PID: CPU time (user + system) of PID and all its descendants is read at both ends of the
  *         measured part. Filling is not part of it.
  * -a PASSWORD: phones answer challenges (SHA-256 or MD5), and reuse the nonce for later REGISTERs.
  * -C: phones do not reuse nonces, so every REGISTER is challenged.
@@ -22,9 +22,9 @@
  * -N: phones are behind NAT, so Via and Contact have a private address.
  * -K: skip the fill, because the phones are already registered or need not be.
  * -L: each phone makes one call and never hangs up.
- * -A RATE: ten more seconds at this rate; `calm_after_s` is when in them nobody was refused any more.
+ * -A RATE: ten more seconds at this rate; `calm_after_s` is the time of the last rejection in them.
  * -c N: in a mix every N-th operation is a call.  -H SECONDS: how long a call lasts.
- * -i: telephones name a +sip.instance.  -f: first local port (two are used).  -D: domain.
+ * -i: phones register with a +sip.instance.  -f: first local port (two are used).  -D: domain.
  * Prints one JSON object. Exit status 0: every operation succeeded.
  */
 #include "sip_load.h"
@@ -48,7 +48,7 @@ static struct {
     double seconds, rate, hold, rate_after;
 } want = {.domain = "example.com", .users = 1000, .window = 128, .first_port = 23000, .seconds = 5, .call_every = 5};
 
-/* ---- processor time of a process tree ---- */
+/* ---- CPU time of a process tree ---- */
 
 struct process { int pid, parent; double cpu; };
 
@@ -106,14 +106,14 @@ struct operation {
     char to_tag[128], target[768], routes[1024];
 };
 static struct operation operations[OPERATIONS];
-static int free_list[OPERATIONS], free_count, highest; /* slot that was ever taken */
+static int free_list[OPERATIONS], free_count, highest; /* highest: the highest slot ever used */
 static uint32_t run_id, serial, first_cseq;
 static const char *prefix; /* without -U, phones are u0, u1 ..., and those that are called b0, b1 ... */
 static struct { long done, challenged, resent, gave_up, refused, skipped, errors[700]; } tally;
 static struct histogram whole, setup, refreshes, byes;
 static struct { long calls, refreshes, byes, byes_answered, calls_refused, refreshes_refused, admitted_late; } mix;
-static double worst_lag; /* of the generator itself, behind its own clock */
-static double over_at, calm_after; /* when the load ended, and how long after it somebody was refused */
+static double worst_lag; /* how far the generator itself fell behind its schedule */
+static double over_at, calm_after; /* when the load ended, and the time from then to the last rejection */
 enum { AFTER = 10 }; /* seconds of -A */
 
 static const char SDP[] =
@@ -138,7 +138,7 @@ static int write_options(char *b, int slot) {
 }
 
 static struct credentials *credentials;
-static char *registering; /* by user: its REGISTER of a refresh run is not answered yet */
+static char *registering; /* by user: a refresh REGISTER is waiting for its response */
 
 /* The results of these three functions are valid until the next call of the same function. */
 
@@ -258,7 +258,7 @@ static void start(double due, int user) {
     ask(slot);
 }
 
-/* The next in turn that awaits no answer of its last REGISTER (RFC 3261 10.2); -1: all do. */
+/* Return the next user without a pending REGISTER (RFC 3261 10.2), or -1 if there is none. */
 static int next_user(long *started) {
     for (int passed = 0; passed < want.users; passed++) {
         int user = (int)((*started)++ % want.users);
@@ -273,7 +273,7 @@ static void finish(int slot) {
     free_list[free_count++] = slot;
 }
 
-/* Which operation a response belongs to, by the branch that we chose; -1 if to none any more. */
+/* Return the operation that a response belongs to, by its Via branch, or -1 if it has ended. */
 static int slot_of(const char *message, char *kind) {
     struct text via = header(message, "Via");
     const char *branch = via.at ? strstr(via.at, "branch=z9hG4bK") : NULL;
@@ -323,7 +323,7 @@ static void hang_up(int slot, double t) {
     ask(slot);
 }
 
-/* The established calls in the order in which they end, which is that of their answers. */
+/* The established calls in the order in which they were answered, and so will end. */
 static int talking[OPERATIONS];
 static unsigned talking_head, talking_tail;
 
@@ -351,7 +351,7 @@ static void acknowledge_failure(int slot, const char *answer, char kind) {
     queue(&caller, n, &want.server);
 }
 
-/* The 407 of a call's first INVITE: ACK it each time it comes, and send credentials the first time. */
+/* The 407 to a call's first INVITE: ACK each copy, and send credentials after the first. */
 static void on_call_challenged(int slot, const char *response, double t) {
     struct operation *o = &operations[slot];
     acknowledge_failure(slot, response, 'i');
@@ -364,7 +364,7 @@ static void on_call_challenged(int slot, const char *response, double t) {
     ask(slot);
 }
 
-/* The 200 of an INVITE: ACK it each time it comes, hang up the first time. */
+/* The 200 to an INVITE: ACK each copy, and hang up after the first. */
 static void answered(int slot, const char *answer, double t) {
     struct operation *o = &operations[slot];
     int first = o->state == ASKED;
@@ -431,7 +431,8 @@ static void handle_callee(const char *message, const struct sockaddr_in *from) {
 }
 
 static void retry(double t) {
-    /* In a mix the unanswered are many, each keeps its place, and a call that has begun must end. */
+    /* A mix gives up sooner, because unanswered operations would use up the slots.
+     * A BYE gets the full timeout, because an established call must end. */
     double patience = want.mode == MIX_MODE && !filling ? IMPATIENT_MS * 1e-3 : GIVE_UP_MS * 1e-3;
     for (int slot = 0; slot <= highest; slot++) {
         struct operation *o = &operations[slot];
@@ -597,7 +598,7 @@ int main(int argc, char **argv) {
     double before = tree_cpu(want.root_pid), own_before = own_cpu(), began = now();
     if (want.mode != OPTIONS_MODE && !want.skips_fill) run_once_per_user(1);
     if (want.mode != FILL_MODE) {
-        if (tally.gave_up || tally.refused) { /* nothing measured after it would mean anything */
+        if (tally.gave_up || tally.refused) { /* later measurements would be meaningless */
             fprintf(stderr, "filling failed: %ld gave up, %ld refused:", tally.gave_up, tally.refused);
             for (int status = 0; status < 700; status++)
                 if (tally.errors[status]) fprintf(stderr, " %ld x %d", tally.errors[status], status);
@@ -608,7 +609,7 @@ int main(int argc, char **argv) {
         memset(&whole, 0, sizeof whole);
         memset(&refreshes, 0, sizeof refreshes);
         memset(&mix, 0, sizeof mix);
-        if (!want.skips_fill) usleep(300000); /* let what the filling left behind settle */
+        if (!want.skips_fill) usleep(300000); /* let the server finish the work left from the fill */
         before = tree_cpu(want.root_pid), own_before = own_cpu(), began = now();
         if (want.leaves_calls_up) run_once_per_user(0);
         else measure();

@@ -1,4 +1,4 @@
-/* What load generators share: a clock, latencies, sockets in batches, reading of messages, digest. */
+/* Shared code of the load generators: clock, latency histogram, batched sockets, message parsing, digest. */
 #define _GNU_SOURCE
 #include <arpa/inet.h>
 #include <errno.h>
@@ -91,7 +91,7 @@ static inline void flush(struct channel *c) {
         int n = sendmmsg(c->fd, c->out_msg + sent, (unsigned)(c->queued - sent), 0);
         if (n > 0) { sent += n; continue; }
         if (errno == EAGAIN || errno == ENOBUFS) poll(&(struct pollfd){c->fd, POLLOUT, 0}, 1, 10);
-        else sent++; /* refused by an address that listens no more: lost like any datagram */
+        else sent++; /* the destination port is closed: treat it as a lost datagram */
     }
     c->queued = 0;
 }
@@ -206,7 +206,7 @@ static inline int write_authorization(char *b, struct credentials *c, const char
 
 /* ---- the command line ---- */
 
-/* The server's address out of HOST:PORT. */
+/* Parse the server's address from HOST:PORT. */
 static inline struct sockaddr_in server_at(char *hostport) {
     struct sockaddr_in a = {.sin_family = AF_INET};
     char *colon = strrchr(hostport, ':');

@@ -1,6 +1,6 @@
 <?xml version="1.0" encoding="UTF-8" ?>
 <!DOCTYPE scenario SYSTEM "sipp.dtd">
-<!-- asks three times whether the server is there, -d milliseconds apart -->
+<!-- Sends three keepalive requests, -d milliseconds apart -->
 <scenario name="keepalive">
   <send retrans="500">
     <![CDATA[

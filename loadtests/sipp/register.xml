@@ -1,6 +1,6 @@
 <?xml version="1.0" encoding="UTF-8" ?>
 <!DOCTYPE scenario SYSTEM "sipp.dtd">
-<!-- registers, refreshes, asks and unregisters: four REGISTERs a call, each answer's Contact checked -->
+<!-- Registers, refreshes, queries and unregisters: four REGISTERs per call. Checks the Contact of each response -->
 <scenario name="register">
   <send retrans="500">
     <![CDATA[

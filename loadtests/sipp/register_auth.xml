@@ -1,6 +1,6 @@
 <?xml version="1.0" encoding="UTF-8" ?>
 <!DOCTYPE scenario SYSTEM "sipp.dtd">
-<!-- registers with a password: -au USER -ap PASSWORD -->
+<!-- Registers with digest authentication: -au USER -ap PASSWORD -->
 <scenario name="register_auth">
   <send retrans="500">
     <![CDATA[

@@ -1,6 +1,6 @@
 <?xml version="1.0" encoding="UTF-8" ?>
 <!DOCTYPE scenario SYSTEM "sipp.dtd">
-<!-- registers with a password, refreshes and unregisters, challenged each time: -au USER -ap PASSWORD -->
+<!-- Registers, refreshes and unregisters, with a digest challenge each time: -au USER -ap PASSWORD -->
 <scenario name="register_digest">
   <send retrans="500">
     <![CDATA[

@@ -1,6 +1,6 @@
 <?xml version="1.0" encoding="UTF-8" ?>
 <!DOCTYPE scenario SYSTEM "sipp.dtd">
-<!-- registers one binding and leaves it; -key target HOST:PORT is where calls shall go -->
+<!-- Registers one binding and keeps it; -key target HOST:PORT sets its Contact -->
 <scenario name="register_only">
   <send retrans="500">
     <![CDATA[

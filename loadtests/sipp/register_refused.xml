@@ -1,6 +1,6 @@
 <?xml version="1.0" encoding="UTF-8" ?>
 <!DOCTYPE scenario SYSTEM "sipp.dtd">
-<!-- as register_auth, with a password that is wrong: 401 again -->
+<!-- Like register_auth.xml with a wrong password: expects a second 401 -->
 <scenario name="register_refused">
   <send retrans="500">
     <![CDATA[

@@ -1,6 +1,6 @@
 <?xml version="1.0" encoding="UTF-8" ?>
 <!DOCTYPE scenario SYSTEM "sipp.dtd">
-<!-- calls [service], talks for -d milliseconds, hangs up; ACK and BYE take the recorded route -->
+<!-- Calls [service] and hangs up after -d milliseconds; ACK and BYE follow the route set -->
 <scenario name="uac">
   <send retrans="500">
     <![CDATA[

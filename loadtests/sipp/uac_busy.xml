@@ -1,6 +1,6 @@
 <?xml version="1.0" encoding="UTF-8" ?>
 <!DOCTYPE scenario SYSTEM "sipp.dtd">
-<!-- calls someone who is busy: 486, ACK, no more -->
+<!-- Calls a busy user: expects 486 and sends ACK -->
 <scenario name="uac_busy">
   <send retrans="500">
     <![CDATA[

@@ -1,6 +1,6 @@
 <?xml version="1.0" encoding="UTF-8" ?>
 <!DOCTYPE scenario SYSTEM "sipp.dtd">
-<!-- hears ringing, gives up: CANCEL, 487, ACK -->
+<!-- Cancels a ringing call: CANCEL, 487, ACK -->
 <scenario name="uac_cancel">
   <send retrans="500">
     <![CDATA[

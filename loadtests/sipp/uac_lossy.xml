@@ -1,6 +1,6 @@
 <?xml version="1.0" encoding="UTF-8" ?>
 <!DOCTYPE scenario SYSTEM "sipp.dtd">
-<!-- as uac.xml, but every tenth INVITE and BYE is lost on the way -->
+<!-- Like uac.xml, but one in ten INVITEs and BYEs is lost -->
 <scenario name="uac_lossy">
   <send retrans="500" lost="10">
     <![CDATA[
@@ -60,7 +60,7 @@
 
     ]]>
   </send>
-  <!-- a BYE that has waited for timer E at T2 gets a 100 (RFC 4320 4.1) -->
+  <!-- A BYE gets a 100 once timer E has reached T2 (RFC 4320 4.1) -->
   <recv response="100" optional="true"/>
   <recv response="200"/>
 </scenario>

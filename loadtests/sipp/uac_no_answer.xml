@@ -1,6 +1,6 @@
 <?xml version="1.0" encoding="UTF-8" ?>
 <!DOCTYPE scenario SYSTEM "sipp.dtd">
-<!-- calls someone who rings but does not answer in time: 480 -->
+<!-- Calls a user whose phone rings without being answered: expects 480 -->
 <scenario name="uac_no_answer">
   <send retrans="500">
     <![CDATA[

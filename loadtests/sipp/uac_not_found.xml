@@ -1,6 +1,6 @@
 <?xml version="1.0" encoding="UTF-8" ?>
 <!DOCTYPE scenario SYSTEM "sipp.dtd">
-<!-- calls someone who never registered: 404, ACK, no more -->
+<!-- Calls an unregistered user: expects 404 and sends ACK -->
 <scenario name="uac_not_found">
   <send retrans="500">
     <![CDATA[

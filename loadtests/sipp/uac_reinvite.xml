@@ -1,6 +1,6 @@
 <?xml version="1.0" encoding="UTF-8" ?>
 <!DOCTYPE scenario SYSTEM "sipp.dtd">
-<!-- calls, then changes the session by a re-INVITE inside the dialog, hangs up -->
+<!-- Calls, modifies the session with a re-INVITE, and hangs up -->
 <scenario name="uac_reinvite">
   <send retrans="500">
     <![CDATA[

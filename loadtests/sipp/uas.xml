@@ -1,6 +1,6 @@
 <?xml version="1.0" encoding="UTF-8" ?>
 <!DOCTYPE scenario SYSTEM "sipp.dtd">
-<!-- rings, answers, and takes the BYE -->
+<!-- Rings, answers, and accepts the BYE -->
 <scenario name="uas">
   <recv request="INVITE" rrs="true"/>
   <send>

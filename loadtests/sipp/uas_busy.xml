@@ -1,6 +1,6 @@
 <?xml version="1.0" encoding="UTF-8" ?>
 <!DOCTYPE scenario SYSTEM "sipp.dtd">
-<!-- is busy: 486 until the ACK comes -->
+<!-- Responds 486, and retransmits it until the ACK -->
 <scenario name="uas_busy">
   <recv request="INVITE" rrs="true"/>
   <send retrans="500">

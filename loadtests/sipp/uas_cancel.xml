@@ -1,9 +1,9 @@
 <?xml version="1.0" encoding="UTF-8" ?>
 <!DOCTYPE scenario SYSTEM "sipp.dtd">
-<!-- rings until the CANCEL comes, ends the INVITE with 487 -->
+<!-- Rings until the CANCEL arrives, then responds 487 to the INVITE -->
 <scenario name="uas_cancel">
-  <!-- the 487 answers the INVITE: it needs that one's Vias, not the single one of the CANCEL; the
-       caller's is known by SIPp's branch, wherever the proxy left it -->
+  <!-- The 487 needs the INVITE's Via headers, not the single Via of the CANCEL. The caller's Via
+       is recognised by SIPp's branch, wherever the proxy has put it -->
   <recv request="INVITE" rrs="true">
     <action>
       <ereg regexp=".*" search_in="hdr" header="Via:" occurrence="1" assign_to="upper"/>

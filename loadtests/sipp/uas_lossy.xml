@@ -1,6 +1,6 @@
 <?xml version="1.0" encoding="UTF-8" ?>
 <!DOCTYPE scenario SYSTEM "sipp.dtd">
-<!-- as uas.xml, but every tenth of its 200s is lost on the way -->
+<!-- Like uas.xml, but one in ten 200 responses is lost -->
 <scenario name="uas_lossy">
   <recv request="INVITE" rrs="true"/>
   <send>

@@ -1,6 +1,6 @@
 <?xml version="1.0" encoding="UTF-8" ?>
 <!DOCTYPE scenario SYSTEM "sipp.dtd">
-<!-- rings for -d milliseconds, then says 480 -->
+<!-- Rings for -d milliseconds, then responds 480 -->
 <scenario name="uas_no_answer">
   <recv request="INVITE" rrs="true"/>
   <send>

@@ -1,6 +1,6 @@
 <?xml version="1.0" encoding="UTF-8" ?>
 <!DOCTYPE scenario SYSTEM "sipp.dtd">
-<!-- answers, answers the re-INVITE, takes the BYE -->
+<!-- Answers the INVITE and the re-INVITE, and accepts the BYE -->
 <scenario name="uas_reinvite">
   <recv request="INVITE" rrs="true"/>
   <send>

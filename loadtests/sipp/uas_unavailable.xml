@@ -1,6 +1,6 @@
 <?xml version="1.0" encoding="UTF-8" ?>
 <!DOCTYPE scenario SYSTEM "sipp.dtd">
-<!-- takes no calls: 503 until the ACK comes -->
+<!-- Responds 503 to every call, and retransmits it until the ACK -->
 <scenario name="uas_unavailable">
   <recv request="INVITE" rrs="true"/>
   <send retrans="500">

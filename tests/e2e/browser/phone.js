@@ -1,4 +1,4 @@
-// A JsSIP telephone that a test steers: it asks for its next order, and says what happens.
+// A JsSIP phone controlled by a test: it polls for its next command and reports events.
 import JsSIP from "jssip";
 
 const say = (what) => fetch("/said", { method: "POST", body: what });
@@ -20,7 +20,7 @@ phone.on("newRTCSession", ({ session, originator }) => {
   window.session = session;
 });
 
-// When sound has come, for a second after the order.
+// Report once 50 more RTP packets (one second of audio) have arrived.
 async function listen() {
   const received = async () => {
     const all = [...(await window.session.connection.getStats()).values()];

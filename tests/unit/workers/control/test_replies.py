@@ -658,12 +658,12 @@ def test_command_results_match_transcript(
         fill(child)
         others = Others(child)
         monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: others.beat())
-        if "too much" in title:
+        if "are busy" in title:
             monkeypatch.setattr(Mailbox, "put", lambda *_: False)
             monkeypatch.setattr(internal_messages, "push_and_wake", lambda *_: False)
             child.clusterer_mailbox.put = lambda _: False
         monkeypatch.setattr(script_tables, "MAX_LISTED_RECORDS", 3)
-        if title in {"gateways", "calls in profiles"}:  # what a node has said that is gone
+        if title in {"gateways", "calls in profiles"}:  # counts reported by a departed node
             for group in (b"caller\0x", b"gateway\0north"):
                 assert child.tables.profiles.store_peer_count(group, 2, 1, 50, NOW - 1, NOW - 9)
         if "not synchronised" in title:
