@@ -5,7 +5,9 @@ import json
 import pytest
 
 
-@pytest.mark.parametrize("words", [[], ["--nodes", "3", "--lose"]], ids=["two", "three, one dies"])
+@pytest.mark.parametrize(
+    "words", [[], ["--nodes", "3", "--lose"]], ids=["two nodes", "three nodes, one crashes"]
+)
 def test_all_calls_complete_with_anycast(words, perform):
     done = perform("loadtests.reliability.anycast", "--calls", "28", "--seed", "1", *words)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -200,7 +200,7 @@ class Baresip:
                 assert got.get("ok"), f"baresip {name} {params}: {got}"
                 return re.sub(r"\x1b\[[0-9;]*m", "", got.get("data") or "")
             self.events.append(got)
-        raise AssertionError(f"baresip did not answer {name}:\n{self.output}")
+        raise AssertionError(f"baresip did not respond to {name}:\n{self.output}")
 
     def wait_event(self, kind: str, timeout: float = 20.0) -> dict[str, Any]:
         """Wait for the next event of a type such as CALL_INCOMING, and return it."""

@@ -171,8 +171,8 @@ def test_first_party_gets_bye_if_second_party_fails(sipherd, phones):
 
 
 STEPS = [
-    ("c", "before", "INVITE"),  # the new party is called
-    ("c", "after", "INVITE"),  # the new party has answered
+    ("c", "before", "INVITE"),  # the transfer target is called
+    ("c", "after", "INVITE"),  # the transfer target has answered
     ("ann", "before", "INVITE"),  # the remaining party gets the offer
     ("ann", "after", "INVITE"),  # the remaining party has answered
     ("c", "before", "ACK"),  # the legs are bridged

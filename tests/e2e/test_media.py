@@ -611,7 +611,7 @@ def converse(browser: Browser, ear: RtpEndpoint) -> None:
     heard = 0
     deadline = time.monotonic() + 30
     while browser.events.empty() or heard < 10:
-        assert time.monotonic() < deadline, f"the desk phone has heard {heard} packets"
+        assert time.monotonic() < deadline, f"the desk phone received {heard} packets"
         ear.send_rtp()
         with suppress(TimeoutError):
             heard += ear.sock.recv(2000)[1] & 0x7F == 0  # PCMU

@@ -112,7 +112,7 @@ class Echo:
                 return process, client
             client.close()
             self.is_broken = True  # a delayed effect of the previous fault
-        raise AssertionError("a process that has had no fault does not answer")
+        raise AssertionError("no response although no fault was injected")
 
     def fault(self, number: int, connected: bool) -> bool:
         """Make the `number`-th malloc from now fail; return True if the echo still arrives."""

@@ -73,7 +73,7 @@ def provider(tmp_path: Any) -> Iterator[Provider]:
     cdrs = f'[dialog]\ncdr_file = "{machine.directory}/calls.jsonl"\ndelete_delay = 0\n'
     for name, old, new in (
         ("sipherd.toml", "[dialog]\n", cdrs),
-        ("sipherd.toml", "calls = 30", "enabled = false"),  # nobody plays the carrier "north"
+        ("sipherd.toml", "calls = 30", "enabled = false"),  # the test does not simulate "north"
         ("routing.py", "request.park(number)", "request.park(number, timeout=1)"),
     ):
         file = machine.place / name

@@ -196,7 +196,7 @@ def test_crash_while_attaching_leaves_an_attachable_file(make_table, tmp_path):
         if not killed:
             break
     else:
-        pytest.fail("attaching never came to its end")
+        pytest.fail("attaching never completed")
 
 
 def test_crash_while_creating_leaves_a_file_that_is_rejected(tmp_path):

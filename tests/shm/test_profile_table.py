@@ -31,7 +31,7 @@ def until_full(action: Callable[[int], bool]) -> int:
             assert action(number)
         except TableFull:
             return number
-    raise AssertionError("it is never full")
+    raise AssertionError("the table never became full")
 
 
 def patiently(action: Callable[..., bool], *arguments: object) -> bool:

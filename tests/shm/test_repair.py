@@ -98,7 +98,7 @@ def test_slots_leaked_by_dead_writers_are_reclaimed_incrementally(table):
     assert (max(found), sum(found), check_table(table).leaked_slots) == (1, 3, 1)
 
 
-@pytest.mark.parametrize("link", [None, 0xFFFF_FFF0], ids=["to itself", "out of the file"])
+@pytest.mark.parametrize("link", [None, 0xFFFF_FFF0], ids=["cycle", "beyond the file"])
 def test_scavenger_and_scan_survive_a_broken_chain(table, link):
     (key,) = colliding_keys(table, 1)
     put(table, key, b"record")

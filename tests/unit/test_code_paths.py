@@ -129,4 +129,4 @@ def test_documented_functions_are_called_in_order(title, child):  # noqa: F811
     finally:
         sys.setprofile(None)
         threading.setprofile(None)
-    assert not left, f"{left[0][0]} is not on the way, or comes earlier"
+    assert not left, f"{left[0][0]} is not called, or is called too early"

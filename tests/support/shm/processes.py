@@ -23,7 +23,7 @@ def spawn(action: Callable[[], object]) -> int:
     try:
         action()
         status = 0
-    except BaseException:  # noqa: BLE001 - told to the parent by the exit status
+    except BaseException:  # noqa: BLE001 - reported to the parent by the exit status
         traceback.print_exc(file=sys.stderr)
     finally:
         os._exit(status)

@@ -137,7 +137,14 @@ def lose_some(trio: ManualCluster) -> None:
         lambda trio, donor: trio.boot(2),
         lambda trio, donor: lose_some(trio),
     ],
-    ids=["donor anew", "donor dead", "donor removed", "both removed", "joiner anew", "losses"],
+    ids=[
+        "donor restarts",
+        "donor crashes",
+        "donor removed",
+        "both removed",
+        "joiner restarts",
+        "losses",
+    ],
 )
 def test_interrupted_snapshot_still_completes(happens):
     trio = ManualCluster(3)
@@ -813,7 +820,9 @@ def test_cluster_honours_its_settings():
     assert one.tags.get("vip").active_node == 2, "its clock skew is within the limit now"
 
 
-@pytest.mark.parametrize(("epoch", "position"), [(2, 0), (1, 2)], ids=["of another", "to come"])
+@pytest.mark.parametrize(
+    ("epoch", "position"), [(2, 0), (1, 2)], ids=["other epoch", "future position"]
+)
 def test_stream_resumes_only_from_a_valid_epoch_and_position(pair, epoch, position):
     pair.put(1, b"call")
     pair.run(20)

@@ -134,7 +134,7 @@ def test_disabled_count_kind_is_neither_sent_nor_accepted():
     assert counts.cluster_total(RATE_LIMIT_COUNT, b"a", 0) == 16
 
 
-@pytest.mark.parametrize("is_off", [False, True], ids=["too old", "switched off"])
+@pytest.mark.parametrize("is_off", [False, True], ids=["too old", "disabled"])
 def test_ended_counts_are_reported_as_zero_for_every_node_and_name(is_off):
     counts, names = ClusterWideCounts(10_000), (b"a", b"b")
     for name in names:

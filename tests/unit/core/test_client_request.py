@@ -66,7 +66,7 @@ class ClientScenario:
         ("INVITE", [202], [202], ["INVITE", "ACK"]),
         ("INVITE", [486], [486], ["INVITE", "ACK"]),
         ("INVITE", [], [408], ["INVITE"]),
-        ("INVITE", [180], [0], ["INVITE", "CANCEL"]),  # it rings for ever
+        ("INVITE", [180], [0], ["INVITE", "CANCEL"]),  # no final response
     ],
 )
 def test_result_and_follow_up_requests_per_response(tmp_path, method, statuses, told, got):

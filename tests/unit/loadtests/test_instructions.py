@@ -51,14 +51,14 @@ def costs(tmp_path_factory):
     }
 
 
-@pytest.mark.skipif(proxy.sip.message.__file__.endswith(".py"), reason="all is interpreted")
+@pytest.mark.skipif(proxy.sip.message.__file__.endswith(".py"), reason="needs the compiled modules")
 @pytest.mark.skipif(not shutil.which("valgrind"), reason="Debian's package valgrind is missing")
 @pytest.mark.skipif(
     (platform.machine(), platform.python_version()) != ("x86_64", "3.11.2"),
     reason="counted with Debian 12's Python on x86-64",
 )
 @pytest.mark.skipif(
-    "avx2" not in Path("/proc/cpuinfo").read_text(), reason="libc copies in other steps here"
+    "avx2" not in Path("/proc/cpuinfo").read_text(), reason="libc copies differently without AVX2"
 )
 @pytest.mark.parametrize("operation", BOUNDS)
 def test_no_operation_exceeds_its_instruction_limit(operation, costs, tmp_path):

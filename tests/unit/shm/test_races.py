@@ -379,7 +379,7 @@ def begin(row: int) -> Act:
         (lambda: NonceTable.create(None, 1, 9_000, 0), sign(1), sign(2), [ACCEPTED, REPLAYED]),
         (lambda: NamedSharedIntegers.create(None, 2), begin(0), begin(1), [False, True]),
     ],
-    ids=["the last place of a group", "a password that was overheard", "work by the clock"],
+    ids=["last slot of a profile", "replayed credentials", "periodic task"],
 )
 def test_exactly_one_of_two_concurrent_claims_succeeds(make, first, second, expected):
     for _, *got in interleavings(make, first, second):

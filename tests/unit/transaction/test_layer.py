@@ -114,7 +114,7 @@ def tallies(bench: Bench) -> dict[int, int]:
     return {column: n for column, n in enumerate(bench.layer.get_stats()) if n}
 
 
-rings = pytest.mark.parametrize("rings", [0, 2], ids=["at once", "after two provisional ones"])
+rings = pytest.mark.parametrize("rings", [0, 2], ids=["at once", "after two 1xx"])
 A = [0.5, 1.5, 3.5, 7.5, 15.5, 31.5]  # after 0.5, 1, 2, 4, 8, 16
 E = [0.5, 1.5, 3.5, 7.5, 11.5, 15.5, 19.5, 23.5, 27.5, 31.5]  # capped at T2
 

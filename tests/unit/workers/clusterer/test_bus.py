@@ -46,7 +46,7 @@ def free_port(host: str = "127.0.0.1") -> int:
             with suppress(OSError, OverflowError):
                 second.bind((host, port + 1))
                 return port
-    raise AssertionError("no two ports in a row are free")
+    raise AssertionError("no two consecutive ports are free")
 
 
 def frame(sender: int, text: bytes = b"x", hops: int = 0) -> bytes:

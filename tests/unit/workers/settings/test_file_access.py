@@ -19,7 +19,7 @@ from workers.tables.runtime_dir import LOCK_FILE, lock_runtime_dir
 
 NOBODY = 65_534
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="chown needs root")
 
 
 @pytest.fixture

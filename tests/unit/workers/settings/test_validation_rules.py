@@ -47,7 +47,7 @@ def peers(count: int) -> str:
     return f"{NODE}{PAIR.partition('peers')[0]}peers = {{ {listed} }}\n"
 
 
-# What a rule refuses, a part of what is said of it, and what it lets pass.
+# For each rule: an invalid configuration, part of its error message, and a valid one.
 # fmt: off
 RULES = [
     ('[auth]\nrealm = "a\\"b"', "must not contain quotes", '[auth]\nrealm = "a b"'),

@@ -63,7 +63,7 @@ class Post:
                 assert taken[0][1:] == (b"address", 9, data)
                 self.listener = taken[0][0]
                 return place
-        raise AssertionError("it is lost")
+        raise AssertionError("the datagram was lost")
 
 
 def invite(parity: int) -> tuple[bytes, int]:
