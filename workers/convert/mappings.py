@@ -136,7 +136,7 @@ request.replace_body(body, content_type) | set_body
 request.dialog.set_variable(name, value) | route_parameter
     add_rr_param check_route_param (*)
 sipherd responds to the source address of a party behind NAT: see docs/migrate.md | done
-    force_rport add_local_rport force_tcp_alias
+    force_rport add_local_rport
 sipherd remembers the source address of a party behind NAT, and sends requests there | done
     fix_nated_register
 sipherd remembers the source address of a party behind NAT, and sends requests there | ruri_alias
@@ -170,7 +170,7 @@ sipherd creates and ends transactions by itself | done
 the caller gets the last failure response unless the policy responds or relays | remark comfort
     t_drop_replies
 sipherd opens, keeps and closes connections by itself | done
-    set_reply_close set_reply_no_connect set_forward_no_connect set_forward_close
+    set_reply_close set_reply_no_connect set_forward_no_connect set_forward_close force_tcp_alias
     tcp_keepalive_enable tcp_keepalive_disable (...)
 [streams] idle_seconds applies to all connections without a registration | remark calls
     tcp_set_connection_lifetime

@@ -517,9 +517,9 @@ class TranslationScope:
         usage = self.previous_pass_variables.get(name)
         if usage is None:
             return False
-        return len(usage.reading_routes | usage.writing_routes) > 1 or (
-            usage.persists_across_runs and bool(usage.writing_routes)
-        )
+        readers, writers = usage.reading_routes, usage.writing_routes
+        is_in_several = max(len(readers), len(writers)) > 1 or len(readers | writers) > 1
+        return is_in_several or (usage.persists_across_runs and bool(writers))
 
     def read_variable(self, name: str, kind: str = BOOL) -> PythonExpression:
         """Return the Python code that reads a script flag or, if `kind` is `ANY`, a route's

@@ -512,7 +512,9 @@ def _convert_tls_cfg(builder: SettingsBuilder, mapping: NameMapping, name: str, 
     sections = re.findall(r"(?ms)^\s*\[(.*?)\](.*?)(?=^\s*\[|\Z)", read_script_text(path))
     for title, text in sorted(sections, key=lambda item: not item[0].endswith("default")):
         side = "server" if title.startswith("s") else "client"
-        for key, option_value in re.findall(r"(?m)^\s*(\w+)\s*=\s*[\"']?([^\"'\s]+)", text):
+        options = re.findall(r"(?m)^\s*(\w+)\s*=\s*[\"']?([^\"'\s]+)", text)
+        # require_certificate comes last, because it turns verification on in any case
+        for key, option_value in sorted(options, key=lambda each: each[0].startswith("require")):
             is_general = title.endswith("default") or key in ("certificate", "private_key")
             builder.convert_setting(
                 f"tls.{side if is_general else title}_{key}", normalize_boolean_text(option_value)

@@ -140,7 +140,7 @@ SETTING_TABLE_TEXT: Final = """
 [tls] verify_servers = false | set
     tls.client_verify_certificate=0 tls.verify_certificate=0
 [tls] verify_servers = true | set
-    tls.client_verify_certificate=1
+    tls.client_verify_certificate=1 tls.client_require_certificate=1
 [tls] | tls_file
     tls.config
 [tables.NAME] | tables
@@ -177,7 +177,8 @@ sipherd does the same | nothing
     auth.qop=auth auth.disable_nonce_check=0 uri.use_uri_table=0 tls.require_certificate=0
     tls_mgm.require_cert=0 tls_require_client_certificate=0 sanity.autodrop=0 registrar.pn_enable=0
     alias_db.use_domain=1 websocket.sub_protocols=1 uri_db.use_uri_table=0 topos.mask_callid=0
-    tls.server_verify_certificate=0 tls.server_require_certificate=0 tls.client_require_certificate
+    tls.server_verify_certificate=0 tls.server_require_certificate=0
+    tls.client_require_certificate=0
     siptrace.hep_mode_on=1 siptrace.trace_to_database=0 acc.cdr_expired_dlg_enable=1
 tunes the old server's processes, memory, caches or database access | nothing
     fork mpath loadpath rundir run_dir workdir wdir disable_core_dump maxbuffer

@@ -27,6 +27,9 @@ def modparam(name: str, value: object) -> str:
         (KAMAILIO + "listen=10.0.0.1:5070", "listen.tcp", ["10.0.0.1:5070"]),
         (KAMAILIO + "disable_tcp=yes\nlisten=10.0.0.1", "listen", {"udp": ["10.0.0.1:5060"]}),
         (KAMAILIO + "port=5070", "listen.tcp", ["127.0.0.1:5070"]),
+        (KAMAILIO + "listen=tcp:10.0.0.1:5070", "listen.udp", ["127.0.0.1:5060"]),
+        (KAMAILIO + "listen=tcp:10.0.0.1:5070", "streams.udp_bytes", 0),
+        ("tcp_connection_lifetime=3605", "streams.idle_seconds", 3605),
         (KAMAILIO + 'loadmodule "tm.so"', "routing.answer_seconds", 120),
         (KAMAILIO + modparam("tm.fr_inv_timer", 500), "routing.answer_seconds", 1),
         (modparam("tm.fr_inv_timeout", 500), "routing.answer_seconds", 500),
@@ -163,3 +166,23 @@ def test_websocket_listener_is_moved_if_the_script_identifies_it(
     made = convert_text(tmp_path, text)
     assert tomllib.loads(made.files["sipherd.toml"])["listen"].get("ws") == moved
     assert ("NOT" not in made.summary, lint_errors(tmp_path)) == (is_complete, [])
+
+
+def test_require_certificate_turns_verification_on(tmp_path):
+    client = "[client:default]\nrequire_certificate = yes\nverify_certificate = no\n"
+    (tmp_path / "tls.cfg").write_text(f"[server:default]\ncertificate = tls.cfg\n{client}")
+    made = convert_text(tmp_path, KAMAILIO + modparam("tls.config", "tls.cfg") + MAIN)
+    assert tomllib.loads(made.files["sipherd.toml"])["tls"]["verify_servers"] is True
+
+
+@pytest.mark.parametrize(
+    ("flags", "interval", "is_enabled"),
+    [(0, 0, True), (4, 10, False), (1, 10, False), (9, 0, False), (9, 10, True)],
+)
+def test_inactive_gateway_is_disabled_unless_it_is_pinged(tmp_path, flags, interval, is_enabled):
+    (tmp_path / "dispatcher.list").write_text(f"1 sip:192.0.2.50 {flags}\n")
+    head = KAMAILIO + 'loadmodule "dispatcher.so"\n'
+    head += modparam("dispatcher.ds_ping_interval", interval)
+    settings = tomllib.loads(convert_text(tmp_path, head + DISPATCH).files["sipherd.toml"])
+    (member,) = settings["gateways"]["dispatcher-1"]["members"].values()
+    assert member.get("enabled", True) == is_enabled
