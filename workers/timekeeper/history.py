@@ -184,8 +184,9 @@ class EventHistoryWriter:
             self._rejection_budget_bytes -= TYPICAL_EVENT_BYTES
 
     def _replicate_event(self, body: bytes) -> None:
-        if self._child.clusterer_mailbox is not None:
-            self._child.clusterer_mailbox.put(bytes((InternalMessage.HISTORY_EVENT,)) + body)
+        mailbox = self._child.clusterer_mailbox
+        if mailbox is not None and not mailbox.put(bytes((InternalMessage.HISTORY_EVENT,)) + body):
+            self._child.tables.process_table.counters(self._child.process_row).add(EVENTS_LOST)
 
     def record_ended_call(self, key: bytes, payload: bytes) -> None:
         """Add an ended call to the event history, unless it is already there.
