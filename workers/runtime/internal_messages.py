@@ -75,7 +75,7 @@ def send_internal_message(
         return False
     is_queued = _push_message(child, worker, message, data)
     if not is_queued:
-        _report_lost_message(child, worker, message)
+        count_lost_message(child)
     return is_queued
 
 
@@ -86,11 +86,9 @@ def _push_message(child: ChildProcessContext, worker: int, message: int, data: b
     return push_and_wake(get_worker_inbox(child, worker), child.inbox_eventfds[worker], data)
 
 
-def _report_lost_message(child: ChildProcessContext, worker: int, message: int) -> None:
-    """Log and count an internal message that its recipient's inbox did not accept."""
+def count_lost_message(child: ChildProcessContext) -> None:
+    """Count a message that its recipient's inbox did not accept; the timekeeper logs the count."""
     child.tables.process_table.counters(child.process_row).add(INBOX_FULL, 1)
-    recipient = "clusterer" if worker == CLUSTERER_RECIPIENT else f"worker-{worker + 1}"
-    child.log.warning("inbox full", recipient=recipient, message_type=int(message))
 
 
 def get_worker_inbox(child: ChildProcessContext, worker_index: int) -> Inbox:
@@ -165,7 +163,8 @@ class RetryingInboxSender:
                     (time.monotonic() + MESSAGE_TTL_S, worker, message, data)
                 )
                 if len(self.pending_messages) > MAX_QUEUED_MESSAGES:
-                    _report_lost_message(self.child, *self.pending_messages.popleft()[1:3])
+                    self.pending_messages.popleft()
+                    count_lost_message(self.child)
 
     def retry_pending(self, now: float) -> None:
         """Retry the queued messages, preserving the order per worker."""
@@ -174,7 +173,7 @@ class RetryingInboxSender:
             for _ in range(len(self.pending_messages)):
                 until, worker, message, data = self.pending_messages.popleft()
                 if until <= now:
-                    _report_lost_message(self.child, worker, message)
+                    count_lost_message(self.child)
                 elif worker in stuck or not _push_message(self.child, worker, message, data):
                     stuck.add(worker)
                     self.pending_messages.append((until, worker, message, data))

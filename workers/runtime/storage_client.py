@@ -26,7 +26,7 @@ from proxy.storage.queries import (
 )
 from proxy.transaction.timers import TimerOwner
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.internal_messages import InternalMessage
+from workers.runtime.internal_messages import InternalMessage, count_lost_message
 from workers.runtime.mailbox import Mailbox, push_and_wake
 
 QUERY_NUMBER_MASK: Final = 0xFFFF_FFFF
@@ -106,8 +106,10 @@ class StorageQueryRetryTimer(TimerOwner):
         self.result_future = result_future
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Resend the query unless it has already finished."""
-        if not self.result_future.is_done:
+        """Resend the query if it is still awaited, or else count it as lost."""
+        if self.result_future.is_done:
+            count_lost_message(self.client.child)
+        else:
             self.client.enqueue_query(self.message, self.result_future)
 
 

@@ -16,6 +16,7 @@ from workers.runtime.gateways import DR_GATEWAYS_TABLE
 from workers.runtime.internal_messages import (
     CLUSTERER_RECIPIENT,
     InternalMessage,
+    count_lost_message,
     send_internal_message,
 )
 from workers.runtime.storage_client import storage_mailbox
@@ -121,4 +122,6 @@ def _request_reload(child: ChildProcessContext, table: str) -> None:
         worker = child.tables.shards.owning_worker(0)  # any active worker will do
         send_internal_message(child, worker, InternalMessage.RELOAD_LIST, bytes((LIST_IDS[table],)))
     elif any(gateway.table == DR_GATEWAYS_TABLE for gateway in child.config.gateways.values()):
-        storage_mailbox(child).put(encode_storage_query(StorageQuery(QueryKind.GATEWAYS, 0, 0, [])))
+        query = StorageQuery(QueryKind.GATEWAYS, 0, 0, [])
+        if not storage_mailbox(child).put(encode_storage_query(query)):
+            count_lost_message(child)

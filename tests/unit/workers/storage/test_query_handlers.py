@@ -19,6 +19,7 @@ from proxy.constants import INTERNAL_LISTENER
 from proxy.core.pending import TIMED_OUT, Pending
 from proxy.features.auth.result_cache import RESULT_FOUND, RESULT_UNKNOWN
 from proxy.features.auth.user_queries import SubscriberQuery
+from proxy.limits.counters import INBOX_FULL
 from proxy.shm.table_ids import LOCATION
 from proxy.storage.queries import (
     Fields,
@@ -317,6 +318,13 @@ def world(child: ChildProcessContext, tmp_path: Path) -> Iterator[World]:
     child.reader_eventfds = [os.eventfd(0, os.EFD_NONBLOCK)]
     yield World(tmp_path / "world")
     os.close(child.reader_eventfds[0])
+
+
+def test_query_that_never_fits_into_the_queue_is_counted_as_lost(child, world):
+    fill(child.tables.storage_queries)
+    StorageClient(child, world.worker).query(QueryKind.DOMAINS, [], Pending(), 0.5)
+    world.wait(1)
+    assert child.tables.process_table.counter_total(INBOX_FULL) == 1
 
 
 def test_query_is_retried_when_queue_is_full(child, world):

@@ -28,7 +28,7 @@ def siblings_at(world: World, mailbox: Mailbox, number: int = 2) -> AnycastRoute
     """Create the anycast forwarder for a worker of node `number`."""
     cluster = SimpleNamespace(anycast=True)
     config = SimpleNamespace(node=SimpleNamespace(id=number), cluster=cluster)
-    child: Any = SimpleNamespace(config=config, clusterer_mailbox=mailbox, log=world.log)
+    child: Any = SimpleNamespace(config=config, clusterer_mailbox=mailbox)
     process_table = SimpleNamespace(counters=lambda _row: world.counters)
     child.tables, child.process_row = SimpleNamespace(process_table=process_table), 0
     world.worker.identity = ServerIdentity(world.listeners, (b"example.com",), node=number)
