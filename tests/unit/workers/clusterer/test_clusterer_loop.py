@@ -335,12 +335,8 @@ def test_clusterer_follows_expected_timeline(world, child, lines):
     )
     assert process.serve() == 0
     assert world.end_naps == [child.stop_fd, child.parent_fd]
-    assert process.topology.last_tick_at == world.now, (
-        "an operator's resync is scheduled from this time"
-    )
-    assert os.eventfd_read(child.reader_eventfds[READER_STORAGE]) == 2, (
-        "one wakeup per batch of received changes"
-    )
+    assert process.topology.last_tick_at == world.now, "manual resyncs are timed from this"
+    assert os.eventfd_read(child.reader_eventfds[READER_STORAGE]) == 2, "one wakeup per batch"
     world.log_lines.append(", ".join(f"{name} {count}" for name, count in world.did.items()))
     assert "\n".join(world.log_lines) == COURSE.strip()
     ((*_, asked),) = child.tables.storage_queries.pop_batch(9)

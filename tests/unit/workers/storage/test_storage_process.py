@@ -1492,9 +1492,7 @@ def test_policy_change_goes_to_first_usable_database(storage, monkeypatch, lines
     assert queries.run_queries(readers, [job], 60.0)[0][1][1:] == [[b"b"]]
     queries.databases[0].breaker.is_enabled = True
     readers[0].database.breaker.record_failure(inf)
-    assert queries.run_queries(readers, [job], 60.0)[0][1][1:] == [[b"b"]], (
-        "the first database is down"
-    )
+    assert queries.run_queries(readers, [job], 60.0)[0][1][1:] == [[b"b"]], "the first is down"
     assert queries.run_queries(readers, [job._replace(statement="SELECT x")], 60.0)[0] == (
         QueryStatus.FAILED,
         [],
@@ -1506,13 +1504,9 @@ def test_policy_change_goes_to_first_usable_database(storage, monkeypatch, lines
     assert sum('query refused kind=policy error="no such' in line for line in lines) == 2
     event.listen(writers[0].database.engine, "commit", lose_connection, once=True)
     assert change("DELETE FROM location") == (QueryStatus.UNAVAILABLE, [])
-    assert storage.users(database=1) == {"b"}, (
-        "no failover, because the first database may have committed it"
-    )
+    assert storage.users(database=1) == {"b"}, "no failover: the first may have committed it"
     writers[0].database.breaker.retry_at = inf
-    assert change("UPDATE location SET cseq = 9")[1] == [[b"count"], [b"1"]], (
-        "fails over now that the first database is down"
-    )
+    assert change("UPDATE location SET cseq = 9")[1] == [[b"count"], [b"1"]], "now it fails over"
     queries.databases[0].breaker.is_enabled = False
     storage.ask(QueryKind.SET_DATABASE, 1, 0, 0)
     assert change("DELETE FROM location") == (QueryStatus.UNAVAILABLE, [])
