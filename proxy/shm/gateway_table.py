@@ -41,6 +41,7 @@ _COUNTERS_OFFSET = 192
 _STATUS_COUNTERS_OFFSET = 256
 _MAX_STATUS_COUNTERS = 28
 _STATUS_CODE_SHIFT = 48
+_FAILURE_COUNT_MASK = 0xFFFF_FFFF_FFFF  # the bits below the status code
 
 # Field offsets within a row. 32-bit fields:
 IS_DISABLED_FIELD = 12  # 1: disabled by the operator
@@ -308,9 +309,7 @@ class GatewayTable:
         words = [
             self.arena.u64(offset) for offset in range(start, start + 8 * _MAX_STATUS_COUNTERS, 8)
         ]
-        return {
-            word >> _STATUS_CODE_SHIFT: word % (1 << _STATUS_CODE_SHIFT) for word in words if word
-        }
+        return {word >> _STATUS_CODE_SHIFT: word & _FAILURE_COUNT_MASK for word in words if word}
 
     def _row_offset(self, row: int) -> int:
         if row >= self.row_count:
