@@ -5,8 +5,8 @@ all its inputs as its ELF build ID. The build compares that hash and ignores tim
 can be reused: all of a user's clones compile each module only once.
 
 The modules' code is linked into one library, in which the functions of the message path are
-adjacent. That saves instruction cache and TLB misses. The extension module that Python imports is a
-stub that calls the library.
+adjacent and call each other directly (setup_support/static_binding.py). That saves cache and TLB
+misses. The extension module that Python imports is a stub that calls the library.
 """
 
 import fcntl
@@ -31,6 +31,8 @@ from setuptools.command.build_ext import build_ext
 from setuptools.command.build_py import build_py
 
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
+from setup_support.source_analysis import Project
+from setup_support.static_binding import bind_statically, find_static_bindings
 from workers.system.version import NEXT_VERSION, git_clone_version
 
 PACKAGES = ("proxy", "sipherd", "workers")
@@ -65,6 +67,7 @@ FULL_OPT_MODULES = {
 COMPILE_FLAGS = ["-g0", "-w", "-pthread", "-fno-plt", "-ffunction-sections"]
 LINK_FLAGS = ["-pthread"]
 COMMON_HEADER = "proxy/cold_paths.h"  # included first in every module
+C_REWRITER = Path("setup_support/static_binding.py")
 DIRECTIVES = {
     "language_level": 3,
     "annotation_typing": False,
@@ -214,11 +217,16 @@ class SourceHasher:
 
         version = subprocess.check_output([compiler.compiler_so[0], "--version"])
         tools = [cython, sys.version, version, compiler.compiler_so, compiler.linker_so]
-        headers = [header.read_bytes() for header in package_files(".h")]
+        headers = [header.read_bytes() for header in [*package_files(".h"), C_REWRITER]]
         self._shared = repr(
             [tools, LINK_FLAGS, DIRECTIVES, SHARED_UTILITY_MODULE, headers]
         ).encode()
         self._tree = create_dependency_tree(quiet=True)
+        self._members = {
+            module_name(path) for path in compiled_sources() if path not in CYTHON_ONLY_SOURCES
+        }
+        gc.disable()  # parsing and translation create many objects, but little garbage
+        self._project = Project(self._members)
 
     def pxd_dependencies(self, source):
         """Return the modules whose .pxd files this source depends on, including its own."""
@@ -227,10 +235,18 @@ class SourceHasher:
             module_name(path) for path in paths if path.suffix == ".pxd" and is_project_file(path)
         }
 
+    def static_bindings(self, name, source):
+        """Return a module's direct calls and constants; None if it is not in the library."""
+        if name not in self._members:
+            return None
+        called = self.pxd_dependencies(source) & self._members
+        return find_static_bindings(self._project, name, Path(source), called)
+
     def hash_of(self, name, source):
-        """Return the hash of a module's source, its .pxd dependencies and the build settings."""
+        """Return the hash of a module's source, its dependencies and the build settings."""
+        settings = [compiler_flags(source), cython_directives(source)]
         found = hashlib.sha256(
-            self._shared + repr([name, compiler_flags(source), cython_directives(source)]).encode()
+            self._shared + repr([name, *settings, self.static_bindings(name, source)]).encode()
         )
         for path in sorted(map(Path, self._tree.all_dependencies(source))):
             if is_project_file(path):
@@ -251,7 +267,6 @@ class CythonTranslator:
         from Cython.Compiler.Errors import get_errors_count, open_listing_file
         from Cython.Compiler.Main import CompilationOptions, Context, default_options
 
-        gc.disable()  # Cython creates little short-lived garbage
         self._options = CompilationOptions(
             default_options,
             include_path=["."],
@@ -494,6 +509,9 @@ class BuildModules(build_ext):
             raise SystemExit(f"{source}, or what it needs, has just changed: compile again")
         flags = compiler_flags(source)
         name, is_member = ext.name, ext.name in self.members
+        if is_member:
+            bindings = self.hasher.static_bindings(name, source)
+            translated.write_text(bind_statically(translated.read_text(), bindings))
         (compiled,) = self.compiler.compile(
             [str(translated)],
             self.build_temp,
