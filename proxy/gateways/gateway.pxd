@@ -28,3 +28,6 @@ cdef class GatewaySet:
     cdef public list members, first_choices, cumulative_weights
     cdef public int order
     cdef public bint first_ignores_priority
+
+    @cython.locals(gateway=Gateway, lowest=int, total="long long")
+    cpdef list compute_first_choices(self)

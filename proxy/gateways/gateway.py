@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from itertools import accumulate
 from typing import Any, Final, NamedTuple
 
 import cython
@@ -202,9 +201,12 @@ class GatewaySet:
         """Compute and return the gateways from which the first attempt is chosen when all are
         up.
         """
-        lowest = min((item.priority for item in self.members), default=0)
-        self.first_choices = [
-            item for item in self.members if self.first_ignores_priority or item.priority == lowest
-        ]
-        self.cumulative_weights = list(accumulate(item.weight for item in self.first_choices))
+        self.first_choices, self.cumulative_weights = [], []
+        lowest = min([gateway.priority for gateway in self.members]) if self.members else 0
+        total = 0
+        for gateway in self.members:
+            if self.first_ignores_priority or gateway.priority == lowest:
+                total += gateway.weight
+                self.first_choices.append(gateway)
+                self.cumulative_weights.append(total)
         return self.first_choices

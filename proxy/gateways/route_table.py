@@ -8,7 +8,7 @@ currently applies; the timekeeper updates these words.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 
 from proxy.errors import ShmError
 from proxy.shm import layout
@@ -20,6 +20,7 @@ LAYOUT_DESCRIPTION = (
     "records: u32 key, u32 value, both padded to 8; text"
 )
 _HASH_SEED = 1
+_MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
 _RECURRENCE_FLAGS_OFFSET = layout.HEADER_BYTES
 _RECORD_HEADER_BYTES = 8
 MAX_PREFIX_DIGITS = 63  # maximum digits in a prefix
@@ -54,16 +55,16 @@ class RouteTable:
             count *= 2
         slots_at = _RECURRENCE_FLAGS_OFFSET + (4 * recurrence_count + 7) // 8 * 8
         records_at = slots_at + 8 * count
-        text_at = records_at + sum(
-            _record_size(len(_prefix_key(*key)) + len(value)) for key, value in rules.items()
-        )
+        text_at = records_at
+        for (group, prefix), value in rules.items():
+            text_at += _record_size(len(_prefix_key(group, prefix)) + len(value))
         size = text_at + len(extra_data) + 8
         arena = Arena.anonymous(size) if path is None else Arena.create(path, size)
         for number in range(recurrence_count):
             arena.put_u32(_RECURRENCE_FLAGS_OFFSET + 4 * number, 1)
         slots = array("Q", bytes(8 * count))
         offset = records_at
-        lengths = 0
+        lengths: set[int] = set()
         for (group, prefix), value in rules.items():
             key = _prefix_key(group, prefix)
             hashed = hash64(key, _HASH_SEED)
@@ -74,10 +75,11 @@ class RouteTable:
             head = len(key).to_bytes(4, "little") + len(value).to_bytes(4, "little")
             arena.put(offset, head + key + value)
             offset += _record_size(len(key) + len(value))
-            lengths |= 1 << len(prefix)
+            lengths.add(len(prefix))
         arena.put(slots_at, slots.tobytes())
         arena.put(text_at, extra_data)
-        words = (recurrence_count, count, slots_at, records_at, text_at, len(extra_data), lengths)
+        mask = sum([1 << length for length in lengths])
+        words = (recurrence_count, count, slots_at, records_at, text_at, len(extra_data), mask)
         layout.write_header(arena, SHM_FILE_KIND, LAYOUT_DESCRIPTION, words)
         return RouteTable(arena)
 
@@ -86,13 +88,15 @@ class RouteTable:
         """The additional data that was stored with the routing rules when the file was created."""
         return self.arena.copy(self._extra_data_offset, self._extra_data_bytes)
 
-    def matching_prefixes(self, group: int, number: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield (prefix, value) for each prefix of `number` in a group, longest first."""
+    def matching_prefixes(self, group: int, number: bytes) -> list[tuple[bytes, bytes]]:
+        """Return (prefix, value) for each prefix of `number` in a group, longest first."""
+        matches = []
         for length in range(min(len(number), MAX_PREFIX_DIGITS), -1, -1):
             if self._prefix_length_mask >> length & 1:
                 found = self.lookup_prefix(group, number[:length])
                 if found is not None:
-                    yield number[:length], found
+                    matches.append((number[:length], found))
+        return matches
 
     def lookup_prefix(self, group: int, prefix: bytes) -> bytes | None:
         """Return the encoded routing rules for exactly this group and number prefix, or None."""
@@ -101,7 +105,7 @@ class RouteTable:
         index = hashed % self._bucket_count
         while word := self.arena.u64(self._buckets_offset + 8 * index):
             if word >> 32 == hashed >> 32:
-                offset = self._records_offset + 8 * ((word & 0xFFFFFFFF) - 1)
+                offset = self._records_offset + 8 * ((word & _MASK32) - 1)
                 length = self.arena.u32(offset)
                 if length == len(key) and self.arena.equals(offset + _RECORD_HEADER_BYTES, key):
                     return self.arena.copy(

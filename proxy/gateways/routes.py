@@ -6,7 +6,7 @@ with the highest priority wins. A rule lists gateways and carriers; a carrier is
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import NamedTuple
 
 from proxy.gateways.choice import ORDER_AS_LISTED
@@ -47,7 +47,7 @@ class Routes(GatewaySet):
     def __init__(
         self, members: list[Gateway], prefix: str = "", rule: DynamicRoutingRule | None = None
     ) -> None:
-        super().__init__(members, ORDER_AS_LISTED)
+        GatewaySet.__init__(self, members, ORDER_AS_LISTED)
         self.prefix = prefix
         self.rule = rule
         self.attrs = rule.attrs if rule else ""
@@ -114,18 +114,17 @@ class DynamicRouter:
                     members.append(gateway)
         return Routes(members, prefix, rule)
 
-    def _expand_destination(self, name: str, random_float: UniformRandom) -> Iterator[Gateway]:
+    def _expand_destination(self, name: str, random_float: UniformRandom) -> list[Gateway]:
+        """Return the defined gateways that a gateway's or an enabled carrier's name stands for."""
         if not name.startswith("#"):
-            if name in self.gateways:
-                yield self.gateways[name]
-            return
+            return [self.gateways[name]] if name in self.gateways else []
         carrier = self.carriers.get(name[1:])
         if carrier is None or not self._is_carrier_enabled(name[1:]):
-            return
+            return []
         names = order_destinations(carrier.gateway_names, carrier.order, random_float)
-        for item in names[:1] if carrier.use_only_first_gateway else names:
-            if item in self.gateways:
-                yield self.gateways[item]
+        if carrier.use_only_first_gateway:
+            del names[1:]
+        return [self.gateways[item] for item in names if item in self.gateways]
 
 
 def order_destinations(
@@ -137,7 +136,7 @@ def order_destinations(
     left = list(destinations)
     drawn: list[str] = []
     while left:
-        mark = random_float() * sum(weight for _, weight in left)
+        mark = random_float() * sum([weight for _, weight in left])
         for index, (name, weight) in enumerate(left):
             mark -= weight
             if mark < 0 or index == len(left) - 1:

@@ -1,0 +1,24 @@
+cimport cython
+from libc.stdint cimport uint64_t
+
+from proxy.shm.arena cimport Arena, hash64
+
+cdef uint64_t _HASH_SEED, _MASK32
+cdef size_t _RECURRENCE_FLAGS_OFFSET, _RECORD_HEADER_BYTES
+
+
+@cython.final
+cdef class RouteTable:
+    cdef readonly Arena arena
+    cdef readonly uint64_t _bucket_count, _buckets_offset, _records_offset, _prefix_length_mask
+    cdef readonly object _extra_data_offset, _extra_data_bytes
+
+    @cython.locals(length=Py_ssize_t, found=bytes, matches=list)
+    cpdef list matching_prefixes(self, object group, bytes number)
+    @cython.locals(key=bytes, hashed=uint64_t, index=uint64_t, word=uint64_t, offset=size_t,
+                   length=Py_ssize_t)
+    cpdef bytes lookup_prefix(self, object group, bytes prefix)
+    cpdef bint is_recurrence_active(self, size_t index) except -1
+
+
+cdef bytes _prefix_key(object group, bytes prefix)
