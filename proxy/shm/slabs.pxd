@@ -23,6 +23,7 @@ cdef class SlabAllocator:
     cdef readonly size_t free_page_hint_offset, repair_count_offset
     cdef readonly size_t initial_generation_offset
     cdef readonly bytes size_class_lookup
+    cdef public int writer_number
 
     @cython.locals(size="size_t")
     cpdef size_t class_slot_size(self, int size_class)

@@ -101,6 +101,9 @@ class SlabAllocator:
         self.initial_generation_offset = layout.CUSTOM_HEADER_OFFSET + 4
         self.repair_count_offset = layout.CUSTOM_HEADER_OFFSET + 16
         self.size_class_lookup = _SIZE_CLASS_LOOKUP
+        # Selects the free list that this process tries first; -1 leaves that to the key's hash. A
+        # process with lists of its own reuses slots and locks that are still in its CPU's cache.
+        self.writer_number = -1
 
     def page_size_class(self, page: int) -> int:
         """Return the size class (the index of the slot size) that a memory page is assigned to; -1
@@ -167,6 +170,8 @@ class SlabAllocator:
 
     def _allocate_from_class(self, size_class: int, hash32: int, alloc_flags: int) -> int:
         own = hash32 & (_FREE_LISTS_PER_CLASS - 1)
+        if self.writer_number >= 0:
+            own = self.writer_number & (_FREE_LISTS_PER_CLASS - 1)
         busy = False
         # While pages are plentiful, grow each list separately, so that a stalled process blocks
         # only one.

@@ -32,6 +32,7 @@ def create_dialog_tracker(child: ChildProcessContext, clock: HybridClock) -> Dia
     table, members = child.tables.dialogs, child.tables.profiles
     if table is None or members is None:
         return None
+    table.slabs.writer_number = child.process_row
     settings = child.config.dialog
     rules = dialog_rules_from_config(child)
     divided = gateway_quota_cluster_id(child.config) > 0
