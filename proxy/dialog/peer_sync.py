@@ -11,6 +11,7 @@ from typing import Final
 
 from proxy.dialog import layout as at
 from proxy.dialog.replica import is_dialog_tombstone, make_dialog_tombstone
+from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
 from proxy.shm import layout
 from proxy.shm.continuity import complete_since_ms
@@ -63,13 +64,15 @@ class PeerSyncTimes:
         synced_at: int = self._header_memory.u64(_SYNCED_AT_OFFSET)
         return get_u64(payload, at.CREATED_MS_OFFSET) < synced_at + OUTAGE_DETECTION_MS
 
-    def may_fail_again_on_peer(self, payload: bytes, node: int) -> bool:
-        """Return True if another node may still consider a call ringing that has failed on `node`.
+    def may_fail_again_on_peer(self, payload: bytes, rules: DialogTrackingSettings) -> bool:
+        """Return True if another node may still consider a call ringing that has failed here.
 
         A peer that takes it over gets the callee's failure response again, and writes a CDR with a
-        later end. That CDR is not delayed, because it is the only one if `node` has died.
+        later end. That CDR is not delayed, because it is the only one if this node has died. An
+        anycast node takes over no ringing call.
         """
-        if get_u64(payload, at.ANSWERED_MS_OFFSET) or get_u16(payload, at.NODE_OFFSET) != node:
+        is_ours = get_u16(payload, at.NODE_OFFSET) == rules.node
+        if rules.anycast or not is_ours or get_u64(payload, at.ANSWERED_MS_OFFSET):
             return False
         synced_at: int = self._header_memory.u64(_SYNCED_AT_OFFSET)
         ended_at = get_u64(payload, at.ENDED_MS_OFFSET)

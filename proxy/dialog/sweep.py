@@ -184,14 +184,8 @@ class DialogSweep:
         all calls if the peer is known to be handling calls too.
         """
         is_doubtful = self._has_seen_split_brain or is_outcome_inferred(payload)
-        rules = self.tracker.store.rules
-        # An anycast node takes over no ringing call.
-        if (
-            not is_doubtful
-            and self._sweeps_since_peer_sync < SWEEPS_AFTER_PEER_RESYNC
-            and not rules.anycast
-        ):
-            is_doubtful = self._peer_sync.may_fail_again_on_peer(payload, rules.node)
+        if not is_doubtful and self._sweeps_since_peer_sync < SWEEPS_AFTER_PEER_RESYNC:
+            is_doubtful = self._peer_sync.may_fail_again_on_peer(payload, self.tracker.store.rules)
         is_sealed = get_u32(payload, FLAGS_OFFSET) & CDR_STARTED
         return is_doubtful and not is_sealed and self.is_waiting_for_peers
 
